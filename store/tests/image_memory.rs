@@ -1,5 +1,5 @@
-//! Measures the memory that writing the image takes. The test is alone in its process, so that resident memory shows
-//! it.
+//! Measures the memory that writing the checkpoint (the applied state on disk) takes. The test has its own
+//! process, so that no other test affects the resident memory.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -9,15 +9,18 @@ use store::state_machine::membership::{Member, Membership};
 use store::storage::checkpoint::sled::SledState;
 use store::storage::checkpoint::{Delta, MemberIdentity, StateStore};
 
-/// Changed keys per write of the image: as many as ten thousand writes a second change between two of them.
+/// The number of changed keys per checkpoint write. It corresponds to a load of 10,000 client writes per
+/// second.
 const KEYS: usize = 32_000;
-/// Writes until a new image has been made twice, in which all of the state goes through the engine.
+/// The number of warm-up writes. They rebuild the checkpoint twice, which passes the whole state through
+/// sled.
 const WARM_UP: usize = 15;
-/// Writes that must not take more: a new image is made twice again.
+/// The number of further writes, during which memory must not grow. They rebuild the checkpoint twice more.
 const WRITES: usize = 14;
-/// What all of it may take, in KiB: the keys, their state in the engine and one write of all of them.
+/// The memory limit after the warm-up, in KiB. It covers the keys, their state in sled, and one write of all
+/// keys.
 const LIMIT_KIB: u64 = 80 << 10;
-/// What they may take all the same, in KiB: the allocator is not exact.
+/// The tolerated growth after the warm-up, in KiB, because the allocator's memory use varies.
 const ALLOWED_KIB: u64 = 16 << 10;
 
 fn resident_kib() -> u64 {
@@ -56,7 +59,10 @@ fn writing_the_image_takes_little_memory_and_no_more_each_time() {
         }
     }
     assert!(before <= LIMIT_KIB, "{WARM_UP} writes took {before} KiB");
-    assert!(renewed >= 4, "a new image was made {renewed} times");
+    assert!(renewed >= 4, "the checkpoint was rebuilt {renewed} times");
     let after = resident_kib();
-    assert!(after <= before + ALLOWED_KIB, "{WRITES} writes took it from {before} to {after} KiB");
+    assert!(
+        after <= before + ALLOWED_KIB,
+        "{WRITES} writes increased the memory from {before} to {after} KiB"
+    );
 }

@@ -1,4 +1,4 @@
-//! Replays what the fuzzer has found interesting for requests of the v3 API, and mutations of it. It is alone in its process, because it
+//! Replays the fuzz corpus of v3 API requests, and mutations of it. The test has its own process, because it
 //! measures memory.
 
 #![allow(missing_docs, reason = "a test")]

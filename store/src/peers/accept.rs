@@ -1,4 +1,8 @@
-//! Accepts connections of the other members: checks who they are, and reads their messages and snapshots.
+//! Serves the peer port: authenticates the connections of other members, and passes their raft messages and
+//! snapshots to the raft thread.
+//!
+//! Each connection begins with a [`Hello`], which names the cluster, both members and the purpose of the
+//! connection.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -34,7 +38,7 @@ use crate::tls::{self, Guarded, ServerTls};
 use crate::wire::peer::{HELLO_BYTES, Hello, HelloReply, LinkPurpose, PeerError, PeerFrameKind};
 use crate::wire::raft_message;
 
-/// Time in which the other side of a failed handshake may fetch the alert.
+/// How long a connection stays open after a failed TLS handshake, so that the peer can read the alert.
 const LINGER: Duration = Duration::from_millis(200);
 
 /// The state for accepting peers, shared by all listeners.
@@ -43,13 +47,15 @@ pub struct Acceptor {
     members: Arc<PeerTable>,
     pub(super) inbox: Inbox,
     snapshots: SnapshotReceiver,
-    /// Members that have been here with a raft log: an empty one is not what they had.
+    /// The members that have connected with a raft log. If one of them returns without a log, it has lost its
+    /// data.
     seen: Mutex<BTreeSet<u64>>,
     complaints: Mutex<LogThrottle<IpAddr>>,
 }
 
 impl Acceptor {
-    /// For the member of `shared`: messages from the others, `members`, go to `inputs`, snapshots through `spool`.
+    /// Creates the acceptor for the member in `shared`. It accepts the peers in `members`, sends their
+    /// messages to `inputs`, and stores incoming snapshots in `spool`.
     pub fn new(
         shared: Arc<SharedState>,
         members: Arc<PeerTable>,
@@ -66,7 +72,7 @@ impl Acceptor {
         }
     }
 
-    /// Whether a certificate is that of the member that says hello.
+    /// Checks that the certificate belongs to the member that the hello names as its sender.
     fn identify(&self, certificate: &CertificateDer<'_>, hello: &Hello) -> anyhow::Result<()> {
         if hello.purpose == LinkPurpose::Join {
             return Ok(());
@@ -78,7 +84,8 @@ impl Acceptor {
         tls::belongs_to(certificate, &urls)
     }
 
-    /// Why a hello is refused: the verdict for the sender, and a text for our own log.
+    /// Checks whether a hello is acceptable. The error contains the reply for the sender and the reason for
+    /// the local log.
     fn judge(&self, hello: &Hello) -> Result<(), (HelloReply, &'static str)> {
         if hello.purpose == LinkPurpose::Join {
             return Ok(());
@@ -107,15 +114,16 @@ impl Acceptor {
         Ok(())
     }
 
-    /// Whether a member has had a raft log before: it has published itself, or has been here with one.
+    /// Returns whether a member has had a raft log before: it has published its name, or has connected with a
+    /// log.
     fn has_run(&self, id: u64) -> bool {
         let machine = self.shared.machine.read();
         machine.membership.member(id).is_some_and(|member| !member.name.is_empty())
             || self.seen.lock().contains(&id)
     }
 
-    /// Logs a refused or lost connection; repeated messages are held back. The peer is named by its hello, else by its
-    /// address.
+    /// Logs a refused or lost connection, with rate limiting. The peer is identified by its hello, or else by
+    /// its address.
     fn complain(&self, from: SocketAddr, id: Option<u64>, error: &LinkError) {
         let why = error.to_string();
         let Some(Admitted { held_back }) = self.complaints.lock().admit(now(), &from.ip(), &why) else {
@@ -130,7 +138,8 @@ impl Acceptor {
         tracing::warn!(%from, %peer, error = why, held_back, "connection from a peer refused or lost");
     }
 
-    /// Logs that a message was dropped because the raft thread is overloaded; raft sends again what matters.
+    /// Logs that a message was dropped because the raft thread is overloaded. Raft retransmits the messages
+    /// that it needs.
     fn tell_dropped(&self, from: SocketAddr, id: u64) {
         let why = "this member does not keep up with what the others send";
         let Some(Admitted { held_back }) = self.complaints.lock().admit(now(), &from.ip(), why) else {
@@ -140,7 +149,7 @@ impl Acceptor {
     }
 }
 
-/// Accepts peers on one listener for ever; inside TLS if `tls` is there.
+/// Accepts peer connections on one listener forever, with TLS if `tls` is set.
 pub async fn accept(listener: Listener, tls: Option<ServerTls>, acceptor: Arc<Acceptor>) {
     let mut complaints = LogThrottle::new();
     loop {
@@ -173,6 +182,8 @@ pub async fn accept(listener: Listener, tls: Option<ServerTls>, acceptor: Arc<Ac
     }
 }
 
+/// Serves one incoming connection until it closes. Sets `id` once the peer is known, so that the caller can
+/// name it in the log.
 async fn serve(
     tcp: Socket,
     from: SocketAddr,
@@ -184,7 +195,7 @@ async fn serve(
     let certificate_version = || tls.as_ref().map_or(0, ServerTls::certificate_version);
     let mut shown_version = certificate_version();
     let greeted = tokio::select! {
-        // A connection that has just said hello is not closed for a new one.
+        // Prefer a completed hello over an eviction.
         biased;
         greeted = timeout(DIAL_TIMEOUT, greet(tcp, from, tls.clone(), acceptor, id)) => greeted,
         () = waiting.until_needed() => {
@@ -193,7 +204,7 @@ async fn serve(
         }
     };
     drop(waiting);
-    // A fresh member has only asked whether it may start.
+    // A new member that only asked for permission to start, or for the member list, already has its reply.
     let Some(Greeted { stream, hello, peer, slot: _slot }) =
         greeted.map_err(|_| LinkError::Timeout(DIAL_TIMEOUT))??
     else {
@@ -208,7 +219,8 @@ async fn serve(
         let Some((kind, body)) = read_frame(&mut stream).await? else { return Ok(()) };
         let version = certificate_version();
         if std::mem::replace(&mut shown_version, version) != version {
-            // Asks the peer for a new connection. If it is gone already, what it has sent is still read.
+            // This member's certificate was replaced, so ask the peer to reconnect. Errors are ignored, so
+            // that the remaining messages of a peer that has disconnected are still read.
             let _ = send_frame(&mut stream, PeerFrameKind::KeepAlive, &[]).await;
         }
         match kind {
@@ -234,7 +246,8 @@ async fn serve(
             MessageType::MsgAppend => peer.stats.count_append_received(),
             MessageType::MsgAppendResponse => peer.stats.count_append_answered(),
             MessageType::MsgHeartbeatResponse => {
-                // When the heartbeat was sent.
+                // The context echoes the time at which the heartbeat was sent, which gives the round-trip
+                // time.
                 if let Ok(sent) = <[u8; 8]>::try_from(&message.context[..]) {
                     message.context.clear();
                     let took = steady_ns().saturating_sub(i64::from_be_bytes(sent));
@@ -251,7 +264,7 @@ async fn serve(
     }
 }
 
-/// A message from one member to another.
+/// Decodes a raft message, and checks that it goes from member `from` to member `to` and is not a snapshot.
 fn read_message(body: &[u8], from: u64, to: u64) -> Result<Message, LinkError> {
     let message = raft_message::decode(body).map_err(|error| LinkError::Io(error.to_string()))?;
     if message.from != from || message.to != to {
@@ -263,16 +276,17 @@ fn read_message(body: &[u8], from: u64, to: u64) -> Result<Message, LinkError> {
     Ok(message)
 }
 
-/// A member that may send.
+/// The connection of a member whose hello was accepted.
 struct Greeted {
     stream: Box<dyn PeerStream>,
     hello: Hello,
     peer: Arc<PeerConnections>,
-    /// Its permit, out of those for connections of one member.
+    /// The permit that counts this connection towards the per-member limit.
     slot: OwnedSemaphorePermit,
 }
 
-/// TLS if it is on, the hello and the verdict. `None` if it was welcome and is already done.
+/// Performs the TLS handshake if TLS is enabled, reads the hello, and replies to it. Returns `None` if the
+/// hello was accepted and the connection has no further purpose.
 async fn greet(
     tcp: Socket,
     from: SocketAddr,
@@ -338,7 +352,8 @@ async fn greet(
         let _ = stream.shutdown().await;
         return Ok(None);
     }
-    // An old connection of the same member may be about to close.
+    // Wait for a slot instead of refusing, because an old connection of the same member may be about to
+    // close.
     let peer = acceptor.members.get(hello.from);
     let peer = peer.ok_or(LinkError::Refused("it is not a member of this cluster"))?;
     let slot = Arc::clone(&peer.slots).acquire_owned();
@@ -353,8 +368,9 @@ async fn answer(stream: &mut Box<dyn PeerStream>, verdict: HelloReply) -> Result
     Ok(())
 }
 
-/// TLS, and when it fails, a moment for the other side to read why: a connection that is closed while something
-/// is unread is reset, and what was sent last may be lost with it.
+/// Performs the TLS handshake. After a failure, drains the socket briefly so that the peer can read the
+/// alert: closing a socket with unread data resets the connection, which may discard the data that was sent
+/// last.
 async fn handshake(
     config: Arc<rustls::ServerConfig>,
     tcp: Socket,

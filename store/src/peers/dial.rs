@@ -1,4 +1,5 @@
-//! Dialling another member: TCP, TLS, hello, verdict.
+//! Opens a connection to another member: connects, performs the TLS handshake, sends the [`Hello`] and checks
+//! the reply.
 
 use std::io;
 use std::sync::Arc;
@@ -25,29 +26,29 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> PeerStream for T {}
 #[derive(Clone)]
 pub struct Dialler {
     pub cluster: u64,
-    /// This member.
+    /// This member's ID.
     pub me: u64,
     /// TLS, if any peer URL is https.
     pub tls: Option<ClientTls>,
 }
 
 impl Dialler {
-    /// For a process that is not a member yet.
+    /// Creates a dialler for a process that is not a member yet, and so has no IDs.
     pub fn new(tls: Option<ClientTls>) -> Dialler {
         Dialler { cluster: 0, me: 0, tls }
     }
 
-    /// Changes when the certificate is replaced that this member shows.
+    /// Returns a number that changes whenever this member's certificate is replaced.
     pub(super) fn certificate_version(&self) -> usize {
         self.tls.as_ref().map_or(0, ClientTls::certificate_version)
     }
 }
 
-/// Another member, to be linked to.
+/// The ID, addresses and counters of a member to connect to.
 #[derive(Clone)]
 pub struct PeerLink {
     pub id: u64,
-    /// Its peer URLs, tried in order.
+    /// The member's peer URLs, tried in order.
     pub urls: Vec<Url>,
     pub stats: Arc<PeerStats>,
 }
@@ -134,8 +135,9 @@ async fn dial_one(
         stream.flush().await
     };
     let said = said.await;
-    // Also when that failed: in TLS 1.3 the other side looks at our certificate only after we have finished the
-    // handshake, and its alert, which says what is wrong with it, comes where the verdict would.
+    // Read even if the write failed. In TLS 1.3 the server checks the client's certificate only after the
+    // client has finished the handshake, so the alert that explains a rejection arrives in place of the
+    // reply.
     let mut verdict = [0; VERDICT_BYTES];
     if let Err(heard) = stream.read_exact(&mut verdict).await {
         return Err(match (said, tls::is_tls_error(&heard)) {

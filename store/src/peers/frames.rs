@@ -1,4 +1,4 @@
-//! Reads frames from a connection and writes them to one.
+//! Reads and writes the length-prefixed frames of the peer protocol ([`crate::wire::peer`]), with timeouts.
 
 use std::io;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::wire::peer::{self, FRAME_HEAD_BYTES, PeerFrameKind};
 /// Reads the next frame; `None` if the other side has closed the connection before it.
 ///
 /// # Errors
-/// [`LinkError`], among them [`LinkError::Timeout`] if nothing comes for [`SILENCE`].
+/// [`LinkError`], including [`LinkError::Timeout`] if no data arrives for [`IO_TIMEOUT`].
 pub(super) async fn read_frame(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<Option<(PeerFrameKind, Vec<u8>)>, LinkError> {
@@ -23,7 +23,7 @@ pub(super) async fn read_frame(
         read => read?,
     };
     let (kind, length) = peer::parse_frame_head(head)?;
-    // Grows with what arrives, so a head alone costs no memory.
+    // The buffer grows as data arrives, so a header alone cannot cause a large allocation.
     let mut body = Vec::with_capacity(length.min(WRITE_BUFFER));
     let mut rest = stream.take(u64::try_from(length).unwrap_or(u64::MAX));
     while body.len() < length {
@@ -37,7 +37,7 @@ pub(super) async fn read_frame(
 /// Writes a frame whose body comes in parts; it may still be in a buffer afterwards.
 ///
 /// # Errors
-/// [`LinkError`], among them [`LinkError::Timeout`] if the other side takes nothing for [`SILENCE`].
+/// [`LinkError`], including [`LinkError::Timeout`] if the peer accepts no data for [`IO_TIMEOUT`].
 async fn write_frame(
     stream: &mut (impl AsyncWrite + Unpin),
     kind: PeerFrameKind,
@@ -45,7 +45,7 @@ async fn write_frame(
 ) -> Result<(), LinkError> {
     let length = parts.iter().map(|part| part.len()).sum();
     within(SILENCE, stream.write_all(&peer::frame_head(kind, length)?)).await?;
-    // In pieces: a large frame may take its time, as long as the other side takes something all along.
+    // The timeout applies to each piece, so a large frame may take longer as long as it makes progress.
     for piece in parts.iter().flat_map(|part| part.chunks(WRITE_BUFFER)) {
         within(SILENCE, stream.write_all(piece)).await?;
     }

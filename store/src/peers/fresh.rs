@@ -1,10 +1,10 @@
 //! A member without a raft log asks the others whether it may start.
 //!
-//! A member that lost its data directory and comes back empty under its old id could vote a second time in a term, and
-//! count towards a majority for entries that it no longer has. An empty log does not tell such a member from a new one;
-//! the other members know. So a member without a log asks them, by a hello with that purpose. It starts when those that
-//! welcome it make a majority together with it and every other has been tried once. If one answers
-//! `AlreadyBootstrapped`, it stops.
+//! A member that has lost its data directory and returns empty under its old ID could vote twice in one term,
+//! and count towards a quorum for entries that it no longer has. It cannot tell from its empty log whether it
+//! is new, but the other members know. So it sends each of them a hello with the purpose `MayStart`. It
+//! starts once the members that reply `Welcome` form a quorum together with it, and every other member has
+//! been tried once. If any member replies `AlreadyBootstrapped`, it exits.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,13 +22,13 @@ use crate::wire::peer::LinkPurpose;
 /// How often the log names the members that have not answered.
 const TELL: Duration = Duration::from_secs(30);
 
-/// Why this member must not start. Another one says so.
+/// The reason why another member has refused to let this one start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartRefused {
     /// This member has run before, and has lost its data.
     #[error(
         "member {member:x} has already been bootstrapped (says member {by:x} at {url}), but its data directory is empty: \
-         what it had is lost, or --data-dir (or --wal-dir) is another one now, or not mounted. It must not come back empty \
+         its data is lost, or --data-dir (or --wal-dir) has changed or is not mounted. It must not come back empty \
          under its old id: it has forgotten what it voted for and acknowledged, and writes could be lost. If its latest \
          data directory still exists, start with that; an older copy will not do. Otherwise have it replaced: run \
          `cli member replace {member:x} --peer-url URL`, which says how to start its successor"
@@ -37,20 +37,18 @@ pub enum StartRefused {
         member: u64,
         /// The member that refused.
         by: u64,
-        /// The URL of the member that says so.
+        /// The URL of the member that refused.
         url: Url,
     },
     /// This member was restored from a backup, and the other one still belongs to the old cluster.
     #[error(
-        "member {member:x} was made from a backup, and member {by:x} at {url} is still that of the old cluster, which had a \
-         member {member:x} too: both have the same peer URLs and --initial-cluster-token. Make all members of the new cluster \
-         from the backup anew, with another --initial-cluster-token, and start none of the old ones"
+        "member {member:x} was made from a backup, but member {by:x} at {url} still belongs to the old cluster, which also had a member {member:x}: both have the same peer URLs and --initial-cluster-token. Restore all members of the new cluster from the backup again, with another --initial-cluster-token, and start none of the old members"
     )]
     OldCluster {
         member: u64,
         /// The member that refused.
         by: u64,
-        /// The URL of the member that says so.
+        /// The URL of the member that refused.
         url: Url,
     },
     /// This member has been removed from its cluster.
@@ -62,13 +60,13 @@ pub enum StartRefused {
         member: u64,
         /// The member that refused.
         by: u64,
-        /// The URL of the member that says so.
+        /// The URL of the member that refused.
         url: Url,
     },
 }
 
 impl StartRefused {
-    /// The refusal as it applies to a member that was restored from a backup, and so has lost nothing.
+    /// Adapts the refusal to a member that was restored from a backup, and so has not lost its data.
     #[must_use]
     pub fn restored(self) -> StartRefused {
         match self {
@@ -80,7 +78,7 @@ impl StartRefused {
     }
 }
 
-/// What to do on the host of a member that was removed.
+/// The advice for the operator of a member that was removed.
 pub const REMOVED_ADVICE: &str = "a removed member never comes back. To use this host again, empty --data-dir, add a new \
      member with `cli member add` if that is not done yet, and start it with --initial-cluster-state=existing";
 
@@ -90,7 +88,7 @@ enum StartReply {
     Refused(StartRefused),
 }
 
-/// The answers so far. Pure.
+/// The replies that have arrived so far.
 #[derive(Debug)]
 struct Tally {
     others: BTreeSet<u64>,
@@ -103,7 +101,7 @@ impl Tally {
         Tally { others: others.collect(), tried: BTreeSet::new(), welcome: BTreeSet::new() }
     }
 
-    /// Welcomes that make a majority together with this member.
+    /// Returns how many `Welcome` replies form a quorum together with this member.
     fn needed(&self) -> usize {
         self.others.len().div_ceil(2)
     }
@@ -119,10 +117,10 @@ impl Tally {
     }
 }
 
-/// Asks the `others` until this member may start; at once if there are none.
+/// Waits until the `others` allow this member to start. Returns at once if there are no other members.
 ///
 /// # Errors
-/// [`StartRefused`]: it must end.
+/// [`StartRefused`]; the member must exit.
 pub async fn until_welcome(others: &[PeerLink], dialler: &Dialler) -> Result<(), StartRefused> {
     let mut tally = Tally::new(others.iter().map(|other| other.id));
     if tally.is_decided() {
@@ -160,7 +158,7 @@ pub async fn until_welcome(others: &[PeerLink], dialler: &Dialler) -> Result<(),
     }
 }
 
-/// Asks one member until it says welcome or that this one has been there.
+/// Asks one member for permission to start, and retries until it grants or refuses it.
 async fn ask(other: PeerLink, dialler: Dialler, answers: mpsc::Sender<StartReply>) {
     let PeerLink { id, urls, .. } = other;
     let peer = format!("{id:x}");

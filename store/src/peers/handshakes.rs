@@ -1,11 +1,14 @@
-//! Limits the connections at the peer port that have not said hello yet.
+//! Limits the connections on the peer port that have not yet sent their hello, the first message of the peer
+//! protocol.
 //!
-//! They are counted apart from those of members, so that silent connections cannot keep members out. A member whose
-//! peer URL is a host name, or that comes through NAT, is unknown until its hello. At the limit a new connection is
-//! therefore accepted and the oldest one of the address with the most connections is closed: a member says hello right
-//! after it connects, and clients that hold connections open close each other's.
+//! Connections from unknown addresses are counted separately from those from members' addresses, so that idle
+//! connections cannot lock members out. But a member whose peer URL is a host name, or that is behind NAT, is
+//! unknown until its hello arrives. So at the limit the new connection is accepted, and the oldest connection
+//! of the address with the most connections is evicted. A member sends its hello right after it connects,
+//! while clients that hold connections open evict each other.
 //!
-//! [`Handshakes`] is pure; [`HandshakeSlot`] and [`Evicted`] are what the connections hold of it.
+//! [`Handshakes`] does the bookkeeping, without I/O. The connection tasks use it through [`HandshakeSlot`]
+//! and [`Evicted`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -17,37 +20,38 @@ use tokio::sync::Notify;
 
 use crate::net::host::host;
 
-/// Connections without a hello from addresses where no member is, all together.
+/// The maximum total number of pending connections from addresses that belong to no member.
 const MAX_STRANGERS: usize = 64;
-/// Connections without a hello from one such address; in IPv6 from one /64, because one host can use all of it.
+/// The maximum number of pending connections from one unknown address. An IPv6 /64 counts as one address,
+/// because one host can use all of it.
 const MAX_PER_ADDRESS: usize = 8;
-/// Connections without a hello from a member's address, for each member there: its link and snapshots, dialled
-/// again while the last attempt still hangs.
+/// The maximum number of pending connections from a member's address, for each member at that address. It
+/// allows for the message and snapshot connections, and for retries while earlier attempts still hang.
 const MAX_PER_MEMBER: usize = 16;
 
 /// The groups in which connections are counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Origin {
-    /// An address where members are.
+    /// The address of one or more members.
     Members(IpAddr),
-    /// Another one, of IPv6 its first half.
+    /// Any other address; for IPv6, its /64 prefix.
     Strangers(IpAddr),
 }
 
-/// Signals between the list and one of its connections.
+/// The signals with which a connection is evicted.
 #[derive(Debug, Default)]
 struct SlotSignals {
-    /// A new connection needs its slot.
+    /// Notified when a new connection needs the slot.
     needed: Notify,
-    /// Its connection is closed or has said hello.
+    /// Notified when the slot's connection has closed or has sent its hello.
     left: Notify,
 }
 
-/// Which members are at which address, and how many connections from there have not said hello.
+/// The pending connections, which have not sent their hello yet, and the addresses of the members.
 #[derive(Debug)]
 pub(super) struct Handshakes {
     members: BTreeMap<IpAddr, Vec<u64>>,
-    /// The connections that wait for a place, by where they come from; the oldest first.
+    /// The pending connections by origin, oldest first.
     waiting: BTreeMap<Origin, VecDeque<(u64, Arc<SlotSignals>)>>,
     strangers: usize,
     next: u64,
@@ -59,7 +63,7 @@ impl Handshakes {
         Handshakes { members, waiting: BTreeMap::new(), strangers: 0, next: 0 }
     }
 
-    /// Members are at these addresses now.
+    /// Replaces the addresses of the members.
     pub(super) fn set_members(&mut self, members: BTreeMap<IpAddr, Vec<u64>>) {
         self.members = members;
     }
@@ -69,7 +73,7 @@ impl Handshakes {
         self.members.get(&from.to_canonical()).map_or(&[], Vec::as_slice)
     }
 
-    /// The group of an address, and the most connections in that group.
+    /// Returns the group of an address, and the connection limit of that group.
     fn origin(&self, from: IpAddr) -> (Origin, usize) {
         let from = from.to_canonical();
         match self.members_at(from).len() {
@@ -98,7 +102,8 @@ impl Handshakes {
         (origin, id, slot, gone)
     }
 
-    /// The unknown address with the most connections; of several the one with the oldest.
+    /// Returns the unknown address with the most connections. A tie goes to the address with the oldest
+    /// connection.
     fn most_crowded(&self) -> Option<Origin> {
         let strangers = self.waiting.iter().filter(|(origin, _)| matches!(origin, Origin::Strangers(_)));
         let most = strangers.max_by_key(|(_, here)| (here.len(), here.front().map(|(id, _)| Reverse(*id))));
@@ -124,7 +129,7 @@ impl Handshakes {
     }
 }
 
-/// The slot of a connection that has not said hello; released when dropped.
+/// The slot of a connection that has not sent its hello; released when dropped.
 pub(super) struct HandshakeSlot {
     handshakes: Arc<Mutex<Handshakes>>,
     origin: Origin,
@@ -186,17 +191,17 @@ mod tests {
         Arc::new(Mutex::new(Handshakes::new([(address(66), vec![3])].into())))
     }
 
-    /// Whether a place has to be given up. Asking takes the message away.
+    /// Returns whether the slot was evicted. The call consumes the notification.
     fn must_go(waiting: &HandshakeSlot) -> bool {
         let needed = std::pin::pin!(waiting.until_needed());
         needed.poll(&mut Context::from_waker(Waker::noop())).is_ready()
     }
 
-    /// So many of the last ones keep their places.
+    /// Returns how many slots were not evicted, and asserts that they are the newest ones.
     fn stay(all: &[HandshakeSlot]) -> usize {
         let gone: Vec<bool> = all.iter().map(must_go).collect();
         let stay = gone.iter().filter(|gone| !**gone).count();
-        assert!(gone[all.len() - stay..].iter().all(|gone| !gone), "the oldest go: {gone:?}");
+        assert!(gone[all.len() - stay..].iter().all(|gone| !gone), "the oldest are evicted: {gone:?}");
         stay
     }
 
@@ -215,10 +220,11 @@ mod tests {
         for last in 100..=200 {
             kept.push(HandshakeSlot::enter(&handshakes, address(last)).0);
         }
-        assert!(!must_go(&member), "and keeps it");
+        assert!(!must_go(&member), "the member keeps its slot");
     }
 
-    /// A member that is no member by its address: it has a host name, or comes through NAT.
+    /// The new connection stands for a member whose address is unknown, because it has a host name or is
+    /// behind NAT.
     #[test]
     fn a_newcomer_finds_a_place_and_those_with_many_make_room() {
         let handshakes = handshakes();
@@ -230,12 +236,12 @@ mod tests {
         }
         assert_eq!(stay(&silent), MAX_STRANGERS);
         let (member, gone) = HandshakeSlot::enter(&handshakes, address(99));
-        assert!(gone.is_some() && must_go(&silent[0]), "the oldest of those who have most");
-        // They come again and again, while the member is still busy with its handshake.
+        assert!(gone.is_some() && must_go(&silent[0]), "the oldest connection of the busiest address");
+        // The idle clients keep reconnecting while the member is still in its handshake.
         for n in 0..250 {
             silent.push(HandshakeSlot::enter(&handshakes, address(n % 8 + 1)).0);
         }
-        assert!(!must_go(&member), "they drive out each other");
+        assert!(!must_go(&member), "the idle clients evict each other");
         assert_eq!(handshakes.lock().strangers, MAX_STRANGERS);
     }
 
@@ -244,7 +250,7 @@ mod tests {
         let handshakes = handshakes();
         let all: Vec<HandshakeSlot> =
             (0..80).map(|last| HandshakeSlot::enter(&handshakes, address(last)).0).collect();
-        // One of them is the member's.
+        // One of the connections comes from the member's address.
         assert_eq!(stay(&all[16..]), 64);
         assert!(!must_go(&all[66]) && handshakes.lock().strangers == MAX_STRANGERS);
     }
@@ -300,7 +306,7 @@ mod tests {
         assert!(HandshakeSlot::enter(&handshakes, at("2001:db8:0:1::1")).1.is_none(), "another network");
         assert!(
             HandshakeSlot::enter(&handshakes, at("2001:db8::66")).1.is_none(),
-            "a member there has its own places"
+            "a member in the same /64 has its own slots"
         );
     }
 }

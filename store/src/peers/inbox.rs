@@ -1,13 +1,15 @@
 //! Passes the peers' messages to the raft thread, within a memory limit.
 //!
-//! The raft thread's queue counts messages, and one may have 16 MiB. So each large message reserves memory while it waits, from one
-//! limit for all connections. At the limit its connection waits, and so does the sender, which can then refuse its own clients. The
-//! wait ends after [`PATIENCE`]: if the raft thread is stuck, for example on its disk, the other members must not give up their
-//! connections. The message is then dropped, which raft allows.
+//! The raft thread's queue limits only the number of messages, and one message may be as large as 16 MiB. So
+//! each large message reserves memory while it is queued, from a budget that all connections share. When the
+//! budget is exhausted, the connection stops reading. This backpressure reaches the sender, which can then
+//! refuse its own clients. The wait ends after [`TIMEOUT`], so that the other members do not close their
+//! connections when the raft thread is stuck, for example on its disk. The message is then dropped, which
+//! raft tolerates.
 //!
-//! Small messages, heartbeats and votes among them, reserve nothing, so other connections cannot delay them. Behind a
-//! large message on their own connection they wait as long as it does; in the queue they would wait no less, because
-//! the raft thread takes everything that is there before it works on it.
+//! Small messages, including heartbeats and votes, reserve nothing, so other connections cannot delay them.
+//! They do wait behind a large message on their own connection. They would wait as long in the queue, because
+//! the raft thread drains the whole queue before it processes any message.
 
 use std::mem::size_of;
 use std::sync::Arc;
@@ -20,7 +22,7 @@ use tokio::time::timeout;
 
 use crate::shared::inputs::{Delivery, Input};
 
-/// Bytes of all large messages that wait for the raft thread, or that it is working on.
+/// The memory budget for all large messages that the raft thread has queued or is processing.
 pub(super) const MAX_BYTES: usize = 256 << 20;
 /// The size up to which a message reserves no memory: a queue full of such messages takes 256 MiB.
 const SMALL_BYTES: usize = 16 << 10;
@@ -29,7 +31,7 @@ const PATIENCE: Duration = Duration::from_millis(250);
 /// The unit in which memory is counted.
 const UNIT: usize = 4 << 10;
 
-/// The way to the raft thread for messages of other members.
+/// The memory-limited channel that carries the peers' messages to the raft thread.
 pub(super) struct Inbox {
     inputs: SyncSender<Input>,
     room: Arc<Semaphore>,
@@ -51,7 +53,7 @@ impl Inbox {
 
     /// Passes on a message of `bytes` bytes when there is memory for it; `false` if it was dropped.
     pub(super) async fn put(&self, message: Message, bytes: usize) -> bool {
-        // An empty entry is two bytes of a frame and much more here.
+        // An empty entry takes two bytes in a frame, but much more in memory.
         let bytes = bytes + message.entries.len() * size_of::<Entry>();
         let Ok(room) = self.room(bytes).await else { return false };
         match self.inputs.try_send(Input::Peer(Box::new(Delivery { message, room }))) {
@@ -76,7 +78,7 @@ impl Inbox {
     }
 }
 
-/// The message has to be dropped.
+/// No memory became available in time, so the message must be dropped.
 struct NoRoom;
 
 #[cfg(test)]
@@ -89,7 +91,7 @@ mod tests {
     const EVER: Duration = Duration::from_secs(3600);
     const MOMENT: Duration = Duration::from_millis(10);
 
-    /// Room for two messages of 64 KiB.
+    /// Creates an inbox with a budget for two messages of 64 KiB.
     fn inbox(queue: usize, patience: Duration) -> (Inbox, Receiver<Input>) {
         let (inputs, received) = sync_channel(queue);
         (Inbox { patience, ..Inbox::new(inputs, 128 << 10) }, received)
@@ -114,14 +116,14 @@ mod tests {
         tokio::pin!(third);
         tokio::select! {
             biased;
-            _ = &mut third => panic!("there is no room for it"),
+            _ = &mut third => panic!("the budget is exhausted"),
             put = inbox.put(message(4), SMALL_BYTES) => assert!(put, "a heartbeat passes"),
         }
-        // The raft thread has it, and the room with it, until it is done.
+        // The raft thread holds the reservation until it drops the message.
         let first = next(&received);
         tokio::select! {
             biased;
-            _ = &mut third => panic!("the first still takes room"),
+            _ = &mut third => panic!("the first message still holds its reservation"),
             () = tokio::task::yield_now() => {}
         }
         drop(first);
@@ -133,9 +135,9 @@ mod tests {
     #[tokio::test]
     async fn a_thread_that_stands_still_makes_nobody_wait_for_long() {
         let (inbox, received) = inbox(16, MOMENT);
-        assert!(inbox.put(message(1), 1 << 30).await, "what is larger than the room goes alone");
+        assert!(inbox.put(message(1), 1 << 30).await, "a message larger than the budget is admitted alone");
         assert!(!inbox.put(message(2), 64 << 10).await);
-        assert!(inbox.put(message(3), SMALL_BYTES).await, "what is behind it gets its turn");
+        assert!(inbox.put(message(3), SMALL_BYTES).await, "the next small message is delivered");
         assert_eq!(next(&received).message.term, 1);
         assert!(inbox.put(message(4), 64 << 10).await);
     }

@@ -16,7 +16,7 @@ use crate::os::clock::now;
 use crate::state_machine::membership::{Member, Membership};
 use crate::wire::peer::{LinkPurpose, PeerFrameKind};
 
-/// How long members may say that they do not know this one: their lists may lag behind.
+/// How long to retry while the member lists do not include this member, because those lists may lag behind.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The list of members, as it is sent to a new member or a proxy.
@@ -24,7 +24,8 @@ const PATIENCE: Duration = Duration::from_secs(5);
 pub(crate) struct Introduction {
     cluster: u64,
     pub(crate) members: Vec<Member>,
-    /// For a proxy. Members of earlier releases neither send nor read it.
+    /// The revoked certificates, which a proxy needs. Members of earlier releases neither send nor read this
+    /// field.
     #[serde(default)]
     pub(crate) revoked: Vec<Revocation>,
 }
@@ -43,11 +44,11 @@ impl Introduction {
     }
 }
 
-/// A cluster that this member belongs to, and has no state of yet.
+/// The cluster that this member has joined, before it has received the cluster's state.
 #[derive(Debug)]
 pub struct JoinedCluster {
     pub cluster: u64,
-    /// This member.
+    /// This member's ID.
     pub me: u64,
     pub members: Vec<Member>,
 }
@@ -62,9 +63,9 @@ pub enum JoinError {
     )]
     NotAdded {
         name: String,
-        /// Its peer URLs.
+        /// This member's peer URLs.
         urls: String,
-        /// The member that says so.
+        /// The URL of the member that sent the member list.
         by: Url,
     },
     /// This member has run before, and has lost its data.
@@ -75,7 +76,7 @@ pub enum JoinError {
     )]
     HasRun {
         id: u64,
-        /// Its peer URLs.
+        /// This member's peer URLs.
         urls: String,
     },
     /// `--initial-cluster` names no other member.
@@ -85,10 +86,10 @@ pub enum JoinError {
     Alone,
 }
 
-/// Asks the members that `--initial-cluster` names, until one knows this one.
+/// Requests the member list from the members in `--initial-cluster`, until a list includes this member.
 ///
 /// # Errors
-/// [`JoinError`]: it must end.
+/// [`JoinError`]; the member must exit.
 pub async fn join(config: &Config, dialler: &Dialler) -> Result<JoinedCluster, JoinError> {
     let mine: Vec<&str> = config.own_peer_urls().iter().map(Url::text).collect();
     let others: Vec<Url> = config
@@ -164,7 +165,8 @@ async fn ask(url: &Url, dialler: &Dialler) -> Result<Introduction, LinkError> {
     }
 }
 
-/// The member with exactly these peer URLs, which are sorted; or else the one whose URLs resolve to the same addresses.
+/// Returns the member with exactly the peer URLs `urls`, which must be sorted, or else the member whose URLs
+/// resolve to the same addresses.
 async fn find<'a>(told: &'a Introduction, urls: &[Url]) -> Option<&'a Member> {
     let urls_of = |member: &Member| {
         let mut theirs: Vec<Url> = member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
@@ -175,7 +177,7 @@ async fn find<'a>(told: &'a Introduction, urls: &[Url]) -> Option<&'a Member> {
         return Some(member);
     }
     for member in &told.members {
-        // The name of a member that is down may be unknown.
+        // The host name of a member that is down may not resolve.
         if peer_urls::are_same(&urls_of(member), urls).await.unwrap_or(false) {
             return Some(member);
         }

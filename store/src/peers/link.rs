@@ -1,4 +1,5 @@
-//! Keeps a connection to each other member, with its [queue](super::send_queue), and opens another for each snapshot.
+//! Maintains the outgoing connection (the *link*) to each other member, with its [queue](super::send_queue),
+//! and opens a separate connection for each snapshot.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -22,10 +23,10 @@ use crate::shared::inputs::Input;
 use crate::storage::snapshot::Snapshot;
 use crate::wire::peer::LinkPurpose;
 
-/// After this time a link counts as stable, and its log messages are no longer throttled. It is longer than it takes to detect a silent
+/// After this time a link counts as stable, and its log messages are no longer throttled. It is longer than it takes to detect an unresponsive
 /// peer.
 const SETTLED: Duration = Duration::from_secs(10);
-/// Pause before the raft thread's queue is tried again.
+/// The delay before a retry when the raft thread's queue is full.
 const RETRY: Duration = Duration::from_millis(20);
 /// How often a link checks whether it needs a new connection.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,7 +39,7 @@ pub struct Peers {
     runtime: tokio::runtime::Handle,
     /// The snapshot that raft's messages refer to.
     parcel: Mutex<Option<Arc<OutgoingSnapshot>>>,
-    /// [`GIVE_UP`], except in tests.
+    /// How long a snapshot transfer may make no progress: [`TRANSFER_TIMEOUT`], except in tests.
     pub(super) give_up: Duration,
 }
 
@@ -110,7 +111,8 @@ impl Peers {
         match message.get_msg_type() {
             MessageType::MsgSnapshot => return self.send_snapshot(link, message),
             MessageType::MsgAppend => link.peer.stats.count_append_sent(),
-            // The answer brings it back. A heartbeat that confirms a read has a context already.
+            // The response echoes this timestamp, which gives the round-trip time. A heartbeat that confirms
+            // a read already has a context.
             MessageType::MsgHeartbeat if message.context.is_empty() => {
                 message.context = steady_ns().to_be_bytes().to_vec().into();
             }
@@ -129,7 +131,7 @@ impl Peers {
         self.free(old);
     }
 
-    /// Frees a snapshot, which takes a while for a large state, beside the thread that calls.
+    /// Drops a snapshot on a background thread, because freeing a large state takes a while.
     fn free(&self, parcel: Option<Arc<OutgoingSnapshot>>) {
         if let Some(parcel) = parcel {
             self.runtime.spawn_blocking(|| drop(parcel));
@@ -219,11 +221,12 @@ async fn keep_linked(peer: PeerLink, dialler: Dialler, queue: Arc<SendQueue>, in
     }
 }
 
-/// Moves a link to a new connection whenever either member's certificate is replaced. `shown_version` is that of our certificate on the
-/// present connection.
+/// Moves a link to a new connection whenever either member's certificate is replaced. `shown_version` is the
+/// version of the certificate that this member presented on the current connection.
 ///
-/// A connection is cut when the CA of its certificates is removed from the CA file. Raft does not resend a proposal that a follower has
-/// forwarded, so a client whose write is on that connection would time out. After a renewal nothing depends on the old CA.
+/// A connection is closed when the CA of its certificates is removed from the CA file. Raft does not resend a
+/// proposal that a follower has forwarded, so a client whose write is on that connection would time out.
+/// After the switch, the link no longer depends on the old CA.
 async fn keep_renewed(
     id: u64,
     urls: &[Url],
@@ -251,7 +254,8 @@ async fn keep_renewed(
     }
 }
 
-/// The log messages about a link, limited: a peer that accepts the hello and then closes would otherwise fill the log.
+/// Logs the events of a link with rate limiting. A peer that accepts the hello and then disconnects would
+/// otherwise flood the log.
 struct LinkLog {
     peer: String,
     throttle: LogThrottle<&'static str>,
@@ -267,7 +271,8 @@ impl LinkLog {
         said.is_some()
     }
 
-    /// Resets the throttle for a stable link, and logs the link unless [`LinkLog::log_link`] has (`told`).
+    /// Resets the throttle for a stable link, and logs the link unless [`LinkLog::log_link`] already did
+    /// (`was_logged`).
     fn log_lasting_link(&mut self, url: &Url, told: bool) {
         self.throttle.clear();
         if !told {
@@ -300,7 +305,7 @@ mod tests {
             log.log_fault(at, "lost the link to peer", &url, &LinkError::End);
         }
         assert_eq!((told.times("linked to peer"), told.times("lost the link")), (1, 1));
-        // The last that the log says must be how it is.
+        // The last log line must reflect the current state of the link.
         let last = log.log_link(start + Duration::from_secs(5), &url);
         log.log_lasting_link(&url, last);
         assert_eq!(told.times("linked to peer"), 2);

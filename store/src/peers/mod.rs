@@ -1,23 +1,24 @@
-//! Links to the other members: one task for each member that this one dials, one for each connection that comes in.
+//! The transport between members. One task maintains the outgoing connection (the *link*) to each peer, and
+//! one task serves each incoming connection.
 //!
 //! Sending never blocks. Each peer has a bounded queue; when it is full or the link is down, messages are dropped and
 //! raft is told. The protocol is in [`crate::wire::peer`].
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `dial` | connects: TCP, TLS, hello, verdict |
+//! | `dial` | opens a connection: TCP, TLS, the hello and its reply |
 //! | `link` | keeps a connection to each member, and logs when that fails |
-//! | `send_queue` | queues messages for one peer; the raft thread writes them, a task what does not go at once |
-//! | `split` | cuts large appends into several messages (pure) |
+//! | `send_queue` | queues messages for one peer; the raft thread writes them, and a task takes over if that would block |
+//! | `split` | splits large appends into several messages |
 //! | `accept` | accepts connections and reads their messages |
-//! | `handshakes` | limits connections that have not said hello (pure) |
+//! | `handshakes` | limits connections that have not sent their hello yet |
 //! | `inbox` | passes messages to the raft thread, within a memory limit |
 //! | `frames` | reads and writes frames |
-//! | `table` | the other members, as the list of members has them |
-//! | `join` | asks a running cluster who belongs to it |
+//! | `table` | keeps the per-peer state in sync with the member list |
+//! | `join` | fetches the member list from a running cluster |
 //! | `send`, `receive` | transfer snapshots, each on its own connection |
 //! | `spool` | keeps a snapshot on disk while it arrives |
-//! | `fresh` | asks the others whether a member without a raft log may start |
+//! | `first_start` | asks the others whether a member without a raft log may start |
 
 mod accept;
 mod dial;
@@ -52,15 +53,15 @@ pub use link::{Peers, send_reliably};
 pub use spool::Spool;
 pub use table::PeerTable;
 
-/// Time for connecting, the handshake and the hello, on either side.
+/// The timeout for connecting, the TLS handshake and the hello together, on either side.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause after a failed attempt.
+/// The delay after a failed connection attempt.
 const REDIAL: Duration = Duration::from_millis(250);
-/// A link that takes or gives nothing for that long is given up.
+/// A connection is closed when a read or a write makes no progress for this long.
 const SILENCE: Duration = Duration::from_secs(5);
-/// A link without other traffic says that often that it is alive.
+/// The interval between keep-alive frames on an idle connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// A snapshot transfer must make progress within this time.
 const STALL: Duration = Duration::from_secs(10);
-/// Bytes gathered before a write, and read at once.
+/// The size of the write and read buffers, in bytes.
 const WRITE_BUFFER: usize = 64 * 1024;

@@ -1,4 +1,5 @@
-//! Receives a snapshot: writes it to the spool, checks and reads it, and only then passes it to raft.
+//! Receives a snapshot from the leader: writes it to the [spool](super::spool) file, verifies and loads it,
+//! and only then passes it to raft.
 //!
 //! One transfer at a time uses the spool. A later one replaces it unless its term is older, because a sender dials
 //! again when its last connection broke, which this side may not have noticed yet.
@@ -29,10 +30,10 @@ pub(super) struct SnapshotReceiver {
     current: Mutex<Option<LastTransfer>>,
 }
 
-/// The transfer that came last.
+/// The most recent transfer.
 struct LastTransfer {
     term: u64,
-    /// Notified when it must end.
+    /// Notified when a newer transfer supersedes this one.
     stop: Arc<Notify>,
 }
 
@@ -61,17 +62,18 @@ impl From<SpoolError> for FailedTransfer {
 }
 
 impl SnapshotReceiver {
-    /// Snapshots go through `spool`.
+    /// Creates a receiver that stores incoming snapshots in `spool`.
     pub(super) fn new(spool: Spool) -> SnapshotReceiver {
         SnapshotReceiver { spool: Arc::new(tokio::sync::Mutex::new(spool)), current: Mutex::default() }
     }
 
-    /// Takes the place of the transfer before.
+    /// Registers a new transfer and cancels the previous one, unless that has a newer term. Returns the
+    /// signal that cancels the new transfer.
     fn enter(&self, term: u64) -> Result<Arc<Notify>, FailedTransfer> {
         let mut current = self.current.lock();
         if let Some(before) = &*current {
             if before.term > term {
-                let why = LinkError::Refused("it brings a snapshot of a term that is over");
+                let why = LinkError::Refused("it offers a snapshot from an outdated term");
                 return Err(FailedTransfer(why, SnapshotRefusal::OldTerm));
             }
             before.stop.notify_one();
@@ -81,10 +83,10 @@ impl SnapshotReceiver {
         Ok(stop)
     }
 
-    /// Takes the snapshot that comes on `stream` from member `sender`, and brings it to the raft thread.
+    /// Receives the snapshot that member `sender` sends on `stream`, and passes it to the raft thread.
     ///
     /// # Errors
-    /// [`LinkError`], which the sender has been told.
+    /// [`LinkError`]. A refused transfer is also reported to the sender.
     pub(super) async fn receive(
         &self,
         stream: impl PeerStream,
@@ -105,7 +107,7 @@ impl SnapshotReceiver {
                 Ok(into.shutdown().await?)
             }
             Err(FailedTransfer(error, refusal)) => {
-                // The sender may be gone.
+                // The sender may have disconnected.
                 let _ = send_frame(&mut into, PeerFrameKind::Refused, &[&[refusal.code()]]).await;
                 let _ = into.shutdown().await;
                 Err(error)
@@ -130,21 +132,23 @@ impl SnapshotReceiver {
                 restored = self.fill(id, from, have) => restored,
                 told = &mut tell => return Err(FailedTransfer(told.err().unwrap_or(LinkError::End), SnapshotRefusal::Damaged)),
             };
-            // Waits for its end, because another frame follows and must not cut into what it is writing.
+            // Wait for the reporter to finish, so that the next frame is not written into the middle of its
+            // last one.
             let _ = tell.await;
             restored
         };
         let restored = tokio::select! {
             restored = take => restored?,
             () = stop.notified() => {
-                let why = LinkError::Refused("another connection has brought a snapshot since");
+                let why = LinkError::Refused("a newer snapshot transfer has superseded this one");
                 return Err(FailedTransfer(why, SnapshotRefusal::Superseded));
             }
         };
         Ok(Arrived { message, restored })
     }
 
-    /// Takes chunks until all are there, and reads the state.
+    /// Writes chunks to the spool until the snapshot is complete, and then loads the state. Publishes the
+    /// number of received bytes in `have`.
     async fn fill(
         &self,
         id: SnapshotId,
@@ -172,7 +176,7 @@ impl SnapshotReceiver {
                 | PeerFrameKind::Done
                 | PeerFrameKind::Refused
                 | PeerFrameKind::Members => {
-                    return Err(gone(LinkError::Refused("it sent something else during a snapshot")));
+                    return Err(gone(LinkError::Refused("it sent an unexpected frame during a snapshot")));
                 }
             }
         }
@@ -180,7 +184,8 @@ impl SnapshotReceiver {
     }
 }
 
-/// Checks that an offer is for this member, and returns it.
+/// Decodes and validates the offer that starts a transfer. Returns its raft message and the ID of the
+/// snapshot.
 fn check(
     (kind, body): (PeerFrameKind, Vec<u8>),
     sender: u64,
@@ -188,7 +193,7 @@ fn check(
 ) -> Result<(Message, SnapshotId), FailedTransfer> {
     let refuse = |why| FailedTransfer(LinkError::Refused(why), SnapshotRefusal::Damaged);
     if kind != PeerFrameKind::Offer {
-        return Err(refuse("it brings a snapshot without saying which"));
+        return Err(refuse("it started a snapshot transfer without an offer"));
     }
     let Offer { id, message } = Offer::decode(&body)?;
     let message = raft_message::decode(&message)
@@ -199,18 +204,18 @@ fn check(
     }
     let is_of = (meta.index, meta.term) == (id.index, id.term) && id.index > 0;
     if message.get_msg_type() != MessageType::MsgSnapshot || !is_of {
-        return Err(refuse("it offers a snapshot with another message"));
+        return Err(refuse("its snapshot offer does not match the raft message"));
     }
     if message.term < shared.leadership.borrow().0.term {
         return Err(FailedTransfer(
-            LinkError::Refused("it brings a snapshot of a term that is over"),
+            LinkError::Refused("it offers a snapshot from an outdated term"),
             SnapshotRefusal::OldTerm,
         ));
     }
     Ok((message, id))
 }
 
-/// Reports to the sender how much has arrived, when that grows and every second.
+/// Reports the number of received bytes to the sender, whenever it grows and at least once a second.
 async fn tell(
     into: &mut (impl AsyncWrite + Unpin),
     mut have: watch::Receiver<Option<u64>>,

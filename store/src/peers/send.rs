@@ -1,9 +1,9 @@
 //! Sends a snapshot on its own connection, so that heartbeats do not wait behind it.
 //!
-//! The bytes are encoded while they are sent, from a frozen state ([`Snapshot`]): a transfer holds a few chunks in
-//! memory, however large the state is and however many followers want it. A broken transfer resumes where the receiver
-//! stands, as long as it makes progress. Raft is told the outcome in every case, because until then it sends that
-//! follower nothing else.
+//! The bytes are encoded while they are sent, from a frozen state ([`Snapshot`]). So a transfer holds only a
+//! few chunks in memory, however large the state is and however many followers need it. An interrupted
+//! transfer resumes at the receiver's offset, as long as it makes progress. The outcome is always reported to
+//! raft, which sends that follower nothing else until then.
 
 use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
@@ -27,10 +27,11 @@ use crate::wire::transfer::{
     CHUNK_BYTES, Offer, SnapshotChunk, SnapshotId, SnapshotRefusal, WINDOW_BYTES, Window, decode_have,
 };
 
-/// Chunks made ahead of the connection.
+/// The number of chunks that are encoded ahead of sending.
 const CHUNKS_AHEAD: usize = 4;
-/// A transfer that gets no further for that long, over all its connections, is given up. Raft asks for another one when
-/// the follower is heard of again, which goes on where this one ended if it is the same snapshot.
+/// A transfer fails if it makes no progress for this long, across all its connections. Raft requests another
+/// transfer when the follower responds again. If the snapshot is the same, that transfer resumes where this
+/// one stopped.
 pub(super) const GIVE_UP: Duration = Duration::from_secs(20);
 
 const _: () = assert!((CHUNKS_AHEAD * CHUNK_BYTES) as u64 <= WINDOW_BYTES);
@@ -52,7 +53,8 @@ impl OutgoingSnapshot {
         self.snapshot.applied().index
     }
 
-    /// Its length and checksum, computed by encoding it once without storing the bytes.
+    /// Returns the snapshot's ID. The first call computes the length and checksum by encoding the snapshot
+    /// without storing the bytes.
     async fn id(self: &Arc<Self>) -> Result<SnapshotId, LinkError> {
         let measure = || async {
             let parcel = Arc::clone(self);
@@ -106,9 +108,9 @@ impl Write for SizeAndSum {
     }
 }
 
-/// Cuts what is written into chunks.
+/// A writer that splits its input into chunks and sends them to a channel.
 struct Chunker {
-    /// Bytes still to be left out.
+    /// The number of bytes still to skip, because the receiver already has them.
     skip: u64,
     /// Where the next chunk begins.
     offset: u64,
@@ -140,16 +142,17 @@ impl Write for Chunker {
     }
 }
 
-/// The most that the receiver has had, and since when.
+/// The highest offset that the receiver has acknowledged, and when it first did so.
 struct ReceiverProgress {
     have: u64,
     at: Instant,
 }
 
-/// Sends a snapshot to a follower, over as many connections as it takes, until it gets no further for `give_up`.
+/// Sends a snapshot to a follower, and reconnects as needed until the transfer has made no progress for
+/// `transfer_timeout`.
 ///
 /// # Errors
-/// Why that was given up.
+/// The error of the last attempt.
 pub(super) async fn deliver(
     parcel: &Arc<OutgoingSnapshot>,
     message: &Message,
@@ -219,11 +222,11 @@ async fn attempt(
 /// The state that the sending and the receiving half of a connection share.
 struct SendWindow {
     window: Mutex<Window>,
-    /// Told when the window has opened.
+    /// Notified when the window has opened.
     opened: Notify,
 }
 
-/// Sends chunks while the window is open, and signs of life while it is not.
+/// Sends chunks while the window is open, and keep-alive frames while it is not.
 async fn speak(
     into: &mut (impl AsyncWrite + Unpin),
     flow: &SendWindow,
@@ -250,14 +253,14 @@ async fn speak(
             };
         };
         let chunk = SnapshotChunk { offset, data: &data };
-        // Before it is sent, as the answer may come at once.
+        // Record the chunk before sending it, because the acknowledgement may arrive at once.
         flow.window.lock().note_sent(data.len());
         send_frame(into, PeerFrameKind::Chunk, &[&chunk.head(), chunk.data]).await?;
         sent_to = Some(offset + data.len() as u64);
     }
 }
 
-/// Takes what the receiver says until it is done, and sees that it gets on.
+/// Reads the receiver's acknowledgements until it confirms the snapshot. Fails if the transfer stalls.
 async fn hear(
     from: &mut (impl AsyncRead + Unpin),
     flow: &SendWindow,

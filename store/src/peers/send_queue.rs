@@ -1,8 +1,8 @@
 //! The queue of messages to one peer.
 //!
-//! The raft thread writes to the connection itself as long as that takes data, because waking another thread would
-//! delay every message. What the connection does not take at once waits in a bounded queue, and the link's task writes
-//! it later.
+//! The raft thread writes directly to the connection as long as that does not block, because waking another
+//! thread would delay every message. The remaining messages wait in a bounded queue, and the link's task
+//! writes them later.
 
 use std::collections::VecDeque;
 use std::io;
@@ -24,16 +24,17 @@ use super::split::split;
 use super::{KEEP_ALIVE, SILENCE, WRITE_BUFFER};
 use crate::wire::peer::{FRAME_HEAD_BYTES, PeerFrameKind, frame_head};
 
-/// Messages that may wait for one peer.
+/// The maximum number of queued messages for one peer.
 pub(super) const QUEUE: usize = 4096;
-/// And the bytes of the entries in them, unless it is only one message.
+/// The maximum total size of the queued entries. A single message may exceed it.
 pub(super) const QUEUE_BYTES: usize = 64 << 20;
-/// The most bytes written under the lock, which the raft thread and the task share.
+/// The maximum number of bytes written under the lock, which the raft thread and the task share.
 const BATCH_BYTES: usize = 4 * WRITE_BUFFER;
 /// How often [`SendQueue::switch_to`] checks whether the old connection has taken its last frame.
 const SWITCH_RETRY: Duration = Duration::from_millis(5);
 
-/// The queue and connection to one peer. The raft thread sends on it; a task writes what does not go at once.
+/// The queue and connection to one peer. The raft thread writes without blocking, and the link's task writes
+/// the rest.
 #[derive(Default)]
 pub(super) struct SendQueue {
     inner: Mutex<SendQueueState>,
@@ -50,14 +51,14 @@ struct SendQueueState {
     queue: VecDeque<Message>,
     /// The size of the entries in the queue.
     queued_bytes: usize,
-    /// Messages as they are sent; the connection has taken those before `taken`.
+    /// The encoded frames. The bytes before `write_offset` have been written to the connection.
     frames: Vec<u8>,
     taken: usize,
     /// The connection accepts no data for now. Only the task writes until it does.
     blocked: bool,
     /// Bytes written to the connection since it was opened.
     total: u64,
-    /// [`SendQueue::sent`].
+    /// The counter that is shared with [`SendQueue::sent`].
     sent: Arc<AtomicU64>,
     /// The value of `total` at the last keep-alive check.
     seen: u64,
@@ -95,7 +96,7 @@ impl SendQueue {
         self.inner.lock().is_open()
     }
 
-    /// Writes what is queued, as far as the connection takes it at once. The task sees to the rest.
+    /// Writes as much of the queue as is possible without blocking, and wakes the link's task for the rest.
     pub(super) fn push(&self) {
         let mut inner = self.inner.lock();
         if inner.blocked || inner.fault.is_some() || inner.is_idle() {
@@ -151,7 +152,7 @@ impl SendQueue {
             }
             tokio::time::sleep(SWITCH_RETRY).await;
         };
-        // The task still waits for the old connection to close.
+        // Wake the task, which is still polling the old connection.
         self.wake.notify_one();
         let Some(mut old) = old else { return };
         // Closing a socket with unread data resets it, which discards what is not sent yet.
@@ -162,7 +163,7 @@ impl SendQueue {
         let _ = timeout(SILENCE, close).await;
     }
 
-    /// Writes what is queued, however long it takes, as long as the connection takes something all along.
+    /// Writes the whole queue. Times out only if the connection accepts no data for [`IO_TIMEOUT`].
     async fn drain(&self) -> Result<(), LinkError> {
         let mut total = self.inner.lock().total;
         loop {
@@ -179,7 +180,8 @@ impl SendQueue {
     }
 }
 
-/// Forgets the connection and what was queued for it when its task lets go of it.
+/// A guard that drops the connection and its queued messages when [`SendQueue::serve`] returns or is
+/// cancelled.
 struct Closed<'a>(&'a SendQueue);
 
 impl Drop for Closed<'_> {
@@ -206,8 +208,9 @@ impl SendQueueState {
         Ok(())
     }
 
-    /// Ready when the other side has closed the connection, as the kernel does for a member that was killed. What is written
-    /// after that is lost without an error at first. The only thing that the peer sends here is a request to redial.
+    /// Completes when the peer has closed the connection, as the kernel does for a member that was killed.
+    /// The first writes after that would be lost without an error. Any data that the peer sends on this
+    /// connection is a request to reconnect.
     fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<LinkError> {
         let mut room = [0; 64];
         while let Some(stream) = &mut self.stream {
@@ -221,7 +224,7 @@ impl SendQueueState {
         Poll::Pending
     }
 
-    /// Writes everything; pending when the connection takes no more for now.
+    /// Writes the whole queue. Returns `Pending` if the connection would block or the batch limit is reached.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), LinkError>> {
         if let Some(error) = self.fault.take() {
             return Poll::Ready(Err(error));

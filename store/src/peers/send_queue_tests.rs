@@ -1,4 +1,4 @@
-//! The queue to a peer, over a pipe of limited length, on virtual time.
+//! Tests the send queue of a peer link over an in-memory pipe of limited capacity, on virtual time.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::sync::Arc;
@@ -23,7 +23,7 @@ struct TestQueue {
     far: DuplexStream,
 }
 
-/// The pipe holds so many bytes. What is sent from now on is sent.
+/// Returns a queue that is already connected to a pipe with a capacity of `pipe` bytes.
 async fn stage(pipe: usize) -> TestQueue {
     let (near, far) = duplex(pipe);
     let queue = Arc::<SendQueue>::default();
@@ -34,7 +34,7 @@ async fn stage(pipe: usize) -> TestQueue {
 }
 
 impl TestQueue {
-    /// As the raft thread sends.
+    /// Queues and flushes a message, as the raft thread does.
     fn send(&self, message: Message) -> bool {
         let fits = self.queue.enqueue(message);
         self.queue.push();
@@ -52,7 +52,7 @@ impl TestQueue {
     }
 }
 
-/// A message of this term with an entry of so many bytes.
+/// Returns an append message of `term` with one entry of `bytes` bytes.
 fn message(term: u64, bytes: usize) -> Message {
     let mut message = Message { term, index: 1, ..Message::default() };
     message.set_msg_type(MessageType::MsgAppend);
@@ -63,7 +63,7 @@ fn message(term: u64, bytes: usize) -> Message {
 #[tokio::test(start_paused = true)]
 async fn what_the_connection_takes_is_on_its_way_at_once() {
     let mut stage = stage(1 << 10).await;
-    // Two in one go; the task has had no chance to run since.
+    // Flush two messages together, without letting the task run.
     assert!(stage.queue.enqueue(message(1, 10)) && stage.send(message(2, 10)));
     stage.task.abort();
     let mut arrived = Vec::new();
@@ -76,7 +76,7 @@ async fn what_the_connection_takes_is_on_its_way_at_once() {
 async fn what_it_does_not_take_follows_in_order() {
     let mut stage = stage(64).await;
     for term in 1..=300 {
-        // Some larger than all that is written at one go, some that are cut.
+        // Some messages are larger than one write batch, and so are written in pieces.
         assert!(stage.send(message(term, if term % 100 == 0 { 3 << 20 } else { 100 })));
         if term % 7 == 0 {
             tokio::task::yield_now().await;
@@ -89,7 +89,7 @@ async fn what_it_does_not_take_follows_in_order() {
             (term, if term % 100 == 0 { 3 << 20 } else { 100 })
         );
     }
-    // It is free again: no task is needed.
+    // The connection is no longer blocked, so sending works without the task.
     assert!(stage.send(message(301, 1)));
     stage.task.abort();
     assert_eq!(stage.next().await.term, 301);
@@ -99,12 +99,15 @@ async fn what_it_does_not_take_follows_in_order() {
 async fn what_waits_is_bounded() {
     let many = stage(64).await;
     let taken = (0..2 * QUEUE).take_while(|_| many.send(message(1, 1))).count();
-    assert!((QUEUE..QUEUE + QUEUE / 2).contains(&taken), "{taken}: some are made ready for the connection");
+    assert!(
+        (QUEUE..QUEUE + QUEUE / 2).contains(&taken),
+        "{taken}: some messages are already in the write buffer"
+    );
 
     let large = stage(64).await;
     let taken = (0..1000).take_while(|_| large.send(message(1, 1 << 20))).count();
     assert!((QUEUE_BYTES >> 20..=(QUEUE_BYTES >> 20) + 1).contains(&taken), "{taken}");
-    // One that is larger than everything goes when nothing else waits.
+    // A message that exceeds the limit is accepted if the queue is empty.
     let single = stage(64).await;
     assert!(single.send(message(1, QUEUE_BYTES + 1)));
 }
@@ -122,7 +125,7 @@ async fn nothing_is_kept_without_a_connection() {
     tokio::task::yield_now().await;
     queue.enqueue(message(2, 0));
     queue.push();
-    // Both what was before and what comes after the connection.
+    // Messages are dropped both before the connection opens and after it closes.
     task.abort();
     let _ = task.await;
     assert!(queue.enqueue(message(3, 0)));
@@ -150,7 +153,7 @@ async fn a_quiet_link_says_that_it_is_alive_and_a_busy_one_need_not() {
     }
 }
 
-/// However much it has to take, a peer has time as long as it takes something.
+/// A peer does not time out while it keeps reading, however much data is queued.
 #[tokio::test(start_paused = true)]
 async fn who_takes_nothing_is_given_up_and_who_takes_little_is_not() {
     let mut slow = stage(64).await;
@@ -168,7 +171,7 @@ async fn who_takes_nothing_is_given_up_and_who_takes_little_is_not() {
     assert!(!slow.task.is_finished());
 }
 
-/// A member that was killed: what is sent to it would be lost, so nothing is.
+/// Messages to a member that was killed would be lost, so the queue must notice the close without sending.
 #[tokio::test(start_paused = true)]
 async fn a_connection_that_the_peer_closes_is_given_up_before_anything_is_sent() {
     let TestQueue { queue, task, far } = stage(64).await;
@@ -183,12 +186,12 @@ async fn a_connection_that_the_peer_closes_is_given_up_before_anything_is_sent()
 async fn a_broken_connection_ends_the_service() {
     let TestQueue { queue, task, far } = stage(64).await;
     drop(far);
-    // Found by whoever sends, and told to the task, unless that one is faster.
+    // The sender detects the error and passes it to the task, unless the task detects it first.
     assert!(queue.enqueue(message(1, 1)));
     queue.push();
     let error = timeout(PATIENCE, task).await.unwrap().unwrap();
     assert!(matches!(error, LinkError::Io(_) | LinkError::End), "{error}");
-    assert!(queue.enqueue(message(2, 1)), "thrown away");
+    assert!(queue.enqueue(message(2, 1)), "the message is silently dropped");
 }
 
 #[tokio::test(start_paused = true)]

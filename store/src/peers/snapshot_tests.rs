@@ -1,4 +1,5 @@
-//! Snapshots over real sockets without TLS, through a relay that can damage and cut them.
+//! Tests snapshot transfers over real sockets without TLS, through a relay that can corrupt, stall or close
+//! the connection.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::net::SocketAddr;
@@ -25,20 +26,21 @@ use crate::state_machine::Machine;
 use crate::state_machine::membership::{Member, Membership};
 use crate::storage::checkpoint::MemberIdentity;
 
-/// For the tests in which a transfer must be given up: time for several attempts.
+/// The timeout for the tests in which a transfer must fail. It allows for several attempts.
 const GIVE_UP: Duration = Duration::from_secs(2);
-/// What precedes the first chunk on a connection: hello and offer.
+/// The size of the hello and the offer, which precede the first chunk on a connection.
 const PREAMBLE_BYTES: u64 = 150;
 
-/// What a relay does to the connections, one after the other; the last holds for all others.
+/// The fault that the relay injects into one connection. The last fault of a list also applies to all later
+/// connections.
 #[derive(Clone, Copy)]
 enum RelayFault {
     Passes,
-    /// Cuts the connection after so many bytes from the sender.
+    /// Closes the connection after this many bytes from the sender.
     Cuts(u64),
-    /// Turns a bit of the byte at this place.
+    /// Flips a bit in the byte at this offset.
     Damages(u64),
-    /// Takes nothing more after so many bytes, and says nothing.
+    /// Stops reading after this many bytes, without closing the connection.
     Stalls(u64),
 }
 
@@ -152,7 +154,7 @@ async fn pass(from: TcpStream, into: TcpStream, what: RelayFault, count: Arc<Ato
         }
         count.fetch_add(got as u64, Ordering::Relaxed);
     }
-    // What was passed on arrives before the end does.
+    // Shut down gracefully, so that the forwarded data arrives before the close.
     let _ = into_write.shutdown().await;
     let _ = back.await;
 }
@@ -215,7 +217,7 @@ async fn a_broken_transfer_goes_on_where_it_was() {
     let passed = stage.passed();
     assert_eq!(passed.len(), 3);
     let again = passed.iter().sum::<u64>() - total;
-    // At most the chunk that was cut, twice, and what goes around the chunks.
+    // The overhead is at most the interrupted chunk of each of the two faults, plus the framing.
     assert!(
         again < 2 * 131_072 + 2 * 16_384 + 3 * PREAMBLE_BYTES + 1_000,
         "{again} bytes were sent twice: {passed:?}"
@@ -231,7 +233,7 @@ async fn a_damaged_chunk_is_sent_again() {
     assert_eq!(passed.len(), 2, "refused once");
     assert!(
         passed[1] < stage.machine.snapshot().len() as u64,
-        "what was sound is not sent again: {passed:?}"
+        "intact chunks are not sent again: {passed:?}"
     );
 }
 
@@ -242,7 +244,7 @@ async fn a_receiver_that_is_gone_is_reported_so_that_raft_goes_on() {
     stage.send(3);
     assert!(!stage.reported().await);
     assert!(!stage.inputs.try_iter().any(|input| matches!(input, Input::Snapshot(_))));
-    // And what it had is still there for the next attempt, but the relay lets nothing through.
+    // The receiver keeps its partial snapshot for the next attempt, but the relay forwards nothing.
     stage.send(3);
     assert!(!stage.reported().await);
 }
@@ -278,7 +280,10 @@ async fn a_later_transfer_takes_the_place_of_one_that_hangs() {
     let arrived = stage.arrived().await;
     assert_eq!(arrived.message.term, 4);
     assert!(stage.reported().await);
-    assert!(stage.passed()[1] < stage.machine.snapshot().len() as u64, "it goes on where the other one was");
+    assert!(
+        stage.passed()[1] < stage.machine.snapshot().len() as u64,
+        "the new transfer resumes the stalled one"
+    );
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Cuts a large append into several messages. Pure.
+//! Splits a large raft append message into several before it is sent to a peer. This module performs no I/O.
 //!
 //! raft puts all entries that one round adds for a follower into one message of any size. A frame has a maximum size,
 //! and messages behind it in the queue should not wait for tens of megabytes. To raft the parts are separate appends in
@@ -7,10 +7,10 @@
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
 
-/// Entries in one message, unless a single one is larger.
+/// The maximum total size of the entries in one message. A single entry may exceed it.
 const MAX_ENTRY_BYTES: usize = 1 << 20;
 
-/// The message, or several that say the same.
+/// Splits a large append into consecutive appends. Returns any other message unchanged.
 pub(super) fn split(mut message: Message) -> Vec<Message> {
     if message.get_msg_type() != MessageType::MsgAppend || bytes(&message.entries) <= MAX_ENTRY_BYTES {
         return vec![message];

@@ -1,13 +1,15 @@
-//! The file in which a snapshot arrives, in `member/snap-in` in the data directory.
+//! Stores an incoming snapshot in a file under `member/snap-in` in the data directory, so that an interrupted
+//! transfer can resume.
 //!
 //! ```text
 //! name   = INDEX-TERM-TOTAL-CRC.part      (hexadecimal: the snapshot's id)
 //! record = length:u32 offset:u64 crc:u32 data[length - 12]      repeated: the chunks as they came
 //! ```
 //!
-//! The file only saves sending data twice. It is not synced; at every start it is read up to the first damaged record.
-//! There is at most one, slightly larger than the snapshot that was offered, and it is deleted when the state has been
-//! read from it. The records of the v3 keyspace go from there to a directory of their own, beside that of the keyspace in use.
+//! The file only avoids sending data twice, so it is not synced. When a transfer resumes, the file is read up
+//! to the first damaged record. There is at most one file, slightly larger than the offered snapshot, and it
+//! is deleted once the state has been loaded from it. Loading writes the records of the v3 keyspace to a new
+//! directory next to that of the live keyspace.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
@@ -32,15 +34,18 @@ use crate::wire::transfer::{
 #[derive(Debug)]
 pub struct Spool {
     dir: PathBuf,
-    /// The free disk space that a snapshot needs, in percent of its size: more than [`USUAL_PERCENT`] once one did not fit, so that
-    /// the next is refused before it has been sent.
+    /// The free disk space that a snapshot needs, in percent of its size. It is raised above
+    /// [`DEFAULT_NEEDED_PERCENT`] after a snapshot did not fit, so that the next one is refused before it is
+    /// sent.
     needed_percent: u64,
     /// Where the records of v3 keyspaces go; `None` leaves them in memory.
     keyspaces: Option<KeyspaceDirs>,
 }
 
-/// A v3 keyspace is written to its own files before the file of the snapshot goes. The image of the v2 keys takes 107 to 255 percent of
-/// their part, and more for small values: [`ArrivingSnapshot::finish`] knows that exactly.
+/// The initial estimate of the free disk space that a snapshot needs, in percent of its size. The v3 keyspace
+/// is written to its own files before the spool file is deleted. The checkpoint of the v2 keys takes 107 to
+/// 255 percent of their size in the snapshot, and more for small values; [`ArrivingSnapshot::finish`] checks
+/// the exact amount.
 const USUAL_PERCENT: u64 = 200;
 
 /// Why a snapshot cannot be stored or used.
@@ -49,8 +54,7 @@ pub(super) enum SpoolError {
     #[error("{path}: {source}", path = path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error(
-        "{dir} has {free} bytes left, and a snapshot of {total} bytes needs {needed}, for itself, the image of the state \
-         that is read from it, and the log",
+        "{dir} has {free} bytes left, and a snapshot of {total} bytes needs {needed}, for itself, the checkpoint that is created from it, and the raft log",
         dir = dir.display()
     )]
     NoRoom { dir: PathBuf, free: u64, total: u64, needed: u64 },
@@ -65,11 +69,11 @@ pub(super) enum SpoolError {
 }
 
 impl Spool {
-    /// Makes the directory, and removes from it what is of no use: everything but the newest beginning of a snapshot
-    /// that would bring the state beyond `applied`.
+    /// Creates the directory if needed, and deletes all files in it except the newest partial snapshot whose
+    /// index is above `applied`.
     ///
     /// # Errors
-    /// What the file system says.
+    /// Any error of the file system.
     pub fn open(dir: &Path, applied: u64) -> io::Result<Spool> {
         fs::create_dir_all(dir)?;
         let mut kept: Option<SnapshotId> = None;
@@ -88,7 +92,8 @@ impl Spool {
         Ok(Spool { dir: dir.to_owned(), needed_percent: USUAL_PERCENT, keyspaces: None })
     }
 
-    /// Keeps the records of v3 keyspaces there.
+    /// Makes the spool write the v3 records of a snapshot to a directory in `keyspaces`, instead of keeping
+    /// them in memory.
     #[must_use]
     pub fn with_keyspaces(self, keyspaces: KeyspaceDirs) -> Spool {
         Spool { keyspaces: Some(keyspaces), ..self }
@@ -99,7 +104,7 @@ impl Spool {
         self.dir.join(name(id))
     }
 
-    /// Forgets every snapshot but this one.
+    /// Deletes the files of all snapshots except `id`.
     fn clear_others(&self, id: SnapshotId) -> io::Result<()> {
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
@@ -124,7 +129,7 @@ fn parse_name(text: &str) -> Option<SnapshotId> {
     (name(id) == text).then_some(id)
 }
 
-/// A snapshot that is arriving. It holds the spool.
+/// A snapshot that is being received. It holds the lock on the spool.
 #[derive(Debug)]
 pub(super) struct ArrivingSnapshot {
     incoming: Incoming,
@@ -134,7 +139,7 @@ pub(super) struct ArrivingSnapshot {
 }
 
 impl ArrivingSnapshot {
-    /// Goes on with what is there of this snapshot, or begins it.
+    /// Resumes the snapshot `id` from its partial file, or starts a new file.
     ///
     /// # Errors
     /// [`SpoolError::Io`] or [`SpoolError::NoRoom`].
@@ -160,12 +165,13 @@ impl ArrivingSnapshot {
         }
     }
 
-    /// How much of it has arrived.
+    /// Returns the progress of the transfer.
     pub(super) fn incoming(&self) -> &Incoming {
         &self.incoming
     }
 
-    /// Reads what was kept, up to the first record that is cut or damaged. Returns where that begins.
+    /// Reads the existing file up to the first truncated or damaged record. Returns the length of the valid
+    /// part.
     fn scan(&mut self) -> io::Result<u64> {
         let mut records = FileRecords { file: BufReader::new(&self.file), record: Vec::new() };
         let (mut incoming, mut end) = (self.incoming.clone(), 0);
@@ -179,14 +185,15 @@ impl ArrivingSnapshot {
         Ok(end)
     }
 
-    /// A full disk would stop the raft log: better not to begin.
+    /// Checks that the rest of the snapshot fits on the disk, because a full disk would stop the raft log.
     fn check_begin(&self) -> Result<(), SpoolError> {
         let needed = (self.incoming.id().total / 100).saturating_mul(self.spool.needed_percent);
         self.check_room(needed.saturating_sub(self.incoming.have()))
     }
 
-    /// The log has filled the disk meanwhile, or the values are smaller than was thought: an install would have to wait,
-    /// and this member with it.
+    /// Checks that the checkpoint of the received state fits on the disk. The log may have grown during the
+    /// transfer, or the values may be smaller than estimated. Without enough space, the installation would
+    /// wait and block this member.
     fn check_install(&mut self, restored: &ReceivedState) -> Result<(), SpoolError> {
         // The v3 keyspace is on the disk already.
         let there = restored.archive.as_ref().map_or(0, |archive| archive.usage().size);
@@ -207,10 +214,10 @@ impl ArrivingSnapshot {
         Err(SpoolError::NoRoom { dir: self.spool.dir.clone(), free, total: self.incoming.id().total, needed })
     }
 
-    /// Takes the body of a chunk.
+    /// Verifies the body of a chunk frame, and appends it to the file.
     ///
     /// # Errors
-    /// [`SpoolError`]. A damaged chunk leaves what was there; after anything else the file is gone.
+    /// [`SpoolError`]. An invalid chunk leaves the file unchanged. After any other error the file is deleted.
     pub(super) fn take(&mut self, body: &[u8]) -> Result<(), SpoolError> {
         let chunk = SnapshotChunk::decode(body)?;
         if let Err(error) = self.incoming.take(&chunk) {
@@ -228,10 +235,11 @@ impl ArrivingSnapshot {
         })
     }
 
-    /// The state that has arrived, once all is there. The file is gone afterwards.
+    /// Loads the state from the complete snapshot, and deletes the file.
     ///
     /// # Errors
-    /// [`SpoolError`] if what came holds no state, or not the one that was offered, or if there is no room for its image.
+    /// [`SpoolError`] if the data is not a valid state or not the one that was offered, or if there is no
+    /// space for its checkpoint.
     pub(super) fn finish(mut self) -> Result<ReceivedState, SpoolError> {
         let read = self.read();
         self.remove();
@@ -309,6 +317,7 @@ impl RecordsTarget<'_> {
     }
 }
 
+/// Returns the writer for the v3 records, and creates it and its directory on first use.
 fn begun<'a>(
     home: &KeyspaceDirs,
     filler: &'a mut Option<ArchiveFiller>,
@@ -320,14 +329,14 @@ fn begun<'a>(
     }
 }
 
-/// The records of a file.
+/// A reader for the records of a spool file.
 struct FileRecords<F> {
     file: F,
     record: Vec<u8>,
 }
 
 impl<F: Read> FileRecords<F> {
-    /// The next chunk; `None` at the end, or where there is no sound record.
+    /// Returns the next chunk, or `None` at the end of the file or at an invalid record.
     fn next(&mut self) -> io::Result<Option<SnapshotChunk<'_>>> {
         let mut length = [0; 4];
         match self.file.read_exact(&mut length) {
@@ -345,7 +354,7 @@ impl<F: Read> FileRecords<F> {
     }
 }
 
-/// What the records hold, one after the other.
+/// A reader for the concatenated data of all chunks in a spool file.
 struct Data<F> {
     records: FileRecords<F>,
     /// Bytes of the current record that have been read.

@@ -1,3 +1,4 @@
+//! Tests the spool file of incoming snapshots: resuming, damaged data, cleanup and full disks.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::sync::Arc;
@@ -40,7 +41,7 @@ fn body(bytes: &[u8], offset: u64) -> Vec<u8> {
     [&chunk.head()[..], data].concat()
 }
 
-/// What a start of the member finds.
+/// Opens the spool as a restarted member would, and begins or resumes the snapshot `id`.
 fn begin(dir: &Path, id: SnapshotId) -> Result<ArrivingSnapshot, SpoolError> {
     let spool = Arc::new(Mutex::new(Spool::open(dir, 0).unwrap()));
     ArrivingSnapshot::begin(spool.try_lock_owned().unwrap(), id)
@@ -59,8 +60,8 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// Whatever a crash leaves of the file, and whichever bit is turned in it: it goes on with the sound beginning, and
-    /// the state is the one that was sent.
+    /// Wherever a crash truncates the file, and whichever byte is corrupted, the transfer resumes after the
+    /// valid prefix and yields the state that was sent.
     #[test]
     fn it_goes_on_after_a_crash(stop in any::<prop::sample::Index>(), cut in any::<prop::sample::Index>(), turned in prop::option::of(any::<prop::sample::Index>())) {
         let machine = machine(40, 200);
@@ -87,7 +88,7 @@ proptest! {
         }
         take_until(&mut arriving, &bytes, id.total);
         prop_assert_eq!(arriving.finish().unwrap().machine.snapshot(), bytes);
-        prop_assert!(files(dir.path()).is_empty(), "what has been read is removed");
+        prop_assert!(files(dir.path()).is_empty(), "the file is deleted after loading");
     }
 }
 
@@ -146,13 +147,13 @@ fn there_is_at_most_one_file() {
     take_until(&mut arriving, &bytes, 1000);
     drop(arriving);
     drop(begin(dir.path(), newer).unwrap());
-    assert_eq!(files(dir.path()), [dir.path().join(name(newer))], "the other one goes when another is begun");
+    assert_eq!(files(dir.path()), [dir.path().join(name(newer))], "a new transfer deletes the old file");
     fs::write(dir.path().join(name(older)), b"x").unwrap();
     fs::write(dir.path().join("else"), b"x").unwrap();
     Spool::open(dir.path(), 0).unwrap();
-    assert_eq!(files(dir.path()), [dir.path().join(name(newer))], "and the newest is kept at a start");
+    assert_eq!(files(dir.path()), [dir.path().join(name(newer))], "the newest file is kept at startup");
     Spool::open(dir.path(), newer.index).unwrap();
-    assert!(files(dir.path()).is_empty(), "unless the state is as new");
+    assert!(files(dir.path()).is_empty(), "a snapshot that is not ahead of the state is deleted");
 }
 
 #[test]
@@ -164,8 +165,9 @@ fn a_snapshot_for_which_there_is_no_room_is_not_begun() {
     assert!(files(dir.path()).is_empty());
 }
 
-/// The disk fills while a snapshot of small values arrives, whose image takes five times as much: it is refused before raft
-/// hears of it, and the next before it is sent, until there is room. The disk is a small tmpfs, which takes root.
+/// The disk fills up during the transfer of a snapshot with small values, whose checkpoint is five times as
+/// large. The snapshot is refused before raft sees it, and later ones are refused before they are sent, until
+/// space is freed. The disk is a small tmpfs, which requires root.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn a_snapshot_whose_image_has_no_room_is_refused() {
@@ -184,9 +186,9 @@ fn a_snapshot_whose_image_has_no_room_is_refused() {
         fs::write(&ballast, vec![1; usize::try_from(free - left).unwrap()]).unwrap();
         let error = arriving.finish().unwrap_err();
         assert!(matches!(error, SpoolError::NoRoom { .. }), "{error}");
-        assert!(files(&dir).is_empty(), "the log has the room");
+        assert!(files(&dir).is_empty(), "the space is freed for the log");
         let error = begin().unwrap_err();
-        assert!(matches!(error, SpoolError::NoRoom { .. }), "it is known now: {error}");
+        assert!(matches!(error, SpoolError::NoRoom { .. }), "the estimate has been raised: {error}");
         fs::remove_file(ballast).unwrap();
         let mut arriving = begin().unwrap();
         take_until(&mut arriving, &bytes, id.total);
@@ -194,7 +196,8 @@ fn a_snapshot_whose_image_has_no_room_is_refused() {
     });
 }
 
-/// The records of the v3 keyspace go to a directory of their own, which is gone with them unless they are taken over.
+/// The records of the v3 keyspace are written to their own directory, which is deleted when they are dropped
+/// without being installed.
 #[test]
 fn a_v3_keyspace_arrives_on_disk() {
     use crate::keyspace::v3::request::{V3Op, V3Request};

@@ -1,4 +1,5 @@
-//! The other members, as their connections know them. The table follows the list of members.
+//! Keeps the per-peer state of the transport (counters, connection limits and addresses) in sync with the
+//! cluster's member list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,9 +15,11 @@ use crate::config::Url;
 use crate::shared::stats::PeerStats;
 use crate::state_machine::membership::Member;
 
-/// Connections that one member may have: its link, snapshots, and old ones whose end has not been noticed yet.
+/// The maximum number of incoming connections from one member. It allows for messages, snapshots, and dead
+/// connections that have not been detected yet.
 const MAX_PER_MEMBER: usize = 8;
 
+/// The connection state of all other members, by member ID.
 pub struct PeerTable {
     me: u64,
     peers: RwLock<BTreeMap<u64, Arc<PeerConnections>>>,
@@ -31,20 +34,20 @@ pub(super) struct PeerConnections {
 }
 
 impl PeerConnections {
-    /// Whether it is no member any more.
+    /// Returns whether the peer has been removed from the cluster.
     pub(super) fn has_left(&self) -> bool {
         self.has_left.load(Ordering::Relaxed)
     }
 }
 
 impl PeerTable {
-    /// For the member `me`, which knows of no others yet.
+    /// Creates an empty table for the member `me`.
     pub fn new(me: u64) -> PeerTable {
         let handshakes = Arc::new(Mutex::new(Handshakes::new(BTreeMap::new())));
         PeerTable { me, peers: RwLock::default(), handshakes }
     }
 
-    /// Takes over the list of members. Returns the links that it asks for.
+    /// Updates the table from the member list. Returns the peers that this member should connect to.
     pub fn follow(&self, members: &[Member]) -> Vec<PeerLink> {
         let others: Vec<&Member> = members.iter().filter(|member| member.id != self.me).collect();
         self.handshakes.lock().set_members(addresses(&others));
@@ -71,7 +74,7 @@ impl PeerTable {
         self.peers.read().get(&id).cloned()
     }
 
-    /// The counters of each.
+    /// Returns the ID and the counters of each peer.
     pub fn stats(&self) -> Vec<(u64, Arc<PeerStats>)> {
         self.peers.read().iter().map(|(id, peer)| (*id, Arc::clone(&peer.stats))).collect()
     }
@@ -88,7 +91,7 @@ fn urls(member: &Member) -> Vec<Url> {
     member.peer_urls.iter().filter_map(parse).collect()
 }
 
-/// Which members are at which address, by their peer URLs. A host name stands for no address here: what it resolves to may
+/// Maps the IP addresses in the peer URLs to member IDs. Host names are skipped, because their addresses may
 /// change.
 fn addresses(others: &[&Member]) -> BTreeMap<IpAddr, Vec<u64>> {
     let mut places: BTreeMap<IpAddr, Vec<u64>> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! Dialling and accepting over real sockets, without TLS.
+//! Tests dialling and accepting peer connections over real sockets, without TLS.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::net::SocketAddr;
@@ -24,10 +24,11 @@ use crate::state_machine::membership::{Member, Membership};
 use crate::storage::checkpoint::MemberIdentity;
 use crate::wire::peer::{Hello, HelloReply, LinkPurpose, PeerFrameKind, VERDICT_BYTES, frame_head};
 
-/// A step of the tests' clock, and the pause between two looks.
+/// One step of the tests' clock, which is also the polling interval.
 pub(super) const TICK: Duration = Duration::from_millis(5);
 
-/// Moves tokio's clock in steps from now on. A stall of the machine is one step, however long, so it ends none of a link's timeouts.
+/// Makes tokio's clock advance in fixed steps. A stall of the test machine counts as one step, however long
+/// it lasts, so it triggers none of a link's timeouts.
 pub(super) fn hide_stalls() {
     tokio::time::pause();
     tokio::spawn(async {
@@ -40,7 +41,7 @@ pub(super) fn hide_stalls() {
     });
 }
 
-/// A cluster on paper: the first member listens, the others dial.
+/// The first member of a fake cluster. It accepts connections, and the tests dial it as the other members.
 struct ListeningMember {
     shared: Arc<SharedState>,
     inputs: Receiver<Input>,
@@ -50,12 +51,12 @@ struct ListeningMember {
     _dir: tempfile::TempDir,
 }
 
-/// Members at `hosts`, the first of which accepts on a free port of the loopback address.
+/// Starts a member that listens on a free loopback port, in a cluster whose other members are at `hosts`.
 async fn stage(hosts: &[&str]) -> ListeningMember {
     stage_with_room(hosts, inbox::MAX_BYTES).await
 }
 
-/// The same, with room for so many bytes of messages that have not been dealt with.
+/// Like [`setup`], with a memory budget of `bytes` for unprocessed messages.
 async fn stage_with_room(hosts: &[&str], bytes: usize) -> ListeningMember {
     hide_stalls();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -96,7 +97,7 @@ impl ListeningMember {
         dial(link.id, &link.urls, &self.dialler(n), purpose).await.map(|(stream, _)| stream).map_err(|e| e.1)
     }
 
-    /// Messages of another member that were not passed on.
+    /// Returns how many messages of member `n` were refused or dropped.
     fn refusals(&self, n: usize) -> u64 {
         self.members.get(self.ids[n]).unwrap().stats.refusals()
     }
@@ -135,7 +136,7 @@ async fn a_new_member_is_welcome_until_it_has_published_itself() {
     assert!(stage.dial(2, true).await.is_ok(), "another one is not affected");
 }
 
-/// The membership may lag behind: that a member came with a log is remembered without it.
+/// The member list may lag behind, so the acceptor itself remembers which members have connected with a log.
 #[tokio::test]
 async fn a_member_that_came_with_a_log_cannot_come_back_without() {
     let stage = stage(&["192.0.2.2:1"]).await;
@@ -165,13 +166,13 @@ async fn it_waits_for_members_that_are_not_there_yet() {
         stats: Arc::default(),
     };
     let dialler = stage.dialler(1);
-    // One of two others is enough for three, but not if it is the one that is absent.
+    // In a cluster of three, one reachable peer is enough. An unreachable peer alone is not.
     timeout(PATIENCE, until_welcome(&[stage.link(), absent.clone()], &dialler)).await.unwrap().unwrap();
     let alone = timeout(wait::SILENCE, until_welcome(&[absent], &dialler)).await;
     assert!(alone.is_err(), "nobody has welcomed it");
 }
 
-/// So many connections from each of some loopback addresses.
+/// Opens `each` idle connections from every address `127.0.0.N` with N in `addresses`.
 async fn silent(
     stage: &ListeningMember,
     addresses: std::ops::RangeInclusive<u8>,
@@ -193,13 +194,14 @@ async fn silent_connections_do_not_shut_a_member_out() {
     let stage = stage(&["127.0.0.1:9", "192.0.2.3:1"]).await;
     let mut silent = silent(&stage, 2..=40, 5).await;
     timeout(PATIENCE, stage.dial(1, false)).await.unwrap().unwrap();
-    let first = timeout(PATIENCE, silent[0].read(&mut [0])).await.expect("the first make room");
+    let first =
+        timeout(PATIENCE, silent[0].read(&mut [0])).await.expect("the oldest connections are evicted");
     assert!(matches!(first, Ok(0) | Err(_)), "{first:?}");
     let last = timeout(wait::SILENCE, silent.last_mut().unwrap().read(&mut [0])).await;
     assert!(last.is_err(), "the last one waits for its hello: {last:?}");
 }
 
-/// It is a stranger by its address, and there is no place left for strangers.
+/// The member's address is unknown, and all slots for unknown addresses are taken.
 #[tokio::test]
 async fn silent_connections_do_not_shut_out_a_member_with_a_host_name() {
     let stage = stage(&["localhost:9"]).await;
@@ -207,12 +209,12 @@ async fn silent_connections_do_not_shut_out_a_member_with_a_host_name() {
         let _silent = silent(&stage, 2..=9, 9).await;
         timeout(PATIENCE, stage.dial(1, false)).await.unwrap().unwrap();
     }
-    // Nor those at its own address.
+    // Idle connections from the member's own address do not lock it out either.
     let _silent = silent(&stage, 1..=1, 9).await;
     timeout(PATIENCE, stage.dial(1, false)).await.unwrap().unwrap();
 }
 
-/// A snapshot that came past the checks of a transfer would stop the member.
+/// A snapshot message that bypassed the checks of a transfer would stop the member.
 #[tokio::test]
 async fn a_snapshot_among_messages_ends_the_connection() {
     use protobuf::Message as _;
@@ -245,7 +247,7 @@ async fn a_member_may_have_several_connections_and_no_more() {
     let mut verdict = [0; VERDICT_BYTES];
     assert!(timeout(wait::SILENCE, waits.read_exact(&mut verdict)).await.is_err());
 
-    // Another member at the same address is heard meanwhile.
+    // Another member at the same address is served meanwhile.
     let mut message = Message { from: stage.ids[2], to, ..Message::default() };
     message.set_msg_type(MessageType::MsgHeartbeat);
     let mut healthy = stage.dial(2, false).await.unwrap();
@@ -274,10 +276,11 @@ async fn messages_arrive_and_a_fresh_connection_brings_none() {
     link.write_all(&frame(&message)).await.unwrap();
     link.flush().await.unwrap();
     let Input::Peer(got) = stage.next_input().await else { panic!("another input") };
-    assert_eq!(got.message.term, 8, "what came on the fresh connection is not heard");
+    assert_eq!(got.message.term, 8, "the message on the MayStart connection is ignored");
 }
 
-/// A raft thread that stands still: what waits for it is bounded, and heartbeats come through.
+/// While the raft thread is stuck, the memory of queued messages is bounded, and heartbeats are still
+/// delivered.
 #[tokio::test]
 async fn large_messages_that_wait_are_bounded() {
     use protobuf::Message as _;
@@ -301,7 +304,7 @@ async fn large_messages_that_wait_are_bounded() {
     while held.last() != Some(&5) {
         let Input::Peer(delivery) = stage.next_input().await else { panic!("another input") };
         held.push(delivery.message.term);
-        // The raft thread works on it.
+        // Keep the reservation, as if the raft thread were still processing the message.
         std::mem::forget(delivery.room);
     }
     assert_eq!(held, [1, 2, 5]);
@@ -313,7 +316,7 @@ async fn a_listener_that_cannot_accept_says_so_once() {
     use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
     let told = crate::logging::capture::LogCapture::start();
     let stage = stage(&["127.0.0.1:9"]).await;
-    // It does not listen, so that every accept fails.
+    // The socket does not listen, so that every accept fails.
     let fd = socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_NONBLOCK, None).unwrap();
     let listener = TcpListener::from_std(std::net::TcpListener::from(fd)).unwrap();
     let table = PeerTable::new(stage.ids[0]);
@@ -326,7 +329,7 @@ async fn a_listener_that_cannot_accept_says_so_once() {
     assert_eq!(told.times("cannot accept a peer"), 1);
 }
 
-/// A member that takes the hello and then refuses what is sent.
+/// The peer accepts the hello and then closes the connection, repeatedly.
 #[tokio::test]
 async fn a_link_that_is_lost_again_and_again_is_not_told_each_time() {
     let told = crate::logging::capture::LogCapture::start();
@@ -338,7 +341,7 @@ async fn a_link_that_is_lost_again_and_again_is_not_told_each_time() {
     let link = PeerLink { id: to, urls: vec![url], stats: Arc::default() };
     let peers = Peers::start(vec![link], stage.dialler(0), sender, tokio::runtime::Handle::current());
     for _ in 0..5 {
-        // What is sent makes it notice that the other side is gone.
+        // Sending makes the link notice that the peer has disconnected.
         let accepted = async {
             loop {
                 peers.send(vec![Message { from, to, ..Message::default() }]);
@@ -352,11 +355,11 @@ async fn a_link_that_is_lost_again_and_again_is_not_told_each_time() {
         link.write_all(&HelloReply::Welcome.encode()).await.unwrap();
     }
     assert_eq!(told.times("linked to peer"), 1);
-    // Twice if one end was noticed as a reset and another as a broken pipe.
+    // The loss is logged twice if one close was seen as a reset and another as a broken pipe.
     assert!((1..=2).contains(&told.times("lost the link")), "{}", told.times("lost the link"));
 }
 
-/// While a peer is away nothing is kept for it, and what is sent after it is back arrives.
+/// Messages to an unreachable peer are dropped, and messages that are sent after it returns arrive.
 #[tokio::test]
 async fn nothing_is_kept_for_a_peer_that_is_away() {
     let stage = stage(&["127.0.0.1:9"]).await;
@@ -378,7 +381,7 @@ async fn nothing_is_kept_for_a_peer_that_is_away() {
     next(&inputs, |input| matches!(input, Input::Unreachable(_))).await;
     // More than the queue holds. The task that dials does not run meanwhile.
     (0..2 * send_queue::QUEUE).for_each(|_| peers.send(vec![message(1)]));
-    assert_eq!(inputs.try_iter().count(), 0, "told of failed dials only, not of a full queue");
+    assert_eq!(inputs.try_iter().count(), 0, "only failed dials are reported, not a full queue");
 
     let listener = TcpListener::bind(address).await.unwrap();
     let (mut link, _) = timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();

@@ -1,19 +1,20 @@
-//! What must hold for the filter that rewrites the HPACK headers of HTTP/2 requests, whatever a client sends.
-//! The first byte chooses the reader. The fuzz target `headers` feeds this, and `headers_corpus.rs` replays
-//! its corpus.
+//! Properties of the filter that rewrites the HPACK headers of HTTP/2 requests. They must hold for any client
+//! input. The first input byte selects the property. The fuzz target `headers` calls this module, and
+//! `headers_corpus.rs` replays its corpus.
 
 use futures_util::FutureExt as _;
 use store::api::http2::RequestFrames;
 use tokio::io::AsyncWriteExt as _;
 
-/// The readers, in the order of the first byte.
+/// The property checks, indexed by the first input byte.
 pub(crate) const READERS: [fn(&[u8]); 2] = [frames, blocks];
 
 /// A client's preface, and its empty `SETTINGS` frame.
 const START: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 /// A `HEADERS` frame's type, and the flags `END_STREAM` and `END_HEADERS`.
 const WHOLE_REQUEST: [u8; 2] = [1, 5];
-/// Fewer requests than h2 lets a client have refused.
+/// The limit on requests per input. It is below the number of refused requests that h2 tolerates from one
+/// client.
 const MAX_REQUESTS: usize = 16;
 
 pub(crate) fn headers(data: &[u8]) {
@@ -21,7 +22,8 @@ pub(crate) fn headers(data: &[u8]) {
     READERS[usize::from(first) % READERS.len()](rest);
 }
 
-/// `size:u8 frames...`: the result does not depend on how TCP divides the bytes, and is not much longer.
+/// Checks that the filter's output does not depend on how TCP splits the bytes, and is not much longer than
+/// its input. The format of `data` is `size:u8 frames...`.
 fn frames(data: &[u8]) {
     let Some((&size, frames)) = data.split_first() else { return };
     let sent = [START, frames].concat();
@@ -29,10 +31,11 @@ fn frames(data: &[u8]) {
     assert_eq!(filtered(&sent, usize::from(size) + 1), passed);
     // An empty `:authority` from the static table grows from one byte to three.
     assert!(passed.len() <= 3 * sent.len(), "{} bytes became {}", sent.len(), passed.len());
-    assert_eq!(filtered(&passed, usize::MAX), passed, "something was left to repair");
+    assert_eq!(filtered(&passed, usize::MAX), passed, "the filter is not idempotent");
 }
 
-/// `(length:u8 block)...`: every request that h2 accepts without the filter means the same with it.
+/// Checks that the filter preserves every request that h2 accepts without it. The format of `data` is
+/// `(length:u8 block)...`.
 fn blocks(data: &[u8]) {
     let sent = connection(data);
     let with_filter = accepted(&filtered(&sent, usize::MAX));
@@ -41,7 +44,7 @@ fn blocks(data: &[u8]) {
     }
 }
 
-/// What a client sends that has a request for each of these blocks.
+/// Returns the bytes of a client connection with one request for each header block in `blocks`.
 pub(crate) fn connection(mut blocks: &[u8]) -> Vec<u8> {
     let mut sent = START.to_vec();
     for stream in (1_u32..).step_by(2).take(MAX_REQUESTS) {
@@ -70,7 +73,7 @@ pub(crate) fn accepted(sent: &[u8]) -> Vec<String> {
             requests.push(format!("{stream} {} {} {:?}", head.method, head.uri, head.headers));
         }
     };
-    // It waits only after it has read everything.
+    // One poll is enough, because the server blocks only after it has read all input.
     serve.now_or_never();
     requests
 }

@@ -12,7 +12,7 @@ fn the_filter_holds_for_its_corpus() {
     corpus::replay("headers", READERS.len(), headers);
 }
 
-/// Otherwise the comparison with h2 could hold because h2 accepts nothing.
+/// Guards against a vacuous property: the comparison with h2 would also pass if h2 accepted nothing.
 #[test]
 fn h2_accepts_a_list_of_hosts_only_with_the_filter() {
     let sent = connection(b"\x0c\x82\x86\x84\x41\x07a:1,b:1\x06\x82\x86\x84\x41\x01a");

@@ -1,5 +1,5 @@
-//! Kills a process while it writes the image. What is read afterwards must be a state that existed, and none older than
-//! the last that was made durable.
+//! Kills a process while it writes the checkpoint (the applied state on disk). The state that is loaded
+//! afterwards must be one that really existed, and must not be older than the last checkpoint sync.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -12,16 +12,16 @@ use store::storage::checkpoint::sled::SledState;
 use store::storage::checkpoint::{Delta, MemberIdentity, StateStore};
 use weft_test_support::wait::{PATIENCE, wait_for};
 
-/// Tells the second half of this test that it is the one to be killed, and where to write.
 const IDENTITY: MemberIdentity = MemberIdentity { cluster_id: 1, member_id: 2 };
+/// The environment variable that makes the test binary act as the child process, and names its directory.
 const DIR_VARIABLE: &str = "WEFT_TEST_IMAGE_DIR";
-/// How often it is killed.
+/// The number of times that the child process is killed.
 const KILLS: u64 = 25;
-/// Operations between two writes of the image.
+/// The number of operations between two checkpoint writes.
 const OPERATIONS: u64 = 1500;
-/// Keys that they are spread over.
+/// The number of key names that the operations use.
 const KEYS: u64 = 2500;
-/// Writes of the image between two that are made durable.
+/// The number of checkpoint writes between two checkpoint syncs.
 const WRITES: u64 = 3;
 
 fn fresh() -> Machine {
@@ -29,7 +29,7 @@ fn fresh() -> Machine {
     Machine::bootstrap(Membership::bootstrap(vec![member]))
 }
 
-/// Operation `n` of a sequence that is always the same.
+/// Applies operation `n` of a deterministic sequence.
 fn apply(machine: &mut Machine, n: u64) {
     let mixed = n.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32;
     let path = format!("/1/d{}/k{}", mixed % 7, mixed % KEYS);
@@ -46,7 +46,8 @@ fn open(dir: &Path) -> SledState {
     SledState::open(dir).unwrap()
 }
 
-/// The half that is killed: writes the image again and again, and notes in the file `durable` what must not be lost.
+/// The child process: writes the checkpoint in a loop, and records the index of each checkpoint sync in the
+/// file `durable`.
 #[test]
 fn writes_until_it_is_killed() {
     let Some(dir) = std::env::var_os(DIR_VARIABLE) else { return };
@@ -88,13 +89,13 @@ fn sigkill_leaves_a_state_that_there_has_been() {
     for kill in 0..KILLS {
         let before = read_durable();
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "image_crash::writes_until_it_is_killed"])
+            .args(["--exact", "checkpoint_crash::writes_until_it_is_killed"])
             .env(DIR_VARIABLE, dir.path())
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        // Any moment will do, and different ones are wanted. Some are counted from a write, so that on a slow machine not all are
-        // within the start.
+        // Vary the moment of the kill. Some delays start at a checkpoint sync, so that on a slow machine not
+        // all kills happen during startup.
         let (has_begun, pause_ms) = if kill % 4 == 3 {
             let written = wait_for("a durable write", PATIENCE, || {
                 anyhow::ensure!(read_durable() > before, "still at {before}");

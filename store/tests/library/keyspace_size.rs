@@ -1,5 +1,5 @@
-//! A v3 keyspace of two million keys and 2 GB: how long a start takes to read it, and how much memory it needs. Alone in its
-//! process, so that resident memory shows it.
+//! Measures the startup time and the memory of a v3 keyspace with two million keys and 2 GB of values. Run it
+//! alone, so that no other test affects the resident memory.
 //!
 //! `cargo test --release -p store --test library keyspace_size -- --ignored --nocapture`
 
@@ -18,9 +18,9 @@ use store::storage::segments::{ArchiveBatch, DiskArchive, OpenedArchive};
 
 const KEYS: usize = 2_000_000;
 const VALUE_BYTES: usize = 1000;
-/// Puts between two writes.
+/// The number of puts between two writes to disk.
 const BATCH: usize = 20_000;
-/// What the keys and their places may take, in MiB; the values would take 1,900.
+/// The memory limit for the keys and their locations on disk, in MiB. The values would take 1,900 MiB.
 const LIMIT_MIB: u64 = 700;
 
 fn resident_mib() -> u64 {
@@ -29,7 +29,8 @@ fn resident_mib() -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() >> 10
 }
 
-/// Processor time of this process so far, in seconds: on a busy machine it says more than the clock.
+/// Returns the CPU time of this process in seconds. On a busy machine it is more meaningful than the elapsed
+/// time.
 fn processor_s() -> f64 {
     let usage = getrusage(UsageWho::RUSAGE_SELF).unwrap();
     let seconds = |time: TimeVal| Duration::from_micros(time.num_microseconds().unsigned_abs()).as_secs_f64();
@@ -64,14 +65,14 @@ fn two_million_keys() {
     archive.sync().unwrap();
     let (took, processor, resident) = (begun.elapsed(), processor_s(), resident_mib());
     eprintln!(
-        "written in {took:.1?}, {processor:.1} s of processor time, {resident} MiB resident, {:?}",
+        "written in {took:.1?}, {processor:.1} s of CPU time, {resident} MiB resident, {:?}",
         archive.usage()
     );
     drop((keyspace, archive));
     let (before, begun) = (processor_s(), Instant::now());
     let OpenedArchive { archive, mut keyspace, .. } = DiskArchive::open(OsDisk, dir.path()).unwrap().unwrap();
     let (took, processor, resident) = (begun.elapsed(), processor_s() - before, resident_mib());
-    eprintln!("opened in {took:.1?}, {processor:.1} s of processor time, {resident} MiB resident");
+    eprintln!("opened in {took:.1?}, {processor:.1} s of CPU time, {resident} MiB resident");
     keyspace.records_mut().set_archive(Arc::new(archive));
     let (begun, reads) = (Instant::now(), 100_000);
     for n in 0..reads {

@@ -1,4 +1,5 @@
-//! The library from outside, without a server: its files, and the fuzzer's corpus.
+//! Integration tests of the `store` library that need no server: its on-disk files, and replays of the fuzz
+//! corpus.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -1,4 +1,4 @@
-//! Replays what the fuzzer has found interesting for the parsers, without the fuzzer; and mutations of it.
+//! Replays the fuzz corpus of the store's parsers, and mutations of it, without running the fuzzer.
 
 #[path = "../parsers/properties.rs"]
 mod properties;
@@ -22,7 +22,7 @@ proptest! {
     }
 }
 
-/// The one input that cannot be written by hand.
+/// Generates the snapshot seed, which is the only corpus input that cannot be written manually.
 #[test]
 #[ignore = "writes a snapshot into the corpus: run it by name when the form of snapshots changes"]
 fn write_seeds() {

@@ -1,6 +1,6 @@
-//! What must hold for any bytes that reach a member from a client, from another member or from its own disk. The first
-//! byte chooses the reader, the rest is what it reads. The fuzz target `store` feeds this, and `parsers_corpus.rs` what
-//! that found.
+//! Properties that must hold for any bytes that a member reads from a client, from another member or from its
+//! own disk. The first input byte selects the parser, and the rest is that parser's input. The fuzz target
+//! `store` calls this module, and `parsers_corpus.rs` replays its corpus.
 
 #[path = "raft.rs"]
 mod raft_messages;
@@ -21,7 +21,7 @@ use store::wire::transfer::{
 use store::wire::v2;
 use store::wire::v2_request::{self, Method, V2Request};
 
-/// The readers, in the order of the first byte.
+/// The property checks, indexed by the first input byte.
 pub(crate) const READERS: [fn(&[u8]); 9] = [
     v2_request,
     hello_and_heads,
@@ -39,18 +39,18 @@ pub(crate) fn store(data: &[u8]) {
     READERS[usize::from(first) % READERS.len()](rest);
 }
 
-/// Some time in 2026, nanoseconds.
+/// An arbitrary Unix time in 2026, in nanoseconds.
 const NOW_NS: i64 = 1_795_000_000_000_000_000;
 const ID: RequestId = RequestId { member: 1, number: 1 };
 
-/// Takes a byte off the front; 0 at the end.
+/// Removes and returns the first byte, or returns 0 if `data` is empty.
 fn byte(data: &mut &[u8]) -> u8 {
     let Some((&first, rest)) = data.split_first() else { return 0 };
     *data = rest;
     first
 }
 
-/// A machine with a file, a directory with a file in it, and a key that expires.
+/// Returns a state machine with a key, a directory that contains a key, and a key that expires.
 pub(crate) fn machine() -> Machine {
     let members = (1..=3).map(|n| Member::bootstrap(&format!("n{n}"), &[format!("http://h{n}:2380")], "t"));
     let mut machine = Machine::bootstrap(Membership::bootstrap(members.collect()));
@@ -61,7 +61,7 @@ pub(crate) fn machine() -> Machine {
     machine
 }
 
-/// Applies a command as every member does: through its bytes.
+/// Encodes a command and applies the bytes, as every member does.
 fn apply(machine: &mut Machine, command: Command) -> Option<Done> {
     let bytes = CommandWithId { id: ID, command }.encode();
     let position = Position { index: machine.applied.index + 1, term: 2 };
@@ -69,8 +69,8 @@ fn apply(machine: &mut Machine, command: Command) -> Option<Done> {
     applied.expect("a command was in it").result.ok()
 }
 
-/// The whole way of a request: method, key, query and form, separated by newlines; parsed, replicated, applied,
-/// answered, and the answer read by our own client.
+/// Runs a v2 request end to end: parses, encodes and applies it, and reads the response with Weft's client.
+/// The input is a method byte, followed by the key, the query and the form, separated by newlines.
 fn v2_request(mut data: &[u8]) {
     let methods = [Method::Get, Method::Head, Method::Put, Method::Post, Method::Delete];
     let method = methods[usize::from(byte(&mut data)) % methods.len()];
@@ -110,13 +110,13 @@ fn v2_request(mut data: &[u8]) {
     }
 }
 
-/// A path that a client names stays among the users' keys.
+/// Asserts that a path from a client is normalized and cannot escape the root of the users' keys.
 fn is_users(full: &str) {
     assert_eq!(path::clean(full), full);
     assert!(full == v2::KEYS_ROOT || full.starts_with(&format!("{}/", v2::KEYS_ROOT)), "{full}");
 }
 
-/// Our client reads in an answer what our server wrote into it.
+/// Asserts that the client parses `body` into the node that the server has encoded.
 fn shows(body: &str, node: &NodeView, children: usize) {
     let response = answer(200, body.as_bytes()).expect("our answers are well-formed");
     let read = response.node.expect("it has a node");
@@ -134,7 +134,7 @@ fn answer(status: u16, body: &[u8]) -> Result<Response, store::client::ClientErr
     Response::from_http("http://h:2379", status, headers, body.to_vec())
 }
 
-/// Snapshot and machine are the same, however often one is made of the other.
+/// Asserts that the state survives a round trip through a snapshot.
 fn stays_itself(machine: &Machine) {
     let bytes = machine.snapshot();
     let copy = Machine::from_snapshot(&bytes).expect("what we write we read");
@@ -142,7 +142,7 @@ fn stays_itself(machine: &Machine) {
     assert_eq!(copy.snapshot(), bytes);
 }
 
-/// What opens a connection between members, and what precedes a frame: one form for each meaning.
+/// Checks that each hello, hello reply and frame header of the peer protocol has exactly one encoding.
 fn hello_and_heads(data: &[u8]) {
     if let Some((bytes, _)) = data.split_first_chunk()
         && let Ok(hello) = Hello::decode(bytes)
@@ -162,7 +162,8 @@ fn hello_and_heads(data: &[u8]) {
     }
 }
 
-/// Entries of the log: what is read means the same when it is written again, and every machine takes it.
+/// Checks that decodable log entries survive a round trip, and that two state machines apply them with the
+/// same result.
 fn commands(data: &[u8]) {
     let mut machine = machine();
     let mut twin = Machine::from_snapshot(&machine.snapshot()).expect("what we write we read");
@@ -181,7 +182,7 @@ fn commands(data: &[u8]) {
     stays_itself(&machine);
 }
 
-/// A snapshot that is accepted is the state that it says it is, and can be gone on from.
+/// Checks that an accepted snapshot survives a round trip, and that further commands can be applied to it.
 fn snapshot(data: &[u8]) {
     let Ok(mut machine) = Machine::from_snapshot(data) else { return };
     stays_itself(&machine);
@@ -197,8 +198,8 @@ fn snapshot(data: &[u8]) {
     stays_itself(&machine);
 }
 
-/// The parts of a transfer: one form for each meaning; and a receiver never takes more than was offered, nor takes for
-/// whole what is not.
+/// Checks that each frame of a snapshot transfer has exactly one encoding, that the receiver accepts no more
+/// than was offered, and that it never treats a partial snapshot as complete.
 fn transfer(mut data: &[u8]) {
     if let Ok(offer) = Offer::decode(data) {
         assert_eq!(offer.encode(), data);
@@ -222,7 +223,7 @@ fn transfer(mut data: &[u8]) {
         let before = incoming.have();
         match incoming.take(&SnapshotChunk { offset, data: piece }) {
             Ok(()) => assert_eq!(incoming.have(), before + piece.len() as u64),
-            // All has come, but it is not what was offered: nothing of it is used.
+            // All bytes have arrived, but they do not match the offer, so the snapshot is discarded.
             Err(TransferError::Whole { .. }) => return,
             Err(_) => assert_eq!(incoming.have(), before),
         }
@@ -232,7 +233,8 @@ fn transfer(mut data: &[u8]) {
     assert_eq!(incoming.is_whole(), incoming.have() == total);
 }
 
-/// What any server answers to our client: an error has a text, and what is understood is not more than was sent.
+/// Checks the client with an arbitrary response: errors have a message, and the parsed result is no larger
+/// than the input.
 fn client_answer(mut data: &[u8]) {
     let status = 200 + 100 * u16::from(byte(&mut data) % 4);
     match answer(status, data) {
@@ -244,7 +246,7 @@ fn client_answer(mut data: &[u8]) {
     }
 }
 
-/// Nodes and members as the client knows them.
+/// Checks the client's JSON parsers for nodes and members.
 fn client_json(data: &[u8]) {
     let _ = serde_json::from_slice::<ClientNode>(data);
     if let Ok(member) = serde_json::from_slice::<ClientMember>(data) {
@@ -252,8 +254,8 @@ fn client_json(data: &[u8]) {
     }
 }
 
-/// URLs mean the same when they are read again, and the command line and environment, a word a line, give a
-/// configuration or an error with a text.
+/// Checks that URLs survive a round trip, and that any arguments and environment variables, one per line,
+/// yield a configuration or an error with a message.
 fn urls_and_flags(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     for line in text.lines() {

@@ -1,5 +1,5 @@
-//! Raft messages as they come from another member: whatever it says, a member does not panic, keeps what was committed,
-//! and goes on.
+//! A fuzz property for raft messages: whatever another member sends, a member does not panic, keeps its
+//! committed entries, and continues to run. The input is a sequence of steps:
 //!
 //! ```text
 //! step    = 0 tick | 1 propose | 2 read | 3 campaign | 4..: from:u8 length:u16 message (protobuf)
@@ -18,10 +18,10 @@ use store::wire::raft_message;
 use super::byte;
 
 const START: Position = Position { index: 3, term: 1 };
-/// So many steps show anything; more only cost time.
+/// The maximum number of steps per input. More steps would only cost time.
 const STEPS: usize = 64;
 
-/// Member 1 of 3 takes the steps.
+/// Runs the steps in `data` on member 1 of a three-member cluster.
 pub(super) fn step(mut data: &[u8]) {
     let config = CoreConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
     let mut core = Core::new(&config, vec![1, 2, 3], START, MemLog::new(START)).expect("a new log");
@@ -41,7 +41,7 @@ pub(super) fn step(mut data: &[u8]) {
                 let (bytes, rest) = data.split_at(length.min(data.len()));
                 data = rest;
                 let Ok(mut message) = raft_message::decode(bytes) else { continue };
-                // The link refuses messages in another's name and to another.
+                // The transport refuses messages with a wrong sender or recipient, so raft never sees those.
                 (message.from, message.to) = (from, 1);
                 let _ = core.step(message);
             }
@@ -50,9 +50,9 @@ pub(super) fn step(mut data: &[u8]) {
     }
 }
 
-/// Carries out what is due. What was committed stays as it is.
+/// Processes all pending work, and asserts that no committed entry changes.
 fn work(core: &mut Core<MemLog>, committed: &mut BTreeMap<u64, Vec<u8>>) {
-    // An error stops the member with a text. It must not come from a message alone.
+    // An error would stop the member, so no message may cause one.
     while let Some(effects) = core.process().expect("no message damages the log") {
         assert!(effects.messages.iter().all(|message| message.to != 1), "a message to itself");
         if let Some(snapshot) = effects.snapshot {

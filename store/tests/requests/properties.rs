@@ -1,6 +1,8 @@
-//! What must hold for any request of the v3 API: parsing it takes no more memory than a small multiple of its size, or it is refused before.
+//! A fuzz property for v3 API requests: parsing a request takes at most a small multiple of its size in
+//! memory, or the request is refused before it is parsed.
 //!
-//! An input is small. A piece of it is repeated until the request is as large as requests can be:
+//! Fuzz inputs are small, so the `length` bytes of `text` at offset `begin` are repeated until the request is
+//! about 1 MiB:
 //!
 //! ```text
 //! call:u8  is_json:u8  begin:u8  length:u8  text...
@@ -17,10 +19,10 @@ use store::wire::v3_request;
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
 
-/// The operations that a transaction may have.
+/// The maximum number of operations in a transaction.
 const OPS: usize = 128;
 const REQUEST_BYTES: usize = 1 << 20;
-/// What parsing may take for each byte, and beside that.
+/// Parsing may take this many bytes of memory per request byte, plus `FIXED_OVERHEAD`.
 const TIMES: usize = 4;
 const BESIDE: usize = 16 << 20;
 
@@ -30,7 +32,7 @@ fn parse<M: Message + Default>(request: &[u8]) -> Result<(), DecodeError> {
     M::decode(request).map(drop)
 }
 
-/// Calls by their paths, and what parses their requests.
+/// The path of each gRPC method, and the parser of its request.
 const CALLS: [(&str, Parse); 7] = [
     ("/etcdserverpb.KV/Txn", parse::<TxnRequest>),
     ("/etcdserverpb.KV/Put", parse::<PutRequest>),
@@ -61,7 +63,7 @@ pub(crate) fn requests(data: &[u8]) {
     if is_json % 2 == 0 {
         parse(&request);
     } else {
-        // As many as one look at a body may take.
+        // Take as many messages as one poll of a request body may yield.
         let messages = v3_request::JsonRequests::new(method.input(), request.clone().into(), OPS);
         messages.flatten().take(100).for_each(|message| parse(&message));
     }

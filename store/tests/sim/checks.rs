@@ -1,6 +1,7 @@
-//! The checkers. They see what members send, apply and show, and know nothing of how members work.
+//! The invariant checkers of the cluster simulation. They observe the messages, applied entries and states of
+//! the members, and know nothing of their internals.
 //!
-//! Each keeps what was once true and must stay so. The first contradiction ends the run.
+//! Each checker records facts that must never change. The first contradiction ends the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,41 +15,41 @@ use store::wire::command::{Command, CommandWithId, RequestId};
 use crate::time::{Nanos, show};
 use crate::v3::V3History;
 
-/// A rule that was broken.
+/// The description of a violated invariant.
 pub(crate) type Broken = String;
 
-/// What the cluster as a whole has done.
+/// The observed history of the whole cluster.
 #[derive(Default)]
 pub(crate) struct Checks {
-    /// Who led in which term: the member, and which of its starts.
+    /// The leader of each term: its member ID and its incarnation (the number of its start).
     leaders: BTreeMap<u64, (u64, u64)>,
-    /// For whom a member voted in a term.
+    /// The candidate that each member voted for, by member and term.
     votes: BTreeMap<(u64, u64), u64>,
-    /// What was applied at a raft index: a hash of the entry and of what came of it.
+    /// A hash of the entry and its outcome, for each applied raft index.
     entries: BTreeMap<u64, u64>,
     /// The digest of the state after a raft index.
     states: BTreeMap<u64, Digest>,
     /// A hash of all the state's bytes after a raft index.
     whole_states: BTreeMap<u64, u64>,
     compared: u64,
-    /// What happened at an index of the tree.
+    /// The event at each index of the v2 tree.
     pub(crate) events: BTreeMap<u64, Arc<Event>>,
     /// At which raft index and when a request was first applied.
     pub(crate) requests: BTreeMap<RequestId, (u64, Nanos)>,
     /// The times to live that clients asked for, in nanoseconds.
     pub(crate) times_to_live: BTreeMap<RequestId, i64>,
-    /// The last entry that a member said to have, and its term.
+    /// The index and term of the last entry that each member has acknowledged.
     acked: BTreeMap<u64, (u64, u64)>,
-    /// When each key's value went, by its time being over: the value and when this was first seen.
+    /// The v2 keys that have expired, each with its value and the time at which the expiry was first seen.
     pub(crate) expired: Vec<(String, String, Nanos)>,
     /// The requests that the v3 keyspace has refused.
     pub(crate) without_effect: BTreeSet<RequestId>,
-    /// What has changed in the v3 keyspace.
+    /// The history of the v3 keyspace.
     pub(crate) v3: V3History,
     broken: Option<Broken>,
 }
 
-/// FNV-1a, 64 bits: enough to tell states apart that do not try to deceive.
+/// Computes a 64-bit FNV-1a hash, which is sufficient for non-adversarial input.
 pub(crate) fn hash(parts: &[&[u8]]) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     for byte in parts.iter().flat_map(|part| part.iter()) {
@@ -58,7 +59,7 @@ pub(crate) fn hash(parts: &[&[u8]]) -> u64 {
 }
 
 impl Checks {
-    /// The first rule that was broken, if any.
+    /// Takes the first violation, if there was one.
     pub(crate) fn broken(&mut self) -> Result<(), Broken> {
         self.broken.take().map_or(Ok(()), Err)
     }
@@ -73,7 +74,8 @@ impl Checks {
         }
     }
 
-    /// A member acts as the leader of a term after its start number `life`. After a restart it needs a new term.
+    /// Records that a member leads `term`, and checks that the term has only one leader. A restarted member
+    /// needs a new term.
     pub(crate) fn leads(&mut self, member: u64, life: u64, term: u64) {
         let (first, first_life) = *self.leaders.entry(term).or_insert((member, life));
         self.agree(first == member, || format!("members {first:x} and {member:x} both lead in term {term}"));
@@ -82,7 +84,8 @@ impl Checks {
         });
     }
 
-    /// A message leaves a member after its start number `life`. `term_of` is the term of the last entry that it says to have.
+    /// Checks a sent message for duplicate leaders and votes, and records acknowledgements. `term_of` returns
+    /// the term of an entry in the sender's log.
     pub(crate) fn leaves(&mut self, message: &Message, life: u64, term_of: impl Fn(u64) -> Option<u64>) {
         match message.get_msg_type() {
             MessageType::MsgAppend | MessageType::MsgHeartbeat => {
@@ -104,7 +107,8 @@ impl Checks {
         }
     }
 
-    /// A member starts again with this log: `term_of` an index, `truncated` and `last` index.
+    /// Checks that a restarted member still has the last entry that it acknowledged. `truncated` and `last`
+    /// are the bounds of its log, and `term_of` returns the term of an entry.
     pub(crate) fn restarts(
         &mut self,
         member: u64,
@@ -112,17 +116,18 @@ impl Checks {
         term_of: impl Fn(u64) -> Option<u64>,
     ) {
         let Some(&(index, term)) = self.acked.get(&member) else { return };
-        // A later leader may have replaced it, by fewer entries.
+        // A later leader may have replaced the acknowledged entries with fewer ones.
         let replaced = term_of(last).is_some_and(|found| found > term);
         let has = replaced || index <= truncated || term_of(index).is_some_and(|found| found >= term);
         self.agree(has, || {
             format!(
-                "member {member} said it had entry {index} of term {term}, but its log ends at {last} after a crash"
+                "member {member} acknowledged entry {index} of term {term}, but its log ends at {last} after a crash"
             )
         });
     }
 
-    /// A member has applied an entry: `outcome` is all that came of it, as bytes.
+    /// Checks that all members apply the same entry with the same outcome at `index`. `entry` and `outcome`
+    /// are hashes.
     pub(crate) fn applied(&mut self, member: u64, index: u64, entry: u64, outcome: u64) {
         let both = entry ^ outcome.rotate_left(1);
         let first = *self.entries.entry(index).or_insert(both);
@@ -133,41 +138,44 @@ impl Checks {
         });
     }
 
-    /// A member's state after an entry, by its digest.
+    /// Checks that the digest of a member's state equals that of the other members at the same index.
     pub(crate) fn state(&mut self, member: u64, machine: &Machine) {
         let (index, digest) = (machine.applied.index, machine.whole_digest());
         let first = *self.states.entry(index).or_insert(digest);
         self.agree(first == digest, || {
-            format!("member {member}'s state after entry {index} is not the others'")
+            format!("member {member}'s state after entry {index} differs from that of the other members")
         });
     }
 
-    /// A member's state after an entry, byte by byte.
+    /// Checks that a member's serialized state equals that of the other members at the same index.
     pub(crate) fn whole_state(&mut self, member: u64, machine: &Machine) {
         let (index, bytes) = (machine.applied.index, hash(&[&machine.snapshot()]));
         let first = *self.whole_states.entry(index).or_insert(bytes);
         self.agree(first == bytes, || {
-            format!("member {member}'s whole state after entry {index} is not the others'")
+            format!(
+                "member {member}'s whole state after entry {index} differs from that of the other members"
+            )
         });
     }
 
-    /// The store has compared states itself.
+    /// Records the result of one of the store's own consistency checks.
     pub(crate) fn compared(&mut self, member: u64, verdict: Comparison) {
         match verdict {
             Comparison::Unknown => {}
             Comparison::Equal => self.compared += 1,
             Comparison::Differs(mismatch) => {
-                self.break_rule(|| format!("member {member} finds by itself: {mismatch}"));
+                self.break_rule(|| format!("member {member} failed its own consistency check: {mismatch}"));
             }
         }
     }
 
-    /// Comparisons by the store itself that found states equal.
+    /// Returns how many of the store's own consistency checks have passed.
     pub(crate) fn comparisons(&self) -> u64 {
         self.compared
     }
 
-    /// A member has applied a request. Numbers are used once, so a second index is a second application.
+    /// Checks that a request is applied only once. Request IDs are unique, so a second index means a second
+    /// application.
     pub(crate) fn request(&mut self, id: RequestId, index: u64, now: Nanos) {
         let (first, _) = *self.requests.entry(id).or_insert((index, now));
         self.agree(first == index, || {
@@ -178,7 +186,8 @@ impl Checks {
         });
     }
 
-    /// A leader whose clock shows `wall_ns` has taken an entry into its log.
+    /// Checks that the leader, whose clock shows `wall_ns`, has computed the expiry time of a new entry from
+    /// that clock.
     pub(crate) fn taken(&mut self, leader: u64, entry: &Entry, wall_ns: i64) {
         let Ok(CommandWithId { id, command: Command::V2(op) }) = CommandWithId::decode(&entry.data) else {
             return;
@@ -187,13 +196,13 @@ impl Checks {
         let left_ns = op.expires_ns().map(|at| at - wall_ns);
         self.agree(left_ns == Some(ttl_ns), || {
             format!(
-                "entry {} is to live for {ttl_ns} ns, and by the clock of its leader {leader:x} for {left_ns:?}",
+                "entry {} has a TTL of {ttl_ns} ns, but by the clock of its leader {leader:x} it expires in {left_ns:?}",
                 entry.index
             )
         });
     }
 
-    /// A change of the tree on a member.
+    /// Records an event of the v2 tree, and checks that all members see the same events without gaps.
     pub(crate) fn event(&mut self, member: u64, event: &Arc<Event>, now: Nanos) {
         let index = event.index();
         if let Some(first) = self.events.get(&index) {
@@ -212,19 +221,19 @@ impl Checks {
         self.events.insert(index, Arc::clone(event));
     }
 
-    /// A member has applied a request to the v3 keyspace; `by_lease` if it only ends leases.
+    /// Records and checks the changes of a v3 request. `by_lease` is set if the request only expires leases.
     pub(crate) fn changed(&mut self, member: u64, changes: &[V3Change], by_lease: bool, now: Nanos) {
         if let Err(broken) = self.v3.seen(changes, by_lease, now) {
             self.break_rule(|| format!("member {member}: {broken}"));
         }
     }
 
-    /// Entries that were applied by any member.
+    /// Returns the number of entries that any member has applied.
     pub(crate) fn entries(&self) -> u64 {
         self.entries.len() as u64
     }
 
-    /// Terms that had a leader.
+    /// Returns the number of terms that had a leader.
     pub(crate) fn terms(&self) -> u64 {
         self.leaders.len() as u64
     }

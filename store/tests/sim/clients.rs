@@ -1,8 +1,9 @@
-//! Clients: each does one thing after another to a few keys, on any member, and gives up after a while.
+//! The simulated clients, and the linearizability check of their history. Each client runs one operation at a
+//! time on a few keys, on a random member, with a timeout.
 //!
-//! An operation whose answer never came may have happened or not. The world knows: what was never applied is left out of
-//! the history, and what was applied had happened by then, which holds for a store that reads through a quorum and keeps
-//! the search small.
+//! An operation without a response may or may not have taken effect, but the simulator knows which. If it was
+//! never applied, it is left out of the history. Otherwise it is treated as complete when it was first
+//! applied. That is valid for a store with quorum reads, and keeps the search small.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +19,13 @@ use crate::report::SimReport;
 use crate::time::{MILLI, Nanos, SECOND};
 use crate::v3;
 
-/// Plain keys, and keys that expire, of both keyspaces.
+/// The keys without a TTL, in both keyspaces. `TTL_KEYS` has the keys that expire.
 const KEYS: [&str; 7] = ["/1/a", "/1/b", "/1/c/d", "/1/e", "v3/a", "v3/b", "v3/c"];
 const TTL_KEYS: [&str; 4] = ["/1/t", "/1/u", "v3/t", "v3/u"];
 /// How long a client waits.
 pub(crate) const TIMEOUT: Nanos = 1500 * MILLI;
 
-/// An operation and what is known of it.
+/// A client operation and its outcome.
 #[derive(Debug)]
 pub(crate) struct AskedOperation {
     pub(crate) client: usize,
@@ -33,13 +34,13 @@ pub(crate) struct AskedOperation {
     pub(crate) key: &'static str,
     pub(crate) call: KeyCall,
     pub(crate) begun: Nanos,
-    /// When and what it was told; nothing if it gave up.
+    /// The time and content of the response; `None` if the client has received none.
     pub(crate) told: Option<(Nanos, Ret)>,
-    /// The request that carries it, if it writes.
+    /// The ID of the proposal, if the operation is a write.
     pub(crate) request: Option<RequestId>,
-    /// It was refused: it must never happen.
+    /// Whether the operation was refused, in which case it must never be applied.
     pub(crate) refused: bool,
-    /// The last entry that was committed when it began: a quorum read must see it.
+    /// The commit index when the operation began. A quorum read must see that entry.
     pub(crate) committed: u64,
 }
 
@@ -63,11 +64,11 @@ impl AskedOperation {
 #[derive(Default)]
 pub(crate) struct Clients {
     pub(crate) ops: Vec<AskedOperation>,
-    /// The operation that each waits for.
+    /// The pending operation of each client.
     pub(crate) waiting: Vec<Option<usize>>,
     /// The value that was last seen of each key.
     seen: BTreeMap<&'static str, u64>,
-    /// The leases that somebody has asked for.
+    /// The IDs of the leases that have been requested.
     pub(crate) leases: Vec<i64>,
 }
 
@@ -76,7 +77,7 @@ impl Clients {
         Clients { waiting: vec![None; count], ..Clients::default() }
     }
 
-    /// What a client does next. Returns its number.
+    /// Chooses a client's next operation at random, and returns its index in `ops`.
     pub(crate) fn ask(&mut self, client: usize, at: u64, now: Nanos, dice: &mut SimDice) -> usize {
         let op = self.ops.len();
         let value = op as u64;
@@ -95,7 +96,8 @@ impl Clients {
         op
     }
 
-    /// The command of an operation that writes, as the API would make it at `wall_ns`, and its time to live.
+    /// Returns the command that the API would create for a write at `wall_ns`, and its TTL. Returns `None`
+    /// for a read.
     pub(crate) fn command(
         &self,
         op: usize,
@@ -105,7 +107,7 @@ impl Clients {
         let asked = &self.ops[op];
         if v3::is_key(asked.key) {
             let has_lease = TTL_KEYS.contains(&asked.key) && !self.leases.is_empty();
-            // One of the last, which may still be there.
+            // Use one of the newest leases, which may not have expired yet.
             let last = &self.leases[self.leases.len().saturating_sub(3)..];
             let lease = if has_lease { dice.pick(last) } else { 0 };
             let op = v3::op(asked.key, asked.call, lease)?;
@@ -142,7 +144,7 @@ impl Clients {
         Some((Command::V2(op), ttl_ns))
     }
 
-    /// A write that must come through, by a client of its own.
+    /// Adds a new client with one write that must succeed, to check that member `at` has recovered.
     pub(crate) fn probe(&mut self, at: u64, now: Nanos) -> usize {
         let (op, client) = (self.ops.len(), self.waiting.len());
         let (key, call) = (KEYS[0], KeyCall::Set(op as u64));
@@ -156,7 +158,7 @@ impl Clients {
         self.waiting.iter().flatten().copied().filter(|op| self.ops[*op].at == at).collect()
     }
 
-    /// An answer has come. Returns the client, if it still waits.
+    /// Records a response. Returns the client if it was still waiting.
     pub(crate) fn told(&mut self, op: usize, ret: Ret, now: Nanos) -> Option<usize> {
         let asked = &mut self.ops[op];
         let client = asked.client;
@@ -171,7 +173,7 @@ impl Clients {
         Some(client)
     }
 
-    /// A client waits no longer. Returns it, if it did.
+    /// Abandons an operation. Returns its client if that was still waiting.
     pub(crate) fn give_up(&mut self, op: usize) -> Option<usize> {
         let client = self.ops[op].client;
         let waits = self.waiting[client] == Some(op);
@@ -181,13 +183,14 @@ impl Clients {
         waits.then_some(client)
     }
 
-    /// Holds what was told against what can have happened.
+    /// Checks that the responses match the applied requests, and that the history of each key is
+    /// linearizable.
     pub(crate) fn check(&self, checks: &Checks, report: &mut SimReport) -> Result<(), Broken> {
         let mut histories: BTreeMap<&str, Vec<KeyOp>> = BTreeMap::new();
         for (number, asked) in self.ops.iter().enumerate() {
             let applied = asked.request.and_then(|id| checks.requests.get(&id));
             if asked.refused && applied.is_some() {
-                return Err(format!("operation {number} was refused and happened all the same"));
+                return Err(format!("operation {number} was refused but was applied"));
             }
             let (ended, ret) = match (asked.told, applied) {
                 (Some((_, ret)), None) if asked.request.is_some() => {
@@ -195,7 +198,7 @@ impl Clients {
                 }
                 (Some(told), _) => told,
                 (None, Some((_, applied))) => {
-                    report.hit("clients: gave up on what happened");
+                    report.hit("clients: gave up on an applied write");
                     ((*applied).max(asked.begun), Ret::Unknown)
                 }
                 (None, None) => continue,
@@ -241,7 +244,7 @@ fn name(call: KeyCall, ret: Ret) -> &'static str {
     }
 }
 
-/// What an answer of the store says.
+/// Converts a response of the store to an outcome of the linearizability model.
 pub(crate) fn ret(call: KeyCall, answer: &CommandAnswer) -> Result<Ret, Broken> {
     let answer = match answer {
         CommandAnswer::V2(answer) => answer,
@@ -263,7 +266,7 @@ fn previous(event: &Event) -> Result<Option<u64>, Broken> {
     value.map(number).transpose()
 }
 
-/// The number that a stored value is.
+/// Parses a stored value. All values that the clients write are numbers.
 pub(crate) fn number(value: &str) -> Result<u64, Broken> {
     value.parse().map_err(|_| format!("the value {value:?} was never written"))
 }

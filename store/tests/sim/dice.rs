@@ -1,6 +1,7 @@
-//! The only random number generator of a run: everything follows from one seed.
+//! The simulation's only source of randomness, so that one seed determines the whole run.
 
-/// A small generator (splitmix64, Steele et al. 2014): the same numbers everywhere, for ever.
+/// A small RNG (splitmix64, Steele et al. 2014) whose sequence is the same on every platform and in every
+/// version.
 #[derive(Debug, Clone)]
 pub(crate) struct SimDice(u64);
 
@@ -17,27 +18,27 @@ impl SimDice {
         z ^ (z >> 31)
     }
 
-    /// One of `0..sides`.
+    /// Returns a number in `0..bound`.
     pub(crate) fn below(&mut self, sides: u64) -> u64 {
         self.next() % sides.max(1)
     }
 
-    /// One of `from..=to`.
+    /// Returns a number in `from..=to`.
     pub(crate) fn between(&mut self, from: u64, to: u64) -> u64 {
         from + self.below(to - from + 1)
     }
 
-    /// True `parts` times in a thousand.
+    /// Returns `true` with a probability of `parts` in 1000.
     pub(crate) fn per_mille(&mut self, parts: u64) -> bool {
         self.below(1000) < parts
     }
 
-    /// One of these, which must be some.
+    /// Returns a random element of `from`, which must not be empty.
     pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> T {
         from[usize::try_from(self.below(from.len() as u64)).expect("an index fits")]
     }
 
-    /// A generator that goes its own way, so that drawing more here changes nothing there.
+    /// Returns an independent RNG, so that draws from one do not affect the other.
     pub(crate) fn split(&mut self) -> SimDice {
         SimDice(self.next())
     }

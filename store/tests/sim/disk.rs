@@ -1,12 +1,14 @@
-//! Test doubles of the raft log and of the image, which simulate what a power loss leaves of them.
+//! Fakes of the raft log and the checkpoint (the applied state on disk), which simulate the effects of a
+//! power loss.
 //!
-//! The log is a journal of writes. A write is safe once a sync that came with it or after it has ended; of those that are
-//! not, a crash keeps the first few, as many as the dice say (what the page cache had written back; a batch that is cut in
-//! the middle fails its checksum and counts as not written). The image keeps every version since the last synced one, and
-//! a crash falls back to any of them, for sled's own flush never calls fsync (docs/adr/0002).
+//! The log is a journal of writes. A write is durable once its own sync or a later one has completed. A crash
+//! keeps a random prefix of the other writes, which models page cache writeback. A torn batch fails its
+//! checksum and counts as not written. The checkpoint keeps every version since the last checkpoint sync, and
+//! a crash rolls back to any of them, because sled's own flush never calls fsync (docs/adr/0002).
 //!
-//! The disk takes virtual time. What is appended while it is busy is written and synced together when it is free, as
-//! `raft_log::queued` does; the member goes on meanwhile. What comes after a snapshot from the leader is written once the image has that.
+//! Disk writes take virtual time, during which the member keeps running. Appends that arrive while the disk
+//! is busy are written and synced as one batch, as in `raft_log::queued`. Writes that follow a snapshot from
+//! the leader are deferred until the checkpoint contains that snapshot.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -23,27 +25,30 @@ use crate::dice::SimDice;
 use crate::mutant::Mutant;
 use crate::time::{MICRO, MILLI, Nanos};
 
-/// The log of one member. Clones are the same log: one for the member, one for the world that crashes it.
+/// The raft log of one member. Clones share the log: the member holds one, and the simulator holds another to
+/// crash it.
 #[derive(Clone)]
 pub(crate) struct SimLog(Rc<RefCell<DiskContent>>);
 
 struct DiskContent {
+    /// The log as the member sees it, with all writes.
     live: MemLog,
+    /// The durable part of the log.
     base: MemLog,
-    /// What may not be, in order.
+    /// The writes that may not be durable yet, in order.
     journal: Vec<Write>,
     clock: Nanos,
-    /// The longest that a sync takes.
+    /// The maximum duration of a sync.
     latency: Nanos,
-    /// When the disk begins with what was given to it last, and when it has it.
+    /// The start and end times of the most recently scheduled sync.
     last_sync: (Nanos, Nanos),
-    /// When each append is durable that was not when this was last asked; and how many there were before.
+    /// The time at which each pending append becomes durable. `saved` counts the appends before these.
     unsaved: VecDeque<Nanos>,
     saved: u64,
     /// A hard state that goes with the next append.
     held: Option<HardState>,
     mutant: Option<Mutant>,
-    /// Up to where entries were dropped since this was last asked, and when that began.
+    /// The index and start time of each compaction or reset since the last call of `take_dropped`.
     dropped: Vec<(u64, Nanos)>,
     dice: SimDice,
 }
@@ -63,7 +68,7 @@ enum WriteContent {
 }
 
 impl WriteContent {
-    /// Up to which entry this drops the log.
+    /// Returns the index up to which this write drops log entries, if it drops any.
     fn drops(&self) -> Option<u64> {
         match self {
             WriteContent::Compact(index) | WriteContent::Reset(Position { index, .. }, _) => Some(*index),
@@ -81,13 +86,13 @@ impl WriteContent {
     }
 }
 
-/// When something is written that waits for the image.
+/// The placeholder time of a write that waits for the checkpoint to be replaced.
 const LATER: Nanos = Nanos::MAX;
 
 /// The usual time of a sync.
 pub(crate) const QUICK_SYNC: Nanos = 300 * MICRO;
 
-/// What a crash did to a log.
+/// The numbers of unsynced log writes that a crash has lost and kept.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct CrashLoss {
     pub(crate) lost: usize,
@@ -115,17 +120,19 @@ impl SimLog {
         SimLog(Rc::new(RefCell::new(inner)))
     }
 
-    /// When more will be durable, if anything is not.
+    /// Returns when the next pending append becomes durable.
     pub(crate) fn next_saved(&self) -> Option<Nanos> {
         self.0.borrow().unsaved.front().copied().filter(|saved| *saved != LATER)
     }
 
-    /// When all that has been appended by now is durable, up to a snapshot that the image does not have yet.
+    /// Returns when all current appends are durable, except those that wait for a snapshot to reach the
+    /// checkpoint.
     pub(crate) fn all_saved(&self) -> Nanos {
         self.0.borrow().unsaved.iter().copied().rfind(|saved| *saved != LATER).unwrap_or(0)
     }
 
-    /// When the log is marked for the snapshot at `position`, so that the image may be replaced.
+    /// Returns when the install mark for the snapshot at `position` is durable, after which the checkpoint
+    /// may be replaced.
     pub(crate) fn marked(&self, position: Position) -> Nanos {
         let inner = self.0.borrow();
         let is_it =
@@ -133,7 +140,8 @@ impl SimLog {
         inner.journal.iter().find(is_it).map_or(0, |mark| mark.done)
     }
 
-    /// The image has the next snapshot from `time` on: what has waited for that is written, up to the snapshot after it.
+    /// Records that the checkpoint contains the next snapshot from `time` on, and schedules the deferred
+    /// writes up to the following snapshot.
     pub(crate) fn image_is_replaced(&self, time: Nanos) {
         let mut inner = self.0.borrow_mut();
         let (begun, done) = inner.next_sync(time);
@@ -152,14 +160,14 @@ impl SimLog {
         }
     }
 
-    /// A round begins: what was synced before is safe for ever.
+    /// Advances the clock at the start of a round, and makes the completed syncs permanent.
     pub(crate) fn begin(&self, now: Nanos) {
         let mut inner = self.0.borrow_mut();
         inner.clock = inner.clock.max(now);
         inner.settle_at(now);
     }
 
-    /// A member starts with it at `now`, which syncs what it finds.
+    /// Opens the log for a member that starts at `now`, which syncs all existing writes.
     pub(crate) fn open(&self, now: Nanos) {
         let mut inner = self.0.borrow_mut();
         inner.clock = inner.clock.max(now);
@@ -170,19 +178,20 @@ impl SimLog {
         inner.unsaved.clear();
     }
 
-    /// Looks at what nothing can undo at `now`, and at the log as its member sees it.
+    /// Calls `read` with the part of the log that is durable at `now`, and with the log as its member sees
+    /// it.
     pub(crate) fn on_disk<T>(&self, now: Nanos, read: impl FnOnce(&MemLog, &MemLog) -> T) -> T {
         let mut inner = self.0.borrow_mut();
         inner.settle_at(now);
         read(&inner.base, &inner.live)
     }
 
-    /// Up to which entry the log was dropped since this was last asked, and when that began.
+    /// Takes the index and start time of each compaction or reset since the last call.
     pub(crate) fn take_dropped(&self) -> Vec<(u64, Nanos)> {
         std::mem::take(&mut self.0.borrow_mut().dropped)
     }
 
-    /// The time, which writes have moved on since the round began.
+    /// Returns the log's current virtual time.
     pub(crate) fn clock(&self) -> Nanos {
         self.0.borrow().clock
     }
@@ -191,7 +200,7 @@ impl SimLog {
         self.0.borrow_mut().latency = latency;
     }
 
-    /// The process is killed at `now`, or stops: the page cache keeps what it has written.
+    /// Simulates a process exit or kill at `now`. The page cache keeps all writes that have started.
     pub(crate) fn kill(&self, now: Nanos) {
         let mut inner = self.0.borrow_mut();
         inner.forget_what_was_not_begun(now);
@@ -203,7 +212,7 @@ impl SimLog {
         inner.clock = now;
     }
 
-    /// The power fails at `now`.
+    /// Simulates a power loss at `now`.
     pub(crate) fn crash(&self, now: Nanos) -> CrashLoss {
         let mut inner = self.0.borrow_mut();
         let safe = inner.safe_at(now);
@@ -220,7 +229,7 @@ impl SimLog {
 }
 
 impl DiskContent {
-    /// How many of the journal's writes nothing can undo at `now`.
+    /// Returns how many of the journal's writes are durable at `now`.
     fn safe_at(&self, now: Nanos) -> usize {
         self.journal.iter().rposition(|write| write.done <= now).map_or(0, |at| at + 1)
     }
@@ -230,7 +239,8 @@ impl DiskContent {
         self.settle(safe);
     }
 
-    /// A round is computed at once; what it would have written after the process ended was never begun.
+    /// Discards the writes that would have started after the process ended. They exist because a round is
+    /// computed all at once.
     fn forget_what_was_not_begun(&mut self, now: Nanos) {
         self.journal.retain(|write| write.begun <= now);
         self.dropped.retain(|(_, begun)| *begun <= now);
@@ -242,7 +252,7 @@ impl DiskContent {
         }
     }
 
-    /// Gives something to the disk.
+    /// Submits a write to the disk.
     fn write(&mut self, what: WriteContent) -> Result<(), LogError> {
         what.carry_out(&mut self.live)?;
         if self.journal.last().is_some_and(|write| write.begun == LATER) {
@@ -259,7 +269,7 @@ impl DiskContent {
         Ok(())
     }
 
-    /// Gives something to the disk that has to wait for the image.
+    /// Submits a write that must wait until the checkpoint is replaced.
     fn write_later(&mut self, what: WriteContent) {
         if let WriteContent::Append(..) | WriteContent::Reset(..) = what {
             self.unsaved.push_back(LATER);
@@ -267,7 +277,7 @@ impl DiskContent {
         self.journal.push(Write { what, begun: LATER, done: LATER });
     }
 
-    /// When the disk begins with what it is given at `time`, and when it has it.
+    /// Returns the start and end times of the sync that covers a write submitted at `time`.
     fn next_sync(&mut self, time: Nanos) -> (Nanos, Nanos) {
         let (begins, ends) = self.last_sync;
         if begins <= time {
@@ -371,20 +381,20 @@ impl LogStore for SimLog {
     }
 }
 
-/// The image of one member's applied state.
+/// The checkpoint of one member's applied state.
 pub(crate) struct SimImage {
     base: MemState,
-    /// The raft index that it stands at.
+    /// The applied index of `base`, the durable state.
     base_index: u64,
-    /// What has changed since: a crash may fall back to any point between.
+    /// The writes since `base`. A crash may roll back to any of them.
     changes: Vec<ImageChange>,
 }
 
 struct ImageChange {
     what: WrittenState,
-    /// The raft index that the image stands at with it.
+    /// The applied index of the checkpoint after this write.
     index: u64,
-    /// Before that it cannot be there.
+    /// The start time of the write. An earlier crash always loses it.
     begun: Nanos,
     safe_from: Option<Nanos>,
 }
@@ -394,7 +404,7 @@ enum WrittenState {
     Whole(Box<MemState>),
 }
 
-/// Whom the images belong to; the simulator reads it nowhere.
+/// The member identity in all checkpoints. The simulator never reads it.
 const IDENTITY: MemberIdentity = MemberIdentity { cluster_id: 1, member_id: 1 };
 
 fn whole(machine: &Machine) -> MemState {
@@ -408,7 +418,7 @@ impl SimImage {
         SimImage { base: whole(machine), base_index: machine.applied.index, changes: Vec::new() }
     }
 
-    /// The raft index that the image stands at, whatever happens after `now`.
+    /// Returns the applied index that is durable at `now`.
     pub(crate) fn safe_index(&self, now: Nanos) -> u64 {
         let safe = |change: &&ImageChange| change.safe_from.is_some_and(|from| from <= now);
         self.changes.iter().rfind(safe).map_or(self.base_index, |change| change.index)
@@ -424,26 +434,27 @@ impl SimImage {
         }
         match state.load() {
             Ok(Some((_, machine))) => Ok(machine),
-            Ok(None) => Err("the image is gone".to_owned()),
+            Ok(None) => Err("the checkpoint is missing".to_owned()),
             Err(error) => Err(error.to_string()),
         }
     }
 
-    /// Writes a delta from `begun` on; with `sync` it is safe from `done` on.
+    /// Writes a delta, starting at `begun`. With `sync`, the delta is durable at `done`.
     pub(crate) fn write(&mut self, delta: Delta, sync: bool, begun: Nanos, done: Nanos) {
         let index = delta.whole().applied().index;
         let what = WrittenState::Delta(Box::new(delta));
         self.changes.push(ImageChange { what, index, begun, safe_from: sync.then_some(done) });
     }
 
-    /// Takes the place of everything, from `begun` on perhaps, from `done` on for sure.
+    /// Replaces the whole checkpoint. The new state may survive a crash after `begun`, and is durable at
+    /// `done`.
     pub(crate) fn replace(&mut self, machine: &Machine, begun: Nanos, done: Nanos) {
         let what = WrittenState::Whole(Box::new(whole(machine)));
         self.changes.push(ImageChange { what, index: machine.applied.index, begun, safe_from: Some(done) });
     }
 
-    /// When what is being written at `now`, or is about to be, leaves room for more: whatever else is to be written waits for that, as
-    /// it does in `server::threads::image`.
+    /// Returns when the checkpoint can accept the next write, or `None` if it can at `now`. Writes wait for
+    /// each other as they do in the server's checkpoint thread.
     pub(crate) fn free_at(&self, now: Nanos) -> Option<Nanos> {
         let until = |change: &ImageChange| match change.what {
             WrittenState::Whole(_) => change.safe_from.unwrap_or(change.begun),
@@ -452,18 +463,19 @@ impl SimImage {
         self.changes.iter().map(until).max().filter(|free| *free > now)
     }
 
-    /// A member starts with it at `now`, which syncs the name of the image that it finds.
+    /// Opens the checkpoint for a member that starts at `now`. That syncs its name, and so makes a pending
+    /// replacement durable.
     pub(crate) fn open(&mut self, now: Nanos) {
         let whole = self.changes.iter_mut().filter(|change| matches!(change.what, WrittenState::Whole(_)));
         whole.for_each(|change| change.safe_from = change.safe_from.map(|from| from.min(now)));
     }
 
-    /// The process is killed at `now`, or stops.
+    /// Simulates a process exit or kill at `now`.
     pub(crate) fn kill(&mut self, now: Nanos) {
         self.changes.retain(|change| change.begun <= now);
     }
 
-    /// Makes safe what nothing can undo at `now`.
+    /// Merges the writes that are durable at `now` into `base`.
     pub(crate) fn settle(&mut self, now: Nanos) {
         let safe = self.changes.iter().rposition(|change| change.safe_from.is_some_and(|from| from <= now));
         for change in self.changes.drain(..safe.map_or(0, |at| at + 1)) {
@@ -475,7 +487,7 @@ impl SimImage {
         }
     }
 
-    /// The power fails. Returns how many writes the image falls back.
+    /// Simulates a power loss. Returns the number of writes that were rolled back.
     pub(crate) fn crash(&mut self, now: Nanos, dice: &mut SimDice) -> usize {
         self.settle(now);
         self.kill(now);

@@ -1,13 +1,13 @@
-//! Checks what must be on disk at the moment when somebody relies on it. To find such a mistake by its effect, a crash
-//! would have to fall into the right few microseconds.
+//! The simulation's durability checks: data must be on disk at the moment when a member relies on it. To
+//! reveal such a bug by its effects, a crash would have to hit a window of a few microseconds.
 //!
-//! | at the moment when | on disk for sure is |
+//! | at the moment when | this must be durable |
 //! |---|---|
 //! | a message leaves a member | the term in it; the vote or the last entry that it says the member has |
-//! | a member tells that an entry is committed, or applies it | that entry, at a majority of the voters |
+//! | a member announces that an entry is committed, or applies it | that entry, at a majority of the voters |
 //! | a leader applies the removal of the only other voter | a commit index that covers the removal |
-//! | a log drops entries | the applied state that they led to, in the same member's image |
-//! | an image begins to change | the entries that led to its new state, in the same member's log |
+//! | a log drops entries | the applied state that they led to, in the same member's checkpoint |
+//! | a checkpoint write starts | the entries that led to its new state, in the same member's log |
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ use crate::checks::Broken;
 use crate::world::World;
 
 impl World {
-    /// A message leaves its sender now.
+    /// Checks that everything that a message claims is durable at the moment when it is sent.
     pub(crate) fn check_told(&mut self, message: &Message) -> Result<(), Broken> {
         let (from, kind) = (message.from, message.get_msg_type());
         let log = self.hosts[&from].log.clone();
@@ -37,8 +37,8 @@ impl World {
         self.check_committed(from, message.commit)
     }
 
-    /// A round of this member is over. If it is the first to commit more, notes by whose disks: when somebody relies on those
-    /// entries, other members may vote.
+    /// Called after each round. If the member is the first to advance the commit index, records its
+    /// configurations, because the voters may have changed by the time a member relies on those entries.
     pub(crate) fn note_commit(&mut self, member: u64) {
         let Some(running) = self.hosts[&member].running.as_ref() else { return };
         let index = running.replica.committed();
@@ -47,7 +47,7 @@ impl World {
         }
     }
 
-    /// A member relies on this entry being committed.
+    /// Checks that the entry at `index`, which a member treats as committed, is durable on a quorum.
     pub(crate) fn check_committed(&mut self, member: u64, index: u64) -> Result<(), Broken> {
         if index <= self.committed {
             return Ok(());
@@ -68,7 +68,7 @@ impl World {
         };
         if !configurations.iter().any(|voters| is_quorum(voters, has)) {
             return Err(format!(
-                "member {member:x} takes entry {index} for committed, which is not on the disks of a majority of {:x?}",
+                "member {member:x} treats entry {index} as committed, but it is not on the disks of a majority of {:x?}",
                 configurations[1].voters
             ));
         }
@@ -76,8 +76,9 @@ impl World {
         Ok(())
     }
 
-    /// A member has applied a batch, before which the configuration was `before`. If it is left as the only one of two voters, nobody
-    /// can tell it after a crash that this is committed.
+    /// Checks that a leader that has just become the last of two voters has persisted the commit index of
+    /// that change. After a crash, no other member could tell it. `before` is the configuration before the
+    /// applied batch.
     pub(crate) fn check_last_voter(&self, member: u64, before: &Voters) -> Result<(), Broken> {
         let host = &self.hosts[&member];
         let Some(running) = host.running.as_ref() else { return Ok(()) };
@@ -96,28 +97,29 @@ impl World {
         Ok(())
     }
 
-    /// This member's image is about to stand at this index. A start would not accept it before a log that ends earlier.
+    /// Checks that the log is durable up to `index` before the checkpoint advances to it. A member refuses to
+    /// start if its checkpoint is ahead of its log.
     pub(crate) fn check_image(&self, member: u64, index: u64) -> Result<(), Broken> {
         let (last, marked) = self.hosts[&member].log.on_disk(self.now, |disk, _| {
             (disk.last_index(), disk.installing().map(|position| position.index))
         });
-        // Otherwise the log is about to begin anew there, after a snapshot.
+        // An install mark at this index means that the log is about to be reset to a snapshot.
         if last < index && marked != Some(index) {
             return Err(format!(
-                "member {member:x} writes its image up to entry {index}, and its log is on disk up to entry {last}"
+                "member {member:x} writes its checkpoint up to entry {index}, and its log is on disk up to entry {last}"
             ));
         }
         Ok(())
     }
 
-    /// A round of this member is over, in which its log may have dropped entries.
+    /// Checks that the durable checkpoint covers all entries that the log has dropped in the last round.
     pub(crate) fn check_dropped(&self, member: u64) -> Result<(), Broken> {
         let host = &self.hosts[&member];
         for (index, begun) in host.log.take_dropped() {
             let safe = host.image.safe_index(begun);
             if safe < index {
                 return Err(format!(
-                    "member {member:x} drops its log up to entry {index}, and its image is on disk up to entry {safe}"
+                    "member {member:x} drops its log up to entry {index}, and its checkpoint is on disk up to entry {safe}"
                 ));
             }
         }
@@ -125,16 +127,17 @@ impl World {
     }
 }
 
-/// What a message says that its sender has, and the sender's disk has not.
+/// Describes the term, vote or entry that a message claims but that is not on the sender's disk, if there is
+/// one.
 fn missing(message: &Message, disk: &HardState, has: impl Fn(u64) -> bool) -> Option<String> {
     let kind = message.get_msg_type();
-    // These speak of a term that nobody is in yet.
+    // Pre-vote messages carry a term that has not begun yet.
     let asks_first = matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestPreVoteResponse);
     if !asks_first && message.term > disk.term {
         return Some("that term".to_owned());
     }
-    // With a later term on its disk the sender never votes in this one again, and whoever leads that later term was elected
-    // without what this message confirms.
+    // With a later term on its disk, the sender never votes in this term again, and the leader of the later
+    // term was elected without relying on this message.
     if disk.term > message.term {
         return None;
     }
@@ -150,7 +153,7 @@ fn missing(message: &Message, disk: &HardState, has: impl Fn(u64) -> bool) -> Op
     }
 }
 
-/// Whether a disk has the entry that a log shows, if that still shows one.
+/// Returns whether the disk has the entry, with the same term as the live log if that still contains it.
 fn same_term<E>(disk: Result<Option<u64>, E>, log: Result<Option<u64>, E>) -> bool {
     let (disk, log) = (disk.ok().flatten(), log.ok().flatten());
     disk.is_some() && (log.is_none() || disk == log)

@@ -1,4 +1,4 @@
-//! The phases of a run: faults, recovery, and the final checks.
+//! Runs the phases of a simulation: fault injection, recovery, and the final checks.
 
 use store::state_machine::voters::Voters;
 use store::storage::raft_log::LogStore as _;
@@ -13,7 +13,7 @@ use crate::world::{SimHost, World};
 const RECOVERY_S: u64 = 20;
 
 impl World {
-    /// Runs through the troubled time, lets the cluster recover, and looks at everything once more.
+    /// Runs the fault phase, lets the cluster recover, and performs the final checks.
     pub(crate) fn run_to_the_end(&mut self) -> Result<(), Broken> {
         while self.now < self.plan.troubled {
             self.step()?;
@@ -43,7 +43,8 @@ impl World {
         Ok(())
     }
 
-    /// One leader that all members follow, equal states, no change or snapshot half done, nobody waits, everybody watches.
+    /// Returns whether the cluster has converged: all members follow one leader and have the same state, no
+    /// membership change, snapshot or client operation is in progress, and all watchers are connected.
     fn is_settled(&self) -> bool {
         let Some((leader, voters)) = self.leading() else { return false };
         let Some(first) = self.hosts[&leader].running.as_ref() else { return false };
@@ -67,7 +68,7 @@ impl World {
         self.ids().into_iter().filter(|id| voters.has(*id)).collect()
     }
 
-    /// Where everybody stands, for people.
+    /// Describes the members, clients and watchers for a failure message.
     fn state(&self) -> String {
         let member = |(id, host): (&u64, &SimHost)| match &host.running {
             None => format!("\n  {id:x} is down"),
@@ -91,7 +92,7 @@ impl World {
         format!("{members}\n  operations {waiting:?} wait; {watching} of {} watch", self.watchers.len())
     }
 
-    /// Watches of the v3 keyspace get all that they have not been told.
+    /// Delivers all outstanding changes to the v3 watches.
     fn tell_everything(&mut self) -> Result<(), Broken> {
         loop {
             let (mut is_anything, on) = (false, self.watchers.iter().map(SimWatcher::on).collect::<Vec<_>>());
@@ -102,7 +103,7 @@ impl World {
                     running.body.tell_watches(Vec::new())?;
                     is_anything |= running.body.watches.are_reading();
                 }
-                // After that: the last that was read is to be heard, too.
+                // Drain after the read, so that the last batch is received too.
                 is_anything |= self.listen(id, watcher);
             }
             if !is_anything {

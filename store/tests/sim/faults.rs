@@ -1,4 +1,5 @@
-//! Chooses faults, and when they happen, by the seed.
+//! Injects faults into the simulated cluster (crashes, partitions, slow disks, pauses and clock jumps). The
+//! seed determines which faults occur, and when.
 
 use crate::checks::Broken;
 use crate::disk::QUICK_SYNC;
@@ -6,18 +7,18 @@ use crate::member::SimInput;
 use crate::time::{MILLI, Nanos, SECOND};
 use crate::world::{SimEvent, World};
 
-/// What is put right some time after it went wrong.
+/// A fault that is fixed after a random delay.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SimFault {
     /// A member is down.
     Down(u64),
-    /// Its disk is slow.
+    /// A member's disk is slow.
     Slow(u64),
     Network,
 }
 
 impl World {
-    /// Something goes wrong, or two things at once.
+    /// Injects a random fault and schedules the next one. Faults may overlap.
     pub(crate) fn fault(&mut self) {
         if self.calm {
             return;
@@ -46,7 +47,7 @@ impl World {
         }
     }
 
-    /// Often the leader, for that hurts most.
+    /// Chooses the member that a fault affects. It prefers the leader, whose failure is the most disruptive.
     fn victim(&mut self) -> u64 {
         let ids = self.ids();
         let any = self.dice.pick(&ids);
@@ -67,7 +68,8 @@ impl World {
         self.mend_after(20 * MILLI, 3 * SECOND, SimFault::Down(id));
     }
 
-    /// Snapshots are installed so seldom that few faults would fall into one.
+    /// Sometimes schedules a crash during a snapshot installation. Installations are so rare that random
+    /// faults would seldom hit one.
     pub(crate) fn perhaps_cut_in_snapshot(&mut self, id: u64, life: u64, done: Nanos) {
         if !self.calm && self.dice.per_mille(200) {
             let time = self.dice.between(self.now, done + MILLI);
@@ -75,7 +77,8 @@ impl World {
         }
     }
 
-    /// Few faults would hit a member that has just become the only voter, before it writes again.
+    /// Sometimes crashes a member that has just become the only voter. Random faults would seldom hit it
+    /// before its next write.
     pub(crate) fn perhaps_cut_last_voter(&mut self, id: u64) {
         if !self.calm && self.dice.per_mille(600) {
             self.cut(id, self.hosts[&id].life);
@@ -112,7 +115,7 @@ impl World {
     fn cut_one_way(&mut self, id: u64) {
         self.report.hit("fault: one way cut");
         let hears = self.dice.per_mille(500);
-        self.note(|| format!("{id:x} {}", if hears { "is not heard" } else { "hears nobody" }));
+        self.note(|| format!("{id:x} {}", if hears { "cannot send" } else { "cannot receive" }));
         for other in self.ids() {
             if hears {
                 self.network.cut(id, other);
@@ -127,7 +130,7 @@ impl World {
         self.report.hit("fault: network split");
         let (left, right): (Vec<u64>, Vec<u64>) =
             self.ids().into_iter().partition(|_| self.dice.per_mille(500));
-        self.note(|| format!("{left:x?} and {right:x?} are apart"));
+        self.note(|| format!("{left:x?} and {right:x?} are partitioned"));
         for (a, b) in left.iter().flat_map(|a| right.iter().map(move |b| (*a, *b))) {
             self.network.cut(a, b);
             self.network.cut(b, a);
@@ -143,7 +146,7 @@ impl World {
     }
 
     fn heal(&mut self) {
-        self.note(|| "the network is whole".to_owned());
+        self.note(|| "the network is healed".to_owned());
         self.network.heal();
     }
 
@@ -163,7 +166,7 @@ impl World {
         self.mend_after(100 * MILLI, 500 * MILLI, SimFault::Slow(id));
     }
 
-    /// Its raft thread goes on, and what is committed waits.
+    /// Stalls a member's apply thread. Its raft thread keeps running, so committed entries pile up.
     fn stall_apply(&mut self, id: u64) {
         self.report.hit("fault: applying stalled");
         let until = self.now + self.dice.between(200 * MILLI, 4 * SECOND);
@@ -176,7 +179,7 @@ impl World {
     fn pause(&mut self, id: u64) {
         self.report.hit("fault: process paused");
         let until = self.now + self.dice.between(50 * MILLI, 1500 * MILLI);
-        self.note(|| format!("{id:x} stands still"));
+        self.note(|| format!("{id:x} is paused"));
         if let Some(host) = self.hosts.get_mut(&id) {
             host.paused = until;
         }
@@ -191,7 +194,7 @@ impl World {
         }
     }
 
-    /// Something is put right.
+    /// Ends a fault.
     pub(crate) fn mend(&mut self, fault: SimFault) -> Result<(), Broken> {
         match fault {
             SimFault::Down(id) => self.start(id)?,
@@ -201,7 +204,7 @@ impl World {
         Ok(())
     }
 
-    /// All faults end. The clocks stay apart.
+    /// Ends all faults, except that the clocks stay skewed.
     pub(crate) fn calm_down(&mut self) -> Result<(), Broken> {
         self.calm = true;
         self.note(|| "all faults end".to_owned());

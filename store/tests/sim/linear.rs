@@ -1,44 +1,45 @@
-//! Whether what clients saw of one key could have happened one at a time.
+//! Checks that the history of client operations on one key is linearizable.
 //!
-//! The key is a register with etcd's conditions, and every write is told what it replaced. Unlike the clients of a real
-//! cluster the simulation knows which operations of unknown outcome took effect, and by when, and sees keys expire.
+//! The model is a register with etcd's conditional writes, in which every write returns the previous value.
+//! Unlike the clients of a real cluster, the simulation knows which operations of unknown outcome took effect
+//! and by when, and it sees keys expire.
 
 use weft_test_support::linear::{self, LinearVerdict, Model, check};
 
 use crate::time::Nanos;
 
-/// What is done to a key. Values are numbers, each written once.
+/// An operation on a key. Values are numbers, and each is written only once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeyCall {
     /// A read through a quorum.
     Get,
-    /// Write, whatever is there.
+    /// Writes the value unconditionally.
     Set(u64),
-    /// Write if nothing is there.
+    /// Writes the value if the key does not exist.
     Create(u64),
-    /// Write the second if the first is there.
+    /// Writes the second value if the key has the first.
     Swap(u64, u64),
     Delete,
-    /// Remove if this is there.
+    /// Deletes the key if it has this value.
     DeleteIf(u64),
-    /// The key's time is over; it held this.
+    /// The key expired while it had this value.
     Expire(u64),
 }
 
-/// What came of it.
+/// The outcome of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ret {
-    /// What was read.
+    /// The value that was read.
     Read(Option<u64>),
-    /// Done; this was there before.
+    /// The write succeeded. The field is the previous value.
     Done(Option<u64>),
-    /// Something is there already (error 105).
+    /// The key already exists (error 105).
     Exists,
-    /// Nothing is there (error 100).
+    /// The key does not exist (error 100).
     Missing,
-    /// Something else is there (error 101).
+    /// The key has a different value (error 101).
     Differs,
-    /// It was to be written under a lease that had ended, and had no effect.
+    /// The write had no effect, because its lease had expired.
     NoLease,
     Unknown,
 }
@@ -52,10 +53,10 @@ pub(crate) struct KeyOp {
     pub(crate) ended: Nanos,
 }
 
-/// What the key holds: a value or nothing.
+/// The value of the key, or `None` if it does not exist.
 type HeldValue = Option<u64>;
 
-/// The key, which holds nothing at first.
+/// The sequential model of a key, which does not exist at first.
 struct NumberKey;
 
 impl Model for NumberKey {
@@ -86,7 +87,8 @@ impl Model for NumberKey {
     }
 }
 
-/// Whether there is an order. Every operation is in it: one of unknown outcome took effect before it ended, too.
+/// Returns whether all of `ops` can be linearized. An operation of unknown outcome must also take effect
+/// before its end time.
 pub(crate) fn is_linearizable(ops: &[KeyOp]) -> bool {
     let call = |op: &KeyOp| linear::Call {
         operation: (op.call, op.ret),

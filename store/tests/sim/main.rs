@@ -1,8 +1,9 @@
-//! The deterministic simulation: whole clusters on virtual time, network and disks, all from one seed.
+//! Deterministic simulation tests of the store. They run whole clusters with virtual time, network and disks,
+//! and one seed determines each run.
 //!
 //! docs/dev/simulation.md says what is simulated, what may go wrong, what is checked and how to run it.
 
-#![allow(clippy::print_stdout, reason = "seeds and what they met are for people")]
+#![allow(clippy::print_stdout, reason = "the tests print their seeds and coverage")]
 
 mod checks;
 mod clients;
@@ -33,24 +34,26 @@ use world::{Plan, World};
 
 /// Seeds that run every time.
 const FIXED: std::ops::RangeInclusive<u64> = 1..=15;
-/// Seeds that run until every fault has occurred: which ones do changes with the course of the others.
+/// Additional seeds that run until every fault has occurred. Which seed covers which fault changes whenever
+/// the course of the runs does.
 const MORE: std::ops::RangeInclusive<u64> = 16..=60;
 
-/// Seeds within which a planted bug must be found: few, as the rules themselves are checked, and not only what follows when
-/// one is broken at a bad moment. Every size of cluster comes twice, because some bugs need a certain change of the members.
+/// The number of seeds within which each planted bug must be found. A few suffice, because the checkers test
+/// the invariants directly, and not only the effects of a badly timed violation. Every cluster size occurs
+/// twice, because some bugs need a particular membership change.
 const MUTANT_SEEDS: u64 = 10;
 
-/// What the fixed seeds must meet.
+/// The coverage counters that the fixed and extra seeds must hit.
 const MUST_OCCUR: [&str; 77] = [
     "bulk writes",
-    "checkpoint",
-    "clients: gave up on what happened",
+    "checkpoint sync",
+    "clients: gave up on an applied write",
     "entries not taken, applying behind",
     "expired in parts",
     "expired keys",
     "fault: applying stalled",
     "fault: clock jumped",
-    "fault: image fell back",
+    "fault: checkpoint rolled back",
     "fault: late tick",
     "fault: leadership handed over",
     "fault: log torn",
@@ -70,7 +73,7 @@ const MUST_OCCUR: [&str; 77] = [
     "fault: stalled disk",
     "fault: unsynced log writes lost",
     "heartbeat answered while a snapshot was written",
-    "image waited for the log",
+    "checkpoint waited for the log",
     "leader deposed",
     "leader elected",
     "leader elected by 1 voter, with learners",
@@ -88,7 +91,7 @@ const MUST_OCCUR: [&str; 77] = [
     "members: asked to remove one",
     "members: grown from one voter",
     "members: joint change done",
-    "members: joint, left by hand",
+    "members: joint, left manually",
     "members: joint, left by the leader",
     "members: learner added",
     "members: refused, another is pending",
@@ -110,9 +113,9 @@ const MUST_OCCUR: [&str; 77] = [
     "restart in a snapshot, state replaced",
     "snapshot installed",
     "states compared by the store",
-    "v3: changes heard",
+    "v3: changes received",
     "v3: compacted",
-    "v3: compacted before it was told",
+    "v3: compacted before delivery",
     "v3: ended with a lease",
     "v3: lease granted",
     "v3: renewal promised",
@@ -121,7 +124,8 @@ const MUST_OCCUR: [&str; 77] = [
     "watch: history cleared (401)",
 ];
 
-/// How a seed is run. Thirty seeds in a row have every combination of size, learner and way to change the members.
+/// Returns the parameters of the run for `seed`. Any 30 consecutive seeds cover every combination of cluster
+/// size, learner and method of membership change.
 fn plan(seed: u64, mutant: Option<Mutant>) -> Plan {
     let voters = match seed % 5 {
         1 => 3,
@@ -134,7 +138,7 @@ fn plan(seed: u64, mutant: Option<Mutant>) -> Plan {
     Plan { seed, voters, learners, troubled: 15 * SECOND, mutant, trace: false, by_list: seed % 2 == 1 }
 }
 
-/// Runs one seed. The error says what broke; a panic counts as such.
+/// Runs one seed. The error describes the violated invariant. A panic also counts as a violation.
 fn run(plan: Plan) -> Result<SimReport, String> {
     let mut world = None;
     let result = catch_unwind(AssertUnwindSafe(|| {
@@ -152,17 +156,19 @@ fn run(plan: Plan) -> Result<SimReport, String> {
     }
 }
 
-/// Runs a seed that must go well. If it does not, runs it again with a trace, and says how to repeat it.
+/// Runs a seed that must pass. If it fails, reruns it with a trace, and panics with the command that
+/// reproduces it.
 fn must_hold(seed: u64) -> SimReport {
     run(plan(seed, None)).unwrap_or_else(|_| {
         let again = run(Plan { trace: true, ..plan(seed, None) });
-        let why = again.err().unwrap_or_else(|| "it went well the second time: the simulation has chance of its own".into());
+        let why = again.err().unwrap_or_else(|| "the second run passed: the simulation is not deterministic".into());
         // The seed comes first: logs cut long output.
         panic!("seed {seed} failed; repeat it with\n  WEFT_SIM_SEED={seed} cargo test -p store --test sim -- one_seed --ignored --nocapture\n{why}");
     })
 }
 
-/// Runs seeds from `first` on until the time is over. Returns what they met and how many they were.
+/// Runs consecutive seeds from `first` for the duration `time`. Returns their coverage and the number of
+/// seeds.
 fn run_for(first: u64, time: Duration) -> (SimReport, u64) {
     let (begun, mut report, mut seeds) = (now(), SimReport::default(), 0);
     while begun.elapsed() < time {
@@ -177,7 +183,7 @@ fn now() -> Instant {
     Instant::now()
 }
 
-/// The seed that is given, or one that was probably never run before.
+/// Returns `WEFT_SIM_SEED` if it is set, or else a seed that has probably never been run.
 #[expect(clippy::disallowed_methods, reason = "fresh seeds come from the clock and are printed")]
 fn fresh_seed() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -209,7 +215,7 @@ fn fixed_seeds_hold_and_meet_every_fault() {
         report.merge(&must_hold(seed));
     }
     let missing = missing(&report);
-    assert!(missing.is_empty(), "the fixed seeds never meet {missing:?}:\n{report}");
+    assert!(missing.is_empty(), "the fixed seeds never cover {missing:?}:\n{report}");
 }
 
 #[test]

@@ -1,7 +1,9 @@
-//! A simulated member: the production replica and machine, with test doubles of the log, the image and the threads.
+//! A simulated member: the production replica and state machine, with fakes of the log, the checkpoint and
+//! the threads.
 //!
-//! It does what `server::threads::driver`, `server::threads::apply` and `server::threads::image` do, in the same order, but time is handed in, the
-//! threads are events of the world, and what leaves the member is collected with the time at which it leaves.
+//! It performs the same steps as the raft, apply and checkpoint threads in `server::threads`, in the same
+//! order. But the time is passed in, the threads run as events of the simulator, and outgoing messages are
+//! collected with their send times.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -37,19 +39,20 @@ use crate::watchers::Sink;
 
 /// Length of a tick.
 pub(crate) const TICK: Nanos = 20 * MILLI;
-/// Entries between checkpoints, and entries kept: few, so that followers often need a snapshot.
+/// The number of entries between checkpoint syncs. It is small, like `CATCH_UP_ENTRIES`, so that followers
+/// often need a snapshot.
 const SNAPSHOT_COUNT: u64 = 60;
 const CATCH_UP_ENTRIES: u64 = 25;
-/// Batches that wait for the apply thread: few, so that the backlog is used.
+/// The capacity of the apply thread's queue. It is small, so that the backlog is exercised.
 const TASK_QUEUE: usize = 3;
-/// Entries that may wait to be applied: few, so that they are refused.
+/// The backlog limit. It is small, so that members sometimes refuse entries.
 const MAX_UNAPPLIED: Unapplied = Unapplied { entries: 40, bytes: 1 << 20 };
-/// Keys that expire at once.
+/// The maximum number of keys that one entry expires.
 const EXPIRE_MOST: u32 = 2;
 /// Wall time at the beginning of a run: 2020.
 const EPOCH_NS: i64 = 1_577_836_800_000_000_000;
 
-/// A client's read, by its operation.
+/// A client's read, identified by the index of its operation.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SimReader(pub(crate) usize);
 
@@ -59,7 +62,7 @@ impl ReadWaiter for SimReader {
     }
 }
 
-/// What a member is told from outside.
+/// An input for a member's raft thread.
 pub(crate) enum SimInput {
     Propose(Proposal),
     Read(SimReader),
@@ -71,77 +74,78 @@ pub(crate) enum SimInput {
     Wake,
 }
 
-/// What a round or a batch led to.
+/// The outputs of one raft round or one apply task.
 #[derive(Default)]
 pub(crate) struct Results {
-    /// Messages and when each leaves.
+    /// The outgoing messages, each with its send time.
     pub(crate) leaving: Vec<(Nanos, Message)>,
     /// Answers to operations.
     pub(crate) answers: Vec<(usize, CommandAnswer)>,
     /// Operations that were refused.
     pub(crate) refused: Vec<usize>,
-    /// Reads that may look now.
+    /// The reads that can now be served.
     pub(crate) reads: Vec<usize>,
-    /// The image must be made durable.
+    /// Whether a checkpoint sync is due.
     pub(crate) checkpoint: bool,
     /// A snapshot has replaced the state, and ended the watches.
     pub(crate) installed: Option<SnapshotInstall>,
-    /// Appends that were not taken, as too much waited to be applied.
+    /// The number of appends that were dropped because the apply backlog was full.
     pub(crate) not_taken: u64,
-    /// Proposals of others that waited for the same reason.
+    /// The number of forwarded proposals that were deferred because the apply backlog was full.
     pub(crate) kept: u64,
     /// Renewals of leases that were answered by a promise of the leader.
     pub(crate) promised: u64,
-    /// Entries that let no more expire than they were allowed to.
+    /// The number of `Expire` entries that reached the batch limit.
     pub(crate) in_parts: u64,
-    /// Leadership was given away for the same reason.
+    /// Whether leadership was transferred because the apply backlog was full.
     pub(crate) given_away: bool,
 }
 
 /// A snapshot that is being written to disk.
 #[derive(Clone, Copy)]
 pub(crate) struct SnapshotInstall {
-    /// Its raft index.
+    /// The snapshot's raft index.
     pub(crate) index: u64,
-    /// When the image begins to change, and when it is on disk.
+    /// When the checkpoint write starts, and when it is durable.
     pub(crate) written: (Nanos, Nanos),
 }
 
-/// A member that runs.
+/// The in-memory state of a member's process, which is lost in a crash.
 pub(crate) struct RunningMember {
     pub(crate) replica: Replica<SimLog, SimReader>,
     pub(crate) body: Body,
     pub(crate) inputs: VecDeque<SimInput>,
-    /// When its raft thread wakes next.
+    /// When the raft thread wakes next.
     pub(crate) wakes: Nanos,
-    /// Until when its raft thread is kept.
+    /// The time until which the raft thread is busy.
     pub(crate) busy: Nanos,
-    /// The configuration that was in force before its last round.
+    /// The raft configuration before the last round.
     voters_before: Voters,
 }
 
-/// Everything beside the raft thread.
+/// The state of a member outside its raft thread: the state machine, the apply queue, the waiting clients and
+/// the watches.
 pub(crate) struct Body {
     id: u64,
     pub(crate) machine: Machine,
     applying: Applying,
     /// Index of the last membership change that was applied since the start.
     pub(crate) last_change: u64,
-    /// What the apply thread is to do, and from when on.
+    /// The tasks of the apply thread, each with its earliest start time.
     pub(crate) tasks: VecDeque<(Nanos, ApplyTask)>,
     /// Operations that wait for the request with this number.
     pub(crate) waiters: BTreeMap<u64, usize>,
     /// Renewals without an answer, by the numbers of their requests: the lease, and when this member took them.
     renewals: BTreeMap<u64, (i64, Nanos)>,
     pub(crate) hub: Hub<Sink>,
-    /// Those of the v3 keyspace, and how many streams they had.
+    /// The watches of the v3 keyspace. `streams` counts the streams that have been opened.
     pub(crate) watches: Watches<NoticeLine>,
     pub(crate) streams: u64,
     reads_wait: bool,
     next_number: u64,
     snapshot: Option<(Position, Vec<u8>)>,
     written: u64,
-    /// Up to which index committed entries have been applied, or a snapshot has taken their place.
+    /// The index of the last committed entry that was applied or is covered by an installed snapshot.
     handed: u64,
     /// Up to which index entries were applied before they were committed (the planted bug).
     early: u64,
@@ -149,7 +153,7 @@ pub(crate) struct Body {
     by_list: bool,
 }
 
-/// What a member starts with.
+/// The parameters with which a member starts.
 pub(crate) struct Start<'a> {
     pub(crate) id: u64,
     pub(crate) election_ticks: usize,
@@ -162,7 +166,7 @@ pub(crate) struct Start<'a> {
     pub(crate) by_list: bool,
 }
 
-/// The point in time for a virtual time.
+/// Converts a virtual time to an `Instant`.
 pub(crate) fn at(base: Instant, time: Nanos) -> Instant {
     base + Duration::from_nanos(time)
 }
@@ -235,12 +239,13 @@ impl RunningMember {
         })
     }
 
-    /// The configurations in force before and after its last round. It may have counted a majority in either.
+    /// Returns the raft configurations before and after the last round. The member may have counted a quorum
+    /// in either.
     pub(crate) fn configurations(&self) -> [Voters; 2] {
         [self.voters_before.clone(), self.replica.voters()]
     }
 
-    /// Puts a command on its way; `op` hears of it.
+    /// Queues a proposal. The client operation `op`, if there is one, receives the result.
     pub(crate) fn propose(
         &mut self,
         command: Command,
@@ -360,7 +365,7 @@ impl RunningMember {
         }
     }
 
-    /// The planted bug: what is in the log is applied at once.
+    /// Implements the planted bug that applies entries as soon as they are in the log.
     fn apply_what_is_not_committed(
         &mut self,
         around: &mut Around<'_>,
@@ -377,7 +382,7 @@ impl RunningMember {
     }
 }
 
-/// What surrounds a member while it does something.
+/// The clock, disks, checkers and RNG that a member uses during one event.
 pub(crate) struct Around<'a> {
     pub(crate) now: Nanos,
     pub(crate) base: Instant,
@@ -394,7 +399,7 @@ pub(crate) fn wall_ns(now: Nanos, clock_offset_ns: i64) -> i64 {
 }
 
 impl Surroundings for Body {
-    /// The network of the simulation does not say what it loses.
+    /// The simulated network drops messages without reporting a lost connection.
     fn reaches(&self, _: u64) -> bool {
         true
     }
@@ -439,7 +444,8 @@ impl Surroundings for Body {
 }
 
 impl Body {
-    /// Does the next task of the apply thread, as in `server::threads::apply`. Returns whether the raft thread wants to hear of it.
+    /// Runs the next task of the apply thread, as in `server::threads::apply`. Returns whether the raft
+    /// thread must be woken.
     pub(crate) fn next_task(
         &mut self,
         around: &mut Around<'_>,
@@ -476,7 +482,7 @@ impl Body {
         }
     }
 
-    /// One entry at a time, so that the checkers see each state.
+    /// Applies the entries one at a time, so that the checkers see each state.
     fn apply(
         &mut self,
         entries: Vec<raft::eraftpb::Entry>,
@@ -547,7 +553,7 @@ impl Body {
         Ok(())
     }
 
-    /// What the watch thread does, as `server::threads::watching`.
+    /// Passes changes to the v3 watches, as the server's watch thread does.
     pub(crate) fn tell_watches(&mut self, changes: Vec<V3Change>) -> Result<(), Broken> {
         let keyspace = &self.machine.keyspace;
         let before = |change: &V3Change| keyspace.before(&change.kv().key, change.at.main);
@@ -555,7 +561,7 @@ impl Body {
         self.watches.read(keyspace, READ_MOST).map_err(|error| error.to_string())
     }
 
-    /// Replaces the state, and then the image, as `server::threads::image`.
+    /// Replaces the state with a snapshot, and then the checkpoint, as the server's checkpoint thread does.
     fn install(&mut self, mut machine: Machine, around: &mut Around<'_>) -> SnapshotInstall {
         let (now, index) = (around.now, machine.applied.index);
         let begun = now.max(around.log.marked(machine.applied)).max(around.image.free_at(now).unwrap_or(0));
@@ -575,7 +581,8 @@ impl Body {
         SnapshotInstall { index, written: (begun, done) }
     }
 
-    /// Writes what changed to the image from `begun` on, as `server::threads::image`; returns the raft index that it then stands at.
+    /// Writes the changes to the checkpoint, starting at `begun`, as the server's checkpoint thread does.
+    /// Returns the checkpoint's new applied index.
     pub(crate) fn write_image(
         &mut self,
         image: &mut SimImage,
@@ -593,10 +600,11 @@ impl Body {
     }
 }
 
-/// Keys of which each write of the image removes what a compaction has made unreadable: few, so that members differ in it.
+/// The number of keys whose compacted revisions are pruned at each checkpoint write. It is small, so that the
+/// members' pruning progress differs.
 const PRUNED_KEYS: usize = 5;
 
-/// Changes that watches read from the history at one time.
+/// The maximum number of changes that watches read from the history at once.
 const READ_MOST: usize = 7;
 
 /// How long the apply thread takes for a batch.

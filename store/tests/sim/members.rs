@@ -1,4 +1,5 @@
-//! Changes of the members: by single steps, through joint configurations, with learners.
+//! Makes random membership changes in the simulated cluster: single steps, joint configurations, and
+//! learners.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ use crate::time::{MILLI, SECOND};
 use crate::world::{SimEvent, World};
 
 impl World {
-    /// Whoever leads in the latest term, and the configuration that it acts by.
+    /// Returns the leader with the highest term, and its raft configuration.
     pub(crate) fn leading(&self) -> Option<(u64, Voters)> {
         let running = self.hosts.iter().filter_map(|(id, host)| Some((*id, host.running.as_ref()?)));
         let leaders = running.filter(|(_, running)| running.replica.leadership().leads);
@@ -20,7 +21,8 @@ impl World {
         latest.map(|(id, running)| (id, running.replica.voters()))
     }
 
-    /// Asks the leader for some change; in calm times only to end what was begun.
+    /// Requests a random membership change. After the fault phase, only completes a joint change that is in
+    /// progress.
     pub(crate) fn change_members(&mut self) {
         let pause = self.dice.between(100 * MILLI, 1500 * MILLI);
         self.after(pause, SimEvent::Members);
@@ -47,7 +49,8 @@ impl World {
         self.wake(leader, self.now);
     }
 
-    /// Asks some member to change the list; the leader follows it by itself.
+    /// Proposes a random change of the member list on a random member. The leader then reconciles raft's
+    /// configuration with the list.
     fn change_list(&mut self) {
         let hosts = self.hosts.iter().filter(|(_, host)| host.running.is_some());
         let up: Vec<u64> = hosts.map(|(id, _)| *id).collect();
@@ -91,7 +94,7 @@ impl World {
         self.wake(asked, self.now);
     }
 
-    /// One voter stays.
+    /// Chooses a random configuration change that leaves at least one voter.
     fn some_change(&mut self, leader: u64, now: &Voters) -> Option<ConfigChange> {
         let outside: Vec<u64> = self.ids().into_iter().filter(|id| !now.has(*id)).collect();
         let pick = |dice: &mut crate::dice::SimDice, ids: &[u64]| (!ids.is_empty()).then(|| dice.pick(ids));
@@ -115,7 +118,8 @@ impl World {
         }
     }
 
-    /// A member has applied a batch. If that has removed it from the list, it stops for good, as the program does.
+    /// Called after a member has applied a batch. Stops the member permanently if it was removed, as the real
+    /// server does, and may crash it if it has become the only voter.
     pub(crate) fn follow_removal(&mut self, id: u64, before: &Voters) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let Some(machine) = host.running.as_ref().map(|running| &running.body.machine) else { return };
@@ -132,7 +136,7 @@ impl World {
         }
     }
 
-    /// What a batch of entries has done to the configuration, as the first member to apply it shows.
+    /// Updates the coverage counters for a configuration change, if member `id` is the first to apply it.
     pub(crate) fn count_members(&mut self, id: u64, before: &Voters) {
         let Some(running) = self.hosts[&id].running.as_ref() else { return };
         let (after, index) = (&running.body.machine.membership.voters, running.body.machine.applied.index);
@@ -145,7 +149,7 @@ impl World {
             (after.voters.difference(&before.voters).next().is_some(), "members: voter added"),
             (before.voters.difference(&after.voters).next().is_some(), "members: voter removed"),
             (after.is_joint() && after.auto_leave, "members: joint, left by the leader"),
-            (after.is_joint() && !after.auto_leave, "members: joint, left by hand"),
+            (after.is_joint() && !after.auto_leave, "members: joint, left manually"),
             (before.is_joint() && !after.is_joint(), "members: joint change done"),
             (before.voters.len() == 1 && after.voters.len() > 1, "members: grown from one voter"),
             (before.voters.len() > 1 && after.voters.len() == 1, "members: shrunk to one voter"),

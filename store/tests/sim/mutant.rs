@@ -7,25 +7,25 @@ use crate::checks::Broken;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mutant {
-    /// The log says that it is synced before it is.
+    /// The log reports a sync before it has completed.
     AckBeforeSync,
     /// Entries are applied as soon as they are in the log.
     ApplyBeforeCommit,
-    /// A member that believes to lead answers quorum reads without asking.
+    /// A member that believes that it is the leader serves quorum reads without confirming its leadership.
     StaleRead,
     /// Expiry times are not read back at a start.
     TtlLostOnRestart,
-    /// Messages leave before what they speak of is written and synced.
+    /// Messages are sent before the state that they refer to is written and synced.
     SendBeforeSync,
-    /// Only a lone voter does so, with the write that makes it the leader of a new term.
+    /// A sole voter sends messages before it has synced the write that makes it the leader of a new term.
     LeadBeforeSync,
     /// The log never syncs for a commit index alone, not even when that removes one of two voters.
     CommitNotSaved,
     /// The log drops entries whose outcome is not on disk yet.
     DropBeforeSync,
-    /// The image is written before the log has what it holds.
+    /// The checkpoint is written before its entries are durable in the log.
     ImageBeforeLog,
-    /// The log begins anew after a snapshot that the image does not have yet.
+    /// The log is reset to a snapshot before the checkpoint contains that snapshot.
     LogBeforeImage,
     /// A time to live counts from the clock of the member that took the request.
     TtlByOwnClock,
@@ -47,7 +47,7 @@ impl Mutant {
     ];
 }
 
-/// What [`Mutant::TtlLostOnRestart`] starts with.
+/// Removes the expiry times of all v2 keys, to implement [`Mutant::TtlLostOnRestart`].
 pub(crate) fn without_expiries(mut machine: Machine) -> Result<Machine, Broken> {
     let mut nodes = machine.tree.stored_nodes();
     for (_, node) in &mut nodes {

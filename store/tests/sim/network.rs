@@ -1,7 +1,8 @@
-//! The network between members: it loses, delays, duplicates, reorders and cuts.
+//! The simulated network between members. It drops, delays, duplicates and reorders messages, and can be
+//! partitioned.
 //!
-//! A proposal that a follower passes on is not duplicated, as TCP does not and nothing sends it twice. Everything else may
-//! be, and may come late by seconds.
+//! Forwarded proposals are never duplicated, because TCP does not duplicate data and no member resends them.
+//! All other messages may be duplicated, and any message may be delayed by seconds.
 
 use std::collections::BTreeSet;
 
@@ -11,21 +12,22 @@ use crate::dice::SimDice;
 use crate::report::SimReport;
 use crate::time::{MICRO, MILLI, Nanos, SECOND};
 
-/// What it does at the moment.
+/// The current faults of the network.
 #[derive(Debug, Default)]
 pub(crate) struct SimNetwork {
-    /// Ways that are cut: from, to.
+    /// The blocked directions, as (sender, recipient) pairs.
     cut: BTreeSet<(u64, u64)>,
-    /// Messages of a thousand that are lost, doubled and delayed for long.
+    /// The rate of lost messages, per thousand. The next two fields are the rates of duplicated and of
+    /// long-delayed messages.
     loss: u64,
     double: u64,
     late: u64,
 }
 
-/// What becomes of a message.
+/// The deliveries of one message.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct MessageFate {
-    /// When it arrives, each time, after it has left.
+    /// The delay of each delivered copy; empty if the message is lost.
     pub(crate) after: Vec<Nanos>,
 }
 
@@ -34,7 +36,7 @@ impl SimNetwork {
         self.cut.insert((from, to));
     }
 
-    /// From now on it is as bad as this, in messages of a thousand.
+    /// Sets the rates of lost, duplicated and long-delayed messages, per thousand.
     pub(crate) fn disturb(&mut self, loss: u64, double: u64, late: u64) {
         (self.loss, self.double, self.late) = (loss, double, late);
     }

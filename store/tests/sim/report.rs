@@ -1,5 +1,5 @@
-//! Counts the faults and events that a run met. A test fails if the fixed seeds miss one, as they would prove nothing
-//! about it.
+//! Coverage counters for the faults and events of a simulation run. A test fails if the fixed seeds miss a
+//! required counter, because they would prove nothing about that case.
 
 use std::collections::BTreeMap;
 use std::fmt;

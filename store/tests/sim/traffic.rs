@@ -1,4 +1,5 @@
-//! What clients and watchers do to the members, and when.
+//! Generates the simulation's workload: schedules client operations, bulk writes and watches, and sends them
+//! to the members.
 
 use etcd_proto::etcdserverpb::CompactionRequest;
 use store::keyspace::v2::TreeErrorCode;
@@ -15,7 +16,8 @@ use crate::v3;
 use crate::world::{CLIENTS, SimEvent, World};
 
 impl World {
-    /// Members that run and believe to be such: clients know no better.
+    /// Returns the running members that believe that they belong to the cluster. Clients cannot tell whether
+    /// that is still true.
     fn serving(&self) -> Vec<u64> {
         let believes = |id: &u64| {
             self.hosts[id].running.as_ref().is_some_and(|running| running.replica.voters().has(*id))
@@ -23,7 +25,7 @@ impl World {
         self.ids().into_iter().filter(believes).collect()
     }
 
-    /// In calm times nobody watches on a host that is no member any more.
+    /// Ends the watches on hosts that are no longer members. It is called after the fault phase.
     pub(crate) fn leave_former_members(&mut self) {
         let Some((_, voters)) = self.leading() else { return };
         for id in self.ids() {
@@ -33,7 +35,8 @@ impl World {
         }
     }
 
-    /// Watchers of a member take what waits for them; those that were cut off look for another one.
+    /// Lets the watchers on a member receive their queued events. Watchers that were disconnected reconnect
+    /// later.
     pub(crate) fn drain_watches(&mut self, id: u64, life: u64) {
         for watcher in 0..self.watchers.len() {
             if self.watchers[watcher].on() == Some((id, life)) {
@@ -46,7 +49,7 @@ impl World {
         }
     }
 
-    /// A watcher takes what it is told of the v3 keyspace. Returns whether there was anything.
+    /// Lets a watcher receive its queued v3 notifications. Returns whether there were any.
     pub(crate) fn listen(&mut self, id: u64, watcher: usize) -> bool {
         let running = self.hosts.get_mut(&id).and_then(|host| host.running.as_mut());
         running.is_some_and(|running| {
@@ -72,7 +75,8 @@ impl World {
 
     pub(crate) fn watch(&mut self, watcher: usize) {
         let mut ids = self.serving();
-        // Removed members that never heard of it can outnumber the others. Left to chance, a watcher may pick them to the end.
+        // Members that never learned of their removal can outnumber the others, so a random choice might pick
+        // only those until the run ends.
         if self.calm
             && let Some((_, voters)) = self.leading()
         {
@@ -111,7 +115,7 @@ impl World {
         self.begin(op);
     }
 
-    /// Brings an operation to its member.
+    /// Sends an operation to its member.
     pub(crate) fn begin(&mut self, op: usize) {
         let (now, base, id) = (self.now, self.base, self.clients.ops[op].at);
         self.report.hit("operations");
@@ -135,7 +139,7 @@ impl World {
         }
     }
 
-    /// Writes that nobody waits for, many at once.
+    /// Proposes a burst of writes that no client waits for, and sometimes a v3 compaction or lease operation.
     pub(crate) fn bulk(&mut self) {
         if self.calm {
             return;

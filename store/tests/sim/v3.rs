@@ -1,4 +1,5 @@
-//! The same operations on keys of the v3 keyspace: what a client of that API would send for them, and what its answers mean.
+//! The v3 part of the simulation: translates client operations to v3 requests and their responses to
+//! outcomes, and checks the revision history, lease expiry and watches.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -29,7 +30,7 @@ pub(crate) fn is_key(key: &str) -> bool {
     key.starts_with("v3/")
 }
 
-/// What a client sends for an operation that writes. `lease` is 0 for none.
+/// Returns the v3 request for a write, or `None` for any other operation. `lease` is 0 for no lease.
 pub(crate) fn op(key: &str, call: KeyCall, lease: i64) -> Option<V3Op> {
     let put = |value: u64| PutRequest {
         key: key.to_owned().into(),
@@ -67,7 +68,7 @@ pub(crate) fn op(key: &str, call: KeyCall, lease: i64) -> Option<V3Op> {
     })
 }
 
-/// What an answer says of an operation.
+/// Converts a v3 response to an outcome of the linearizability model.
 pub(crate) fn ret(call: KeyCall, answer: &Result<V3Answer, V3Refusal>) -> Result<Ret, Broken> {
     let odd = || format!("{call:?} was answered {answer:?}");
     let put = |response: &PutResponse| Ok(Ret::Done(response.prev_kv.as_ref().map(value).transpose()?));
@@ -108,27 +109,28 @@ fn value(kv: &KeyValue) -> Result<u64, Broken> {
     number(&String::from_utf8_lossy(&kv.value))
 }
 
-/// What has changed in the v3 keyspace, revision by revision, as the first member to apply it has it.
+/// The changes of each v3 revision, as seen on the first member that applied it.
 #[derive(Default)]
 pub(crate) struct V3History {
     all: BTreeMap<i64, Vec<V3Change>>,
     /// The last value of each key, and its lease.
     values: BTreeMap<String, (String, i64)>,
-    /// Until when each lease must last at least.
+    /// The earliest time at which each lease may expire.
     leases: BTreeMap<i64, Nanos>,
-    /// When each lease was first seen to take a key with it.
+    /// When the expiry of each lease was first seen to delete a key.
     ended: BTreeMap<i64, Nanos>,
-    /// The keys that went with their leases, with their values, and when this was first seen.
+    /// The keys that were deleted by a lease expiry, each with its value and the time at which that was first
+    /// seen.
     pub(crate) expired: Vec<(String, String, Nanos)>,
 }
 
 impl V3History {
-    /// A client asks for a lease that is to last until then.
+    /// Records that a client has requested a lease that must not expire before `until`.
     pub(crate) fn lease(&mut self, id: i64, until: Nanos) {
         self.leases.insert(id, until);
     }
 
-    /// A client is promised that a lease lasts until then.
+    /// Records the leader's promise that a lease does not expire before `until`. Fails if it already has.
     pub(crate) fn promised(&mut self, id: i64, until: Nanos) -> Result<(), Broken> {
         if self.ended.get(&id).is_some_and(|ended| *ended < until) {
             return Err(format!("lease {id:x} is renewed by a promise, although it has ended"));
@@ -138,7 +140,8 @@ impl V3History {
         Ok(())
     }
 
-    /// A member has applied a request that changes keys; `by_lease` if it only ends leases.
+    /// Records the changes that a member has applied. Checks that members agree, that revisions have no gaps,
+    /// and that no lease expires early. `by_lease` is set if the request only expires leases.
     pub(crate) fn seen(&mut self, changes: &[V3Change], by_lease: bool, now: Nanos) -> Result<(), Broken> {
         for changes in changes.chunk_by(|a, b| a.at.main == b.at.main) {
             let revision = changes[0].at.main;
@@ -165,7 +168,9 @@ impl V3History {
                 };
                 if let Some((value, lease)) = before.filter(|_| by_lease) {
                     if self.leases.get(&lease).is_some_and(|until| now < *until) {
-                        return Err(format!("{key} went with lease {lease:x}, whose time is not over"));
+                        return Err(format!(
+                            "{key} was deleted before its lease {lease:x} was due to expire"
+                        ));
                     }
                     self.ended.entry(lease).or_insert(now);
                     self.expired.push((key, value, now));
@@ -176,7 +181,8 @@ impl V3History {
         Ok(())
     }
 
-    /// A member can show all changes since its last compaction: what a watch that begins in the past would get.
+    /// Checks that a member returns all changes since its last compaction, as a watch from an old revision
+    /// needs them.
     pub(crate) fn check(&self, machine: &Machine) -> Result<(), Broken> {
         let keyspace = &machine.keyspace;
         let from = keyspace.compacted().max(FIRST_REVISION + 1);
@@ -186,7 +192,7 @@ impl V3History {
         let due: Vec<&V3Change> = due.flat_map(|(_, changes)| changes).collect();
         if due != shown.iter().collect::<Vec<_>>() {
             return Err(format!(
-                "{} changes since revision {from} are shown, {} are due",
+                "{} changes since revision {from} were returned, expected {}",
                 shown.len(),
                 due.len()
             ));
@@ -195,10 +201,10 @@ impl V3History {
     }
 }
 
-/// Notices that may wait for a listener: few, so that it often has to read the history.
+/// The capacity of a watcher's queue. It is small, so that the watch often has to catch up from the history.
 const WAITING: usize = 4;
 
-/// Where the notices for a listener go.
+/// The queue of notifications for one watcher.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct NoticeLine(Rc<RefCell<VecDeque<Notice>>>);
 
@@ -213,19 +219,20 @@ impl NoticeSink for NoticeLine {
     }
 }
 
-/// A client that watches all keys, on one member after another, by the code that serves real ones.
+/// A client that watches all v3 keys through the production watch code, and resumes on another member when it
+/// is disconnected.
 #[derive(Default)]
 pub(crate) struct Listener {
     line: Option<(u64, NoticeLine)>,
-    /// The revision after the last that it has been told of.
+    /// The revision after the last one that was received.
     next: i64,
     heard: Vec<V3Change>,
-    /// The revisions that a compaction had removed before it could be told: from, and up to.
+    /// The inclusive ranges of revisions that were compacted before this watcher received them.
     missed: Vec<(i64, i64)>,
 }
 
 impl Listener {
-    /// Begins on a member, after what it has heard.
+    /// Opens a stream on a member, and resumes after the last received revision.
     pub(crate) fn begin(&mut self, watches: &mut Watches<NoticeLine>, revision: i64, stream: u64) {
         let line = NoticeLine::default();
         watches.open(stream, line.clone());
@@ -247,12 +254,12 @@ impl Listener {
         watches.create(stream, &request, revision);
     }
 
-    /// Its member has gone, or it has left it.
+    /// Drops the stream, because the member has stopped or the watcher moves to another one.
     pub(crate) fn leave(&mut self) {
         self.line = None;
     }
 
-    /// Takes what waits. Returns whether there was anything.
+    /// Receives the queued notifications. Returns whether there were any.
     pub(crate) fn drain(&mut self, watches: &mut Watches<NoticeLine>, revision: i64) -> bool {
         let Some((stream, line)) = self.line.clone() else { return false };
         let notices = std::mem::take(&mut *line.0.borrow_mut());
@@ -275,19 +282,20 @@ impl Listener {
         is_anything
     }
 
-    /// Whether it has heard of every change once, in order, up to the end, but for those that it was told were compacted.
+    /// Checks that this watcher has received every change exactly once and in order, except for those that
+    /// were reported as compacted.
     pub(crate) fn check(&self, changes: &V3History, report: &mut SimReport) -> Result<(), Broken> {
         let is_missed =
             |revision: &i64| self.missed.iter().any(|(from, until)| (from..=until).contains(&revision));
         let due =
             changes.all.iter().filter(|(revision, _)| !is_missed(revision)).flat_map(|(_, changes)| changes);
         let due: Vec<&V3Change> = due.collect();
-        report.add("v3: changes heard", self.heard.len() as u64);
-        report.add("v3: compacted before it was told", self.missed.len() as u64);
+        report.add("v3: changes received", self.heard.len() as u64);
+        report.add("v3: compacted before delivery", self.missed.len() as u64);
         if due != self.heard.iter().collect::<Vec<_>>() {
             let odd = due.iter().zip(&self.heard).find(|(due, heard)| **due != *heard);
             return Err(format!(
-                "a watcher of the v3 keyspace heard {} changes where {} are due; the first that differs: {odd:?}",
+                "a watcher of the v3 keyspace received {} changes, expected {}; the first that differs: {odd:?}",
                 self.heard.len(),
                 due.len()
             ));

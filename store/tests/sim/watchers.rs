@@ -1,8 +1,9 @@
-//! Clients that watch, on one member after another, and the check that they hear of everything once, in order.
+//! Simulated clients that watch v2 keys and move between members, and the check that they receive every event
+//! exactly once, in order.
 //!
-//! A watcher asks for what comes after the last event that it has, first from the history and then from the hub, as
-//! `shared::handle` does. Where the history no longer reaches back it is told so (error 401) and begins anew: only there
-//! may events be missing.
+//! A watcher resumes after its last event, first from the history and then from the hub, as `shared::handle`
+//! does. If the history no longer reaches back that far, the watcher gets error 401 and restarts at the
+//! current index. Only then may events be missing.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,10 +17,10 @@ use crate::member::Body;
 use crate::report::SimReport;
 use crate::v3::Listener;
 
-/// Events that may wait for one watcher: few, so that slow ones are cut off.
+/// The capacity of a watcher's queue. It is small, so that slow watchers are disconnected.
 const BACKLOG: usize = 12;
 
-/// Where the hub puts events.
+/// The queue into which the member's watch hub delivers a watcher's events.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Sink(Rc<RefCell<EventLine>>);
 
@@ -41,10 +42,10 @@ impl store::keyspace::v2::EventSink for Sink {
     }
 }
 
-/// What a watcher has heard without a gap.
+/// A sequence of received events that must have no gaps.
 #[derive(Debug, Default)]
 struct Stretch {
-    /// The first index that it asked for.
+    /// The first index that the watcher requested.
     from: u64,
     events: Vec<Arc<Event>>,
 }
@@ -55,7 +56,7 @@ pub(crate) struct SimWatcher {
     line: Option<(u64, u64, Sink)>,
     since: u64,
     stretches: Vec<Stretch>,
-    /// It watches the v3 keyspace as well, on the same member.
+    /// The same client's watch of the v3 keyspace, on the same member.
     pub(crate) v3: Listener,
 }
 
@@ -71,18 +72,18 @@ impl SimWatcher {
         }
     }
 
-    /// The member, and which of its lives, that it watches on.
+    /// Returns the ID and incarnation of the member to which this watcher is connected.
     pub(crate) fn on(&self) -> Option<(u64, u64)> {
         self.line.as_ref().map(|(member, life, _)| (*member, *life))
     }
 
-    /// Its watch has ended.
+    /// Ends both watches.
     pub(crate) fn leave(&mut self) {
         self.line = None;
         self.v3.leave();
     }
 
-    /// Begins on a member, after what it has heard.
+    /// Starts watching on a member, and resumes after the last received event.
     pub(crate) fn watch(&mut self, (member, life): (u64, u64), body: &mut Body, report: &mut SimReport) {
         let (tree, path) = (&body.machine.tree, self.path.clone());
         loop {
@@ -105,7 +106,7 @@ impl SimWatcher {
         report.hit("watch: begun");
     }
 
-    /// Takes what waits. A watch that was cut off ends.
+    /// Receives the queued events. Ends the watch if its queue has overflowed.
     pub(crate) fn drain(&mut self, report: &mut SimReport) {
         let Some((_, _, sink)) = &self.line else { return };
         let sink = sink.clone();
@@ -126,7 +127,8 @@ impl SimWatcher {
         }
     }
 
-    /// Every event that concerns it, once, in order, and up to the end.
+    /// Checks that this watcher has received every matching event exactly once and in order, up to the end of
+    /// the run.
     pub(crate) fn check(
         &self,
         all: &BTreeMap<u64, Arc<Event>>,
@@ -143,11 +145,11 @@ impl SimWatcher {
                 all.range(stretch.from..=to).map(|(_, event)| event).filter(|event| self.concerns(event));
             let due: Vec<u64> = due.map(|event| event.index()).collect();
             let heard: Vec<u64> = stretch.events.iter().map(|event| event.index()).collect();
-            report.add("watch: events heard", heard.len() as u64);
+            report.add("watch: events received", heard.len() as u64);
             if due != heard {
                 let odd = due.iter().zip(&heard).find(|(due, heard)| due != heard);
                 return Err(format!(
-                    "a watcher of {} from {} heard {} events where {} are due; the first that differs: {odd:?}",
+                    "a watcher of {} from {} received {} events, expected {}; the first that differs: {odd:?}",
                     self.path,
                     stretch.from,
                     heard.len(),

@@ -1,4 +1,5 @@
-//! The simulated cluster with its clients and faults: a queue of events on virtual time.
+//! The discrete-event simulator. [`World`] holds the cluster's hosts, network, clients and checkers, and runs
+//! a queue of events on virtual time.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -24,7 +25,7 @@ use crate::report::SimReport;
 use crate::time::{MICRO, MILLI, Nanos, SECOND, show};
 use crate::watchers::SimWatcher;
 
-/// What happens at a point in time. `life` counts a member's starts: what was meant for an earlier one is void.
+/// A scheduled event. `incarnation` counts a member's starts. Events for an earlier incarnation are ignored.
 pub(crate) enum SimEvent {
     Run { id: u64, life: u64 },
     Apply { id: u64, life: u64 },
@@ -49,19 +50,19 @@ pub(crate) enum SimEvent {
 pub(crate) struct SimHost {
     pub(crate) life: u64,
     pub(crate) running: Option<RunningMember>,
-    /// Its member was removed from the list, and never starts again.
+    /// Whether the host's member was removed from the cluster, and so never starts again.
     pub(crate) has_left: bool,
     pub(crate) log: SimLog,
     pub(crate) image: SimImage,
     pub(crate) clock_offset_ns: i64,
-    /// The process stands still until then.
+    /// The process is paused until this time.
     pub(crate) paused: Nanos,
-    /// Nothing is applied until then.
+    /// The apply thread is stalled until this time.
     pub(crate) applies_from: Nanos,
     applies: bool,
-    /// A snapshot is written to its disk until then.
+    /// A snapshot is being written to disk until this time.
     pub(crate) installs_until: Nanos,
-    /// When it last saw another leader or term.
+    /// When the member last saw the leader or the term change.
     pub(crate) seen_since: Nanos,
 }
 
@@ -83,20 +84,20 @@ impl SimHost {
     }
 }
 
-/// Size and length of a run.
+/// The parameters of one run.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Plan {
     pub(crate) seed: u64,
     /// How many voters and learners the cluster begins with.
     pub(crate) voters: u64,
     pub(crate) learners: u64,
-    /// How long there are faults.
+    /// The duration of the fault phase.
     pub(crate) troubled: Nanos,
     pub(crate) mutant: Option<Mutant>,
     /// Keeps a trace of the last events.
     pub(crate) trace: bool,
-    /// Members come and go by the list of members, as users have them do; else raft's configuration is changed directly, in
-    /// every way it allows.
+    /// Whether membership changes go through the member list, as those of users do. Otherwise raft's
+    /// configuration is changed directly, in every way that raft allows.
     pub(crate) by_list: bool,
 }
 
@@ -114,22 +115,23 @@ pub(crate) struct World {
     pub(crate) clients: Clients,
     pub(crate) watchers: Vec<SimWatcher>,
     pub(crate) report: SimReport,
-    /// Faults are over.
+    /// Whether the fault phase is over.
     pub(crate) calm: bool,
-    /// The last entry that anybody took for committed.
+    /// The highest index that any member has treated as committed.
     pub(crate) committed: u64,
-    /// The rounds that have committed entries after it: the last such entry of each, and the configurations in force.
+    /// The rounds that have committed entries beyond `committed`: the commit index and the raft
+    /// configurations of each.
     pub(crate) commits: VecDeque<(u64, [Voters; 2])>,
     /// Index of the last change of the members that was counted.
     pub(crate) members_seen: u64,
     trace: VecDeque<String>,
 }
 
-/// Events of a trace that are kept.
+/// The number of most recent trace lines that are kept.
 const TRACE: usize = 150;
-/// Hosts beyond the first voters, whose members are learners or may be asked to join.
+/// The number of hosts in addition to the initial voters. They are learners or may join later.
 const SPARES: u64 = 2;
-/// A small cluster has more of them, so that it can grow to this size.
+/// The minimum number of hosts. A small cluster gets more spare hosts, so that it can grow to this size.
 const FEWEST_HOSTS: u64 = 5;
 pub(crate) const CLIENTS: usize = 5;
 
@@ -186,7 +188,7 @@ impl World {
         self.hosts.keys().copied().collect()
     }
 
-    /// The last events, for people.
+    /// Returns the most recent trace lines, for a failure message.
     pub(crate) fn trace(&self) -> impl Iterator<Item = &str> {
         self.trace.iter().map(String::as_str)
     }
@@ -210,10 +212,10 @@ impl World {
         self.at(self.now + time, event);
     }
 
-    /// Moves on to the next event.
+    /// Advances the time to the next event, and runs it.
     pub(crate) fn step(&mut self) -> Result<(), Broken> {
         let Some(Reverse((time, sequence))) = self.queue.pop() else {
-            return Err("nothing will ever happen again".to_owned());
+            return Err("the event queue is empty".to_owned());
         };
         self.now = self.now.max(time);
         self.report.hit("events");
@@ -258,7 +260,7 @@ impl World {
         Ok(())
     }
 
-    /// The host, if the member on it still lives the same life.
+    /// Returns the host if its member is running and has not restarted since `incarnation`.
     fn host(&mut self, id: u64, life: u64) -> Option<&mut SimHost> {
         self.hosts.get_mut(&id).filter(|host| host.life == life && host.running.is_some())
     }
@@ -303,7 +305,7 @@ impl World {
         Ok(())
     }
 
-    /// Ends the process on a host: `power` takes with it what is not on disk.
+    /// Kills the process on a host. A power loss may also discard unsynced writes.
     pub(crate) fn end(&mut self, id: u64, power: bool) {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&id).filter(|host| host.running.is_some()) else { return };
@@ -314,8 +316,8 @@ impl World {
             self.report.hit("fault: power lost");
             self.report.add("fault: unsynced log writes lost", loss.lost as u64);
             self.report.add("fault: log torn", u64::from(loss.lost > 0 && loss.kept > 0));
-            self.report.add("fault: image fell back", u64::from(back > 0));
-            self.note(|| format!("{id:x} loses its power: {loss:?}, image {back} versions back"));
+            self.report.add("fault: checkpoint rolled back", u64::from(back > 0));
+            self.note(|| format!("{id:x} loses its power: {loss:?}, checkpoint {back} versions back"));
         } else {
             host.log.kill(now);
             host.image.kill(now);
@@ -329,7 +331,7 @@ impl World {
         self.end_watches(id);
     }
 
-    /// Something for a member to take.
+    /// Queues an input for a member, and wakes its raft thread.
     pub(crate) fn input(&mut self, id: u64, input: SimInput) {
         let Some(running) = self.hosts.get_mut(&id).and_then(|host| host.running.as_mut()) else { return };
         running.inputs.push_back(input);
@@ -375,7 +377,8 @@ impl World {
         let next = Nanos::try_from(next).unwrap_or(Nanos::MAX);
         let removed = was.leads && !is.leads && !running.replica.voters().has(id);
         self.report.add("members: a leader removed itself", u64::from(removed));
-        // A lone voter leads before its term is saved. Nobody may notice that, and after a crash the term is free again.
+        // A sole voter becomes the leader before its term is durable. No other member may observe that, and
+        // after a crash the term can be used again.
         if is.leads && host.log.on_disk(now, |disk, _| disk.hard_state().term) >= is.term {
             self.checks.leads(id, life, is.term);
         }
@@ -403,7 +406,7 @@ impl World {
         }
     }
 
-    /// What follows from a round or a batch.
+    /// Schedules and counts the outputs of a raft round or an apply task.
     fn results(&mut self, id: u64, life: u64, results: Results) -> Result<(), Broken> {
         for (time, message) in results.leaving {
             self.at(time, SimEvent::Leave { life, message });
@@ -506,14 +509,14 @@ impl World {
             return self.at(free, SimEvent::Image { id, life, checkpoint });
         }
         if host.paused <= now {
-            // What is applied may not be in the log on disk yet.
+            // Applied entries may not be durable in the log yet, so the checkpoint waits for them.
             let waits = self.plan.mutant != Some(Mutant::ImageBeforeLog);
             let begun = if waits { host.log.all_saved().max(now) } else { now };
             let index = running.body.write_image(&mut host.image, checkpoint, (now, begun), time);
-            self.report.add("image waited for the log", u64::from(begun > now));
+            self.report.add("checkpoint waited for the log", u64::from(begun > now));
             self.at(begun, SimEvent::ImageBegins { id, life, index });
             if checkpoint {
-                self.report.hit("checkpoint");
+                self.report.hit("checkpoint sync");
                 let early = self.plan.mutant == Some(Mutant::DropBeforeSync);
                 self.at(if early { now } else { begun + time }, SimEvent::Durable { id, life, index });
             }
@@ -537,7 +540,7 @@ impl World {
         let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
         let fate = self.network.fate(message, &mut self.dice, &mut self.report);
         if is_snapshot {
-            // Whoever sends a snapshot learns whether it has arrived.
+            // The sender of a snapshot always learns whether it has arrived.
             let sent = !fate.after.is_empty();
             self.report.hit(if sent { "snapshot sent" } else { "fault: snapshot lost" });
             let after = self.dice.between(5 * MILLI, 100 * MILLI);
@@ -584,7 +587,7 @@ fn election_name(voters: &Voters) -> &'static str {
     }
 }
 
-/// A host whose member knows of nobody yet: it is told everything once it is asked to join.
+/// Creates a spare host with an empty state. Its member receives the cluster's state when it is added.
 fn spare(n: u64, mutant: Option<Mutant>, dice: SimDice) -> (u64, SimHost) {
     let nothing =
         Machine::new(Tree::new(), Membership::bootstrap(vec![]), Alarms::default(), Position::default());

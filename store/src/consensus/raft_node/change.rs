@@ -1,8 +1,9 @@
-//! Membership changes: the possible changes, and their form in the raft crate (Raft thesis, chapter 4).
+//! Defines membership changes, and converts them to and from the types of the raft crate (Raft thesis,
+//! chapter 4).
 //!
 //! One voter at a time can be added or removed in a single step. Several at once go through a joint
 //! configuration, in which the old and the new voters must both agree. A second entry ends it, proposed
-//! either by the leader itself or by whoever requested the change.
+//! either by the leader itself or by the caller that requested the change.
 
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
@@ -10,6 +11,7 @@ use raft::{Changer, ProgressTracker};
 
 use crate::state_machine::voters::{RoleChange, Voters};
 
+/// A change of the raft configuration that the leader can propose.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfigChange {
     /// Apply these steps. More than one go through a joint configuration, which the leader leaves by itself.
@@ -26,7 +28,7 @@ pub enum ChangeRefused {
     /// Only the leader can propose membership changes.
     #[error("this member is not the leader")]
     NotLeader,
-    /// Another change is not applied yet, or entries from before this term are not.
+    /// Another change, or an entry from an earlier term, has not been applied yet.
     #[error("another membership change may be under way; try again when it is applied")]
     Pending,
     /// Raft's rules forbid the change.

@@ -1,4 +1,4 @@
-//! Passes the raft crate's slog records on to tracing.
+//! Forwards the `slog` records of the raft crate to `tracing`, and rate-limits its warnings and errors.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -8,12 +8,12 @@ use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record, o};
 
 /// The period, in ticks, in which the same warning of the crate is logged once: 30 s with ticks of 100 ms.
 const WINDOW: u64 = 300;
-/// How many warnings that differ in their fields a line of the crate's source may log in a [`WINDOW`]. Useful ones come a few
-/// at a time; those that a peer causes may come as fast as it can send.
+/// The maximum number of distinct warnings that one call site in the crate may log in a [`WINDOW`]. Useful
+/// warnings come a few at a time, but a peer can trigger warnings as fast as it can send.
 const BURST: usize = 5;
 
-/// The crate's warnings, by the line of its source that logs them, of which there are some two dozen. Time is counted in
-/// ticks.
+/// A rate limiter for the crate's warnings. It has one entry for each call site, of which the crate has about
+/// two dozen. Time is measured in ticks.
 #[derive(Debug, Default)]
 pub(super) struct Warnings(Mutex<LineCounts>);
 
@@ -59,8 +59,8 @@ struct ToTracing {
     warnings: Arc<Warnings>,
 }
 
-/// A logger for the raft crate that writes to tracing, with the member's id. The crate logs much routine at
-/// level "info", which becomes "debug" here.
+/// Returns a logger for the raft crate that writes to `tracing` and adds the member's ID. The crate logs many
+/// routine events at level "info", so that level is mapped to "debug".
 pub(super) fn to_tracing(member: u64, warnings: &Arc<Warnings>) -> Logger {
     Logger::root(ToTracing { member, warnings: Arc::clone(warnings) }.fuse(), o!())
 }

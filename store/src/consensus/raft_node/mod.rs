@@ -1,26 +1,31 @@
-//! Drives the `raft` crate: messages, ticks and proposals in, ordered effects out.
+//! Drives the `raft` crate: takes messages, ticks and proposals, and returns the effects to carry out, in
+//! order.
 //!
-//! This is the only module that knows `raft`'s state machine. It owns the log through [`LogStore`] and
-//! reaches nothing else: no socket, no clock, no thread. [`Core::process`] keeps the order that Raft's
-//! safety rests on:
+//! This is the only module that uses the state machine of `raft`. It owns the log through [`LogStore`], and
+//! uses no sockets, clocks or threads. [`RaftNode::process`] enforces the order on which Raft's safety
+//! depends:
 //!
-//! 1. messages that depend on nothing new are sent (a leader's appends: followers persist while it does),
+//! 1. messages that need no disk write are sent (a leader's appends, so that the followers write in parallel
+//!    with the leader),
 //! 2. entries and hard state go to the log, which may write them asynchronously,
 //! 3. once they are durable, the messages that depend on them are sent.
 //!
-//! A message with a term must wait until that term is durable. The raft crate lets a leader send at once, because it saved its term
-//! before it asked for votes. But a single voter asks nobody: if it sent an unsaved term to a learner and crashed, it would lead that
-//! term again, with other entries at the same indexes.
+//! A message that carries a term must wait until that term is durable. The raft crate lets a leader send at
+//! once, because a leader normally persists its term before it requests votes. But a sole voter requests no
+//! votes. If it sent an unpersisted term to a learner and then crashed, it would lead the same term again,
+//! with different entries at the same indexes.
 //!
 //! A snapshot from the leader follows the same order: the caller replaces the applied state by it, the log is reset, and this member
 //! acknowledges the snapshot once both are durable.
 //!
-//! Committed entries and confirmed reads are returned at once. A majority has a committed entry on disk, so this member's own disk need
-//! not: after a restart it gets the entry from the others. Only writing the applied state to disk must wait for the log (see [`fit`]).
+//! Committed entries and confirmed reads are returned at once. A committed entry is on the disks of a quorum,
+//! so it need not be on this member's disk yet: after a restart, the member gets it from the others. Only the
+//! checkpoint (the applied state on disk) must wait for the log (see [`check_log`]).
 //!
-//! The exception is a membership change with two voters. A removed voter stops permanently. If the other one crashed and forgot that
-//! the change is committed, it would wait forever for the removed voter's vote. So it saves the commit index before it sends or applies
-//! it, and the removed voter applies the change only after it has received that commit index.
+//! The exception is a membership change in a cluster of two voters. A removed voter stops permanently. If the
+//! remaining voter crashed and forgot that the change is committed, it would wait forever for the removed
+//! voter's vote. So the remaining voter persists the commit index before it sends that index or applies the
+//! change, and the removed voter applies the change only after it has received that commit index.
 
 mod change;
 mod logger;
@@ -57,15 +62,15 @@ pub struct CoreConfig {
     pub fixed_election_ticks: Option<usize>,
 }
 
-/// The most bytes of entries in one append message.
+/// The maximum size of entries in one append message.
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
-/// The most unacknowledged append messages to one follower.
+/// The maximum number of unacknowledged append messages to one follower.
 const MAX_IN_FLIGHT: usize = 256;
-/// The most bytes of uncommitted entries that a leader accepts.
+/// The maximum size of uncommitted entries that a leader accepts.
 const MAX_UNCOMMITTED_BYTES: u64 = 64 << 20;
-/// The most committed entries that a learner may lack when it is promoted.
+/// The maximum number of committed entries by which a learner may lag when it is promoted.
 const CAUGHT_UP_WITHIN: u64 = 1000;
-/// The most bytes of committed entries returned at once.
+/// The maximum size of committed entries returned at once.
 const MAX_COMMITTED_BYTES: u64 = 16 << 20;
 
 /// An error after which the member must stop.
@@ -77,7 +82,7 @@ pub enum CoreError {
     /// The raft crate returned an error.
     #[error("raft: {0}")]
     Raft(#[from] raft::Error),
-    /// The raft log and the applied state do not belong together.
+    /// The raft log does not match the applied state.
     #[error(transparent)]
     Misfit(#[from] Misfit),
     /// A committed membership change cannot be decoded.
@@ -99,7 +104,7 @@ pub struct InvalidMessage(pub &'static str);
 pub struct Leadership {
     /// The leader's id; 0 if none is known.
     pub leader: u64,
-    /// Whether this member leads.
+    /// Whether this member is the leader.
     pub leads: bool,
     pub term: u64,
 }
@@ -122,9 +127,9 @@ pub struct Effects {
 struct Unsaved {
     /// The number of the `Ready`.
     ready: u64,
-    /// How many appends must be durable.
+    /// The number of appends that the log must have persisted for this `Ready` to be durable.
     appends: u64,
-    /// The messages to send once they are.
+    /// The messages to send once this `Ready` is durable.
     messages: Vec<Message>,
 }
 
@@ -137,16 +142,17 @@ pub struct Core<L: LogStore> {
     messages_wait_for: u64,
     /// The number of the last `Ready` that must be durable before committed entries are returned.
     entries_wait_for: u64,
-    /// Index of the last membership change, until the log is given a commit index that covers it. After a start, that of the last
-    /// entry, which may be one.
+    /// Index of the last membership change, until a commit index that covers it is passed to the log. After a
+    /// restart, this is the index of the last entry if that is uncommitted, because the entry may be a
+    /// membership change.
     open_change: Option<u64>,
     /// The highest commit index that another voter or a leader has sent since the start.
     commit_heard: u64,
-    /// How many ReadIndex requests this member has taken as leader.
+    /// How many ReadIndex requests this member has handled as leader.
     reads_taken: u64,
     /// Index of the last committed entry that was returned to the caller.
     handed_on: u64,
-    /// The applied index. Raft is told of it only as far as the log is durable.
+    /// The applied index. The value that is reported to raft is capped at the last persisted entry.
     applied: u64,
 }
 
@@ -240,19 +246,20 @@ impl<L: LogStore> Core<L> {
         Ok(())
     }
 
-    /// Whether this member may start an election.
+    /// Returns whether this member may start an election.
     ///
-    /// Its whole log must be durable, including what raft has not handed to the log yet: a lone voter leads at once, and the crate
-    /// panics on a new leader with unsaved entries. The log must also have all entries after the applied one, which an election reads.
+    /// The whole log must be durable, including entries that raft has not passed to the log yet: a sole voter
+    /// becomes the leader at once, and the crate panics if a new leader has unpersisted entries. The log must
+    /// also contain all entries after the applied index, because an election reads them.
     fn can_campaign(&self) -> bool {
         let is_durable = self.is_saved() && self.saved() == self.last_index();
         is_durable && self.raw.raft.raft_log.applied >= self.log().truncated().index
     }
 
-    /// Whether a correct member can have sent this message.
+    /// Checks that a correct member could have sent this message.
     ///
     /// # Errors
-    /// [`InvalidMessage`] if not.
+    /// [`InvalidMessage`] with the reason why the message is invalid.
     pub fn check(&self, message: &Message) -> Result<(), InvalidMessage> {
         let raft = &self.raw.raft;
         let status = RaftStatus {
@@ -302,7 +309,8 @@ impl<L: LogStore> Core<L> {
         self.raw.raft.has_pending_conf()
     }
 
-    /// Whether a learner is close enough to the commit index to be promoted. Only the leader knows.
+    /// Returns whether a learner is close enough to the commit index to be promoted. The result is meaningful
+    /// only on the leader.
     pub fn has_caught_up(&self, id: u64) -> bool {
         let committed = self.raw.raft.raft_log.committed;
         self.raw.raft.prs().get(id).is_some_and(|progress| {
@@ -311,7 +319,8 @@ impl<L: LogStore> Core<L> {
         })
     }
 
-    /// Whether the voters that this leader is in contact with are still a majority without member `id`.
+    /// Returns whether the voters that are in contact with this leader would still form a quorum after the
+    /// removal of member `id`.
     pub fn has_majority_without(&self, id: u64, reaches: impl Fn(u64) -> bool) -> bool {
         let me = self.raw.raft.id;
         let members = self.raw.raft.prs();
@@ -324,7 +333,7 @@ impl<L: LogStore> Core<L> {
         active > all / 2
     }
 
-    /// The raft configuration in force.
+    /// Returns the current raft configuration.
     pub fn voters(&self) -> Voters {
         change::from_conf_state(&self.raw.raft.prs().conf().to_conf_state())
     }
@@ -336,7 +345,7 @@ impl<L: LogStore> Core<L> {
         self.raw.read_index(context);
     }
 
-    /// If this member leads, adds a number to the context of a ReadIndex request.
+    /// If this member is the leader, appends a sequence number to the context of a ReadIndex request.
     ///
     /// The raft crate matches heartbeat responses to requests by their context alone, and confirms all earlier requests with them. If a
     /// repeated request had the same context, a late response to the first would confirm reads that began after that response was sent.
@@ -358,8 +367,8 @@ impl<L: LogStore> Core<L> {
         }
     }
 
-    /// Transfers leadership to the follower that has the most of the log. `among` limits the choice. Returns
-    /// the id of the follower, if there is one.
+    /// Transfers leadership to the most up-to-date voter, preferring active ones. `among` limits the
+    /// candidates. Returns the ID of the chosen voter, if there is one.
     pub fn hand_over(&mut self, among: Option<&[u64]>) -> Option<u64> {
         if !self.leadership().leads {
             return None;
@@ -421,9 +430,9 @@ impl<L: LogStore> Core<L> {
         self.raw.mut_store().take_request()
     }
 
-    /// The index after which entries are still needed: the last entry that all followers have, counting only
-    /// those that are active or are being sent a snapshot. `None` if there are none, or this member does not
-    /// lead.
+    /// Returns the index after which followers still need entries: the last entry that all followers have,
+    /// counting only those that are active or are being sent a snapshot. Returns `None` if there is no such
+    /// follower, or if this member is not the leader.
     pub fn needed_after(&self) -> Option<u64> {
         let me = self.raw.raft.id;
         let followers = self.raw.raft.prs().iter().filter(|(id, _)| self.leadership().leads && **id != me);
@@ -435,7 +444,7 @@ impl<L: LogStore> Core<L> {
         needed.min()
     }
 
-    /// Index of the last snapshot provided, as long as followers may be sent it.
+    /// Returns the index of the snapshot that is kept for sending to followers, if there is one.
     pub fn snapshot_index(&self) -> Option<u64> {
         self.raw.store().snapshot_index()
     }
@@ -459,12 +468,13 @@ impl<L: LogStore> Core<L> {
         self.raw.mut_store().shrink();
     }
 
-    /// Whether all that this member has given to its log is durable.
+    /// Returns whether all writes that were passed to the log are durable.
     pub fn is_saved(&self) -> bool {
         self.unsaved.is_empty()
     }
 
-    /// Whether all messages with a term wait for the disk. The leader then gets no responses from this member, and sends it no entries.
+    /// Returns whether all messages that carry a term are held until a disk write completes. The leader then
+    /// gets no responses from this member, and sends it no entries.
     pub fn is_silenced(&self) -> bool {
         self.unsaved.front().is_some_and(|unsaved| unsaved.ready <= self.messages_wait_for)
     }
@@ -546,14 +556,16 @@ impl<L: LogStore> Core<L> {
         Ok(())
     }
 
-    /// Whether a membership change with two voters is committed, and that commit index is not in the log yet. Waiting for the disk
-    /// costs no availability then: two voters need both disks for every commit anyway.
+    /// Returns whether a membership change in a cluster of two voters is committed, but that commit index is
+    /// not in the log yet. Waiting for the disk costs no availability in this case, because two voters need
+    /// both disks for every commit anyway.
     fn must_save_commit(&self) -> bool {
         self.open_change.is_some_and(|index| index <= self.committed()) && self.has_two_voters()
     }
 
-    /// Whether this committed change removes this member from two voters, while the other may not know that it is committed. That
-    /// happens when this member committed it as leader; the other voter can learn it from nobody else.
+    /// Returns whether `entry` must not be applied yet, because it removes this member from a cluster of two
+    /// voters and the other voter may not know that it is committed. This happens when this member committed
+    /// it as leader: no other member can tell the remaining voter.
     fn must_stay_for(&self, entry: &Entry) -> bool {
         let raft = &self.raw.raft;
         entry.index > self.commit_heard
@@ -575,8 +587,8 @@ impl<L: LogStore> Core<L> {
         }
     }
 
-    /// Tells raft what the log has made durable, and adds the messages that have waited for that. Returns whether there was
-    /// anything.
+    /// Reports each `Ready` that has become durable to raft, and adds the messages that waited for it to
+    /// `messages`. Returns whether any `Ready` has become durable.
     fn take_saved(&mut self, messages: &mut Vec<Message>) -> Result<bool, CoreError> {
         let saved = self.raw.mut_store().log.saved()?;
         let mut is_any = false;
@@ -592,7 +604,9 @@ impl<L: LogStore> Core<L> {
         Ok(is_any)
     }
 
-    /// Drops from `entries` those that were already returned. If the next committed entry is not among the rest, reads it from the log.
+    /// Turns `entries` into the next committed entries to apply, and applies their membership changes to
+    /// raft. Drops the entries that were already returned, and reads from the log if the next committed entry
+    /// is missing.
     fn add_committed(&mut self, entries: &mut Vec<Entry>) -> Result<(), CoreError> {
         let is_saving = self.unsaved.front().is_some_and(|unsaved| unsaved.ready <= self.entries_wait_for);
         if is_saving || self.must_save_commit() {
@@ -604,7 +618,8 @@ impl<L: LogStore> Core<L> {
         if next <= committed && entries.first().is_none_or(|first| first.index != next) {
             *entries = self.log().entries(next, committed + 1, MAX_COMMITTED_BYTES)?;
         }
-        // A change is proposed only when the one before it is applied, so the leader knew of all but the last.
+        // A change is proposed only after the previous one is applied, so only the commit of the last change
+        // can be unknown to the other voter.
         let last_change = entries.iter().rposition(is_change);
         for (at, entry) in entries.iter_mut().enumerate() {
             if Some(at) == last_change && self.must_stay_for(entry) {
@@ -646,7 +661,7 @@ impl<L: LogStore> Core<L> {
 
     /// Tells raft that the state is applied up to `index`.
     pub fn note_applied(&mut self, index: u64) {
-        // It may be the state before the last snapshot.
+        // The index may belong to the state before the last snapshot, so never move backwards.
         self.applied = self.applied.max(index);
         self.tell_applied();
     }
@@ -666,7 +681,7 @@ impl<L: LogStore> Core<L> {
         let Some(first) = message.entries.first().map(|entry| entry.index) else { return };
         if message.get_msg_type() == MessageType::MsgAppend && first != message.index + 1 {
             let before = first.saturating_sub(1);
-            // In a later term, another leader may have replaced the entry before them.
+            // In a later term, another leader may have replaced the entry that precedes these entries.
             let is_current = message.term == self.raw.raft.term;
             match self.raw.raft.raft_log.term(before) {
                 Ok(term) if is_current && (term > 0 || before == 0) => {

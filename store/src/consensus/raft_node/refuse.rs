@@ -1,4 +1,4 @@
-//! Which messages of other members are refused before the `raft` crate sees them.
+//! Validates the raft messages of other members before the `raft` crate sees them.
 //!
 //! The crate trusts its peers: it panics on some messages that no correct member sends, and misinterprets
 //! others. A faulty member, or anybody who can reach a peer port without TLS, must not be able to stop this
@@ -26,13 +26,13 @@ pub(super) struct RaftStatus<'a> {
 /// numbers could overflow.
 const HIGHEST: u64 = 1 << 62;
 
-/// Why a message must be refused; `None` if it is valid.
+/// Returns the reason why a message must be refused, or `None` if it is valid.
 pub(super) fn refusal_reason(message: &Message, status: &RaftStatus<'_>) -> Option<&'static str> {
     let is_request = matches!(message.get_msg_type(), MessageType::MsgPropose | MessageType::MsgReadIndex);
     if is_request && message.entries.is_empty() {
         return Some("the proposal or read request has no entries");
     }
-    // The crate takes a message without a term for one of this member's own.
+    // The crate treats a message without a term as a local message.
     if is_request == (message.term != 0) {
         return Some("it has a term although its type has none, or no term although its type needs one");
     }

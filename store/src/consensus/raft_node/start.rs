@@ -1,11 +1,11 @@
-//! Checks at a start whether the raft log and the applied state on disk belong together.
+//! Checks at startup that the raft log matches the checkpoint, which is the applied state on disk.
 //!
 //! Entries are synced before they are committed, and applied after that, so the log always reaches at least
 //! as far as the applied state. There are two exceptions, in which the log has no newer entries and must
-//! begin anew at the position of the state: the very first start, and a crash while a snapshot from the
+//! be reset to the position of the state: the very first start, and a crash while a snapshot from the
 //! leader is installed. Installing takes three durable steps, and a crash leaves one of these:
 //!
-//! | crash | log | state | what a start does |
+//! | crash | log | state | action at startup |
 //! |---|---|---|---|
 //! | before [`LogStore::mark_install`] | old | old | continues |
 //! | before the state is replaced | old, marked | old | removes the mark and continues; the leader sends the snapshot again |
@@ -13,8 +13,8 @@
 //! | after it | new | new | continues |
 //!
 //! Without the mark, a state beyond the end of the log means that the log has lost entries which this member
-//! has acknowledged. That must not be taken for an installed snapshot: the member would vote and count in
-//! majorities without the entries that it has promised to keep.
+//! has acknowledged. That must not be mistaken for an installed snapshot: the member would vote and count
+//! towards quorums without the entries that it has promised to keep.
 
 use super::CoreError;
 use crate::state_machine::Position;
@@ -25,7 +25,7 @@ use crate::storage::raft_log::LogStore;
 pub enum Fit {
     /// The log contains the position of the applied state and goes on from there.
     Continues,
-    /// The log has no entry after the applied state and must begin anew at its position.
+    /// The log has no entry after the applied state and must be reset to its position.
     Begins,
 }
 
@@ -49,7 +49,7 @@ pub enum Misfit {
         last: u64,
         /// An entry that is missing.
         held: u64,
-        /// What had happened to that entry: "applied" or "committed".
+        /// The status of the missing entry: "applied" or "committed".
         how: &'static str,
     },
     /// The log has a different entry at the index of the applied state.

@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-//! Crashes at every point while a snapshot is installed, and logs that have lost entries.
+//! Tests the startup check of the raft log with crashes at every step of a snapshot installation, and with
+//! logs that have lost entries.
 
 use raft::eraftpb::{ConfState, Entry, HardState, Message, MessageType};
 
@@ -62,19 +63,19 @@ fn bounds(log: &MemLog) -> (Position, u64, Option<Position>) {
 #[test]
 fn a_crash_while_installing_a_snapshot_leaves_the_old_or_the_new_state() {
     let during = marked();
-    // The state was not replaced yet, so the log goes on. Entries that it loses from now on are not explained
-    // by the snapshot.
+    // The state was not replaced yet, so the log continues. The mark is removed, so that a later loss of
+    // entries is not mistaken for the snapshot.
     let went_on = start(during.clone(), OLD).unwrap();
     let mut log = went_on.log().clone();
     log.crash();
     assert_eq!(bounds(&log), (Position { index: 3, term: 1 }, OLD.index, None));
     assert_eq!(misfit(log, NEW), Misfit::Short { last: OLD.index, held: NEW.index, how: "applied" });
-    // The state was replaced, so the log begins anew.
+    // The state was replaced, so the log is reset.
     let anew = start(during, NEW).unwrap();
     let mut log = anew.log().clone();
     log.crash();
     assert_eq!(bounds(&log), (NEW, NEW.index, None));
-    assert_eq!(log.hard_state().term, 1, "what was voted for is not forgotten");
+    assert_eq!(log.hard_state().term, 1, "the hard state is preserved");
     // The log was replaced as well.
     let after = replaced();
     assert_eq!(bounds(&after), (NEW, NEW.index, None));

@@ -1,4 +1,5 @@
-//! The `Storage` of the `raft` crate: the log through [`LogStore`], the voters, and a snapshot made on request.
+//! Implements the `Storage` trait of the `raft` crate. It provides the log through [`LogStore`], the raft
+//! configuration, and a snapshot that is created on demand.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -17,17 +18,19 @@ pub struct SnapshotRequest {
     pub index: u64,
 }
 
+/// Adapts a [`LogStore`] to the raft crate.
 pub(super) struct RaftStorage<L> {
     pub(super) log: L,
-    /// Configurations, each with the index from which it is in force: the one of the applied state at the
-    /// start, and all later ones. A snapshot carries the configuration at its own index, which may be older
-    /// than the current one.
+    /// The configuration of the applied state at startup and all later ones, each with the index at which it
+    /// took effect. A snapshot carries the configuration at its own index, which may be older than the
+    /// current one.
     conf_states: VecDeque<(u64, ConfState)>,
     /// The applied index when this member started. The stored commit index may be lower.
     applied: u64,
     snapshots: RefCell<Snapshots>,
 }
 
+/// The snapshot that is kept for followers, or the pending request for one.
 #[derive(Default)]
 struct Snapshots {
     ready: Option<Snapshot>,
@@ -164,8 +167,8 @@ impl<L: LogStore> Storage for RaftStorage<L> {
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let mut snapshots = self.snapshots.borrow_mut();
         let least = request_index.max(self.log.truncated().index);
-        // A member refuses a snapshot whose configuration does not include it. One from before the member
-        // joined would be sent to it again and again.
+        // A member refuses a snapshot whose configuration does not include it. Without this check, a snapshot
+        // from before the member joined would be resent forever.
         let serves = |snapshot: &Snapshot| {
             let meta = snapshot.get_metadata();
             meta.index >= least && change::from_conf_state(meta.get_conf_state()).has(to)

@@ -1,7 +1,8 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-//! Three members in one process on a network and disks that one seed breaks. The long simulation comes with
-//! the fault work; this one holds the order of persist, send and apply.
+//! Tests the order in which a raft node persists, sends and applies. Most tests run three members in one
+//! process, with network and disk faults that are derived from a seed. The full simulation is in
+//! `store/tests/sim`.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,7 @@ use super::*;
 use crate::state_machine::Position;
 use crate::storage::raft_log::mem::MemLog;
 
-/// Small, seeded, the same everywhere.
+/// A small seeded xorshift RNG that produces the same sequence on every platform.
 struct SmallDice(u64);
 
 impl SmallDice {
@@ -59,7 +60,7 @@ fn core(id: u64, applied: Position, log: MemLog) -> Core<MemLog> {
     Core::new(&config, vec![1, 2, 3], applied, log).unwrap()
 }
 
-/// The state of these tests: all applied entries, as one text.
+/// Encodes the state of these tests, which is the list of all applied entries, as JSON.
 fn encode(applied: &[(u64, Vec<u8>)]) -> Vec<u8> {
     serde_json::to_vec(applied).unwrap()
 }
@@ -133,7 +134,7 @@ impl CoreCluster {
     }
 
     /// Simulates a power loss of one member: its log loses everything that was not synced, and its applied
-    /// state returns to an older image.
+    /// state returns to an older checkpoint.
     fn crash(&mut self, id: u64) {
         let member = &self.members[&id];
         let mut log = member.core.log().clone();
@@ -210,7 +211,7 @@ fn a_log_that_begins_after_the_applied_state_is_refused() {
     assert!(matches!(refused, Some(CoreError::Misfit(Misfit::Gap { log: 9, applied: 3 }))));
 }
 
-/// A cluster with a leader that everybody follows.
+/// Returns a cluster in which all members follow one leader, and the ID of that leader.
 fn led_cluster() -> (CoreCluster, u64) {
     let mut cluster = CoreCluster::new(7);
     let leader = (0..100)
@@ -280,7 +281,7 @@ fn a_leader_that_is_removed_steps_down_and_the_others_elect_one() {
     assert_eq!(cluster.members[&new].core.voters(), Voters::from(left));
 }
 
-/// Otherwise the leader would send it a snapshot from before it joined again and again.
+/// The member refuses a snapshot from before it joined, so the leader would resend such a snapshot forever.
 #[test]
 fn a_new_member_gets_a_snapshot_whose_configuration_includes_it() {
     let (mut cluster, leader) = led_cluster();
@@ -356,7 +357,8 @@ fn an_append_on_an_entry_of_no_term_is_not_answered() {
     assert_eq!(sent(core), []);
 }
 
-/// What a member sends, and the last entry that it takes for committed.
+/// Processes all pending work. Returns the type and index of each sent message, and the index of the last
+/// entry that was returned as committed.
 fn processed(core: &mut Core<MemLog>) -> (Vec<(MessageType, u64)>, Option<u64>) {
     let (mut sent, mut committed) = (Vec::new(), None);
     while let Some(effects) = core.process().unwrap() {
@@ -386,7 +388,7 @@ fn a_follower_whose_disk_stalls_confirms_no_entry_and_does_everything_else() {
     core.read_index(b"question".to_vec());
     let kinds: Vec<_> = processed(core).0.into_iter().map(|(kind, _)| kind).collect();
     assert_eq!(kinds, [MessageType::MsgHeartbeatResponse, MessageType::MsgReadIndex]);
-    // It could not save its vote.
+    // The follower starts no election, because it could not persist its vote.
     (0..50).for_each(|_| core.tick());
     assert_eq!((processed(core).0, core.leadership().term), (vec![], term));
     core.log_mut().stall(false);
@@ -416,7 +418,7 @@ fn a_follower_goes_on_while_a_snapshot_is_saved_and_claims_it_afterwards() {
     assert_eq!(effects.messages, []);
     core.step(message(MessageType::MsgHeartbeat)).unwrap();
     assert_eq!(processed(core).0, [(MessageType::MsgHeartbeatResponse, 0)]);
-    // It has no log to be elected with.
+    // The follower must not campaign while its log is not durable.
     core.step(message(MessageType::MsgTimeoutNow)).unwrap();
     let mut append =
         Message { index: new, log_term: term, commit: new + 1, ..message(MessageType::MsgAppend) };
@@ -442,12 +444,12 @@ fn a_leader_whose_disk_stalls_commits_what_the_others_have_saved() {
     answer.set_msg_type(MessageType::MsgAppendResponse);
     assert_eq!(processed(core).1, None);
     core.step(Message { from: others[0], ..answer.clone() }).unwrap();
-    assert_eq!(processed(core).1, None, "one disk of three");
+    assert_eq!(processed(core).1, None, "only one of three members has persisted the entry");
     core.step(Message { from: others[1], ..answer }).unwrap();
     assert_eq!(processed(core).1, Some(last + 1));
     core.note_applied(last + 1);
     core.log_mut().stall(false);
-    assert_eq!((processed(core).1, core.saved()), (None, last + 1), "once is enough");
+    assert_eq!((processed(core).1, core.saved()), (None, last + 1), "the entry is returned only once");
 }
 
 /// Member 1, with the given configuration and a new log.
@@ -527,14 +529,15 @@ fn a_deposed_leader_does_not_put_its_entries_after_those_of_the_next_one() {
     let append =
         Message { index: START.index, log_term: START.term, ..message_from(2, MessageType::MsgAppend, 4) };
     core.step(Message { entries: theirs, ..append.clone() }).unwrap();
-    // What raft had batched when this member led term 3, and had an entry of that term before this one.
+    // Raft batched this message while this member led term 3, when the preceding entry was also of term 3.
     let entries = vec![Entry { index: START.index + 2, term: 3, ..Entry::default() }].into();
     let mut batched = Message { from: 1, to: 3, term: 3, entries, ..append };
     core.fix_append_start(&mut batched);
     assert_eq!((batched.index, batched.log_term, batched.entries.len()), (START.index, START.term, 0));
 }
 
-/// Member 1 as the leader of the voters 1 and 2 and the learner 3, and the answer of 2 that commits the removal of `id`.
+/// Returns member 1 as the leader of the voters 1 and 2 and the learner 3, and the response of member 2 that
+/// commits the removal of `id`.
 fn removing_one_of_two(id: u64) -> (Core<MemLog>, Message) {
     let mut core = first_of(Voters { learners: [3].into(), ..Voters::from(vec![1, 2]) });
     let term = START.term + 1;
@@ -581,7 +584,7 @@ fn the_voter_that_stays_saves_the_removal_of_the_other_before_anybody_hears_of_i
     let told = vec![(MessageType::MsgAppend, removal), heartbeat, heartbeat];
     assert_eq!(processed(&mut core), (told, Some(removal)));
 
-    // The other one has gone, and the applied state on disk is from before that.
+    // Restart after the other voter has left, from a checkpoint that predates the removal.
     let mut log = core.log().clone();
     log.crash();
     let config = CoreConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
@@ -606,7 +609,7 @@ fn reads_are_confirmed_by_a_quorum_only() {
         (sent, reads)
     };
     let (sent, reads) = ask(&mut cluster);
-    assert_eq!(reads, 0, "nobody else has been heard yet");
+    assert_eq!(reads, 0, "no follower has responded yet");
     let mut confirmed = 0;
     for message in sent {
         let to = message.to;
@@ -682,11 +685,11 @@ fn entries_are_kept_for_active_followers() {
     cluster.cut = Some(away);
     cluster.members.get_mut(&leader).unwrap().core.propose([entry(Bytes::from_static(b"one"))]).unwrap();
     cluster.process(leader);
-    assert!(needed(&cluster).unwrap() <= begun, "nobody has said yet that it is away");
+    assert!(needed(&cluster).unwrap() <= begun, "the follower has not been reported unreachable yet");
     cluster.members.get_mut(&leader).unwrap().core.report_unreachable(away);
     go_on(&mut cluster);
     let kept = needed(&cluster).unwrap();
-    assert!(kept > begun + 10, "it is away, and the other one has more: {kept}");
+    assert!(kept > begun + 10, "only the active follower holds back compaction: {kept}");
 
     cluster.members.get_mut(&leader).unwrap().core.compact(kept).unwrap();
     cluster.cut = None;

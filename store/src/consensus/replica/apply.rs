@@ -1,4 +1,8 @@
-//! The logic of the apply thread: when the image on disk must be written.
+//! Applies committed entries, and decides when the checkpoint (the applied state on disk) must be written and
+//! synced.
+//!
+//! Writing changes to the checkpoint frees memory. A checkpoint sync makes them durable, so that the raft log
+//! can be compacted. The apply thread calls this module, which performs no I/O.
 
 use raft::eraftpb::{Entry, EntryType};
 
@@ -6,11 +10,13 @@ use super::compaction::{CHECKPOINT_BYTES, entry_bytes};
 use crate::state_machine::voters::Voters;
 use crate::state_machine::{Applied, ApplyError, Machine, Position};
 
-/// Changed paths after which they are written to the image at once. With twice as many, applying waits for that.
+/// The number of changed v2 paths that triggers a checkpoint write. At twice this number, applying waits for
+/// the write.
 const MAX_DIRTY_PATHS: usize = 100_000;
-/// Memory of new v3 records at which they are written at once. From then on the kernel's page cache holds them.
+/// The memory use of new v3 records that triggers a checkpoint write. After the write, the kernel's page
+/// cache holds them.
 const MAX_RECENT_MEMORY: usize = 4 << 20;
-/// Bytes of the v3 keyspace that are not on disk yet, at which applying waits.
+/// The amount of unwritten v3 data at which applying waits for the write.
 const MAX_UNWRITTEN_BYTES: usize = 128 << 20;
 
 /// A committed entry that cannot be applied. The member must stop, because skipping the entry would
@@ -27,15 +33,15 @@ pub struct EntryError {
     pub source: ApplyError,
 }
 
-/// Whether something is to be written to disk, which takes its time.
+/// How urgently a write to disk is needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Due {
     /// Nothing has to be written yet.
     #[default]
     No,
-    /// Yes, and more entries can be applied meanwhile.
+    /// A write should start, but more entries can be applied while it runs.
     Soon,
-    /// Yes, and no more entries may be applied before.
+    /// No more entries may be applied before the write.
     Now,
 }
 
@@ -51,7 +57,7 @@ impl Due {
     }
 }
 
-/// Whether the image on disk should get what has changed.
+/// Returns how urgently the changes in memory must be written to the checkpoint.
 pub fn image_due(machine: &Machine) -> Due {
     let paths = Due::at(machine.tree.dirty_len() as u64, MAX_DIRTY_PATHS as u64, 2 * MAX_DIRTY_PATHS as u64);
     let records = machine.keyspace.records();
@@ -64,24 +70,26 @@ pub fn image_due(machine: &Machine) -> Due {
     }
 }
 
-/// Applies entries, and decides when a checkpoint is due.
+/// Applies entries, and decides when a checkpoint sync is due.
 #[derive(Debug)]
 pub struct Applying {
     snapshot_count: u64,
+    /// The applied index at the last checkpoint sync.
     checkpoint: u64,
-    /// Bytes of entries since the checkpoint.
+    /// The size of the entries that were applied since the last checkpoint sync.
     bytes: u64,
 }
 
 impl Applying {
-    /// For a member whose image on disk holds the state at index `checkpoint`. A new checkpoint is due every
-    /// `snapshot_count` entries, or every [`CHECKPOINT_BYTES`] of entries if that comes first.
+    /// Creates an applier for a member whose checkpoint holds the state at index `checkpoint`. A checkpoint
+    /// sync is due every `snapshot_count` entries, or every [`CHECKPOINT_BYTES`] of entries if that comes
+    /// first.
     pub fn new(snapshot_count: u64, checkpoint: u64) -> Applying {
         Applying { snapshot_count, checkpoint, bytes: 0 }
     }
 
-    /// Counts the entries after index `checkpoint` that the log holds at a start, which have `bytes` bytes.
-    /// Without them a member that restarts often would never reach the next checkpoint.
+    /// Also counts the entries after index `checkpoint` that the log holds at startup, whose size is `bytes`.
+    /// Otherwise a member that restarts often would never reach the next checkpoint sync.
     #[must_use]
     pub fn since(self, (checkpoint, bytes): (u64, u64)) -> Applying {
         Applying { checkpoint: checkpoint.min(self.checkpoint), bytes, ..self }
@@ -101,14 +109,16 @@ impl Applying {
         machine.apply(position, &entry.data).map_err(|source| EntryError { index, term, source })
     }
 
-    /// Whether the image on disk should be made durable, so that the log can be compacted: see [`Applying::checkpoint`].
+    /// Returns how urgently the checkpoint must be synced, so that the log can be compacted: see
+    /// [`EntryApplier::record_checkpoint_sync`].
     pub fn checkpoint_due(&self, machine: &Machine) -> Due {
-        // Bytes fill the disk, and entries do not.
+        // Only the byte limit blocks applying, because the size of the entries fills the disk, not their
+        // number.
         let entries = Due::at(machine.applied.index, self.checkpoint + self.snapshot_count, u64::MAX);
         entries.max(Due::at(self.bytes, CHECKPOINT_BYTES, CHECKPOINT_BYTES))
     }
 
-    /// The image on disk is made durable at `index`: the next checkpoint is due so much later.
+    /// Records a checkpoint sync at `index`, and restarts the count towards the next one.
     pub fn checkpoint(&mut self, index: u64) {
         (self.checkpoint, self.bytes) = (index, 0);
     }
@@ -120,7 +130,7 @@ mod tests {
     use super::*;
     use crate::state_machine::membership::{Member, Membership};
 
-    /// Applies entries with values of `bytes` bytes until a checkpoint is due; returns how many entries that
+    /// Applies entries with values of `bytes` bytes until a checkpoint sync is due; returns how many entries that
     /// took.
     fn until_checkpoint(mut applying: Applying, bytes: usize) -> u64 {
         let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
@@ -170,7 +180,11 @@ mod tests {
         });
         assert!(is_due);
         machine.keyspace.records_mut().take_unwritten();
-        assert_eq!(image_due(&machine), Due::No, "what is being written is not due again");
+        assert_eq!(
+            image_due(&machine),
+            Due::No,
+            "records that are being written do not trigger another write"
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Limits the entries that are committed but not applied, or not on disk: at the limit, a member accepts no more.
+//! Provides backpressure: a member accepts no more entries while too many are committed but not yet applied
+//! or not yet persisted.
 //!
 //! The apply thread may be slow, and so may the disk. Entries that are committed meanwhile wait in memory, so their number is
 //! limited:
@@ -8,8 +9,8 @@
 //! | entries from the leader | dropped before raft sees them. To raft they are lost messages, which the leader sends again. Heartbeats pass, so there is no election; they can only commit entries that are in the log already |
 //! | proposals | stay [queued](super::proposals); a leader proposes nothing on its own |
 //!
-//! A leader on which something waits and nothing gets done transfers leadership: after [`STUCK_TICKS`] if half of the limit is reached,
-//! otherwise after [`SILENT_TICKS`].
+//! A leader that has pending work but makes no progress transfers leadership: after [`STUCK_TICKS`] if the
+//! backlog has reached half of the limit, otherwise after [`SMALL_BACKLOG_STUCK_TICKS`].
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -19,7 +20,8 @@ use raft::eraftpb::Entry;
 use super::ApplyTask;
 use super::compaction::entry_bytes;
 
-/// An amount of entries that are committed but not applied, or not on disk. As a limit, it is reached when either number is.
+/// An amount of committed entries that are not yet applied or not yet persisted. When it is used as a limit,
+/// reaching either field reaches the limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Unapplied {
     pub entries: u64,
@@ -29,13 +31,15 @@ pub struct Unapplied {
 /// The limit for entries that wait to be applied. Entries already in the log may come on top, because they
 /// can still be committed. That is 64 MiB at most if the leader obeys its own limit on uncommitted entries.
 pub const MAX_UNAPPLIED: Unapplied = Unapplied { entries: 16 * 1024, bytes: 64 << 20 };
-/// Ticks without progress after which a leader that will soon accept nothing transfers leadership. It tries again after as many ticks.
+/// The number of ticks without progress after which a leader whose backlog is at least half full transfers
+/// leadership. It retries at the same interval.
 const STUCK_TICKS: u32 = 30;
-/// The same for a leader with a small backlog. While its disk stalls, the other members commit what it accepts, so no client notices. A
-/// transfer would hurt its own clients: it gets no entries until it has saved the new term.
+/// Replaces [`STUCK_TICKS`] while the backlog is less than half full. While the leader's disk stalls, the
+/// other members commit its entries, so no client notices. A transfer would hurt its own clients, because the
+/// former leader gets no entries until it has persisted the new term.
 const SILENT_TICKS: u32 = 300;
 
-/// The committed entries that wait for the apply thread, and what is held back meanwhile.
+/// The tasks that wait for the apply thread, and the state of the backpressure.
 #[derive(Debug)]
 pub(super) struct Backlog {
     max: Unapplied,
@@ -47,7 +51,8 @@ pub(super) struct Backlog {
     refusing: bool,
     /// Entries received since the last round. They may be committed in the next one, so they count already.
     arrived: Unapplied,
-    /// How far entries were done, and when that last changed or nothing waited.
+    /// The last index that is both applied and persisted, and the last time at which it changed or no work
+    /// was pending.
     last_progress: (u64, Instant),
 }
 
@@ -98,8 +103,9 @@ impl Backlog {
         self.arrived = Unapplied { entries: 0, bytes: 0 };
     }
 
-    /// Whether the leader should transfer leadership, because work `waits` and `done` has not advanced for too long. After `true` it
-    /// returns `false` until as much time has passed again.
+    /// Returns whether the leader should transfer leadership, because work is pending and `done`, the last
+    /// index that is applied and persisted, has not advanced for too long. Returning `true` restarts the
+    /// timer.
     pub(super) fn track_progress(
         &mut self,
         waits: bool,

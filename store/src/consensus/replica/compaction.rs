@@ -1,8 +1,8 @@
-//! How much of the raft log is kept. The limits are in entries, as in etcd, and in bytes, because an entry
-//! may be as large as 10 MiB.
+//! Decides how much of the raft log is kept at a compaction. The limits are in entries, as in etcd, and in
+//! bytes, because an entry may be as large as 10 MiB.
 //!
 //! ```text
-//!  dropped | for followers a little behind | since the last checkpoint | not committed
+//!  dropped | for followers a little behind | since the checkpoint sync | not committed
 //! ---------+-------------------------------+---------------------------+--------------
 //!   at most: catch_up_entries                --snapshot-count             64 MiB
 //!            CATCH_UP_BYTES                  CHECKPOINT_BYTES
@@ -16,17 +16,17 @@ use std::collections::VecDeque;
 
 use crate::storage::raft_log::{LogError, LogStore};
 
-/// Bytes of entries after which the image on disk is made durable, so that the log before it can be dropped.
-/// About the size of the log's files, and large enough that with values of 1 to 2 kB `--snapshot-count`
+/// The size of applied entries that triggers a checkpoint sync, after which the log can be compacted. It is
+/// about the size of the log's files, and large enough that with values of 1 to 2 kB `--snapshot-count`
 /// (100,000) is reached at about the same time.
 pub const CHECKPOINT_BYTES: u64 = 128 << 20;
-/// The most bytes of entries kept for followers that are a little behind. A follower that missed more gets a
+/// The maximum size of entries kept for followers that are a little behind. A follower that missed more gets a
 /// snapshot.
 pub const CATCH_UP_BYTES: u64 = 64 << 20;
-/// The same on a disk that is nearly full. It is not 0, because a snapshot for a member that was briefly away needs far more space on
-/// both sides.
+/// Replaces [`CATCH_UP_BYTES`] when the disk is nearly full. It is not 0, because a snapshot for a member
+/// that was briefly unreachable needs far more space on both sides.
 const CATCH_UP_BYTES_WHEN_LOW: u64 = 1 << 20;
-/// The most bytes of entries kept for active followers that are further behind, or are being sent a snapshot.
+/// The maximum size of entries kept for active followers that are further behind, or are being sent a snapshot.
 pub const HELD_BYTES: u64 = 512 << 20;
 /// The overhead of an entry beside its data, in the log's index in memory and on disk.
 const ENTRY_BYTES: u64 = 64;
@@ -35,7 +35,7 @@ const STEP_BYTES: u64 = 256 << 10;
 /// Bytes read from the log at once while it is measured.
 const READ_BYTES: u64 = 4 << 20;
 
-/// The size that an entry with this data is counted with.
+/// Returns the size of an entry with this data, including the overhead.
 pub(super) fn entry_bytes(data: &[u8]) -> u64 {
     data.len() as u64 + ENTRY_BYTES
 }
@@ -99,14 +99,14 @@ impl LogSizes {
         self.last
     }
 
-    /// Bytes of the entries after `index`, at most [`STEP_BYTES`] too high.
+    /// Returns the size of the entries after `index`, overestimated by at most [`STEP_BYTES`].
     pub(super) fn bytes_after(&self, index: u64) -> u64 {
         let at = self.sums.partition_point(|(sum, _)| *sum <= index);
         let before = at.checked_sub(1).and_then(|at| self.sums.get(at)).or(self.sums.front());
         before.map_or(0, |(_, bytes)| self.total - bytes)
     }
 
-    /// The least known index after which the entries have at most `bytes` bytes.
+    /// Returns the lowest recorded index after which the entries take at most `bytes` bytes.
     fn within(&self, bytes: u64) -> u64 {
         let at = self.sums.partition_point(|(_, before)| self.total - before > bytes);
         self.sums.get(at).map_or(self.last, |(index, _)| *index)
@@ -195,7 +195,7 @@ mod tests {
         assert_eq!(log.compaction_index_when_low(1000, Some(3)), 1000 - 64);
         let small = tail(1, std::iter::repeat_n(1000, 20_000));
         let kept = 20_000 - small.compaction_index_when_low(20_000, None);
-        assert!((700..=1048).contains(&kept), "{kept} for one that was away for a moment");
+        assert!((700..=1048).contains(&kept), "{kept} entries are kept for a briefly unreachable follower");
     }
 
     #[test]

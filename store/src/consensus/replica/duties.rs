@@ -1,5 +1,5 @@
-//! The commands that a member proposes on its own. The leader proposes the expiry of keys, the end of leases, the cluster's
-//! version, and consistency checks. Every member proposes alarms about itself.
+//! Schedules the commands that a member proposes without a client request. The leader proposes the expiry of
+//! keys and leases, the cluster version, and consistency checks. Every member proposes alarms about itself.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -11,14 +11,16 @@ use crate::wire::command::Command;
 
 /// How often the leader proposes that keys expire; the same as in etcd.
 const SYNC_PERIOD: Duration = Duration::from_millis(500);
-/// The most nodes that one `Expire` entry removes. Applying that takes some 10 ms, during which the state is
-/// locked.
+/// The maximum number of nodes that one `Expire` entry removes. Applying such an entry takes about 10 ms,
+/// during which the state is locked.
 pub const EXPIRE_MOST: u32 = 1000;
-/// How often the leader notes its clock for the leases, if it is to. A change of leader adds at most that to a lease.
+/// How often the leader records its clock in a lease checkpoint, if those are enabled. A leader change
+/// extends a lease by at most this period.
 const CHECKPOINT_PERIOD: Duration = Duration::from_secs(5);
 /// How often a member proposes an alarm until the applied state shows it.
 const ALARM_PERIOD: Duration = Duration::from_secs(1);
 
+/// The timers and in-flight proposals of the commands that a member proposes on its own.
 #[derive(Debug)]
 pub(super) struct Duties {
     cluster_version: &'static str,
@@ -28,29 +30,30 @@ pub(super) struct Duties {
     check_period: Option<Duration>,
     last_check: Instant,
     last_alarm: Instant,
-    /// The version that this leader has proposed, or found.
+    /// The cluster version that this leader has proposed, or has found in the applied state.
     version: ClusterApi,
     leases: LeaseProposals,
     has_checkpoints: bool,
     last_checkpoint: Instant,
     /// A moment before this term began.
     before_term: Instant,
-    /// The index of the last entry with a secret for tokens.
+    /// The index of the last entry that may contain a token secret.
     secret: u64,
 }
 
-/// What the leader has proposed about leases.
+/// The lease operations that this leader has proposed or promised in its term.
 #[derive(Debug, Default)]
 struct LeaseProposals {
     /// The last index when this term began. Later entries have times by this leader's clock.
     begin: u64,
-    /// Whether this leader has restarted the time of all leases. No lease expires before that.
+    /// Whether this leader has restarted the TTLs of all leases. No lease expires before that.
     is_restarted: bool,
     /// The index of the last entry about leases.
     proposed: u64,
     /// The leases whose renewal is [promised](super::renewals), and not in the log yet.
     promised: BTreeSet<i64>,
-    /// If the entry at `proposed` ends leases: its time, and the leases that are renewed just before it.
+    /// Set if the entry at `proposed` expires leases: the time in that entry, and the leases that are renewed
+    /// just before it.
     ending: Option<(i64, BTreeSet<i64>)>,
 }
 
@@ -80,8 +83,8 @@ impl Duties {
         }
     }
 
-    /// Resets what was proposed, for a new term or leader: those entries may never be committed. `last` is the last entry of the
-    /// log, and `before` a moment of the previous term.
+    /// Forgets the in-flight proposals when the term or the leader changes, because they may never be
+    /// committed. `last` is the last index of the log, and `before` is an instant in the previous term.
     pub(super) fn reset(&mut self, last: u64, before: Instant) {
         self.before_term = before;
         self.version = ClusterApi::Undecided;
@@ -115,13 +118,14 @@ impl Duties {
         self.expiry = Some(Expiry { index, now_ns });
     }
 
-    /// Whether an `Expire` entry is under way. When it is applied, another one may be due.
+    /// Whether an `Expire` entry is in flight. When it is applied, another one may be due.
     pub(super) fn is_expiring(&self) -> bool {
         self.expiry.is_some()
     }
 
-    /// The lease operations that are due, to be proposed together and in this order. `next` is when the next lease expires,
-    /// and `checkpoint` the last one. A first checkpoint is made only once `all_can_apply` it.
+    /// Returns the lease operations that are due, to be proposed together and in this order. `next` is when
+    /// the next lease expires, and `checkpoint` is the time of the last lease checkpoint. The first lease
+    /// checkpoint is proposed only once `all_can_apply` reports that all members support it.
     pub(super) fn leases(
         &mut self,
         now: Now,
@@ -139,7 +143,8 @@ impl Duties {
         };
         let checkpoint = checkpoint.filter(|_| self.has_checkpoints);
         if !self.leases.is_restarted {
-            // Renewals of this term may be on their way, with times of this clock. They must not count as older than the checkpoint.
+            // Renewals of this term may be in flight, with timestamps from this leader's clock. They must not
+            // be treated as older than the lease checkpoint.
             let term_ns = i64::try_from((now.monotonic - self.before_term).as_nanos()).unwrap_or(i64::MAX);
             let began_ns = now.steady_ns.saturating_sub(term_ns);
             return vec![
@@ -156,7 +161,8 @@ impl Duties {
         self.leases.promised.iter().copied().map(V3Op::RenewLease).chain(end).collect()
     }
 
-    /// Records that what [`Duties::leases`] returned was proposed up to `index`. `ends_ns` is its time, if it ends leases.
+    /// Records that the operations from [`Duties::leases`] were proposed, the last one at `index`. `ends_ns`
+    /// is their timestamp if they expire leases.
     pub(super) fn note_leases_proposed(&mut self, index: u64, ends_ns: Option<i64>) {
         let renewed = std::mem::take(&mut self.leases.promised);
         self.leases.ending = ends_ns.map(|ends_ns| (ends_ns, renewed));
@@ -164,9 +170,10 @@ impl Duties {
         self.leases.is_restarted = true;
     }
 
-    /// Promises to renew a lease before any lease is ended. `ends_ns` is its expiry time in the applied state. Returns `false` if an
-    /// entry that is already in the log may end it, from this leader or an earlier one. With checkpoints nothing is promised, because the
-    /// next leader would not make up for a lost renewal.
+    /// Promises to renew `lease` before this leader expires any lease. `ends_ns` is its expiry time in the
+    /// applied state. Returns `false` if an entry that is already in the log, from this leader or an earlier
+    /// one, may expire it. Always returns `false` if lease checkpoints are enabled, because the next leader
+    /// would not restart the TTLs and so would not make up for a lost renewal.
     pub(super) fn promise(&mut self, lease: i64, ends_ns: i64, applied: u64) -> bool {
         let ending = self.leases.ending.as_ref().filter(|_| applied < self.leases.proposed);
         let may_end = self.has_checkpoints
@@ -178,7 +185,7 @@ impl Duties {
         !may_end
     }
 
-    /// Whether an entry with a secret for tokens may be on its way, from this leader or from the one before.
+    /// Returns whether an entry with a token secret may be in flight, from this leader or the previous one.
     pub(super) fn is_secret_under_way(&self, applied: u64) -> bool {
         applied < self.secret
     }

@@ -1,5 +1,6 @@
-//! Makes raft's configuration follow the list of members, one change at a time.
-//! [`Machine::member_steps`](crate::state_machine::Machine::member_steps) has the missing changes.
+//! Reconciles raft's configuration with the member list in the state machine. The leader proposes one change
+//! at a time. [`Machine::member_steps`](crate::state_machine::Machine::member_steps) computes the missing
+//! changes.
 
 use std::time::Instant;
 
@@ -10,7 +11,7 @@ use crate::state_machine::voters::RoleChange;
 use crate::storage::raft_log::LogStore;
 use crate::wire::command::Command;
 
-/// A removal that waits for a majority of the others.
+/// Tracks a member removal that is blocked because the remaining active voters would not form a quorum.
 #[derive(Debug, Default)]
 pub(super) struct Removal {
     /// The member whose removal is blocked, and since when.
@@ -59,8 +60,9 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
     }
 
-    /// Withdraws a removal that would leave no active majority. If it were carried out later, when a member is back, it would surprise
-    /// the client, which has got an error. Returns whether the list of members can be followed.
+    /// Withdraws a removal that would leave no active quorum. The client gets an error, and would be
+    /// surprised if the removal happened later, when a member is reachable again. Returns whether
+    /// reconciliation may continue.
     fn withdraw_removal(&mut self, steps: &[RoleChange], around: &impl Surroundings) -> bool {
         if self.applied < self.removal.withdrawn_at {
             return false;
@@ -74,7 +76,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         let since =
             self.removal.stuck.filter(|(id, _)| Some(*id) == stuck).map_or(self.now, |(_, since)| since);
         self.removal.stuck = stuck.map(|id| (id, since));
-        // Longer than a new leader takes to hear all the others, and less than the client waits.
+        // This is longer than a new leader needs to hear from all members, and shorter than the client's
+        // timeout.
         let is_over = self.now.saturating_duration_since(since) >= self.settings.request_timeout / 2;
         let Some(id) = stuck.filter(|_| is_over) else { return true };
         if self.core.is_changing() || !self.propose_own(Command::Members(MemberChange::Keep { id })) {

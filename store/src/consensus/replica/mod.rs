@@ -1,9 +1,9 @@
 //! The logic of one member: what its raft thread does with inputs, and its apply thread with committed entries.
 //!
-//! Everything here is decided from values: events, the time, and what the applied state returns. There is no
-//! socket, clock, thread or randomness, so the same inputs give the same outputs, and the simulator
-//! (docs/dev/simulation.md) can run whole clusters of replicas on virtual time. The shells are
-//! [`crate::server::threads::driver`] and [`crate::server::threads::apply`].
+//! All decisions depend only on the inputs: events, the time, and lookups in the applied state. This module
+//! uses no sockets, clocks, threads or randomness, so it is deterministic, and the simulator
+//! (docs/dev/simulation.md) can run whole clusters of replicas on virtual time. The threads that call it and
+//! perform the I/O are in [`crate::server::threads::driver`] and [`crate::server::threads::apply`].
 //!
 //! | module | decides |
 //! |---|---|
@@ -11,18 +11,20 @@
 //! | [`proposals`] | which entries go into one message, and which wait for a leader |
 //! | [`reads`] | when the leader is asked to confirm that it leads, and which reads that answers |
 //! | [`renewals`] | when the leader renews a lease without waiting for disks |
-//! | [`time_to_live`] | from which clock a time to live counts |
+//! | [`time_to_live`] | which clock determines when a TTL expires |
 //! | [`duties`] | what a member proposes on its own |
 //! | [`membership`] | when raft's configuration follows the list of members |
 //! | [`compaction`] | how much of the log is kept |
 //! | [`backlog`] | how much may wait to be applied, and what happens when it does |
-//! | [`apply`] | when the image on disk must follow what is applied |
+//! | [`apply`] | when the checkpoint (the applied state on disk) must be written and synced |
 //!
-//! The shell passes in all pending inputs ([`Replica::propose`], [`Replica::read`], [`Replica::step`], ...), which has no outside
-//! effect yet. Then one [`Replica::round`] writes the log, and returns the messages to send and the other results. Then the shell takes
-//! the [`ApplyTask`]s for which the apply thread has room. It reports the applied index ([`Replica::note_applied`]) twice: before the
-//! inputs, because that decides whether entries are accepted, and after the round, because that decides which reads are served. The
-//! next round is due when there is input, or at [`Replica::next_tick`].
+//! A *round* is one iteration of the raft thread's loop. The thread first passes in all pending inputs
+//! ([`Replica::propose`], [`Replica::read`], [`Replica::step`], ...), which has no external effect yet. Then
+//! one call of [`Replica::round`] writes the log, and returns the messages to send and the other results.
+//! Finally the thread takes as many [`ApplyTask`]s as fit into the apply thread's queue. It reports the
+//! applied index ([`Replica::record_applied`]) twice: before the inputs, because the index decides whether
+//! entries are accepted, and after the round, because it decides which reads are served. The next round is
+//! due when there is input, or at [`Replica::next_tick`].
 
 pub mod apply;
 pub mod backlog;
@@ -69,8 +71,8 @@ pub struct ReplicaSettings {
     pub member: u64,
     /// Length of a tick.
     pub tick: Duration,
-    /// A random number drawn at every start. It keeps the ReadIndex requests of this start apart from those
-    /// of earlier starts.
+    /// A random number that is drawn at every start. It distinguishes the ReadIndex requests of this process
+    /// from those that were sent before a restart.
     pub start: u32,
     /// The cluster version that the leader sets once.
     pub cluster_version: &'static str,
@@ -84,9 +86,9 @@ pub struct ReplicaSettings {
     pub max_unapplied: Unapplied,
     /// How long clients wait for an answer.
     pub request_timeout: Duration,
-    /// Whether the leader removes a member only if the active voters are a majority without it.
+    /// Whether the leader removes a member only if the remaining active voters form a quorum.
     pub strict_removals: bool,
-    /// The most nodes that one `Expire` entry removes: [`duties::EXPIRE_MOST`].
+    /// The maximum number of nodes that one `Expire` entry removes: [`duties::EXPIRE_BATCH_SIZE`].
     pub expire_most: u32,
     /// Whether leases keep their remaining time when this member becomes the leader.
     pub lease_checkpoints: bool,
@@ -95,10 +97,12 @@ pub struct ReplicaSettings {
 /// Entries kept in the log after a compaction, as etcd: see [`ReplicaSettings::catch_up_entries`].
 pub const CATCH_UP_ENTRIES: u64 = 5000;
 
-/// Ticks for which entries may wait without a commit, before the leader concludes that no majority can save.
+/// The number of ticks for which entries may wait without a commit before the leader concludes that no quorum
+/// can persist them.
 const COMMIT_TICKS: u32 = 10;
 
-/// Ticks for which a member may be unable to take entries, before it sends its clients to the others.
+/// The number of ticks for which a member may be unable to accept entries before it sends its clients to
+/// other members.
 const STALLED_TICKS: u32 = 30;
 
 /// The time, read once for a whole round.
@@ -108,7 +112,8 @@ pub struct Now {
     pub monotonic: Instant,
     /// The wall clock, in nanoseconds of Unix time, for the expiry of keys.
     pub wall_ns: i64,
-    /// The wall clock as it was at the start, moved on by the monotonic clock: for leases.
+    /// The steady clock, which is used for leases: the wall clock at startup plus the monotonic time since
+    /// then.
     pub steady_ns: i64,
 }
 
@@ -124,7 +129,8 @@ pub enum ApplyTask {
     Install(Snapshot),
 }
 
-/// What the replica looks up in the middle of a round: the connections and the applied state.
+/// The lookups that the replica needs during a round: the state of the peer connections, and the applied
+/// state.
 pub trait Surroundings {
     /// Whether there is a connection to this member. Without one, messages to it are lost. Must not block.
     fn reaches(&self, member: u64) -> bool;
@@ -133,10 +139,11 @@ pub trait Surroundings {
     /// expiry time. Must not block.
     fn next_expiry(&self) -> Option<i64>;
 
-    /// When the next lease ends, in nanoseconds by the leader's steady clock; `None` if there is no lease. Must not block.
+    /// When the next lease expires, in nanoseconds by the leader's steady clock; `None` if there is no lease. Must not block.
     fn next_lease_end(&self) -> Option<i64>;
 
-    /// The last checkpoint of the leases in the applied state, by that clock. Must not block.
+    /// Returns the time of the last lease checkpoint in the applied state, by the leader's steady clock. Must
+    /// not block.
     fn lease_checkpoint(&self) -> Option<i64> {
         None
     }
@@ -144,7 +151,7 @@ pub trait Surroundings {
     /// The times of the lease in the applied state, if it exists and the user may renew it.
     ///
     /// # Errors
-    /// [`StateBusy`]: it would have to wait.
+    /// [`StateBusy`] if the applied state is locked.
     fn renewable(&self, renewal: &Renewal) -> Result<Option<LeaseTimes>, StateBusy>;
 
     /// Whether a client of this member still waits for the request with this number.
@@ -153,7 +160,7 @@ pub trait Surroundings {
     /// A new secret for tokens, if the applied state needs one. Must not block.
     fn missing_secret(&self) -> Option<MissingSecret>;
 
-    /// What the cluster version in the applied state says. Must not block.
+    /// Returns the API that the cluster version in the applied state enables. Must not block.
     fn api(&self) -> ClusterApi;
 
     /// The steps from raft's configuration to the list of members: [`Machine::member_steps`](crate::state_machine::Machine::member_steps).
@@ -164,23 +171,23 @@ pub trait Surroundings {
     /// [`ConsistencyChecks::next`](crate::state_machine::ConsistencyChecks::next).
     ///
     /// # Errors
-    /// [`StateBusy`]: it would have to wait.
+    /// [`StateBusy`] if the applied state is locked.
     fn check(&self) -> Result<Option<Command>, StateBusy>;
 
     /// The alarm that this member must raise or clear, if the applied state does not show it yet:
     /// [`ConsistencyChecks::pending_alarm`](crate::state_machine::ConsistencyChecks::pending_alarm).
     ///
     /// # Errors
-    /// [`StateBusy`]: it would have to wait.
+    /// [`StateBusy`] if the applied state is locked.
     fn pending_alarm(&self) -> Result<Option<Command>, StateBusy>;
 }
 
-/// A secret for tokens that the members have to agree on.
+/// A new secret for authentication tokens, which must be replicated to all members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingSecret {
     /// The new secret, drawn at random.
     pub new: Vec<u8>,
-    /// Whether nobody can log in until then.
+    /// Whether logins are impossible until the secret is applied.
     pub is_urgent: bool,
 }
 
@@ -194,17 +201,18 @@ pub struct StateBusy;
 pub struct RoundResult {
     /// Messages to other members, to be sent in this order. They may be lost.
     pub messages: Vec<Message>,
-    /// The request numbers of proposals that were refused, because too many wait: see [`TooManyWait`].
+    /// The request numbers of the proposals that were refused because the queue is full: see
+    /// [`ProposalQueueFull`].
     pub refused: Vec<u64>,
     /// Lease renewals that the leader has promised, whose clients can be answered before they are applied.
     pub promises: Vec<Promise>,
     /// The new leader and term, if they have changed.
     pub leadership: Option<Leadership>,
-    /// This member leads, and sent its heartbeats late by more than their interval.
+    /// Whether this member is the leader and has sent its heartbeats more than one interval late.
     pub is_late: bool,
 }
 
-/// One member: everything that its raft thread decides. `R` identifies whoever waits for a read.
+/// The state and logic of one member's raft thread. `R` is the handle of a client that waits for a read.
 pub struct Replica<L: LogStore, R> {
     core: Core<L>,
     settings: ReplicaSettings,
@@ -215,7 +223,8 @@ pub struct Replica<L: LogStore, R> {
     backlog: Backlog,
     /// The commit index, and when it last changed or covered the whole log.
     last_commit: (u64, Instant),
-    /// While this member accepts no entries: the index that is applied and on disk, and since when it has not moved.
+    /// Set while this member accepts no entries: the last index that is both applied and persisted, and when
+    /// that index last changed.
     blocked: Option<(u64, Instant)>,
     leadership: Leadership,
     applied: u64,
@@ -305,7 +314,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.core.change_members(change)
     }
 
-    /// The raft configuration in force at this member.
+    /// Returns the current raft configuration of this member.
     pub fn voters(&self) -> Voters {
         self.core.voters()
     }
@@ -397,7 +406,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.blocked = is_blocked.then_some(unchanged.unwrap_or((done, self.now)));
     }
 
-    /// The committed entries that are not applied, including those in the queue of the apply thread, or not on disk.
+    /// Returns the amount of committed entries that are not yet applied or not yet persisted. It includes the
+    /// entries in the apply thread's queue.
     fn unapplied(&self) -> Unapplied {
         // While a snapshot is being installed, the log begins after it.
         let done = self.done().max(self.log_sizes.first());
@@ -422,16 +432,16 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.core.report_snapshot(to, sent);
     }
 
-    /// If this member leads, transfers leadership to the member that has most of the log. `among` limits the
-    /// choice.
+    /// If this member is the leader, transfers leadership to the most up-to-date voter. `among` limits the
+    /// candidates.
     pub fn hand_over(&mut self, among: Option<&[u64]>) {
         if let Some(to) = self.core.hand_over(among) {
             tracing::info!(to = format_args!("{to:x}"), "transferring leadership");
         }
     }
 
-    /// The state up to `durable` is on disk, so this compacts the log up to there, except for entries that
-    /// followers may still need.
+    /// Compacts the log after a checkpoint sync has made the state up to `durable` durable. Keeps the entries
+    /// that followers may still need.
     pub fn note_durable(&mut self, durable: u64) {
         let index = self.log_sizes.compaction_index(
             durable,
@@ -442,7 +452,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     }
 
     /// Like [`Replica::note_durable`], for a disk that is nearly full: also drops entries that no follower is
-    /// known to need, and returns the disk space that the log has reserved.
+    /// known to need, and frees the disk space that the log has reserved.
     pub fn shrink(&mut self, durable: u64) {
         self.compact(self.log_sizes.compaction_index_when_low(durable, self.core.needed_after()));
         self.core.shrink();
@@ -471,15 +481,15 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
     }
 
-    /// The index after which entries count towards the next checkpoint, and the bytes of those entries: see
-    /// [`apply::Applying::since`].
+    /// Returns the index after which entries count towards the next checkpoint sync, and the size of those
+    /// entries: see [`apply::EntryApplier::with_existing_log`].
     pub fn log_since_checkpoint(&self) -> (u64, u64) {
         let truncated = self.core.log().truncated().index;
         let index = self.applied.min(truncated + self.settings.catch_up_entries);
         (index, self.log_sizes.bytes_after(truncated).saturating_sub(compaction::CATCH_UP_BYTES))
     }
 
-    /// Index of the last snapshot provided, as long as followers may be sent it.
+    /// Returns the index of the snapshot that is kept for sending to followers, if there is one.
     pub fn snapshot_index(&self) -> Option<u64> {
         self.core.snapshot_index()
     }
@@ -490,7 +500,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.core.provide_snapshot(position, data);
     }
 
-    /// Runs one round: proposes the queued entries, ticks, asks for reads, and writes the log.
+    /// Runs one round: proposes the queued entries, ticks, sends ReadIndex requests, and writes the log.
     ///
     /// # Errors
     /// [`CoreError`]; the member must stop.
@@ -582,12 +592,14 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.backlog.tasks.iter().any(is_it)
     }
 
-    /// The tasks for the apply thread, in order. Those for which it has no room stay here.
+    /// Returns the tasks for the apply thread, in order. The caller leaves here those that do not fit into
+    /// that thread's queue.
     pub fn tasks(&mut self) -> &mut VecDeque<ApplyTask> {
         &mut self.backlog.tasks
     }
 
-    /// Processes what raft has ready, and adds its messages and confirmed promises. Returns whether there was anything.
+    /// Processes raft's pending effects, and collects the messages and the confirmed lease promises. Returns
+    /// whether there were any effects.
     fn process(
         &mut self,
         messages: &mut Vec<Message>,
@@ -630,9 +642,10 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         changed
     }
 
-    /// Transfers leadership if this leader has stopped applying or saving entries, because it accepts no proposals then, or soon will
-    /// not. It stays leader if nothing is committed either: then a majority cannot save, and so cannot vote, and there would be no
-    /// leader to confirm reads and renew leases.
+    /// Transfers leadership if this leader has stopped applying or persisting entries, because it already
+    /// refuses proposals or soon will. It stays the leader if nothing is being committed either. In that case
+    /// no quorum can write to disk, so no quorum can vote, and the cluster would have no leader to confirm
+    /// reads and renew leases.
     fn step_down_if_stuck(&mut self) {
         let (is_waiting, done) = (self.is_behind() || !self.core.is_saved(), self.done());
         let unapplied = self.unapplied();
@@ -682,7 +695,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
     }
 
-    /// If this member leads: restarts the time of all leases once in a term, writes the promised renewals, and ends expired leases.
+    /// If this member is the leader, proposes the lease operations that are due: it restarts all TTLs once
+    /// per term, writes the promised renewals, and revokes expired leases.
     fn propose_leases(&mut self, now: Now, around: &impl Surroundings) {
         if !self.core.leadership().leads || self.is_behind() || around.api() != ClusterApi::V3 {
             return;
@@ -701,7 +715,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
     }
 
-    /// If this member leads, answers the questions about renewals.
+    /// If this member is the leader, answers the pending requests for lease promises: see [`renewals`].
     fn promise_renewals(&mut self, around: &impl Surroundings) {
         // Right after a change of leader, `duties` still has the state of the previous term.
         if !self.leadership.leads || self.leadership != self.core.leadership() {
@@ -733,13 +747,15 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
     }
 
-    /// If this member leads, proposes a secret for tokens if there is none, once all members can apply that.
+    /// If this member is the leader, proposes a token secret when the state has none and all members support
+    /// that command.
     fn propose_secret(&mut self, around: &impl Surroundings) {
         if !self.core.leadership().leads || self.duties.is_secret_under_way(self.applied) {
             return;
         }
         let Some(MissingSecret { new, is_urgent }) = around.missing_secret() else { return };
-        // A member that has not answered may be of an earlier release. After a restore none is, because this release has made it.
+        // A member that has not responded may run an earlier release. That cannot be the case after a
+        // restore, because this release performed the restore.
         let level = common_level(&self.core.voters(), self.settings.member, &self.levels);
         if level.map_or(!is_urgent, |level| level < raft_message::SECRETS) {
             return;
@@ -763,8 +779,8 @@ fn own_entry(command: Command) -> Entry {
     time_to_live::entry(CommandWithId { id, command }.encode().into(), None)
 }
 
-/// The lowest feature level of the members other than `me`. `None` while some have not answered a heartbeat, unless one is known to be
-/// of the first release.
+/// Returns the lowest feature level of the members other than `me`. Returns `None` while a member has not
+/// answered a heartbeat, unless another one is known to run the first release (level 0).
 fn common_level(voters: &Voters, me: u64, levels: &BTreeMap<u64, u64>) -> Option<u64> {
     let mut common = Some(raft_message::OWN_LEVEL);
     for id in voters.voters.union(&voters.learners).filter(|id| **id != me) {

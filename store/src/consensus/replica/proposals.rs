@@ -1,5 +1,5 @@
-//! The queue of entries to propose: which go into one message, which wait for a leader, and which are
-//! refused.
+//! Queues a replica's proposals until raft accepts them. The queue batches entries into messages, holds them
+//! while no leader is reachable, and refuses them when it is full.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -13,17 +13,20 @@ use super::{Now, Renewal, Surroundings, time_to_live};
 use crate::consensus::raft_node::{Core, Leadership, ProposalDropped};
 use crate::storage::raft_log::LogStore;
 
-/// The most proposals of this member's clients held while no leader is known.
+/// The maximum number of proposals from this member's clients that are held while no leader is known.
 const MAX_HELD: usize = 4096;
-/// The most bytes of entries in one proposal message, unless a single entry is larger.
+/// The maximum size of entries in one proposal message, unless a single entry is larger.
 const MAX_PROPOSAL_BYTES: usize = 1 << 20;
-/// The most bytes of forwarded entries that wait here. The server limits what clients have sent to this member.
+/// The maximum total size of queued entries that other members have forwarded. The server limits the
+/// proposals of this member's own clients.
 const MAX_FORWARDED_BYTES: u64 = 16 << 20;
 
-/// What counts a client's proposal towards the limit on pending writes, until it is dropped; `None` for the store's own proposals.
+/// A guard that counts a client's proposal towards the memory limit for pending writes until it is dropped.
+/// It is `None` for the store's internal proposals.
 ///
-/// It is dropped when raft takes the entry, because raft's queues have limits of their own. It must not follow the entry into the log: the
-/// log's cache keeps entries until newer ones come, and those would wait for this memory.
+/// The guard is dropped when raft accepts the entry, because raft's queues have their own limits. It must not
+/// stay with the entry in the log: the log's cache keeps entries until newer ones arrive, and the newer ones
+/// would wait for this memory.
 pub type ProposalMemory = Option<Arc<dyn Any + Send + Sync>>;
 
 /// An entry to replicate, for a client that waits for the result.
@@ -40,11 +43,12 @@ pub struct Proposal {
     pub deadline: Instant,
     /// Set if the command is a client's lease renewal. A [`Promise`](super::Promise) may answer that before it is applied.
     pub renewal: Option<Renewal>,
-    /// Kept while the entry is queued, even if its client has gone.
+    /// The memory reservation, which is held while the entry is queued, even if its client has disconnected.
     pub memory: ProposalMemory,
 }
 
-/// An entry was not proposed, because too many wait for a leader. It has no effect, now or later.
+/// An entry was not proposed, because too many proposals are waiting for a leader. The entry has no effect,
+/// now or later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TooManyWait;
 
@@ -58,7 +62,7 @@ struct WaitingEntry {
 }
 
 impl WaitingEntry {
-    /// Its size towards [`MAX_FORWARDED_BYTES`].
+    /// Returns the size that this entry counts towards [`MAX_FORWARDED_BYTES`].
     fn forwarded_bytes(&self) -> u64 {
         if self.number.is_some() { 0 } else { entry_bytes(&self.entry.data) }
     }
@@ -84,15 +88,16 @@ impl Proposals {
         });
     }
 
-    /// Takes entries that another member has forwarded. If this one no longer leads, or does not know yet who does, they wait
-    /// as if a client had sent them here.
+    /// Queues entries that another member has forwarded. If this member is no longer the leader, or knows no
+    /// leader yet, they wait like the proposals of its own clients.
     pub(super) fn take_forwarded(&mut self, entries: impl IntoIterator<Item = Entry>, deadline: Instant) {
         let waiting = |entry| WaitingEntry { entry, deadline, number: None, _memory: None };
         self.fresh.extend(entries.into_iter().map(waiting));
     }
 
-    /// Keeps the queue while applying is behind. Of what other members forward, the latest is dropped beyond a limit, as if lost
-    /// on the network; a member that no longer leads passes it on.
+    /// Keeps the proposals queued while the apply backlog is full. A leader drops the newest forwarded
+    /// entries beyond [`MAX_FORWARDED_BYTES`], as if the network had lost them. Any other member passes
+    /// forwarded entries on to the leader.
     pub(super) fn wait<L: LogStore>(&mut self, core: &mut Core<L>, now: Now, around: &impl Surroundings) {
         self.fresh.retain(|waiting| waiting.deadline > now.monotonic);
         if core.leadership().leads {
@@ -168,10 +173,13 @@ impl Proposals {
             rest = others;
         }
         let taken = waiting.len() - rest.len();
-        // A leader is only busy, so none is refused then. Their memory limits their number.
+        // If a leader is known, it is merely busy, so no client is refused. The memory limit for pending
+        // writes bounds the queue.
         self.hold(waiting.into_iter().skip(taken), if leader == 0 { MAX_HELD } else { usize::MAX })
     }
 
+    /// Holds entries for a later retry, with at most `limit` from this member's clients. Returns the request
+    /// numbers of those that were refused.
     fn hold(&mut self, dropped: impl Iterator<Item = WaitingEntry>, most: usize) -> Vec<u64> {
         let held: u64 = self.held.iter().map(WaitingEntry::forwarded_bytes).sum();
         let mut room = MAX_FORWARDED_BYTES.saturating_sub(held);
@@ -189,7 +197,7 @@ impl Proposals {
     }
 }
 
-/// Subtracts the size of a forwarded entry from `room`; `false` if it does not fit.
+/// Subtracts the size of a forwarded entry from `capacity`. Returns `false` if the entry does not fit.
 fn take_room(room: &mut u64, waiting: &WaitingEntry) -> bool {
     let left = room.checked_sub(waiting.forwarded_bytes());
     *room = left.unwrap_or(*room);

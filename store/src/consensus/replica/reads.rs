@@ -2,7 +2,7 @@
 //!
 //! The leader is asked to confirm that it still leads. It answers with an index, and a state applied up to
 //! that index includes every write that was acknowledged before the request. All reads that arrive while a
-//! request is under way share the next one.
+//! request is in flight share the next one.
 //!
 //! ```text
 //! waiting --ask--> asked --confirm--> confirmed --take_ready--> served
@@ -24,10 +24,12 @@ pub trait ReadWaiter {
     /// Whether the client has gone, so that the read is not needed any more.
     fn is_gone(&self) -> bool;
 
-    /// The leader is about to be asked. One that stands for several reads must take no more of them from now on.
+    /// Called just before the ReadIndex request is sent. A waiter that represents a batch of reads must not
+    /// accept more reads after this call.
     fn close(&self) {}
 }
 
+/// The pending linearizable reads of one member, by stage.
 #[derive(Debug)]
 pub(super) struct QuorumReads<R> {
     member: u64,
@@ -45,8 +47,8 @@ struct ReadIndexRequest<R> {
 }
 
 impl<R: ReadWaiter> QuorumReads<R> {
-    /// `start` is a random number that keeps the requests of this start apart from those of an earlier one,
-    /// whose answers may still arrive.
+    /// Creates an empty queue. `incarnation` is a random number that distinguishes the requests of this
+    /// process from those before a restart, whose responses may still arrive.
     pub(super) fn new(member: u64, start: u32) -> QuorumReads<R> {
         let sequence = u64::from(start) << 32;
         QuorumReads { member, sequence, waiting: Vec::new(), asked: None, confirmed: VecDeque::new() }
@@ -56,7 +58,7 @@ impl<R: ReadWaiter> QuorumReads<R> {
         self.waiting.push(asker);
     }
 
-    /// Sends a ReadIndex request if reads wait and none is under way, or repeats one that was not answered in
+    /// Sends a ReadIndex request if reads wait and none is in flight, or repeats one that was not answered in
     /// time. Returns whether it sent one.
     pub(super) fn ask<L: LogStore>(&mut self, core: &mut Core<L>, now: Instant) -> bool {
         self.waiting.retain(|asker| !asker.is_gone());

@@ -1,12 +1,14 @@
 //! Renews leases while disks are slow.
 //!
-//! A renewal is a log entry, like any write. If it is not applied within [`PATIENCE_TICKS`], the member asks the leader for a promise,
-//! and answers its client with that. The leader promises from memory, and writes the renewal into the log [before it expires any
-//! lease](super::duties). It sends the promise only after a majority has confirmed its leadership. So any other leader starts later,
-//! and restarts the time of all leases.
+//! A renewal is a log entry, like any write. If it is not applied within [`TIMEOUT_TICKS`], the member
+//! requests a *promise* from the leader, and answers its client with that. The leader makes the promise from
+//! memory, and writes the renewal to the log [before it expires any lease](super::duties). It sends the
+//! promise only after a quorum has confirmed its leadership. So any other leader starts later, and restarts
+//! the TTLs of all leases.
 //!
-//! Question and answer travel as the context of a ReadIndex request, which waits for no disk. A leader of an earlier release returns
-//! the question unchanged; the client then keeps waiting for the log.
+//! The promise request and its response are carried in the context of a ReadIndex request, which needs no
+//! disk write. A leader of an earlier release returns the request unchanged; the client then keeps waiting
+//! for the log.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -22,13 +24,16 @@ use crate::keyspace::v3::stored::LeaseTimes;
 use crate::state_machine::Machine;
 use crate::wire::command::Command;
 
-/// Ticks after which the leader is asked about a renewal, and asked again.
+/// The number of ticks after which a promise is requested for a pending renewal, and the interval between
+/// retries.
 const PATIENCE_TICKS: u32 = 3;
-/// A question of this size takes no more renewals. Heartbeats carry the answer, which is no larger.
+/// The size at which no more renewals are added to a promise request. Heartbeats carry the response, which is
+/// no larger.
 const MAX_QUESTION_BYTES: usize = 64 << 10;
-/// The most bytes that a renewal takes in a question, beside the name of its user.
+/// The maximum encoded size of a renewal in a promise request, excluding the user name.
 const RENEWAL_BYTES: usize = 24;
-/// The most questions that wait at the leader. Others are dropped, as if lost on the network.
+/// The maximum number of promise requests that the leader queues. Further ones are dropped, as if the network
+/// had lost them.
 const MAX_QUESTIONS: usize = 16;
 /// Prefixes of the contexts. The context of a read begins with a member id, which is never 0.
 const QUESTION: &[u8] = b"\0\0\0\0\0\0\0\0?";
@@ -39,12 +44,12 @@ const ANSWER: &[u8] = b"\0\0\0\0\0\0\0\0!";
 pub struct Renewal {
     /// The id of the lease.
     pub lease: i64,
-    /// The client's user; empty if it gives no name.
+    /// The client's user name; empty for an anonymous client.
     pub user: String,
 }
 
 impl Renewal {
-    /// The renewal that a command asks for, if it is a client's.
+    /// Returns the renewal in `command`, if the command is a client's lease renewal.
     pub fn of(command: &Command) -> Option<Renewal> {
         let Command::V3(request) = command else { return None };
         let Some(V3Op::RenewLease(lease)) = request.op else { return None };
@@ -68,12 +73,14 @@ pub struct Promise {
     pub ttl_s: i64,
 }
 
+/// A member's request for promises, queued at the leader.
 #[derive(Debug)]
 struct Question {
     from: u64,
-    /// The leader's commit index when the question arrived. It must be applied first, because it may revoke a lease.
+    /// The leader's commit index when the request arrived. The entries up to it must be applied first,
+    /// because they may revoke a lease.
     committed: u64,
-    /// With the numbers of their requests.
+    /// The renewals, each with the number of its client request.
     renewals: Vec<(u64, Renewal)>,
 }
 
@@ -82,7 +89,7 @@ pub(super) struct Renewals {
     patience: Duration,
     /// Renewals of this member's clients: when to ask the leader, the request number, and the renewal. Earliest first.
     own: VecDeque<(Instant, u64, Renewal)>,
-    /// The questions that wait for this member's answer as leader.
+    /// The promise requests that this member must answer as the leader.
     questions: VecDeque<Question>,
 }
 
@@ -96,7 +103,7 @@ impl Renewals {
         self.own.push_back((now + self.patience, number, renewal));
     }
 
-    /// The question of member `me` about renewals that have waited too long, if there are any.
+    /// Returns the promise request of member `me` for its overdue renewals, if there are any.
     pub(super) fn ask(&mut self, me: u64, now: Instant, around: &impl Surroundings) -> Option<Message> {
         let (mut overdue, mut bytes) = (Vec::new(), 0);
         while bytes < MAX_QUESTION_BYTES && self.own.front().is_some_and(|(due, ..)| *due <= now) {
@@ -112,7 +119,7 @@ impl Renewals {
         request(me, QUESTION, &overdue)
     }
 
-    /// If the message is a question, keeps it for [`Renewals::answer`] and returns `true`.
+    /// If the message is a promise request, queues it for [`Renewals::answer`] and returns `true`.
     pub(super) fn take_question(&mut self, message: &Message, committed: u64) -> bool {
         let context = message.entries.first().filter(|_| message.get_msg_type() == MessageType::MsgReadIndex);
         let Some(renewals) = context.and_then(|context| decode(QUESTION, &context.data)) else {
@@ -124,13 +131,13 @@ impl Renewals {
         true
     }
 
-    /// Forgets the questions, because the leader or the term has changed.
+    /// Drops the queued promise requests, because the leader or the term has changed.
     pub(super) fn reset(&mut self) {
         self.questions.clear();
     }
 
     /// Makes the promises that the state at `applied` allows. Returns them as ReadIndex requests on behalf of the members that asked:
-    /// raft sends them back when a majority has confirmed this leader.
+    /// raft sends them back when a quorum has confirmed this leader.
     pub(super) fn answer(
         &mut self,
         duties: &mut Duties,
@@ -174,7 +181,8 @@ fn request(from: u64, kind: &[u8], items: &[impl Serialize]) -> Option<Message> 
     Some(message)
 }
 
-/// Ignores what the leader has added to make the context unique.
+/// Decodes the items of a context that has the prefix `kind`. Ignores the suffix that the leader has added to
+/// make the context unique.
 fn decode<T: DeserializeOwned>(kind: &[u8], context: &[u8]) -> Option<Vec<T>> {
     postcard::take_from_bytes(context.strip_prefix(kind)?).ok().map(|(items, _)| items)
 }

@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-//! Leases in a cluster whose disks stall. Messages and applying take no time.
+//! Tests lease renewals in an in-process cluster of three replicas whose disks stall. Messages are delivered
+//! and entries are applied instantly.
 
 use std::collections::BTreeSet;
 
@@ -71,20 +72,20 @@ struct TestCluster {
     begin: Instant,
     ticks: u32,
     requests: u64,
-    /// The times to live with which renewals were answered, by the numbers of their requests.
+    /// The TTL in the response to each renewal, by request number.
     answers: BTreeMap<u64, i64>,
     /// The member whose messages are lost, in both directions.
     cut_off: Option<u64>,
     /// The member that applies nothing.
     not_applying: Option<u64>,
-    /// The leader is of a release that knows no questions about renewals.
+    /// Whether the leader runs an earlier release that does not support promise requests.
     has_earlier_leader: bool,
-    /// The member of a release that cannot apply checkpoints of leases.
+    /// The member that runs a release without support for lease checkpoints.
     without_checkpoints: Option<u64>,
 }
 
 impl TestCluster {
-    /// Three members, of which the first leads, and the leases 1 and 2.
+    /// Creates three members, of which the first is the leader, and grants the leases 1 and 2.
     fn new() -> TestCluster {
         TestCluster::with_checkpoints(false)
     }
@@ -270,7 +271,7 @@ fn nothing_is_promised_of_a_lease_whose_end_is_in_the_log() {
     assert_eq!(cluster.renew(0, 2), Some(TTL_S));
     cluster.stall(&ALL, true);
     cluster.pass(11);
-    assert_eq!(cluster.renew(1, 2), Some(TTL_S), "its time was not over");
+    assert_eq!(cluster.renew(1, 2), Some(TTL_S), "lease 2 had not expired");
     assert_eq!(cluster.renew(1, 1), None);
     cluster.stall(&ALL, false);
     cluster.pass(1);

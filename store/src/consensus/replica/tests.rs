@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-//! Single rules, on a member alone or on one whose leader is played by the test.
+//! Tests the rules of a replica one by one, in a single-member cluster or with the test acting as the other
+//! members.
 
 use raft::eraftpb::{Entry, HardState};
 
@@ -15,7 +16,7 @@ const START: Position = Position { index: 3, term: 1 };
 const TICK: Duration = Duration::from_millis(100);
 const MOST: Unapplied = Unapplied { entries: 64, bytes: 1 << 20 };
 
-/// The log in memory, with a count of its writes.
+/// An in-memory log that counts the appends that contain entries.
 #[derive(Default)]
 struct CountedLog(MemLog, usize);
 
@@ -53,7 +54,7 @@ impl LogStore for CountedLog {
     }
 }
 
-/// A reader with a number. Readers with odd numbers have gone.
+/// A fake read waiter. Those with odd numbers count as disconnected.
 #[derive(Debug, PartialEq, Eq)]
 struct NumberedReader(u32);
 
@@ -383,10 +384,14 @@ fn proposals_wait_while_applying_is_behind() {
     let (first, last) = stage.work();
     assert_eq!(first.len(), 63);
     stage.round();
-    assert_eq!(stage.numbers().len(), 0, "handed on is not applied");
+    assert_eq!(
+        stage.numbers().len(),
+        0,
+        "entries that are queued for the apply thread still count as unapplied"
+    );
     assert!(stage.replica.waits_for_apply());
     stage.replica.note_applied(last);
-    assert!(stage.replica.next_tick() <= stage.now, "they go on at once");
+    assert!(stage.replica.next_tick() <= stage.now, "the next round is due at once");
     stage.round();
     assert_eq!(first.len() + stage.numbers().len(), 100);
 }
@@ -395,7 +400,7 @@ fn proposals_wait_while_applying_is_behind() {
 #[test]
 fn the_log_is_compacted_only_up_to_the_index_that_raft_knows_to_be_applied() {
     let mut stage = TestReplica::new(&[1, 2]);
-    // Larger than what is kept for members that were away for a moment.
+    // Each entry is larger than the part of the log that is kept for briefly unreachable members.
     stage.append(4, 20, &"v".repeat(2 << 20));
     let (_, last) = stage.work();
     stage.replica.note_applied(10);
@@ -422,7 +427,7 @@ fn an_expired_proposal_is_dropped_when_applying_has_caught_up() {
     stage.now += Duration::from_millis(500);
     stage.replica.note_applied(last);
     stage.round();
-    assert_eq!(stage.numbers(), [80], "whoever asked for the others has been told that they failed");
+    assert_eq!(stage.numbers(), [80], "the clients of the other proposals have timed out");
 }
 
 #[test]
@@ -436,7 +441,7 @@ fn a_follower_takes_no_entries_while_applying_is_behind() {
     stage.sent(MessageType::MsgAppendResponse);
     stage.step(MessageType::MsgHeartbeat, |message| message.commit = last);
     stage.round();
-    assert_eq!(stage.sent(MessageType::MsgHeartbeatResponse).len(), 1, "the leader still finds it there");
+    assert_eq!(stage.sent(MessageType::MsgHeartbeatResponse).len(), 1, "heartbeats are still answered");
     // Entries are accepted again only when the backlog is below half of the limit.
     stage.replica.note_applied(4);
     stage.append(last + 1, 1, "");
@@ -481,7 +486,7 @@ fn forwarded_proposals_wait_too() {
     stage.replica.note_applied(last);
     stage.round();
     assert_eq!(first.len() + stage.numbers().len(), 100);
-    // Not without limit: 16 MiB, beside what it takes until the backlog is full.
+    // The queue holds at most 16 MiB, in addition to the entries that are accepted until the backlog is full.
     (0..400).for_each(|number| pass_on(&mut stage, number, &"x".repeat(100 << 10)));
     let mut kept = 0;
     loop {
@@ -521,7 +526,7 @@ fn a_leader_that_has_stopped_applying_transfers_leadership() {
     assert!(stage.replica.is_behind());
     assert_eq!(pass(&mut stage, 25), 0);
     stage.replica.note_applied(5);
-    assert_eq!(pass(&mut stage, 25), 0, "it moves on");
+    assert_eq!(pass(&mut stage, 25), 0, "progress restarts the timer");
     assert_eq!(pass(&mut stage, 10), 1);
     stage.replica.note_applied(last);
     assert_eq!(pass(&mut stage, 100), 0);
@@ -539,7 +544,7 @@ fn a_read_is_served_when_the_state_is_applied_up_to_the_confirmed_index() {
     stage.round();
     assert!(stage.replica.waits_for_apply());
     assert_eq!(stage.replica.note_applied(last - 1), []);
-    assert_eq!(stage.replica.note_applied(last), [NumberedReader(2)], "and nobody waits for the odd one");
+    assert_eq!(stage.replica.note_applied(last), [NumberedReader(2)], "the disconnected reader is dropped");
 }
 
 #[test]
@@ -556,14 +561,14 @@ fn an_unanswered_read_request_is_repeated_and_later_reads_share_the_next_one() {
     stage.later(1);
     let again = stage.sent(MessageType::MsgReadIndex);
     assert_eq!(again[0].entries[0].data, first[0].entries[0].data);
-    assert_eq!(CLOSED_READERS.take(), [2], "a group is open until the leader is asked for it");
+    assert_eq!(CLOSED_READERS.take(), [2], "a batch stays open until its request is sent");
     stage.step(MessageType::MsgReadIndexResp, |message| {
         message.index = 3;
         message.entries = first[0].entries.clone();
     });
     stage.round();
-    assert_eq!(stage.replica.note_applied(3), [NumberedReader(2)], "the other came after the question");
-    assert_eq!(stage.sent(MessageType::MsgReadIndex).len(), 1, "which makes room for its own");
+    assert_eq!(stage.replica.note_applied(3), [NumberedReader(2)], "reader 4 arrived after the request");
+    assert_eq!(stage.sent(MessageType::MsgReadIndex).len(), 1, "reader 4 gets its own request");
 }
 
 #[test]
@@ -593,20 +598,20 @@ fn remaining_expired_keys_are_removed_at_once_with_the_same_time() {
     stage.apply_all();
     stage.around.next_expiry = Some(70);
     stage.later(500);
-    assert!(stage.replica.waits_for_apply(), "whoever applies is to say so");
+    assert!(stage.replica.waits_for_apply(), "the apply thread must trigger the next round");
     let entry = Command::Expire { now_ns: 77, most: 10 };
     for _ in 0..5 {
-        assert!(stage.replica.next_tick() > stage.now, "one at a time");
+        assert!(stage.replica.next_tick() > stage.now, "only one entry is in flight");
         stage.round();
         assert_eq!(stage.apply_all(), std::slice::from_ref(&entry));
-        assert!(stage.replica.next_tick() <= stage.now, "and then the next");
+        assert!(stage.replica.next_tick() <= stage.now, "the next entry is due at once");
         stage.wall_ns = 30;
         stage.round();
     }
     assert_eq!(stage.apply_all(), [entry]);
     stage.around.next_expiry = Some(78);
     stage.round();
-    assert_eq!(stage.apply_all(), [], "what was not due by then can wait");
+    assert_eq!(stage.apply_all(), [], "keys that expire later wait for the next period");
     assert!(!stage.replica.waits_for_apply() && stage.replica.next_tick() > stage.now);
 }
 
@@ -644,7 +649,7 @@ fn an_undecodable_proposal_from_a_peer_is_refused() {
     };
     assert_eq!(proposed(&[command()]), 1, "a proposal from a peer is taken");
     assert_eq!(proposed(&[vec![9, 9]]), 0);
-    assert_eq!(proposed(&[command(), vec![9, 9]]), 0, "not even in part");
+    assert_eq!(proposed(&[command(), vec![9, 9]]), 0, "one invalid entry invalidates the whole message");
     let last = stage.replica.log().last_index();
     stage.step(MessageType::MsgPropose, |message| {
         message.term = 0;
@@ -652,10 +657,10 @@ fn an_undecodable_proposal_from_a_peer_is_refused() {
         message.set_entries(vec![Entry { data, context, ..Entry::default() }].into());
     });
     stage.round();
-    assert_eq!(stage.replica.log().last_index(), last, "an entry with something else beside it");
+    assert_eq!(stage.replica.log().last_index(), last, "an entry with an oversized context is refused");
 }
 
-/// What is written to the log while `act` runs.
+/// Returns the log output that is produced while `act` runs.
 fn logged(act: impl FnOnce()) -> String {
     let told = LogCapture::start();
     act();
@@ -729,11 +734,11 @@ fn a_leader_proposes_periodic_checks_and_every_member_its_own_alarms() {
     assert_eq!(
         proposed,
         [pending_alarm.clone(), pending_alarm],
-        "said again until the state says it; a follower does not check"
+        "the alarm is repeated until it is applied, and a follower proposes no checks"
     );
 }
 
-/// Carried out when somebody is back, it would come as a surprise.
+/// The operator would be surprised if the removal happened later, when a member is reachable again.
 #[test]
 fn a_removal_without_a_majority_of_others_is_withdrawn() {
     let mut stage = TestReplica::new(&[1, 2, 3]);
@@ -763,7 +768,7 @@ fn a_follower_keeps_the_clock_of_the_leader_that_tells_it() {
     stage.step(MessageType::MsgHeartbeat, |message| raft_message::set_clock(message, leader_ns));
     let ahead_ns = stage.replica.leader_ahead_ns();
     assert!((120_000_000_000..121_000_000_000).contains(&ahead_ns), "{ahead_ns}");
-    // As a leader of the first release sends it.
+    // A leader of the first release sends heartbeats without its clock.
     stage.step(MessageType::MsgHeartbeat, |_| ());
     assert_eq!(stage.replica.leader_ahead_ns(), 0);
 }
@@ -787,7 +792,7 @@ fn the_version_rises_once_every_member_applies_requests_of_the_v3_api() {
     };
     assert_eq!(versions(false), [], "member 2 is of the first release");
     assert_eq!(versions(true), [Command::SetClusterVersion("3.5.0".into())]);
-    assert_eq!(versions(true), [], "once");
+    assert_eq!(versions(true), [], "the version is proposed only once");
 }
 
 #[test]
@@ -806,8 +811,8 @@ fn a_missing_secret_is_drawn_when_every_member_can_apply_it() {
         let is_one = |command: &Command| matches!(command, Command::V3(_));
         stage.apply_all().into_iter().filter(is_one).count()
     };
-    assert_eq!(secrets(None), 0, "member 2 may be of the release before");
-    assert_eq!(secrets(Some(raft_message::V3)), 0, "it would not apply it");
+    assert_eq!(secrets(None), 0, "member 2 may run an earlier release");
+    assert_eq!(secrets(Some(raft_message::V3)), 0, "member 2 does not support secrets");
     assert_eq!(secrets(Some(raft_message::SECRETS)), 1);
 }
 

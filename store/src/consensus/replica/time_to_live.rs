@@ -7,7 +7,7 @@
 //! A leader of the first release ignores the context and keeps the follower's expiry time.
 //!
 //! Leases of the v3 API use the leader's monotonic clock, because a step of the wall clock would release many locks at once. A new
-//! leader restarts their time.
+//! leader restarts their TTLs.
 //!
 //! Responses also show the remaining time to live by the leader's clock, which heartbeats carry to the
 //! followers.
@@ -50,7 +50,8 @@ const UNDERWAY_NS: i64 = 10_000_000;
 /// If the clock in a heartbeat is behind the estimate by less than this, the heartbeat was late. If by more, the
 /// leader's clock has been changed.
 const LATE_NS: i64 = 1_000_000_000;
-/// The most by which one late heartbeat changes the estimate, so that it follows a clock that runs slower.
+/// The maximum amount by which one late heartbeat changes the estimate. It lets the estimate follow a clock
+/// that runs slower.
 const SLEW_NS: i64 = 1_000_000;
 
 /// How far the leader's clock is ahead of this member's.
