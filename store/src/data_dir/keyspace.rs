@@ -1,7 +1,8 @@
-//! Opens the v3 keyspace at a start, and applies to it what it lacks from the raft log.
+//! Opens the v3 keyspace at startup and replays the Raft log entries that it is missing.
 //!
-//! The keyspace and the image of the rest are written apart from each other, and the log is kept for both. So the keyspace
-//! may be behind the image or ahead of it, but never behind the beginning of the log.
+//! The keyspace and the checkpoint, which holds the rest of the state, are written independently. The log
+//! keeps the entries that either of them needs. The keyspace may therefore be behind or ahead of the
+//! checkpoint, but never behind the start of the log.
 
 use std::sync::Arc;
 
@@ -17,8 +18,8 @@ use crate::storage::raft_log::LogStore;
 use crate::storage::segments::files::KeyspaceDirs;
 use crate::storage::segments::{ArchiveTail, DiskArchive, OpenedArchive};
 
-/// Gives `machine` its v3 keyspace, up to where it stands itself. `fit` says how the log goes with it. Changes nothing on
-/// disk.
+/// Loads the v3 keyspace into `machine` and catches it up to the machine's applied index. `fit` describes how
+/// the log relates to the applied state. Nothing is changed on disk.
 pub(crate) fn open(
     home: &KeyspaceDirs,
     log: &impl LogStore,
@@ -26,7 +27,7 @@ pub(crate) fn open(
     machine: &mut Machine,
 ) -> anyhow::Result<Arc<DiskArchive>> {
     let applied = machine.applied.index;
-    // Entries up to this one are not in the log, or not those that were applied.
+    // Entries up to this index cannot be replayed: they are not in the log, or differ from the applied ones.
     let dropped = match fit {
         Fit::Continues => log.truncated().index,
         Fit::Begins => applied,
@@ -41,7 +42,7 @@ pub(crate) fn open(
     };
     let archive = Arc::new(archive);
     machine.keyspace.records_mut().set_archive(Arc::clone(&archive) as _);
-    // Before all members can serve v3 there are no requests for it.
+    // The log has no v3 requests until all members support v3.
     if machine.membership.api() == ClusterApi::V3 {
         catch_up(log, machine)?;
     }
@@ -49,8 +50,8 @@ pub(crate) fn open(
     Ok(archive)
 }
 
-/// The same without a log: `machine` gets the v3 keyspace as it is on disk, which may be behind or ahead of the rest. The result is
-/// only for reading.
+/// Loads the v3 keyspace into `machine` without replaying the log. The keyspace may be behind or ahead of the
+/// rest of the state, so the result must only be read.
 pub(crate) fn open_alone(home: &KeyspaceDirs, machine: &mut Machine) -> anyhow::Result<()> {
     if let Some(OpenedArchive { archive, keyspace, summary, .. }) = home.open(machine.applied.index)? {
         machine.set_keyspace(keyspace, summary.index);
@@ -59,7 +60,7 @@ pub(crate) fn open_alone(home: &KeyspaceDirs, machine: &mut Machine) -> anyhow::
     Ok(())
 }
 
-/// Whether the log has everything that the keyspace lacks.
+/// Checks that the log has all entries that the keyspace is missing, and logs a torn tail.
 fn check(archive: &DiskArchive, index: u64, dropped: u64, tail: Option<&ArchiveTail>) -> anyhow::Result<()> {
     let dir = archive.dir().display();
     if index < dropped {
@@ -67,8 +68,7 @@ fn check(archive: &DiskArchive, index: u64, dropped: u64, tail: Option<&ArchiveT
             format!("{} is damaged at byte {offset}: ", path.display())
         });
         bail!(
-            "v3 keyspace in {dir}: {}it ends at raft entry {index}, and the raft log begins after entry {dropped}: what is \
-             between them is lost. Nothing was changed. {ADVICE}",
+            "v3 keyspace in {dir}: {}it ends at raft entry {index}, and the raft log begins after entry {dropped}: the entries in between are lost. Nothing was changed. {ADVICE}",
             place.unwrap_or_default()
         );
     }

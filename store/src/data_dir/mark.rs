@@ -1,4 +1,5 @@
-//! Marker files in the member's directory: facts that a start needs, and that neither the state nor the raft log holds.
+//! Marker files in the member's directory. They persist flags that are needed at startup and that neither the
+//! checkpoint nor the Raft log holds.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,16 +8,17 @@ use anyhow::Context;
 
 use crate::os::dirs::sync_dir;
 
-/// A fact that holds as long as its empty file exists.
+/// A persistent flag that is set while its empty file exists.
 pub(crate) struct Marker(PathBuf);
 
 impl Marker {
-    /// `--force-new-cluster` has been carried out.
+    /// Returns the marker which records that `--force-new-cluster` has already been applied.
     pub(crate) fn forced_new_cluster(member_dir: &Path) -> Marker {
         Marker(member_dir.join("forced-new-cluster"))
     }
 
-    /// The state is that of a backup, and no member has run with it.
+    /// Returns the marker which records that the state was restored from a backup and that no member has run
+    /// with it yet.
     pub(crate) fn restored(member_dir: &Path) -> Marker {
         Marker(member_dir.join("restored"))
     }

@@ -40,48 +40,48 @@ pub(crate) struct OpenedDataDir {
     /// The applied state.
     pub(crate) machine: Machine,
     pub(crate) log: EngineLog,
-    /// Where the applied state is kept.
+    /// The on-disk checkpoint of the applied state.
     pub(crate) state: SledState,
-    /// Where the v3 keyspace is kept.
+    /// The on-disk storage of the v3 keyspace.
     pub(crate) archive: Arc<DiskArchive>,
     /// The parent directory of all v3 keyspaces.
     pub(crate) home: KeyspaceDirs,
-    /// Whether the raft log is empty: this member is new, or has lost its log and its vote. The log stays empty until the other members
-    /// have said which.
+    /// Whether the Raft log is empty, because this member is either new or has lost its log and its vote. The
+    /// log stays empty until the other members have confirmed which case applies.
     pub(crate) fresh: bool,
     /// Whether this start has created the state.
     pub(crate) is_new: bool,
-    /// Monitors its free space.
+    /// The monitor of the directory's free disk space.
     pub(crate) space: Arc<Mutex<Space>>,
-    /// Keeps a second process out.
+    /// The lock that prevents a second process from using the directory.
     pub(crate) _lock: nix::fcntl::Flock<fs::File>,
 }
 
-/// Checks that the data directory belongs to this store, or is unused. Takes it over if etcd's tool has restored a backup there.
+/// Checks that the data directory belongs to this store or is unused. If etcd's tools have restored a backup
+/// into it, converts that backup.
 ///
 /// # Errors
-/// An etcd has run on it.
+/// Fails if the directory belongs to an etcd server.
 pub(crate) fn claim(config: &Config) -> anyhow::Result<()> {
     restore::take_over(config)?;
     let member_dir = config.data_dir.join("member");
     let is_etcds = member_dir.join("snap").exists() || member_dir.join("wal").exists();
     if is_etcds && has_member(config) {
         tracing::warn!(
-            "--data-dir: an etcd has been started in {} by mistake and has left member/snap and member/wal there; remove them",
+            "--data-dir: etcd was started in {} by mistake and left member/snap and member/wal there; remove them",
             config.data_dir.display()
         );
     } else if is_etcds {
         bail!(
-            "--data-dir: {dir} was written by etcd. Give this store a directory of its own, and bring the keys with it: \
-             `cli backup restore {dir}`",
+            "--data-dir: {dir} was written by etcd. Give this store a directory of its own, and import the keys with `cli backup restore {dir}`",
             dir = config.data_dir.display()
         );
     }
     Ok(())
 }
 
-/// Opens the data directory, or makes it at the first start.
-/// `joined` is the cluster that this member joins with an empty one.
+/// Opens the data directory, or creates it at the first start. `joined` describes the existing cluster if
+/// this member is joining one with an empty directory.
 pub(crate) fn open(config: &Config, joined: Option<JoinedCluster>) -> anyhow::Result<OpenedDataDir> {
     let member_dir = config.data_dir.join("member");
     let log_dir = config.wal_dir.clone().unwrap_or_else(|| member_dir.join("log"));
@@ -108,8 +108,7 @@ pub(crate) fn open(config: &Config, joined: Option<JoinedCluster>) -> anyhow::Re
         let is_lost = log.is_empty() && !config.force_new_cluster;
         if is_lost && ![bootstrap, Position::default()].contains(&machine.applied) {
             bail!(
-                "the raft log in {} is missing, but this member has run before. Without it the member would forget what it has told the others. Put it back as it was when this member stopped, or run \
-                     `cli member replace NAME --peer-url URL`",
+                "the raft log in {} is missing, but this member has run before. Without it the member would forget its votes and the entries that it has acknowledged. Put it back as it was when this member stopped, or run `cli member replace NAME --peer-url URL`",
                 log_dir.display()
             );
         }
@@ -122,10 +121,10 @@ pub(crate) fn open(config: &Config, joined: Option<JoinedCluster>) -> anyhow::Re
             let log = (fit == Fit::Continues).then_some(&log);
             survivor::stand_alone(&mark, identity, log, &mut machine, &mut state)?;
         } else {
-            // This start is without the flag, so the next start with it takes effect again.
+            // The flag is absent, so clear the marker to let a later `--force-new-cluster` take effect again.
             mark.remove()?;
         }
-        tracing::debug!(dir = %config.data_dir.display(), "the initial-* flags are ignored: the data directory knows");
+        tracing::debug!(dir = %config.data_dir.display(), "the initial-* flags are ignored: the data directory is already initialized");
         (identity, machine, archive)
     } else {
         if !log.is_empty() {
@@ -162,7 +161,7 @@ pub(crate) fn first_position(machine: &Machine) -> Position {
     Position { index: machine.membership.ids().len() as u64, term: 1 }
 }
 
-/// Whether this member is to join a running cluster, and has no state yet.
+/// Returns whether this member is configured to join an existing cluster and has no state yet.
 pub(crate) fn is_to_join(config: &Config) -> bool {
     config.existing && !has_member(config)
 }
@@ -190,7 +189,7 @@ fn check_fit(log: &EngineLog, state: &SledState, applied: Position) -> anyhow::R
     }
 }
 
-/// The state of a member of a new cluster.
+/// Builds the identity and the initial state of a member of a new cluster.
 pub(crate) fn bootstrap(config: &Config) -> anyhow::Result<(MemberIdentity, Machine)> {
     config.check_bootstrap()?;
     let member = |(name, urls): (&String, &Vec<Url>)| {
@@ -225,7 +224,7 @@ mod tests {
         args.push("--initial-cluster=a=http://localhost:2380,b=http://127.0.0.1:3380".to_owned());
         match Config::read(&args, &BTreeMap::new()).unwrap() {
             Invocation::Run(config) => *config,
-            _ => unreachable!("nothing else is asked for"),
+            _ => unreachable!("these arguments always run a member"),
         }
     }
 
@@ -237,7 +236,7 @@ mod tests {
         assert!(first.fresh);
         let id = first.identity.member_id;
         drop(first);
-        // As after a crash while it waited for the others.
+        // Reopen it, as if the member had crashed while waiting for the others.
         let mut second = open(&config, None).unwrap();
         assert!(second.fresh && second.identity.member_id == id);
         second.log.reset(second.machine.applied, None).unwrap();
@@ -260,7 +259,7 @@ mod tests {
         assert!(!open(&config, None).unwrap().is_new);
     }
 
-    /// `restore` was not told of `--wal-dir`, and the member is.
+    /// This happens if the member is started with `--wal-dir` but `restore` was run without it.
     #[test]
     fn an_old_log_does_not_go_on_from_a_backup() {
         let dir = tempfile::tempdir().unwrap();
@@ -326,7 +325,8 @@ mod tests {
         assert_eq!(names(&state), ["changes-2", "current", "image-2"]);
     }
 
-    /// An image that the log begins after, for its changes are damaged, is refused with the byte, and is left as it is.
+    /// If a corrupt change record leaves a gap between the checkpoint and the log, the start fails with the
+    /// record's offset and does not modify the file.
     #[test]
     fn changes_that_the_log_no_longer_has_are_not_cut_off() {
         let dir = tempfile::tempdir().unwrap();
@@ -350,7 +350,7 @@ mod tests {
         let second = bytes.len() / 3 + 40;
         bytes[second] ^= 1;
         fs::write(&changes, &bytes).unwrap();
-        // The log holds it all: nothing is lost.
+        // The log still has all the entries, so nothing is lost.
         let mut opened = open(&config, None).unwrap();
         assert_eq!(opened.machine.applied.index, applied - 2);
         opened.log.compact(applied - 1).unwrap();
@@ -359,14 +359,14 @@ mod tests {
             let refused = open(&config, None).err().unwrap().to_string();
             let names = |text: &str| assert!(refused.contains(text), "{text}: {refused}");
             names("member/state/changes-2: the record at byte ");
-            names("is damaged, a whole one follows at byte ");
+            names("is damaged, an intact record follows at byte ");
             names(&format!("the raft log begins after entry {}", applied - 1));
-            assert!(fs::read(&changes).unwrap() == bytes, "a refused start has cut it");
+            assert!(fs::read(&changes).unwrap() == bytes, "a failed start truncated the file");
         }
     }
 
-    /// A member that has applied `entries` entries of a log of its own, each its own record, and has then stopped in good
-    /// order.
+    /// Creates the directory of a member that has appended and applied `entries` entries, one per log record,
+    /// and has then shut down cleanly.
     fn stopped(config: &Config, entries: u64) {
         let mut opened = open(config, None).unwrap();
         opened.log.reset(opened.machine.applied, None).unwrap();
@@ -387,7 +387,7 @@ mod tests {
         let log = dir.path().join("x/y/data/member/log/0000000000000001.raftlog");
         let mut bytes = fs::read(&log).unwrap();
         let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
-        // Where sectors begin, so that it looks like a write that was cut short.
+        // Zero the file from a sector boundary on, so that the damage looks like a torn write.
         bytes[end / 512 * 512 - 1024..].fill(0);
         fs::write(&log, bytes).unwrap();
         for start in ["first", "second"] {

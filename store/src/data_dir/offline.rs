@@ -1,7 +1,7 @@
-//! Reads the data directory of a member without changing it, also while the member runs.
+//! Reads a member's data directory without modifying it, even while the member is running.
 //!
-//! Opening the image or the raft log writes to them, so that is done in a copy. The v3 keyspace, which may be large, is read where
-//! it is.
+//! Opening the checkpoint or the Raft log writes to them, so this module opens temporary copies. The v3
+//! keyspace, which may be large, is read in place.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,10 +21,10 @@ use crate::storage::checkpoint::sled::SledState;
 use crate::storage::raft_log::engine::EngineLog;
 use crate::storage::segments::files::KeyspaceDirs;
 
-/// How often it is tried while the member goes on writing.
+/// The maximum number of attempts to read a directory that a running member is modifying.
 const TRIES: usize = 10;
 
-/// What a data directory holds.
+/// The state that was read from a data directory.
 pub struct OfflineData {
     /// The applied state, with the rest of the log applied too.
     pub machine: Machine,
@@ -32,7 +32,7 @@ pub struct OfflineData {
     pub lost_log: Option<PathBuf>,
 }
 
-/// Whether a store has its data there.
+/// Returns whether `data_dir` contains the data of a Weft store.
 pub fn is_in(data_dir: &Path) -> bool {
     SledState::is_in(&member_dir(data_dir).join("state"))
 }
@@ -40,7 +40,7 @@ pub fn is_in(data_dir: &Path) -> bool {
 /// Reads a data directory.
 ///
 /// # Errors
-/// If there is nothing, or it cannot be read.
+/// Fails if the directory has no store data or cannot be read.
 pub fn read(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<OfflineData> {
     let member_dir = member_dir(data_dir);
     let log_dir = wal_dir.map_or_else(|| member_dir.join("log"), Path::to_owned);
@@ -53,10 +53,11 @@ pub fn read(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<OfflineDa
     }
 }
 
-/// The v2 keys in the directory of a member, or of an etcd, which may run as well, and where a log should be and is not.
+/// Reads the v2 keys from the data directory of a Weft or etcd member, which may be running. If the Raft log
+/// is missing, also returns its expected directory.
 ///
 /// # Errors
-/// If there are none, or they cannot be read.
+/// Fails if the directory has no data or cannot be read.
 pub fn read_tree(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<(Tree, Option<PathBuf>)> {
     if !etcd_dir::is_one(data_dir) {
         let OfflineData { machine, lost_log } = read(data_dir, wal_dir)?;
@@ -64,7 +65,7 @@ pub fn read_tree(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<(Tre
     }
     if wal_dir.is_some() {
         bail!(
-            "--wal-dir: this is the directory of an etcd, whose log is expected in member/wal; a link will do"
+            "--wal-dir: this is an etcd data directory, whose log is expected in member/wal; create a symlink there instead"
         );
     }
     let mut tries = 1;
@@ -79,14 +80,14 @@ pub fn read_tree(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<(Tre
 
 fn read_once(member_dir: &Path, log_dir: &Path) -> anyhow::Result<OfflineData> {
     let copy = tempfile::Builder::new().prefix("weft-store-").tempdir();
-    let copy = copy.context("cannot make a temporary directory; TMPDIR names another place for it")?;
+    let copy = copy.context("cannot create a temporary directory; set TMPDIR to use another location")?;
     let (state, log) = (copy.path().join("state"), copy.path().join("log"));
     if member_dir.parent().is_some_and(etcd_dir::is_one) {
         bail!("it belongs to etcd; `cli backup restore` converts it")
     }
     if !member_dir.join("state").is_dir() {
         let why = if member_dir.parent().is_some_and(Path::exists) {
-            "it has no data of a store"
+            "it contains no store data"
         } else {
             "there is no such directory"
         };
@@ -96,15 +97,16 @@ fn read_once(member_dir: &Path, log_dir: &Path) -> anyhow::Result<OfflineData> {
         copy_dir(from, to).with_context(|| format!("cannot copy {}", from.display()))
     };
     copy_of(&member_dir.join("state"), &state)?;
-    // The log comes last, because it goes on from the state; that of an earlier member does not go on from a backup.
+    // Copy the log after the checkpoint, because the log must not be the older of the two. Skip it after a
+    // restore, when it can only belong to an earlier member.
     if log_dir.is_dir() && !Marker::restored(member_dir).is_set() {
         copy_of(log_dir, &log)?;
     } else {
         fs::create_dir(&log)?;
     }
-    let Some((_, mut machine)) = SledState::open(&state)?.load()? else { bail!("it has no data of a store") };
+    let Some((_, mut machine)) = SledState::open(&state)?.load()? else { bail!("it contains no store data") };
     let (home, log) = (KeyspaceDirs::new(member_dir), EngineLog::open(&log)?);
-    // A member that never ran has none, such as one that was made from a backup.
+    // An empty log is normal only for a member that has never run, such as one restored from a backup.
     if log.is_empty() && ![data_dir::first_position(&machine), Position::default()].contains(&machine.applied)
     {
         keyspace::open_alone(&home, &mut machine)?;

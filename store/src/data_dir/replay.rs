@@ -1,4 +1,4 @@
-//! Reads the entries of the raft log at a start, without the other members.
+//! Replays entries from the local Raft log at startup, without contacting the other members.
 
 use anyhow::Context;
 use pki::identity::Revocation;
@@ -7,10 +7,10 @@ use raft::eraftpb::{Entry, EntryType};
 use crate::state_machine::{Machine, Position, revocations};
 use crate::storage::raft_log::LogStore;
 
-/// Bytes of entries that are read at once.
+/// The maximum size of one batch of entries read from the log.
 const ENTRIES_BYTES: u64 = 4 << 20;
 
-/// Calls `take` for every entry after index `after`, up to index `last`.
+/// Calls `visit` for every entry after index `after`, up to index `last`.
 pub(crate) fn for_each(
     log: &impl LogStore,
     after: u64,
@@ -27,23 +27,24 @@ pub(crate) fn for_each(
     Ok(())
 }
 
-/// Applies all that the log holds after the state of `machine`, also what this member never heard to be committed: others may
-/// have acknowledged it.
+/// Applies all log entries after the applied index of `machine`. This includes entries that this member does
+/// not know to be committed, because other members may have acknowledged them.
 pub(crate) fn everything(log: &impl LogStore, machine: &mut Machine) -> anyhow::Result<()> {
     for_each(log, machine.applied.index, log.last_index(), |entry| {
         let position = Position { index: entry.index, term: entry.term };
         if entry.entry_type == EntryType::EntryNormal {
             machine.apply(position, &entry.data).with_context(|| format!("raft entry {}", entry.index))?;
         } else {
-            // What it leads to depends on the others.
+            // Skip the configuration change, because its outcome depends on the other members.
             machine.reconfigure(position, None);
         }
         Ok(())
     })
 }
 
-/// The revocations in the state of `machine`, and in the log after it. The state on disk may be seconds old, and a member that
-/// finds no majority may not learn what is committed.
+/// Returns the certificate revocations in `machine` and in the log entries after it. The log is included
+/// because the checkpoint may be seconds old, and a member without a quorum may not learn which entries are
+/// committed.
 pub(crate) fn all_revocations(log: &impl LogStore, machine: &Machine) -> anyhow::Result<Vec<Revocation>> {
     let mut all = revocations::in_tree(&machine.tree);
     for_each(log, machine.applied.index, log.last_index(), |entry| {

@@ -1,7 +1,8 @@
-//! Makes the data directory of a member of a new cluster from a backup, or from that of an etcd or of another store.
+//! Creates the data directory for a member of a new cluster, from a backup or from the data directory of etcd
+//! or of another Weft store. This module also inspects backups.
 //!
-//! Each member of the new cluster is made from the same file, with the same `--initial-cluster`. So all begin with the same state, and
-//! none has to send it to another.
+//! Every member of the new cluster is restored from the same file with the same `--initial-cluster`. All
+//! members therefore start with the same state, and no snapshot has to be transferred.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
@@ -30,18 +31,21 @@ use crate::storage::raft_log::engine::EngineLog;
 use crate::storage::segments::files::KeyspaceDirs;
 use crate::storage::segments::fill::ArchiveFiller;
 
-/// Makes the directory `config.data_dir` from `file`, which may be [a data directory](EtcdSource). Without
-/// `is_checked` a file needs no checksum: it is a database that was copied from a member of etcd. The revision of the v3 keys will be
-/// higher by `skipped_revisions`, and unless that is 0, all before it is compacted.
+/// Restores `file`, which may also be [a data directory](RestoreSource), into `config.data_dir`.
+///
+/// If `verify` is false, the file needs no checksum, which allows a database that was copied from an etcd
+/// member. A non-zero `skipped_revisions` raises the v3 revision by that amount and compacts all earlier
+/// revisions.
 ///
 /// # Errors
-/// What is wrong with the file, the flags or the directory. Then nothing is left behind.
+/// Fails if the file, the flags or the directory are unusable. No partial member is left behind.
 pub fn restore(config: &Config, file: &Path, is_checked: bool, skipped_revisions: i64) -> anyhow::Result<()> {
     let place = config.data_dir.join("member");
     if place.exists() {
         bail!("--data-dir: {} already exists; move it away, or use another directory", place.display());
     }
-    // The raft log begins when the member starts. An old one may fit, and all that is in it would be done again.
+    // The member creates its Raft log when it starts. An old log might match the restored position, and all
+    // its entries would then be replayed.
     if let Some(log) = config.wal_dir.as_ref().filter(|dir| EngineLog::is_in(dir)) {
         bail!("--wal-dir: {} has the raft log of an earlier member; move it away", log.display());
     }
@@ -56,15 +60,16 @@ pub fn restore(config: &Config, file: &Path, is_checked: bool, skipped_revisions
     })
 }
 
-/// Where etcd's files are while a member is made from them, and afterwards. A start that finds the first makes it again.
+/// The name of etcd's `member` directory during its conversion. A start that finds it resumes the conversion.
 const TAKING: &str = "member.etcd-restoring";
+/// The name under which etcd's `member` directory is kept after the conversion.
 const TAKEN: &str = "member.etcd";
 
-/// Takes over a directory that `etcdutl snapshot restore` has made. As in etcd, the members are those that it was told of. Does nothing with
-/// any other directory.
+/// Converts a data directory that `etcdutl snapshot restore` has created. As in etcd, the cluster consists of
+/// the members that were passed to that command. Any other directory is left alone.
 ///
 /// # Errors
-/// This member is none of them, or the directory cannot be read or written.
+/// Fails if this member is not one of those members, or if the directory cannot be read or written.
 pub(super) fn take_over(config: &Config) -> anyhow::Result<()> {
     let (dir, member_dir) = (&config.data_dir, config.data_dir.join("member"));
     let (taking, is_made) = (dir.join(TAKING), data_dir::has_member(config));
@@ -98,10 +103,10 @@ pub(super) fn take_over(config: &Config) -> anyhow::Result<()> {
     dirs::sync_dir(dir, "data-dir")
 }
 
-/// This member, in a new cluster of these members.
+/// Builds this member's identity and initial state for a new cluster that consists of `members`.
 fn founder(config: &Config, mut members: Vec<RestoredMember>) -> anyhow::Result<(MemberIdentity, Machine)> {
     let own: Vec<String> = config.advertise_peer.iter().map(|url| url.text().to_owned()).collect();
-    // Runbooks for one member restore without flags.
+    // Runbooks for single-member clusters restore without flags, so use this member's own name and URLs.
     if let [only] = &mut members[..] {
         only.name.clone_from(&config.name);
         only.peer_urls.clone_from(&own);
@@ -114,7 +119,7 @@ fn founder(config: &Config, mut members: Vec<RestoredMember>) -> anyhow::Result<
             config.data_dir.display()
         );
     };
-    // The same for all, and not that of the cluster which the backup is from.
+    // The token is the same on all members, and differs from that of the cluster that was backed up.
     let token = format!("restored-{:x}", members.iter().fold(0, |all, member| all ^ member.id));
     let members: Vec<Member> =
         members.iter().map(|it| Member::bootstrap(&it.name, &it.peer_urls, &token)).collect();
@@ -123,14 +128,14 @@ fn founder(config: &Config, mut members: Vec<RestoredMember>) -> anyhow::Result<
     Ok((MemberIdentity { cluster_id: machine.membership.cluster_id, member_id }, machine))
 }
 
-/// Makes `member` in `dir`, which is the data directory.
+/// Creates the `member` directory in the data directory `dir`, and calls `fill` to populate it.
 fn make_member(
     config: &Config,
     dir: &Path,
     fill: impl FnOnce(&Path) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let place = config.data_dir.join("member");
-    // It counts once it is whole.
+    // Build it under a temporary name, so that only a complete directory can be used.
     let private = Permissions::from_mode(0o700);
     let new = tempfile::Builder::new().prefix("restoring-").permissions(private).tempdir_in(dir);
     let new = new.with_context(|| format!("--data-dir: cannot write to {}", config.data_dir.display()))?;
@@ -159,22 +164,23 @@ fn enter_as_owner(data_dir: &Path) -> anyhow::Result<PathBuf> {
 /// A summary of a backup's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupSummary {
-    /// Bytes of its database.
+    /// The size of the database in bytes.
     pub bytes: u64,
-    /// Keys of the v3 API, and the revision.
+    /// The number of v3 keys, and the current revision.
     pub v3: (i64, i64),
-    /// Keys and directories of the v2 API, and the index; `None` in a snapshot of etcd's.
+    /// The number of v2 keys and directories, and the v2 index. This is `None` for an etcd snapshot.
     pub v2: Option<(usize, u64)>,
-    /// The value of the v3 key that was asked for, if it is there.
+    /// The value of the requested v3 key, if the key exists.
     pub value: Option<Vec<u8>>,
-    /// The certificates that a store with this data refuses.
+    /// The certificate revocations in the backup.
     pub revoked: Vec<pki::identity::Revocation>,
 }
 
-/// Reads a backup to its end, and says what it has.
+/// Reads a whole backup and summarizes its content. A non-empty `key` selects a v3 key whose value is
+/// returned too.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the backup is unreadable or corrupt.
 pub fn status(file: &Path, is_checked: bool, key: &str) -> anyhow::Result<BackupSummary> {
     let inspect = || -> anyhow::Result<BackupSummary> {
         let source = EtcdSource::open(file, is_checked)?;
@@ -205,10 +211,11 @@ pub fn status(file: &Path, is_checked: bool, key: &str) -> anyhow::Result<Backup
     inspect().with_context(|| file.display().to_string())
 }
 
-/// Says of a snapshot what etcdctl does. Its checksum is compared if it has one, which a copy of a member's database has not.
+/// Computes the figures that `etcdctl snapshot status` prints. Verifies the checksum if the file has one. A
+/// copy of a member's database has none.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the file is unreadable or corrupt.
 pub fn fingerprint(file: &Path) -> anyhow::Result<Fingerprint> {
     let inspect = || -> anyhow::Result<Fingerprint> {
         let has_checksum = fs::metadata(file)?.len() % source::SECTOR != 0;
@@ -217,6 +224,7 @@ pub fn fingerprint(file: &Path) -> anyhow::Result<Fingerprint> {
     inspect().with_context(|| file.display().to_string())
 }
 
+/// Writes the data from `source` into `member_dir`: the v3 keyspace, the checkpoint and the restore marker.
 fn fill(
     (identity, mut machine): (MemberIdentity, Machine),
     source: EtcdSource,
@@ -231,7 +239,7 @@ fn fill(
     let Restored { tree, mut keyspace } = restored;
     if skipped_revisions > 0 && keyspace.skip_revisions(skipped_revisions).is_none() {
         bail!(
-            "--bump-revision={skipped_revisions} is too much: no revisions would be left for later writes. 1000000000 is usually enough"
+            "--bump-revision={skipped_revisions} is too large: no revisions would be left for later writes. 1000000000 is usually enough"
         );
     }
     if let Some(tree) = tree {
@@ -252,7 +260,8 @@ fn fill(
     dirs::sync_dir(member_dir, "data-dir")
 }
 
-/// The v2 keyspace of a backup with the members of the new cluster, whose keys `machine` has.
+/// Returns the backup's v2 `tree` with its membership keys (`/0`) replaced by those of the new cluster in
+/// `machine`.
 fn with_members(tree: &Tree, machine: &Machine) -> anyhow::Result<Tree> {
     let is_member = |path: &str| path == "/0" || path.starts_with("/0/");
     let others = tree.stored_nodes().into_iter().filter(|(path, _)| !is_member(path));
@@ -276,10 +285,10 @@ mod tests {
         let flags = [("data-dir", &data), ("wal-dir", &log)];
         let args = flags.map(|(name, path)| format!("--{name}={}", path.display()));
         let Invocation::Run(config) = Config::read(&args, &BTreeMap::new()).unwrap() else {
-            unreachable!("nothing else is asked for")
+            unreachable!("these arguments always run a member")
         };
         let refused = || restore(&config, &dir.path().join("none.db"), true, 0).unwrap_err().to_string();
-        assert!(refused().ends_with("none.db"), "an empty directory is none");
+        assert!(refused().ends_with("none.db"), "an empty log directory must not block the restore");
         fs::write(log.join("0000000000000001.raftlog"), "").unwrap();
         assert!(refused().starts_with("--wal-dir: "), "{}", refused());
         assert!(!data.exists());

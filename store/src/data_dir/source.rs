@@ -1,4 +1,5 @@
-//! The sources that a member can be restored from: a backup, or the data directory of an etcd or of another store.
+//! Opens the sources that a member can be restored from: a backup file, or the data directory of etcd or of
+//! another Weft store.
 
 use std::fs::File;
 use std::io::{BufWriter, Read as _};
@@ -24,7 +25,7 @@ use crate::storage::segments::files::KeyspaceDirs;
 use crate::storage::segments::fill::ArchiveFiller;
 use crate::storage::snapshot::Keep;
 
-/// Bytes that are read at once.
+/// The size of each read while a checksum is verified.
 const BLOCK: usize = 1 << 20;
 /// The size of a file with a checksum is a multiple of this, plus the checksum.
 pub(crate) const SECTOR: u64 = 512;
@@ -32,19 +33,21 @@ pub(crate) const SECTOR: u64 = 512;
 /// The data that a member is restored from.
 pub(crate) struct EtcdSource {
     database: Option<Bolt>,
-    /// The v2 keys, where they are no part of the database.
+    /// The v2 keys, if they are stored outside the database.
     tree: Option<Tree>,
-    /// Keep an etcd from writing while this reads.
+    /// File locks that prevent etcd from starting while its directory is read.
     _locks: Vec<Flock<File>>,
 }
 
 impl EtcdSource {
-    /// Opens a file, or a data directory. Without `is_checked` a file needs no checksum, and what a lost log had is given up.
+    /// Opens a backup file or a data directory. If `verify` is false, a file needs no checksum, and a missing
+    /// Raft log is accepted although its writes are lost.
     pub(crate) fn open(path: &Path, is_checked: bool) -> anyhow::Result<EtcdSource> {
         if !path.is_dir() {
             return Ok(EtcdSource::from(open(path, is_checked)?));
         }
-        // First, because an etcd that was started there by mistake has left files too, and no keys.
+        // Check for Weft's data first, because an etcd that was started here by mistake leaves its own files,
+        // without the keys.
         if offline::is_in(path) {
             return store(path, is_checked).map(EtcdSource::from);
         }
@@ -52,7 +55,7 @@ impl EtcdSource {
         for place in etcd_dir::locked_files(path)? {
             match dirs::lock_for_reading(&place) {
                 Err(Errno::EAGAIN) => bail!(
-                    "etcd is running with it: stop etcd first, or save its v3 keys with `cli backup save`"
+                    "etcd is running with this directory: stop etcd first, or save its v3 keys with `cli backup save`"
                 ),
                 Err(_) => {}
                 Ok(lock) => locks.push(lock),
@@ -72,12 +75,12 @@ impl EtcdSource {
         Ok(EtcdSource { database: Some(database), tree: Some(tree), _locks: locks })
     }
 
-    /// Bytes of its database.
+    /// Returns the size of the database in bytes, or 0 if there is none.
     pub(crate) fn bytes(&self) -> u64 {
         self.database.as_ref().map_or(0, Bolt::size)
     }
 
-    /// Reads all of it. The records of the v3 keyspace go to `keep`.
+    /// Reads the whole source, and passes the v3 records to `sink`.
     pub(crate) fn read(self, keep: &mut Keep<'_>) -> Result<Restored, BackupError> {
         let restored = match &self.database {
             Some(database) => backup::read(database, keep)?,
@@ -93,21 +96,23 @@ impl From<Bolt> for EtcdSource {
     }
 }
 
-/// The data directory of a store as a backup, which it would save if it ran.
+/// Converts the data directory of a Weft store into a temporary backup, like the one that the running store
+/// would save.
 fn store(path: &Path, is_checked: bool) -> anyhow::Result<Bolt> {
     let offline::OfflineData { machine, lost_log } = offline::read(path, None)?;
     if let Some(log) = lost_log.filter(|_| is_checked) {
         bail!(
-            "there is no raft log in {log}, so what was written last may be missing. If the log is elsewhere (--wal-dir), put a link \
-             to it there: ln -s DIRECTORY {log}. To go on without it, add --skip-hash-check",
+            "there is no raft log in {log}, so the latest writes may be missing. If the log is elsewhere (--wal-dir), create a symlink to it: ln -s DIRECTORY {log}. To continue without it, add --skip-hash-check",
             log = log.display()
         );
     }
     save(&machine)
 }
 
-/// The database of an etcd with changes that it has only in its log. etcd 3.4 notes how far its database is when a key changes, and
-/// not when a lease is granted. Such a change is made again here, which changes nothing.
+/// Returns a copy of etcd's `database` with the `changes` from its log applied.
+///
+/// etcd 3.4 updates the database's applied index when a key changes, but not when a lease is granted. Such a
+/// grant is then replayed a second time, which has no effect.
 fn with_changes(database: &Bolt, changes: Vec<EtcdV3Request>) -> anyhow::Result<Bolt> {
     let dir = tempfile::tempdir().context(NO_TEMPORARY)?;
     let home = KeyspaceDirs::new(dir.path());
@@ -127,16 +132,16 @@ fn with_changes(database: &Bolt, changes: Vec<EtcdV3Request>) -> anyhow::Result<
     save(&machine)
 }
 
-const NO_TEMPORARY: &str = "cannot write a temporary file; TMPDIR names another place for it";
+const NO_TEMPORARY: &str = "cannot write a temporary file; set TMPDIR to use another location";
 
-/// A backup that goes with the process.
+/// Writes a backup of `machine` to an unnamed temporary file, and opens it.
 fn save(machine: &Machine) -> anyhow::Result<Bolt> {
     let file = tempfile::tempfile().context(NO_TEMPORARY)?;
     backup::write(&machine.freeze_whole(), |_, _| {}, BufWriter::new(&file)).context(NO_TEMPORARY)?;
     Ok(Bolt::open(file)?)
 }
 
-/// Opens a backup, after comparing its checksum.
+/// Opens a backup file. If `verify` is set, verifies its checksum first.
 pub(crate) fn open(path: &Path, is_checked: bool) -> anyhow::Result<Bolt> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
@@ -202,7 +207,7 @@ mod tests {
             let restored = EtcdSource::open(named, true).unwrap().read(&mut |_, _| Ok(())).unwrap();
             assert_eq!(restored.tree.unwrap().digest(), machine.tree.digest(), "{}", named.display());
         }
-        // It has run, and its log is gone.
+        // Simulate a member that has run and then lost its log.
         machine.applied.index += 5;
         SledState::open(&member_dir.join("state")).unwrap().replace(identity, &machine.freeze()).unwrap();
         let refused = EtcdSource::open(dir.path(), true).err().unwrap().to_string();
@@ -219,7 +224,7 @@ mod tests {
         }
         machine.set_keyspace(keyspace, 0);
         let database = save(&machine).unwrap();
-        // The first one is in both.
+        // The first grant is in both the database and the log.
         let grant = |id| EtcdV3Op::GrantLease(LeaseGrantRequest { id, ttl: 60 });
         let put = |key, lease| EtcdV3Op::Put(put(key, lease));
         let revoke = EtcdV3Op::RevokeLease(LeaseRevokeRequest { id: 7 });
@@ -242,14 +247,17 @@ mod tests {
         let log = dir.path().join("member/wal/0000000000000000-0000000000000000.wal");
         fs::create_dir_all(log.parent().unwrap()).unwrap();
         fs::write(&log, "").unwrap();
-        // As etcd 2 locks it.
+        // Lock the file as etcd 2 does.
         let lock = FlockArg::LockExclusiveNonblock;
         let etcd = Flock::lock(File::open(&log).unwrap(), lock).unwrap();
         let refused = EtcdSource::open(dir.path(), true).err().unwrap().to_string();
-        assert!(refused.starts_with("etcd is running with it"), "{refused}");
+        assert!(refused.starts_with("etcd is running with this directory"), "{refused}");
         drop(etcd);
         let source = EtcdSource::open(dir.path(), true).unwrap();
-        assert!(Flock::lock(File::open(&log).unwrap(), lock).is_err(), "nor does one start meanwhile");
+        assert!(
+            Flock::lock(File::open(&log).unwrap(), lock).is_err(),
+            "etcd must not be able to start during the read"
+        );
         drop(source);
     }
 }

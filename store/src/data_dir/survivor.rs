@@ -1,9 +1,12 @@
-//! `--force-new-cluster`: after a majority of the members is lost, a survivor starts a new cluster with its data.
+//! Implements `--force-new-cluster`: after quorum is permanently lost, a surviving member starts a
+//! single-member cluster with its data.
 //!
-//! Its whole raft log is applied, including entries that it does not know to be committed, because the others may have acknowledged
-//! them. etcd drops those, and with them acknowledged writes.
+//! The member applies its whole Raft log, including entries that it does not know to be committed, because
+//! the other members may have acknowledged them. etcd drops such entries, and can thereby lose acknowledged
+//! writes.
 //!
-//! The flag is carried out once. It often stays in an environment file, and must not throw out those who have joined since.
+//! The flag takes effect only once. It is often left in an environment file, and must not remove members that
+//! have joined since.
 
 use anyhow::bail;
 
@@ -13,7 +16,8 @@ use crate::state_machine::Machine;
 use crate::storage::checkpoint::{MemberIdentity, StateStore};
 use crate::storage::raft_log::LogStore;
 
-/// Makes this member the only one, in `machine` and on disk. `log` is what goes on from the state of `machine`.
+/// Makes this member the only one, in `machine` and on disk. `log` is the Raft log if it continues from the
+/// state of `machine`.
 pub(crate) fn stand_alone(
     mark: &Marker,
     identity: MemberIdentity,
@@ -23,8 +27,7 @@ pub(crate) fn stand_alone(
 ) -> anyhow::Result<()> {
     if mark.is_set() {
         tracing::warn!(
-            "--force-new-cluster is ignored, because an earlier start has carried it out: remove it. To do it once more, start \
-             this member without it first"
+            "--force-new-cluster is ignored, because an earlier start has already applied it: remove the flag. To apply it again, first start this member once without it"
         );
         return Ok(());
     }
@@ -44,8 +47,7 @@ pub(crate) fn stand_alone(
     tracing::warn!(
         raft_index = machine.applied.index,
         removed = before - 1,
-        "--force-new-cluster: this member is now the only one of its cluster, and the others are removed for ever. Remove the \
-         flag, and add new members with `cli member add`"
+        "--force-new-cluster: this member is now the only one of its cluster, and the others are removed permanently. Remove the flag, and add new members with `cli member add`"
     );
     Ok(())
 }

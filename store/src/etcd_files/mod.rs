@@ -1,5 +1,5 @@
-//! The files of etcd, for backups and migrations. [`bolt`] is its database format, [`users`] has its buckets for users and roles, and
-//! [`etcd_dir`] reads its data directory.
+//! Reads and writes etcd's file formats, for backups and migrations. [`bolt`] implements its database format,
+//! [`users`] converts its buckets of users and roles, and [`etcd_dir`] reads its data directory.
 
 pub mod bolt;
 pub mod etcd_dir;

@@ -1,4 +1,5 @@
-//! Users and roles as they are in etcd's database, for backups.
+//! Converts users, roles and authentication settings to and from the buckets of etcd's database, for backups
+//! and restores.
 
 use std::io;
 
@@ -32,15 +33,15 @@ struct StoredRole {
     permissions: Vec<Permission>,
 }
 
-/// An element that is none of etcd's.
+/// The error for a bucket element that is not in etcd's format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Damaged;
 
 impl Users {
-    /// The elements of the bucket `auth`.
+    /// Passes to `visit` the elements of the bucket `auth`.
     ///
     /// # Errors
-    /// Those of `take`.
+    /// Returns the first error of `visit`.
     pub fn write_settings(&self, take: &mut Take<'_>) -> io::Result<()> {
         if self.revision == 0 {
             return Ok(());
@@ -49,10 +50,10 @@ impl Users {
         take(REVISION, &u64::from(self.revision).to_be_bytes())
     }
 
-    /// The elements of the bucket `authUsers`.
+    /// Passes to `visit` the elements of the bucket `authUsers`.
     ///
     /// # Errors
-    /// Those of `take`.
+    /// Returns the first error of `visit`.
     pub fn write_users(&self, take: &mut Take<'_>) -> io::Result<()> {
         for (name, User { password, roles }) in &self.users {
             let stored = StoredUser {
@@ -66,10 +67,10 @@ impl Users {
         Ok(())
     }
 
-    /// The elements of the bucket `authRoles`.
+    /// Passes to `visit` the elements of the bucket `authRoles`.
     ///
     /// # Errors
-    /// Those of `take`.
+    /// Returns the first error of `visit`.
     pub fn write_roles(&self, take: &mut Take<'_>) -> io::Result<()> {
         for (name, Role { permissions }) in &self.roles {
             let stored = StoredRole { name: name.clone().into_bytes(), permissions: permissions.clone() };
@@ -78,7 +79,7 @@ impl Users {
         Ok(())
     }
 
-    /// Takes an element of the bucket `auth`.
+    /// Decodes and stores an element of the bucket `auth`.
     ///
     /// # Errors
     /// [`Damaged`].
@@ -94,7 +95,7 @@ impl Users {
         Ok(())
     }
 
-    /// Takes an element of the bucket `authUsers`.
+    /// Decodes and stores an element of the bucket `authUsers`.
     ///
     /// # Errors
     /// [`Damaged`].
@@ -113,7 +114,7 @@ impl Users {
         Ok(())
     }
 
-    /// Takes an element of the bucket `authRoles`.
+    /// Decodes and stores an element of the bucket `authRoles`.
     ///
     /// # Errors
     /// [`Damaged`].

@@ -5,7 +5,7 @@
 //!                      ^                              |  ^                                  |
 //!                      |                    committed |  +---------- Input::Peer <----------+
 //!                      |                      entries v
-//!                      +---- results, events --- apply thread --changed paths--> image thread --> sled
+//!                      +---- results, events --- apply thread --changed paths--> checkpoint thread --> sled
 //! ```
 //!
 //! | module | what it does |

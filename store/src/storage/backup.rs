@@ -1,17 +1,18 @@
-//! The file of a backup: a snapshot as etcd makes it, which etcd and its tools take too, and in it the v2 keyspace.
+//! Reads and writes backup files. A backup uses etcd's snapshot format, so etcd and its tools accept it. An
+//! extra bucket holds the v2 keyspace.
 //!
 //! A backup is a [bbolt](crate::etcd_files::bolt) database, followed by its SHA-256 (32 bytes).
 //!
 //! | bucket | holds |
 //! |---|---|
-//! | `key` | `main:u64 "_" sub:u64`, with a `t` behind it for a delete: the key with its value, since the last compaction |
+//! | `key` | `main:u64 "_" sub:u64`, followed by `t` for a tombstone: the key with its value, since the last compaction |
 //! | `lease` | `id:u64`: the lease |
 //! | `auth`, `authRoles`, `authUsers` | roles, and users with the hashes of their passwords |
 //! | `meta` | how far the raft log was applied, and the last compaction |
-//! | `weft` | `number:u32`: pieces of a [`Snapshot`] without the v3 keyspace; etcd does not look at it |
+//! | `weft` | `number:u32`: chunks of a [`Snapshot`] without the v3 keyspace; etcd ignores it |
 //!
-//! Others are there because etcd expects them, and empty: who belongs to a cluster, and its alarms, are no part of a backup. Numbers
-//! are in network order.
+//! The other buckets are empty and exist only because etcd expects them: a backup contains neither the
+//! cluster membership nor the alarms. Numbers are big-endian.
 
 use std::io::{self, Write};
 
@@ -32,11 +33,11 @@ use crate::keyspace::v3::stored::{
 use crate::state_machine::Machine;
 use crate::storage::snapshot::{self, Keep, Snapshot, SnapshotError};
 
-/// Bytes of the checksum.
+/// The length of the SHA-256 checksum at the end of a backup.
 pub const SUM_BYTES: usize = 32;
-/// Bytes of a piece of the v2 keyspace.
+/// The size at which a chunk of the v2 keyspace is complete.
 const PIECE_BYTES: usize = 1 << 20;
-/// The length of a revision as a key, without the mark of a delete.
+/// The length of an encoded revision key, without the tombstone marker.
 const REVISION_BYTES: usize = 17;
 const SECOND_NS: i64 = 1_000_000_000;
 
@@ -52,7 +53,7 @@ struct StoredLease {
     ttl_s: i64,
 }
 
-/// What is in a bucket.
+/// The kind of data that a bucket holds.
 #[derive(Clone, Copy)]
 enum BucketKind {
     Nothing,
@@ -121,6 +122,7 @@ impl Bucket for BucketContent<'_> {
     }
 }
 
+/// Passes each revision of the v3 keyspace to `visit`, encoded as an element of the `key` bucket.
 fn keys(keyspace: &FrozenKeyspace, take: &mut Take<'_>) -> io::Result<()> {
     enum BackupFailure {
         Take(io::Error),
@@ -158,7 +160,7 @@ fn revision_key(at: Revision, is_delete: bool) -> Vec<u8> {
     key
 }
 
-/// The revision of a key, and whether it is that of a delete.
+/// Decodes a key of the `key` bucket. Returns the revision and whether it is a tombstone.
 fn read_revision(key: &[u8]) -> Option<(Revision, bool)> {
     let (main, rest) = key.split_first_chunk()?;
     let (sub, rest) = rest.strip_prefix(b"_")?.split_first_chunk()?;
@@ -171,7 +173,7 @@ fn read_revision(key: &[u8]) -> Option<(Revision, bool)> {
     Some((Revision { main: i64::from_be_bytes(*main), sub }, is_delete))
 }
 
-/// Cuts what is written to it into elements.
+/// A writer that splits a byte stream into numbered bucket elements.
 struct Pieces<'a, 'b> {
     take: &'a mut Take<'b>,
     buffer: Vec<u8>,
@@ -201,6 +203,7 @@ impl Write for Pieces<'_, '_> {
     }
 }
 
+/// A writer that computes the SHA-256 of all bytes that pass through it.
 struct Summed<W> {
     to: W,
     sum: Context,
@@ -221,7 +224,7 @@ impl<W: Write> Write for Summed<W> {
 /// Writes a backup. `size` is called with the size of the database before its first byte is written.
 ///
 /// # Errors
-/// Those of `to`, and of reading the v3 keyspace.
+/// Fails if writing to `to` or reading the v3 keyspace fails.
 pub fn write<W: Write>(snapshot: &Snapshot, size: impl FnOnce(u64, &mut W), mut to: W) -> io::Result<()> {
     let contents = BUCKETS.map(|(name, part)| (name, BucketContent { snapshot, part }));
     let layout = Layout::new(contents.iter().map(|(name, content)| (*name, content as &dyn Bucket)))?;
@@ -234,7 +237,7 @@ pub fn write<W: Write>(snapshot: &Snapshot, size: impl FnOnce(u64, &mut W), mut 
     to.flush()
 }
 
-/// Up to which entry of the raft log a database has everything.
+/// Returns the index of the last Raft entry that was applied to the database (etcd's `consistent_index`).
 ///
 /// # Errors
 /// [`BoltError`].
@@ -254,13 +257,13 @@ pub fn applied(database: &Bolt) -> Result<u64, BoltError> {
 /// The figures that `etcdctl snapshot status` prints.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint {
-    /// CRC-32C of the names of the buckets, each with its keys and values behind it.
+    /// The CRC-32C over all buckets: each bucket's name, followed by its keys and values.
     pub hash: u32,
     /// The last revision that has a key.
     pub revision: i64,
-    /// Elements of all buckets. Each revision of a key is one.
+    /// The number of elements in all buckets. Each revision of a key counts as one.
     pub keys: u64,
-    /// Bytes of the database.
+    /// The size of the database in bytes.
     pub bytes: u64,
 }
 
@@ -287,7 +290,7 @@ pub fn fingerprint(database: &Bolt) -> Result<Fingerprint, BoltError> {
 /// The content of a backup, or of a snapshot of etcd.
 #[derive(Debug)]
 pub struct Restored {
-    /// The v2 keyspace; a snapshot of etcd's has none.
+    /// The v2 keyspace, or `None` for a snapshot that etcd wrote.
     pub tree: Option<Tree>,
     /// The v3 keyspace, without its records, which were passed to the caller.
     pub keyspace: Keyspace,
@@ -300,24 +303,25 @@ pub enum BackupError {
     Database(#[from] BoltError),
     #[error("its v2 keyspace: {0}")]
     V2(#[from] SnapshotError),
-    /// An element of its v3 keyspace.
+    /// An element of the backup's v3 keyspace cannot be decoded.
     #[error("the {0} of its v3 keyspace cannot be read")]
     V3(&'static str),
-    /// The records cannot be kept.
+    /// The caller's sink could not store a record.
     #[error(transparent)]
     Keep(#[from] ArchiveError),
 }
 
-/// Whether this key tells where a host's containers are. Other containers may have those addresses by the time of a restore, and a
-/// restored lease would keep the key alive. Each host writes such keys again.
+/// Returns whether `key` holds the DNS records of a host's containers. A restore skips such keys, because
+/// other containers may have the addresses by then, and a restored lease would keep the stale key alive. Each
+/// host rewrites its own keys.
 fn has_addresses_of_containers(key: &[u8]) -> bool {
     let below = key.strip_prefix(NETWORK.as_bytes()).and_then(|rest| rest.strip_prefix(b"/names/"));
     below.is_some_and(|key| !key.contains(&b'+'))
 }
 
-/// Reads a backup. The records of the v3 keyspace go to `keep`, in order, but for those with containers' addresses.
+/// Reads a backup. Passes the v3 records to `sink` in order, except those that hold container addresses.
 ///
-/// Leases begin anew with the next leader, as they do whenever the leader changes.
+/// The next leader restarts the TTL of every lease, as after any leader change.
 ///
 /// # Errors
 /// [`BackupError`].
@@ -325,7 +329,8 @@ pub fn read(database: &Bolt, keep: &mut Keep<'_>) -> Result<Restored, BackupErro
     let mut leases = StoredLeases::new();
     database.for_each("lease", &mut |_, value| {
         let lease = StoredLease::decode(value).map_err(|_| BackupError::V3("list of leases"))?;
-        // Independent of clocks, so that all members restored from the backup are equal.
+        // The expiry does not depend on a clock, so all members restored from this backup have the same
+        // state.
         let times = LeaseTimes { ttl_s: lease.ttl_s, ends_ns: lease.ttl_s.saturating_mul(SECOND_NS) };
         leases.insert(lease.id, times);
         Ok::<_, BackupError>(())

@@ -32,7 +32,7 @@ fn put(key: &str, value: &str, lease: i64) -> Command {
     v3(V3Op::Put(PutRequest { key, value, lease, ..PutRequest::default() }))
 }
 
-/// What is read from a backup of a machine, with its records.
+/// Writes a backup of `machine` and reads it back, including the v3 records.
 fn there_and_back(machine: &Machine) -> Restored {
     let mut file = tempfile::tempfile().unwrap();
     let (snapshot, mut told) = (machine.freeze_whole(), 0);
@@ -112,7 +112,8 @@ fn the_fingerprint_is_that_of_the_content() {
     assert_eq!(found, Fingerprint { hash: crc32c::crc32c(&all), revision: 3, keys, bytes: size });
 }
 
-/// Its `etcdutl snapshot restore --bump-revision` writes a revision without a key, and schedules a compaction there.
+/// `etcdutl snapshot restore --bump-revision` writes a revision without a key and schedules a compaction at
+/// that revision.
 #[test]
 fn an_etcd_whose_revision_was_bumped_keeps_it() {
     struct Elements(Vec<(Vec<u8>, Vec<u8>)>);
@@ -157,11 +158,11 @@ fn users_come_back_and_are_required_again() {
     let users = keyspace.users();
     assert_eq!((&users.users, &users.roles), (&before.users, &before.roles));
     assert_eq!((users.is_enabled, users.revision), (true, 5));
-    // Whoever has the backup can make no token: the members draw another secret.
+    // A backup cannot be used to forge tokens: it omits the secret, and the members generate a new one.
     assert_eq!(users.token_secret(), crate::auth::token::TokenSecret::Missing);
     assert_eq!(users.token("u", 1), Err(UserRefusal::NoSecret));
     assert!(users.check_token(&before.token("u", 1).unwrap()).is_none());
-    // Without a word about it, they are in what other members get.
+    // The snapshot that other members receive includes the users implicitly.
     assert_eq!(machine.keyspace.freeze(0).thaw().unwrap().users(), before);
 }
 

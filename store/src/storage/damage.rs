@@ -1,6 +1,4 @@
-//! The advice at the end of every error about data that the disk has lost or changed.
+//! The recovery advice that ends every error message about lost or corrupt data on disk.
 
-/// Where the lost part may still be, and how the cluster gets another member.
-pub(crate) const ADVICE: &str = "If the damaged part can be read elsewhere as it was when this member stopped, put that in its place. \
-     Otherwise leave this member stopped, keep the directory, and run `cli member replace NAME --peer-url URL`: the \
-     others go on while they are a majority. See `cli help disk`";
+/// Tells the operator to restore the damaged data from an exact copy, or else to replace the member.
+pub(crate) const ADVICE: &str = "If you have an intact copy of the damaged data from the moment this member stopped, restore it. Otherwise leave this member stopped, keep the directory, and run `cli member replace NAME --peer-url URL`: the other members keep working as long as they have a quorum. See `cli help disk`";

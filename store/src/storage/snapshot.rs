@@ -1,17 +1,19 @@
-//! A snapshot of the whole state, for a member that needs entries which the log no longer has. It is taken at
-//! one moment, and written and read as a stream.
+//! Encodes and decodes point-in-time snapshots of the whole state machine. The leader streams a snapshot to a
+//! member that needs entries which were already compacted out of the Raft log.
 //!
 //! ```text
 //! snapshot = version:u8 record..    record = length:u32 body[length]    (postcard; lengths in network order)
-//! records:   one Head, the events, the nodes (directories before what they hold); version 4 goes on with the v3 keyspace:
-//!            its summary with the leases, its records in the order of revisions (in the form of `keyspace::v3::stored`), an empty one
+//! records:   one Head, the events, the nodes (directories before their children); version 4 continues with the v3 keyspace:
+//!            its summary with the leases, its records in the order of revisions (in the form of `keyspace::v3::stored`), an empty record
 //! ```
 //!
-//! A state whose v3 keyspace was never written to has version 3, which members of the first release read too.
+//! If the v3 keyspace was never written to, the snapshot uses version 3, which members of the first release
+//! can also read.
 //!
-//! A [`Snapshot`] shares its data with the machine, which goes on changing. So taking one costs the same for
-//! a keyspace of any size, and writing it needs no copy in memory. Reading builds the machine record by
-//! record. The bytes depend only on the state: two members write the same bytes for the same index.
+//! A [`Snapshot`] shares its data with the live state machine (copy-on-write). The cost of taking one
+//! therefore does not depend on the size of the keyspace, and encoding it needs no copy in memory. Decoding
+//! rebuilds the state machine record by record. The encoding is deterministic: two members write the same
+//! bytes for the same index.
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -29,13 +31,13 @@ use crate::state_machine::{Alarms, Machine, Position};
 
 /// The version of a snapshot without a v3 keyspace.
 const VERSION_V2: u8 = 3;
-/// The version of one with it.
+/// The version of a snapshot with a v3 keyspace.
 const VERSION: u8 = 4;
 /// The largest record. An event holds a node before and after the change, so it may hold two values of at
 /// most 10 MiB each.
 const MAX_RECORD_BYTES: usize = 64 << 20;
 
-/// The state at one position. It does not change any more.
+/// An immutable view of the state machine at one log position.
 #[derive(Debug)]
 pub struct Snapshot {
     membership: Membership,
@@ -61,7 +63,7 @@ struct Head {
 /// Why a snapshot cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
-    /// It has another version of the format.
+    /// The snapshot has an unsupported format version.
     #[error("snapshot of version {0}, this program reads versions {VERSION_V2} and {VERSION}")]
     Version(u8),
     /// A record cannot be decoded.
@@ -71,18 +73,18 @@ pub enum SnapshotError {
         offset: u64,
     },
     /// There are bytes after the last record.
-    #[error("damaged snapshot: something follows its last record at byte {offset}")]
+    #[error("damaged snapshot: unexpected data after the last record, at byte {offset}")]
     Trailing {
-        /// Where.
+        /// The position in the snapshot, in bytes.
         offset: u64,
     },
     #[error("reading the snapshot at byte {offset}: {error}")]
     Read {
-        /// Where.
+        /// The position in the snapshot, in bytes.
         offset: u64,
         error: String,
     },
-    /// The state in it does not have the digest that it states.
+    /// The decoded state does not match the digest that the snapshot records.
     #[error("damaged snapshot: the digest of its state is {found}, not {wanted}")]
     Digest {
         /// The digest in the snapshot.
@@ -90,18 +92,20 @@ pub enum SnapshotError {
         /// The digest of the state that was read.
         found: Digest,
     },
-    /// The records of the v3 keyspace cannot be kept.
+    /// The records of the v3 keyspace cannot be stored.
     #[error(transparent)]
     Archive(#[from] ArchiveError),
-    /// The stored nodes do not make a tree.
+    /// The stored nodes do not form a valid tree.
     #[error(transparent)]
     Image(#[from] TreeImageError),
 }
 
 impl Machine {
-    /// Takes a snapshot of the state for an image on disk: without the v3 keyspace if that has an archive. This is cheap for
-    /// a state of any size, because the snapshot shares its data with the machine. As long as it is kept, each later change
-    /// copies the part that it changes.
+    /// Takes a snapshot for the on-disk checkpoint. It omits the v3 keyspace if the keyspace has its own
+    /// on-disk archive.
+    ///
+    /// This is cheap for a state of any size, because the snapshot shares its data with the state machine.
+    /// While the snapshot exists, each change copies the part that it modifies.
     pub fn freeze(&self) -> Snapshot {
         self.frozen(!self.keyspace.records().has_archive())
     }
@@ -123,14 +127,14 @@ impl Machine {
         }
     }
 
-    /// The whole state as the bytes of a snapshot.
+    /// Encodes the whole state as a snapshot in memory.
     pub fn snapshot(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.freeze_whole().write_to(&mut bytes).expect("writing to memory does not fail");
         bytes
     }
 
-    /// The state from the bytes of a snapshot.
+    /// Decodes a state machine from the bytes of a snapshot.
     ///
     /// # Errors
     /// [`SnapshotError`] if any part of it cannot be read.
@@ -146,7 +150,7 @@ impl Machine {
 }
 
 impl Snapshot {
-    /// The position of the state.
+    /// Returns the position of the last applied entry.
     pub fn applied(&self) -> Position {
         self.applied
     }
@@ -222,7 +226,7 @@ impl Snapshot {
     }
 }
 
-/// Why a record is not written.
+/// The reason why a v3 record could not be written.
 enum WriteFailure {
     To(io::Error),
     Archive(ArchiveError),
@@ -246,11 +250,11 @@ fn write_body(to: &mut impl Write, body: &[u8]) -> io::Result<()> {
     to.write_all(body)
 }
 
-/// Takes the records of a v3 keyspace, in the order of revisions.
+/// A callback that receives the records of a v3 keyspace in revision order.
 pub type Keep<'a> = dyn FnMut(Revision, KeyRecord) -> Result<(), ArchiveError> + 'a;
 
-/// Reads a snapshot to its end. The records of the v3 keyspace go to `keep`; it is up to the caller to give them to the
-/// keyspace.
+/// Reads a snapshot to its end. The v3 records are passed to `sink`, and the caller must make them available
+/// to the returned keyspace.
 ///
 /// # Errors
 /// [`SnapshotError`].

@@ -48,7 +48,7 @@ fn it_stands_still_while_the_machine_goes_on() {
     machine.tree.apply(&delete).unwrap();
     let mut bytes = Vec::new();
     frozen.write_to(&mut bytes).unwrap();
-    assert!(bytes == before, "the snapshot shows what came after it");
+    assert!(bytes == before, "the snapshot contains later changes");
     assert_ne!(machine.snapshot(), before);
 }
 
@@ -74,8 +74,8 @@ fn no_prefix_of_a_snapshot_is_one() {
 }
 
 proptest! {
-    /// The digest detects changes that the format does not. It does not cover the events; for those there is
-    /// the checksum of the transfer.
+    /// The digest detects corruption that still decodes. It does not cover the events, which the checksum of
+    /// the transfer protects.
     #[test]
     fn a_turned_bit_gives_no_other_keys(at in any::<prop::sample::Index>(), bit in 0u8..8) {
         let machine = machine(50);

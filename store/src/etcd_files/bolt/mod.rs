@@ -9,7 +9,7 @@
 //! meta   = magic:u32 version:u32 page_size:u32 flags:u32 bucket freelist:u64 pages:u64 transaction:u64 checksum:u64
 //! leaf   = (flags:u32 offset:u32 key_size:u32 value_size:u32)[count] key value..     `offset` counts from its own start
 //! branch = (offset:u32 key_size:u32 page:u64)[count] key..
-//! bucket = root:u64 sequence:u64                 the value of a leaf's element with flag 1; with root 0 its page follows
+//! bucket = root:u64 sequence:u64                 the value of a leaf's element with flag 1; root 0 means an inline page follows
 //! ```
 //!
 //! The checksum is FNV-1a over the preceding bytes of the meta. Of the two metas, the valid one with the later transaction is used.
@@ -24,18 +24,18 @@ pub use write::{Bucket, Layout, Take};
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
-/// Bytes of a page's head, and of an element in a page.
+/// The size of a page header, which is also the size of an element header.
 const HEAD: usize = 16;
-/// Bytes of a meta before its checksum.
+/// The size of a meta record without its checksum.
 const META: usize = 56;
-/// Bytes of a bucket's root and sequence.
+/// The size of a bucket header, which holds the root page and the sequence.
 const BUCKET: usize = 16;
 
 const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
 const META_PAGE: u16 = 4;
 const FREELIST: u16 = 16;
-/// An element of a leaf that is a bucket.
+/// The flag of a leaf element whose value is a bucket.
 const IS_BUCKET: u32 = 1;
 
 /// 64-bit FNV-1a.

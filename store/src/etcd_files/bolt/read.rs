@@ -1,4 +1,5 @@
-//! Reads a database. It may come from anywhere, so nothing in it is trusted.
+//! Reads a bbolt database, such as an etcd snapshot. The file is untrusted input, so all offsets and sizes
+//! are checked.
 
 use std::fs::File;
 use std::io;
@@ -6,11 +7,11 @@ use std::os::unix::fs::FileExt as _;
 
 use super::{BRANCH, BUCKET, HEAD, IS_BUCKET, LEAF, MAGIC, META, VERSION, checksum};
 
-/// The sizes that pages may have: bbolt takes those of the machine.
+/// The accepted page sizes. bbolt uses the page size of the machine that created the file.
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 512..=65536;
-/// A tree is never so deep.
+/// The depth limit of a B+tree. No valid tree is this deep.
 const MOST_LEVELS: usize = 32;
-/// The largest page with what belongs to it: a value of etcd's has some megabytes.
+/// The size limit of a page with its overflow pages. etcd's values are at most a few megabytes.
 const MOST_BYTES: usize = 256 << 20;
 
 /// Why a database cannot be read.
@@ -20,13 +21,14 @@ pub enum BoltError {
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The file is not a bbolt database.
-    #[error("it is not a bbolt database, as etcd's snapshots are")]
+    #[error("it is not a bbolt database (the format of etcd's snapshots)")]
     Other,
-    /// A page is not what it should be.
+    /// A page is corrupt.
     #[error("page {0} of the database is damaged")]
     Damaged(u64),
 }
 
+/// A bbolt database file that is open for reading.
 #[derive(Debug)]
 pub struct Bolt {
     file: File,
@@ -35,7 +37,8 @@ pub struct Bolt {
     root: u64,
 }
 
-/// How many more pages may be read: in a damaged database they may lead to each other in circles.
+/// The number of pages that a traversal may still read. It ends cycles of page references in a corrupt
+/// database.
 struct PageBudget(u64);
 
 /// A page with its elements.
@@ -113,7 +116,7 @@ impl Bolt {
         Ok(Bolt { file, page_size: page_size as usize, pages, root })
     }
 
-    /// Bytes of the database. The file may have more.
+    /// Returns the size of the database in bytes. The file may be larger.
     pub fn size(&self) -> u64 {
         self.pages * self.page_size as u64
     }
@@ -133,10 +136,10 @@ impl Bolt {
         Ok(names)
     }
 
-    /// Calls `take` with the elements of a bucket, in order. Returns whether there is such a bucket.
+    /// Calls `visit` with the elements of a bucket, in order. Returns whether there is such a bucket.
     ///
     /// # Errors
-    /// [`BoltError`], and those of `take`.
+    /// [`BoltError`], or the first error of `visit`.
     pub fn for_each<E: From<BoltError>>(
         &self,
         bucket: &(impl AsRef<[u8]> + ?Sized),
@@ -181,6 +184,8 @@ impl Bolt {
         Ok(ReadPage { id, bytes })
     }
 
+    /// Traverses the subtree at `page` in key order, and calls `visit` with each leaf element's flags, key
+    /// and value.
     fn walk<E: From<BoltError>>(
         &self,
         page: &ReadPage,

@@ -43,7 +43,8 @@ fn what_was_written_is_read() {
     let numbered = |count: u32, size: usize| -> Elements {
         (0..count).map(|n| (n.to_be_bytes().to_vec(), vec![7; size])).collect()
     };
-    // Three levels of pages, values that need several, and none at all.
+    // The buckets cover three levels of pages, values that span several pages, an empty bucket and an empty
+    // value.
     let buckets = [
         ("a", numbered(50_000, 40)),
         ("b", numbered(7, 10_000)),

@@ -1,29 +1,31 @@
-//! Writes a database from its first byte to its last. What is where has to be known before: [`Layout`].
+//! Writes a bbolt database sequentially, so that a backup can be streamed. This takes two passes over the
+//! data: the first computes the page [`Layout`], and the second writes the pages.
 
 use std::io::{self, Write};
 
 use super::{BRANCH, BUCKET, FREELIST, HEAD, IS_BUCKET, LEAF, MAGIC, META, META_PAGE, VERSION, checksum};
 
-/// Bytes of a page.
+/// The page size in bytes.
 const PAGE: usize = 4096;
-/// Elements of a page; its `count` has two bytes.
+/// The maximum number of elements in a page, whose `count` field has 16 bits.
 const MOST_ELEMENTS: usize = 0xffff;
 /// The first page that is not a meta or the list of free pages.
 const FIRST_PAGE: u64 = 3;
 
-/// Takes the key and value of an element.
+/// A callback that receives the key and the value of a bucket element.
 pub type Take<'a> = dyn FnMut(&[u8], &[u8]) -> io::Result<()> + 'a;
 
 /// The source of a bucket's keys and values.
 pub trait Bucket {
-    /// Calls `take` with every element, in the order of their keys. It is called twice, and must do the same then.
+    /// Calls `visit` with every element in key order. This method is called twice, and must yield the same
+    /// elements both times.
     ///
     /// # Errors
-    /// Those of `take`, and of reading.
+    /// Fails if `visit` fails or the elements cannot be read.
     fn for_each(&self, take: &mut Take<'_>) -> io::Result<()>;
 }
 
-/// A page of a bucket that is to be written.
+/// The planned size and first key of a leaf page.
 #[derive(Debug)]
 struct LeafPage {
     first_key: Vec<u8>,
@@ -31,10 +33,10 @@ struct LeafPage {
     bytes: usize,
 }
 
-/// Pages of one level, and where each begins.
+/// The pages of one tree level, each with its first key and its page number.
 type PageLevel = Vec<(Vec<u8>, u64)>;
 
-/// The page numbers of everything, computed before the first byte is written.
+/// The page layout of a database, computed before the first byte is written.
 pub struct Layout<'a> {
     buckets: Vec<(&'a str, &'a dyn Bucket, Vec<LeafPage>)>,
     pages: u64,
@@ -44,7 +46,7 @@ impl<'a> Layout<'a> {
     /// Computes the layout of these buckets, which must be sorted by name.
     ///
     /// # Errors
-    /// Those of the buckets.
+    /// Fails if a bucket cannot be read.
     pub fn new(buckets: impl IntoIterator<Item = (&'a str, &'a dyn Bucket)>) -> io::Result<Layout<'a>> {
         let mut layout = Layout { buckets: Vec::new(), pages: FIRST_PAGE };
         for (name, bucket) in buckets {
@@ -62,7 +64,7 @@ impl<'a> Layout<'a> {
         Ok(layout)
     }
 
-    /// Bytes of the file.
+    /// Returns the size of the file in bytes.
     pub fn size(&self) -> u64 {
         self.pages * PAGE as u64
     }
@@ -70,7 +72,7 @@ impl<'a> Layout<'a> {
     /// Writes the file.
     ///
     /// # Errors
-    /// Those of `to` and of the buckets.
+    /// Fails if writing to `to` or reading a bucket fails.
     pub fn write(&self, to: &mut impl Write) -> io::Result<()> {
         let root = self.pages - pages(self.root(&[]).bytes());
         for transaction in 0..2 {
@@ -98,7 +100,8 @@ impl<'a> Layout<'a> {
         page.write(to)
     }
 
-    /// The page that names all buckets, with the pages where they begin as far as those are known.
+    /// Builds the root page, which lists all buckets with their root pages. Missing `roots` default to 0,
+    /// which suffices to measure the page.
     fn root(&self, roots: &[u64]) -> WrittenPage {
         let mut page = WrittenPage::new(0, LEAF);
         for (number, (name, _, _)) in self.buckets.iter().enumerate() {
@@ -157,14 +160,19 @@ fn write_leaves(
         if left == 0 {
             next += pages(page.bytes());
             std::mem::replace(&mut page, WrittenPage::new(next, LEAF)).write(to)?;
-            left = leaves.next().ok_or_else(|| io::Error::other("there is more than before"))?.count;
+            left = leaves
+                .next()
+                .ok_or_else(|| {
+                    io::Error::other("the bucket has more elements than when its layout was computed")
+                })?
+                .count;
         }
         left -= 1;
         page.leaf(0, key, value);
         Ok(())
     })?;
     if left > 0 || leaves.next().is_some() {
-        return Err(io::Error::other("there is less than before"));
+        return Err(io::Error::other("the bucket has fewer elements than when its layout was computed"));
     }
     page.write(to)
 }
@@ -173,7 +181,8 @@ fn branch_bytes(children: &[(Vec<u8>, u64)]) -> usize {
     HEAD + children.iter().map(|(key, _)| HEAD + key.len()).sum::<usize>()
 }
 
-/// Distributes pages over branches. Each has two at least: bbolt cannot merge pages otherwise.
+/// Groups the pages of one level under branch pages. Each branch gets at least two children, because bbolt
+/// cannot merge pages otherwise.
 fn group(level: &[(Vec<u8>, u64)]) -> Vec<&[(Vec<u8>, u64)]> {
     let mut groups = Vec::new();
     let mut rest = level;
@@ -214,7 +223,7 @@ enum Element {
 struct WrittenPage {
     id: u64,
     flags: u16,
-    /// Sizes of the keys, and the rest.
+    /// Each element's key size and its other header fields.
     elements: Vec<(u32, Element)>,
     data: Vec<u8>,
 }

@@ -1,4 +1,5 @@
-//! The v2 keys in a snapshot of etcd's: JSON, in which each directory has its children.
+//! Parses the v2 keys in an etcd snapshot file. They are stored as a JSON tree, in which each directory
+//! contains its children.
 
 use std::collections::BTreeMap;
 
@@ -28,9 +29,10 @@ struct EtcdNode {
     children: Option<BTreeMap<String, EtcdNode>>,
 }
 
-/// When a node expires. Go's zero time, long ago, is for never.
+/// Parses a node's expiry into Unix nanoseconds. Go's zero time means that the node never expires.
 fn expires_ns(text: &str) -> Result<Option<i64>> {
-    let at = OffsetDateTime::parse(text, &Rfc3339).map_err(|error| anyhow!("its time {text:?}: {error}"))?;
+    let at = OffsetDateTime::parse(text, &Rfc3339)
+        .map_err(|error| anyhow!("invalid expiry time {text:?}: {error}"))?;
     Ok(i64::try_from(at.unix_timestamp_nanos()).ok().filter(|ns| *ns > 0))
 }
 

@@ -1,5 +1,7 @@
-//! Replays a membership change of etcd in its v2 keyspace, where etcd stores the members. The log also has refused changes. They must
-//! be skipped, or later in-order keys would get other names.
+//! Replays a membership change from etcd's log in the v2 keyspace, where etcd stores its members.
+//!
+//! The log also contains changes that etcd rejected. They must be skipped, because they would advance the v2
+//! index, from which later in-order keys get their names.
 
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -11,7 +13,7 @@ const ATTRIBUTES: &str = "raftAttributes";
 const REMOVE: i32 = 1;
 const UPDATE: i32 = 2;
 
-/// A change of the members (`raftpb.ConfChange`).
+/// A membership change (`raftpb.ConfChange`).
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct ConfChange {
     #[prost(int32, tag = "2")]
@@ -23,7 +25,8 @@ pub(super) struct ConfChange {
     pub(super) member: Vec<u8>,
 }
 
-/// A member as a change describes it. The keyspace stores the same, without the promotion.
+/// The description of a member in a membership change. The keyspace stores the same fields, except
+/// `is_promote`.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 struct EtcdMember {
@@ -61,7 +64,7 @@ fn members(tree: &Tree) -> Vec<(String, EtcdMember)> {
 }
 
 impl ConfChange {
-    /// Carries the change out, unless etcd has refused it.
+    /// Applies the change to `tree`, unless etcd rejected it.
     pub(super) fn carry_out(&self, tree: &mut Tree) {
         let id = format!("{:x}", self.node);
         let removed = format!("/0/removed_members/{id}");

@@ -1,9 +1,9 @@
-//! Reads the keys from the data directory of a stopped etcd, of version 2 or 3.
+//! Reads the keys from the data directory of a stopped etcd 2 or etcd 3 server, for a migration to Weft.
 //!
 //! | file | holds |
 //! |---|---|
 //! | `member/snap/TERM-INDEX.snap` | the keys at an index of the raft log, as [JSON](keys) |
-//! | `member/wal/NUMBER-INDEX.wal` | the [raft log](wal) since, whose [requests](requests) are carried out again |
+//! | `member/wal/NUMBER-INDEX.wal` | the [raft log](wal) since that index, whose [requests](requests) are replayed |
 //! | `member/snap/db` | the v3 keys, which [`backup`](crate::storage::backup) reads; the log may have [later changes](v3) |
 
 mod keys;
@@ -32,7 +32,7 @@ use crate::keyspace::v2::Tree;
 pub enum EtcdDirError {
     #[error("{0}: {1}")]
     File(PathBuf, String),
-    /// Neither a snapshot nor a log is there.
+    /// The directory has no log files.
     #[error("{0} is not a data directory of etcd: member/wal is missing or empty")]
     Nothing(PathBuf),
     /// Entries are missing between the snapshot and the log.
@@ -40,18 +40,19 @@ pub enum EtcdDirError {
     Gap(u64, u64),
 }
 
-/// What is in a directory.
+/// The data found in an etcd data directory.
 #[derive(Debug)]
 pub struct Contents {
     /// The v2 keys.
     pub tree: Tree,
-    /// The v3 keys, if there are any: etcd's database.
+    /// The path of etcd's database, which holds the v3 keys, if it exists.
     pub database: Option<PathBuf>,
-    /// Requests of the log that may change v3 keys or their users. The database has some of them already.
+    /// The logged requests that may change v3 keys or users. Some of them are already applied to the
+    /// database.
     pub v3_changes: Vec<EtcdV3Request>,
 }
 
-/// An envelope around a snapshot (`snappb.Snapshot`).
+/// A snapshot file, which holds a snapshot and its checksum (`snappb.Snapshot`).
 #[derive(Clone, PartialEq, Message)]
 struct SnapFile {
     #[prost(uint32, tag = "1")]
@@ -92,7 +93,7 @@ fn files(dir: &Path, end: &str) -> Result<Vec<PathBuf>, EtcdDirError> {
     Ok(paths)
 }
 
-/// The newest intact snapshot, which is the one that etcd would load.
+/// Loads the newest intact snapshot, as etcd would. Returns its v2 tree and its Raft index.
 fn snapshot(dir: &Path) -> Result<(Tree, u64), EtcdDirError> {
     let mut damaged = None;
     for path in files(dir, "snap")?.into_iter().rev() {
@@ -137,7 +138,7 @@ fn database(member: &Path) -> Option<PathBuf> {
     Some(member.join("snap/db")).filter(|path| path.exists())
 }
 
-/// A member as `etcdutl snapshot restore` has been told of it.
+/// A member that was passed to `etcdutl snapshot restore`.
 #[derive(Debug, serde::Deserialize)]
 pub struct RestoredMember {
     pub id: u64,
@@ -147,8 +148,11 @@ pub struct RestoredMember {
     pub peer_urls: Vec<String>,
 }
 
-/// The members of the new cluster, if `etcdutl snapshot restore` has made this directory and no etcd has run on it. Then the log only adds
-/// them, and a snapshot covers it. A leader would have added an entry of its own.
+/// Returns the members of the new cluster, if `etcdutl snapshot restore` created this directory and etcd has
+/// never run on it.
+///
+/// In such a directory, the log has only the entries that add the members, and a snapshot covers all of them.
+/// An elected leader would have appended an entry of its own.
 pub fn restored_members(dir: &Path, wal_dir: &Path) -> Option<Vec<RestoredMember>> {
     let member = member_dir(dir);
     let [file] = <[PathBuf; 1]>::try_from(files(wal_dir, "wal").ok()?).ok()?;

@@ -7,10 +7,11 @@ use super::v3::{EtcdHeader, EtcdV3Op, EtcdV3Request};
 use super::wal::WalEntry;
 use crate::keyspace::v2::{Tree, TreeOp};
 
-/// Deleted by one step of etcd's, however many there are.
+/// The limit on keys per expiry. etcd deletes all expired keys in one step.
 const ALL: usize = usize::MAX;
 
-/// A request of the v2 API (`etcdserverpb.Request`). Clients may write what is no UTF-8.
+/// A request of the v2 API (`etcdserverpb.Request`). Paths and values are bytes, because clients may send
+/// invalid UTF-8.
 #[derive(Clone, PartialEq, Message)]
 struct EtcdV2Request {
     #[prost(string, tag = "2")]
@@ -37,7 +38,7 @@ struct EtcdV2Request {
     refresh: Option<bool>,
 }
 
-/// A request of either API (`etcdserverpb.InternalRaftRequest`), as far as it matters here.
+/// The relevant fields of `etcdserverpb.InternalRaftRequest`, which wraps a request of either API.
 #[derive(Clone, PartialEq, Message)]
 struct Any {
     #[prost(message, optional, tag = "2")]
@@ -51,14 +52,14 @@ struct Any {
     wanted: Option<EtcdV3Op>,
 }
 
-/// What an entry is about.
+/// The decoded content of a log entry.
 pub(super) enum EntryContent {
     V2(Vec<TreeChange>),
     V3(EtcdV3Request),
     Nothing,
 }
 
-/// The effect on the tree.
+/// The effect of a log entry on the v2 tree.
 #[derive(Debug, PartialEq)]
 pub(super) enum TreeChange {
     Change(TreeOp),
@@ -68,7 +69,7 @@ pub(super) enum TreeChange {
 }
 
 impl TreeChange {
-    /// A change that was refused then is refused now.
+    /// Applies the change. Errors are ignored, because a change that fails here also failed in etcd.
     pub(super) fn carry_out(self, tree: &mut Tree) {
         match self {
             TreeChange::Change(op) => drop(tree.apply(&op)),
@@ -87,7 +88,7 @@ pub(super) fn read(entry: &WalEntry) -> EntryContent {
             .map_or(EntryContent::Nothing, |change| EntryContent::V2(vec![TreeChange::Members(change)]));
     }
     let Ok(request) = Any::decode(&*entry.data) else {
-        // etcd 2 wrote it without the envelope.
+        // etcd 2 logged the request without the `InternalRaftRequest` wrapper.
         return EtcdV2Request::decode(&*entry.data).map_or(EntryContent::Nothing, steps);
     };
     let Any { v2, header, wanted } = request;
@@ -114,7 +115,7 @@ fn steps(request: EtcdV2Request) -> EntryContent {
         time_ns,
         refresh,
     } = request;
-    // etcd answers with these characters as well.
+    // etcd also returns replacement characters for invalid UTF-8.
     let [path, value, prev_value] =
         [path, value, prev_value].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     let expires_ns = Some(expires_ns).filter(|ns| *ns != 0);

@@ -20,7 +20,8 @@ fn entry(index: u64, data: &[u8]) -> Vec<u8> {
     WalEntry { kind: 0, index, data: data.to_vec() }.encode_to_vec()
 }
 
-/// A file with these entries that goes on after `crc`, and the checksum after it.
+/// Builds a WAL file with these entries, continuing the running checksum `crc`. Also returns the new
+/// checksum.
 fn file(mut crc: u32, entries: &[Vec<u8>]) -> (Vec<u8>, u32) {
     let mut file = record(CRC, crc, b"");
     for data in entries {
@@ -51,7 +52,7 @@ fn a_log_goes_on_in_the_next_file_and_may_be_torn_at_its_end() {
     bad[30] ^= 1;
     assert_eq!(read(&bad, &two), Err("it is damaged"));
 
-    // In the last file only what was never written is a torn end.
+    // Even in the last file, only a record with an unwritten sector counts as torn.
     let long = entry(5, &[7; 2000]);
     let (three, _) = file(0, &[entry(1, b"a"), long, entry(6, b"e")]);
     let with = |change: &dyn Fn(&mut [u8])| {
@@ -126,7 +127,7 @@ fn refused_changes_of_the_members_do_not_count() {
 
 #[test]
 fn an_entry_of_etcd_2_has_no_envelope() {
-    // `Request { ID: 1, Method: "PUT", Path: "/1/a", Val: "b", Dir: false }`; the second one looks most like an envelope.
+    // `Request { ID: 1, Method: "PUT", Path: "/1/a", Val: "b", Dir: false }`; the second case most resembles the wrapper.
     let read = |method: &[u8]| {
         let data = [b"\x08\x01\x12", method, b"\x1a\x04/1/a\x22\x01b\x28\x00"].concat();
         match requests::read(&WalEntry { kind: 0, index: 1, data }) {

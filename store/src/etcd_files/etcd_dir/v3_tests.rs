@@ -6,12 +6,12 @@ use super::super::wal::WalEntry;
 use super::*;
 
 impl EtcdV3Request {
-    /// A request of a client that gives no name.
+    /// Creates a request from an unauthenticated client.
     pub(crate) fn of(wanted: EtcdV3Op) -> EtcdV3Request {
         EtcdV3Request { index: 1, header: EtcdHeader::default(), wanted }
     }
 
-    /// The same of a user that was looked at when the users had this revision.
+    /// Creates a request from a user who was authenticated at `auth_revision`.
     fn by(wanted: EtcdV3Op, user: &str, auth_revision: u64) -> EtcdV3Request {
         EtcdV3Request { index: 7, header: EtcdHeader { id: 5, user: user.to_owned(), auth_revision }, wanted }
     }
@@ -38,7 +38,8 @@ fn grant_role(user: &str, role: &str) -> EtcdV3Op {
     EtcdV3Op::GrantRole(AuthUserGrantRoleRequest { user: user.to_owned(), role: role.to_owned() })
 }
 
-/// A keyspace in which root and `u`, who may write `a`, have to give their names. The users' revision is 7 then.
+/// Builds a keyspace with authentication enabled and two users: root, and `u`, who may write the key `a`. The
+/// resulting auth revision is 7.
 fn with_users() -> (Replay, Keyspace) {
     let mut replay = Replay { auth_revision: 1, alarms: BTreeSet::new() };
     let mut keyspace = Keyspace::default();
@@ -66,7 +67,7 @@ fn requests_have_etcds_numbers() {
         (b"\x9a\x3f\x00", Some(EtcdV3Op::DisableAuth(()))),
         (b"\xe2\x44\x06\x0a\x01u\x12\x01p", Some(add("u", "p"))),
         (b"\x82\x45\x06\x0a\x01u\x12\x01r", Some(grant_role("u", "r"))),
-        // A login, and what is left of a lease.
+        // A login and a lease checkpoint are ignored.
         (b"\xa2\x3f\x03\x0a\x01u", None),
         (b"\x5a\x00", None),
     ] {
@@ -87,12 +88,12 @@ fn the_users_of_that_moment_decide() {
         assert_eq!(keyspace.len(), if is_done && name == "root" { 2 } else { usize::from(is_done) });
     }
     let (mut replay, mut keyspace) = with_users();
-    // Only root changes users, whatever has changed since root was looked at.
+    // Only root may change users, and a stale auth revision does not prevent that.
     replay.carry_out(EtcdV3Request::by(EtcdV3Op::DisableAuth(()), "u", 7), &mut keyspace).unwrap();
     assert!(keyspace.users().is_enabled);
     replay.carry_out(EtcdV3Request::by(add("v", "z"), "root", 1), &mut keyspace).unwrap();
     replay.carry_out(EtcdV3Request::by(put("a"), "u", 7), &mut keyspace).unwrap();
-    assert!(keyspace.is_empty(), "a user has come since");
+    assert!(keyspace.is_empty(), "the auth revision is stale, because a user was added");
     replay.carry_out(EtcdV3Request::by(EtcdV3Op::DisableAuth(()), "root", 8), &mut keyspace).unwrap();
     replay.carry_out(EtcdV3Request::of(put("b")), &mut keyspace).unwrap();
     assert_eq!((keyspace.len(), replay.auth_revision), (1, 9));

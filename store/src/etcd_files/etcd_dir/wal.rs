@@ -1,9 +1,11 @@
-//! etcd's raft log: records, each with its length before it, and a checksum over all data since the beginning.
+//! Parses etcd's write-ahead log (WAL), which holds its Raft entries. The log is a sequence of
+//! length-prefixed records, each with a running checksum over all data since the start of the log.
 
 use prost::Message;
 
-/// In the highest byte of a length: whether there is padding behind the record, and its bytes.
+/// The bit in the top byte of a length field which indicates that padding follows the record.
 const IS_PADDED: u8 = 0x80;
+/// The mask for the padding's length in the top byte of a length field.
 const PADDING: u8 = 7;
 
 /// A record (`walpb.Record`).
@@ -23,7 +25,7 @@ pub(super) const CRC: i64 = 4;
 /// An entry of the raft log (`raftpb.Entry`).
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct WalEntry {
-    /// 0 for a request; 1 and 2 for a change of the members.
+    /// 0 for a request; 1 and 2 for a membership change.
     #[prost(int32, tag = "1")]
     pub(super) kind: i32,
     #[prost(uint64, tag = "3")]
@@ -35,13 +37,14 @@ pub(super) struct WalEntry {
 /// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
 
-/// Whether a sector was never written of a record that begins at `at` in its file.
+/// Returns whether a record that starts at file offset `at` has an all-zero sector, which indicates a torn
+/// write.
 fn has_gap(at: usize, record: &[u8]) -> bool {
     let (first, rest) = record.split_at(record.len().min(SECTOR - at % SECTOR));
     std::iter::once(first).chain(rest.chunks(SECTOR)).any(|part| part.iter().all(|byte| *byte == 0))
 }
 
-/// The log, file by file.
+/// The entries and the running checksum of the WAL files that were read so far.
 #[derive(Default)]
 pub(super) struct WalContent {
     pub(super) entries: Vec<WalEntry>,
@@ -49,12 +52,13 @@ pub(super) struct WalContent {
 }
 
 impl WalContent {
-    /// Reads the next file. The last one may end within a record, as etcd may have been killed while it wrote that.
+    /// Reads the next file. The last file may end in a torn record, because etcd may have been killed while
+    /// writing it.
     pub(super) fn read(&mut self, file: &[u8], is_last: bool) -> Result<(), &'static str> {
         let mut rest = file;
         while let Some((length, body)) = rest.split_first_chunk() {
             let mut length: [u8; 8] = *length;
-            // Space ahead of use.
+            // A zero length marks the start of preallocated space.
             if length == [0; 8] {
                 return Ok(());
             }
@@ -81,10 +85,10 @@ impl WalContent {
         Ok(())
     }
 
-    /// Whether the checksum of a record fits to all before it.
+    /// Updates the running checksum with a record, and returns whether it matches the record's checksum.
     fn check_sum(&mut self, record: &WalRecord) -> bool {
         if record.kind == CRC {
-            // Begins a file.
+            // A CRC record starts each file and carries the checksum over from the previous file.
             let fits = self.crc == 0 || self.crc == record.crc;
             self.crc = record.crc;
             return fits;

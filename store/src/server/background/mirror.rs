@@ -1,4 +1,5 @@
-//! Mirrors the overlay's keys between the two keyspaces for as long as this member leads. [`crate::state_machine::mirror`] decides what to write.
+//! A background task that mirrors the overlay's keys between the v2 and v3 keyspaces while this member is the
+//! leader (`--mirror-overlay`). [`crate::state_machine::mirror`] decides what to write.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -29,12 +30,12 @@ use crate::state_machine::mirror::{
 };
 use crate::wire::command::Command;
 
-/// Keys that are written at the same time.
+/// The maximum number of keys that are written concurrently.
 const CONCURRENT: usize = 64;
-/// The pause after a failure, and between checks whether all members support the v3 API.
+/// The delay after a failure, and between checks whether all members support the v3 API.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Runs for as long as the member.
+/// Runs for the member's lifetime, and mirrors whenever this member is the leader.
 pub(in crate::server) async fn keep(handle: MemberHandle, prefix: Prefix) {
     let mut leadership = handle.shared().leadership.subscribe();
     let mut mirror = Mirror { handle, prefix, left_out: BTreeMap::new(), open_api: None };
@@ -53,21 +54,22 @@ pub(in crate::server) async fn keep(handle: MemberHandle, prefix: Prefix) {
 struct Mirror {
     handle: MemberHandle,
     prefix: Prefix,
-    /// The keys that are not mirrored, as already logged.
+    /// The keys that are not mirrored, with the reasons. They are remembered so that each is logged only
+    /// once.
     left_out: BTreeMap<String, &'static str>,
-    /// The API that had no users at the last look, while the other one had.
+    /// The API that lacked authentication at the last check, if the other API required it.
     open_api: Option<&'static str>,
 }
 
 impl Mirror {
-    /// Mirrors until it is dropped.
+    /// Mirrors the keys until the future is dropped.
     async fn run(&mut self) {
         tracing::info!(
             prefix = self.prefix.as_str(),
             "mirroring the overlay's keys between the v2 and the v3 keyspace"
         );
         loop {
-            // From before the first look on, so that no change is missed.
+            // Start watching before the first read, so that no change is missed.
             let mut changes = PrefixWatch::watch(self.handle.shared(), &self.prefix);
             let mut has_ended = false;
             while !has_ended {
@@ -86,7 +88,8 @@ impl Mirror {
         }
     }
 
-    /// Makes one step with every key that needs one. Returns how long there is nothing to do, if there was nothing.
+    /// Performs one step for every key that is out of sync. If all keys were in sync, returns how long to
+    /// wait before the next pass.
     async fn pass(&mut self) -> Result<Option<Duration>> {
         let view = self.read_keys().await?;
         self.warn_of_open_api();
@@ -107,21 +110,21 @@ impl Mirror {
         result.map(|()| is_done.then_some(pause))
     }
 
-    /// Warns once when only one API has users. Mirroring goes on: the hosts that use the other API would lose their peers.
+    /// Warns once if only one API requires authentication. Mirroring continues, because the hosts that use
+    /// the other API would otherwise lose their peers.
     fn warn_of_open_api(&mut self) {
         let required = self.handle.shared().users_required();
         let open_api = (required.v2 != required.v3).then_some(if required.v2 { "v3" } else { "v2" });
         if let Some(api) = open_api.filter(|_| open_api != self.open_api) {
             tracing::warn!(
                 prefix = self.prefix.as_str(),
-                "everybody can read and change the mirrored keys through the {api} API, which has no users: switch its users on, \
-                 or remove --mirror-overlay"
+                "anyone can read and change the mirrored keys through the {api} API, which has authentication disabled: enable its authentication, or remove --mirror-overlay"
             );
         }
         self.open_api = open_api;
     }
 
-    /// Reads both keyspaces as the majority knows them.
+    /// Reads the overlay's keys from both keyspaces with a linearizable read.
     async fn read_keys(&self) -> Result<OverlayKeys> {
         self.handle.linearize(None).await.map_err(|error| anyhow!(error.cause))?;
         let shared = self.handle.shared();
@@ -135,7 +138,8 @@ impl Mirror {
         Ok(view)
     }
 
-    /// Carries out a step. If the key has changed meanwhile nothing happens, and the next look sees it.
+    /// Executes a step. If the key has changed in the meantime, the step has no effect, and the next pass
+    /// handles the key.
     async fn carry_out(&self, name: String, step: MirrorStep) -> Result<()> {
         let key = format_args!("{}/{name}", self.prefix.as_str()).to_string();
         tracing::debug!(key, ?step, "mirroring");
@@ -155,7 +159,7 @@ impl Mirror {
         Ok(())
     }
 
-    /// Carries out a command. Returns whether it applied.
+    /// Proposes a write. Returns whether it took effect.
     async fn write(&self, write: MirrorWrite) -> Result<bool> {
         match write {
             MirrorWrite::V2(op, ttl_ns) => match self.handle.propose(Command::V2(op), ttl_ns, None).await {
@@ -167,7 +171,7 @@ impl Mirror {
             MirrorWrite::V3(op) => {
                 match self.handle.propose_v3(op, None, None).await.map_err(|error| anyhow!(error.cause))? {
                     Ok(V3Answer::Txn(answer)) => Ok(answer.succeeded),
-                    // A refusal says that a lease has ended, or that its id is taken.
+                    // A rejection means that a lease has ended or that its ID is already in use.
                     answer => Ok(answer.is_ok()),
                 }
             }
@@ -175,7 +179,7 @@ impl Mirror {
     }
 }
 
-/// Tells that something below the prefix has changed, in either keyspace.
+/// A watch that signals any change under the prefix, in either keyspace.
 struct PrefixWatch {
     shared: Arc<SharedState>,
     path: String,
@@ -196,8 +200,8 @@ impl PrefixWatch {
         PrefixWatch { shared: Arc::clone(shared), path, id, queue, stream }
     }
 
-    /// Waits for a change, and takes all that are there. Returns whether there will be more: else the state was replaced, or
-    /// changes came too fast.
+    /// Waits for a change, and drains all pending events. Returns `false` if the watch has ended, because the
+    /// state was replaced or the watch fell behind.
     async fn next(&mut self) -> bool {
         poll_fn(|cx| {
             let mut has_changed = false;

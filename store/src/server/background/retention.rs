@@ -1,4 +1,5 @@
-//! Compacts the history of the v3 keyspace by itself, as `--auto-compaction-retention` asks.
+//! A background task that automatically compacts the history of the v3 keyspace, as configured by
+//! `--auto-compaction-retention`.
 
 use etcd_proto::etcdserverpb::CompactionRequest;
 
@@ -8,7 +9,8 @@ use crate::os::clock::now;
 use crate::shared::handle::MemberHandle;
 use crate::state_machine::membership::ClusterApi;
 
-/// Runs for as long as the member: every member knows what to keep, and the leader compacts.
+/// Runs for the member's lifetime. Every member tracks which revisions to keep, but only the leader proposes
+/// compactions.
 pub(in crate::server) async fn keep(handle: MemberHandle, retention: Retention) {
     let mut compactor = Compactor::new(retention);
     loop {

@@ -1,6 +1,8 @@
-//! Finds the first members of a new cluster where `--initial-cluster` does not name them: by SRV records, or by a directory in
-//! another store, in which every new member writes its name and waits until all are there (etcd's discovery protocol).
-//! [`registry`] does the same by the v3 API.
+//! Discovers the initial members of a new cluster when `--initial-cluster` does not list them.
+//!
+//! The members come from DNS SRV records, or from etcd's v2 discovery protocol: each new member registers in
+//! a directory of another store and waits until all have registered. [`registry`] implements the v3 version
+//! of that protocol.
 
 use std::time::Duration;
 
@@ -17,13 +19,14 @@ use crate::net::peer_urls::addresses;
 
 /// The timeout for one request, which may go through a proxy.
 const LIMIT: Duration = Duration::from_secs(30);
-/// Beside the members, the directory says how many they are to be.
+/// The key in the discovery directory that holds the expected number of members.
 const SIZE: &str = "/_config/size";
 
-/// Completes the configuration of a member that has no data yet.
+/// Runs the configured discovery method and stores the initial members in `config`. This is only for a member
+/// that has no data yet.
 ///
 /// # Errors
-/// The flag at fault, and why.
+/// Fails if discovery fails. The error names the responsible flag.
 pub(in crate::server) async fn complete(config: &mut Config) -> anyhow::Result<Discovered> {
     match config.discovery.clone() {
         None => Ok(Discovered::Member),
@@ -33,7 +36,7 @@ pub(in crate::server) async fn complete(config: &mut Config) -> anyhow::Result<D
             Ok(Discovered::Member)
         }
         Some(Discovery::Directory { url, proxy }) => {
-            // As in etcd, so that both compute the same ids.
+            // Use the URL as the cluster token, as etcd does, so that both compute the same IDs.
             config.token.clone_from(&url);
             let (found, members) =
                 by_directory(config, &url, proxy.as_deref()).await.context("--discovery")?;
@@ -63,7 +66,7 @@ async fn by_name(config: &Config, domain: &str, service: Option<&str>) -> anyhow
     for (scheme, target) in dns::any_services(&names).await? {
         let url = Url::parse(&format!("{scheme}://{}", HostPort::new(&target.host, target.port)))?;
         let is_me = addresses(&url).await?.iter().any(|address| own.contains(address));
-        // Only this member's name matters; the others say theirs when they start.
+        // Only this member's name matters, because the others publish theirs when they start.
         let name = if is_me { me.clone() } else { cluster.len().to_string() };
         cluster.entry(name).or_default().push(url);
     }
@@ -95,7 +98,7 @@ async fn by_directory(
                 break size.with_context(|| format!("{url}{SIZE} is not a number of members"))?;
             }
             Err(error) if error.is_key_not_found() => {
-                bail!("{url} has no {SIZE}: write there how many members the cluster is to have")
+                bail!("{url} has no {SIZE}: set that key to the expected number of members")
             }
             Err(error) => wait(url, &error).await,
         }
@@ -120,7 +123,8 @@ async fn by_directory(
                 let new = PutOptions { value, prev_exist: Some(false), ..PutOptions::default() };
                 match directory.put(&own.key, new).await {
                     Ok(_) => has_written = true,
-                    // An earlier try of this member, or another one with its URLs: the next list tells.
+                    // The key exists, from an earlier attempt or from another member with the same URLs. The
+                    // next listing shows which.
                     Err(error) if error.api_code() == Some(105) => has_written = true,
                     Err(error) => wait(url, &error).await,
                 }
@@ -136,7 +140,7 @@ async fn by_directory(
     }
 }
 
-/// The members that came first, in this order.
+/// Returns the first `size` members in order of registration.
 fn first(mut nodes: Vec<Node>, size: usize) -> Vec<Node> {
     nodes.retain(|node| !node.key.ends_with("/_config"));
     nodes.sort_by_key(|node| node.created_index);

@@ -1,14 +1,15 @@
-//! Decides what a new member does, from the members that have registered for discovery by either API. Pure.
+//! Decides a new member's next step in cluster discovery (v2 or v3), based on the members that have
+//! registered so far. This module performs no I/O.
 
 use anyhow::{Context, bail};
 
 use crate::config::{Config, Url, parse_cluster};
 use crate::state_machine::membership::Member;
 
-/// The first members of a cluster: names with their peer URLs.
+/// The initial members of a cluster: their peer URLs by name.
 pub(super) type InitialMembers = std::collections::BTreeMap<String, Vec<Url>>;
 
-/// Whether this member has a place in the cluster that was found.
+/// Whether this member is part of the discovered cluster.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::server) enum Discovered {
     /// This member belongs to the cluster.
@@ -17,23 +18,23 @@ pub(in crate::server) enum Discovered {
     Full,
 }
 
-/// The key of one member in the other store.
+/// One member's entry in the discovery store.
 #[derive(Debug, Clone)]
 pub(super) struct Registration {
-    /// It ends with the member's id, which depends on the peer URLs and not on the name.
+    /// The key. It ends with the member's ID, which depends on the peer URLs and not on the name.
     pub(super) key: String,
-    /// `NAME=URL,NAME=URL`
+    /// The member's name and peer URLs, as `NAME=URL,NAME=URL`.
     pub(super) value: String,
 }
 
-/// What to do next.
+/// The next step of the discovery protocol.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum NextStep {
     /// Write this member's key.
     Register,
     /// Wait for more members.
     Wait,
-    /// All members are there.
+    /// Start, because all members have registered.
     Start(Discovered, InitialMembers),
 }
 
@@ -54,7 +55,7 @@ impl Registration {
         self.value.split(',').filter_map(|pair| pair.trim().split_once('='))
     }
 
-    /// Checks that these can be two members of one cluster.
+    /// Checks that two registrations share neither a name nor a peer URL.
     fn check_beside(&self, other: &Registration) -> anyhow::Result<()> {
         for (name, url) in self.pairs() {
             for (other_name, other_url) in other.pairs() {
@@ -79,10 +80,12 @@ impl Registration {
     }
 }
 
-/// Decides by the members that came first, of which there are at most `size`. A proxy has no registration of its own.
+/// Returns the next step, given the earliest registrations, of which there are at most `size`. `own` is
+/// `None` for a proxy, which does not register.
 ///
 /// # Errors
-/// Two members have one name or one peer URL. This member finds that out before it registers, and so leaves nothing behind.
+/// Fails if two members share a name or a peer URL. This member checks for that before it registers, so it
+/// leaves no key behind.
 pub(super) fn next_step(
     own: Option<&Registration>,
     members: &[Registration],
@@ -126,7 +129,7 @@ mod tests {
             next_step(Some(&all[0]), &all, 2).unwrap(),
             NextStep::Start(Discovered::Member, cluster())
         );
-        // One that is late may become a proxy, whatever its name.
+        // A member that arrives too late may become a proxy, so its name may be a duplicate.
         let late = member("a", "3");
         assert_eq!(next_step(Some(&late), &all, 2).unwrap(), NextStep::Start(Discovered::Full, cluster()));
     }
@@ -139,7 +142,7 @@ mod tests {
             (&same_name, vec![&first], 3, "own --name", "/t/1"),
             (&same_url, vec![&first], 3, "own --initial-advertise-peer-urls", "/t/1"),
             (&same_url, vec![&first, &third], 2, "own --initial-advertise-peer-urls", "/t/1"),
-            // They have registered at the same moment.
+            // In these cases, the conflicting members registered concurrently.
             (&first, vec![&first, &same_name], 3, "own --name", "/t/2"),
             (&third, vec![&first, &same_name, &third], 3, "own --name", "/t/2"),
         ] {

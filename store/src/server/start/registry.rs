@@ -1,4 +1,5 @@
-//! etcd's v3 discovery: each new member writes its name into the v3 keys of another store, and waits until all are there.
+//! Implements etcd's v3 discovery protocol: each member of a new cluster registers under a v3 key of another
+//! store, and waits until all members have registered.
 //!
 //! ```text
 //! /_etcd/registry/TOKEN/_config/size    3
@@ -16,10 +17,12 @@ use crate::client::v3::{Client, Code, end_of_prefix};
 use crate::config::{Config, Registry};
 use crate::keyspace::v2::path;
 
-/// Registers this member, unless it is a proxy or the cluster is full, and returns the first members once all have come.
+/// Registers this member, unless it is a proxy or the cluster is full. Returns the initial members once all
+/// have registered.
 ///
 /// # Errors
-/// The other store has no size for this token, or refuses this member. One that does not answer is waited for.
+/// Fails if the discovery store has no cluster size for this token, or rejects this member. An unreachable
+/// store is retried.
 pub(super) async fn members(
     config: &Config,
     registry: &Registry,
@@ -56,19 +59,20 @@ pub(super) async fn members(
     }
 }
 
-/// How many members the cluster is to have.
+/// Reads the expected number of members.
 async fn size(store: &Client, key: &str) -> anyhow::Result<usize> {
     let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
     let Some(found) = ask(store, || store.range(request.clone())).await?.kvs.pop() else {
         bail!(
-            "there is no v3 key {key}: write there how many members the cluster is to have, or correct --discovery-token"
+            "there is no v3 key {key}: set it to the expected number of members, or correct --discovery-token"
         );
     };
     let size = String::from_utf8_lossy(&found.value).trim().parse().ok().filter(|size| *size > 0);
     size.with_context(|| format!("the value of {key} is not a number of members"))
 }
 
-/// The members that came first, in this order. As in etcd, a key whose value names no member takes no place.
+/// Returns the first `size` members in order of registration. As in etcd, keys whose value does not describe
+/// a member are ignored.
 fn first(mut keys: Vec<KeyValue>, size: usize) -> Vec<KeyValue> {
     keys.retain(|key| key.value.contains(&b'='));
     keys.sort_by_key(|key| key.create_revision);
@@ -76,7 +80,7 @@ fn first(mut keys: Vec<KeyValue>, size: usize) -> Vec<KeyValue> {
     keys
 }
 
-/// Repeats a call until it is answered, or refused for who this member is.
+/// Retries a call until it succeeds or this member's credentials are rejected.
 async fn ask<T, F>(store: &Client, call: impl Fn() -> F) -> anyhow::Result<T>
 where
     F: Future<Output = Result<T, ClientError>>,

@@ -1,12 +1,13 @@
-//! Starts a member in order, and stops it.
+//! The startup and shutdown sequence of a store member.
 //!
 //! 1. Certificates and addresses are checked before the data of this member is touched.
-//! 2. The data directory is opened, or created; a member that joins a running cluster first asks who belongs to it.
+//! 2. The data directory is opened, or created; a member that joins a running cluster first fetches the member list.
 //! 3. A member without a raft log asks the others whether it may start.
 //! 4. The threads start, and the member publishes its name and client URLs.
 //! 5. Clients are served, and the service manager is notified.
 //!
-//! SIGTERM and SIGINT hand leadership over, stop serving clients, write the image and end the process.
+//! On SIGTERM or SIGINT, the member transfers leadership, stops serving clients, syncs the checkpoint and
+//! exits.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -67,20 +68,22 @@ use crate::storage::raft_log::queued::QueuedLog;
 use crate::tls::{self, ClientTls, RevocationList, ServerTls};
 use crate::wire::command::Command;
 
-/// How the store ended.
+/// The reason why the store shut down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreEnd {
-    /// By a signal: its number.
+    /// The process received the signal with this number.
     Signal(i32),
     /// This member has been removed from its cluster.
     Removed,
 }
 
-/// Runs the store until a signal or an error ends it. Clients are served on the runtime `clients`, everything else on
-/// this one: however busy clients keep the member, it hears the others in time.
+/// Runs the store until a signal or an error stops it.
+///
+/// Clients are served on the runtime `clients`, and everything else runs on the current runtime, so that
+/// client load cannot delay messages from peers.
 ///
 /// # Errors
-/// What makes it impossible to start or to go on, with the flag, file or peer at fault.
+/// Fails if the member cannot start or continue. The error names the responsible flag, file or peer.
 pub fn run(config: Config, clients: runtime::Handle) -> LocalBoxFuture<'static, anyhow::Result<StoreEnd>> {
     // Boxed, so that the server is compiled in this crate and not again in the binary.
     Box::pin(run_until_stopped(config, clients))
@@ -137,7 +140,7 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     shared.disk = Arc::clone(space.lock().status());
     shared.archive = Mutex::new(Some(Arc::clone(&archive)));
     let shared = Arc::new(shared);
-    // Others are answered before this member starts: several new ones wait for each other.
+    // Accept peers before this member starts, because new members wait for each other's responses.
     let spool_dir = config.data_dir.join("member").join("snap-in");
     let spool = Spool::open(&spool_dir, start.index)
         .with_context(|| format!("--data-dir: cannot prepare {}", spool_dir.display()))?
@@ -155,9 +158,10 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
                 .map_err(|refused| if restored.is_set() { refused.restored() } else { refused })?,
             signal = signals.next() => return Ok(StoreEnd::Signal(signal)),
         }
-        // The log that begins now goes with the state.
+        // The log that starts now belongs to the restored state, so the marker is obsolete.
         restored.remove()?;
-        // From here on this member promises; what it promises is in its log, which is no longer empty.
+        // From now on this member may vote and acknowledge entries. The non-empty log records that it has
+        // started.
         let begun = HardState { term: start.term.max(1), ..HardState::default() };
         log.reset(start, Some(&begun))?;
     }
@@ -211,18 +215,20 @@ fn log_notes(config: &Config) {
     warn_of_own_files(config);
 }
 
-/// Makes the certificates that are to be made. They are this process's until the answer is dropped.
+/// Generates the member's own certificates, if it is configured to. The returned locks reserve the files for
+/// this process.
 fn make_certificates(config: &Config) -> anyhow::Result<[Option<Flock<fs::File>>; 2]> {
     let client = [&config.listen_client[..], &config.advertise_client].concat();
     let peer = [&config.listen_peer[..], &config.advertise_peer].concat();
     Ok([tls::make_own(&config.client_tls, &client)?, tls::make_own(&config.peer_tls, &peer)?])
 }
 
-/// Returns when it is clear that this is a member, with all that are to be in a new cluster. A proxy serves clients here instead.
+/// Decides whether this process is a member or a proxy, running discovery if necessary. For a member, it
+/// returns once the initial cluster is known. For a proxy, it serves clients instead.
 async fn until_member(config: &mut Config) -> anyhow::Result<()> {
     if data_dir::has_member(config) {
         if config.proxy.is_on {
-            tracing::warn!("--proxy has no effect: the data directory is that of a member");
+            tracing::warn!("--proxy has no effect: the data directory belongs to a member");
         }
         return Ok(());
     }
@@ -235,7 +241,7 @@ async fn until_member(config: &mut Config) -> anyhow::Result<()> {
     }
     match discovery::complete(config).await? {
         Discovered::Member if !config.proxy.is_on => {
-            // A member that joins goes by `--initial-cluster` alone.
+            // A joining member relies only on `--initial-cluster`.
             return if config.existing { Ok(()) } else { peer_urls::match_own_urls(config).await };
         }
         Discovered::Full if !config.proxy.is_on && !config.proxy.is_fallback => {
@@ -248,7 +254,7 @@ async fn until_member(config: &mut Config) -> anyhow::Result<()> {
     proxy::run(config).await
 }
 
-/// Starts what works through the member as its clients do.
+/// Starts the background tasks, which propose commands as clients do.
 fn start_helpers(config: &Config, handle: &MemberHandle) {
     if let Some(retention) = config.v3.retention {
         tokio::spawn(retention::keep(handle.clone(), retention));
@@ -270,7 +276,7 @@ async fn end_threads(threads: Vec<thread::JoinHandle<()>>, inputs: &SyncSender<I
     }
 }
 
-/// The cluster that this member is to join, if it has nothing of it yet.
+/// Fetches the ID and the members of the existing cluster, if this member is joining one and has no data yet.
 async fn join(config: &Config, tls: Option<ClientTls>) -> anyhow::Result<Option<JoinedCluster>> {
     if !data_dir::is_to_join(config) {
         return Ok(None);
@@ -325,14 +331,16 @@ fn demands_certificates(config: &Config) -> bool {
         && is_closed(&config.listen_peer, peers.trusted_ca.is_some())
 }
 
-/// Lets the successor of a member that was refused begin in its directory, which was empty.
+/// Discards the initial checkpoint of a new member that the cluster rejected, so that a replacement member
+/// can use the directory.
 fn make_room(state: &SledState) {
     if let Err(error) = state.forget() {
         tracing::warn!("a successor of this member needs an empty --data-dir: {error}");
     }
 }
 
-/// Warns of a private key that others can read, who could speak for this member then, and of a certificate that others refuse.
+/// Warns about a world-readable private key, with which any local user could impersonate this member, and
+/// about a certificate that is not currently valid.
 fn warn_of_own_files(config: &Config) {
     for (prefix, tls) in [("", &config.client_tls), ("peer-", &config.peer_tls)] {
         if let Some(key) = &tls.key
@@ -351,19 +359,20 @@ fn warn_of_own_files(config: &Config) {
     }
 }
 
-/// The least time to live of a lease, as in etcd: it must outlive an election.
+/// Returns the minimum lease TTL in seconds. As in etcd, a lease must outlive an election.
 fn least_ttl_s(election: Duration) -> i64 {
     i64::try_from((3 * election / 2).as_millis().div_ceil(1000)).unwrap_or(i64::MAX)
 }
 
-/// Why a thread ended, and which.
+/// Receives the name and the error of each thread that fails.
 type Failures = mpsc::UnboundedReceiver<(&'static str, anyhow::Error)>;
 
-/// Other members for which descriptors are kept free at least: a cluster of one often grows.
+/// The minimum number of peers for which file descriptors are reserved, because a single-member cluster often
+/// grows.
 const EXPECTED_OTHERS: usize = 2;
-/// How long a member with data waits for a majority before clients can read from it.
+/// How long a member with data waits for a quorum before it serves reads without one.
 const READS_WAIT: Duration = Duration::from_secs(5);
-/// Time for the threads to end after the last client.
+/// How long shutdown waits for the threads after it has stopped serving clients.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The opened storage, until it is passed to the threads that own it.
@@ -424,7 +433,7 @@ fn start_threads(
         applying: Applying::new(config.snapshot_count, applied.index).since(driver.log_since_checkpoint()),
         times: shared.metrics.apply_times(),
     };
-    let pair = Arc::new(RaftPair::new(driver, inputs.clone()).context("cannot make a timer")?);
+    let pair = Arc::new(RaftPair::new(driver, inputs.clone()).context("cannot create a timer")?);
     let watcher = (disk.space, Arc::clone(shared), inputs.clone(), config.v3.quota_bytes);
     let imager = ImageWriter::new(disk.state, disk.identity, Arc::clone(shared), job_queue, inputs)
         .with_keyspace(disk.keyspace);
@@ -455,7 +464,7 @@ fn start_threads(
     Ok((threads, failures))
 }
 
-/// Waits for a signal, or until this member is removed, and meanwhile lets `serving` get to where it serves.
+/// Drives `serving` and waits until a signal arrives, this member is removed, or a thread fails.
 async fn until_signal(
     serving: impl Future<Output = anyhow::Result<()>>,
     failures: &mut Failures,
@@ -509,8 +518,11 @@ fn spawn(
         .with_context(|| format!("cannot start the {name} thread"))
 }
 
-/// Publishes this member, as etcd does at every start, and serves clients: each listener by `serve`. That is when it is
-/// published, or after [`READS_WAIT`] if it has data: then a cluster without a majority can still be read.
+/// Publishes this member's attributes, as etcd does at every start, and then passes each client listener to
+/// `serve`.
+///
+/// A member with data starts serving after [`QUORUM_WAIT`] even if publishing has not finished, so that a
+/// cluster without a quorum can still be read.
 async fn serve_when_published(
     config: &Config,
     api: ApiContext,
@@ -527,9 +539,7 @@ async fn serve_when_published(
         () = tokio::time::sleep(READS_WAIT), if has_data => false,
     };
     if !is_published {
-        tracing::warn!(
-            "no majority of the members answers: clients can read what this member has, and cannot write"
-        );
+        tracing::warn!("no quorum is reachable: clients can read this member's local data, but cannot write");
     }
     let api_of = |url: &Url| {
         let is_loopback = url.listen_addrs().is_some_and(|address| address.ip().is_loopback());
@@ -591,13 +601,14 @@ async fn publish(config: &Config, handle: &MemberHandle) {
                     }
                 }
             },
-            // A new member gets the entry as a part of its first snapshot, and no answer with it.
+            // A new member may receive the entry as part of its first snapshot, in which case the proposal
+            // gets no response.
             () = published => return,
         }
     }
 }
 
-/// Gives the leadership away and waits until another member has it, for one election at most.
+/// Transfers leadership, and waits up to one election timeout for another member to become the leader.
 async fn hand_over(shared: &SharedState, inputs: &SyncSender<Input>, election: Duration) {
     let mut leadership = shared.leadership.subscribe();
     if shared.members.borrow().members.len() < 2 || !leadership.borrow().0.leads {

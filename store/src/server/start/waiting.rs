@@ -1,4 +1,5 @@
-//! How a new member waits for the others, and for the store in which they register.
+//! The polling intervals and log messages that v2 and v3 discovery share, while a new member waits for the
+//! other members or for the discovery store.
 
 use std::time::Duration;
 
@@ -7,12 +8,13 @@ use crate::client::ClientError;
 use crate::logging::call_site::should_log;
 use crate::logging::throttle::Admitted;
 
-/// The interval at which the directory is polled.
+/// The interval at which the discovery store is polled.
 pub(super) const PAUSE: Duration = Duration::from_secs(1);
-/// Before it is asked again after a failure.
+/// The delay before a failed request is retried.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Names those that are there: two members with the same name and URLs look like one that has started again.
+/// Logs the members that have registered so far. The list helps to spot two members with the same name and
+/// URLs, which look like one member that has restarted.
 pub(super) fn log_waiting(at: &str, members: &[Registration], size: usize) {
     let registered = members.iter().map(|member| &*member.value).collect::<Vec<_>>().join(",");
     tracing::info!(at, found = members.len(), size, registered, "waiting for the other members");
@@ -21,7 +23,7 @@ pub(super) fn log_waiting(at: &str, members: &[Registration], size: usize) {
 /// Logs a failed request, and waits before the next one.
 pub(super) async fn wait(url: &str, error: &ClientError) {
     if let Some(Admitted { held_back }) = should_log(&error.to_string()) {
-        tracing::warn!(url, %error, held_back, "the directory of members does not answer; trying again");
+        tracing::warn!(url, %error, held_back, "the discovery store does not respond; trying again");
     }
     tokio::time::sleep(PATIENCE).await;
 }

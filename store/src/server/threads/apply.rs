@@ -16,44 +16,45 @@ use crate::shared::inputs::Input;
 use crate::shared::stats::OperationKind;
 use crate::state_machine::{Comparison, Done, revocations};
 
-/// Batches of entries that may wait for the apply thread.
+/// The capacity of the apply thread's queue, in batches of entries.
 pub const TASK_QUEUE: usize = 64;
 
-/// Why applying cannot go on.
+/// A fatal error of the apply thread.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyThreadError {
     /// An entry that this program cannot read.
     #[error(transparent)]
     Entry(#[from] EntryError),
-    /// The image thread has stopped.
+    /// The checkpoint thread has stopped.
     #[error("the applied state is no longer written to disk")]
     Image,
 }
 
-/// Everything the apply thread owns.
+/// The state of the apply thread.
 pub struct Applier {
     pub shared: Arc<SharedState>,
-    /// From the raft thread.
+    /// Receives tasks from the raft thread.
     pub tasks: Receiver<ApplyTask>,
-    /// To the raft thread.
+    /// Sends wake-ups to the raft thread.
     pub inputs: SyncSender<Input>,
-    /// To the image thread.
+    /// Sends jobs to the checkpoint thread.
     pub jobs: SyncSender<Job>,
-    /// Signalled when the last checkpoint is done.
+    /// Signalled when the last requested checkpoint sync has finished.
     pub checkpointed: Option<Receiver<()>>,
-    /// Signalled when the image thread has finished the last early write, which too many unwritten changes have caused.
+    /// Signalled when the checkpoint thread has finished the last early write. Such a write is requested when
+    /// too many changes are unwritten.
     pub written: Option<Receiver<()>>,
-    /// Decides when the image must be written.
+    /// Applies entries, and decides when the checkpoint must be synced.
     pub applying: Applying,
-    /// Metrics for the time that entries take.
+    /// The metrics for apply latency.
     pub times: ApplyTimes,
 }
 
 impl Applier {
-    /// Runs until the raft thread is gone.
+    /// Runs until the raft thread has exited.
     ///
     /// # Errors
-    /// [`ApplyThreadError`]; the member must end.
+    /// [`ApplyThreadError`]; the member must stop.
     pub fn run(mut self) -> Result<(), ApplyThreadError> {
         while let Ok(task) = self.tasks.recv() {
             match task {
@@ -75,7 +76,7 @@ impl Applier {
                 let Some(applied) = self.applying.apply(&mut machine, &entry)? else { continue };
                 if let Ok(done) = &applied.result {
                     members_changed |= matches!(done, Done::Members { .. } | Done::Cluster(_));
-                    // Before any client can read a later state.
+                    // Notify watchers under the lock, before any client can read a later state.
                     publish(&self.shared, done);
                 }
                 if let Some(name) = applied.name {
@@ -96,7 +97,8 @@ impl Applier {
             (self.applying.checkpoint_due(&machine), image_due(&machine), is_compacted)
         };
         if is_compacted {
-            // Written soon, because a defragmentation waits for it. If the queue is full, the image thread is awake anyway.
+            // Write the compaction soon, because a defragmentation waits for it. If the queue is full, the
+            // checkpoint thread is awake anyway.
             let _ = self.jobs.try_send(Job::Write(sync_channel(1).0));
         }
         self.shared.watches.wake();
@@ -133,8 +135,9 @@ impl Applier {
         let _ = self.inputs.try_send(Input::Wake);
     }
 
-    /// Replaces the state by the leader's snapshot at this index. The image thread does it, so that it never writes changes of the
-    /// new state into the image of the old one. Clients are served from the new state while that is written to disk.
+    /// Replaces the state with the leader's snapshot at this index. The checkpoint thread performs the swap,
+    /// so that it never appends changes of the new state to the old checkpoint. Clients are served from the
+    /// new state while it is written to disk.
     fn install(&mut self, index: u64) -> Result<(), ApplyThreadError> {
         let restored = {
             let mut arrived = self.shared.arrived.lock();
@@ -157,8 +160,9 @@ impl Applier {
     }
 }
 
-/// Sends `job` to the image thread if a write is due. If the previous such job is unfinished, this skips the write, or waits for that
-/// job if the write is urgent. Returns whether the job was sent.
+/// If a write is due, sends the optional `job` and then a write job to the checkpoint thread. If the previous
+/// request in `last` is unfinished, an urgent write waits for it and any other write is skipped. Returns
+/// whether the jobs were sent.
 fn write(
     jobs: &SyncSender<Job>,
     last: &mut Option<Receiver<()>>,
@@ -169,7 +173,7 @@ fn write(
         (Due::No, _) => false,
         (_, None) => true,
         (Due::Soon, Some(last)) => last.try_recv() != Err(TryRecvError::Empty),
-        // If the image thread has ended, sending the job below fails.
+        // If the checkpoint thread has exited, sending the job below fails.
         (Due::Now, Some(last)) => {
             let _ = last.recv();
             true
@@ -185,7 +189,8 @@ fn write(
     Ok(is_free)
 }
 
-/// Sends a command's events to the watchers.
+/// Sends an applied command's events to the watchers, updates the metrics and the revocation list, and logs
+/// alarms.
 fn publish(shared: &SharedState, done: &Done) {
     let outcomes = done.outcomes();
     if !outcomes.is_empty() {

@@ -1,8 +1,10 @@
-//! The raft thread: passes inputs to the [`Replica`], which decides, and carries out what it returns.
+//! The event loop of the raft thread. It feeds inputs to the [`Replica`], which makes all decisions, and
+//! performs the resulting I/O.
 //!
-//! Two threads share this role and the writing of the log: see [`raft_pair`](super::raft_pair). The raft thread never waits for the
-//! disk. It writes messages directly to the peers' connections without blocking. What a connection does not take at once goes to a
-//! bounded queue, and is dropped when that is full, which raft allows.
+//! Two threads take turns running this loop and writing the log: see [`raft_pair`](super::raft_pair). The
+//! loop never waits for the disk. It writes messages directly to the peers' connections without blocking.
+//! Messages that a connection cannot accept immediately go to a bounded queue, and are dropped when that is
+//! full, which Raft tolerates.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,10 +34,10 @@ use crate::state_machine::{CommandAnswer, Machine};
 use crate::storage::raft_log::LogStore;
 use crate::wire::command::Command;
 
-/// The most inputs in one round.
+/// The maximum number of inputs in one round of the loop.
 const MAX_BATCH: usize = 1024;
 
-/// Everything the raft thread owns.
+/// The state of the raft thread.
 pub struct Driver<L: LogStore> {
     replica: Replica<L, Arc<ReadGroup>>,
     inputs: Receiver<Input>,
@@ -49,7 +51,7 @@ pub struct Driver<L: LogStore> {
     permits: Vec<OwnedSemaphorePermit>,
     /// The snapshots received in this round. Raft decides whether to install one.
     arrived: Vec<ReceivedState>,
-    /// To the apply thread.
+    /// Sends tasks to the apply thread.
     tasks: SyncSender<ApplyTask>,
 }
 
@@ -59,14 +61,15 @@ struct DriverSurroundings<'a> {
     shared: &'a SharedState,
 }
 
-/// The list of members, and the table of peers that follows it.
+/// The member list, and the peer table that is kept in sync with it.
 struct MemberLinks {
     list: watch::Receiver<MemberView>,
     table: Arc<PeerTable>,
 }
 
 impl DriverSurroundings<'_> {
-    /// The applied state, unless it is being changed: that may take longer than heartbeats can wait.
+    /// Locks the applied state for reading. Fails instead of blocking if it is being modified, because
+    /// waiting could delay heartbeats.
     fn machine(&self) -> Result<RwLockReadGuard<'_, Machine>, StateBusy> {
         self.shared.machine.try_read().ok_or(StateBusy)
     }
@@ -161,7 +164,7 @@ impl<L: LogStore> Driver<L> {
         }
     }
 
-    /// What the log holds that no checkpoint has covered: see [`Replica::log_since_checkpoint`].
+    /// Returns the size of the log since the last checkpoint sync: see [`Replica::log_since_checkpoint`].
     pub fn log_since_checkpoint(&self) -> (u64, u64) {
         self.replica.log_since_checkpoint()
     }
@@ -173,7 +176,7 @@ impl<L: LogStore> Driver<L> {
     /// Sends the messages whose entries have become durable.
     ///
     /// # Errors
-    /// As [`Driver::round`].
+    /// [`CoreError`]; the member must stop.
     pub fn follow_log(&mut self) -> Result<(), CoreError> {
         let (messages, is_due) = self.replica.follow_log(now_ns())?;
         self.is_due = is_due;
@@ -190,10 +193,10 @@ impl<L: LogStore> Driver<L> {
         }
     }
 
-    /// Waits for inputs until a round is due, and runs it. Returns whether there is to be another.
+    /// Waits for inputs until a round is due, and runs it. Returns `false` if the loop should exit.
     ///
     /// # Errors
-    /// [`CoreError`]; the member must end.
+    /// [`CoreError`]; the member must stop.
     pub fn round(&mut self) -> Result<bool, CoreError> {
         let wait = if std::mem::take(&mut self.is_due) {
             Duration::ZERO
@@ -241,7 +244,8 @@ impl<L: LogStore> Driver<L> {
         }
         let Ok(()) = self.send_tasks() else { return Ok(false) };
         self.follow_apply_thread();
-        // The apply thread may have made room before it could see that this thread waits for it.
+        // Try again, because the apply thread may have drained its queue before it saw that this thread is
+        // waiting.
         let Ok(()) = self.send_tasks() else { return Ok(false) };
         Ok(!self.stopping)
     }
@@ -309,11 +313,12 @@ impl<L: LogStore> Driver<L> {
         }
     }
 
+    /// Picks up a snapshot that the apply thread has taken, and its applied index.
     fn follow_apply_thread(&mut self) {
         if let Some(snapshot) = self.shared.snapshot.lock().take() {
             let position = snapshot.applied();
             self.peers.keep_snapshot(snapshot);
-            // The state travels apart from raft's message.
+            // The snapshot's data is streamed separately, so the Raft message carries none.
             self.replica.provide_snapshot(position, Vec::new());
         }
         self.peers.forget_snapshot_except(self.replica.snapshot_index());
@@ -373,7 +378,7 @@ mod tests {
             (around.check(), around.pending_alarm(), around.api()),
             (Ok(None), Ok(None), ClusterApi::Undecided)
         );
-        // On this very thread: it would wait for ever.
+        // Take the write lock on this thread, so that a blocking read would deadlock.
         let mut machine = shared.machine.write();
         assert_eq!((around.check(), around.pending_alarm()), (Err(StateBusy), Err(StateBusy)));
         let op = crate::keyspace::v2::TreeOp::Set {
@@ -388,7 +393,7 @@ mod tests {
         assert_eq!(
             (around.next_expiry(), around.api()),
             (None, ClusterApi::Undecided),
-            "as it was shown last"
+            "the values are those that were last published"
         );
         shared.note(&machine);
         assert_eq!((around.next_expiry(), around.api()), (Some(7), ClusterApi::V2));

@@ -1,10 +1,10 @@
-//! The threads of a member, beside those that serve clients.
+//! The dedicated threads of a member. Clients are served separately, on a tokio runtime.
 //!
 //! | thread | what it does |
 //! |---|---|
-//! | raft, log | [`driver`]: the loop around [`crate::consensus::replica::Replica`], which sends messages and writes the log. The [`raft_pair`] swap these roles |
+//! | raft, log | [`driver`]: the loop around [`crate::consensus::replica::Replica`], which sends messages and writes the log. The two threads of the [`raft_pair`] swap these roles |
 //! | apply | [`apply`]: applies committed entries, and notifies watchers and waiting clients |
-//! | image | [`image`]: writes the applied state to disk |
+//! | checkpoint (named `image`) | [`checkpoint`]: writes the applied state to disk |
 //! | watch | [`watching`]: sends changes to the watches of the v3 API |
 //! | space | [`crate::shared::disk_space`]: measures free disk space, raises the alarm, keeps the reserve file |
 

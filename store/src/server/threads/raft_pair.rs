@@ -1,5 +1,5 @@
 //! The two threads that run raft and write the log. While the disk is fast, one of them does both in turn, so that a write needs no
-//! thread switch. When a write takes longer than [`SLOW_WRITE`], the other thread takes over raft.
+//! context switch. When a write takes longer than [`SLOW_WRITE`], the other thread takes over raft.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::SyncSender;
@@ -15,10 +15,10 @@ use crate::consensus::raft_node::CoreError;
 use crate::shared::inputs::Input;
 use crate::storage::raft_log::queued::QueuedLog;
 
-/// How long raft waits for the disk: longer than good disks take.
+/// How long a log write may block Raft before the other thread takes over. A good disk is faster than this.
 const SLOW_WRITE: Duration = Duration::from_millis(1);
 
-/// Stops the other thread when one ends, also by a panic.
+/// A guard that stops the other thread when this one exits, even by a panic.
 struct StopBoth<'a>(&'a RaftPair);
 
 impl Drop for StopBoth<'_> {
@@ -28,7 +28,7 @@ impl Drop for StopBoth<'_> {
     }
 }
 
-/// What the two threads share. Each runs [`RaftPair::run_thread`].
+/// The state that the two threads share. Each runs [`RaftPair::run_thread`].
 pub(in crate::server) struct RaftPair {
     /// The driver, while neither thread runs it.
     driver: Mutex<Option<Box<Driver<QueuedLog>>>>,
@@ -57,7 +57,7 @@ impl RaftPair {
     /// The body of both threads. Returns when this member stops.
     ///
     /// # Errors
-    /// [`CoreError`]; the member must end.
+    /// [`CoreError`]; the member must stop.
     pub(in crate::server) fn run_thread(&self) -> Result<(), CoreError> {
         let _end = StopBoth(self);
         while !self.is_over.load(Ordering::SeqCst) {
@@ -70,7 +70,7 @@ impl RaftPair {
         Ok(())
     }
 
-    /// Runs raft and writes the log, until a write takes so long that the other thread goes on with raft.
+    /// Runs raft and writes the log, until a write takes so long that the other thread takes over raft.
     fn run(&self, mut driver: Box<Driver<QueuedLog>>) -> Result<(), CoreError> {
         let log = driver.log().writer();
         while driver.round()? {
@@ -79,6 +79,7 @@ impl RaftPair {
             if !writer.fetch_next() {
                 continue;
             }
+            // Park the driver during the write, so that the other thread can take it if the timer fires.
             *self.driver.lock() = Some(driver);
             self.wake_other_in(SLOW_WRITE);
             writer.write_next();
@@ -89,6 +90,8 @@ impl RaftPair {
                 driver.follow_log()?;
                 continue;
             }
+            // The other thread has taken over raft. Drain the write queue, and wake that thread after each
+            // write.
             loop {
                 // If the queue is full, the raft thread is awake anyway.
                 let _ = self.inputs.try_send(Input::Wake);

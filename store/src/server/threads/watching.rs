@@ -1,5 +1,6 @@
-//! The watch thread: finds the v3 watches that a change matches ([`Watches`]), and puts notices into the outbox of each client's
-//! stream. [`watch_inbox`](crate::shared::watch_inbox) has its queues to and from the other threads.
+//! The watch thread: matches changes against the v3 watches ([`Watches`]), and puts notifications into the
+//! outbox of each client's stream. [`watch_inbox`](crate::shared::watch_inbox) holds the queues that connect
+//! it with the other threads.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,15 +17,15 @@ use crate::shared::limits::MAX_V3_WATCH_BYTES;
 use crate::shared::watch_inbox::{InboxItem, StreamOutbox, StreamRequest, WatchInbox};
 use crate::state_machine::Machine;
 
-/// Stands for "no timeout".
+/// The interval of progress notifications when they are disabled, which effectively means never.
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
-/// The most changes that are read from the history at one time. Writes wait meanwhile.
+/// The maximum number of changes in one read from the history. Such a read blocks writes.
 const READ_MOST: usize = 256;
 
 /// Runs the thread until the inbox is stopped.
 ///
 /// # Errors
-/// [`ArchiveError`]; the member must end.
+/// [`ArchiveError`]; the member must stop.
 pub(in crate::server) fn run(inbox: &WatchInbox, machine: &RwLock<Machine>) -> Result<(), ArchiveError> {
     let mut watches = Watches::new(rand::random(), host_memory::within(MAX_V3_WATCH_BYTES));
     let mut streams = 0usize;
@@ -73,6 +74,7 @@ pub(in crate::server) fn run(inbox: &WatchInbox, machine: &RwLock<Machine>) -> R
     }
 }
 
+/// Delivers `changes` to the matching watches, and looks up previous values on demand.
 fn tell(
     watches: &mut Watches<Arc<StreamOutbox>>,
     changes: Vec<V3Change>,

@@ -1,6 +1,6 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-//! The watch thread with a state that changes under it, and clients that read as they like.
+//! Tests the watch thread with concurrent writes, replaced states and slow clients.
 
 use std::future::poll_fn;
 use std::thread;
@@ -31,7 +31,8 @@ impl TestWatchThread {
         TestWatchThread { inbox, machine, thread: Some(thread::spawn(move || run(&to, &of))) }
     }
 
-    /// Writes a key. Watches hear of it, or only that another state has taken the place of the one before.
+    /// Writes a key. If `notify` is false, the watch thread is only informed that the state was replaced, as
+    /// by a snapshot.
     fn put(&self, value: &[u8], is_told: bool) {
         let put = PutRequest { key: "k".into(), value: value.to_vec().into(), ..PutRequest::default() };
         {
@@ -60,7 +61,7 @@ impl Drop for TestWatchThread {
     }
 }
 
-/// The revisions that a client is told of, up to `last`.
+/// Collects the revisions that a stream receives, up to `last`.
 async fn told(stream: &WatchStream, last: i64) -> Vec<i64> {
     let mut told = Vec::new();
     while told.last() != Some(&last) {
@@ -76,7 +77,7 @@ async fn told(stream: &WatchStream, last: i64) -> Vec<i64> {
 async fn who_reads_late_is_told_everything_and_little_waits_for_him() {
     let world = TestWatchThread::start();
     let (late, early) = (world.watch(0), world.watch(1));
-    // Five times as much as may wait for one client.
+    // Write five times as much as may be buffered for one client.
     let (value, last) = (vec![b'v'; 32 << 10], 641);
     for _ in 0..640 {
         world.put(&value, true);
@@ -108,7 +109,7 @@ async fn the_backlog_of_a_canceled_watch_is_dropped() {
         world.put(&vec![b'v'; 32 << 10], true);
     }
     late.cancel(0);
-    // The thread works in order, so it has canceled that watch when it tells of this.
+    // The thread processes its inbox in order, so the watch is canceled by the time this write is delivered.
     world.put(b"v", true);
     told(&other, 66).await;
     let next = async || timeout(PATIENCE, poll_fn(|cx| late.poll_next(cx))).await.unwrap().content;

@@ -1,4 +1,4 @@
-//! The changes since the image was written: records appended to one plain file.
+//! The changes file: an append-only file with the deltas since the last full checkpoint was written.
 //!
 //! ```text
 //! record = length:u32 checksum[16] body[length]    (big-endian; the body is a `Record` in postcard)
@@ -6,10 +6,10 @@
 //!
 //! The body is written first and its length and checksum last, so that no complete body is ever in memory.
 //!
-//! Reading stops at the first incomplete record, because a power loss may leave any part of what was not synced. The
-//! result is always a state that existed, and none older than the last sync, unless the disk has damaged what was
-//! synced. An incomplete record stays in the file until the next one is added: by then it is known that the raft log
-//! has its content.
+//! Reading stops at the first incomplete record, because any subset of the unsynced data may survive a power
+//! loss. The result is always a state that once existed, and it is no older than the last sync unless synced
+//! data is corrupt. An incomplete record stays in the file until the next append, because only then is the
+//! Raft log known to contain its changes.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write};
@@ -27,19 +27,19 @@ use crate::state_machine::Position;
 /// Size of the write buffer.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// The open file of changes, positioned after its last complete record.
+/// The open changes file, positioned after its last complete record.
 pub(super) struct ChangesFile {
     path: PathBuf,
     file: File,
     length: u64,
     /// Whether records can be added: no failed write has left an incomplete record that could not be removed.
     whole: bool,
-    /// The incomplete or damaged data that follows, until the next record replaces it.
+    /// Incomplete or corrupt data after the last complete record. The next append removes it.
     tail: Option<ChangesTail>,
 }
 
 impl ChangesFile {
-    /// Creates the file for a new image.
+    /// Creates the file for a new checkpoint.
     ///
     /// # Errors
     /// [`StateError::File`].
@@ -54,9 +54,9 @@ impl ChangesFile {
     pub(super) fn open(path: &Path) -> Result<ChangesFile, StateError> {
         let failed = fail(path);
         let mut file = match File::options().read(true).write(true).open(path) {
-            // The file is created and synced before its image becomes the current one, so it must exist.
+            // The file is created and synced before its checkpoint becomes the current one, so it must exist.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(missing(path, "it is always created together with its image"));
+                return Err(missing(path, "it is always created together with its checkpoint"));
             }
             opened => opened.map_err(&failed)?,
         };
@@ -69,7 +69,7 @@ impl ChangesFile {
         Ok(ChangesFile { path: path.to_owned(), file, length: length as u64, whole: true, tail })
     }
 
-    /// The path, and the incomplete or damaged data at its end, if there is any.
+    /// Returns the file's path and its unreadable tail, if it has one.
     pub(super) fn tail(&self) -> Option<(&Path, ChangesTail)> {
         self.tail.map(|tail| (&*self.path, tail))
     }
@@ -85,7 +85,7 @@ impl ChangesFile {
         Ok(())
     }
 
-    /// All records.
+    /// Reads all complete records.
     ///
     /// # Errors
     /// [`StateError::File`].
@@ -162,7 +162,7 @@ struct RecordWriter<'a> {
     /// The largest allowed length.
     budget: u64,
     hasher: Hasher,
-    /// The error of the file, because postcard does not pass it on.
+    /// The underlying I/O error, saved here because postcard discards it.
     failed: Option<io::Error>,
 }
 
@@ -191,11 +191,11 @@ fn no_room() -> io::Error {
     let kept = KEEP_FREE >> 20;
     io::Error::new(
         io::ErrorKind::StorageFull,
-        format!("no space left but the {kept} MiB that are reserved for the raft log"),
+        format!("no space left except the {kept} MiB that are reserved for the raft log"),
     )
 }
 
-/// The complete records, and where the last of them ends.
+/// Decodes the complete records in `bytes`. Also returns the offset at which the last one ends.
 fn read(bytes: &[u8]) -> (Vec<ChangeRecord>, usize) {
     let mut records = Vec::new();
     let mut rest = bytes;

@@ -1,4 +1,5 @@
-//! The changes between two positions.
+//! A delta: the changes to the state machine between two log positions. Deltas update the on-disk checkpoint
+//! incrementally.
 
 use std::sync::Arc;
 
@@ -23,8 +24,8 @@ impl Delta {
         Delta { paths: machine.tree.take_dirty(), whole: machine.freeze(), since }
     }
 
-    /// Adds the paths of an earlier delta that could not be written. `since` must have been the index before
-    /// that one.
+    /// Adds the paths of an earlier delta that could not be written. This delta must have been taken with the
+    /// same `since` as the earlier one.
     #[must_use]
     pub fn with(mut self, earlier: Vec<Arc<str>>) -> Delta {
         if !earlier.is_empty() {

@@ -1,11 +1,11 @@
-//! Errors of the image, with its directory, and sled's panics as errors.
+//! Builds errors that name the checkpoint's directory, and converts sled's panics into errors.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 use super::{StateError, VERSION};
 
-/// Creates errors that name the directory of the image.
+/// Creates errors that name the directory of the checkpoint.
 #[derive(Debug, Clone)]
 pub(super) struct Faults {
     dir: PathBuf,
@@ -33,15 +33,15 @@ impl Faults {
     }
 
     /// Runs `work` and turns a panic into an error: sled 0.34 panics on files that it does not expect, which
-    /// must not end the thread.
+    /// must not terminate the thread.
     ///
     /// # Errors
-    /// Those of `work`, or the panic's message.
+    /// Returns the error of `work`, or an error with the panic's message.
     pub(super) fn guard<T>(&self, work: impl FnOnce() -> Result<T, StateError>) -> Result<T, StateError> {
         catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no reason given");
-            Err(self.damaged(format!("sled cannot go on with its files: {text}")))
+            Err(self.damaged(format!("sled failed while accessing its files: {text}")))
         })
     }
 }

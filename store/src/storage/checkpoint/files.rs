@@ -1,14 +1,14 @@
-//! The files of the image. This module syncs sled's files, which sled 0.34 does not do itself (docs/adr/0002), and
-//! knows which of several databases is the current image.
+//! Manages the checkpoint's files. This module syncs sled's files, which sled 0.34 does not do itself
+//! (docs/adr/0002), and tracks which of several databases is the current checkpoint.
 //!
 //! ```text
-//! member/state/current     the number of the image and a checksum; replaced by rename
-//! member/state/image-7/    sled's files, not written to any more
-//! member/state/changes-7   the changes since
+//! member/state/current     the number of the current checkpoint and a checksum; replaced by rename
+//! member/state/image-7/    checkpoint 7: a sled database that is no longer written to
+//! member/state/changes-7   the deltas since checkpoint 7 was written
 //! ```
 //!
-//! A new image is written beside the old one; `current` then changes in one step. Files that `current` does not name
-//! are removed at the latest by the next successful start.
+//! A new checkpoint is written next to the old one, and then `current` is switched atomically. Files that
+//! `current` does not refer to are removed at the latest by the next successful start.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -19,10 +19,11 @@ use super::seal::{seal, unseal};
 use crate::storage::damage::ADVICE;
 use crate::storage::raft_log::disk::{Disk as _, OsDisk};
 
-/// The ending of an unfinished snapshot of sled's index.
+/// The file name suffix of an unfinished snapshot of sled's index.
 const UNFINISHED: &str = ".generating";
 const CURRENT: &str = "current";
 const CURRENT_NEW: &str = "current.new";
+/// The temporary file with which `check_space` tests whether space can be allocated.
 const ROOM: &str = "room";
 const IMAGE: &str = "image-";
 const CHANGES: &str = "changes-";
@@ -36,7 +37,7 @@ pub(super) struct Files {
 
 impl Files {
     /// Prepares `dir` before sled opens it. Removes an unfinished snapshot of the index that a crash has
-    /// left: sled would take it for the newest one and report it as corrupt at every start. Syncs what a
+    /// left: sled would mistake it for the newest one and report it as corrupt at every start. Syncs what a
     /// killed process wrote, because sled builds on it.
     ///
     /// # Errors
@@ -64,12 +65,12 @@ impl Files {
     }
 }
 
-/// The directory of image `number`.
+/// Returns the directory of checkpoint `number`.
 pub(super) fn image_dir(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{IMAGE}{number}"))
 }
 
-/// Bytes of all files in the directory of a database.
+/// Returns the total size in bytes of all files in a database's directory.
 ///
 /// # Errors
 /// [`StateError::File`].
@@ -86,16 +87,18 @@ pub(super) fn size(dir: &Path) -> Result<u64, StateError> {
     Ok(bytes)
 }
 
-/// The file with the changes since image `number` was written.
+/// Returns the path of the changes file of checkpoint `number`.
 pub(super) fn changes_file(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{CHANGES}{number}"))
 }
 
-/// The number of the current image; `None` if no image was ever finished. Syncs the name first, because a
-/// killed process may not have done so, and the raft log may be started anew on the strength of it.
+/// Returns the number of the current checkpoint, or `None` if no checkpoint was ever completed.
+///
+/// Syncs the directory first: a killed process may not have synced its rename of `current`, and the caller
+/// may reset the Raft log based on the result.
 ///
 /// # Errors
-/// [`StateError`] if the file is unreadable or damaged, or is missing although an image has been in use.
+/// [`StateError`] if the file is unreadable or damaged, or is missing although a checkpoint has been in use.
 pub(super) fn current(dir: &Path) -> Result<Option<u64>, StateError> {
     sync_file(dir)?;
     let path = dir.join(CURRENT);
@@ -107,18 +110,18 @@ pub(super) fn current(dir: &Path) -> Result<Option<u64>, StateError> {
     let number = unseal(&sealed).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
     number.map(Some).ok_or_else(|| StateError::Damaged {
         dir: path.display().to_string(),
-        what: format!("it does not name an image: the disk has changed it. {ADVICE}"),
+        what: format!("it is corrupt and does not name a checkpoint. {ADVICE}"),
     })
 }
 
-/// Leaves the directory without a current image.
+/// Removes the file `current`, so that the directory has no current checkpoint.
 pub(super) fn unset_current(dir: &Path) -> Result<(), StateError> {
     let path = dir.join(CURRENT);
     fs::remove_file(&path).map_err(fail(&path))?;
     sync_file(dir)
 }
 
-/// Checks that `dir` has no image that was ever the current one: those have changes.
+/// Checks that no checkpoint in `dir` was ever current. A non-empty changes file proves that one was.
 fn check_unused(dir: &Path) -> Result<(), StateError> {
     for (number, path) in images(dir)? {
         if path == changes_file(dir, number) && path.metadata().map_err(fail(&path))?.len() > 0 {
@@ -128,20 +131,17 @@ fn check_unused(dir: &Path) -> Result<(), StateError> {
     Ok(())
 }
 
-/// The error for a missing file `current`. `why` says how it is known that the file existed.
+/// Returns the error for a missing `current` file. `why` gives the evidence that the file existed.
 pub(super) fn unnamed(dir: &Path, why: &str) -> StateError {
     let found = images(dir).unwrap_or_default().into_iter();
     let mut found: Vec<u64> = found.filter(|(_, path)| path.is_dir()).map(|(number, _)| number).collect();
     found.sort_unstable();
     let found: Vec<String> = found.into_iter().map(|number| format!("{IMAGE}{number}")).collect();
-    let found = if found.is_empty() { "no image".to_owned() } else { found.join(", ") };
-    missing(
-        &dir.join(CURRENT),
-        &format!("this member has run before: {why}. In the directory there is {found}"),
-    )
+    let found = if found.is_empty() { "no checkpoint".to_owned() } else { found.join(", ") };
+    missing(&dir.join(CURRENT), &format!("this member has run before: {why}. The directory contains {found}"))
 }
 
-/// The error for a missing file. `why` says how it is known that the file existed.
+/// Returns the error for a missing file. `why` gives the evidence that the file existed.
 pub(super) fn missing(path: &Path, why: &str) -> StateError {
     StateError::Damaged {
         dir: path.display().to_string(),
@@ -149,7 +149,7 @@ pub(super) fn missing(path: &Path, why: &str) -> StateError {
     }
 }
 
-/// Makes image `number` the current one, durably and atomically. The image itself must already be durable.
+/// Makes checkpoint `number` the current one, durably and atomically. The checkpoint itself must already be durable.
 ///
 /// # Errors
 /// [`NotSet`].
@@ -160,18 +160,18 @@ pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), NotSet> {
     sync_file(dir).map_err(NotSet::Unknown)
 }
 
-/// Why an image may not have become the current one.
+/// A failure to make a checkpoint the current one.
 #[derive(Debug)]
 pub(super) enum NotSet {
-    /// Nothing has changed: the previous image is still the current one.
+    /// Nothing has changed: the previous checkpoint is still the current one.
     Untried(StateError),
-    /// Either image may be the current one after a crash.
+    /// Either checkpoint may be the current one after a crash.
     Unknown(StateError),
 }
 
 fn write_name(dir: &Path, number: u64) -> Result<(), StateError> {
     let new = dir.join(CURRENT_NEW);
-    // The directory entry of the image must be on disk before a file that names it.
+    // The directory entry of the checkpoint must be on disk before a file that names it.
     sync_file(dir)?;
     let written = File::create(&new).and_then(|mut file| {
         file.write_all(&seal(&number.to_be_bytes()))?;
@@ -180,7 +180,7 @@ fn write_name(dir: &Path, number: u64) -> Result<(), StateError> {
     written.map_err(fail(&new))
 }
 
-/// A number for a new image, higher than that of any image in `dir`.
+/// Returns a number for a new checkpoint that is higher than all numbers in `dir`.
 ///
 /// # Errors
 /// [`StateError::File`].
@@ -188,8 +188,8 @@ pub(super) fn free_number(dir: &Path) -> Result<u64, StateError> {
     Ok(images(dir)?.into_iter().map(|(number, _)| number).max().unwrap_or(0) + 1)
 }
 
-/// Removes all images but `current`, also one of an earlier version. Files that cannot be removed are left
-/// for the next start.
+/// Removes all checkpoints except `current`, including one in an earlier version's layout. Files that cannot
+/// be removed are left for the next start.
 pub(super) fn remove_others(dir: &Path, current: u64) {
     let others = images(dir).unwrap_or_default().into_iter().filter(|(number, _)| *number != current);
     let mut paths: Vec<PathBuf> = others.map(|(_, path)| path).collect();
@@ -202,8 +202,8 @@ pub(super) fn remove_others(dir: &Path, current: u64) {
     }
 }
 
-/// Checks that `bytes` bytes can be written, by reserving and freeing them: a quota is not visible in another
-/// way.
+/// Checks that `bytes` bytes can be written, by allocating and then freeing them. This is the only way to
+/// detect a quota.
 ///
 /// # Errors
 /// [`StateError::File`].
@@ -226,7 +226,7 @@ pub(super) fn remove_reserved(dir: &Path) {
     remove(&reserved_file(dir));
 }
 
-/// Removes all files of image `number`, as far as possible.
+/// Removes all files of checkpoint `number`, as far as possible.
 pub(super) fn remove_image(dir: &Path, number: u64) {
     remove(&image_dir(dir, number));
     remove(&changes_file(dir, number));
@@ -237,7 +237,7 @@ fn remove(path: &Path) {
     if path.exists()
         && let Err(error) = try_remove(path)
     {
-        tracing::warn!(path = %path.display(), %error, "cannot remove an old image of the applied state");
+        tracing::warn!(path = %path.display(), %error, "cannot remove an old checkpoint of the applied state");
     }
 }
 
@@ -257,6 +257,7 @@ fn try_remove(path: &Path) -> std::io::Result<()> {
     }
 }
 
+/// Lists the checkpoint directories and changes files in `dir`, each with its number.
 fn images(dir: &Path) -> Result<Vec<(u64, PathBuf)>, StateError> {
     let numbered = |path: PathBuf| {
         let name = name_of(&path);

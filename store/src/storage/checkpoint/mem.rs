@@ -1,4 +1,5 @@
-//! An image in memory that knows what is durable, for tests of crashes.
+//! An in-memory `StateStore` for crash tests. It tracks which writes were synced, so it can simulate the loss
+//! of the others.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -13,7 +14,7 @@ use crate::state_machine::membership::Membership;
 use crate::state_machine::{Alarms, Machine, Position};
 use crate::storage::snapshot::Snapshot;
 
-/// An image in memory. [`MemState::crash`] drops all writes since the last sync.
+/// An in-memory checkpoint. [`MemState::crash`] drops all writes since the last sync.
 #[derive(Debug, Clone, Default)]
 pub struct MemState {
     now: Option<StoredContent>,
@@ -34,7 +35,7 @@ struct StoredContent {
 }
 
 impl MemState {
-    /// Loses what was written since the last sync.
+    /// Simulates a crash by discarding all writes since the last sync.
     pub fn crash(&mut self) {
         self.now = self.synced.clone();
     }
@@ -84,7 +85,7 @@ impl StateStore for MemState {
         let Some(content) = &mut self.now else {
             return Err(StateError::Damaged {
                 dir: "memory".to_owned(),
-                what: "nothing to change yet".to_owned(),
+                what: "there is no checkpoint to apply the delta to".to_owned(),
             });
         };
         let whole = delta.whole();

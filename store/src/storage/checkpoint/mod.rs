@@ -1,8 +1,8 @@
-//! The applied state on disk: an image of the state machine, together with the position of the last applied
-//! entry.
+//! The checkpoint: an on-disk copy of the state machine, with the position of the last applied entry.
 //!
-//! The image may lag behind the log, which is the source of truth: a start applies the entries after the image's position again. The
-//! image is made durable before the log is compacted.
+//! A checkpoint consists of a full copy of the state and the deltas that were appended since. It may lag
+//! behind the Raft log, which is the source of truth: at startup, a member replays the entries after the
+//! checkpoint's position. The checkpoint is synced before the log is compacted.
 
 mod changes;
 mod delta;
@@ -22,18 +22,19 @@ use crate::state_machine::Machine;
 use crate::storage::raft_log::disk;
 use crate::storage::snapshot::Snapshot;
 
-/// The version of the image that all releases write. No release wrote versions 1 and 2.
+/// The version of the checkpoint that all releases write. No release wrote versions 1 and 2.
 const VERSION: u8 = 3;
-/// The database key of everything beside nodes and events, in all versions.
+/// The database key of the metadata, which is everything except nodes and events. It is the same in all
+/// versions.
 const KEY_META: &[u8] = b"m";
 
-/// Why the image could not be read or written.
+/// Why the checkpoint could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
     /// sled returned an error.
     #[error("applied state in {dir}: {source}")]
     Engine {
-        /// The directory of the image.
+        /// The directory of the checkpoint.
         dir: String,
         #[source]
         source: ::sled::Error,
@@ -52,28 +53,25 @@ pub enum StateError {
         needed_mib = needed.div_ceil(1 << 20)
     )]
     NoRoom {
-        /// The directory of the image.
+        /// The directory of the checkpoint.
         dir: String,
         free: u64,
         /// Bytes that must be free for the write.
         needed: u64,
     },
-    /// The stored data does not make a valid state.
+    /// The stored data does not form a valid state.
     #[error("applied state in {dir}: {what}")]
     Damaged {
-        /// The directory of the image.
+        /// The directory of the checkpoint.
         dir: String,
         what: String,
     },
-    /// The state read from disk has another digest than the one written.
+    /// The state read from disk does not match the digest that was stored with it.
     #[error(
-        "applied state in {dir}: its digest is {found} where {wanted} was written: the disk has changed or lost part of it. \
-         Leave this member stopped, keep the directory, and run `cli member replace NAME --peer-url URL`: the others go on \
-         without it as long as they are a majority. \
-         See `cli help consistency`"
+        "applied state in {dir}: its digest is {found}, but {wanted} was written: the data on disk is corrupt or incomplete. Leave this member stopped, keep the directory, and run `cli member replace NAME --peer-url URL`: the other members keep working as long as they have a quorum. See `cli help consistency`"
     )]
     Digest {
-        /// The directory of the image.
+        /// The directory of the checkpoint.
         dir: String,
         /// The digest of the state that was read.
         found: Digest,
@@ -94,25 +92,25 @@ impl StateError {
     }
 }
 
-/// The owner of a data directory, fixed at the first start.
+/// The cluster and the member that a data directory belongs to. Both are fixed at the first start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct MemberIdentity {
     pub cluster_id: u64,
     pub member_id: u64,
 }
 
-/// The image of one member's applied state.
+/// The checkpoint of one member's applied state.
 pub trait StateStore {
-    /// Reads the owner of the image and the state in it; `None` if no image was ever written.
+    /// Reads the owner of the checkpoint and the state in it; `None` if no checkpoint was ever written.
     ///
     /// # Errors
     /// [`StateError`] if it cannot be read.
     fn load(&self) -> Result<Option<(MemberIdentity, Machine)>, StateError>;
 
-    /// Replaces the image by `state`, durably and atomically.
+    /// Replaces the checkpoint by `state`, durably and atomically.
     ///
     /// # Errors
-    /// [`StateError`]; what was there before is untouched.
+    /// [`StateError`]; the previous checkpoint is unchanged.
     fn replace(&mut self, identity: MemberIdentity, state: &Snapshot) -> Result<(), StateError>;
 
     /// Writes a delta atomically. It is durable only after [`StateStore::sync`].
@@ -122,13 +120,13 @@ pub trait StateStore {
     /// same changes can be written together with later ones.
     fn write(&mut self, delta: &Delta) -> Result<(), StateError>;
 
-    /// Whether deltas can be written. If not, the image must be replaced first.
+    /// Whether deltas can be written. If not, the checkpoint must be replaced first.
     fn takes_changes(&self) -> bool;
 
-    /// The size of the image on disk, and the free space there.
+    /// The size of the checkpoint on disk, and the free space there.
     fn usage(&self) -> ImageSpace;
 
-    /// Whether the image should be replaced by the current state, because the deltas have grown large or disk
+    /// Whether the checkpoint should be replaced by the current state, because the deltas have grown large or disk
     /// space is short.
     fn has_grown(&self) -> bool {
         self.usage().is_image_due()

@@ -1,4 +1,5 @@
-//! The image after a power loss: any part of what was written since the last sync may be on disk.
+//! Tests that the checkpoint survives a power loss, after which any subset of the unsynced writes may be on
+//! disk.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -9,7 +10,7 @@ use super::*;
 use crate::keyspace::v2::TreeOp;
 use crate::state_machine::membership::Member;
 
-/// The number of writes of the image, with a sync after every fourth.
+/// The number of deltas that are written. Every fourth one is followed by a sync.
 const WRITES: u64 = 12;
 /// The number of operations between two writes.
 const OPERATIONS: u64 = 1500;
@@ -22,14 +23,14 @@ const IDENTITY: MemberIdentity = MemberIdentity { cluster_id: 1, member_id: 2 };
 /// The contents of the files below a directory, by their relative paths.
 type FileContents = BTreeMap<PathBuf, Vec<u8>>;
 
-/// What the power loss leaves of writes that were not synced.
+/// Selects which unsynced writes survive a simulated power loss.
 #[derive(Debug, Clone, Copy)]
 enum PowerLoss {
-    /// Changes within the old length of a file are there. Anything beyond it is lost, and so are new files.
+    /// Changes within a file's old length survive. Appended data and new files are lost.
     Growth,
     /// Some blocks are written and some are not. Some new files exist, and some removed files exist again.
     Blocks,
-    /// The same for the last few blocks; all earlier ones are written.
+    /// Each of the last few blocks of a file may be lost. All earlier blocks survive.
     Tail,
 }
 
@@ -52,7 +53,7 @@ fn content(dir: &Path) -> FileContents {
     content
 }
 
-/// A random source of yes and no.
+/// A xorshift generator of random booleans.
 struct Coin(u64);
 
 impl Coin {
@@ -64,7 +65,8 @@ impl Coin {
     }
 }
 
-/// A possible content of the disk after a power loss: `now` was written, `durable` was synced.
+/// Returns one possible disk state after a power loss, given the files as synced (`durable`) and as written
+/// (`now`).
 fn lose(durable: &FileContents, now: &FileContents, loss: PowerLoss, coin: &mut Coin) -> FileContents {
     let mut left = FileContents::new();
     for (path, old) in durable.iter().filter(|(path, _)| !now.contains_key(*path)) {
@@ -100,7 +102,7 @@ fn lose(durable: &FileContents, now: &FileContents, loss: PowerLoss, coin: &mut 
     left
 }
 
-/// Opens and loads the image in `content`.
+/// Opens and loads the checkpoint in `content`.
 fn start(content: &FileContents) -> Result<Vec<u8>, super::StateError> {
     let dir = tempfile::tempdir().unwrap();
     for (path, bytes) in content {
@@ -109,7 +111,7 @@ fn start(content: &FileContents) -> Result<Vec<u8>, super::StateError> {
         std::fs::write(path, bytes).unwrap();
     }
     let found = SledState::open(dir.path()).and_then(|state| state.load());
-    found.map(|found| found.expect("an image").1.snapshot())
+    found.map(|found| found.expect("a checkpoint").1.snapshot())
 }
 
 fn fresh() -> Machine {
@@ -117,7 +119,7 @@ fn fresh() -> Machine {
     Machine::bootstrap(Membership::bootstrap(vec![member]))
 }
 
-/// Mostly small values, and some that take several chunks.
+/// Applies operation number `n`, which sets a key. Most values are small, and a few are large.
 fn apply(machine: &mut Machine, n: u64) {
     let mixed = n.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32;
     let path = format!("/1/d{}/k{}", mixed % 7, mixed % KEYS);
@@ -127,8 +129,8 @@ fn apply(machine: &mut Machine, n: u64) {
     machine.applied.index = n;
 }
 
-/// Whichever unsynced changes are lost, the next start finds a state that existed and is not older than the
-/// last sync, also when it goes on and loses power again.
+/// Whichever unsynced changes are lost, the next start finds a state that once existed and is no older than
+/// the last sync. This holds across repeated writes and power losses.
 #[test]
 fn a_power_loss_leaves_a_state_since_the_last_sync() {
     let dir = tempfile::tempdir().unwrap();
@@ -152,7 +154,9 @@ fn a_power_loss_leaves_a_state_since_the_last_sync() {
         {
             let found = start(&lose(&durable, &now, loss, &mut coin)).unwrap();
             let which = since_sync.iter().position(|state| *state == found);
-            seen.insert(which.unwrap_or_else(|| panic!("write {write}, {loss:?}: a state that never was")));
+            seen.insert(
+                which.unwrap_or_else(|| panic!("write {write}, {loss:?}: loaded a state that never existed")),
+            );
         }
         if write % 4 == 3 {
             state.sync().unwrap();
@@ -161,10 +165,10 @@ fn a_power_loss_leaves_a_state_since_the_last_sync() {
             assert!(start(&durable).unwrap() == live.snapshot());
         }
     }
-    assert!(seen.len() > 2, "nothing was lost, or all: {seen:?}");
+    assert!(seen.len() > 2, "too few distinct outcomes: {seen:?}");
 }
 
-/// While a new image replaces the old one, a power loss leaves the old one until `current` names the new one,
+/// While a new checkpoint replaces the old one, a power loss leaves the old one until `current` names the new one,
 /// which is complete by then.
 #[test]
 fn a_power_loss_leaves_the_old_image_or_the_new() {
@@ -177,13 +181,13 @@ fn a_power_loss_leaves_the_old_image_or_the_new() {
     (10..3000).for_each(|n| apply(&mut live, n));
     let after = live.snapshot();
     let mut coin = Coin(77);
-    // The new image is written, and `current` does not name it yet.
+    // The new checkpoint is written, and `current` does not name it yet.
     let image = Image::make(dir.path(), 2, IDENTITY, &live.freeze()).unwrap();
     for loss in [PowerLoss::Growth, PowerLoss::Blocks, PowerLoss::Blocks, PowerLoss::Blocks] {
         let found = start(&lose(&durable, &content(dir.path()), loss, &mut coin));
         assert!(found.is_ok_and(|found| found == before), "{loss:?}");
     }
-    // `current` names the new image, which was synced before. The new content of `current` may or may not be
+    // `current` names the new checkpoint, which was synced before. The new content of `current` may or may not be
     // on disk.
     let filled = content(dir.path());
     files::set_current(dir.path(), 2).unwrap();

@@ -1,4 +1,4 @@
-//! The stored form of the changes.
+//! The on-disk encoding of a delta: one record in the checkpoint's changes file.
 
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -11,7 +11,7 @@ use crate::state_machine::{Alarms, Position};
 
 /// Size of a record's length field.
 const LENGTH_BYTES: usize = 4;
-/// Size of a record's head: length and checksum.
+/// Size of a record's header: length and checksum.
 pub(super) const HEAD_BYTES: usize = LENGTH_BYTES + CHECKSUM_BYTES;
 
 /// Decodes the record at the beginning of `bytes`. Returns it with the bytes after it; `None` if it is

@@ -1,4 +1,5 @@
-//! Disk space for the image: how much it takes, how much it leaves to the log, and when a new image is due.
+//! The disk space policy of the checkpoint. It estimates a checkpoint's size, reserves space for the Raft
+//! log, and decides when the checkpoint should be rewritten in full.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -8,62 +9,64 @@ use nix::sys::statvfs::statvfs;
 use super::StateError;
 use crate::storage::snapshot::Snapshot;
 
-/// Disk space in bytes that the image never uses, reserved for the raft log, which cannot go on without.
+/// The disk space in bytes that the checkpoint never uses. It is reserved for the Raft log, without which the
+/// member cannot make progress.
 pub const KEEP_FREE: u64 = 16 << 20;
 /// With less free disk space than this, in bytes, a member raises the alarm `NOSPACE`.
 pub const LOW_SPACE: u64 = 32 << 20;
 
-/// The size of a new image in percent of a snapshot of the same state. With values of 1 kB to 1 MB it takes
-/// 107 to 255 percent, and [`NODE_BYTES`] more for each node.
+/// The estimated size of a new checkpoint, as a percentage of a snapshot of the same state. With values of 1
+/// kB to 1 MB the actual size is 107 to 255 percent, plus [`NODE_BYTES`] for each node.
 pub const PERCENT: u64 = 275;
-/// Bytes that sled uses for each node in addition.
+/// sled's overhead for each node, in bytes.
 const NODE_BYTES: u64 = 200;
 /// The size of an empty database, in bytes.
 const EMPTY_BYTES: u64 = 1 << 20;
 
-/// A new image is written when the changes exceed this many bytes and the size of the image. So on average,
-/// each change is written no more than about twice.
+/// The checkpoint is rewritten when the changes file exceeds both this size and the size of the database. On
+/// average, each change is therefore written at most about twice.
 const MIN_GROWN_BYTES: u64 = 32 << 20;
-/// The same limit when disk space is short: this many bytes and a quarter of the image.
+/// When disk space is tight, the checkpoint is rewritten once the changes file exceeds both this size and a
+/// quarter of the database.
 const MIN_TIGHT_BYTES: u64 = 8 << 20;
-/// Disk space is short when less is free than another image needs and this many bytes: later there might not
-/// be enough for an image.
+/// Disk space is tight when the free space is less than another checkpoint needs plus this margin. A later
+/// rewrite might then no longer fit.
 const TIGHT_MARGIN: u64 = 96 << 20;
 
-/// The size of the image, and the free disk space, in bytes.
+/// The size of the checkpoint, and the free disk space, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ImageSpace {
-    /// The image without the changes.
+    /// The size of the checkpoint's database, without the changes file.
     pub image: u64,
-    /// The changes since the image was written.
+    /// The size of the changes file.
     pub changes: u64,
     /// Free disk space; `u64::MAX` if unknown.
     pub free: u64,
 }
 
 impl ImageSpace {
-    /// Whether a new image should replace the old one and its changes: they have grown large, or will soon
-    /// leave too little space for another. Pure.
+    /// Returns whether the checkpoint should be rewritten, because the changes file has grown large or will
+    /// soon leave too little space for a rewrite.
     pub fn is_image_due(self) -> bool {
         let tight = self.is_tight() && self.changes > MIN_TIGHT_BYTES.max(self.image / 4);
         tight || self.changes > MIN_GROWN_BYTES.max(self.image)
     }
 
-    /// Whether there will soon be too little space for another image. Pure.
+    /// Returns whether there will soon be too little space for another checkpoint.
     pub fn is_tight(self) -> bool {
-        // A new image is at most as large as the old one with its changes.
+        // A new checkpoint is at most as large as the old one with its changes.
         self.free < self.image.saturating_add(self.changes).saturating_add(TIGHT_MARGIN)
     }
 }
 
-/// An upper bound for the size of a new image, from the size of a state's snapshot and its number of nodes.
+/// An upper bound for the size of a new checkpoint, from the size of a state's snapshot and its number of nodes.
 pub fn image_bytes(snapshot_bytes: u64, nodes: u64) -> u64 {
     (snapshot_bytes / 100 * PERCENT)
         .saturating_add(nodes.saturating_mul(NODE_BYTES))
         .saturating_add(EMPTY_BYTES)
 }
 
-/// The largest size of a new image of `state` in bytes. Encodes the whole state to measure it.
+/// The largest size of a new checkpoint of `state` in bytes. Encodes the whole state to measure it.
 pub fn image_bytes_of(state: &Snapshot) -> u64 {
     let mut count = ByteCounter(0);
     state.write_to(&mut count).expect("counting does not fail");
@@ -119,7 +122,8 @@ mod tests {
         assert!(!is_due(160, 160, 9000) && is_due(160, 161, 9000));
     }
 
-    /// On a disk of 480 MiB an image of 160 MiB is due before its changes and the log leave no room for another.
+    /// On a 480 MiB disk, a 160 MiB checkpoint is rewritten before its changes and the log use up the space
+    /// for the rewrite.
     #[test]
     fn an_image_is_due_earlier_where_there_would_be_no_room_for_it_later() {
         assert!(!is_due(160, 40, 240), "not for a few changes");

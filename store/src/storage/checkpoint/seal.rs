@@ -1,4 +1,4 @@
-//! Checksums of stored data.
+//! Adds and verifies the checksums that detect corruption in the checkpoint's files.
 
 use crate::keyspace::v2::hash::Hasher;
 
@@ -10,7 +10,7 @@ fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     hasher.finish().bytes()
 }
 
-/// Puts a checksum before `bytes`.
+/// Returns `bytes` prefixed with their checksum.
 pub(super) fn seal(bytes: &[u8]) -> Vec<u8> {
     [&checksum(bytes), bytes].concat()
 }

@@ -1,12 +1,14 @@
-//! The image on disk: a sled 0.34 database that is written once, and a plain file of the changes since.
+//! The on-disk checkpoint: a sled 0.34 database that is written once, plus an append-only file with the later
+//! changes.
 //!
-//! sled is not used for changes: after a power loss in the middle of one its recovery loses what it had synced before
-//! (docs/adr/0002). So a database is filled, synced as a whole, closed, and made the current one by a rename. After
-//! that it does not change, and only a start opens it again. Changes are appended to a file ([`super::changes`]). When
-//! that has grown ([`StateStore::has_grown`]), a new database replaces both.
+//! The database is never updated, because sled's recovery loses already synced data after a power loss during
+//! an update (docs/adr/0002). Instead, a database is filled, synced, closed, and made current by a rename. It
+//! is opened again only at startup. Deltas are appended to the changes file ([`super::changes`]). When that
+//! file has grown large ([`StateStore::needs_rewrite`]), a new database replaces both.
 //!
-//! Keys of the database: `n` + path for a node, `e` + index (8 bytes, big-endian) for an event, `m` for the rest.
-//! Values are postcard. The state's digest is kept with the image and with every change, and compared at reading.
+//! The database keys are `n` + path for a node, `e` + index (8 bytes, big-endian) for an event, and `m` for
+//! the metadata. Values are encoded with postcard. The state's digest is stored in the database and in every
+//! delta, and is verified on load.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -31,19 +33,19 @@ use crate::storage::snapshot::Snapshot;
 
 /// Size of sled's page cache. The state is kept in memory as a tree, so the cache only helps writing.
 const CACHE_BYTES: u64 = 2 << 20;
-/// The most operations in one batch: sled uses about 5 KiB of memory for each until the batch is written.
+/// The maximum number of operations in one batch: sled uses about 5 KiB of memory for each until the batch is written.
 const BATCH_OPERATIONS: usize = 512;
 /// A batch with this many bytes of keys and values is full, however few operations it has.
 const BATCH_BYTES: usize = 1 << 20;
 /// The number of operations for each call of the garbage collector. One call frees up to 512 objects
 /// (crossbeam-epoch: 8 bags of 64), and an operation leaves about 2.
 const OPERATIONS_PER_ROUND: usize = 64;
-/// How often to try to open a database that was just closed and is still locked, with [`LOCK_PAUSE`] between
-/// the attempts.
+/// The number of attempts to open a database that was just closed and is still locked. The attempts are
+/// [`LOCK_RETRY_DELAY`] apart.
 const LOCK_TRIES: usize = 250;
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
-/// The most databases that may be leaked in one process. A database that could not be written is never closed
-/// (see [`with_database`]) and keeps its memory and a file descriptor until the process ends.
+/// The maximum number of databases that one process may leak. A database that could not be written is never
+/// closed (see [`with_database`]) and keeps its memory and a file descriptor until the process exits.
 const MAX_LEAKED: usize = 8;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -56,10 +58,10 @@ struct ImageMeta {
     digest: Digest,
 }
 
-/// The image on disk.
+/// The `StateStore` that keeps the checkpoint on disk.
 pub struct SledState {
     dir: PathBuf,
-    /// The current image; `None` before the first one is written.
+    /// The current checkpoint; `None` before the first one is written.
     image: Option<Image>,
     /// The number of leaked databases: see [`MAX_LEAKED`].
     leaked: usize,
@@ -72,9 +74,9 @@ struct Image {
     number: u64,
     dir: PathBuf,
     changes: ChangesFile,
-    /// Bytes of the database.
+    /// The size of the database in bytes.
     size: u64,
-    /// A sync has failed, or it is unknown which image is the current one. A new image must be written.
+    /// A sync has failed, or it is unknown which checkpoint is the current one. A new checkpoint must be written.
     failed: bool,
 }
 
@@ -86,11 +88,11 @@ struct Database {
 }
 
 impl SledState {
-    /// Opens the image in `dir`, and creates the directory if it does not exist. Nothing is changed
+    /// Opens the checkpoint in `dir`, and creates the directory if it does not exist. Nothing is changed
     /// or removed before [`SledState::accept`].
     ///
     /// # Errors
-    /// [`StateError`] if the image cannot be read or part of it is missing.
+    /// [`StateError`] if the checkpoint cannot be read or part of it is missing.
     pub fn open(dir: &Path) -> Result<SledState, StateError> {
         std::fs::create_dir_all(dir).map_err(files::fail(dir))?;
         let mut state =
@@ -98,8 +100,7 @@ impl SledState {
         match files::current(dir)? {
             Some(number) => state.image = Some(Image::open(dir, number)?),
             None if has_unreleased_image(dir) => {
-                let what =
-                    "it is from before the first release: start it once with that release, which rewrites it";
+                let what = "its format predates the first release: start the member once with that release, which converts it";
                 return Err(Faults::of(dir).damaged(what));
             }
             None => {}
@@ -108,7 +109,7 @@ impl SledState {
     }
 
     /// Call this once the loaded state was found to match the raft log. Removes files that are not part of
-    /// the image, and logs incomplete changes, which the next write removes.
+    /// the checkpoint, and logs incomplete changes, which the next write removes.
     pub fn accept(&self) {
         let Some(image) = &self.image else { return };
         files::remove_others(&self.dir, image.number);
@@ -126,12 +127,13 @@ impl SledState {
         }
     }
 
-    /// The error for a missing image. `why` says how it is known that one existed.
+    /// Returns the error for a missing checkpoint. `why` gives the evidence that one existed.
     pub fn missing(&self, why: &str) -> StateError {
         files::unnamed(&self.dir, why)
     }
 
-    /// The error for an image that does not match the raft log. Names the damaged part, if one is known.
+    /// Returns the error for a checkpoint that does not match the Raft log. It names the damaged record, if
+    /// one is known.
     pub fn lacking(&self, what: &str) -> StateError {
         let tail = self.image.as_ref().and_then(|image| image.changes.tail());
         let (path, flaw) = match tail {
@@ -141,7 +143,8 @@ impl SledState {
         Faults::of(path).damaged(format!("{flaw}{what}. Nothing was changed. {ADVICE}"))
     }
 
-    /// Takes back the first image, which has never been in use. Another member can begin in this directory then.
+    /// Discards the initial checkpoint, which must never have been used, so that another member can be
+    /// initialized in this directory.
     ///
     /// # Errors
     /// [`StateError`] if the directory cannot be written.
@@ -149,13 +152,14 @@ impl SledState {
         files::unset_current(&self.dir)
     }
 
-    /// Whether there is an image in `dir`, or something that may have been one.
+    /// Returns whether `dir` contains a checkpoint, or possible remains of one.
     pub fn is_in(dir: &Path) -> bool {
         has_unreleased_image(dir) || (dir.exists() && !matches!(files::current(dir), Ok(None)))
     }
 }
 
-/// Whether `dir` has an image from before the first release. It must not be taken for an empty directory.
+/// Returns whether `dir` has a checkpoint in a pre-release format. Such a directory must not be mistaken for
+/// an empty one.
 fn has_unreleased_image(dir: &Path) -> bool {
     dir.join("db").exists()
 }
@@ -165,12 +169,12 @@ impl StateStore for SledState {
         self.image.as_ref().map(Image::load).transpose()
     }
 
-    /// Writes a new database and makes it the current image. This also works after a failed write. It does
+    /// Writes a new database and makes it the current checkpoint. This also works after a failed write. It does
     /// not start unless there is enough space for all of it, because a failed attempt leaks memory.
     fn replace(&mut self, identity: MemberIdentity, state: &Snapshot) -> Result<(), StateError> {
         if self.leaked >= MAX_LEAKED {
             let what =
-                "too many new images could not be written; check the disk, and start this member again";
+                "too many attempts to write a checkpoint have failed; check the disk and restart this member";
             return Err(Faults::of(&self.dir).damaged(what));
         }
         files::remove_reserved(&self.dir);
@@ -191,7 +195,7 @@ impl StateStore for SledState {
                 return Err(error);
             }
             Err(NotSet::Unknown(error)) => {
-                // After a crash the new image may be the current one, so changes to the old one could be
+                // After a crash the new checkpoint may be the current one, so changes to the old one could be
                 // lost.
                 if let Some(old) = &mut self.image {
                     old.failed = true;
@@ -206,11 +210,11 @@ impl StateStore for SledState {
     }
 
     fn write(&mut self, delta: &Delta) -> Result<(), StateError> {
-        let missing = || Faults::of(&self.dir).damaged("a change was written before the first image");
+        let missing = || Faults::of(&self.dir).damaged("a change was written before the first checkpoint");
         let image = self.image.as_mut().ok_or_else(missing)?;
         if image.failed || !image.changes.is_whole() {
             let faults = Faults::of(&image.dir);
-            return Err(faults.damaged("an earlier write of it failed; it has to be written anew"));
+            return Err(faults.damaged("an earlier write failed; the checkpoint must be rewritten"));
         }
         let free = (self.free_bytes)(&self.dir).unwrap_or(u64::MAX);
         image.changes.push(delta, free.saturating_sub(KEEP_FREE))
@@ -240,14 +244,14 @@ impl Image {
         let changes_file = files::changes_file(dir, number);
         let dir = files::image_dir(dir, number);
         if !dir.is_dir() {
-            return Err(files::missing(&dir, "it is the image that is named by the file current"));
+            return Err(files::missing(&dir, "the file `current` names it as the current checkpoint"));
         }
         let changes = ChangesFile::open(&changes_file)?;
         let size = files::size(&dir)?;
         Ok(Image { number, dir, changes, size, failed: false })
     }
 
-    /// Writes a new image durably. It is not the current one yet.
+    /// Writes a new checkpoint durably. It is not the current one yet.
     fn make(
         dir: &Path,
         number: u64,
@@ -295,7 +299,7 @@ impl Image {
 }
 
 /// Opens the database in `dir`, runs `work` with it, and closes it. After an error the database is leaked
-/// instead: closing it could wait for ever, holding a lock that all databases of the process share.
+/// instead: closing it could block forever, holding a lock that all databases of the process share.
 fn with_database<T>(
     dir: &Path,
     work: impl FnOnce(&Database) -> Result<T, StateError>,
@@ -326,7 +330,7 @@ fn open_unlocked(config: &sled::Config) -> sled::Result<Db> {
     config.open()
 }
 
-/// The content of an image: metadata, nodes by path, events by index.
+/// The content of a checkpoint's database: metadata, nodes by path, events by index.
 type ImageContent = (ImageMeta, BTreeMap<String, StoredNode>, BTreeMap<u64, Event>);
 
 impl Database {
@@ -372,9 +376,9 @@ impl Database {
         match stored.as_deref().and_then(<[u8]>::split_first) {
             Some((&VERSION, sealed)) => unseal(sealed)
                 .and_then(|body| postcard::from_bytes(body).ok())
-                .ok_or_else(|| self.faults.damaged("its description is unreadable")),
+                .ok_or_else(|| self.faults.damaged("its metadata is unreadable")),
             Some((&other, _)) => Err(self.faults.version(other)),
-            None => Err(self.faults.damaged("its description is gone")),
+            None => Err(self.faults.damaged("its metadata is missing")),
         }
     }
 

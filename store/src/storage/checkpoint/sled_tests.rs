@@ -1,4 +1,4 @@
-//! State written to sled is read back unchanged after a restart.
+//! Tests the on-disk checkpoint with restarts, failed writes, full disks and corrupt files.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::sync::Arc;
@@ -26,7 +26,7 @@ fn set(path: String, value: String) -> TreeOp {
     TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false }
 }
 
-/// The image on disk and the one in memory both match the machine over many random changes and restarts.
+/// The checkpoint on disk and the one in memory both match the machine over many random changes and restarts.
 #[test]
 fn image_and_deltas_match_the_machine_also_after_a_restart() {
     let dir = tempfile::tempdir().unwrap();
@@ -108,7 +108,7 @@ fn images_of_other_versions_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("db"), "").unwrap();
     let refused = SledState::open(dir.path()).err().unwrap().to_string();
-    assert!(SledState::is_in(dir.path()) && refused.contains("before the first release"), "{refused}");
+    assert!(SledState::is_in(dir.path()) && refused.contains("predates the first release"), "{refused}");
     let dir = tempfile::tempdir().unwrap();
     let mut state = open(dir.path());
     state.replace(IDENTITY, &machine().freeze()).unwrap();
@@ -122,7 +122,7 @@ fn images_of_other_versions_are_refused() {
     assert!(refused.contains("version 4, this program reads 3"), "{refused}");
 }
 
-/// A member was killed while sled opened the image. The unfinished snapshot of the index must not be taken
+/// If a member is killed while sled opens the database, sled's unfinished index snapshot must not be mistaken
 /// for the newest one.
 #[test]
 fn an_unfinished_snapshot_of_the_index_is_removed() {
@@ -135,8 +135,8 @@ fn an_unfinished_snapshot_of_the_index_is_removed() {
     assert!(!unfinished.exists());
 }
 
-/// After a failed write no more changes can be added, because its content would be missing. A new image can
-/// be written.
+/// After a failed write, further deltas are rejected because they would leave a gap. A new checkpoint can
+/// still be written.
 #[test]
 fn after_a_failed_write_a_new_image_takes_its_place() {
     let dir = tempfile::tempdir().unwrap();
@@ -147,7 +147,7 @@ fn after_a_failed_write_a_new_image_takes_its_place() {
     state.write(&change(&mut live, 10)).unwrap();
     state.image.as_mut().unwrap().failed = true;
     let refused = state.write(&change(&mut live, 1)).unwrap_err().to_string();
-    assert!(refused.contains("written anew"), "{refused}");
+    assert!(refused.contains("must be rewritten"), "{refused}");
     state.replace(IDENTITY, &live.freeze()).unwrap();
     state.write(&change(&mut live, 7)).unwrap();
     state.sync().unwrap();
@@ -156,7 +156,7 @@ fn after_a_failed_write_a_new_image_takes_its_place() {
     assert!(!dir.path().join("image-1").exists() && !dir.path().join("changes-1").exists());
 }
 
-/// If `current` cannot be written, the old image is unchanged and the new one is removed.
+/// If `current` cannot be written, the old checkpoint is unchanged and the new one is removed.
 #[test]
 fn a_failure_to_write_current_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
@@ -178,7 +178,7 @@ fn a_failure_to_write_current_changes_nothing() {
     state.replace(IDENTITY, &live.freeze()).unwrap();
 }
 
-/// The changes do not grow without limit: a new image replaces the old one and its changes.
+/// The changes do not grow without limit: a new checkpoint replaces the old one and its changes.
 #[test]
 fn many_changes_become_a_new_image() {
     let dir = tempfile::tempdir().unwrap();
@@ -186,7 +186,7 @@ fn many_changes_become_a_new_image() {
     let mut state = open(dir.path());
     state.replace(IDENTITY, &live.freeze()).unwrap();
     live.tree.take_dirty();
-    // Little free space, so that this happens soon.
+    // Report little free space, so that a rewrite is due early.
     state.free_bytes = |_| Some(KEEP_FREE + (6 << 20));
     let (mut longest, mut renewed) = (0, 0);
     for _ in 0..80 {
@@ -205,7 +205,8 @@ fn many_changes_become_a_new_image() {
     assert_eq!(open(dir.path()).load().unwrap().unwrap().1.snapshot(), live.snapshot());
 }
 
-/// Not by `cp`: until its `exec`, a child would hold the locks of all other tests' directories.
+/// Copies a directory tree. It does not spawn `cp`, because until its `exec` the child would hold the
+/// directory locks of all other tests.
 fn copy(from: &Path, to: &Path) {
     if !from.is_dir() {
         std::fs::copy(from, to).unwrap();
@@ -239,9 +240,8 @@ fn write_until_full(state: &mut SledState, live: &mut Machine) -> (String, Vec<A
     }
 }
 
-/// The disk is full in the middle of a write, and in the middle of a new image. The stored state stays
-/// readable, and writing goes on when there is space: with the changes that were not written, or with a whole
-/// image.
+/// The disk fills up during a delta and during a rewrite. The stored state stays readable. Once space is
+/// free, both the unwritten changes and a full checkpoint can be written.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn a_full_disk_keeps_the_stored_state_and_writing_resumes_with_free_space() {
@@ -264,7 +264,7 @@ fn a_full_disk_keeps_the_stored_state_and_writing_resumes_with_free_space() {
             "the state before the failed write"
         );
         let error = state.replace(IDENTITY, &live.freeze()).unwrap_err();
-        assert!(error.is_full(), "there is no room for another image either: {error}");
+        assert!(error.is_full(), "there is no space for another checkpoint either: {error}");
         assert!(state.load().unwrap().unwrap().1.snapshot() == written);
         std::fs::remove_file(ballast).unwrap();
         assert!(state.takes_changes());
@@ -276,7 +276,7 @@ fn a_full_disk_keeps_the_stored_state_and_writing_resumes_with_free_space() {
     });
 }
 
-/// The reserve for the log is never used, and no image is started that would not fit.
+/// The reserve for the log is never used, and no checkpoint is started that would not fit.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn the_image_leaves_space_for_the_log() {
@@ -287,7 +287,10 @@ fn the_image_leaves_space_for_the_log() {
         state.replace(IDENTITY, &live.freeze()).unwrap();
         live.tree.take_dirty();
         let (error, _, written) = write_until_full(&mut state, &mut live);
-        assert!(error.contains("no space left but the 16 MiB that are reserved for the raft log"), "{error}");
+        assert!(
+            error.contains("no space left except the 16 MiB that are reserved for the raft log"),
+            "{error}"
+        );
         let free = room::free_bytes(disk).unwrap();
         assert!((KEEP_FREE..KEEP_FREE + (4 << 20)).contains(&free), "{free}");
         assert!(state.load().unwrap().unwrap().1.snapshot() == written);
@@ -297,7 +300,7 @@ fn the_image_leaves_space_for_the_log() {
     });
 }
 
-/// If a new image does not fit, nothing of the attempt is left on disk or in the process, however often it is
+/// If a new checkpoint does not fit, nothing of the attempt is left on disk or in the process, however often it is
 /// repeated.
 #[test]
 #[ignore = "needs root: tests/run"]
@@ -325,7 +328,7 @@ fn failed_attempts_leave_nothing() {
     on_tmpfs("size=24m", many_attempts);
 }
 
-/// The estimated size of an image is never too low, and not so high that images are refused without need.
+/// The size estimate is never too low, and not so high that checkpoints are rejected needlessly.
 #[test]
 fn the_size_of_an_image_is_estimated() {
     for (keys, bytes) in [(20_000, 20), (5000, 1000), (800, 10_000), (100, 100_000), (12, 1 << 20)] {

@@ -1,8 +1,10 @@
-//! Describes what follows the last complete record of the changes: an interrupted write, or damage. Pure.
+//! Classifies the data after the last complete record of the checkpoint's changes file as a torn write or as
+//! corruption. This module performs no I/O.
 //!
-//! Records are synced at a checkpoint only. A power loss may leave any part of those written since, also a complete
-//! record behind an incomplete one. The description is therefore for people. Whether anything is lost is decided by the
-//! raft log, which holds what was not synced: see [`crate::consensus::raft_node::fit`].
+//! Records are not synced individually, so a power loss may leave any subset of those written since the last
+//! sync, even a complete record after an incomplete one. The classification is therefore used only in
+//! messages. Whether data is lost depends on the Raft log, which holds the unsynced changes: see
+//! [`crate::consensus::raft_node::fit`].
 
 use std::fmt;
 
@@ -15,11 +17,12 @@ const SEARCH_FACTOR: usize = 4;
 /// The incomplete or damaged data after the last complete record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ChangesTail {
-    /// Its position in the file.
+    /// The file offset at which the tail begins.
     pub(super) offset: usize,
-    /// Its length in bytes.
+    /// The length of the tail in bytes.
     pub(super) bytes: usize,
-    /// The position of a complete record in it that can follow the last complete one before it.
+    /// The file offset of an intact record within the tail that is not older than the last record before the
+    /// tail.
     pub(super) next: Option<usize>,
 }
 
@@ -41,7 +44,11 @@ impl fmt::Display for ChangesTail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.next {
             Some(next) => {
-                write!(f, "the record at byte {} is damaged, a whole one follows at byte {next}", self.offset)
+                write!(
+                    f,
+                    "the record at byte {} is damaged, an intact record follows at byte {next}",
+                    self.offset
+                )
             }
             None => {
                 write!(f, "the {} bytes from byte {} on are an incomplete record", self.bytes, self.offset)
@@ -50,14 +57,14 @@ impl fmt::Display for ChangesTail {
     }
 }
 
-/// The body length in the head of a record, if the body fits into `bytes`.
+/// Returns the body length from a record's header, if the body fits into `bytes`.
 fn head(bytes: &[u8]) -> Option<usize> {
     let length = usize::try_from(u32::from_be_bytes(*bytes.first_chunk()?)).ok()?;
     (length <= bytes.len().checked_sub(HEAD_BYTES)?).then_some(length)
 }
 
-/// Positions at which a record may begin, judging by its length and by the position in its body, which must
-/// not be before `applied`.
+/// Returns the offsets at which a record may begin: the length must fit, and the log position in the body
+/// must not be before `applied`.
 fn search(bytes: &[u8], applied: Position) -> impl Iterator<Item = usize> {
     let mut budget = bytes.len().saturating_mul(SEARCH_FACTOR);
     (1..bytes.len()).filter(move |&at| {
@@ -118,7 +125,7 @@ mod tests {
             let torn = ChangesTail { offset: ends[1], bytes: cut - ends[1], next: None };
             assert_eq!(tail(&path), Some(torn), "cut at {cut}");
         }
-        // The length of the second record, its checksum, its body: the third is found behind it.
+        // Corrupt the second record's length, checksum or body. The third record must still be found.
         for at in [ends[0], ends[0] + 3, ends[0] + 10, ends[0] + 40, ends[1] - 1] {
             let mut damaged = whole.clone();
             damaged[at] ^= 0x10;
@@ -135,7 +142,7 @@ mod tests {
 
     #[test]
     fn the_search_is_limited() {
-        // At every fourth byte something that looks like a record of half the file.
+        // Every fourth byte looks like the start of a record that spans half of the file.
         let bytes = (1_u32 << 19).to_be_bytes().repeat(1 << 18);
         let mut checked = 0;
         for at in search(&bytes, Position::default()) {

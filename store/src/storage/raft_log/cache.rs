@@ -1,13 +1,13 @@
-//! The newest entries of the log in memory: those that are not on disk yet, and those that followers that keep up are sent.
-//! Pure.
+//! An in-memory cache of the newest Raft log entries. It holds the entries that are not on disk yet, and
+//! recent ones for replication to up-to-date followers. This module performs no I/O.
 
 use std::collections::VecDeque;
 
 use raft::eraftpb::Entry;
 
-/// The most entries in the cache that are on disk.
+/// The number of cached entries above which durable entries are evicted.
 const MAX_ENTRIES: usize = 4096;
-/// The most bytes of their data.
+/// The total payload size above which durable entries are evicted.
 const MAX_BYTES: usize = 4 << 20;
 
 /// The last entries of the log, without gaps.
@@ -18,7 +18,8 @@ pub(super) struct Cache {
 }
 
 impl Cache {
-    /// Adds entries. They replace the existing ones from the first new index on. Those before `saved` are on disk, and may go.
+    /// Adds entries, which replace the existing ones from the first new index on. Only entries before
+    /// `first_unsynced` are on disk and may be evicted.
     pub(super) fn add(&mut self, entries: Vec<Entry>, saved: u64) {
         if let Some(first) = entries.first() {
             while self.entries.back().is_some_and(|last| last.index >= first.index) {

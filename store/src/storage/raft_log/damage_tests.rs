@@ -1,4 +1,4 @@
-//! Damage in real files of the log: every changed byte is detected, or nothing that was synced depends on it.
+//! Tests corruption of real Raft log files: every changed byte is either detected or affects no synced data.
 #![allow(clippy::unwrap_used, clippy::case_sensitive_file_extension_comparisons, reason = "tests")]
 
 use std::fs;
@@ -39,7 +39,8 @@ fn is_appended(path: &Path) -> bool {
     path.extension().is_some_and(|ending| ending == "raftlog")
 }
 
-/// A log with several files of both kinds, as left by a member that stopped properly or was killed.
+/// Builds a log with several `.raftlog` and `.rewrite` files, as left by a member that shut down cleanly or
+/// was killed.
 fn written(killed: bool) -> (tempfile::TempDir, LogModel) {
     for seed in 1.. {
         let dir = temp_dir();
@@ -162,7 +163,7 @@ fn a_truncated_or_missing_file_is_damage_unless_it_is_the_last_one() {
         let error = open(copied.path()).err().unwrap().to_string();
         assert!(error.contains(&name) && error.contains("missing"), "{error}");
     }
-    // The last record truncated to every length: the report says what remains and what was removed.
+    // Truncate the last record. The report must show what remains and what was removed.
     let bytes = fs::read(last).unwrap();
     let copied = copy(dir.path());
     let cut = copied.path().join(last.file_name().unwrap());
@@ -186,7 +187,7 @@ fn entries_without_their_start_are_damage() {
     drop(log);
     let files: Vec<PathBuf> = log_files(dir.path()).into_iter().filter(|path| is_appended(path)).collect();
     assert!(files.len() > 4);
-    // The removed file had the first position of the log. That this is missing is the only sign of the loss.
+    // The removed file held the log's start position, whose absence is the only sign of the loss.
     fs::remove_file(&files[0]).unwrap();
     let error = open(dir.path()).err().unwrap().to_string();
     assert!(error.contains("it has entries, but the position before the first one is missing"), "{error}");

@@ -1,4 +1,5 @@
-//! The file system operations that the log uses, as a trait, so that tests can cut the power between any two of them.
+//! A trait for the file system operations that the Raft log uses, so that tests can simulate a power loss
+//! between any two of them.
 
 use std::fs::{self, File};
 use std::io;
@@ -17,68 +18,68 @@ pub trait Disk: Send + Sync + 'static {
     /// Opens a file for reading and writing. Creates it if it does not exist.
     ///
     /// # Errors
-    /// As open(2).
+    /// Returns the errors of open(2).
     fn create(&self, path: &Path) -> io::Result<Self::File>;
 
     /// Opens an existing file.
     ///
     /// # Errors
-    /// As open(2).
+    /// Returns the errors of open(2).
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File>;
 
     /// Renames a file within its directory, replacing any file of the new name.
     ///
     /// # Errors
-    /// As rename(2).
+    /// Returns the errors of rename(2).
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
     /// Removes a file.
     ///
     /// # Errors
-    /// As unlink(2).
+    /// Returns the errors of unlink(2).
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes the names in a directory durable.
+    /// Makes the entries of a directory durable.
     ///
     /// # Errors
-    /// As fsync(2).
+    /// Returns the errors of fsync(2).
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
     /// Fills `buffer` from `offset` on; fewer bytes only at the end of the file.
     ///
     /// # Errors
-    /// As pread(2).
+    /// Returns the errors of pread(2).
     fn read_at(&self, file: &Self::File, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
 
     /// Writes all of `bytes` at `offset`.
     ///
     /// # Errors
-    /// As pwrite(2). After an error, part of the bytes may be written.
+    /// Returns the errors of pwrite(2). After an error, part of the bytes may be written.
     fn write_at(&self, file: &Self::File, bytes: &[u8], offset: u64) -> io::Result<()>;
 
     /// Truncates the file, or extends it with zeros.
     ///
     /// # Errors
-    /// As ftruncate(2).
+    /// Returns the errors of ftruncate(2).
     fn set_len(&self, file: &Self::File, len: u64) -> io::Result<()>;
 
     /// Reserves disk space for `len` bytes at `offset`, which read as zeros, and extends the file to their
     /// end.
     ///
     /// # Errors
-    /// As fallocate(2).
+    /// Returns the errors of fallocate(2).
     fn allocate(&self, file: &Self::File, offset: u64, len: u64) -> io::Result<()>;
 
     /// Makes the file's content and length durable.
     ///
     /// # Errors
-    /// As fdatasync(2). After an error, anything written since the last successful sync may be lost.
+    /// Returns the errors of fdatasync(2). After an error, anything written since the last successful sync may be lost.
     fn sync(&self, file: &Self::File) -> io::Result<()>;
 
     /// The length in bytes.
     ///
     /// # Errors
-    /// As fstat(2).
+    /// Returns the errors of fstat(2).
     fn len(&self, file: &Self::File) -> io::Result<u64>;
 }
 

@@ -1,4 +1,5 @@
-//! The log on disk, in raft-engine. [`super::queued`] keeps the newest entries in memory, and lets raft go on while they are written.
+//! The on-disk Raft log, stored in raft-engine. Its writes are synchronous. [`super::queued`] wraps it, so
+//! that Raft can continue while entries are being written.
 //!
 //! A raft group of the engine is one *generation* of the log. A snapshot starts the next generation and deletes the
 //! last one in the same atomic batch, so nothing of an old log can show up in a new one. Beside the entries a
@@ -15,8 +16,8 @@
 //! reappear, because the file with the record that dropped them was removed. So only `trunc` and `last`
 //! define which entries exist; anything else that the engine finds is dropped with the next record.
 //!
-//! Every record is synced before the next one is written; `scan` relies on that. A hard state that need not be synced
-//! is therefore kept in memory until the next record; a crash may lose it, as it could before.
+//! Every record is synced before the next one is written, and `scan` relies on that. A hard state that needs
+//! no sync is therefore kept in memory until the next record. A crash may lose it, like any unsynced write.
 
 use std::fs;
 use std::path::Path;
@@ -32,7 +33,8 @@ use super::scan::{self, ScanReport};
 use super::{LogError, LogStore};
 use crate::state_machine::Position;
 
-/// How long writes take without their syncs. Like raft-engine's own metrics it belongs to the process, and has etcd's buckets.
+/// The duration of log writes, excluding the sync. The histogram is process-wide, like raft-engine's own
+/// metrics, and uses etcd's buckets.
 pub(crate) static WRITE_TIMES: LazyLock<Histogram> = LazyLock::new(|| {
     let options = HistogramOpts::new(
         "etcd_disk_wal_write_duration_seconds",
@@ -78,13 +80,14 @@ impl Default for Sizes {
 /// Data that was dropped, and has reappeared because the record that dropped it was in a removed file.
 #[derive(Debug, Default)]
 struct StaleData {
-    /// Generations of which everything has reappeared.
+    /// Old generations that have reappeared.
     generations: Vec<u64>,
-    /// The entries of the current generation before this index.
+    /// The entries of the current generation before this index are stale.
     before: Option<u64>,
 }
 
 impl StaleData {
+    /// Adds the commands that delete the stale data to `batch`.
     fn drop(&self, generation: u64, batch: &mut LogBatch) {
         for &old in &self.generations {
             batch.add_command(old, Command::Clean);
@@ -208,9 +211,10 @@ impl<D: Disk> EngineLog<D> {
         };
         let installing = match engine.get(generation, KEY_INSTALLING).filter(|bytes| !bytes.is_empty()) {
             None => None,
-            Some(bytes) => {
-                Some(decode_position(&bytes).ok_or_else(|| damaged("its mark of a snapshot is unreadable"))?)
-            }
+            Some(bytes) => Some(
+                decode_position(&bytes)
+                    .ok_or_else(|| damaged("its snapshot install marker is unreadable"))?,
+            ),
         };
         let span = engine.first_index(generation).zip(engine.last_index(generation));
         let last = match engine.get(generation, KEY_LAST) {
@@ -248,7 +252,7 @@ impl<D: Disk> EngineLog<D> {
         })
     }
 
-    /// What was found and repaired when the log was opened.
+    /// Returns the findings and repairs of the scan that ran when the log was opened.
     pub fn report(&self) -> &ScanReport {
         &self.report
     }
@@ -269,19 +273,21 @@ impl<D: Disk> EngineLog<D> {
         LogError::Damaged { path, offset, what: what.into() }
     }
 
-    /// Whether the log has never been written to: this member has promised nothing.
+    /// Returns whether the log has never been written to, which means that this member has neither voted nor
+    /// acknowledged an entry.
     pub fn is_empty(&self) -> bool {
         self.truncated == Position::default() && self.last == 0 && self.hard_state == HardState::default()
     }
 
-    /// Reads the log as it is now and becomes until its next [`LogStore::reset`].
+    /// Returns a reader for the current generation. It also sees later appends, until the next
+    /// [`LogStore::reset`].
     pub(super) fn reader(&self) -> LogReader<D> {
         LogReader { engine: Arc::clone(&self.engine), dir: self.dir.clone(), generation: self.generation }
     }
 
-    /// Writes one record and syncs it. If the disk is full, frees reserved space and then calls `when_full`,
-    /// and retries as long as that succeeds; a write that fails because the disk is full leaves nothing
-    /// behind.
+    /// Writes one record and syncs it. If the disk is full, deletes the spare files or else calls
+    /// `on_disk_full`, and retries as long as one of these succeeds. A write that fails because the disk is
+    /// full leaves no partial data.
     fn write(
         &mut self,
         fill: impl Fn(&mut LogBatch) -> Result<(), raft_engine::Error>,
@@ -316,8 +322,8 @@ impl<D: Disk> EngineLog<D> {
         self.files.failure().map_or(Ok(()), |failure| Err(failed(failure)))
     }
 
-    /// Writes the hard state in a last record of its own. Damage to the last record cannot be told from an
-    /// interrupted write, so that record must not contain anything that is needed.
+    /// Writes a final record that holds only the hard state. Corruption of the last record is
+    /// indistinguishable from a torn write, so that record must not contain anything essential.
     fn close(&mut self) -> Result<(), LogError> {
         if self.unwritten || self.needs_end_record {
             let (generation, hard_state) = (self.generation, self.hard_state.clone());

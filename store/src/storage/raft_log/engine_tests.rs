@@ -1,7 +1,5 @@
-//! The log on disk and the log in memory return the same results.
+//! Tests the on-disk Raft log, mainly by comparing it with the in-memory log.
 #![allow(clippy::unwrap_used, reason = "tests")]
-
-//! The log on disk answers as the log in memory does.
 
 use super::*;
 use crate::storage::raft_log::mem::MemLog;
@@ -86,13 +84,13 @@ fn entries_that_were_replaced_do_not_come_back() {
     fill(&mut log, 21);
     log.compact(5).unwrap();
     let moved = dir.path().join("0000000000000001.rewrite");
-    assert!(moved.metadata().unwrap().len() > 1000, "nothing was moved: the test tests nothing");
+    assert!(moved.metadata().unwrap().len() > 1000, "nothing was moved: the test is ineffective");
     log.append(entries(10..=11, 41), None, true).unwrap();
     fill(&mut log, 12);
     log.compact(12).unwrap();
     assert!(
         !dir.path().join("0000000000000002.raftlog").exists(),
-        "nothing was removed: the test tests nothing"
+        "nothing was removed: the test is ineffective"
     );
     for _ in 0..2 {
         drop(log);

@@ -1,17 +1,19 @@
-//! The file system that raft-engine is given. It adds what the engine (0.4.2) lacks:
+//! The file system layer under raft-engine. It works around these shortcomings of the engine (0.4.2):
 //!
-//! - The engine syncs the directory when it starts a new file, but not after it creates its first files or removes one.
-//!   Here every change of a name is synced before the next call.
-//! - The engine panics when a sync fails. Here the error is kept, and the log reads it with [`LogFiles::failure`] and
-//!   must stop: the kernel may have dropped the data that it could not write, and a second sync would succeed.
-//! - The engine starts another file for each write that finds no space, if the error has the engine's own text for that.
-//!   Here the error keeps the text of the operating system, so the write fails and can be retried.
-//! - The engine keeps files that it no longer needs under their old names, and may remove newer ones before them. After a
-//!   crash that looks as if a file were missing. Here such a file becomes a *spare* at once, `NUMBER.spare`, and the next
-//!   new file is made from it: overwriting allocated blocks saves the disk a commit of its journal.
-//! - The engine writes several records of a `.rewrite` file before it syncs, and the header of its first files together
-//!   with the first record. Here each is synced, so that a power loss can only cut short the last record of a file (see
-//!   `scan`).
+//! - The engine syncs the directory when it starts a new file, but not after it creates its first files or
+//!   removes one. This layer syncs every change of a directory entry before the next call.
+//! - The engine panics when a sync fails. This layer saves the error instead. The log reads it with
+//!   [`LogFiles::failure`] and must stop: the kernel may have dropped the data that it could not write, and a
+//!   second sync would succeed.
+//! - The engine starts another file after each write that fails with its own out-of-space message. This layer
+//!   keeps the operating system's message, so the write fails and can be retried.
+//! - The engine keeps obsolete files under their old names, and may remove newer ones first. After a crash,
+//!   that looks like a missing file. This layer immediately renames an obsolete file to a *spare*,
+//!   `NUMBER.spare`, and recycles it as the next new file. Overwriting allocated blocks avoids a commit of
+//!   the file system's journal.
+//! - The engine writes several records of a `.rewrite` file before it syncs, and the header of its first
+//!   files together with the first record. This layer syncs each of them, so that a power loss can only tear
+//!   the last record of a file (see `scan`).
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -23,16 +25,17 @@ use raft_engine::env::{FileSystem, Handle, Permission, WriteExt};
 
 use super::disk::{Disk, is_full};
 
-/// The ending of files to which new records are appended.
+/// The suffix of files to which new records are appended.
 pub(super) const APPEND: &str = ".raftlog";
-/// The ending of files to which records from old files are moved.
+/// The suffix of files to which records from old files are moved.
 pub(super) const REWRITE: &str = ".rewrite";
 const SPARE: &str = ".spare";
-/// The most spare files that are kept.
+/// The maximum number of spare files.
 const MAX_SPARES: usize = 4;
 /// Zeros to fill reserved space with.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
+/// The log's directory, as an implementation of raft-engine's `FileSystem`. Clones share their state.
 pub(super) struct LogFiles<D>(Arc<FilesState<D>>);
 
 struct FilesState<D> {
@@ -62,7 +65,7 @@ impl<D: Disk> LogFiles<D> {
     /// Opens the files in `dir`, which must exist.
     ///
     /// # Errors
-    /// As readdir(3).
+    /// Fails if the directory cannot be listed.
     pub(super) fn open(disk: D, dir: &Path) -> io::Result<LogFiles<D>> {
         let mut spares = BTreeMap::new();
         for entry in std::fs::read_dir(dir)? {
@@ -122,7 +125,7 @@ impl<D: Disk> FilesState<D> {
     }
 }
 
-/// The number in the name of a file with this ending.
+/// Parses the number from a file name of the form `NUMBER` + `suffix`.
 pub(super) fn numbered(path: &Path, ending: &str) -> Option<u64> {
     path.file_name()?.to_str()?.strip_suffix(ending)?.parse().ok()
 }
@@ -269,9 +272,9 @@ impl<D: Disk> WriteExt for FileCursor<D> {
     /// Reserves space ahead of need. An error because the disk is full is ignored, as the write itself will
     /// report it.
     ///
-    /// Large reservations are also filled with zeros. The file system must mark a block that was only
-    /// allocated as written when the first record goes into it, and the sync of that record would wait for
-    /// that.
+    /// Large reservations are also filled with zeros. Otherwise the first record in each block would make the
+    /// file system mark the block as written, and the record's sync would have to wait for that metadata
+    /// update.
     fn allocate(&mut self, offset: usize, size: usize) -> io::Result<()> {
         match self.handle.reserve(offset as u64, size as u64) {
             Err(error) if is_full(&error) => Ok(()),

@@ -1,4 +1,4 @@
-//! A log in memory that knows which of its writes are synced, for tests of crashes.
+//! An in-memory Raft log for crash tests. It tracks which of its writes are synced.
 
 use raft::eraftpb::{Entry, HardState};
 
@@ -10,8 +10,9 @@ use crate::state_machine::Position;
 pub struct MemLog {
     now: LogContent,
     synced: LogContent,
-    /// Appends, and those that are synced: all of them, unless the disk stalls.
+    /// The number of appends that were started.
     begun: u64,
+    /// The number of appends that are synced. It lags only while the simulated disk stalls.
     saved: u64,
     stalls: bool,
 }
@@ -32,12 +33,12 @@ impl MemLog {
         MemLog { now: content.clone(), synced: content, ..MemLog::default() }
     }
 
-    /// Loses every write since the last synced one.
+    /// Simulates a crash by discarding all unsynced writes.
     pub fn crash(&mut self) {
         self.now = self.synced.clone();
     }
 
-    /// Whether the disk stalls from now on: appends are synced when it no longer does.
+    /// Starts or ends a simulated disk stall. Appends made during a stall are synced when it ends.
     pub fn stall(&mut self, stalls: bool) {
         self.stalls = stalls;
         if !stalls {

@@ -1,4 +1,8 @@
-//! The raft log and hard state: what must be on disk before a message that depends on it is sent.
+//! Storage for the Raft log and the hard state. Both must be durable before a member sends a message that
+//! depends on them.
+//!
+//! `LogStore` is the interface. `engine` implements it on disk, `queued` adds asynchronous writes on top of
+//! that, and `mem` implements it in memory for tests.
 
 mod cache;
 pub mod disk;
@@ -33,10 +37,9 @@ pub enum LogError {
         #[source]
         source: raft_engine::Error,
     },
-    /// The log is damaged: it is not what was written.
+    /// The log is corrupt or incomplete.
     #[error(
-        "raft log: {path} is damaged{}: {what}. The disk or another program has changed it, and what this member has \
-         acknowledged and voted may be lost: do not start it on this copy or an older one. {ADVICE}",
+        "raft log: {path} is damaged{}: {what}. The disk or another program has changed it, and this member's acknowledged writes and votes may be lost: do not start it on this copy or an older one. {ADVICE}",
         at(*.offset)
     )]
     Damaged {
@@ -76,8 +79,9 @@ fn at(offset: Option<u64>) -> String {
 
 /// Stores the entries and the hard state of one member durably.
 ///
-/// Entries are durable when [`LogStore::append`] returns, or later: see [`LogStore::begun`]. They can be read at
-/// once. Entries up to [`LogStore::truncated`] have been dropped; the term of the last of them is kept.
+/// Appended entries can be read immediately. They are durable either when [`LogStore::append`] returns or
+/// later: see [`LogStore::appends_started`]. Entries up to [`LogStore::truncated`] have been dropped, but the
+/// term of the last dropped entry is kept.
 pub trait LogStore {
     /// The number of appends started, for a log that writes asynchronously. Everything appended so far is durable once
     /// [`LogStore::saved`] reaches this number.
@@ -88,7 +92,7 @@ pub trait LogStore {
     /// The number of appends that are durable.
     ///
     /// # Errors
-    /// [`LogError`] if one has failed; the member must stop.
+    /// [`LogError`] if an append has failed; the member must stop.
     fn saved(&mut self) -> Result<u64, LogError> {
         Ok(0)
     }
@@ -145,16 +149,18 @@ pub trait LogStore {
     /// The position set by [`LogStore::mark_install`], until [`LogStore::reset`] or `mark_install(None)`.
     fn installing(&self) -> Option<Position>;
 
-    /// Records durably that a snapshot at `position` is about to replace the applied state; `None` removes the mark. At a start, the
-    /// mark explains a state that is ahead of the log: the log was about to be reset, and nothing is lost. [`LogStore::reset`] removes
-    /// the mark in the same write.
+    /// Durably records that a snapshot at `position` is about to replace the applied state. `None` clears
+    /// this install marker.
+    ///
+    /// At startup, the marker explains an applied state that is ahead of the log: the log was about to be
+    /// reset, and nothing is lost. [`LogStore::reset`] clears the marker atomically with the reset.
     ///
     /// # Errors
     /// [`LogError`].
     fn mark_install(&mut self, position: Option<Position>) -> Result<(), LogError>;
 
-    /// Replaces the whole log by an empty one that begins after `position`, where the applied state on disk is.
-    /// It counts as an append.
+    /// Replaces the whole log with an empty one that begins after `position`, which is the position of the
+    /// checkpoint. The reset counts as one append.
     ///
     /// # Errors
     /// [`LogError`].

@@ -1,9 +1,6 @@
-//! Power loss with the real engine: after each of its file operations, every possible state of the disk is built and
-//! opened as a log. Also full disks, and disks that fail to sync.
+//! Power loss tests of the Raft log with the real engine. After each file operation, they build disk states
+//! that a power loss could leave and open them as a log. They also cover full disks and failing syncs.
 #![allow(clippy::unwrap_used, clippy::case_sensitive_file_extension_comparisons, reason = "tests")]
-
-//! Power loss with the real engine: after every call that it makes to its files, everything is laid out that may be left,
-//! and a new log is opened on that. Full disks and disks that do not sync as well.
 
 use std::path::Path;
 
@@ -135,17 +132,18 @@ pub(super) fn workload(seed: u64, length: usize) -> Vec<LogOperation> {
     calls
 }
 
-/// What the log must contain after a power loss.
+/// The contents that the log may have after a power loss.
 struct ExpectedLog {
     /// The number of disk calls made when the log's call returned.
     disk_calls: usize,
     /// The content of the log at that time.
     now: LogModel,
-    /// The same, without a hard state that was not synced.
+    /// The content of the log without any unsynced hard state.
     synced: LogModel,
 }
 
-/// Makes the calls, and reopens the log now and then.
+/// Executes the calls and periodically reopens the log. Returns the expected content before the first call
+/// and after each one.
 fn run(disk: &TestDisk, dir: &Path, calls: &[LogOperation]) -> Vec<ExpectedLog> {
     let open = || EngineLog::open_on(disk.clone(), dir, SIZES).unwrap();
     let mut log = open();
@@ -214,7 +212,7 @@ fn a_power_loss_at_any_disk_call_loses_no_acknowledged_write() {
     let steps = run(&disk, dir.path(), &workload(1, 100));
     let mut draw = Draw(2);
     let calls = disk.calls();
-    assert!(calls > 300, "a workload of {calls} calls says little");
+    assert!(calls > 300, "a workload of {calls} calls is too small");
     for at in 0..=calls {
         check(&disk, &steps, at, &mut || false);
         check(&disk, &steps, at, &mut || draw.below(2) == 0);
@@ -270,7 +268,7 @@ fn a_write_to_a_full_disk_changes_nothing_and_can_be_retried() {
                 assert!(matches!(first, Err(LogError::NoSpace { .. })), "{first:?}");
                 refused += 1;
                 assert_eq!(LogModel::of(&log), model, "a refused write has changed something");
-                assert!(carry_out(&mut log, call).is_err(), "there is still no room");
+                assert!(carry_out(&mut log, call).is_err(), "there is still no space");
                 disk.set_room(None);
                 carry_out(&mut log, call).unwrap();
             }
@@ -278,7 +276,7 @@ fn a_write_to_a_full_disk_changes_nothing_and_can_be_retried() {
             model.apply(call);
             assert_eq!(LogModel::of(&log), model);
         }
-        assert!(refused > 0, "with room for {room} bytes at a time every write succeeded");
+        assert!(refused > 0, "with space for {space} bytes at a time every write succeeded");
         let files = std::fs::read_dir(dir.path()).unwrap().count();
         assert!(files < 30, "{files} files: refused writes have left some");
         drop(log);
@@ -329,6 +327,6 @@ fn a_failed_sync_is_an_error_that_names_the_file() {
     for _ in 0..2 {
         let error = log.append(vec![entry.clone()], None, true).unwrap_err();
         assert!(error.to_string().contains("0000000000000001.raftlog"), "{error}");
-        assert_eq!(log.last_index(), 3, "what may not be on disk counts as written");
+        assert_eq!(log.last_index(), 3, "an entry that may not be on disk was counted as written");
     }
 }

@@ -1,13 +1,15 @@
-//! How far the log is on disk, for the threads that must not get ahead of it, and how long the disk takes.
+//! Tracks which Raft log appends are durable, so that other threads can wait for them, and measures the
+//! disk's write latency.
 //!
-//! A snapshot from the leader replaces both the log and the image of the applied state, in three durable steps
-//! ([`crate::consensus::raft_node::Fit`] says why). Neither thread may be ahead, so they wait for each other here:
+//! A snapshot from the leader replaces both the log and the checkpoint in three durable steps
+//! ([`crate::consensus::raft_node::Fit`] explains why). The log writer and the checkpoint thread synchronize
+//! here to keep the steps in order:
 //!
-//! | log | image thread |
+//! | log writer | checkpoint thread |
 //! |---|---|
-//! | is marked ([`AppendProgress::wait_for_image`]) | waits for that ([`AppendProgress::wait_for_mark`]) |
-//! | waits | replaces the image ([`AppendProgress::note_image_at`]) |
-//! | begins anew, then writes what has come since | goes on |
+//! | writes the install marker ([`AppendProgress::wait_for_image`]) | waits for the marker ([`AppendProgress::wait_for_mark`]) |
+//! | waits | replaces the checkpoint ([`AppendProgress::note_image_at`]) |
+//! | resets the log, then writes the appends queued since | continues |
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -16,7 +18,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::LogError;
 
-/// The number of writes of which the middle one is what the disk usually takes.
+/// The number of recent writes over which the median latency is computed.
 const RECENT: usize = 15;
 
 /// Counts the appends to a log: those that have begun, and those that are durable.
@@ -30,28 +32,30 @@ pub struct AppendProgress {
 struct AppendCounts {
     begun: u64,
     saved: u64,
-    /// The snapshots that the image does not have yet: the number of the append that begins the log anew, and the raft index.
+    /// The snapshots that are not in the checkpoint yet. Each item holds the number of the append that resets
+    /// the log, and the snapshot's Raft index.
     installs: VecDeque<(u64, u64)>,
-    /// The raft index of the last snapshot for which the log is marked.
+    /// The Raft index of the last snapshot whose install marker was written.
     marked: u64,
     failure: Option<LogError>,
-    /// Nothing will be written any more.
+    /// Whether the log is closed, so that no more writes will complete.
     is_over: bool,
-    /// How long the last writes took, each with its sync.
+    /// The latencies of the most recent writes, including their syncs.
     recent: VecDeque<Duration>,
-    /// Since when the disk has been busy with one.
+    /// The start time of the write in progress, if there is one.
     writing_since: Option<Instant>,
 }
 
 impl AppendProgress {
-    /// Another append begins. Returns its number.
+    /// Registers a new append and returns its sequence number.
     pub(super) fn begin(&self) -> u64 {
         let mut counts = self.counts.lock();
         counts.begun += 1;
         counts.begun
     }
 
-    /// The same for an append that resets the log, after a snapshot at raft index `index`.
+    /// Registers an append that resets the log for a snapshot at Raft index `index`, and returns its sequence
+    /// number.
     pub(crate) fn begin_install(&self, index: u64) -> u64 {
         let number = self.begin();
         self.counts.lock().installs.push_back((number, index));
@@ -62,7 +66,8 @@ impl AppendProgress {
         self.counts.lock().begun
     }
 
-    /// The log is marked for the snapshot at raft index `index`. Waits until the image has it; returns `false` if it never will.
+    /// Announces that the install marker for the snapshot at Raft index `index` is written, and waits until
+    /// the checkpoint contains the snapshot. Returns `false` if the log is closed.
     pub(crate) fn wait_for_image(&self, index: u64) -> bool {
         let mut counts = self.counts.lock();
         counts.marked = index;
@@ -73,7 +78,8 @@ impl AppendProgress {
         !counts.is_over
     }
 
-    /// Waits until the log is marked for the snapshot at raft index `index`. Returns `false` if it never will be.
+    /// Waits until the install marker for the snapshot at Raft index `index` is written. Returns `false` if
+    /// the log is closed first.
     pub fn wait_for_mark(&self, index: u64) -> bool {
         let mut counts = self.counts.lock();
         while counts.marked < index && !counts.is_over {
@@ -82,13 +88,13 @@ impl AppendProgress {
         counts.marked >= index
     }
 
-    /// The image on disk has the snapshot at raft index `index`.
+    /// Records that the checkpoint now contains the snapshot at Raft index `index`.
     pub fn note_image_at(&self, index: u64) {
         self.counts.lock().installs.retain(|(_, awaited)| *awaited > index);
         self.changed.notify_all();
     }
 
-    /// The disk gets something to write.
+    /// Records the start time of a disk write.
     pub(super) fn write(&self, now: Instant) {
         self.counts.lock().writing_since = Some(now);
     }
@@ -106,7 +112,8 @@ impl AppendProgress {
         self.changed.notify_all();
     }
 
-    /// How long the disk takes to save a write: usually, or longer if it has been busy for longer now. `None` before the first one.
+    /// Returns the median latency of recent writes, or the age of the write in progress if that is greater.
+    /// Returns `None` before the first write.
     pub fn save_time(&self, now: Instant) -> Option<Duration> {
         let counts = self.counts.lock();
         let mut recent: Vec<Duration> = counts.recent.iter().copied().collect();
@@ -115,7 +122,8 @@ impl AppendProgress {
         usual.max(counts.writing_since.map(|since| now.saturating_duration_since(since)))
     }
 
-    /// Nothing will be written any more, because of this error if there is one.
+    /// Marks the log as closed and wakes all waiting threads. `failure` is the error that caused this, if
+    /// any.
     pub fn end(&self, failure: Option<LogError>) {
         let mut counts = self.counts.lock();
         counts.is_over = true;
@@ -123,22 +131,23 @@ impl AppendProgress {
         self.changed.notify_all();
     }
 
-    /// How many appends are durable.
+    /// Returns the number of durable appends.
     ///
     /// # Errors
-    /// Why no more will be, the first time.
+    /// Returns the error that closed the log, but only once.
     pub(super) fn saved(&self) -> Result<u64, LogError> {
         let mut counts = self.counts.lock();
         counts.failure.take().map_or(Ok(counts.saved), Err)
     }
 
-    /// Whether nothing will be written any more.
+    /// Returns whether the log is closed.
     pub(super) fn is_over(&self) -> bool {
         self.counts.lock().is_over
     }
 
-    /// Waits until everything that has been appended by now is durable: up to the next snapshot, as the image has nothing of what
-    /// comes after it. Returns whether it is: if not, the member is about to end.
+    /// Waits until all appends so far are durable. If a snapshot install is pending, waits only for the
+    /// appends before it, because the checkpoint contains nothing from later ones. Returns `false` if the log
+    /// is closed first, which means that the member is shutting down.
     pub fn wait(&self) -> bool {
         let mut counts = self.counts.lock();
         let last = counts.installs.front().map_or(counts.begun, |(install, _)| install - 1);
@@ -154,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    #[expect(clippy::disallowed_methods, reason = "a point to count from")]
+    #[expect(clippy::disallowed_methods, reason = "the test needs a reference instant")]
     fn a_slow_disk_shows_and_one_slow_write_does_not() {
         let (progress, begin) = (AppendProgress::default(), Instant::now());
         let at = |ms| begin + Duration::from_millis(ms);
@@ -165,7 +174,11 @@ mod tests {
         }
         assert_eq!(progress.save_time(begin), Some(Duration::from_millis(3)));
         progress.write(begin);
-        assert_eq!(progress.save_time(at(700)), Some(Duration::from_millis(700)), "it is busy still");
+        assert_eq!(
+            progress.save_time(at(700)),
+            Some(Duration::from_millis(700)),
+            "the write is still in progress"
+        );
         for number in 0..RECENT as u64 {
             progress.write(begin);
             progress.save(number, at(60));

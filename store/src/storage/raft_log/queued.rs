@@ -1,7 +1,8 @@
 //! An asynchronous raft log: appended entries can be read at once, from memory, and a [`LogWriter`] writes them later.
 //!
-//! Appends that come while the disk is busy are written and synced together (group commit). [`LogStore::saved`] says how far that has
-//! got. `server::threads::raft_pair` decides which thread writes.
+//! Appends that arrive while the disk is busy are written and synced together (group commit).
+//! [`LogStore::appends_synced`] reports the progress. `server::threads::raft_pair` decides which thread
+//! writes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use super::progress::AppendProgress;
 use super::{LogError, LogStore};
 use crate::state_machine::Position;
 
-/// The most bytes of entries that are written together, as far as they come in several appends.
+/// A group commit takes no further appends once its entries reach this size.
 const MAX_BYTES: usize = 64 << 20;
 
 /// The raft log of one member, written by a [`LogWriter`].
@@ -32,13 +33,15 @@ pub struct QueuedLog<D: Disk = OsDisk> {
     last: u64,
     installing: Option<Position>,
     recent: Cache,
-    /// The appends that are not durable yet: the number of each, and the first entry that it or a later one has.
+    /// The appends that are not durable yet. Each item holds the append's number and the lowest entry index
+    /// in that append or any later one.
     unsaved: VecDeque<(u64, u64)>,
     progress: Arc<AppendProgress>,
     writes: Sender<LogWrite>,
     writer: Arc<Mutex<LogWriter<D>>>,
 }
 
+/// An operation that is queued for the `LogWriter`.
 enum LogWrite {
     Append(Append),
     /// A hard state that need not be synced.
@@ -49,12 +52,12 @@ enum LogWrite {
     Reset(Reset),
 }
 
-/// A new beginning of the log.
+/// A request to replace the log with an empty one that begins after `position`.
 struct Reset {
     number: u64,
     position: Position,
     hard_state: Option<HardState>,
-    /// The image does not have the state at `position` yet: the log waits for it.
+    /// Whether the reset must wait until the checkpoint contains the state at `position`.
     is_install: bool,
 }
 
@@ -68,7 +71,8 @@ struct Append {
 }
 
 impl Append {
-    /// Adds what was appended after this. Its entries replace those from its first one on.
+    /// Merges the following append into this one. The entries of `next` replace existing entries from their
+    /// first index on.
     fn join(&mut self, next: Append) {
         if let Some(first) = next.entries.first() {
             while self.entries.last().is_some_and(|last| last.index >= first.index) {
@@ -92,7 +96,7 @@ pub struct LogWriter<D: Disk = OsDisk> {
 }
 
 impl<D: Disk> QueuedLog<D> {
-    /// Queues the writes of `log`, and tells `progress` how far they are.
+    /// Wraps `log` in a write queue that reports completed writes to `progress`.
     pub fn new(log: EngineLog<D>, progress: Arc<AppendProgress>) -> QueuedLog<D> {
         let (writes, queue) = channel();
         let (reader, hard_state, truncated) = (log.reader(), log.hard_state(), log.truncated());
@@ -119,7 +123,7 @@ impl<D: Disk> QueuedLog<D> {
     }
 
     fn tell(&self, write: LogWrite) {
-        // The writer lives as long as this, and so does its end of the queue.
+        // Sending cannot fail, because `self` keeps the writer and its receiver alive.
         let _ = self.writes.send(write);
     }
 
@@ -136,7 +140,7 @@ impl<D: Disk> QueuedLog<D> {
         (self.truncated, self.last, self.installing) = (position, position.index, None);
         (self.recent, self.untold) = (Cache::default(), false);
         self.unsaved.push_back((number, position.index + 1));
-        // Nothing is read from there before it has been written.
+        // The new generation is not on disk yet, but the cache serves its entries until they are written.
         self.reader.generation += 1;
         self.tell(LogWrite::Reset(Reset { number, position, hard_state, is_install }));
     }
@@ -146,7 +150,7 @@ impl<D: Disk> QueuedLog<D> {
         std::mem::take(&mut self.untold).then(|| self.hard_state.clone())
     }
 
-    /// The first entry that is not durable.
+    /// Returns the index of the first entry that is not durable, or `u64::MAX` if all are.
     fn first_unsaved(&self) -> u64 {
         self.unsaved.front().map_or(u64::MAX, |(_, first)| *first)
     }
@@ -276,19 +280,20 @@ impl<D: Disk> LogStore for QueuedLog<D> {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "how long the disk takes is real time")]
+#[expect(clippy::disallowed_methods, reason = "disk latency is measured in real time")]
 fn now() -> Instant {
     Instant::now()
 }
 
 impl<D: Disk> LogWriter<D> {
-    /// Whether there is something to write.
+    /// Fetches the next queued write, unless one is already pending. Returns whether there is a write to
+    /// perform.
     pub fn fetch_next(&mut self) -> bool {
         self.next = self.next.take().or_else(|| self.writes.try_recv().ok());
         self.next.is_some() && !self.progress.is_over()
     }
 
-    /// Writes what comes next, with all that can go with it. Returns whether there was anything.
+    /// Performs the next write, batching consecutive appends. Returns `false` if there was none.
     pub fn write_next(&mut self) -> bool {
         if !self.fetch_next() {
             return false;
@@ -316,7 +321,7 @@ impl<D: Disk> LogWriter<D> {
                 self.progress.save(append.number, now());
             }
             LogWrite::Note(hard_state) => self.log.append(Vec::new(), Some(&hard_state), false)?,
-            // The next compaction drops these entries, too.
+            // A failure is not fatal, because the next compaction drops these entries too.
             LogWrite::Compact(index) => {
                 if let Err(error) = self.log.compact(index) {
                     tracing::error!(%error, "cannot compact the raft log");

@@ -13,7 +13,7 @@ fn open(dir: &std::path::Path) -> QueuedLog {
     QueuedLog::new(EngineLog::open(dir).unwrap(), Arc::default())
 }
 
-/// Writes what waits, or some of it.
+/// Performs all queued writes, or only the next one if `all` is false.
 fn write(log: &mut QueuedLog, all: bool) {
     let writer = log.writer();
     while writer.lock().write_next() && all {}
@@ -37,8 +37,8 @@ fn assert_alike(log: &QueuedLog, model: &MemLog) {
     }
 }
 
-/// Appends of every length that replace each other, compactions and new beginnings: it answers as a log in memory, before and after
-/// the disk has them, and after a restart.
+/// Runs random overlapping appends, compactions and resets. The queued log must match the in-memory model
+/// before and after the writes reach the disk, and after a restart.
 #[test]
 fn what_is_not_on_disk_yet_is_read_like_the_rest() {
     let (dir, mut model) = (temp_dir(), MemLog::default());
@@ -101,7 +101,8 @@ fn whoever_waits_for_the_log_is_told_of_its_end() {
     assert_eq!(log.entries(4, 10, u64::MAX).unwrap().len(), 6, "it can still be read");
 }
 
-/// The log begins anew once the image has the snapshot. What is written of the old state does not wait for that.
+/// The log is reset only once the checkpoint contains the snapshot. Appends from before the snapshot do not
+/// wait for that.
 #[test]
 fn what_comes_after_a_snapshot_is_written_when_the_image_has_it() {
     let (dir, progress) = (temp_dir(), Arc::new(AppendProgress::default()));
@@ -115,7 +116,7 @@ fn what_comes_after_a_snapshot_is_written_when_the_image_has_it() {
     let writer = log.writer();
     let writing = std::thread::spawn(move || while writer.lock().write_next() {});
     assert!(progress.wait_for_mark(snapshot.index) && progress.wait());
-    assert_eq!(log.saved().unwrap(), 2, "the first beginning, and the entries before the snapshot");
+    assert_eq!(log.saved().unwrap(), 2, "the initial reset, and the entries before the snapshot");
     progress.note_image_at(snapshot.index);
     writing.join().unwrap();
     assert_eq!(log.saved().unwrap(), log.begun());

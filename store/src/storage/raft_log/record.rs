@@ -1,4 +1,5 @@
-//! raft-engine's file format (version 0.4), as far as needed to tell a torn tail from damage. Pure.
+//! Parses raft-engine's file format (version 0.4), as far as is needed to distinguish a torn tail from
+//! corruption. This module performs no I/O.
 //!
 //! A file begins with a magic text, the version (8 bytes) and, from version 2 on, the alignment (8 bytes, always 0
 //! here). Records follow without a gap; numbers are big-endian unless said otherwise:
@@ -18,23 +19,23 @@ const MAGIC: &[u8] = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5";
 /// Length of a file's header in version 2, the longest.
 pub(super) const FILE_HEADER: usize = MAGIC.len() + 16;
 /// The search for records after a damaged one reads at most this many bytes for each byte of the file. Only a
-/// file that was made for it looks so often like the beginning of a record.
+/// crafted file has enough plausible record headers to reach the limit.
 const SEARCH_FACTOR: usize = 64;
 
-/// What [`read`] finds in a file.
+/// The result of parsing one log file with [`read`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct FileContent {
     /// The number of complete records from the beginning of the file.
     pub(super) records: usize,
-    /// Where the last of them ends; 0 if the file's header is incomplete.
+    /// The offset at which the last complete record ends, or 0 if the file's header is incomplete.
     pub(super) end: usize,
-    /// Why the bytes there are not a record; `None` at the end of the file.
+    /// The reason why the bytes at `end` are not a valid record, or `None` if the file ends there.
     pub(super) flaw: Option<&'static str>,
-    /// What follows the complete records.
+    /// The kind of data that follows the complete records.
     pub(super) remainder: Remainder,
 }
 
-/// What follows the last complete record of a file.
+/// The kind of data that follows the last complete record of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Remainder {
     Nothing,
@@ -49,7 +50,7 @@ pub(super) enum Remainder {
     Record(usize),
 }
 
-/// Checks the whole file with the number `number`.
+/// Parses and verifies the contents of the log file whose sequence number is `number`.
 pub(super) fn read(bytes: &[u8], number: u64) -> FileContent {
     let (mut end, signature) = match file_header(bytes) {
         Ok((len, true)) => (len, low_half(number)),
@@ -88,7 +89,7 @@ fn low_half(number: u64) -> u32 {
 
 /// The length of the file's header, and whether its records are signed.
 fn file_header(bytes: &[u8]) -> Result<(usize, bool), &'static str> {
-    let rest = bytes.strip_prefix(MAGIC).ok_or("it does not begin as a file of the raft log does")?;
+    let rest = bytes.strip_prefix(MAGIC).ok_or("it does not start with the header of a raft log file")?;
     match (number_at(rest, 0), number_at(rest, 8)) {
         (Some(1), _) => Ok((MAGIC.len() + 8, false)),
         (Some(2), Some(0)) => Ok((FILE_HEADER, true)),
@@ -112,8 +113,8 @@ fn record(bytes: &[u8]) -> Result<CompleteRecord, &'static str> {
     Ok(CompleteRecord { len, signature })
 }
 
-/// Where the footer of the record at the beginning of `bytes` begins, and the length of the record. Weft
-/// never compresses entries.
+/// Parses the record header at the start of `bytes`. Returns the footer's offset and the record's length. A
+/// compressed record is invalid, because Weft never compresses entries.
 fn frame(bytes: &[u8]) -> Option<(usize, usize)> {
     let (len, footer) = (number_at(bytes, 0)?, number_at(bytes, 8)?);
     let (len, compression) = (usize::try_from(len >> 8).ok()?, len & 0xff);
@@ -225,7 +226,7 @@ mod tests {
         assert_eq!(remainder(&own[..own.len() - 1]), Remainder::Part);
         assert_eq!(remainder(&[b"rest of one", &old[..]].concat()), Remainder::Old);
         assert_eq!(remainder(&[&[9; 30][..], &own].concat()), Remainder::Record(end + 30));
-        // A damaged record before a whole one.
+        // A damaged record followed by an intact one.
         own[20] ^= 1;
         assert_eq!(remainder(&own), Remainder::Part);
         let damaged = own.len();

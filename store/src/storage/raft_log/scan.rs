@@ -3,10 +3,10 @@
 //! Each record is synced before the next one is written, and each file before the next one is begun (`files`). A power
 //! loss can therefore only cut short the last record of the last file, which was not acknowledged: that is a *torn
 //! tail*, and it is removed. Any other record whose checksum does not match was once complete and may have been
-//! acknowledged: that is damage, and opening fails. raft-engine alone would drop everything behind a damaged record of
+//! acknowledged: that is damage, and opening fails. raft-engine alone would drop everything after a damaged record of
 //! its last file, and would check entries only when they are read.
 //!
-//! Damage to the last record looks like a torn tail and is reported as one. A member that stops in order therefore
+//! Damage to the last record looks like a torn tail and is reported as one. A member that shuts down cleanly therefore
 //! writes a last record that nothing depends on.
 
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ pub struct Repair {
     pub end: Option<u64>,
     /// How many bytes were removed from its end.
     pub dropped: u64,
-    /// Whether they may have contained part of a record.
+    /// Whether the removed bytes may have contained part of a record.
     pub torn: bool,
 }
 
@@ -45,8 +45,7 @@ pub struct ScanReport {
 pub(super) fn check<D: Disk>(files: &LogFiles<D>) -> Result<ScanReport, LogError> {
     let mut report = ScanReport::default();
     let rewritten = queue(files, REWRITE)?;
-    // After a crash, a file that was created and never got a record may follow the one that was then used
-    // again.
+    // After a crash, files that were created but never received a record may follow the last file in use.
     let begun = rewritten.iter().rposition(|file| !file.is_empty()).unwrap_or(0);
     for (at, file) in rewritten.iter().enumerate().rev() {
         if at > begun {
@@ -73,7 +72,7 @@ struct LogFile {
     content: FileContent,
 }
 
-/// The files of one kind, in order.
+/// Reads all log files with the given suffix, in order. Fails if their numbers have a gap.
 fn queue<D: Disk>(files: &LogFiles<D>, ending: &str) -> Result<Vec<LogFile>, LogError> {
     let dir = files.dir();
     let mut found = Vec::new();
@@ -122,7 +121,7 @@ impl LogFile {
     fn repair<D: Disk>(&self, files: &LogFiles<D>, report: &mut ScanReport) -> Result<(), LogError> {
         let FileContent { end, flaw, remainder, .. } = self.content;
         if let Remainder::Record(at) = remainder {
-            return Err(self.damaged(&format!("a whole record follows at byte {at}")));
+            return Err(self.damaged(&format!("an intact record follows at byte {at}")));
         }
         if end == 0 {
             if self.len > FILE_HEADER as u64 {
@@ -164,7 +163,7 @@ impl LogFile {
             ),
             Remainder::Old => tracing::info!(
                 %file, offset, dropped,
-                "the raft log was not closed; removed old records that its reused file had after the last one"
+                "the raft log was not closed; removed stale records from the end of its recycled file"
             ),
             _ => {
                 tracing::debug!(%file, offset, dropped, "the raft log was not closed; removed its unused reserved space");

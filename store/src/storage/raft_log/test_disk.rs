@@ -1,5 +1,5 @@
-//! A disk for tests: it records every call, so that a test can build the state after a power loss at any of them, and
-//! can be full or fail to sync.
+//! A fault-injecting disk for tests. It records every call, so that a test can build the state after a power
+//! loss at any of them. It can also simulate a full disk and failing syncs.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -99,14 +99,16 @@ impl TestDisk {
         self.0.lock().sync_fails = true;
     }
 
-    /// Lets them succeed again.
+    /// Makes syncs succeed again.
     pub(crate) fn mend_syncs(&self) {
         self.0.lock().sync_fails = false;
     }
 
-    /// Writes to `dir` what a power loss after `calls` calls leaves. For unsynced data `survives` decides
-    /// sector by sector. For unsynced names and lengths it decides call by call; those are journalled, so
-    /// everything after a lost one is lost too.
+    /// Writes to `dir` the files that a power loss after `calls` calls would leave.
+    ///
+    /// `survives` is called for each sector of unsynced data, and for each unsynced change of a directory
+    /// entry or file length. Those metadata changes are journalled, so every change after a lost one is lost
+    /// too.
     pub(crate) fn lay_out(&self, calls: usize, dir: &Path, survives: &mut dyn FnMut() -> bool) {
         let mut files: Vec<Remains> = Vec::new();
         let (mut names, mut unsynced) = (BTreeMap::new(), Vec::new());

@@ -1,4 +1,5 @@
-//! Frees the space of records that are gone: copies what is left of some segments into one file, which takes their place.
+//! Garbage collection of the v3 keyspace's segment files. It reclaims the space of removed records by copying
+//! the live records of consecutive segments into one file that replaces them.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,8 +15,8 @@ use crate::storage::checkpoint::room::KEEP_FREE;
 use crate::storage::raft_log::disk::Disk;
 
 impl<D: Disk> DiskArchive<D> {
-    /// Frees space in one place, if half of it or more is waste there. Returns whether it did. Writes wait for that, readers do
-    /// not.
+    /// Rewrites one run of segments that is at least half garbage or consists of many small segments. Returns
+    /// whether there was such a run. This blocks writers, but not readers.
     ///
     /// # Errors
     /// [`Error`]; nothing is changed then.
@@ -23,18 +24,19 @@ impl<D: Disk> DiskArchive<D> {
         let mut writer = self.writer.lock();
         let sizes: Vec<(u64, u64)> =
             self.shown.read().iter().map(|segment| (segment.length, segment.live_bytes)).collect();
-        // On a full disk, what is wasted as a whole can go nevertheless.
+        // Even on a full disk, segments without live records can be reclaimed.
         let room = (self.free_bytes)(&self.dir).map_or(u64::MAX, |free| free.saturating_sub(KEEP_FREE));
         let Some(run) = wasteful(&sizes, self.segment_bytes, room) else { return Ok(false) };
-        // The leases that are left out must stand in a later segment that nothing can undo.
+        // The rewrite drops the run's lease frames, so the copy in the last segment must be durable first.
         self.sync_last(&mut writer)?;
         self.rewrite(&mut writer, run).map(|()| true)
     }
 
-    /// Frees all space that can be freed. Writes may come between, each waits for one segment at most.
+    /// Reclaims all space that can be reclaimed. Writes can interleave, and each waits for at most one
+    /// segment's rewrite.
     ///
     /// # Errors
-    /// [`Error`]; what was freed before stays so.
+    /// [`Error`]; the space reclaimed before the error stays free.
     pub fn defragment(&self) -> Result<(), Error> {
         let mut next = 0;
         loop {
@@ -44,7 +46,7 @@ impl<D: Disk> DiskArchive<D> {
                 return Ok(());
             };
             next = segments[at].numbers.1;
-            // A commit and the leases stand in each.
+            // Allow for some overhead, because a segment also holds commit and lease frames.
             if segments[at].length > segments[at].live_bytes + self.segment_bytes / 1024 {
                 self.sync_last(&mut writer)?;
                 self.rewrite(&mut writer, at..at + 1)?;
@@ -52,7 +54,8 @@ impl<D: Disk> DiskArchive<D> {
         }
     }
 
-    /// Writes what is left of some segments into one file. It is durable, and has taken their place, when this returns.
+    /// Copies the live records of the segments in `run` into one file. On success, that file is durable and
+    /// has replaced them.
     pub(super) fn rewrite(&self, writer: &mut WriterState, run: Range<usize>) -> Result<(), Error> {
         let mut segments = Segments::<D>::clone(&self.shown.read());
         let used: u64 = segments[run.clone()].iter().map(|segment| segment.live_bytes).sum();
@@ -78,7 +81,8 @@ impl<D: Disk> DiskArchive<D> {
         let old = segments.splice(run, [segment]).map(|old| old.path.to_path_buf());
         writer.leftovers.extend(old.filter(|old| *old != path));
         *self.shown.write() = Arc::new(segments);
-        // From here on it is written to, so its name must be durable with what comes.
+        // The new file may receive appends from now on. If its rename cannot be synced here, the next sync
+        // must cover it.
         self.disk.sync_dir(&self.dir).map_err(|error| {
             (writer.state, writer.has_new_name) = (Durability::Unsynced, true);
             fail(&path)(error)
@@ -87,7 +91,8 @@ impl<D: Disk> DiskArchive<D> {
         Ok(())
     }
 
-    /// Copies to a new segment the records that are there, and the list of those removed ones that older segments still have.
+    /// Copies the live records of `run` to a new segment, along with the removal entries for records that
+    /// older segments still contain.
     fn copy(
         &self,
         writer: &WriterState,

@@ -1,14 +1,17 @@
-//! The directories of the keyspace on disk.
+//! Manages the directories that hold the segment files of the v3 keyspace.
 //!
 //! ```text
 //! member/keyspace/INDEX-NUMBER/FIRST-LAST.keys
 //! ```
 //!
-//! A keyspace that came with a snapshot has its own directory, named by the snapshot's raft index; the first keyspace has index 0. It
-//! becomes current once the image of the applied state has reached that index. So one rename, of the image's file `current`, replaces
-//! both, and a crash before it leaves both unchanged. The number tells apart two arrivals of the same snapshot.
+//! A keyspace received in a snapshot gets its own directory, named after the snapshot's Raft index. The
+//! initial keyspace has index 0. A directory becomes current once the checkpoint has reached its index. A
+//! single rename of the checkpoint's file `current` therefore replaces both the checkpoint and the keyspace,
+//! and a crash before the rename leaves both unchanged. `NUMBER` distinguishes repeated transfers of the same
+//! snapshot.
 //!
-//! `member/state/keyspace` is an empty file that says that there is a v3 keyspace, so that a missing one is noticed.
+//! The empty marker file `member/state/keyspace` records that a v3 keyspace exists, so that its loss is
+//! detected.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -19,7 +22,7 @@ use super::open::OpenedArchive;
 use super::{DiskArchive, Error, damaged, fail};
 use crate::storage::raft_log::disk::OsDisk;
 
-/// Removes a directory with all that is in it. Logs a failure.
+/// Removes a directory recursively. A failure is only logged.
 pub(super) fn remove(dir: &Path) {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -37,7 +40,7 @@ pub struct KeyspaceDirs {
 }
 
 impl KeyspaceDirs {
-    /// In a member's directory.
+    /// Returns the keyspace directories under `member_dir`, without accessing the disk.
     pub fn new(member_dir: &Path) -> KeyspaceDirs {
         KeyspaceDirs { dir: member_dir.join("keyspace"), mark: member_dir.join("state").join("keyspace") }
     }
@@ -46,7 +49,7 @@ impl KeyspaceDirs {
         self.dir.join(format!("{index}-{number}"))
     }
 
-    /// All directories with their indexes.
+    /// Lists all keyspace directories with their Raft indexes, in ascending order.
     fn all(&self) -> Result<Vec<(u64, PathBuf)>, Error> {
         let entries = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -66,13 +69,13 @@ impl KeyspaceDirs {
     /// nothing.
     ///
     /// # Errors
-    /// [`Error`] if there was one that cannot be used.
+    /// [`Error`] if a keyspace was written but is now missing or unusable.
     pub fn open(&self, applied: u64) -> Result<Option<OpenedArchive<OsDisk>>, Error> {
         let mut unusable = None;
         for (index, dir) in self.all()?.into_iter().rev().filter(|(index, _)| *index <= applied) {
             match DiskArchive::open(OsDisk, &dir) {
                 Ok(Some(opened)) if opened.summary.index >= index => return Ok(Some(opened)),
-                // A snapshot that had not arrived when the member ended.
+                // This snapshot was still being received when the member stopped.
                 Ok(_) => {}
                 Err(error) => unusable = unusable.or(Some(error)),
             }
@@ -84,12 +87,14 @@ impl KeyspaceDirs {
         unusable.map_or(Ok(None), Err)
     }
 
-    /// An empty keyspace for a member that has none. [`KeyspaceDirs::prepare`] makes its directory.
+    /// Returns an empty archive for a member that has no keyspace yet. [`KeyspaceDirs::prepare`] creates its
+    /// directory.
     pub fn first(&self) -> DiskArchive {
         DiskArchive::new(OsDisk, &self.of(0, 0))
     }
 
-    /// An empty keyspace for a snapshot of raft index `index`. Its directory goes with it, unless it is to be kept.
+    /// Creates an empty archive to receive the snapshot at Raft index `index`. Dropping the archive deletes
+    /// its directory, unless [`DiskArchive::keep`] was called.
     ///
     /// # Errors
     /// [`Error::File`].
@@ -105,7 +110,7 @@ impl KeyspaceDirs {
         Ok(archive)
     }
 
-    /// Makes the directory of a keyspace, durably.
+    /// Durably creates the directory of a keyspace.
     ///
     /// # Errors
     /// [`Error::File`].
@@ -118,17 +123,17 @@ impl KeyspaceDirs {
         Ok(())
     }
 
-    /// Notes that there is a keyspace, which is durable.
+    /// Creates the marker file, which records that a durable keyspace exists. A failure is only logged.
     pub fn mark(&self) {
         let parent = self.mark.parent().unwrap_or(&self.dir);
         if !self.mark.exists()
             && let Err(error) = File::create(&self.mark).and_then(|_| sync(parent))
         {
-            tracing::warn!(path = %self.mark.display(), %error, "cannot note that there is a v3 keyspace");
+            tracing::warn!(path = %self.mark.display(), %error, "cannot create the marker file of the v3 keyspace");
         }
     }
 
-    /// Removes what a start has found beside the keyspace in `dir`.
+    /// Removes all keyspace directories except `dir`. This is called at startup.
     pub fn remove_others(&self, dir: &Path) {
         for (_, other) in self.all().unwrap_or_default() {
             if other != dir {

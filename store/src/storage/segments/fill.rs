@@ -1,4 +1,4 @@
-//! Writes the records of a snapshot to a keyspace of their own, as they arrive.
+//! Streams the v3 records of a snapshot into a new on-disk archive, in batches, as they are read.
 
 use std::sync::Arc;
 
@@ -8,10 +8,10 @@ use crate::keyspace::v3::Keyspace;
 use crate::keyspace::v3::records::{KeyRecord, RecentRecords, Revision};
 use crate::keyspace::v3::stored::{KeyspaceSummary, LeaseChanges};
 
-/// Bytes of keys and values that are written at once.
+/// The size of buffered keys and values at which a batch is written.
 const BATCH_BYTES: usize = 4 << 20;
 
-/// A keyspace that is being written.
+/// Builds an on-disk archive from a stream of records.
 pub struct ArchiveFiller {
     archive: DiskArchive,
     records: RecentRecords,
@@ -20,22 +20,22 @@ pub struct ArchiveFiller {
 }
 
 impl ArchiveFiller {
-    /// Begins with an empty one.
+    /// Creates a builder that writes to `archive`, which must be empty.
     pub fn new(archive: DiskArchive) -> ArchiveFiller {
         ArchiveFiller { archive, records: RecentRecords::new(), bytes: 0 }
     }
 
-    /// Adds a record, after all that were added before.
+    /// Adds a record. Records must be added in revision order.
     ///
     /// # Errors
-    /// [`Error`]; the snapshot has to be read anew.
+    /// [`Error`]; the snapshot has to be read again.
     pub fn add(&mut self, at: Revision, record: KeyRecord) -> Result<(), Error> {
         self.bytes += record.kv.key.len() + record.kv.value.len();
         self.records.insert(at, Arc::new(record));
         if self.bytes < BATCH_BYTES {
             return Ok(());
         }
-        // Index 0 marks it as incomplete for a later start.
+        // Index 0 marks the archive as incomplete, in case the member restarts before it is finished.
         let unfinished = KeyspaceSummary {
             index: 0,
             revision: 0,
@@ -55,7 +55,7 @@ impl ArchiveFiller {
     /// Completes the archive and makes it durable. `keyspace` was built from the records, and has the entries up to raft index `index`.
     ///
     /// # Errors
-    /// [`Error`]; the snapshot has to be read anew.
+    /// [`Error`]; the snapshot has to be read again.
     pub fn finish(mut self, keyspace: &Keyspace, index: u64) -> Result<Arc<DiskArchive>, Error> {
         let leases = keyspace.leases().iter().map(|(id, lease)| (id, Some(lease.times()))).collect();
         self.write(&keyspace.summary(index), &leases)?;

@@ -1,4 +1,5 @@
-//! The format of a segment. Pure, but for reading the file.
+//! Encodes and decodes the frames in a segment file of the v3 keyspace. The only I/O in this module is
+//! reading that file.
 //!
 //! ```text
 //! segment = "weftkv1\n" frame..
@@ -8,8 +9,8 @@
 //! | kind | body |
 //! |---|---|
 //! | 1 record | [`stored::encode`] |
-//! | 2 removed | `main:u64 sub:u32`, repeated: records that are gone, in this segment or an older one |
-//! | 3 leases | those that were granted, renewed or have ended; postcard |
+//! | 2 removed | `main:u64 sub:u32`, repeated: records that were removed, in this segment or an older one |
+//! | 3 leases | the leases that were granted or renewed, or have ended; postcard |
 //! | 4 commit | [`KeyspaceSummary`]; postcard. Then `checkpoint:i64` of the leases, if they have one |
 //!
 //! A commit makes the frames before it valid, atomically.
@@ -22,11 +23,11 @@ use crate::storage::raft_log::disk::Disk;
 
 /// The first bytes of a segment.
 pub(super) const MAGIC: &[u8; 8] = b"weftkv1\n";
-/// Bytes of a frame before its body.
+/// The size of a frame's header.
 pub(super) const HEAD_BYTES: usize = 9;
-/// Bytes before what the checksum covers.
+/// The offset in a frame at which the checksummed data begins.
 const SUM_BYTES: usize = 8;
-/// Revisions in one frame, and leases in one: that many need about a megabyte.
+/// The maximum number of revisions or leases in one frame. That many take about a megabyte.
 const LIST: usize = 64 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,7 +67,7 @@ impl ArchiveFrame<'_> {
     }
 }
 
-/// Frames to be written.
+/// A buffer of encoded frames that wait to be written.
 #[derive(Default)]
 pub(super) struct FrameBuffer(pub(super) Vec<u8>);
 
@@ -86,12 +87,12 @@ impl FrameBuffer {
         self.push(FrameKind::Record, |body| stored::encode(at, record, body));
     }
 
-    /// A record in its stored form.
+    /// Appends a frame with an already encoded record.
     pub(super) fn stored(&mut self, record: &[u8]) {
         self.push(FrameKind::Record, |body| body.extend_from_slice(record));
     }
 
-    /// As many revisions as fit into one frame; returns the others.
+    /// Appends a frame with as many removed revisions as fit. Returns the remaining revisions.
     pub(super) fn removed<'a>(&mut self, revisions: &'a [Revision]) -> &'a [Revision] {
         let (these, rest) = revisions.split_at(revisions.len().min(LIST));
         self.push(FrameKind::Removed, |body| {
@@ -123,15 +124,15 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_stdvec(value).expect("numbers can be written")
 }
 
-/// Reads frames of a file, with some bytes ahead where they are read in order.
+/// Reads the frames of a segment file, with configurable read-ahead.
 pub(super) struct FrameReader<'a, D: Disk> {
     disk: &'a D,
     file: &'a D::File,
     /// Bytes of the file that may be read.
     length: u64,
-    /// Bytes to read at a time.
+    /// The read-ahead size in bytes.
     ahead: usize,
-    /// It never shrinks, so that it is not filled with zeros again for each read.
+    /// The read buffer. It never shrinks, so that it need not be zeroed again for each read.
     block: Vec<u8>,
     /// Bytes of `block` that were read.
     filled: usize,
@@ -144,11 +145,11 @@ impl<'a, D: Disk> FrameReader<'a, D> {
         FrameReader { disk, file, length, ahead, block: Vec::new(), filled: 0, start: 0 }
     }
 
-    /// The frame at `offset`; `None` if no whole one is there.
+    /// Reads the frame at `offset`. Returns `None` if it is incomplete or corrupt.
     pub(super) fn frame(&mut self, offset: u64) -> std::io::Result<Option<ArchiveFrame<'_>>> {
         let Some(head) = self.bytes(offset, HEAD_BYTES)? else { return Ok(None) };
-        let (length, rest) = head.split_first_chunk().expect("it was asked for");
-        let (sum, kind) = rest.split_first_chunk().expect("it was asked for");
+        let (length, rest) = head.split_first_chunk().expect("the header is complete");
+        let (sum, kind) = rest.split_first_chunk().expect("the header is complete");
         let (length, sum) = (u32::from_be_bytes(*length) as usize, u32::from_be_bytes(*sum));
         let kind = match kind[0] {
             1 => FrameKind::Record,
@@ -171,12 +172,12 @@ impl<'a, D: Disk> FrameReader<'a, D> {
         self.ahead = bytes;
     }
 
-    /// Whether the file begins as a segment does.
+    /// Returns whether the file starts with a segment's magic bytes.
     pub(super) fn has_magic(&mut self) -> std::io::Result<bool> {
         Ok(self.bytes(0, MAGIC.len())?.is_some_and(|found| found == MAGIC))
     }
 
-    /// `None` beyond the end.
+    /// Returns `count` bytes at `offset`, or `None` if they extend beyond the end of the file.
     fn bytes(&mut self, offset: u64, count: usize) -> std::io::Result<Option<&[u8]>> {
         let end = offset + count as u64;
         if end > self.length {
@@ -188,7 +189,7 @@ impl<'a, D: Disk> FrameReader<'a, D> {
             if self.block.len() < wanted {
                 self.block = vec![0; wanted];
             }
-            // Nothing of it is valid if the read fails.
+            // Invalidate the buffer first, in case the read fails.
             (self.start, self.filled) = (offset, 0);
             self.filled = self.disk.read_at(self.file, &mut self.block[..wanted], offset)?;
             if self.filled < count {

@@ -1,13 +1,15 @@
-//! Where the records of a segment are, in the order of their revisions. Pure.
+//! The file offsets of the records in one segment of the v3 keyspace, sorted by revision. This module
+//! performs no I/O.
 //!
-//! Readers keep a copy while records are added. The list is in blocks, so that only the last one is copied then.
+//! Readers hold a clone of the list while records are appended. The list consists of shared blocks, so that
+//! an append copies only the last block.
 
 use std::ops::Index;
 use std::sync::Arc;
 
 use crate::keyspace::v3::records::Revision;
 
-/// Locations in each block but the last.
+/// The number of locations in every block except the last.
 const BLOCK: usize = 4096;
 
 /// The location of a record.
@@ -28,7 +30,7 @@ impl RecordLocation {
     }
 }
 
-/// No block is empty.
+/// A sorted list of record locations, stored in non-empty blocks.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Locations(Vec<Arc<[RecordLocation]>>);
 
@@ -41,7 +43,7 @@ impl Locations {
         self.0.get(number / BLOCK)?.get(number % BLOCK)
     }
 
-    /// Adds locations after all that are there.
+    /// Appends locations to the list.
     pub(super) fn extend(&mut self, mut added: &[RecordLocation]) {
         if let Some(last) = self.0.last_mut().filter(|last| last.len() < BLOCK) {
             let (fitting, rest) = added.split_at(added.len().min(BLOCK - last.len()));
@@ -50,7 +52,7 @@ impl Locations {
         self.0.extend(added.chunks(BLOCK).map(Arc::from));
     }
 
-    /// How many records are before a revision.
+    /// Returns the number of records whose revision is lower than `at`.
     pub(super) fn count_before(&self, at: Revision) -> usize {
         let Some(block) = self.0.partition_point(|block| block[0].at() < at).checked_sub(1) else { return 0 };
         block * BLOCK + self.0[block].partition_point(|location| location.at() < at)

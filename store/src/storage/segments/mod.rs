@@ -1,21 +1,23 @@
-//! The v3 keyspace on disk: the records of all revisions, in the order in which they were written.
+//! The archive: log-structured on-disk storage for the v3 keyspace. It holds the records of all revisions in
+//! append-only segment files.
 //!
 //! ```text
-//! member/keyspace/0-0/1-4.keys     segments, each a file that is only appended to; the numbers 1 to 4 were merged
-//! member/keyspace/0-0/5-5.keys     the last one is written to
+//! member/keyspace/0-0/1-4.keys     a segment into which segments 1 to 4 were merged
+//! member/keyspace/0-0/5-5.keys     the last segment, which receives the appends
 //! ```
 //!
 //! Revisions only grow, so appending keeps the records sorted. Memory holds only the location of each record, 16 bytes each. [`frame`]
 //! has the format.
 //!
-//! The raft log is the source of truth. A batch is written atomically every few seconds or megabytes. It is durable only after
-//! [`DiskArchive::sync`], which comes before the log is compacted. A start finds the state of that sync or a later one, and applies the
-//! log's entries from there.
+//! The Raft log is the source of truth. A batch is written atomically every few seconds or megabytes. It is
+//! durable only after [`DiskArchive::sync`], which runs before the log is compacted. At startup, a member
+//! finds the state of that sync or a later one, and replays the log from there.
 //!
-//! A compaction makes records unreadable. The next batch lists them as removed, so none comes back at a start, in whichever order their
-//! space is freed. Once half of a segment is garbage, [`DiskArchive::clean`] copies the rest into another file.
+//! A compaction makes records unreadable. The next batch lists them as removed, so that none reappears after
+//! a restart, regardless of the order in which their space is reclaimed. Once half of a segment is garbage,
+//! [`DiskArchive::collect_garbage`] copies its live records into a new file.
 //!
-//! Readers see the segments as they were at one moment, and need no lock while they read.
+//! Readers use a point-in-time view of the segments, and hold no lock while they read.
 
 mod clean;
 pub mod files;
@@ -49,15 +51,16 @@ use crate::storage::checkpoint::room::{KEEP_FREE, free_bytes};
 use crate::storage::damage::ADVICE;
 use crate::storage::raft_log::disk::{Disk, OsDisk, is_full};
 
-/// A segment with that many bytes is full.
+/// The size at which a segment is full.
 const SEGMENT_BYTES: u64 = 64 << 20;
-/// Bytes written at a time.
+/// The amount of buffered data that triggers a write.
 const PIECE_BYTES: usize = 1 << 20;
-/// Bytes read at a time where records are read in order.
+/// The read-ahead size for sequential reads.
 const AHEAD_BYTES: usize = 256 << 10;
 /// The size of the first read for a record; most records are shorter.
 const GUESS_BYTES: u64 = 4 << 10;
-/// Records with at most so many bytes between them are read with one call: copying those costs about as much as another call.
+/// Records at most this far apart are fetched with one read, because copying the gap costs about as much as
+/// another system call.
 const GAP_BYTES: u64 = 4 << 10;
 /// The temporary name of a segment that is being written.
 const NEW: &str = "new";
@@ -80,13 +83,13 @@ pub enum Error {
         /// Bytes that must be free for the write.
         needed: u64,
     },
-    /// A file is not what was written, or is missing.
+    /// A file is corrupt or missing.
     #[error("v3 keyspace: {path}: {what}. Nothing was changed. {ADVICE}")]
     Damaged { path: String, what: String },
 }
 
 impl Error {
-    /// Whether it only means that the disk is full.
+    /// Returns whether the error only means that the disk is full.
     pub fn is_full(&self) -> bool {
         match self {
             Error::NoRoom { .. } => true,
@@ -124,7 +127,7 @@ pub struct ArchiveBatch<'a> {
     pub leases: &'a LeaseChanges,
 }
 
-/// Bytes on disk.
+/// The disk usage of an archive, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ArchiveSize {
     /// The size of all files.
@@ -145,7 +148,7 @@ pub struct DiskArchive<D: Disk = OsDisk> {
     /// The segments that readers use.
     shown: RwLock<Arc<Segments<D>>>,
     writer: Mutex<WriterState>,
-    /// The directory is removed when this is dropped.
+    /// Whether dropping the archive deletes its directory.
     is_temporary: AtomicBool,
 }
 
@@ -154,7 +157,7 @@ pub struct DiskArchive<D: Disk = OsDisk> {
 enum Durability {
     #[default]
     Durable,
-    /// Something has been written to it since the last sync.
+    /// The segment has been written to since the last sync.
     Unsynced,
     /// A sync has failed, so the segment has to be rewritten.
     Lost,
@@ -163,7 +166,7 @@ enum Durability {
 /// The state that only writers use.
 #[derive(Default)]
 struct WriterState {
-    /// All leases, for the beginning of the next segment.
+    /// All current leases. They are written at the start of each new segment.
     leases: StoredLeases,
     state: Durability,
     /// Whether a file has been created since the last sync.
@@ -203,7 +206,7 @@ impl<D: Disk> DiskArchive<D> {
         self.shown.read().last().map(|last| last.summary)
     }
 
-    /// Bytes on disk.
+    /// Returns the archive's disk usage.
     pub fn usage(&self) -> ArchiveSize {
         let segments = Arc::clone(&self.shown.read());
         segments.iter().fold(ArchiveSize::default(), |sum, segment| ArchiveSize {
@@ -212,10 +215,11 @@ impl<D: Disk> DiskArchive<D> {
         })
     }
 
-    /// Writes a batch: a start finds all of it or nothing. It is durable after [`DiskArchive::sync`].
+    /// Writes a batch atomically: after a crash, either all or none of it is found. It is durable after
+    /// [`DiskArchive::sync`].
     ///
     /// # Errors
-    /// [`Error`]; nothing is changed then, and the same batch can be written again, also with later changes.
+    /// [`Error`]; the archive is unchanged, and the batch can be retried, possibly merged with later changes.
     pub fn write(&self, batch: &ArchiveBatch<'_>) -> Result<(), Error> {
         let mut writer = self.writer.lock();
         self.check_room(batch)?;
@@ -232,15 +236,15 @@ impl<D: Disk> DiskArchive<D> {
             segments.push(self.begin(&segments, batch.summary)?);
             writer.has_new_name = true;
         }
-        let last = segments.last_mut().expect("there is one");
-        // Even if the write fails: its undone part may reappear after a power loss.
+        let last = segments.last_mut().expect("at least one segment exists");
+        // Even a failed write needs a sync, because its truncated data could reappear after a power loss.
         if writer.state == Durability::Durable {
             writer.state = Durability::Unsynced;
         }
         let all = is_full.then_some(&writer.leases);
         let written = self.append(last, batch, &removed, all);
         let (written, length) = written.inspect_err(|_| {
-            // If that fails too, it is tried again before the next batch.
+            // If the truncation fails too, it is retried before the next batch.
             writer.has_tail = self.disk.set_len(&last.file, last.length).is_err();
         })?;
         last.extend(written, length, *batch.summary);
@@ -253,7 +257,7 @@ impl<D: Disk> DiskArchive<D> {
         Ok(())
     }
 
-    /// Makes durable what was written.
+    /// Makes all written batches durable.
     ///
     /// # Errors
     /// [`Error`]; the next call rewrites what may be lost.
@@ -293,12 +297,12 @@ impl<D: Disk> DiskArchive<D> {
         }
     }
 
-    /// Keeps the directory when this is dropped.
+    /// Marks the archive as permanent, so that dropping it keeps its directory.
     pub fn keep(&self) {
         self.is_temporary.store(false, Ordering::Release);
     }
 
-    /// Removes the directory when this is dropped.
+    /// Marks the archive as temporary, so that dropping it deletes its directory.
     pub fn discard(&self) {
         self.is_temporary.store(true, Ordering::Release);
     }
@@ -320,13 +324,14 @@ impl<D: Disk> DiskArchive<D> {
         let number = segments.last().map_or(0, |last| last.numbers.1) + 1;
         let path = self.dir.join(names::name((number, number)));
         let file = self.disk.create(&path).map_err(fail(&path))?;
-        // An attempt that failed may have left something.
+        // A failed attempt may have left data in the file.
         self.disk.set_len(&file, 0).map_err(fail(&path))?;
         Ok(Segment::new((number, number), &path, file, *summary))
     }
 
-    /// Appends a batch after the valid part of a segment. Returns what was written, and where it ends. A new segment begins with `all`
-    /// leases, so that they do not depend on older segments.
+    /// Appends a batch after the valid part of a segment. Returns the locations of the written data and the
+    /// segment's new length. A new segment starts with `all_leases`, so that the leases do not depend on
+    /// older segments.
     fn append(
         &self,
         segment: &Segment<D::File>,
@@ -388,7 +393,7 @@ impl<'a, D: Disk> SegmentWriter<'a, D> {
 
     fn record(&mut self, at: Revision, push: impl FnOnce(&mut FrameBuffer)) -> Result<(), Error> {
         let before = self.position();
-        // Batches are bounded far below that, see `replica::apply`.
+        // Batches are limited to far less than 4 GiB, so the offset fits: see `replica::apply`.
         let offset =
             u32::try_from(before).map_err(|_| fail(self.path)(io::ErrorKind::FileTooLarge.into()))?;
         push(&mut self.frames);
@@ -420,7 +425,7 @@ impl<'a, D: Disk> SegmentWriter<'a, D> {
     }
 }
 
-/// The segments at one moment.
+/// A point-in-time view of the segments.
 struct SegmentsView<D: Disk> {
     disk: Arc<D>,
     segments: Arc<Segments<D>>,
@@ -444,7 +449,8 @@ fn read<D: Disk>(
     record.ok_or_else(|| damaged(&segment.path, format!("the record at byte {offset} is damaged")))
 }
 
-/// How many bytes to read at `start` for these records, each an offset and an extent: for the first, and those that follow it closely.
+/// Returns how many bytes to read at `start` to cover the first record and the records that follow it
+/// closely. `locations` yields each record's offset and extent.
 fn neighbours_bytes(start: u64, places: impl Iterator<Item = (u64, u64)>) -> usize {
     let mut end = start;
     for (offset, extent) in places {
@@ -542,7 +548,7 @@ impl<D: Disk> Archive for DiskArchive<D> {
     }
 }
 
-/// Carries out changes of leases.
+/// Applies `changes` to `leases`. A change to `None` removes the lease.
 fn change(leases: &mut StoredLeases, changes: &LeaseChanges) {
     for (id, times) in changes {
         match times {

@@ -1,16 +1,17 @@
-//! The names of segments: `FIRST-LAST.keys`.
+//! Formats and parses the names of the v3 keyspace's segment files: `FIRST-LAST.keys`.
 
 use std::path::Path;
 
-/// The ending of a segment.
+/// The suffix of a segment's file name.
 const ENDING: &str = ".keys";
 
-/// The name of a segment that holds what these numbers and all between them held.
+/// Returns the file name of the segment into which the segments `first` to `last` were merged. The numbers
+/// are equal for an unmerged segment.
 pub(super) fn name((first, last): (u64, u64)) -> String {
     format!("{first}-{last}{ENDING}")
 }
 
-/// The numbers in the name of a segment.
+/// Parses the first and last number from a segment's file name.
 pub(super) fn numbers(path: &Path) -> Option<(u64, u64)> {
     let (first, last) = path.file_name()?.to_str()?.strip_suffix(ENDING)?.split_once('-')?;
     Some((first.parse().ok()?, last.parse().ok()?))

@@ -1,8 +1,9 @@
-//! Opens what is on disk: finds out what counts, and puts the keyspace together. Changes nothing.
+//! Recovers the v3 keyspace at startup: finds the committed data in the segment files and rebuilds the
+//! in-memory index. This module changes nothing on disk.
 //!
-//! Segments are read from the newest to the oldest, because those that were removed are listed later than they were written.
-//! Each is read twice, the second time from the system's memory: once for what it has and whether it is whole, and once for
-//! its records.
+//! Segments are read from newest to oldest, because a record's removal is listed after the record itself.
+//! Each segment is read twice. The first pass verifies and indexes its frames. The second pass, served from
+//! the page cache, decodes the live records.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -23,11 +24,11 @@ use crate::storage::raft_log::disk::Disk;
 
 /// A keyspace that was found on disk.
 pub struct OpenedArchive<D: Disk> {
-    /// Where it is kept.
+    /// The on-disk storage of the keyspace's records.
     pub archive: DiskArchive<D>,
     /// The keyspace, without its records.
     pub keyspace: Keyspace,
-    /// What it says of itself.
+    /// The summary of the last committed batch.
     pub summary: KeyspaceSummary,
     /// Any bytes after the last complete batch.
     pub tail: Option<ArchiveTail>,
@@ -37,17 +38,18 @@ pub struct OpenedArchive<D: Disk> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ArchiveTail {
     pub path: PathBuf,
-    /// Where the last whole batch ends, in bytes.
+    /// The offset at which the last complete batch ends.
     pub offset: u64,
     /// How many bytes follow.
     pub bytes: u64,
 }
 
+/// The result of the first pass over a segment file.
 struct ReadSegment<F> {
     segment: Segment<F>,
     leases: StoredLeases,
     removed: Vec<Revision>,
-    /// Bytes of the file; more than count, if its end is not whole.
+    /// The size of the file. It exceeds the segment's length if there is data after the last commit.
     bytes: u64,
 }
 
@@ -59,6 +61,8 @@ impl<D: Disk> DiskArchive<D> {
     pub fn open(disk: D, dir: &Path) -> Result<Option<OpenedArchive<D>>, Error> {
         let mut archive = DiskArchive::new(disk, dir);
         let (mut files, mut leftovers) = list(dir)?;
+        // The newest segment with a commit determines the summary and the leases, and only it may have a torn
+        // tail.
         let mut top: Option<(Restoring, KeyspaceSummary, StoredLeases, Option<ArchiveTail>)> = None;
         let mut removed: HashSet<Revision> = HashSet::new();
         let mut segments = Vec::new();
@@ -104,7 +108,7 @@ impl<D: Disk> DiskArchive<D> {
         let keyspace = restoring.finish();
         let found = keyspace.digest();
         if found != summary.digest {
-            let what = format!("its digest is {found} where {} was written", summary.digest);
+            let what = format!("its digest is {found}, but {} was written", summary.digest);
             return Err(damaged(dir, what));
         }
         archive.shown = RwLock::new(Arc::new(segments));
@@ -168,10 +172,10 @@ impl<D: Disk> DiskArchive<D> {
     }
 }
 
-/// The numbers in the name of a segment, and where it is.
+/// A segment's first and last number, and its path.
 type NumberedFile = ((u64, u64), PathBuf);
 
-/// The segments in a directory, oldest first, and files that are of no use.
+/// Returns the segments in `dir`, oldest first, and the obsolete files there.
 fn list(dir: &Path) -> Result<(Vec<NumberedFile>, Vec<PathBuf>), Error> {
     let (mut files, mut leftovers) = (Vec::new(), Vec::new());
     for entry in std::fs::read_dir(dir).map_err(fail(dir))? {
@@ -188,7 +192,7 @@ fn list(dir: &Path) -> Result<(Vec<NumberedFile>, Vec<PathBuf>), Error> {
     for (numbers, path) in files {
         let next = kept.last().map_or(1, |((_, last), _)| last + 1);
         if numbers.1 < next {
-            // A merged one has taken its place.
+            // A merged segment has replaced this one.
             leftovers.push(path);
         } else if numbers.0 == next {
             kept.push((numbers, path));

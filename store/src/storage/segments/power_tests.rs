@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-//! Power loss: after calls to the disk all over a run, what may be left of it is laid out and opened.
+//! Power loss tests of the v3 keyspace's segments. They pick random points in a recorded run, build the files
+//! that a power loss there could leave, and open them.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use super::*;
 use crate::storage::raft_log::test_disk::{TestDisk, temp_dir};
 use crate::testing::random::Draw;
 
-/// What was written in a run, and when it was durable.
+/// The history of a test run: the states that were written, and when they became durable.
 #[derive(Default)]
 struct ArchiveRun {
     /// The content of each batch, by its raft index.
@@ -26,7 +27,7 @@ fn run(seed: u64, disk: &TestDisk, dir: &Path) -> ArchiveRun {
         if draw.below(2) == 0 {
             stage.keyspace.prune(usize::try_from(draw.below(40)).unwrap());
         }
-        // Now and then there is no room at first.
+        // Occasionally the first attempt hits a full disk.
         disk.set_room((draw.below(6) == 0).then(|| draw.below(3000)));
         let written = stage.write();
         disk.set_room(None);
@@ -41,7 +42,8 @@ fn run(seed: u64, disk: &TestDisk, dir: &Path) -> ArchiveRun {
     run
 }
 
-/// A start finds a state that was written, and none before the last sync; it can go on from there, and be cut off again.
+/// Checks that recovery finds a state that was written and is no older than the last sync, and that the
+/// archive can then be written to and reopened.
 fn check(run: &ArchiveRun, disk: &TestDisk, calls: usize, survives: &mut dyn FnMut() -> bool) {
     let dir = temp_dir();
     disk.lay_out(calls, dir.path(), survives);
@@ -52,7 +54,10 @@ fn check(run: &ArchiveRun, disk: &TestDisk, calls: usize, survives: &mut dyn FnM
     };
     let index = left.2.index;
     assert!(durable.is_none_or(|durable| index >= durable), "after {calls} calls: {index}, not {durable:?}");
-    assert!(run.written[&index] == left, "after {calls} calls: another state than was written at {index}");
+    assert!(
+        run.written[&index] == left,
+        "after {calls} calls: the state differs from the one written at {index}"
+    );
     let OpenedArchive { archive, keyspace, summary, .. } =
         DiskArchive::open(OsDisk, dir.path()).unwrap().unwrap();
     let mut stage = TestArchive::with(archive, keyspace, summary.index);
@@ -60,7 +65,7 @@ fn check(run: &ArchiveRun, disk: &TestDisk, calls: usize, survives: &mut dyn FnM
     stage.write().unwrap();
     stage.archive.sync().unwrap();
     stage.archive.clean().unwrap();
-    assert!(found(dir.path()).unwrap() == stage.content(), "after {calls} calls: going on");
+    assert!(found(dir.path()).unwrap() == stage.content(), "after {calls} calls: writing after the recovery");
 }
 
 /// `WEFT_POWER_SEEDS` sets the number of runs.

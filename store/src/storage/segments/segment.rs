@@ -1,4 +1,5 @@
-//! The in-memory index of a segment: where its records are, and which are removed. Pure.
+//! The in-memory index of one segment file of the v3 keyspace: the locations of its records, and which of
+//! them are removed. This module also selects segments for garbage collection. It performs no I/O.
 
 use std::ops::Range;
 use std::path::Path;
@@ -10,18 +11,19 @@ use crate::keyspace::v3::stored::KeyspaceSummary;
 
 /// A file of records, in the order of their revisions. `F` is the open file.
 pub(super) struct Segment<F> {
-    /// The range of segment numbers that were merged into it; its own number twice if none.
+    /// The first and last number of the segments that were merged into this one. They are equal for an
+    /// unmerged segment.
     pub(super) numbers: (u64, u64),
     pub(super) path: Arc<Path>,
     pub(super) file: Arc<F>,
-    /// Up to where the file is valid, in bytes.
+    /// The length of the committed part of the file, in bytes.
     pub(super) length: u64,
-    /// The last summary in it.
+    /// The summary in the segment's last commit.
     pub(super) summary: KeyspaceSummary,
     entries: Arc<Locations>,
-    /// A bit for each entry: whether the record is gone.
+    /// A bitmap with one bit for each entry, which is set if the record was removed.
     gone: Arc<Vec<u64>>,
-    /// Bytes of the records that are not.
+    /// The total size of the records that are not removed.
     pub(super) live_bytes: u64,
     /// The offsets of the lists of removed records.
     pub(super) removals: Arc<Vec<u64>>,
@@ -43,7 +45,7 @@ impl<F> Clone for Segment<F> {
     }
 }
 
-/// What was written to a segment, or found in it.
+/// The locations of the frames that were appended to a segment or found in it.
 #[derive(Default)]
 pub(super) struct SegmentContent {
     pub(super) entries: Vec<RecordLocation>,
@@ -85,7 +87,7 @@ impl<F> Segment<F> {
         self.entries.get(0).map(|entry| entry.at())
     }
 
-    /// The number of the record of a revision, gone or not.
+    /// Returns the index of the record with revision `at`, even if it was removed.
     fn find(&self, at: Revision) -> Option<usize> {
         let number = self.entries.count_before(at);
         self.entries.get(number).filter(|entry| entry.at() == at).map(|_| number)
@@ -95,7 +97,7 @@ impl<F> Segment<F> {
         self.gone[number / 64] >> (number % 64) & 1 == 1
     }
 
-    /// Marks a record as gone. Returns whether it was there.
+    /// Marks a record as removed. Returns whether it was live.
     pub(super) fn remove(&mut self, at: Revision) -> bool {
         let Some(number) = self.find(at).filter(|number| !self.is_gone(*number)) else { return false };
         Arc::make_mut(&mut self.gone)[number / 64] |= 1 << (number % 64);
@@ -104,7 +106,7 @@ impl<F> Segment<F> {
         true
     }
 
-    /// Bytes from a record to the next.
+    /// Returns the distance in bytes from a record to the next one, or to the end of the segment.
     fn extent(&self, number: usize) -> u64 {
         let end = self.entries.get(number + 1).map_or(self.length, |next| next.offset.into());
         end.saturating_sub(self.entries[number].offset.into())
@@ -116,7 +118,7 @@ impl<F> Segment<F> {
         Some((self.entries[number].offset.into(), self.extent(number)))
     }
 
-    /// The records from a revision on that are not gone.
+    /// Returns the locations of the live records from revision `from` on.
     pub(super) fn live(&self, from: Revision) -> impl Iterator<Item = RecordLocation> {
         let first = self.entries.count_before(from);
         let live = (first..self.entries.len()).filter(|number| !self.is_gone(*number));
@@ -124,20 +126,23 @@ impl<F> Segment<F> {
     }
 }
 
-/// The last segment that begins at or before a revision: no other can have its record.
+/// Returns the index of the last segment that begins at or before revision `at`. No other segment can contain
+/// that record.
 pub(super) fn covering<F>(segments: &[Segment<F>], at: Revision) -> Option<usize> {
     segments.iter().rposition(|segment| segment.first().is_some_and(|first| first <= at))
 }
 
-/// The segment that has the record of a revision, if any.
+/// Returns the index of the segment that contains the record with revision `at`, if any.
 pub(super) fn holder<F>(segments: &[Segment<F>], at: Revision) -> Option<usize> {
     let number = covering(segments, at)?;
     segments[number].find(at).map(|_| number)
 }
 
-/// Consecutive segments that should be merged into one of at most `most` bytes: because that frees as much as it writes, or because
-/// they are small. Never the last one, which is still written to. `sizes` has each segment's size and bytes in use; `room` is the free
-/// disk space.
+/// Selects consecutive segments to merge into one of at most `max_bytes`. A run qualifies if the merge frees
+/// at least as much as it writes, or if it has many small segments. The last segment is never selected,
+/// because it still receives appends.
+///
+/// `sizes` holds each segment's total and live bytes. `available` is the disk space that the merge may use.
 pub(super) fn wasteful(sizes: &[(u64, u64)], most: u64, room: u64) -> Option<Range<usize>> {
     let full = sizes.len().saturating_sub(1);
     (0..full).find_map(|start| {
@@ -157,7 +162,7 @@ pub(super) fn wasteful(sizes: &[(u64, u64)], most: u64, room: u64) -> Option<Ran
     })
 }
 
-/// The number of small segments that are merged.
+/// The number of consecutive small segments that triggers a merge.
 const MERGED: usize = 8;
 
 #[cfg(test)]
@@ -177,7 +182,7 @@ mod tests {
         assert_eq!(wasteful(&[(64, 20), (64, 30), (64, 30), (64, 64)], 64), Some(0..2));
         assert_eq!(wasteful(&[(4, 4); 9], 64), Some(0..8));
         assert_eq!(wasteful(&[(4, 4); 8], 64), None);
-        assert_eq!(wasteful(&[(1, 0), (64, 60), (64, 64)], 64), None, "nothing is won by that");
+        assert_eq!(wasteful(&[(1, 0), (64, 60), (64, 64)], 64), None, "the merge would free too little");
         let full = [(64, 30), (64, 0), (64, 64)];
         assert_eq!((wasteful(&full, 64), super::wasteful(&full, 64, 20)), (Some(0..2), Some(1..2)));
     }

@@ -1,6 +1,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-//! A keyspace that writes to an archive, beside what it holds itself. Damage, full disks and failed syncs.
+//! Tests the on-disk archive against the keyspace that writes to it, including corruption, full disks and
+//! failed syncs.
 
 use std::fs::File;
 
@@ -14,7 +15,7 @@ use crate::keyspace::v3::request::{GrantLease, V3Op, V3Request};
 use crate::storage::raft_log::test_disk::{TestDisk, temp_dir};
 use crate::testing::random::Draw;
 
-/// A whole keyspace: records, leases and what it says of itself.
+/// The complete content of a keyspace: its records, leases and summary.
 pub(super) type KeyspaceContent = (Vec<(Revision, KeyRecord)>, StoredLeases, KeyspaceSummary);
 
 pub(super) fn content(keyspace: &Keyspace, index: u64) -> KeyspaceContent {
@@ -27,7 +28,7 @@ pub(super) fn content(keyspace: &Keyspace, index: u64) -> KeyspaceContent {
     (records, frozen.leases().clone(), *frozen.summary())
 }
 
-/// What a start finds in a directory.
+/// Opens the archive in `dir` as a restart would, and returns its content.
 pub(super) fn found(dir: &Path) -> Option<KeyspaceContent> {
     let OpenedArchive { archive, mut keyspace, summary, .. } = DiskArchive::open(OsDisk, dir).unwrap()?;
     keyspace.records_mut().set_archive(Arc::new(archive));
@@ -66,7 +67,7 @@ impl<D: Disk> TestArchive<D> {
         self.apply(V3Op::Put(PutRequest { key: name(key), value, ..PutRequest::default() }));
     }
 
-    /// Some request: mostly puts of few keys.
+    /// Applies a random request. Most requests are puts to a small set of keys.
     pub(super) fn step(&mut self, draw: &mut Draw) {
         let (key, id) = (draw.below(40), draw.below(6).cast_signed() + 1);
         match draw.below(40) {
@@ -155,7 +156,7 @@ fn what_was_written_is_read_and_found_again() {
     assert!(records == before.0, "a view has changed");
     stage.write().unwrap();
     assert!(found(dir.path()).unwrap() == stage.content());
-    // All that is left after a compaction is what is there now.
+    // After a compaction at the current revision, only the current keys remain.
     let revision = stage.keyspace.revision();
     stage.apply(V3Op::Compact(CompactionRequest { revision, physical: false }));
     while stage.keyspace.prune(100).is_some() {}
@@ -188,7 +189,7 @@ fn a_full_disk_loses_nothing() {
     assert!(found(dir.path()).unwrap() == stage.content());
 }
 
-/// After a sync that failed nobody knows what is on disk: it is written anew.
+/// After a failed sync the state on disk is unknown, so the segment is rewritten.
 #[test]
 fn a_failed_sync_is_made_good() {
     let (dir, disk) = (temp_dir(), TestDisk::default());
@@ -234,7 +235,8 @@ fn damage_is_said_with_the_file() {
     assert!(said.contains("2-2.keys: missing"), "{said}");
     std::fs::write(&second, &bytes).unwrap();
     assert!(found(dir.path()).unwrap() == whole);
-    // The end of the last one may have been cut off by a crash; whether anything is lost, the raft log tells.
+    // A crash may truncate the last segment, so this is not an error. Only the Raft log can show whether data
+    // is lost.
     let cut = std::fs::metadata(&last).unwrap().len() - 5;
     File::options().write(true).open(&last).unwrap().set_len(cut).unwrap();
     let OpenedArchive { archive, keyspace, summary, tail } =
@@ -259,7 +261,7 @@ fn the_keyspace_in_use_is_the_one_that_the_state_has_reached() {
     stage.write().unwrap();
     stage.archive.sync().unwrap();
     home.mark();
-    // One that comes with a snapshot, and the same again, which is not whole.
+    // Receive a keyspace in a snapshot, and then start a second transfer of it that stays incomplete.
     let mut keyspace = Keyspace::default();
     let put = PutRequest { key: name(2), ..PutRequest::default() };
     keyspace.apply(V3Request::own(0, V3Op::Put(put))).unwrap();
@@ -294,7 +296,7 @@ fn a_start_finds_the_checkpoint_of_the_leases_and_an_earlier_release_passes_it_o
 
         let mut frames = FrameBuffer::default();
         frames.commit(&summary);
-        // As those releases read a commit.
+        // Decode the commit frame as older releases do.
         let read: (u64, i64, i64, crate::keyspace::v2::Digest) =
             postcard::from_bytes(&frames.0[HEAD_BYTES..]).unwrap();
         assert_eq!(read, (summary.index, summary.revision, summary.compacted, summary.digest));

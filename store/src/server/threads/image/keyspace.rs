@@ -1,7 +1,8 @@
-//! Brings the v3 keyspace to disk, beside the image.
+//! The part of the checkpoint thread that writes the v3 keyspace to its segment files.
 //!
-//! Both follow the raft log on their own, and entries are dropped from it when both have them. So neither has to wait for the
-//! other, and a start applies to each what it lacks. A member whose v3 keyspace was never written to does nothing here.
+//! The keyspace and the checkpoint follow the Raft log independently, and log entries are dropped only once
+//! both contain them. Neither has to wait for the other, because startup replays the missing entries into
+//! each. Nothing is written for a v3 keyspace that was never used.
 
 use std::sync::Arc;
 
@@ -14,25 +15,25 @@ use crate::state_machine::Machine;
 use crate::storage::segments::files::KeyspaceDirs;
 use crate::storage::segments::{ArchiveBatch, DiskArchive, Error};
 
-/// Keys that are looked at under one lock to remove what a compaction has made unreadable.
+/// The number of keys that are pruned under one lock acquisition after a compaction.
 const PRUNED_KEYS: usize = 1000;
 
-/// The v3 keyspace on disk, and what it lacks.
+/// Writes the changes of the v3 keyspace to its on-disk archive.
 pub struct KeyspaceWriter {
     home: KeyspaceDirs,
     archive: Arc<DiskArchive>,
     /// Leases that have changed and are not written yet.
     leases: LeaseChanges,
-    /// The raft index up to which the log is not needed for it.
+    /// The Raft index up to which the keyspace is durable and no longer needs the log.
     durable: u64,
-    /// Whether it is noted that there is a keyspace.
+    /// Whether the marker file, which records that a keyspace exists, has been written.
     is_marked: bool,
-    /// Before it is written again.
+    /// The back-off after a failed write.
     pause: Pause,
 }
 
 impl KeyspaceWriter {
-    /// For a member that keeps its keyspace in `archive`.
+    /// Creates a writer for the keyspace that is stored in `archive`.
     pub fn new(home: KeyspaceDirs, archive: Arc<DiskArchive>) -> KeyspaceWriter {
         let (leases, pause) = (LeaseChanges::new(), Pause::default());
         KeyspaceWriter { home, archive, leases, durable: 0, is_marked: false, pause }
@@ -50,12 +51,13 @@ impl KeyspaceWriter {
         self.pause.has_failed()
     }
 
-    /// Whether a write may be tried, after one that has failed.
+    /// Returns whether a write may be attempted, which is the case unless a back-off is in progress.
     pub(super) fn is_due(&self) -> bool {
         self.pause.is_over(now())
     }
 
-    /// Writes what has changed. For a checkpoint, it also makes it durable and notes how far the keyspace has come.
+    /// Writes the pending changes. If `sync` is set, also records the applied index on disk and makes
+    /// everything durable.
     pub(super) fn write(&mut self, shared: &SharedState, checkpoint: bool) -> Result<(), Error> {
         let before = self.archive.summary();
         let mut compaction = Some(shared.metrics.disk.compaction());
@@ -78,7 +80,7 @@ impl KeyspaceWriter {
             break machine.keyspace.take_changes(index);
         };
         if !shared.log.wait() {
-            // This member is about to end, and the log has what the keyspace lacks.
+            // The member is shutting down. The next start replays the missing entries from the log.
             return Ok(());
         }
         self.leases.extend(changes.leases);
@@ -91,7 +93,8 @@ impl KeyspaceWriter {
             if before.is_none() {
                 self.home.prepare(self.archive.dir())?;
             }
-            // Or it would count twice for a moment, and a write be refused for that.
+            // Reset the counter first, or these bytes are briefly counted twice, which could cause a write to
+            // be rejected.
             shared.note_unwritten(0);
             self.archive.write(&ArchiveBatch {
                 summary: &changes.summary,
@@ -117,7 +120,7 @@ impl KeyspaceWriter {
         Ok(())
     }
 
-    /// Frees disk space in one place, where that is worth it.
+    /// Runs one step of garbage collection, if any segments qualify.
     pub(super) fn clean(&self) {
         match self.archive.clean() {
             Err(error) if !error.is_full() => {
@@ -127,8 +130,9 @@ impl KeyspaceWriter {
         }
     }
 
-    /// Where the keyspace of a snapshot is to be kept: it is on disk there, but not yet the one in use. `arrived` has it,
-    /// unless it was never written to.
+    /// Attaches an on-disk archive to `machine`, which was received as a snapshot, and returns it. The
+    /// archive does not replace the current one yet. `received` is the snapshot's archive, or `None` if its
+    /// v3 keyspace was never used.
     pub(super) fn prepare(
         &self,
         machine: &mut Machine,
@@ -137,7 +141,7 @@ impl KeyspaceWriter {
         let archive = match arrived {
             Some(arrived) => Arc::clone(arrived),
             None if self.archive.summary().is_none() => Arc::clone(&self.archive),
-            // A start must not find the old one beside the new state.
+            // Write an empty archive, so that a restart does not pair the old keyspace with the new state.
             None => {
                 let index = machine.applied.index;
                 let new = self.home.arriving(index)?;
@@ -152,7 +156,7 @@ impl KeyspaceWriter {
         Ok(archive)
     }
 
-    /// The image of the state has been replaced, at raft index `index`, and this is the keyspace that goes with it.
+    /// Switches to `archive` after the checkpoint was replaced with the snapshot at Raft index `index`.
     pub(super) fn replace(&mut self, archive: Arc<DiskArchive>, index: u64) {
         if !Arc::ptr_eq(&self.archive, &archive) {
             archive.keep();

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-//! A member's directory with both keyspaces, through starts: whatever of them was written when the member was killed, the log
-//! has the rest. Beside it, a machine that was never stopped.
+//! Restart tests of a data directory with both keyspaces. However much of each was written when the member
+//! was killed, the log must supply the rest. The result is compared with a state machine that never stopped.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -31,11 +31,11 @@ fn config(dir: &Path) -> Config {
     let args = ["--name=a", &data, "--initial-cluster=a=http://localhost:2380"].map(str::to_owned);
     match Config::read(&args, &BTreeMap::new()).unwrap() {
         Invocation::Run(config) => *config,
-        _ => unreachable!("nothing else is asked for"),
+        _ => unreachable!("these arguments always run a member"),
     }
 }
 
-/// A member that does one thing after the other.
+/// A member whose steps the test runs sequentially, without the usual threads.
 struct TestMember {
     shared: Arc<SharedState>,
     imager: ImageWriter<SledState>,
@@ -51,7 +51,7 @@ impl TestMember {
         let OpenedDataDir { identity, machine, mut log, state, archive, home, fresh, _lock: lock, .. } =
             opened;
         let position = machine.applied;
-        // As `raft_node::Core` does.
+        // Reset the log in the same cases as the Raft core does.
         if fresh || log.installing() == Some(position) {
             log.reset(position, None)?;
         }
@@ -83,7 +83,7 @@ impl TestMember {
         self.apply(entry);
     }
 
-    /// What the raft thread does when it is told how far everything is durable.
+    /// Compacts the log up to the reported durable index, as the raft thread does.
     fn compact(&mut self) {
         for input in self.told.try_iter() {
             if let Input::Durable(index) | Input::Shrink(index) = input
@@ -94,7 +94,7 @@ impl TestMember {
         }
     }
 
-    /// Takes over a state as it comes from a leader.
+    /// Installs the state of `leader` as a snapshot. `keep_log` simulates a crash before the log is reset.
     fn install(&mut self, leader: &Machine, keep_log: bool) {
         let position = leader.applied;
         self.log.mark_install(Some(position)).unwrap();
@@ -190,7 +190,7 @@ fn a_member_that_is_killed_anywhere_goes_on_with_everything() {
             member.compact();
         }
         if draw.below(8) == 0 {
-            // The others have gone on without this one.
+            // The cluster has advanced without this member, which now needs a snapshot.
             for _ in 0..50 {
                 let entry = entry(&model, command(&mut draw, &model));
                 model.apply(Position { index: entry.index, term: entry.term }, &entry.data).unwrap();
@@ -230,7 +230,7 @@ async fn a_defragmentation_waits_for_a_slow_disk_but_not_for_one_that_cannot_be_
     };
     take(&mut member, V3Op::Put(PutRequest { key: name(1), ..PutRequest::default() }));
     member.imager.follow();
-    // It removes nothing, and must be written all the same.
+    // This compaction removes nothing, but must still be written.
     take(&mut member, V3Op::Compact(CompactionRequest { revision: 2, physical: false }));
     assert!(waits().await);
 
@@ -262,7 +262,7 @@ fn a_member_without_v3_keys_writes_nothing_for_them() {
     assert_eq!(member.state()[0], 3, "the first release reads its snapshots");
 }
 
-/// Entries that only the keyspace needs are gone from the log: a copy from before must not be used.
+/// An old copy of the keyspace must be rejected if the log no longer has the entries that it is missing.
 #[test]
 fn a_keyspace_that_is_older_than_the_log_is_refused() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,18 +1,21 @@
-//! The image thread: writes the applied state to disk in batches, off the path of a request.
+//! The checkpoint thread: writes the applied state to the on-disk checkpoint in batches, outside the request
+//! path.
 //!
-//! The image may lag behind, because the raft log holds what it lacks. It must be durable only before the log is compacted: that is a
-//! checkpoint. It must never be ahead of the log. A committed entry may be applied before this member's own disk has it, so each write
-//! waits for the log.
+//! The checkpoint may lag behind, because the Raft log holds the newer entries. It needs to be synced only
+//! before the log is compacted. It must never be ahead of the log. A committed entry may be applied before it
+//! is on this member's own disk, so each write first waits for the log.
 //!
-//! A failed write (disk full or faulty) does not stop the member: the log keeps what the image lacks, and `/health`
-//! reports the fault. The changes go with the next write. After a failed sync, or when too many changes are pending,
-//! the whole state is written as a new image beside the old one. The same happens when the file of changes has grown;
-//! if that fails, changes are still appended to the old image.
+//! A failed write (on a full or faulty disk) does not stop the member: the log keeps the entries, `/health`
+//! reports the fault, and the next write includes the changes. After a failed sync, or when too many changes
+//! are pending, the checkpoint is rewritten: the whole state is written next to the old checkpoint. It is
+//! also rewritten when its changes file has grown large. If that rewrite fails, deltas are still appended to
+//! the old checkpoint.
 //!
-//! The v3 keyspace is written beside the image ([`keyspace`]), and the log is kept for both.
+//! This thread also writes the v3 keyspace, which has its own files ([`keyspace`]). The log keeps an entry
+//! until both are durable.
 //!
-//! When the disk is low (see [`space`](crate::shared::disk_space)), or a second image will soon not fit, this thread makes every
-//! change durable at once and tells the raft thread to compact the log as far as possible.
+//! When disk space is low (see [`space`](crate::shared::disk_space)), or a rewrite will soon not fit, this
+//! thread syncs every change immediately and asks the raft thread to compact the log as far as possible.
 
 pub mod keyspace;
 mod pause;
@@ -35,32 +38,33 @@ use crate::storage::checkpoint::{Delta, MemberIdentity, StateError, StateStore};
 use crate::storage::raft_log::progress::AppendProgress;
 use crate::storage::segments;
 
-/// Jobs that may wait for the image thread.
+/// The capacity of the checkpoint thread's job queue.
 pub const JOB_QUEUE: usize = 8;
-/// How often changes are written. A longer period saves writes of keys that change often, and of events that leave the history again. A
-/// restart applies the newer changes from the log.
+/// The interval between writes. A longer interval avoids writing every version of frequently changed keys,
+/// and events that soon drop out of the history. A restart replays the newer changes from the log.
 const PERIOD: Duration = Duration::from_secs(3);
-/// The same while disk space is short.
+/// The interval between writes while disk space is short.
 const SHORT_PERIOD: Duration = Duration::from_millis(500);
-/// How often installing a snapshot is retried while it does not fit on the disk.
+/// The delay between attempts to write a snapshot that does not fit on the disk, or an oversized v3 backlog.
 const INSTALL_PAUSE: Duration = Duration::from_secs(1);
-/// No more entries are applied while more bytes of the v3 keyspace than this cannot be written.
+/// Applying entries pauses while the unwritten data of the v3 keyspace exceeds this size.
 const MAX_UNWRITTEN_BYTES: usize = 256 << 20;
 
-/// A job for the image thread.
+/// A job for the checkpoint thread.
 pub enum Job {
     /// Write the changes, and signal when done.
     Write(SyncSender<()>),
     /// Write the changes, make them durable, and tell the raft thread the durable index.
     Checkpoint,
-    /// Replace the applied state by this one from the leader, signal that, and then replace the image.
+    /// Replace the applied state with this snapshot from the leader, signal that, and then replace the
+    /// checkpoint.
     Install(Box<ReceivedState>, SyncSender<()>),
 }
 
 /// Why the applied state cannot be written.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// The image of all but the v3 keyspace.
+    /// The checkpoint, which holds everything except the v3 keyspace, cannot be written.
     #[error(transparent)]
     State(#[from] StateError),
     #[error(transparent)]
@@ -76,31 +80,32 @@ impl ImageError {
     }
 }
 
-/// Everything the image thread owns.
+/// The state of the checkpoint thread.
 pub struct ImageWriter<S> {
     state: S,
     identity: MemberIdentity,
     shared: Arc<SharedState>,
     jobs: Receiver<Job>,
     inputs: SyncSender<Input>,
-    /// The tree index of the image.
+    /// The index of the v2 tree in the checkpoint.
     written: u64,
-    /// The raft index of the image.
+    /// The Raft index up to which the checkpoint is written.
     applied: u64,
-    /// The raft index up to which the image is durable, and the last such index sent to the raft thread.
+    /// The Raft index up to which the checkpoint is synced.
     durable: u64,
+    /// The last durable index that was reported to the raft thread.
     told: u64,
-    /// A checkpoint is pending.
+    /// Whether a requested sync has not succeeded yet and must be retried.
     owed: bool,
     /// The paths changed since `written` that were taken from the tree but not written.
     unwritten: UnwrittenPaths,
     /// The back-off after a failed write of changes.
     changes_pause: Pause,
-    /// The back-off after a failed write of a whole image.
+    /// The back-off after a failed rewrite.
     whole_pause: Pause,
     /// How scarce disk space was when last checked.
     room: Scarcity,
-    /// Writing a new image has failed, and not for lack of space. Changes are still written.
+    /// Whether the last rewrite failed for a reason other than a full disk. Deltas are still written.
     whole_fault: bool,
     /// The v3 keyspace on disk; `None` leaves it in memory.
     keyspace: Option<KeyspaceWriter>,
@@ -109,14 +114,16 @@ pub struct ImageWriter<S> {
 /// How scarce disk space is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scarcity {
-    /// There is room for another image.
+    /// There is enough space for a rewrite.
     Enough,
-    /// Another image may soon not fit.
+    /// A rewrite may soon not fit.
     Tight,
+    /// Space is low enough to raise the `NOSPACE` alarm.
     Alarm,
 }
 
-/// Stops the log from waiting for a snapshot to reach the disk, however the image thread ends.
+/// A guard that unblocks the log writer when the checkpoint thread exits for any reason. The writer may be
+/// waiting for a snapshot to reach the disk.
 struct ReleaseLog(Arc<AppendProgress>);
 
 impl Drop for ReleaseLog {
@@ -126,7 +133,7 @@ impl Drop for ReleaseLog {
 }
 
 impl<S: StateStore> ImageWriter<S> {
-    /// Creates the thread's state. The image on disk must equal the state in `shared`.
+    /// Creates the thread's state. The checkpoint on disk must equal the state in `shared`.
     pub fn new(
         state: S,
         identity: MemberIdentity,
@@ -158,7 +165,7 @@ impl<S: StateStore> ImageWriter<S> {
         }
     }
 
-    /// Writes the v3 keyspace too.
+    /// Makes this thread write the v3 keyspace too.
     #[must_use]
     pub fn with_keyspace(self, keyspace: KeyspaceWriter) -> ImageWriter<S> {
         ImageWriter { keyspace: Some(keyspace), ..self }
@@ -167,7 +174,7 @@ impl<S: StateStore> ImageWriter<S> {
     /// Runs until the apply thread has ended, and then writes the remaining changes.
     ///
     /// # Errors
-    /// [`ImageError`] if a snapshot from the leader cannot be written, other than for lack of space; the member must end.
+    /// [`ImageError`] if a snapshot from the leader cannot be written, other than for lack of space; the member must stop.
     pub fn run(mut self) -> Result<(), ImageError> {
         let _release = ReleaseLog(Arc::clone(&self.shared.log));
         loop {
@@ -194,9 +201,10 @@ impl<S: StateStore> ImageWriter<S> {
         Ok(())
     }
 
-    /// Serves the leader's state to clients, and then writes it to disk. A crash at any point leaves either the old or the new image
-    /// intact. The log is reset afterwards ([`AppendProgress`]). On a full disk this waits, because the old state is obsolete. Returns
-    /// `false` if the member stops first.
+    /// Installs a snapshot from the leader: serves it to clients first, and then writes it to disk. A crash
+    /// at any point leaves either the old or the new checkpoint intact. The log is reset afterwards
+    /// ([`AppendProgress`]). On a full disk this waits, because the old state is obsolete. Returns `false` if
+    /// the member stops first.
     fn install(&mut self, restored: ReceivedState, shown: &SyncSender<()>) -> Result<bool, ImageError> {
         let shared = Arc::clone(&self.shared);
         let timer = shared.metrics.disk.installs.clone().start_timer();
@@ -238,7 +246,7 @@ impl<S: StateStore> ImageWriter<S> {
         Ok(true)
     }
 
-    /// Writes a part of the leader's state, and retries while the disk is full. `None` if the member stops.
+    /// Runs `write`, and retries while the disk is full. Returns `None` if the member stops first.
     fn until_room<T>(
         &mut self,
         mut write: impl FnMut(&mut Self) -> Result<T, ImageError>,
@@ -262,7 +270,8 @@ impl<S: StateStore> ImageWriter<S> {
         }
     }
 
-    /// Does the pending work after any job: a checkpoint that is owed, freeing space, and writing a new image.
+    /// Runs after every job or timeout. Retries a pending sync, collects garbage, and rewrites the checkpoint
+    /// if that is due.
     fn settle(&mut self) {
         let room = match (self.shared.disk.is_low(), self.state.usage().is_tight()) {
             (true, _) => Scarcity::Alarm,
@@ -278,7 +287,7 @@ impl<S: StateStore> ImageWriter<S> {
             }
         }
         if self.is_short() && before == Scarcity::Enough {
-            // Tells the raft thread again, so that it compacts more.
+            // Report the durable index again, so that the raft thread compacts more of the log.
             self.told = 0;
         }
         if self.owed || self.is_short() && self.shared.applied.load(Ordering::SeqCst) > self.durable() {
@@ -294,8 +303,8 @@ impl<S: StateStore> ImageWriter<S> {
         self.tell();
     }
 
-    /// Whether space is so short that the log should keep as little as possible. That begins long before the alarm, because a new image
-    /// needs the space of the entries kept for followers.
+    /// Returns whether space is so short that the log should keep as little as possible. This begins long
+    /// before the alarm, because a rewrite needs the space of the entries that are kept for followers.
     fn is_short(&self) -> bool {
         self.room != Scarcity::Enough
     }
@@ -336,7 +345,7 @@ impl<S: StateStore> ImageWriter<S> {
         self.keyspace.as_ref().map_or(self.durable, |keyspace| keyspace.durable().min(self.durable))
     }
 
-    /// Writes what has changed.
+    /// Writes the pending changes of the checkpoint and the v3 keyspace, without syncing them.
     fn follow(&mut self) {
         let _written = self.shared.metrics.disk.state_writes.clone().start_timer();
         self.write_keyspace(false);
@@ -348,7 +357,8 @@ impl<S: StateStore> ImageWriter<S> {
         self.shared.machine.read().keyspace.records().unwritten_bytes() > MAX_UNWRITTEN_BYTES
     }
 
-    /// Writes what has changed of the v3 keyspace, and makes it durable for a checkpoint. Returns whether that is done.
+    /// Writes the changes of the v3 keyspace, and syncs them if `sync` is set. Returns whether that
+    /// succeeded.
     fn write_keyspace(&mut self, checkpoint: bool) -> bool {
         let Some(keyspace) = self.keyspace.as_mut() else { return true };
         if !keyspace.is_due() {
@@ -370,13 +380,13 @@ impl<S: StateStore> ImageWriter<S> {
         }
     }
 
-    /// Whether the image accepts changes. If not, a whole new image has to be written.
+    /// Returns whether a delta can be appended. If not, the checkpoint must be rewritten.
     fn takes_changes(&self) -> bool {
         self.state.takes_changes() && !self.unwritten.are_too_many()
     }
 
-    /// Writes the changes; returns whether the image has caught up with the state. Entries without effect, such as a new leader's, are
-    /// written only with `always`.
+    /// Appends a delta, and returns whether the checkpoint has caught up with the state. Progress from
+    /// entries without effect, such as a new leader's empty entry, is written only if `always` is set.
     fn write(&mut self, always: bool) -> bool {
         let is_due = self.takes_changes() && self.changes_pause.is_over(now());
         let delta = {
@@ -412,7 +422,7 @@ impl<S: StateStore> ImageWriter<S> {
         }
     }
 
-    /// Writes a whole new image from a frozen state, which needs no copy and does not block the member.
+    /// Rewrites the whole checkpoint from a copy-on-write snapshot, which does not block the member.
     fn write_whole(&mut self) {
         let is_kept = self.write_keyspace(true);
         let whole = {
@@ -427,7 +437,7 @@ impl<S: StateStore> ImageWriter<S> {
             Ok(()) => {
                 if self.whole_pause.has_failed() || self.changes_pause.has_failed() {
                     let raft_index = whole.applied().index;
-                    tracing::info!(raft_index, "the image of the applied state is written again");
+                    tracing::info!(raft_index, "the checkpoint of the applied state can be written again");
                 }
                 self.note_durable(whole.tree().index(), whole.applied().index);
                 self.owed = !is_kept;
@@ -436,7 +446,7 @@ impl<S: StateStore> ImageWriter<S> {
         }
     }
 
-    /// Records the indexes up to which the image is durable.
+    /// Records that a full checkpoint at these indexes is durable, and clears all failure state.
     fn note_durable(&mut self, tree_index: u64, raft_index: u64) {
         (self.written, self.applied, self.durable) = (tree_index, raft_index, raft_index);
         self.owed = false;
@@ -467,7 +477,7 @@ impl<S: StateStore> ImageWriter<S> {
             tracing::warn!(
                 %error,
                 again_in = ?pause,
-                "cannot write a new image of the applied state; changes are appended to the old one; free some disk space"
+                "cannot write a new checkpoint of the applied state; changes are appended to the old one; free some disk space"
             );
         } else {
             self.report(&error.into(), pause);
@@ -480,8 +490,7 @@ impl<S: StateStore> ImageWriter<S> {
                 %error,
                 held_back,
                 again_in = ?pause,
-                "cannot write the image of the applied state; nothing is lost, because the raft log keeps what it lacks; check \
-                 the disk and its free space"
+                "cannot write the checkpoint of the applied state; nothing is lost, because the raft log keeps the unwritten changes; check the disk and its free space"
             );
         }
         *self.shared.image_fault.lock() = Some(error.to_string());

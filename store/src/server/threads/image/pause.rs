@@ -1,12 +1,13 @@
-//! The pause before a failed write is retried. Pure.
+//! Exponential back-off for the checkpoint thread's failed disk writes. This module performs no I/O.
 
 use std::time::{Duration, Instant};
 
-/// The first pause after a failure.
+/// The delay after the first failure.
 pub(super) const MIN_PAUSE: Duration = Duration::from_secs(3);
 pub(super) const MAX_PAUSE: Duration = Duration::from_secs(60);
 
-/// A pause before the next attempt, longer after each that fails.
+/// A retry delay that doubles with each failure. After a failure, it holds the time of the next attempt and
+/// the current delay.
 #[derive(Debug, Default)]
 pub(super) struct Pause(Option<(Instant, Duration)>);
 
@@ -21,14 +22,14 @@ impl Pause {
         self.0.is_some()
     }
 
-    /// An attempt has failed. Returns how long it is to the next.
+    /// Records a failed attempt, and returns the delay until the next one.
     pub(super) fn fail(&mut self, now: Instant) -> Duration {
         let pause = self.0.map_or(MIN_PAUSE, |(_, pause)| MAX_PAUSE.min(pause * 2));
         self.0 = Some((now + pause, pause));
         pause
     }
 
-    /// An attempt has succeeded.
+    /// Records a successful attempt, which ends the back-off.
     pub(super) fn succeed(&mut self) {
         self.0 = None;
     }

@@ -1,7 +1,6 @@
-//! What is on disk after a crash at any point of installing a snapshot, and what a full disk leads to.
+//! Tests the checkpoint thread with full disks, failed syncs, and crashes during the installation of a
+//! snapshot.
 #![allow(clippy::unwrap_used, reason = "tests")]
-
-//! What a crash at any point of installing a snapshot from the leader leaves on disk, and what a full one leads to.
 
 use std::io::ErrorKind;
 use std::sync::atomic::AtomicBool;
@@ -75,7 +74,7 @@ impl StateStore for Watched {
     }
 }
 
-/// What is wrong with a disk.
+/// The faults that a test can inject into a `FaultyStore`.
 #[derive(Default)]
 struct Wrong {
     no_room_for_changes: AtomicBool,
@@ -84,7 +83,7 @@ struct Wrong {
     image_is_due: AtomicBool,
 }
 
-/// A double on a disk with which something is wrong.
+/// An in-memory store with injectable faults. The flag is set from a failed sync until the next rewrite.
 struct Faulty(MemState, Arc<Wrong>, bool);
 
 fn fail_if(wrong: &AtomicBool, kind: ErrorKind) -> Result<(), StateError> {
@@ -107,7 +106,7 @@ impl StateStore for Faulty {
     }
 
     fn write(&mut self, delta: &Delta) -> Result<(), StateError> {
-        assert!(!self.2, "it takes no changes");
+        assert!(!self.2, "a delta was written after a failed sync");
         fail_if(&self.1.no_room_for_changes, ErrorKind::StorageFull)?;
         self.0.write(delta)
     }
@@ -129,7 +128,7 @@ impl StateStore for Faulty {
     }
 }
 
-/// An image thread that is driven by hand.
+/// A checkpoint writer that the test drives manually, without a thread.
 struct TestImager {
     imager: ImageWriter<Faulty>,
     shared: Arc<SharedState>,
@@ -166,7 +165,7 @@ impl TestImager {
         wrong(&self.wrong).store(so, Ordering::SeqCst);
     }
 
-    /// A pause has passed, and something is looked after.
+    /// Skips the back-offs, and runs one periodic write and the maintenance.
     fn later(&mut self) {
         self.imager.changes_pause.hurry(now());
         self.imager.whole_pause.hurry(now());
@@ -178,7 +177,7 @@ impl TestImager {
         let name = |input| match input {
             Input::Durable(index) => ("durable", index),
             Input::Shrink(index) => ("shrink", index),
-            _ => panic!("the image thread says nothing else"),
+            _ => panic!("unexpected input from the checkpoint thread"),
         };
         self.told.try_iter().map(name).collect()
     }
@@ -193,7 +192,8 @@ impl TestImager {
     }
 }
 
-/// What the log does about a snapshot at this index. Returns whether the image had it.
+/// Simulates the log writer's side of installing a snapshot at this index. The thread returns whether the
+/// snapshot reached the checkpoint.
 pub(super) fn log_installs(shared: &Arc<SharedState>, index: u64) -> std::thread::JoinHandle<bool> {
     let log = Arc::clone(&shared.log);
     let number = log.begin_install(index);
@@ -206,8 +206,8 @@ pub(super) fn log_installs(shared: &Arc<SharedState>, index: u64) -> std::thread
 
 const IDENTITY: MemberIdentity = MemberIdentity { cluster_id: 1, member_id: 2 };
 
-/// The disk is full for a while: the member goes on, the log is not compacted beyond what is there, and then the image has
-/// everything, the checkpoint that was owed is made, and the raft thread hears of it.
+/// While the disk is full, the member keeps running and the log is not compacted beyond the checkpoint. Once
+/// there is space, the checkpoint catches up, the pending sync runs, and the raft thread is notified.
 #[test]
 fn a_full_disk_loses_nothing_and_is_over_when_there_is_room() {
     let mut stage = TestImager::new();
@@ -216,29 +216,29 @@ fn a_full_disk_loses_nothing_and_is_over_when_there_is_room() {
     stage.set_fault(|wrong| &wrong.no_room_for_changes, true);
     stage.set("/1/lost");
     stage.imager.checkpoint();
-    assert_eq!(stage.told(), [("durable", before)], "what is written is made durable all the same");
+    assert_eq!(stage.told(), [("durable", before)], "the data that was already written is still synced");
     assert!(stage.is_unwell());
     let begun = now();
     for n in 0..10 {
         stage.set(&format!("/1/more{n}"));
         stage.later();
     }
-    assert_eq!(stage.shared.machine.read().tree.dirty_len(), 0, "they are not in the tree's keeping");
+    assert_eq!(stage.shared.machine.read().tree.dirty_len(), 0, "the dirty paths were moved out of the tree");
     assert!(stage.told().is_empty() && !stage.imager.changes_pause.is_over(begun + MIN_PAUSE / 2));
-    // A pause that only `later` ends.
+    // Start a back-off so long that only `tick` ends it.
     stage.imager.changes_pause.fail(now() + LONG);
     stage.set_fault(|wrong| &wrong.no_room_for_changes, false);
     stage.imager.settle();
-    assert!(stage.is_unwell(), "not yet time");
+    assert!(stage.is_unwell(), "the back-off has not elapsed");
     stage.later();
     assert!(stage.has_all() && !stage.is_unwell());
     let index = stage.shared.applied.load(Ordering::SeqCst);
-    assert_eq!(stage.told(), [("durable", index)], "although nobody asks again");
+    assert_eq!(stage.told(), [("durable", index)], "the sync is retried without a new request");
     stage.later();
     assert!(stage.told().is_empty());
 }
 
-/// After a sync that failed nobody knows what is on disk: everything is written anew.
+/// After a failed sync the state on disk is unknown, so the whole checkpoint is rewritten.
 #[test]
 fn after_a_failed_sync_everything_is_written() {
     let mut stage = TestImager::new();
@@ -256,7 +256,7 @@ fn after_a_failed_sync_everything_is_written() {
     assert_eq!(stage.told(), [("durable", index)]);
 }
 
-/// A new image is due and does not fit: changes are written as before, and checkpoints made.
+/// If a rewrite is due but does not fit, deltas are still written and synced.
 #[test]
 fn an_image_that_does_not_fit_holds_nothing_up() {
     let mut stage = TestImager::new();
@@ -267,7 +267,7 @@ fn an_image_that_does_not_fit_holds_nothing_up() {
         stage.later();
         assert!(stage.has_all() && !stage.is_unwell());
         stage.imager.checkpoint();
-        assert_eq!(stage.told(), [("shrink", index)], "the log is to make room for it");
+        assert_eq!(stage.told(), [("shrink", index)], "the log must shrink to free space for the rewrite");
     }
     stage.set_fault(|wrong| &wrong.no_room_for_an_image, false);
     let index = stage.set("/1/last");
@@ -279,10 +279,10 @@ fn an_image_that_does_not_fit_holds_nothing_up() {
     stage.imager.room = Scarcity::Enough;
     stage.imager.write_whole();
     stage.imager.tell();
-    assert_eq!(stage.told(), [("durable", index)], "an image is a checkpoint");
+    assert_eq!(stage.told(), [("durable", index)], "a rewrite counts as a sync");
 }
 
-/// The alarm of a low disk: what can be made durable is, once, and the log is to keep little.
+/// While disk space is low, each change is synced and reported once, with a request to shrink the log.
 #[test]
 fn a_low_disk_makes_the_log_short() {
     let mut stage = TestImager::new();
@@ -300,12 +300,12 @@ fn a_low_disk_makes_the_log_short() {
     stage.shared.disk.hold(None);
     let index = stage.set("/1/c");
     stage.imager.settle();
-    assert!(stage.told().is_empty(), "nothing is owed");
+    assert!(stage.told().is_empty(), "no sync is pending");
     stage.imager.checkpoint();
     assert_eq!(stage.told(), [("durable", index)]);
 }
 
-/// More paths than are remembered change while the disk is full.
+/// While the disk is full, more paths change than the writer can track.
 #[test]
 fn what_is_not_remembered_is_written_with_everything() {
     let mut stage = TestImager::new();
@@ -325,7 +325,8 @@ fn what_is_not_remembered_is_written_with_everything() {
     assert!(stage.has_all() && !stage.imager.unwritten.are_too_many() && !stage.is_unwell());
 }
 
-/// A snapshot has come, and there is no room for it: the member says so, and writes it when there is.
+/// If a received snapshot does not fit on the disk, the member reports that and writes it once there is
+/// space.
 #[test]
 fn a_snapshot_waits_for_room() {
     let stage = TestImager::new();
@@ -338,15 +339,15 @@ fn a_snapshot_waits_for_room() {
     let thread = std::thread::spawn(move || imager.run());
     let (done, replaced) = sync_channel(1);
     jobs.send(Job::Install(Box::new(ReceivedState { machine: new, archive: None }), done)).unwrap();
-    eventually("it to say why it waits", PATIENCE, || {
-        assert!(!thread.is_finished(), "it waits");
+    eventually("the writer to report low disk space", PATIENCE, || {
+        assert!(!thread.is_finished(), "the thread must keep waiting");
         shared.disk.is_low().then_some(())
     });
     replaced.recv().unwrap();
     assert_eq!(shared.machine.read().snapshot(), state, "clients are served from it");
     wrong.no_room_for_an_image.store(false, Ordering::SeqCst);
     assert!(log.join().unwrap() && !shared.disk.is_low());
-    // And one that waits ends with the member, as does the log that waits for it.
+    // Stopping the member aborts a waiting install and unblocks the log writer.
     wrong.no_room_for_an_image.store(true, Ordering::SeqCst);
     let (last, (done, _replaced)) = (machine(600), sync_channel(1));
     let log = log_installs(&shared, last.applied.index);
@@ -356,8 +357,8 @@ fn a_snapshot_waits_for_room() {
     assert!(!log.join().unwrap());
 }
 
-/// A checkpoint was asked for just before a snapshot came: whatever is written in between must be the old state
-/// or the new one, never the new position beside the old keys.
+/// A sync is requested just before a snapshot arrives. Every intermediate state on disk must be the old or
+/// the new one, and never the new position with the old keys.
 #[test]
 fn a_crash_while_a_snapshot_is_taken_over_leaves_the_old_state_or_the_new() {
     let identity = MemberIdentity { cluster_id: 1, member_id: 2 };
@@ -392,7 +393,7 @@ fn a_crash_while_a_snapshot_is_taken_over_leaves_the_old_state_or_the_new() {
         .try_iter()
         .map(|input| match input {
             Input::Durable(index) => index,
-            _ => panic!("the image thread says nothing else"),
+            _ => panic!("unexpected input from the checkpoint thread"),
         })
         .collect();
     assert_eq!(durable, [11, 501]);

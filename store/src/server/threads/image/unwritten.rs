@@ -1,10 +1,12 @@
-//! The changed paths whose write failed; they go with the next changes. Pure.
+//! Tracks the changed v2 paths that could not be written to the checkpoint, so that the next delta includes
+//! them. This module performs no I/O.
 
 use std::sync::Arc;
 
-/// The most bytes of paths to remember. Beyond that, a whole new image is written once there is space.
+/// The memory limit for tracked paths. Beyond it, the paths are dropped and the whole checkpoint is rewritten
+/// once there is space.
 const MAX_BYTES: usize = 32 << 20;
-/// The memory of a path, without its bytes.
+/// The memory overhead of one path, in addition to its text.
 const PATH_BYTES: usize = 48;
 
 #[derive(Debug, Default)]
@@ -14,7 +16,7 @@ pub(super) struct UnwrittenPaths {
 }
 
 impl UnwrittenPaths {
-    /// These are to be remembered as well.
+    /// Adds paths to the set. If that exceeds the memory limit, drops all paths and records the overflow.
     pub(super) fn add(&mut self, paths: Vec<Arc<str>>) {
         if self.too_many || paths.is_empty() {
             return;
@@ -32,17 +34,17 @@ impl UnwrittenPaths {
         }
     }
 
-    /// Whether there is anything.
+    /// Returns whether no changes are waiting to be written.
     pub(super) fn is_empty(&self) -> bool {
         self.paths.is_empty() && !self.too_many
     }
 
-    /// Whether some are forgotten, so that only everything can be written.
+    /// Returns whether paths were dropped, so that only a full rewrite can bring the checkpoint up to date.
     pub(super) fn are_too_many(&self) -> bool {
         self.too_many
     }
 
-    /// Takes them, to be written or added again.
+    /// Removes and returns the paths. The caller must add them again if its write fails.
     pub(super) fn take(&mut self) -> Vec<Arc<str>> {
         std::mem::take(&mut self.paths)
     }
