@@ -48,8 +48,8 @@ pub mod tls;
 pub mod tools;
 pub mod wire;
 
-/// What `--version` prints: etcd's four lines, so that whatever parses them goes on working. The first names
-/// the version of etcd whose API is served, and the second has `version`, which is Weft's.
+/// Returns the output of `--version`. It has etcd's four lines, so that existing scripts can parse it. The
+/// first line has the etcd version whose API is served, and the second has Weft's `version`.
 pub fn version_text(version: &str) -> String {
     format!(
         "etcd Version: {}\nGit SHA: weft-store-{version}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n",

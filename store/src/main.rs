@@ -1,4 +1,5 @@
-//! The program `store`: reads flags, starts a member, and turns its end into an exit code.
+//! The entry point of the `store` binary. It runs a subcommand, or loads the configuration, sets up logging
+//! and runs a member, and then maps the outcome to an exit code.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -14,7 +15,8 @@ use store_client::Printable;
 use tokio::runtime::{Builder, Runtime};
 use tracing_subscriber::EnvFilter;
 
-/// Threads for the links to the other members: while one handles a large message, the other handles heartbeats.
+/// The number of threads for peer connections. While one handles a large message, the other handles
+/// heartbeats.
 const OWN_THREADS: usize = 2;
 
 fn main() -> ExitCode {
@@ -56,7 +58,7 @@ fn main() -> ExitCode {
         let _ = writeln!(std::io::stderr(), "store: {error}");
         return ExitCode::FAILURE;
     }
-    // Logs may be for others, and have been opened.
+    // Restrict the umask only after the log files are open, because other users may need to read them.
     private::make_new_files_private();
     let (own, clients) = match runtimes() {
         Ok(runtimes) => runtimes,
@@ -69,13 +71,14 @@ fn main() -> ExitCode {
     clients.shutdown_background();
     own.shutdown_background();
     match ended {
-        // As etcd: the shell's code for a signal, but success for a service manager's clean stop.
+        // As in etcd, exit with 128 plus the signal number, unless this process or its parent is PID 1, where
+        // a signal is a clean stop.
         Ok(StoreEnd::Signal(number))
             if std::process::id() != 1 && std::os::unix::process::parent_id() != 1 =>
         {
             ExitCode::from(u8::try_from(128 + number).unwrap_or(1))
         }
-        // As etcd; a service manager has no reason to start it again.
+        // As in etcd, report success so that a service manager does not restart the member.
         Ok(StoreEnd::Signal(_) | StoreEnd::Removed) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
@@ -84,15 +87,15 @@ fn main() -> ExitCode {
     }
 }
 
-/// Two runtimes: one for the links to the other members, and one for clients with a thread for each processor. However
-/// busy clients keep their threads, heartbeats are read in time.
+/// Builds one runtime for peer connections, and one for clients with a thread per CPU. Separate runtimes keep
+/// client load from delaying heartbeats.
 fn runtimes() -> io::Result<(Runtime, Runtime)> {
     let own =
         Builder::new_multi_thread().worker_threads(OWN_THREADS).thread_name("peers").enable_all().build()?;
     Ok((own, Builder::new_multi_thread().thread_name("clients").enable_all().build()?))
 }
 
-/// Prints to standard output; a closed pipe is no error.
+/// Prints to standard output, and ignores write errors such as a closed pipe.
 fn print(text: &str) -> ExitCode {
     let _ = std::io::stdout().write_all(text.as_bytes());
     ExitCode::SUCCESS
@@ -101,7 +104,7 @@ fn print(text: &str) -> ExitCode {
 fn start_log(config: &Config) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let parse = |level: &str| anyhow::Ok(EnvFilter::builder().parse(store::logging::level::filter(level)?)?);
     let level = store::logging::level::filter(&config.log_level).unwrap_or_else(|why| {
-        // The first release took any word here, so none may keep a member from starting.
+        // The first release accepted any value, so an invalid level must not prevent a member from starting.
         let _ = writeln!(Printable::text(io::stderr()), "store: --log-level: {why}; the level is info now");
         "info"
     });
@@ -111,9 +114,9 @@ fn start_log(config: &Config) -> Result<(), Box<dyn std::error::Error + Send + S
         .with_env_filter(filter)
         .with_writer(move || Printable::lines(outputs.clone()))
         .with_ansi(false)
-        // It makes some control characters visible, but not line ends; `Printable` does it for all.
+        // The built-in sanitization misses newlines. `Printable` escapes all control characters instead.
         .with_ansi_sanitization(false);
-    // The formats are of different types.
+    // This is a macro because the text and JSON builders have different types.
     macro_rules! start {
         ($builder:expr) => {{
             let builder = $builder.with_filter_reloading();

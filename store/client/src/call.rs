@@ -1,4 +1,4 @@
-//! Converts between the v2 API's types and HTTP requests and responses. Pure.
+//! Builds the v2 client's HTTP requests, and decodes the responses and errors. This module performs no I/O.
 
 use hyper::{HeaderMap, Method};
 use serde::de::DeserializeOwned;
@@ -10,14 +10,15 @@ use super::{
     url::{self, Endpoint},
 };
 
-/// How much of a body that is not understood is shown.
+/// The maximum number of characters that an error quotes from an unrecognized body.
 const SHOWN_BODY_CHARS: usize = 200;
 
-/// What to say about a server that does not know the path: a missing key has an error of its own.
+/// The message for a 404 that is not an API error. A missing key has its own error code, so the API itself is
+/// missing.
 const NO_V2: &str =
     "the server has no v2 API (etcd 3.6 has none, 3.4 and 3.5 have it with --enable-v2); use the v3 API";
 
-/// A request before it is known which endpoint gets it.
+/// A request that is not yet addressed to an endpoint.
 pub(super) struct HttpCall {
     pub(super) method: Method,
     /// Path and query.
@@ -25,19 +26,19 @@ pub(super) struct HttpCall {
     pub(super) body: Option<CallBody>,
 }
 
-/// What a request carries.
+/// A request body and its content type.
 pub(super) struct CallBody {
     pub(super) content_type: &'static str,
     pub(super) text: String,
 }
 
 impl CallBody {
-    /// The fields of a form.
+    /// Creates a URL-encoded form body.
     pub(super) fn form(parameters: &[(&str, String)]) -> Self {
         Self { content_type: "application/x-www-form-urlencoded", text: url::form(parameters) }
     }
 
-    /// A JSON value.
+    /// Creates a JSON body.
     pub(super) fn json(text: String) -> Self {
         Self { content_type: "application/json", text }
     }
@@ -48,7 +49,7 @@ impl HttpCall {
         Self { method: Method::GET, path, body: None }
     }
 
-    /// The request as a command to repeat it with, in etcdctl's form. Credentials are left out.
+    /// Formats the request as a `curl` command, as etcdctl does. Credentials are left out.
     pub(super) fn as_curl(&self, endpoint: &Endpoint) -> String {
         let is_secret = self.path.starts_with("/v2/auth/");
         let shown = |body: &CallBody| if is_secret { "...".to_owned() } else { body.text.clone() };
@@ -64,7 +65,8 @@ impl HttpCall {
     }
 }
 
-/// Conditions go in the query, what is to be stored in the body, as etcd's own client sends them.
+/// Builds a PUT request. As in etcd's client, conditions go in the query, and the data to store goes in the
+/// body.
 pub(super) fn put_call(key: &str, options: &PutOptions) -> HttpCall {
     let mut query = Vec::new();
     if options.dir {
@@ -90,9 +92,9 @@ pub(super) fn put_call(key: &str, options: &PutOptions) -> HttpCall {
     }
 }
 
-/// Reads an answer about keys.
+/// Decodes a response of the keys API.
 pub(super) fn response((endpoint, answer): (&Endpoint, HttpResponse)) -> Result<Response, ClientError> {
-    let event: types::KeysBody = decode(endpoint, &answer, "the answer about a key")?;
+    let event: types::KeysBody = decode(endpoint, &answer, "the response of the keys API")?;
     Ok(Response {
         action: event.action,
         node: event.node,
@@ -104,11 +106,11 @@ pub(super) fn response((endpoint, answer): (&Endpoint, HttpResponse)) -> Result<
 }
 
 impl Response {
-    /// What [`Client`](super::Client) makes of an answer about keys that came from `endpoint`, a URL: for answers that
-    /// were recorded, and for those that a fuzzer makes up.
+    /// Decodes a keys API response from the URL `endpoint` as [`Client`](super::Client) does. This is meant
+    /// for recorded responses and for fuzzing.
     ///
     /// # Errors
-    /// What the client's own calls would give.
+    /// Returns the error that the client would return for this response.
     pub fn from_http(
         endpoint: &str,
         status: u16,
@@ -134,7 +136,7 @@ pub(super) fn decode<T: DeserializeOwned>(
     })
 }
 
-/// The error that an answer with a bad status stands for.
+/// Converts a response with an error status into a [`ClientError`].
 pub(super) fn http_error(endpoint: &Endpoint, answer: &HttpResponse) -> ClientError {
     if let Ok(error) = serde_json::from_slice::<types::V2ErrorBody>(&answer.body) {
         return ClientError::Api {
@@ -146,14 +148,14 @@ pub(super) fn http_error(endpoint: &Endpoint, answer: &HttpResponse) -> ClientEr
             endpoint: endpoint.url.clone(),
         };
     }
-    // Errors about members are another kind of JSON.
+    // The members API uses a different JSON format for its errors.
     let is_unknown_path =
         answer.status == 404 && serde_json::from_slice::<types::PlainError>(&answer.body).is_err();
     let body = if is_unknown_path { NO_V2.to_owned() } else { shown(answer) };
     ClientError::Http { endpoint: endpoint.url.clone(), status: answer.status, body }
 }
 
-/// What a 5xx answer says about its member.
+/// Describes a 5xx response for the list of failed attempts.
 pub(super) fn server_error(answer: &HttpResponse) -> String {
     match serde_json::from_slice::<types::V2ErrorBody>(&answer.body) {
         Ok(error) if error.cause.is_empty() => format!("{} (HTTP status {})", error.message, answer.status),

@@ -1,4 +1,4 @@
-//! HTTP/1.1 exchanges over a small keep-alive pool.
+//! The transport of the v2 client: sends HTTP/1.1 requests over a small pool of keep-alive connections.
 //!
 //! hyper-util's pool does not report two facts that failover depends on: whether a request was ever passed to a
 //! connection, and which TLS error ended the handshake.
@@ -24,27 +24,27 @@ use super::{
     url::Endpoint,
 };
 
-/// A server that holds a long poll sends its headers at once; one that does not within this time is stuck.
+/// The timeout for the response headers of a long poll. A working server sends them at once.
 const WATCH_HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Idle connections kept for each endpoint; more are closed.
 const IDLE_PER_ENDPOINT: usize = 16;
-/// An answer larger than this is refused rather than kept in memory.
+/// The maximum size of a response body, which bounds memory use.
 pub(super) const BODY_LIMIT_BYTES: usize = 128 * 1024 * 1024;
 
 type RequestSender = http1::SendRequest<Full<Bytes>>;
-/// Ends with the connection, and says how.
+/// The task that drives a connection. It finishes with the connection's result.
 type ConnectionTask = JoinHandle<hyper::Result<()>>;
 
-/// How long an exchange may take.
+/// The timeout policy for one request and its response.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Patience {
-    /// Connection and answer together; `None` for no limit once connected.
+    /// One timeout covers connecting and the response. With `None`, only connecting is limited.
     Answer(Option<Duration>),
-    /// A long poll: the answer's head soon, its body whenever something happens.
+    /// The response headers must arrive within `WATCH_HEAD_TIMEOUT`, and the body has no timeout.
     LongPoll,
 }
 
-/// An HTTP answer, read to its end.
+/// A complete HTTP response.
 #[derive(Debug)]
 pub(super) struct HttpResponse {
     pub(super) status: u16,
@@ -52,7 +52,7 @@ pub(super) struct HttpResponse {
     pub(super) body: Bytes,
 }
 
-/// An exchange that brought no answer.
+/// The error of a request that got no response.
 #[derive(Debug, thiserror::Error)]
 #[error("{why}")]
 pub(super) struct NoResponse {
@@ -78,10 +78,11 @@ impl Pool {
         Self { dialer, idle: Mutex::new(BTreeMap::new()) }
     }
 
-    /// Sends `request` to `endpoint` and reads the whole answer.
+    /// Sends `request` to `endpoint` and reads the whole response.
     ///
-    /// A request that an idle connection did not take goes out on a new one. With `repeatable`, so does one
-    /// that was lost on an idle connection, since the server may have been closing it just then.
+    /// If a pooled connection does not accept the request, it is sent on another connection. With
+    /// `repeatable`, a request that was lost on a pooled connection is resent too, because the server may
+    /// have been closing that connection.
     pub(super) fn exchange<'a>(
         &'a self,
         endpoint: &'a Endpoint,
@@ -111,8 +112,8 @@ impl Pool {
             let (sender, connection) = sender.map_err(|error| unsent(error.to_string()))?;
             match self.send(endpoint, sender, request, patience, deadline).await {
                 Ok(answer) => Ok(answer),
-                // The server ended the connection before it took the request. Only the connection knows why: it may have refused our
-                // certificate.
+                // The server closed the connection before the request was sent. Only the connection task has
+                // the cause, such as a rejected client certificate.
                 Err((lost, Some(_))) => match before(deadline, connection).await {
                     Some(Ok(Err(error))) => Err(unsent(reason(&error, endpoint))),
                     _ => Err(lost.into()),
@@ -128,7 +129,7 @@ impl Pool {
                 let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
                 idle.get_mut(endpoint)?.pop()?
             };
-            // Still waiting for the end of its last exchange means the server has not read all of it yet.
+            // If the sender is not ready, the server has not finished reading the previous request.
             if !sender.is_closed()
                 && matches!(timeout(Duration::from_millis(20), sender.ready()).await, Ok(Ok(())))
             {
@@ -167,7 +168,7 @@ impl Pool {
         let response = head.map_err(|mut error| {
             let unsent = error.take_message();
             let mut why = reason(error.error(), endpoint);
-            // How a TLS server takes leave of a client that does not speak TLS.
+            // A TLS server closes the connection like this when a client sends plaintext.
             if !endpoint.https && error.error().is_incomplete_message() {
                 why.push_str(" (is it an https:// endpoint?)");
             }
@@ -188,7 +189,7 @@ impl Pool {
     }
 }
 
-/// A request lost on the way.
+/// A request that failed on one connection, with the facts that decide whether to retry it.
 struct LostRequest {
     sent: bool,
     timed_out: bool,
@@ -208,6 +209,7 @@ impl From<LostRequest> for NoResponse {
     }
 }
 
+/// Awaits `future`, or returns `None` if the deadline passes first.
 pub(super) async fn before<T>(deadline: Option<Instant>, future: impl Future<Output = T>) -> Option<T> {
     match deadline {
         Some(deadline) => timeout_at(deadline, future).await.ok(),
@@ -217,7 +219,8 @@ pub(super) async fn before<T>(deadline: Option<Instant>, future: impl Future<Out
 
 async fn handshake(stream: StoreStream) -> Result<(RequestSender, ConnectionTask), DialError> {
     let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(DialError::setup)?;
-    // Ends when the sender is dropped or the server closes; its error also reaches the exchange under way.
+    // The task exits when the sender is dropped or the server closes the connection. The request in flight
+    // also gets its error.
     Ok((sender, tokio::spawn(connection)))
 }
 
@@ -226,6 +229,6 @@ async fn read(body: Incoming) -> Result<Bytes, LostRequest> {
     collected.map(http_body_util::Collected::to_bytes).map_err(|e| LostRequest {
         sent: true,
         timed_out: false,
-        why: format!("the answer broke off: {e}"),
+        why: format!("cannot read the response body: {e}"),
     })
 }

@@ -1,5 +1,5 @@
-//! Opens connections to endpoints: TCP or a Unix socket, then TLS where the URL says so. What goes over them is up to [`super::conn`]
-//! (HTTP/1.1) and [`super::v3`] (HTTP/2).
+//! Opens the client's connections: TCP (optionally through an HTTP proxy) or a Unix socket, then TLS if the
+//! URL requires it. [`super::conn`] runs HTTP/1.1 over them, and [`super::v3`] runs HTTP/2.
 
 use std::{
     io,
@@ -32,25 +32,26 @@ use super::{
     url::{Endpoint, without_login},
 };
 
-/// A TLS handshake ends within this time, as in etcd's client.
+/// The TLS handshake timeout, as in etcd's client.
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Who watches only hears of a host's death by silence: the first probe comes after this time, and the connection ends with the last.
+/// The idle time before the first TCP keepalive probe, and the interval between probes. A watch sends
+/// nothing, so it needs the probes to detect a dead host.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_PROBES: u32 = 3;
-/// How long one address of a name is tried alone.
+/// The delay before the next address of a host name is tried in parallel (Happy Eyeballs).
 const HEAD_START: Duration = Duration::from_millis(250);
-/// Time between two tries at a Unix socket whose queue is full.
+/// The delay between attempts to connect to a Unix socket whose backlog is full.
 const QUEUE_PAUSE: Duration = Duration::from_millis(10);
-/// A proxy looks up the host's name and connects to it within this time, as Go's client has it.
+/// The timeout for a proxy to resolve the host name and connect, as in Go's client.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The head of a proxy's answer is not longer than this.
+/// The maximum size of a proxy's response headers.
 const PROXY_HEAD_BYTES: usize = 16 * 1024;
-/// What to say about an `https` endpoint when there is no CA file.
+/// The error message for an `https` endpoint without a CA file.
 pub(super) const NO_CA: &str = "https needs a CA file to verify the server, and none is given";
-/// What to say about a server that answers in another protocol than gRPC's.
+/// The error message for a server that does not support HTTP/2, which gRPC needs.
 pub(super) const NO_HTTP2: &str = "the server does not speak HTTP/2, which etcd's v3 API needs";
 
-/// Why no connection was made. Each message is a sentence that names its cause, in Go's words where Go has some.
+/// A failure to connect. The messages use Go's wording where Go has an equivalent error.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum DialError {
     #[error("{NO_CA}")]
@@ -82,7 +83,7 @@ impl DialError {
 /// A connection, with TLS or without.
 pub(super) type StoreStream = Box<dyn Io>;
 
-/// What a connection can do.
+/// An asynchronous byte stream that can be used as a trait object.
 pub(super) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
@@ -90,19 +91,19 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 trait Socket: Io + AsFd {}
 impl<T: Io + AsFd> Socket for T {}
 
-/// What a connection is for.
+/// The protocol that a connection will carry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HttpVersion {
     Http1,
     Http2,
 }
 
-/// The settings that connections are made with.
+/// Opens connections with a client's TLS configuration, timeout and proxy.
 #[derive(Clone)]
 pub(super) struct Dialer {
     tls: Arc<CurrentConfigs>,
     timeout: Duration,
-    /// What leads to every endpoint.
+    /// The proxy for all TCP endpoints.
     proxy: Option<HttpProxy>,
     is_unverified: bool,
 }
@@ -111,12 +112,12 @@ pub(super) struct Dialer {
 #[derive(Clone)]
 pub(super) struct HttpProxy {
     endpoint: Endpoint,
-    /// What it wants to know of its clients.
+    /// The value of the `Proxy-Authorization` header.
     login: Option<HeaderValue>,
 }
 
 impl HttpProxy {
-    /// Reads its URL.
+    /// Parses a proxy URL, which may contain credentials.
     pub(super) fn parse(url: &str) -> Result<Self, ClientError> {
         let wrong = |why: &str| {
             let why = format!("{}: {why}", without_login(url));
@@ -184,7 +185,8 @@ impl Dialer {
         Ok(Box::new(Secured(stream)))
     }
 
-    /// A connection to an endpoint, or to the proxy that passes on what comes.
+    /// Opens the socket below TLS, to the endpoint or to the proxy. For `https`, it also opens a tunnel
+    /// through the proxy.
     async fn reach(&self, endpoint: &Endpoint) -> Result<Box<dyn Socket>, DialError> {
         if let Some(path) = &endpoint.socket {
             return Ok(Box::new(dial_unix(path, self.timeout).await?));
@@ -199,7 +201,7 @@ impl Dialer {
             let opened = opening.await.unwrap_or_else(|_| Err(io::Error::other("does not answer")));
             opened.map_err(|error| DialError::Proxy { url: at.url.clone(), why: go_words(&error) })?;
         }
-        // Requests are small and written whole; waiting to fill a segment would only add delay.
+        // Requests are small and written in one piece, so Nagle's algorithm would only add delay.
         tcp.set_nodelay(true).map_err(DialError::setup)?;
         let keepalive = socket2::TcpKeepalive::new()
             .with_time(KEEPALIVE_INTERVAL)
@@ -209,8 +211,8 @@ impl Dialer {
         Ok(Box::new(tcp))
     }
 
-    /// The certificates that the server presents in a connection of their own, whether they are valid or not; none without
-    /// TLS. No request is sent.
+    /// Returns the server's certificate chain without verifying it, or an empty list without TLS. It uses a
+    /// separate connection and sends no request.
     pub(super) fn certificates<'a>(
         &'a self,
         endpoint: &'a Endpoint,
@@ -232,7 +234,7 @@ impl Dialer {
     }
 }
 
-/// Begins TLS on a connection.
+/// Performs the TLS handshake on `socket`.
 async fn secure(
     socket: Box<dyn Socket>,
     endpoint: &Endpoint,
@@ -246,18 +248,19 @@ async fn secure(
     }
 }
 
-/// A connection in TLS that knows why it cannot be written to.
+/// A TLS stream that reports the server's alert when a write fails.
 ///
-/// In TLS 1.3 a server looks at our certificate after we have finished the handshake. If it refuses us, a request that is on
-/// its way then is answered by a reset, and writing may fail with that before anybody reads the alert that came first.
+/// In TLS 1.3 the server verifies the client certificate after the client has finished the handshake. If the
+/// server rejects it, a request in flight causes a TCP reset, and the write may fail with that reset before
+/// the earlier alert has been read.
 struct Secured(TlsStream<Box<dyn Socket>>);
 
 impl Secured {
-    /// The server's alert, if there is one; else the error.
+    /// Returns the server's alert if one has arrived, and otherwise `error`.
     fn cause(&mut self, error: io::Error) -> io::Error {
         let (socket, session) = self.0.get_mut();
         let socket = socket2::SockRef::from(&*socket);
-        // Does not wait, and what is no alert stays with the session for whoever reads next.
+        // This read does not block. Application data stays buffered in the session for the next reader.
         while let Ok(1..) = session.read_tls(&mut &*socket) {
             if let Err(alert) = session.process_new_packets() {
                 return io::Error::new(io::ErrorKind::InvalidData, alert);
@@ -306,10 +309,11 @@ impl AsyncWrite for Secured {
     }
 }
 
-/// Has the HTTP proxy at the other end of `stream` pass everything on to a server from now on (RFC 9110 section 9.3.6).
+/// Opens a `CONNECT` tunnel to a server through the HTTP proxy at the other end of `stream` (RFC 9110 section
+/// 9.3.6).
 ///
 /// # Errors
-/// What is wrong, in words that follow the proxy's name.
+/// Fails if the proxy does not open the tunnel. The message is worded to follow the proxy's name.
 pub async fn open_tunnel(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     host: &str,
@@ -324,7 +328,7 @@ pub async fn open_tunnel(
     ask.extend_from_slice(b"\r\n");
     stream.write_all(&ask).await?;
     stream.flush().await?;
-    // Byte by byte, because the page of a refusal may follow the head.
+    // Read byte by byte, because an error page may follow the headers.
     let (mut head, mut byte) = (Vec::new(), [0]);
     while !head.ends_with(b"\r\n\r\n") {
         if head.len() > PROXY_HEAD_BYTES || stream.read(&mut byte).await? == 0 {
@@ -336,7 +340,7 @@ pub async fn open_tunnel(
     if line.split(' ').nth(1).is_some_and(|status| status.starts_with('2')) {
         return Ok(());
     }
-    Err(io::Error::other(format!("does not lead to {to}: {line}")))
+    Err(io::Error::other(format!("did not open a tunnel to {to}: {line}")))
 }
 
 async fn dial(endpoint: &Endpoint, limit: Duration) -> Result<TcpStream, DialError> {
@@ -352,11 +356,11 @@ async fn dial(endpoint: &Endpoint, limit: Duration) -> Result<TcpStream, DialErr
     })
 }
 
-/// Connects to the first of a name's addresses that answers. Each is tried a moment after the one before, or as soon as one has refused, so a
-/// silent host holds up no other (RFC 8305 section 5).
+/// Connects to the first address that accepts. Each attempt starts shortly after the previous one, or as soon
+/// as one fails, so an unresponsive address does not block the others (Happy Eyeballs, RFC 8305 section 5).
 ///
 /// # Errors
-/// The last address that has refused, and why; `None` if there is no address.
+/// Returns the last address that failed with its error, or `None` if `addresses` is empty.
 pub async fn connect_any(
     addresses: impl IntoIterator<Item = SocketAddr>,
 ) -> Result<TcpStream, Option<(SocketAddr, io::Error)>> {
@@ -381,7 +385,7 @@ async fn dial_unix(path: &str, limit: Duration) -> Result<UnixStream, DialError>
     let connect = async {
         loop {
             match UnixStream::connect(path).await {
-                // The server's queue is full. Unlike TCP, the system does not try again by itself.
+                // The server's backlog is full. Unlike with TCP, the kernel does not retry.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(QUEUE_PAUSE).await,
                 outcome => return outcome,
             }
@@ -391,7 +395,7 @@ async fn dial_unix(path: &str, limit: Duration) -> Result<UnixStream, DialError>
     connected.map_err(|error| DialError::Connect(format!("unix {path}"), error.into()))
 }
 
-/// The system's message as Go prints it: lower case, without Rust's error number.
+/// Formats an OS error as Go does: in lower case, and without the error number.
 fn go_words(error: &std::io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
@@ -401,7 +405,7 @@ fn go_words(error: &std::io::Error) -> String {
         .map_or_else(String::new, |first| first.to_lowercase().collect::<String>() + letters.as_str())
 }
 
-/// The sentence for an error of the connection: TLS if it was that, else the innermost cause.
+/// Describes a connection error by its TLS cause if it has one, and otherwise by its innermost cause.
 pub(super) fn reason(error: &(dyn std::error::Error + 'static), endpoint: &Endpoint) -> String {
     tls::explain(error, endpoint).unwrap_or_else(|| innermost(error))
 }

@@ -1,4 +1,5 @@
-//! The errors of the client, by who must act.
+//! The error type of the v2 and v3 clients. It distinguishes errors from the store, transport failures and
+//! invalid configuration.
 
 use std::fmt::Write as _;
 
@@ -16,9 +17,10 @@ pub enum ClientError {
         code: u32,
         /// The code's fixed text, for example `Key not found`.
         message: String,
-        /// What it was about, often a key; may be empty.
+        /// The subject of the error, often a key. It may be empty.
         cause: String,
-        /// The store index at the time, 0 for errors found before the store was asked.
+        /// The store index at the time of the error, or 0 if the request was rejected before it reached the
+        /// keyspace.
         index: u64,
         /// The HTTP status that came with it.
         status: u16,
@@ -30,23 +32,24 @@ pub enum ClientError {
     Rpc {
         /// gRPC's code.
         code: Code,
-        /// The store's words, for example `etcdserver: key is not provided`.
+        /// The store's message, for example `etcdserver: key is not provided`.
         message: String,
         /// The endpoint that answered.
         endpoint: String,
     },
-    /// A watch found a store that has not come as far as the one before: it was restored from a backup, or replaced.
+    /// A watch found that the store's revision has decreased: the store was restored from a backup, or
+    /// replaced.
     #[error("the store was replaced or restored from a backup: it is at revision {now}, and was at {before}")]
     WentBack {
-        /// The revision that the store had.
+        /// The revision seen earlier.
         before: i64,
-        /// Its revision at the moment.
+        /// The current revision.
         now: i64,
     },
-    /// No endpoint could be used. Every endpoint that was tried is listed, in the order of trying.
+    /// No endpoint could be used. The attempts are listed in order.
     #[error("client: etcd cluster is unavailable or misconfigured{}", list(attempts))]
     Unavailable {
-        /// `(endpoint, why)` for each try.
+        /// The endpoint and the error of each attempt.
         attempts: Vec<(String, String)>,
     },
     /// A request that must not be repeated may have reached the store, and no answer came: it may or may
@@ -57,7 +60,7 @@ pub enum ClientError {
     Unanswered {
         /// The endpoint that got the request.
         endpoint: String,
-        /// How the answer was lost.
+        /// The reason why no response arrived.
         why: String,
     },
     /// The endpoint answered, but not as a v2 store does.
@@ -75,9 +78,9 @@ pub enum ClientError {
     Decode {
         /// The endpoint that answered.
         endpoint: String,
-        /// Which answer.
+        /// A description of the expected response.
         what: &'static str,
-        /// What is wrong with it.
+        /// The decoding error.
         why: String,
     },
     /// The configuration cannot work. `field` is the field of [`Config`](super::Config) at fault.
@@ -85,7 +88,7 @@ pub enum ClientError {
     Config {
         /// The field's name, such as `tls.ca` or `endpoints`.
         field: &'static str,
-        /// What is wrong and what to do about it; names the file or URL.
+        /// The cause and the fix, including the file or URL.
         why: String,
     },
 }
@@ -120,32 +123,32 @@ impl ClientError {
         matches!(self, Self::Unavailable { .. } | Self::Rpc { code: Code::Unavailable, .. })
     }
 
-    /// Whether another member began to lead while the request waited. The store has a leader again.
+    /// Whether the leader changed while the request was pending. The store has a leader again.
     pub(crate) fn is_leader_changed(&self) -> bool {
         self.says(Code::Unavailable, "leader changed")
     }
 
-    /// Whether a revision was asked for whose history the store has dropped.
+    /// Whether the requested revision has been compacted.
     pub fn is_compacted(&self) -> bool {
         self.says(Code::OutOfRange, "required revision has been compacted")
     }
 
-    /// Whether a lease has ended, or never was.
+    /// Whether the lease has expired, was revoked, or never existed.
     pub fn is_lease_not_found(&self) -> bool {
         self.says(Code::NotFound, "requested lease not found")
     }
 
-    /// Whether the store has no such member, or has it no more.
+    /// Whether the member is unknown or was removed.
     pub fn is_member_not_found(&self) -> bool {
         self.says(Code::NotFound, "member not found")
     }
 
-    /// Whether the store knows no such user, or another password.
+    /// Whether the user name or the password is wrong.
     pub fn is_wrong_password(&self) -> bool {
         self.says(Code::InvalidArgument, "authentication failed")
     }
 
-    /// Whether the user may not do this.
+    /// Whether the user lacks permission for the request.
     pub fn is_permission_denied(&self) -> bool {
         self.rpc_code() == Some(Code::PermissionDenied)
     }
@@ -155,14 +158,14 @@ impl ClientError {
     }
 }
 
-/// The tries in etcd's wording: `; error #0: <why>` and a line end for each.
+/// Formats the failed attempts as etcd does, with one `; error #0: <why>` on each line.
 fn list(attempts: &[(String, String)]) -> String {
     let mut text = String::new();
     for (number, (endpoint, why)) in attempts.iter().enumerate() {
         if number > 0 {
             text.push('\n');
         }
-        // Go's words name the address already. Writing to a String cannot fail.
+        // Go-style dial errors already contain the address. Writing to a `String` cannot fail.
         let _ = if why.starts_with("dial tcp ") {
             write!(text, "; error #{number}: {why}")
         } else {

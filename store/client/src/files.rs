@@ -1,4 +1,5 @@
-//! What some files come to, read again when they change: certificates are renewed without a restart, as in etcd.
+//! Caches a value that is loaded from files, and reloads it when they change. This allows certificates to be
+//! renewed without a restart, as in etcd.
 
 use std::fmt;
 use std::fs;
@@ -8,13 +9,13 @@ use std::time::SystemTime;
 
 use super::pem::FileError;
 
-/// When each file was last changed; `None` for one that cannot be found.
+/// The modification time of each file, or `None` for a missing file.
 type Times = Vec<Option<SystemTime>>;
 
 /// Reads the files.
 type LoadFiles<T, E> = Box<dyn Fn() -> Result<T, E> + Send + Sync>;
 
-/// A value out of files.
+/// A value that is loaded from files, and reloaded when their modification times change.
 pub struct FromFiles<T, E = FileError> {
     files: Vec<PathBuf>,
     load: LoadFiles<T, E>,
@@ -23,9 +24,9 @@ pub struct FromFiles<T, E = FileError> {
 
 struct LoadedFiles<T> {
     value: T,
-    /// Those of the files that the value is from.
+    /// The modification times of the files when `value` was loaded.
     times: Times,
-    /// What is wrong with those that have changed since, if they cannot be used.
+    /// The error of the last failed reload, kept so that it is logged only once.
     refused: Option<String>,
 }
 
@@ -36,21 +37,22 @@ impl<T, E> fmt::Debug for FromFiles<T, E> {
 }
 
 impl<T: Clone, E: fmt::Display> FromFiles<T, E> {
-    /// Reads them for the first time.
+    /// Calls `load` for the initial value, and records the modification times of `files`.
     ///
     /// # Errors
-    /// Those of `load`.
+    /// Returns the error of `load`.
     pub fn open(
         files: Vec<PathBuf>,
         load: impl Fn() -> Result<T, E> + Send + Sync + 'static,
     ) -> Result<Self, E> {
-        // Before they are read: a change meanwhile is seen later.
+        // Record the times first, so that a change during loading triggers a reload.
         let times = times(&files);
         let state = LoadedFiles { value: load()?, times, refused: None };
         Ok(Self { files, load: Box::new(load), state: Mutex::new(state) })
     }
 
-    /// The value of the files as they are, or as they were when they could last be used.
+    /// Returns the value, after reloading it if a file has changed. If reloading fails, returns the last good
+    /// value.
     pub fn current(&self) -> T {
         let times = times(&self.files);
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -60,13 +62,14 @@ impl<T: Clone, E: fmt::Display> FromFiles<T, E> {
                     tracing::info!(files = ?self.files, "loaded changed files for TLS");
                     *state = LoadedFiles { value, times, refused: None };
                 }
-                // They are read again each time: a certificate and its key are replaced one after the other.
+                // Keep the old times so that every call retries: a certificate and its key are not replaced
+                // atomically.
                 Err(error) => {
                     let why = error.to_string();
                     if state.refused.as_ref() != Some(&why) {
                         tracing::warn!(
                             error = why,
-                            "the changed file cannot be used; going on with what it was"
+                            "the changed file cannot be used; keeping its previous contents"
                         );
                         state.refused = Some(why);
                     }

@@ -1,4 +1,5 @@
-//! JSON strings as Go's `encoding/json` writes them, for the store's answers and for what `cli` prints as etcdctl does.
+//! Writes JSON strings as Go's `encoding/json` does, for the store's responses and for the etcdctl-compatible
+//! output of `cli`.
 
 use std::fmt::Write as _;
 
@@ -8,19 +9,20 @@ pub fn write_string(out: &mut String, text: &str) {
     write(out, text, false);
 }
 
-/// As [`write_string`], for a text whose bytes were no UTF-8 in places: U+FFFD, which replaced them, is escaped, as Go
-/// writes such bytes.
+/// Works like [`write_string`] for text that was lossily converted to UTF-8. It also escapes U+FFFD, which is
+/// how Go writes invalid bytes.
 pub fn write_lossy_string(out: &mut String, text: &str) {
     write(out, text, true);
 }
 
-/// How many values a text has at most, without parsing it: what is refused by this costs no memory.
+/// Returns an upper bound on the number of JSON values in `text`. It does not allocate, so callers can reject
+/// oversized input before parsing it.
 pub fn count_values(text: &[u8]) -> usize {
     let (mut values, mut bytes) = (1, text.iter());
     while let Some(byte) = bytes.next() {
         match byte {
             b'{' | b'[' | b',' => values += 1,
-            // To the end of the string.
+            // Skip to the end of the string.
             b'"' => loop {
                 match bytes.next() {
                     None | Some(b'"') => break,
@@ -37,7 +39,8 @@ pub fn count_values(text: &[u8]) -> usize {
 fn write(out: &mut String, text: &str, is_lossy: bool) {
     out.push('"');
     let mut clean_from = 0;
-    // Few texts hold anything that is to be escaped; the two bytes begin the characters beyond ASCII that are.
+    // Most strings need no escaping, so scan the bytes first. 0xe2 and 0xef are the lead bytes of the escaped
+    // non-ASCII characters.
     let is_special =
         |byte: u8| byte < b' ' || matches!(byte, b'"' | b'\\' | b'<' | b'>' | b'&' | 0xe2 | 0xef);
     let first = text.bytes().position(is_special).unwrap_or(text.len());

@@ -1,13 +1,13 @@
 //! Asynchronous clients of etcd's APIs, for this store and for etcd: [`Client`] speaks v2, [`v3::Client`] v3.
 //!
-//! A client is given one or more endpoints. It stays with the one that last worked and tries the next when that fails:
-//! reads and unconditional writes try every endpoint in turn, and an HTTP status of 5xx counts as a failure of
-//! that endpoint. Creates, conditional writes and deletes must not be carried out twice, so they try another endpoint only
-//! while none can have received them.
+//! A client has one or more endpoints. It keeps using the endpoint that last worked, and fails over to the
+//! next. Reads and unconditional writes try every endpoint in turn, and treat a 5xx status as a failure of
+//! that endpoint. Creates, conditional writes and deletes are not idempotent, so they fail over only if no
+//! endpoint can have received them.
 //!
-//! The client opens sockets and reads the TLS files, again for a new connection if they have changed; it keeps no state
-//! about keys. It goes through a proxy only if [`Client::through`] names one, ignores the environment's proxy variables and
-//! follows no redirects: neither etcd nor this store sends any.
+//! The client caches no keys. Before it opens a connection, it reloads the TLS files if they have changed. It
+//! uses a proxy only if [`Client::through`] sets one, and ignores the proxy environment variables. It follows
+//! no redirects, because neither etcd nor this store sends any.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), store_client::ClientError> {
@@ -74,22 +74,22 @@ pub use url::{escape_path, without_login};
 pub use users::UsersRequest;
 pub use verifier::{AnyCertificate, ServerCheck, ServerVerifier};
 
-/// How to reach a store.
+/// The connection settings of a client.
 #[derive(Clone)]
 pub struct Config {
     /// `http://host:port` or `https://host:port`, at least one, tried in this order.
     pub endpoints: Vec<String>,
     /// Files for `https` endpoints.
     pub tls: TlsFiles,
-    /// User name: v2 sends it with every request, v3 gets a token for it.
+    /// The user name. The v2 client sends it with every request, and the v3 client exchanges it for a token.
     pub username: Option<String>,
-    /// The password that goes with it.
+    /// The user's password.
     pub password: Option<String>,
-    /// Limit for making a TCP connection (1 s).
+    /// The TCP connect timeout. The default is 1 s.
     pub dial_timeout: Duration,
-    /// Limit for one endpoint's connection and answer together; `None` waits for ever. The default of 10 s is
-    /// longer than etcd's own limit for a request (7 s), so that the server's reason arrives first.
-    /// Watches are not limited by it.
+    /// The timeout for connecting to one endpoint and receiving its response. `None` disables it. The default
+    /// of 10 s exceeds etcd's own request timeout (7 s), so that the server's error arrives first. It does
+    /// not apply to watches.
     pub request_timeout: Option<Duration>,
 }
 
@@ -119,16 +119,16 @@ impl fmt::Debug for Config {
     }
 }
 
-/// A client; clones share connections and the memory of which endpoint works.
+/// A client of the v2 API. Clones share the connection pool and the preferred endpoint.
 #[derive(Clone)]
 pub struct Client {
     endpoints: Arc<[Endpoint]>,
-    /// Index of the endpoint to begin with.
+    /// The index of the endpoint to try first.
     pinned: Arc<AtomicUsize>,
     pool: Arc<Pool>,
     authorization: Option<header::HeaderValue>,
     request_timeout: Option<Duration>,
-    /// The path below which the keys are.
+    /// The URL path prefix of the keys API, normally `/v2/keys`.
     keys_at: Arc<str>,
 }
 
@@ -142,9 +142,9 @@ impl Client {
     /// Checks the configuration and reads the TLS files. Opens no connection.
     ///
     /// # Errors
-    /// [`ClientError::Config`] naming the URL or file: no endpoint, a URL that is none, a file that cannot be
-    /// read or used, a certificate without its key, or an `https` endpoint where neither a CA file is given nor the system
-    /// has CA certificates.
+    /// [`ClientError::Config`], naming the URL or file, if there is no endpoint, a URL is invalid, a file is
+    /// unreadable or unusable, a certificate lacks its key, or an `https` endpoint has neither a CA file nor
+    /// system CA certificates.
     pub fn new(config: Config) -> Result<Self, ClientError> {
         let Config { endpoints, tls, username, password, dial_timeout, request_timeout } = config;
         let is_https = endpoints.iter().any(|url| weft_common::url::is_tls(url));
@@ -164,22 +164,22 @@ impl Client {
         unaimed.with_endpoints(&endpoints)
     }
 
-    /// The same client for a server that has its keys below another path than `/v2/keys`.
+    /// Sets the URL path prefix of the keys API, for a server that does not use `/v2/keys`.
     #[must_use]
     pub fn with_keys_at(self, path: &str) -> Self {
         Self { keys_at: path.into(), ..self }
     }
 
-    /// The same client, reaching its endpoints through the HTTP proxy at this URL.
+    /// Makes the client connect through the HTTP proxy at the URL `proxy`.
     ///
     /// # Errors
-    /// [`ClientError::Config`] if that is not `http://host:port` or `http://name:password@host:port`.
+    /// [`ClientError::Config`] if `proxy` is not `http://host:port` or `http://name:password@host:port`.
     pub fn through(self, proxy: &str) -> Result<Self, ClientError> {
         let dialer = self.pool.dialer.clone().through(HttpProxy::parse(proxy)?);
         Ok(Self { pool: Arc::new(Pool::new(dialer)), ..self })
     }
 
-    /// The same client for other endpoints; connections, credentials and limits are shared.
+    /// Returns a client for other endpoints that shares this client's connections, credentials and timeouts.
     ///
     /// # Errors
     /// [`ClientError::Config`] as for [`Client::new`].
@@ -191,7 +191,7 @@ impl Client {
         Ok(Self { endpoints: endpoints.into(), pinned: Arc::default(), ..self.clone() })
     }
 
-    /// The endpoints in the order given, without trailing slashes.
+    /// Returns the endpoints in their configured order, without trailing slashes.
     pub fn endpoints(&self) -> Vec<String> {
         self.endpoints.iter().map(|e| e.url.clone()).collect()
     }
@@ -213,7 +213,7 @@ impl Client {
     /// Reads a key or directory.
     ///
     /// # Errors
-    /// [`ClientError::Api`] as the store answered (100 if there is no such key), or what kept it from answering.
+    /// [`ClientError::Api`] with the store's error (100 if the key does not exist), or a transport error.
     pub async fn get(&self, key: &str, options: GetOptions) -> Result<Response, ClientError> {
         let query = [
             ("quorum", options.quorum.to_string()),
@@ -224,10 +224,11 @@ impl Client {
         response(self.anywhere(&call, self.patience()).await?)
     }
 
-    /// Writes a key or directory: set, create, update or compare-and-swap, by the options.
+    /// Writes a key or directory: set, create, update or compare-and-swap, depending on the options.
     ///
     /// # Errors
-    /// [`ClientError::Api`] as the store answered: 101 compare failed, 105 exists already, 100 missing, ...
+    /// [`ClientError::Api`] with the store's error, such as 101 (compare failed), 105 (key exists) or 100
+    /// (key not found).
     pub async fn put(&self, key: &str, options: PutOptions) -> Result<Response, ClientError> {
         let call = put_call(key, &options);
         let patience = self.patience();
@@ -239,7 +240,8 @@ impl Client {
         response(answered?)
     }
 
-    /// Creates a file below `dir` whose name is the store's index, so that names sort in order of creation.
+    /// Creates an in-order key below `dir`. Its name is the store's index, so names sort in order of
+    /// creation.
     ///
     /// # Errors
     /// As [`Client::put`].
@@ -270,14 +272,15 @@ impl Client {
         response(self.once(&call, self.patience()).await?)
     }
 
-    /// Waits for one change: the first with an index of at least `wait_index`, or after now without one.
+    /// Waits for the first change whose index is at least `wait_index`, or for the next change if that is
+    /// `None`.
     ///
     /// `None` means that the server closed the poll without an event: poll again. There is no time limit once
     /// the server has accepted the poll; drop the future to give up.
     ///
     /// # Errors
-    /// [`ClientError::Api`] with code 401 if `wait_index` lies before the store's history: read again and go on
-    /// from that answer's `etcd_index` plus one.
+    /// [`ClientError::Api`] with code 401 if `wait_index` is older than the store's history. Read the key
+    /// again, and resume at that response's `etcd_index` plus one.
     pub async fn watch_once(
         &self,
         key: &str,
@@ -297,7 +300,7 @@ impl Client {
     /// Lists the members (`GET /v2/members`), ordered by numeric id.
     ///
     /// # Errors
-    /// What kept the store from answering.
+    /// Fails if no endpoint returns a valid response.
     pub async fn members(&self) -> Result<Vec<Member>, ClientError> {
         let (endpoint, answer) =
             self.anywhere(&HttpCall::get("/v2/members".to_owned()), self.patience()).await?;
@@ -305,33 +308,36 @@ impl Client {
         Ok(list.members)
     }
 
-    /// The member that leads (`GET /v2/members/leader`).
+    /// Returns the leader (`GET /v2/members/leader`).
     ///
     /// # Errors
-    /// [`ClientError::Unavailable`] during an election, besides what else kept the store from answering.
+    /// Fails if no endpoint returns a valid response. During an election the error is
+    /// [`ClientError::Unavailable`].
     pub async fn leader(&self) -> Result<Member, ClientError> {
         let (endpoint, answer) =
             self.anywhere(&HttpCall::get("/v2/members/leader".to_owned()), self.patience()).await?;
         decode(endpoint, &answer, "the leader")
     }
 
-    /// Whether the server at exactly this URL says that it is healthy (`GET <url>/health`), and what is wrong.
+    /// Returns the health and the alarms that the server at `client_url` reports (`GET <url>/health`),
+    /// without failover.
     ///
     /// # Errors
-    /// Whatever kept it from saying either.
+    /// Fails if the server is unreachable or its response is not a health report.
     pub async fn health(&self, client_url: &str) -> Result<Health, ClientError> {
         let endpoint = self.endpoint(client_url)?;
         let answer = self.at(&endpoint, &HttpCall::get("/health".to_owned())).await?;
-        // An unhealthy server says so in the body of a 503.
+        // Ignore the status: an unhealthy server sends its report with a 503.
         let body: types::HealthBody =
             serde_json::from_slice(&answer.body).map_err(|_| http_error(&endpoint, &answer))?;
         Ok(body.into())
     }
 
-    /// The version that the server at exactly this URL reports (`GET <url>/version`), such as `3.4.23`.
+    /// Returns the version of the server at `client_url` (`GET <url>/version`), such as `3.4.23`, without
+    /// failover.
     ///
     /// # Errors
-    /// Whatever kept it from answering.
+    /// Fails if the server is unreachable or its response is invalid.
     pub async fn version(&self, client_url: &str) -> Result<String, ClientError> {
         let endpoint = self.endpoint(client_url)?;
         let answer = self.at(&endpoint, &HttpCall::get("/version".to_owned())).await?;
@@ -339,14 +345,15 @@ impl Client {
         Ok(version.etcdserver)
     }
 
-    /// Which member answers at exactly this URL, its clock, and its certificate towards the others (`GET <url>/v2/stats/self`).
+    /// Returns the member ID, clock and peer certificate of the server at `client_url`
+    /// (`GET <url>/v2/stats/self`), without failover.
     ///
     /// # Errors
-    /// Whatever kept it from answering.
+    /// Fails if the server is unreachable.
     pub async fn identity(&self, client_url: &str) -> Result<Identity, ClientError> {
         let endpoint = self.endpoint(client_url)?;
         let answer = self.at(&endpoint, &HttpCall::get("/v2/stats/self".to_owned())).await?;
-        // An etcd without the v2 API says only in the v3 API who it is.
+        // An etcd without the v2 API reports its member ID only through the v3 API.
         let mut own: types::OwnStats = serde_json::from_slice(&answer.body).unwrap_or_default();
         if own.id.is_empty() {
             let status = HttpCall {
@@ -368,11 +375,12 @@ impl Client {
         })
     }
 
-    /// The certificates that the server at exactly this URL presents, in DER, its own first; none without TLS. They are not
-    /// verified: an expired one is shown as well. Nothing is sent but a TLS handshake.
+    /// Returns the DER certificate chain of the server at `client_url`, leaf first, or an empty list without
+    /// TLS. The chain is not verified, so expired certificates are returned too. Only a TLS handshake is
+    /// sent.
     ///
     /// # Errors
-    /// Whatever kept the handshake from succeeding.
+    /// Fails if the connection or the handshake fails.
     pub async fn presented_certificates(&self, client_url: &str) -> Result<Vec<Vec<u8>>, ClientError> {
         let endpoint = self.endpoint(client_url)?;
         match self.pool.dialer.certificates(&endpoint).await {
@@ -381,10 +389,11 @@ impl Client {
         }
     }
 
-    /// Gets any URL, with this client's certificates and credentials: `(HTTP status, body)`.
+    /// Sends a GET request to any URL with this client's certificates and credentials. Returns the HTTP
+    /// status and the body.
     ///
     /// # Errors
-    /// Only what kept the server from answering at all.
+    /// Fails only if no response arrives. Any HTTP status is a success.
     pub async fn raw_get(&self, url: &str) -> Result<(u16, Vec<u8>), ClientError> {
         let (endpoint, path) = Endpoint::split(url)?;
         let endpoint = self.checked(endpoint)?;
@@ -396,7 +405,7 @@ impl Client {
         Patience::Answer(self.request_timeout)
     }
 
-    /// Asks this endpoint and no other.
+    /// Sends `call` to one endpoint, without failover.
     async fn at(&self, endpoint: &Endpoint, call: &HttpCall) -> Result<HttpResponse, ClientError> {
         let request = self.request(endpoint, call)?;
         self.pool.exchange(endpoint, request, self.patience(), true).await.map_err(|failure| {
@@ -404,7 +413,8 @@ impl Client {
         })
     }
 
-    /// Asks every endpoint in turn, from the one that worked last, until one answers with a status below 500.
+    /// Tries every endpoint in turn, starting with the preferred one, until one responds with a status below
+    /// 500.
     async fn anywhere(
         &self,
         call: &HttpCall,
@@ -427,7 +437,8 @@ impl Client {
         Err(ClientError::Unavailable { attempts })
     }
 
-    /// As [`Client::anywhere`], but stops at the first endpoint that may have received the request.
+    /// Works like [`Client::send_with_failover`], but stops at the first endpoint that may have received the
+    /// request.
     async fn once(
         &self,
         call: &HttpCall,
@@ -438,7 +449,7 @@ impl Client {
             let request = self.request(endpoint, call)?;
             match self.pool.exchange(endpoint, request, patience, false).await {
                 Ok(answer) => {
-                    // A member that answers 5xx is passed over next time.
+                    // After a 5xx response, the next request starts at the next endpoint.
                     let next = if answer.status < 500 { index } else { index + 1 };
                     self.pinned.store(next % self.endpoints.len(), Ordering::Relaxed);
                     return Ok((endpoint, answer));
@@ -464,7 +475,8 @@ impl Client {
             Some(key) => [&*self.keys_at, key].concat(),
             None => call.path.clone(),
         };
-        // A proxy has to be told where to (RFC 9112 section 3.2.2). Inside TLS only the server reads it.
+        // A proxy needs the absolute URL (RFC 9112 section 3.2.2). With TLS the request is tunnelled, so only
+        // the server reads it.
         let is_for_proxy = self.pool.dialer.has_proxy() && !endpoint.https && endpoint.socket.is_none();
         let path = if is_for_proxy { format!("{}{path}", endpoint.url) } else { path };
         let mut request = Request::builder()
@@ -489,17 +501,18 @@ impl Client {
     }
 }
 
-/// Where a member of the v3 API says who it is, from etcd 3.4 on.
+/// The path of the v3 status call, which reports the member ID. It exists since etcd 3.4.
 const STATUS: &str = "/v3/maintenance/status";
 
-/// The id in a status, as the v2 API writes it.
+/// Extracts the member ID from a v3 status response, in hexadecimal as in the v2 API.
 fn member_id(status: &[u8]) -> Option<String> {
     let status: serde_json::Value = serde_json::from_slice(status).ok()?;
     let id: u64 = status["header"]["member_id"].as_str()?.parse().ok()?;
     Some(format!("{id:x}"))
 }
 
-/// The header of HTTP basic authentication (RFC 7617), kept out of debug output.
+/// Builds the header for HTTP basic authentication (RFC 7617), marked as sensitive to keep it out of debug
+/// output.
 fn basic(user: &str, password: &str) -> Result<header::HeaderValue, header::InvalidHeaderValue> {
     let encoded = base64::engine::general_purpose::STANDARD.encode(format!("{user}:{password}"));
     let mut value = header::HeaderValue::from_str(&format!("Basic {encoded}"))?;

@@ -1,4 +1,4 @@
-//! Changes of the members by the v2 API, and the URLs that they take.
+//! The v2 client's calls that add, remove and update members, and the validation of their peer URLs.
 
 use hyper::Method;
 use weft_common::url::{self, HostPort};
@@ -15,9 +15,9 @@ impl Client {
     /// Adds a member that other members reach at `peer_urls` (`POST /v2/members`). It votes from now on, so start it soon.
     ///
     /// # Errors
-    /// [`ClientError::Config`] if one of them is no such URL. [`ClientError::Http`] as the store answered: 409 if a member has
-    /// one of them already, 500 or 503 if the cluster is in no state for it. [`ClientError::Unanswered`] if it may have been
-    /// carried out.
+    /// [`ClientError::Config`] if a peer URL is invalid. [`ClientError::Http`] with status 409 if a member
+    /// already uses one of the URLs, or 500 or 503 if the cluster cannot accept a member now.
+    /// [`ClientError::Unanswered`] if the outcome is unknown.
     pub async fn add_member(&self, peer_urls: &[String]) -> Result<Member, ClientError> {
         let body = Some(body(peer_urls)?);
         let call = HttpCall { method: Method::POST, path: "/v2/members".to_owned(), body };
@@ -25,19 +25,20 @@ impl Client {
         decode(endpoint, &answer, "the new member")
     }
 
-    /// Removes a member (`DELETE /v2/members/ID`). Its id never comes back.
+    /// Removes a member (`DELETE /v2/members/ID`). Its ID is never reused.
     ///
     /// # Errors
-    /// As [`Client::add_member`]; 404 if there is none of this id, 410 if it was removed before.
+    /// Fails like [`Client::add_member`], with 404 for an unknown ID, or with 410 if the member was already
+    /// removed.
     pub async fn remove_member(&self, id: &str) -> Result<(), ClientError> {
         let call = HttpCall { method: Method::DELETE, path: path(id), body: None };
         done(self.once(&call, self.patience()).await?)
     }
 
-    /// Changes where the other members reach a member (`PUT /v2/members/ID`).
+    /// Changes a member's peer URLs (`PUT /v2/members/ID`).
     ///
     /// # Errors
-    /// As [`Client::add_member`]; 404 if there is none of this id.
+    /// Fails like [`Client::add_member`], or with 404 for an unknown ID.
     pub async fn update_member(&self, id: &str, peer_urls: &[String]) -> Result<(), ClientError> {
         let call = HttpCall { method: Method::PUT, path: path(id), body: Some(body(peer_urls)?) };
         done(self.anywhere(&call, self.patience()).await?)
@@ -61,11 +62,11 @@ fn done((endpoint, answer): (&Endpoint, HttpResponse)) -> Result<(), ClientError
     if (200..300).contains(&answer.status) { Ok(()) } else { Err(http_error(endpoint, &answer)) }
 }
 
-/// Checks where a member is to be reached by the others, as etcd's clients do: `http` or `https`, host and port, no path.
-/// Returns the URLs sorted.
+/// Validates peer URLs as etcd's clients do, and returns them sorted. An `http` or `https` URL needs a host
+/// and a port, and must not have a path.
 ///
 /// # Errors
-/// [`ClientError::Config`] in etcd's words, with the URL at fault.
+/// [`ClientError::Config`] with etcd's message and the invalid URL.
 pub fn peer_urls(urls: &[String]) -> Result<Vec<String>, ClientError> {
     let bad = |why: String| ClientError::Config { field: "peer URLs", why };
     if urls.is_empty() {

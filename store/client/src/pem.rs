@@ -15,24 +15,24 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 pub struct FileError {
     /// The file.
     pub path: String,
-    /// What is wrong with it.
+    /// The reason why the file is unusable.
     pub why: String,
 }
 
 impl FileError {
-    /// Says what is wrong with the file at `path`.
+    /// Creates an error for the file at `path`.
     pub fn new(path: &Path, why: impl Into<String>) -> FileError {
         FileError { path: path.display().to_string(), why: why.into() }
     }
 }
 
-/// The crypto provider for every TLS configuration. It is always passed explicitly, because another crate may have
-/// set that of the process.
+/// Returns the crypto provider for every TLS configuration. It is always passed explicitly, because another
+/// crate may have set the process-wide default.
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
-/// The algorithms with which signatures are verified.
+/// Returns the supported signature verification algorithms.
 pub fn algorithms() -> WebPkiSupportedAlgorithms {
     provider().signature_verification_algorithms
 }
@@ -50,12 +50,13 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, FileErr
     }
 }
 
-/// The first certificate in a file, in DER and base64, to show to others what is in use. `None` if there is none.
+/// Returns the first certificate in a file as base64-encoded DER, for reporting which certificate is in use.
 pub fn shown_certificate(path: &Path) -> Option<String> {
     Some(BASE64_STANDARD.encode(certificates(path).ok()?.first()?))
 }
 
-/// When each certificate in a file expires, in seconds since 1970. Empty if the file cannot be read.
+/// Returns the expiry of each certificate in a file as a Unix timestamp, or an empty list if the file cannot
+/// be read.
 pub fn expiries(path: &Path) -> Vec<i64> {
     let end = |der: &CertificateDer<'_>| {
         Some(x509_parser::parse_x509_certificate(der).ok()?.1.validity().not_after.timestamp())
@@ -77,14 +78,15 @@ pub fn roots(path: &Path) -> Result<RootCertStore, FileError> {
     Ok(roots)
 }
 
-/// The CA certificates that this system trusts: those in `SSL_CERT_FILE` and `SSL_CERT_DIR`, else the distribution's.
+/// Loads the system's CA certificates from `SSL_CERT_FILE` and `SSL_CERT_DIR`, or else from the
+/// distribution's trust store.
 ///
 /// # Errors
-/// When there are none; the text says what could not be read.
+/// Fails if no certificate is found. The message lists the read errors.
 pub fn system_roots() -> Result<RootCertStore, String> {
     let found = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
-    // Some distributions have certificates among them that rustls does not accept.
+    // Some distributions ship certificates that rustls does not accept.
     let (added, _) = roots.add_parsable_certificates(found.certs);
     if added > 0 {
         return Ok(roots);

@@ -1,22 +1,22 @@
-//! Makes text that others wrote fit for a terminal or a log.
+//! Escapes untrusted text for a terminal or a log.
 //!
-//! Whoever may write to the store, or answer as a host, chooses names, values and error texts that a person reads
-//! somewhere else. A line end among them would forge a line, and an escape sequence could rewrite what is on the
-//! terminal. So whatever is printed goes through this module, which shows such characters as JSON writes them: `\n`,
-//! `\u001b`. In a line of JSON this changes the spelling of a string, not its value.
+//! Any client with write access to the store, and any remote host, controls names, values and error messages
+//! that an administrator reads elsewhere. A newline in them could forge a line, and an escape sequence could
+//! rewrite the terminal. All output therefore passes through this module, which escapes such characters as
+//! JSON does: `\n`, `\u001b`. In a line of JSON this changes the spelling of a string, but not its value.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write as _};
 use std::io::{self, Write};
 
-/// Whether a terminal acts on `c` and does not show it: the control characters, Unicode's line separators, and the
-/// marks that turn the direction of text.
+/// Returns whether a terminal interprets `c` instead of displaying it: control characters, Unicode line
+/// separators and bidirectional marks.
 fn is_control(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// `text` with its control characters made visible; it has one line then.
+/// Escapes the control characters in `text`. The result is a single line.
 pub fn printable(text: &str) -> Cow<'_, str> {
     escape(text, &[])
 }
@@ -31,14 +31,14 @@ fn escape<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
             '\n' => shown.push_str("\\n"),
             '\r' => shown.push_str("\\r"),
             '\t' => shown.push_str("\\t"),
-            // All of them have at most four digits.
+            // All of these code points fit in four hex digits.
             c => drop(write!(shown, "\\u{:04x}", u32::from(c))),
         }
     }
     Cow::Owned(shown)
 }
 
-/// Prints what is written to it with control characters made visible.
+/// A writer that escapes control characters.
 #[derive(Debug)]
 pub struct Printable<W> {
     out: W,
@@ -46,12 +46,13 @@ pub struct Printable<W> {
 }
 
 impl<W: Write> Printable<W> {
-    /// For logs and reports: one `writeln!` or `write` is one line, and only its own end remains a line end.
+    /// Creates a writer for logs and reports. Each `writeln!` or `write` is one line, and only a trailing
+    /// newline stays unescaped.
     pub fn lines(out: W) -> Self {
         Self { out, lines: true }
     }
 
-    /// For a value or message that may have several lines: line ends and tabs remain.
+    /// Creates a writer for multi-line values or messages. Newlines and tabs stay unescaped.
     pub fn text(out: W) -> Self {
         Self { out, lines: false }
     }
@@ -64,7 +65,7 @@ impl<W: Write> Write for Printable<W> {
             Some(line) if self.lines => (line, "\n"),
             _ => (&*text, ""),
         };
-        // In one piece, so that the lines of several threads or processes do not mix.
+        // Use a single write, so that lines from several threads or processes do not interleave.
         match escape(line, if self.lines { &[] } else { &['\n', '\t'] }) {
             Cow::Borrowed(_) => self.out.write_all(text.as_bytes())?,
             Cow::Owned(shown) => self.out.write_all((shown + end).as_bytes())?,
@@ -72,7 +73,8 @@ impl<W: Write> Write for Printable<W> {
         Ok(bytes.len())
     }
 
-    /// Unlike the default, which writes the parts one by one: then a part's line end could not be told from the line's.
+    /// Formats the whole line first. The default writes each argument separately, so an argument's trailing
+    /// newline would pass for the end of the line.
     fn write_fmt(&mut self, parts: fmt::Arguments<'_>) -> io::Result<()> {
         self.write_all(parts.to_string().as_bytes())
     }

@@ -1,4 +1,4 @@
-//! The certificates that the members of a store refuse (`/weft/revoked`). etcd has nothing like it.
+//! The client of the store's certificate revocation API (`/weft/revoked`). etcd has no equivalent.
 
 use hyper::Method;
 use serde::{Deserialize, Serialize};
@@ -12,18 +12,20 @@ use super::{
 const PATH: &str = "/weft/revoked";
 const TOO_OLD: &str = "this member cannot revoke certificates: upgrade it, or ask another one";
 
-/// What one member refuses.
+/// The revocation list of one member.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Revocations {
-    /// `host-ID` for all certificates of a host, `key-HASH` for all of a key.
+    /// Each entry is `host-ID` for all certificates of a host, or `key-HASH` for all certificates with a
+    /// given key.
     pub revoked: Vec<String>,
-    /// Whether all clients and members have to show a certificate. If not, whoever is revoked can come without one.
+    /// Whether all clients and peers must present a certificate. If not, a revoked client can connect without
+    /// one.
     pub demands_certificates: bool,
 }
 
 impl Client {
-    /// Revokes `host-ID` or `key-HASH` for ever. That it is revoked already is no error.
+    /// Permanently revokes `host-ID` or `key-HASH`. The call is idempotent.
     ///
     /// # Errors
     /// [`ClientError::Http`]: 404 from a member that is too old, 409 if it is this client's own certificate, 401 or 403 if this
@@ -41,10 +43,11 @@ impl Client {
         }
     }
 
-    /// What the member at exactly this URL refuses now; `None` if it is too old to refuse anything, or to limit nodes.
+    /// Returns the revocation list of the member at `client_url`, without failover. Returns `None` if the
+    /// member is too old to support revocation and the restrictions on worker certificates.
     ///
     /// # Errors
-    /// Whatever kept it from answering.
+    /// Fails if the member is unreachable or its response is invalid.
     pub async fn revocations(&self, client_url: &str) -> Result<Option<Revocations>, ClientError> {
         let endpoint = self.endpoint(client_url)?;
         let answer = self.at(&endpoint, &HttpCall::get(PATH.to_owned())).await?;

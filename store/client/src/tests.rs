@@ -1,4 +1,4 @@
-//! The client against scripted servers: its requests, its reading of responses, and its failover.
+//! Tests the client's request encoding, response decoding and failover against scripted HTTP servers.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::{
@@ -17,7 +17,7 @@ use weft_test_support::{
 
 use super::*;
 
-/// What a scripted server does with a request.
+/// The reaction of a scripted server to one request.
 #[derive(Clone, Debug)]
 enum ScriptedReply {
     /// Answers and keeps the connection.
@@ -32,7 +32,7 @@ enum ScriptedReply {
     Later(Duration, &'static str),
 }
 
-/// A server on loopback that plays its replies in order and notes what it was asked.
+/// A loopback server that sends its replies in order and records the requests.
 struct ScriptedServer {
     url: String,
     /// `(connection number, request line and body)`.
@@ -47,7 +47,7 @@ impl ScriptedServer {
             Arc::new(Mutex::new(replies.into_iter().collect()));
         let seen = Arc::new(Mutex::new(Vec::new()));
         let noted = seen.clone();
-        // Ends with the test's process.
+        // The thread runs until the test process exits.
         thread::spawn(move || {
             for (number, stream) in listener.incoming().enumerate() {
                 let (replies, noted) = (replies.clone(), noted.clone());
@@ -132,7 +132,8 @@ const SET: &str = r#"{"action":"set","node":{"key":"/a","value":"1","modifiedInd
 const NO_LEADER: &str =
     r#"{"errorCode":300,"message":"Raft Internal Error","cause":"etcdserver: request timed out","index":0}"#;
 
-/// An endpoint where nothing listens, and nothing will while this process runs: another test's server would answer there.
+/// Returns an endpoint that refuses connections. Its port stays reserved, so that no other test's server can
+/// take it.
 fn nobody() -> String {
     let port = HeldPort::new().unwrap();
     let url = format!("http://{}", port.address);
@@ -140,7 +141,7 @@ fn nobody() -> String {
     url
 }
 
-/// Settings that wait for a machine that stalls.
+/// Returns a configuration whose timeouts are long enough for a stalled test machine.
 pub(super) fn config(endpoints: &[&str]) -> Config {
     Config {
         endpoints: endpoints.iter().map(|&url| url.to_owned()).collect(),
@@ -273,8 +274,8 @@ async fn reads_and_plain_writes_try_every_endpoint_and_stay_with_the_one_that_wo
     );
 }
 
-/// No stall makes a request one that was never sent: the kernel connects at once, and a runtime with one thread learns of that before it
-/// looks at its timers.
+/// The request is sent even if the machine stalls: the kernel connects at once, and a single-threaded runtime
+/// handles that event before its timers.
 #[tokio::test]
 async fn a_request_that_must_not_happen_twice_is_never_repeated() {
     for (reply, timeout) in [(ScriptedReply::Close, PATIENCE), (ScriptedReply::Hang, SILENCE)] {
@@ -335,7 +336,7 @@ async fn a_connection_that_the_server_closed_is_replaced() {
     assert_eq!(server.connections(), 3);
 }
 
-/// Both are silent, because an answer would have to come within the timeout.
+/// Both servers hang, because a responding server would race with the short timeout.
 #[tokio::test]
 async fn a_silent_endpoint_costs_one_request_timeout() {
     let servers = [(); 2].map(|()| ScriptedServer::start([ScriptedReply::Hang]));
@@ -349,7 +350,7 @@ async fn a_silent_endpoint_costs_one_request_timeout() {
     assert!(servers.iter().all(|server| server.connections() <= 1));
 }
 
-/// Or a network in v3's keyspace would be taken for missing.
+/// Otherwise a network config in the v3 keyspace would appear to be missing.
 #[tokio::test]
 async fn a_server_that_is_slow_is_not_taken_for_one_without_v3() {
     let not_found = || ScriptedReply::Answer(404, "");
@@ -481,7 +482,7 @@ async fn members_and_health_and_version_are_read() {
 
 #[tokio::test]
 async fn a_silent_address_holds_up_no_other() {
-    // A listener whose queue is full answers nobody.
+    // A listener with a full backlog does not respond to new connections.
     let silent = tokio::net::TcpSocket::new_v4().unwrap();
     silent.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let silent = silent.listen(0).unwrap();

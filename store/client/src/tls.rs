@@ -26,17 +26,17 @@ pub struct TlsFiles {
     pub key: Option<PathBuf>,
 }
 
-/// What connections are made with.
+/// The rustls configurations for HTTP/1.1 and HTTP/2, which differ only in ALPN.
 #[derive(Clone)]
 pub(super) struct Configs {
     pub(super) http1: Arc<ClientConfig>,
     pub(super) http2: Arc<ClientConfig>,
 }
 
-/// The same as the files are at the moment. `None` if there are no CA certificates.
+/// The [`Configs`], reloaded when the TLS files change. The value is `None` if there are no CA certificates.
 pub(super) type CurrentConfigs = FromFiles<Option<Configs>, ClientError>;
 
-/// Reads the files for the first time. There are no CA certificates if no endpoint `is_https` and there is no CA file.
+/// Loads the TLS files. Without a CA file, the system's CA certificates are loaded only if `is_https` is set.
 ///
 /// # Errors
 /// [`ClientError::Config`] naming the file that is missing, unreadable, not PEM or does not fit the others.
@@ -112,15 +112,15 @@ fn client_config(files: &TlsFiles, is_https: bool) -> Result<Option<ClientConfig
     Ok(Some(config))
 }
 
-/// How TLS names the protocols.
+/// The ALPN protocol IDs.
 const HTTP1: &[u8] = b"http/1.1";
 pub(super) const HTTP2: &[u8] = b"h2";
 
-/// The same configuration, taking any certificate of the server.
+/// Returns a copy of `config` that accepts any server certificate.
 pub(super) fn unverified(config: &ClientConfig) -> Arc<ClientConfig> {
     let mut config = config.clone();
     config.dangerous().set_certificate_verifier(Arc::new(AnyCertificate::new()));
-    // A resumed session shows the certificate of the first one.
+    // A resumed session would report the certificate of the original session.
     config.resumption = Resumption::disabled();
     Arc::new(config)
 }
@@ -129,19 +129,19 @@ fn config(field: &'static str, why: String) -> ClientError {
     ClientError::Config { field, why }
 }
 
-/// A file that a field names cannot be used.
+/// Returns a function that converts a file error into a configuration error for `field`.
 fn file(field: &'static str) -> impl Fn(FileError) -> ClientError {
     move |error| config(field, error.to_string())
 }
 
-/// The sentence for a failed exchange with `endpoint`, if TLS is to blame; `None` for other errors.
+/// Describes the TLS failure in the source chain of `error`. Returns `None` if there is none.
 pub(super) fn explain(error: &(dyn std::error::Error + 'static), endpoint: &Endpoint) -> Option<String> {
     let mut link = Some(error);
     while let Some(e) = link {
         if let Some(tls) = e.downcast_ref::<rustls::Error>() {
             return Some(explain_tls(tls, endpoint));
         }
-        // An io::Error hides what it wraps from `source`, which begins below the wrapped error.
+        // `io::Error::source` skips the wrapped error, so use `get_ref`.
         if let Some(inner) = e.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref)
             && let Some(tls) = inner.downcast_ref::<rustls::Error>()
         {
@@ -206,7 +206,8 @@ fn explain_alert(alert: AlertDescription) -> String {
         AlertDescription::BadCertificate => {
             "it refuses our client certificate, or wants one and none was given"
         }
-        // The second: by another key of a CA with the same name, such as that of an earlier `cli pki init`.
+        // `DecryptError` means that the issuer has the CA's name but another key, such as a CA from an
+        // earlier `cli pki init`.
         AlertDescription::UnknownCA | AlertDescription::DecryptError => {
             "our client certificate is not signed by the server's CA"
         }

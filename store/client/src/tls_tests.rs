@@ -1,4 +1,5 @@
-//! TLS against real handshakes: each way to go wrong is told apart, and the file or endpoint is named.
+//! Tests the client's TLS errors with real handshakes. Each failure must have its own message that names the
+//! file or endpoint.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::{net::SocketAddr, path::Path, sync::Arc};
@@ -26,7 +27,7 @@ fn ca(name: &str) -> Ca {
     Ca::self_signed(params, KeyPair::generate().unwrap()).unwrap()
 }
 
-/// A certificate and its key, both PEM.
+/// Issues a certificate, and returns it and its key as PEM.
 fn issue(ca: &Ca, names: &[&str], change: impl FnOnce(&mut CertificateParams)) -> (String, String) {
     let names: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
     let mut params = CertificateParams::new(names).unwrap();
@@ -36,7 +37,7 @@ fn issue(ca: &Ca, names: &[&str], change: impl FnOnce(&mut CertificateParams)) -
     (params.signed_by(&key, ca).unwrap().pem(), key.serialize_pem())
 }
 
-/// A server that answers every request with a healthy `/health`, over TLS with this certificate.
+/// Starts a TLS server with this certificate that answers every request with a healthy `/health` response.
 async fn serve((cert, key): &(String, String), client_ca: Option<&Ca>) -> SocketAddr {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = rustls::ServerConfig::builder_with_provider(provider.clone())
@@ -76,7 +77,7 @@ async fn serve((cert, key): &(String, String), client_ca: Option<&Ca>) -> Socket
     address
 }
 
-/// Asks the server for its health, trusting `ca`, by the given host name.
+/// Queries the server's health under the name `host`, trusting `ca`.
 async fn ask(
     address: SocketAddr,
     host: &str,
@@ -139,7 +140,7 @@ async fn a_server_certificate_is_refused_with_the_reason() {
     assert!(error.contains("wrong usage"), "{error}");
 }
 
-/// As etcd's clients take them: marked as a CA, or for any purpose, also behind another CA.
+/// etcd's clients accept these certificates too, including those issued by an intermediate CA.
 #[tokio::test]
 async fn a_server_certificate_may_be_a_sloppy_one() {
     let (good, other, here) = (ca("weft"), ca("other"), ["127.0.0.1"]);
@@ -213,7 +214,7 @@ async fn a_server_that_wants_a_client_certificate_is_understood() {
     assert!(error.contains("client certificate has expired"), "{error}");
 }
 
-/// A busy client may write all of its request before it reads anything, and be told only of a reset.
+/// A busy client may write all of its request before it reads anything, and see only a connection reset.
 #[tokio::test]
 async fn the_alert_is_found_when_writing_fails() {
     let ca = ca("weft");

@@ -1,7 +1,10 @@
-//! Certificates that Go takes and webpki refuses, so an etcd may have some: those that say of themselves that they are a CA
-//! (`CA:TRUE`), as `openssl req -x509` makes them when it is given no extensions, and those for any purpose.
+//! Lenient certificate verification, for compatibility with existing etcd clusters.
 //!
-//! webpki checks everything else: who has signed them and in what chain, the times, the names that a CA is limited to, and revocation.
+//! Go accepts two kinds of leaf certificate that webpki rejects: those marked as a CA (`CA:TRUE`, the default
+//! of `openssl req -x509`), and those with `anyExtendedKeyUsage`. This module accepts both.
+//!
+//! webpki still checks everything else: signatures, the chain, validity periods, name constraints and
+//! revocation.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,27 +27,27 @@ use x509_parser::extensions::ParsedExtension;
 use super::pem;
 use super::verifier::ServerCheck;
 
-/// What to say about a certificate that is marked as a CA.
-pub const MARKED_CA: &str = "the other side shows a certificate that is marked as a CA (CA:TRUE), so its key may sign others that are \
+/// The warning for a leaf certificate that is marked as a CA.
+pub const MARKED_CA: &str = "the peer presents a certificate that is marked as a CA (CA:TRUE), so its key may sign others that are \
                              trusted as well; reissue it with basicConstraints=CA:FALSE";
-/// What to say about one for any purpose.
-pub const FOR_ALL: &str = "the other side shows a certificate for any purpose; reissue it with the extended key usages serverAuth and \
+/// The warning for a certificate with `anyExtendedKeyUsage`.
+pub const FOR_ALL: &str = "the peer presents a certificate for any purpose; reissue it with the extended key usages serverAuth and \
                            clientAuth alone";
 
-/// What a certificate is shown for.
+/// The role in which a certificate is presented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CertificateRole {
-    /// By a client.
+    /// Client authentication (`clientAuth`).
     Client,
-    /// By a server.
+    /// Server authentication (`serverAuth`).
     Server,
 }
 
-// Its name in an earlier release. A type alias would not do for `use Purpose::Client`.
+// `Purpose` keeps the API of an earlier release. A type alias would not allow `use Purpose::Client`.
 pub use CertificateRole as Purpose;
 
 impl CertificateRole {
-    /// What a certificate names (RFC 5280 section 4.2.1.12).
+    /// Returns the OID of the extended key usage (RFC 5280 section 4.2.1.12).
     const fn id(self) -> KeyPurposeId<'static> {
         match self {
             CertificateRole::Server => KeyPurposeId::new(&[0x2b, 6, 1, 5, 5, 7, 3, 1]),
@@ -53,10 +56,11 @@ impl CertificateRole {
     }
 }
 
-/// That of every purpose, `anyExtendedKeyUsage`.
+/// The OID of `anyExtendedKeyUsage`.
 const ANY: KeyPurposeId<'static> = KeyPurposeId::new(&[0x55, 0x1d, 0x25, 0]);
 
-/// One of them will do, and so will a certificate that names none.
+/// Accepts a certificate that lists one of these usages, `anyExtendedKeyUsage`, or no extended key usage at
+/// all.
 struct Purposes<'a>(&'a [CertificateRole]);
 
 impl ExtendedKeyUsageValidator for Purposes<'_> {
@@ -77,18 +81,18 @@ impl ExtendedKeyUsageValidator for Purposes<'_> {
     }
 }
 
-/// A certificate that says that it is a CA, changed to say that it is none.
+/// A copy of a `CA:TRUE` certificate with that flag cleared, so that webpki accepts it as a leaf.
 #[derive(Debug)]
 struct Unmarked<'a> {
     changed: CertificateDer<'static>,
-    /// What its CA has signed.
+    /// The original `tbsCertificate`, which the issuer signed.
     signed: &'a [u8],
-    /// Where the signed part is in the certificate.
+    /// The byte range of `tbsCertificate` in the certificate.
     place: Range<usize>,
 }
 
 impl<'a> Unmarked<'a> {
-    /// `None` if the certificate does not say so.
+    /// Returns `None` if the certificate is not marked as a CA.
     fn of(certificate: &'a CertificateDer<'_>) -> Option<Unmarked<'a>> {
         let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
         let place_of = |part: &[u8]| {
@@ -107,7 +111,8 @@ impl<'a> Unmarked<'a> {
     }
 }
 
-/// Verifies the signature of an unmarked certificate over what was signed, and others as they are.
+/// Verifies the signature of a [`PatchedCertificate`] against its original bytes. Other signatures are
+/// verified normally.
 #[derive(Debug)]
 struct AsSigned<'a> {
     algorithm: &'static dyn SignatureVerificationAlgorithm,
@@ -129,16 +134,16 @@ impl SignatureVerificationAlgorithm for AsSigned<'_> {
     }
 }
 
-/// Whether a certificate says that it is a CA.
+/// Returns whether a certificate is marked as a CA.
 pub fn is_marked_ca(certificate: &CertificateDer<'_>) -> bool {
     x509_parser::parse_x509_certificate(certificate).is_ok_and(|(_, parsed)| parsed.is_ca())
 }
 
-/// Verifies a certificate for one of these purposes. It may say that it is a CA, and that it is for any purpose. Whom `revoked` does
-/// not mention is not revoked.
+/// Verifies a certificate for one of `purposes`, allowing `CA:TRUE` and `anyExtendedKeyUsage`. A certificate
+/// that no CRL in `revoked` covers is treated as not revoked.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Returns the reason why the certificate is invalid.
 pub fn verify(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -168,7 +173,7 @@ pub fn verify(
     path.map(drop).map_err(refusal)
 }
 
-/// The error by which rustls knows one of webpki's, and tells the other side.
+/// Converts a webpki error into the rustls error, which determines the alert that the peer receives.
 fn refusal(error: webpki::Error) -> Error {
     use webpki::Error as E;
     let known = match error {
@@ -183,16 +188,17 @@ fn refusal(error: webpki::Error) -> Error {
     known.into()
 }
 
-/// Whether a certificate was refused for its purpose alone.
+/// Returns whether a certificate was rejected only for its extended key usage.
 pub fn lacks_purpose(refusal: &Error) -> bool {
     use CertificateError::{InvalidPurpose, InvalidPurposeContext};
     matches!(refusal, Error::InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. }))
 }
 
-/// What to say about a server's certificate that webpki has refused and [`verify`] takes; `None` if it does not.
+/// Returns the warning for a server certificate that webpki rejected but [`verify`] accepts, or `None` if the
+/// rejection stands.
 ///
 /// # Errors
-/// What is wrong with a certificate that is marked as a CA, apart from that.
+/// Fails if a certificate is marked as a CA and is also invalid for another reason.
 pub fn weakness(
     refusal: &Error,
     certificate: &CertificateDer<'_>,
@@ -204,18 +210,18 @@ pub fn weakness(
     Ok((lacks_purpose(refusal) && verify().is_ok()).then_some(FOR_ALL))
 }
 
-/// A CA between the server's certificate and the root is the one that is not meant for servers.
+/// An intermediate CA in the server's chain lacks the `serverAuth` usage.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "the CA {subject}, which signed the server's certificate, is not meant for servers: its extended key usages lack \"server auth\"; \
-     make that CA's certificate anew, with it or without such usages"
+     reissue that CA's certificate with this usage, or without extended key usages"
 )]
 pub(super) struct CaNotForServers {
     subject: String,
 }
 
 impl CaNotForServers {
-    /// Looks for it where the server's own certificate is good for servers.
+    /// Finds such an intermediate CA, provided that the leaf certificate itself is valid for servers.
     fn find(
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -232,7 +238,7 @@ impl CaNotForServers {
     }
 }
 
-/// Verifies servers for a client.
+/// Verifies server certificates strictly first, and falls back to the lenient rules with a one-time warning.
 #[derive(Debug)]
 pub(super) struct ServerTrust {
     roots: Arc<RootCertStore>,
@@ -241,7 +247,7 @@ pub(super) struct ServerTrust {
 }
 
 impl ServerTrust {
-    /// Servers are those with a certificate that one of these CAs has signed, maybe through others.
+    /// Creates a verifier that accepts certificates that chain to one of `roots`.
     pub(super) fn new(roots: RootCertStore) -> Result<ServerTrust, rustls::client::VerifierBuilderError> {
         let roots = Arc::new(roots);
         let strict =

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-/// An answer about keys (docs/reference/etcd-v2.md, "Answers").
+/// A response of the keys API (docs/reference/etcd-v2.md, "Answers").
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Response {
     /// `get`, `set`, `create`, `update`, `delete`, `expire`, `compareAndSwap` or `compareAndDelete`.
@@ -68,29 +68,31 @@ pub struct GetOptions {
     pub quorum: bool,
 }
 
-/// Options of [`Client::put`](super::Client::put). The default sets an empty value for ever.
+/// Options of [`Client::put`](super::Client::put). The default sets an empty value without a TTL.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PutOptions {
     /// The value; `None` sends none, which the store takes as the empty string.
     pub value: Option<String>,
-    /// Make or update a directory.
+    /// Create or update a directory.
     pub dir: bool,
     /// Seconds to live; `None` is not sent. Zero is sent as such, and expires at once.
     pub ttl: Option<u64>,
-    /// Send an empty `ttl=`, which takes the TTL off an existing node. Only where `ttl` is `None`.
+    /// Send an empty `ttl=`, which removes the TTL from an existing node. It is ignored unless `ttl` is
+    /// `None`.
     pub ttl_empty: bool,
     /// `true`: only if it exists (update). `false`: only if it does not (create).
     pub prev_exist: Option<bool>,
-    /// Only if the present value is this one.
+    /// Write only if the current value equals this one.
     pub prev_value: Option<String>,
-    /// Only if the present modified index is this one.
+    /// Write only if the current modified index equals this one.
     pub prev_index: Option<u64>,
-    /// Keep the value, change the TTL, wake no watcher.
+    /// Refresh the TTL without changing the value or notifying watchers.
     pub refresh: bool,
 }
 
 impl PutOptions {
-    /// Whether repeating the request could meet its own effect.
+    /// Returns whether the write has a precondition, so that a retry could fail because the first attempt
+    /// succeeded.
     pub(super) fn is_conditional(&self) -> bool {
         self.prev_exist.is_some() || self.prev_value.is_some() || self.prev_index.is_some()
     }
@@ -99,17 +101,17 @@ impl PutOptions {
 /// Options of [`Client::delete`](super::Client::delete).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeleteOptions {
-    /// Also an (empty) directory.
+    /// Allow deleting an empty directory.
     pub dir: bool,
-    /// A directory with everything below it.
+    /// Delete a directory with everything below it.
     pub recursive: bool,
-    /// Only if the present value is this one.
+    /// Delete only if the current value equals this one.
     pub prev_value: Option<String>,
-    /// Only if the present modified index is this one.
+    /// Delete only if the current modified index equals this one.
     pub prev_index: Option<u64>,
 }
 
-/// The body of an answer about keys.
+/// The body of a keys API response.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct KeysBody {
@@ -150,16 +152,16 @@ pub(super) struct VersionBody {
     pub(super) etcdserver: String,
 }
 
-/// Who answers at a URL.
+/// The identity and status of the server at a URL.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// The member's id, as in the list of members; `None` if the server does not tell.
+    /// The member's id, as in the list of members; `None` if the server does not report it.
     pub member: Option<String>,
     /// The server's clock when it answered, as in the HTTP header `Date`.
     pub date: Option<String>,
-    /// The certificate that the server shows to the other members, in DER. etcd does not tell.
+    /// The server's peer certificate, in DER. etcd does not report it.
     pub peer_certificate: Option<Vec<u8>>,
-    /// How long the member's disk takes to save a write, in milliseconds. etcd does not tell.
+    /// The member's disk write latency in milliseconds. etcd does not report it.
     pub save_time_ms: Option<u64>,
 }
 
@@ -171,25 +173,26 @@ pub(super) struct OwnStats {
     pub(super) peer_certificate: String,
 }
 
-/// What a server says of itself.
+/// A server's health report.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Health {
     /// Whether it is healthy.
     pub healthy: bool,
-    /// What is wrong, here or with another member (etcd 3.5); empty if nothing is, or it does not say.
+    /// The problem with this or another member (etcd 3.5). It is empty if the server reports none.
     pub reason: String,
-    /// The same one by one, where the server lists it (ours does); otherwise `reason` as one.
+    /// The individual problems, if the server lists them as Weft's store does. Otherwise `reason` is the only
+    /// entry.
     pub alarms: Vec<Alarm>,
 }
 
-/// Something that is wrong with a member, as a server tells it.
+/// A problem with a member, as reported by a server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub struct Alarm {
-    /// The member's id, as in the list of members; empty if the server does not say whose it is.
+    /// The affected member's ID, as in the list of members. It is empty if not reported.
     pub member: String,
-    /// What kind it is, such as `CORRUPT`; empty if the server does not say.
+    /// The alarm type, such as `CORRUPT`. It is empty if not reported.
     pub alarm: String,
-    /// What there is to say about it.
+    /// The description of the problem.
     pub text: String,
 }
 

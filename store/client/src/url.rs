@@ -1,4 +1,4 @@
-//! Endpoint URLs, key paths and query strings. Pure.
+//! Parses the client's endpoint URLs, and builds key paths and query strings. This module performs no I/O.
 
 use hyper::http::uri::{InvalidUri, PathAndQuery};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -6,7 +6,8 @@ use weft_common::url::{self, HostPort, HostPortError};
 
 use super::ClientError;
 
-/// What Go leaves as it is in a URL path (RFC 3986 section 3.3, `pchar` less what Go escapes, and `/`).
+/// The characters that Go escapes in a URL path. The exceptions are `/` and a subset of `pchar` (RFC 3986
+/// section 3.3).
 const PATH: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'_')
@@ -22,7 +23,7 @@ const PATH: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'=')
     .remove(b'@');
 
-/// A path as it stands in a URL, as Go writes it.
+/// Percent-encodes a URL path as Go does.
 pub fn escape_path(path: &str) -> String {
     utf8_percent_encode(path, PATH).to_string()
 }
@@ -33,7 +34,7 @@ pub(super) struct Endpoint {
     /// The URL without a trailing slash, as it appears in messages and in `Client::endpoints`.
     pub(super) url: String,
     pub(super) https: bool,
-    /// Without the brackets of an IPv6 address, with the zone of a link-local one.
+    /// The host name or address. An IPv6 address has no brackets, and a link-local one includes its zone.
     pub(super) host: String,
     pub(super) port: u16,
     /// `host:port` as the `Host` header carries it.
@@ -43,7 +44,7 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Reads `http://host:port` or `https://host:port`, with or without a trailing slash; or `unix://path` or `unixs://path`.
+    /// Parses `http://host:port` or `https://host:port`, with or without a trailing slash; or `unix://path` or `unixs://path`.
     pub(super) fn parse(text: &str) -> Result<Self, ClientError> {
         let (endpoint, path) = Self::split(text)?;
         if path != "/" {
@@ -52,7 +53,7 @@ impl Endpoint {
         Ok(endpoint)
     }
 
-    /// Reads a whole URL into its endpoint and its path with query.
+    /// Splits a URL into its endpoint and its path and query.
     pub(super) fn split(text: &str) -> Result<(Self, String), ClientError> {
         let text = text.trim();
         if let Some(path) = url::socket_path(text) {
@@ -105,7 +106,7 @@ fn bad(url: &str, why: &str) -> ClientError {
     ClientError::Config { field: "endpoints", why: format!("endpoint {url:?} is not a usable URL: {why}") }
 }
 
-/// A text in which `***` stands for the names and passwords in its URLs.
+/// Replaces the credentials in all URLs in `text` with `***`.
 pub fn without_login(text: &str) -> String {
     let mut parts = text.split("://");
     let mut shown = parts.next().unwrap_or_default().to_owned();
@@ -120,13 +121,13 @@ pub fn without_login(text: &str) -> String {
     shown
 }
 
-/// The path below which a server of the v2 API has its keys.
+/// The default path prefix of the v2 keys API.
 pub(super) const KEYS: &str = "/v2/keys";
 
-/// The request path of a key below [`KEYS`], escaped as etcd's own client escapes it.
+/// Returns the request path of a key below [`KEYS`], escaped as etcd's own client escapes it.
 ///
-/// Empty and `.` segments are dropped and `..` takes away the one before it, because the server would answer
-/// such a path with a redirect; a trailing slash stays.
+/// Empty, `.` and `..` segments are resolved here, because the server would respond to them with a redirect.
+/// A trailing slash is kept.
 pub(super) fn key_path(key: &str) -> String {
     let mut segments: Vec<&str> = Vec::new();
     for segment in key.split('/') {
@@ -149,12 +150,12 @@ pub(super) fn key_path(key: &str) -> String {
     path
 }
 
-/// Appends a query to a path; nothing if there are no parameters.
+/// Appends a query string to a path, if there are parameters.
 pub(super) fn with_query(path: &str, parameters: &[(&str, String)]) -> String {
     if parameters.is_empty() { path.to_owned() } else { format!("{path}?{}", form(parameters)) }
 }
 
-/// A form body or query string.
+/// Encodes a form body or query string.
 pub(super) fn form(parameters: &[(&str, String)]) -> String {
     form_urlencoded::Serializer::new(String::new()).extend_pairs(parameters).finish()
 }

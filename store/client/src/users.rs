@@ -1,4 +1,5 @@
-//! Users and roles of the v2 API (`/v2/auth`). Those of the v3 API are others.
+//! The client of the v2 authentication API (`/v2/auth`). Its users and roles are separate from those of the
+//! v3 API.
 
 use hyper::Method;
 use serde_json::Value;
@@ -8,24 +9,25 @@ use super::{
     call::{CallBody, HttpCall, decode, http_error},
 };
 
-/// A request about users.
+/// A request to the v2 authentication API.
 #[derive(Debug, Clone, PartialEq)]
 pub enum UsersRequest {
-    /// Asks for users or roles.
+    /// Reads users, roles or the authentication status.
     Get,
-    /// Creates, changes or enables, with these fields.
+    /// Creates or updates a user or role with these fields, or enables authentication.
     Put(Value),
-    /// Removes or disables.
+    /// Removes a user or role, or disables authentication.
     Delete,
 }
 
 impl Client {
-    /// Asks about users: `path` is `["users"]`, `["users", NAME]`, `["roles"]`, `["roles", NAME]` or `["enable"]`. Returns the
-    /// answer as the store gives it, or `null` if it has nothing to say.
+    /// Sends a request to `/v2/auth`. `path` is `["users"]`, `["users", NAME]`, `["roles"]`,
+    /// `["roles", NAME]` or `["enable"]`. Returns the JSON response, or `null` if the body is empty.
     ///
     /// # Errors
-    /// [`ClientError::Http`] with the store's words: 401 if only root may do it, 404 if there is no such user or role, 409 if it
-    /// cannot be done as things are. [`ClientError::Unanswered`] if it may have been carried out.
+    /// [`ClientError::Http`] with the store's message: 401 if the request needs root, 404 for an unknown user
+    /// or role, or 409 for a conflict with the current state. [`ClientError::Unanswered`] if the outcome is
+    /// unknown.
     pub async fn v2_users(&self, path: &[&str], request: UsersRequest) -> Result<Value, ClientError> {
         let (method, body) = match request {
             UsersRequest::Get => (Method::GET, None),
@@ -46,6 +48,6 @@ impl Client {
         if !(200..300).contains(&answer.status) {
             return Err(http_error(endpoint, &answer));
         }
-        decode(endpoint, &answer, "the answer about users")
+        decode(endpoint, &answer, "the response of the authentication API")
     }
 }

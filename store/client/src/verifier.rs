@@ -1,4 +1,5 @@
-//! What all verifiers of servers share: whatever they ask of a certificate, the server must prove that it has the key.
+//! Adapts a certificate policy ([`ServerCheck`]) to rustls's server verifier. The handshake signature is
+//! verified under every policy, so the server must always hold the certificate's private key.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ pub trait ServerCheck: Debug + Send + Sync {
     /// Checks the certificate of the server with this name.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns the reason why the certificate is rejected.
     fn check(
         &self,
         certificate: &CertificateDer<'_>,
@@ -32,13 +33,13 @@ pub struct ServerVerifier<C>(pub Arc<C>);
 /// Accepts every certificate whose key the server has, for connections on which it does not matter who the server is.
 pub type AnyCertificate = ServerVerifier<NoCheck>;
 
-/// Lets every certificate pass.
+/// A policy that accepts every certificate.
 #[derive(Debug)]
 pub struct NoCheck(());
 
 impl AnyCertificate {
-    /// For any server.
-    #[allow(clippy::new_without_default, reason = "nobody should trust everybody by default")]
+    /// Creates a verifier that does not authenticate the server.
+    #[allow(clippy::new_without_default, reason = "skipping verification must not be a default")]
     pub fn new() -> AnyCertificate {
         ServerVerifier(Arc::new(NoCheck(())))
     }

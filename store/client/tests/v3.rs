@@ -1,4 +1,5 @@
-//! The v3 client against Debian's etcd: what it answers, with TLS and users, and when members are killed or stopped.
+//! Tests the v3 client against Debian's etcd: its calls, TLS, authentication, and failover when members are
+//! killed or stopped.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod etcd;
@@ -47,7 +48,7 @@ fn watch_of(prefix: &str) -> WatchCreateRequest {
     WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() }
 }
 
-/// The values of an answer's events; `-` for a deletion.
+/// Returns the values of a response's events, with `-` for a deletion.
 fn values(answer: &WatchResponse) -> Vec<String> {
     let value = |event: &store_client::v3::proto::mvccpb::Event| match event.r#type() {
         EventType::Put => String::from_utf8(event.kv.as_ref().unwrap().value.to_vec()).unwrap(),
@@ -81,7 +82,7 @@ async fn every_call_works_on_etcd() {
 
     let mut watch = client.watch(watch_of("/a/"));
     let begun = tokio::spawn(async move { next_values(&mut watch, 5).await });
-    // Until the watch is there, which begins with the next change.
+    // The watch sees only changes after its creation, so keep writing until it has received enough.
     soon("a watch", async || {
         client.put(put("/a/0", "0")).await.unwrap();
         begun.is_finished().then_some(())
@@ -118,7 +119,7 @@ async fn every_call_works_on_etcd() {
     assert!(gone.is_lease_not_found(), "{gone:?}");
     assert!(client.lease_keep_alive(granted.id).next().await.unwrap_err().is_lease_not_found());
 
-    // The member.
+    // Maintenance and cluster calls.
     let url = &etcd.urls[0];
     assert!(client.status(url).await.unwrap().version.starts_with("3."));
     assert!(client.alarm(url, AlarmRequest::default()).await.unwrap().alarms.is_empty());
@@ -127,7 +128,7 @@ async fn every_call_works_on_etcd() {
     let members = client.member_list(MemberListRequest::default()).await.unwrap().members;
     assert_eq!(members[0].name, "m0");
 
-    // Errors have etcd's code and words.
+    // Errors have etcd's code and message.
     let error = client.range(RangeRequest::default()).await.unwrap_err();
     assert_eq!(error.rpc_code(), Some(Code::InvalidArgument));
     assert_eq!(error.to_string(), "etcdserver: key is not provided");
@@ -155,7 +156,7 @@ async fn a_watch_outlives_a_restart_and_tells_of_a_wiped_store() {
     let error = watch.next().await.unwrap_err();
     assert!(error.is_unavailable() && error.to_string().contains("connection refused"), "{error}");
     etcd.spawn(0);
-    // By another client, so that the watch has to catch up.
+    // Write through another client, so that the watch has to catch up.
     let other = etcd.client(etcd.config()).await;
     other.put(put("/a", "2")).await.unwrap();
     other.put(put("/b", "3")).await.unwrap();
@@ -192,10 +193,10 @@ async fn a_killed_and_a_stopped_member_are_left() {
     write(1).await;
     assert_eq!(next_values(&mut watch, 1).await, ["1"]);
 
-    // Nobody answers until there is a leader again, which may take longer than a request.
+    // Reads fail until a leader is elected, which may take longer than the request timeout.
     let read =
         async || soon("a read", async || client.range(all_of("/a")).await.ok()).await.kvs[0].value.clone();
-    // The client begins with the first, so the watch and the calls are there.
+    // The client starts with the first member, so that member serves the watch and the calls.
     etcd.kill(0);
     assert_eq!(read().await, "1");
     write(2).await;
@@ -207,7 +208,7 @@ async fn a_killed_and_a_stopped_member_are_left() {
     })
     .await;
 
-    // The watch hangs with its member; a read that waits for it in vain goes on to the next one.
+    // The watch hangs with its member. A read times out there and fails over to the next member.
     let stopped = etcd.members[1].as_ref().unwrap();
     stopped.signal(Signal::SIGSTOP).unwrap();
     assert_eq!(read().await, "2");
@@ -218,15 +219,15 @@ async fn a_killed_and_a_stopped_member_are_left() {
 
 /// A write is not repeated elsewhere, because it may have been carried out. The next one must not wait at the same member.
 ///
-/// No stall makes the first write one that was never sent: the kernel connects at once, and a runtime with one thread learns of that before
-/// it looks at its timers.
+/// The first write is sent even if the machine stalls: the kernel connects at once, and a single-threaded
+/// runtime handles that event before its timers.
 #[tokio::test]
 #[ignore = "needs etcd: tests/run"]
 async fn a_client_that_only_writes_leaves_a_member_that_hangs() {
     let _turn = TURN.lock().await;
     let etcd = Etcd::start(1, &[]);
     etcd.client(etcd.config()).await;
-    // The kernel takes connections for it, as for a process that is stopped.
+    // The kernel completes connections to this listener, as it does for a stopped process.
     let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoints = vec![format!("http://{}", hanging.local_addr().unwrap()), etcd.urls[0].clone()];
     let config = Config { endpoints, request_timeout: Some(ONE_TRY), ..etcd.config() };
@@ -255,7 +256,8 @@ async fn reads_go_on_while_the_leader_changes() {
         })
         .collect();
     for _ in 0..20 {
-        // Only the leader can hand over, and after a stall that may be another member than it has just said.
+        // Retry, because only the leader can transfer leadership, and a stall may change the leader after the
+        // status call.
         soon("another leader", async || {
             let mut states = Vec::new();
             for url in &etcd.urls {
@@ -293,7 +295,7 @@ async fn tls_is_checked_on_both_sides_and_explained() {
         fs::write(&path, text).unwrap();
         path
     });
-    // Those of a client whose certificate the server refuses.
+    // These files initially hold a client certificate that the server rejects.
     let renewed = TlsFiles {
         ca: Some(dir.path().join("own-ca.pem")),
         cert: Some(dir.path().join("own-cert.pem")),
@@ -355,7 +357,7 @@ async fn a_user_gets_a_token_and_another_when_it_has_ended() {
         ..etcd.config()
     };
     let (root, wrong) = (user("root", "secret"), user("root", "guess"));
-    // Without users in the store a name does no harm.
+    // Credentials are harmless while authentication is disabled.
     let root = etcd.client(root).await;
     let mut auth = AuthClient::new(client.channel());
     let add = AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
@@ -374,7 +376,7 @@ async fn a_user_gets_a_token_and_another_when_it_has_ended() {
     let mut watch = root.watch(WatchCreateRequest { start_revision: 2, ..watch_of("/a") });
     assert_eq!(next_values(&mut watch, 1).await, ["1"]);
 
-    // The tokens end with their member.
+    // Restarting the member invalidates its tokens.
     etcd.kill(0);
     etcd.spawn(0);
     soon("a write", async || root.put(put("/a", "3")).await.ok()).await;

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-/// What is wrong with a duration string.
+/// An error in a duration string.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
-    /// There is nothing in it.
+    /// The string is empty.
     #[error("an empty duration; write one such as \"87600h\"")]
     Empty,
     /// A number is missing, or something else stands in its place.
@@ -21,7 +21,7 @@ pub enum DurationError {
     #[error("{text:?} has the unit {unit:?}; the units are h, m, s, ms, us and ns (a year is 8760h)")]
     UnknownUnit {
         text: String,
-        /// The unit in question.
+        /// The unrecognized unit.
         unit: String,
     },
     /// The duration is below zero.
@@ -32,10 +32,11 @@ pub enum DurationError {
     TooLong { text: String },
 }
 
-/// Reads a Go duration: one or more decimal numbers, each with a unit; or a bare `0`.
+/// Parses a Go duration: one or more decimal numbers, each with a unit; or a bare `0`.
 ///
 /// # Errors
-/// Says which part of the text is wrong; nothing is rounded or guessed beyond the nanosecond.
+/// Returns a [`DurationError`] that identifies the invalid part. Only fractions of a nanosecond are dropped
+/// silently.
 pub fn parse(text: &str) -> Result<Duration, DurationError> {
     let owned = || text.to_owned();
     let (negative, mut rest) = match text.strip_prefix('-') {
@@ -83,7 +84,7 @@ pub fn parse(text: &str) -> Result<Duration, DurationError> {
     Ok(Duration::from_nanos(ns))
 }
 
-/// A duration as Go prints it: `1h2m3.5s`, `714.669125ms`.
+/// Formats a duration as Go does: `1h2m3.5s`, `714.669125ms`.
 pub fn format(duration: Duration) -> String {
     let ns = duration.as_nanos();
     let fraction = |ns: u128, unit: u128, name: &str| {
@@ -128,11 +129,11 @@ fn unit_nanoseconds(unit: &str) -> Option<u128> {
     })
 }
 
-/// `whole.fraction` times the unit, cut to whole nanoseconds; `None` on overflow.
+/// Returns `whole.fraction` times the unit, truncated to nanoseconds, or `None` on overflow.
 fn part_nanoseconds(whole: &str, fraction: &str, unit_ns: u128) -> Option<u128> {
     let whole: u128 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
     let mut ns = whole.checked_mul(unit_ns)?;
-    // An hour has 13 digits of nanoseconds, so later digits of the fraction cannot count.
+    // An hour has 13 digits of nanoseconds, so later digits of the fraction are insignificant.
     let mut digit_ns = unit_ns;
     let mut tail: u128 = 0;
     let mut scale: u128 = 1;

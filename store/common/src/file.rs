@@ -12,20 +12,21 @@ use nix::fcntl::{AT_FDCWD, OFlag, openat, renameat};
 use nix::sys::stat::Mode;
 use nix::unistd::{UnlinkatFlags, unlinkat};
 
-/// How many may replace the file at once.
+/// Whether several writers may replace the file concurrently.
 #[derive(Debug, Clone, Copy)]
 pub enum Writers {
     /// The temporary file always has the same name, so a process that is killed leaves at most one.
     One,
-    /// Each has its own temporary file. The last one to finish wins.
+    /// Each writer has its own temporary file. The last one to finish wins.
     Several,
 }
 
-/// Writes a new file beside `path`, renames it, and returns it. It is created with `mode`, less the umask. A link at `path` is replaced,
-/// not followed. `finish` runs just before the rename, to set the owner or the exact mode, take a lock, or sync.
+/// Writes a temporary file beside `path`, renames it to `path`, and returns the open file. The file is
+/// created with `mode`, less the umask. A symlink at `path` is replaced, not followed. `finish` runs just
+/// before the rename, to set the owner or the exact mode, take a lock, or sync.
 ///
 /// # Errors
-/// When the system refuses, or `finish` fails. The old file is then still in place.
+/// Fails if a system call or `finish` fails. The old file is then still in place.
 pub fn replace(
     path: &Path,
     contents: &[u8],
@@ -36,7 +37,7 @@ pub fn replace(
     replace_at(AT_FDCWD, path, contents, writers, mode, finish)
 }
 
-/// The same for a path that is relative to an open directory.
+/// Works like [`replace`] for a path that is relative to an open directory.
 ///
 /// # Errors
 /// As [`replace`].
@@ -48,7 +49,8 @@ pub fn replace_at(
     mode: u32,
     finish: impl FnOnce(&File) -> io::Result<()>,
 ) -> io::Result<File> {
-    // Hidden, and not with the file's own ending, by which container runtimes find their configuration.
+    // The name is hidden and changes the extension, because container runtimes find their configuration files
+    // by extension.
     let mut name = OsString::from(".");
     match writers {
         Writers::One => name.push(path.file_name().unwrap_or_default()),
@@ -57,7 +59,7 @@ pub fn replace_at(
     name.push("~");
     let beside = path.with_file_name(name);
     let remove = || unlinkat(&directory, &beside, UnlinkatFlags::NoRemoveDir);
-    // It may be left by a process that was killed, or planted.
+    // A killed process may have left the temporary file behind, or an attacker may have planted one.
     remove().or_else(|errno| if errno == Errno::ENOENT { Ok(()) } else { Err(errno) })?;
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let mut file = File::from(openat(&directory, &beside, flags, Mode::from_bits_truncate(mode))?);

@@ -1,7 +1,8 @@
-//! Go's command-line flags, as etcd and flanneld take them.
+//! Parses Go-style command-line flags, so that `store` and `overlayd` accept the same syntax as etcd and
+//! flanneld.
 //!
 //! `-name`, `--name`, `-name=value` and `-name value` are all accepted; a boolean takes a value only after `=`. Parsing
-//! stops at the first word that is not a flag, or after `--`. A variable `PREFIX_SOME_FLAG` stands in for a flag that is
+//! stops at the first argument that is not a flag, or after `--`. A variable `PREFIX_SOME_FLAG` sets a flag that is
 //! not on the command line. The caller passes the arguments and the environment. Source: the `flag` package of Go's
 //! standard library, as etcd 3.4 and flanneld 0.10 use it.
 
@@ -9,23 +10,23 @@ use std::collections::BTreeMap;
 
 const BOOLEAN: &str = "true or false";
 
-/// What a flag takes.
+/// The kind of value that a flag takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// No value, or `=true`, `=false` and Go's other spellings.
     Bool,
-    /// One value; given again, the last one counts.
+    /// One value. If the flag is repeated, the last value wins.
     Value,
-    /// One value each time it is given; all count, in order.
+    /// A repeatable flag. All values are kept in order.
     List,
 }
 
-/// One flag a program knows.
+/// The definition of a flag.
 #[derive(Debug, Clone, Copy)]
 pub struct Flag {
-    /// Its name without dashes.
+    /// The flag's name without leading dashes.
     pub name: &'static str,
-    /// What it takes.
+    /// The kind of value that the flag takes.
     pub kind: Kind,
     /// The value where neither the command line nor the environment gives one.
     pub default: &'static str,
@@ -34,7 +35,7 @@ pub struct Flag {
 }
 
 impl Flag {
-    /// The environment variable that stands in for this flag: `etcd-prefix` with `FLANNELD` is
+    /// Returns the flag's environment variable. For `etcd-prefix` and the prefix `FLANNELD`, it is
     /// `FLANNELD_ETCD_PREFIX`.
     pub fn variable(&self, prefix: &str) -> String {
         format!("{prefix}_{}", self.name.to_uppercase().replace('-', "_"))
@@ -49,7 +50,7 @@ pub enum Source {
     Env,
 }
 
-/// Why the command line cannot be used. The texts are Go's.
+/// An invalid command line. The messages follow Go's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FlagError {
     /// `-h` or `-help` was given.
@@ -58,22 +59,22 @@ pub enum FlagError {
     /// No such flag.
     #[error("flag provided but not defined: -{0}")]
     Unknown(String),
-    /// The value cannot be read as what the flag takes. After Go's words comes what that is.
+    /// A flag's value cannot be parsed. The message is Go's, followed by the expected format.
     #[error("invalid value \"{value}\" for flag -{name}: parse error; write {takes}")]
     Invalid { name: String, value: String, takes: &'static str },
-    /// The same in an environment variable. Go drops such a value without a word; we do not.
+    /// An environment variable's value cannot be parsed. The Go programs silently ignore such a value.
     #[error("invalid value \"{value}\" in environment variable {variable}: parse error; write {takes}")]
     InvalidEnv { variable: String, value: String, takes: &'static str },
-    /// The flag came last and takes a value.
+    /// The flag needs a value but is the last argument.
     #[error("flag needs an argument: -{0}")]
     Missing(String),
-    /// A word of dashes and no name, or an `=` without one.
+    /// An argument has too many dashes or no flag name.
     #[error("bad flag syntax: {0}")]
     Syntax(String),
 }
 
 impl FlagError {
-    /// For a flag that takes a number.
+    /// Creates the error for an invalid value of an integer flag.
     pub fn no_number(name: &str, value: &str) -> Self {
         Self::Invalid {
             name: name.to_owned(),
@@ -83,7 +84,8 @@ impl FlagError {
     }
 }
 
-/// The flags as given, with environment and defaults behind them.
+/// The parsed flags. The command line takes precedence over the environment, and the environment over the
+/// defaults.
 #[derive(Debug, Clone, Default)]
 pub struct Parsed {
     values: BTreeMap<&'static str, (Source, Vec<String>)>,
@@ -93,13 +95,13 @@ pub struct Parsed {
 }
 
 impl Parsed {
-    /// The value given, else the default; `None` where that is empty.
+    /// Returns the flag's value or its default, or `None` if the result is empty.
     pub fn value(&self, name: &str) -> Option<&str> {
         let given = self.values.get(name).and_then(|(_, all)| all.last()).map(String::as_str);
         given.or_else(|| self.defaults.get(name).copied()).filter(|value| !value.is_empty())
     }
 
-    /// All values of a [`Kind::List`] flag, in order; an empty one is none.
+    /// Returns the non-empty values of a [`Kind::List`] flag, in order.
     pub fn values(&self, name: &str) -> Vec<&str> {
         match self.values.get(name) {
             Some((_, all)) => all.iter().map(String::as_str).filter(|value| !value.is_empty()).collect(),
@@ -107,22 +109,22 @@ impl Parsed {
         }
     }
 
-    /// The value of a [`Kind::Bool`] flag; `false` where it is not given and has no default.
+    /// Returns the value of a [`Kind::Bool`] flag, or `false` if it is unset and has no default.
     pub fn bool(&self, name: &str) -> bool {
         self.value(name).and_then(parse_bool).unwrap_or(false)
     }
 
-    /// Where the value came from; `None` if the default holds.
+    /// Returns the source of the flag's value, or `None` if the flag is unset.
     pub fn given(&self, name: &str) -> Option<Source> {
         self.values.get(name).map(|(source, _)| *source)
     }
 
-    /// Variables that were set while the command line gave the flag as well.
+    /// Returns the environment variables that a command-line flag overrides.
     pub fn shadowed(&self) -> &[String] {
         &self.shadowed
     }
 
-    /// The words after the flags.
+    /// Returns the positional arguments after the flags.
     pub fn rest(&self) -> &[String] {
         &self.rest
     }
@@ -137,11 +139,11 @@ pub fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// Reads `args` (without the program's name) by the table `flags`; `env` answers for a variable's name.
-/// An empty variable counts as not set.
+/// Parses `args`, which excludes the program name, according to `flags`. `env` looks up an environment
+/// variable. An empty variable is treated as unset.
 ///
 /// # Errors
-/// The first thing that is wrong, in Go's words.
+/// Returns the first error, in Go's wording.
 pub fn parse(
     flags: &[Flag],
     env_prefix: &str,
@@ -200,7 +202,7 @@ pub fn parse(
         }
         if flag.kind == Kind::Bool && parse_bool(&value).is_none() {
             if flag.name == "version" {
-                continue; // container images note there which version they have
+                continue; // Container images record their version in this variable.
             }
             return Err(FlagError::InvalidEnv { variable, value, takes: BOOLEAN });
         }

@@ -1,5 +1,6 @@
-//! The text of `--help`. `packaging/documents` makes the manual pages from it with help2man, which knows `Usage:`, `or:`, `Examples:`
-//! and other headings that end with a colon.
+//! Renders `--help` for programs with Go-style flags. `packaging/documents` generates the man pages from this
+//! output with help2man, which recognizes `Usage:`, `or:`, `Examples:` and other headings that end with a
+//! colon.
 
 use std::fmt;
 
@@ -8,22 +9,22 @@ use crate::flags::{Flag, Kind};
 /// Lines are wrapped at this column.
 const WIDTH: usize = 100;
 
-/// A heading, and the flags below it. A name that ends with `*` stands for all flags that begin like it.
+/// A heading and the names of the flags below it. A name that ends with `*` matches by prefix.
 pub type Group = (&'static str, &'static [&'static str]);
 
 /// The help of a program or command; `Display` writes it.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Help<'a> {
-    /// What it does. The first line is the summary of the manual page.
+    /// The description. The first line is the summary of the manual page.
     pub about: &'a str,
-    /// The forms of its command line.
+    /// The usage lines.
     pub usage: &'a [&'a str],
-    /// The prefix of the variables that stand in for flags; empty if none do.
+    /// The prefix of the flags' environment variables, or empty if there are none.
     pub env_prefix: &'a str,
     /// Shell commands and comments, a line each. Do not indent continuation lines: help2man would take them for flags.
     pub examples: &'a [&'a str],
     pub flags: &'a [Flag],
-    /// A flag stands in the first group that names it. Those that none names come last.
+    /// Each flag is listed in the first group that matches it. Unmatched flags come last.
     pub groups: &'a [Group],
     /// Flags that are accepted and do nothing. Only their names are listed.
     pub without_effect: &'a [&'a str],
@@ -80,7 +81,8 @@ fn write_group(f: &mut fmt::Formatter<'_>, heading: &str, flags: &[&Flag]) -> fm
     Ok(())
 }
 
-/// Writes a paragraph. No further line begins with a dash, because help2man would take it for a flag.
+/// Writes a wrapped paragraph. No continuation line begins with a dash, because help2man would mistake it for
+/// a flag.
 fn wrap(f: &mut fmt::Formatter<'_>, indent: &str, text: &str) -> fmt::Result {
     let mut line = String::new();
     for word in text.split(' ') {

@@ -1,8 +1,8 @@
-//! Facts about this machine.
+//! Reads the local host name from the kernel.
 
 use std::fs;
 
-/// This machine's host name; empty when it cannot be read.
+/// Returns the host name, or an empty string if it cannot be read.
 pub fn hostname() -> String {
     fs::read_to_string("/proc/sys/kernel/hostname").map(|name| name.trim().to_owned()).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! Shows on a terminal that long work goes on, and how far it is. Logs and pipes get nothing.
+//! Shows a progress line for long operations. Nothing is printed unless standard error is a terminal.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 const CLEAR_LINE: &str = "\r\x1b[K";
 
-/// A line on standard error, from the second after the start until this is dropped.
+/// A progress line on standard error. It appears after one second, and is cleared on drop.
 #[derive(Debug)]
 pub struct Progress {
     bytes: Arc<Bytes>,
@@ -20,12 +20,12 @@ pub struct Progress {
 #[derive(Debug, Default)]
 struct Bytes {
     done: AtomicU64,
-    /// 0 while that is not known.
+    /// The total number of bytes, or 0 if unknown.
     all: AtomicU64,
 }
 
 impl Progress {
-    /// `what` is such as "saving the backup".
+    /// Starts the display. `what` describes the operation, such as "saving the backup".
     pub fn start(what: &'static str) -> Self {
         let (bytes, (stop, stopped)) = (Arc::<Bytes>::default(), mpsc::channel());
         let seen = Arc::clone(&bytes);
@@ -33,7 +33,7 @@ impl Progress {
             let mut seconds = 0;
             while stopped.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
                 seconds += 1;
-                // The cursor goes back, so that any other output takes this line's place.
+                // Return the cursor to the first column, so that other output overwrites this line.
                 let _ = write!(io::stderr(), "{CLEAR_LINE}{what}: {}{seconds} s\r", seen.in_words());
             }
             if seconds > 0 {
@@ -44,12 +44,12 @@ impl Progress {
         Self { bytes, shown: thread.map(|thread| (stop, thread)) }
     }
 
-    /// Says how many bytes there are in all.
+    /// Sets the total number of bytes.
     pub fn expect(&self, bytes: u64) {
         self.bytes.all.store(bytes, Relaxed);
     }
 
-    /// Counts bytes that are done.
+    /// Adds to the number of completed bytes.
     pub fn add(&self, bytes: usize) {
         self.bytes.done.fetch_add(bytes as u64, Relaxed);
     }

@@ -1,22 +1,23 @@
-//! Text files as people save them. Notepad puts a byte-order mark in front, and PowerShell writes UTF-16.
+//! Decodes user-supplied text files to UTF-8. Notepad prepends a byte-order mark, and PowerShell writes
+//! UTF-16.
 
 use std::borrow::Cow;
 
-/// A file that is no UTF-8 text, and does not say what else it is.
+/// The error for a file that is neither UTF-8 text nor UTF-16 with a byte-order mark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}, column {column}: {NOT_UTF8}")]
 pub struct NotText {
-    /// Line of the first byte that does not belong there, from 1.
+    /// The 1-based line of the first invalid byte.
     pub line: usize,
-    /// Its place in the line in bytes, from 1.
+    /// The 1-based column of that byte, counted in bytes.
     pub column: usize,
 }
 
-/// What to do about [`NotText`].
+/// The message of [`NotText`], including the fix.
 pub const NOT_UTF8: &str = "not UTF-8 text; save the file in the encoding UTF-8";
 
-/// The bytes of a file in UTF-8, if a byte-order mark says that they are UTF-8 or UTF-16; the mark is removed. All others
-/// are returned as they are, since a certificate may be binary.
+/// Converts a file that has a UTF-8 or UTF-16 byte-order mark to UTF-8 without the mark. Other input is
+/// returned unchanged, because a certificate may be binary.
 pub fn utf8(bytes: &[u8]) -> Cow<'_, [u8]> {
     let converted = match bytes {
         [0xef, 0xbb, 0xbf, text @ ..] => return Cow::Borrowed(text),
@@ -33,10 +34,11 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
     String::from_utf16(&units).ok().filter(|_| rest.is_empty())
 }
 
-/// The text of a file of lines or JSON, by the rules of [`utf8`].
+/// Decodes a text or JSON file by the rules of [`utf8`].
 ///
 /// # Errors
-/// When it is in another encoding. A NUL counts as one: every other byte is a NUL in UTF-16 without a byte-order mark.
+/// Fails if the file has another encoding. A NUL byte is rejected too, because it indicates UTF-16 without a
+/// byte-order mark.
 pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
     let bytes = utf8(bytes);
     let valid = match std::str::from_utf8(&bytes) {

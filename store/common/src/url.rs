@@ -1,8 +1,8 @@
-//! Hosts and ports in URLs, flags and headers: `10.0.0.1:2379`, `etcd1`, `[::1]:2379`, `[fe80::1%25eth0]:2379`.
+//! Parses and formats hosts and ports in URLs, flags and headers: `10.0.0.1:2379`, `etcd1`, `[::1]:2379`, `[fe80::1%25eth0]:2379`.
 //!
-//! A link-local address of IPv6 is good on one network only. Its zone says which: the name of the interface that leads there. In a URL
-//! the `%` before it is written `%25` (RFC 6874), but people write it as they do for `ping`. Both are read. The first is printed, because
-//! etcd's clients take nothing else.
+//! An IPv6 link-local address is valid on only one link, which its zone (an interface name) identifies. RFC
+//! 6874 writes the `%` before the zone as `%25` in a URL, but users often write a bare `%`, as for `ping`.
+//! Both forms are accepted. Output uses `%25`, because etcd's clients require it.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -14,19 +14,17 @@ pub struct HostPort {
     port: Option<u16>,
 }
 
-/// Why a text is no host with a port.
+/// An error in a `host:port` string.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HostPortError {
-    /// Nobody can tell where the address ends and the port begins.
+    /// An IPv6 address lacks brackets, which makes the port ambiguous.
     #[error("write an IPv6 address in brackets, as in [::1]:2379")]
     NoBrackets,
-    /// Something else than an IPv6 address is in brackets, or something else than a port is behind them.
+    /// The brackets do not contain an IPv6 address, or are followed by something other than a port.
     #[error("brackets are for an IPv6 address, as in [::1]:2379 or [fe80::1%25eth0]:2379")]
     Brackets,
-    /// Nobody can tell which network it is on.
-    #[error(
-        "a link-local address needs the name of the interface that leads there, as in [fe80::1%25eth0]:2379"
-    )]
+    /// A link-local address lacks its zone.
+    #[error("a link-local address needs an interface name, as in [fe80::1%25eth0]:2379")]
     NoZone,
     #[error("there is no port")]
     NoPort,
@@ -34,28 +32,28 @@ pub enum HostPortError {
     Port,
     #[error("there is no host")]
     NoHost,
-    /// A character that no host has.
+    /// The host contains an invalid character.
     #[error("{0:?} cannot be in a host")]
     Character(char),
 }
 
 impl HostPortError {
-    /// Whether this says more than that the form is not `host:port`.
+    /// Returns whether the error is specific to IPv6, and so more helpful than a generic `host:port` error.
     pub fn is_about_ipv6(&self) -> bool {
         matches!(self, Self::NoBrackets | Self::Brackets | Self::NoZone)
     }
 }
 
 impl HostPort {
-    /// Puts a host, as [`HostPort::host`] returns it, and a port together.
+    /// Combines a port with a host in the form that [`HostPort::host`] returns.
     pub fn new(host: &str, port: u16) -> Self {
         Self { host: host.to_owned(), port: Some(port) }
     }
 
-    /// Reads `host`, `host:port` or `:port`.
+    /// Parses `host`, `host:port` or `:port`.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if the host or the port is malformed.
     pub fn parse(text: &str) -> Result<Self, HostPortError> {
         let (host, port) = match text.strip_prefix('[') {
             Some(rest) => {
@@ -81,7 +79,7 @@ impl HostPort {
         Ok(Self { host, port })
     }
 
-    /// Checks that connections can be made to the host, or accepted there.
+    /// Checks that the host can be connected to or bound, which for a link-local address requires a zone.
     ///
     /// # Errors
     /// [`HostPortError::NoZone`].
@@ -92,7 +90,8 @@ impl HostPort {
         }
     }
 
-    /// The host without brackets, as the system's lookup takes it: `::1`, `fe80::1%eth0`. May be empty.
+    /// Returns the host without brackets, as the system resolver expects it: `::1`, `fe80::1%eth0`. It may be
+    /// empty.
     pub fn host(&self) -> &str {
         &self.host
     }
@@ -101,7 +100,7 @@ impl HostPort {
         self.port
     }
 
-    /// The same without a zone, as HTTP's `Host` header has it: the zone means nothing on another host.
+    /// Returns a copy without the zone, for the HTTP `Host` header. A zone is meaningless on another host.
     #[must_use]
     pub fn without_zone(&self) -> Self {
         Self { host: without_zone(&self.host).to_owned(), port: self.port }
@@ -119,18 +118,19 @@ impl fmt::Display for HostPort {
     }
 }
 
-/// Whether this is an IPv6 address, maybe with a port.
+/// Returns whether `text` is an unbracketed IPv6 address, with or without a port.
 fn lacks_brackets(text: &str) -> bool {
     let without_port = text.rsplit_once(':').map_or(text, |(address, _)| address);
     [text, without_port].iter().any(|address| ipv6(address).is_some())
 }
 
-/// Go takes no sign before it, which Rust does.
+/// Parses a port. A leading sign is rejected as in Go, although Rust's parser accepts it.
 fn number(port: &str) -> Option<u16> {
     port.parse().ok().filter(|_| port.bytes().all(|digit| digit.is_ascii_digit()))
 }
 
-/// An IPv6 address with its zone, if it has one and needs it: `fe80::1%eth0`.
+/// Validates an IPv6 address and normalizes its zone: `fe80::1%eth0`. Only a link-local address keeps its
+/// zone.
 fn ipv6(text: &str) -> Option<String> {
     let (address, zone) = text.split_once('%').map_or((text, None), |(address, zone)| (address, Some(zone)));
     let ip: Ipv6Addr = address.parse().ok()?;
@@ -140,16 +140,16 @@ fn ipv6(text: &str) -> Option<String> {
     if zone.is_empty() || !zone.chars().all(is_name) {
         return None;
     }
-    // Other addresses lead to the same host on every network, and the system's lookup takes no names of interfaces with them.
+    // Other addresses need no zone, and the system resolver rejects an interface name on them.
     Some(if ip.is_unicast_link_local() { format!("{address}%{zone}") } else { address.to_owned() })
 }
 
-/// A host without its zone, as certificates have it.
+/// Strips the zone from a host, which gives the form used in certificates.
 pub fn without_zone(host: &str) -> &str {
     host.split_once('%').map_or(host, |(address, _)| address)
 }
 
-/// The address that a host is, with or without brackets and zone; `None` for names.
+/// Parses a host as an IP address, ignoring brackets and the zone. Returns `None` for a host name.
 pub fn ip(host: &str) -> Option<IpAddr> {
     let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     match bare {
@@ -158,27 +158,28 @@ pub fn ip(host: &str) -> Option<IpAddr> {
     }
 }
 
-/// The parts of a URL: `https`, `[::1]:2379` and `/health`. `None` without a scheme.
+/// Splits a URL into scheme, authority and path, such as `https`, `[::1]:2379` and `/health`. Returns `None`
+/// if there is no scheme.
 pub fn parts(url: &str) -> Option<(&str, &str, &str)> {
     let (scheme, rest) = url.split_once("://")?;
     let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
     Some((scheme, authority, path))
 }
 
-/// Whether a URL asks for TLS.
+/// Returns whether a URL's scheme uses TLS.
 pub fn is_tls(url: &str) -> bool {
     url.starts_with("https://") || url.starts_with("unixs:")
 }
 
-/// The path of the Unix socket in a `unix://` or `unixs://` URL. As in etcd, it is all that follows the scheme: `unix://etcd.socket:2379`
+/// Returns the path of the Unix socket in a `unix://` or `unixs://` URL. As in etcd, it is all that follows the scheme: `unix://etcd.socket:2379`
 /// is the file `etcd.socket:2379` in the working directory. As in etcd's clients, the two slashes may be left out.
 pub fn socket_path(url: &str) -> Option<&str> {
     let rest = url.strip_prefix("unix:").or_else(|| url.strip_prefix("unixs:"))?;
     Some(rest.strip_prefix("//").unwrap_or(rest))
 }
 
-/// The name that a server's certificate needs on a Unix socket. As in etcd's client, it is the file's name without a port. It is
-/// `localhost` if no certificate can have that name.
+/// Returns the TLS server name for a Unix socket. As in etcd's client, it is the file name without a port. If
+/// that is not a valid DNS name, it is `localhost`.
 pub fn socket_host(path: &str) -> &str {
     let file = path.rsplit('/').next().unwrap_or(path);
     let name = file.split_once(':').map_or(file, |(name, _)| name);

@@ -1,9 +1,9 @@
 //! The services and messages of etcd's v3 API, with clients and servers for any transport.
 //!
-//! The files in `proto` have the names and numbers of etcd's. A bytes field shares the memory of the message that it came
-//! in.
+//! The files in `proto` use etcd's names and field numbers. A `bytes` field shares the buffer of the message
+//! that it was decoded from.
 
-/// All files compiled, as a `FileDescriptorSet`: for reflection, and for JSON.
+/// The encoded `FileDescriptorSet` of all `.proto` files, for gRPC reflection and the JSON gateway.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 macro_rules! package {
@@ -28,7 +28,7 @@ package!(
     "etcdserverpb"
 );
 package!(
-    /// A key with its value, and what happened to one.
+    /// Key-value pairs and watch events.
     mvccpb,
     "mvccpb"
 );

@@ -1,4 +1,5 @@
-//! The initial members of a cluster, or how they are discovered.
+//! Parses the flags that determine a cluster's initial members: `--initial-cluster`, or one of the discovery
+//! methods.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +11,15 @@ use super::{ConfigError, Note, Url, value};
 /// How the initial members are discovered, if no flag names them.
 #[derive(Debug, Clone)]
 pub enum Discovery {
-    /// In a directory of another store, by its URL.
+    /// v2 discovery, through a directory in another store.
     Directory {
         url: String,
-        /// An HTTP proxy that leads there.
+        /// The HTTP proxy for reaching `url`.
         proxy: Option<String>,
     },
-    /// In the v3 keys of another store.
+    /// v3 discovery, through keys in another store.
     Registry(Box<Registry>),
-    /// By SRV records.
+    /// DNS discovery, through SRV records.
     Domain {
         name: String,
         /// The suffix of the SRV service names.
@@ -26,7 +27,8 @@ pub enum Discovery {
     },
 }
 
-/// Reads `--discovery`, `--discovery-endpoints` and `--discovery-srv`, one of which may stand in the place of `--initial-cluster`.
+/// Parses `--discovery`, `--discovery-endpoints` and `--discovery-srv`. They exclude each other and
+/// `--initial-cluster`.
 pub(super) fn discovery(parsed: &Parsed, notes: &mut Vec<Note>) -> Result<Option<Discovery>, ConfigError> {
     let given = |name| parsed.value(name).map(str::to_owned);
     let (directory, domain) = (given("discovery"), given("discovery-srv"));
@@ -40,7 +42,7 @@ pub(super) fn discovery(parsed: &Parsed, notes: &mut Vec<Note>) -> Result<Option
         ));
     }
     let service = given("discovery-srv-name");
-    // As in etcd, it may be a host and port alone.
+    // As in etcd, the proxy's scheme may be omitted.
     let proxy = given("discovery-proxy")
         .map(|text| if text.contains("://") { text } else { format!("http://{text}") });
     if proxy.is_some() && directory.is_none() {
@@ -51,10 +53,10 @@ pub(super) fn discovery(parsed: &Parsed, notes: &mut Vec<Note>) -> Result<Option
     Ok(directory.or(registry).or_else(|| domain.map(|name| Discovery::Domain { name, service })))
 }
 
-/// Reads the value of `--initial-cluster`: names with their URLs.
+/// Parses the value of `--initial-cluster` into member names and their peer URLs.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if an entry is not `name=url` with a valid URL.
 pub fn parse_cluster(text: &str) -> Result<BTreeMap<String, Vec<Url>>, ConfigError> {
     let mut cluster: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {

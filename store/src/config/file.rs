@@ -1,7 +1,9 @@
-//! `--config-file`: etcd's settings in YAML. Its keys are the flags, and those of certificates are in two groups.
+//! Loads `--config-file`, etcd's YAML configuration, by translating its keys into flags. The TLS, socket and
+//! v3 discovery settings are nested in groups.
 //!
-//! As in etcd, all other flags and the environment are ignored then. But the start fails if the member would then found a second
-//! cluster, or let in clients that an ignored flag keeps out.
+//! As in etcd, a configuration file causes all other flags and the environment to be ignored. However,
+//! startup fails if the member would then bootstrap a second cluster, or admit clients that an ignored flag
+//! would reject.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,13 +16,13 @@ use yaml_rust2::{Yaml, YamlLoader};
 use super::{Config, ConfigError, Invocation, Note, table, value};
 
 const NAME: &str = "config-file";
-/// The groups, and what goes before the names of their flags; also where these say who is allowed.
+/// Each group's name and two flag prefixes: one for its ordinary keys, and one for its `allowed-*` keys.
 const GROUPS: [(&str, [&str; 2]); 3] = [
     ("client-transport-security", ["", "client-cert-"]),
     ("peer-transport-security", ["peer-", "peer-cert-"]),
     ("socket-options", ["socket-", "socket-"]),
 ];
-/// The group of v3 discovery. It has groups inside, and the name of each setting is found at any depth.
+/// The group for v3 discovery. Its settings are recognized at any nesting depth.
 const DISCOVERY: &str = "discovery-config";
 /// The value `off` of `--proxy`, which YAML reads as a boolean unless it is quoted.
 const OFF: (&str, &str) = ("proxy", "off");
@@ -28,7 +30,7 @@ const OFF: (&str, &str) = ("proxy", "off");
 /// Reads the settings of this process: from the file that `--config-file` names, or from the command line and the environment.
 ///
 /// # Errors
-/// The first thing that is wrong.
+/// Fails if the file cannot be read, or a setting is invalid.
 pub fn load(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocation, ConfigError> {
     let Ok(outside) = parse(args, env) else { return Config::read(args, env) };
     let Some(path) = outside.value(NAME) else { return Config::read(args, env) };
@@ -40,7 +42,7 @@ pub fn load(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocatio
     let is_new = !matches!(&read, Ok(Invocation::Run(config)) if config.data_dir.join("member").exists());
     if let Some(name) = table::lost_decision(&outside, &parse(&args, &BTreeMap::new())?, is_new) {
         return Err(wrong(&format_args!(
-            "--{name} is set by a flag or variable, but only this file counts: set it in the file, or remove it"
+            "--{name} is set by a flag or variable, but only the settings in this file are used: set it in the file, or remove it"
         )));
     }
     Ok(match read? {
@@ -64,12 +66,12 @@ fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, Flag
     flags::parse(&table::flags(), "ETCD", &known, &|name| env.get(name).cloned())
 }
 
-/// What is in a file.
+/// The settings of a configuration file.
 #[derive(Default)]
 struct FileSettings {
     /// The settings as flags.
     args: Vec<String>,
-    /// Names that are no settings. etcd ignores them, so files for other versions have such.
+    /// Unrecognized keys. etcd ignores them, so files written for other versions may contain some.
     unknown: Vec<String>,
 }
 
@@ -108,13 +110,13 @@ impl FileSettings {
         Ok(())
     }
 
-    /// Adds the setting of a flag. `shown` is what the file calls it.
+    /// Adds a setting as `flag`. `shown` is the setting's key path in the file, for messages.
     fn add(&mut self, flag: &str, shown: &str, value: &Yaml) -> anyhow::Result<()> {
         if table::is_known(flag) {
             self.args.extend(argument(flag, value)?);
         } else if is_decisive(flag) && !matches!(argument(flag, value), Ok(None)) {
             bail!(
-                "{shown} is not supported, and ignoring it could change who is let in: correct its name, or remove it"
+                "{shown} is not supported, and ignoring it could affect membership or access control: correct its name, or remove it"
             );
         } else {
             self.unknown.push(shown.to_owned());
@@ -123,7 +125,7 @@ impl FileSettings {
     }
 }
 
-/// Whether a setting that the store does not have is meant to say who is a member or a client.
+/// Returns whether an unsupported setting appears to control membership or access.
 fn is_decisive(flag: &str) -> bool {
     flag.starts_with("discovery-") || flag.starts_with("initial-cluster") || flag.contains("-allowed-")
 }
@@ -139,12 +141,12 @@ fn settings(yaml: &Yaml) -> anyhow::Result<Vec<(&str, &Yaml)>> {
     }
 }
 
-/// A setting as a flag; none if it has no value.
+/// Converts a setting to a command-line argument. Returns `None` if the setting is empty.
 fn argument(name: &str, value: &Yaml) -> anyhow::Result<Option<String>> {
     let value = match value {
         Yaml::Null => return Ok(None),
         Yaml::Boolean(false) if name == OFF.0 => OFF.1.to_owned(),
-        // Go writes a duration as a number so.
+        // Go serializes a duration as a number of nanoseconds.
         Yaml::Integer(number) if table::is_duration(name) => format!("{number}ns"),
         Yaml::Array(several) => {
             let several: Option<Vec<String>> = several.iter().map(scalar).collect();
@@ -172,7 +174,7 @@ mod tests {
     use super::*;
     use crate::config::Discovery;
 
-    /// As people take it from etcd's sample, with what it says of each setting left out.
+    /// A typical file based on etcd's sample configuration, without its comments.
     const SAMPLE: &str = "\
 name: 'etcd01'
 data-dir: /var/lib/etcd
@@ -246,7 +248,7 @@ self-signed-cert-validity: 1
         assert_eq!(load_file(b"").unwrap().name, "default");
     }
 
-    /// As K3s and RKE2 write it, and newer versions of etcd take it.
+    /// K3s and RKE2 write such files, and newer versions of etcd accept them.
     #[test]
     fn what_other_versions_have_is_ignored_and_logged() {
         let content = "\
@@ -319,7 +321,7 @@ discovery-config:
         ] {
             with(name, value).unwrap();
         }
-        // A member that has run knows its cluster.
+        // A member with existing data does not need the bootstrap flags.
         let data = tempfile::tempdir().unwrap();
         fs::write(file.path(), format!("data-dir: {}", data.path().display())).unwrap();
         assert!(with("ETCD_INITIAL_CLUSTER_STATE", "existing").is_err());

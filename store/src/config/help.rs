@@ -30,21 +30,21 @@ const GROUPS: &[Group] = &[
     ]),
     ("TLS for clients", &["cert-file", "key-file", "trusted-ca-file", "client-*", "auto-tls", "ca-file"]),
     ("TLS between members", &["peer-*", "experimental-peer-*"]),
-    ("TLS for both", &["tls-*", "cipher-suites", "self-signed-cert-validity"]),
-    ("Users and browsers", &["auth-*", "bcrypt-cost", "cors", "host-whitelist"]),
+    ("Common TLS options", &["tls-*", "cipher-suites", "self-signed-cert-validity"]),
+    ("Authentication and CORS", &["auth-*", "bcrypt-cost", "cors", "host-whitelist"]),
     ("APIs and keyspace", &[
         "enable-*", "v2-deprecation", "mirror-overlay", "auto-compaction-*", "quota-backend-bytes", "max-*",
         "experimental-watch-*", "experimental-enable-v2v3", "stalled-client-timeout",
     ]),
     ("Discovery", &["discovery*"]),
     ("Proxy", &["proxy*"]),
-    ("Log", &["log-*", "debug"]),
+    ("Logging", &["log-*", "debug"]),
 ];
 
 /// The text that `--help` prints.
 pub fn usage() -> String {
     let help = Help {
-        about: "A member of Weft's replicated key-value store, which speaks etcd's v2 and v3 APIs",
+        about: "Run a member of Weft's replicated key-value store (etcd v2 and v3 APIs)",
         usage: USAGE,
         env_prefix: "ETCD",
         examples: EXAMPLES,

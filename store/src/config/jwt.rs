@@ -1,4 +1,4 @@
-//! The value of `--auth-token`: which tokens users get.
+//! Parses `--auth-token`, which selects simple tokens or JSON Web Tokens for authenticated users.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,23 +7,23 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use weft_common::duration;
 
-/// How long a token lasts if nothing is said, as in etcd.
+/// The default token lifetime, as in etcd.
 const TTL: Duration = Duration::from_secs(300);
 
-/// Users get JSON web tokens.
+/// The settings for JSON Web Tokens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Jwt {
-    /// How they are signed, such as `RS256`.
+    /// The signing algorithm, such as `RS256`.
     pub method: String,
     /// The key that verifies tokens, PEM.
     pub public_key: Option<PathBuf>,
     /// The key that signs tokens, PEM; for `HS256` and the other HMAC methods, the secret itself.
     pub private_key: Option<PathBuf>,
-    /// How long one lasts.
+    /// The token lifetime.
     pub ttl: Duration,
 }
 
-/// Reads `simple` (none of these), or `jwt` with its options.
+/// Parses `jwt` with its options. Returns `None` for `simple`.
 pub(super) fn parse(text: &str) -> Result<Option<Jwt>> {
     let mut parts = text.split(',').map(str::trim);
     match parts.next() {

@@ -1,7 +1,8 @@
 //! Turns etcd's flags and `ETCD_*` variables into a checked [`Config`].
 //!
-//! It reads only the configuration file, and binds no socket. Where etcd reports the same error, the text is etcd's. An unsupported flag is refused by name,
-//! and a flag without effect is named in the log. A flag that decides membership or access is never accepted without effect.
+//! The only I/O is reading the configuration file. Errors that etcd also reports use etcd's wording. An
+//! unsupported flag is rejected by name, and a flag without effect is logged. A flag that affects membership
+//! or access control is never ignored.
 
 mod cluster;
 pub mod file;
@@ -34,7 +35,7 @@ use crate::keyspace::v3::retention::Retention;
 use crate::logging::outputs::LogOutput;
 use crate::state_machine::mirror::Prefix;
 
-/// Why the store cannot start with what it was given.
+/// A configuration error that prevents the store from starting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// The command line or environment cannot be read.
@@ -44,7 +45,7 @@ pub enum ConfigError {
     #[error("--{name}: not supported by this store: {hint}")]
     Unsupported {
         name: &'static str,
-        /// What to do instead.
+        /// An explanation or an alternative.
         hint: &'static str,
     },
     /// An argument that is not a flag.
@@ -54,7 +55,7 @@ pub enum ConfigError {
     #[error("--{name}: {why}")]
     Value {
         name: &'static str,
-        /// What is wrong with it.
+        /// The reason why the value is invalid.
         why: String,
     },
     /// Settings that contradict each other.
@@ -62,13 +63,13 @@ pub enum ConfigError {
     Conflict(String),
 }
 
-/// What to write instead of a stray word, if it was meant as the value of the flag before it.
+/// Returns a hint if a stray argument looks like the value of a preceding boolean flag.
 fn instead_of(word: &str) -> &'static str {
     if ["true", "false"].contains(&word) { ": write = before it, as in --enable-v2=false" } else { "" }
 }
 
 impl ConfigError {
-    /// The exit code: 2 for a command line that cannot be read, 1 for values that do not work, as etcd.
+    /// Returns the exit code. As in etcd, it is 2 for an unparsable command line and 1 for invalid values.
     pub fn exit_code(&self) -> u8 {
         match self {
             ConfigError::Flag(_) | ConfigError::Unsupported { .. } => 2,
@@ -77,7 +78,7 @@ impl ConfigError {
     }
 }
 
-/// What the command line asks for.
+/// The action that the command line selects.
 #[derive(Debug)]
 pub enum Invocation {
     Run(Box<Config>),
@@ -85,29 +86,30 @@ pub enum Invocation {
     Help,
 }
 
-/// Form of the log lines.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
     /// One JSON object a line.
     Json,
 }
 
+/// The validated configuration of a store member or proxy.
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub struct Config {
     /// This member's name.
     pub name: String,
-    /// Where everything is kept.
+    /// The data directory.
     pub data_dir: PathBuf,
     /// Where the raft log is kept if not below `data_dir`.
     pub wal_dir: Option<PathBuf>,
-    /// Where to listen for members.
+    /// The URLs to listen on for peers.
     pub listen_peer: Vec<Url>,
-    /// Where to listen for clients.
+    /// The URLs to listen on for clients.
     pub listen_client: Vec<Url>,
-    /// Where to answer for metrics and health only.
+    /// The URLs that serve only metrics and health checks.
     pub listen_metrics: Vec<Url>,
     /// The peer URLs that this member advertises; sorted.
     pub advertise_peer: Vec<Url>,
@@ -115,7 +117,7 @@ pub struct Config {
     pub advertise_client: Vec<Url>,
     /// The members of a new cluster: name and peer URLs.
     pub initial_cluster: BTreeMap<String, Vec<Url>>,
-    /// How those members are discovered, if no flag names them.
+    /// The discovery method for the initial members, if `--initial-cluster` is not used.
     pub discovery: Option<Discovery>,
     /// The settings for running as a proxy.
     pub proxy: ProxySettings,
@@ -143,15 +145,15 @@ pub struct Config {
     pub v3: V3,
     /// The prefix of the overlay network that is mirrored between the keyspaces, if any.
     pub mirror: Option<Prefix>,
-    /// Names, beside `localhost`, by which clients of this host reach its loopback addresses; `*` for any.
+    /// The `Host` allowlist for loopback listeners, in addition to `localhost`. `*` allows any name.
     pub hosts: Vec<String>,
-    /// Sites whose pages may read answers; `*` for all.
+    /// The allowed CORS origins. `*` allows all.
     pub origins: Vec<String>,
     /// Whether to refuse the removal of a member when too few of the others are connected.
     pub strict_reconfig: bool,
-    /// The most members that may wait to be promoted; any number if `None`.
+    /// The maximum number of learners, or `None` for no limit.
     pub max_learners: Option<usize>,
-    /// TLS towards clients.
+    /// The TLS settings for client connections.
     pub client_tls: Tls,
     /// TLS between members.
     pub peer_tls: Tls,
@@ -159,11 +161,11 @@ pub struct Config {
     pub jwt: Option<Jwt>,
     /// A filter of `tracing`, such as `info` or `debug`.
     pub log_level: String,
-    /// Form of the log.
+    /// The log format.
     pub log_format: LogFormat,
-    /// Where the log goes.
+    /// The log destinations.
     pub log_outputs: BTreeSet<LogOutput>,
-    /// What to log about the configuration once the log works.
+    /// Messages about the configuration, to be logged once logging is set up.
     pub notes: Vec<Note>,
 }
 
@@ -171,7 +173,7 @@ pub struct Config {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum V2Support {
     Served,
-    /// Its paths are not served.
+    /// The v2 paths are not served.
     Off,
 }
 
@@ -181,16 +183,16 @@ const LEAST_PROGRESS: Duration = Duration::from_millis(100);
 /// Settings of the v3 API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct V3 {
-    /// Whether it is served as JSON too.
+    /// Whether the JSON gateway is enabled.
     pub gateway: bool,
     /// The interval between progress notifications, for watches that ask for them.
     pub progress: Duration,
     pub max_request_bytes: usize,
-    /// The most operations in a transaction.
+    /// The maximum number of operations in a transaction.
     pub max_txn_ops: usize,
     /// The size limit on disk, in bytes; `None` for no limit.
     pub quota_bytes: Option<u64>,
-    /// What is kept of the history; all of it if `None`.
+    /// The history retention for auto-compaction, or `None` to keep all history.
     pub retention: Option<Retention>,
     /// The cost of hashing a password: each step doubles it.
     pub bcrypt_cost: u32,
@@ -198,7 +200,7 @@ pub struct V3 {
     pub token_ttl: Duration,
 }
 
-/// A remark on the configuration.
+/// A deferred log message about the configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Note {
     Info(String),
@@ -208,7 +210,7 @@ pub enum Note {
 
 fn log_format(parsed: &Parsed) -> Result<LogFormat, ConfigError> {
     match parsed.value("log-format").unwrap_or_default() {
-        // The second is etcd's word for it.
+        // `console` is etcd's name for the text format.
         "text" | "console" => Ok(LogFormat::Text),
         "json" => Ok(LogFormat::Json),
         other => Err(value("log-format", format!("\"{other}\" is neither text nor json"))),
@@ -250,14 +252,13 @@ fn v2_support(parsed: &Parsed) -> Result<V2Support, ConfigError> {
 }
 
 const LEARNERS: &str = "experimental-max-learners";
-const LOCAL_CLIENTS: &str = "--advertise-client-urls is not set: if this becomes a member, others tell clients to reach it at \
-                             http://localhost:2379";
+const LOCAL_CLIENTS: &str = "--advertise-client-urls is not set: if this process becomes a member, it will be advertised to clients as http://localhost:2379";
 
 impl Config {
     /// Reads the command line (without the program's name) and the environment.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    /// Returns the first invalid flag or conflicting setting.
     pub fn read(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocation, ConfigError> {
         let (args, mut notes) = table::without_ignored(args);
         let (flags, env) = (table::flags(), &table::with_settled_variables(env));
@@ -385,8 +386,8 @@ impl Config {
         })
     }
 
-    /// The peer URLs by which the others know this member. As in etcd, `--initial-cluster` has them beside its name, and what
-    /// `member add` prints is enough to join.
+    /// Returns the peer URLs that identify this member. As in etcd, its entry in `--initial-cluster` takes
+    /// precedence, so the settings that `member add` prints are enough to join.
     pub fn own_peer_urls(&self) -> &[Url] {
         self.initial_cluster.get(&self.name).unwrap_or(&self.advertise_peer)
     }
@@ -399,10 +400,11 @@ impl Config {
         check_peer_ca(self.initial_cluster.values().flatten(), &self.peer_tls)
     }
 
-    /// Checks what a first start needs: this member's place in the initial cluster.
+    /// Checks that the initial cluster lists this member with its peer URLs and has no duplicate URL, as the
+    /// first start requires.
     ///
     /// # Errors
-    /// The text of etcd for what does not fit.
+    /// Returns etcd's error message for the mismatch.
     pub fn check_bootstrap(&self) -> Result<(), ConfigError> {
         let mut seen = BTreeSet::new();
         for url in self.initial_cluster.values().flatten() {
@@ -449,10 +451,10 @@ fn lease_checkpoints(parsed: &Parsed, notes: &mut Vec<Note>) -> bool {
     for gate in list(parsed, "feature-gates") {
         match gate.split_once('=') {
             Some(("LeaseCheckpoint", value)) => is_on = value.eq_ignore_ascii_case("true"),
-            // Checkpoints always outlast a restart.
+            // Lease checkpoints are always persisted.
             Some(("LeaseCheckpointPersist", value)) if value.eq_ignore_ascii_case("true") => {}
             _ => notes.push(Note::Warn(format!(
-                "--feature-gates: {gate} has no effect: this store has no such part"
+                "--feature-gates: {gate} has no effect: this store has no such feature"
             ))),
         }
     }
@@ -479,7 +481,7 @@ fn listen_urls(parsed: &Parsed, name: &'static str) -> Result<Vec<Url>, ConfigEr
     Ok(urls)
 }
 
-/// The same for a flag that may be empty.
+/// Works like [`listen_urls`] for a flag that may be empty.
 fn more_urls(parsed: &Parsed, name: &'static str) -> Result<Vec<Url>, ConfigError> {
     parsed.value(name).map_or_else(|| Ok(Vec::new()), |_| listen_urls(parsed, name))
 }
@@ -491,10 +493,10 @@ fn number(parsed: &Parsed, name: &'static str) -> Result<u64, ConfigError> {
 
 fn size(parsed: &Parsed, name: &'static str) -> Result<usize, ConfigError> {
     let number = number(parsed, name)?;
-    usize::try_from(number).map_err(|_| value(name, "is more than this host can count".to_owned()))
+    usize::try_from(number).map_err(|_| value(name, "is too large for this CPU architecture".to_owned()))
 }
 
-/// Another name of etcd's for standard error, which systemd sends to the journal.
+/// etcd's name for the journal output. It maps to standard error, which systemd sends to the journal.
 const JOURNAL: &str = "systemd/journal";
 
 fn log_outputs(parsed: &Parsed) -> Result<BTreeSet<LogOutput>, ConfigError> {
@@ -536,7 +538,8 @@ fn quota(parsed: &Parsed) -> Result<Option<u64>, ConfigError> {
     }
 }
 
-/// What is kept of the v3 keyspace's history: hours or a duration, or revisions; 0 for all.
+/// Parses the v3 history retention: hours or a duration in periodic mode, or a number of revisions. 0 keeps
+/// all history.
 fn retention(parsed: &Parsed) -> Result<Option<Retention>, ConfigError> {
     const NAME: &str = "auto-compaction-retention";
     let text = parsed.value(NAME).unwrap_or_default();
@@ -578,8 +581,9 @@ fn duration(parsed: &Parsed, name: &'static str) -> Result<Duration, ConfigError
         .map_err(|_| FlagError::Invalid { name: name.to_owned(), value: text.to_owned(), takes }.into())
 }
 
-/// With less, a slow link would look stalled, because the kernel frees its buffers in large steps. Without a limit, a client that has
-/// stopped for good would keep its memory from all others.
+/// Parses `--stalled-client-timeout`. Below the minimum, a slow link would look stalled, because the kernel
+/// frees socket buffers in large steps. Without the maximum, a dead client could hold memory that other
+/// clients need.
 fn stall_timeout(parsed: &Parsed) -> Result<Duration, ConfigError> {
     const NAME: &str = "stalled-client-timeout";
     let timeout = duration(parsed, NAME)?;
@@ -611,9 +615,9 @@ fn environment_notes(flags: &[flags::Flag], parsed: &Parsed, env: &BTreeMap<Stri
         let flag = flags.iter().find(|flag| flag.variable("ETCD") == **name);
         notes.push(match flag {
             None if table::is_ignored(name) => {
-                Note::Info(format!("{name} has no effect: this store has no such part"))
+                Note::Info(format!("{name} has no effect: this store has no such feature"))
             }
-            // It may be a password, such as a container image's ETCD_ROOT_PASSWORD.
+            // Omit the value, which may be a password, such as a container image's `ETCD_ROOT_PASSWORD`.
             None => Note::Warn(format!("unrecognized environment variable {name}")),
             Some(_) if parsed.shadowed().contains(name) => Note::Info(format!(
                 "recognized environment variable {name}, but unused: shadowed by corresponding flag"

@@ -1,30 +1,31 @@
-//! Which URLs may share a port. One port can serve clients both with and without TLS; everything else needs its own port.
+//! Detects conflicts between the store's listen URLs before any socket is bound. One port can serve clients
+//! both with and without TLS, but peers, clients and metrics need separate ports.
 
 use std::net::SocketAddr;
 
 use super::{ConfigError, Url};
 
-/// URLs of a flag to listen on.
+/// A `--listen-*` flag and its URLs.
 struct Listens<'a> {
     flag: &'static str,
     urls: &'a [Url],
-    /// Whether several of them may have the same address.
+    /// Whether several of the flag's URLs may have the same address.
     may_share: bool,
 }
 
-/// Whether one socket keeps the other from being opened.
+/// Returns whether binding one address prevents binding the other.
 fn overlaps(a: SocketAddr, b: SocketAddr) -> bool {
     // 0.0.0.0 and [::] both stand for every address of both families, as in etcd.
     let is_same = a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();
-    // The system finds a free port for 0.
+    // Port 0 never conflicts, because the kernel picks a free port.
     a.port() == b.port() && a.port() != 0 && is_same
 }
 
-/// Checks that the sockets for the others, for clients and for metrics can be opened beside each other. A proxy, which is no member,
-/// listens for clients alone, and passes on either those with TLS or those without it.
+/// Checks that the peer, client and metrics listeners can all be bound. A proxy (`is_member` is false)
+/// listens only for clients, and cannot serve TLS and plaintext on one port.
 ///
 /// # Errors
-/// Which URLs are in each other's way. The system would only say that the address is in use.
+/// Names the conflicting URLs, which the kernel's "address in use" error would not do.
 pub(super) fn check_all(
     is_member: bool,
     peer: &[Url],
@@ -39,7 +40,7 @@ pub(super) fn check_all(
     ])
 }
 
-/// Whether the socket of one URL keeps that of the other from being opened.
+/// Returns whether the listeners of two URLs conflict.
 fn collide(a: &Url, b: &Url) -> bool {
     let are_zones_apart = a.zone().zip(b.zone()).is_some_and(|(one, another)| one != another);
     let addresses = a.listen_addrs().zip(b.listen_addrs());
@@ -62,7 +63,7 @@ fn check(all: &[Listens<'_>]) -> Result<(), ConfigError> {
                     format!("--{flag}: {other_url} and {url} are the same {what}; leave one of them out")
                 } else {
                     format!(
-                        "--{}: {other_url} and --{flag}: {url} are the same {what}; give each one of its own",
+                        "--{}: {other_url} and --{flag}: {url} are the same {what}; change one of them",
                         other.flag
                     )
                 }));
@@ -108,14 +109,14 @@ mod tests {
             (
                 peer,
                 "https://0.0.0.0:2380",
-                "--peer: http://10.0.0.1:2380 and --client: https://0.0.0.0:2380 are the same port; give each one of its own",
+                "--peer: http://10.0.0.1:2380 and --client: https://0.0.0.0:2380 are the same port; change one of them",
             ),
-            ("unix:///a", "unixs:///a", "are the same socket; give each one of its own"),
+            ("unix:///a", "unixs:///a", "are the same socket; change one of them"),
             (peer, "http://0.0.0.0:1 http://[::]:1", "leave one of them out"),
             (
                 "http://[::1]:1",
                 "http://[::]:1",
-                "--client: http://[::]:1 are the same port; give each one of its own",
+                "--client: http://[::]:1 are the same port; change one of them",
             ),
             ("http://h:1 http://10.0.0.1:1 https://10.0.0.1:1", "http://a:1", "leave one of them out"),
         ] {

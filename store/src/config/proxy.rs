@@ -1,4 +1,5 @@
-//! `--proxy`: this host has no member, and passes its clients on to those of others.
+//! Parses `--proxy` and its related flags. In proxy mode the process is not a member, and forwards client
+//! requests to the members.
 
 use std::time::Duration;
 
@@ -6,26 +7,26 @@ use weft_common::flags::Parsed;
 
 use super::{ConfigError, millis, value};
 
-/// Whether and how clients are passed on.
+/// The settings of proxy mode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProxySettings {
-    /// Whether this is no member from the beginning.
+    /// Whether the process starts as a proxy.
     pub is_on: bool,
-    /// Whether it becomes a proxy if the cluster that was found needs no other member.
+    /// Whether the process becomes a proxy if discovery finds that the cluster is full.
     pub is_fallback: bool,
-    /// Whether they may only read.
+    /// Whether clients may only read.
     pub is_readonly: bool,
-    /// Time for a connection to a member.
+    /// The timeout for connecting to a member.
     pub dial_timeout: Duration,
-    /// How long a member is left alone that could not be reached.
+    /// How long to avoid a member that was unreachable.
     pub failure_wait: Duration,
-    /// Time between two questions for the members.
+    /// The interval between refreshes of the member list.
     pub refresh: Duration,
 }
 
 pub(super) fn proxy(parsed: &Parsed) -> Result<ProxySettings, ConfigError> {
     let is_fallback = match parsed.value("discovery-fallback").unwrap_or_default() {
-        // etcd has no proxy for v3 discovery, so there it has to be asked for.
+        // etcd has no proxy fallback for v3 discovery, so it must be requested explicitly there.
         "proxy" => {
             parsed.value("discovery-endpoints").is_none() || parsed.given("discovery-fallback").is_some()
         }

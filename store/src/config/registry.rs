@@ -1,4 +1,5 @@
-//! `--discovery-token` and the flags that go with it: the first members find each other in the v3 keys of another store, as in etcd 3.6.
+//! Parses the flags for v3 discovery (`--discovery-token` and others). As in etcd 3.6, the initial members
+//! find each other by registering in the v3 keyspace of another store.
 
 use std::path::PathBuf;
 
@@ -8,22 +9,22 @@ use weft_common::url::socket_path;
 use super::{ConfigError, Note, duration, list, value};
 use crate::client::{self, TlsFiles};
 
-/// The flags that say who this member is to the other store.
+/// The flags with the TLS files and credentials for the discovery store.
 const CREDENTIALS: [&str; 5] =
     ["discovery-cacert", "discovery-cert", "discovery-key", "discovery-user", "discovery-password"];
 
-/// Another store in which the first members register.
+/// The discovery store, in which the initial members register.
 #[derive(Debug, Clone)]
 pub struct Registry {
-    /// Tells this cluster from the others that register there.
+    /// Distinguishes this cluster from others that use the same discovery store.
     pub token: String,
-    /// How to reach it.
+    /// The connection settings for the discovery store.
     pub client: client::Config,
-    /// Whether any certificate of that store will do.
+    /// Whether to skip verifying the discovery store's certificate.
     pub is_unverified: bool,
 }
 
-/// Reads the flags. `has_other_source` says whether another flag names the first members.
+/// Parses the v3 discovery flags. `has_other_source` is set if another flag determines the initial members.
 pub(super) fn registry(
     parsed: &Parsed,
     has_other_source: bool,
@@ -57,19 +58,19 @@ pub(super) fn registry(
     let url = |text: String| if has_scheme(&text) { text } else { format!("{scheme}://{text}") };
     let (username, password) = login(parsed)?.unzip();
     let dial_timeout = duration(parsed, "discovery-dial-timeout")?;
-    // The client's limit is for the connection and the answer together, and etcd's for the answer alone.
+    // Our client's timeout includes connecting, while etcd's flag covers only the request.
     let request_timeout = Some(dial_timeout.saturating_add(duration(parsed, "discovery-request-timeout")?));
     let endpoints = list(parsed, "discovery-endpoints").map(url).collect();
     let client = client::Config { endpoints, tls, username, password, dial_timeout, request_timeout };
     let is_unverified = parsed.bool("discovery-insecure-skip-tls-verify");
     if is_unverified {
-        let text = "--discovery-insecure-skip-tls-verify: whoever is on the way to --discovery-endpoints can choose this cluster's members";
+        let text = "--discovery-insecure-skip-tls-verify: an attacker on the network path to --discovery-endpoints can choose this cluster's members";
         notes.push(Note::Warn(text.to_owned()));
     }
     Ok(Some(Registry { token, client, is_unverified }))
 }
 
-/// The name and the password, if there is a user.
+/// Returns the user name and password for the discovery store, if set.
 fn login(parsed: &Parsed) -> Result<Option<(String, String)>, ConfigError> {
     let (name, password) = match (parsed.value("discovery-user"), parsed.value("discovery-password")) {
         (None, None) => return Ok(None),

@@ -16,18 +16,20 @@ pub(super) enum Support {
     NoEffect(&'static str),
     /// Only the given value is possible; any other is refused with the hint.
     Only(&'static str, &'static str),
-    /// Without effect where another flag is given, as in etcd.
+    /// The flag has no effect if the named flag is also set, as in etcd.
     Unless(&'static str),
 }
 
 use Support::{Full, NoEffect, Only, Unless};
 
-const PINGS: Support =
-    NoEffect("this store never ends a connection for its pings, and finds lost clients by TCP's");
+const PINGS: Support = NoEffect(
+    "this store never closes a connection for sending pings, and detects dead clients with TCP keepalive",
+);
 
-const POLLS: Support = NoEffect("discovery asks every second, within --discovery-request-timeout");
+const POLLS: Support =
+    NoEffect("discovery polls every second, with --discovery-request-timeout as its timeout");
 
-/// Name, kind, default, support, help. Flags without effect need no help.
+/// A flag's name, kind, default, support level and help text. Flags without effect need no help text.
 pub(super) type FlagRow = (&'static str, Kind, &'static str, Support, &'static str);
 
 #[rustfmt::skip]
@@ -35,109 +37,109 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("name", Kind::Value, "default", Full, "Human-readable name of this member."),
     ("data-dir", Kind::Value, "", Full, "Path to the data directory; <name>.etcd if empty."),
     ("wal-dir", Kind::Value, "", Full, "Path to a directory for the raft log, if not below the data directory."),
-    ("listen-peer-urls", Kind::Value, "http://localhost:2380", Full, "Comma list of URLs to listen on for members."),
-    ("listen-client-urls", Kind::Value, "http://localhost:2379", Full, "Comma list of URLs to listen on for clients; unix://PATH is a Unix socket."),
-    ("listen-client-http-urls", Kind::Value, "", Full, "Comma list of more URLs for clients."),
-    ("listen-metrics-urls", Kind::Value, "", Full, "Comma list of more URLs that answer /metrics and /health only; http there needs no certificate."),
-    ("initial-advertise-peer-urls", Kind::Value, "http://localhost:2380", Full, "Comma list of this member's URLs for the other members."),
-    ("advertise-client-urls", Kind::Value, "http://localhost:2379", Full, "Comma list of this member's URLs for clients."),
+    ("listen-peer-urls", Kind::Value, "http://localhost:2380", Full, "Comma-separated list of URLs to listen on for peer traffic."),
+    ("listen-client-urls", Kind::Value, "http://localhost:2379", Full, "Comma-separated list of URLs to listen on for clients; unix://PATH is a Unix socket."),
+    ("listen-client-http-urls", Kind::Value, "", Full, "Comma-separated list of additional URLs to listen on for clients."),
+    ("listen-metrics-urls", Kind::Value, "", Full, "Comma-separated list of additional URLs that serve only /metrics and /health. http URLs need no certificate."),
+    ("initial-advertise-peer-urls", Kind::Value, "http://localhost:2380", Full, "Comma-separated list of peer URLs to advertise to the other members."),
+    ("advertise-client-urls", Kind::Value, "http://localhost:2379", Full, "Comma-separated list of URLs to advertise to clients."),
     ("initial-cluster", Kind::Value, "", Full, "Members of a new cluster, as name=url,name=url; this member alone if empty. With state 'existing': members of the cluster to join."),
-    ("discovery", Kind::Value, "", Full, "URL of a directory in another store by which the first members find each other."),
-    ("discovery-proxy", Kind::Value, "", Full, "HTTP proxy that leads to --discovery."),
-    ("discovery-fallback", Kind::Value, "proxy", Full, "If the cluster is already full: run as a 'proxy', or 'exit'."),
-    ("discovery-srv", Kind::Value, "", Full, "Domain whose SRV records name the first members."),
-    ("discovery-srv-name", Kind::Value, "", Full, "Suffix of the services in those records."),
-    ("discovery-token", Kind::Value, "", Full, "Token under which the first members find each other in the v3 keys of another store."),
-    ("discovery-endpoints", Kind::Value, "", Full, "Comma list of that store's client URLs."),
-    ("discovery-cacert", Kind::Value, "", Full, "CA that signs that store's certificates, PEM."),
-    ("discovery-cert", Kind::Value, "", Full, "Certificate shown to that store, PEM."),
-    ("discovery-key", Kind::Value, "", Full, "Key of --discovery-cert, PEM."),
+    ("discovery", Kind::Value, "", Full, "URL for v2 discovery: a directory in another store where the initial members register."),
+    ("discovery-proxy", Kind::Value, "", Full, "HTTP proxy for reaching the --discovery URL."),
+    ("discovery-fallback", Kind::Value, "proxy", Full, "Action if discovery finds the cluster full: 'proxy' or 'exit'."),
+    ("discovery-srv", Kind::Value, "", Full, "DNS domain whose SRV records list the initial members."),
+    ("discovery-srv-name", Kind::Value, "", Full, "Suffix of the SRV service name for --discovery-srv."),
+    ("discovery-token", Kind::Value, "", Full, "Token for v3 discovery. The initial members register under it in another store, the discovery store."),
+    ("discovery-endpoints", Kind::Value, "", Full, "Comma-separated list of the discovery store's client URLs."),
+    ("discovery-cacert", Kind::Value, "", Full, "CA certificate (PEM) for verifying the discovery store."),
+    ("discovery-cert", Kind::Value, "", Full, "Client certificate (PEM) for the discovery store."),
+    ("discovery-key", Kind::Value, "", Full, "Private key (PEM) for --discovery-cert."),
     ("discovery-insecure-transport", Kind::Bool, "true", Full, "Use http for endpoints without a scheme, unless a certificate or CA is given."),
-    ("discovery-user", Kind::Value, "", Full, "User in that store: NAME or NAME:PASSWORD."),
-    ("discovery-password", Kind::Value, "", Full, "Password of that user."),
-    ("discovery-dial-timeout", Kind::Value, "2s", Full, "Timeout for connecting to that store."),
-    ("discovery-request-timeout", Kind::Value, "5s", Full, "Timeout for each request to that store."),
+    ("discovery-user", Kind::Value, "", Full, "User for the discovery store, as NAME or NAME:PASSWORD."),
+    ("discovery-password", Kind::Value, "", Full, "Password for --discovery-user."),
+    ("discovery-dial-timeout", Kind::Value, "2s", Full, "Timeout for connecting to the discovery store."),
+    ("discovery-request-timeout", Kind::Value, "5s", Full, "Timeout for each request to the discovery store."),
     ("proxy", Kind::Value, "off", Full, "'on' or 'readonly': run as a proxy, which forwards clients to the members that --initial-cluster names."),
-    ("proxy-dial-timeout", Kind::Value, "1000", Full, "Milliseconds for a proxy's connection to a member."),
+    ("proxy-dial-timeout", Kind::Value, "1000", Full, "Timeout in milliseconds for a proxy to connect to a member."),
     ("proxy-failure-wait", Kind::Value, "5000", Full, "Milliseconds for which a proxy avoids a member that it could not reach."),
     ("proxy-refresh-interval", Kind::Value, "30000", Full, "Milliseconds after which a proxy rereads the list of members."),
     ("initial-cluster-state", Kind::Value, "new", Full, "'new', or 'existing' for a member that was added to a running cluster."),
-    ("initial-cluster-token", Kind::Value, "etcd-cluster", Full, "Token that goes into the ids of a new cluster."),
+    ("initial-cluster-token", Kind::Value, "etcd-cluster", Full, "Token from which the IDs of a new cluster are derived."),
     ("heartbeat-interval", Kind::Value, "100", Full, "Milliseconds between a leader's heartbeats."),
     ("election-timeout", Kind::Value, "1000", Full, "Milliseconds without a leader before an election."),
-    ("snapshot-count", Kind::Value, "100000", Full, "Applied entries after which the log is compacted."),
-    ("experimental-corrupt-check-time", Kind::Value, "10s", Full, "Time between comparisons of the members' states, such as 1m; 0 for none."),
-    ("max-request-bytes", Kind::Value, "1572864", Full, "Largest request to the v3 API, in bytes."),
-    ("bcrypt-cost", Kind::Value, "10", Full, "How expensive it is to hash a user's password, from 4 to 31: each step doubles it."),
-    ("auth-token", Kind::Value, "simple", Full, "'simple', or JSON web tokens: jwt,sign-method=RS256,priv-key=FILE,pub-key=FILE,ttl=5m."),
+    ("snapshot-count", Kind::Value, "100000", Full, "Number of applied entries after which the Raft log is compacted."),
+    ("experimental-corrupt-check-time", Kind::Value, "10s", Full, "Interval between corruption checks, which compare the members' states, such as 1m. 0 disables them."),
+    ("max-request-bytes", Kind::Value, "1572864", Full, "Maximum size of a v3 request, in bytes."),
+    ("bcrypt-cost", Kind::Value, "10", Full, "Cost of hashing a password with bcrypt, from 4 to 31. Each step doubles it."),
+    ("auth-token", Kind::Value, "simple", Full, "Token type: 'simple', or JSON web tokens: jwt,sign-method=RS256,priv-key=FILE,pub-key=FILE,ttl=5m."),
     ("auth-token-ttl", Kind::Value, "300", Full, "Seconds after which an unused token expires."),
-    ("max-txn-ops", Kind::Value, "128", Full, "Most operations in one transaction of the v3 API."),
-    ("stalled-client-timeout", Kind::Value, "20s", Full, "How long a client may pause in reading an answer, from 20s to 1h. Otherwise it must read 256 KiB a second."),
+    ("max-txn-ops", Kind::Value, "128", Full, "Maximum number of operations in a v3 transaction."),
+    ("stalled-client-timeout", Kind::Value, "20s", Full, "How long a client may pause while reading a response, from 20s to 1h. Apart from pauses, it must read at least 256 KiB/s."),
     ("enable-v2", Kind::Bool, "true", Full, "Serve the v2 API."),
-    ("v2-deprecation", Kind::Value, "not-yet", Full, "'not-yet'; 'write-only', 'write-only-drop-data' and 'gone' mean --enable-v2=false."),
+    ("v2-deprecation", Kind::Value, "not-yet", Full, "Deprecation stage of the v2 API. 'not-yet' keeps it; 'write-only', 'write-only-drop-data' and 'gone' imply --enable-v2=false."),
     ("enable-grpc-gateway", Kind::Bool, "true", Full, "Serve the v3 API as JSON too, below /v3."),
     ("experimental-watch-progress-notify-interval", Kind::Value, "10m", Full, "Time between progress notifications, for v3 watches that ask for them."),
-    ("mirror-overlay", Kind::Value, "", Full, "Prefix of a flannel network whose keys are kept equal in the v2 and the v3 keyspace."),
-    ("cert-file", Kind::Value, "", Full, "Certificate shown to clients, PEM."),
-    ("key-file", Kind::Value, "", Full, "Key of --cert-file, PEM."),
-    ("trusted-ca-file", Kind::Value, "", Full, "CA that signs clients' certificates, PEM."),
-    ("client-cert-auth", Kind::Bool, "false", Full, "Demand a certificate from clients."),
-    ("host-whitelist", Kind::Value, "", Full, "Comma list of more host names by which web pages may reach http URLs of a loopback address; '*' for any."),
-    ("cors", Kind::Value, "", Full, "Comma list of sites whose web pages may read answers, such as https://example.com; '*' for all."),
-    ("client-crl-file", Kind::Value, "", Full, "List of clients' certificates that were revoked, PEM or DER."),
-    ("client-cert-allowed-hostname", Kind::Value, "", Full, "Comma list of host names: clients' certificates must be valid for one."),
-    ("auto-tls", Kind::Bool, "false", Unless("cert-file"), "Make a self-signed certificate for clients, unless --cert-file is given."),
-    ("cipher-suites", Kind::Value, "", Full, "Comma list of cipher suites of TLS 1.2 that may be used."),
-    ("tls-min-version", Kind::Value, "TLS1.2", Full, "Oldest version allowed: 'TLS1.2' or 'TLS1.3'."),
-    ("tls-max-version", Kind::Value, "", Full, "Newest version allowed: 'TLS1.2' or 'TLS1.3'."),
-    ("ca-file", Kind::Value, "", Full, "Deprecated: --trusted-ca-file and --client-cert-auth together."),
-    ("peer-cert-file", Kind::Value, "", Full, "Certificate shown to members, PEM."),
-    ("peer-key-file", Kind::Value, "", Full, "Key of --peer-cert-file, PEM."),
-    ("peer-trusted-ca-file", Kind::Value, "", Full, "CA that signs members' certificates, PEM."),
-    ("peer-client-cert-auth", Kind::Bool, "false", Full, "Demand a certificate from members; always so with https."),
-    ("peer-crl-file", Kind::Value, "", Full, "List of members' certificates that were revoked, PEM or DER."),
-    ("peer-cert-allowed-cn", Kind::Value, "", Full, "Comma list of common names: members' certificates must have one."),
-    ("peer-client-cert-file", Kind::Value, "", Full, "Certificate shown to members that are dialled, PEM; --peer-cert-file if empty."),
-    ("peer-client-key-file", Kind::Value, "", Full, "Key of --peer-client-cert-file, PEM."),
-    ("peer-cert-allowed-hostname", Kind::Value, "", Full, "Comma list of host names: members' certificates must be valid for one."),
-    ("peer-auto-tls", Kind::Bool, "false", Unless("peer-cert-file"), "Encrypt between members with self-signed certificates, which are not verified, unless --peer-cert-file is given."),
-    ("self-signed-cert-validity", Kind::Value, "1", Full, "Years for which the certificates of --auto-tls and --peer-auto-tls are good."),
-    ("peer-ca-file", Kind::Value, "", Full, "Deprecated: --peer-trusted-ca-file and --peer-client-cert-auth together."),
-    ("log-level", Kind::Value, "info", Full, "error, warn, info, debug or trace, or a tracing filter."),
-    ("log-format", Kind::Value, "text", Full, "'text' or 'json'."),
-    ("log-output", Kind::Value, "default", Full, "'default' (standard error), 'stderr' or 'stdout'."),
+    ("mirror-overlay", Kind::Value, "", Full, "Key prefix of a flannel network to mirror between the v2 and v3 keyspaces."),
+    ("cert-file", Kind::Value, "", Full, "Server certificate (PEM) for client connections."),
+    ("key-file", Kind::Value, "", Full, "Private key (PEM) for --cert-file."),
+    ("trusted-ca-file", Kind::Value, "", Full, "CA certificate (PEM) for verifying client certificates."),
+    ("client-cert-auth", Kind::Bool, "false", Full, "Require a certificate from clients."),
+    ("host-whitelist", Kind::Value, "", Full, "Comma-separated list of additional host names that browsers may use to reach http URLs on a loopback address; '*' for any."),
+    ("cors", Kind::Value, "", Full, "Comma-separated list of allowed CORS origins, such as https://example.com; '*' for all."),
+    ("client-crl-file", Kind::Value, "", Full, "Certificate revocation list (PEM or DER) for client certificates."),
+    ("client-cert-allowed-hostname", Kind::Value, "", Full, "Comma-separated list of host names. A client certificate must be valid for one of them."),
+    ("auto-tls", Kind::Bool, "false", Unless("cert-file"), "Generate a self-signed certificate for client connections, unless --cert-file is given."),
+    ("cipher-suites", Kind::Value, "", Full, "Comma-separated list of allowed TLS 1.2 cipher suites."),
+    ("tls-min-version", Kind::Value, "TLS1.2", Full, "Minimum TLS version: 'TLS1.2' or 'TLS1.3'."),
+    ("tls-max-version", Kind::Value, "", Full, "Maximum TLS version: 'TLS1.2' or 'TLS1.3'."),
+    ("ca-file", Kind::Value, "", Full, "Deprecated. Equivalent to --trusted-ca-file with --client-cert-auth."),
+    ("peer-cert-file", Kind::Value, "", Full, "Certificate (PEM) for peer connections."),
+    ("peer-key-file", Kind::Value, "", Full, "Private key (PEM) for --peer-cert-file."),
+    ("peer-trusted-ca-file", Kind::Value, "", Full, "CA certificate (PEM) for verifying peer certificates."),
+    ("peer-client-cert-auth", Kind::Bool, "false", Full, "Require a certificate from peers. This is always on with https and --peer-trusted-ca-file."),
+    ("peer-crl-file", Kind::Value, "", Full, "Certificate revocation list (PEM or DER) for peer certificates."),
+    ("peer-cert-allowed-cn", Kind::Value, "", Full, "Comma-separated list of common names. A peer certificate must have one of them."),
+    ("peer-client-cert-file", Kind::Value, "", Full, "Client certificate (PEM) for outgoing peer connections. Defaults to --peer-cert-file."),
+    ("peer-client-key-file", Kind::Value, "", Full, "Private key (PEM) for --peer-client-cert-file."),
+    ("peer-cert-allowed-hostname", Kind::Value, "", Full, "Comma-separated list of host names. A peer certificate must be valid for one of them."),
+    ("peer-auto-tls", Kind::Bool, "false", Unless("peer-cert-file"), "Encrypt peer traffic with self-signed certificates, which are not verified. Ignored if --peer-cert-file is given."),
+    ("self-signed-cert-validity", Kind::Value, "1", Full, "Validity in years of the certificates that --auto-tls and --peer-auto-tls generate."),
+    ("peer-ca-file", Kind::Value, "", Full, "Deprecated. Equivalent to --peer-trusted-ca-file with --peer-client-cert-auth."),
+    ("log-level", Kind::Value, "info", Full, "Log level: error, warn, info, debug or trace, or a tracing filter."),
+    ("log-format", Kind::Value, "text", Full, "Log format: 'text' or 'json'."),
+    ("log-output", Kind::Value, "default", Full, "Log destination: 'default' (standard error), 'stderr' or 'stdout'."),
     ("debug", Kind::Bool, "false", Full, "Log at level debug."),
     ("version", Kind::Bool, "false", Full, "Print the version and exit."),
 
-    ("max-snapshots", Kind::Value, "5", NoEffect("this store keeps one image of its state and no older ones"), ""),
+    ("max-snapshots", Kind::Value, "5", NoEffect("this store keeps only the latest checkpoint of its state"), ""),
     ("max-wals", Kind::Value, "5", NoEffect("the raft log recycles its files by itself"), ""),
-    ("strict-reconfig-check", Kind::Bool, "true", Full, "Refuse to remove a member when too few of the others are connected to go on."),
-    ("experimental-max-learners", Kind::Value, "", Full, "Most members that may wait to be promoted; no limit if empty."),
+    ("strict-reconfig-check", Kind::Bool, "true", Full, "Refuse to remove a member if too few of the others are connected to keep a quorum."),
+    ("experimental-max-learners", Kind::Value, "", Full, "Maximum number of learners; no limit if empty."),
     ("pre-vote", Kind::Bool, "true", NoEffect("pre-vote is always on"), ""),
-    ("initial-election-tick-advance", Kind::Bool, "true", NoEffect("elections start as raft draws them"), ""),
+    ("initial-election-tick-advance", Kind::Bool, "true", NoEffect("elections always start after Raft's randomized timeout"), ""),
     ("metrics", Kind::Value, "basic", NoEffect("all metrics are always served"), ""),
     ("logger", Kind::Value, "", NoEffect("use --log-format to choose between text and json"), ""),
-    ("log-outputs", Kind::Value, "", Full, "Comma list of 'stderr', 'stdout' and files, instead of --log-output."),
+    ("log-outputs", Kind::Value, "", Full, "Comma-separated list of log destinations: 'stderr', 'stdout' or file paths. Overrides --log-output."),
     ("log-package-levels", Kind::Value, "", NoEffect("use --log-level with a filter such as info,raft=debug"), ""),
     ("quota-backend-bytes", Kind::Value, "0", Full, "Size limit of the v3 keyspace on disk, in bytes; 0 for none."),
     ("auto-compaction-retention", Kind::Value, "0", Full, "How much v3 history is kept: hours, a duration such as 5m, or revisions; 0 keeps all."),
-    ("auto-compaction-mode", Kind::Value, "periodic", Full, "'periodic' or 'revision': what --auto-compaction-retention counts."),
-    ("experimental-enable-lease-checkpoint", Kind::Bool, "false", Full, "Leases keep their remaining time when the leader changes or all members restart."),
-    ("feature-gates", Kind::Value, "", Full, "LeaseCheckpoint=true does the same; other gates have no effect."),
+    ("auto-compaction-mode", Kind::Value, "periodic", Full, "Interpret --auto-compaction-retention as a time ('periodic') or as a number of revisions ('revision')."),
+    ("experimental-enable-lease-checkpoint", Kind::Bool, "false", Full, "Preserve the remaining TTL of leases when the leader changes or all members restart."),
+    ("feature-gates", Kind::Value, "", Full, "LeaseCheckpoint=true is equivalent to --experimental-enable-lease-checkpoint. Other gates have no effect."),
     ("grpc-keepalive-min-time", Kind::Value, "5s", PINGS, ""),
     ("grpc-keepalive-interval", Kind::Value, "2h", PINGS, ""),
     ("grpc-keepalive-timeout", Kind::Value, "20s", PINGS, ""),
     ("discovery-keepalive-time", Kind::Value, "2s", POLLS, ""),
     ("discovery-keepalive-timeout", Kind::Value, "6s", POLLS, ""),
 
-    ("discovery-insecure-skip-tls-verify", Kind::Bool, "false", Full, "Take any certificate from --discovery-endpoints."),
-    ("experimental-enable-v2v3", Kind::Value, "", Only("", "the v2 API has keys of its own"), "Not supported."),
-    ("experimental-peer-skip-client-san-verification", Kind::Bool, "false", Full, "Take any certificate of the peers' CA from a member that connects, whichever host it names."),
-    ("proxy-write-timeout", Kind::Value, "5000", NoEffect("TCP finds members that take nothing"), ""),
-    ("proxy-read-timeout", Kind::Value, "0", NoEffect("watches may wait for any time"), ""),
-    ("enable-pprof", Kind::Bool, "false", NoEffect("there is no Go profiler in it; use perf"), ""),
-    ("force-new-cluster", Kind::Bool, "false", Full, "Once: makes this member the only one, with all its data, after a majority of the members is lost."),
-    ("config-file", Kind::Value, "", Full, "File with all settings, in YAML; other flags and the environment are ignored then."),
+    ("discovery-insecure-skip-tls-verify", Kind::Bool, "false", Full, "Skip verifying the certificate of the discovery store."),
+    ("experimental-enable-v2v3", Kind::Value, "", Only("", "the v2 API has a separate keyspace"), "Not supported."),
+    ("experimental-peer-skip-client-san-verification", Kind::Bool, "false", Full, "Accept any certificate signed by the peer CA from a connecting member, without checking its SANs."),
+    ("proxy-write-timeout", Kind::Value, "5000", NoEffect("unresponsive members are detected at the TCP level"), ""),
+    ("proxy-read-timeout", Kind::Value, "0", NoEffect("watches may wait indefinitely"), ""),
+    ("enable-pprof", Kind::Bool, "false", NoEffect("this store has no Go profiler; use perf"), ""),
+    ("force-new-cluster", Kind::Bool, "false", Full, "Recover from quorum loss by making this member the only one, with all its data. Use it for one start only."),
+    ("config-file", Kind::Value, "", Full, "YAML configuration file. If it is set, other flags and the environment are ignored."),
 ];
 
 /// Flags that etcd ignores with a warning, and whether they take a value.
@@ -157,8 +159,8 @@ const IGNORED: &[(&str, bool)] = &[
     ("vv", false),
 ];
 
-/// Flags of etcd 3.4 to 3.6 for parts that this store has not, or has otherwise, and whether they take a value. Those of 3.6 were called
-/// `experimental-` before.
+/// The flags of etcd 3.4 to 3.6 for features that this store lacks or implements differently, and whether
+/// each takes a value. They are also recognized with the `experimental-` prefix that some had before 3.6.
 const WITHOUT_EFFECT: &[(&str, bool)] = &[
     ("backend-batch-interval", true),
     ("backend-batch-limit", true),
@@ -196,7 +198,7 @@ const WITHOUT_EFFECT: &[(&str, bool)] = &[
 ];
 /// The prefix of etcd's flags before they become stable.
 const NEW: &str = "experimental-";
-/// Flags of ours that have lost that in etcd 3.6.
+/// The supported flags that lost their `experimental-` prefix in etcd 3.6.
 const SETTLED: [&str; 5] = [
     "corrupt-check-time",
     "enable-lease-checkpoint",
@@ -218,7 +220,7 @@ const DURATIONS: [&str; 6] = [
 /// Flags whose value may be a password.
 const SECRETS: [&str; 2] = ["discovery-password", "discovery-user"];
 
-/// How the names of the flags begin without which the store lets in more clients or members.
+/// The name prefixes of the flags that restrict which clients or peers may connect.
 const GUARDING: [&str; 8] = [
     "ca-file",
     "client-cert-allowed-",
@@ -229,21 +231,21 @@ const GUARDING: [&str; 8] = [
     "peer-client-cert-auth",
     "peer-crl-file",
 ];
-/// The flags that say who the other members are.
+/// The flags that determine the initial members.
 const CLUSTER_SOURCES: [&str; 4] = ["discovery", "discovery-endpoints", "discovery-srv", "initial-cluster"];
-/// The flags that keep a new member from founding a cluster.
+/// The flags that prevent a new member from bootstrapping a cluster.
 const NOT_FOUNDING: [&str; 2] = ["initial-cluster-state", "proxy"];
 
 fn settled(name: &str) -> &str {
     name.strip_prefix(NEW).unwrap_or(name)
 }
 
-/// The value of a flag as others may see it.
+/// Returns a flag's value with its credentials redacted.
 pub(super) fn shown(name: &str, value: &str) -> String {
     if SECRETS.contains(&name) { "***".to_owned() } else { without_login(value) }
 }
 
-/// A command line as others may see it: without passwords.
+/// Returns a command line with its credentials redacted.
 pub(crate) fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String> {
     let mut previous = String::new();
     let hide = |word: String| {
@@ -258,7 +260,9 @@ pub(crate) fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String
     words.map(hide).collect()
 }
 
-/// The first flag that `wanted` changes and `used` lacks, if the store is open without it, or a member that `is_new` founds a cluster.
+/// Returns the first flag that is unsafe to ignore, among those that `wanted` (the command line and
+/// environment) sets and `used` (the configuration file) does not. Ignoring a flag is unsafe if that weakens
+/// access control, or lets a member that `is_new` bootstrap its own cluster.
 pub(super) fn lost_decision(wanted: &Parsed, used: &Parsed, is_new: bool) -> Option<&'static str> {
     let changed = |parsed: &Parsed| -> Vec<&'static str> {
         let is_changed =
@@ -274,7 +278,8 @@ pub(super) fn lost_decision(wanted: &Parsed, used: &Parsed, is_new: bool) -> Opt
     changed(wanted).into_iter().filter(|name| !used.contains(name)).find(is_needed)
 }
 
-/// The environment, with the variables of [`SETTLED`] under the names that the table has. If both are set, the newer name counts.
+/// Returns the environment with the variables of [`STABILIZED`] renamed to the experimental names that the
+/// table uses. If both are set, the stable name wins.
 pub(super) fn with_settled_variables(env: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let mut env = env.clone();
     for name in SETTLED.map(|name| name.to_uppercase().replace('-', "_")) {
@@ -285,7 +290,7 @@ pub(super) fn with_settled_variables(env: &BTreeMap<String, String>) -> BTreeMap
     env
 }
 
-/// Whether there is such a flag, also one without effect.
+/// Returns whether a flag is recognized, even if it has no effect.
 pub(super) fn is_known(name: &str) -> bool {
     FLAGS.iter().any(|(known, ..)| *known == name) || SETTLED.contains(&name) || ignored(name).is_some()
 }
@@ -295,7 +300,7 @@ pub(super) fn is_duration(name: &str) -> bool {
     DURATIONS.contains(&settled(name))
 }
 
-/// Whether the next word is the value of this flag if there is no `=`. Not for a flag that does not exist.
+/// Returns whether the flag consumes the next argument when it has no `=`. Unknown flags do not.
 pub(crate) fn takes_value(name: &str) -> bool {
     let row = FLAGS.iter().find(|(known, ..)| settled(known) == settled(name));
     row.map_or_else(
@@ -318,13 +323,14 @@ pub(super) fn without_effect() -> Vec<&'static str> {
     names
 }
 
-/// Whether this variable is that of a flag which [`without_ignored`] takes out.
+/// Returns whether `variable` belongs to a flag that [`without_ignored`] removes.
 pub(super) fn is_ignored(variable: &str) -> bool {
     let flag = variable.strip_prefix("ETCD_").unwrap_or(variable).to_lowercase().replace('_', "-");
     ignored(&flag).is_some()
 }
 
-/// Whether a flag that is taken out has a value, and the note for it. `None` for all others.
+/// For an ignored flag, returns whether it takes a value, and the warning to log. Returns `None` for other
+/// flags.
 fn ignored(name: &str) -> Option<(bool, String)> {
     if let Some((_, takes_value)) = IGNORED.iter().find(|(known, _)| *known == name) {
         return Some((*takes_value, format!("flag \"-{name}\" is no longer supported - ignoring.")));
@@ -332,16 +338,17 @@ fn ignored(name: &str) -> Option<(bool, String)> {
     let settled = settled(name);
     let (_, takes_value) = WITHOUT_EFFECT.iter().find(|(known, _)| *known == settled)?;
     let why = if settled.contains("log-rotation") {
-        "rotate the files of --log-outputs with logrotate and its copytruncate, or they grow without end"
+        "rotate the files of --log-outputs with logrotate and its copytruncate, or they grow without limit"
     } else if settled == "enable-lease-checkpoint-persist" {
         "with --experimental-enable-lease-checkpoint, checkpoints always outlast a restart, as in etcd 3.6"
     } else {
-        "this store has no such part"
+        "this store has no such feature"
     };
     Some((*takes_value, format!("--{name} has no effect: {why}")))
 }
 
-/// Takes out the flags that etcd itself ignores and those without effect here, with a note for each.
+/// Removes the flags that etcd ignores or that have no effect here, with a warning for each. It also rewrites
+/// aliases to the names in the table.
 pub(super) fn without_ignored(args: &[String]) -> (Vec<String>, Vec<Note>) {
     let (mut kept, mut notes) = (Vec::new(), Vec::new());
     let mut words = args.iter();
@@ -352,7 +359,7 @@ pub(super) fn without_ignored(args: &[String]) -> (Vec<String>, Vec<Note>) {
             kept.push(if SETTLED.contains(&name) {
                 word.replacen(name, &format!("{NEW}{name}"), 1)
             } else if ["experimental-v2-deprecation", "experimental-feature-gates"].contains(&name) {
-                // Released builds took these spellings too.
+                // Released builds accepted these spellings too.
                 word.replacen(NEW, "", 1)
             } else {
                 word.clone()
@@ -367,7 +374,7 @@ pub(super) fn without_ignored(args: &[String]) -> (Vec<String>, Vec<Note>) {
     (kept, notes)
 }
 
-/// Refuses what is not supported and notes what has no effect.
+/// Rejects unsupported flag values, and returns log messages for flags that have no effect.
 pub(super) fn check_support(parsed: &Parsed) -> Result<Vec<Note>, ConfigError> {
     let mut notes = Vec::new();
     for &(name, _, default, support, _) in FLAGS {
@@ -388,7 +395,7 @@ pub(super) fn check_support(parsed: &Parsed) -> Result<Vec<Note>, ConfigError> {
     Ok(notes)
 }
 
-/// Equal as text, or as booleans in any spelling.
+/// Returns whether two values are equal as text, or as booleans in any spelling.
 fn same(value: &str, allowed: &str) -> bool {
     let bool = flags::parse_bool;
     value == allowed || (bool(value).is_some() && bool(value) == bool(allowed))

@@ -1,4 +1,5 @@
-//! `--help` names every flag, and says the truth about the defaults that are made of other settings.
+//! Checks that `store --help` lists every flag, and that defaults derived from other settings match their
+//! descriptions.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,3 +1,4 @@
+//! Tests the parsing and validation of the store's flags and `ETCD_*` variables.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use super::*;
@@ -16,7 +17,8 @@ fn error(args: &[&str]) -> (String, u8) {
     (error.to_string(), error.exit_code())
 }
 
-/// The unit file of the guide: every setting as a flag, and most of them in the environment as well.
+/// The manual installation guide's systemd unit passes every setting as a flag, and most of them in the
+/// environment as well.
 #[test]
 fn the_guides_unit_and_environment_file_are_taken_together() {
     let env = [
@@ -55,10 +57,10 @@ fn the_guides_unit_and_environment_file_are_taken_together() {
     assert!(config.notes.contains(&Note::Info(shadowed.to_owned())));
     assert!(config.notes.contains(&Note::Warn("unrecognized environment variable ETCD_BOGUS".to_owned())));
     assert!(!config.notes.iter().any(|note| matches!(note, Note::Warn(text) if text.contains("ETCD_NAME"))));
-    // As kubespray sets it.
+    // Kubespray sets this variable.
     let check = "ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK";
     let notes = read(&[], &[(check, "true")]).unwrap().notes;
-    let note = format!("{check} has no effect: this store has no such part");
+    let note = format!("{check} has no effect: this store has no such feature");
     assert!(notes.contains(&Note::Info(note)), "{notes:?}");
     assert!(config.notes.iter().any(|note| matches!(note, Note::Warn(text)
         if text.starts_with("The scheme of client url http://127.0.0.1:2379 is HTTP"))));
@@ -105,7 +107,7 @@ fn what_does_not_work_together_is_said_in_etcds_words() {
         (
             &["--listen-metrics-urls=http://127.0.0.1:2379"],
             "--listen-client-urls: http://localhost:2379 and --listen-metrics-urls: http://127.0.0.1:2379 are the same port; \
-             give each one of its own",
+             change one of them",
         ),
         (
             &["--heartbeat-interval=500"],
@@ -172,10 +174,10 @@ fn a_url_may_name_a_unix_socket() {
     }
 }
 
-/// Earlier releases have started with such URLs, which nobody can use.
+/// Earlier releases started with such unusable advertised URLs, so they cause only a warning.
 #[test]
 fn a_link_local_address_needs_its_interface_to_listen_and_a_warning_elsewhere() {
-    let why = "http://[fe80::1]:2379: a link-local address needs the name of the interface that leads there";
+    let why = "http://[fe80::1]:2379: a link-local address needs an interface name";
     let (refused, _) =
         error(&["--listen-client-urls=http://[fe80::1]:2379", "--advertise-client-urls=http://h:2379"]);
     assert!(refused.starts_with(&format!("--listen-client-urls: {why}")), "{refused}");
@@ -208,7 +210,7 @@ fn a_member_that_joins_is_known_by_its_name() {
     assert_eq!(own(&[&joins[..2], &["--initial-advertise-peer-urls=http://h:3"]].concat()), "http://h:3");
 }
 
-/// `restore` takes the same flags, where no certificate need be yet.
+/// `restore` takes the same flags, but does not need certificates yet.
 #[test]
 fn only_a_member_that_runs_must_be_able_to_verify_the_others() {
     let cluster = ["--name=n", "--initial-cluster=n=https://h:1,m=https://h:2"];
@@ -245,7 +247,7 @@ fn certificates_are_made_where_none_are_given() {
     };
     assert!(warns(&"--peer-auto-tls: everybody who can reach https://192.0.2.1:2380"), "{:?}", config.notes);
 
-    // What is given counts.
+    // Explicit certificate files take precedence.
     let config = with(&["--cert-file=c", "--key-file=k", "--peer-auto-tls"]).unwrap();
     assert_eq!((config.client_tls.cert, config.client_tls.made_for), (Some("c".into()), None));
     assert!(config.notes.contains(&Note::Warn("--auto-tls has no effect: --cert-file is given".to_owned())));
@@ -253,7 +255,7 @@ fn certificates_are_made_where_none_are_given() {
     assert!(refused.to_string().starts_with("--peer-trusted-ca-file verifies"), "{refused}");
 }
 
-/// What `kubeadm` writes for an etcd of 3.5, and what newer ones call the same.
+/// These are the flags that `kubeadm` writes for etcd 3.5, and their names in newer versions.
 #[test]
 fn flags_of_newer_etcds_are_taken() {
     let config = read(
@@ -412,7 +414,7 @@ fn the_overlay_is_mirrored_below_the_prefix_that_is_given() {
     assert_eq!(error(&["--mirror-overlay=true"]), want);
 }
 
-/// The settings that installers write for etcd, of whose programs ours takes the place.
+/// `store` is a drop-in replacement for etcd, so it must accept the settings that etcd's installers write.
 #[test]
 fn what_installers_write_for_etcd_is_taken() {
     let kubeadm = "--advertise-client-urls=https://10.0.0.4:2379 --cert-file=/pki/server.crt --client-cert-auth=true \

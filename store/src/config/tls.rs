@@ -1,4 +1,5 @@
-//! The files of TLS, and what goes with them.
+//! Parses and validates the store's TLS flags, and warns about insecure combinations. [`crate::tls`] loads
+//! the files.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,7 +11,7 @@ use super::{ConfigError, Note, Scheme, Url, list, number, value};
 const VALIDITY: &str = "self-signed-cert-validity";
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// TLS files of one side.
+/// The TLS settings for either client or peer connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tls {
     /// Certificate chain, PEM.
@@ -18,27 +19,27 @@ pub struct Tls {
     pub key: Option<PathBuf>,
     /// The CA that signs the other side's certificates, PEM.
     pub trusted_ca: Option<PathBuf>,
-    /// Whether clients must show a certificate.
+    /// Whether clients must present a certificate.
     pub cert_auth: bool,
-    /// Which of those certificates were revoked, PEM or DER.
+    /// The certificate revocation list, in PEM or DER.
     pub revoked: Option<PathBuf>,
-    /// Certificate and key to show where this member is the client, if those are others.
+    /// A separate certificate and key for outgoing connections.
     pub as_client: Option<(PathBuf, PathBuf)>,
-    /// Host names of which the other side's certificates must be valid for one, if it matters.
+    /// If this list is not empty, the remote certificate must be valid for one of these host names.
     pub hosts: Vec<String>,
-    /// Common names of which the other side's certificates must have one, if it matters.
+    /// If this list is not empty, the remote certificate must have one of these common names.
     pub names: Vec<String>,
-    /// Whether the certificate of a member that connects need not name its host.
+    /// Whether to skip checking the SANs of a connecting member's certificate.
     pub takes_any_host: bool,
-    /// Names of cipher suites of TLS 1.2 that may be used; any if there are none.
+    /// The allowed TLS 1.2 cipher suites. An empty list allows all.
     pub suites: Vec<String>,
-    /// Whether TLS 1.2 and 1.3 are ruled out.
+    /// Whether TLS 1.2 and TLS 1.3, respectively, are disabled.
     pub without: (bool, bool),
     /// The validity of the self-signed certificate that this member generates; `None` if the operator provides one.
     pub made_for: Option<Duration>,
 }
 
-/// TLS towards clients, and between members. What is made for want of files goes below `data_dir`.
+/// Returns the client and the peer TLS settings. Self-signed certificates get paths below `data_dir`.
 pub(super) fn both_tls(parsed: &Parsed, data_dir: &Path) -> Result<(Tls, Tls), ConfigError> {
     let clients = tls(
         parsed,
@@ -70,7 +71,7 @@ pub(super) fn both_tls(parsed: &Parsed, data_dir: &Path) -> Result<(Tls, Tls), C
         (None, None) => None,
         _ => {
             return Err(ConfigError::Conflict(
-                "--peer-client-cert-file and --peer-client-key-file go together".to_owned(),
+                "--peer-client-cert-file and --peer-client-key-file must be given together".to_owned(),
             ));
         }
     };
@@ -86,7 +87,7 @@ pub(super) fn both_tls(parsed: &Parsed, data_dir: &Path) -> Result<(Tls, Tls), C
     if without.1 && !suites.is_empty() && !suites.iter().any(|suite| SUITES.contains(&suite.as_str())) {
         return Err(value(
             "cipher-suites",
-            format!("none of them is there; use some of {}", SUITES.join(", ")),
+            format!("none of them is supported; use some of {}", SUITES.join(", ")),
         ));
     }
     let [clients, peers] = [clients, peers].map(|tls| Tls { suites: suites.clone(), without, ..tls });
@@ -150,13 +151,13 @@ fn tls(
     }
     if tls.revoked.is_some() && tls.trusted_ca.is_none() {
         return Err(ConfigError::Conflict(format!(
-            "--{revoked} needs --{ca}, whose certificates it is about"
+            "--{revoked} needs --{ca}, the CA that issued the revoked certificates"
         )));
     }
     Ok(tls)
 }
 
-/// The suites of TLS 1.2 that there are.
+/// The supported TLS 1.2 cipher suites.
 const SUITES: [&str; 6] = [
     "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384",
     "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256",
@@ -166,10 +167,10 @@ const SUITES: [&str; 6] = [
     "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
 ];
 
-/// The suites that are allowed. etcd has some that are not here; those are passed over.
+/// Parses `--cipher-suites`. Suites that only etcd supports are accepted, and skipped later.
 fn suites(parsed: &Parsed) -> Result<Vec<String>, ConfigError> {
     let suites: Vec<String> = list(parsed, "cipher-suites")
-        // As Go once called them.
+        // Accept Go's old names for the `CHACHA20_POLY1305` suites.
         .map(|name| if name.ends_with("_POLY1305") { name + "_SHA256" } else { name })
         .collect();
     match suites.iter().find(|suite| !suite.starts_with("TLS_")) {
@@ -178,7 +179,7 @@ fn suites(parsed: &Parsed) -> Result<Vec<String>, ConfigError> {
     }
 }
 
-/// Whether TLS 1.2 and 1.3 are ruled out.
+/// Returns whether TLS 1.2 and TLS 1.3, respectively, are disabled.
 fn versions(parsed: &Parsed) -> Result<(bool, bool), ConfigError> {
     let version = |name: &'static str| match parsed.value(name).unwrap_or_default() {
         "" => Ok(None),
@@ -193,7 +194,7 @@ fn versions(parsed: &Parsed) -> Result<(bool, bool), ConfigError> {
     Ok((least > 2, most < 3))
 }
 
-/// An `https` URL needs a certificate.
+/// Checks that `https` listen URLs have a certificate, and warns about `http` URLs that leave it unused.
 pub(super) fn check_scheme(
     listen: &[Url],
     tls: &Tls,
@@ -227,7 +228,7 @@ pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls:
         |url: &&Url| url.listen_addrs().is_some_and(|address| !address.ip().to_canonical().is_loopback());
     let open = |scheme| listen_peer.iter().filter(move |url| url.scheme() == scheme).find(is_open);
     let plain = open(Scheme::Http).map(|url| {
-        format!("--listen-peer-urls: everybody who can reach {url} can change all keys, because http checks nobody; use https")
+        format!("--listen-peer-urls: everybody who can reach {url} can change all keys, because http does not authenticate peers; use https")
     });
     let unverified = open(Scheme::Https).filter(|_| peer_tls.made_for.is_some()).map(|url| {
         format!(
@@ -237,7 +238,7 @@ pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls:
     });
     let has_no_ca = peer_tls.made_for.is_none() && peer_tls.trusted_ca.is_none();
     let without_ca = open(Scheme::Https).filter(|_| has_no_ca).map(|url| {
-        format!("--listen-peer-urls: everybody who can reach {url} can change all keys, because nobody is verified without --peer-trusted-ca-file")
+        format!("--listen-peer-urls: everybody who can reach {url} can change all keys, because peers are not verified without --peer-trusted-ca-file")
     });
     let names_nobody = client_tls.trusted_ca.is_some() && !client_tls.cert_auth;
     let without_auth = names_nobody.then(|| {
@@ -245,7 +246,7 @@ pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls:
             .to_owned()
     });
     let any_host = peer_tls.takes_any_host.then(|| {
-        "--peer-skip-client-san-verification: whoever has a certificate of the peers' CA can act as any member".to_owned()
+        "--peer-skip-client-san-verification: anyone with a certificate from the peer CA can act as any member".to_owned()
     });
     plain
         .into_iter()
@@ -257,7 +258,7 @@ pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls:
         .collect()
 }
 
-/// A member without any file for TLS cannot be meant for a cluster that has it.
+/// Rejects `https` peer URLs if this member has neither a peer CA nor a peer certificate.
 pub(super) fn check_peer_ca<'a>(
     urls: impl IntoIterator<Item = &'a Url>,
     tls: &Tls,

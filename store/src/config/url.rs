@@ -6,14 +6,14 @@ use std::path::Path;
 
 use weft_common::url::{self, HostPort, HostPortError};
 
-/// Whether TLS is spoken. `unix` counts as `http`, and `unixs` as `https`.
+/// Whether a URL uses TLS. `unix` is treated as `http`, and `unixs` as `https`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scheme {
     Http,
     Https,
 }
 
-/// A checked URL. Ids are computed from its text, in which a zone is always written as etcd has it.
+/// A validated URL. Member IDs are derived from its text, so an IPv6 zone is normalized to etcd's spelling.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Url {
     text: String,
@@ -22,10 +22,10 @@ pub struct Url {
     port: u16,
 }
 
-/// Why a text is no such URL; most words are etcd's.
+/// An invalid URL. Most messages are etcd's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UrlError {
-    /// Another scheme, or none.
+    /// The scheme is missing or unsupported.
     #[error("URL must begin with http:// or https://: {0}")]
     Scheme(String),
     /// A Unix socket without a file name.
@@ -43,7 +43,7 @@ pub enum UrlError {
 }
 
 impl Url {
-    /// Reads a URL.
+    /// Parses a URL.
     ///
     /// # Errors
     /// [`UrlError`].
@@ -77,7 +77,7 @@ impl Url {
         Ok(Url { text: text.to_owned(), scheme, address: HostPort::new(url::socket_host(path), 0), port: 0 })
     }
 
-    /// The file of a Unix socket.
+    /// Returns the socket path, if this is a Unix socket URL.
     pub fn socket(&self) -> Option<&Path> {
         url::socket_path(&self.text).map(Path::new)
     }
@@ -97,22 +97,22 @@ impl Url {
         self.address.host()
     }
 
-    /// Checks that connections can be made to it, or accepted there. An earlier release has let members advertise URLs for which that is
-    /// not so.
+    /// Checks that the URL can be connected to or bound. This is separate from parsing, because an earlier
+    /// release let members advertise unusable URLs.
     ///
     /// # Errors
-    /// Nobody can tell which network the host is on.
+    /// Fails for a link-local address without a zone.
     pub fn check_reachable(&self) -> Result<(), UrlError> {
         let checked = self.address.clone().for_connections();
         checked.map(drop).map_err(|why| UrlError::Ipv6(self.text.clone(), why))
     }
 
-    /// The network that a link-local address is on: the name of an interface of this host.
+    /// Returns the zone of a link-local address, which names a local interface.
     pub fn zone(&self) -> Option<&str> {
         self.host().split_once('%').map(|(_, zone)| zone)
     }
 
-    /// The host's address, unless it is a name.
+    /// Returns the host as an IP address, or `None` for a host name.
     pub fn ip(&self) -> Option<IpAddr> {
         url::ip(self.host())
     }
@@ -135,7 +135,8 @@ impl Url {
         Some(SocketAddr::new(ip, self.port))
     }
 
-    /// Whether both name the same port or Unix socket to listen on. For each URL with port 0, the system finds another port.
+    /// Returns whether both URLs name the same port or Unix socket. URLs with port 0 never do, because each
+    /// gets its own port.
     pub fn shares_listener(&self, other: &Url) -> bool {
         match self.listen_addrs() {
             Some(address) => {

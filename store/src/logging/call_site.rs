@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use crate::logging::throttle::{Admitted, LogThrottle};
 use crate::os::clock::now;
 
-/// Whether the caller should log a line about a lasting `cause`: the first time, and then every half minute.
+/// Returns `Some` if the caller should log a recurring `cause`: the first time, and then every 30 seconds.
 #[track_caller]
 pub(crate) fn should_log(cause: &str) -> Option<Admitted> {
     static TOLD: Mutex<LogThrottle<&Location<'static>>> = Mutex::new(LogThrottle::new());

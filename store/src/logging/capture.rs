@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::fmt::MakeWriter;
 
-/// The log of this thread, for as long as it is kept. A test's runtime has no other threads.
+/// Captures the current thread's log until it is dropped. That suffices because a test's runtime is
+/// single-threaded.
 pub(crate) struct LogCapture {
     lines: CapturedLines,
     _guard: DefaultGuard,
@@ -17,7 +18,7 @@ pub(crate) struct LogCapture {
 struct CapturedLines(Arc<Mutex<Vec<u8>>>);
 
 impl LogCapture {
-    /// Listens from now on.
+    /// Starts capturing.
     pub(crate) fn start() -> LogCapture {
         everybody_is_asked();
         let lines = CapturedLines::default();
@@ -25,19 +26,19 @@ impl LogCapture {
         LogCapture { lines, _guard: tracing::subscriber::set_default(log) }
     }
 
-    /// In how many lines there is `text`.
+    /// Returns the number of captured lines that contain `text`.
     pub(crate) fn times(&self, text: &str) -> usize {
         self.text().lines().filter(|line| line.contains(text)).count()
     }
 
-    /// All of it.
+    /// Returns all captured output.
     pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&self.lines.0.lock()).into_owned()
     }
 }
 
 /// With a single subscriber in the process, tracing asks the first thread that reaches a call site whether it is enabled, and caches
-/// that for all threads. Tests run in parallel, so two more permanent subscribers turn that shortcut off.
+/// that for all threads. Tests run in parallel, so two more permanent subscribers turn that optimization off.
 fn everybody_is_asked() {
     static MADE: Once = Once::new();
     MADE.call_once(|| {

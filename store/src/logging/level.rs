@@ -1,4 +1,4 @@
-//! The level of the log, which can be changed while a member runs.
+//! Maps etcd's log levels to `tracing` filters, and changes the filter while a member runs.
 
 use std::sync::OnceLock;
 
@@ -9,11 +9,12 @@ type ChangeLevel = dyn Fn(&str) -> Result<()> + Send + Sync;
 
 static CHANGE: OnceLock<Box<ChangeLevel>> = OnceLock::new();
 
-/// The filter that `level` stands for. etcd has levels above `error`; what ends a member is an error here, and many write
-/// `warning`.
+/// Returns the `tracing` filter for `level`. etcd's levels above `error` map to `error`, at which fatal
+/// conditions are logged here. `warning` is a common alias of `warn`.
 ///
 /// # Errors
-/// It is one word and no level. As a filter it would be the name of a module, and all others would log nothing.
+/// Fails for a single word that is not a level. `tracing` would treat it as a module name, and silence all
+/// other modules.
 pub fn filter(level: &str) -> Result<&str> {
     match level {
         "dpanic" | "panic" | "fatal" => Ok("error"),
@@ -30,7 +31,7 @@ pub fn of_etcd(level: &str) -> Option<&str> {
         "" => return None,
         "critical" | "c" | "e" | "0" => "error",
         "w" | "1" => "warn",
-        // Between the two, and better too much than too little.
+        // `notice` lies between `warn` and `info`. Choose the more verbose one.
         "notice" | "n" | "2" | "i" | "3" => "info",
         "d" | "4" => "debug",
         "t" | "5" => "trace",
@@ -40,14 +41,14 @@ pub fn of_etcd(level: &str) -> Option<&str> {
 
 /// Registers the function that changes the log's filter.
 pub fn install(change: impl Fn(&str) -> Result<()> + Send + Sync + 'static) {
-    // There is one log.
+    // A process has only one logger, so later calls are ignored.
     let _ = CHANGE.set(Box::new(change));
 }
 
-/// Logs at another level, or by another filter, from now on.
+/// Changes the log level or filter.
 ///
 /// # Errors
-/// It is none.
+/// Fails if `level` is neither a level nor a valid filter.
 pub fn change(level: &str) -> Result<()> {
     CHANGE.get().map_or(Ok(()), |change| change(level))
 }

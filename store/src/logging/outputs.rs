@@ -1,4 +1,4 @@
-//! Writes the log to all places that `--log-outputs` names.
+//! Writes the log to all destinations that `--log-outputs` names.
 
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+/// A writer that copies each log line to every configured destination.
 #[derive(Debug, Clone)]
 pub struct LogOutputs {
     is_stderr: bool,
@@ -14,8 +15,8 @@ pub struct LogOutputs {
 }
 
 impl LogOutputs {
-    /// Opens the files for appending. If one cannot be opened, the log also goes to standard error, with a warning: the first release
-    /// accepted any value here, so none may keep a member from starting.
+    /// Opens the files for appending. If one cannot be opened, this warns and also logs to standard error.
+    /// The first release accepted any value, so a bad path must not prevent a member from starting.
     pub fn open(outputs: &BTreeSet<LogOutput>) -> LogOutputs {
         let mut is_stderr = outputs.contains(&LogOutput::Stderr);
         let mut files = Vec::new();
@@ -36,7 +37,7 @@ impl LogOutputs {
 
 impl Write for LogOutputs {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        // A full disk or a closed pipe must not keep the line from the others.
+        // Ignore errors, so that a full disk or a closed pipe does not affect the other outputs.
         if self.is_stderr {
             let _ = io::stderr().write_all(line);
         }

@@ -1,14 +1,14 @@
-//! Limits repeated log messages: a cause that lasts is logged once, and then every [`REMINDER`] with the number held
-//! back.
+//! Rate-limits repeated log messages. A recurring message is logged once, and then every [`REPEAT_INTERVAL`]
+//! with the number of suppressed repeats.
 //!
-//! Pure: every call takes the time.
+//! This module performs no I/O. The caller passes the time.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// How often a message whose cause lasts is repeated.
+/// The minimum interval between repeats of a message.
 const REMINDER: Duration = Duration::from_secs(30);
-/// Messages remembered. Beyond this number repeated messages may be logged more often.
+/// The maximum number of tracked messages. Beyond it, repeats may be logged more often.
 const MAX_KEPT: usize = 256;
 
 /// The messages that were logged, by subject (`K`) and cause.
@@ -20,7 +20,7 @@ pub(crate) struct LogThrottle<K> {
 /// Permission to log a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Admitted {
-    /// How often it was held back since it was last logged, if it was logged before.
+    /// The number of repeats suppressed since the message was last logged, or `None` for a new message.
     pub(crate) held_back: Option<u64>,
 }
 
@@ -35,7 +35,7 @@ impl<K: Ord + Clone> LogThrottle<K> {
         LogThrottle { told: BTreeMap::new() }
     }
 
-    /// Whether to log this now.
+    /// Returns `Some` if the message with this subject and cause should be logged now.
     pub(crate) fn admit(&mut self, now: Instant, about: &K, why: &str) -> Option<Admitted> {
         let key = (about.clone(), why.to_owned());
         if let Some(told) = self.told.get_mut(&key) {

@@ -1,4 +1,5 @@
-//! Opens the sockets that others connect to.
+//! Binds the store's TCP and Unix listeners for the `--listen-*` URLs. Errors name the flag and suggest a
+//! fix.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,12 +15,12 @@ use crate::net::socket::Listener;
 /// The listen backlog, as in Go, if the system allows that many. A connection beyond it is delayed by a second.
 const WAITING: i32 = 4096;
 
-/// Listens at an address. The one that stands for all those of IPv4 stands for all of IPv6 too, as in Go, where this host has any.
+/// Binds a TCP listener. As in Go, `0.0.0.0` gives a dual-stack listener if the host supports that.
 async fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
     if address.ip() == Ipv4Addr::UNSPECIFIED {
         let all = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), address.port());
         match TcpListener::bind(all).await {
-            // Not whatever the host's default is.
+            // The host's default may make the socket IPv6-only. In that case, fall back to IPv4.
             Ok(listener) if SockRef::from(&listener).only_v6().is_ok_and(|only| !only) => {
                 return Ok(listener);
             }
@@ -37,7 +38,7 @@ fn address(url: &Url, flag: &str) -> anyhow::Result<SocketAddr> {
 async fn open(url: &Url, flag: &str) -> anyhow::Result<TcpListener> {
     let mut address = address(url, flag)?;
     if let Some(zone) = url.zone() {
-        // The system's lookup knows the interface's number.
+        // The system resolver translates the zone into an interface index.
         let found = lookup_host((url.host(), url.port())).await.ok().and_then(|mut found| found.next());
         address = found.with_context(|| format!("--{flag}: this host has no interface {zone} ({url})"))?;
     }
@@ -78,10 +79,10 @@ async fn listen(url: &Url, flag: &str) -> anyhow::Result<Listener> {
     }
 }
 
-/// Listens at the URLs of a flag, each at a socket of its own.
+/// Binds one listener for each URL of a flag.
 ///
 /// # Errors
-/// The URL at fault, and why.
+/// Names the URL that cannot be bound, and the cause.
 pub(crate) async fn bind(urls: Vec<Url>, flag: &'static str) -> anyhow::Result<Vec<(Listener, Url)>> {
     let mut listeners = Vec::new();
     for url in urls {
@@ -90,11 +91,11 @@ pub(crate) async fn bind(urls: Vec<Url>, flag: &'static str) -> anyhow::Result<V
     Ok(listeners)
 }
 
-/// The same for clients. Their URLs of one address share a listener, such as one with `http` and
-/// one with `https`.
+/// Works like [`bind`], but URLs with the same address share a listener, such as an `http` and an `https`
+/// client URL.
 ///
 /// # Errors
-/// Those of [`bind`].
+/// Fails like [`bind`].
 pub(crate) async fn bind_shared(
     urls: Vec<Url>,
     flag: &'static str,

@@ -1,4 +1,5 @@
-//! Finds servers by SRV records (RFC 2782), which the system's own lookup does not read.
+//! A minimal DNS resolver for the SRV records (RFC 2782) of `--discovery-srv`, which `getaddrinfo` cannot
+//! look up.
 //!
 //! It follows resolv.conf(5) as the system does: name servers, search list, `ndots`, `timeout` and `attempts`. The system's `res_search`
 //! would need unsafe code. `hickory-resolver` drops the interface of a link-local name server, and brings some 35 more crates.
@@ -28,7 +29,7 @@ pub(crate) struct ServiceAddress {
     pub(crate) port: u16,
 }
 
-/// The targets in a DNS response, by priority; `None` if the response was truncated.
+/// Returns the targets in a DNS response in priority order, or `None` if the response is truncated.
 fn targets(answer: &[u8]) -> anyhow::Result<Option<Vec<ServiceAddress>>> {
     let packet = Packet::parse(answer).context("the answer cannot be read")?;
     if packet.has_flags(PacketFlag::TRUNCATION) {
@@ -49,10 +50,11 @@ fn targets(answer: &[u8]) -> anyhow::Result<Option<Vec<ServiceAddress>>> {
     Ok(Some(found.into_iter().map(|(_, target)| target).collect()))
 }
 
-/// The records of several names. Name servers may refuse those that are not there, so one that answers is enough.
+/// Looks up the SRV records of several names, and pairs each record with its name's tag. Name servers may
+/// refuse names that do not exist, so errors are ignored if any record is found.
 ///
 /// # Errors
-/// None of them can be looked up.
+/// Fails if no record was found and a lookup failed.
 pub(crate) async fn any_services<T: Copy>(names: &[(T, String)]) -> anyhow::Result<Vec<(T, ServiceAddress)>> {
     let variable = |name| env::var(name).ok();
     let file = fs::read(SETTINGS).unwrap_or_default();
@@ -70,7 +72,8 @@ pub(crate) async fn any_services<T: Copy>(names: &[(T, String)]) -> anyhow::Resu
     }
 }
 
-/// The settings in the file, overridden by the variables `LOCALDOMAIN` and `RES_OPTIONS`. Like the system, this skips what it cannot read.
+/// Parses `resolv.conf`, with overrides from `LOCALDOMAIN` and `RES_OPTIONS`. Like the system resolver, it
+/// skips invalid lines.
 fn settings(mut file: Vec<u8>, search: Option<&str>, options: Option<&str>) -> Config {
     for (keyword, value) in [("search", search), ("options", options)] {
         if let Some(value) = value {
@@ -80,7 +83,8 @@ fn settings(mut file: Vec<u8>, search: Option<&str>, options: Option<&str>) -> C
     Config::parse_with_errors(&file).0
 }
 
-/// The full names that `name` may stand for, in the order in which they are tried. `own_domain` is that of this host's name.
+/// Returns the fully qualified candidates for `name` in query order. `own_domain` is the domain part of the
+/// local host name.
 fn full_names(settings: &Config, own_domain: Option<String>, name: &str) -> Vec<String> {
     if let Some(full) = name.strip_suffix('.') {
         return vec![full.to_owned()];
@@ -96,7 +100,8 @@ fn full_names(settings: &Config, own_domain: Option<String>, name: &str) -> Vec<
     names
 }
 
-/// The records of a name such as `_etcd-server._tcp.example.com`, in the first domain that has any; none if there is no such name.
+/// Looks up the SRV records of a name such as `_etcd-server._tcp.example.com`, in the first search domain
+/// that has any. Returns an empty list if the name does not exist.
 ///
 /// # Errors
 /// No records were found, and a lookup has failed.
@@ -113,7 +118,7 @@ async fn services(settings: &Config, name: &str) -> anyhow::Result<Vec<ServiceAd
     failed.map_or(Ok(Vec::new()), Err)
 }
 
-/// Asks the name servers until one answers.
+/// Queries the name servers in turn until one responds.
 async fn ask_in_turn(settings: &Config, name: &str) -> anyhow::Result<Vec<ServiceAddress>> {
     let servers = settings.get_nameservers_or_local();
     // The bounds are those of resolv.conf(5).
@@ -130,8 +135,9 @@ async fn ask_in_turn(settings: &Config, name: &str) -> anyhow::Result<Vec<Servic
     Err(last.expect("there is a name server"))
 }
 
+/// Queries one name server over UDP, and retries over TCP if the response is truncated.
 async fn ask(server: &ScopedIp, name: &str) -> anyhow::Result<Vec<ServiceAddress>> {
-    // The system knows the number of the interface that leads to a link-local address.
+    // The system resolver translates the zone of a link-local address into an interface index.
     let server = lookup_host((server.to_string(), PORT)).await?.next().context("it has no address")?;
     let id = rand::random();
     let mut query = Packet::new_query(id);
@@ -160,7 +166,7 @@ async fn ask(server: &ScopedIp, name: &str) -> anyhow::Result<Vec<ServiceAddress
     stream.write_all(&[&length.to_be_bytes(), &query[..]].concat()).await?;
     let mut answer = vec![0; stream.read_u16().await?.into()];
     stream.read_exact(&mut answer).await?;
-    targets(&answer)?.context("the answer was cut short")
+    targets(&answer)?.context("the response was truncated")
 }
 
 #[cfg(test)]

@@ -1,12 +1,11 @@
-//! Groups client addresses by host, for limits that hold for each host.
+//! Groups client addresses by host, for the store's per-host limits.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-/// The bits of an IPv6 address that tell hosts apart: a host with one address can use all of its network (RFC 4291 section
-/// 2.5.4).
+/// The mask of an IPv6 /64 prefix. A single host can use any address in its /64 (RFC 4291 section 2.5.4).
 const V6_NETWORK: u128 = !(u64::MAX as u128);
 
-/// The value that all addresses of one host share: the /64 network for IPv6, the address itself for IPv4.
+/// Returns the key that all addresses of one host share: the /64 network for IPv6, the address itself for IPv4.
 pub(crate) fn host(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & V6_NETWORK).into(),
@@ -14,7 +13,7 @@ pub(crate) fn host(address: IpAddr) -> IpAddr {
     }
 }
 
-/// The address of a connection, with IPv4-mapped addresses, which a dual-stack socket reports, turned into IPv4.
+/// Converts an IPv4-mapped address, as a dual-stack socket reports it, to plain IPv4.
 pub(crate) fn canonical(from: SocketAddr) -> SocketAddr {
     match from.ip().to_canonical() {
         v4 @ IpAddr::V4(_) => SocketAddr::new(v4, from.port()),

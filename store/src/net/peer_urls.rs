@@ -13,7 +13,7 @@ use crate::config::{Config, Scheme, Url};
 use crate::logging::call_site::should_log;
 use crate::os::clock::now;
 
-/// How long a name may stay unknown, as in etcd. A pod's name often enters DNS after the pod has started.
+/// How long to wait for a name to resolve, as in etcd. A pod's name often enters DNS after the pod has started.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Time between two lookups.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -21,16 +21,17 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// The scheme and the resolved addresses of a URL.
 type Resolved = (Scheme, Vec<SocketAddr>);
 
-/// The addresses of a URL's host, with its port.
+/// Resolves a URL to socket addresses.
 ///
 /// # Errors
-/// The URL, and the resolver's error.
+/// Returns the resolver's error, together with the URL.
 pub(crate) async fn addresses(url: &Url) -> anyhow::Result<Vec<SocketAddr>> {
     let found = lookup_host((url.host(), url.port())).await;
     Ok(found.with_context(|| format!("cannot look up {url}"))?.map(canonical).collect())
 }
 
-/// Resolves the URLs that `others` lacks. Those that both have are equal even if their names are unknown.
+/// Resolves the URLs that are not in `others`. Identical URLs are skipped, so they match even if their names
+/// do not resolve.
 async fn resolve_different(urls: &[Url], others: &[Url]) -> anyhow::Result<Vec<Resolved>> {
     let mut resolved = Vec::new();
     for url in urls.iter().filter(|url| !others.contains(url)) {
@@ -46,10 +47,10 @@ fn are_among(urls: &[Resolved], others: &[Resolved]) -> bool {
     })
 }
 
-/// Whether two lists of URLs lead to the same places.
+/// Returns whether two lists of URLs resolve to the same endpoints.
 ///
 /// # Errors
-/// A name that decides it cannot be resolved.
+/// Fails if a name that the comparison needs cannot be resolved.
 pub(crate) async fn are_same(a: &[Url], b: &[Url]) -> anyhow::Result<bool> {
     let without_hosts = |urls: &[Url]| {
         let mut rest: Vec<_> = urls.iter().map(|url| (url.port(), url.scheme() == Scheme::Https)).collect();
@@ -68,12 +69,12 @@ pub(crate) async fn are_same(a: &[Url], b: &[Url]) -> anyhow::Result<bool> {
     Ok(are_among(&a, &b) && are_among(&b, &a))
 }
 
-/// Replaces this member's advertised peer URLs by those that `--initial-cluster` has for it, if both lead to the same places. All members
-/// compute the ids from `--initial-cluster`, so its spelling counts. URLs that really differ stay, and [`Config::check_bootstrap`] reports
-/// them.
+/// Replaces this member's advertised peer URLs with its entry in `--initial-cluster`, if both resolve to the
+/// same endpoints. All members derive the IDs from `--initial-cluster`, so its spelling must win. URLs that
+/// really differ are left for [`Config::check_bootstrap`] to report.
 ///
 /// # Errors
-/// A name stays unknown.
+/// Fails if a name does not resolve before the timeout.
 pub async fn match_own_urls(config: &mut Config) -> anyhow::Result<()> {
     let listed = config.own_peer_urls().to_vec();
     let deadline = now() + PATIENCE;

@@ -13,8 +13,8 @@ use nix::sys::socket::{MsgFlags, recv};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
-/// The address of every client of a Unix socket, in the log and for the limits of each host. They are on this host, so they share the
-/// limits of its other programs. No TCP client has port 0.
+/// The placeholder address of all Unix socket clients, for logs and per-host limits. They are local, so they
+/// share the limits of loopback clients. Port 0 distinguishes them from TCP clients.
 const UNIX_CLIENT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// A socket that accepts clients.
@@ -22,7 +22,8 @@ const UNIX_CLIENT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST),
 pub enum Listener {
     Tcp(TcpListener),
     Unix {
-        /// First, so that it is dropped first: while the socket is open, no other store replaces the file.
+        /// This field is declared first so that the file is removed while the socket is still open. Until
+        /// then, no other store replaces the file.
         _file: SocketFile,
         listener: UnixListener,
     },
@@ -51,10 +52,10 @@ impl Listener {
         Ok(Listener::Unix { _file: SocketFile { id: file_id(path)?, path: path.to_owned() }, listener })
     }
 
-    /// The next client, and its address.
+    /// Accepts a connection, and returns it with the client's address.
     ///
     /// # Errors
-    /// The system's, such as a lack of descriptors.
+    /// Returns the OS error, such as running out of file descriptors.
     pub async fn accept(&self) -> io::Result<(Socket, SocketAddr)> {
         match self {
             Listener::Tcp(listener) => listener.accept().await.map(|(tcp, from)| (Socket::Tcp(tcp), from)),
@@ -62,10 +63,10 @@ impl Listener {
         }
     }
 
-    /// The address by which the log names it.
+    /// Returns the listener's address for logging. A Unix socket gets a placeholder.
     ///
     /// # Errors
-    /// The system's.
+    /// Returns the OS error.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Listener::Tcp(listener) => listener.local_addr(),
@@ -84,7 +85,7 @@ pub struct SocketFile {
 impl Drop for SocketFile {
     fn drop(&mut self) {
         if file_id(&self.path).is_ok_and(|id| id == self.id) {
-            // If it stays, the next start replaces it.
+            // If removal fails, the next start replaces the stale socket.
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -103,7 +104,7 @@ pub enum Socket {
 }
 
 impl Socket {
-    /// Waits for bytes and copies them. They stay to be read.
+    /// Waits for data, and copies it into `bytes` without consuming it.
     ///
     /// # Errors
     /// The connection is broken.

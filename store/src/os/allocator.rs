@@ -1,12 +1,13 @@
 //! Makes the C library's allocator return freed memory to the system.
 //!
-//! glibc returns only what is free at the end of a heap, and after one large allocation not even that. A member would keep the most
-//! memory that it has ever needed. Other C libraries need no help.
+//! glibc releases only free memory at the top of a heap, and after one large allocation not even that.
+//! Without tuning, a member would stay at its peak memory use. Other C libraries need no tuning.
 
 use std::io;
 
-/// Until [`set_for_serving`], all large allocations get fresh pages, which take no memory before they are written to. At its first use
-/// sled allocates 20 MiB of zeros for histograms that stay empty.
+/// Makes large allocations use `mmap` until [`set_for_serving`] is called, so that they take no memory before
+/// they are written. This matters because sled allocates 20 MiB of zeros at its first use, for histograms
+/// that stay empty.
 pub(crate) fn set_for_start() {
     #[cfg(target_env = "gnu")]
     glibc::set(nix::libc::M_MMAP_THRESHOLD, 128 << 10);
@@ -30,17 +31,18 @@ mod glibc {
     use nix::libc::{self, c_int};
     use nix::time::ClockId;
 
-    /// Allocations of this size get a mapping of their own. It is above a page of a list, so that those do not fault their memory in
-    /// each time.
+    /// The `mmap` threshold. It exceeds the size of one page of a paginated list response, so that those
+    /// responses do not cause page faults every time.
     const MAPPED_BYTES: c_int = 4 << 20;
-    /// So much may stay free at the end of each heap.
+    /// The amount of free memory that may remain at the top of each heap.
     const KEPT_BYTES: c_int = 2 << 20;
     const PERIOD: Duration = Duration::from_secs(2);
-    /// Allocating threads wait while their heap is trimmed. The pause after a trim is at least this many times its processor time.
+    /// Allocating threads wait while their heap is trimmed. The pause after a trim is at least this many times its CPU time.
     const PAUSE_FACTOR: u32 = 200;
 
     pub(crate) fn set(parameter: c_int, bytes: c_int) {
-        // SAFETY: it takes two numbers, and the allocator's lock. It fails only for values that are out of range.
+        // SAFETY: `mallopt` has only integer arguments and takes the allocator's lock. It fails only for
+        // values that are out of range.
         unsafe { libc::mallopt(parameter, bytes) };
     }
 
@@ -51,13 +53,14 @@ mod glibc {
     }
 
     fn trim() {
-        // By the clock, a stall of the host during a trim would put off the next one for hours.
+        // Measure CPU time. With elapsed time, a host stall during a trim would postpone the next trim for
+        // hours.
         let used = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default();
         let mut pause = PERIOD;
         loop {
             thread::sleep(pause);
             let before = used();
-            // SAFETY: it touches only free memory, under the allocator's locks.
+            // SAFETY: `malloc_trim` touches only free memory, under the allocator's locks.
             unsafe { libc::malloc_trim(0) };
             pause = PERIOD.max(used().saturating_sub(before) * PAUSE_FACTOR);
         }
@@ -74,7 +77,7 @@ mod tests {
 
     /// Whether the page with this address is in memory (`proc_pid_pagemap(5)`).
     fn is_resident(pages: &File, address: usize) -> bool {
-        // SAFETY: it takes a number and returns one.
+        // SAFETY: `sysconf` takes and returns only an integer.
         let page = unsafe { nix::libc::sysconf(nix::libc::_SC_PAGESIZE) }.unsigned_abs();
         let mut entry = [0; 8];
         pages.read_exact_at(&mut entry, address as u64 / page * 8).unwrap();

@@ -1,5 +1,5 @@
-//! How much memory this process may use: that of the host, or less where a control group says so, as for a service with
-//! `MemoryMax=` or a container.
+//! Determines how much memory this process may use: the host's RAM, or a lower cgroup limit such as that of a
+//! container or of a service with `MemoryMax=`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,17 +14,18 @@ static BYTES: LazyLock<u64> = LazyLock::new(|| {
     least(&groups, read).map_or(host, |limit| limit.min(host))
 });
 
-/// The memory that this process may use; 0 if it cannot be read.
+/// Returns the memory that this process may use, or 0 if that is unknown.
 pub(crate) fn bytes() -> u64 {
     *BYTES
 }
 
-/// A limit on what clients may make this member hold, as it is on this host: an eighth of the memory at most.
+/// Caps a memory budget for clients at an eighth of the usable memory.
 pub(crate) fn within(limit: usize) -> usize {
     if bytes() == 0 { limit } else { limit.min(usize::try_from(bytes() / 8).unwrap_or(usize::MAX)) }
 }
 
-/// The least limit on memory of the groups that a process is in, and of those around them. `groups` is its `/proc/PID/cgroup`.
+/// Returns the lowest memory limit of a process's cgroups and their ancestors. `groups` is the content of
+/// `/proc/PID/cgroup`.
 fn least(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let files = groups.lines().filter_map(|line| {
         let (_, group) = line.split_once(':')?;
@@ -37,7 +38,7 @@ fn least(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let limits = files.flat_map(|(mount, path, file)| {
         let group = PathBuf::from(format!("{mount}{path}"));
         let around = group.ancestors().take_while(|dir| dir.starts_with(mount));
-        // "max" stands for none.
+        // "max" means no limit, and is skipped because it does not parse.
         around.filter_map(|dir| read(&dir.join(file))?.trim().parse().ok()).collect::<Vec<u64>>()
     });
     limits.min()

@@ -1,4 +1,5 @@
-//! Keeps what the store writes from the machine's other users: keys, hashes of passwords, private keys.
+//! Restricts the permissions of the store's files, so that other local users cannot read its data, password
+//! hashes or private keys.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -7,16 +8,17 @@ use std::path::Path;
 
 use nix::sys::stat::{Mode, umask};
 
-/// From now on only this process's user can open what the process makes, and what libraries make for it: files have the mode 0600 and
-/// directories 0700, whatever umask it was started with.
+/// Sets the umask to 077, regardless of the inherited one. New files then have mode 0600 and new directories
+/// 0700, including those that libraries create.
 pub fn make_new_files_private() {
     umask(Mode::S_IRWXG | Mode::S_IRWXO);
 }
 
-/// Shuts a directory that every user can enter or list. One that was opened to a group alone stays as it is.
+/// Changes a world-accessible directory to mode 0700. A directory that only grants group access is left
+/// unchanged.
 ///
 /// # Errors
-/// Its mode cannot be read or changed.
+/// Fails if the directory's mode cannot be read or changed.
 pub fn shut(dir: &Path) -> io::Result<()> {
     let mode = Mode::from_bits_truncate(fs::metadata(dir)?.permissions().mode());
     if !mode.intersects(Mode::S_IRWXO) {

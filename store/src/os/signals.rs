@@ -1,10 +1,10 @@
-//! The signals that end this program.
+//! Waits for the signals that shut the store down: SIGTERM and SIGINT.
 
 use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Heard from its creation on.
+/// The handlers of the shutdown signals. Signals are caught from the moment this value is created.
 pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -16,7 +16,7 @@ impl Signals {
         Ok(Signals { terminate: signal(terminate)?, interrupt: signal(interrupt)? })
     }
 
-    /// Waits for one, and returns its number.
+    /// Waits for a shutdown signal, and returns its number.
     pub(crate) async fn next(&mut self) -> i32 {
         let kind = tokio::select! {
             _ = self.terminate.recv() => SignalKind::terminate(),

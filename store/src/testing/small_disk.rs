@@ -1,4 +1,4 @@
-//! A small file system of its own for a test.
+//! Mounts a small temporary tmpfs, so that a test can fill a disk.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 

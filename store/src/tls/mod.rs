@@ -1,5 +1,6 @@
-//! TLS between members and towards clients: configurations whose certificates are read again when their files change,
-//! connections that end when their certificate no longer counts, and handshake errors as sentences that name the cause and the cure.
+//! The store's TLS for peer and client connections. This module builds rustls configurations that reload
+//! changed certificate files, closes connections whose certificate is no longer trusted, and turns handshake
+//! errors into messages that name the cause and the fix.
 
 mod open;
 mod own;
@@ -40,36 +41,37 @@ use crate::client::{AnyCertificate, FromFiles, ServerVerifier};
 use crate::config::{Tls, Url};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// The protocols of clients, as TLS names them.
+/// The ALPN protocol IDs of clients.
 pub(crate) const HTTP1: &[u8] = b"http/1.1";
 pub(crate) const HTTP2: &[u8] = b"h2";
-/// The same on a connection from `--proxy`. The proxy forwards other clients' requests, so the name in its certificate is not their
-/// user.
+/// The ALPN protocol IDs that a store in `--proxy` mode uses. A proxy forwards other clients' requests, so
+/// the name in its certificate must not be used as their user name.
 pub(crate) const PROXIED_HTTP1: &[u8] = b"proxied-http/1.1";
 pub(crate) const PROXIED_HTTP2: &[u8] = b"proxied-h2";
 /// The protocols of the client port, in order of preference.
 pub(crate) const CLIENT_PROTOCOLS: &[&[u8]] = &[PROXIED_HTTP2, PROXIED_HTTP1, HTTP2, HTTP1];
 
-/// Whether a connection is one of `--proxy`.
+/// Returns whether the negotiated protocol marks a connection from a store in `--proxy` mode.
 pub(crate) fn is_proxied(protocol: &[u8]) -> bool {
     [PROXIED_HTTP1, PROXIED_HTTP2].contains(&protocol)
 }
 
-/// The TLS of one side of connections: rustls's configuration, and the certificates that it has accepted.
+/// The TLS state of a listener or a dialer: the rustls configuration, and the remote certificates of its open
+/// connections.
 #[derive(Debug)]
 pub struct TlsSide<C> {
     pub(crate) config: Arc<C>,
     /// `None` if the other side is not verified.
     open: Option<Arc<OpenCertificates>>,
-    /// `None` if this side shows no certificate.
+    /// `None` if this side presents no certificate.
     own: Option<Arc<OwnCertificate>>,
-    /// As [`Tls::takes_any_host`].
+    /// A copy of [`Tls::skip_san_verification`].
     pub(crate) takes_any_host: bool,
 }
 
-/// The TLS of a listener.
+/// The TLS state of a listener.
 pub type ServerTls = TlsSide<ServerConfig>;
-/// The TLS for dialling members.
+/// The TLS state for outgoing connections to members.
 pub type ClientTls = TlsSide<ClientConfig>;
 
 impl<C> Clone for TlsSide<C> {
@@ -84,13 +86,13 @@ impl<C> TlsSide<C> {
         TlsSide { config: Arc::new(config), open, own, takes_any_host: false }
     }
 
-    /// A number that changes when this side's own certificate is replaced. Reads no files: where the other side is verified, a task
-    /// checks them every second.
+    /// Returns a number that changes when the local certificate is replaced. It reads no files. If the remote
+    /// side is verified, a background task checks them every second.
     pub(crate) fn certificate_version(&self) -> usize {
         self.own.as_ref().map_or(0, |own| own.version.load(Ordering::Relaxed))
     }
 
-    /// Whether the other side has to show a certificate that a CA has signed.
+    /// Returns whether the remote side must present a certificate signed by a trusted CA.
     pub(crate) fn verifies(&self) -> bool {
         self.open.is_some()
     }
@@ -110,10 +112,10 @@ impl<C> TlsSide<C> {
 }
 
 impl ClientTls {
-    /// Shakes hands with the server of this name.
+    /// Performs the TLS handshake with the server `name`.
     ///
     /// # Errors
-    /// Those of the connection and of TLS.
+    /// Returns I/O and TLS errors.
     pub(crate) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         name: ServerName<'static>,
@@ -176,7 +178,7 @@ fn load(cert: &Path, key: &Path) -> Result<Arc<CertifiedKey>, FileError> {
     Ok(Arc::new(certified))
 }
 
-/// An error text if the certificate in this file has expired or is not valid yet.
+/// Returns an error message if the certificate in this file has expired or is not valid yet.
 pub fn not_valid_now(cert: &Path) -> Option<String> {
     let chain = pem::certificates(cert).ok()?;
     let (_, certificate) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;
@@ -189,14 +191,15 @@ pub fn not_valid_now(cert: &Path) -> Option<String> {
     })
 }
 
-/// The common name in a certificate, which is the name of a user where users are required.
+/// Returns a certificate's common name, which is the user name when authentication is enabled.
 pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let name = certificate.subject().iter_common_name().next()?.as_str().ok()?;
     Some(name.to_owned()).filter(|name| !name.is_empty())
 }
 
-/// The cryptography that may be used. Suites of TLS 1.3 always may, as in etcd.
+/// Returns a crypto provider that is limited to the allowed cipher suites. As in etcd, TLS 1.3 suites are
+/// always allowed.
 fn provider(tls: &Tls) -> Arc<CryptoProvider> {
     let all = pem::provider();
     if tls.suites.is_empty() {
@@ -219,7 +222,8 @@ fn versions(tls: &Tls) -> Vec<&'static SupportedProtocolVersion> {
     rustls::ALL_VERSIONS.iter().filter(is_allowed).copied().collect()
 }
 
-/// The TLS of a listener. It requires clients' certificates if the settings say so or `mutual` is set.
+/// Builds a listener's TLS state, or returns `None` without a certificate. With a CA file, it requires client
+/// certificates if `tls.cert_auth` or `mutual` is set. The peer listener sets `mutual`.
 ///
 /// # Errors
 /// [`FileError`] with the file at fault.
@@ -239,7 +243,8 @@ pub fn server_config(
             let owner = match (mutual, tls.cert_auth) {
                 (false, _) => CertificateOwner::Clients,
                 (true, true) => CertificateOwner::Members,
-                // etcd does not look at members' certificates at all without the flag.
+                // Without `--peer-client-cert-auth`, etcd does not check these certificates at all, so be
+                // lenient.
                 (true, false) => CertificateOwner::LaxMembers,
             };
             Some(Arc::new(Trust::open(ca, tls, owner, revoked)?))
@@ -258,15 +263,16 @@ pub fn server_config(
     let mut config = builder.with_cert_resolver(Arc::<OwnCertificate>::clone(&own));
     config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
     if demands {
-        // A resumed session is not verified again: a certificate that has expired since would go on being good.
+        // Disable resumption. A resumed session is not verified again, so it would accept a certificate that
+        // has since expired.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
     }
     Ok(Some(TlsSide { takes_any_host: tls.takes_any_host, ..TlsSide::new(config, trust, Some(own)) }))
 }
 
-/// The TLS for dialling members: their CA, and our own certificate if there is one. Members with self-signed certificates do not verify
-/// each other.
+/// Builds the TLS state for outgoing connections to members, from the peer CA and this member's certificate,
+/// if any. With `--peer-auto-tls`, members do not verify each other.
 ///
 /// # Errors
 /// [`FileError`] with the file at fault.
@@ -293,7 +299,7 @@ pub fn client_config(tls: &Tls, revoked: &Arc<RevocationList>) -> Result<Option<
         Some(own) => builder.with_client_cert_resolver(own),
         None => builder.with_no_client_auth(),
     };
-    // As on the other side: every link verifies anew.
+    // As in the listener, disable resumption so that every connection is verified.
     config.resumption = Resumption::disabled();
     Ok(Some(TlsSide::new(config, trust, own)))
 }
@@ -312,15 +318,16 @@ fn by_the_system(cert: &Path) -> Result<Arc<dyn ServerCertVerifier>, FileError> 
     Ok(verifier.map_err(|error| wrong(error.to_string()))?)
 }
 
-/// The name to verify for a host of a URL.
+/// Converts a URL's host into the name to verify.
 pub fn server_name(host: &str) -> Option<ServerName<'static>> {
     url::ip(host).map(ServerName::from).or_else(|| ServerName::try_from(host.to_owned()).ok())
 }
 
-/// Whether a certificate is that of a member with these peer URLs: any other of the same CA could speak for it otherwise.
+/// Checks that a certificate is valid for one of a member's peer URLs. Otherwise any certificate from the
+/// same CA could impersonate that member.
 ///
 /// # Errors
-/// What is wrong with it, for the log.
+/// Returns a description of the mismatch, for the log.
 pub fn belongs_to(certificate: &CertificateDer<'_>, peer_urls: &[Url]) -> anyhow::Result<()> {
     let parsed = webpki::EndEntityCert::try_from(certificate)?;
     let names = peer_urls.iter().filter_map(|url| server_name(url.host()));
@@ -329,24 +336,23 @@ pub fn belongs_to(certificate: &CertificateDer<'_>, peer_urls: &[Url]) -> anyhow
     }
     let urls: Vec<&str> = peer_urls.iter().map(Url::text).collect();
     Err(anyhow::anyhow!(
-        "its certificate is not that of this member: it is valid for none of its peer URLs ({}); reissue it with the host \
-         of one among its hosts",
+        "its certificate is not that of this member: it is valid for none of its peer URLs ({}); reissue it with the host of one of these URLs as a SAN",
         urls.join(", ")
     ))
 }
 
-/// Whether a certificate that a member showed is valid for the address it came from. One with DNS names cannot be checked
-/// against an address and passes: [`belongs_to`] says more.
+/// Checks that a connecting member's certificate is valid for its source address. A certificate with DNS
+/// names cannot be checked against an address, so it passes here and is left to [`belongs_to`].
 ///
 /// # Errors
-/// What is wrong with it, for the log.
+/// Returns a description of the mismatch, for the log.
 pub fn is_valid_for(certificate: &CertificateDer<'_>, from: IpAddr) -> anyhow::Result<()> {
     let parsed = webpki::EndEntityCert::try_from(certificate)?;
     let name = ServerName::from(from);
     match parsed.verify_is_valid_for_subject_name(&name) {
         Ok(()) => Ok(()),
         Err(webpki::Error::CertNotValidForName(context)) => {
-            // A host's identity is no name by which it is reached.
+            // A `weft://` SAN is a host identity, not a DNS name.
             if context.presented.iter().any(|name| !name.contains("IpAddress") && !name.contains("weft://")) {
                 return Ok(());
             }
@@ -365,7 +371,7 @@ pub fn is_tls_error(error: &io::Error) -> bool {
     error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()).is_some()
 }
 
-/// Describes a failed TLS handshake, with its cause and cure. The other side's alerts are translated too.
+/// Describes a failed TLS handshake, with its cause and fix. The other side's alerts are translated too.
 pub fn describe(error: &io::Error) -> String {
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
         return error.to_string();
@@ -373,13 +379,13 @@ pub fn describe(error: &io::Error) -> String {
     describe_tls(tls)
 }
 
-/// The same for a client's handshake, whose faults are mostly the client's.
+/// Works like [`describe`] for the client port, where the client is usually at fault.
 pub fn describe_client(error: &io::Error) -> String {
     use rustls::Error as E;
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match tls {
         Some(E::NoCertificatesPresented) => {
-            "it shows no certificate, which --client-cert-auth demands; give it one of --trusted-ca-file"
+            "it shows no certificate, which --client-cert-auth requires; give it one signed by the CA in --trusted-ca-file"
                 .to_owned()
         }
         Some(E::AlertReceived(rustls::AlertDescription::CertificateExpired)) => {
@@ -387,14 +393,15 @@ pub fn describe_client(error: &io::Error) -> String {
                 .to_owned()
         }
         Some(E::AlertReceived(alert)) => format!(
-            "it refuses this member's certificate ({alert:?}): it needs the file of the CA that has signed that (etcdctl: \
+            "it refuses this member's certificate ({alert:?}): it needs the certificate of the issuing CA (etcdctl: \
              --cacert or --ca-file), and a name or address for which the certificate is valid"
         ),
         _ => describe(error),
     }
 }
 
-/// The kind of an error, as the key for throttling the log. The full text will not do, because a client can vary it.
+/// Returns an error's category as a key for log throttling. The full text is unsuitable, because a client can
+/// vary it.
 pub fn kind_of(error: &io::Error) -> &'static str {
     use rustls::AlertDescription as A;
     use rustls::Error as E;
@@ -421,8 +428,9 @@ fn describe_tls(error: &rustls::Error) -> String {
                 A::CertificateExpired => "expired or not valid yet; compare the clocks, or reissue it",
                 A::UnknownCA => "signed by a CA it does not trust (wrong CA)",
                 A::CertificateRequired => "missing",
-                A::DecryptError => "signed by another key of the CA's name (wrong CA)",
-                // What rustls sends for a wrong purpose, and what it sends for a wrong name (or bad encoding).
+                A::DecryptError => "signed by a different CA with the same name (wrong CA)",
+                // rustls sends `UnsupportedCertificate` for a wrong usage, and `BadCertificate` for a wrong
+                // name or a bad encoding.
                 A::UnsupportedCertificate => {
                     "lacks the usage that is needed there (extended key usage: a member needs both server auth and \
                      client auth); reissue it"

@@ -35,12 +35,12 @@ pub(super) struct OpenCertificates {
     trust: Arc<Trust>,
     /// Reloaded with the other files, so that peer links learn of a new certificate without a handshake.
     own: Option<Arc<OwnCertificate>>,
-    /// By the hash of their chains.
+    /// The certificates, keyed by the SHA-256 hash of their chain.
     open: Mutex<HashMap<Vec<u8>, Weak<OpenCertificate>>>,
     task: Once,
 }
 
-/// The certificate that the other side of one or more connections has shown.
+/// The certificate that the other side of one or more connections has presented.
 #[derive(Debug)]
 struct OpenCertificate {
     chain: Vec<CertificateDer<'static>>,
@@ -49,9 +49,9 @@ struct OpenCertificate {
     dialled: Option<ServerName<'static>>,
     accepted_at: UnixTime,
     revoked: Arc<RevocationList>,
-    /// The number of revocations at the last check that found none applying.
+    /// The size of the revocation list when this certificate last passed the check against it.
     checked_revocations: AtomicUsize,
-    /// The version of the files against which it was last verified; 0 before the first check.
+    /// The version of the files against which the certificate was last verified; 0 before the first check.
     checked_files: AtomicUsize,
     refusal: OnceLock<rustls::Error>,
     /// Wakes the connections once there is a refusal.
@@ -59,7 +59,8 @@ struct OpenCertificate {
 }
 
 impl OpenCertificate {
-    /// Why it is no longer trusted, as far as that is known without reading files.
+    /// Returns the reason why the certificate is no longer trusted, if any. It checks new revocations, but
+    /// reads no files.
     fn refusal(&self) -> Option<&rustls::Error> {
         let count = self.revoked.count();
         if count != self.checked_revocations.load(Ordering::Acquire) {
@@ -76,7 +77,7 @@ impl OpenCertificate {
         if self.refusal.set(why.clone()).is_ok() {
             let host = self.identity.host.as_ref().map(|host| tracing::field::display(host.id));
             let key = self.identity.key;
-            tracing::warn!(%key, host, %why, "closing the connections of a certificate that no longer counts");
+            tracing::warn!(%key, host, %why, "closing the connections of a certificate that is no longer trusted");
             self.is_refused.send_replace(true);
         }
     }
@@ -95,7 +96,7 @@ impl OpenCertificates {
         Arc::new(OpenCertificates { trust, own, open: Mutex::default(), task: Once::new() })
     }
 
-    /// The guard for a connection whose handshake is done. Must be called on a runtime.
+    /// Creates the guard for a connection after its handshake. It must be called within a tokio runtime.
     pub(super) fn guard(
         self: &Arc<Self>,
         session: &CommonState,
@@ -131,12 +132,13 @@ impl OpenCertificates {
         self.task.call_once(|| drop(tokio::spawn(Arc::clone(self).keep_checking())));
         let mut is_refused = certificate.is_refused.subscribe();
         let refused = Box::pin(async move {
-            // The guard keeps the sender.
+            // This cannot fail, because the guard keeps the sender alive.
             let _ = is_refused.wait_for(|is_refused| *is_refused).await;
         });
         Ok(Guard { certificate, refused })
     }
 
+    /// Rechecks the certificates of all open connections periodically, and after each new revocation.
     async fn keep_checking(self: Arc<Self>) {
         let mut revocations = self.trust.revoked().subscribe();
         loop {
@@ -171,7 +173,7 @@ fn check_by_files(trust: &Trust, open: &[Arc<OpenCertificate>]) {
     }
 }
 
-/// Tells one connection when the other side's certificate is no longer trusted.
+/// Notifies one connection when the other side's certificate is no longer trusted.
 pub(crate) struct Guard {
     certificate: Arc<OpenCertificate>,
     refused: Pin<Box<dyn Future<Output = ()> + Send + Sync>>,

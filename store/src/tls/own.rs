@@ -1,4 +1,4 @@
-//! `--auto-tls` and `--peer-auto-tls`: a self-signed certificate that this member makes for itself.
+//! Generates the self-signed certificates for `--auto-tls` and `--peer-auto-tls`.
 
 use std::fs;
 use std::io::Write as _;
@@ -17,16 +17,17 @@ use super::{load, server_name};
 use crate::config::{Tls, Url};
 use crate::os::dirs;
 
-/// Clocks of others may be behind by this much.
+/// How far the certificate is backdated, to tolerate clock skew.
 const SKEW: Duration = Duration::hours(1);
 /// The names by which local clients reach this host.
 const LOCAL: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// Makes the files that `tls` names, if this member is to do so. Those of an earlier start are kept for as long as they are good
-/// for these URLs: clients may know the certificate. They are this process's until the answer is dropped.
+/// Generates the certificate and key files of `tls` if it uses a self-signed certificate. Existing files are
+/// reused while they are valid for `urls`, because clients may already trust the certificate. The returned
+/// lock reserves the files for this process.
 ///
 /// # Errors
-/// The file at fault; another process uses them.
+/// Fails if a file cannot be written, or another process holds the lock.
 pub fn make_own(tls: &Tls, urls: &[Url]) -> anyhow::Result<Option<Flock<fs::File>>> {
     let (Some(cert), Some(key), Some(made_for)) = (&tls.cert, &tls.key, tls.made_for) else {
         return Ok(None);
@@ -39,7 +40,8 @@ pub fn make_own(tls: &Tls, urls: &[Url]) -> anyhow::Result<Option<Flock<fs::File
     hosts.sort_unstable();
     hosts.dedup();
     let (now, made_for) = (OffsetDateTime::now_utc(), Duration::try_from(made_for)?);
-    // The last tenth of its time begins a new one, so that it does not end while this member runs on for weeks.
+    // Renew in the last tenth of the validity period, because the member may now run for weeks without a
+    // restart.
     if is_good(cert, key, &hosts, now + made_for / 10) {
         return Ok(Some(lock));
     }
@@ -54,11 +56,12 @@ pub fn make_own(tls: &Tls, urls: &[Url]) -> anyhow::Result<Option<Flock<fs::File
     let certificate = params.self_signed(&pair)?;
     write(key, &pair.serialize_pem())?;
     write(cert, &certificate.pem())?;
-    tracing::info!(file = %cert.display(), "made a self-signed certificate");
+    tracing::info!(file = %cert.display(), "generated a self-signed certificate");
     Ok(Some(lock))
 }
 
-/// Whether the files belong together, and the certificate is good at a time and for all of these hosts.
+/// Returns whether the key matches the certificate, and the certificate covers all `hosts` and expires after
+/// `until`.
 fn is_good(cert: &Path, key: &Path, hosts: &[&str], until: OffsetDateTime) -> bool {
     let Ok(certified) = load(cert, key) else { return false };
     let Some(certificate) = certified.cert.first() else { return false };
@@ -100,7 +103,7 @@ mod tests {
         let made = |days, urls: &[&str]| {
             let urls: Vec<Url> = urls.iter().map(|url| Url::parse(url).unwrap()).collect();
             let _lock = make_own(&tls(days), &urls).unwrap();
-            assert!(make_own(&tls(days), &urls).is_err(), "somebody uses them");
+            assert!(make_own(&tls(days), &urls).is_err(), "the files must be locked");
             fs::read(&cert).unwrap()
         };
         let first = made(100, &["https://192.0.2.1:2379", "https://h.example:2379"]);

@@ -1,4 +1,5 @@
-//! The revocations that this process enforces, at all its ports and towards those that it dials.
+//! The in-memory set of revoked hosts and keys, which this process enforces on incoming and outgoing TLS
+//! connections.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,7 +15,7 @@ pub struct RevocationList {
 }
 
 impl RevocationList {
-    /// Adds these. When it returns, no connection with a certificate of theirs carries another byte.
+    /// Adds revocations. Once this returns, connections with a matching certificate carry no more data.
     pub fn extend(&self, revocations: impl IntoIterator<Item = Revocation>) {
         self.all.send_if_modified(|all| {
             let before = all.len();
@@ -24,18 +25,19 @@ impl RevocationList {
         });
     }
 
-    /// All of them, in order.
+    /// Returns all revocations, sorted.
     pub fn to_vec(&self) -> Vec<Revocation> {
         self.all.borrow().iter().copied().collect()
     }
 
-    /// Whether one of them applies to a certificate.
+    /// Returns whether a certificate is revoked.
     pub(super) fn applies_to(&self, certificate: &CertificateIdentity) -> bool {
         let all = self.all.borrow();
         certificate.revocations().any(|revocation| all.contains(&revocation))
     }
 
-    /// How many there are. It takes no lock, and tells whether there are new ones.
+    /// Returns the number of revocations without locking. The set only grows, so a changed count means new
+    /// entries.
     pub(super) fn count(&self) -> usize {
         self.count.load(Ordering::Acquire)
     }

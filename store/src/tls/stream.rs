@@ -1,5 +1,6 @@
-//! TLS below HTTP, for the connections of clients. `tokio-rustls` keeps 4 KiB for each, for what may come next. Here a connection has no
-//! buffers while nothing is under way, because there may be thousands of watches that wait.
+//! A server-side TLS stream for client connections, built on rustls's unbuffered API. `tokio-rustls` keeps a
+//! 4 KiB read buffer for each connection. This stream frees its buffers while it is idle, because there may
+//! be thousands of idle watches.
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind, IoSlice};
@@ -14,31 +15,31 @@ use rustls::unbuffered::{ConnectionState, EncodeError, EncodeTlsData, EncryptErr
 use rustls::{CommonState, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 
-/// Bytes that are read at once, about as many as a record can have.
+/// The size of one socket read, which is about the maximum size of a TLS record.
 const READ: usize = 16 << 10;
-/// Bytes that are encrypted at once.
+/// The maximum plaintext size that one write encrypts.
 const ENCRYPTED: usize = 64 << 10;
-/// Most bytes of a message of the handshake, of which nothing is known before it is complete.
+/// The limit on buffered input. A handshake message cannot be processed until it is complete.
 const INCOMPLETE: usize = 64 << 10;
 
 /// The server's end of a connection. One task reads and writes it.
 pub(crate) struct TlsStream<S> {
     io: S,
     session: UnbufferedServerConnection,
-    /// The beginning of a record whose rest is still to come.
+    /// Received bytes that do not yet form a complete record.
     incoming: BytesMut,
     /// Decrypted data from the client, until it is read.
     plain: BytesMut,
     /// Records that are to be sent.
     outgoing: BytesMut,
-    /// Whether the client has said that it sends no more.
+    /// Whether input has ended, because the client sent `close_notify` or an error occurred.
     has_ended: bool,
-    /// Whether only the end of the connection is still to be sent, or the reason for it.
+    /// Whether only `close_notify` or a fatal alert remains to be sent.
     is_closing: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
-    /// Shakes hands with a client.
+    /// Performs the TLS handshake with a client.
     ///
     /// # Errors
     /// When the connection breaks, or with the [`rustls::Error`] for which the client was refused.
@@ -48,7 +49,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         let mut stream = Self { io, session, incoming, plain, outgoing, has_ended: false, is_closing: false };
         let shaken = poll_fn(|cx| stream.poll_handshake(cx)).await;
         if shaken.is_err() {
-            // The client may be sending its request already. If that stays unread, the reason is lost on its way.
+            // Flush the alert and shut down cleanly. The client may already be sending its request, and
+            // closing with unread data causes a reset that can discard the alert.
             let _ = poll_fn(|cx| stream.poll_send(cx)).await;
             let _ = stream.io.shutdown().await;
         }
@@ -69,8 +71,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Waits for bytes of the client, and takes them in. Returns how many there were. The client may wait for an answer of TLS itself
-    /// before it sends them.
+    /// Reads from the socket, processes the records, and returns the number of bytes read. It sends pending
+    /// records first, because the client may be waiting for them.
     fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         if let Poll::Ready(Err(error)) = self.poll_send(cx) {
             return Poll::Ready(Err(error));
@@ -80,7 +82,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         ready!(Pin::new(&mut self.io).poll_read(cx, &mut come))?;
         self.incoming.extend_from_slice(come.filled());
         let processed = self.process(&[]);
-        // At once: also the last answer of the handshake, and why the client is refused. What does not go goes later.
+        // Send before checking for errors, so that the last handshake message or an alert goes out at once. A
+        // later call sends any remainder.
         let sent = self.poll_send(cx);
         processed?;
         if let Poll::Ready(Err(error)) = sent {
@@ -89,7 +92,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         Poll::Ready(Ok(come.filled().len()))
     }
 
-    /// Sends all records. What does not go at once is sent by the next call.
+    /// Sends the pending records. If the socket blocks, the next call continues.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.outgoing.is_empty() {
             match ready!(Pin::new(&mut self.io).poll_write(cx, &self.outgoing))? {
@@ -101,8 +104,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Decrypts the records that are complete, and encrypts `message` behind what TLS itself has to say. After an error only the reason is
-    /// left to send.
+    /// Decrypts all complete records, and queues the encrypted `message` after any TLS protocol messages.
+    /// After an error, only the alert remains to be sent.
     fn process(&mut self, message: &[u8]) -> io::Result<()> {
         if self.is_closing && !message.is_empty() {
             return Err(ErrorKind::BrokenPipe.into());
@@ -110,7 +113,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         let processed = self.process_records(message);
         if processed.is_err() {
             (self.has_ended, self.is_closing) = (true, true);
-            // Without records, of which the session may remember some that it has not taken.
+            // Encode the alert. Pass no input, because the session may still refer to records that it has not
+            // consumed.
             while self.session.wants_write() {
                 let UnbufferedStatus { state, .. } = self.session.process_tls_records(&mut []);
                 let Ok(ConnectionState::EncodeTlsData(data)) = state else { break };
@@ -142,7 +146,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
                     false
                 }
                 Ok(ConnectionState::TransmitTlsData(data)) => {
-                    // It is sent before all that comes later.
+                    // The data is already queued in `outgoing`, ahead of anything written later.
                     data.done();
                     false
                 }
@@ -164,7 +168,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
                     })?;
                     true
                 }
-                // It waits for the client, or has ended.
+                // The session is waiting for the client, or is closed.
                 Ok(_) if message.is_empty() => true,
                 Ok(_) => return Err(ErrorKind::BrokenPipe.into()),
                 Err(error) => return Err(broken(error)),
@@ -180,7 +184,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
     }
 }
 
-/// Adds what TLS itself has to say.
+/// Appends a TLS protocol message, such as a handshake message or an alert, to `records`.
 fn encode<D>(records: &mut BytesMut, mut data: EncodeTlsData<'_, D>) -> io::Result<()> {
     add(records, |room| {
         data.encode(room).map_err(|error| match error {
@@ -217,7 +221,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for TlsStream<S> {
                 return Poll::Ready(Ok(()));
             }
             if ready!(this.poll_receive(cx))? == 0 {
-                // The end may have been cut off.
+                // EOF without `close_notify` means that the data may be truncated.
                 return Poll::Ready(Err(ErrorKind::UnexpectedEof.into()));
             }
         }
@@ -252,7 +256,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
         match (filled.next(), filled.next()) {
             (None, _) => Poll::Ready(Ok(0)),
             (Some(piece), None) => self.poll_write(cx, piece),
-            // In one record, where they fit.
+            // Coalesce the slices, so that they share a record if they fit.
             _ => {
                 let mut message = Vec::new();
                 for piece in pieces {
@@ -282,7 +286,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
         }
         ready!(this.poll_send(cx))?;
         match ready!(Pin::new(&mut this.io).poll_shutdown(cx)) {
-            // The client was faster.
+            // The client has already closed the connection.
             Err(error) if error.kind() == ErrorKind::NotConnected => Poll::Ready(Ok(())),
             closed => Poll::Ready(closed),
         }
@@ -326,7 +330,7 @@ mod tests {
 
     type Client = tokio_rustls::client::TlsStream<DuplexStream>;
 
-    /// Both ends of a connection that holds so many bytes.
+    /// Returns both ends of a TLS connection over an in-memory pipe that buffers `size` bytes.
     async fn connected(
         version: &'static SupportedProtocolVersion,
         size: usize,
@@ -420,7 +424,8 @@ mod tests {
         assert_eq!(why(&client.err().unwrap()), heard);
     }
 
-    /// It says all that it has to say at once, of which the server takes only the first part.
+    /// The client sends its whole last flight at once, and the server fails after processing only the first
+    /// part.
     #[tokio::test]
     async fn who_lacks_a_certificate_hears_that() {
         let (mut server, client) = configs(&TLS13);

@@ -1,4 +1,5 @@
-//! TLS handshakes in memory, with certificates that the tests issue.
+//! Tests the store's TLS configurations and certificate checks with in-memory handshakes and generated
+//! certificates.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::fs;
@@ -13,7 +14,7 @@ use rustls::{ClientConnection, HandshakeKind, ServerConnection};
 
 use super::*;
 
-/// Without revocations in the store.
+/// Builds a server configuration with an empty revocation list.
 fn server_config(tls: &Tls, mutual: bool, alpn: &[&[u8]]) -> Result<Option<Arc<ServerConfig>>, FileError> {
     Ok(super::server_config(tls, mutual, alpn, &Arc::default())?.map(|side| side.config))
 }
@@ -22,12 +23,12 @@ fn client_config(tls: &Tls) -> Result<Option<Arc<ClientConfig>>, FileError> {
     Ok(super::client_config(tls, &Arc::default())?.map(|side| side.config))
 }
 
-/// A directory with `ca.pem`, and a certificate of each usage as `NAME.pem` and `NAME-key.pem`.
+/// Creates a directory with `ca.pem`, and with `NAME.pem` and `NAME-key.pem` for each entry of `usages`.
 fn files(usages: &[(&str, &[ExtendedKeyUsagePurpose])]) -> tempfile::TempDir {
     authority(usages).0
 }
 
-/// The same, and the CA.
+/// Works like [`files`], and also returns the CA.
 fn authority(usages: &[(&str, &[ExtendedKeyUsagePurpose])]) -> (tempfile::TempDir, Ca) {
     let dir = tempfile::tempdir().unwrap();
     let mut ca = CertificateParams::new(Vec::new()).unwrap();
@@ -58,7 +59,8 @@ fn tls(dir: &Path, name: &str, cert_auth: bool) -> Tls {
     }
 }
 
-/// A handshake to its end, session tickets included; on failure the side that found it, and the other's view.
+/// Runs a complete handshake, including session tickets. On failure, returns the client's and the server's
+/// error messages.
 fn handshake(
     client: &Arc<ClientConfig>,
     server: &Arc<ServerConfig>,
@@ -98,7 +100,7 @@ fn handshake(
     Ok((client.handshake_kind().unwrap(), server.handshake_kind().unwrap()))
 }
 
-/// A client that would like to resume, as any ordinary one does.
+/// Returns a client with session resumption enabled, as ordinary clients have it.
 fn eager_client(dir: &Path) -> Arc<ClientConfig> {
     let mut config = (*client_config(&tls(dir, "both", false)).unwrap().unwrap()).clone();
     config.resumption = Resumption::default();
@@ -129,13 +131,13 @@ fn who_must_show_a_certificate_is_verified_every_time() {
             assert_eq!(kinds, (HandshakeKind::Full, HandshakeKind::Full), "{cert_auth} {mutual}");
         }
     }
-    // Where nobody is verified, resuming is allowed: the same client does, so the test above tells something.
+    // As a control, the same client does resume when the server requires no certificate.
     let server = server_config(&tls(dir.path(), "both", false), false, &[]).unwrap().unwrap();
     let client = eager_client(dir.path());
     handshake(&client, &server, "127.0.0.1").unwrap();
     let kinds = handshake(&client, &server, "127.0.0.1").unwrap();
     assert_eq!(kinds, (HandshakeKind::Resumed, HandshakeKind::Resumed));
-    // Members never ask for it.
+    // Members never request resumption.
     let member = client_config(&tls(dir.path(), "both", false)).unwrap().unwrap();
     handshake(&member, &server, "127.0.0.1").unwrap();
     assert_eq!(handshake(&member, &server, "127.0.0.1").unwrap().0, HandshakeKind::Full);
@@ -153,7 +155,8 @@ fn each_side_says_which_cause_it_was() {
     let client = |dir: &Path, name| client_config(&tls(dir, name, false)).unwrap().unwrap();
     let dir = dir.path();
 
-    // (client, server, name that is dialled, words of the client, words of the server)
+    // Each case has the client, the server, the dialled name, and the errors expected at the client and at
+    // the server.
     let lacks = "its certificate lacks the usage";
     let refused_usage = "refuses our certificate: lacks the usage";
     let cases = [
@@ -268,7 +271,7 @@ fn a_certificate_may_be_for_every_purpose() {
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
 
-/// A CA below another one.
+/// Creates an intermediate CA signed by `ca`.
 fn below(ca: &Ca, change: impl FnOnce(&mut CertificateParams)) -> Ca {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.distinguished_name.push(DnType::CommonName, "below");
@@ -277,7 +280,8 @@ fn below(ca: &Ca, change: impl FnOnce(&mut CertificateParams)) -> Ca {
     Ca::signed_by(params, KeyPair::generate().unwrap(), ca).unwrap()
 }
 
-/// A certificate that says that it is a CA, as `NAME.pem` with the one of its CA behind it, and `NAME-key.pem`.
+/// Issues a leaf certificate with `CA:TRUE`. Writes it and its issuer to `NAME.pem`, and its key to
+/// `NAME-key.pem`.
 fn marked(dir: &Path, name: &str, ca: &Ca, change: impl FnOnce(&mut CertificateParams)) {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
@@ -335,7 +339,7 @@ fn the_chain_of_a_marked_certificate_is_verified_like_any_other() {
     marked(dir, "late", &below(&ca, |params| params.not_after = rcgen::date_time_ymd(2020, 1, 1)), |_| {});
     marked(dir, "none", &below(&ca, |params| params.is_ca = IsCa::ExplicitNoCa), |_| {});
     marked(dir, "foreign", &below(&authority(&[]).1, |_| {}), |_| {});
-    // What is verified is what was signed: without the mark it is another certificate.
+    // The signature covers the original bytes, so a certificate whose CA flag was cleared must be rejected.
     let mut chain = pem::certificates(&dir.join("good.pem")).unwrap();
     let mut changed = chain[0].to_vec();
     // SEQUENCE { BOOLEAN TRUE, INTEGER 0 }
@@ -366,7 +370,8 @@ fn the_chain_of_a_marked_certificate_is_verified_like_any_other() {
     assert!(said.contains("revoked"), "{said}");
 }
 
-/// Versions of a file are told apart by their times, and the kernel may give two quick writes the same.
+/// Writes a file and advances its modification time. Reloading depends on that time, and two quick writes may
+/// otherwise get the same one.
 fn write_newer(path: &Path, text: &str) {
     let before = fs::metadata(path).and_then(|meta| meta.modified());
     fs::write(path, text).unwrap();
@@ -375,7 +380,8 @@ fn write_newer(path: &Path, text: &str) {
     }
 }
 
-/// Both CAs in the file, then the new certificates, then the new CA alone: no handshake fails on the way.
+/// The rotation trusts both CAs, replaces the certificates, and then drops the old CA. No handshake may fail
+/// at any step.
 #[test]
 fn the_ca_is_replaced_without_a_restart() {
     let (old, new) = (files(&[("both", BOTH)]), files(&[("both", BOTH)]));

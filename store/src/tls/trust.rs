@@ -1,4 +1,8 @@
-//! Verifies the other side's certificate: by the CA file, the CRL file and the revocations in the store.
+//! Verifies the certificates of clients and peers against the CA file, the CRL file and the revocations in
+//! the store.
+//!
+//! webpki's strict verification runs first. Some certificates that it rejects but etcd accepts are then
+//! allowed with a one-time warning.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -36,7 +40,7 @@ pub(super) struct Trust {
     verifiers: FromFiles<Verifiers>,
     revoked: Arc<RevocationList>,
     owner: CertificateOwner,
-    /// A certificate must be valid for one of these, if there are any.
+    /// If this list is not empty, a certificate must be valid for one of these hosts.
     hosts: Vec<ServerName<'static>>,
     /// A certificate must have one of these common names, if there are any.
     names: Vec<String>,
@@ -45,24 +49,23 @@ pub(super) struct Trust {
 }
 
 /// The warning for a certificate that is its own CA: if its key leaks, it can sign any other certificate.
-const OWN_CA: &str = "the other side shows a self-signed certificate that the CA file holds itself, so its key can sign others that are \
-                      trusted as well; better have a CA, and certificates that it signs";
+const OWN_CA: &str = "the peer presents a self-signed certificate that is itself in the CA file, so its key can sign others that are trusted as well; use a separate CA to issue certificates";
 
-/// Whose certificates are verified.
+/// The kind of remote party whose certificates are verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CertificateOwner {
     Clients,
     Members,
-    /// Members, who may also show one that is good for servers only.
+    /// Members that may also connect with a certificate that has only the `serverAuth` usage.
     LaxMembers,
 }
 
 /// The verifiers built from the CA file and the CRL file.
 #[derive(Debug, Clone)]
 struct Verifiers {
-    /// Counts how often the files were read, from 1 on.
+    /// The number of times that the files have been loaded, starting at 1.
     version: usize,
-    /// As they stand in the CA file.
+    /// The certificates in the CA file, unmodified.
     listed: Arc<Vec<CertificateDer<'static>>>,
     roots: Arc<RootCertStore>,
     revoked: Arc<Vec<CertRevocationList<'static>>>,
@@ -83,7 +86,7 @@ impl Verifiers {
             .with_crls(lists.clone())
             .only_check_end_entity_revocation()
             .allow_unknown_revocation_status();
-        // The CA was read before, so what is wrong is the list.
+        // The CA file has already been validated, so blame the CRL file.
         let unusable = |error: rustls::client::VerifierBuilderError| {
             FileError::new(revoked.unwrap_or(ca), error.to_string())
         };
@@ -101,7 +104,8 @@ impl Verifiers {
         })
     }
 
-    /// Whether the CA file holds this very certificate: a self-signed one that is its own CA. Others refuse those, etcd does not.
+    /// Returns whether this exact certificate is in the CA file and currently valid. etcd accepts such a
+    /// self-signed certificate, although strict verifiers do not.
     fn lists(&self, certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
         let is_current = || {
             x509_parser::parse_x509_certificate(certificate)
@@ -110,7 +114,7 @@ impl Verifiers {
         self.listed.contains(certificate) && is_current()
     }
 
-    /// [`trust::verify`] with what is in the files.
+    /// Calls [`trust::verify`] with the loaded CAs and CRLs.
     fn verify(
         &self,
         certificate: &CertificateDer<'_>,
@@ -122,7 +126,7 @@ impl Verifiers {
     }
 }
 
-/// Reads the lists of revoked certificates in a file: PEM, or one in DER.
+/// Reads the CRLs in a PEM file, or the single CRL in a DER file.
 fn revocation_lists(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, FileError> {
     let bytes = fs::read(path).map_err(|error| FileError::new(path, format!("cannot be read: {error}")))?;
     if !bytes.windows(5).any(|part| part == b"-----") {
@@ -148,14 +152,15 @@ fn refused_because(why: String) -> Error {
     CertificateError::Other(OtherError(Arc::from(Box::from(why)))).into()
 }
 
-/// The identity in a certificate. An unreadable one is refused, because it may be revoked, or a node's.
+/// Parses a certificate's identity. An unparsable certificate is rejected, because it might be revoked or be
+/// a worker certificate.
 pub(super) fn identity(certificate: &CertificateDer<'_>) -> Result<CertificateIdentity, Error> {
     CertificateIdentity::from_der(certificate)
         .map_err(|why| refused_because(format!("its certificate is refused: {why}")))
 }
 
 impl Trust {
-    /// Reads the CA file and what else `tls` names.
+    /// Loads the CA file and the CRL file, and copies the name allowlists from `tls`.
     ///
     /// # Errors
     /// [`FileError`] with the file at fault.
@@ -184,7 +189,8 @@ impl Trust {
         self.verifiers.current().version
     }
 
-    /// Whether a certificate belongs to one of those who are let in.
+    /// Checks the store's revocations and the name allowlists, and rejects worker certificates on peer
+    /// connections.
     fn admits(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
         let identity = identity(certificate)?;
         if self.revoked.applies_to(&identity) {
@@ -192,7 +198,7 @@ impl Trust {
         }
         if self.owner != CertificateOwner::Clients && identity.host.is_some_and(|host| host.is_node) {
             return Err(refused_because(
-                "its certificate is that of a node, which cannot act as a member".to_owned(),
+                "its certificate is a worker certificate, which cannot act as a member".to_owned(),
             ));
         }
         let name = if self.names.is_empty() { None } else { common_name(certificate) };
@@ -214,14 +220,14 @@ impl Trust {
         Err(CertificateError::NotValidForName.into())
     }
 
-    /// Says once what would be better than a certificate that is good enough.
+    /// Logs a warning about a tolerated certificate, once for each distinct warning.
     fn warn(&self, warning: &'static str) {
         if self.warnings.lock().insert(warning) {
             tracing::warn!("{warning}");
         }
     }
 
-    /// Takes a certificate that is good enough.
+    /// Accepts a tolerated certificate with a warning.
     fn accept_with(&self, warning: &'static str) -> ClientCertVerified {
         self.warn(warning);
         ClientCertVerified::assertion()
@@ -229,7 +235,8 @@ impl Trust {
 }
 
 impl ClientCertVerifier for Trust {
-    /// None: clients would show nothing that a CA has signed which came later.
+    /// Sends no hints. They would not follow reloads of the CA file, so clients would withhold certificates
+    /// from a CA that was added later.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -245,7 +252,7 @@ impl ClientCertVerifier for Trust {
         if self.owner == CertificateOwner::Clients && version_1::is(certificate) {
             version_1::verify(certificate, &trusted.listed, &trusted.revoked, now)?;
             return Ok(self.accept_with(
-                "a client shows an X.509 certificate of version 1, which cannot say what it is for; reissue it with the \
+                "a client presents an X.509 certificate of version 1, which has no key usage extensions; reissue it with the \
                  extended key usage clientAuth",
             ));
         }
@@ -269,7 +276,7 @@ impl ClientCertVerifier for Trust {
         }
         if is_lax && lacks_purpose(refusal) && verify(&[CertificateRole::Server]).is_ok() {
             return Ok(self.accept_with(
-                "a member shows a certificate for servers only, which is good enough without --peer-client-cert-auth; \
+                "a member presents a certificate for servers only, which is accepted without --peer-client-cert-auth; \
                  reissue it for client authentication too",
             ));
         }

@@ -1,7 +1,8 @@
-//! X.509 certificates of version 1, as `openssl x509 -req` makes them for clients when it is given no extensions.
+//! Verifies X.509 version 1 client certificates, which `openssl x509 -req` creates when it is given no
+//! extensions.
 //!
-//! webpki refuses them. They cannot say what they are for, so they are taken from clients only, and only when a CA out of the
-//! CA file has signed them [itself](verify).
+//! webpki rejects them. They have no key usage extensions, so the store accepts them only from clients, and
+//! only if a CA in the CA file has signed them [directly](verify).
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::verify_tls13_signature_with_raw_key;
@@ -16,18 +17,18 @@ use crate::client::pem::algorithms;
 
 type Algorithm = &'static dyn SignatureVerificationAlgorithm;
 
-/// A certificate, if it is of version 1.
+/// Parses a certificate, and returns `None` unless it is version 1.
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
     Some(parsed).filter(|parsed| parsed.version() == X509Version::V1)
 }
 
-/// Whether a certificate is of version 1.
+/// Returns whether a certificate is version 1.
 pub(super) fn is(certificate: &CertificateDer<'_>) -> bool {
     parse(certificate).is_some()
 }
 
-/// Whether a time is within a certificate's.
+/// Returns whether `now` is within the certificate's validity period.
 pub(super) fn is_current(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
     let valid = certificate.validity();
     i64::try_from(now.as_secs())
@@ -38,7 +39,7 @@ pub(super) fn is_current(certificate: &X509Certificate<'_>, now: UnixTime) -> bo
 fn content(der: &[u8]) -> Option<&[u8]> {
     let (rest, _) = Sequence::from_der(der).ok()?;
     let whole = &der[..der.len() - rest.len()];
-    // The length takes one byte, or says how many more it takes.
+    // A DER length is one byte, or a byte that counts the length bytes that follow.
     let header =
         2 + whole.get(1).map_or(0, |&first| if first < 0x80 { 0 } else { usize::from(first & 0x7f) });
     whole.get(header..)
@@ -47,7 +48,8 @@ fn content(der: &[u8]) -> Option<&[u8]> {
 /// Checks that one of these CAs has signed a certificate, and none has revoked it.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the certificate is malformed, has an unknown issuer, is outside its validity period, or is
+/// revoked.
 pub(super) fn verify(
     certificate: &CertificateDer<'_>,
     authorities: &[CertificateDer<'_>],
@@ -57,7 +59,8 @@ pub(super) fn verify(
     let (_, parsed) =
         x509_parser::parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?;
     let signed = parsed.tbs_certificate.as_ref();
-    // Which algorithm it was, as webpki names them.
+    // Extract the signature algorithm's identifier, which follows the signed part, in the raw form that
+    // webpki uses.
     let behind = content(certificate).and_then(|content| content.get(signed.len()..));
     let algorithm = behind.and_then(content).ok_or(CertificateError::BadEncoding)?;
     let has_signed = |authority: &CertificateDer<'_>| {
@@ -77,14 +80,14 @@ pub(super) fn verify(
     }
     let issuer = content(parsed.issuer().as_raw());
     let mut lists = revoked.iter().filter(|list| Some(list.issuer()) == issuer);
-    // A list that cannot be searched says nothing good.
+    // Fail closed: a CRL that cannot be searched is treated as revoking the certificate.
     if lists.any(|list| !matches!(list.find_serial(parsed.raw_serial()), Ok(None))) {
         return Err(CertificateError::Revoked);
     }
     Ok(())
 }
 
-/// Whether a key has made a signature, with one of these algorithms.
+/// Returns whether `signature` is valid for `key` under one of `algorithms`.
 fn is_signed(
     key: &[u8],
     mut algorithms: impl Iterator<Item = Algorithm>,
@@ -96,10 +99,10 @@ fn is_signed(
     algorithms.any(|algorithm| key.verify_signature(algorithm, message, signature).is_ok())
 }
 
-/// Checks that the side which shows a certificate of version 1 has its key.
+/// Verifies the handshake signature, which proves that the client holds the key of its version 1 certificate.
 ///
 /// # Errors
-/// It has not.
+/// Fails if the certificate is malformed or the signature is invalid.
 pub(super) fn verify_handshake(
     message: &[u8],
     certificate: &CertificateDer<'_>,

@@ -1,4 +1,5 @@
-//! Prints all keys of both APIs, with what they have left to live: for a person, or as one line of JSON for each key.
+//! Formats the output of `store dump`: all v2 and v3 keys with their remaining TTLs, as text or as one JSON
+//! object per line.
 
 use std::fmt::Write as _;
 use std::io::{self, Write};
@@ -17,9 +18,9 @@ use crate::keyspace::v3::{self, Keyspace};
 use crate::state_machine::Machine;
 use crate::wire::v2::rfc3339;
 
-/// Where the keys of the v2 API are in the tree.
+/// The directory of the internal v2 tree that holds the clients' keys.
 const V2_ROOT: &str = "/1";
-/// Keys of the v3 API that are read at once.
+/// The number of v3 keys to read at a time.
 const PAGE: i64 = 1000;
 const SECOND_NS: i64 = 1_000_000_000;
 
@@ -31,13 +32,13 @@ pub enum KeyFormat {
     Json,
 }
 
-/// Why keys cannot be printed.
+/// An error while dumping keys.
 #[derive(Debug, thiserror::Error)]
 pub enum DumpError {
-    /// They cannot be written.
+    /// Writing the output failed.
     #[error("cannot write: {0}")]
     Write(#[from] io::Error),
-    /// They cannot be read.
+    /// Reading the v3 keyspace failed.
     #[error(transparent)]
     Read(#[from] v3::V3Error),
 }
@@ -75,7 +76,7 @@ struct V3KeyJson {
     ttl: Option<i64>,
 }
 
-/// Prints all keys of a member, hidden ones too. `now_ns` is the time.
+/// Prints all keys of a member, including hidden ones. TTLs are relative to the Unix time `now_ns`.
 ///
 /// # Errors
 /// [`DumpError`].
@@ -90,8 +91,8 @@ pub fn write(
     write_v3(&machine.keyspace, now_ns, format, out)
 }
 
-/// Prints the names in the v2 keyspace that no listing shows, one a line. Each has to be named to be read: a hidden one below
-/// another is in no listing of that either.
+/// Prints the paths of the hidden v2 nodes, one per line. Listings omit them, so a client can read them only
+/// by name. Nested hidden nodes are printed too, because a listing of their hidden parent also omits them.
 ///
 /// # Errors
 /// [`DumpError::Write`].
@@ -146,7 +147,7 @@ fn write_v3(
     if format == KeyFormat::Text {
         writeln!(out, "# v3 API, revision {}", keyspace.revision())?;
     }
-    // To the end of all keys, from the first one on.
+    // This range selects all keys.
     let mut request = RangeRequest {
         key: Bytes::from_static(b"\0"),
         range_end: Bytes::from_static(b"\0"),
@@ -173,7 +174,7 @@ fn write_v3_key(
     out: &mut impl Write,
 ) -> Result<(), DumpError> {
     let lease = keyspace.leases().get(kv.lease);
-    // The clock that it ends by is the leader's.
+    // The TTL is approximate, because leases expire by the leader's clock.
     let ttl = lease.map(|lease| seconds(lease.left_ns(now_ns)));
     if format == KeyFormat::Json {
         let key = V3KeyJson {
@@ -191,7 +192,7 @@ fn write_v3_key(
     write_line(&String::from_utf8_lossy(&kv.key), &String::from_utf8_lossy(&kv.value), ttl, out)
 }
 
-/// Whole seconds, rounded up as etcd does.
+/// Converts nanoseconds to seconds, rounding up as etcd does.
 fn seconds(ns: i64) -> i64 {
     ns.max(0).saturating_add(SECOND_NS - 1) / SECOND_NS
 }

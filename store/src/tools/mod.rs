@@ -1,4 +1,5 @@
-//! The subcommands of `store`: `gateway`, and those that work on a data directory or a backup, whose formats no other program knows.
+//! Parses and runs the subcommands of `store`: `gateway`, `dump`, `restore` and `status`. The last three are
+//! here because only this binary knows the formats of data directories and backups.
 
 pub mod dump;
 
@@ -27,7 +28,8 @@ use crate::{
     tools::dump::{DumpError, KeyFormat},
 };
 
-/// The variables that `restore` goes by. The others are for a member that runs, whose unit may have the rest of them.
+/// The environment variables that `restore` uses. The others configure a running member, and may be
+/// incomplete without the flags in its systemd unit.
 const RESTORE_VARIABLES: [&str; 7] = [
     "ETCD_CONFIG_FILE",
     "ETCD_DATA_DIR",
@@ -42,32 +44,32 @@ const SKIP_HASH_CHECK: Flag = Flag {
     name: "skip-hash-check",
     kind: Kind::Bool,
     default: "false",
-    help: "Accept a file without a checksum, which was copied from the data directory of an etcd.",
+    help: "Accept a file without a checksum, such as one copied from an etcd data directory.",
 };
 
-/// Flags of `restore` that a member does not have. They are those of `etcdutl snapshot restore`.
+/// The flags that are specific to `restore`. They match `etcdutl snapshot restore`.
 const RESTORE_FLAGS: &[Flag] = &[
     SKIP_HASH_CHECK,
     Flag {
         name: "bump-revision",
         kind: Kind::Value,
         default: "0",
-        help: "How much higher the revision of the v3 keys is than in the backup. Needs --mark-compacted.",
+        help: "Increase the v3 revision by this amount. Requires --mark-compacted.",
     },
     Flag {
         name: "mark-compacted",
         kind: Kind::Bool,
         default: "false",
-        help: "End watches from before the new revision, so that clients read all keys anew. Needs --bump-revision.",
+        help: "Mark earlier revisions as compacted, which cancels their watches and makes clients reread all keys. Requires --bump-revision.",
     },
     Flag {
         name: "initial-memory-map-size",
         kind: Kind::Value,
         default: "",
-        help: "No effect: this store has no such part.",
+        help: "No effect: this store has no such feature.",
     },
     Flag { name: "write-out", kind: Kind::Value, default: "", help: "No effect, as in etcdutl." },
-    Flag { name: "w", kind: Kind::Value, default: "", help: "The same." },
+    Flag { name: "w", kind: Kind::Value, default: "", help: "Short for --write-out." },
 ];
 
 const STATUS_FLAGS: &[Flag] = &[
@@ -76,13 +78,13 @@ const STATUS_FLAGS: &[Flag] = &[
         name: "output",
         kind: Kind::Value,
         default: "text",
-        help: "'text', 'summary' for the same as JSON, or 'json' for what etcdctl tells of a snapshot.",
+        help: "Output format: 'text', 'summary' (the same as JSON), or 'json' (the fields of etcdctl snapshot status).",
     },
     Flag {
         name: "key",
         kind: Kind::Value,
         default: "",
-        help: "A v3 key whose value is printed too, as base64. `cli cluster restore` asks for the list of hosts.",
+        help: "Also print the value of this v3 key, in base64. `cli cluster restore` uses it to read the host list.",
     },
 ];
 
@@ -91,19 +93,19 @@ const DUMP_FLAGS: &[Flag] = &[
         name: "wal-dir",
         kind: Kind::Value,
         default: "",
-        help: "Directory of the raft log, if the member has one of its own.",
+        help: "Directory of the Raft log, if it is outside the data directory.",
     },
     Flag {
         name: "output",
         kind: Kind::Value,
         default: "text",
-        help: "'text', or 'json' for one object a line.",
+        help: "Output format: 'text', or 'json' for one object per line.",
     },
     Flag {
         name: "hidden",
         kind: Kind::Bool,
         default: "false",
-        help: "Print only the names of the v2 API that begin with '_'. The directory can be that of an etcd too.",
+        help: "Print only the hidden v2 keys, whose names begin with '_'. This also works on an etcd data directory.",
     },
 ];
 
@@ -112,31 +114,31 @@ const GATEWAY_FLAGS: &[Flag] = &[
         name: "listen-addr",
         kind: Kind::Value,
         default: "127.0.0.1:23790",
-        help: "Address and port to listen at.",
+        help: "Address and port to listen on.",
     },
     Flag {
         name: "endpoints",
         kind: Kind::Value,
         default: "127.0.0.1:2379",
-        help: "Comma list of the members' client ports.",
+        help: "Comma-separated list of the members' client endpoints.",
     },
     Flag {
         name: "discovery-srv",
         kind: Kind::Value,
         default: "",
-        help: "Domain whose SRV records name them instead.",
+        help: "DNS domain whose SRV records list the endpoints, instead of --endpoints.",
     },
     Flag {
         name: "discovery-srv-name",
         kind: Kind::Value,
         default: "",
-        help: "Suffix of the services in those records.",
+        help: "Suffix of the SRV service name for --discovery-srv.",
     },
     Flag {
         name: "retry-delay",
         kind: Kind::Value,
         default: "1m0s",
-        help: "How long a member is avoided that could not be reached.",
+        help: "How long to wait before retrying an unreachable member.",
     },
 ];
 
@@ -145,16 +147,16 @@ const GATEWAY_FLAGS: &[Flag] = &[
 pub enum ToolCommand {
     /// Print all keys in a data directory.
     Dump,
-    /// Make a data directory from a backup.
+    /// Create a data directory from a backup.
     Restore,
-    /// Say what is in a backup.
+    /// Verify a backup and summarize its contents.
     Status,
-    /// Pass clients on to the members.
+    /// Forward TCP connections to the members.
     Gateway,
 }
 
 impl ToolCommand {
-    /// The subcommand that the first argument names; `None` to run a member.
+    /// Returns the subcommand that the first argument names, or `None` if a member should run.
     pub fn asked_for(args: &[String]) -> Option<ToolCommand> {
         match args.first()?.as_str() {
             "dump" => Some(ToolCommand::Dump),
@@ -165,10 +167,10 @@ impl ToolCommand {
         }
     }
 
-    /// Does it. `args` are all arguments, and `env` the environment's variables.
+    /// Runs the subcommand. `args` begins with the subcommand's name.
     ///
     /// # Errors
-    /// What is wrong with the arguments, the file or the directory.
+    /// Fails if the arguments are invalid, or the backup or data directory is unusable.
     pub fn run(
         self,
         args: &[String],
@@ -195,13 +197,13 @@ fn write_help(
     write!(out, "{}", Help { about, usage: &[usage], env_prefix, flags, ..Help::default() })
 }
 
-/// Warns that a member's log is missing: on standard error, because the keys go to standard output.
+/// Warns if the Raft log is missing. The warning goes to standard error, because the keys go to standard
+/// output.
 fn warn_of(lost_log: Option<PathBuf>) {
     let Some(log) = lost_log else { return };
     let _ = writeln!(
         io::stderr(),
-        "warning: there is no raft log in {}. If it is elsewhere, name that with --wal-dir. If it is lost, so may be what was \
-         written in the last seconds before this member ended; all else follows",
+        "warning: there is no raft log in {}. If it is elsewhere, specify it with --wal-dir. If it is lost, writes from the last seconds before this member stopped may be missing from the output",
         log.display()
     );
 }
@@ -209,7 +211,7 @@ fn warn_of(lost_log: Option<PathBuf>) {
 fn dump(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write) -> anyhow::Result<()> {
     let parsed = match flags::parse(DUMP_FLAGS, "ETCD", args, &|name| env.get(name).cloned()) {
         Err(FlagError::Help) => {
-            let about = "Prints all keys in a data directory, without changing it.";
+            let about = "Print all keys in a data directory, without changing it";
             return Ok(write_help(out, "store dump [FLAGS] DATA-DIR", about, "ETCD", DUMP_FLAGS)?);
         }
         parsed => parsed?,
@@ -239,10 +241,10 @@ fn dump(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write) -
 
 fn gateway(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write) -> anyhow::Result<()> {
     let usage = |out: &mut dyn Write| {
-        let about = "Forwards TCP connections to the members of a store.";
+        let about = "Forward TCP connections to the members of a store";
         write_help(out, "store gateway start [FLAGS]", about, "ETCD_GATEWAY", GATEWAY_FLAGS)
     };
-    // Its flags may come first.
+    // Flags may come before `start`.
     let Some(start) = args.iter().position(|word| word == "start") else {
         usage(out)?;
         bail!("the command is `store gateway start`");
@@ -253,7 +255,7 @@ fn gateway(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write
         parsed => parsed?,
     };
     if let Some(word) = parsed.rest().first() {
-        bail!("{word} is not understood here");
+        bail!("unexpected argument {word}");
     }
     let given = |name: &str| parsed.value(name).map(str::to_owned);
     let endpoints = parsed.value("endpoints").unwrap_or_default().split(',');
@@ -269,17 +271,17 @@ fn gateway(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write
     gateway.run()
 }
 
-/// The arguments of a command for a backup.
+/// The arguments of `restore` or `status`.
 struct BackupArgs {
     files: Vec<String>,
-    /// The flags that the command has itself.
+    /// The subcommand's own flags.
     own: Parsed,
-    /// All others.
+    /// The remaining flags, which `restore` parses as member configuration.
     for_member: Vec<String>,
 }
 
 impl BackupArgs {
-    /// Flags can come before and after the file.
+    /// Splits the arguments into files, own flags and member flags. Flags may come before or after the file.
     fn read(own: &[Flag], args: &[String], env: &BTreeMap<String, String>) -> Result<BackupArgs, FlagError> {
         let (mut files, mut ours, mut for_member) = (Vec::new(), Vec::new(), Vec::new());
         let mut words = args.iter().cloned();
@@ -311,12 +313,12 @@ impl BackupArgs {
         }
     }
 
-    /// Whether a checksum has to be there and right.
+    /// Returns whether the backup must have a valid checksum.
     fn is_checked(&self) -> bool {
         !self.own.bool(SKIP_HASH_CHECK.name)
     }
 
-    /// How many revisions of the v3 keys to leave out; 0 for none.
+    /// Returns the value of `--bump-revision`, after checking that it is combined with `--mark-compacted`.
     fn skipped_revisions(&self) -> anyhow::Result<i64> {
         let text = self.own.value("bump-revision").unwrap_or_default();
         let Ok(count) = text.parse::<u64>() else {
@@ -327,7 +329,7 @@ impl BackupArgs {
                 bail!("--mark-compacted needs --bump-revision too, such as --bump-revision=1000000000")
             }
             (1.., false) => bail!(
-                "--bump-revision needs --mark-compacted too, or clients would go on from revisions that do not exist"
+                "--bump-revision needs --mark-compacted too, or clients would resume from revisions that do not exist"
             ),
             _ => Ok(i64::try_from(count).unwrap_or(i64::MAX)),
         }
@@ -341,16 +343,14 @@ fn restore(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write
     let mut config = match config::file::load(&args.for_member, &env)? {
         Invocation::Run(config) => *config,
         Invocation::Help | Invocation::Version => {
-            let about = "Creates a member's data directory for a new cluster from a backup. Flags of a \
-                         member count too: --name, --data-dir, --wal-dir, --initial-advertise-peer-urls, --initial-cluster and \
-                         --initial-cluster-token.";
+            let about = "Create a member's data directory for a new cluster from a backup\n\nThese member flags also apply: --name, --data-dir, --wal-dir, --initial-advertise-peer-urls, --initial-cluster and --initial-cluster-token.";
             return Ok(write_help(out, "store restore [FLAGS] FILE", about, "ETCD", RESTORE_FLAGS)?);
         }
     };
     let (file, skipped) = (args.file()?, args.skipped_revisions()?);
     if args.own.given("initial-memory-map-size").is_some() {
         let _ =
-            writeln!(io::stderr(), "--initial-memory-map-size has no effect: this store has no such part");
+            writeln!(io::stderr(), "--initial-memory-map-size has no effect: this store has no such feature");
     }
     Builder::new_current_thread().enable_time().build()?.block_on(peer_urls::match_own_urls(&mut config))?;
     let progress = Progress::start("restoring the backup");
@@ -359,7 +359,7 @@ fn restore(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write
     let same = if skipped == 0 { "" } else { " and with the same --bump-revision" };
     writeln!(
         out,
-        "{} has the data of {}. Make the directory of every other member from the same file{same}, and start them all.",
+        "{} has the data of {}. Restore the data directory of every other member from the same file{same}, and start them all.",
         config.data_dir.display(),
         file.display()
     )?;
@@ -369,11 +369,11 @@ fn restore(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write
 fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
     let args = BackupArgs::read(STATUS_FLAGS, args, &BTreeMap::new())?;
     if args.for_member.iter().any(|word| ["help", "h"].contains(&word.trim_start_matches('-'))) {
-        let about = "Checks a backup, and shows what is in it.";
+        let about = "Verify a backup and summarize its contents";
         return Ok(write_help(out, "store status [FLAGS] FILE", about, "", STATUS_FLAGS)?);
     }
     if let Some(word) = args.for_member.first() {
-        bail!("{word} is not understood here");
+        bail!("unexpected argument {word}");
     }
     let (file, is_checked) = (args.file()?, args.is_checked());
     if args.own.value("output") == Some("json") {
@@ -396,11 +396,11 @@ fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
         return Ok(writeln!(out, "{summary}")?);
     }
     writeln!(out, "size      {} bytes", found.bytes)?;
-    writeln!(out, "checksum  {}", if is_checked { "right" } else { "not looked at" })?;
+    writeln!(out, "checksum  {}", if is_checked { "valid" } else { "not checked" })?;
     writeln!(out, "v3 API    {} keys at revision {}", found.v3.0, found.v3.1)?;
     match found.v2 {
         Some((keys, index)) => writeln!(out, "v2 API    {keys} keys and directories at index {index}")?,
-        None => writeln!(out, "v2 API    nothing: it is a snapshot of etcd's")?,
+        None => writeln!(out, "v2 API    none: this is an etcd snapshot")?,
     }
     for revocation in found.revoked {
         writeln!(out, "revoked   {revocation}")?;

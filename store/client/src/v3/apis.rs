@@ -18,17 +18,17 @@ use crate::{ClientError, Member, call::HttpCall};
 /// Which of etcd's APIs a server has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Apis {
-    /// `/v2/keys`.
+    /// Whether the server has the v2 API (`/v2/keys`).
     pub v2: bool,
-    /// gRPC.
+    /// Whether the server has the v3 gRPC API.
     pub v3: bool,
 }
 
 impl Client {
-    /// Asks the first endpoint that answers which APIs it has. Neither question needs a majority.
+    /// Probes the first reachable endpoint for both APIs. Neither probe needs a quorum.
     ///
     /// # Errors
-    /// What kept the servers from answering.
+    /// Fails if no endpoint responds, or if the gRPC probe times out.
     pub async fn apis(&self) -> Result<Apis, ClientError> {
         self.probe_apis().await
     }
@@ -53,10 +53,11 @@ impl Client {
                 Ok(_) => true,
                 Err(FailedCall::Refused(ClientError::Rpc { code, .. })) => code != Code::Unimplemented,
                 Err(FailedCall::Refused(error)) => return Err(error),
-                // It may be slow, and have both.
+                // A timeout proves nothing: the server may support v3 and just be slow.
                 Err(lost @ FailedCall::Unanswered(_)) if is_late() => return Err(lost.at(endpoint)),
                 Err(FailedCall::Unanswered(_)) => {
-                    // A server that lives and does not understand the question; or one that has just died.
+                    // The server either does not speak gRPC, or has just died. Check that it still responds
+                    // over HTTP/1.1.
                     self.http.at(endpoint, &v2).await?;
                     false
                 }
@@ -65,10 +66,10 @@ impl Client {
         })
     }
 
-    /// The members, by the v2 API where the server has it, else by v3.
+    /// Lists the members through the v2 API, or through v3 if the server has no v2 API.
     ///
     /// # Errors
-    /// What kept the servers from answering.
+    /// Fails if no endpoint returns a valid response.
     pub async fn members(&self) -> Result<Vec<Member>, ClientError> {
         match self.http.members().await {
             Err(ClientError::Http { status: 404, .. }) => {
@@ -80,7 +81,7 @@ impl Client {
     }
 }
 
-/// A member as the v2 API puts it.
+/// Converts a v3 member to the v2 representation.
 fn member(member: etcdserverpb::Member) -> Member {
     Member {
         id: format!("{:x}", member.id),

@@ -1,4 +1,5 @@
-//! Which endpoint gets a call, and what its failure means: the next endpoint, or an error for the caller.
+//! The failover and retry policy of the v3 client. It chooses the endpoint for a call, renews credentials,
+//! and decides whether a failure moves the call to the next endpoint or is returned to the caller.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -16,7 +17,7 @@ use crate::{
     url::Endpoint,
 };
 
-/// A call without success.
+/// The failure of a call to one endpoint.
 pub(super) enum FailedCall {
     /// There was no answer.
     Unanswered(NoResponse),
@@ -25,20 +26,20 @@ pub(super) enum FailedCall {
 }
 
 impl FailedCall {
-    /// Sorts what `endpoint` answered from what was lost on the way.
+    /// Classifies `status` as a transport failure or as an error response from `endpoint`.
     pub(super) fn new(status: &Status, endpoint: &Endpoint) -> Self {
         let failure =
             std::error::Error::source(status).and_then(|source| source.downcast_ref::<NoResponse>());
         if let Some(NoResponse { sent, why }) = failure {
             return Self::Unanswered(NoResponse { sent: *sent, why: why.clone() });
         }
-        // What an HTTP server says that has no such service.
+        // An HTTP server without the gRPC service responds with a plain HTTP error.
         let is_http = status.code() == Code::Unimplemented && status.message().contains("HTTP status code");
         let message = if is_http { NO_V3.to_owned() } else { status.message().to_owned() };
         Self::Refused(ClientError::Rpc { code: status.code(), message, endpoint: endpoint.url.clone() })
     }
 
-    /// The error for the caller when no other endpoint is asked.
+    /// Converts the failure into the caller's error, when no further endpoint will be tried.
     pub(super) fn at(self, endpoint: &Endpoint) -> ClientError {
         match self {
             Self::Refused(error) => error,
@@ -52,12 +53,13 @@ impl FailedCall {
     }
 }
 
-/// What to say about a server that answers over HTTP/2, but not to gRPC.
+/// The error message for a server that speaks HTTP/2 but has no gRPC API.
 const NO_V3: &str =
     "the server has no v3 API: it is an etcd before 3.0, or an earlier release of store; use the v2 API";
 
 impl Client {
-    /// Asks every endpoint in turn, from the one that worked last, until one gives an answer that lasts.
+    /// Tries every endpoint in turn, starting with the preferred one, until one returns a result or a
+    /// non-transient error.
     pub(super) async fn read<Q: Clone, A, F>(
         &self,
         request: Q,
@@ -88,7 +90,7 @@ impl Client {
             tracing::debug!(endpoint = endpoint.url, why, "endpoint failed");
             attempts.push((endpoint.url.clone(), why));
         }
-        // A member that answers knows better than a connection what is wrong.
+        // Prefer a member's error response, which is more informative than a connection error.
         Err(refused.unwrap_or(ClientError::Unavailable { attempts }))
     }
 
@@ -116,7 +118,8 @@ impl Client {
                 }
                 Err(lost) => {
                     let error = lost.at(endpoint);
-                    // A member that cannot serve, or says nothing, is passed over next time.
+                    // If the member is unavailable or did not respond, the next request starts at the next
+                    // endpoint.
                     let is_silent = matches!(error, ClientError::Unanswered { .. });
                     pin(if is_silent || error.is_unavailable() { index + 1 } else { index });
                     return Err(error);
@@ -126,7 +129,7 @@ impl Client {
         Err(ClientError::Unavailable { attempts })
     }
 
-    /// Asks one endpoint, and again for as long as a new leader is all that was in the way.
+    /// Calls one endpoint, and retries after "leader changed" errors until the request timeout expires.
     async fn ask_whoever_leads<Q: Clone, A, F>(
         &self,
         endpoint: &Endpoint,
@@ -147,7 +150,7 @@ impl Client {
         }
     }
 
-    /// Asks the server at exactly this URL.
+    /// Calls the server at `client_url`, without failover.
     pub(super) async fn at<Q: Clone, A, F>(
         &self,
         client_url: &str,
@@ -162,7 +165,8 @@ impl Client {
         self.ask(&endpoint, &request, limit, &rpc).await.map_err(|lost| lost.at(&endpoint))
     }
 
-    /// Asks one endpoint, and once more if it wants another token.
+    /// Calls one endpoint. Retries once with a new token if the token is rejected, and once with the v2
+    /// credentials if the store requests them.
     pub(super) async fn ask<Q: Clone, A, F>(
         &self,
         endpoint: &Endpoint,
@@ -188,7 +192,7 @@ impl Client {
             }
             let answer = before(deadline, rpc(channel.clone(), asked)).await;
             let Some(answer) = answer else {
-                // Whatever is wrong with the server, the connection may be at fault.
+                // The timeout may be caused by a dead connection, so do not reuse it.
                 channel.leave().await;
                 return Err(FailedCall::Unanswered(NoResponse::late()));
             };
@@ -211,7 +215,7 @@ impl Client {
     }
 }
 
-/// Whether a transaction writes nothing, whichever way it goes.
+/// Returns whether neither branch of a transaction writes.
 pub(super) fn is_read_only(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
         Some(request_op::Request::RequestTxn(txn)) => is_read_only(txn),

@@ -34,12 +34,12 @@ use crate::{
     url::Endpoint,
 };
 
-/// While a call or a watch is open, a server that was silent for this long is asked for a sign of life (PING). etcd closes a
-/// connection on which that happens more often than every 5 s.
+/// The idle time after which an HTTP/2 PING is sent while a call or watch is open. etcd closes connections
+/// that ping more often than every 5 s.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// How long it has for the sign.
+/// The timeout for the acknowledgement of a PING.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
-/// What a server may send ahead of the reader: of one answer, and of all answers of a connection.
+/// The HTTP/2 flow-control windows for one stream and for a whole connection.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 
@@ -49,7 +49,7 @@ pub(super) struct Links {
     slots: Mutex<BTreeMap<Endpoint, Arc<tokio::sync::Mutex<EndpointSlot>>>>,
 }
 
-/// The place for an endpoint's connection. Whoever makes one holds the lock.
+/// An endpoint's connection or its last connect error. A task holds the slot's lock while it connects.
 #[derive(Default)]
 struct EndpointSlot {
     link: Option<V3Connection>,
@@ -62,7 +62,7 @@ struct V3Connection {
     fault: FirstFault,
 }
 
-/// What went wrong with a connection below HTTP/2, whose own errors do not tell.
+/// The first transport error of a connection. It is recorded separately because HTTP/2 errors omit the cause.
 type FirstFault = Arc<OnceLock<String>>;
 
 impl Links {
@@ -75,7 +75,7 @@ impl Links {
         Arc::clone(slots.entry(endpoint.clone()).or_default())
     }
 
-    /// The connection to an endpoint, and whether it was made for this call.
+    /// Returns the connection to an endpoint, and whether this call opened it.
     async fn to(&self, endpoint: &Endpoint) -> Result<(V3Connection, bool), DialError> {
         let asked = Instant::now();
         let slot = self.slot(endpoint);
@@ -83,7 +83,8 @@ impl Links {
         if let Some(link) = slot.link.as_ref().filter(|link| !link.sender.is_closed()) {
             return Ok((link.clone(), false));
         }
-        // Whoever waited while an attempt failed shares its outcome, or the last one would wait for all the others.
+        // Tasks that waited during a failed attempt share its error. Otherwise their connect timeouts would
+        // add up.
         if let Some((_, why)) = slot.failed.as_ref().filter(|(when, _)| *when > asked) {
             return Err(why.clone());
         }
@@ -99,7 +100,7 @@ impl Links {
         }
     }
 
-    /// Uses this connection for no further call. Those under way go on.
+    /// Removes the endpoint's connection from the pool. Calls in flight continue.
     async fn leave(&self, endpoint: &Endpoint) {
         self.slot(endpoint).lock().await.link = None;
     }
@@ -118,7 +119,8 @@ impl Links {
             .handshake(TokioIo::new(stream))
             .await
             .map_err(|error| DialError::Setup(reason(&error, endpoint)))?;
-        // Ends when the senders are dropped or the server closes; its error also reaches the calls under way.
+        // The task exits when the senders are dropped or the server closes the connection. Calls in flight
+        // also get its error.
         tokio::spawn(async move {
             let _ = connection.await;
         });
@@ -132,7 +134,7 @@ pub struct Channel {
     links: Arc<Links>,
     login: Option<Arc<TokenLogin>>,
     endpoints: Arc<[Endpoint]>,
-    /// Index of the endpoint to begin with.
+    /// The index of the endpoint to try first.
     pinned: Arc<AtomicUsize>,
 }
 
@@ -157,17 +159,17 @@ impl Channel {
         }
     }
 
-    /// The same for one endpoint.
+    /// Restricts the channel to one endpoint.
     pub(super) fn only(self, endpoint: Endpoint) -> Self {
         Self { endpoints: Arc::new([endpoint]), pinned: Arc::default(), ..self }
     }
 
-    /// The same without a user.
+    /// Returns a copy of the channel that sends no authentication token.
     pub(super) fn anonymous(&self) -> Self {
         Self { login: None, ..self.clone() }
     }
 
-    /// Makes sure that there is a connection to its first endpoint.
+    /// Ensures that the channel's first endpoint is connected.
     pub(super) async fn connect(&self) -> Result<(), DialError> {
         match self.endpoints.first() {
             Some(endpoint) => self.links.to(endpoint).await.map(|_| ()),
@@ -175,14 +177,14 @@ impl Channel {
         }
     }
 
-    /// Uses the connections for no further call, because one of them gave no answer in time.
+    /// Removes the channel's connections from the pool, after a call has timed out.
     pub(super) async fn leave(&self) {
         for endpoint in &*self.endpoints {
             self.links.leave(endpoint).await;
         }
     }
 
-    /// Sends a request to the first endpoint that takes it.
+    /// Sends a request to the first endpoint that accepts it.
     async fn send(self, mut request: Request<Body>) -> Result<Response<AnswerBody>, Status> {
         let authenticate = |login| async { AuthClient::new(self.anonymous()).authenticate(login).await };
         if let Some(login) = &self.login
@@ -216,7 +218,7 @@ impl Channel {
         Err(status(NoResponse { sent: false, why: reasons.join("; ") }))
     }
 
-    /// Sends a request to one endpoint, and returns it if it was not sent.
+    /// Sends a request to one endpoint. If the request was not sent, the error hands it back.
     async fn send_to(
         &self,
         endpoint: &Endpoint,
@@ -244,7 +246,7 @@ impl Channel {
             let back = error.take_message();
             let why = link.why(error.error(), endpoint);
             match back {
-                // The server closed it while nobody used it.
+                // The server closed the idle connection, so retry on a new one.
                 Some(back) if !is_new => {
                     self.links.leave(endpoint).await;
                     request = back;
@@ -262,7 +264,7 @@ impl V3Connection {
     }
 }
 
-/// An answer's body.
+/// The body of a gRPC response.
 type AnswerBody = UnsyncBoxBody<Bytes, Status>;
 
 impl Service<Request<Body>> for Channel {
@@ -279,21 +281,21 @@ impl Service<Request<Body>> for Channel {
     }
 }
 
-/// gRPC's word for a lost request, with the failure as its source.
+/// Converts a transport failure into an `Unavailable` status that has the failure as its source.
 fn status(failure: NoResponse) -> Status {
     let mut status = Status::unavailable(failure.why.clone());
     status.set_source(Arc::new(failure));
     status
 }
 
-/// The whole URL of a method at an endpoint.
+/// Builds the absolute URL of a gRPC method at an endpoint.
 fn address(endpoint: &Endpoint, method: &Uri) -> Result<Uri, hyper::http::Error> {
     let path = method.path_and_query().map_or("/", hyper::http::uri::PathAndQuery::as_str);
     let scheme = if endpoint.https { "https" } else { "http" };
     Uri::builder().scheme(scheme).authority(endpoint.authority.as_str()).path_and_query(path).build()
 }
 
-/// A connection that remembers its first fault.
+/// A stream that records its first I/O error or protocol mismatch.
 struct ObservedStream {
     stream: StoreStream,
     endpoint: Endpoint,
@@ -301,15 +303,15 @@ struct ObservedStream {
     has_read: bool,
 }
 
-/// The end of what a TLS server answers to a client that does not speak TLS: `store` and etcd alike.
+/// The end of the response that a TLS port of `store` or etcd sends to a plaintext client.
 const WANTS_TLS: &[u8] = b"HTTP request to an HTTPS server.\n";
 const SPEAKS_TLS: &str = "the server speaks TLS (is it an https:// endpoint?)";
 
-/// What the first bytes of a server say if they are not HTTP/2's, which begins with a frame of settings (RFC 9113 section 3.4).
+/// Returns a diagnosis if a server's first bytes are not an HTTP/2 SETTINGS frame (RFC 9113 section 3.4).
 fn misfit(first: &[u8]) -> Option<&'static str> {
     match first {
         [] => Some("the server closed the connection (is it an https:// endpoint?)"),
-        // An alert of TLS.
+        // This is a TLS alert record.
         [0x15, 3, ..] => Some(SPEAKS_TLS),
         _ if first.ends_with(WANTS_TLS) => Some(SPEAKS_TLS),
         [_, _, _, 4, ..] | [_] | [_, _] | [_, _, _] => None,
@@ -318,7 +320,7 @@ fn misfit(first: &[u8]) -> Option<&'static str> {
 }
 
 impl ObservedStream {
-    /// The connection broke.
+    /// Records `error`, unless an earlier failure is already recorded.
     fn broke(&self, error: &io::Error) {
         let mut why = reason(error, &self.endpoint);
         // A TLS server may reset the connection of a client that does not speak TLS before its answer is read.
@@ -399,7 +401,7 @@ mod tests {
         assert_eq!(misfit(&[0, 0, 0, 4, 0, 0, 0, 0, 0]), None);
     }
 
-    /// TLS writes what it has kept when it is flushed, and that may be the first to fail.
+    /// TLS buffers writes, so a flush may be the first operation that fails.
     #[tokio::test]
     #[allow(clippy::unwrap_used, reason = "tests")]
     async fn a_connection_that_breaks_while_it_is_flushed_says_why() {

@@ -1,4 +1,4 @@
-//! Keeps a lease alive.
+//! Renews a v3 lease periodically. Each renewal opens its own stream, and fails over like a read.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::ClientError;
 /// How long to wait after a failure.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Renews a lease at each third of its time.
+/// Renews a lease each time a third of its TTL has passed.
 #[derive(Debug)]
 pub struct KeepAlive {
     client: Client,
@@ -27,11 +27,12 @@ impl KeepAlive {
         Self { client, id, due: Instant::now() }
     }
 
-    /// Waits until the lease is to be renewed, at first not at all, and renews it. After an error it can be called again. A
-    /// future that is dropped loses nothing.
+    /// Waits until the next renewal is due, and renews the lease. The first call does not wait. The method is
+    /// cancel-safe, and can be called again after an error.
     ///
     /// # Errors
-    /// What kept the store from answering; [`ClientError::is_lease_not_found`] if the lease has ended.
+    /// Fails if the store is unavailable, or with [`ClientError::is_lease_not_found`] if the lease has
+    /// expired or was revoked.
     pub async fn next(&mut self) -> Result<LeaseKeepAliveResponse, ClientError> {
         sleep_until(self.due).await;
         let renewed = self.client.lease_keep_alive_once(self.id).await;
@@ -44,7 +45,7 @@ impl KeepAlive {
 }
 
 impl Client {
-    /// Gives a lease its full time again.
+    /// Renews a lease once, which resets its TTL.
     ///
     /// # Errors
     /// As [`KeepAlive::next`].

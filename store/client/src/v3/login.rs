@@ -1,11 +1,12 @@
-//! The token that a store with users wants to see in every call (`Authenticate`).
+//! Obtains (`Authenticate`) and caches the token that the v3 client sends with every call when authentication
+//! is enabled.
 
 use etcd_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse};
 use hyper::header::HeaderValue;
 use tokio::sync::Mutex;
 use tonic::{Code, Response, Status, metadata::AsciiMetadataValue};
 
-/// A user, and the token that the store gave for the password.
+/// A user's credentials and the cached token.
 pub(super) struct TokenLogin {
     name: String,
     password: String,
@@ -13,9 +14,9 @@ pub(super) struct TokenLogin {
 }
 
 enum LoginToken {
-    /// The store was not asked, or has refused the last one.
+    /// No token has been requested yet, or the last one was invalidated.
     Unknown,
-    /// The store wants none: it has no users, or they are not enabled.
+    /// The store does not support authentication, or has it disabled.
     Needless,
     Known(HeaderValue),
 }
@@ -25,7 +26,7 @@ impl TokenLogin {
         Self { name, password, token: Mutex::new(LoginToken::Unknown) }
     }
 
-    /// The token, if the store wants one. Asks for it with `authenticate` if it is not known.
+    /// Returns the token, or `None` if the store requires none. Calls `authenticate` if nothing is cached.
     pub(super) async fn token<F>(
         &self,
         authenticate: impl FnOnce(AuthenticateRequest) -> F,
@@ -57,13 +58,14 @@ impl TokenLogin {
         }
     }
 
-    /// Whether the store may have users since it was asked for a token, and said that it has none. It takes a client with a certificate for
-    /// the user of that name, and refuses what that user may not do.
+    /// Returns whether `error` suggests that authentication was enabled after the store had reported it as
+    /// disabled. Without a token, the store identifies the client by the name in its certificate, and denies
+    /// what that user may not do.
     pub(super) async fn may_be_wanted_now(&self, error: &Status) -> bool {
         error.code() == Code::PermissionDenied && matches!(*self.token.lock().await, LoginToken::Needless)
     }
 
-    /// Asks again before the next call.
+    /// Discards the cached token, so that the next call authenticates again.
     pub(super) async fn forget(&self) {
         *self.token.lock().await = LoginToken::Unknown;
     }
@@ -73,21 +75,22 @@ fn is_needless(error: &Status) -> bool {
     error.code() == Code::Unimplemented || error.message().contains("authentication is not enabled")
 }
 
-/// Whether the store wants the name and password of the v2 API's root, as it does where that API alone has users. An etcd would take them
-/// for a wrong token, so only who asks for them gets to see them.
+/// Returns whether the store requests the credentials of the v2 root user, as it does when only v2
+/// authentication is enabled. etcd would reject them as an invalid token, so they are sent only on request.
 pub(super) fn wants_v2_root(error: &Status) -> bool {
     error.code() == Code::PermissionDenied && error.message().contains("the v2 API has users")
 }
 
 impl crate::Client {
-    /// Its name and password, as a call of gRPC has them.
+    /// Returns the client's basic authentication header as gRPC metadata.
     pub(super) fn login_of_v2(&self) -> Option<AsciiMetadataValue> {
         self.authorization.as_ref()?.to_str().ok()?.parse().ok()
     }
 }
 
-/// Whether the store answered that it wants another token. A token ends after some minutes, with the member that gave it, and
-/// when users change; a store whose users were just enabled says that the name is empty.
+/// Returns whether `error` calls for a new token. A token becomes invalid after some minutes, when the member
+/// that issued it stops, and when users change. Just after authentication is enabled, the store reports an
+/// empty user name instead.
 pub(super) fn wants_new_token(error: &Status) -> bool {
     let message = error.message();
     error.code() == Code::Unauthenticated

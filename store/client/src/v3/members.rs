@@ -1,4 +1,4 @@
-//! Lists and changes the members.
+//! The v3 client's calls to the `Cluster` service, which lists and changes the store's members.
 
 use etcd_proto::etcdserverpb::{
     MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
@@ -10,7 +10,7 @@ use super::{Client, unary::Route};
 use crate::ClientError;
 
 impl Client {
-    /// The store's members.
+    /// Lists the store's members.
     ///
     /// # Errors
     /// As [`Client::range`].
@@ -18,7 +18,7 @@ impl Client {
         self.unary(Route::Read, "/etcdserverpb.Cluster/MemberList", &request).await
     }
 
-    /// Adds a member, which is to be started afterwards: one that votes, or a learner.
+    /// Adds a voting member or a learner. Start the new member afterwards.
     ///
     /// # Errors
     /// As [`Client::put`].
@@ -26,7 +26,7 @@ impl Client {
         self.unary(Route::Write, "/etcdserverpb.Cluster/MemberAdd", &request).await
     }
 
-    /// Removes a member. Its id never comes back.
+    /// Removes a member. Its ID is never reused.
     ///
     /// # Errors
     /// As [`Client::put`].
@@ -37,7 +37,7 @@ impl Client {
         self.unary(Route::Write, "/etcdserverpb.Cluster/MemberRemove", &request).await
     }
 
-    /// Changes where the other members reach a member.
+    /// Changes a member's peer URLs.
     ///
     /// # Errors
     /// As [`Client::put`].
@@ -48,7 +48,7 @@ impl Client {
         self.unary(Route::Write, "/etcdserverpb.Cluster/MemberUpdate", &request).await
     }
 
-    /// Lets a learner vote that has caught up.
+    /// Promotes a learner that has caught up to a voting member.
     ///
     /// # Errors
     /// As [`Client::put`].

@@ -1,8 +1,8 @@
 //! A client of etcd's v3 API, for this store and for etcd.
 //!
-//! It is configured as the v2 client is, and changes endpoints as that does: a read goes to the next one after any failure that
-//! passes, a write only while no server can have received it. Each endpoint has one HTTP/2 connection, which all calls and
-//! watches share. Whoever needs a service that has no method here passes [`Client::channel`] to its generated client.
+//! Configuration and failover work as in the v2 client. A read fails over after any transient failure, and a
+//! write only if no server can have received it. Each endpoint has one HTTP/2 connection, which all calls and
+//! watches share. To use a service that has no method here, pass [`Client::channel`] to its generated client.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), store_client::ClientError> {
@@ -15,12 +15,12 @@
 //! | file | job |
 //! |---|---|
 //! | `channel` | connections, and gRPC over them |
-//! | `call` | which endpoint gets a call, and what its failure means |
+//! | `call` | failover and retries |
 //! | `unary` | the one code path of all unary calls |
-//! | `login` | the token of a user |
+//! | `login` | the authentication token |
 //! | `members` | lists and changes the members |
 //! | `users` | lists and changes users and roles |
-//! | `watch`, `keep_alive` | streams that outlive a member |
+//! | `watch`, `keep_alive` | watches and lease renewal that survive a member's failure |
 //! | `apis` | which of etcd's APIs a server has |
 
 mod apis;
@@ -59,13 +59,13 @@ pub use keep_alive::KeepAlive;
 pub use tonic::Code;
 pub use watch::Watch;
 
-/// An answer larger than this is refused rather than kept in memory.
+/// The maximum size of a response, which bounds memory use.
 const ANSWER_LIMIT_BYTES: usize = super::conn::BODY_LIMIT_BYTES;
 
-/// A client; clones share connections and the memory of which endpoint works.
+/// A client of the v3 API. Clones share the connections and the preferred endpoint.
 #[derive(Clone)]
 pub struct Client {
-    /// Has the endpoints, and speaks HTTP/1.1.
+    /// The v2 client, which also holds the endpoint list and the preferred endpoint.
     http: super::Client,
     links: Arc<Links>,
     login: Option<Arc<TokenLogin>>,
@@ -87,13 +87,14 @@ impl Client {
         let Config { username, password, request_timeout, .. } = config.clone();
         let http = super::Client::new(config)?;
         let links = Arc::new(Links::new(http.pool.dialer.clone()));
-        // A user without a password has a certificate.
+        // Without a password, the client certificate authenticates the user.
         let login = username.zip(password.filter(|password| !password.is_empty()));
         let login = login.map(|(name, password)| Arc::new(TokenLogin::new(name, password)));
         Ok(Self { http, links, login, request_timeout })
     }
 
-    /// The same client, which takes any certificate from a server. Whoever is on the way can then read and change all that passes.
+    /// Disables the verification of server certificates. A man in the middle can then read and modify all
+    /// traffic.
     #[must_use]
     pub fn unverified(mut self) -> Self {
         let dialer = self.http.pool.dialer.clone().unverified();
@@ -101,11 +102,11 @@ impl Client {
         Self { links: Arc::new(Links::new(dialer)), ..self }
     }
 
-    /// Asks for a snapshot of all keys, which comes in pieces. A store whose v2 API has users gives it to the root of that API only, who
-    /// is then the user of `v2`.
+    /// Requests a snapshot of all keys, which is streamed in chunks. If the store requires the v2 root user
+    /// because v2 authentication is enabled, the request is retried with the credentials of `v2`.
     ///
     /// # Errors
-    /// The store's answer, or there is none.
+    /// Returns the store's error or a transport error.
     pub async fn snapshot(&self, v2: &super::Client) -> Result<Streaming<SnapshotResponse>, Status> {
         let mut snapshots = MaintenanceClient::new(self.channel());
         let answered = snapshots.snapshot(SnapshotRequest {}).await;
@@ -120,7 +121,7 @@ impl Client {
         Ok(answered?.into_inner())
     }
 
-    /// The same client for other endpoints; connections, credentials and limits are shared.
+    /// Returns a client for other endpoints that shares this client's connections, credentials and timeouts.
     ///
     /// # Errors
     /// As [`Client::new`].
@@ -128,12 +129,12 @@ impl Client {
         Ok(Self { http: self.http.with_endpoints(endpoints)?, ..self.clone() })
     }
 
-    /// The endpoints in the order given, without trailing slashes.
+    /// Returns the endpoints in their configured order, without trailing slashes.
     pub fn endpoints(&self) -> Vec<String> {
         self.http.endpoints()
     }
 
-    /// A client of the v2 API for the same endpoints and with the same settings.
+    /// Returns a v2 client with the same endpoints and settings.
     pub fn v2(&self) -> &super::Client {
         &self.http
     }
@@ -141,7 +142,7 @@ impl Client {
     /// Reads the keys of a range.
     ///
     /// # Errors
-    /// [`ClientError::Rpc`] as the store answered, or what kept it from answering. This holds for every call.
+    /// [`ClientError::Rpc`] with the store's error, or a transport error. This applies to every call.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, ClientError> {
         self.unary(Route::Read, "/etcdserverpb.KV/Range", &request).await
     }
@@ -174,7 +175,7 @@ impl Client {
         self.unary(route, "/etcdserverpb.KV/Txn", &request).await
     }
 
-    /// Forgets the history before a revision.
+    /// Discards the history before a revision.
     ///
     /// # Errors
     /// As [`Client::put`].
@@ -190,7 +191,7 @@ impl Client {
         self.unary(Route::Write, "/etcdserverpb.Lease/LeaseGrant", &request).await
     }
 
-    /// Ends a lease and deletes its keys.
+    /// Revokes a lease and deletes its keys.
     ///
     /// # Errors
     /// As [`Client::put`].
@@ -201,7 +202,7 @@ impl Client {
         self.unary(Route::Write, "/etcdserverpb.Lease/LeaseRevoke", &request).await
     }
 
-    /// How much time a lease has left. A lease that is unknown has a TTL of -1, which is no error.
+    /// Returns a lease's remaining TTL. An unknown lease yields a TTL of -1 instead of an error.
     ///
     /// # Errors
     /// As [`Client::range`].
@@ -212,7 +213,7 @@ impl Client {
         self.unary(Route::Read, "/etcdserverpb.Lease/LeaseTimeToLive", &request).await
     }
 
-    /// All leases.
+    /// Lists all leases.
     ///
     /// # Errors
     /// As [`Client::range`].
@@ -223,7 +224,7 @@ impl Client {
         self.unary(Route::Read, "/etcdserverpb.Lease/LeaseLeases", &request).await
     }
 
-    /// Renews a lease again and again, for as long as the result is polled.
+    /// Renews a lease periodically, for as long as the result is polled.
     pub fn lease_keep_alive(&self, id: i64) -> KeepAlive {
         KeepAlive::new(self.clone(), id)
     }
@@ -233,7 +234,7 @@ impl Client {
         Watch::new(self.clone(), request)
     }
 
-    /// The state of the member at exactly this URL.
+    /// Returns the status of the member at `client_url`, without failover.
     ///
     /// # Errors
     /// As [`Client::range`].
@@ -246,7 +247,7 @@ impl Client {
         .await
     }
 
-    /// Lists, raises or disarms alarms, through the member at exactly this URL.
+    /// Lists, raises or disarms alarms through the member at `client_url`, without failover.
     ///
     /// # Errors
     /// As [`Client::put`].
@@ -255,8 +256,8 @@ impl Client {
             .await
     }
 
-    /// Gives the disk space of deleted keys back, at the member at exactly this URL. It may take minutes, so there is no limit
-    /// but that of the connection, which notices a server that hangs.
+    /// Reclaims the disk space of deleted keys on the member at `client_url`. This may take minutes, so the
+    /// request timeout does not apply. The connection's keepalive still detects a hung server.
     ///
     /// # Errors
     /// As [`Client::put`].
@@ -265,7 +266,7 @@ impl Client {
             .await
     }
 
-    /// Hands leadership over from the member at exactly this URL, which leads.
+    /// Transfers leadership away from the member at `client_url`, which must be the leader.
     ///
     /// # Errors
     /// As [`Client::put`].
@@ -282,7 +283,7 @@ impl Client {
         .await
     }
 
-    /// The hash of the keys that the member at exactly this URL has.
+    /// Returns the keyspace hash of the member at `client_url`, without failover.
     ///
     /// # Errors
     /// As [`Client::range`].
@@ -295,22 +296,22 @@ impl Client {
             .await
     }
 
-    /// For any generated client. A call goes to the endpoint that worked last, or to the next one that takes it, and is not
-    /// repeated. The generated client's own limit for an answer is 4 MiB.
+    /// Returns a channel for any generated gRPC client. A call goes to the preferred endpoint, or to the next
+    /// one that accepts it, and is never resent. Generated clients have their own response limit of 4 MiB.
     pub fn channel(&self) -> Channel {
         Channel::new(&self.links, self.login.as_ref(), &self.http.endpoints, &self.http.pinned)
     }
 
-    /// As [`Client::channel`], for the server at exactly this URL.
+    /// Returns a channel like [`Client::channel`] that uses only the server at `client_url`.
     ///
     /// # Errors
-    /// [`ClientError::Config`] if it is no URL.
+    /// [`ClientError::Config`] if the URL is invalid.
     pub fn channel_to(&self, client_url: &str) -> Result<Channel, ClientError> {
         Ok(self.channel().only(self.http.endpoint(client_url)?))
     }
 }
 
-/// The end of the range of all keys that begin with `prefix`, as requests want it.
+/// Returns the `range_end` that selects all keys that begin with `prefix`.
 pub fn end_of_prefix(prefix: &[u8]) -> Vec<u8> {
     match prefix.iter().rposition(|byte| *byte < 0xff) {
         Some(last) => {

@@ -1,4 +1,4 @@
-//! Users and roles.
+//! The v3 client's calls to the `Auth` service, which manages authentication, users and roles.
 
 use etcd_proto::etcdserverpb::{
     AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest,
@@ -22,7 +22,7 @@ macro_rules! calls {
                 $(#[$doc])*
                 ///
                 /// # Errors
-                /// As [`Client::range`] for what only reads, and otherwise as [`Client::put`].
+                /// Reads fail like [`Client::range`], and writes like [`Client::put`].
                 pub async fn $name(&self, request: $request) -> Result<$answer, ClientError> {
                     self.unary(Route::$route, concat!("/etcdserverpb.Auth/", $method), &request).await
                 }
@@ -32,36 +32,36 @@ macro_rules! calls {
 }
 
 calls! {
-    /// Requires users from now on.
+    /// Enables authentication.
     Write auth_enable(AuthEnableRequest) -> AuthEnableResponse = "AuthEnable";
-    /// Lets everybody do everything again.
+    /// Disables authentication.
     Write auth_disable(AuthDisableRequest) -> AuthDisableResponse = "AuthDisable";
-    /// Whether users are required.
+    /// Returns whether authentication is enabled.
     Read auth_status(AuthStatusRequest) -> AuthStatusResponse = "AuthStatus";
     /// Adds a user.
     Write user_add(AuthUserAddRequest) -> AuthUserAddResponse = "UserAdd";
-    /// The roles of a user.
+    /// Returns a user's roles.
     Read user_get(AuthUserGetRequest) -> AuthUserGetResponse = "UserGet";
-    /// The names of all users.
+    /// Lists the names of all users.
     Read user_list(AuthUserListRequest) -> AuthUserListResponse = "UserList";
     /// Removes a user.
     Write user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse = "UserDelete";
-    /// Gives a user another password.
+    /// Changes a user's password.
     Write user_change_password(AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse = "UserChangePassword";
-    /// Gives a user a role.
+    /// Grants a role to a user.
     Write user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse = "UserGrantRole";
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     Write user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse = "UserRevokeRole";
     /// Adds a role.
     Write role_add(AuthRoleAddRequest) -> AuthRoleAddResponse = "RoleAdd";
-    /// What a role permits.
+    /// Returns a role's permissions.
     Read role_get(AuthRoleGetRequest) -> AuthRoleGetResponse = "RoleGet";
-    /// The names of all roles.
+    /// Lists the names of all roles.
     Read role_list(AuthRoleListRequest) -> AuthRoleListResponse = "RoleList";
     /// Removes a role.
     Write role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse = "RoleDelete";
-    /// Lets a role's users read or write keys.
+    /// Grants a role permission to read or write keys.
     Write role_grant_permission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse = "RoleGrantPermission";
-    /// Takes a role's permission back.
+    /// Revokes a permission from a role.
     Write role_revoke_permission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse = "RoleRevokePermission";
 }

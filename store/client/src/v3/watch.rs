@@ -1,4 +1,4 @@
-//! A watch that outlives its connection and its member.
+//! The v3 client's watch, which reconnects and resumes when its connection or its member fails.
 
 use std::{fmt, sync::atomic::Ordering, time::Duration};
 
@@ -20,20 +20,20 @@ use tonic::{Code, Request, Response, Status, Streaming, metadata::MetadataValue}
 use super::{ANSWER_LIMIT_BYTES, Channel, Client, call::FailedCall};
 use crate::ClientError;
 
-/// The least time between two attempts to open a stream.
+/// The minimum interval between two attempts to open a stream.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// A watch. Each event comes once, in the order of revisions, and the events of one revision come together.
+/// A watch that delivers each event exactly once, in revision order, and all events of a revision together.
 ///
-/// When its connection ends, its member stops or hangs, or has lost the others, the watch goes on at another member after the
-/// last event.
+/// If the connection closes, or the member stops, hangs or loses its leader, the watch resumes at another
+/// member after the last delivered event.
 pub struct Watch {
     client: Client,
-    /// What to ask for when a stream is opened: the events from here on are not delivered yet.
+    /// The request for the next stream. Its `start_revision` advances to the first undelivered revision.
     request: WatchCreateRequest,
     /// The highest revision that the store is known to have had.
     seen: i64,
-    /// The events of a revision that has not arrived as a whole.
+    /// The buffered events of a fragmented response.
     fragments: Vec<Event>,
     stream: Option<AnswerStream>,
     next_attempt: Instant,
@@ -43,7 +43,7 @@ struct AnswerStream {
     answers: Streaming<WatchResponse>,
     /// Ends the server's side of the watch when it is dropped.
     _requests: mpsc::Sender<WatchRequest>,
-    /// The index of its endpoint.
+    /// The index of the stream's endpoint.
     endpoint: usize,
 }
 
@@ -59,15 +59,15 @@ impl Watch {
         Self { client, request, seen: 0, fragments: Vec::new(), stream: None, next_attempt }
     }
 
-    /// Waits for the next events, or for a notice of progress if the request asks for them. A future that is dropped loses
-    /// nothing.
+    /// Waits for the next events, or for a progress notification if the request enables them. The method is
+    /// cancel-safe.
     ///
     /// # Errors
-    /// - [`ClientError::is_unavailable`] if no endpoint can serve the watch at the moment. Call again to go on: it waits a
-    ///   little, and nothing is lost.
-    /// - [`ClientError::is_compacted`] if events that were not delivered are gone from the store, and
-    ///   [`ClientError::WentBack`] if the store is another one now: read the keys again, and begin a new watch.
-    /// - [`ClientError::Rpc`] if the store refuses the watch.
+    /// - [`ClientError::is_unavailable`] if no endpoint can serve the watch now. Call again to resume after a
+    ///   short delay. No event is lost.
+    /// - [`ClientError::is_compacted`] if undelivered events were compacted, and [`ClientError::WentBack`] if
+    ///   the store was restored or replaced. Read the keys again, and start a new watch.
+    /// - [`ClientError::Rpc`] if the store rejects the watch.
     pub async fn next(&mut self) -> Result<WatchResponse, ClientError> {
         loop {
             let Some(stream) = &mut self.stream else {
@@ -98,7 +98,7 @@ impl Watch {
         }
     }
 
-    /// Gives a stream up; the next endpoint gets the next one.
+    /// Drops the stream, so that the next one is opened at the next endpoint.
     fn leave(&mut self, why: &str) {
         let Some(AnswerStream { endpoint, .. }) = self.stream.take() else { return };
         let http = &self.client.http;
@@ -114,13 +114,15 @@ impl Watch {
             self.next_attempt = Instant::now() + RETRY;
             self.fragments.clear();
             if let Some(login) = &self.client.login {
-                // etcd 3.4 says "permission denied" to a watch whose token has ended.
+                // Get a fresh token, because etcd 3.4 rejects a watch with an expired token as "permission
+                // denied".
                 login.forget().await;
             }
             let (answers, requests, created) = self.client.read(self.request.clone(), create).await?;
             let revision = created.header.as_ref().map_or(0, |header| header.revision);
             if revision < self.seen {
-                // This member may be behind the others, or the store was replaced. A majority knows.
+                // Either this member lags, or the store was replaced. A linearizable read distinguishes the
+                // two.
                 let request = RangeRequest {
                     key: self.request.key.clone(),
                     count_only: true,
@@ -137,7 +139,7 @@ impl Watch {
         })
     }
 
-    /// Notes how far the watch has come. Returns what the caller is to see of the answer.
+    /// Updates the resume revision and reassembles fragments. Returns the response to deliver, if any.
     fn take(&mut self, mut answer: WatchResponse) -> Result<Option<WatchResponse>, ClientError> {
         if answer.canceled {
             let endpoint = self.stream.take().map(|stream| &self.client.http.endpoints[stream.endpoint]);
@@ -158,7 +160,8 @@ impl Watch {
             return Ok(None);
         }
         answer.events = std::mem::take(&mut self.fragments);
-        // A notice of progress counts for nothing here: up to 3.4.24 and 3.5.7, etcd may send it before an earlier event.
+        // Progress notifications do not advance the resume revision: up to 3.4.24 and 3.5.7, etcd may send
+        // one before an earlier event.
         if let Some(kv) = answer.events.last().and_then(|event| event.kv.as_ref()) {
             self.request.start_revision = kv.mod_revision + 1;
         }
@@ -174,7 +177,8 @@ async fn create(channel: Channel, request: Request<WatchCreateRequest>) -> Resul
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(request.into_inner())) };
     requests.try_send(create).map_err(|error| Status::internal(error.to_string()))?;
     let mut request = Request::new(stream::poll_fn(move |cx| received.poll_recv(cx)));
-    // A member without a leader gets no events: it is to refuse, and to end the stream when it loses the leader.
+    // A member without a leader gets no events. This header makes it reject the watch, or close the stream
+    // when it loses its leader.
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
     let mut client = WatchClient::new(channel).max_decoding_message_size(ANSWER_LIMIT_BYTES);
     let mut answers = client.watch(request).await?.into_inner();
@@ -183,13 +187,13 @@ async fn create(channel: Channel, request: Request<WatchCreateRequest>) -> Resul
     Ok(Response::new((answers, requests, created)))
 }
 
-/// The error that etcd's own client makes of a canceled watch.
+/// Returns the error that etcd's client reports for a canceled watch.
 fn why_canceled(answer: &WatchResponse) -> (Code, String) {
     if answer.compact_revision > 0 {
         return (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted".to_owned());
     }
     let reason = &answer.cancel_reason;
-    // Go's form of a status, where the server passes one on.
+    // The reason may be a gRPC status in Go's string format.
     let (code, message) = reason
         .strip_prefix("rpc error: code = ")
         .and_then(|rest| rest.split_once(" desc = "))

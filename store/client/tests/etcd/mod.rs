@@ -1,4 +1,4 @@
-//! Debian's etcd on loopback, one member or several.
+//! A test fixture that runs a cluster of Debian's etcd on loopback.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::{process::Command, time::Duration};
@@ -9,7 +9,7 @@ use tokio::sync::Mutex;
 use weft_test_support::wait::{PATIENCE, SOON};
 use weft_test_support::{held_port::HeldPort, process::Process, programs};
 
-/// Held by a test while its cluster runs, so that they do not compete for the processor.
+/// Each test holds this lock while its cluster runs, so that clusters do not compete for the CPU.
 pub(crate) static TURN: Mutex<()> = Mutex::const_new(());
 
 /// A cluster, and what is needed to start its members again.
@@ -22,7 +22,7 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    /// Starts `size` members with more flags, and waits until all serve.
+    /// Starts `size` members with additional flags. [`Etcd::client`] waits until they serve.
     pub(crate) fn start(size: usize, flags: &[&str]) -> Self {
         let is_tls = flags.iter().any(|flag| flag.starts_with("--cert-file"));
         let ports: Vec<HeldPort> = (0..2 * size).map(|_| HeldPort::new().unwrap()).collect();
@@ -53,7 +53,7 @@ impl Etcd {
         etcd
     }
 
-    /// Starts a member over the data it has.
+    /// Starts a member with its existing data directory.
     pub(crate) fn spawn(&mut self, n: usize) {
         let mut command = Command::new(programs::tool("etcd").unwrap());
         command.args(&self.args[n]);
@@ -61,7 +61,7 @@ impl Etcd {
         self.members[n] = Some(Process::spawn(&format!("m{n}"), command, &log).unwrap());
     }
 
-    /// `kill -9`.
+    /// Kills a member with SIGKILL.
     pub(crate) fn kill(&mut self, n: usize) {
         self.members[n] = None;
     }
@@ -71,7 +71,8 @@ impl Etcd {
         std::fs::remove_dir_all(self.dir.path().join(format!("m{n}"))).unwrap();
     }
 
-    /// How a client reaches it. It waits for a member that stalls, and leaves [`soon`] time for another try.
+    /// Returns a client configuration. Its timeouts tolerate a stalled member, and still leave [`eventually`]
+    /// time to retry.
     pub(crate) fn config(&self) -> Config {
         Config {
             endpoints: self.urls.clone(),
@@ -81,7 +82,7 @@ impl Etcd {
         }
     }
 
-    /// A client, once every member has answered one.
+    /// Creates a client, and waits until every member has served a read.
     pub(crate) async fn client(&self, config: Config) -> Client {
         let client = Client::new(config).unwrap();
         for url in &self.urls {
@@ -100,7 +101,7 @@ impl Etcd {
     }
 }
 
-/// Tries until there is something, at most for [`PATIENCE`].
+/// Polls `probe` until it returns a value. Panics after [`PATIENCE`].
 pub(crate) async fn soon<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
     let trying = async {
         loop {
