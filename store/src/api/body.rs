@@ -1,4 +1,8 @@
-//! Request bodies, which tell their connection when they have been read, and response bodies, which keep their memory and their request's permit until the client has taken the last byte.
+//! The HTTP body types of the client port.
+//!
+//! A request body notifies its connection when it has been read to the end. A response body holds its memory
+//! reservation and its request permit until the client has read the last byte, and arms a timeout for clients
+//! that stop reading.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -17,7 +21,8 @@ use super::grpc_status::ok;
 use crate::os::clock::{now, time_until, within};
 use crate::shared::limits::{MAX_FORM_BYTES, PIECE_BYTES, UNCOUNTED_BYTES, form_time};
 
-/// The body of a request. What is not read of it comes before the next request.
+/// The body of a request. The connection tracks whether it was read to the end, because unread bytes precede
+/// the next request.
 pub(super) struct RequestBody {
     body: Incoming,
     state: Arc<ConnectionState>,
@@ -59,7 +64,7 @@ impl Body for RequestBody {
     }
 }
 
-/// Reads what is left of a body, and keeps none of it.
+/// Reads and discards the rest of a body, within the size and time limits for forms.
 pub(super) async fn discard(mut body: RequestBody) {
     let (begun, mut read) = (now(), 0);
     while read <= MAX_FORM_BYTES {
@@ -74,10 +79,10 @@ pub(crate) trait WatchBody: Send {
     /// Polls for the next event; `None` when there will be no more.
     fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>>;
 
-    /// Whether there is no event for it yet.
+    /// Returns whether the watch is still waiting for an event.
     fn is_waiting(&self) -> bool;
 
-    /// Whether more than one event is wanted.
+    /// Returns whether the watch continues after its first event.
     fn is_stream(&self) -> bool;
 }
 
@@ -86,32 +91,34 @@ pub(crate) trait StreamBody: Send {
     /// Polls for the next message; `None` after the last.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>>;
 
-    /// The trailers that come after the last message, once.
+    /// Takes the trailers that follow the last message. Later calls return `None`.
     fn take_trailers(&mut self) -> Option<HeaderMap>;
 }
 
+/// The response body that a handler returns.
 pub(crate) enum ResponseBody {
-    /// The whole body, until it is sent.
+    /// A complete body. It is `None` if it is empty or has been sent.
     Full(Option<Bytes>),
-    /// Events as they come.
+    /// The events of a v2 watch, sent as they occur.
     Watch(Box<dyn WatchBody>),
-    /// The answer to a call of gRPC, and then trailers which say that it has succeeded.
+    /// The response to a unary gRPC call, followed by trailers that report success.
     Message(Option<Bytes>),
-    /// Any number of answers, and then trailers.
+    /// The messages of a streaming call, followed by trailers.
     Stream(Box<dyn StreamBody>),
-    /// A watch that has given its last.
+    /// A watch that has sent its last event.
     Ended,
 }
 
 impl ResponseBody {
-    /// A body that is there already.
+    /// Creates a body from bytes that are already in memory.
     pub(crate) fn full(body: impl Into<Bytes>) -> ResponseBody {
         ResponseBody::Full(Some(body.into()).filter(|bytes: &Bytes| !bytes.is_empty()))
     }
 }
 
 impl ResponseBody {
-    /// Polls for the next part of the body; a large one comes in pieces, so that not all of it is copied at once.
+    /// Polls for the next chunk of the body. A large body is split into chunks, so that it is not copied all
+    /// at once.
     pub(super) fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         match self {
             ResponseBody::Full(bytes) | ResponseBody::Message(bytes) => {
@@ -134,12 +141,12 @@ impl ResponseBody {
         }
     }
 
-    /// Whether there is nothing more.
+    /// Returns whether the body has no more data.
     pub(super) fn is_end(&self) -> bool {
         matches!(self, ResponseBody::Full(None) | ResponseBody::Message(None) | ResponseBody::Ended)
     }
 
-    /// The bytes that are left, where that is known.
+    /// Returns the number of remaining bytes, if it is known.
     pub(super) fn size(&self) -> Option<usize> {
         match self {
             ResponseBody::Full(bytes) => Some(bytes.as_ref().map_or(0, Bytes::len)),
@@ -150,20 +157,20 @@ impl ResponseBody {
     }
 }
 
-/// A request in progress, until it is dropped.
+/// A guard that counts a request as in progress on its connection until it is dropped.
 pub(super) struct ActiveRequest {
     state: Arc<ConnectionState>,
     is_http2: bool,
 }
 
 impl ActiveRequest {
-    /// A request has arrived on that connection.
+    /// Records that a request has arrived on the connection.
     pub(super) fn new(state: Arc<ConnectionState>, is_http2: bool) -> ActiveRequest {
         state.activity.lock().begin_request();
         ActiveRequest { state, is_http2 }
     }
 
-    /// A response of that length is sent from now on.
+    /// Starts the timeout within which the client must read `bytes` bytes of the response.
     fn due(&self, bytes: usize) -> UnsentData {
         let id = self.state.activity.lock().begin_answer(now(), bytes);
         UnsentData { state: Arc::clone(&self.state), id }
@@ -176,7 +183,7 @@ impl Drop for ActiveRequest {
     }
 }
 
-/// A response that the client must read in time, until it is dropped.
+/// A guard for response data that the client must read before a deadline. Dropping it cancels the deadline.
 struct UnsentData {
     state: Arc<ConnectionState>,
     id: u64,
@@ -188,21 +195,23 @@ impl Drop for UnsentData {
     }
 }
 
-/// A response body, with what it holds.
+/// A response body together with the resources that it holds until the client has read it.
 pub(super) struct TrackedBody {
     answer: ResponseBody,
     asked: ActiveRequest,
-    /// An HTTP/2 client may leave an answer of any length where it is, so each of them is due, also one without a body.
+    /// The deadline of a response without a body. An HTTP/2 client can leave a response of any length unread,
+    /// so each one has a deadline.
     _due: Option<UnsentData>,
     /// The trailers to send after the last byte.
     trailers: Option<HeaderMap>,
-    /// The id under which the connection tracks a response that is sent in pieces.
+    /// The ID under which the connection tracks a response that is sent in chunks.
     pieces: Option<u64>,
     _turn: Option<OwnedSemaphorePermit>,
 }
 
 impl TrackedBody {
-    /// `turn` is the request's permit, out of those for all requests.
+    /// Starts tracking a response. `permit` is the request's permit from the member-wide limit on concurrent
+    /// requests.
     pub(super) fn new(
         answer: ResponseBody,
         asked: ActiveRequest,
@@ -220,7 +229,8 @@ impl TrackedBody {
                 pieces = Some(due.id);
                 ResponseBody::Full(Some(holding(bytes, due)))
             }
-            // The stream takes it whole as soon as its window is open at all, and keeps what does not fit.
+            // An HTTP/2 stream accepts the whole body as soon as its window is non-zero, and buffers the part
+            // that does not fit.
             ResponseBody::Full(Some(bytes)) if asked.is_http2 && !bytes.is_empty() => {
                 let due = asked.due(bytes.len());
                 ResponseBody::Full(Some(holding(bytes, (due, turn.take()))))
@@ -236,7 +246,7 @@ impl TrackedBody {
 }
 
 impl TrackedBody {
-    /// Whether it is a watch to which nothing has happened yet.
+    /// Returns whether the body is a watch that is still waiting for an event.
     pub(super) fn is_waiting_watch(&self) -> bool {
         matches!(&self.answer, ResponseBody::Watch(watch) if watch.is_waiting())
     }
@@ -259,10 +269,11 @@ impl Body for TrackedBody {
             return Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))));
         };
         if let Some(id) = self.pieces {
-            // hyper asks for the next piece only when the client has read the one before.
+            // hyper polls for the next chunk only after the client has read the previous one.
             self.asked.state.activity.lock().note_piece_read(id, now());
         }
-        // A client may leave a stream of gRPC where it is, among others on its connection: at most one small answer waits there.
+        // A client may stop reading one of the gRPC streams of its connection. At most one small message is
+        // then buffered for that stream, so only large messages get a deadline.
         let is_large = bytes.len() > UNCOUNTED_BYTES;
         let is_stream = matches!(self.answer, ResponseBody::Stream(_));
         let bytes = if is_stream && is_large || is_watch && (is_large || self.asked.is_http2) {
@@ -304,7 +315,7 @@ mod tests {
     fn next(served: &mut TrackedBody) -> Option<Bytes> {
         match Pin::new(served).poll_frame(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(frame) => frame.map(|frame| frame.unwrap().into_data().unwrap()),
-            Poll::Pending => panic!("an answer that is there is not waited for"),
+            Poll::Pending => panic!("a complete body must never be pending"),
         }
     }
 
@@ -332,7 +343,7 @@ mod tests {
             assert_eq!(late(&slot), expected);
             let bytes = next(&mut served).unwrap();
             drop(served);
-            // A window of one byte is enough for the stream to take all, and to keep it.
+            // A window of one byte is enough for the stream to accept and buffer the whole body.
             assert_eq!(late(&slot), expected.or(Some(Timeout::Idle)));
             drop(bytes);
             assert_eq!(late(&slot), Some(Timeout::Idle));

@@ -1,5 +1,6 @@
-//! Which web pages may make requests. A page in a browser on this host can reach every port that the host can, including those on
-//! loopback.
+//! Protects the client port against DNS rebinding and cross-site requests, and adds CORS headers.
+//!
+//! A web page in a browser on this host can reach every port that the host can, including those on loopback.
 
 use hyper::Method;
 use hyper::header::{
@@ -11,23 +12,24 @@ use hyper::http::uri::Authority;
 
 use weft_common::url::{self, HostPort};
 
-/// Stands for every host or every page.
+/// The wildcard that matches every host or origin.
 const ANY: &str = "*";
 
-/// By which names a member is asked, and by the pages of which sites.
+/// The `Host` allowlist and the CORS origins.
 #[derive(Debug, Clone, Default)]
 pub struct Browsers {
-    /// Names beside `localhost` that lead here.
+    /// The allowed host names, in addition to `localhost`.
     pub hosts: Vec<String>,
-    /// Whether requests by other names are refused.
+    /// Whether requests for other host names are rejected.
     pub checks_hosts: bool,
-    /// Sites whose pages may read the answers, such as `https://example.com`.
+    /// The origins whose pages may read responses, such as `https://example.com`.
     pub origins: Vec<String>,
 }
 
 impl Browsers {
-    /// The request's host name, if it is not one of ours. This stops DNS rebinding: a page can point its own name at this host's
-    /// address, and the browser then lets it read the responses. An IP address cannot be rebound.
+    /// Returns the request's host name if it is not allowed. This stops DNS rebinding: a page can point its
+    /// own name at this host's address, and the browser then lets it read the responses. An IP address cannot
+    /// be rebound.
     pub(super) fn stray_host(&self, headers: &HeaderMap) -> Option<String> {
         if !self.checks_hosts || self.hosts.iter().any(|host| host == ANY) {
             return None;
@@ -36,7 +38,7 @@ impl Browsers {
         self.stray_name(given)
     }
 
-    /// The name in an authority, unless it leads here.
+    /// Returns the host name in `authority` if it is not allowed.
     fn stray_name(&self, given: &str) -> Option<String> {
         let address = HostPort::parse(given);
         let name = address.as_ref().map_or(given, HostPort::host).trim_end_matches('.');
@@ -47,8 +49,8 @@ impl Browsers {
         (!is_own).then(|| name.to_owned())
     }
 
-    /// The site of a page that wants to change something here and is neither listed nor our own. A browser lets every page send that, and
-    /// only keeps the answer from it.
+    /// Returns the origin of a state-changing request if it is neither listed nor this server's own. A
+    /// browser lets any page send such a request, and only hides the response from the page.
     pub(super) fn foreign_page(&self, parts: &Parts) -> Option<String> {
         if matches!(parts.method, Method::GET | Method::HEAD | Method::OPTIONS) {
             return None;
@@ -64,7 +66,7 @@ impl Browsers {
         (!is_own && !is_listed).then(|| origin.to_owned())
     }
 
-    /// Says in an answer that the page which asks may read it.
+    /// Adds CORS headers to the response if the request's origin is allowed.
     pub(super) fn allow(&self, asked: &HeaderMap, answer: &mut HeaderMap) {
         let is_listed = |origin: &str| self.origins.iter().any(|one| one == origin);
         let origin = asked.get(ORIGIN).filter(|origin| origin.to_str().is_ok_and(is_listed)).cloned();
@@ -126,7 +128,7 @@ mod tests {
             Browsers { origins, ..Browsers::default() }.foreign_page(&parts).is_some()
         };
         assert!(is_foreign(&[], Method::POST, "http://b") && is_foreign(&["http://a"], Method::PUT, "null"));
-        assert!(!is_foreign(&[], Method::GET, "http://b"), "it cannot read the answer");
+        assert!(!is_foreign(&[], Method::GET, "http://b"), "the page cannot read the response");
         for (origins, origin) in
             [(&["*"][..], "http://b"), (&["http://b"], "http://b"), (&[], "http://127.0.0.1:2379")]
         {

@@ -1,6 +1,6 @@
-//! One client connection: TLS or plain, HTTP/1 or HTTP/2.
+//! Serves one client connection, over TLS or plaintext, with HTTP/1 or HTTP/2.
 //!
-//! It ends when the client closes it, when a timeout of [`super::admission::activity`] expires, when a new connection needs its slot, when its
+//! The connection ends when the client closes it, when a timeout of [`super::admission::activity`] expires, when a new connection needs its slot, when its
 //! certificate is no longer trusted, or when the member stops.
 
 use std::future::{pending, poll_fn};
@@ -37,24 +37,25 @@ use crate::os::clock::now;
 use crate::shared::limits::{HEAD_BYTES, HEAD_TIMEOUT, IDLE_TIMEOUT, MAX_PENDING_RESETS, ack_time};
 use crate::tls::{self, Guarded, ServerTls, TlsStream};
 
-/// Time for requests to end when the member stops. Watches never end by themselves and are cut off then.
+/// How long requests may take to finish when the member stops. Watches never finish on their own, so they are
+/// aborted after this time.
 const STOPPING: Duration = Duration::from_secs(1);
-/// Bytes of HTTP/2 responses that the library may buffer.
+/// The number of HTTP/2 response bytes that hyper may buffer.
 const SEND_BUFFER: usize = 64 << 10;
 /// The first byte of every TLS connection (RFC 8446 section 5.1: content type handshake).
 pub(super) const TLS_HANDSHAKE: u8 = 0x16;
-/// What a client sees that talks plain HTTP to a TLS port; the words are Go's.
+/// The response to a plaintext HTTP request on a TLS port. The text is the same as Go's.
 const PLAIN_ON_TLS: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 
 /// The log message for a malformed request or connection that is reset.
 const MALFORMED: &str =
-    "reset a client that breaks the rules of HTTP/2; --log-level=info,h2=debug shows which rule";
+    "reset a client that violates the HTTP/2 protocol; --log-level=info,h2=debug shows the violation";
 
 /// A pending response. An error resets the stream.
 type AnswerFuture = Pin<Box<dyn Future<Output = Result<Response<TrackedBody>, h2::Error>> + Send>>;
 
-/// Why this member ended a connection.
+/// The reason why this member closed a connection.
 #[derive(Debug)]
 enum ConnectionEnd {
     /// A timeout has expired.
@@ -77,13 +78,13 @@ impl From<io::Error> for ConnectionEnd {
     }
 }
 
-/// A client's connection and what serves it.
+/// A client connection and the state that is needed to serve it.
 pub(super) struct ClientConnection {
     /// The state that the handlers use.
     pub(super) api: Arc<ApiContext>,
     /// The client's address.
     pub(super) from: SocketAddr,
-    /// Its certificate, if it has shown one.
+    /// The client's certificate, if it presented one.
     pub(super) certificate: Option<Arc<ClientCertificate>>,
     pub(super) slot: Slot,
     /// Becomes true when the member stops.
@@ -246,7 +247,7 @@ impl ClientConnection {
         }
     }
 
-    /// The handler for each request. With HTTP/1, a waiting watch is left in `parking`.
+    /// Returns the request handler. With HTTP/1, the handler moves a waiting watch into `parking`.
     fn service(&self, parking: Option<Parking>) -> impl Fn(Request<Incoming>) -> AnswerFuture + use<> {
         let is_http2 = parking.is_none();
         let (api, state, from) = (Arc::clone(&self.api), Arc::clone(&self.slot.state), self.from);
@@ -271,7 +272,8 @@ impl ClientConnection {
                 // A refusal in a response would take memory until the client reads it. `REFUSED_STREAM` takes none, and tells the
                 // client that it can safely retry, here or elsewhere (RFC 9113 section 8.7). Every connection may have one request.
                 if turn.is_none() && held > 0 {
-                    api.admission.log_limit(from, "stream reset: this member answers as many as it can");
+                    api.admission
+                        .log_limit(from, "stream reset: this member is at its limit of concurrent requests");
                     return Err(h2::Reason::REFUSED_STREAM.into());
                 }
                 let answer = route::route(&api, from, &parts, body).await;
@@ -311,8 +313,8 @@ impl ClientConnection {
     }
 }
 
-/// Ready when the connection has timed out. The timer is reset only if it would fire too late, so that a quick request costs nothing
-/// here.
+/// Returns `Ready` when the connection has timed out. The timer is reset only if it would fire too late, so
+/// that a fast request causes no timer operations.
 fn poll_deadline(state: &ConnectionState, mut timer: Pin<&mut Sleep>, cx: &mut Context<'_>) -> Poll<Timeout> {
     loop {
         let Some((by, late)) = state.activity.lock().deadline() else { return Poll::Pending };
@@ -328,7 +330,7 @@ fn poll_deadline(state: &ConnectionState, mut timer: Pin<&mut Sleep>, cx: &mut C
     }
 }
 
-/// The response to an HTTP/1 client whose request head does not arrive.
+/// Returns the response for an HTTP/1 client whose request line and headers did not arrive in time.
 fn late_head() -> String {
     let body =
         format!("the request line and headers did not arrive within {} seconds\n", HEAD_TIMEOUT.as_secs());

@@ -7,23 +7,23 @@ use crate::api::testing;
 use crate::logging::capture::LogCapture;
 use crate::shared::limits::{NARROW_WINDOW_BYTES, WIDEST, WINDOW_BYTES};
 
-/// Bytes that a client may send on any connection before it is told more (RFC 9113 section 6.9.2).
+/// The initial flow-control window of every connection (RFC 9113 section 6.9.2).
 const FIRST_WINDOW_BYTES: u32 = 65_535;
 const FRAME_HEAD_BYTES: usize = 9;
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const GOAWAY: u8 = 7;
 const WINDOW_UPDATE: u8 = 8;
-/// The preface, and empty settings.
+/// The client preface, followed by an empty `SETTINGS` frame.
 const BEGINNING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-/// A client that has begun with HTTP/2, and what ends its connection.
+/// An HTTP/2 test client that has sent its preface, with the sender of its connection's stop signal.
 struct Http2<S = TcpStream> {
     stream: S,
     _end: watch::Sender<bool>,
 }
 
-/// The member's side of a connection, and what ends it.
+/// Returns the member's side of a connection and the sender of its stop signal.
 fn admit(api: &Arc<ApiContext>, from: SocketAddr) -> (ClientConnection, watch::Sender<bool>) {
     let (slot, _) = api.admission.slots.take(Activity::plain(now())).unwrap();
     let (end, stop) = watch::channel(false);
@@ -43,7 +43,7 @@ impl Http2 {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
-    /// The kind and the payload of the next frame that is of one of these kinds.
+    /// Returns the type and the payload of the next frame whose type is in `kinds`.
     async fn next_of(&mut self, kinds: &[u8]) -> (u8, Vec<u8>) {
         loop {
             let mut head = [0; FRAME_HEAD_BYTES];
@@ -57,13 +57,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
         }
     }
 
-    /// How much it may send before that is read.
+    /// Returns the connection's flow-control window after the server's first `WINDOW_UPDATE`.
     async fn window(&mut self) -> u32 {
         let (_, body) = self.next_of(&[WINDOW_UPDATE]).await;
         FIRST_WINDOW_BYTES + u32::from_be_bytes(body.try_into().unwrap())
     }
 
-    /// Whether a request with these fields and without a body is answered, and not reset.
+    /// Sends a request with these header fields and no body. Returns whether it gets a response rather than a
+    /// reset.
     async fn is_answered(&mut self, stream: u8, fields: &[u8]) -> bool {
         let head = [0, 0, u8::try_from(fields.len()).unwrap(), HEADERS, 5, 0, 0, 0, stream];
         self.stream.write_all(&[&head, fields].concat()).await.unwrap();
@@ -85,7 +86,7 @@ async fn only_so_many_clients_may_send_much_before_it_is_read() {
     assert_eq!(Http2::connect(&api).await.window().await, WIDEST * WINDOW_BYTES.1);
 }
 
-/// GET, http, `/version`
+/// The HPACK encoding of the method `GET`, the scheme `http` and the path `/version`.
 const GET_VERSION: &[u8] = b"\x82\x86\x04\x08/version";
 
 #[tokio::test]
@@ -97,7 +98,7 @@ async fn a_client_may_call_the_server_anything() {
     for (name, stream) in names.into_iter().zip((1..).step_by(4)) {
         let authority = [&[0x41, u8::try_from(name.len()).unwrap()], name.as_bytes()].concat();
         assert!(client.is_answered(stream, &[GET_VERSION, &authority].concat()).await, "{name}");
-        // The next request refers to the newest entry of the table.
+        // The next request refers to the newest entry of the HPACK dynamic table.
         assert!(client.is_answered(stream + 2, &[GET_VERSION, &[0xbe]].concat()).await, "{name} again");
     }
 }
@@ -114,7 +115,7 @@ async fn a_request_that_is_reset_for_its_form_is_logged() {
     assert!(log.times(MALFORMED) == 1 && log.text().contains("PROTOCOL_ERROR"), "{}", log.text());
 }
 
-/// Over TCP, so many frames arrive at once only by chance.
+/// Uses an in-memory pipe, because TCP does not reliably deliver this many frames in one read.
 #[tokio::test]
 async fn too_many_resets_at_once_end_only_that_connection() {
     let (api, _queue) = testing::member(testing::machine());

@@ -1,4 +1,5 @@
-//! The state that all handlers share: the member, the counters of its peers, and admission control.
+//! Defines the state that all handlers of the client port share: the member's handle, the peer table,
+//! admission control and settings.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,20 +16,20 @@ use crate::wire::v2::ApiError;
 /// The version of etcd whose API this store serves; clients parse it. kubeadm refuses an external etcd before 3.5.24. From 3.5.13
 /// on, Kubernetes serves consistent reads from its cache, and relies on the answers to progress requests of watches for that.
 pub const ETCD_VERSION: &str = "3.5.30";
-/// The cluster version that goes with it.
+/// The cluster version that corresponds to [`ETCD_VERSION`].
 pub const CLUSTER_VERSION: &str = "3.5.0";
 
 /// The limits of v3 requests.
 #[derive(Debug, Clone, Copy)]
 pub struct V3Limits {
-    /// Whether it takes JSON too, below `/v3`.
+    /// Whether the JSON gateway under `/v3` is enabled.
     pub takes_json: bool,
     pub max_request_bytes: usize,
-    /// Operations of a transaction.
+    /// The maximum number of operations in a transaction.
     pub max_txn_ops: usize,
-    /// Bytes on disk beyond which nothing is added; no limit if `None`.
+    /// The disk usage in bytes above which requests that add data are rejected. `None` means no limit.
     pub quota_bytes: Option<u64>,
-    /// The least time to live of a lease, in seconds.
+    /// The minimum TTL of a lease, in seconds.
     pub min_ttl_s: i64,
 }
 
@@ -45,26 +46,26 @@ pub struct ApiContext {
     pub identities: Arc<Identities>,
     /// The file with the certificate that the other members see.
     pub peer_certificate: Option<PathBuf>,
-    /// The files with the certificates for clients and for members, each with that of its CAs.
+    /// The pairs of certificate file and CA file, first for clients and then for peers.
     pub certificates: Arc<[[Option<PathBuf>; 2]; 2]>,
-    /// Whether no member may be removed when too few of the others are connected.
+    /// Whether removing a member is refused when too few of the other members are connected.
     pub strict_reconfig: bool,
-    /// The most members that may wait to be promoted; any number if `None`.
+    /// The maximum number of learners that may wait for promotion. `None` means no limit.
     pub max_learners: Option<usize>,
     /// The limits of v3 requests.
     pub v3: V3Limits,
-    /// Which web pages may make requests.
+    /// The `Host` allowlist and the CORS origins.
     pub browsers: Arc<Browsers>,
-    /// Whether the v2 API is answered.
+    /// Whether the v2 API is served.
     pub serves_v2: bool,
-    /// Whether only `/metrics` and `/health` are answered, as at `--listen-metrics-urls`.
+    /// Whether only `/metrics` and `/health` are served, as on `--listen-metrics-urls`.
     pub is_for_metrics: bool,
-    /// Whether clients and members on other hosts have to show a certificate.
+    /// Whether clients and members on other hosts must present a certificate.
     pub demands_certificates: bool,
 }
 
 impl ApiContext {
-    /// [`Admission::reserve_write`] at this member.
+    /// Calls [`Admission::reserve_write`] with this member's shared state.
     pub(super) fn reserve_write(
         &self,
         from: SocketAddr,

@@ -14,13 +14,13 @@ use super::v2::keys::read_json;
 use crate::config::without_secrets;
 use crate::logging::level;
 
-/// etcd's variables, without Go's memory statistics.
+/// Serves `/debug/vars` with the same variables as etcd, except for Go's memory statistics.
 pub(super) fn vars(api: &ApiContext) -> Response<ResponseBody> {
     let shared = api.handle.shared();
     let leadership = shared.leadership.borrow().0;
     let applied = shared.applied.load(std::sync::atomic::Ordering::Acquire);
     let vars = json!({
-        // Every client may look.
+        // Any client may read this endpoint, so secrets are removed.
         "cmdline": without_secrets(std::env::args()),
         "file_descriptor_limit": getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft),
         "raft.status": {
@@ -34,7 +34,7 @@ pub(super) fn vars(api: &ApiContext) -> Response<ResponseBody> {
     json(StatusCode::OK, vars.to_string() + "\n")
 }
 
-/// Changes the level of this member's log until it ends.
+/// Serves `/config/local/log`, which changes this member's log level until the process exits.
 pub(super) async fn log(api: &ApiContext, from: SocketAddr, body: RequestBody) -> Response<ResponseBody> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
@@ -47,7 +47,7 @@ pub(super) async fn log(api: &ApiContext, from: SocketAddr, body: RequestBody) -
     let lower = level.to_lowercase();
     match level::of_etcd(&lower).map(level::change) {
         Some(Ok(())) => {
-            tracing::info!(%from, level, "the level of the log was changed");
+            tracing::info!(%from, level, "the log level was changed");
             empty(StatusCode::NO_CONTENT)
         }
         Some(Err(_)) | None => message(StatusCode::BAD_REQUEST, &format!("Invalid log level {level}")),

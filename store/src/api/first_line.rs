@@ -1,8 +1,10 @@
-//! Escapes what curl sends as it is typed, and hyper refuses: `<`, `>` and backticks in a key.
+//! Percent-encodes `<`, `>` and backticks in the HTTP/1 request line. curl sends these characters of a key
+//! unescaped, and hyper rejects them.
 //!
-//! Only the first line of a request is changed. Where it begins depends on the length of the previous request, which only hyper knows.
-//! But clients wait for a response before they send the next request. So the first bytes after a response begin such a line, unless
-//! they are the unread rest of the last request's body.
+//! Only the request line is changed. Where it begins depends on the length of the previous request, which
+//! only hyper knows. However, clients wait for a response before they send the next request. The first bytes
+//! after a response therefore begin a request line, unless they are the unread rest of the previous request's
+//! body.
 
 use std::io;
 use std::pin::Pin;
@@ -13,26 +15,27 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::admission::slots::ConnectionState;
 
-/// A connection that speaks HTTP/1.
+/// A wrapper around an HTTP/1 connection that escapes each request line before hyper reads it.
 pub(super) struct FirstLine<S> {
     stream: S,
     state: Arc<ConnectionState>,
     is_first: bool,
-    /// Whether something was sent since the last first line.
+    /// Whether anything was written to the client since the last request line.
     has_answered: bool,
     /// Escaped bytes that were not read yet.
     escaped: Vec<u8>,
 }
 
 impl<S> FirstLine<S> {
-    /// A connection whose client begins a request now, and has sent these bytes of it already.
+    /// Wraps a connection that is at the start of a request. `read` holds the bytes of that request that were
+    /// already received.
     pub(super) fn new(stream: S, state: Arc<ConnectionState>, read: &[u8]) -> FirstLine<S> {
         let mut line = FirstLine { stream, state, is_first: true, has_answered: false, escaped: Vec::new() };
         line.escape(read);
         line
     }
 
-    /// The connection below, and what has come of it and was not read yet.
+    /// Returns the underlying stream and the bytes that were received but not read yet.
     pub(super) fn into_parts(self) -> (S, Vec<u8>) {
         (self.stream, self.escaped)
     }
@@ -80,7 +83,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for FirstLine<S> {
         buf.put_slice(&this.escaped[..length]);
         this.escaped.drain(..length);
         if this.escaped.is_empty() {
-            // Connections stay for long.
+            // Free the buffer, because connections are long-lived.
             this.escaped = Vec::new();
         }
         Poll::Ready(Ok(()))
@@ -161,7 +164,7 @@ mod tests {
             server.read_exact(&mut buffer[..READ.len()]).await.unwrap();
             state.activity.lock().begin_request();
             assert_eq!(&buffer[..READ.len()], READ.as_bytes());
-            // The body goes on after a first answer that asks for it.
+            // The body continues after an interim response (100 Continue).
             server.write_all(b"continue").await.unwrap();
             client.write_all(b"<more>\n").await.unwrap();
             server.read_exact(&mut buffer[..7]).await.unwrap();
@@ -169,7 +172,8 @@ mod tests {
             state.activity.lock().end_request(now());
             server.write_all(b"answer").await.unwrap();
         }
-        // Of a request that is refused, hyper reads the body after the answer, and counts its bytes.
+        // hyper reads the body of a rejected request after the response and counts its bytes, so the body
+        // must not be escaped.
         state.activity.lock().set_has_body(true);
         client.write_all(b"<left>").await.unwrap();
         server.read_exact(&mut buffer[..6]).await.unwrap();

@@ -1,4 +1,5 @@
-//! Why a call fails: gRPC's code, and etcd's words, which clients compare.
+//! Maps the store's errors to gRPC statuses. The messages are the same as etcd's, because clients compare
+//! them.
 
 use std::borrow::Cow;
 
@@ -18,7 +19,7 @@ const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 /// The bytes of a message that must be escaped in a header (gRPC over HTTP/2, "Percent-Encoded").
 const ENCODED: &AsciiSet = &CONTROLS.add(b'%');
 
-/// A code of gRPC.
+/// A gRPC status code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum GrpcCode {
     Cancelled = 1,
@@ -38,7 +39,7 @@ pub(super) enum GrpcCode {
 }
 
 impl GrpcCode {
-    /// Its name in Go, which the metrics use as a label.
+    /// Returns the code's name in Go, which the metrics use as a label.
     pub(super) fn name(self) -> &'static str {
         match self {
             GrpcCode::Cancelled => "Canceled",
@@ -59,7 +60,7 @@ impl GrpcCode {
     }
 }
 
-/// The end of a call that failed.
+/// The status of a failed gRPC call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct GrpcStatus {
     pub(super) code: GrpcCode,
@@ -71,32 +72,32 @@ impl GrpcStatus {
         GrpcStatus { code, message: message.into() }
     }
 
-    /// This member knows of no leader.
+    /// Returns the error for a member that knows of no leader.
     pub(super) fn no_leader() -> GrpcStatus {
         GrpcStatus::new(GrpcCode::Unavailable, "etcdserver: no leader")
     }
 
-    /// The result belongs to another kind of request.
+    /// Returns the error for a result that belongs to another kind of request.
     pub(super) fn unexpected_result() -> GrpcStatus {
-        GrpcStatus::new(GrpcCode::Internal, "etcdserver: the answer is another request's")
+        GrpcStatus::new(GrpcCode::Internal, "etcdserver: the result does not match the request type")
     }
 
-    /// Nothing can be added.
+    /// Returns the error for a write that is rejected for lack of space.
     pub(super) fn no_space() -> GrpcStatus {
         GrpcStatus::new(GrpcCode::ResourceExhausted, "etcdserver: mvcc: database space exceeded")
     }
 
-    /// The request has more bytes than `--max-request-bytes` allows.
+    /// Returns the error for a request that exceeds `--max-request-bytes`.
     pub(super) fn too_large() -> GrpcStatus {
         GrpcStatus::new(GrpcCode::InvalidArgument, "etcdserver: request is too large")
     }
 
-    /// The client's message is not what the call takes.
+    /// Returns the error for a message that cannot be decoded as the call's request type.
     pub(super) fn undecodable(error: &prost::DecodeError) -> GrpcStatus {
         GrpcStatus::new(GrpcCode::Internal, format!("grpc: error unmarshalling request: {error}"))
     }
 
-    /// The status of HTTP that goes with it, as etcd has it from 3.5 on.
+    /// Returns the corresponding HTTP status, using the mapping of etcd 3.5 and later.
     pub(super) fn http(&self) -> StatusCode {
         match self.code {
             GrpcCode::InvalidArgument | GrpcCode::OutOfRange | GrpcCode::FailedPrecondition => {
@@ -114,7 +115,7 @@ impl GrpcStatus {
         }
     }
 
-    /// The headers that say it.
+    /// Writes the status to the `grpc-status` and `grpc-message` headers.
     pub(super) fn write(&self, headers: &mut HeaderMap) {
         headers.insert(GRPC_STATUS, HeaderValue::from(self.code as u16));
         let message = utf8_percent_encode(&self.message, ENCODED).to_string();
@@ -124,7 +125,7 @@ impl GrpcStatus {
     }
 }
 
-/// The headers that end a call which succeeded.
+/// Returns the trailers of a successful call.
 pub(super) fn ok() -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(GRPC_STATUS, HeaderValue::from_static("0"));
@@ -198,10 +199,10 @@ impl From<ArchiveError> for GrpcStatus {
     }
 }
 
-/// From replication and from reads that ask the leader, which v2 has too.
+/// Converts the errors of code that is shared with the v2 API, such as replication and quorum reads.
 impl From<ApiError> for GrpcStatus {
     fn from(error: ApiError) -> GrpcStatus {
-        // The body of a request: too large, too late, or not all of it.
+        // Code 210 means that the request body was too large, timed out or was incomplete.
         if error.code == 210 {
             return match error.status() {
                 408 => GrpcStatus::new(GrpcCode::DeadlineExceeded, error.cause),
@@ -219,7 +220,7 @@ impl From<ApiError> for GrpcStatus {
         if is_overload || is_consensus {
             return GrpcStatus::new(code, error.cause);
         }
-        // All other reasons not to replicate anything are those of the disk.
+        // All remaining reasons to reject a proposal concern the disk.
         GrpcStatus::no_space()
     }
 }

@@ -1,7 +1,9 @@
-//! Authenticates clients: by token, by name and password, or by certificate. [`permit`](super::permit) decides what they may do.
+//! Authenticates clients by token, by user name and password, or by certificate.
+//! [`authorize`](super::authorize) decides what they may do.
 //!
-//! Hashing a password is slow. So only a few are hashed at a time, outside the threads that serve clients, and only one for each host:
-//! a host that guesses passwords does not delay others. Correct passwords are cached.
+//! Hashing a password is slow, so it runs outside the threads that serve clients. Only a few hashes run at a
+//! time, and only one per host, so that a host that guesses passwords does not delay the others. Correct
+//! passwords are cached.
 
 use std::collections::HashMap;
 use std::fs;
@@ -29,15 +31,15 @@ use crate::net::host::host;
 use crate::os::clock::{now, now_ns};
 use crate::shared::SharedState;
 
-/// Passwords hashed at the same time.
+/// The maximum number of passwords that are hashed concurrently.
 const HASHED_AT_ONCE: usize = 2;
-/// The most passwords and tokens that are cached.
+/// The capacity of the password cache and of the token cache.
 const KNOWN: usize = 10_000;
 const SECOND_NS: i64 = 1_000_000_000;
 /// A dummy hash, so that checking the password of an unknown user takes as long as for a known one.
 const NOBODY: &str = "$2b$10$abcdefghijklmnopqrstuuJ8zT5yA0bX5r7lQXq3l6cW1uFzq1c3K";
 
-/// What a client's certificate says.
+/// The user name and the identity in a client's certificate.
 pub(super) struct ClientCertificate {
     /// The user's name. `None` for a proxy, which sends the requests of other clients.
     pub(super) name: Option<String>,
@@ -45,12 +47,12 @@ pub(super) struct ClientCertificate {
 }
 
 impl ClientCertificate {
-    /// The certificate of a request's connection.
+    /// Returns the client certificate of a request's connection.
     pub(super) fn of(parts: &Parts) -> Option<&Arc<ClientCertificate>> {
         parts.extensions.get()
     }
 
-    /// The host, if it is a node.
+    /// Returns the host's identity if this is a worker certificate (one for a host without a store member).
     pub(super) fn node(&self) -> Option<&HostIdentity> {
         self.identity.host.as_ref().filter(|host| host.is_node)
     }
@@ -68,9 +70,11 @@ pub struct Identities {
     tokens: Mutex<HashMap<String, Instant>>,
     /// For each bcrypt hash, the password that matched it, as an HMAC with a key that only this process has.
     passwords: Mutex<HashMap<String, Tag>>,
+    /// The random HMAC key of the password cache.
     key: Key,
+    /// Limits the number of concurrent hashes.
     turns: Arc<Semaphore>,
-    /// One permit to hash for each host.
+    /// Limits each host to one hash at a time.
     turns_of_hosts: Shares,
 }
 
@@ -78,9 +82,10 @@ pub struct Identities {
 #[derive(Clone)]
 pub(super) struct Credentials {
     pub(super) from: SocketAddr,
-    /// The header `token`, which clients of gRPC send.
+    /// The `token` header, which gRPC clients send.
     token: Option<HeaderValue>,
-    /// A token, from clients of the JSON gateway; or a name and a password.
+    /// The `Authorization` header. It holds a token from a client of the JSON gateway, or a user name and
+    /// password.
     authorization: Option<HeaderValue>,
     certificate: Option<Arc<ClientCertificate>>,
 }
@@ -96,12 +101,13 @@ impl Credentials {
         }
     }
 
-    /// The identity in the client's certificate.
+    /// Returns the identity in the client's certificate.
     pub(super) fn identity(&self) -> Option<&CertificateIdentity> {
         self.certificate.as_ref().map(|certificate| &certificate.identity)
     }
 
-    /// The client as a node, if it has a node's certificate. No token or password lifts a node's limits.
+    /// Returns the client as a worker host if it has a worker certificate. No token or password lifts the
+    /// restrictions of such a certificate.
     pub(super) fn node(&self) -> Option<Node<'_>> {
         Some(Node { host: self.certificate.as_ref()?.node()?, from: self.from.ip() })
     }
@@ -110,7 +116,7 @@ impl Credentials {
         self.certificate.as_ref()?.name.as_deref()
     }
 
-    /// Whether the client has sent a name and a password.
+    /// Returns whether the client sent a user name and password.
     pub(super) fn has_password(&self) -> bool {
         self.password().is_some()
     }
@@ -121,7 +127,7 @@ impl Credentials {
 }
 
 impl Identities {
-    /// Starts with empty caches.
+    /// Creates an authenticator with empty caches.
     pub fn new(cost: u32, token_ttl: Duration, jwt: Option<jwt::Tokens>) -> Identities {
         Identities {
             cost,
@@ -135,7 +141,7 @@ impl Identities {
         }
     }
 
-    /// Reads the keys of `--auth-token`, if it has any.
+    /// Reads the JWT keys that `--auth-token` names, if any.
     ///
     /// # Errors
     /// A key cannot be used; the error names it.
@@ -154,7 +160,8 @@ impl Identities {
 
     /// Waits for a permit to hash a password for the client at `from`.
     async fn turn(&self, from: IpAddr) -> impl Send + 'static + use<> {
-        // The host's permit first, so that a host with many requests queues behind itself. Neither semaphore is ever closed.
+        // Acquire the host's permit first, so that a host with many requests queues behind itself. Neither
+        // semaphore is ever closed.
         let own = self.turns_of_hosts.of(host(from)).acquire_owned().await;
         (Arc::clone(&self.turns).acquire_owned().await, own)
     }
@@ -166,14 +173,15 @@ impl Identities {
     pub(super) async fn hash(&self, from: IpAddr, password: String) -> anyhow::Result<String> {
         let (turn, cost) = (self.turn(from).await, self.cost);
         let hashing = tokio::task::spawn_blocking(move || {
-            // Held until the hash is done, even if the client has gone.
+            // Hold the permit until the hash is done, even if the client has disconnected.
             let _turn = turn;
             password::hash(&password, cost)
         });
         hashing.await?
     }
 
-    /// Whether a password matches a hash. Without a hash the result is `false`, and takes just as long.
+    /// Returns whether a password matches a hash. Without a hash the result is `false`, and the check takes
+    /// just as long.
     pub(super) async fn fits(&self, from: IpAddr, password: &str, hash: Option<&str>) -> bool {
         let is_known = |hash: &str| {
             let passwords = self.passwords.lock();
@@ -204,7 +212,7 @@ impl Identities {
     /// Issues a token for a user whose password has been verified.
     ///
     /// # Errors
-    /// There is no such user any more; or this member can only check tokens.
+    /// The user no longer exists, or this member can only verify tokens.
     pub(super) fn token(&self, users: &Users, name: &str) -> Result<String, UserRefusal> {
         match &self.jwt {
             None => users.token(name, unix_s()),
@@ -212,7 +220,7 @@ impl Identities {
         }
     }
 
-    /// The user to whom a token was issued.
+    /// Verifies a token and returns the user to whom it was issued.
     fn user_of(&self, shared: &SharedState, token: &str, is_in_use: bool) -> Result<String, UserRefusal> {
         if let Some(jwt) = &self.jwt {
             return jwt.check(shared.machine.read().keyspace.users(), token);
@@ -226,7 +234,7 @@ impl Identities {
         let (now, ttl) = (now(), self.token_ttl);
         let is_current = match used.get(token) {
             Some(last) => now.duration_since(*last) < ttl,
-            // Another member issued it, or it has left the cache.
+            // Another member issued the token, or it was evicted from the cache.
             None => unix_s().abs_diff(said.given_s) < ttl.as_secs(),
         };
         if !is_current {
@@ -243,13 +251,14 @@ impl Identities {
     }
 }
 
-/// The time, in seconds of Unix time.
+/// Returns the current Unix time in seconds.
 pub(super) fn unix_s() -> u64 {
     u64::try_from(now_ns() / SECOND_NS).unwrap_or_default()
 }
 
 impl Identities {
-    /// The client's user in the v3 API; empty if it sends no credentials, or authentication is disabled.
+    /// Returns the client's v3 user name. It is empty if the client sends no credentials or authentication is
+    /// disabled.
     ///
     /// # Errors
     /// [`UserRefusal::InvalidToken`].
@@ -257,7 +266,9 @@ impl Identities {
         self.v3_user_of_stream(shared, shown, false)
     }
 
-    /// The same. A token `is_in_use` if a stream that it has opened is still open. It is not idle then, but ends for all other reasons.
+    /// Returns the v3 user name of a stream's client. `is_in_use` means that a stream that was opened with
+    /// this token is still open. The idle timeout does not apply then, but the token can still become invalid
+    /// for any other reason.
     pub(super) fn v3_user_of_stream(
         &self,
         shared: &SharedState,
@@ -267,8 +278,8 @@ impl Identities {
         if !shared.requires_users() {
             return Ok(String::new());
         }
-        // The JSON gateway's clients send the token as `Authorization`. A name and password there are for the v2 API, whose root a
-        // snapshot needs too.
+        // Clients of the JSON gateway send the token in `Authorization`. If that header holds a user name and
+        // password, they are meant for the v2 API, because a snapshot also requires the v2 root user.
         let authorization = || shown.authorization.as_ref().filter(|_| !shown.has_password());
         if let Some(token) = shown.token.as_ref().or_else(authorization) {
             let token = token.to_str().map_err(|_| UserRefusal::InvalidToken)?;
@@ -277,7 +288,7 @@ impl Identities {
         Ok(shown.certificate_name().unwrap_or_default().to_owned())
     }
 
-    /// The v3 user that matches the name and password which a client of the v2 API has sent; `None` if there is none.
+    /// Returns the v3 user that matches the user name and password of a v2 request, if any.
     pub(super) async fn v3_user_by_password(
         &self,
         shared: &SharedState,
@@ -289,7 +300,7 @@ impl Identities {
         self.fits(shown.from.ip(), &password, hash.as_deref()).await.then_some(name)
     }
 
-    /// Authenticates a client of the v2 API, while that has authentication enabled.
+    /// Authenticates a client of the v2 API. Call this only while v2 authentication is enabled.
     pub(super) async fn v2_client(&self, shared: &SharedState, shown: &Credentials) -> V2Client {
         let find = |name: &str| users::V2Users(&shared.machine.read().tree).user(name).ok();
         if shown.authorization.is_none() {
@@ -305,14 +316,14 @@ impl Identities {
 
 /// The result of authenticating a client of the v2 API.
 pub(super) enum V2Client {
-    /// It has sent no credentials.
+    /// The client sent no credentials.
     Guest,
     User(users::V2User),
-    /// It has sent a wrong password or an unknown name.
+    /// The client sent a wrong password or an unknown user name.
     Impostor,
 }
 
-/// The name and the password of basic authentication.
+/// Parses the user name and password from an HTTP basic authentication header.
 fn basic(header: &str) -> Option<(String, String)> {
     let (scheme, given) = header.split_once(' ')?;
     let given = BASE64.decode(given.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;

@@ -1,4 +1,5 @@
-//! The accept loop of the client port.
+//! Runs the accept loop of the client port. Each connection gets a slot from admission control and its own
+//! task, or is rejected if no slot can be freed.
 
 use std::io;
 use std::net::SocketAddr;
@@ -22,12 +23,14 @@ use crate::shared::limits::{HANDSHAKE_TIMEOUT, MAX_TURNED_AWAY};
 use crate::tls::ServerTls;
 use crate::wire::v2::ApiError;
 
-/// Time for an evicted connection to close.
+/// How long to wait for an evicted connection to close, or for the first byte of a connection that is being
+/// rejected.
 const LEAVING: Duration = Duration::from_millis(500);
-/// Pause after a connection could not be accepted: it needs a descriptor, and none comes free by asking again at once.
+/// The delay after `accept` fails. Accepting needs a file descriptor, and an immediate retry would not free
+/// one.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// A TLS alert in the clear: fatal, internal error (RFC 8446 section 6). A client of a full member sees it in place
-/// of the handshake.
+/// An unencrypted fatal TLS alert, "internal error" (RFC 8446 section 6). A member at its connection limit
+/// sends it instead of the handshake.
 const FULL_TLS: &[u8] = &[0x15, 3, 3, 0, 2, 2, 80];
 
 /// The interval of [`keep_timer`].
@@ -43,19 +46,20 @@ pub async fn keep_timer() {
     }
 }
 
-/// How clients are served at a port.
+/// The protocols that a client port accepts, each with the context for its handlers.
 #[derive(Clone)]
 pub enum ClientPort {
-    /// Without TLS.
+    /// Plaintext only.
     Plain(Arc<ApiContext>),
-    /// With TLS.
+    /// TLS only.
     Secure(ServerTls, Arc<ApiContext>),
-    /// Each as it begins: with TLS by the last two, or without it.
+    /// Both protocols, detected from a connection's first byte. The first field is for plaintext, and the
+    /// other two are for TLS.
     Either(Arc<ApiContext>, ServerTls, Arc<ApiContext>),
 }
 
 impl ClientPort {
-    /// The port that these URLs share. `api` makes what each of them is answered from.
+    /// Describes the port that `urls` share. `api` builds the context for each URL.
     pub fn new(urls: &[Url], tls: Option<&ServerTls>, api: impl Fn(&Url) -> Arc<ApiContext>) -> ClientPort {
         let find = |scheme| urls.iter().find(|url| url.scheme() == scheme);
         match (find(Scheme::Http), find(Scheme::Https).zip(tls)) {
@@ -73,7 +77,7 @@ impl ClientPort {
         }
     }
 
-    /// Whether clients begin with TLS, as far as that is known before they do.
+    /// Returns whether a new connection is assumed to use TLS until its first byte arrives.
     fn begins_with_tls(&self) -> bool {
         !matches!(self, ClientPort::Plain(_))
     }
@@ -105,7 +109,7 @@ impl ClientPort {
     }
 }
 
-/// Whether the first byte that comes is one of TLS. It stays to be read.
+/// Returns whether the first byte starts a TLS handshake, without consuming the byte.
 async fn asks_for_tls(socket: &Socket) -> io::Result<bool> {
     let mut first = [0];
     let read = socket.peek(&mut first).await?;
@@ -140,7 +144,7 @@ pub async fn serve(listener: Listener, port: ClientPort, mut stop: watch::Receiv
                 }
             });
         } else {
-            admission.log_limit(from, "turned away: all connections of this member are in use");
+            admission.log_limit(from, "connection rejected: all connections of this member are in use");
             if let Ok(turn) = Arc::clone(&turning_away).try_acquire_owned() {
                 tokio::spawn(turn_away(socket, port, turn));
             }
@@ -148,7 +152,7 @@ pub async fn serve(listener: Listener, port: ClientPort, mut stop: watch::Receiv
     }
 }
 
-/// Takes a slot for a new connection; an idle one may be closed for it.
+/// Takes a slot for a new connection, evicting idle connections if necessary.
 async fn take_slot(admission: &Admission, from: SocketAddr, tls: bool) -> Option<Slot> {
     let activity = || Activity::new(now(), tls, admission.stall_timeout);
     let mut entered = admission.slots.take(activity());
@@ -158,11 +162,15 @@ async fn take_slot(admission: &Admission, from: SocketAddr, tls: bool) -> Option
     }
     let (slot, gone) = entered?;
     if gone > 0 {
-        admission.log_limit(from, "all connections were in use: the longest idle are closed for new ones");
+        admission.log_limit(
+            from,
+            "all connections were in use: closing those that were idle longest to admit new ones",
+        );
     }
     Some(slot)
 }
 
+/// Rejects a connection with a TLS alert or an HTTP 503 response, and closes it.
 async fn turn_away(mut socket: Socket, port: ClientPort, _turn: OwnedSemaphorePermit) {
     let asks_for_tls = match port {
         ClientPort::Either(..) => {
@@ -193,7 +201,7 @@ mod tests {
     async fn a_new_connection_waits_a_moment_for_an_evicted_one_to_close() {
         let (admission, begun) = (Admission::small(), Instant::now());
         let take = || take_slot(&admission, SocketAddr::from(([192, 0, 2, 1], 1)), false);
-        // The last one evicts the first. No other is evicted until that has closed.
+        // The 17th connection evicts the first. No other connection is evicted until the first has closed.
         let mut open = Vec::new();
         for _ in 0..17 {
             open.push(take().await.unwrap());

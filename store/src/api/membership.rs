@@ -1,5 +1,5 @@
-//! Changes of the members, for both APIs: checks a request, replicates the change, and waits until raft's configuration has
-//! followed it.
+//! Implements membership changes for both APIs. Each function validates the request, replicates the change,
+//! and waits until Raft's configuration reflects it.
 
 use std::collections::BTreeSet;
 
@@ -15,22 +15,22 @@ use crate::wire::command::encoded_len;
 use crate::wire::v2::ApiError;
 
 /// The error for a change that a member of the first release could not apply.
-pub(super) const NOT_CAPABLE: &str = "etcdserver: not capable: a member is of the first release, which cannot follow changes of the members; upgrade it";
+pub(super) const NOT_CAPABLE: &str = "etcdserver: not capable: a member runs the first release, which does not support membership changes; upgrade it";
 
-/// Why the members were not changed.
+/// The reason why a membership change failed.
 #[derive(Debug)]
 pub(super) enum MembershipError {
-    /// Some member is of the first release, which would stop at such a change.
+    /// A member runs the first release, which would stop when it applies such a change.
     NotCapable,
-    /// The peer URLs cannot be used.
+    /// The peer URLs are invalid.
     Urls(String),
-    /// The remaining connected members would not be a majority.
+    /// The remaining connected members would not form a quorum.
     NoMajority,
-    /// The list of members does not allow it.
+    /// The change conflicts with the current member list.
     Change(MemberRefusal),
     /// The client may not change the members.
     Denied(GrpcStatus),
-    /// It was not replicated in time.
+    /// The change was not replicated in time.
     Failed(ApiError),
 }
 
@@ -55,7 +55,8 @@ impl From<MemberRefusal> for MembershipError {
     }
 }
 
-/// Adds a member, which is to vote unless it `stays_learner`. Returns it is in the list.
+/// Adds a member and returns it. The member becomes a voter once it has caught up, unless `stays_learner` is
+/// set.
 pub(super) async fn add(
     api: &ApiContext,
     permit: Permit<'_>,
@@ -71,22 +72,22 @@ pub(super) async fn add(
     Ok(member)
 }
 
-/// Removes a member for ever.
+/// Removes a member permanently.
 pub(super) async fn remove(api: &ApiContext, permit: Permit<'_>, id: u64) -> Result<(), MembershipError> {
     if api.strict_reconfig && !leaves_majority(api, id) {
         return Err(MembershipError::NoMajority);
     }
     change(api, permit, MemberChange::Remove { id }).await?;
     let is_listed = |view: &MemberView| view.members.iter().any(|member| member.id == id);
-    // The leader withdraws a removal for which it finds no majority.
+    // The leader cancels a removal that would leave no quorum.
     settle(api, |view| !is_listed(view) || !view.leaving.contains(&id)).await?;
     let view = api.handle.shared().members.borrow();
-    // A member that has removed itself may not have heard of it all.
+    // A member that has removed itself may never see the final member list.
     let stays = view.removed_by.is_none() && is_listed(&view);
     if stays { Err(MembershipError::NoMajority) } else { Ok(()) }
 }
 
-/// Gives a member other peer URLs.
+/// Replaces a member's peer URLs.
 pub(super) async fn update(
     api: &ApiContext,
     permit: Permit<'_>,
@@ -97,7 +98,7 @@ pub(super) async fn update(
     change(api, permit, MemberChange::Update { id, peer_urls }).await
 }
 
-/// Lets a learner vote.
+/// Promotes a learner to a voter.
 pub(super) async fn promote(api: &ApiContext, permit: Permit<'_>, id: u64) -> Result<(), MembershipError> {
     change(api, permit, MemberChange::Promote { id }).await?;
     settle(api, |view| view.voters.voters.contains(&id)).await
@@ -116,7 +117,7 @@ async fn change(api: &ApiContext, permit: Permit<'_>, change: MemberChange) -> R
     Ok(api.handle.change_members(change, memory).await??)
 }
 
-/// How many members wait to be promoted.
+/// Returns the number of learners that wait for promotion.
 fn learners(api: &ApiContext) -> usize {
     let machine = api.handle.shared().machine.read();
     machine
@@ -126,10 +127,10 @@ fn learners(api: &ApiContext) -> usize {
         .count()
 }
 
-/// Waits until raft's configuration is as the list asks for.
+/// Waits until the view of the members and of Raft's configuration satisfies `is_settled`.
 async fn settle(api: &ApiContext, is_settled: impl Fn(&MemberView) -> bool) -> Result<(), MembershipError> {
     let mut members = api.handle.shared().members.subscribe();
-    // Once this member has left, it hears of nothing any more.
+    // Once this member has been removed, it receives no more updates.
     let settled = members.wait_for(|view| view.removed_by.is_some() || is_settled(view));
     match tokio::time::timeout(api.handle.timeout(), settled).await {
         Ok(_) => Ok(()),
@@ -137,7 +138,8 @@ async fn settle(api: &ApiContext, is_settled: impl Fn(&MemberView) -> bool) -> R
     }
 }
 
-/// Whether the voters other than `id` that this member is connected to are a majority, together with itself.
+/// Returns whether this member and the voters that it is connected to still form a quorum after `id` is
+/// removed.
 fn leaves_majority(api: &ApiContext, id: u64) -> bool {
     let shared = api.handle.shared();
     let linked: BTreeSet<u64> =
@@ -148,11 +150,11 @@ fn leaves_majority(api: &ApiContext, id: u64) -> bool {
     }
     let others: Vec<u64> = view.voters.voters.iter().copied().filter(|other| *other != id).collect();
     let active = others.iter().filter(|other| **other == shared.member_id || linked.contains(other)).count();
-    // The removal of the last voter is refused where it is applied.
+    // The state machine refuses to remove the last voter, so that case passes here.
     others.is_empty() || active > others.len() / 2
 }
 
-/// The URLs as the list has them.
+/// Validates peer URLs and returns them sorted and deduplicated, as the member list stores them.
 fn check_urls(peer_urls: &[String]) -> Result<Vec<String>, MembershipError> {
     if peer_urls.is_empty() {
         return Err(MembershipError::Urls("no valid URLs given".to_owned()));

@@ -1,4 +1,5 @@
-//! `/metrics`: what is [counted](crate::metrics), and what is known elsewhere and read when Prometheus asks.
+//! Renders `/metrics` in the Prometheus text format. The page combines the counters of [`crate::metrics`]
+//! with values that are read from the member's state at scrape time.
 
 use std::fmt::{Display, Write};
 use std::path::PathBuf;
@@ -15,10 +16,10 @@ use crate::shared::SharedState;
 use crate::shared::stats::PeerStats;
 use crate::state_machine::membership::Member;
 
-/// The key in which `cli backup rotate` notes its newest backup. The value begins with the time.
+/// The key in which `cli backup rotate` records its newest backup. The value begins with the time.
 const NEWEST_BACKUP: &str = "/weft/backup";
 
-/// The text for Prometheus.
+/// Returns all metrics in the Prometheus text format.
 pub(super) fn page(api: &ApiContext) -> String {
     let shared = api.handle.shared();
     let (mut counted, written) = shared.metrics.text();
@@ -27,7 +28,7 @@ pub(super) fn page(api: &ApiContext) -> String {
     add(text, "etcd_disk_wal_write_bytes_total", "Bytes written to the raft log.", [("", written)]);
     // Omitted without a quota: with 0, dashboards would always show the quota as exceeded.
     if let Some(quota) = api.v3.quota_bytes {
-        let help = "Bytes that the v3 keyspace may take.";
+        let help = "Quota of the v3 keyspace, in bytes.";
         add(text, "etcd_server_quota_backend_bytes", help, [("", quota)]);
     }
     upkeep(text, api);
@@ -38,7 +39,7 @@ pub(super) fn page(api: &ApiContext) -> String {
     counted
 }
 
-/// They fall as well, whatever etcd's names for them say.
+/// The metrics that are gauges although etcd's names for them end in `_total`.
 const GAUGES: [&str; 5] = [
     "etcd_debugging_mvcc_keys_total",
     "etcd_debugging_mvcc_watch_stream_total",
@@ -47,7 +48,8 @@ const GAUGES: [&str; 5] = [
     "etcd_debugging_mvcc_pending_events_total",
 ];
 
-/// Adds a metric with its samples, each labels and a number. The name of a counter ends in `_total`.
+/// Appends a metric with its samples, which are pairs of labels and value. A name that ends in `_total` marks
+/// a counter, unless it is in [`GAUGES`].
 fn add<L: Display, N: Display>(
     text: &mut String,
     name: &str,
@@ -76,27 +78,28 @@ fn server(text: &mut String, shared: &SharedState, metrics: &Metrics) {
         "Whether this member knows of a leader.",
         (leadership.leader != 0).into(),
     );
-    gauge("etcd_server_is_leader", "Whether this member leads.", leadership.leads.into());
-    gauge("etcd_server_is_learner", "Whether this member does not vote.", is_learner.into());
+    gauge("etcd_server_is_leader", "Whether this member is the leader.", leadership.leads.into());
+    gauge("etcd_server_is_learner", "Whether this member is a learner.", is_learner.into());
     gauge("etcd_server_proposals_committed_total", "Entries of the raft log that are committed.", committed);
     gauge("etcd_server_proposals_applied_total", "Entries of the raft log that are applied.", applied);
-    gauge("etcd_server_proposals_pending", "Writes that wait for their answer.", waiting as u64);
+    gauge("etcd_server_proposals_pending", "Writes that are waiting for their result.", waiting as u64);
     let labels = format!("{{server_version=\"{ETCD_VERSION}\"}}");
     add(text, "etcd_server_version", "The version of etcd whose API is served.", [(labels, 1)]);
     let labels = format!("{{server_id=\"{:x}\"}}", shared.member_id);
-    add(text, "etcd_server_id", "This member.", [(labels, 1)]);
+    add(text, "etcd_server_id", "The ID of this member.", [(labels, 1)]);
     let pair =
         |member: &Member| (format!("{{Local=\"{:x}\",Remote=\"{:x}\"}}", shared.member_id, member.id), 1);
     let known: Vec<_> = shared.members.borrow().members.iter().map(pair).collect();
-    add(text, "etcd_network_known_peers", "The members that this one knows, itself too.", known);
-    // Not there before the members have agreed on it.
+    add(text, "etcd_network_known_peers", "The known members, including this one.", known);
+    // The cluster version is absent until the members have agreed on it.
     let version = shared.machine.read().membership.version.clone();
     let version = version.rsplit_once('.').map(|(shown, _)| format!("{{cluster_version=\"{shown}\"}}"));
     let help = "The version of etcd whose API all members serve.";
     add(text, "etcd_cluster_version", help, version.map(|labels| (labels, 1)));
 }
 
-/// What needs an operator before it fails: the disk, certificates and backups.
+/// Appends the metrics that warn an operator before something fails: disk space, certificate expiry, alarms
+/// and backups.
 fn upkeep(text: &mut String, api: &ApiContext) {
     let shared = api.handle.shared();
     let free = *shared.disk.free.lock();
@@ -104,7 +107,7 @@ fn upkeep(text: &mut String, api: &ApiContext) {
     let mut ends = Vec::new();
     for (port, [own, authorities]) in ["client", "peer"].into_iter().zip(&*api.certificates) {
         let of = |file: &Option<PathBuf>| file.as_deref().map(pem::expiries).unwrap_or_default().into_iter();
-        // A chain ends with its first link, and a list of CAs with its last entry.
+        // A chain expires with its earliest certificate, and a CA bundle with its latest.
         ends.extend(of(own).min().map(|end| (format!("{{of=\"{port}\"}}"), end)));
         ends.extend(of(authorities).max().map(|end| (format!("{{of=\"{port}-ca\"}}"), end)));
     }
@@ -130,11 +133,16 @@ fn upkeep(text: &mut String, api: &ApiContext) {
 
 fn keyspaces(text: &mut String, shared: &SharedState) {
     let disk = shared.keyspace_usage();
-    // The second is what dashboards of etcd 3.3 and before ask for.
+    // Dashboards for etcd 3.3 and earlier use the second name.
     for name in ["etcd_mvcc_db_total_size_in_bytes", "etcd_debugging_mvcc_db_total_size_in_bytes"] {
         add(text, name, "Bytes of the v3 keyspace on disk.", [("", disk.size)]);
     }
-    add(text, "etcd_mvcc_db_total_size_in_use_in_bytes", "Those in use.", [("", disk.in_use)]);
+    add(
+        text,
+        "etcd_mvcc_db_total_size_in_use_in_bytes",
+        "Bytes of the v3 keyspace on disk that are in use.",
+        [("", disk.in_use)],
+    );
     let (revision, compacted, keys, users, leases, nodes) = {
         let machine = shared.machine.read();
         let keyspace = &machine.keyspace;
@@ -148,9 +156,14 @@ fn keyspaces(text: &mut String, shared: &SharedState) {
         )
     };
     add(text, "etcd_debugging_mvcc_current_revision", "The revision of the v3 keyspace.", [("", revision)]);
-    add(text, "etcd_debugging_mvcc_compact_revision", "Its last compaction.", [("", compacted)]);
-    add(text, "etcd_debugging_mvcc_keys_total", "Its keys.", [("", keys)]);
-    add(text, "etcd_debugging_auth_revision", "The revision of its users and roles.", [("", users)]);
+    add(
+        text,
+        "etcd_debugging_mvcc_compact_revision",
+        "The revision of the last compaction.",
+        [("", compacted)],
+    );
+    add(text, "etcd_debugging_mvcc_keys_total", "Keys in the v3 keyspace.", [("", keys)]);
+    add(text, "etcd_debugging_auth_revision", "The revision of the v3 users and roles.", [("", users)]);
     add(text, "weft_store_leases", "Leases of the v3 keyspace.", [("", leases)]);
     add(text, "weft_store_v2_nodes", "Keys and directories of the v2 keyspace.", [("", nodes)]);
     let counts = shared.stats.by_action();
@@ -160,7 +173,12 @@ fn keyspaces(text: &mut String, shared: &SharedState) {
         let all = these().map(|(name, [success, fail])| (shown(name), success + fail));
         add(text, &format!("etcd_debugging_store_{what}_total"), "Requests of the v2 API.", all);
         let failed = these().map(|(name, [_, fail])| (shown(name), fail));
-        add(text, &format!("etcd_debugging_store_{what}_failed_total"), "Those that were refused.", failed);
+        add(
+            text,
+            &format!("etcd_debugging_store_{what}_failed_total"),
+            "Failed requests of the v2 API.",
+            failed,
+        );
     }
     add(
         text,
@@ -179,10 +197,10 @@ fn watches(text: &mut String, shared: &SharedState) {
     let read = |count: &AtomicUsize| count.load(Ordering::Relaxed) as u64;
     count("watch_stream", "Streams of watches of the v3 keyspace.", read(&totals.streams));
     count("watcher", "Watches of the v3 keyspace.", read(&totals.watches));
-    count("slow_watcher", "Those that are behind.", read(&totals.late));
-    count("pending_events", "Events that their clients have not taken.", read(&totals.waiting));
+    count("slow_watcher", "Watches that are behind the current revision.", read(&totals.late));
+    count("pending_events", "Events that clients have not read yet.", read(&totals.waiting));
     let events = totals.events.load(Ordering::Relaxed);
-    count("events", "Events that were put on their way to watches.", events);
+    count("events", "Events that were queued for watches.", events);
 }
 
 fn peers(text: &mut String, me: u64, peers: &[(u64, std::sync::Arc<PeerStats>)]) {
@@ -194,7 +212,7 @@ fn peers(text: &mut String, me: u64, peers: &[(u64, std::sync::Arc<PeerStats>)])
     let linked = by_pair(|stats| stats.is_linked().into());
     add(text, "etcd_network_active_peers", "Whether there is a connection to each other member.", linked);
     let lost = by_pair(PeerStats::lost_links);
-    add(text, "etcd_network_disconnected_peers_total", "Connections to each that have ended.", lost);
+    add(text, "etcd_network_disconnected_peers_total", "Lost connections to each other member.", lost);
     let by_peer = |label: &'static str, number: fn(&PeerStats) -> u64| {
         peers.iter().map(move |(id, stats)| (format!("{{{label}=\"{id:x}\"}}"), number(stats)))
     };
@@ -219,42 +237,42 @@ fn peers(text: &mut String, me: u64, peers: &[(u64, std::sync::Arc<PeerStats>)])
     add(
         text,
         "etcd_network_peer_received_failures_total",
-        "Messages of each other member that could not be read, or came faster than this one works.",
+        "Messages from each other member that could not be read, or arrived too fast to be processed.",
         refused,
     );
 }
 
-/// The process, by the names that all clients of Prometheus use.
+/// Appends the process metrics, under the names that all Prometheus client libraries use.
 fn process(text: &mut String, shared: &SharedState) {
     if let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) {
         let [user, system] = [usage.user_time(), usage.system_time()];
         let hundredths =
             (user.tv_sec() + system.tv_sec()) * 100 + (user.tv_usec() + system.tv_usec()) / 10_000;
         let seconds = format!("{}.{:02}", hundredths / 100, hundredths % 100);
-        add(text, "process_cpu_seconds_total", "Processor time.", [("", seconds)]);
+        add(text, "process_cpu_seconds_total", "User and system CPU time.", [("", seconds)]);
     }
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let memory = |field: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(field))?;
         line.trim().strip_suffix(" kB")?.parse::<u64>().ok().map(|kib| ("", kib * 1024))
     };
-    add(text, "process_resident_memory_bytes", "Memory.", memory("VmRSS:"));
-    add(text, "process_virtual_memory_bytes", "Address space.", memory("VmSize:"));
+    add(text, "process_resident_memory_bytes", "Resident memory.", memory("VmRSS:"));
+    add(text, "process_virtual_memory_bytes", "Virtual memory.", memory("VmSize:"));
     let most = |what| getrlimit(what).map(|(now, _)| ("", now)).ok();
-    let help = "The most address space that there can be.";
+    let help = "The limit on virtual memory.";
     add(text, "process_virtual_memory_max_bytes", help, most(Resource::RLIMIT_AS));
     let open = std::fs::read_dir("/proc/self/fd").map(|entries| ("", entries.count())).ok();
-    // Etcd has two names for both.
+    // etcd exports each of these two values under two names.
     for name in ["process_open_fds", "os_fd_used"] {
         add(text, name, "Open files.", open);
     }
     for name in ["process_max_fds", "os_fd_limit"] {
-        add(text, name, "The most files that can be open.", most(Resource::RLIMIT_NOFILE));
+        add(text, name, "The limit on open files.", most(Resource::RLIMIT_NOFILE));
     }
     add(
         text,
         "process_start_time_seconds",
-        "When it started, Unix time.",
+        "When the process started, Unix time.",
         [("", unix_seconds(shared.started))],
     );
 }

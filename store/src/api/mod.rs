@@ -1,31 +1,33 @@
-//! The client port. A request passes these modules in this order:
+//! Serves the store's client port. A request passes through these modules in this order:
 //!
 //! | module | what it does |
 //! |---|---|
 //! | [`listen`] | accepts connections; at the limit, closes the one that was idle longest |
-//! | `connection` | speaks TLS, HTTP/1 and HTTP/2; ends connections that time out |
-//! | `first_line` | escapes characters that clients send unescaped in the request line |
+//! | `connection` | speaks TLS, HTTP/1 and HTTP/2; closes connections that time out |
+//! | `request_line` | escapes characters that clients send unescaped in the request line |
 //! | `http2` | accepts any `:authority`; logs malformed requests; runs a connection's requests |
-//! | `route` | finds the handler of a request, by the table of [`crate::auth::access`] |
+//! | `route` | finds the handler of a request, using the table in [`crate::auth::access`] |
 //! | `browser` | refuses requests from web pages of other sites |
-//! | `permit` | authorizes a request, by the same table |
-//! | `node_access` | restricts the keys that a host without a member may use |
+//! | `authorize` | authorizes a request, using the same table |
+//! | `worker_access` | restricts the keys that a worker host (a host without a member) may use |
 //! | `identity` | authenticates the client |
 //! | `v2` | serves etcd's v2 API; `v2::keys` reads and writes through the member's [handle](crate::shared::handle) |
 //! | `v3` | serves etcd's v3 API, as gRPC and as JSON |
 //! | `health`, `metrics`, `debug` | serve `/health`, `/metrics`, `/debug/vars` and `/config/local/log` |
 //! | `revocations` | serves `/weft/revoked` |
 //! | `parked` | serves waiting HTTP/1 watches outside hyper, to save memory |
-//! | `response`, `body`, `grpc_status` | build responses, and track which are not sent yet; gRPC's codes with etcd's messages |
+//! | `response`, `body`, `grpc_status` | build responses, track unsent data, and map errors to gRPC status codes |
 //!
-//! They use [`context`] (the state that all handlers share) and [`admission`] (the resources that clients hold, within the
-//! [limits](crate::shared::limits)) with its parts: `slots` for connections, `activity` for timeouts, `memory` for large bodies and
-//! pending writes, `places` for requests and streams, and `shares` for fairness between hosts. `stream` wraps the socket below TLS, and
-//! `membership` changes the members for both APIs.
+//! These modules use [`context`] (the state that all handlers share) and [`admission`], which keeps the
+//! resources that clients hold within the [limits](crate::shared::limits). Admission control consists of
+//! `slots` for connections, `activity` for timeouts, `memory` for large bodies and pending writes, `permits`
+//! for requests and streams, and `shares` for fairness between hosts. `stream` wraps the socket below TLS,
+//! and `membership` implements membership changes for both APIs.
 //!
-//! On a host without a member, [`proxy`] serves the client port instead, and forwards each connection to a member.
+//! On a worker host, [`proxy`] serves the client port instead, and forwards each connection to a member.
 //!
-//! Another API gets a folder beside `v2` and `v3`, and its paths in [`crate::auth::access`] and `route`.
+//! To add an API, create a folder next to `v2` and `v3`, and add its paths to [`crate::auth::access`] and
+//! `route`.
 
 pub mod admission;
 mod body;

@@ -1,18 +1,20 @@
-//! Which keys and leases a node (a host that runs no member) may use. With authentication enabled, its user needs the permissions too.
+//! Restricts the keys and leases that a worker host (a host that runs no store member) may use with its
+//! worker certificate. With authentication enabled, the host's user needs the permissions too.
 //!
-//! A node may read below [`NETWORK`] and `/weft`. It may write only through the v3 API, and only these keys below [`NETWORK`]:
+//! A worker host may read below [`NETWORK`] and `/weft`. It may write only through the v3 API, and only these keys below [`NETWORK`]:
 //!
-//! | key | a node may |
+//! | key | a worker host may |
 //! |---|---|
 //! | `subnets/SUBNET` | create it with an address of its own; change and delete its own |
 //! | `mesh/nodes/SUBNET`, `mesh/results/ID/SUBNET` | write it, unless another host has that subnet |
-//! | `names/SUBNET`, `names/SUBNET/ID` | write and delete it while `subnets/SUBNET` is its own; without a lease only as the ID `+services` |
+//! | `names/SUBNET`, `names/SUBNET/ID` | write and delete it while `subnets/SUBNET` is its own; only the ID `+services` may have no lease |
 //! | `mesh/requests/ID` | write it, and delete it with its results |
 //! | `refused/ADDRESS` | write it for an address of its own |
 //!
-//! The ids of a node's v3 leases begin with bits of its host id. So a node still owns its subnet after its address changes, and
-//! ownership needs no state that members of earlier releases lack. A subnet also belongs to the node whose certificate has its address,
-//! so that a reinstalled host gets its old subnet back.
+//! The IDs of a worker host's v3 leases begin with bits of its host ID. The host therefore still owns its
+//! subnet after its address changes, and ownership needs no state that members of earlier releases lack. A
+//! subnet also belongs to the host whose certificate contains the subnet's advertised address, so that a
+//! reinstalled host gets its old subnet back.
 
 use std::net::IpAddr;
 
@@ -28,22 +30,22 @@ use crate::keyspace::NETWORK;
 use crate::keyspace::v2::path;
 use crate::keyspace::v3::Keyspace;
 
-/// The directories that a node may read. `/weft` holds the list of hosts.
+/// The directories that a worker host may read. `/weft` holds the list of hosts.
 const READABLE: [&str; 2] = [NETWORK, "/weft"];
 /// The key that etcd's clients read to see whether a member answers.
 const HEALTH: &[u8] = b"health";
 
-/// Why a node's request is refused.
+/// The reason why a worker host's request is denied.
+///
+/// The messages call a worker certificate "a node's certificate", because overlayd matches that phrase.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NodeRefusal {
-    #[error(
-        "a node's certificate may only do what overlayd needs: ask with admin.pem, on a host with a member"
-    )]
+    #[error("a node's certificate may only do what overlayd needs: use admin.pem, on a host with a member")]
     Request,
     #[error("a node's certificate may only read below /coreos.com/network/ and /weft/")]
     Read,
     #[error(
-        "a node's certificate may only write the subnet and the reports of its own host, and its containers' names"
+        "a node's certificate may only write the subnet, the reports and the DNS records of its own host"
     )]
     Write,
     #[error(
@@ -51,30 +53,30 @@ pub enum NodeRefusal {
     )]
     Lease,
     #[error(
-        "a node may only advertise an address that its certificate has, or that it connects from: give it a certificate with this address"
+        "a worker host may only advertise an address that is in its certificate, or that it connects from: give it a certificate with this address"
     )]
     Address,
     #[error(
-        "a node may only advertise an IPv6 address that no other host's lease has: give it another, or remove that host with `cli cluster remove`"
+        "a worker host may only advertise an IPv6 address that no other host's lease has: give it another address, or remove the other host with `cli cluster remove`"
     )]
     TakenAddress,
 }
 
-/// A client with a node's certificate.
+/// A client with a worker certificate.
 #[derive(Debug, Clone, Copy)]
 pub struct Node<'a> {
     /// The host that the certificate names.
     pub host: &'a HostIdentity,
-    /// The address that it connects from.
+    /// The client's source address.
     pub from: IpAddr,
 }
 
-/// A key that nodes write, or a directory of such keys.
+/// A key that worker hosts write, or a directory of such keys.
 enum NodeKey<'a> {
     Subnet,
     /// A probe report, with the subnet of the host that it is about.
     Report(&'a str),
-    /// Container names, with their host's subnet as it is spelled below `subnets`.
+    /// The DNS records of containers, with their host's subnet as it is spelled below `subnets`.
     Names(&'a str),
     Request,
     Results,
@@ -130,19 +132,19 @@ pub fn check_v2_read(key: &str) -> Result<(), NodeRefusal> {
 }
 
 impl Node<'_> {
-    /// The id of a new lease of this node, from a random number.
+    /// Builds the ID of a new lease for this host from a random number.
     pub fn lease_id(self, random: u32) -> i64 {
         (self.lease_prefix() << 32) | i64::from(random)
     }
 
-    /// The upper half of this node's lease ids. It is positive, so that no such id is 0, negative or a small number that a client
-    /// chose.
+    /// Returns the upper half of this host's lease IDs. It is positive, so that no such ID is 0, negative or
+    /// a small number that a client chose.
     fn lease_prefix(self) -> i64 {
         let [a, b, c, d, ..] = *self.host.id.as_bytes();
         i64::from(u32::from_be_bytes([a, b, c, d]) >> 1).max(1)
     }
 
-    /// Checks that a lease is this node's.
+    /// Checks that a lease belongs to this host.
     ///
     /// # Errors
     /// [`NodeRefusal::Lease`].
@@ -200,7 +202,8 @@ impl Node<'_> {
             }
             NodeKey::Names(subnet) => {
                 self.check_names(subnet, keyspace)?;
-                // The list of a host's services outlasts the host. It has no addresses.
+                // The list of a host's services outlives the host, so it has no lease. It contains no
+                // addresses.
                 if put.lease == 0 && put.key.ends_with(b"/+services") {
                     return Ok(());
                 }
@@ -232,10 +235,11 @@ impl Node<'_> {
         }
     }
 
-    /// Checks that this node owns a subnet of exactly this name: readers derive from the name which addresses the node may publish.
+    /// Checks that this host owns a subnet with exactly this name, because readers derive from the name which
+    /// addresses the host may publish.
     fn check_names(self, name: &str, keyspace: &Keyspace) -> Result<(), NodeRefusal> {
         let key = format!("{NETWORK}/subnets/{name}");
-        // Hosts without IPv4 all have the same IPv4 part, so their whole name counts.
+        // All hosts without IPv4 have the same IPv4 part, so the whole name identifies their subnet.
         let subnet = name.split('&').next().filter(|ipv4| *ipv4 != "0.0.0.0-0").unwrap_or(name);
         let is_own = |found: Option<&KeyValue>| found.is_some_and(|found| self.owns(found));
         let may = is_own(read(keyspace, key.into(), Bytes::new())?.first())
@@ -243,7 +247,8 @@ impl Node<'_> {
         may.then_some(()).ok_or(NodeRefusal::Write)
     }
 
-    /// Checks that the key of a subnet will be this node's or absent if the comparisons hold.
+    /// Checks that the comparisons can only succeed if the subnet's key belongs to this host or does not
+    /// exist.
     fn check_subnet(
         self,
         key: &Bytes,
@@ -266,7 +271,8 @@ impl Node<'_> {
         }
     }
 
-    /// Whether this node owns a subnet. Its source address is no proof, because other hosts in its LAN can take that address.
+    /// Returns whether this host owns a subnet. The source address is no proof, because other hosts on the
+    /// LAN can take that address.
     fn owns(self, subnet: &KeyValue) -> bool {
         let address = || advertised(&subnet.value).filter(|address| !address.is_unspecified());
         let is_certified = |address| self.host.addresses.contains(&address);
@@ -274,8 +280,9 @@ impl Node<'_> {
             || address().or_else(|| lost(&subnet.value)).is_some_and(is_certified)
     }
 
-    /// Checks a subnet's second address. A dual-stack node connects by IPv4, and its certificate may have no IPv6 address. It may then
-    /// advertise one that no other host does.
+    /// Checks the `PublicIPv6` of a subnet's value. A dual-stack host connects over IPv4, and its certificate
+    /// may contain no IPv6 address. In that case it may advertise any IPv6 address that no other host
+    /// advertises.
     fn check_ipv6(self, value: &[u8], keyspace: &Keyspace) -> Result<(), NodeRefusal> {
         let address = match field(value, "PublicIPv6").ok_or(NodeRefusal::Address)? {
             Value::Null => return Ok(()),
@@ -309,7 +316,8 @@ impl Node<'_> {
     }
 }
 
-/// The revision that a comparison requires of exactly this key; 0 if it requires that the key does not exist.
+/// Returns the revision that a comparison requires of exactly this key, or 0 if it requires that the key does
+/// not exist.
 fn expected_revision(compare: &Compare, key: &Bytes) -> Option<i64> {
     if compare.key != *key || !compare.range_end.is_empty() || compare.result() != CompareResult::Equal {
         return None;
@@ -327,7 +335,8 @@ fn read(keyspace: &Keyspace, key: Bytes, range_end: Bytes) -> Result<Vec<KeyValu
     keyspace.range(&request).map(|found| found.kvs).map_err(|_| NodeRefusal::Write)
 }
 
-/// The key that holds this subnet: its name alone, or followed by `&` and an IPv6 subnet. The oldest wins, as in overlayd.
+/// Returns the key that holds this subnet. The key is the subnet's name, optionally followed by `&` and an
+/// IPv6 subnet. The oldest key wins, as in overlayd.
 fn holder(subnet: &str, keyspace: &Keyspace) -> Result<Option<KeyValue>, NodeRefusal> {
     let key = format!("{NETWORK}/subnets/{subnet}");
     // `'` is the byte after `&`.
@@ -336,13 +345,13 @@ fn holder(subnet: &str, keyspace: &Keyspace) -> Result<Option<KeyValue>, NodeRef
     Ok(keys.into_iter().min_by_key(|kv| kv.create_revision))
 }
 
-/// The address that a subnet's value advertises.
+/// Returns the `PublicIP` that a subnet's value advertises.
 fn advertised(value: &[u8]) -> Option<IpAddr> {
     field(value, "PublicIP")?.as_str()?.parse().ok()
 }
 
-/// A field of a subnet's value, which is `null` if it is missing. flannel and overlayd ignore the case of field names, so it is `None` if
-/// it appears twice.
+/// Returns a field of a subnet's value, or `null` if the field is missing. flannel and overlayd ignore the
+/// case of field names, so a field that appears twice is ambiguous and yields `None`.
 fn field(value: &[u8], wanted: &str) -> Option<Value> {
     let fields: Map<String, Value> = serde_json::from_slice(value).ok()?;
     let mut named = fields.into_iter().filter(|(name, _)| name.eq_ignore_ascii_case(wanted));
@@ -350,7 +359,7 @@ fn field(value: &[u8], wanted: &str) -> Option<Value> {
     named.next().is_none().then(|| first.unwrap_or_default())
 }
 
-/// The last address of a host that advertises none now.
+/// Returns the last address of a host that currently advertises none.
 fn lost(value: &[u8]) -> Option<IpAddr> {
     let fields: Value = serde_json::from_slice(value).ok()?;
     fields.get("BackendData")?.get("LostIP")?.as_str()?.parse().ok()

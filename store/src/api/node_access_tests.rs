@@ -1,4 +1,4 @@
-//! Which keys and leases a node may read and write, request by request.
+//! Tests which keys and leases a worker host (a host without a store member) may read and write.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -40,7 +40,8 @@ fn always(op: TxnOp) -> TxnRequest {
     TxnRequest { success: vec![RequestOp { request: Some(op) }], ..TxnRequest::default() }
 }
 
-/// If the key was last changed at this revision; 0 for none.
+/// Builds a transaction that runs `op` if the key was last modified at `revision`. 0 means that the key must
+/// not exist.
 fn when(name: &str, revision: i64, op: TxnOp) -> TxnRequest {
     let (target, target_union) = (CompareTarget::Mod.into(), Some(TargetUnion::ModRevision(revision)));
     TxnRequest {
@@ -49,7 +50,7 @@ fn when(name: &str, revision: i64, op: TxnOp) -> TxnRequest {
     }
 }
 
-/// A keyspace in which each of hosts 1 and 2 has a lease, and the ids of these.
+/// Returns a keyspace in which hosts 1 and 2 each have a lease, and the IDs of these leases.
 fn keyspace() -> (Keyspace, [i64; 2]) {
     let mut keyspace = Keyspace::default();
     let ids = [1, 2].map(|number| at(&host(number), number).lease_id(5));
@@ -59,7 +60,7 @@ fn keyspace() -> (Keyspace, [i64; 2]) {
     (keyspace, ids)
 }
 
-/// Returns whether its comparisons held.
+/// Applies a transaction and returns whether its comparisons succeeded.
 fn apply(keyspace: &mut Keyspace, txn: TxnRequest) -> bool {
     let answer = keyspace.apply(V3Request::own(0, V3Op::Txn(txn))).unwrap().result.unwrap();
     matches!(answer, V3Answer::Txn(answer) if answer.succeeded)
@@ -108,7 +109,7 @@ fn a_node_changes_nothing_of_another_host() {
     let (taken, free) = ("subnets/172.17.2.0-24&fd00::-64", "subnets/172.17.1.0-24");
     assert_eq!(ask(at(&two, 2), &mut keyspace, when(taken, 0, put(taken, OTHERS, others))), Ok(true));
     let revision = keyspace.revision();
-    // A younger key for the same subnet gives no right to its reports.
+    // A newer key for the same subnet grants no access to the subnet's reports.
     let younger = "subnets/172.17.2.0-24";
     assert_eq!(ask(at(&one, 1), &mut keyspace, when(younger, 0, put(younger, OWN, own))), Ok(true));
 
@@ -147,10 +148,10 @@ fn a_node_changes_nothing_of_another_host() {
     ] {
         assert_eq!(ask(at(&one, 1), &mut keyspace, txn.clone()), Err(refusal), "{txn:?}");
     }
-    // Nor from the other's address.
+    // Connecting from the other host's address does not grant access either.
     let taking = when(taken, revision, put(taken, OTHERS, own));
     assert_eq!(ask(at(&one, 2), &mut keyspace, taking), Err(NodeRefusal::Write));
-    // Two hosts that draw the same subnet get a conflict, and no refusal.
+    // If two hosts pick the same subnet, the second gets a failed comparison rather than a permission error.
     assert_eq!(ask(at(&one, 1), &mut keyspace, when(taken, 0, put(taken, OWN, own))), Ok(false));
 }
 
@@ -186,7 +187,7 @@ fn a_node_takes_over_its_subnet_and_keeps_it_at_other_addresses() {
         always(delete("mesh/requests/a", "")),
         always(delete("mesh/results/a/", "mesh/results/a0")),
         when(subnet, revision, delete(subnet, "")),
-        // Its last words.
+        // The host may write a final report after it has released its subnet.
         always(put("mesh/nodes/172.17.1.0-24", "", own)),
     ] {
         assert_eq!(ask(at(&one, 9), &mut keyspace, txn.clone()), Ok(true), "{txn:?}");

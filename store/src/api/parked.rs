@@ -1,7 +1,8 @@
-//! Watches of HTTP/1, which mostly wait: outside of hyper, whose buffers a connection would keep all the time.
+//! Serves HTTP/1 watches outside hyper. A watch is idle most of the time, and hyper would keep the
+//! connection's buffers allocated meanwhile.
 //!
-//! A request for a watch leaves its answer in the [`Parking`] of the connection. Then the connection is taken from hyper, the events
-//! are sent from here, and hyper gets it back for the next request.
+//! The handler of a watch request stores its response in the connection's [`Parking`]. The connection is then
+//! taken from hyper, this module sends the events, and hyper gets the connection back for the next request.
 
 use std::fmt::Write as _;
 use std::future::poll_fn;
@@ -21,16 +22,17 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 
 use super::body::TrackedBody;
 
-/// Bytes of a next request that a client may send before its watch has ended.
+/// How many bytes of the next request are buffered if a client sends them before its watch has ended.
 const EARLY_BYTES: usize = 4096;
 
-/// The place where a handler leaves a watch's response for the connection to send.
+/// The slot in which a handler stores a watch's response for the connection to send.
 #[derive(Clone, Default)]
 pub(super) struct Parking(Arc<Mutex<Option<Box<Response<TrackedBody>>>>>);
 
 impl Parking {
-    /// Whether this may be a request for a watch, whose client takes an answer in chunks and keeps the connection. One with a
-    /// body is none: what is left of that must not pass for the next request.
+    /// Returns whether the request may be a watch whose client accepts a chunked response and keeps the
+    /// connection open. A request with a body is never parked, because its unread bytes must not be mistaken
+    /// for the next request.
     pub(super) fn suits(parts: &Parts) -> bool {
         parts.uri.query().is_some_and(|query| query.contains("wait"))
             && parts.version == Version::HTTP_11
@@ -50,7 +52,7 @@ pub(super) struct UntilParked<'a, F> {
     pub(super) parking: &'a Parking,
 }
 
-/// How that came to an end.
+/// The result of [`UntilParked`].
 pub(super) enum ParkedOrEnded<T> {
     Ended(T),
     Parked(Box<Response<TrackedBody>>),
@@ -63,7 +65,7 @@ impl<F: Future + Unpin> Future for UntilParked<'_, F> {
         if let Poll::Ready(ended) = Pin::new(&mut *self.connection).poll(cx) {
             return Poll::Ready(ParkedOrEnded::Ended(ended));
         }
-        // The request itself stays pending, so nothing of its answer has been sent.
+        // The handler stays pending, so hyper has not sent any part of the response.
         self.parking
             .0
             .lock()
@@ -72,7 +74,7 @@ impl<F: Future + Unpin> Future for UntilParked<'_, F> {
     }
 }
 
-/// The head of an answer in chunks, as hyper writes it.
+/// Encodes the status line and headers of a chunked response in the same way as hyper.
 fn head(answer: &Response<TrackedBody>) -> Vec<u8> {
     let mut head = format!("HTTP/1.1 {}\r\n", answer.status()).into_bytes();
     for (name, value) in answer.headers() {
@@ -93,16 +95,16 @@ fn head(answer: &Response<TrackedBody>) -> Vec<u8> {
     head
 }
 
-/// What happens next on the connection.
+/// The next thing that happens on a parked connection.
 enum Next {
     Event(Bytes),
     /// The watch has ended.
     End,
-    /// The client has gone.
+    /// The client has disconnected.
     Gone,
 }
 
-/// Polls for the next event, and notices when the client leaves.
+/// Polls for the next event, and detects when the client disconnects.
 fn poll_next<S: AsyncRead + Unpin>(
     stream: &mut S,
     mut body: Pin<&mut TrackedBody>,
@@ -133,7 +135,8 @@ fn poll_next<S: AsyncRead + Unpin>(
     Poll::Pending
 }
 
-/// Sends the events of a watch to its end. Returns what the client has sent meanwhile; `None` if it has gone.
+/// Sends the events of a watch until it ends. Returns the bytes that the client sent meanwhile, or `None` if
+/// it disconnected.
 ///
 /// # Errors
 /// The connection broke.
@@ -147,7 +150,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     let mut body = pin!(answer.into_body());
     loop {
         match poll_fn(|cx| poll_next(stream, body.as_mut(), &mut early, cx)).await? {
-            // A chunk without bytes would end the answer.
+            // An empty chunk would terminate the response.
             Next::Event(event) if event.is_empty() => {}
             Next::Event(event) => {
                 let mut length = String::with_capacity(10);

@@ -1,8 +1,8 @@
-//! Refuses what a client may not ask for, by the table of [`crate::auth::access`], before a handler runs.
+//! Authorizes a request before its handler runs, using the table in [`crate::auth::access`].
 //!
-//! Rights on single keys depend on the state in which a request is carried out, so they are checked there once more, under its
-//! lock ([`crate::auth::permission`]). Changes of users and members are checked once more before they are proposed
-//! ([`Permit::confirm`]).
+//! Permissions on individual keys depend on the state in which a request executes, so they are checked again
+//! under that state's lock ([`crate::auth::permission`]). Changes to users and members are checked again just
+//! before they are proposed ([`AccessCheck::confirm`]).
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -22,22 +22,20 @@ use crate::keyspace::v2::{Tree, path};
 use crate::wire::v2::{ApiError, full_path};
 use crate::wire::v2_request;
 
-/// How long a refusal waits for news of the other members, which may have given the right just now.
+/// How long to wait for this member to catch up before a request is denied. The permission may have just been
+/// granted through another member.
 const NEWS_WAIT: Duration = Duration::from_secs(1);
 
-/// The refusal when only the v2 API has users, and its root is needed.
-const NEEDS_V2_ROOT: &str = "etcdserver: permission denied: the v2 API has users, so its root must ask: give its name and password to \
-                             `cli` (--username root:PASSWORD), or come with a certificate whose common name is root";
-/// The same for a snapshot, which has the keys of both APIs.
-const SNAPSHOT_NEEDS_V2_ROOT: &str = "etcdserver: permission denied: a snapshot has the v2 keys too, and the v2 API has users, so its root must \
-                             ask: run `cli backup save` with --username or --v2-username root:PASSWORD, or with a certificate whose \
-                             common name is root";
+/// The error when only the v2 API has authentication enabled and its root user is required. `store-client`
+/// matches "the v2 API has users".
+const NEEDS_V2_ROOT: &str = "etcdserver: permission denied: the v2 API has users, so its root user is required: give that user's name and password to `cli` (--username root:PASSWORD), or use a certificate whose common name is root";
+/// The variant of [`NEEDS_V2_ROOT`] for a snapshot, which contains the keys of both APIs.
+const SNAPSHOT_NEEDS_V2_ROOT: &str = "etcdserver: permission denied: a snapshot also contains the v2 keys, and the v2 API has users, so its root user is required: run `cli backup save` with --username or --v2-username root:PASSWORD, or with a certificate whose common name is root";
 
-/// The refusal when only the v3 API has users, and its root is needed.
-const NEEDS_V3_ROOT: &str = "the v3 API has users, so its root must ask: give its name and password (--username root:PASSWORD), or come \
-                             with the certificate of a user who has the role root there";
+/// The error when only the v3 API has authentication enabled and its root user is required.
+const NEEDS_V3_ROOT: &str = "the v3 API has users, so its root user is required: give that user's name and password (--username root:PASSWORD), or use the certificate of a v3 user with the root role";
 
-/// A client, and the row of the table for what it asks.
+/// A client's credentials together with the access level that its request requires.
 #[derive(Clone, Copy)]
 pub(super) struct Permit<'a> {
     pub(super) shown: &'a Credentials,
@@ -46,10 +44,10 @@ pub(super) struct Permit<'a> {
     pub(super) who: Who,
 }
 
-/// Why a change is not proposed.
+/// The reason why [`AccessCheck::confirm`] failed.
 #[derive(Debug)]
 pub(super) enum NotConfirmed {
-    /// The client may not make it.
+    /// The client may not make the change.
     Denied(GrpcStatus),
     /// There is no leader, or no quorum has answered in time.
     Failed(ApiError),
@@ -65,12 +63,15 @@ impl From<NotConfirmed> for GrpcStatus {
 }
 
 impl Permit<'_> {
-    /// Checks the client against all that the cluster has acknowledged. The first check is not enough for a change that gives rights: the
-    /// client may have held back its body until users were required, and this member may have been behind.
+    /// Authorizes the client again, against a state that includes every acknowledged write. The first check
+    /// is not enough for a change that grants permissions: the client may have withheld its body until
+    /// authentication was enabled, and this member may have been behind.
     ///
-    /// It cannot be checked where it is applied: members of earlier releases apply whatever is in the log, and would diverge.
+    /// The check cannot run when the change is applied, because members of earlier releases apply every log
+    /// entry and would diverge.
     ///
-    /// Returns the memory for a change of `bytes`. It waits for that first, so that the check is not stale when the change is proposed.
+    /// Returns the memory reservation for a change of `bytes` bytes. The memory is reserved first, so that
+    /// the check is not stale when the change is proposed.
     ///
     /// # Errors
     /// [`NotConfirmed`].
@@ -90,16 +91,18 @@ impl Permit<'_> {
         Ok(memory)
     }
 
-    /// Checks the client against the state of this member. `user` is its name in a call of the v3 API.
+    /// Authorizes the client against this member's local state. `user` is the client's user name in a v3
+    /// call.
     ///
     /// # Errors
-    /// [`GrpcStatus`], with etcd's words.
+    /// A [`GrpcStatus`] with etcd's message.
     pub(super) async fn check(self, api: &ApiContext, user: &str) -> Result<(), GrpcStatus> {
         let proof = || self.who.proof(self.asked, api.handle.shared().users_required());
         loop {
             let needed = proof();
             let checked = self.prove(api, user, needed).await;
-            // An API whose users were switched off meanwhile has let the client pass, though the other one may still have some.
+            // If one API's authentication was disabled meanwhile, its check let the client pass, although the
+            // other API may still require authentication. In that case, check again.
             if proof() == needed {
                 return checked;
             }
@@ -110,11 +113,12 @@ impl Permit<'_> {
         match proof {
             Proof::Nothing => Ok(()),
             Proof::User if self.asked == Api::V3 => Ok(v3(api, user, Users::check_user).await?),
-            // Users of the v2 API have rights on keys only: see `reach_of_key`.
+            // v2 users only have permissions on keys. See `key_scope`.
             Proof::User => Err(UserRefusal::Denied.into()),
             Proof::Root(Api::V2) => self.v2_root(api).await,
             Proof::Root(Api::V3) => self.v3_root(api, user).await,
-            // The API that is asked comes first, because a password that is wrong for the other takes a while.
+            // Try the requested API first, because checking a password that is wrong for the other API is
+            // slow.
             Proof::EitherRoot if self.asked == Api::V2 && is_v2_root(api, self.shown).await => Ok(()),
             Proof::EitherRoot => match self.v3_root(api, user).await {
                 Err(_) if self.asked == Api::V3 && is_v2_root(api, self.shown).await => Ok(()),
@@ -144,7 +148,7 @@ impl Permit<'_> {
     }
 }
 
-/// The error text for a v2 client that is refused a request which needs `who`.
+/// Returns the error text for a v2 client that lacks the access level `level`.
 pub(super) fn v2_refusal(api: &ApiContext, who: Who) -> String {
     let refusal = ApiError::no_credentials().cause;
     if who.proof(Api::V2, api.handle.shared().users_required()) == Proof::Root(Api::V3) {
@@ -153,7 +157,7 @@ pub(super) fn v2_refusal(api: &ApiContext, who: Who) -> String {
     refusal
 }
 
-/// Asks the users of the v3 API; before it refuses, once more with what other members have acknowledged.
+/// Runs `check` on the v3 users. Before it denies access, it catches up with the cluster and checks again.
 async fn v3(
     api: &ApiContext,
     user: &str,
@@ -166,7 +170,7 @@ async fn v3(
     }
 }
 
-/// Whether a client is root of the v2 API, and that has users.
+/// Returns whether v2 authentication is enabled and the client is a v2 root user.
 async fn is_v2_root(api: &ApiContext, shown: &Credentials) -> bool {
     if !api.handle.shared().requires_v2_users() {
         return false;
@@ -177,7 +181,8 @@ async fn is_v2_root(api: &ApiContext, shown: &Credentials) -> bool {
     }
 }
 
-/// Whether a client is root of the v3 API, and that has users. By HTTP it may give its password.
+/// Returns whether v3 authentication is enabled and the client is a v3 root user. An HTTP client may send a
+/// password instead of a token.
 async fn is_v3_root(api: &ApiContext, shown: &Credentials) -> bool {
     let shared = api.handle.shared();
     let is_root = |name: &str| shared.machine.read().keyspace.users().is_root(name);
@@ -190,7 +195,8 @@ async fn is_v3_root(api: &ApiContext, shown: &Credentials) -> bool {
                 .is_some_and(|name| is_root(&name)))
 }
 
-/// Checks a request by HTTP, if it comes from a node. `key` is what stands behind the path.
+/// Applies the restrictions of a worker certificate to an HTTP request, if the client has one. `key` is the
+/// path after the route's prefix.
 ///
 /// # Errors
 /// [`NodeRefusal`].
@@ -209,23 +215,25 @@ pub(super) fn route_for_node(
     if route.read == Who::KeyUser { node_access::check_v2_read(key) } else { Ok(()) }
 }
 
-/// Logs that a node was refused, and returns its error.
+/// Logs that a worker host's request was denied, and returns the error for the client.
 pub(super) fn node_refusal(api: &ApiContext, from: SocketAddr, refusal: NodeRefusal) -> GrpcStatus {
     let why = refusal.to_string();
-    api.admission.log_client_error(from, "a node has been refused", &why);
+    api.admission.log_client_error(from, "denied a request from a worker host", &why);
     GrpcStatus::new(GrpcCode::PermissionDenied, format!("{}: {why}", UserRefusal::Denied))
 }
 
-/// How much of a path a client may use.
+/// The part of a path that a client may access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reach {
     /// Everything that the path names.
     All,
-    /// Only what is in the directory of that name: it may have become a file by the time of the answer.
+    /// Only the contents of the directory at that path. The path may have become a file by the time the
+    /// request executes.
     Content,
 }
 
-/// How much of a path of HTTP a client may use; `None` if it may not. `key` is what stands behind the path, for paths that hold keys.
+/// Authorizes an HTTP request. Returns the scope that the client may access, or `None` if it is denied. For
+/// routes that hold keys, `key` is the path after the route's prefix.
 pub(super) async fn route(
     api: &ApiContext,
     from: SocketAddr,
@@ -235,7 +243,7 @@ pub(super) async fn route(
     if who.proof(Api::V2, api.handle.shared().users_required()) == Proof::Nothing {
         return Some(Reach::All);
     }
-    // Boxed, so that the future stays small for a store without users.
+    // Boxed, so that the future stays small when authentication is disabled.
     Box::pin(reach(api, &Credentials::new(from, parts), who, key, parts)).await
 }
 
@@ -270,7 +278,7 @@ async fn reach_of_key(api: &ApiContext, shown: &Credentials, key: &str, parts: &
     may.then_some(Reach::Content)
 }
 
-/// Whether there is a file at a path of the tree.
+/// Returns whether `path` is a file in the v2 tree.
 pub(super) fn is_file(tree: &Tree, path: &str) -> bool {
     tree.get(path, false).is_ok_and(|found| found.shown().node.value().is_some())
 }

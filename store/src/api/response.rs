@@ -14,7 +14,7 @@ pub(super) fn text(status: StatusCode, body: impl Into<Bytes>) -> Response<Respo
     response
 }
 
-/// The answer to a path that does not exist, in Go's words.
+/// Returns the response for an unknown path, with the same text as Go's HTTP server.
 pub(super) fn not_found() -> Response<ResponseBody> {
     text(StatusCode::NOT_FOUND, "404 page not found\n")
 }
@@ -25,14 +25,14 @@ pub(super) fn json(status: StatusCode, body: impl Into<Bytes>) -> Response<Respo
     response
 }
 
-/// An answer that has no body.
+/// Returns a response without a body.
 pub(super) fn empty(status: StatusCode) -> Response<ResponseBody> {
     let mut response = Response::new(ResponseBody::Full(None));
     *response.status_mut() = status;
     response
 }
 
-/// The shape of errors outside `/v2/keys`.
+/// Returns a JSON error in the format that is used outside `/v2/keys`.
 pub(super) fn message(status: StatusCode, text: &str) -> Response<ResponseBody> {
     let mut body = "{\"message\":".to_owned();
     crate::wire::json::write_lossy_string(&mut body, text);
@@ -46,12 +46,12 @@ pub(super) fn not_allowed(allow: &'static str) -> Response<ResponseBody> {
     response
 }
 
-/// Marks a JSON body.
+/// Sets the content type to JSON.
 pub(crate) fn json_type(headers: &mut HeaderMap) {
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
 }
 
-/// Says which cluster answers.
+/// Sets the `X-Etcd-Cluster-Id` header.
 pub(crate) fn cluster_id(handle: &MemberHandle, headers: &mut HeaderMap) {
     const NAME: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
     headers.insert(NAME, handle.shared().cluster_header.clone());

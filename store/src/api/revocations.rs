@@ -1,4 +1,5 @@
-//! `/weft/revoked`: revokes certificates for the whole cluster, and says which ones this member refuses.
+//! Serves `/weft/revoked`. `PUT` revokes certificates for the whole cluster, and `GET` lists the revocations
+//! that this member enforces.
 
 use std::net::SocketAddr;
 
@@ -15,7 +16,8 @@ use crate::auth::access::{Api, Who};
 use crate::client::Revocations;
 use crate::state_machine::revocations;
 
-/// Answers a client that is one of `who`; `below` is the rest of the path.
+/// Handles a request from a client that was authorized at `level`. `subpath` is the path after
+/// `/weft/revoked`.
 pub(super) async fn answer(
     api: &ApiContext,
     from: SocketAddr,
@@ -32,8 +34,7 @@ pub(super) async fn answer(
     };
     let shown = Credentials::new(from, parts);
     if shown.identity().is_some_and(|own| own.revocations().any(|own| own == revocation)) {
-        let why =
-            "this would revoke the certificate that the request comes with, for ever: ask with another one";
+        let why = "this would permanently revoke the certificate that the request was sent with: use another certificate";
         return message(StatusCode::CONFLICT, why);
     }
     let proposed = match (Permit { shown: &shown, asked: Api::V2, who }).confirm(api, name.len()).await {
@@ -50,7 +51,7 @@ pub(super) async fn answer(
     empty(StatusCode::NO_CONTENT)
 }
 
-/// The list by which this member's connections go, not that of the replicated state.
+/// Lists the revocations that this member's connections enforce, rather than those in the replicated state.
 fn list(api: &ApiContext) -> Response<ResponseBody> {
     let revoked = api.handle.shared().revoked.to_vec().iter().map(ToString::to_string).collect();
     let list = Revocations { revoked, demands_certificates: api.demands_certificates };

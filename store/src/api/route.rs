@@ -1,4 +1,5 @@
-//! Routes a request to its handler, as etcd's HTTP server does, after [`permit`] has allowed it.
+//! Routes a request on the client port to its handler, as etcd's HTTP server does, after [`authorize`] has
+//! allowed it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::client::escape_path;
 use crate::keyspace::v2::path;
 use crate::wire::v2::ApiError;
 
-/// Where the keys of the v2 API are.
+/// The path prefix of the v2 keys.
 const KEYS: &str = "/v2/keys";
 
 /// Handles a request from the client at `from`, over HTTP/1 or HTTP/2.
@@ -39,7 +40,7 @@ pub(super) async fn route(
             "{name:?} is not a name of this member: use its address, or add the name to --host-whitelist"
         )),
         None => api.browsers.foreign_page(parts).map(|site| {
-            format!("pages of {site:?} may not change anything here: to let them, add the site to --cors")
+            format!("web pages from {site:?} may not make changes: to allow them, add the origin to --cors")
         }),
     };
     let mut response = match refused {
@@ -50,8 +51,8 @@ pub(super) async fn route(
     if parts.method == Method::HEAD { without_body(response) } else { response }
 }
 
-/// The response to HEAD: the length of the body, without the body. Over HTTP/1 hyper omits it by itself. Over HTTP/2 it would send it,
-/// and clients would reset the stream.
+/// Builds the response to `HEAD`, which has the body's length but no body. hyper omits the body itself over
+/// HTTP/1. Over HTTP/2 it would send the body, and clients would reset the stream.
 fn without_body(response: Response<ResponseBody>) -> Response<ResponseBody> {
     let (mut parts, body) = response.into_parts();
     if let Some(length) = body.size().filter(|&length| length > 0) {
@@ -123,7 +124,7 @@ async fn answer(
     }
 }
 
-/// The answer to a client that may not use a path.
+/// Returns the response for a client that is not authorized to use a path.
 fn no_credentials(
     api: &ApiContext,
     from: SocketAddr,
@@ -136,13 +137,13 @@ fn no_credentials(
     message(StatusCode::UNAUTHORIZED, &permit::v2_refusal(api, who))
 }
 
-/// Whether a `%` is not followed by two hex digits.
+/// Returns whether the path has a `%` that is not followed by two hex digits.
 fn has_bad_escape(path: &str) -> bool {
     let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     !path.split('%').skip(1).all(is_escape)
 }
 
-/// The cleaned form of a path that Go's mux would redirect: doubled slashes, `.` and `..` names.
+/// Returns the cleaned path if Go's mux would redirect this one because of doubled slashes, `.` or `..`.
 fn unclean(path: &str) -> Option<String> {
     let dirty = !path::is_plain(path)
         && (path.contains("//") || path.split('/').any(|name| name == "." || name == ".."));

@@ -1,5 +1,6 @@
-//! The socket below TLS and HTTP. It reports to the connection's activity when bytes move, and when the client stops
-//! reading.
+//! Wraps a client's socket below TLS and HTTP. The wrapper tells the connection's `Activity`, which selects
+//! the timeouts, when bytes arrive and when the client stops reading. This module also sets the TCP options
+//! and implements the lingering close.
 
 use std::io;
 use std::pin::Pin;
@@ -17,8 +18,8 @@ use crate::net::socket::Socket;
 use crate::os::clock::now;
 use crate::shared::limits::KEEPALIVE;
 
-/// Time in which a client may read the last answer, and finish what it sends, after we have closed our side: a
-/// connection that is closed while something is unread is reset, and the answer may be lost with it.
+/// How long a client may take to read the last response and to finish sending after the server has shut down
+/// its side. Closing a socket with unread data resets the connection, which can discard the response.
 const LINGER: Duration = Duration::from_secs(1);
 /// The first bytes from an HTTP/2 client (RFC 9113 section 3.4).
 pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -41,13 +42,14 @@ pub(crate) fn tune(tcp: &TcpStream, ack_timeout: Duration) {
     let (after, every, times) = KEEPALIVE;
     let socket = SockRef::from(tcp);
     let keep_alive = TcpKeepalive::new().with_time(after).with_interval(every).with_retries(times);
-    // A socket that is gone already shows itself when it is read.
+    // Errors are ignored, because the next read reports a socket that is already closed.
     let _ = socket.set_tcp_nodelay(true);
     let _ = socket.set_tcp_keepalive(&keep_alive);
     let _ = socket.set_tcp_user_timeout(Some(ack_timeout));
 }
 
-/// Tunes a client's connection if it is TCP. A Unix socket has no delay, and ends with the client's process.
+/// Sets the TCP options of a client's connection. A Unix socket needs none: it does not delay writes, and it
+/// closes when the client's process exits.
 pub(crate) fn tune_client(socket: &Socket, ack_timeout: Duration) {
     if let Socket::Tcp(tcp) = socket {
         tune(tcp, ack_timeout);
@@ -58,20 +60,21 @@ pub(crate) fn tune_client(socket: &Socket, ack_timeout: Duration) {
 pub(super) struct ClientStream {
     socket: Socket,
     state: Arc<ConnectionState>,
-    /// Bytes that were read already, and are read again.
+    /// The bytes that protocol detection consumed. The next reads return them again.
     replay: Vec<u8>,
     is_blocked: bool,
-    /// Runs once our side is closed.
+    /// The linger timer, which starts when the write side is shut down.
     linger: Option<Pin<Box<Sleep>>>,
 }
 
 impl ClientStream {
-    /// The connection that `state` describes.
+    /// Wraps `socket`, and reports its activity to `state`.
     pub(super) fn new(socket: Socket, state: Arc<ConnectionState>) -> ClientStream {
         ClientStream { socket, state, replay: Vec::new(), is_blocked: false, linger: None }
     }
 
-    /// Whether the client begins with the preface of HTTP/2. Reads no more than it needs to know.
+    /// Returns whether the client begins with the HTTP/2 preface. Reads only as many bytes as are needed to
+    /// decide.
     pub(super) async fn sniff(&mut self) -> io::Result<bool> {
         let mut seen = Vec::with_capacity(PREFACE.len());
         while seen.len() < PREFACE.len() && PREFACE.starts_with(&seen) {
@@ -148,7 +151,8 @@ impl AsyncWrite for ClientStream {
         Pin::new(&mut self.get_mut().socket).poll_flush(cx)
     }
 
-    /// Closes our side, and reads on for a moment: the client may still be sending what we no longer want.
+    /// Shuts down the write side and then discards input for up to [`LINGER`], because the client may still
+    /// be sending.
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.linger.is_none() {

@@ -1,4 +1,5 @@
-//! A member on paper, for the tests of what clients ask for.
+//! A fake member for the unit tests of the API handlers. It has a state machine, but no Raft thread, disk or
+//! network.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, sync_channel};
@@ -15,13 +16,13 @@ use crate::state_machine::Machine;
 use crate::state_machine::membership::{Member, Membership};
 use crate::storage::checkpoint::MemberIdentity;
 
-/// The state of a cluster of one member.
+/// Returns the state machine of a new single-member cluster.
 pub(super) fn machine() -> Machine {
     let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
     Machine::bootstrap(Membership::bootstrap(vec![member]))
 }
 
-/// A member with this state. Nobody takes what it proposes but the receiver.
+/// Returns a fake member with this state. Its proposals only go to the returned receiver.
 pub(super) fn member(machine: Machine) -> (ApiContext, Receiver<Input>) {
     let identity = MemberIdentity { cluster_id: 1, member_id: 2 };
     let shared = Arc::new(SharedState::new(identity, "test".to_owned(), machine));

@@ -3,17 +3,19 @@
 //! The client port checks this table before it runs a handler. A path that is not listed is not served. `docs/concepts/security.md` shows the
 //! same table, and a test compares the two.
 //!
-//! A node is a host that runs no member. Its certificate allows only the rows that are marked for nodes, whether or not authentication
-//! is enabled. [`crate::api::node_access`] says which keys it may use.
+//! A worker host is a host that runs no member. Its certificate allows only the rows that are marked for
+//! workers, whether or not authentication is enabled. [`crate::api::worker_access`] defines which keys it may
+//! use.
 
-/// Who may make a request once authentication is enabled. Until then, every client may make every request.
+/// The access level that a request requires once authentication is enabled. Until then, every client may make
+/// every request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Who {
     /// Any client.
     Anybody,
     /// Any client may open the stream; each watch in it needs permission for its keys.
     Watcher,
-    /// Every user that the store knows.
+    /// Any authenticated user.
     User,
     /// A user with permission for the keys that the request names.
     KeyUser,
@@ -21,9 +23,9 @@ pub enum Who {
     Oneself,
     /// Root of the API to which the request belongs.
     Root,
-    /// Root of the API to which the request belongs. While only the other API has authentication enabled, root of that one: root of
-    /// either API is an [`Operator`](Who::Operator), so a client that could create a root user in one API would get the keys of the
-    /// other.
+    /// Root of the API to which the request belongs or, while only the other API has authentication enabled,
+    /// root of the other API. Root of either API is an [`Operator`](AccessLevel::Operator), so a client that
+    /// could create a root user in the unprotected API would gain access to the keys of the protected one.
     UserManager,
     /// Root of either API, if one of them has authentication enabled.
     Operator,
@@ -61,8 +63,9 @@ pub enum Proof {
 }
 
 impl Who {
-    /// The authentication that a request to the API `asked` needs. The users of an API count only while it has authentication enabled:
-    /// before that, any client may have created them.
+    /// Returns the authentication that a request to `api` needs at this level. The users of an API are
+    /// trusted only while it has authentication enabled, because before that any client could have created
+    /// them.
     pub fn proof(self, asked: Api, required: UsersRequired) -> Proof {
         let has_users = match asked {
             Api::V2 => required.v2,
@@ -93,15 +96,15 @@ pub struct RouteAccess {
     pub path: &'static str,
     /// Whether the row covers all paths below this one too.
     pub is_tree: bool,
-    /// The methods that it supports, as in the header `Allow`.
+    /// The supported methods, formatted as in the `Allow` header.
     pub methods: &'static str,
-    /// Who may use GET and HEAD.
+    /// The access level for GET and HEAD.
     pub read: Who,
-    /// Who may use the other methods.
+    /// The access level for all other methods.
     pub write: Who,
     /// Whether `--listen-metrics-urls` serves it too.
     pub is_for_metrics: bool,
-    /// Whether a node may use GET and HEAD. Nodes may never use other methods.
+    /// Whether a worker host may use GET and HEAD. Worker hosts may never use other methods.
     pub is_for_nodes: bool,
 }
 
@@ -110,13 +113,13 @@ pub struct RouteAccess {
 pub struct Rpc {
     /// The path: service and method.
     pub path: &'static str,
-    /// Its paths in the JSON gateway, below `/v3`.
+    /// The call's paths in the JSON gateway, below `/v3`.
     pub json: &'static [&'static str],
     /// Whether requests or responses are streamed.
     pub is_stream: bool,
-    /// Who may make it.
+    /// The access level that the call requires.
     pub who: Who,
-    /// Whether a node may make it.
+    /// Whether a worker host may make the call.
     pub is_for_nodes: bool,
 }
 
@@ -137,7 +140,7 @@ impl RouteAccess {
         RouteAccess { is_for_nodes: true, ..self }
     }
 
-    /// Who may use this path with a method.
+    /// Returns the access level for reading or for writing this path.
     pub fn who(&self, reads: bool) -> Who {
         if reads { self.read } else { self.write }
     }
@@ -148,7 +151,7 @@ impl RouteAccess {
     }
 }
 
-/// All paths but those of [`RPCS`].
+/// All HTTP paths, except for the v3 calls in [`RPCS`].
 pub static ROUTES: &[RouteAccess] = &[
     route("/v2/keys", "HEAD,GET,PUT,POST,DELETE", Who::KeyUser, Who::KeyUser)
         .with_all_below()
@@ -252,17 +255,17 @@ pub static RPCS: &[Rpc] = &[
     stream("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", &[], Who::Anybody),
 ];
 
-/// The row for a path.
+/// Returns the row for an HTTP path.
 pub fn find_route(path: &str) -> Option<&'static RouteAccess> {
     ROUTES.iter().find(|route| route.has(path))
 }
 
-/// The row for a call.
+/// Returns the row for a gRPC path.
 pub fn find_rpc(path: &str) -> Option<&'static Rpc> {
     RPCS.iter().find(|rpc| rpc.path == path)
 }
 
-/// The row for a call of the JSON gateway; `path` is the part after `/v3`.
+/// Returns the row for a call of the JSON gateway. `path` is the part after `/v3`.
 pub fn find_json_rpc(path: &str) -> Option<&'static Rpc> {
     RPCS.iter().find(|rpc| rpc.json.contains(&path))
 }

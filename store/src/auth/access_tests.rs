@@ -5,7 +5,7 @@ use prost_reflect::DescriptorPool;
 
 use super::*;
 
-/// What the manual says of each row, from the most open one on.
+/// The manual's description of each access level, from the least to the most restrictive.
 const ORDER: [(Who, &str); 9] = [
     (Who::Anybody, "whoever reaches the port"),
     (Who::Watcher, "a user, for each watch with a right on its keys"),
@@ -18,7 +18,7 @@ const ORDER: [(Who, &str); 9] = [
     (Who::RootOfBoth, "root of each API that has users"),
 ];
 
-/// The table of `docs/concepts/security.md`.
+/// Renders the access table of `docs/concepts/security.md`.
 fn shown() -> String {
     let mut table = "| who, once there are users | paths | calls of the v3 API |\n|---|---|---|\n".to_owned();
     for (who, words) in ORDER {
@@ -76,7 +76,7 @@ fn the_manual_names_all_that_a_node_may_ask_for() {
 #[test]
 fn every_call_of_the_api_is_in_the_table_and_no_other_one() {
     let pool = DescriptorPool::decode(etcd_proto::DESCRIPTORS).unwrap_or_else(|error| panic!("{error}"));
-    // One version of a service that differs from the other in its name only.
+    // This version of the reflection service has no descriptor, because it differs from v1 only in name.
     let known = ["/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo".to_owned()];
     let called = pool.services().flat_map(|service| {
         let name = service.full_name().to_owned();

@@ -1,4 +1,5 @@
-//! Changes of users and roles, with etcd's checks in etcd's order.
+//! Applies replicated changes to the users and roles of the v3 API. The checks and their order are the same
+//! as in etcd.
 
 use etcd_proto::authpb::Permission;
 use etcd_proto::etcdserverpb::{
@@ -10,7 +11,7 @@ use super::password::LOCKED;
 use super::token::TokenSecret;
 use super::{ROOT, Role, User, UserRefusal, Users};
 
-/// A change, as it is in the raft log.
+/// A change of users or roles, as it is stored in the Raft log.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct UserChange {
     #[prost(oneof = "UserChangeKind", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12")]
@@ -20,37 +21,37 @@ pub struct UserChange {
 /// The change. The field numbers are stored on disk, and must never be reused. Passwords appear only as hashes.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum UserChangeKind {
-    /// Clients have to be users from now on. Holds the secret for tokens.
+    /// Enables authentication. The value is the secret that signs tokens.
     #[prost(bytes, tag = "1")]
     Enable(Vec<u8>),
-    /// They need not any more.
+    /// Disables authentication.
     #[prost(message, tag = "2")]
     Disable(()),
     #[prost(message, tag = "3")]
     AddUser(NewUser),
     #[prost(string, tag = "4")]
     DeleteUser(String),
-    /// Gives a user another password.
+    /// Changes a user's password.
     #[prost(message, tag = "5")]
     ChangePassword(AuthUserChangePasswordRequest),
-    /// Gives a user a role.
+    /// Grants a role to a user.
     #[prost(message, tag = "6")]
     GrantRole(AuthUserGrantRoleRequest),
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     #[prost(message, tag = "7")]
     RevokeRole(AuthUserRevokeRoleRequest),
     #[prost(string, tag = "8")]
     AddRole(String),
-    /// Removes a role, also from its users.
+    /// Deletes a role and revokes it from all users.
     #[prost(string, tag = "9")]
     DeleteRole(String),
-    /// Gives a role a permission, or changes it.
+    /// Grants a permission to a role, or replaces the role's permission for the same range.
     #[prost(message, tag = "10")]
     GrantPermission(AuthRoleGrantPermissionRequest),
-    /// Takes a permission from a role.
+    /// Revokes a permission from a role.
     #[prost(message, tag = "11")]
     RevokePermission(AuthRoleRevokePermissionRequest),
-    /// Gives the members another secret for tokens. Older ones end.
+    /// Replaces the token secret, which invalidates existing tokens.
     #[prost(bytes, tag = "12")]
     RenewSecret(Vec<u8>),
 }
@@ -60,13 +61,13 @@ pub enum UserChangeKind {
 pub struct NewUser {
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The hash of its password; empty for one who only has a certificate.
+    /// The password hash. It is empty for a user who authenticates only by certificate.
     #[prost(string, tag = "2")]
     pub password: String,
 }
 
 impl UserChange {
-    /// The change's name in etcd.
+    /// Returns etcd's name for the change.
     pub fn name(&self) -> &'static str {
         match &self.kind {
             Some(UserChangeKind::Enable(_)) => "AuthEnable",
@@ -86,7 +87,7 @@ impl UserChange {
 }
 
 impl Users {
-    /// Carries out a change. Returns whether there was anything to change.
+    /// Applies a change. Returns whether it modified anything.
     ///
     /// # Errors
     /// [`UserRefusal`]; nothing is changed then.
@@ -97,9 +98,9 @@ impl Users {
         Ok(has_changed)
     }
 
-    /// The value to store instead of a new password's hash, if any: a user with only a certificate gets no password, and an empty
-    /// password locks the account. This is decided before the change is replicated, because members of earlier releases store whatever
-    /// it holds.
+    /// Returns the value to store instead of a new password's hash, if any: a certificate-only user gets no
+    /// password, and an empty password locks the account. This is decided before the change is replicated,
+    /// because members of earlier releases store whatever the change contains.
     pub fn kept_of(&self, name: &str, password: &str) -> Option<&'static str> {
         let has_none = self.users.get(name).is_some_and(|user| user.password.is_empty());
         if has_none { Some("") } else { password.is_empty().then_some(LOCKED) }
@@ -115,7 +116,7 @@ impl Users {
                 }
                 (self.is_enabled, self.secret) = (true, secret);
             }
-            // Users were switched off meanwhile.
+            // Authentication was disabled meanwhile, or the secret has already been replaced.
             UserChangeKind::RenewSecret(_) if self.token_secret() == TokenSecret::Sound => return Ok(false),
             UserChangeKind::RenewSecret(secret) => self.secret = secret,
             UserChangeKind::Disable(()) if !self.is_enabled => return Ok(false),

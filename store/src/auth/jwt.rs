@@ -1,4 +1,5 @@
-//! JSON web tokens (RFC 7519) with etcd's claims. Others who have the key can check them, and issue some of their own.
+//! Issues and verifies JSON Web Tokens (RFC 7519) with etcd's claims, as configured by `--auth-token`. Other
+//! programs that have the key can verify these tokens and issue their own.
 
 use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _, RsaKeyPair,
@@ -18,37 +19,37 @@ struct Claims {
     username: String,
     /// The revision of the users when the token was issued.
     revision: u64,
-    /// When it ends, in seconds of Unix time.
+    /// The expiry time, in Unix seconds.
     exp: u64,
 }
 
-/// Signs and checks them.
+/// The keys and settings for signing and verifying tokens.
 pub struct Tokens {
     algorithm: Algorithm,
     checks: Validation,
     public: DecodingKey,
-    /// Missing where tokens are only checked.
+    /// The signing key. It is `None` on a member that only verifies tokens.
     private: Option<EncodingKey>,
     ttl_s: u64,
 }
 
-/// Why the settings cannot be used.
+/// An error in the JWT settings.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
-    /// No such way to sign.
+    /// The signing algorithm is not supported.
     #[error(
-        "sign-method={0} is not supported: there are HS256 to HS512, RS256 to RS512, PS256 to PS512, ES256 and ES384"
+        "sign-method={0} is not supported: use HS256 to HS512, RS256 to RS512, PS256 to PS512, ES256 or ES384"
     )]
     Method(String),
-    /// The public key.
+    /// The public key is invalid.
     #[error("pub-key is not a key for {0:?}: {1}")]
     Public(Algorithm, String),
-    /// The private key.
+    /// The private key is invalid or missing.
     #[error("priv-key is not a key for {0:?}: {1}")]
     Private(Algorithm, String),
 }
 
-/// Both halves of a private key.
+/// The signing and verification keys that are derived from a private key.
 type KeyPair = (EncodingKey, DecodingKey);
 
 fn rsa(pem: &[u8]) -> anyhow::Result<KeyPair> {
@@ -73,7 +74,8 @@ fn elliptic(pem: &[u8], algorithm: Algorithm) -> anyhow::Result<KeyPair> {
 }
 
 impl Tokens {
-    /// Takes the contents of the key files. A private key includes the public one.
+    /// Creates the signer and verifier from the contents of the key files. A private key includes the public
+    /// one.
     ///
     /// # Errors
     /// [`Unusable`].
@@ -89,7 +91,7 @@ impl Tokens {
             AlgorithmFamily::Hmac => Ok((EncodingKey::from_secret(pem)?, DecodingKey::from_secret(pem)?)),
             AlgorithmFamily::Rsa => rsa(pem),
             AlgorithmFamily::Ec => elliptic(pem, algorithm),
-            AlgorithmFamily::Ed => anyhow::bail!("it has no such keys"),
+            AlgorithmFamily::Ed => anyhow::bail!("EdDSA keys are not supported"),
         });
         let pair = pair.transpose().map_err(|why| Unusable::Private(algorithm, why.to_string()))?;
         let given = public.filter(|_| family != AlgorithmFamily::Hmac).map(|pem| match family {
@@ -111,7 +113,8 @@ impl Tokens {
         Ok(tokens)
     }
 
-    /// Finds keys that do not belong together now, and not when the first user comes.
+    /// Signs and verifies a test token, so that mismatched keys are detected at startup rather than at the
+    /// first login.
     fn try_out(&self) -> Result<(), Unusable> {
         if self.private.is_none() {
             return Ok(());
@@ -121,11 +124,12 @@ impl Tokens {
         let now_s = jsonwebtoken::get_current_timestamp();
         let token =
             self.issue(&users, "test", now_s).ok_or_else(|| unusable("nothing can be signed with it"))?;
-        self.check(&users, &token).map_err(|_| unusable("pub-key is another one's"))?;
+        self.check(&users, &token).map_err(|_| unusable("pub-key belongs to another private key"))?;
         Ok(())
     }
 
-    /// A token for a user whose password was right; `None` if this member can only check them.
+    /// Issues a token for a user whose password has been verified. Returns `None` if this member can only
+    /// verify tokens.
     pub fn issue(&self, users: &Users, name: &str, now_s: u64) -> Option<String> {
         let claims = Claims {
             username: name.to_owned(),
@@ -138,8 +142,8 @@ impl Tokens {
     /// Verifies a token, and returns its user.
     ///
     /// # Errors
-    /// [`UserRefusal::InvalidToken`], also if users have changed since it was given: the password may have been one of them. All
-    /// clients ask for another then.
+    /// [`UserRefusal::InvalidToken`], also if any user or role has changed since the token was issued,
+    /// because the change may have been this user's password. All clients then request a new token.
     pub fn check(&self, users: &Users, token: &str) -> Result<String, UserRefusal> {
         let said =
             decode::<Claims>(token, &self.public, &self.checks).map_err(|_| UserRefusal::InvalidToken)?;

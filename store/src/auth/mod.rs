@@ -1,7 +1,8 @@
 //! Authentication and authorization. This file has the users and roles of the v3 API, with etcd's rules and error messages.
 //!
-//! They are replicated as the value of the empty key, which no client can address. So they are stored, sent to other members and
-//! compared like every key, and a change takes effect at the same point on all members.
+//! The users and roles are replicated as the value of the empty key, which no client can address. They are
+//! therefore stored, sent to other members and compared like any other key, and a change takes effect at the
+//! same point on all members.
 //!
 //! | module | holds |
 //! |---|---|
@@ -32,7 +33,8 @@ use prost::Message;
 /// The user who must exist before authentication can be enabled.
 pub const ROOT: &str = "root";
 
-/// Why a request is refused. The words are etcd's, because clients compare them.
+/// An authentication or authorization error. The messages are the same as etcd's, because clients compare
+/// them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UserRefusal {
     /// A client without credentials while authentication is enabled; or an empty user name.
@@ -41,13 +43,13 @@ pub enum UserRefusal {
     /// A role without a name.
     #[error("etcdserver: role name is empty")]
     NoRoleName,
-    /// The user is there already.
+    /// The user already exists.
     #[error("etcdserver: user name already exists")]
     UserExists,
     /// There is no such user.
     #[error("etcdserver: user name not found")]
     NoUser,
-    /// The role is there already.
+    /// The role already exists.
     #[error("etcdserver: role name already exists")]
     RoleExists,
     /// There is no such role.
@@ -65,7 +67,7 @@ pub enum UserRefusal {
     /// Authentication cannot be enabled without the user [`ROOT`].
     #[error("etcdserver: root user does not exist")]
     NoRootUser,
-    /// The same without the role `root`.
+    /// Authentication cannot be enabled until the user [`ROOT`] has the role `root`.
     #[error("etcdserver: root user does not have root role")]
     NoRootRole,
     /// The change would leave nobody who can manage users; or a permission covers no key.
@@ -85,7 +87,7 @@ pub enum UserRefusal {
     NoTokens,
     /// After a restore, the members have not generated a new secret for tokens yet.
     #[error(
-        "etcdserver: no tokens yet: the members draw a new secret for them as soon as all of them run this release; try again"
+        "etcdserver: no tokens yet: a new token secret is generated as soon as all members run this release; try again"
     )]
     NoSecret,
     /// The token has expired, or was never issued.
@@ -98,14 +100,14 @@ pub struct User {
     /// The hash of the password; empty for a user who authenticates by certificate only.
     #[prost(string, tag = "1")]
     pub password: String,
-    /// The roles, in order.
+    /// The names of the user's roles, sorted.
     #[prost(string, repeated, tag = "2")]
     pub roles: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Role {
-    /// Its permissions, sorted by key.
+    /// The role's permissions, sorted by key.
     #[prost(message, repeated, tag = "1")]
     pub permissions: Vec<Permission>,
 }
@@ -137,17 +139,17 @@ impl Users {
         Users::decode(value).unwrap_or_else(|_| Users { is_enabled: true, ..Users::default() })
     }
 
-    /// The revision as etcd counts it: from 1, and without the change that enables authentication.
+    /// Returns the revision as etcd counts it: from 1, and without the change that enables authentication.
     pub fn etcd_revision(&self) -> u32 {
         self.revision + u32::from(!self.is_enabled)
     }
 
-    /// The names of the users with the role `root`.
+    /// Returns the names of the users with the role `root`.
     pub fn roots(&self) -> Vec<String> {
         self.users.keys().filter(|name| self.is_root(name)).cloned().collect()
     }
 
-    /// Whether the user has the role `root`.
+    /// Returns whether the user has the role `root`.
     pub fn is_root(&self, name: &str) -> bool {
         self.users.get(name).is_some_and(|user| user.roles.iter().any(|role| role == ROOT))
     }

@@ -1,18 +1,20 @@
-//! Passwords, as bcrypt hashes: etcd has them so in both of its APIs, and users can move from one to the other.
+//! Hashes and verifies passwords with bcrypt. etcd uses bcrypt in both of its APIs, so users can be migrated
+//! with their hashes.
 
 use anyhow::anyhow;
 
-/// As in etcd: `--bcrypt-cost`.
+/// The default of `--bcrypt-cost`, as in etcd.
 pub const DEFAULT_COST: u32 = 10;
 /// The longest password: bcrypt uses only 72 bytes, including a terminating zero.
 pub const MAX_BYTES: usize = 71;
 /// Stored when a user's password is changed to the empty one. As in etcd, no password is accepted then until it is changed again. It is
 /// a well-formed hash of no known password, so that a refusal takes as long as usual.
 pub const LOCKED: &str = "$2b$10$.....................................................";
-/// Bytes of what is hashed with a password, so that equal ones have other hashes.
+/// The size of a bcrypt salt, which gives equal passwords different hashes.
 pub const SALT_BYTES: usize = 16;
 
-/// Hashes a password. Takes as long as a person hardly notices, so that guessing takes years.
+/// Hashes a password. This is deliberately slow: a person hardly notices it, but a brute-force attack takes
+/// years.
 ///
 /// # Errors
 /// A password of more than [`MAX_BYTES`].
@@ -27,10 +29,10 @@ pub fn hash(password: &str, cost: u32) -> anyhow::Result<String> {
 /// truncated.
 pub fn hash_with(password: &str, salt: [u8; SALT_BYTES]) -> String {
     let hashed = bcrypt::hash_with_salt(password, DEFAULT_COST, salt);
-    hashed.expect("the cost is one that there is").to_string()
+    hashed.expect("the default cost is valid").to_string()
 }
 
-/// Whether a password has this hash. Takes as long as hashing it.
+/// Returns whether a password matches a hash. This takes as long as hashing the password.
 pub fn matches(password: &str, hash: &str) -> bool {
     bcrypt::verify(password, hash).unwrap_or(false)
 }
@@ -45,14 +47,14 @@ mod tests {
         let hashed = hash("secret", 4).unwrap();
         assert!(hashed.starts_with("$2b$04$"), "{hashed}");
         assert!(matches("secret", &hashed) && !matches("Secret", &hashed) && !matches("secret", ""));
-        // As etcd writes it.
+        // etcd writes hashes with the prefix `$2a$`.
         assert!(matches("secret", &hashed.replacen("$2b$", "$2a$", 1)));
     }
 
     #[test]
     fn no_password_opens_what_is_locked() {
         for password in ["", "secret"] {
-            // It is a hash, or it would be refused at once.
+            // The hash must be well-formed, or verification would fail immediately.
             assert!(!bcrypt::verify(password, LOCKED).unwrap());
         }
     }

@@ -1,4 +1,5 @@
-//! Checks a user's permissions for keys and key ranges.
+//! Checks a v3 user's permissions for keys and key ranges. A user has the union of the permissions of all
+//! their roles.
 
 use etcd_proto::authpb::permission::Type;
 
@@ -16,7 +17,7 @@ pub enum KeyAccess {
 /// A half-open range of keys; `None` means no upper end.
 type Interval<'a> = (&'a [u8], Option<Vec<u8>>);
 
-/// The range that the fields `key` and `range_end` stand for.
+/// Returns the range that the fields `key` and `range_end` describe.
 fn interval<'a>(key: &'a [u8], range_end: &[u8]) -> Interval<'a> {
     match range_end {
         // The smallest greater key is this one with a zero byte appended.
@@ -72,7 +73,7 @@ impl Users {
         Err(UserRefusal::Denied)
     }
 
-    /// Whether the permissions of a user's roles, taken together, leave no gap in a range.
+    /// Returns whether the permissions of a user's roles together cover the whole range.
     fn covers(&self, name: &str, access: KeyAccess, key: &[u8], range_end: &[u8]) -> bool {
         let permits = |kind: Type| match access {
             KeyAccess::Read => kind != Type::Write,

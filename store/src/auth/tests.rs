@@ -1,5 +1,5 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
-//! Who may do what, and what a change is answered with.
+//! Tests changes of v3 users and roles, permission checks and tokens.
 
 use etcd_proto::authpb::Permission;
 use etcd_proto::authpb::permission::Type;
@@ -40,7 +40,7 @@ fn grant(role: &str, perm: Permission) -> UserChangeKind {
     })
 }
 
-/// Users are required: root, and `u` with the role `r`.
+/// Returns users with authentication enabled: root, and `u` with the role `r`.
 fn users() -> Users {
     let mut users = Users::default();
     let role = UserChangeKind::AddRole("r".to_owned());
@@ -87,7 +87,7 @@ fn changes_are_refused_in_etcds_words() {
         assert_eq!(change(&mut users, kind.clone()), Err(refusal), "{kind:?}");
     }
     assert_eq!(change(&mut users, grant_role("u", "r")), Ok(false), "it has the role");
-    assert_eq!(users, self::users(), "what is refused changes nothing");
+    assert_eq!(users, self::users(), "a rejected change modifies nothing");
     assert_eq!(change(&mut users, UserChangeKind::DeleteRole("r".to_owned())), Ok(true));
     assert!(users.users["u"].roles.is_empty());
 }
@@ -161,7 +161,7 @@ fn a_token_is_good_until_the_password_changes() {
     let said = users.check_token(&token).unwrap();
     assert_eq!((&*said.name, said.given_s), ("u", 12));
     assert_eq!(users.token("x", 12), Err(UserRefusal::WrongPassword));
-    // Another name in the same token, and another time.
+    // Changing the name or the issue time invalidates the signature.
     for other in [users.token(ROOT, 12).unwrap(), users.token("u", 13).unwrap()] {
         assert_eq!(users.check_token(&[&token[..44], &other[44..]].concat()), None);
     }
@@ -176,12 +176,12 @@ fn a_token_is_good_until_the_password_changes() {
 fn a_secret_is_missing_until_the_members_have_drawn_one() {
     let mut users = users();
     let token = users.token("u", 12).unwrap();
-    assert_eq!(users.token_secret(), TokenSecret::Short, "the release before drew shorter ones");
+    assert_eq!(users.token_secret(), TokenSecret::Short, "the previous release generated shorter secrets");
     assert_eq!(change(&mut users, UserChangeKind::RenewSecret(vec![1; SECRET_BYTES])), Ok(true));
     assert!(users.token_secret() == TokenSecret::Sound && users.check_token(&token).is_none());
     let token = users.token("u", 12).unwrap();
     assert_eq!(change(&mut users, UserChangeKind::RenewSecret(vec![2; SECRET_BYTES])), Ok(false));
-    assert!(users.check_token(&token).is_some(), "another leader has drawn one too");
+    assert!(users.check_token(&token).is_some(), "a second renewal by another leader is ignored");
     change(&mut users, UserChangeKind::Disable(())).unwrap();
     assert!(users.token_secret() == TokenSecret::Sound);
 }
@@ -209,7 +209,7 @@ fn what_cannot_be_read_lets_nobody_in() {
 }
 
 proptest! {
-    /// The same as asking for each key of the range.
+    /// Checking a range gives the same result as checking each of its keys.
     #[test]
     fn a_range_is_permitted_if_each_of_its_keys_is(
         given in proptest::collection::vec((0u8..12, 0u8..12), 0..6),

@@ -1,7 +1,8 @@
-//! The token that a client gets for its password: its name, signed with a secret that all members share.
+//! Issues and verifies the tokens that v3 clients get for their password. A token is the user name and the
+//! issue time, signed with a secret that all members share.
 //!
-//! So a token is good on every member at once, and no member has to keep it. The signature covers the hash of the password: another
-//! password ends the token.
+//! A token is therefore valid on every member immediately, and no member has to store it. The signature also
+//! covers the password hash, so changing the password invalidates the token.
 //!
 //! Backups do not contain the secret, because anyone who has it can act as root. After a restore the leader generates a new one. It
 //! also replaces the shorter secrets of the previous release, some of which were derived from data in a backup.
@@ -21,7 +22,7 @@ pub const SECRET_BYTES: usize = 48;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckedToken {
     pub name: String,
-    /// When it was given, in seconds of Unix time.
+    /// When the token was issued, in Unix seconds.
     pub given_s: u64,
 }
 
@@ -37,11 +38,11 @@ fn key(secret: &[u8]) -> Key {
 /// The state of the secret that signs tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenSecret {
-    /// It is long enough, or none is needed.
+    /// The secret is long enough, or none is needed.
     Sound,
-    /// An earlier release drew a shorter one. The leader has to draw another.
+    /// An earlier release generated a shorter secret. The leader must generate a new one.
     Short,
-    /// No token can be issued until the leader has drawn one. That is the state after a restore.
+    /// There is no secret, as after a restore. No token can be issued until the leader has generated one.
     Missing,
 }
 
@@ -54,10 +55,10 @@ impl Users {
         }
     }
 
-    /// A token for a user whose password was right.
+    /// Issues a token for a user whose password has been verified.
     ///
     /// # Errors
-    /// There is no such user any more, or no secret yet.
+    /// The user no longer exists, or there is no secret yet.
     pub fn token(&self, name: &str, given_s: u64) -> Result<String, UserRefusal> {
         let user = self.users.get(name).ok_or(UserRefusal::WrongPassword)?;
         if self.secret.is_empty() {

@@ -1,4 +1,5 @@
-//! Counts clients' requests: gRPC calls, and requests of the v2 API.
+//! The Prometheus metrics for client requests, both gRPC calls and v2 HTTP requests, with etcd's names and
+//! labels.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -15,6 +16,7 @@ const HTTP_BUCKETS: Buckets = (0.0005, 13);
 const UNARY: &str = "unary";
 const OK: &str = "OK";
 
+/// The metrics of gRPC calls.
 #[derive(Debug)]
 pub struct Calls {
     started: IntCounterVec,
@@ -87,7 +89,7 @@ static KINDS: LazyLock<BTreeMap<String, &'static str>> = LazyLock::new(|| {
         .collect()
 });
 
-/// The service and the method of a call.
+/// Splits a call's path into the service and the method.
 fn names(path: &str) -> (&str, &str) {
     path.trim_start_matches('/').split_once('/').unwrap_or(("unknown", "unknown"))
 }
@@ -99,15 +101,15 @@ fn kind(path: &str, is_stream: bool) -> &'static str {
 impl Calls {
     pub(super) fn new(make: &Maker) -> Calls {
         const LABELS: &[&str] = &["grpc_method", "grpc_service", "grpc_type"];
-        let started = make.counters("grpc_server_started_total", "Calls that were begun.", LABELS);
+        let started = make.counters("grpc_server_started_total", "Calls that were started.", LABELS);
         let handled = make.counters(
             "grpc_server_handled_total",
             "Calls that have ended.",
             &["grpc_code", "grpc_method", "grpc_service", "grpc_type"],
         );
-        let times =
-            make.histograms("grpc_server_handling_seconds", "Time of calls until their end.", LABELS, None);
-        let requests = make.counters("grpc_server_msg_received_total", "Messages that have come.", LABELS);
+        let times = make.histograms("grpc_server_handling_seconds", "Duration of calls.", LABELS, None);
+        let requests =
+            make.counters("grpc_server_msg_received_total", "Messages that were received.", LABELS);
         let answers = make.counters("grpc_server_msg_sent_total", "Messages that were sent.", LABELS);
         // Dashboards subtract handled calls from started ones, and show nothing if either series is missing.
         for (path, kind) in
@@ -141,16 +143,16 @@ impl Calls {
             answers,
             by_client: make.counters(
                 "etcd_server_client_requests_total",
-                "Calls by the version that the client says it has.",
+                "Calls by the API version that the client reports.",
                 &["client_api_version", "type"],
             ),
             keys: keys.into(),
             received: make
-                .counter("etcd_network_client_grpc_received_bytes_total", "Bytes of requests of gRPC."),
-            sent: make.counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of answers of gRPC."),
+                .counter("etcd_network_client_grpc_received_bytes_total", "Bytes of gRPC requests."),
+            sent: make.counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of gRPC responses."),
             unread: make.counters(
                 "etcd_network_server_stream_failures_total",
-                "Streams of gRPC that have ended with a request that could not be read.",
+                "gRPC streams that ended because a request could not be read.",
                 &["API", "Type"],
             ),
         }
@@ -209,7 +211,7 @@ impl Calls {
         self.unread.with_label_values(&[api, "receive"]).inc();
     }
 
-    /// The counters for the requests and for the responses of a streaming call.
+    /// Returns the counters for the requests and for the responses of a streaming call.
     pub fn stream(&self, path: &str) -> [CallTraffic; 2] {
         let flows = [(&self.requests, &self.received), (&self.answers, &self.sent)];
         flows.map(|(messages, bytes)| CallTraffic {
@@ -239,7 +241,7 @@ impl CallTraffic {
     }
 }
 
-/// Whether a text is a version of etcd, such as 3.5. Other texts do not become labels, or clients could create any number of series.
+/// Returns whether a text is a version of etcd, such as 3.5. Other texts do not become labels, or clients could create any number of series.
 fn is_version(text: &str) -> bool {
     let minor = text.strip_prefix("3.").unwrap_or_default();
     (1..=2).contains(&minor.len()) && minor.bytes().all(|byte| byte.is_ascii_digit())
@@ -264,7 +266,7 @@ impl Http {
             ),
             times: make.histograms(
                 "etcd_http_successful_duration_seconds",
-                "Time of successful requests of the v2 API, but for watches.",
+                "Duration of successful requests of the v2 API, excluding watches.",
                 &["method"],
                 Some(HTTP_BUCKETS),
             ),
@@ -290,7 +292,7 @@ impl Http {
 mod tests {
     use super::*;
 
-    /// Whoever subtracts the streams that have ended from those that were begun needs both.
+    /// Dashboards subtract handled streams from started ones, so both series must exist.
     #[test]
     fn calls_are_there_before_the_first_one_ends() {
         let make = Maker::default();

@@ -1,4 +1,4 @@
-//! Counts what is done with the v3 keyspace and its leases.
+//! The Prometheus metrics for operations on the v3 keyspace and its leases.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::make::Maker;
 use crate::keyspace::v3::V3Outcome;
 use crate::keyspace::v3::request::{V3Answer, V3Change};
 
-/// Requests to the keyspace. Those that change it are counted where they are applied, at all members.
+/// The counters of keyspace operations. Writes are counted on every member when they are applied.
 #[derive(Debug)]
 pub struct KeyspaceCounts {
     ranges: IntCounter,
@@ -39,44 +39,45 @@ impl KeyspaceCounts {
     pub(super) fn new(make: &Maker) -> KeyspaceCounts {
         let range_times = make.histograms(
             "etcd_server_range_duration_seconds",
-            "Time in which ranges were read, without the wait for a quorum.",
+            "Duration of range reads, excluding the wait for a quorum.",
             &["success"],
             Some((0.0001, 20)),
         );
         KeyspaceCounts {
             range_times: ["false", "true"].map(|success| range_times.with_label_values(&[success])),
             ranges: make.counter("etcd_mvcc_range_total", "Ranges of the v3 keyspace that were read."),
-            puts: make.counter("etcd_mvcc_put_total", "Puts, also those within transactions."),
-            deletes: make.counter("etcd_mvcc_delete_total", "Deletes, also those within transactions."),
+            puts: make.counter("etcd_mvcc_put_total", "Puts, including those within transactions."),
+            deletes: make.counter("etcd_mvcc_delete_total", "Deletes, including those within transactions."),
             txns: make.counter("etcd_mvcc_txn_total", "Requests with several operations."),
             put_bytes: make.counter(
                 "etcd_debugging_mvcc_total_put_size_in_bytes",
                 "Bytes of keys and values that were put.",
             ),
             granted: make.counter("etcd_debugging_lease_granted_total", "Leases that were granted."),
-            revoked: make.counter("etcd_debugging_lease_revoked_total", "Leases that have ended."),
+            revoked: make
+                .counter("etcd_debugging_lease_revoked_total", "Leases that were revoked or expired."),
             renewed: make.counter(
                 "etcd_debugging_lease_renewed_total",
-                "Leases that were renewed while this member led.",
+                "Leases that were renewed while this member was the leader.",
             ),
             expired: make.counter(
                 "etcd_debugging_server_lease_expired_total",
-                "Leases that ran out while this member led.",
+                "Leases that expired while this member was the leader.",
             ),
             times_to_live: make.histogram(
                 "etcd_debugging_lease_ttl_total",
-                "Times to live that leases were granted, in seconds.",
+                "TTLs of granted leases, in seconds.",
                 (1.0, 24),
             ),
         }
     }
 
-    /// A range was read.
+    /// Counts a range read.
     pub fn read(&self) {
         self.ranges.inc();
     }
 
-    /// A call of `Range` has taken so long.
+    /// Records the duration of a `Range` call.
     pub fn time_range(&self, is_success: bool, took: Duration) {
         self.range_times[usize::from(is_success)].observe(took.as_secs_f64());
     }
@@ -86,7 +87,7 @@ impl KeyspaceCounts {
         self.add(&Operations { ranges, ..Operations::default() });
     }
 
-    /// A request was applied. `leads` says whether this member does.
+    /// Counts an applied request. `leads` is whether this member is the leader.
     #[expect(clippy::cast_precision_loss, reason = "no time to live is that long")]
     pub(super) fn applied(&self, outcome: &V3Outcome, leads: bool) {
         let changes = outcome.changes.len() as u64;
@@ -120,13 +121,13 @@ impl KeyspaceCounts {
         self.ranges.inc_by(ranges);
         self.puts.inc_by(puts);
         self.deletes.inc_by(deletes);
-        // As etcd counts them.
+        // As in etcd, only a request with more than one operation counts as a transaction.
         self.txns.inc_by(u64::from(ranges + puts + deletes > 1));
     }
 }
 
 impl Operations {
-    /// The operations that a transaction has carried out.
+    /// Counts the operations that a transaction executed, including those of nested transactions.
     fn of(txn: &TxnResponse) -> Operations {
         let mut all = Operations::default();
         for response in txn.responses.iter().filter_map(|op| op.response.as_ref()) {

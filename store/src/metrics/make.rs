@@ -1,15 +1,16 @@
-//! Makes metrics, and registers them.
+//! Helpers that create Prometheus metrics and add them to the member's registry.
 
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
 
-const FITS: &str = "names and labels are constants that fit together";
+const FITS: &str = "metric names and labels are valid constants";
 
-/// The least of the upper limits of a histogram and the number of them, each twice the one before, as etcd has them.
+/// Exponential histogram buckets: the first upper bound and the number of buckets. Each bound is twice the
+/// previous one, as in etcd.
 pub(super) type Buckets = (f64, usize);
 
-/// Makes metrics for a registry.
+/// A registry with methods that create and register metrics.
 #[derive(Debug, Default)]
 pub(super) struct Maker(pub(super) Registry);
 
@@ -40,7 +41,7 @@ impl Maker {
         self.histograms(name, help, &[], Some(buckets)).with_label_values(&[])
     }
 
-    /// Without `buckets`, Prometheus's default buckets are used.
+    /// Creates a labelled histogram. Without `buckets`, it uses Prometheus's default buckets.
     pub(super) fn histograms(
         &self,
         name: &str,

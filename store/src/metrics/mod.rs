@@ -1,5 +1,5 @@
-//! What a member counts for Prometheus. Names are etcd's wherever etcd counts the same, so
-//! dashboards and alerts made for etcd work.
+//! The Prometheus metrics that a store member records. A metric has etcd's name wherever etcd measures the
+//! same thing, so dashboards and alerts for etcd work.
 
 pub mod calls;
 mod keyspace;
@@ -53,9 +53,9 @@ pub struct Metrics {
     pub leader_changes: IntCounter,
     /// Heartbeats that this member sent late.
     pub late_heartbeats: IntCounter,
-    /// Learners that were promoted while this member led.
+    /// Learners that were promoted while this member was the leader.
     pub promotions: IntCounter,
-    /// Watches of the v2 API that were begun.
+    /// The v2 watches that were started.
     pub v2_watches: IntCounter,
     healthy: IntCounter,
     unhealthy: IntCounter,
@@ -76,36 +76,30 @@ impl Default for Metrics {
             disk: DiskWork::new(&make),
             transfers: Transfers::new(&make),
             apply_times: ApplyTimes::new(&make),
-            failed_writes: make.counter(
-                "etcd_server_proposals_failed_total",
-                "Writes that were refused, or had no answer in time.",
-            ),
-            slow_reads: make.counter(
-                "etcd_server_slow_read_indexes_total",
-                "Reads through a quorum that had no answer in time.",
-            ),
-            failed_reads: make.counter(
-                "etcd_server_read_indexes_failed_total",
-                "Reads through a quorum that were refused.",
-            ),
-            leader_changes: make.counter("etcd_server_leader_changes_seen_total", "New leaders."),
+            failed_writes: make
+                .counter("etcd_server_proposals_failed_total", "Writes that were rejected or timed out."),
+            slow_reads: make
+                .counter("etcd_server_slow_read_indexes_total", "Linearizable reads that timed out."),
+            failed_reads: make
+                .counter("etcd_server_read_indexes_failed_total", "Linearizable reads that were rejected."),
+            leader_changes: make.counter("etcd_server_leader_changes_seen_total", "Leader changes seen."),
             late_heartbeats: make.counter(
                 "etcd_server_heartbeat_send_failures_total",
                 "Heartbeats that this member sent late as the leader, by more than their interval.",
             ),
             promotions: make.counter(
                 "etcd_server_learner_promote_successes",
-                "Members that began to vote while this one led.",
+                "Learners that were promoted while this member was the leader.",
             ),
             v2_watches: make.counter(
                 "etcd_debugging_store_watch_requests_total",
-                "Watches of the v2 API that were begun.",
+                "Watches of the v2 API that were started.",
             ),
-            healthy: make.counter("etcd_server_health_success", "Answers of /health that all is well."),
-            unhealthy: make.counter("etcd_server_health_failures", "Other answers of /health."),
+            healthy: make.counter("etcd_server_health_success", "Healthy responses of /health."),
+            unhealthy: make.counter("etcd_server_health_failures", "Unhealthy responses of /health."),
             checks: make.gauges(
                 "etcd_server_healthcheck",
-                "Whether each check of /livez and /readyz has passed when it was last asked for.",
+                "Whether each check of /livez and /readyz passed when it last ran.",
                 &["name", "type"],
             ),
             checked: make.counters(
@@ -148,12 +142,12 @@ impl Metrics {
         self.keyspace.applied(outcome, leads);
     }
 
-    /// For the apply thread, to count how long entries take.
+    /// Returns a handle with which the apply thread records how long entries take.
     pub fn apply_times(&self) -> ApplyTimes {
         self.apply_times.clone()
     }
 
-    /// These metrics in Prometheus's text format, and the bytes written to the raft log.
+    /// Returns these metrics in the Prometheus text format, and the number of bytes written to the Raft log.
     pub fn text(&self) -> (String, f64) {
         let mut families = self.make.0.gather();
         let twice: Vec<MetricFamily> =
@@ -170,7 +164,7 @@ impl Metrics {
                     family.get_metric().iter().map(|metric| metric.get_histogram().get_sample_sum()).sum();
             } else if family.get_name() == SYNC.0 {
                 family.set_name(SYNC.1.to_owned());
-                family.set_help("Time of syncs of the raft log.".to_owned());
+                family.set_help("Duration of syncs of the raft log.".to_owned());
                 families.push(family);
             }
         }

@@ -1,4 +1,4 @@
-//! Counts the snapshots that members send each other.
+//! The Prometheus metrics for the Raft snapshots that members send to each other.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -12,13 +12,13 @@ use crate::os::clock::now;
 /// Snapshots that this member sends and receives.
 #[derive(Debug)]
 pub struct Transfers {
-    /// To followers.
+    /// Snapshots sent to followers.
     pub sent: SnapshotMetrics,
-    /// From a leader.
+    /// Snapshots received from a leader.
     pub received: SnapshotMetrics,
 }
 
-/// Snapshots in one direction, by the other member.
+/// The metrics of snapshot transfers in one direction, labelled by peer.
 #[derive(Debug)]
 pub struct SnapshotMetrics {
     succeeded: IntCounterVec,
@@ -42,9 +42,9 @@ impl SnapshotMetrics {
         let name = |what: &str| format!("etcd_network_snapshot_{which}_{what}");
         let labels = &[label];
         SnapshotMetrics {
-            succeeded: make.counters(&name("success"), "Snapshots that have arrived.", labels),
-            failed: make.counters(&name("failures"), "Snapshots that have not.", labels),
-            going_on: make.gauges(&name("inflights_total"), "Snapshots that are on their way.", labels),
+            succeeded: make.counters(&name("success"), "Successful snapshot transfers.", labels),
+            failed: make.counters(&name("failures"), "Failed snapshot transfers.", labels),
+            going_on: make.gauges(&name("inflights_total"), "Snapshot transfers in progress.", labels),
             times: make.histograms(
                 &name("total_duration_seconds"),
                 "Time that snapshots took to arrive.",
@@ -64,7 +64,8 @@ impl SnapshotMetrics {
         begun
     }
 
-    /// Records the end of the transfer that started at `begun`.
+    /// Records the end of the transfer that started at `begun`. It counts as failed if it is no longer the
+    /// member's current transfer.
     pub fn end_of(&self, member: u64, begun: Instant, has_arrived: bool) {
         let is_last = self.begun.lock().get(&member) == Some(&begun);
         if is_last {
@@ -74,7 +75,7 @@ impl SnapshotMetrics {
         }
     }
 
-    /// The last one has ended.
+    /// Records the end of the member's current transfer.
     pub fn end(&self, member: u64, has_arrived: bool) {
         let Some(begun) = self.begun.lock().remove(&member) else { return };
         let labels = &[&*format!("{member:x}")];

@@ -1,4 +1,5 @@
-//! Counts what a member does with committed entries, and on disk.
+//! The Prometheus metrics for applying committed Raft entries and for disk work: checkpoints, snapshots,
+//! backups, hashes, defragmentation and compaction.
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +11,11 @@ use crate::os::clock::{self, now, wall_clock};
 const WRITE_BUCKETS: Buckets = (0.001, 14);
 const HASH_BUCKETS: Buckets = (0.01, 15);
 const APPLY_BUCKETS: Buckets = (0.0001, 20);
-/// From here on etcd calls an entry slow.
+/// The apply duration above which etcd counts an entry as slow.
 const SLOW: Duration = Duration::from_millis(100);
 
-/// How long committed entries take. For the apply thread alone, which keeps the histograms that it has found by their labels.
+/// Records how long committed entries take to apply. Only the apply thread uses it, so it can cache the
+/// histogram for each set of labels.
 #[derive(Debug, Clone)]
 pub struct ApplyTimes {
     all: HistogramVec,
@@ -38,7 +40,7 @@ impl ApplyTimes {
         }
     }
 
-    /// An entry was applied: the API and name of its command, and whether it has succeeded.
+    /// Records an applied entry. `name` is the API version and the name of its command.
     pub fn add(&mut self, name: (&'static str, &'static str), is_success: bool, took: Duration) {
         self.slow.inc_by(u64::from(took > SLOW));
         let key = (name, is_success);
@@ -52,32 +54,35 @@ impl ApplyTimes {
     }
 }
 
+/// The metrics of a member's disk operations.
 #[derive(Debug)]
 pub struct DiskWork {
-    /// Writes of the applied state.
+    /// The duration of writes of the applied state.
     pub state_writes: Histogram,
-    /// Making the state durable, so that the log can be cut; and the sync alone.
+    /// The time to make the state durable, so that the Raft log can be truncated.
     saves: Histogram,
+    /// The part of that time that is spent in syncing the state's files.
     syncs: Histogram,
-    /// Replacing the state by the leader's.
+    /// The time to install a snapshot from the leader.
     pub installs: Histogram,
-    /// Whether that is going on.
+    /// Whether a snapshot is being installed.
     pub is_installing: IntGauge,
-    /// Backups, until the client has all of them.
+    /// The duration of backups, until the client has received all data.
     pub backups: Histogram,
-    /// Hashes of the v3 keyspace as it is now.
+    /// The time to hash the current v3 keyspace.
     pub hashes: Histogram,
-    /// Those at a revision.
+    /// The time to hash the v3 keyspace at a given revision.
     pub past_hashes: Histogram,
     defragmentations: Histogram,
     is_defragmenting: IntGauge,
     compaction: CompactionWork,
 }
 
-/// Removing from memory, and then from disk, what a compaction has made unreadable.
+/// The metrics for removing compacted revisions, first from memory and then from disk.
 #[derive(Debug)]
 struct CompactionWork {
-    /// How long others wait: the keys and their records go in the same steps.
+    /// How long each step blocks other threads. Both of etcd's histograms get the same samples, because keys
+    /// and their records are removed in the same steps.
     pauses: [Histogram; 2],
     totals: Histogram,
     removed: IntCounter,
@@ -89,62 +94,62 @@ impl DiskWork {
         DiskWork {
             state_writes: make.histogram(
                 "etcd_disk_backend_commit_duration_seconds",
-                "Time of writes of the applied state.",
+                "Duration of writes of the applied state.",
                 WRITE_BUCKETS,
             ),
             saves: make.histogram(
                 "etcd_debugging_snap_save_total_duration_seconds",
-                "Time in which the state was made durable, so that the raft log can be cut.",
+                "Time to make the state durable, so that the raft log can be truncated.",
                 WRITE_BUCKETS,
             ),
             syncs: make.histogram(
                 "etcd_snap_fsync_duration_seconds",
-                "Time of syncs of the state's files for that.",
+                "Duration of syncs of the state's files.",
                 WRITE_BUCKETS,
             ),
             installs: make.histogram(
                 "etcd_snap_db_save_total_duration_seconds",
-                "Time in which the leader's state was written in the place of this member's.",
+                "Time to install a snapshot from the leader.",
                 (0.1, 10),
             ),
             is_installing: make.gauge(
                 "etcd_server_snapshot_apply_in_progress_total",
-                "Whether the leader's state is taking the place of this member's.",
+                "Whether a snapshot from the leader is being installed.",
             ),
             backups: make.histogram(
                 "etcd_disk_backend_snapshot_duration_seconds",
-                "Time of backups, until the client had all of them.",
+                "Duration of backups, until the client has received all data.",
                 (0.01, 17),
             ),
             hashes: make.histogram(
                 "etcd_mvcc_hash_duration_seconds",
-                "Time of hashes of the v3 keyspace.",
+                "Time to hash the v3 keyspace.",
                 HASH_BUCKETS,
             ),
             past_hashes: make.histogram(
                 "etcd_mvcc_hash_rev_duration_seconds",
-                "Time of hashes of the v3 keyspace at a revision.",
+                "Time to hash the v3 keyspace at a revision.",
                 HASH_BUCKETS,
             ),
             defragmentations: make.histogram(
                 "etcd_disk_backend_defrag_duration_seconds",
-                "Time of defragmentations.",
+                "Duration of defragmentations.",
                 (0.1, 13),
             ),
             is_defragmenting: make
-                .gauge("etcd_disk_defrag_inflight", "Whether a defragmentation is going on."),
+                .gauge("etcd_disk_defrag_inflight", "Whether a defragmentation is in progress."),
             compaction: CompactionWork::new(make),
         }
     }
 
-    /// The state was made durable: that has `begun` then, and the sync at `syncing`.
+    /// Records that the state was made durable. Saving started at `begun`, and the sync at `syncing`.
     pub fn saved(&self, begun: Instant, syncing: Instant) {
         let ended = now();
         self.saves.observe((ended - begun).as_secs_f64());
         self.syncs.observe((ended - syncing).as_secs_f64());
     }
 
-    /// Carries out a defragmentation.
+    /// Runs `work` and records it as a defragmentation.
     pub fn defragment<T>(&self, work: impl FnOnce() -> T) -> T {
         let _timer = self.defragmentations.start_timer();
         self.is_defragmenting.inc();
@@ -153,7 +158,7 @@ impl DiskWork {
         done
     }
 
-    /// Begins to remove what a compaction has made unreadable, if there is anything.
+    /// Starts measuring the removal of compacted revisions.
     pub fn compaction(&self) -> Compaction<'_> {
         Compaction { work: &self.compaction, begun: now(), removed: 0 }
     }
@@ -164,26 +169,29 @@ impl CompactionWork {
         let pauses =
             [("db", "revisions", 1.0, 13), ("index", "keys", 0.5, 14)].map(|(of, what, start, count)| {
                 let name = format!("etcd_debugging_mvcc_{of}_compaction_pause_duration_milliseconds");
-                let help = format!("Time for which others waited while a compaction removed {what}.");
+                let help = format!("Time for which other threads waited while a compaction removed {what}.");
                 make.histogram(&name, &help, (start, count))
             });
         CompactionWork {
             pauses,
             totals: make.histogram(
                 "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
-                "Time in which a compaction removed revisions.",
+                "Total time that a compaction took to remove revisions.",
                 (100.0, 14),
             ),
             removed: make.counter(
                 "etcd_debugging_mvcc_db_compaction_keys_total",
                 "Revisions of keys that compactions have removed.",
             ),
-            last: make.gauge("etcd_debugging_mvcc_db_compaction_last", "When the last one ended, Unix time."),
+            last: make.gauge(
+                "etcd_debugging_mvcc_db_compaction_last",
+                "When the last compaction ended, Unix time.",
+            ),
         }
     }
 }
 
-/// A compaction under way. It counts when it ends, if it has removed anything.
+/// Measures a compaction in progress. Dropping it records the totals, if anything was removed.
 #[derive(Debug)]
 pub struct Compaction<'a> {
     work: &'a CompactionWork,

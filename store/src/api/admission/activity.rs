@@ -1,14 +1,15 @@
-//! Tracks what a client connection is doing, and which timeout applies. Pure: every call takes the time.
+//! Tracks what a client connection is doing, and which timeout applies. This module performs no I/O: callers
+//! pass in the current time.
 //!
 //! | the connection | its timeout | reason |
 //! |---|---|---|
 //! | is in the TLS handshake | [`HANDSHAKE_TIMEOUT`] | [`Timeout::Handshake`] |
-//! | is idle: no request, no byte of one | [`IDLE_TIMEOUT`] | [`Timeout::Idle`] |
+//! | is idle: has not begun a request | [`IDLE_TIMEOUT`] | [`Timeout::Idle`] |
 //! | has sent part of a request's head (HTTP/1) | [`HEAD_TIMEOUT`], from its first byte | [`Timeout::Head`] |
 //! | waits for a response | the request's own | |
 //! | does not read what we write | `--stalled-client-timeout`, from the last byte it read | [`Timeout::Stall`] |
-//! | reads responses slowly | [`answer_time`] of the length of all that are in transit | [`Timeout::Response`] |
-//! | leaves a response unread (HTTP/2) | [`answer_time`] of a piece of each, from the last piece | [`Timeout::Stall`] |
+//! | reads responses slowly | [`answer_time`] for the total size of all unsent responses | [`Timeout::Response`] |
+//! | leaves a response unread (HTTP/2) | [`answer_time`] for one chunk of each response, from the last chunk read | [`Timeout::Stall`] |
 //!
 //! A request's body has its own timeout where it is read, because there the client can get an error response.
 
@@ -20,31 +21,31 @@ use crate::shared::limits::{HANDSHAKE_TIMEOUT, HEAD_TIMEOUT, IDLE_TIMEOUT, PIECE
 /// The timeout that has expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Timeout {
-    /// The TLS handshake.
+    /// The TLS handshake did not finish.
     Handshake,
-    /// Nothing was asked for.
+    /// The client sent no request.
     Idle,
-    /// The request line and headers.
+    /// The request line and headers did not arrive.
     Head,
-    /// Not a byte was taken.
+    /// The client stopped reading.
     Stall,
-    /// An answer was taken too slowly.
+    /// The client read a response too slowly.
     Response,
 }
 
 impl Timeout {
-    /// The text for the log.
+    /// Returns the text for the log.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Timeout::Handshake => "closed: its TLS handshake took too long",
             Timeout::Idle => "closed: idle for too long",
-            Timeout::Head => "closed: the head of its request took too long",
-            Timeout::Stall => "closed: it does not read what it asked for",
-            Timeout::Response => "closed: it reads its answer too slowly",
+            Timeout::Head => "closed: its request headers took too long to arrive",
+            Timeout::Stall => "closed: it stopped reading its response",
+            Timeout::Response => "closed: it reads its response too slowly",
         }
     }
 
-    /// Whether this is what well-behaved clients do too.
+    /// Returns whether well-behaved clients also run into this timeout.
     pub(crate) const fn is_usual(self) -> bool {
         matches!(self, Timeout::Idle)
     }
@@ -58,20 +59,20 @@ enum SpokenProtocol {
     Http2,
 }
 
-/// What one connection is doing, and since when.
+/// The state of one connection, with the timestamps from which its deadlines are computed.
 #[derive(Debug)]
 pub(crate) struct Activity {
     protocol: SpokenProtocol,
     stall_timeout: Duration,
-    /// Since when nothing is asked for: the start, or the end of the last request.
+    /// When the connection became idle: at its start, or at the end of the last request.
     quiet: Instant,
-    /// The first byte of a head that is not complete.
+    /// When the first byte of an incomplete request head arrived.
     head: Option<Instant>,
-    /// Since when the client has not taken a byte of what waits for it.
+    /// When writes began to block because the client is not reading.
     blocked: Option<Instant>,
-    /// Requests under way.
+    /// The number of requests in progress.
     requests: usize,
-    /// Whether there is more to come of the last request's body.
+    /// Whether part of the last request's body is still unread.
     has_body: bool,
     has_asked: bool,
     /// Responses that are being sent.
@@ -83,14 +84,14 @@ pub(crate) struct Activity {
 #[derive(Debug)]
 struct Unsent {
     bytes: usize,
-    /// When it must be gone.
+    /// When the client must have read the whole response.
     by: Instant,
-    /// When the client last read a piece of it.
+    /// When the client last read a chunk of the response.
     moved: Instant,
 }
 
 impl Activity {
-    /// A connection that has just been accepted, with a handshake before it or not.
+    /// Creates the state of a newly accepted connection. With `tls`, it starts in the handshake.
     pub(crate) fn new(now: Instant, tls: bool, stall_timeout: Duration) -> Activity {
         Activity {
             protocol: if tls { SpokenProtocol::Handshake } else { SpokenProtocol::Http1 },
@@ -111,7 +112,7 @@ impl Activity {
         Activity::new(now, false, weft_test_support::wait::PATIENCE)
     }
 
-    /// The handshake is over.
+    /// Records that the TLS handshake has finished.
     pub(crate) fn end_handshake(&mut self, now: Instant) {
         (self.protocol, self.quiet, self.head) = (SpokenProtocol::Http1, now, None);
     }
@@ -127,24 +128,24 @@ impl Activity {
         }
     }
 
-    /// The socket does not take what we write: the client does not read.
+    /// Records that a write blocked because the client is not reading.
     pub(crate) fn note_blocked(&mut self, now: Instant) {
         self.blocked.get_or_insert(now);
     }
 
-    /// The client took some of it.
+    /// Records that a blocked write made progress.
     pub(crate) fn note_unblocked(&mut self) {
         self.blocked = None;
     }
 
-    /// A request has its head.
+    /// Records that the head of a request has arrived completely.
     pub(crate) fn begin_request(&mut self) {
         self.requests += 1;
         self.has_asked = true;
         self.head = None;
     }
 
-    /// The last of its answer has been handed over, or it was given up.
+    /// Records that a request has ended, because its response was handed over completely or was abandoned.
     pub(crate) fn end_request(&mut self, now: Instant) {
         self.requests -= 1;
         if self.requests == 0 {
@@ -152,8 +153,8 @@ impl Activity {
         }
     }
 
-    /// Starts a response of this length; [`Activity::end_answer`] ends it. It shares the connection's bandwidth with the other unsent
-    /// responses.
+    /// Starts tracking a response of `bytes` bytes, and returns the ID for [`Activity::end_response`]. The
+    /// deadline allows for the other unsent responses, which share the connection's bandwidth.
     pub(crate) fn begin_answer(&mut self, now: Instant, bytes: usize) -> u64 {
         let id = self.next;
         self.next += 1;
@@ -165,19 +166,19 @@ impl Activity {
         id
     }
 
-    /// The client has read another piece of a response.
+    /// Records that the client has read another chunk of a response.
     pub(crate) fn note_piece_read(&mut self, id: u64, now: Instant) {
         if let Some(leaving) = self.answers.get_mut(&id) {
             leaving.moved = now;
         }
     }
 
-    /// An answer has left.
+    /// Stops tracking a response that has been sent.
     pub(crate) fn end_answer(&mut self, id: u64) {
         self.answers.remove(&id);
     }
 
-    /// When it must have got on, and what it is late with then; `None` while it waits for us.
+    /// Returns the earliest deadline and its kind, or `None` while the client is waiting for the server.
     pub(crate) fn deadline(&self) -> Option<(Instant, Timeout)> {
         let quiet = (self.requests == 0).then(|| match (self.protocol, self.head) {
             (SpokenProtocol::Handshake, _) => (self.quiet + HANDSHAKE_TIMEOUT, Timeout::Handshake),
@@ -189,7 +190,8 @@ impl Activity {
         [quiet, stall, answer, self.stuck()].into_iter().flatten().min_by_key(|(by, _)| *by)
     }
 
-    /// With HTTP/2's flow control, one response may stall while TCP does not.
+    /// Returns the stall deadline of HTTP/2 responses. Flow control can stall one stream while the TCP
+    /// connection still makes progress.
     fn stuck(&self) -> Option<(Instant, Timeout)> {
         if self.protocol != SpokenProtocol::Http2 {
             return None;
@@ -198,28 +200,29 @@ impl Activity {
         Some((moved + answer_time(self.stall_timeout, PIECE_BYTES * self.answers.len()), Timeout::Stall))
     }
 
-    /// Whether there is more to come of the body of the last request (HTTP/1).
+    /// Records whether part of the last request's body is still unread (HTTP/1).
     pub(crate) fn set_has_body(&mut self, is_left: bool) {
         self.has_body = is_left;
     }
 
-    /// Whether what comes now begins a request: none is under way, and nothing is left of the last one.
+    /// Returns whether the next byte begins a new request: no request is in progress, and the last body was
+    /// read completely.
     pub(crate) fn is_between_requests(&self) -> bool {
         self.requests == 0 && !self.has_body
     }
 
-    /// About how many places for requests it holds. An answer that is not sent yet may outlast its request.
+    /// Estimates how many request permits the connection holds. An unsent response can outlive its request.
     pub(crate) fn places(&self) -> usize {
         self.requests.max(self.answers.len())
     }
 
-    /// Whether the client has taken all answers so far.
+    /// Returns whether all responses so far have been sent.
     pub(crate) fn has_sent_all(&self) -> bool {
         self.blocked.is_none() && self.answers.is_empty()
     }
 
-    /// The order in which idle connections are closed for new ones: those that never sent a request first, and then the oldest. `None`
-    /// if it is not idle.
+    /// Returns the sort key for evicting idle connections: first those that never sent a request, and then
+    /// the longest idle. Returns `None` if the connection is not idle.
     pub(crate) fn eviction_rank(&self) -> Option<(bool, Instant)> {
         let spare = self.requests == 0 && self.blocked.is_none() && self.answers.is_empty();
         spare.then_some((self.has_asked, self.quiet))
@@ -232,7 +235,7 @@ mod tests {
     use super::*;
     use crate::os::clock::now;
 
-    /// Not the default, which must not be used in its place.
+    /// This differs from the default, so that the tests fail if the code uses the default instead.
     const STALL_TIMEOUT: Duration = Duration::from_secs(22);
 
     fn late(activity: &Activity, start: Instant) -> Option<(Duration, Timeout)> {
@@ -249,7 +252,7 @@ mod tests {
             assert_eq!(late(&activity, start), Some((HEAD_TIMEOUT + Duration::from_secs(1), Timeout::Head)));
         }
         activity.begin_request();
-        assert_eq!(late(&activity, start), None, "we are asked");
+        assert_eq!(late(&activity, start), None, "the client is waiting for the server");
         activity.note_received(start + Duration::from_secs(10));
         assert_eq!(late(&activity, start), None, "that is the body");
         activity.end_request(start + Duration::from_secs(20));
@@ -310,7 +313,11 @@ mod tests {
         assert_eq!(late(&activity, start), Some((STALL_TIMEOUT + Duration::from_secs(15), Timeout::Stall)));
         let small: Vec<u64> = (0..99).map(|_| activity.begin_answer(at(15), 1)).collect();
         let beside = STALL_TIMEOUT + Duration::from_secs(15 + 25);
-        assert_eq!(late(&activity, start), Some((beside, Timeout::Stall)), "each has its turn");
+        assert_eq!(
+            late(&activity, start),
+            Some((beside, Timeout::Stall)),
+            "each response adds the time for one chunk"
+        );
         for id in small {
             activity.end_answer(id);
         }
@@ -340,12 +347,12 @@ mod tests {
         let mut activity = Activity::new(start, false, STALL_TIMEOUT);
         assert_eq!(activity.eviction_rank(), Some((false, start)));
         activity.note_received(start);
-        assert_eq!(activity.eviction_rank(), Some((false, start)), "half a head is no request");
+        assert_eq!(activity.eviction_rank(), Some((false, start)), "a partial head is not a request");
         activity.begin_request();
         assert_eq!(activity.eviction_rank(), None);
         let answer = activity.begin_answer(start, 1);
         activity.end_request(start + IDLE_TIMEOUT);
-        assert_eq!(activity.eviction_rank(), None, "its answer has not left");
+        assert_eq!(activity.eviction_rank(), None, "the response has not been sent");
         activity.end_answer(answer);
         assert_eq!(activity.eviction_rank(), Some((true, start + IDLE_TIMEOUT)));
     }

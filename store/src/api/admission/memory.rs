@@ -1,10 +1,13 @@
-//! Memory for the large forms, large responses and pending writes of all clients together.
+//! Limits the memory that all clients together use for large request bodies, large responses and pending
+//! writes.
 //!
-//! Two divisions keep one client from taking all of it. By size: small bodies have a size class of their own and do not
-//! wait for large ones. By address: no address gets a whole size class. A body larger than every size class has the
-//! last class, which holds one at a time.
+//! A pool is divided in two ways, so that one client cannot take all of it. It is divided by size: small
+//! bodies have their own size class and do not wait for large ones. It is also divided by address: no address
+//! gets a whole size class. A body that exceeds every size class goes into a final class, which admits one
+//! body at a time.
 //!
-//! Connections that wait take turns: only one request of each is in the queue of a size class, and its others wait behind that one.
+//! Waiting connections are served round-robin. Only one request per connection is in the queue of a size
+//! class, and the connection's other requests wait behind it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,7 +38,8 @@ struct SizeClass {
     limit: usize,
     /// The share of each address.
     addresses: Shares,
-    /// For each connection, the right to be in the queue. The clients of a Unix socket have one address, so they share it.
+    /// One permit per connection to enter the queue. All clients of a Unix socket have the same address, so
+    /// they share one permit.
     turns: Shares<SocketAddr>,
 }
 
@@ -46,7 +50,7 @@ pub(crate) struct ClientMemory {
     from: SocketAddr,
 }
 
-/// A part of a [`MemoryPool`], given back when dropped.
+/// Memory that is reserved in a [`MemoryPool`]. Dropping the reservation releases it.
 #[derive(Debug, Default)]
 pub(crate) struct Reservation {
     held: Option<Permits>,
@@ -62,7 +66,7 @@ struct Permits {
 }
 
 impl Reservation {
-    /// Whether it takes nothing from the pool.
+    /// Returns whether the reservation holds no memory from the pool.
     pub(crate) fn is_none(&self) -> bool {
         self.held.is_none()
     }
@@ -75,7 +79,7 @@ impl MemoryPool {
         MemoryPool::counting_from(UNCOUNTED_BYTES + 1, classes)
     }
 
-    /// Creates a pool in which small sizes count too, from `smallest` on.
+    /// Creates a pool that accounts for every size of at least `smallest` bytes.
     pub(super) fn counting_from(smallest: usize, classes: &[(usize, usize)]) -> Arc<MemoryPool> {
         let alone = SizeClass::new(usize::MAX, 1, 1);
         let class =
@@ -83,17 +87,18 @@ impl MemoryPool {
         Arc::new(MemoryPool { classes: classes.iter().map(class).chain([alone]).collect(), smallest })
     }
 
-    /// The pool as the client at `from` may use it.
+    /// Returns the view of the pool for the client at `from`.
     pub(crate) fn of(self: &Arc<MemoryPool>, from: SocketAddr) -> ClientMemory {
         ClientMemory { pool: Arc::clone(self), from }
     }
 
-    /// The class for `bytes`, and how much they count there; `None` for small bodies, which are not counted.
+    /// Returns the index of the size class for `bytes` and the number of units to charge, or `None` for small
+    /// bodies, which are not counted.
     fn class(&self, bytes: usize) -> Option<(usize, usize)> {
         if bytes < self.smallest {
             return None;
         }
-        // The last one takes all.
+        // The last class accepts every size.
         let class = self.classes.iter().position(|class| bytes <= class.largest)?;
         Some((class, bytes.div_ceil(UNIT).min(self.classes[class].limit)))
     }
@@ -105,7 +110,8 @@ impl SizeClass {
         SizeClass { largest, units, limit, addresses: Shares::new(each), turns: Shares::new(1) }
     }
 
-    /// Units of the class as units of one address: no more than it may have, so that each can have any one thing.
+    /// Returns the permits to take from the class and from the address's share. The latter is capped at the
+    /// share, so that every address can reserve one body of any size.
     fn permits(&self, units: usize) -> (u32, u32) {
         let permits = |units| u32::try_from(units).unwrap_or(u32::MAX);
         (permits(units), permits(units.min(self.addresses.each())))
@@ -142,7 +148,7 @@ impl ClientMemory {
         true
     }
 
-    /// Gives back what a reservation has beyond `bytes`, unless those belong to another size class.
+    /// Releases the part of a reservation that exceeds `bytes`, unless `bytes` falls into another size class.
     pub(crate) fn shrink(&self, share: &mut Reservation, bytes: usize) {
         let Some((number, units)) = self.pool.class(bytes) else {
             *share = Reservation { held: None, bytes };
@@ -156,7 +162,7 @@ impl ClientMemory {
         }
     }
 
-    /// Waits in turn until `bytes` can be reserved.
+    /// Reserves `bytes` bytes, waiting in the queue if necessary.
     pub(crate) async fn reserve(&self, bytes: usize) -> Reservation {
         let mut share = Reservation::default();
         if self.grow(&mut share, bytes) {
@@ -166,7 +172,8 @@ impl ClientMemory {
         let class = &self.pool.classes[number];
         let (all, own) = class.permits(units);
         let _turn = class.turns.of(self.from).acquire_owned().await;
-        // The address's share first, so that a client over its share does not block others. No semaphore is ever closed.
+        // Acquire the address's share first, so that a client over its share does not block others. No
+        // semaphore is ever closed.
         let of_address = class.addresses.of(host(self.from.ip())).acquire_many_owned(own).await;
         let of_class = Arc::clone(&class.units).acquire_many_owned(all).await;
         let held = of_address.ok().zip(of_class.ok());
@@ -175,7 +182,7 @@ impl ClientMemory {
     }
 }
 
-/// Bytes that hold something else until the last of them has been sent.
+/// A buffer that keeps a guard alive until the last reference to its bytes is dropped.
 struct Holding<T> {
     bytes: Bytes,
     _held: T,
@@ -187,12 +194,12 @@ impl<T> AsRef<[u8]> for Holding<T> {
     }
 }
 
-/// Attaches `held` to the bytes, so that it is dropped with the last of them.
+/// Attaches the guard `held` to `bytes`, so that it is dropped together with the last reference to them.
 pub(crate) fn holding<T: Send + 'static>(bytes: Bytes, held: T) -> Bytes {
     Bytes::from_owner(Holding { bytes, _held: held })
 }
 
-/// Bytes that keep their reservation until they are sent.
+/// Attaches a reservation to `bytes`, so that it is released when they have been sent.
 pub(crate) fn holding_memory(bytes: impl Into<Bytes>, share: Reservation) -> Bytes {
     if share.is_none() { bytes.into() } else { holding(bytes.into(), share) }
 }
@@ -223,7 +230,8 @@ mod tests {
 
     const KIB: usize = 1 << 10;
 
-    /// 64 KiB for those up to 32 KiB, of which each address has 16 KiB at most or one; 1 MiB up to 256 KiB.
+    /// Returns a pool with 64 KiB for bodies of up to 32 KiB, and 1 MiB for bodies of up to 256 KiB. In the
+    /// first class, an address gets at most 16 KiB or one body.
     fn pool() -> Arc<MemoryPool> {
         MemoryPool::new(&[(32 * KIB, 64 * KIB), (256 * KIB, 1024 * KIB)])
     }
@@ -254,7 +262,7 @@ mod tests {
         let greedy = client(&pool, 1);
         let held: Vec<Reservation> = std::iter::from_fn(|| taken(&greedy, 256 * KIB)).collect();
         assert_eq!(held.len(), 1);
-        assert!(taken(&greedy, 32 * KIB).is_some(), "the classes are apart");
+        assert!(taken(&greedy, 32 * KIB).is_some(), "the size classes are independent");
         assert!(taken(&client(&pool, 2), 256 * KIB).is_some());
         drop(held);
         assert!(taken(&greedy, 256 * KIB).is_some());
@@ -282,7 +290,7 @@ mod tests {
         for kib in 1..=300 {
             assert!(client.grow(&mut share, kib * KIB), "{kib}");
         }
-        assert!(client.grow(&mut share, 1 << 30), "what goes alone goes however large it is");
+        assert!(client.grow(&mut share, 1 << 30), "the last class admits one body of any size");
         let left = |pool: &MemoryPool| {
             pool.classes.iter().map(|class| class.units.available_permits()).collect::<Vec<_>>()
         };

@@ -1,5 +1,7 @@
-//! Admission control: the connections, requests, watches and memory that clients hold. Beyond the [limits](crate::shared::limits) they
-//! wait in turn for memory and are refused anything else, and the log names the client.
+//! Admission control: limits the connections, requests, watches and memory that clients hold.
+//!
+//! At a [limit](crate::shared::limits), a request that needs memory waits in a queue, and any other request
+//! is rejected. The log names the client.
 
 pub(crate) mod activity;
 pub(crate) mod memory;
@@ -36,18 +38,21 @@ use crate::shared::limits::{
 use crate::storage::raft_log::engine::Sizes;
 use crate::wire::v2::{ApiError, TOO_MANY_REQUESTS};
 
-/// Connections of clients at one time, if there are descriptors for them, on any host: 10,000 watches, and a third as many for requests.
-/// One with more memory takes more.
+/// The connection limit on any host that has enough file descriptors: 10,000 watches, plus a third as many
+/// connections for requests. A host with more memory accepts more.
 const MAX_CLIENTS: usize = 13_336;
-/// Memory of the host for each connection beyond that: the heads that all of them may be sending take a quarter of it at most.
+/// The host memory that is required per connection to go beyond [`MAX_CLIENTS`]. The request headers of all
+/// connections then use at most a quarter of the memory.
 const HOST_BYTES: u64 = 4 * HEAD_BYTES as u64;
-/// Descriptors of this member itself: standard streams, listeners, the runtime's own, locks, the state's files.
+/// The file descriptors that the member itself needs: standard streams, listeners, the runtime, locks and the
+/// state's files.
 const OWN_FILES: usize = 64;
-/// The usual limit on open files, for where it cannot be read.
+/// The limit on open files to assume if the actual limit cannot be read.
 const FEW_FILES: usize = 1024;
-/// Connections at the other members' port that have not said who they are.
+/// The file descriptors for connections on the peer port that have not identified themselves yet.
 const STRANGERS: usize = 64;
-/// And for each other member: eight connections, sixteen more that have not said hello, ours to it, a snapshot.
+/// The file descriptors for each other member: eight connections, sixteen more that have not sent their
+/// hello, the outgoing connections and a snapshot.
 const MEMBER_FILES: usize = 32;
 
 const _: () = assert!(WRITE_MEMORY / 8 / UNIT + MAX_RENEWALS < INPUT_QUEUE);
@@ -58,14 +63,15 @@ const _: () = assert!(WRITE_MEMORY / 8 / UNIT + MAX_RENEWALS < INPUT_QUEUE);
 pub(super) struct LargeGets(pub(super) Vec<(usize, Arc<Semaphore>)>);
 
 impl LargeGets {
-    /// Each class has a largest size and a number of permits; the smallest class comes first.
+    /// Creates the permits. Each class is a maximum size and a number of permits, and the smallest class
+    /// comes first.
     pub(super) fn new(classes: &[(usize, usize)]) -> LargeGets {
         LargeGets(
             classes.iter().map(|&(largest, count)| (largest, Arc::new(Semaphore::new(count)))).collect(),
         )
     }
 
-    /// The largest size of the smallest class: beyond it the exact size is not worth computing.
+    /// Returns the maximum size of the smallest class. Above it, the exact size is not worth computing.
     pub(super) fn within(&self) -> usize {
         self.0.first().map_or(0, |(largest, _)| *largest)
     }
@@ -84,35 +90,37 @@ pub struct Admission {
     pub(super) slots: Arc<Slots>,
     /// Time in which a client must read at least one byte of a pending response.
     pub(super) stall_timeout: Duration,
-    /// Requests under way, on all streams of all connections.
+    /// Permits for requests in progress, across all streams of all connections.
     pub(super) requests: Places,
-    /// Watches of the v2 API, and streams of the v3 API.
+    /// Permits for v2 watches and v3 streams.
     pub(super) watches: Places,
     /// Memory for pending writes.
     writes: Arc<MemoryPool>,
     /// One unit for each lease renewal whose client waits.
     renewals: Arc<MemoryPool>,
-    /// Permits for renewals in the queues. While the disk stalls, they stay there long after a promise has answered them.
+    /// Permits for queued lease renewals. While the disk stalls, a renewal stays queued long after its client
+    /// was answered from an in-memory promise.
     queued_renewals: Arc<Semaphore>,
-    /// HTTP/2 connections whose clients may send much before it is read.
+    /// Permits for large HTTP/2 flow-control windows.
     pub(super) wide: Arc<Semaphore>,
     max_wide: usize,
     /// Events that watchers have not read yet.
     pub(super) unread: Arc<UnreadEvents>,
     /// Memory for the bodies of requests.
     forms: Arc<MemoryPool>,
-    /// Memory for the parts of parsed requests.
+    /// Memory for the decoded form of requests.
     parts: Arc<MemoryPool>,
-    /// Memory for answers that clients have not taken yet.
+    /// Memory for responses that clients have not read yet.
     answers: Arc<MemoryPool>,
-    /// Large GETs that are encoded.
+    /// Permits for encoding large GET responses.
     pub(super) large_gets: LargeGets,
     log_throttle: Mutex<LogThrottle<IpAddr>>,
 }
 
 impl Admission {
-    /// Raises the limit on open files to its maximum and divides it. A member that runs out of
-    /// descriptors could no longer write, so clients do not get all of them. `others` counts the other members.
+    /// Raises the limit on open files to its maximum and derives the connection limit from it. A member that
+    /// runs out of file descriptors can no longer write, so clients do not get all of them. `others` is the
+    /// number of other members.
     pub fn of_this_process(others: usize, stall_timeout: Duration) -> Admission {
         let descriptors = match raise() {
             Ok(limit) => usize::try_from(limit).unwrap_or(usize::MAX),
@@ -137,7 +145,7 @@ impl Admission {
         admission
     }
 
-    /// Allows this number of connections.
+    /// Creates the admission control for at most `clients` connections.
     pub(super) fn new(clients: usize, stall_timeout: Duration) -> Admission {
         let pool = |classes: &[(usize, usize)]| {
             let within = |&(largest, bytes): &(usize, usize)| (largest, host_memory::within(bytes));
@@ -169,7 +177,8 @@ impl Admission {
         Admission::new(16, weft_test_support::wait::PATIENCE)
     }
 
-    /// The HTTP/2 windows of a new connection, for a stream and in all, with the memory for them.
+    /// Returns the permit for a new HTTP/2 connection's flow-control memory, and its stream and connection
+    /// window sizes.
     pub(super) fn windows(&self) -> (Option<OwnedSemaphorePermit>, (u32, u32)) {
         let times = if self.wide.available_permits() > self.max_wide / 2 { WIDEST } else { 1 };
         match Arc::clone(&self.wide).try_acquire_many_owned(times) {
@@ -178,15 +187,17 @@ impl Admission {
         }
     }
 
-    /// The streams of one HTTP/2 connection. They are fewer than the places that it can get, so its client waits and is not refused.
+    /// Returns the stream limit of an HTTP/2 connection. It is lower than the number of request permits that
+    /// a connection can get, so that the client waits instead of being rejected.
     pub(super) fn max_streams(&self) -> u32 {
         u32::try_from(self.requests.all() * 2 / 3).unwrap_or(u32::MAX).min(MAX_STREAMS)
     }
 
-    /// Waits in turn for the memory of a write of `bytes`.
+    /// Reserves memory for a write of `bytes` bytes, waiting in the queue if necessary.
     ///
     /// # Errors
-    /// It would have to wait, and this member has no leader or is stalled. Its client should try another member.
+    /// The write would have to wait, and this member has no leader or is stalled. The client should try
+    /// another member.
     pub(super) async fn reserve_write(
         &self,
         from: SocketAddr,
@@ -220,19 +231,22 @@ impl Admission {
         }
     }
 
-    /// Waits for the turn of a lease renewal, which must be kept until its answer. Renewals and writes do not wait for each other.
+    /// Waits for the reservation of a lease renewal, which must be held until the response. Renewals and
+    /// writes do not wait for each other.
     pub(super) async fn reserve_renewal(&self, from: SocketAddr) -> (Reservation, ProposalMemory) {
         let turn = self.renewals.of(from).reserve(UNIT).await;
         (turn, Some(Arc::new(Arc::clone(&self.queued_renewals).acquire_owned().await)))
     }
 
-    /// Memory for forms from this client.
+    /// Returns this client's view of the memory for request bodies.
     pub(super) fn forms(&self, from: SocketAddr) -> ClientMemory {
         self.forms.of(from)
     }
 
-    /// Makes `share` the memory for a request of `bytes` that has begun to arrive, and waits in turn if need be. It takes all at once:
-    /// requests that each had a part could wait for each other. Returns whether it has waited.
+    /// Grows `reservation` to hold a request of `bytes` bytes that has begun to arrive, waiting in the queue
+    /// if necessary. Returns whether it had to wait.
+    ///
+    /// The whole size is reserved at once, because requests with partial reservations could deadlock.
     ///
     /// # Errors
     /// Too many requests of this connection wait.
@@ -258,62 +272,63 @@ impl Admission {
         Ok(true)
     }
 
-    /// Memory for the parsed parts of requests from this client.
+    /// Returns this client's view of the memory for decoded requests.
     pub(super) fn parts(&self, from: SocketAddr) -> ClientMemory {
         self.parts.of(from)
     }
 
-    /// Memory for responses and events to this client.
+    /// Returns this client's view of the memory for responses and events.
     pub(super) fn answers(&self, from: SocketAddr) -> ClientMemory {
         self.answers.of(from)
     }
 
-    /// Logs that a client has reached a limit; repeated messages are held back.
+    /// Logs that a client has reached a limit. Repeated messages are rate-limited.
     pub(super) fn log_limit(&self, from: SocketAddr, why: &'static str) {
         self.log_limit_with(from, why, why);
     }
 
-    /// As [`Admission::log_limit`], with details in `why` that may differ each time.
+    /// Logs like [`Admission::log_limit`], but rate-limits by `limit`, so that `why` may contain varying
+    /// details.
     pub(super) fn log_limit_with(&self, from: SocketAddr, limit: &'static str, why: &str) {
         if let Some(Admitted { held_back }) = self.throttle(from, limit) {
             tracing::warn!(%from, error = &*cut(why), held_back, "a client has reached a limit");
         }
     }
 
-    /// Logs what a client did. Repeated messages are recognised by `what` alone: a client can influence the text of `why`,
-    /// and could fill the log with new ones.
+    /// Logs a client's error. Rate limiting uses only `what`, because a client can influence `why` and could
+    /// fill the log with variations.
     pub(super) fn log_client_error(&self, from: SocketAddr, what: &'static str, why: &str) {
         if let Some(Admitted { held_back }) = self.throttle(from, what) {
             tracing::warn!(%from, error = &*cut(why), held_back, "{what}");
         }
     }
 
-    /// Logs who may not do what he has asked for.
+    /// Logs that a user's request was denied.
     pub(super) fn log_refused_user(&self, from: SocketAddr, user: &str) {
-        const WHAT: &str = "a user has been refused";
+        const WHAT: &str = "denied a request from a user";
         if let Some(Admitted { held_back }) = self.throttle(from, WHAT) {
             tracing::warn!(%from, user = &*cut(user), held_back, "{WHAT}");
         }
     }
 
-    /// Logs why a TLS connection was not made. Each `kind` of reason has its line: of two clients behind an address one may lack what the
-    /// other has.
+    /// Logs why a TLS handshake failed. Each `kind` of failure is rate-limited separately, because two
+    /// clients behind one address may fail for different reasons.
     pub(super) fn log_failed_handshake(&self, from: SocketAddr, kind: &'static str, why: &str) {
         if let Some(Admitted { held_back }) = self.throttle(from, kind) {
             tracing::warn!(%from, error = &*cut(why), held_back, "TLS handshake with a client failed");
         }
     }
 
-    /// Whether to log this cause for this address now.
+    /// Returns `Some` if this cause may be logged for this address now.
     fn throttle(&self, from: SocketAddr, cause: &'static str) -> Option<Admitted> {
         self.log_throttle.lock().admit(now(), &from.ip().to_canonical(), cause)
     }
 }
 
-/// Bytes of a text in the log that a client may have chosen.
+/// The maximum length of client-controlled text in the log.
 const TEXT_BYTES: usize = 512;
 
-/// A text of a client's as the log has it.
+/// Truncates client-controlled text for the log.
 fn cut(text: &str) -> Cow<'_, str> {
     if text.len() <= TEXT_BYTES {
         return text.into();
@@ -322,13 +337,13 @@ fn cut(text: &str) -> Cow<'_, str> {
     format!("{}... ({} bytes)", &text[..end], text.len()).into()
 }
 
-/// Connections that this process can have where it is no member.
+/// Returns the connection limit for a process that is not a member, such as the proxy.
 pub(crate) fn connections_of_this_process() -> usize {
     let descriptors = raise().map_or(FEW_FILES, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
     clients(descriptors, OWN_FILES, host_memory::bytes())
 }
 
-/// Sets the soft limit to the hard one and returns it.
+/// Raises the soft limit on open files to the hard limit and returns it.
 fn raise() -> nix::Result<rlim_t> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     if soft < hard {
@@ -337,28 +352,30 @@ fn raise() -> nix::Result<rlim_t> {
     Ok(hard)
 }
 
-/// Descriptors reserved for the member itself in a cluster with `others`, and for client connections that are being closed
-/// or refused.
+/// Returns the number of file descriptors that are reserved for a member with `others` peers, and for client
+/// connections that are being closed or rejected.
 fn reserved(others: usize) -> usize {
     let log = (HELD_BYTES + CHECKPOINT_BYTES).div_ceil(Sizes::default().file);
     let log = usize::try_from(log).unwrap_or(usize::MAX);
     OWN_FILES + log + STRANGERS + others * MEMBER_FILES + MAX_CLOSING + MAX_TURNED_AWAY
 }
 
-/// Connections for clients out of this number of descriptors; always a few, so that the member can be reached.
+/// Returns the connection limit for this many file descriptors. It always allows a few connections, so that
+/// the member stays reachable.
 fn clients(descriptors: usize, reserved: usize, host_bytes: u64) -> usize {
     let most = usize::try_from(host_bytes / HOST_BYTES).unwrap_or(usize::MAX).max(MAX_CLIENTS);
     descriptors.saturating_sub(reserved).clamp(16, most)
 }
 
-/// How many connections may have the large HTTP/2 window: their windows, plus half for small frames, may take an eighth of the host's
-/// memory.
+/// Returns how many connections may have the large HTTP/2 window. Their windows, plus 50% overhead for small
+/// frames, may use an eighth of the host's memory.
 fn wide(host_bytes: u64) -> usize {
     let each = u64::from(WINDOW_BYTES.1) / 2 * 3;
     usize::try_from(host_bytes / 8 / each).unwrap_or(usize::MAX).clamp(16, MAX_CLIENTS)
 }
 
-/// Watches among this number of connections: they do not end, so some slots must remain for requests.
+/// Returns the watch limit for this many connections. Watches do not end, so some slots must remain for other
+/// requests.
 fn watches(clients: usize) -> usize {
     clients / 4 * 3
 }

@@ -1,16 +1,17 @@
-//! Places for requests and streams, of which one connection cannot take all.
+//! Limits the number of concurrent requests and streams, so that one connection cannot take all permits.
 //!
-//! Nobody waits for a place: a stream may keep it for ever, and a request that waited would take the memory that the limit is to save.
-//! Instead, the last quarter is kept for connections that have few.
+//! Nothing waits for a permit: a stream may hold one forever, and a waiting request would use the memory that
+//! the limit is meant to save. Instead, the last quarter of the permits is reserved for connections that hold
+//! few.
 
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A connection with fewer places than this may take those that are kept.
+/// A connection that holds fewer permits than this may take reserved permits.
 const FEW: usize = 64;
 
-/// The places that all connections share.
+/// The permits that all connections share.
 #[derive(Debug)]
 pub(crate) struct Places {
     free: Arc<Semaphore>,
@@ -22,12 +23,13 @@ impl Places {
         Places { free: Arc::new(Semaphore::new(all)), all }
     }
 
-    /// How many there are.
+    /// Returns the total number of permits.
     pub(crate) fn all(&self) -> usize {
         self.all
     }
 
-    /// A place for a connection that has `held` already; `None` if it may not have another.
+    /// Takes a permit for a connection that already holds `held` permits. Returns `None` if it may not have
+    /// another.
     pub(crate) fn take(&self, held: usize) -> Option<OwnedSemaphorePermit> {
         let kept = self.all / 4;
         let has_few = held < (kept / 4).clamp(1, FEW);
@@ -38,7 +40,7 @@ impl Places {
     }
 }
 
-/// The place of a stream or v2 watch, given back when dropped.
+/// The permit of a v3 stream or a v2 watch. Dropping it releases the permit.
 #[derive(Debug)]
 pub(crate) struct StreamPlace {
     _of_all: OwnedSemaphorePermit,
@@ -50,7 +52,7 @@ pub(crate) struct StreamPlace {
 pub(crate) struct StreamCount(Arc<()>);
 
 impl StreamCount {
-    /// A place for another stream of this connection, if it may have one.
+    /// Takes a permit for another stream of this connection, if it may have one.
     pub(crate) fn take(&self, places: &Places) -> Option<StreamPlace> {
         let of_all = places.take(Arc::strong_count(&self.0) - 1)?;
         Some(StreamPlace { _of_all: of_all, _of_connection: Arc::clone(&self.0) })

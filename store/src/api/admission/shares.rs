@@ -1,4 +1,5 @@
-//! A share for each host or connection, so that none of them takes everything.
+//! Per-client semaphores for admission control. Each host or connection gets a fixed share of a resource, so
+//! that none can take all of it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,22 +18,23 @@ pub(crate) struct Shares<K = IpAddr> {
 #[derive(Debug)]
 struct KnownClients<K> {
     permits: BTreeMap<K, Weak<Semaphore>>,
-    /// The number at which unused ones are removed. Thousands of connections may wait, so not every new one searches them all.
+    /// The map size at which unused entries are removed. Thousands of connections may be waiting, so the map
+    /// is not scanned for each new one.
     sweep_at: usize,
 }
 
 impl<K: Ord> Shares<K> {
-    /// `each` permits for each client.
+    /// Creates shares of `per_client` permits each.
     pub(crate) fn new(each: usize) -> Shares<K> {
         Shares { each, inner: Mutex::new(KnownClients { permits: BTreeMap::new(), sweep_at: 0 }) }
     }
 
-    /// How many permits each client has.
+    /// Returns the number of permits that each client has.
     pub(super) fn each(&self) -> usize {
         self.each
     }
 
-    /// The permits of a client. [`host`](crate::net::host::host) tells hosts apart.
+    /// Returns a client's semaphore. To key by host, pass the result of [`host`](crate::net::host::host).
     pub(crate) fn of(&self, client: K) -> Arc<Semaphore> {
         let mut known = self.inner.lock();
         if let Some(permits) = known.permits.get(&client).and_then(Weak::upgrade) {
@@ -47,7 +49,7 @@ impl<K: Ord> Shares<K> {
         permits
     }
 
-    /// How many clients are known.
+    /// Returns the number of clients in the map.
     #[cfg(test)]
     pub(super) fn known(&self) -> usize {
         self.inner.lock().permits.len()

@@ -1,4 +1,5 @@
-//! The slots for client connections: at the limit, the connection that was idle longest is closed.
+//! Limits the number of client connections. Each connection holds a slot, and at the limit the longest-idle
+//! connection is evicted.
 //!
 //! An operator can therefore still connect to a member whose connections are all in use. Connections that never sent a
 //! request are closed first, then those kept open for another request. A new connection is refused only when every
@@ -15,22 +16,24 @@ use tokio::sync::{Notify, Semaphore};
 use super::activity::Activity;
 use super::places::StreamCount;
 
-/// Connections that may be closing at one time.
+/// The maximum number of evicted connections that may be closing at the same time.
 pub(super) const MAX_CLOSING: usize = 64;
 
-/// The state of a connection that others see.
+/// The state of a connection that is shared with its requests and with admission control.
 #[derive(Debug)]
 pub(crate) struct ConnectionState {
-    /// No other connection of this process has the same.
+    /// An ID that is unique within this process.
     pub(crate) id: u64,
-    /// What it is doing.
+    /// The connection's current activity, which determines its timeouts.
     pub(crate) activity: Mutex<Activity>,
-    /// Notified when it must close.
+    /// Notified when the connection is evicted and must close.
     pub(crate) evicted: Notify,
-    /// The bytes that may stay unread while their requests wait for memory. They must not fill the window of an HTTP/2 connection: then
-    /// the requests that have memory could not arrive, and would never give it back.
+    /// The budget for bytes that stay unread while their requests wait for memory. These bytes must not fill
+    /// the window of an HTTP/2 connection, or the requests that hold memory could not finish arriving and
+    /// would never release it.
     pub(crate) unread: Semaphore,
-    /// The most that a client can send of a request that is not read. 0 with HTTP/1, where no other request suffers from it.
+    /// How many bytes a client can send on a stream that is not being read. It is 0 with HTTP/1, where unread
+    /// bytes block no other request.
     pub(crate) stream_window: AtomicU32,
     pub(crate) streams: StreamCount,
 }
@@ -64,32 +67,33 @@ struct OpenSlots {
     next: u64,
 }
 
-/// A slot, given back when dropped.
+/// The slot of one connection. Dropping it frees the slot.
 #[derive(Debug)]
 pub(crate) struct Slot {
     slots: Arc<Slots>,
-    /// The connection that has it.
+    /// The state of the connection that holds the slot.
     pub(crate) state: Arc<ConnectionState>,
 }
 
 impl Slots {
-    /// This number of slots, all free.
+    /// Creates `capacity` free slots.
     pub(crate) fn new(places: usize) -> Arc<Slots> {
         Arc::new(Slots { places, inner: Mutex::default(), left: Notify::new() })
     }
 
-    /// How many connections there may be, apart from those that are closing.
+    /// Returns the connection limit, which does not include connections that are closing.
     pub(super) fn places(&self) -> usize {
         self.places
     }
 
-    /// How many connections may be closing: enough that not every new one searches them all, and few enough for the
-    /// descriptors that they still hold.
+    /// Returns how many connections may be closing at once. The batch is large enough to avoid a scan for
+    /// each new connection, and small enough to bound the file descriptors that closing connections still
+    /// hold.
     fn batch(&self) -> usize {
         (self.places / 16).clamp(1, MAX_CLOSING)
     }
 
-    /// Waits until a slot is given back; returns at once if no connection is closing.
+    /// Waits until a slot is freed. Returns immediately if no connection is closing.
     pub(crate) async fn slot_freed(&self) {
         let left = self.left.notified();
         if !self.inner.lock().closing.is_empty() {
@@ -97,8 +101,8 @@ impl Slots {
         }
     }
 
-    /// Takes a slot for a connection; `None` if every other has a request in progress. The number counts the connections
-    /// that are closed for it.
+    /// Takes a slot for a connection, and returns it with the number of connections that were evicted.
+    /// Returns `None` if all slots are taken and no connection can be evicted now.
     pub(crate) fn take(self: &Arc<Slots>, activity: Activity) -> Option<(Slot, usize)> {
         let mut inner = self.inner.lock();
         let mut gone = 0;
@@ -155,7 +159,7 @@ mod tests {
     use super::*;
     use crate::os::clock::now;
 
-    /// No free slot; connection n has been idle for n seconds less than the first.
+    /// Fills all slots. Connection n has been idle for n seconds less than the first.
     fn full(places: usize) -> (Arc<Slots>, Vec<Slot>) {
         let (slots, start) = (Slots::new(places), now());
         let enter = |n| {
@@ -183,7 +187,7 @@ mod tests {
         let (slot, gone) = slots.take(Activity::plain(now())).unwrap();
         assert_eq!(gone, 1);
         assert_eq!(places.iter().map(is_told).collect::<Vec<_>>(), [false, true, false]);
-        assert!(slots.take(Activity::plain(now())).is_none(), "one at a time: the first has not left");
+        assert!(slots.take(Activity::plain(now())).is_none(), "the evicted connection has not closed yet");
         drop(slot);
         drop(places);
         let inner = slots.inner.lock();
@@ -212,7 +216,7 @@ mod tests {
             assert_eq!(gone, if n == 0 { 10 } else { 0 });
             inside.push(slot);
         }
-        assert!(slots.take(Activity::plain(now())).is_none(), "ten are still on their way out");
+        assert!(slots.take(Activity::plain(now())).is_none(), "ten connections are still closing");
         assert_eq!(places.iter().map(is_told).filter(|told| *told).count(), 10);
         places.drain(..10);
         assert!(slots.take(Activity::plain(now())).is_some());

@@ -1,5 +1,5 @@
-//! The checks of `/livez` and `/readyz`, by which Kubernetes finds out whether a member has to be started anew, and whether clients
-//! should be sent to it. Names, answers and metrics are those of etcd 3.5 and 3.6.
+//! Implements the checks of `/livez` and `/readyz`, which tell Kubernetes whether to restart a member and
+//! whether to send clients to it. The names, responses and metrics match etcd 3.5 and 3.6.
 
 use std::fmt::Write as _;
 
@@ -15,11 +15,11 @@ use crate::state_machine::AlarmKind;
 enum Check {
     /// No member's state differs from the others'.
     DataCorruption,
-    /// This member reads its own state.
+    /// This member can read its own state.
     SerializableRead,
     /// A quorum confirms a read.
     LinearizableRead,
-    /// This member votes.
+    /// This member is not a learner.
     NonLearner,
 }
 
@@ -37,15 +37,17 @@ impl Check {
         }
     }
 
+    /// Runs the check.
+    ///
     /// # Errors
-    /// What is wrong.
+    /// The check failed, and the error says why.
     async fn run(self, api: &ApiContext) -> Result<()> {
         let shared = api.handle.shared();
         match self {
             Check::DataCorruption if shared.machine.read().alarms.any(AlarmKind::Corrupt) => {
                 bail!("alarm activated: {}", AlarmKind::Corrupt)
             }
-            // A state that is locked for good never answers, which a probe takes for a failure as well.
+            // If the state is deadlocked, this never returns, which a probe also treats as a failure.
             Check::DataCorruption | Check::SerializableRead => {
                 drop(shared.machine.read());
                 Ok(())
@@ -61,18 +63,18 @@ impl Check {
     }
 }
 
-/// The checks of a path.
+/// The checks that a request path selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PathChecks {
     /// `livez` or `readyz`.
     kind: &'static str,
     all: &'static [Check],
-    /// The path names this one.
+    /// Whether the path names a single check.
     is_single: bool,
 }
 
 impl PathChecks {
-    /// The checks of a path; `None` if it is not a health endpoint.
+    /// Returns the checks that `path` selects, or `None` if it is not a health endpoint.
     pub(super) fn at(path: &str) -> Option<PathChecks> {
         let found = [("livez", LIVEZ), ("readyz", READYZ)]
             .into_iter()
@@ -86,11 +88,11 @@ impl PathChecks {
         Some(PathChecks { kind, all: &checks[place..=place], is_single: true })
     }
 
-    /// Status and body of the answer.
+    /// Runs the checks and returns the status and body of the response.
     pub(super) async fn run(self, api: &ApiContext, query: &Query) -> (StatusCode, String) {
         let mut results = Vec::new();
         for check in self.all {
-            // As in etcd, what a path names is checked in any case.
+            // As in etcd, `exclude` does not apply to a check that the path names.
             if self.is_single || !query.excludes(check.name()) {
                 let result = check.run(api).await;
                 api.handle.shared().metrics.count_check(self.kind, check.name(), result.is_ok());

@@ -1,4 +1,4 @@
-//! `/health`, `/livez` and `/readyz`: whether a member is well, for probes and for people.
+//! Serves `/health`, `/livez` and `/readyz`, which report a member's health to probes and operators.
 
 mod checks;
 
@@ -15,14 +15,15 @@ use super::context::ApiContext;
 use super::response::{not_found, text};
 use crate::state_machine::{AlarmKind, Alarms};
 
-/// The image of the state cannot be written: a fault of the member itself that is not replicated and that etcd does not
-/// have.
+/// The alarm name for a checkpoint that cannot be written. This fault is local to the member, is not
+/// replicated, and does not exist in etcd.
 const IMAGE: &str = "IMAGE";
 
-/// Time for a read through a quorum, as in etcd's first `/health`.
+/// The timeout of the quorum read, as in etcd's original `/health`.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Answers GET of `/health`, `/livez`, `/readyz` and the paths of single checks below these two. Any other path is unknown.
+/// Handles `GET` of `/health`, `/livez`, `/readyz` and the individual checks below the last two. Any other
+/// path gets a 404.
 pub(super) async fn answer(api: &ApiContext, parts: &Parts) -> Response<ResponseBody> {
     let checks = PathChecks::at(parts.uri.path());
     if checks.is_none() && parts.uri.path() != "/health" {
@@ -39,11 +40,11 @@ pub(super) async fn answer(api: &ApiContext, parts: &Parts) -> Response<Response
 /// The query parameters, which are etcd's.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Query {
-    /// `exclude=NOSPACE` passes over that alarm, or over the check of that name. It may be there several times.
+    /// The alarms or checks to ignore, as in `exclude=NOSPACE`. The parameter may be repeated.
     excluded: BTreeSet<String>,
-    /// `serializable=true` asks this member alone, and no quorum.
+    /// `serializable=true` checks only this member and skips the quorum read.
     is_alone: bool,
-    /// `verbose` lists the checks also if all is well.
+    /// `verbose` lists the checks even if they all pass.
     is_verbose: bool,
 }
 
@@ -66,7 +67,7 @@ impl Query {
     }
 }
 
-/// Status and body of `/health`.
+/// Returns the status and body of `/health`.
 async fn health(api: &ApiContext, query: &Query) -> (StatusCode, String) {
     let shared = api.handle.shared();
     let room = shared.disk.alarm().filter(|_| !query.excludes("NOSPACE"));
@@ -92,15 +93,15 @@ async fn health(api: &ApiContext, query: &Query) -> (StatusCode, String) {
 #[derive(Debug, Clone, Copy)]
 struct MemberHealth<'a> {
     member: u64,
-    /// Why it takes no writes, if the disk is low.
+    /// The reason why the member rejects writes, if it is low on disk space.
     room: Option<&'a str>,
-    /// Why the image of its state cannot be written, if it cannot.
+    /// The reason why the checkpoint cannot be written, if any.
     fault: Option<&'a str>,
     /// Whether a quorum has just confirmed a read.
     serves: bool,
 }
 
-/// The body of an answer. It has no blanks: scripts search it for `"health":"true"`.
+/// The body of `/health`. It is serialized without spaces, because scripts search it for `"health":"true"`.
 #[derive(Serialize)]
 struct HealthAnswer<'a> {
     health: &'a str,
@@ -120,12 +121,12 @@ struct Reason<'a> {
     text: &'a str,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes it so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn hex<S: serde::Serializer>(member: &u64, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(&format_args!("{member:x}"))
 }
 
-/// Status and body of the answer. `alarms` are those that all members know of.
+/// Builds the status and body of `/health`. `alarms` are the replicated alarms of all members.
 ///
 /// A member is unhealthy if it cannot serve, or has an alarm or fault itself. Alarms of other members leave it healthy, because clients
 /// are better off with it than with them. It still reports them: joined in the field `reason` as in etcd 3.5, and one by one in
@@ -140,11 +141,11 @@ fn body(own: &MemberHealth<'_>, alarms: &Alarms) -> (StatusCode, String) {
     let health = if is_healthy { "true" } else { "false" };
     let body = HealthAnswer { health, reason: words.join("; "), alarms };
     let body = serde_json::to_string(&body).expect("texts are valid JSON");
-    // As Go ends the text of an error.
+    // Go ends the text of an HTTP error with a newline.
     if is_healthy { (StatusCode::OK, body) } else { (StatusCode::SERVICE_UNAVAILABLE, body + "\n") }
 }
 
-/// All alarms and faults, each once. For this member's disk alarm, the current state wins over the replicated one.
+/// Returns all alarms and faults, each once. For this member's disk alarm, the current state wins over the replicated one.
 fn reasons<'a>(own: &MemberHealth<'a>, alarms: &'a Alarms) -> Vec<Reason<'a>> {
     let member = own.member;
     let room = own.room.map(|text| Reason { member, kind: AlarmKind::NoSpace.to_string(), text });
@@ -164,7 +165,7 @@ mod tests {
     use crate::state_machine::{AlarmKind, Machine, Position};
     use crate::wire::command::{Command, CommandWithId, RequestId};
 
-    /// Alarms of these kinds of the first of two members, and the ids of both.
+    /// Raises these alarms for the first of two members, and returns the alarms and both member IDs.
     fn alarms_of_the_first(kinds: &[AlarmKind]) -> (Alarms, u64, u64) {
         let member = |n| Member::bootstrap(n, &[format!("http://{n}:1")], "t");
         let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member("a"), member("b")]));
@@ -218,8 +219,8 @@ mod tests {
             all.iter().map(|one| format!("{} {}", one["member"], one["alarm"]).replace('"', "")).collect()
         };
         assert_eq!((status, kinds(&said)), (503, vec![format!("{me:x} NOSPACE"), format!("{me:x} CORRUPT")]));
-        assert_eq!(said["alarms"][0]["text"], "no space: 3 MiB", "as it is now");
-        // The disk alarm of one member is not that of another.
+        assert_eq!(said["alarms"][0]["text"], "no space: 3 MiB", "the current text wins");
+        // One member's disk alarm does not replace another member's.
         let (_, said) =
             json(&MemberHealth { room: Some("no space: 9 MiB"), serves: false, ..fine(other) }, &alarms);
         assert_eq!(kinds(&said).len(), 3, "{said}");

@@ -1,19 +1,22 @@
-//! Replaces an `:authority` that is not a host with a port in a header block (HPACK, RFC 7541).
+//! Rewrites an HTTP/2 header block (HPACK, RFC 7541) whose `:authority` is not a valid host and port. etcd's
+//! clients send such values, and the HTTP/2 library would reset the request.
 //!
-//! The client and the library each keep a table of the fields that were sent, whose entries are numbered from the newest one. The
-//! replacement is never longer than a name that it replaces, so the library drops no entry that the client still refers to. Only the
-//! empty name grows, by one byte.
+//! The client and the library each keep a dynamic table of the fields that were sent, indexed from the newest
+//! entry. The replacement is never longer than the value that it replaces, so the library evicts no entry
+//! that the client still refers to. Only an empty value grows, by one byte.
 
 use std::ops::Range;
 
 use hyper::http::uri::Authority;
 
 const NAME: &[u8] = b":authority";
-/// Its index in the static table, and the first index of the dynamic table (appendix A).
+/// The index of `:authority` in the static table (appendix A).
 const STATIC_INDEX: usize = 1;
+/// The first index of the dynamic table.
 const FIRST_DYNAMIC: usize = 62;
-/// The whole entry of the static table, whose value is empty; and its name in a field that is not for the table (section 6).
+/// An indexed field that refers to the static `:authority` entry, whose value is empty (section 6).
 const EMPTY_AUTHORITY: u8 = 0x81;
+/// The first byte of a literal `:authority` field without indexing (section 6).
 const UNINDEXED_AUTHORITY: u8 = 0x01;
 /// The string `x` with its length before it.
 const REPLACEMENT: [u8; 2] = [1, b'x'];
@@ -36,7 +39,7 @@ const HUFFMAN: [&[u8]; 13] = [
     b"\0$@[]~",
 ];
 
-/// Follows the header blocks of one connection.
+/// Tracks the HPACK state across the header blocks of one connection.
 #[derive(Default)]
 pub(super) struct HeaderBlocks {
     /// A bit for each entry of the dynamic table, from the newest one: whether it is an `:authority`. An entry takes at least 32 of the
@@ -45,11 +48,13 @@ pub(super) struct HeaderBlocks {
 }
 
 impl HeaderBlocks {
-    /// Takes the next block, and returns the one to use instead. `None` if it is fine, or so broken that the library has to refuse it.
+    /// Processes the next header block and returns its replacement. Returns `None` if the block needs no
+    /// change, or is so malformed that the library has to reject it.
     pub(super) fn repair(&mut self, block: &[u8]) -> Option<Vec<u8>> {
         let (mut at, mut repaired, mut copied) = (0, Vec::new(), 0);
         while let Some(&first) = block.get(at) {
-            // Section 6: an index, a field for the table, a new size of the table, a field that is not for the table.
+            // The cases of section 6: an indexed field, a literal with incremental indexing, a table size
+            // update, and a literal without indexing.
             let (bits, is_literal) = match first {
                 0x80.. => (7, false),
                 0x40.. => (6, true),
@@ -89,7 +94,7 @@ impl HeaderBlocks {
 
 /// A string in a block (section 5.2).
 struct HpackString<'a> {
-    /// Where it is, with its length.
+    /// The string's position in the block, including its length prefix.
     place: Range<usize>,
     bytes: &'a [u8],
     is_huffman: bool,
@@ -104,13 +109,14 @@ impl<'a> HpackString<'a> {
         Some(HpackString { place: start..*at, bytes, is_huffman: block[start] >= 0x80 })
     }
 
-    /// Whether its text passes a test. None does that has characters beyond [`HUFFMAN`].
+    /// Returns whether the decoded text passes `test`. Huffman-coded text with characters outside [`HUFFMAN`]
+    /// never passes.
     fn is(&self, test: impl FnOnce(&[u8]) -> bool) -> bool {
         if self.is_huffman { decode(self.bytes).is_some_and(|text| test(&text)) } else { test(self.bytes) }
     }
 }
 
-/// The text of a string in the Huffman code, if it has only the characters of [`HUFFMAN`].
+/// Decodes a Huffman-coded string. Returns `None` if it has characters outside [`HUFFMAN`].
 fn decode(coded: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::new();
     // The bits of the current character, and how far they are beyond the first code of their length.
@@ -185,11 +191,11 @@ mod tests {
             Some(&b"\x00\x0a:authority\x01x"[..])
         );
         assert_eq!(blocks.repair(b"\x40\x01a\x01#"), None);
-        // The name is that of the newest entry of the table, and then that of the one before.
+        // The name refers first to the newest entry of the dynamic table, and then to the entry before it.
         assert_eq!(blocks.repair(b"\x0f\x2f\x01#"), None);
         assert_eq!(blocks.repair(b"\x0f\x30\x01#").as_deref(), Some(&b"\x0f\x30\x01x"[..]));
         assert_eq!(blocks.repair(b"\x01\x00").as_deref(), Some(&b"\x01\x01x"[..]));
-        // Most encoders take an empty one from the static table.
+        // Most encoders take an empty `:authority` from the static table.
         assert_eq!(blocks.repair(b"\x83\x81\x86").as_deref(), Some(&b"\x83\x01\x01x\x86"[..]));
     }
 }

@@ -1,4 +1,4 @@
-//! A filter between a connection and the HTTP/2 library.
+//! Filters the bytes between a client connection and the HTTP/2 library (`h2`).
 //!
 //! The library resets every request whose `:authority` is not a host with a port, without telling its caller. etcd ignores that field,
 //! and its clients put all sorts of text there: `#initially=[ENDPOINTS]`, a URL, a list of addresses.
@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `requests` | finds the header blocks in what the client sends |
 //! | `hpack` | replaces an `:authority` in them that the library would refuse |
-//! | `resets` | finds the protocol errors in what the library answers, for the log |
+//! | `resets` | finds the protocol errors in the frames that the library sends, for the log |
 //! | `tasks` | runs the requests in the connection's task |
 
 mod hpack;
@@ -26,7 +26,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 pub use self::requests::RequestFrames;
 use self::resets::Resets;
 
-/// Bytes before the payload of a frame (RFC 9113 section 4.1).
+/// The size of a frame header (RFC 9113 section 4.1).
 const FRAME_HEAD: usize = 9;
 
 #[derive(Clone, Copy)]
@@ -39,7 +39,7 @@ struct FrameHead {
 }
 
 impl FrameHead {
-    /// The head with which `bytes` begin, if it is complete.
+    /// Parses the frame header at the start of `bytes`. Returns `None` if it is incomplete.
     fn read(bytes: &[u8]) -> Option<FrameHead> {
         let &[high, middle, low, kind, flags, ref stream @ ..] = bytes.first_chunk::<FRAME_HEAD>()?;
         let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
@@ -53,7 +53,7 @@ impl FrameHead {
     }
 }
 
-/// A connection that speaks HTTP/2, from its preface on.
+/// A wrapper that filters an HTTP/2 connection, starting at the client preface.
 pub(super) struct Http2Stream<S, F> {
     stream: S,
     requests: RequestFrames,
@@ -64,7 +64,7 @@ pub(super) struct Http2Stream<S, F> {
 }
 
 impl<S, F: Fn(Reason)> Http2Stream<S, F> {
-    /// `on_error` is called whenever the client is told that it has broken the protocol.
+    /// Wraps `stream`. `on_error` is called whenever the library reports a protocol violation to the client.
     pub(super) fn new(stream: S, on_error: F) -> Self {
         Http2Stream {
             stream,

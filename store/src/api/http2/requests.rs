@@ -1,6 +1,8 @@
-//! Finds the header blocks in what a client sends, and has each repaired. All other frames pass without being copied.
+//! Finds the header blocks in the HTTP/2 frames from a client, and passes each to `hpack`, which replaces an
+//! invalid `:authority`. All other frames pass through without being copied.
 //!
-//! Every block is looked at, not only the first: a client sends its `:authority` again when other fields have pushed it out of its table.
+//! Every block is inspected, because a client sends its `:authority` again when other fields have evicted it
+//! from the dynamic table.
 
 use std::borrow::Cow;
 
@@ -9,9 +11,10 @@ use super::{FRAME_HEAD, FrameHead};
 use crate::api::stream::PREFACE;
 use crate::shared::limits::HEAD_BYTES;
 
-/// The largest payload that the library takes, and that every peer must take (RFC 9113 section 4.2).
+/// The largest frame payload that the library accepts, and that every peer must accept (RFC 9113 section
+/// 4.2).
 const MAX_PAYLOAD: usize = 16_384;
-/// Frames of one block that are waited for: twice as many as the largest one needs.
+/// The maximum number of frames that are buffered for one block. It is twice what the largest block needs.
 const MAX_FRAMES: usize = 2 * HEAD_BYTES / MAX_PAYLOAD;
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
@@ -20,19 +23,19 @@ const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
 
-/// Follows the frames of one client.
+/// An incremental parser for the frames from one client.
 pub struct RequestFrames {
-    /// Bytes that pass before the next frame begins.
+    /// The number of bytes to pass through before the next frame begins.
     skip: usize,
-    /// The start of a frame's head or of a header block, until the rest has come.
+    /// An incomplete frame header or header block, buffered until the rest arrives.
     held: Vec<u8>,
     blocks: HeaderBlocks,
 }
 
-/// Why there is no header block.
+/// The reason why a header block could not be parsed.
 enum NoBlock {
     Incomplete,
-    /// It is malformed or too large, which the library will tell the client.
+    /// The block is malformed or too large. The library reports that to the client.
     Refused,
 }
 
@@ -43,7 +46,8 @@ impl Default for RequestFrames {
 }
 
 impl RequestFrames {
-    /// Takes what has come, and returns what is to be passed on instead; `None` for the same.
+    /// Processes received bytes and returns the bytes to forward instead, or `None` to forward them
+    /// unchanged.
     pub fn pass(&mut self, come: &[u8]) -> Option<Vec<u8>> {
         let mut held = std::mem::take(&mut self.held);
         let was_held = !held.is_empty();
@@ -62,7 +66,8 @@ impl RequestFrames {
             }
             match Block::read(head, &bytes[at..]) {
                 Err(NoBlock::Incomplete) => break,
-                // The table of fields cannot be followed any more, so all the rest passes.
+                // The dynamic table can no longer be tracked, so the rest of the connection passes through
+                // unchanged.
                 Err(NoBlock::Refused) => self.skip = usize::MAX,
                 Ok(block) => {
                     if let Some(repaired) = self.blocks.repair(&block.fields) {
@@ -93,7 +98,7 @@ struct Block<'a> {
 }
 
 impl<'a> Block<'a> {
-    /// The block with which `bytes` begin; `first` is the head there.
+    /// Parses the block at the start of `bytes`. `first` is the header of its first frame.
     fn read(first: FrameHead, bytes: &'a [u8]) -> Result<Block<'a>, NoBlock> {
         let mut payloads = [&[][..]; MAX_FRAMES];
         let (mut head, mut end, mut count) = (first, 0, 0);
@@ -120,7 +125,7 @@ impl<'a> Block<'a> {
     }
 }
 
-/// The priority and the fields in the payload of a `HEADERS` frame, without the padding.
+/// Splits the payload of a `HEADERS` frame into the priority and the fields, and drops the padding.
 fn split_payload(flags: u8, mut payload: &[u8]) -> Option<(&[u8], &[u8])> {
     if flags & PADDED != 0 {
         let (&padding, rest) = payload.split_first()?;
@@ -129,7 +134,7 @@ fn split_payload(flags: u8, mut payload: &[u8]) -> Option<(&[u8], &[u8])> {
     payload.split_at_checked(if flags & PRIORITY == 0 { 0 } else { PRIORITY_BYTES })
 }
 
-/// Writes a block as frames without padding. `head` is that of the `HEADERS` frame in which it came.
+/// Writes a block as frames without padding. `head` is the header of the original `HEADERS` frame.
 fn write_block(mut head: FrameHead, payload: &[u8], out: &mut Vec<u8>) {
     head.flags &= !(PADDED | END_HEADERS);
     let mut pieces = payload.chunks(MAX_PAYLOAD).peekable();
@@ -155,7 +160,7 @@ mod tests {
         [&frame, payload].concat()
     }
 
-    /// What is passed on of these frames when they come `size` bytes at a time.
+    /// Returns the bytes that are forwarded when `frames` arrive `size` bytes at a time.
     fn passed(frames: &[u8], size: usize) -> Vec<u8> {
         let mut requests = RequestFrames::default();
         let sent = [PREFACE, frames].concat();

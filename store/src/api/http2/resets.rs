@@ -1,4 +1,5 @@
-//! Finds the frames by which our HTTP/2 library tells a client that it has broken the protocol.
+//! Scans outgoing HTTP/2 frames for a `RST_STREAM` or `GOAWAY` that reports a client's protocol violation, so
+//! that the violation can be logged.
 
 use h2::Reason;
 
@@ -8,7 +9,7 @@ const RST_STREAM: u8 = 3;
 const GOAWAY: u8 = 7;
 /// Bytes of a `GOAWAY` up to the end of its error code (RFC 9113 section 6.8).
 const LONGEST_START: usize = FRAME_HEAD + 8;
-/// The error codes that blame the form of what a client has sent.
+/// The error codes that indicate a protocol violation by the client.
 const MALFORMED: [Reason; 5] = [
     Reason::PROTOCOL_ERROR,
     Reason::FLOW_CONTROL_ERROR,
@@ -17,7 +18,7 @@ const MALFORMED: [Reason; 5] = [
     Reason::ENHANCE_YOUR_CALM,
 ];
 
-/// Follows the frames that are sent to a client.
+/// An incremental parser for the frames that are sent to a client.
 #[derive(Default)]
 pub(super) struct Resets {
     /// The first bytes of the current frame, and how many of them there are.
@@ -27,7 +28,7 @@ pub(super) struct Resets {
 }
 
 impl Resets {
-    /// Takes the next bytes that were sent, and reports each error in them.
+    /// Scans the next bytes that were sent, and calls `report` for each protocol error in them.
     pub(super) fn scan(&mut self, mut bytes: &[u8], mut report: impl FnMut(Reason)) {
         loop {
             let skipped = self.skip.min(bytes.len());

@@ -1,4 +1,4 @@
-//! Runs the requests of one connection in the connection's own task.
+//! Runs the requests of one HTTP/2 connection in the connection's own task.
 //!
 //! With a task for each request, every response would wake the connection and be sent alone, and threads would contend for the
 //! connection's lock. Here all ready requests run first, and their responses are sent together. A request must move long work to
@@ -19,16 +19,17 @@ use parking_lot::Mutex;
 /// How often the requests and the connection are polled before the task yields to other connections.
 const TURNS: usize = 8;
 
-/// Bit of [`Wakeups::state`]: the task is being polled, and looks at the other bits before it sleeps.
+/// Set in [`Wakeups::state`] while the task is being polled. The task checks the other bits before it sleeps.
 const RUNNING: u8 = 1;
-/// Bit: some request can go on.
+/// Set when a request can make progress.
 const REQUESTS: u8 = 2;
-/// Bit: the connection can go on.
+/// Set when the connection can make progress.
 const CONNECTION: u8 = 4;
 
 type RequestFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Takes new requests from the HTTP/2 library, which calls it only while the connection is polled.
+/// An executor that collects new requests from the HTTP/2 library, which calls it only while the connection
+/// is polled.
 #[derive(Clone, Default)]
 pub(in crate::api) struct NewRequests(Arc<Mutex<Vec<RequestFuture>>>);
 
@@ -38,7 +39,8 @@ impl<F: Future<Output = ()> + Send + 'static> Executor<F> for NewRequests {
     }
 }
 
-/// Requests and connection wake each other all the time. Passing that on to the runtime would wake another thread for nothing.
+/// The pending wake-ups of a connection's task. The requests and the connection wake each other constantly,
+/// and forwarding that to the runtime would needlessly wake another thread.
 #[derive(Default)]
 struct Wakeups {
     state: AtomicU8,
@@ -61,7 +63,7 @@ impl Wake for BitWaker {
     }
 }
 
-/// The requests under way on a connection. They end when this is dropped.
+/// The requests in progress on a connection. Dropping this cancels them.
 pub(in crate::api) struct RequestTasks {
     new: NewRequests,
     running: FuturesUnordered<RequestFuture>,
@@ -71,7 +73,7 @@ pub(in crate::api) struct RequestTasks {
 }
 
 impl RequestTasks {
-    /// Runs what is given to `new`.
+    /// Creates an empty set that runs the futures which are spawned on `new`.
     pub(in crate::api) fn new(new: NewRequests) -> RequestTasks {
         let wakeups = Arc::<Wakeups>::default();
         let [requests_waker, connection_waker] =
@@ -79,7 +81,7 @@ impl RequestTasks {
         RequestTasks { new, running: FuturesUnordered::new(), wakeups, requests_waker, connection_waker }
     }
 
-    /// Polls the requests and their connection, until that ends.
+    /// Polls the requests and their connection until the connection ends.
     pub(in crate::api) fn poll_with<C: Future>(
         &mut self,
         mut connection: Pin<&mut C>,

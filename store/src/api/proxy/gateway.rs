@@ -1,4 +1,5 @@
-//! `store gateway`: passes connections on to the members as they are, TLS included, as `etcd gateway` does.
+//! Implements `store gateway`, a TCP proxy like `etcd gateway`. It forwards connections to the members
+//! without terminating TLS.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +30,7 @@ pub struct Gateway {
     pub endpoints: Vec<String>,
     /// A domain whose SRV records name the members, and the suffix of their service.
     pub domain: Option<(String, Option<String>)>,
-    /// How long one is left alone that could not be reached.
+    /// How long an unreachable endpoint is avoided.
     pub retry: Duration,
 }
 
@@ -48,7 +49,7 @@ impl Gateway {
     /// Runs until a signal ends it.
     ///
     /// # Errors
-    /// The flag at fault.
+    /// The gateway cannot start. The error names the responsible flag.
     pub fn run(self) -> anyhow::Result<()> {
         let runtime = Builder::new_multi_thread().enable_all().build()?;
         runtime.block_on(async {
@@ -58,7 +59,7 @@ impl Gateway {
             let address = HostPort::parse(&self.listen).with_context(listen)?;
             let port = address.port().ok_or(HostPortError::NoPort).with_context(listen)?;
             let listener = TcpListener::bind((address.host(), port)).await.with_context(listen)?;
-            tracing::info!(listen = self.listen, members = ?self.endpoints, "passing clients on");
+            tracing::info!(listen = self.listen, members = ?self.endpoints, "forwarding clients");
             let passes = Targets::new(None, DIAL_TIMEOUT, self.retry);
             passes.set(targets);
             let slots = Arc::new(Semaphore::new(connections_of_this_process() / 2));

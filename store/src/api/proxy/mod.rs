@@ -1,9 +1,12 @@
-//! `--proxy`: forwards clients to the members, from a host that runs none.
+//! Implements `store --proxy`, which runs on a host without a member and forwards client connections to the
+//! members.
 //!
-//! It polls the members that `--initial-cluster` names for the list of members. It saves their peer URLs in `proxy/cluster` below the
-//! data directory, so that it still finds the cluster when the initial members are gone.
+//! The proxy polls the members that `--initial-cluster` names for the member list. It saves their peer URLs
+//! in `proxy/cluster` below the data directory, so that it still finds the cluster after the initial members
+//! have been removed.
 //!
-//! Members see only the proxy's certificate. So a proxy that verifies its clients refuses revoked certificates itself, and those of nodes.
+//! Members see only the proxy's certificate. A proxy that verifies its clients must therefore reject revoked
+//! certificates and worker certificates itself.
 
 pub mod gateway;
 mod passing;
@@ -35,20 +38,20 @@ use crate::shared::limits::{ACK_TIMEOUT, HANDSHAKE_TIMEOUT};
 use crate::state_machine::membership::Member;
 use crate::tls::{self, Guard, Guarded, RevocationList, ServerTls};
 
-/// The response when no member can be reached. The words are etcd's.
+/// The response when no member can be reached. The text is the same as etcd's.
 const NOBODY: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\
 Content-Length: 49\r\n\r\nhttpproxy: zero endpoints currently available: 0\n";
-/// The answer to a node, which would get the rights of the proxy.
+/// The response to a client with a worker certificate, which would otherwise gain the proxy's permissions.
 const NO_NODES: &[u8] =
     b"HTTP/1.1 403 Forbidden\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\r\n\
-a proxy does not take a node's certificate: ask the members themselves\n";
+a proxy does not accept a node's certificate: connect to the members directly\n";
 /// How often a proxy that verifies its clients asks for revocations.
 const REVOCATIONS_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause before the list of members is requested again after a failure.
+/// The delay before the member list is requested again, or a failed `accept` is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The peer URLs of the members, as etcd keeps them.
+/// The peer URLs of the members, in the file format of etcd's proxy.
 #[derive(Serialize, Deserialize)]
 struct SavedMembers {
     #[serde(rename = "PeerURLs")]
@@ -59,13 +62,13 @@ fn place(config: &Config) -> PathBuf {
     config.data_dir.join("proxy").join("cluster")
 }
 
-/// The saved peer URLs; `None` at the first start.
+/// Loads the saved peer URLs. Returns `None` on the first start.
 fn kept(config: &Config) -> Option<Vec<Url>> {
     let known: SavedMembers = serde_json::from_slice(&fs::read(place(config)).ok()?).ok()?;
     Some(parse(&known.peer_urls)).filter(|urls| !urls.is_empty())
 }
 
-/// Whether a proxy has run with this data directory and saved the members there.
+/// Returns whether a proxy has run with this data directory and saved the members there.
 pub(crate) fn has_run(config: &Config) -> bool {
     kept(config).is_some()
 }
@@ -93,16 +96,16 @@ fn warn_of_sockets(member: &Member) {
             member = member.name,
             urls = urls.join(","),
             held_back,
-            "cannot pass clients on to a member that advertises only Unix sockets: add an http or https URL to its \
+            "cannot forward clients to a member that advertises only Unix sockets: add an http or https URL to its \
              --listen-client-urls and --advertise-client-urls"
         );
     }
 }
 
-/// Serves clients until this future is dropped; returns only if it cannot.
+/// Serves clients until the future is dropped. It returns only on an error.
 ///
 /// # Errors
-/// The flag at fault.
+/// The proxy cannot start. The error names the responsible flag.
 pub(crate) async fn run(config: &Config) -> anyhow::Result<()> {
     let proxy = &config.proxy;
     let revoked = Arc::<RevocationList>::default();
@@ -118,16 +121,16 @@ pub(crate) async fn run(config: &Config) -> anyhow::Result<()> {
     let verifies = [&config.client_tls, &config.peer_tls].iter().any(|tls| tls.trusted_ca.is_some());
     if onward.is_some() && !verifies {
         tracing::warn!(
-            "members are not verified: give --trusted-ca-file, or clients' passwords go to whoever answers"
+            "members are not verified: set --trusted-ca-file, or clients' passwords may be sent to any server that responds"
         );
     }
     let targets = Arc::new(Targets::new(onward, proxy.dial_timeout, proxy.failure_wait));
     let slots = Arc::new(Semaphore::new(connections_of_this_process() / 2));
     let access = if proxy.is_readonly { ProxyAccess::Read } else { ProxyAccess::All };
     for (listener, urls) in listeners {
-        // The configuration lets no URLs of a proxy share a listener.
+        // The configuration does not allow a proxy's URLs to share a listener.
         let url = &urls[0];
-        tracing::info!(%url, readonly = proxy.is_readonly, "passing clients on to the members");
+        tracing::info!(%url, readonly = proxy.is_readonly, "forwarding clients to the members");
         let tls = server_tls.clone().filter(|_| url.scheme() == Scheme::Https);
         tokio::spawn(accept(listener, tls, Arc::clone(&targets), access, Arc::clone(&slots)));
     }
@@ -161,7 +164,7 @@ pub(crate) async fn run(config: &Config) -> anyhow::Result<()> {
             urls = peers;
             tracing::info!(members = members.len(), "the members have changed");
             if let Err(error) = keep(&place(config), &urls) {
-                tracing::warn!(%error, "--data-dir: cannot keep the list of members");
+                tracing::warn!(%error, "--data-dir: cannot save the list of members");
             }
         }
         if !is_ready && !clients.is_empty() {

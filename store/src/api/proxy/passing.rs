@@ -1,6 +1,8 @@
-//! Passes connections on to one of several servers, byte by byte: for `--proxy` and for `store gateway`.
+//! Forwards a client's byte stream to one of several servers. Both `--proxy` and `store gateway` use this
+//! module.
 //!
-//! In TLS and in HTTP the client speaks first, so a server is dialled when the first bytes are there.
+//! In TLS and in HTTP the client sends first, so a server is only dialled once the client's first bytes have
+//! arrived.
 
 use std::io;
 use std::sync::Arc;
@@ -30,12 +32,13 @@ pub(crate) struct ProxyTarget {
 
 /// The servers to forward to, in round robin.
 pub(crate) struct Targets {
+    /// Each server, with the time of its last failed connection attempt.
     list: Mutex<Vec<(ProxyTarget, Option<Instant>)>>,
     next: AtomicUsize,
-    /// For HTTP/1 and for HTTP/2.
+    /// The TLS settings for HTTP/1 and for HTTP/2.
     tls: Option<[ClientTls; 2]>,
     dial_timeout: Duration,
-    /// How long one is left alone that could not be reached, while there are others.
+    /// How long an unreachable server is tried only after all the others.
     rest: Duration,
     complaints: Mutex<LogThrottle<String>>,
 }
@@ -55,7 +58,8 @@ impl Targets {
         Targets { list: Mutex::default(), next: AtomicUsize::new(0), tls, dial_timeout, rest, complaints }
     }
 
-    /// Replaces the list. What is known of those that stay is kept. Returns whether it has changed.
+    /// Replaces the server list, keeping the failure times of the servers that remain. Returns whether the
+    /// list changed.
     pub(crate) fn set(&self, new: Vec<ProxyTarget>) -> bool {
         let mut list = self.list.lock();
         if list.iter().map(|(target, _)| target).eq(&new) {
@@ -67,7 +71,7 @@ impl Targets {
         true
     }
 
-    /// The servers to try, in order: each connection starts with the next one, and those that have failed recently come last.
+    /// Returns the servers to try, in order: each connection starts with the next one, and those that have failed recently come last.
     fn in_turn(&self) -> Vec<ProxyTarget> {
         let list = self.list.lock();
         let first = self.next.fetch_add(1, Ordering::Relaxed) % list.len().max(1);
@@ -100,9 +104,8 @@ impl Targets {
         let (_, session) = stream.get_ref().get_ref();
         let own = shown.as_ref().and_then(|own| own.cert.first()).and_then(tls::common_name);
         if !session.alpn_protocol().is_some_and(tls::is_proxied) && own.is_some() {
-            let why = "it may take all clients of this proxy for the user in the proxy's certificate: it is etcd, or an earlier release; \
-                       use a certificate without a common name there";
-            self.complain(target, "clients have the proxy's name", why);
+            let why = "the server is etcd or an earlier release, and may treat all clients of this proxy as the user in the proxy's certificate; give the proxy a certificate without a common name";
+            self.complain(target, "clients may be authenticated as the proxy's user", why);
         }
         Ok(Box::new(stream))
     }
@@ -114,7 +117,7 @@ impl Targets {
         }
     }
 
-    /// A connection to the first that can be reached.
+    /// Connects to the first server that is reachable.
     async fn connect(&self, is_http2: bool) -> Option<Box<dyn PeerStream>> {
         for target in self.in_turn() {
             let dialled = timeout(self.dial_timeout, self.dial(&target, is_http2)).await;
@@ -126,13 +129,13 @@ impl Targets {
                 Ok(Err(error)) => tls::describe(&error),
                 Err(_) => "no answer".to_owned(),
             };
-            self.complain(&target, "cannot pass a connection on", &why);
+            self.complain(&target, "cannot forward a connection", &why);
             self.note(&target, Some(now()));
         }
         None
     }
 
-    /// Passes a connection on until one side ends it. Returns whether there was a server for it.
+    /// Forwards a connection until either side closes it. Returns `false` if no server was reachable.
     pub(crate) async fn pass<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         client: &mut S,
@@ -143,7 +146,7 @@ impl Targets {
             return true;
         }
         let Some(mut server) = self.connect(first.starts_with(PREFACE)).await else { return false };
-        // How it ends is between the two.
+        // I/O errors are ignored, because they only concern the client and the server.
         let _ = match access {
             ProxyAccess::All => match server.write_all(&first).await {
                 Ok(()) => copy_bidirectional(client, &mut server).await.map(drop),
@@ -158,18 +161,18 @@ impl Targets {
 /// Which requests the proxy forwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProxyAccess {
-    /// All of them.
+    /// All requests.
     All,
-    /// Only read, and only by HTTP/1.
+    /// Only read requests, and only over HTTP/1.
     Read,
 }
 
-/// Room for the first bytes of a client.
+/// The buffer size for a client's first bytes.
 const FIRST_BYTES: usize = 4096;
-/// How a client of HTTP/2 begins.
+/// The start of the HTTP/2 client preface.
 const PREFACE: &[u8] = b"PRI";
 const HEADERS: usize = 100;
-/// etcd's answer.
+/// The response to a request that a read-only proxy does not forward, as in etcd.
 const REFUSAL: &[u8] = b"HTTP/1.1 501 Not Implemented\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
 
 /// The result of parsing the head of a request.
@@ -198,7 +201,7 @@ fn begun(bytes: &[u8]) -> Begun {
     if reads && !has_body { Begun::Read(length) } else { Begun::Other }
 }
 
-/// Passes requests on as long as they only read.
+/// Forwards requests as long as they are reads. Any other request is rejected, and the connection is closed.
 async fn reading<S: AsyncRead + AsyncWrite + Unpin>(
     client: &mut S,
     server: &mut Box<dyn PeerStream>,
@@ -255,7 +258,7 @@ mod tests {
         );
         targets.note(&target(2), Some(now()));
         assert!((0..3).all(|_| turn().last() == Some(&2)));
-        // It is known to have failed also when the list is another one.
+        // The failure is remembered when the list changes.
         assert!(targets.set(vec![target(2), target(3)]) && !targets.set(vec![target(2), target(3)]));
         assert!((0..3).all(|_| turn() == [3, 2]));
     }

@@ -1,10 +1,10 @@
-//! GET below `/v2/keys`; large GETs run on a blocking thread.
+//! Encodes the response to a `GET` below `/v2/keys`. Large responses are encoded on a blocking thread.
 //!
-//! A GET takes the node and everything below it by reference counts, and holds the lock on the state only while it
-//! finds the node. The response is encoded from that. A response up to [`INLINE_GET_BYTES`] is encoded by the task that
-//! serves the client, because passing it to another thread would cost more. Encoding a large one can take seconds,
-//! during which that thread would serve no other client, so it runs on a blocking thread, a few at a time. While it
-//! waits for its turn or for memory, it holds no part of the tree.
+//! A `GET` holds the lock on the state only while it finds the node, and then encodes a reference-counted
+//! copy of the subtree. A response of up to [`INLINE_GET_BYTES`] is encoded by the task that serves the
+//! client, because handing it to another thread would cost more. Encoding a large response can take seconds,
+//! during which the thread would serve no other client, so large responses run on blocking threads, a few at
+//! a time. A request holds no part of the tree while it waits for a permit or for memory.
 
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
@@ -18,13 +18,14 @@ use crate::shared::limits::INLINE_GET_BYTES;
 use crate::wire::v2::{self, ApiError};
 use crate::wire::v2_request::Get;
 
-/// The tree's index and the body of the answer, or the bytes that have to be reserved for it.
+/// Either the tree's index and the response body, or the number of bytes that must be reserved first.
 type BodyOrSize = Result<(u64, Bytes), usize>;
 
-/// The tree's index and the response body, which keeps its reservation in `memory`. A large one waits in turn, until its client gives up.
+/// Returns the tree's index and the response body, which holds its reservation in `memory`. A large response
+/// waits for memory without a timeout, until its client gives up.
 ///
 /// # Errors
-/// The tree's.
+/// The tree's error, for example if the key does not exist.
 pub(in crate::api) async fn encode_node(
     api: &ApiContext,
     memory: &ClientMemory,
@@ -50,7 +51,7 @@ pub(in crate::api) async fn encode_node(
     }
 }
 
-/// Reads the node and encodes the response on a blocking thread. The permit is held until that ends, even if the client has gone.
+/// Reads the node and encodes the response on a blocking thread. The permit is held until that ends, even if the client has disconnected.
 async fn make_apart(
     handle: MemberHandle,
     memory: ClientMemory,
@@ -67,7 +68,7 @@ async fn make_apart(
     making.await.unwrap_or_else(|_| Err(ApiError::raft("etcdserver: server stopped")))
 }
 
-/// The response of about that size, if `share` can be made large enough for it.
+/// Encodes a response of about `size` bytes if `reservation` can grow to hold it.
 fn make(
     (index, node): (u64, &FrozenNode),
     size: usize,

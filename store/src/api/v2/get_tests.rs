@@ -11,7 +11,8 @@ use crate::api::testing;
 use crate::keyspace::v2::TreeOp;
 use crate::shared::inputs::Input;
 
-/// A member with one small key and one large directory; nobody takes what it proposes.
+/// Returns a fake member with a small key, a medium directory and a large directory. Its proposals are never
+/// processed.
 fn member() -> (ApiContext, Receiver<Input>) {
     let mut machine = testing::machine();
     let mut set = |path: &str, value: String| {
@@ -78,11 +79,11 @@ async fn what_waits_for_room_holds_no_turn() {
     let held = memory.reserve(4 << 20).await;
     let large = get("/1/large");
     let mut waiting = pin!(encode_node(&api, &memory, &large));
-    // It reads the node, finds no memory, and gives the permit back.
+    // The request reads the node, finds no free memory, and releases the permit.
     let turn = loop {
         tokio::select! {
             biased;
-            made = &mut waiting => panic!("there is no room, but {:?}", made.map(|(_, body)| body.len())),
+            made = &mut waiting => panic!("there is no free memory, but {:?}", made.map(|(_, body)| body.len())),
             () = tokio::task::yield_now() => {}
         }
         if api.admission.large_gets.0[1].1.available_permits() == 1 {

@@ -1,4 +1,5 @@
-//! `/v2/keys`: turns an HTTP request into a [`V2Request`], carries it out, and builds the HTTP response.
+//! Serves `/v2/keys`: parses an HTTP request into a [`V2Request`], executes it, and builds the HTTP response.
+//! This file also has the functions with which other handlers read a request body.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -37,8 +38,8 @@ const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
 const RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
 const RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
 
-/// Handles a request below `/v2/keys` from the client at `from`. `key` is the decoded rest of the path, with how much of it the client
-/// may use.
+/// Handles a request below `/v2/keys` from the client at `from`. `key` is the decoded rest of the path, and
+/// `scope` is the part of it that the client may access.
 pub(in crate::api) async fn answer(
     api: &ApiContext,
     from: SocketAddr,
@@ -67,7 +68,7 @@ pub(in crate::api) async fn answer(
     response
 }
 
-/// The request's label in etcd's metrics.
+/// Returns the request's label in etcd's metrics.
 fn name(method: Method, request: &V2Request) -> &'static str {
     match (method, request) {
         (_, V2Request::QuorumGet(_)) => "QGET",
@@ -78,7 +79,7 @@ fn name(method: Method, request: &V2Request) -> &'static str {
     }
 }
 
-/// Sets `counted` to the request's label once the request is accepted.
+/// Parses and executes the request. Sets `label` to its metrics label once it has been parsed.
 async fn try_answer(
     api: &ApiContext,
     from: SocketAddr,
@@ -88,7 +89,7 @@ async fn try_answer(
     counted: &mut Option<&'static str>,
 ) -> Result<Response<ResponseBody>, ApiError> {
     let connection = body.connection();
-    // A write keeps the memory of its form, which counts it while it waits for its turn.
+    // A write keeps the reservation of its form, which accounts for it while it waits for write memory.
     let (request, share) = {
         let (form, share) = read_form(api, from, method, &parts.headers, body).await?.unzip();
         let query = parts.uri.query().unwrap_or_default();
@@ -144,8 +145,11 @@ async fn try_answer(
     }
 }
 
-/// The response to a completed write, which cannot be refused any more. It waits in turn for memory, but only until `by`: its client would
-/// take the write for failed. Then `share`, the memory of its request, counts it. If that is short too, it leaves out the values.
+/// Encodes the response to a completed write, which can no longer be rejected.
+///
+/// It waits for response memory only until `deadline`, because the client would then assume that the write
+/// failed. After that, the body is charged to the request's `reservation`. If that cannot grow either, the
+/// values are omitted.
 async fn event_body(
     api: &ApiContext,
     from: SocketAddr,
@@ -179,7 +183,7 @@ async fn answer_get(
     Ok(response)
 }
 
-/// The response to a failed request. Logs it if a limit was the cause.
+/// Builds the response to a failed request, and logs the error if a limit caused it.
 pub(crate) fn api_error(api: &ApiContext, from: SocketAddr, error: &ApiError) -> Response<ResponseBody> {
     if let Some(limit) = error.limit() {
         api.admission.log_limit_with(from, limit, &error.cause);
@@ -209,7 +213,7 @@ fn add_raft_headers(api: &ApiContext, headers: &mut HeaderMap) {
     headers.insert(RAFT_TERM, HeaderValue::from(shared.leadership.borrow().0.term));
 }
 
-/// The body, if it is a form and the method takes one. Any other body is ignored, as in etcd.
+/// Reads the body if it is a form and the method accepts one. Any other body is ignored, as in etcd.
 async fn read_form(
     api: &ApiContext,
     from: SocketAddr,
@@ -230,7 +234,7 @@ async fn read_form(
 /// Reads a body and parses it as JSON. Returns it with its reservation.
 ///
 /// # Errors
-/// Why it cannot be read.
+/// The body cannot be read, is too large, or is not valid JSON.
 pub(in crate::api) async fn read_json<T: DeserializeOwned>(
     api: &ApiContext,
     from: SocketAddr,
@@ -242,7 +246,8 @@ pub(in crate::api) async fn read_json<T: DeserializeOwned>(
     Ok((serde_json::from_slice(&read)?, share))
 }
 
-/// Reads a whole body of at most `most` bytes; a large one waits in turn for memory. Returns it with its reservation.
+/// Reads a whole body of at most `max_bytes` bytes, and returns it with its reservation. A large body may
+/// have to wait for memory.
 pub(in crate::api) async fn read_body(
     api: &ApiContext,
     from: SocketAddr,
@@ -265,12 +270,12 @@ where
 {
     let (mut begun, mut read, mut share) = (now(), BytesMut::new(), Reservation::default());
     let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
-    // Refused by its announced length, before the client sends it.
+    // Reject the body by its announced length, before the client sends it.
     if announced > most {
         return Err(ApiError::too_large());
     }
     loop {
-        // One that has not said how long it is may be as long as any.
+        // A body without an announced length may grow to the maximum size, so reserve that much.
         let needed = if read.len() > announced.max(UNCOUNTED_BYTES) { most } else { announced };
         // Boxed, so that the futures of small requests stay small.
         if needed > UNCOUNTED_BYTES

@@ -15,7 +15,7 @@ use crate::api::admission::slots::Slots;
 use crate::api::testing;
 use crate::keyspace::v2::TreeOp;
 
-/// Parts that come one after the other.
+/// A request body that yields its parts one at a time.
 struct Parts {
     parts: VecDeque<Bytes>,
     declared: u64,

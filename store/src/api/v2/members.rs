@@ -1,4 +1,5 @@
-//! `/v2/members` and `/v2/machines`.
+//! Serves `/v2/members` and `/v2/machines`, which list and change the members of the cluster in etcd's v2
+//! format.
 
 use std::net::SocketAddr;
 
@@ -19,7 +20,7 @@ use crate::state_machine::MemberRefusal;
 use crate::state_machine::membership::Member;
 use crate::wire::v2::ApiError;
 
-/// Answers `/v2/members` with what is `below` it.
+/// Handles a request below `/v2/members`. `subpath` is the rest of the path.
 pub(in crate::api) async fn answer(
     api: &ApiContext,
     from: SocketAddr,
@@ -68,7 +69,7 @@ async fn member(
     }
 }
 
-/// The peer URLs in the body of a request.
+/// Reads the peer URLs from the JSON body of a request.
 async fn peer_urls(
     api: &ApiContext,
     from: SocketAddr,
@@ -91,7 +92,8 @@ async fn peer_urls(
     Ok(asked.peer_urls)
 }
 
-/// The response to a refused membership change. Go clients show the text of a 4xx, and take a 5xx for a broken member.
+/// Builds the response to a failed membership change. Go clients show the text of a 4xx, and treat a 5xx as a
+/// broken member.
 fn refusal(why: &MembershipError, id: &str) -> Response<ResponseBody> {
     match why {
         MembershipError::NotCapable => message(StatusCode::PRECONDITION_FAILED, NOT_CAPABLE),
@@ -140,7 +142,7 @@ async fn members(
                 Err(why) => refusal(&why, ""),
             },
         },
-        // A member's id is missing; etcd names no methods here.
+        // The member ID is missing. etcd sends no `Allow` header here.
         Method::PUT | Method::DELETE => text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n"),
         _ => not_allowed("GET,POST,DELETE,PUT"),
     }

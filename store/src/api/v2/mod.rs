@@ -1,4 +1,4 @@
-//! etcd's v2 API.
+//! The HTTP handlers of etcd's v2 API on the store's client port.
 //!
 //! | module | paths |
 //! |---|---|

@@ -1,4 +1,5 @@
-//! `/v2/stats/self`, `/v2/stats/store` and `/v2/stats/leader`.
+//! Serves etcd's v2 statistics: `/v2/stats/self` (this member), `/v2/stats/store` (operation counts) and
+//! `/v2/stats/leader` (followers).
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -23,14 +24,16 @@ pub(in crate::api) fn own(api: &ApiContext) -> Response<ResponseBody> {
     let shared = api.handle.shared();
     let mut answer = answer(|| {
         let mut body = self_body(shared, &api.peers.stats());
-        // For `cli health`, which cannot connect to the peer port without causing warnings in the log.
+        // `cli health` reads the peer certificate here, because connecting to the peer port would cause
+        // warnings in the log.
         if let Some(certificate) = api.peer_certificate.as_deref().and_then(pem::shown_certificate) {
             body.truncate(body.len() - 1);
             let _ = write!(body, ",\"peerCertificate\":\"{certificate}\"}}");
         }
         Ok(body)
     });
-    // For `cli health` too. It is a header, so that the body stays as in etcd.
+    // `cli health` also reads the time that saving the Raft log takes. It is sent as a header, so that the
+    // body stays as in etcd.
     if let Some(time) = shared.log.save_time(now()) {
         let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         answer.headers_mut().insert("x-save-time-ms", HeaderValue::from(ms));
@@ -65,7 +68,7 @@ fn answer(body: impl FnOnce() -> Result<String, (StatusCode, &'static str)>) -> 
     }
 }
 
-/// The body of `/v2/stats/self`.
+/// Builds the body of `/v2/stats/self`.
 fn self_body(shared: &SharedState, peers: &[(u64, Arc<PeerStats>)]) -> String {
     let (leadership, since) = *shared.leadership.borrow();
     let (mut sent, mut received, mut rates) = (0, 0, [0.0; 4]);
@@ -93,7 +96,7 @@ fn self_body(shared: &SharedState, peers: &[(u64, Arc<PeerStats>)]) -> String {
         time(wall_clock().checked_sub(up).unwrap_or(shared.started)),
         received,
     );
-    // As in etcd, which leaves out those that are zero.
+    // As in etcd, rates that are zero are omitted.
     let names = ["sendPkgRate", "sendBandwidthRate", "recvPkgRate", "recvBandwidthRate"];
     for (name, rate) in names.iter().zip(rates).filter(|(_, rate)| *rate > 0.0) {
         let _ = write!(out, ",\"{name}\":{rate:.3}");

@@ -1,4 +1,5 @@
-//! `/v2/auth`: users and roles of the v2 API.
+//! Serves `/v2/auth`, which manages the users and roles of the v2 API and enables or disables its
+//! authentication.
 
 use std::net::SocketAddr;
 
@@ -20,7 +21,7 @@ use crate::keyspace::v2::users::{V2Role, V2User, V2UserRefusal, V2Users};
 use crate::wire::command::{Command, encoded_len};
 use crate::wire::v2::ApiError;
 
-/// How often a change is tried when it conflicts with a concurrent one.
+/// The maximum number of attempts for a change that conflicts with concurrent changes.
 const TRIES: usize = 5;
 
 /// Answers `/v2/auth/PATH`.
@@ -67,7 +68,7 @@ fn done() -> Response<ResponseBody> {
     response
 }
 
-/// Reads the users as this member has them.
+/// Reads the users from this member's local state.
 fn read_users<T>(api: &ApiContext, read: impl FnOnce(V2Users<'_>) -> T) -> T {
     read(V2Users(&api.handle.shared().machine.read().tree))
 }
@@ -93,7 +94,7 @@ async fn change<T>(
             Err(error) => return Err(failed(error.cause)),
         }
     }
-    Err(failed("auth: others change the same at the same time; try again".to_owned()))
+    Err(failed("auth: the change conflicts with concurrent changes; try again".to_owned()))
 }
 
 async fn carry_out(api: &ApiContext, ops: Vec<TreeOp>, memory: ProposalMemory) -> Result<(), ApiError> {
@@ -116,10 +117,10 @@ async fn enable(
         Method::PUT => {
             change(api, permit, |users| Ok((users.enable()?, ()))).await?;
             let roots = V2Users(&api.handle.shared().machine.read().tree).roots();
-            tracing::info!(?roots, "the v2 API requires users; these have the role root");
+            tracing::info!(?roots, "enabled authentication for the v2 API; these users have the root role");
             if !api.handle.shared().requires_users() {
                 tracing::warn!(
-                    "the v2 API has users now, and the v3 API has none: everybody still reads and writes its keys; see `cli help users`"
+                    "authentication is now enabled for the v2 API but not for the v3 API: any client can still read and write the v3 keys; see `cli help authentication`"
                 );
             }
         }
@@ -128,7 +129,7 @@ async fn enable(
     Ok(done())
 }
 
-/// A user as it is shown: with all that its roles permit, and without its password.
+/// A user as the API returns it: with the permissions of its roles, and without its password.
 #[derive(Serialize)]
 struct UserWithRoles {
     user: String,
@@ -144,7 +145,7 @@ impl UserWithRoles {
 
 #[derive(Serialize)]
 struct AllUsers {
-    /// `null` as Go writes an empty list.
+    /// An empty list is serialized as `null`, as Go does.
     users: Option<Vec<UserWithRoles>>,
 }
 
@@ -235,7 +236,7 @@ fn refused(why: &str) -> V2UserRefusal {
     V2UserRefusal { status: 400, why: why.to_owned() }
 }
 
-/// In etcd's words, whatever is wrong with it.
+/// Returns etcd's generic error for an invalid body, whatever the cause.
 fn invalid(_why: anyhow::Error) -> V2UserRefusal {
     refused("Invalid JSON in request body.")
 }

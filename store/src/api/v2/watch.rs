@@ -1,4 +1,5 @@
-//! Watches: past events from the history first, then new ones from the watcher's queue.
+//! Serves v2 watches. A watch first replays past events from the history, and then reads new events from its
+//! queue, which the watch hub fills.
 //!
 //! There are limits on the number of watches and on how far one may lag behind.
 
@@ -23,7 +24,7 @@ use crate::shared::SharedState;
 use crate::shared::event_queue::{EventQueue, EventSender, NextEvent, QueuedEvent, UnreadEvents, fits};
 use crate::wire::v2::{self, ApiError};
 
-/// Takes the watcher out of the hub when its client is gone.
+/// Removes the watcher from the hub when the watch is dropped.
 struct WatchGuard {
     shared: Arc<SharedState>,
     path: String,
@@ -43,17 +44,17 @@ struct PastEvents {
     recursive: bool,
     /// The first index that has not been searched.
     next: u64,
-    /// The last before what the hub delivers.
+    /// The last index to replay. The hub delivers all later events.
     last: u64,
-    /// Read, and not taken.
+    /// Events that were fetched from the history but not sent yet.
     ahead: VecDeque<Arc<QueuedEvent>>,
 }
 
 impl PastEvents {
-    /// Reads on, up to what a watcher may be behind by.
+    /// Fetches more events, up to the backlog limit of a watcher.
     ///
     /// # Errors
-    /// Code 401 if the history does not reach back that far, any more.
+    /// Code 401 if the history no longer reaches back that far.
     fn read(&mut self, tree: &Tree, unread: &UnreadEvents) -> Result<(), TreeError> {
         let (mut events, mut bytes) = (0, 0);
         while self.next <= self.last {
@@ -78,16 +79,16 @@ impl PastEvents {
     }
 }
 
-/// A reservation that is waited for.
+/// A pending memory reservation.
 type MemoryWait = Pin<Box<dyn Future<Output = Reservation> + Send>>;
 
-/// A watch under way.
+/// An active v2 watch, which serves as the body of the response.
 pub(crate) struct V2Watch {
-    /// The tree's index when it began.
+    /// The tree's index when the watch began.
     pub(crate) index: u64,
     past: PastEvents,
     queue: Arc<EventQueue>,
-    /// A large event waits for memory.
+    /// Set while a large event waits for memory.
     waiting: Option<MemoryWait>,
     share: Reservation,
     memory: ClientMemory,
@@ -101,7 +102,7 @@ pub(crate) struct V2Watch {
 }
 
 impl V2Watch {
-    /// Starts a watch for the client at `from`. `since` 0 means what comes next.
+    /// Starts a watch for the client at `from`. If `since` is 0, the watch begins with the next event.
     ///
     /// # Errors
     /// Code 401 if the history no longer reaches back that far; too many watches.
@@ -115,7 +116,7 @@ impl V2Watch {
     ) -> Result<V2Watch, ApiError> {
         let (shared, admission) = (api.handle.shared(), &api.admission);
         let place = connection.streams.take(&admission.watches).ok_or_else(|| {
-            let what = format!("{} watches are the most that this member takes", admission.watches.all());
+            let what = format!("this member serves at most {} watches", admission.watches.all());
             ApiError::busy_with("watches", what)
         })?;
         let machine = shared.machine.read();
@@ -180,7 +181,7 @@ impl V2Watch {
         })
     }
 
-    /// The event that was next has become a body.
+    /// Removes the front event after it has been encoded.
     fn take(&mut self) {
         if self.past.ahead.pop_front().is_none() {
             self.queue.pop();
@@ -188,7 +189,8 @@ impl V2Watch {
     }
 
     fn cut_off(&mut self) -> Option<Arc<Event>> {
-        self.admission.log_limit(self.from, "watch ended: it is read more slowly than events come");
+        self.admission
+            .log_limit(self.from, "watch ended: the client reads events more slowly than they occur");
         None
     }
 }
@@ -224,12 +226,13 @@ impl WatchBody for V2Watch {
     }
 }
 
-/// Whether this path is a file before or after the event.
+/// Returns whether the event concerns `path`, and `path` is a file before or after it.
 fn is_of_file(event: &Event, path: &str) -> bool {
     *event.node.path == *path && (!event.node.dir || event.prev.as_ref().is_some_and(|before| !before.dir))
 }
 
-/// An event's body, if `share` can be made large enough for it; else the number of bytes it needs.
+/// Encodes an event if `reservation` can grow to hold it. Otherwise returns the number of bytes that it
+/// needs.
 fn fit(memory: &ClientMemory, mut share: Reservation, event: &Event, now_ns: i64) -> Result<Bytes, usize> {
     let estimate = v2::event_size(event);
     if !memory.grow(&mut share, estimate) {
@@ -280,7 +283,7 @@ mod tests {
         };
         assert!(is_of_file(&apply(set("/1/a", false)), "/1/a"));
         let delete = TreeOp::Delete { path: "/1/a".to_owned(), dir: false, recursive: false };
-        assert!(is_of_file(&apply(delete), "/1/a"), "it tells the old value");
+        assert!(is_of_file(&apply(delete), "/1/a"), "it reveals the old value");
         assert!(!is_of_file(&apply(set("/1/a", true)), "/1/a"));
         assert!(!is_of_file(&apply(set("/1/a/b", false)), "/1/a"));
     }

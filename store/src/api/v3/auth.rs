@@ -1,4 +1,4 @@
-//! The service `Auth`: users, roles, and tokens for those who know a password.
+//! Implements etcd's gRPC service `Auth`, which manages users and roles and exchanges passwords for tokens.
 
 use etcd_proto::etcdserverpb::{
     AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest,
@@ -20,7 +20,7 @@ use crate::auth::token::SECRET_BYTES;
 use crate::auth::{ROOT, UserRefusal, Users};
 use crate::keyspace::v3::request::V3Op;
 
-/// Replicates a change, which only root may make once users are required.
+/// Replicates a change of users or roles. Once authentication is enabled, only root may make one.
 async fn change(caller: &Caller, kind: UserChangeKind) -> Result<Option<ResponseHeader>, GrpcStatus> {
     let op = V3Op::Users(UserChange { kind: Some(kind) });
     let memory = caller.permit().confirm(&caller.api, caller.checked_len(&op)?).await?;
@@ -28,7 +28,7 @@ async fn change(caller: &Caller, kind: UserChangeKind) -> Result<Option<Response
     Ok(caller.header_now())
 }
 
-/// Reads the users as they are after all changes that were acknowledged.
+/// Reads the users with a linearizable read.
 async fn read_users<T>(
     caller: &Caller,
     read: impl FnOnce(&Users) -> Result<T, UserRefusal>,
@@ -44,7 +44,7 @@ async fn hash(caller: &Caller, password: String) -> Result<String, GrpcStatus> {
     hashed.map_err(|why| GrpcStatus::new(GrpcCode::InvalidArgument, format!("etcdserver: {why}")))
 }
 
-/// Requires users from now on.
+/// Enables authentication.
 pub(super) async fn enable(
     caller: &Caller,
     _request: AuthEnableRequest,
@@ -52,16 +52,16 @@ pub(super) async fn enable(
     let secret = rand::random::<[u8; SECRET_BYTES]>().to_vec();
     let header = change(caller, UserChangeKind::Enable(secret)).await?;
     let roots = caller.shared().machine.read().keyspace.users().roots();
-    tracing::info!(?roots, "the v3 API requires users; these have the role root");
+    tracing::info!(?roots, "enabled authentication for the v3 API; these users have the root role");
     if !caller.shared().requires_v2_users() {
         tracing::warn!(
-            "the v3 API has users now, and the v2 API has none: everybody still reads and writes its keys; see `cli help users`"
+            "authentication is now enabled for the v3 API but not for the v2 API: any client can still read and write the v2 keys; see `cli help authentication`"
         );
     }
     Ok(AuthEnableResponse { header })
 }
 
-/// Lets everybody do everything again.
+/// Disables authentication.
 pub(super) async fn disable(
     caller: &Caller,
     _request: AuthDisableRequest,
@@ -69,7 +69,7 @@ pub(super) async fn disable(
     Ok(AuthDisableResponse { header: change(caller, UserChangeKind::Disable(())).await? })
 }
 
-/// Whether users are required.
+/// Reports whether authentication is enabled.
 pub(super) async fn status(
     caller: &Caller,
     _request: AuthStatusRequest,
@@ -122,7 +122,7 @@ pub(super) async fn user_delete(
     Ok(AuthUserDeleteResponse { header: change(caller, UserChangeKind::DeleteUser(request.name)).await? })
 }
 
-/// Gives a user another password, and ends its tokens.
+/// Changes a user's password, which invalidates the user's tokens.
 pub(super) async fn user_change_password(
     caller: &Caller,
     request: AuthUserChangePasswordRequest,
@@ -136,7 +136,7 @@ pub(super) async fn user_change_password(
     })
 }
 
-/// The roles of a user, for root and for the user itself.
+/// Returns the roles of a user. Only root and that user may call this.
 pub(super) async fn user_get(
     caller: &Caller,
     request: AuthUserGetRequest,
@@ -151,7 +151,7 @@ pub(super) async fn user_get(
     Ok(AuthUserGetResponse { header, roles })
 }
 
-/// The names of all users.
+/// Returns the names of all users.
 pub(super) async fn user_list(
     caller: &Caller,
     _request: AuthUserListRequest,
@@ -161,7 +161,7 @@ pub(super) async fn user_list(
     Ok(AuthUserListResponse { header, users })
 }
 
-/// Gives a user a role.
+/// Grants a role to a user.
 pub(super) async fn user_grant_role(
     caller: &Caller,
     request: AuthUserGrantRoleRequest,
@@ -169,7 +169,7 @@ pub(super) async fn user_grant_role(
     Ok(AuthUserGrantRoleResponse { header: change(caller, UserChangeKind::GrantRole(request)).await? })
 }
 
-/// Takes a role from a user.
+/// Revokes a role from a user.
 pub(super) async fn user_revoke_role(
     caller: &Caller,
     request: AuthUserRevokeRoleRequest,
@@ -184,7 +184,7 @@ pub(super) async fn role_add(
     Ok(AuthRoleAddResponse { header: change(caller, UserChangeKind::AddRole(request.name)).await? })
 }
 
-/// Removes a role, also from its users.
+/// Deletes a role and revokes it from all users.
 pub(super) async fn role_delete(
     caller: &Caller,
     request: AuthRoleDeleteRequest,
@@ -192,7 +192,7 @@ pub(super) async fn role_delete(
     Ok(AuthRoleDeleteResponse { header: change(caller, UserChangeKind::DeleteRole(request.role)).await? })
 }
 
-/// A role's permissions. Root and the users with that role may ask.
+/// Returns a role's permissions. Only root and the users with that role may call this.
 pub(super) async fn role_get(
     caller: &Caller,
     request: AuthRoleGetRequest,
@@ -209,14 +209,14 @@ pub(super) async fn role_get(
     Ok(AuthRoleGetResponse { header, perm })
 }
 
-/// The permission of the role `root`, as etcd shows it.
+/// Returns the permission of the role `root`, as etcd reports it.
 fn everything() -> etcd_proto::authpb::Permission {
     let all = bytes::Bytes::from_static(&[0]);
     let perm_type = etcd_proto::authpb::permission::Type::Readwrite as i32;
     etcd_proto::authpb::Permission { perm_type, key: bytes::Bytes::new(), range_end: all }
 }
 
-/// The names of all roles.
+/// Returns the names of all roles.
 pub(super) async fn role_list(
     caller: &Caller,
     _request: AuthRoleListRequest,
@@ -236,7 +236,7 @@ pub(super) async fn role_grant_permission(
     })
 }
 
-/// Takes a permission from a role.
+/// Revokes a permission from a role.
 pub(super) async fn role_revoke_permission(
     caller: &Caller,
     request: AuthRoleRevokePermissionRequest,

@@ -1,4 +1,5 @@
-//! The context of a call: its client, and the helpers that every service needs.
+//! Defines [`Caller`], the context of one v3 call. It identifies the client, and has the helpers that every
+//! service needs: access checks, replication, response headers and encoding.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -34,7 +35,8 @@ use crate::shared::limits::{INLINE_GET_BYTES, LEAST_WAIT, MAX_FORM_BYTES, UNCOUN
 use crate::state_machine::OVER_QUOTA;
 use crate::state_machine::membership::ClusterApi;
 
-/// The most keys that the client's own task reads from disk. Larger reads move to another thread.
+/// The maximum number of keys that the client's own task reads from disk. Larger reads move to a blocking
+/// thread.
 const INLINE_READS: usize = 16;
 
 /// The client of a call.
@@ -43,11 +45,12 @@ pub(super) struct Caller {
     pub(super) api: Arc<ApiContext>,
     pub(super) from: SocketAddr,
     pub(super) connection: Arc<ConnectionState>,
-    /// Its credentials.
+    /// The client's credentials.
     pub(super) shown: Credentials,
-    /// As which user it acts; empty if it gives no name, or none is needed. Each watch asks anew: [`Caller::user_now`].
+    /// The client's user name. It is empty if the client sent none or none is needed. Each new watch
+    /// authenticates again with [`Caller::current_user`].
     pub(super) user: String,
-    /// Who may make this call.
+    /// The access level that this call requires.
     pub(super) who: Who,
     /// The call fails when this member knows no leader.
     pub(super) needs_leader: bool,
@@ -56,10 +59,11 @@ pub(super) struct Caller {
 }
 
 impl Caller {
-    /// The client at `from`, with what it says in the head of the call, if it may make that.
+    /// Authenticates the client at `from` from the request headers, and authorizes it for `rpc`.
     ///
     /// # Errors
-    /// It may not; its token is not valid; or it needs a leader, and this member knows of none.
+    /// The client is not authorized, its token is invalid, or it requires a leader and this member knows of
+    /// none.
     pub(super) async fn admit(
         api: &Arc<ApiContext>,
         from: SocketAddr,
@@ -97,15 +101,15 @@ impl Caller {
         self.api.handle.shared()
     }
 
-    /// Whether the v3 keyspace can be used.
+    /// Checks that the cluster supports the v3 keyspace.
     ///
     /// # Errors
-    /// Not yet: some member may be of the first release.
+    /// A member may still run the first release, which has no v3 API.
     pub(super) fn check_capable(&self) -> Result<(), GrpcStatus> {
         let why = match self.shared().api() {
             ClusterApi::V3 => return Ok(()),
             ClusterApi::V2 => {
-                "v3 API refused: a member is of the first release, which has none; the leader's log names it; upgrade it"
+                "v3 API refused: a member runs the first release, which has no v3 API; upgrade that member (the leader's log names it)"
             }
             ClusterApi::Undecided => {
                 "v3 API refused: the members have not agreed on the cluster's version yet"
@@ -115,10 +119,11 @@ impl Caller {
         Err(GrpcStatus::new(GrpcCode::Unavailable, "etcdserver: not capable"))
     }
 
-    /// A place for a stream: they do not end by themselves, so some places must remain for requests.
+    /// Takes a permit for a stream. Streams do not end on their own, so they have a separate limit that
+    /// leaves capacity for other requests.
     ///
     /// # Errors
-    /// There are too many.
+    /// The member has too many streams.
     pub(super) fn take_stream(&self) -> Result<StreamPlace, GrpcStatus> {
         let admission = &self.api.admission;
         self.connection.streams.take(&admission.watches).ok_or_else(|| {
@@ -128,13 +133,14 @@ impl Caller {
         })
     }
 
-    /// The answers of a stream, which ends when there is no leader if the client wants to know: it goes to another member then.
-    /// The same happens when this member is stalled, unless the stream `renews` leases, which needs no disk.
+    /// Makes a response stream fail when the leader is lost, if the client requires a leader. The client then
+    /// switches to another member. The stream also fails when this member is stalled, unless it `renews`
+    /// leases, which needs no disk.
     pub(super) fn while_led(&self, messages: EncodedAnswers, renews: bool) -> EncodedAnswers {
         if !self.needs_leader {
             return messages;
         }
-        // As long as three elections may take, as in etcd.
+        // Wait for three election timeouts, as etcd does.
         let (shared, patience) = (Arc::clone(self.shared()), 3 * self.api.handle.election());
         let lost = Box::pin(async move {
             tokio::select! {
@@ -152,8 +158,8 @@ impl Caller {
         }))
     }
 
-    /// The header of an answer at a revision.
-    #[expect(clippy::unnecessary_wraps, reason = "messages have it so")]
+    /// Returns the response header for `revision`.
+    #[expect(clippy::unnecessary_wraps, reason = "the header field of every message is optional")]
     pub(super) fn header(&self, revision: i64) -> Option<ResponseHeader> {
         let shared = self.shared();
         let raft_term = shared.leadership.borrow().0.term;
@@ -165,21 +171,21 @@ impl Caller {
         })
     }
 
-    /// The header of an answer that has to do with no revision: the current one.
+    /// Returns the response header for the current revision.
     pub(super) fn header_now(&self) -> Option<ResponseHeader> {
         let revision = self.shared().machine.read().keyspace.revision();
         self.header(revision)
     }
 
-    /// Completes the header of an answer of the keyspace, which holds the revision.
+    /// Fills in a header from the keyspace, which has set only the revision.
     pub(super) fn complete(&self, header: &mut Option<ResponseHeader>) {
         *header = self.header(header.map_or(0, |header| header.revision));
     }
 
-    /// Whether the keyspace may grow.
+    /// Checks that the keyspace may grow.
     ///
     /// # Errors
-    /// It takes as much of a member's disk as it may.
+    /// The keyspace has exceeded its quota on a member.
     pub(super) async fn check_quota(&self) -> Result<(), GrpcStatus> {
         if !self.shared().is_over_quota() {
             if self.api.v3.quota_bytes.is_none_or(|quota| self.shared().keyspace_usage().size <= quota) {
@@ -203,28 +209,29 @@ impl Caller {
         }
     }
 
-    /// Checks that the client is one of those who may do something.
+    /// Checks that the client has the access level `level`.
     ///
     /// # Errors
-    /// It is not.
+    /// The client is not authorized.
     pub(super) async fn check_may(&self, who: Who) -> Result<(), GrpcStatus> {
         let shared = self.shared();
         if !shared.requires_users() && !shared.requires_v2_users() {
             return Ok(());
         }
-        // Boxed, so that the future stays small for a store without users.
+        // Boxed, so that the future stays small when authentication is disabled.
         let checked = Box::pin(Permit { who, ..self.permit() }.check(&self.api, &self.user)).await;
-        // Our clients send their password only when a member asks for it.
+        // Anonymous attempts are not logged, because Weft's clients send their password only after a member
+        // has asked for it.
         if checked.is_err() && (!self.user.is_empty() || self.shown.has_password()) {
             self.api.admission.log_refused_user(self.from, &self.user);
         }
         checked
     }
 
-    /// Makes a check if the client is a node.
+    /// Runs `check` if the client has a worker certificate.
     ///
     /// # Errors
-    /// Its refusal.
+    /// `check` denied the request.
     pub(super) fn check_node(
         &self,
         check: impl FnOnce(Node<'_>) -> Result<(), NodeRefusal>,
@@ -232,12 +239,12 @@ impl Caller {
         self.shown.node().map_or(Ok(()), check).map_err(|refusal| node_refusal(&self.api, self.from, refusal))
     }
 
-    /// The client, and the row of the table for its call.
+    /// Returns the client's credentials with the access level that its call requires.
     pub(super) fn permit(&self) -> Permit<'_> {
         Permit { shown: &self.shown, asked: Api::V3, who: self.who }
     }
 
-    /// A client that shows nothing of itself.
+    /// Returns a caller without credentials.
     #[cfg(test)]
     pub(super) fn anonymous(api: ApiContext, from: SocketAddr) -> Caller {
         let (parts, ()) = hyper::Request::new(()).into_parts();
@@ -255,7 +262,7 @@ impl Caller {
         }
     }
 
-    /// Waits in turn for memory for a request that has arrived and is to be parsed.
+    /// Reserves memory for decoding a received request, waiting in the queue if necessary.
     pub(super) async fn hold(&self, bytes: usize) -> Reservation {
         if bytes <= UNCOUNTED_BYTES {
             return Reservation::default();
@@ -264,18 +271,19 @@ impl Caller {
         Box::pin(self.api.admission.parts(self.from).reserve(bytes)).await
     }
 
-    /// As which user the client acts now: its token may have ended since the call began. `is_in_use` keeps it from being idle.
+    /// Authenticates the client again, because its token may have expired since the call began. `is_in_use`
+    /// exempts the token from the idle timeout.
     ///
     /// # Errors
-    /// It has.
+    /// The token is no longer valid.
     pub(super) fn user_now(&self, is_in_use: bool) -> Result<String, UserRefusal> {
         self.api.identities.v3_user_of_stream(self.shared(), &self.shown, is_in_use)
     }
 
-    /// Replicates a request, when it is its turn.
+    /// Reserves write memory for a request and replicates it.
     ///
     /// # Errors
-    /// It is too large, the keyspace's refusal, or replication failed.
+    /// The request is too large, the keyspace rejected it, or replication failed.
     pub(super) async fn propose(&self, op: V3Op) -> Result<V3Answer, GrpcStatus> {
         let memory = self.api.reserve_write(self.from, self.checked_len(&op)?).await;
         // The member may have stalled meanwhile.
@@ -283,10 +291,10 @@ impl Caller {
         self.propose_with(op, memory?).await
     }
 
-    /// The size of a write that can be proposed.
+    /// Checks that a write can be proposed, and returns its size.
     ///
     /// # Errors
-    /// It is too large, or this member is stalled.
+    /// The write is too large, or this member is stalled.
     pub(super) fn checked_len(&self, op: &V3Op) -> Result<usize, GrpcStatus> {
         let bytes = op.encoded_len();
         if bytes > self.api.v3.max_request_bytes {
@@ -295,10 +303,10 @@ impl Caller {
         self.check_not_stalled().map(|()| bytes)
     }
 
-    /// Replicates a request that has its memory.
+    /// Replicates a request whose memory is already reserved.
     ///
     /// # Errors
-    /// The keyspace's refusal, or replication failed.
+    /// The keyspace rejected the request, or replication failed.
     pub(super) async fn propose_with(
         &self,
         op: V3Op,
@@ -307,7 +315,7 @@ impl Caller {
         Ok(self.api.handle.propose_v3(op, Some(self.user.clone()), memory).await??)
     }
 
-    /// Returns once this member has everything that was acknowledged before.
+    /// Waits until this member has applied every write that was acknowledged before the call.
     ///
     /// # Errors
     /// No quorum has answered in time.
@@ -316,15 +324,16 @@ impl Caller {
         Ok(self.api.handle.linearize(None).await?)
     }
 
-    /// Refuses at once what would time out, in the words after which etcd's clients try another member.
+    /// Fails immediately on a stalled member, where the request would time out. The error makes etcd's
+    /// clients try another member.
     fn check_not_stalled(&self) -> Result<(), GrpcStatus> {
         if self.shared().is_stalled() { Err(GrpcStatus::no_leader()) } else { Ok(()) }
     }
 
-    /// An answer as it is sent. A large one waits until there is memory for it.
+    /// Encodes a response for the wire. A large response waits until there is memory for it.
     ///
     /// # Errors
-    /// Those of [`Caller::write`].
+    /// See [`Caller::serialize`].
     pub(super) async fn encode<M: Message + Clone + 'static>(
         &self,
         message: &M,
@@ -348,10 +357,10 @@ impl Caller {
         Ok(holding_memory(self.write(message)?, reserved))
     }
 
-    /// Loads the values that a read has selected. Returns the answer as it is sent.
+    /// Loads the values that a read has selected, and returns the encoded response.
     ///
     /// # Errors
-    /// Those of `load`, and of [`Caller::write`].
+    /// `load` or [`Caller::serialize`] failed.
     pub(super) async fn encode_loaded<M: Message + Clone + 'static>(
         &self,
         work: LoadCost,
@@ -371,11 +380,12 @@ impl Caller {
         .await
     }
 
-    /// The answer to a completed write as it is sent. Clients that read nothing may hold all memory for answers, and its client would take
-    /// the write for failed. So after a short wait, the memory for requests may count it instead.
+    /// Encodes the response to a completed write. Clients that stop reading may hold all response memory, and
+    /// a long wait would make this client assume that the write failed. After a short wait, the response may
+    /// therefore be charged to request memory instead.
     ///
     /// # Errors
-    /// Those of [`Caller::write`].
+    /// See [`Caller::serialize`].
     pub(super) async fn encode_written<M: Message + Clone + 'static>(
         &self,
         message: &M,
@@ -401,10 +411,10 @@ impl Caller {
         Box::pin(either).await
     }
 
-    /// An answer as it is sent, whatever memory it takes. A large one takes a while as JSON.
+    /// Serializes a response without reserving memory. Converting a large response to JSON is slow.
     ///
     /// # Errors
-    /// It cannot be told as JSON: a fault of this member.
+    /// The message cannot be converted to JSON, which is an internal error.
     pub(super) fn write(&self, message: &impl Message) -> Result<Bytes, GrpcStatus> {
         let sent = encode(message);
         match &self.json {
@@ -420,12 +430,12 @@ async fn stalled(shared: &SharedState) {
     let _ = shared.leadership.subscribe().wait_for(|_| shared.is_stalled()).await;
 }
 
-/// Returns when this member has known of no leader for so long.
+/// Returns when this member has had no leader for `grace_period`.
 async fn leader_lost(shared: &SharedState, patience: Duration) {
     let mut leadership = shared.leadership.subscribe();
     loop {
         if leadership.wait_for(|now| now.0.leader == 0).await.is_err() {
-            // The member stops, and ends the connection.
+            // The member is stopping and will close the connection.
             return std::future::pending().await;
         }
         let back = pin!(leadership.wait_for(|now| now.0.leader != 0));

@@ -1,4 +1,4 @@
-//! The service `Cluster`.
+//! Implements etcd's gRPC service `Cluster`, which lists, adds, removes, updates and promotes members.
 
 use etcd_proto::etcdserverpb::{
     Member as Shown, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
@@ -20,7 +20,7 @@ pub(super) async fn member_list(
     if request.linearizable {
         caller.linearize().await?;
     }
-    // etcd states no revision here.
+    // etcd reports no revision here.
     Ok(MemberListResponse { header: caller.header(0), members: members(caller) })
 }
 
@@ -48,7 +48,7 @@ pub(super) async fn update(
     Ok(MemberUpdateResponse { header: caller.header(0), members: members(caller) })
 }
 
-/// Lets a learner vote.
+/// Promotes a learner to a voter.
 pub(super) async fn promote(
     caller: &Caller,
     request: MemberPromoteRequest,

@@ -1,4 +1,6 @@
-//! The service `Election`.
+//! Implements etcd's gRPC service `Election`, with which clients elect a leader among themselves. Each
+//! candidate creates a key below the election's name, and the oldest key wins. This is unrelated to Raft's
+//! elections.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -21,7 +23,7 @@ use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::keyspace::v3::watch::{NoticeContent, WatchEvent};
 use crate::shared::watch_inbox::WatchStream;
 
-/// Waits until the lease leads.
+/// Joins an election and waits until the candidate with this lease is the leader.
 pub(super) async fn campaign(
     caller: &Caller,
     request: CampaignRequest,
@@ -40,7 +42,7 @@ pub(super) async fn campaign(
     Ok(CampaignResponse { header: caller.header_now(), leader: Some(leader) })
 }
 
-/// Changes what the leader says.
+/// Updates the leader's value without a new election.
 pub(super) async fn proclaim(
     caller: &Caller,
     request: ProclaimRequest,
@@ -68,7 +70,7 @@ fn find(caller: &Caller, prefix: &Bytes) -> Result<LeaderResponse, GrpcStatus> {
     Ok(LeaderResponse { header: found.header, kv: found.kvs.into_iter().next() })
 }
 
-/// Gives the leadership, or the place in the queue, up.
+/// Gives up the leadership, or withdraws a waiting candidate.
 pub(super) async fn resign(caller: &Caller, request: ResignRequest) -> Result<ResignResponse, GrpcStatus> {
     let leader = request.leader.ok_or_else(no_key)?;
     let delete = DeleteRangeRequest { key: leader.key.clone(), ..DeleteRangeRequest::default() };
@@ -80,7 +82,7 @@ fn no_key() -> GrpcStatus {
     failed("\"leader\" field must be provided")
 }
 
-/// Tells who leads, and each change of that or of what the leader says.
+/// Streams the current leader, and then every change of the leader or of its value.
 pub(super) fn observe(caller: &Caller, requests: CallRequests) -> Result<EncodedAnswers, GrpcStatus> {
     let state = (caller.clone(), requests, None::<ObservedElection>, caller.take_stream()?);
     Ok(Box::pin(unfold(state, |(caller, mut requests, mut observed, place)| async move {
@@ -144,7 +146,7 @@ impl ObservedElection {
         }
     }
 
-    /// Waits for what happens after a revision.
+    /// Watches the leader's key, or all candidates if there is no leader, for changes after `revision`.
     fn follow(&mut self, leader: Option<&Bytes>, revision: i64) {
         let all = oldest(&self.prefix);
         let (key, range_end) = leader.map_or((all.key, all.range_end), |key| (key.clone(), Bytes::new()));
@@ -161,7 +163,7 @@ impl ObservedElection {
 }
 
 impl WatchedKeys {
-    /// The next change; `None` if a compaction has removed it.
+    /// Waits for the next event. Returns `None` if a compaction has removed it.
     async fn next(&mut self) -> Result<Option<Arc<WatchEvent>>, GrpcStatus> {
         loop {
             if let Some(event) = self.events.next() {

@@ -1,7 +1,8 @@
-//! The v3 API as JSON over HTTP: POST below `/v3`, `/v3beta` and `/v3alpha`.
+//! Serves the v3 API as JSON over HTTP, like etcd's gRPC gateway: `POST` below `/v3`, `/v3beta` and
+//! `/v3alpha`.
 //!
-//! Each path stands for a call of gRPC, whose messages are translated by their descriptors. Bytes are base64, 64-bit integers are
-//! strings, and a stream is one object a line.
+//! Each path maps to a gRPC call, whose messages are converted using their protobuf descriptors. Bytes are
+//! base64, 64-bit integers are strings, and a stream has one JSON object per line.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,17 +31,18 @@ use crate::os::clock::now;
 use crate::shared::limits::GRPC_OVERHEAD_BYTES;
 use crate::wire::v3_request::{JsonRequests, method};
 
-/// An answer of a stream up to this size is translated by the task that serves the client: each piece of a snapshot is.
+/// A stream message of up to this size is converted by the task that serves the client. Every chunk of a
+/// snapshot is below this size.
 const INLINE_BYTES: usize = 80 << 10;
 
-/// The path below one of the prefixes.
+/// Strips the gateway's version prefix from `path`. Returns `None` if it has no such prefix.
 pub(in crate::api) fn below(path: &str) -> Option<&str> {
     let rest = ["/v3/", "/v3beta/", "/v3alpha/"].iter().find_map(|prefix| path.strip_prefix(prefix))?;
-    // With the slash.
+    // Keep the leading slash.
     Some(&path[path.len() - rest.len() - 1..])
 }
 
-/// Answers a request to `path`, which [`below`] has returned.
+/// Handles a request for `path`, as returned by [`strip_version_prefix`].
 pub(in crate::api) async fn answer(
     api: &Arc<ApiContext>,
     from: SocketAddr,
@@ -57,7 +59,7 @@ pub(in crate::api) async fn answer(
             error(&GrpcStatus::new(GrpcCode::Unimplemented, "Method Not Allowed")),
         );
     }
-    // They count as calls of gRPC, which they are in etcd.
+    // Gateway requests count as gRPC calls in the metrics, because etcd turns them into gRPC calls.
     let (begun, calls) = (now(), &api.handle.shared().metrics.calls);
     calls.started(found.path, found.is_stream, None);
     let answered = call(api, from, found, parts, body).await;
@@ -78,7 +80,7 @@ async fn call(
     body: RequestBody,
 ) -> Result<Response<ResponseBody>, GrpcStatus> {
     let caller = Caller::admit(api, from, body.connection(), rpc, parts).await?;
-    let method = method(rpc.path).expect("a test finds every one");
+    let method = method(rpc.path).expect("a test checks that every call has a descriptor");
     let output = method.output();
     let (read, share) = read_body(api, from, body, json_bytes(api.v3.max_request_bytes)).await?;
     let parse = |read| JsonRequests::new(method.input(), read, api.v3.max_txn_ops);
@@ -102,7 +104,7 @@ async fn call(
             Ok(message) => translate(&output, message).await,
             Err(status) => Err(status),
         };
-        // After an error there are no more.
+        // An error ends the stream.
         let messages = result.is_ok().then_some(messages);
         let line = match result {
             Ok(result) => format!("{{\"result\":{result}}}\n"),
@@ -116,12 +118,13 @@ async fn call(
     Ok(response)
 }
 
-/// The largest body for a request of `max_request_bytes`: base64 adds a third, and there may be white space.
+/// Returns the maximum JSON body size for a request of `max_request_bytes`. Base64 adds a third, and there
+/// may be white space.
 fn json_bytes(max_request_bytes: usize) -> usize {
     2 * max_request_bytes + GRPC_OVERHEAD_BYTES
 }
 
-/// An answer of a stream as JSON, of any size.
+/// Converts a stream message to JSON. A large message is converted on a blocking thread.
 async fn translate(kind: &MessageDescriptor, sent: Bytes) -> Result<String, GrpcStatus> {
     if sent.len() <= INLINE_BYTES {
         return to_json(kind, &sent);
@@ -132,7 +135,7 @@ async fn translate(kind: &MessageDescriptor, sent: Bytes) -> Result<String, Grpc
     spawn_blocking(move || to_json(&kind, &sent)).await.map_err(stopped)?
 }
 
-/// The body of an answer that tells an error.
+/// Returns the JSON body of an error response.
 fn error(status: &GrpcStatus) -> String {
     json!({"error": status.message, "message": status.message, "code": status.code as u16}).to_string()
 }

@@ -1,6 +1,8 @@
-//! gRPC over HTTP/2.
+//! Serves v3 calls as gRPC over HTTP/2: finds the call by its path, authorizes it, dispatches it and records
+//! its metrics.
 //!
-//! A call with one request and one answer costs no task and no timer. A stream is polled by the task that sends its answer.
+//! A unary call needs no task and no timer of its own. A streaming call is polled by the task that sends its
+//! response.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,7 +25,7 @@ const GRPC: &str = "application/grpc";
 /// The header in which etcd's clients say which version they have.
 const CLIENT_VERSION: &str = "client-api-version";
 
-/// Whether a request is a call of gRPC.
+/// Returns whether a request is a gRPC call.
 pub(in crate::api) fn is_call(parts: &Parts) -> bool {
     let content = parts.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
     content.is_some_and(|content| content.starts_with(GRPC.as_bytes()))
@@ -37,7 +39,7 @@ pub(in crate::api) async fn answer(
     body: RequestBody,
 ) -> Response<ResponseBody> {
     let (found, calls) = (find_rpc(parts.uri.path()), &api.handle.shared().metrics.calls);
-    // Labels are only made of what there is.
+    // Only known paths become metric labels.
     let (label, is_stream) = found.map_or(("", false), |rpc| (rpc.path, rpc.is_stream));
     let begun = now();
     let client = parts.headers.get(CLIENT_VERSION).and_then(|version| version.to_str().ok());

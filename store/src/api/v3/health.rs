@@ -1,4 +1,4 @@
-//! gRPC's own health check.
+//! Implements the standard gRPC health service, `grpc.health.v1.Health`.
 
 use etcd_proto::health::health_check_response::ServingStatus;
 use etcd_proto::health::{HealthCheckRequest, HealthCheckResponse};
@@ -9,7 +9,8 @@ use super::messages::{EncodedAnswers, encode};
 use super::requests::{CallRequests, decode};
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 
-/// Whether this member serves. As in etcd, only the member as a whole has a state, and no service by its name.
+/// Reports whether this member is serving. As in etcd, only the member as a whole has a status, and named
+/// services are unknown.
 pub(super) async fn check(
     caller: &Caller,
     request: HealthCheckRequest,
@@ -20,7 +21,8 @@ pub(super) async fn check(
     Ok(answer(serves(caller)))
 }
 
-/// As in etcd, also without a leader: a probe that restarted members for that would only delay the election.
+/// Returns whether this member counts as serving. As in etcd, it does even without a leader, because a probe
+/// that restarted members for that would only delay the election.
 fn serves(caller: &Caller) -> bool {
     !caller.shared().is_stalled()
 }
@@ -37,7 +39,7 @@ enum ToldHealth {
     Unknown,
 }
 
-/// Tells it now, and whenever it changes.
+/// Streams the current status, and then every change of it.
 pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedAnswers, GrpcStatus> {
     let place = caller.take_stream()?;
     let state = (caller.clone(), requests, None, place);
@@ -72,7 +74,7 @@ pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedAn
             if Some(now) != told {
                 break now;
             }
-            // The member stops if there is no answer.
+            // This fails only when the member is stopping.
             leadership.changed().await.ok()?;
         };
         Some((Ok(encode(&answer(now))), (caller, requests, Some(ToldHealth::Serves(now)), place)))

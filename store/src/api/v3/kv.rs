@@ -107,14 +107,15 @@ pub(super) async fn txn(caller: &Caller, mut request: TxnRequest) -> Result<Byte
         .await
 }
 
-/// Checks a node's transaction before it is proposed, because members of earlier releases apply whatever is in the log.
+/// Checks a worker host's transaction. This must happen before it is proposed, because members of earlier
+/// releases apply every log entry.
 async fn restrict_for_node(caller: &Caller, request: &mut TxnRequest) -> Result<(), GrpcStatus> {
     check::txn(request, caller.api.v3.max_txn_ops)?;
     caller.linearize().await?;
     caller.check_node(|node| node.restrict_txn(request, &caller.shared().machine.read().keyspace))
 }
 
-/// Carries out a transaction that may write.
+/// Replicates a transaction that may write.
 pub(super) async fn write_txn(caller: &Caller, request: TxnRequest) -> Result<TxnResponse, GrpcStatus> {
     check::txn(&request, caller.api.v3.max_txn_ops)?;
     if check::puts(&request) {

@@ -10,11 +10,14 @@ use crate::api::admission::memory::holding_memory;
 use crate::api::context::ApiContext;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 
-/// Encodes a response whose size is estimated. The real size is known only afterwards; if there is no memory for it, it is encoded
-/// again once there is. As in the v2 API, the holder of a permit never waits. Others wait in turn, until their client gives up.
+/// Runs `make` on a blocking thread to encode a response whose estimated size is `bytes`.
+///
+/// The real size is known only afterwards. If there is no memory for it, the response is encoded again once
+/// there is. As in the v2 API, a request never waits for memory while it holds an encoding permit. Waiting
+/// has no timeout, and lasts until the client gives up.
 ///
 /// # Errors
-/// Those of `make`.
+/// `make` failed, or the member is stopping.
 pub(super) async fn make_apart(
     api: &ApiContext,
     from: SocketAddr,
@@ -28,7 +31,7 @@ pub(super) async fn make_apart(
         let turn = api.admission.large_gets.take(needed).await;
         let make = Arc::clone(&make);
         let making = spawn_blocking(move || {
-            // Held until the work is done, even if the client has gone.
+            // Hold the permit until the work is done, even if the client has disconnected.
             let _turn = turn;
             make()
         });

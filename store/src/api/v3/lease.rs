@@ -1,5 +1,8 @@
-//! The service `Lease`. Leases are timed by the leader; every member grants and renews them through the log. While disks stall, the
-//! leader's [promise](crate::consensus::replica::Promise) answers a renewal.
+//! Implements etcd's gRPC service `Lease`.
+//!
+//! The leader decides when leases expire, and any member grants and renews them through the Raft log. While
+//! disks stall, a renewal is answered from the leader's [promise](crate::consensus::replica::Promise)
+//! instead.
 
 use etcd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
@@ -21,11 +24,11 @@ use crate::os::clock::steady_ns;
 
 pub(super) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const SECOND_NS: i64 = 1_000_000_000;
-/// Renewals of one stream that are under way at once. Clients renew all their leases on one, and those that wait together share
-/// entries of the log and its syncs.
+/// The maximum number of renewals in flight per stream. Clients renew all their leases on one stream, and
+/// concurrent renewals share log entries and disk syncs.
 const RENEWALS: usize = 256;
 
-/// Grants a lease. Id 0 asks for a free one.
+/// Grants a lease. If the requested ID is 0, the store chooses a random one.
 pub(super) async fn grant(
     caller: &Caller,
     request: LeaseGrantRequest,
@@ -45,7 +48,7 @@ pub(super) async fn grant(
     Ok(LeaseGrantResponse { header: caller.header(revision), id, ttl, error: String::new() })
 }
 
-/// Ends a lease and deletes its keys.
+/// Revokes a lease and deletes its keys.
 pub(super) async fn revoke(
     caller: &Caller,
     request: LeaseRevokeRequest,
@@ -57,7 +60,7 @@ pub(super) async fn revoke(
     Ok(LeaseRevokeResponse { header: caller.header(revision) })
 }
 
-/// Starts the time of leases anew, one for each request. Answers come in the order of the requests.
+/// Renews one lease for each request on the stream. Responses are sent in the order of the requests.
 pub(super) fn keep_alive(caller: &Caller, requests: CallRequests) -> Result<EncodedAnswers, GrpcStatus> {
     let place = caller.take_stream()?;
     let (answers, mut answered) = mpsc::channel(RENEWALS);
@@ -74,7 +77,8 @@ pub(super) fn keep_alive(caller: &Caller, requests: CallRequests) -> Result<Enco
         };
         Some((renewal, (caller, requests, answers)))
     });
-    // In a task of their own, and each with room for its answer: if the client reads nothing, they must still end and give up their turns.
+    // Renewals run in their own task, each with a reserved slot for its response. They must finish and
+    // release their reservations even if the client stops reading.
     tokio::spawn(async move {
         let _place = place;
         let renewing = renewals.buffered(RENEWALS).for_each(|(room, answer)| {
@@ -95,18 +99,19 @@ async fn renew(
 ) -> Result<LeaseKeepAliveResponse, GrpcStatus> {
     let id = request.id;
     caller.check_node(|node| node.check_lease(id))?;
-    // From before the renewal: a client may not see a lease alive at a revision that has ended it.
+    // Take the header before the renewal, because a client must not see a lease alive at a revision at which
+    // it has ended.
     let header = caller.header_now();
     let (_turn, memory) = caller.api.admission.reserve_renewal(caller.from).await;
     let V3Answer::Renewed(ttl) = caller.propose_with(V3Op::RenewLease(id), memory).await? else {
         return Err(GrpcStatus::unexpected_result());
     };
-    // Nor gone at one that still has it.
+    // Report an expired lease at a revision after it has ended, never at one that still contains it.
     let header = if ttl > 0 { header } else { caller.header_now() };
     Ok(LeaseKeepAliveResponse { header, id, ttl })
 }
 
-/// A lease's remaining time to live, and its keys on request.
+/// Returns a lease's remaining TTL, and its keys if requested.
 pub(super) async fn time_to_live(
     caller: &Caller,
     request: LeaseTimeToLiveRequest,
@@ -114,8 +119,8 @@ pub(super) async fn time_to_live(
     caller.check_node(|node| if request.keys { node.check_lease(request.id) } else { Ok(()) })?;
     caller.linearize().await?;
     let shared = caller.shared();
-    // Only the leader has the clock by which leases end. Elsewhere its wall clock is known, which differs from that by as much
-    // as it was set since the leader started.
+    // Only the leader has the steady clock by which leases expire. Followers know the leader's wall clock,
+    // which differs from the steady clock by any adjustments since the leader started.
     let leads = shared.leadership.borrow().0.leads;
     let now_ns = if leads { steady_ns() } else { shared.leader_now_ns() };
     let machine = shared.machine.read();
@@ -132,7 +137,7 @@ pub(super) async fn time_to_live(
     Ok(LeaseTimeToLiveResponse { header, id: request.id, ttl, granted_ttl, keys })
 }
 
-/// The ids of all leases.
+/// Returns the IDs of all leases.
 pub(super) async fn leases(
     caller: &Caller,
     _request: LeaseLeasesRequest,

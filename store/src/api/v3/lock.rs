@@ -1,4 +1,5 @@
-//! The service `Lock`.
+//! Implements etcd's gRPC service `Lock`, a distributed mutex. Each client creates a key below the lock's
+//! name, and the oldest key holds the lock.
 
 use bytes::Bytes;
 use etcd_proto::etcdserverpb::DeleteRangeRequest;
@@ -9,7 +10,7 @@ use super::kv;
 use super::recipe::{QueuedKey, failed};
 use crate::api::grpc_status::GrpcStatus;
 
-/// Waits until the lease has the lock. The key in the answer exists for as long.
+/// Waits until the lease holds the lock. The key in the response exists for as long as the lock is held.
 pub(super) async fn lock(caller: &Caller, request: LockRequest) -> Result<LockResponse, GrpcStatus> {
     let mut place = QueuedKey::take(caller, &request.name, request.lease, Bytes::new()).await?;
     place.wait().await?;
@@ -20,7 +21,7 @@ pub(super) async fn lock(caller: &Caller, request: LockRequest) -> Result<LockRe
     Ok(LockResponse { header: caller.header_now(), key: place.key.clone() })
 }
 
-/// Gives the lock up.
+/// Releases the lock by deleting its key.
 pub(super) async fn unlock(caller: &Caller, request: UnlockRequest) -> Result<UnlockResponse, GrpcStatus> {
     let delete = DeleteRangeRequest { key: request.key, ..DeleteRangeRequest::default() };
     Ok(UnlockResponse { header: kv::delete_range(caller, delete).await?.header })

@@ -1,4 +1,5 @@
-//! The service `Maintenance`, as far as it is served.
+//! Implements etcd's gRPC service `Maintenance`: status, alarms, leader transfer, defragmentation and hashes.
+//! Snapshots are in `snapshot`, and downgrades are not supported.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,12 +19,13 @@ use crate::auth::access::Who;
 use crate::state_machine::{AlarmKind, Alarms, BY_CLIENT, OF_NO_MEMBER};
 use crate::wire::command::{Command, encoded_len};
 
-/// How long a defragmentation waits for a leader, without which it goes on: less than etcdctl waits for its end.
+/// How long a defragmentation waits for a leader before it proceeds without one. This is shorter than
+/// etcdctl's timeout.
 const LEADER_WAIT: Duration = Duration::from_secs(3);
-/// How long a list of alarms waits for those that other members have raised.
+/// How long an alarm request waits to catch up with alarms that other members have raised.
 const NEWS_WAIT: Duration = Duration::from_millis(500);
 
-/// The status of this member.
+/// Returns the status of this member.
 pub(super) async fn status(caller: &Caller, _request: StatusRequest) -> Result<StatusResponse, GrpcStatus> {
     let shared = caller.shared();
     let leadership = shared.leadership.borrow().0;
@@ -50,12 +52,14 @@ pub(super) async fn status(caller: &Caller, _request: StatusRequest) -> Result<S
     })
 }
 
-/// Lists alarms, raises one, or ends some. Members raise theirs by themselves, and again as long as the reason is there.
+/// Lists, raises or clears alarms. Members raise their own alarms automatically, and raise them again while
+/// the cause persists.
 pub(super) async fn alarm(caller: &Caller, request: AlarmRequest) -> Result<AlarmResponse, GrpcStatus> {
     if request.action() != AlarmAction::Get {
         caller.check_may(Who::Operator).await?;
     }
-    // Another member may have raised one just now. Without a majority, this member still tells what it knows.
+    // Another member may have just raised an alarm. Without a quorum, this member still reports the alarms
+    // that it knows.
     let _ = caller.api.handle.linearize(Some(NEWS_WAIT)).await;
     let AlarmRequest { member_id, alarm, .. } = request;
     let unknown = || GrpcStatus::new(GrpcCode::InvalidArgument, "etcdserver: unknown alarm");
@@ -101,7 +105,7 @@ async fn propose(caller: &Caller, command: Command) -> Result<(), GrpcStatus> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct RaisedAlarm {
-    /// The member under which the state stores it.
+    /// The member under which the state machine stores the alarm.
     member: u64,
     kind: AlarmKind,
     /// The member that clients see; 0 if the alarm names none.
@@ -117,7 +121,7 @@ impl RaisedAlarm {
         AlarmMember { member_id: self.shown, alarm: alarm as i32 }
     }
 
-    /// As Go prints the message.
+    /// Formats the alarm in the way that Go prints the protobuf message.
     fn text(&self) -> String {
         match self.shown {
             0 => format!("alarm:{} ", self.kind),
@@ -140,14 +144,14 @@ fn alarms(alarms: &Alarms, wanted: Option<AlarmKind>) -> Vec<RaisedAlarm> {
     found.map(raised).collect()
 }
 
-/// The alarms that a request for this member and kind clears. Member 0 means the alarm that names no member. If there is no such alarm,
+/// Returns the alarms that a request for this member and kind clears. Member 0 means the alarm that names no member. If there is no such alarm,
 /// or no kind is given, it means all members.
 fn ended_by(found: Vec<RaisedAlarm>, member: u64, kind: Option<AlarmKind>) -> Vec<RaisedAlarm> {
     let is_one = kind.is_some() && found.iter().any(|alarm| alarm.shown == member);
     found.into_iter().filter(|alarm| alarm.shown == member || member == 0 && !is_one).collect()
 }
 
-/// Hands leadership over to another voter. Only the leader can.
+/// Transfers leadership to another voter. The call must be sent to the leader.
 pub(super) async fn move_leader(
     caller: &Caller,
     request: MoveLeaderRequest,
@@ -171,13 +175,15 @@ pub(super) async fn move_leader(
     }
 }
 
-/// Gives back the disk space of revisions that a compaction has removed. Half of it comes back without this.
+/// Frees the disk space of revisions that a compaction has removed. Half of that space is also reclaimed
+/// without this call.
 pub(super) async fn defragment(
     caller: &Caller,
     _request: DefragmentRequest,
 ) -> Result<DefragmentResponse, GrpcStatus> {
     let shared = Arc::clone(caller.shared());
-    // `etcdctl defrag --cluster` asks a follower when only others may have applied the compaction before it.
+    // Catch up first, because `etcdctl defrag --cluster` may reach a follower that has not yet applied the
+    // preceding compaction.
     let _ = caller.api.handle.linearize(Some(LEADER_WAIT)).await;
     shared.until_compacted().await;
     let done = tokio::task::spawn_blocking(move || shared.defragment()).await;
@@ -186,7 +192,7 @@ pub(super) async fn defragment(
     Ok(DefragmentResponse::default())
 }
 
-/// A hash of the keyspace as it is.
+/// Returns a hash of the current keyspace.
 pub(super) async fn hash(caller: &Caller, _request: HashRequest) -> Result<HashResponse, GrpcStatus> {
     let _timer = caller.shared().metrics.disk.hashes.start_timer();
     let machine = caller.shared().machine.read();
@@ -195,12 +201,12 @@ pub(super) async fn hash(caller: &Caller, _request: HashRequest) -> Result<HashR
     Ok(HashResponse { header: caller.header(machine.keyspace.revision()), hash })
 }
 
-/// A hash of all keys with their history up to a revision, equal on all members.
+/// Returns a hash of all keys with their history up to a revision. It is the same on all members.
 pub(super) async fn hash_kv(caller: &Caller, request: HashKvRequest) -> Result<HashKvResponse, GrpcStatus> {
     let _timer = caller.shared().metrics.disk.past_hashes.start_timer();
     let machine = caller.shared().machine.read();
     let (hash, hash_revision) = machine.keyspace.hash_until(request.revision)?;
-    // etcd says -1 until the first compaction.
+    // etcd reports -1 until the first compaction.
     let compact_revision = Some(machine.keyspace.compacted()).filter(|at| *at > 0).unwrap_or(-1);
     let header = caller.header(machine.keyspace.revision());
     Ok(HashKvResponse { header, hash, compact_revision, hash_revision })

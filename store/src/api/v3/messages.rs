@@ -1,4 +1,5 @@
-//! The response of a gRPC call: length-prefixed messages, and a status in the trailers.
+//! Encodes the response of a gRPC call as length-prefixed messages with a status in the trailers, and
+//! converts messages to JSON for the gateway.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,26 +18,27 @@ use crate::auth::access::Rpc;
 use crate::metrics::calls::CallTraffic;
 use crate::os::clock::now;
 
-/// A byte that says whether the message is compressed, and its length.
+/// The size of a gRPC message prefix: a compression flag and a 4-byte length.
 pub(super) const PREFIX_BYTES: usize = 5;
 
-/// A message as it is sent.
+/// Encodes a message with its gRPC prefix.
 pub(super) fn encode(message: &impl prost::Message) -> Bytes {
     encode_start(message, 0)
 }
 
-/// The same, if `more` bytes of other fields follow.
+/// Encodes the start of a message. The length prefix includes `more` bytes of fields that the caller sends
+/// afterwards.
 pub(super) fn encode_start(message: &impl prost::Message, more: usize) -> Bytes {
     let length = message.encoded_len();
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
     bytes.push(0);
-    // Only a list can have four gigabytes, and that is refused before.
+    // Only a range response can reach 4 GiB, and such a response is rejected before it is sent.
     bytes.extend(u32::try_from(length + more).unwrap_or(u32::MAX).to_be_bytes());
     message.encode(&mut bytes).expect("a vector grows");
     bytes.into()
 }
 
-/// A message, as gRPC would send it, as JSON.
+/// Converts a length-prefixed gRPC message to JSON.
 pub(super) fn to_json(kind: &MessageDescriptor, sent: &Bytes) -> Result<String, GrpcStatus> {
     let internal =
         |error: &dyn std::fmt::Display| GrpcStatus::new(GrpcCode::Internal, format!("etcdserver: {error}"));
@@ -50,27 +52,28 @@ pub(super) fn to_json(kind: &MessageDescriptor, sent: &Bytes) -> Result<String, 
     String::from_utf8(text).map_err(|error| internal(&error))
 }
 
-/// The answers of a stream, each as [`encode`] makes it. After an error there are no more.
+/// The responses of a streaming call, each encoded by [`encode`]. An error ends the stream.
 pub(super) type EncodedAnswers = Pin<Box<dyn Stream<Item = Result<Bytes, GrpcStatus>> + Send>>;
 
-/// The one message that answers a call.
+/// The encoded response to a unary call.
 pub(super) enum UnaryAnswer {
     Whole(Bytes),
-    /// Its length, and its pieces, which are made when the connection asks for them. Never for JSON.
+    /// The total length and a stream of chunks, which are encoded when the connection polls for them. This is
+    /// never used for JSON.
     InPieces(usize, EncodedAnswers),
 }
 
-/// The body of an answer that has any number of messages.
+/// A response body with any number of messages.
 pub(super) struct MessageStream {
     messages: EncodedAnswers,
-    /// How it has ended.
+    /// The trailers with the final status. They are set when the stream ends.
     trailers: Option<HeaderMap>,
     has_trailers: bool,
     is_over: bool,
     counted: Option<CountedCall>,
 }
 
-/// A call that is counted when it ends, however it does.
+/// A guard that records a streaming call in the metrics when it is dropped.
 struct CountedCall {
     api: Arc<ApiContext>,
     path: &'static str,
@@ -91,12 +94,12 @@ impl MessageStream {
         MessageStream { messages, trailers: None, has_trailers: true, is_over: false, counted: None }
     }
 
-    /// A stream whose messages carry the status themselves.
+    /// Creates a stream without trailers, whose messages carry the status themselves.
     pub(super) fn without_trailers(messages: EncodedAnswers) -> MessageStream {
         MessageStream { has_trailers: false, ..MessageStream::new(messages) }
     }
 
-    /// Counts what is sent, and the call when it ends.
+    /// Records the sent messages in the metrics, and the call itself when it ends.
     pub(super) fn counted(self, api: &Arc<ApiContext>, rpc: &Rpc) -> MessageStream {
         let (api, path) = (Arc::clone(api), rpc.path);
         let [_, sent] = api.handle.shared().metrics.calls.stream(path);

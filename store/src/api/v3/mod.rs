@@ -1,16 +1,17 @@
-//! etcd's v3 API. A call passes these modules in this order:
+//! Serves etcd's v3 API. A call passes through these modules in this order:
 //!
 //! | module | what it does |
 //! |---|---|
-//! | [`grpc`], [`gateway`] | take calls in gRPC and in JSON |
-//! | `requests`, [`messages`] | read messages from the body of a request; answer with messages and a status |
+//! | [`grpc`], [`gateway`] | accept calls as gRPC and as JSON |
+//! | `requests`, [`messages`] | read messages from the body of a request; respond with messages and a status |
 //! | `services` | finds the handler of a call |
-//! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `maintenance`, `health`, `reflection` | a service each |
-//! | `range_stream`, `snapshot` | the calls that send a large answer in parts |
-//! | `caller` | what all services need: the client's user, replication, response headers |
+//! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `maintenance`, `health`, `reflection` | implement one service each |
+//! | `range_stream`, `snapshot` | serve the calls that send a large response in chunks |
+//! | `caller` | provides the context of a call: the client's user, replication, response headers |
 //! | `large` | encodes large responses outside the threads that serve clients |
 //!
-//! A service has one function for each call, which takes and returns messages and knows nothing of how they travel.
+//! A service has one function per call. That function takes and returns protobuf messages, and is independent
+//! of the transport.
 
 mod auth;
 mod caller;

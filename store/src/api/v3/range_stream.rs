@@ -1,7 +1,8 @@
-//! Lists in [chunks](crate::keyspace::v3::chunks): `KV.RangeStream` sends a message for each, and a large `KV.Range` one message in pieces.
+//! Sends key ranges in [chunks](crate::keyspace::v3::chunks). `KV.RangeStream` sends one message per chunk,
+//! and a large `KV.Range` sends its single message incrementally.
 //!
-//! A chunk is made only when the connection asks for it, and counts against the memory for answers. A client that does not read it
-//! loses its connection, as with any large answer.
+//! A chunk is built only when the connection polls for it, and counts against the response memory. A client
+//! that does not read it loses its connection, as with any large response.
 
 use std::sync::{Arc, OnceLock};
 
@@ -35,9 +36,9 @@ pub(super) fn range_stream(caller: &Caller, requests: CallRequests) -> EncodedAn
 struct StreamedRange {
     caller: Caller,
     request: RangeRequest,
-    /// `None` after the last chunk.
+    /// The cursor for the remaining keys. It is `None` after the last chunk.
     rest: Option<RangeCursor>,
-    /// For the request, which is kept until the end.
+    /// The memory of the request, which is kept until the stream ends.
     _memory: Reservation,
 }
 
@@ -67,7 +68,7 @@ impl StreamedRange {
         let StreamedRange { caller, request, .. } = &self;
         let selection = {
             let keyspace = &caller.shared().machine.read().keyspace;
-            // The user may have lost the right since the last chunk.
+            // The user may have lost the permission since the last chunk.
             keyspace.users().check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;
             keyspace.select_chunk(cursor, RANGE_CHUNK)?
         };
@@ -83,7 +84,8 @@ impl StreamedRange {
     }
 }
 
-/// The answer of `Range` for a large list. Protobuf lets fields come in any order, so the keys follow all else.
+/// Builds the chunked response of a large `Range`. Protobuf allows fields in any order, so the keys are sent
+/// after all other fields.
 pub(super) fn in_pieces(caller: &Caller, range: MeasuredRange) -> Result<UnaryAnswer, GrpcStatus> {
     let MeasuredRange { mut head, bytes, cursor } = range;
     caller.complete(&mut head.header);
@@ -97,7 +99,7 @@ pub(super) fn in_pieces(caller: &Caller, range: MeasuredRange) -> Result<UnaryAn
         if left == 0 {
             return Ok(None);
         }
-        // The keys have ended too early.
+        // Fail if the keys run out before the announced length is reached.
         let cursor = cursor.ok_or(V3Refusal::Compacted)?;
         let selection = caller.shared().machine.read().keyspace.select_chunk(cursor, RANGE_CHUNK)?;
         let only_keys =
@@ -129,7 +131,8 @@ async fn load<M: Message + Clone + 'static>(
     Ok((chunk, rest.get().cloned().flatten()))
 }
 
-/// The request of the call. Other streams may wait for theirs without a limit.
+/// Reads the call's single request, with a timeout. Other streaming calls may wait for a request
+/// indefinitely.
 async fn only_request(
     caller: &Caller,
     mut requests: CallRequests,
@@ -140,7 +143,8 @@ async fn only_request(
     request?.ok_or_else(|| GrpcStatus::new(GrpcCode::Internal, "grpc: the call has no request"))
 }
 
-/// Refuses what etcd does not stream, with its words. A sort target without an order means ascending, as in `Range`.
+/// Rejects the requests that etcd does not stream, with etcd's messages. A sort target without an order means
+/// ascending, as in `Range`.
 fn check_streamable(request: &RangeRequest) -> Result<(), GrpcStatus> {
     let filters = [
         request.min_mod_revision,

@@ -1,7 +1,9 @@
-//! The common part of locks and elections: a queue of keys below a name, in the order of their creation. The owner of the oldest key
-//! has the lock, or leads. Each key has a lease, so a client that is gone does not block the others.
+//! Implements the queue that the `Lock` and `Election` services share: keys below a name, ordered by creation
+//! revision. The owner of the oldest key holds the lock or is the leader. Each key has a lease, so a client
+//! that has died does not block the others.
 //!
-//! Keys and requests are those of etcd's Go client, so both can take part.
+//! The keys and requests match the recipes of etcd's Go client, so both implementations can take part in the
+//! same lock or election.
 
 use std::future::poll_fn;
 
@@ -27,21 +29,22 @@ use crate::shared::watch_inbox::WatchStream;
 /// The time to live of a lease that is granted because the client names none, as in etcd.
 const SESSION_TTL_S: i64 = 60;
 
-/// A place in the queue below a name. It is given up when this is dropped, unless it was kept.
+/// A client's key in the queue below a name. Dropping it deletes the key, unless [`QueuedKey::keep`] was
+/// called.
 pub(super) struct QueuedKey {
     caller: Caller,
     pub(super) key: Bytes,
     pub(super) lease: i64,
     /// The revision at which the key was created.
     pub(super) created: i64,
-    /// The value of a key that was there already.
+    /// The key's value, if the key already existed.
     pub(super) before: Option<Bytes>,
     prefix: Bytes,
     is_kept: bool,
 }
 
 impl QueuedKey {
-    /// Takes a place for a lease, or finds the one that it has.
+    /// Creates the key for a lease, or finds the existing one.
     pub(super) async fn take(
         caller: &Caller,
         name: &Bytes,
@@ -58,7 +61,7 @@ impl QueuedKey {
         let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
         let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
         let txn = if_created_at(&key, 0, Request::RequestPut(put), Some(Request::RequestRange(get)));
-        // etcd's recipes lose the code of this error.
+        // etcd's recipes drop the gRPC code of this error, so do the same.
         let answer = kv::write_txn(caller, txn).await.map_err(|status| match status.code {
             GrpcCode::NotFound => GrpcStatus::new(GrpcCode::Unknown, status.message),
             _ => status,
@@ -73,7 +76,7 @@ impl QueuedKey {
         Ok(QueuedKey { caller: caller.clone(), key, lease, created, before, prefix, is_kept: false })
     }
 
-    /// Waits until all keys that were created before are gone.
+    /// Waits until all older keys have been deleted.
     pub(super) async fn wait(&self) -> Result<(), GrpcStatus> {
         loop {
             let (revision, before) = {
@@ -97,13 +100,13 @@ impl QueuedKey {
         }
     }
 
-    /// Whether the key is still there: its lease may have ended.
+    /// Returns whether the key still exists. Its lease may have expired.
     pub(super) fn is_there(&self) -> Result<bool, GrpcStatus> {
         let get = RangeRequest { key: self.key.clone(), ..RangeRequest::default() };
         Ok(self.local_range(&get)?.kvs.iter().any(|kv| kv.create_revision == self.created))
     }
 
-    /// Leaves the key where it is.
+    /// Prevents the key from being deleted on drop.
     pub(super) fn keep(&mut self) {
         self.is_kept = true;
     }
@@ -122,7 +125,7 @@ impl Drop for QueuedKey {
         // There is no runtime while this member stops.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
-            // If it fails, the key goes with its lease.
+            // If the delete fails, the key is removed when its lease expires.
             let _ = caller
                 .propose(V3Op::DeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }))
                 .await;
@@ -130,7 +133,7 @@ impl Drop for QueuedKey {
     }
 }
 
-/// Reads this member's keys, which are at least as new as its last answer.
+/// Reads a range from this member's local state, which is at least as new as the member's last response.
 pub(super) fn local_range(caller: &Caller, request: &RangeRequest) -> Result<RangeResponse, GrpcStatus> {
     let selection = {
         let machine = caller.shared().machine.read();
@@ -140,12 +143,12 @@ pub(super) fn local_range(caller: &Caller, request: &RangeRequest) -> Result<Ran
     Ok(selection.load(request)?)
 }
 
-/// The prefix of all keys below a name.
+/// Returns the prefix of all keys below a name.
 pub(super) fn prefix(name: &Bytes) -> Bytes {
     [&name[..], b"/"].concat().into()
 }
 
-/// Asks for the key below a prefix that was created first.
+/// Builds a request for the oldest key below a prefix.
 pub(super) fn oldest(prefix: &Bytes) -> RangeRequest {
     let mut range_end = prefix.to_vec();
     // The prefix ends with a slash.
@@ -162,7 +165,8 @@ pub(super) fn oldest(prefix: &Bytes) -> RangeRequest {
     }
 }
 
-/// Does `then` if the key was created at that revision, where 0 means that it does not exist; otherwise `or`.
+/// Builds a transaction that runs `then` if the key was created at `revision`, and `or` otherwise. Revision 0
+/// means that the key does not exist.
 pub(super) fn if_created_at(key: &Bytes, revision: i64, then: Request, or: Option<Request>) -> TxnRequest {
     let compare = Compare {
         result: CompareResult::Equal as i32,
@@ -175,7 +179,8 @@ pub(super) fn if_created_at(key: &Bytes, revision: i64, then: Request, or: Optio
     TxnRequest { compare: vec![compare], success: vec![op(then)], failure: or.map(op).into_iter().collect() }
 }
 
-/// An error of etcd's Go client, which implements these calls in etcd. It has no gRPC code.
+/// Returns an error with the code `Unknown`. etcd implements these calls with its Go client, whose errors
+/// have no gRPC code.
 pub(super) fn failed(text: &'static str) -> GrpcStatus {
     GrpcStatus::new(GrpcCode::Unknown, text)
 }

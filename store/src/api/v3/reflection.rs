@@ -1,4 +1,5 @@
-//! Tells tools such as `grpcurl` what is served: gRPC's server reflection, of both its versions, which differ in name only.
+//! Implements gRPC server reflection, with which tools such as `grpcurl` discover the services. It serves
+//! both protocol versions, which differ only in name.
 
 use etcd_proto::reflection::server_reflection_request::MessageRequest;
 use etcd_proto::reflection::server_reflection_response::MessageResponse;
@@ -15,7 +16,7 @@ use super::requests::{CallRequests, decode};
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::wire::v3_request::POOL;
 
-/// Answers questions about services and messages.
+/// Serves a stream of reflection requests about services and messages.
 pub(super) fn info(caller: &Caller, requests: CallRequests) -> Result<EncodedAnswers, GrpcStatus> {
     let permit = caller.take_stream()?;
     Ok(Box::pin(unfold((requests, permit), |(mut requests, permit)| async move {
@@ -58,7 +59,7 @@ fn services() -> MessageResponse {
     MessageResponse::ListServicesResponse(ListServiceResponse { service })
 }
 
-/// Whether a file has a service, a message or an enum of that name, or a method of such a service.
+/// Returns whether a file defines a service, message or enum of that name, or a method of such a service.
 fn defines(file: &FileDescriptor, name: &str) -> bool {
     let is_it = |full_name: &str| {
         name == full_name || name.strip_prefix(full_name).is_some_and(|rest| rest.starts_with('.'))
@@ -68,7 +69,7 @@ fn defines(file: &FileDescriptor, name: &str) -> bool {
         || file.enums().any(|one| is_it(one.full_name()))
 }
 
-/// A file with those that it imports.
+/// Returns the descriptors of a file and of all files that it imports.
 fn files(file: &FileDescriptor) -> MessageResponse {
     let mut all = vec![file.clone()];
     let mut at = 0;

@@ -1,4 +1,5 @@
-//! The requests of a call: messages with their length before them, or JSON.
+//! Reads the request messages of a v3 call, either from length-prefixed gRPC frames or from the gateway's
+//! JSON.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -20,19 +21,19 @@ use crate::wire::v3_request::JsonRequests;
 
 /// The requests of a call.
 pub(super) enum CallRequests {
-    /// Each is read from the body when it is asked for.
+    /// gRPC messages, which are read from the body on demand.
     Frames(Box<RequestFrames>),
-    /// They are there already as JSON, and the client says nothing after them.
+    /// JSON requests whose body has been read completely, so no more can arrive.
     Json(Box<JsonRequests>),
 }
 
 impl CallRequests {
-    /// The next one; `None` when there are no more. Can be dropped while it waits, and loses nothing.
+    /// Returns the next request, or `None` at the end. This method is cancel safe.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, GrpcStatus> {
         Ok(self.next_counted().await?.map(|(request, _)| request))
     }
 
-    /// The same with its memory, for a request that may have to wait.
+    /// Returns the next request with its memory reservation, for a request that may have to wait.
     pub(super) async fn next_counted(&mut self) -> Result<Option<(Bytes, Reservation)>, GrpcStatus> {
         match self {
             CallRequests::Frames(frames) => frames.next().await,
@@ -43,8 +44,8 @@ impl CallRequests {
     }
 }
 
-/// Decodes a request of a stream that etcd calls `api`. One that cannot be read ends the stream and is counted, unless its client has
-/// gone.
+/// Decodes a request of a stream. An unreadable request ends the stream. Unless the client disconnected or
+/// timed out, the failure is counted under `api`, which is etcd's metrics label for the stream.
 pub(super) fn read<M: prost::Message + Default>(
     caller: &Caller,
     api: &str,
@@ -62,12 +63,12 @@ pub(super) fn decode<M: Message + Default>(request: Bytes) -> Result<M, GrpcStat
     M::decode(request).map_err(|error| GrpcStatus::undecodable(&error))
 }
 
-/// Takes a body apart into messages.
+/// Splits a request body into gRPC messages.
 pub(super) struct RequestFrames {
     body: RequestBody,
     /// Bytes that are received and not consumed yet. A message that arrives in one piece is not copied.
     whole: Bytes,
-    /// The beginning of one that comes in several.
+    /// The buffer for a message that arrives in several frames.
     partial: BytesMut,
     most: usize,
     /// Whether there may be any number of messages.
@@ -75,7 +76,7 @@ pub(super) struct RequestFrames {
     admission: Arc<Admission>,
     from: SocketAddr,
     share: Reservation,
-    /// Counts them, if there may be any number.
+    /// The counters for received messages. They are set only for streaming calls.
     pub(super) received: Option<CallTraffic>,
 }
 
@@ -87,7 +88,7 @@ impl RequestFrames {
         RequestFrames { body, whole, partial, most, is_stream, admission, from, share, received: None }
     }
 
-    /// The next message with its memory; `None` when there are no more.
+    /// Returns the next message with its memory reservation, or `None` at the end of the body.
     pub(super) async fn next(&mut self) -> Result<Option<(Bytes, Reservation)>, GrpcStatus> {
         let mut begun = now();
         loop {
@@ -122,7 +123,7 @@ impl RequestFrames {
         }
     }
 
-    /// Reserves the memory for a message that has begun. Returns whether it has waited.
+    /// Reserves memory for a partly received message. Returns whether it had to wait.
     async fn reserve(&mut self) -> Result<bool, GrpcStatus> {
         let read: &[u8] = if self.partial.is_empty() { &self.whole } else { &self.partial };
         let length = message_length(read, self.most)?.filter(|length| *length > UNCOUNTED_BYTES);
@@ -141,7 +142,7 @@ impl RequestFrames {
         }
     }
 
-    /// The next message, if all of it has been read.
+    /// Removes and returns the next message if it has been received completely.
     fn take(&mut self) -> Result<Option<Bytes>, GrpcStatus> {
         let read: &[u8] = if self.partial.is_empty() { &self.whole } else { &self.partial };
         let Some(length) = message_length(read, self.most)? else { return Ok(None) };
@@ -156,7 +157,7 @@ impl RequestFrames {
     }
 }
 
-/// The length of the message that begins here, if that much is there.
+/// Parses the length prefix at the start of `read`. Returns `None` if the prefix is incomplete.
 fn message_length(read: &[u8], most: usize) -> Result<Option<usize>, GrpcStatus> {
     let Some(&[compressed, a, b, c, d]) = read.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
     if compressed != 0 {

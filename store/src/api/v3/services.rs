@@ -1,4 +1,5 @@
-//! Dispatches a gRPC call to its handler, by its path. The table of [`crate::auth::access`] has allowed the call before.
+//! Dispatches a v3 call to its handler by its gRPC path. The call has already been authorized against the
+//! table in [`crate::auth::access`].
 
 use bytes::Bytes;
 
@@ -16,7 +17,7 @@ use crate::wire::v3_request::parsed_bytes;
 /// Serves a streaming call.
 ///
 /// # Errors
-/// [`GrpcStatus`], before the first answer.
+/// The call failed before its first response.
 pub(super) fn stream(
     caller: &Caller,
     rpc: &Rpc,
@@ -43,7 +44,8 @@ fn open(caller: &Caller, path: &str, requests: CallRequests) -> Result<EncodedAn
     }
 }
 
-/// Serves a unary call, and returns the encoded response. `share` is the memory with which the request has arrived.
+/// Serves a unary call and returns the encoded response. `reservation` holds the memory of the received
+/// request.
 ///
 /// # Errors
 /// [`GrpcStatus`].
@@ -60,7 +62,8 @@ pub(super) async fn unary(
         let _share = (!may_last_for_ever).then_some(share);
         return Box::pin(other_unary(caller, path, request)).await.map(UnaryAnswer::Whole);
     }
-    // Keys and values are slices of the request. So a write keeps its share while it waits for its turn, and no longer.
+    // Keys and values are slices of the request, so a write holds its reservation while it is queued, and no
+    // longer.
     let request = holding_memory(request, share);
     caller.check_capable()?;
     let whole = match path {
@@ -83,7 +86,8 @@ pub(super) async fn unary(
     whole.map(UnaryAnswer::Whole)
 }
 
-/// All calls except those of `KV`. They have their own function, so that the futures of `KV` calls stay small.
+/// Serves all unary calls except those of `KV`. This is a separate function, so that the futures of `KV`
+/// calls stay small.
 async fn other_unary(caller: &Caller, path: &str, request: Bytes) -> Result<Bytes, GrpcStatus> {
     macro_rules! serve {
         ($serve:path) => {{
@@ -144,7 +148,7 @@ async fn other_unary(caller: &Caller, path: &str, request: Bytes) -> Result<Byte
 
 const NO_DOWNGRADE: &str = "this store cannot prepare a downgrade; to go back, restore a backup of the earlier release with that release";
 
-/// The error for an unknown call.
+/// Returns the error for an unknown call.
 pub(super) fn unknown(path: &str) -> GrpcStatus {
     let text = match path.trim_start_matches('/').split_once('/') {
         Some((service, method)) => format!("unknown method {method} for service {service}"),

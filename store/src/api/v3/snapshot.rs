@@ -1,4 +1,5 @@
-//! A backup for a client: `Maintenance.Snapshot`. It is made while it is sent, and holds the state of one moment.
+//! Implements `Maintenance.Snapshot`, which streams a backup to a client. The backup is generated while it is
+//! sent, from a point-in-time copy of the state.
 
 use std::io::{self, Write};
 
@@ -12,12 +13,12 @@ use super::messages::{EncodedAnswers, encode};
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::storage::backup;
 
-/// Bytes in an answer.
+/// The number of backup bytes in each response.
 const PIECE_BYTES: usize = 64 << 10;
-/// Answers that are ready before the client takes them.
+/// The number of responses that are buffered ahead of the client.
 const AHEAD: usize = 4;
 
-/// Sends a backup. It ends with the connection.
+/// Streams a backup. Generating it stops if the connection closes.
 pub(super) fn snapshot(caller: &Caller) -> Result<EncodedAnswers, GrpcStatus> {
     let place = caller.take_stream()?;
     let (sender, receiver) = channel(AHEAD);
@@ -38,7 +39,7 @@ pub(super) fn snapshot(caller: &Caller) -> Result<EncodedAnswers, GrpcStatus> {
     })))
 }
 
-/// Sends what is written to it.
+/// A writer that sends its input to the client in chunks.
 struct Sending {
     sender: Sender<Result<Bytes, GrpcStatus>>,
     piece: Vec<u8>,
@@ -51,7 +52,7 @@ impl Sending {
         self.left = self.left.saturating_sub(self.piece.len() as u64);
         let blob = std::mem::take(&mut self.piece).into();
         let answer = SnapshotResponse { blob, remaining_bytes: self.left, ..SnapshotResponse::default() };
-        // Fails when the client has gone.
+        // This fails when the client has disconnected.
         self.sender.blocking_send(Ok(encode(&answer))).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }

@@ -1,7 +1,8 @@
-//! The service `Watch`: one stream, any number of watches.
+//! Implements etcd's gRPC service `Watch`. One stream carries any number of watches.
 //!
-//! The [watch thread](crate::server::threads::watching) decides which notices each watch gets. This module encodes and sends them. A
-//! request goes before the events that wait, but a client cannot send many more requests than it reads responses to.
+//! The [watch thread](crate::server::threads::watching) decides which notifications each watch gets, and this
+//! module encodes and sends them. Requests take priority over pending events, but a client can only be a
+//! limited number of requests ahead of the responses that it has read.
 
 use std::future::poll_fn;
 
@@ -23,23 +24,25 @@ use crate::auth::permission::KeyAccess;
 use crate::keyspace::v3::watch::{Notice, NoticeContent, WatchEvent};
 use crate::shared::watch_inbox::WatchStream;
 
-/// The number of a watch that was never created.
+/// The watch ID in the response for a watch that was not created.
 const NO_WATCH: i64 = -1;
-/// How many requests are taken while notices wait. Each adds a notice that cannot be refused.
+/// How many requests are accepted while notifications are pending. Each request adds a notification that
+/// cannot be dropped.
 const REQUESTS_AHEAD: usize = 64;
 
-/// A stream of watches.
+/// The state of one `Watch` call.
 struct Watching {
     caller: Caller,
     requests: CallRequests,
-    /// The client has said its last; its watches go on.
+    /// Whether the client has closed its sending side. Its watches continue.
     has_ended: bool,
-    /// Requests that were taken while notices waited, less the responses to them.
+    /// The number of requests that were accepted while notifications were pending, minus the responses to
+    /// them.
     ahead: usize,
     /// Whether the client had a valid user when it opened the stream.
     has_user: bool,
     stream: WatchStream,
-    /// Parts of a revision that is sent in several answers.
+    /// The remaining fragments of a response that is split into several messages.
     parts: std::vec::IntoIter<WatchResponse>,
     _place: StreamPlace,
 }
@@ -63,7 +66,7 @@ pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedAn
 }
 
 impl Watching {
-    /// Waits for the next answer, and encodes it.
+    /// Waits for the next response and encodes it.
     async fn next(&mut self) -> Result<Bytes, GrpcStatus> {
         if let Some(part) = self.parts.next() {
             return self.caller.encode(&part).await;
@@ -87,7 +90,8 @@ impl Watching {
                             return self.caller.encode(&first).await;
                         }
                         request = self.requests.next(), if !self.has_ended => {
-                            // No notice waits. This forgets the requests that get no response.
+                            // No notification is pending. Resetting the count also discards requests that get
+                            // no response.
                             self.ahead = 0;
                             request
                         }
@@ -105,14 +109,16 @@ impl Watching {
         }
     }
 
-    /// Passes a request on. Returns the answer to one that the user may not make.
+    /// Forwards a request to the watch thread. Returns an error response instead if the client is not
+    /// authorized.
     fn ask(&self, request: WatchRequest) -> Option<WatchResponse> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 if let Err(refusal) = self.check(&create) {
                     return Some(refusal);
                 }
-                // They stay as long as the watch, and must not keep all that came with them.
+                // Copy the keys, because they live as long as the watch and must not pin the whole receive
+                // buffer.
                 let copy = |bytes: Bytes| Bytes::copy_from_slice(&bytes);
                 let (key, range_end) = (copy(create.key), copy(create.range_end));
                 self.stream.create(WatchCreateRequest { key, range_end, ..create });
@@ -125,10 +131,10 @@ impl Watching {
     }
 
     fn check(&self, create: &WatchCreateRequest) -> Result<(), WatchResponse> {
-        // Before the lock, which this needs too.
+        // Authenticate before taking the lock, because authentication takes the same lock.
         let user = self.caller.user_now(self.has_user);
         let machine = self.caller.shared().machine.read();
-        // An empty key stands for the first one.
+        // An empty key means the smallest possible key.
         let key: &[u8] = if create.key.is_empty() { &[0] } else { &create.key };
         let users = machine.keyspace.users();
         let checked = user.and_then(|user| users.check(&user, KeyAccess::Read, key, &create.range_end));
@@ -139,13 +145,14 @@ impl Watching {
                 watch_id: NO_WATCH,
                 created: true,
                 canceled: true,
-                // As Go prints it, because its clients compare it.
+                // Use Go's format, because Go clients compare this text.
                 cancel_reason: format!("rpc error: code = {} desc = {message}", code.name()),
                 ..WatchResponse::default()
             }
         })
     }
 
+    /// Builds the response for a notification, and also returns whether the client accepts fragments.
     fn answer(&self, notice: Notice) -> (WatchResponse, bool) {
         let Notice { id: watch_id, revision, content } = notice;
         let mut answer =
@@ -176,7 +183,8 @@ fn message(event: &WatchEvent, with_before: bool) -> mvccpb::Event {
     mvccpb::Event { r#type: kind as i32, kv: Some(event.change.kv().clone()), prev_kv }
 }
 
-/// An answer as it is, or in parts of at most about `most` bytes where the client takes them.
+/// Splits a response into fragments of at most about `max_bytes` bytes, if it is large and the client accepts
+/// fragments.
 fn split((answer, in_parts): (WatchResponse, bool), most: usize) -> Vec<WatchResponse> {
     use prost::Message as _;
 
