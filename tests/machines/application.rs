@@ -1,4 +1,5 @@
-//! The guide's application under load, while its hosts stop, leave and return.
+//! Tests the example application of `docs/start/application.md` under load on booted machines, while hosts
+//! stop, leave and rejoin, and while the network is reconfigured.
 
 use anyhow::{Context as _, Result, ensure};
 use weft_tests::application::{Application, Outcome, Variant};
@@ -7,7 +8,7 @@ use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::manual::block;
 use weft_tests::wait::{ONE_TRY, PATIENCE, SOON, wait_for};
 
-/// The containers that run on a host, with their addresses.
+/// A command that lists a host's running containers with their addresses.
 const RUNNING: &str = "docker inspect --format '{{.Name}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' $(docker ps --quiet) | sort";
 
 type Event = fn(&mut Application<'_>) -> Result<()>;
@@ -29,7 +30,7 @@ fn fails_no_request(app: &mut Application<'_>, what: &str, event: Event) -> Resu
     Ok(())
 }
 
-/// Weft's main promise. All scenarios share one cluster, because booting and installing it takes longer than any of them.
+/// Tests Weft's main guarantee. All scenarios share one cluster, because booting and installing it takes longer than any of them.
 #[test]
 fn planned_events_fail_no_request_and_none_reaches_another_project() -> Result<()> {
     let fabric = Fabric::new(&HOSTS)?;
@@ -48,9 +49,9 @@ fn planned_events_fail_no_request_and_none_reaches_another_project() -> Result<(
         for at in [0, 2] {
             app.cut_power(at)?;
         }
-        // The application's Redis comes last.
+        // The host of the application's Redis boots last.
         [0, 1].into_iter().try_for_each(|at| app.boot(at))?;
-        // nginx may wait for the dead replica, and the other one for its database.
+        // nginx may wait for the dead replica, and the live replica may wait for its database.
         let timeout = Variant::Strict.request_timeout().as_secs();
         let get = format!("busybox timeout {timeout} busybox wget -qO- http://127.0.0.1/");
         wait_for("a replica without its database", PATIENCE, || {
@@ -76,7 +77,8 @@ fn planned_events_fail_no_request_and_none_reaches_another_project() -> Result<(
     app.wait_for_both_replicas()
 }
 
-/// Sends lines of several full packets through one TCP connection from web1 to web2, which notes when each has arrived.
+/// Commands that stream lines of several full-sized packets over one TCP connection from web1 to web2. The
+/// receiver logs the arrival time of each line.
 const STREAM: [&str; 2] = [
     "docker run --detach --interactive --name sink busybox sh -c \
         'busybox nc -l -p 7000 | while read -r line; do read -r now idle </proc/uptime; echo $now; done'",
@@ -103,19 +105,19 @@ fn stream_flows(app: &Application<'_>) -> Result<f64> {
     })
 }
 
-/// On how many hosts overlayd has the shortcut, which only the data path `rust` has.
+/// Returns the number of hosts that have the eBPF fast path, which only the `rust` data path provides.
 fn shortcuts(app: &Application<'_>) -> Result<usize> {
     let has_one =
-        |at| Ok(usize::from(app.machine(at)?.run("cli overlay datapath")?.ok()?.contains("\n  shortcut ")));
+        |at| Ok(usize::from(app.machine(at)?.run("cli overlay datapath")?.ok()?.contains("\n  fast path ")));
     (0..HOSTS.len()).map(has_one).sum()
 }
 
-/// One try in a container, to which Redis says `PONG`.
+/// Returns a command for a container that sends one `PING` to Redis, which replies `PONG`.
 fn ping_redis(name: &str) -> String {
     format!("sh -c 'echo PING | busybox nc -w {} {name} 6379'", ONE_TRY.as_secs())
 }
 
-/// The examples that follow the installation. The images are stand-ins, and lack `redis-cli`.
+/// Runs the manual's first examples after the installation. The images are substitutes that lack `redis-cli`.
 fn the_first_containers_find_each_other(app: &Application<'_>) -> Result<()> {
     let on = |at, line: &str| app.machine(at)?.run(line);
     let answers = |at, line: &str| wait_for("an answer from db", PATIENCE, || says(&on(at, line)?, "PONG"));
@@ -138,7 +140,8 @@ fn the_first_containers_find_each_other(app: &Application<'_>) -> Result<()> {
     on(2, "docker rm --force web")?.ok().map(drop)
 }
 
-/// The other project's Redis is on web2, and the application's on web3.
+/// Enables network isolation, and checks that the other project's container on web2 can reach the
+/// application's Redis on web3 only once a label allows it.
 fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
     let blog_gets_in = |app: &Application<'_>, is_expected: bool| {
         wait_for("the other project at the application's Redis", PATIENCE, || {
@@ -150,7 +153,7 @@ fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
     blog_gets_in(app, true)?;
     survives(app, "isolation", |app| {
         let isolate = block("docs/start/application.md#separate-it", 0)?.command()?;
-        says(&app.types(&format!("{isolate} --yes"))?, "sink would refuse source at port 7000; to keep that")
+        says(&app.types(&format!("{isolate} --yes"))?, "sink would refuse source at port 7000; to allow that")
     })?;
     blog_gets_in(app, false)?;
     survives(app, "a reboot with isolation", |app| {
@@ -191,7 +194,7 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
         done.ok().map(drop)
     })?;
     println!("the stream has paused for {:.1} s", stream_flows(app)?);
-    wait_for("a whole mesh", PATIENCE, || {
+    wait_for("a complete mesh", PATIENCE, || {
         says(&app.types("cli ping-mesh")?, "packets were seen encrypted on 6 of 6 paths")
     })?;
     the_first_containers_find_each_other(app)?;
@@ -199,7 +202,7 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
         app.start_projects()?;
         app.deploy_again()
     })?;
-    survives(app, "metrics, and the way back", |app| {
+    survives(app, "enabling metrics and disabling encryption", |app| {
         let metrics = block("docs/guides/monitoring.md#monitoring", 0)?.command()?;
         app.types(&format!("{metrics} --yes >said || {{ cat said; false; }}"))?.ok()?;
         says(
@@ -218,13 +221,13 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
         Ok(())
     })?;
 
-    // Something before web3 lets only VXLAN through that port.
+    // Simulate a firewall in front of web3 that allows only VXLAN on the tunnel's port.
     fabric.hosts[2].ns.nft("add table ip way; add chain ip way in { type filter hook prerouting priority -500; }; add rule ip way in udp dport 8472 @th,64,8 != 8 drop")?;
-    survives(app, "a change that is taken back", |app| {
+    survives(app, "a change that is rolled back", |app| {
         let failed = app.types("cli cluster up --encrypt --yes")?;
         println!("{failed}");
         ensure!(
-            failed.code == Some(1) && failed.stderr.contains("the network is as it was before"),
+            failed.code == Some(1) && failed.stderr.contains("the previous network config is back in use"),
             "{failed}"
         );
         Ok(())
@@ -249,7 +252,8 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
     let address = app.machine(1)?.run(
         "docker inspect --format '{{.NetworkSettings.GlobalIPv6Address}}' $(docker run --detach --label weft.allow=pinger busybox busybox sleep 9999)",
     )?;
-    // One container for all looks: the other host lets it in only once it has learned its name.
+    // Use one container for all attempts, because the other host allows it only after it has learned the
+    // container's name.
     let on_web1 = |line: &str| anyhow::Ok(app.machine(0)?.run(line)?.ok()?.to_owned());
     on_web1("docker run --detach --name pinger busybox busybox sleep 9999")?;
     let mtu = on_web1("docker exec pinger busybox cat /sys/class/net/eth0/mtu")?;

@@ -1,4 +1,5 @@
-//! The life of a cluster of `cli cluster`, on Debian machines.
+//! Tests the lifecycle of a cluster with `cli cluster` on booted Debian machines: installation, backup and
+//! restore, certificate renewal, upgrades, and replacing and removing hosts.
 
 use std::net::Ipv4Addr;
 
@@ -16,7 +17,7 @@ const DISKS: [&str; 4] = ["debian-docker", "debian-docker-ufw", "debian-docker",
 /// The address of a fourth host.
 const SPARE: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 67);
 const FIREWALL: &str = "ufw allow 22/tcp; ufw --force enable";
-/// This store differs from the tested one only at its end.
+/// A script that creates the binaries for an upgrade. The new `store` differs only by an appended newline.
 const NEW_PROGRAMS: &str = "mkdir new; cp $PROGRAMS/{store,overlayd,cli} new; echo >>new/store";
 
 /// An operator, and the network and disks of the hosts.
@@ -26,7 +27,7 @@ pub(crate) struct Site<'f> {
     disks: Vec<Root>,
 }
 
-/// Boots so many hosts for a test. A failure shows what their services have said last.
+/// Boots `count` hosts and runs a test. On failure, the error includes the end of their services' journals.
 pub(crate) fn on_hosts(count: usize, test: fn(&Site<'_>, &mut Vec<Machine>) -> Result<()>) -> Result<()> {
     let fabric = Fabric::new(&[&HOSTS[..], &[SPARE]].concat()[..count])?;
     let operator = Operator::new(&fabric)?;
@@ -38,12 +39,12 @@ pub(crate) fn on_hosts(count: usize, test: fn(&Site<'_>, &mut Vec<Machine>) -> R
         .with_context(|| machines.iter().filter_map(journal).map(|said| said.stdout).collect::<String>())
 }
 
-/// The first command of the installation's page.
+/// Returns the first command of the installation guide.
 fn up() -> Result<String> {
     block("docs/install/README.md#installing-weft-on-hosts", 0)?.command()
 }
 
-/// The command with which two pages replace web3.
+/// Returns the command that replaces web3, and checks that both pages that show it agree.
 fn replace(user: &str) -> Result<String> {
     let page = block("docs/install/README.md#a-store-host-that-is-lost", 0)?;
     let guide = block("docs/start/application.md#recover-from-a-lost-host", 0)?;
@@ -52,13 +53,13 @@ fn replace(user: &str) -> Result<String> {
 }
 
 impl Site<'_> {
-    /// Runs a line of the operator.
+    /// Runs a command as the operator.
     pub(crate) fn asks(&self, command: &str) -> Result<Output> {
         let path = programs::directory()?.display();
         self.operator.types(&format!("PROGRAMS={path}; export PATH=$PROGRAMS:$PATH; {command}"), LONG)
     }
 
-    /// Runs a line of the operator once. It must succeed and print all of these texts.
+    /// Runs a command as the operator, once. It must succeed and print all of these texts.
     pub(crate) fn expects(&self, command: &str, all: &[&str]) -> Result<Output> {
         let said = self.asks(command)?;
         said.ok()?;
@@ -66,12 +67,13 @@ impl Site<'_> {
         Ok(said)
     }
 
-    /// Runs a line of the operator with `--yes`.
+    /// Runs a command as the operator, with `--yes`.
     fn types(&self, command: &str) -> Result<Output> {
         self.asks(&format!("{command} --yes"))
     }
 
-    /// The command is killed again and again, and goes on where it stopped, until the cluster is complete.
+    /// Repeatedly kills and reruns a command, which must resume where it stopped, and then waits for a
+    /// healthy cluster. `after_kill` is called with the host of the last step.
     fn goes_on_after(&self, command: &str, then: &mut dyn FnMut(Ipv4Addr) -> Result<()>) -> Result<Output> {
         let command = format!("{command} --yes");
         let done = self.operator.types_in_spite_of_cuts(programs::directory()?, &command, LONG, then)?;
@@ -88,7 +90,7 @@ impl Site<'_> {
         self.goes_on_after(command, &mut |_| Ok(()))
     }
 
-    /// Makes an encrypted cluster of three hosts, of which web2 has a firewall.
+    /// Creates an encrypted cluster of three hosts, of which web2 has a firewall.
     fn make_cluster(&self, machines: &[Machine]) -> Result<()> {
         machines[1].run(FIREWALL)?.ok()?;
         for disk in &self.disks {
@@ -105,7 +107,7 @@ fn run_hello(host: &Machine) -> Result<String> {
 }
 
 fn reaches_hello(client: &Machine, is_expected: bool) -> Result<()> {
-    wait_for("the fate of a ping to hello", PATIENCE, || {
+    wait_for("the expected result of a ping to hello", PATIENCE, || {
         let words = if is_expected { "1 packets received" } else { "0 packets received" };
         says(&client.run("docker run --rm busybox ping -c 1 -w 1 hello")?, words)
     })
@@ -117,12 +119,12 @@ fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
         let up = &up()?;
         names_what_is_in_the_way(site.fabric, machines, &|flags| site.types(&format!("{up} {flags}")))?;
 
-        // Containers are stopped only by those who say so.
+        // Containers are stopped only with `--restart-docker`.
         machines[2].run("docker run --detach --name old-api busybox sleep 9999")?.ok()?;
         let asked = site.types(up)?;
         ensure!(asked.code == Some(3), "{asked}");
         says(&asked, "These come back with new addresses: old-api")?;
-        // The host that has just done something loses its power too.
+        // After each kill, also cut the power of the host that ran the last step.
         site.goes_on_after(&format!("{up} --restart-docker"), &mut |address| {
             let at = HOSTS.iter().position(|host| *host == address).context("one of the hosts")?;
             let machine = cut_power(machines.remove(at), &site.disks[at], &site.fabric.hosts[at].ns)?;
@@ -130,17 +132,17 @@ fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
             Ok(())
         })?;
         says(&machines[0].run("cat /run/flannel/subnet.env")?, "FLANNEL_MTU=1350")?;
-        // Any host has the list.
+        // The inventory can be recovered from any host.
         says(&site.types("rm weft.hosts; cli cluster up root@192.168.31.65")?, "3 hosts reached")?;
         let checked = site.expects(
             "cat weft.hosts; cli cluster up -o json; cli cluster check -o json; true",
             &["web3 192.168.31.66 store ssh=root@192.168.31.66", "\"to_do\":[]", "\"healthy\":true"],
         )?;
-        // systemd keeps a copy of overlayd's socket.
-        ensure!(!checked.stdout.contains("has port 53"), "{checked}");
+        // systemd keeps a copy of overlayd's socket, which must not be reported as a port conflict.
+        ensure!(!checked.stdout.contains("uses port 53"), "{checked}");
         names_services_that_fail(&machines[2], site)?;
         let address = run_hello(&machines[0])?;
-        // With `-c 3` the last answer would have only a second.
+        // With `-c 3`, ping would wait only a second for the last reply.
         let ping = format!("for echo in 1 2 3; do ping -c 1 -W {} {address}; done", SOON.as_secs());
         machines[1].run(&format!("docker run --rm busybox sh -ec '{ping}'"))?.ok()?;
         tcp_takes_the_shortcut(&machines[0], &machines[1], &address)?;
@@ -183,11 +185,11 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
         machines[1].run("ufw allow 2379/tcp comment mine")?.ok()?;
         site.make_cluster(machines)?;
         run_hello(&machines[0])?;
-        // A list that misses a host takes nobody out.
+        // A host that is missing from the inventory is not removed.
         let old = site.types("sed -i /web3/d weft.hosts; cli cluster up root@192.168.31.66")?;
         says(&old, "nothing to do")?;
 
-        // A host is lost, and another one takes its place. Then it comes back, and knows only the CA of before.
+        // A host is lost and replaced. It later returns, still trusting only the old CA.
         machines.swap_remove(2).power_off()?;
         site.asks(NEW_PROGRAMS)?.ok()?;
         let refused = site.types("cli cluster upgrade --programs new")?;
@@ -195,15 +197,15 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
         let upgraded = site.types("cli cluster upgrade --programs $PROGRAMS")?;
         ensure!(upgraded.code == Some(1), "{upgraded}");
         says(&upgraded, "not reached: web3")?;
-        // Not before the store takes changes.
+        // The replacement is refused while the store has no quorum.
         machines[0].run("systemctl stop store")?.ok()?;
         let early = site.types(&replace("root")?)?;
         ensure!(early.code == Some(3), "{early}");
-        says(&early, "web3: without it, the store takes no changes")?;
+        says(&early, "web3: without it, the store cannot accept writes")?;
         machines[0].run("systemctl start store")?.ok()?;
         let replace = replace("ops")?;
         let replace = format!("PATH={}:$PATH {replace}", programs::directory()?.display());
-        let answers = [("password for sudo", "wrong"), ("password for sudo", "secret"), ("Go on?", "y")];
+        let answers = [("password for sudo", "wrong"), ("password for sudo", "secret"), ("Continue?", "y")];
         let replaced = site.operator.answers(&replace, &answers, LONG)?;
         ensure!(replaced.code == Some(0), "{replaced}");
         says(&replaced, "3 of 3 members are healthy")?;
@@ -212,9 +214,10 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
         site.types("sed -i s/ops@/root@/ weft.hosts; cli cluster renew --new-ca")?.ok()?;
         machines.push(site.disks[2].boot(&site.fabric.hosts[2].ns)?);
         let back = site.types("cli cluster up root@192.168.31.66 --restart-docker")?;
-        says(&back, "web3: put aside what it has from its earlier time in the cluster")?;
+        says(&back, "web3: move aside the files from its earlier cluster membership")?;
         says(&back, "mesh is complete: 4 hosts, 12 of 12 paths")?;
-        // Its service goes with the host. Until then overlayd keeps it, because that runtime does not answer.
+        // Removing a host must also remove its service record. Until then overlayd keeps the record, because
+        // its runtime does not respond.
         let service = r#". /run/flannel/subnet.env
             cli kv put /coreos.com/network/names/${FLANNEL_SUBNET%.*}.0-24/+services '{"services":["db.shop"],"runtimes":["podman"]}'"#;
         machines[1].run(service)?.ok()?;
@@ -231,7 +234,8 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
     })
 }
 
-/// The operator, whose `cli` finds the store beside `weft.hosts`, undoes a change. Containers run on.
+/// Undoes a change by restoring backups, while containers keep running. The operator's `cli` finds the store
+/// through `weft.hosts`.
 fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
     let backups = block("docs/guides/recovery.md#backups", 0)?;
     let [from_file, newest, older] = block("docs/guides/recovery.md#restore-a-cluster", 0)?
@@ -245,12 +249,12 @@ fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
     says(&restored, "3 of 3 members are healthy")?;
     says(&site.asks("cli kv get shop")?, "shop\nsaved")?;
     site.expects("cli ping-mesh", &["mesh is complete: 3 hosts, 6 of 6 paths"])?;
-    // The timer's service saves one whenever it is due, and any host's can be restored.
+    // The timer's service saves a backup whenever one is due, and the backup of any host can be restored.
     web1.run("systemctl is-active weft-backup.timer && rm /var/backups/weft/store-*.db && systemctl start weft-backup")?.ok()?;
     site.expects("cli health", &[" min old (web1:/var/backups/weft/store-", ".db), no problems"])?;
     web1.run("echo cut short >/var/backups/weft/store-2999-01-01-000000.db")?.ok()?;
     let restored = site.types(&format!("cli kv put shop later; {newest}"))?;
-    says(&restored, "web1:/var/backups/weft/store-2999-01-01-000000.db is passed over")?;
+    says(&restored, "web1:/var/backups/weft/store-2999-01-01-000000.db was skipped")?;
     says(&restored, "serves the keys of web1:/var/backups/weft/")?;
     says(&site.asks("cli kv get shop")?, "shop\nsaved")?;
     site.asks(
@@ -262,7 +266,7 @@ fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
     web1.run("docker exec hello hostname")?.ok().map(drop)
 }
 
-/// In both APIs. The page's last commands check that the cluster still works.
+/// Enables authentication in both APIs. The guide's last commands check that the cluster still works.
 fn enables_users(site: &Site<'_>) -> Result<()> {
     let v3 = block("docs/guides/users.md#v3-keys", 0)?;
     let v2 = block("docs/guides/users.md#v2-keys", 0)?.with("-u root", "-u root:secret")?;
@@ -273,7 +277,8 @@ fn enables_users(site: &Site<'_>) -> Result<()> {
     says(&done, "Authentication Status: true")
 }
 
-/// From docker0 and from the network `weft`, through the host's firewall. A prune has removed that network first.
+/// Checks that DNS resolves `hello` from docker0 and from the network `weft`, through the host's firewall.
+/// The network `weft` is pruned first, and must be recreated.
 fn finds_hello_by_name(client: &Machine, address: &str) -> Result<()> {
     says(&client.run("docker network prune --force")?, "weft")?;
     let finds_it_in = |network: &str| {
@@ -293,30 +298,36 @@ fn finds_hello_by_name(client: &Machine, address: &str) -> Result<()> {
     finds_it_in("bridge")
 }
 
-/// A container sends a megabyte to `hello`, which is at this address on the server.
+/// Sends a megabyte from a container to `hello`, which has `address` on `server`, and checks that it takes
+/// the fast path.
 fn tcp_takes_the_shortcut(server: &Machine, client: &Machine, address: &str) -> Result<()> {
     let taken = |machine: &Machine, direction: &str| -> Result<u64> {
         let status = machine.run("bash -lc 'cli overlay datapath -o json'")?;
         let report: serde_json::Value = serde_json::from_str(status.ok()?)?;
-        report["shortcut"][direction]["shortcut"].as_u64().with_context(|| format!("no shortcut in {status}"))
+        report["shortcut"][direction]["shortcut"]
+            .as_u64()
+            .with_context(|| format!("no fast path in {status}"))
     };
     server.run("docker exec --detach hello busybox nc -ll -p 7000 -e busybox wc -c")?.ok()?;
-    // One container for all tries, because overlayd needs a moment to give a new one the shortcut.
+    // Use one container for all attempts, because overlayd needs a moment to attach the fast path to a new
+    // one.
     client.run("docker run --detach --name sender busybox sleep 9999")?.ok()?;
     let send =
         format!("docker exec sender sh -c 'busybox head -c 1000000 /dev/zero | busybox nc {address} 7000'");
-    wait_for("TCP on the shortcut", PATIENCE, || {
+    wait_for("TCP on the fast path", PATIENCE, || {
         let before = [taken(client, "sent")?, taken(server, "received")?];
         says(&client.run(&send)?, "1000000")?;
         let after = [taken(client, "sent")?, taken(server, "received")?];
-        // Most of its 770 packets, and far more than the probes of `cli ping-mesh`.
+        // The threshold is more than half of the transfer's 770 packets, and far more than the probes of
+        // `cli ping-mesh`.
         ensure!(after[0] > before[0] + 400 && after[1] > before[1] + 400, "{before:?}, then {after:?}");
         Ok(())
     })?;
     client.run("docker rm --force sender")?.ok().map(drop)
 }
 
-/// What is in the way is named, and nothing is changed but the ports that may be opened. web2 keeps its firewall from then on.
+/// Checks that the preflight checks report each blocker, and that nothing changes except for the ports that
+/// `--open-ports` opens. web2 keeps its firewall afterwards.
 fn names_what_is_in_the_way(
     fabric: &Fabric,
     machines: &[Machine],
@@ -340,22 +351,23 @@ fn names_what_is_in_the_way(
     says(&opened, "web2: open 2379/tcp, 2380/tcp, 8472/udp in ufw")?;
     says(
         &opened,
-        "web2: 8472/udp of 192.168.31.65 cannot be reached from web1, web3. Open it in the packet filter of web2",
+        "web2: 8472/udp of 192.168.31.65 cannot be reached from web1, web3. Open it in the firewall of web2",
     )?;
     web2.run(&format!("iptables -D {rule}"))?.ok()?;
 
-    // Longer packets get lost on the way to web2.
+    // Make the path to web2 drop large packets.
     fabric.outside.ip(&format!("link set {} mtu 1400", fabric.hosts[1].port))?;
     let cure = "ip link set eth0 mtu 1400";
     let short = up("")?;
     ensure!(short.code == Some(3), "{short}");
-    says(&short, "web2: long packets between it and web1, web3 get lost")?;
+    says(&short, "web2: large packets between it and web1, web3 are silently dropped")?;
     says(&short, cure)?;
     web2.run(&format!("{cure}; test ! -e /etc/weft"))?.ok()?;
     Ok(())
 }
 
-/// Without ssh web2 gets an encrypted cluster of its own, whose filter ends with it.
+/// Installs an encrypted single-host cluster on web2 without ssh. Then checks that taking it down removes its
+/// firewall rules, and that uninstalling leaves nothing behind.
 fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>) -> Result<()> {
     let pack = block("docs/install/README.md#without-ssh", 0)?
         .with(" web1=192.168.31.63", "")?
@@ -363,7 +375,7 @@ fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>
         .command()?;
     let unpack = block("docs/install/README.md#without-ssh", 1)?.with("web1", "web2")?;
     let packed = site.asks(&format!("{pack}; {pack}; ls ~/.config/weft"))?;
-    ensure!(!packed.ok()?.contains("web2-2"), "the files of both times do not fit each other: {packed}");
+    ensure!(!packed.ok()?.contains("web2-2"), "the second run created another cluster: {packed}");
     std::fs::copy(site.operator.directory().join("web2.weft"), disk.file("/root/web2.weft"))?;
     let unpacked = web2.run(&format!("cd /root\n{unpack}cat /run/flannel/subnet.env"))?;
     says(&unpacked, "FLANNEL_NETWORK=172.17.0.0/16")?;
@@ -376,7 +388,7 @@ fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>
     ended.ok()?;
     says(&ended, "there is no cluster any more")?;
     ensure!(!has_filter()?, "the filter is still there");
-    // Nothing starts it at the next boot either.
+    // Nothing reinstalls the rules at the next boot either.
     let units =
         web2.run("systemctl is-active overlayd-filter || true; systemctl is-enabled overlayd || true")?;
     says(&units, "inactive\ndisabled")?;
@@ -387,13 +399,13 @@ fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>
     Ok(())
 }
 
-/// On web3, a service that fails again and again does not run, and says why.
+/// Checks that a crash-looping service on web3 is reported as not running, with the reason.
 fn names_services_that_fail(web3: &Machine, site: &Site<'_>) -> Result<()> {
     web3.run("echo ETCD_DEBUG=x >>/etc/weft/store.env; systemctl restart store || true")?.ok()?;
     let failing = site.asks("cli cluster up -o json; cli cluster check")?;
     ensure!(failing.code == Some(1), "{failing}");
     says(&failing, "web3: start the store")?;
-    says(&failing, "web3: its member of the store does not work")?;
+    says(&failing, "web3: its store member is unhealthy")?;
     web3.run("sed -i /ETCD_DEBUG=x/d /etc/weft/store.env; systemctl restart store")?.ok()?;
     web3.run("echo FLANNELD_IFACE=eth9 >>/etc/weft/overlayd.env; systemctl stop overlayd")?.ok()?;
     says(&site.asks("cli cluster up --yes")?, "no interface can be used: eth9")?;
@@ -401,7 +413,7 @@ fn names_services_that_fail(web3: &Machine, site: &Site<'_>) -> Result<()> {
     Ok(())
 }
 
-/// A host that has left has Docker's own network, and no trace of the overlay.
+/// Checks that a removed host has Docker's default network again, and no trace of the overlay.
 fn has_nothing_left(host: &Machine) -> Result<()> {
     let left = host.run("ip addr show docker0; ip route; iptables-save; ls /etc/profile.d; grep -ah '' /proc/[0-9]*/cmdline || true")?;
     says(&left, "inet 172.17.0.1/16")?;

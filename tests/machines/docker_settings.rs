@@ -1,4 +1,4 @@
-//! `cli cluster` on a host whose Docker has settings of its own.
+//! Tests `cli cluster` on a booted host whose Docker already has custom settings and running containers.
 
 use anyhow::{Result, ensure};
 use weft_tests::command::Output;
@@ -47,7 +47,7 @@ fn containers_are_compared_after_a_restart_and_a_host_keeps_its_subnet_at_a_new_
         let subnet = "grep FLANNEL_SUBNET /run/flannel/subnet.env";
         let before = host.run(subnet)?;
         site.asks("cli kv put shop kept")?.ok()?;
-        // As after a reboot.
+        // Simulate a reboot with a new address.
         let change = "systemctl stop store overlayd; ip link delete flannel.1; rm /run/flannel/subnet.env
             ip address del 192.168.31.63/24 dev eth0; ip address add 192.168.31.99/24 dev eth0";
         host.run(change)?.ok()?;
@@ -69,12 +69,12 @@ fn joins_and_leaves(site: &Site<'_>, host: &Machine) -> Result<()> {
     host.run(r#"mkdir -p /etc/docker; echo '{"bip": "172.26.0.1/16"}' >/etc/docker/daemon.json"#)?.ok()?;
     host.run("systemd-run --quiet --unit=other-dns busybox nc -ll -p 53 -e true")?.ok()?;
     let refused = up()?;
-    for words in ["Docker has \"bip\" in /etc/docker/daemon.json", "busybox has port 53"] {
+    for words in ["Docker has \"bip\" in /etc/docker/daemon.json", "busybox uses port 53"] {
         says(&refused, 3, words)?;
     }
     host.run("systemctl stop other-dns")?.ok()?;
 
-    // The unit has an option of its own, and does not start with our drop-in.
+    // Give Docker's unit a custom option, and make it fail whenever our drop-in is present.
     let own = r#"echo '{"mtu": 1300, "live-restore": true, "dns": ["192.168.31.53"]}' >/etc/docker/daemon.json
         mkdir -p /etc/systemd/system/docker.service.d; cd /etc/systemd/system/docker.service.d
         printf '[Service]\nExecStart=\nExecStart=/usr/sbin/dockerd -H fd:// --label=own=yes\n' >override.conf

@@ -1,4 +1,5 @@
-//! The container image, in a real containerd, with the commands of flannel's manifest and of kubeadm.
+//! Tests that the container image builds reproducibly, and that a real containerd runs it with the commands
+//! of flannel's manifest and of kubeadm.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,8 +11,8 @@ use weft_tests::{command, prepared, programs};
 
 const PACKAGING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging");
 
-/// Imports the archive `$2`, and runs the images of the version `$3` with the files in `$1`. All ends with this shell, which is alone in its process and
-/// mount namespaces.
+/// A script that imports the archive `$2`, and runs the images of version `$3` with its files in `$1`. The
+/// shell has its own PID and mount namespaces, so everything is cleaned up when it exits.
 const RUN: &str = r#"
 set -ex
 cd "$1"

@@ -1,4 +1,5 @@
-//! The manual's commands for hosts that are installed by hand, as they stand there, on three Debian machines.
+//! Runs the documented commands for manual installation, maintenance and migration from etcd on three booted
+//! Debian machines. The commands are extracted from the manual's pages.
 
 use std::fmt::Display;
 use std::fs;
@@ -20,14 +21,14 @@ use super::package::{PLUGINS, start_pod};
 const HELLO: &str = "docker run --detach --restart always --stop-timeout 0 --name hello busybox sleep 9999";
 const ENCRYPTED: &str = "packets were seen encrypted on 2 of 2 paths";
 
-/// A reader, and three hosts. The last two have containers.
+/// The workstation of the guide's reader, and three hosts. The last two run containers.
 struct Site<'f> {
     reader: Operator<'f>,
     machines: Vec<Machine>,
 }
 
 impl Site<'_> {
-    /// Types on the reader's machine, until a command fails.
+    /// Runs commands on the reader's machine. All must succeed.
     fn types(&self, lines: impl Display) -> Result<Output> {
         let path = programs::directory()?.display();
         let done = self.reader.types(&format!("set -e; PATH={path}:$PATH\n{lines}"), LONG)?;
@@ -35,21 +36,22 @@ impl Site<'_> {
         Ok(done)
     }
 
-    /// Types on the first host, where `cli` is set up.
+    /// Runs commands on the first host, where `cli` is set up.
     fn on_first(&self, lines: impl Display) -> Result<Output> {
         let done = self.machines[0].run(&format!("cd /root; . /etc/profile.d/weft-cli.sh\n{lines}"))?;
         done.ok()?;
         Ok(done)
     }
 
-    /// Types on each host with containers.
+    /// Runs commands on each host with containers.
     fn on_both(&self, lines: impl Display) -> Result<()> {
         // systemd starts Docker only three times a minute.
         let script = format!("systemctl reset-failed docker\n{lines}");
         self.machines[1..].iter().try_for_each(|machine| machine.run(&script)?.ok().map(drop))
     }
 
-    /// Waits until the third host's containers reach `hello` on the second one. `target` is a word for that host's shell.
+    /// Waits until a container on the third host reaches `hello` on the second. `target` is expanded by a
+    /// shell on the second host.
     fn reaches(&self, target: &str) -> Result<()> {
         wait_for("an echo from hello", PATIENCE, || {
             let target = self.machines[1].run(&format!("echo {target}"))?;
@@ -62,7 +64,8 @@ impl Site<'_> {
         self.reaches(&format!("$(docker inspect --format '{{{{.NetworkSettings.{address}}}}}' hello)"))
     }
 
-    /// Waits until all members work, and the hosts' containers reach each other through an encrypted tunnel.
+    /// Waits until all members are healthy, and the hosts' containers reach each other through an encrypted
+    /// tunnel.
     fn works(&self) -> Result<()> {
         wait_for("a cluster that works", PATIENCE, || {
             let health = self.on_first("cli health")?;
@@ -72,7 +75,7 @@ impl Site<'_> {
         self.reaches_its("IPAddress")
     }
 
-    /// Adds what the services have said last to a failure.
+    /// Adds the end of the services' journals to an error.
     fn with_journals(&self, result: Result<()>) -> Result<()> {
         let last = "journalctl -u store -u overlayd -u etcd -u flanneld -u docker -u 'weft-*' -n 20";
         let journals = self.machines.iter().filter_map(|machine| machine.run(last).ok());
@@ -80,7 +83,7 @@ impl Site<'_> {
     }
 }
 
-/// The reader's source directory, with a package that is built already.
+/// Creates the reader's source directory, with a prebuilt package.
 fn source(reader: &Operator<'_>) -> Result<()> {
     let file = |path: &str| reader.directory().join(path);
     fs::create_dir_all(file("packaging"))?;
@@ -92,7 +95,7 @@ fn source(reader: &Operator<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The hosts' disks, with what the tests cannot download there.
+/// Creates the hosts' disks, and copies in the files that the hosts cannot download.
 fn disks(reader: &Operator<'_>) -> Result<Vec<Root>> {
     let disks = host_disks(reader, &["debian-docker"; 3])?;
     for disk in &disks {
@@ -119,8 +122,8 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
         site.machines[1].run(HELLO)?.ok()?;
         encrypts(&site).context("encryption")?;
         changes_beside_the_containers(&site).context("small changes")?;
-        adds_ipv6_and_names(&site, &fabric).context("IPv6 and names")?;
-        // With the same package nothing is new but the restarts, one host after the other.
+        adds_ipv6_and_names(&site, &fabric).context("IPv6 and DNS")?;
+        // The upgrade uses the same package, so it tests only the rolling restart.
         site.types(block("docs/install/manual.md#later", 0)?)?;
         says(&site.machines[0].run(". /etc/profile.d/weft-cli.sh; cli health")?, "cluster is healthy")?;
         replaces_lost_keys(&site).context("lost keys")?;
@@ -134,7 +137,7 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
 }
 
 fn installs(site: &Site<'_>) -> Result<()> {
-    // A reader who is as fast as this has to wait.
+    // Retry these blocks, because the test is faster than a human reader and the services may not be ready.
     let on_first = |block: Block| {
         let limit = PATIENCE.as_secs();
         format!(
@@ -155,8 +158,8 @@ fn installs(site: &Site<'_>) -> Result<()> {
     for words in ["cluster is healthy", "mesh is complete: 2 hosts", "3 packets received"] {
         says(&done, words)?;
     }
-    // The service's few rights are enough for that.
-    let unprobed = "no container's packets probed";
+    // The service's limited capabilities must be enough to probe container traffic.
+    let unprobed = "container traffic was not probed";
     ensure!(!done.stdout.contains(unprobed), "{unprobed} in {done}");
     says(&site.machines[1].run("cat /run/flannel/subnet.env")?, "FLANNEL_SUBNET=172.17.71.1/24")
 }
@@ -199,7 +202,7 @@ fn adds_ipv6_and_names(site: &Site<'_>, fabric: &Fabric) -> Result<()> {
     site.on_both(format!("{overlayd}\n{docker}"))?;
     site.reaches_its("GlobalIPv6Address")?;
 
-    // Both ways change the length of docker0's prefixes.
+    // Both enabling and disabling the network `weft` change the length of docker0's prefixes.
     site.on_both(block("docs/guides/compose.md#on-hosts-that-were-installed-by-hand", 0)?)?;
     site.reaches("hello")?;
     wait_for("the network weft", PATIENCE, || site.on_both("docker network inspect weft"))?;
@@ -242,7 +245,7 @@ fn restores_a_backup(site: &Site<'_>) -> Result<()> {
     says(&site.on_first("cli get /shop")?, "saved")
 }
 
-/// The second host has lost its member's data, and takes its own place.
+/// Removes the data of the second host's member, and replaces the member on the same host.
 fn replaces_a_member(site: &Site<'_>) -> Result<()> {
     site.machines[1].run("systemctl stop store; mv /var/lib/weft/store /root")?.ok()?;
     let replace = block("docs/install/manual.md#a-store-host-that-is-lost", 0)?;
@@ -256,7 +259,7 @@ fn upgrades_from_the_tarball(site: &Site<'_>) -> Result<()> {
     site.works()
 }
 
-/// The third host gives up Docker for a runtime with CNI.
+/// Switches the third host from Docker to a CNI runtime.
 fn changes_to_cni(site: &Site<'_>) -> Result<()> {
     let host = &site.machines[2];
     let commands = block("docs/guides/runtimes.md#containerd-podman-and-others", 0)?
@@ -289,7 +292,7 @@ fn a_reader_moves_from_etcd_and_back() -> Result<()> {
     site.with_journals(starts_etcd_and_flanneld(&site).and_then(|()| moves_and_goes_back(&site)))
 }
 
-/// For the etcd or the store on the same host.
+/// The `etcdctl` command for the local etcd or store member.
 const ETCDCTL: &str = "ETCDCTL_API=2 /opt/etcd/bin/etcdctl --no-sync";
 
 fn starts_etcd_and_flanneld(site: &Site<'_>) -> Result<()> {

@@ -1,10 +1,12 @@
-//! Backends that are parts of the kernel, and the shortcut, with a kernel that has these parts and is older than the one here: two hosts in
-//! an emulated machine. Timers of overlayd that need real hosts are tested here too, because its time is virtual.
+//! Tests the backends that need kernel modules, and the eBPF fast path, on a Debian kernel that has those
+//! modules and is older than the test host's. Each test is a shell script that runs two hosts, `a` and `b`,
+//! as network namespaces in a QEMU machine. The machine's time is virtual, so overlayd's timers are tested
+//! here too.
 
 use anyhow::{Result, ensure};
 use weft_tests::emulated;
 
-/// What every script begins with.
+/// The preamble of every script, which creates the hosts, starts the store and defines helper functions.
 const HOSTS: &str = r#"
 store=http://10.99.0.2:2379
 export WEFT_ENDPOINTS=$store
@@ -52,18 +54,18 @@ network() { # BACKEND KEYS
 "#;
 
 const WIREGUARD: &str = r#"
-# What a killed wireguard-go leaves. Nobody listens there.
+# Simulate the stale socket of a killed wireguard-go.
 mkdir -p /run/wireguard; : >/run/wireguard/flannel-wg.sock
 # The hosts have no IPv6 addresses.
 network wireguard '"EnableIPv6":true,"IPv6Network":"fd00:17::/48","Backend":{"Type":"wireguard","Mode":"ipv4"}'
-# One takes a new key while the other sends. WireGuard holds 128 packets meanwhile, which is a minute of these.
+# Host a gets a new key while b sends. WireGuard queues 128 packets meanwhile, which is a minute of these pings.
 ip netns exec b busybox ping -q -i 0.5 $(sed -n 's|^FLANNEL_IPV6_SUBNET=\(.*\)1/64|\1|p' /run/a/subnet.env) &
 pings=$!
 kill $a; wait $a
 rm /run/a/overlayd.wgkey /run/a/subnet.env
 start a; reach
 kill -INT $pings; wait $pings
-# The kernel counts them: the answers that have waited come all at once, and overflow the socket of ping.
+# Use the kernel's counters, because the delayed replies arrive all at once and overflow the socket of ping.
 echoes() { ip netns exec b awk "/^Icmp6$1[ \t]/ { print \$2 }" /proc/net/snmp6; }
 are_answered() { [ $(echoes InEchoReplies) = $(echoes OutEchos) ]; }
 wait_for 'the last answers' $PATIENCE are_answered || true
@@ -86,15 +88,15 @@ with_interval() {
     start a; start b -public-ip=10.99.0.3; leased
 }
 says() { ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 60s | tee /mesh; grep -q "$1" /mesh; }
-# Probes open the way, so only a silence can show anything. The command promises its verdict after 90 s, and mostly has it sooner.
+# Probes refresh the NAT mapping, so only an idle period is conclusive. The command promises its verdict after 90 s, and mostly has it sooner.
 when_idle() { sleep $1; says "$2" || { sleep 90; says "$2"; }; }
 
-# A NAT that forgets before WireGuard's own keepalive comes is held open, and one that forgets even sooner is found out.
+# A NAT mapping that would expire before WireGuard's own keepalive is held open. One that expires even sooner is reported.
 forget_after 12; with_interval 25; container a; container b
 when_idle 45 'complete: 2 hosts, 2 of 2 paths$'
 forget_after 5
 when_idle 45 'in spite of keepalives'
-# While containers hold the way open, keepalives are answered, which shows nothing.
+# While container traffic holds the mapping open, keepalives are answered, which must not clear the report.
 . /run/a/subnet.env; ip netns exec cb busybox ping -q -c 30 ${FLANNEL_SUBNET%1/24}2
 says 'in spite of keepalives'
 kill $a $b; wait $a $b
@@ -104,31 +106,31 @@ when_idle 15 'complete: 2 hosts, 2 of 2 paths$'
 
 const IPIP: &str = r#"
 network ipip '"Backend":{"Type":"ipip"}'
-# A firewall that lets in only replies. Keepalives hold it open, and their answers show that.
+# A firewall that accepts only replies. Keepalives hold it open, and their answers show that.
 ip netns exec b sh -ec 'iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT; iptables -A INPUT -p 4 -j DROP
     echo 25 >/proc/sys/net/netfilter/nf_conntrack_generic_timeout'
 # The machine skips the time in which it is idle.
-is_seen() { sleep 45; ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 30s >/mesh && ! grep 'not seen yet' /mesh; }
+is_seen() { sleep 45; ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 30s >/mesh && ! grep 'not yet verified' /mesh; }
 wait_for 'answers to keepalives' $LONG is_seen
 ip netns exec b iptables -D INPUT 1
-has_cure() {
+has_fix() {
     ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 60s >/mesh || true
-    cure=$(sed -n 's/.*run on [^ ]*: //p' /mesh)
-    [ -n "$cure" ]
+    fix=$(sed -n 's/.*run on [^ ]*: //p' /mesh)
+    [ -n "$fix" ]
 }
-wait_for 'the cure' $LONG has_cure
+wait_for 'the fix' $LONG has_fix
 cat /mesh
-ip netns exec b sh -ec "$cure"; reach
+ip netns exec b sh -ec "$fix"; reach
 containers; flows ipip ${ipv4}2
 "#;
 
 const VXLAN: &str = r#"
-# Without the module the workers carry the packets.
+# Without the module the user-space data path forwards the packets.
 modprobe -r vxlan; mkdir -p /etc/modprobe.d; echo 'install vxlan /bin/false' >/etc/modprobe.d/no-vxlan.conf
 start_both '"Backend":{"Type":"vxlan"}'; leased
 ip -n a -d link show flannel.1 | grep 'tun type tap'
 containers; flows 'to the workers' ${ipv4}2; remove_containers
-# No rule has needed connection tracking yet. The first one must find it ready for the shortcut.
+# No rule has needed conntrack yet, but it must already be configured for the fast path.
 ip netns exec a grep -x 1 /proc/sys/net/netfilter/nf_conntrack_tcp_be_liberal
 kill $a $b; wait $a $b
 rm /etc/modprobe.d/no-vxlan.conf
@@ -138,8 +140,9 @@ ip -n a -d link show flannel.1 | grep 'vxlan id 1'
 containers; flows VXLAN ${ipv4}2; services_and_neighbours; ipvs; ipsec
 "#;
 
-/// Only b has an overlayd. It gives the store 2 s after a reboot, 5 s for the leases, and looks for it elsewhere after 70 s of silence.
-/// Each `sleep` stands for a timer, and takes no real time.
+/// Tests how overlayd, which runs only on `b`, handles store outages. It waits 2 s for the store after a
+/// reboot and 5 s for the leases, and looks for the store at another address after 70 s without a response.
+/// Each `sleep` waits for a timer, and takes no real time.
 const STORE: &str = r#"
 put() { wait_for "the key $1" $PATIENCE ip netns exec a cli set /coreos.com/network/$1 "$2"; }
 put config '{"Network":"10.50.0.0/22","SubnetMin":"10.50.1.0","SubnetMax":"10.50.2.0","Backend":{"Type":"vxlan"}}'
@@ -158,19 +161,19 @@ launch() { # STORE
 boot() {
     launch store.test
     logs ': ready subnet='
-    # Not before it knows the other host.
+    # overlayd must not be ready before it knows the other host.
     grep ': ready subnet=.* peers=1' /log
     test -n "$(peer_route)"
 }
 boot
 
-# No event tells it of a route. It looks every 10 s, once the start is over.
+# overlayd gets no event for this route. After startup, it polls every 10 s.
 sleep 15; ip -n b route replace 10.50.1.0/24 via 10.99.0.9
 sleep 12; grep 'ignoring the lease 10.50.1.0/24: it overlaps 10.50.1.0/24, which this host reaches via 10.99.0.9' /log
 ip -n b route del 10.50.1.0/24 via 10.99.0.9
 sleep 12; test -n "$(peer_route)"
 
-# Records of names have a lease of 24 s. They outlast a longer outage, here and in the store, and nobody writes them again.
+# DNS records have a lease of 24 s. They survive a longer outage, locally and in the store, without being rewritten.
 record() { ip netns exec a cli kv get /coreos.com/network/names/10.50.2.0-24 -w json | grep -oE '"(mod_revision|lease)":[0-9]+'; }
 before=$(wait_for 'the record' $PATIENCE record)
 kill -9 $member; wait $member || true
@@ -179,14 +182,14 @@ start_store; sleep 40
 test "$(wait_for 'the record' $PATIENCE record)" = "$before"
 kill $b; wait $b
 
-# It does without its route to a silent store for 15 s.
+# If an overlay route covers a store that does not respond, overlayd removes that route for 15 s.
 launch 10.50.1.8
 logs "trying without the overlay's route"
 sleep 13; test -z "$(peer_route)"
 sleep 4; test -n "$(peer_route)"
 kill $b; wait $b
 
-# After a reboot with the store there is a lease first.
+# If the store is reachable after a reboot, overlayd gets a lease instead of using the saved subnet.
 test -s /kept/subnet.env
 ip -n b link del flannel.1; rm -rf /run/flannel/*
 boot
@@ -194,11 +197,11 @@ test -z "$(grep 'as before the reboot' /log)"
 
 echo '10.50.1.9 store.test' >/etc/hosts
 ip netns exec a iptables -t mangle -A PREROUTING -i eth0 -d 10.99.0.2 -j DROP
-logs "its name now leads to 10.50.1.9, which lies in another host's subnet 10.50.1.0/24: starting again"
+logs "its name now resolves to 10.50.1.9, which lies in another host's subnet 10.50.1.0/24: starting again"
 logs 'ignoring the lease 10.50.1.0/24: it overlaps 10.50.1.9, an address of the store'
 test -z "$(peer_route)"
 
-# Its connections die with its address, without a word. It makes new ones over another link.
+# When its address is removed, overlayd's connections break silently. It reconnects over another link.
 ip -n a link add lan up type veth peer name lan netns b; ip -n a addr add 10.77.0.2/24 dev lan
 ip -n b link set lan up; ip -n b addr add 10.77.0.3/24 dev lan
 sleep 15; ip -n b addr del 10.99.0.3/24 dev eth0; ip -n b route replace default via 10.77.0.2
@@ -208,14 +211,14 @@ sleep 40
 wait_for 'a lease without an address' $PATIENCE has subnets '"PublicIP":"0.0.0.0"'
 wait_for 'the report' $PATIENCE has mesh/nodes 'no packets can pass'
 
-# It ends when another address has taken the place of the one that its flags ask for.
+# overlayd exits when another address has replaced the one in its flags.
 ip -n b addr add 10.99.0.33/24 dev eth0
 wait_for 'the end' $PATIENCE test ! -e /proc/$b
-wait $b || echo "overlayd has ended with $?"
-grep 'flag -public-ip: 10.99.0.3 is no address of this host' /log
+wait $b || echo "overlayd exited with $?"
+grep 'flag -public-ip: 10.99.0.3 is not an address of this host' /log
 "#;
 
-/// Runs the script, which must succeed and print all these words.
+/// Runs the script, which must succeed and print all of the `expected` texts.
 fn shows(script: &str, expected: &[&str]) -> Result<()> {
     let files = [("shortcut.sh", include_str!("shortcut.sh")), ("flows.pl", include_str!("flows.pl"))];
     let shown = emulated::run(&[HOSTS, script].concat(), &files)?;
@@ -238,7 +241,7 @@ fn keepalives_find_a_nat_that_forgets_too_soon_and_its_cure() -> Result<()> {
 
 #[test]
 fn the_store_is_waited_for_and_found_when_it_moves_behind_a_route_of_ours() -> Result<()> {
-    shows(STORE, &["overlayd has ended with 1\n"])
+    shows(STORE, &["overlayd exited with 1\n"])
 }
 
 #[test]

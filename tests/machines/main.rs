@@ -1,4 +1,5 @@
-//! The package and `cli cluster` on Debian machines that boot, and backends that need another kernel.
+//! Tests on whole machines: the package and `cli cluster` on booted Debian systems, and the backends and
+//! timers that need an emulated machine.
 
 mod application;
 mod cluster;

@@ -1,4 +1,5 @@
-//! The Debian package and the tarball, installed on Debian machines as a user installs them.
+//! Tests the packaging scripts and systemd units, and installs the Debian package and the tarball on Debian
+//! machines as a user would.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -14,9 +15,9 @@ use weft_tests::ns::Namespace;
 use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{prepared, programs};
 
-/// Where Debian has the CNI plugins.
+/// Debian's directory for CNI plugins.
 pub(super) const PLUGINS: &str = "/usr/lib/cni";
-/// Makes the installed files those of a store with one member.
+/// A script that configures the installed package for a single-member store.
 const SET_UP: &str = "cli pki init --hosts 192.168.31.63 --out /root/ssl
     cp /root/ssl/* /etc/weft/ssl/
     sed -i 's/^ETCD_INITIAL_CLUSTER=.*/ETCD_INITIAL_CLUSTER=etcd01=https:\\/\\/192.168.31.63:2380/' /etc/weft/store.env
@@ -29,7 +30,7 @@ fn use_cni() -> Result<String> {
     Ok(block("docs/guides/runtimes.md#containerd-podman-and-others", 0)?.commands::<3>()?.join("; "))
 }
 
-/// A new Debian with the package in `/root/weft.deb`.
+/// Creates a fresh Debian root with the package in `/root/weft.deb`.
 fn root_with_package() -> Result<Root> {
     with_package(Root::new()?)
 }
@@ -45,7 +46,8 @@ fn says(out: &Output, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// The next release: a higher version, with other settings in the files under /etc.
+/// Builds `/root/newer.deb`, which simulates the next release: it has a higher version and different files
+/// under /etc.
 fn newer(root: &Root) -> Result<()> {
     let script = "dpkg-deb -R /root/weft.deb /root/newer
         sed -i 's/^Version: .*/Version: 99/' /root/newer/DEBIAN/control
@@ -67,7 +69,7 @@ fn what_some_hosts_cannot_run_is_no_release() -> Result<()> {
     Ok(())
 }
 
-/// Before the build, which takes 20 minutes.
+/// The check must come before the build, which takes 20 minutes.
 #[test]
 fn what_a_package_needs_is_asked_for_first() -> Result<()> {
     let dir = tempfile::tempdir()?;
@@ -90,7 +92,7 @@ fn a_tag_that_is_not_the_version_is_no_release() -> Result<()> {
     Ok(())
 }
 
-/// systemd before 239 refuses a program without its directory.
+/// systemd before 239 refuses commands without an absolute path.
 #[test]
 fn older_systemds_find_every_program() -> Result<()> {
     let packaging = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging");
@@ -108,7 +110,7 @@ fn older_systemds_find_every_program() -> Result<()> {
     ] {
         let text = std::fs::read_to_string(packaging.join(unit))?;
         for key in ["ExecStartPre", "ExecStart"] {
-            // An empty value clears those of the unit itself.
+            // An empty value only resets the unit's list of commands.
             for command in
                 weft_tests::systemd::values(&text, key).iter().filter(|command| !command.is_empty())
             {
@@ -121,12 +123,12 @@ fn older_systemds_find_every_program() -> Result<()> {
     Ok(())
 }
 
-/// A released program is small, and a debugger still finds what it needs.
+/// A released binary is small, and a debugger can still find its symbols.
 #[test]
 fn debug_symbols_are_in_a_file_of_their_own() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let strip = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/strip");
-    // This program, because released ones have no symbols any more.
+    // Use the test binary, because released binaries are already stripped.
     let built = std::env::current_exe()?;
     let name = built.file_name().context("a name")?.to_string_lossy().into_owned();
     command::run(Command::new(strip).arg(&built).arg(dir.path()))?.ok()?;
@@ -148,7 +150,7 @@ fn debug_symbols_are_in_a_file_of_their_own() -> Result<()> {
     Ok(())
 }
 
-/// Each command has its page, and the shell completes what the programs know.
+/// Each command has a man page, and bash, zsh and fish have completions.
 #[test]
 fn the_programs_explain_themselves_where_a_host_looks_for_it() -> Result<()> {
     let root = root_with_package()?;
@@ -263,27 +265,28 @@ fn the_tarball_works_without_the_tools_of_a_newer_systemd() -> Result<()> {
     says(&machine.run(HEALTH)?, "cluster is healthy")
 }
 
-/// How far each service is shut in, by systemd's own measure of 0 (safe) to 10.
+/// Checks each service's sandboxing with systemd's exposure score, from 0 (safe) to 10. The thresholds are in
+/// tenths.
 #[test]
 fn the_units_are_accepted_and_have_few_rights() -> Result<()> {
     let root = root_with_package()?;
     root.run("dpkg -i /root/weft.deb")?.ok()?;
     let verify = root
         .run("systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-backup.service weft-backup.timer weft-containers.service weft-drain.service weft-network.service 2>&1")?;
-    ensure!(verify.ok()?.is_empty(), "systemd has something to say: {verify}");
+    ensure!(verify.ok()?.is_empty(), "systemd reports problems: {verify}");
     for (unit, limit) in [("store", 25), ("overlayd", 50), ("weft-containers", 35)] {
         let rate = |limit: u32| {
             root.run(&format!("systemd-analyze security --offline=yes --threshold={limit} {unit}.service"))
         };
         rate(limit)?.ok()?;
-        ensure!(rate(1)?.code != Some(0), "{unit}: the threshold is not looked at");
+        ensure!(rate(1)?.code != Some(0), "{unit}: the threshold is ignored");
     }
     root.run("sed -i s/Restart=/Restrat=/ /lib/systemd/system/store.service")?.ok()?;
     says(&root.run("systemd-analyze --man=no verify store.service 2>&1")?, "Restrat")?;
     Ok(())
 }
 
-/// The docker drop-in, beside the unit of Debian's package.
+/// Verifies our Docker drop-in together with the unit of Debian's package.
 #[test]
 fn systemd_accepts_the_docker_drop_in() -> Result<()> {
     let packaging = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging");
@@ -298,11 +301,11 @@ fn systemd_accepts_the_docker_drop_in() -> Result<()> {
     let mut analyze = Command::new(weft_tests::programs::tool("systemd-analyze")?);
     analyze.env("SYSTEMD_UNIT_PATH", format!("{}:", dir.path().display()));
     let out = command::run(analyze.args(["verify", "--man=no"]).arg(dir.path().join("docker.service")))?;
-    ensure!(out.ok()?.is_empty() && out.stderr.is_empty(), "systemd has something to say: {out}");
+    ensure!(out.ok()?.is_empty() && out.stderr.is_empty(), "systemd reports problems: {out}");
     Ok(())
 }
 
-/// A machine's network: one uplink, with nobody at the other end.
+/// Creates a machine's network namespace, with one uplink that leads nowhere.
 fn network() -> Result<Namespace> {
     let network = Namespace::new("machine")?;
     network.ip("link add up0 type veth peer name up1")?;
@@ -310,12 +313,13 @@ fn network() -> Result<Namespace> {
     network.ip("link set up0 up")?;
     network.ip("address add 192.168.31.63/24 dev up0")?;
     network.ip("route add default via 192.168.31.1")?;
-    // As dockerd does.
+    // Enable forwarding, as dockerd would.
     network.sysctl("net/ipv4/ip_forward", "1")?;
     Ok(network)
 }
 
-/// Docker's part of `packaging/docker.conf`: what it waits for, and what it gets.
+/// Runs the `ExecStartPre` of `packaging/docker.conf`, which waits for the subnet, and returns the settings
+/// that Docker would get.
 fn docker_subnet(machine: &Machine) -> Result<String> {
     let drop_in =
         std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging/docker.conf"))?;
@@ -325,11 +329,12 @@ fn docker_subnet(machine: &Machine) -> Result<String> {
     Ok(machine.run("cat /run/docker-subnet.env")?.ok()?.to_owned())
 }
 
-/// systemd starts a stopped Docker for whoever connects to its socket, also while it is still stopping.
+/// Any connection to Docker's socket makes systemd start Docker, even while it is still stopping.
 #[test]
 fn the_list_of_containers_follows_docker_and_does_not_start_it() -> Result<()> {
     let root = with_package(Root::prepared("debian-docker")?)?;
-    // Then only systemd can say that Docker runs, and the service must be allowed to ask.
+    // With a custom PID file, only systemd knows whether Docker is running, and the service must be allowed
+    // to query it.
     std::fs::create_dir_all(root.file("/etc/docker"))?;
     std::fs::write(root.file("/etc/docker/daemon.json"), r#"{"pidfile": "/run/other.pid"}"#)?;
     let network = network()?;
@@ -353,7 +358,8 @@ fn the_list_of_containers_follows_docker_and_does_not_start_it() -> Result<()> {
     list_has(r#""name":"db""#)
 }
 
-/// Both services with the rights that the units leave them, over a reboot without the store.
+/// Runs the store and overlayd with the limited privileges of their units, including a reboot after which the
+/// store is down.
 #[test]
 fn the_services_work_with_the_rights_they_have() -> Result<()> {
     // The CNI plugins of this machine may need a newer system.
@@ -371,11 +377,14 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
     let cli = |arguments: &str| machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli {arguments}"));
     says(&machine.run(HEALTH)?, "cluster is healthy")?;
     cli(&format!("set /coreos.com/network/config '{config}'"))?.ok()?;
-    // Whoever writes the store decides where every host sends its packets.
+    // Anyone who can write to the store controls where every host sends its packets.
     let out = cli("get / --cert-file= --key-file=")?;
     ensure!(out.code != Some(0), "the store answers without a certificate: {out}");
     let listening = machine.run("ss -Hltn | grep -v 192.168.31.63 | grep -E ':(2379|2380) ' || true")?;
-    ensure!(listening.ok()?.is_empty(), "a listener beside the one that asks for certificates: {listening}");
+    ensure!(
+        listening.ok()?.is_empty(),
+        "the store has a listener besides the one that requires certificates: {listening}"
+    );
     machine.run("systemctl start overlayd")?.ok()?;
     let subnet = docker_subnet(&machine)?;
     ensure!(
@@ -385,7 +394,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
     rules_are_there(&machine)?;
     says(&machine.run(DATAPATH)?, "the kernel's vxlan device")?;
     says(&machine.run("ls -l /etc/weft/ssl/server-key.pem")?, "-rw------- 1 weft-store")?;
-    // Where the service can put a link, it gets nothing.
+    // `give-keys` must refuse a directory in which the service could plant a symlink.
     let link = "cd /var/lib/weft/store && ln -s /etc/shadow key.pem && chown -h weft-store key.pem
         weft-cli give-keys weft-store $PWD/key.pem 2>&1 || true; rm key.pem; stat -c %U /etc/shadow";
     let refused = machine.run(link)?;
@@ -394,7 +403,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
         "{refused}"
     );
 
-    // Settings as PowerShell saves them.
+    // Save the settings in UTF-16, as PowerShell does.
     let settings = "/etc/weft/overlayd.env";
     machine
         .run(&format!(
@@ -406,17 +415,17 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
         "converted /etc/weft/overlayd.env to UTF-8",
     )?;
 
-    // With the right to load BPF programs overlayd keeps the kernel's tunnel.
+    // With permission to load BPF programs, overlayd keeps the kernel's tunnel device.
     machine.run("echo FLANNELD_DATAPATH=rust >>/etc/weft/overlayd.env; systemctl restart overlayd")?.ok()?;
     says(&machine.run(DATAPATH)?, "with overlayd's BPF programs")?;
-    let expected = format!("to create it anew|{}", STALL_WARNINGS.join("|"));
+    let expected = format!(": recreating it|{}", STALL_WARNINGS.join("|"));
     machine.run(&format!("! journalctl -u overlayd | grep -E 'WARN|ERROR' | grep -vE '{expected}'"))?.ok()?;
     a_rule_in_the_way_is_named(&machine, &network, &subnet)?;
     container_runtimes_get_the_subnet(&machine, &subnet)?;
     a_second_network_shares_the_port(&machine)?;
     packets_wait_in_systemd(&machine)?;
 
-    // An upgrade leaves both alone, and says what to do.
+    // An upgrade restarts neither service, and prints how to do so.
     let pids = "systemctl show --property=MainPID store overlayd";
     let before = machine.run(pids)?;
     says(
@@ -425,7 +434,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
     )?;
     ensure!(machine.run(pids)?.stdout == before.stdout, "the upgrade has restarted something");
 
-    // The units for a systemd that knows less.
+    // Switch to the units for older systemd versions.
     let older = "cp /usr/share/weft/older-systemd/*.service /etc/systemd/system/ && systemctl daemon-reload &&
         systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-backup.service weft-backup.timer weft-containers.service weft-drain.service weft-network.service 2>&1 && systemctl restart store overlayd";
     let verified = machine.run(older)?;
@@ -435,10 +444,10 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
     machine.run("rm /etc/systemd/system/store.service /etc/systemd/system/overlayd*.service; systemctl daemon-reload")?.ok()?;
     machine.run("systemctl restart store overlayd")?.ok()?;
 
-    // The store is away after a reboot, the lease is still valid: containers get their subnet all the same.
+    // If the store is down after a reboot and the lease is still valid, containers still get their subnet.
     machine.run(&format!("{}; systemctl enable overlayd", use_cni()?))?.ok()?;
     start_pod(&machine, &subnet, 3)?;
-    // And the network was encrypted, as an earlier release has saved that.
+    // Also mark the network as encrypted, in the form in which an earlier release saved that.
     machine.run("sed -i s/vxlan/wireguard/ /var/lib/weft/overlay/overlayd.config.json")?.ok()?;
     machine.power_off()?;
     let machine = root.boot(&network)?;
@@ -459,7 +468,8 @@ const REMOVE_FILTER: &str = "nft flush ruleset || { iptables -t mangle -F; iptab
 const LIST_FILTER: &str =
     "nft list table ip overlayd-tunnel-only || iptables -t mangle -S OVERLAYD-TUNNEL-OUT";
 
-/// The boot has run the unit, whose rights are enough.
+/// Checks that `overlayd-filter` ran at boot, and that its privileges are enough to install the firewall
+/// rules without overlayd.
 fn the_filter_is_set_without_overlayd(machine: &Machine) -> Result<()> {
     let script = "systemctl is-active overlayd-filter network-pre.target | uniq | xargs test active = ||
             { systemctl status overlayd-filter; journalctl --boot --unit overlayd-filter; exit 1; }
@@ -469,18 +479,19 @@ fn the_filter_is_set_without_overlayd(machine: &Machine) -> Result<()> {
     says(&machine.run(LIST_FILTER)?, "172.17.0.0/16")
 }
 
-/// The same with the units for a systemd that knows less, whose services are root. Returns the machine with overlayd started.
+/// Checks that the units for older systemd versions, which run as root, also install the firewall rules at
+/// boot. Returns the machine with overlayd started.
 fn the_older_unit_sets_the_filter_at_boot(
     machine: Machine,
     root: &Root,
     network: &Namespace,
 ) -> Result<Machine> {
-    // overlayd would set it too, so it is held back. By its first command: if a stop ends one whose failure is ignored, systemd still
-    // runs the next, and waits for it.
+    // overlayd would install the rules too, so block its start. The blocking command must be the first: if a
+    // stop kills a command whose failure is ignored, systemd still runs the next one and waits for it.
     let units = "cp /usr/share/weft/older-systemd/overlayd*.service /etc/systemd/system/
         sed -i '/^.Service.$/a ExecStartPre=/bin/sleep infinity' /etc/systemd/system/overlayd.service
         chown -R root: /var/lib/weft/overlay";
-    // The machine's network outlives the boot.
+    // Remove the rules, because the machine's network namespace survives the reboot.
     machine.run(&format!("{units}; {REMOVE_FILTER}"))?.ok()?;
     machine.power_off()?;
     let machine = root.boot(network)?;
@@ -491,9 +502,11 @@ fn the_older_unit_sets_the_filter_at_boot(
     Ok(machine)
 }
 
-/// Where it may load no BPF programs, overlayd carries the packets itself. While it is away, systemd keeps what they wait in.
+/// Without permission to load BPF programs, overlayd uses the user-space data path. During a restart,
+/// systemd's file descriptor store holds the descriptors on which packets queue.
 ///
-/// overlayd drops what has waited for 5 s, so this looks at what the next process is given. `tests/overlay` checks that packets arrive.
+/// overlayd drops packets that were queued for 5 s, so this checks only the descriptors that the next process
+/// receives. `tests/overlay` checks that the packets arrive.
 fn packets_wait_in_systemd(machine: &Machine) -> Result<()> {
     let dir = "/etc/systemd/system/overlayd.service.d";
     let without = "[Service]\\nSystemCallFilter=~bpf\\nSystemCallErrorNumber=EPERM\\n";
@@ -512,14 +525,15 @@ fn packets_wait_in_systemd(machine: &Machine) -> Result<()> {
         says(&machine.run(DATAPATH)?, "overlayd's own data path")?;
     }
     let log = machine.run("journalctl --sync; journalctl -u overlayd")?;
-    ensure!(!log.ok()?.contains("dropping the packets that have waited"), "{log}");
+    ensure!(!log.ok()?.contains("dropping the packets that were queued"), "{log}");
     machine.run("systemctl stop overlayd")?.ok()?;
     let kept = machine.run("systemctl show --value --property=NFileDescriptorStore overlayd")?;
     ensure!(kept.ok()?.trim() == "0", "after a stop systemd still keeps {kept}");
     machine.run(&format!("rm -r {dir}; systemctl daemon-reload; systemctl start overlayd"))?.ok().map(drop)
 }
 
-/// The service may find out which rule drops containers' packets to another host, which is not there.
+/// Checks that the service has the privileges to identify a rule that drops container traffic to another
+/// host. That host exists only as a lease.
 fn a_rule_in_the_way_is_named(machine: &Machine, network: &Namespace, subnet: &str) -> Result<()> {
     let cli = |arguments: &str| machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli {arguments}"));
     let bip = subnet.lines().find_map(|line| line.strip_prefix("FLANNEL_SUBNET=")).context("a subnet")?;
@@ -545,10 +559,11 @@ fn a_rule_in_the_way_is_named(machine: &Machine, network: &Namespace, subnet: &s
     network.ip("link del docker0").map(drop)
 }
 
-/// Runtimes do as root what their configuration says. So the service, which is not root, tells them the subnet and nothing else.
+/// Container runtimes execute their CNI configuration as root, so the unprivileged service may pass them only
+/// the subnet.
 fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<()> {
     let dir = "/etc/cni/net.d";
-    // As containerd makes it.
+    // Create the directory with the mode that containerd uses.
     machine.run(&format!("mkdir -p {dir}; chmod 700 {dir}; {}; rm {dir}/*", use_cni()?))?.ok()?;
     let is_back = || {
         wait_for("the list to come back", PATIENCE, || {
@@ -582,7 +597,8 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
         .map(drop)
 }
 
-/// Connects a namespace, which must get the address with this `number` in the subnet. Returns the command that undoes it.
+/// Attaches a namespace with CNI, and checks that it gets the address with this `number` in the subnet.
+/// Returns the command that detaches it.
 pub(super) fn start_pod(machine: &Machine, subnet: &str, number: u8) -> Result<String> {
     let list: Value = serde_json::from_str(machine.run("cat /etc/cni/net.d/*")?.ok()?)?;
     let mut config = list["plugins"][0].clone();
@@ -590,7 +606,7 @@ pub(super) fn start_pod(machine: &Machine, subnet: &str, number: u8) -> Result<S
         config[key] = list[key].clone();
     }
     let plugin = config["type"].as_str().context("a plugin")?;
-    // As a runtime does it.
+    // Invoke the plugin as a container runtime does.
     let call = |command| {
         format!(
             "CNI_COMMAND={command} CNI_CONTAINERID=pod CNI_NETNS=/run/netns/pod CNI_IFNAME=eth0 CNI_PATH={PLUGINS} {PLUGINS}/{plugin} \
@@ -632,7 +648,7 @@ fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
 }
 
 fn rules_are_there(machine: &Machine) -> Result<()> {
-    wait_for("the packet filter rules", PATIENCE, || {
+    wait_for("the firewall rules", PATIENCE, || {
         let rules = machine.run("iptables -S FORWARD; iptables -t nat -S POSTROUTING")?;
         says(&rules, "-A FORWARD -s 172.17.0.0/16 -j ACCEPT")?;
         says(&rules, "-A POSTROUTING ! -s 172.17.0.0/16 -d 172.17.0.0/16 -j MASQUERADE")

@@ -1,5 +1,6 @@
-//! What is tried by hand before a release: a cluster of the previous release is upgraded while it works, and the tarball makes a cluster.
-#![allow(clippy::print_stdout, reason = "whoever runs these reads the counts")]
+//! Tests that are run manually before a release. They upgrade a cluster of the previous release under load,
+//! and install a cluster from the tarball.
+#![allow(clippy::print_stdout, reason = "the person who runs these tests reads the counts")]
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -14,11 +15,11 @@ use weft_tests::operator::{Operator, boot, host_disks};
 use weft_tests::wait::{LONG, PATIENCE, wait_for};
 use weft_tests::{prepared, programs};
 
-/// A host without a member of the store.
+/// The address of a worker host, which has no store member.
 const FOURTH: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 67);
 const UP: &str = "cluster up --yes root@192.168.31.63 root@192.168.31.65 root@192.168.31.66";
 
-/// The users of docs/guides/users.md in both APIs, and `shop`, who logs in with a password.
+/// Creates the users of docs/guides/users.md in both APIs, and `shop`, who logs in with a password.
 const USERS: &str = "
     for user in root shop; do echo secret | cli user add $user; done
     for user in admin overlay; do cli user add $user --no-password; done
@@ -33,13 +34,14 @@ const USERS: &str = "
     cli auth enable
     cli role revoke guest -u root:secret --path '/*' --readwrite";
 
-/// A client that is not upgraded: the previous `cli`, with the first host's settings.
+/// Sets up a client that is not upgraded: the previous `cli`, with the first host's settings.
 const CLIENT: &str = r#"
     scp -qr root@192.168.31.63:/etc/weft/ssl .
     { echo '#!/bin/sh'; ssh -n root@192.168.31.63 cat /etc/profile.d/weft-cli.sh | sed s,/etc/weft/,,; echo "exec $old/cli \"\$@\""; } >client
     chmod +x client"#;
 
-/// Writes keys by both APIs until the shell ends, and lists those that the store has confirmed.
+/// Writes keys through both APIs until the shell exits, and lists the acknowledged ones in the files `v2` and
+/// `v3`.
 const WRITER: &str = "
     rm -f stop; touch v2 v3 failed
     while [ ! -e stop ]; do
@@ -51,11 +53,11 @@ const WRITER: &str = "
     trap 'touch stop; wait' EXIT";
 
 fn old_programs() -> Result<String> {
-    std::env::var("WEFT_OLD_BIN_DIR").context("WEFT_OLD_BIN_DIR: the programs of the previous release")
+    std::env::var("WEFT_OLD_BIN_DIR").context("WEFT_OLD_BIN_DIR: the binaries of the previous release")
 }
 
 #[test]
-#[ignore = "needs the programs of the previous release in WEFT_OLD_BIN_DIR"]
+#[ignore = "needs the binaries of the previous release in WEFT_OLD_BIN_DIR"]
 fn an_upgrade_loses_no_key_and_no_packet() -> Result<()> {
     let old = old_programs()?;
     let fabric = Fabric::new(&[&HOSTS[..], &[FOURTH]].concat())?;
@@ -79,7 +81,7 @@ fn upgrade(machines: &[Machine], types: &impl Fn(&str) -> Result<Output>) -> Res
     start_traffic(&machines.iter().collect::<Vec<_>>())?;
     nothing_is_lost(machines, "before")?;
 
-    // `up` adds what a new cluster would have, as docs/guides/upgrading.md tells.
+    // `up` adds what a new cluster would have, as docs/guides/upgrading.md describes.
     for command in ["upgrade", "up"] {
         let done = types(&format!("{WRITER}\n$new/cli cluster {command} --yes"))?;
         println!("{done}");
@@ -108,19 +110,20 @@ fn upgrade(machines: &[Machine], types: &impl Fn(&str) -> Result<Output>) -> Res
 }
 
 #[test]
-#[ignore = "needs the programs of the previous release in WEFT_OLD_BIN_DIR"]
+#[ignore = "needs the binaries of the previous release in WEFT_OLD_BIN_DIR"]
 fn the_application_outlasts_an_upgrade_with_encryption() -> Result<()> {
     upgrade_under_the_application("--encrypt")
 }
 
 #[test]
-#[ignore = "needs the programs of the previous release in WEFT_OLD_BIN_DIR"]
+#[ignore = "needs the binaries of the previous release in WEFT_OLD_BIN_DIR"]
 fn the_application_outlasts_an_upgrade_with_the_rust_data_path() -> Result<()> {
-    // `cli cluster up` chooses it.
+    // `cli cluster up` chooses the Rust data path by default.
     upgrade_under_the_application("")
 }
 
-/// Prints how many requests have failed, and for how long packets have paused.
+/// Upgrades the cluster while the application is under load. Prints how many requests failed, and how long
+/// traffic paused.
 fn upgrade_under_the_application(options: &str) -> Result<()> {
     let (old, fabric) = (old_programs()?, Fabric::new(&HOSTS)?);
     let app = &mut Application::new(&fabric, Variant::Guide)?;
@@ -155,7 +158,8 @@ fn upgrade_under_the_application(options: &str) -> Result<()> {
     })
 }
 
-/// The longest gap in the echoes of [`start_traffic`] so far, and the slowest echo. Checks that its TCP connection still carries lines.
+/// Describes the longest gap and the slowest reply in the pings of [`start_traffic`] so far. Also checks that
+/// its TCP connection still carries data.
 fn pauses(machine: &Machine) -> Result<String> {
     let lines = || anyhow::Ok(machine.run("docker logs sink")?.ok()?.lines().count());
     let before = lines()?;
@@ -168,7 +172,8 @@ fn pauses(machine: &Machine) -> Result<String> {
     Ok(format!("at most {gap} echoes in a row were lost, 20 ms apart; the slowest took {slowest} ms"))
 }
 
-/// On each host, `ping` and `source` send numbered echoes and lines of one TCP connection to `sink` on the next host.
+/// Starts the containers `ping` and `source` on each host. They send pings, and numbered lines over one TCP
+/// connection, to `sink` on a neighbouring host.
 fn start_traffic(machines: &[&Machine]) -> Result<()> {
     for (server, client) in machines.iter().zip(machines.iter().cycle().skip(1)) {
         let sink = "docker run --detach --interactive --name sink busybox busybox nc -l -p 7000 >/dev/null
@@ -208,7 +213,7 @@ fn nothing_is_lost(machines: &[Machine], stage: &str) -> Result<()> {
     Ok(())
 }
 
-/// A write may fail while the leader changes. One that was confirmed must be there.
+/// Checks that every acknowledged write is in the store. Other writes may have failed during a leader change.
 fn no_key_is_lost(types: &impl Fn(&str) -> Result<Output>) -> Result<()> {
     for (api, list) in [("v3", "kv get --user shop:secret /shop/ --prefix --keys-only"), ("v2", "ls /shop")] {
         let confirmed = types(&format!("cat {api}"))?;

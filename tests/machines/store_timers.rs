@@ -1,10 +1,10 @@
-//! Timers of the store that take minutes, in a machine that skips idle time.
+//! Tests the store's connection timeouts, which take minutes, in an emulated machine that skips idle time.
 
 use anyhow::{Result, ensure};
 use weft_tests::emulated;
 
-/// Five connections from one address: one is silent, one has had a request, one has a request now and then, one has a watch, and one reads
-/// nothing of its answers.
+/// Opens five connections from one address: one sends nothing, one sends a single request, one sends
+/// occasional requests, one holds a watch, and one never reads its responses.
 const IDLE: &str = r#"
 busybox sysctl -qw net.ipv4.tcp_rmem='4096 16384 16384' net.ipv4.tcp_wmem='4096 16384 16384'
 store --data-dir /data --heartbeat-interval 1000 --election-timeout 5000 --stalled-client-timeout 100s --log-outputs stderr,/log &
@@ -18,7 +18,7 @@ sleep 999 | { busybox nc 127.0.0.1 2379; closed silent; } &
 while ask; do sleep 160; done | busybox nc 127.0.0.1 2379 >/answers &
 cli kv watch key >/events 2>&1 &
 { for n in 1 2 3 4 5; do ask /v2/keys/large; done; sleep 999; } | busybox nc 127.0.0.1 2379 | sleep 999 &
-{ until grep -q 'closed: it' /log; do sleep 5; done; closed stalled; } &
+{ until grep -q 'closed: it ' /log; do sleep 5; done; closed stalled; } &
 sleep 330
 echo "answers: $(grep -o 'HTTP/1.1 200' /answers | wc -l), connections: $(ss -Htn state established sport 2379 | wc -l)"
 cli kv put key late

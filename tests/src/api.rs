@@ -1,8 +1,9 @@
-//! The two APIs of etcd as clients under faults use them, in the terms of [`key_model`](crate::key_model): a key's value, and
-//! the index or revision of its last change.
+//! Translates the operations of [`key_model`](crate::key_model) into requests of etcd's v2 or v3 API, and
+//! parses the responses. The clients of the fault-injection tests use this module. The model tracks a key's
+//! value and the index or revision of its last change.
 //!
-//! The v3 API is spoken through its JSON gateway. What v2 does with a condition is a transaction there. Other tests speak
-//! either API by [`crate::etcdctl`].
+//! v3 requests go through the JSON gateway, and conditional writes become transactions. Other tests use
+//! [`crate::etcdctl`] for both APIs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use crate::keepalive::{KeepAliveConnection, NoAnswer};
 use crate::key_model::{Ask, SeenValue, StoreAnswer};
 use crate::v2::MemberEndpoint;
 
+/// The version of etcd's API that a client uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Api {
     /// `/v2/keys`.
@@ -27,7 +29,7 @@ pub enum Api {
 }
 
 impl Api {
-    /// Sends what `ask` says of `key`, and waits for the answer.
+    /// Sends the request for an operation on `key`, and waits for the response.
     ///
     /// # Errors
     /// [`NoAnswer`].
@@ -60,10 +62,11 @@ impl Api {
         }
     }
 
-    /// Reads a reply to `ask`. What is not one of the answers that settle it is an unknown outcome, for a read none.
+    /// Parses the reply to an operation. An inconclusive reply means that a write has an unknown outcome, or
+    /// that a read has failed.
     ///
     /// # Errors
-    /// When a reply says that it settles the request and then makes no sense.
+    /// When a conclusive reply is malformed or contradicts itself.
     pub fn outcome(self, ask: Ask, reply: &Reply) -> Result<RequestOutcome> {
         match self {
             Self::V2 => history::outcome(ask, reply),
@@ -71,7 +74,7 @@ impl Api {
         }
     }
 
-    /// The index or revision up to which this member has applied everything.
+    /// Returns the index or revision that this member has applied.
     ///
     /// # Errors
     /// When there is no answer.
@@ -89,7 +92,7 @@ impl Api {
         }
     }
 
-    /// Everything in `directory` as a member shows it through a quorum, which must be what it shows by itself.
+    /// Lists the keys in `directory` with a quorum read, and checks that a local read returns the same.
     ///
     /// # Errors
     /// When there is no answer, or the two differ.
@@ -116,7 +119,10 @@ impl Api {
             Ok(reply.json()?.pointer(list).and_then(Value::as_array).cloned().unwrap_or_default())
         };
         let (quorum, local) = (read(false)?, read(true)?);
-        ensure!(quorum == local, "through a quorum {quorum:?}, by itself {local:?}");
+        ensure!(
+            quorum == local,
+            "the quorum read returned {quorum:?}, but the local read returned {local:?}"
+        );
         let key_of = |node: &Value| match self {
             Self::V2 => node["key"].as_str().map(str::to_owned),
             Self::V3 => decoded(&node["key"]),
@@ -129,28 +135,28 @@ impl Api {
     }
 }
 
-/// A POST of JSON.
+/// Builds a POST request with a JSON body.
 pub fn post<'a>(target: &'a str, body: &'a str) -> Request<'a> {
     Request { method: "POST", target, body: Some(("application/json", body)), ..Request::default() }
 }
 
-/// The fields that name all keys of a directory.
+/// Returns the `key` and `range_end` fields that select all keys of a directory.
 pub(crate) fn range(directory: &str) -> Value {
     // The byte after `/` ends the range.
     json!({"key": encoded(&format!("{directory}/")), "range_end": encoded(&format!("{directory}0"))})
 }
 
-/// The text for a field of bytes.
+/// Encodes text as base64, for a bytes field of the gateway.
 pub fn encoded(text: &str) -> String {
     BASE64_STANDARD.encode(text)
 }
 
-/// The text in a field of bytes.
+/// Decodes a base64 field as text.
 pub(crate) fn decoded(field: &Value) -> Option<String> {
     String::from_utf8(BASE64_STANDARD.decode(field.as_str()?).ok()?).ok()
 }
 
-/// A field of 64 bits, which the gateway writes as text.
+/// Parses a 64-bit field, which the gateway writes as a string.
 pub(crate) fn number(field: &Value) -> Option<u64> {
     field.as_str()?.parse().ok()
 }
@@ -208,10 +214,12 @@ fn v3_outcome(ask: Ask, reply: &Reply) -> Result<RequestOutcome> {
                     Ask::SwapIndex { prev, .. } => found.is_some_and(|seen| seen.index == prev),
                     _ => false,
                 };
-                ensure!(!holds, "the condition holds, and was refused: {body}");
+                ensure!(!holds, "the condition holds, but the transaction failed: {body}");
                 match (ask, found) {
                     (Ask::Create(_), found) => {
-                        found.with_context(|| format!("it exists, and is not there: {body}"))?;
+                        found.with_context(|| {
+                            format!("the create was refused, but the key does not exist: {body}")
+                        })?;
                         StoreAnswer::Exists
                     }
                     (_, Some(_)) => StoreAnswer::Mismatch,

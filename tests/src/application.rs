@@ -1,4 +1,5 @@
-//! The application of `docs/start/application.md` on three booted machines, with a load of requests and the events that it should survive.
+//! Runs the example application of `docs/start/application.md` on three booted machines, and counts the
+//! requests that fail during events such as a redeployment or a power cut.
 //!
 //! | web1 | web2 | web3 |
 //! |---|---|---|
@@ -27,11 +28,11 @@ use crate::wait::{LONG, PATIENCE, wait_for};
 use crate::{prepared, programs};
 
 const PROJECT: &str = "docs/start/application.md#the-project";
-/// Between two requests.
+/// The interval between two requests.
 const SPACING: Duration = Duration::from_millis(100);
 /// The line of the guide's `nginx.conf` that lets nginx turn to another replica quickly.
 const SHORT_TIMEOUT: &str = "proxy_connect_timeout 1s;";
-/// So many good answers in a row end an event.
+/// The application counts as stable after this many consecutive successful requests.
 const STEADY: usize = 30;
 
 const IMAGES: &str = r#"docker import --change 'CMD ["/usr/sbin/nginx", "-g", "daemon off;"]' image.tar nginx
@@ -43,23 +44,24 @@ services:
 /// How the application differs from the guide's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Variant {
-    /// It does not differ: nginx tries the other replica after a second.
+    /// The guide's configuration: nginx tries the other replica after a second.
     Guide,
     /// nginx waits for a dead replica, as it does by default.
     Benchmark,
-    /// Every request fails that goes to a replica after its stop signal: the replica refuses it, and nginx never tries the other one.
-    /// All timeouts are generous, so that a busy machine fails no request.
+    /// Any request that reaches a replica after its stop signal fails, because the replica refuses it and
+    /// nginx never tries the other one. All timeouts are generous, so that a busy machine does not cause
+    /// failures.
     Strict,
 }
 
 impl Variant {
-    /// The shell script of `web`, as it stands in a JSON string.
+    /// Returns the shell script of `web`, escaped for a JSON string.
     fn web_script(self) -> &'static str {
         match self {
             Self::Guide | Self::Benchmark => {
                 "trap exit TERM; busybox httpd -p 8080 -h /www; busybox sleep 9999 & wait"
             }
-            // It shuts down gracefully: it closes its port, and exits later. If it exited at once, its successor would get the same
+            // The replica shuts down gracefully: it closes its port, and exits later. If it exited at once, its successor would get the same
             // address in time to answer the retransmitted SYNs, and a deploy without a drain would only delay requests.
             Self::Strict => {
                 r#"busybox httpd -f -p 8080 -h /www & trap \"kill $!; busybox sleep 2; exit\" TERM; wait"#
@@ -67,7 +69,7 @@ impl Variant {
         }
     }
 
-    /// The directives that take the place of [`SHORT_TIMEOUT`].
+    /// Returns the directives that replace [`SHORT_TIMEOUT`].
     fn nginx_directives(self) -> &'static str {
         match self {
             Self::Guide => SHORT_TIMEOUT,
@@ -85,30 +87,31 @@ impl Variant {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Answer {
     Right,
-    /// With a description of what has come instead.
+    /// The request failed. The string describes what was received.
     Failed(String),
-    /// From the other project's Redis.
+    /// The response came from the other project's Redis.
     Wrong,
 }
 
-/// What became of the requests during an event.
+/// Statistics of the requests that were sent during an event.
 #[derive(Debug, Clone)]
 pub struct Outcome {
     pub sent: usize,
     pub failed: usize,
-    /// Those that another project's Redis has answered.
+    /// The number of requests that the other project's Redis answered.
     pub wrong: usize,
-    /// From the start of the first request that failed to that of the last.
+    /// The time between the starts of the first and the last failed request.
     pub failing: Duration,
-    /// When the first failed request was sent, and what became of it.
+    /// When the first failed request was sent, and why it failed.
     pub first_failure: Option<String>,
 }
 
+/// The three machines that run the application, and the operator who manages them.
 #[derive(Debug)]
 pub struct Application<'f> {
     fabric: &'f Fabric,
     operator: Operator<'f>,
-    /// `None` while it is off.
+    /// An entry is `None` while that machine is powered off.
     machines: Vec<Option<Machine>>,
     disks: Vec<Root>,
     variant: Variant,
@@ -177,17 +180,17 @@ impl<'f> Application<'f> {
         Ok(application)
     }
 
-    /// Runs the operator's lines, until one fails.
+    /// Runs shell commands as the operator, and stops at the first failure.
     ///
     /// # Errors
     /// When they do not end in time.
     pub fn types(&self, lines: &str) -> Result<Output> {
         let path = programs::directory()?.display();
-        // As one command, because `ssh` would read the following lines.
+        // Group the lines into one command, or `ssh` would consume the following lines from stdin.
         self.operator.types(&format!("set -e; PATH={path}:$PATH; {{\n{lines}\n}} </dev/null"), LONG)
     }
 
-    /// The machine at this place, from 0.
+    /// Returns the machine at this index.
     ///
     /// # Errors
     /// When it is off.
@@ -195,7 +198,7 @@ impl<'f> Application<'f> {
         self.machines[at].as_ref().context("the machine is off")
     }
 
-    /// Makes a cluster, and starts both projects as the guide does.
+    /// Creates a Weft cluster, and starts both projects as the guide does.
     ///
     /// # Errors
     /// When a command fails.
@@ -230,7 +233,7 @@ impl<'f> Application<'f> {
         self.wait_for_both_replicas()
     }
 
-    /// Makes a swarm, and starts the application there.
+    /// Creates a Docker swarm, and starts the application on it.
     ///
     /// # Errors
     /// When a command fails.
@@ -253,10 +256,10 @@ impl<'f> Application<'f> {
         self.wait_for_both_replicas()
     }
 
-    /// Waits until nginx is told both replicas.
+    /// Waits until DNS returns both replicas in the nginx container.
     ///
     /// # Errors
-    /// When it is not.
+    /// When the wait times out.
     pub fn wait_for_both_replicas(&self) -> Result<()> {
         wait_for("two replicas", LONG, || {
             let lookup = "docker exec $(docker ps --quiet --filter name=proxy) busybox nslookup -type=a web.shop. 127.0.0.11";
@@ -279,16 +282,17 @@ impl<'f> Application<'f> {
         self.types(if self.is_on_swarm { swarm } else { &weft })?.ok().map(drop)
     }
 
-    /// Shuts a machine down in order.
+    /// Shuts a machine down cleanly.
     ///
     /// # Errors
-    /// When it does not end.
+    /// When it does not power off in time.
     pub fn shut_down(&mut self, at: usize) -> Result<()> {
         self.machines[at].take().context("the machine is off")?.power_off()?;
         self.fabric.set_cable(at, false)
     }
 
-    /// Cuts a machine's power. The cable goes first, because its namespace outlives it.
+    /// Cuts a machine's power. The link is disconnected first, because the network namespace outlives the
+    /// machine.
     ///
     /// # Errors
     /// When `ip` fails.
@@ -313,7 +317,7 @@ impl<'f> Application<'f> {
     /// # Errors
     /// When the event fails, or requests keep failing.
     pub fn under_load(&mut self, event: impl FnOnce(&mut Self) -> Result<()>) -> Result<Outcome> {
-        // Each with its start, and its answer once that is there.
+        // The start time of each request, and its result once it has finished.
         let requests: Mutex<Vec<(Instant, Option<Answer>)>> = Mutex::default();
         let all = || requests.lock().expect("no request panics");
         let (is_over, outside) = (AtomicBool::new(false), &self.fabric.outside);
@@ -337,7 +341,7 @@ impl<'f> Application<'f> {
                 let mut runs = all()[from..].iter().map(|it| it.1.clone()).collect::<Vec<_>>();
                 runs.truncate(runs.iter().position(Option::is_none).unwrap_or(runs.len()));
                 let good = runs.iter().rev().take_while(|answer| **answer == Some(Answer::Right)).count();
-                ensure!(good >= STEADY, "only the last {good} of {} have", runs.len());
+                ensure!(good >= STEADY, "only the last {good} of {} succeeded", runs.len());
                 Ok(from + runs.len() - good)
             })
         };

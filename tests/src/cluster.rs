@@ -1,4 +1,5 @@
-//! Three members of our store or of Debian's etcd, over TLS on a fabric or in the clear on loopback.
+//! Starts and controls a test cluster of our store or of Debian's etcd, either with TLS on the hosts of a
+//! [`Fabric`], or in plaintext in one namespace or on loopback.
 
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
@@ -18,7 +19,8 @@ use crate::v2::MemberEndpoint;
 use crate::volume::Volume;
 use crate::wait::{PATIENCE, wait_for};
 
-/// The longest election timeout that a member takes. It then begins no election for 50 s, and gives a request 105 s in place of 7.
+/// Sets the longest election timeout that a member accepts. The member then starts no election for 50 s, and
+/// its request timeout is 105 s instead of 7 s.
 pub const LONGEST_TIMEOUTS: &str = "--election-timeout=50000";
 
 /// Which program the members run.
@@ -31,7 +33,7 @@ pub enum Server {
 }
 
 impl Server {
-    /// Path of the program.
+    /// Returns the path of the binary.
     ///
     /// # Errors
     /// When it is missing.
@@ -42,7 +44,7 @@ impl Server {
         }
     }
 
-    /// Flags it needs beyond those that both understand.
+    /// Returns the flags that only this server needs.
     fn extra(self) -> &'static [&'static str] {
         match self {
             Self::Weft => &[],
@@ -63,7 +65,7 @@ pub struct Cluster<'f> {
 #[derive(Debug)]
 pub struct Member<'f> {
     pub name: String,
-    /// Where it keeps its data.
+    /// The member's data directory.
     pub data_dir: PathBuf,
     ns: Option<&'f Namespace>,
     plain: SocketAddr,
@@ -76,8 +78,8 @@ pub struct Member<'f> {
 }
 
 impl<'f> Cluster<'f> {
-    /// Members over TLS on the fabric's hosts, with the flags of the tutorial's unit; `certs` holds `ca.pem`,
-    /// `server.pem` and `server-key.pem`. Nothing is started yet.
+    /// Configures one TLS member on each of the fabric's hosts, with the flags of the tutorial's unit.
+    /// `certs` holds `ca.pem`, `server.pem` and `server-key.pem`. Nothing is started yet.
     ///
     /// # Errors
     /// When the program is missing.
@@ -113,7 +115,7 @@ impl<'f> Cluster<'f> {
         Ok(Self { members, _dir: dir })
     }
 
-    /// One member in the clear at `address`, port 2379, inside a namespace. Nothing is started yet.
+    /// Configures one plaintext member at `address`, port 2379, inside a namespace. Nothing is started yet.
     ///
     /// # Errors
     /// When the program is missing.
@@ -121,8 +123,8 @@ impl<'f> Cluster<'f> {
         Self::in_namespace(ns, server, address, 1)
     }
 
-    /// `size` members in the clear at `address`, ports 2379, 2389 and so on, inside a namespace. Nothing is started yet. A link-local
-    /// address has its interface behind it, as in `fe80::1%eth0`.
+    /// Configures `size` plaintext members at `address`, ports 2379, 2389 and so on, inside a namespace.
+    /// Nothing is started yet. A link-local address needs a zone, as in `fe80::1%eth0`.
     ///
     /// # Errors
     /// When the program is missing, or there is no such interface.
@@ -144,13 +146,13 @@ impl<'f> Cluster<'f> {
                 (format!("http://{address}:{port}"), format!("http://{address}:{}", port + 1));
             let urls = Urls { initial: initial.join(","), listen_client: client.clone(), peer, client };
             let plain = ns.enter(|| (host.as_str(), port).to_socket_addrs())??.next();
-            let plain = plain.with_context(|| format!("{host} is no address"))?;
+            let plain = plain.with_context(|| format!("{host} is not an address"))?;
             members.push(Member::new(&format!("m{n}"), server, dir.path(), &urls, plain, Some(ns))?);
         }
         Ok(Self { members, _dir: dir })
     }
 
-    /// `size` members in the clear on free ports of the loopback address. Nothing is started yet.
+    /// Configures `size` plaintext members on free loopback ports. Nothing is started yet.
     ///
     /// # Errors
     /// When the program is missing or no port is free.
@@ -174,7 +176,8 @@ impl<'f> Cluster<'f> {
         Ok(Self { members, _dir: dir })
     }
 
-    /// One member of our store on loopback, with [`LONGEST_TIMEOUTS`]. Being alone, it leads at once all the same. Nothing is started yet.
+    /// Configures one member of our store on loopback, with [`LONGEST_TIMEOUTS`]. A single member becomes
+    /// leader immediately despite the timeout. Nothing is started yet.
     ///
     /// # Errors
     /// As [`Self::on_loopback`].
@@ -211,7 +214,7 @@ impl<'f> Cluster<'f> {
     /// Starts all members and waits until each serves and agrees on a leader.
     ///
     /// # Errors
-    /// When one ends or does not get there in time, with its log's last lines.
+    /// When a member exits or does not become healthy in time. The error includes the end of its log.
     pub fn start(&mut self) -> Result<()> {
         for member in &mut self.members {
             member.start()?;
@@ -219,10 +222,12 @@ impl<'f> Cluster<'f> {
         self.wait_healthy()
     }
 
-    /// Starts up to three members of our store with a leader that stays although a member stalls for some seconds. Returns its index.
+    /// Starts up to three members of our store, with a leader that stays in office even if a member stalls
+    /// for several seconds. Returns the leader's index.
     ///
-    /// A long election timeout for all would delay the first election as much. So the first member keeps its short one until it is started
-    /// again: it is elected, and hands over to the second. It cannot depose that one, because the others refuse their votes.
+    /// A long election timeout on all members would also delay the first election. So the first member keeps
+    /// its short timeout until it is restarted. It wins the election and transfers the leadership to the
+    /// second member, which it cannot depose because the others refuse to vote.
     ///
     /// # Errors
     /// As [`Self::start`].
@@ -239,10 +244,10 @@ impl<'f> Cluster<'f> {
         self.wait_leader(&first)
     }
 
-    /// Has the leader of the members in `among` hand over to the member `to`.
+    /// Transfers the leadership from the leader of the members in `among` to the member `to`.
     ///
     /// # Errors
-    /// When that one does not take over in time.
+    /// When `to` does not become leader in time.
     pub fn move_leader(&self, to: usize, among: &[usize]) -> Result<()> {
         wait_for(&format!("{} to lead", self.members[to].name), PATIENCE, || {
             let status = self.members[to].endpoint().send(&post("/v3/maintenance/status", "{}"))?.json()?;
@@ -259,7 +264,8 @@ impl<'f> Cluster<'f> {
     /// # Errors
     /// As [`Self::start`].
     pub fn wait_healthy(&mut self) -> Result<()> {
-        // A member serves once it has published its name and URLs. Asked again, the first ones have applied those of the last.
+        // A member serves once it has published its name and URLs. The second pass ensures that the first
+        // members have applied what the last ones published.
         for _ in 0..self.members.len().min(2) {
             for member in self.members.iter_mut().filter(|m| m.process.is_some()) {
                 member.wait_healthy(PATIENCE)?;
@@ -268,7 +274,7 @@ impl<'f> Cluster<'f> {
         Ok(())
     }
 
-    /// Index of the leader that the running members in `among` agree on, waiting for it.
+    /// Waits until the running members in `among` agree on a leader, and returns its index.
     ///
     /// # Errors
     /// When they do not agree in time.
@@ -279,10 +285,17 @@ impl<'f> Cluster<'f> {
                 let member = &self.members[n];
                 named.push(member.endpoint().leader().with_context(|| member.name.clone())?.0);
             }
-            ensure!(named.windows(2).all(|w| w[0] == w[1]), "they name different leaders: {named:?}");
+            ensure!(
+                named.windows(2).all(|w| w[0] == w[1]),
+                "the members report different leaders: {named:?}"
+            );
             let leader = self.members.iter().position(|m| Some(&m.name) == named.first());
-            let leader = leader.with_context(|| format!("nobody is called {named:?}"))?;
-            ensure!(among.contains(&leader), "they still name {}", self.members[leader].name);
+            let leader = leader.with_context(|| format!("no member is called {named:?}"))?;
+            ensure!(
+                among.contains(&leader),
+                "the members still report {} as leader",
+                self.members[leader].name
+            );
             Ok(leader)
         })
     }
@@ -334,7 +347,8 @@ impl<'f> Member<'f> {
         })
     }
 
-    /// Runs the program at `path` instead, which understands the same flags: another build, to compare.
+    /// Uses the binary at `path` instead, for example to compare another build. It must accept the same
+    /// flags.
     pub fn set_program(&mut self, path: PathBuf) {
         self.program = path;
     }
@@ -344,7 +358,7 @@ impl<'f> Member<'f> {
         self.args.push(flag.to_owned());
     }
 
-    /// The value of a flag that is there.
+    /// Returns the value of a flag, if it is set.
     pub fn flag(&self, name: &str) -> Option<&str> {
         self.args.iter().find_map(|arg| arg.strip_prefix("--")?.strip_prefix(name)?.strip_prefix('='))
     }
@@ -360,22 +374,22 @@ impl<'f> Member<'f> {
         Ok(())
     }
 
-    /// Lets it open only so many files (`ulimit -n`) from its next start on.
+    /// Limits the member's open files (`ulimit -n`) from its next start on.
     pub fn limit_files(&mut self, files: u32) {
         self.files = Some(files);
     }
 
-    /// Gives it a wall clock that is so many seconds ahead, or behind, from its next start on.
+    /// Offsets the member's wall clock by `ahead_s` seconds, which may be negative, from its next start on.
     pub fn set_clock(&mut self, ahead_s: i64) {
         self.clock_ahead_s = ahead_s;
     }
 
-    /// Starts the process, over the data it has.
+    /// Starts the process with its existing data directory.
     ///
     /// # Errors
     /// When it cannot be started.
     pub fn start(&mut self) -> Result<()> {
-        // prlimit becomes the program itself, so the child's pid is the program's.
+        // prlimit execs the program, so the child's pid is the program's.
         let first = if self.files.is_some() { programs::tool("prlimit")? } else { self.program.clone() };
         let mut command = match self.ns {
             Some(ns) => ns.command(&first)?,
@@ -392,7 +406,7 @@ impl<'f> Member<'f> {
         Ok(())
     }
 
-    /// Removes all its data: the disk of its host is lost. It must not run.
+    /// Simulates a lost disk by removing the data directory. The member must be stopped.
     ///
     /// # Errors
     /// When it cannot be removed.
@@ -401,7 +415,7 @@ impl<'f> Member<'f> {
             .with_context(|| format!("removing {}", self.data_dir.display()))
     }
 
-    /// The running process.
+    /// Returns the running process.
     ///
     /// # Errors
     /// When it was not started or was killed.
@@ -410,7 +424,7 @@ impl<'f> Member<'f> {
         self.process.as_mut().ok_or_else(|| anyhow!("{name} is not started"))
     }
 
-    /// `kill -9`.
+    /// Kills the member with SIGKILL.
     ///
     /// # Errors
     /// When it does not run.
@@ -420,16 +434,16 @@ impl<'f> Member<'f> {
         Ok(())
     }
 
-    /// Waits until the member says that it is healthy.
+    /// Waits until the member reports that it is healthy.
     ///
     /// # Errors
-    /// When it ends or does not get there in time, with its log's last lines.
+    /// When it exits or does not become healthy in time. The error includes the end of its log.
     pub fn wait_healthy(&mut self, limit: Duration) -> Result<()> {
         let endpoint = MemberEndpoint { ns: self.ns, address: self.plain };
         self.process()?.wait_until("a healthy answer", limit, |_| endpoint.healthy())
     }
 
-    /// Copies its log into the directory `place`.
+    /// Copies the member's log into `directory`.
     ///
     /// # Errors
     /// When it cannot be copied.
@@ -439,16 +453,16 @@ impl<'f> Member<'f> {
         Ok(())
     }
 
-    /// Its plain client address.
+    /// Returns the member's plaintext client endpoint.
     pub fn endpoint(&self) -> MemberEndpoint<'f> {
         MemberEndpoint { ns: self.ns, address: self.plain }
     }
 }
 
-/// Waits until this member has noticed that a connection to another one is gone.
+/// Waits until this member has noticed that it lost the connection to a peer.
 ///
 /// # Errors
-/// When it does not in time.
+/// When the wait times out.
 pub fn wait_unlinked(member: &MemberEndpoint<'_>) -> Result<()> {
     wait_for("the lost link", PATIENCE, || {
         let metrics = member.get("/metrics")?.text();
@@ -458,7 +472,7 @@ pub fn wait_unlinked(member: &MemberEndpoint<'_>) -> Result<()> {
     })
 }
 
-/// Gives a command a wall clock that is so many seconds ahead, or behind.
+/// Offsets a command's wall clock by `ahead_s` seconds, which may be negative.
 ///
 /// # Errors
 /// When `faketime` is not installed.
@@ -467,7 +481,7 @@ pub fn set_clock(command: &mut Command, ahead_s: i64) -> Result<()> {
     Ok(())
 }
 
-/// The variables with which a program's wall clock stands still. Its timers run as usual.
+/// Returns the environment variables that freeze a program's wall clock. Its timers run as usual.
 ///
 /// # Errors
 /// As [`set_clock`].
@@ -477,7 +491,8 @@ pub fn stopped_clock() -> Result<Vec<(&'static str, String)>> {
 }
 
 fn fake_clock(time: String) -> Result<Vec<(&'static str, String)>> {
-    // The program `faketime` does this and then stays between us and the other.
+    // Set the variables directly, because the `faketime` wrapper would remain as an intermediate parent
+    // process.
     programs::tool("faketime")?;
     let library = "/usr/$LIB/faketime/libfaketimeMT.so.1".to_owned();
     Ok(vec![("LD_PRELOAD", library), ("FAKETIME", time), ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned())])

@@ -1,4 +1,4 @@
-//! Helpers for the tests of `cli demo`: run it as root or as a plain user, find what it left behind, and use a network
+//! Helpers for the tests of `cli demo`: run it as root or as an unprivileged user, find what it left behind, and use a network
 //! that `--keep` left up.
 
 use std::collections::BTreeSet;
@@ -19,33 +19,33 @@ use crate::process::Process;
 use crate::programs;
 use crate::wait::{PATIENCE, SOON, wait_for};
 
-/// A user who is nobody in particular, and the group of the same number.
+/// The user and group ID of `nobody`.
 pub const NOBODY: u32 = 65534;
 /// A part of the command line of the demo's inner process.
 const STAGE: &str = "cli demo --stage ";
-/// How many of our programs run for as long as the cluster does, by a part of their command lines.
+/// The processes that run as long as the demo does: a substring of the command line, and the expected count.
 const PROGRAMS: [(&str, usize); 3] = [("store ", 3), ("overlayd ", 3), (STAGE, 1)];
 
-/// The machine as it was, and the user who runs the demo on it.
+/// Runs the demo as a given user, and records the machine's initial state to detect leftovers.
 #[derive(Debug)]
 pub struct DemoScene {
     namespaces: BTreeSet<String>,
     links: BTreeSet<String>,
     mounts: BTreeSet<String>,
     runtime: BTreeSet<String>,
-    /// The demo's own directory for temporary files; also the mark by which its processes are known.
+    /// The demo's `TMPDIR`. The variable also identifies the demo's processes.
     tmp: TempDir,
-    /// For a plain user: copies of our programs, where everyone may read them.
+    /// World-readable copies of our binaries, if the demo runs as an unprivileged user.
     copies: Option<TempDir>,
 }
 
 impl DemoScene {
-    /// Looks at the machine; the demo runs as the test's user.
+    /// Records the machine's state. The demo will run as the test's user.
     ///
     /// # Errors
     /// When the kernel's lists cannot be read or no directory can be made.
     pub fn new() -> Result<Self> {
-        // All programs that name namespaces share this directory, so none removes it.
+        // All programs that create named namespaces share this directory, so none of them removes it.
         fs::create_dir_all("/run/netns")?;
         Ok(Self {
             namespaces: ns::names(),
@@ -77,8 +77,8 @@ impl DemoScene {
         Ok(scene)
     }
 
-    /// `program` as the scene's user, with nothing of the test's environment but the mark. No program of the system
-    /// can be found: the demo needs nothing but the build.
+    /// Builds a command that runs `program` as the demo's user, in a cleared environment with `TMPDIR` set.
+    /// `PATH` finds nothing, which proves that the demo needs only our binaries.
     fn command(&self, program: impl Into<PathBuf>) -> Command {
         let mut command = Command::new(program.into());
         command.env_clear().env("TMPDIR", self.tmp.path()).env("PATH", "/nonexistent").current_dir("/");
@@ -89,7 +89,7 @@ impl DemoScene {
         command
     }
 
-    /// `cli ARGS`, to be run by the scene's user.
+    /// Builds the command `cli ARGS` for the demo's user.
     ///
     /// # Errors
     /// When `cli` is not there.
@@ -103,7 +103,7 @@ impl DemoScene {
         Ok(command)
     }
 
-    /// Starts `cli demo`. Its log lies outside of what is checked.
+    /// Starts `cli demo`. The log is written outside the directories that are checked for leftovers.
     ///
     /// # Errors
     /// When it cannot be started.
@@ -114,7 +114,7 @@ impl DemoScene {
     /// As [`DemoScene::start`], with options.
     ///
     /// # Errors
-    /// As there.
+    /// When it cannot be started.
     pub fn start_with(&self, options: &[&str]) -> Result<Process> {
         let args = [&["demo"], options].concat();
         Process::spawn("cli demo", self.cli(&args)?, &self.tmp.path().with_extension("log"))
@@ -123,7 +123,7 @@ impl DemoScene {
     /// Runs `cli demo --keep`.
     ///
     /// # Errors
-    /// When it fails: everything it said.
+    /// When it fails. The error includes its output.
     pub fn keep(&self) -> Result<Kept<'_>> {
         let out = command::run_with(&mut self.cli(&["demo", "--keep"])?, b"", PATIENCE)?;
         let said = out.ok()?.to_owned();
@@ -135,7 +135,8 @@ impl DemoScene {
         self.tmp.path()
     }
 
-    /// Ids and command lines of the processes that inherited the mark: the demo and all that it started.
+    /// Returns the PIDs and command lines of the demo and its descendants, which have all inherited its
+    /// `TMPDIR`.
     pub fn processes(&self) -> Vec<(i32, String)> {
         let mark = format!("TMPDIR={}\0", self.tmp.path().display());
         let mut found = Vec::new();
@@ -150,8 +151,9 @@ impl DemoScene {
         found
     }
 
-    /// `kill -9` of the demo's inner process, and waits until it has ended: it gives up its memory, with the mark in
-    /// it, some time before.
+    /// Kills the demo's inner process with SIGKILL, and waits until it has exited. [`Self::processes`] cannot
+    /// show that, because a process releases its memory, including its environment, some time before it
+    /// exits.
     ///
     /// # Errors
     /// When there is none, or it does not end.
@@ -162,17 +164,17 @@ impl DemoScene {
         kill(Pid::from_raw(*pid), Signal::SIGKILL).context("kill -9 of the demo's inner process")?;
         wait_for("the inner process to have ended", PATIENCE, || {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-            // A zombie, which waits for its parent only, has ended (proc(5), field 3, after the name).
+            // A zombie has already exited. The state follows the name, in field 3 (see proc(5)).
             let state = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
             ensure!(state.is_empty() || state.starts_with(['Z', 'X']), "{stat}");
             Ok(())
         })
     }
 
-    /// Sees that nothing is there that was not there before. What ends by itself a moment later is waited for.
+    /// Waits until no process, file, namespace, device or mount of the demo remains.
     ///
     /// # Errors
-    /// When something is left: what.
+    /// When something remains. The error lists it.
     pub fn nothing_is_left(&self) -> Result<()> {
         // Other tests' namespaces may come and go meanwhile; they are known by their names.
         let foreign = |name: &String| name.contains("weft-t") || name.starts_with("weft-ov");
@@ -201,33 +203,36 @@ impl Drop for DemoScene {
     }
 }
 
-/// A demo that `--keep` left up; taken down when dropped, if the test has not done so.
+/// A demo that `--keep` left running. Dropping it takes the demo down, unless the test already has.
 #[derive(Debug)]
 pub struct Kept<'a> {
     scene: &'a DemoScene,
-    /// What the demo printed.
+    /// The demo's output.
     said: String,
     down: bool,
 }
 
 impl Kept<'_> {
-    /// Sees that every program of the cluster runs.
+    /// Checks that all processes of the demo cluster are running.
     ///
     /// # Errors
     /// When one is missing, or there are too many.
     pub fn runs(&self) -> Result<()> {
-        // A program that starts another is there twice for a moment.
+        // Between fork and exec, a process that spawns another briefly appears twice.
         wait_for("every program to run", PATIENCE, || {
             let all = self.scene.processes();
             for (program, wanted) in PROGRAMS {
                 let running = all.iter().filter(|(_, line)| line.contains(program)).count();
-                ensure!(running == wanted, "{running} of {wanted} run of `{program}`: {all:?}");
+                ensure!(
+                    running == wanted,
+                    "{running} of {wanted} `{program}` processes are running: {all:?}"
+                );
             }
             Ok(())
         })
     }
 
-    /// Types every printed line that leads in, and looks at what it shows.
+    /// Runs each command that the demo suggests under "Look around:", and checks its output.
     ///
     /// # Errors
     /// When a line is missing, fails or shows something else.
@@ -242,7 +247,7 @@ impl Kept<'_> {
                 }
                 _ if line.contains("cli health ") => (line.to_owned(), "health", "cluster is healthy"),
                 _ if line.contains("cli ping-mesh ") => (line.to_owned(), "mesh", "mesh is complete"),
-                // A pager waits for a key; what it would show is the logs.
+                // A pager would wait for input, so print the logs with `cat`.
                 _ if line.starts_with("less ") => (line.replacen("less", "cat", 1), "logs", "etcd02"),
                 _ => bail!("the test does not know the printed line `{line}`"),
             };
@@ -254,7 +259,7 @@ impl Kept<'_> {
         Ok(())
     }
 
-    /// The address that the printed `ping` has.
+    /// Returns the target address of the suggested `ping` command.
     ///
     /// # Errors
     /// When there is no such line.
@@ -263,17 +268,17 @@ impl Kept<'_> {
         lines.into_iter().find_map(|line| Some(line.split_once(" ping ")?.1)).context("no ping was printed")
     }
 
-    /// Types the printed line that takes it down.
+    /// Runs the teardown command that the demo printed.
     ///
     /// # Errors
-    /// When none was printed or it cannot be run; its failing is left to the caller.
+    /// When none was printed or it cannot be run. The caller must check its exit status.
     pub fn take_down(&mut self) -> Result<Output> {
         let line = self.printed("Take it down:")?.join("\n");
         self.down = true;
         self.typed(&line)
     }
 
-    /// The indented lines that were printed under the one that is `title`.
+    /// Returns the indented lines that the demo printed under `title`.
     fn printed(&self, title: &str) -> Result<Vec<&str>> {
         let under = self.said.lines().skip_while(|line| *line != title).skip(1);
         let lines: Vec<&str> = under.map_while(|line| line.strip_prefix("  ")).collect();
@@ -307,12 +312,13 @@ fn entries(dir: &Path) -> BTreeSet<String> {
     all.map(|e| e.path().display().to_string()).filter(|p| !p.starts_with("/run/user")).collect()
 }
 
-/// Where the demo and its programs could leave records and locks.
+/// Lists the directories in which the demo could leave state files and locks.
 fn runtime_files() -> BTreeSet<String> {
     ["/run", "/run/flannel"].iter().flat_map(|dir| entries(Path::new(dir))).collect()
 }
 
-/// Not from `/sys/class/net`, which shows the network of whoever mounted it.
+/// Lists the network devices. `/sys/class/net` is unsuitable, because it shows the namespace of the process
+/// that mounted it.
 fn links() -> Result<BTreeSet<String>> {
     let text = fs::read_to_string("/proc/net/dev")?;
     Ok(text.lines().filter_map(|line| Some(line.split_once(':')?.0.trim().to_owned())).collect())

@@ -14,7 +14,7 @@ impl Dice {
         Self((x ^ (x >> 31)) | 1)
     }
 
-    /// A number below `sides`, which is not 0.
+    /// Returns a number below `bound`, which must not be 0.
     pub fn roll(&mut self, sides: u64) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
@@ -22,7 +22,7 @@ impl Dice {
         (self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 11) % sides
     }
 
-    /// An index into something of `length`, which is not 0.
+    /// Returns an index below `length`, which must not be 0.
     pub fn index(&mut self, length: usize) -> usize {
         usize::try_from(self.roll(length as u64)).unwrap_or(0)
     }

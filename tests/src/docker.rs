@@ -1,7 +1,7 @@
 //! Starts a `dockerd` on a host of the fabric, with the tutorial's unit. It shares nothing with the machine's own.
 //!
-//! It runs in a process namespace: whatever it started (containerd, shims, containers) dies with it, in every
-//! case, by the kernel's hand. Its `/run` and `/var/lib` are its host's, see [`Installation`].
+//! It runs in a PID namespace, so the kernel always kills its descendants (containerd, shims, containers)
+//! when it dies. It uses the `/run` and `/var/lib` of its simulated host; see [`Installation`].
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -25,8 +25,8 @@ pub struct Dockerd {
 }
 
 impl Dockerd {
-    /// Starts what the tutorial's `docker.service` says, with `DOCKER_NETWORK_OPTIONS` from the file that
-    /// `docker-opts` wrote, and waits until it answers.
+    /// Runs the `ExecStart` command of the tutorial's `docker.service`, with `DOCKER_NETWORK_OPTIONS` from
+    /// the file that `docker-opts` wrote, and waits until dockerd responds.
     ///
     /// # Errors
     /// When docker is missing or does not come up in time.
@@ -53,10 +53,10 @@ impl Dockerd {
         Ok((programs::tool("docker")?, format!("unix://{}", self.socket.display())))
     }
 
-    /// `docker ARGS`, which must succeed; its output without the last newline.
+    /// Runs `docker ARGS`, and returns its output without the trailing newline.
     ///
     /// # Errors
-    /// When it fails: its output and dockerd's log.
+    /// When the command fails. The error includes its output and dockerd's log.
     pub fn docker(&self, args: &[&str]) -> Result<String> {
         let out = self.docker_with(args, b"")?;
         Ok(out.ok().with_context(|| self.process.log_tail())?.trim_end().to_owned())
@@ -67,7 +67,7 @@ impl Dockerd {
         command::run_with(Command::new(program).args(["-H", &socket]).args(args), input, PATIENCE)
     }
 
-    /// Makes [`IMAGE`] of Debian's static busybox.
+    /// Builds [`IMAGE`] from Debian's static busybox.
     ///
     /// # Errors
     /// When `busybox-static` is missing (or a dynamic busybox is installed), or the import fails.
@@ -99,7 +99,7 @@ impl Dockerd {
         address.parse().with_context(|| format!("address of container {name}: `{address}`"))
     }
 
-    /// `docker exec CONTAINER ARGS`, which must succeed; its output.
+    /// Runs `docker exec CONTAINER ARGS`, and returns its output.
     ///
     /// # Errors
     /// When it fails.
@@ -107,7 +107,7 @@ impl Dockerd {
         self.docker(&[&["exec", container], args].concat())
     }
 
-    /// The network namespace of a container, for `setns`.
+    /// Opens the network namespace of a container, for `setns`.
     ///
     /// # Errors
     /// When it does not run.
@@ -117,7 +117,7 @@ impl Dockerd {
         Ok(std::fs::File::open(format!("/proc/{init}/root/proc/{pid}/ns/net"))?)
     }
 
-    /// dockerd's command line, as `ps` would show it.
+    /// Returns dockerd's command line, as `ps` would show it.
     ///
     /// # Errors
     /// When it has ended.
@@ -131,7 +131,7 @@ impl Dockerd {
 
 impl Drop for Dockerd {
     fn drop(&mut self) {
-        // The orderly way first: it removes the containers' cgroups, which outlive a kill.
+        // Remove the containers cleanly first, because their cgroups would outlive a kill.
         if let Ok(all) = self.docker(&["ps", "-aq"]) {
             for id in all.lines() {
                 self.docker(&["rm", "-f", id]).ok();

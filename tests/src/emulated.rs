@@ -1,5 +1,6 @@
-//! An emulated machine with a kernel of Debian's, which has modules that the kernel here may lack. Its time is
-//! virtual: idle time is skipped, and no timeout there depends on how busy this machine is.
+//! Runs a shell script in a QEMU machine with Debian's kernel, which has modules that the test host's kernel
+//! may lack. The guest's clock is virtual: idle time is skipped, and timeouts in the guest do not depend on
+//! the host's load.
 
 use std::process::Command;
 
@@ -19,7 +20,7 @@ const INIT: &str = "#!/bin/sh
     sh -e /script 2>&1; echo \"exit status $?\"
     echo o >/proc/sysrq-trigger; sleep 60";
 
-/// A shell function that repeats a command until it succeeds, or fails after so much virtual time.
+/// A shell function that retries a command until it succeeds or a timeout in virtual time expires.
 const WAIT_FOR: &str = r#"wait_for() {
     local what="$1" limit="$2" begun now idle
     shift 2
@@ -31,13 +32,15 @@ const WAIT_FOR: &str = r#"wait_for() {
     done
 }"#;
 
-/// Runs a shell script as root, with our programs and `busybox` on its `PATH`, and these files in `/`. Returns what the console shows; the
-/// last line but those of the kernel is `exit status` and the script's.
+/// Runs a shell script as root, with our binaries and `busybox` on its `PATH`, and `files` in `/`. Returns
+/// the console output. Apart from kernel messages, its last line is `exit status N`, with the script's exit
+/// status.
 ///
 /// The script can call `wait_for WHAT SECONDS COMMAND...`, with `$PATIENCE`, `$SOON` or `$LONG` as the deadline. These and `$ONE_TRY` are
 /// in its environment, in seconds.
 ///
-/// The cards `eth0` and `eth1` lead only to each other. Unlike a veth pair they have packets cut, summed, checked and joined again.
+/// The NICs `eth0` and `eth1` are connected only to each other. Unlike a veth pair, they make the kernel
+/// segment, checksum, verify and coalesce packets.
 ///
 /// # Errors
 /// When the kernel cannot be downloaded, or the machine does not end in time.
@@ -47,7 +50,7 @@ pub fn run(script: &str, files: &[(&str, &str)]) -> Result<String> {
     let file = |path: &str| dir.path().join(path);
     std::fs::create_dir_all(file("usr/bin"))?;
     for name in ["store", "overlayd", "cli"] {
-        // The disk is in memory.
+        // Strip the binaries, because the root file system is held in memory.
         let mut strip = Command::new("strip");
         strip.arg("-o").arg(file("usr/bin").join(name)).arg(programs::ours(name)?);
         command::run(&mut strip)?.ok()?;
@@ -64,7 +67,7 @@ pub fn run(script: &str, files: &[(&str, &str)]) -> Result<String> {
     command::run(Command::new("sh").args(["-ec", pack]).arg(&kernel).current_dir(dir.path()))?.ok()?;
 
     let mut qemu = Command::new(programs::tool("qemu-system-x86_64")?);
-    // Not by KVM: where it is offered inside a virtual machine, machines may hang.
+    // Avoid KVM, because guests can hang under nested virtualization.
     qemu.args(
         "-accel tcg -cpu max,la57=off -m 2600 -display none -monitor none -serial stdio -no-reboot"
             .split(' '),
@@ -76,9 +79,9 @@ pub fn run(script: &str, files: &[(&str, &str)]) -> Result<String> {
         qemu.arg("-device").arg(format!("virtio-net-pci,netdev={card},romfile="));
     }
     qemu.arg("-kernel").arg(kernel.join("vmlinuz"));
-    // At random addresses, a program would be translated anew each time it starts.
+    // With address randomization, QEMU would translate a program again each time it starts.
     qemu.args(["-initrd", "disk", "-append", "console=ttyS0 quiet norandmaps panic=-1"]);
-    // It gets only a share of a processor, and its longest script has taken 850 s on a slow machine.
+    // QEMU gets only a share of a CPU, and the longest script has taken 850 s on a slow machine.
     let out = command::run_with(qemu.current_dir(dir.path()), b"", 2 * LONG)?;
     Ok(out.ok()?.replace('\r', ""))
 }

@@ -10,7 +10,8 @@ use crate::ns::Namespace;
 use crate::wait::{PATIENCE, etcdctl_timeouts};
 use crate::{command, programs};
 
-/// `etcdctl` for the API `2` or `3`, in a namespace or in the test's own. It waits for a store that stalls.
+/// Builds an `etcdctl` command for API `2` or `3`, in `ns` or in the test's own namespace. Its timeouts are
+/// long enough for a stalling store.
 ///
 /// # Errors
 /// When it is not installed.

@@ -1,4 +1,5 @@
-//! Hosts on one network, and containers behind a bridge on each, built of network namespaces.
+//! Builds a simulated network from network namespaces: hosts on one underlay, each with containers behind a
+//! bridge. Also injects packet loss, and checks connectivity with ping and TCP.
 //!
 //! ```text
 //!   fabric namespace:  br0 192.168.31.1/24
@@ -31,7 +32,7 @@ pub const ROUTER: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 1);
 pub const HOSTS: [Ipv4Addr; 3] =
     [Ipv4Addr::new(192, 168, 31, 63), Ipv4Addr::new(192, 168, 31, 65), Ipv4Addr::new(192, 168, 31, 66)];
 
-/// What dockerd 20 sets up with `--ip-masq=false`.
+/// The iptables rules that dockerd 20 installs with `--ip-masq=false`.
 const DOCKERS_RULES: &str = "*nat
 :DOCKER - [0:0]
 -A PREROUTING -m addrtype --dst-type LOCAL -j DOCKER
@@ -57,7 +58,8 @@ COMMIT
 COMMIT
 ";
 
-/// For [`Fabric::offloads`]: packets are cut to the MTU and joined again, as by network cards.
+/// Features for [`Fabric::set_offloads`] with which packets are segmented to the MTU and coalesced again
+/// (GRO), as with physical NICs.
 pub const AS_CARDS: &str =
     "tso off tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off tx-udp-segmentation off gro on";
 
@@ -66,7 +68,8 @@ pub const AS_CARDS: &str =
 pub struct Fabric {
     /// The hosts, in the order of the addresses given.
     pub hosts: Vec<Host>,
-    /// Where the bridge is; also "the world outside" that masqueraded traffic reaches.
+    /// The namespace of the underlay's bridge. It also acts as the external network that masqueraded traffic
+    /// reaches.
     pub outside: Namespace,
 }
 
@@ -76,7 +79,7 @@ pub struct Host {
     pub ns: Namespace,
     /// Address of its `eth0`.
     pub address: Ipv4Addr,
-    /// The other end of that, at the bridge outside.
+    /// The name of the veth peer of `eth0`, which is a port of the underlay's bridge.
     pub port: String,
 }
 
@@ -86,12 +89,12 @@ pub struct Container {
     pub ns: Namespace,
     /// Address of its `eth0`.
     pub address: Ipv4Addr,
-    /// Its IPv6 address, if it has one.
+    /// The container's IPv6 address, if it has one.
     pub ipv6: Option<Ipv6Addr>,
 }
 
 impl Container {
-    /// The name of its port at the host's bridge.
+    /// Returns the name of the container's port on the host's bridge.
     pub fn port(&self) -> String {
         format!("veth{}", self.address.octets()[3])
     }
@@ -106,7 +109,7 @@ impl Fabric {
         Self::with_mtu(addresses, 1500)
     }
 
-    /// The same with an MTU of `mtu` bytes on every device of the underlay.
+    /// Builds the underlay with an MTU of `mtu` bytes on every device.
     ///
     /// # Errors
     /// As [`Self::new`].
@@ -133,7 +136,7 @@ impl Fabric {
         Ok(Self { hosts, outside })
     }
 
-    /// The tutorial's three hosts.
+    /// Builds the underlay with the tutorial's three hosts.
     ///
     /// # Errors
     /// As [`Self::new`].
@@ -155,7 +158,7 @@ impl Fabric {
         Ok(())
     }
 
-    /// What `ethtool -K` shall say at both ends of each host's cable.
+    /// Applies `ethtool -K FEATURES` to both ends of each host's veth pair.
     ///
     /// # Errors
     /// When ethtool fails.
@@ -167,7 +170,7 @@ impl Fabric {
         Ok(())
     }
 
-    /// Pulls the host's cable out, or puts it back: packets vanish, nobody is told.
+    /// Plugs in or unplugs the host's cable. While it is unplugged, packets are silently lost.
     ///
     /// # Errors
     /// When `ip` fails.
@@ -178,11 +181,11 @@ impl Fabric {
     }
 }
 
-/// What loses packets, in the namespace of the host that would receive them.
+/// Packet loss, injected by nftables rules in the namespace of the receiving host.
 impl Fabric {
     const TABLE: &str = "inet weft-faults";
 
-    /// Loses all packets between the hosts of each pair.
+    /// Drops all packets between the hosts of each pair, in both directions.
     ///
     /// # Errors
     /// When `nft` fails.
@@ -190,7 +193,7 @@ impl Fabric {
         self.lose(&pairs.iter().flat_map(|&(a, b)| [(a, b), (b, a)]).collect::<Vec<_>>())
     }
 
-    /// Loses the packets from the first to the second host of each pair.
+    /// Drops the packets from the first to the second host of each pair.
     ///
     /// # Errors
     /// When `nft` fails.
@@ -212,14 +215,15 @@ impl Fabric {
     /// # Errors
     /// When `nft` fails.
     pub fn lose_nothing(&self) -> Result<()> {
-        // `destroy` is not in every version of nft: what is made first can always be deleted.
+        // Some versions of nft lack `destroy`. Creating the table first ensures that `delete` succeeds.
         let rules = format!("table {0} {{}}\ndelete table {0}\n", Self::TABLE);
         self.hosts.iter().try_for_each(|host| host.ns.nft(&rules))
     }
 }
 
 impl Host {
-    /// Gives the host the packet filter of one with Docker: dockerd's rules for both families, which also see what the bridge passes on.
+    /// Installs dockerd's firewall rules for IPv4 and IPv6, and enables `br_netfilter` so that they also see
+    /// bridged traffic.
     ///
     /// # Errors
     /// When the kernel lacks `br_netfilter`, or the rules are refused.
@@ -234,7 +238,7 @@ impl Host {
         Ok(())
     }
 
-    /// Makes `docker0` with the first address of the subnet, as dockerd does with `--bip` and `--mtu`.
+    /// Creates `docker0` with the first address of the subnet, as dockerd does with `--bip` and `--mtu`.
     ///
     /// # Errors
     /// When `ip` fails or forwarding cannot be turned on.
@@ -254,7 +258,8 @@ impl Host {
         self.add_container_at(label, bip, mtu, Ipv4Addr::from(u32::from(gateway) + 1))
     }
 
-    /// The same at this address. Its hardware address is made of that, as dockerd does it.
+    /// Attaches a container to `docker0` at `address`. Its MAC address is derived from the IP address, as in
+    /// Docker.
     ///
     /// # Errors
     /// As [`Self::add_container`].
@@ -276,7 +281,7 @@ impl Host {
         Ok(Container { ns, address, ipv6: None })
     }
 
-    /// Attaches another container like `first`, at the addresses after its own.
+    /// Attaches another container like `first`, at the next IPv4 and IPv6 address.
     ///
     /// # Errors
     /// When `ip` fails.
@@ -284,13 +289,13 @@ impl Host {
         self.add_neighbour_at(first, 1)
     }
 
-    /// The same so many addresses after its own.
+    /// Attaches another container like `first`, at the addresses of `first` plus `offset`.
     ///
     /// # Errors
     /// When `ip` fails.
     pub fn add_neighbour_at(&self, first: &Container, after: u8) -> Result<Container> {
         let bridge: Value = serde_json::from_str(&self.ns.ip("-j link show docker0")?)?;
-        // Or the bridge would take the new port's address, if that is lower.
+        // Pin the bridge's MAC address, or the bridge would adopt the new port's address if that is lower.
         self.ns.ip(&format!(
             "link set docker0 address {}",
             bridge[0]["address"].as_str().context("no address")?
@@ -324,16 +329,17 @@ impl Host {
     }
 }
 
-/// Pings `to` from inside `from`: echoes with the DF bit set, all of which must be answered within [`ONE_TRY`]. For the looks of a wait, and
-/// for paths that must be shut.
+/// Pings `to` from inside `from` with the DF bit set. Every echo request must be answered within [`ONE_TRY`].
+/// Use this in polling loops, and for paths that must be blocked.
 ///
 /// # Errors
-/// When an echo is lost: `ping`'s output.
+/// When a packet is lost. The error includes the output of `ping`.
 pub fn ping(from: &Namespace, to: impl Into<IpAddr>, payload_bytes: u32) -> Result<()> {
     ping_within(from, to.into(), payload_bytes, ONE_TRY.as_secs())
 }
 
-/// The same for a path that must work already: no echo is sent again, but its answer may be late.
+/// Like [`ping`], but for a path that must already work. No request is retried, but replies may take up to
+/// [`SOON`].
 ///
 /// # Errors
 /// As [`ping`].
@@ -343,10 +349,12 @@ pub fn ping_patiently(from: &Namespace, to: impl Into<IpAddr>, payload_bytes: u3
 
 fn ping_within(from: &Namespace, to: IpAddr, payload_bytes: u32, seconds: u64) -> Result<()> {
     static NEXT_ID: AtomicU16 = AtomicU16::new(1);
-    // With an earlier call's identifier the echoes would count as established, and pass rules that stop new connections.
+    // With a reused ICMP identifier, conntrack would treat the requests as established, and they would pass
+    // rules that block new connections.
     let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-    // The first one alone: while the connection table does not know the identifier, it drops all but one of those that arrive together.
-    // Then all at once: for the last one `ping` waits as long as between two others, once any is answered.
+    // Send the first request alone: until conntrack knows the identifier, it drops all but one of the packets
+    // that arrive together. Then send the rest at once, with a long interval, because after any reply `ping`
+    // waits only one interval for the last one.
     for count in ["-c 1", &format!("-c 3 -l 3 -i {seconds}")] {
         let out =
             from.run("ping", &format!("-n -e {id} -M do {count} -W {seconds} -s {payload_bytes} {to}"))?;
@@ -367,7 +375,7 @@ pub fn keep_pinging(from: &Namespace, to: impl Into<IpAddr>) -> Result<Process> 
 }
 
 /// Sends 1 MiB over TCP from `client` to a server inside `server` at `address`, which sends its length back.
-/// Returns whom the server saw.
+/// Returns the source address that the server saw.
 ///
 /// # Errors
 /// When the connection or the transfer fails, or stalls for [`SOON`].
@@ -375,8 +383,8 @@ pub fn tcp_exchange(client: &Namespace, server: &Namespace, address: Ipv4Addr) -
     exchange_within(client, server, address, SOON)
 }
 
-/// The same for the looks of a wait: it gives up connecting after [`ONE_TRY`]. A connection that began before a NAT rule was there never gets that
-/// rule, so only a new one can succeed.
+/// Like [`tcp_exchange`], but for polling loops: connecting times out after [`ONE_TRY`]. A NAT rule never
+/// applies to a connection that began before the rule existed, so only a new connection can succeed.
 ///
 /// # Errors
 /// As [`tcp_exchange`].
@@ -394,7 +402,7 @@ fn exchange_within(
     let listener = server.enter(|| TcpListener::bind((address, 0)))??;
     listener.set_nonblocking(true)?;
     let target = listener.local_addr()?;
-    // Before the server waits, so that a refusal is told at once.
+    // Connect before the server starts to wait, so that a refused connection is reported immediately.
     let connected = client
         .enter(|| TcpStream::connect_timeout(&target, connecting))?
         .with_context(|| format!("connecting to {target}"))?;
@@ -405,7 +413,7 @@ fn exchange_within(
             stream.set_read_timeout(Some(SOON))?;
             let mut got = vec![0_u8; SIZE];
             stream.read_exact(&mut got).context("reading on the server")?;
-            ensure!(got.iter().all(|&b| b == 0x5a), "the bytes arrived changed");
+            ensure!(got.iter().all(|&b| b == 0x5a), "the data was corrupted in transit");
             stream.write_all(&u32::try_from(got.len())?.to_be_bytes())?;
             Ok(peer.ip())
         });

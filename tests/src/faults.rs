@@ -16,28 +16,28 @@ pub enum InjectedFault {
     KillLeader,
     /// `kill -9` of a follower.
     KillFollower,
-    /// `kill -9` of two members, so that nobody has a majority.
+    /// `kill -9` of two members, so that the cluster loses quorum.
     KillTwo,
     /// `kill -9` of all members at once.
     KillAll,
     /// SIGSTOP of the leader until the others have elected another one, then SIGCONT.
     FreezeLeader,
-    /// No packet between the leader and the others until these have elected another one.
+    /// Partitions the leader from the other members until they have elected a new leader.
     CutLeader,
-    /// No packet between a follower and the others.
+    /// Partitions a follower from the other members.
     CutFollower,
-    /// No packet between any two members.
+    /// Partitions all members from each other.
     CutAll,
-    /// What the leader sends is lost; it still receives.
+    /// Drops the leader's outgoing packets only.
     MuteLeader,
-    /// What is sent to the leader is lost; it still sends.
+    /// Drops the leader's incoming packets only.
     DeafLeader,
-    /// The leader is cut off, the others go on, and then all are killed at once: what only the old leader has in its
-    /// log must give way.
+    /// Partitions the leader while the others make progress, and then kills all members at once. Entries that
+    /// exist only in the old leader's log must be overwritten.
     CutLeaderKillAll,
 }
 
-/// Every kind.
+/// All kinds of faults.
 pub const FAULTS: [InjectedFault; 11] = [
     InjectedFault::KillLeader,
     InjectedFault::KillFollower,
@@ -52,7 +52,8 @@ pub const FAULTS: [InjectedFault; 11] = [
     InjectedFault::CutLeaderKillAll,
 ];
 
-/// The faults of `rounds` rounds: every kind once, in random order, then every kind again.
+/// Returns one fault for each of `rounds` rounds. Every kind occurs once, in random order, before any kind
+/// repeats.
 pub fn schedule(dice: &mut Dice, rounds: usize) -> Vec<InjectedFault> {
     let mut schedule = Vec::new();
     while schedule.len() < rounds {
@@ -66,20 +67,20 @@ pub fn schedule(dice: &mut Dice, rounds: usize) -> Vec<InjectedFault> {
 
 const ALL: [usize; 3] = [0, 1, 2];
 
-/// A cluster of three on a fabric, and what may be broken of it.
+/// Injects faults into a three-member cluster on a fabric.
 #[derive(Debug)]
 pub struct Victim<'a, 'f> {
-    /// Where the members are.
+    /// The network that the members run on.
     pub fabric: &'f Fabric,
     pub cluster: &'a mut Cluster<'f>,
 }
 
 impl Victim<'_, '_> {
-    /// Puts `fault` on the cluster, lets `meanwhile` watch what the members go on doing (given those that must), and
-    /// takes it away again. Returns when all members are healthy.
+    /// Injects `fault`, calls `during_fault` with the members that must remain available, and then removes
+    /// the fault. Returns when all members are healthy again.
     ///
     /// # Errors
-    /// When the members do not do what they must: elect a leader where a majority is left, and come back.
+    /// When a remaining quorum elects no leader, or a member does not recover.
     pub fn suffer(
         &mut self,
         fault: InjectedFault,
@@ -141,21 +142,21 @@ impl Victim<'_, '_> {
         self.heal().with_context(|| format!("after {fault:?}"))
     }
 
-    /// A majority that is left elects a leader of its own and goes on.
+    /// Waits until the remaining quorum has a leader, and then calls `during_fault`.
     fn goes_on(&self, majority: &[usize], meanwhile: impl FnOnce(&[usize]) -> Result<()>) -> Result<()> {
         self.cluster.wait_leader(majority)?;
         meanwhile(majority)
     }
 
     fn kill(&mut self, members: &[usize]) -> Result<()> {
-        // All first, so that they die at the same moment.
+        // Signal all members before waiting for any, so that they die at the same moment.
         for &n in members {
             self.cluster.members[n].process()?.signal(Signal::SIGKILL)?;
         }
         members.iter().try_for_each(|&n| self.cluster.members[n].kill9())
     }
 
-    /// Lets packets through again, starts who is dead, and waits until all are healthy under one leader.
+    /// Lets packets through again, restarts the killed members, and waits until all are healthy under one leader.
     fn heal(&mut self) -> Result<()> {
         self.fabric.lose_nothing()?;
         for member in &mut self.cluster.members {
@@ -170,10 +171,10 @@ impl Victim<'_, '_> {
         Ok(())
     }
 
-    /// Waits until every member has applied the same, and returns its index or revision.
+    /// Waits until all members have applied the same index or revision, and returns it.
     ///
     /// # Errors
-    /// When they stay apart.
+    /// When they do not converge in time.
     pub fn wait_level(&self, api: Api) -> Result<u64> {
         wait_for("the same index everywhere", PATIENCE, || {
             let indices = self.cluster.members.iter().map(|member| api.level(&member.endpoint()));

@@ -1,4 +1,5 @@
-//! Checks what flanneld v0.10 leaves on a host, item by item, on the two nodes of the tutorial (hosts 1 and 2).
+//! Checks that overlayd creates the same state as flanneld v0.10 (`subnet.env`, device, leases, routes and
+//! firewall rules) on the tutorial's two overlay hosts, which have the indexes 1 and 2.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -10,10 +11,10 @@ use crate::ns::Namespace;
 use crate::stage::{Stage, SubnetEnv};
 use crate::wait::{LONG, SOON, wait_for};
 
-/// `subnet.env` byte for byte in flannel's form.
+/// Checks that `subnet.env` has exactly flannel's format, and returns its values.
 ///
 /// # Errors
-/// What is missing or differs from what flanneld v0.10 makes.
+/// When the file is missing or differs.
 pub fn checked_subnet_env(stage: &Stage<'_>, host: usize) -> Result<SubnetEnv> {
     let env = stage.subnet_env(host)?;
     let expected = format!(
@@ -34,19 +35,19 @@ fn json(text: &str) -> Result<Value> {
     serde_json::from_str(text).with_context(|| format!("not JSON: {text}"))
 }
 
-/// The MAC of the namespace's `flannel.1`.
+/// Returns the MAC address of the namespace's `flannel.1`.
 ///
 /// # Errors
-/// What is missing or differs from what flanneld v0.10 makes.
+/// When the device is missing.
 pub fn mac(ns: &Namespace) -> Result<String> {
     let links = json(&ns.ip("-j link show dev flannel.1")?)?;
     links[0]["address"].as_str().map(str::to_owned).context("MAC of flannel.1")
 }
 
-/// The device as flanneld v0.10 makes it.
+/// Checks that `flannel.1` has the settings that flanneld v0.10 gives it.
 ///
 /// # Errors
-/// What is missing or differs from what flanneld v0.10 makes.
+/// When the device is missing or differs.
 pub fn device_is_flannels(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Result<()> {
     let host = &fabric.hosts[host];
     let link = &json(&host.ns.ip("-d -j link show dev flannel.1")?)?[0];
@@ -73,12 +74,12 @@ pub fn device_is_flannels(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Resu
     Ok(())
 }
 
-/// Devices, leases and peers' entries of both nodes.
+/// Checks the devices, leases and peer entries of both overlay hosts.
 ///
 /// # Errors
-/// What differs.
+/// When one of them is missing or differs.
 pub fn both_nodes_are_right(stage: &Stage<'_>, fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Result<()> {
-    ensure!(envs[0].base != envs[1].base, "both nodes lease {}", envs[0].base);
+    ensure!(envs[0].base != envs[1].base, "both hosts lease {}", envs[0].base);
     device_is_flannels(fabric, 1, &envs[0])?;
     device_is_flannels(fabric, 2, &envs[1])?;
     leases_are_flannels(stage, fabric, envs)?;
@@ -86,10 +87,10 @@ pub fn both_nodes_are_right(stage: &Stage<'_>, fabric: &Fabric, envs: &[SubnetEn
     peer_entries(fabric, 2, &[(1, &envs[0])])
 }
 
-/// The leases in the store: flannel's key, JSON in its order, a TTL of a day.
+/// Checks that the leases in the store have flannel's key, its order of JSON fields, and a TTL of one day.
 ///
 /// # Errors
-/// What is missing or differs from what flanneld v0.10 makes.
+/// When a lease is missing or differs.
 pub fn leases_are_flannels(stage: &Stage<'_>, fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Result<()> {
     for (host, env) in [1, 2].into_iter().zip(envs) {
         let key = format!("/coreos.com/network/subnets/{}-24", env.base);
@@ -110,10 +111,11 @@ pub fn leases_are_flannels(stage: &Stage<'_>, fabric: &Fabric, envs: &[SubnetEnv
     Ok(())
 }
 
-/// Exactly one onlink route, permanent neighbour and FDB entry per peer, and nothing else on the device.
+/// Checks that the device has exactly one onlink route, permanent neighbour entry and FDB entry per peer, and
+/// no others.
 ///
 /// # Errors
-/// What is missing or differs from what flanneld v0.10 makes.
+/// When the entries do not match in time.
 pub fn peer_entries(fabric: &Fabric, host: usize, peers: &[(usize, &SubnetEnv)]) -> Result<()> {
     let mut routes = Vec::new();
     let mut neighbours = Vec::new();
@@ -140,10 +142,10 @@ pub fn peer_entries(fabric: &Fabric, host: usize, peers: &[(usize, &SubnetEnv)])
     })
 }
 
-/// The packet filter rules, in their order.
+/// Checks the firewall rules and their order.
 ///
 /// # Errors
-/// What is missing or differs from what flanneld v0.10 makes.
+/// When the rules do not match in time.
 pub fn rules_are_flannels(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Result<()> {
     let subnet = format!("{}/24", env.base);
     let network = "172.17.0.0/16";
@@ -151,7 +153,7 @@ pub fn rules_are_flannels(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Resu
         format!("-A POSTROUTING -s {network} -d {network} -j RETURN"),
         format!("-A POSTROUTING -s {network} ! -d 224.0.0.0/4 -j MASQUERADE"),
         format!("-A POSTROUTING ! -s {network} -d {subnet} -j RETURN"),
-        // Newer flannels spare kube-proxy's mark too.
+        // Newer flannel releases also exempt packets with kube-proxy's mark.
         format!(
             "-A POSTROUTING -d {network} -o flannel.1 -m mark --mark 0x4000/0x4000 -m comment --comment overlayd-172-17-0-0-16 -j RETURN"
         ),
@@ -161,7 +163,7 @@ pub fn rules_are_flannels(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Resu
     for (table, chain, expected) in
         [("nat", "-A POSTROUTING", &nat[..]), ("filter", "-A FORWARD", &filter[..])]
     {
-        // overlayd is ready before they are set.
+        // overlayd reports readiness before it has installed the rules.
         wait_for("flannel's rules", SOON, || {
             let out = fabric.hosts[host].ns.run("iptables-save", &format!("-t {table}"))?;
             let got: Vec<&str> = out.ok()?.lines().filter(|l| l.starts_with(chain)).collect();
@@ -172,10 +174,11 @@ pub fn rules_are_flannels(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Resu
     Ok(())
 }
 
-/// The guide's last check, and more: container to container, to the other bridge, and out into the world.
+/// Checks connectivity between containers, from a host to the other host's bridge (the guide's last check),
+/// and from a container to the external network.
 ///
 /// # Errors
-/// What is missing or differs from what flanneld v0.10 makes.
+/// When a path fails, or the receiver sees the wrong source address.
 pub fn containers_reach_each_other(fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Result<()> {
     let mut containers = Vec::new();
     for (host, env) in [1, 2].into_iter().zip(envs) {
@@ -192,7 +195,7 @@ pub fn containers_reach_each_other(fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Re
     }
     let other_bridge: Ipv4Addr = envs[1].bip.split('/').next().unwrap_or_default().parse()?;
     ping_patiently(&fabric.hosts[1].ns, other_bridge, 56)
-        .context("the guide's ping of the other node's docker0")?;
+        .context("the guide's ping of the other host's docker0")?;
     let seen = tcp_exchange(&a.ns, &fabric.outside, ROUTER).context("from a container to the outside")?;
     ensure!(seen == IpAddr::V4(fabric.hosts[1].address), "ip-masq: the outside sees {seen}");
     Ok(())

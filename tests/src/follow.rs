@@ -1,5 +1,6 @@
-//! A client that watches a directory of one member, by `waitIndex` or by the v3 API from a revision on, and the checks of the
-//! events that such clients received.
+//! A watch client for the fault-injection tests. It watches a directory on one member, with `waitIndex` (v2)
+//! or from a revision (v3). [`check_watchers`] then verifies that no client missed an event, and that all saw
+//! the same events.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,40 +15,41 @@ use crate::keepalive::KeepAliveConnection;
 use crate::v2::MemberEndpoint;
 use crate::wait::ONE_TRY;
 
-/// How many messages a watch of the v3 API is sent before another one takes its place.
+/// The number of messages after which a v3 watch is replaced by a new one.
 const LINES_PER_WATCH: usize = 50;
-/// The rest after a failure.
+/// The delay after a failed request.
 const REST: Duration = Duration::from_millis(30);
 
-/// Follows one member. All of it is read after the end.
+/// Watches one member. The events are returned only when it stops.
 #[derive(Debug, Default)]
 pub struct Follower {
     /// Index of the latest event, or of the latest resync.
     reached: AtomicU64,
 }
 
-/// What a follower saw.
+/// The events and gaps that a watcher received.
 #[derive(Debug, Default)]
 pub struct FollowerEvents {
     /// Events by index.
     pub events: BTreeMap<u64, Value>,
-    /// Gaps that the store told of by error 401: from, to; both included.
+    /// The inclusive ranges of indexes that the store reported as cleared, with error 401.
     pub gaps: Vec<(u64, u64)>,
     /// Requests that failed and were repeated.
     pub retries: usize,
 }
 
 impl Follower {
-    /// Index up to which it has followed.
+    /// Returns the index that the watcher has reached.
     pub fn reached(&self) -> u64 {
         self.reached.load(Ordering::Acquire)
     }
 
-    /// Follows `directory` of the member at `endpoint` from index `from` until `stopped`. A watch that has no event for [`ONE_TRY`] is
-    /// asked again: its member may be gone without a word.
+    /// Watches `directory` on the member at `endpoint`, from index `from` until `stopped` returns true. A
+    /// watch that receives no event for [`ONE_TRY`] is restarted, because the member may have silently become
+    /// unreachable.
     ///
     /// # Errors
-    /// When an event comes twice or out of order, or an answer makes no sense.
+    /// When an event is duplicated or out of order, or a response is invalid.
     pub fn follow(
         &self,
         api: Api,
@@ -62,8 +64,8 @@ impl Follower {
         }
     }
 
-    /// By watches that begin after the last event that was seen, and end after some events: so both ways are tried, what a watch
-    /// is sent as it happens and what it reads from the history.
+    /// Runs a series of short watches, each starting after the last event received. This exercises both live
+    /// delivery and replay from the history.
     fn follow_v3(
         &self,
         endpoint: &MemberEndpoint<'_>,
@@ -86,7 +88,7 @@ impl Follower {
             while known < LINES_PER_WATCH && !stopped() {
                 let lines = watch.wait_lines(known, ONE_TRY).unwrap_or_default();
                 if lines.len() <= known {
-                    // It is quiet, or the member is gone.
+                    // There are no new events, or the member is unreachable.
                     seen.retries += 1;
                     break;
                 }
@@ -148,7 +150,8 @@ impl Follower {
     }
 }
 
-/// What a client does after error 401: it reads the directory and goes on from the index of that state.
+/// Recovers from error 401 as a client would: reads the directory, and returns the index from which to
+/// resume.
 fn resync(connection: &mut KeepAliveConnection<'_>, directory: &str) -> Result<Option<u64>> {
     let target = format!("/v2/keys{directory}?recursive=true");
     let Ok(reply) = connection.send(&Request { target: &target, ..Request::default() }, ONE_TRY) else {
@@ -158,11 +161,11 @@ fn resync(connection: &mut KeepAliveConnection<'_>, directory: &str) -> Result<O
     Ok(Some(index.parse().with_context(|| format!("X-Etcd-Index {index}"))?))
 }
 
-/// Checks that no follower missed an event up to `last` without being told, and that all saw the same. `acknowledged`
-/// are the changes that clients know of, index to key.
+/// Checks that no watcher missed an event up to `last` outside a reported gap, and that all saw the same
+/// events. `acknowledged` maps the index of each acknowledged write to its key.
 ///
 /// # Errors
-/// The event that one missed, or saw differently.
+/// When a watcher missed an event or saw a different one.
 pub fn check_followers(
     followers: &[FollowerEvents],
     acknowledged: &BTreeMap<u64, &str>,
@@ -190,7 +193,10 @@ pub fn check_followers(
     for (index, event) in &all {
         let key = event["node"]["key"].as_str();
         if let Some(acknowledged) = acknowledged.get(index) {
-            ensure!(key == Some(acknowledged), "event {index} is {event}, a client was told {acknowledged}");
+            ensure!(
+                key == Some(acknowledged),
+                "event {index} is {event}, but the acknowledged write was to {acknowledged}"
+            );
         }
     }
     Ok(())

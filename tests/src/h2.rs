@@ -1,7 +1,11 @@
-//! An HTTP/2 client for misuse: it opens no window and answers no frame unless a test says so (RFC 9113; RFC 7541 for
-//! the headers).
+//! A low-level HTTP/2 client for testing how the store handles misbehaving clients. It sends no window
+//! updates and responds to no frames unless the test does so explicitly. See RFC 9113, and RFC 7541 for
+//! header compression.
 
-#![expect(clippy::disallowed_methods, reason = "measures how long a real server puts up with something")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "measures how long a real server tolerates a misbehaving client"
+)]
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -12,30 +16,30 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::raw::is_timeout;
 use crate::wait::PATIENCE;
 
-/// Kinds of frames (section 6).
+/// The frame type for body data. RFC 9113 section 6 defines the frame types.
 pub const DATA: u8 = 0;
 /// Header fields of a stream.
 pub const HEADERS: u8 = 1;
-/// The end of one stream.
+/// Terminates one stream.
 pub const RST_STREAM: u8 = 3;
-/// What a side expects of the other.
+/// Announces the sender's connection parameters.
 pub const SETTINGS: u8 = 4;
-/// The end of all.
+/// Shuts down the connection.
 pub const GOAWAY: u8 = 7;
-/// Room for more data.
+/// Enlarges a flow-control window.
 pub const WINDOW_UPDATE: u8 = 8;
 /// More header fields.
 pub const CONTINUATION: u8 = 9;
 
-/// The code with which a stream is refused before anything was done (section 7).
+/// The error code for a stream that was refused before any processing (section 7).
 pub const REFUSED_STREAM: u32 = 7;
-/// The code for a client that overdoes it.
+/// The error code for a client that causes excessive load.
 pub const ENHANCE_YOUR_CALM: u32 = 11;
 
-/// The flag of the last frame of a request or an answer.
+/// The flag of the last frame of a request or a response.
 pub const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
-/// The largest frame without asking.
+/// The default maximum frame size.
 const FRAME: usize = 16 << 10;
 const STEP: Duration = Duration::from_millis(500);
 
@@ -45,17 +49,16 @@ pub struct Http2Frame {
     pub flags: u8,
     /// The stream, or 0 for the connection.
     pub stream: u32,
-    /// What is in it.
     pub payload: Vec<u8>,
 }
 
 impl Http2Frame {
-    /// Whether it is of that kind on that stream.
+    /// Returns whether the frame has this type and stream.
     pub fn is(&self, kind: u8, stream: u32) -> bool {
         (self.kind, self.stream) == (kind, stream)
     }
 
-    /// The code of an `RST_STREAM` (the last word also of a bare `GOAWAY`'s head).
+    /// Returns the error code of an `RST_STREAM` or `GOAWAY` frame.
     ///
     /// # Errors
     /// When it is another frame.
@@ -69,10 +72,10 @@ impl Http2Frame {
         Ok(u32::from_be_bytes(code.try_into()?))
     }
 
-    /// The status that these headers begin with, as the first field must be it here.
+    /// Returns the `:status` of a `HEADERS` frame, which must be its first field.
     ///
     /// # Errors
-    /// When they are written in a way that this client does not read.
+    /// When the field uses an encoding that this client does not support.
     pub fn status(&self) -> Result<u16> {
         ensure!(self.kind == HEADERS, "{self:?}");
         // An update of the table's size may come first.
@@ -81,7 +84,7 @@ impl Http2Frame {
         if let Some(known) = field[0].checked_sub(0x88).and_then(|at| STATUSES.get(usize::from(at))) {
             return Ok(*known);
         }
-        // A literal whose name is field 8 of the static table, kept by the decoder or not.
+        // A literal whose name is field 8 of the static table, with or without indexing.
         ensure!(matches!(field[0], 0x48 | 0x08 | 0x18), "{field:x?}");
         let length = usize::from(field[1] & 0x7f);
         let value = field.get(2..2 + length).context("a short field")?;
@@ -93,7 +96,7 @@ impl Http2Frame {
 /// The statuses of the static table from its eighth field on.
 const STATUSES: [u16; 7] = [200, 204, 206, 304, 400, 404, 500];
 
-/// Digits in the code of RFC 7541 appendix B: five bits for 0 to 2, six for the others.
+/// Decodes digits from the Huffman code of RFC 7541 appendix B: five bits for 0 to 2, six for the others.
 fn huffman_digits(value: &[u8]) -> Vec<u8> {
     let bits: Vec<u8> = value.iter().flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1)).collect();
     let number = |bits: &[u8]| bits.iter().fold(0, |number, bit| number << 1 | bit);
@@ -111,7 +114,7 @@ fn huffman_digits(value: &[u8]) -> Vec<u8> {
     digits
 }
 
-/// A connection over HTTP/2 in the clear, without asking first.
+/// A plaintext HTTP/2 connection with prior knowledge (h2c).
 #[derive(Debug)]
 pub struct H2 {
     tcp: TcpStream,
@@ -121,12 +124,12 @@ pub struct H2 {
 }
 
 impl H2 {
-    /// Connects with so many bytes of room on each stream.
+    /// Connects with an initial stream window of `window` bytes.
     ///
     /// # Errors
     /// When nothing listens there.
     pub fn open(address: SocketAddr, window: u32) -> Result<Self> {
-        // Before any timer of the server can start.
+        // Take the time before any of the server's timers can start.
         let begun = Instant::now();
         let tcp = TcpStream::connect_timeout(&address, PATIENCE)
             .with_context(|| format!("connecting to {address}"))?;
@@ -149,7 +152,8 @@ impl H2 {
         self.tcp.write_all(bytes).context("sending")
     }
 
-    /// The frames of a request with an end or with a body to come, and its stream.
+    /// Encodes the header frames of a request, and returns its stream ID and the bytes. `end` means that no
+    /// body follows.
     pub fn request(
         &mut self,
         method: &str,
@@ -178,7 +182,7 @@ impl H2 {
         (stream, bytes)
     }
 
-    /// Sends a call of gRPC with a body that fits into one frame, and returns its stream.
+    /// Sends a gRPC call whose body fits into one frame, and returns its stream ID.
     ///
     /// # Errors
     /// When the server has closed the connection.
@@ -186,7 +190,7 @@ impl H2 {
         self.send_call(path, body, END_STREAM)
     }
 
-    /// The same, but the rest of the body never comes.
+    /// Like [`Self::call`], but never finishes the body.
     ///
     /// # Errors
     /// As [`Self::call`].
@@ -211,8 +215,9 @@ impl H2 {
         Ok(stream)
     }
 
-    /// Begins a call of `RangeStream` whose request never comes. It holds a place for a request, and none for a stream or watch. A member
-    /// waits for it as long as for the largest request: 10 s, and a second for each 64 KiB of `--max-request-bytes`.
+    /// Starts a `RangeStream` call and never sends its request message. This occupies a request slot, but no
+    /// stream or watch slot. A member waits as long as for the largest request: 10 s, plus a second for each
+    /// 64 KiB of `--max-request-bytes`.
     ///
     /// # Errors
     /// As [`Self::get`].
@@ -248,7 +253,7 @@ impl H2 {
         self.send(&bytes)
     }
 
-    /// Gives room for more data on a stream, or on the connection with stream 0.
+    /// Enlarges the flow-control window of a stream, or of the connection if `stream` is 0.
     ///
     /// # Errors
     /// As [`Self::get`].
@@ -256,7 +261,7 @@ impl H2 {
         self.send(&frame(WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes()))
     }
 
-    /// The next frame; `None` at the end of the connection.
+    /// Returns the next frame, or `None` when the connection is closed.
     ///
     /// # Errors
     /// When neither comes within `limit`.
@@ -289,10 +294,10 @@ impl H2 {
         Some(Http2Frame { kind: head[3], flags: head[4], stream, payload })
     }
 
-    /// Reads until a frame is as wanted.
+    /// Reads until a frame satisfies `wanted`, and returns that frame.
     ///
     /// # Errors
-    /// When the connection ends before, or it does not come within `limit`: what came instead.
+    /// When the connection closes or `limit` expires first. The error lists the frames received.
     pub fn wait(&mut self, limit: Duration, wanted: impl Fn(&Http2Frame) -> bool) -> Result<Http2Frame> {
         let (deadline, mut seen) = (Instant::now() + limit, Vec::new());
         loop {
@@ -305,7 +310,7 @@ impl H2 {
         }
     }
 
-    /// Reads until the server ends the connection, and says when, counted from the beginning.
+    /// Reads until the server closes the connection, and returns the time since it was opened.
     ///
     /// # Errors
     /// When it does not within `limit`.
@@ -328,7 +333,7 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A string as it is (RFC 7541 sections 5.1 and 5.2).
+/// Appends a string literal without Huffman coding (RFC 7541 sections 5.1 and 5.2).
 fn literal(block: &mut Vec<u8>, text: &str) {
     let mut length = text.len();
     if length < 127 {

@@ -1,4 +1,5 @@
-//! Records what clients asked of a cluster, what they were answered, and when, to be checked afterwards.
+//! The history of a fault-injection test: each client request with its response and timing. This module
+//! checks that the history of each key is linearizable, and that the store's index is consistent across keys.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -11,40 +12,40 @@ use crate::http::Reply;
 use crate::key_model::{Ask, KeyModel, KeyOperation, SeenValue, StoreAnswer};
 use crate::linear::{Call, LinearVerdict, Stuck, check};
 
-/// What came of a request.
+/// The outcome of a request, as its client sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RequestOutcome {
     /// Answered, with the store's index (`X-Etcd-Index`) at that moment.
     Answered(StoreAnswer, u64),
-    /// It has certainly had no effect.
+    /// The request definitely had no effect.
     Failed(String),
-    /// It may have had an effect, or may have one later.
+    /// The request may have taken effect, or may do so later.
     Unknown(String),
 }
 
 /// One request.
 #[derive(Debug, Clone)]
 pub struct Record {
-    /// Who asked.
+    /// The index of the client.
     pub client: usize,
-    /// Which member was asked.
+    /// The index of the member that the request was sent to.
     pub member: usize,
     /// The key, below `/v2/keys`.
     pub key: String,
-    /// What was asked.
+    /// The requested operation.
     pub ask: Ask,
-    /// When, in nanoseconds since the run began.
+    /// When the request was sent, in nanoseconds since the run began.
     pub invoked_ns: u64,
-    /// When the answer was there, or the client gave up.
+    /// When the response arrived, or the client gave up.
     pub returned_ns: u64,
-    /// What came of it.
     pub outcome: RequestOutcome,
 }
 
-/// Reads a reply to `ask`. What is not one of the answers that settle it is an unknown outcome, for a read none.
+/// Parses a v2 reply. An inconclusive reply means that a write has an unknown outcome, or that a read has
+/// failed.
 ///
 /// # Errors
-/// When a reply says that it settles the request and then makes no sense.
+/// When a conclusive reply is malformed.
 pub fn outcome(ask: Ask, reply: &Reply) -> Result<RequestOutcome> {
     let body = reply.json()?;
     let index = reply.header("X-Etcd-Index").and_then(|text| text.parse().ok());
@@ -72,17 +73,17 @@ pub fn outcome(ask: Ask, reply: &Reply) -> Result<RequestOutcome> {
     Ok(RequestOutcome::Answered(answer, index.with_context(|| format!("no X-Etcd-Index: {body}"))?))
 }
 
-/// A node's value and index.
+/// Parses the value and index of a v2 node.
 ///
 /// # Errors
-/// When it holds no number as value.
+/// When the value is not a number.
 pub fn seen(node: &Value) -> Result<SeenValue> {
     let value = node["value"].as_str().and_then(|text| text.parse().ok());
     let index = node["modifiedIndex"].as_u64();
     value.zip(index).map(|(value, index)| SeenValue { value, index }).with_context(|| format!("node {node}"))
 }
 
-/// What the checks have gone through.
+/// The numbers of requests and keys in a history.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct HistoryCounts {
     /// Requests that were answered.
@@ -118,7 +119,8 @@ fn by_key(history: &[Record]) -> BTreeMap<&str, Vec<&Record>> {
 /// Checks that the history of every key is linearizable.
 ///
 /// # Errors
-/// The first key for which it is not (or that `limit` steps did not decide), with the calls around the place.
+/// When a key's history is not linearizable, or is undecided after `limit` steps. The error shows the calls
+/// around the conflict.
 pub fn check_linearizable(history: &[Record], limit: u64) -> Result<()> {
     for (key, records) in by_key(history) {
         let calls: Vec<(Call<KeyOperation>, &Record)> =
@@ -134,7 +136,8 @@ pub fn check_linearizable(history: &[Record], limit: u64) -> Result<()> {
     Ok(())
 }
 
-/// A request as the checker takes it; `None` if it had no effect and tells nothing.
+/// Converts a record for the linearizability checker. Returns `None` if the request neither changed nor
+/// observed anything.
 fn call(record: &Record) -> Option<Call<KeyOperation>> {
     let (answer, returned) = match record.outcome {
         RequestOutcome::Answered(answer, _) => (Some(answer), Some(record.returned_ns)),
@@ -144,7 +147,8 @@ fn call(record: &Record) -> Option<Call<KeyOperation>> {
     Some(Call { operation: (record.ask, answer), invoked: record.invoked_ns, returned })
 }
 
-/// The best order's last calls, and those that overlap with the one that had to follow.
+/// Describes where the search got stuck: the last calls of the longest valid order, the call that had to
+/// follow, and the calls concurrent with it.
 fn around(records: &[&Record], stuck: &Stuck) -> String {
     let blocked = records[stuck.blocked];
     let overlaps = |r: &Record| r.invoked_ns <= blocked.returned_ns && r.returned_ns >= blocked.invoked_ns;
@@ -155,7 +159,7 @@ fn around(records: &[&Record], stuck: &Stuck) -> String {
     text
 }
 
-/// A request on one line.
+/// Formats a record as one line of JSON.
 fn line(record: &Record) -> String {
     let Record { client, member, key, ask, invoked_ns, returned_ns, outcome } = record;
     json!({
@@ -165,10 +169,11 @@ fn line(record: &Record) -> String {
     .to_string()
 }
 
-/// Checks what holds across keys: an index belongs to one change, and the store's index never goes back in time.
+/// Checks the invariants across keys: each index belongs to one change, and the store's index never
+/// decreases.
 ///
 /// # Errors
-/// The requests that contradict each other.
+/// When two requests contradict each other. The error shows both.
 pub fn check_indices(history: &[Record]) -> Result<()> {
     let mut changes: BTreeMap<u64, &Record> = BTreeMap::new();
     let mut ends: Vec<(u64, u64, &Record)> = Vec::new();
@@ -204,7 +209,7 @@ pub fn check_indices(history: &[Record]) -> Result<()> {
     Ok(())
 }
 
-/// The acknowledged changes: index to key.
+/// Returns the key of each acknowledged change, by index.
 pub fn acknowledged(history: &[Record]) -> BTreeMap<u64, &str> {
     let changes = history.iter().filter_map(|record| match record.outcome {
         RequestOutcome::Answered(StoreAnswer::Changed { index, .. }, _) => Some((index, record.key.as_str())),
@@ -301,9 +306,6 @@ mod tests {
         assert!(format!("{back}").contains("went back"));
         let stale = RequestOutcome::Answered(StoreAnswer::Absent, 5);
         let old = [set("/a", 10, 1, 6), record("/b", 20, 25, Ask::Get, stale)];
-        assert!(
-            check_indices(&old).is_err(),
-            "a quorum read of another key shows the store as it was before"
-        );
+        assert!(check_indices(&old).is_err(), "a stale quorum read of another key must be detected");
     }
 }

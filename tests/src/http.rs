@@ -1,9 +1,9 @@
-//! An HTTP/1.1 client that sends exactly the bytes it is given and returns the whole answer.
+//! An HTTP/1.1 client that sends exactly the bytes it is given and returns the complete response.
 //!
 //! Tests compare servers byte by byte, so nothing here cleans paths, follows redirects or retries. Plain HTTP
 //! only, one connection per request; TLS goes through `curl`.
 
-#![expect(clippy::disallowed_methods, reason = "bounds real answers by real time")]
+#![expect(clippy::disallowed_methods, reason = "timeouts on real sockets need real time")]
 
 use std::fmt;
 use std::io::{ErrorKind, Read, Write};
@@ -16,18 +16,18 @@ use anyhow::{Context, Result, bail};
 
 use crate::ns::Namespace;
 
-/// An answer, complete.
+/// A complete HTTP response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reply {
     pub status: u16,
     /// Header lines in order, names as sent.
     pub headers: Vec<(String, String)>,
-    /// The body, chunks joined.
+    /// The body, with chunked encoding removed.
     pub body: Vec<u8>,
 }
 
 impl Reply {
-    /// The first header of that name.
+    /// Returns the value of the first header with this name.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().find(|(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, v)| v.as_str())
     }
@@ -40,7 +40,7 @@ impl Reply {
     /// The body as JSON.
     ///
     /// # Errors
-    /// When it is none: the status and the body.
+    /// When the body is not JSON. The error includes the status and the body.
     pub fn json(&self) -> Result<serde_json::Value> {
         serde_json::from_slice(&self.body)
             .with_context(|| format!("status {}, body is not JSON: {}", self.status, self.text()))
@@ -59,10 +59,10 @@ pub struct Request<'a> {
     pub headers: &'a [(&'a str, &'a str)],
 }
 
-/// Sends `request` to `address`, from inside `ns` if given, and reads the whole answer.
+/// Sends `request` to `address`, from inside `ns` if given, and reads the whole response.
 ///
 /// # Errors
-/// When nothing listens there, the answer is not HTTP, or it is not complete within `limit`.
+/// When nothing listens there, the response is not HTTP, or it is not complete within `limit`.
 pub fn send(
     ns: Option<&Namespace>,
     address: SocketAddr,
@@ -72,7 +72,7 @@ pub fn send(
     Exchange::start(ns, address, request, limit)?.finish(limit)
 }
 
-/// The same over a Unix socket.
+/// Sends `request` over a Unix socket, and reads the whole response.
 ///
 /// # Errors
 /// As [`send`]; each read may take `limit`.
@@ -91,7 +91,7 @@ pub fn send_unix(path: &Path, request: &Request<'_>, limit: Duration) -> Result<
     parse(&bytes, method == "HEAD").with_context(|| line)
 }
 
-/// A request whose answer is still coming: a watch, a stream.
+/// A request whose response is still arriving, such as a watch or a stream.
 #[derive(Debug)]
 pub struct Exchange {
     stream: TcpStream,
@@ -140,7 +140,7 @@ impl Exchange {
             match self.stream.read(&mut buffer) {
                 Ok(0) => break,
                 Ok(n) => self.bytes.extend_from_slice(&buffer[..n]),
-                // A read with a timeout is interrupted when the process is stopped and goes on.
+                // A read with a timeout is interrupted when the process is stopped and resumed.
                 Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
                 Err(e) => return Err(e).with_context(|| self.line.clone()),
             }
@@ -156,7 +156,7 @@ impl Exchange {
         self.read_until(limit, |bytes| bytes.windows(4).any(|w| w == b"\r\n\r\n"))
     }
 
-    /// Waits for the body to hold `lines` lines, closes the connection and returns what came.
+    /// Waits for the body to hold `lines` lines, closes the connection and returns the response so far.
     ///
     /// # Errors
     /// When they do not come within `limit`.
@@ -167,8 +167,8 @@ impl Exchange {
         parse(&self.bytes, self.bodiless).with_context(|| self.line)
     }
 
-    /// Waits until more than `known` lines of the body have come, or the server has closed the connection, and returns all
-    /// that are there.
+    /// Waits until more than `known` lines of the body have arrived, or the server has closed the connection.
+    /// Returns all lines received so far.
     ///
     /// # Errors
     /// When nothing comes within `limit`, or it is not HTTP.
@@ -179,7 +179,7 @@ impl Exchange {
         Ok(reply.text().lines().map(str::to_owned).collect())
     }
 
-    /// Reads to the end of the answer.
+    /// Reads to the end of the response.
     ///
     /// # Errors
     /// When it is not complete within `limit`, or is not HTTP.
@@ -189,7 +189,7 @@ impl Exchange {
     }
 }
 
-/// The bytes of a request; `keep` leaves the connection open for another one.
+/// Serializes a request. `keep_alive` leaves the connection open for another request.
 pub(crate) fn message(method: &str, host: &dyn fmt::Display, request: &Request<'_>, keep: bool) -> String {
     let mut message = format!("{method} {} HTTP/1.1\r\nHost: {host}\r\n", request.target);
     if !keep {
@@ -211,7 +211,7 @@ pub(crate) fn message(method: &str, host: &dyn fmt::Display, request: &Request<'
     message
 }
 
-/// Splits a complete answer into its parts.
+/// Parses a complete response.
 ///
 /// # Errors
 /// When it is not HTTP/1 or is cut short.
@@ -241,7 +241,7 @@ pub fn parse(bytes: &[u8], bodiless: bool) -> Result<Reply> {
     Ok(reply)
 }
 
-/// Joins the chunks of a chunked body (RFC 9112 section 7.1). The end may be missing where a watch was cut.
+/// Joins the chunks of a chunked body (RFC 9112 section 7.1). The end may be missing if a watch was interrupted.
 fn unchunk(mut rest: &[u8]) -> Result<Vec<u8>> {
     let mut body = Vec::new();
     while !rest.is_empty() {

@@ -1,7 +1,7 @@
-//! An HTTP/1.1 connection for many requests. When it breaks, it knows whether the server can have received the last
-//! request.
+//! A persistent HTTP/1.1 connection for the clients of the fault-injection tests. When a request fails, it
+//! reports whether the server may have received it, which the consistency checks need to know.
 
-#![expect(clippy::disallowed_methods, reason = "bounds real answers by real time")]
+#![expect(clippy::disallowed_methods, reason = "timeouts on real sockets need real time")]
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -12,16 +12,16 @@ use anyhow::{Context, Error, Result, anyhow, bail};
 use crate::http::{self, Reply, Request};
 use crate::ns::Namespace;
 
-/// Why there is no answer.
+/// The reason why a request got no response.
 #[derive(Debug)]
 pub enum NoAnswer {
     /// There was no connection: the request has certainly not been received.
     NotSent(Error),
-    /// It may have been received, and may yet be carried out.
+    /// The request may have been received, and may still be executed.
     Unknown(Error),
 }
 
-/// One server, and the connection to it while it lasts.
+/// A connection to one server that is reopened when needed.
 #[derive(Debug)]
 pub struct KeepAliveConnection<'a> {
     ns: Option<&'a Namespace>,
@@ -30,12 +30,13 @@ pub struct KeepAliveConnection<'a> {
 }
 
 impl<'a> KeepAliveConnection<'a> {
-    /// A server at `address`, reached from inside `ns` if given. Nothing is dialled yet.
+    /// Creates a client for `address`, which is reached from inside `ns` if given. It does not connect yet.
     pub fn new(ns: Option<&'a Namespace>, address: SocketAddr) -> Self {
         Self { ns, address, stream: None }
     }
 
-    /// Sends `request` and waits for its whole answer, both within `limit`. After a failure the next request dials anew.
+    /// Sends `request` and waits for the complete response, both within `limit`. After a failure, the next
+    /// request reconnects.
     ///
     /// # Errors
     /// [`NoAnswer`].
@@ -92,7 +93,7 @@ fn left(deadline: Instant) -> Result<Duration> {
     if left.is_zero() { Err(anyhow!("no answer in time")) } else { Ok(left) }
 }
 
-/// Whether an answer with a body has arrived to its end (RFC 9112 section 6.3).
+/// Returns whether a response with a body is complete (RFC 9112 section 6.3).
 fn is_complete(bytes: &[u8]) -> bool {
     let Some(end) = bytes.windows(4).position(|w| w == b"\r\n\r\n") else { return false };
     let head = String::from_utf8_lossy(&bytes[..end]);

@@ -1,5 +1,5 @@
-//! A real kube-apiserver on our store, without kubelets: Nodes are made by hand. overlayd runs as in the pod of flannel's stock
-//! manifest, with its role, capabilities and mounts.
+//! Runs a real kube-apiserver on our store. There are no kubelets, so the tests create the Node objects
+//! themselves. overlayd runs with the role, capabilities and mounts of the pod in flannel's stock manifest.
 //!
 //! ```text
 //!   fabric namespace: store at 192.168.31.1:2379, kube-apiserver at 192.168.31.1:6443
@@ -22,13 +22,13 @@ use crate::wait::{LONG, SOON, wait_for};
 use crate::{command, pki, prepared, programs};
 
 pub const PORT: u16 = 6443;
-/// The token of a user who may do everything.
+/// The bearer token of the cluster administrator.
 pub const ADMIN_TOKEN: &str = "admin";
 const ACCOUNTS: &str = "/api/v1/namespaces/kube-flannel/serviceaccounts";
-/// What containerd gives every container, and what the manifest adds.
+/// The default capabilities of containerd, plus those that the manifest adds.
 const CAPABILITIES: &str = "-all,+chown,+dac_override,+fowner,+fsetid,+kill,+setgid,+setuid,+setpcap,+net_bind_service,+sys_chroot,\
                             +mknod,+audit_write,+setfcap,+net_raw,+net_admin";
-/// `$0` is the host's directory and `$1` the service account's.
+/// A script that sets up the pod's mounts. `$0` is the host's directory and `$1` is the service account's.
 const MOUNTS: &str = r#"set -e; account=/run/secrets/kubernetes.io/serviceaccount
     mount -t tmpfs run /run; mkdir -p /run/flannel $account; mount --bind "$0/run" /run/flannel; mount --bind "$1" $account
     mount --bind -o ro /proc/sys /proc/sys; [ ! -d /dev/net ] || mount -t tmpfs none /dev/net
@@ -44,7 +44,7 @@ pub struct ApiServer<'f> {
 }
 
 impl<'f> ApiServer<'f> {
-    /// Starts both on the fabric's router, with flannel's service account and role.
+    /// Starts the store and the API server on the fabric's router, with flannel's service account and role.
     ///
     /// # Errors
     /// When one does not start.
@@ -63,7 +63,7 @@ impl<'f> ApiServer<'f> {
         Ok(server)
     }
 
-    /// Starts it again after [`Self::kill9`], and waits until it is ready.
+    /// Starts the API server again after [`Self::kill9`], and waits until it is ready.
     ///
     /// # Errors
     /// When it ends or is not ready in time.
@@ -104,7 +104,7 @@ impl<'f> ApiServer<'f> {
         self.running.as_mut().context("kube-apiserver is not running")
     }
 
-    /// `kill -9`.
+    /// Kills the API server with SIGKILL.
     ///
     /// # Errors
     /// When it does not run.
@@ -114,12 +114,12 @@ impl<'f> ApiServer<'f> {
         Ok(())
     }
 
-    /// A path for a file that goes with the server. Its CA is `ssl/ca.pem`.
+    /// Returns a path in the server's temporary directory. The CA certificate is `ssl/ca.pem`.
     pub fn file(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// Writes a kubeconfig of the user who may do everything, with a client certificate, and returns its path.
+    /// Writes a kubeconfig for the administrator, with a client certificate, and returns its path.
     ///
     /// # Errors
     /// When it cannot be written.
@@ -134,18 +134,18 @@ impl<'f> ApiServer<'f> {
         Ok(self.file("kubeconfig"))
     }
 
-    /// A request of the user who may do everything. `PATCH` is a merge patch; [`Value::Null`] is no body.
+    /// Sends a request as the administrator. `PATCH` is a merge patch, and [`Value::Null`] means no body.
     ///
     /// # Errors
-    /// When the answer is no success.
+    /// When the request fails.
     pub fn request(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
         Ok(serde_json::from_str(&self.send(method, path, &text(body))?)?)
     }
 
-    /// Many such requests, several at a time. The answers are dropped.
+    /// Sends many requests in parallel as the administrator, and discards the responses.
     ///
     /// # Errors
-    /// When one is no success.
+    /// When a request fails.
     pub fn request_all<'a>(
         &self,
         requests: impl IntoIterator<Item = (&'a str, String, Value)>,
@@ -161,7 +161,7 @@ impl<'f> ApiServer<'f> {
         self.curl(&self.options(method, path, body))
     }
 
-    /// One request in curl's configuration, whose strings are quoted as JSON's are.
+    /// Formats one request for a curl config file, which quotes strings as JSON does.
     fn options(&self, method: &str, path: &str, body: &str) -> String {
         let kind = if method == "PATCH" { "merge-patch+json" } else { "json" };
         let data = if body.is_empty() { String::new() } else { format!("data-binary = {}\n", json!(body)) };
@@ -191,7 +191,7 @@ impl<'f> ApiServer<'f> {
         self.request("POST", "/api/v1/nodes", &node).map(drop)
     }
 
-    /// Makes the pods' token invalid, and gives them another one.
+    /// Invalidates the pods' service account token, and issues a new one.
     ///
     /// # Errors
     /// As [`Self::request`].
@@ -243,7 +243,8 @@ impl<'f> ApiServer<'f> {
         self.request("PUT", ROLE, &role).map(drop)
     }
 
-    /// Makes a namespace, and the service account without which it takes no pods. Returns the namespace.
+    /// Creates a namespace and its default service account, without which no pods are admitted. Returns the
+    /// namespace.
     ///
     /// # Errors
     /// As [`Self::request`].
@@ -255,7 +256,8 @@ impl<'f> ApiServer<'f> {
         Ok(namespace)
     }
 
-    /// The daemon's pod on a host whose Node is, or will be, called `node`. Nothing runs yet.
+    /// Creates the Pod object and the files for overlayd on a host whose Node is, or will be, called `node`.
+    /// Nothing is started yet.
     ///
     /// # Errors
     /// As [`Self::request`].
@@ -282,18 +284,18 @@ fn text(body: &Value) -> String {
     if body.is_null() { String::new() } else { body.to_string() }
 }
 
-/// Where overlayd runs on a host.
+/// The simulated pod in which overlayd runs on a host.
 #[derive(Debug)]
 pub struct Pod<'f> {
     pub host: &'f Host,
     name: String,
-    /// Has `net-conf.json`, and `run`, which the pod sees as `/run/flannel`.
+    /// The directory with `net-conf.json` and `run`, which the pod sees as `/run/flannel`.
     pub dir: PathBuf,
     account: PathBuf,
 }
 
 impl Pod<'_> {
-    /// Starts overlayd with the manifest's flags and these. Does not wait.
+    /// Starts overlayd with the manifest's flags and `flags`. Does not wait.
     ///
     /// # Errors
     /// When it cannot be started.
@@ -301,7 +303,7 @@ impl Pod<'_> {
         self.start_program(&programs::ours("overlayd")?, flags)
     }
 
-    /// The same with another program, such as flanneld.
+    /// Like [`Self::start`], but runs another program, such as flanneld.
     ///
     /// # Errors
     /// As [`Self::start`].
@@ -324,7 +326,8 @@ impl Pod<'_> {
         Process::spawn(&self.name, command, &self.dir.join("overlayd.log"))
     }
 
-    /// Starts overlayd with the shortcut, which the manifest's capabilities do not allow: on the host itself, with this kubeconfig.
+    /// Starts overlayd with the eBPF fast path. The manifest's capabilities do not allow that, so it runs
+    /// directly on the host, with `kubeconfig`.
     ///
     /// # Errors
     /// As [`Self::start`].
@@ -338,7 +341,8 @@ impl Pod<'_> {
         Process::spawn(&self.name, command, &self.dir.join("overlayd.log"))
     }
 
-    /// Tells overlayd the addresses of a pod of the API server, as the CNI plugin does. Returns when its rules stand.
+    /// Reports a pod's addresses to overlayd, as the CNI plugin does. Returns when the pod's rules are
+    /// installed.
     ///
     /// # Errors
     /// When overlayd does not confirm that.
@@ -348,20 +352,20 @@ impl Pod<'_> {
         query.extend(addresses.iter().map(|address| format!("address={address}")));
         let target = format!("/v1/pod?{}", query.join("&"));
         let request = crate::http::Request { method: "POST", target: &target, ..Default::default() };
-        let reply = wait_for("overlayd to hear of the pod", SOON, || {
+        let reply = wait_for("overlayd to learn about the pod", SOON, || {
             let reply = crate::http::send_unix(&self.dir.join("run/overlayd.sock"), &request, SOON)?;
-            // It waits only 3 s for the API server. A kubelet tries again too.
-            ensure!(!reply.text().contains("has not told overlayd of the pod yet"), "{}", reply.text());
+            // overlayd waits only 3 s for the API server, so retry as a kubelet would.
+            ensure!(!reply.text().contains("has not reported the pod to overlayd yet"), "{}", reply.text());
             Ok(reply)
         })?;
         ensure!(reply.status == 200, "POST {target}: {} {}", reply.status, reply.text());
         Ok(())
     }
 
-    /// Checks what `/readyz` says.
+    /// Checks that `/readyz` reports the expected readiness.
     ///
     /// # Errors
-    /// When that is something else.
+    /// When it does not.
     pub fn is_ready(&self, expected: bool) -> Result<()> {
         let args = format!("--silent --noproxy * --max-time {} http://127.0.0.1:8081/readyz", SOON.as_secs());
         let answer = self.host.ns.run("curl", &args)?;
@@ -369,7 +373,7 @@ impl Pod<'_> {
         Ok(())
     }
 
-    /// What `subnet.env` says.
+    /// Reads the pod's `subnet.env`.
     ///
     /// # Errors
     /// When there is none.

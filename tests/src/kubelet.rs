@@ -1,8 +1,13 @@
-//! Stands in for scheduler and kubelets, which need control groups v1 here: `tests/by-hand/kubernetes` has the real ones. The DaemonSet's controller,
-//! the daemons and the probes' packets are real.
+//! A fake scheduler and fake kubelets for the tests of `cli kube`. Real kubelets need cgroup v1 here, so only
+//! `tests/by-hand/kubernetes` uses them. The DaemonSet controller, the daemons and the probes' packets are
+//! real.
 //!
-//! Every image runs overlayd and `cli`. Its tag chooses a fault: `missing` is not on the last Node, `crashes` ends its daemon there,
-//! `evicted` ends its probes there, and with `cuts` a Node forwards nothing.
+//! Every image runs overlayd and `cli`. The image's tag selects a fault:
+//!
+//! - `missing`: the last Node cannot pull the image.
+//! - `crashes`: the daemon exits on the last Node.
+//! - `evicted`: the probe pods are killed on the last Node.
+//! - `cuts`: a Node with this image drops all forwarded packets.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -21,12 +26,13 @@ const PODS: &str = "/api/v1/namespaces/kube-flannel/pods";
 const CUT: &str =
     "add table ip cut; add chain ip cut forward { type filter hook forward priority 0; policy drop; }";
 
+/// The fake scheduler and the kubelets of all Nodes. A test drives them by calling [`Self::step`].
 #[derive(Debug)]
 pub struct Kubelets<'a, 'f> {
     api: &'a ApiServer<'f>,
-    /// By the Nodes' names.
+    /// The environment of the daemon's pod, by Node name.
     pub nodes: BTreeMap<String, Pod<'f>>,
-    /// By the pods' names.
+    /// The running processes, by pod name. Probe pods also have a container.
     running: BTreeMap<String, (Process, Option<Container>)>,
     /// The Node and the image of each daemon that was started.
     pub started: Vec<(String, String)>,
@@ -38,12 +44,12 @@ impl<'a, 'f> Kubelets<'a, 'f> {
         Self { api, nodes, running: BTreeMap::new(), started: Vec::new(), containers: 0 }
     }
 
-    /// Binds, starts and ends pods once, and reports them.
+    /// Runs one sync pass: binds, starts and stops pods, and reports their status.
     ///
     /// # Errors
     /// A request fails, or a program does not start.
     pub fn step(&mut self) -> Result<()> {
-        // The kubelets' pace, which leaves the processor to what they run.
+        // Limit the polling rate, to leave the CPU to the pods.
         std::thread::sleep(Duration::from_millis(100));
         let pods = self.api.request("GET", PODS, &Value::Null)?;
         let pods = pods["items"].as_array().context("no list")?;
@@ -74,13 +80,13 @@ impl<'a, 'f> Kubelets<'a, 'f> {
                     ("PATCH", "/status", json!({"status": status}))
                 }
             };
-            // It may have been deleted meanwhile.
+            // The pod may have been deleted in the meantime.
             let _ = self.api.request(method, &format!("{PODS}/{name}{path}"), &body);
         }
         Ok(())
     }
 
-    /// Returns the pod's status.
+    /// Starts the pod if necessary, and returns its status.
     fn run(&mut self, name: &str, node: &str, spec: &Value) -> Result<Value> {
         let container = &spec["containers"][0];
         let image = container["image"].as_str().context("no image")?;
@@ -143,7 +149,7 @@ impl<'a, 'f> Kubelets<'a, 'f> {
         let inside = node.host.add_container_at("probe", &env.bip, env.mtu, address)?;
         let words = ["command", "args"].into_iter().filter_map(|key| container[key].as_array()).flatten();
         let mut command = inside.ns.command(programs::ours("cli")?)?;
-        // `cli kube` gives a probe as little as 5 s. That stays only where it is meant to fail.
+        // `cli kube` gives a probe a timeout as short as 5 s. Extend it unless the probe is meant to fail.
         let is_cut = self.started.last().is_some_and(|(_, image)| image.ends_with(":cuts"));
         let patient = format!("--patience={}", SOON.as_secs());
         for word in words.skip(1).filter_map(Value::as_str) {

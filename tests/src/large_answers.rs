@@ -1,6 +1,6 @@
-//! Clients that fetch much through the v3 API, beside one that asks for little.
+//! Measures whether large v3 range responses delay the small requests of another client.
 
-#![expect(clippy::disallowed_methods, reason = "measures real answers")]
+#![expect(clippy::disallowed_methods, reason = "measures real responses")]
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -15,14 +15,15 @@ use crate::v2::MemberEndpoint;
 use crate::wait::LONG;
 
 pub const MIB: usize = 1 << 20;
-/// What a large read fetches: a second of work for a program that is not optimized.
+/// The size of a large read, which takes an unoptimized build about a second.
 pub const DIRECTORY_MIB: usize = 20;
 
-/// Writes large keys, and reads them all as JSON, on more connections than the member has threads for clients, and small things meanwhile.
-/// Returns how long the fastest large read and the slowest small one took.
+/// Writes large values and reads them all as JSON, on more connections than the member has client threads.
+/// Meanwhile it sends small requests. Returns the durations of the fastest large read and of the slowest
+/// small request.
 ///
 /// # Errors
-/// When an answer is not whole.
+/// When a response is incomplete.
 pub fn read_beside(endpoint: MemberEndpoint<'_>) -> Result<(Duration, Duration)> {
     let value = encoded(&"v".repeat(MIB));
     for n in 0..DIRECTORY_MIB {
@@ -34,7 +35,8 @@ pub fn read_beside(endpoint: MemberEndpoint<'_>) -> Result<(Duration, Duration)>
     let left = AtomicUsize::new(readers);
     let read = || {
         let begun = Instant::now();
-        // They are answered one after the other, and a large machine has many.
+        // The timeout is long because the reads are served one at a time, and a machine with many CPUs has
+        // many readers.
         let reply = http::send(endpoint.ns, endpoint.address, &post("/v3/kv/range", &all), LONG);
         let took = begun.elapsed();
         left.fetch_sub(1, Ordering::Relaxed);

@@ -1,5 +1,6 @@
-//! Clients that take v3 leases through their lives, and check that every answer names the revision of its own moment: the revisions in
-//! the headers, in the keys and in the events of a watch must tell one story, in the order of real time.
+//! A workload for the fault-injection tests. Its clients grant a v3 lease, attach a key and revoke the lease.
+//! They check that the revisions in response headers, keys and watch events agree with each other and with
+//! the real-time order of the calls.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -14,13 +15,13 @@ use crate::keepalive::KeepAliveConnection;
 use crate::v2::MemberEndpoint;
 use crate::wait::ONE_TRY;
 
-/// No lease expires in a test, so only its client ends it.
+/// Long enough that no lease expires during a test, so a lease ends only when its client revokes it.
 const TTL_S: u64 = 100_000;
 
-/// What all clients know together.
+/// The state that all lease clients share.
 #[derive(Debug, Default)]
 pub struct LeaseClients {
-    /// The highest revision in an answer that has arrived. No later call may be answered with a lower one.
+    /// The highest revision in any response so far. No later call may return a lower one.
     newest: AtomicU64,
 }
 
@@ -32,10 +33,11 @@ struct Client<'a> {
 }
 
 impl LeaseClients {
-    /// Goes through all members until it is `stopped`. Counts the `lives` that it has checked to their ends.
+    /// Runs one client against random members until `stopped` returns true. `completed` counts the lease
+    /// lifecycles that were fully checked.
     ///
     /// # Errors
-    /// When two answers contradict each other.
+    /// When two responses contradict each other.
     pub fn run(
         &self,
         endpoints: &[MemberEndpoint<'_>],
@@ -59,7 +61,7 @@ impl LeaseClients {
     }
 }
 
-/// A fault has hit a call, so the rest of this lease's life is unknown.
+/// A call failed because of an injected fault, so the state of its lease is unknown.
 #[derive(Debug)]
 struct Unanswered;
 
@@ -70,7 +72,7 @@ impl std::fmt::Display for Unanswered {
 }
 
 impl Client<'_> {
-    /// Returns the answer of any member, and the revision in its header.
+    /// Sends a request to a random member, and returns the response and the revision in its header.
     fn call(&mut self, path: &str, request: &Value) -> Result<(Value, u64)> {
         let known = self.all.newest.load(Ordering::SeqCst);
         let connection = &mut self.connections[self.dice.index(self.endpoints.len())];
@@ -80,7 +82,7 @@ impl Client<'_> {
         let revision = number(&answer["header"]["revision"]).with_context(|| format!("{path}: {answer}"))?;
         ensure!(
             revision >= known,
-            "{path} {request} names revision {revision}, after another answer has named {known}"
+            "{path} {request} returned revision {revision}, but an earlier response had {known}"
         );
         self.all.newest.fetch_max(revision, Ordering::SeqCst);
         Ok((answer, revision))
@@ -96,7 +98,7 @@ impl Client<'_> {
         ensure!(alive["keys"] == json!([key]) && number(&alive["grantedTTL"]) == Some(TTL_S), "{alive}");
         let (_, revoked) = self.call("/v3/lease/revoke", &json!({"ID": id}))?;
         let (ended, _) = self.call("/v3/lease/timetolive", &json!({"ID": id}))?;
-        ensure!(ended["TTL"] == "-1", "a revoked lease lives: {ended}");
+        ensure!(ended["TTL"] == "-1", "a revoked lease still exists: {ended}");
         for (revision, written) in [(revoked - 1, Some(put)), (revoked, None)] {
             let (read, _) = self.call("/v3/kv/range", &json!({"key": key, "revision": revision}))?;
             let found = number(&read["kvs"][0]["mod_revision"]);
@@ -109,12 +111,12 @@ impl Client<'_> {
         let told = self.watch(&key, began + 1)?;
         ensure!(
             told == [(false, put), (true, revoked)],
-            "put at {put} and revoked at {revoked}, but a watch tells {told:?}"
+            "put at {put} and revoked at {revoked}, but a watch reports {told:?}"
         );
         Ok(())
     }
 
-    /// The first two events of a key: whether each is a deletion, and its revision.
+    /// Returns the first two events of a key, each as whether it is a deletion, and its revision.
     fn watch(&mut self, key: &str, from: u64) -> Result<Vec<(bool, u64)>> {
         let endpoint = &self.endpoints[self.dice.index(self.endpoints.len())];
         let body = json!({"create_request": {"key": key, "start_revision": from}}).to_string();

@@ -1,49 +1,50 @@
-//! What the end-to-end tests and the benchmarks stand on: real programs, real namespaces, real clients.
+//! Fixtures for the end-to-end tests and the benchmarks, which run the real binaries and clients in real
+//! network namespaces.
 //!
-//! Everything here is made to be torn down: a [`ns::Namespace`], a [`process::Process`] or a [`docker::Dockerd`]
-//! removes what it made when it is dropped, also when the test panics, and what a killed test run left behind
-//! is swept by the next one. Nothing is skipped: a missing program, or not being root, is an error that names
-//! the Debian package or the remedy.
+//! Every fixture cleans up after itself. A [`ns::Namespace`], a [`process::Process`] or a [`docker::Dockerd`]
+//! removes its resources when it is dropped, even if the test panics, and each test run removes the leftovers
+//! of killed runs. Tests are never skipped: a missing program or missing root privileges cause an error that
+//! names the Debian package or the fix.
 //!
-//! | module | holds |
+//! | module | provides |
 //! |---|---|
-//! | [`programs`], [`command`], [`process`], [`wait`], [`linear`], [`key_model`] | what the crates' own tests use as well: see [`weft_test_support`] |
+//! | [`programs`], [`command`], [`process`], [`wait`], [`linear`], [`key_model`] | helpers shared with the crates' own tests: see [`weft_test_support`] |
 //! | [`ns`], [`fabric`] | network namespaces; hosts on one underlay, containers behind bridges |
 //! | [`volume`] | a file system that a test fills or freezes |
-//! | [`http`] | an HTTP client that sends exactly the bytes it is told |
-//! | [`raw`], [`h2`] | a connection that a test misuses; the same over HTTP/2 |
-//! | [`relay`] | a TCP relay that stops half-way |
+//! | [`http`] | an HTTP client that sends exactly the bytes it is given |
+//! | [`raw`], [`h2`] | low-level TCP and HTTP/2 clients that can violate the protocol |
+//! | [`relay`] | a TCP relay that stalls in the middle of a transfer |
 //! | [`ports`] | free ports, each for one server |
 //! | [`v2`] | the handful of v2 key calls that tests make |
-//! | [`api`] | requests and answers of both APIs, for histories |
+//! | [`api`] | v2 and v3 requests and responses for linearizability tests |
 //! | [`etcdctl`] | runs etcd's own `etcdctl` |
-//! | [`keepalive`] | an HTTP connection for many requests, which tells a lost one from one never sent |
-//! | [`load`], [`history`], [`follow`] | concurrent clients and watchers, what they were told, and its checks |
-//! | [`large_answers`] | clients that fetch much, beside one that asks for little |
-//! | [`transfers`] | transactions of two keys, of which nobody may see half |
+//! | [`keepalive`] | a persistent HTTP connection that distinguishes lost requests from unsent ones |
+//! | [`load`], [`history`], [`follow`] | concurrent clients and watchers, their recorded history, and its consistency checks |
+//! | [`large_answers`] | the latency of small requests while other clients fetch large responses |
+//! | [`transfers`] | a workload that checks the atomicity of two-key transactions |
 //! | [`faults`], [`dice`] | a seeded schedule of kills, freezes and partitions |
 //! | [`cluster`] | three members of our store or of Debian's etcd |
-//! | [`tutorial`], [`systemd`] | the hand-installation guide's files, and what systemd would run for them |
-//! | [`nodes`] | overlay nodes with any flags and one store, for the data path's tests and measurements |
+//! | [`tutorial`], [`systemd`] | the files of the manual installation guide, and the commands that systemd would run for them |
+//! | [`nodes`] | overlay hosts with any flags and one store, for the data path's tests and measurements |
 //! | [`kube`] | a kube-apiserver on our store, and overlayd as in flannel's pod |
-//! | [`leases`] | clients that check the revisions in the answers about v3 leases |
+//! | [`leases`] | clients that check the revisions in the responses about v3 leases |
 //! | [`kubelet`] | runs the pods of that API server's DaemonSet |
-//! | [`scene`] | such nodes with containers that reach each other |
-//! | [`trips`] | Services, published ports and the other ways to and from a container of a scene |
-//! | [`shortcut`] | whether packets take the shortcut through a host |
-//! | [`older_kernel`] | programs that find a kernel without the newest parts |
-//! | [`flows`], [`vxlan`] | traffic whose every byte is checked; VXLAN made by hand |
-//! | [`tcpdump`] | tcpdump as a witness |
-//! | [`stage`] | the guide's three hosts, brought up step by step |
-//! | [`flannel`] | what flanneld leaves on a host, checked |
-//! | [`docker`] | a `dockerd` of its own in a namespace |
-//! | [`machine`] | Debian machines that boot |
-//! | [`emulated`] | a machine with a kernel of its own |
-//! | [`operator`] | somebody who logs in to such machines and types commands |
-//! | [`manual`] | the manual's blocks of commands |
-//! | [`demo`] | `cli demo`: who runs it, and what it leaves |
+//! | [`scene`] | running overlay hosts with connected containers |
+//! | [`trips`] | Services, published ports and the other traffic paths to and from a container |
+//! | [`shortcut`] | checks whether packets take a host's eBPF fast path |
+//! | [`older_kernel`] | runs programs as if the kernel lacked recent features |
+//! | [`flows`], [`vxlan`] | traffic whose every byte is checked; crafted VXLAN packets |
+//! | [`tcpdump`] | packet captures with tcpdump |
+//! | [`stage`] | the three hosts of the manual installation guide, brought up step by step |
+//! | [`flannel`] | checks that a host's state matches what flanneld would create |
+//! | [`docker`] | a private `dockerd` in a namespace |
+//! | [`machine`] | Debian systems that boot with systemd |
+//! | [`emulated`] | a QEMU machine with Debian's kernel |
+//! | [`operator`] | a simulated administrator with ssh access to booted machines |
+//! | [`manual`] | code blocks extracted from the manual |
+//! | [`demo`] | runs `cli demo` and checks for leftovers |
 //! | [`pki`] | certificates for any hosts, by `cli pki` |
-//! | [`prepared`] | what is made once for all tests: Debian roots, clients, the package |
+//! | [`prepared`] | artifacts that are built once for all tests: Debian roots, clients, the package |
 //! | [`notify`] | the receiving end of `sd_notify` |
 
 pub mod api;

@@ -1,4 +1,5 @@
-//! Concurrent clients that read and write a few keys through all members, and record the answers.
+//! The workload of the linearizability tests: concurrent clients that read and write a few keys through all
+//! members, and record a [history](crate::history).
 
 #![expect(clippy::disallowed_methods, reason = "the times of a history are real")]
 
@@ -19,16 +20,16 @@ use crate::wait::{ONE_TRY, wait_for};
 
 /// The directory of all keys.
 pub const DIRECTORY: &str = "/lin";
-/// Keys in use at the same time; few, so that clients meet.
+/// The number of keys in use at a time. It is small, so that clients contend.
 const KEYS: u64 = 4;
-/// Changes to a key's generation after which all clients turn to new keys.
+/// The number of requests after which all clients move on to a new set of keys.
 const CALLS_PER_GENERATION: u64 = 4000;
-/// The longest that a client rests between requests, in milliseconds.
+/// The maximum delay between a client's requests, in milliseconds.
 const REST_MS: u64 = 16;
-/// Requests for which a client that may choose leaves out a member that did not answer.
+/// The number of requests for which an unpinned client avoids a member that did not respond.
 const AVOIDED: u64 = 20;
 
-/// What the clients share.
+/// The state that all clients share.
 #[derive(Debug)]
 pub struct Load {
     api: Api,
@@ -41,7 +42,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// A load for `members` members by one of their APIs, that has not begun.
+    /// Creates a workload for `members` members through `api`. No client is started yet.
     pub fn new(members: usize, api: Api) -> Self {
         Self {
             api,
@@ -59,12 +60,12 @@ impl Load {
         u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Makes all clients end after their request.
+    /// Tells all clients to stop after their current request.
     pub fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Whether they have been told to.
+    /// Returns whether [`Self::stop`] has been called.
     pub fn stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
@@ -84,16 +85,17 @@ impl Load {
         })
     }
 
-    /// What has been recorded so far, in no order.
+    /// Takes the records of the clients that have stopped, in no particular order.
     pub fn take_history(&self) -> Vec<Record> {
         std::mem::take(&mut *self.history.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// One client until [`Self::stop`]. It asks `home` alone, as a client beside a member does; without a home it
-    /// asks all in turn and leaves out for a while the ones that do not answer.
+    /// Runs one client until [`Self::stop`]. If `home` is set, the client is pinned to that member, like a
+    /// client on the member's host. Otherwise it picks members at random, and temporarily avoids those that
+    /// do not respond.
     ///
     /// # Errors
-    /// When an answer makes no sense.
+    /// When a response is invalid.
     pub fn client(
         &self,
         client: usize,
@@ -128,7 +130,7 @@ struct LoadClient<'a> {
     home: Option<usize>,
     connections: Vec<KeepAliveConnection<'a>>,
     avoid: Vec<u64>,
-    /// What this client knows of each key.
+    /// The last value that this client saw for each key.
     last: BTreeMap<String, SeenValue>,
 }
 

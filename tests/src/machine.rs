@@ -1,5 +1,6 @@
-//! Debian machines: a root directory made by `debootstrap`, and the machine that `systemd-nspawn` boots from it, with
-//! systemd, users and a journal of its own. A namespace of the test is its network, and ends what runs on it.
+//! Boots Debian machines with `systemd-nspawn`, from a root directory that `debootstrap` created. Each has
+//! its own systemd, users and journal. It uses one of the test's network namespaces, and dropping that
+//! namespace kills the machine's processes.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -16,24 +17,25 @@ use crate::process::Process;
 use crate::programs;
 use crate::wait::{PATIENCE, wait_for};
 
-/// The disk of a machine: an overlay over a prepared root, which takes no time to copy.
+/// The disk of a machine. It is an overlayfs mount over a prepared root, so nothing has to be copied.
 #[derive(Debug)]
 pub struct Root {
     dir: TempDir,
-    /// What the machine has written.
+    /// The upper layer, which holds the machine's writes.
     changes: TempDir,
 }
 
-/// A machine that runs.
+/// A running machine.
 #[derive(Debug)]
 pub struct Machine {
     nspawn: Process,
     init: String,
-    // Goes last: its processes must have ended.
+    // This field is dropped last, because the group's processes must have exited.
     group: ControlGroup,
 }
 
-/// A control group of the machine's own, or every machine's systemd would take the others' services for its.
+/// A separate cgroup for each machine. Without it, each machine's systemd would treat the other machines'
+/// services as its own.
 #[derive(Debug)]
 struct ControlGroup {
     path: PathBuf,
@@ -62,7 +64,7 @@ impl Drop for ControlGroup {
         if !self.was_waited_for {
             let _ = self.report_cpu_time();
         }
-        // The machine goes on without systemd-nspawn.
+        // The machine's processes outlive systemd-nspawn, so kill them.
         let _ = std::fs::write(self.path.join("cgroup.kill"), "1");
         let mut remove = Command::new("find");
         remove.arg(&self.path).args(["-depth", "-type", "d", "-exec", "rmdir", "{}", "+"]);
@@ -74,7 +76,7 @@ impl Drop for ControlGroup {
 }
 
 impl Root {
-    /// A fresh Debian.
+    /// Creates a disk with a fresh Debian installation.
     ///
     /// # Errors
     /// When it cannot be downloaded, or the disk is full.
@@ -82,18 +84,19 @@ impl Root {
         Self::prepared("debian")
     }
 
-    /// A fresh Debian with what this recipe of `tests/tools/prepare` has installed.
+    /// Creates a disk from this recipe of `tests/tools/prepare`.
     ///
     /// # Errors
     /// As [`Root::new`].
     pub fn prepared(recipe: &str) -> Result<Self> {
         programs::require_root()?;
         let from = prepared::directory(recipe)?;
-        // The machine's name, too. `tests/tools/sweep` removes what is left when this process has ended.
+        // The directory's name is also the machine's name. `tests/tools/sweep` removes leftovers after this
+        // process has exited.
         let prefix = format!("weft-disk-{}-weft-t", std::process::id());
         let dir = tempfile::Builder::new().prefix(&prefix).tempdir()?;
         let changes = tempfile::Builder::new().prefix(&prefix).tempdir()?;
-        // Docker's own overlays cannot lie on another one.
+        // Docker's overlayfs mounts cannot be stacked on another overlayfs.
         let script = r#"mkdir -m 755 upper work docker
             mount -t overlay overlay -o "lowerdir=$0,upperdir=$PWD/upper,workdir=$PWD/work" "$1"
             [ ! -e "$1/usr/bin/docker" ] || mount --bind --mkdir docker "$1/var/lib/docker""#;
@@ -104,7 +107,7 @@ impl Root {
         Ok(root)
     }
 
-    /// The file that the machine knows as `path`.
+    /// Translates a path inside the machine to a path on the test host.
     pub fn file(&self, path: &str) -> PathBuf {
         self.dir.path().join(path.trim_start_matches('/'))
     }
@@ -128,18 +131,18 @@ impl Root {
     /// Boots the machine in `network`.
     ///
     /// # Errors
-    /// When it has not come up in time, with what its console shows.
+    /// When it does not boot in time. The error includes its console output.
     pub fn boot(&self, network: &Namespace) -> Result<Machine> {
         let group = ControlGroup::new(self)?;
         let mut nspawn = Command::new("sh");
         nspawn.args(["-c", "echo $$ >\"$0/cgroup.procs\" && exec \"$@\""]).arg(&group.path);
         nspawn.arg(programs::tool("systemd-nspawn")?);
-        // One hierarchy of control groups, as on every Debian since 11.
+        // Use the unified cgroup hierarchy, as Debian has since version 11.
         nspawn.env("SYSTEMD_NSPAWN_UNIFIED_HIERARCHY", "1");
-        // /proc/sys/net, as on a host.
+        // Make /proc/sys/net writable, as on a real host.
         nspawn.env("SYSTEMD_NSPAWN_API_VFS_WRITABLE", "network");
         nspawn.args(["--quiet", "--register=no", "--keep-unit", "--console=pipe", "--capability=all"]);
-        // For the data path of overlayd, which has a BPF program, and for Docker.
+        // overlayd's data path and Docker need the TUN device and these system calls.
         nspawn.arg(format!("--bind={}:/dev/net/tun", self.tun()?.display()));
         nspawn.args(["--system-call-filter=bpf add_key keyctl", "--boot", "--directory"]);
         nspawn.arg(self.dir.path()).arg(format!("--network-namespace-path={}", network.path().display()));
@@ -156,16 +159,17 @@ impl Root {
         })?;
         let machine = Machine { nspawn, init, group };
         // Services may still be waiting, for the store for example.
-        wait_for("the machine to let users in", PATIENCE, || {
+        wait_for("the machine to allow logins", PATIENCE, || {
             machine.run("systemctl is-active systemd-user-sessions")?.ok()?;
             Ok(())
         })?;
         Ok(machine)
     }
 
-    /// A `/dev/net/tun` that every user may open, as udev makes it on a host. Services use it from the boot on.
+    /// Creates a `/dev/net/tun` that every user may open, as udev does on a real host. Services need it
+    /// during boot.
     fn tun(&self) -> Result<PathBuf> {
-        // The directory for temporary files may allow no devices.
+        // The temporary directory may be mounted with `nodev`.
         let script =
             "[ -e dev/tun ] || { mkdir dev; mount -t tmpfs dev dev; mknod -m 666 dev/tun c 10 200; }";
         command::run(Command::new("sh").args(["-ec", script]).current_dir(self.changes.path()))?.ok()?;
@@ -177,10 +181,10 @@ impl Drop for Root {
     fn drop(&mut self) {
         let mounts = [self.dir.path(), &self.changes.path().join("dev")];
         command::run(Command::new("umount").arg("--lazy").args(mounts)).ok();
-        // systemd-nspawn does not dare to remove this where /run is on a disk.
+        // systemd-nspawn refuses to remove this directory if /run is on a disk.
         let name = self.dir.path().file_name().unwrap_or_default();
         std::fs::remove_dir(Path::new("/run/systemd/nspawn/propagate").join(name)).ok();
-        // It leaves its lock beside the directory.
+        // systemd-nspawn also leaves a lock file next to the root directory.
         let lock = format!(".#{}.lck", name.display());
         std::fs::remove_file(self.dir.path().with_file_name(lock)).ok();
     }

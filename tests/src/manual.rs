@@ -1,5 +1,6 @@
-//! The manual's blocks of code, for tests that run them. `tests/project/docs.rs` looks for the calls of [`block`], and fails if a block
-//! of commands has none. So write their arguments as literals.
+//! Extracts code blocks from the manual, so that tests can run them. `tests/project/docs.rs` searches the
+//! sources for calls of [`block`], and fails if a shell block has none. So the arguments of those calls must
+//! be literals.
 
 use std::path::Path;
 use std::{fmt, fs};
@@ -17,14 +18,14 @@ pub struct Block {
     text: String,
 }
 
-/// The name that GitHub gives a heading: `## What /health says` is `what-health-says`.
+/// Returns the anchor that GitHub gives a heading: `## What /health says` is `what-health-says`.
 pub fn anchor(heading: &str) -> String {
     let kept = |letter: &char| letter.is_alphanumeric() || matches!(letter, ' ' | '-' | '_');
     let name: String = heading.trim_start_matches('#').trim().chars().filter(kept).collect();
     name.to_lowercase().replace(' ', "-")
 }
 
-/// All blocks of a page.
+/// Returns all code blocks of a page.
 ///
 /// # Errors
 /// When the page cannot be read.
@@ -51,7 +52,7 @@ fn find(place: &str, language: &str, index: usize) -> Result<Block> {
     blocks(page)?.into_iter().find(is_it).with_context(|| format!("{place} has no {language} block {index}"))
 }
 
-/// The `sh` block with this index below a heading, such as `docs/guides/users.md#v3-keys`.
+/// Returns the `sh` block with this index below a heading, such as `docs/guides/users.md#v3-keys`.
 ///
 /// # Errors
 /// When there is none.
@@ -59,7 +60,7 @@ pub fn block(place: &str, index: usize) -> Result<Block> {
     find(place, "sh", index)
 }
 
-/// The first block of this language below a heading.
+/// Returns the text of the first block of this language below a heading.
 ///
 /// # Errors
 /// When there is none.
@@ -68,19 +69,19 @@ pub fn file(place: &str, language: &str) -> Result<String> {
 }
 
 impl Block {
-    /// Replaces a text wherever the block has it.
+    /// Replaces every occurrence of `from` in the block with `to`.
     ///
     /// # Errors
-    /// When the block does not have it.
+    /// When the block does not contain `from`.
     pub fn with(self, from: &str, to: &str) -> Result<Self> {
         ensure!(self.text.contains(from), "{} has no `{from}` in\n{self}", self.place);
         Ok(Self { text: self.text.replace(from, to), ..self })
     }
 
-    /// Its commands without comments, for a test that runs them one by one. Only `\` continues a line.
+    /// Returns the block's commands without comments, for a test that runs them one by one. Only `\` continues a line.
     ///
     /// # Errors
-    /// When it has another number of them, so that no new command is missed.
+    /// When the block does not have exactly `N` commands, so that a newly added command cannot go untested.
     pub fn commands<const N: usize>(&self) -> Result<[String; N]> {
         let joined = self.text.replace("\\\n", "");
         let lines = joined.lines().map(|line| line.split(" # ").next().unwrap_or(line).trim());
@@ -88,7 +89,7 @@ impl Block {
         commands.try_into().map_err(|_| anyhow!("{} does not have {N} commands in\n{self}", self.place))
     }
 
-    /// Its only command.
+    /// Returns the block's only command.
     ///
     /// # Errors
     /// When it has several.
@@ -97,7 +98,7 @@ impl Block {
     }
 }
 
-/// Its lines, each with its line end.
+/// Writes the block's lines, each with a trailing newline.
 impl fmt::Display for Block {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)

@@ -1,4 +1,4 @@
-//! A control group with a limit on memory, as `MemoryMax=` makes one for a service.
+//! Runs a program under test in a cgroup with a memory limit, like a systemd service with `MemoryMax=`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -8,12 +8,12 @@ use anyhow::{Context, Result};
 
 use crate::wait::{PATIENCE, wait_for};
 
-/// The group. It is removed with this, once its processes have ended.
+/// A cgroup with a memory limit. Dropping it removes the cgroup, once its processes have exited.
 #[derive(Debug)]
 pub struct MemoryGroup(PathBuf);
 
 impl MemoryGroup {
-    /// A group whose processes may use so many bytes together.
+    /// Creates a cgroup whose processes may use `bytes` of memory in total.
     ///
     /// # Errors
     /// When this is not root, or control groups cannot be changed here.
@@ -33,7 +33,7 @@ impl MemoryGroup {
         Ok(group)
     }
 
-    /// Writes a program into `dir` that runs another one in this group.
+    /// Writes a wrapper script into `dir` that runs `program` in this cgroup, and returns its path.
     ///
     /// # Errors
     /// When it cannot be written.

@@ -1,7 +1,8 @@
-//! Overlay nodes with the flags that a test chooses, without the tutorial's certificates and units.
+//! Runs overlayd with test-specific flags on the hosts of a [`Fabric`], against a single plaintext store
+//! member. It needs no certificates or systemd units.
 //!
 //! ```text
-//!   fabric namespace: one store member in the clear, http://192.168.31.1:2379
+//!   fabric namespace: one plaintext store member, http://192.168.31.1:2379
 //!   host namespaces:  overlayd -etcd-endpoints=http://192.168.31.1:2379 -iface=eth0 FLAGS, docker0
 //!   containers:       behind docker0, with the subnet and MTU that overlayd wrote
 //! ```
@@ -28,16 +29,17 @@ use crate::wait::PATIENCE;
 /// The key that holds the network config.
 pub const CONFIG_KEY: &str = "/coreos.com/network/config";
 
-/// Words of the warnings that overlayd logs when the store or another host stalls. A test that expects no warning passes over them.
+/// Substrings of the warnings that overlayd logs when the store or another host stalls. Tests that expect no
+/// warnings ignore these.
 pub const STALL_WARNINGS: [&str; 5] = [
     "store-away",
     "Failed to acquire lease, trying again",
     "Error renewing lease",
     "cannot be written to the store",
-    "names avoid the containers in",
+    "DNS avoids the containers in",
 ];
 
-/// A store with a network config in it, and room for the nodes' files.
+/// A store that holds a network config, and a temporary directory for the hosts' files.
 #[derive(Debug)]
 pub struct Overlay<'f> {
     fabric: &'f Fabric,
@@ -49,9 +51,9 @@ pub struct Overlay<'f> {
 /// A host with `overlayd` on it.
 #[derive(Debug)]
 pub struct Node<'f> {
-    /// Where it runs.
+    /// The host on which overlayd runs.
     pub host: &'f Host,
-    /// What `subnet.env` said after the last start.
+    /// The contents of `subnet.env` after the last start.
     pub env: SubnetEnv,
     dir: PathBuf,
     flags: Vec<String>,
@@ -72,28 +74,29 @@ impl<'f> Overlay<'f> {
         Self::with_store(fabric, store)
     }
 
-    /// With a store that runs on the fabric's router.
+    /// Uses a store that already runs on the fabric's router.
     ///
     /// # Errors
-    /// When there is no room for the files.
+    /// When the temporary directory cannot be created.
     pub fn with_store(fabric: &'f Fabric, store: Cluster<'f>) -> Result<Self> {
         Ok(Self { fabric, store, dir: tempfile::tempdir()? })
     }
 
-    /// The store, for keys that a test wants there.
+    /// Returns the store's client endpoint.
     pub fn store(&self) -> MemberEndpoint<'f> {
         self.store.members[0].endpoint()
     }
 
-    /// A path for a file of a test's own; it goes with the overlay.
+    /// Returns a path in the overlay's temporary directory.
     pub fn file(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// Starts `overlayd` with `flags` on a host, waits until it is ready and makes `docker0`. `NAME=VALUE` among the flags sets a variable.
+    /// Starts `overlayd` with `flags` on a host, waits until it is ready, and creates `docker0`. A flag of
+    /// the form `NAME=VALUE` sets an environment variable.
     ///
     /// # Errors
-    /// When it ends or is not ready in time, with its log's last lines.
+    /// When overlayd exits or is not ready in time. The error includes the end of its log.
     pub fn node(&self, host: usize, flags: &[&str]) -> Result<Node<'f>> {
         let host = &self.fabric.hosts[host];
         let dir = self.dir.path().join(host.address.to_string());
@@ -107,7 +110,8 @@ impl<'f> Overlay<'f> {
 }
 
 impl Node<'_> {
-    /// Attaches a container to `docker0`, with an address of each subnet; one per node.
+    /// Attaches a container to `docker0`, with an address in each of the host's subnets. Call this only once
+    /// per host.
     ///
     /// # Errors
     /// When `ip` fails.
@@ -119,7 +123,7 @@ impl Node<'_> {
         Ok(container)
     }
 
-    /// The same at this address.
+    /// Attaches a container to `docker0` at this IPv4 address.
     ///
     /// # Errors
     /// As [`Self::container`].
@@ -136,7 +140,7 @@ impl Node<'_> {
         self.running.as_mut().ok_or_else(|| anyhow!("overlayd on {address} is not running"))
     }
 
-    /// `kill -9`.
+    /// Kills overlayd with SIGKILL.
     ///
     /// # Errors
     /// When it does not run.
@@ -146,17 +150,17 @@ impl Node<'_> {
         Ok(())
     }
 
-    /// As `systemctl stop` and `systemctl restart` begin: SIGTERM, until it has ended.
+    /// Sends SIGTERM and waits for overlayd to exit, as `systemctl stop` and `systemctl restart` do.
     ///
     /// # Errors
-    /// When it does not run, or does not end with success.
+    /// When it is not running, or does not exit in time.
     pub fn stop(&mut self) -> Result<()> {
         self.process()?.terminate(PATIENCE)?;
         self.running = None;
         Ok(())
     }
 
-    /// Starts it again after [`Self::kill9`] or [`Self::stop`], with the same flags and files, and waits until it is ready.
+    /// Starts overlayd again after [`Self::kill9`] or [`Self::stop`], with the same flags and files, and waits until it is ready.
     ///
     /// # Errors
     /// As [`Overlay::node`].
@@ -166,7 +170,8 @@ impl Node<'_> {
         Ok(())
     }
 
-    /// The same without waiting: it does not get ready while the store is away.
+    /// Like [`Self::start`], but does not wait. Use this while the store is unreachable, because overlayd
+    /// cannot become ready then.
     ///
     /// # Errors
     /// When it cannot be started.
@@ -184,7 +189,8 @@ impl Node<'_> {
         self.start()
     }
 
-    /// Restarts it with a wall clock that stands still, also in later starts. Packets that wait during a restart then never get too old.
+    /// Restarts overlayd with a frozen wall clock, which later starts also use. Packets that are queued
+    /// during a restart then never expire.
     ///
     /// # Errors
     /// As [`Self::stop`] and [`Self::start`].
@@ -194,16 +200,16 @@ impl Node<'_> {
         self.start()
     }
 
-    /// What the daemon says about its data path: `GET /v1/datapath` on its status socket.
+    /// Returns the daemon's data path status, from `GET /v1/datapath` on its status socket.
     ///
     /// # Errors
-    /// When the socket is not there or the answer is no success.
+    /// When the socket is missing or the request fails.
     pub fn datapath_status(&self) -> Result<Value> {
         datapath_status(&self.dir.join("overlayd.sock"))
     }
 }
 
-/// What the daemon at this status socket says about its data path.
+/// Returns the data path status of the daemon at this status socket.
 ///
 /// # Errors
 /// As [`Node::datapath_status`].
@@ -224,7 +230,8 @@ fn all_flags(dir: &Path, flags: &[&str]) -> Vec<String> {
     always.into_iter().chain(iface).chain(flags.iter().map(|&flag| flag.to_owned())).collect()
 }
 
-/// With [`PORTABLE`](crate::scene::PORTABLE) among the flags it finds a kernel on which overlayd carries the packets itself.
+/// Starts overlayd and waits until it is ready. If the flags include [`PORTABLE`], an older kernel is
+/// simulated, so that overlayd uses the user-space data path.
 fn start(host: &Host, dir: &Path, flags: &[String], manager: &NotifySocket) -> Result<(Process, SubnetEnv)> {
     let start = || start_here(host, dir, flags, manager);
     let is_portable = PORTABLE.iter().all(|flag| flags.iter().any(|it| it == flag));
@@ -247,7 +254,7 @@ fn is_variable(flag: &str) -> bool {
 }
 
 fn spawn(host: &Host, dir: &Path, flags: &[String], manager: &NotifySocket) -> Result<Process> {
-    // Each host's wireguard-go makes a socket of the same name.
+    // Give each host its own /run/wireguard, because every wireguard-go creates a socket with the same name.
     let sockets = dir.join("wireguard");
     std::fs::create_dir_all(&sockets)?;
     let mounts = "mkdir -p /run/wireguard && mount --bind \"$0\" /run/wireguard && exec \"$@\"";

@@ -1,5 +1,5 @@
-//! The service manager's part, as systemd plays it for a unit with `Type=notify` and `FileDescriptorStoreMax=`: receives `sd_notify`
-//! messages, keeps the files that come with them, and gives these to the daemon that it starts next.
+//! Emulates systemd for a unit with `Type=notify` and `FileDescriptorStoreMax=`. It receives `sd_notify`
+//! messages, stores the file descriptors that they carry, and passes those to the daemon at its next start.
 
 use std::fmt::Write as _;
 use std::io::IoSliceMut;
@@ -23,16 +23,18 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 use crate::programs;
 use crate::wait::{PATIENCE, wait_for};
 
-/// The most files that come with one message.
+/// The maximum number of file descriptors in one message.
 const FILES: usize = 64;
 
-/// Where the files that a daemon is to inherit are at first, out of the way of those that it opens itself.
+/// Stored descriptors are first duplicated to this number or above, so that they cannot collide with low
+/// descriptor numbers.
 const ASIDE: RawFd = 200;
 
-/// A message of our own, behind those that have been sent before.
+/// A barrier message that this module sends to itself. Once it has been read, so have all earlier messages.
 const MARK: &str = "X_MARK=1";
 
-/// A socket whose path goes into a daemon's `NOTIFY_SOCKET`. A thread reads it all the time: senders wait for that.
+/// The socket for a daemon's `NOTIFY_SOCKET`. A thread reads it continuously, because senders would block
+/// otherwise.
 #[derive(Debug)]
 pub struct NotifySocket {
     socket: UnixDatagram,
@@ -41,11 +43,11 @@ pub struct NotifySocket {
     reader: Option<JoinHandle<()>>,
 }
 
-/// What the daemon has said, and given.
+/// The readiness and the file descriptors that the daemon has sent.
 #[derive(Debug, Default)]
 struct Told {
     is_ready: AtomicBool,
-    /// How many of our own messages have been read.
+    /// The number of barrier messages read.
     marks: AtomicU32,
     kept: Mutex<Vec<(String, OwnedFd)>>,
 }
@@ -71,12 +73,12 @@ impl NotifySocket {
         Ok(Self { socket, path: path.to_owned(), told, reader: Some(reader) })
     }
 
-    /// What belongs into `NOTIFY_SOCKET`.
+    /// Returns the value for `NOTIFY_SOCKET`.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Succeeds once `READY=1` has arrived; for use as a probe of a wait.
+    /// Succeeds once `READY=1` has arrived. Poll it with [`wait_for`].
     ///
     /// # Errors
     /// When it has not arrived yet.
@@ -85,7 +87,7 @@ impl NotifySocket {
         Ok(())
     }
 
-    /// Waits until everything that a daemon has said is done.
+    /// Waits until all messages sent so far have been processed.
     fn catch_up(&self) -> Result<()> {
         let before = self.told.marks.load(Ordering::Relaxed);
         UnixDatagram::unbound()?.send_to(MARK.as_bytes(), &self.path)?;
@@ -95,7 +97,8 @@ impl NotifySocket {
         })
     }
 
-    /// The command with which to start the daemon, again or for the first time: it inherits what the one before has given.
+    /// Wraps the daemon's command so that it gets `NOTIFY_SOCKET`, and inherits the descriptors that its
+    /// previous instance stored.
     ///
     /// # Errors
     /// When there is no `bash`, or no file can be opened.
@@ -114,7 +117,7 @@ impl NotifySocket {
         if files.is_empty() {
             return Ok(command);
         }
-        // `$$` is the daemon's number as well: each program takes the place of the one before.
+        // `$$` is also the daemon's PID, because each wrapper execs the next program.
         let script = format!("{moves}export LISTEN_PID=$$; exec \"$@\"");
         let mut service = Command::new(programs::tool("bash")?);
         service.args(["-c", &script, "service"]).arg(command.get_program()).args(command.get_args());
@@ -126,7 +129,8 @@ impl NotifySocket {
         }
         service.env("LISTEN_FDS", files.len().to_string()).env("LISTEN_FDNAMES", names.join(":"));
         let inherit = move || {
-            // Here, so that no other program of the tests inherits them.
+            // Clear close-on-exec only after the fork, so that no other child of the tests inherits the
+            // descriptors.
             for file in &files {
                 fcntl(file, FcntlArg::F_SETFD(FdFlag::empty()))?;
             }
@@ -138,7 +142,8 @@ impl NotifySocket {
     }
 }
 
-/// Reads messages, and does with the files what they say. As systemd it keeps none that has an error, unless it is not to look.
+/// Reads messages, and stores or removes descriptors as they request. Like systemd, it discards descriptors
+/// with a pending error, unless the message has `FDPOLL=0`.
 fn read(socket: &UnixDatagram, told: &Told) {
     let mut buffer = [0_u8; 4096];
     loop {
@@ -173,7 +178,7 @@ fn read(socket: &UnixDatagram, told: &Told) {
         if says("FDSTOREREMOVE=1") {
             told.kept().retain(|(kept, _)| kept != name);
         }
-        // Other files are closed.
+        // Without `FDSTORE=1`, the received descriptors are closed.
         if says("FDSTORE=1") {
             come.retain(|file| says("FDPOLL=0") || !has_error(file.as_fd()));
             told.kept().extend(come.into_iter().map(|file| (name.to_owned(), file)));

@@ -1,4 +1,4 @@
-//! Network namespaces that are removed when they are dropped.
+//! Creates network namespaces for tests, runs commands and closures inside them, and removes them on drop.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -16,7 +16,7 @@ use crate::command::{self, Output};
 use crate::programs;
 use crate::wait::PATIENCE;
 
-/// All names start with this, then the id of the process that made them.
+/// Every name starts with this prefix, followed by the PID of the process that created the namespace.
 const PREFIX: &str = "weft-t";
 
 /// A named network namespace, loopback up.
@@ -26,7 +26,7 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// Makes a namespace with a name of its own that ends in `label`.
+    /// Creates a namespace with a unique name that ends in `label`.
     ///
     /// # Errors
     /// When not root, `ip` is missing, or the kernel refuses.
@@ -39,7 +39,7 @@ impl Namespace {
         command::run(Command::new(programs::tool("ip")?).args(["netns", "add", &name]))?.ok()?;
         let namespace = Self { name };
         namespace.ip("link set lo up")?;
-        // No duplicate address detection: its seconds of waiting test nothing of ours.
+        // Disable duplicate address detection, which takes seconds and tests none of our code.
         namespace.sysctl("net/ipv6/conf/default/accept_dad", "0")?;
         Ok(namespace)
     }
@@ -49,25 +49,25 @@ impl Namespace {
         &self.name
     }
 
-    /// The file that stands for the namespace.
+    /// Returns the namespace's file in `/run/netns`.
     pub fn path(&self) -> PathBuf {
         PathBuf::from("/run/netns").join(&self.name)
     }
 
-    /// A command for `program` that will run inside. `nsenter` becomes the program itself, so the child's pid
-    /// is the program's; unlike `ip netns exec` it leaves `/sys`, and with it the cgroups, alone.
+    /// Builds a command that runs `program` in the namespace. `nsenter` execs the program, so the child's pid
+    /// is the program's. Unlike `ip netns exec`, it does not remount `/sys`, so the cgroups stay visible.
     ///
     /// # Errors
     /// When `nsenter` is missing.
     pub fn command(&self, program: impl Into<PathBuf>) -> Result<Command> {
         let mut command = Command::new(programs::tool("nsenter")?);
         command.arg(format!("--net={}", self.path().display())).arg("--").arg(program.into());
-        // No proxy is reached from here.
+        // No proxy is reachable from the namespace.
         command.env_remove("HTTPS_PROXY").env_remove("https_proxy");
         Ok(command)
     }
 
-    /// Runs one of Debian's programs inside, with blank-separated arguments.
+    /// Runs a system tool in the namespace. `args` is split at whitespace.
     ///
     /// # Errors
     /// When it is missing, cannot be started or does not end.
@@ -76,7 +76,7 @@ impl Namespace {
         command::run(command.args(args.split_ascii_whitespace()))
     }
 
-    /// `ip ARGS` inside, which must succeed; its output.
+    /// Runs `ip ARGS` in the namespace, and returns its output.
     ///
     /// # Errors
     /// When it fails.
@@ -86,7 +86,7 @@ impl Namespace {
         Ok(command::run(&mut command)?.ok()?.to_owned())
     }
 
-    /// Runs one of Debian's programs inside with this input. It must succeed.
+    /// Runs a system tool in the namespace, with `input` on its standard input.
     ///
     /// # Errors
     /// When it fails.
@@ -95,7 +95,7 @@ impl Namespace {
         command::run_with(command.args(args), input.as_bytes(), PATIENCE)?.ok().map(drop)
     }
 
-    /// Runs a shell script inside.
+    /// Runs a shell script in the namespace.
     ///
     /// # Errors
     /// When one of its commands fails.
@@ -103,7 +103,7 @@ impl Namespace {
         self.feed("sh", &["-ec", &format!("PATH=$PATH:/usr/sbin:/sbin; {script}")], "")
     }
 
-    /// Has `nft` read these commands.
+    /// Runs these `nft` commands in the namespace.
     ///
     /// # Errors
     /// When it refuses them.
@@ -111,7 +111,7 @@ impl Namespace {
         self.feed("nft", &["-f", "-"], commands)
     }
 
-    /// The packets that the first counter in a table of nftables has counted. `table` is its family and name.
+    /// Returns the packet count of the first counter in an nftables table. `table` is its family and name.
     ///
     /// # Errors
     /// When there is none.
@@ -132,7 +132,7 @@ impl Namespace {
         })?
     }
 
-    /// Runs `f` on a thread of its own inside the namespace: sockets it opens belong there and stay there.
+    /// Runs `f` on a new thread inside the namespace. Sockets that it opens stay in the namespace.
     ///
     /// # Errors
     /// When the namespace cannot be entered.
@@ -158,7 +158,7 @@ impl Drop for Namespace {
     }
 }
 
-/// Kills what still runs inside (a daemon's children) and removes the namespace with all its devices.
+/// Kills the remaining processes, such as a daemon's children, and removes the namespace with its devices.
 fn remove(name: &str) {
     let Ok(ip) = programs::tool("ip") else { return };
     let pids = command::run(Command::new(&ip).args(["netns", "pids", name]));

@@ -1,4 +1,5 @@
-//! Stands for a kernel that is older than the one here: programs that are started inside find that it lacks something.
+//! Simulates a kernel that is too old for Weft's tc eBPF programs, so that tests can exercise the user-space
+//! data path. A seccomp filter intercepts `BPF_PROG_LOAD`, and a supervisor thread rejects tc programs.
 
 use std::fs::File;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
@@ -13,21 +14,22 @@ use nix::libc::{
 
 /// The command of the system call `bpf` that loads a program.
 const PROG_LOAD: u32 = 5;
-/// `BPF_PROG_TYPE_SCHED_CLS`. The workers share their port by a program of another type.
+/// `BPF_PROG_TYPE_SCHED_CLS`. Other types stay allowed, because the user-space data path needs one to share
+/// its port among its worker threads.
 const TRAFFIC_CONTROL: u32 = 3;
 /// `SECCOMP_IOCTL_NOTIF_RECV` and `_SEND`, and `SECCOMP_USER_NOTIF_FLAG_CONTINUE`.
 const RECEIVE: libc::Ioctl = libc::_IOWR::<libc::seccomp_notif>(0x21, 0);
 const SEND: libc::Ioctl = libc::_IOWR::<libc::seccomp_notif_resp>(0x21, 1);
 const CONTINUE: u32 = 1;
-/// Places in `struct seccomp_data`: the system call's number, and the lower half of its first argument.
+/// Offsets in `struct seccomp_data`: the system call's number, and the lower half of its first argument.
 const NUMBER: u32 = 0;
 const FIRST_ARGUMENT: u32 = if cfg!(target_endian = "little") { 16 } else { 20 };
 
-/// Runs `start` with a kernel that has no BPF programs for tunnels. That holds for all programs that it starts, as
-/// long as they run.
+/// Runs `start` on a thread that cannot load tc eBPF programs. Every process that it starts inherits the
+/// restriction for its lifetime.
 ///
 /// # Errors
-/// Those of `start`, and when this process is not root.
+/// When `start` fails, or this process is not root.
 ///
 /// # Panics
 /// When `start` does.
@@ -35,7 +37,8 @@ pub fn without_tunnel_programs<T: Send>(start: impl FnOnce() -> Result<T> + Send
     std::thread::scope(|scope| {
         let inside = scope.spawn(|| {
             let calls = intercept().context("seccomp")?;
-            // It has the filter too, and so lasts as long as this process.
+            // This thread inherits the filter too, so the filter always has a user, and the thread runs until
+            // the process exits.
             std::thread::spawn(
                 move || while matches!(answer(&calls), Ok(()) | Err(Errno::EINTR | Errno::ENOENT)) {},
             );
@@ -45,7 +48,8 @@ pub fn without_tunnel_programs<T: Send>(start: impl FnOnce() -> Result<T> + Send
     })
 }
 
-/// Has the command wait for [`answer`] from now on, in this thread and all that it starts.
+/// Installs a seccomp filter that suspends each `BPF_PROG_LOAD` of this thread and its descendants until
+/// [`handle_call`] replies. Returns the notification descriptor.
 fn intercept() -> Result<OwnedFd, Errno> {
     let step = |code: u32, jt, jf, k| sock_filter { code: u16::try_from(code).unwrap_or(0), jt, jf, k };
     let load = |place| step(BPF_LD | BPF_W | BPF_ABS, 0, 0, place);
@@ -68,7 +72,8 @@ fn intercept() -> Result<OwnedFd, Errno> {
     Ok(unsafe { OwnedFd::from_raw_fd(file) })
 }
 
-/// Refuses the next call if its program is for traffic control. A filter cannot read that from the caller's memory.
+/// Handles the next intercepted call, and rejects it if it loads a tc program. The seccomp filter cannot
+/// decide that, because the program type is in the caller's memory.
 fn answer(calls: &OwnedFd) -> Result<(), Errno> {
     let data = libc::seccomp_data { nr: 0, arch: 0, instruction_pointer: 0, args: [0; 6] };
     let mut call = libc::seccomp_notif { id: 0, pid: 0, flags: 0, data };

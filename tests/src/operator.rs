@@ -1,4 +1,5 @@
-//! The operator's own machine, beside the hosts of a fabric: a home directory, and a key with which `ssh` gets in everywhere.
+//! Simulates an administrator's workstation on the fabric, with a home directory and an ssh key for all
+//! hosts. Also boots and power-cycles the machines that this operator manages.
 
 use std::fmt::Write as _;
 use std::fs::Permissions;
@@ -18,7 +19,8 @@ use crate::ns::Namespace;
 use crate::programs;
 use crate::wait::{PATIENCE, wait_for};
 
-/// Runs the first argument in a shell on a terminal of its own. Then come prompts and answers in turns.
+/// A script that runs its first argument in a shell on a pseudo-terminal. The other arguments are pairs of a
+/// prompt and its answer.
 const TERMINAL: &str = r#"
 import os, pty, sys
 command, *rest = sys.argv[1:]
@@ -40,9 +42,9 @@ while True:
 sys.exit(os.waitstatus_to_exitcode(os.waitpid(process, 0)[1]))
 "#;
 
-/// An `ssh` that kills the command which runs it.
+/// A wrapper for `ssh` that kills the calling command after a number of steps.
 const CUTS: &str = include_str!("cuts.py");
-/// How many steps a command makes until it is killed for the first time, and twice as many each further time.
+/// The number of steps after which a command is first killed. It doubles with each further run.
 const STEPS: usize = 8;
 const SIGKILL: i32 = 128 + 9;
 
@@ -53,7 +55,7 @@ pub struct Operator<'f> {
 }
 
 impl<'f> Operator<'f> {
-    /// An operator with an empty home directory.
+    /// Creates an operator with a new home directory and ssh key.
     ///
     /// # Errors
     /// When the key cannot be made.
@@ -69,12 +71,12 @@ impl<'f> Operator<'f> {
         Ok(Self { fabric, dir })
     }
 
-    /// The directory in which the operator types.
+    /// Returns the operator's working directory.
     pub fn directory(&self) -> PathBuf {
         self.dir.path().join("work")
     }
 
-    /// Lets the operator log in.
+    /// Adds the operator's key to the `authorized_keys` of `root` and `ops` on a disk.
     ///
     /// # Errors
     /// When the disk is full.
@@ -87,7 +89,7 @@ impl<'f> Operator<'f> {
         Ok(())
     }
 
-    /// Runs what the operator types, in one shell.
+    /// Runs a script in the operator's shell.
     ///
     /// # Errors
     /// When it does not end within `limit`.
@@ -95,12 +97,14 @@ impl<'f> Operator<'f> {
         command::run_with(&mut self.shell()?, script.as_bytes(), limit)
     }
 
-    /// Types a command of `cli cluster` that is killed after some steps, again and again, until it is done. `path` has the programs. With
-    /// `WEFT_CUT_STEPS=1` it is killed after every single step. `then` is told each time on which host the last step was. Returns what
-    /// all runs have printed.
+    /// Runs a `cli cluster` command, kills it after some steps, and repeats that until it completes. Returns
+    /// the output of all runs.
+    ///
+    /// `path` is the directory of the binaries. `after_kill` is called after each kill with the host of the
+    /// last step. With `WEFT_CUT_STEPS=1`, the command is killed after every step.
     ///
     /// # Errors
-    /// When it is never killed, or one time does not end within `limit`.
+    /// When the command is never killed, or one run exceeds `limit`.
     pub fn types_in_spite_of_cuts(
         &self,
         path: &Path,
@@ -129,7 +133,7 @@ impl<'f> Operator<'f> {
             before = made.lines().count();
             let last = made.lines().last().unwrap_or_default();
             writeln!(printed, "killed after {before} steps: {last}")?;
-            // It begins with `root@ADDRESS`.
+            // The line begins with `root@ADDRESS`.
             then(last.split(['@', ' ']).nth(1).unwrap_or_default().parse()?)
                 .with_context(|| printed.clone())?;
             steps = always.unwrap_or(2 * steps);
@@ -148,23 +152,24 @@ impl<'f> Operator<'f> {
         command::run_with(&mut shell, script.as_bytes(), limit)
     }
 
-    /// A shell of the operator.
+    /// Builds a command for the operator's shell, which reads its script from standard input.
     ///
     /// # Errors
     /// When a program is missing.
     pub fn shell(&self) -> Result<Command> {
         let mut shell = self.fabric.outside.command(programs::tool("unshare")?)?;
-        // `ssh` looks for its files in the home directory that root has by the system's list of users.
+        // `ssh` takes the home directory from /etc/passwd and ignores `HOME`, so mount over /root.
         let home = "mount --bind home /root && cd work && exec bash -s -- \"$@\"";
         shell.args(["--mount", "bash", "-c", home]).env("HOME", "/root").current_dir(self.dir.path());
-        // What a command leaves that is killed goes with the home directory.
+        // The temporary files of a killed command are then removed with the home directory.
         shell.env("TMPDIR", "/root");
         Ok(shell)
     }
 }
 
-/// A disk for each of these recipes of `tests/tools/prepare`, with a way in for the operator. Those of `debian-docker` have Docker, an image
-/// `busybox` to run, and a user `ops`, who gets root's rights by `sudo` with the password `secret`.
+/// Creates a disk from each of these recipes of `tests/tools/prepare`, and authorizes the operator's key on
+/// it. A `debian-docker` disk has Docker, a `busybox` image, and a user `ops` who may use `sudo` with the
+/// password `secret`.
 ///
 /// # Errors
 /// When Debian's packages cannot be installed.
@@ -177,7 +182,7 @@ pub fn host_disks(operator: &Operator<'_>, recipes: &[&str]) -> Result<Vec<Root>
     recipes.iter().map(disk).collect()
 }
 
-/// Boots these disks as the fabric's hosts, with names and identities of their own, `web1` first.
+/// Boots these disks as the fabric's hosts `web1`, `web2` and so on, each with its own machine ID.
 ///
 /// # Errors
 /// When a machine does not come up.
@@ -201,17 +206,18 @@ pub fn boot(fabric: &Fabric, disks: &[Root]) -> Result<Vec<Machine>> {
 /// # Errors
 /// When it does not come up.
 pub fn cut_power(machine: Machine, disk: &Root, network: &Namespace) -> Result<Machine> {
-    // No program has the time to do anything.
+    // This kills all processes at once, without a chance to clean up.
     drop(machine);
     boot_again(disk, network, || Ok(()))
 }
 
-/// Boots a machine that has ended. `plug_in` is called when nothing is left of its last time.
+/// Boots a machine that was stopped. `plug_in` is called once the network state of its previous boot has been
+/// removed.
 ///
 /// # Errors
 /// When it does not come up.
 pub fn boot_again(disk: &Root, network: &Namespace, plug_in: impl FnOnce() -> Result<()>) -> Result<Machine> {
-    // The namespace outlives the machine, with what that has made in it.
+    // The namespace outlives the machine, and still has the devices and rules that the machine created.
     for device in ["docker0", "docker_gwbridge", "weft0", "flannel.1"] {
         network.run("ip", &format!("link delete {device}"))?;
     }

@@ -1,4 +1,4 @@
-//! `cli pki` as a user runs it.
+//! Creates certificates for tests, with `cli pki` or `openssl`.
 
 use std::path::Path;
 use std::process::Command;
@@ -8,7 +8,7 @@ use anyhow::Result;
 use crate::command;
 use crate::programs;
 
-/// `cli pki init ARGS` in a directory.
+/// Runs `cli pki init ARGS` in a directory.
 ///
 /// # Errors
 /// When it fails.
@@ -18,8 +18,9 @@ pub fn init(dir: &Path, args: &str) -> Result<()> {
     Ok(())
 }
 
-/// Makes `NAME.pem` and `NAME-key.pem` for clients and servers with these alternative names, by the CA in a directory. openssl makes
-/// them, so that our own library cannot make the same mistake on both sides.
+/// Issues `NAME.pem` and `NAME-key.pem` from the CA in `dir`, for client and server use, with these subject
+/// alternative names. It uses openssl, so that a bug in our own library cannot cancel out between issuing and
+/// verifying.
 ///
 /// # Errors
 /// When it fails.
@@ -33,7 +34,7 @@ pub fn issue(dir: &Path, name: &str, names: &str) -> Result<()> {
     Ok(())
 }
 
-/// The id of the host with this number.
+/// Returns a fixed host ID for the host with this number.
 pub fn host_id(number: usize) -> String {
     format!("{number:08x}").replace('0', "a").repeat(4)
 }

@@ -8,7 +8,7 @@ use weft_test_support::held_port::HeldPort;
 
 use crate::process::raise_files;
 
-/// Addresses with free ports that nobody else is given.
+/// Returns `N` loopback addresses with reserved ports.
 ///
 /// # Errors
 /// When there are no more.
@@ -18,7 +18,7 @@ pub fn free_addresses<const N: usize>() -> Result<[SocketAddr; N]> {
     Ok(free)
 }
 
-/// The same for a number that is not known before.
+/// Like [`free_addresses`], for a count that is known only at run time.
 ///
 /// # Errors
 /// As [`free_addresses`].
@@ -42,7 +42,7 @@ mod tests {
 
     use super::*;
 
-    /// The kernel draws them: of so many it would give some twice.
+    /// The kernel picks ports at random, so this many would include duplicates if they were not held.
     #[test]
     fn no_port_is_given_twice() -> Result<()> {
         let ports = (0..1000).map(|_| Ok(free_addresses::<1>()?[0].port())).collect::<Result<Vec<_>>>()?;

@@ -1,4 +1,5 @@
-//! What `tests/tools/prepare` makes once for all tests: Debian roots, a kernel, clients from `PyPI`, and the package.
+//! Locates the artifacts that `tests/tools/prepare` builds once for all tests: Debian roots, a kernel,
+//! clients from `PyPI`, and the package.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -9,7 +10,8 @@ use anyhow::{Context, Result};
 use crate::wait::LONG;
 use crate::{command, programs};
 
-/// The directory that the recipe `name` fills. It is made if it is missing. Tests must not change it.
+/// Returns the output directory of the recipe `name`, and builds it if it is missing. Tests must not modify
+/// it.
 ///
 /// # Errors
 /// When it cannot be made.
@@ -17,7 +19,7 @@ pub fn directory(name: &str) -> Result<PathBuf> {
     run(prepare()?.arg(name))
 }
 
-/// A Python with the packages of the recipe `python-NAME`.
+/// Returns a Python interpreter with the packages of the recipe `python-NAME`.
 ///
 /// # Errors
 /// When they cannot be installed.
@@ -25,14 +27,14 @@ pub fn python(name: &str) -> Result<PathBuf> {
     Ok(directory(&format!("python-{name}"))?.join("bin/python"))
 }
 
-/// What `packaging/package` makes of the programs that are tested.
+/// The files that `packaging/package` builds from the binaries under test.
 #[derive(Debug)]
 pub struct Package {
     pub deb: PathBuf,
     pub tarball: PathBuf,
 }
 
-/// The Debian package and the tarball.
+/// Returns the Debian package and the tarball, and builds them if necessary.
 ///
 /// # Errors
 /// When they cannot be made.
@@ -47,14 +49,15 @@ pub fn package() -> Result<Package> {
     Ok(Package { deb: file("deb")?, tarball: file("xz")? })
 }
 
-/// A command that can download: it runs in the machine's network, which `tests/tools/isolated` has taken from the test.
+/// Builds a command that has network access. It runs outside the network namespace in which
+/// `tests/tools/isolated` has put the test.
 ///
 /// # Errors
 /// When `nsenter` is missing.
 pub fn online(program: impl AsRef<OsStr>) -> Result<Command> {
     let Some(outside) = std::env::var_os("WEFT_OUTSIDE") else { return Ok(Command::new(program)) };
     let mut nsenter = Command::new(programs::tool("nsenter")?);
-    // With its mounts, because /etc/resolv.conf often leads into /run.
+    // Enter the mount namespace too, because /etc/resolv.conf is often a symlink into /run.
     nsenter.args(["--net", "--mount", "--target"]).arg(outside).arg("--").arg(program);
     Ok(nsenter)
 }

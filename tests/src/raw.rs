@@ -1,6 +1,10 @@
-//! A TCP connection for misuse: half requests, bytes sent one at a time, answers that nobody reads.
+//! A raw TCP client for testing the store's timeouts and limits. It can send partial requests, trickle single
+//! bytes, and leave responses unread.
 
-#![expect(clippy::disallowed_methods, reason = "measures how long a real server puts up with something")]
+#![expect(
+    clippy::disallowed_methods,
+    reason = "measures how long a real server tolerates a misbehaving client"
+)]
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -11,10 +15,11 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use crate::wait::PATIENCE;
 
-/// A pause between two looks or two dribbled bytes.
+/// The interval between two polls, or between two trickled bytes.
 const STEP: Duration = Duration::from_millis(500);
 
-/// Bytes that wait for a client which does not read. The kernel would take tens of MB for it, as it likes.
+/// The size of the receive buffer. Without a fixed size, the kernel could buffer tens of MB for a client that
+/// does not read.
 const UNREAD: usize = 64 << 10;
 
 #[derive(Debug)]
@@ -26,14 +31,14 @@ pub struct Raw {
 /// How a connection ended.
 #[derive(Debug)]
 pub struct Ended {
-    /// What the server said before.
+    /// The bytes that the server sent before it closed the connection.
     pub said: Vec<u8>,
-    /// When, counted from when it was opened.
+    /// How long the connection was open.
     pub after: Duration,
 }
 
 impl Ended {
-    /// What the server said, as text.
+    /// Returns the received bytes as text.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.said).into_owned()
     }
@@ -45,7 +50,7 @@ impl Raw {
     /// # Errors
     /// When nothing listens there.
     pub fn open(address: SocketAddr, bytes: &[u8]) -> Result<Self> {
-        // Before any timer of the server can start.
+        // Take the time before any of the server's timers can start.
         let begun = Instant::now();
         let stream = TcpStream::connect_timeout(&address, PATIENCE)
             .with_context(|| format!("connecting to {address}"))?;
@@ -56,7 +61,7 @@ impl Raw {
         Ok(raw)
     }
 
-    /// Sends more.
+    /// Sends more bytes.
     ///
     /// # Errors
     /// When the server has closed the connection.
@@ -64,10 +69,10 @@ impl Raw {
         self.stream.write_all(bytes).context("sending")
     }
 
-    /// Reads until what has come satisfies `enough`.
+    /// Reads until the received bytes satisfy `enough`, and returns them.
     ///
     /// # Errors
-    /// When that does not happen within `limit`, or the connection ends before: what came.
+    /// When `limit` expires or the connection closes first. The error includes the received bytes.
     pub fn read_until(&mut self, limit: Duration, enough: impl Fn(&[u8]) -> bool) -> Result<Vec<u8>> {
         let (deadline, mut said) = (Instant::now() + limit, Vec::new());
         let mut buffer = [0; 16 << 10];
@@ -84,7 +89,7 @@ impl Raw {
         Ok(said)
     }
 
-    /// Reads one answer's status line and headers.
+    /// Reads one response's status line and headers.
     ///
     /// # Errors
     /// As [`Self::read_until`].
@@ -93,7 +98,8 @@ impl Raw {
         Ok(String::from_utf8_lossy(&said).into_owned())
     }
 
-    /// Waits until the server ends the connection, sending a byte of `drip` now and then, over and over.
+    /// Waits until the server closes the connection. Meanwhile it sends one byte of `drip` per interval,
+    /// cycling through it.
     ///
     /// # Errors
     /// When it does not within `limit`.
@@ -114,24 +120,24 @@ impl Raw {
                         self.stream.write_all(&[*drop]).ok();
                     }
                 }
-                // The end, or a reset.
+                // The server has closed or reset the connection.
                 _ => return Ok(Ended { said, after: self.begun.elapsed() }),
             }
         }
     }
 
-    /// Whether the server has left it open, and said nothing.
+    /// Returns whether the connection is still open and has no unread data.
     ///
     /// # Errors
-    /// When the socket cannot be looked at.
+    /// When the socket's blocking mode cannot be changed.
     pub fn is_quiet(&self) -> Result<bool> {
         Ok(self.try_peek(&mut [0])?.is_err_and(|e| e.kind() == ErrorKind::WouldBlock))
     }
 
-    /// The beginning of what the server has said and nobody has read; it stays unread.
+    /// Returns the beginning of the unread data without consuming it.
     ///
     /// # Errors
-    /// When the socket cannot be looked at.
+    /// When the socket's blocking mode cannot be changed.
     pub fn peek(&self) -> Result<String> {
         let mut bytes = [0; 1024];
         let length = self.try_peek(&mut bytes)?.unwrap_or(0);

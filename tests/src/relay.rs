@@ -1,4 +1,5 @@
-//! A TCP relay that stops after a given number of bytes, or at some of them, to hold a transfer at a chosen point.
+//! A TCP proxy for fault injection. It can stall a transfer after a number of bytes or at chosen content, and
+//! it can drop responses.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -10,11 +11,12 @@ use std::thread::JoinHandle;
 use anyhow::{Context, Result};
 use nix::sys::socket::shutdown;
 
-/// Bytes moved at once.
+/// The maximum number of bytes forwarded at a time.
 const PIECE: usize = 16 << 10;
 
-/// Passes on what comes to an address, from all connections together only so many bytes until it is opened. What
-/// is answered passes freely. Ends with its connections when dropped.
+/// Forwards connections to another address. All connections share a byte budget toward the server, and stall
+/// when it is used up, until [`Self::open`] is called. Responses are not limited. Dropping the relay closes
+/// its connections.
 #[derive(Debug)]
 pub struct Relay {
     state: Arc<(Mutex<RelayState>, Condvar)>,
@@ -31,7 +33,7 @@ struct RelayState {
 }
 
 impl Relay {
-    /// Listens at `at` and passes on to `to`.
+    /// Listens at `at`, and forwards to `to` with a budget of `bytes`.
     ///
     /// # Errors
     /// When the address is taken.
@@ -39,7 +41,7 @@ impl Relay {
         Self::with(at, to, bytes, |_| false)
     }
 
-    /// Passes everything on, after `inspect` has returned that is called with each piece.
+    /// Starts a relay without a budget that calls `inspect` with each chunk before forwarding it.
     ///
     /// # Errors
     /// When the address is taken.
@@ -54,7 +56,8 @@ impl Relay {
         })
     }
 
-    /// Passes everything on, but closes a connection instead of answering a request that has these `words`.
+    /// Starts a relay without a budget that forwards a request containing `pattern`, but closes the
+    /// connection instead of forwarding the response.
     ///
     /// # Errors
     /// When the address is taken.
@@ -62,7 +65,7 @@ impl Relay {
         Self::with(at, to, usize::MAX, move |piece| piece.windows(words.len()).any(|part| part == words))
     }
 
-    /// `inspect` says whether the answer to a piece is lost.
+    /// Starts a relay. `inspect` returns whether to drop the response to a chunk.
     fn with(
         at: SocketAddr,
         to: SocketAddr,
@@ -95,7 +98,7 @@ impl Drop for Relay {
             }
         }
         self.state.1.notify_all();
-        // It waits for the next connection, maybe in another network namespace than this one's.
+        // Wake the accepting thread by shutting down the listener, which may be in another network namespace.
         shutdown(self.listener.as_raw_fd(), nix::sys::socket::Shutdown::Both).ok();
         if let Some(accepting) = self.accepting.take() {
             accepting.join().ok();
@@ -115,7 +118,7 @@ fn accept(
 ) {
     std::thread::scope(|threads| {
         while let Ok((from, _)) = listener.accept() {
-            // Nobody behind it: as if nobody were here.
+            // If the target is down, close the connection, as if the relay were down too.
             let into = TcpStream::connect(to);
             let mut state = lock(&shared.0);
             if state.over {
@@ -139,7 +142,7 @@ fn accept(
     });
 }
 
-/// Waits until `bytes` may pass; `false` when the relay is over.
+/// Waits until the budget allows `bytes`, and deducts them. Returns `false` if the relay was dropped.
 fn take(shared: &(Mutex<RelayState>, Condvar), bytes: usize) -> bool {
     let waits = |state: &mut RelayState| !state.over && state.left < bytes;
     let mut state = shared.1.wait_while(lock(&shared.0), waits).unwrap_or_else(PoisonError::into_inner);
@@ -149,7 +152,7 @@ fn take(shared: &(Mutex<RelayState>, Condvar), bytes: usize) -> bool {
     !state.over
 }
 
-/// Passes on in one direction until an end is closed.
+/// Forwards one direction until either end is closed.
 fn pass(mut from: TcpStream, mut into: TcpStream, may: impl Fn(&[u8]) -> bool) {
     let mut piece = vec![0; PIECE];
     while let Ok(bytes @ 1..) = from.read(&mut piece) {
@@ -193,7 +196,7 @@ mod tests {
         server.read_exact(&mut got[..1])?;
         ensure!(got[0] == 8);
         drop(relay);
-        ensure!(client.read(&mut got)? == 0, "its connections end with it");
+        ensure!(client.read(&mut got)? == 0, "dropping the relay must close its connections");
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! Overlay nodes with a container each, for the tests of the data path.
+//! The standard testbed of the data path tests: hosts that run overlayd, each with one container.
 //!
 //! ```text
 //!   A 192.168.31.63       B 192.168.31.65       K 192.168.31.66
@@ -17,43 +17,46 @@ use crate::nodes::{Node, Overlay};
 use crate::shortcut::{through, wait_taken};
 use crate::wait::{SOON, wait_for};
 
-/// Place of the first node with our own data plane.
+/// The index of the first host with the Rust data path.
 pub const A: usize = 0;
-/// Place of the second one.
+/// The index of the second host with the Rust data path.
 pub const B: usize = 1;
-/// Place of the node with the kernel's device.
+/// The index of the host with the kernel data path.
 pub const K: usize = 2;
-/// Flags of a node with our own data plane.
+/// The flags for the Rust data path.
 pub const RUST: &[&str] = &["-datapath=rust"];
-/// The same, with the shortcut for published ports and traffic to the outside.
+/// The flags for the Rust data path, with the fast path also enabled for published ports and external
+/// traffic.
 pub const RUST_OUTSIDE: &[&str] = &["-datapath=rust", "-datapath-shortcut-outside"];
-/// Flags of a node with the kernel's device.
+/// The flags for the kernel data path.
 pub const KERNEL: &[&str] = &["-datapath=kernel"];
-/// The same on a kernel that is too old for our BPF programs: there overlayd carries the packets itself. The last flag has no effect but on
-/// these tests, which choose the kernel by it.
+/// The flags for the user-space data path, which overlayd uses on kernels that are too old for our eBPF
+/// programs. The last flag has no effect on overlayd. It tells the fixtures to simulate such a kernel.
 pub const PORTABLE: &[&str] = &["-datapath=rust", "-datapath-tier=portable"];
-/// Flags of all three: with BPF programs, without, and what goes between both.
+/// The combinations of flags for the three hosts: A and B both with eBPF, both in user space, and one of
+/// each.
 pub const TRIOS: [[&[&str]; 3]; 3] =
     [[RUST, RUST, KERNEL], [PORTABLE, PORTABLE, KERNEL], [RUST, PORTABLE, KERNEL]];
 
-/// The `Backend` of a network config.
+/// The `Backend` object of a network config for VXLAN.
 pub const VXLAN: &str = r#"{"Type": "vxlan"}"#;
-/// Another one.
+/// The `Backend` object for `host-gw`.
 pub const HOST_GW: &str = r#"{"Type": "host-gw"}"#;
-/// Another one.
+/// The `Backend` object for `wireguard`.
 pub const WIREGUARD: &str = r#"{"Type": "wireguard"}"#;
 
-/// Above `SubnetMax` a test may write leases of hosts that do not exist; nobody leases them at random.
+/// The default network config. No host leases a subnet above `SubnetMax`, so tests can write fake leases
+/// there.
 const NETWORK_CONFIG: &str =
     r#"{"Network": "172.17.0.0/16", "SubnetMax": "172.17.190.0", "Backend": {"Type": "vxlan"}}"#;
-/// The same with IPv6.
+/// The default network config with IPv6 enabled.
 pub const DUAL_STACK: &str = r#"{"Network": "172.17.0.0/16", "SubnetMax": "172.17.190.0",
     "EnableIPv6": true, "IPv6Network": "fd00:17::/48", "Backend": {"Type": "vxlan"}}"#;
 
-/// Runs a test with nodes of each of [`TRIOS`], on an underlay with this MTU.
+/// Runs a test with each of [`DATA_PATH_COMBINATIONS`], on an underlay with this MTU.
 ///
 /// # Errors
-/// The test's, with the nodes' flags.
+/// When the test fails. The error names the hosts' flags.
 pub fn on_each_data_path(mtu: u32, test: impl Fn(&Fabric, &Scene<'_>) -> Result<()>) -> Result<()> {
     for trio in &TRIOS {
         let fabric = Fabric::with_mtu(&HOSTS, mtu)?;
@@ -63,27 +66,28 @@ pub fn on_each_data_path(mtu: u32, test: impl Fn(&Fabric, &Scene<'_>) -> Result<
     Ok(())
 }
 
-/// Nodes with a container each, all of which reach each other.
+/// Overlay hosts with one container each. All containers can reach each other.
 #[derive(Debug)]
 pub struct Scene<'f> {
-    /// The nodes, in the order of the fabric's hosts.
+    /// The overlay hosts, in the fabric's order.
     pub nodes: Vec<Node<'f>>,
-    /// The container of each.
+    /// The container of each host.
     pub boxes: Vec<Container>,
     /// The store and the files.
     pub overlay: Overlay<'f>,
 }
 
 impl<'f> Scene<'f> {
-    /// A node with these flags, `-datapath=` among them, on each of the fabric's first hosts.
+    /// Starts overlayd and a container on one host for each entry of `flags`. Each entry must include
+    /// `-datapath=`.
     ///
     /// # Errors
-    /// When one does not start, has another data path than it was told, or cannot be reached.
+    /// When a daemon does not start or uses another data path than requested, or a container is unreachable.
     pub fn new(fabric: &'f Fabric, flags: &[&[&str]]) -> Result<Self> {
         Self::of(Overlay::new(fabric, NETWORK_CONFIG)?, flags)
     }
 
-    /// The same with IPv6 as well, between the hosts, too.
+    /// Like [`Self::new`], with IPv6 in both the overlay and the underlay.
     ///
     /// # Errors
     /// As [`Self::new`].
@@ -92,7 +96,8 @@ impl<'f> Scene<'f> {
         Self::of(Overlay::new(fabric, DUAL_STACK)?, flags)
     }
 
-    /// The same on hosts with Docker's rules, with this `Backend` in the network config.
+    /// Like [`Self::dual_stack`], with Docker's firewall rules on the hosts and this `Backend` in the network
+    /// config.
     ///
     /// # Errors
     /// As [`Self::new`].
@@ -102,7 +107,7 @@ impl<'f> Scene<'f> {
         Self::of(Overlay::new(fabric, &DUAL_STACK.replace(VXLAN, backend))?, flags)
     }
 
-    /// The same with IPv4 alone.
+    /// Like [`Self::with_docker`], with IPv4 only.
     ///
     /// # Errors
     /// As [`Self::new`].
@@ -115,7 +120,7 @@ impl<'f> Scene<'f> {
         let mut scene = Self { nodes: Vec::new(), boxes: Vec::new(), overlay };
         for (host, flags) in flags.iter().enumerate() {
             let node = scene.overlay.node(host, flags)?;
-            // The shortcut starts after the daemon is ready.
+            // The fast path starts after the daemon is ready.
             wait_for("the data path", SOON, || {
                 let status = node.datapath_status()?;
                 let flag = format!("-datapath={}", status["datapath"].as_str().unwrap_or_default());
@@ -135,19 +140,19 @@ impl<'f> Scene<'f> {
         Ok(scene)
     }
 
-    /// From the container at one place to the container at another.
+    /// Returns the IPv4 path between the containers of two hosts.
     pub fn path(&self, from: usize, to: usize) -> Path<'_> {
         Path { from: &self.boxes[from].ns, to: &self.boxes[to].ns, address: self.boxes[to].address.into() }
     }
 
-    /// The same by each address family that they have.
+    /// Returns the paths between the containers of two hosts, one for each address family.
     pub fn paths(&self, from: usize, to: usize) -> impl Iterator<Item = Path<'_>> {
         let path = self.path(from, to);
         let ipv6 = self.boxes[to].ipv6.map(|address| Path { address: address.into(), ..path });
         iter::once(path).chain(ipv6)
     }
 
-    /// Starts a flow of each family from [`A`] to [`B`], then of each back, and waits until they take the shortcut through both hosts.
+    /// Starts a flow of each family from [`A`] to [`B`], then of each back, and waits until they take the fast path through both hosts.
     ///
     /// # Errors
     /// When they do not.
@@ -158,7 +163,7 @@ impl<'f> Scene<'f> {
         Ok(flows)
     }
 
-    /// Waits until such flows take it again.
+    /// Waits until these flows take the fast path through [`A`] and [`B`].
     ///
     /// # Errors
     /// When they do not.
@@ -166,7 +171,7 @@ impl<'f> Scene<'f> {
         wait_taken(&through(&self.nodes[..=B]), || arrive(flows))
     }
 
-    /// What `ethtool -K` shall say on the container's `eth0` and on its other end.
+    /// Turns the checksum and segmentation offloads `on` or `off` at both ends of a container's veth pair.
     ///
     /// # Errors
     /// When ethtool fails.
@@ -179,17 +184,17 @@ impl<'f> Scene<'f> {
         Ok(())
     }
 
-    /// A count of the engine's.
+    /// Returns a counter from `engine.total` in a host's data path status.
     ///
     /// # Errors
-    /// When the daemon does not answer, or does not count that.
+    /// When the daemon does not respond, or has no such counter.
     pub fn counted(&self, node: usize, name: &str) -> Result<u64> {
         let status = self.nodes[node].datapath_status()?;
         let total = &status["engine"]["total"];
         total[name].as_u64().with_context(|| format!("{name} in {total}"))
     }
 
-    /// The count of a drop reason.
+    /// Returns how many packets a host's data path has dropped for `reason`.
     ///
     /// # Errors
     /// When the daemon does not answer, or knows no such reason.

@@ -1,6 +1,7 @@
-//! Tells whether packets take the shortcut through a host, by the counts in overlayd's status.
+//! Checks whether packets take the eBPF fast path through a host, using the counters in overlayd's status.
+//! The JSON calls the fast path "shortcut" and the slow path "ordinary".
 
-#![expect(clippy::disallowed_methods, reason = "the shortcut forgets in real time")]
+#![expect(clippy::disallowed_methods, reason = "the fast path's flow entries expire in real time")]
 
 use std::time::{Duration, Instant};
 
@@ -14,8 +15,9 @@ use crate::nodes::Node;
 use crate::ns::Namespace;
 use crate::wait::{SOON, wait_for};
 
-/// The moment from which a change of the host that was just made must hold for running flows. The kernel's clock alone sees to that. A
-/// change that overlayd has to notice needs a wait for its status as well.
+/// Returns the time by which a change that was just made on a host must apply to running flows. Flow entries
+/// expire by the kernel's clock, without overlayd's help. If overlayd has to notice the change, also wait for
+/// its status.
 pub fn in_a_second() -> Instant {
     Instant::now() + Duration::from_secs(1)
 }
@@ -35,30 +37,30 @@ pub fn for_a_second(mut traffic: impl FnMut() -> Result<()>) -> Result<()> {
     }
 }
 
-/// One direction through one host.
+/// One direction of traffic through one host, which has its own packet counters.
 #[derive(Debug, Clone, Copy)]
 pub struct Passage<'a> {
     node: &'a Node<'a>,
     direction: &'static str,
 }
 
-/// From the node's containers.
+/// Selects the traffic from the host's containers.
 pub fn sent_by<'a>(node: &'a Node<'a>) -> Passage<'a> {
     Passage { node, direction: "sent" }
 }
 
-/// To the node's containers.
+/// Selects the traffic to the host's containers.
 pub fn received_by<'a>(node: &'a Node<'a>) -> Passage<'a> {
     Passage { node, direction: "received" }
 }
 
-/// Both directions through each of the nodes.
+/// Selects both directions through each of these hosts.
 pub fn through<'a>(nodes: &'a [Node<'a>]) -> Vec<Passage<'a>> {
     nodes.iter().flat_map(|node| [sent_by(node), received_by(node)]).collect()
 }
 
 impl Passage<'_> {
-    /// Packets so far on the shortcut, and on the ordinary way.
+    /// Returns the packet counts of the fast path and of the slow path.
     fn counts(self) -> Result<[u64; 2]> {
         let status = status(self.node)?;
         let count = |way| status[self.direction][way].as_u64().with_context(|| format!("{way} in {status}"));
@@ -68,23 +70,25 @@ impl Passage<'_> {
     fn describe(self, [shortcut, ordinary]: [u64; 2]) -> String {
         let (host, direction) = (self.node.host.address, self.direction);
         let status = status(self.node).unwrap_or_default();
-        format!("{host} has {direction} {shortcut} packets by the shortcut and {ordinary} without: {status}")
+        format!(
+            "{host} has {direction} {shortcut} packets on the fast path and {ordinary} on the slow path: {status}"
+        )
     }
 }
 
-/// The shortcut's part of the node's status.
+/// Returns the fast path's section of the host's status.
 ///
 /// # Errors
-/// When the daemon does not answer, or has no shortcut.
+/// When the daemon does not answer, or has no fast path.
 pub fn status(node: &Node<'_>) -> Result<Value> {
     let status = node.datapath_status()?;
-    status.get("shortcut").cloned().with_context(|| format!("no shortcut in {status}"))
+    status.get("shortcut").cloned().with_context(|| format!("no fast path in {status}"))
 }
 
-/// Waits until a list of the status, `ports` or `shaped_ports`, has the port.
+/// Waits until the status lists the port in `list`, which is `ports` or `shaped_ports`.
 ///
 /// # Errors
-/// When it does not come to that.
+/// When the wait times out.
 pub fn wait_listed(node: &Node<'_>, list: &str, port: &str) -> Result<()> {
     wait_for(&format!("{port} among the {list}"), SOON, || {
         let status = status(node)?;
@@ -93,10 +97,11 @@ pub fn wait_listed(node: &Node<'_>, list: &str, port: &str) -> Result<()> {
     })
 }
 
-/// Waits until the status names a device, or what a rule does, as something that the shortcut does not skip.
+/// Waits until the status names `what`, a device or a rule's action, as something that the fast path must not
+/// bypass.
 ///
 /// # Errors
-/// When it does not come to that.
+/// When the wait times out.
 pub fn wait_named(node: &Node<'_>, what: &str) -> Result<()> {
     wait_for(&format!("the status to name {what}"), SOON, || {
         let status = status(node)?;
@@ -108,7 +113,7 @@ pub fn wait_named(node: &Node<'_>, what: &str) -> Result<()> {
     })
 }
 
-/// For each passage, the packets on the shortcut and on the ordinary way while `traffic` runs.
+/// Returns, for each direction, how many packets took the fast path and the slow path while `traffic` ran.
 ///
 /// # Errors
 /// When it fails, or a daemon does not answer.
@@ -123,12 +128,12 @@ pub fn counts_during(
     Ok(counts()?.iter().zip(&before).map(grown).collect())
 }
 
-/// Repeats `traffic` until more than four of five packets took the shortcut in each passage.
+/// Repeats `traffic` until more than 80% of its packets take the fast path in each direction.
 ///
 /// # Errors
-/// At once when `traffic` fails. When it does not come to that.
+/// When the wait times out, or immediately when `traffic` fails.
 pub fn wait_taken(passages: &[Passage<'_>], mut traffic: impl FnMut() -> Result<()>) -> Result<()> {
-    wait_for("packets to take the shortcut", SOON, || {
+    wait_for("packets to take the fast path", SOON, || {
         let counts = match counts_during(passages, &mut traffic) {
             Ok(counts) => counts,
             Err(broken) => return Ok(Err(broken)),
@@ -140,19 +145,21 @@ pub fn wait_taken(passages: &[Passage<'_>], mut traffic: impl FnMut() -> Result<
     })?
 }
 
-/// Makes sure that no flow of `traffic`, each of at least [`ENOUGH`] packets, takes the shortcut in any of the passages.
+/// Checks that no flow of `traffic` takes the fast path in any of the directions. Each flow must have at
+/// least [`SAMPLE_SIZE`] packets.
 ///
 /// # Errors
 /// When one does, or `traffic` fails.
 pub fn is_not_taken(passages: &[Passage<'_>], traffic: impl FnOnce() -> Result<()>) -> Result<()> {
     for (passage, counts) in passages.iter().zip(counts_during(passages, traffic)?) {
-        // overlayd's own probes, which follow a change of the rules, may take it.
+        // Allow a few packets, because the probes that overlayd sends after a rule change may take the fast
+        // path.
         ensure!(counts[0] < ENOUGH as u64 / 2, passage.describe(counts));
     }
     Ok(())
 }
 
-/// Whether a device has a BPF program of traffic control, as a filter or by TCX.
+/// Returns whether a device has a tc eBPF program, attached as a filter or with TCX.
 ///
 /// # Errors
 /// When there is no such device.
@@ -164,14 +171,15 @@ pub fn has_programs(ns: &Namespace, device: &str) -> Result<bool> {
     Ok(found)
 }
 
-/// How many programs a device has by TCX, which `tc` does not show. `None` before Linux 6.6.
+/// Returns the number of TCX programs on a device, which `tc` does not show. Returns `None` before Linux 6.6.
 ///
 /// # Errors
 /// When there is no such device.
 pub fn tcx_programs(ns: &Namespace, device: &str) -> Result<Option<u32>> {
     const PROG_QUERY: libc::c_long = 16;
     const INGRESS_AND_EGRESS: [u32; 2] = [46, 47];
-    /// The place of `count` in the `query` of `union bpf_attr`, which starts with the device and the side.
+    /// The word index of `count` in the `query` of `union bpf_attr`, which starts with the device and the
+    /// attach type.
     const COUNT: usize = 6;
     ns.enter(|| {
         let index = nix::net::if_::if_nametoindex(device).with_context(|| device.to_owned())?;

@@ -1,4 +1,5 @@
-//! The tutorial's three hosts, set up step by step as its reader does.
+//! Sets up the three hosts of the etcd and flannel [tutorial](crate::tutorial) step by step, as its reader
+//! would: certificates, the store, the network config and the overlay.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,7 @@ use crate::tutorial::{
 };
 use crate::wait::{PATIENCE, etcdctl_timeouts};
 
-/// The hosts with everything installed, nothing started.
+/// The tutorial's hosts, with everything installed and nothing started yet.
 #[derive(Debug)]
 pub struct Stage<'f> {
     /// The hosts' disks, in the fabric's order.
@@ -26,28 +27,28 @@ pub struct Stage<'f> {
     dir: TempDir,
 }
 
-/// A daemon of one host, and what it said to systemd.
+/// A daemon that was started from a unit, with its `sd_notify` socket.
 #[derive(Debug)]
 pub struct Unit {
     pub process: Process,
     notify: NotifySocket,
 }
 
-/// What `subnet.env` says.
+/// The values in `subnet.env`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SubnetEnv {
-    /// `FLANNEL_SUBNET`: the bridge's address with the subnet's length.
+    /// `FLANNEL_SUBNET`: the bridge's address with the prefix length, as for dockerd's `--bip`.
     pub bip: String,
     /// The subnet's base address.
     pub base: Ipv4Addr,
-    /// `FLANNEL_IPV6_SUBNET`: the same of IPv6, if the network has it.
+    /// `FLANNEL_IPV6_SUBNET`: the bridge's IPv6 address with the prefix length, if IPv6 is enabled.
     pub ipv6_bip: Option<String>,
     /// `FLANNEL_MTU`.
     pub mtu: u32,
 }
 
 impl<'f> Stage<'f> {
-    /// Makes the certificates by the guide's commands and installs every host.
+    /// Creates the certificates with the guide's commands, and installs every host.
     ///
     /// # Errors
     /// When a command fails or a program is missing.
@@ -64,17 +65,17 @@ impl<'f> Stage<'f> {
         Ok(Self { hosts, server, dir })
     }
 
-    /// Where the certificates were made.
+    /// Returns the directory of the certificates.
     pub fn certs(&self) -> PathBuf {
         self.dir.path().join("certs")
     }
 
-    /// A path for a log.
+    /// Returns the path of the log with this name.
     pub fn log(&self, name: &str) -> PathBuf {
         self.dir.path().join(format!("{name}.log"))
     }
 
-    /// Starts what any unit says on a host.
+    /// Runs a unit's `ExecStart` command on a host.
     ///
     /// # Errors
     /// When it cannot be started.
@@ -98,16 +99,16 @@ impl<'f> Stage<'f> {
         Ok(Unit { process: Process::spawn(&name, command, &self.log(&name))?, notify })
     }
 
-    /// `systemctl start etcd` on every host.
+    /// Does the equivalent of `systemctl start etcd` on every host.
     ///
     /// # Errors
-    /// When one ends or does not say READY=1 in time.
+    /// When a member exits or does not send `READY=1` in time.
     pub fn start_stores(&self) -> Result<Vec<Unit>> {
         let mut units = (0..self.hosts.len())
             .map(|n| self.start_unit(n, "etcd", ETCD_UNIT))
             .collect::<Result<Vec<_>>>()?;
         for unit in &mut units {
-            // Debian's etcd says so only where systemd runs the machine.
+            // Debian's etcd sends READY=1 only on machines that were booted with systemd.
             if self.server == Server::Weft {
                 unit.wait_ready()?;
             }
@@ -115,15 +116,16 @@ impl<'f> Stage<'f> {
         Ok(units)
     }
 
-    /// `systemctl start flanneld` on one host, its `ExecStartPost` included.
+    /// Starts the `flanneld` unit on one host, and waits until it is ready. [`Self::run_docker_opts`] runs
+    /// its `ExecStartPost`.
     ///
     /// # Errors
-    /// When it ends, does not say READY=1 in time, or `ExecStartPost` fails.
+    /// When the daemon exits or does not send `READY=1` in time.
     pub fn start_overlay(&self, host: usize) -> Result<Unit> {
         self.spawn_overlay(host)?.wait_ready_here()
     }
 
-    /// Starts the daemon only.
+    /// Starts the `flanneld` unit without waiting.
     ///
     /// # Errors
     /// When it cannot be started.
@@ -131,7 +133,8 @@ impl<'f> Stage<'f> {
         self.start_unit(host, "flanneld", FLANNELD_UNIT)
     }
 
-    /// What `subnet.env` says on a host, before `ExecStartPost` has put docker's options in its place.
+    /// Reads `subnet.env` on a host. Call this before `ExecStartPost` overwrites the file with Docker's
+    /// options.
     ///
     /// # Errors
     /// When it is missing or incomplete.
@@ -139,7 +142,7 @@ impl<'f> Stage<'f> {
         SubnetEnv::read(&self.hosts[host].file("/run/flannel/subnet.env"))
     }
 
-    /// The unit's `ExecStartPost`: `mk-docker-opts.sh -k DOCKER_NETWORK_OPTIONS -d /run/flannel/subnet.env`.
+    /// Runs the unit's `ExecStartPost`: `mk-docker-opts.sh -k DOCKER_NETWORK_OPTIONS -d /run/flannel/subnet.env`.
     ///
     /// # Errors
     /// When it fails.
@@ -149,7 +152,8 @@ impl<'f> Stage<'f> {
         Ok(())
     }
 
-    /// `etcdctl ARGS` on a host as the guide calls it: TLS files and all endpoints, `ETCDCTL_API=2`.
+    /// Runs `etcdctl ARGS` on a host as the guide does: with the TLS files, all endpoints and
+    /// `ETCDCTL_API=2`.
     ///
     /// # Errors
     /// When it cannot be started or does not end.
@@ -167,7 +171,7 @@ impl<'f> Stage<'f> {
         command::run(command.env("ETCDCTL_API", "2"))
     }
 
-    /// `cli ARGS` on a host with the same TLS files and endpoints.
+    /// Runs `cli ARGS` on a host, with the guide's TLS files and endpoints.
     ///
     /// # Errors
     /// When it cannot be started or does not end.
@@ -184,7 +188,7 @@ impl<'f> Stage<'f> {
         command::run(&mut command)
     }
 
-    /// The guide's `etcdctl set /coreos.com/network/config ...`.
+    /// Runs the guide's `etcdctl set /coreos.com/network/config ...`.
     ///
     /// # Errors
     /// When etcdctl fails or does not print the value back.
@@ -219,7 +223,7 @@ impl Unit {
     /// Waits for READY=1.
     ///
     /// # Errors
-    /// When the process ends or the time is up, with its log's last lines.
+    /// When the process exits or the wait times out. The error includes the end of its log.
     pub fn wait_ready(&mut self) -> Result<()> {
         let notify = &self.notify;
         self.process.wait_until("READY=1", PATIENCE, |_| notify.ready())

@@ -1,4 +1,5 @@
-//! Reads systemd units and environment files, as far as the tutorial's units need it, and runs what systemd would run.
+//! Parses systemd units and environment files, as far as the tutorial's units need, so that tests can run the
+//! commands that systemd would run.
 //!
 //! Rules from systemd.service(5) and systemd.exec(5): a trailing backslash joins lines, `${NAME}` is replaced
 //! inside a word, `$NAME` as a word of its own is split at blanks, an environment file holds `NAME=value` lines
@@ -25,13 +26,13 @@ pub fn environment(text: &str) -> Result<Environment> {
     Ok(variables)
 }
 
-/// All values of `key` in the unit, lines joined.
+/// Returns all values of `key` in the unit, with continuation lines joined.
 pub fn values(unit: &str, key: &str) -> Vec<String> {
     let joined = unit.replace("\\\n", " ");
     joined.lines().filter_map(|l| l.strip_prefix(key)?.strip_prefix('=')).map(str::to_owned).collect()
 }
 
-/// The words systemd would execute for a command line.
+/// Expands a command line into the arguments that systemd would execute.
 ///
 /// # Errors
 /// When a `${` is not closed, or nothing is left.

@@ -8,7 +8,7 @@ use crate::process::Process;
 use crate::programs;
 use crate::wait::PATIENCE;
 
-/// A tcpdump that ends once it has seen as many packets as it waits for.
+/// A tcpdump process that exits after a given number of packets.
 #[derive(Debug)]
 pub struct PacketWatch {
     process: Process,
@@ -20,7 +20,7 @@ impl PacketWatch {
     /// Listens on a device of `ns` for `count` packets that match `filter` (pcap-filter(7)).
     ///
     /// # Errors
-    /// When tcpdump does not start to listen, with what it says.
+    /// When tcpdump does not start to listen. The error includes its output.
     pub fn start(ns: &Namespace, device: &str, filter: &str, count: u32) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let mut command = ns.command(programs::tool("tcpdump")?)?;
@@ -31,7 +31,7 @@ impl PacketWatch {
         Ok(Self { process, what, _dir: dir })
     }
 
-    /// Waits for the packets; what tcpdump says of them.
+    /// Waits for the packets, and returns tcpdump's output.
     ///
     /// # Errors
     /// When they do not come in time.

@@ -1,5 +1,6 @@
-//! Clients that move amounts between two keys of the v3 API, in transactions of both: whoever reads both in one transaction must
-//! find them as another has left them.
+//! A bank-transfer workload for the fault-injection tests, which checks that v3 transactions are atomic.
+//! Clients move amounts between two keys in one transaction. A transaction that reads both keys must always
+//! find the same total, and both at the same revision.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,14 +14,14 @@ use crate::keepalive::KeepAliveConnection;
 use crate::v2::MemberEndpoint;
 use crate::wait::ONE_TRY;
 
-/// Beside the directory of [`crate::load`].
+/// The two keys. They are outside the directory that [`crate::load`] uses.
 const ACCOUNTS: [&str; 2] = ["/accounts/a", "/accounts/b"];
-/// What both hold together, at all times.
+/// The constant sum of both balances.
 const TOTAL: u64 = 1000;
-/// The longest that a client rests between transfers, in milliseconds.
+/// The maximum delay between a client's transfers, in milliseconds.
 const REST_MS: u64 = 16;
 
-/// What the accounts hold, since which revision.
+/// The balances, and the revision at which they were written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Accounts {
     amounts: [u64; 2],
@@ -28,14 +29,14 @@ struct Accounts {
 }
 
 impl Accounts {
-    /// Reads the answers to reads of both in one transaction.
+    /// Parses the responses of a transaction that reads both accounts, and checks the invariant.
     fn read(answers: &Value) -> Result<Self> {
         let account = |n: usize| {
             let found = &answers[n]["response_range"]["kvs"][0];
             Some((decoded(&found["value"])?.parse::<u64>().ok()?, number(&found["mod_revision"])?))
         };
         let (a, b) = account(0).zip(account(1)).with_context(|| format!("both accounts: {answers}"))?;
-        ensure!(a.1 == b.1 && a.0 + b.0 == TOTAL, "half of a transfer is there: {answers}");
+        ensure!(a.1 == b.1 && a.0 + b.0 == TOTAL, "a transfer was applied partially: {answers}");
         Ok(Self { amounts: [a.0, b.0], revision: a.1 })
     }
 }
@@ -51,20 +52,21 @@ fn transact(connection: &mut KeepAliveConnection<'_>, txn: &Value) -> Option<Val
     if reply.status == 200 { reply.json().ok() } else { None }
 }
 
-/// Opens the accounts.
+/// Writes the initial balances.
 ///
 /// # Errors
 /// When the store does not answer.
 pub fn open(endpoint: &MemberEndpoint<'_>) -> Result<()> {
     let mut connection = KeepAliveConnection::new(endpoint.ns, endpoint.address);
     let opened = transact(&mut connection, &json!({"success": puts([TOTAL, 0])}));
-    opened.map(drop).context("the accounts are not opened")
+    opened.map(drop).context("cannot write the initial balances")
 }
 
-/// Moves amounts through all members until it is `stopped`. Counts the acknowledged transfers in `moved`.
+/// Runs transfers through random members until `stopped` returns true. Counts the acknowledged transfers in
+/// `moved`.
 ///
 /// # Errors
-/// When a transfer is seen half, one that was acknowledged is gone, or two have both begun with the same amounts.
+/// When a transfer is partially visible, an acknowledged one is lost, or one is refused without a conflict.
 pub fn client(
     endpoints: &[MemberEndpoint<'_>],
     seed: u64,

@@ -1,5 +1,6 @@
-//! The ways to and from the container of a scene's host A, by both families. A has a second container, and translates addresses as
-//! kube-proxy and Docker do.
+//! Sets up each kind of traffic to and from the container on host A, over IPv4 and IPv6, for the fast path
+//! tests. A [`Trip`] is one such kind, for example through a Service or from a published port. Host A has a
+//! second container, and applies NAT as kube-proxy and Docker do.
 //!
 //! ```text
 //!   container - docker0 - A === router, the outside === B - docker0 - container
@@ -18,32 +19,35 @@ use crate::scene::{A, B, Scene};
 use crate::shortcut::{Passage, through};
 use crate::wait::{SOON, wait_for};
 
-/// Scripts for a container that begin and end this: checksums left to a card are computed on arrival, and so checked. A veth trusts them.
+/// Scripts that enable and disable checksum verification in a container. A veth trusts offloaded checksums,
+/// so incoming packets are redirected through an ifb device, which completes the checksums so that they are
+/// verified.
 pub const SUM_ON_ARRIVAL: [&str; 2] = [
     "ip link add sum up type ifb; ethtool -K sum tx off; tc qdisc add dev eth0 ingress
      tc filter add dev eth0 ingress u32 match u32 0 0 action mirred egress redirect dev sum",
     "tc qdisc del dev eth0 ingress; ip link del sum",
 ];
-/// The same for this: it computes the checksums of what it sends.
+/// Scripts that make a container compute its outgoing checksums in software, and that undo this.
 pub const SUM_AT_SOURCE: [&str; 2] = ["ethtool -K eth0 tx off", "ethtool -K eth0 tx on"];
 
-/// With whom A's container talks.
+/// The peer of A's container, and the NAT on the path between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Trip {
-    /// B's container.
+    /// To B's container, without NAT.
     Direct,
-    /// The same by another address and port.
+    /// To B's container through a Service, with DNAT of the address and port.
     Service,
-    /// The same, and the source's address and port are translated too.
+    /// To B's container through a Service, with the source address and port also translated.
     Masqueraded,
-    /// Its neighbour.
+    /// To the other container on A.
     Local,
+    /// To the other container on A, through a Service.
     LocalService,
-    /// Itself, through a Service.
+    /// To the container itself, through a Service.
     Hairpin,
-    /// The router, which calls a port of A.
+    /// From the router to a published port on A.
     Published,
-    /// The router, which it calls.
+    /// To the router, which is outside the overlay.
     Outside,
 }
 
@@ -66,24 +70,24 @@ pub enum Family {
     V6,
 }
 
-/// Each of the trips by each family.
+/// Pairs each trip with IPv4 and with IPv6.
 pub fn by_both_families(trips: &[Trip]) -> impl Iterator<Item = (Trip, Family)> {
     trips.iter().flat_map(|&trip| [(trip, Family::V4), (trip, Family::V6)])
 }
 
 impl Family {
-    /// The container's address.
+    /// Returns the container's address of this family.
     pub fn of(self, container: &Container) -> IpAddr {
         container.ipv6.filter(|_| self == Self::V6).map_or(container.address.into(), IpAddr::from)
     }
 
-    /// `ipv4`, or the IPv6 address with this first and last group.
+    /// Returns `ipv4`, or the IPv6 address `first::last`.
     fn either(self, ipv4: Ipv4Addr, [first, last]: [u16; 2]) -> IpAddr {
         if self == Self::V4 { ipv4.into() } else { Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, last).into() }
     }
 }
 
-/// A scene of two hosts with Docker's rules, in which each [`Trip`] can be made.
+/// A testbed of two hosts with Docker's firewall rules, which supports every [`Trip`].
 #[derive(Debug)]
 pub struct Trips<'f> {
     pub fabric: &'f Fabric,
@@ -93,7 +97,7 @@ pub struct Trips<'f> {
 }
 
 impl<'f> Trips<'f> {
-    /// Both hosts get these flags.
+    /// Starts overlayd with `flags` on both hosts, and adds A's second container.
     ///
     /// # Errors
     /// As [`Scene::new`].
@@ -101,7 +105,8 @@ impl<'f> Trips<'f> {
         let (scene, host) = (Scene::with_docker(fabric, backend, &[flags, flags])?, &fabric.hosts[A]);
         let neighbour = host.add_neighbour(&scene.boxes[A])?;
         host.ns.sh(&format!("bridge link set dev {} hairpin on", scene.boxes[A].port()))?;
-        // Before overlayd's rules, which keep packets between containers from being masqueraded.
+        // These chains run before overlayd's rules, which exempt traffic between containers from
+        // masquerading.
         host.ns.nft(
             "table inet trips { chain pre { type nat hook prerouting priority -101; }; \
              chain post { type nat hook postrouting priority 99; }; }",
@@ -119,18 +124,18 @@ impl<'f> Trips<'f> {
         &self.fabric.hosts[A].ns
     }
 
-    /// A's container, its neighbour, and B's.
+    /// Returns A's container, its neighbour, and B's container.
     pub fn containers(&self) -> [&Container; 3] {
         [&self.scene.boxes[A], &self.neighbour, &self.scene.boxes[B]]
     }
 
-    /// Both directions through the hosts on the trip.
+    /// Returns both directions through each host that the trip crosses.
     pub fn passages(&self, trip: Trip) -> Vec<Passage<'_>> {
         let is_far = matches!(trip, Trip::Direct | Trip::Service | Trip::Masqueraded);
         through(&self.scene.nodes[..=if is_far { B } else { A }])
     }
 
-    /// Where the trip begins and ends.
+    /// Returns the trip's source and destination.
     pub fn path(&self, trip: Trip, family: Family) -> Path<'_> {
         let ([own, neighbour, far], outside) = (self.containers(), &self.fabric.outside);
         let (to, address) = match trip {
@@ -165,7 +170,7 @@ impl<'f> Trips<'f> {
         Ok((path, ports))
     }
 
-    /// Leads new connections to the dialled port to the end of this path.
+    /// Adds a DNAT rule that sends new connections for the dialled port to the destination of `path`.
     ///
     /// # Errors
     /// When `nft` fails.

@@ -1,9 +1,10 @@
-//! Runs the hand-installation tutorial, with its files and paths unchanged, on hosts that are namespaces.
+//! Runs the tutorial for installing etcd and flannel manually (`tests/tutorial`), with its files and paths
+//! unchanged, on hosts that are network namespaces.
 //!
-//! Each host has a directory that stands for its disk. A program started on it sees that directory's `opt`,
-//! `run` and `var/lib` in place of the machine's (bind mounts in a mount namespace of its own), so
-//! `/opt/etcd/bin/etcd`, `/run/flannel/subnet.env` and `/var/lib/etcd` mean what the guide means, on each host
-//! something else, and nothing outside is touched.
+//! Each host has a directory that acts as its disk. A program on the host runs in its own mount namespace,
+//! where that directory's `opt`, `run` and `var/lib` are bind-mounted over the machine's. So each host has
+//! its own `/opt/etcd/bin/etcd`, `/run/flannel/subnet.env` and `/var/lib/etcd`, and the real ones are never
+//! touched.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -39,8 +40,9 @@ pub const NETWORK_CONFIG: &str = r#"{ "Network": "172.17.0.0/16", "Backend": {"T
 pub const ENDPOINTS: &str =
     "https://192.168.31.63:2379,https://192.168.31.65:2379,https://192.168.31.66:2379";
 
-/// The guide's certificates chapter in `dir`: its three files, then its two commands with `cli pki` for `cfssl`
-/// and `cli pki json` for `cfssljson`. Leaves `ca.pem`, `ca-key.pem`, `server.pem`, `server-key.pem`.
+/// Follows the guide's chapter on certificates in `dir`. It writes the three JSON files, and runs the two
+/// commands with `cli pki` for `cfssl` and `cli pki json` for `cfssljson`. This creates `ca.pem`,
+/// `ca-key.pem`, `server.pem` and `server-key.pem`.
 ///
 /// # Errors
 /// When a command fails or does not leave its files.
@@ -65,17 +67,17 @@ pub fn make_certificates(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// One host's disk, with the programs of a release on it.
+/// One host's disk, with the binaries of a release on it.
 #[derive(Debug)]
 pub struct Installation<'f> {
     /// The host it belongs to.
     pub host: &'f Host,
-    /// The directory that stands for `/`.
+    /// The directory that acts as the host's `/`.
     pub root: PathBuf,
 }
 
 impl<'f> Installation<'f> {
-    /// Lays out the host as the guide's reader does: programs, certificates and environment files, with the
+    /// Lays out the host as the guide's reader does: binaries, certificates and environment files, with the
     /// host's own address where the guide says so. `number` is 1 for `etcd01`.
     ///
     /// # Errors
@@ -98,7 +100,7 @@ impl<'f> Installation<'f> {
             (programs::ours("cli")?, "opt/etcd/bin/cli"),
             (programs::ours("overlayd")?, "opt/kubernetes/bin/flanneld"),
         ] {
-            // Not a symbolic link: the build may itself lie below a directory that is covered here.
+            // A symlink would break if the build directory were below one of the bind mounts.
             if std::fs::hard_link(&source, root.join(place)).is_err() {
                 std::fs::copy(&source, root.join(place))
                     .with_context(|| format!("copying {}", source.display()))?;
@@ -115,17 +117,17 @@ impl<'f> Installation<'f> {
         Ok(Self { host, root: root.to_owned() })
     }
 
-    /// The file that a program on the host knows as `path`.
+    /// Translates a path on the simulated host to its real path.
     pub fn file(&self, path: &str) -> PathBuf {
         self.root.join(path.trim_start_matches('/'))
     }
 
-    /// A command that runs `words` on the host: in its network namespace, on its disk.
+    /// Builds a command that runs `argv` in the host's network namespace, with the host's disk.
     ///
     /// # Errors
     /// When `nsenter` or `unshare` is missing.
     pub fn command(&self, words: &[String]) -> Result<Command> {
-        // Each step replaces itself by the next, so the child's pid is the program's.
+        // Each wrapper execs the next, so the child's pid is the program's.
         let mounts =
             "for d in opt run var/lib; do mount --bind \"$0/$d\" \"/$d\" || exit 126; done; exec \"$@\"";
         let mut command = self.host.ns.command(programs::tool("unshare")?)?;
@@ -133,8 +135,8 @@ impl<'f> Installation<'f> {
         Ok(command)
     }
 
-    /// What systemd would run for `key` (`ExecStart`, `ExecStartPost`) of a unit, with its environment file read
-    /// now and put into the environment, as systemd does.
+    /// Builds the command that systemd would run for `key` (`ExecStart`, `ExecStartPost`) of a unit, with the
+    /// current contents of the unit's environment files.
     ///
     /// # Errors
     /// When the unit has no such line, or its environment file cannot be read.
@@ -159,7 +161,7 @@ impl<'f> Installation<'f> {
     }
 }
 
-/// `/opt/etcd/cfg/etcd` for another host: its own name and address, the same initial cluster.
+/// Returns `/opt/etcd/cfg/etcd` for a host, with its own name and address and the same initial cluster.
 fn etcd_env(number: usize, address: &str) -> String {
     let change = |line: &str| match line.split_once('=') {
         Some(("ETCD_NAME", _)) => format!("ETCD_NAME=\"etcd{number:02}\""),

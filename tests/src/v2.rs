@@ -9,7 +9,7 @@ use crate::http::{self, Reply, Request};
 use crate::ns::Namespace;
 use crate::wait::SOON;
 
-/// A member's plain client URL, reached from inside a namespace.
+/// A member's plaintext client address, and the namespace from which it is reachable.
 #[derive(Debug, Clone, Copy)]
 pub struct MemberEndpoint<'a> {
     /// Where the connection is made from; `None` is the test's own namespace.
@@ -18,16 +18,17 @@ pub struct MemberEndpoint<'a> {
 }
 
 impl MemberEndpoint<'_> {
-    /// One request; any status is a success.
+    /// Sends one request, and returns the response whatever its status.
     ///
     /// # Errors
     /// When there is no answer.
     pub fn send(&self, request: &Request<'_>) -> Result<Reply> {
-        // Longer than etcd's own request timeout, and so short that a wait which asks a stopped member gets another try.
+        // The timeout exceeds etcd's request timeout, but is short enough that a polling loop can retry after
+        // querying a stopped member.
         http::send(self.ns, self.address, request, SOON)
     }
 
-    /// GET of `target`, any status.
+    /// Sends a GET for `target`, and returns the response whatever its status.
     ///
     /// # Errors
     /// When there is no answer.
@@ -38,7 +39,7 @@ impl MemberEndpoint<'_> {
     /// Sets `key` (which starts with `/`) to `value`; returns the event.
     ///
     /// # Errors
-    /// When there is no answer, or it is no success.
+    /// When there is no response, or the write fails.
     pub fn set(&self, key: &str, value: &str) -> Result<Value> {
         let body = format!("value={value}");
         let target = format!("/v2/keys{key}");
@@ -51,7 +52,7 @@ impl MemberEndpoint<'_> {
         reply.json()
     }
 
-    /// The value of `key`, read from this member alone or (`quorum`) through the leader.
+    /// Returns the value of `key`, from a quorum read or a local read.
     ///
     /// # Errors
     /// When there is no answer, or no such key.
@@ -64,7 +65,7 @@ impl MemberEndpoint<'_> {
         value.with_context(|| format!("get {key}: no value in {}", reply.text()))
     }
 
-    /// Name and id of the leader this member believes in.
+    /// Returns the name and ID of the leader, according to this member.
     ///
     /// # Errors
     /// When there is no answer, or no leader.
@@ -79,7 +80,7 @@ impl MemberEndpoint<'_> {
         Ok((text("name")?, text("id")?))
     }
 
-    /// Succeeds when the member says that it is healthy.
+    /// Succeeds when the member reports that it is healthy.
     ///
     /// # Errors
     /// When there is no answer, or it is not healthy.

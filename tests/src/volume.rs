@@ -11,13 +11,13 @@ use tempfile::TempDir;
 use crate::command;
 use crate::programs::{require_root, tool};
 
-/// Room for the log, its reserve, the image, and what the store wants free.
+/// Enough for the Raft log, its reserve, the checkpoint, and the free space that the store requires.
 const VOLUME_MIB: u64 = 640;
-/// What all directories begin with, before the id of the process that made them; known to `tests/tools/sweep`.
+/// The prefix of each volume's directory, which the owner's PID follows. `tests/tools/sweep` relies on it.
 const PREFIX: &str = "weft-disk-";
 
-/// A file system in a file, unmounted when dropped. What a killed test left mounted is removed when the next process
-/// makes its first one.
+/// A loop-mounted ext4 file system that is unmounted on drop. Volumes that a killed test left mounted are
+/// removed when the next process creates its first volume.
 #[derive(Debug)]
 pub struct Volume {
     dir: TempDir,
@@ -25,7 +25,7 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Makes and mounts one.
+    /// Creates and mounts a volume of the default size.
     ///
     /// # Errors
     /// When not root, a program is missing, or the kernel refuses.
@@ -33,7 +33,7 @@ impl Volume {
         Self::with_mib(VOLUME_MIB)
     }
 
-    /// One of so many MiB.
+    /// Creates and mounts a volume of `mib` MiB.
     ///
     /// # Errors
     /// As [`Volume::new`].
@@ -42,13 +42,13 @@ impl Volume {
         require_root()?;
         SWEPT.get_or_init(|| {
             if let Err(error) = sweep() {
-                eprintln!("what killed tests left mounted stays: {error:#}");
+                eprintln!("cannot remove the volumes of killed tests: {error:#}");
             }
         });
         Self::of(std::process::id(), mib)
     }
 
-    /// One that is known as that of a process.
+    /// Creates a volume whose name marks it as owned by `pid`.
     fn of(pid: u32, mib: u64) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix(&format!("{PREFIX}{pid}-")).tempdir()?;
         let (image, mount) = (dir.path().join("image"), dir.path().join("mount"));
@@ -59,7 +59,7 @@ impl Volume {
         Ok(Self { dir, mount })
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         &self.mount
     }
@@ -69,7 +69,7 @@ impl Volume {
         Ok(stat.blocks_available() * stat.fragment_size())
     }
 
-    /// Takes room until only `left` bytes are free.
+    /// Allocates filler files until only `left` bytes are free.
     ///
     /// # Errors
     /// When more than that stays free.
@@ -81,16 +81,16 @@ impl Volume {
             if take < 64 << 10 {
                 break;
             }
-            // The file system needs some of it for itself, and does not say how much.
+            // Leave a margin, because the file system needs an unknown amount for metadata.
             let length = (take - take / 64).to_string();
             command::run(Command::new("fallocate").args(["-l", &length]).arg(&file))?;
         }
         let now = self.free()?;
-        ensure!(now <= left + (64 << 10), "{now} of {free} bytes are still free, {left} were to be");
+        ensure!(now <= left + (64 << 10), "{now} of {free} bytes are still free, expected {left}");
         Ok(())
     }
 
-    /// Removes what [`Self::fill`] made.
+    /// Removes the files that [`Self::fill`] created.
     ///
     /// # Errors
     /// When it cannot be removed.
@@ -104,8 +104,8 @@ impl Volume {
         Ok(())
     }
 
-    /// Stalls every write and sync until the result is dropped. It must be dropped before the processes that write here
-    /// are waited for: nothing ends a process in such a write.
+    /// Stalls every write and sync until the returned guard is dropped. Drop it before waiting for a process
+    /// that writes here, because a process cannot be killed during such a write.
     ///
     /// # Errors
     /// When the kernel refuses.
@@ -127,7 +127,7 @@ impl Drop for Volume {
     }
 }
 
-/// A file system that is frozen for so long.
+/// A guard that thaws the file system when it is dropped.
 #[derive(Debug)]
 pub struct Frozen<'a>(&'a Path);
 
@@ -166,16 +166,16 @@ mod tests {
         let left = Volume::of(ended.id(), VOLUME_MIB)?;
         let dir = left.dir.path().to_owned();
         let frozen = left.freeze()?;
-        // Nothing but the thaw ends this one, not even SIGKILL.
+        // This process blocks until the thaw. Not even SIGKILL ends it.
         let mut writer = Command::new("touch").arg(left.path().join("file")).spawn()?;
         ensure!(is_mounted(left.path())? && writer.try_wait()?.is_none());
 
         sweep()?;
-        wait_for("the end of who wrote there", PATIENCE, || writer.try_wait()?.context("it still waits"))?;
+        wait_for("the writer to exit", PATIENCE, || writer.try_wait()?.context("it still waits"))?;
         ensure!(!is_mounted(left.path())?, "{} is still mounted", left.path().display());
         ensure!(!dir.exists(), "{} is still there", dir.display());
-        ensure!(is_mounted(mine.path())?, "one that is in use was taken away");
-        // Their guards have nothing left to do.
+        ensure!(is_mounted(mine.path())?, "a volume that is in use was removed");
+        // The sweep has already done the work of these guards.
         std::mem::forget(frozen);
         std::mem::forget(left);
         Ok(())

@@ -1,4 +1,5 @@
-//! Builds VXLAN datagrams and frames by hand, to send forged ones into an overlay.
+//! Crafts, captures and replays VXLAN datagrams and Ethernet frames, to test how an overlay handles forged
+//! packets.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::os::fd::AsRawFd;
@@ -32,12 +33,12 @@ pub struct InnerPacket<'a> {
     pub port: u16,
     /// The former type-of-service byte: DSCP and, in the lowest two bits, ECN.
     pub tos: u8,
-    /// What the packet carries.
+    /// The UDP payload.
     pub payload: &'a [u8],
 }
 
 impl InnerPacket<'_> {
-    /// The datagram for the overlay's port (RFC 7348 section 5) in the network `vni`, which is below 2^24.
+    /// Returns the VXLAN header (RFC 7348 section 5) followed by the frame. `vni` must be below 2^24.
     pub fn encapsulated(&self, vni: u32) -> Vec<u8> {
         let mut bytes = vec![0x08, 0, 0, 0];
         bytes.extend((vni << 8).to_be_bytes());
@@ -45,7 +46,7 @@ impl InnerPacket<'_> {
         bytes
     }
 
-    /// The Ethernet frame by itself.
+    /// Returns the Ethernet frame without a VXLAN header.
     pub fn frame(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         bytes.extend(self.to_mac);
@@ -54,7 +55,7 @@ impl InnerPacket<'_> {
         let udp_len = 8 + self.payload.len();
         let mut ip = vec![0x45, self.tos];
         ip.extend(length(20 + udp_len));
-        // Identification 0, not to be cut, 64 hops, UDP, checksum to come.
+        // Identification 0, Don't Fragment, TTL 64, UDP, and a checksum that is filled in below.
         ip.extend([0, 0, 0x40, 0, 64, 17, 0, 0]);
         ip.extend(self.from.octets());
         ip.extend(self.to.octets());
@@ -71,23 +72,25 @@ impl InnerPacket<'_> {
     }
 }
 
-/// Sends a hand-made datagram to the overlay's port of `to` in the network 1, from the address that the namespace has.
+/// Sends a crafted datagram with VNI 1 from the namespace `from` to the VXLAN port of `to`.
 ///
 /// # Errors
 /// When it cannot be sent.
 pub fn inject(from: &Namespace, to: Ipv4Addr, outer_tos: u8, inner: &InnerPacket<'_>) -> Result<()> {
     let socket = from.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
     setsockopt(&socket, sockopt::Ipv4Tos, &i32::from(outer_tos))?;
-    // As the kernel's device.
+    // Omit the outer UDP checksum, as the kernel's VXLAN device does.
     set_option(&socket, libc::SOL_SOCKET, libc::SO_NO_CHECK, 1)?;
     socket.send_to(&inner.encapsulated(1), (to, PORT))?;
     Ok(())
 }
 
-/// A datagram of a running UDP flow over IPv4 as it crossed the underlay, but for the first byte of its payload.
+/// A VXLAN datagram of a running IPv4 UDP flow, captured on the underlay. The first byte of the inner payload
+/// is inverted, so that replays can be recognized.
 #[derive(Debug)]
 pub struct Recorded {
-    /// Whether its inner checksum was done, and not left to a network card. Its length must be even.
+    /// Whether the inner checksum was complete, rather than offloaded to the NIC. This is valid only for even
+    /// lengths.
     pub was_summed: bool,
     source_port: u16,
     to: Ipv4Addr,
@@ -96,12 +99,12 @@ pub struct Recorded {
 }
 
 impl Recorded {
-    /// Takes the next one that passes through `ns` from the host `from` to a container's port `port`.
+    /// Captures the next datagram that passes through `ns` from the host `from` to the container port `port`.
     ///
     /// # Errors
     /// When none comes.
     pub fn take(ns: &Namespace, from: Ipv4Addr, port: u16) -> Result<Self> {
-        // Where the UDP headers are.
+        // The offsets of the outer and inner UDP headers.
         const OUTER: usize = 20;
         const INNER: usize = OUTER + 8 + 8 + 14 + 20;
         let (kind, flags) = (SockType::Datagram, SockFlag::SOCK_CLOEXEC);
@@ -116,7 +119,8 @@ impl Recorded {
                 let (source_port, has_checksum) = (word(OUTER), word(OUTER + 6) != 0);
                 let pseudo_header = [&packet[INNER - 8..INNER], &[0, 17], &length(got - INNER)].concat();
                 let was_summed = checksum(&[&pseudo_header, &packet[INNER..got]].concat()) == 0;
-                // The inner checksum may be left to a network card. Zero is "none".
+                // The inner checksum may be incomplete because of offloading, so set it to zero, which means
+                // "none".
                 packet[INNER + 6..INNER + 8].fill(0);
                 packet[INNER + 8] ^= 0xff;
                 let to = Ipv4Addr::new(packet[16], packet[17], packet[18], packet[19]);
@@ -132,7 +136,7 @@ impl Recorded {
         anyhow::bail!("no datagram from {from} to port {port}")
     }
 
-    /// What sends it again, from the address that the namespace has.
+    /// Returns a closure that replays the datagram from the namespace `from`.
     ///
     /// # Errors
     /// When the port is taken there.
@@ -160,12 +164,12 @@ pub fn put_on_device(ns: &Namespace, frame: &[u8]) -> Result<()> {
     })?
 }
 
-/// Two bytes; payloads here are short.
+/// Encodes a 16-bit length field. The payloads here are always small enough.
 fn length(bytes: usize) -> [u8; 2] {
     u16::try_from(bytes).unwrap_or(u16::MAX).to_be_bytes()
 }
 
-/// RFC 1071 over an even number of bytes.
+/// Computes the Internet checksum (RFC 1071) of an even number of bytes.
 fn checksum(bytes: &[u8]) -> u16 {
     let mut sum: u32 = bytes.chunks_exact(2).map(|w| u32::from(w[0]) << 8 | u32::from(w[1])).sum();
     while sum > 0xffff {
@@ -174,7 +178,7 @@ fn checksum(bytes: &[u8]) -> u16 {
     !u16::try_from(sum).unwrap_or_default()
 }
 
-/// Reads `02:00:00:00:00:01`.
+/// Parses a MAC address such as `02:00:00:00:00:01`.
 ///
 /// # Errors
 /// When it is not six bytes in hexadecimal.
@@ -195,7 +199,7 @@ mod tests {
 
     #[test]
     fn the_header_checksum_is_the_one_of_rfc_1071() {
-        // The header's own example of many a text book.
+        // A common textbook example of an IPv4 header.
         let header =
             [0x45, 0, 0, 0x73, 0, 0, 0x40, 0, 0x40, 0x11, 0, 0, 0xc0, 0xa8, 0, 1, 0xc0, 0xa8, 0, 0xc7];
         assert_eq!(checksum(&header), 0xb861);

@@ -1,4 +1,4 @@
-//! Any bytes through `overlay_datapath::packet::decap`: see `properties::decap` for what must hold.
+//! Fuzzes `overlay_datapath::packet::decap`. `properties::decap` checks the invariants.
 
 #![no_main]
 

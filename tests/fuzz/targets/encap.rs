@@ -1,4 +1,4 @@
-//! Any bytes through `overlay_datapath::packet::encap`: see `properties::encap` for what must hold.
+//! Fuzzes `overlay_datapath::packet::encap`. `properties::encap` checks the invariants.
 
 #![no_main]
 

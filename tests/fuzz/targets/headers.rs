@@ -1,4 +1,4 @@
-//! The rewriting of HPACK headers in HTTP/2 requests: see `properties` for what must hold.
+//! Fuzzes the store's rewriting of HPACK headers in HTTP/2 requests. `properties` checks the invariants.
 
 #![no_main]
 

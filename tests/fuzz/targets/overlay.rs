@@ -1,4 +1,4 @@
-//! Any bytes through what `overlayd` reads: see `properties` for what must hold.
+//! Fuzzes the parsers of `overlayd`. `properties` checks the invariants.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Any bytes through what `cli pki` reads: see `properties` for what must hold.
+//! Fuzzes the parsers of `cli pki`. `properties` checks the invariants.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Requests of the v3 API, and the memory that parsing them takes: see `properties` for what must hold.
+//! Fuzzes the parsing of v3 API requests, including its memory use. `properties` checks the invariants.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Any bytes through what a member of the store reads: see `properties` for what must hold.
+//! Fuzzes the parsers of a store member. `properties` checks the invariants.
 
 #![no_main]
 

@@ -1,6 +1,7 @@
-//! A TCP connection both of whose ends the test holds: it says when bytes flow, and how the connection ends.
+//! A TCP connection of which the test holds both ends, so that it controls when data flows and how the
+//! connection closes.
 
-#![expect(clippy::disallowed_methods, reason = "talks until a moment of real time")]
+#![expect(clippy::disallowed_methods, reason = "sends data until a real-time deadline")]
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -26,7 +27,7 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects.
+    /// Opens a connection with ports that the kernel chooses.
     ///
     /// # Errors
     /// When that does not succeed in time.
@@ -34,7 +35,7 @@ impl Connection {
         Self::at(path, Ports::default())
     }
 
-    /// Connects to this port.
+    /// Opens a connection with these ports.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -54,10 +55,10 @@ impl Connection {
         Ok(Self { near, far })
     }
 
-    /// Sends so many bytes to the server, then as many back, and checks each.
+    /// Sends `bytes` bytes to the server and as many back, and verifies them.
     ///
     /// # Errors
-    /// When the connection stands still for [`PATIENCE`], or a byte is not what was sent.
+    /// When the connection stalls for [`PATIENCE`], or a byte is not what was sent.
     pub fn exchange(&self, bytes: usize) -> Result<()> {
         for (from, to, name) in [(&self.near, &self.far, "server"), (&self.far, &self.near, "client")] {
             thread::scope(|scope| {
@@ -70,7 +71,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Exchanges a little again and again, until `moment` has passed.
+    /// Keeps exchanging small amounts of data until `moment` has passed.
     ///
     /// # Errors
     /// As [`Self::exchange`].
@@ -85,7 +86,7 @@ impl Connection {
     /// Closes one end after the other.
     ///
     /// # Errors
-    /// When the other end does not hear of it.
+    /// When a FIN does not arrive.
     pub fn close(self) -> Result<()> {
         for (from, mut to) in [(&self.near, &self.far), (&self.far, &self.near)] {
             from.shutdown(Shutdown::Write)?;
@@ -94,10 +95,10 @@ impl Connection {
         Ok(())
     }
 
-    /// Has the client abort.
+    /// Aborts the connection from the client's end, with a RST.
     ///
     /// # Errors
-    /// When the server does not hear of it.
+    /// When the server does not see the reset.
     pub fn reset(mut self) -> Result<()> {
         setsockopt(&self.near, sockopt::Linger, &linger { l_onoff: 1, l_linger: 0 })?;
         drop(self.near);
@@ -111,7 +112,7 @@ fn connect(source: SocketAddr, target: SocketAddr) -> Result<TcpStream> {
     let family = if source.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     let stream = TcpStream::from(socket::socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?);
     setsockopt(&stream, sockopt::ReuseAddr, &true)?;
-    // It limits connecting, too.
+    // The write timeout also applies to `connect`.
     stream.set_write_timeout(Some(PATIENCE))?;
     socket::bind(stream.as_raw_fd(), &SockaddrStorage::from(source))?;
     loop {

@@ -1,9 +1,13 @@
-//! Traffic whose every byte is checked: TCP of any length ([`tcp`]), UDP of any size ([`udp`]), a pulse that
-//! shows for how long a path was interrupted ([`pulse`]), and datagrams that show what was lost meanwhile ([`numbered`]).
-//! A [`connection`] and [`stamped`] datagrams stay while the test changes the hosts under them. A [`sieve`] shows who sees all of a flow.
+//! Traffic generators for the data path tests, which verify the data that they receive.
 //!
-//! Sockets are opened inside the namespaces, the threads belong to the test. Each byte of a stream is known from its
-//! place in it, so that what is lost, doubled, swapped or damaged on the way is seen.
+//! - [`tcp`] and [`udp`] send streams and datagrams of any size.
+//! - [`pulse`] measures how long a path was interrupted, and [`numbered`] counts lost and reordered
+//!   datagrams.
+//! - [`connection`] and [`stamped`] keep a flow open while the test reconfigures the hosts.
+//! - [`payload_filter`] shows whether a hook sees every packet of a flow.
+//!
+//! The sockets are opened inside the namespaces, and the threads belong to the test. Each byte of a stream is
+//! determined by its offset, so loss, duplication, reordering and corruption are all detected.
 
 pub mod connection;
 pub mod numbered;
@@ -20,10 +24,11 @@ use anyhow::{Result, bail, ensure};
 
 use crate::ns::Namespace;
 
-/// A prime, so that no segment size divides it: a segment in another's place never has the right bytes.
+/// The length of the pattern. It is prime, so no segment size divides it, and a misplaced segment never has
+/// the expected bytes.
 const PERIOD: usize = 65_521;
 
-/// One direction of a conversation.
+/// The sender and the receiver of a flow.
 #[derive(Debug, Clone, Copy)]
 pub struct Path<'a> {
     /// The sender.
@@ -34,19 +39,19 @@ pub struct Path<'a> {
     pub address: IpAddr,
 }
 
-/// Where a conversation takes place, if the kernel is not to choose.
+/// The ports of a flow. The default lets the kernel choose them.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Ports {
     /// The receiver's port.
     pub listening: u16,
-    /// What the sender asks for instead, so that somebody on the way has to translate it.
+    /// The address that the sender connects to, if DNAT is to translate it to the receiver's.
     pub dialled: Option<SocketAddr>,
     /// The sender's port.
     pub source: u16,
 }
 
 impl Ports {
-    /// What the sender binds its socket to.
+    /// Returns the address that the sender binds to.
     pub fn sender(self, path: Path<'_>) -> SocketAddr {
         match path.address {
             IpAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, self.source).into(),
@@ -55,7 +60,7 @@ impl Ports {
     }
 }
 
-/// Makes sure that no TCP or UDP packet has come with a wrong checksum. TCP would hide that by sending it again.
+/// Checks that no TCP or UDP packet has arrived with a bad checksum. TCP would hide that by retransmitting.
 ///
 /// # Errors
 /// When one has.
@@ -65,7 +70,7 @@ pub fn checksums_were_right(ns: &Namespace) -> Result<()> {
     Ok(())
 }
 
-/// What a stream consists of, over and over: noise that is the same each time.
+/// Returns the fixed pseudo-random bytes that every stream repeats.
 fn pattern() -> &'static [u8] {
     static PATTERN: OnceLock<Vec<u8>> = OnceLock::new();
     PATTERN.get_or_init(|| {
@@ -80,7 +85,7 @@ fn pattern() -> &'static [u8] {
     })
 }
 
-/// That `bytes` are the pattern's from `offset` on.
+/// Checks that `bytes` match the pattern at `offset`.
 fn check(bytes: &[u8], offset: u64) -> Result<()> {
     let mut at = usize::try_from(offset % PERIOD as u64)?;
     let mut rest = bytes;
@@ -108,7 +113,7 @@ mod tests {
         changed[PERIOD + 7] ^= 1;
         let error = check(&changed, 0).map_err(|e| e.to_string());
         assert_eq!(error, Err(format!("byte {} is not what was sent", PERIOD + 7)));
-        // A segment that came twice, or two that changed places.
+        // A duplicated or reordered segment.
         assert!(check(&twice[1448..2896], 0).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Datagrams with numbers, which show how many were lost on a path, and how many came out of order.
+//! Sends UDP datagrams with sequence numbers while a test runs, and counts how many are lost or reordered.
 
 use std::io::ErrorKind;
 use std::net::UdpSocket;
@@ -13,13 +13,14 @@ use super::udp::SocketPair;
 use crate::wait::{PATIENCE, SOON, wait_for};
 
 const INTERVAL: Duration = Duration::from_millis(1);
-/// Each datagram under way beyond so many makes the pause longer by [`SLOWER`], so that no queue overflows while a program stalls.
+/// Each datagram in flight beyond this number adds [`BACKOFF_STEP`] to the send interval, so that no queue
+/// overflows while a process stalls.
 const UNDER_WAY: u64 = 300;
 const SLOWER: Duration = Duration::from_millis(10);
-/// A receiver's buffer has room for all of them at once.
+/// The size of the receive buffer, which can hold all datagrams in flight.
 const RECEIVER_BYTES: usize = 4 << 20;
 
-/// What became of the datagrams of a path.
+/// The loss and reordering on one path.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DatagramCounts {
     pub sent: u64,
@@ -29,13 +30,13 @@ pub struct DatagramCounts {
     pub late: u64,
 }
 
-/// Datagrams on one path.
+/// The counters of a running flow on one path.
 #[derive(Debug, Default)]
 pub struct Numbered {
     sent: AtomicU64,
     received: AtomicU64,
     late: AtomicU64,
-    /// The highest number that has been received, and one.
+    /// The highest sequence number received, plus one.
     reached: AtomicU64,
 }
 
@@ -52,10 +53,10 @@ impl Numbered {
         })
     }
 
-    /// Sends datagrams on all paths while `scene` runs.
+    /// Sends datagrams on all paths while `scenario` runs, and returns the counts for each path.
     ///
     /// # Errors
-    /// When the scene fails.
+    /// When `scenario` fails.
     pub fn during(
         paths: &[Path<'_>],
         scene: impl FnOnce(&[Self]) -> Result<()>,
@@ -63,10 +64,10 @@ impl Numbered {
         Self::losing(0, paths, scene)
     }
 
-    /// The same for a scene that may lose so many on each path. They are not waited for.
+    /// Like [`Self::during`], but does not wait for up to `max_lost` missing datagrams on each path.
     ///
     /// # Errors
-    /// When the scene fails.
+    /// When `scenario` fails.
     pub fn losing(
         most: u64,
         paths: &[Path<'_>],
@@ -90,7 +91,7 @@ impl Numbered {
             for sender in senders {
                 sender.join().ok();
             }
-            // If they do not come, the counts say so.
+            // Ignore a timeout, because the counts report the missing datagrams.
             wait_for("the last datagrams", SOON, || flows.iter().try_for_each(|flow| flow.has_ended(most)))
                 .ok();
             stop_receiving.store(true, Ordering::Relaxed);

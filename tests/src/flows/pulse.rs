@@ -1,4 +1,5 @@
-//! Measures for how long a path was interrupted.
+//! Measures how long a path was interrupted, by sending UDP echo requests at a fixed rate and recording the
+//! longest gap between replies.
 
 #![expect(clippy::disallowed_methods, reason = "measures real time")]
 
@@ -12,7 +13,7 @@ use super::Path;
 use super::udp::SocketPair;
 use crate::wait::{PATIENCE, wait_for};
 
-/// Echoes at a steady pace, to see for how long none came back.
+/// A running stream of UDP echo requests and replies.
 #[derive(Debug)]
 pub struct Pulse {
     stop: AtomicBool,
@@ -20,10 +21,10 @@ pub struct Pulse {
 }
 
 impl Pulse {
-    /// Time between two echoes: the measurement is no more exact than that.
+    /// The interval between two requests, which is also the resolution of the measurement.
     pub const INTERVAL: Duration = Duration::from_millis(10);
 
-    /// How many have come back.
+    /// Returns the number of replies so far.
     pub fn echoes(&self) -> u64 {
         self.echoes.load(Ordering::Relaxed)
     }
@@ -41,10 +42,11 @@ impl Pulse {
         })
     }
 
-    /// Runs `scene` while echoes go to and fro; returns the longest time without one, the end included.
+    /// Runs `scenario` while sending echo requests. Returns the longest time without a reply, including the
+    /// time after the last one.
     ///
     /// # Errors
-    /// When the scene fails, or not one echo came back.
+    /// When `scenario` fails, or no reply arrives at all.
     pub fn during(path: Path<'_>, scene: impl FnOnce(&Self) -> Result<()>) -> Result<Duration> {
         let pair = SocketPair::new(path)?;
         let pulse = Self { stop: AtomicBool::new(false), echoes: AtomicU64::new(0) };
@@ -70,7 +72,8 @@ impl Pulse {
         }
     }
 
-    /// Sends at its pace whatever happens, an error (no route for a moment) is a lost echo.
+    /// Sends requests at a fixed rate, and returns the longest gap between replies. A send error, such as a
+    /// briefly missing route, counts as a loss.
     fn ask(&self, near: &UdpSocket) -> Duration {
         let mut buffer = [0_u8; 16];
         let (mut last, mut longest) = (None::<Instant>, Duration::ZERO);

@@ -1,4 +1,5 @@
-//! Filters at a device that drop datagrams by their contents. Such a sieve holds only if it sees every packet of a flow.
+//! Filters (tc, nftables and TCX) that drop UDP datagrams by their payload. Such a filter works only if it
+//! sees every packet of a flow, so tests use it to check that the fast path does not bypass a device's hooks.
 
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
@@ -10,16 +11,17 @@ use super::stamped::ENOUGH;
 use super::udp::SocketPair;
 use crate::ns::Namespace;
 
-/// A datagram of at least [`BYTES`] that is filled with this is dropped, also inside a tunnel.
+/// The filters drop datagrams of at least [`BYTES`] that are filled with this byte, even if they are
+/// encapsulated.
 pub const BANNED: u8 = 0xa5;
 pub const BYTES: usize = 200;
-/// Such a datagram for nftables.
+/// The nftables expression that matches a banned datagram.
 pub const NFT_MATCH: &str = "@nh,1280,32 0xa5a5a5a5";
 
-/// Makes sure that of a flow's datagrams the banned ones are lost, and no others.
+/// Sends banned and harmless datagrams in one flow, and checks that exactly the banned ones are dropped.
 ///
 /// # Errors
-/// When that is not so.
+/// When a banned datagram arrives, or a harmless one does not.
 pub fn holds(pair: &SocketPair) -> Result<()> {
     for fill in [[0, 0, BANNED, 0]; ENOUGH].concat() {
         let mut datagram = [fill; BYTES];
@@ -32,7 +34,7 @@ pub fn holds(pair: &SocketPair) -> Result<()> {
     Ok(())
 }
 
-/// The scripts that add and remove a sieve as a `tc` filter. `side` is `ingress` or `egress`.
+/// Returns the scripts that add and remove the filter with `tc`. `side` is `ingress` or `egress`.
 pub fn tc_filter(device: &str, side: &str) -> [String; 2] {
     [
         // Not every kernel has the action `drop`.
@@ -45,7 +47,7 @@ pub fn tc_filter(device: &str, side: &str) -> [String; 2] {
     ]
 }
 
-/// The same as a chain of nftables.
+/// Returns the scripts that add and remove the filter as an nftables netdev chain.
 pub fn netdev_chain(device: &str, side: &str) -> [String; 2] {
     let table = format!("table netdev {device}-{side}");
     [
@@ -56,7 +58,7 @@ pub fn netdev_chain(device: &str, side: &str) -> [String; 2] {
     ]
 }
 
-/// Attaches a sieve as the last TCX program. It stays until the link is dropped.
+/// Attaches the filter as the last TCX program. It stays attached until the returned link is dropped.
 ///
 /// # Errors
 /// Before Linux 6.6, or when there is no such device.
@@ -70,9 +72,9 @@ pub fn tcx_program(ns: &Namespace, device: &str, side: &str) -> Result<OwnedFd> 
     let steps = [
         step(0xbf, 0x16, 0, 0),        // r6 = the packet
         step(0x61, 0x10, 0, 0),        // r0 = its length
-        step(0xa5, 0, 4, 200),         // a short one passes
+        step(0xa5, 0, 4, 200),         // small packets pass
         step(0x20, 0, 0, 174),         // r0 = four of its bytes
-        step(0x56, 0, 2, 0xa5a5_a5a5), // others pass
+        step(0x56, 0, 2, 0xa5a5_a5a5), // other payloads pass
         step(0xb7, 0, 0, 2),           // TCX_DROP
         step(0x95, 0, 0, 0),
         step(0xb7, 0, 0, u32::MAX), // TCX_NEXT
@@ -80,7 +82,7 @@ pub fn tcx_program(ns: &Namespace, device: &str, side: &str) -> Result<OwnedFd> 
     ];
     // `union bpf_attr` as little-endian words.
     let bpf = |command: libc::c_long, attributes: [u64; 3]| -> Result<OwnedFd> {
-        // SAFETY: both commands only read the attributes, whose size is given, and the steps and licence, which outlive the call.
+        // SAFETY: both commands only read the attributes, whose size is given, and the instructions and licence, which outlive the call.
         let made =
             unsafe { libc::syscall(libc::SYS_bpf, command, attributes.as_ptr(), size_of_val(&attributes)) };
         let made = Errno::result(made).with_context(|| format!("bpf({command})"))?.try_into()?;

@@ -1,5 +1,5 @@
-//! A paced UDP flow whose datagrams say when they were sent. It shows from which moment on a change of a host has held, however late the
-//! test gets to look.
+//! A paced UDP flow that records when each datagram was sent. A test can then check from which moment a
+//! change on a host took effect, even if the test itself is scheduled late.
 
 #![expect(clippy::disallowed_methods, reason = "stamps datagrams with real time")]
 
@@ -20,17 +20,17 @@ use super::{Path, Ports, pattern};
 use crate::wait::{PATIENCE, SOON, wait_for};
 
 const INTERVAL: Duration = Duration::from_millis(8);
-/// Room for minutes of small datagrams.
+/// The size of the receive buffer, which holds minutes of small datagrams.
 const RECEIVER_BYTES: usize = 8 << 20;
-/// A datagram starts with this, the sender's port and its number. The rest is the pattern.
+/// A datagram starts with this marker, both ports and its sequence number. The rest is the pattern.
 const MAGIC: &[u8] = b"stamps";
-/// So many datagrams show what a path does with all.
+/// The number of datagrams that is enough to show how a path treats a flow.
 pub const ENOUGH: usize = 30;
 
-/// What the datagrams of a flow are like.
+/// The size, traffic class and ports of a flow's datagrams.
 #[derive(Debug, Clone, Copy)]
 pub struct Shape {
-    /// Of the payload, at least 16.
+    /// The payload size, which must be at least 16.
     pub bytes: usize,
     /// DSCP and, in the lowest two bits, ECN.
     pub tos: u8,
@@ -55,7 +55,7 @@ pub struct Arrival {
 
 #[derive(Debug, Default)]
 struct Log {
-    /// By number. Each is taken before its datagram is sent.
+    /// The send times, indexed by sequence number. Each is taken just before its datagram is sent.
     stamps: Vec<Instant>,
     arrivals: Vec<Arrival>,
     foreign: usize,
@@ -91,7 +91,7 @@ impl Stamped {
         Self::shaped(path, Shape::default())
     }
 
-    /// Starts a flow of such datagrams.
+    /// Starts a flow with these options.
     ///
     /// # Errors
     /// As [`Self::start`].
@@ -112,7 +112,7 @@ impl Stamped {
         Ok(Self { source, target, shared, threads: threads.into() })
     }
 
-    /// Waits for [`ENOUGH`] datagrams that were sent after `moment`, which may lie ahead.
+    /// Waits for [`SAMPLE_SIZE`] datagrams that were sent after `moment`, which may be in the future.
     ///
     /// # Errors
     /// When they do not arrive in time.
@@ -124,7 +124,7 @@ impl Stamped {
         })
     }
 
-    /// Waits until [`ENOUGH`] datagrams were sent after `moment`, wherever they go.
+    /// Waits until [`SAMPLE_SIZE`] datagrams have been sent after `moment`, whether or not they arrive.
     ///
     /// # Errors
     /// When that takes too long.
@@ -136,7 +136,7 @@ impl Stamped {
         })
     }
 
-    /// Makes sure that what is sent after `moment` does not arrive.
+    /// Checks that no datagram sent after `moment` arrives.
     ///
     /// # Errors
     /// When it does.
@@ -147,13 +147,13 @@ impl Stamped {
         Ok(())
     }
 
-    /// Makes sure that each datagram has arrived, once, that was sent between `moment` and now.
+    /// Checks that each datagram sent between `moment` and now has arrived exactly once.
     ///
     /// # Errors
-    /// With the numbers of those that are missing.
+    /// When datagrams are missing or duplicated.
     pub fn is_whole_since(&self, moment: Instant) -> Result<()> {
         let end = self.shared.log().stamps.len();
-        // A copy has time to come.
+        // Give duplicates time to arrive.
         self.arrivals_after(Instant::now())?;
         let (arrivals, numbers) = wait_for("datagrams that were overtaken", SOON, || {
             let log = self.shared.log();
@@ -167,12 +167,12 @@ impl Stamped {
         Ok(())
     }
 
-    /// How many datagrams the receiver got that the sender has not sent.
+    /// Returns the number of received datagrams that the sender did not send.
     pub fn foreign(&self) -> usize {
         self.shared.log().foreign
     }
 
-    /// The numbers of this flow's datagrams in a capture file of any format.
+    /// Returns the sequence numbers of this flow's datagrams in a capture file of any format.
     pub fn numbers_in(&self, capture: &[u8]) -> BTreeSet<usize> {
         (0..capture.len()).filter_map(|at| self.shared.number(&capture[at..])).collect()
     }
@@ -187,7 +187,7 @@ impl Drop for Stamped {
     }
 }
 
-/// Waits until [`ENOUGH`] datagrams of each flow have arrived that were sent from now on.
+/// Waits until [`SAMPLE_SIZE`] newly sent datagrams of each flow have arrived.
 ///
 /// # Errors
 /// When they do not in time.
@@ -222,7 +222,7 @@ impl Shared {
     fn send(&self) {
         for number in (0..).take_while(|_| !self.stop.load(Ordering::Relaxed)) {
             self.log().stamps.push(Instant::now());
-            // An error, such as an ICMP message about an earlier one, is a loss.
+            // A send error, such as an ICMP error for an earlier datagram, counts as a loss.
             self.pair.near.send(&self.datagram(number)).ok();
             thread::sleep(INTERVAL);
         }
@@ -240,7 +240,8 @@ impl Shared {
     }
 }
 
-/// Has the socket send with this class, hold many datagrams, and tell their headers to [`receive_with_header`].
+/// Sets the socket's traffic class, enlarges its receive buffer, and enables the control messages that
+/// [`receive_with_header`] needs.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -258,7 +259,7 @@ pub fn prepare(socket: &UdpSocket, tos: u8) -> Result<()> {
     Ok(())
 }
 
-/// The length of the next datagram, and what its headers said.
+/// Receives a datagram, and returns its length with its source, traffic class and TTL.
 ///
 /// # Errors
 /// When none comes.

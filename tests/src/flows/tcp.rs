@@ -1,4 +1,5 @@
-//! TCP transfers of a given length, or until told to end.
+//! Bulk TCP transfers between network namespaces, which verify every byte. A transfer has a fixed length, or
+//! runs in the background during a test.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -10,10 +11,10 @@ use super::{PERIOD, Path, check, pattern};
 use crate::ns::Namespace;
 use crate::wait::{PATIENCE, wait_for};
 
-/// How often the TCP of a namespace has seen segments arrive in another order than they were sent.
+/// Returns how often the TCP stack of a namespace has detected reordering.
 ///
 /// # Errors
-/// When the kernel does not tell.
+/// When the counters cannot be read.
 pub fn reordered(ns: &Namespace) -> Result<u64> {
     let table = ns.enter(|| std::fs::read_to_string("/proc/thread-self/net/netstat"))??;
     // A line of names, then one of numbers.
@@ -23,7 +24,7 @@ pub fn reordered(ns: &Namespace) -> Result<u64> {
     counts.map(|(_, number)| Ok(number.parse::<u64>()?)).sum()
 }
 
-/// Sends `bytes` (a little more may go) and checks each that arrives.
+/// Sends at least `bytes` bytes, and verifies them at the receiver.
 ///
 /// # Errors
 /// As [`Flow::during`].
@@ -31,7 +32,7 @@ pub fn transfer(path: Path<'_>, bytes: u64) -> Result<()> {
     stream(path, &AtomicU64::new(0), |sent| sent >= bytes)
 }
 
-/// The same each way at the same time.
+/// Runs a [`transfer`] in both directions at the same time.
 ///
 /// # Errors
 /// As [`Flow::during`].
@@ -44,7 +45,7 @@ pub fn both_ways(there: Path<'_>, back: Path<'_>, bytes: u64) -> Result<()> {
     })
 }
 
-/// A transfer that goes on until it is told to end.
+/// A transfer that runs in the background; see [`Self::during`].
 #[derive(Debug)]
 pub struct Flow<'a> {
     path: Path<'a>,
@@ -70,10 +71,10 @@ impl<'a> Flow<'a> {
         })
     }
 
-    /// Runs `scene` while the flows flow.
+    /// Runs the transfers for as long as `scenario` runs.
     ///
     /// # Errors
-    /// When the scene fails, or a connection does: it stands still for [`PATIENCE`], or a byte is not what was sent.
+    /// When `scenario` fails, a connection stalls for [`TIMEOUT`], or data is corrupted.
     pub fn during(flows: &[Self], scene: impl FnOnce() -> Result<()>) -> Result<()> {
         let stop = AtomicBool::new(false);
         let stopped = || stop.load(Ordering::Relaxed);
@@ -95,8 +96,8 @@ impl<'a> Flow<'a> {
     }
 }
 
-/// Sends until `enough` says so of the bytes sent so far, and checks every byte that arrives. `progress` follows the
-/// bytes received and checked.
+/// Sends until `enough` accepts the number of bytes sent, and verifies every byte that arrives. `progress`
+/// tracks the number of verified bytes.
 fn stream(path: Path<'_>, progress: &AtomicU64, enough: impl Fn(u64) -> bool) -> Result<()> {
     let listener = path.to.enter(|| TcpListener::bind((path.address, 0)))??;
     listener.set_nonblocking(true)?;
@@ -109,7 +110,7 @@ fn stream(path: Path<'_>, progress: &AtomicU64, enough: impl Fn(u64) -> bool) ->
             .and_then(|stream| send(stream, enough))
             .with_context(|| format!("sending to {target}"));
         let received = receiving.join().map_err(|_| anyhow!("the receiver panicked"))?;
-        // The receiver's reason comes first: what it closed the sender cannot finish.
+        // Report the receiver's error first, because a receiver that closes early also makes the sender fail.
         let received = received.with_context(|| format!("receiving at {target}"))?;
         let sent = sent?;
         ensure!(received == sent, "{sent} bytes were sent to {target}, {received} arrived");
@@ -125,7 +126,7 @@ fn send(mut stream: TcpStream, enough: impl Fn(u64) -> bool) -> Result<u64> {
         sent += stream.write(&pattern()[from..])? as u64;
     }
     stream.shutdown(Shutdown::Write)?;
-    // Not closed before the other side has read it all.
+    // Keep the socket open until the receiver has read everything.
     stream.set_read_timeout(Some(PATIENCE))?;
     ensure!(stream.read(&mut [0])? == 0, "the receiver sent something");
     Ok(sent)

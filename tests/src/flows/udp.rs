@@ -1,4 +1,5 @@
-//! UDP datagrams of any size, whole, in pieces or as super-frames.
+//! Sends UDP datagrams of any size between network namespaces and verifies them, including fragmented
+//! datagrams and GSO batches.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -13,16 +14,18 @@ use super::{Path, Ports, pattern};
 use crate::ns::Namespace;
 use crate::wait::{ONE_TRY, SILENCE, SOON, wait_for};
 
-/// Two UDP sockets that know each other.
+/// A sending and a receiving UDP socket at the two ends of a path.
 #[derive(Debug)]
 pub struct SocketPair {
-    /// The sender's, which is connected.
+    /// The sender's socket, which is connected.
     pub near: UdpSocket,
+    /// The receiver's socket.
     pub far: UdpSocket,
 }
 
 impl SocketPair {
-    /// Opens both for one try. See [`Self::patient`] for datagrams that must arrive.
+    /// Opens both sockets with a read timeout of [`ONE_TRY`]. Use [`Self::with_long_timeout`] for datagrams
+    /// that must arrive.
     ///
     /// # Errors
     /// When the kernel refuses.
@@ -30,7 +33,7 @@ impl SocketPair {
         Self::at(path, Ports::default())
     }
 
-    /// Opens them at these ports.
+    /// Opens both sockets with these ports.
     ///
     /// # Errors
     /// As [`Self::new`].
@@ -45,8 +48,8 @@ impl SocketPair {
         Ok(Self { near, far })
     }
 
-    /// The same sockets for a path that must work already: a datagram may be late, as when a daemon that carries it waits for a
-    /// processor.
+    /// Extends the read timeouts, for a path that must already work. A datagram can be delayed, for example
+    /// while the daemon that forwards it waits for a CPU.
     ///
     /// # Errors
     /// When the kernel refuses.
@@ -57,11 +60,11 @@ impl SocketPair {
         Ok(self)
     }
 
-    /// Sends one datagram of each size to and fro, and checks its bytes on both sides. Nothing else is under way
-    /// meanwhile, so not one may be lost.
+    /// Echoes one datagram of each size, and verifies it at both ends. There is no other traffic, so none may
+    /// be lost.
     ///
     /// # Errors
-    /// When one does not come back whole.
+    /// When a datagram is lost or corrupted.
     pub fn exchange(&self, sizes: impl IntoIterator<Item = usize>) -> Result<()> {
         let (target, mut buffer) = (self.far.local_addr()?, vec![0_u8; 65_536]);
         for size in sizes {
@@ -78,10 +81,10 @@ impl SocketPair {
     }
 }
 
-/// [`SocketPair::exchange`] between new sockets.
+/// Runs [`SocketPair::exchange`] on a new pair of sockets.
 ///
 /// # Errors
-/// As that.
+/// When a datagram is lost or corrupted.
 pub fn datagrams(path: Path<'_>, sizes: impl IntoIterator<Item = usize>) -> Result<()> {
     SocketPair::new(path)?.patient()?.exchange(sizes)
 }
@@ -96,8 +99,8 @@ pub fn set_option(socket: &UdpSocket, level: i32, option: i32, value: i32) -> Re
     Ok(Errno::result(result).map(drop)?)
 }
 
-/// Hands the kernel super-frames to be cut into `count` datagrams of `segment` bytes (`UDP_SEGMENT`), and checks that
-/// all arrive in order with their bytes.
+/// Sends a GSO batch (`UDP_SEGMENT`) that the kernel segments into `count` datagrams of `segment` bytes, and
+/// checks that all arrive intact and in order.
 ///
 /// # Errors
 /// When one is missing or is not what was sent.
@@ -105,7 +108,7 @@ pub fn segmented_datagrams(path: Path<'_>, segment: u16, count: usize) -> Result
     segmented_flow(path, segment, count, 1)
 }
 
-/// The same `times` times between the same ports.
+/// Repeats [`segmented_datagrams`] `times` times within one flow.
 ///
 /// # Errors
 /// As [`segmented_datagrams`].
@@ -113,7 +116,7 @@ pub fn segmented_flow(path: Path<'_>, segment: u16, count: usize, times: usize) 
     let pair = SocketPair::new(path)?.patient()?;
     setsockopt(&pair.near, sockopt::UdpGsoSegment, &i32::from(segment)).context("UDP_SEGMENT")?;
     let (size, mut buffer) = (usize::from(segment), vec![0_u8; 65_536]);
-    // The last one is shorter, as the end of a message is.
+    // The last segment is shorter, as at the end of a real message.
     let whole = &pattern()[..size * count - size / 2];
     for _ in 0..times {
         let sent = pair.near.send(whole).with_context(|| format!("{} bytes in one call", whole.len()))?;
@@ -131,7 +134,7 @@ pub fn segmented_flow(path: Path<'_>, segment: u16, count: usize, times: usize) 
     Ok(())
 }
 
-/// What arrives at a UDP port of a namespace, to be looked at by a test that sends by other means.
+/// A UDP socket in a namespace that receives datagrams which the test sends by other means.
 #[derive(Debug)]
 pub struct Mailbox {
     socket: UdpSocket,
@@ -156,15 +159,15 @@ impl Mailbox {
         Ok(Self { socket })
     }
 
-    /// Where it is.
+    /// Returns the socket's local address.
     ///
     /// # Errors
-    /// When the kernel does not tell.
+    /// When `getsockname` fails.
     pub fn address(&self) -> Result<SocketAddr> {
         Ok(self.socket.local_addr()?)
     }
 
-    /// The next datagram, which must come, as text.
+    /// Waits for the next datagram, and returns it as text.
     ///
     /// # Errors
     /// When none comes.
@@ -172,7 +175,7 @@ impl Mailbox {
         wait_for("a datagram", SOON, || self.next()?.context("none has come"))
     }
 
-    /// The next datagram, as text; `None` when none comes within [`SILENCE`].
+    /// Returns the next datagram as text, or `None` if none arrives within [`SILENCE`].
     ///
     /// # Errors
     /// When the socket breaks.

@@ -1,6 +1,6 @@
-//! One bounded run of a command, with everything it said.
+//! Runs a command for a test, with a timeout, and captures its exit status and output.
 
-#![expect(clippy::disallowed_methods, reason = "bounds real processes by real time")]
+#![expect(clippy::disallowed_methods, reason = "timeouts on real processes need real time")]
 
 use std::fmt;
 use std::fs::File;
@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 
 use crate::wait::PATIENCE;
 
-/// What a finished command left.
+/// The exit status and output of a finished command.
 #[derive(Debug, Clone)]
 pub struct Output {
     /// The command line, for messages.
@@ -26,18 +26,18 @@ pub struct Output {
 }
 
 impl Output {
-    /// Standard output of a command that must have succeeded.
+    /// Checks that the command succeeded, and returns its standard output.
     ///
     /// # Errors
-    /// When the status is not 0: the command line, the status and both outputs.
+    /// When the status is not 0. The error shows the command line, the status and both outputs.
     pub fn ok(&self) -> Result<&str> {
         self.exits(0)
     }
 
-    /// Standard output of a command that must have ended with `code`.
+    /// Checks that the command exited with `code`, and returns its standard output.
     ///
     /// # Errors
-    /// When it ended otherwise: the command line, the status and both outputs.
+    /// When the status differs. The error shows the command line, the status and both outputs.
     pub fn exits(&self, code: i32) -> Result<&str> {
         if self.code != Some(code) {
             bail!("expected exit status {code} of {self}");
@@ -45,7 +45,7 @@ impl Output {
         Ok(&self.stdout)
     }
 
-    /// The same without the codes at the start of lines, such as `[ip-forward] `.
+    /// Removes the problem codes, such as `[ip-forward] `, from the start of each line of standard output.
     #[must_use]
     pub fn without_codes(self) -> Self {
         let plain = |line: &str| match line.split_once('[') {
@@ -69,32 +69,32 @@ impl fmt::Display for Output {
     }
 }
 
-/// Checks that a command has printed these words to its standard output, whatever its exit status.
+/// Checks that a command's standard output contains `expected`, whatever its exit status.
 ///
 /// # Errors
-/// When it has not: the command line, the status and both outputs.
+/// When it does not. The error shows the command line, the status and both outputs.
 pub fn says(output: &Output, words: &str) -> Result<()> {
     ensure!(output.stdout.contains(words), "no `{words}` in {output}");
     Ok(())
 }
 
-/// The command line as a person would type it, for messages.
+/// Formats the command line for messages.
 pub fn line(command: &Command) -> String {
     let mut words = vec![command.get_program().to_string_lossy().into_owned()];
     words.extend(command.get_args().map(|a| a.to_string_lossy().into_owned()));
     words.join(" ")
 }
 
-/// Runs `command` to its end, at most [`PATIENCE`].
+/// Runs `command`, and waits at most [`TIMEOUT`] for it to exit.
 ///
 /// # Errors
 /// When it cannot be started or does not end in time (it is killed then). A failing status is not an error
-/// here: ask [`Output::ok`].
+/// here: check it with [`Output::ok`].
 pub fn run(command: &mut Command) -> Result<Output> {
     run_with(command, b"", PATIENCE)
 }
 
-/// Runs `command` with `input` as its standard input, at most `limit`.
+/// Runs `command` with `input` as its standard input, for at most `limit`.
 ///
 /// Input and outputs are files rather than pipes, so that a child which leaves a daemon behind cannot hold
 /// the test up, and no amount of output can block it.

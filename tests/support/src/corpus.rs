@@ -6,15 +6,16 @@ use std::path::{Path, PathBuf};
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-/// Where the inputs of a fuzz target are.
+/// Returns the corpus directory of a fuzz target.
 pub fn folder(target: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target)
 }
 
-/// The inputs of a fuzz target, in the order of their names.
+/// Returns the inputs of a fuzz target, sorted by file name.
 ///
 /// # Panics
-/// When there are fewer than `least`: a test without its corpus would pass and show nothing.
+/// When there are fewer than `min_count`, because a test without its corpus would pass without checking
+/// anything.
 pub fn inputs(target: &str, least: usize) -> Vec<Vec<u8>> {
     let folder = folder(target);
     let read = || -> std::io::Result<Vec<Vec<u8>>> {
@@ -24,14 +25,15 @@ pub fn inputs(target: &str, least: usize) -> Vec<Vec<u8>> {
         files.iter().map(fs::read).collect()
     };
     let inputs = read().unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
-    assert!(inputs.len() >= least, "the corpus of {target} is there");
+    assert!(inputs.len() >= least, "the corpus of {target} is missing or incomplete");
     inputs
 }
 
-/// Runs `property` on every input of a fuzz target whose first byte chooses among `readers` readers.
+/// Runs `property` on every input of a fuzz target. The first byte of an input selects one of `parsers`
+/// parsers.
 ///
 /// # Panics
-/// When the property does, and when a reader has no input.
+/// When `property` panics, or a parser has no input.
 pub fn replay(target: &str, readers: usize, property: fn(&[u8])) {
     let inputs = inputs(target, readers);
     for reader in 0..readers {
@@ -45,7 +47,7 @@ pub fn replay(target: &str, readers: usize, property: fn(&[u8])) {
     }
 }
 
-/// Inputs of such a target with up to five of their bytes changed.
+/// Returns a strategy that picks a corpus input and changes up to five of its bytes.
 ///
 /// # Panics
 /// As [`inputs`].

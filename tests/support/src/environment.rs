@@ -3,7 +3,7 @@
 
 use nix::sys::stat::{Mode, umask};
 
-/// The beginnings of the variables that change what our programs, etcd's or a shell do or print.
+/// The prefixes of the variables that affect the behaviour or output of our binaries, etcd's or a shell.
 const REMOVED: [&str; 21] = [
     "ETCD_",
     "ETCDCTL_",
@@ -28,9 +28,9 @@ const REMOVED: [&str; 21] = [
     "LC_",
 ];
 
-/// The C library calls this before `main`, which is the test harness's.
+/// The C library calls this before the test harness's `main`.
 #[used]
-#[allow(unsafe_code, reason = "the section holds pointers to functions, as this is")]
+#[allow(unsafe_code, reason = "the section holds function pointers, and this is one")]
 #[unsafe(link_section = ".init_array")]
 static BEFORE_MAIN: extern "C" fn() = reset;
 

@@ -1,13 +1,15 @@
-//! A port of the loopback address that is kept for one server, or for nobody.
+//! Reserves a loopback port, either for a server that a test starts later, or as an address at which nothing
+//! listens.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
 use socket2::{Domain, Socket, Type};
 
-/// While this is held, the kernel gives the port to nobody who asks for any. Whoever asks for it by number gets it all the same.
+/// A reserved port. While it is held, the kernel does not assign it to sockets that bind to port 0, but an
+/// explicit bind still succeeds.
 #[derive(Debug)]
 pub struct HeldPort {
-    /// What to connect to, or to listen at.
+    /// The address to connect to or listen on.
     pub address: SocketAddr,
     _socket: Socket,
 }

@@ -1,21 +1,21 @@
 //! The model of one key of etcd's v2 API, for [`crate::linear`]: a value and the index of its last change.
 //!
-//! Most answers tell what was there before (`prevNode`), so they bind a history much tighter than the plain reads and
-//! writes of a register would. A write of unknown outcome leaves a value with an index that nobody has seen yet; the
-//! first answer that shows it settles it.
+//! Most responses include the previous value (`prevNode`), so they constrain a history much more than the
+//! plain reads and writes of a register would. A write of unknown outcome leaves a value with an unknown
+//! index, which the first response that shows the value then determines.
 
 use crate::linear::Model;
 
-/// A value and its `modifiedIndex`, as an answer shows them.
+/// A value and its `modifiedIndex`, as a response shows them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SeenValue {
     /// The value; writers never write the same one twice.
     pub value: u64,
-    /// Its `modifiedIndex`.
+    /// The value's `modifiedIndex`.
     pub index: u64,
 }
 
-/// What a client asks of a key.
+/// A client's request for one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ask {
     /// A quorum read.
@@ -26,13 +26,13 @@ pub enum Ask {
     Create(u64),
     /// PUT with `prevValue`.
     SwapValue {
-        /// The value that must be there.
+        /// The expected current value.
         prev: u64,
         value: u64,
     },
     /// PUT with `prevIndex`.
     SwapIndex {
-        /// The index that must be there.
+        /// The expected current index.
         prev: u64,
         value: u64,
     },
@@ -40,7 +40,7 @@ pub enum Ask {
 }
 
 impl Ask {
-    /// The value it writes.
+    /// Returns the value that the request writes.
     pub fn value(self) -> Option<u64> {
         match self {
             Ask::Set(value)
@@ -52,7 +52,7 @@ impl Ask {
     }
 }
 
-/// What the store says.
+/// The store's response to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreAnswer {
     /// A read found this.
@@ -72,20 +72,20 @@ pub enum StoreAnswer {
     Mismatch,
 }
 
-/// A request and what came of it; `None` if that is not known.
+/// A request and its response, which is `None` if the outcome is unknown.
 pub type KeyOperation = (Ask, Option<StoreAnswer>);
 
 /// The index of the last change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Index {
-    /// Known from an answer.
+    /// The exact index, known from a response.
     At(u64),
-    /// Above this, from a request whose outcome is not known.
+    /// An index greater than this one, left by a request of unknown outcome.
     Above(u64),
 }
 
 impl Index {
-    /// The least that it can be.
+    /// Returns the smallest possible index.
     fn least(self) -> u64 {
         match self {
             Index::At(index) => index,
@@ -106,8 +106,9 @@ impl Index {
 pub struct KeyState {
     value: Option<u64>,
     index: Index,
-    /// Made by a request of unknown outcome, and no answer has been given on it yet. An unconditional one on top of it
-    /// would make it pointless.
+    /// Whether a request of unknown outcome produced this state, and no response has depended on it yet.
+    /// Overwriting it with another unconditional request of unknown outcome would make the first one
+    /// irrelevant.
     fresh: bool,
 }
 
@@ -124,7 +125,8 @@ impl KeyState {
         KeyState { fresh: false, ..*self }
     }
 
-    /// The state after `ask` was answered so, if it can have been.
+    /// Returns the state after `request` received this response, or `None` if that is impossible in this
+    /// state.
     fn known(&self, ask: Ask, answer: StoreAnswer) -> Option<KeyState> {
         let absent = self.value.is_none();
         match (ask, answer) {
@@ -162,7 +164,8 @@ impl KeyState {
         }
     }
 
-    /// The state if `ask` took effect now, without anybody having been told; `None` if it would change nothing.
+    /// Returns the state if a request of unknown outcome takes effect now, or `None` if it would change
+    /// nothing.
     fn unknown(&self, ask: Ask) -> Option<KeyState> {
         let index = match (ask, self.value) {
             (Ask::Set(_), _) | (Ask::Create(_), None) | (Ask::Delete, Some(_)) => self.index,
@@ -176,7 +179,8 @@ impl KeyState {
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KeyModel {
-    /// Tries requests of unknown outcome also where they are pointless. The checker's own test compares the two.
+    /// Disables the pruning of irrelevant requests of unknown outcome. The checker's own test compares both
+    /// modes.
     pub try_all: bool,
 }
 

@@ -1,14 +1,15 @@
-//! What the tests of several crates share. It depends on none of them, so a crate's own tests can use it.
+//! Test helpers that several crates share. This crate depends on no other Weft crate, so any crate's own
+//! tests can use it.
 //!
-//! | module | holds |
+//! | module | provides |
 //! |---|---|
-//! | [`programs`] | where our programs and Debian's are |
-//! | [`command`] | one bounded run of a command, with its output |
+//! | [`programs`] | the paths of our binaries and of system tools |
+//! | [`command`] | runs a command with a timeout and captures its output |
 //! | [`process`] | a daemon with its log; killed on drop |
-//! | `environment` | keeps the user's variables and umask from the tests |
-//! | [`held_port`] | a port for one server, or for nobody |
+//! | `environment` | isolates the tests from the user's environment variables and umask |
+//! | [`held_port`] | a reserved loopback port |
 //! | [`wait`] | wait for a condition with a deadline; nothing here sleeps to synchronise |
-//! | [`linear`], [`key_model`] | is a history linearizable? |
+//! | [`linear`], [`key_model`] | a linearizability checker and its model of a key |
 //! | [`corpus`] | the fuzzer's corpus and mutations of it |
 
 pub mod command;

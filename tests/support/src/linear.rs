@@ -2,19 +2,20 @@
 //! its invocation and its return, and in which a single copy of the object would have given the same answers?
 //!
 //! The algorithm is Porcupine's (A. Athalye, "Porcupine: a fast linearizability checker", 2017): the search of
-//! J. Wing and C. Gong ("Testing and verifying concurrent objects", 1993) with the memory of G. Lowe ("Testing for
+//! J. Wing and C. Gong ("Testing and verifying concurrent objects", 1993) with the memoization of G. Lowe ("Testing for
 //! linearizability", 2017), which never enters the same pair of "calls done" and "state" twice. Histories are checked
 //! object by object, which linearizability allows (M. Herlihy and J. Wing, 1990; called P-compositionality by A. Horn
 //! and D. Kroening, 2015): the caller partitions them.
 //!
-//! Calls whose outcome nobody knows may take effect at any time after their invocation, or never. They are tried only
-//! where no call with a known outcome goes on, so a history with many of them stays cheap as long as answers tell
-//! which write they saw. The latest goes first: it is the most likely to be the one that was seen.
+//! Calls of unknown outcome may take effect at any time after their invocation, or never. They are tried only
+//! when no call of known outcome leads to a solution, so a history with many of them stays cheap as long as
+//! responses show which write they saw. The latest is tried first, because it is the most likely to have been
+//! seen.
 
 use std::collections::HashSet;
 use std::hash::Hash;
 
-/// What a single copy of the object does.
+/// The sequential specification of the object.
 pub trait Model {
     /// Everything that later answers depend on.
     type State: Clone + Eq + Hash;
@@ -24,39 +25,39 @@ pub trait Model {
     /// The state before the first call.
     fn initial(&self) -> Self::State;
 
-    /// The state after `operation`, if it can have been answered like that in `state`. For one of unknown outcome,
-    /// `None` says that it is not worth trying here: leaving it out leads to the same.
+    /// Returns the state after `operation`, or `None` if its response is impossible in `state`. For an
+    /// operation of unknown outcome, `None` means that trying it here is equivalent to leaving it out.
     fn step(&self, state: &Self::State, operation: &Self::Operation) -> Option<Self::State>;
 }
 
-/// One call. Times are of one clock, in any unit.
+/// One call. All times come from the same clock, in any unit.
 #[derive(Debug, Clone)]
 pub struct Call<O> {
-    /// What was asked and answered.
+    /// The request and its response.
     pub operation: O,
     /// When it was sent.
     pub invoked: u64,
-    /// When the answer was there; `None` if the outcome is not known.
+    /// When the response arrived, or `None` if the outcome is unknown.
     pub returned: Option<u64>,
 }
 
-/// What the checker found.
+/// The result of a check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinearVerdict {
-    /// There is such an order.
+    /// A valid order of the calls exists.
     Linearizable,
-    /// There is none.
+    /// No valid order exists.
     NotLinearizable(Stuck),
-    /// The search was given up after its limit of steps.
+    /// The search reached its step limit.
     Undecided(Stuck),
 }
 
-/// How far the search got at best.
+/// The longest valid partial order that the search found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stuck {
     /// How many calls of known outcome were put in order.
     pub ordered: usize,
-    /// The last of them, by their places in the history.
+    /// The history indexes of the last ordered calls.
     pub tail: Vec<usize>,
     /// The call that had to come next, as it was the first of the rest to return.
     pub blocked: usize,
@@ -70,7 +71,7 @@ pub fn check<M: Model>(model: &M, calls: &[Call<M::Operation>], limit: u64) -> L
     Search::new(model, calls).run(limit)
 }
 
-/// Which calls have been put in order.
+/// A bit set of the calls that have been put in order.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Set(Box<[u64]>);
 
@@ -88,12 +89,12 @@ impl Set {
     }
 }
 
-/// A moment of the history in which a call of known outcome begins or ends.
+/// The invocation or the return of a call of known outcome.
 #[derive(Debug, Clone, Copy)]
 struct Moment {
     call: usize,
     time: u64,
-    /// Place of the call's end; `None` for an end.
+    /// For an invocation, the index of the matching return. For a return, `None`.
     end: Option<usize>,
 }
 
@@ -102,7 +103,7 @@ struct Moment {
 enum Cursor {
     /// A moment in the list of those that remain.
     Known(usize),
-    /// A place among the calls of unknown outcome.
+    /// An index into the calls of unknown outcome.
     Unknown(usize),
 }
 
@@ -110,7 +111,7 @@ struct Search<'a, M: Model> {
     model: &'a M,
     calls: &'a [Call<M::Operation>],
     moments: Vec<Moment>,
-    /// The moments of calls that are not in order yet, as a doubly linked list; the last place is its head and tail.
+    /// The moments of calls that are not in order yet, as a doubly linked list; the last slot is its sentinel.
     next: Vec<usize>,
     prev: Vec<usize>,
     /// Calls of unknown outcome, the latest first.
@@ -128,7 +129,8 @@ impl<'a, M: Model> Search<'a, M> {
             (0..calls.len()).partition(|&n| calls[n].returned.is_some());
         unknown.sort_by_key(|&n| std::cmp::Reverse(calls[n].invoked));
         known.sort_by_key(|&n| calls[n].invoked);
-        // A call that begins when another ends is taken for concurrent with it: clocks have a grain.
+        // Clocks have a limited resolution, so a call that begins when another ends counts as concurrent with
+        // it.
         let mut order: Vec<(u64, bool, usize)> = Vec::with_capacity(2 * known.len());
         for &n in &known {
             order.push((calls[n].invoked, false, n));
@@ -170,7 +172,7 @@ impl<'a, M: Model> Search<'a, M> {
                 return LinearVerdict::Undecided(self.best);
             }
             let Some((call, following)) = self.candidate(cursor) else {
-                // Nothing goes on from here: the last choice was wrong.
+                // No candidate is left, so backtrack.
                 let Some((choice, before)) = self.stack.pop() else {
                     return LinearVerdict::NotLinearizable(self.best);
                 };
@@ -207,8 +209,9 @@ impl<'a, M: Model> Search<'a, M> {
         Cursor::Known(self.next[self.moments.len()])
     }
 
-    /// The call at the cursor, if it has not been put in order, and the cursor after it. `None` at the end of the
-    /// candidates: a call may come next only if it began before any other of the rest had ended.
+    /// Returns the call at the cursor, unless it is already ordered, and the next cursor. Returns `None`
+    /// after the last candidate. A call is a candidate only if it began before any other remaining call
+    /// ended.
     fn candidate(&self, cursor: Cursor) -> Option<(Option<usize>, Cursor)> {
         match cursor {
             Cursor::Known(at) if self.moments[at].end.is_some() => {
@@ -232,7 +235,7 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// The first end among the remaining moments.
+    /// Returns the first return among the remaining moments.
     fn first_end(&self) -> usize {
         let mut at = self.next[self.moments.len()];
         while self.moments[at].end.is_some() {

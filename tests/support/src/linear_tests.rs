@@ -1,3 +1,4 @@
+//! Tests the linearizability checker with example histories of one key, and against a brute-force search.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use proptest::prelude::*;
@@ -12,7 +13,7 @@ fn call(invoked: u64, returned: u64, ask: Ask, answer: StoreAnswer) -> Call<KeyO
     Call { operation: (ask, Some(answer)), invoked, returned: Some(returned) }
 }
 
-/// A call of which nobody knows what came.
+/// A call of unknown outcome.
 fn lost(invoked: u64, ask: Ask) -> Call<KeyOperation> {
     Call { operation: (ask, None), invoked, returned: None }
 }
@@ -78,7 +79,7 @@ fn a_stale_read_is_refused() {
 #[test]
 fn a_lost_write_is_refused() {
     rejects(&[call(1, 2, Ask::Set(1), changed(5, None)), call(3, 4, Ask::Get, StoreAnswer::Absent)]);
-    // Also when it shows only in what the next write says of the one before.
+    // The loss is also detected if it shows only in the previous value that the next write reports.
     rejects(&[
         call(1, 2, Ask::Set(1), changed(5, None)),
         call(3, 4, Ask::Set(2), changed(6, Some((1, 5)))),
@@ -114,7 +115,7 @@ fn a_request_without_answer_may_take_effect_late_or_never_but_once() {
     accepts(&[before.clone(), late.clone(), read(4, 1, 5), read(90, 2, 6), read(92, 2, 6)]);
     rejects(&[before.clone(), late.clone(), read(4, 2, 6), read(6, 1, 5)]);
     rejects(&[before.clone(), late.clone(), read(4, 2, 6), read(6, 2, 7)]);
-    // Not before it was sent, and not with an index that was taken.
+    // The write cannot take effect before it was sent, or at an index that is already used.
     rejects(&[before.clone(), read(3, 2, 6), lost(5, Ask::Set(2))]);
     rejects(&[before.clone(), late.clone(), read(4, 2, 5)]);
     // A swap without answer takes effect only where it matches.
@@ -133,7 +134,7 @@ fn one_unknown_delete_explains_one_disappearance() {
     accepts(&[set(1, 1, 5), late.clone(), late, set(10, 2, 9), set(20, 3, 12)]);
 }
 
-/// Every fifth call is of unknown outcome, and every second of those takes effect, a little later.
+/// Builds a history in which every fifth call has an unknown outcome, and half of those take effect.
 fn with_unknowns(size: u64) -> Vec<Call<KeyOperation>> {
     let mut calls = Vec::new();
     let mut now = None;
@@ -165,7 +166,8 @@ fn a_search_that_is_too_long_is_given_up() {
     assert!(matches!(check(&KeyModel::default(), &calls, 10), LinearVerdict::Undecided(_)));
 }
 
-/// The definition itself: any order that time allows, without memory and without short cuts.
+/// Checks linearizability by brute force: tries every order that real time allows, without memoization or
+/// pruning.
 fn by_definition(
     calls: &[Call<KeyOperation>],
     model: KeyModel,
@@ -193,7 +195,7 @@ fn ask() -> impl Strategy<Value = Ask> {
     ]
 }
 
-/// What a correct key would answer.
+/// Executes a request on a reference implementation of the key, and returns the response.
 fn carry_out(ask: Ask, now: &mut Option<SeenValue>, index: &mut u64) -> StoreAnswer {
     let refused = match (ask, *now) {
         (Ask::Get, Some(seen)) => Some(StoreAnswer::Found(seen)),
@@ -212,7 +214,7 @@ fn carry_out(ask: Ask, now: &mut Option<SeenValue>, index: &mut u64) -> StoreAns
     })
 }
 
-/// Calls that a correct key has answered at `at`, each somewhere between its begin and its end.
+/// Builds a linearizable history, in which each call takes effect between its invocation and its return.
 fn correct(asks: Vec<(Ask, u64, u64, bool, bool)>) -> Vec<Call<KeyOperation>> {
     let (mut now, mut index) = (None, 0);
     let mut calls = Vec::new();
@@ -238,7 +240,8 @@ proptest! {
         accepts(&correct(asks));
     }
 
-    /// One answer or time is changed: most such histories are not linearizable, and the two must agree on which.
+    /// Changes one response or time. Most such histories are not linearizable, and the checker must agree
+    /// with the brute-force search on which.
     #[test]
     fn the_checker_agrees_with_the_definition(
         asks in asks(), pick: prop::sample::Index, kind in 0..5_u8, value in 1..4_u64, index in 1..6_u64, at in 0..200_u64,

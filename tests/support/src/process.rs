@@ -13,10 +13,10 @@ use nix::unistd::Pid;
 use crate::command;
 use crate::wait::wait_for;
 
-/// The unit of the kernel's processor times: `USER_HZ` is 100 on every architecture Linux has today.
+/// The unit of the kernel's CPU times: `USER_HZ` is 100 on every architecture Linux has today.
 pub const CPU_TICK: Duration = Duration::from_millis(10);
 
-/// Lets this process have as many files and sockets as it may. Returns how many.
+/// Raises this process's limit on open files to the hard limit, and returns it.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -63,12 +63,12 @@ impl Process {
         self.child.id()
     }
 
-    /// Everything the process has written so far (and its predecessors with the same log).
+    /// Returns the log so far, including the output of earlier processes that used the same file.
     pub fn log(&self) -> String {
         std::fs::read(&self.log).map(|b| String::from_utf8_lossy(&b).into_owned()).unwrap_or_default()
     }
 
-    /// The last lines of the log, to be put into a failure.
+    /// Returns the last lines of the log, for error messages.
     pub fn log_tail(&self) -> String {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
@@ -79,7 +79,8 @@ impl Process {
     /// Waits for `probe` to succeed, at most `limit`, and gives up at once when the process ends.
     ///
     /// # Errors
-    /// When it ended or the time is up: what was waited for, the last reason and the log's last lines.
+    /// When the process exits or `limit` expires. The error includes `what`, the probe's last error and the
+    /// end of the log.
     pub fn wait_until<T>(
         &mut self,
         what: &str,
@@ -116,7 +117,7 @@ impl Process {
                 .map(str::to_owned)
                 .context("not in the log")
         };
-        // That may have been its last line.
+        // Check once more, because the process may have logged the text just before it exited.
         self.wait_until(&format!("`{text}` in the log"), limit, find)
             .or_else(|error| find(self).or(Err(error)))
     }
@@ -132,10 +133,10 @@ impl Process {
         ended.map_err(|e| e.context(self.log_tail()))
     }
 
-    /// Whether it still runs.
+    /// Returns whether the process is still running.
     ///
     /// # Errors
-    /// When the kernel does not tell.
+    /// When its status cannot be queried.
     pub fn is_running(&mut self) -> Result<bool> {
         Ok(self.child.try_wait()?.is_none())
     }
@@ -149,7 +150,7 @@ impl Process {
         kill(pid, signal).with_context(|| format!("sending {signal} to {}", self.name))
     }
 
-    /// `kill -9`, and waits until it is gone.
+    /// Kills the process with SIGKILL, and reaps it.
     ///
     /// # Errors
     /// When it cannot be reaped.
@@ -159,7 +160,7 @@ impl Process {
         Ok(())
     }
 
-    /// SIGTERM, and waits for the end.
+    /// Sends SIGTERM, and waits for the process to exit.
     ///
     /// # Errors
     /// When it does not end within `limit`.
@@ -176,7 +177,7 @@ impl Process {
         self.memory_kib("VmRSS:")
     }
 
-    /// The most memory that was ever resident, in KiB.
+    /// Returns the peak resident memory in KiB.
     ///
     /// # Errors
     /// When the process has gone.
@@ -184,7 +185,8 @@ impl Process {
         self.memory_kib("VmHWM:")
     }
 
-    /// The same without the program's own file, of which the kernel maps more or less as its cache has it.
+    /// Returns the peak resident memory without file-backed pages, because the mapped share of the binary
+    /// depends on the page cache.
     ///
     /// # Errors
     /// When the process has ended.
@@ -199,7 +201,7 @@ impl Process {
         Ok(line.trim().trim_end_matches(" kB").parse()?)
     }
 
-    /// Processor time of all threads so far, those that have ended included; it moves in steps of [`CPU_TICK`].
+    /// Returns the CPU time of all threads, including those that have exited. Its resolution is [`CPU_TICK`].
     ///
     /// # Errors
     /// When the process has gone.
@@ -210,8 +212,8 @@ impl Process {
         Ok(CPU_TICK * ticks)
     }
 
-    /// That of the threads that it has now, to the nanosecond: a thread that works when the clock ticks is charged with a whole step
-    /// otherwise.
+    /// Returns the CPU time of the live threads in nanosecond resolution. [`Self::cpu_time`] instead charges
+    /// a whole tick to the thread that runs when the clock ticks.
     ///
     /// # Errors
     /// When the process has gone.
@@ -219,7 +221,7 @@ impl Process {
         let threads = format!("/proc/{}/task", self.pid());
         let mut nanoseconds = 0;
         for thread in std::fs::read_dir(&threads).with_context(|| format!("{threads} of {}", self.name))? {
-            // It may just have ended.
+            // The thread may have just exited.
             let time = std::fs::read_to_string(thread?.path().join("schedstat")).unwrap_or_default();
             nanoseconds += time.split(' ').next().and_then(|time| time.parse().ok()).unwrap_or(0);
         }

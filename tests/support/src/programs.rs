@@ -1,4 +1,5 @@
-//! Finds the programs: ours beside the running test, Debian's on the `PATH`.
+//! Locates the binaries that tests run: ours in the running test's target directory, and system tools on the
+//! `PATH`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,7 +10,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use crate::command;
 use crate::wait::LONG;
 
-/// Programs of Debian 12 that the tests drive, with the package that brings each.
+/// The system tools that the tests use, each with its Debian 12 package.
 const PACKAGES: &[(&str, &str)] = &[
     ("busybox", "busybox-static"),
     ("bridge", "iproute2"),
@@ -48,16 +49,16 @@ const PACKAGES: &[(&str, &str)] = &[
     ("unshare", "util-linux"),
 ];
 
-/// The variable that points at a directory with ready-built programs, instead of building them.
+/// The environment variable that names a directory of prebuilt binaries. If it is set, nothing is built.
 pub const BIN_DIR_VARIABLE: &str = "WEFT_BIN_DIR";
 
-/// Path of one of Debian's programs.
+/// Returns the path of a system tool.
 ///
 /// # Errors
-/// When it is not installed: its name and the package to install.
+/// When it is not installed. The error names the package to install.
 pub fn tool(name: &str) -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    // Administration programs are there for root even when a user's PATH leaves them out.
+    // A user's PATH may omit the sbin directories.
     let places = std::env::split_paths(&path).chain(["/usr/sbin", "/sbin"].map(PathBuf::from));
     for place in places {
         let candidate = place.join(name);
@@ -73,7 +74,7 @@ pub fn tool(name: &str) -> Result<PathBuf> {
     }
 }
 
-/// Checks that the test may make namespaces and devices.
+/// Checks that the test may create namespaces and devices.
 ///
 /// # Errors
 /// When the effective user is not root.
@@ -81,10 +82,10 @@ pub fn require_root() -> Result<()> {
     if nix::unistd::geteuid().is_root() {
         return Ok(());
     }
-    bail!("this test makes network namespaces and devices and must run as root: run `sudo tests/run`")
+    bail!("this test creates network namespaces and devices and must run as root: run `sudo tests/run`")
 }
 
-/// Path of one of our programs (`store`, `overlayd`, `cli`), built if it is not up to date.
+/// Returns the path of one of our binaries (`store`, `overlayd`, `cli`), and builds it if it is out of date.
 ///
 /// # Errors
 /// When the build fails, or `WEFT_BIN_DIR` does not hold the program.
@@ -92,12 +93,12 @@ pub fn ours(name: &str) -> Result<PathBuf> {
     let dir = directory()?;
     let path = dir.join(name);
     if !path.is_file() {
-        bail!("our program `{name}` is not in {}: run `cargo build`", dir.display());
+        bail!("the binary `{name}` is not in {}: run `cargo build`", dir.display());
     }
     Ok(path)
 }
 
-/// The directory of our programs, which are built if they are not up to date.
+/// Returns the directory of our binaries, and builds them if they are out of date.
 ///
 /// # Errors
 /// When the build fails.
@@ -114,7 +115,8 @@ pub fn target_dir() -> Result<PathBuf> {
     Ok(profile_dir()?.parent().context("target directory")?.to_owned())
 }
 
-/// The directory of our programs: `WEFT_BIN_DIR` as it is, else this profile's target directory after a build.
+/// Returns `WEFT_BIN_DIR` if it is set. Otherwise builds the binaries, and returns this profile's target
+/// directory.
 fn bin_dir() -> Result<PathBuf> {
     if let Some(dir) = std::env::var_os(BIN_DIR_VARIABLE) {
         return Ok(PathBuf::from(dir));
@@ -124,7 +126,7 @@ fn bin_dir() -> Result<PathBuf> {
     Ok(dir)
 }
 
-/// Where cargo puts what it builds with the running test's profile.
+/// Returns cargo's output directory for the running test's profile.
 fn profile_dir() -> Result<PathBuf> {
     let exe = std::env::current_exe().context("path of the running test")?;
     let dir = exe.parent().context("directory of the running test")?;
@@ -132,7 +134,7 @@ fn profile_dir() -> Result<PathBuf> {
     Ok(dir.context("target directory")?.to_owned())
 }
 
-/// `cargo test` does not build the programs, and stale ones would make a test lie.
+/// Builds the binaries. `cargo test` does not, and stale binaries would give misleading results.
 fn build(dir: &Path) -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).context("workspace root")?;
     let mut cargo =
@@ -146,7 +148,7 @@ fn build(dir: &Path) -> Result<()> {
     cargo.arg("--target-dir").arg(target_dir()?);
     // A first optimized build takes 20 minutes.
     let out = command::run_with(&mut cargo, b"", 2 * LONG)?;
-    out.ok().context("building our programs")?;
+    out.ok().context("building our binaries")?;
     Ok(())
 }
 

@@ -1,28 +1,31 @@
-//! The deadlines of all tests, and waiting for a condition with the last reason why it did not hold.
+//! The timeouts that all tests share, and functions that poll for a condition and report why it last failed.
 
-#![expect(clippy::disallowed_methods, reason = "a deadline in real time is what this is")]
+#![expect(clippy::disallowed_methods, reason = "this module implements real-time deadlines")]
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-/// The deadline for anything that must happen. Only a test that fails waits so long.
+/// The default timeout for anything that must happen. Only a failing test waits this long.
 pub const PATIENCE: Duration = Duration::from_secs(180);
 /// The deadline for overlayd's reaction to an event. It ends before the checks that overlayd repeats every
 /// minute, which would hide a missed event.
 pub const SOON: Duration = Duration::from_secs(55);
 /// The deadline for a whole script, an installation or a download.
 pub const LONG: Duration = Duration::from_secs(1000);
-/// The deadline for the echoes of `ping-mesh`: nearly the longest that it allows.
+/// The timeout for the probes of `ping-mesh`, which is close to the maximum that it accepts.
 pub const ECHOES: Duration = Duration::from_secs(45);
 
-/// How long one try waits for its answer, where another follows or a history notes the silence. Its end fails no test.
+/// The timeout of a single attempt that is retried, or recorded in a history as unanswered. Its expiry never
+/// fails a test.
 pub const ONE_TRY: Duration = Duration::from_secs(2);
-/// How long a test listens for what must not come. A slow machine can hide a fault here, but cannot fail the test.
+/// How long a test waits to confirm that something does not arrive. A slow machine can hide a bug here, but
+/// cannot fail the test.
 pub const SILENCE: Duration = Duration::from_millis(500);
 
-/// Options that let etcd's own etcdctl wait for a store that stalls. They stand before its command, and `api` is its `ETCDCTL_API`.
+/// Returns options that make etcd's own etcdctl wait for a stalling store. They go before the subcommand, and
+/// `api` is the value of `ETCDCTL_API`.
 ///
 /// Our `cli` gets no such options: the tests run it with the timeouts that users have.
 pub fn etcdctl_timeouts(api: &str) -> [&'static str; 2] {
@@ -33,13 +36,13 @@ pub fn etcdctl_timeouts(api: &str) -> [&'static str; 2] {
     }
 }
 
-/// The shortest and the longest pause between two looks at a condition.
+/// The minimum and maximum polling interval.
 const PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(200)];
 
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
-/// Makes every wait fail from now on, so that the program unwinds and what it made is removed on the way: to be
-/// called when the user presses Ctrl-C.
+/// Makes every wait fail from now on, so that the program unwinds and its fixtures clean up. Call this when
+/// the user presses Ctrl-C.
 pub fn interrupt() {
     INTERRUPTED.store(true, Ordering::Relaxed);
 }
@@ -47,16 +50,17 @@ pub fn interrupt() {
 /// Fails once [`interrupt`] was called.
 ///
 /// # Errors
-/// Then.
+/// When the program has been interrupted.
 pub fn not_interrupted() -> Result<()> {
     ensure!(!INTERRUPTED.load(Ordering::Relaxed), "interrupted");
     Ok(())
 }
 
-/// Calls `probe` until it succeeds, at most `limit`; its error is the reason why it is not yet so.
+/// Calls `probe` until it succeeds, for at most `limit`. The probe's error explains why the condition does
+/// not hold yet.
 ///
 /// # Errors
-/// When the time is up: what was waited for, how long, and the last reason. At once when interrupted.
+/// When `limit` expires, with `what` and the probe's last error. Fails immediately after [`interrupt`].
 pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Result<T>) -> Result<T> {
     let begun = Instant::now();
     loop {
@@ -66,7 +70,8 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Resul
             Err(reason) if begun.elapsed() >= limit => {
                 return Err(reason).with_context(|| format!("waited {limit:?} for {what}"));
             }
-            // Most looks start a process, which takes the processor from what is waited for.
+            // Back off, because most probes start a process, which takes CPU time from the process under
+            // test.
             Err(_) => std::thread::sleep((begun.elapsed() / 8).clamp(PAUSES[0], PAUSES[1])),
         }
     }
@@ -75,10 +80,10 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Resul
 /// [`wait_for`] for tests that fail by panicking: waits until `condition` yields something, at most `limit`.
 ///
 /// # Panics
-/// When the time is up: what was waited for, and how long.
+/// When `limit` expires.
 #[track_caller]
 pub fn eventually<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> Option<T>) -> T {
-    match wait_for(what, limit, || condition().context("not yet so")) {
+    match wait_for(what, limit, || condition().context("the condition does not hold")) {
         Ok(value) => value,
         Err(error) => panic!("{error:#}"),
     }
