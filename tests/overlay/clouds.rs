@@ -1,5 +1,5 @@
-//! The backends `aws-vpc` and `gce`, against the clouds of `clouds.py`. The namespaces have no way out, and every overlayd is told
-//! where its servers are.
+//! Tests the `aws-vpc` and `gce` backends against the fake cloud APIs of `clouds.py`. The namespaces have no
+//! external connectivity, and every overlayd is configured with the addresses of the fake servers.
 
 use std::net::SocketAddr;
 
@@ -14,10 +14,12 @@ use weft_tests::{http, prepared, programs, shortcut};
 
 use crate::mesh_pair::{A, B, ContainerPair};
 
-/// Instances without overlayd.
+/// A cloud instance that does not run overlayd.
 const STRANGER: &str = "192.168.31.200";
+/// Another instance without overlayd, which a test terminates.
 const TERMINATED: &str = "192.168.31.201";
 
+/// A running `clouds.py`, which serves the metadata and route APIs on the test network's router.
 struct Cloud<'f> {
     backend: &'static str,
     fabric: &'f Fabric,
@@ -42,7 +44,7 @@ impl<'f> Cloud<'f> {
         Ok(Self { backend, fabric, dir, server })
     }
 
-    /// Calls a method of the server.
+    /// Calls a method of the fake cloud's test control API.
     fn call(&self, method: &str, arguments: &Value) -> Result<Value> {
         let (target, body) = (format!("/test/{method}"), arguments.to_string());
         let request = http::Request {
@@ -90,7 +92,7 @@ impl<'f> Cloud<'f> {
         flags
     }
 
-    /// Two hosts in the subnets 1 and 2. `second` has further flags for the second one.
+    /// Starts two hosts in 172.17.1.0/24 and 172.17.2.0/24. `second` holds extra flags for the second host.
     fn pair(&self, mut options: Value, second: &[String]) -> Result<ContainerPair<'f>> {
         options["Type"] = self.backend.into();
         let config = json!({"Network": "172.17.0.0/16", "SubnetMin": "172.17.1.0", "SubnetMax": "172.17.2.0", "Backend": options});
@@ -104,7 +106,7 @@ impl<'f> Cloud<'f> {
         Ok(ContainerPair { fabric: self.fabric, nodes, boxes, overlay })
     }
 
-    /// No request was malformed, and nothing that the programs say has a credential.
+    /// Checks that no request was malformed, and that no credential appears in the logs or in `cli health`.
     fn check_manners(&self, pair: &mut ContainerPair<'_>) -> Result<()> {
         ensure!(self.state("faults")? == json!([]), "{}", self.state("faults")?);
         let mut said = pair.health(&[])?.stdout;
@@ -146,14 +148,14 @@ fn routes_follow_the_leases(backend: &'static str) -> Result<()> {
     ensure!(exchange()? == pair.boxes[0].address, "the source is masqueraded");
     shortcut::wait_taken(&shortcut::through(&pair.nodes), || exchange().map(drop))?;
     pair.says_in_health(NO_PROBLEMS)?;
-    // As flannel writes it.
+    // As with flannel, the lease has no backend fields.
     let lease = pair
         .overlay
         .store()
         .value(&format!("/coreos.com/network/subnets/{}", first.replace('/', "-")), true)?;
     ensure!(!lease.contains("Backend"), "{lease}");
 
-    // A restart changes nothing, a deleted route comes back, and so does one that leads elsewhere.
+    // A restart writes nothing. A route that was deleted or redirected is restored.
     let before = cloud.state("writes")?.as_array().map_or(0, Vec::len);
     pair.nodes[0].stop()?;
     pair.nodes[0].start()?;
@@ -168,7 +170,7 @@ fn routes_follow_the_leases(backend: &'static str) -> Result<()> {
 
     // A stopped daemon keeps its route, until its lease is gone. Another cluster's route stays.
     pair.nodes[1].stop()?;
-    // The first host has to see that route with its lease.
+    // The first host must see the second host's route while the lease still exists.
     let checks =
         |node: &mut Node<'_>| anyhow::Ok(node.process()?.log().matches("checked the cloud's routes").count());
     let before = checks(&mut pair.nodes[0])?;
@@ -198,13 +200,14 @@ fn gce_routes_follow_the_leases() -> Result<()> {
     routes_follow_the_leases("gce")
 }
 
-/// `refusals` has what is forbidden at first, each with its cure.
+/// Checks that `cli health` reports each cloud failure. `refusals` lists the actions that are forbidden at
+/// first, each with the expected fix.
 fn problems_have_cures(backend: &'static str, refusals: [(&str, &str); 2]) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let cloud = Cloud::start(&fabric, backend)?;
     cloud.set("forbidden", refusals.map(|(action, _)| action))?;
     cloud.set("fault", "away")?;
-    // The second host has a key, and asks by TLS through a proxy.
+    // The second host uses a key file, and calls the API over TLS through a proxy.
     let file = |name: &str| cloud.dir.path().join(name).display().to_string();
     std::fs::write(
         file("proxy.conf"),
@@ -239,7 +242,7 @@ fn problems_have_cures(backend: &'static str, refusals: [(&str, &str); 2]) -> Re
     pair.whole()?;
     proxy.wait_for_log(&format!("CONNECT {ROUTER}:8443"), SOON)?;
 
-    for (fault, words) in [("throttle", "asks for fewer requests"), ("odd", "(hidden)")] {
+    for (fault, words) in [("throttle", "is throttling requests"), ("odd", "(hidden)")] {
         cloud.set("fault", fault)?;
         pair.says_in_health(words)?;
         ping_patiently(&pair.boxes[0].ns, pair.boxes[1].address, 56)?;
@@ -247,7 +250,7 @@ fn problems_have_cures(backend: &'static str, refusals: [(&str, &str); 2]) -> Re
     }
     cloud.set("fault", Value::Null)?;
     pair.says_in_health(NO_PROBLEMS)?;
-    // The first host's credentials end early, and then have a short life.
+    // The first host's credentials expire early, and their replacements are short-lived.
     cloud.set("lifetime", 60)?;
     cloud.call("expire_logins", &json!([]))?;
     let first = subnet(&pair.nodes[0]);

@@ -1,5 +1,5 @@
-//! Containers without Docker, on two hosts: those of containerd and podman, with the CNI configuration that overlayd writes, and one that the plugin
-//! `flannel` connects, which `cli` is under that name.
+//! Tests containers without Docker on two hosts. containerd and podman use the CNI config list that overlayd
+//! writes. Other containers are attached by the `flannel` CNI plugin, which is `cli` invoked under that name.
 //!
 //! ```text
 //!   overlayd -cni-conf --> 10-weft.conflist --> ctr, podman --> bridge --> container
@@ -31,11 +31,12 @@ use crate::shortcut::carries;
 use crate::shortcut_ports::passes_the_queue;
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
-/// Where Debian has the standard plugins.
+/// The directory of the standard CNI plugins on Debian.
 pub(crate) const PLUGINS: &str = "/usr/lib/cni";
 
-/// Runs the command `$4` in a container of podman's and in one of containerd's, with the CNI configuration in `$1` and the files in `$2`, and an image
-/// of busybox `$3`. `$5` is `cli`. All ends with this shell, which is alone in its process and mount namespaces.
+/// A script that runs the command `$4` in a podman container and then in a containerd container. `$1` is the
+/// CNI config directory, `$2` the working directory, `$3` the busybox binary for the image, and `$5` is
+/// `cli`. The shell has its own PID and mount namespaces, so everything is cleaned up when it exits.
 const RUN_CONTAINERS: &str = r#"
 set -e
 mount -t tmpfs tmpfs /run
@@ -60,12 +61,12 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     let lists = overlay.file("net.d");
     let flag = format!("-cni-conf={}", lists.join("10-weft.conflist").display());
     let mut nodes = [overlay.node(0, &[&flag])?, overlay.node(1, &[])?];
-    // The plugins make the bridge.
+    // The CNI plugins create their own bridge.
     for node in &nodes {
         node.host.ns.ip("link del docker0")?;
     }
 
-    // As runtimes make it. Behind it, those of overlayd would come too late.
+    // Add the masquerade rule that container runtimes add. overlayd's rules must precede it to take effect.
     let theirs = format!("-t nat -I POSTROUTING -s {} ! -o cni0 -j MASQUERADE", nodes[0].env.bip);
     nodes[0].host.ns.run("iptables", &theirs)?.ok()?;
     wait_for("overlayd's rules to be the first", PATIENCE, || {
@@ -79,7 +80,7 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     let (address, added) = pod.add(&config)?;
     ensure!(address.octets()[..3] == nodes[1].env.base.octets()[..3], "{added} outside {}", nodes[1].env.bip);
 
-    // The other host sees the container's own address, because overlayd has put its rules before that one.
+    // The other host sees the container's own address, because overlayd's rules precede the masquerade rule.
     let listener = pod.ns.enter(|| TcpListener::bind((address, 7000)))??;
     let base = u32::from(nodes[0].env.base);
     let own = [2, 3].map(|number| IpAddr::from(Ipv4Addr::from(base + number)));
@@ -87,10 +88,11 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
         own.iter().map(|_| listener.accept().map(|(_, peer)| peer.ip())).collect::<io::Result<Vec<_>>>()
     });
     // The containers send only one echo each.
-    wait_for("the way to the pod", SOON, || ping(&fabric.hosts[0].ns, address, 56))?;
+    wait_for("connectivity to the pod", SOON, || ping(&fabric.hosts[0].ns, address, 56))?;
     let seconds = SOON.as_secs();
     let script = format!("ping -c 1 -W {seconds} {address} && nc -w {seconds} {address} 7000 </dev/null");
-    // `ctr` may lose the output of a short command. The exit codes and the listener tell that both containers have got through.
+    // `ctr` may lose the output of a short command. The exit codes and the listener prove that both
+    // containers connected.
     run_containers(&fabric.hosts[0], &lists, &overlay.file("containerd"), &script)?.ok()?;
     let seen = seen.join().map_err(|_| anyhow::anyhow!("the listener panicked"))??;
     ensure!(seen == own, "{seen:?} were seen instead of {own:?}");
@@ -100,7 +102,7 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     pod.call("DEL", &config)?.ok()?;
     ensure!(!pod.dir.join("ipam/cbr0").join(address.to_string()).exists(), "{address} is still taken");
 
-    // With another subnet the bridge would keep containers from starting.
+    // overlayd must remove a bridge with a stale subnet, which would prevent containers from starting.
     let host = &fabric.hosts[0].ns;
     nodes[0].stop()?;
     host.ip("address flush dev cni0")?;
@@ -112,7 +114,8 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     })
 }
 
-/// The kernel carries packets without overlayd, except with `udp`.
+/// Stopping overlayd is enough to fail CHECK only with `udp`. With the other backends the kernel keeps
+/// forwarding.
 #[test]
 fn check_fails_while_other_hosts_cannot_reach_this_one() -> Result<()> {
     for (backend, harm) in [
@@ -148,7 +151,7 @@ fn check_fails_while_other_hosts_cannot_reach_this_one() -> Result<()> {
         }
         let out = pod.call("CHECK", &config)?;
         ensure!(serde_json::from_str::<Value>(out.exits(1)?)?["code"] == 101, "{backend}: {out}");
-        // flanneld writes the file anew, and may need no device.
+        // Simulate flanneld, which rewrites the file and may not need a device.
         let subnet_env = config["subnetFile"].as_str().context("subnetFile")?;
         std::fs::write(subnet_env, std::fs::read(subnet_env)?)?;
         pod.call("CHECK", &config)?.ok()?;
@@ -158,7 +161,7 @@ fn check_fails_while_other_hosts_cannot_reach_this_one() -> Result<()> {
     Ok(())
 }
 
-/// As with the package's unit, where root writes the list that runtimes read.
+/// Uses the setup of the packaged systemd unit, in which root writes the CNI config list that runtimes read.
 #[test]
 fn lists_are_repaired_or_reported_and_containers_start_without_the_store() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
@@ -217,7 +220,7 @@ fn pods_take_the_shortcut_unless_their_bandwidth_is_limited() -> Result<()> {
     let container = nodes[0].container("box")?;
     let pod = Pod::new(overlay.file("flannel"), host)?;
     let config = pod.flannel_config(&overlay);
-    // The pod's paths to and from the other host, its port, and the plugin's answer.
+    // Attaches the pod. Returns its paths from and to the other host, its bridge port, and the CNI result.
     let connect = || -> Result<_> {
         let (address, added) = pod.add(&config)?;
         let there = flows::Path { from: &container.ns, to: &pod.ns, address: address.into() };
@@ -234,7 +237,8 @@ fn pods_take_the_shortcut_unless_their_bandwidth_is_limited() -> Result<()> {
     pod.call("DEL", &config)?.ok()?;
 
     let (paths, port, added) = connect()?;
-    // At worst overlayd comes between the two plugins. Without TCX it waits for the pod's packets.
+    // Test the worst case, in which overlayd attaches its programs between the two plugins. Without TCX,
+    // overlayd waits for the pod's first packets.
     if tcx_programs(&host.ns, &port)?.is_some() {
         wait_listed(&nodes[1], "ports", &port)?;
     }
@@ -251,7 +255,8 @@ fn pods_take_the_shortcut_unless_their_bandwidth_is_limited() -> Result<()> {
     passes_the_queue(&host.ns, ifb, &flows[1])
 }
 
-/// The whole way: the plugin's state, `cli watch-containers`, overlayd, the store, and then DNS, `cli containers` and `cli health`.
+/// Covers the whole chain: the plugin's state, `cli watch-containers`, overlayd, the store, and then DNS,
+/// `cli containers` and `cli health`.
 #[test]
 fn a_pod_has_the_names_that_its_runtime_tells() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -297,7 +302,7 @@ fn a_pod_has_the_names_that_its_runtime_tells() -> Result<()> {
     cli_says(&["health"], "weft-containers.service does not run")
 }
 
-/// A namespace that CNI plugins connect.
+/// A network namespace that CNI plugins attach to a host.
 struct Pod<'f> {
     ns: Namespace,
     host: &'f Host,
@@ -320,7 +325,7 @@ impl<'f> Pod<'f> {
         })
     }
 
-    /// Connects it. Returns its address, and all that the plugin says.
+    /// Runs CNI ADD. Returns the pod's address and the full CNI result.
     fn add(&self, config: &Value) -> Result<(Ipv4Addr, Value)> {
         let added: Value = serde_json::from_str(self.call("ADD", config)?.ok()?)?;
         let address = added["ips"][0]["address"].as_str().context("an address")?;

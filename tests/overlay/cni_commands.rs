@@ -1,4 +1,5 @@
-//! The commands of the CNI specification 1.1 at the plugin `flannel`, with Debian's standard plugins behind it, which may know only older versions.
+//! Tests the commands of CNI specification 1.1 on the `flannel` plugin. The plugin delegates to Debian's
+//! standard plugins, which may support only older versions.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -15,7 +16,7 @@ use weft_tests::{command, programs};
 
 use crate::cni::PLUGINS;
 
-/// What d4b854e has kept in `dataDir/CONTAINER`, as flannel's plugin does.
+/// The state that commit d4b854e saved in `dataDir/CONTAINER`, as flannel's plugin does.
 const RELEASED: &str = r#"{"cniVersion":"1.0.0","hairpinMode":true,"ipMasq":false,"ipam":{"dataDir":"IPAM","ranges":[[{"subnet":"10.1.7.0/24"}]],"routes":[{"dst":"10.1.0.0/16"}],"type":"host-local"},"isDefaultGateway":true,"isGateway":true,"mtu":1450,"name":"net1","type":"bridge"}"#;
 
 #[test]
@@ -34,7 +35,7 @@ fn each_interface_in_each_network_is_undone_by_itself() -> Result<()> {
     ensure!(host.taken(1) == ["10.1.7.2", "10.1.7.3"], "a repeated ADD has left {:?}", host.taken(1));
     host.fails("ADD", ("pod", &pod, "eth0"), &host.config(2), None)?;
     ensure!(pod.ip("addr show eth0")?.contains("10.1.7.2"), "another network's ADD has taken eth0");
-    // Only what was kept can tell the plugin now.
+    // Without the subnet files, DEL must rely on the state that ADD saved.
     for network in [1, 2] {
         fs::remove_file(host.path(&format!("{network}.env")))?;
     }
@@ -96,7 +97,7 @@ fn status_agrees_with_add_and_check_sees_what_is_broken() -> Result<()> {
         host.ok("DEL", pod, &config)?;
     }
 
-    // It fails after the address has been taken.
+    // With this route, ADD fails after the address has been allocated.
     config["ipam"]["routes"] = json!([{"dst": "192.0.2.0/24", "gw": "198.51.100.1"}]);
     host.fails("ADD", pod, &config, None)?;
     ensure!(host.taken(1).is_empty() && !ns.ip("link")?.contains("eth0"), "a failed ADD has left something");
@@ -113,7 +114,7 @@ fn after_a_boot_containers_wait_for_overlayd() -> Result<()> {
     fs::write(host.path("list"), network.render_waiting_for(&subnet_env))?;
     config["list"] = json!(host.path("list"));
     config["prevResult"] = host.ok("ADD", pod, &config)?;
-    // The list is overlayd's, and its device is not there.
+    // The CNI list was written by overlayd, but overlayd's device does not exist.
     host.fails("CHECK", pod, &config, Some(101))?;
     fs::remove_file(subnet_env)?;
     host.ok("DEL", pod, &config)?;
@@ -137,13 +138,13 @@ fn del_enters_only_the_namespace_of_a_container_that_is_still_there() -> Result<
     host.lease(1, "10.1.7", "10.1.0.0/16")?;
     host.ok("ADD", ("other", &other, "eth0"), &config)?;
     host.ok("ADD", ("gone", &gone, "eth0"), &config)?;
-    // What is left of a namespace that is no longer mounted.
+    // An unmounted namespace leaves an empty file behind.
     fs::write(host.path("unmounted"), "")?;
     ensure!(host.call("DEL", ("gone", &host.path("unmounted"), "eth0"), &config)?.0, "DEL has failed");
     ensure!(host.taken(1) == ["10.1.7.2"], "{:?}", host.taken(1));
-    // A path with the number of a process can come to mean another namespace.
+    // A namespace path that contains a PID can later refer to another namespace.
     host.ok("DEL", ("gone", &other, "eth0"), &config)?;
-    // After a reboot it will.
+    // After a reboot, such a path always refers to another namespace.
     let rebooted = Namespace::new("rebooted")?;
     host.ok("ADD", ("rebooted", &rebooted, "eth0"), &config)?;
     host.date_before_boot("rebooted")?;
@@ -166,7 +167,7 @@ fn check_bears_with_the_other_plugins_of_a_list() -> Result<()> {
     host.ok("CHECK", pod, &config)?;
     ns.ip("route del default")?;
     host.fails("CHECK", pod, &config, Some(101))?;
-    // As the plugin `sbr` does.
+    // Move the routes to another table, as the `sbr` plugin does.
     ns.ip("route add default via 10.1.7.1 table 100")?;
     for to in ["10.1.0.0/16", "10.1.7.0/24"] {
         ns.ip(&format!("route add {to} dev eth0 table 100"))?;
@@ -224,7 +225,7 @@ fn addresses_of_dead_containers_are_released_also_those_of_the_last_release() ->
         ensure!(host.taken(1) == expected, "{:?} are taken instead of {expected:?}", host.taken(1));
         Ok(())
     };
-    // What a power cut leaves of a reservation.
+    // A power failure can leave an empty reservation file.
     let damage = || fs::write(host.path("ipam/net1/10.1.7.77"), "");
     damage()?;
     // podman starts a container again under the same name.
@@ -232,7 +233,7 @@ fn addresses_of_dead_containers_are_released_also_those_of_the_last_release() ->
     host.ok("ADD", ("rebooted", &anew, "eth0"), &config)?;
     taken(&[2, 3, 4, 5, 6, 7, 9])?;
 
-    // The old state is of one network only, and enough for that.
+    // The legacy state applies to one network only, and is sufficient for DEL in that network.
     host.ok("DEL", ("old-deleted", &pods[4], "eth1"), &host.config(2))?;
     fs::remove_file(host.path("1.env"))?;
     host.ok("DEL", ("old-deleted", &pods[4], "eth0"), &config)?;
@@ -275,7 +276,7 @@ impl Host {
         self.dir.path().join(name)
     }
 
-    /// `subnet` is the first three numbers of its addresses.
+    /// Writes the `subnet.env` of a network. `subnet` is the first three octets of a /24.
     fn lease(&self, network: u8, subnet: &str, overlay: &str) -> Result<()> {
         let text = format!(
             "FLANNEL_NETWORK={overlay}\nFLANNEL_SUBNET={subnet}.1/24\nFLANNEL_MTU=1450\nFLANNEL_IPMASQ=true\n"
@@ -299,7 +300,7 @@ impl Host {
         names
     }
 
-    /// Makes the record of a container in the first network one of an earlier boot.
+    /// Changes a container's record in the first network so that it appears to be from an earlier boot.
     fn date_before_boot(&self, container: &str) -> Result<()> {
         let kept = self.path(&format!("data/_networks/net1/{container}:eth0"));
         let mut record: Value = serde_json::from_slice(&fs::read(&kept)?)?;
@@ -308,19 +309,19 @@ impl Host {
         Ok(fs::write(kept, record.to_string())?)
     }
 
-    /// Whether a program sleeps here, as the plugin does between two looks for a file.
+    /// Returns whether a process in this namespace is sleeping, as the plugin does while it polls for a file.
     fn has_sleeper(&self) -> Result<bool> {
         let place = |pid: &str| fs::read_to_string(format!("/proc/{pid}/wchan")).unwrap_or_default();
         let pids = self.ns.ip(&format!("netns pids {}", self.ns.name()))?;
         Ok(pids.lines().any(|pid| place(pid).contains("nanosleep")))
     }
 
-    /// The addresses that `host-local` has given out.
+    /// Returns the addresses that the `host-local` IPAM plugin has allocated.
     fn taken(&self, network: u8) -> Vec<String> {
         self.names(&format!("ipam/net{network}")).into_iter().filter(|name| name.starts_with("10.")).collect()
     }
 
-    /// Whether the command has succeeded, and the plugin's answer.
+    /// Runs a CNI command. Returns whether it succeeded, and the plugin's response.
     fn call(
         &self,
         what: &str,
@@ -346,7 +347,7 @@ impl Host {
         Ok(answer)
     }
 
-    /// Without a `code` the error is another plugin's.
+    /// Checks that the command fails with `code`. With `None`, the error must come from the `bridge` plugin.
     fn fails(&self, what: &str, attachment: Attachment<'_>, config: &Value, code: Option<u64>) -> Result<()> {
         let (is_done, answer) =
             self.call(what, (attachment.0, attachment.1.path().as_ref(), attachment.2), config)?;

@@ -1,4 +1,5 @@
-//! `cli watch-containers` with a real dockerd and a real podman.
+//! Tests that `cli watch-containers` keeps its container list file in sync with a real dockerd and a real
+//! podman.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -11,7 +12,7 @@ use weft_tests::process::Process;
 use weft_tests::wait::{LONG, PATIENCE, wait_for};
 use weft_tests::{command, programs};
 
-/// The first process of the host's namespaces. The runtime and its containers end with it.
+/// The init process of the host's namespaces. The runtime and its containers are killed when it exits.
 const INIT: &str = r#"
 set -e
 for dir in /run /var/lib /dev/shm; do mount -t tmpfs tmpfs $dir; done
@@ -25,7 +26,7 @@ echo ready; while :; do sleep 1; done
 struct Host {
     dir: TempDir,
     init: Process,
-    /// The start of the runtime's command lines.
+    /// The runtime's CLI with its global options, which scripts call as `$client`.
     client: &'static str,
 }
 
@@ -72,7 +73,8 @@ impl Host {
         self.dir.path().join("list.json")
     }
 
-    /// Waits until the list has these names and addresses, and unreachable runtimes.
+    /// Waits until the list matches `wanted`: a sorted summary of its names, addresses and unreachable
+    /// runtimes.
     fn has(&self, wanted: &str) -> Result<()> {
         wait_for("the list", PATIENCE, || {
             let list = Follower::new(&self.list()).poll()?.context("a first list")?;
@@ -93,7 +95,7 @@ impl Host {
         })
     }
 
-    /// Leaves the container `cache` running.
+    /// Starts, renames and stops containers, and checks the list after each step. Leaves `cache` running.
     fn start_and_change_containers(&self) -> Result<()> {
         wait_for("the runtime", PATIENCE, || self.run("$client version"))?;
         self.run(
@@ -108,7 +110,7 @@ impl Host {
         self.run("$client run -d --name side --network container:cache box /bin/sleep $long")?;
         self.has("10.1.2.7, cache, kv, side, side in cache")?;
         self.run("$client kill side; $client rm side")?;
-        // As its first process, `sleep` ignores the signal.
+        // As PID 1 of the container, `sleep` ignores the stop signal.
         self.run("$client start web")?;
         self.has("10.1.2.7, 10.1.2.8, cache, kv, web")?;
         let _stopping = self.start("stop", "$client stop -t $long web")?;
@@ -119,7 +121,7 @@ impl Host {
 }
 
 impl Drop for Host {
-    /// Their control groups would outlive them.
+    /// Removes the containers, because their cgroups would otherwise be left behind.
     fn drop(&mut self) {
         self.run("$client kill side cache web || :; $client rm -f side cache web").ok();
     }
@@ -148,8 +150,8 @@ fn the_list_follows_docker_also_while_it_is_away() -> Result<()> {
     host.has("")?;
 
     host.run("kill -KILL $(cat /run/watcher.started)")?;
-    wait_for("the list to count no more", PATIENCE, || {
-        ensure!(matches!(Follower::new(&host.list()).poll(), Err(NoList::NoWriter)), "it still counts");
+    wait_for("the list to become invalid", PATIENCE, || {
+        ensure!(matches!(Follower::new(&host.list()).poll(), Err(NoList::NoWriter)), "it is still valid");
         Ok(())
     })
 }

@@ -1,5 +1,6 @@
-//! overlayd's own data path between containers: with itself, and in both directions with the kernel's vxlan device. All
-//! kinds of packets must arrive as they were sent.
+//! Tests that the Rust data path delivers all kinds of packets between containers unchanged. Hosts `A` and
+//! `B` use the Rust data path, and host `K` uses the kernel's VXLAN device, to test interoperability in both
+//! directions.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -17,16 +18,17 @@ use weft_tests::tcpdump::PacketWatch;
 use weft_tests::vxlan::{self, InnerPacket, put_on_device};
 use weft_tests::wait::{ONE_TRY, SOON};
 
-/// What an overlay on an underlay of 1500 has room for.
+/// The overlay's MTU on an underlay with an MTU of 1500.
 const MTU: u32 = 1450;
-/// IPv4 and ICMP or UDP.
+/// The size of an IPv4 header plus an ICMP or UDP header.
 const HEADERS: u32 = 28;
-/// Bytes of a transfer that meets everything: slow start, full windows, coalescing, the end.
+/// A transfer size in bytes that exercises slow start, full windows, coalescing and teardown.
 const BULK: u64 = 32 << 20;
-/// Bytes that show that TCP works at all.
+/// A transfer size in bytes that is enough to show that TCP works.
 const A_LITTLE: u64 = 4 << 20;
-/// Reorderings from which on the data path is to blame. On two busy processors the kernel's own device has up to 20 in one transfer of
-/// [`BULK`], which is at least 512 large segments. `segments_keep_their_order` allows none.
+/// The number of reorderings at which the data path is considered faulty. On two busy CPUs the kernel's own
+/// device causes up to 20 in one transfer of [`BULK`], which is at least 512 large segments.
+/// `segments_keep_their_order` allows none.
 const REORDERINGS: u64 = 100;
 /// How many seconds `ping` waits for an answer that must come.
 const WAIT: u64 = SOON.as_secs();
@@ -40,7 +42,8 @@ fn tcp_arrives_unchanged_with_and_without_offloads() -> Result<()> {
                 scene.offloads(peer, at_peer)?;
                 both_ways(scene.path(A, peer), scene.path(peer, A), BULK)
                     .with_context(|| format!("Rust and {name}, offloads {at_a} and {at_peer}"))?;
-                // Single packets are sent by two processors at once, and overtake each other also with the kernel's device.
+                // Without offloads, two CPUs send packets concurrently, so even the kernel's device reorders
+                // them.
                 for place in [A, peer].into_iter().filter(|_| at_a == "on") {
                     let count = reordered(&scene.boxes[place].ns)?;
                     ensure!(count < REORDERINGS, "{count} reorderings, seen from {place}");
@@ -51,7 +54,8 @@ fn tcp_arrives_unchanged_with_and_without_offloads() -> Result<()> {
     })
 }
 
-/// On one processor. With more, two packets of a connection are under way at once, and overtake each other also with the kernel's device.
+/// Runs on one CPU. With more, two packets of a connection are processed concurrently, and even the kernel's
+/// device reorders them.
 #[test]
 fn segments_keep_their_order() -> Result<()> {
     stay_on_one_processor()?;
@@ -67,11 +71,10 @@ fn segments_keep_their_order() -> Result<()> {
     })
 }
 
-/// With everything that this thread starts from now on.
+/// Pins this thread to one CPU, along with all threads and processes that it starts afterwards.
 fn stay_on_one_processor() -> Result<()> {
     let allowed = sched_getaffinity(Pid::from_raw(0))?;
-    let first =
-        (0..CpuSet::count()).find(|cpu| allowed.is_set(*cpu).unwrap_or(false)).context("a processor")?;
+    let first = (0..CpuSet::count()).find(|cpu| allowed.is_set(*cpu).unwrap_or(false)).context("a CPU")?;
     let mut one = CpuSet::new();
     one.set(first)?;
     Ok(sched_setaffinity(Pid::from_raw(0), &one)?)
@@ -128,14 +131,14 @@ fn what_does_not_fit_is_refused_with_the_mtu() -> Result<()> {
                 format!("-n -M do -c 1 -W {} -s {} {}", ONE_TRY.as_secs(), MTU - HEADERS + 1, path.address);
             let out = path.from.run("ping", &refused)?;
             ensure!(format!("{out}").contains("message too long, mtu=1450"), "{out}");
-            // A container that does not know: the host tells it.
+            // A container whose MTU is too large gets an ICMP error from its host.
             let port = format!("veth{}", scene.boxes[from].address.octets()[3]);
             scene.nodes[from].host.ns.ip(&format!("link set {port} mtu 1500"))?;
             path.from.ip("link set eth0 mtu 1500")?;
             let too_big = format!("-n -M do -c 1 -W {WAIT} -s {} {}", 1500 - HEADERS, path.address);
             let out = path.from.run("ping", &too_big)?;
             ensure!(format!("{out}").contains("Frag needed and DF set (mtu = 1450)"), "{out}");
-            // What may be cut is cut on the way; TCP learns what fits.
+            // Packets without DF are fragmented in transit, and TCP discovers the path MTU.
             path.from.ip("route flush cache")?;
             let uncut = format!("-n -M dont -c 2 -i 0.05 -W {WAIT} -s {} {}", 1500 - HEADERS, path.address);
             path.from.run("ping", &uncut)?.ok()?;
@@ -171,12 +174,13 @@ fn congestion_marks_vlans_and_captures_are_what_users_expect() -> Result<()> {
             let watch = |kind| PacketWatch::start(ns, "flannel.1", &format!("icmp[icmptype] == {kind}"), 2);
             let (requests, replies) = (watch("icmp-echo")?, watch("icmp-echoreply")?);
             let path = scene.path(A, B);
-            // The first ones may still leave without passing the device.
+            // Keep pinging, because the first packets may still bypass the device.
             let _pings = keep_pinging(path.from, path.address)?;
             requests.seen()?;
             replies.seen()?;
         }
-        // What the device's stack does with a tag is its own affair; the overlay carries the frame as it is.
+        // The overlay must carry a VLAN-tagged frame unchanged, whatever the receiving stack then does with
+        // the tag.
         for (from, to) in [(A, B), (A, K), (K, A)] {
             let filter = "vlan 5 and udp port 9";
             let tagged = PacketWatch::start(&fabric.hosts[to].ns, "flannel.1", filter, 1)?;

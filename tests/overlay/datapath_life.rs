@@ -1,4 +1,5 @@
-//! overlayd's own data path over time: peers that move, thousands of peers, unknown senders, and no traffic.
+//! Tests the Rust data path under changing conditions: new firewall rules, peers that move, thousands of
+//! peers, unknown senders, replaced containers, and no traffic.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,7 +18,7 @@ use weft_tests::tcpdump::PacketWatch;
 use weft_tests::vxlan::{self, InnerPacket, inject};
 use weft_tests::wait::{SOON, wait_for};
 
-/// Bytes that show that TCP works.
+/// A transfer size in bytes that is enough to show that TCP works.
 const A_LITTLE: u64 = 4 << 20;
 
 #[test]
@@ -86,7 +87,7 @@ fn five_thousand_peers_are_taken_in() -> Result<()> {
         r#"{"Network": "10.64.0.0/10", "Backend": {"Type": "vxlan", "Datapath": "rust"}}"#,
     )?;
     let store = overlay.store();
-    // Eight at a time: each write waits for the disk.
+    // Use eight writers in parallel, because each write waits for the disk.
     std::thread::scope(|scope| {
         let lease = |n: u16| {
             let [high, low] = n.to_be_bytes();
@@ -128,7 +129,7 @@ fn strangers(flags: &[&str]) -> Result<()> {
     let macs = [flannel::mac(&fabric.hosts[A].ns)?, flannel::mac(peer)?];
     let macs = [vxlan::mac(&macs[0])?, vxlan::mac(&macs[1])?];
     let unknown = [2, 0, 0, 0, 0, 0x66];
-    // Another known VTEP, at an address where nobody is.
+    // Register another VTEP, at an address that no host has.
     let other = [2, 0, 0, 0, 0, 0x99];
     scene.overlay.store().set(
         "/coreos.com/network/subnets/172.17.199.0-24",
@@ -160,7 +161,7 @@ fn strangers(flags: &[&str]) -> Result<()> {
     inject(peer, HOSTS[A], 0, &to_a(macs[B], "genuine"))?;
     let first = mailbox.wait()?;
     ensure!(first == "genuine", "let in: {first:?}");
-    // A program may let the last one in before a worker has dropped the others.
+    // An eBPF program may deliver the last frame before a worker thread has dropped the others.
     wait_for("the counts of what was dropped", SOON, || {
         let after = counts()?;
         ensure!((after.0 - before.0, after.1 - before.1) == (2, 2), "counted {before:?}, then {after:?}");
@@ -177,15 +178,16 @@ fn strangers(flags: &[&str]) -> Result<()> {
         to: scene.boxes[B].address,
         port: mailbox.address()?.port(),
         tos: 0,
-        payload: b"from a stranger",
+        payload: b"from an unknown peer",
     };
     inject(stranger, HOSTS[B], 0, &to_b)?;
     let first = mailbox.wait()?;
-    ensure!(first == "from a stranger", "not let in without the check: {first:?}");
+    ensure!(first == "from an unknown peer", "not let in without the check: {first:?}");
     Ok(())
 }
 
-/// RFC 6040, section 4.2: a mark made by the underlay goes on inside, and where it cannot, the packet is dropped.
+/// Checks RFC 6040, section 4.2: a congestion mark from the underlay is copied to the inner header, and a
+/// marked packet that is not ECN-capable is dropped.
 fn congestion_on_the_underlay<'a>(
     scene: &Scene<'_>,
     peer: &Namespace,
@@ -198,14 +200,14 @@ fn congestion_on_the_underlay<'a>(
     inject(peer, HOSTS[A], 3, &inner(0, "not capable"))?;
     inject(peer, HOSTS[A], 3, &marked)?;
     watch.seen().context("the mark inside")?;
-    wait_for("the count of marks that cannot be borne", SOON, || {
+    wait_for("the count of ECN mismatches", SOON, || {
         let dropped = scene.dropped(A, "ecn_mismatch")? - before;
         ensure!(dropped == 1, "{dropped} packets");
         Ok(())
     })
 }
 
-/// As dockerd replaces a container: another port of the bridge has the same addresses.
+/// Replaces containers as dockerd does: a new bridge port takes over the same addresses.
 #[test]
 fn containers_are_replaced_under_traffic_and_get_only_what_is_theirs() -> Result<()> {
     const PORT: u16 = 9000;
@@ -221,7 +223,8 @@ fn containers_are_replaced_under_traffic_and_get_only_what_is_theirs() -> Result
             for round in 0..2 {
                 for (n, target) in targets.iter().enumerate() {
                     let container = node.container_at(&format!("new{round}{n}"), *target)?;
-                    // What waits for the answer to an ARP request may be overtaken by what comes after that.
+                    // Resolve the address first: packets that are queued for an ARP reply may be overtaken by
+                    // later ones.
                     wait_for("an echo of the new container", SOON, || ping(&node.host.ns, *target, 56))?;
                     let mailbox = Mailbox::open_at(&container.ns, (*target, PORT))?;
                     let mut last = None;
@@ -246,7 +249,7 @@ fn containers_are_replaced_under_traffic_and_get_only_what_is_theirs() -> Result
                             break;
                         }
                         for target in &targets {
-                            // There may be nobody for a moment.
+                            // Ignore errors, because the target may briefly not exist.
                             let _ = sender.send_to(format!("{target} {number}").as_bytes(), (*target, PORT));
                         }
                         std::thread::sleep(Duration::from_micros(200));
@@ -262,18 +265,18 @@ fn containers_are_replaced_under_traffic_and_get_only_what_is_theirs() -> Result
     Ok(())
 }
 
-/// No thread keeps itself busy. `bench names` measures what the rest costs.
+/// Checks that no thread spins. `bench names` measures the remaining idle cost.
 #[test]
 fn an_idle_daemon_comes_to_rest() -> Result<()> {
     const LENGTH: Duration = Duration::from_secs(3);
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut scene = Scene::new(&fabric, &[RUST, RUST])?;
     both_ways(scene.path(A, B), scene.path(B, A), A_LITTLE)?;
-    scene.nodes[A].process()?.wait_until("the daemon to come to rest", SOON, |daemon| {
+    scene.nodes[A].process()?.wait_until("the daemon to become idle", SOON, |daemon| {
         let before = daemon.threads_time()?;
         std::thread::sleep(LENGTH);
         let used = daemon.threads_time()?.saturating_sub(before);
-        ensure!(used <= LENGTH / 30, "{used:?} of processor time in {LENGTH:?} without a packet");
+        ensure!(used <= LENGTH / 30, "{used:?} of CPU time in {LENGTH:?} without a packet");
         Ok(())
     })
 }

@@ -1,4 +1,5 @@
-//! Hosts with different data paths in one overlay, and beside what a user has set up on the host.
+//! Tests that hosts with different data paths interoperate in one overlay, and that the Rust data path
+//! coexists with a user's firewall rules, published ports and packet captures.
 
 use std::collections::BTreeSet;
 use std::net::UdpSocket;
@@ -13,9 +14,9 @@ use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, RUST, Scene};
 use weft_tests::tcpdump::PacketWatch;
 use weft_tests::wait::{SOON, wait_for};
 
-/// Bytes that show that TCP works.
+/// A transfer size in bytes that is enough to show that TCP works.
 const A_LITTLE: u64 = 4 << 20;
-/// Datagrams from each container to each other: those from two of them fit into a socket's buffer.
+/// The number of datagrams per sender and receiver. The datagrams of two senders fit into one socket buffer.
 const MARKED: usize = 50;
 const PORT: u16 = 7000;
 
@@ -33,7 +34,8 @@ fn every_data_path_reaches_every_other_and_nobody_gets_what_is_not_his() -> Resu
     Ok(())
 }
 
-/// Each container sends to both others at the same time. What is written on a datagram is where it has to be.
+/// Sends from each container to both others at the same time, and checks that each datagram arrives exactly
+/// once, at the destination named in its payload.
 fn marked_datagrams(scene: &Scene<'_>) -> Result<()> {
     let places = [A, B, K];
     let at = |place: usize| (scene.boxes[place].address, PORT);
@@ -55,7 +57,7 @@ fn marked_datagrams(scene: &Scene<'_>) -> Result<()> {
             others(place).flat_map(|from| (0..MARKED).map(move |n| marked(from, place, n))).collect();
         while !wanted.is_empty() {
             let come = mail[place].wait().with_context(|| format!("missing at {place}: {wanted:?}"))?;
-            ensure!(wanted.remove(&come), "at {place}, and not for it, or twice: {come}");
+            ensure!(wanted.remove(&come), "misdelivered or duplicated at {place}: {come}");
         }
     }
     for (place, mail) in mail.iter().enumerate() {
@@ -72,11 +74,11 @@ fn rules_ports_and_captures_of_the_user_hold() -> Result<()> {
     let (host, from, to) = (&fabric.hosts[B].ns, &scene.boxes[A], &scene.boxes[B]);
     let rule = format!("FORWARD -s {} -d {} -j DROP", from.address, to.address);
     host.run("iptables", &format!("-I {rule}"))?.ok()?;
-    ensure!(ping(&from.ns, to.address, 56).is_err(), "a rule in FORWARD is passed by");
+    ensure!(ping(&from.ns, to.address, 56).is_err(), "a rule in FORWARD is bypassed");
     host.run("iptables", &format!("-D {rule}"))?.ok()?;
     ping_patiently(&from.ns, to.address, 56)?;
 
-    // As `docker run --publish 7001:7000/udp`, asked for at the address that the host has in the overlay.
+    // Simulate `docker run --publish 7001:7000/udp`, and send to the host's overlay address.
     let published = Mailbox::open_at(&to.ns, (to.address, PORT))?;
     let bridge = scene.nodes[B].env.bip.split('/').next().context("docker0's address")?.to_owned();
     let publish =
@@ -89,7 +91,7 @@ fn rules_ports_and_captures_of_the_user_hold() -> Result<()> {
         Ok(())
     })?;
 
-    // Whoever looks at the bridge sees what arrives.
+    // A capture on the bridge shows the incoming packets.
     let seen = PacketWatch::start(host, "docker0", &format!("icmp and src host {}", from.address), 2)?;
     let _pings = keep_pinging(&from.ns, to.address)?;
     seen.seen()?;
@@ -101,8 +103,8 @@ fn who_has_no_right_to_cannot_send_through_the_device() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let scene = Scene::new(&fabric, &[PORTABLE])?;
     let ns = &scene.nodes[A].host.ns;
-    // A device of the same kind that is this user's, to see that the attempt could succeed. One without an owner is everybody's, but only
-    // with older kernels.
+    // As a control, create a TAP device that this user owns. A device without an owner is open to all users,
+    // but only on older kernels.
     ns.ip("tuntap add dev open0 mode tap user 65534 multi_queue vnet_hdr")?;
     let attempt = |device: &str| -> Result<Output> {
         let as_nobody = format!(
@@ -112,11 +114,11 @@ fn who_has_no_right_to_cannot_send_through_the_device() -> Result<()> {
         let mut command = ns.command("unshare")?;
         command::run(command.args(["--mount", "--propagation=private", "sh", "-c", &as_nobody]))
     };
-    // Whoever can attach to a device can do away with it.
+    // A user who can attach to a device can also delete it, so deletion serves as the test.
     attempt("open0")?.ok().context("a device of the user's own")?;
     ensure!(ns.ip("link show open0").is_err(), "the attempt does nothing");
     let refused = attempt("flannel.1")?;
-    ensure!(refused.ok().is_err(), "it let somebody in");
+    ensure!(refused.ok().is_err(), "an unprivileged user could attach");
     ensure!(refused.to_string().contains("Operation not permitted"), "{refused}");
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Restarts of overlayd with its own data path: what is carried while it is away, what waits, and what is lost.
+//! Tests restarts of overlayd with the Rust data path: which packets are forwarded while it is down, which
+//! are queued, and which are lost.
 
 use std::thread;
 use std::time::Duration;
@@ -17,10 +18,10 @@ use weft_tests::wait::{SOON, wait_for};
 
 use crate::shortcut_rules::rule;
 
-/// Bytes that show that TCP works.
+/// A transfer size in bytes that is enough to show that TCP works.
 const A_LITTLE: u64 = 4 << 20;
 
-/// As with `systemctl restart`.
+/// Stops and starts overlayd as `systemctl restart` does.
 #[test]
 fn an_orderly_restart_loses_no_packet_of_either_family() -> Result<()> {
     for trio in &TRIOS {
@@ -35,13 +36,13 @@ fn an_orderly_restart_loses_no_packet_of_either_family() -> Result<()> {
 
 #[test]
 fn after_a_crash_packets_wait_for_the_next_process() -> Result<()> {
-    // The datagrams that may be gone with the process.
+    // The number of datagrams that the killed process may have read but not yet forwarded.
     const IN_ITS_HANDS: u64 = 99;
     let fabric = Fabric::tutorial()?;
     let mut scene = Scene::new(&fabric, &[PORTABLE, KERNEL, KERNEL])?;
     let mut killed = scene.nodes.remove(A);
     killed.stop_clock()?;
-    // A host that has just come is in the file for the next process some seconds later.
+    // A new peer appears in the handover file for the next process only after a few seconds.
     let handover = scene.overlay.file(&format!("{}/overlayd.handover.json", killed.host.address));
     wait_for("the other host in the handover file", SOON, || {
         let text = std::fs::read_to_string(&handover)?;
@@ -77,7 +78,8 @@ fn nothing_is_lost(scene: &mut Scene<'_>, place: usize) -> Result<()> {
     Ok(())
 }
 
-/// What an earlier process has left for the next one is in nobody's way.
+/// The device and sockets that the previous process handed over must not block a process with different
+/// settings.
 #[test]
 fn a_restart_with_other_settings_has_the_device_and_the_port_to_itself() -> Result<()> {
     let fabric = Fabric::tutorial()?;
@@ -106,7 +108,7 @@ fn a_restart_with_other_settings_has_the_device_and_the_port_to_itself() -> Resu
     Ok(())
 }
 
-/// As those to a `NodePort`.
+/// Connections to a `NodePort` are an example of masqueraded connections.
 #[test]
 fn masqueraded_connections_outlast_the_device() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -119,7 +121,7 @@ fn masqueraded_connections_outlast_the_device() -> Result<()> {
             connections.push(Connection::at(path, ports)?);
         }
         connections.iter().try_for_each(|connection| connection.exchange(1 << 20))?;
-        // The endpoints have gone, so only their entries lead the connections there.
+        // Remove the Service endpoints, so that the connections depend on their conntrack entries alone.
         trips.host().nft("flush table inet trips")?;
         let before = index(trips.host())?;
         trips.scene.nodes[A].stop()?;
@@ -180,7 +182,7 @@ fn a_restart(trio: &[&[&str]; 3], place: usize) -> Result<()> {
         killed.start()?;
         flows.iter().try_for_each(|f| f.wait_more(A_LITTLE)).context("after the restart")
     })?;
-    ensure!(index(&killed.host.ns)? == before, "the device is another one");
+    ensure!(index(&killed.host.ns)? == before, "the device was recreated");
     Ok(())
 }
 
@@ -189,7 +191,7 @@ fn index(ns: &Namespace) -> Result<i64> {
     links[0]["ifindex"].as_i64().context("ifindex of flannel.1")
 }
 
-/// The device and its programs carry them.
+/// The VXLAN device and its eBPF programs keep forwarding without the daemon.
 #[test]
 fn packets_pass_while_overlayd_is_away() -> Result<()> {
     let fabric = Fabric::tutorial()?;

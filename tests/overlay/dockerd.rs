@@ -1,5 +1,5 @@
-//! Two real `dockerd`, started by the guide's `docker.service` with the options that `cli docker-opts` left, and
-//! a container on each.
+//! Tests containers of two real `dockerd` daemons on different hosts. Each daemon is started by the guide's
+//! `docker.service`, with the options that `cli docker-opts` wrote.
 
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -23,7 +23,7 @@ fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
     let stores = stage.start_stores()?;
     stage.write_network_config()?;
     let mut overlays = [stage.start_overlay(1)?, stage.start_overlay(2)?];
-    // As whoever renews certificates replaces them. The next connection needs them.
+    // Replace the certificate file, as a renewal does. overlayd must reload it for its next connection.
     std::fs::copy(stage.certs().join("server.pem"), stage.hosts[1].file("/opt/etcd/ssl/server.pem"))?;
     drop(stores);
     let _stores = stage.start_stores()?;
@@ -46,7 +46,7 @@ fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
     let [(first, a), (second, b)] = &docks[..] else { anyhow::bail!("two dockerds were started") };
     for (from, to) in [(first, b), (second, a)] {
         let to = to.to_string();
-        // Also when the first one came too early.
+        // Retry, because the first ping may be sent too early.
         wait_for("echoes across hosts", SOON, || {
             let out = from.exec("box", &["ping", "-c", "3", "-W", &ONE_TRY.as_secs().to_string(), &to])?;
             ensure!(out.contains(" 0% packet loss"), "{out}");
@@ -68,19 +68,20 @@ fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
     a_file_takes_the_shortcut(&stage, first, *a, second)
 }
 
-/// From the container on the stage's second host to that on the third.
+/// Checks that a file transfer from the container on the second host to the one on the third uses the fast
+/// path.
 fn a_file_takes_the_shortcut(
     stage: &Stage<'_>,
     server: &Dockerd,
     address: Ipv4Addr,
     client: &Dockerd,
 ) -> Result<()> {
-    /// Fewer than the file, which is busybox itself, takes.
+    /// A lower bound on the packets needed to transfer the file, which is the busybox binary.
     const PACKETS: u64 = 500;
     server.docker(&["exec", "-d", "box", "sh", "-c", "nc -ll -p 7001 -e cat /bin/busybox"])?;
     // With `-e` the connection stays open in both directions until the file has come.
     let fetch = format!("nc -w {} {address} 7001 -e busybox cmp - /bin/busybox", SOON.as_secs());
-    wait_for("a file by the shortcut", SOON, || {
+    wait_for("a file over the fast path", SOON, || {
         client.exec("box", &["sh", "-c", &fetch])?;
         for (host, direction) in [(1, "sent"), (2, "received")] {
             let status = datapath_status(&stage.hosts[host].file("/run/flannel/overlayd.sock"))?;
@@ -91,7 +92,7 @@ fn a_file_takes_the_shortcut(
     })
 }
 
-/// Since Docker 28 dockerd drops what comes to containers from elsewhere.
+/// Since Docker 28, dockerd drops packets that reach containers from outside their bridge.
 #[test]
 fn containers_behind_the_newest_dockerd_reach_each_other() -> Result<()> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/newest-docker");
@@ -110,7 +111,7 @@ fn containers_behind_the_newest_dockerd_reach_each_other() -> Result<()> {
     Ok(())
 }
 
-/// Compose, docker0 and podman on two hosts. The script says what it tries.
+/// Tests Compose, docker0 and podman on two hosts. The `compose` script describes the steps.
 #[test]
 fn an_application_is_reached_by_name() -> Result<()> {
     let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/compose"));
@@ -123,7 +124,7 @@ fn an_application_is_reached_by_name() -> Result<()> {
     Ok(())
 }
 
-/// docker0 carries the first address of the lease, and the device of the overlay is beside it.
+/// Checks that docker0 has the first address of the leased subnet, and that dockerd does not masquerade.
 fn bridge_fits_the_overlay(fabric: &Fabric, host: usize, bip: &str) -> Result<()> {
     let addresses = fabric.hosts[host].ns.ip("-o -4 address show dev docker0")?;
     ensure!(addresses.contains(&format!("inet {bip} ")), "docker0 has {addresses}, not {bip}");
@@ -135,7 +136,7 @@ fn bridge_fits_the_overlay(fabric: &Fabric, host: usize, bip: &str) -> Result<()
     Ok(())
 }
 
-/// `server` sends `text` to whoever connects; `client` must read it.
+/// Checks that `client` can connect to `server` and read `text` from it.
 fn tcp_between(server: &Dockerd, address: Ipv4Addr, client: &Dockerd, text: &str) -> Result<()> {
     let serve = format!("echo {text} | nc -l -p 7000");
     server.docker(&["exec", "-d", "box", "sh", "-c", &serve])?;

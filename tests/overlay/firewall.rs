@@ -1,5 +1,5 @@
-//! Containers of two hosts that reach each other although the hosts' packet filters would drop their packets, or a line
-//! in the log whose command, run as it stands, mends it.
+//! Tests overlayd on hosts whose firewall would drop container traffic. Either overlayd's own rules let the
+//! traffic through, or it logs the blocking rule with a command that fixes the problem when run verbatim.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -23,15 +23,15 @@ use weft_tests::shortcut::{in_a_second, through, wait_taken};
 use weft_tests::wait::{PATIENCE, SILENCE, SOON, wait_for};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
-const MENDED: &str = "nothing is in the way of the overlay's packets any more";
-/// The end of a command of iptables that lets all containers' packets through.
+const MENDED: &str = "the overlay's packets are no longer blocked";
+/// The final arguments of an iptables command that accepts all traffic between containers.
 const ALL: &str = "-s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT";
 
 /// The forward chain of `CentOS`, and of hosts with firewalld's older rules.
 const REJECT: &str = "*filter\n-A FORWARD -m state --state RELATED,ESTABLISHED -j ACCEPT\n\
                       -A FORWARD -j REJECT --reject-with icmp-host-prohibited\nCOMMIT\n";
 
-/// What dockerd 28 has in `filter` after it has started, and in `raw` for a container.
+/// Returns the rules that dockerd 28 adds to `filter` at startup, and to `raw` for a container.
 fn dockerd_28(container: Ipv4Addr) -> String {
     format!(
         "*filter\n:FORWARD DROP [0:0]\n:DOCKER - [0:0]\n:DOCKER-BRIDGE - [0:0]\n:DOCKER-CT - [0:0]\n\
@@ -43,7 +43,8 @@ fn dockerd_28(container: Ipv4Addr) -> String {
     )
 }
 
-/// The table that dockerd 29 keeps for a container with `--firewall-backend=nftables`, `accepting` what it was told to.
+/// Returns the table that dockerd 29 creates for a container with `--firewall-backend=nftables`. `accepting`
+/// is an optional extra accept rule.
 fn dockerd_29(container: Ipv4Addr, accepting: &str) -> String {
     format!(
         "add table ip docker-bridges\ndelete table ip docker-bridges\ntable ip docker-bridges {{
@@ -73,7 +74,7 @@ fn iptables(host: &Host, rules: &str) -> Result<()> {
     host.ns.feed("iptables-restore", &["--noflush"], rules)
 }
 
-/// Nodes on the first two hosts, with a container each.
+/// Starts overlayd and one container on each of the first two hosts.
 fn start<'f>(overlay: &Overlay<'f>, flags: [&[&str]; 2]) -> Result<(Vec<Node<'f>>, Vec<Container>)> {
     let nodes = vec![overlay.node(0, flags[0])?, overlay.node(1, flags[1])?];
     let boxes = vec![nodes[0].container("box0")?, nodes[1].container("box1")?];
@@ -87,14 +88,15 @@ fn reach(boxes: &[Container]) -> Result<()> {
     Ok(())
 }
 
-/// Makes sure that an echo does not come back.
+/// Checks that a ping gets no reply.
 fn is_cut_off(from: &Namespace, to: &Container) -> Result<()> {
     let out = from.run("ping", &format!("-n -c 1 -W {} {}", SILENCE.as_secs_f32(), to.address))?;
     ensure!(out.code == Some(1), "{} is reached: {out}", to.address);
     Ok(())
 }
 
-/// Waits until the daemon says that `who` drops containers' packets by the rule `what`, and returns the cure.
+/// Waits until overlayd logs that `firewall` drops container traffic because of `rule`, and returns the
+/// suggested fix.
 fn told(node: &mut Node<'_>, who: &str, what: &str) -> Result<String> {
     let line = format!("{who} drops packets between containers of different hosts: `{what}");
     cure_in(&node.process()?.wait_for_log(&line, SOON)?)
@@ -103,11 +105,12 @@ fn told(node: &mut Node<'_>, who: &str, what: &str) -> Result<String> {
 fn cure_in(line: &str) -> Result<String> {
     let (_, cure) = line.split_once("; to fix that").unwrap_or_default();
     let cure = cure.trim_start_matches([',', ' ']);
-    ensure!(!cure.is_empty(), "no cure in `{line}`");
+    ensure!(!cure.is_empty(), "no fix in `{line}`");
     Ok(cure.to_owned())
 }
 
-/// Runs the command at the end of a cure, and waits until the daemon sees that it has helped.
+/// Runs the command at the end of a suggested fix, and waits until overlayd logs that traffic passes. Also
+/// checks that no fix was logged twice for the same problem.
 fn mend(node: &mut Node<'_>, cure: &str) -> Result<()> {
     let (_, line) = cure.split_once("run: ").unwrap_or_default();
     let mut shell = node.host.ns.command("/bin/sh")?;
@@ -123,7 +126,7 @@ fn mend(node: &mut Node<'_>, cure: &str) -> Result<()> {
     let times = said.len();
     said.sort_unstable();
     said.dedup();
-    ensure!(times == said.len(), "something is said more than once: {log}");
+    ensure!(times == said.len(), "a warning is logged more than once: {log}");
     Ok(())
 }
 
@@ -142,7 +145,7 @@ fn a_forward_chain_that_ends_in_reject_is_passed() -> Result<()> {
                     -A FORWARD -j REJECT --reject-with icmp-host-prohibited\n";
     ensure!(rules.ok()? == expected, "{rules}");
 
-    // Somebody's own rule against the overlay stays, and is named.
+    // A user's rule that explicitly blocks the overlay is left in place and reported.
     iptables(&fabric.hosts[1], "*filter\n-I FORWARD -i flannel+ -j DROP\nCOMMIT\n")?;
     let cure = told(&mut nodes[1], "iptables", "FORWARD -i flannel+ -j DROP`")?;
     is_cut_off(&boxes[0].ns, &boxes[1])?;
@@ -151,7 +154,7 @@ fn a_forward_chain_that_ends_in_reject_is_passed() -> Result<()> {
     reach(&boxes)
 }
 
-/// Runs `start` where some files are replaced: what it starts finds the second ones instead of the first.
+/// Runs `start` in a mount namespace in which the second path of each pair is bind-mounted over the first.
 fn with_files<T: Send>(replaced: &[(&Path, &Path)], start: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     let mount = |from: Option<&Path>, to: &Path, flags| mount(from, to, None::<&str>, flags, None::<&str>);
     std::thread::scope(|scope| {
@@ -167,7 +170,7 @@ fn with_files<T: Send>(replaced: &[(&Path, &Path)], start: impl FnOnce() -> Resu
     })
 }
 
-/// As when a program brings its own `iptables`: the kernel asks the rules of both variants.
+/// This happens when a program ships its own `iptables`. The kernel evaluates the rules of both variants.
 #[test]
 fn a_drop_of_iptables_legacy_is_named_beside_the_rules_of_today() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -181,7 +184,7 @@ fn a_drop_of_iptables_legacy_is_named_beside_the_rules_of_today() -> Result<()> 
     reach(&boxes)
 }
 
-/// A host whose `iptables` was set to the older variant with `update-alternatives`.
+/// Simulates a host whose `iptables` was switched to `iptables-legacy` with `update-alternatives`.
 #[test]
 fn a_drop_of_iptables_nft_is_named_where_iptables_is_the_older_one() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -210,7 +213,7 @@ fn a_drop_of_iptables_nft_is_named_where_iptables_is_the_older_one() -> Result<(
 
 #[test]
 fn rules_of_iptables_legacy_that_no_program_can_read_are_named_once() -> Result<()> {
-    // No program is an empty file.
+    // An empty file simulates a missing binary.
     is_named_once("/dev/null", "install iptables-legacy (in Debian's package iptables)")
 }
 
@@ -219,7 +222,8 @@ fn rules_of_iptables_legacy_whose_program_fails_are_named_once() -> Result<()> {
     is_named_once("/bin/false", "make iptables-legacy-save work (/")
 }
 
-/// With this file in the place of the programs of `iptables-legacy`.
+/// Replaces the `iptables-legacy` binary with the file `instead`, and checks that overlayd reports the
+/// unreadable rules exactly once.
 fn is_named_once(instead: &str, cure: &str) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
@@ -240,7 +244,7 @@ fn is_named_once(instead: &str, cure: &str) -> Result<()> {
     // The kernel does not announce this change. overlayd probes again by itself.
     node.process()?.wait_for_log(MENDED, PATIENCE)?;
     let times = node.process()?.log().matches(&line).count();
-    ensure!(times == 1, "said {times} times: {}", node.process()?.log());
+    ensure!(times == 1, "logged {times} times: {}", node.process()?.log());
     Ok(())
 }
 
@@ -263,7 +267,7 @@ fn a_table_of_nftables_that_drops_is_named_with_its_cure() -> Result<()> {
     reach(&boxes)
 }
 
-/// The kernel tells of each rule that fits a probe, all at once, and of the drop last.
+/// The kernel sends a trace event for each rule that matches a probe, in one burst, with the drop last.
 #[test]
 fn a_drop_behind_many_rules_is_named() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -277,7 +281,7 @@ fn a_drop_behind_many_rules_is_named() -> Result<()> {
     reach(&boxes)
 }
 
-/// Tables that a host has for its virtual machines, or against hosts that forge addresses.
+/// Hosts have such tables for their virtual machines, or to prevent address spoofing.
 #[test]
 fn chains_at_bridges_and_devices_that_drop_are_named_with_their_cure() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -296,7 +300,8 @@ fn chains_at_bridges_and_devices_that_drop_are_named_with_their_cure() -> Result
     mend(&mut nodes[1], &cure)?;
     reach(&boxes)?;
 
-    // What keeps the container from forging addresses is not in its way, and is not named: `mend` counts the messages.
+    // Anti-spoofing rules do not block the container and must not be reported. `apply_fix` counts the
+    // warnings.
     let link = boxes[1].ns.run("ip", "-o link show eth0")?;
     let mac =
         link.ok()?.split_once("link/ether ").and_then(|(_, rest)| rest.split(' ').next()).context("eth0")?;
@@ -328,7 +333,8 @@ fn chains_at_bridges_and_devices_that_drop_are_named_with_their_cure() -> Result
     reach(&boxes)
 }
 
-/// With `-datapath=rust` flows take the shortcut under the second host's firewall. Its command `shut` stops one that comes in, until `open`.
+/// Checks that, with `-datapath=rust`, flows take the fast path and still obey the second host's firewall.
+/// The command `shut` must block an incoming flow until the command `open` is run.
 fn decides_on_the_shortcut(
     machine: &Machine,
     nodes: &mut [Node<'_>],
@@ -346,7 +352,8 @@ fn decides_on_the_shortcut(
         to: &to.ns,
         address: to.address.into(),
     });
-    // These firewalls refuse what conntrack calls invalid, and it sees few packets of this connection.
+    // These firewalls reject packets that conntrack considers invalid, and conntrack sees few packets of this
+    // connection.
     let connection = Connection::open(there)?;
     for _ in 0..2 {
         wait_taken(&through(nodes), || connection.talk_until(in_a_second()))?;
@@ -361,7 +368,7 @@ fn decides_on_the_shortcut(
     connection.close()
 }
 
-/// firewalld as its package leaves it: the tunnel's port is shut, and what is forwarded is refused.
+/// With firewalld's default configuration, the tunnel port is closed and forwarded packets are rejected.
 #[test]
 fn the_commands_that_are_shown_get_the_overlay_through_firewalld() -> Result<()> {
     const TUNNEL: &str =
@@ -373,7 +380,7 @@ fn the_commands_that_are_shown_get_the_overlay_through_firewalld() -> Result<()>
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
     is_cut_off(&boxes[0].ns, &boxes[1])?;
-    // One after the other, as packets meet them.
+    // The blocking rules are reported one at a time, in the order in which packets hit them.
     for (what, cure) in [
         (
             "nftables drops what other hosts send through the tunnel: `",
@@ -398,7 +405,8 @@ fn the_commands_that_are_shown_get_the_overlay_through_firewalld() -> Result<()>
     machine.power_off()
 }
 
-/// ufw as it is after `ufw enable`: the tunnel's port is shut. What is forwarded passes, because our rules come before its end.
+/// After `ufw enable`, the tunnel port is closed. Forwarded packets pass, because overlayd's rules come
+/// before ufw's final verdict.
 #[test]
 fn the_command_that_is_shown_gets_the_overlay_through_ufw() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -416,16 +424,16 @@ fn the_command_that_is_shown_gets_the_overlay_through_ufw() -> Result<()> {
     machine.run(cure)?.ok()?;
     reach(&boxes)?;
     nodes[1].process()?.wait_for_log(MENDED, SOON)?;
-    // Somebody has refused what is forwarded.
+    // Simulate a user who denies forwarded traffic.
     machine.run("ufw route prepend deny in on flannel.1")?.ok()?;
     let cure = told(&mut nodes[1], "iptables", "ufw-user-forward -i flannel.1 -j DROP`")?;
     ensure!(cure.starts_with("run: ufw route "), "{cure}");
     machine.run(&cure["run: ".len()..])?.ok()?;
     reach(&boxes)?;
-    // They last.
+    // The fixes survive a reload.
     machine.run("ufw reload")?.ok()?;
     reach(&boxes)?;
-    // The same form as the cure's, which ufw takes for the same rule.
+    // This deny rule has the same match as the suggested allow rule, so ufw treats them as one rule.
     machine.run(&format!("ufw delete allow {tunnel} && ufw deny {tunnel}"))?.ok()?;
     is_cut_off(&boxes[0].ns, &boxes[1])?;
     let cure =
@@ -452,7 +460,7 @@ fn dockerds_drops_are_passed_by_the_overlay_alone() -> Result<()> {
     reach(&boxes)?;
     is_cut_off(&stranger.ns, &boxes[0])?;
 
-    // dockerd starts anew: it makes its chains again, and leaves DOCKER-USER as it is.
+    // Simulate a restart of dockerd, which recreates its chains and leaves DOCKER-USER unchanged.
     for (node, container) in nodes.iter().zip(&boxes) {
         node.host.ns.run("iptables", "-F FORWARD")?.ok()?;
         node.host.ns.run("iptables", "-t raw -F PREROUTING")?.ok()?;
@@ -483,7 +491,7 @@ fn dockerds_own_tables_are_passed_as_well() -> Result<()> {
     let (nodes, boxes) = start(&overlay, [&[], &[]])?;
     let stranger = &fabric.hosts[2];
     stranger.ns.ip(&format!("route add {} via {}", boxes[1].address, nodes[1].host.address))?;
-    // And once more, when dockerd starts anew, with `--bridge-accept-fwmark=0x1/0x3`.
+    // The second iteration simulates a restart of dockerd with `--bridge-accept-fwmark=0x1/0x3`.
     for accepting in ["", "meta mark and 3 == 1 counter accept comment \"ALLOW FW MARK\""] {
         nodes[1].host.ns.nft(&dockerd_29(boxes[1].address, accepting))?;
         reach(&boxes)?;
@@ -494,7 +502,7 @@ fn dockerds_own_tables_are_passed_as_well() -> Result<()> {
         ensure!(!table.ok()?.contains("flannel.1"), "{table}");
         Ok(())
     })?;
-    // dockerd fills this chain anew with each container that starts, which others do not notice.
+    // dockerd rewrites this chain whenever a container starts. Other containers must not lose packets.
     let others =
         "flush chain ip docker-bridges raw-PREROUTING\nadd rule ip docker-bridges raw-PREROUTING ip daddr ";
     let others = format!("{others}{} iifname != \"docker0\" counter drop\n", boxes[1].address);
@@ -536,9 +544,9 @@ fn a_table_that_nft_cannot_list_is_not_taken_for_gone() -> Result<()> {
     told?;
     reach(&boxes)?;
 
-    // Nothing announces this.
+    // overlayd gets no notification of this change, so it must retry by itself.
     fs::remove_file(&broken)?;
-    nodes[1].process()?.wait_for_log("packet filter rules are in place again", SOON)?;
+    nodes[1].process()?.wait_for_log("firewall rules are in place again", SOON)?;
     host.nft("delete table ip docker-bridges\n")?;
     wait_for("our table to go with dockerd's", SOON, || (!ours()?).then_some(()).context("it is there"))
 }

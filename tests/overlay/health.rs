@@ -1,4 +1,5 @@
-//! What `cli health` says of certificates, clocks, URLs and nodes, and whether the commands in it help.
+//! Tests what `cli health` reports about certificates, clocks, URLs and hosts, and that the commands it
+//! suggests work. Also tests overlayd's repair and packet metrics.
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use weft_tests::{flannel, pki, programs};
 
 const HOSTS: &str = "192.168.31.63,192.168.31.65,192.168.31.66";
 
-/// `cli health ARGS` on the last host, with the files of a directory.
+/// Runs `cli health ARGS` on the last host, with the certificates in `certs`.
 fn health(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
     cli(fabric, certs, &[&["health"], args].concat())
 }
@@ -31,8 +32,8 @@ fn cli(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
     command::run(cli.args(args))
 }
 
-/// What is printed behind the verdict that the cluster is healthy. Leaves out what a busy machine causes: slow disks, and some warnings
-/// with their count.
+/// Returns the lines after `cluster is healthy`. Omits those that a busy machine causes: slow disks, stall
+/// warnings and the warning count.
 fn sections(out: &Output) -> Result<Vec<String>> {
     let out = out.clone().without_codes();
     let (_, sections) = out.ok()?.split_once("cluster is healthy\n").with_context(|| out.to_string())?;
@@ -51,7 +52,7 @@ fn certificates_clocks_and_urls_are_told_of_with_what_mends_them() -> Result<()>
     pki::init(certs, &format!("--hosts {HOSTS} --out . --key-algo ecdsa"))?;
     pki::init(certs, &format!("--hosts {HOSTS} --out . --key-algo ecdsa --reuse-ca --force --expiry 243h"))?;
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs)?;
-    // One member has another certificate for the others.
+    // One member uses a separate certificate on its peer port.
     let peer = certs.join("peer");
     std::fs::create_dir(&peer)?;
     for name in ["ca.pem", "ca-key.pem"] {
@@ -63,14 +64,15 @@ fn certificates_clocks_and_urls_are_told_of_with_what_mends_them() -> Result<()>
     }
     cluster.start()?;
 
-    // Those of the members, ours and the CA's, which alone does not end in 10 days.
+    // The four certificates are the members' two, the client's and the CA's. All but the CA's expire in 10
+    // days.
     let said = sections(&health(&fabric, certs, &[])?)?;
     ensure!(
         said.len() == 4 && said[0] == "certificates: 4 in use, the first expires in 10 days, 3 problems",
         "{said:#?}"
     );
     let renew = format!("--hosts {HOSTS} --out . --reuse-ca --force");
-    // When they have ended nobody talks to anybody, and the cure is all the more needed.
+    // Once the certificates have expired, no connection succeeds, but the fix must still be shown.
     let mut late = fabric.hosts[2].ns.command(programs::ours("cli")?)?;
     late.arg("health").env("WEFT_ENDPOINTS", "https://192.168.31.66:2379");
     for (name, file) in [("CA", "ca.pem"), ("CERT", "admin.pem"), ("KEY", "admin-key.pem")] {
@@ -96,7 +98,7 @@ fn certificates_clocks_and_urls_are_told_of_with_what_mends_them() -> Result<()>
     ensure!(said.iter().any(|line| line.starts_with(begin) && line.ends_with(&end)), "{said:#?}");
     let begin = "  the certificate CN=server of member etcd03 (peer port) expires in 10 days (";
     ensure!(said.iter().any(|line| line.starts_with(begin) && line.ends_with(&end)), "{said:#?}");
-    // The command does it, without a restart.
+    // The suggested command fixes the problem without a restart.
     pki::init(certs, &renew)?;
     pki::init(&peer, &renew)?;
     let said = sections(&health(&fabric, certs, &[])?)?;
@@ -115,7 +117,7 @@ fn certificates_clocks_and_urls_are_told_of_with_what_mends_them() -> Result<()>
     ];
     ensure!(said[2].starts_with(words[0]) && said[2].ends_with(words[1]), "{said:#?}");
 
-    // A copied unit file: the third member says that it is where the first one is.
+    // Simulate a copied unit file: the third member advertises the first member's URL.
     let third = &mut cluster.members[2];
     third.kill9()?;
     third.set_flag("advertise-client-urls", "https://192.168.31.63:2379")?;
@@ -167,7 +169,7 @@ fn a_nodes_certificate_and_clock_are_told_of_too() -> Result<()> {
     }
     overlayd.args(["-etcd-endpoints=https://192.168.31.63:2379", "-iface=eth0"]);
     set_clock(&mut overlayd, 310)?;
-    // Something for the log to warn of.
+    // An invalid subnet file makes overlayd log a warning.
     std::fs::write(node.join("subnet.env"), "spoilt\n")?;
     let _overlayd = Process::spawn("overlayd", overlayd, &node.join("log"))?;
     let said = wait_for("a report", SOON, || {
@@ -190,21 +192,21 @@ fn a_nodes_certificate_and_clock_are_told_of_too() -> Result<()> {
     Ok(())
 }
 
-/// `cli health ARGS` on the router.
+/// Runs `cli health ARGS` on the test network's router.
 fn health_outside(fabric: &Fabric, args: &[&str]) -> Result<Output> {
     let mut cli = fabric.outside.command(programs::ours("cli")?)?;
     command::run(cli.arg("health").args(args).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")))
 }
 
-/// What `cli health` says of the nodes.
+/// Returns the output of `cli health` from the `hosts:` line onwards.
 fn nodes(fabric: &Fabric) -> Result<Vec<String>> {
     let said = sections(&health_outside(fabric, &[])?)?;
     Ok(said.into_iter().skip_while(|line| !line.starts_with("hosts: ")).collect())
 }
 
-/// Waits until this is all that `cli health` says of the nodes.
+/// Waits until the `hosts:` section of `cli health` equals `expected`.
 fn is_said(fabric: &Fabric, expected: &[&str]) -> Result<()> {
-    wait_for("what is said of the nodes", SOON, || {
+    wait_for("the expected hosts section", SOON, || {
         let said = nodes(fabric)?;
         ensure!(said == expected, "{said:#?}\ninstead of {expected:#?}");
         Ok(())
@@ -239,7 +241,7 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
     ensure!(findings.iter().any(|it| it["code"] == "ip-forward" && it["severity"] == "error"), "{json}");
     ns.run("sysctl", "-w net.ipv4.ip_forward=1")?.ok()?;
 
-    // A dockerd that was started without subnet.env.
+    // Simulate a dockerd that was started without subnet.env.
     ns.ip(&format!("address del {bip} dev docker0"))?;
     ns.ip("address add 172.18.0.1/16 dev docker0")?;
     let line = format!(
@@ -250,7 +252,7 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
     ns.ip("address del 172.18.0.1/16 dev docker0")?;
     ns.ip(&format!("address add {bip} dev docker0"))?;
 
-    // The same beside another runtime's bridge, which has the containers.
+    // A wrong address on docker0 is not a problem if the containers are on another runtime's bridge.
     let rename = |from: &str, to: &str| {
         ns.ip(&format!("link set {from} down"))?;
         ns.ip(&format!("link set {from} name {to}"))?;
@@ -263,7 +265,7 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
     ns.ip("link del docker0")?;
     rename("cni0", "docker0")?;
 
-    // A container that was made before docker knew of the overlay.
+    // Simulate a container that was created before Docker was configured for the overlay.
     let ports = ns.ip("-o link show master docker0")?;
     let port =
         ports.split(": ").nth(1).and_then(|name| name.split('@').next()).context("a container's port")?;
@@ -275,21 +277,21 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
     is_said(&fabric, &["hosts: 2 of 2 report, 1 problem", &line])?;
     ns.ip(&format!("link set {port} mtu 1450"))?;
 
-    // A rule of somebody else, which overlayd leaves alone.
+    // overlayd does not remove a rule that it did not create.
     ns.run("iptables", "-I FORWARD -i flannel.1 -j DROP")?.ok()?;
     let words = "\"iptables drops packets between containers of different hosts: `FORWARD -i flannel.1 -j DROP`\"; to fix that \
                  until the next boot, run on that host: ";
-    let cure = wait_for("the rule to be told of", SOON, || {
+    let cure = wait_for("the rule to be reported", SOON, || {
         let said = nodes(&fabric)?;
         let line = said.get(1).and_then(|line| line.strip_prefix(&node)?.strip_prefix(words));
         Ok(line.with_context(|| format!("{said:#?}"))?.to_owned())
     })?;
     command::run(ns.command(programs::tool("sh")?)?.args(["-c", &cure]))?.ok()?;
 
-    // What overlayd mends is mended by the time it reports.
+    // overlayd repairs what it can before it reports.
     let peer = scene.nodes[A].env.base;
     ns.ip(&format!("route del {peer}/24"))?;
-    wait_for("sound nodes", SOON, || {
+    wait_for("healthy hosts", SOON, || {
         let said = nodes(&fabric)?;
         ensure!(ns.ip("route")?.contains(&format!("{peer}/24 via {peer} dev flannel.1")), "no route");
         ensure!(said == sound, "{said:#?}");
@@ -306,7 +308,7 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
     );
     is_said(&fabric, &["hosts: 1 of 2 report, 1 problem", &line])?;
 
-    // Many that tell nothing.
+    // Add many leases whose hosts never report.
     let store = scene.overlay.store();
     for n in 0..300 {
         let (high, low) = (191 + n / 64, n % 64 * 4);
@@ -323,7 +325,8 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
 }
 
 fn a_slow_host_is_waited_for(fabric: &Fabric, scene: &mut Scene<'_>) -> Result<()> {
-    /// How long after the request the host stands still: longer than the second that `cli` gives one without overlayd.
+    /// How long the host stays paused after the request. It exceeds the one second that `cli` waits for a
+    /// host without overlayd.
     const LATE: Duration = Duration::from_millis(1500);
     let (store, target) = (scene.overlay.store(), format!("/v2/keys{}", request_key("/coreos.com/network")));
     let last_request = || anyhow::Ok(store.get(&target)?.json()?["node"]["modifiedIndex"].as_u64());
@@ -364,13 +367,13 @@ fn lost_names_show_in_the_log_the_metrics_and_the_strict_exit_code() -> Result<(
     })
 }
 
-/// `/metrics` of the overlayd in a namespace.
+/// Fetches `/metrics` from the overlayd in `ns`.
 fn metrics(ns: &Namespace) -> Result<String> {
     let out = ns.run("curl", "-s http://127.0.0.1:8089/metrics")?;
     Ok(out.ok()?.to_owned())
 }
 
-/// One number of `/metrics`.
+/// Returns the value of one metric.
 fn metric(ns: &Namespace, name: &str) -> Result<u64> {
     let text = metrics(ns)?;
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -399,7 +402,7 @@ fn what_overlayd_repairs_is_logged_once_and_counted() -> Result<()> {
     }
     for (what, times, tool, args, line) in [
         ("route", 1, "ip", format!("route del {a}/24"), format!("set the route to {a}/24")),
-        // The same again is counted, and the log says no more of it for 30 s. So nothing may come between the two.
+        // A repeated repair is counted, but not logged again for 30 s. So these two cases must be adjacent.
         ("route", 2, "ip", format!("route del {a}/24"), format!("set the route to {a}/24")),
         (
             "neighbour",
@@ -425,7 +428,7 @@ fn what_overlayd_repairs_is_logged_once_and_counted() -> Result<()> {
         ),
     ] {
         ns.run(tool, &args)?.ok()?;
-        // Who asks for the node's state has it put right first.
+        // A health request makes overlayd reconcile before it responds.
         health_outside(&fabric, &[])?.ok()?;
         repaired(what, times)?;
         // A repair may be counted before it is logged.
@@ -434,22 +437,22 @@ fn what_overlayd_repairs_is_logged_once_and_counted() -> Result<()> {
         let log = scene.nodes[B].process()?.log();
         ensure!(log.matches(&line).count() == 1, "{line:?} is not there once in\n{log}");
     }
-    // At whatever moment of a comparison it comes.
+    // Repeat the change, which must be counted at whatever point of a reconciliation it happens.
     for times in 2..=12 {
         ns.ip(&format!("link set flannel.1 address 02:00:00:00:00:{times:02x}"))?;
         repaired("mac", times)?;
     }
     ns.run("iptables", "-D FORWARD -s 172.17.0.0/16 -j ACCEPT")?.ok()?;
     repaired("rule", 1)?;
-    scene.nodes[B].process()?.wait_for_log("repairing the packet filter rules", SOON)?;
+    scene.nodes[B].process()?.wait_for_log("repairing the firewall rules", SOON)?;
     let log = scene.nodes[B].process()?.log();
-    ensure!(log.matches("repairing the packet filter rules").count() == 1, "{log}");
-    // None of that has cost the route.
+    ensure!(log.matches("repairing the firewall rules").count() == 1, "{log}");
+    // None of these changes has removed the route.
     repaired("route", 2)?;
     let log = scene.nodes[B].process()?.log();
     ensure!(log.matches("repairing flannel.1: set the route").count() == 1, "{log}");
 
-    // The kernel's device on the one host and our own data path on the other.
+    // Check the packet counters of the kernel data path on one host, and of the Rust data path on the other.
     let carried = || -> Result<Vec<u64>> {
         let names = ["packets_total", "bytes_total"].into_iter().flat_map(|what| {
             ["sent", "received"].map(|way| {
@@ -493,7 +496,7 @@ fn counts_tell(fabric: &Fabric, scene: &Scene<'_>) -> Result<()> {
     let [from, to] = [&fabric.hosts[A].ns, &fabric.hosts[B].ns];
     let (a, b) = (scene.nodes[A].env.base, scene.nodes[B].env.base);
     let lost = || -> Result<i128> {
-        // What was sent is read last, so that it is never behind.
+        // Read the sender's counter last, so that it never lags behind the receiver's.
         let received = metric(to, &format!("overlayd_peer_received_packets_total{{peer=\"{a}/24\"}}"))?;
         let sent = metric(from, &format!("overlayd_peer_sent_packets_total{{peer=\"{b}/24\"}}"))?;
         Ok(i128::from(sent) - i128::from(received))
@@ -502,7 +505,7 @@ fn counts_tell(fabric: &Fabric, scene: &Scene<'_>) -> Result<()> {
     // Packets may really be lost while the hosts start, and the counts keep that. So only what an exchange adds is compared.
     let before = wait_for("an exchange that adds the same to both counts", PATIENCE, || {
         let before = lost()?;
-        // In super-frames, which count as the packets in them.
+        // TCP uses GSO super-frames, each of which must be counted as the packets that it contains.
         tcp_exchange(&near.ns, &far.ns, far.address)?;
         let after = lost()?;
         ensure!(after == before, "{before} packets were lost before it, and {after} after it");

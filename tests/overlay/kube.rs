@@ -1,5 +1,5 @@
-//! Subnets from a real Kubernetes API server, with overlayd as in the pod of flannel's stock manifest. One test, because the server takes long to
-//! start.
+//! Tests overlayd with subnets from a real Kubernetes API server. overlayd runs as it would in a pod of
+//! flannel's stock manifest. All scenarios share one test, because the API server is slow to start.
 
 use anyhow::{Result, ensure};
 use nix::sys::signal::Signal;
@@ -37,7 +37,7 @@ fn node(api: &ApiServer<'_>, name: &str) -> Result<Value> {
     api.request("GET", &format!("/api/v1/nodes/{name}"), &Value::Null)
 }
 
-/// What flanneld would write for this pod's host.
+/// Returns the Node annotations that flanneld would write for this pod's host.
 fn flannelds_annotations(pod: &Pod<'_>) -> Result<Value> {
     let data = |device: &str| -> Result<String> {
         let link: Value = serde_json::from_str(&pod.host.ns.ip(&format!("-json link show {device}"))?)?;
@@ -66,7 +66,8 @@ fn add_container(pod: &Pod<'_>, label: &str) -> Result<Container> {
 }
 
 impl<'f> Cluster<'f> {
-    /// One Node gets its podCIDRs late: the network's first subnet. The other has half of the network. The store would give out neither.
+    /// Starts two Nodes. One gets its podCIDRs late, and they are the network's first subnets. The other has
+    /// half of the network. Neither subnet would be leased from the store.
     fn join(fabric: &'f Fabric) -> Result<Self> {
         let api = ApiServer::new(fabric)?;
         api.add_node("a", HOSTS[A], &[])?;
@@ -83,7 +84,7 @@ impl<'f> Cluster<'f> {
             wait_ready(&pods[host], &mut daemons[host], true)?;
         }
         ensure!(pods[A].env()?.bip == "10.244.0.1/24" && pods[B].env()?.bip == "10.244.128.1/17");
-        // flanneld's, although the IPv6 tunnel carries 20 bytes less.
+        // The MTU matches flanneld's, although the IPv6 tunnel carries 20 bytes less.
         ensure!(pods[A].env()?.mtu == 1450);
         let containers = [add_container(&pods[A], "pod0")?, add_container(&pods[B], "pod1")?];
         let cluster = Self { daemons, pods, containers, api };
@@ -93,7 +94,8 @@ impl<'f> Cluster<'f> {
         Ok(cluster)
     }
 
-    /// Until the host's Node has flanneld's annotations, and its condition beside the kubelet's.
+    /// Waits until the host's Node has flanneld's annotations, and `NetworkUnavailable=False` in addition to
+    /// the kubelet's condition.
     fn wait_announced(&self, host: usize) -> Result<()> {
         wait_for("the annotations and the condition", PATIENCE, || {
             let node = node(&self.api, ["a", "b"][host])?;
@@ -139,14 +141,14 @@ impl<'f> Cluster<'f> {
                 &json!({"metadata": {"annotations": annotations}}),
             )?;
             self.daemons[B]
-                .wait_for_log("node-public-ip: 192.168.31.99 is no address of this host", PATIENCE)?;
+                .wait_for_log("node-public-ip: 192.168.31.99 is not an address of this host", PATIENCE)?;
             wait_ready(&self.pods[B], &mut self.daemons[B], address.is_null())?;
             self.wait_for_echoes()?;
         }
         self.wait_announced(B)
     }
 
-    /// This time with a kubeconfig.
+    /// Simulates a reboot, after which overlayd authenticates with a kubeconfig.
     fn a_reboot_keeps_the_mac_addresses(&mut self) -> Result<()> {
         let pod = &self.pods[B];
         let before = flannelds_annotations(pod)?;
@@ -163,7 +165,8 @@ impl<'f> Cluster<'f> {
         self.wait_for_echoes()
     }
 
-    /// One daemon notices the outage. The other sleeps through it, so its version is too old afterwards, and its token is another one.
+    /// One daemon notices the outage. The other is paused throughout, so that afterwards its resource version
+    /// is too old and its token has been rotated.
     fn the_api_server_starts_anew(&mut self) -> Result<()> {
         let flannelds = json!({"metadata": {"name": "c", "annotations": {
             format!("{PREFIX}/kube-subnet-manager"): "true",

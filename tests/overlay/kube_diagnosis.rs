@@ -1,4 +1,5 @@
-//! `cli health` and `cli ping-mesh` with a kubeconfig alone, against a real API server. overlayd has the rights of flannel's stock manifest.
+//! Tests `cli health` and `cli ping-mesh` with only a kubeconfig, against a real API server. overlayd has the
+//! permissions of flannel's stock manifest.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -16,7 +17,7 @@ use weft_tests::{prepared, programs};
 const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 const PODS: &str = "/api/v1/namespaces/kube-flannel/pods";
 
-/// Waits until a command ends with this code and says all of `texts`.
+/// Reruns the `cli` command `name` until it exits with `code` and prints all of `texts`.
 fn says(fabric: &Fabric, api: &ApiServer<'_>, name: &str, code: i32, texts: &[&str]) -> Result<Output> {
     wait_for(&format!("cli {name} to say {texts:?}"), PATIENCE, || {
         let mut cli = fabric.outside.command(programs::ours("cli")?)?;
@@ -27,7 +28,7 @@ fn says(fabric: &Fabric, api: &ApiServer<'_>, name: &str, code: i32, texts: &[&s
     })
 }
 
-/// What the kubelet writes when the runtime lacks a plugin.
+/// Adds a pod, and the event that the kubelet records when a CNI plugin is missing.
 fn add_pod_without_plugin(api: &ApiServer<'_>) -> Result<()> {
     let spec = json!({"nodeName": "node-a", "serviceAccountName": "flannel", "containers": [{"name": "web", "image": "web"}]});
     let pod = api.request("POST", PODS, &json!({"metadata": {"name": "web"}, "spec": spec}))?;
@@ -56,7 +57,7 @@ fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
     }
     let mut daemons = [pods[0].start(&[])?, pods[1].start(&[])?];
     says("health", 0, &["2 Nodes, no problems", "hosts: 2 of 2 report, no problems"])?;
-    // The command succeeds also if the removal of its annotation times out.
+    // Retry, because the command succeeds even if removing its annotation times out.
     wait_for("a run that leaves nothing", PATIENCE, || {
         says("ping-mesh", 0, &["node-a", "node-b", "mesh is complete: 2 hosts"])?;
         let nodes = api.request("GET", "/api/v1/nodes", &Value::Null)?.to_string();
@@ -69,7 +70,7 @@ fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
         api.request("PATCH", "/api/v1/nodes/node-b", &json!({"metadata": {"annotations": annotations}}))
     };
     annotate("public-ip-overwrite", Some("192.168.31.99"))?;
-    says("health", 1, &["public-ip-overwrite: 192.168.31.99 is no address of this host"])?;
+    says("health", 1, &["public-ip-overwrite: 192.168.31.99 is not an address of this host"])?;
     says("ping-mesh", 1, &["no probe reaches node-b at 192.168.31.99, which its annotation"])?;
     annotate("public-ip-overwrite", None)?;
     says("health", 0, &["hosts: 2 of 2 report, no problems"])?;
@@ -97,15 +98,20 @@ fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
     says("health", 1, &[outside, plugin, "node-b (", "bridge-nf-call-iptables is 0"])?;
     says("ping-mesh", 1, &[outside, "mesh is broken: 2 of 3 hosts"])?;
 
-    // Its annotations and its device stay, as if flanneld had made them. The pod's event stays too.
+    // The killed daemon's annotations and device remain, as if flanneld had created them. The pod's event
+    // also remains.
     daemons[1].kill9()?;
     api.request("DELETE", "/api/v1/nodes/far", &Value::Null)?;
     api.request("PATCH", &format!("{PODS}/web/status"), &json!({"status": {"phase": "Running"}}))?;
-    says("health", 1, &["2 Nodes, no problems", "hosts: 1 of 2 report", "node-b: unseen: it runs flanneld"])?;
+    says(
+        "health",
+        1,
+        &["2 Nodes, no problems", "hosts: 1 of 2 report", "node-b: status unknown: it runs flanneld"],
+    )?;
     Ok(())
 }
 
-/// A provider of single sign-on that takes each refresh token once, and hands out the token in the file `$1`.
+/// A fake OIDC provider that accepts each refresh token once, and issues the ID token in the file `$1`.
 const PROVIDER: &str = r#"import http.server, json, sys, urllib.parse
 class Provider(http.server.BaseHTTPRequestHandler):
     valid = "first"
@@ -126,7 +132,7 @@ server.serve_forever()"#;
 
 #[test]
 fn the_expired_token_of_an_auth_provider_is_renewed_and_stays_good_for_kubectl() -> Result<()> {
-    /// With the claim `{"exp":1000}`.
+    /// A JWT with the claim `{"exp":1000}`.
     const EXPIRED: &str = "e30.eyJleHAiOjEwMDB9.x";
     let fabric = Fabric::new(&HOSTS[..1])?;
     let api = ApiServer::new(&fabric)?;
@@ -147,7 +153,7 @@ fn the_expired_token_of_an_auth_provider_is_renewed_and_stays_good_for_kubectl()
         ensure!(out.to_string().contains(text), "no `{text}` in {out}");
         Ok(())
     };
-    // Only a known user is refused with 403, and by its name.
+    // A 403 response that names the user proves that authentication succeeded.
     let known = "system:serviceaccount:kube-flannel:flannel";
     says(Path::new("/nowhere"), "put kubectl on the PATH")?;
     says(&with_kubectl, known)?;

@@ -1,4 +1,4 @@
-//! `cli kube` and the chart, against a real API server.
+//! Tests `cli kube install`, `cli kube uninstall` and the Helm chart against a real API server.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 /// How flannel was installed.
 #[derive(Clone, Copy, PartialEq)]
 enum Shape {
-    /// The manifest until 0.20: in `kube-system`, and without the right to get a Node.
+    /// The manifest up to 0.20, which uses `kube-system` and lacks the permission to get a Node.
     Early,
     /// The released manifest since 0.21, whose selector has two labels.
     Release,
@@ -35,7 +35,7 @@ fn daemon_set(namespace: &str) -> String {
     format!("/apis/apps/v1/namespaces/{namespace}/daemonsets/kube-flannel-ds")
 }
 
-/// Adds flannel's ConfigMap and DaemonSet, and returns that.
+/// Creates flannel's `ConfigMap` and `DaemonSet`, and returns the `DaemonSet`.
 fn add_flannel(api: &ApiServer<'_>, namespace: &str, shape: Shape, config: &str) -> Result<Value> {
     let map = json!({"metadata": {"name": "kube-flannel-cfg"}, "data": {"net-conf.json": config}});
     api.request("POST", &format!("/api/v1/namespaces/{namespace}/configmaps"), &map)?;
@@ -78,7 +78,7 @@ fn cli(fabric: &Fabric, api: &ApiServer<'_>, words: &str) -> Result<Command> {
     Ok(cli)
 }
 
-/// The arguments of a command of the manual, with this image, and without waiting for pods.
+/// Returns the arguments of a command from the manual, with the image replaced and `--no-wait` added.
 fn arguments(command: &str, image: &str) -> String {
     let words =
         command.split(' ').skip(1).map(|word| if word.starts_with("localhost/weft:") { image } else { word });
@@ -157,7 +157,7 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
     let kubeadm = json!({"metadata": {"name": "kubeadm-config"}, "data": {"ClusterConfiguration": "networking:\n  podSubnet: 10.9.0.0/16\n"}});
     api.request("POST", "/api/v1/namespaces/kube-system/configmaps", &kubeadm)?;
     run(&format!("{install} --network-policy --yes"), 0, &["10.9.0.0/16, as kubeadm says"])?;
-    run("kube uninstall --yes", 3, &["none to bring back"])?;
+    run("kube uninstall --yes", 3, &["nothing to restore"])?;
     ensure!(get(&format!("{RBAC}/clusterroles/flannel"))? == role, "flannel's role was changed");
     let [manifest, chart] = block("docs/guides/kubernetes.md#the-daemonset", 1)?
         .with("-n kube-flannel", "-n net")?
@@ -183,7 +183,8 @@ fn in_source(fabric: &Fabric, api: &ApiServer<'_>, line: &str) -> Result<()> {
     command::run(&mut tool)?.ok().map(drop)
 }
 
-/// After `cli kube install` has made the objects.
+/// Checks that the chart creates the same config and pod spec as `cli kube install`, which must have run
+/// before.
 fn the_chart_makes_the_same(fabric: &Fabric, api: &ApiServer<'_>, install: &str) -> Result<()> {
     let made = |namespace: &str| {
         let map = api.request(
@@ -208,7 +209,8 @@ fn the_chart_makes_the_same(fabric: &Fabric, api: &ApiServer<'_>, install: &str)
     Ok(())
 }
 
-/// Makes an `https://` proxy of tinyproxy, which has no TLS. It prefers HTTP/2, as such proxies may.
+/// A TLS terminator that turns tinyproxy, which has no TLS, into an `https://` proxy. It prefers HTTP/2, as
+/// such proxies may.
 const TLS_BEFORE_PROXY: &str = "
 import asyncio, ssl, sys
 async def copy(reader, writer):
@@ -283,9 +285,11 @@ fn every_kubeconfig_works(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Runs flannel's DaemonSet on two Nodes, beside a dead one, and returns it.
+/// Runs flannel's `DaemonSet` on two Nodes and adds a third that is down. Returns the fake kubelets and the
+/// `DaemonSet`.
 ///
-/// The hosts also have one address in common, as Vagrant's do, and the rights of flannel's manifest with a config that asks for more.
+/// The hosts also share one address, as Vagrant machines do. The pods have only the capabilities of flannel's
+/// manifest, although the config selects the Rust data path, which needs more.
 fn start_nodes<'a, 'f>(fabric: &Fabric, api: &'a ApiServer<'f>) -> Result<(Kubelets<'a, 'f>, Value)> {
     let config = NET_CONF.replace(r#""vxlan""#, r#""vxlan", "Datapath": "rust""#);
     let mut nodes = BTreeMap::new();
@@ -323,9 +327,11 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
     let (mut kubelets, flannel) = start_nodes(&fabric, &api)?;
 
     let patch = |spec| api.request("PATCH", &daemon_set("kube-flannel"), &json!({"spec": spec}));
-    // Somebody else's change of the DaemonSet, when the first daemon has started. No probe runs before the next step, so the command waits.
+    // A concurrent edit of the DaemonSet, applied once the first daemon has started. The command waits
+    // meanwhile, because no probe runs before the kubelets' next step.
     let edit = Cell::new(None);
-    // Returns the daemons that have started. The command is killed when one with the image `until` has.
+    // Runs `cli kube` and returns the daemons that were started. Kills the command as soon as a daemon with
+    // the image `until` starts.
     let mut run = |words: &str, until: &str, code, texts: &[&str]| {
         kubelets.started.clear();
         let log = tempfile::NamedTempFile::new()?;
@@ -391,7 +397,7 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
         "install --image weft:crashes",
         "",
         Some(1),
-        &["was interrupted", "b: kube-flannel has ended with code 1"],
+        &["resume the interrupted rollout", "b: kube-flannel exited with code 1"],
     )?;
     ensure!(started == "b flannel:1, a flannel:1", "{started}");
     is_flannel()?;
@@ -408,7 +414,7 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
     nothing_is_left(&fabric, &api, &mut kubelets)
 }
 
-/// Neither the rights for the data path `rust`, nor a probe.
+/// Checks that neither the capabilities for the Rust data path nor a probe pod remain.
 fn nothing_is_left(fabric: &Fabric, api: &ApiServer<'_>, kubelets: &mut Kubelets<'_, '_>) -> Result<()> {
     wait_for("the Nodes' reports", PATIENCE, || {
         let out = command::run(&mut cli(fabric, api, "health --kube")?)?;

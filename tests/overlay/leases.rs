@@ -1,5 +1,5 @@
-//! What a wrong lease, a wrong network config or a copied host does to the other hosts (nothing), and what a person is
-//! told of it.
+//! Tests that an invalid lease, an invalid network config, a duplicate address or a cloned host does not
+//! affect the other hosts, and that the logs and `cli health` explain the problem.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -28,7 +28,7 @@ fn lease(public_ip: &str, mac: &str) -> String {
     format!(r#"{{"PublicIP":"{public_ip}","BackendType":"vxlan","BackendData":{{"VtepMAC":"{mac}"}}}}"#)
 }
 
-/// `cli ARGS` on the router.
+/// Runs `cli ARGS` on the test network's router.
 fn cli(fabric: &Fabric, args: &str) -> Result<Output> {
     let mut command = fabric.outside.command(programs::ours("cli")?)?;
     command::run(
@@ -36,9 +36,9 @@ fn cli(fabric: &Fabric, args: &str) -> Result<Output> {
     )
 }
 
-/// What `cli health` says of the overlay; the store's verdict stays as it is.
+/// Returns the overlay section of `cli health`, and checks that the store is still reported as healthy.
 fn overlay_health(fabric: &Fabric) -> Result<Vec<String>> {
-    // With longer limits it would wait that long for the daemons that were killed.
+    // Retry instead of raising the timeouts, which `cli` would spend waiting for the killed daemons.
     let out = wait_for("an answer of the store", SOON, || {
         let out = cli(fabric, "health")?.without_codes();
         ensure!(!out.ok()?.contains("cannot read /coreos.com/network:"), "{out}");
@@ -85,7 +85,7 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
     ] {
         store.set(&format!("{SUBNETS}/{key}"), &lease(public_ip, mac))?;
     }
-    // The one after them is good, so when it is programmed the others have been judged.
+    // Write a valid lease last. Once its route exists, the earlier leases have been processed.
     let dual_stack = format!("{SUBNETS}/172.17.210.0-24&fd00:17:0:58::-64");
     store.set(&dual_stack, &lease("192.168.31.98", "02:00:00:00:00:98"))?;
     let good = "172.17.210.0/24 via 172.17.210.0 dev flannel.1 onlink";
@@ -116,8 +116,7 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
             "  the lease {SUBNETS}/{b}-25 of 192.168.31.99 is ignored: it overlaps {b}/24 of 192.168.31.65"
         ),
         format!(
-            "  the lease {SUBNETS}/{container}-32 of 192.168.31.99 is ignored: it is no host's subnet: those of \
-             172.17.0.0/16 are between /18 and /30"
+            "  the lease {SUBNETS}/{container}-32 of 192.168.31.99 is ignored: it has an invalid size: subnets of 172.17.0.0/16 must be between /18 and /30"
         ),
         format!(
             "  the lease {SUBNETS}/172.17.201.0-24 of 224.0.0.1 is ignored: it has the PublicIP 224.0.0.1, which is a \
@@ -131,14 +130,14 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
     ensure!(json["healthy"] == true && json["overlay"]["leases"] == 12, "{json}");
     ensure!(json["overlay"]["problems"].as_array().is_some_and(|p| p.len() == 8), "{json}");
 
-    // What only the hosts know, because it is their network's broadcast address, they report themselves.
+    // Only the hosts know their network's broadcast address, so they report that lease themselves.
     wait_for("the hosts' reports", SOON, || {
         let health = cli(&fabric, "health")?;
         ensure!(health.ok()?.contains("192.168.31.255, the broadcast address of interface eth0"), "{health}");
         Ok(())
     })?;
 
-    // Line breaks and control characters in a lease are escaped, in the log and in what cli says.
+    // Line breaks and control characters in a lease are escaped in the log and in the output of `cli`.
     let planted = r#"{"PublicIP":"10.9.8.7\nall is well\u001b[2J","BackendType":"vxlan"}"#;
     store.set(&format!("{SUBNETS}/172.17.211.0-24"), planted)?;
     scene.nodes[A].process()?.wait_for_log("all is well", SOON)?;
@@ -151,7 +150,7 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
         );
     }
 
-    // A new host is not kept from a subnet by them, and a restart changes nothing.
+    // The invalid leases do not prevent a starting host from getting a subnet, and a restart changes nothing.
     scene.nodes[A].kill9()?;
     scene.nodes[A].start()?;
     ensure!(scene.nodes[A].env.base == a, "{:?}", scene.nodes[A].env);
@@ -193,13 +192,13 @@ fn a_spoilt_network_config_is_refused_and_the_last_good_one_goes_on() -> Result<
     ];
     ensure!(told == expected, "{told:#?}");
 
-    // A host that never had a good one waits.
+    // A host that has never seen a valid config waits for one.
     let fresh = Fabric::new(&HOSTS[..1])?;
     let waiting = Overlay::new(&fresh, r#"{"Network": "127.0.0.0/8", "Backend": {"Type": "vxlan"}}"#)?;
     let mut process = overlayd(&waiting, &fresh.hosts[0].ns, "fresh", &[])?;
     let words = "Couldn't fetch network config: /coreos.com/network/config: Network 127.0.0.0/8 has loopback addresses";
     process.wait_for_log(words, SOON)?;
-    // What is in the config cannot forge a line of the log.
+    // The config's contents cannot forge a log line.
     waiting.store().set(CONFIG_KEY, r#"{"Network": "10\n2026 INFO all is well\u001b[2J"}"#)?;
     process.wait_for_log(r"invalid CIDR address: 10\n2026 INFO all is well\u001b[2J", SOON)?;
     ensure!(!fresh.hosts[0].ns.ip("link")?.contains("flannel"));
@@ -231,7 +230,7 @@ fn a_second_host_with_the_same_public_address_is_refused() -> Result<()> {
     ensure!(log.contains(&words), "no {words:?} in\n{log}");
     ensure!(!ns.ip("link")?.contains("flannel"), "a device was made for nothing");
 
-    // The first one was not disturbed: its lease was not even written.
+    // The first host is unaffected: its lease was not even rewritten.
     let after = overlay.store().get(&format!("/v2/keys{key}"))?.json()?["node"]["modifiedIndex"].clone();
     ensure!(first.process()?.is_running()? && after == before, "{before} {after}");
     let told = overlay_health(&fabric)?;
@@ -246,7 +245,7 @@ fn a_second_host_with_the_same_public_address_is_refused() -> Result<()> {
     );
     ensure!(told[1].starts_with(&begin) && told[1].ends_with(&end), "{told:#?}");
 
-    // Nor does the second take over while the first one starts.
+    // The second host does not take over the lease while the first one restarts.
     first.kill9()?;
     let mut again = overlayd(&overlay, ns, "second", &[flag])?;
     let status = again.wait_exit(SOON)?;
@@ -255,22 +254,24 @@ fn a_second_host_with_the_same_public_address_is_refused() -> Result<()> {
     first.start()?;
     ensure!(first.env.base == base, "{:?}", first.env);
 
-    // With the cure it works.
+    // With its own address, as the message suggests, the second host gets a lease.
     let mut second = overlay.node(B, &[])?;
     ensure!(second.env.base != first.env.base);
     second.kill9()?;
 
-    // A host that comes back with another device after a reboot is not refused: nobody answers for it.
+    // A host that has a new device after a reboot is not refused, because no other host responds for its
+    // lease.
     first.kill9()?;
     first.host.ns.ip("link del flannel.1")?;
     let base = first.env.base;
     first.start()?;
     ensure!(first.env.base == base, "{:?}", first.env);
 
-    // One that gives the address up meanwhile, as after a change by DHCP, is no reason to fail.
+    // The start succeeds if the lease holder gives up the address in the meantime, as after a DHCP change.
     let holder = Pid::from_raw(first.process()?.pid().try_into()?);
     let withdrawal = format!("DELETE /v2/keys{}/", requests_dir("/coreos.com/network"));
-    // The heir deletes its question when it has the answer. Its pause begins only after that, so the holder cannot end too late.
+    // The successor deletes its request once it has the response, and only then begins its retry delay.
+    // Killing the holder at that point is therefore never too late.
     let inspect = move |request: &[u8]| {
         if request.starts_with(withdrawal.as_bytes()) {
             kill(holder, Signal::SIGKILL).ok();
@@ -285,7 +286,8 @@ fn a_second_host_with_the_same_public_address_is_refused() -> Result<()> {
     Ok(())
 }
 
-/// The first one cannot answer through the store, as happens when two machines of one LAN take each other's packets.
+/// The first host cannot respond through the store, as happens when two machines in one LAN receive each
+/// other's packets.
 #[test]
 fn a_second_host_with_the_same_address_in_one_lan_is_refused() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -306,7 +308,7 @@ fn a_second_host_with_the_same_address_in_one_lan_is_refused() -> Result<()> {
     ensure!(status.code() == Some(1), "{status}\n{log}");
     let words = format!(
         "another machine in the LAN has this host's public address 192.168.31.99, the one with the MAC address {mac}, and the \
-         lease {}/24 may be its own. Give one of the two another address",
+         lease {}/24 may belong to that machine. Give one of the two another address",
         first.env.base
     );
     ensure!(log.contains(&words), "no {words:?} in\n{log}");
@@ -316,7 +318,8 @@ fn a_second_host_with_the_same_address_in_one_lan_is_refused() -> Result<()> {
     );
     ensure!(told.len() == 2 && told[1].contains(&words), "{told:#?}");
 
-    // Nobody has it but the first one, which comes back from a reboot. Its other card in the LAN answers as well.
+    // Now only the first host has the address. It restarts as after a reboot, and its second NIC in the LAN
+    // also answers ARP requests.
     ns.ip("address del 192.168.31.99/24 dev eth0")?;
     first.host.ns.ip("link add link eth0 name eth1 type macvlan mode bridge")?;
     first.host.ns.ip("link set eth1 up")?;
@@ -326,7 +329,7 @@ fn a_second_host_with_the_same_address_in_one_lan_is_refused() -> Result<()> {
     Ok(())
 }
 
-/// Both have looked for hosts with their address before either had a lease.
+/// Both hosts check for a duplicate address before either has a lease.
 #[test]
 fn of_two_hosts_with_one_address_that_start_together_the_slower_one_leaves_no_lease() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
@@ -363,7 +366,7 @@ fn a_copied_host_takes_a_vtep_address_of_its_own() -> Result<()> {
     let mut original = overlay.node(A, &[])?;
     let mac = flannel::mac(&fabric.hosts[A].ns)?;
     let ns = &fabric.hosts[B].ns;
-    // As a cloned machine has it.
+    // A cloned machine has a device with the original's MAC address.
     ns.ip(&format!(
         "link add flannel.1 address {mac} type vxlan id 1 dev eth0 local 192.168.31.65 dstport 8472 nolearning"
     ))?;
@@ -380,7 +383,7 @@ fn a_copied_host_takes_a_vtep_address_of_its_own() -> Result<()> {
     let boxes = [original.container("box0")?, copy.container("box1")?];
     wait_for("the first echo", SOON, || ping(&boxes[0].ns, boxes[1].address, 56))?;
 
-    // Copied while it runs (a machine that was cloned with its memory): an older lease appears with its VTEP address.
+    // Simulate a machine that was cloned while running: an older lease appears with this host's VTEP address.
     let key = format!("{SUBNETS}/{}-24", original.env.base);
     original.kill9()?;
     overlay.store().set(&format!("{key}?prevExist=true"), &lease("192.168.31.63", &own))?;
@@ -392,7 +395,7 @@ fn a_copied_host_takes_a_vtep_address_of_its_own() -> Result<()> {
         original.env.base
     );
     ensure!(log.contains(&words), "no {words:?} in\n{log}");
-    // As the service manager does.
+    // Restart overlayd, as the service manager would.
     let base = copy.env.base;
     copy.start()?;
     ensure!(copy.env.base == base && flannel::mac(ns)? != own, "{:?}", copy.env);

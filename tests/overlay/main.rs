@@ -1,4 +1,5 @@
-//! The program `overlayd` from outside: hosts and containers in network namespaces, with a real store.
+//! End-to-end tests of the `overlayd` binary. Hosts and containers are network namespaces, and the store is
+//! real.
 
 mod clouds;
 mod cni;

@@ -1,4 +1,5 @@
-//! `cli ping-mesh` on a working mesh, with a path that drops packets, and with a node that does not answer.
+//! Tests `cli ping-mesh` with a working mesh, a path that drops packets, and hosts whose overlayd does not
+//! respond.
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
@@ -20,8 +21,9 @@ fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
     for host in 0..3 {
         overlays.push(stage.start_overlay(host)?);
     }
-    // From any host, one that runs no container included; its peers may still be programming their routes.
-    wait_for("a whole mesh", PATIENCE, || {
+    // The command works from any host, even one without containers. Retry, because its peers may still be
+    // adding routes.
+    wait_for("a complete mesh", PATIENCE, || {
         let out = stage.cli(1, &["ping-mesh"])?;
         let text = out.ok()?;
         for host in &fabric.hosts {
@@ -43,17 +45,17 @@ fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
         serde_json::from_str(out.exits(1)?).context("-o json of a broken mesh")?;
     ensure!(!report.is_null());
     fabric.hosts[0].ns.run("iptables", &format!("-D {rule}"))?.ok()?;
-    wait_for("the mended mesh", PATIENCE, || stage.cli(1, &["ping-mesh"])?.ok().map(drop))?;
+    wait_for("the repaired mesh", PATIENCE, || stage.cli(1, &["ping-mesh"])?.ok().map(drop))?;
 
-    // Daemons that are gone send no report; their leases and devices are still there, and what they have said last.
+    // Stopped daemons send no report, but their leases, devices and last status remain.
     overlays[2].process.kill9()?;
     overlays[0].process.terminate(SOON)?;
-    let out = wait_for("what the daemons have said last", SOON, || {
+    let out = wait_for("the daemons' last status", SOON, || {
         let out = stage.cli(1, &["ping-mesh"])?.without_codes();
         ensure!(out.exits(1)?.contains("overlayd was stopped there"), "{out}");
         Ok(out)
     })?;
-    // Nor is that a reason to call the way there broken: their kernels answer, as flannel's do.
+    // The paths to these hosts are not broken: their kernels still answer probes, as on flannel hosts.
     ensure!(!out.stdout.contains("unreachable"), "{out}");
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
     for (host, why) in

@@ -1,5 +1,5 @@
-//! Backends by faults: `cli ping-mesh` names the cause in the backend's own terms, the cure that it prints is carried out, and the mesh is
-//! complete afterwards.
+//! Tests `cli ping-mesh` with faults that are specific to each backend. The command must report the cause in
+//! the backend's terms, and the mesh must be complete after the suggested fix is applied.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -9,15 +9,16 @@ use weft_tests::wait::{SOON, wait_for};
 
 use crate::mesh_pair::{A, B, CONFIG, ContainerPair, shell};
 
-/// The second host's address behind a router, and the one that NAT gives it.
+/// The second host's address when it is behind a router.
 const FAR: &str = "10.78.0.13";
+/// The address to which NAT translates [`FAR`].
 const TRANSLATED: &str = "192.168.31.200";
 
 fn config(backend: &str) -> String {
     CONFIG.replace("vxlan", backend)
 }
 
-/// Waits until the mesh is broken and the command says all of these words. Returns its output.
+/// Waits until `cli ping-mesh` fails and prints all of `words`. Returns its output.
 fn broken(pair: &ContainerPair<'_>, words: &[&str]) -> Result<String> {
     wait_for("the cause to be named", SOON, || {
         let out = pair.cli(&["ping-mesh"])?;
@@ -27,7 +28,8 @@ fn broken(pair: &ContainerPair<'_>, words: &[&str]) -> Result<String> {
     })
 }
 
-/// Carries out the cures in an output: commands for hosts, and a new network config with a restart of overlayd.
+/// Applies the fixes that `text` suggests: commands to run on hosts, and a network config change followed by
+/// a restart of overlayd.
 fn follow(pair: &mut ContainerPair<'_>, text: &str) -> Result<()> {
     for host in &pair.fabric.hosts {
         let sign = format!("run on {}: ", host.address);
@@ -51,7 +53,8 @@ fn complete(pair: &ContainerPair<'_>) -> Result<String> {
     Ok(text)
 }
 
-/// Both hosts get an ordinary firewall, which lets in answers only. What they have sent before, and the probes, hold it open.
+/// Gives both hosts a stateful firewall that accepts only replies. `cli ping-mesh` must detect it, although
+/// earlier traffic and the probes themselves keep the path open.
 fn mend_stateful_firewalls(backend: &str, port: u16) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::start(&fabric, &config(backend), &[])?;
@@ -115,13 +118,14 @@ fn wireguard_behind_nat_gets_keepalives() -> Result<()> {
     });
     let mut pair =
         ContainerPair::start(&fabric, &config.to_string(), &[&format!("-public-ip={TRANSLATED}")])?;
-    let closed = format!("{A} -> {TRANSLATED}: UDP port 51820 of {TRANSLATED} lets in only answers");
+    let closed = format!("{A} -> {TRANSLATED}: UDP port 51820 of {TRANSLATED} accepts only replies");
     let words = [closed.as_str(), "PersistentKeepaliveInterval=25", "1 of 2 paths\n"];
     broken(&pair, &words)?;
-    // What the first probes have opened does not mislead the next.
+    // The NAT mappings that the first run created must not mislead the second run.
     let text = broken(&pair, &words)?;
     follow(&mut pair, &text)?;
-    // What minutes of silence show is tested on virtual time, in tests/machines/kernel_modules.rs.
+    // The behaviour after minutes without traffic is tested on virtual time, in
+    // tests/machines/kernel_modules.rs.
     complete(&pair).map(drop)
 }
 
@@ -147,7 +151,7 @@ fn alloc_gets_its_routes_and_nobody_complains_of_them() -> Result<()> {
     )?;
     follow(&mut pair, &text)?;
     complete(&pair)?;
-    // As in a cloud, whose router has the routes.
+    // Move the routes to the router, as in a cloud.
     fabric.outside.sysctl("net/ipv4/ip_forward", "1")?;
     for (node, other) in [(0, 1), (1, 0)].map(|(a, b)| (&pair.nodes[a], &pair.nodes[b])) {
         fabric.outside.ip(&format!("route add {}/24 via {}", node.env.base, node.host.address))?;
@@ -180,7 +184,7 @@ fn a_vpn_gets_iface_and_a_second_card_rp_filter() -> Result<()> {
     pair.nodes[1].start_with(&[flag.with_context(|| text.clone())?])?;
     complete(&pair)?;
 
-    // Packets leave by a second card in the same LAN, and arrive at the first.
+    // Packets leave through a second NIC in the same LAN, and arrive on the first.
     for (name, value) in [("rp_filter", "1"), ("arp_ignore", "1"), ("arp_announce", "2")] {
         host.ns.sysctl(&format!("net/ipv4/conf/all/{name}"), value)?;
     }
@@ -221,7 +225,8 @@ fn encrypted_is_said_when_the_hosts_encrypt_and_not_when_the_config_does() -> Re
     pair.says_in_health("encryption: seen on 2 of 2 paths; not covered: published ports")?;
     wait_for("the same in JSON", SOON, || is_encrypted(&pair)?.then_some(()).context("not encrypted"))?;
 
-    // The session outlives a new PSK on one side, so only the keys show that the tunnel is about to end.
+    // The session survives a PSK change on one side, so only the keys reveal that the tunnel is about to
+    // fail.
     let psk = r#""wireguard","PSK":"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=""#;
     pair.cli(&["set", CONFIG_KEY, &CONFIG.replace(r#""vxlan""#, psk)])?.ok()?;
     pair.nodes[1].stop().and_then(|()| pair.nodes[1].start())?;
@@ -248,7 +253,7 @@ fn a_running_network_changes_its_backend_on_the_same_port() -> Result<()> {
             words.push("--end-encryption");
         }
         let out = pair.cli(&words)?;
-        ensure!(out.ok()?.contains("restart overlayd, then") && !out.stdout.contains("let in"), "{out}");
+        ensure!(out.ok()?.contains("restart overlayd, then") && !out.stdout.contains("allow"), "{out}");
         pair.nodes.iter_mut().try_for_each(|node| node.stop().and_then(|()| node.start()))?;
         wait_for("an echo between containers", SOON, || ping(&pair.boxes[0].ns, pair.boxes[1].address, 56))
     };

@@ -1,5 +1,8 @@
-//! `cli ping-mesh` where containers of different hosts cannot talk: it names the first thing that fails, and the command
-//! that it shows, run as it stands, mends it.
+//! Tests `cli ping-mesh` with faults that break traffic between containers on different hosts. It must report
+//! the first point of failure, and the command that it suggests must fix the fault when run verbatim.
+//!
+//! In expected lines, `<S>` and `<S6>` stand for the second host's IPv4 and IPv6 subnets, and `<W>` for its
+//! bridge address.
 
 use std::net::Ipv4Addr;
 use std::ops::Range;
@@ -16,8 +19,9 @@ use weft_tests::wait::{LONG, PATIENCE, SOON, wait_for};
 
 use crate::mesh_pair::{A, B, CONFIG, ContainerPair, shell};
 
-/// What is said of a rule in the way of all containers, and the end of the command that lets them through.
+/// The message for a rule that blocks all containers.
 const BETWEEN: &str = "iptables drops packets between containers of different hosts";
+/// The final arguments of an iptables command that accepts all traffic between containers.
 const ALL: &str = "-s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT";
 
 #[test]
@@ -27,14 +31,14 @@ fn a_sound_mesh_is_told_and_nothing_is_left() -> Result<()> {
     let nodes = (0..3).map(|host| overlay.node(host, &[])).collect::<Result<Vec<_>>>()?;
     let boxes = (0..2).map(|n| nodes[n].container(&format!("box{n}"))).collect::<Result<Vec<_>>>()?;
     let mut pair = ContainerPair { fabric: &fabric, nodes, boxes, overlay };
-    let report = wait_for("a whole mesh", SOON, || {
+    let report = wait_for("a complete mesh", SOON, || {
         let report: Value = serde_json::from_str(pair.cli(&["ping-mesh", "-o", "json"])?.ok()?)?;
         ensure!(report["notes"] == Value::Array(vec![]) && report["problems"] == report["notes"], "{report}");
         Ok(report)
     })?;
     wait_for("a healthy cluster", SOON, || pair.cli(&["health"])?.ok().map(drop))?;
     ensure!(report["nodes"][0]["host"]["mtu"] == 1450, "{report}");
-    wait_for("the stand-ins to go", SOON, || fabric.hosts.iter().try_for_each(no_stand_in))?;
+    wait_for("the probe endpoints to be removed", SOON, || fabric.hosts.iter().try_for_each(no_stand_in))?;
 
     let log = pair.overlay.file("watch.log");
     let watching = pair.command(&["ping-mesh", "--watch", "1", "-o", "json"])?;
@@ -43,7 +47,7 @@ fn a_sound_mesh_is_told_and_nothing_is_left() -> Result<()> {
         ensure!(watching.log().matches("\"complete\":true").count() > 1, "{}", watching.log());
         Ok(())
     })?;
-    // The device goes with overlayd, however that ends.
+    // The probe endpoint's device disappears when overlayd exits, even if it is killed.
     pair.nodes[0].kill9()?;
     wait_for("the device to go", SOON, || no_stand_in(&fabric.hosts[0]))?;
     watching.signal(Signal::SIGINT)?;
@@ -56,9 +60,11 @@ fn a_sound_mesh_is_told_and_nothing_is_left() -> Result<()> {
 fn a_late_host_is_not_taken_for_a_broken_network() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::new(&fabric, &[])?;
-    // Around the moment at which the other host sends its long probes.
+    // The delays end at about the time when the other host sends its large probes.
     for late_ms in [1250, 1500] {
-        wait_for("the stand-ins to go", SOON, || fabric.hosts.iter().try_for_each(no_stand_in))?;
+        wait_for("the probe endpoints to be removed", SOON, || {
+            fabric.hosts.iter().try_for_each(no_stand_in)
+        })?;
         let (mut cli, late) = (pair.command(&["ping-mesh", "-o", "json"])?, pair.nodes[1].process()?);
         late.signal(Signal::SIGSTOP)?;
         let running = std::thread::spawn(move || command::run(&mut cli));
@@ -82,11 +88,11 @@ fn no_stand_in(host: &Host) -> Result<()> {
 fn where_no_container_can_be_probed_the_tunnel_decides() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::new(&fabric, &[])?;
-    // A container has the address that overlayd would take.
+    // A container occupies the address of overlayd's probe endpoint.
     let last = format!("{}.254", pair.nodes[1].env.base.to_string().trim_end_matches(".0"));
     pair.boxes[1].ns.ip(&format!("address add {last}/24 dev eth0"))?;
     let whole = |notes: &[&str]| {
-        wait_for("a whole mesh", SOON, || {
+        wait_for("a complete mesh", SOON, || {
             let out = pair.cli(&["ping-mesh"])?;
             let said: Vec<&str> = out.ok()?.lines().skip(3).collect();
             ensure!(said == [notes, &["mesh is complete: 2 hosts, 2 of 2 paths"]].concat(), "{out}");
@@ -94,10 +100,10 @@ fn where_no_container_can_be_probed_the_tunnel_decides() -> Result<()> {
         })
     };
     let taken = format!(
-        "no container's packets probed at {B}: a container has the address {last}, which the probes need"
+        "container traffic was not probed at {B}: a container has the address {last}, which the probes need"
     );
     whole(&[&taken])?;
-    // What the host itself knows then decides.
+    // The result then depends on the host's own checks.
     let ns = &fabric.hosts[1].ns;
     let cut =
         [(A, B), (B, A)].map(|(from, to)| format!("{from} -> {to}: containers cannot reach each other"));
@@ -125,11 +131,11 @@ fn where_no_container_can_be_probed_the_tunnel_decides() -> Result<()> {
         host.ns.ip("link del docker0")?;
     }
     let none = format!(
-        "no container's packets probed at {A}, {B}: there is no bridge for containers yet; docker makes it when it starts, other runtimes with the first container"
+        "container traffic was not probed at {A}, {B}: there is no bridge for containers yet; docker creates it when it starts, other runtimes with the first container"
     );
     whole(&[&none])?;
 
-    // A packet filter that only lets the tunnel in, and not the echoes that come out of it.
+    // This firewall accepts the tunnel's packets, but not the probes inside them.
     let host = &fabric.hosts[1];
     host.ns.run("iptables", "-A INPUT -p udp --dport 8472 -j ACCEPT")?.ok()?;
     host.ns.run("iptables", "-A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT")?.ok()?;
@@ -146,12 +152,12 @@ fn where_no_container_can_be_probed_the_tunnel_decides() -> Result<()> {
     pair.run_shown(&out)?;
     whole(&[&none])?;
 
-    // A host that is gone.
+    // The second host becomes unreachable.
     pair.nodes[1].kill9()?;
     fabric.set_cable(1, false)?;
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
     pair.told(&[
-        &format!("no container's packets probed at {A}: there is no bridge for containers yet; docker makes it when it starts, other runtimes with the first container"),
+        &format!("container traffic was not probed at {A}: there is no bridge for containers yet; docker creates it when it starts, other runtimes with the first container"),
         &format!(
             "{} at {B} (<S>): no report: overlayd is down there or cannot reach the store, or it is a flanneld",
             name.trim()
@@ -193,19 +199,20 @@ fn a_host_that_does_not_forward_is_named() -> Result<()> {
     host.ns.run("iptables", "-I FORWARD -j DROP")?.ok()?;
     pair.mend(&pair.told(&[&filter("-j DROP", "-I FORWARD 1"), &cut, &back, broken])?)?;
 
-    // Nothing of this host begins a connection any more, not even to the store.
+    // With a full conntrack table, the host cannot open any connection, not even to the store.
     let most: u32 = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_max")?.trim().parse()?;
     ensure!(most <= 1 << 20, "a table with room for {most} takes too long to fill");
     let full =
-        format!("\"its table of connections (conntrack) is full with {most}, so the kernel drops new ones\"");
+        format!("\"its conntrack table is full with {most} entries, so the kernel drops new connections\"");
     let (named, mut next) = (format!("{B} (<S>): {full}"), 0..most + 64);
     let mut port = 1023;
-    // Other entries run out meanwhile, so each try fills their room first.
+    // Other entries expire in the meantime, so each attempt refills the table first.
     let mut while_full = |what: &str, says: &dyn Fn() -> Result<()>| {
         wait_for(what, PATIENCE, || {
             fill_connections(&pair.overlay, host, most, &mut next)?;
             let said = says();
-            // On a slow machine a request can time out, and take overlayd's connection to the store with it. It needs room for another.
+            // On a slow machine, a request timeout can close overlayd's connection to the store. Free some
+            // entries so that it can reconnect.
             if said.as_ref().is_err_and(|error| error.to_string().contains("no report")) {
                 port += 1;
                 host.ns.run("conntrack", &format!("-D -p udp --sport {port}"))?;
@@ -224,8 +231,8 @@ fn a_host_that_does_not_forward_is_named() -> Result<()> {
     })
 }
 
-/// Fills the kernel's table of connections, which has room for `most`, with answered ones, which it does not give up for others. `next` has
-/// the numbers of those to add, and moves on to unused ones.
+/// Fills the conntrack table, which holds `capacity` entries, with ASSURED entries, which the kernel does not
+/// evict. `next` holds the numbers of the entries to add, and is advanced to unused numbers.
 fn fill_connections(overlay: &Overlay<'_>, host: &Host, most: u32, next: &mut Range<u32>) -> Result<()> {
     let (own, life) = (host.address, LONG.as_secs());
     let entry = |n: u32| {
@@ -238,7 +245,7 @@ fn fill_connections(overlay: &Overlay<'_>, host: &Host, most: u32, next: &mut Ra
     let file = overlay.file("connections");
     std::fs::write(&file, next.clone().map(entry).collect::<String>())?;
     *next = next.end..next.end + 2000;
-    // It ends with an error, because the last ones have no room.
+    // The command is expected to fail, because the last entries do not fit.
     host.ns.run("conntrack", &format!("-R {}", file.display()))?;
     let count = host.ns.run("sysctl", "-n net.netfilter.nf_conntrack_count")?;
     ensure!(count.ok()?.trim().parse::<u32>()? >= most, "the table is not full: {count}");
@@ -259,7 +266,7 @@ fn a_device_that_is_shut_is_named() -> Result<()> {
         format!("{B} (<S>): {what}, so containers cannot reach other hosts; to fix that{cure}")
     };
 
-    // As systemd-networkd does with `IPv4Forwarding=no`.
+    // systemd-networkd does this with `IPv4Forwarding=no`.
     ns.sysctl("net/ipv4/conf/flannel.1/forwarding", "0")?;
     let shut = named(
         "nothing that comes from flannel.1 is forwarded",
@@ -273,7 +280,7 @@ fn a_device_that_is_shut_is_named() -> Result<()> {
     let back = lost(B, A, &format!("packets are lost from {B} to {A}"));
     pair.mend(&pair.told(&[&down, &there, &back, broken])?)?;
 
-    // Another runtime's bridge, beside a docker0 that nobody uses.
+    // Use another runtime's bridge, next to an unused docker0.
     for args in ["link set docker0 down", "link set docker0 name cni0", "link add docker0 type bridge"] {
         ns.ip(args)?;
     }
@@ -281,8 +288,8 @@ fn a_device_that_is_shut_is_named() -> Result<()> {
     pair.mend(&pair.told(&[&down, &there, &back, broken])?)
 }
 
-/// The other way about containers do reach each other, so connection tracking knows connections between the two hosts.
-/// As a VPN makes it.
+/// Adds a policy route, as a VPN does. The opposite direction still works, so conntrack has entries for
+/// connections between the two hosts.
 #[test]
 fn another_programs_way_to_a_subnet_is_named() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -291,10 +298,10 @@ fn another_programs_way_to_a_subnet_is_named() -> Result<()> {
     ns.ip(&format!("route add {to}/24 dev eth0 table 100"))?;
     ns.ip(&format!("rule add to {to}/24 lookup 100"))?;
     let words = format!(
-        "): \"packets to {to}/24 go through eth0 and not through flannel.1; to fix that, take away what another program (a \
+        "): \"packets to {to}/24 go through eth0 and not through flannel.1; to fix that, remove the route or rule that another program (a \
          VPN, for example) has added there: `ip rule` and `ip route get {to}` show it\""
     );
-    wait_for("the way to be named", SOON, || {
+    wait_for("the route to be reported", SOON, || {
         let out = pair.cli(&["ping-mesh"])?;
         ensure!(
             out.exits(1)?.lines().any(|line| line.starts_with(B) && line.ends_with(&words)),
@@ -325,7 +332,7 @@ fn a_network_of_the_host_in_the_place_of_a_subnet_is_named() -> Result<()> {
     ns.ip("link del lan")?;
     pair.whole()?;
 
-    // As `docker compose` makes one, where the other host has its address.
+    // Add a bridge, as `docker compose` does, whose subnet contains the other host's address.
     let other = &fabric.hosts[0].ns;
     other.ip("link add br-app type bridge")?;
     other.ip("address add 192.168.31.66/30 dev br-app")?;
@@ -334,12 +341,13 @@ fn a_network_of_the_host_in_the_place_of_a_subnet_is_named() -> Result<()> {
     other.ip("link del br-app")?;
     pair.whole()?;
 
-    // As a VPN that is switched off, while the store is reached by the LAN.
+    // Simulate a VPN interface that disappears while the store stays reachable over the LAN.
     fabric.outside.ip(&format!("link add lan type veth peer name lan netns {}", ns.name()))?;
     fabric.outside.ip("link set lan master br0 up")?;
     ns.ip("address add 192.168.31.165/24 dev lan")?;
     ns.ip("link set lan up")?;
-    // Connections to the store from the lost address would have to time out, as they do in tests/machines/kernel_modules.rs.
+    // Restart overlayd, or its store connections from the lost address would have to time out.
+    // tests/machines/kernel_modules.rs covers that case.
     pair.nodes[1].stop()?;
     ns.ip(&format!("route add {ROUTER} dev lan src 192.168.31.165"))?;
     pair.nodes[1].start()?;
@@ -365,7 +373,7 @@ fn a_rule_against_new_connections_is_named() -> Result<()> {
     pair.mend(&out)
 }
 
-/// As one that looks into packets, or has a time or a rate.
+/// The length match stands for any other condition, such as a payload, time or rate match.
 #[test]
 fn a_rule_with_any_condition_is_named() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -383,7 +391,7 @@ fn a_rule_with_any_condition_is_named() -> Result<()> {
     pair.mend(&out)
 }
 
-/// They come before ours in `FORWARD`.
+/// Docker's chains come before overlayd's rules in `FORWARD`.
 #[test]
 fn a_rule_in_dockers_chains_is_named() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -402,7 +410,7 @@ fn a_rule_in_dockers_chains_is_named() -> Result<()> {
     pair.mend(&out)
 }
 
-/// dockerd 28 has such a rule for each container, which leaves the addresses alone that the probes use.
+/// dockerd 28 adds such a rule for each container. It does not match the addresses that the probes use.
 #[test]
 fn a_rule_against_single_containers_is_named() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -436,7 +444,7 @@ fn a_bridge_outside_the_subnet_is_named() -> Result<()> {
         &format!("{B} -> {A}: containers cannot reach each other"),
         "mesh is broken: 2 hosts, 0 of 2 paths",
     ])?;
-    // What dockerd does then.
+    // Correct the address, as dockerd would after the suggested fix.
     host.ns.ip("address del 172.30.0.1/16 dev docker0")?;
     host.ns.ip(&format!("address add {bip} dev docker0"))?;
     pair.whole()
@@ -455,7 +463,7 @@ fn a_port_that_is_closed_in_one_direction_is_named() -> Result<()> {
         ]
     };
     let [there, back, broken] = &lines("none of 3 probes answered");
-    // The kernel asks the rules of both.
+    // The kernel evaluates the rules of both iptables variants.
     for program in ["iptables", "iptables-legacy"] {
         let rule = format!("-s {A}/32 -p udp -m udp --dport 8472 -j DROP");
         fabric.hosts[1].ns.run(program, &format!("-I INPUT {rule}"))?.ok()?;
@@ -465,7 +473,7 @@ fn a_port_that_is_closed_in_one_direction_is_named() -> Result<()> {
         pair.mend(&pair.told(&[&named, there, back, broken])?)?;
     }
 
-    // The same between the hosts, where neither of them sees it.
+    // Now block the port in the network between the hosts, where neither host can see the rule.
     let drop = format!(
         "nft 'add table bridge cloud; add chain bridge cloud f {{ type filter hook forward priority 0; }}; add rule bridge \
          cloud f ip saddr {A} udp dport 8472 drop'"
@@ -513,7 +521,7 @@ fn different_ports_and_networks_of_the_tunnel_are_named() -> Result<()> {
         ensure!(strict.code == Some(1) && strict.stdout.contains("2 report, 1 problem"), "{strict}");
         Ok(())
     })?;
-    let cure = "to have both take the port of the network config, run on both: systemctl restart overlayd";
+    let cure = "to apply the port from the network config, run on both: systemctl restart overlayd";
     let unreachable = "unreachable: none of 3 probes answered";
     pair.told(&[
         &format!("{A} -> {B}: {unreachable}; the tunnel uses UDP port 8472 at {A} and 4789 at {B}; {cure}"),
@@ -527,7 +535,7 @@ fn different_ports_and_networks_of_the_tunnel_are_named() -> Result<()> {
     let config = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan", "Port": 4789, "VNI": 5}}"#;
     pair.cli(&["set", "/coreos.com/network/config", config])?.ok()?;
     restart(&mut pair.nodes[1])?;
-    let cure = "to have both take that of the network config, run on both: systemctl restart overlayd";
+    let cure = "to apply the VNI from the network config, run on both: systemctl restart overlayd";
     pair.told(&[
         &format!("{A} -> {B}: {unreachable}; the tunnel has the VNI 1 at {A} and 5 at {B}; {cure}"),
         &format!("{B} -> {A}: {unreachable}; the tunnel has the VNI 5 at {B} and 1 at {A}; {cure}"),
@@ -547,7 +555,7 @@ fn a_network_that_drops_long_packets_is_named() -> Result<()> {
     let lost = "packets of more than 1354 bytes are lost, and containers send up to 1450";
     pair.told(&[
         &format!(
-            "the network between the hosts drops packets that are longer than 1354 bytes and the tunnel's 50; correct its \
+            "the network between the hosts drops packets that are larger than 1354 bytes plus the tunnel's 50; correct its \
              MTU, or restart overlayd, the container runtime and the containers on every host after you run: {command}"
         ),
         &format!("{A} -> {B}: {lost}"),
@@ -569,7 +577,7 @@ fn a_network_that_drops_long_packets_is_named() -> Result<()> {
     pair.whole()
 }
 
-/// The kernel cannot see probes inside these packets, as it does with VXLAN.
+/// Unlike with VXLAN, the kernel cannot recognize probes inside the packets of the `udp` backend.
 #[test]
 fn a_rule_against_the_port_of_another_backend_is_named() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -580,7 +588,7 @@ fn a_rule_against_the_port_of_another_backend_is_named() -> Result<()> {
         1,
         &format!("{B} (<S>): \"iptables drops what other hosts send through the tunnel: `{rule}`\""),
     )?;
-    let out = wait_for("the cure", SOON, || {
+    let out = wait_for("the fix", SOON, || {
         let out = pair.cli(&["ping-mesh"])?;
         ensure!(out.stdout.contains(&format!("run on {B}: ")), "{out}");
         Ok(out)
@@ -650,7 +658,8 @@ fn what_stops_only_ipv6_is_named() -> Result<()> {
     new_bridge()?;
     pair.says(1, "docker0 has no address and not fd00:17:")?;
 
-    // Without containers its addresses are not checked yet, and cannot be until it has a port.
+    // A bridge without containers has tentative addresses, because duplicate address detection cannot run
+    // until it has a port.
     host.ns.sysctl("net/ipv6/conf/default/accept_dad", "1")?;
     wait_for("the first probes to pass a new bridge", SOON, || {
         new_bridge()?;
@@ -662,8 +671,8 @@ fn what_stops_only_ipv6_is_named() -> Result<()> {
     })
 }
 
-/// Loses the packets that a host sends by the shortcut. A rule gives those of its stack the outer identification 0, from which the shortcut
-/// counts on, and the switch drops all others.
+/// Drops the packets that `host` sends on the fast path. A rule sets the outer IP ID of slow-path packets to
+/// 0, the fast path increments the ID from there, and the switch drops every packet with a non-zero ID.
 fn lose_the_shortcuts_packets(fabric: &Fabric, host: &Host) -> Result<()> {
     let stack =
         "table ip stack { chain out { type filter hook output priority 0; udp dport 8472 ip id set 0; }; }";
@@ -683,15 +692,14 @@ fn a_path_on_which_only_the_shortcut_is_broken_is_named() -> Result<()> {
     let told = |pair: &ContainerPair<'_>, hosts: &str| {
         let cut = [(A, B), (B, A)].map(|(from, to)| {
             format!(
-                "{from} -> {to}: the first packet of a flow arrives, and those that take the shortcut are lost; to do without it, restart \
-                 overlayd on {} with -datapath-shortcut=false (FLANNELD_DATAPATH_SHORTCUT=false)",
+                "{from} -> {to}: the first packet of a flow arrives, but packets on the fast path are lost; to disable the fast path, restart overlayd on {} with -datapath-fast-path=false (FLANNELD_DATAPATH_SHORTCUT=false)",
                 hosts.replace("<both>", &format!("{from} and {to}"))
             )
         });
         pair.told(&[&cut[0], &cut[1], "mesh is broken: 2 hosts, 0 of 2 paths"])
     };
     let out = told(&pair, B)?;
-    ensure!(out.stdout.matches("shortcut broken").count() == 2, "{out}");
+    ensure!(out.stdout.matches("fast path broken").count() == 2, "{out}");
     ping_patiently(&pair.boxes[0].ns, pair.boxes[1].address, 56).context("a ping does not notice it")?;
 
     pair.nodes[0].stop()?;
@@ -701,8 +709,8 @@ fn a_path_on_which_only_the_shortcut_is_broken_is_named() -> Result<()> {
     pair.nodes[1].stop()?;
     pair.nodes[1].start_with(&["-datapath=rust", "-datapath-shortcut=false"])?;
     pair.whole()?;
-    // The sound shortcut of the other host is tested all the same.
-    wait_for("probes on the shortcut", SOON, || {
+    // The other host's working fast path is still tested.
+    wait_for("probes on the fast path", SOON, || {
         let taken = || -> Result<[u64; 2]> {
             let status = pair.nodes[0].datapath_status()?;
             Ok(["sent", "received"]

@@ -1,4 +1,5 @@
-//! Two hosts with containers, and what `cli ping-mesh` says of them.
+//! A test fixture of two hosts with one container each, with helpers that check the output of `cli ping-mesh`
+//! and `cli health`.
 
 use std::process::Command;
 
@@ -22,19 +23,20 @@ pub(crate) struct ContainerPair<'f> {
 }
 
 impl<'f> ContainerPair<'f> {
-    /// `flags` are for the second host's overlayd.
+    /// Starts the hosts with [`CONFIG`] and waits for connectivity. `flags` are for the second host's
+    /// overlayd.
     pub(crate) fn new(fabric: &'f Fabric, flags: &[&str]) -> Result<Self> {
         Self::of(fabric, CONFIG, flags)
     }
 
-    /// The same in a network with this config.
+    /// Like [`Self::new`], but with the given network config.
     pub(crate) fn of(fabric: &'f Fabric, config: &str, flags: &[&str]) -> Result<Self> {
         let pair = Self::start(fabric, config, flags)?;
         pair.whole()?;
         Ok(pair)
     }
 
-    /// The same, whether they reach each other or not.
+    /// Starts the hosts and containers without waiting for connectivity.
     pub(crate) fn start(fabric: &'f Fabric, config: &str, flags: &[&str]) -> Result<Self> {
         let overlay = Overlay::new(fabric, config)?;
         let nodes = vec![overlay.node(0, &[])?, overlay.node(1, flags)?];
@@ -42,27 +44,27 @@ impl<'f> ContainerPair<'f> {
         Ok(Self { fabric, nodes, boxes, overlay })
     }
 
-    /// `cli` on a machine outside.
+    /// Returns a `cli` command that runs on a machine outside the overlay.
     pub(crate) fn command(&self, args: &[&str]) -> Result<Command> {
         let mut command = self.fabric.outside.command(programs::ours("cli")?)?;
         command.args(args).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
         Ok(command)
     }
 
-    /// Its output, without the problems' codes.
+    /// Runs `cli` and returns its output with the problem codes removed.
     pub(crate) fn cli(&self, args: &[&str]) -> Result<Output> {
         Ok(command::run(&mut self.command(args)?)?.without_codes())
     }
 
-    /// `cli health ARGS`.
+    /// Runs `cli health ARGS`.
     pub(crate) fn health(&self, args: &[&str]) -> Result<Output> {
         self.cli(&[&["health"], args].concat())
     }
 
-    /// Waits until the containers reach each other and the command says so.
+    /// Waits until the containers reach each other and `cli ping-mesh` reports a complete mesh.
     pub(crate) fn whole(&self) -> Result<()> {
         wait_for("an echo between containers", SOON, || ping(&self.boxes[0].ns, self.boxes[1].address, 56))?;
-        wait_for("a whole mesh", SOON, || {
+        wait_for("a complete mesh", SOON, || {
             let out = self.cli(&["ping-mesh"])?;
             ensure!(out.ok()?.ends_with("\nmesh is complete: 2 hosts, 2 of 2 paths\n"), "{out}");
             ensure!(out.stdout.lines().count() == 4, "more than the matrix and the verdict: {out}");
@@ -70,8 +72,9 @@ impl<'f> ContainerPair<'f> {
         })
     }
 
-    /// Everything that the command says below the matrix, which must be these lines, but for the quotation marks around what nodes say. S stands for the second subnet, W
-    /// for its first address, and S6 for the second IPv6 subnet.
+    /// Waits until `cli ping-mesh` fails and prints exactly `lines` below the matrix, ignoring quotation
+    /// marks. `<S>` stands for the second host's subnet, `<W>` for its first address, and `<S6>` for that
+    /// host's IPv6 subnet.
     pub(crate) fn told(&self, lines: &[&str]) -> Result<Output> {
         let env = &self.nodes[1].env;
         let subnet = format!("{}/24", env.base);
@@ -84,7 +87,8 @@ impl<'f> ContainerPair<'f> {
             })
             .collect();
         let mut last = None;
-        // What has just been changed may still be seen by the daemons, and connections may still be known.
+        // Retry, because the daemons may not have seen the latest change yet, and old conntrack entries may
+        // remain.
         wait_for(&format!("the lines {expected:#?}"), SOON, || {
             let out = self.cli(&["ping-mesh"])?;
             let said: Vec<String> = out.exits(1)?.lines().skip(3).map(|line| line.replace('"', "")).collect();
@@ -95,12 +99,13 @@ impl<'f> ContainerPair<'f> {
         last.context("no output")
     }
 
-    /// Waits until a line of the command has these words, and none speaks of a firewall or of an error's number.
+    /// Waits until `cli ping-mesh` exits with `code` and prints `words`, without mentioning a firewall or a
+    /// raw OS error.
     pub(crate) fn says(&self, code: i32, words: &str) -> Result<()> {
         wait_for("the cause to be named", SOON, || self.says_now(code, words))
     }
 
-    /// One try of [`Self::says`].
+    /// Makes a single attempt of [`Self::wait_mesh_contains`].
     pub(crate) fn says_now(&self, code: i32, words: &str) -> Result<()> {
         let words = words.replace("<S>", &format!("{}/24", self.nodes[1].env.base));
         let out = self.cli(&["ping-mesh"])?;
@@ -117,7 +122,7 @@ impl<'f> ContainerPair<'f> {
         })
     }
 
-    /// Runs the command that an output shows for the second host, after which all must be well.
+    /// Runs the command that `out` suggests for the second host, and waits until the mesh is complete.
     pub(crate) fn mend(&self, out: &Output) -> Result<()> {
         self.run_shown(out)?;
         self.whole()
@@ -130,7 +135,7 @@ impl<'f> ContainerPair<'f> {
     }
 }
 
-/// Runs a line as somebody would who has copied it.
+/// Runs a command line on `host`, as if a user had pasted it into a shell.
 pub(crate) fn shell(host: &Host, line: &str) -> Result<()> {
     let mut shell = host.ns.command("/bin/sh")?;
     let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default());

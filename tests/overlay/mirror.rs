@@ -1,4 +1,5 @@
-//! Hosts with either of etcd's APIs share one network while `store --mirror-overlay` keeps its keys equal in both keyspaces.
+//! Tests that hosts on etcd's v2 API and hosts on the v3 API can share one network while
+//! `store --mirror-overlay` keeps its keys in sync between the two keyspaces.
 
 use anyhow::{Result, ensure};
 use weft_tests::cluster::{Cluster, Server};
@@ -22,7 +23,7 @@ fn hosts_of_both_apis_share_a_network_and_the_mirror_moves_with_the_leader() -> 
     let endpoints = format!("-etcd-endpoints=http://{ROUTER}:2379,http://{ROUTER}:2389,http://{ROUTER}:2399");
     let first = overlay.node(A, &[&endpoints, "-etcd-api=2"])?;
 
-    // Turned on in a network that is in use, one member after the other.
+    // Enable mirroring with a rolling restart while the network is in use.
     for n in 0..3 {
         let member = &mut overlay.store.members[n];
         member.push_flag("--mirror-overlay=/coreos.com/network");
@@ -40,7 +41,8 @@ fn hosts_of_both_apis_share_a_network_and_the_mirror_moves_with_the_leader() -> 
     };
     reach_each_other()?;
 
-    // The next leader goes on: each host loses its lease when somebody deletes it by the other API.
+    // The next leader continues mirroring: each host loses its lease when the key is deleted through the
+    // other API.
     let leader = overlay.store.wait_leader(&[0, 1, 2])?;
     overlay.store.members[leader].kill9()?;
     let others: Vec<usize> = (0..3).filter(|&n| n != leader).collect();
@@ -76,7 +78,7 @@ fn hosts_of_both_apis_share_a_network_and_the_mirror_moves_with_the_leader() -> 
         reach_each_other()?;
     }
 
-    // A member that still mirrors when the keys of v2 are deleted does no harm to the hosts with v3.
+    // Deleting all v2 keys while a member is still mirroring does not affect the v3 hosts.
     let target = "/v2/keys/coreos.com/network?recursive=true";
     let reply = endpoint.send(&Request { method: "DELETE", target, ..Request::default() })?;
     ensure!(reply.status == 200, "{} {}", reply.status, reply.text());

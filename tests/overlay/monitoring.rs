@@ -1,4 +1,5 @@
-//! The shipped alerts and dashboard, in a real Prometheus that scrapes real members and daemons.
+//! Tests the shipped alerts and dashboard in a real Prometheus that scrapes real store members and overlayd
+//! processes.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -28,7 +29,7 @@ struct Prometheus<'f> {
 }
 
 impl<'f> Prometheus<'f> {
-    /// Its alerts fire at once.
+    /// Starts Prometheus with the `for:` clauses removed from the rules, so that alerts fire immediately.
     fn start(fabric: &'f Fabric, dir: &Path) -> Result<Self> {
         let rules: Vec<&str> = ALERTS.lines().filter(|line| !line.trim_start().starts_with("for:")).collect();
         std::fs::write(dir.join("alerts.yml"), rules.join("\n"))?;
@@ -60,15 +61,15 @@ impl<'f> Prometheus<'f> {
         serde_json::from_str(said.ok()?).with_context(|| said.to_string())
     }
 
-    /// The alert is silent before its fault, and fires after it.
+    /// Checks that `alert` is inactive before `fault` runs, and fires afterwards.
     fn fires(&mut self, alert: &'static str, fault: impl FnOnce() -> Result<()>) -> Result<()> {
         let firing = || self.query(&format!("ALERTS{{alertname='{alert}', alertstate='firing'}}"));
-        wait_for(&format!("silence of {alert}"), PATIENCE, || {
+        wait_for(&format!("{alert} to be inactive"), PATIENCE, || {
             ensure!(firing()?.is_empty());
             Ok(())
         })?;
         fault()?;
-        wait_for(alert, PATIENCE, || firing()?.pop().context("it is silent"))?;
+        wait_for(alert, PATIENCE, || firing()?.pop().context("it is not firing"))?;
         self.fired.insert(alert);
         Ok(())
     }
@@ -120,7 +121,7 @@ fn each_alert_fires_only_for_its_fault_and_each_panel_has_data() -> Result<()> {
             Ok(())
         })?;
     }
-    wait_for("a sound cluster without alerts", PATIENCE, || {
+    wait_for("a healthy cluster without alerts", PATIENCE, || {
         let (up, firing) = (prometheus.query("up == 1")?, prometheus.query("ALERTS")?);
         ensure!(up.len() == 5 && firing.is_empty(), "{up:?} {firing:?}");
         Ok(())

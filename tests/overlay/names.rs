@@ -1,4 +1,5 @@
-//! Containers find each other by name: overlayd with lists that the test writes, and the resolvers of glibc and musl.
+//! Tests DNS service discovery between containers. The tests write overlayd's container lists themselves, and
+//! look up names directly and through the glibc and musl resolvers.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::path::PathBuf;
@@ -22,7 +23,7 @@ use weft_tests::{command, programs};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 
-/// A node with `-names`.
+/// A host whose overlayd runs with DNS enabled.
 struct NamedNode<'f> {
     node: Node<'f>,
     list: Writer,
@@ -30,7 +31,8 @@ struct NamedNode<'f> {
 }
 
 impl<'f> NamedNode<'f> {
-    /// Its name server is on the fabric's router.
+    /// Starts overlayd with an empty container list, and with the test network's router as upstream DNS
+    /// server.
     fn new(overlay: &Overlay<'f>, host: usize) -> Result<Self> {
         let [list, resolv_conf, saved] =
             ["list", "resolv", "saved"].map(|name| overlay.file(&format!("{name}-{host}.env")));
@@ -50,7 +52,8 @@ impl<'f> NamedNode<'f> {
         Ipv4Addr::from_bits(self.node.env.base.to_bits() + u32::from(last))
     }
 
-    /// `name` is a container's, or `project/service/replica`.
+    /// Builds a container list entry. `name` is a container name or `project/service/replica`, and `last` is
+    /// the last octet of the address.
     fn container(&self, name: &str, last: u8) -> Result<Container> {
         let networks = json!([{"name": "weft", "addresses": [self.address(last)]}]);
         let mut container = json!({"id": name.replace('/', ""), "runtime": "docker", "name": name.replace('/', "-"), "networks": networks});
@@ -72,7 +75,7 @@ impl<'f> NamedNode<'f> {
         Ok(from.enter(|| DnsClient::new(server, patience))??)
     }
 
-    /// Waits until this is what it answers to the host itself.
+    /// Waits until a query from the host itself resolves `name` to `addresses`.
     fn wait_for(&self, name: &str, addresses: &[Ipv4Addr]) -> Result<()> {
         wait_for(name, SOON, || {
             let found = self.client(&self.node.host.ns, ONE_TRY)?.lookup(name)?;
@@ -89,7 +92,7 @@ struct Resolvers {
 }
 
 impl Resolvers {
-    /// With the `resolv.conf` that Docker gives a container of this host.
+    /// Builds the resolvers, and writes the `resolv.conf` that Docker gives a container on `host`.
     fn new(overlay: &Overlay<'_>, host: &NamedNode<'_>) -> Result<Self> {
         let (source, resolv_conf) = (overlay.file("resolve.c"), overlay.file("resolv.conf"));
         fs::write(&source, include_str!("resolve.c"))?;
@@ -103,9 +106,9 @@ impl Resolvers {
         Ok(Self { programs: [build("cc")?, build("musl-gcc")?], resolv_conf })
     }
 
-    /// What glibc and musl find.
+    /// Returns the lookup results of glibc and musl, in that order.
     fn resolve(&self, from: &Namespace, args: &str) -> Result<[String; 2]> {
-        // An empty /etc, so that no file of this machine counts.
+        // Mount an empty /etc, so that this machine's configuration has no effect.
         let script = "mount -t tmpfs none /etc && cp \"$0\" /etc/resolv.conf && exec \"$@\"";
         let [glibc, musl] = self.programs.each_ref().map(|program| -> Result<String> {
             let mut resolve = from.command(programs::tool("unshare")?)?;
@@ -125,7 +128,7 @@ impl Resolvers {
     }
 }
 
-/// A dnsmasq that knows only what `args` say.
+/// Starts a dnsmasq that is configured only by `args`.
 fn name_server(overlay: &Overlay<'_>, on: &Namespace, args: &str) -> Result<Process> {
     let mut dnsmasq = on.command(programs::tool("dnsmasq")?)?;
     dnsmasq.args(["--no-daemon", "--conf-file=/dev/null", "--no-hosts", "--no-resolv"]).args(args.split(' '));
@@ -164,7 +167,7 @@ fn glibc_and_musl_find_containers_of_other_hosts_and_the_outside() -> Result<()>
         resolvers.wait_for(&web.ns, args, &expected)?;
     }
 
-    // As after a reboot. The replicas do not fit into a datagram.
+    // Swap the addresses, as a reboot may. Also add more replicas than fit into one UDP response.
     let replicas: Vec<(String, u8)> = (100..140).map(|n| (format!("shop/worker/{n}"), n)).collect();
     let swapped = [("shop/db/1", 3), ("blog/db/1", 2)].into_iter();
     b.run(&swapped.chain(replicas.iter().map(|(name, n)| (name.as_str(), *n))).collect::<Vec<_>>())?;
@@ -176,7 +179,7 @@ fn glibc_and_musl_find_containers_of_other_hosts_and_the_outside() -> Result<()>
         Ok(())
     })?;
 
-    // A bridge outside the overlay may ask, and another host may not.
+    // Queries from a local bridge outside the overlay are answered, but those from another host are refused.
     let host = &fabric.hosts[A].ns;
     let private = Namespace::new("private")?;
     host.ip("link add br-private up type bridge")?;
@@ -195,14 +198,15 @@ fn glibc_and_musl_find_containers_of_other_hosts_and_the_outside() -> Result<()>
     let refusal = a.client(&fabric.hosts[B].ns, SOON)?.lookup("db.shop");
     ensure!(refusal.as_ref().is_err_and(|error| error.to_string().contains("Refused")), "{refusal:?}");
 
-    // A firewall that drops all else, and a name server that is gone.
+    // Container names still resolve with a default-drop firewall and without the upstream server.
     for rule in ["-P INPUT DROP", "-A INPUT -i eth0 -j ACCEPT", "-A INPUT -i lo -j ACCEPT"] {
         host.run("iptables", &format!("--wait {rule}"))?.ok()?;
     }
     upstream.kill9()?;
     resolvers.wait_for(&web.ns, "db", &b.address(3))?;
 
-    // The host gets a silent name server, and a stub that sends us what it does not know.
+    // Give the host an unresponsive name server, and a stub resolver that forwards unknown names back to
+    // overlayd.
     let _silent = host.enter(|| UdpSocket::bind("127.0.0.54:53"))??;
     let stub = format!(
         "--bind-interfaces --listen-address=127.0.0.53 --local=/corp.example/ --server={}",
@@ -232,7 +236,7 @@ fn names_go_with_a_dead_host_and_outlast_restarts_and_the_store() -> Result<()> 
     a.wait_for("db", &both)?;
     dying.node.kill9()?;
 
-    // No other host hears of a restart, and a query waits for the next process.
+    // A restart is invisible to other hosts, and a query sent during it is answered by the next process.
     let cli = |args: &[&str]| cli(&fabric, args);
     let key = format!("/coreos.com/network/names/{}-24", b.node.env.base);
     let published = || -> Result<Value> {
@@ -254,7 +258,7 @@ fn names_go_with_a_dead_host_and_outlast_restarts_and_the_store() -> Result<()> 
     let after = published()?;
     ensure!(after == before, "{before}, then {after}");
 
-    // This host reboots while the store is away. What follows after 10 s is tested on virtual time, in service.rs and checker.rs of
+    // This host reboots while the store is down. What follows after 10 s is tested on virtual time, in service.rs and checker.rs of
     // overlay/src/names. tests/machines/kernel_modules.rs has a longer outage.
     overlay.store.members[0].kill9()?;
     a.run(&[("web", 2)])?;
@@ -267,7 +271,7 @@ fn names_go_with_a_dead_host_and_outlast_restarts_and_the_store() -> Result<()> 
     b.wait_for("web", &[a.address(2)])?;
     ensure!(published()? == before);
 
-    // As if it had been cut off for too long.
+    // Revoke the lease, as if the host had been disconnected for too long.
     cli(&["lease", "revoke", &format!("{:x}", before[0]["lease"].as_i64().unwrap_or_default())])?;
     b.node.process()?.wait_for_log("publishing this host's containers again", SOON)?;
     b.run(&[("db", 3)])?;
@@ -283,7 +287,7 @@ fn a_service_of_a_dead_host_leads_nowhere_until_it_is_forgotten() -> Result<()> 
     let _upstream = name_server(&overlay, &fabric.outside, outside)?;
     let (mut a, mut b) = (NamedNode::new(&overlay, A)?, NamedNode::new(&overlay, B)?);
     let (resolvers, web) = (Resolvers::new(&overlay, &a)?, a.node.container_at("web", a.address(2))?);
-    // By themselves the resolvers give up after 5 s, and not every lookup here is repeated.
+    // By default the resolvers time out after 5 s, and not every lookup here is retried.
     let options = format!("options timeout:{}", SOON.as_secs());
     fs::write(
         &resolvers.resolv_conf,
@@ -314,13 +318,13 @@ fn a_service_of_a_dead_host_leads_nowhere_until_it_is_forgotten() -> Result<()> 
     let leads_nowhere = || {
         for name in ["db", "db.shop", "1.db.shop"] {
             let found = resolvers.resolve(&web.ns, name)?;
-            ensure!(found == ["unknown"; 2], "{name} leads to {found:?}");
+            ensure!(found == ["unknown"; 2], "{name} resolves to {found:?}");
         }
         Ok(())
     };
     leads_nowhere()?;
 
-    // This host reboots while the store is away.
+    // This host reboots while the store is down.
     overlay.store.members[0].kill9()?;
     a.node.stop()?;
     fs::remove_file(overlay.file(&format!("{}/subnet.env", HOSTS[A])))?;
@@ -362,7 +366,7 @@ fn a_name_leads_to_the_replicas_that_answer_and_are_not_drained() -> Result<()> 
     fs::remove_file(leaving)?;
     a.wait_for("web.shop", &both)?;
 
-    // Without the store only the hosts' own answers can tell.
+    // While the store is down, only direct checks between the hosts reveal which replicas are available.
     overlay.store.members[0].kill9()?;
     fabric.set_cable(K, false)?;
     a.wait_for("web.shop", &first)?;
@@ -371,7 +375,7 @@ fn a_name_leads_to_the_replicas_that_answer_and_are_not_drained() -> Result<()> 
     b.run(&[("blog/db/1", 2), ("shop/web/1", 3)])?;
     a.wait_for("web.shop", &second)?;
 
-    // A host that has lost its lease keeps the addresses that it confirms.
+    // After a host has lost its lease, its addresses still resolve as long as it confirms them.
     b.node.kill9()?;
     let block = format!("--wait -I OUTPUT -d {ROUTER} -p tcp -j DROP");
     fabric.hosts[K].ns.run("iptables", &block)?.ok()?;
@@ -379,7 +383,7 @@ fn a_name_leads_to_the_replicas_that_answer_and_are_not_drained() -> Result<()> 
     wait_for("the records to go", SOON, || {
         let key = format!("/coreos.com/network/names/{}-24", k.node.env.base);
         let host: Value = serde_json::from_str(&cli(&fabric, &["kv", "get", &key, "-w", "json"])?)?;
-        // It may have expired by itself.
+        // The lease may already have expired.
         let Some(lease) = host["kvs"][0]["lease"].as_i64() else { return Ok(()) };
         cli(&fabric, &["lease", "revoke", &format!("{lease:x}")]).map(drop)
     })?;

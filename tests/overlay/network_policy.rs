@@ -1,7 +1,9 @@
-//! Network policies from a real API server, and real packets between pods. Seeded policies are judged by network-config-analyzer;
-//! `WEFT_FAULT_SEED` chooses them. One test, because the server takes long to start.
+//! Tests the enforcement of Kubernetes network policies with a real API server and real packets between pods.
+//! Random policies, seeded by `WEFT_FAULT_SEED`, are checked against network-config-analyzer as an oracle.
+//! All scenarios share one test, because the API server is slow to start.
 //!
-//! Node `a` runs overlayd as flannel's pod does, and its bridges bypass the packet filter at first. Node `b` has the shortcut.
+//! Node `a` runs overlayd as flannel's pod does, and its bridged traffic initially bypasses netfilter. Node
+//! `b` uses the eBPF fast path.
 
 #![expect(clippy::disallowed_methods, reason = "packets travel in real time")]
 
@@ -30,7 +32,7 @@ const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "EnableIPv6": true, "IPv6
 const NODES: [&str; 2] = ["a", "b"];
 const ENFORCE: &[&str] = &["--network-policy"];
 const NAMESPACES: [&str; 3] = ["shop", "edge", "lab"];
-/// The name, which is also the label `app`, the namespace and the Node.
+/// Each pod's name (also its `app` label), namespace and Node.
 const PODS: [(&str, &str, usize); 8] = [
     ("web", "shop", A),
     ("db", "shop", A),
@@ -41,7 +43,7 @@ const PODS: [(&str, &str, usize); 8] = [
     ("job", "lab", B),
     ("cron", "lab", B),
 ];
-/// The last numbers of the addresses outside of the cluster.
+/// The last components of the addresses outside the cluster.
 const OUTSIDE: [u8; 3] = [1, 129, 193];
 const PORTS: [&str; 8] = ["TCP 80", "TCP 81", "TCP 82", "UDP 80", "UDP 81", "UDP 82", "SCTP 80", "SCTP 82"];
 const ROUNDS: usize = 8;
@@ -70,7 +72,8 @@ fn pods_reach_what_the_policies_allow() -> Result<()> {
     Ok(())
 }
 
-/// Something that sends and receives. Callers use `dialled`, which differs for a Service.
+/// A named sender and receiver of probes. Clients connect to `dialled`, which differs from `addresses` for a
+/// Service.
 #[derive(Clone)]
 struct End<'f> {
     ns: &'f Namespace,
@@ -78,9 +81,9 @@ struct End<'f> {
     dialled: Vec<IpAddr>,
 }
 
-/// One attempt to connect, in one family.
+/// One connection attempt in one address family.
 struct Probe<'f> {
-    /// `FROM TO PROTOCOL PORT [SOURCE_PORT]`, by the names of the ends.
+    /// `FROM TO PROTOCOL PORT [SOURCE_PORT]`, where `FROM` and `TO` are endpoint names.
     text: String,
     from: &'f Namespace,
     to: &'f Namespace,
@@ -91,7 +94,7 @@ struct Probe<'f> {
     is_allowed: bool,
 }
 
-/// A link-local address is one of `eth0` in the current namespace.
+/// Scopes a link-local address to `eth0` in the current namespace.
 fn scoped(mut address: SocketAddr) -> Result<SockaddrStorage> {
     if let SocketAddr::V6(address) = &mut address
         && address.ip().is_unicast_link_local()
@@ -101,7 +104,8 @@ fn scoped(mut address: SocketAddr) -> Result<SockaddrStorage> {
     Ok(address.into())
 }
 
-/// A socket of the current namespace that does not block. That of SCTP is raw, since not every kernel has others.
+/// Opens a non-blocking socket in the current namespace. SCTP uses a raw socket, because not every kernel has
+/// SCTP sockets.
 fn open(protocol: SockProtocol, address: SocketAddr) -> Result<OwnedFd> {
     let kind = match protocol {
         SockProtocol::Tcp => SockType::Stream,
@@ -116,7 +120,7 @@ fn open(protocol: SockProtocol, address: SocketAddr) -> Result<OwnedFd> {
     Ok(opened)
 }
 
-/// The first packet of an association of SCTP. Probes of UDP carry the same bytes, which end with `tag`.
+/// Builds an SCTP INIT packet that ends with `tag`. UDP probes carry the same bytes.
 fn sctp_init(tag: u32, port: u16) -> Vec<u8> {
     let [.., high, low] = (tag | 0x8000).to_be_bytes();
     let chunk =
@@ -128,7 +132,8 @@ fn sctp_init(tag: u32, port: u16) -> Vec<u8> {
     packet
 }
 
-/// Sends all probes at once. Returns those that got through although refused, and those that are allowed and got no answer.
+/// Sends all probes at once. Returns the denied probes that got through, and the allowed probes that got no
+/// response.
 fn look(probes: &[Probe<'_>], first_tag: u32) -> Result<[Vec<String>; 2]> {
     let (mut listeners, mut receivers, mut senders) = (Vec::new(), Vec::new(), Vec::new());
     let targets: BTreeMap<_, _> = probes.iter().map(|it| ((it.target, it.protocol as i32), it)).collect();
@@ -156,7 +161,8 @@ fn look(probes: &[Probe<'_>], first_tag: u32) -> Result<[Vec<String>; 2]> {
         group[0].from.enter(|| group.iter().zip(&mut tags).try_for_each(send))??;
     }
     let (mut arrived, mut buffer, mut faults) = (BTreeSet::new(), [0; 128], [Vec::new(), Vec::new()]);
-    // One try of a wait. It listens for refused probes only for four turns, because the test has dozens of such waits.
+    // The caller retries this function. Listen for denied probes for only four iterations, because the test
+    // has dozens of such waits.
     for turn in 0..20 {
         std::thread::sleep(Duration::from_millis(25));
         for (receiver, answers) in &receivers {
@@ -191,7 +197,7 @@ fn pick<T: Clone>(dice: &mut Dice, items: &[T]) -> T {
     items[dice.index(items.len())].clone()
 }
 
-/// A selector of up to two requirements, with the first so many operators.
+/// Returns a random selector with up to two requirements, using only the first `operators` operators.
 fn any_selector(dice: &mut Dice, key: &str, values: &[&str], operators: usize) -> Value {
     let [one, other] = [(); 2].map(|()| pick(dice, values));
     let expressions = [
@@ -211,7 +217,7 @@ fn any_selector(dice: &mut Dice, key: &str, values: &[&str], operators: usize) -
 fn any_rule(dice: &mut Dice, side: &str) -> Value {
     let peer = |dice: &mut Dice| {
         let pods = any_selector(dice, "tier", &["front", "back", "nobody"], 4);
-        // The judge applies `Exists` and `DoesNotExist` only to the pods of the policy's own namespace.
+        // The oracle applies `Exists` and `DoesNotExist` only to the pods of the policy's own namespace.
         let far_pods = any_selector(dice, "tier", &["front", "back"], 2);
         let namespaces = any_selector(dice, "team", &["red", "blue"], 4);
         let blocks = [
@@ -259,7 +265,7 @@ fn policy(namespace: &str, name: &str, spec: &Value) -> Value {
     json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"namespace": namespace, "name": name}, "spec": spec})
 }
 
-/// Isolates all pods of `shop` in one direction, with these rules.
+/// Returns a policy that isolates all pods of `shop` in one direction and allows what `rules` match.
 fn shop(direction: &str, rules: &Value) -> Value {
     let name = direction.to_lowercase();
     policy("shop", &name, &json!({"podSelector": {}, "policyTypes": [direction], &name: rules}))
@@ -273,7 +279,8 @@ fn deny_all(namespace: &str) -> Value {
     policy(namespace, "deny-all", &json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"]}))
 }
 
-/// Whether a line of the judge covers the probe, such as `10.0.0.0-10.0.0.9 => shop/db[Pod] : {protocols:TCP,UDP,dst_ports:80-82,90}`.
+/// Returns whether a line of the oracle's output allows the probe. A line looks like `10.0.0.0-10.0.0.9 =>
+/// shop/db[Pod] : {protocols:TCP,UDP,dst_ports:80-82,90}`.
 fn covers(line: &str, probe: &Probe<'_>) -> Option<bool> {
     let (from, rest) = line.split_once(" => ")?;
     let (to, connections) = rest.split_once(" : ")?;
@@ -301,7 +308,7 @@ fn covers(line: &str, probe: &Probe<'_>) -> Option<bool> {
     )
 }
 
-/// The two addresses with this last number in a Node's subnets.
+/// Returns the IPv4 and IPv6 addresses that end in `last` in a Node's subnets.
 fn addresses(node: usize, last: usize) -> Result<Vec<IpAddr>> {
     Ok(vec![format!("10.244.{node}.{last}").parse()?, format!("fd00:244:0:{node}::{last}").parse()?])
 }
@@ -318,20 +325,20 @@ struct Cluster<'f> {
     nodes: [Pod<'f>; 2],
     api: ApiServer<'f>,
     fabric: &'f Fabric,
-    /// For the pods that come and go.
+    /// Network namespaces for pods that are created during the test.
     spare: &'f [Namespace],
     ends: BTreeMap<String, End<'f>>,
-    /// The namespaces and pods, for the judge.
+    /// The Kubernetes namespaces and pods, as input for the oracle.
     objects: Vec<Value>,
-    /// The paths of the policies.
+    /// The API paths of the current policies.
     policies: BTreeSet<String>,
-    /// Whether each probe has ever got through. The refusal of one that never does proves nothing.
+    /// Whether each probe has ever succeeded. Blocking a probe proves nothing unless it can also succeed.
     has_passed: BTreeMap<String, bool>,
     next_tag: u32,
 }
 
 impl<'f> Cluster<'f> {
-    /// The daemons do not enforce policies yet.
+    /// Starts the cluster with policy enforcement disabled.
     fn new(fabric: &'f Fabric, spaces: &'f [Namespace]) -> Result<Self> {
         fabric.add_ipv6()?;
         let api = ApiServer::new(fabric)?;
@@ -397,7 +404,8 @@ impl<'f> Cluster<'f> {
         self.ends.insert(name.to_owned(), End { ns, dialled: addresses.clone(), addresses });
     }
 
-    /// Attaches a namespace to the Node's bridge, in place of the end of this name. Each port has a new name, as with CNI.
+    /// Attaches a namespace to the Node's bridge, replacing any endpoint with this name. Each port gets a new
+    /// name, as with CNI.
     fn plug(&mut self, name: &str, ns: &'f Namespace, node: usize, last: usize) -> Result<()> {
         if let Some(old) = self.ends.get(name) {
             old.ns.ip("link delete eth0")?;
@@ -420,7 +428,7 @@ impl<'f> Cluster<'f> {
         self.api.request("POST", &format!("/api/v1/namespaces/{namespace}/pods"), &pod)
     }
 
-    /// Gives the pod the addresses of an end, as its kubelet would.
+    /// Sets the pod's phase and gives it an endpoint's addresses, as its kubelet would.
     fn report(&self, pod: &Value, end: &str, phase: &str) -> Result<()> {
         let all: Vec<_> = self.ends[end].addresses.iter().map(|ip| json!({"ip": ip})).collect();
         let status = json!({"status": {"phase": phase, "podIP": all[0]["ip"], "podIPs": all}});
@@ -438,7 +446,7 @@ impl<'f> Cluster<'f> {
         Ok(())
     }
 
-    /// Makes these the only policies. One that has the name of an earlier one changes that.
+    /// Replaces all policies with `policies`. A policy whose name already exists is updated in place.
     fn apply(&mut self, policies: &[Value]) -> Result<()> {
         let old = std::mem::replace(&mut self.policies, policies.iter().map(path).collect());
         self.api.request_all(
@@ -452,7 +460,8 @@ impl<'f> Cluster<'f> {
         )
     }
 
-    /// The probes of a list with commas, in each family that both ends have. Without a protocol, it is all three at port 80.
+    /// Parses a comma-separated list into probes, one for each address family that both endpoints have. An
+    /// entry without a protocol stands for TCP, UDP and SCTP on port 80.
     fn probes(&self, list: &str, is_allowed: bool) -> Result<Vec<Probe<'f>>> {
         let mut probes = Vec::new();
         for text in list.split_terminator(',').map(str::trim) {
@@ -490,7 +499,8 @@ impl<'f> Cluster<'f> {
         Ok(probes)
     }
 
-    /// Waits until exactly the allowed probes pass. If the rules stand already, no other may pass meanwhile.
+    /// Waits until exactly the allowed probes pass. With `rules_installed`, a denied probe that passes fails
+    /// the test immediately.
     fn wait_for_probes(&mut self, probes: &[Probe<'_>], rules_stand: bool) -> Result<()> {
         for probe in probes {
             *self.has_passed.entry(probe.text.clone()).or_default() |= probe.is_allowed;
@@ -514,15 +524,17 @@ impl<'f> Cluster<'f> {
             .with_context(|| format!("allowed: {allowed}; refused: {refused}"))
     }
 
+    /// Waits until the `allowed` probes pass and the `refused` probes are blocked.
     fn becomes(&mut self, allowed: &str, refused: &str) -> Result<()> {
         self.expect(allowed, refused, false)
     }
 
+    /// Like [`Self::becomes`], but the `refused` probes must be blocked from the start.
     fn stays(&mut self, allowed: &str, refused: &str) -> Result<()> {
         self.expect(allowed, refused, true)
     }
 
-    /// Waits until `cli` ends with this code, if one is given, and says this.
+    /// Waits until `cli` prints `text` and exits with `code`, if one is given.
     fn says(&self, line: &str, code: Option<i32>, text: &str) -> Result<()> {
         wait_for(&format!("cli {line} to say {text}"), SOON, || {
             let mut cli = self.fabric.outside.command(programs::ours("cli")?)?;
@@ -592,8 +604,9 @@ impl<'f> Cluster<'f> {
         Ok(())
     }
 
+    /// Checks, with fixed expectations, the cases in which the oracle's semantics differ.
     fn where_the_judge_departs(&mut self) -> Result<()> {
-        // Blocks match pods.
+        // An `ipBlock` also matches pod addresses.
         let blocks = json!([{"ipBlock": {"cidr": "10.244.0.0/16", "except": ["10.244.1.14/32"]}},
             {"ipBlock": {"cidr": "fd00:244::/48", "except": ["fd00:244:0:1::14/128"]}}]);
         self.apply(&[shop("Ingress", &json!([{"from": blocks}]))])?;
@@ -601,7 +614,7 @@ impl<'f> Cluster<'f> {
         self.apply(&[shop("Egress", &json!([{"to": blocks}]))])?;
         self.becomes("db tool, db job, api job", "db cache, api cache, db outside1")?;
 
-        // A pod in its Node's network is neither selected nor a peer.
+        // A `hostNetwork` pod is neither selected by a policy nor matched as a peer.
         let spec =
             json!({"nodeName": "b", "hostNetwork": true, "containers": [{"name": "main", "image": "none"}]});
         let agent = self.add_pod("shop", "agent", &json!({"app": "tool"}), &spec)?;
@@ -612,7 +625,8 @@ impl<'f> Cluster<'f> {
             "web node-b, web job, job api",
         )?;
 
-        // `Exists` and `DoesNotExist` hold in other namespaces too. Rules of a direction that the policy does not list mean nothing.
+        // `Exists` and `DoesNotExist` also apply in other namespaces. Rules for a direction that is not in
+        // `policyTypes` are ignored.
         for (operator, allowed, refused) in [
             ("Exists", "proxy db, cache api, db job", "tool db"),
             ("DoesNotExist", "tool db", "proxy db, cache api"),
@@ -624,7 +638,7 @@ impl<'f> Cluster<'f> {
             self.becomes(allowed, refused)?;
         }
 
-        // An empty list of egress rules does not make a policy one of egress.
+        // An empty list of egress rules does not imply the `Egress` policy type.
         self.apply(&[policy("shop", "untyped", &json!({"podSelector": {}, "egress": []}))])?;
         self.becomes("web job, api job, web outside1", "job web, job api")
     }
@@ -639,7 +653,7 @@ impl<'f> Cluster<'f> {
         self.apply(&[shop("Egress", &json!([{"to": node, "ports": [{"port": 80}]}]))])?;
         self.becomes("web node-a TCP 80", "web node-a TCP 81, web node-a UDP 80, web bridge-a")?;
 
-        // Services as kube-proxy makes them, with one endpoint each.
+        // Emulate kube-proxy's rules for Services with one endpoint each.
         for (at, name) in ["db", "api"].into_iter().enumerate() {
             let dialled: Vec<IpAddr> =
                 vec![format!("10.96.0.1{at}").parse()?, format!("fd00:96::1{at}").parse()?];
@@ -670,7 +684,8 @@ impl<'f> Cluster<'f> {
         to.addresses.iter().map(|&address| Path { from: from.ns, to: to.ns, address }).collect()
     }
 
-    /// Both ends are isolated, so that no answer counts as a new flow. Answers go first, because they alone must not keep a flow alive.
+    /// Both endpoints are isolated, so that no reply is accepted as a new flow. Replies are tested first,
+    /// because they alone must not keep a flow alive.
     fn a_revoked_flow_stops(&mut self) -> Result<()> {
         let closed = policy("lab", "closed", &json!({"podSelector": {}}));
         self.apply(&[closed.clone(), shop("Ingress", &json!([{"from": [app("tool"), app("job")]}]))])?;
@@ -682,7 +697,7 @@ impl<'f> Cluster<'f> {
             anyhow::Ok(datapath_status(&self.nodes[B].dir.join("run/overlayd.sock"))?["shortcut"]["sent"]["shortcut"].as_u64())
         };
         let before = shortcuts()?.unwrap_or(0);
-        wait_for("allowed flows to take the shortcut", SOON, || {
+        wait_for("allowed flows to take the fast path", SOON, || {
             flows.iter().try_for_each(|flow| flow.exchange([64; 50]))?;
             ensure!(shortcuts()? > Some(before + 100), "too few packets did");
             Ok(())
@@ -708,7 +723,7 @@ impl<'f> Cluster<'f> {
         Ok(())
     }
 
-    /// A probe of SCTP needs no answer, which would go to the address's owner.
+    /// Spoofs with SCTP probes, because they need no reply, which would go to the address's real owner.
     fn a_pod_has_only_its_own_addresses(&mut self) -> Result<()> {
         for (forger, owner, target) in [("tool", "web", "db"), ("cron", "job", "api")] {
             let (ns, stolen) = (self.ends[forger].ns, self.ends[owner].addresses.clone());
@@ -746,11 +761,11 @@ impl<'f> Cluster<'f> {
         self.ends.values().try_for_each(|end| end.ns.sh("ip neighbour flush dev eth0 || true"))
     }
 
-    /// The heir has its predecessor's addresses, hardware address and UDP ports.
+    /// A successor pod reuses its predecessor's IP addresses, MAC address and UDP ports.
     fn a_reused_address_inherits_nothing(&mut self) -> Result<()> {
         const FLOWS: &str = "new db, new api, new db UDP 80 5000, new api UDP 80 5000";
         for host in &self.fabric.hosts {
-            // The flows' entries must outlast the test, however slow it is.
+            // The flows' conntrack entries must outlive the test, however slow it is.
             for timeout in ["udp_timeout", "udp_timeout_stream"] {
                 host.ns.sysctl(&format!("net/netfilter/nf_conntrack_{timeout}"), "3600")?;
             }
@@ -765,7 +780,7 @@ impl<'f> Cluster<'f> {
             self.plug("new", &self.spare[0], A, last)?;
             self.stays("tool job", "new tool, tool new, new job, job new, new outside1, new db")?;
             self.nodes[A].announce(&old, &self.ends["new"].addresses)?;
-            // What it has not done before its answer, it does not do now.
+            // Pause overlayd, to prove that it installed the rules before it responded.
             self.daemons[A].signal(nix::sys::signal::SIGSTOP)?;
             self.stays("new tool, tool new, new job, job new, new outside1, new db", "")?;
             self.daemons[A].signal(nix::sys::signal::SIGCONT)?;
@@ -789,10 +804,11 @@ impl<'f> Cluster<'f> {
             }
             self.report(&heir, "new", "Running")?;
             self.becomes("new tool, new job", FLOWS)?;
-            // Late answers would start flows in the other direction, and the heir's packets would be replies.
+            // Late replies would start flows in the opposite direction, and the successor's packets would
+            // then pass as replies.
             self.becomes("", "db new UDP 5000 80, api new UDP 5000 80")?;
             self.stays("", FLOWS)?;
-            // Nor can it answer its predecessor's clients.
+            // The successor cannot reply to its predecessor's clients either.
             self.becomes("", "new db UDP 5001 81, new api UDP 5001 81")?;
             if is_stopped {
                 self.restart(A, ENFORCE)?;
@@ -801,7 +817,7 @@ impl<'f> Cluster<'f> {
             }
             self.becomes("new tool", "db new UDP 5000 80, new db UDP 80 5000")?;
 
-            // An heir that may connect gets no replies before it has.
+            // A successor that is allowed to connect receives no replies until it has connected itself.
             self.apply(&[trusted.clone(), closed.clone()])?;
             self.becomes("", "db new")?;
             self.apply(std::slice::from_ref(&closed))?;
@@ -820,9 +836,9 @@ impl<'f> Cluster<'f> {
         Ok(())
     }
 
-    /// Another program takes the table from Node `a`, until `health` has said so.
+    /// Lets another process own the isolation table on Node `a` until `cli health` reports the problem.
     fn while_nftables_refuses(&self) -> Result<()> {
-        // Only the process that has made such a table may change it.
+        // Only the process that created a table with the `owner` flag may change it.
         let script =
             "mkfifo $0; exec <>$0; echo \"delete table $1; add table $1 { flags owner; }\" >$0; exec nft -i";
         let mut shell = self.fabric.hosts[A].ns.command("sh")?;
@@ -861,7 +877,7 @@ impl<'f> Cluster<'f> {
             self.wait_for_tables(node, 2)?;
         }
         self.becomes(ALLOWED, REFUSED)?;
-        // As `nftables.service` loads what somebody has saved.
+        // Save and reload the ruleset, as `nftables.service` does.
         for host in &self.fabric.hosts {
             let saved = wait_for("the end of a trace, whose tables only overlayd may touch", SOON, || {
                 let saved = host.ns.run("nft", "list ruleset")?.ok()?.to_owned();

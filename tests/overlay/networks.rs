@@ -1,4 +1,5 @@
-//! Several networks on one host, as flannel documents them: an overlayd each, with its own prefix, subnet file and VNI.
+//! Tests several overlay networks on one host, set up as flannel documents it: one overlayd per network, each
+//! with its own prefix, subnet file and VNI.
 
 use std::os::unix::fs::{lchown, symlink};
 use std::path::PathBuf;
@@ -15,7 +16,8 @@ use weft_tests::wait::{SOON, wait_for};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 
-/// `overlayd` for the network at `/blue/network` on the host of a node; files lie beside the node's.
+/// The `overlayd` of a second network, `/blue/network`. Its files are in the same directory as the first
+/// network's.
 struct Blue {
     daemon: Process,
     file: PathBuf,
@@ -38,7 +40,7 @@ impl Blue {
         Ok(self)
     }
 
-    /// The last line of a daemon that must fail, and no lease may be left.
+    /// Checks that the daemon fails without leaving a lease, and returns its last log line.
     fn refused(mut self, overlay: &Overlay<'_>) -> Result<String> {
         let status = self.daemon.wait_exit(SOON)?;
         ensure!(status.code() == Some(1), "{status}: {}", self.daemon.log());
@@ -86,7 +88,7 @@ fn two_networks(flags: &[&str]) -> Result<()> {
     for host in &fabric.hosts {
         blues.push(Blue::start(&overlay, host, config, flags)?.ready()?);
     }
-    // Host to host in both, over the same UDP port.
+    // Ping between the hosts in both networks, which share one UDP port.
     for (device, network) in [("flannel.1", "172.17."), ("flannel.2", "172.21.")] {
         let shown = fabric.hosts[1].ns.ip(&format!("-o -4 address show dev {device}"))?;
         let address = shown.split_ascii_whitespace().find(|word| word.starts_with(network));
@@ -95,12 +97,15 @@ fn two_networks(flags: &[&str]) -> Result<()> {
             fabric.hosts[0].ns.run("ping", &format!("-c 1 -W 1 {address}"))?.ok().map(drop)
         })?;
     }
-    // Each has a socket of its own beside its file, and neither removes the other's rules.
+    // Each daemon has its own status socket next to its subnet file, and neither removes the other's rules.
     let socket = blues[0].file.with_file_name("overlayd-blue.sock");
     let request = http::Request { target: "/v1/datapath", ..Default::default() };
     let status = http::send_unix(&socket, &request, SOON)?.json()?;
     ensure!(status["device"] == "flannel.2", "{status}");
-    ensure!(nodes[0].datapath_status()?["device"] == "flannel.1", "the first one's socket is another's");
+    ensure!(
+        nodes[0].datapath_status()?["device"] == "flannel.1",
+        "the first network's socket is served by another daemon"
+    );
     has_rules_of(&fabric.hosts[0], &["172.17.0.0/16", "172.21.0.0/16"])
 }
 
@@ -156,8 +161,8 @@ fn what_two_networks_cannot_share_is_refused_before_a_lease_is_taken() -> Result
     let same_vni = r#"{"Network": "172.21.0.0/16", "Backend": {"Type": "vxlan"}}"#;
     let why = Blue::start(&overlay, host, same_vni, &[])?.refused(&overlay)?;
     let words = format!(
-        "the network /blue/network has the VNI 1, which the network /coreos.com/network of this host uses ({holder}): set another \
-         Backend.VNI in one of the two configs (only the Type vxlan has one), and restart overlayd on all hosts"
+        "the network /blue/network has the VNI 1, which the network /coreos.com/network already uses on this host ({holder}): set another \
+         Backend.VNI in one of the two configs (only the vxlan backend has this option), and restart overlayd on all hosts"
     );
     ensure!(why.contains(&words), "{why}");
 

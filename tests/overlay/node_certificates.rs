@@ -1,4 +1,6 @@
-//! The rights of a node's certificate are enough for overlayd, `cli health` and `cli ping-mesh`, and reach no other host's subnet.
+//! Tests worker certificates, the restricted certificates of hosts without a store member. Their permissions
+//! must be sufficient for overlayd, `cli health` and `cli ping-mesh`, but must not allow changes to another
+//! host's subnet.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -18,9 +20,9 @@ use weft_tests::wait::{ONE_TRY, SOON, wait_for};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "EnableIPv6": true, "IPv6Network": "fd00:17::/48", "Backend": {"Type": "vxlan"}}"#;
 const URL: &str = "https://192.168.31.1:2479";
-const REFUSED: &str = "a node has been refused";
+const REFUSED: &str = "denied a request from a worker host";
 
-/// `cli ARGS` on the second host, with a certificate.
+/// Runs `cli ARGS` on the second host, with the certificate `name`.
 fn cli(fabric: &Fabric, certs: &Path, name: &str, args: &[&str]) -> Result<Output> {
     let mut cli = fabric.hosts[B].ns.command(programs::ours("cli")?)?;
     cli.env("WEFT_ENDPOINTS", URL).env("WEFT_CA_FILE", certs.join("ca.pem"));
@@ -66,7 +68,8 @@ fn nodes_run_the_overlay_and_change_only_their_own_subnets() -> Result<()> {
     let mut list = Writer::new(&certs.join("list.json"))?;
     list.write(&List::default())?;
 
-    // The first host has its subnet from before it was limited, and before it had names.
+    // The first host leases its subnet with an unrestricted certificate and without DNS, and then switches to
+    // a worker certificate.
     let [unlimited, a, b] = ["overlay", "a", "b"].map(|name| flags(certs, name));
     let mut first = overlay.node(A, &unlimited.each_ref().map(String::as_str)[..4])?;
     let before = first.env.bip.clone();
@@ -76,7 +79,7 @@ fn nodes_run_the_overlay_and_change_only_their_own_subnets() -> Result<()> {
     let mut second = overlay.node(B, &b.each_ref().map(String::as_str))?;
     let boxes = [first.container("box0")?, second.container("box1")?];
     wait_for("the first echo", SOON, || ping(&boxes[A].ns, boxes[B].address, 56))?;
-    // Both hosts read this list, and each answers with the address in its publisher's subnet.
+    // Both hosts read this list, and both resolve the name to the address in the publishing host's subnet.
     let networks = serde_json::json!([{"name": "weft", "addresses": [boxes[A].address]}]);
     let compose = serde_json::json!({"project": "shop", "service": "db", "replica": 1});
     let container =
@@ -93,15 +96,15 @@ fn nodes_run_the_overlay_and_change_only_their_own_subnets() -> Result<()> {
     for (command, words) in
         [("health", "2 leases, no problems\nhosts: 2 of 2 report"), ("ping-mesh", "mesh is complete")]
     {
-        // On a busy machine the nodes may take longer than the command waits.
-        wait_for("the answers of both nodes", SOON, || {
+        // On a busy machine the hosts may take longer than the command waits.
+        wait_for("the answers of both hosts", SOON, || {
             let out = cli(&fabric, certs, "b", &[command])?;
             ensure!(out.ok()?.contains(words), "{out}");
             Ok(())
         })?;
     }
 
-    // It keeps its subnet at addresses that its certificate does not have.
+    // The first host keeps its subnet after moving to addresses that are not in its certificate.
     let key = |node: &Node<'_>| format!("/coreos.com/network/subnets/{}-24", node.env.base);
     for (old, new) in [("192.168.31.63", "192.168.31.73"), ("192.168.31.73", "192.168.31.83")] {
         fabric.hosts[A].ns.ip(&format!("address del {old}/24 dev eth0"))?;
@@ -128,7 +131,7 @@ fn nodes_run_the_overlay_and_change_only_their_own_subnets() -> Result<()> {
         let out = cli(&fabric, certs, "b", args)?;
         ensure!(out.ok().is_err() && out.stderr.contains("a node's certificate may only"), "{out}");
     }
-    // The same lease is the first host's to renew and to end.
+    // The first host owns the lease, so it may renew and revoke it.
     cli(&fabric, certs, "a", &["lease", "keep-alive", "--once", &lease])?.ok()?;
     cli(&fabric, certs, "a", &["lease", "revoke", &lease])?.ok()?;
     overlay.store.members[0].process()?.wait_for_log(REFUSED, SOON).map(drop)

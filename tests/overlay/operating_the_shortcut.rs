@@ -1,4 +1,4 @@
-//! What an operator sees of the shortcut, in `cli overlay datapath` and `/metrics`, and how to pause it.
+//! Tests how `cli overlay datapath` and `/metrics` report the eBPF fast path, and that `--pause` suspends it.
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::command;
@@ -47,7 +47,7 @@ fn is_shown_and_paused(backend: &str) -> Result<()> {
     let packets = |direction: &str| {
         metric(&format!(r#"shortcut_packets_total{{direction="{direction}",way="shortcut"}}"#))
     };
-    // Whether packets of a transfer take the shortcut, out and in.
+    // Runs a transfer, and checks whether its packets take the fast path in both directions.
     let transfer = |expected: bool| -> Result<()> {
         let before = [packets("sent")?, packets("received")?];
         tcp_exchange(&boxes[0].ns, &boxes[1].ns, boxes[1].address)?;
@@ -57,28 +57,28 @@ fn is_shown_and_paused(backend: &str) -> Result<()> {
     };
 
     let watching = Process::spawn("cli", command(&["--watch"])?, &overlay.file("watch.log"))?;
-    wait_for("packets on the shortcut", SOON, || transfer(true))?;
-    // It is off for a moment after overlayd has had to wait for a processor.
-    wait_for("the shortcut to be shown", SOON, || {
-        says(&[], "\n  shortcut on at ")?;
+    wait_for("packets on the fast path", SOON, || transfer(true))?;
+    // Retry, because the fast path turns off briefly when overlayd is starved of CPU time.
+    wait_for("the fast path to be shown", SOON, || {
+        says(&[], "\n  fast path on at ")?;
         ensure!(metric("shortcut_on")? == 1 && metric(r#"packets_total{direction="sent"}"#)? > 0);
         Ok(())
     })?;
 
-    says(&["--pause", "10m"], "the ordinary way for 10 min")?;
+    says(&["--pause", "10m"], "the fast path is paused for 10 min")?;
     transfer(false)?;
-    says(&[], "shortcut OFF: ")?;
+    says(&[], "fast path OFF: ")?;
     ensure!(metric("shortcut_on")? == 0);
     wait_for("the pause in the rates", SOON, || {
         let log = watching.log();
-        ensure!(log.contains("shortcut out") && log.ends_with(" off\n"), "{log}");
+        ensure!(log.contains("fast path out") && log.ends_with(" off\n"), "{log}");
         Ok(())
     })?;
-    says(&["--pause", "0"], "not paused any more")?;
+    says(&["--pause", "0"], "no longer paused")?;
     wait_for("the end of the pause", SOON, || transfer(true))?;
 
-    // A pause takes the place of the one before, and ends by itself.
+    // A new pause replaces the previous one, and expires by itself.
     says(&["--pause", "600", "-o", "json"], r#"{"paused_ms":600000}"#)?;
-    says(&["--pause", "200ms"], "the ordinary way")?;
+    says(&["--pause", "200ms"], "the fast path is paused for")?;
     wait_for("the short pause to end", SOON, || transfer(true))
 }

@@ -1,5 +1,6 @@
-//! Hosts that have a LAN of their own with addresses of the overlay network: what goes on there is not overlayd's business, and
-//! containers reach each other, the LAN and the world.
+//! Tests hosts that have a LAN whose addresses lie inside the overlay network. overlayd's firewall rules must
+//! not affect the LAN's own traffic, and containers must still reach each other, the LAN and external
+//! addresses.
 //!
 //! ```text
 //!   LAN, a namespace each: 172.17.200.2     172.17.201.2
@@ -15,11 +16,11 @@ use weft_tests::nodes::Overlay;
 use weft_tests::ns::Namespace;
 use weft_tests::wait::{SILENCE, SOON, wait_for};
 
-/// Without the subnets where the LANs will be.
+/// `SubnetMax` keeps leases out of the subnets that the LANs use.
 const CONFIG: &str =
     r#"{"Network": "172.17.0.0/16", "SubnetMax": "172.17.99.0", "Backend": {"Type": "vxlan"}}"#;
 
-/// A machine in a LAN behind this host, `172.17.NUMBER.2`.
+/// Creates a LAN behind `host`, and returns a machine in it with the address `172.17.NUMBER.2`.
 fn lan(host: &Host, number: u8) -> Result<Container> {
     let ns = Namespace::new(&format!("lan{number}"))?;
     host.ns.ip(&format!("link add lan{number} type veth peer name eth0 netns {}", ns.name()))?;
@@ -31,7 +32,8 @@ fn lan(host: &Host, number: u8) -> Result<Container> {
     Ok(Container { ns, address: Ipv4Addr::new(172, 17, number, 2), ipv6: None })
 }
 
-/// Makes sure that `to` is reached, and sees this address.
+/// Checks that `from` can connect to `address` in `to`, and that the server sees the source address
+/// `expected`.
 fn seen_as(from: &Namespace, to: &Namespace, address: Ipv4Addr, expected: Ipv4Addr) -> Result<()> {
     wait_for("a connection", SOON, || {
         let seen = try_tcp_exchange(from, to, address)?;
@@ -46,7 +48,7 @@ fn is_cut_off(from: &Namespace, to: Ipv4Addr) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the rules that name the overlay network or subnet are these.
+/// Waits until the rules that mention the overlay's addresses equal `expected`.
 fn has_rules(host: &Host, program: &str, args: &str, expected: &[String]) -> Result<()> {
     wait_for("the rules", SOON, || {
         let out = host.ns.run(program, args)?;
@@ -81,7 +83,7 @@ fn a_lan_inside_the_network_is_left_alone() -> Result<()> {
     };
     flannels_rules(host)?;
 
-    // An admin's own, with as many words like ours as there can be.
+    // Add an administrator's rule that resembles overlayd's as closely as possible.
     let own = format!("POSTROUTING -s {base}/24 ! -d 224.0.0.0/4 -j MASQUERADE");
     host.ns.run("iptables", &format!("-t nat -A {own}"))?.ok()?;
     let lans = [lan(host, 200)?, lan(host, 201)?];
@@ -109,19 +111,20 @@ fn a_lan_inside_the_network_is_left_alone() -> Result<()> {
     has_rules(host, "iptables", "-t nat -S POSTROUTING", &expected)?;
     host.ns.run("iptables", &format!("-t nat -D {own}"))?.ok()?;
 
-    // A host that forwards nothing but what it has a rule for.
+    // With the policy DROP, the host forwards only what a rule accepts.
     fabric.outside.ip(&format!("route add 172.17.200.0/24 via {}", host.address))?;
     host.ns.run("iptables", "-P FORWARD DROP")?.ok()?;
     is_cut_off(&lans[0].ns, lans[1].address)?;
     is_cut_off(&lans[0].ns, ROUTER)?;
     all_ways(&fabric, &boxes, &lans[0], base)?;
-    // Over the overlay other hosts' containers get there.
+    // Containers of other hosts can reach the LAN through the overlay.
     let other = &fabric.hosts[1];
     other.ns.ip(&format!("route add 172.17.200.0/24 via {base} dev flannel.1 onlink"))?;
     seen_as(&boxes[1].ns, &lans[0].ns, lans[0].address, boxes[1].address)?;
     other.ns.ip("route del 172.17.200.0/24")?;
 
-    // A route counts as well. What does not come over the overlay needs a rule of the admin's.
+    // A route to the LAN also counts as a network of the host. Traffic that does not arrive through the
+    // overlay needs an administrator's rule.
     other.ns.ip(&format!("route add 172.17.200.0/24 via {}", host.address))?;
     is_cut_off(&boxes[1].ns, lans[0].address)?;
     let admins = |verb: &str| -> Result<()> {
@@ -144,7 +147,7 @@ fn a_lan_inside_the_network_is_left_alone() -> Result<()> {
     ping_patiently(&boxes[0].ns, boxes[1].address, 56)
 }
 
-/// What containers send and get.
+/// Checks connectivity and source addresses for all traffic from and to containers.
 fn all_ways(fabric: &Fabric, boxes: &[Container; 2], lan: &Container, base: Ipv4Addr) -> Result<()> {
     let [here, there] = boxes;
     seen_as(&here.ns, &there.ns, there.address, here.address)?;
@@ -152,11 +155,11 @@ fn all_ways(fabric: &Fabric, boxes: &[Container; 2], lan: &Container, base: Ipv4
     seen_as(&here.ns, &fabric.outside, ROUTER, fabric.hosts[0].address)?;
     seen_as(&here.ns, &lan.ns, lan.address, Ipv4Addr::new(172, 17, 200, 1))?;
     seen_as(&lan.ns, &here.ns, here.address, lan.address)?;
-    // The other host knows no way to the LAN.
+    // This connection is masqueraded, because the other host has no route to the LAN.
     seen_as(&lan.ns, &there.ns, there.address, base)
 }
 
-/// What has nothing to do with containers.
+/// Checks that LAN traffic that does not involve containers keeps its source address.
 fn stays_as_it_is(fabric: &Fabric, lans: &[Container; 2]) -> Result<()> {
     seen_as(&lans[0].ns, &fabric.outside, ROUTER, lans[0].address)?;
     seen_as(&lans[0].ns, &lans[1].ns, lans[1].address, lans[0].address)
@@ -168,7 +171,7 @@ fn with_nftables_it_is_the_same() -> Result<()> {
     let overlay =
         Overlay::new(&fabric, &CONFIG.replace("\"Backend\"", "\"EnableNFTables\": true, \"Backend\""))?;
     let host = &fabric.hosts[0];
-    // This time the LAN is there first.
+    // In this test the LANs exist before overlayd starts.
     let lans = [lan(host, 200)?, lan(host, 201)?];
     fabric.outside.ip(&format!("route add 172.17.200.0/24 via {}", host.address))?;
     let nodes = [overlay.node(0, &[])?, overlay.node(1, &[])?];

@@ -1,5 +1,5 @@
-//! The overlay against Debian's `etcd-server` over TLS: the same units and checks as with our store, and what
-//! happens to leases behind the daemon's back.
+//! Tests the overlay against Debian's `etcd-server` over TLS, with the same units and checks as for Weft's
+//! store. Also tests a restart, and a lease that is deleted while its daemon is running.
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
@@ -19,7 +19,7 @@ fn the_overlay_runs_on_debians_etcd() -> Result<()> {
         ensure!(lines == 4, "{out}");
         Ok(())
     })?;
-    // Our operator tool sees what etcdctl sees.
+    // `cli health` agrees with etcdctl.
     let out = stage.cli(0, &["health"])?;
     ensure!(out.ok()?.contains("member b46624837acedac9 is healthy"), "{out}");
 
@@ -29,7 +29,7 @@ fn the_overlay_runs_on_debians_etcd() -> Result<()> {
     let envs = [flannel::checked_subnet_env(&stage, 1)?, flannel::checked_subnet_env(&stage, 2)?];
     flannel::both_nodes_are_right(&stage, &fabric, &envs)?;
     flannel::containers_reach_each_other(&fabric, &envs)?;
-    wait_for("a whole mesh", PATIENCE, || stage.cli(0, &["ping-mesh"])?.ok().map(drop))?;
+    wait_for("a complete mesh", PATIENCE, || stage.cli(0, &["ping-mesh"])?.ok().map(drop))?;
 
     // A restart keeps subnet, device and routes.
     let mac = flannel::mac(&fabric.hosts[2].ns)?;
@@ -40,7 +40,8 @@ fn the_overlay_runs_on_debians_etcd() -> Result<()> {
     ensure!(flannel::mac(&fabric.hosts[2].ns)? == mac, "another MAC after a restart");
     flannel::both_nodes_are_right(&stage, &fabric, &envs)?;
 
-    // A revoked lease ends its daemon with a failure, so that systemd restarts it, and its peers forget it.
+    // When its lease is revoked, a daemon exits with an error so that systemd restarts it, and its peers
+    // remove their entries for it.
     stage.etcdctl(0, &["rm", &format!("/coreos.com/network/subnets/{}-24", envs[1].base)])?.ok()?;
     let status = second.process.wait_exit(SOON)?;
     ensure!(status.code() == Some(1), "lost lease: {status}\n{}", second.process.log_tail());

@@ -1,4 +1,5 @@
-//! The label `weft.allow` and `Isolate`, with real packets: overlayd with lists of containers that the test writes.
+//! Tests network isolation with real packets: the `weft.allow` container label and the `Isolate` option of
+//! the network config. The tests write overlayd's container lists themselves.
 
 #![expect(clippy::disallowed_methods, reason = "times real datagrams")]
 
@@ -24,7 +25,8 @@ use weft_tests::wait::{PATIENCE, SILENCE, wait_for};
 
 const TABLE: &str = "inet overlayd-separation-1";
 
-/// Host `A` has `db.shop`, `web.shop` and `web.blog`; host `B` the same two `web`.
+/// Two hosts with containers named `service.project`. Host `A` runs `db.shop`, `web.shop` and `web.blog`, and
+/// host `B` runs `web.shop` and `web.blog`.
 struct Scene<'f> {
     nodes: Vec<Node<'f>>,
     lists: Vec<Option<Writer>>,
@@ -46,7 +48,7 @@ fn connect(from: &Namespace, to: &Namespace, target: SocketAddr) -> Result<std::
     from.enter(|| TcpStream::connect_timeout(&target, SILENCE).map(drop))
 }
 
-/// Waits until it is so in both families.
+/// Waits until TCP connections succeed or fail, as `is_expected` says, in both address families.
 fn reaches(from: &Namespace, to: &Container, port: u16, is_expected: bool) -> Result<()> {
     addresses(to).try_for_each(|address| {
         wait_for(&format!("{} to {address}, port {port}: {is_expected}", from.name()), PATIENCE, || {
@@ -57,7 +59,8 @@ fn reaches(from: &Namespace, to: &Container, port: u16, is_expected: bool) -> Re
     })
 }
 
-/// Whether a datagram arrives that `from` sends with this source. A container needs only `NET_RAW` for that.
+/// Returns whether a datagram that `from` sends with a spoofed `source` arrives. A container needs only
+/// `NET_RAW` to send one.
 fn arrives(from: &Namespace, source: IpAddr, to: &Namespace, target: &str) -> Result<bool> {
     let receiver = to.enter(|| UdpSocket::bind("[::]:7000"))??;
     receiver.set_read_timeout(Some(SILENCE))?;
@@ -78,7 +81,7 @@ impl<'f> Scene<'f> {
         let mut scene =
             Self { nodes: Vec::new(), lists: Vec::new(), boxes: Default::default(), overlay, fabric };
         for host in [A, B] {
-            // As with Docker 28, which leaves bridged packets alone.
+            // As with Docker 28, bridged packets do not pass iptables.
             for tables in ["iptables", "ip6tables"] {
                 fabric.hosts[host].ns.sysctl(&format!("net/bridge/bridge-nf-call-{tables}"), "0")?;
             }
@@ -107,7 +110,7 @@ impl<'f> Scene<'f> {
         Ok(())
     }
 
-    /// Writes a host's list, in which the first container has this label.
+    /// Writes a host's container list, with `label` as the first container's `weft.allow` value.
     fn list(&mut self, host: usize, label: Option<&str>) -> Result<()> {
         let names = &[("db", "shop"), ("web", "shop"), ("web", "blog")][host..];
         let describe = |(place, ((service, project), container)): (usize, (&(&str, &str), &Container))| {
@@ -137,7 +140,7 @@ impl<'f> Scene<'f> {
         &self.boxes[A][0]
     }
 
-    /// `web.shop` and `web.blog` of a host.
+    /// Returns the `web.shop` and `web.blog` containers of a host.
     fn clients(&self, host: usize) -> [&Container; 2] {
         [&self.boxes[host][1 - host], &self.boxes[host][2 - host]]
     }
@@ -179,7 +182,7 @@ fn a_label_holds_with_every_backend_and_keeps_the_shortcut() -> Result<()> {
         wait_taken(&[sent_by(&scene.nodes[B]), received_by(&scene.nodes[A])], || {
             arrive(&allowed).and_then(|()| arrive(&strangers))
         })?;
-        // The label would shut out a client of which its host has not heard yet.
+        // The label would block an allowed client that the server's host does not know yet.
         wait_for("the other host's containers", PATIENCE, || {
             let names =
                 std::fs::read_to_string(scene.overlay.file(&format!("overlayd-saved-{A}.names.json")))?;
@@ -218,7 +221,7 @@ fn a_label_is_not_got_around_and_outlasts_what_fails() -> Result<()> {
     let forges = |blog: &Container, db: &Container, gets_in: bool| {
         ways.iter().try_for_each(|(source, target)| {
             wait_for(target, PATIENCE, || {
-                // It knows the way by its own address.
+                // Connect from the real address first, so that the sender has resolved the next hop.
                 drop(connect(&blog.ns, &db.ns, (addresses(db).last().context("none")?, 1).into())?);
                 ensure!(
                     arrives(&blog.ns, *source, &db.ns, target)? == gets_in,
@@ -247,7 +250,7 @@ fn a_label_is_not_got_around_and_outlasts_what_fails() -> Result<()> {
         let count = "add table ip t; flush table ip t; add chain ip t in { type filter hook input priority 200; }; add rule ip t in udp sport 7 counter";
         let sender = scene.clients(B)[1].ns.enter(|| UdpSocket::bind("0.0.0.0:7"))??;
         // The sender's host may hear of the label later than the receiver's.
-        wait_for("only the datagram beside the tunnel's port", PATIENCE, || {
+        wait_for("only the datagram that is not for the tunnel port", PATIENCE, || {
             ends.iter().try_for_each(|end| end.nft(count))?;
             [8472, 8471]
                 .into_iter()
@@ -281,29 +284,32 @@ fn a_label_is_not_got_around_and_outlasts_what_fails() -> Result<()> {
             && !metrics.stdout.contains("\"ingress\"} 0")
     );
 
-    // A firewall is saved, flushed, and loaded.
+    // The rules can be saved and loaded elsewhere, and are restored after a flush.
     let saved = host.run("nft", &format!("list table {TABLE}"))?.ok()?.to_owned()
         + host.run("nft", "list ruleset bridge")?.ok()?;
     Namespace::new("saved")?.nft(&saved)?;
     host.nft("flush ruleset")?;
     scene.only_shop_gets_in()?;
 
-    // The other host's list is lost, then the store, and both daemons start again.
+    // The other host loses its container list, then the store goes down, and then both daemons restart.
     let (flow, before) = (Stamped::start(path(scene.clients(B)[0], scene.db()))?, Instant::now());
     scene.lists[B] = None;
     scene.says("containers", 0, "weft-containers")?;
     scene.overlay.store.members[0].kill9()?;
     scene.nodes.iter_mut().try_for_each(Node::kill9)?;
     scene.only_shop_gets_in()?;
-    // Another container has the address of `web.shop` meanwhile.
+    // While the daemons are down, another container takes the address of `web.shop`.
     let (old, last) = (scene.clients(A)[0].port(), scene.clients(A)[0].address.octets()[3]);
     host.ip(&format!("link delete {old}"))?;
     let heir = fabric.hosts[A].add_neighbour_at(scene.db(), 100)?;
-    // podman gives it the port's name too.
+    // podman also reuses the port's name.
     host.sh(&format!("ip link set {0} down; ip link set {0} name {old} up", heir.port()))?;
     let address = Ipv4Addr::from_bits(db.to_bits() - 2 + u32::from(last));
     heir.ns.ip(&format!("address add {address}/24 dev eth0"))?;
-    ensure!(!arrives(&heir.ns, address.into(), &scene.db().ns, &db.to_string())?, "the heir has got in");
+    ensure!(
+        !arrives(&heir.ns, address.into(), &scene.db().ns, &db.to_string())?,
+        "the successor was not blocked"
+    );
     scene.nodes.iter_mut().try_for_each(Node::spawn)?;
     scene.overlay.store.start()?;
     scene.says("reach shop-db-0 shop-db-0:1", 0, "allowed")?;
@@ -333,7 +339,7 @@ fn isolation_names_what_it_cuts_and_keeps_a_container_closed_until_it_is_known()
     reaches(&scene.clients(B)[0].ns, scene.db(), 5432, true)?;
     let [kept, cut] = scene.clients(B).map(|client| Connection::open(path(client, scene.db())));
     let (kept, cut) = (kept?, cut?);
-    // It ends in order. The kernel would forget it ten seconds after a reset.
+    // Close this connection gracefully. After a reset, conntrack would forget it in ten seconds.
     let ended = Connection::open(path(scene.clients(B)[1], scene.db()))?.far.local_addr()?.port();
     let open = cut.far.local_addr()?.port();
     let label =
@@ -351,7 +357,7 @@ fn isolation_names_what_it_cuts_and_keeps_a_container_closed_until_it_is_known()
     scene.says("ping-mesh", 0, "mesh is complete")?;
     reaches(&scene.clients(A)[1].ns, scene.clients(B)[1], 80, true)?;
 
-    // A second network becomes the way out, and the runtime masquerades it.
+    // The clients get their default route from a second network, which the runtime masquerades.
     let (host, [shop, blog]) = (&fabric.hosts[B].ns, scene.clients(B));
     host.sh("ip link add private up type bridge; ip address add 172.20.0.1/16 dev private")?;
     host.nft("add table ip d; add chain ip d out { type nat hook postrouting priority 100; }; add rule ip d out ip saddr 172.20.0.0/16 masquerade")?;
@@ -366,7 +372,7 @@ fn isolation_names_what_it_cuts_and_keeps_a_container_closed_until_it_is_known()
     }
     Namespace::new("saved")?.nft(host.run("nft", &format!("list table {TABLE}"))?.ok()?)?;
 
-    // It starts while overlayd is stopped, and no list ever has it.
+    // This container starts while overlayd is stopped, and never appears in a container list.
     scene.nodes[B].stop()?;
     scene.add(B)?;
     let new = scene.boxes[B].last().context("a container")?;

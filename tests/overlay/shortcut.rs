@@ -1,4 +1,5 @@
-//! TCP and UDP take the shortcut with each backend, on hosts with Docker's rules, and arrive as they were sent.
+//! Tests that TCP and UDP take the eBPF fast path with each backend and arrive unchanged, on hosts with
+//! Docker's firewall rules.
 
 use std::net::IpAddr;
 
@@ -12,8 +13,10 @@ use weft_tests::scene::{A, B, HOST_GW, K, KERNEL, RUST, Scene, VXLAN, WIREGUARD}
 use weft_tests::shortcut::{Passage, received_by, sent_by, through, wait_taken};
 use weft_tests::wait::{SOON, wait_for};
 
-/// What the hosts' cables do with packets, one after the other. With the last, checksums are really made and checked.
-const CABLES: [(&str, &str); 3] = [("whole", "tso on"), ("cut", AS_CARDS), ("cut and summed", "tx off")];
+/// The offload settings of the hosts' links, which are applied cumulatively. With the last one, checksums are
+/// really computed and verified.
+const CABLES: [(&str, &str); 3] =
+    [("unsegmented", "tso on"), ("segmented", AS_CARDS), ("segmented and checksummed", "tx off")];
 
 #[test]
 fn vxlan_takes_it_also_to_and_from_flannels_device() -> Result<()> {
@@ -67,16 +70,16 @@ fn each_cable_carries(fabric: &Fabric, scene: &Scene<'_>, pairs: &[(usize, usize
     Ok(())
 }
 
-/// Each kind of packet takes the shortcut in these passages.
+/// Checks that UDP, segmented UDP and TCP take the fast path at each of the given hosts and directions.
 pub(crate) fn carries(path: Path<'_>, passages: &[Passage<'_>], mtu: u32) -> Result<()> {
     let fits = u16::try_from(mtu)? - if path.address.is_ipv4() { 28 } else { 48 };
     let sizes = [0, 1, 17, 64, 512, 513, usize::from(fits) - 1, usize::from(fits)];
     wait_taken(passages, || datagrams(path, sizes.repeat(8))).context("UDP")?;
-    // A flow whose datagrams sometimes come in fragments, which go the ordinary way.
+    // Some datagrams of this flow are fragmented, and fragments take the slow path.
     datagrams(path, [64, 64, 64, 5000, 64])?;
     wait_taken(passages, || {
         segmented_flow(path, fits, 20, 12)?;
-        // For passages in the other direction.
+        // These datagrams are echoed, which exercises the reverse direction.
         datagrams(path, [64; 20])
     })
     .context("UDP in super-frames")?;
@@ -85,11 +88,12 @@ pub(crate) fn carries(path: Path<'_>, passages: &[Passage<'_>], mtu: u32) -> Res
     connection.close()
 }
 
-/// UDP and TCP between these ports take the shortcut in these passages. Returns whom the receiver sees.
+/// Checks that UDP and TCP between `ports` take the fast path at each of the given hosts and directions.
+/// Returns the source address that the receiver sees.
 pub(crate) fn carries_at(path: Path<'_>, ports: Ports, passages: &[Passage<'_>]) -> Result<IpAddr> {
     let pair = SocketPair::at(path, ports)?.patient()?;
     wait_taken(passages, || pair.exchange([1300, 0, 1, 17, 64, 513].repeat(10))).context("UDP")?;
-    // No router cuts IPv6, so fragments from the outside would be too long.
+    // Routers do not fragment IPv6, so fragments from an external host would exceed the MTU.
     pair.exchange([64, 5000, 64].into_iter().filter(|bytes| *bytes < 1300 || path.address.is_ipv4()))
         .context("fragments")?;
     let connection = Connection::at(path, ports)?;
@@ -103,7 +107,7 @@ pub(crate) fn carries_at(path: Path<'_>, ports: Ports, passages: &[Passage<'_>])
     Ok(seen)
 }
 
-/// What takes the shortcut is counted for the peer, and only once.
+/// Checks that the per-peer counters count each fast-path packet exactly once.
 fn peers_are_counted(scene: &Scene<'_>) -> Result<()> {
     const DATAGRAMS: usize = 200;
     let counts = || {
@@ -127,7 +131,7 @@ fn peers_are_counted(scene: &Scene<'_>) -> Result<()> {
     })
 }
 
-/// The frames that a node has sent to a peer, and those that it has received from it.
+/// Returns the number of frames that a host has sent to `peer` and received from it.
 fn frames(node: &Node<'_>, peer: &Node<'_>) -> Result<[u64; 2]> {
     let status = node.datapath_status()?;
     let mut peers = status["engine"]["peers"].as_array().into_iter().flatten();

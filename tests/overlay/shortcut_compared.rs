@@ -1,5 +1,6 @@
-//! Two networks, one with `-datapath=kernel` and one with the shortcut, get the same mixture of rules, queues, filters, offloads and routes,
-//! and the same traffic. The same packets must arrive. `WEFT_FAULT_SEED` chooses the mixtures.
+//! A differential test of the eBPF fast path. Two networks, one with `-datapath=kernel` and one with the fast
+//! path, get the same random mixture of firewall rules, qdiscs, filters, offloads and routes, and the same
+//! traffic. The same packets must arrive in both. `WEFT_FAULT_SEED` seeds the mixtures.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -20,12 +21,12 @@ use weft_tests::shortcut::{counts_during, for_a_second, status, wait_listed};
 use weft_tests::trips::{Family, SUM_AT_SOURCE, SUM_ON_ARRIVAL, Trip, Trips, by_both_families};
 use weft_tests::wait::{SOON, wait_for};
 
-/// How many changes each mixture of a test has. Without any, the shortcut is taken whatever the seed.
+/// The number of changes in each mixture. The empty mixture uses the fast path whatever the seed.
 const MIXTURES: [usize; 5] = [0, 3, 4, 6, 8];
-/// The datagrams of each flow that are compared. They take more than a second, in which each flow is learnt anew.
+/// The number of datagrams compared per flow. Sending them takes over a second, so each flow is revalidated.
 const ROUNDS: u8 = 60;
 const PACE: Duration = Duration::from_millis(20);
-/// The last is too long for a narrow route.
+/// The datagram sizes. The last one exceeds the MTU of [`low_mtu_route`].
 const SIZES: [usize; 5] = [300, 1, 64, 701, 1350];
 
 #[test]
@@ -47,11 +48,12 @@ fn compare(test: u64, backend: &str, flags: &[&str]) -> Result<()> {
     let seed: u64 = std::env::var("WEFT_FAULT_SEED").map_or(Ok(1), |text| text.parse())?;
     let fabrics = [Fabric::new(&HOSTS[..2])?, Fabric::new(&HOSTS[..2])?];
     let both = [Trips::new(&fabrics[0], backend, KERNEL)?, Trips::new(&fabrics[1], backend, flags)?];
-    // Those who get copies do not pass them on.
+    // Namespaces that receive mirrored packets must not forward them.
     both.iter().flat_map(ends).try_for_each(|ns| ns.sysctl("net/ipv4/ip_forward", "0"))?;
-    // In both networks, so that the bridges are alike.
+    // Add spare containers to both networks, so that the bridges are alike.
     let spares = [spare_containers(&both[0])?, spare_containers(&both[1])?];
-    // After those, because a new address of the bridge empties its table.
+    // This must come after adding containers, because a change of the bridge's MAC address flushes its
+    // neighbour table.
     both.iter().try_for_each(keep_neighbours)?;
     let (mut dice, mut taken) = (Dice::new(seed ^ (test << 56)), Vec::new());
     for count in MIXTURES {
@@ -62,10 +64,10 @@ fn compare(test: u64, backend: &str, flags: &[&str]) -> Result<()> {
         let count = try_mixture(&both, &spares[1], &changes.concat(), &mut dice);
         taken.push(count.with_context(|| format!("WEFT_FAULT_SEED={seed}, with\n{}", scripts.join("\n")))?);
     }
-    eprintln!("packets on the shortcut in each mixture: {taken:?}");
+    eprintln!("packets on the fast path in each mixture: {taken:?}");
     ensure!(
         taken.iter().filter(|count| **count > 4 * u64::from(ROUNDS)).count() >= 2,
-        "the shortcut was hardly taken"
+        "the fast path was hardly taken"
     );
     Ok(())
 }
@@ -74,8 +76,9 @@ fn ends<'t>(trips: &'t Trips<'_>) -> impl Iterator<Item = &'t Namespace> {
     trips.containers().into_iter().map(|it| &it.ns).chain([&trips.fabric.outside])
 }
 
-/// Keeps the first host from checking its containers' addresses now and then. Meanwhile the kernel would send translated packets through
-/// the bridge's own filters, which they skip otherwise, and the two networks would not do so at the same time.
+/// Makes the first host's neighbour entries for its containers permanent. While it revalidates an entry, the
+/// kernel sends translated packets through the bridge's own filters, which they otherwise skip, and the two
+/// networks would not do so at the same time.
 fn keep_neighbours(trips: &Trips<'_>) -> Result<()> {
     for container in [&trips.scene.boxes[A], &trips.neighbour] {
         for address in [Family::V4, Family::V6].map(|family| family.of(container)) {
@@ -86,7 +89,7 @@ fn keep_neighbours(trips: &Trips<'_>) -> Result<()> {
     Ok(())
 }
 
-/// One on each host, without traffic.
+/// Adds an idle container to each host.
 fn spare_containers(trips: &Trips<'_>) -> Result<Vec<Container>> {
     trips
         .fabric
@@ -97,8 +100,9 @@ fn spare_containers(trips: &Trips<'_>) -> Result<Vec<Container>> {
         .collect()
 }
 
-/// Runs `meanwhile`, and waits until each overlayd has acted on all earlier changes of its host. The status does not name every change, so
-/// a chain comes and goes at a spare port: the look that misses it has begun after the one that found it.
+/// Runs `meanwhile`, and waits until each overlayd has processed all earlier changes to its host. The status
+/// does not show every change, so a chain is added to a spare port and removed again as a barrier: the scan
+/// that no longer finds the chain must have begun after the scan that found it.
 fn catch_up(trips: &Trips<'_>, spares: &[Container], meanwhile: impl FnOnce() -> Result<()>) -> Result<()> {
     let ports = || trips.scene.nodes.iter().zip(spares.iter().map(Container::port));
     for (node, port) in ports() {
@@ -118,7 +122,8 @@ fn catch_up(trips: &Trips<'_>, spares: &[Container], meanwhile: impl FnOnce() ->
     })
 }
 
-/// Returns how many of the compared packets took the shortcut.
+/// Applies `changes`, compares what arrives in the two networks, and undoes the changes. Returns how many
+/// packets took the fast path.
 fn try_mixture(
     both: &[Trips<'_>; 2],
     spares: &[Container],
@@ -130,7 +135,7 @@ fn try_mixture(
         let tos = pick(dice, &[0, 0, 2, 8 << 2]);
         flows.push([Flow::open(&both[0], trip, family, tos)?, Flow::open(&both[1], trip, family, tos)?]);
     }
-    // Half of them run while the hosts change, and the others begin later.
+    // Half of the flows are active while the hosts change, and the others start later.
     dice.shuffle(&mut flows);
     let mut run_half = || flows.iter_mut().step_by(2).flatten().try_for_each(|flow| flow.send(&[0; 1350]));
     (0..5).try_for_each(|_| run_half())?;
@@ -163,15 +168,15 @@ fn try_mixture(
             flow.connection.exchange(100_000).with_context(|| format!("{} with {datapath}", flow.name))?;
         }
     }
-    // With TEE in PREROUTING, the sensor gets wrong checksums without the shortcut too.
+    // With TEE in PREROUTING, the mirror target gets bad checksums even without the fast path.
     let sound = ends(&both[0]).zip(ends(&both[1])).filter(|(kernel, _)| checksums_were_right(kernel).is_ok());
     sound.map(|(_, rust)| rust).try_for_each(checksums_were_right)?;
-    // What was added twice is gone after the first time.
+    // Ignore errors, because a change that was made twice can be undone only once.
     changes.iter().try_for_each(|(ns, [_, remove])| ns.sh(&format!("set +e; {remove}; true")))?;
     Ok(counts.iter().map(|[shortcut, _]| shortcut).sum())
 }
 
-/// Where, and the scripts that make and undo it.
+/// A namespace, and the scripts that apply and undo a change in it.
 type Change<'t> = (&'t Namespace, [String; 2]);
 
 fn pick<T: Copy>(dice: &mut Dice, choices: &[T]) -> T {
@@ -196,17 +201,18 @@ fn mixture<'t>(trips: &'t Trips<'_>, backend: &str, mut dice: Dice, count: usize
     changes
 }
 
-/// A rule for a quarter of the flows.
+/// Returns the scripts for a random nftables rule that matches a quarter of the flows.
 fn rule(dice: &mut Dice) -> [String; 2] {
     let hook = pick(dice, &["prerouting", "forward", "postrouting"]);
     let port = pick(dice, &["sport", "dport"]);
-    // In neighbour discovery the checksum stands where the destination port would, and another hop limit voids the message.
+    // Match only TCP and UDP: neighbour discovery has its checksum at the offset of the destination port, and
+    // a changed hop limit invalidates its messages.
     let flows =
         format!("meta l4proto {{ tcp, udp }} th {port} 10000-13999 th {port} & 6 == {}", 2 * dice.roll(4));
     let statements: [&[&str]; 6] = [
         &["meta l4proto udp drop"],
         &["meta mark set 0x100"],
-        // A marked flow's packets are all seen.
+        // The rules see every packet of a marked flow.
         &["meta mark set 0x100", &format!("{} drop", sieve::NFT_MATCH)],
         &["ip dscp set 10", "ip6 dscp set 10"],
         &["ip ttl set 33", "ip6 hoplimit set 33"],
@@ -221,6 +227,7 @@ fn rule(dice: &mut Dice) -> [String; 2] {
     ]
 }
 
+/// Returns the scripts for a random TEE rule, which mirrors packets to another address.
 fn copy(trips: &Trips<'_>, at: usize, dice: &mut Dice) -> [String; 2] {
     let near = if at == A { &trips.neighbour } else { &trips.scene.boxes[B] };
     let (program, sensor) = pick(
@@ -233,7 +240,7 @@ fn copy(trips: &Trips<'_>, at: usize, dice: &mut Dice) -> [String; 2] {
     })
 }
 
-/// For UDP to one container.
+/// Returns the scripts for a route with an MTU of 1300, which applies to UDP to one container.
 fn narrow_route(trips: &Trips<'_>, dice: &mut Dice) -> [String; 2] {
     let (family, ip) = pick(dice, &[(Family::V4, "ip -4"), (Family::V6, "ip -6")]);
     let target = family.of(pick(dice, &trips.containers()));
@@ -246,6 +253,7 @@ fn narrow_route(trips: &Trips<'_>, dice: &mut Dice) -> [String; 2] {
     ]
 }
 
+/// Returns the scripts for a random filter, qdisc or offload change on a random device.
 fn at_device(port: &str, backend: &str, dice: &mut Dice) -> [String; 2] {
     let devices = [port, "docker0", "eth0", "eth0", "flannel.1", "flannel.1", "flannel-v6.1"];
     let device = pick(dice, if backend == VXLAN { &devices } else { &devices[..4] });
@@ -264,7 +272,7 @@ fn at_device(port: &str, backend: &str, dice: &mut Dice) -> [String; 2] {
     }
 }
 
-/// Datagrams to a server that sends each back, and a TCP connection between the same ports.
+/// A UDP flow to an echo server, and a TCP connection between the same ports.
 struct Flow<'t> {
     trips: &'t Trips<'t>,
     name: String,
@@ -272,20 +280,22 @@ struct Flow<'t> {
     server: UdpSocket,
     target: SocketAddr,
     connection: Connection,
-    /// How often a datagram has come: its description, and its bytes.
+    /// How many times each datagram has arrived, keyed by its description and payload.
     seen: BTreeMap<(String, Vec<u8>), usize>,
 }
 
 impl<'t> Flow<'t> {
     fn open(trips: &'t Trips<'t>, trip: Trip, family: Family, tos: u8) -> Result<Self> {
         let (path, ports) = trips.open(trip, family)?;
-        // Not connected: they take datagrams from a wrong source too, and no ICMP error keeps them from sending.
+        // The sockets are not connected, so they also accept datagrams with a wrong source, and ICMP errors
+        // do not make sends fail.
         let client = path.from.enter(|| UdpSocket::bind(ports.sender(path)))??;
         let server = path.to.enter(|| UdpSocket::bind((path.address, ports.listening)))??;
         for socket in [&client, &server] {
             prepare(socket, tos)?;
             socket.set_nonblocking(true)?;
-            // So a narrow route loses every long datagram, however soon the sender hears of it.
+            // Ignore the path MTU, so that a low-MTU route drops every large datagram, however soon the
+            // sender learns of it.
             match family {
                 Family::V4 => {
                     set_option(socket, libc::SOL_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE)?;
@@ -301,7 +311,7 @@ impl<'t> Flow<'t> {
         Ok(Self { trips, name, client, server, target, connection, seen: BTreeMap::new() })
     }
 
-    /// The first byte is the round. Round 0 is not compared.
+    /// Sends a datagram whose first byte is the round number. Round 0 is not compared.
     fn send(&mut self, datagram: &[u8]) -> Result<()> {
         self.client.send_to(datagram, self.target)?;
         self.receive()
@@ -313,7 +323,7 @@ impl<'t> Flow<'t> {
             while let Ok((bytes, arrival)) = receive_with_header(socket, &mut buffer) {
                 let Arrival { from, ttl, tos, .. } = arrival;
                 if end == "server" {
-                    // The source of a copy may be out of reach.
+                    // The source of a mirrored packet may be unreachable.
                     socket.send_to(&buffer[..bytes], from).ok();
                 }
                 if let round @ 1.. = buffer[0] {
@@ -328,7 +338,7 @@ impl<'t> Flow<'t> {
         Ok(())
     }
 
-    /// The address with the host's name for its subnet, which differs between the networks.
+    /// Formats `address` with the host's name in place of its subnet, which differs between the two networks.
     fn without_lease(&self, address: IpAddr) -> Result<String> {
         let family = if address.is_ipv4() { Family::V4 } else { Family::V6 };
         let mut text = address.to_string();
@@ -341,7 +351,7 @@ impl<'t> Flow<'t> {
         Ok(text)
     }
 
-    /// The first datagrams that came more often than in the other flow.
+    /// Describes up to eight datagrams that arrived more often in this flow than in `other`.
     fn beyond(&self, other: &Self) -> Vec<String> {
         let more = self.seen.iter().filter(|(datagram, times)| other.seen.get(*datagram) < Some(*times));
         more.take(8).map(|((text, _), times)| format!("{times} x {text}")).collect()

@@ -1,4 +1,5 @@
-//! The shortcut skips no device at which somebody else filters packets, or has turned an offload off.
+//! Tests that the eBPF fast path never bypasses a device on which another program filters packets or has
+//! disabled an offload.
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::fabric::{Fabric, HOSTS};
@@ -36,8 +37,9 @@ fn scripted_sieves_hold(scripts: fn(&str, &str) -> [String; 2], sees_redirected:
     sieves_hold(add, |host, remove| host.sh(&remove), sees_redirected)
 }
 
-/// Puts a sieve under running flows at each place of a host in turn. `sees_redirected` says whether it gets the packets that a BPF
-/// program sends to its device.
+/// Attaches a filter to each device and direction of a host in turn while flows are running, and checks that
+/// it takes effect. `sees_redirected` says whether this kind of filter sees packets that a BPF program
+/// redirects to its device.
 fn sieves_hold<T>(
     add: impl Fn(&Namespace, &str, &str) -> Result<T>,
     remove: impl Fn(&Namespace, T) -> Result<()>,
@@ -52,15 +54,16 @@ fn sieves_hold<T>(
         for (device, faces_containers) in
             [(&*port, true), ("flannel.1", false), ("docker0", true), ("eth0", false)]
         {
-            // The kernel stops a device for a moment when it gets one, which overlayd would do under the flows.
+            // Adding a qdisc briefly stops a device. Add `clsact` now, or overlayd would do so while the
+            // flows run.
             host.sh("tc qdisc replace dev flannel.1 clsact; tc qdisc replace dev eth0 clsact")?;
             let pair = if faces_containers == (side == "ingress") { &leaving } else { &coming };
-            let place = || format!("the sieve at the {side} of {device}");
+            let place = || format!("the filter at the {side} of {device}");
             wait_taken(&through(&scene.nodes), || pair.exchange([sieve::BYTES; ENOUGH]))
                 .with_context(|| format!("before {}", place()))?;
             let added = add(host, device, side)?;
             for_a_second(|| pair.exchange([sieve::BYTES])).with_context(place)?;
-            // The shortcut ends before that one anyway.
+            // The fast path does not bypass the uplink's egress filter, so overlayd need not report it.
             if (device, side, sees_redirected) != ("eth0", "egress", true) {
                 wait_named(&scene.nodes[A], device).with_context(place)?;
             }
@@ -77,7 +80,7 @@ fn an_ingress_queue_at_the_overlays_device_cuts_nobody_off() -> Result<()> {
     let mut scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     let (host, flows) = (&fabric.hosts[A].ns, scene.flows_on_the_shortcut(Shape::default())?);
     // overlayd may put its clsact back in between.
-    wait_for("the ingress queue", SOON, || {
+    wait_for("the ingress qdisc", SOON, || {
         host.sh("printf 'qdisc %s dev flannel.1 %s\\n' replace clsact del clsact add ingress | tc -batch -")
     })?;
     let since = in_a_second();
@@ -89,22 +92,22 @@ fn an_ingress_queue_at_the_overlays_device_cuts_nobody_off() -> Result<()> {
     host.sh("tc qdisc show dev flannel.1 | grep 'qdisc ingress'")
 }
 
-/// flannel's cure for cards that spoil checksums inside tunnels.
+/// Disabling this offload is flannel's workaround for NICs that corrupt checksums inside tunnels.
 #[test]
 fn checksums_are_done_where_the_overlays_device_must_not_leave_them_to_the_card() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let scene = Scene::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     let flows = scene.flows_on_the_shortcut(Shape::default())?;
     let next = || Recorded::take(&fabric.outside, HOSTS[A], flows[0].target.port());
-    wait_for("a checksum that is left to the card", SOON, || {
-        ensure!(!next()?.was_summed, "they are done without the cure");
+    wait_for("a checksum that is offloaded to the NIC", SOON, || {
+        ensure!(!next()?.was_summed, "checksums are computed even without the workaround");
         Ok(())
     })?;
     fabric.hosts[A].ns.sh("ethtool -K flannel.1 tx-checksum-ip-generic off")?;
     wait_named(&scene.nodes[A], "flannel.1")?;
     flows[0].arrivals_after(in_a_second())?;
     for _ in 0..ENOUGH {
-        ensure!(next()?.was_summed, "a checksum is left to the card");
+        ensure!(next()?.was_summed, "a checksum is offloaded to the NIC");
     }
     Ok(())
 }

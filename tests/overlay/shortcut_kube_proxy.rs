@@ -1,5 +1,6 @@
-//! The shortcut through the Services of the real kube-proxy. One test, because the API server takes long to start. Not every kernel has IPVS,
-//! so `tests/machines/shortcut.sh` tries that.
+//! Tests the eBPF fast path with Services of a real kube-proxy, in iptables and nftables mode. There is only
+//! one test, because the API server is slow to start. Not every kernel has IPVS, so
+//! `tests/machines/shortcut.sh` covers that mode.
 
 use std::net::Ipv4Addr;
 
@@ -29,7 +30,7 @@ fn services_take_it_and_follow_their_endpoints() -> Result<()> {
     api.store.members[0]
         .endpoint()
         .set(CONFIG_KEY, r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#)?;
-    // The API server's store runs at that address already.
+    // This store is not started, because the API server's store already runs at that address.
     let overlay = Overlay::with_store(&fabric, Cluster::single(&fabric.outside, Server::Weft, ROUTER)?)?;
     let (mut nodes, mut pods, mut proxies) = (Vec::new(), Vec::new(), Vec::new());
     let modes = [(A, "iptables"), (B, "nftables")];
@@ -54,7 +55,7 @@ fn services_take_it_and_follow_their_endpoints() -> Result<()> {
     Ok(())
 }
 
-/// The pod of one node calls a Service whose endpoint moves from the other node to its own.
+/// Checks a pod on the Node `at` that calls a Service whose endpoint moves from the other Node to its own.
 fn follows(api: &ApiServer<'_>, nodes: &[Node<'_>], pods: &[Container], at: usize) -> Result<()> {
     let (client, far, near) = (&pods[at], &pods[1 - at], nodes[at].host.add_neighbour(&pods[at])?);
     let [to_far, to_near] =

@@ -1,4 +1,5 @@
-//! Flows that run on the shortcut while overlayd ends, hangs, starts with other flags or captures.
+//! Tests flows on the eBPF fast path while overlayd exits, hangs, restarts with different flags, or captures
+//! packets.
 
 #![expect(clippy::disallowed_methods, reason = "datagrams are judged by when they were sent")]
 
@@ -19,16 +20,16 @@ use weft_tests::scene::{A, B, HOST_GW, KERNEL, RUST, Scene, VXLAN};
 use weft_tests::shortcut::has_programs;
 use weft_tests::wait::{SOON, wait_for};
 
-/// So long after overlayd's last sign of life no packet takes the shortcut. The BPF programs see to that by the kernel's clock, and the
-/// test only looks at later packets.
+/// The time after overlayd's last heartbeat at which the fast path must be off. The BPF programs enforce this
+/// with the kernel's clock, and the test checks only later packets.
 const ORPHANED: Duration = Duration::from_secs(3);
 
-/// Has the host count the datagrams that it forwards.
+/// Adds an nftables counter for the datagrams that the host forwards.
 fn count_forwarded(host: &Namespace) -> Result<()> {
     host.nft("table inet seen { chain forward { type filter hook forward priority -10; meta l4proto udp counter; }; }")
 }
 
-/// Makes sure, by that count, that the flows go the ordinary way.
+/// Checks, with the counter of [`count_forwarded`], that the flows take the slow path.
 fn go_the_ordinary_way(host: &Namespace, flows: &[Stamped]) -> Result<()> {
     let before = host.counted("inet seen")?;
     arrive(flows)?;
@@ -62,7 +63,7 @@ fn nothing_is_lost(backend: &str) -> Result<()> {
         |node| {
             let daemon = node.process()?;
             daemon.signal(Signal::SIGSTOP)?;
-            // Until all its threads stand still, one may give another sign of life.
+            // Wait until all threads have stopped, because one of them could still write a heartbeat.
             waitpid(Pid::from_raw(daemon.pid().try_into()?), Some(WaitPidFlag::WUNTRACED))?;
             Ok(())
         },
@@ -99,14 +100,14 @@ fn other_flags_take_the_shortcut_and_its_programs_away() -> Result<()> {
     let flows = scene.flows_on_the_shortcut(Shape::default())?;
     for flags in [&["-datapath=rust", "-datapath-shortcut=false"], KERNEL] {
         for device in [&port, "eth0"] {
-            ensure!(has_programs(host, device)?, "{device} has no program on the shortcut");
+            ensure!(has_programs(host, device)?, "{device} has no fast path program");
         }
-        // It has no chance to tidy up.
+        // Kill overlayd, so that it cannot clean up.
         scene.nodes[A].kill9()?;
         scene.nodes[A].start_with(flags)?;
         let status = scene.nodes[A].datapath_status()?;
         ensure!(status.get("shortcut").is_none(), "{flags:?}: {status}");
-        // Being ready does not wait for that.
+        // overlayd may report readiness before it has detached the programs.
         wait_for("the programs to go", SOON, || {
             for device in [&port, "eth0", "docker0"] {
                 ensure!(!has_programs(host, device)?, "{flags:?}: {device} still has a program");

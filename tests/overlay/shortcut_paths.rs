@@ -1,4 +1,5 @@
-//! What the path between the hosts does to a flow that runs on the shortcut: a lower MTU, damage, queues and congestion.
+//! Tests how flows on the eBPF fast path react to the underlay: a lower MTU, corruption, multiple queues and
+//! congestion.
 
 #![expect(clippy::disallowed_methods, reason = "datagrams are judged by when they were sent")]
 
@@ -28,7 +29,7 @@ fn running_flows_adapt_to_a_lower_mtu_with_host_gw() -> Result<()> {
 
 fn flows_adapt(backend: &str) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    // A veth passes whole super-frames whatever its MTU.
+    // Force segmentation, because a veth passes GSO super-frames regardless of its MTU.
     fabric.offloads(AS_CARDS)?;
     let scene = Scene::with_docker(&fabric, backend, &[RUST, RUST])?;
     let connections = scene.paths(A, B).map(Connection::open).collect::<Result<Vec<_>>>()?;
@@ -46,7 +47,7 @@ fn flows_adapt(backend: &str) -> Result<()> {
     flows.iter().try_for_each(|flow| flow.arrivals_after(moment).map(drop))?;
     drop(flows);
 
-    // These fit the underlay, and not the route.
+    // These datagrams fit the underlay's MTU, but not that of the route added below.
     let flows = scene.flows_on_the_shortcut(Shape { bytes: 1275, ..Shape::default() })?;
     for flow in &flows[..2] {
         let target = flow.target.ip();
@@ -59,10 +60,10 @@ fn flows_adapt(backend: &str) -> Result<()> {
     for flow in &flows[..2] {
         flow.arrivals_after(moment)?;
         let known = scene.boxes[A].ns.ip(&format!("route get {}", flow.target.ip()))?;
-        ensure!(known.contains(" mtu 1290"), "the container was not told: {known}");
+        ensure!(known.contains(" mtu 1290"), "the container did not learn the path MTU: {known}");
     }
     drop(flows);
-    // The other host has no such route. It fragments the outer packets, so its flows stay on the ordinary way.
+    // The other host has no such route. It fragments the outer packets, so its flows stay on the slow path.
     wait_taken(&through(&scene.nodes[..=A]), exchange).context("with a route of 1290")
 }
 
@@ -93,7 +94,7 @@ fn datagrams_that_a_switch_spoils_do_not_arrive() -> Result<()> {
         "table bridge faulty {{ chain in {{ type filter hook prerouting priority 0; {} @th,1280,16 set 1; }}; }}",
         sieve::NFT_MATCH
     ))?;
-    // Without a checksum of their own they have only the tunnel's.
+    // Datagrams without a UDP checksum are protected only by the tunnel's checksum.
     for unsummed in [0, 1] {
         let pair = SocketPair::new(scene.path(A, B))?.patient()?;
         set_option(&pair.near, libc::SOL_SOCKET, libc::SO_NO_CHECK, unsummed)?;
@@ -102,7 +103,8 @@ fn datagrams_that_a_switch_spoils_do_not_arrive() -> Result<()> {
     Ok(())
 }
 
-/// `fq_codel`, `fq` and cards with several queues choose one by the packet's hash, and a flow in two queues loses its order.
+/// `fq_codel`, `fq` and multiqueue NICs select a queue by the packet's hash, and a flow that uses two queues
+/// is reordered.
 #[test]
 fn a_flow_stays_in_one_queue_of_the_uplink() -> Result<()> {
     // Classic BPF: a frame of 1092 bytes goes to the class 1:(1 + hash % 8).
@@ -137,7 +139,7 @@ fn a_flow_stays_in_one_queue_of_the_uplink() -> Result<()> {
     Ok(())
 }
 
-/// RFC 6040: the outer header repeats ECT, and a mark on it goes on inside.
+/// RFC 6040: ECT is copied to the outer header, and a CE mark on the outer header is copied to the inner one.
 #[test]
 fn congestion_marks_of_the_underlay_reach_the_receiver_at_once() -> Result<()> {
     const ECT_0: u8 = 2;
@@ -145,7 +147,7 @@ fn congestion_marks_of_the_underlay_reach_the_receiver_at_once() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let scene = Scene::with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     let flows = scene.flows_on_the_shortcut(Shape { tos: ECT_0, ..Shape::default() })?;
-    // Twice, since the first marked packet may be one that goes the ordinary way anyhow.
+    // Run twice, because the first marked packet may be one that takes the slow path anyway.
     for (change, expected) in [("-A", CE), ("-D", ECT_0)].repeat(2) {
         for program in ["iptables", "ip6tables"] {
             fabric.outside.sysctl(&format!("net/bridge/bridge-nf-call-{program}"), "1")?;

@@ -1,4 +1,5 @@
-//! The shortcut and what is at the containers' ports: queues of traffic control, containers that are replaced, and routers.
+//! Tests the eBPF fast path at the containers' bridge ports: with tc qdiscs, replaced containers, mirrored
+//! packets, and containers that act as routers.
 
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
@@ -22,7 +23,7 @@ use weft_tests::wait::{SOON, wait_for};
 
 const TBF: &str = "root tbf rate 80mbit burst 1mb latency 1s";
 
-/// Makes sure that, from a second after now, the flow's datagrams go through the device's `tbf`.
+/// Checks that, starting one second from now, the flow's datagrams pass the device's `tbf` qdisc.
 pub(crate) fn passes_the_queue(host: &Namespace, device: &str, flow: &Stamped) -> Result<()> {
     let queued = || -> Result<u64> {
         let out = host.run("tc", &format!("-s -j qdisc show dev {device} root"))?;
@@ -53,7 +54,8 @@ fn queues_that_are_added_under_running_flows_get_their_packets() -> Result<()> {
     tc(&format!("qdisc del dev {port} root"))?;
     scene.wait_on_the_shortcut(&flows).context("without the port's queue")?;
 
-    // What a container sends is shaped on a device beside its port. Without TCX the port has overlayd's `clsact` for the filter.
+    // A container's outgoing traffic is shaped on an IFB device. Without TCX, the filter uses the `clsact`
+    // qdisc that overlayd added to the port.
     host.ip("link add ifb9 up type ifb")?;
     tc(&format!("qdisc add dev ifb9 {TBF}"))?;
     if tcx_programs(host, &port)?.is_some() {
@@ -70,7 +72,7 @@ fn queues_that_are_added_under_running_flows_get_their_packets() -> Result<()> {
     }
     scene.wait_on_the_shortcut(&flows).context("without the port's filter")?;
 
-    // The shortcut can lead through the overlay's device, but not through the bridge.
+    // The fast path can send packets through the overlay device, but not through the bridge.
     for (device, flow, stays_on) in [("docker0", coming, false), ("flannel.1", leaving, true)] {
         tc(&format!("qdisc add dev {device} {TBF}"))?;
         wait_for("the status to name the queue", SOON, || {
@@ -89,7 +91,7 @@ fn queues_that_are_added_under_running_flows_get_their_packets() -> Result<()> {
         scene.wait_on_the_shortcut(&flows).with_context(|| format!("without the queue of {device}"))?;
     }
 
-    // The shortcut ends before the uplink's queue.
+    // The fast path does not bypass the uplink's qdisc.
     tc(&format!("qdisc add dev eth0 {TBF}"))?;
     passes_the_queue(host, "eth0", leaving)?;
     scene.wait_on_the_shortcut(&flows).context("with a queue at the uplink")
@@ -111,7 +113,7 @@ fn a_running_flow_follows_its_address_to_the_next_container() -> Result<()> {
     host.ip(&format!("link del {}", old.port()))?;
     let new = node.container_at("new", old.address)?;
     let mailbox = Mailbox::open_at(&new.ns, (new.address, flows[0].target.port()))?;
-    // Without TCX a port gets the shortcut when its container has sent something.
+    // Without TCX, the fast path is attached to a port only after its container has sent a packet.
     let _back = Stamped::start(Path { from: &new.ns, ..scene.path(B, A) })?;
     wait_taken(&[received_by(node)], || {
         let next = |_| wait_for("a datagram for the new container", SOON, || mailbox.next()?.context("none"));
@@ -130,7 +132,7 @@ fn copies_of_its_packets_do_not_lead_a_flow_astray() -> Result<()> {
     wait_listed(node, "ports", &watcher.port())?;
 
     let (port, other) = (receiver.port(), watcher.port());
-    // Each stays, and the last makes the receiver's port one without programs.
+    // The changes accumulate, and the last one makes overlayd detach its programs from the receiver's port.
     for (at, command) in [
         (A, format!("iptables -t mangle -A POSTROUTING -p udp --dport 8472 -j TEE --gateway {ROUTER}")),
         (
@@ -151,7 +153,7 @@ fn copies_of_its_packets_do_not_lead_a_flow_astray() -> Result<()> {
     ] {
         let (program, args) = command.split_once(' ').context("a command")?;
         fabric.hosts[at].ns.run(program, args)?.ok()?;
-        // Not before: the kernel stops a device for a moment while it gets a queueing discipline.
+        // Measure only from here, because the kernel briefly stops a device while a qdisc is added.
         let since = Instant::now();
         flows[0].arrivals_after(in_a_second())?;
         flows[0].is_whole_since(since).context(command)?;
@@ -159,7 +161,8 @@ fn copies_of_its_packets_do_not_lead_a_flow_astray() -> Result<()> {
     Ok(())
 }
 
-/// The router has to cut what the host hands it in one piece, so the segments' size must be right.
+/// The routing container must segment the GSO packets that the host delivers, so their segment size must be
+/// correct.
 #[test]
 fn a_container_passes_on_what_it_gets_by_the_shortcut() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -193,7 +196,7 @@ fn a_container_passes_on_what_it_gets_by_the_shortcut() -> Result<()> {
         fabric.offloads(features)?;
         wait_taken(&through(&scene.nodes), || connection.exchange(4 << 20)).context(features)?;
         let refused = router.ns.counted("ip refused")?;
-        ensure!(refused == 0, "{features}: {refused} packets were too long for the router");
+        ensure!(refused == 0, "{features}: {refused} packets were too large for the router");
     }
     connection.close()
 }

@@ -1,4 +1,5 @@
-//! The host still decides: its rules, routes and connection table hold for flows that run on the shortcut.
+//! Tests that a host's firewall rules, routes, NAT and conntrack state still apply to flows on the eBPF fast
+//! path.
 
 #![expect(clippy::disallowed_methods, reason = "datagrams are judged by when they were sent")]
 
@@ -19,7 +20,7 @@ use weft_tests::wait::{ONE_TRY, SOON, wait_for};
 
 use crate::shortcut::carries_at;
 
-/// Changes a rule of both families.
+/// Runs both `iptables` and `ip6tables` with `args`.
 pub(crate) fn rule(ns: &Namespace, args: &str) -> Result<()> {
     ["iptables", "ip6tables"].iter().try_for_each(|program| ns.run(program, args)?.ok().map(drop))
 }
@@ -36,7 +37,7 @@ fn new_drops_and_routes_hold_within_a_second_with_host_gw() -> Result<()> {
 
 #[test]
 fn new_drops_and_routes_hold_within_a_second_with_wireguard() -> Result<()> {
-    // Its own packets never take the shortcut.
+    // No tunnel port is tested, because WireGuard's outer packets never take the fast path.
     drops_and_routes_hold(WIREGUARD, None)
 }
 
@@ -70,11 +71,11 @@ fn drops_and_routes_hold(backend: &str, tunnel_port: Option<&str>) -> Result<()>
         flows.iter().try_for_each(change)
     };
     blackholes("add")?;
-    are_stopped(&flows).context("routes into a black hole")?;
+    are_stopped(&flows).context("blackhole routes")?;
     blackholes("del")?;
     scene.wait_on_the_shortcut(&flows).context("after the routes")?;
 
-    // The receiver's address is somewhere else now.
+    // Route the receiver's address to a different machine.
     let (source, target) = (scene.boxes[A].address, scene.boxes[B].address);
     fabric.outside.ip(&format!("address add {target} dev lo"))?;
     fabric.outside.ip(&format!("route add {source} via {}", HOSTS[A]))?;
@@ -105,7 +106,7 @@ fn flows_that_the_host_marks_or_changes_leave_the_shortcut() -> Result<()> {
         }
         Ok(())
     };
-    // Two hosts route them.
+    // The TTL is 62, because two hosts route each packet.
     let unchanged: Check = |it| (it.tos, it.ttl) == (TOS, 62);
     all_arrive(unchanged)?;
 
@@ -125,7 +126,7 @@ fn flows_that_the_host_marks_or_changes_leave_the_shortcut() -> Result<()> {
         scene.wait_on_the_shortcut(&flows)?;
     }
 
-    // A class of service for the tunnel's own packets.
+    // Set a DSCP value on the tunnel's outer packets.
     fabric.outside.nft(&format!(
         "table bridge plain {{ chain in {{ type filter hook prerouting priority 0; \
          ip saddr {} udp dport 8472 ip dscp != 46 counter; }}; }}",
@@ -151,7 +152,8 @@ fn each_part_of_an_address_is_translated_in_both_directions() -> Result<()> {
     let base = scene.nodes[A].env.base;
     let bridge: IpAddr = scene.nodes[A].env.bip.split('/').next().unwrap_or_default().parse()?;
     let service = IpAddr::from([10, 96, 0, 1]);
-    // On A: who sends, the chain and what it does, what is asked for, the source that the receiver sees.
+    // Each case is a NAT rule on host A: the sender, the chain, the NAT statement, the destination that the
+    // sender uses, and the source that the receiver sees.
     let cases = [
         (A, "pre", format!("dnat to {other}:7000"), (service, 80), own),
         (A, "pre", format!("dnat to {other}:7001"), (other, 81), own),
@@ -160,7 +162,8 @@ fn each_part_of_an_address_is_translated_in_both_directions() -> Result<()> {
         (A, "post", "masquerade".to_owned(), (other, 7004), base.into()),
         (B, "post", "masquerade".to_owned(), (own, 7005), bridge),
     ];
-    // In a table of its own, before overlayd's rules, which would keep these packets from being masqueraded.
+    // Use a separate table that runs before overlayd's rules, which would exempt these packets from
+    // masquerading.
     let mut commands = vec![
         "table ip own { chain pre { type nat hook prerouting priority -101; }; \
          chain post { type nat hook postrouting priority 99; }; }"
@@ -183,7 +186,8 @@ fn each_part_of_an_address_is_translated_in_both_directions() -> Result<()> {
 
 #[test]
 fn a_drop_of_the_tunnels_port_stops_new_connections() -> Result<()> {
-    // With `SILENCE` the first connection would take half of the second, and the ways would lapse for lack of packets.
+    // With `SILENCE` as the timeout, the first attempt would take half a second, and the flow entries would
+    // expire for lack of packets.
     const BRIEFLY: Duration = Duration::from_millis(50);
     let fabric = Fabric::new(&HOSTS[..2])?;
     let scene = Scene::with_docker(&fabric, VXLAN, &[RUST, RUST])?;
@@ -221,7 +225,7 @@ fn a_drop_of_the_tunnels_port_stops_new_connections() -> Result<()> {
 fn a_helper_of_conntrack_reads_the_whole_connection() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let host = &fabric.hosts[B].ns;
-    // First, so that overlayd has read it before there is a shortcut.
+    // Add the rule first, so that overlayd reads it before it enables the fast path.
     rule(host, "-t raw -A PREROUTING -p tcp --dport 21 -j CT --helper ftp")?;
     let scene = Scene::with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     rule(
@@ -255,7 +259,7 @@ fn a_rule_that_copies_a_flow_gets_all_of_it() -> Result<()> {
     fabric.outside.nft(&format!(
         "table ip sensor {{ chain in {{ type filter hook prerouting priority 0; ip saddr {source} counter drop; }}; }}"
     ))?;
-    // With both, only the copy is without a mark.
+    // With both rules in place, the original packet is marked and its copy is not.
     for rule in
         [format!("PREROUTING -j TEE --gateway {ROUTER}"), "FORWARD -j MARK --or-mark 0x100000".to_owned()]
     {
@@ -271,7 +275,7 @@ fn a_rule_that_copies_a_flow_gets_all_of_it() -> Result<()> {
     Ok(())
 }
 
-/// As ufw, firewalld and kube-proxy have it.
+/// ufw, firewalld and kube-proxy all drop packets that conntrack considers invalid.
 #[test]
 fn connections_last_and_end_where_invalid_packets_are_dropped() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -289,10 +293,11 @@ fn connections_last_and_end_where_invalid_packets_are_dropped() -> Result<()> {
         let [closed, reset] = [Connection::open(path)?, Connection::open(path)?];
         let port = closed.far.local_addr()?.port();
         for _ in 0..3 {
-            // Conntrack misses more than a window.
+            // Send more than a TCP window on the fast path, where conntrack does not see it.
             wait_taken(&passages, || closed.exchange(2 << 20).and_then(|()| reset.exchange(2 << 20)))?;
             closed.talk_until(in_a_second())?;
-            // Whichever packet it has seen last, the entry of an idle connection must not end within minutes.
+            // Whichever packet conntrack saw last, the entry of an idle connection must not expire within
+            // minutes.
             for host in &fabric.hosts {
                 let (state, seconds) = tracked(&host.ns, path.address, port)?;
                 ensure!(
@@ -316,7 +321,8 @@ fn connections_last_and_end_where_invalid_packets_are_dropped() -> Result<()> {
     Ok(())
 }
 
-/// Waits until the host's entry of the TCP connection to this server has at most 10 seconds left.
+/// Waits until the host's conntrack entry for the TCP connection to this server is gone or expires within 10
+/// seconds.
 pub(crate) fn runs_out_soon(host: &Namespace, address: IpAddr, port: u16) -> Result<()> {
     wait_for("the entry of the reset connection to run out soon", SOON, || {
         match tracked(host, address, port) {
@@ -326,7 +332,8 @@ pub(crate) fn runs_out_soon(host: &Namespace, address: IpAddr, port: u16) -> Res
     })
 }
 
-/// The state of the TCP connection to this server in a host's table, and the seconds until it is forgotten.
+/// Returns the state and the remaining seconds of the host's conntrack entry for the TCP connection to this
+/// server.
 pub(crate) fn tracked(host: &Namespace, address: IpAddr, port: u16) -> Result<(String, u32)> {
     let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
     let out = host

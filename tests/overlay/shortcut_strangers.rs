@@ -1,4 +1,5 @@
-//! Nobody gets in by the shortcut who would not get in without it, not even with the addresses and ports of a flow that takes it.
+//! Tests that the eBPF fast path admits no packet that the slow path would drop, even if the packet spoofs
+//! the addresses and ports of a flow on the fast path.
 
 #![expect(clippy::disallowed_methods, reason = "datagrams are judged by when they were sent")]
 
@@ -15,12 +16,13 @@ use weft_tests::scene::{A, B, HOST_GW, RUST, Scene, VXLAN, WIREGUARD};
 use weft_tests::vxlan::Recorded;
 use weft_tests::wait::{SOON, wait_for};
 
-/// The place of the host without a lease.
+/// The index of the host without a lease.
 const STRANGER: usize = 2;
-/// So many attempts take so long that a flow's entries are renewed twice meanwhile.
+/// The number of spoofed packets. Sending them takes long enough for a flow's entries to be revalidated
+/// twice.
 const ATTEMPTS: u64 = 700;
 
-/// None of what is sent may arrive, and all of the flow.
+/// Checks that nothing sent by `send` arrives, and that `flow` loses no packet.
 fn is_kept_out(flow: &Stamped, send: impl Fn() -> Result<()>) -> Result<()> {
     let begin = Instant::now();
     for _ in 0..ATTEMPTS {
@@ -32,7 +34,8 @@ fn is_kept_out(flow: &Stamped, send: impl Fn() -> Result<()>) -> Result<()> {
     Ok(())
 }
 
-/// Shows that nothing else was wrong with what was kept out.
+/// Checks that the packets of `send` do arrive. This is the control that shows that the blocked packets were
+/// otherwise valid.
 fn gets_in(flow: &Stamped, send: impl Fn() -> Result<()>) -> Result<()> {
     wait_for("a datagram that nothing keeps out", SOON, || {
         send()?;
@@ -41,10 +44,10 @@ fn gets_in(flow: &Stamped, send: impl Fn() -> Result<()>) -> Result<()> {
     })
 }
 
-/// What sends from `ns` with the flow's addresses and ports, and with this TTL.
+/// Returns a function that sends a datagram from `ns` with the flow's addresses and ports, and with this TTL.
 fn imitator(ns: &Namespace, flow: &Stamped, ttl: u32) -> Result<impl Fn() -> Result<()> + use<>> {
     ns.ip(&format!("address add {} dev lo", flow.source.ip()))?;
-    // It does not claim that address by ARP.
+    // The sender must not claim the spoofed address in ARP.
     ns.sysctl("net/ipv4/conf/all/arp_ignore", "1")?;
     ns.sysctl("net/ipv4/conf/all/arp_announce", "2")?;
     let (source, target) = (flow.source, flow.target);
@@ -73,7 +76,8 @@ fn a_container_does_not_get_past_the_rule_for_its_port_with_anothers_addresses()
         others[2].port()
     ))?;
     let mut flows = scene.flows_on_the_shortcut(Shape::default())?;
-    // With the owner's hardware address elsewhere, the bridge itself would send this one astray.
+    // Drop the reverse flow: once the owner's MAC address appears on other ports, the bridge itself would
+    // misdeliver it.
     flows.truncate(1);
     let gateway = node.env.bip.split('/').next().unwrap_or_default();
     let mut senders = Vec::new();
@@ -124,7 +128,7 @@ fn plain_packets_are_kept_out(backend: &str) -> Result<()> {
     };
     filter_sources("0")?;
     let rule = format!("DOCKER-USER -m mac --mac-source {} -j DROP", mac(stranger, "eth0")?);
-    // An encrypted network has a filter of its own.
+    // In an encrypted network, overlayd's own filter drops these packets.
     if backend != WIREGUARD {
         host.run("iptables", &format!("-I {rule}"))?.ok()?;
     }

@@ -1,4 +1,5 @@
-//! The shortcut through Services, between the containers of one host, and to and from the outside.
+//! Tests the eBPF fast path for traffic through Kubernetes-style Services (NAT), between the containers of
+//! one host, and to and from external addresses.
 
 use std::io::{ErrorKind, Read, Write};
 use std::slice;
@@ -47,7 +48,8 @@ fn the_outside_takes_it_with_the_flag() -> Result<()> {
     take_it(VXLAN, RUST_OUTSIDE, &[Published, Outside])
 }
 
-/// A translation must mend both kinds of checksum: one that is left to a card, and one that is done.
+/// Checks that the `chosen` kinds of traffic take the fast path with each offload setting. NAT must update
+/// both kinds of checksum: a partial one that is offloaded to the NIC, and a complete one.
 fn take_it(backend: &str, flags: &[&str], chosen: &[Trip]) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let trips = Trips::new(&fabric, backend, flags)?;
@@ -59,7 +61,7 @@ fn take_it(backend: &str, flags: &[&str], chosen: &[Trip]) -> Result<()> {
         for (trip, family) in by_both_families(chosen) {
             let (path, ports) = trips.open(trip, family)?;
             let seen = carries_at(path, ports, &trips.passages(trip))
-                .with_context(|| format!("{trip:?}, {family:?}, cables with {cables}"))?;
+                .with_context(|| format!("{trip:?}, {family:?}, links with {cables}"))?;
             let is_kept = matches!(trip, Service | Local | LocalService);
             ensure!((seen == family.of(&trips.scene.boxes[A])) == is_kept, "{trip:?}: {seen} is seen");
         }
@@ -94,9 +96,9 @@ fn forget(trips: &Trips<'_>, protocol: &str, ports: Ports) -> Result<()> {
     trips.host().sh(&format!("conntrack -D -p {protocol} -d {} --dport {}", service.ip(), service.port()))
 }
 
-/// When an endpoint goes, kube-proxy changes its rule and then deletes the entries of conntrack.
+/// When an endpoint is removed, kube-proxy changes its rule and then deletes the conntrack entries.
 #[test]
-#[expect(clippy::disallowed_methods, reason = "the flow has real time")]
+#[expect(clippy::disallowed_methods, reason = "the flow runs in real time")]
 fn a_flow_stays_with_its_endpoint_as_long_as_its_entry() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let trips = Trips::new(&fabric, VXLAN, RUST)?;
@@ -129,7 +131,8 @@ fn a_clients_port_is_used_again_at_once_for_another_endpoint() -> Result<()> {
     ports_are_used_again(|it| Connection { near: it.far, far: it.near }.close(), false)
 }
 
-/// A SYN that comes sooner is held back for as long as overlayd shows signs of life. `tests/machines/shortcut.sh` tests that on virtual time.
+/// Reconnects only after the conntrack entry has been closed. An earlier SYN is held back for as long as
+/// overlayd sends heartbeats, which `tests/machines/shortcut.sh` tests on virtual time.
 #[test]
 fn a_clients_port_is_used_again_after_a_reset() -> Result<()> {
     ports_are_used_again(Connection::reset, true)
@@ -157,7 +160,7 @@ fn ports_are_used_again(end: fn(Connection) -> Result<()>, has_resets: bool) -> 
             }
         }
     }
-    // An endpoint would have answered a stray packet with one.
+    // An endpoint would have answered a misdirected packet with a reset.
     for container in trips.containers() {
         let out = container.ns.run("nstat", "-as TcpOutRsts")?;
         ensure!(has_resets || !out.ok()?.contains("Rsts"), "{out}");
@@ -205,7 +208,7 @@ fn are_stopped(flows: &[Stamped]) -> Result<()> {
 
 #[test]
 fn containers_of_one_host_are_kept_apart_within_a_second() -> Result<()> {
-    // What dockerd's --icc=false adds.
+    // The rule that dockerd adds with `--icc=false`.
     const NO_ICC: &str = "DOCKER-USER -i docker0 -o docker0 -j DROP";
     let fabric = Fabric::new(&HOSTS[..2])?;
     let trips = Trips::new(&fabric, VXLAN, RUST)?;
@@ -275,7 +278,7 @@ fn the_share_counts_each_packet_of_the_containers_once() -> Result<()> {
             datagrams(trips.path(trip, Family::V4), [64; PACKETS])
         })?;
     }
-    // The port sees only a few long packets of these.
+    // The port sees a TCP stream as a few large GSO packets, but every segment must be counted.
     let stream = Connection::open(trips.path(Direct, Family::V4))?;
     let counts = counts_during(&trips.passages(Local), || stream.exchange(1450 * PACKETS * 10))?;
     ensure!(counts.iter().all(|[_, ordinary]| *ordinary > 9 * PACKETS as u64), "a stream: {counts:?}");

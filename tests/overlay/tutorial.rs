@@ -1,5 +1,6 @@
-//! The hand-installation guide from its first file to its last ping, with our programs in place of cfssl, etcd
-//! and flanneld: its unit files, environment files and commands are run as they are (see `weft_tests::tutorial`).
+//! Runs the manual installation guide for etcd and flannel from start to finish, with Weft's binaries in
+//! place of cfssl, etcd and flanneld. The guide's unit files, environment files and commands are used
+//! unchanged (see `weft_tests::tutorial`).
 //!
 //! ```text
 //!  etcd01 192.168.31.63     etcd02 192.168.31.65     etcd03 192.168.31.66
@@ -35,7 +36,8 @@ fn every_step_of_the_guide_works() -> Result<()> {
     operator_commands(&stage)
 }
 
-/// The guide's check of the store, by Debian's etcdctl: its wording, one line per member, exit status 0.
+/// Runs the guide's health check with Debian's etcdctl. Expects the exact wording, one line per member, and
+/// exit status 0.
 fn cluster_is_healthy(stage: &Stage<'_>) -> Result<()> {
     // etcdctl asks each member only once, and a member calls itself unhealthy after one second without a quorum.
     let out = wait_for("healthy members", PATIENCE, || {
@@ -46,7 +48,8 @@ fn cluster_is_healthy(stage: &Stage<'_>) -> Result<()> {
     let text = out.ok()?;
     let lines: Vec<&str> = text.lines().collect();
     ensure!(lines.last() == Some(&"cluster is healthy"), "{out}");
-    // The ids follow from the peer URLs and the token alone; these are SHA-1 sums made by other means.
+    // The member IDs depend only on the peer URLs and the cluster token. These SHA-1 values were computed
+    // independently.
     for expected in [
         "member b46624837acedac9 is healthy: got healthy result from https://192.168.31.63:2379",
         "member fd9073b56d4868cb is healthy: got healthy result from https://192.168.31.65:2379",
@@ -70,7 +73,8 @@ fn cluster_is_healthy(stage: &Stage<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The unit's `ExecStartPost`, which writes its output onto its own input.
+/// Runs the unit's `ExecStartPost` command, which overwrites its own input file, and checks the Docker
+/// options.
 fn docker_options(stage: &Stage<'_>, envs: &[SubnetEnv; 2]) -> Result<()> {
     for (host, env) in [1, 2].into_iter().zip(envs) {
         stage.run_docker_opts(host)?;
@@ -85,11 +89,11 @@ fn docker_options(stage: &Stage<'_>, envs: &[SubnetEnv; 2]) -> Result<()> {
     Ok(())
 }
 
-/// Our own operator tools on the same cluster.
+/// Runs `cli health` and `cli ping-mesh` against the same cluster.
 fn operator_commands(stage: &Stage<'_>) -> Result<()> {
     let out = stage.cli(0, &["health"])?;
     ensure!(out.ok()?.lines().any(|line| line == "cluster is healthy"), "{out}");
-    let out = wait_for("a whole mesh", PATIENCE, || {
+    let out = wait_for("a complete mesh", PATIENCE, || {
         let out = stage.cli(0, &["ping-mesh"])?;
         out.ok()?;
         Ok(out)
@@ -98,7 +102,7 @@ fn operator_commands(stage: &Stage<'_>) -> Result<()> {
     for host in ["192.168.31.65", "192.168.31.66"] {
         ensure!(text.contains(host), "no {host} in the matrix: {out}");
     }
-    let report: serde_json::Value = wait_for("a whole mesh in JSON", PATIENCE, || {
+    let report: serde_json::Value = wait_for("a complete mesh in JSON", PATIENCE, || {
         let out = stage.cli(0, &["ping-mesh", "-o", "json"])?;
         serde_json::from_str(out.ok()?).context("ping-mesh -o json")
     })?;

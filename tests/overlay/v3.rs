@@ -1,5 +1,6 @@
-//! The overlay in the keyspace of etcd's v3 API, on Debian's etcd and on our store: leases, traffic, restarts, and what happens to keys behind
-//! the daemons' backs. `etcdctl` writes what flannel writes since 0.18.
+//! Tests the overlay in the keyspace of etcd's v3 API, on both Debian's etcd and Weft's store: leases,
+//! traffic, restarts, and keys that are changed while the daemons run. `etcdctl` writes the values that
+//! flannel 0.18 and later write.
 
 use std::process::Command;
 
@@ -31,32 +32,32 @@ const CONFIG: &str =
     r#"{"Network": "172.17.0.0/16", "SubnetMax": "172.17.190.0", "Backend": {"Type": "vxlan"}}"#;
 const SUBNETS: &str = "/coreos.com/network/subnets";
 
-/// `etcdctl ARGS` with the v3 API on the router.
+/// Runs `etcdctl ARGS` with the v3 API on the test network's router.
 fn etcdctl(fabric: &Fabric, args: &[&str]) -> Result<String> {
     Ok(Etcdctl::at(format!("http://{ROUTER}:2379")).inside(&fabric.outside).run(args)?.trim_end().to_owned())
 }
 
-/// `cli ARGS` on the router.
+/// Runs `cli ARGS` on the test network's router.
 fn cli(fabric: &Fabric, args: &str) -> Result<Output> {
     let mut command = fabric.outside.command(programs::ours("cli")?)?;
     let endpoint = format!("http://{ROUTER}:2379");
     command::run(command.args(args.split_ascii_whitespace()).env("WEFT_ENDPOINTS", endpoint))
 }
 
-/// A client that waits for a store that stalls.
+/// Returns a client whose timeouts are long enough for a stalled store.
 fn patient_client(endpoint: String) -> Result<Client, ClientError> {
     let (dial_timeout, request_timeout) = (PATIENCE, Some(PATIENCE));
     Client::new(Config { endpoints: vec![endpoint], dial_timeout, request_timeout, ..Config::default() })
 }
 
-/// A store with the network config in the v3 keyspace.
+/// Starts `store` and writes the network config to its v3 keyspace.
 fn overlay_on<'f>(fabric: &'f Fabric, mut store: Cluster<'f>) -> Result<Overlay<'f>> {
     store.start()?;
     etcdctl(fabric, &["put", CONFIG_KEY, CONFIG])?;
     Overlay::with_store(fabric, store)
 }
 
-/// An etcd with it there, with the v2 API or without.
+/// Starts Debian's etcd with the network config in its v3 keyspace. `has_v2` also enables the v2 API.
 fn overlay(fabric: &Fabric, has_v2: bool) -> Result<Overlay<'_>> {
     let mut store = Cluster::single(&fabric.outside, Server::Debian, ROUTER)?;
     store.members[0].push_flag(&format!("--enable-v2={has_v2}"));
@@ -67,7 +68,8 @@ fn key(node: &Node<'_>) -> String {
     format!("{SUBNETS}/{}-24", node.env.base)
 }
 
-/// The id of the lease that a key is bound to, as `etcdctl lease` takes it; none for a reservation.
+/// Returns the ID of a key's etcd lease in the format of `etcdctl lease`, or `None` for a permanent
+/// reservation.
 fn lease_of(fabric: &Fabric, key: &str) -> Result<Option<String>> {
     let json: serde_json::Value = serde_json::from_str(&etcdctl(fabric, &["get", key, "-w", "json"])?)?;
     let kv = json["kvs"].get(0).with_context(|| format!("{key}: {json}"))?;
@@ -117,7 +119,7 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
         wait_for("the first echo", SOON, || ping(&boxes[from].ns, boxes[to].address, 56))?;
     }
 
-    // The lease as flannel has it: the value of its VXLAN backend, and a day.
+    // The lease matches flannel's: it has the value of flannel's VXLAN backend and a TTL of one day.
     let value = etcdctl(fabric, &["get", "--print-value-only", &key(&nodes[A])])?;
     let mac = flannel::mac(&fabric.hosts[A].ns)?;
     let expected = format!(
@@ -128,7 +130,7 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
     let left = etcdctl(fabric, &["lease", "timetolive", &id, "--keys"])?;
     ensure!(left.contains("granted with TTL(86400s)") && left.contains(&key(&nodes[A])), "{left}");
 
-    // A host with flannel 0.28 comes, and goes; so does a key that is no lease.
+    // A host with flannel 0.28 joins and leaves. A key that is not a lease is also added and removed.
     let foreign = format!("{SUBNETS}/172.17.210.0-24");
     let value = r#"{"PublicIP":"192.168.31.98","PublicIPv6":null,"BackendType":"vxlan","BackendData":{"VNI":1,"VtepMAC":"02:00:00:00:00:98"}}"#;
     etcdctl(fabric, &["put", &format!("{SUBNETS}/README"), "no lease"])?;
@@ -143,19 +145,19 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
     }
     etcdctl(fabric, &["del", &format!("{SUBNETS}/README")])?;
 
-    // The operator's commands find the network there, and the nodes answer them.
+    // `cli` finds the network in the v3 keyspace, and the hosts respond to it.
     for (command, words) in [
         ("health", "overlay 172.17.0.0/16: 2 leases, no problems\nhosts: 2 of 2 report"),
         ("ping-mesh", "mesh is complete: 2 hosts, 2 of 2 paths"),
     ] {
-        // On a busy machine the nodes may take longer than the command waits.
-        wait_for("the answers of both nodes", SOON, || {
+        // On a busy machine the hosts may take longer than the command waits.
+        wait_for("the answers of both hosts", SOON, || {
             let out = cli(fabric, command)?;
             ensure!(out.ok()?.contains(words), "{out}");
             Ok(())
         })?;
     }
-    // Only short leases come from checking.
+    // `cli health` creates only short-lived etcd leases.
     let lasting = || -> Result<usize> {
         let is_lasting = |id: &&str| {
             etcdctl(fabric, &["lease", "timetolive", id]).is_ok_and(|it| it.contains("TTL(86400s)"))
@@ -168,7 +170,7 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
     }
     ensure!(before > 0 && lasting()? == before, "{} leases after {before}", lasting()?);
 
-    // A restart keeps the subnet, over a store that was restarted, too, and whose history is gone.
+    // A restarted daemon keeps its subnet, even after the store was restarted and compacted.
     overlay.store.members[0].kill9()?;
     overlay.store.members[0].start()?;
     overlay.store.wait_healthy()?;
@@ -193,17 +195,17 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
 fn a_lease_is_kept_and_lost_as_with_v2() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut overlay = overlay(&fabric, false)?;
-    // A reservation for the first host stays one.
+    // A permanent reservation for the first host stays permanent.
     let reserved = format!("{SUBNETS}/172.17.188.0-24");
     etcdctl(&fabric, &["put", &reserved, r#"{"PublicIP":"192.168.31.63"}"#])?;
     let mut first = overlay.node(A, &[])?;
     ensure!(first.env.base.to_string() == "172.17.188.0", "{:?}", first.env);
-    ensure!(lease_of(&fabric, &reserved)?.is_none(), "the reservation has an end");
+    ensure!(lease_of(&fabric, &reserved)?.is_none(), "the reservation has a TTL");
     let mac = flannel::mac(&fabric.hosts[A].ns)?;
     let own = etcdctl(&fabric, &["get", "--print-value-only", &reserved])?;
     ensure!(own.contains(&mac), "{own}");
 
-    // Bound to a lease that ends soon, the key is written again, for a day.
+    // If the key is attached to a lease that expires soon, overlayd rewrites it with a TTL of one day.
     let granted = etcdctl(&fabric, &["lease", "grant", "600"])?;
     let id = granted.split(' ').nth(1).context(granted.clone())?;
     etcdctl(&fabric, &["put", &format!("--lease={id}"), &reserved, &own])?;
@@ -223,7 +225,7 @@ fn a_lease_is_kept_and_lost_as_with_v2() -> Result<()> {
     first.start()?;
     ensure!(first.env.base.to_string() != "172.17.188.0", "{:?}", first.env);
 
-    // Revoked.
+    // The lease is revoked.
     let id = lease_of(&fabric, &key(&first))?.context("a lease")?;
     etcdctl(&fabric, &["lease", "revoke", &id])?;
     let status = first.process()?.wait_exit(SOON)?;
@@ -233,7 +235,7 @@ fn a_lease_is_kept_and_lost_as_with_v2() -> Result<()> {
     first.start()?;
     ensure!(first.env.base == base, "{:?}", first.env);
 
-    // The store is made anew.
+    // The store is recreated without its data.
     overlay.store.members[0].kill9()?;
     std::fs::remove_dir_all(&overlay.store.members[0].data_dir)?;
     overlay.store.members[0].start()?;
@@ -244,7 +246,7 @@ fn a_lease_is_kept_and_lost_as_with_v2() -> Result<()> {
     first.start()?;
     ensure!(first.env.base == base, "{:?}", first.env);
 
-    // A second host with the first one's address asks it through the store whether it lives.
+    // A second host with the same address checks through the store whether the first one is alive.
     let Err(error) = overlay.node(B, &["-public-ip=192.168.31.63"]) else {
         anyhow::bail!("two hosts advertise one address")
     };
@@ -281,7 +283,7 @@ fn the_keyspace_is_found_or_chosen() -> Result<()> {
     };
     let mut chosen = start("-etcd-api=2", "chosen.log")?;
     chosen.wait_for_log("using etcd's v2 API", SOON)?;
-    // Its lease decides the next time.
+    // On the next start, this host's v2 lease determines the API.
     chosen.wait_for_log(": ready subnet=", SOON)?;
     chosen.terminate(SOON)?;
     let mut found = start("-etcd-api=auto", "found.log")?;
@@ -307,7 +309,7 @@ fn a_store_without_the_api_that_is_asked_for_is_told_from_one_that_waits() -> Re
     Ok(())
 }
 
-/// The overlay knows nothing of the difference, so there must be none.
+/// overlayd uses `Keys` without knowing which API is behind it, so both APIs must behave identically.
 #[test]
 fn the_keys_of_both_apis_answer_alike() -> Result<()> {
     for server in [Server::Debian, Server::Weft] {
@@ -326,7 +328,7 @@ fn both_apis_answer_alike(server: Server) -> Result<()> {
             let answers = tokio::time::timeout(PATIENCE, keys_answer(&keys)).await;
             answers.context("an answer is missing")?.with_context(|| format!("{keys:?}"))?;
         }
-        // flannel takes a prefix in v3's keyspace as it is given; with the v2 API every key begins with a slash.
+        // flannel uses a v3 prefix verbatim, whereas every v2 key begins with a slash.
         let prefix = |api| async move { anyhow::Ok(search::find(client, "my/network", api).await?.prefix) };
         for key in ["/my/network/config", "my/network/config"] {
             Keys::V3(client.clone()).put(key, "{}".to_owned(), None, Condition::Always).await?;
@@ -335,7 +337,7 @@ fn both_apis_answer_alike(server: Server) -> Result<()> {
         ensure!(prefix(EtcdApi::Auto).await? == "my/network" && prefix(EtcdApi::V2).await? == "/my/network");
         let v2 = Keys::V2(client.v2().clone());
         v2.put("/own/network/config", "{}".to_owned(), None, Condition::Always).await?;
-        // A watch that was away for too long.
+        // A watch from a compacted revision reports a gap.
         let keys = Keys::V3(client.clone());
         let now = keys.put("/n/a", String::new(), None, Condition::Always).await?.modified_index;
         let revision = i64::try_from(now)?;
@@ -344,7 +346,7 @@ fn both_apis_answer_alike(server: Server) -> Result<()> {
         ensure!(gap.as_ref().is_err_and(is_gap), "{gap:?}");
         Ok(())
     })?;
-    // The commands look in the same places.
+    // The `cli` commands resolve prefixes in the same way.
     for (given, found) in [("my/network", "my/network"), ("own/network", "/own/network")] {
         for (command, says) in [
             ("health", format!("correct the key {found}/config")),

@@ -1,4 +1,4 @@
-//! `cargo install --git URL`, without the name of a package, as somebody would who has read the README's first lines.
+//! Tests `cargo install --git URL` without a package name, as a reader of the README would run it.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,7 +7,8 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::wait::{LONG, PATIENCE};
 use weft_tests::{command, prepared, programs};
 
-/// `cargo install` moves its programs out of target/debug, where the README and the scripts expect those of `cargo build`.
+/// Runs `install` and then restores the binaries in target/debug. `cargo install` moves them away, but the
+/// README and the scripts expect them there after `cargo build`.
 fn keeping_the_built_programs<T>(install: impl FnOnce() -> Result<T>) -> Result<T> {
     let debug = programs::target_dir()?.join("debug");
     let kept = tempfile::tempdir_in(&debug)?;
@@ -23,7 +24,8 @@ fn keeping_the_built_programs<T>(install: impl FnOnce() -> Result<T>) -> Result<
     outcome
 }
 
-/// `cargo install` takes the manifests and the programs' `main.rs` from the last commit, and the libraries that are built already.
+/// `cargo install` takes the manifests and each binary's `main.rs` from the last commit, and reuses the
+/// libraries that are already built.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn one_command_installs_three_programs_that_run_the_demo() -> Result<()> {
@@ -32,7 +34,8 @@ fn one_command_installs_three_programs_that_run_the_demo() -> Result<()> {
     let prefix = tempfile::tempdir()?;
     let mut install = prepared::online(programs::tool("cargo")?)?;
     install.args(["install", "--locked", "--debug", "--git"]).arg(format!("file://{}", root.display()));
-    // The built libraries have this feature of the tests. `packaging/build` shows that the programs do without it.
+    // The existing libraries were built with this test feature. `packaging/build` verifies that the binaries
+    // build without it.
     install.args(["--features", "tokio/test-util"]);
     install.arg("--root").arg(prefix.path()).arg("--target-dir").arg(programs::target_dir()?);
     keeping_the_built_programs(|| command::run_with(&mut install, b"", LONG))?.ok()?;

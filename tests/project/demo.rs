@@ -1,5 +1,6 @@
-//! `cli demo`: it succeeds, as root and as a plain user; nothing of it is left, whether it ended by itself, by a
-//! signal or by SIGKILL of one of its halves; and with `--keep` it stays up until `--down`.
+//! Tests `cli demo`. It must succeed as root and as an unprivileged user. It must leave nothing behind,
+//! whether it finishes, is interrupted by a signal, or its outer or inner process gets SIGKILL. With `--keep`
+//! it must stay up until `--down`.
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
@@ -14,7 +15,7 @@ use weft_tests::process::Process;
 use weft_tests::wait::{PATIENCE, SOON, wait_for};
 use weft_tests::{command, ns, programs};
 
-/// Starts a demo and waits until it is half way: the stores are up, which is when there is most to be torn down.
+/// Starts a demo and waits until the stores are running, which is when there is the most to tear down.
 fn begun(scene: &DemoScene) -> Result<Process> {
     let mut demo = scene.start()?;
     demo.wait_until("a store to run", PATIENCE, |_| {
@@ -25,7 +26,7 @@ fn begun(scene: &DemoScene) -> Result<Process> {
     Ok(demo)
 }
 
-/// `command` must end with 1 and say all of `why`.
+/// Checks that `command` exits with 1 and prints all of `why` to stderr.
 fn refused(mut command: Command, why: &[&str]) -> Result<()> {
     let out = command::run_with(&mut command, b"", PATIENCE)?;
     out.exits(1)?;
@@ -49,10 +50,11 @@ fn the_demo_succeeds_and_leaves_nothing() -> Result<()> {
     for address in ["192.168.31.65", "192.168.31.66"] {
         ensure!(log.contains(address), "no {address} shown:\n{log}");
     }
-    // The demo gives figures only if the hosts' counters show that the packets took the shortcut, and then did not.
+    // The demo prints figures only if the hosts' counters show that the packets took the fast path first and
+    // the slow path afterwards.
     let last = log.lines().last().unwrap_or_default();
     let figures = last.split(' ').filter(|word| word.parse::<u64>().is_ok_and(|trips| trips > 0));
-    ensure!(last.contains(" with the shortcut, ") && figures.count() == 2, "nothing measured:\n{log}");
+    ensure!(last.contains(" with the fast path, ") && figures.count() == 2, "nothing measured:\n{log}");
     scene.nothing_is_left()
 }
 
@@ -65,8 +67,8 @@ fn the_demo_also_succeeds_with_the_kernels_data_path() -> Result<()> {
     let status = demo.wait_exit(PATIENCE)?;
     let log = demo.log();
     ensure!(status.success(), "cli demo --datapath kernel: {status}\n{log}");
-    ensure!(log.contains("-datapath=kernel"), "overlayd was not told:\n{log}");
-    ensure!(log.ends_with("The shortcut was not measured: only --datapath rust has it.\n"), "{log}");
+    ensure!(log.contains("-datapath=kernel"), "overlayd did not get the flag:\n{log}");
+    ensure!(log.ends_with("The fast path was not measured: only --datapath rust has it.\n"), "{log}");
     scene.nothing_is_left()
 }
 
@@ -82,7 +84,7 @@ fn on_a_kernel_without_the_programs_the_demo_says_so_and_succeeds() -> Result<()
     let why = log
         .lines()
         .last()
-        .and_then(|last| last.strip_prefix("The shortcut was not measured: host1 has none: "));
+        .and_then(|last| last.strip_prefix("The fast path was not measured: host1 has none: "));
     ensure!(why.is_some_and(|why| why != "."), "no reason:\n{log}");
     scene.nothing_is_left()
 }
@@ -145,7 +147,7 @@ fn a_kept_demo_stays_up_until_it_is_taken_down() -> Result<()> {
     let cli = |line: &str| scene.cli(&line.split(' ').skip(1).collect::<Vec<_>>());
 
     refused(cli(&keep)?, &["a demo is still up", "cli demo --down"])?;
-    // One that does not stay up runs beside it, and the first is left alone.
+    // A demo without `--keep` can run alongside the kept one, and does not disturb it.
     let mut second = scene.start()?;
     let status = second.wait_exit(PATIENCE)?;
     ensure!(status.success(), "a demo beside a kept one: {status}\n{}", second.log());
@@ -163,17 +165,17 @@ fn a_kept_demo_stays_up_until_it_is_taken_down() -> Result<()> {
 fn a_kept_demo_that_has_died_is_cleared_away() -> Result<()> {
     programs::require_root()?;
     let scene = DemoScene::new()?;
-    // Nor is a name in its way whose record is lost.
+    // A stale namespace name that is not recorded anywhere must not block the demo.
     fs::write("/run/netns/weft-demo-host1", "")?;
     let mut kept = scene.keep()?;
     scene.kill_stage()?;
-    wait_for("its programs to be gone", PATIENCE, || {
+    wait_for("the demo's processes to exit", PATIENCE, || {
         let left = scene.processes();
         ensure!(left.is_empty(), "{left:?}");
         Ok(())
     })?;
     let out = kept.take_down()?;
-    ensure!(out.ok()?.contains("had ended before"), "{out}");
+    ensure!(out.ok()?.contains("had already exited"), "{out}");
     scene.nothing_is_left()
 }
 
@@ -183,7 +185,7 @@ fn a_plain_user_can_run_the_demo() -> Result<()> {
     let scene = DemoScene::of_nobody()?;
     let mut demo = scene.start()?;
     let status = demo.wait_exit(PATIENCE)?;
-    // Where the kernel forbids it the demo's own words name the setting in the way.
+    // If the kernel forbids this, the demo's output names the setting that is responsible.
     ensure!(status.success(), "cli demo as user {NOBODY}: {status}\n{}", demo.log());
     for shown in [
         "running inside a user namespace",
@@ -209,7 +211,7 @@ fn a_plain_user_can_keep_a_demo_and_take_it_down() -> Result<()> {
     scene.nothing_is_left()
 }
 
-/// The setting is made in a user namespace and holds in there, so that the machine's stays as it is.
+/// The sysctl is changed inside a user namespace, so the machine's own setting is unaffected.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn a_kernel_that_forbids_user_namespaces_is_named() -> Result<()> {

@@ -1,5 +1,5 @@
-//! Checks the manual: every link leads to a file or heading, the contents name every page, translations have the same commands,
-//! and tests run the commands.
+//! Checks the manual: every link points to an existing file or heading, the table of contents lists every
+//! page, translations have the same commands, and the documented commands are run by tests.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,15 +8,15 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use weft_tests::manual::{self, anchor};
 
-/// The root of the repository.
+/// Returns the root of the repository.
 fn root() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
 }
 
-/// How the names of pages in Chinese end.
+/// The file name suffix of Chinese pages.
 const CHINESE: &str = ".zh.md";
 
-/// The pages at the top and every page below `docs`, from the root of the repository.
+/// Returns the top-level pages and every page below `docs`, relative to the repository root.
 fn pages() -> Result<Vec<PathBuf>> {
     let mut pages =
         ["README.md", "README.zh.md", "CONTRIBUTING.md", "SECURITY.md"].map(PathBuf::from).to_vec();
@@ -25,7 +25,7 @@ fn pages() -> Result<Vec<PathBuf>> {
     Ok(pages)
 }
 
-/// The files with this extension below a directory.
+/// Returns the files with this extension below a directory.
 fn files(top: &str, extension: &str) -> Result<Vec<PathBuf>> {
     let (mut files, mut dirs) = (Vec::new(), vec![PathBuf::from(top)]);
     while let Some(dir) = dirs.pop() {
@@ -49,7 +49,7 @@ fn is_chinese(page: &Path) -> bool {
     page.to_string_lossy().ends_with(CHINESE)
 }
 
-/// The commands of a page: the lines of its shell blocks, without comments and blank lines.
+/// Returns the lines of a page's shell blocks, without comments and blank lines.
 fn commands(text: &str) -> Vec<&str> {
     let blocks = text.split("\n```sh\n").skip(1).map(|rest| rest.split("\n```").next().unwrap_or(rest));
     let commands = blocks.flat_map(str::lines).map(|line| match line.split_once(" # ") {
@@ -59,7 +59,7 @@ fn commands(text: &str) -> Vec<&str> {
     commands.filter(|line| !line.is_empty() && !line.starts_with('#')).collect()
 }
 
-/// The lines of a page that are no code blocks, with their numbers.
+/// Returns the lines of a page that are outside code blocks, with their line numbers.
 fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let mut is_code = false;
     text.lines().enumerate().filter_map(move |(at, line)| {
@@ -69,7 +69,7 @@ fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// Where the links of a page lead, with their lines; those to other hosts are left out.
+/// Returns the link targets of a page with their line numbers, except for external URLs.
 fn links<'a>(text: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
     let targets = |(at, line): (usize, &'a str)| {
         let behind = line.split("](").skip(1);
@@ -78,12 +78,12 @@ fn links<'a>(text: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
     prose(text).flat_map(targets).filter(|(_, target)| !target.contains("://"))
 }
 
-/// The names by which links find the headings of a page.
+/// Returns the anchors of a page's headings.
 fn anchors(text: &str) -> BTreeSet<String> {
     prose(text).filter(|(_, line)| line.starts_with('#')).map(|(_, line)| anchor(line)).collect()
 }
 
-/// The file that a link on `page` names, from the root of the repository.
+/// Resolves a link on `page` to a path relative to the repository root.
 fn target_of(page: &Path, link: &str) -> PathBuf {
     let mut path = page.parent().unwrap_or(Path::new("")).to_owned();
     for part in Path::new(link).components() {
@@ -129,7 +129,7 @@ fn the_contents_name_every_page() -> Result<()> {
     Ok(())
 }
 
-/// Each page in Chinese and the English one beside it link to each other and have the same commands.
+/// Each Chinese page and its English counterpart must link to each other and have the same commands.
 #[test]
 fn both_languages_have_the_same_commands() -> Result<()> {
     let chinese: Vec<PathBuf> = pages()?.into_iter().filter(|page| is_chinese(page)).collect();
@@ -150,7 +150,8 @@ fn both_languages_have_the_same_commands() -> Result<()> {
     Ok(())
 }
 
-/// Blocks that change no cluster, by their heading and index: they read, or write files of the reader's own.
+/// Shell blocks that need no test because they change no cluster: they only read, or write local files. Each
+/// is identified by its heading and index.
 const READ_ONLY: &[(&str, usize)] = &[
     ("docs/guides/kubernetes.md#moving-an-api-server-from-etcd", 0),
     ("docs/reference/cli.md#where-the-store-is", 0),
@@ -162,7 +163,8 @@ const READ_ONLY: &[(&str, usize)] = &[
     ("docs/troubleshooting/network.md#containers-names-and-connections", 0),
 ];
 
-/// Blocks that `tests/by-hand/kubernetes` takes from the page. It is run by hand.
+/// Shell blocks that the script `tests/by-hand/kubernetes` extracts from the page. That script is run
+/// manually.
 const RUN_BY_HAND: &[(&str, usize)] = &[
     ("docs/guides/kubernetes.md#from-flanneld-and-back", 0),
     ("docs/guides/kubernetes.md#a-cluster-by-hand", 0),
@@ -175,12 +177,12 @@ const RUN_BY_HAND: &[(&str, usize)] = &[
     ("docs/guides/kubernetes.md#pods", 1),
 ];
 
-/// Blocks that build the programs or an image, and change no cluster. `demo.rs` runs the demo, and `tests/machines/image.rs` makes and
-/// imports an image of the tested programs.
+/// Shell blocks that build the binaries or an image, and change no cluster. `demo.rs` runs the demo, and
+/// `tests/machines/image.rs` builds and imports an image of the tested binaries.
 const BUILDS: &[(&str, usize)] =
     &[("README.md#weft", 0), ("docs/start/demo.md#the-demo", 0), ("docs/guides/kubernetes.md#the-image", 0)];
 
-/// The arguments of each call of [`manual::block`] in the tests.
+/// Returns the arguments of each call to [`manual::block`] in the tests.
 fn taken_blocks() -> Result<Vec<(String, usize)>> {
     let mut taken = Vec::new();
     for dir in ["tests/src", "tests/machines", "tests/overlay", "tests/project", "tests/store"] {

@@ -1,4 +1,5 @@
-//! Checks that imports point downwards, between the folders of a crate and between crates. `docs/architecture.md` has the pictures.
+//! Checks the layering of the code: a crate, or a top-level folder of a crate, may import only from lower
+//! levels. `docs/architecture.md` has the diagrams.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -10,7 +11,7 @@ use std::process::Command;
 use serde_json::Value;
 use weft_tests::command;
 
-/// Names from the bottom up. Each may import only those of lower levels.
+/// The names of folders or crates, from the lowest level up. Each may import only from lower levels.
 type Levels = &'static [&'static [&'static str]];
 
 const STORE: Levels = &[
@@ -63,7 +64,7 @@ fn files(path: &Path) -> Vec<PathBuf> {
     fs::read_dir(path).unwrap().flat_map(|entry| files(&entry.unwrap().path())).collect()
 }
 
-/// Drops comments and unit tests, which may compare a subject with a higher one.
+/// Strips comments and unit tests. Unit tests may import from higher levels for comparison.
 fn code(text: &str) -> String {
     let mut is_test = false;
     let is_code = |line: &&str| {
@@ -73,7 +74,8 @@ fn code(text: &str) -> String {
     text.lines().filter(is_code).collect::<Vec<_>>().join("\n")
 }
 
-/// The modules that follow `root` in the paths of `code`, including each of a list in braces.
+/// Returns the module names that follow `root` in the paths of `code`, including each name of a list in
+/// braces.
 fn modules_after<'a>(root: &str, code: &'a str) -> BTreeSet<&'a str> {
     let first_word =
         |text: &'a str| text.trim_start().split(|c: char| !c.is_alphanumeric() && c != '_').next();
@@ -104,7 +106,7 @@ fn upward_imports(source: &str, levels: Levels) -> Vec<String> {
         let Some(module) = name.strip_suffix(".rs").filter(|name| !name.ends_with("tests")) else { continue };
         let module: Vec<&str> = module.trim_end_matches("/mod").split('/').collect();
         let subject = module[0];
-        assert!(level(subject).is_some(), "{name}: give `{subject}` a level, here and in the picture");
+        assert!(level(subject).is_some(), "{name}: give `{subject}` a level, here and in the diagram");
         let code = code(&fs::read_to_string(&file).unwrap());
         for root in ["crate::", &"super::".repeat(module.len())] {
             // A crate that is re-exported has no level, and `None` is the lowest.
@@ -136,11 +138,11 @@ fn crates_depend_only_on_lower_levels() {
     let packages = metadata["packages"].as_array().unwrap();
     for name in CRATES.concat() {
         let package = packages.iter().find(|package| package["name"] == name).expect(name);
-        // Only our own crates have a path, and only dependencies of tests and build scripts have a kind.
+        // Only workspace crates have a `path`, and only dev and build dependencies have a `kind`.
         let is_ours = |dependency: &&Value| dependency["path"].is_string() && dependency["kind"].is_null();
         for dependency in package["dependencies"].as_array().unwrap().iter().filter(is_ours) {
             let used = dependency["name"].as_str().unwrap();
-            assert!(level(CRATES, used).is_some(), "give `{used}` a level, here and in the picture");
+            assert!(level(CRATES, used).is_some(), "give `{used}` a level, here and in the diagram");
             assert!(
                 level(CRATES, used) < level(CRATES, name),
                 "`{name}` depends on `{used}`: move what is shared down"

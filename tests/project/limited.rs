@@ -1,4 +1,4 @@
-//! `tests/tools/limited`, which keeps a hanging test from blocking CI for ever.
+//! Tests the timeout wrapper `tests/tools/limited`, which keeps a hanging test from blocking CI forever.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,8 +10,8 @@ use weft_tests::command;
 use weft_tests::process::Process;
 use weft_tests::wait::{LONG, PATIENCE, wait_for};
 
-/// Three processes that end by nothing of their own: one in the background, one that ignores SIGTERM, one in a process
-/// group of its own. Their numbers go to files.
+/// A script that starts three hanging processes: one in the background, one that ignores SIGTERM, and one in
+/// its own process group. It writes their PIDs to files.
 const HANGS: &str = r#"
     sleep 1001 & echo $! >"$0/a"
     (trap "" TERM; exec sleep 1002) & echo $! >"$0/b"
@@ -19,7 +19,7 @@ const HANGS: &str = r#"
     wait
 "#;
 
-/// For `BASH_ENV`: the script's `sleep` for its limit ends when this file is removed.
+/// A fake clock for `BASH_ENV`: the `sleep` that implements the timeout returns when this file is removed.
 const CLOCK: &str = r#"
     unset BASH_ENV
     sleep() {
@@ -30,12 +30,12 @@ const CLOCK: &str = r#"
 
 fn limited(limit: Duration, script: &str, dir: &Path) -> Command {
     let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tools/limited"));
-    // This test may be under a limit itself.
+    // This test may itself be running under `limited`.
     command.env_remove("WEFT_LIMITED").arg(limit.as_secs().to_string()).args(["bash", "-c", script]).arg(dir);
     command
 }
 
-/// The processes of [`HANGS`], once all have been started.
+/// Returns the PIDs of the processes of [`HANGS`], or an error if they have not all started yet.
 fn started(dir: &Path) -> Result<Vec<String>> {
     let numbers = ["a", "b", "c"].map(|name| std::fs::read_to_string(dir.join(name)));
     let mut started = Vec::new();

@@ -1,4 +1,5 @@
-//! What a newcomer meets first: the manual, the layers of the code, `cli demo`, `cargo install`, and the scripts that run the tests.
+//! Project-level tests: the manual, the layering of the code, `cli demo`, `cargo install`, and the scripts
+//! that run the tests.
 
 mod cargo_install;
 mod demo;

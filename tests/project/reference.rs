@@ -1,4 +1,5 @@
-//! The manual's pages of commands and flags are what the programs say with `--help`. `WEFT_WRITE_REFERENCE=1` writes them anew.
+//! Checks that the generated reference pages match the `--help` output of the binaries.
+//! `WEFT_WRITE_REFERENCE=1` regenerates them.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -11,18 +12,18 @@ use weft_tests::{command, programs};
 
 const NOTE: &str =
     "<!-- Do not edit. `WEFT_WRITE_REFERENCE=1 cargo test --test project reference` writes this page. -->";
-/// A group of options of at least so many lines is shown only with the first command that has it.
+/// An option group with at least this many lines is shown only for the first command that has it.
 const SHARED_LINES: usize = 6;
 
 #[derive(Default)]
 struct Page {
     text: String,
-    /// The groups of options so far, each with the first command that has it.
+    /// The option groups seen so far, each with the first command that has it.
     groups: BTreeMap<String, String>,
 }
 
 impl Page {
-    /// Adds a command, and the commands that its help lists.
+    /// Adds the help of a command, and recursively that of its subcommands.
     fn add(&mut self, line: &str) -> Result<()> {
         let words: Vec<&str> = line.split(' ').collect();
         let mut program = Command::new(programs::ours(words[0])?);

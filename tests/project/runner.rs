@@ -1,4 +1,5 @@
-//! The scripts that run the tests: every test is run, by itself, and with the current sources.
+//! Tests the scripts that run the test suite: every test must run, in isolation, and against the current
+//! sources.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -8,7 +9,7 @@ use anyhow::{Result, ensure};
 use weft_tests::wait::{PATIENCE, wait_for};
 use weft_tests::{command, programs};
 
-/// The compiler does not look at a file that no `main.rs` names, so its tests would never run.
+/// The compiler ignores a file that no `main.rs` declares as a module, so its tests would never run.
 #[test]
 fn every_file_of_a_test_program_is_one_of_its_modules() -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -56,7 +57,8 @@ fn a_test_has_a_network_and_directories_of_its_own_and_leaves_nothing() -> Resul
     })
 }
 
-/// Cargo goes by modification times, so it would reuse a stale build if a changed file stayed old in the copy.
+/// Cargo relies on modification times, so it would reuse a stale build if a changed file kept an old
+/// timestamp in the copy.
 #[test]
 #[ignore = "needs rsync: tests/run"]
 fn in_the_copy_of_the_sources_exactly_the_changed_files_are_new() -> Result<()> {
@@ -75,7 +77,8 @@ fn in_the_copy_of_the_sources_exactly_the_changed_files_are_new() -> Result<()> 
     Ok(())
 }
 
-/// A test that is renamed must not take its subject out of the merge check unnoticed.
+/// `tests/tools/groups` lists the subjects that the merge check must cover. Renaming a test must not silently
+/// drop one.
 #[test]
 fn the_merge_check_runs_tests_of_no_group_and_refuses_to_lose_a_subject() -> Result<()> {
     let groups = |args: &[&str], tests: &str| {
@@ -86,7 +89,7 @@ fn the_merge_check_runs_tests_of_no_group_and_refuses_to_lose_a_subject() -> Res
     let refused = groups(&["select", "merge"], new)?;
     ensure!(refused.code == Some(1) && refused.stderr.contains("no test of this subject"), "{refused}");
 
-    // Each subject's pattern is the beginning of a test's line.
+    // Each subject's pattern is a prefix of a line in the test list.
     let table = include_str!("../tools/groups").lines().filter(|line| line.starts_with("subject '"));
     let required: String =
         table.filter_map(|line| line.split('\'').nth(3)).flat_map(|it| [it, "\n"]).collect();
