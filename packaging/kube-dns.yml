@@ -1,4 +1,4 @@
-# CoreDNS at 10.96.0.10, for the cluster that docs/guides/kubernetes.md sets up by hand. kubeadm brings its own.
+# CoreDNS at 10.96.0.10, for the cluster that docs/guides/kubernetes.md sets up manually. kubeadm installs its own.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: coredns, namespace: kube-system}
@@ -45,7 +45,7 @@ spec:
     spec:
       serviceAccountName: coredns
       priorityClassName: system-cluster-critical
-      # It passes other names on to the node's servers.
+      # CoreDNS forwards other queries to the node's DNS servers.
       dnsPolicy: Default
       containers:
       - name: coredns

@@ -1,7 +1,7 @@
-# overlayd on every node of a Kubernetes cluster, with the image of packaging/image. See docs/guides/kubernetes.md.
+# Runs overlayd on every node of a Kubernetes cluster, with the image of packaging/image. See docs/guides/kubernetes.md.
 #
-# For a cluster without a pod network. Set Network to the pods' range first. To replace flannel or to upgrade, use `cli kube install`, which
-# keeps the settings. That command and the chart in packaging/chart take their objects from this file.
+# This manifest is for a cluster without a pod network. Set Network to the pod CIDR first. To replace flannel or to upgrade, use `cli
+# kube install`, which keeps the settings. That command and the chart in packaging/chart take their objects from this file.
 #
 # To enforce NetworkPolicies, uncomment the three lines that begin with the word policies, and remove that word.
 apiVersion: v1
@@ -16,7 +16,7 @@ metadata: {name: kube-flannel-cfg, namespace: kube-flannel}
 data:
   net-conf.json: |
     {"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan", "Datapath": "rust"}}
-  # The addresses that pods have are recorded under the name cbr0.
+  # The pods' IP allocations are recorded under the network name cbr0.
   cni-conf.json: |
     {
       "name": "cbr0",
@@ -33,7 +33,7 @@ metadata: {name: flannel, namespace: kube-flannel}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
-# Not flannel's name: its role may have rights that flanneld or a policy controller still need.
+# The name differs from that of flannel's role, which may have permissions that flanneld or a policy controller still needs.
 metadata: {name: weft}
 rules:
 - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
@@ -102,17 +102,17 @@ spec:
           periodSeconds: 5
         securityContext:
           allowPrivilegeEscalation: false
-          # Devices, routes, packet filter; iptables and probes; the programs of the Rust data path.
+          # NET_ADMIN is for devices, routes and firewall rules, NET_RAW for iptables and probes, and BPF for the Rust data path.
           capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW, BPF]}
         volumeMounts:
         - {name: flannel-cfg, mountPath: /etc/kube-flannel/}
         - {name: run, mountPath: /run/flannel}
         - {name: xtables-lock, mountPath: /run/xtables.lock}
-        # Keeps the subnet and WireGuard's key over a reboot.
+        # Keeps the subnet and WireGuard's key across reboots.
         - {name: state, mountPath: /var/lib/weft/overlay}
-        # For the probes that `cli ping-mesh` sends as a pod would.
+        # `cli ping-mesh` needs this device to send probes as a pod would.
         - {name: tun, mountPath: /dev/net/tun}
-        # TCP takes the shortcut only with three settings of connection tracking, and /proc/sys is read-only here.
+        # TCP uses the eBPF fast path only if three conntrack sysctls are set, and /proc/sys is read-only in the container.
         - {name: sysctl, mountPath: /host/proc/sys/net}
       volumes:
       - {name: flannel-cfg, configMap: {name: kube-flannel-cfg}}

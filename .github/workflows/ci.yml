@@ -21,7 +21,7 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    # .ci/run ends itself after 90 minutes.
+    # .ci/run times out after 90 minutes.
     timeout-minutes: 100
     # The tests need Debian and root: they boot machines, and start a Docker whose files cannot lie on the container's overlayfs.
     container:
@@ -42,7 +42,7 @@ jobs:
     needs: test
     runs-on: ubuntu-24.04
     timeout-minutes: 180
-    # The images take packages of both processors from this system's apt sources, and Ubuntu's have only one.
+    # The images take packages for both CPU architectures from this system's apt sources, and Ubuntu's sources have only one.
     container: rust:1.95-bookworm
     steps:
       - uses: actions/checkout@v4
@@ -60,7 +60,7 @@ jobs:
           path: target/packages/weft-*/
           if-no-files-found: error
 
-  # A job of its own, so that no build script runs with the right to write.
+  # This is a separate job, so that no build script runs with write permission.
   draft:
     needs: release
     runs-on: ubuntu-24.04

@@ -1,7 +1,7 @@
 image: localhost/weft:0.3.0
 imagePullSecrets: []
 
-# The pods' range: --cluster-cidr of kube-controller-manager. One of the two may be empty.
+# The pod CIDR: --cluster-cidr of kube-controller-manager. Either network or ipv6Network may be empty.
 network: 10.244.0.0/16
 ipv6Network: ""
 

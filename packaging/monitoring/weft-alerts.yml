@@ -9,14 +9,14 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: No majority of the store's members is seen to have a leader.
-          description: Containers stay connected, but the store takes no writes. Run `cli cluster check`.
+          summary: The store has no quorum of members that report a leader.
+          description: Containers stay connected, but the store accepts no writes. Run `cli cluster check`.
       - alert: WeftMemberDown
         expr: (etcd_server_has_leader{job="weft-store"} or 0 * up{job="weft-store"}) == 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The member at {{ $labels.instance }} does not answer, or has no leader.
+          summary: The member at {{ $labels.instance }} does not respond, or has no leader.
           description: Run `cli cluster check`. If the host is lost, run `cli cluster replace`.
       - alert: WeftDiskLow
         expr: weft_store_disk_free_bytes < 2 ^ 30
@@ -31,7 +31,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The store has raised an alarm.
-          description: Run `cli health`, which says what to do.
+          description: Run `cli health`, which suggests a fix.
       - alert: WeftCertificateExpires
         expr: >-
           (weft_store_certificate_expiry_timestamp_seconds or overlayd_certificate_expiry_timestamp_seconds) - time() < 30 * 86400
@@ -52,15 +52,15 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: overlayd at {{ $labels.instance }} does not answer, or is not ready.
-          description: The host does not follow changes of the others. Read `journalctl -u overlayd` there.
+          summary: overlayd at {{ $labels.instance }} does not respond, or is not ready.
+          description: The host does not apply changes from other hosts. Read `journalctl -u overlayd` there.
       - alert: WeftNamesFail
         expr: overlayd_problems{code=~"names-.*"} > 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: Containers' names fail at {{ $labels.instance }} ({{ $labels.code }}).
-          description: Run `cli health`, which says what to do.
+          summary: DNS for containers is failing at {{ $labels.instance }} ({{ $labels.code }}).
+          description: Run `cli health`, which suggests a fix.
       - alert: WeftProblem
         expr: overlayd_problems{severity="error", code!~"names-.*"} > 0
         for: 5m
@@ -73,5 +73,5 @@ groups:
         for: 2h
         labels: {severity: info}
         annotations:
-          summary: Packets at {{ $labels.instance }} do not take the shortcut.
-          description: Run `cli overlay datapath` there, which says why.
+          summary: Packets at {{ $labels.instance }} do not use the eBPF fast path.
+          description: Run `cli overlay datapath` there, which shows the reason.

@@ -1,4 +1,4 @@
-"""What a program does with the v3 API through PyPI's etcd3. The arguments are the seconds to wait for an answer, and the port of a
+"""Exercises the v3 API through PyPI's etcd3. The arguments are the timeout in seconds, and the port of a
 member on loopback."""
 
 import queue
@@ -24,11 +24,11 @@ succeeded, answers = client.transaction(
 assert succeeded and answers[1][0][0] == b"dos"
 try:
     client.put("", "nothing")
-    raise AssertionError("an empty key was taken")
+    raise AssertionError("an empty key was accepted")
 except Exception as refused:
     assert "key is not provided" in str(refused), refused
 
-# A watch that is told everything, until it is canceled.
+# A watch receives every event until it is canceled.
 events = queue.Queue()
 watch = client.add_watch_prefix_callback("w/", events.put)
 for number in range(100):
@@ -39,7 +39,7 @@ while len(seen) < 100:
 assert seen == list(range(100)), seen
 client.cancel_watch(watch)
 
-# A lease takes its keys with it.
+# Revoking a lease deletes its keys.
 lease = client.lease(1000)
 client.put("leased", "1", lease)
 assert lease.keys == [b"leased"] and 0 < lease.remaining_ttl <= 1000
@@ -53,7 +53,7 @@ with client.lock("door", ttl=1000) as lock:
     assert not client.lock("door", ttl=1000).acquire(timeout=1)
 
 
-# Elections, of which this client knows nothing: messages as they are on the wire.
+# This client has no election API, so the test encodes the messages itself.
 def elect(method, request):
     return client.channel.unary_unary(f"/v3electionpb.Election/{method}")(request, timeout=patience)
 
@@ -72,7 +72,7 @@ assert b"chosen" in next(observed)
 observed.cancel()
 lease.revoke()
 
-# What balancers ask: once, and as a stream. The answer is "serving".
+# Load balancers use the gRPC health check, unary or streaming. The response is "serving".
 health = "/grpc.health.v1.Health"
 assert client.channel.unary_unary(f"{health}/Check")(b"", timeout=patience) == b"\x08\x01"
 watched = client.channel.unary_stream(f"{health}/Watch")(b"", timeout=patience)

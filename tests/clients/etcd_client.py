@@ -1,4 +1,4 @@
-"""What a program does with the v2 API through PyPI's python-etcd, over TLS. The arguments are the seconds to wait for an answer,
+"""Exercises the v2 API through PyPI's python-etcd, over TLS. The arguments are the timeout in seconds,
 the directory of the certificates and the addresses of the members."""
 
 import sys
@@ -68,7 +68,7 @@ writer.join()
 with etcd.Lock(client, "door") as door:
     assert door.is_acquired and not etcd.Lock(client, "door").acquire(blocking=False)
 
-# Users, from the first to the last.
+# Enable authentication, check permissions, and disable it again.
 readers = EtcdRole(client, "readers")
 readers.grant("/a/*", "R")
 readers.grant("/b/*", "RW")

@@ -1,7 +1,8 @@
-# What both members of the PostgreSQL cluster share; the rest is in PATRONI_ variables. The test fills in the timeout.
+# Settings for both members of the PostgreSQL cluster; the rest is in PATRONI_ variables. The test fills in the timeout.
 scope: weft
 bootstrap:
-  # Long, so that a stall neither ends a lease nor makes Patroni give up on the store. It renews its lease every second all the same.
+  # The timeouts are long, so that a stall neither expires a lease nor makes Patroni give up on the store. Patroni still renews its
+  # lease every second.
   dcs: {ttl: 1000, loop_wait: 1, retry_timeout: $TIMEOUT}
   initdb: [encoding: UTF8, locale: C, no-sync]
 postgresql:

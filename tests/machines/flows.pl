@@ -1,11 +1,11 @@
-# Traffic for the emulated machine, whose only language besides the shell is Debian's Perl. Every byte is checked.
+# Generates traffic on the emulated machine, whose only language besides the shell is Debian's Perl. Every byte is checked.
 #
-#   flows.pl echo              sends back what comes to port 7
-#   flows.pl tcp ADDRESS       256 KiB to such a port and back
-#   flows.pl reset ADDRESS     the same twice from one port, each time ended by a reset
-#   flows.pl udp ADDRESS       datagrams of many sizes likewise, also several in one call
-#   flows.pl stream ADDRESS    one flow of datagrams to such a port, until it is killed
-#   flows.pl ipvs ADDRESS TO   has IPVS pass TCP and UDP for such a port on to another address
+#   flows.pl echo              runs an echo server on port 7
+#   flows.pl tcp ADDRESS       exchanges 256 KiB with an echo server
+#   flows.pl reset ADDRESS     runs that exchange twice from one port, and closes each connection with a reset
+#   flows.pl udp ADDRESS       exchanges datagrams of many sizes, also several in one call (GSO)
+#   flows.pl stream ADDRESS    sends one flow of datagrams to port 7, until it is killed
+#   flows.pl ipvs ADDRESS TO   makes IPVS forward TCP and UDP port 7 to another address
 use strict;
 use Socket qw(:DEFAULT inet_pton pack_sockaddr_in6);
 

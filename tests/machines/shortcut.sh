@@ -1,13 +1,13 @@
 # shellcheck shell=sh
-# Checks of the shortcut between the hosts a and b of kernel_modules.rs. Their containers are ca and cb.
-# overlayd can be so slow here that the shortcut lapses, so a check goes on until packets have taken it.
+# Checks the eBPF fast path between the hosts a and b of kernel_modules.rs. Their containers are ca and cb.
+# overlayd can be so slow here that the fast path expires, so each check repeats until packets have used it.
 
 for container in ca cb; do ip netns add $container; done
 ip netns exec cb perl /flows.pl echo &
 for host in a b; do ip netns exec $host busybox sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1; done
 
 eventually() { wait_for "$*" $PATIENCE "$@" || { status a; status b; exit 1; }; }
-# It may take overlayd longer to answer than cli waits.
+# Retry, because overlayd may take longer to respond than the timeout of cli.
 status() { wait_for "the status of $1" $PATIENCE cli overlay datapath -o json --socket /run/$1/overlayd.sock; }
 
 container() { # HOST
@@ -32,15 +32,15 @@ has_programs() { # HOST
     ip netns exec ca busybox ping -qA -c 25 -w $ONE_TRY ${ipv4}2 >/dev/null
     tc -n $1 filter show dev port egress | grep -q weft_
 }
-# Leaves the beginnings of cb's addresses in $ipv4 and $ipv6.
+# Creates both containers, and leaves the prefixes of cb's addresses in $ipv4 and $ipv6.
 containers() { container a; container b; eventually has_programs a; eventually has_programs b; counts='0 0'; }
 remove_containers() { for host in a b; do ip -n $host link del port; ip -n $host link del docker0; done; }
 
 # The container that sends, and the host whose counts are read.
 client=ca counting=b
-# Packets that this host has sent and received by the shortcut.
+# Prints how many packets that host has sent and received on the fast path.
 taken() { status $counting | grep -o '"shortcut":[0-9][0-9]*' | cut -d: -f2 | xargs; }
-# Whether both are more than at the last call, or than 0 with new containers.
+# Succeeds if both counters have grown since the last call, or are above 0 with new containers.
 has_taken_more() {
     set -- $counts
     counts=$(taken)
@@ -57,16 +57,16 @@ flows() { # NAME ADDRESS
 
 between() { client=$1 counting=$2; counts=$(taken); } # CONTAINER HOST
 
-# A connection from the port of one that was just reset must ask the rules again. Those for NAT count only new connections.
+# A connection that reuses the port of a reset one must traverse the firewall rules again. NAT rules count only new connections.
 reconnects() {
     ip netns exec ca perl /flows.pl reset 10.96.0.3 || exit
     connections=$((connections + 2))
     asked=$(ip netns exec a iptables-save -c -t nat | sed -n 's/^.\([0-9]*\):.* 10.96.0.3.*/\1/p')
-    [ $asked = $connections ] || { echo "$asked of $connections connections have asked the rules"; exit 1; }
+    [ $asked = $connections ] || { echo "$asked of $connections connections have traversed the firewall rules"; exit 1; }
     has_taken_more
 }
 
-# Through a Service of a, and from a second container of b.
+# Checks flows through a Service of a, and from a second container of b.
 services_and_neighbours() {
     between ca a
     ip netns exec a iptables -t nat -A PREROUTING -d 10.96.0.1 -j DNAT --to ${ipv4}2
@@ -75,7 +75,7 @@ services_and_neighbours() {
     connections=0; eventually reconnects
 
     ip netns add cn
-    # A bridge takes the lowest address of its ports.
+    # A bridge takes the lowest MAC address of its ports.
     ip -n b link add next address fe:ff:ff:ff:ff:ff up mtu $FLANNEL_MTU master docker0 type veth peer name eth0 mtu $FLANNEL_MTU netns cn
     ip -n cn link set eth0 up; ip -n cn addr add ${ipv4}3/24 dev eth0
     between cn b
@@ -83,7 +83,7 @@ services_and_neighbours() {
     between ca b
 }
 
-# As kube-proxy sets it up. Its packets pass the host through `input` and `output`.
+# Sets up IPVS as kube-proxy does. IPVS packets traverse the host's `input` and `output` hooks.
 ipvs() {
     modprobe ip_vs_rr
     ip netns exec a sh -ec "busybox sysctl -qw net.ipv4.vs.conntrack=1; ip addr add 10.96.0.2 dev lo; perl /flows.pl ipvs 10.96.0.2 ${ipv4}2"
@@ -95,7 +95,7 @@ ipvs() {
 delivered() { ip netns exec cb awk '/^Udp: [0-9]/ { print $2 }' /proc/net/snmp; }
 unencrypted() { ip netns exec b awk '/^XfrmInTmplMismatch/ { print $2 }' /proc/net/xfrm_stat; }
 has_refused() { [ $(unencrypted) -ge 5 ]; }
-# In tunnel mode, where the uplink sees each packet a second time, as it would come without IPsec.
+# Checks IPsec in tunnel mode, where the uplink sees each packet a second time after decryption.
 ipsec() {
     esp='src 10.99.0.2 dst 10.99.0.3 proto esp'
     for end in 'a out' 'b in'; do

@@ -1,9 +1,9 @@
-"""A cloud for clouds.rs, run in the router's namespace: metadata service, API, and a router that follows the route table.
+"""A fake cloud for clouds.rs, run in the router's namespace: metadata service, API, and a router that follows the route table.
 
     clouds.py aws-vpc|gce DIRECTORY ROUTER HOST...
 
 EC2 is moto, which checks signatures and permissions. This file adds what moto lacks: tokens of the metadata service, expiry,
-conflicts, the limit of routes, blackholes and pages. Requests to GCE are checked against Google's discovery document.
+conflicts, the limit of routes, blackholes and pagination. Requests to GCE are checked against Google's discovery document.
 Port 8080 has HTTP and 8443 has TLS, with the certificate DIRECTORY/cloud.pem. POST /test/NAME calls the method NAME with a JSON list.
 """
 
@@ -34,7 +34,7 @@ class Cloud:
         self.lock = threading.RLock()
         self.settings = {"fault": None, "limit": 50, "forbidden": [], "lifetime": 3600}
         self.writes, self.secrets, self.faults, self.applied, self.dead = [], [], [], {}, set()
-        # Logins by their key, with the time at which they expire.
+        # Maps the key of each credential to its expiry time.
         self.logins = {}
 
     def __call__(self, environ, start):
@@ -157,7 +157,7 @@ class Aws(Cloud):
         form, action = request.form, request.form["Action"]
 
         def refuse(code, status=400):
-            # As AWS's own messages may, it repeats the request.
+            # The error echoes the request, as real AWS errors may.
             text = f"{request.headers['Authorization']} {request.headers.get('X-Amz-Security-Token')}"
             return Response(f"<Response><Errors><Error><Code>{code}</Code><Message>{text}</Message></Error></Errors></Response>", status)
 
@@ -183,7 +183,7 @@ class Aws(Cloud):
         return self.page(response, int(form.get("NextToken", "0=").rstrip("="))) if action == "DescribeRouteTables" else response
 
     def page(self, response, number):
-        """One table on each page, and blackholes for dead hosts."""
+        """Returns one table per page, with blackholes for dead hosts."""
         from xml.etree import ElementTree
 
         if response.status_code != 200:
@@ -252,7 +252,7 @@ class Gce(Cloud):
             self.check(item, schema["items"])
 
     def method(self, request):
-        """The method that the request calls, and its parameters."""
+        """Returns the method that the request calls, and its parameters."""
         for resource in ("routes", "instances", "globalOperations"):
             for method in self.document["resources"][resource]["methods"].values():
                 found = re.fullmatch("/" + self.document["servicePath"] + re.sub(r"{\+?(\w+)}", r"(?P<\1>[^/]+)", method["path"]), request.path)

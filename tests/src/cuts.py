@@ -1,8 +1,8 @@
-"""`ssh` for a `cli cluster` that is killed half-way.
+"""An `ssh` wrapper that kills `cli cluster` partway through.
 
-All that the command does to a host is a request to `cli host serve` there. This lets a run make only STEPS requests that no run before has made. When
+The command acts on a host only through requests to `cli host serve`. This wrapper allows each run only STEPS new requests. When
 they are answered, it kills the command. So each run gets a little further than the one before, and in the end the command has been killed after steps
-of every kind, also of those that are added later. The directory CUTS keeps what has been done.
+of every kind, also of those that are added later. The directory CUTS records the completed steps.
 """
 
 import fcntl, json, os, signal, subprocess, sys, threading, time
@@ -18,7 +18,7 @@ host = sys.argv[sys.argv.index("--") + 1]
 
 
 def step_of(request, counts):
-    """By what a run recognises a step that an earlier one has made, or None if the request only reads."""
+    """Returns the key that identifies a step across runs, or None if the request only reads."""
     kind, details = next(iter(request.items())) if isinstance(request, dict) else (request, {})
     if kind in LOOKS:
         return None
@@ -28,7 +28,7 @@ def step_of(request, counts):
 
 
 def admit(step):
-    """Whether this run may make the step, and whether it is its last one."""
+    """Returns whether this run may perform the step, and whether it is its last one."""
     with open(f"{folder}/steps", "a+") as made:
         fcntl.flock(made, fcntl.LOCK_EX)
         made.seek(0)

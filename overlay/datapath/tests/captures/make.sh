@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Records what the kernel's vxlan device makes of the frames that a host sends through it, for tests/captures.rs.
+# Records how the kernel's vxlan device encapsulates the frames that a host sends through it, for tests/captures.rs.
 #
 #   namespace a: vx0 10.97.1.0 fd97::1 ── up0 10.98.0.1 ──── veth ──── up0 10.98.0.2 ── vx0 10.97.2.0 fd97::2 :b
 #
-# Per kind of traffic two files. NAME.device.pcap: frames sent through a's vx0, each behind the virtio-net header with
-# which a TAP would have delivered it (link type 147, user-defined). NAME.underlay.pcap: what left a's up0, which has
-# no offloads, so that the kernel itself cuts and sums.
+# Each kind of traffic has two files. NAME.device.pcap contains the frames sent through a's vx0, each after the virtio-net header that a
+# TAP device would add (link type 147, user-defined). NAME.underlay.pcap contains the packets that left a's up0. That device has no
+# offloads, so the kernel performs segmentation and computes the checksums.
 #
-# Needs root, iproute2, ethtool, nftables, tcpdump, ping and python3. Overwrites the files here. Identifications,
+# Needs root, iproute2, ethtool, nftables, tcpdump, ping and python3. Overwrites the files here. IP IDs,
 # sequence numbers and ports differ from run to run, the meaning does not.
 set -euo pipefail
 cd "$(dirname "$(readlink -f "$0")")"
@@ -50,7 +50,7 @@ ip netns exec $a ethtool -K up0 tx off sg off tso off gso off tx-udp-segmentatio
 
 in_a() { ip netns exec $a python3 traffic.py "$@"; }
 
-# Records while a command runs: name of the traffic, command.
+# Captures packets while a command runs. The arguments are the name of the traffic and the command.
 record() {
     local name=$1
     shift
@@ -61,7 +61,7 @@ record() {
     local underlay=$!
     until grep -q ready recorder.ready && grep -q listening tcpdump.log; do sleep 0.05; done
     "$@"
-    # Both have everything once they have the last packet.
+    # Both captures are complete once they contain this marker packet.
     in_a marker 10.97.2.0
     for file in "$name.device.pcap" "$name.underlay.pcap"; do
         until grep -qa "end of the recording" "$file"; do sleep 0.05; done

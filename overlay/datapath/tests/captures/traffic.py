@@ -1,4 +1,4 @@
-"""Traffic and a recorder for make.sh: see there."""
+"""Generates and captures traffic for make.sh, which describes the set-up."""
 
 import signal
 import socket
@@ -11,7 +11,7 @@ MARK = b"end of the recording"
 
 
 def pattern(size):
-    """Bytes that differ from place to place and compress well."""
+    """Returns bytes that vary with their offset and compress well."""
     return b"".join(b"%07d " % n for n in range(size // 8 + 1))[:size]
 
 
@@ -20,7 +20,7 @@ def family(host):
 
 
 def record(path, device, source):
-    """Writes the frames that `device` sends from its hardware address `source`, each behind its virtio-net header."""
+    """Writes the frames that `device` sends from its MAC address `source`, each behind its virtio-net header."""
     tap = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
     tap.setsockopt(SOL_PACKET, PACKET_VNET_HDR, 1)
     tap.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 22)
@@ -47,7 +47,7 @@ def server(port):
 
 
 def tcp(host, port):
-    """A super-frame, and after the answer another one; with it goes CWR if the first one was marked."""
+    """Sends a GSO frame, and another after the response. The second has CWR set if the first was marked with CE."""
     with socket.create_connection((host, int(port))) as connection:
         connection.sendall(pattern(3000) + b"go")
         connection.recv(1)
@@ -57,7 +57,7 @@ def tcp(host, port):
 
 
 def udp(*hosts):
-    """Inner super-frames with a shorter last datagram and without one, a single datagram, all ECN codepoints."""
+    """Sends GSO frames with and without a shorter last datagram, a single datagram, and all ECN codepoints."""
     for host in hosts:
         with socket.socket(family(host), socket.SOCK_DGRAM) as sender:
             level, option = (41, 67) if ":" in host else (0, 1)
@@ -68,7 +68,7 @@ def udp(*hosts):
 
 
 def fragments(*hosts):
-    """Datagrams that the host itself cuts into IP fragments."""
+    """Sends datagrams that the host itself splits into IP fragments."""
     for host in hosts:
         with socket.socket(family(host), socket.SOCK_DGRAM) as sender:
             if ":" not in host:
@@ -78,7 +78,7 @@ def fragments(*hosts):
 
 
 def words(data):
-    """The sum of 16-bit words, folded."""
+    """Returns the folded sum of the 16-bit words."""
     total = sum(struct.unpack(">%dH" % (len(data) // 2), data))
     while total > 0xFFFF:
         total = (total & 0xFFFF) + (total >> 16)
@@ -86,7 +86,7 @@ def words(data):
 
 
 def crafted(device, destination, source):
-    """What sockets do not make here, given to the device as it is: VLAN tags, super-frames with FIN, PSH and CWR."""
+    """Injects frames that ordinary sockets do not produce here: VLAN tags, and GSO frames with FIN, PSH and CWR."""
     sender = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
     sender.setsockopt(SOL_PACKET, PACKET_VNET_HDR, 1)
     sender.bind((device, 0))
