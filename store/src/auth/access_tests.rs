@@ -7,20 +7,20 @@ use super::*;
 
 /// The manual's description of each access level, from the least to the most restrictive.
 const ORDER: [(Who, &str); 9] = [
-    (Who::Anybody, "whoever reaches the port"),
-    (Who::Watcher, "a user, for each watch with a right on its keys"),
-    (Who::User, "every user; raising and ending alarms: root of either API that has users"),
-    (Who::KeyUser, "a user with a right on the keys"),
-    (Who::Oneself, "root, and a user about itself and its roles"),
-    (Who::Root, "root of the same API"),
-    (Who::UserManager, "root of the same API; while only the other API has users, its root"),
-    (Who::Operator, "root of either API that has users"),
-    (Who::RootOfBoth, "root of each API that has users"),
+    (Who::Anybody, "Anyone who can reach the port"),
+    (Who::Watcher, "A user with permission on the keys, checked for each watch"),
+    (Who::User, "Any user; to raise or clear alarms, root of either API with authentication"),
+    (Who::KeyUser, "A user with permission on the keys"),
+    (Who::Oneself, "Root, or a user who reads their own account and roles"),
+    (Who::Root, "Root of the same API"),
+    (Who::UserManager, "Root of the same API, or of the other API if only that one has authentication"),
+    (Who::Operator, "Root of either API with authentication"),
+    (Who::RootOfBoth, "A client that is root in every API with authentication"),
 ];
 
 /// Renders the access table of `docs/concepts/security.md`.
 fn shown() -> String {
-    let mut table = "| who, once there are users | paths | calls of the v3 API |\n|---|---|---|\n".to_owned();
+    let mut table = "| Allowed clients | HTTP paths | v3 RPCs |\n|---|---|---|\n".to_owned();
     for (who, words) in ORDER {
         let mut paths = Vec::new();
         for route in ROUTES {
@@ -66,7 +66,7 @@ fn the_manual_names_all_that_a_node_may_ask_for() {
     let paths = ROUTES.iter().filter(|route| route.is_for_nodes).map(|route| format!("`{}`", route.path));
     let calls = RPCS.iter().filter(|call| call.is_for_nodes).filter_map(|call| call.path.rsplit('/').next());
     let (paths, calls) = (paths.collect::<Vec<_>>().join(", "), calls.collect::<Vec<_>>().join(", "));
-    let row = format!("| ask for | reading {paths}; the calls {calls} |");
+    let row = format!("| Endpoints | Reading {paths}; the RPCs {calls} |");
     assert!(
         include_str!("../../../docs/concepts/security.md").contains(&row),
         "docs/concepts/security.md must have this row:\n{row}"
