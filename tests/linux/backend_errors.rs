@@ -1,4 +1,4 @@
-//! What overlayd says when a backend cannot work on a host, or cannot reach another one.
+//! Tests the errors that overlayd logs when a backend cannot work on a host, or cannot reach another host.
 
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
@@ -16,7 +16,8 @@ fn config(backend: &str) -> String {
     format!(r#"{{"Network":"172.17.0.0/16","Backend":{{"Type":"{backend}"}}}}"#)
 }
 
-/// One test, because the hosts and their store take longer to start than all of this.
+/// All cases share one test, because the hosts and their store take longer to start than the cases take to
+/// run.
 #[test]
 fn overlayd_says_why_a_backend_does_not_work_and_what_to_do() {
     let hosts = Hosts::new(&config("host-gw"));
@@ -31,7 +32,7 @@ fn overlayd_says_why_a_backend_does_not_work_and_what_to_do() {
     assert!(!hosts.ip(0, &["route"]).contains("172.17.50.0"), "packets would go to a router that drops them");
     drop(daemon);
 
-    // Another program has the port of `udp`.
+    // Another process has bound the ports of the `udp` and `wireguard` backends.
     hosts.set("config", &config("udp"));
     let namespace = format!("/run/netns/{}", hosts.exec(0, &["ip", "netns", "identify"]).trim());
     let others = std::thread::spawn(move || {
@@ -46,13 +47,13 @@ fn overlayd_says_why_a_backend_does_not_work_and_what_to_do() {
     assert!(log.contains("`ss -lunp` shows which program has the port"), "{log}");
     hosts.set("config", &config("wireguard"));
     let daemon = hosts.overlayd(0, &[], &[]);
-    let why = "another program has UDP port 51820, which WireGuard needs; `ss -lunp` shows it";
+    let why = "another program is using UDP port 51820, which WireGuard needs; `ss -lunp` shows it";
     eventually(why, SOON, || daemon.log().contains(why).then_some(()));
     drop((daemon, others));
     hosts.set("config", &config("udp"));
     drop(hosts.ready(0, &[]));
 
-    // Neither the kernel nor a program encrypts.
+    // `wireguard-go` is not in `PATH`, so overlayd fails unless the kernel supports WireGuard.
     hosts.set("config", &config("wireguard"));
     let bin = hosts.dir.path().join("bin");
     std::fs::create_dir(&bin).unwrap();
@@ -61,7 +62,7 @@ fn overlayd_says_why_a_backend_does_not_work_and_what_to_do() {
     }
     let mut daemon = hosts.overlayd(0, &[], &[("PATH", bin.to_str().unwrap())]);
     if hosts.try_exec(1, &["ip", "link", "add", "wg0", "type", "wireguard"]).ok().is_ok() {
-        // This machine's kernel does.
+        // This machine's kernel supports WireGuard.
         eventually("readiness", SOON, || daemon.log().contains(": ready subnet=").then_some(()));
         return;
     }

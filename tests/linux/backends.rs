@@ -1,5 +1,5 @@
-//! Two hosts with overlayd under each backend but VXLAN: packets pass, the leases are flannel's, and nothing is left that leads packets another
-//! way when the backend changes.
+//! Tests overlayd on two hosts with the backends other than VXLAN. Packets must pass, leases must have
+//! flannel's format, and switching backends must leave no stale routes or devices.
 
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
@@ -16,7 +16,8 @@ fn config(backend: &str) -> String {
     format!(r#"{{"Network":"172.17.0.0/16","Backend":{backend}}}"#)
 }
 
-/// Starts both daemons and waits until each host reaches the other's overlay address. Returns them and the subnets.
+/// Starts both daemons and waits until each host reaches the other's overlay address. Returns each daemon
+/// with its subnet.
 fn both(hosts: &Hosts) -> [(Process, String); 2] {
     let both = [hosts.ready(0, &["--ip-masq"]), hosts.ready(1, &["--ip-masq"])];
     for (from, to) in [(0, &both[1].1), (1, &both[0].1)] {
@@ -32,9 +33,9 @@ fn mtu(hosts: &Hosts, host: usize) -> String {
     text.lines().find_map(|line| line.strip_prefix("FLANNEL_MTU=")).unwrap().to_owned()
 }
 
-/// Waits until the kernel of the first host describes its way to an address with these words.
+/// Waits until the output of `ip route get` for `to` on the first host contains `expected`.
 fn goes(hosts: &Hosts, to: &str, words: &str) {
-    eventually(&format!("the way to {to} {words}"), SOON, || {
+    eventually(&format!("the route to {to} {words}"), SOON, || {
         hosts.try_exec(0, &["ip", "route", "get", to]).stdout.contains(words).then_some(())
     });
 }
@@ -47,7 +48,7 @@ fn each_backend_takes_the_place_of_the_one_before() {
     assert_eq!(lease(&a), r#"{"PublicIP":"10.99.0.2","BackendType":"host-gw"}"#);
     assert!(hosts.ip(0, &["route"]).contains(&format!("{b}/24 via 10.99.0.3 dev eth0")));
     assert_eq!(mtu(&hosts, 0), "1500");
-    // Its own routes are no networks of the host's that the overlay must leave alone.
+    // overlayd must not mistake its own routes for host networks that overlap the overlay.
     assert!(!first.log().contains("overlaps"), "{}", first.log());
     drop((first, second));
 
@@ -62,7 +63,7 @@ fn each_backend_takes_the_place_of_the_one_before() {
     goes(&hosts, &b, "dev flannel.1");
     drop(daemons);
 
-    // In one LAN the tunnel is not used.
+    // With `DirectRouting`, hosts in the same LAN bypass the tunnel.
     let daemons = change(r#"{"Type":"vxlan","DirectRouting":true}"#);
     goes(&hosts, &b, "via 10.99.0.3 dev eth0");
     assert_eq!(mtu(&hosts, 0), "1450");
@@ -73,12 +74,12 @@ fn each_backend_takes_the_place_of_the_one_before() {
     goes(&hosts, &b, "dev flannel0");
     assert_eq!(mtu(&hosts, 0), "1472");
     assert!(!hosts.ip(0, &["link"]).contains("flannel.1"), "packets might still go there");
-    // Who deletes the device gets it back.
+    // overlayd recreates a deleted device.
     hosts.ip(0, &["link", "delete", "flannel0"]);
     eventually("the device is back", SOON, || {
         hosts.try_exec(0, &["ping", "-c", "1", "-W", "1", &b]).ok().is_ok().then_some(())
     });
-    // A connection to nobody fails at once.
+    // A connection to an unleased subnet fails immediately.
     let limit = SOON.as_secs().to_string();
     let refused = hosts.try_exec(0, &["curl", "-sv", "--max-time", &limit, "http://172.17.255.9/"]);
     assert!(refused.stderr.contains("unreachable"), "{}", refused.stderr);
@@ -86,7 +87,8 @@ fn each_backend_takes_the_place_of_the_one_before() {
 
     let daemons = change(r#"{"Type":"host-gw"}"#);
     goes(&hosts, &b, "via 10.99.0.3 dev eth0");
-    // A host with another address keeps its subnet, although nothing else in its lease is known to be its.
+    // A host keeps its subnet when its address changes, although a host-gw lease has no other field that
+    // identifies the host.
     hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
     hosts.ip(1, &["addr", "add", "10.99.0.9/24", "dev", "eth0"]);
     hosts.ip(1, &["route", "replace", "default", "via", "10.99.0.1"]);
@@ -94,37 +96,39 @@ fn each_backend_takes_the_place_of_the_one_before() {
     assert_eq!(hosts.subnet(1), b);
     drop(daemons);
 
-    // Whoever routes by himself, and in another network, finds nothing of all that in the way.
+    // With `alloc`, the operator manages the routes. overlayd removes its routes for the previous network,
+    // and keeps the operator's route.
     hosts.set("config", r#"{"Network":"172.20.0.0/16","Backend":{"Type":"alloc"}}"#);
     hosts.set("subnets/172.20.9.0-24", r#"{"PublicIP":"10.99.0.9"}"#);
     hosts.ip(0, &["route", "add", "172.20.9.0/24", "via", "10.99.0.9"]);
     let _daemon = hosts.ready(0, &["--ip-masq"]);
-    let routes = eventually("the routes of before are gone", SOON, || {
+    let routes = eventually("the old routes are removed", SOON, || {
         let routes = hosts.ip(0, &["route", "show", "table", "all"]);
-        // But for the address at which probes are answered.
+        // The local route for the address that answers probes is expected.
         let is_left = |route: &str| route.contains("proto 70") && !route.starts_with("local 172.20.");
         (!routes.lines().any(is_left) && !routes.contains("172.17.")).then_some(routes)
     });
     assert!(routes.contains("172.20.9.0/24 via 10.99.0.9"), "{routes}");
 }
 
-/// Starts to send so many echo requests, and no more, at intervals of 10 ms.
+/// Starts sending exactly `count` echo requests to the other host, at intervals of 10 ms.
 fn send_echoes(hosts: &Hosts, from: usize, count: u32) -> Process {
     let (count, to) = (count.to_string(), hosts.subnet(1 - from));
     let ping = ["ping", "-q", "-i", "0.01", "-W", "0.1", "-c", &count, &to];
     hosts.start(from, &ping, &[], &format!("echoes{from}.log"))
 }
 
-/// One of the kernel's counters on a host.
+/// Reads one of a host's `nstat` counters.
 fn counter(hosts: &Hosts, host: usize, name: &str) -> u32 {
     let text = hosts.exec(host, &["nstat", "-asz", name]);
     text.split_whitespace().skip_while(|word| *word != name).nth(1).unwrap().parse().unwrap()
 }
 
-/// Who deletes the first host's key gets a new one, and packets wait until the other host knows it. Takes and returns both daemons.
+/// Checks that the first host generates a new key when its key file is deleted, and that packets are queued
+/// until the other host knows that key. Takes and returns both daemons.
 ///
-/// WireGuard holds 128 packets, so fewer are sent, and the change may take any time. The kernel counts the answers, because `ping` does not
-/// wait for late ones.
+/// WireGuard queues 128 packets. The test sends fewer, so the rotation may take any amount of time. Replies
+/// are read from the kernel's counters, because `ping` does not wait for late ones.
 fn takes_a_new_key_without_loss(
     hosts: &Hosts,
     [daemon, other]: [Process; 2],
@@ -144,7 +148,7 @@ fn takes_a_new_key_without_loss(
     let wait_for_answers = |expected: [u32; 2]| {
         eventually(&format!("{expected:?} answers in all"), SOON, || (answers() == expected).then_some(()));
     };
-    // Its answer comes after all that are still on their way.
+    // The reply to this ping arrives after all replies that are still in flight.
     hosts.ping(1, &hosts.subnet(0));
     let [a, b] = answers();
 
@@ -170,7 +174,7 @@ fn takes_a_new_key_without_loss(
     [daemon, other]
 }
 
-/// Whether packets that reach an address can be read between the hosts.
+/// Pings `to`, and returns whether the payload is visible in plaintext on the underlay.
 fn can_be_read(hosts: &Hosts, to: &str) -> bool {
     let file = hosts.dir.path().join("wire.pcap");
     let tcpdump =
@@ -180,14 +184,14 @@ fn can_be_read(hosts: &Hosts, to: &str) -> bool {
     // 0x77 is "w".
     let limit = SOON.as_secs().to_string();
     hosts.exec(0, &["ping", "-c", "3", "-i", "0.1", "-w", &limit, "-p", "77", to]);
-    // When the file has this echo outside the tunnel, it has those before it too.
+    // Send a marker outside the tunnel. Once the capture contains it, it also contains the earlier packets.
     hosts.exec(0, &["ping", "-c", "1", "-W", &limit, "-p", "6d", "10.99.0.3"]);
     let has = |captured: &[u8], byte: u8| captured.windows(16).any(|bytes| bytes == [byte; 16]);
     let captured = eventually("the captured packets", SOON, || {
         Some(std::fs::read(&file).unwrap()).filter(|captured| has(captured, 0x6d))
     });
     capture.terminate(SOON).unwrap();
-    // The next call must not take these for its own.
+    // Remove the files, so that the next call does not read stale data.
     std::fs::remove_file(&file).unwrap();
     std::fs::remove_file(hosts.dir.path().join("tcpdump.log")).unwrap();
     has(&captured, 0x77)
@@ -198,16 +202,17 @@ fn wireguard_encrypts_also_where_the_kernel_has_none() {
     let mut hosts = Hosts::new(&config(r#"{"Type":"vxlan"}"#));
     let [(first, _), (second, b)] = both(&hosts);
     assert!(can_be_read(&hosts, &b));
-    // The first host had flannel before, whose key is known to the others.
+    // The first host previously ran flannel, and its peers know flannel's key.
     let flannels = hosts.run_dir(0).join("flannel/wgkey");
     std::fs::write(&flannels, "GHLjbiVqSIJ8Ksu1qxNRb3Ugr4lvqjvWEYBWWVUZ+2E=").unwrap();
     hosts.set("config", &config(r#"{"Type":"wireguard","PersistentKeepaliveInterval":5}"#));
-    // One host after the other.
+    // Switch the hosts one at a time.
     drop(first);
     let kept = hosts.dir.path().join("kept");
     let saves = format!("-saved-subnet-file={}/subnet.env", kept.display());
     let args = ["--ip-masq", &saves];
-    // A key that flannel could still use is not taken over by halves.
+    // If overlayd cannot remove flannel's key file, flannel could still use the key, so every start must
+    // fail.
     hosts.exec(0, &["chattr", "+i", flannels.to_str().unwrap()]);
     let refused = [0, 1].map(|_| {
         let mut daemon = hosts.overlayd(0, &args, &[]);
@@ -232,10 +237,11 @@ fn wireguard_encrypts_also_where_the_kernel_has_none() {
     ];
     assert!(known.iter().all(|part| lease.contains(part)), "{lease}");
     assert_eq!(mtu(&hosts, 0), "1420");
-    // flannel leaves its device and routes, which win, and packets go on in the clear.
+    // The VXLAN device must be removed. flannel leaves it behind with its routes, which take precedence and
+    // keep the traffic unencrypted.
     goes(&hosts, &b, "dev flannel-wg");
     assert!(!hosts.ip(0, &["link"]).contains("flannel.1"));
-    // Whatever happens to the device: nothing leaves for the router in the clear.
+    // An `unreachable` route keeps plaintext packets from reaching the default router if the device fails.
     assert!(hosts.ip(0, &["route"]).contains("unreachable 172.17.0.0/16 proto 70"));
 
     // A restart interrupts nothing, and the key stays.
@@ -250,7 +256,8 @@ fn wireguard_encrypts_also_where_the_kernel_has_none() {
 
     drop(takes_a_new_key_without_loss(&hosts, [first, second], &args, &kept.join("overlayd.wgkey")));
 
-    // After a reboot containers start before the store answers, but nothing they send leaves for the router.
+    // After a reboot, containers start before the store responds, but their overlay traffic must not leak to
+    // the default router.
     hosts.ip(0, &["link", "delete", "flannel-wg"]);
     hosts.ip(0, &["route", "flush", "proto", "70"]);
     std::fs::remove_file(hosts.env_file(0)).unwrap();
@@ -265,13 +272,13 @@ fn wireguard_reaches_a_host_behind_nat() {
     let mut hosts = Hosts::new(&config(r#"{"Type":"wireguard","PersistentKeepaliveInterval":1}"#));
     let router = hosts.put_behind_nat();
     let (outside, _) = hosts.ready(0, &[]);
-    // Its lease names an address that nobody outside reaches.
+    // The second host's lease has a private address that is unreachable from outside the NAT.
     let (_inside, b) = hosts.ready(1, &[]);
     assert!(hosts.get(&format!("subnets/{b}-24")).unwrap().contains(r#""PublicIP":"192.168.7.2""#));
     let is_reached = || hosts.try_exec(0, &["ping", "-c", "1", "-W", "1", &b]).ok().is_ok().then_some(());
-    eventually("the way in", SOON, is_reached);
+    eventually("connectivity through the NAT", SOON, is_reached);
 
-    // A restart leaves the endpoint that the device has learned.
+    // A restart preserves the endpoint that the device has learned.
     let pings = hosts.background_ping(0, &b, 200);
     drop(outside);
     let _outside = hosts.ready(0, &[]);
@@ -279,5 +286,5 @@ fn wireguard_reaches_a_host_behind_nat() {
 
     // The router forgets the connection, and gives the next one another port.
     run(&["ip", "netns", "exec", &router, "conntrack", "--delete", "--proto", "udp"]);
-    eventually("the new way in", SOON, is_reached);
+    eventually("connectivity through the new NAT port", SOON, is_reached);
 }

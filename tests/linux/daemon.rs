@@ -1,5 +1,5 @@
-//! overlayd on two hosts with Debian's etcd: what it leaves in the kernel, the store and the file system, compared with
-//! flanneld v0.10, and how it handles failures.
+//! Tests overlayd on two hosts with Debian's etcd. The tests compare its state in the kernel, the store and
+//! the file system with that of flanneld v0.10, and check how it handles failures.
 
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
@@ -11,10 +11,12 @@ use weft_test_support::wait::{ECHOES, PATIENCE, SILENCE, SOON, eventually};
 
 use crate::support::{Hosts, PREFIX, exit_code, freeze, lines};
 
-/// What the tests write themselves for hosts that do not exist lies below `SubnetMin`, where no host leases at random.
+/// The network config. Leases of fake hosts lie below `SubnetMin`, so that they cannot collide with randomly
+/// chosen subnets.
 const CONFIG: &str =
     r#"{ "Network": "172.17.0.0/16", "SubnetMin": "172.17.100.0", "Backend": {"Type": "vxlan"}}"#;
 
+/// Returns the lease value of a fake peer whose IP and MAC addresses end in `host`.
 fn peer(host: u8) -> String {
     format!(
         r#"{{"PublicIP":"10.99.0.{host}","BackendType":"vxlan","BackendData":{{"VtepMAC":"02:00:00:00:00:{host}"}}}}"#
@@ -34,9 +36,9 @@ fn two_hosts_are_left_as_flannel_leaves_them() {
         let length = socket.recv(&mut buffer).unwrap();
         String::from_utf8_lossy(&buffer[..length]).trim_end().to_owned()
     };
-    // What an earlier process left with the service manager goes first.
+    // overlayd first removes any descriptors that a previous process left in systemd's file descriptor store.
     assert_eq!([message(), message()], ["FDSTOREREMOVE=1\nFDNAME=weft", "READY=1"]);
-    // The file is there when readiness is announced.
+    // `subnet.env` must exist by the time readiness is announced.
     let a = hosts.subnet(0);
     let base = a.strip_suffix(".0").unwrap();
     let text = format!(
@@ -46,7 +48,7 @@ fn two_hosts_are_left_as_flannel_leaves_them() {
     let (second, b) = hosts.ready(1, &[]);
     assert_ne!(a, b);
 
-    // The store.
+    // Check the lease in the store.
     let (mac_a, mac_b) = (hosts.mac(0), hosts.mac(1));
     let lease =
         format!(r#"{{"PublicIP":"10.99.0.2","BackendType":"vxlan","BackendData":{{"VtepMAC":"{mac_a}"}}}}"#);
@@ -55,7 +57,7 @@ fn two_hosts_are_left_as_flannel_leaves_them() {
     let ttl: u64 = extended.lines().find_map(|l| l.strip_prefix("TTL: ")).unwrap().trim().parse().unwrap();
     assert!((86_400 - PATIENCE.as_secs()..=86_400).contains(&ttl), "{ttl}");
 
-    // The device, field by field.
+    // Check each attribute of the device.
     let link = hosts.ip(0, &["-d", "link", "show", "flannel.1"]);
     for words in [
         "mtu 1450 qdisc noqueue",
@@ -84,7 +86,7 @@ fn two_hosts_are_left_as_flannel_leaves_them() {
     hosts.ping(0, &b);
     hosts.ping(1, &a);
 
-    // Packet filter rules: host 0 masquerades, host 1 does not.
+    // Check the firewall rules: host 0 masquerades, and host 1 does not.
     let nat = eventually("nat rules", SOON, || {
         let nat = hosts.exec(0, &["iptables", "-t", "nat", "-S", "POSTROUTING"]);
         (nat.lines().count() == 6).then_some(nat)
@@ -106,7 +108,7 @@ fn two_hosts_are_left_as_flannel_leaves_them() {
     }
     assert_eq!(hosts.exec(1, &["iptables", "-t", "nat", "-S", "POSTROUTING"]), "-P POSTROUTING ACCEPT\n");
 
-    // Health.
+    // Check the health endpoints.
     assert_eq!(hosts.exec(0, &["curl", "-s", "http://127.0.0.1:8089/healthz"]), "flanneld is running");
     assert_eq!(hosts.exec(0, &["curl", "-s", "http://127.0.0.1:8089/readyz"]), "flanneld is ready");
 
@@ -123,7 +125,7 @@ fn two_hosts_are_left_as_flannel_leaves_them() {
     assert!(!second.log().contains("peer changed"), "{}", second.log());
 }
 
-/// What a report says of the host with this last byte in its address.
+/// Returns the report's probe result for the host whose address ends in the octet `host`.
 fn probe_of(report: &str, host: u8) -> Option<Probe> {
     let report: ProbeReport = serde_json::from_str(report).unwrap();
     report.probes.into_iter().find(|probe| overlay_types::ipv4(probe.public_ip).octets()[3] == host)
@@ -135,7 +137,7 @@ fn the_mesh_is_probed_on_request() {
         format!(r#"{{"version":1,"count":3,"interval_ms":20,"timeout_ms":{}}}"#, wait.as_millis())
     });
     let hosts = Hosts::new(CONFIG);
-    // Its log tells of a report that it does not write.
+    // Only the debug log shows that a report was discarded.
     let (first, a) = hosts.ready(0, &["-log-level=debug"]);
     let (second, b) = hosts.ready(1, &[]);
     let wait_for_peers = |count: usize| {
@@ -148,7 +150,8 @@ fn the_mesh_is_probed_on_request() {
         [&a, &b]
             .map(|subnet| eventually("report", SOON, || hosts.get(&format!("mesh/results/{id}/{subnet}-24"))))
     };
-    // A dead host takes the whole wait, so the wait is brief, and an answer of the living one may miss it.
+    // Probing a dead host takes the whole timeout, so use a short one. Replies from the live host may then be
+    // too late.
     hosts.set("subnets/172.17.45.0-24", &peer(44));
     wait_for_peers(2);
     for (report, other) in ask("0123456789abcdeb", brief).iter().zip([3, 2]) {
@@ -157,7 +160,7 @@ fn the_mesh_is_probed_on_request() {
         assert_eq!((dead.sent, dead.received, dead.rtt_us), (3, 0, None));
         assert!(dead.error.is_some());
     }
-    // With time enough no answer is missing.
+    // With a long timeout, every reply arrives.
     hosts.etcdctl(&["rm", &format!("{PREFIX}/subnets/172.17.45.0-24")]);
     wait_for_peers(1);
     for (report, other) in ask("0123456789abcdef", patient).iter().zip([3, 2]) {
@@ -166,23 +169,24 @@ fn the_mesh_is_probed_on_request() {
         let rtt = alive.rtt_us.unwrap();
         assert!(0 < rtt.min && rtt.min <= rtt.median && rtt.median <= rtt.max, "{rtt:?}");
     }
-    // What is not understood is answered with the reason, not ignored.
+    // An unsupported request gets a report with the reason.
     for report in ask("0123456789abcdee", r#"{"version":9,"count":3,"interval_ms":20,"timeout_ms":300}"#) {
         assert!(report.contains("a request has version 9, and overlayd knows 1"), "{report}");
     }
-    // Who asked has cleared up before the report was due: nothing is left behind. It is due when the second daemon goes on and answers.
+    // If the requester cleans up before the report is ready, no key is left behind. The report becomes ready
+    // when the second daemon resumes and replies.
     let late = "0123456789abcdec";
     let results = || hosts.etcdctl(&["ls", &format!("{PREFIX}/mesh/results")]);
     freeze(&second);
     hosts.set(&format!("mesh/requests/{late}"), patient);
-    eventually("the note that a report will come", SOON, || results().contains(late).then_some(()));
+    eventually("the acknowledgement of the request", SOON, || results().contains(late).then_some(()));
     hosts.etcdctl(&["rm", &format!("{PREFIX}/mesh/requests/{late}")]);
     hosts.etcdctl(&["rm", "--recursive", &format!("{PREFIX}/mesh/results/{late}")]);
     second.signal(Signal::SIGCONT).unwrap();
     eventually("the end of the probing", SOON, || first.log().contains("the request is gone").then_some(()));
     let left = results();
     assert!(!left.contains(late), "{left}");
-    // A daemon that does not answer shows as such.
+    // A frozen daemon is reported with no replies received.
     freeze(&second);
     hosts.set(
         "mesh/requests/0123456789abcded",
@@ -196,7 +200,7 @@ fn the_mesh_is_probed_on_request() {
 #[test]
 fn leases_come_change_and_go_and_odd_keys_do_no_harm() {
     let mut hosts = Hosts::new(CONFIG);
-    // Left behind by something that crashed: a stale peer in the kernel.
+    // Simulate a crash that leaves a stale peer in the kernel.
     let (mut first, a) = hosts.ready(0, &[]);
     first.kill9().unwrap();
     hosts.bridge(
@@ -224,7 +228,7 @@ fn leases_come_change_and_go_and_odd_keys_do_no_harm() {
         |hosts: &Hosts| [hosts.routes(0), hosts.neighbours(0), hosts.fdb(0)].iter().all(Vec::is_empty);
     eventually("the stale peer goes", SOON, || has_no_peer(&hosts).then_some(()));
 
-    // What wedges flannel's watch.
+    // These invalid keys would wedge flannel's watch.
     hosts.set("subnets/README", "hello");
     hosts.set("subnets/172.17.40.0-24", "{bad");
     hosts.set("subnets/0.0.0.0-0", &peer(66));
@@ -242,11 +246,11 @@ fn leases_come_change_and_go_and_odd_keys_do_no_harm() {
         (hosts.fdb(0) == ["02:00:00:00:00:42 dst 10.99.0.42 self permanent"]).then_some(())
     });
 
-    // Expiry.
+    // An expired lease removes its peer.
     hosts.etcdctl(&["set", "--ttl", "1", &format!("{PREFIX}/subnets/172.17.41.0-24"), &peer(42)]);
     eventually("the expired peer goes", SOON, || has_no_peer(&hosts).then_some(()));
 
-    // While the store is away nothing is withdrawn, and what happened meanwhile is seen afterwards.
+    // Routes stay while the store is unreachable, and the watch resumes afterwards.
     hosts.set("subnets/172.17.43.0-24", &peer(43));
     eventually("a peer", SOON, || (hosts.routes(0).len() == 1).then_some(()));
     hosts.stop_etcd();
@@ -266,15 +270,16 @@ fn leases_come_change_and_go_and_odd_keys_do_no_harm() {
         hosts.etcdctl(&["-o", "extended", "get", &key]).contains("TTL: 86").then_some(())
     });
 
-    // The lost lease ends the daemon with a failure, and forwarding stays.
+    // When its lease is deleted, the daemon exits with a failure but leaves the routes in place.
     let before = hosts.routes(0);
     hosts.etcdctl(&["rm", &key]);
     assert_eq!(exit_code(&mut first), 1);
     assert!(first.log().contains("has been deleted or has expired"), "{}", first.log());
     assert_eq!(hosts.routes(0), before);
 
-    // Somebody took the subnet meanwhile: it is not taken back, and the rules follow the new one. A flannel of today has left
-    // its own, and so has one of another network.
+    // Another host has taken the subnet in the meantime, so overlayd leases a new one and updates its rules.
+    // It also flushes the chain that a current flannel left for this network, but not a chain for another
+    // network.
     hosts.set(&format!("subnets/{a}-24"), &peer(77));
     let flannels = [("FLANNEL-POSTRTG", "172.17.0.0/16"), ("FLANNEL-FWD", "10.9.0.0/16")];
     for ((chain, network), table) in flannels.iter().zip(["nat", "filter"]) {
@@ -298,19 +303,19 @@ fn leases_come_change_and_go_and_odd_keys_do_no_harm() {
     });
     assert!(hosts.exec(0, &["iptables", "-S", "FLANNEL-FWD"]).contains("10.9.0.0/16"));
 
-    // Somebody spoils our lease, and another one: ours is written again, and the other one goes on.
+    // Corrupt this host's lease and a peer's lease. overlayd rewrites its own, and keeps the peer's route.
     let (own, routes) = (format!("subnets/{other}-24"), hosts.routes(0));
     hosts.set(&format!("subnets/{a}-24"), "{bad");
     hosts.set(&own, "{bad");
     eventually("our lease", SOON, || hosts.get(&own)?.contains("10.99.0.2").then_some(()));
     assert_eq!(hosts.routes(0), routes);
 
-    // Another host writes itself over our lease.
+    // Another host overwrites this host's lease.
     hosts.set(&format!("subnets/{other}-24"), &peer(78));
     assert_eq!(exit_code(&mut first), 1);
     assert!(first.log().contains("belongs to 10.99.0.78 now"), "{}", first.log());
 
-    // Deleting the whole directory is understood, too.
+    // Deleting the whole directory also counts as losing the lease.
     let (mut first, _) = hosts.ready(0, &[]);
     hosts.etcdctl(&["rm", "-r", &format!("{PREFIX}/subnets")]);
     assert_eq!(exit_code(&mut first), 1);
@@ -319,7 +324,7 @@ fn leases_come_change_and_go_and_odd_keys_do_no_harm() {
 #[test]
 fn the_device_is_repaired_and_an_earlier_one_adopted() {
     let hosts = Hosts::new(CONFIG);
-    // A device of another underlay and one learning: recreated. The MTU in subnet.env and on the device agree.
+    // An existing device with different settings (here, `learning`) is recreated.
     hosts.ip(
         0,
         &[
@@ -343,7 +348,7 @@ fn the_device_is_repaired_and_an_earlier_one_adopted() {
     assert!(first.log().contains("exists with other settings (learning"), "{}", first.log());
     let (_second, b) = hosts.ready(1, &[]);
     hosts.wait_for_routes();
-    // All there is to see of the device, without its index; `None` while there is no device.
+    // Captures the device's complete state except its index, or `None` while the device is missing.
     let whole = || {
         let script = "ip -d link show flannel.1 && ip -4 -o addr show flannel.1";
         let out = hosts.try_exec(0, &["sh", "-c", script]);
@@ -379,7 +384,7 @@ fn hosts_of_both_data_paths_share_a_network_and_a_restart_loses_nothing() {
     hosts.ping(0, &b);
     hosts.ping(1, &a);
 
-    // What it says of itself, to root only.
+    // Only root can access the status socket.
     let socket = hosts.dir.path().join("run0/overlayd.sock");
     let mode = std::os::unix::fs::PermissionsExt::mode(&socket.metadata().unwrap().permissions());
     assert_eq!(mode & 0o777, 0o600);
@@ -389,7 +394,7 @@ fn hosts_of_both_data_paths_share_a_network_and_a_restart_loses_nothing() {
         assert!(report().contains(words), "{words}: {}", report());
     }
 
-    // A restart while the other side sends a packet every 10 ms.
+    // Restart the daemon while the other host sends a packet every 10 ms.
     let (device, mac, before) = (hosts.ip(0, &["-o", "link", "show", "flannel.1"]), hosts.mac(0), peers());
     let stream = hosts.background_ping(1, &a, 500);
     let mut first = first;
@@ -402,7 +407,8 @@ fn hosts_of_both_data_paths_share_a_network_and_a_restart_loses_nothing() {
     assert_eq!(index(&hosts.ip(0, &["-o", "link", "show", "flannel.1"])), index(&device));
     assert_eq!(peers(), before);
 
-    // The store is away and the process is killed: packets pass before the next one knows a thing.
+    // Kill the daemon while the store is unreachable. Packets must pass before the new process has read any
+    // leases.
     hosts.stop_etcd();
     first.kill9().unwrap();
     let first = hosts.overlayd(0, &["-datapath", "rust"], &[]);
@@ -415,7 +421,7 @@ fn hosts_of_both_data_paths_share_a_network_and_a_restart_loses_nothing() {
 #[test]
 fn a_store_made_anew_is_noticed_and_the_subnet_leased_again() {
     let mut hosts = Hosts::new(CONFIG);
-    // Far ahead of where the new store will be.
+    // Advance the index far beyond the index that the new store will have.
     for n in 0..20 {
         hosts.set("subnets/README", &n.to_string());
     }
@@ -430,7 +436,7 @@ fn a_store_made_anew_is_noticed_and_the_subnet_leased_again() {
     assert_eq!(exit_code(&mut first), 1);
     assert!(first.log().contains("has been deleted or has expired"), "{}", first.log());
     assert_eq!(hosts.routes(0), routes, "forwarding goes on");
-    // As the service manager would.
+    // Restart the daemon, as systemd would.
     let (_again, subnet) = hosts.ready(0, &[]);
     assert_eq!(subnet, a);
     assert!(hosts.get(&format!("subnets/{a}-24")).is_some());
@@ -443,7 +449,7 @@ fn docker_keeps_its_subnet_when_all_keys_are_deleted() {
     hosts.etcdctl(&["rm", "--recursive", "/coreos.com"]);
     assert_eq!(exit_code(&mut first), 1);
     assert!(first.log().contains("has been deleted or has expired"), "{}", first.log());
-    // As the service manager does. A docker that starts now finds its subnet.
+    // Restart the daemon, as systemd would. If Docker started now, it would still find its subnet.
     let again = hosts.overlayd(0, &[], &[]);
     let words = "Couldn't fetch network config: 100: Key not found (/coreos.com/network/config); write the network config there";
     eventually("the missing config", SOON, || again.log().contains(words).then_some(()));
@@ -468,7 +474,7 @@ fn a_reservation_is_kept_without_ttl() {
     let lease = hosts.etcdctl(&["-o", "extended", "get", &format!("{PREFIX}/subnets/172.17.188.0-24")]);
     assert!(lease.contains("TTL: 0") && lease.contains(&hosts.mac(0)), "{lease}");
 
-    // Of a host that had a dual-stack flannel before.
+    // This reservation belongs to a host that previously ran a dual-stack flannel.
     let dual_stack = "subnets/172.17.189.0-24&fd00:17:0:58::-64";
     hosts.set(dual_stack, r#"{"PublicIP":"10.99.0.3","PublicIPv6":"fd99::3"}"#);
     let (_second, b) = hosts.ready(1, &[]);
@@ -501,7 +507,7 @@ fn another_subnet_length_gives_up_the_old_lease_in_one_start() {
 fn nftables_keeps_the_rules_where_asked_to() {
     let hosts = Hosts::new(r#"{"Network":"172.17.0.0/16","EnableNFTables":true,"Backend":{"Type":"vxlan"}}"#);
     let (first, a) = hosts.ready(0, &["--ip-masq", "-iptables-resync=1"]);
-    assert!(first.log().contains("kept with nftables"), "{}", first.log());
+    assert!(first.log().contains("managed with nftables"), "{}", first.log());
     let table = || hosts.try_exec(0, &["nft", "list", "table", "ip", "flannel-ipv4"]).stdout;
     let complete = || {
         let text = table();
@@ -519,12 +525,12 @@ fn nftables_keeps_the_rules_where_asked_to() {
 
 #[test]
 fn values_that_ask_for_nothing_do_no_harm() {
-    // As `etcdctl set` stores a file that Notepad has saved.
+    // The config has a BOM and CRLF, as when `etcdctl set` stores a file saved by Notepad.
     let hosts = Hosts::new("\u{feff}{\"Network\":\"172.17.0.0/16\"}\r\n");
     let args = ["-iface=", "-public-ip=", "-kube-subnet-mgr=false", "-kubeconfig-file=", "-etcd-cafile="];
     let (first, _) = hosts.ready(0, &args);
     let says = "the backend is vxlan, because /coreos.com/network/config names none; if a host of this network runs \
-                flanneld, which takes udp then, add \"Backend\": {\"Type\": \"vxlan\"}";
+                flanneld, which defaults to udp, add \"Backend\": {\"Type\": \"vxlan\"}";
     assert!(first.log().contains(says), "{}", first.log());
     assert!(hosts.ip(0, &["-d", "link", "show", "flannel.1"]).contains("vxlan id 1"));
 }
@@ -556,7 +562,7 @@ fn failures_have_codes_and_name_what_is_at_fault() {
     assert_eq!(lines(&hosts.etcdctl(&["ls", PREFIX])), [format!("{PREFIX}/config")]);
     assert!(!hosts.ip(0, &["link"]).contains("flannel"));
 
-    // A config that may get better is waited for; SIGTERM ends the wait cleanly.
+    // overlayd waits for an incomplete config to be fixed, and exits cleanly on SIGTERM while waiting.
     hosts.set("config", "{}");
     let mut daemon = hosts.overlayd(0, &[], &[]);
     eventually("complaint", SOON, || {

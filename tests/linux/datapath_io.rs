@@ -1,4 +1,5 @@
-//! The data path's TAP queues and sockets on the real kernel, each test in network namespaces of its own.
+//! Tests the TAP queues and UDP sockets of the user-space data path against the real kernel. Each test has
+//! its own network namespaces.
 //!
 //! ```text
 //!   here: lo, a0 10.99.0.2/24, fd99::2/64 ──── veth ──── b0 10.99.0.3/24, fd99::3/64, lo :there
@@ -32,8 +33,10 @@ use weft_test_support::wait::SOON;
 
 const PORT: u16 = 8472;
 
-/// Runs `body` on a thread with a network namespace of its own, which goes when the thread ends. One at a time: a program that another
-/// test starts has this one's sockets open for a moment, and they would go on receiving.
+/// Runs `body` on a thread with its own network namespace, which is destroyed when the thread exits.
+///
+/// Calls are serialized, because a child process of another test would briefly inherit this test's sockets,
+/// which would then keep receiving.
 fn in_own_namespace(body: impl FnOnce() + Send + 'static) {
     static TURN: Mutex<()> = Mutex::new(());
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -47,7 +50,7 @@ fn in_own_namespace(body: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// The namespace on the other end of a veth pair; goes when it is closed.
+/// The network namespace at the other end of a veth pair. Dropping this value destroys it.
 struct There(File);
 
 impl There {
@@ -57,7 +60,7 @@ impl There {
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         let there = Self(current());
         setns(&here, CloneFlags::CLONE_NEWNET).unwrap();
-        // The path is that of this process in the child's eyes, so the file must be given by the process's id.
+        // `/proc/self` would refer to the child process, so the path must contain this process's ID.
         let path = format!("/proc/{}/fd/{}", std::process::id(), std::os::fd::AsRawFd::as_raw_fd(&there.0));
         sh(&format!("ip link add a0 mtu {mtu} type veth peer name b0 mtu {mtu} netns {path}"));
         let up = |device: &str, host: u8| {
@@ -71,7 +74,7 @@ impl There {
         there
     }
 
-    /// Does something in that namespace. Sockets stay in the one they were made in.
+    /// Runs `body` in the peer namespace. Sockets stay in the namespace in which they were created.
     fn enter<T>(&self, body: impl FnOnce() -> T) -> T {
         let here = File::open("/proc/thread-self/ns/net").unwrap();
         setns(&self.0, CloneFlags::CLONE_NEWNET).unwrap();
@@ -88,7 +91,7 @@ fn sh(command: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Tries until it yields something.
+/// Polls `condition` until it returns a value.
 fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + SOON;
     loop {
@@ -100,7 +103,8 @@ fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Opens the sockets. A child of another test may still have the port that we had, between fork and exec.
+/// Opens the sockets, with retries: another test's child process may still hold the port between fork and
+/// exec.
 fn sockets(local: impl Into<IpAddr>, queues: usize) -> Vec<(Receive, Vec<Transmit>)> {
     let local = local.into();
     eventually("the port", || {
@@ -110,7 +114,7 @@ fn sockets(local: impl Into<IpAddr>, queues: usize) -> Vec<(Receive, Vec<Transmi
     })
 }
 
-/// Opens the device, which such a child may still have as well.
+/// Opens the TAP device, with retries: another test's child process may still hold it between fork and exec.
 fn device(name: &str, queues: usize) -> (Vec<Tap>, TapOffloads, bool) {
     eventually("the device", || {
         tap::open(name, queues)
@@ -119,7 +123,7 @@ fn device(name: &str, queues: usize) -> (Vec<Tap>, TapOffloads, bool) {
     })
 }
 
-/// Bytes that differ from place to place.
+/// Returns a test payload whose bytes vary with their offset.
 fn pattern(bytes: usize, seed: u8) -> Vec<u8> {
     (0..=250).cycle().map(|n: u8| n ^ seed).take(bytes).collect()
 }
@@ -128,7 +132,7 @@ fn one(sockets: Vec<(Receive, Vec<Transmit>)>) -> (Receive, Vec<Transmit>) {
     sockets.into_iter().next().unwrap()
 }
 
-/// A datagram as it was on the wire: bytes, ECN bits, sender, and whether it came in a run.
+/// A datagram as it was on the wire. `run` is true if it was received as part of a coalesced (GRO) batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Datagram {
     bytes: Vec<u8>,
@@ -137,7 +141,7 @@ struct Datagram {
     run: bool,
 }
 
-/// Receives this many datagrams.
+/// Receives exactly `count` datagrams.
 fn collect(receive: &mut Receive, count: usize) -> Vec<Datagram> {
     let mut buffers: Vec<Box<[u8]>> = (0..8).map(|_| vec![0; DATAGRAM_BUFFER_BYTES].into()).collect();
     let (mut seen, mut out) = (Vec::new(), Vec::new());
@@ -158,7 +162,7 @@ fn collect(receive: &mut Receive, count: usize) -> Vec<Datagram> {
     seen
 }
 
-/// What an operator sees of the device.
+/// Returns the index, addresses and routes of the device, as `ip` prints them.
 fn inspect() -> String {
     sh(
         "ip -o link show flannel.1 | cut -d: -f1; ip -4 -o addr show flannel.1; ip route show dev flannel.1 | cut -d' ' -f1-3",
@@ -230,7 +234,8 @@ fn without_the_driver_the_module_is_named() {
     });
 }
 
-/// A device that is up, with 10.32.5.1/24 and a neighbour 10.32.5.9; and a socket bound to port 7000 at it.
+/// Brings up a TAP device with the address 10.32.5.1/24 and the neighbour 10.32.5.9, and binds a socket to
+/// port 7000 of that address.
 fn device_with_neighbour() -> (Vec<Tap>, TapOffloads, UdpSocket) {
     let (taps, offloads, _) = device("flannel.1", 1);
     sh("ip addr add 10.32.5.1/24 dev flannel.1 && ip link set flannel.1 up && \
@@ -240,7 +245,7 @@ fn device_with_neighbour() -> (Vec<Tap>, TapOffloads, UdpSocket) {
     (taps, offloads, inner)
 }
 
-/// Reads frames until one is UDP over IPv4; header and frame.
+/// Reads frames until one is UDP over IPv4. Returns its virtio-net header and the frame.
 fn read_udp(tap: &Tap) -> (Vec<u8>, Vec<u8>) {
     let mut buffer = vec![0; FRAME_BUFFER_BYTES];
     eventually("a UDP frame from the TAP", || {
@@ -250,7 +255,7 @@ fn read_udp(tap: &Tap) -> (Vec<u8>, Vec<u8>) {
     })
 }
 
-/// Exchanges source and destination of an Ethernet frame with IPv4; no checksum changes by that.
+/// Swaps the source and destination MAC and IPv4 addresses of a frame. The checksums stay valid.
 fn turn_round(frame: &mut [u8]) {
     frame[..12].rotate_left(6);
     frame[26..34].rotate_left(4);
@@ -267,9 +272,11 @@ fn frames_pass_in_both_directions_also_as_super_frames() {
             offloads >= TapOffloads::TcpUdp,
             "this test needs UDP segmentation in TAP devices, which Linux has since 6.2"
         );
-        // NEEDS_CSUM, no segmentation, summing begins at UDP and the sum goes to its offset 6.
+        // The header has `NEEDS_CSUM` and no GSO. The checksum starts at the UDP header, and is stored at
+        // offset 6.
         assert_eq!((header[0], header[1], &header[6..]), (1, 0, &[34, 0, 6, 0][..]));
-        // A run of 5 x 1000 + 500 bytes leaves the kernel as one frame, and comes back cut.
+        // A GSO batch of 5 x 1000 + 500 bytes leaves the kernel as one frame, and is segmented when written
+        // back.
         setsockopt(&inner, sockopt::UdpGsoSegment, &1000).unwrap();
         let payload = pattern(5500, 7);
         inner.send_to(&payload, "10.32.5.9:7000").unwrap();
@@ -299,7 +306,8 @@ fn a_device_that_is_down_is_told_from_one_that_is_gone() {
         sh("ip link set flannel.1 down");
         let error = taps[0].write(&[IoSlice::new(&frame)]).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::EIO), "{error}");
-        // Nor is there anything to read, or a reason not to sleep, which would show at once.
+        // A device that is down must not poll as ready. That would show immediately, so a short wait is
+        // enough.
         let mut buffer = vec![0; FRAME_BUFFER_BYTES];
         while taps[0].read(&mut buffer).unwrap().is_some() {}
         let (receive, _) = one(sockets(LOOPBACK, 1));
@@ -352,10 +360,11 @@ fn a_sleeper_is_woken_by_a_frame_a_datagram_a_call_and_the_end_of_the_device() {
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const LOOPBACKS: [IpAddr; 2] = [LOOPBACK, IpAddr::V6(Ipv6Addr::LOCALHOST)];
-/// This namespace and the one at the other end of the veth pair.
+/// The local and remote addresses of the veth pair, for IPv4 and IPv6.
 const ENDS: [[&str; 2]; 2] = [["10.99.0.2", "10.99.0.3"], ["fd99::2", "fd99::3"]];
 
-/// A message of each kind: alone and in runs, with each ECN value, in one slice and in many.
+/// Sends and verifies each kind of message: single datagrams and GSO batches, with each ECN value, in one
+/// slice and in many.
 fn exchange(local: IpAddr, transmit: &mut Transmit, receive: &mut Receive) -> Vec<Datagram> {
     let payloads = [pattern(60, 1), pattern(1450 * 3 + 20, 2), pattern(64 * 90, 3), pattern(1400, 4)];
     let slices: Vec<Vec<IoSlice<'_>>> =
@@ -398,7 +407,7 @@ fn exchange(local: IpAddr, transmit: &mut Transmit, receive: &mut Receive) -> Ve
 fn runs_of_datagrams_cross_loopback_and_a_veth_with_their_ecn_bits() {
     in_own_namespace(|| {
         let there = There::new(1500);
-        // Those of IPv4 and of IPv6 have the port at the same time.
+        // The IPv4 and IPv6 sockets are bound to the same port at the same time.
         let mut open = ENDS.map(|ends| {
             let [here, peer] = ends.map(|ip| ip.parse::<IpAddr>().unwrap());
             (here, peer, one(sockets(here, 1)), one(there.enter(|| sockets(peer, 1))))
@@ -407,7 +416,7 @@ fn runs_of_datagrams_cross_loopback_and_a_veth_with_their_ecn_bits() {
             assert!(receive.coalescing() && transmit.iter().all(Transmit::segmentation));
             assert_eq!(receive.queue_bytes(), 8 << 20);
             let seen = exchange(*here, &mut transmit[0], receive);
-            assert!(seen.iter().any(|d| d.run), "loopback hands over runs");
+            assert!(seen.iter().any(|d| d.run), "loopback delivers coalesced batches");
             exchange(*peer, &mut transmit[1], far);
             assert_eq!(far.overflows(), 0);
         }
@@ -420,7 +429,7 @@ fn what_a_full_socket_drops_is_known_without_receiving() {
         let (mut receive, _) = one(sockets(LOOPBACK, 1));
         let sender = UdpSocket::bind((LOOPBACK, 0)).unwrap();
         let sent = 40_000;
-        // What does not fit is dropped without an error.
+        // Datagrams that do not fit in the receive buffer are dropped without an error.
         (0..sent).for_each(|_| assert!(sender.send_to(&[7; 512], (LOOPBACK, PORT)).is_ok()));
         let dropped = receive.overflows();
         let mut buffers: Vec<Box<[u8]>> = (0..64).map(|_| vec![0; DATAGRAM_BUFFER_BYTES].into()).collect();
@@ -522,7 +531,7 @@ fn what_cannot_be_sent_at_all_is_said() {
 fn a_full_queue_on_the_way_out_is_told_from_other_refusals() {
     in_own_namespace(|| {
         let _there = There::new(1500);
-        // A link that passes 8 kbit/s from a queue far larger than the socket's share of memory.
+        // Limit the link to 8 kbit/s, with a queue far larger than the socket's send buffer.
         sh("tc qdisc add dev a0 root tbf rate 8kbit burst 2000 limit 100000000");
         let mut transmit = one(sockets([10, 99, 0, 2], 1)).1.remove(0);
         let payload = pattern(60_000, 0);
@@ -538,7 +547,7 @@ fn a_full_queue_on_the_way_out_is_told_from_other_refusals() {
 fn a_port_that_is_taken_is_named_with_its_holder() {
     in_own_namespace(|| {
         for queues in [1, 2] {
-            // A child of another test may still have it, between fork and exec.
+            // Another test's child process may still hold the port between fork and exec.
             let other = eventually("the port", || UdpSocket::bind(("0.0.0.0", PORT)).ok());
             let error = socket::open(LOOPBACK, PORT, Vni::DEFAULT, queues).unwrap_err();
             let SocketError::PortTaken { port: PORT, holder: SocketHolder::Process { id, .. } } = &error
@@ -614,7 +623,11 @@ fn share_a_port(loopback: IpAddr) {
         send();
         let [one, two] = received([&mut first, &mut second], 3 * EACH);
         assert_eq!((one[1], one[2], two[1], two[2]), (EACH, 0, 0, EACH), "{restarted} has been restarted");
-        assert_eq!(one[3] + two[3], EACH, "what is nobody's comes to somebody, who counts it");
+        assert_eq!(
+            one[3] + two[3],
+            EACH,
+            "datagrams with an unknown VNI reach one of the networks, which counts them"
+        );
         if restarted == "nobody" {
             drop(first);
             first = open(1, 2);
@@ -625,7 +638,7 @@ fn share_a_port(loopback: IpAddr) {
     }
 }
 
-/// Also while another network has the port as well.
+/// The handover also works while another network shares the port.
 #[test]
 fn what_waits_in_the_files_of_a_data_path_comes_to_the_next_one() {
     for loopback in LOOPBACKS {
@@ -644,7 +657,7 @@ fn wait_in_files(loopback: IpAddr) {
         let queues =
             pairs.map(|(tap, (receive, transmit))| Queue { tap, sockets: Sockets { receive, transmit } });
         let mut files: Vec<OwnedFd> = queues.flat_map(Queue::into_files).collect();
-        // As systemd returns them.
+        // systemd returns the descriptors in reverse order.
         files.reverse();
         files
     };
@@ -660,10 +673,10 @@ fn wait_in_files(loopback: IpAddr) {
     let (taps, offloads, mut sockets) = handover::adopt(files, wanted).unwrap();
     assert_eq!((taps.len(), offloads > TapOffloads::Nothing), (QUEUES, true));
     assert_eq!(received([&mut sockets, &mut other], 2 * EACH), [[0, EACH, 0, 0], [0, 0, EACH, 0]]);
-    // What does not fit is closed.
+    // Descriptors that do not match the expected configuration are closed.
     let refusal =
         handover::adopt(left(taps, sockets), Expected { queues: 1, ..wanted }).unwrap_err().to_string();
-    assert!(refusal.contains("1 queues of flannel.1 at port 8472 were wanted"), "{refusal}");
+    assert!(refusal.contains("expected 1 queues of flannel.1 at port 8472, but found"), "{refusal}");
     assert!(sh("ip -d link show flannel.1").contains("numqueues 0"));
     open(1, 1);
 }

@@ -1,5 +1,5 @@
-//! overlayd on hosts whose own networks and addresses get in its way: it leaves them alone, and follows them when they
-//! change.
+//! Tests overlayd on hosts whose own networks overlap the overlay, or whose addresses change. overlayd must
+//! keep those networks reachable, and adapt to the changes.
 
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
@@ -9,7 +9,7 @@ use weft_test_support::wait::{SOON, eventually};
 
 use crate::support::{Hosts, PREFIX, exit_code};
 
-/// The value of a lease of a host that does not exist.
+/// Returns the lease value of a fake peer.
 fn peer(host: u8) -> String {
     format!(
         r#"{{"PublicIP":"203.0.113.{host}","BackendType":"vxlan","BackendData":{{"VtepMAC":"02:00:00:00:00:{host}"}}}}"#
@@ -43,7 +43,7 @@ fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
     );
     hosts.ping(0, "10.99.0.3");
 
-    // Another host has leased it all the same.
+    // Another host leases the overlapping subnet anyway.
     hosts.set("subnets/10.99.0.0-24", &peer(41));
     says(
         &first,
@@ -55,7 +55,7 @@ fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
     hosts.ping(0, "10.99.0.3");
     hosts.ping(0, &b);
 
-    // A network that appears where another host's containers are: the route to them goes, and comes back afterwards.
+    // While a host network overlaps a peer's subnet, the route to that peer is removed.
     let free = ["10.99.1.0", "10.99.2.0", "10.99.3.0"].into_iter().find(|s| *s != a && *s != b).unwrap();
     hosts.set(&format!("subnets/{free}-24"), &peer(42));
     let programmed = || hosts.routes(0).contains(&format!("{free}/24 via {free} onlink"));
@@ -83,7 +83,7 @@ fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
     assert!(hosts.ip(0, &["route", "show", &format!("{free}/24")]).contains("via 10.99.0.3"));
     hosts.ip(0, &[&["route", "del"], &route[..]].concat());
     hosts.ask_to_look();
-    // One into a part of it is left to the host, and named.
+    // A host route that covers only part of a peer's subnet is kept, and overlayd logs it.
     eventually("its route comes back", SOON, || programmed().then_some(()));
     let part = [&format!("{free}/26"), "via", "10.99.0.9"];
     hosts.ip(0, &[&["route", "add"], &part[..]].concat());
@@ -94,7 +94,8 @@ fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
     hosts.ip(0, &[&["route", "del"], &part[..]].concat());
     hosts.etcdctl(&["rm", &format!("{PREFIX}/subnets/{free}-24")]);
 
-    // A network that appears where our own containers are. They keep their subnet until the next start.
+    // A host network appears that overlaps this host's own subnet. The containers keep their subnet until the
+    // next start.
     hosts.ip(0, &["link", "add", "docker0", "type", "bridge"]);
     hosts.ip(0, &["addr", "add", &format!("{}1/24", a.strip_suffix('0').unwrap()), "dev", "docker0"]);
     hosts.ip(0, &["link", "set", "docker0", "up"]);
@@ -107,8 +108,8 @@ fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
         ),
     );
     stop(first);
-    // And one that appears while overlayd is away, and its routes are still there: as flannel would have it, in place of
-    // the interface's own.
+    // Another overlapping network appears while overlayd is stopped. The overlay's route takes the place of
+    // the interface's connected route, as it would with flannel.
     let address = format!("{}7", b.strip_suffix('0').unwrap());
     hosts.ip(0, &["addr", "add", &format!("{address}/24"), "dev", "lan1"]);
     hosts.ip(0, &["route", "del", &format!("{b}/24"), "dev", "lan1"]);
@@ -159,7 +160,8 @@ fn a_host_without_containers_leaves_its_subnet_to_a_network_that_appears() {
     stop(daemon);
 }
 
-/// After a reboot without the store containers start in the subnet that the host had, unless a copy of this host has its address.
+/// If the store is unreachable after a reboot, containers start in the saved subnet, unless a LAN overlaps it
+/// or a clone of this host has its address.
 #[test]
 fn a_subnet_outlives_a_reboot_without_the_store() {
     let mut hosts = Hosts::new(PLAIN);
@@ -171,14 +173,15 @@ fn a_subnet_outlives_a_reboot_without_the_store() {
         hosts.ip(1, &["link", "del", "flannel.1"]);
         std::fs::remove_dir_all(hosts.env_file(1).parent().unwrap()).unwrap();
     };
-    // That a lease comes first if the store answers within 2 s is tested in `tests/machines/kernel_modules.rs`.
+    // `tests/machines/kernel_modules.rs` checks that the lease takes precedence if the store responds within
+    // 2 s.
     reboot(daemon);
     let (daemon, again) = hosts.ready(1, &args);
     assert_eq!(again, subnet);
 
     reboot(daemon);
     hosts.stop_etcd();
-    // A LAN is where the containers were.
+    // A LAN now overlaps the saved subnet.
     hosts.second_cable(["172.20.0.2/16", "172.20.0.3/16"]);
     let waits = |words| {
         let daemon = hosts.overlayd(1, &args, &[]);
@@ -200,11 +203,11 @@ fn a_subnet_outlives_a_reboot_without_the_store() {
 
     stop(daemon);
     std::fs::remove_file(hosts.env_file(1)).unwrap();
-    // The other host becomes another machine, which has never had another address.
+    // Turn the other host into a clone: a new MAC address, and this host's IP address as its only one.
     hosts.ip(0, &["link", "set", "eth0", "address", "02:00:00:00:00:77"]);
     hosts.ip(0, &["addr", "flush", "dev", "eth0"]);
     hosts.ip(0, &["addr", "add", "10.99.0.3/24", "dev", "eth0"]);
-    waits("has this host's public address 10.99.0.3 too, and the lease may be its own");
+    waits("has this host's public address 10.99.0.3 too, and the lease may be that machine's");
 }
 
 #[test]
@@ -212,7 +215,7 @@ fn a_network_that_is_the_hosts_own_ends_the_start_with_the_cure() {
     let hosts = Hosts::new(r#"{"Network":"10.99.0.0/24","Backend":{"Type":"vxlan"}}"#);
     let mut daemon = hosts.overlayd(0, &[], &[]);
     assert_eq!(exit_code(&mut daemon), 1);
-    let words = "no subnet can be leased: what no other host has leased of the overlay network 10.99.0.0/24 overlaps 10.99.0.0/24, the network of \
+    let words = "no subnet can be leased: the unleased part of the overlay network 10.99.0.0/24 overlaps 10.99.0.0/24, the network of \
                  interface eth0. Write a Network that no host uses to the network config";
     assert!(daemon.log().contains(words), "{}", daemon.log());
     hosts.ping(0, "10.99.0.3");
@@ -224,7 +227,7 @@ fn inside_the_network_of_an_interface_only_reserved_subnets_are_used() {
     hosts.second_cable(["10.77.0.2/8", "10.77.0.3/8"]);
     let mut daemon = hosts.overlayd(0, &[], &[]);
     assert_eq!(exit_code(&mut daemon), 1);
-    let words = "what no other host has leased of the overlay network 10.32.0.0/16 overlaps 10.0.0.0/8, the network of interface eth1";
+    let words = "the unleased part of the overlay network 10.32.0.0/16 overlaps 10.0.0.0/8, the network of interface eth1";
     assert!(daemon.log().contains(words), "{}", daemon.log());
     for host in [2, 3] {
         let value = format!(r#"{{"PublicIP":"10.99.0.{host}"}}"#);
@@ -245,7 +248,7 @@ fn inside_the_network_of_an_interface_only_reserved_subnets_are_used() {
 #[test]
 fn what_belongs_to_the_overlay_or_covers_it_is_in_nobodys_way() {
     let hosts = Hosts::new(r#"{"Network":"172.17.0.0/16","Backend":{"Type":"vxlan"}}"#);
-    // As on a host where docker was installed first, behind a router that knows larger networks.
+    // Simulate a host where Docker was installed first, and that has routes that cover the overlay network.
     hosts.ip(0, &["link", "add", "docker0", "type", "bridge"]);
     hosts.ip(0, &["link", "set", "docker0", "up"]);
     hosts.ip(0, &["addr", "add", "172.17.0.1/16", "dev", "docker0"]);
@@ -260,7 +263,8 @@ fn what_belongs_to_the_overlay_or_covers_it_is_in_nobodys_way() {
     hosts.wait_for_routes();
     assert_eq!(hosts.routes(0), [format!("{b}/24 via {b} onlink")]);
 
-    // docker takes the subnet, with a network of its own inside; everything is still there at the next start.
+    // Docker uses the subnet, with a second bridge inside it. Both bridges still exist when overlayd
+    // restarts.
     hosts.ip(0, &["addr", "flush", "dev", "docker0"]);
     let base = a.strip_suffix('0').unwrap();
     hosts.ip(0, &["addr", "add", &format!("{base}1/24"), "dev", "docker0"]);
@@ -327,7 +331,8 @@ fn a_new_address_is_registered_with_the_rust_data_path() {
 fn a_lease_names_no_address_while_its_host_has_none() {
     let hosts = Hosts::new(PLAIN);
     hosts.second_cable(["10.77.0.2/24", "10.77.0.3/24"]);
-    // Connections to the store from the lost address would have to time out, as they do in `tests/machines/kernel_modules.rs`.
+    // Reach the store through the second link. Otherwise connections from the lost address would have to time
+    // out, which `tests/machines/kernel_modules.rs` covers.
     hosts.ip(1, &["route", "add", "10.99.0.2", "via", "10.77.0.2"]);
     let (first, _) = hosts.ready(0, &[]);
     let (_second, b) = hosts.ready(1, &["-iface=eth0"]);
@@ -341,7 +346,7 @@ fn a_lease_names_no_address_while_its_host_has_none() {
     says(&first, &format!("lease {b}/{line}"));
     let lease = hosts.get(&key).unwrap();
     assert!(lease.contains(r#""PublicIP":"0.0.0.0""#) && lease.contains(&hosts.mac(1)), "{lease}");
-    eventually("no packets go to whoever has the address next", SOON, || {
+    eventually("no packets go to the next owner of the address", SOON, || {
         hosts.routes(0).is_empty().then_some(())
     });
 
@@ -366,7 +371,7 @@ fn a_start_that_fails_time_and_again_is_logged_once() {
     assert_eq!(start(&["-iface=eth7"], &managed), "");
     let other = start(&["-iface=eth8"], &managed);
     assert!(other.contains("starting: ") && other.contains("no interface can be used: eth8"), "{other}");
-    // Who starts it by hand sees everything.
+    // A manual start, without `NOTIFY_SOCKET`, always logs everything.
     assert_eq!(start(&["-iface=eth8"], &[]).lines().count(), other.lines().count());
 }
 
@@ -381,7 +386,7 @@ fn a_new_uplink_is_taken_when_the_old_one_is_gone() {
         "{}",
         second.log()
     );
-    // Both ends of the cable go, and the store keeps its address.
+    // Deleting the veth removes both ends, so first move the store's address to `lo`.
     hosts.ip(0, &["addr", "add", "10.99.0.2/32", "dev", "lo"]);
     hosts.ip(1, &["link", "del", "eth0"]);
     says(&second, "no packets can pass: the external interface eth0 is gone");
@@ -407,12 +412,12 @@ fn a_store_behind_the_default_route_stays_reachable() {
     hosts.ip(1, &["route", "replace", "default", "via", "10.99.0.2"]);
     let (daemon, subnet) = hosts.ready(1, &["-etcd-endpoints=http://10.50.1.9:2379"]);
     assert_eq!(subnet, "10.50.2.0", "{}", daemon.log());
-    // Another host has the other subnet. With a route there the store would be lost.
+    // Another host leases the other subnet. A route to it would make the store unreachable.
     hosts.set("subnets/10.50.1.0-24", &peer(41));
     says(&daemon, "ignoring the lease 10.50.1.0/24: it overlaps 10.50.1.9, an address of the store");
     assert_eq!(hosts.routes(1), [""; 0]);
     stop(daemon);
-    // The route is there already when the store moves.
+    // This time the route already exists when the store's address changes.
     let (daemon, _) = hosts.ready(1, &[]);
     eventually("the route", SOON, || (hosts.routes(1).len() == 1).then_some(()));
     stop(daemon);
@@ -423,15 +428,14 @@ fn a_store_behind_the_default_route_stays_reachable() {
     );
     assert_eq!(hosts.routes(1), [""; 0]);
     stop(daemon);
-    // With one route for the whole network nothing could keep it away from the store.
+    // These backends install one route for the whole network, which cannot exclude the store's address.
     for backend in ["wireguard", "udp"] {
         let config = format!(r#"{{"Network":"10.50.0.0/22","Backend":{{"Type":"{backend}"}}}}"#);
         hosts.set("config", &config);
         let mut daemon = hosts.overlayd(1, &["-etcd-endpoints=http://10.50.1.9:2379"], &[]);
         assert_eq!(exit_code(&mut daemon), 1);
         let words = format!(
-            "the store's address 10.50.1.9 lies in the overlay network, and the backend {backend} would take its packets: give this host \
-             a route of its own to it (`ip route add 10.50.1.9 via ROUTER`"
+            "the store's address 10.50.1.9 lies in the overlay network, and the backend {backend} would capture the traffic to it: add a host route (`ip route add 10.50.1.9 via ROUTER`"
         );
         assert!(daemon.log().contains(&words), "{}", daemon.log());
     }
@@ -451,7 +455,8 @@ fn a_second_overlay_network_leaves_the_firsts_subnet_alone() {
     let words = format!("overlaps {own}, in this host's subnet of another overlay network (flannel.1)");
     assert!(second.log().contains(&words), "{}", second.log());
 
-    // Nor do they take each other's routes away. No host leases this subnet: they draw one of the first hundred.
+    // The networks must not replace each other's routes either. No real host leases this subnet, because
+    // hosts pick one of the first hundred.
     let config = r#"{"Network":"172.20.0.0/16","Backend":{"Type":"vxlan","VNI":2}}"#;
     hosts.etcdctl(&["set", "/blue/network/config", config]);
     hosts.set("subnets/172.20.177.0-24", &peer(41));
@@ -471,14 +476,14 @@ fn a_second_overlay_network_leaves_the_firsts_subnet_alone() {
 fn an_address_that_the_flags_ask_for_and_nobody_has_ends_the_daemon() {
     let hosts = Hosts::new(PLAIN);
     let args = ["-public-ip=10.99.0.3"];
-    // One that runs ends after 10 s, which is tested in `tests/machines/kernel_modules.rs`.
+    // A running daemon exits 10 s after losing the address, which `tests/machines/kernel_modules.rs` covers.
     stop(hosts.ready(1, &args).0);
     hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
     hosts.ip(1, &["addr", "add", "10.99.0.33/24", "dev", "eth0"]);
     hosts.ip(1, &["route", "add", "default", "via", "10.99.0.1"]);
-    let words = "flag -public-ip: 10.99.0.3 is no address of this host, and lies in 10.99.0.0/24, the network of its \
+    let words = "flag -public-ip: 10.99.0.3 is not an address of this host, and lies in 10.99.0.0/24, the network of its \
                  interface eth0";
-    // As often as it is started.
+    // Every start fails in the same way.
     for _ in 0..2 {
         let mut daemon = hosts.overlayd(1, &args, &[]);
         assert_eq!(exit_code(&mut daemon), 1);

@@ -1,4 +1,4 @@
-//! Two hosts of a network that has IPv6: beside IPv4, alone, and inside IPv4.
+//! Tests overlayd on two hosts with IPv6: dual-stack, IPv6-only, and IPv6 tunnelled over an IPv4 underlay.
 
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
@@ -9,7 +9,7 @@ use crate::support::{Hosts, PREFIX, Ping, exit_code};
 
 const IPV6: &str = r#""EnableIPv6":true,"IPv6Network":"fd00:17::/48""#;
 
-/// Two hosts whose own addresses are of both families.
+/// Creates two hosts with a dual-stack underlay.
 pub(crate) fn hosts(config: &str) -> Hosts {
     let hosts = Hosts::new(config);
     add_ipv6(&hosts, 0);
@@ -20,13 +20,13 @@ pub(crate) fn hosts(config: &str) -> Hosts {
 fn add_ipv6(hosts: &Hosts, host: usize) {
     hosts.exec(host, &["sysctl", "-qw", "net.ipv6.conf.all.forwarding=1"]);
     hosts.ip(host, &["addr", "add", ["fd99::2/64", "fd99::3/64"][host], "dev", "eth0", "nodad"]);
-    // As at a site with a router to networks of its own.
+    // Simulate a site whose router also leads to private (ULA) networks.
     for to in ["default", "fd00::/8"] {
         hosts.ip(host, &["-6", "route", "add", to, "via", "fd99::1", "dev", "eth0"]);
     }
 }
 
-/// The base of a host's IPv6 subnet.
+/// Returns the base address of a host's IPv6 subnet.
 fn ipv6_subnet(hosts: &Hosts, host: usize) -> String {
     let text = std::fs::read_to_string(hosts.env_file(host)).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix("FLANNEL_IPV6_SUBNET=")).unwrap();
@@ -40,7 +40,7 @@ fn start(hosts: &Hosts, host: usize) -> Process {
     daemon
 }
 
-/// Each host reaches the other's IPv6 address in the overlay, through this device.
+/// Waits until each host reaches the other's IPv6 overlay address through `device`.
 pub(crate) fn reach_each_other(hosts: &Hosts, device: &str) {
     let bases = [0, 1].map(|host| ipv6_subnet(hosts, host));
     for (from, to) in [(0, &bases[1]), (1, &bases[0])] {
@@ -68,18 +68,18 @@ fn an_ipv4_network_gets_ipv6_host_by_host_and_loses_nothing() {
     assert_eq!([0, 1].map(|host| hosts.subnet(host)), [a.clone(), b], "hosts keep their subnets");
     assert_eq!(ping.received(), 250);
     reach_each_other(&hosts, "flannel-v6.1");
-    // One lease for both subnets, in flannel's form.
+    // Both subnets share one lease, in flannel's format.
     let leases = hosts.etcdctl(&["ls", &format!("{PREFIX}/subnets")]);
     let own = format!("{a}-24&{}-64", ipv6_subnet(&hosts, 0));
     assert!(leases.contains(&own) && leases.lines().count() == 2, "{leases}");
     let lease = hosts.get(&format!("subnets/{own}")).unwrap();
     assert!(lease.contains(r#""PublicIP":"10.99.0.2","PublicIPv6":"fd99::2""#), "{lease}");
-    // Who breaks the IPv6 half has it mended as well.
+    // overlayd also recreates a deleted IPv6 device.
     hosts.ip(0, &["link", "delete", "flannel-v6.1"]);
     reach_each_other(&hosts, "flannel-v6.1");
     drop((first, second));
 
-    // Without IPv4, of which nothing stays.
+    // Switch to IPv6 only. No IPv4 device or rule may remain.
     let alone = |backend: &str| format!(r#"{{"EnableIPv4":false,{IPV6},"Backend":{backend}}}"#);
     for (backend, device) in [
         (r#"{"Type":"vxlan"}"#, "flannel-v6.1"),
@@ -103,7 +103,7 @@ fn an_ipv4_network_gets_ipv6_host_by_host_and_loses_nothing() {
     assert_eq!(exit_code(&mut refused), 1);
     let log = refused.log();
     assert!(
-        log.contains("with VXLAN only 1230 pass through eth0: raise its MTU")
+        log.contains("VXLAN over eth0 leaves only 1230: raise the interface's MTU")
             && log.contains("to 1350 or more"),
         "{log}"
     );
@@ -130,14 +130,14 @@ fn one_tunnel_of_wireguard_carries_both_families() {
     };
     let [first, second] = reach_by_both("flannel-wg");
 
-    // A restart takes neither subnet away from the other host's key.
+    // A restart keeps both subnets in the peer's allowed IPs.
     let pings = [hosts.subnet(0), ipv6_subnet(&hosts, 0)].map(|to| hosts.background_ping(1, &to, 150));
     drop(first);
     let first = start(&hosts, 0);
     assert_eq!(pings.map(Ping::received), [150, 150]);
     drop((first, second));
 
-    // Only one host has an IPv6 address, and the other does without.
+    // Only one of the hosts has an IPv6 address.
     hosts.set("config", &config("auto"));
     add_ipv6(&hosts, 0);
     drop(reach_by_both("flannel-wg"));
@@ -148,7 +148,7 @@ fn one_tunnel_of_wireguard_carries_both_families() {
 
     hosts.set("config", &config("ipv6"));
     hosts.exec(1, &["iptables", "-A", "INPUT", "-p", "udp", "--dport", "51820", "-j", "DROP"]);
-    // Where a host was heard last counts for more than a lease that has not changed.
+    // Delete the devices, because a learned endpoint takes precedence over an unchanged lease.
     for host in [0, 1] {
         hosts.ip(host, &["link", "delete", "flannel-wg"]);
     }
@@ -171,7 +171,8 @@ fn wireguard_leaves_a_deprecated_address_whether_or_not_overlayd_runs_then() {
             ),
         );
     };
-    // The rules only count: a packet that arrives from the old address makes the other host answer there.
+    // These rules only count packets. A packet from the old address would make the other host reply to that
+    // address.
     let is_left = |old: &str| {
         let script = format!(
             "ip6tables -F; ip6tables -A INPUT -p udp -s {old}::3; ip6tables -A OUTPUT -p udp -d {old}::3

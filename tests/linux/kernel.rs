@@ -1,4 +1,5 @@
-//! The kernel's VXLAN device as a data path, on a veth as underlay, in a network namespace of the test's own thread.
+//! Tests `KernelVxlan`, the data path that uses the kernel's VXLAN device. Each test runs on a thread with
+//! its own network namespace, with a veth as underlay.
 //!
 //! ```text
 //!   up0 (veth) 10.99.0.2/24 ── flannel.N (vxlan)
@@ -28,7 +29,7 @@ fn a_second_device_of_the_same_vni_is_named_as_the_obstacle() {
         sh("ip link add other type vxlan id 1 dstport 8472 local 10.99.0.2 dev up0");
         let error = open(&VXLAN).await.map(drop).unwrap_err();
         assert!(error.contains("another device already has VNI 1 on UDP port 8472"), "{error}");
-        // As Cilium and Open vSwitch make theirs.
+        // Cilium and Open vSwitch create their devices in external mode, like this one.
         sh(
             "ip link del other; ip link add cilium_vxlan type vxlan external dstport 8472; ip link set cilium_vxlan up",
         );
@@ -48,7 +49,7 @@ fn a_device_of_another_type_is_replaced_and_all_options_are_set() {
             port: Some(4789),
             gbp: true,
             learning: true,
-            // More than the interface below carries.
+            // This exceeds the MTU of the underlay interface.
             mtu: Some(9000.try_into().unwrap()),
             ..VXLAN
         };
@@ -89,7 +90,8 @@ fn what_is_amiss_on_the_device_is_put_right_and_what_is_not_ours_stays() {
             )
         };
         let good = inspect();
-        // dockerd leaves what it sees as a network of the host's own alone. No packet takes that route.
+        // This route reserves the network, because dockerd avoids networks to which the host has a route. No
+        // packet matches it.
         assert!(good.contains(&"10.32.0.0/16 tos 0xfc scope link".to_owned()), "{good:#?}");
         sh("ip route add default via 10.99.0.9");
         for tos in ["", " tos 0xfc", " tos 0x10"] {
@@ -116,7 +118,7 @@ fn what_is_amiss_on_the_device_is_put_right_and_what_is_not_ours_stays() {
             assert!(vxlan.sync(&want).await.unwrap() > 0, "{damage}: nothing was found");
             assert_eq!(inspect(), good, "{damage}");
         }
-        // Not flannel's form, so not ours.
+        // These entries are not in flannel's format, so overlayd does not manage them.
         sh(
             "ip route add 192.0.2.0/24 dev flannel.1; bridge fdb add 02:00:00:00:00:77 dev flannel.1 dst 10.99.0.77 self dynamic",
         );
@@ -138,14 +140,14 @@ fn the_external_interface_may_be_renamed_and_made_anew() {
             )
         };
         let good = inspect();
-        // Renamed, and another takes its name.
+        // Rename the interface, and give its old name to another one.
         sh(
             "ip link set up0 down; ip link set up0 name up7; ip link set up7 up; ip link add up0 type veth peer name up9",
         );
         assert_eq!(vxlan.sync(&want).await.unwrap(), 0);
         sh("ip link del up0; ip link set up7 down; ip link set up7 name up0; ip link set up0 up");
         assert_eq!(vxlan.sync(&want).await.unwrap(), 0);
-        // The kernel deletes our device with the one below.
+        // The kernel deletes the VXLAN device together with its underlay interface.
         sh("ip link del up0");
         let error = vxlan.sync(&want).await.unwrap_err().to_string();
         assert!(error.contains("external interface up0 is gone"), "{error}");

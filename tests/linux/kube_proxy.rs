@@ -1,10 +1,12 @@
-//! overlayd beside kube-proxy, for which a table with its rules for one Service stands in.
+//! Tests that overlayd coexists with kube-proxy, which is simulated by an nftables table with the rules for
+//! one Service.
 
 use weft_test_support::wait::{SOON, eventually};
 
 use crate::support::Hosts;
 
-/// Of two chains with the same priority the earlier one is asked last.
+/// The simulated kube-proxy table. Of two chains with the same priority, the one that was created first runs
+/// last.
 const TABLE: &str = "table ip kube-proxy {
     chain out { type nat hook output priority -100; }
     chain post { type nat hook postrouting priority 100; meta mark & 0x4000 != 0 meta mark set meta mark ^ 0x4000 masquerade fully-random; }
@@ -19,7 +21,7 @@ fn its_mark_does_not_reach_the_tunnel_and_bridges_that_bypass_it_are_named() {
             hosts.exec(host, &["sysctl", "-qew", "net.bridge.bridge-nf-call-iptables=0"]);
         }
         let ((daemon, _), (other, pod)) = (hosts.ready(0, &["-ip-masq"]), hosts.ready(1, &["-ip-masq"]));
-        // It comes after the rules are set.
+        // The warning is logged after the rules are installed.
         let cure = "sysctl -w net.bridge.bridge-nf-call-iptables=1";
         eventually("the warning", SOON, || daemon.log().contains(cure).then_some(()));
         hosts.exec(
@@ -34,7 +36,7 @@ fn its_mark_does_not_reach_the_tunnel_and_bridges_that_bypass_it_are_named() {
         });
         assert_eq!(hosts.exec(0, &["conntrack", "-L", "-p", "udp", "--dport", "8472", "--src-nat"]), "");
         assert!(
-            !other.log().contains(cure) && !daemon.log().contains("repairing the packet filter"),
+            !other.log().contains(cure) && !daemon.log().contains("repairing the firewall"),
             "{}",
             daemon.log()
         );

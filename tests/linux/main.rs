@@ -1,4 +1,5 @@
-//! The library and the daemon on the real kernel, in network namespaces. These tests need root.
+//! Tests the `overlay` library and overlayd against the real kernel, in network namespaces. These tests need
+//! root.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

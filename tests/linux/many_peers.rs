@@ -1,5 +1,5 @@
-//! Thousands of peers on the kernel's VXLAN device, in a network namespace of the test's own thread: every entry is right
-//! after a start, after a burst of changes, and when the kernel refuses one.
+//! Tests the kernel VXLAN data path with thousands of peers, in a private network namespace. Every entry must
+//! be correct after a start, after a burst of changes, and when the kernel rejects one entry.
 
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
@@ -14,7 +14,7 @@ use overlay_types::{Peer, Subnet, VtepMac, VxlanPeer, ipv4};
 
 use crate::namespace::{external, in_own_namespace, peers, sh};
 
-/// The device with our subnet, without peers.
+/// Opens the device and configures the local subnet, without peers.
 async fn device() -> KernelVxlan {
     let config = VxlanConfig::DEFAULT;
     let netlink = Netlink::open().unwrap();
@@ -54,7 +54,7 @@ fn five_thousand_peers_and_a_burst_of_changes_are_programmed() {
         let by_object = || (sh("ip route show dev flannel.1 | grep nhid").len(), sh("ip nexthop").len());
         assert_eq!(by_object(), (5000 - PLAIN_ROUTES, 5000 - PLAIN_ROUTES));
 
-        // 200 hosts have gone, 200 have got another device, 100 are new.
+        // 200 hosts are removed, 200 get a new MAC address, and 100 are added.
         want.retain(|subnet, _| {
             let [_, second, third, _] = ipv4(subnet.base()).octets();
             second != 40 || third >= 200
@@ -70,12 +70,13 @@ fn five_thousand_peers_and_a_burst_of_changes_are_programmed() {
         eprintln!("500 changes: programmed in {:?}", start.elapsed());
         assert_programmed(&want);
 
-        // What others break is found by the next comparison, among either kind of routes.
+        // The next sync repairs external changes, both to ordinary routes and to routes with nexthop objects.
         assert_eq!(vxlan.sync(&want).await.unwrap(), 0);
         sh(
             "ip route del 10.32.7.0/24; ip route del 10.51.7.0/24; ip neigh flush dev flannel.1 nud permanent",
         );
-        // Two routes, the next hop object that one of them has left, and all neighbours.
+        // The changes are the two routes, the nexthop object that one of them left behind, and all
+        // neighbours.
         assert_eq!(vxlan.sync(&want).await.unwrap(), 3 + want.len());
         assert_programmed(&want);
         assert_eq!(by_object().0, by_object().1);

@@ -1,4 +1,5 @@
-//! A network namespace for a test's own thread, with a veth as underlay.
+//! Helpers for tests that run a data path in-process, on a thread with its own network namespace and a veth
+//! as underlay.
 //!
 //! ```text
 //!   up0 (veth) 10.99.0.2/24
@@ -15,7 +16,7 @@ use overlay::testing::host::{self, External};
 use overlay_api::config::InterfaceChoice;
 use overlay_types::{Family, Peer, Subnet, VtepMac, VxlanPeer};
 
-/// Runs `body` on a thread with a network namespace of its own, which goes when the thread ends.
+/// Runs `body` on a thread with a network namespace of its own, which is destroyed when the thread exits.
 pub(crate) fn in_own_namespace<F: Future<Output = ()>>(body: impl FnOnce() -> F + Send + 'static) {
     let thread = std::thread::spawn(move || {
         unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace of its own (these tests need root)");
@@ -59,7 +60,7 @@ pub(crate) fn peers(count: u16) -> BTreeMap<Subnet, Peer> {
         .collect()
 }
 
-/// The VTEP address that a data path tells the other hosts.
+/// Returns the VTEP MAC address that the data path advertises in its lease.
 pub(crate) fn mac(vxlan: &dyn DataPath) -> String {
     vxlan.lease_data().unwrap()["VtepMAC"].as_str().unwrap().to_owned()
 }

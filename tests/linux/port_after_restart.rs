@@ -1,5 +1,5 @@
-//! The UDP port of the tunnel after a restart under a service manager that has kept the sockets, but not the BPF maps by which networks
-//! share the port: systemd before 246.
+//! Tests that two networks can still share the tunnel's UDP port after a restart under systemd before 246.
+//! Those versions preserve the sockets, but not the BPF maps that steer datagrams to each network.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::os::fd::OwnedFd;
@@ -17,19 +17,20 @@ const EACH: u8 = 40;
 
 type Sockets = Vec<(Receive, Vec<Transmit>)>;
 
-/// A child of another test may still have the port, between fork and exec.
+/// Opens the sockets, with retries: another test's child process may still hold the port between fork and
+/// exec.
 fn open(vni: Vni) -> Sockets {
     eventually("the port", SOON, || socket::open(LOOPBACK, PORT, vni, 1).ok())
 }
 
-/// Ends the data path, and begins the next one with its socket alone.
+/// Simulates a restart in which only the socket is preserved.
 fn restart(vni: Vni, sockets: Sockets) -> Sockets {
     let files = sockets.into_iter().flat_map(|(receive, _)| receive.into_files());
     let kept: Vec<OwnedFd> = files.take(1).collect();
     socket::adopt(LOOPBACK, PORT, vni, kept, vec![]).unwrap()
 }
 
-/// Sends datagrams to both networks, and makes sure that each gets its own.
+/// Sends datagrams to both networks, and asserts that each network receives exactly those with its VNI.
 fn each_gets_its_own(networks: &mut [(Vni, Sockets); 2]) {
     for _ in 0..EACH {
         let from = UdpSocket::bind((LOOPBACK, 0)).unwrap();
@@ -60,7 +61,7 @@ fn another_network_can_still_share_the_port() {
         let restarted = restart(first, open(first));
         let mut networks = [(first, restarted), (second, open(second))];
         each_gets_its_own(&mut networks);
-        // And while the other one has it.
+        // Restart again, this time while the other network is using the port.
         let [(_, sockets), other] = networks;
         each_gets_its_own(&mut [(first, restart(first, sockets)), other]);
     });

@@ -1,5 +1,6 @@
-//! Our own data path as the daemon uses it: how the device is created, repaired and resumed. The underlay is a veth in
-//! a network namespace of the test's own thread. Other tests cover the packets.
+//! Tests how the Rust data path creates, repairs and resumes its device, through the API that the daemon
+//! uses. Each test runs on a thread with its own network namespace, with a veth as underlay. Other tests
+//! cover packet forwarding.
 //!
 //! ```text
 //!   up0 (veth) 10.99.0.2/24 ·· UDP 8472 ·· engine ·· flannel.N (tap)
@@ -30,7 +31,7 @@ use crate::namespace::{self, external, in_own_namespace, mac, peers, sh};
 
 const VXLAN: VxlanConfig = VxlanConfig::DEFAULT;
 
-/// Everything to see of the device that flannel's users look at.
+/// A shell command that prints the device state that flannel users inspect.
 const LOOK: &str = "ip -o link show flannel.1 | cut -d: -f2-; ip -4 -o addr show flannel.1 | cut -d: -f2-; \
                     ip route show dev flannel.1; ip -4 neigh show dev flannel.1";
 
@@ -48,10 +49,10 @@ fn own() -> Subnet {
     "10.32.77.0/24".parse().unwrap()
 }
 
-/// Opens a data path as the daemon does, an earlier run's resumed first.
+/// Opens a data path as the daemon does, after trying to resume the data path of a previous run.
 async fn open_with(config: &VxlanConfig, local: HostOptions) -> Result<Box<dyn DataPath>, String> {
     let netlink = Netlink::open().unwrap();
-    // So the workers carry packets.
+    // Except with `Auto`, hide the kernel's VXLAN support, so that `Rust` uses the user-space data path.
     let has_vxlan = local.options.choice == Some(DatapathChoice::Auto);
     let netlink = if has_vxlan { netlink } else { netlink.without_vxlan() };
     let external = external(&netlink).await;
@@ -65,7 +66,7 @@ async fn open(choice: DatapathChoice, dir: &Path) -> Box<dyn DataPath> {
     open_with(&VXLAN, local(choice, dir)).await.unwrap()
 }
 
-/// The same, with our subnet and these many peers.
+/// Opens a data path, and configures the local subnet and `count` peers.
 async fn running(choice: DatapathChoice, dir: &Path, count: u16) -> Box<dyn DataPath> {
     let mut vxlan = open(choice, dir).await;
     vxlan.configure(own()).await.unwrap();
@@ -101,7 +102,7 @@ fn the_device_is_as_flannel_leaves_it_but_for_its_kind() {
             ("flannel.1", 1550, "02:00:00:00:00:01")
         );
         vxlan.configure(own()).await.unwrap();
-        // One neighbour and one route each.
+        // Each peer needs one neighbour entry and one route.
         assert_eq!(vxlan.sync(&peers(2)).await.unwrap(), 4);
         assert_eq!(vxlan.sync(&peers(2)).await.unwrap(), 0);
         let link = sh("ip -d link show flannel.1").join("\n");
@@ -170,10 +171,10 @@ fn the_kinds_replace_each_other() {
             assert_eq!(
                 handover.exists(),
                 expected != "vxlan id 1",
-                "it grows old where the kernel has taken over"
+                "the handover file would become stale with the kernel data path"
             );
         }
-        // Where the flag says nothing, the config does.
+        // Without the flag, the network config selects the data path.
         let config = VxlanConfig { datapath: Some(DatapathChoice::Rust), ..VXLAN };
         let silent =
             HostOptions { options: DatapathOptions::default(), ..local(DatapathChoice::Rust, dir.path()) };
@@ -185,7 +186,8 @@ fn the_kinds_replace_each_other() {
     });
 }
 
-/// An inner UDP packet to this address, in VXLAN.
+/// Builds a VXLAN payload with an inner UDP packet. `to` and `from` each hold a MAC address and an IP
+/// address.
 fn in_vxlan(to: (&str, IpAddr), from: (VtepMac, IpAddr)) -> Vec<u8> {
     let frame = PacketBuilder::ethernet2(from.0.octets(), to.0.parse::<VtepMac>().unwrap().octets());
     let packet = match (from.1, to.1) {
@@ -205,9 +207,10 @@ fn both_halves_of_a_network_share_the_port_and_let_in_only_what_its_hosts_send()
     }
 }
 
-/// With the kernel's devices and the packet filter, or with workers.
+/// Runs the test with kernel devices and nftables if `has_vxlan` is set, and otherwise with the user-space
+/// data path.
 async fn share_a_port(has_vxlan: bool) {
-    /// Of this host, of another one, and of nobody.
+    /// The addresses of this host, a peer and an unknown sender, for each family.
     const UNDERLAY: [[&str; 3]; 2] =
         [["10.99.0.2", "10.99.0.3", "10.99.0.4"], ["fd99::2", "fd99::3", "fd99::4"]];
     sh(
@@ -277,7 +280,8 @@ async fn share_a_port(has_vxlan: bool) {
             assert_eq!(counted, ([count, count], count), "{last_up}");
         }
     }
-    // A frame for one half that comes in a datagram of the other family meets the other half's check.
+    // A frame for one family's device that arrives over the other family's underlay is dropped by the other
+    // family's source check.
     for (to, by) in [(0, 1), (1, 0)] {
         let ((half, _, own, other, peer, _), [here, there, _]) = (&halves[to], UNDERLAY[by]);
         let datagram = in_vxlan((&mac(&**half), *own), (*peer, *other));
@@ -308,7 +312,7 @@ fn what_is_amiss_is_put_right() {
             "ip link del flannel.1; ip tuntap add flannel.1 mode tap multi_queue",
             "ip link del flannel.1; ip tuntap add flannel.1 mode tap",
             "ip link del flannel.1; ip link add flannel.1 type bridge",
-            // Goes with its last user then, and frames no longer begin with a header.
+            // This makes the device non-persistent, and turns off the virtio-net header.
             "ip tuntap del flannel.1 mode tap multi_queue",
         ] {
             sh(damage);
@@ -430,7 +434,7 @@ fn a_lost_underlay_address_is_said_and_the_rest_is_programmed() {
         let error = vxlan.sync(&peers(2)).await.unwrap_err().to_string();
         assert!(error.contains("this host has lost its address 10.99.0.2"), "{error}");
         assert_eq!(sh("ip route show dev flannel.1").len(), 2);
-        // On another interface, even.
+        // The address may come back on a different interface.
         sh("ip link add up7 type bridge; ip link set up7 up; ip addr add 10.99.0.2/32 dev up7");
         assert_eq!(vxlan.sync(&peers(2)).await.unwrap(), 0);
     });
@@ -459,7 +463,7 @@ fn a_sender_whose_packets_are_too_long_is_told_and_believes_it() {
     in_own_namespace(|| async {
         let dir = tempfile::tempdir().unwrap();
         let vxlan = running(DatapathChoice::Rust, dir.path(), 2).await;
-        // Now the kernel lets through what does not fit; only the next sync would mend that.
+        // Raise the MTU, so that the kernel passes oversized packets to the TAP until the next sync.
         sh("ip link set flannel.1 mtu 1600");
         sh("ip addr add fd99::1/64 dev flannel.1 nodad");
         sh("ip neigh add fd99::2 lladdr 02:00:00:01:00:01 dev flannel.1 nud permanent");
@@ -469,7 +473,8 @@ fn a_sender_whose_packets_are_too_long_is_told_and_believes_it() {
             ("-s 1502 fd99::2", None),
             ("-s 1503 fd99::2", Some("Packet too big: mtu=1550")),
         ] {
-            // It ends when it is told; without that nobody answers.
+            // `ping` exits as soon as it gets the ICMP error. Otherwise it gets no reply, and waits for its
+            // timeout.
             let wait = if told.is_some() { SOON } else { SILENCE }.as_secs_f32();
             let said = sh(&format!("ping -n -c 1 -W {wait} -M do {ping} 2>&1 || true")).join("\n");
             match told {
@@ -477,7 +482,7 @@ fn a_sender_whose_packets_are_too_long_is_told_and_believes_it() {
                 None => assert!(!said.contains("mtu"), "{ping}: {said}"),
             }
         }
-        // The kernel has learnt it, so the next one does not even leave.
+        // The kernel has cached the path MTU, so it rejects the next packet locally.
         let wait = SILENCE.as_secs_f32();
         let said = sh(&format!("ping -n -c 1 -W {wait} -M do -s 1523 10.32.1.9 2>&1 || true")).join("\n");
         assert!(said.contains("message too long, mtu=1550"), "{said}");
@@ -513,9 +518,9 @@ fn what_the_devices_full_queue_dropped_is_counted() {
         let dropped = |vxlan: &dyn DataPath| report(vxlan).engine.unwrap().total.drops["queue_full"];
         let vxlan = running(DatapathChoice::Rust, dir.path(), 2).await;
         assert_eq!(dropped(&*vxlan), 0);
-        // The host itself would send there now and then.
+        // Disable IPv6, because the host's own occasional packets would change the count.
         sh("echo 1 > /proc/sys/net/ipv6/conf/flannel.1/disable_ipv6");
-        // A TAP without a queue takes nothing.
+        // With a queue length of 0, the TAP drops every packet.
         sh("ip link set flannel.1 txqueuelen 0");
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         (0..100).for_each(|_| assert!(socket.send_to(b"x", "10.32.1.9:9").is_ok()));
@@ -523,7 +528,7 @@ fn what_the_devices_full_queue_dropped_is_counted() {
         assert!(first == 100 && second == 100, "{first}, {second}");
         drop(vxlan);
         let vxlan = running(DatapathChoice::Rust, dir.path(), 2).await;
-        assert_eq!(dropped(&*vxlan), 0, "that was before");
+        assert_eq!(dropped(&*vxlan), 0, "drops from before the restart are not counted");
     });
 }
 
@@ -545,7 +550,7 @@ fn workers_stay_on_the_cpus_given() {
         let deadline = std::time::Instant::now() + SOON;
         loop {
             let new = threads().into_iter().filter(|(id, _)| !before.contains_key(id));
-            // Tests beside this one have workers too, but leave them to the scheduler.
+            // Concurrent tests also have workers, but do not pin them.
             let seen = new.filter_map(|(_, (name, cpus))| Some((name, cpus.parse::<usize>().ok()?)));
             let seen: BTreeMap<_, _> = seen.filter(|(name, _)| name.starts_with("datapath-")).collect();
             if seen == expected {
@@ -557,7 +562,7 @@ fn workers_stay_on_the_cpus_given() {
     });
 }
 
-/// The threads of this process: id to name and CPUs it may run on.
+/// Maps the ID of each thread of this process to its name and its allowed CPUs.
 fn threads() -> BTreeMap<String, (String, String)> {
     let threads = std::fs::read_dir("/proc/self/task").unwrap().flatten();
     let inspect = |thread: std::fs::DirEntry| {

@@ -1,4 +1,5 @@
-//! The source check of `-datapath=rust`: what its table lets pass, and how the daemon keeps it.
+//! Tests the source check of `-datapath=rust`, an nftables table that drops VXLAN packets from senders
+//! without a lease. The tests cover which packets pass, and how the daemon maintains the table.
 
 #![allow(clippy::disallowed_methods, reason = "a test")]
 
@@ -31,7 +32,8 @@ fn start(vni: u64, mac: [u8; 6], address: &str) -> SourceCheck {
     SourceCheck::start(Family::of(peer.public_ip), vni.try_into().unwrap(), 8472, [peer].into())
 }
 
-/// Whether what `send` sends over `lo` reaches the tunnel's port before a datagram of an unchecked network.
+/// Returns whether the datagram that `send` sends over `lo` reaches the tunnel's port. A marker with an
+/// unchecked VNI follows it, so a drop is detected without a timeout.
 fn arrives(here: &str, send: impl FnOnce()) -> bool {
     let tunnel = UdpSocket::bind((here, 8472)).unwrap();
     tunnel.set_read_timeout(Some(SOON)).unwrap();
@@ -132,12 +134,12 @@ fn five_thousand_peers_change_by_differences() {
     });
 }
 
-/// What the first host reports.
+/// Returns the first host's data path status, from `cli overlay datapath`.
 fn engine(hosts: &Hosts) -> Engine {
     let (cli, socket) = (programs::ours("cli").unwrap(), hosts.run_dir(0).join("overlayd.sock"));
     let args =
         [cli.to_str().unwrap(), "overlay", "datapath", "-o", "json", "--socket", socket.to_str().unwrap()];
-    // `cli` waits only 5 s for overlayd, and has no option for that.
+    // Retry, because `cli` has a fixed timeout of 5 s for overlayd.
     let report = eventually("a report", SOON, || hosts.try_exec(0, &args).ok().ok().map(str::to_owned));
     serde_json::from_str::<Report>(&report).unwrap().engine.unwrap()
 }
@@ -147,7 +149,7 @@ fn reaches(hosts: &Hosts, to: &str) {
     eventually(&format!("an answer of {to}"), SOON, || hosts.try_exec(0, &ping).ok().ok().map(drop));
 }
 
-/// The first host's table without its counts; empty if there is none.
+/// Returns the first host's source check table without counters, or an empty string if the table is missing.
 fn table(hosts: &Hosts) -> String {
     hosts.try_exec(0, &["nft", "-s", "list table", TABLE]).stdout
 }
@@ -214,7 +216,7 @@ fn the_check_comes_and_goes_with_the_settings_and_no_packet_is_lost() {
 #[test]
 fn a_check_that_cannot_be_set_is_a_warning_and_is_reported_as_off() {
     let hosts = Hosts::new(PLAIN);
-    // Only the process that has made such a table may change it.
+    // Only the process that created a table with the `owner` flag may change it.
     let script =
         format!("mkfifo $0; exec <>$0; echo 'add table {TABLE} {{ flags owner; }}' >$0; exec nft -i");
     let pipe = hosts.dir.path().join("commands");

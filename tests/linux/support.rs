@@ -1,12 +1,13 @@
-//! Two hosts made of network namespaces, joined by a veth pair, with Debian's etcd on the first.
+//! The fixture for overlayd tests: two hosts, which are network namespaces connected by a veth pair. Debian's
+//! etcd runs on the first.
 //!
 //! ```text
 //!   namespace a: eth0 10.99.0.2 ──── veth ──── eth0 10.99.0.3 :namespace b
 //!                etcd 10.99.0.2:2379
 //! ```
 //!
-//! When dropped, it ends its processes by their ids and removes its namespaces by name. Without root these tests fail;
-//! they are not skipped.
+//! Dropping the fixture stops its processes by PID and deletes its namespaces by name. Without root these
+//! tests fail; they are not skipped.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -23,12 +24,12 @@ use weft_test_support::wait::{PATIENCE, SOON, etcdctl_timeouts, eventually};
 pub(crate) const STORE: &str = "http://10.99.0.2:2379";
 pub(crate) const PREFIX: &str = "/coreos.com/network";
 
-/// The command line of etcd's own etcdctl for the v2 keys.
+/// Builds a command line for upstream etcdctl with the v2 API.
 fn etcdctl_line<'a>(args: &[&'a str]) -> Vec<&'a str> {
     [&["etcdctl", "--endpoints", STORE], &etcdctl_timeouts("2")[..], args].concat()
 }
 
-/// Runs a program to its end and returns its standard output; panics with everything it said if it fails.
+/// Runs a program to completion and returns its standard output. Panics with all of its output if it fails.
 pub(crate) fn run(args: &[&str]) -> String {
     match try_run(args).ok() {
         Ok(out) => out.to_owned(),
@@ -54,13 +55,13 @@ pub(crate) fn freeze(process: &Process) {
     });
 }
 
-/// Waits for the end of a process and returns its exit code.
+/// Waits for a process to exit and returns its exit code.
 pub(crate) fn exit_code(process: &mut Process) -> i32 {
     let status = process.wait_exit(SOON).unwrap();
     status.code().unwrap_or_else(|| panic!("{status}\n{}", process.log()))
 }
 
-/// The two hosts.
+/// The two test hosts. Methods select a host by its index, 0 or 1.
 pub(crate) struct Hosts {
     names: [String; 2],
     pub(crate) dir: tempfile::TempDir,
@@ -93,7 +94,7 @@ impl Hosts {
         hosts
     }
 
-    /// Joins the hosts by a second network, `eth1` on both.
+    /// Connects the hosts with a second veth pair, named `eth1` on both.
     pub(crate) fn second_cable(&self, addresses: [&str; 2]) {
         let [a, b] = &self.names;
         run(&["ip", "link", "add", "eth1", "netns", a, "type", "veth", "peer", "name", "eth1", "netns", b]);
@@ -103,8 +104,8 @@ impl Hosts {
         }
     }
 
-    /// Puts the second host at 192.168.7.2, behind a router that takes its address and gives each connection another port. Returns the router's
-    /// namespace.
+    /// Moves the second host to 192.168.7.2, behind a NAT router that takes over its previous address and
+    /// randomizes source ports. Returns the router's namespace.
     pub(crate) fn put_behind_nat(&mut self) -> String {
         let (b, router) = (&self.names[1], format!("{}r", self.names[1]));
         self.router = Some(router.clone());
@@ -138,8 +139,8 @@ impl Hosts {
         });
     }
 
-    /// Starts a program on a host; its output goes to the file `log`. `ip netns exec` becomes the program, so the
-    /// process is the program's.
+    /// Starts a program on a host, with its output in the file `log`. `ip netns exec` execs the program, so
+    /// the returned process is the program itself.
     pub(crate) fn start(&self, host: usize, args: &[&str], env: &[(&str, &str)], log: &str) -> Process {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.names[host]]).args(args).envs(env.iter().copied());
@@ -166,7 +167,7 @@ impl Hosts {
         try_run(&[&["ip", "netns", "exec", &self.names[host]], args].concat())
     }
 
-    /// etcdctl, API version 2.
+    /// Runs etcdctl with the v2 API and returns its output.
     pub(crate) fn etcdctl(&self, args: &[&str]) -> String {
         self.exec(0, &etcdctl_line(args))
     }
@@ -175,8 +176,8 @@ impl Hosts {
         self.etcdctl(&["set", &format!("{PREFIX}/{key}"), value]);
     }
 
-    /// Asks for reports as `cli health` does, so that the daemons look at their hosts now. That they also do so every 10 s is tested in
-    /// `tests/machines/kernel_modules.rs`.
+    /// Requests reports as `cli health` does, which makes the daemons inspect their hosts immediately.
+    /// `tests/machines/kernel_modules.rs` covers the periodic check every 10 s.
     pub(crate) fn ask_to_look(&self) {
         self.etcdctl(&["set", &request_key(PREFIX), "now"]);
     }
@@ -191,7 +192,7 @@ impl Hosts {
         self.run_dir(host).join("subnet.env")
     }
 
-    /// The host's own part of `/run`.
+    /// Returns the host's private runtime directory.
     pub(crate) fn run_dir(&self, host: usize) -> PathBuf {
         self.dir.path().join(format!("run{host}"))
     }
@@ -210,7 +211,8 @@ impl Hosts {
         let base =
             [program.to_str().unwrap(), "-etcd-endpoints", STORE, "-subnet-file", file.to_str().unwrap()];
         let n = NEXT.fetch_add(1, Ordering::Relaxed);
-        // Each host's wireguard-go has a socket of the same name in the one, and each host's flannel a key in the other.
+        // Give each host its own `/run/wireguard` and `/run/flannel`. Otherwise the hosts would share
+        // wireguard-go's socket and flannel's key file.
         std::fs::create_dir_all(self.run_dir(host).join("wireguard")).unwrap();
         std::fs::create_dir_all(self.run_dir(host).join("flannel")).unwrap();
         let own = "mkdir -p /run/wireguard /run/flannel
@@ -229,25 +231,25 @@ impl Hosts {
         (daemon, self.subnet(host))
     }
 
-    /// The base of a host's subnet, from its `subnet.env`.
+    /// Returns the base address of a host's subnet, from its `subnet.env`.
     pub(crate) fn subnet(&self, host: usize) -> String {
         let text = std::fs::read_to_string(self.env_file(host)).unwrap();
         let line = text.lines().find_map(|l| l.strip_prefix("FLANNEL_SUBNET=")).unwrap();
         format!("{}.0", line.strip_suffix(".1/24").unwrap())
     }
 
-    /// What a command prints, sorted; nothing while the device does not exist.
+    /// Returns the sorted output lines of a command. The result is empty while the device does not exist.
     fn listed(&self, host: usize, args: &[&str]) -> Vec<String> {
         lines(&self.try_exec(host, args).stdout)
     }
 
-    /// `flannel.1`'s hardware address.
+    /// Returns the MAC address of `flannel.1`.
     pub(crate) fn mac(&self, host: usize) -> String {
         let text = self.ip(host, &["link", "show", "flannel.1"]);
         text.split_whitespace().skip_while(|w| *w != "link/ether").nth(1).unwrap().to_owned()
     }
 
-    /// Those that packets take.
+    /// Returns the routes through `flannel.1`, without the TOS route that only reserves the network.
     pub(crate) fn routes(&self, host: usize) -> Vec<String> {
         self.listed(host, &["ip", "route", "show", "dev", "flannel.1", "tos", "0"])
     }
@@ -282,14 +284,15 @@ impl Hosts {
     }
 }
 
-/// A ping at work.
+/// A `ping` process that runs in the background.
 pub(crate) struct Ping {
     process: Process,
     count: u32,
 }
 
 impl Ping {
-    /// Waits for its end and returns how many of the first `count` requests were answered. A later one does not make up for one that is lost.
+    /// Waits for `ping` to exit and returns how many of the first `count` requests were answered. Replies to
+    /// later requests do not make up for lost ones.
     pub(crate) fn received(mut self) -> usize {
         self.process.wait_exit(PATIENCE).unwrap();
         let log = self.process.log();

@@ -1,4 +1,5 @@
-//! The filter of an encrypted network: nothing of the overlay passes outside the tunnel, from the boot on and whatever the routes say.
+//! Tests the firewall rules of an encrypted network. From boot onwards, no overlay packet may enter or leave
+//! outside the WireGuard tunnel, regardless of the routes.
 
 use nix::sys::signal::Signal;
 use weft_test_support::process::Process;
@@ -16,20 +17,22 @@ fn sh(hosts: &Hosts, host: usize, script: &str) -> String {
     hosts.exec(host, &["sh", "-ec", script])
 }
 
-/// It listens for less than `SILENCE`, because most calls expect no answer. One that expects an answer must be repeated.
+/// Returns whether a single ping gets a reply. The timeout is shorter than `SILENCE`, because most callers
+/// expect no reply. Callers that expect one must retry.
 fn reaches(hosts: &Hosts, from: usize, args: &str) -> bool {
     hosts.try_exec(from, &["sh", "-c", &format!("ping -c 1 -W 0.2 {args}")]).ok().is_ok()
 }
 
-/// The second host has overlayd. The first has none, and answers at addresses of the overlay on the wire.
+/// Two hosts, of which only the second runs overlayd. The first answers unencrypted packets to overlay
+/// addresses, which reveals leaks.
 struct Scene {
     hosts: Hosts,
-    /// Prints the filter of both families.
+    /// The shell command that lists the rules of both families.
     list: &'static str,
     flush: &'static str,
 }
 
-/// A container of another host, in each family, and that host's address.
+/// The addresses of a remote container and of its host, for each family.
 const FAR: [(&str, &str); 2] = [("172.17.9.2", "10.99.0.2"), ("fd00:17:0:9::2", "fd99::2")];
 
 impl Scene {
@@ -67,14 +70,14 @@ impl Scene {
         self.hosts.ready(1, &[&self.saves(), "-iptables-resync=1"]).0
     }
 
-    /// What `overlayd-filter.service` does.
+    /// Simulates a boot: flushes the rules, and runs the command of `overlayd-filter.service`.
     fn boot(&self) {
         sh(&self.hosts, 1, self.flush);
         let overlayd = programs::ours("overlayd").unwrap();
         self.hosts.exec(1, &[overlayd.to_str().unwrap(), "-filter-only", &self.saves()]);
     }
 
-    /// How many chains end by dropping.
+    /// Returns the number of chains that end in a drop rule.
     fn chains(&self) -> usize {
         let listing = sh(&self.hosts, 1, self.list);
         let is_last = |line: &&str| {
@@ -85,7 +88,8 @@ impl Scene {
         listing.lines().filter(is_last).count()
     }
 
-    /// For each family, whether a packet leaves in the clear, and whether one from the wire is taken in. Each way is counted by itself.
+    /// Returns, for each family, whether a plaintext packet can leave and whether one can enter. The two
+    /// directions are measured independently.
     fn leaks(&self) -> [[bool; 2]; 2] {
         let echoes = |host| sh(&self.hosts, host, "nstat -asz IcmpInEchos Icmp6InEchos");
         let arrives = |from: usize, args: &str| {
@@ -119,7 +123,7 @@ impl Scene {
 
         self.boot();
         self.is_sealed();
-        // Earlier releases have saved only the network config.
+        // Earlier releases saved only the network config.
         std::fs::remove_file(self.hosts.dir.path().join("kept/overlayd.filter.json")).unwrap();
         self.boot();
         assert_eq!(self.chains(), 4);
@@ -137,7 +141,7 @@ fn the_filter_stands_from_the_boot_on_until_encryption_ends() {
     Scene::new("nft list ruleset", "nft flush ruleset").stands_from_the_boot_on_until_encryption_ends();
 }
 
-/// Puts another file in a program's place, for this thread and what it starts.
+/// Bind-mounts the file `by` over `program`, for this thread and its child processes.
 fn replace(program: &str, by: &str) {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
     run(&["mount", "--make-rprivate", "/"]);
@@ -175,7 +179,7 @@ fn the_hosts_own_networks_pass_and_an_old_route_to_containers_does_not() {
     );
     hosts.ping(1, "172.17.9.2");
     let daemon = scene.start();
-    // A LAN that comes later.
+    // Add a LAN after overlayd has started.
     hosts.second_cable(["172.17.200.2/24", "172.17.200.3/24"]);
     let are_reached = || reaches(hosts, 1, "172.17.200.2") && reaches(hosts, 1, "172.17.10.2");
     eventually("the host's own networks", SOON, || are_reached().then_some(()));
@@ -197,27 +201,28 @@ fn the_hosts_own_networks_pass_and_an_old_route_to_containers_does_not() {
 fn a_policy_route_to_an_unleased_part_passes_and_drops_are_logged() {
     let scene = Scene::new("nft list ruleset", "nft flush ruleset");
     let hosts = &scene.hosts;
-    // Wherever the host's own subnet is, it is not here.
+    // `SubnetMin` keeps the host's own subnet away from the addresses used here.
     hosts.set("config", &config("wireguard").replacen('{', r#"{"SubnetMin":"172.17.100.0","#, 1));
     sh(hosts, 0, "ip addr add 172.17.10.2 dev lo; ip addr add 172.17.20.2 dev lo");
     sh(hosts, 1, "for to in 172.17.8.0/22 172.17.0.0/16; do ip route add $to via 10.99.0.2 table 52; done");
     let daemon = scene.start();
     assert!(!daemon.log().contains("has dropped"), "{}", daemon.log());
     eventually("the unleased part", SOON, || reaches(hosts, 1, "172.17.10.2").then_some(()));
-    assert!(!reaches(hosts, 1, "172.17.20.2"), "a route for the whole network counts for nothing");
+    assert!(!reaches(hosts, 1, "172.17.20.2"), "a route for the whole network must not be exempt");
     eventually("a warning for each direction", SOON, || {
         assert_eq!(scene.leaks()[0], [false; 2]);
         let is_logged =
             |packets| daemon.log().contains(&format!("dropped {packets} addresses of 172.17.0.0/16"));
-        ["leaving packets for", "arriving packets from"].into_iter().all(is_logged).then_some(())
+        ["outgoing packets for", "incoming packets from"].into_iter().all(is_logged).then_some(())
     });
 
-    // Where hosts may lease, a route is for the host alone, and only until the lease is there.
+    // In the leasable range, only the host's own packets may take such a route, and only until the subnet is
+    // leased.
     assert!(!daemon.log().contains("hosts may lease"), "{}", daemon.log());
     sh(hosts, 0, "ip addr add 172.17.250.2 dev lo");
     sh(hosts, 1, "ip route add 172.17.250.0/24 via 10.99.0.2 table 52");
-    let words = "the route to 172.17.250.0/24 through eth0 leads past the tunnel, and hosts may lease";
-    eventually("the gap", SOON, || {
+    let words = "the route to 172.17.250.0/24 through eth0 bypasses the tunnel, and hosts may lease";
+    eventually("the exemption", SOON, || {
         (daemon.log().contains(words) && reaches(hosts, 1, "172.17.250.2")).then_some(())
     });
     // The tunnel's address is in the host's subnet, and is masqueraded as a container's is.
@@ -229,7 +234,7 @@ fn a_policy_route_to_an_unleased_part_passes_and_drops_are_logged() {
     let before = echoes();
     assert!(!from_the_subnet("172.17.250.2") && echoes() == before);
     hosts.set("subnets/172.17.250.0-24", r#"{"PublicIP":"10.99.0.7","BackendType":"host-gw"}"#);
-    eventually("its end", SOON, || {
+    eventually("the end of the exemption", SOON, || {
         sh(hosts, 1, scene.list).contains("daddr 172.17.250.0/24 counter").then_some(())
     });
     assert!(!reaches(hosts, 1, "172.17.250.2"));

@@ -1,18 +1,19 @@
-//! What the kernel says of a host's uplinks, and what they keep when the host begins to forward IPv6.
+//! Tests how overlayd selects a host's uplink and address from the kernel's state, and that uplinks keep
+//! accepting router advertisements when IPv6 forwarding is enabled.
 
 use overlay::exports::host::{EndpointFlags, Netlink, choose};
 use overlay_types::Family;
 
 use crate::namespace::{in_own_namespace, sh};
 
-/// Makes interfaces, each with a cable to one whose name ends in `-peer`.
+/// Creates a veth pair for each name. The other end has the suffix `-peer`.
 fn plug(names: &str) {
     sh(&format!(
         "set -e; for n in {names}; do ip link add $n type veth peer name $n-peer; ip link set $n up; ip link set $n-peer up; done"
     ));
 }
 
-/// The interface and the address that overlayd would use without flags.
+/// Returns the interface and the address that overlayd would use without flags.
 async fn chosen(family: Family) -> String {
     let host = Netlink::open().unwrap().of(family).host_state(None, None).await.unwrap();
     let external = choose(&EndpointFlags { family, ..EndpointFlags::default() }, &host).unwrap().external;

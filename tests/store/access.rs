@@ -1,9 +1,11 @@
-//! Who may ask a member for what: every path and every call of the store's table, by everybody who has no right to it.
+//! Tests the store's authorization. Each kind of unprivileged client sends a request for every HTTP route and
+//! RPC in the store's access table (`ROUTES` and `RPCS`). In the diagram, "nobody" is an anonymous client,
+//! and `ann` is an ordinary user.
 //!
 //! ```text
 //! nobody, a deleted user, ann ---- http ----+
 //! a certificate without a user --- https ---+--- member --- http, https --- metrics
-//! a node ---------------------- https ------+
+//! a worker host --------------- https ------+
 //! nobody -- https without certificates -----+
 //! nobody --- http --- store --proxy=on -----+
 //! ```
@@ -35,9 +37,9 @@ use weft_tests::{
 
 use crate::tools::etcdctl_command;
 
-/// What every hidden name and value begins with: in the clear, and as JSON has it.
+/// The prefix of every protected name and value, in plaintext and in base64 (as JSON encodes it).
 const HIDDEN: [&str; 2] = ["hidden", "aGlkZGVu"];
-/// What a client is told that may not do something.
+/// The error messages that indicate a denied request.
 const REFUSALS: [&str; 5] = [
     "permission denied",
     "user name is empty",
@@ -46,16 +48,16 @@ const REFUSALS: [&str; 5] = [
     "404 page not found",
 ];
 
-/// A client: where it asks, and what it shows of itself.
+/// A test client: the URL that it connects to, and its credentials.
 struct AccessClient {
     name: &'static str,
     url: String,
     headers: Vec<String>,
-    /// Its certificate and the key.
+    /// The paths of the client certificate and its key.
     files: Option<(String, String)>,
 }
 
-/// One request, and the line of the table that it is for.
+/// A request, together with the properties of its entry in the access table.
 #[derive(Clone)]
 struct AccessRequest {
     path: String,
@@ -63,11 +65,12 @@ struct AccessRequest {
     who: Who,
     is_for_metrics: bool,
     is_stream: bool,
-    /// The body in a file, and whether it is for gRPC.
+    /// The path of a file with the body, and whether the body is gRPC-encoded.
     body: Option<(String, bool)>,
 }
 
-/// A request that names something hidden; everything else is refused without a look at the request.
+/// Returns a JSON request for the RPC at `path` that refers to protected data. RPCs that are denied
+/// regardless of their content get an empty request.
 fn sample(path: &str) -> &'static str {
     match path {
         "/etcdserverpb.KV/Range"
@@ -91,7 +94,7 @@ fn sample(path: &str) -> &'static str {
     }
 }
 
-/// The body of a call of gRPC: its request with the length before it.
+/// Encodes a JSON request as a length-prefixed gRPC message.
 fn grpc(pool: &DescriptorPool, path: &str, json: &str) -> Result<Vec<u8>> {
     let (service, method) = path[1..].split_once('/').context("a call")?;
     let service = pool.get_service_by_name(&service.replace("v1alpha", "v1")).context("a service")?;
@@ -101,7 +104,8 @@ fn grpc(pool: &DescriptorPool, path: &str, json: &str) -> Result<Vec<u8>> {
     Ok([&[0][..], &u32::try_from(request.len())?.to_be_bytes(), &request].concat())
 }
 
-/// Every line of the table as requests: a path for reading and for writing, a call by gRPC and as JSON.
+/// Builds the requests for the whole access table: each route with each of its methods, and each RPC both as
+/// gRPC and as JSON.
 fn table(dir: &Path) -> Result<Vec<AccessRequest>> {
     let pool = DescriptorPool::decode(etcd_proto::DESCRIPTORS)?;
     let mut asked = Vec::new();
@@ -125,7 +129,7 @@ fn table(dir: &Path) -> Result<Vec<AccessRequest>> {
             });
         }
     }
-    // Another spelling of the hidden key, below what ann may read.
+    // Also request the protected key through `..`, from a directory that `ann` may read.
     asked.push(AccessRequest { path: "/v2/keys/a/%2e%2e/hidden".to_owned(), ..asked[1].clone() });
     let mut add = |call: &Rpc, json: &str, number: usize| -> Result<()> {
         let mut add = |path: String, who, bytes: Vec<u8>, is_grpc: bool| -> Result<()> {
@@ -148,14 +152,14 @@ fn table(dir: &Path) -> Result<Vec<AccessRequest>> {
     for (number, call) in RPCS.iter().enumerate() {
         add(call, sample(call.path), number)?;
     }
-    // Every user may list alarms, and not raise one.
+    // Any user may list alarms, but may not raise one.
     let alarm = RPCS.iter().find(|call| call.path.ends_with("/Alarm")).context("alarms")?;
     let alarm = Rpc { who: Who::Operator, ..*alarm };
     add(&alarm, r#"{"action":"ACTIVATE","alarm":"NOSPACE"}"#, RPCS.len())?;
     Ok(asked)
 }
 
-/// Runs a curl for each configuration, all at once. Says of each whether its time has run out.
+/// Runs one curl per configuration, concurrently. Returns whether each one timed out.
 fn curl(configs: &[String]) -> Result<Vec<bool>> {
     const TIMED_OUT: i32 = 28;
     std::thread::scope(|scope| {
@@ -168,8 +172,10 @@ fn curl(configs: &[String]) -> Result<Vec<bool>> {
     })
 }
 
-/// Makes all requests as a client, and returns the answers with their headers. A stream that it `may` open need not say anything.
-/// Of any other, headers alone are no answer yet.
+/// Sends all requests as `client`, and returns the responses with their headers.
+///
+/// A stream for which `is_allowed` is true may send only headers. For all other requests, headers alone do
+/// not count as a response.
 fn ask(
     client: &AccessClient,
     asked: &[AccessRequest],
@@ -177,7 +183,8 @@ fn ask(
     dir: &Path,
 ) -> Result<Vec<String>> {
     let answer = |number: usize| dir.join(format!("answer-{number}"));
-    // Calls of gRPC go on connections of their own, and the others by HTTP/1: curl 7 may lose an answer that comes before it has sent all.
+    // Each gRPC call gets its own connection, and the other requests use HTTP/1, because curl 7 may lose a
+    // response that arrives before it has sent the whole request.
     let (mut together, mut alone) = (String::new(), Vec::new());
     for (number, AccessRequest { path, method, is_stream, body, .. }) in asked.iter().enumerate() {
         let mut config =
@@ -210,7 +217,8 @@ fn ask(
         }
     }
     curl(&[together])?;
-    // Streams need not end, and a curl that has lost its answer hangs. The limit grows, because the member may just be slow.
+    // A timeout is needed, because streams may never end and curl hangs when it loses a response. The timeout
+    // grows, because the member may just be slow.
     let mut seconds = 1;
     wait_for("all answers", PATIENCE, || {
         let limited = |(number, config): &(usize, String)| {
@@ -222,7 +230,7 @@ fn ask(
             let (one, was_cut) = (&asked[number], were_cut.next() == Some(true));
             let Ok(said) = std::fs::read(answer(number)) else { return true };
             let said = String::from_utf8_lossy(&said);
-            // A watch is refused by a message, and stays open.
+            // A denied watch gets an error message, but its stream stays open.
             let has_spoken = said.contains("grpc-status:") || !said.ends_with("\r\n\r\n");
             let is_answered = !was_cut || has_spoken || one.is_stream && may(one);
             !is_answered
@@ -246,7 +254,7 @@ fn nobody_gets_in_without_a_right() -> Result<()> {
     let dir = tempfile::tempdir()?;
     pki::init(dir.path(), "--hosts 127.0.0.1 --out .")?;
     let file = |name: &str| dir.path().join(name).display().to_string();
-    // The proxy comes with root's certificate, which must be of no use to its clients.
+    // The proxy uses root's certificate, which must not grant its clients any permissions.
     let (ca, ca_key) = (file("ca.pem"), file("ca-key.pem"));
     let request =
         ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=root", "-CA", &ca, "-CAkey", &ca_key];
@@ -278,7 +286,7 @@ fn nobody_gets_in_without_a_right() -> Result<()> {
     }
     cluster.start()?;
     let peers = cluster.members[0].flag("initial-cluster").context("members")?.to_owned();
-    // Whoever has a revoked certificate does not get as far as the table.
+    // A revoked certificate is rejected in the TLS handshake, before authorization.
     let mut revoked = Command::new(programs::tool("curl")?);
     revoked.args(["-sS", "--insecure", "--cert", &file("overlay.pem"), "--key", &file("overlay-key.pem")]);
     let refused = command::run(revoked.arg(format!("{secure_url}/version")))?;
@@ -291,7 +299,7 @@ fn nobody_gets_in_without_a_right() -> Result<()> {
     let read = early_client(dir.path(), &secure_url)?;
     read()?;
     let tokens = users(&plain)?;
-    read().context("ann after the users were switched on")?;
+    read().context("ann after authentication was enabled")?;
     let [root, ann, gone] = tokens.map(|token| format!("token: {token}"));
     let basic = |login: &str| format!("authorization: Basic {}", BASE64.encode(login));
     let root_basic = basic("root:secret");
@@ -316,7 +324,7 @@ fn nobody_gets_in_without_a_right() -> Result<()> {
     }
     check_node(&secure_url, &[&root, &root_basic], &asked, dir.path())?;
 
-    // The ports with https when they ask for no certificates.
+    // Test the HTTPS ports again, without client certificate authentication.
     let member = &mut cluster.members[0];
     member.kill9()?;
     for (flag, value) in [("client-cert-auth", "false"), ("trusted-ca-file", ""), ("client-crl-file", "")] {
@@ -331,7 +339,7 @@ fn nobody_gets_in_without_a_right() -> Result<()> {
         check(&client, &asked, dir.path())?;
     }
 
-    // Root may do it all. What switches users off comes last.
+    // Root is allowed to send every request. The requests that disable authentication come last.
     let root = client("root", &plain, &[&root, &root_basic]);
     let (last, first): (Vec<AccessRequest>, Vec<AccessRequest>) =
         asked.into_iter().partition(|one| one.path.contains("isable") || one.path == "/v2/auth/enable");
@@ -344,7 +352,8 @@ fn nobody_gets_in_without_a_right() -> Result<()> {
     Ok(())
 }
 
-/// Makes all requests as a client that is not root: it is refused what it has no right to, and is told nothing hidden.
+/// Sends all requests as an unprivileged client. Asserts that exactly the unauthorized ones are denied, and
+/// that no denial leaks protected data.
 fn check(client: &AccessClient, asked: &[AccessRequest], dir: &Path) -> Result<()> {
     let is_allowed = |asked: &AccessRequest| match asked.who {
         _ if client.name.ends_with("metrics") => asked.is_for_metrics,
@@ -356,20 +365,24 @@ fn check(client: &AccessClient, asked: &[AccessRequest], dir: &Path) -> Result<(
         let may = is_allowed(asked);
         let what = format!("{}: {} {}: {answer}", client.name, asked.method, asked.path);
         let is_refused = REFUSALS.iter().any(|refusal| answer.contains(refusal));
-        // HEAD has only the status.
+        // A response to HEAD has no body, so check its status.
         let mut statuses = answer.lines().filter(|line| line.starts_with("HTTP/"));
         let is_refused = is_refused
             || asked.method == "HEAD"
                 && statuses.any(|status| [" 401", " 404"].iter().any(|code| status.contains(code)));
         ensure!(is_refused != may, "{what}");
-        // It may say where it looks.
+        // The response may echo the request path.
         let answer = answer.replace("/v2/keys/hidden", "");
-        ensure!(may || !HIDDEN.iter().any(|hidden| answer.contains(hidden)), "it tells something: {what}");
+        ensure!(
+            may || !HIDDEN.iter().any(|hidden| answer.contains(hidden)),
+            "the response leaks data: {what}"
+        );
     }
     Ok(())
 }
 
-/// Makes all requests with a node's certificate. Whatever else it shows, it gets only what overlayd and `cli health` need.
+/// Sends all requests with a worker certificate. Regardless of any other credentials, only the requests that
+/// overlayd and `cli health` need are allowed.
 fn check_node(url: &str, headers: &[&String], asked: &[AccessRequest], dir: &Path) -> Result<()> {
     const READS: &str =
         "/health /livez /readyz /metrics /version /v2/machines /v2/members /v2/stats/self /weft/revoked";
@@ -390,7 +403,7 @@ fn check_node(url: &str, headers: &[&String], asked: &[AccessRequest], dir: &Pat
     Ok(())
 }
 
-/// A proxy that shows members the certificate `root.pem`.
+/// Starts a proxy that presents the certificate `root.pem` to the members.
 fn start_proxy(dir: &Path, peers: &str, port: u16) -> Result<Process> {
     let file = |name: &str| dir.join(name).display().to_string();
     let mut proxy = Command::new(programs::ours("store")?);
@@ -399,12 +412,13 @@ fn start_proxy(dir: &Path, peers: &str, port: u16) -> Result<Process> {
     proxy.args(["--trusted-ca-file", &file("ca.pem")]);
     proxy.args(["--cert-file", &file("root.pem"), "--key-file", &file("root-key.pem")]);
     let mut proxy = Process::spawn("proxy", proxy, &dir.join("proxy.log"))?;
-    proxy.wait_for_log("passing clients on", PATIENCE)?;
+    proxy.wait_for_log("forwarding clients", PATIENCE)?;
     Ok(proxy)
 }
 
-/// A client of ours with ann's name and password, and a certificate that is no user's. Returns how it reads one of ann's keys: also when users
-/// are switched on after its first call.
+/// Creates a `store_client` client with the password of `ann` and a certificate that belongs to no user.
+/// Returns a closure that reads one of that user's keys. It must keep working if authentication is enabled
+/// after its first call.
 fn early_client(dir: &Path, url: &str) -> Result<impl Fn() -> Result<()> + use<>> {
     let path = |name: &str| Some(dir.join(name));
     let client = v3::Client::new(store_client::Config {
@@ -423,11 +437,11 @@ fn early_client(dir: &Path, url: &str) -> Result<impl Fn() -> Result<()> + use<>
     })
 }
 
-/// Makes users of both APIs, a hidden key and a hidden role. Returns the tokens of root, of `ann`, who may use `/a/`, and of a user who has
-/// been deleted since.
+/// Creates users, a protected key and a protected role in both APIs, and enables authentication. Returns the
+/// tokens of root, of `ann` (who may access `/a/`), and of a deleted user.
 fn users(url: &str) -> Result<[String; 3]> {
     let etcdctl = |api: &str, args: &[&str]| -> Result<String> {
-        // It would ask at the address that the member names.
+        // Without `--no-sync`, etcdctl would switch to the member's advertised URL.
         let stay = (api == "2").then_some("--no-sync");
         let out = command::run(etcdctl_command(None, api)?.args(["--endpoints", url]).args(stay).args(args))?;
         Ok(out.ok()?.to_owned())
@@ -478,10 +492,11 @@ fn users(url: &str) -> Result<[String; 3]> {
     Ok(tokens)
 }
 
-/// A request by HTTP/1: method, path and JSON.
+/// An HTTP/1 request: its method, path and JSON body.
 type Step = (&'static str, &'static str, String);
 
-/// What gives an API a root with this password. The last step makes it require users.
+/// Returns the requests that create a root user with `password` in one API. The last request enables
+/// authentication.
 fn make_root(api: Api, password: &str) -> Vec<Step> {
     let user = |field: &str| format!(r#"{{"{field}":"root","password":"{password}"}}"#);
     match api {
@@ -524,25 +539,32 @@ fn lone_member() -> Result<Cluster<'static>> {
     Ok(cluster)
 }
 
-/// The requests of the table that a stranger is not refused. He calls himself root with the password `mine`, in both APIs.
+/// Returns the requests that are not denied to an unauthorized client, which claims to be root with the
+/// password `mine` in both APIs.
 fn open_to_stranger(member: &MemberEndpoint<'_>, asked: &[AccessRequest], dir: &Path) -> Result<Vec<String>> {
     let login = ("POST", "/v3/auth/authenticate", r#"{"name":"root","password":"mine"}"#.to_owned());
     let token = send(member, &login, &[])?.json()?["token"].as_str().map(|token| format!("token: {token}"));
     let headers = token.into_iter().chain([format!("authorization: {}", basic_login("root:mine"))]).collect();
-    let stranger =
-        AccessClient { name: "a stranger", url: format!("http://{}", member.address), headers, files: None };
+    let stranger = AccessClient {
+        name: "an unauthorized client",
+        url: format!("http://{}", member.address),
+        headers,
+        files: None,
+    };
     let answers = asked.iter().zip(ask(&stranger, asked, |_| false, dir)?);
     let open = answers.filter(|(_, answer)| !REFUSALS.iter().any(|refusal| answer.contains(refusal)));
     Ok(open.map(|(asked, _)| format!("{} {}", asked.method, asked.path)).collect())
 }
 
-/// One API has users. The stranger may have made a root in the other one before that.
+/// Only one API has authentication enabled. The client may have created a root user in the other API
+/// beforehand.
 #[test]
 #[ignore = "needs curl: tests/run"]
 fn nothing_that_a_stranger_may_do_widens_what_he_may_do() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut asked = table(dir.path())?;
-    // Calls as JSON pass the same check as those of gRPC, and need no process each. A refusal of HEAD has no text.
+    // Skip gRPC: JSON calls pass the same check, and do not need a process each. Skip HEAD: its denial has no
+    // body.
     asked.retain(|one| !matches!(one.body, Some((_, true))) && one.method != "HEAD");
     asked.retain(|one| !one.is_stream || one.who == Who::RootOfBoth);
     for (closed, open) in [(Api::V3, Api::V2), (Api::V2, Api::V3)] {
@@ -553,7 +575,7 @@ fn nothing_that_a_stranger_may_do_widens_what_he_may_do() -> Result<()> {
             take_steps(&member, &steps[..if is_prepared { steps.len() - 1 } else { 0 }], &[])?;
             take_steps(&member, &make_root(closed, "secret"), &[])?;
 
-            // With this he has also done all that is open to him.
+            // This also executes every request that the client is allowed to send.
             let before = open_to_stranger(&member, &asked, dir.path())?;
             ensure!(before.iter().any(|open| open == "GET /version"), "{before:?}");
             ensure!(!before.iter().any(|open| open == "POST /v2/members"), "{before:?}");
@@ -565,11 +587,11 @@ fn nothing_that_a_stranger_may_do_widens_what_he_may_do() -> Result<()> {
                 ensure!(gained.is_empty(), "{closed:?} has users, and {step:?} opens {gained:?}");
             }
             ensure!(
-                replies.iter().all(|reply| reply.contains("API has users, so its root must ask")),
+                replies.iter().all(|reply| reply.contains("API has users, so its root user is required")),
                 "{replies:?}"
             );
 
-            // The real root may.
+            // The real root user is allowed to take these steps.
             let steps = make_root(open, "another");
             let skipped = usize::from(is_prepared && open == Api::V3);
             take_steps(&member, &steps[skipped..], &[("Authorization", &basic_login("root:secret"))])?;
@@ -578,7 +600,7 @@ fn nothing_that_a_stranger_may_do_widens_what_he_may_do() -> Result<()> {
     Ok(())
 }
 
-/// The head of a request comes while everybody may do everything, and its body after that has ended.
+/// The request headers arrive while authentication is disabled, and the body arrives after it was enabled.
 #[test]
 fn a_change_that_is_held_back_until_there_are_users_is_refused() -> Result<()> {
     let member_at = |port: u16| format!(r#"{{"peerURLs":["http://127.0.0.1:{port}"]}}"#);
@@ -619,7 +641,7 @@ fn a_change_that_is_held_back_until_there_are_users_is_refused() -> Result<()> {
     Ok(())
 }
 
-/// As in etcd, the slash at the end decides.
+/// As in etcd, the permission applies only if the request path has a trailing slash.
 #[test]
 fn a_right_on_all_below_a_directory_lets_a_user_list_and_create_it() -> Result<()> {
     let cluster = lone_member()?;
@@ -677,7 +699,10 @@ fn with_only_v2_users_a_stranger_changes_neither_alarms_nor_the_leader() -> Resu
     let move_leader = ("POST", "/v3/maintenance/transfer-leadership", r#"{"targetID":"1"}"#.to_owned());
     for step in [alarm("ACTIVATE"), alarm("DEACTIVATE"), move_leader] {
         let stranger = send(&member, &step, &[])?.text();
-        ensure!(stranger.contains("the v2 API has users, so its root must ask"), "{step:?}: {stranger}");
+        ensure!(
+            stranger.contains("the v2 API has users, so its root user is required"),
+            "{step:?}: {stranger}"
+        );
         let root = send(&member, &step, &[("Authorization", &basic_login("root:secret"))])?.text();
         ensure!(!root.contains("permission denied"), "{step:?}: {root}");
     }
@@ -700,7 +725,7 @@ fn the_log_warns_of_a_mirror_between_an_open_api_and_one_with_users() -> Result<
             let put = format!(r#"{{"key":"{}","value":"e30="}}"#, BASE64.encode("/net/config"));
             take_steps(&member, &[("POST", "/v3/kv/put", put)], &[])?;
         }
-        let warning = format!("everybody can read and change the mirrored keys {warning}");
+        let warning = format!("anyone can read and change the mirrored keys {warning}");
         cluster.members[0].process()?.wait_for_log(&warning, PATIENCE)?;
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! Backups, by our own commands and by Debian's `etcdctl`, and etcd's snapshots: each is restored by the other side as well.
+//! Tests backup and restore with `cli` and with Debian's `etcdctl`. This includes restoring Weft's backups
+//! into etcd, and etcd's snapshots and data directories into Weft.
 
 use std::fs::Permissions;
 use std::os::unix::fs::{PermissionsExt as _, lchown};
@@ -24,7 +25,7 @@ use crate::tools::{cli, etcdctl, etcdctl_command, v3};
 const KEYS: usize = 60;
 const NOBODY: u32 = 65534;
 
-/// Keys with a history, one with a lease.
+/// Writes v3 keys, deletes one of them, and adds a key with a lease.
 fn fill_v3(member: &Member<'_>) -> Result<()> {
     for n in 0..KEYS {
         etcdctl(Some(member), &["put", &format!("k{n:03}"), &"v".repeat(n)])?;
@@ -36,7 +37,7 @@ fn fill_v3(member: &Member<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The flags that say who the members of a new cluster are.
+/// Returns the flags that identify a member and its new cluster for a restore.
 fn identity(member: &Member<'_>) -> Result<Vec<String>> {
     let names = ["initial-advertise-peer-urls", "initial-cluster", "initial-cluster-token"];
     let flag = |name| Ok(format!("--{name}={}", member.flag(name).with_context(|| format!("--{name}"))?));
@@ -74,7 +75,7 @@ fn a_new_cluster_begins_with_all_that_the_old_one_had() -> Result<()> {
     cli(&["backup", "save", &first.display().to_string(), "--endpoints", &url])?;
     let status = cli(&["backup", "status", &first.display().to_string()])?;
     ensure!(status.contains(&format!("v3 API    {KEYS} keys at revision")), "{status}");
-    // Whoever has etcdctl in a script goes on with that.
+    // Existing scripts that use etcdctl must keep working.
     etcdctl(Some(&old.members[0]), &["snapshot", "save", &second.display().to_string()])?;
     etcdctl(None, &["snapshot", "status", &second.display().to_string()])?;
     drop(old);
@@ -98,7 +99,7 @@ fn a_new_cluster_begins_with_all_that_the_old_one_had() -> Result<()> {
     Ok(())
 }
 
-/// Of changes that follow each other none is in a backup without those before it, whichever API it came by.
+/// If a backup contains a write, it also contains all earlier writes to either API.
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
 fn a_backup_beside_writes_is_of_one_moment() -> Result<()> {
@@ -170,7 +171,7 @@ fn etcd_takes_our_backup_and_we_take_its_snapshot() -> Result<()> {
     etcdctl(Some(&theirs.members[0]), &["snapshot", "save", &file_name])?;
     theirs.members[0].process()?.terminate(PATIENCE)?;
 
-    // The snapshot, and the database that a stopped etcd leaves behind.
+    // Restore both the snapshot and the database file of the stopped etcd.
     let database = theirs.members[0].data_dir.join("member/snap/db").display().to_string();
     let bump = ["--bump-revision", "1000", "--mark-compacted"].as_slice();
     for (file, more) in [(&file_name, bump), (&database, &["--skip-hash-check"])] {
@@ -189,11 +190,12 @@ fn etcd_takes_our_backup_and_we_take_its_snapshot() -> Result<()> {
             let old = revision(&before)?;
             ensure!(revision(&found)? == old + 1000, "{found:?}\nbefore: {before:?}");
             found[0].clone_from(&before[0]);
-            // A client that has seen more than the snapshot has.
+            // Simulate a client that has seen a later revision than the snapshot's.
             let seen = format!("--rev={}", old + 5);
             for (command, says) in [("get", "has been compacted"), ("watch", "canceled by the server")] {
                 let refused = etcdctl(Some(&back.members[0]), &[command, "more", &seen]);
-                let refused = refused.err().with_context(|| format!("{command} goes on"))?.to_string();
+                let refused =
+                    refused.err().with_context(|| format!("{command} succeeded unexpectedly"))?.to_string();
                 ensure!(refused.contains(says), "{refused}");
             }
         }
@@ -202,12 +204,12 @@ fn etcd_takes_our_backup_and_we_take_its_snapshot() -> Result<()> {
     Ok(())
 }
 
-/// Keys of both APIs, out of the snapshot and the log of an etcd that has stopped.
+/// The keys of both APIs are restored from the snapshot and the log of a stopped etcd.
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn the_directory_of_an_etcd_is_taken_whole() -> Result<()> {
     let mut theirs = Cluster::on_loopback(Server::Debian, 3)?;
-    // Some of the keys are in a snapshot then, and some in the log.
+    // This puts some of the keys in a snapshot, and leaves others only in the log.
     theirs.members.iter_mut().for_each(|member| member.push_flag("--snapshot-count=50"));
     theirs.start()?;
     let endpoint = theirs.members[0].endpoint();
@@ -229,7 +231,7 @@ fn the_directory_of_an_etcd_is_taken_whole() -> Result<()> {
     fill_v3(&theirs.members[0])?;
     let listing = "/v2/keys/a?recursive=true&sorted=true&quorum=true";
     let (v2_before, v3_before) = (endpoint.get(listing)?.json()?["node"].clone(), v3(&theirs.members[0])?);
-    // Which etcd does not count as a change of its database.
+    // End with a lease grant, which etcd does not count as a change to its database.
     etcdctl(Some(&theirs.members[0]), &["lease", "grant", "3000"])?;
     theirs.members[0].process()?.terminate(PATIENCE)?;
 
@@ -238,9 +240,9 @@ fn the_directory_of_an_etcd_is_taken_whole() -> Result<()> {
     ours.start()?;
     let found = ours.members[0].endpoint().get(listing)?.json()?["node"].clone();
     ensure!(without_ttl(&found) == without_ttl(&v2_before), "{found}\nbefore: {v2_before}");
-    ensure!(v3(&ours.members[0])? == v3_before, "the v3 keys are others");
+    ensure!(v3(&ours.members[0])? == v3_before, "the v3 keys differ");
 
-    // Without the v3 keys, as etcd 2 has it.
+    // Restore a directory without a v3 database, like that of etcd 2.
     let dir = TempDir::new()?;
     let older = dir.path().join("older");
     let mut backup = etcdctl_command(None, "2")?;
@@ -253,7 +255,7 @@ fn the_directory_of_an_etcd_is_taken_whole() -> Result<()> {
     let found = ours.members[0].endpoint().get(listing)?.json()?["node"].clone();
     ensure!(without_ttl(&found) == without_ttl(&v2_before), "{found}\nbefore: {v2_before}");
 
-    // One that was killed may have the last changes in its log alone.
+    // A killed etcd may have its latest changes only in its log.
     etcdctl(Some(&theirs.members[1]), &["put", "last", "1"])?;
     let last = v3(&theirs.members[1])?;
     theirs.members[1].kill9()?;
@@ -265,7 +267,7 @@ fn the_directory_of_an_etcd_is_taken_whole() -> Result<()> {
     Ok(())
 }
 
-/// Users are changed, and etcd is killed before its database has any of that.
+/// Users are changed, and etcd is killed before it has committed the changes to its database.
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn users_that_only_the_log_of_an_etcd_has_are_taken() -> Result<()> {
@@ -277,7 +279,7 @@ fn users_that_only_the_log_of_an_etcd_has_are_taken() -> Result<()> {
         command::run_with(etcdctl_command(None, api)?.arg(endpoint).args(args), input.as_bytes(), PATIENCE)
     };
     let (root, user) = ("--user=root:x", "--user=u:new");
-    // etcd writes its database when users become required, and not after that.
+    // etcd commits its database when authentication is enabled, but not for the later changes.
     for args in
         [["user", "add", "root:x"].as_slice(), &["user", "grant-role", "root", "root"], &["auth", "enable"]]
     {
@@ -320,7 +322,7 @@ fn users_that_only_the_log_of_an_etcd_has_are_taken() -> Result<()> {
     let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
     restore(&theirs.members[0].data_dir, &ours.members[0])?;
     ours.start()?;
-    // etcd does it all again too.
+    // etcd also replays its log, which gives the expected results.
     theirs.start()?;
     for (api, args) in [
         ("3", [root, "user", "list"].as_slice()),
@@ -345,7 +347,7 @@ fn users_that_only_the_log_of_an_etcd_has_are_taken() -> Result<()> {
     Ok(())
 }
 
-/// With the log, and without it when its disk is lost.
+/// Restoring needs the Raft log. Dumping also works after the log's disk is lost.
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
 fn the_directory_of_a_store_is_taken_too() -> Result<()> {
@@ -359,7 +361,7 @@ fn the_directory_of_a_store_is_taken_too() -> Result<()> {
     let before = v3(&old.members[0])?;
     old.members[0].process()?.terminate(PATIENCE)?;
     let data = &old.members[0].data_dir;
-    // What an etcd leaves that was started there by mistake.
+    // Add the files that etcd leaves when it is started in this directory by mistake.
     std::fs::create_dir_all(data.join("member/wal"))?;
     std::fs::write(data.join("member/wal/0000000000000000-0000000000000000.wal"), "")?;
 
@@ -370,8 +372,8 @@ fn the_directory_of_a_store_is_taken_too() -> Result<()> {
     std::os::unix::fs::symlink(&log, data.join("member/log"))?;
     restore(data, &new.members[0])?;
     new.start()?;
-    ensure!(new.members[0].endpoint().value("/a", false)? == "1", "the v2 keys are others");
-    ensure!(v3(&new.members[0])? == before, "the v3 keys are others");
+    ensure!(new.members[0].endpoint().value("/a", false)? == "1", "the v2 keys differ");
+    ensure!(v3(&new.members[0])? == before, "the v3 keys differ");
 
     std::fs::remove_dir_all(&log)?;
     let mut dump = Command::new(programs::ours("cli")?);
@@ -383,7 +385,7 @@ fn the_directory_of_a_store_is_taken_too() -> Result<()> {
     Ok(())
 }
 
-/// The times to live go on meanwhile.
+/// Removes the `ttl` fields recursively, because they count down during the test.
 fn without_ttl(node: &Value) -> Value {
     let mut node = node.clone();
     if let Some(fields) = node.as_object_mut() {
@@ -397,7 +399,7 @@ fn without_ttl(node: &Value) -> Value {
     node
 }
 
-/// A new member, which is killed after its backup is saved to `file`.
+/// Starts a member, saves a backup to `file`, and kills the member.
 fn saved_and_stopped(file: &Path) -> Result<Cluster<'static>> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     cluster.start()?;
@@ -407,7 +409,8 @@ fn saved_and_stopped(file: &Path) -> Result<Cluster<'static>> {
     Ok(cluster)
 }
 
-/// Whatever the directory was like before, and whoever restores: the files have the keys and the hashes of passwords.
+/// The files contain keys and password hashes, so they must be private regardless of the directory's mode and
+/// of who runs the restore.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn restored_files_are_the_owners_alone() -> Result<()> {
@@ -478,7 +481,7 @@ fn a_damaged_backup_changes_nothing() -> Result<()> {
         ensure!(!new.members[0].data_dir.join("member").exists());
     }
     std::fs::write(&file, &whole)?;
-    // As the manual has it: no certificate is needed, and what a unit says of listening does not matter.
+    // Run the command from the manual. It needs no certificate, and ignores a unit's listen URLs.
     let secure = dir.path().join("secure");
     let mut command = Command::new(programs::ours("cli")?);
     command.args(["backup", "restore"]).arg(&file).arg("--name=etcd01").arg("--data-dir").arg(&secure);
@@ -517,7 +520,7 @@ fn members_start_on_what_etcds_own_tool_has_restored() -> Result<()> {
             std::fs::rename(second.data_dir.join("member/wal"), &log)?;
             second.push_flag(&format!("--wal-dir={}", log.display()));
         }
-        // As after a crash in the middle.
+        // Simulate a crash in the middle of the conversion.
         if let Some(last) = new.members.get(2) {
             std::fs::rename(last.data_dir.join("member"), last.data_dir.join("member.etcd-restoring"))?;
         }

@@ -1,4 +1,5 @@
-//! Members whose wall clocks are wrong: a time to live counts from the leader's, whichever member is asked.
+//! Tests members with skewed wall clocks. TTLs must follow the leader's clock, regardless of which member
+//! gets the request.
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::{Cluster, Server};
@@ -13,7 +14,7 @@ fn put(endpoint: &MemberEndpoint<'_>, key: &str, ttl_s: u32) -> Result<Reply> {
     Ok(reply)
 }
 
-/// The seconds that a key has left, if it is there.
+/// Returns a key's remaining TTL in seconds, or `None` if the key does not exist.
 fn left_s(endpoint: &MemberEndpoint<'_>, key: &str) -> Result<Option<i64>> {
     let reply = endpoint.get(&format!("/v2/keys/{key}?quorum=true"))?;
     if reply.status == 404 {
@@ -40,11 +41,13 @@ fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
     for asked in 0..3 {
         let key = format!("k{asked}");
         let reply = put(&cluster.members[asked].endpoint(), &key, 1000)?;
-        // A slow disk takes its time, and a late heartbeat sets back what a follower knows of the leader's clock.
+        // The range is wide, because the disk may be slow, and a late heartbeat sets back a follower's
+        // estimate of the leader's clock.
         let ttl = reply.json()?["node"]["ttl"].as_i64();
         ensure!(ttl.is_some_and(|ttl| (500..1500).contains(&ttl)), "{}", reply.text());
     }
-    // Those of the slow member would be gone by now, and those of the fast one stay for an hour.
+    // By the members' own clocks, keys written through the slow member would have expired already, and those
+    // written through the fast member would last an hour.
     let brief: Vec<String> = (0..3).map(|asked| format!("brief{asked}")).collect();
     for (asked, key) in brief.iter().enumerate() {
         put(&cluster.members[asked].endpoint(), key, 3)?;

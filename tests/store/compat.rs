@@ -1,10 +1,10 @@
-//! Compares the v2 API with Debian's etcd: sends the same requests in the same order to a member of each, and compares
-//! status, headers and body of every answer, byte for byte.
+//! Compares the v2 API with Debian's etcd. The tests send the same requests in the same order to a member of
+//! each, and compare the status, headers and body of every response, byte for byte.
 //!
-//! Indices, keys and errors must be equal as they are (both count from the same start). Replaced before the
-//! comparison are only what names the server or the moment: cluster and member ids, times of day, raft's own
-//! index and term. Debian's etcd is 3.4, and docs/reference/etcd-v2.md describes 3.2; answers that changed in between are checked
-//! in their own tests below.
+//! Indices, keys and errors must match exactly (both servers start at the same index). Only values that
+//! depend on the server or the time are normalized: cluster and member IDs, timestamps, and the Raft index
+//! and term. Debian's etcd is 3.4, while docs/reference/etcd-v2.md describes 3.2. Responses that changed
+//! between those versions are checked separately below.
 
 use std::fmt::Write as _;
 use std::process::Command;
@@ -20,15 +20,15 @@ use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{PATIENCE, wait_for};
 
 const FORM: &str = "application/x-www-form-urlencoded";
-/// The time to live of keys whose end is waited for. All others have thousands of seconds.
+/// The TTL of keys whose expiry a test waits for. All other TTLs are thousands of seconds.
 const SHORT_S: i64 = 2;
 
 /// Headers that are part of the API; the others belong to the HTTP library.
 const HEADERS: &[&str] = &["Content-Type", "X-Etcd-Index", "Allow", "Location"];
-/// Headers that must be there or not be there on both; their values name the server.
+/// Headers that are compared only for presence, because their values depend on the server.
 const PRESENCE: &[&str] = &["X-Etcd-Cluster-Id", "X-Raft-Index", "X-Raft-Term"];
 
-/// One member of ours and one of Debian's.
+/// A Weft member and an etcd member, with the differences found between their responses.
 struct V2Comparison {
     ours: Cluster<'static>,
     theirs: Cluster<'static>,
@@ -43,7 +43,7 @@ impl V2Comparison {
         ours.start()?;
         theirs.start()?;
         let mut pair = Self { ours, theirs, differences: String::new(), compared: 0 };
-        // The internal writes of a start are done when the index stands still at 2n+1.
+        // The internal startup writes are complete when the index reaches 2n+1 for n members.
         for endpoint in pair.endpoints() {
             wait_for("the start's own writes", PATIENCE, || {
                 let index = endpoint.get("/v2/keys/")?.header("X-Etcd-Index").map(str::to_owned);
@@ -59,7 +59,7 @@ impl V2Comparison {
         [self.ours.members[0].endpoint(), self.theirs.members[0].endpoint()]
     }
 
-    /// Sends one request to both and notes any difference.
+    /// Sends one request to both servers and records any difference.
     fn both(&mut self, what: &str, request: &Request<'_>) -> Result<()> {
         let [ours, theirs] = self.endpoints().map(|e| e.send(request));
         self.compare(what, &ours?, &theirs?);
@@ -74,7 +74,8 @@ impl V2Comparison {
         }
     }
 
-    /// Runs a transcript: a line is `METHOD TARGET [BODY]`, blank lines and lines with `#` are for the reader.
+    /// Runs a transcript in which each line is `METHOD TARGET [BODY]`. Blank lines and `#` comments are
+    /// ignored.
     fn transcript(&mut self, text: &str) -> Result<()> {
         for line in text.lines().map(str::trim).filter(|l| !l.is_empty() && !l.starts_with('#')) {
             let mut words = line.splitn(3, ' ');
@@ -88,8 +89,9 @@ impl V2Comparison {
         Ok(())
     }
 
-    /// HTTP/2 gives the same answer to HEAD as HTTP/1, with the length of the body and without the body, at which curl
-    /// would fail. Debian's etcd speaks no HTTP/2 in the clear.
+    /// Checks that HEAD gets the same response over HTTP/2 as over HTTP/1: with `Content-Length`, but without
+    /// a body, which would make curl fail. Only Weft is checked, because Debian's etcd does not serve
+    /// plaintext HTTP/2.
     fn head_over_http2(&mut self, target: &str) -> Result<()> {
         let [endpoint, _] = self.endpoints();
         let first = endpoint.send(&Request { method: "HEAD", target, ..Request::default() })?;
@@ -106,7 +108,7 @@ impl V2Comparison {
         Ok(())
     }
 
-    /// Starts a watch on both, runs `trigger`, and compares what the watches then answered.
+    /// Starts a watch on both servers, runs the transcript `trigger`, and compares the watch responses.
     fn watch(&mut self, target: &str, trigger: &str) -> Result<()> {
         let mut watches = Vec::new();
         for endpoint in self.endpoints() {
@@ -122,7 +124,7 @@ impl V2Comparison {
         Ok(())
     }
 
-    /// All differences at once, if there are any.
+    /// Fails with all recorded differences, or if fewer than `at_least` responses were compared.
     fn verdict(self, at_least: usize) -> Result<()> {
         ensure!(self.compared >= at_least, "only {} answers were compared", self.compared);
         if self.differences.is_empty() {
@@ -132,7 +134,7 @@ impl V2Comparison {
     }
 }
 
-/// An answer with the parts replaced that name the server or the moment.
+/// Formats a response without the values that depend on the server or the time.
 fn shown(reply: &Reply) -> String {
     let mut text = format!("{}", reply.status);
     for name in HEADERS {
@@ -149,7 +151,7 @@ fn shown(reply: &Reply) -> String {
     text
 }
 
-/// Replaces the values of `expiration` by their shape.
+/// Replaces well-formed `expiration` timestamps with a placeholder, and rounds the TTLs.
 fn without_times(body: &str) -> String {
     let mut out = String::new();
     let mut rest = body;
@@ -162,8 +164,9 @@ fn without_times(body: &str) -> String {
     rounded(&(out + rest))
 }
 
-/// Rounds what is left of a long time to live up to thousands of seconds, and takes out what is left of a short one: the two servers are
-/// asked one after the other, and either may be late by any time. It stays where a key has expired early.
+/// Rounds long remaining TTLs up to thousands of seconds, and removes short ones, because the servers are
+/// queried one after the other and either may be delayed. A positive TTL in an `expire` event is kept,
+/// because it reveals an early expiry.
 fn rounded(body: &str) -> String {
     let is_expiry = body.starts_with("{\"action\":\"expire\"");
     let mut parts = body.split("\"ttl\":");
@@ -216,8 +219,8 @@ fn requests_are_checked_in_etcds_order() -> Result<()> {
     pair.verdict(60)
 }
 
-/// Every parameter with values that are empty, unreadable or at the edge, alone and before a good one, in the query and
-/// in the form, for every method.
+/// Sends every parameter with empty, malformed and boundary values: alone and before a valid value, in the
+/// query and in the form body, and with every method.
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn parameters_with_odd_values_answer_as_in_etcd() -> Result<()> {
@@ -242,7 +245,7 @@ fn parameters_with_odd_values_answer_as_in_etcd() -> Result<()> {
     let mut pair = V2Comparison::start()?;
     for name in NAMES {
         for value in VALUES {
-            // The first of a name counts: `=&name=1` is empty.
+            // The first occurrence of a parameter wins, so `name=&name=1` is empty.
             for parameter in [format!("{name}{value}"), format!("{name}{value}&{name}=1")] {
                 pair.transcript(&format!(
                     "
@@ -294,9 +297,9 @@ fn other_paths_and_methods_answer_as_in_etcd() -> Result<()> {
     )?;
     for body in [r#"{"Level":"DEBUG"}"#, r#"{"Level":"x=="}"#, "DEBUG", r#"{"Level":"INFO"}"#] {
         let (target, body) = ("/config/local/log", Some(("application/json", body)));
-        pair.both("a level of the log", &Request { method: "PUT", target, body, ..Request::default() })?;
+        pair.both("a log level", &Request { method: "PUT", target, body, ..Request::default() })?;
     }
-    // What names the servers is compared by its shape.
+    // These responses depend on the server, so compare only their structure.
     for target in
         ["/v2/members", "/v2/members/leader", "/v2/stats/self", "/v2/stats/leader", "/v2/stats/store"]
     {
@@ -308,7 +311,7 @@ fn other_paths_and_methods_answer_as_in_etcd() -> Result<()> {
             ensure!(same, "{target}: {name}: ours {:?}, etcd's {:?}", ours.header(name), theirs.header(name));
         }
         let (ours, theirs) = (keys(&ours.json()?), keys(&theirs.json()?));
-        // Rates come and go with the traffic.
+        // The rate fields are present only when there is traffic.
         let steady =
             |all: Vec<String>| -> Vec<String> { all.into_iter().filter(|k| !k.ends_with("Rate")).collect() };
         ensure!(steady(ours.clone()) == steady(theirs.clone()), "{target}: {ours:?} instead of {theirs:?}");
@@ -316,7 +319,7 @@ fn other_paths_and_methods_answer_as_in_etcd() -> Result<()> {
     for endpoint in pair.endpoints() {
         let machines = endpoint.get("/v2/machines")?;
         ensure!(machines.text() == format!("http://{}", endpoint.address), "{}", machines.text());
-        // 3.2 writes a blank after the colon and 3.4 none; what a client parses is the same.
+        // etcd 3.2 writes a space after the colon and 3.4 does not, so compare the parsed JSON.
         let health = endpoint.get("/health")?;
         ensure!(
             health.status == 200 && health.json()? == serde_json::json!({"health": "true"}),
@@ -332,7 +335,7 @@ fn other_paths_and_methods_answer_as_in_etcd() -> Result<()> {
     pair.verdict(15)
 }
 
-/// The paths of all keys of a JSON value, sorted.
+/// Returns the paths of all keys of a JSON value, sorted.
 fn keys(value: &serde_json::Value) -> Vec<String> {
     fn walk(value: &serde_json::Value, path: &str, out: &mut Vec<String>) {
         match value {
@@ -377,7 +380,7 @@ fn watches_see_what_etcds_see() -> Result<()> {
     ] {
         pair.watch(target, trigger)?;
     }
-    // From the history: the answer is there at once. The oldest events are gone by now.
+    // These watches are answered immediately from the history, which has dropped its oldest events by now.
     pair.transcript(
         "
         PUT /v2/keys/past value=1
@@ -433,7 +436,8 @@ fn keys_expire_as_in_etcd() -> Result<()> {
         ",
     )?;
     pair.watch("/v2/keys/e?wait=true", "PUT /v2/keys/e value=gone&ttl=1000")?;
-    // That watch saw the set; the next sees the expiry. The time is shortened only when it is open, by a request that it is not told of.
+    // That watch saw the `set`, and the next one sees the expiry. The TTL is shortened only once the watch is
+    // open, with a refresh, which does not trigger watches.
     pair.watch("/v2/keys/e?wait=true", &format!("PUT /v2/keys/e?prevExist=true&refresh=true ttl={SHORT_S}"))?;
     pair.watch("/v2/keys/z?wait=true&recursive=true", "PUT /v2/keys/z dir=true&ttl=1000")?;
     pair.watch("/v2/keys/z?wait=true&recursive=true", "PUT /v2/keys/z/in value=1")?;
@@ -442,7 +446,7 @@ fn keys_expire_as_in_etcd() -> Result<()> {
     pair.verdict(25)
 }
 
-/// An answer without the numbers of changes in it.
+/// Formats a normalized response without its indices.
 fn without_indices(reply: &Reply) -> String {
     let without = |text: String, before: &str| {
         let mut parts = text.split(before);
@@ -452,7 +456,7 @@ fn without_indices(reply: &Reply) -> String {
     without(without(shown(reply), "Index: "), "ndex\\\":")
 }
 
-/// Users of the v2 API: name and password, or nobody; then a request.
+/// The requests of the v2 authentication test: credentials (empty for anonymous), method, path and body.
 const USERS: &[(&str, &str, &str, &str)] = &[
     ("", "GET", "auth/enable", ""),
     ("", "PUT", "auth/enable", ""),
@@ -533,7 +537,7 @@ fn users_may_do_what_they_may_in_etcd() -> Result<()> {
             body: Some((kind, *body)).filter(|(_, body)| !body.is_empty()),
             headers: if user.is_empty() { &[] } else { &headers },
         };
-        // etcd makes directories for its users, and each counts.
+        // Ignore the indices, because etcd advances its index when it creates directories for its users.
         let [ours, theirs] = pair.endpoints().map(|endpoint| endpoint.send(&request));
         let [ours, theirs] = [without_indices(&ours?), without_indices(&theirs?)];
         ensure!(ours == theirs, "{user} {method} {target} {body}\n  ours:   {ours}\n  etcd's: {theirs}");

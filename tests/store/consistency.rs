@@ -1,4 +1,5 @@
-//! The members find one whose state on disk was altered, even if all of its checksums are right.
+//! Tests the corruption check. The cluster must detect a member whose state on disk was altered, even if all
+//! of its checksums are valid.
 
 use std::path::Path;
 use std::process::Command;
@@ -33,27 +34,27 @@ fn a_state_that_was_altered_on_disk_raises_an_alarm_that_every_member_tells() ->
     for member in &mut cluster.members {
         member.push_flag("--experimental-corrupt-check-time=1s");
     }
-    // If the altered member came to lead, the two others would differ from it.
+    // Keep the leader fixed. If the altered member became leader, the other two would appear corrupt.
     let leader = cluster.start_with_lasting_leader()?;
     let (good, bad) = ((leader + 1) % 3, (leader + 2) % 3);
     for n in 0..20 {
         cluster.members[leader].endpoint().set(if n == 7 { "/altered" } else { "/other" }, &n.to_string())?;
     }
-    // As long as nothing is wrong the checks leave the body as it is in etcd.
-    // It is unhealthy for a moment if its read through a quorum takes a second.
+    // Without an alarm, `/health` has the same body as in etcd. Retry, because a member is briefly unhealthy
+    // if its quorum read takes a second.
     wait_for("a healthy answer without an alarm", PATIENCE, || {
         let body = cluster.members[good].endpoint().get("/health")?;
         ensure!(body.status == 200 && body.text() == "{\"health\":\"true\"}", "{}", body.text());
         Ok(())
     })?;
-    // The other two were enough for the writes.
+    // The other two members form a quorum, so the third may not have the key yet.
     wait_for("the key at the third", PATIENCE, || cluster.members[bad].endpoint().value("/altered", false))?;
 
-    // Its image is written when it stops.
+    // A clean shutdown writes the member's checkpoint.
     cluster.members[bad].process()?.terminate(PATIENCE)?;
     alter(&cluster.members[bad].data_dir)?;
     cluster.members[bad].start()?;
-    // Nothing of its own tells it.
+    // The member's local checks cannot detect the change.
     wait_for("the altered member to serve", PATIENCE, || {
         ensure!(cluster.members[bad].endpoint().value("/altered", false)? != "7", "it is not altered");
         Ok(())
@@ -67,7 +68,7 @@ fn a_state_that_was_altered_on_disk_raises_an_alarm_that_every_member_tells() ->
         json["reason"].as_str().map(str::to_owned).context("no reason yet")
     })?;
     ensure!(reason.matches("ALARM CORRUPT of member").count() == 1, "one member alone: {reason}");
-    // Nothing is written over what differs, as in etcd; the v2 API goes on.
+    // As in etcd, the alarm blocks v3 writes. The v2 API keeps working.
     let endpoint = cluster.members[good].endpoint();
     let ready = endpoint.get("/readyz")?;
     ensure!(ready.status == 503 && ready.text().contains("[-]data_corruption failed"), "{}", ready.text());
@@ -93,7 +94,7 @@ fn a_state_that_was_altered_on_disk_raises_an_alarm_that_every_member_tells() ->
         ensure!(text.contains(wanted) && text.contains("`cli help consistency`"), "{text}");
     }
 
-    // Without the member that raises it the alarm can be ended, and clients write again.
+    // Once the corrupt member is stopped, the alarm can be cleared, and clients can write again.
     cluster.members[bad].process()?.terminate(PATIENCE)?;
     let endpoint = cluster.members[good].endpoint();
     endpoint.send(&post("/v3/maintenance/alarm", r#"{"action":"DEACTIVATE","alarm":"CORRUPT"}"#))?;

@@ -1,5 +1,6 @@
-//! Members that no flag names: they find each other by a directory in another store, through a proxy if need be, or by SRV
-//! records. On hosts without a member, a proxy or a gateway leads to them.
+//! Tests cluster discovery: members find each other through another store (optionally via an HTTP proxy), or
+//! through DNS SRV records. Also tests the store's proxy and gateway modes, which forward clients to the
+//! members.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -36,7 +37,7 @@ fn members_find_each_other_in_a_directory_and_a_proxy_finds_them() -> Result<()>
     directory.set("/discovery/token/_config/size", "3")?;
     let url = format!("http://{}/v2/keys/discovery/token", directory.address);
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
-    // It comes when they are complete.
+    // This process starts after the cluster is full, so it becomes a proxy.
     let mut late = Cluster::on_loopback(Server::Weft, 1)?;
     for member in cluster.members.iter_mut().chain(&mut late.members) {
         member.set_flag("initial-cluster", "")?;
@@ -46,14 +47,14 @@ fn members_find_each_other_in_a_directory_and_a_proxy_finds_them() -> Result<()>
     late.start()?;
     let proxy = late.members[0].endpoint();
     ensure!(put(&proxy, "/v2/keys/a")? == 201);
-    // At every member, because the plain reads below find only what a member has applied.
+    // Wait for every member, because the non-quorum reads below see only what a member has applied.
     for member in &cluster.members {
         ensure!(wait_for("the key", PATIENCE, || member.endpoint().value("/a", true))? == "1");
     }
     let endpoint = format!("--endpoints={}", proxy.address);
     ensure!(command::run(etcdctl_command(None, "3")?.arg(endpoint).args(["put", "b", "1"]))?.ok()? == "OK\n");
 
-    // The proxy remembers its members, also those whose URL no flag has named, and needs the directory no longer.
+    // The proxy has saved the discovered members, so it no longer needs the discovery store.
     late.members[0].kill9()?;
     elsewhere.members[0].kill9()?;
     let leader = cluster.wait_leader(&[0, 1, 2])?;
@@ -115,7 +116,7 @@ fn members_find_each_other_in_the_v3_keys_of_a_store_with_users() -> Result<()> 
     let vars = cluster.members[0].endpoint().get("/debug/vars")?.text();
     ensure!(vars.contains("--discovery-user=***") && !vars.contains("secret"), "{vars}");
 
-    // None of these becomes a cluster of its own.
+    // Each of these members must report an error, and must not form its own cluster.
     for (token, login, says) in [
         ("t", "root:secret", "already has all its members"),
         ("other", "root:secret", "no v3 key /_etcd/registry/other/_config/size"),
@@ -131,7 +132,7 @@ fn members_find_each_other_in_the_v3_keys_of_a_store_with_users() -> Result<()> 
         })?;
     }
 
-    // A member with data needs the other store no longer.
+    // A member with data no longer needs the discovery store.
     elsewhere.members[0].kill9()?;
     cluster.members[0].kill9()?;
     cluster.members[0].start()?;
@@ -152,7 +153,7 @@ fn a_gateway_leads_to_whoever_answers() -> Result<()> {
     let mut cluster = Cluster::in_namespace(&ns, Server::Weft, IPV6, 3)?;
     cluster.start()?;
     cluster.members[0].endpoint().set("/a", "1")?;
-    // The plain reads below find only what a member has applied.
+    // The non-quorum reads below see only what a member has applied.
     for member in &cluster.members {
         wait_for("the key at every member", PATIENCE, || member.endpoint().value("/a", false))?;
     }
@@ -164,7 +165,7 @@ fn a_gateway_leads_to_whoever_answers() -> Result<()> {
     gateway.arg(format!("--endpoints={}", endpoints.join(",")));
     let dir = tempfile::tempdir()?;
     let mut gateway = Process::spawn("gateway", gateway, &dir.path().join("log"))?;
-    gateway.wait_for_log("passing clients on", PATIENCE)?;
+    gateway.wait_for_log("forwarding clients", PATIENCE)?;
     cluster.members[0].kill9()?;
     let endpoint = MemberEndpoint { ns: Some(&ns), address };
     for _ in 0..6 {
@@ -174,7 +175,7 @@ fn a_gateway_leads_to_whoever_answers() -> Result<()> {
     Ok(())
 }
 
-/// A program that does what a line of shell says, and then is `store`.
+/// Writes a wrapper script that runs `store` with the shell fragment `line` as a prefix.
 fn store_after(dir: &Path, line: &str) -> Result<PathBuf> {
     let program = dir.join("store");
     fs::write(&program, format!("#!/bin/sh\n{line} {} \"$@\"\n", programs::ours("store")?.display()))?;
@@ -182,7 +183,8 @@ fn store_after(dir: &Path, line: &str) -> Result<PathBuf> {
     Ok(program)
 }
 
-/// Nobody has made certificates: neither for the directory, which is found through a proxy, nor for the members.
+/// Both the members and the discovery store use self-signed certificates. The members reach the discovery
+/// store through an HTTP proxy.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn members_encrypt_without_files_and_go_through_a_proxy() -> Result<()> {
@@ -211,7 +213,7 @@ fn members_encrypt_without_files_and_go_through_a_proxy() -> Result<()> {
 
     let certificate = elsewhere.members[0].data_dir.join("fixtures/client/cert.pem");
     let program = store_after(dir.path(), &format!("SSL_CERT_FILE='{}' exec", certificate.display()))?;
-    // As people write it; URLs have `%25`.
+    // The zone is written with a bare `%`, as users tend to do, although URLs require `%25`.
     ns.ip("link add lan0 type bridge")?;
     ns.ip("address add fe80::3/64 dev lan0 nodad")?;
     ns.ip("link set lan0 up")?;
@@ -242,7 +244,7 @@ fn members_encrypt_without_files_and_go_through_a_proxy() -> Result<()> {
     Ok(())
 }
 
-/// A name server for `example.test` with these records, and a `store` that asks it.
+/// Starts a DNS server for `example.test` with these records. Returns it with a `store` wrapper that uses it.
 fn name_server(ns: &Namespace, dir: &Path, records: &[String]) -> Result<(Process, PathBuf)> {
     let mut dns = ns.command(programs::tool("dnsmasq")?)?;
     dns.args([
@@ -355,7 +357,7 @@ fn a_member_is_followed_when_its_name_gets_another_address() -> Result<()> {
     cluster.members[2].set_flag("listen-peer-urls", &format!("http://127.0.0.22:{}", port(2)))?;
     cluster.members[2].start()?;
     cluster.members[2].wait_healthy(PATIENCE)?;
-    // It makes a majority with one that was not started anew.
+    // The moved member must form a quorum with a member that was not restarted.
     cluster.members[1].kill9()?;
     wait_for("a write by the two that are left", PATIENCE, || cluster.members[2].endpoint().set("/a", "1"))?;
     ensure!(cluster.members[0].endpoint().value("/a", true)? == "1");

@@ -1,5 +1,5 @@
-//! Full and stalled disks under real members. The data of each is on a small file system, which the test fills, or
-//! freezes with fsfreeze(8).
+//! Tests store members with full or stalled disks. Each member's data is on a small file system, which the
+//! test fills, or freezes with fsfreeze(8).
 
 use std::process::Command;
 
@@ -18,14 +18,15 @@ fn volumes() -> Result<Vec<Volume>> {
     ALL.iter().map(|_| Volume::new()).collect()
 }
 
-/// Starts three members that hold no election by themselves: a member whose disk takes nothing could not save the new term, and would
-/// stop following. Returns the leader too, which alone has this heartbeat interval.
+/// Starts three members that never start an election on their own, because a member with an unwritable disk
+/// could not save the new term and would stop following. Also returns the leader's index. Only the leader
+/// uses `heartbeat_ms`.
 fn with_lasting_leader(volumes: &[Volume], heartbeat_ms: u32) -> Result<(Cluster<'static>, usize)> {
     let mut cluster = Cluster::on_loopback(Server::Weft, ALL.len())?;
     cluster.keep_data_on(volumes)?;
     cluster.members[1].push_flag(&format!("--heartbeat-interval={heartbeat_ms}"));
     let leader = cluster.start_with_lasting_leader()?;
-    // The first gets its long election timeout with its next start.
+    // Member 0 needs a restart to pick up its long election timeout.
     cluster.members[0].kill9()?;
     cluster.members[0].start()?;
     cluster.wait_healthy()?;
@@ -39,7 +40,8 @@ fn lone(volume: &Volume) -> Result<Cluster<'static>> {
     Ok(cluster)
 }
 
-/// A write may be lost when the leader changes or a link breaks, and is sent again then. It must not be refused.
+/// Writes a key, and retries if the request is lost to a leader change or a broken connection. Fails if the
+/// write is rejected for lack of space.
 fn set(member: &Member<'_>, key: &str, value: &str) -> Result<()> {
     let answer = wait_for("the answer to a write", PATIENCE, || match member.endpoint().set(key, value) {
         Err(lost) if !format!("{lost:#}").contains("no space") => Err(lost),
@@ -57,7 +59,7 @@ fn write(cluster: &Cluster<'_>, to: usize, name: &str, count: usize, size: usize
     Ok(())
 }
 
-/// Waits until a member has all that [`write`] wrote, in its own state.
+/// Waits until a member has applied all keys that [`write`] wrote.
 fn has_all(cluster: &Cluster<'_>, member: usize, name: &str, count: usize) -> Result<()> {
     let endpoint = cluster.members[member].endpoint();
     wait_for(&format!("all of /{name} on {}", cluster.members[member].name), PATIENCE, || {
@@ -69,7 +71,7 @@ fn has_all(cluster: &Cluster<'_>, member: usize, name: &str, count: usize) -> Re
     })
 }
 
-/// Waits until a member says that it has too little room, and why.
+/// Waits until a member's `/health` reports that it is out of disk space.
 fn is_short_of_room(cluster: &Cluster<'_>, member: usize) -> Result<()> {
     wait_for("an alarm", PATIENCE, || {
         let reply = cluster.members[member].endpoint().get("/health")?;
@@ -79,7 +81,8 @@ fn is_short_of_room(cluster: &Cluster<'_>, member: usize) -> Result<()> {
     })
 }
 
-/// Waits until another member tells of it too; `cli health`, which asks them all, shows one alarm and not two.
+/// Waits until another member also reports the alarm. Checks that `cli health`, which queries all members,
+/// shows it only once.
 fn is_told_once(cluster: &Cluster<'_>, full: usize, other: usize) -> Result<()> {
     let other = cluster.members[other].endpoint();
     wait_for("an alarm that all know of", PATIENCE, || {
@@ -91,7 +94,7 @@ fn is_told_once(cluster: &Cluster<'_>, full: usize, other: usize) -> Result<()> 
     ensure!(own["alarms"].as_array().is_some_and(|alarms| alarms.len() == 1), "{own}");
     let mut cli = Command::new(programs::ours("cli")?);
     cli.args(["health", "-o", "json", "--endpoints", &format!("http://{}", other.address)]);
-    // While another leader is being found nobody is healthy.
+    // Retry, because no member is healthy during a leader change.
     wait_for("one alarm and two healthy members", PATIENCE, || {
         let report: serde_json::Value = serde_json::from_str(command::run(&mut cli)?.exits(1)?)?;
         ensure!(report["alarms"].as_array().is_some_and(|alarms| alarms.len() == 1), "{report}");
@@ -102,7 +105,7 @@ fn is_told_once(cluster: &Cluster<'_>, full: usize, other: usize) -> Result<()> 
 
 fn refuses_writes(cluster: &Cluster<'_>, member: usize) -> Result<()> {
     let refused = cluster.members[member].endpoint().set("/refused", "x");
-    let text = format!("{:#}", refused.err().context("a member without room takes a write")?);
+    let text = format!("{:#}", refused.err().context("a member without disk space accepted a write")?);
     ensure!(text.contains("no space: ") && text.contains("MiB free"), "{text}");
     Ok(())
 }
@@ -117,7 +120,7 @@ fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<(
     let reserve = volumes[full].path().join("data/member/log/reserve");
     ensure!(reserve.metadata().context("reserve")?.len() == 16 << 20);
 
-    // Little room: no writes through this member, and another one leads. It follows nevertheless.
+    // With little free space, the member rejects writes and hands over leadership, but keeps replicating.
     volumes[full].fill(20 << 20)?;
     is_short_of_room(&cluster, full)?;
     refuses_writes(&cluster, full)?;
@@ -130,20 +133,21 @@ fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<(
     write(&cluster, other, "low", 5, 10)?;
     has_all(&cluster, full, "low", 5)?;
 
-    // None at all: first the reserve goes, and then the member follows the others in memory, as far as that goes.
+    // With no free space, the member deletes its reserve file, and then buffers entries in memory up to a
+    // limit.
     volumes[full].fill(0)?;
     write(&cluster, other, "none", 300, 100_000)?;
     cluster.members[full].process()?.wait_for_log("deleted the reserve file", PATIENCE)?;
     has_all(&cluster, full, "none", 300)?;
-    // Its disk has taken 18 MiB, and its memory takes 64: some 860 of these 1,000 values.
+    // The disk has taken 18 MiB, and the memory buffer holds 64 MiB: about 860 of these 1,000 values.
     write(&cluster, other, "more", 700, 100_000)?;
-    cluster.members[full].process()?.wait_for_log("this member waits for its disk", PATIENCE)?;
+    cluster.members[full].process()?.wait_for_log("the disk is stalled: sending clients", PATIENCE)?;
     let behind = cluster.members[full].endpoint().value("/more/650", false);
     ensure!(behind.is_err(), "it keeps more in memory than it may");
     refuses_writes(&cluster, full)?;
     ensure!(cluster.members[full].process()?.is_running()?);
 
-    // Room again: nobody starts anything.
+    // Once space is available, the member recovers without a restart.
     volumes[full].clear()?;
     cluster.members[full].wait_healthy(PATIENCE)?;
     has_all(&cluster, full, "more", 700)?;
@@ -154,9 +158,9 @@ fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<(
     })?;
     let log = cluster.members[full].process()?.log();
     ensure!(log.matches("client writes are refused").count() == 1, "said once: {log}");
-    ensure!(log.contains("there is space again"), "{log}");
+    ensure!(log.contains("disk space is available again"), "{log}");
 
-    // And what it has it has on disk.
+    // The recovered data must be durable.
     cluster.members[full].kill9()?;
     cluster.members[full].start()?;
     cluster.members[full].wait_healthy(PATIENCE)?;
@@ -188,8 +192,8 @@ fn when_all_disks_are_full_reads_go_on_until_there_is_room() -> Result<()> {
     Ok(())
 }
 
-/// A few keys are written again and again, so that log and image together would take more than the disk has: the member
-/// makes room before there is an alarm, or soon after.
+/// A few keys are overwritten repeatedly, so that the log and the checkpoint together would exceed the disk.
+/// The member must reclaim space before an alarm is raised, or soon afterwards.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn a_disk_that_a_member_fills_by_itself_it_also_empties() -> Result<()> {
@@ -239,7 +243,8 @@ fn deletes_are_taken_and_durable_while_writes_are_refused() -> Result<()> {
     Ok(())
 }
 
-/// Writes to every member, and reads there through a quorum. A request that waited for a frozen disk would never be answered.
+/// Sends writes and quorum reads to every member. A request that waited for a frozen disk would never
+/// complete.
 fn nobody_waits(cluster: &Cluster<'_>) -> Result<()> {
     for (n, member) in cluster.members.iter().cycle().take(30).enumerate() {
         let value = n.to_string();
@@ -249,7 +254,7 @@ fn nobody_waits(cluster: &Cluster<'_>) -> Result<()> {
     Ok(())
 }
 
-/// What `cli health` says of disks.
+/// Returns the disk problems that `cli health` reports.
 fn slow_disks(cluster: &Cluster<'_>) -> Result<String> {
     let mut cli = Command::new(programs::ours("cli")?);
     cli.args([
@@ -263,7 +268,7 @@ fn slow_disks(cluster: &Cluster<'_>) -> Result<String> {
     Ok(report["disks"]["problems"].to_string())
 }
 
-/// Stalls a member's disk for a moment. Nobody has to wait for it, and an operator is told.
+/// Briefly freezes a member's disk. Checks that no request waits for it, and that `cli health` reports it.
 fn stalls(cluster: &Cluster<'_>, volume: &Volume, member: usize) -> Result<()> {
     let _frozen = volume.freeze()?;
     nobody_waits(cluster)?;
@@ -279,7 +284,8 @@ fn stalls(cluster: &Cluster<'_>, volume: &Volume, member: usize) -> Result<()> {
 #[ignore = "needs root: tests/run"]
 fn a_disk_that_stalls_slows_nobody_and_a_leader_with_one_hands_over() -> Result<()> {
     let volumes = volumes()?;
-    // A leader that has little to save hands over after 300 heartbeats. With these, that is later than any deadline here.
+    // A leader with little unsaved data hands over after 300 heartbeats. At 1 s each, that is beyond every
+    // deadline of this test.
     let (mut cluster, leader) = with_lasting_leader(&volumes, 1000)?;
     write(&cluster, leader, "before", 20, 10)?;
     for member in ALL.into_iter().filter(|&n| n != leader).chain([leader]) {
@@ -287,13 +293,14 @@ fn a_disk_that_stalls_slows_nobody_and_a_leader_with_one_hands_over() -> Result<
         ensure!(cluster.wait_leader(&ALL)? == leader, "there was no need for another leader");
     }
 
-    // One that has much to save does so after 30, which pass sooner at the others.
+    // A leader with much unsaved data hands over after 30 heartbeats. Use another member, whose heartbeat
+    // interval is shorter.
     let stalled = (leader + 1) % 3;
     let rest: Vec<usize> = ALL.into_iter().filter(|&n| n != stalled).collect();
     cluster.move_leader(stalled, &ALL)?;
     {
         let _frozen = volumes[stalled].freeze()?;
-        // It cannot keep more than twice as much in memory.
+        // This is at least half of what the member can buffer in memory.
         write(&cluster, rest[0], "large", 40, 1 << 20)?;
         let next = wait_for("another leader", PATIENCE, || {
             cluster.members[rest[0]].endpoint().set("/probe", "x")?;
@@ -301,13 +308,13 @@ fn a_disk_that_stalls_slows_nobody_and_a_leader_with_one_hands_over() -> Result<
         })?;
         ensure!(next != stalled);
         write(&cluster, rest[0], "meanwhile", 50, 10)?;
-        // It cannot save the new term, so the new leader tells it nothing yet.
+        // The stalled member cannot save the new term, so it gets no entries from the new leader yet.
         has_all(&cluster, stalled, "before", 20).context("reads of a stalled member")?;
         ensure!(cluster.members[stalled].process()?.is_running()?);
     }
     cluster.members[stalled].wait_healthy(PATIENCE)?;
     write(&cluster, stalled, "after", 20, 10)?;
-    // What it applied meanwhile, its own disk has by now.
+    // The entries that the member applied during the stall must be durable by now.
     cluster.members[stalled].kill9()?;
     cluster.members[stalled].start()?;
     for n in ALL {
@@ -335,7 +342,7 @@ fn defrag_names_a_member_whose_disk_stalls_and_frees_the_space_when_it_goes_on()
     for _ in 0..8 {
         succeeds(&format!("kv put a {}", "v".repeat(100 << 10)))?;
     }
-    // A defragmentation waits until a compaction is written, and with it the keys.
+    // Defragmentation waits until the compaction is on disk, which also flushes the keys.
     succeeds("compact 2")?;
     succeeds("defrag")?;
 

@@ -1,9 +1,9 @@
-//! Kills the leader under writes, kills all three members at once, and cuts a cable: what was acknowledged must
-//! survive.
+//! Tests that acknowledged writes survive faults: killing the leader under load, killing all members at once,
+//! and partitioning the network.
 //!
-//! Three members with the guide's flags over TLS, each in its own namespace on one underlay. A write counts as
-//! acknowledged when its answer has arrived; from then on every member must have it for good. A write that
-//! failed may be there or not.
+//! The members use the guide's flags and TLS, each in its own network namespace on a shared underlay. A write
+//! is acknowledged once its response has arrived, and every member must then keep it permanently. A failed
+//! write may or may not have been applied.
 
 use std::net::Ipv4Addr;
 use std::sync::Mutex;
@@ -20,7 +20,7 @@ use weft_tests::wait::{PATIENCE, SILENCE, wait_for};
 
 const ALL: [usize; 3] = [0, 1, 2];
 
-/// Writers that never stop at a failure, and what they were promised.
+/// The shared state of writers that continue after failures and record their acknowledged writes.
 struct PromisedWrites {
     round: usize,
     stop: AtomicBool,
@@ -38,7 +38,7 @@ impl PromisedWrites {
         }
     }
 
-    /// Writes one key after the other, moving on to the next member when one does not take a write.
+    /// Writes keys sequentially, and switches to the next member whenever a write fails.
     fn write(&self, writer: usize, endpoints: &[MemberEndpoint<'_>]) {
         let mut at = writer;
         let mut promised = Vec::new();
@@ -61,7 +61,7 @@ impl PromisedWrites {
     fn wait_more(&self, more: usize) -> Result<()> {
         let mut last = self.acknowledged.load(Ordering::Relaxed);
         let goal = last + more;
-        // However slow the disk is, as long as it goes on.
+        // The timeout applies to each write, so a slow disk is fine as long as there is progress.
         while last < goal {
             last = wait_for("another acknowledged write", PATIENCE, || {
                 let now = self.acknowledged.load(Ordering::Relaxed);
@@ -72,7 +72,7 @@ impl PromisedWrites {
         Ok(())
     }
 
-    /// Runs `scene` while three writers write, then returns what was acknowledged.
+    /// Runs `scenario` while three writers are active. Returns the acknowledged keys and values.
     fn during(
         round: usize,
         endpoints: &[MemberEndpoint<'_>],
@@ -92,12 +92,12 @@ impl PromisedWrites {
     }
 }
 
-/// Every promise is kept by every member: at first asked through the leader, then on its own.
+/// Asserts that every member has every acknowledged write in its local state.
 fn promises_are_kept(cluster: &Cluster<'_>, promises: &[(String, String)]) -> Result<()> {
     ensure!(!promises.is_empty(), "no write was acknowledged at all: the test has tested nothing");
     for n in ALL {
         let member = &cluster.members[n];
-        // One quorum read on the member itself: what it answers after is at least as new.
+        // After a quorum read, the member's local reads are at least as recent.
         wait_for("a quorum read", PATIENCE, || member.endpoint().value(&promises[0].0, true))?;
         let tree = member.endpoint().get("/v2/keys/load?recursive=true")?.json()?;
         let mut found = std::collections::BTreeMap::new();
@@ -128,7 +128,7 @@ fn collect<'a>(node: &'a serde_json::Value, found: &mut std::collections::BTreeM
     }
 }
 
-/// The store's index is replicated state: once all have applied everything, it is the same.
+/// Waits until all members report the same store index, as they must once they have applied all entries.
 fn same_index_everywhere(cluster: &Cluster<'_>) -> Result<()> {
     wait_for("the same index everywhere", PATIENCE, || {
         let mut indices = Vec::new();
@@ -156,7 +156,7 @@ fn no_acknowledged_write_is_lost_when_the_leader_is_killed() -> Result<()> {
     let (mut cluster, _certs) = started(&fabric)?;
     let endpoints = ALL.map(|n| cluster.members[n].endpoint());
     let mut promises = Vec::new();
-    // Twice: the second time the log has been replayed once already.
+    // Run two rounds, so that the second starts with a log that was already replayed once.
     for round in 0..2 {
         let leader = cluster.wait_leader(&ALL)?;
         let rest: Vec<usize> = ALL.into_iter().filter(|&n| n != leader).collect();
@@ -181,7 +181,7 @@ fn no_acknowledged_write_is_lost_when_all_members_are_killed_at_once() -> Result
     let fabric = Fabric::tutorial()?;
     let (mut cluster, _certs) = started(&fabric)?;
     let endpoints = ALL.map(|n| cluster.members[n].endpoint());
-    // What each has published about itself has come to all.
+    // Wait until the published attributes of each member have reached all members.
     same_index_everywhere(&cluster)?;
     let ids = cluster.members[0].endpoint().get("/v2/members")?.json()?;
     let promises = PromisedWrites::during(0, &endpoints, |load| {
@@ -199,12 +199,13 @@ fn no_acknowledged_write_is_lost_when_all_members_are_killed_at_once() -> Result
     promises_are_kept(&cluster, &promises)?;
     history_is_kept(&cluster)?;
     ensure!(cluster.members[2].endpoint().get("/v2/members")?.json()? == ids, "the membership has changed");
-    // And it goes on from there.
+    // The cluster must still accept writes.
     cluster.members[1].endpoint().set("/load/after", "all")?;
     same_index_everywhere(&cluster)
 }
 
-/// Watches from the past find their events again: the history is part of the state.
+/// Asserts that watches from a past index still get their events, because the history is part of the
+/// persisted state.
 fn history_is_kept(cluster: &Cluster<'_>) -> Result<()> {
     for n in ALL {
         let endpoint = cluster.members[n].endpoint();
@@ -232,7 +233,7 @@ fn a_member_that_was_away_for_longer_than_the_log_gets_a_snapshot() -> Result<()
     let endpoints = ALL.map(|n| cluster.members[n].endpoint());
     let leader = cluster.wait_leader(&ALL)?;
     let away = (leader + 1) % 3;
-    // What it had and what is gone by the time it is back: both must be right in the end.
+    // This key is deleted while the member is down, so the snapshot must remove it.
     endpoints[away].set("/load/old", "to be deleted")?;
     same_index_everywhere(&cluster)?;
     cluster.members[away].kill9()?;
@@ -244,14 +245,14 @@ fn a_member_that_was_away_for_longer_than_the_log_gets_a_snapshot() -> Result<()
     promises_are_kept(&cluster, &promises)?;
     let gone = endpoints[away].get("/v2/keys/load/old")?;
     ensure!(gone.status == 404, "a deleted key is back: {}", gone.text());
-    // And a crash right after leaves it with the same.
+    // The installed snapshot must survive an immediate crash.
     cluster.members[away].kill9()?;
     cluster.members[away].start()?;
     cluster.members[away].wait_healthy(PATIENCE)?;
     promises_are_kept(&cluster, &promises)
 }
 
-/// Starts a member whose data directory has been wiped, and checks that it ends by itself and says why.
+/// Starts a member whose data directory has been wiped, and checks that it exits with an explanation.
 fn is_turned_away(member: &mut Member<'_>, id: &str) -> Result<()> {
     member.start()?;
     let status = member.process()?.wait_exit(PATIENCE).context("a wiped member must not run")?;
@@ -292,10 +293,11 @@ fn a_member_whose_data_was_wiped_does_not_come_back_under_its_old_id() -> Result
         cluster.members[b].process()?.wait_for_log("but has already been bootstrapped", PATIENCE)?;
     ensure!(refused.contains(&format!("peer={id}")), "the others' log names it: {refused}");
 
-    // The dangerous case: with the third down, the wiped one and the other would be a majority.
+    // This is the dangerous case: with the leader down, the wiped member and the remaining one would form a
+    // quorum.
     cluster.members[leader].kill9()?;
     is_turned_away(&mut cluster.members[a], &id).context("one other runs")?;
-    // A leader may keep a write that it took without a quorum, when the others come back.
+    // A leader without a quorum may still commit a write later, when the others return.
     wait_for("the last member not to lead", PATIENCE, || {
         let last = &cluster.members[b];
         ensure!(!last.endpoint().leader().is_ok_and(|(name, _)| name == last.name));
@@ -309,7 +311,7 @@ fn a_member_whose_data_was_wiped_does_not_come_back_under_its_old_id() -> Result
     Ok(())
 }
 
-/// A new member waits for as many others as it needs, says so, and can be stopped meanwhile.
+/// A new member waits until it reaches a quorum, logs that it is waiting, and can be stopped in the meantime.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn a_new_member_waits_for_a_majority_and_can_be_stopped() -> Result<()> {
@@ -325,7 +327,7 @@ fn a_new_member_waits_for_a_majority_and_can_be_stopped() -> Result<()> {
     let status = cluster.members[0].process()?.terminate(PATIENCE)?;
     ensure!(status.code() == Some(143), "128 + SIGTERM, as etcd: {status}");
 
-    // Started again it is still new; and two of three are enough.
+    // After a restart the member is still new. Two of the three members are enough to start the cluster.
     cluster.members[0].start()?;
     cluster.members[1].start()?;
     for n in [0, 1] {
@@ -350,7 +352,7 @@ fn keys_expire_under_a_new_leader_and_sigterm_hands_over() -> Result<()> {
     ensure!(cluster.members[leader].endpoint().send(&set)?.status == 201);
     let before = cluster.members[rest[0]].endpoint().get("/v2/keys/load/short?quorum=true")?;
     ensure!(before.status == 200, "{}", before.text());
-    // Its time is shortened only now, so that it cannot end before it was seen.
+    // Shorten the TTL only now, so that the key cannot expire before it was read.
     let form = Some(("application/x-www-form-urlencoded", "value=1&ttl=10"));
     ensure!(cluster.members[leader].endpoint().send(&Request { body: form, ..set })?.status == 200);
 
@@ -367,7 +369,7 @@ fn keys_expire_under_a_new_leader_and_sigterm_hands_over() -> Result<()> {
     let indices: Vec<_> =
         indices.map(|r| Ok(r?.header("X-Etcd-Index").map(str::to_owned))).collect::<Result<_>>()?;
     ensure!(indices[0] == indices[1], "expired at different indices: {indices:?}");
-    // A stop by SIGTERM is orderly: the log says so, and nothing waited for an election timeout.
+    // The handover after SIGTERM must not make the new leader panic.
     let log = cluster.members[next].process()?.log();
     ensure!(!log.contains("panicked"), "{log}");
     cluster.members[leader].start()?;
@@ -375,10 +377,11 @@ fn keys_expire_under_a_new_leader_and_sigterm_hands_over() -> Result<()> {
     same_index_everywhere(&cluster)
 }
 
-/// Through another member: the connections to the leader are gone, and it may be back before anybody misses it.
+/// The write goes through a follower that has lost its connections to the leader. The leader may return
+/// before any election timeout expires.
 ///
-/// Whoever holds the write has long timeouts, so that no election can outlast it. Such a member refuses its vote for as long, so there
-/// are five.
+/// That follower has long timeouts, so that the write outlasts any election. It also withholds its vote for
+/// that long, so the cluster needs five members.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn writes_wait_for_a_leader_that_was_killed_or_the_next_one() -> Result<()> {
@@ -440,13 +443,13 @@ fn a_member_that_is_cut_off_refuses_and_later_catches_up() -> Result<()> {
         cluster.members[cut].wait_healthy(PATIENCE)?;
         cluster.wait_leader(&ALL)?;
         let written = cluster.members[cut].endpoint().value("/load/minority", true);
-        ensure!(written.is_err(), "the refused write came to be after all: {written:?}");
+        ensure!(written.is_err(), "the refused write was applied after all: {written:?}");
         same_index_everywhere(&cluster)?;
     }
     Ok(())
 }
 
-/// The two that see each other have a leader among them and take writes and quorum reads.
+/// Asserts that the two connected members have a leader, and serve writes and quorum reads.
 fn majority_goes_on(cluster: &Cluster<'_>, rest: &[usize], before: &str, who: &str) -> Result<()> {
     cluster.wait_leader(rest)?;
     let during = format!("during-{who}");
@@ -459,7 +462,7 @@ fn majority_goes_on(cluster: &Cluster<'_>, rest: &[usize], before: &str, who: &s
     Ok(())
 }
 
-/// Alone it answers plain reads from what it has, and nothing that needs the others.
+/// Asserts that the partitioned member serves local reads, but no request that needs a quorum.
 fn minority_refuses(alone: &MemberEndpoint<'_>, before: &str) -> Result<()> {
     let form = "application/x-www-form-urlencoded";
     let write = Request {
@@ -475,7 +478,7 @@ fn minority_refuses(alone: &MemberEndpoint<'_>, before: &str) -> Result<()> {
         ensure!(reply.status == 500 && code == 300, "{}: {}: {}", request.target, reply.status, reply.text());
         Ok(())
     };
-    // Both wait for their time-out of 7 s, so they do it together.
+    // Each request waits for its timeout of 7 s, so send them concurrently.
     std::thread::scope(|scope| {
         let writing = scope.spawn(|| refused(&write));
         refused(&quorum).context("quorum read")?;

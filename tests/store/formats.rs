@@ -1,4 +1,5 @@
-//! What an earlier release wrote opens whole: `tests/formats` has a data directory of each disk format, and a backup.
+//! Tests that the store reads all data that earlier releases wrote. `tests/formats` has a data directory for
+//! each disk format, and a backup.
 
 use std::path::Path;
 use std::process::Command;
@@ -11,10 +12,10 @@ use weft_tests::{command, programs};
 
 use crate::tools::etcdctl_command;
 
-/// The member that wrote the directories.
+/// The peer URL of the member that wrote the directories.
 const PEER_URL: &str = "http://127.0.0.1:24380";
 
-/// All keys, without what depends on the moment.
+/// Returns all v2 keys, without their remaining TTLs.
 fn keys(endpoint: &MemberEndpoint<'_>) -> Result<Value> {
     fn forget_ttl(node: &mut Value) {
         if let Some(fields) = node.as_object_mut() {
@@ -27,7 +28,7 @@ fn keys(endpoint: &MemberEndpoint<'_>) -> Result<Value> {
     Ok(node)
 }
 
-/// The v3 keys with all that is known of each, and the leases.
+/// Returns the v3 revision, the keys with their metadata, and the leases.
 fn v3(endpoint: &MemberEndpoint<'_>, credentials: &[&str]) -> Result<Value> {
     let etcdctl = |args: &[&str]| -> Result<Value> {
         let mut etcdctl = etcdctl_command(None, "3")?;
@@ -51,7 +52,7 @@ fn what_earlier_releases_stored_opens_whole() -> Result<()> {
         let archive = formats.join(format!("{format}.tar.gz"));
         let mut tar = Command::new(programs::tool("tar")?);
         command::run(tar.arg("-xzf").arg(&archive).arg("-C").arg(&member.data_dir))?.ok()?;
-        // An etcd has been started there by mistake.
+        // Simulate that etcd was started in this directory by mistake.
         std::fs::create_dir_all(member.data_dir.join("member/snap"))?;
         member.set_flag("name", "first")?;
         member.set_flag("initial-advertise-peer-urls", PEER_URL)?;
@@ -64,7 +65,7 @@ fn what_earlier_releases_stored_opens_whole() -> Result<()> {
         if format > 1 {
             let stored = answered(&format!("{format}.v3.json"))?;
             let endpoint = cluster.members[0].endpoint();
-            // The third has users, and lets nobody else in.
+            // The fixture for format 3 has authentication enabled.
             let has_users = format == 3;
             let credentials: &[&str] = if has_users { &["--user=root:secret"] } else { &[] };
             let found = v3(&endpoint, credentials)?;
@@ -72,7 +73,7 @@ fn what_earlier_releases_stored_opens_whole() -> Result<()> {
             ensure!(v3(&endpoint, &[]).is_err() == has_users, "format {format}");
         }
 
-        // It goes on from there.
+        // The member must accept new writes, and keep all data across a restart.
         cluster.members[0].endpoint().set("/new", "1")?;
         cluster.members[0].kill9()?;
         cluster.start()?;
@@ -83,7 +84,7 @@ fn what_earlier_releases_stored_opens_whole() -> Result<()> {
     Ok(())
 }
 
-/// What a release has answered, which `tests/formats` keeps.
+/// Reads a response that was recorded from an earlier release, from `tests/formats`.
 fn answered(name: &str) -> Result<Value> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../formats").join(name);
     serde_json::from_str(&std::fs::read_to_string(path)?).context(name.to_owned())

@@ -1,5 +1,5 @@
-//! The v3 keyspace on the disks of real members: through kills and stops in the midst of writes, and for a member that was away
-//! for longer than the log reaches back. `etcdctl` writes and compares.
+//! Tests the durability of the v3 keyspace when members are killed or stopped during writes, and when a
+//! member falls behind the compacted log. `etcdctl` writes the keys and compares the members.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -12,31 +12,31 @@ use weft_tests::etcdctl::Etcdctl;
 use weft_tests::wait::{PATIENCE, wait_for};
 
 const ALL: [usize; 3] = [0, 1, 2];
-/// Members that are ended and started again.
+/// The number of member restarts.
 const ROUNDS: usize = 8;
 const MIB: usize = 1 << 20;
-/// Values of a mebibyte: more than the log keeps for a member that is away.
+/// The number of 1 MiB values. Together they exceed what the log retains for a member that is down.
 const LARGE: usize = 200;
 
-/// Where a member serves, as `etcdctl` takes it.
+/// Returns a member's client address in the format of `etcdctl`.
 fn address(cluster: &Cluster<'_>, member: usize) -> String {
     cluster.members[member].endpoint().address.to_string()
 }
 
-/// Puts fifty keys at once, and deletes some of those before.
+/// Puts fifty keys in one transaction, which also deletes some keys of earlier rounds.
 fn write(at: &str, round: usize) -> Result<()> {
     let mut ops = String::from("\n");
     for key in 0..50 {
         let _ = writeln!(ops, "put key-{key:02} \"{round}-{}\"", "v".repeat(200));
     }
-    // An empty line ends each part: the comparisons, and what is done with either result.
+    // An empty line ends each section: the comparisons, the success operations and the failure operations.
     let _ = writeln!(ops, "del other-{} other-{}\n\n", round % 7, round % 7 + 2);
     wait_for("a transaction", PATIENCE, || Etcdctl::at(at).run_with_input(&["txn"], ops.as_bytes()))?;
     wait_for("a put", PATIENCE, || Etcdctl::at(at).run(&["put", &format!("other-{}", round % 9), "1"]))?;
     Ok(())
 }
 
-/// All members have the same revisions of the same keys.
+/// Waits until all members have the same keyspace hash and revision.
 fn are_equal(cluster: &Cluster<'_>) -> Result<()> {
     wait_for("equal members", PATIENCE, || {
         let mut hashes = Vec::new();
@@ -82,7 +82,7 @@ fn members_keep_their_v3_keys() -> Result<()> {
         });
         let ended = (0..ROUNDS).try_for_each(|round| {
             let member = &mut cluster.members[round % 3];
-            // Any moment will do, and different ones are wanted.
+            // The sleep only varies the timing of the kill. Any timing is valid.
             std::thread::sleep(Duration::from_millis(700 + 300 * (round as u64 % 4)));
             if round % 4 == 3 {
                 member.process()?.terminate(PATIENCE)?;
@@ -97,7 +97,7 @@ fn members_keep_their_v3_keys() -> Result<()> {
         ended
     })?;
     are_equal(&cluster)?;
-    // All at once, so that nobody can help the others.
+    // Kill all members at once, so that none can recover from another's memory.
     cluster.members.iter_mut().try_for_each(Member::kill9)?;
     cluster.start()?;
     are_equal(&cluster)?;
@@ -124,7 +124,7 @@ fn members_keep_their_v3_keys() -> Result<()> {
     cluster.members[away].start()?;
     are_equal(&cluster)?;
 
-    // What nobody can read any more gives its room back.
+    // Compaction and defragmentation must free the space of deleted keys.
     let dir = cluster.members[away].data_dir.join("member/keyspace");
     ensure!(disk_usage(&dir)? > (LARGE * MIB) as u64);
     Etcdctl::at(&all).run(&["del", "large-", "--prefix"])?;

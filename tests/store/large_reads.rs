@@ -1,4 +1,4 @@
-//! Clients that fetch much do not keep a member from answering the others.
+//! Tests that large reads do not keep a store member from serving other clients and its peers.
 
 use std::thread;
 use std::time::Duration;
@@ -21,11 +21,11 @@ fn read_directory(endpoint: MemberEndpoint<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The processor time of the threads that carry the links to other members, and that of all threads.
+/// Returns the CPU time of the threads that serve peer connections, and the CPU time of the whole process.
 fn processor_times(member: &Process) -> Result<(Duration, Duration)> {
     let mut ticks = Vec::new();
     for task in std::fs::read_dir(format!("/proc/{}/task", member.pid()))? {
-        // It may just have ended.
+        // The thread may have just exited.
         let stat = std::fs::read_to_string(task?.path().join("stat")).unwrap_or_default();
         let Some((_, fields)) = stat.split_once(" (peers) ") else { continue };
         // utime and stime (proc(5)).
@@ -37,7 +37,8 @@ fn processor_times(member: &Process) -> Result<(Duration, Duration)> {
     Ok((CPU_TICK * ticks.iter().sum::<u32>(), member.cpu_time()?))
 }
 
-/// Heartbeats would wait behind the answers there, and the leader would be deposed. A lone member has no other work for those threads.
+/// On the peer threads, large responses would delay heartbeats and cost the leader its leadership. In a
+/// single-member cluster those threads have no other work, so they must stay nearly idle.
 #[test]
 fn large_reads_keep_off_the_threads_that_carry_heartbeats() -> Result<()> {
     let mut cluster = Cluster::lone()?;
@@ -57,7 +58,7 @@ fn large_reads_keep_off_the_threads_that_carry_heartbeats() -> Result<()> {
     })?;
     let after = processor_times(cluster.members[0].process()?)?;
     let (links, all) = (after.0.saturating_sub(before.0), after.1.saturating_sub(before.1));
-    ensure!(links < all / 10, "they have worked for {links:?} of the member's {all:?}");
+    ensure!(links < all / 10, "the peer threads used {links:?} of the member's {all:?} of CPU time");
     Ok(())
 }
 

@@ -1,5 +1,5 @@
-//! What a client can make a member hold, and for how long: each bound of docs/dev/limits.md is met by a real client and
-//! answered as written there, while others go on.
+//! Tests the limits on the resources that a client can hold in a store member. A real client reaches each
+//! limit in docs/dev/limits.md and must get the documented response, while other clients are still served.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -18,7 +18,7 @@ use weft_tests::tutorial::make_certificates;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{PATIENCE, wait_for};
 
-/// What the member gives a slow client.
+/// The minimum time that a member waits before it disconnects a slow client.
 const LEAST_TIME_FOR_SLOW_CLIENTS: Duration = Duration::from_secs(10);
 const FORM: &str = "Content-Type: application/x-www-form-urlencoded";
 
@@ -29,7 +29,7 @@ fn single() -> Result<(Cluster<'static>, MemberEndpoint<'static>)> {
     Ok((cluster, endpoint))
 }
 
-/// A PUT whose form has that length.
+/// Returns the request line and headers of a PUT with a form body of `length` bytes.
 fn put_head(key: &str, length: usize) -> String {
     format!("PUT /v2/keys/{key} HTTP/1.1\r\nHost: localhost\r\n{FORM}\r\nContent-Length: {length}\r\n\r\n")
 }
@@ -50,7 +50,8 @@ fn wait_watchers(endpoint: &MemberEndpoint<'_>, count: u64) -> Result<()> {
     })
 }
 
-/// As many as this machine has files for, each with its answer, and then with its next request.
+/// The test opens fewer watches if the file descriptor limit is low. Each watch must get its event, and its
+/// connection must remain usable.
 #[test]
 fn ten_thousand_watches_wait_and_take_little_memory() -> Result<()> {
     const EACH_KIB: u64 = 8;
@@ -78,8 +79,8 @@ fn ten_thousand_watches_wait_and_take_little_memory() -> Result<()> {
     Ok(())
 }
 
-/// The requests that would take most, at once: parts that are much larger once they are parsed, and large values. Together they are
-/// more than twice the memory, and each has its turn.
+/// Concurrently sends the most memory-intensive requests: JSON that expands greatly when parsed, and large
+/// values. Together they need more than twice the available memory, so the member must queue them.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn a_member_with_little_memory_survives_the_worst_requests() -> Result<()> {
@@ -121,7 +122,8 @@ fn a_member_with_little_memory_survives_the_worst_requests() -> Result<()> {
     Ok(())
 }
 
-/// Users behind a proxy share connections: one could have another's request carried out, or get its answer.
+/// This guards against request smuggling. Users behind a proxy share connections, so one could inject a
+/// request for another, or receive another's response.
 #[test]
 fn what_a_watch_carries_with_it_is_no_request() -> Result<()> {
     let (_cluster, endpoint) = single()?;
@@ -134,7 +136,7 @@ fn what_a_watch_carries_with_it_is_no_request() -> Result<()> {
     wait_watchers(&endpoint, 1)?;
     endpoint.set("/a", "1")?;
     raw.read_until(PATIENCE, |said| said.ends_with(b"0\r\n\r\n"))?;
-    // What is left of the connection has been read when this is answered, or it has ended.
+    // Once this request is answered or the connection is closed, the member has consumed all earlier bytes.
     let _ = raw
         .send(get("/version").as_bytes())
         .and_then(|()| raw.read_until(PATIENCE, |said| said.windows(10).any(|part| part == b"etcdserver")));
@@ -142,7 +144,7 @@ fn what_a_watch_carries_with_it_is_no_request() -> Result<()> {
     Ok(())
 }
 
-/// A web page could reach a member at a loopback address if it gave its own name that address.
+/// Without the `Host` check, a web page could reach a member on a loopback address through DNS rebinding.
 #[test]
 fn a_loopback_url_answers_to_its_own_names_and_all_addresses_are_heard() -> Result<()> {
     let (_own, endpoint) = single()?;
@@ -158,7 +160,7 @@ fn a_loopback_url_answers_to_its_own_names_and_all_addresses_are_heard() -> Resu
     Ok(())
 }
 
-/// Slowloris of each kind at once, and beside them a client that minds its own business.
+/// Runs every kind of Slowloris attack concurrently, alongside a well-behaved client.
 #[test]
 fn who_dribbles_is_dropped_in_time_and_nobody_else_notices() -> Result<()> {
     let certs = tempfile::tempdir()?;
@@ -205,7 +207,7 @@ fn who_dribbles_is_dropped_in_time_and_nobody_else_notices() -> Result<()> {
         (stopped, threads.map(|(what, status, thread)| (what, status, thread.join())))
     });
     stopped?;
-    call.wait(PATIENCE, |frame| frame.is(h2::HEADERS, unfinished)).context("a call of gRPC that stops")?;
+    call.wait(PATIENCE, |frame| frame.is(h2::HEADERS, unfinished)).context("a stalled gRPC call")?;
     for (what, status, ended) in ends {
         let ended = ended.map_err(|_| anyhow::anyhow!("panic"))?.context(what)?;
         ensure!(ended.after >= LEAST_TIME_FOR_SLOW_CLIENTS, "{what}: closed after {:?}", ended.after);
@@ -223,13 +225,15 @@ fn who_dribbles_is_dropped_in_time_and_nobody_else_notices() -> Result<()> {
         }
     }
     let process = cluster.members[0].process()?;
-    for told in
-        ["TLS handshake took too long", "head of its request took too long", "form did not arrive in time"]
-    {
+    for told in [
+        "TLS handshake took too long",
+        "request headers took too long to arrive",
+        "form did not arrive in time",
+    ] {
         let line = process.wait_for_log(told, PATIENCE)?;
         ensure!(line.contains("from=127.0.0.1:"), "{line}");
     }
-    for told in ["head of its request took", "form did not arrive in time"] {
+    for told in ["request headers took", "form did not arrive in time"] {
         let lines = process.log().lines().filter(|l| l.contains(told)).count();
         ensure!(lines == 1, "one line of `{told}` for all from one address: {lines}");
     }
@@ -255,7 +259,7 @@ fn what_is_too_large_is_refused_with_etcds_words_where_it_has_any() -> Result<()
     }
 
     let too_large = "{\"errorCode\":210,\"message\":\"Invalid POST form\",\"cause\":\"http: POST too large\",\"index\":0}\n";
-    // Told before the client has sent it.
+    // The error arrives before the client has sent the body.
     let declared =
         Raw::open(address, put_head("a", (10 << 20) + 1).as_bytes())?.until_closed(b"", PATIENCE)?;
     ensure!(
@@ -266,7 +270,7 @@ fn what_is_too_large_is_refused_with_etcds_words_where_it_has_any() -> Result<()
         format!("PUT /v2/keys/a HTTP/1.1\r\nHost: localhost\r\n{FORM}\r\nTransfer-Encoding: chunked\r\n\r\n");
     let mut chunked = Raw::open(address, head.as_bytes())?;
     let chunk = format!("100000\r\n{}\r\n", "v".repeat(1 << 20));
-    // The server answers once it has had enough, perhaps before it has all.
+    // The server responds once the limit is exceeded, possibly before it has the whole body.
     for _ in 0..11 {
         if chunked.send(chunk.as_bytes()).is_err() {
             break;
@@ -282,13 +286,14 @@ fn what_is_too_large_is_refused_with_etcds_words_where_it_has_any() -> Result<()
         let head = h2.wait(PATIENCE, |frame| frame.is(h2::HEADERS, stream))?;
         ensure!(head.status()? == status, "{length} bytes: {head:?}");
     }
-    // So many frames for one head that it is no mistake. The last ones may find the connection closed.
+    // A header block with this many frames counts as abuse. The connection may close before the last frames
+    // are sent.
     let _ = h2.get_with_header("/version", 400 << 10);
     ensure!(h2.wait(PATIENCE, |frame| frame.kind == h2::GOAWAY)?.code()? == h2::ENHANCE_YOUR_CALM);
     endpoint.set("/small", "v").map(drop)
 }
 
-/// 372 descriptors leave 44 connections for clients and 33 watches among them.
+/// A limit of 372 file descriptors allows 44 client connections, of which 33 may be watches.
 #[test]
 fn a_full_member_lets_in_who_asks_and_keeps_its_own_descriptors() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
@@ -306,7 +311,9 @@ fn a_full_member_lets_in_who_asks_and_keeps_its_own_descriptors() -> Result<()> 
         Ok(())
     })?;
     endpoint.set("/a", "1").context("an idle connection makes room")?;
-    cluster.members[0].process()?.wait_for_log("longest idle are closed for new ones", PATIENCE)?;
+    cluster.members[0]
+        .process()?
+        .wait_for_log("closing those that were idle longest to admit new ones", PATIENCE)?;
 
     let mut watches = Vec::new();
     for _ in 0..33 {
@@ -318,16 +325,16 @@ fn a_full_member_lets_in_who_asks_and_keeps_its_own_descriptors() -> Result<()> 
     ensure!(refused.status == 503, "{}", refused.text());
     let error = refused.json()?;
     ensure!(error["errorCode"] == 300, "{error}");
-    let cause = "etcdserver: too many requests: 33 watches are the most that this member takes";
+    let cause = "etcdserver: too many requests: this member serves at most 33 watches";
     ensure!(error["cause"] == cause, "{error}");
 
-    // Eleven that are at work for some seconds, and the house is full.
+    // Eleven slow requests occupy the remaining connections for several seconds.
     let head = put_head("slow", 100_000);
     let mut slow: Vec<Raw> = (0..11).map(|_| Raw::open(address, head.as_bytes())).collect::<Result<_>>()?;
-    let turned_away = wait_for("a full house", PATIENCE, || {
+    let turned_away = wait_for("all connections to be in use", PATIENCE, || {
         let reply = endpoint.get("/v2/keys/a")?;
         if reply.status != 503 {
-            // One of them has found the place of an earlier request taken, which has been left since.
+            // A slow client was rejected because an earlier request still held a slot, which is now free.
             slow.push(Raw::open(address, head.as_bytes())?);
         }
         ensure!(reply.status == 503, "{}", reply.status);
@@ -338,9 +345,9 @@ fn a_full_member_lets_in_who_asks_and_keeps_its_own_descriptors() -> Result<()> 
         "{}",
         turned_away.text()
     );
-    cluster.members[0].process()?.wait_for_log("turned away", PATIENCE)?;
+    cluster.members[0].process()?.wait_for_log("connection rejected: all connections", PATIENCE)?;
     drop(slow);
-    wait_for("a place", PATIENCE, || endpoint.set("/a", "2"))?;
+    wait_for("a free connection slot", PATIENCE, || endpoint.set("/a", "2"))?;
     drop((idle, watches));
     wait_watchers(&endpoint, 0)?;
     ensure!(
@@ -350,8 +357,8 @@ fn a_full_member_lets_in_who_asks_and_keeps_its_own_descriptors() -> Result<()> 
     Ok(())
 }
 
-/// Ones that read nothing are cut off by the events they lag behind, and their connections by the time. Each event is larger than what
-/// the kernel takes for a client, or a connection would only be idle.
+/// A watch that is not read is cancelled when it lags too far behind, and its connection then times out. Each
+/// event exceeds the kernel's socket buffers, because otherwise the connection would merely look idle.
 #[test]
 fn a_watcher_that_never_reads_is_cut_off() -> Result<()> {
     let (mut cluster, endpoint) = single()?;
@@ -365,13 +372,14 @@ fn a_watcher_that_never_reads_is_cut_off() -> Result<()> {
         endpoint.set("/w?noValueOnSuccess=true", &value)?;
     }
     wait_watchers(&endpoint, 0)?;
-    let line = cluster.members[0].process()?.wait_for_log("it does not read what it asked for", PATIENCE)?;
+    let line = cluster.members[0].process()?.wait_for_log("it stopped reading its response", PATIENCE)?;
     ensure!(line.contains("from=127.0.0.1:"), "{line}");
     drop(watches);
     Ok(())
 }
 
-/// A body that nobody wants may come after the answer, and is no part of the next request. The connection may also end there.
+/// The body of a rejected request may arrive after the response, and must not be parsed as the next request.
+/// The member may also close the connection.
 #[test]
 fn what_is_left_of_a_refused_request_is_passed_over() -> Result<()> {
     let (_cluster, endpoint) = single()?;
@@ -382,7 +390,7 @@ fn what_is_left_of_a_refused_request_is_passed_over() -> Result<()> {
         let _ = connection.send(rest.as_bytes()).and_then(|()| connection.send(get("/version").as_bytes()));
         connection.read_until(PATIENCE, |said| said.windows(10).any(|part| part == b"etcdserver"))
     };
-    // Each time the body meets the member at another point.
+    // Repeat, because the outcome depends on when the body arrives.
     for _ in 0..200 {
         if let Err(error) = ask_next(head, body) {
             ensure!(!format!("{error:#}").contains(" 400 "), "{error:#}");
@@ -391,7 +399,8 @@ fn what_is_left_of_a_refused_request_is_passed_over() -> Result<()> {
     ask_next(&[head, body].concat(), "").map(drop).context("a body that comes with its head")
 }
 
-/// Answers of 33 MiB, of which 48 MiB may be on the way to one address: the rest waits, and small ones do not.
+/// Each response has 33 MiB, and 48 MiB may be in flight to one address. Further large responses wait, but
+/// small ones do not.
 #[test]
 fn large_answers_that_nobody_reads_share_a_room_of_their_own() -> Result<()> {
     let (mut cluster, endpoint) = single()?;
@@ -404,15 +413,15 @@ fn large_answers_that_nobody_reads_share_a_room_of_their_own() -> Result<()> {
     let request = get("/v2/keys/large?recursive=true");
     let readers: Vec<Raw> =
         (0..8).map(|_| Raw::open(endpoint.address, request.as_bytes())).collect::<Result<_>>()?;
-    // Only looked at, not read.
+    // Peek at the responses without consuming them.
     let begun = || -> Result<Vec<String>> {
         let said = readers.iter().map(Raw::peek).collect::<Result<Vec<_>>>()?;
         Ok(said.into_iter().filter(|said| !said.is_empty()).collect())
     };
     wait_for("an answer", PATIENCE, || begun()?.pop().context("none yet"))?;
     ensure!(endpoint.value("/small", false)? == "v", "small ones go on");
-    // Who reads nothing for twenty seconds makes room for the next.
-    cluster.members[0].process()?.wait_for_log("it does not read what it asked for", PATIENCE)?;
+    // A client that reads nothing for twenty seconds is disconnected, which frees its share of the budget.
+    cluster.members[0].process()?.wait_for_log("it stopped reading its response", PATIENCE)?;
     let grown = cluster.members[0].process()?.resident_kib()?.saturating_sub(before) / 1024;
     ensure!(grown < 600, "{grown} MiB more");
     let said = begun()?;
@@ -427,7 +436,7 @@ fn large_answers_that_nobody_reads_share_a_room_of_their_own() -> Result<()> {
     Ok(())
 }
 
-/// Without a quorum proposals are held, but not any number of them.
+/// Without a quorum, a member queues proposals up to a limit.
 #[test]
 fn proposals_that_nobody_can_carry_out_are_bounded() -> Result<()> {
     raise_files()?;
@@ -435,7 +444,7 @@ fn proposals_that_nobody_can_carry_out_are_bounded() -> Result<()> {
     cluster.start()?;
     cluster.members[1].kill9()?;
     cluster.members[2].kill9()?;
-    // After a start it knows of no leader, however long it would have waited for the last one.
+    // Restart the member, so that it knows of no leader, regardless of its election timeout.
     cluster.members[0].process()?.terminate(PATIENCE)?;
     cluster.members[0].push_flag(LONGEST_TIMEOUTS);
     cluster.members[0].start()?;
@@ -445,7 +454,8 @@ fn proposals_that_nobody_can_carry_out_are_bounded() -> Result<()> {
         Ok(())
     })?;
 
-    // One address may have 2,048. Further ones do not wait, because there is no leader.
+    // One address may have 2,048 pending proposals. Further ones are rejected immediately, because there is
+    // no leader.
     let request = format!("{}value=v", put_head("a", 7));
     let mut writers: Vec<Raw> = (0..2200).map(|_| Raw::open(endpoint.address, b"")).collect::<Result<_>>()?;
     for writer in &mut writers {
@@ -492,14 +502,14 @@ fn a_client_whose_host_is_gone_is_noticed() -> Result<()> {
     wait_watchers(&endpoint, 0)
 }
 
-/// Nobody gets far at the other members' port without a hello.
+/// Connections to the peer port must complete the handshake promptly.
 #[test]
 fn strangers_at_the_peer_port_are_few_and_do_not_stay() -> Result<()> {
     let (mut cluster, _) = single()?;
     let url = cluster.members[0].flag("listen-peer-urls").context("--listen-peer-urls")?;
     let peer: SocketAddr = url.trim_start_matches("http://").parse()?;
     let strangers: Vec<Raw> = (0..100).map(|_| Raw::open(peer, b"")).collect::<Result<_>>()?;
-    // After 3 s their time would be up anyway: the log shows below that they were closed for being too many.
+    // The connections would time out after 3 s anyway. The log check below shows that the limit closed them.
     wait_for("most to be closed", PATIENCE, || {
         let quiet = strangers.iter().map(Raw::is_quiet).collect::<Result<Vec<_>>>()?;
         let waiting = quiet.iter().filter(|quiet| **quiet).count();

@@ -1,5 +1,5 @@
-//! Limits on clients that use HTTP/2, where the client decides how much of each answer it takes: the bounds of
-//! docs/dev/limits.md hold for one that takes nothing.
+//! Tests the store's limits for HTTP/2 clients, which use flow control to decide how much of each response
+//! they receive. The limits in docs/dev/limits.md must hold for a client that reads nothing.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use weft_tests::raw::Raw;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{PATIENCE, wait_for};
 
-/// The member closes a connection that takes nothing for so long.
+/// The member closes a connection that reads nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// The window that HTTP/2 clients open if they say nothing.
+/// The default initial window size of HTTP/2.
 const USUAL: u32 = 65_535;
 
 fn single(files: Option<u32>) -> Result<(Cluster<'static>, MemberEndpoint<'static>)> {
     let mut cluster = Cluster::lone()?;
-    // So `H2::hold_place` holds it for hours.
+    // With this size limit, an unfinished request can hold its slot for hours.
     cluster.members[0].push_flag("--max-request-bytes=1073741824");
     if let Some(files) = files {
         cluster.members[0].limit_files(files);
@@ -36,7 +36,8 @@ fn wait_watchers(endpoint: &MemberEndpoint<'_>, count: u64) -> Result<()> {
     })
 }
 
-/// Writes a large value; its answer would be twice as long.
+/// Writes a large value with `noValueOnSuccess`, because the response would otherwise be twice as large as
+/// the value.
 fn put(endpoint: &MemberEndpoint<'_>, key: &str, value: &str) -> Result<()> {
     let form = format!("value={value}");
     let target = format!("/v2/keys{key}?noValueOnSuccess=true");
@@ -46,7 +47,7 @@ fn put(endpoint: &MemberEndpoint<'_>, key: &str, value: &str) -> Result<()> {
     Ok(())
 }
 
-/// The settings in a frame, by their numbers (RFC 9113 section 6.5.2).
+/// Returns the identifiers and values in a SETTINGS frame (RFC 9113 section 6.5.2).
 fn settings(frame: &Http2Frame) -> Result<Vec<(u16, u32)>> {
     let setting = |bytes: &[u8]| {
         let name = u16::from_be_bytes(bytes[..2].try_into()?);
@@ -81,14 +82,15 @@ fn streams_and_windows_are_few_and_calls_that_time_out_do_no_harm() -> Result<()
     Ok(())
 }
 
-/// So few files leave 16 connections, and 32 requests on all of them. One connection may have 21, and the last 8 are for those with few.
+/// A limit of 280 file descriptors allows 16 connections and 32 concurrent requests in total. One connection
+/// may have 21 requests, and the last 8 slots are reserved for connections with few requests.
 #[test]
 fn requests_beyond_those_that_are_answered_leave_nothing_behind() -> Result<()> {
     let (mut cluster, endpoint) = single(Some(280))?;
     let mut clients = [H2::open(endpoint.address, USUAL)?, H2::open(endpoint.address, USUAL)?];
     for client in &mut clients {
         (0..20).try_for_each(|_| client.hold_place().map(drop))?;
-        // Its requests are under way when this one has ended.
+        // Once this request has ended, the member has seen the connection's earlier requests.
         let stream = client.get("/v2/keys/")?;
         client.wait(PATIENCE, |frame| frame.stream == stream)?;
     }
@@ -100,7 +102,7 @@ fn requests_beyond_those_that_are_answered_leave_nothing_behind() -> Result<()> 
     ensure!(endpoint.get("/v2/keys/")?.status == 200, "other connections are served");
     cluster.members[0]
         .process()?
-        .wait_for_log("stream reset: this member answers as many as it can", PATIENCE)?;
+        .wait_for_log("stream reset: this member is at its limit of concurrent requests", PATIENCE)?;
     drop(clients);
     wait_for("as many requests on a new connection", PATIENCE, || {
         let mut client = H2::open(endpoint.address, USUAL)?;
@@ -111,7 +113,8 @@ fn requests_beyond_those_that_are_answered_leave_nothing_behind() -> Result<()> 
     })
 }
 
-/// What is small and what is large, what is there and what comes: nobody has to wait for a client that takes none of it.
+/// The clients advertise a zero window. The cases cover small and large responses, and past and future watch
+/// events.
 #[test]
 fn what_is_not_taken_is_closed_in_time_and_keeps_nobody_else_waiting() -> Result<()> {
     let (mut cluster, endpoint) = single(None)?;
@@ -140,7 +143,8 @@ fn what_is_not_taken_is_closed_in_time_and_keeps_nobody_else_waiting() -> Result
     }
     endpoint.set("/event", "v")?;
 
-    // The large one goes alone, so another waits until that is closed. Nothing else notices.
+    // The large response takes the whole budget, so a second one waits until its connection is closed.
+    // Smaller requests are unaffected.
     let large = Request { target: "/v2/keys/large?recursive=true", ..Request::default() };
     let waiting = std::thread::spawn(move || http::send(None, endpoint.address, &large, PATIENCE));
     ensure!(endpoint.value("/middle", false)?.len() == 20_000);
@@ -152,21 +156,21 @@ fn what_is_not_taken_is_closed_in_time_and_keeps_nobody_else_waiting() -> Result
     }
     let reply = waiting.join().expect("it does not panic")?;
     ensure!(reply.status == 200 && reply.body.len() > 54 << 20, "{}", reply.status);
-    for told in ["it does not read what it asked for", "it reads its answer too slowly"] {
+    for told in ["it stopped reading its response", "it reads its response too slowly"] {
         cluster.members[0].process()?.wait_for_log(told, PATIENCE)?;
     }
     wait_watchers(&endpoint, 0)
 }
 
-/// If each watch of old events kept what it was to be given, each could hold a history of 64 MiB. What it has not kept, it cannot give
-/// once the history has moved on.
+/// If a watch from a past index retained its undelivered events, each watch could pin 64 MiB of history. The
+/// test verifies that such events are no longer delivered once the history has dropped them.
 #[test]
 fn watches_that_take_nothing_do_not_keep_the_past() -> Result<()> {
     let (_cluster, endpoint) = single(None)?;
     let value = "v".repeat(4 << 20);
     let mark = |key: &str| endpoint.set(key, "v")?["node"]["modifiedIndex"].as_u64().context("index");
     let begin = mark("/w/begin")?;
-    // More than the kernel takes for a client.
+    // Write more than the kernel's socket buffers hold.
     (0..7).try_for_each(|n| put(&endpoint, &format!("/w/{n}"), &value))?;
     let end = mark("/w/end")?;
 
@@ -176,7 +180,7 @@ fn watches_that_take_nothing_do_not_keep_the_past() -> Result<()> {
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     let raw = Raw::open(endpoint.address, request.as_bytes())?;
     wait_watchers(&endpoint, 2)?;
-    // These overfill the watchers' queues too, so the watches end whatever they have kept.
+    // These writes also overflow the watchers' queues, so the watches end regardless of what they retained.
     wait_for("the history to move on", PATIENCE, || {
         put(&endpoint, "/w/later", &value)?;
         let old = endpoint.get(&format!("/v2/keys/w/end?wait=true&waitIndex={end}"))?.json()?;

@@ -1,21 +1,23 @@
 //! Runs clients under real faults and checks their whole history: it is linearizable, nothing acknowledged is lost, the
 //! members end up equal, and watches get every event in order or an error.
 //!
-//! Three members over TLS, each in a namespace of its own; for each of the two APIs clients that read through a quorum, write,
-//! create, swap and delete a few keys through all members, and a follower for each member; and a schedule of faults from a seed:
-//! see [`weft_tests::faults`]. The short form runs with the other tests; the long one is
+//! Three members use TLS, each in its own network namespace. For each API, clients send quorum reads, writes,
+//! creates, compare-and-swaps and deletes for a few keys through all members, and a watch client follows each
+//! member. A seed determines the schedule of faults: see [`weft_tests::faults`]. A short run is part of the
+//! test suite. For a long run, use:
 //!
 //! ```sh
 //! WEFT_FAULT_ROUNDS=100 tests/run --test store linear:: --no-capture
 //! ```
 //!
-//! `WEFT_FAULT_SEED` chooses the schedule. It does not repeat a run: threads, disks and the network take their own time.
+//! `WEFT_FAULT_SEED` chooses the schedule. It does not reproduce a run exactly, because the timing of
+//! threads, disks and the network varies.
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "faults last for a real while, and the checker's time is told"
+    reason = "faults last for real time, and the checker's duration is reported"
 )]
-#![expect(clippy::print_stdout, reason = "a long run says where it is and what it was")]
+#![expect(clippy::print_stdout, reason = "a long run prints its progress and its results")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -40,9 +42,9 @@ use weft_tests::tutorial::make_certificates;
 use weft_tests::wait::{PATIENCE, wait_for};
 
 const ALL: [usize; 3] = [0, 1, 2];
-/// Clients of each API: one beside each member, and two that ask all members.
+/// The number of clients per API: one pinned to each member, and two that use all members.
 const CLIENTS: usize = 5;
-/// Rounds of the short form: every kind of fault once.
+/// The number of rounds in a short run, which injects every kind of fault once.
 const ROUNDS: usize = 11;
 /// Steps that the checker may take for one key; a linearizable history takes about one for each call.
 const CHECK_STEPS: u64 = 20_000_000;
@@ -60,12 +62,12 @@ impl ApiClients {
     }
 }
 
-/// What a run was for them.
+/// The results of a run for the clients of one API.
 struct ApiRun {
     api: Api,
     history: Vec<Record>,
     followed: Vec<Followed>,
-    /// The index that all members and followers have reached.
+    /// The index that all members and watch clients have reached.
     last: u64,
     /// The directory as each member has it at that index.
     left: Vec<BTreeMap<String, SeenValue>>,
@@ -88,7 +90,8 @@ fn every_history_under_faults_is_linearizable() -> Result<()> {
     make_certificates(certs.path())?;
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
     for member in &mut cluster.members {
-        // Elections fit into a round, and a member that was away for one may need a snapshot.
+        // With these flags an election fits into a round, and a member that is down for a round may need a
+        // snapshot.
         for flag in ["--heartbeat-interval=50", "--election-timeout=500", "--snapshot-count=100"] {
             member.push_flag(flag);
         }
@@ -112,7 +115,7 @@ fn every_history_under_faults_is_linearizable() -> Result<()> {
     })
 }
 
-/// Saves what a failure is understood from.
+/// Saves the history and the members' logs for debugging a failure. Returns their location, or the error.
 fn keep(history: &[Record], cluster: &Cluster<'_>, place: &Path) -> String {
     let saved = std::fs::create_dir_all(place).map_err(Into::into).and_then(|()| {
         history::write(history, &place.join("history.jsonl"))?;
@@ -124,7 +127,7 @@ fn keep(history: &[Record], cluster: &Cluster<'_>, place: &Path) -> String {
     }
 }
 
-/// Runs the faults while clients and followers are at work, then brings everything to an end.
+/// Injects the faults while all clients are running, then stops the clients and collects their results.
 fn run(
     victim: &mut Victim<'_, '_>,
     sides: &[ApiClients; 2],
@@ -179,7 +182,8 @@ fn run(
         asked.into_iter().try_for_each(|client| client.map_err(panicked)?)?;
         transferring.into_iter().chain(leasing).try_for_each(|client| client.join().map_err(panicked)?)?;
         println!("{moved:?} transfers between two keys, {lives:?} leases");
-        // What a follower has found wrong comes first: it is why the others have waited for it.
+        // Report a watch client's error first, because it is the cause of any timeout in waiting for that
+        // client.
         let followed =
             followed.into_iter().map(|side| side.into_iter().map(|seen| seen.map_err(panicked)?).collect());
         let followed = followed.collect::<Result<Vec<Vec<Followed>>>>()?;
@@ -206,7 +210,8 @@ fn faults(victim: &mut Victim<'_, '_>, sides: &[ApiClients; 2], seed: u64, round
         lasts(dice.roll(400));
         let hold = dice.roll(1200);
         let meanwhile = |majority: &[usize]| {
-            // The others go on while the fault lasts; where nobody can, it just lasts.
+            // The majority must keep serving during the fault. If there is none, the fault just lasts for its
+            // scheduled time.
             wait_answers(majority)?;
             lasts(hold);
             Ok(())
@@ -217,15 +222,18 @@ fn faults(victim: &mut Victim<'_, '_>, sides: &[ApiClients; 2], seed: u64, round
     wait_answers(&ALL)
 }
 
-/// How long a fault or the peace between two of them lasts: part of the schedule, nothing waits for it.
+/// Sleeps for the scheduled duration of a fault, or of the gap between two faults. This is not a wait for a
+/// condition.
 fn lasts(milliseconds: u64) {
     std::thread::sleep(Duration::from_millis(milliseconds));
 }
 
-/// No client is at work any more: all members and followers get to the same index, and show what they have there.
+/// Waits, after the load has stopped, until all members and watch clients reach the same index. Returns that
+/// index and each member's keys.
 fn end(victim: &Victim<'_, '_>, side: &ApiClients) -> Result<(u64, Vec<BTreeMap<String, SeenValue>>)> {
     let endpoints = ALL.map(|n| victim.cluster.members[n].endpoint());
-    // What is still on its way is decided before this is; and followers have something to arrive at.
+    // This write is ordered after all requests that are still in flight, and gives the watch clients a final
+    // index to reach.
     let last = wait_for("the last write", PATIENCE, || {
         let mut connection = KeepAliveConnection::new(endpoints[0].ns, endpoints[0].address);
         let (key, ask) = (format!("{DIRECTORY}/last"), Ask::Set(0));
@@ -248,7 +256,8 @@ fn end(victim: &Victim<'_, '_>, side: &ApiClients) -> Result<(u64, Vec<BTreeMap<
     Ok((last, left.collect::<Result<_>>()?))
 }
 
-/// What is left in the end, as reads of every key that was ever asked for: they are part of the history.
+/// Converts the final states into reads of every key that was used, so that they are checked as part of the
+/// history.
 fn final_reads(run: &ApiRun, now_ns: u64) -> Vec<Record> {
     let keys: BTreeSet<&str> = run.history.iter().map(|record| record.key.as_str()).collect();
     let read = |member: usize, left: &BTreeMap<String, SeenValue>, key: &str| {

@@ -1,4 +1,4 @@
-//! The program `store` from outside: real members, real clients and real faults.
+//! End-to-end tests of the `store` binary, with real members, real clients and real faults.
 
 mod access;
 mod backup;

@@ -1,5 +1,5 @@
-//! The manual's commands for the store, on real members at the manual's addresses, without TLS. Except in the test of the
-//! quota, the store has an encrypted network with containers.
+//! Runs the store commands from the manual's code blocks against real members, at the manual's addresses and
+//! without TLS. Except in the quota test, the store also serves an encrypted overlay network with containers.
 
 use std::fmt::Display;
 use std::process::Command;
@@ -19,7 +19,8 @@ use weft_tests::{command, programs};
 const OURS: &str = "192.168.31.63";
 const OTHER: &str = "192.168.31.10";
 
-/// A host with both addresses, on which `cli` is set up for the first, and two hosts for containers.
+/// The environment of a user who follows the manual: a host with the addresses `OURS` and `OTHER`, on which
+/// `cli` defaults to `OURS`, and two hosts for containers.
 struct Reader {
     fabric: Fabric,
     dir: TempDir,
@@ -46,7 +47,7 @@ impl Reader {
         Ok(command::run(&mut self.shell(lines)?)?.ok()?.to_owned())
     }
 
-    /// Runs lines that are not repeated, so etcd's own etcdctl waits for a store that stalls.
+    /// Runs commands that are not retried, with longer etcdctl timeouts in case the store stalls.
     fn types(&self, lines: impl Display) -> Result<String> {
         let timeouts = etcdctl_timeouts("3").join(" ");
         self.tries(format!("etcdctl() {{ command etcdctl {timeouts} \"$@\"; }}\n{lines}"))
@@ -60,6 +61,7 @@ impl Reader {
         )
     }
 
+    /// Runs the commands repeatedly until their output contains `expected`.
     fn sees(&self, lines: &str, words: &str) -> Result<()> {
         wait_for(words, PATIENCE, || {
             let said = self.tries(lines)?;
@@ -76,7 +78,7 @@ fn without_tls(block: Block) -> Result<Block> {
 /// The store's clients: two hosts with WireGuard, and a container on each.
 struct Network<'r> {
     reader: &'r Reader,
-    /// Where the hosts find the store.
+    /// The store address that the hosts use.
     address: &'static str,
     nodes: [Node<'r>; 2],
     containers: [Container; 2],
@@ -108,7 +110,7 @@ impl<'r> Network<'r> {
         self.reader.sees(&mesh, "packets were seen encrypted on 2 of 2 paths")
     }
 
-    /// Ends `cli migrate` as the page says, and starts the clients with the store at `address`.
+    /// Stops `cli migrate` as the manual describes, and restarts the clients with the store at `address`.
     fn switch(&mut self, mut migrating: Process, address: &'static str) -> Result<()> {
         migrating.wait_for_log("Following the changes of the old store", PATIENCE)?;
         self.nodes.iter_mut().try_for_each(Node::stop)?;
@@ -192,7 +194,7 @@ fn the_examples_of_the_reference_work() -> Result<()> {
     let network = Network::start(&reader, cluster, OURS)?;
     let [set, wait] = block("docs/reference/etcd-v2.md#the-v2-api", 0)?.commands()?;
     reader.sees(&set, r#""value":"hello""#)?;
-    // It ends when it has printed the change.
+    // This command exits once it has printed a change.
     let waiting = reader.starts("wait", &wait)?;
     wait_for("the next change", PATIENCE, || {
         reader.types(&set)?;

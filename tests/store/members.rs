@@ -1,5 +1,6 @@
-//! Replaces members of a running cluster, dead ones and the leader itself, while clients read and write and members are killed
-//! or cut off at the worst moments. The history of the clients is linearizable.
+//! Tests membership changes. Members of a running cluster, including dead ones and the leader, are replaced
+//! while clients read and write, and while members are killed or partitioned at the worst moments. The
+//! clients' history must be linearizable.
 
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -27,7 +28,8 @@ const CLIENTS: usize = 4;
 /// Steps that the checker may take for one key.
 const CHECK_STEPS: u64 = 20_000_000;
 
-/// Three members of a new cluster, and more that are to join it later. Nothing is started yet.
+/// Configures `size` members without starting them. The first three form a new cluster, and the others can
+/// join it later.
 fn cluster(size: usize) -> Result<Cluster<'static>> {
     let mut cluster = Cluster::on_loopback(Server::Weft, size)?;
     begin_with_three(&mut cluster)?;
@@ -57,13 +59,13 @@ fn peer_url(member: &Member<'_>) -> Result<String> {
     Ok(member.flag("initial-advertise-peer-urls").context("a peer URL")?.to_owned())
 }
 
-/// The members, as the v3 API lists them: it says who is still a learner.
+/// Lists the members through the v3 API, which shows which of them are learners.
 fn members(endpoint: &MemberEndpoint<'_>) -> Result<Vec<Value>> {
     let reply = endpoint.send(&post("/v3/cluster/member/list", "{}"))?.json()?;
     Ok(reply["members"].as_array().with_context(|| reply.to_string())?.clone())
 }
 
-/// The id of a member by its name, as the v2 API has it.
+/// Returns the ID of the named member, in hexadecimal as in the v2 API.
 fn id(endpoint: &MemberEndpoint<'_>, name: &str) -> Result<String> {
     let listed = members(endpoint)?.into_iter().find(|member| member["name"] == name);
     let id = listed.and_then(|member| member["ID"].as_str()?.parse::<u64>().ok());
@@ -74,7 +76,7 @@ fn remove(endpoint: &MemberEndpoint<'_>, id: &str) -> Result<()> {
     let target = format!("/v2/members/{id}");
     wait_for("the removal of a member", PATIENCE, || {
         let reply = endpoint.send(&Request { method: "DELETE", target: &target, ..Request::default() })?;
-        // Asked again after an answer that got lost.
+        // A retry after a lost response gets 410.
         ensure!([204, 410].contains(&reply.status), "{}: {}", reply.status, reply.text());
         Ok(())
     })
@@ -90,7 +92,7 @@ fn add(endpoint: &MemberEndpoint<'_>, peer_url: &str) -> Result<()> {
     })
 }
 
-/// Tells the cluster that a member is at another URL from now on, and starts it there after a `kill -9`.
+/// Updates a member's peer URL in the cluster, then kills the member and restarts it at that URL.
 fn move_to(cluster: &mut Cluster<'_>, mover: usize, url: &str, asked: &MemberEndpoint<'_>) -> Result<()> {
     let body = format!(r#"{{"peerURLs":["{url}"]}}"#);
     let target = format!("/v2/members/{}", id(asked, &cluster.members[mover].name)?);
@@ -151,7 +153,7 @@ fn have_the_same(api: Api, endpoints: &[MemberEndpoint<'_>], members: &[usize]) 
     Ok(())
 }
 
-/// Returns who the members are in the end.
+/// Replaces members while killing some of them. Returns the indices of the final members.
 fn replace(cluster: &mut Cluster<'_>, load: &Load, endpoints: &[MemberEndpoint<'_>]) -> Result<Vec<usize>> {
     load.wait_answers(&[0, 1, 2], 10, PATIENCE)?;
     // The leader's host dies for good.
@@ -161,7 +163,7 @@ fn replace(cluster: &mut Cluster<'_>, load: &Load, endpoints: &[MemberEndpoint<'
     let leader = cluster.wait_leader(&alive)?;
     let other = alive[usize::from(alive[0] == leader)];
     remove(&endpoints[other], &id(&endpoints[other], &format!("m{dead}"))?)?;
-    // The next leader is killed as soon as it has taken the new member.
+    // Kill the next leader as soon as it has added the new member.
     add(&endpoints[leader], &peer_url(&cluster.members[3])?)?;
     cluster.members[leader].kill9()?;
     cluster.members[3].start()?;
@@ -169,17 +171,17 @@ fn replace(cluster: &mut Cluster<'_>, load: &Load, endpoints: &[MemberEndpoint<'
     cluster.members[3].wait_healthy(PATIENCE)?;
     wait_vote(&endpoints[other], "m3")?;
     load.wait_answers(&[leader, other, 3], 10, PATIENCE)?;
-    // The dead one comes back with all it had, and is told to go.
+    // The removed member comes back with its data, and must exit.
     cluster.members[dead].start()?;
     let status = cluster.members[dead].process()?.wait_exit(PATIENCE)?;
-    ensure!(status.success(), "a removed member ends in good order: {status}");
+    ensure!(status.success(), "a removed member exits successfully: {status}");
     let log = cluster.members[dead].process()?.log();
     ensure!(log.contains("this member has been removed from its cluster"), "{log}");
 
-    // A leader that runs is removed through itself, after its successor has joined.
+    // Add another member, and then remove the running leader through its own endpoint.
     add(&endpoints[3], &peer_url(&cluster.members[4])?)?;
     cluster.members[4].start()?;
-    // Killed before or while it gets its first snapshot, it goes on where it was.
+    // A member that is killed before or during its first snapshot must resume joining.
     cluster.members[4].kill9()?;
     cluster.members[4].start()?;
     cluster.members[4].wait_healthy(PATIENCE)?;
@@ -187,13 +189,13 @@ fn replace(cluster: &mut Cluster<'_>, load: &Load, endpoints: &[MemberEndpoint<'
     let leader = cluster.wait_leader(&[leader, other, 3, 4])?;
     remove(&endpoints[leader], &id(&endpoints[leader], &format!("m{leader}"))?)?;
     let status = cluster.members[leader].process()?.wait_exit(PATIENCE)?;
-    ensure!(status.success(), "a removed member ends in good order: {status}");
+    ensure!(status.success(), "a removed member exits successfully: {status}");
     let left: Vec<usize> = (0..5).filter(|n| ![dead, leader].contains(n)).collect();
     cluster.wait_leader(&left)?;
     load.wait_answers(&left, 10, PATIENCE)?;
     ensure!(members(&endpoints[left[0]])?.len() == 3);
 
-    // One moves to the address of the dead one.
+    // Move a member to the address of the dead one.
     let url = peer_url(&cluster.members[dead])?;
     move_to(cluster, left[0], &url, &endpoints[left[1]])?;
     load.wait_answers(&left, 10, PATIENCE)?;
@@ -231,7 +233,7 @@ fn members_are_replaced_under_load_and_cuts() -> Result<()> {
     have_the_same(Api::V3, endpoints, &left)
 }
 
-/// Returns who the members are in the end.
+/// Replaces members during network partitions. Returns the indices of the final members.
 fn replace_beside_cuts(
     fabric: &Fabric,
     cluster: &mut Cluster<'_>,
@@ -243,7 +245,7 @@ fn replace_beside_cuts(
         fabric.cut(&others.iter().map(|other| (gone, *other)).collect::<Vec<_>>())
     };
     load.wait_answers(&[0, 1, 2], 10, PATIENCE)?;
-    // A leader whom nobody hears cannot change who the members are.
+    // A partitioned leader cannot change the membership.
     let old = cluster.wait_leader(&[0, 1, 2])?;
     let others = without(old, 3);
     cut_off(old, &others)?;
@@ -251,7 +253,7 @@ fn replace_beside_cuts(
     let body = format!(r#"{{"peerURLs":["{url}"]}}"#);
     let reply = endpoints[old].send(&post("/v2/members", &body))?;
     ensure!(reply.status >= 500, "{}: {}", reply.status, reply.text());
-    // The others can, while it is away, and the new one gets all keys.
+    // The majority can add a member during the partition, and the new member gets all keys.
     cluster.wait_leader(&others)?;
     add(&endpoints[others[0]], &url)?;
     cluster.members[3].start()?;
@@ -268,7 +270,7 @@ fn replace_beside_cuts(
         })?;
     }
 
-    // A member that is cut off is removed, and is told when it is heard again.
+    // A member that is removed while partitioned exits when it reconnects.
     let leader = cluster.wait_leader(&[0, 1, 2, 3])?;
     let gone = usize::from(leader == 0);
     let left = without(gone, 4);
@@ -277,7 +279,7 @@ fn replace_beside_cuts(
     load.wait_answers(&left, 10, PATIENCE)?;
     fabric.lose_nothing()?;
     let status = cluster.members[gone].process()?.wait_exit(PATIENCE)?;
-    ensure!(status.success(), "a removed member ends in good order: {status}");
+    ensure!(status.success(), "a removed member exits successfully: {status}");
     load.wait_answers(&left, 10, PATIENCE)?;
     ensure!(members(&endpoints[leader])?.len() == 3);
     Ok(left)
@@ -287,7 +289,8 @@ fn ask_to_remove(endpoint: &MemberEndpoint<'_>, id: &str) -> Result<Reply> {
     endpoint.send(&Request { method: "DELETE", target: &format!("/v2/members/{id}"), ..Request::default() })
 }
 
-/// Waits until the member `id` has answered so many more heartbeats of these others. A leader sends one at each of its ticks.
+/// Waits until the member `id` has answered `ticks` more heartbeats from `leaders`. A leader sends one
+/// heartbeat per tick.
 fn wait_ticks(leaders: &[MemberEndpoint<'_>], id: &str, ticks: f64) -> Result<()> {
     let name = format!("etcd_network_peer_round_trip_time_seconds_count{{To=\"{id}\"}}");
     let answered = || -> Result<f64> {
@@ -304,11 +307,11 @@ fn wait_ticks(leaders: &[MemberEndpoint<'_>], id: &str, ticks: f64) -> Result<()
     })
 }
 
-/// Also not later, when somebody is back.
+/// The rejected removal must not take effect later, when the unreachable member returns.
 #[test]
 fn a_removal_that_leaves_no_majority_is_refused_for_good() -> Result<()> {
     let mut cluster = cluster(3)?;
-    // It never leads, and waits far longer for the outcome than the leader takes to give up the removal.
+    // Member 0 never leads, and waits for the outcome far longer than the leader takes to abort the removal.
     cluster.members[0].push_flag(LONGEST_TIMEOUTS);
     cluster.start()?;
     let leader = cluster.wait_leader(&[0, 1, 2])?;
@@ -316,9 +319,10 @@ fn a_removal_that_leaves_no_majority_is_refused_for_good() -> Result<()> {
     let asked = cluster.members[0].endpoint();
     let others = [leader, absent].map(|n| cluster.members[n].endpoint());
     let id = id(&asked, &cluster.members[0].name)?;
-    // Its connections stay, so only the leader finds out, and only when the removal is in the list of members.
+    // A frozen member keeps its connections, so only the leader notices, and only once the removal is in the
+    // member list.
     cluster.members[absent].process()?.signal(Signal::SIGSTOP)?;
-    // Every ten ticks the leader forgets whom it has heard.
+    // Every ten ticks, the leader resets its record of recently active members.
     wait_ticks(&others[..1], &id, 30.0)?;
     let reply = ask_to_remove(&asked, &id)?;
     ensure!(reply.status == 412 && reply.text().contains("unhealthy cluster"), "{}", reply.text());
@@ -329,7 +333,7 @@ fn a_removal_that_leaves_no_majority_is_refused_for_good() -> Result<()> {
     let left = members(&asked)?.len();
     ensure!(left == 3, "{left} members");
 
-    // Where the connections are gone too, it is refused at once.
+    // If the member's connections are closed too, the removal is rejected immediately.
     cluster.members[absent].kill9()?;
     wait_unlinked(&asked)?;
     let reply = ask_to_remove(&asked, &id)?;
@@ -347,7 +351,7 @@ fn a_removal_that_leaves_no_majority_is_done_if_the_flag_says_so() -> Result<()>
     cluster.members[2].kill9()?;
     cluster.wait_leader(&[0, 1])?;
     remove(&stays, &first)?;
-    // The one that is left goes on as soon as the other is back.
+    // The cluster regains its quorum as soon as the killed member is back.
     cluster.members[2].start()?;
     wait_for("the two that are left", PATIENCE, || {
         stays.set("/after", "1")?;
@@ -367,7 +371,7 @@ fn a_member_moves_to_another_address_and_one_that_nobody_added_is_refused() -> R
     let endpoint = cluster.members[0].endpoint();
     let url = peer_url(&cluster.members[4])?;
     move_to(&mut cluster, 2, &url, &endpoint)?;
-    // It makes a majority with one other.
+    // The moved member must form a quorum with one other member.
     cluster.members[1].kill9()?;
     wait_for("a write through the member that has moved", PATIENCE, || {
         cluster.members[2].endpoint().set("/moved", "1")
@@ -393,10 +397,10 @@ fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
     let endpoints: Vec<String> =
         cluster.members[..3].iter().map(|member| member.endpoint().address.to_string()).collect();
     let etcdctl = |args: &[&str]| Etcdctl::at(endpoints.join(",")).run(args);
-    // Its election timeout is long too, so it stays the leader.
+    // Member 2 also has a long election timeout, so it stays the leader.
     let target = 2;
     let next = id(&endpoint, &cluster.members[target].name)?;
-    // A member that waits for its disk does not take over.
+    // Retry, because a member that is waiting for its disk does not take over.
     let said = wait_for("the move", PATIENCE, || etcdctl(&["move-leader", &next]))?;
     ensure!(said.ends_with(&format!(" to {next}\n")), "{said}");
     ensure!(cluster.wait_leader(&[0, 1, 2])? == target);
@@ -409,12 +413,12 @@ fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
     let added = || members(&endpoint)?.into_iter().find(|member| member["name"] == "m3").context("no m3");
     ensure!(wait_for("its start", PATIENCE, added)?["isLearner"] == true);
     let added = id(&endpoint, "m3")?;
-    // Not before it has caught up.
+    // Promotion fails until the learner has caught up.
     wait_for("its promotion", PATIENCE, || etcdctl(&["member", "promote", &added]))?;
     wait_vote(&endpoint, "m3")?;
     cluster.members[3].wait_healthy(PATIENCE)?;
 
-    // The same by the v2 API.
+    // Change the membership through the v2 API as well.
     let address = &endpoints[0];
     let etcdctl = |args: &[&str]| {
         let mut etcdctl = etcdctl_command(None, "2")?;
@@ -429,14 +433,14 @@ fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
     Ok(())
 }
 
-/// A v2 key as a plain read shows it.
+/// Reads a v2 key from the member's local state, without a quorum.
 fn plain(endpoint: &MemberEndpoint<'_>, key: &str) -> Result<Value> {
     let reply = endpoint.get(&format!("/v2/keys{key}"))?;
     ensure!(reply.status == 200, "{}: {}", reply.status, reply.text());
     Ok(reply.json()?["node"].clone())
 }
 
-/// `cli store dump` prints all keys in a member's directory.
+/// Asserts that `cli store dump` prints all keys in a member's data directory.
 fn dump_has_everything(member: &Member<'_>) -> Result<()> {
     let mut cli = Command::new(programs::ours("cli")?);
     let dump = command::run(cli.args(["store", "dump"]).arg(&member.data_dir))?;
@@ -471,17 +475,17 @@ fn from_the_last_disk_of_three_a_cluster_goes_on_with_everything() -> Result<()>
     let v3 = |n: usize, call: &str, body: &str| -> Result<Value> {
         endpoints[n].send(&post(&format!("/v3/kv/{call}"), body))?.json()
     };
-    // Without this one a write is answered only when the last disk has it, and all before it.
+    // With `other` down, a write is acknowledged only once `last` has it and all earlier writes on disk.
     cluster.members[other].kill9()?;
     v3(one, "put", r#"{"key":"YQ==","value":"Yg=="}"#)?;
-    // Both at once, so that the last never hears that the end of its log is committed.
+    // Kill both at once, so that `last` never learns that the end of its log is committed.
     for n in [one, last] {
         cluster.members[n].kill9()?;
     }
     dump_has_everything(&cluster.members[last])?;
     cluster.members[one].lose_disk()?;
 
-    // What is left can be read, and nothing be written.
+    // The surviving member serves local reads, but no writes.
     cluster.members[last].start()?;
     wait_for("plain reads without a majority", PATIENCE, || {
         ensure!(plain(&endpoints[last], "/kept/7")?["value"] == "7");
@@ -502,7 +506,8 @@ fn from_the_last_disk_of_three_a_cluster_goes_on_with_everything() -> Result<()>
     ensure!(v3(last, "range", r#"{"key":"YQ=="}"#)?["kvs"][0]["value"] == "Yg==");
     ensure!(members(&endpoints[last])?.len() == 1);
 
-    // One that is new joins, and stays when the other starts again with the flag still there.
+    // A new member joins. It must stay a member when the survivor restarts with `--force-new-cluster` still
+    // set.
     add(&endpoints[last], &peer_url(&cluster.members[3])?)?;
     let only = format!("m{last}={}", peer_url(&cluster.members[last])?);
     let new = format!("{only},m3={}", peer_url(&cluster.members[3])?);
@@ -516,9 +521,9 @@ fn from_the_last_disk_of_three_a_cluster_goes_on_with_everything() -> Result<()>
     ensure!(members(&endpoints[last])?.len() == 2);
     ensure!(plain(&endpoints[3], "/kept/149")?["value"] == "149");
 
-    // A host that was lost comes back with its disk, and is told to go.
+    // A lost member comes back with its data, and must exit because it was removed.
     cluster.members[other].start()?;
     let status = cluster.members[other].process()?.wait_exit(PATIENCE)?;
-    ensure!(status.success(), "a removed member ends in good order: {status}");
+    ensure!(status.success(), "a removed member exits successfully: {status}");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What Prometheus reads from a member.
+//! Tests that a store member exports etcd's Prometheus metrics with plausible values.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use weft_tests::ports::free_addresses;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{PATIENCE, wait_for};
 
-/// Every sample by its name and labels.
+/// Scrapes a member, and returns every sample by its name and labels.
 pub(crate) fn metrics(endpoint: &MemberEndpoint<'_>) -> Result<BTreeMap<String, f64>> {
     let text = endpoint.get("/metrics")?.text();
     let samples = text.lines().filter(|line| !line.starts_with('#'));
@@ -48,7 +48,7 @@ fn dashboards_made_for_etcd_find_their_numbers() -> Result<()> {
     ensure!(value("etcd_http_received_total{method=\"PUT\"}")? >= 10.0);
     ensure!(value("etcd_http_successful_duration_seconds_count{method=\"PUT\"}")? >= 10.0);
     ensure!(endpoint.get("/v2/keys/none")?.status == 404);
-    // The leader knows how far away the others are.
+    // The leader measures the round-trip time to each follower.
     let trips = "etcd_network_peer_round_trip_time_seconds_count{To=";
     let trips = |(name, count): (&String, &f64)| name.starts_with(trips) && *count >= 1.0;
     wait_for("heartbeats of both others", PATIENCE, || {

@@ -1,4 +1,4 @@
-//! `cli migrate` for the keys of the v3 API: from Debian's etcd to our store while clients write, and back.
+//! Tests `cli migrate` with v3 keys: from Debian's etcd to Weft's store while clients write, and back.
 
 use std::path::Path;
 use std::process::Command;
@@ -22,7 +22,7 @@ use weft_tests::wait::{PATIENCE, wait_for};
 use crate::metrics::metrics;
 use crate::tools::{call, cli, etcdctl, etcdctl_command, grant, run_cli, v3};
 
-/// More than a transaction takes.
+/// More operations than a transaction allows by default.
 const MANY: usize = 3000;
 
 fn url(member: &Member<'_>) -> String {
@@ -42,7 +42,7 @@ fn revision(member: &Member<'_>) -> Result<i64> {
     Ok(answer["header"]["revision"].as_str().context("a revision")?.parse()?)
 }
 
-/// Waits until a member has come so far.
+/// Waits until a member has reached the revision `at_least`.
 fn wait_revision(member: &Member<'_>, at_least: i64) -> Result<()> {
     wait_for(&format!("revision {at_least}"), PATIENCE, || {
         let now = revision(member)?;
@@ -58,7 +58,7 @@ fn put_bound(endpoint: &MemberEndpoint<'_>, key: &str, value: &str, lease: &Valu
     Ok(())
 }
 
-/// The leases of a member, each with its time to live and its keys.
+/// Returns a member's leases, each with its granted TTL and its keys.
 fn leases(member: &Member<'_>) -> Result<Vec<String>> {
     let endpoint = member.endpoint();
     let listed = call(&endpoint, "lease/leases", &json!({}))?;
@@ -72,7 +72,7 @@ fn leases(member: &Member<'_>) -> Result<Vec<String>> {
     Ok(leases)
 }
 
-/// Makes the data directories of all members from a backup.
+/// Restores the data directories of all members from a backup.
 fn restore(file: &Path, cluster: &Cluster<'_>, server: Server) -> Result<()> {
     let file = file.display().to_string();
     for member in &cluster.members {
@@ -104,7 +104,7 @@ fn migrate(dir: &Path, from: &str, new: &Cluster<'_>, flags: &[&str]) -> Result<
     Process::spawn("cli migrate", command, &dir.join("migrate.log"))
 }
 
-/// Runs `cli migrate`, which must fail. Returns what it says.
+/// Runs `cli migrate`, which must fail. Returns its standard error.
 fn refusal(old: &Cluster<'_>, new: &Cluster<'_>, flags: &[&str]) -> Result<String> {
     let words = ["migrate", "--from", &urls(old), "--endpoints", &urls(new), "--once"];
     let refused = run_cli(&[&words, flags].concat())?;
@@ -112,7 +112,7 @@ fn refusal(old: &Cluster<'_>, new: &Cluster<'_>, flags: &[&str]) -> Result<Strin
     Ok(refused.stderr)
 }
 
-/// Ends it as a person does, and expects that everything is copied.
+/// Stops `cli migrate` with SIGINT (Ctrl-C), and checks that it has copied everything.
 fn finish(mut migrating: Process, old: &Member<'_>) -> Result<()> {
     migrating.signal(Signal::SIGINT)?;
     let status = migrating.wait_exit(PATIENCE)?;
@@ -121,7 +121,7 @@ fn finish(mut migrating: Process, old: &Member<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Both have the same keys now, and had the same ones at some revisions before.
+/// Asserts that both stores have the same keys, now and at a sample of the revisions from `since` onwards.
 fn ensure_equal(old: &Member<'_>, new: &Member<'_>, since: i64) -> Result<()> {
     let (before, found) = (v3(old)?, v3(new)?);
     ensure!(before == found, "{}", first_difference(&before, &found));
@@ -143,7 +143,7 @@ fn first_difference(before: &[String], found: &[String]) -> String {
     format!("before {before:#?}\nfound {found:#?}")
 }
 
-/// A watch from `revision` on, whose lines are in its log.
+/// Starts `etcdctl watch` from `revision`. The events go to the process's log.
 fn watch(dir: &Path, name: &str, member: &Member<'_>, revision: i64) -> Result<Process> {
     let mut command = etcdctl_command(None, "3")?;
     command.args(["watch", "", "--prefix", "--prev-kv"]);
@@ -151,20 +151,21 @@ fn watch(dir: &Path, name: &str, member: &Member<'_>, revision: i64) -> Result<P
     Process::spawn(name, command, &dir.join(name))
 }
 
-/// Does all that changes keys, again and again.
+/// Repeats every kind of write until `is_over` is set.
 fn write(endpoint: &MemberEndpoint<'_>, is_over: &AtomicBool) -> Result<()> {
-    // A lease that expires is revoked by its store, so these end as all do. A short one could expire in the new store during a stall.
+    // Expiry is implemented as revocation, so revoking covers it. A short lease could expire in the new store
+    // during a stall.
     let revoke = |lease: Value| call(endpoint, "lease/revoke", &json!({"ID": lease})).map(drop);
     let (own, mut lasting) = (grant(endpoint, 600)?, grant(endpoint, 600)?);
     for n in 0.. {
         if is_over.load(Ordering::Relaxed) {
             break;
         }
-        // What comes is to be a test, and not a load.
+        // Throttle the writes, because this is not a load test.
         std::thread::sleep(Duration::from_millis(20));
         let value = n.to_string();
         call(endpoint, "kv/put", &put(&format!("w/{}", n % 50), &value))?;
-        // A lock that comes and goes.
+        // Create and delete a key, as a lock does.
         call(endpoint, "kv/put", &put("lock", &value))?;
         call(endpoint, "kv/deleterange", &json!({"key": encoded("lock")}))?;
         let puts = |key: String| json!({"request_put": put(&key, &value)});
@@ -175,7 +176,8 @@ fn write(endpoint: &MemberEndpoint<'_>, is_over: &AtomicBool) -> Result<()> {
         call(endpoint, "kv/txn", &json!({"success": all}))?;
         put_bound(endpoint, "own", &value, &own)?;
         if n % 10 == 0 {
-            // One ends at once with its keys, and one when the next is there. So the backup has a lease that ends before the move begins.
+            // One lease is revoked immediately, and the other when its successor exists. The backup therefore
+            // has a lease that ends before the migration begins.
             let (brief, next) = (grant(endpoint, 600)?, grant(endpoint, 600)?);
             for (name, lease) in [("brief", &brief), ("lasting", &next)] {
                 put_bound(endpoint, &format!("l/a-{name}/{n}"), &value, lease)?;
@@ -213,7 +215,7 @@ fn v3_keys_keep_their_revisions_while_clients_write() -> Result<()> {
     })
 }
 
-/// Moves an etcd that somebody writes to, until `stop` is called.
+/// Migrates an etcd that is being written to, and verifies the result. `stop` stops the writer.
 fn move_to_store(
     dir: &Path,
     old: &Cluster<'_>,
@@ -232,7 +234,7 @@ fn move_to_store(
     new.start()?;
     migrating.wait_for_log("Following", PATIENCE)?;
 
-    // Many in one revision; and all of the others but one gone in another.
+    // Put many keys in one revision. In another revision, delete all keys under `many/` except one.
     call(&endpoint, "kv/txn", &json!({"success": puts}))?;
     call(&endpoint, "kv/put", &put("many/01000x", "stays"))?;
     let delete = |from: &str, to: &str| json!({"request_delete_range": {"key": encoded(from), "range_end": encoded(to)}});
@@ -240,7 +242,7 @@ fn move_to_store(
     call(&endpoint, "kv/txn", &json!({"success": deletes}))?;
     call(&endpoint, "lease/grant", &json!({"TTL": "700"}))?;
 
-    // A leader that is lost takes answers with it.
+    // Kill the new store's leader, so that responses in flight are lost.
     let leader = new.wait_leader(&[0, 1, 2])?;
     new.members[leader].kill9()?;
     wait_revision(&new.members[(leader + 1) % 3], revision(member)?)?;
@@ -253,7 +255,7 @@ fn move_to_store(
     let (before, found) = (leases(member)?, leases(&new.members[0])?);
     ensure!(before.len() == 2 && before == found, "{before:?}, and in the new store {found:?}");
 
-    // Whoever watched the old store goes on with the new one.
+    // A watch must get the same events from the new store as from the old one.
     let mut told = Vec::new();
     for (name, member) in [("old", member), ("new", &new.members[1])] {
         let mut watching = watch(dir, name, member, since - 50)?;
@@ -265,7 +267,7 @@ fn move_to_store(
         })?;
         told.push(watching.log());
     }
-    ensure!(told[0] == told[1], "watchers are told something else");
+    ensure!(told[0] == told[1], "the watch events differ");
     Ok(())
 }
 
@@ -278,7 +280,7 @@ fn a_short_lease_is_renewed_in_the_new_store_before_it_ends() -> Result<()> {
     old.start()?;
     let endpoint = old.members[0].endpoint();
     let keep = || {
-        // That is refused while the lease is there.
+        // The grant fails harmlessly while the lease exists.
         endpoint.send(&post("/v3/lease/grant", r#"{"ID":"7","TTL":"3"}"#))?;
         call(&endpoint, "lease/keepalive", &json!({"ID": "7"}))
     };
@@ -294,7 +296,8 @@ fn a_short_lease_is_renewed_in_the_new_store_before_it_ends() -> Result<()> {
         let found = metrics(&new.members[0].endpoint())?;
         let [renewed, granted] =
             ["renewed", "granted"].map(|what| found[&format!("etcd_debugging_lease_{what}_total")]);
-        // The lease of the backup is renewed at once, and so is each that is granted.
+        // The lease from the backup and each granted lease are renewed once immediately, so expect more than
+        // those.
         ensure!(renewed > 1.0 + granted, "{renewed} renewals and {granted} grants");
         Ok(())
     })
@@ -312,7 +315,8 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     save(member, &file)?;
     let since = revision(member)?;
     let lease = grant(&endpoint, 600)?;
-    // More than one transaction of etcd's deletes, with others between them.
+    // Attach more keys to the lease than one etcd transaction can delete. Interleave other keys, so that a
+    // range delete is impossible.
     for n in 0..300 {
         put_bound(&endpoint, &format!("k/{n:03}"), "1", &lease)?;
         call(&endpoint, "kv/put", &put(&format!("k/{n:03}x"), "1"))?;
@@ -320,7 +324,8 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     let mut theirs = Cluster::on_loopback(Server::Debian, 1)?;
     restore(&file, &theirs, Server::Debian)?;
     theirs.start()?;
-    // A client that writes before each request of the command, so that not even a stall makes the old store look quiet.
+    // The relay can write before each request of `cli migrate`, so that not even a stall makes the old store
+    // look idle.
     let ([relayed], is_forgotten) = (free_addresses()?, Arc::new(AtomicBool::new(false)));
     let writes = Arc::clone(&is_forgotten);
     let _relay = Relay::inspecting(relayed, endpoint.address, move |_| {
@@ -333,7 +338,7 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     call(&endpoint, "lease/revoke", &json!({"ID": lease}))?;
     wait_revision(&theirs.members[0], revision(member)?)?;
 
-    // The old store is away for a while.
+    // The old store is temporarily unreachable.
     ours.members[0].kill9()?;
     migrating.wait_for_log("trying again", PATIENCE)?;
     ours.members[0].start()?;
@@ -341,7 +346,7 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     let member = &ours.members[0];
     call(&member.endpoint(), "kv/put", &put("later", "1"))?;
 
-    // Somebody has forgotten a client: the command waits until that is stopped.
+    // A forgotten client is still writing, so the command waits until that client stops.
     is_forgotten.store(true, Ordering::Relaxed);
     migrating.signal(Signal::SIGINT)?;
     migrating
@@ -351,7 +356,7 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     ensure!(status.success() && log.contains("Everything is copied"), "{status}: {log}");
     ensure_equal(member, &theirs.members[0], since)?;
 
-    // It goes on where it was, and waits for a new store that is away in the end.
+    // A second run resumes the migration, and waits if the new store is unreachable at the end.
     call(&member.endpoint(), "kv/put", &put("later", "2"))?;
     std::fs::remove_file(dir.path().join("migrate.log"))?;
     let mut migrating = migrate(dir.path(), &urls(&ours), &theirs, &[])?;
@@ -359,7 +364,7 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     theirs.members[0].kill9()?;
     migrating.signal(Signal::SIGINT)?;
     migrating.wait_for_log("the new store: ", PATIENCE)?;
-    // How long it is away.
+    // This sleep is the duration of the outage.
     std::thread::sleep(Duration::from_secs(1));
     theirs.members[0].start()?;
     let (status, log) = (migrating.wait_exit(PATIENCE)?, migrating.log());
@@ -399,7 +404,7 @@ fn what_does_not_belong_together_is_refused() -> Result<()> {
         Ok(())
     };
 
-    // Nobody has restored a backup, or it is from another store that was set up in the same way.
+    // The new store was not restored from a backup, or holds the data of a different store.
     let mut other = Cluster::on_loopback(Server::Weft, 1)?;
     other.start()?;
     says(&refusal(&old, &other, &[])?, &["the old store has v3 keys (2)", "cli backup save", "--only v2"])?;
@@ -409,7 +414,7 @@ fn what_does_not_belong_together_is_refused() -> Result<()> {
     says(&refusal(&other, &old, &["--only=v3"])?, &["is at revision 3, and the old one at 2"])?;
     drop(other);
 
-    // Somebody else writes.
+    // Another client writes to the new store.
     let restored = || -> Result<Cluster<'_>> {
         let mut new = Cluster::on_loopback(Server::Weft, 1)?;
         restore(&file, &new, Server::Weft)?;
@@ -425,24 +430,24 @@ fn what_does_not_belong_together_is_refused() -> Result<()> {
     says(&migrating.log(), &["another client writes to the new store: it is at revision 4 instead of 3"])?;
     drop(new);
 
-    // A value that the new store does not take.
+    // A value exceeds the new store's request size limit.
     let mut new = restored()?;
     put_old("large", &"x".repeat(2_000_000))?;
     says(&refusal(&old, &new, &[])?, &["refused revision 4", "--max-request-bytes="])?;
     new.members[0].process()?.terminate(PATIENCE)?;
     new.members[0].push_flag("--max-request-bytes=4000000");
     new.start()?;
-    // The v2 keys are there from the first time.
+    // The first attempt has already copied the v2 keys.
     let status = migrate(dir.path(), &urls(&old), &new, &["--once"])?.wait_exit(PATIENCE)?;
     ensure!(status.success(), "{status}");
     ensure_equal(member, &new.members[0], 2)?;
     drop(new);
 
-    // The history since the backup is gone.
+    // The history since the backup was compacted.
     etcdctl(Some(member), &["compaction", "4"])?;
     says(&refusal(&old, &restored()?, &[])?, &["compacted the changes after revision 2", "cli backup save"])?;
 
-    // Users came with the backup.
+    // The backup contains users, and the old store requires authentication.
     etcdctl(Some(member), &["user", "add", "root:secret"])?;
     etcdctl(Some(member), &["user", "grant-role", "root", "root"])?;
     std::fs::remove_file(&file)?;

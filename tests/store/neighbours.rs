@@ -1,6 +1,8 @@
-//! A healthy client beside a greedy one, from the same address, at each limit that does not take a timeout to reach.
+//! Noisy-neighbour tests for the store. A healthy client runs alongside a greedy client from the same
+//! address, at each limit that can be reached without waiting for a timeout.
 //!
-//! Small requests are answered while the greedy client holds what it has got. Large ones may wait for it, and are never refused.
+//! Small requests must be answered while the greedy client holds its resources. Large requests may have to
+//! wait, but must never be rejected.
 
 use std::any::Any;
 use std::path::PathBuf;
@@ -39,14 +41,15 @@ const FORM: &str = "application/x-www-form-urlencoded";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
-/// Enough to be counted, and little enough for the kernel to take while the member does not read.
+/// A size that counts against the memory budgets, but fits in the socket buffers while the member is not
+/// reading.
 const LARGE: usize = 20 << 10;
-/// Leaves 696 connections, 522 streams of watches and 1,392 requests.
+/// A file descriptor limit that allows 696 connections, 522 watch streams and 1,392 requests.
 const FILES: u32 = 1024;
 
 /// The connections of a greedy client.
 type Held = Box<dyn Any>;
-/// Reaches a limit, and checks what it is told.
+/// A greedy client. It reaches a limit, checks the member's response, and returns its open connections.
 type Greedy = fn(&mut Scene) -> Result<Held>;
 
 /// Each limit, a client that reaches it, and whether large requests have to wait for that client.
@@ -83,12 +86,14 @@ fn a_healthy_client_is_served_beside_those_that_fill_all_queues_and_windows() ->
     Ok(())
 }
 
+/// Runs `greedy`, and checks that a healthy client is served meanwhile. If `holds_up` is set, large writes
+/// must wait until the greedy client disconnects.
 fn beside(mut scene: Scene, greedy: Greedy, holds_up: bool) -> Result<()> {
     let (endpoint, large) = (scene.endpoint, "v".repeat(LARGE));
     endpoint.set("/large", &large)?;
     scene.put("large", LARGE)?;
     scene.put("replaced", LARGE)?;
-    // Like etcd's clients, it uses one connection for everything.
+    // Like etcd's clients, the healthy client uses one connection for everything.
     let healthy = scene.client()?;
     let mut watch = scene.watch(&healthy, [b"small".to_vec()])?;
     ensure!(scene.next(&mut watch)?.created);
@@ -119,7 +124,7 @@ fn beside(mut scene: Scene, greedy: Greedy, holds_up: bool) -> Result<()> {
     endpoint.set("/small", "v")?;
     v2_watch.read_until(PATIENCE, |said| said.ends_with(b"\r\n0\r\n\r\n"))?;
     ensure!(endpoint.value("/small", true)? == "v");
-    // It is small until it is parsed.
+    // This transaction is small on the wire, but large once it is parsed.
     let txn = endpoint.send(&post("/v3/kv/txn", &json!({"success": puts}).to_string()))?;
     ensure!(txn.status == 200, "{}", txn.text());
     let mut new_watch = scene.watch(&healthy, [b"small".to_vec()])?;
@@ -149,7 +154,7 @@ fn beside(mut scene: Scene, greedy: Greedy, holds_up: bool) -> Result<()> {
 fn writes_beyond_the_limit_wait_and_small_ones_pass_large_ones() -> Result<()> {
     const PENDING: &str = "etcd_server_proposals_pending";
     let mut cluster = Cluster::on_loopback(Server::Weft, 2)?;
-    // It stays for a minute without its follower.
+    // This leader stays in office for a minute without its follower.
     let leader = cluster.start_with_lasting_leader()?;
     let mut scene = Scene { endpoint: cluster.members[leader].endpoint(), cluster, runtime: Runtime::new()? };
     wait_for("the v3 API", PATIENCE, || scene.put("first", 1))?;
@@ -184,7 +189,8 @@ fn writes_beyond_the_limit_wait_and_small_ones_pass_large_ones() -> Result<()> {
     Ok(())
 }
 
-/// In one queue for all, the greedy connection's reads would come first, and would hold the memory until it is closed.
+/// With a single shared queue, the greedy connection's reads would come first, and would hold the memory
+/// until that connection is closed.
 #[test]
 fn connections_that_wait_take_turns() -> Result<()> {
     let mut scene = Scene::new()?;
@@ -204,12 +210,12 @@ fn connections_that_wait_take_turns() -> Result<()> {
     scene.closed_nobody()
 }
 
-/// A connection may have 928 streams here. Its client sends the other calls when those have ended.
+/// A connection may have 928 streams here. The client queues further calls until streams are free.
 #[test]
 fn a_client_with_more_calls_than_places_is_not_refused() -> Result<()> {
     let scene = Scene::new()?;
     let client = scene.client()?;
-    // It has the member's settings after this.
+    // After the first call, the client has received the member's HTTP/2 settings.
     scene.run(scene.puts(&client, "a", 1, 1))???;
     scene.run(scene.puts(&client, "a", 3000, 1))??.map(drop)
 }
@@ -243,7 +249,8 @@ fn unfinished_forms(scene: &mut Scene) -> Result<Held> {
     Ok(Box::new(hold_request_memory(&mut scene.cluster.members[0])?))
 }
 
-/// One address has 48 MiB. What these forms have sent gives them minutes for the rest.
+/// Exhausts the 48 MiB of request memory of one address with unfinished forms. They have sent enough data to
+/// be allowed minutes for the rest.
 pub(crate) fn hold_request_memory(member: &mut Member<'_>) -> Result<Vec<Raw>> {
     let head = format!("{}Content-Length: {}\r\n\r\n", head("PUT /v2/keys/greedy"), 10 << 20);
     let (address, most) = (member.endpoint().address, vec![b'v'; (10 << 20) - 1]);
@@ -258,11 +265,12 @@ pub(crate) fn hold_request_memory(member: &mut Member<'_>) -> Result<Vec<Raw>> {
     Ok(forms)
 }
 
-/// The data of further ones could fill the connection's window, so that not even its small calls arrive.
+/// Exceeds the limit on waiting requests per connection. Without it, their data could fill the connection's
+/// window and block even small calls.
 fn too_many_waiting(scene: &mut Scene) -> Result<Held> {
     let forms = unfinished_forms(scene)?;
     let mut client = H2::open(scene.endpoint.address, 65_535)?;
-    // Each announces 1 MiB.
+    // Each call announces a message of 1 MiB.
     let calls: Vec<u32> =
         (0..49).map(|_| client.begin_call(PUT, &[0, 0, 16, 0, 0])).collect::<Result<_>>()?;
     let refused = client.wait(PATIENCE, |frame| frame.kind == h2::HEADERS)?;
@@ -280,7 +288,7 @@ fn too_many_waiting(scene: &mut Scene) -> Result<Held> {
     Ok(Box::new((forms, client, modest)))
 }
 
-/// One address has 16 MiB for answers of this size, which 18 of them take.
+/// Exhausts the 16 MiB that one address has for responses of this size, which takes 18 responses.
 fn unread_answers(scene: &mut Scene) -> Result<Held> {
     scene.endpoint.set("/greedy", &"v".repeat(900 << 10))?;
     let mut client = H2::open(scene.endpoint.address, 0)?;
@@ -301,7 +309,7 @@ fn too_many_requests(scene: &mut Scene) -> Result<Held> {
         Ok(client)
     };
     let clients = (0..2).map(greedy).collect::<Result<Vec<_>>>()?;
-    scene.logs("stream reset: this member answers as many as it can")?;
+    scene.logs("stream reset: this member is at its limit of concurrent requests")?;
     Ok(Box::new(clients))
 }
 
@@ -319,7 +327,7 @@ fn all_windows(scene: &mut Scene) -> Result<Held> {
     Ok(Box::new(clients))
 }
 
-/// The member may end its connection, if it falls behind.
+/// Opens and resets streams continuously. The member may close the connection if it falls behind.
 fn endless_resets(scene: &mut Scene) -> Result<Held> {
     let (mut client, held) = (H2::open(scene.endpoint.address, 65_535)?, Arc::new(()));
     let wish = Arc::downgrade(&held);
@@ -340,7 +348,8 @@ fn too_many_streams(scene: &mut Scene) -> Result<Held> {
     Ok(Box::new(client))
 }
 
-/// Their keys count towards the 128 MiB. Ever shorter ones take what is left, each size on a stream of its own.
+/// Exhausts the 128 MiB for watches, which include their keys. Progressively shorter keys use up the
+/// remainder, each size on its own stream.
 fn too_many_watches(scene: &mut Scene) -> Result<Held> {
     let (client, mut streams) = (scene.client()?, Vec::new());
     for (count, bytes) in [(129, 1 << 20), (300, 4 << 10), (20, 1)] {
@@ -352,7 +361,7 @@ fn too_many_watches(scene: &mut Scene) -> Result<Held> {
     Ok(Box::new((client, streams)))
 }
 
-/// A stream may have 4 MiB of them.
+/// Exceeds the 4 MiB of unread changes that a v3 watch stream may queue.
 fn unread_changes(scene: &mut Scene) -> Result<Held> {
     let mut client = H2::open(scene.endpoint.address, 65_535)?;
     let stream = client.begin_call(WATCH, &framed(&create_watch(b"greedy".to_vec()))?)?;
@@ -361,7 +370,7 @@ fn unread_changes(scene: &mut Scene) -> Result<Held> {
     Ok(Box::new(client))
 }
 
-/// A v2 watcher may have 100 of them. Then its watch ends.
+/// Exceeds the 100 unread events that a v2 watcher may queue, which ends its watch.
 fn unread_events(scene: &mut Scene) -> Result<Held> {
     let mut client = H2::open(scene.endpoint.address, 0)?;
     let stream = client.get("/v2/keys/greedy?wait=true&stream=true")?;
@@ -377,7 +386,8 @@ fn unread_events(scene: &mut Scene) -> Result<Held> {
 /// A key for each greedy watcher. With 3 MiB each, none reaches its own limit.
 const KEYS: [&str; 16] = ["A", "B", "C", "D", "E", "F", "G", "H", "I", "J", "K", "L", "M", "N", "O", "P"];
 
-/// Watches that get no room fall behind, and go on from the history.
+/// Exhausts the queue memory of all v3 watches. Watches that get no memory fall behind, and catch up from the
+/// history.
 fn all_unread_changes(scene: &mut Scene) -> Result<Held> {
     let mut client = H2::open(scene.endpoint.address, 0)?;
     for key in KEYS {
@@ -401,7 +411,7 @@ fn all_unread_changes(scene: &mut Scene) -> Result<Held> {
     Ok(Box::new(client))
 }
 
-/// They get 48 MiB in all, so the oldest are dropped.
+/// Exhausts the queue memory of all v2 watchers with 48 MiB of events, so that the oldest are dropped.
 fn all_unread_events(scene: &mut Scene) -> Result<Held> {
     let (mut client, value) = (H2::open(scene.endpoint.address, 0)?, "v".repeat(1 << 20));
     let mut streams = Vec::new();
@@ -421,7 +431,8 @@ fn all_unread_events(scene: &mut Scene) -> Result<Held> {
     Ok(Box::new(client))
 }
 
-/// Each stream has 256 under way, and one address may have 1,024. They end although nobody reads their answers.
+/// Exceeds the limit on pending lease renewals: 256 per stream, and 1,024 per address. The renewals complete
+/// although their responses are never read.
 fn unread_renewals(scene: &mut Scene) -> Result<Held> {
     const APPLIED: &str = "etcd_server_proposals_applied_total";
     let before = metrics(&scene.endpoint)?[APPLIED];
@@ -436,7 +447,7 @@ fn unread_renewals(scene: &mut Scene) -> Result<Held> {
     Ok(Box::new(client))
 }
 
-/// A member of its own, so that nothing is left of the last greedy client.
+/// A fresh member for each greedy client, so that no state carries over, and a runtime for the gRPC clients.
 struct Scene {
     cluster: Cluster<'static>,
     endpoint: MemberEndpoint<'static>,
@@ -473,7 +484,7 @@ impl Scene {
         Ok(())
     }
 
-    /// A client of gRPC, with a connection of its own.
+    /// Creates a gRPC client with its own connection.
     fn client(&self) -> Result<Client> {
         patient_client(&self.endpoint)
     }
@@ -482,7 +493,7 @@ impl Scene {
         self.run(self.puts(&self.client()?, key, 1, bytes))??.map(drop)
     }
 
-    /// Starts `count` puts at once, none of which is tried again. They yield the last revision.
+    /// Starts `count` concurrent puts without retries. The task returns the highest revision.
     fn puts(
         &self,
         client: &Client,
@@ -530,13 +541,14 @@ fn create_watch(key: Vec<u8>) -> WatchRequest {
     WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
 
-/// A message as gRPC sends it.
+/// Encodes a message with gRPC's length prefix.
 pub(crate) fn framed(message: &impl Message) -> Result<Vec<u8>> {
     let message = message.encode_to_vec();
     Ok([&[0][..], &u32::try_from(message.len())?.to_be_bytes(), &message].concat())
 }
 
-/// The head of an HTTP/1 request, without the length of its body. The JSON API ignores the type.
+/// Returns the request line and headers of an HTTP/1 request, without `Content-Length`. The JSON API ignores
+/// the content type.
 fn head(line: &str) -> String {
     format!("{line} HTTP/1.1\r\nHost: localhost\r\nContent-Type: {FORM}\r\n")
 }

@@ -1,4 +1,5 @@
-//! `RangeStream`: a large list arrives in chunks, all of one revision, and the member does not hold it.
+//! Tests the `RangeStream` RPC and other large transfers. A large range must arrive in chunks of a single
+//! revision, without being buffered by the member.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use crate::neighbours::hold_request_memory;
 use crate::v3_streams::patient_client;
 
 const VALUE_BYTES: usize = 100 << 10;
-/// Many times what the windows and buffers between member and client hold.
+/// Enough keys to exceed the windows and buffers between member and client many times over.
 const MANY_KEYS: usize = 400;
 
 fn run<T>(test: impl Future<Output = Result<T>>) -> Result<T> {
@@ -46,7 +47,7 @@ fn list() -> RangeRequest {
     RangeRequest { key: "k/".into(), range_end: "k0".into(), ..RangeRequest::default() }
 }
 
-/// As gRPC sends it.
+/// Returns the request of [`list`] as a gRPC message.
 fn framed_list() -> Result<Vec<u8>> {
     crate::neighbours::framed(&list())
 }
@@ -111,7 +112,7 @@ fn the_chunks_add_up_to_the_answer_of_range() -> Result<()> {
 #[test]
 fn a_stream_stays_at_its_revision_until_that_is_compacted() -> Result<()> {
     let (cluster, client) = lone_member()?;
-    // A stream that waits would use up the window of a connection that it shares.
+    // Use a separate connection, because an unread stream would use up the window of a shared one.
     let reader = patient_client(&cluster.members[0].endpoint())?;
     run(async {
         let revision = fill(&client, MANY_KEYS).await?;
@@ -124,7 +125,7 @@ fn a_stream_stays_at_its_revision_until_that_is_compacted() -> Result<()> {
         ensure!(first.kvs.len() + rest.kvs.len() == MANY_KEYS && rest.count == i64::try_from(MANY_KEYS)?);
         ensure!(rest.header.context("no header")?.revision == revision);
 
-        // Only now, because the member does not keep a stream that nobody reads for long.
+        // Open this stream only now, because the member soon closes a stream that is not read.
         let mut late = open(&reader, RangeRequest { revision, ..list() }).await?;
         late.message().await?;
         client.compact(CompactionRequest { revision: revision + 1, physical: false }).await?;
@@ -156,8 +157,8 @@ fn clients_that_do_not_read_cost_little_memory_and_are_disconnected() -> Result<
     Ok(())
 }
 
-/// Takes a frame now and then, until the member is gone. That is enough not to be disconnected, and too little for 50 MB to arrive within
-/// [`PATIENCE`].
+/// Reads one frame every 100 ms until the member exits. That is fast enough not to be disconnected, but too
+/// slow for 50 MB to arrive within [`PATIENCE`].
 fn read_slowly(mut connection: H2, stream: u32) -> Result<()> {
     loop {
         std::thread::sleep(Duration::from_millis(100));
@@ -170,7 +171,7 @@ fn read_slowly(mut connection: H2, stream: u32) -> Result<()> {
 fn a_large_list_that_is_hardly_read_keeps_no_other_waiting() -> Result<()> {
     let (cluster, client) = lone_member()?;
     run(async {
-        // More than the memory for all answers but one.
+        // This exceeds the memory budget for responses, which only one response at a time may do.
         let revision = fill(&client, 500).await?;
         let mut stalled = H2::open(cluster.members[0].endpoint().address, 65_535)?;
         let stream = stalled.call("/etcdserverpb.KV/Range", &framed_list()?)?;

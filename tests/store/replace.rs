@@ -1,4 +1,5 @@
-//! Hosts of the store lose their disks, and an operator does what the messages say.
+//! Tests member replacement as an operator performs it: a member loses its disk, and the test runs the
+//! commands that the error messages suggest.
 
 use std::process::Command;
 
@@ -9,7 +10,7 @@ use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::wait::{PATIENCE, wait_for};
 
-/// Types commands into a shell, where `cli` and `store` are and the cluster is known.
+/// An operator's shell, with `cli` and `store` in `PATH` and the cluster in `WEFT_ENDPOINTS`.
 struct OperatorShell {
     dir: tempfile::TempDir,
     path: String,
@@ -41,7 +42,8 @@ impl OperatorShell {
         Ok(command::run(&mut self.shell(line))?.ok()?.to_owned())
     }
 
-    /// Starts a member with printed settings and an empty disk, and waits until it serves.
+    /// Starts a member with an empty data directory and the settings that `cli member replace` printed. Waits
+    /// until it has all data and is a voter.
     fn start(&self, name: &str, settings: &str) -> Result<Process> {
         std::fs::write(self.dir.path().join("store.env"), settings)?;
         let data = tempfile::tempdir_in(self.dir.path())?.keep();
@@ -69,7 +71,7 @@ fn flag<'a>(member: &'a Member<'_>, name: &str) -> Result<&'a str> {
     member.flag(name).with_context(|| format!("--{name}"))
 }
 
-/// The command that the log of a member names, which must not start.
+/// Waits for a member to refuse to start, and returns the command that its log suggests.
 fn advice(member: &mut Member<'_>) -> Result<String> {
     let status = member.process()?.wait_exit(PATIENCE)?;
     ensure!(status.code() == Some(1), "{status}");
@@ -92,7 +94,7 @@ fn a_lost_disk_is_replaced_by_what_the_messages_say() -> Result<()> {
     let operator = OperatorShell::new(&cluster)?;
     operator.types("cli set /kept v2 && cli kv put kept v3")?;
 
-    // A new disk in the old host.
+    // The old host gets an empty disk.
     cluster.members[1].kill9()?;
     cluster.wait_leader(&[0, 2])?;
     let lost = &mut cluster.members[1];
@@ -104,17 +106,17 @@ fn a_lost_disk_is_replaced_by_what_the_messages_say() -> Result<()> {
     let settings = operator.types(&command)?;
     ensure!(settings.starts_with("ETCD_NAME=\"m1\"\n"), "{settings}");
     let mut second = operator.start("m1", &settings)?;
-    // It counts: with it two are a majority.
+    // The new member must form a quorum with one other member.
     cluster.members[2].kill9()?;
     wait_for("a write with the new member's vote", PATIENCE, || operator.types("cli set /more 1"))?;
     cluster.members[2].start()?;
     cluster.members[2].wait_healthy(PATIENCE)?;
 
-    // A command that was cut off after the removal.
+    // Simulate a `cli member replace` that was interrupted after the removal.
     let first = &mut cluster.members[0];
     first.kill9()?;
     let url = flag(first, "initial-advertise-peer-urls")?.to_owned();
-    // The list names the leader, so there is none during an election.
+    // Retry, because the list names the leader and therefore fails during an election.
     let listed = wait_for("the members", PATIENCE, || operator.types("cli member list"))?;
     let line = listed.lines().find(|line| line.contains(": name=m0 ")).with_context(|| listed.clone())?;
     let id = line.split(':').next().unwrap_or_default();
@@ -127,12 +129,13 @@ fn a_lost_disk_is_replaced_by_what_the_messages_say() -> Result<()> {
     let settings = operator.types(&format!("cli member replace m0 --peer-url {url}"))?;
     let again = operator.types(&format!("cli member replace m0 --peer-url {url}"))?;
     ensure!(again == settings, "{again}\n{settings}");
-    // With it went its port for clients, which is another in each member of this host.
+    // The removal lost the member's client URL. Set it explicitly, because all members share one host and
+    // need different ports.
     let client = flag(first, "advertise-client-urls")?;
     let client = format!("ETCD_LISTEN_CLIENT_URLS={client}\nETCD_ADVERTISE_CLIENT_URLS={client}\n");
     let _first = operator.start("m0", &format!("{settings}{client}"))?;
 
-    // One more, which nobody has added.
+    // Start a fourth member that was never added.
     let fourth = &mut cluster.members[3];
     fourth.set_flag("initial-cluster-state", "existing")?;
     fourth.start()?;

@@ -1,4 +1,5 @@
-//! Certificates that no longer count: members and proxies refuse them, and end the connections that are open with them.
+//! Tests certificate revocation. Members and proxies must reject revoked certificates, and close the open
+//! connections that use them.
 
 use std::fs;
 use std::path::Path;
@@ -18,13 +19,14 @@ use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::wait::{PATIENCE, wait_for};
 
-/// A watch of each API: over HTTP/1, and over HTTP/2.
+/// The path and curl arguments of a v2 watch over HTTP/1, and of a v3 watch over HTTP/2.
 const WATCHES: [(&str, &[&str]); 2] = [
     ("/v2/keys/coreos.com/network/a?wait=true", &["--http1.1"]),
     ("/v3/watch", &["--http2", "-d", r#"{"createRequest":{"key":"aGVhbHRo"}}"#]),
 ];
 
-/// A member that demands certificates at a port for clients and at one for metrics, and certificates for it in a directory.
+/// A directory of certificates, and the client and metrics URLs of a member that requires client
+/// certificates.
 struct Stage {
     dir: TempDir,
     url: String,
@@ -72,7 +74,7 @@ impl Stage {
         Ok(curl)
     }
 
-    /// Watches of both APIs that the member at `url` has begun.
+    /// Opens a watch of each API at `url` with the certificate `name`, and waits until both are established.
     fn watches(&self, name: &str, url: &str) -> Result<Vec<Process>> {
         let watch = |(path, args): (&str, &[&str])| {
             let mut curl = self.curl(name, &format!("{url}{path}"))?;
@@ -88,7 +90,7 @@ impl Stage {
         WATCHES.into_iter().map(watch).collect()
     }
 
-    /// Checks that a new connection fails with this alert of TLS.
+    /// Checks that a new connection fails with the TLS alert `alert`.
     fn check_refused(&self, name: &str, url: &str, alert: &str) -> Result<()> {
         // With TLS 1.3 curl may fail to send its request before it has read the alert.
         let out = command::run(self.curl(name, &format!("{url}/health"))?.args(["--tls-max", "1.2"]))?;
@@ -108,7 +110,8 @@ impl Stage {
         Ok(Client::new(Config { endpoints, tls, dial_timeout, request_timeout, ..Config::default() })?)
     }
 
-    /// The revocation of a certificate's key, by the command of `docs/concepts/security.md`.
+    /// Returns the revocation ID of a certificate's key, computed with the command in
+    /// `docs/concepts/security.md`.
     fn key_of(&self, name: &str) -> Result<String> {
         let hash = format!(
             "openssl x509 -in {name}.pem -noout -pubkey | openssl pkey -pubin -outform DER | sha256sum"
@@ -172,9 +175,9 @@ fn a_member_and_its_proxy_shut_out_a_revoked_host_and_a_revoked_key() -> Result<
         .args(stage.tls_flags());
     let mut proxy = Process::spawn("proxy", proxy, &dir.join("proxy.log"))?;
     proxy.wait_for_log("the members have changed", PATIENCE)?;
-    // It would get the rights of the proxy.
+    // The proxy must reject a worker certificate, which would otherwise gain the proxy's permissions.
     let out = command::run(stage.curl("node", &format!("{proxied}/version"))?.arg("--http1.1"))?;
-    ensure!(out.stdout.contains("does not take a node's certificate"), "{out}");
+    ensure!(out.stdout.contains("does not accept a node's certificate"), "{out}");
 
     let (runtime, admin) = (Runtime::new()?, stage.client("admin")?);
     let mut others = stage.watches("node", url)?;
@@ -232,7 +235,8 @@ fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
     second.wait_healthy(PATIENCE)?;
     wait_enforced(second, &early)?;
 
-    // It is in the log only, and nobody says that it is committed.
+    // After the crash, this revocation is only in the log, and there is no leader to confirm that it is
+    // committed.
     revoke(first, &late)?;
     first.kill9()?;
     second.kill9()?;
@@ -303,7 +307,7 @@ fn members_end_their_links_to_a_revoked_one() -> Result<()> {
         }
     }
     wait_for("a write", PATIENCE, || cluster.members[0].endpoint().set("/secret", "1"))?;
-    wait_for("its loneliness", PATIENCE, || {
+    wait_for("the revoked member to lose its quorum", PATIENCE, || {
         ensure!(cluster.members[2].endpoint().healthy().is_err());
         Ok(())
     })?;

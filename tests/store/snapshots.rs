@@ -1,5 +1,5 @@
-//! A member that was away for longer than the log reaches back gets the whole state while the others go on; and what a
-//! member takes on disk is bounded, however large the values are.
+//! Tests Raft snapshots. A member that has fallen behind the compacted log must receive the whole state while
+//! the others keep serving. Also tests that disk and memory usage stay bounded with large values.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,48 +15,49 @@ use weft_tests::wait::{PATIENCE, wait_for};
 use crate::metrics::metrics;
 
 const MIB: usize = 1 << 20;
-/// So much of the snapshot arrives before the way to the follower is cut: well over the part that must be kept, well below
-/// the whole.
+/// The number of bytes that the relay forwards before it blocks. This is well above the part of the snapshot
+/// that must survive a restart, and well below the total.
 const HALF: usize = 24 * MIB;
-/// Writes that the leader must take while a snapshot is on its way.
+/// The number of writes that the leader must accept during a snapshot transfer.
 const MEANWHILE: usize = 50;
-/// Values of a mebibyte that are written to see what is kept of them.
+/// The number of 1 MiB values that the test of disk and memory usage writes.
 const WRITES: u64 = 460;
-/// 320 MiB of entries and 128 MiB of files that are not reclaimed yet.
+/// The limit for the log: 320 MiB of entries, and 128 MiB of files that are not reclaimed yet.
 const LOG_MIB: u64 = 448;
-/// And the image: six times the keys and the history.
+/// The limit for the data directory: the log, and a checkpoint of six times the keys and the history.
 const DISK_MIB: u64 = LOG_MIB + 6 * (4 + 64);
-/// The history, 64 MiB of entries on their way, and what the allocator keeps.
+/// The limit for memory: the history, 64 MiB of entries in flight, and what the allocator retains.
 const MEMORY_MIB: u64 = 500;
 
-/// Three members whose log reaches back for few entries, and values that make up some bytes.
+/// Three members with a short log and a large state. One member is down and needs a snapshot.
 struct SnapshotScene {
     cluster: Cluster<'static>,
     leader: usize,
     away: usize,
 }
 
-/// What the bulk of the state consists of.
+/// The number of keys that make up the bulk of the state.
 const KEYS: usize = 300;
 const VALUE_BYTES: usize = 200 << 10;
 
 impl SnapshotScene {
-    /// One member is killed, and the others write more than the log keeps.
+    /// Starts the cluster, kills one member, and writes more than the log retains.
     fn with_one_away() -> Result<SnapshotScene> {
         let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
         for member in &mut cluster.members {
             member.push_flag("--snapshot-count=100");
         }
-        // Another leader would send another snapshot.
+        // Keep the leader fixed, because a new leader would send a different snapshot.
         cluster.start_with_lasting_leader()?;
-        // The first has the short election timeout, but cannot win with its log.
+        // Member 0 has the short election timeout, but cannot win an election with its stale log.
         let (away, leader) = (0, 2);
         cluster.members[away].kill9()?;
         // The old leader would keep its log for a member that it has just heard from.
         cluster.move_leader(leader, &[1, 2])?;
         let mut scene = SnapshotScene { cluster, leader, away };
         scene.write_bulk()?;
-        // With the entries kept for followers a little behind, no member's log reaches back to the one that is away.
+        // After this compaction, even the entries retained for slow followers do not reach back to the
+        // lagging member.
         let log = scene.cluster.members[scene.leader]
             .process()?
             .wait_for_log("compacted the raft log", PATIENCE)?;
@@ -72,7 +73,7 @@ impl SnapshotScene {
         Ok(())
     }
 
-    /// Every key of the bulk is there, on this member alone.
+    /// Asserts that a member's local state has all bulk keys.
     fn has_everything(&self, member: usize) -> Result<()> {
         let endpoint = self.cluster.members[member].endpoint();
         for key in KEYS..2 * KEYS {
@@ -82,7 +83,8 @@ impl SnapshotScene {
         Ok(())
     }
 
-    /// Starts the member that is away behind a relay, through which [`HALF`] comes from the others until it is opened.
+    /// Starts the lagging member behind a relay, which blocks after [`RELAY_LIMIT_BYTES`] from the other
+    /// members until it is opened.
     fn start_behind_relay(&mut self) -> Result<Relay> {
         let member = &mut self.cluster.members[self.away];
         let url = member.flag("initial-advertise-peer-urls").context("--initial-advertise-peer-urls")?;
@@ -94,7 +96,8 @@ impl SnapshotScene {
         Ok(relay)
     }
 
-    /// Where the member that is away keeps a snapshot that arrives, once there is more than `bytes` of it.
+    /// Returns the path of the lagging member's incoming snapshot. Fails unless more than `bytes` have
+    /// arrived.
     fn part_of_snapshot(&self, bytes: u64) -> Result<PathBuf> {
         let dir = self.cluster.members[self.away].data_dir.join("member/snap-in");
         for entry in std::fs::read_dir(&dir).with_context(|| dir.display().to_string())? {
@@ -111,28 +114,29 @@ fn value(key: usize) -> String {
     format!("{key:08}{}", "v".repeat(VALUE_BYTES - 8))
 }
 
-/// A member's peak of memory is counted anew.
+/// Resets a member's peak memory usage, and returns the new value in KiB.
 fn reset_peak(member: &mut Member<'_>) -> Result<u64> {
     let process = member.process()?;
     std::fs::write(format!("/proc/{}/clear_refs", process.pid()), "5")?;
     process.peak_kib()
 }
 
-/// Waits until the member has written all earlier changes to its image, which takes memory too. One round of the image thread may be
-/// under way, the next has all changes and may replace the image, and the third comes after that.
+/// Waits until the member has written all earlier changes to its checkpoint, which also uses memory. This
+/// takes three rounds of the checkpoint thread: one may be in progress, the next has all changes and may
+/// replace the checkpoint, and the third shows that this is done.
 fn wait_for_image(endpoint: &MemberEndpoint<'_>) -> Result<()> {
     let rounds = || {
         let name = "etcd_disk_backend_commit_duration_seconds_count";
         metrics(endpoint)?.get(name).copied().context(name)
     };
     let before = rounds()?;
-    wait_for("three rounds of the image thread", PATIENCE, || {
+    wait_for("three rounds of the checkpoint thread", PATIENCE, || {
         ensure!(rounds()? >= before + 3.0, "not yet");
         Ok(())
     })
 }
 
-/// Writes without a pause until stopped, and counts.
+/// Writes continuously until `stop` is set, and counts the writes in `written`.
 fn write_until(stop: &AtomicBool, endpoint: &MemberEndpoint<'_>, written: &AtomicUsize) -> Result<()> {
     while !stop.load(Ordering::Relaxed) {
         let n = written.load(Ordering::Relaxed);
@@ -188,7 +192,7 @@ fn the_leader_serves_while_a_snapshot_goes_out_and_holds_no_second_state() -> Re
         ensure!(left == 0, "{left} are left");
         Ok(())
     })?;
-    // And what came after the snapshot comes by the log.
+    // Writes after the snapshot are replicated through the log.
     wait_for("a write", PATIENCE, || endpoint.set("/load/last", "1"))?;
     wait_for("the last write", PATIENCE, || {
         ensure!(scene.cluster.members[away].endpoint().value("/load/last", false)? == "1");
@@ -217,11 +221,11 @@ fn a_receiver_that_is_killed_goes_on_where_it_was() -> Result<()> {
             line.split(" from=").nth(1).and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
         from.is_some_and(|from| from > 4 * MIB as u64)
     });
-    ensure!(resumed, "it began anew, with {kept} bytes there: {log}");
+    ensure!(resumed, "the transfer restarted from the beginning, with {kept} bytes there: {log}");
     Ok(())
 }
 
-/// Bytes of all files below a directory, as the disk counts them.
+/// Returns the allocated size in bytes of all files below a directory.
 fn disk_usage(dir: &Path) -> Result<u64> {
     use std::os::unix::fs::MetadataExt;
     let mut bytes = 0;
@@ -234,8 +238,8 @@ fn disk_usage(dir: &Path) -> Result<u64> {
     Ok(bytes)
 }
 
-/// The bounds that docs/dev gives (disk.md, snapshots.md) for the log, which nobody holds up here, disk and memory. By entries
-/// alone the log would hold everything.
+/// Checks the limits in docs/dev (disk.md, snapshots.md) for the log, the disk and memory. No follower holds
+/// back compaction here. With only a limit on the number of entries, the log would retain all writes.
 #[test]
 fn disk_and_memory_are_bounded_by_bytes() -> Result<()> {
     let mut cluster = Cluster::lone()?;

@@ -1,4 +1,5 @@
-//! With its default timeouts, `cli` outlasts a stall such as a busy host causes, and avoids a member that hangs.
+//! Tests that `cli`, with its default timeouts, survives a store stall such as a busy host causes, and avoids
+//! a member that hangs.
 
 use std::thread;
 use std::time::Duration;
@@ -9,7 +10,8 @@ use weft_tests::cluster::{Cluster, Server};
 
 use crate::tools::cli;
 
-/// Longer than the second after which a member calls itself unhealthy, and than the 2 s for which etcdctl waits.
+/// The duration of the stall. It exceeds both the 1 s after which a member reports itself unhealthy, and
+/// etcdctl's timeout of 2 s.
 const STALL: Duration = Duration::from_secs(3);
 
 #[test]
@@ -35,7 +37,7 @@ fn one_attempt_of_cli_outlasts_a_stall_of_the_majority() -> Result<()> {
     Ok(())
 }
 
-/// `mk` is never repeated, so it fails if it goes to a member that hangs.
+/// `mk` is never retried, so it fails if it goes to a member that hangs.
 #[test]
 fn a_write_avoids_a_member_that_hangs() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;

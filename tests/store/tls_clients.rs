@@ -1,4 +1,5 @@
-//! The client side of TLS, by curl: who is let in, and what a client that speaks no TLS is told.
+//! Tests TLS on the store's client port with curl, etcdctl, `cli` and overlayd: which certificates are
+//! accepted, and which error a plaintext client gets.
 
 use std::process::Command;
 
@@ -25,7 +26,7 @@ fn log_without_config(overlayd: Command) -> Result<String> {
     Ok(overlayd.log())
 }
 
-/// Weft's own clients without a CA file: the system's certificates count, which a variable replaces here.
+/// `SSL_CERT_FILE` replaces the system's trust store for this test.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn without_a_ca_file_the_systems_certificates_count() -> Result<()> {
@@ -76,7 +77,7 @@ fn client_cert_auth_lets_in_who_has_a_certificate() -> Result<()> {
     let (other_cert, other_key) = (file(&foreign, "server.pem"), file(&foreign, "server-key.pem"));
 
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
-    // The second asks for no certificates, which is the guide's way.
+    // The second member does not require client certificates, as in the guide.
     cluster.members[0].push_flag("--client-cert-auth");
     cluster.members[2].push_flag("--client-cert-auth");
     let both = "http://192.168.31.66:2379,https://192.168.31.66:2379,http://127.0.0.1:2379";
@@ -116,14 +117,15 @@ fn client_cert_auth_lets_in_who_has_a_certificate() -> Result<()> {
 
     let foreign_pair = ["--cert", &other_cert, "--key", &other_key];
     for (what, pair) in [("no certificate", &[][..]), ("a foreign certificate", &foreign_pair[..])] {
-        // In TLS 1.2 the refusal is part of the handshake, so the client is told by an alert. In 1.3 the client has
-        // finished before the server has looked, and may see no more than the end of the connection.
+        // In TLS 1.2 the rejection is part of the handshake, so the client gets an alert. In TLS 1.3 the
+        // client finishes before the server has checked the certificate, and may only see the connection
+        // close.
         let out = curl(ns, &[&["--tls-max", "1.2", "--cacert", &ca], pair, &[URL]].concat())?;
         ensure!(out.code != Some(0) && out.stderr.contains("alert"), "{what} must be refused: {out}");
         let out = curl(ns, &[&["--tlsv1.3", "--cacert", &ca], pair, &[URL]].concat())?;
         ensure!(out.code != Some(0) && !out.stdout.contains("etcdserver"), "{what} must be refused: {out}");
     }
-    // As `openssl x509 -req` makes them without extensions: X.509 of version 1.
+    // Without extensions, `openssl x509 -req` creates X.509 version 1 certificates, which must be accepted.
     let openssl = |args: &str| {
         command::run(Command::new(programs::tool("openssl")?).args(args.split(' ')).current_dir(certs.path()))
     };
@@ -137,7 +139,7 @@ fn client_cert_auth_lets_in_who_has_a_certificate() -> Result<()> {
         ensure!(out.ok()?.contains("etcdserver"), "{version:?}: {out}");
     }
 
-    // The third serves both at one port, and asks for certificates where there is TLS.
+    // The third member serves HTTP and HTTPS on one port, and requires certificates only with HTTPS.
     let out = curl(ns, &["http://192.168.31.66:2379/version"])?;
     ensure!(out.ok()?.contains("etcdserver"), "{out}");
     let url = "https://192.168.31.66:2379/version";
@@ -148,10 +150,13 @@ fn client_cert_auth_lets_in_who_has_a_certificate() -> Result<()> {
     out.ok().context("the second asks for no certificate")?;
     let out = curl(ns, &["--cacert", &file(&foreign, "ca.pem"), URL])?;
     ensure!(out.stderr.contains("certificate"), "curl does not trust a foreign CA: {out}");
-    // The fault is the client's.
+    // The log must point to the client's configuration, and not to the member's certificate.
     let line =
         cluster.members[0].process()?.wait_for_log("it refuses this member's certificate", PATIENCE)?;
-    ensure!(line.contains("it needs the file of the CA") && !line.contains("reissue"), "{line}");
+    ensure!(
+        line.contains("it needs the certificate of the issuing CA") && !line.contains("reissue"),
+        "{line}"
+    );
 
     let plain = MemberEndpoint { ns: Some(ns), address: "192.168.31.63:2379".parse()? };
     let reply = plain.send(&Request { target: "/version", ..Request::default() })?;
@@ -160,7 +165,8 @@ fn client_cert_auth_lets_in_who_has_a_certificate() -> Result<()> {
     Ok(())
 }
 
-/// As openssl makes them when it is told too little, and by a CA below the one in the CA file. etcd takes them, and shows them.
+/// openssl marks certificates as a CA unless it is configured otherwise, and etcd accepts and presents them.
+/// Here an intermediate CA signs them.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn certificates_that_are_marked_as_a_ca_will_do() -> Result<()> {

@@ -1,8 +1,8 @@
-//! Peers authenticate each other: a member with a certificate that must not be accepted stays outside, and the
-//! logs of both sides say what is wrong with it and which peer it is, whoever dialled.
+//! Tests mutual TLS between store members. A member with an invalid certificate must not join, and the logs
+//! of both sides must name the problem and the peer, regardless of which side dialled.
 //!
-//! Members 1 and 2 are good; member 3 gets the certificate in question. Certificates are made by openssl here,
-//! so that our own library cannot make the same mistake on both sides.
+//! The first two members have valid certificates, and the third gets the certificate under test. openssl
+//! creates the certificates, so that Weft's own library cannot make the same mistake on both sides.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,22 +23,22 @@ use weft_tests::wait::{PATIENCE, SILENCE, wait_for};
 const GOOD_SANS: &str = "IP:192.168.31.63,IP:192.168.31.65,IP:192.168.31.66,IP:127.0.0.1";
 const BOTH_USAGES: &str = "serverAuth,clientAuth";
 
-/// What is wrong with the third member's certificate, and how the logs must put it.
+/// A defect in the third member's certificate, and the log messages that it must cause.
 struct Case {
     name: &'static str,
-    /// A good member that dials the third; `None` where nothing is wrong with the certificate as a server's.
+    /// The message of a valid member that dials the third. `None` if the certificate is valid for a server.
     dialling: Option<&'static str>,
-    /// A good member that the third dials.
+    /// The message of a valid member that the third dials.
     accepting: &'static str,
-    /// The third when it dials.
+    /// The third member's message when it dials.
     told_dialling: &'static str,
-    /// The third when it is dialled.
+    /// The third member's message when it is dialled.
     told_accepting: Option<&'static str>,
 }
 
-/// How the log begins a line about a peer that was dialled, before and after this member has started.
+/// The log messages for a failed outgoing peer connection, before and after the member has started.
 const DIALLED: [&str; 2] = ["cannot reach peer", "cannot link to peer"];
-/// And about one that dialled.
+/// The log message for a failed incoming peer connection.
 const ACCEPTED: [&str; 1] = ["connection from a peer refused or lost"];
 
 fn openssl(dir: &Path, args: &str) -> Result<()> {
@@ -47,7 +47,7 @@ fn openssl(dir: &Path, args: &str) -> Result<()> {
     Ok(())
 }
 
-/// A certificate authority in `dir`, as `ca.pem` and `ca-key.pem`.
+/// Creates a certificate authority in `dir`, as `ca.pem` and `ca-key.pem`.
 fn make_ca(dir: &Path) -> Result<()> {
     fs::create_dir_all(dir)?;
     openssl(dir, "ecparam -name prime256v1 -genkey -noout -out ca-key.pem")?;
@@ -59,13 +59,13 @@ fn make_ca(dir: &Path) -> Result<()> {
     openssl(dir, "req -x509 -new -key ca-key.pem -days 30 -out ca.pem -config ca.cnf")
 }
 
-/// A member's certificate in `dir` (`server.pem`, `server-key.pem`), signed by the authority in `ca`.
-/// `validity` is `-days 30` or two times for `openssl ca`.
+/// Creates a member certificate in `dir` (`server.pem`, `server-key.pem`), signed by the CA in `ca`. It is
+/// valid for 30 days, unless `expired` is set.
 fn make_server(dir: &Path, ca: &Path, sans: &str, usages: &str, expired: bool) -> Result<()> {
     make_named(dir, ca, "etcd", sans, usages, expired)
 }
 
-/// The same with a common name.
+/// Creates a member certificate like [`make_server`], with the common name `name`.
 fn make_named(dir: &Path, ca: &Path, name: &str, sans: &str, usages: &str, expired: bool) -> Result<()> {
     fs::create_dir_all(dir)?;
     openssl(dir, "ecparam -name prime256v1 -genkey -noout -out server-key.pem")?;
@@ -78,7 +78,7 @@ fn make_named(dir: &Path, ca: &Path, name: &str, sans: &str, usages: &str, expir
         ),
     )?;
     let ca = ca.display();
-    // `openssl x509` cannot date back, `openssl ca` can.
+    // Use `openssl ca`, because `openssl x509` cannot backdate a certificate.
     fs::write(dir.join("index.txt"), "")?;
     fs::write(dir.join("serial"), "1000\n")?;
     let place = dir.display();
@@ -99,12 +99,12 @@ fn make_named(dir: &Path, ca: &Path, name: &str, sans: &str, usages: &str, expir
     )
 }
 
-/// Starts two good members and one with the files in `third`, and checks that it stays outside.
+/// Starts two valid members and one with the certificate in `third`, and checks that the third cannot join.
 fn third_is_refused(fabric: &Fabric, good: &Path, third: &Path, third_ca: &str, case: &Case) -> Result<()> {
     let mut cluster = Cluster::on_fabric(fabric, Server::Weft, good)?;
     let bad = &mut cluster.members[2];
     let path = |name: &str| third.join(name).display().to_string();
-    // Its client side stays good, so that its health can be asked; its peers' side is what is tested.
+    // Replace only the peer certificate, so that the member's client port can still be queried.
     bad.set_flag("peer-cert-file", &path("server.pem"))?;
     bad.set_flag("peer-key-file", &path("server-key.pem"))?;
     bad.set_flag("peer-trusted-ca-file", third_ca)?;
@@ -130,7 +130,7 @@ fn third_is_refused(fabric: &Fabric, good: &Path, third: &Path, third_ca: &str, 
         }
     }
     told_once(&mut cluster.members[0], case.accepting)?;
-    // Given what it was refused for, it must not have got anything in another way.
+    // The rejected member must not have received any data.
     let third = &mut cluster.members[2];
     if third.process()?.is_running()? {
         // It may answer with an error or let the request hang, as etcd does before it has joined.
@@ -142,7 +142,7 @@ fn third_is_refused(fabric: &Fabric, good: &Path, third: &Path, third_ca: &str, 
     Ok(())
 }
 
-/// The id of the member with this peer address, as the log writes it.
+/// Returns the ID of the member with this peer address, in the log's format.
 fn id_of(cluster: &Cluster<'_>, address: &str) -> Result<String> {
     let list = cluster.members[0].endpoint().get("/v2/members")?.json()?;
     let url = format!("https://{address}:2380");
@@ -152,7 +152,7 @@ fn id_of(cluster: &Cluster<'_>, address: &str) -> Result<String> {
     Ok(id.with_context(|| format!("{url} in {list}"))?.to_owned())
 }
 
-/// Waits for a line that opens with one of `openings`, names the peer and holds `words`.
+/// Waits for a log line that contains one of `openings`, the peer's ID and `words`.
 fn has_line(member: &mut Member<'_>, openings: &[&str], peer: &str, words: &str) -> Result<()> {
     let peer = format!("peer={peer} ");
     let what = format!("{openings:?} with {peer:?} and {words:?} in the log of {}", member.name);
@@ -169,8 +169,9 @@ fn has_line(member: &mut Member<'_>, openings: &[&str], peer: &str, words: &str)
     })
 }
 
-/// The third dials four times a second; who reads the log needs to be told once. A slow machine sees reminders as well, which say how many
-/// complaints were held back: `log_throttle` tests their interval.
+/// Asserts that the rejection is logged only once, although the third member dials four times a second. A
+/// slow machine also logs reminders with the number of suppressed messages. They are ignored here, and
+/// `log_throttle` tests their interval.
 fn told_once(member: &mut Member<'_>, words: &str) -> Result<()> {
     std::thread::sleep(SILENCE);
     let log = member.process()?.log();
@@ -250,7 +251,8 @@ fn a_certificate_without_the_usage_is_refused() -> Result<()> {
     run(&case, |good, third| make_server(third, good, GOOD_SANS, "codeSigning", false))
 }
 
-/// Any certificate with a name that no address can be compared with would do for every member otherwise.
+/// Without this check, any certificate with a DNS name, which cannot be compared with the source address,
+/// could impersonate any member.
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn the_certificate_of_another_host_is_refused() -> Result<()> {
@@ -258,13 +260,13 @@ fn the_certificate_of_another_host_is_refused() -> Result<()> {
         name: "another host's",
         dialling: Some("its certificate is not valid for 192.168.31.66"),
         accepting: "its certificate is not that of this member",
-        told_dialling: "or not that of this member",
+        told_dialling: "or it does not belong to this member",
         told_accepting: Some("not valid for the name or address by which it reaches us (SAN missing)"),
     };
     run(&case, |good, third| make_server(third, good, "DNS:other.example.com", BOTH_USAGES, false))
 }
 
-/// The CA signs for others too, and members are told apart by their common name.
+/// The CA also signs for other services, so members are identified by their common name.
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn only_the_allowed_common_name_is_let_in() -> Result<()> {
@@ -291,7 +293,7 @@ fn only_the_allowed_common_name_is_let_in() -> Result<()> {
     has_line(&mut cluster.members[0], &DIALLED, &third, why)
 }
 
-/// A member dials and is dialled, so half of the usages is not enough.
+/// A member both dials and accepts connections, so its certificate needs both usages.
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn a_certificate_for_servers_only_is_refused() -> Result<()> {
@@ -307,7 +309,7 @@ fn a_certificate_for_servers_only_is_refused() -> Result<()> {
 
 /// Writes through every member, and so over every link, until each link has moved to the new certificates.
 fn write_until_links_are_renewed(cluster: &mut Cluster<'_>) -> Result<()> {
-    // The outer result is tried again; a failed write is not.
+    // Only the outer result is retried. A failed write fails the test.
     wait_for("the renewal of all links", PATIENCE, || {
         for member in &mut cluster.members {
             if let Err(error) = member.endpoint().set("/x", "renewing") {
@@ -373,7 +375,7 @@ fn the_ca_of_a_live_cluster_changes_without_a_failed_request() -> Result<()> {
     }
     for member in &mut cluster.members {
         let log = member.process()?.log();
-        ensure!(!log.contains("no longer counts"), "a link was cut with the old CA: {log}");
+        ensure!(!log.contains("is no longer trusted"), "a link was cut with the old CA: {log}");
     }
     // New connections, which see the new certificates only.
     for member in [0, 1, 2] {
@@ -385,7 +387,7 @@ fn the_ca_of_a_live_cluster_changes_without_a_failed_request() -> Result<()> {
     Ok(())
 }
 
-/// Members that know each other by their hosts' names. The address from which they dial is in no certificate.
+/// The peer URLs use host names, and no certificate contains the address from which the members dial.
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn certificates_with_host_names_are_accepted() -> Result<()> {
@@ -413,7 +415,7 @@ fn certificates_with_host_names_are_accepted() -> Result<()> {
     Ok(())
 }
 
-/// As behind a NAT: a member dials from another address than its certificate has.
+/// As behind a NAT, each member dials from an address that is not in its certificate.
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn the_check_of_a_diallers_address_can_be_turned_off() -> Result<()> {
@@ -434,7 +436,7 @@ fn the_check_of_a_diallers_address_can_be_turned_off() -> Result<()> {
     cluster.members[0].process()?.wait_for_log("can act as any member", PATIENCE).map(drop)
 }
 
-/// They find each other in a store whose certificate they cannot verify.
+/// The members also use a discovery store whose certificate they cannot verify.
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn members_without_a_ca_file_trust_the_systems() -> Result<()> {
@@ -468,7 +470,7 @@ fn members_without_a_ca_file_trust_the_systems() -> Result<()> {
     Ok(())
 }
 
-/// As in etcd: only `--peer-client-cert-auth` asks for a certificate that is good for clients too.
+/// As in etcd, the `clientAuth` usage is required only with `--peer-client-cert-auth`.
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn good_certificates_are_accepted() -> Result<()> {

@@ -1,4 +1,4 @@
-//! `etcdctl`, `cli` and the JSON gateway as these tests call them.
+//! Helpers with which the store tests run `etcdctl` and `cli`, and call the v3 JSON gateway.
 
 use std::process::Command;
 
@@ -13,12 +13,14 @@ use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{PATIENCE, wait_for};
 
-/// What `etcdctl` prints for a command of the v3 API, which must succeed. The commands for files need no member.
+/// Runs a v3 `etcdctl` command, which must succeed, and returns its output. Commands that work on files need
+/// no member.
 pub(crate) fn etcdctl(member: Option<&Member<'_>>, args: &[&str]) -> Result<String> {
     Etcdctl::of(member).run(args)
 }
 
-/// What a member has in its v3 keyspace: each key with its revisions, version, lease and value, and the store's revision.
+/// Returns a member's v3 keyspace: the store's revision, and each key with its revisions, version, lease and
+/// value.
 pub(crate) fn v3(member: &Member<'_>) -> Result<Vec<String>> {
     let keys = etcdctl(Some(member), &["get", "", "--prefix", "-w", "fields"])?;
     let header = ["\"ClusterID\"", "\"MemberID\"", "\"RaftTerm\""];
@@ -31,12 +33,12 @@ pub(crate) fn run_cli(args: &[&str]) -> Result<Output> {
     command::run(Command::new(programs::ours("cli")?).args(args))
 }
 
-/// What `cli` prints for a command that must succeed.
+/// Runs a `cli` command, which must succeed, and returns its output.
 pub(crate) fn cli(args: &[&str]) -> Result<String> {
     Ok(run_cli(args)?.ok()?.to_owned())
 }
 
-/// A call of the v3 API.
+/// Calls the v3 API through the JSON gateway. The call must succeed.
 pub(crate) fn call(endpoint: &MemberEndpoint<'_>, name: &str, request: &Value) -> Result<Value> {
     let reply = endpoint.send(&post(&format!("/v3/{name}"), &request.to_string()))?;
     ensure!(reply.status == 200, "{name}: {}", reply.text());
@@ -48,7 +50,7 @@ pub(crate) fn grant(endpoint: &MemberEndpoint<'_>, ttl: i64) -> Result<Value> {
     Ok(call(endpoint, "lease/grant", &json!({"TTL": ttl.to_string()}))?["ID"].clone())
 }
 
-/// The seconds that a lease has left.
+/// Returns a lease's remaining TTL in seconds.
 pub(crate) fn time_left(endpoint: &MemberEndpoint<'_>, lease: &Value) -> Result<i64> {
     let known = call(endpoint, "lease/timetolive", &json!({"ID": lease}))?;
     Ok(known["TTL"].as_str().with_context(|| known.to_string())?.parse()?)
@@ -58,7 +60,7 @@ pub(crate) fn time_left(endpoint: &MemberEndpoint<'_>, lease: &Value) -> Result<
 /// and no stall undoes it.
 pub(crate) fn wait_renewed(endpoint: &MemberEndpoint<'_>, lease: &Value, younger: &Value) -> Result<()> {
     wait_for("a renewal", PATIENCE, || {
-        // In this order, the time between the two looks cannot pass for a renewal.
+        // Query in this order, so that the time between the two queries cannot be mistaken for a renewal.
         let (unrenewed, left) = (time_left(endpoint, younger)?, time_left(endpoint, lease)?);
         ensure!(left > unrenewed, "it has {left} s left, and a younger lease {unrenewed} s");
         Ok(())

@@ -1,4 +1,4 @@
-//! Members and clients on Unix sockets: etcdctl, curl and `cli`, with TLS and without it.
+//! Tests store members that listen on Unix sockets, using etcdctl, curl and `cli`, with and without TLS.
 
 use std::path::Path;
 use std::process::Command;
@@ -81,7 +81,7 @@ fn a_socket_is_taken_over_from_a_killed_store_and_not_from_a_running_one() -> Re
     Ok(())
 }
 
-/// Each member has a working directory of its own, as if it had a host of its own.
+/// Each member has its own working directory, which simulates separate hosts.
 #[test]
 fn members_with_one_socket_path_are_not_taken_for_each_other() -> Result<()> {
     let dir = tempfile::tempdir()?;
@@ -106,7 +106,7 @@ fn members_with_one_socket_path_are_not_taken_for_each_other() -> Result<()> {
         |args| run(&dir.path().join("a"), &programs::ours("cli")?, &format!("--endpoints unix:s {args}"));
     for args in ["endpoint health --cluster", "endpoint status --cluster", "defrag --cluster"] {
         let out = cli(args)?;
-        ensure!(out.ok().is_err() && out.stderr.contains("leads from here to the member"), "{out}");
+        ensure!(out.ok().is_err() && out.stderr.contains("reaches a different member ("), "{out}");
     }
     let says = "1 of 2 members are healthy, and 1 could not be asked from here";
     check_health(&dir.path().join("a"), "unix:s", says)?;
@@ -150,7 +150,7 @@ fn members_on_unix_sockets_keep_a_leases_time_across_leaders() -> Result<()> {
         Ok(())
     })?;
     let leader = wait_for("a leader", PATIENCE, || {
-        // A checkpoint that is overdue after a stall is committed with this.
+        // This write also commits any lease checkpoint that is overdue after a stall.
         cli("kv put k v")?.ok()?;
         let status = cli("endpoint status")?;
         status.ok()?.lines().position(|line| line.contains(", true, ")).with_context(|| status.to_string())

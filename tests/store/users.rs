@@ -1,5 +1,5 @@
-//! Users on three members: a change that one member has answered holds on all, and after the death of the leader. A client is the
-//! user that its certificate names.
+//! Tests authentication with client certificates, passwords and JSON web tokens. An acknowledged change to
+//! users or roles must apply on every member, also after the leader is killed.
 
 use anyhow::{Result, ensure};
 use weft_tests::api::post;
@@ -34,7 +34,7 @@ fn a_change_of_users_holds_on_every_member() -> Result<()> {
     };
     for args in [
         ["user", "add", "root:secret"].as_slice(),
-        // The common name of the certificate.
+        // This user name is the certificate's common name.
         &["user", "add", "etcd", "--no-password"],
         &["role", "add", "own"],
         &["role", "grant-permission", "own", "readwrite", "/own/", "--prefix"],
@@ -54,7 +54,8 @@ fn a_change_of_users_holds_on_every_member() -> Result<()> {
         ask(host, &["put", "/other", "1", ROOT])?.ok()?;
     }
 
-    // Whatever the last member has seen of it when it is asked.
+    // A change must apply immediately on the third member, even if that member has not applied it yet when
+    // the request arrives.
     for _ in 0..10 {
         ask(0, &["role", "revoke-permission", "own", "/own/", "--prefix", ROOT])?.ok()?;
         let refused = ask(2, &["put", "/own/a", "2"])?;
@@ -63,7 +64,7 @@ fn a_change_of_users_holds_on_every_member() -> Result<()> {
         ask(2, &["put", "/own/a", "3"])?.ok()?;
     }
 
-    // The v2 API has users of its own, who are known by their certificates as well.
+    // The v2 API has separate users, which can also authenticate with certificates.
     let ask_v2 = |args: &[&str]| -> Result<Output> {
         let mut etcdctl = etcdctl_command(Some(&fabric.hosts[1].ns), "2")?;
         let file = |name: &str| certs.path().join(name).display().to_string();
@@ -104,7 +105,8 @@ fn a_change_of_users_holds_on_every_member() -> Result<()> {
     Ok(())
 }
 
-/// A snapshot has the keys of both APIs, so where only the v2 API has users it is for their root.
+/// A snapshot contains the keys of both APIs, so it must be protected even if only the v2 API has
+/// authentication enabled.
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
 fn a_snapshot_shows_v2_keys_to_nobody_else() -> Result<()> {
@@ -136,7 +138,7 @@ fn a_snapshot_shows_v2_keys_to_nobody_else() -> Result<()> {
     ensure!(refused.stderr.contains("--v2-username"), "{refused}");
     save(&["--username=root:secret"])?.ok()?;
 
-    // The same holds for changes of the members.
+    // Membership changes also require the v2 root user.
     let listed = etcdctl("3", &["member", "list"])?;
     let fields: Vec<&str> = listed.ok()?.split(", ").collect();
     let update = ["member", "update", fields[0], &format!("--peer-urls={}", fields[3])];
@@ -146,7 +148,7 @@ fn a_snapshot_shows_v2_keys_to_nobody_else() -> Result<()> {
     cli.env("ETCDCTL_API", "3").args(update).args(["--endpoints", &format!("http://{endpoint}")]);
     command::run(cli.arg("--username=root:secret"))?.ok()?;
 
-    // Now root of both is needed, and each may have a password of its own.
+    // With authentication in both APIs, both root users are required. Their passwords may differ.
     for args in [["user", "add", "root:another"].as_slice(), &["auth", "enable"]] {
         let refused = etcdctl("3", args)?;
         ensure!(refused.stderr.contains("v2 API has users"), "{refused}");
@@ -162,7 +164,7 @@ fn a_snapshot_shows_v2_keys_to_nobody_else() -> Result<()> {
     Ok(())
 }
 
-/// Any member takes what another has signed.
+/// Checks logins and password changes with `--auth-token=jwt`.
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn users_get_json_web_tokens() -> Result<()> {
@@ -198,7 +200,8 @@ fn users_get_json_web_tokens() -> Result<()> {
         ensure!(send(path, body)?.status == 200, "{path} {body}");
     }
     ask(&["auth", "enable"])?.ok()?;
-    // As in etcd nobody gets in by an empty password, and who has only a certificate is given none.
+    // As in etcd, an empty password never authenticates, and a certificate-only user cannot be given a
+    // password.
     for (name, password, status) in [
         ("locked", "", 400),
         ("locked", "p", 400),

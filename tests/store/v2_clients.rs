@@ -1,4 +1,4 @@
-//! A client of the v2 API that others have written, as it comes from its registry.
+//! Runs the unmodified third-party client python-etcd against the v2 APIs of both etcd and Weft.
 
 use anyhow::{Result, ensure};
 use weft_tests::cluster::{Cluster, Server};

@@ -1,4 +1,5 @@
-//! The v3 API with Debian's `etcdctl`, beside Debian's etcd, and over the death of the leader.
+//! Tests the store's v3 API with Debian's `etcdctl` and the JSON gateway. This includes comparing responses
+//! with Debian's etcd, and killing the leader.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -19,7 +20,7 @@ use weft_tests::wait::{PATIENCE, wait_for};
 
 use crate::tools::{grant, time_left, wait_renewed};
 
-/// `etcdctl` for some members, with arguments that have no spaces in them.
+/// Builds an `etcdctl` command for `members`. `args` is split at spaces.
 fn etcdctl<'a>(members: impl IntoIterator<Item = &'a Member<'static>>, args: &str) -> Result<Command> {
     Etcdctl::of(members).command(&args.split(' ').collect::<Vec<_>>())
 }
@@ -61,7 +62,7 @@ fn etcdctl_reads_and_writes_through_every_member() -> Result<()> {
     Ok(())
 }
 
-/// One member of ours and one of Debian's.
+/// A Weft member and an etcd member, with the differences found between their responses.
 struct V3Comparison {
     ours: Cluster<'static>,
     theirs: Cluster<'static>,
@@ -90,7 +91,8 @@ impl V3Comparison {
         [&self.ours.members[0], &self.theirs.members[0]]
     }
 
-    /// Runs `etcdctl` with these arguments on both; after a `|` comes its input.
+    /// Runs `etcdctl` against both servers. `line` has the arguments, optionally followed by `|` and the
+    /// standard input, in which `;` is a newline.
     fn etcdctl(&mut self, line: &str) -> Result<()> {
         let (args, input) = line.split_once(" | ").unwrap_or((line, ""));
         let input = input.replace(';', "\n");
@@ -100,7 +102,7 @@ impl V3Comparison {
         Ok(())
     }
 
-    /// Posts JSON to both: a line is a path below `/v3` and a body.
+    /// Posts JSON to both servers. `line` is a path below `/v3`, followed by the body.
     fn post(&mut self, line: &str) -> Result<()> {
         let (path, body) = line.split_once(' ').unwrap_or((line, "{}"));
         let target = format!("/v3{path}");
@@ -114,7 +116,7 @@ impl V3Comparison {
             let reply = member.endpoint().send(&request)?;
             let mut json = reply.json()?;
             mask(&mut json);
-            // From 3.5 on etcd answers so where Debian's says that a precondition has failed.
+            // etcd 3.5 and later return 400 where Debian's etcd returns 412.
             let status = if reply.status == 412 { 400 } else { reply.status };
             Ok(format!("{status} {json}"))
         });
@@ -132,7 +134,7 @@ impl V3Comparison {
     }
 }
 
-/// What etcdctl has said, without its log.
+/// Formats etcdctl's exit code and output for comparison, without its log lines.
 fn shown(output: &Output) -> String {
     let errors: Vec<&str> = output.stderr.lines().filter(|line| !line.starts_with('{')).collect();
     let text = match serde_json::from_str::<Value>(&output.stdout) {
@@ -145,7 +147,7 @@ fn shown(output: &Output) -> String {
     format!("{:?} {text:?} {errors:?}", output.code)
 }
 
-/// Takes out what names the server.
+/// Removes the fields that depend on the server.
 fn mask(json: &mut Value) {
     match json {
         Value::Object(fields) => {
@@ -269,7 +271,7 @@ fn answers_are_those_of_debians_etcd() -> Result<()> {
     pair.verdict(11)
 }
 
-/// What a watch that began at revision 2 has told of these keys so far: their values, in order.
+/// Returns the values of the PUT events in the output of `etcdctl watch`, in order.
 fn watched(log: &str) -> Vec<&str> {
     let told: Vec<&str> = log.lines().collect();
     told.chunks(3).filter(|event| event.len() == 3 && event[0] == "PUT").map(|event| event[2]).collect()
@@ -282,7 +284,7 @@ fn a_watch_goes_on_over_the_death_of_the_leader() -> Result<()> {
     cluster.start()?;
     let dir = tempfile::tempdir()?;
     let leader = cluster.wait_leader(&[0, 1, 2])?;
-    // Its client begins with the member that is about to die.
+    // The watch's first endpoint is the member that will be killed.
     let order = [leader, (leader + 1) % 3, (leader + 2) % 3];
     let watch = etcdctl(order.map(|n| &cluster.members[n]), "watch --rev=2 --prefix k")?;
     let mut watch = Process::spawn("watch", watch, &dir.path().join("watch"))?;
@@ -306,11 +308,12 @@ fn a_watch_goes_on_over_the_death_of_the_leader() -> Result<()> {
     watch.kill9()
 }
 
-/// `etcdctl` renews a lease at once, and next when a third of its time is over. `v3_streams` has many renewals on one stream.
+/// Checks that `etcdctl lease keep-alive` renews a lease. It does so immediately, and again after a third of
+/// the TTL. `v3_streams` tests many renewals on one stream.
 fn keeps_a_lease(member: &Member<'static>, dir: &Path) -> Result<()> {
     let endpoint = member.endpoint();
     let (lease, younger) = (grant(&endpoint, 1000)?, grant(&endpoint, 1000)?);
-    // Answers have whole seconds.
+    // TTLs are reported in whole seconds.
     wait_for("a second to pass", PATIENCE, || {
         ensure!(time_left(&endpoint, &younger)? < 999);
         Ok(())
@@ -324,7 +327,7 @@ fn keeps_a_lease(member: &Member<'static>, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The commands of etcdctl that go on until they are ended.
+/// Covers the etcdctl commands that run until they are stopped.
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
 fn etcdctl_keeps_a_lease_wins_an_election_and_copies_to_another_store() -> Result<()> {
@@ -384,7 +387,7 @@ fn curl_reads_writes_and_watches_by_json() -> Result<()> {
     watching.args(["-sSN", &format!("http://{address}/v3/watch"), "-d", &watch.to_string()]);
     let mut watching = Process::spawn("curl", watching, &dir.path().join("watch"))?;
     watching.wait_for_log(&BASE64_STANDARD.encode("v3alpha"), PATIENCE)?;
-    // It goes on after the events of the past.
+    // The watch continues after the past events.
     let later = BASE64_STANDARD.encode("later");
     curl("-sSf", "v3/kv/put", &json!({"key": key, "value": later}))?.ok()?;
     watching.wait_for_log(&later, PATIENCE)?;
@@ -393,7 +396,7 @@ fn curl_reads_writes_and_watches_by_json() -> Result<()> {
     Ok(())
 }
 
-/// `etcdctl` asks for a watch that knows a leader, so that it is not left waiting on a member that hears nothing.
+/// `etcdctl` requires a leader for its watches, so that it does not wait forever on a partitioned member.
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn a_watch_that_needs_a_leader_ends_without_one() -> Result<()> {
@@ -425,14 +428,14 @@ fn a_lock_is_passed_on_when_its_lease_ends() -> Result<()> {
     let spawn = |name: &str, args: &str, log: &Path| {
         Process::spawn(name, etcdctl([&cluster.members[0]], args)?, &log.join(name))
     };
-    // It fails if so short a lease ends before it has the lock.
+    // Retry, because the short lease may expire before the lock is acquired.
     let mut first = wait_for("the first holder", PATIENCE, || {
         let mut first = spawn("first", "lock --ttl=2 door", dir.path())?;
         first.wait_for_log("door/", PATIENCE)?;
         Ok(first)
     })?;
     let mut second = spawn("second", "lock --ttl=1000 door", dir.path())?;
-    // Server-side locks stand in the same queue.
+    // Server-side locks use the same queue.
     let endpoint = cluster.members[0].endpoint();
     first.kill9()?;
     second.wait_for_log("door/", PATIENCE)?;
@@ -488,7 +491,7 @@ fn beyond_the_quota_only_what_makes_room_is_taken() -> Result<()> {
     let member = &cluster.members[0];
     let value = "v".repeat(100_000);
     let put = || run(member, "put a", &value);
-    // Without a pause between the two requests: the alarm is there as soon as a write is refused.
+    // The alarm must be listed as soon as a write is rejected, so do not wait between the two requests.
     let fill = format!(r#"{{"key":"YQ==","value":"{value}"}}"#);
     let send = |path, body| member.endpoint().send(&post(path, body));
     ensure!((0..100).any(|_| send("/v3/kv/put", &fill).is_ok_and(|put| put.status != 200)));
@@ -509,7 +512,7 @@ fn beyond_the_quota_only_what_makes_room_is_taken() -> Result<()> {
         })
     };
     alarms("alarm:NOSPACE")?;
-    // As kubelet asks whether the member lives.
+    // The second query is the one that the kubelet's liveness probe uses.
     let health = |query: &str| anyhow::Ok(member.endpoint().get(&format!("/health{query}"))?.status);
     ensure!(health("")? == 503 && health("?exclude=NOSPACE&serializable=true")? == 200);
     member.endpoint().set("/of-the-v2-api", "goes on")?;
@@ -517,19 +520,19 @@ fn beyond_the_quota_only_what_makes_room_is_taken() -> Result<()> {
     let revision = serde_json::from_str::<Value>(got.ok()?)?["header"]["revision"].to_string();
     run(member, "del a", "")?.ok()?;
     run(member, &format!("compaction {revision}"), "")?.ok()?;
-    // Once, and at once, as scripts do it.
+    // Defragment once, right after the compaction, as scripts do.
     run(member, "defrag", "")?.ok()?;
     wait_for("room", PATIENCE, || put()?.ok().map(drop))?;
-    // Unlike etcd's it need not be disarmed.
+    // Unlike in etcd, the alarm clears without being disarmed.
     alarms("")?;
 
-    // What a client has raised stays until a client ends it.
+    // An alarm that a client raised stays until a client clears it.
     let raise = |alarm| member.endpoint().send(&post("/v3/maintenance/alarm", alarm));
     ensure!(raise(r#"{"action":"ACTIVATE","memberID":"5","alarm":"NOSPACE"}"#)?.status == 404);
     let of_no_kind = raise(r#"{"action":"ACTIVATE"}"#)?;
     ensure!(of_no_kind.status == 400 && of_no_kind.text().contains("unknown alarm"), "{}", of_no_kind.text());
     let raised = raise(r#"{"action":"ACTIVATE","alarm":"NOSPACE"}"#)?;
-    // Without a member, as in etcd: so its client finds it again.
+    // As in etcd, the alarm is listed without a member ID, so that its client can find it again.
     ensure!(
         raised.status == 200 && raised.text().contains(r#""alarms":[{"alarm":"NOSPACE"}]"#),
         "{}",
@@ -543,7 +546,7 @@ fn beyond_the_quota_only_what_makes_room_is_taken() -> Result<()> {
     alarms("")
 }
 
-/// On one stream and on a thousand. Each is told of its own key, and of nothing else.
+/// The watches run first on one stream, and then on a thousand streams.
 #[test]
 fn ten_thousand_watches_are_told_of_their_keys() -> Result<()> {
     const WATCHES: usize = 10_000;
@@ -564,7 +567,7 @@ fn ten_thousand_watches_are_told_of_their_keys() -> Result<()> {
             let created = stream.wait_lines(each - 1, PATIENCE)?;
             ensure!(created.iter().all(|line| line.contains("\"created\":true")), "{}", created[0]);
         }
-        // Some keys, and then one of each stream: what comes before that is all that the stream was told.
+        // Change some keys, and then one key of each stream, which marks the end of that stream's events.
         let mut changed: Vec<usize> = (0..WATCHES).step_by(97).collect();
         changed.extend((0..streams).map(|stream| stream * each));
         for n in &changed {
@@ -580,7 +583,7 @@ fn ten_thousand_watches_are_told_of_their_keys() -> Result<()> {
                 Ok(event["result"]["events"][0]["kv"]["key"].as_str().context("a key")?.to_owned())
             });
             let mut told = told.collect::<Result<Vec<_>>>()?;
-            // The order is promised for each watch, not among those of a stream.
+            // Events are ordered within a watch, but not across the watches of a stream.
             told.sort();
             expected.sort();
             ensure!(told == expected, "stream {at} of {streams}: {told:?} instead of {expected:?}");

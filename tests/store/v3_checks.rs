@@ -1,4 +1,5 @@
-//! `etcdctl check`: its load and its requests are carried out. Whether it is content depends on the machine, and is not looked at.
+//! Tests that `etcdctl check` runs its load against the store without errors. Its pass or fail verdict
+//! depends on the machine, and is ignored.
 
 use anyhow::{Result, anyhow, ensure};
 use weft_tests::cluster::Cluster;

@@ -1,4 +1,4 @@
-//! Clients of the v3 API that others have written, as they come from their registries.
+//! Runs unmodified third-party v3 clients against the store: Python's etcd3 library, and Patroni.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -22,9 +22,9 @@ use weft_tests::wait::{LONG, ONE_TRY, PATIENCE, SOON, wait_for};
 
 use crate::tools::{call, grant, wait_renewed};
 
-/// Debian's, which every user may run.
+/// Debian's Python interpreter, which any user may run.
 const PYTHON: &str = "/usr/bin/python3";
-/// A user who is nobody in particular, and the group of the same number: PostgreSQL refuses to run as root.
+/// The UID and GID of `nobody`. PostgreSQL refuses to run as root.
 const NOBODY: u32 = 65534;
 
 #[test]
@@ -43,7 +43,7 @@ fn pythons_etcd3_does_what_it_does_with_etcd() -> Result<()> {
     Ok(())
 }
 
-/// Where the members of a PostgreSQL cluster keep everything, readable for [`NOBODY`].
+/// The files of a Patroni-managed PostgreSQL cluster, in a directory that [`NOBODY`] can read.
 struct Postgres {
     dir: TempDir,
     /// The directory of PostgreSQL's programs, which Debian does not put into the `PATH`.
@@ -61,7 +61,7 @@ impl Postgres {
         copy.args(["-r", packages.ok()?.trim()]).arg(dir.path().join("packages"));
         command::run(&mut copy)?.ok()?;
         fs::copy(ca, dir.path().join("ca.pem"))?;
-        // What waits for Patroni must outlast Patroni's own timeout, after which it tries again.
+        // The test's waits must outlast Patroni's own timeout, after which Patroni retries.
         let timeout = (PATIENCE / 3).as_secs().to_string();
         let config = include_str!("../clients/patroni.yml").replace("$TIMEOUT", &timeout);
         fs::write(dir.path().join("patroni.yml"), config)?;
@@ -98,7 +98,7 @@ impl Postgres {
         Process::spawn(name, patroni, &dir.join(format!("{name}.log")))
     }
 
-    /// Runs a statement at a host's PostgreSQL; what it prints.
+    /// Runs an SQL statement on a host's PostgreSQL, and returns the output.
     fn sql(&self, from: &Namespace, at: &Host, statement: &str) -> Result<String> {
         let mut psql = from.command(self.programs.join("psql"))?;
         psql.env("PGPASSWORD", "of-the-test").env("PGCONNECT_TIMEOUT", SOON.as_secs().to_string());
@@ -107,11 +107,13 @@ impl Postgres {
     }
 }
 
-/// Which of the hosts has the primary, if the other streams from it and both see a lock in the store.
+/// Returns the index of the host with the primary. Fails unless the other host streams from it, and both see
+/// the leader lock in the store.
 fn primary_of(from: &Namespace, hosts: &[Host]) -> Result<usize> {
     let mut roles = Vec::new();
     for host in hosts {
-        // Not `/cluster`. It waits for Patroni's cache, which wakes one thread only: the main loop would sleep on for `retry_timeout`.
+        // Avoid `/cluster`: it waits for Patroni's cache, which wakes only one thread, so the main loop could
+        // keep sleeping for `retry_timeout`.
         let out =
             from.run("curl", &format!("-s -m {} http://{}:8008/patroni", ONE_TRY.as_secs(), host.address))?;
         let status: Value = serde_json::from_str(out.ok()?)?;
@@ -125,7 +127,7 @@ fn primary_of(from: &Namespace, hosts: &[Host]) -> Result<usize> {
     }
 }
 
-/// Does what an operator does whose member has lost its disk, until the new one serves.
+/// Wipes a member's disk, replaces the member as an operator would, and waits until the new member votes.
 fn replace(from: &Namespace, member: &mut Member<'_>, store: &[String], ca: &Path) -> Result<()> {
     member.lose_disk()?;
     let mut replace = from.command(programs::ours("cli")?)?;
@@ -141,7 +143,7 @@ fn replace(from: &Namespace, member: &mut Member<'_>, store: &[String], ca: &Pat
     }
     member.start()?;
     member.wait_healthy(PATIENCE)?;
-    // Until then it learns.
+    // The new member starts as a learner.
     wait_for("the new member's vote", PATIENCE, || {
         let mut list = from.command(programs::ours("cli")?)?;
         list.arg("--ca-file").arg(ca).args(["--endpoints", &format!("https://{}", store[0])]);
@@ -177,7 +179,7 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
     cluster.wait_leader(&left)?;
     postgres.sql(from, first, "INSERT INTO words VALUES ('kept')")?;
 
-    // Its host is lost as well, and a new one takes its place; then the store needs its vote.
+    // Replace the killed member. Then kill another one, so that the quorum depends on the replacement.
     replace(from, &mut cluster.members[leader], &store, &certs.path().join("ca.pem"))?;
     cluster.members[left[0]].kill9()?;
     let endpoint = cluster.members[cluster.wait_leader(&[leader, left[1]])?].endpoint();
@@ -188,7 +190,7 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
         Ok(lock["lease"].clone())
     };
     let lease = lease_of_lock(primary)?;
-    // With the time to live of `patroni.yml`.
+    // The reference lease has the same TTL as `patroni.yml`.
     wait_renewed(&endpoint, &lease, &grant(&endpoint, 1000)?)?;
     wait_for("the word at the replica", PATIENCE, || {
         let words = postgres.sql(from, second, "SELECT word FROM words")?;
@@ -200,7 +202,7 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
         "the primary has changed"
     );
 
-    // Its key at the store goes with the lease, and the replica takes over with all that was written.
+    // Kill the primary. Revoking its lease deletes the leader key, and the replica takes over with all data.
     patronis[primary].kill9()?;
     call(&endpoint, "lease/revoke", &json!({"ID": lease}))?;
     wait_for("another primary", PATIENCE, || {

@@ -1,4 +1,4 @@
-//! Streams of the v3 API, on which clients keep their leases and follow elections, with gRPC as Go's client uses it.
+//! Tests the v3 API's lease keep-alive and election streams, using gRPC as etcd's Go client does.
 
 use std::future::ready;
 
@@ -25,7 +25,7 @@ use weft_tests::wait::{PATIENCE, wait_for};
 
 const TTL_S: i64 = 1000;
 
-/// A client with a connection of its own, which waits for a member that stalls.
+/// Creates a client with its own connection, and with timeouts that are long enough for a stalled member.
 pub(crate) fn patient_client(member: &MemberEndpoint<'_>) -> Result<Client> {
     let endpoints = vec![format!("http://{}", member.address)];
     let config =
@@ -33,7 +33,7 @@ pub(crate) fn patient_client(member: &MemberEndpoint<'_>) -> Result<Client> {
     Ok(Client::new(config)?)
 }
 
-/// A client of the first member.
+/// Creates a client for the first member.
 fn client(cluster: &Cluster<'_>) -> Result<Client> {
     patient_client(&cluster.members[0].endpoint())
 }
@@ -42,10 +42,10 @@ fn run(test: impl Future<Output = Result<()>>) -> Result<()> {
     tokio::runtime::Runtime::new()?.block_on(async { tokio::time::timeout(PATIENCE, test).await? })
 }
 
-/// They come much faster than one after the other could be renewed.
+/// The renewals arrive much faster than they could be processed one at a time.
 #[test]
 fn thousands_of_leases_are_kept_on_one_stream_beside_a_watch() -> Result<()> {
-    // As long as those that etcd chooses.
+    // The IDs are as long as those that etcd generates.
     let ids = || (1..=3000).map(|n| n | 1 << 62);
     let mut cluster = Cluster::lone()?;
     cluster.start()?;
@@ -54,14 +54,14 @@ fn thousands_of_leases_are_kept_on_one_stream_beside_a_watch() -> Result<()> {
         let grant = |id| client.lease_grant(LeaseGrantRequest { id, ttl: TTL_S });
         stream::iter(ids()).map(grant).buffer_unordered(64).try_for_each(|_| ready(Ok(()))).await?;
 
-        // All on one connection.
+        // The watch and the renewals share one connection.
         let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let watch = stream::iter([create]).chain(stream::pending());
         let mut told = WatchClient::new(client.channel()).watch(watch).await?.into_inner();
         ensure!(told.message().await?.context("no watch")?.created);
         let renewals = stream::iter(ids().chain(ids())).then(|id| async move {
-            // So each has a frame of its own.
+            // Yield, so that each renewal gets its own frame.
             tokio::task::yield_now().await;
             LeaseKeepAliveRequest { id }
         });
@@ -79,7 +79,7 @@ fn thousands_of_leases_are_kept_on_one_stream_beside_a_watch() -> Result<()> {
     })
 }
 
-/// Its client goes to another member then, and does not lose the lease with this one.
+/// This lets the client switch to another member before it loses the lease.
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn a_stream_of_renewals_that_needs_a_leader_ends_without_one() -> Result<()> {
@@ -97,7 +97,7 @@ fn a_stream_of_renewals_that_needs_a_leader_ends_without_one() -> Result<()> {
             ensure!(answers.message().await?.context("no answer")?.ttl == TTL_S);
             cluster.members[1].kill9()?;
             cluster.members[2].kill9()?;
-            let ended = answers.message().await.err().context("it goes on")?;
+            let ended = answers.message().await.err().context("the stream is still open")?;
             ensure!(ended.message() == "etcdserver: no leader", "{server:?}: {ended}");
             let health = HealthClient::new(client.channel()).check(HealthCheckRequest::default()).await?;
             ensure!(health.get_ref().status() == ServingStatus::Serving, "{server:?}: {health:?}");
@@ -145,7 +145,8 @@ fn who_observes_an_election_is_told_of_all_that_its_leader_says() -> Result<()> 
     })
 }
 
-/// etcd's check of linearizability compares them, and a watch from the next revision must miss nothing.
+/// etcd's linearizability check compares these revisions, and a watch from the next revision must miss
+/// nothing.
 #[test]
 fn a_revoked_lease_names_the_revision_that_has_deleted_its_key() -> Result<()> {
     let mut cluster = Cluster::lone()?;
@@ -203,13 +204,13 @@ fn a_lease_with_checkpoints_keeps_its_time_when_all_members_restart() -> Result<
     let passed_s = wait_for("some time to pass", PATIENCE, || {
         Some(left_s(&cluster)?).filter(|left_s| *left_s < LONG_TTL_S - 3).context("not yet")
     })?;
-    // Nothing but checkpoints is written after this, so the next entry is one, and of a later time.
+    // Only lease checkpoints are written after this, so the next entry is a checkpoint from a later time.
     cluster.members[0].endpoint().set("/passed", "")?;
     let index = entry_after(&cluster, applied(&cluster)?)?;
     // After a clean stop, no checkpoint is applied again from the log.
     cluster.members[0].process()?.terminate(PATIENCE)?;
     cluster.start()?;
-    // The first entry of the term, the member's URLs, and the leases' new times.
+    // Wait for three entries: the first of the new term, the member's URLs, and the leases' new deadlines.
     entry_after(&cluster, index + 2)?;
     let now_s = left_s(&cluster)?;
     ensure!((1..=passed_s).contains(&now_s), "{now_s} s are left, and {passed_s} s were");
