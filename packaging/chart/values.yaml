@@ -10,7 +10,7 @@ backend:
   Type: vxlan
   Datapath: rust
 
-# Whether overlayd enforces NetworkPolicies. See docs/guides/separation.md.
+# Whether overlayd enforces NetworkPolicies. See docs/guides/isolation.md.
 networkPolicy: false
 
 # More flags for overlayd, such as --iface=eth1.

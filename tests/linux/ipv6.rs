@@ -91,7 +91,7 @@ fn an_ipv4_network_gets_ipv6_host_by_host_and_loses_nothing() {
         let daemons = [start(&hosts, 0), start(&hosts, 1)];
         reach_each_other(&hosts, device);
         let log = daemons[0].log();
-        assert!(!log.contains("cannot be set") && !log.contains("cannot be opened"), "{log}");
+        assert!(!log.contains("cannot be set") && !log.contains("cannot be configured") && !log.contains("cannot be opened"), "{log}");
         assert_eq!([0, 1].map(|host| ipv6_subnet(&hosts, host)), before, "{backend}");
         let links = hosts.ip(0, &["link"]);
         assert!(!links.contains("flannel.1") && links.matches("flannel").count() < 2, "{links}");

@@ -122,7 +122,7 @@ fn the_first_containers_find_each_other(app: &Application<'_>) -> Result<()> {
     let on = |at, line: &str| app.machine(at)?.run(line);
     let answers = |at, line: &str| wait_for("an answer from db", PATIENCE, || says(&on(at, line)?, "PONG"));
     let ping = ping_redis("db");
-    let [db, client] = block("docs/install/README.md#installing-weft-on-hosts", 1)?
+    let [db, client] = block("docs/install/README.md#installing-weft", 1)?
         .with("redis-cli -h db ping", &ping)?
         .commands()?;
     on(0, &db)?.ok()?;
@@ -152,7 +152,7 @@ fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
     };
     blog_gets_in(app, true)?;
     survives(app, "isolation", |app| {
-        let isolate = block("docs/start/application.md#separate-it", 0)?.command()?;
+        let isolate = block("docs/start/application.md#isolating-the-application", 0)?.command()?;
         says(&app.types(&format!("{isolate} --yes"))?, "sink would refuse source at port 7000; to allow that")
     })?;
     blog_gets_in(app, false)?;
@@ -188,7 +188,7 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
     let before = started(app)?;
 
     survives(app, "encryption", |app| {
-        let encrypt = block("docs/start/application.md#encrypt-the-network", 0)?.command()?;
+        let encrypt = block("docs/start/application.md#encrypting-the-network", 0)?.command()?;
         let done = app.types(&format!("{encrypt} --yes"))?;
         println!("{done}");
         done.ok().map(drop)

@@ -41,13 +41,13 @@ pub(crate) fn on_hosts(count: usize, test: fn(&Site<'_>, &mut Vec<Machine>) -> R
 
 /// Returns the first command of the installation guide.
 fn up() -> Result<String> {
-    block("docs/install/README.md#installing-weft-on-hosts", 0)?.command()
+    block("docs/install/README.md#installing-weft", 0)?.command()
 }
 
 /// Returns the command that replaces web3, and checks that both pages that show it agree.
 fn replace(user: &str) -> Result<String> {
-    let page = block("docs/install/README.md#a-store-host-that-is-lost", 0)?;
-    let guide = block("docs/start/application.md#recover-from-a-lost-host", 0)?;
+    let page = block("docs/install/README.md#replacing-a-failed-store-host", 0)?;
+    let guide = block("docs/start/application.md#recovering-from-a-host-failure", 0)?;
     ensure!(guide.command()? == page.command()?, "{guide}is not {page}");
     page.with("root@192.168.31.70", &format!("{user}@{SPARE}"))?.command()
 }
@@ -173,7 +173,7 @@ fn containers_outlast_a_restore_new_certificates_and_an_upgrade() -> Result<()> 
         site.types(&format!("new/{up}"))?.ok()?;
         enables_users(site)?;
         reaches_hello(&machines[1], true)?;
-        site.types(&block("docs/guides/separation.md#only-my-own-project", 0)?.command()?)?.ok()?;
+        site.types(&block("docs/guides/isolation.md#isolating-projects-by-default", 0)?.command()?)?.ok()?;
         reaches_hello(&machines[1], false)?;
         machines[0].run("docker exec hello hostname")?.ok().map(drop)
     })
@@ -238,7 +238,7 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
 /// through `weft.hosts`.
 fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
     let backups = block("docs/guides/recovery.md#backups", 0)?;
-    let [from_file, newest, older] = block("docs/guides/recovery.md#restore-a-cluster", 0)?
+    let [from_file, newest, older] = block("docs/guides/recovery.md#restoring-a-cluster", 0)?
         .with("weft-2026-12-19-031500", "weft-*")?
         .commands()?;
     let saved = site.asks(&format!("set -e; cli kv put shop saved\n{backups}cli kv put shop later"))?;
@@ -268,8 +268,8 @@ fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
 
 /// Enables authentication in both APIs. The guide's last commands check that the cluster still works.
 fn enables_users(site: &Site<'_>) -> Result<()> {
-    let v3 = block("docs/guides/users.md#v3-keys", 0)?;
-    let v2 = block("docs/guides/users.md#v2-keys", 0)?.with("-u root", "-u root:secret")?;
+    let v3 = block("docs/guides/authentication.md#enabling-authentication-for-the-v3-api", 0)?;
+    let v2 = block("docs/guides/authentication.md#enabling-authentication-for-the-v2-api", 0)?.with("-u root", "-u root:secret")?;
     let cli = r#"cli() { command cli "$@" <<<secret; }"#;
     let done = site.asks(&format!("set -e; {cli}\n{v3}{v2}cli auth status"))?;
     done.ok()?;
@@ -369,11 +369,11 @@ fn names_what_is_in_the_way(
 /// Installs an encrypted single-host cluster on web2 without ssh. Then checks that taking it down removes its
 /// firewall rules, and that uninstalling leaves nothing behind.
 fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>) -> Result<()> {
-    let pack = block("docs/install/README.md#without-ssh", 0)?
+    let pack = block("docs/install/README.md#installing-without-ssh", 0)?
         .with(" web1=192.168.31.63", "")?
         .with("web3=192.168.31.66", "--encrypt")?
         .command()?;
-    let unpack = block("docs/install/README.md#without-ssh", 1)?.with("web1", "web2")?;
+    let unpack = block("docs/install/README.md#installing-without-ssh", 1)?.with("web1", "web2")?;
     let packed = site.asks(&format!("{pack}; {pack}; ls ~/.config/weft"))?;
     ensure!(!packed.ok()?.contains("web2-2"), "the second run created another cluster: {packed}");
     std::fs::copy(site.operator.directory().join("web2.weft"), disk.file("/root/web2.weft"))?;
@@ -393,7 +393,7 @@ fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>
         web2.run("systemctl is-active overlayd-filter || true; systemctl is-enabled overlayd || true")?;
     says(&units, "inactive\ndisabled")?;
     has_nothing_left(web2)?;
-    web2.run(&format!("bash -e <<'TYPED'\n{}TYPED", block("docs/install/README.md#uninstall", 0)?))?.ok()?;
+    web2.run(&format!("bash -e <<'TYPED'\n{}TYPED", block("docs/install/README.md#uninstalling", 0)?))?.ok()?;
     let left = web2.run("find /etc /usr /var -xdev -name '*weft*' -o -name 'overlayd*'; grep weft /etc/passwd /etc/group || true")?;
     ensure!(left.ok()?.is_empty(), "{left}");
     Ok(())

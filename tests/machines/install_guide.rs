@@ -124,7 +124,7 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
         changes_beside_the_containers(&site).context("small changes")?;
         adds_ipv6_and_names(&site, &fabric).context("IPv6 and DNS")?;
         // The upgrade uses the same package, so it tests only the rolling restart.
-        site.types(block("docs/install/manual.md#later", 0)?)?;
+        site.types(block("docs/install/manual.md#managing-the-cluster", 0)?)?;
         says(&site.machines[0].run(". /etc/profile.d/weft-cli.sh; cli health")?, "cluster is healthy")?;
         replaces_lost_keys(&site).context("lost keys")?;
         restores_a_backup(&site).context("a restore")?;
@@ -145,14 +145,14 @@ fn installs(site: &Site<'_>) -> Result<()> {
         )
     };
     let script = [
-        block("docs/install/manual.md#1-package-and-certificates", 0)?.to_string(),
-        block("docs/install/manual.md#2-store", 0)?.to_string(),
-        on_first(block("docs/install/manual.md#2-store", 1)?),
-        on_first(block("docs/install/manual.md#3-overlay-and-docker", 0)?),
+        block("docs/install/manual.md#1-build-the-package-and-create-certificates", 0)?.to_string(),
+        block("docs/install/manual.md#2-start-the-store", 0)?.to_string(),
+        on_first(block("docs/install/manual.md#2-start-the-store", 1)?),
+        on_first(block("docs/install/manual.md#3-set-up-the-overlay-and-docker", 0)?),
         on_first(block("docs/reference/overlayd.md#reserved-subnets", 0)?.with("kv put", "set")?),
-        block("docs/install/manual.md#3-overlay-and-docker", 1)?.to_string(),
-        on_first(block("docs/install/manual.md#4-container-to-container", 0)?),
-        block("docs/install/manual.md#4-container-to-container", 1)?.to_string(),
+        block("docs/install/manual.md#3-set-up-the-overlay-and-docker", 1)?.to_string(),
+        on_first(block("docs/install/manual.md#4-verify-connectivity", 0)?),
+        block("docs/install/manual.md#4-verify-connectivity", 1)?.to_string(),
     ];
     let done = site.types(script.concat())?;
     for words in ["cluster is healthy", "mesh is complete: 2 hosts", "3 packets received"] {
@@ -177,14 +177,14 @@ fn encrypts(site: &Site<'_>) -> Result<()> {
 fn changes_beside_the_containers(site: &Site<'_>) -> Result<()> {
     let reserve = block("docs/reference/overlayd.md#reserved-subnets", 0)?.with("kv put", "set")?;
     site.on_first(reserve.with("71.0", "72.0")?.with(".65", ".67")?)?;
-    let compact = block("docs/troubleshooting/disk.md#a-quota-that-is-reached", 0)?;
+    let compact = block("docs/troubleshooting/disk.md#storage-quota-exceeded", 0)?;
     let first = HOSTS[0];
     let cli = format!(r#"cli() {{ ssh -n root@{first} ". /etc/profile.d/weft-cli.sh; cli $*"; }}"#);
     site.types(format!("{cli}\ncli kv put old 1\n{compact}"))?;
 
-    let config = block("docs/guides/overlay.md#several-networks-on-a-host", 0)?;
+    let config = block("docs/guides/overlay.md#multiple-networks-on-a-host", 0)?;
     site.on_first(config)?;
-    let units = block("docs/guides/overlay.md#several-networks-on-a-host", 1)?;
+    let units = block("docs/guides/overlay.md#multiple-networks-on-a-host", 1)?;
     site.on_both(units.with("/etc/cni/net.d/20-blue.conflist", "")?)?;
     wait_for("the second network", PATIENCE, || {
         let mesh = site.on_first("cli ping-mesh --prefix /blue/network")?;
@@ -203,10 +203,10 @@ fn adds_ipv6_and_names(site: &Site<'_>, fabric: &Fabric) -> Result<()> {
     site.reaches_its("GlobalIPv6Address")?;
 
     // Both enabling and disabling the network `weft` change the length of docker0's prefixes.
-    site.on_both(block("docs/guides/compose.md#on-hosts-that-were-installed-by-hand", 0)?)?;
+    site.on_both(block("docs/guides/compose.md#on-manually-installed-hosts", 0)?)?;
     site.reaches("hello")?;
     wait_for("the network weft", PATIENCE, || site.on_both("docker network inspect weft"))?;
-    site.on_both(block("docs/guides/compose.md#on-hosts-that-were-installed-by-hand", 1)?)?;
+    site.on_both(block("docs/guides/compose.md#on-manually-installed-hosts", 1)?)?;
     site.on_both("! docker network inspect weft")?;
     site.reaches_its("GlobalIPv6Address")
 }
@@ -221,9 +221,9 @@ fn replaces_lost_keys(site: &Site<'_>) -> Result<()> {
         site.types(get).is_err()
     };
     ensure!(!is_refused(), "the key does not work to begin with");
-    site.types(block("docs/concepts/security.md#a-key-is-lost", 0)?)?;
+    site.types(block("docs/concepts/security.md#replacing-a-compromised-key", 0)?)?;
     ensure!(is_refused(), "the revoked key works");
-    site.types(block("docs/concepts/security.md#a-key-is-lost", 1)?)?;
+    site.types(block("docs/concepts/security.md#replacing-a-compromised-key", 1)?)?;
     site.works()?;
     ensure!(!is_refused(), "the new key does not work");
     Ok(())
@@ -236,7 +236,7 @@ fn restores_a_backup(site: &Site<'_>) -> Result<()> {
         "scp root@{a}:store.db .; for host in {a} {b} {c}; do scp store.db root@$host:; ssh -n root@$host systemctl stop store; done"
     ))?;
     for (number, (machine, address)) in (1..).zip(site.machines.iter().zip(HOSTS)) {
-        let restore = block("docs/guides/recovery.md#restore-by-hand", 0)?
+        let restore = block("docs/guides/recovery.md#restoring-manually", 0)?
             .with("--name=etcd01", &format!("--name=etcd0{number}"))?
             .with("urls=https://192.168.31.63", &format!("urls=https://{address}"))?;
         machine.run(&format!("cd /root\n{restore}"))?.ok()?;
@@ -248,13 +248,13 @@ fn restores_a_backup(site: &Site<'_>) -> Result<()> {
 /// Removes the data of the second host's member, and replaces the member on the same host.
 fn replaces_a_member(site: &Site<'_>) -> Result<()> {
     site.machines[1].run("systemctl stop store; mv /var/lib/weft/store /root")?.ok()?;
-    let replace = block("docs/install/manual.md#a-store-host-that-is-lost", 0)?;
+    let replace = block("docs/install/manual.md#replacing-a-failed-store-host", 0)?;
     site.types(replace.with("192.168.31.67", &HOSTS[1].to_string())?)?;
     says(&site.on_first(format!("cli get /shop --endpoints https://{}:2379", HOSTS[1]))?, "saved")
 }
 
 fn upgrades_from_the_tarball(site: &Site<'_>) -> Result<()> {
-    let unpack = block("docs/install/manual.md#other-systems", 0)?;
+    let unpack = block("docs/install/manual.md#other-linux-distributions", 0)?;
     site.machines[1].run(&format!("cd /root\n{unpack}systemctl restart store overlayd"))?.ok()?;
     site.works()
 }
@@ -262,7 +262,7 @@ fn upgrades_from_the_tarball(site: &Site<'_>) -> Result<()> {
 /// Switches the third host from Docker to a CNI runtime.
 fn changes_to_cni(site: &Site<'_>) -> Result<()> {
     let host = &site.machines[2];
-    let commands = block("docs/guides/runtimes.md#containerd-podman-and-others", 0)?
+    let commands = block("docs/guides/runtimes.md#containerd-and-other-cni-runtimes", 0)?
         .with("apt-get install containernetworking-plugins", &format!("mv /root/cni {PLUGINS}"))?;
     host.run(&format!("systemctl stop docker.socket docker; ip link delete docker0\n{commands}"))?.ok()?;
     start_pod(host, host.run("cat /run/flannel/subnet.env")?.ok()?, 2)?;
@@ -324,20 +324,20 @@ fn moves_and_goes_back(site: &Site<'_>) -> Result<()> {
         let leases = format!("{ETCDCTL} ls --quorum /coreos.com/network/subnets | wc -l | grep -x 2");
         wait_for(program, PATIENCE, || on_all(&format!("{}; {leases}", runs("etcd", program))))
     };
-    site.types(block("docs/install/moving.md#1-keep-the-keys", 0)?)?;
-    on_all(&block("docs/install/moving.md#2-switch", 0)?.to_string())?;
+    site.types(block("docs/install/migration.md#1-stop-etcd-and-copy-its-data", 0)?)?;
+    on_all(&block("docs/install/migration.md#2-switch-to-weft", 0)?.to_string())?;
     has_the_keys("/usr/bin/store")?;
     wait_for("a healthy store", PATIENCE, || {
         says(&site.machines[0].run("cli health --ca-file /opt/etcd/ssl/ca.pem")?, "cluster is healthy")
     })?;
-    site.on_both(block("docs/install/moving.md#2-switch", 1)?)?;
+    site.on_both(block("docs/install/migration.md#2-switch-to-weft", 1)?)?;
     site.on_both(runs("flanneld", "/usr/bin/overlayd"))?;
     site.reaches_its("IPAddress")?;
     wait_for("encryption", PATIENCE, || {
         says(&site.machines[0].run("cli ping-mesh --ca-file /opt/etcd/ssl/ca.pem")?, ENCRYPTED)
     })?;
 
-    let [etcd @ .., flanneld] = block("docs/install/moving.md#the-way-back", 0)?.commands::<5>()?;
+    let [etcd @ .., flanneld] = block("docs/install/migration.md#rolling-back", 0)?.commands::<5>()?;
     on_all(&etcd.join("\n"))?;
     has_the_keys("/opt/etcd/bin/real")?;
     site.on_both(flanneld)?;

@@ -231,7 +231,7 @@ fn shows(script: &str, expected: &[&str]) -> Result<()> {
 #[test]
 fn wireguard_encrypts_and_loses_nothing_with_a_new_key() -> Result<()> {
     let encrypted = "packets were seen encrypted on 2 of 2 paths";
-    shows(WIREGUARD, &[encrypted, ": flannel-wg: <", " echoes lost: 0\n", "the shortcut carries WireGuard\n"])
+    shows(WIREGUARD, &[encrypted, ": flannel-wg: <", " echoes lost: 0\n", "the fast path carries WireGuard\n"])
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn the_store_is_waited_for_and_found_when_it_moves_behind_a_route_of_ours() -> R
 #[test]
 fn ipip_gets_through_a_stateful_firewall() -> Result<()> {
     let cure = "run on 10.99.0.3: iptables -I INPUT 1 -s 10.99.0.2/32 -p 4 -j ACCEPT";
-    shows(IPIP, &["mesh is complete: 2 hosts", ": flannel.ipip@NONE: <", cure, "the shortcut carries ipip\n"])
+    shows(IPIP, &["mesh is complete: 2 hosts", ": flannel.ipip@NONE: <", cure, "the fast path carries ipip\n"])
 }
 
 #[test]

@@ -27,7 +27,7 @@ const HEALTH: &str = ". /etc/profile.d/weft-cli.sh; cli health";
 const DATAPATH: &str = ". /etc/profile.d/weft-cli.sh; cli overlay datapath";
 
 fn use_cni() -> Result<String> {
-    Ok(block("docs/guides/runtimes.md#containerd-podman-and-others", 0)?.commands::<3>()?.join("; "))
+    Ok(block("docs/guides/runtimes.md#containerd-and-other-cni-runtimes", 0)?.commands::<3>()?.join("; "))
 }
 
 /// Creates a fresh Debian root with the package in `/root/weft.deb`.
@@ -244,7 +244,7 @@ fn the_tarball_installs_the_same() -> Result<()> {
     let machine = root.boot(&network)?;
     let modes = "stat -c '%a %U %n' / /usr /usr/bin /etc /lib";
     let before = machine.run(modes)?;
-    machine.run(&format!("cd /root\n{}", block("docs/install/manual.md#other-systems", 0)?))?.ok()?;
+    machine.run(&format!("cd /root\n{}", block("docs/install/manual.md#other-linux-distributions", 0)?))?.ok()?;
     let script = "store --version && overlayd -version && cli --version
         systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-backup.service weft-backup.timer weft-containers.service weft-drain.service weft-network.service
         ls -ld /etc/weft/ssl";
@@ -256,8 +256,8 @@ fn the_tarball_installs_the_same() -> Result<()> {
 #[test]
 fn the_tarball_works_without_the_tools_of_a_newer_systemd() -> Result<()> {
     let (root, network) = (root_with_tarball()?, network()?);
-    let [programs, settings, ..] = block("docs/install/manual.md#other-systems", 0)?.commands::<5>()?;
-    let units = block("docs/install/manual.md#other-systems", 1)?;
+    let [programs, settings, ..] = block("docs/install/manual.md#other-linux-distributions", 0)?.commands::<5>()?;
+    let units = block("docs/install/manual.md#other-linux-distributions", 1)?;
     let machine = root.boot(&network)?;
     machine
         .run(&format!("cd /root; {programs}; {settings}\n{units}{SET_UP}; systemctl start store"))?
@@ -621,7 +621,7 @@ pub(super) fn start_pod(machine: &Machine, subnet: &str, number: u8) -> Result<S
 }
 
 fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
-    let commands = block("docs/guides/overlay.md#several-networks-on-a-host", 1)?;
+    let commands = block("docs/guides/overlay.md#multiple-networks-on-a-host", 1)?;
     let config = "{\"Network\": \"172.21.0.0/16\", \"Backend\": {\"Type\": \"vxlan\", \"VNI\": 2}}";
     machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli set /blue/network/config '{config}'"))?.ok()?;
     machine.run(&commands.to_string())?.ok()?;

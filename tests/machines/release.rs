@@ -19,7 +19,7 @@ use weft_tests::{prepared, programs};
 const FOURTH: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 67);
 const UP: &str = "cluster up --yes root@192.168.31.63 root@192.168.31.65 root@192.168.31.66";
 
-/// Creates the users of docs/guides/users.md in both APIs, and `shop`, who logs in with a password.
+/// Creates the users of docs/guides/authentication.md in both APIs, and `shop`, who logs in with a password.
 const USERS: &str = "
     for user in root shop; do echo secret | cli user add $user; done
     for user in admin overlay; do cli user add $user --no-password; done
@@ -239,7 +239,7 @@ fn the_tarball_makes_a_cluster() -> Result<()> {
     std::fs::copy(&package.tarball, disks[1].file("/root/weft-0.tar.xz"))?;
     let machines = boot(&fabric, &disks)?;
     machines[0].run("dpkg -i /root/weft.deb")?.ok()?;
-    machines[1].run(&format!("cd /root\n{}", block("docs/install/manual.md#other-systems", 0)?))?.ok()?;
+    machines[1].run(&format!("cd /root\n{}", block("docs/install/manual.md#other-linux-distributions", 0)?))?.ok()?;
 
     let up = format!("tar -xf {} && usr/bin/cli {UP}", package.tarball.display());
     says(&operator.types(&up, LONG)?, "mesh is complete: 3 hosts, 6 of 6 paths")?;

@@ -52,7 +52,7 @@ flow() { # PROTOCOL ADDRESS
 }
 flows() { # NAME ADDRESS
     for protocol in tcp udp; do eventually flow $protocol $2; done
-    echo "the shortcut carries $1"
+    echo "the fast path carries $1"
 }
 
 between() { client=$1 counting=$2; counts=$(taken); } # CONTAINER HOST

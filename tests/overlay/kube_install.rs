@@ -104,7 +104,7 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
     let role = get(&format!("{RBAC}/clusterroles/flannel"))?;
     let [install, _health, _ping_mesh] = block("docs/guides/kubernetes.md#the-daemonset", 0)?.commands()?;
     let install = &arguments(&install, "weft:1");
-    let policies = arguments(&block("docs/guides/separation.md#kubernetes", 0)?.command()?, "weft:2");
+    let policies = arguments(&block("docs/guides/isolation.md#kubernetes", 0)?.command()?, "weft:2");
     for (namespace, shape, told) in [
         ("kube-system", Shape::Early, "add the ClusterRole weft"),
         ("kube-flannel", Shape::Release, "kube-flannel: image flannel:1 -> weft:1"),

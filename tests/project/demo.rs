@@ -141,7 +141,7 @@ fn a_kept_demo_stays_up_until_it_is_taken_down() -> Result<()> {
     let named: Vec<String> = ns::names().into_iter().filter(|name| name.starts_with("weft-demo-")).collect();
     ensure!(named.len() == 7, "the fabric, three hosts and three containers have names: {named:?}");
     kept.look_around()?;
-    let page = block("docs/start/demo.md#a-cluster-to-play-with", 0)?.with("172.17.34.2", kept.pinged()?)?;
+    let page = block("docs/start/demo.md#keeping-the-cluster-running", 0)?.with("172.17.34.2", kept.pinged()?)?;
     let [keep, route, ping, down] = page.commands()?;
     kept.typed(&format!("{route} && {ping} -c 1 -W {}", SOON.as_secs()))?.ok()?;
     let cli = |line: &str| scene.cli(&line.split(' ').skip(1).collect::<Vec<_>>());

@@ -153,23 +153,23 @@ fn both_languages_have_the_same_commands() -> Result<()> {
 /// Shell blocks that need no test because they change no cluster: they only read, or write local files. Each
 /// is identified by its heading and index.
 const READ_ONLY: &[(&str, usize)] = &[
-    ("docs/guides/kubernetes.md#moving-an-api-server-from-etcd", 0),
-    ("docs/reference/cli.md#where-the-store-is", 0),
-    ("docs/reference/cli.md#is-the-cluster-healthy", 0),
-    ("docs/reference/pki.md#all-at-once", 0),
+    ("docs/guides/kubernetes.md#migrating-an-api-server-from-etcd", 0),
+    ("docs/reference/cli.md#connecting-to-the-store", 0),
+    ("docs/reference/cli.md#checking-cluster-health", 0),
+    ("docs/reference/pki.md#generating-all-certificates", 0),
     ("docs/reference/pki.md#kubernetes", 0),
-    ("docs/reference/pki.md#replacing-certificates", 0),
-    ("docs/reference/pki.md#from-cfssls-files", 0),
-    ("docs/troubleshooting/network.md#containers-names-and-connections", 0),
+    ("docs/reference/pki.md#renewing-certificates", 0),
+    ("docs/reference/pki.md#using-cfssl-configuration-files", 0),
+    ("docs/troubleshooting/network.md#troubleshooting-networking-and-dns", 0),
 ];
 
 /// Shell blocks that the script `tests/by-hand/kubernetes` extracts from the page. That script is run
 /// manually.
 const RUN_BY_HAND: &[(&str, usize)] = &[
-    ("docs/guides/kubernetes.md#from-flanneld-and-back", 0),
-    ("docs/guides/kubernetes.md#a-cluster-by-hand", 0),
+    ("docs/guides/kubernetes.md#migrating-from-flannel-and-rolling-back", 0),
+    ("docs/guides/kubernetes.md#setting-up-a-cluster-manually", 0),
     ("docs/guides/kubernetes.md#containers", 0),
-    ("docs/guides/kubernetes.md#programs", 0),
+    ("docs/guides/kubernetes.md#binaries", 0),
     ("docs/guides/kubernetes.md#certificates", 0),
     ("docs/guides/kubernetes.md#control-plane", 0),
     ("docs/guides/kubernetes.md#nodes", 0),
@@ -180,7 +180,7 @@ const RUN_BY_HAND: &[(&str, usize)] = &[
 /// Shell blocks that build the binaries or an image, and change no cluster. `demo.rs` runs the demo, and
 /// `tests/machines/image.rs` builds and imports an image of the tested binaries.
 const BUILDS: &[(&str, usize)] =
-    &[("README.md#weft", 0), ("docs/start/demo.md#the-demo", 0), ("docs/guides/kubernetes.md#the-image", 0)];
+    &[("README.md#weft", 0), ("docs/start/demo.md#running-the-demo", 0), ("docs/guides/kubernetes.md#building-the-image", 0)];
 
 /// Returns the arguments of each call to [`manual::block`] in the tests.
 fn taken_blocks() -> Result<Vec<(String, usize)>> {

@@ -27,7 +27,7 @@ use crate::operator::{Operator, boot, boot_again, host_disks};
 use crate::wait::{LONG, PATIENCE, wait_for};
 use crate::{prepared, programs};
 
-const PROJECT: &str = "docs/start/application.md#the-project";
+const PROJECT: &str = "docs/start/application.md#the-example-project";
 /// The interval between two requests.
 const SPACING: Duration = Duration::from_millis(100);
 /// The line of the guide's `nginx.conf` that lets nginx turn to another replica quickly.
@@ -214,7 +214,7 @@ impl<'f> Application<'f> {
     /// When a command fails.
     pub fn start_projects(&self) -> Result<()> {
         self.types("scp -r blog root@web2:")?.ok()?;
-        let blog = block("docs/guides/compose.md#compose-podman-and-the-network-weft", 0)?;
+        let blog = block("docs/guides/compose.md#compose-podman-and-the-weft-network", 0)?;
         self.machine(1)?.run(&format!("cd /root/blog\n{blog}"))?.ok()?;
         self.start_shop()
     }
@@ -224,8 +224,8 @@ impl<'f> Application<'f> {
     /// # Errors
     /// When a command fails.
     pub fn start_shop(&self) -> Result<()> {
-        let convert = block("docs/start/application.md#split-it", 0)?;
-        let start = block("docs/start/application.md#split-it", 1)?
+        let convert = block("docs/start/application.md#deploying-across-the-hosts", 0)?;
+        let start = block("docs/start/application.md#deploying-across-the-hosts", 1)?
             .with("web1 web2", "web1 web2 web3")?
             .with("redis web proxy", "proxy")?;
         let third = "ssh root@web3 'cd shop && docker compose up -d --no-deps redis web'";
@@ -275,7 +275,7 @@ impl<'f> Application<'f> {
     /// When a command fails.
     pub fn deploy_again(&self) -> Result<()> {
         let swarm = "ssh root@web1 docker service update --quiet --no-resolve-image --force web";
-        let weft = block("docs/start/application.md#deploy-it-again", 0)?
+        let weft = block("docs/start/application.md#performing-a-rolling-update", 0)?
             .with("web1 web2", "web2 web3")?
             .with("break", "exit")?
             .to_string();

@@ -52,7 +52,7 @@ fn find(place: &str, language: &str, index: usize) -> Result<Block> {
     blocks(page)?.into_iter().find(is_it).with_context(|| format!("{place} has no {language} block {index}"))
 }
 
-/// Returns the `sh` block with this index below a heading, such as `docs/guides/users.md#v3-keys`.
+/// Returns the `sh` block with this index below a heading, such as `docs/guides/authentication.md#enabling-authentication-for-the-v3-api`.
 ///
 /// # Errors
 /// When there is none.

@@ -137,9 +137,9 @@ fn a_reader_copies_a_running_etcd_and_goes_back() -> Result<()> {
     let flags = ["name", "data-dir", "initial-advertise-peer-urls", "initial-cluster"].map(flag);
     let flags = flags.into_iter().collect::<Result<String>>()?;
     reader
-        .types(without_tls(block("docs/install/migrate.md#steps", 0)?)?.with("--name=etcd01 ...", &flags)?)?;
+        .types(without_tls(block("docs/install/live-migration.md#steps", 0)?)?.with("--name=etcd01 ...", &flags)?)?;
     reader.types(format!("{etcd} kv put late 2"))?;
-    let [migrate, _systemctl] = without_tls(block("docs/install/migrate.md#steps", 1)?)?.commands()?;
+    let [migrate, _systemctl] = without_tls(block("docs/install/live-migration.md#steps", 1)?)?.commands()?;
     let mut migrating = reader.starts("migrate", &migrate)?;
     migrating.wait_for_log("waiting for it", PATIENCE)?;
     ours.start()?;
@@ -148,7 +148,7 @@ fn a_reader_copies_a_running_etcd_and_goes_back() -> Result<()> {
     reader.sees("cli kv get '' --prefix", "early\n1\nlate\n2\n")?;
 
     reader.types(format!("{etcd} set /_registry/a 3; {etcd} set /jobs/_locks/b 4"))?;
-    let [dump, migrate] = without_tls(block("docs/install/migrate.md#v2-keys", 0)?)?
+    let [dump, migrate] = without_tls(block("docs/install/live-migration.md#v2-keys", 0)?)?
         .with("/var/lib/etcd/default", &old_data)?
         .commands()?;
     reader.sees(&dump, "/jobs/_locks")?;
@@ -157,7 +157,7 @@ fn a_reader_copies_a_running_etcd_and_goes_back() -> Result<()> {
 
     network.overlay.store.members[0].kill9()?;
     let mut new = Cluster::single(&reader.fabric.outside, Server::Debian, OTHER)?;
-    let [save, restore, migrate] = without_tls(block("docs/guides/recovery.md#from-etcd-and-back", 0)?)?
+    let [save, restore, migrate] = without_tls(block("docs/guides/recovery.md#moving-data-to-and-from-etcd", 0)?)?
         .with("etcd01", &new.members[0].name)?
         .with("/var/lib/etcd/default", &new.members[0].data_dir.display().to_string())?
         .commands()?;
@@ -176,7 +176,7 @@ fn a_reader_ends_the_alarm_of_the_quota() -> Result<()> {
     cluster.members.iter_mut().for_each(|member| member.push_flag("--quota-backend-bytes=1000000"));
     cluster.start()?;
     reader.sees("cli kv put a $(printf %0100000d 0) || true; cli alarm list", "NOSPACE")?;
-    reader.types(block("docs/troubleshooting/disk.md#a-quota-that-is-reached", 0)?)?;
+    reader.types(block("docs/troubleshooting/disk.md#storage-quota-exceeded", 0)?)?;
     reader.sees("cli kv put b 1", "OK")
 }
 
@@ -214,7 +214,7 @@ fn members_find_each_other_as_the_reference_says() -> Result<()> {
     let reader = Reader::new()?;
     let network =
         Network::start(&reader, Cluster::single(&reader.fabric.outside, Server::Weft, OTHER)?, OTHER)?;
-    let page = block("docs/reference/store.md#members-that-find-each-other", 0)?;
+    let page = block("docs/reference/store.md#cluster-discovery", 0)?;
     let [size, _] = page.commands()?;
     reader.types(size)?;
     let start = |number: usize| {

@@ -25,7 +25,7 @@ async fn warning(enabled: Api, store: &Client) -> Option<&'static str> {
             let is_open = answer.is_ok_and(|answer| answer["enabled"] == false);
             is_open.then_some(
                 "warning: only v3 keys are protected now: anyone who can reach the client port can still read and write every v2 key, including those \
-                 of the overlay. To protect v2 keys too, first give overlayd a user (see \"v2 keys\" in `cli help authentication`), and then run: export ETCDCTL_API=2; cli -u root user add root; cli -u root auth enable; cli -u root role revoke guest \
+                 of the overlay. To protect v2 keys too, first give overlayd a user (see the section on the v2 API in `cli help authentication`), and then run: export ETCDCTL_API=2; cli -u root user add root; cli -u root auth enable; cli -u root role revoke guest \
                  --path '/*' --readwrite",
             )
         }

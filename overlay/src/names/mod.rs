@@ -1,7 +1,7 @@
 //! DNS-based service discovery for containers.
 //!
 //! overlayd publishes this host's containers in the store, watches the records of all hosts, and answers DNS
-//! queries from memory. `docs/dev/names.md` explains the design. The formats are in
+//! queries from memory. `docs/dev/dns.md` explains the design. The formats are in
 //! [`overlay_api::containers`] and [`overlay_api::names`].
 //!
 //! | module | purpose | free of I/O |

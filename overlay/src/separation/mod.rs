@@ -1,5 +1,5 @@
 //! Network isolation between applications, based on the container label `weft.allow` or on Kubernetes
-//! NetworkPolicies, and enforced with nftables. `docs/dev/separation.md` explains the design.
+//! NetworkPolicies, and enforced with nftables. `docs/dev/isolation.md` explains the design.
 //!
 //! | module | purpose | free of I/O |
 //! |---|---|---|

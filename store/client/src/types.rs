@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-/// A response of the keys API (docs/reference/etcd-v2.md, "Answers").
+/// A response of the keys API (docs/reference/etcd-v2.md, "Responses").
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Response {
     /// `get`, `set`, `create`, `update`, `delete`, `expire`, `compareAndSwap` or `compareAndDelete`.

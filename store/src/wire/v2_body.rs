@@ -1,7 +1,7 @@
 //! Encodes the successful responses of the v2 API as JSON, including the remaining TTL of each key, and
 //! estimates their size.
 //!
-//! Field order, omissions and escapes are etcd's (docs/reference/etcd-v2.md, "Answers").
+//! Field order, omissions and escapes are etcd's (docs/reference/etcd-v2.md, "Responses").
 
 use std::fmt::Write as _;
 

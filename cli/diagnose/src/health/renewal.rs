@@ -63,7 +63,7 @@ impl Renewal {
             // A certificate becomes unusable when its CA expires.
             return format!(
                 "replace the CA and all that it signed: `cli pki init --hosts {hosts} --out DIR --force`, then copy the files \
-                 to the hosts as `cli help security` says under \"A key is lost\""
+                 to the hosts as `cli help security` says under \"Replacing a compromised key\""
             );
         }
         let command = if is_ours {

@@ -1,4 +1,4 @@
-//! The data of DNS service discovery. The server is in the daemon, and `docs/dev/names.md` explains the design.
+//! The data of DNS service discovery. The server is in the daemon, and `docs/dev/dns.md` explains the design.
 //!
 //! | module | job | free of I/O |
 //! |---|---|---|

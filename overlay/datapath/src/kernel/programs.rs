@@ -45,7 +45,7 @@ fn link(name: &str, maps: &[(&str, BorrowedFd<'_>)]) -> Result<Vec<Instruction>,
         };
         let symbol = object.symbol_by_index(symbol)?.name()?;
         // Any other symbol is a function that was not inlined, such as one that panics.
-        let (_, map) = maps.iter().find(|(name, _)| *name == symbol).ok_or(format!("{symbol} is no map"))?;
+        let (_, map) = maps.iter().find(|(name, _)| *name == symbol).ok_or(format!("{symbol} is not a map"))?;
         let Some([first @ [LOAD_WIDE, ..], second, ..]) = code.get_mut(usize::try_from(offset / 8)?..) else {
             return Err(format!("{symbol} is not loaded as an address").into());
         };

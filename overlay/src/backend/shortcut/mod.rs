@@ -1,6 +1,6 @@
 //! Manages the eBPF fast path. Its programs observe how the kernel forwards one packet of a flow, and for a
 //! second forward the flow's other packets in the same way, bypassing the bridge, netfilter and routing. This
-//! module loads the programs and keeps them attached to the right devices. `docs/concepts/shortcut.md`
+//! module loads the programs and keeps them attached to the right devices. `docs/concepts/fast-path.md`
 //! describes the feature for users.
 //!
 //! | file | purpose |

@@ -1,5 +1,5 @@
 //! Defines the nftables table of the source check: a VXLAN datagram of our network passes only if its outer
-//! source address and its inner source MAC belong to the same lease. `docs/dev/overlay-packet-filters.md`
+//! source address and its inner source MAC belong to the same lease. `docs/dev/overlay-firewall.md`
 //! shows the table in `nft` syntax. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -276,7 +276,7 @@ fn a_write_to_a_full_disk_changes_nothing_and_can_be_retried() {
             model.apply(call);
             assert_eq!(LogModel::of(&log), model);
         }
-        assert!(refused > 0, "with space for {space} bytes at a time every write succeeded");
+        assert!(refused > 0, "with space for {room} bytes at a time every write succeeded");
         let files = std::fs::read_dir(dir.path()).unwrap().count();
         assert!(files < 30, "{files} files: refused writes have left some");
         drop(log);
