@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::grpc::{call, connect};
-use crate::load::{LoadOperation, LoadResult, REQUEST_LIMIT, summary};
+use crate::load::{LoadOperation, LoadResult, RESPONSE_TIMEOUT, summary};
 use crate::watcher::BenchWatcher;
 
 pub(crate) const OBJECTS: usize = 5000;
@@ -84,7 +84,7 @@ pub(crate) fn run(
             // Do a linearizable read first. Otherwise a lagging member would send the objects' creation
             // events to the watch.
             page(connection, None, false).await?;
-            watches.push(follow(connection).await?);
+            watches.push(watch_objects(connection).await?);
         }
         let mut tasks = JoinSet::new();
         // Each client learns its objects' revisions first, so that no measured update fails.
@@ -109,12 +109,12 @@ pub(crate) fn run(
             last = last.max(revision);
         }
         let ended = Instant::now();
-        for mut told in watches {
-            told.wait_for(|revision| *revision >= last).await.context("a watch has failed")?;
+        for mut last_seen in watches {
+            last_seen.wait_for(|revision| *revision >= last).await.context("a watch has failed")?;
         }
         summary(latencies, length + ended.elapsed())
     };
-    let limit = warm_up + length + 3 * REQUEST_LIMIT;
+    let limit = warm_up + length + 3 * RESPONSE_TIMEOUT;
     with_connections(targets, async |all| timeout(limit, measure(all)).await.context("no answer")?)
 }
 
@@ -161,23 +161,23 @@ async fn client(
 
 /// Watches all objects with their previous values, as the API server's watch cache does. The returned channel
 /// holds the latest revision received. It closes if an event is missing or has no previous value.
-async fn follow(connection: &Connection) -> Result<watch::Receiver<i64>> {
+async fn watch_objects(connection: &Connection) -> Result<watch::Receiver<i64>> {
     let (key, range_end) = (PREFIX.into(), PREFIX_END.into());
     let create = WatchCreateRequest { key, range_end, prev_kv: true, ..WatchCreateRequest::default() };
     let mut watcher = BenchWatcher::create(connection, create).await?;
-    let (tell, told) = watch::channel(0);
+    let (sender, receiver) = watch::channel(0);
     tokio::spawn(async move {
         while let Ok(answer) = watcher.next().await {
             for event in answer.events {
-                let (before, revision) = (*tell.borrow(), event.kv.map_or(0, |kv| kv.mod_revision));
+                let (before, revision) = (*sender.borrow(), event.kv.map_or(0, |kv| kv.mod_revision));
                 if event.prev_kv.is_none() || before != 0 && revision != before + 1 {
                     return;
                 }
-                tell.send_replace(revision);
+                sender.send_replace(revision);
             }
         }
     });
-    Ok(told)
+    Ok(receiver)
 }
 
 async fn update(connection: &Connection, object: &mut Object) -> Result<()> {
@@ -195,7 +195,7 @@ async fn try_update(connection: &Connection, object: &mut Object) -> Result<bool
         ..Compare::default()
     };
     // Use pseudo-random data, because a compressing log would shrink a repeated byte to almost nothing.
-    let value = noise(object.revision).into();
+    let value = pseudo_random_value(object.revision).into();
     let put = Request::RequestPut(PutRequest { key: key(), value, ..PutRequest::default() });
     let get = Request::RequestRange(RangeRequest { key: key(), ..RangeRequest::default() });
     let [success, failure] = [put, get].map(|request| vec![RequestOp { request: Some(request) }]);
@@ -209,7 +209,7 @@ async fn try_update(connection: &Connection, object: &mut Object) -> Result<bool
     Ok(answer.succeeded)
 }
 
-fn noise(seed: i64) -> Vec<u8> {
+fn pseudo_random_value(seed: i64) -> Vec<u8> {
     let next = |state: &i64| Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
     let mut bytes = Vec::with_capacity(OBJECT_BYTES);
     for word in std::iter::successors(Some(seed), next).take(OBJECT_BYTES / 8) {

@@ -13,13 +13,13 @@ type Event = fn(&mut Application<'_>) -> Result<()>;
 /// The disruptions to measure. Those that affect one host target web2, which runs one of the two replicas.
 /// Only the first three also run on Swarm.
 const EVENTS: [(&str, Event); 7] = [
-    ("redeploy, one host after the other", |app| app.deploy_again()),
+    ("redeploy, one host after the other", |app| app.redeploy()),
     ("systemctl poweroff", |app| app.shut_down(1)),
     ("power cut", |app| app.cut_power(1)),
-    ("cli cluster restore", |app| app.types("cli cluster restore saved.db --yes")?.ok().map(drop)),
-    ("cli cluster up --encrypt", |app| app.types("cli cluster up --encrypt --yes")?.ok().map(drop)),
-    ("cli cluster up --no-encrypt", |app| app.types("cli cluster up --no-encrypt --yes")?.ok().map(drop)),
-    ("cli cluster remove", |app| app.types("cli cluster remove web2 --yes --restart-docker")?.ok().map(drop)),
+    ("cli cluster restore", |app| app.run("cli cluster restore saved.db --yes")?.ok().map(drop)),
+    ("cli cluster up --encrypt", |app| app.run("cli cluster up --encrypt --yes")?.ok().map(drop)),
+    ("cli cluster up --no-encrypt", |app| app.run("cli cluster up --no-encrypt --yes")?.ok().map(drop)),
+    ("cli cluster remove", |app| app.run("cli cluster remove web2 --yes --restart-docker")?.ok().map(drop)),
 ];
 
 /// Runs each event once.
@@ -58,7 +58,7 @@ fn measure(is_swarm: bool) -> Result<Vec<Outcome>> {
         app.start_on_swarm()?;
     } else {
         app.start_on_weft()?;
-        app.types("cli cluster backup saved.db")?.ok()?;
+        app.run("cli cluster backup saved.db")?.ok()?;
     }
     let mut outcomes = Vec::new();
     for (name, event) in &EVENTS[..if is_swarm { 3 } else { EVENTS.len() }] {

@@ -17,7 +17,7 @@ use nix::sys::socket::{
 };
 
 /// The number of requests per system call.
-const AT_ONCE: usize = 100;
+const BATCH_SIZE: usize = 100;
 
 /// A host that exists only as a lease.
 pub(crate) struct LeaseOnlyHost {
@@ -47,7 +47,7 @@ pub(crate) fn program(device: &str, count: u32) -> Result<f64> {
     let fdb = peers.iter().map(|peer| fdb_entry(peer, device));
     let routes = peers.iter().map(|peer| route(peer, device));
     let requests: Vec<Vec<u8>> = neighbours.chain(fdb).chain(routes).collect();
-    let calls: Vec<Vec<u8>> = requests.chunks(AT_ONCE).map(<[Vec<u8>]>::concat).collect();
+    let calls: Vec<Vec<u8>> = requests.chunks(BATCH_SIZE).map(<[Vec<u8>]>::concat).collect();
 
     let socket =
         socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkRoute)?;

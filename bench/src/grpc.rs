@@ -56,7 +56,7 @@ pub(crate) async fn call<A: Message + Default>(
 }
 
 /// Sends a pre-encoded request, checks that it succeeds, and discards the response.
-pub(crate) async fn ask(connection: &SendRequest<Bytes>, path: &str, frame: Bytes) -> Result<()> {
+pub(crate) async fn call_encoded(connection: &SendRequest<Bytes>, path: &str, frame: Bytes) -> Result<()> {
     exchange(connection, path, frame, drop).await
 }
 
@@ -66,7 +66,7 @@ async fn exchange(
     connection: &SendRequest<Bytes>,
     path: &str,
     frame: Bytes,
-    mut take: impl FnMut(Bytes),
+    mut on_chunk: impl FnMut(Bytes),
 ) -> Result<()> {
     let mut connection = connection.clone().ready().await?;
     let (answer, mut stream) = connection.send_request(post(path)?, false)?;
@@ -77,19 +77,19 @@ async fn exchange(
             |name| headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
         text("grpc-status").map(|status| (status, text("grpc-message").unwrap_or_default()))
     };
-    let mut ended = status(answer.headers());
+    let mut grpc_status = status(answer.headers());
     let mut body = answer.into_body();
     let mut bytes = 0;
     while let Some(data) = body.data().await {
         let data = data?;
         bytes += data.len();
         body.flow_control().release_capacity(data.len())?;
-        take(data);
+        on_chunk(data);
     }
     if let Some(trailers) = body.trailers().await? {
-        ended = status(&trailers);
+        grpc_status = status(&trailers);
     }
-    let Some((status, message)) = ended else { bail!("the response has no gRPC status") };
+    let Some((status, message)) = grpc_status else { bail!("the response has no gRPC status") };
     ensure!(status == "0" && bytes > 5, "refused: status {status}, {message}");
     Ok(())
 }

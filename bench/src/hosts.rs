@@ -19,14 +19,14 @@ use tokio::task::JoinSet;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::fabric::{Fabric, ROUTER};
 use weft_tests::nodes::Overlay;
-use weft_tests::process::raise_files;
+use weft_tests::process::raise_file_limit;
 use weft_tests::{command, programs};
 
 use crate::report::{BenchMachine, BenchReport};
 
 const CONFIG: &str = r#"{"Network":"10.0.0.0/8","SubnetLen":24,"Backend":{"Type":"vxlan"}}"#;
 /// The sysctl that limits the neighbour table. Unlike real hosts, all network namespaces share this table.
-const MOST_NEIGHBOURS: &str = "/proc/sys/net/ipv4/neigh/default/gc_thresh3";
+const NEIGHBOUR_LIMIT_SYSCTL: &str = "/proc/sys/net/ipv4/neigh/default/gc_thresh3";
 
 /// Options of the `hosts` benchmark.
 #[derive(Debug, Args)]
@@ -45,16 +45,16 @@ pub(crate) struct HostsArgs {
 /// Fails if not run as root, if a host gets no subnet, or if `cli ping-mesh` reports an error for a healthy
 /// host.
 pub(crate) fn run(args: &HostsArgs) -> Result<BenchReport> {
-    raise_files()?;
-    let mut figures = examine(args.daemons)?;
+    raise_file_limit()?;
+    let mut figures = time_ping_mesh(args.daemons)?;
     for &hosts in &args.starting {
         for is_v3 in [false, true] {
-            figures.push(start_at_once(hosts, is_v3)?);
+            figures.push(time_concurrent_leasing(hosts, is_v3)?);
         }
     }
     Ok(BenchReport {
         method: vec!["one member and all hosts share this machine; one run of each".to_owned()],
-        machine: BenchMachine::here(),
+        machine: BenchMachine::current(),
         columns: ["", "seconds", "result"].map(str::to_owned).to_vec(),
         rows: figures
             .iter()
@@ -65,14 +65,14 @@ pub(crate) fn run(args: &HostsArgs) -> Result<BenchReport> {
 }
 
 /// The label, the duration in seconds, and the outcome of a measurement.
-type Figure = (String, f64, String);
+type Measurement = (String, f64, String);
 
 /// Times `cli ping-mesh` on a healthy cluster, and again after one host's firewall starts to drop VXLAN
 /// packets.
-fn examine(daemons: u8) -> Result<Vec<Figure>> {
+fn time_ping_mesh(daemons: u8) -> Result<Vec<Measurement>> {
     let needed = 2 * usize::from(daemons).pow(2);
-    let room: usize = std::fs::read_to_string(MOST_NEIGHBOURS)?.trim().parse()?;
-    ensure!(room >= needed, "write {needed} to {MOST_NEIGHBOURS}, or give fewer --daemons");
+    let limit: usize = std::fs::read_to_string(NEIGHBOUR_LIMIT_SYSCTL)?.trim().parse()?;
+    ensure!(limit >= needed, "write {needed} to {NEIGHBOUR_LIMIT_SYSCTL}, or give fewer --daemons");
     let addresses: Vec<_> = (2..2 + daemons).map(|last| Ipv4Addr::new(192, 168, 31, last)).collect();
     let fabric = Fabric::new(&addresses)?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
@@ -95,7 +95,7 @@ fn examine(daemons: u8) -> Result<Vec<Figure>> {
             let seconds = begin.elapsed().as_secs_f64();
             let report = serde_json::from_str(&out.stdout).with_context(|| out.to_string())?;
             let what = if closed.is_some() { "one closed firewall" } else { "all healthy" };
-            let result = judge(&report, closed.map(|host| host.address))?;
+            let result = check_findings(&report, closed.map(|host| host.address))?;
             figures.push((format!("{daemons} daemons, {what}: ping-mesh {flag}"), seconds, result));
         }
     }
@@ -104,25 +104,29 @@ fn examine(daemons: u8) -> Result<Vec<Figure>> {
 
 /// Checks that the report has errors for the `closed` host, whose firewall drops VXLAN packets, and for no
 /// other host.
-fn judge(report: &Value, closed: Option<Ipv4Addr>) -> Result<String> {
+fn check_findings(report: &Value, closed: Option<Ipv4Addr>) -> Result<String> {
     let findings = report["findings"].as_array().context("a report without findings")?;
-    let of = |severity: &'static str| findings.iter().filter(move |it| it["severity"] == severity);
+    let with_severity = |severity: &'static str| findings.iter().filter(move |it| it["severity"] == severity);
     let is_closed = |word: &str| closed.is_some_and(|address| word == address.to_string());
-    for finding in of("error") {
+    for finding in with_severity("error") {
         let subjects = finding["subjects"].to_string();
         ensure!(
             subjects.split([' ', '"']).any(is_closed),
             "an error was reported for a healthy host: {finding}"
         );
     }
-    let is_named = of("error").any(|it| it["code"] == "packet-filter");
+    let is_named = with_severity("error").any(|it| it["code"] == "packet-filter");
     ensure!(is_named == closed.is_some(), "the findings do not match the firewall rules: {findings:?}");
-    Ok(format!("{} errors, {} not tested", of("error").count(), of("not-tested").count()))
+    Ok(format!(
+        "{} errors, {} not tested",
+        with_severity("error").count(),
+        with_severity("not-tested").count()
+    ))
 }
 
 /// Times concurrent lease acquisition. Each simulated host has its own connection and runs overlayd's
 /// acquisition code.
-fn start_at_once(hosts: u16, is_v3: bool) -> Result<Figure> {
+fn time_concurrent_leasing(hosts: u16, is_v3: bool) -> Result<Measurement> {
     let fabric = Fabric::new(&[])?;
     let mut store = Cluster::single(&fabric.outside, Server::Weft, ROUTER)?;
     store.start()?;

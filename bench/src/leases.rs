@@ -30,7 +30,7 @@ use weft_tests::fabric::{Fabric, Host, ROUTER};
 use weft_tests::http::Request;
 use weft_tests::keepalive::KeepAliveConnection;
 use weft_tests::process::Process;
-use weft_tests::stage::SubnetEnv;
+use weft_tests::tutorial_hosts::SubnetEnv;
 use weft_tests::{programs, wait};
 
 use crate::entries;
@@ -39,19 +39,19 @@ use crate::report::{BenchMachine, BenchReport};
 /// The network configuration. `SubnetMin` keeps the real host's subnet above the simulated leases.
 const CONFIG: &str =
     r#"{"Network":"10.0.0.0/8","SubnetLen":24,"SubnetMin":"10.200.0.0","Backend":{"Type":"vxlan"}}"#;
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// How many connections write leases.
 const WRITERS: usize = 8;
 /// The bit mask of the netlink multicast group `RTNLGRP_IPV4_ROUTE`.
-const ABOUT_ROUTES: u32 = 1 << 6;
+const IPV4_ROUTE_GROUP: u32 = 1 << 6;
 /// The size of the socket buffer for route notifications.
-const ROOM: usize = 64 << 20;
+const RECEIVE_BUFFER_BYTES: usize = 64 << 20;
 /// How long the daemon gets to settle between two measurements.
-const PAUSE: Duration = Duration::from_millis(1500);
+const SETTLE_TIME: Duration = Duration::from_millis(1500);
 
 /// The store API that holds the leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum LoadedApi {
+enum LeaseApi {
     /// The v2 API, over HTTP/1.1.
     V2,
     /// The v3 API, over gRPC.
@@ -71,15 +71,15 @@ pub(crate) struct LeasesArgs {
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=50))]
     rounds: u32,
     /// The API used to write and watch the leases. The --rival binary must support it.
-    #[arg(long, value_enum, default_value_t = LoadedApi::V2)]
-    api: LoadedApi,
+    #[arg(long, value_enum, default_value_t = LeaseApi::V2)]
+    api: LeaseApi,
     /// Also measure another binary that accepts flannel's flags, such as flanneld 0.10.
     #[arg(long, value_name = "PROGRAM")]
     rival: Option<PathBuf>,
 }
 
 /// One of the compared implementations that install routes.
-struct Way {
+struct Implementation {
     name: &'static str,
     /// The binary and its flags, or `None` for the baseline of raw netlink requests.
     daemon: Option<(PathBuf, &'static [&'static str])>,
@@ -88,7 +88,7 @@ struct Way {
 struct LeaseTiming {
     count: u32,
     round: u32,
-    way: &'static str,
+    implementation: &'static str,
     start_ms: f64,
     burst_ms: Option<f64>,
     peak_mib: Option<f64>,
@@ -100,12 +100,14 @@ struct LeaseTiming {
 /// Fails if not run as root, or if the entries are not installed within a minute.
 pub(crate) fn run(args: &LeasesArgs) -> Result<BenchReport> {
     let overlayd = programs::ours("overlayd")?;
-    let mut ways = vec![
-        Way { name: "overlayd", daemon: Some((overlayd.clone(), &["-datapath=kernel"])) },
-        Way { name: "overlayd -datapath=rust", daemon: Some((overlayd, &["-datapath=rust"])) },
-        Way { name: "netlink requests alone", daemon: None },
+    let mut implementations = vec![
+        Implementation { name: "overlayd", daemon: Some((overlayd.clone(), &["-datapath=kernel"])) },
+        Implementation { name: "overlayd -datapath=rust", daemon: Some((overlayd, &["-datapath=rust"])) },
+        Implementation { name: "netlink requests alone", daemon: None },
     ];
-    ways.extend(args.rival.clone().map(|program| Way { name: "rival", daemon: Some((program, &[])) }));
+    implementations.extend(
+        args.rival.clone().map(|program| Implementation { name: "rival", daemon: Some((program, &[])) }),
+    );
 
     let mut measured = Vec::new();
     for &count in &args.count {
@@ -117,60 +119,66 @@ pub(crate) fn run(args: &LeasesArgs) -> Result<BenchReport> {
         stage.change(&mut stage.connect(), "config", Some(CONFIG))?;
         stage.write(0..count, true)?;
         for round in 1..=args.rounds {
-            for way in &ways {
-                eprintln!("{count} leases, round {round} of {}: {}", args.rounds, way.name);
-                let one = stage.one_turn(way, count, args.burst, round);
-                measured.push(one.with_context(|| format!("{count} leases, {}", way.name))?);
+            for implementation in &implementations {
+                eprintln!("{count} leases, round {round} of {}: {}", args.rounds, implementation.name);
+                let one = stage.measure_round(implementation, count, args.burst, round);
+                measured.push(one.with_context(|| format!("{count} leases, {}", implementation.name))?);
             }
         }
     }
-    Ok(report(args, &ways, &measured))
+    Ok(report(args, &implementations, &measured))
 }
 
 struct LeaseBench<'f> {
     fabric: &'f Fabric,
     store: SocketAddr,
     dir: TempDir,
-    api: LoadedApi,
+    api: LeaseApi,
 }
 
 impl LeaseBench<'_> {
-    fn one_turn(&self, way: &Way, count: u32, burst: u32, round: u32) -> Result<LeaseTiming> {
+    fn measure_round(
+        &self,
+        implementation: &Implementation,
+        count: u32,
+        burst: u32,
+        round: u32,
+    ) -> Result<LeaseTiming> {
         let host = &self.fabric.hosts[0];
         let result = |start_ms, burst_ms, peak_mib| LeaseTiming {
             count,
             round,
-            way: way.name,
+            implementation: implementation.name,
             start_ms,
             burst_ms,
             peak_mib,
         };
-        let Some((program, flags)) = &way.daemon else {
+        let Some((program, flags)) = &implementation.daemon else {
             host.ns.ip(&format!(
                 "link add flannel.1 type vxlan id 1 dev eth0 local {} dstport 8472 nolearning",
                 host.address
             ))?;
             host.ns.ip("link set flannel.1 up")?;
             let start_ms = host.ns.enter(|| entries::program("flannel.1", count))??;
-            let measured = is_complete(host, count).map(|()| result(start_ms, None, None));
+            let measured = check_peer_entries(host, count).map(|()| result(start_ms, None, None));
             host.ns.ip("link del flannel.1")?;
             return measured;
         };
-        let files = self.dir.path().join(format!("{count}-{round}-{}", way.name.replace(' ', "")));
+        let files = self.dir.path().join(format!("{count}-{round}-{}", implementation.name.replace(' ', "")));
         std::fs::create_dir(&files)?;
-        let routes = host.ns.enter(NewRoutes::watch)??;
+        let routes = host.ns.enter(RouteMonitor::watch)??;
         let started = Instant::now();
         let mut process = self.spawn(host, program, flags, &files)?;
         let start_ms = routes.wait(&mut process, count, started)?;
-        std::thread::sleep(PAUSE);
-        is_complete(host, count)?;
-        routes.forget();
+        std::thread::sleep(SETTLE_TIME);
+        check_peer_entries(host, count)?;
+        routes.drain();
         self.write(count..count + burst, true)?;
         let burst_ms = routes.wait(&mut process, burst, Instant::now())?;
-        std::thread::sleep(PAUSE);
-        is_complete(host, count + burst)?;
+        std::thread::sleep(SETTLE_TIME);
+        check_peer_entries(host, count + burst)?;
         let peak_mib = f64::from(u32::try_from(process.peak_kib()?)?) / 1024.0;
-        process.terminate(LIMIT)?;
+        process.terminate(TIMEOUT)?;
         host.ns.ip("link del flannel.1")?;
         self.write(count..count + burst, false)?;
         // Delete the host's own lease. Otherwise the next daemon would find a lease with its address and
@@ -191,7 +199,7 @@ impl LeaseBench<'_> {
     }
 
     /// Writes or deletes these leases, over several connections.
-    fn write(&self, leases: std::ops::Range<u32>, are_there: bool) -> Result<()> {
+    fn write(&self, leases: std::ops::Range<u32>, should_exist: bool) -> Result<()> {
         std::thread::scope(|scope| {
             let writer = |first: usize| {
                 let leases = leases.clone().skip(first).step_by(WRITERS);
@@ -200,7 +208,7 @@ impl LeaseBench<'_> {
                     for n in leases {
                         wait::not_interrupted()?;
                         let (key, value) = lease(n);
-                        self.change(&mut connection, &key, are_there.then_some(value.as_str()))?;
+                        self.change(&mut connection, &key, should_exist.then_some(value.as_str()))?;
                     }
                     Ok(())
                 }
@@ -218,10 +226,8 @@ impl LeaseBench<'_> {
     fn change(&self, connection: &mut KeepAliveConnection<'_>, key: &str, value: Option<&str>) -> Result<()> {
         let key = format!("/coreos.com/network/{key}");
         let (target, body) = match self.api {
-            LoadedApi::V2 => {
-                (format!("/v2/keys{key}"), value.map(|value| format!("ttl=86400&value={value}")))
-            }
-            LoadedApi::V3 => {
+            LeaseApi::V2 => (format!("/v2/keys{key}"), value.map(|value| format!("ttl=86400&value={value}"))),
+            LeaseApi::V3 => {
                 let key = encoded(&key);
                 let (verb, body) = match value {
                     Some(value) => ("put", json!({"key": key, "value": encoded(value)})),
@@ -231,21 +237,21 @@ impl LeaseBench<'_> {
             }
         };
         let request = match (self.api, &body) {
-            (LoadedApi::V3, Some(body)) => post(&target, body),
+            (LeaseApi::V3, Some(body)) => post(&target, body),
             (_, body) => {
                 let form = body.as_deref().map(|form| ("application/x-www-form-urlencoded", form));
                 let method = if body.is_some() { "PUT" } else { "DELETE" };
                 Request { method, target: &target, body: form, ..Request::default() }
             }
         };
-        let reply = connection.send(&request, LIMIT).map_err(|lost| anyhow!("{lost:?}"))?;
+        let reply = connection.send(&request, TIMEOUT).map_err(|lost| anyhow!("{lost:?}"))?;
         ensure!(matches!(reply.status, 200 | 201), "{} {target}: {}", request.method, reply.text());
         Ok(())
     }
 }
 
 /// Checks that the device has a neighbour for each route, and an FDB entry if it is a VXLAN device.
-pub(crate) fn is_complete(host: &Host, count: u32) -> Result<()> {
+pub(crate) fn check_peer_entries(host: &Host, count: u32) -> Result<()> {
     let lines = |text: &str| text.lines().count();
     // Count only /24 routes, to exclude the route that reserves the whole overlay network.
     let routes = host.ns.ip("-4 route show dev flannel.1")?.matches("/24 ").count();
@@ -270,34 +276,38 @@ fn lease(n: u32) -> (String, String) {
 
 /// Counts new subnet routes in a network namespace from netlink notifications. Notifications barely disturb
 /// the measured daemon, whereas polling would make the kernel walk all routes.
-pub(crate) struct NewRoutes(OwnedFd);
+pub(crate) struct RouteMonitor(OwnedFd);
 
-impl NewRoutes {
+impl RouteMonitor {
     /// Subscribes to route notifications in this thread's network namespace.
     pub(crate) fn watch() -> Result<Self> {
         let (kind, flags) = (SockType::Raw, SockFlag::SOCK_CLOEXEC);
         let socket = socket(AddressFamily::Netlink, kind, flags, SockProtocol::NetlinkRoute)?;
-        setsockopt(&socket, sockopt::RcvBufForce, &ROOM)?;
+        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::milliseconds(100))?;
-        bind(socket.as_raw_fd(), &NetlinkAddr::new(0, ABOUT_ROUTES))?;
+        bind(socket.as_raw_fd(), &NetlinkAddr::new(0, IPV4_ROUTE_GROUP))?;
         Ok(Self(socket))
     }
 
     /// Discards the notifications received so far.
-    fn forget(&self) {
+    fn drain(&self) {
         while recv(self.0.as_raw_fd(), &mut [], MsgFlags::MSG_DONTWAIT).is_ok() {}
     }
 
     /// Waits for `count` more routes, and returns the milliseconds elapsed since `since`.
     pub(crate) fn wait(&self, process: &mut Process, count: u32, since: Instant) -> Result<f64> {
-        let (mut come, mut message) = (0, [0; 4096]);
-        while come < count {
+        let (mut received, mut message) = (0, [0; 4096]);
+        while received < count {
             match recv(self.0.as_raw_fd(), &mut message, MsgFlags::empty()) {
-                Ok(length) => come += u32::from(is_route_to_subnet(&message[..length])),
+                Ok(length) => received += u32::from(is_route_to_subnet(&message[..length])),
                 Err(Errno::EAGAIN | Errno::EINTR) => {
                     wait::not_interrupted()?;
                     ensure!(process.is_running()?, "the daemon exited:\n{}", process.log_tail());
-                    ensure!(since.elapsed() < LIMIT, "not programmed in {LIMIT:?}:\n{}", process.log_tail());
+                    ensure!(
+                        since.elapsed() < TIMEOUT,
+                        "not programmed in {TIMEOUT:?}:\n{}",
+                        process.log_tail()
+                    );
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -314,14 +324,14 @@ fn is_route_to_subnet(message: &[u8]) -> bool {
         && message.get(20) == Some(&254)
 }
 
-fn report(args: &LeasesArgs, ways: &[Way], measured: &[LeaseTiming]) -> BenchReport {
+fn report(args: &LeasesArgs, implementations: &[Implementation], measured: &[LeaseTiming]) -> BenchReport {
     let mut rows = Vec::new();
     for &count in &args.count {
-        let lowest = |way: &str, value: fn(&LeaseTiming) -> Option<f64>| {
-            let of_way = measured.iter().filter(|m| m.count == count && m.way == way);
-            of_way.filter_map(value).min_by(f64::total_cmp)
+        let lowest = |implementation: &str, value: fn(&LeaseTiming) -> Option<f64>| {
+            let timings = measured.iter().filter(|m| m.count == count && m.implementation == implementation);
+            timings.filter_map(value).min_by(f64::total_cmp)
         };
-        for Way { name, .. } in ways {
+        for Implementation { name, .. } in implementations {
             let cell = |value: Option<f64>, unit: &str| {
                 value.map_or_else(String::new, |value| format!("{value:.0} {unit}"))
             };
@@ -335,7 +345,7 @@ fn report(args: &LeasesArgs, ways: &[Way], measured: &[LeaseTiming]) -> BenchRep
     }
     let rounds = measured.iter().map(|m| {
         json!({
-            "leases": m.count, "round": m.round, "way": m.way, "start_ms": m.start_ms, "burst_ms": m.burst_ms,
+            "leases": m.count, "round": m.round, "way": m.implementation, "start_ms": m.start_ms, "burst_ms": m.burst_ms,
             "peak_mib": m.peak_mib,
         })
     });
@@ -349,7 +359,7 @@ fn report(args: &LeasesArgs, ways: &[Way], measured: &[LeaseTiming]) -> BenchRep
              and flannel's routes, encoded in advance"
                 .to_owned(),
         ],
-        machine: BenchMachine::here(),
+        machine: BenchMachine::current(),
         columns: ["", "from start", "burst", "peak memory"].map(str::to_owned).to_vec(),
         rows,
         rounds: json!(rounds.collect::<Vec<_>>()),

@@ -7,7 +7,7 @@
 //! | `overlay` | TCP between containers over Weft's overlay, over a manually configured kernel VXLAN device, and over the underlay |
 //! | `leases` | the time that overlayd needs to install routes for thousands of leases with that of raw netlink requests |
 //! | `hosts` | `cli ping-mesh --all` with `--sample` on 100 daemons; also times 1,000 hosts that acquire leases concurrently |
-//! | `names` | overlayd's DNS latency with Docker's; also measures the overhead of DNS records for 10,000 containers |
+//! | `dns` | overlayd's DNS latency with Docker's; also measures the overhead of DNS records for 10,000 containers |
 //! | `nodes` | the time to install routes for thousands of Kubernetes Nodes with the time that the API server needs to list them |
 //! | `policies` | packets under 1,000 network policies with packets under none; also times a new pod's rules |
 //! | `datapath` | `-datapath=rust` with flannel's set-up and with host-to-host traffic, on hosts with Docker's rules |
@@ -20,15 +20,15 @@
 
 mod api_server;
 mod application;
-mod by_hand;
+mod baseline;
 mod datapath;
+mod dns;
 mod entries;
 mod grpc;
 mod hosts;
 mod leases;
 mod load;
 mod load_v3;
-mod names;
 mod nodes;
 mod overlay;
 mod policies;
@@ -82,7 +82,7 @@ enum Benchmark {
     /// Measure DNS overhead and latency in a large cluster (needs root and dockerd).
     ///
     /// The latency is compared with Docker's embedded DNS server.
-    Names(names::NamesArgs),
+    Names(dns::NamesArgs),
     /// Compare -datapath=rust with flannel and host-to-host traffic (needs root).
     ///
     /// Also needs iperf3, ethtool, conntrack and redis-server.
@@ -114,7 +114,7 @@ pub fn main() -> anyhow::Result<()> {
         Benchmark::Overlay(args) => overlay::run(&args)?,
         Benchmark::Leases(args) => leases::run(&args)?,
         Benchmark::Hosts(args) => hosts::run(&args)?,
-        Benchmark::Names(args) => names::run(&args)?,
+        Benchmark::Names(args) => dns::run(&args)?,
         Benchmark::Nodes(args) => nodes::run(&args)?,
         Benchmark::Policies(args) => policies::run(&args)?,
         Benchmark::Datapath(args) => datapath::run(&args)?,

@@ -18,7 +18,7 @@ use tokio::time::{timeout, timeout_at};
 
 /// How long to wait for outstanding responses after a measurement ends. A later response fails the
 /// measurement.
-pub(crate) const REQUEST_LIMIT: Duration = Duration::from_secs(10);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of keys that each connection uses in turn.
 pub(crate) const KEYS: usize = 50;
 /// The size of a value in bytes.
@@ -70,7 +70,7 @@ pub(crate) fn fill(targets: &[SocketAddr], connections: usize) -> Result<()> {
                 let mut buffer = Vec::new();
                 for key in 0..KEYS {
                     stream.write_all(&request(LoadOperation::Put, n, key, target)).await?;
-                    let done = timeout(REQUEST_LIMIT, answer(&mut stream, &mut buffer)).await;
+                    let done = timeout(RESPONSE_TIMEOUT, read_response(&mut stream, &mut buffer)).await;
                     done.context("no answer")??;
                 }
                 anyhow::Ok(())
@@ -104,7 +104,8 @@ pub(crate) fn run(
             let target = targets[n % targets.len()];
             // Use one timeout for all requests of a connection. A timer per request would take CPU time from
             // the server.
-            let load = timeout_at((end + REQUEST_LIMIT).into(), connection(n, target, operation, begin, end));
+            let load =
+                timeout_at((end + RESPONSE_TIMEOUT).into(), connection(n, target, operation, begin, end));
             tasks.spawn(async move {
                 load.await
                     .context("no answer")
@@ -154,7 +155,7 @@ async fn connection(
             break;
         }
         stream.write_all(request).await?;
-        answer(&mut stream, &mut buffer).await?;
+        read_response(&mut stream, &mut buffer).await?;
         let now = Instant::now();
         if now >= begin && now < end {
             latencies.push(u32::try_from((now - sent).as_micros()).unwrap_or(u32::MAX));
@@ -184,7 +185,7 @@ fn request(operation: LoadOperation, connection: usize, key: usize, target: Sock
 }
 
 /// Reads one response, which must be successful.
-async fn answer(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Result<()> {
+async fn read_response(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Result<()> {
     buffer.clear();
     loop {
         if stream.read_buf(buffer).await? == 0 {
@@ -222,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_complete_at_its_length() {
+    fn response_is_complete_only_with_its_entire_body() {
         let whole = b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc";
         assert!(complete(whole).unwrap());
         assert!(!complete(&whole[..whole.len() - 1]).unwrap());

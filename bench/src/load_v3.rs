@@ -14,12 +14,12 @@ use h2::client::SendRequest;
 use tokio::task::JoinSet;
 use tokio::time::timeout_at;
 
-use crate::grpc::{ask, connect, frame};
-use crate::load::{KEYS, LoadOperation, LoadResult, REQUEST_LIMIT, VALUE_BYTES, summary};
+use crate::grpc::{call_encoded, connect, frame};
+use crate::load::{KEYS, LoadOperation, LoadResult, RESPONSE_TIMEOUT, VALUE_BYTES, summary};
 use crate::watcher::BenchWatcher;
 
 /// The number of clients that share a connection when there are more than 64 clients.
-const SHARING: usize = 10;
+const CLIENTS_PER_CONNECTION: usize = 10;
 
 /// Writes every key that [`run`] reads with the same number of clients.
 ///
@@ -28,7 +28,7 @@ const SHARING: usize = 10;
 pub(crate) fn fill(targets: &[SocketAddr], clients: usize) -> Result<()> {
     in_parallel(targets, clients, move |n, connection| async move {
         for request in requests(LoadOperation::Put, n) {
-            ask(&connection, path(LoadOperation::Put), request).await?;
+            call_encoded(&connection, path(LoadOperation::Put), request).await?;
         }
         Ok(Vec::new())
     })
@@ -66,17 +66,17 @@ pub(crate) fn run(
                 if sent >= end {
                     break;
                 }
-                let asked = ask(&connection, path(operation), request.clone());
+                let response = call_encoded(&connection, path(operation), request.clone());
                 let now = if let Some(watcher) = &mut watcher {
-                    let told = async {
+                    let event = async {
                         watcher.changed().await?;
                         Ok(Instant::now())
                     };
                     // The response and the event can arrive in either order. Wait for both, and use the time
                     // of the event.
-                    tokio::try_join!(asked, told)?.1
+                    tokio::try_join!(response, event)?.1
                 } else {
-                    asked.await?;
+                    response.await?;
                     Instant::now()
                 };
                 if now >= begin && now < end {
@@ -85,7 +85,7 @@ pub(crate) fn run(
             }
             anyhow::Ok(latencies)
         };
-        timeout_at((end + REQUEST_LIMIT).into(), load).await.context("no answer")?
+        timeout_at((end + RESPONSE_TIMEOUT).into(), load).await.context("no answer")?
     })?;
     summary(latencies, length)
 }
@@ -101,7 +101,7 @@ where
 {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let sharing = if clients > 64 { SHARING } else { 1 };
+        let sharing = if clients > 64 { CLIENTS_PER_CONNECTION } else { 1 };
         let mut tasks = JoinSet::new();
         for first in (0..clients).step_by(sharing) {
             let target = targets[first / sharing % targets.len()];

@@ -15,11 +15,11 @@ use weft_tests::process::Process;
 use weft_tests::programs;
 
 use crate::entries;
-use crate::leases::{NewRoutes, is_complete};
+use crate::leases::{RouteMonitor, check_peer_entries};
 use crate::report::{BenchMachine, BenchReport};
 
 const NET_CONF: &str = r#"{"Network":"10.0.0.0/8","Backend":{"Type":"vxlan"}}"#;
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long netlink requests are counted. Even when idle, overlayd reconciles the kernel with the leases
 /// every 10 s.
 const WINDOW: Duration = Duration::from_secs(22);
@@ -62,7 +62,7 @@ pub(crate) fn run(args: &NodesArgs) -> Result<BenchReport> {
         let (mut daemon, start_ms) = start(&pod, args.count)?;
         starts_ms.push(start_ms);
         peaks_mib.push(f64::from(u32::try_from(daemon.peak_kib()?)?) / 1024.0);
-        daemon.terminate(LIMIT)?;
+        daemon.terminate(TIMEOUT)?;
         pod.host.ns.ip("link del flannel.1")?;
     }
 
@@ -100,7 +100,7 @@ pub(crate) fn run(args: &NodesArgs) -> Result<BenchReport> {
                 WINDOW.as_secs()
             ),
         ],
-        machine: BenchMachine::here(),
+        machine: BenchMachine::current(),
         columns: vec![String::new(), format!("{} Nodes", args.count)],
         rows: rows.map(|(what, figure)| vec![what, figure]).to_vec(),
         rounds: json!({"list_ms": lists_ms, "start_ms": starts_ms, "peak_mib": peaks_mib, "netlink": {"idle": idle, "busy": busy}}),
@@ -109,11 +109,11 @@ pub(crate) fn run(args: &NodesArgs) -> Result<BenchReport> {
 
 /// Starts overlayd, and returns the process and the milliseconds that it took to install all routes.
 fn start(pod: &Pod<'_>, count: u32) -> Result<(Process, f64)> {
-    let routes = pod.host.ns.enter(NewRoutes::watch)??;
+    let routes = pod.host.ns.enter(RouteMonitor::watch)??;
     let started = Instant::now();
     let mut daemon = pod.start(&[])?;
     let start_ms = routes.wait(&mut daemon, count, started)?;
-    daemon.wait_until("all entries", LIMIT, |_| is_complete(pod.host, count))?;
+    daemon.wait_until("all entries", TIMEOUT, |_| check_peer_entries(pod.host, count))?;
     Ok((daemon, start_ms))
 }
 
@@ -138,7 +138,7 @@ fn netlink_requests(
     // Wait for two reconciliations, because the first one may be part of start-up.
     for _ in 0..2 {
         let before = count(&strace);
-        strace.wait_until("a reconciliation", LIMIT, |strace| {
+        strace.wait_until("a reconciliation", TIMEOUT, |strace| {
             ensure!(count(strace) > before, "no request yet");
             Ok(())
         })?;
@@ -150,7 +150,7 @@ fn netlink_requests(
     ensure!(took < WINDOW, "the updates took {took:?}: give fewer with --updates");
     std::thread::sleep(WINDOW.saturating_sub(took));
     let counted = count(&strace) - before;
-    strace.terminate(LIMIT)?;
+    strace.terminate(TIMEOUT)?;
     Ok((counted, took))
 }
 

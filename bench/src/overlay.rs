@@ -15,7 +15,7 @@ use weft_tests::programs;
 use weft_tests::wait::wait_for;
 
 use crate::report::{BenchMachine, BenchReport, median};
-use crate::{by_hand, traffic};
+use crate::{baseline, traffic};
 
 /// The hosts of each pair.
 const HOSTS: [Ipv4Addr; 2] = [Ipv4Addr::new(192, 168, 31, 65), Ipv4Addr::new(192, 168, 31, 66)];
@@ -72,8 +72,8 @@ pub(crate) fn run(args: &OverlayArgs) -> Result<BenchReport> {
         let has_ipv6 = args.ipv6 && !["udp", "ipip"].contains(&backend.as_str());
         ours.push(Network::new(fabric, backend, has_ipv6).with_context(|| format!("backend {backend}"))?);
     }
-    let hand = Fabric::new(&HOSTS)?;
-    let reference = by_hand::flannel([&hand.hosts[0], &hand.hosts[1]], "vxlan", 1500)?;
+    let baseline_fabric = Fabric::new(&HOSTS)?;
+    let reference = baseline::flannel([&baseline_fabric.hosts[0], &baseline_fabric.hosts[1]], "vxlan", 1500)?;
     let mut paths = Vec::new();
     for (Network { containers: [from, to], .. }, backend) in ours.iter().zip(&args.backends) {
         paths.push(NamedPath::new(format!("overlayd, {backend}"), [from, to], to.address));
@@ -82,7 +82,7 @@ pub(crate) fn run(args: &OverlayArgs) -> Result<BenchReport> {
         }
     }
     paths.push(NamedPath::new(REFERENCE.to_owned(), [&reference[0], &reference[1]], reference[1].address));
-    let [from, to] = [&hand.hosts[0], &hand.hosts[1]];
+    let [from, to] = [&baseline_fabric.hosts[0], &baseline_fabric.hosts[1]];
     let underlay = Path { from: &from.ns, to: &to.ns, address: to.address.into() };
     paths.push(NamedPath { name: "plain underlay, host to host".to_owned(), path: underlay });
 
@@ -94,7 +94,7 @@ pub(crate) fn run(args: &OverlayArgs) -> Result<BenchReport> {
     for round in 1..=args.rounds {
         for path in &paths {
             eprintln!("round {round} of {}: {}", args.rounds, path.name);
-            measured.push(one_turn(args, round, path).with_context(|| path.name.clone())?);
+            measured.push(measure_path(args, round, path).with_context(|| path.name.clone())?);
         }
     }
     Ok(report(args, &measured))
@@ -122,7 +122,7 @@ impl<'f> Network<'f> {
     }
 }
 
-fn one_turn<'a>(args: &OverlayArgs, round: u32, path: &'a NamedPath<'_>) -> Result<PathMeasurement<'a>> {
+fn measure_path<'a>(args: &OverlayArgs, round: u32, path: &'a NamedPath<'_>) -> Result<PathMeasurement<'a>> {
     Ok(PathMeasurement {
         round,
         path: &path.name,
@@ -132,7 +132,7 @@ fn one_turn<'a>(args: &OverlayArgs, round: u32, path: &'a NamedPath<'_>) -> Resu
 }
 
 fn report(args: &OverlayArgs, measured: &[PathMeasurement<'_>]) -> BenchReport {
-    let of = |path: &str, value: fn(&PathMeasurement<'_>) -> f64| {
+    let median_of = |path: &str, value: fn(&PathMeasurement<'_>) -> f64| {
         median(measured.iter().filter(|m| m.path == path).map(value))
     };
     let mut names: Vec<&str> = Vec::new();
@@ -141,14 +141,14 @@ fn report(args: &OverlayArgs, measured: &[PathMeasurement<'_>]) -> BenchReport {
             names.push(m.path);
         }
     }
-    let reference = of(REFERENCE, |m| m.gbit_per_second);
+    let reference = median_of(REFERENCE, |m| m.gbit_per_second);
     let rows = names.iter().map(|name| {
-        let speed = of(name, |m| m.gbit_per_second);
+        let speed = median_of(name, |m| m.gbit_per_second);
         vec![
             (*name).to_owned(),
             format!("{speed:.2}"),
             format!("{:.2}", speed / reference),
-            format!("{:.0} us", of(name, |m| m.round_trip_us)),
+            format!("{:.0} us", median_of(name, |m| m.round_trip_us)),
         ]
     });
     let rounds = measured.iter().map(|m| {
@@ -166,7 +166,7 @@ fn report(args: &OverlayArgs, measured: &[PathMeasurement<'_>]) -> BenchReport {
             "hosts and containers are namespaces on one machine, connected by veth pairs and a bridge; the manually configured device has flannel's routes, entries and firewall rules"
                 .to_owned(),
         ],
-        machine: BenchMachine::here(),
+        machine: BenchMachine::current(),
         columns: ["", "Gbit/s", "of kernel vxlan", "round trip"].map(str::to_owned).to_vec(),
         rows: rows.collect(),
         rounds: json!(rounds.collect::<Vec<_>>()),

@@ -18,7 +18,7 @@ use weft_tests::fabric::{Container, Fabric, HOSTS, ROUTER};
 use weft_tests::flows::{Path, udp::SocketPair};
 use weft_tests::kube::{ADMIN_TOKEN, ApiServer, PORT, Pod};
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 use crate::datapath::cost::{Exchange, microseconds};
 use crate::report::{BenchMachine, BenchReport, median};
@@ -58,14 +58,14 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
         pods.push(host.add_container("pod", &bip, 1450)?);
         nodes.push(api.pod(at, &name, NET_CONF)?);
         let flags: &[&str] = if at < 2 { &["--network-policy"] } else { &[] };
-        daemons.push(nodes[at].start_with_shortcut(&api.admin_kubeconfig()?, flags)?);
+        daemons.push(nodes[at].start_with_fast_path(&api.admin_kubeconfig()?, flags)?);
     }
     let paths = [
         ("policies", path(&pods[0], &pods[1])),
         ("none", path(&pods[2], &pods[3])),
         ("again", path(&pods[3], &pods[2])),
     ];
-    wait_for("the policies", PATIENCE, || {
+    wait_for("the policies", TIMEOUT, || {
         ensure!(
             SocketPair::new(path(&pods[2], &pods[1]))?.exchange([64]).is_err(),
             "a denied flow is not blocked"
@@ -120,7 +120,7 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
             format!("kube-apiserver with {policies} policies and {all_pods} pods, {} on each Node; {} rounds", args.namespaces, args.rounds),
             "cost is the CPU time of one thread that runs both client and server, between two Nodes with the fast path".to_owned(),
         ],
-        machine: BenchMachine::here(),
+        machine: BenchMachine::current(),
         columns: ["", "median", "lowest", "highest"].map(str::to_owned).to_vec(),
         rows,
         rounds: json!({"cost_us": costs, "remote_ms": remote_ms, "cpu_ms": cpu_ms, "local_ms": local_ms, "peak_mib": peaks_mib}),
@@ -193,9 +193,9 @@ fn remote_pod_ms(
     fabric: &Fabric,
     node: &Pod<'_>,
     server: &Container,
-    last: u8,
+    last_octet: u8,
 ) -> Result<f64> {
-    let (name, address) = (format!("remote-{last}"), Ipv4Addr::new(10, 0, 2, last));
+    let (name, address) = (format!("remote-{last_octet}"), Ipv4Addr::new(10, 0, 2, last_octet));
     let client = node.host.add_container_at("new", "10.0.2.1/24", 1450, address)?;
     SocketPair::new(Path { from: &client.ns, to: &node.host.ns, address: [10, 0, 2, 1].into() })?
         .exchange([64])?;
@@ -216,8 +216,9 @@ fn remote_pod_ms(
     curl.arg(api.file("ssl/ca.pem"))
         .arg(format!("https://{ROUTER}:{PORT}{NEW_PODS}?watch=1&fieldSelector=metadata.name={name}"));
     let mut curl = curl.stdout(Stdio::piped()).spawn()?;
-    let (lines, (tell, events)) = (BufReader::new(curl.stdout.take().context("no pipe")?).lines(), channel());
-    std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|_| tell.send(Instant::now())));
+    let (lines, (sender, events)) =
+        (BufReader::new(curl.stdout.take().context("no pipe")?).lines(), channel());
+    std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|_| sender.send(Instant::now())));
     let times = std::thread::scope(|scope| {
         events.recv().context("the watch did not list the pod")?;
         let arrival = scope.spawn(|| first_arrival(&near, &far));
@@ -241,15 +242,15 @@ fn first_arrival(near: &UdpSocket, far: &UdpSocket) -> Result<Instant> {
         if far.recv(&mut [0; 4]).is_ok() {
             return Ok(Instant::now());
         }
-        ensure!(start.elapsed() < PATIENCE, "the new pod is not allowed");
+        ensure!(start.elapsed() < TIMEOUT, "the new pod is not allowed");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
 /// Returns how many milliseconds overlayd takes to respond to the CNI plugin's request for a new pod on Node
 /// 0.
-fn local_pod_ms(api: &ApiServer<'_>, node: &Pod<'_>, server: &Container, last: u8) -> Result<f64> {
-    let (name, address) = (format!("local-{last}"), Ipv4Addr::new(10, 0, 0, last));
+fn local_pod_ms(api: &ApiServer<'_>, node: &Pod<'_>, server: &Container, last_octet: u8) -> Result<f64> {
+    let (name, address) = (format!("local-{last_octet}"), Ipv4Addr::new(10, 0, 0, last_octet));
     let new = api.request("POST", NEW_PODS, &pod(&name, 0, 0))?;
     let client = node.host.add_container_at("new", "10.0.0.1/24", 1450, address)?;
     let start = Instant::now();

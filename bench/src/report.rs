@@ -29,15 +29,17 @@ pub(crate) struct BenchReport {
 #[derive(Debug, Serialize)]
 pub(crate) struct BenchMachine {
     kernel: String,
-    processor: String,
-    processors: usize,
+    #[serde(rename = "processor")]
+    cpu: String,
+    #[serde(rename = "processors")]
+    cpus: usize,
     commit: String,
     profile: &'static str,
 }
 
 impl BenchMachine {
     /// Describes this machine.
-    pub(crate) fn here() -> Self {
+    pub(crate) fn current() -> Self {
         let output_of = |program: &str, args: &[&str]| -> String {
             let out = programs::tool(program).and_then(|p| command::run(Command::new(p).args(args)));
             out.map_or_else(|_| "unknown".to_owned(), |o| o.stdout.trim().to_owned())
@@ -47,8 +49,8 @@ impl BenchMachine {
         let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
         Self {
             kernel: output_of("uname", &["-sr"]),
-            processor: model.map_or_else(|| "unknown".to_owned(), |(_, name)| name.to_owned()),
-            processors: std::thread::available_parallelism().map_or(0, usize::from),
+            cpu: model.map_or_else(|| "unknown".to_owned(), |(_, name)| name.to_owned()),
+            cpus: std::thread::available_parallelism().map_or(0, usize::from),
             commit: output_of("git", &["-C", root, "describe", "--always", "--dirty"]),
             profile: if cfg!(debug_assertions) { "DEBUG BUILD, results are not valid" } else { "release" },
         }
@@ -57,14 +59,14 @@ impl BenchMachine {
     /// Describes this machine without the warning about debug builds. Use it when the kernel does the
     /// measured work, so that the results of a debug build are valid too.
     pub(crate) fn with_any_build() -> Self {
-        Self { profile: if cfg!(debug_assertions) { "debug build" } else { "release" }, ..Self::here() }
+        Self { profile: if cfg!(debug_assertions) { "debug build" } else { "release" }, ..Self::current() }
     }
 }
 
 impl fmt::Display for BenchMachine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { kernel, processor, processors, commit, profile } = self;
-        write!(f, "{processors} x {processor}, {kernel}, commit {commit}, {profile}")
+        let Self { kernel, cpu, cpus, commit, profile } = self;
+        write!(f, "{cpus} x {cpu}, {kernel}, commit {commit}, {profile}")
     }
 }
 
@@ -116,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_median_is_the_middle() {
+    fn median_is_the_middle_value_or_zero_if_empty() {
         assert!((median([3.0, 1.0, 2.0]) - 2.0).abs() < f64::EPSILON);
         assert!(median([]).abs() < f64::EPSILON);
     }

@@ -22,7 +22,7 @@ use crate::load_v3;
 use crate::report::{BenchMachine, BenchReport, median};
 
 const WARM_UP: Duration = Duration::from_millis(500);
-const STOP_LIMIT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const OPERATIONS: [(LoadOperation, &str); 7] = [
     (LoadOperation::Put, "put"),
     (LoadOperation::Get, "get"),
@@ -36,7 +36,7 @@ const OPERATIONS: [(LoadOperation, &str); 7] = [
 const PEAK: &str = "at its peak";
 const END: &str = "at the end of the load";
 const IDLE: &str = "after the clients have gone";
-const MOMENTS: [&str; 3] = [PEAK, END, IDLE];
+const MEMORY_SAMPLE_POINTS: [&str; 3] = [PEAK, END, IDLE];
 
 /// Options of the `store` benchmark.
 #[derive(Debug, Args)]
@@ -95,7 +95,7 @@ impl StoreLoad {
         }
     }
 
-    fn has(self, operation: LoadOperation) -> bool {
+    fn supports(self, operation: LoadOperation) -> bool {
         match operation {
             LoadOperation::Put | LoadOperation::Get | LoadOperation::QuorumGet => {
                 self != StoreLoad::Kubernetes
@@ -136,7 +136,7 @@ impl StoreBenchArgs {
 
     fn operations(&self) -> impl Iterator<Item = (LoadOperation, &'static str)> + '_ {
         OPERATIONS.into_iter().filter(|(it, _)| match self.only.as_slice() {
-            [] => self.api.has(*it),
+            [] => self.api.supports(*it),
             only => only.contains(it),
         })
     }
@@ -192,7 +192,7 @@ struct StoreMeasurement {
 
 /// Resident memory of one member in a round.
 #[derive(Debug)]
-struct Resident {
+struct MemorySample {
     round: u32,
     side: &'static str,
     /// One of [`MEMORY_SAMPLE_POINTS`].
@@ -205,7 +205,7 @@ struct Resident {
 /// # Errors
 /// When a program is missing, a cluster does not start, or a request fails.
 pub(crate) fn run(args: &StoreBenchArgs) -> Result<BenchReport> {
-    let is_possible = args.only.iter().all(|operation| args.api.has(*operation));
+    let is_possible = args.only.iter().all(|operation| args.api.supports(*operation));
     ensure!(
         is_possible,
         "--only: watch needs --api v3; update, list and keys need --api kubernetes, which supports no other operations"
@@ -216,7 +216,7 @@ pub(crate) fn run(args: &StoreBenchArgs) -> Result<BenchReport> {
     for round in 1..=args.rounds {
         for side in &sides {
             eprintln!("round {round} of {}: {}", args.rounds, side.name);
-            one_turn(args, round, side, &mut measured, &mut resident)
+            measure_cluster(args, round, side, &mut measured, &mut resident)
                 .with_context(|| format!("round {round}, {}", side.name))?;
         }
     }
@@ -241,7 +241,7 @@ pub(crate) fn run(args: &StoreBenchArgs) -> Result<BenchReport> {
                 |ms| format!("each sync is delayed by {ms} ms; cpu is not meaningful under strace"),
             ),
         ],
-        machine: BenchMachine::here(),
+        machine: BenchMachine::current(),
         columns: columns(&sides),
         rows: rows(args, &sides, &measured, &resident),
         rounds: rounds(&measured, &resident),
@@ -249,12 +249,12 @@ pub(crate) fn run(args: &StoreBenchArgs) -> Result<BenchReport> {
 }
 
 /// Starts one cluster on fresh data, runs all measurements, and stops it.
-fn one_turn(
+fn measure_cluster(
     args: &StoreBenchArgs,
     round: u32,
     side: &ComparedCluster,
     measured: &mut Vec<StoreMeasurement>,
-    resident: &mut Vec<Resident>,
+    resident: &mut Vec<MemorySample>,
 ) -> Result<()> {
     let mut cluster = Cluster::on_loopback(side.server, 3)?;
     let mut program = side.program.clone().map_or_else(|| side.server.program(), Ok)?;
@@ -288,25 +288,25 @@ fn one_turn(
             });
         }
     }
-    let mut note_memory = |when| {
+    let mut record_memory = |when| {
         cluster.members.iter_mut().try_for_each(|member| {
             let process = member.process()?;
             let kib = if when == PEAK { process.peak_kib()? } else { process.resident_kib()? };
-            resident.push(Resident { round, side: side.name, when, kib: u32::try_from(kib)?.into() });
+            resident.push(MemorySample { round, side: side.name, when, kib: u32::try_from(kib)?.into() });
             anyhow::Ok(())
         })
     };
-    note_memory(END)?;
-    note_memory(PEAK)?;
+    record_memory(END)?;
+    record_memory(PEAK)?;
     if let Some(seconds) = args.idle {
         std::thread::sleep(Duration::from_secs(seconds));
-        note_memory(IDLE)?;
+        record_memory(IDLE)?;
     }
     if side.server == Server::Weft {
         // Stop the members gracefully, because an instrumented build writes its profile on exit (see
         // `packaging/build`).
         for member in &mut cluster.members {
-            member.process()?.terminate(STOP_LIMIT)?;
+            member.process()?.terminate(STOP_TIMEOUT)?;
         }
     }
     Ok(())
@@ -336,20 +336,20 @@ fn rows(
     args: &StoreBenchArgs,
     [ours, rival]: &[ComparedCluster; 2],
     measured: &[StoreMeasurement],
-    resident: &[Resident],
+    resident: &[MemorySample],
 ) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     for (_, operation) in args.operations() {
         for &connections in &args.connections {
-            let of = |side: &ComparedCluster, value: fn(&StoreMeasurement) -> f64| {
+            let median_of = |side: &ComparedCluster, value: fn(&StoreMeasurement) -> f64| {
                 let all = measured.iter().filter(|m| {
                     m.side == side.name && m.operation == operation && m.connections == connections
                 });
                 median(all.map(value))
             };
             let per_second: fn(&StoreMeasurement) -> f64 = |m| m.outcome.per_second;
-            let (mine, theirs) = (of(ours, per_second), of(rival, per_second));
-            let milliseconds = |side, value| format!("{:.2} ms", of(side, value) / 1000.0);
+            let (mine, theirs) = (median_of(ours, per_second), median_of(rival, per_second));
+            let milliseconds = |side, value| format!("{:.2} ms", median_of(side, value) / 1000.0);
             rows.push(vec![
                 format!("{operation}, {connections} connection{}", if connections == 1 { "" } else { "s" }),
                 format!("{mine:.0}"),
@@ -359,18 +359,18 @@ fn rows(
                 milliseconds(rival, |m| m.outcome.p50_us),
                 milliseconds(ours, |m| m.outcome.p99_us),
                 milliseconds(rival, |m| m.outcome.p99_us),
-                format!("{:.0} us", of(ours, |m| m.cpu_us)),
-                format!("{:.0} us", of(rival, |m| m.cpu_us)),
-                format!("{:.0} us", of(ours, |m| m.generator_us)),
-                format!("{:.0} us", of(rival, |m| m.generator_us)),
+                format!("{:.0} us", median_of(ours, |m| m.cpu_us)),
+                format!("{:.0} us", median_of(rival, |m| m.cpu_us)),
+                format!("{:.0} us", median_of(ours, |m| m.generator_us)),
+                format!("{:.0} us", median_of(rival, |m| m.generator_us)),
             ]);
         }
     }
-    for when in MOMENTS.into_iter().filter(|when| resident.iter().any(|r| r.when == *when)) {
-        let of = |side: &ComparedCluster| {
+    for when in MEMORY_SAMPLE_POINTS.into_iter().filter(|when| resident.iter().any(|r| r.when == *when)) {
+        let median_mib = |side: &ComparedCluster| {
             median(resident.iter().filter(|r| r.side == side.name && r.when == when).map(|r| r.kib)) / 1024.0
         };
-        let (mine, theirs) = (of(ours), of(rival));
+        let (mine, theirs) = (median_mib(ours), median_mib(rival));
         rows.push(vec![
             format!("resident memory of a member {when}"),
             format!("{mine:.1} MiB"),
@@ -381,7 +381,7 @@ fn rows(
     rows
 }
 
-fn rounds(measured: &[StoreMeasurement], resident: &[Resident]) -> serde_json::Value {
+fn rounds(measured: &[StoreMeasurement], resident: &[MemorySample]) -> serde_json::Value {
     let measured = measured.iter().map(|m| {
         json!({
             "round": m.round, "server": m.side, "operation": m.operation, "connections": m.connections,
@@ -400,7 +400,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rival_that_is_not_there_is_refused_before_anything_is_measured() {
+    fn binary_path_must_be_an_existing_file() {
         assert!(program("/no/such/store").is_err() && program("/").is_err());
         assert!(program("/proc/self/exe").is_ok());
     }

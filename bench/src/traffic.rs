@@ -10,7 +10,7 @@ use weft_tests::command;
 use weft_tests::flows::Path;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::PATIENCE;
+use weft_tests::wait::TIMEOUT;
 
 /// Runs `streams` TCP streams of iperf3 for `seconds`; returns the Gbit/s of payload that have arrived.
 ///
@@ -49,7 +49,7 @@ pub(crate) fn redis_get(path: Path<'_>, clients: u32, requests: u128) -> Result<
         &requests.to_string(),
     ]);
     // Allow 1 ms per request. A path that handles fewer than 1,000 requests per second is broken.
-    let limit = PATIENCE + Duration::from_millis(u64::try_from(requests)?);
+    let limit = TIMEOUT + Duration::from_millis(u64::try_from(requests)?);
     let out = command::run_with(&mut client, b"", limit)?;
     let rate =
         out.ok()?.lines().find_map(|line| line.strip_prefix(r#""GET",""#)?.split('"').next()?.parse().ok());
@@ -72,7 +72,7 @@ pub(crate) fn nginx(path: Path<'_>, requests: u128) -> Result<f64> {
     let mut server = path.to.command(program.context("run `apt-get install nginx apache2-utils`")?)?;
     server.args(["-c", "config", "-p"]).arg(folder.path());
     let mut server = Process::spawn("nginx", server, &folder.path().join("log"))?;
-    server.wait_until("nginx to answer", PATIENCE, |_| path.from.run("ab", &url)?.ok().map(drop))?;
+    server.wait_until("nginx to answer", TIMEOUT, |_| path.from.run("ab", &url)?.ok().map(drop))?;
     let out = path.from.run("ab", &format!("-q -c 16 -n {requests} {url}"))?;
     let text = out.ok()?;
     let figure =

@@ -9,16 +9,16 @@ use anyhow::Result;
 use clap::Args;
 use serde_json::json;
 use weft_tests::cluster::Cluster;
-use weft_tests::demo::DemoScene;
+use weft_tests::demo::DemoFixture;
 use weft_tests::fabric::{Fabric, ROUTER};
+use weft_tests::fast_path::{tcx_programs, wait_listed};
 use weft_tests::flows::pulse::Pulse;
 use weft_tests::nodes::Node;
 use weft_tests::ns::Namespace;
-use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, RUST, Scene};
-use weft_tests::shortcut::{tcx_programs, wait_listed};
+use weft_tests::testbed::{A, B, K, KERNEL, PORTABLE, RUST, Testbed};
 use weft_tests::volume::Volume;
-use weft_tests::wait::PATIENCE;
-use weft_tests::{command, large_answers, programs};
+use weft_tests::wait::TIMEOUT;
+use weft_tests::{command, large_responses, programs};
 
 use crate::report::{BenchMachine, BenchReport, median};
 
@@ -46,7 +46,7 @@ pub(crate) fn run(args: &WaitsArgs) -> Result<BenchReport> {
     });
     Ok(BenchReport {
         method: vec![format!("three hosts or members on one machine, medians of {} rounds", args.rounds)],
-        machine: BenchMachine::here(),
+        machine: BenchMachine::current(),
         columns: ["", "ms"].map(str::to_owned).to_vec(),
         rows: rows.collect(),
         rounds: json!(rounds),
@@ -60,39 +60,39 @@ fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<Duration> {
 }
 
 fn demo() -> Result<Vec<Wait>> {
-    let scene = DemoScene::new()?;
-    Ok(vec![("cli demo", timed(|| command::run(&mut scene.cli(&["demo"])?)?.ok().map(drop))?)])
+    let fixture = DemoFixture::new()?;
+    Ok(vec![("cli demo", timed(|| command::run(&mut fixture.cli(&["demo"])?)?.ok().map(drop))?)])
 }
 
 fn overlay() -> Result<Vec<Wait>> {
     let fabric = Fabric::tutorial()?;
-    let mut scene = Scene::new(&fabric, &[RUST, PORTABLE, KERNEL])?;
-    let cli = |word: &str| {
+    let mut fixture = Testbed::new(&fabric, &[RUST, PORTABLE, KERNEL])?;
+    let cli = |subcommand: &str| {
         let mut cli = fabric.outside.command(programs::ours("cli")?)?;
-        cli.arg(word).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
+        cli.arg(subcommand).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
         timed(|| command::run(&mut cli)?.ok().map(drop))
     };
     let mut waits = vec![("cli health", cli("health")?), ("cli ping-mesh", cli("ping-mesh")?)];
-    for (name, place) in
+    for (name, index) in
         [("gap after kill -9, BPF programs", A), ("gap after kill -9, user-space data path", B)]
     {
-        let mut node = scene.nodes.remove(place);
-        let gap = Pulse::during(scene.path(K, place), |pulse| {
+        let mut node = fixture.nodes.remove(index);
+        let gap = Pulse::during(fixture.path(K, index), |pulse| {
             node.kill9()?;
             node.start()?;
-            pulse.wait_more(20, PATIENCE)
+            pulse.wait_more(20, TIMEOUT)
         })?;
-        scene.nodes.insert(place, node);
+        fixture.nodes.insert(index, node);
         waits.push((name, gap));
     }
-    waits.push(("stop of overlayd with 250 ports", stop_with_many_ports(&mut scene.nodes[A])?));
+    waits.push(("stop of overlayd with 250 ports", stop_with_many_ports(&mut fixture.nodes[A])?));
     Ok(waits)
 }
 
 fn stop_with_many_ports(node: &mut Node<'_>) -> Result<Duration> {
     let (host, many) = (&node.host.ns, Namespace::new("many")?);
     let add = |n| format!("link add p{n} master docker0 up type veth peer name e{n} netns {}", many.name());
-    host.feed("ip", &["-batch", "-"], &(1..250).map(add).collect::<Vec<_>>().join("\n"))?;
+    host.run_with_input("ip", &["-batch", "-"], &(1..250).map(add).collect::<Vec<_>>().join("\n"))?;
     // Without TCX, idle ports get no eBPF programs, and overlayd detaches none when it stops.
     if tcx_programs(host, "eth0")?.is_some() {
         (1..250).try_for_each(|n| wait_listed(node, "ports", &format!("p{n}")))?;
@@ -108,11 +108,11 @@ fn store() -> Result<Vec<Wait>> {
     let slowest_put = || -> Result<Duration> {
         (0..500).try_fold(Duration::ZERO, |slowest, _| Ok(slowest.max(timed(|| endpoint.set("/key", "v"))?)))
     };
-    let sound = slowest_put()?;
+    let healthy = slowest_put()?;
     let stalled = volumes[leader].freeze().and_then(|_frozen| slowest_put())?;
-    let (large, small) = large_answers::read_beside(endpoint)?;
+    let (large, small) = large_responses::measure_concurrent_reads(endpoint)?;
     Ok(vec![
-        ("slowest of 500 puts", sound),
+        ("slowest of 500 puts", healthy),
         ("slowest of 500 puts, leader's disk stalled", stalled),
         ("fastest read of 20 MiB as JSON", large),
         ("slowest small request during those reads", small),

@@ -13,8 +13,8 @@ use crate::grpc::{PREFIX_BYTES, frame, post};
 
 /// A single watch on its own gRPC stream.
 pub(crate) struct BenchWatcher {
-    answers: RecvStream,
-    read: BytesMut,
+    responses: RecvStream,
+    buffer: BytesMut,
     /// The request stream. Dropping it ends the watch.
     _requests: SendStream<Bytes>,
 }
@@ -44,8 +44,8 @@ impl BenchWatcher {
             frame(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }),
             false,
         )?;
-        let answers = answer.await?.into_body();
-        let mut watcher = BenchWatcher { answers, read: BytesMut::new(), _requests: requests };
+        let responses = answer.await?.into_body();
+        let mut watcher = BenchWatcher { responses, buffer: BytesMut::new(), _requests: requests };
         let created = watcher.next().await?;
         ensure!(created.created && !created.canceled, "cannot create the watch: {}", created.cancel_reason);
         Ok(watcher)
@@ -64,18 +64,18 @@ impl BenchWatcher {
     /// Waits for the next watch response.
     pub(crate) async fn next(&mut self) -> Result<WatchResponse> {
         loop {
-            if let Some(&[_, a, b, c, d]) = self.read.first_chunk::<PREFIX_BYTES>() {
+            if let Some(&[_, a, b, c, d]) = self.buffer.first_chunk::<PREFIX_BYTES>() {
                 let length = usize::try_from(u32::from_be_bytes([a, b, c, d]))?;
-                if self.read.len() >= PREFIX_BYTES + length {
-                    self.read.advance(PREFIX_BYTES);
-                    return WatchResponse::decode(self.read.split_to(length).freeze())
+                if self.buffer.len() >= PREFIX_BYTES + length {
+                    self.buffer.advance(PREFIX_BYTES);
+                    return WatchResponse::decode(self.buffer.split_to(length).freeze())
                         .context("cannot decode a watch response");
                 }
             }
-            let Some(data) = self.answers.data().await else { bail!("the watch has ended") };
+            let Some(data) = self.responses.data().await else { bail!("the watch has ended") };
             let data = data?;
-            self.answers.flow_control().release_capacity(data.len())?;
-            self.read.extend_from_slice(&data);
+            self.responses.flow_control().release_capacity(data.len())?;
+            self.buffer.extend_from_slice(&data);
         }
     }
 }

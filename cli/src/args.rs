@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn both_places_mean_the_same() {
+    fn options_are_accepted_before_and_after_the_command() {
         for line in ["cli -o json member list", "cli member -o json list", "cli member list -o json"] {
             let cli = parse::<Cli>(&line.split(' ').map(Into::into).collect::<Vec<_>>()).expect(line);
             let Command::Member(member) = cli.command else { panic!("{line} is not a member command") };
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_split_and_known_by_their_old_names() {
+    fn endpoints_are_split_at_commas_and_accept_legacy_flags() {
         for line in ["cli get /a --endpoints a,b", "cli get /a --endpoint a --peers b", "cli get -C a,b /a"] {
             let cli = Cli::try_parse_from(line.split(' ')).expect(line);
             let Command::Key(mut key) = cli.command else { panic!("{line} is not a key command") };
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn command_lines_of_other_programs_become_those_of_clap() {
+    fn compatible_command_lines_are_normalized_for_clap() {
         for (written, for_clap) in [
             ("cli get /a", "cli get /a"),
             ("cli --no-sync get /a", "cli get --no-sync /a"),

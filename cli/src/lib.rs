@@ -54,20 +54,20 @@ use args::{Cli, Command, OverlayCommand, OverlayCommandArgs};
 /// This is a multi-call binary: depending on the name under which it is invoked, it acts as `etcdctl`,
 /// `etcdutl` or a CNI plugin, among others.
 pub fn main(version: &'static str) -> ExitCode {
-    let words: Vec<OsString> = std::env::args_os().collect();
+    let argv: Vec<OsString> = std::env::args_os().collect();
     let api = std::env::var("ETCDCTL_API").unwrap_or_default();
-    match (program_name(&words), api.as_str()) {
-        (Some("etcdctl"), "3") => v3::etcdctl(&words),
-        (Some("etcdutl"), _) => v3::etcdutl(&words),
+    match (program_name(&argv), api.as_str()) {
+        (Some("etcdctl"), "3") => v3::etcdctl(&argv),
+        (Some("etcdutl"), _) => v3::etcdutl(&argv),
         // Container runtimes invoke a CNI plugin without arguments.
         (Some("flannel"), _) => flannel_plugin::main(),
-        (Some("weft"), _) if words.len() == 1 => flannel_plugin::main(),
-        (Some("etcdctl"), "") | (_, "2") => run(&words, Api::V2, version),
+        (Some("weft"), _) if argv.len() == 1 => flannel_plugin::main(),
+        (Some("etcdctl"), "") | (_, "2") => run(&argv, Api::V2, version),
         (Some("etcdctl"), _) => {
             let _ = writeln!(io::stderr(), "ETCDCTL_API={api}: unsupported API version: set it to 2 or 3");
             Exit::Failure.into()
         }
-        _ => run(&words, Api::V3, version),
+        _ => run(&argv, Api::V3, version),
     }
 }
 
@@ -85,21 +85,21 @@ pub fn definitions() -> [(&'static str, clap::Command); 5] {
 
 /// Runs a command line of `cli`, or of a program that `cli` replaces. Both etcd APIs have `user`, `role` and
 /// `auth` commands, and `auth_api` selects which API they apply to.
-fn run(words: &[OsString], users: Api, version: &'static str) -> ExitCode {
-    if let Some(page) = manual::page(words) {
+fn run(argv: &[OsString], auth_api: Api, version: &'static str) -> ExitCode {
+    if let Some(page) = manual::page(argv) {
         // A pager may close the pipe.
         let _ = io::stdout().write_all(page.as_bytes());
         return Exit::Success.into();
     }
-    let words = command_line::for_clap(words, &Cli::command());
-    let command = command_name(&words).unwrap_or_default();
-    if users == Api::V2 && v2::is_users_command(command) {
-        return v2::run_users(&words);
+    let argv = command_line::for_clap(argv, &Cli::command());
+    let command = command_name(&argv).unwrap_or_default();
+    if auth_api == Api::V2 && v2::is_users_command(command) {
+        return v2::run_users(&argv);
     }
-    if command == "member" && v3::names_format(&words) {
-        return v3::etcdctl(&words);
+    if command == "member" && v3::has_write_out_flag(&argv) {
+        return v3::etcdctl(&argv);
     }
-    let matches = help::grouped(Cli::command()).version(version).try_get_matches_from(&words);
+    let matches = help::grouped(Cli::command()).version(version).try_get_matches_from(&argv);
     let done = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(mut cli) => {
             if let Command::Health(args) = &mut cli.command {
@@ -107,24 +107,24 @@ fn run(words: &[OsString], users: Api, version: &'static str) -> ExitCode {
             }
             dispatch(cli.command)
         }
-        Err(error) => return usage(error, &words),
+        Err(error) => return usage(error, &argv),
     };
     done.unwrap_or_else(|error| {
         if output::is_closed_pipe(&error) {
             return Exit::Success.into();
         }
-        output::say(format_args!("Error:  {}", output::with_causes(&error)));
+        output::print_stderr(format_args!("Error:  {}", output::with_causes(&error)));
         Exit::Failure.into()
     })
 }
 
 /// Prints help or a usage error, and returns the exit code. A command that replaces another program uses that program's codes.
-fn usage(mut error: clap::Error, words: &[OsString]) -> ExitCode {
+fn usage(mut error: clap::Error, argv: &[OsString]) -> ExitCode {
     if !error.use_stderr() {
         let _ = error.print();
         return Exit::Success.into();
     }
-    let hint = hint(words);
+    let hint = hint(argv);
     if hint.is_some() {
         // The hint is more useful than clap's spelling suggestion.
         error.remove(ContextKind::SuggestedSubcommand);
@@ -134,7 +134,7 @@ fn usage(mut error: clap::Error, words: &[OsString]) -> ExitCode {
         let _ = writeln!(io::stderr(), "\n{hint}");
     }
     let root = Cli::command();
-    let command = command_name(words).and_then(|name| root.find_subcommand(name));
+    let command = command_name(argv).and_then(|name| root.find_subcommand(name));
     match command.map_or("", clap::Command::get_name) {
         name if v3::CliCommand::has_subcommand(name) => v3::usage_exit(&error),
         name if v2::KeyCommand::has_subcommand(name) => Exit::Failure.into(),
@@ -144,18 +144,17 @@ fn usage(mut error: clap::Error, words: &[OsString]) -> ExitCode {
 }
 
 /// Suggests the right command if this command line is valid for another program or API.
-fn hint(words: &[OsString]) -> Option<String> {
-    match command_name(words)? {
+fn hint(argv: &[OsString]) -> Option<String> {
+    match command_name(argv)? {
         name @ ("put" | "del" | "txn") => Some(format!(
             "{name} is a command of etcd's v3 API: run `cli kv {name}`, or set ETCDCTL_API=3 when using the etcdctl symlink"
         )),
-        name if v2::is_users_command(name) => {
-            v2::understands_users(words).then(|| "for the users of the v2 API set ETCDCTL_API=2".to_owned())
-        }
-        _ if program_name(words) == Some("etcdctl") && v3::understands(words) => {
+        name if v2::is_users_command(name) => v2::parses_as_users_command(argv)
+            .then(|| "for the users of the v2 API set ETCDCTL_API=2".to_owned()),
+        _ if program_name(argv) == Some("etcdctl") && v3::parses_as_etcdctl(argv) => {
             Some("this command line is for etcd's v3 API: set ETCDCTL_API=3".to_owned())
         }
-        _ => backup::hint(words).or_else(|| pki::instead(words)),
+        _ => backup::hint(argv).or_else(|| pki::unsupported_hint(argv)),
     }
 }
 

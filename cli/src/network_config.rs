@@ -57,7 +57,7 @@ pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Resu
     let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(Exit::Usage) };
     let keys = &network.keys;
     let key = format!("{}/config", network.prefix.trim_end_matches('/'));
-    let stored = match network.in_time(keys.get(&key)).await? {
+    let stored = match network.with_timeout(keys.get(&key)).await? {
         Err(error) if error.is_key_not_found() => {
             bail!("there is no network config at {key}: correct --prefix, or see `cli help overlayd`")
         }
@@ -68,7 +68,7 @@ pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Resu
     let unset = args.unset.iter().map(|key| Setting(key.clone(), None));
     let settings: Vec<Setting> = unset.chain(args.settings.iter().cloned()).collect();
     if settings.is_empty() {
-        let shown = cli_common::network_config::shown(&text)?;
+        let shown = cli_common::network_config::redacted(&text)?;
         if is_json {
             print_json(out, &shown)?;
         } else {
@@ -86,7 +86,7 @@ pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Resu
     if is_written {
         let written = keys.put(&key, edited.text.clone(), None, Condition::Unchanged(stored.modified_index));
         let unknown = || format!("{key} may have been changed: `cli overlay config` shows it");
-        match network.in_time(written).await.with_context(unknown)? {
+        match network.with_timeout(written).await.with_context(unknown)? {
             Err(error) if error.api_code() == Some(101) => {
                 bail!("{key} was changed by another client: review it and try again")
             }
@@ -96,7 +96,7 @@ pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Resu
     }
     let Edited { changes, to_open, restarts_containers, .. } = &edited;
     if is_json {
-        let config = cli_common::network_config::shown(&edited.text)?;
+        let config = cli_common::network_config::redacted(&edited.text)?;
         let report = json!({"written": is_written, "config": config, "changes": changes, "to_open": to_open, "restarts_containers": restarts_containers});
         print_json(out, &report)?;
     } else if changes.is_empty() {

@@ -3,14 +3,14 @@
 //! Code that the other crates of `cli` need belongs in `overlay-api`, so that an edit of the daemon does not rebuild them.
 
 pub mod daemon {
-    pub use crate::daemon::{answer_names, run, set_saved_filter};
+    pub use crate::daemon::{run, run_fallback_dns, set_saved_filter};
     pub use crate::diagnosis::log::Log;
-    pub use crate::names::free_port;
+    pub use crate::dns::free_port;
 }
 
 pub mod host {
 
-    pub use crate::host::kernel::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
+    pub use crate::host::kernel::cni_bridge::{STOP_CONTAINERS, StaleAddress};
     pub use crate::host::kernel::netlink::{Netlink, NetlinkError};
     pub use crate::host::kernel::state::KindState;
     pub use crate::host::underlay::endpoint::{EndpointFlags, choose};
@@ -18,7 +18,7 @@ pub mod host {
 
 pub mod leftovers {
     pub use crate::daemon::leftovers::{remove, remove_filter};
-    pub use crate::separation::remove as remove_separation;
+    pub use crate::isolation::remove as remove_separation;
 }
 
 pub mod sysctl {

@@ -29,11 +29,11 @@ fn dispatch() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let (config, is_names_only) = match config::parse(&args, &|name| std::env::var(name).ok()) {
+    let (config, is_dns_only) = match config::parse(&args, &|name| std::env::var(name).ok()) {
         Ok(Command::Run(config)) => (*config, false),
-        Ok(Command::AnswerNames(config)) => (*config, true),
-        Ok(Command::SetFilter(config)) => {
-            let Err(error) = set_filter(&config) else { return ExitCode::SUCCESS };
+        Ok(Command::DnsOnly(config)) => (*config, true),
+        Ok(Command::FirewallOnly(config)) => {
+            let Err(error) = apply_firewall(&config) else { return ExitCode::SUCCESS };
             eprintln!("overlayd: {error}");
             return ExitCode::FAILURE;
         }
@@ -51,7 +51,7 @@ fn dispatch() -> ExitCode {
         }
     };
     let log = Log::start(&config);
-    match run(config, is_names_only) {
+    match run(config, is_dns_only) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             log.end(&error);
@@ -60,15 +60,15 @@ fn dispatch() -> ExitCode {
     }
 }
 
-fn set_filter(config: &Config) -> anyhow::Result<()> {
+fn apply_firewall(config: &Config) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     Ok(runtime.block_on(daemon::set_saved_filter(config))?)
 }
 
-fn run(config: Config, is_names_only: bool) -> anyhow::Result<()> {
+fn run(config: Config, is_dns_only: bool) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-    let outcome = if is_names_only {
-        runtime.block_on(daemon::answer_names(&config))
+    let outcome = if is_dns_only {
+        runtime.block_on(daemon::run_fallback_dns(&config))
     } else {
         runtime.block_on(daemon::run(config))
     };

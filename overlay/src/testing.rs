@@ -3,7 +3,7 @@
 
 pub mod backend {
     pub use crate::backend::plan::PLAIN_ROUTES;
-    pub use crate::backend::{DataPath, Place};
+    pub use crate::backend::{BackendContext, DataPath};
 }
 
 pub mod diagnosis {
@@ -11,8 +11,8 @@ pub mod diagnosis {
 }
 
 pub mod filter {
-    pub use crate::daemon::source_check::Checked;
-    pub use crate::filter::SourceCheck;
+    pub use crate::daemon::source_check::SourceCheckStatus;
+    pub use crate::netfilter::SourceCheck;
 }
 
 pub mod host {
@@ -29,7 +29,7 @@ pub mod leases {
     use overlay_api::wire::lease::LeaseValue;
     use overlay_types::{HostId, Subnet, VtepMac};
 
-    use crate::leases::KeeperSettings;
+    use crate::leases::LeaseSettings;
     pub use crate::leases::lease::alloc::choose;
     pub use crate::leases::registry::Registry;
     use crate::leases::source::{Leases as _, StoredNetwork};
@@ -45,7 +45,7 @@ pub mod leases {
         address: IpAddr,
     ) -> anyhow::Result<Subnet> {
         let mac = VtepMac::locally_administered(rand::random());
-        let settings = KeeperSettings {
+        let settings = LeaseSettings {
             value: LeaseValue::vxlan(address, mac),
             id: HostId::Vtep(mac),
             network: network.network,
@@ -63,10 +63,10 @@ pub mod leases {
 }
 
 pub mod names {
-    pub use crate::names::answer::{Decision, decide};
-    pub use crate::names::message::{Query, Transport};
-    pub use crate::names::table::Table;
-    pub use crate::names::{Publisher, follow};
+    pub use crate::dns::answer::{Decision, decide};
+    pub use crate::dns::message::{Query, Transport};
+    pub use crate::dns::table::Table;
+    pub use crate::dns::{Publisher, follow};
 }
 
 pub mod status_socket {
@@ -74,8 +74,8 @@ pub mod status_socket {
 }
 
 pub mod vxlan {
+    pub use crate::backend::vxlan::fd_store::FdStore;
     pub use crate::backend::vxlan::kernel::KernelVxlan;
     pub use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
-    pub use crate::backend::vxlan::waiting::Waiting;
     pub use crate::backend::vxlan::{Vxlan, open, resume};
 }

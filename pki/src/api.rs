@@ -114,15 +114,15 @@ impl Envelope {
             }
         }
         let envelope = Self {
-            cert: part(file, fields, CERT)?,
-            csr: part(file, fields, CSR)?,
-            key: part(file, fields, KEY)?,
+            cert: pem_field(file, fields, CERT)?,
+            csr: pem_field(file, fields, CSR)?,
+            key: pem_field(file, fields, KEY)?,
         };
         if envelope == Self::default() { Err(ApiError::Nothing { file: owned() }) } else { Ok(envelope) }
     }
 }
 
-fn part(
+fn pem_field(
     file: &str,
     fields: &Map<String, Value>,
     (bare, api, label): (&'static str, &'static str, &'static str),
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn the_envelope_is_what_cfssl_prints_and_reads_back() {
+    fn envelope_matches_cfssl_output_and_round_trips() {
         let json = full().to_json();
         assert_eq!(
             json,
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_apis_form_is_read() {
+    fn api_response_form_is_parsed() {
         let json = serde_json::json!({
             "success": true, "errors": [], "messages": [],
             "result": {
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn every_failure_is_told_apart() {
+    fn each_invalid_input_has_its_own_error() {
         let file = || "-".to_owned();
         let messages = |m: &str| ApiError::Failed { file: file(), messages: vec![m.into()] };
         let not_pem = |field, label| ApiError::NotPem { file: file(), field, label };

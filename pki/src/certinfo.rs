@@ -65,8 +65,8 @@ impl CertInfo {
             .map_err(|e| IssueError::BadCertificate { file: file.to_owned(), why: e.to_string() })?;
         let (authority_key_id, subject_key_id) = key_ids(&cert);
         Ok(Self {
-            subject: name(cert.subject()),
-            issuer: name(cert.issuer()),
+            subject: name_attributes(cert.subject()),
+            issuer: name_attributes(cert.issuer()),
             serial_number: cert.serial.to_string(),
             sans: hosts(&cert),
             not_before: rfc3339(cert.validity().not_before.to_datetime()),
@@ -79,21 +79,21 @@ impl CertInfo {
     }
 }
 
-fn name(name: &X509Name<'_>) -> NameAttributes {
-    let mut read = NameAttributes::default();
+fn name_attributes(name: &X509Name<'_>) -> NameAttributes {
+    let mut attributes = NameAttributes::default();
     for attribute in name.iter_attributes() {
         let value = attribute.attr_value();
         let value = String::from_utf8_lossy(value.data).into_owned();
         let field = match attribute.attr_type().to_id_string().as_str() {
-            "2.5.4.3" => Some(&mut read.common_name),
-            "2.5.4.5" => Some(&mut read.serial_number),
-            "2.5.4.6" => Some(&mut read.country),
-            "2.5.4.7" => Some(&mut read.locality),
-            "2.5.4.8" => Some(&mut read.province),
-            "2.5.4.9" => Some(&mut read.street_address),
-            "2.5.4.10" => Some(&mut read.organization),
-            "2.5.4.11" => Some(&mut read.organizational_unit),
-            "2.5.4.17" => Some(&mut read.postal_code),
+            "2.5.4.3" => Some(&mut attributes.common_name),
+            "2.5.4.5" => Some(&mut attributes.serial_number),
+            "2.5.4.6" => Some(&mut attributes.country),
+            "2.5.4.7" => Some(&mut attributes.locality),
+            "2.5.4.8" => Some(&mut attributes.province),
+            "2.5.4.9" => Some(&mut attributes.street_address),
+            "2.5.4.10" => Some(&mut attributes.organization),
+            "2.5.4.11" => Some(&mut attributes.organizational_unit),
+            "2.5.4.17" => Some(&mut attributes.postal_code),
             _ => None,
         };
         if let Some(field) = field {
@@ -102,9 +102,9 @@ fn name(name: &X509Name<'_>) -> NameAttributes {
             }
             field.push_str(&value);
         }
-        read.names.push(value);
+        attributes.names.push(value);
     }
-    read
+    attributes
 }
 
 fn hosts(cert: &X509Certificate<'_>) -> Vec<String> {
@@ -129,16 +129,16 @@ fn key_ids(cert: &X509Certificate<'_>) -> (String, String) {
     for extension in cert.extensions() {
         match extension.parsed_extension() {
             ParsedExtension::AuthorityKeyIdentifier(id) => {
-                ids.0 = id.key_identifier.as_ref().map(|id| colons(id.0)).unwrap_or_default();
+                ids.0 = id.key_identifier.as_ref().map(|id| colon_hex(id.0)).unwrap_or_default();
             }
-            ParsedExtension::SubjectKeyIdentifier(id) => ids.1 = colons(id.0),
+            ParsedExtension::SubjectKeyIdentifier(id) => ids.1 = colon_hex(id.0),
             _ => {}
         }
     }
     ids
 }
 
-fn colons(bytes: &[u8]) -> String {
+fn colon_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02X}")).collect::<Vec<_>>().join(":")
 }
 

@@ -122,7 +122,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_element_comes_apart_as_it_was_put_together(
+        fn der_element_round_trips(
             tag in any::<u8>(),
             content in proptest::collection::vec(any::<u8>(), 0..700),
             rest in proptest::collection::vec(any::<u8>(), 0..5),
@@ -133,7 +133,7 @@ mod tests {
         }
 
         #[test]
-        fn noise_never_panics(noise in proptest::collection::vec(any::<u8>(), 0..60)) {
+        fn random_input_never_panics(noise in proptest::collection::vec(any::<u8>(), 0..60)) {
             let _ = split(&noise);
             if let Some(key) = Pkcs8::parse(&noise) {
                 let _ = key.to_sec1();
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_curve_already_inside_is_not_written_twice() {
+    fn embedded_curve_is_not_written_twice() {
         let curve = [0x06, 0x01, 0x2a];
         let algorithm = tlv(SEQUENCE, &[&[0x06, 0x01, 0x01], &curve]);
         let secret = [tlv(INTEGER, &[&[1]]), tlv(OCTET_STRING, &[&[7; 4]])].concat();

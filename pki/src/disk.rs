@@ -62,7 +62,7 @@ pub enum DiskError {
     },
 }
 
-fn failed(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> DiskError {
+fn io_error(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> DiskError {
     let path = path.to_owned();
     move |source| DiskError::Io { path, action, source }
 }
@@ -73,7 +73,7 @@ fn failed(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> DiskEr
 /// # Errors
 /// Fails if the file cannot be opened or read, or is larger than 1 MiB.
 pub fn read(path: &Path) -> Result<Vec<u8>, DiskError> {
-    let file = StdFile::open(path).map_err(failed(path, "open it"))?;
+    let file = StdFile::open(path).map_err(io_error(path, "open it"))?;
     read_from(file, path)
 }
 
@@ -84,7 +84,7 @@ pub fn read(path: &Path) -> Result<Vec<u8>, DiskError> {
 /// Fails if the stream cannot be read, or is longer than 1 MiB.
 pub fn read_from(stream: impl Read, name: &Path) -> Result<Vec<u8>, DiskError> {
     let mut bytes = Vec::new();
-    stream.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(failed(name, "read it"))?;
+    stream.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(io_error(name, "read it"))?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(DiskError::TooLarge { path: name.to_owned() });
     }
@@ -101,7 +101,7 @@ pub fn existing<'a>(paths: impl IntoIterator<Item = &'a Path>) -> Vec<PathBuf> {
 /// # Errors
 /// When the operating system refuses, or the path is a file.
 pub fn create_dir(path: &Path) -> Result<(), DiskError> {
-    fs::create_dir_all(path).map_err(failed(path, "create the directory"))
+    fs::create_dir_all(path).map_err(io_error(path, "create the directory"))
 }
 
 /// Writes all files. Writes nothing if one of them exists and `overwrite` is false.
@@ -133,7 +133,7 @@ pub fn write_all(files: &[File], overwrite: bool) -> Result<(), DiskError> {
     let mut directories: Vec<&Path> = files.iter().map(|f| directory(&f.path)).collect();
     directories.dedup();
     for path in directories {
-        StdFile::open(path).and_then(|d| d.sync_all()).map_err(failed(path, "sync the directory"))?;
+        StdFile::open(path).and_then(|d| d.sync_all()).map_err(io_error(path, "sync the directory"))?;
     }
     Ok(())
 }
@@ -156,7 +156,7 @@ impl Staged {
         handle
             .write_all(file.contents.as_bytes())
             .and_then(|()| handle.sync_all())
-            .map_err(failed(&file.path, "write it"))?;
+            .map_err(io_error(&file.path, "write it"))?;
         Ok(staged)
     }
 
@@ -171,7 +171,7 @@ impl Staged {
                 Ok(handle) => return Ok((handle, Self(path))),
                 Err(e) if e.kind() == ErrorKind::AlreadyExists && attempt < ATTEMPTS => attempt += 1,
                 // Report the destination path, because the temporary name means nothing to the user.
-                Err(e) => return Err(failed(&dir.join(name), "create it")(e)),
+                Err(e) => return Err(io_error(&dir.join(name), "create it")(e)),
             }
         }
     }
@@ -180,7 +180,7 @@ impl Staged {
     /// `path` exists.
     fn place(&self, path: &Path, overwrite: bool) -> Result<(), DiskError> {
         if overwrite {
-            return fs::rename(&self.0, path).map_err(failed(path, "put it in place"));
+            return fs::rename(&self.0, path).map_err(io_error(path, "put it in place"));
         }
         match fs::hard_link(&self.0, path) {
             Ok(()) => Ok(()),
@@ -191,9 +191,9 @@ impl Staged {
             // so check again that there is none. A file that is created between the two calls is lost, which
             // cannot be avoided on such a file system.
             Err(_) if path.symlink_metadata().is_err() => {
-                fs::rename(&self.0, path).map_err(failed(path, "put it in place"))
+                fs::rename(&self.0, path).map_err(io_error(path, "put it in place"))
             }
-            Err(e) => Err(failed(path, "put it in place")(e)),
+            Err(e) => Err(io_error(path, "put it in place")(e)),
         }
     }
 }

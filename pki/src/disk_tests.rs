@@ -16,7 +16,7 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn keys_are_for_their_owner_only_and_nothing_else_is_left() {
+fn keys_get_mode_0600_and_no_temporary_files_remain() {
     let dir = tempfile::tempdir().unwrap();
     let cert = dir.path().join("a.pem");
     let key = dir.path().join("a-key.pem");
@@ -29,7 +29,7 @@ fn keys_are_for_their_owner_only_and_nothing_else_is_left() {
 }
 
 #[test]
-fn files_in_the_way_are_listed_and_nothing_is_written() {
+fn existing_files_are_listed_and_nothing_is_written() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     fs::write(path("a"), "old").unwrap();
@@ -51,7 +51,7 @@ fn files_in_the_way_are_listed_and_nothing_is_written() {
 }
 
 #[test]
-fn overwriting_a_readable_key_makes_it_secret() {
+fn overwriting_a_world_readable_key_restricts_its_mode() {
     let dir = tempfile::tempdir().unwrap();
     let key = dir.path().join("key");
     fs::write(&key, "old").unwrap();
@@ -61,7 +61,7 @@ fn overwriting_a_readable_key_makes_it_secret() {
 }
 
 #[test]
-fn a_file_that_appears_in_between_is_kept_and_the_others_are_taken_back() {
+fn concurrently_created_file_is_kept_and_the_batch_is_rolled_back() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     let new = file(path("a"), "new", Access::Public);
@@ -91,7 +91,7 @@ fn errors_name_the_path() {
 }
 
 #[test]
-fn the_leftover_of_a_killed_run_is_in_nobodys_way() {
+fn temporary_file_of_a_killed_run_does_not_block_writing() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a");
     let leftover = Staged::write(&file(path.clone(), "half", Access::Public)).unwrap();

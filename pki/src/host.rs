@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_is_told_apart() {
+    fn each_san_type_is_recognized() {
         let ip = |s: &str| Host::Ip(s.parse().unwrap());
         for (text, want) in [
             ("192.168.31.63", ip("192.168.31.63")),
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_verifier_would_match_is_refused() {
+    fn names_that_no_verifier_can_match_are_rejected() {
         let label = |l: &str| HostProblem::BadLabel { label: l.into() };
         for (text, why) in [
             ("", HostProblem::Empty),
@@ -258,14 +258,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn noise_never_panics_and_what_is_taken_is_shown_as_given(text in "\\PC{0,60}") {
+        fn random_input_never_panics_and_accepted_names_round_trip(text in "\\PC{0,60}") {
             if let Ok(host) = Host::parse(&text) && !matches!(host, Host::Ip(_)) {
                 prop_assert_eq!(host.to_string(), text);
             }
         }
 
         #[test]
-        fn every_address_is_an_address(ip in any::<std::net::IpAddr>()) {
+        fn every_ip_address_parses_as_an_ip_san(ip in any::<std::net::IpAddr>()) {
             prop_assert_eq!(Host::parse(&ip.to_string()), Ok(Host::Ip(ip.to_canonical())));
             if ip.is_ipv6() {
                 for text in [format!("[{ip}]"), format!("{ip}%eth0"), format!("[{ip}%25eth0]")] {

@@ -187,7 +187,7 @@ fn read_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     Some(bytes)
 }
 
-fn is_not(text: &str, expected: &'static str) -> IdentityError {
+fn invalid_text(text: &str, expected: &'static str) -> IdentityError {
     IdentityError::Text { text: text.to_owned(), expected }
 }
 
@@ -201,7 +201,7 @@ impl FromStr for HostId {
     type Err = IdentityError;
 
     fn from_str(text: &str) -> Result<Self, IdentityError> {
-        read_hex(text).map(HostId).ok_or_else(|| is_not(text, "a host's id (32 digits of 0-9 and a-f)"))
+        read_hex(text).map(HostId).ok_or_else(|| invalid_text(text, "a host's id (32 digits of 0-9 and a-f)"))
     }
 }
 
@@ -215,7 +215,9 @@ impl FromStr for KeyHash {
     type Err = IdentityError;
 
     fn from_str(text: &str) -> Result<Self, IdentityError> {
-        read_hex(text).map(KeyHash).ok_or_else(|| is_not(text, "a key's hash (64 digits of 0-9 and a-f)"))
+        read_hex(text)
+            .map(KeyHash)
+            .ok_or_else(|| invalid_text(text, "a key's hash (64 digits of 0-9 and a-f)"))
     }
 }
 
@@ -235,7 +237,7 @@ impl FromStr for Revocation {
         match text.split_once('-') {
             Some(("host", id)) => id.parse().map(Revocation::Host),
             Some(("key", hash)) => hash.parse().map(Revocation::Key),
-            _ => Err(is_not(text, "host-ID or key-HASH")),
+            _ => Err(invalid_text(text, "host-ID or key-HASH")),
         }
     }
 }
@@ -299,12 +301,12 @@ mod tests {
         let node = HostIdentity { id: ID, is_node: true, addresses };
         assert_eq!(node.uri(), format!("weft://node/{}?address=10.0.0.7&address=fd00::7", "ab".repeat(16)));
         let member = HostIdentity { id: ID, is_node: false, addresses: Vec::new() };
-        let bare = HostIdentity { is_node: true, ..member.clone() };
+        let without_addresses = HostIdentity { is_node: true, ..member.clone() };
 
         let unnamed = issued(&key, None, &["spiffe://cluster/web1"]).unwrap();
         assert_eq!(unnamed.revocations().collect::<Vec<_>>(), [Revocation::Key(unnamed.key)]);
         assert_ne!(issued(&other, None, &[]).unwrap().key, unnamed.key);
-        for host in [node, member, bare] {
+        for host in [node, member, without_addresses] {
             let named = issued(&key, Some(&host), &[]).unwrap();
             let revocations: Vec<_> = named.revocations().collect();
             assert_eq!(revocations, [Revocation::Key(unnamed.key), Revocation::Host(ID)]);
@@ -327,7 +329,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_revocation_has_one_spelling(id in any::<[u8; 16]>(), hash in any::<[u8; 32]>(), noise in "(host-|key-)?[0-9a-fA-F+é]{30,33}") {
+        fn revocation_has_one_canonical_text_form(id in any::<[u8; 16]>(), hash in any::<[u8; 32]>(), noise in "(host-|key-)?[0-9a-fA-F+é]{30,33}") {
             for revocation in [Revocation::Host(HostId(id)), Revocation::Key(KeyHash(hash))] {
                 let json = serde_json::to_string(&revocation).unwrap();
                 prop_assert_eq!(&json, &format!("\"{revocation}\""));

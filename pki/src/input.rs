@@ -160,8 +160,8 @@ fn profiles(known: &[String]) -> String {
 pub(crate) type Notes = RefCell<Vec<InputError>>;
 
 /// Returns the parsed value, or the first note as an error if there are any notes.
-pub(crate) fn strictly<T>((read, notes): (T, Vec<InputError>)) -> Result<T, InputError> {
-    notes.into_iter().next().map_or(Ok(read), Err)
+pub(crate) fn deny_notes<T>((parsed, notes): (T, Vec<InputError>)) -> Result<T, InputError> {
+    notes.into_iter().next().map_or(Ok(parsed), Err)
 }
 
 /// The fields that an object may have.
@@ -286,7 +286,7 @@ impl<'a> InputObject<'a> {
             .filter(|v| !v.is_null())
     }
 
-    fn wrong(&self, name: &str, expected: &'static str, found: &Value) -> InputError {
+    fn wrong_type(&self, name: &str, expected: &'static str, found: &Value) -> InputError {
         self.error(name, Problem::WrongType { expected, found: type_name(found) })
     }
 
@@ -296,7 +296,7 @@ impl<'a> InputObject<'a> {
         match self.get(name) {
             None => Ok(None),
             Some(Value::String(s)) => Ok(Some(s.as_str()).filter(|s| !s.is_empty())),
-            Some(other) => Err(self.wrong(name, "a string", other)),
+            Some(other) => Err(self.wrong_type(name, "a string", other)),
         }
     }
 
@@ -305,7 +305,7 @@ impl<'a> InputObject<'a> {
         match self.get(name) {
             None => Ok(false),
             Some(Value::Bool(b)) => Ok(*b),
-            Some(other) => Err(self.wrong(name, "true or false", other)),
+            Some(other) => Err(self.wrong_type(name, "true or false", other)),
         }
     }
 
@@ -332,7 +332,7 @@ impl<'a> InputObject<'a> {
         let mut strings = Vec::new();
         for (index, value) in self.list(name, "a list of strings")?.iter().enumerate() {
             let Value::String(s) = value else {
-                return Err(self.wrong(&format!("{name}[{index}]"), "a string", value));
+                return Err(self.wrong_type(&format!("{name}[{index}]"), "a string", value));
             };
             strings.push(s.as_str());
         }
@@ -353,7 +353,7 @@ impl<'a> InputObject<'a> {
         match self.get(name) {
             None => Ok(&[]),
             Some(Value::Array(values)) => Ok(values),
-            Some(other) => Err(self.wrong(name, expected, other)),
+            Some(other) => Err(self.wrong_type(name, expected, other)),
         }
     }
 
@@ -392,7 +392,7 @@ impl<'a> InputObject<'a> {
         let map = match self.get(name) {
             None => return Ok(Vec::new()),
             Some(Value::Object(map)) => map,
-            Some(other) => return Err(self.wrong(name, "an object {...}", other)),
+            Some(other) => return Err(self.wrong_type(name, "an object {...}", other)),
         };
         map.iter()
             .map(|(key, value)| {

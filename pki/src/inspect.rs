@@ -227,7 +227,7 @@ fn certificate(der: &[u8], now: OffsetDateTime) -> Result<Certificate, X509Error
         not_after: rfc3339(not_after),
         days_left: (not_after - now).whole_seconds().div_euclid(86_400),
         status,
-        key: KeyKind::of(cert.public_key()).to_string(),
+        key: KeyKind::from_spki(cert.public_key()).to_string(),
         signature: signature_name(&cert.signature_algorithm.algorithm.to_id_string()),
         self_signed: x509::signed_by(&cert, &cert),
         public_key: cert.public_key().subject_public_key.data.to_vec(),
@@ -247,7 +247,7 @@ fn request(der: &[u8]) -> Result<Request, X509Error> {
     Ok(Request {
         subject: info.subject.to_string(),
         names,
-        key: KeyKind::of(&info.subject_pki).to_string(),
+        key: KeyKind::from_spki(&info.subject_pki).to_string(),
         signature_valid: x509::proves_possession(&csr),
         public_key: info.subject_pki.subject_public_key.data.to_vec(),
     })

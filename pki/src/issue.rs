@@ -97,7 +97,7 @@ impl Authority {
         if cert.public_key().subject_public_key.data.as_ref() != key.public_key() {
             return Err(IssueError::KeyMismatch {
                 file: owned(),
-                cert_kind: crate::key::KeyKind::of(cert.public_key()).to_string(),
+                cert_kind: crate::key::KeyKind::from_spki(cert.public_key()).to_string(),
                 key_file: key_file.to_owned(),
                 key_kind: key.kind().to_string(),
             });
@@ -126,7 +126,7 @@ impl Authority {
         now: OffsetDateTime,
     ) -> Result<Issued, IssueError> {
         let subject = request.subject.to_distinguished_name();
-        let params = granted(subject, &request.hosts, profile, serial, now)?;
+        let params = params_from_profile(subject, &request.hosts, profile, serial, now)?;
         let (cert_pem, warnings) = self.certify(params, profile, key.pair())?;
         Ok(Issued { cert_pem, csr_pem: csr(request, key)?, warnings })
     }
@@ -146,7 +146,7 @@ impl Authority {
         if request.is_for_ca && profile.ca.is_none() {
             return Err(IssueError::CaNotGranted { file: request.file.clone() });
         }
-        let params = granted(request.subject.clone(), &request.hosts, profile, serial, now)?;
+        let params = params_from_profile(request.subject.clone(), &request.hosts, profile, serial, now)?;
         let (cert_pem, warnings) = self.certify(params, profile, &request.key)?;
         Ok(Issued { cert_pem, csr_pem: request.pem.clone(), warnings })
     }
@@ -165,7 +165,7 @@ impl Authority {
         now: OffsetDateTime,
     ) -> Result<Issued, IssueError> {
         let subject = request.subject.to_distinguished_name();
-        let params = granted(subject, &request.hosts, profile, serial, now)?;
+        let params = params_from_profile(subject, &request.hosts, profile, serial, now)?;
         let (cert_pem, warnings) = self.certify(params, profile, &key.key)?;
         Ok(Issued { cert_pem, csr_pem: key.pem.clone(), warnings })
     }
@@ -185,7 +185,7 @@ impl Authority {
         let cert = params.signed_by(key, &issuer)?;
         check(cert.der(), &self.cert, key.der_bytes())?;
 
-        let mut warnings = Vec::from_iter(no_hosts(&params, profile));
+        let mut warnings = Vec::from_iter(no_hosts_warning(&params, profile));
         if !self.is_for_servers && profile.usages.extended.contains(&SERVER_AUTH) {
             warnings.push(Warning::CaNotForServers { file: self.file.clone() });
         }
@@ -208,10 +208,11 @@ pub fn self_signed_server(
     serial: Serial,
     now: OffsetDateTime,
 ) -> Result<Issued, IssueError> {
-    let params = granted(request.subject.to_distinguished_name(), &request.hosts, profile, serial, now)?;
+    let params =
+        params_from_profile(request.subject.to_distinguished_name(), &request.hosts, profile, serial, now)?;
     let cert = params.self_signed(key.pair())?;
     check(cert.der(), cert.der(), key.public_key())?;
-    let warnings = Vec::from_iter(no_hosts(&params, profile));
+    let warnings = Vec::from_iter(no_hosts_warning(&params, profile));
     Ok(Issued { cert_pem: to_pem("CERTIFICATE", cert.der()), csr_pem: csr(request, key)?, warnings })
 }
 
@@ -253,7 +254,7 @@ fn params(subject: DistinguishedName, serial: Serial) -> CertificateParams {
 }
 
 /// Builds the certificate parameters, taking the validity period, usages and constraints from the profile.
-fn granted(
+fn params_from_profile(
     subject: DistinguishedName,
     hosts: &[Host],
     profile: &Profile,
@@ -273,7 +274,7 @@ fn granted(
     Ok(params)
 }
 
-fn no_hosts(params: &CertificateParams, profile: &Profile) -> Option<Warning> {
+fn no_hosts_warning(params: &CertificateParams, profile: &Profile) -> Option<Warning> {
     // A CA needs no hosts: in a CA certificate, "server auth" only restricts what the CA may sign.
     let is_server = profile.ca.is_none() && profile.usages.extended.contains(&SERVER_AUTH);
     (params.subject_alt_names.is_empty() && is_server).then_some(Warning::NoHosts)

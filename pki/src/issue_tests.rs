@@ -51,7 +51,7 @@ fn read<T>(pem: &str, inspect: impl FnOnce(&X509Certificate<'_>) -> T) -> T {
 }
 
 #[test]
-fn validity_is_rounded_backdated_and_whole() {
+fn validity_is_rounded_to_the_minute_and_backdated() {
     let (from, to) = validity(Duration::from_secs(300), Duration::from_secs(3600), NOW).unwrap();
     assert_eq!(from, datetime!(2026-03-01 12:30 UTC));
     assert_eq!(to, datetime!(2026-03-01 13:30 UTC));
@@ -65,7 +65,7 @@ fn validity_is_rounded_backdated_and_whole() {
 }
 
 #[test]
-fn a_certificate_holds_what_was_asked_for() {
+fn certificate_has_the_requested_names_and_extensions() {
     let (cert, ca_key) = ca();
     let authority = authority(&cert, ca_key.to_pem()).unwrap();
     let profile = Profile { crl_url: Some("http://crl.example/ca.crl".into()), ..Profile::default() };
@@ -111,7 +111,7 @@ fn ski<'a>(cert: &'a X509Certificate<'a>) -> Option<KeyIdentifier<'a>> {
 }
 
 #[test]
-fn a_ca_is_one_and_says_how_deep() {
+fn ca_certificate_has_ca_constraints_and_path_length() {
     for max_path_len in [None, Some(0), Some(2)] {
         let constraint = CaConstraint { max_path_len };
         let (cert, _) = ca_with(CaOptions { constraint, ..CaOptions::default() });
@@ -142,7 +142,7 @@ fn an_intermediate_ca_signs_and_a_path_length_of_zero_forbids_it() {
 }
 
 #[test]
-fn an_issuer_that_cannot_sign_is_refused_by_name() {
+fn unusable_issuer_is_rejected_with_its_file_name() {
     let (cert, ca_key) = ca();
     let root = authority(&cert, ca_key.to_pem()).unwrap();
     let file = || "ca.pem".to_owned();
@@ -184,7 +184,7 @@ fn an_issuer_that_cannot_sign_is_refused_by_name() {
 }
 
 #[test]
-fn what_is_likely_a_mistake_is_warned_about() {
+fn likely_mistakes_produce_warnings() {
     let (cert, ca_key) = ca();
     let root = authority(&cert, ca_key.to_pem()).unwrap();
     assert_eq!(issue(&root, &Profile::default(), &[]).unwrap().warnings, [Warning::NoHosts]);
@@ -219,7 +219,7 @@ fn keys_are_read_back_and_described() {
 }
 
 #[test]
-fn what_is_no_key_is_told_apart() {
+fn each_invalid_key_has_its_own_error() {
     let file = || "k".to_owned();
     let read = |text: &str| PrivateKey::from_pem("k", text.as_bytes()).unwrap_err();
     assert_eq!(read("nothing"), KeyError::NoKey { file: file() });

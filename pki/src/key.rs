@@ -298,7 +298,7 @@ impl fmt::Display for KeyKind {
 
 impl KeyKind {
     /// Returns the algorithm and size of the key in a `SubjectPublicKeyInfo`.
-    pub(crate) fn of(info: &SubjectPublicKeyInfo<'_>) -> Self {
+    pub(crate) fn from_spki(info: &SubjectPublicKeyInfo<'_>) -> Self {
         const ED25519: &str = "1.3.101.112";
         let oid = info.algorithm.algorithm.to_id_string();
         let curve =
@@ -317,7 +317,7 @@ impl KeyKind {
 fn kind_of(pair: &KeyPair) -> KeyKind {
     let info = pair.subject_public_key_info();
     match SubjectPublicKeyInfo::from_der(&info) {
-        Ok((_, info)) => KeyKind::of(&info),
+        Ok((_, info)) => KeyKind::from_spki(&info),
         Err(_) => KeyKind::Other { oid: "unreadable".to_owned() },
     }
 }

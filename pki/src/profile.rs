@@ -50,7 +50,7 @@ pub struct Config {
 }
 
 /// The hint for settings that configure a remote cfssl server.
-const NO_SERVERS: &str = "; remote signing is not available";
+const NO_REMOTE_SIGNING: &str = "; remote signing is not available";
 const CONFIG_FIELDS: KnownFields =
     KnownFields { known: &["signing"], without_effect: &["auth_keys", "remotes"], unsupported: &[] };
 const SIGNING_FIELDS: KnownFields = KnownFields::only(&["default", "profiles"]);
@@ -71,7 +71,7 @@ const PROFILE_FIELDS: KnownFields = KnownFields {
         "ignored_lint_sources",
     ],
     unsupported: &[
-        (&["auth_remote", "remote"], NO_SERVERS),
+        (&["auth_remote", "remote"], NO_REMOTE_SIGNING),
         (&["not_before", "not_after"], " and use \"expiry\" and \"backdate\""),
         (&["is_ca"], " and use \"ca_constraint\""),
         (&["name_whitelist", "copy_extensions", "CSRWhitelist", "ClientProvidesSerialNumbers"], ""),
@@ -96,7 +96,7 @@ impl Config {
     /// # Errors
     /// When a field is wrong, unknown or not supported; the error names the file and the field.
     pub fn parse(file: &str, json: &[u8]) -> Result<Self, InputError> {
-        input::strictly(Self::parse_with_notes(file, json)?)
+        input::deny_notes(Self::parse_with_notes(file, json)?)
     }
 
     /// Like [`Config::parse`], but as lenient as cfssl. Also returns notes about settings without effect, such as unknown fields and

@@ -37,7 +37,7 @@ fn the_tutorials_configuration_is_read() {
 }
 
 #[test]
-fn an_unknown_profile_is_named_with_the_known_ones() {
+fn unknown_profile_error_lists_the_known_profiles() {
     let config = Config::parse("ca-config.json", TUTORIAL).unwrap();
     let err = config.profile("ca-config.json", Some("wwww")).unwrap_err();
     assert_eq!(err.to_string(), "ca-config.json: signing.profiles.wwww: no such profile; the file has www");
@@ -47,7 +47,7 @@ fn an_unknown_profile_is_named_with_the_known_ones() {
 }
 
 #[test]
-fn without_a_default_cfssls_own_applies() {
+fn missing_default_profile_falls_back_to_cfssl_defaults() {
     let config = parse(r#"{"signing": {"profiles": {}}}"#).unwrap();
     let default = config.profile("c", None).unwrap();
     assert_eq!(default, &Profile::default());
@@ -142,7 +142,7 @@ fn every_error_names_the_file_and_the_field() {
 
 /// Published configuration files contain such settings, and cfssl accepts them.
 #[test]
-fn what_has_no_effect_is_noted() {
+fn ignored_settings_produce_notes() {
     let usages = r#""expiry": "1h", "usages": ["signing", "digital signing", "server auth"]"#;
     let more = r#""key": {"algo": "ecdsa", "size": 256}, "ocsp_url": "http://o", "auth_key": "k""#;
     let json = one_profile(&format!("{usages}, {more}"));
@@ -174,7 +174,7 @@ fn what_has_no_effect_is_noted() {
 }
 
 #[test]
-fn settings_at_gos_zero_value_and_comments_pass() {
+fn zero_valued_settings_and_comment_fields_are_accepted() {
     let json = one_profile(
         r#""expiry": "1h", "usages": ["signing"], "ocsp_url": "", "policies": [], "auth_key": null,
            "ocsp_no_check": false, "_comment": "x", "//": "y", "BACKDATE": "1m""#,
@@ -185,12 +185,12 @@ fn settings_at_gos_zero_value_and_comments_pass() {
 
 proptest! {
     #[test]
-    fn noise_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn random_input_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = Config::parse("noise", &bytes);
     }
 
     #[test]
-    fn any_list_of_known_usages_is_taken(picked in proptest::sample::subsequence(
+    fn any_list_of_known_usages_is_accepted(picked in proptest::sample::subsequence(
         usage::names().collect::<Vec<_>>(), 1..10,
     )) {
         let list = serde_json::to_string(&picked).unwrap();

@@ -158,7 +158,7 @@ impl CertRequest {
     /// See [`CertRequest::parse`].
     pub fn parse_and_count(file: &str, json: &[u8]) -> Result<(Self, usize), InputError> {
         let (request, empty, notes) = Self::parse_with_notes(file, json)?;
-        input::strictly(((request, empty), notes))
+        input::deny_notes(((request, empty), notes))
     }
 
     /// Parses like [`CertRequest::parse_and_count`], but accepts unknown fields, as cfssl does. It returns a
@@ -207,26 +207,26 @@ impl CertRequest {
 
 fn subject(root: &InputObject<'_>) -> Result<Subject, InputError> {
     let mut subject = Subject::default();
-    set(&mut subject.common_name, root, "CN")?;
+    set_attribute(&mut subject.common_name, root, "CN")?;
     for name in root.objects("names", &NAME_FIELDS)? {
-        set(&mut subject.country, &name, "C")?;
-        set(&mut subject.state, &name, "ST")?;
-        set(&mut subject.locality, &name, "L")?;
-        set(&mut subject.organization, &name, "O")?;
-        set(&mut subject.organizational_unit, &name, "OU")?;
-        set(&mut subject.serial_number, &name, "SerialNumber")?;
-        set(&mut subject.email, &name, "E")?;
+        set_attribute(&mut subject.country, &name, "C")?;
+        set_attribute(&mut subject.state, &name, "ST")?;
+        set_attribute(&mut subject.locality, &name, "L")?;
+        set_attribute(&mut subject.organization, &name, "O")?;
+        set_attribute(&mut subject.organizational_unit, &name, "OU")?;
+        set_attribute(&mut subject.serial_number, &name, "SerialNumber")?;
+        set_attribute(&mut subject.email, &name, "E")?;
         if let Some(text) = &subject.email
             && !matches!(Host::parse(text), Ok(Host::Email(_)))
         {
             return Err(name.error("E", Problem::BadEmail { text: text.clone() }));
         }
     }
-    set(&mut subject.serial_number, root, "serialnumber")?;
+    set_attribute(&mut subject.serial_number, root, "serialnumber")?;
     Ok(subject)
 }
 
-fn set(slot: &mut Option<String>, object: &InputObject<'_>, field: &str) -> Result<(), InputError> {
+fn set_attribute(slot: &mut Option<String>, object: &InputObject<'_>, field: &str) -> Result<(), InputError> {
     let Some(value) = object.string(field)? else { return Ok(()) };
     if value.chars().any(char::is_control) {
         return Err(object.error(field, Problem::Control));

@@ -15,7 +15,7 @@ pub(crate) fn request_like(der: &[u8]) -> Option<String> {
     let mut name = Map::new();
     for attribute in cert.subject().iter_attributes() {
         let text = std::str::from_utf8(attribute.attr_value().data).ok()?;
-        let (place, field) = match attribute.attr_type().to_id_string().as_str() {
+        let (object, field) = match attribute.attr_type().to_id_string().as_str() {
             "2.5.4.3" => (&mut request, "CN"),
             "2.5.4.5" => (&mut name, "SerialNumber"),
             "2.5.4.6" => (&mut name, "C"),
@@ -26,7 +26,7 @@ pub(crate) fn request_like(der: &[u8]) -> Option<String> {
             "1.2.840.113549.1.9.1" => (&mut name, "E"),
             _ => return None,
         };
-        if place.insert(field.to_owned(), text.into()).is_some() {
+        if object.insert(field.to_owned(), text.into()).is_some() {
             return None;
         }
     }
@@ -38,7 +38,7 @@ pub(crate) fn request_like(der: &[u8]) -> Option<String> {
             names.value.general_names.iter().map(|name| Some(Value::from(x509::host(name)?.to_string())));
         request.insert("hosts".to_owned(), hosts.collect::<Option<Vec<Value>>>()?.into());
     }
-    let key = match KeyKind::of(cert.public_key()) {
+    let key = match KeyKind::from_spki(cert.public_key()) {
         KeyKind::Rsa { bits } => json!({"algo": "rsa", "size": bits}),
         KeyKind::Ecdsa { bits } => json!({"algo": "ecdsa", "size": bits}),
         KeyKind::Ed25519 => json!({"algo": "ed25519"}),
@@ -62,7 +62,7 @@ mod tests {
     use crate::serial::Serial;
 
     #[test]
-    fn the_request_of_a_certificate_asks_for_the_same() {
+    fn reconstructed_request_equals_the_original() {
         for json in [
             r#"{"CN":"kube-apiserver","hosts":["kubernetes.default","10.0.0.1"],"key":{"algo":"ecdsa","size":384}}"#,
             r#"{"CN":"system:node:web1","names":[{"O":"system:nodes","C":"DE","ST":"B","L":"B","OU":"It's"}],"key":{"algo":"ed25519"}}"#,

@@ -11,24 +11,24 @@ fn parse(json: &str) -> Result<CertRequest, InputError> {
 #[test]
 fn the_tutorials_requests_are_read() {
     let ca = CertRequest::parse("ca", include_bytes!("../tests/fixtures/ca-csr.json")).unwrap();
-    let place = Subject {
+    let location = Subject {
         country: Some("CN".into()),
         state: Some("ShangHai".into()),
         locality: Some("ShangHai".into()),
         ..Subject::default()
     };
-    assert_eq!(ca.subject, Subject { common_name: Some("etcd CA".into()), ..place.clone() });
+    assert_eq!(ca.subject, Subject { common_name: Some("etcd CA".into()), ..location.clone() });
     assert_eq!((ca.key, ca.hosts.len(), ca.ca), (KeySpec::Rsa(RsaSize::Bits2048), 0, None));
 
     let server = CertRequest::parse("s", include_bytes!("../tests/fixtures/server-csr.json")).unwrap();
-    assert_eq!(server.subject, Subject { common_name: Some("etcd".into()), ..place });
+    assert_eq!(server.subject, Subject { common_name: Some("etcd".into()), ..location });
     let hosts: Vec<_> = server.hosts.iter().map(ToString::to_string).collect();
     assert_eq!(hosts, ["192.168.31.63", "192.168.31.65", "192.168.31.66"]);
     assert!(server.hosts.iter().all(|h| matches!(h, Host::Ip(_))));
 }
 
 #[test]
-fn keys_are_cfssls() {
+fn key_specs_and_defaults_match_cfssl() {
     for (key, want) in [
         (r#"{"algo": "rsa", "size": 3072}"#, KeySpec::Rsa(RsaSize::Bits3072)),
         (r#"{"algo": "rsa", "size": 4096}"#, KeySpec::Rsa(RsaSize::Bits4096)),
@@ -146,7 +146,7 @@ fn every_error_names_the_file_and_the_field() {
 }
 
 #[test]
-fn an_unknown_field_is_noted() {
+fn unknown_field_produces_a_note() {
     let json = br#"{"CN": "x", "remarks": "for the store", "key": {"algo": "ecdsa", "sizes": 384}}"#;
     let (request, _, notes) = CertRequest::parse_with_notes("f", json).unwrap();
     assert_eq!(request.subject, Subject::common_name("x"));
@@ -161,7 +161,7 @@ fn an_unknown_field_is_noted() {
 }
 
 #[test]
-fn an_empty_host_is_no_host() {
+fn empty_hosts_are_dropped_and_counted() {
     for (hosts, left, empty) in [(r#"[""]"#, 0, 0), (r#"["", "a", "b", ""]"#, 2, 2), (r#"["a"]"#, 1, 0)] {
         let json = format!(r#"{{"CN": "x", "hosts": {hosts}}}"#);
         let (request, counted) = CertRequest::parse_and_count("f", json.as_bytes()).unwrap();
@@ -170,7 +170,7 @@ fn an_empty_host_is_no_host() {
 }
 
 #[test]
-fn a_file_may_be_saved_by_notepad_or_powershell() {
+fn utf8_bom_and_utf16_files_are_accepted() {
     let text = "\u{feff}{\"CN\": \"上海\"}\r\n";
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     for bytes in [text.as_bytes(), &utf16] {
@@ -185,7 +185,7 @@ fn a_file_may_be_saved_by_notepad_or_powershell() {
 }
 
 #[test]
-fn names_are_in_gos_order_and_string_types() {
+fn subject_uses_go_attribute_order_and_string_types() {
     let subject = Subject {
         country: Some("CN".into()),
         state: Some("上海".into()),
@@ -214,7 +214,7 @@ fn names_are_in_gos_order_and_string_types() {
 
 proptest! {
     #[test]
-    fn noise_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn random_input_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = CertRequest::parse("noise", &bytes);
     }
 

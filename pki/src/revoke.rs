@@ -14,7 +14,7 @@ use crate::issue::{Authority, IssueError, first_certificate};
 use crate::x509;
 
 /// The validity period of a CRL. The store ignores it, because an outdated CRL is better than none.
-const VALID: Duration = Duration::days(3650);
+const CRL_VALIDITY: Duration = Duration::days(3650);
 
 /// An error from creating a CRL.
 #[derive(Debug, thiserror::Error)]
@@ -124,7 +124,7 @@ impl Authority {
                 revoked.push(new);
             }
         }
-        let list = self.sign_list(revoked, number + 1, now, VALID)?;
+        let list = self.sign_list(revoked, number + 1, now, CRL_VALIDITY)?;
         list.pem().map_err(|error| self.cannot_sign(&error))
     }
 

@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn synonyms_add_up_to_one_usage() {
+    fn synonyms_are_deduplicated() {
         let mut usages = Usages::default();
         for name in ["signing", "digital signature", "email protection", "s/mime", "server auth"] {
             assert!(usages.add(name), "{name}");
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn every_name_of_the_table_is_known_and_shown_by_one_name() {
+    fn every_usage_name_is_accepted_and_has_a_display_name() {
         for name in names() {
             let mut usages = Usages::default();
             assert!(usages.add(name), "{name}");

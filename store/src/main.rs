@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use store::config::{self, Config, Invocation, LogFormat};
 use store::logging::outputs::LogOutputs;
 use store::os::private;
-use store::server::start::run::{StoreEnd, run};
+use store::server::start::run::{ShutdownReason, run};
 use store::tools::ToolCommand;
 use store_client::Printable;
 use tokio::runtime::{Builder, Runtime};
@@ -17,7 +17,7 @@ use tracing_subscriber::EnvFilter;
 
 /// The number of threads for peer connections. While one handles a large message, the other handles
 /// heartbeats.
-const OWN_THREADS: usize = 2;
+const PEER_THREADS: usize = 2;
 
 fn main() -> ExitCode {
     let args: Vec<String> = match std::env::args_os().skip(1).map(OsString::into_string).collect() {
@@ -34,7 +34,7 @@ fn main() -> ExitCode {
     let env: BTreeMap<String, String> = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
-    if let Some(tool) = ToolCommand::asked_for(&args) {
+    if let Some(tool) = ToolCommand::from_args(&args) {
         private::make_new_files_private();
         return match tool.run(&args, &env, &mut io::stdout()) {
             Ok(()) => ExitCode::SUCCESS,
@@ -60,26 +60,26 @@ fn main() -> ExitCode {
     }
     // Restrict the umask only after the log files are open, because other users may need to read them.
     private::make_new_files_private();
-    let (own, clients) = match runtimes() {
+    let (peers, clients) = match runtimes() {
         Ok(runtimes) => runtimes,
         Err(error) => {
             tracing::error!(%error, "cannot start the runtime threads");
             return ExitCode::FAILURE;
         }
     };
-    let ended = own.block_on(run(config, clients.handle().clone()));
+    let ended = peers.block_on(run(config, clients.handle().clone()));
     clients.shutdown_background();
-    own.shutdown_background();
+    peers.shutdown_background();
     match ended {
         // As in etcd, exit with 128 plus the signal number, unless this process or its parent is PID 1, where
         // a signal is a clean stop.
-        Ok(StoreEnd::Signal(number))
+        Ok(ShutdownReason::Signal(number))
             if std::process::id() != 1 && std::os::unix::process::parent_id() != 1 =>
         {
             ExitCode::from(u8::try_from(128 + number).unwrap_or(1))
         }
         // As in etcd, report success so that a service manager does not restart the member.
-        Ok(StoreEnd::Signal(_) | StoreEnd::Removed) => ExitCode::SUCCESS,
+        Ok(ShutdownReason::Signal(_) | ShutdownReason::Removed) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
             ExitCode::FAILURE
@@ -90,9 +90,9 @@ fn main() -> ExitCode {
 /// Builds one runtime for peer connections, and one for clients with a thread per CPU. Separate runtimes keep
 /// client load from delaying heartbeats.
 fn runtimes() -> io::Result<(Runtime, Runtime)> {
-    let own =
-        Builder::new_multi_thread().worker_threads(OWN_THREADS).thread_name("peers").enable_all().build()?;
-    Ok((own, Builder::new_multi_thread().thread_name("clients").enable_all().build()?))
+    let peers =
+        Builder::new_multi_thread().worker_threads(PEER_THREADS).thread_name("peers").enable_all().build()?;
+    Ok((peers, Builder::new_multi_thread().thread_name("clients").enable_all().build()?))
 }
 
 /// Prints to standard output, and ignores write errors such as a closed pipe.

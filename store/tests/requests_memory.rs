@@ -16,9 +16,9 @@ fn parsing_a_request_takes_a_small_multiple_of_its_size() {
     }
     let mut runner = TestRunner::new(Config::with_cases(100));
     let inputs = corpus::mutations("requests", 7);
-    let held = runner.run(&inputs, |input| {
+    let result = runner.run(&inputs, |input| {
         properties::requests(&input);
         Ok(())
     });
-    held.unwrap_or_else(|error| panic!("{error}"));
+    result.unwrap_or_else(|error| panic!("{error}"));
 }

@@ -19,7 +19,7 @@ fn config(backend: &str) -> String {
 /// All cases share one test, because the hosts and their store take longer to start than the cases take to
 /// run.
 #[test]
-fn overlayd_says_why_a_backend_does_not_work_and_what_to_do() {
+fn backend_errors_name_the_cause_and_the_fix() {
     let hosts = Hosts::new(&config("host-gw"));
 
     // The other host is behind a router.

@@ -18,7 +18,7 @@ fn config(backend: &str) -> String {
 
 /// Starts both daemons and waits until each host reaches the other's overlay address. Returns each daemon
 /// with its subnet.
-fn both(hosts: &Hosts) -> [(Process, String); 2] {
+fn start_both(hosts: &Hosts) -> [(Process, String); 2] {
     let both = [hosts.ready(0, &["--ip-masq"]), hosts.ready(1, &["--ip-masq"])];
     for (from, to) in [(0, &both[1].1), (1, &both[0].1)] {
         eventually(&format!("host {from} reaches {to}"), SOON, || {
@@ -34,16 +34,16 @@ fn mtu(hosts: &Hosts, host: usize) -> String {
 }
 
 /// Waits until the output of `ip route get` for `to` on the first host contains `expected`.
-fn goes(hosts: &Hosts, to: &str, words: &str) {
-    eventually(&format!("the route to {to} {words}"), SOON, || {
-        hosts.try_exec(0, &["ip", "route", "get", to]).stdout.contains(words).then_some(())
+fn wait_for_route(hosts: &Hosts, to: &str, expected: &str) {
+    eventually(&format!("the route to {to} {expected}"), SOON, || {
+        hosts.try_exec(0, &["ip", "route", "get", to]).stdout.contains(expected).then_some(())
     });
 }
 
 #[test]
-fn each_backend_takes_the_place_of_the_one_before() {
+fn switching_backends_keeps_subnets_and_removes_stale_routes() {
     let hosts = Hosts::new(&config(r#"{"Type":"host-gw"}"#));
-    let [(first, a), (second, b)] = both(&hosts);
+    let [(first, a), (second, b)] = start_both(&hosts);
     let lease = |subnet: &str| hosts.get(&format!("subnets/{subnet}-24")).unwrap();
     assert_eq!(lease(&a), r#"{"PublicIP":"10.99.0.2","BackendType":"host-gw"}"#);
     assert!(hosts.ip(0, &["route"]).contains(&format!("{b}/24 via 10.99.0.3 dev eth0")));
@@ -55,23 +55,23 @@ fn each_backend_takes_the_place_of_the_one_before() {
     // Both hosts keep their subnets throughout.
     let change = |backend: &str| {
         hosts.set("config", &config(backend));
-        let [(first, a_now), (second, b_now)] = both(&hosts);
+        let [(first, a_now), (second, b_now)] = start_both(&hosts);
         assert_eq!((&a_now, &b_now), (&a, &b), "{backend}");
         (first, second)
     };
     let daemons = change(r#"{"Type":"vxlan"}"#);
-    goes(&hosts, &b, "dev flannel.1");
+    wait_for_route(&hosts, &b, "dev flannel.1");
     drop(daemons);
 
     // With `DirectRouting`, hosts in the same LAN bypass the tunnel.
     let daemons = change(r#"{"Type":"vxlan","DirectRouting":true}"#);
-    goes(&hosts, &b, "via 10.99.0.3 dev eth0");
+    wait_for_route(&hosts, &b, "via 10.99.0.3 dev eth0");
     assert_eq!(mtu(&hosts, 0), "1450");
     drop(daemons);
 
     let daemons = change(r#"{"Type":"udp"}"#);
     assert_eq!(lease(&a), r#"{"PublicIP":"10.99.0.2"}"#);
-    goes(&hosts, &b, "dev flannel0");
+    wait_for_route(&hosts, &b, "dev flannel0");
     assert_eq!(mtu(&hosts, 0), "1472");
     assert!(!hosts.ip(0, &["link"]).contains("flannel.1"), "packets might still go there");
     // overlayd recreates a deleted device.
@@ -86,13 +86,13 @@ fn each_backend_takes_the_place_of_the_one_before() {
     drop(daemons);
 
     let daemons = change(r#"{"Type":"host-gw"}"#);
-    goes(&hosts, &b, "via 10.99.0.3 dev eth0");
+    wait_for_route(&hosts, &b, "via 10.99.0.3 dev eth0");
     // A host keeps its subnet when its address changes, although a host-gw lease has no other field that
     // identifies the host.
     hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
     hosts.ip(1, &["addr", "add", "10.99.0.9/24", "dev", "eth0"]);
     hosts.ip(1, &["route", "replace", "default", "via", "10.99.0.1"]);
-    goes(&hosts, &b, "via 10.99.0.9 dev eth0");
+    wait_for_route(&hosts, &b, "via 10.99.0.9 dev eth0");
     assert_eq!(hosts.subnet(1), b);
     drop(daemons);
 
@@ -129,7 +129,7 @@ fn counter(hosts: &Hosts, host: usize, name: &str) -> u32 {
 ///
 /// WireGuard queues 128 packets. The test sends fewer, so the rotation may take any amount of time. Replies
 /// are read from the kernel's counters, because `ping` does not wait for late ones.
-fn takes_a_new_key_without_loss(
+fn assert_lossless_key_rotation(
     hosts: &Hosts,
     [daemon, other]: [Process; 2],
     args: &[&str],
@@ -175,7 +175,7 @@ fn takes_a_new_key_without_loss(
 }
 
 /// Pings `to`, and returns whether the payload is visible in plaintext on the underlay.
-fn can_be_read(hosts: &Hosts, to: &str) -> bool {
+fn is_plaintext_on_underlay(hosts: &Hosts, to: &str) -> bool {
     let file = hosts.dir.path().join("wire.pcap");
     let tcpdump =
         ["tcpdump", "-i", "eth0", "--immediate-mode", "-Z", "root", "-U", "-w", file.to_str().unwrap()];
@@ -198,13 +198,13 @@ fn can_be_read(hosts: &Hosts, to: &str) -> bool {
 }
 
 #[test]
-fn wireguard_encrypts_also_where_the_kernel_has_none() {
+fn wireguard_encrypts_even_without_kernel_support() {
     let mut hosts = Hosts::new(&config(r#"{"Type":"vxlan"}"#));
-    let [(first, _), (second, b)] = both(&hosts);
-    assert!(can_be_read(&hosts, &b));
+    let [(first, _), (second, b)] = start_both(&hosts);
+    assert!(is_plaintext_on_underlay(&hosts, &b));
     // The first host previously ran flannel, and its peers know flannel's key.
-    let flannels = hosts.run_dir(0).join("flannel/wgkey");
-    std::fs::write(&flannels, "GHLjbiVqSIJ8Ksu1qxNRb3Ugr4lvqjvWEYBWWVUZ+2E=").unwrap();
+    let flannel_key = hosts.run_dir(0).join("flannel/wgkey");
+    std::fs::write(&flannel_key, "GHLjbiVqSIJ8Ksu1qxNRb3Ugr4lvqjvWEYBWWVUZ+2E=").unwrap();
     hosts.set("config", &config(r#"{"Type":"wireguard","PersistentKeepaliveInterval":5}"#));
     // Switch the hosts one at a time.
     drop(first);
@@ -213,12 +213,12 @@ fn wireguard_encrypts_also_where_the_kernel_has_none() {
     let args = ["--ip-masq", &saves];
     // If overlayd cannot remove flannel's key file, flannel could still use the key, so every start must
     // fail.
-    hosts.exec(0, &["chattr", "+i", flannels.to_str().unwrap()]);
+    hosts.exec(0, &["chattr", "+i", flannel_key.to_str().unwrap()]);
     let refused = [0, 1].map(|_| {
         let mut daemon = hosts.overlayd(0, &args, &[]);
         (exit_code(&mut daemon), daemon.log())
     });
-    hosts.exec(0, &["chattr", "-i", flannels.to_str().unwrap()]);
+    hosts.exec(0, &["chattr", "-i", flannel_key.to_str().unwrap()]);
     for (code, log) in refused {
         assert!(code == 1 && log.contains("/run/flannel/wgkey: Operation not permitted"), "{log}");
     }
@@ -228,7 +228,7 @@ fn wireguard_encrypts_also_where_the_kernel_has_none() {
     eventually("the hosts know each other's keys", SOON, || {
         hosts.try_exec(0, &["ping", "-c", "1", "-W", "1", &b]).ok().is_ok().then_some(())
     });
-    assert!(!can_be_read(&hosts, &b));
+    assert!(!is_plaintext_on_underlay(&hosts, &b));
     let lease = hosts.get(&format!("subnets/{a}-24")).unwrap();
     let known = [
         r#""PublicIP":"10.99.0.2","BackendType":"wireguard""#,
@@ -239,7 +239,7 @@ fn wireguard_encrypts_also_where_the_kernel_has_none() {
     assert_eq!(mtu(&hosts, 0), "1420");
     // The VXLAN device must be removed. flannel leaves it behind with its routes, which take precedence and
     // keep the traffic unencrypted.
-    goes(&hosts, &b, "dev flannel-wg");
+    wait_for_route(&hosts, &b, "dev flannel-wg");
     assert!(!hosts.ip(0, &["link"]).contains("flannel.1"));
     // An `unreachable` route keeps plaintext packets from reaching the default router if the device fails.
     assert!(hosts.ip(0, &["route"]).contains("unreachable 172.17.0.0/16 proto 70"));
@@ -254,7 +254,7 @@ fn wireguard_encrypts_also_where_the_kernel_has_none() {
     let is_slow = hosts.ip(0, &["-d", "link", "show", "flannel-wg"]).contains("tun type tun");
     assert_eq!(first.log().contains("the program wireguard-go encrypts"), is_slow, "{}", first.log());
 
-    drop(takes_a_new_key_without_loss(&hosts, [first, second], &args, &kept.join("overlayd.wgkey")));
+    drop(assert_lossless_key_rotation(&hosts, [first, second], &args, &kept.join("overlayd.wgkey")));
 
     // After a reboot, containers start before the store responds, but their overlay traffic must not leak to
     // the default router.

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixDatagram;
 
 use nix::sys::signal::Signal;
 use overlay_api::wire::mesh::{Probe, ProbeReport};
-use weft_test_support::wait::{ECHOES, PATIENCE, SILENCE, SOON, eventually};
+use weft_test_support::wait::{ECHOES, SILENCE, SOON, TIMEOUT, eventually};
 
 use crate::support::{Hosts, PREFIX, exit_code, freeze, lines};
 
@@ -24,7 +24,7 @@ fn peer(host: u8) -> String {
 }
 
 #[test]
-fn two_hosts_are_left_as_flannel_leaves_them() {
+fn kernel_and_store_state_match_flannel() {
     let hosts = Hosts::new(CONFIG);
     let socket_path = hosts.dir.path().join("notify");
     let socket = UnixDatagram::bind(&socket_path).unwrap();
@@ -55,7 +55,7 @@ fn two_hosts_are_left_as_flannel_leaves_them() {
     assert_eq!(hosts.get(&format!("subnets/{a}-24")), Some(lease));
     let extended = hosts.etcdctl(&["-o", "extended", "get", &format!("{PREFIX}/subnets/{a}-24")]);
     let ttl: u64 = extended.lines().find_map(|l| l.strip_prefix("TTL: ")).unwrap().trim().parse().unwrap();
-    assert!((86_400 - PATIENCE.as_secs()..=86_400).contains(&ttl), "{ttl}");
+    assert!((86_400 - TIMEOUT.as_secs()..=86_400).contains(&ttl), "{ttl}");
 
     // Check each attribute of the device.
     let link = hosts.ip(0, &["-d", "link", "show", "flannel.1"]);
@@ -133,7 +133,7 @@ fn probe_of(report: &str, host: u8) -> Option<Probe> {
 
 #[test]
 fn the_mesh_is_probed_on_request() {
-    let [patient, brief] = &[ECHOES, SILENCE].map(|wait| {
+    let [long_timeout, short_timeout] = &[ECHOES, SILENCE].map(|wait| {
         format!(r#"{{"version":1,"count":3,"interval_ms":20,"timeout_ms":{}}}"#, wait.as_millis())
     });
     let hosts = Hosts::new(CONFIG);
@@ -154,7 +154,7 @@ fn the_mesh_is_probed_on_request() {
     // too late.
     hosts.set("subnets/172.17.45.0-24", &peer(44));
     wait_for_peers(2);
-    for (report, other) in ask("0123456789abcdeb", brief).iter().zip([3, 2]) {
+    for (report, other) in ask("0123456789abcdeb", short_timeout).iter().zip([3, 2]) {
         assert_eq!(probe_of(report, other).unwrap().sent, 3);
         let dead = probe_of(report, 44).unwrap();
         assert_eq!((dead.sent, dead.received, dead.rtt_us), (3, 0, None));
@@ -163,7 +163,7 @@ fn the_mesh_is_probed_on_request() {
     // With a long timeout, every reply arrives.
     hosts.etcdctl(&["rm", &format!("{PREFIX}/subnets/172.17.45.0-24")]);
     wait_for_peers(1);
-    for (report, other) in ask("0123456789abcdef", patient).iter().zip([3, 2]) {
+    for (report, other) in ask("0123456789abcdef", long_timeout).iter().zip([3, 2]) {
         let alive = probe_of(report, other).unwrap();
         assert_eq!((alive.sent, alive.received, &alive.error), (3, 3, &None));
         let rtt = alive.rtt_us.unwrap();
@@ -178,7 +178,7 @@ fn the_mesh_is_probed_on_request() {
     let late = "0123456789abcdec";
     let results = || hosts.etcdctl(&["ls", &format!("{PREFIX}/mesh/results")]);
     freeze(&second);
-    hosts.set(&format!("mesh/requests/{late}"), patient);
+    hosts.set(&format!("mesh/requests/{late}"), long_timeout);
     eventually("the acknowledgement of the request", SOON, || results().contains(late).then_some(()));
     hosts.etcdctl(&["rm", &format!("{PREFIX}/mesh/requests/{late}")]);
     hosts.etcdctl(&["rm", "--recursive", &format!("{PREFIX}/mesh/results/{late}")]);
@@ -198,7 +198,7 @@ fn the_mesh_is_probed_on_request() {
 }
 
 #[test]
-fn leases_come_change_and_go_and_odd_keys_do_no_harm() {
+fn lease_changes_are_applied_and_invalid_keys_are_ignored() {
     let mut hosts = Hosts::new(CONFIG);
     // Simulate a crash that leaves a stale peer in the kernel.
     let (mut first, a) = hosts.ready(0, &[]);
@@ -281,8 +281,8 @@ fn leases_come_change_and_go_and_odd_keys_do_no_harm() {
     // It also flushes the chain that a current flannel left for this network, but not a chain for another
     // network.
     hosts.set(&format!("subnets/{a}-24"), &peer(77));
-    let flannels = [("FLANNEL-POSTRTG", "172.17.0.0/16"), ("FLANNEL-FWD", "10.9.0.0/16")];
-    for ((chain, network), table) in flannels.iter().zip(["nat", "filter"]) {
+    let flannel_chains = [("FLANNEL-POSTRTG", "172.17.0.0/16"), ("FLANNEL-FWD", "10.9.0.0/16")];
+    for ((chain, network), table) in flannel_chains.iter().zip(["nat", "filter"]) {
         hosts.exec(0, &["iptables", "-t", table, "-N", chain]);
         hosts.exec(0, &["iptables", "-t", table, "-A", chain, "-s", network, "-d", network, "-j", "RETURN"]);
     }
@@ -322,7 +322,7 @@ fn leases_come_change_and_go_and_odd_keys_do_no_harm() {
 }
 
 #[test]
-fn the_device_is_repaired_and_an_earlier_one_adopted() {
+fn mismatched_device_is_recreated_and_damage_is_repaired() {
     let hosts = Hosts::new(CONFIG);
     // An existing device with different settings (here, `learning`) is recreated.
     hosts.ip(
@@ -349,14 +349,14 @@ fn the_device_is_repaired_and_an_earlier_one_adopted() {
     let (_second, b) = hosts.ready(1, &[]);
     hosts.wait_for_routes();
     // Captures the device's complete state except its index, or `None` while the device is missing.
-    let whole = || {
+    let device_state = || {
         let script = "ip -d link show flannel.1 && ip -4 -o addr show flannel.1";
         let out = hosts.try_exec(0, &["sh", "-c", script]);
         let text: Vec<String> =
             out.stdout.lines().map(|l| l.split_once(": ").map_or(l, |(_, rest)| rest).to_owned()).collect();
         out.ok().is_ok().then(|| (text, hosts.routes(0), hosts.neighbours(0), hosts.fdb(0)))
     };
-    let before = whole();
+    let before = device_state();
     assert!(before.is_some());
     for damage in [
         vec!["link", "set", "flannel.1", "address", "02:11:22:33:44:55"],
@@ -366,7 +366,7 @@ fn the_device_is_repaired_and_an_earlier_one_adopted() {
         vec!["link", "del", "flannel.1"],
     ] {
         hosts.ip(0, &damage);
-        eventually(&format!("repair of {damage:?}"), SOON, || (whole() == before).then_some(()));
+        eventually(&format!("repair of {damage:?}"), SOON, || (device_state() == before).then_some(()));
     }
     hosts.ping(0, &b);
     hosts.ping(1, &a);
@@ -419,7 +419,7 @@ fn hosts_of_both_data_paths_share_a_network_and_a_restart_loses_nothing() {
 }
 
 #[test]
-fn a_store_made_anew_is_noticed_and_the_subnet_leased_again() {
+fn recreated_store_is_detected_and_the_subnet_leased_again() {
     let mut hosts = Hosts::new(CONFIG);
     // Advance the index far beyond the index that the new store will have.
     for n in 0..20 {
@@ -484,7 +484,7 @@ fn a_reservation_is_kept_without_ttl() {
 }
 
 #[test]
-fn another_subnet_length_gives_up_the_old_lease_in_one_start() {
+fn changed_subnet_length_replaces_the_lease_in_one_start() {
     let hosts = Hosts::new(CONFIG);
     let (mut first, a) = hosts.ready(0, &[]);
     first.signal(Signal::SIGINT).unwrap();
@@ -504,7 +504,7 @@ fn another_subnet_length_gives_up_the_old_lease_in_one_start() {
 }
 
 #[test]
-fn nftables_keeps_the_rules_where_asked_to() {
+fn enable_nftables_installs_and_repairs_the_rules() {
     let hosts = Hosts::new(r#"{"Network":"172.17.0.0/16","EnableNFTables":true,"Backend":{"Type":"vxlan"}}"#);
     let (first, a) = hosts.ready(0, &["--ip-masq", "-iptables-resync=1"]);
     assert!(first.log().contains("managed with nftables"), "{}", first.log());
@@ -524,19 +524,19 @@ fn nftables_keeps_the_rules_where_asked_to() {
 }
 
 #[test]
-fn values_that_ask_for_nothing_do_no_harm() {
+fn empty_flags_and_a_minimal_config_use_defaults() {
     // The config has a BOM and CRLF, as when `etcdctl set` stores a file saved by Notepad.
     let hosts = Hosts::new("\u{feff}{\"Network\":\"172.17.0.0/16\"}\r\n");
     let args = ["-iface=", "-public-ip=", "-kube-subnet-mgr=false", "-kubeconfig-file=", "-etcd-cafile="];
     let (first, _) = hosts.ready(0, &args);
-    let says = "the backend is vxlan, because /coreos.com/network/config names none; if a host of this network runs \
+    let expected = "the backend is vxlan, because /coreos.com/network/config names none; if a host of this network runs \
                 flanneld, which defaults to udp, add \"Backend\": {\"Type\": \"vxlan\"}";
-    assert!(first.log().contains(says), "{}", first.log());
+    assert!(first.log().contains(expected), "{}", first.log());
     assert!(hosts.ip(0, &["-d", "link", "show", "flannel.1"]).contains("vxlan id 1"));
 }
 
 #[test]
-fn failures_have_codes_and_name_what_is_at_fault() {
+fn startup_failures_have_exit_codes_and_name_the_cause() {
     let hosts = Hosts::new(r#"{"Network":"172.17.0.0/16","Backend":{"Type":"ipsec"}}"#);
     for (args, code, words) in [
         (vec!["-bogus"], 2, "flag provided but not defined: -bogus"),

@@ -23,7 +23,7 @@ use overlay_datapath::engine::Queue;
 use overlay_datapath::engine::packet_io::Sockets;
 use overlay_datapath::kernel::handover::{self, Expected};
 use overlay_datapath::kernel::socket::{
-    self, DATAGRAM_BUFFER_BYTES, Message, Receive, SENDERS, SendRefusal, SocketError, Transmit,
+    self, DATAGRAM_BUFFER_BYTES, Message, ReceiveSocket, SENDERS, SendFailure, SocketError, TransmitSocket,
 };
 use overlay_datapath::kernel::socket_holder::SocketHolder;
 use overlay_datapath::kernel::tap::{self, FRAME_BUFFER_BYTES, HEADER_BYTES, Tap, TapError, TapOffloads};
@@ -38,8 +38,8 @@ const PORT: u16 = 8472;
 /// Calls are serialized, because a child process of another test would briefly inherit this test's sockets,
 /// which would then keep receiving.
 fn in_own_namespace(body: impl FnOnce() + Send + 'static) {
-    static TURN: Mutex<()> = Mutex::new(());
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    static SERIAL: Mutex<()> = Mutex::new(());
+    let _turn = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let thread = std::thread::spawn(move || {
         unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace of its own (these tests need root)");
         sh("ip link set lo up");
@@ -51,9 +51,9 @@ fn in_own_namespace(body: impl FnOnce() + Send + 'static) {
 }
 
 /// The network namespace at the other end of a veth pair. Dropping this value destroys it.
-struct There(File);
+struct PeerNamespace(File);
 
-impl There {
+impl PeerNamespace {
     fn new(mtu: u16) -> Self {
         let current = || File::open("/proc/thread-self/ns/net").unwrap();
         let here = current();
@@ -105,7 +105,7 @@ fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
 
 /// Opens the sockets, with retries: another test's child process may still hold the port between fork and
 /// exec.
-fn sockets(local: impl Into<IpAddr>, queues: usize) -> Vec<(Receive, Vec<Transmit>)> {
+fn sockets(local: impl Into<IpAddr>, queues: usize) -> Vec<(ReceiveSocket, Vec<TransmitSocket>)> {
     let local = local.into();
     eventually("the port", || {
         socket::open(local, PORT, Vni::DEFAULT, queues)
@@ -128,7 +128,7 @@ fn pattern(bytes: usize, seed: u8) -> Vec<u8> {
     (0..=250).cycle().map(|n: u8| n ^ seed).take(bytes).collect()
 }
 
-fn one(sockets: Vec<(Receive, Vec<Transmit>)>) -> (Receive, Vec<Transmit>) {
+fn first_queue(sockets: Vec<(ReceiveSocket, Vec<TransmitSocket>)>) -> (ReceiveSocket, Vec<TransmitSocket>) {
     sockets.into_iter().next().unwrap()
 }
 
@@ -142,7 +142,7 @@ struct Datagram {
 }
 
 /// Receives exactly `count` datagrams.
-fn collect(receive: &mut Receive, count: usize) -> Vec<Datagram> {
+fn collect(receive: &mut ReceiveSocket, count: usize) -> Vec<Datagram> {
     let mut buffers: Vec<Box<[u8]>> = (0..8).map(|_| vec![0; DATAGRAM_BUFFER_BYTES].into()).collect();
     let (mut seen, mut out) = (Vec::new(), Vec::new());
     eventually(&format!("{count} datagrams"), || {
@@ -170,7 +170,7 @@ fn inspect() -> String {
 }
 
 #[test]
-fn a_restart_adopts_the_device_with_all_that_hangs_on_it() {
+fn restart_adopts_the_device_with_its_addresses_and_routes() {
     in_own_namespace(|| {
         let (taps, offloads, adopted) = device("flannel.1", 1);
         assert_eq!((taps.len(), adopted), (1, false));
@@ -192,7 +192,7 @@ fn a_restart_adopts_the_device_with_all_that_hangs_on_it() {
 }
 
 #[test]
-fn a_device_in_use_and_a_device_of_another_kind_are_named() {
+fn errors_identify_a_device_in_use_or_of_another_type() {
     in_own_namespace(|| {
         let taps = device("flannel.1", 2);
         let error = tap::open("flannel.1", 1).unwrap_err();
@@ -223,7 +223,7 @@ fn a_device_in_use_and_a_device_of_another_kind_are_named() {
 }
 
 #[test]
-fn without_the_driver_the_module_is_named() {
+fn missing_tun_driver_suggests_modprobe() {
     in_own_namespace(|| {
         unshare(CloneFlags::CLONE_FS).unwrap();
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
@@ -256,13 +256,13 @@ fn read_udp(tap: &Tap) -> (Vec<u8>, Vec<u8>) {
 }
 
 /// Swaps the source and destination MAC and IPv4 addresses of a frame. The checksums stay valid.
-fn turn_round(frame: &mut [u8]) {
+fn swap_addresses(frame: &mut [u8]) {
     frame[..12].rotate_left(6);
     frame[26..34].rotate_left(4);
 }
 
 #[test]
-fn frames_pass_in_both_directions_also_as_super_frames() {
+fn ordinary_and_gso_frames_pass_through_the_tap() {
     in_own_namespace(|| {
         let (taps, offloads, inner) = device_with_neighbour();
         inner.send_to(&pattern(100, 0), "10.32.5.9:7000").unwrap();
@@ -283,7 +283,7 @@ fn frames_pass_in_both_directions_also_as_super_frames() {
         let (header, mut frame) = read_udp(&taps[0]);
         let (segmentation, segment) = (header[1], u16::from_le_bytes([header[4], header[5]]));
         assert_eq!((segmentation, segment, frame.len()), (5, 1000, 14 + 20 + 8 + 5500));
-        turn_round(&mut frame);
+        swap_addresses(&mut frame);
         let parts: Vec<IoSlice<'_>> = header.chunks(3).chain(frame.chunks(97)).map(IoSlice::new).collect();
         taps[0].write(&parts).unwrap();
         let (mut got, mut buffer) = (Vec::new(), [0; 2000]);
@@ -296,7 +296,7 @@ fn frames_pass_in_both_directions_also_as_super_frames() {
 }
 
 #[test]
-fn a_device_that_is_down_is_told_from_one_that_is_gone() {
+fn down_device_is_distinguished_from_deleted_device() {
     in_own_namespace(|| {
         let (taps, _, _) = device_with_neighbour();
         let frame = vec![0; HEADER_BYTES + 60];
@@ -310,7 +310,7 @@ fn a_device_that_is_down_is_told_from_one_that_is_gone() {
         // enough.
         let mut buffer = vec![0; FRAME_BUFFER_BYTES];
         while taps[0].read(&mut buffer).unwrap().is_some() {}
-        let (receive, _) = one(sockets(LOOPBACK, 1));
+        let (receive, _) = first_queue(sockets(LOOPBACK, 1));
         let (wake, moment) = (EventFd::new().unwrap(), Duration::from_millis(5));
         assert_eq!(wait(&taps[0], &receive, &wake, Some(moment)).unwrap(), Ready::default());
         sh("ip link set flannel.1 up");
@@ -324,14 +324,14 @@ fn a_device_that_is_down_is_told_from_one_that_is_gone() {
 }
 
 #[test]
-fn a_sleeper_is_woken_by_a_frame_a_datagram_a_call_and_the_end_of_the_device() {
+fn wait_wakes_on_frame_datagram_eventfd_and_device_deletion() {
     in_own_namespace(|| {
         let (taps, _, inner) = device_with_neighbour();
-        let (mut receive, mut transmit) = one(sockets(LOOPBACK, 1));
+        let (mut receive, mut transmit) = first_queue(sockets(LOOPBACK, 1));
         let wake = Arc::new(EventFd::new().unwrap());
         let mut buffer = vec![0; FRAME_BUFFER_BYTES];
         let mut drain = || while taps[0].read(&mut buffer).unwrap().is_some() {};
-        let sleep = |receive: &Receive, timeout| wait(&taps[0], receive, &wake, timeout).unwrap();
+        let sleep = |receive: &ReceiveSocket, timeout| wait(&taps[0], receive, &wake, timeout).unwrap();
         eventually("silence", || {
             drain();
             (sleep(&receive, Some(Duration::ZERO)) == Ready::default()).then_some(())
@@ -365,7 +365,7 @@ const ENDS: [[&str; 2]; 2] = [["10.99.0.2", "10.99.0.3"], ["fd99::2", "fd99::3"]
 
 /// Sends and verifies each kind of message: single datagrams and GSO batches, with each ECN value, in one
 /// slice and in many.
-fn exchange(local: IpAddr, transmit: &mut Transmit, receive: &mut Receive) -> Vec<Datagram> {
+fn exchange(local: IpAddr, transmit: &mut TransmitSocket, receive: &mut ReceiveSocket) -> Vec<Datagram> {
     let payloads = [pattern(60, 1), pattern(1450 * 3 + 20, 2), pattern(64 * 90, 3), pattern(1400, 4)];
     let slices: Vec<Vec<IoSlice<'_>>> =
         payloads.iter().zip([60, 61, 7, 1]).map(|(p, n)| p.chunks(n).map(IoSlice::new).collect()).collect();
@@ -393,7 +393,7 @@ fn exchange(local: IpAddr, transmit: &mut Transmit, receive: &mut Receive) -> Ve
 
     for message in &messages {
         let datagrams = expected.iter().filter(|(_, ecn)| *ecn == message.ecn).count();
-        let (taken, error) = transmit.send_plain(message);
+        let (taken, error) = transmit.send_without_gso(message);
         assert!(taken == datagrams && error.is_none(), "{taken} of {datagrams}: {error:?}");
     }
     let plain = collect(receive, expected.len());
@@ -404,16 +404,16 @@ fn exchange(local: IpAddr, transmit: &mut Transmit, receive: &mut Receive) -> Ve
 }
 
 #[test]
-fn runs_of_datagrams_cross_loopback_and_a_veth_with_their_ecn_bits() {
+fn gso_batches_cross_loopback_and_veth_with_their_ecn_bits() {
     in_own_namespace(|| {
-        let there = There::new(1500);
+        let there = PeerNamespace::new(1500);
         // The IPv4 and IPv6 sockets are bound to the same port at the same time.
         let mut open = ENDS.map(|ends| {
             let [here, peer] = ends.map(|ip| ip.parse::<IpAddr>().unwrap());
-            (here, peer, one(sockets(here, 1)), one(there.enter(|| sockets(peer, 1))))
+            (here, peer, first_queue(sockets(here, 1)), first_queue(there.enter(|| sockets(peer, 1))))
         });
         for (here, peer, (receive, transmit), (far, _)) in &mut open {
-            assert!(receive.coalescing() && transmit.iter().all(Transmit::segmentation));
+            assert!(receive.coalescing() && transmit.iter().all(TransmitSocket::segmentation));
             assert_eq!(receive.queue_bytes(), 8 << 20);
             let seen = exchange(*here, &mut transmit[0], receive);
             assert!(seen.iter().any(|d| d.run), "loopback delivers coalesced batches");
@@ -424,9 +424,9 @@ fn runs_of_datagrams_cross_loopback_and_a_veth_with_their_ecn_bits() {
 }
 
 #[test]
-fn what_a_full_socket_drops_is_known_without_receiving() {
+fn socket_overflows_are_counted_without_receiving() {
     in_own_namespace(|| {
-        let (mut receive, _) = one(sockets(LOOPBACK, 1));
+        let (mut receive, _) = first_queue(sockets(LOOPBACK, 1));
         let sender = UdpSocket::bind((LOOPBACK, 0)).unwrap();
         let sent = 40_000;
         // Datagrams that do not fit in the receive buffer are dropped without an error.
@@ -486,21 +486,25 @@ fn a_flow_stays_on_one_of_several_receiving_sockets() {
 }
 
 #[test]
-fn what_the_kernel_does_not_cut_is_sent_plain_and_fragmented() {
+fn batch_rejected_by_gso_is_sent_individually_and_fragmented() {
     in_own_namespace(|| {
-        let there = There::new(1300);
+        let there = PeerNamespace::new(1300);
         for ends in ENDS {
             let [local, peer] = ends.map(|ip| ip.parse::<IpAddr>().unwrap());
-            let mut transmit = one(sockets(local, 1)).1.remove(0);
-            let mut far = one(there.enter(|| sockets(peer, 1))).0;
+            let mut transmit = first_queue(sockets(local, 1)).1.remove(0);
+            let mut far = first_queue(there.enter(|| sockets(peer, 1))).0;
             let payload = pattern(1400 * 4 + 1, 9);
             let (to, small) = (SocketAddr::new(peer, PORT), [0; 50]);
             let fits = Message { to, parts: &[IoSlice::new(&small)], segment: None, ecn: 0 };
             let message = Message { to, parts: &[IoSlice::new(&payload)], segment: Some(1400), ecn: 1 };
             let (taken, error) = transmit.send(&[fits, fits, message, fits]);
             let error = error.unwrap();
-            assert_eq!((taken, SendRefusal::of(&error, &message)), (2, SendRefusal::Segmentation), "{error}");
-            assert!(matches!(transmit.send_plain(&message), (5, None)));
+            assert_eq!(
+                (taken, SendFailure::classify(&error, &message)),
+                (2, SendFailure::Segmentation),
+                "{error}"
+            );
+            assert!(matches!(transmit.send_without_gso(&message), (5, None)));
             assert!(matches!(transmit.send(&[fits]), (1, None)));
             let seen = collect(&mut far, 8);
             let lengths: Vec<usize> = seen.iter().map(|d| d.bytes.len()).collect();
@@ -511,40 +515,40 @@ fn what_the_kernel_does_not_cut_is_sent_plain_and_fragmented() {
 }
 
 #[test]
-fn what_cannot_be_sent_at_all_is_said() {
+fn unroutable_and_oversized_messages_are_unsendable() {
     in_own_namespace(|| {
-        let mut transmit = one(sockets(LOOPBACK, 1)).1.remove(0);
+        let mut transmit = first_queue(sockets(LOOPBACK, 1)).1.remove(0);
         let parts = [IoSlice::new(b"x")];
         let lost = Message { to: "192.0.2.1:8472".parse().unwrap(), parts: &parts, segment: None, ecn: 0 };
         let (taken, error) = transmit.send(&[lost]);
-        assert_eq!((taken, SendRefusal::of(&error.unwrap(), &lost)), (0, SendRefusal::Unsendable));
+        assert_eq!((taken, SendFailure::classify(&error.unwrap(), &lost)), (0, SendFailure::Unsendable));
         let huge = pattern(65_508, 0);
         let parts = [IoSlice::new(&huge)];
         let huge = Message { to: SocketAddr::new(LOOPBACK, PORT), parts: &parts, segment: None, ecn: 0 };
         let (taken, error) = transmit.send(&[huge]);
-        assert_eq!((taken, SendRefusal::of(&error.unwrap(), &huge)), (0, SendRefusal::Unsendable));
+        assert_eq!((taken, SendFailure::classify(&error.unwrap(), &huge)), (0, SendFailure::Unsendable));
         assert!(matches!(transmit.send(&[]), (0, None)));
     });
 }
 
 #[test]
-fn a_full_queue_on_the_way_out_is_told_from_other_refusals() {
+fn full_send_queue_is_distinguished_from_other_errors() {
     in_own_namespace(|| {
-        let _there = There::new(1500);
+        let _there = PeerNamespace::new(1500);
         // Limit the link to 8 kbit/s, with a queue far larger than the socket's send buffer.
         sh("tc qdisc add dev a0 root tbf rate 8kbit burst 2000 limit 100000000");
-        let mut transmit = one(sockets([10, 99, 0, 2], 1)).1.remove(0);
+        let mut transmit = first_queue(sockets([10, 99, 0, 2], 1)).1.remove(0);
         let payload = pattern(60_000, 0);
         let parts = [IoSlice::new(&payload)];
         let to = "10.99.0.3:8472".parse().unwrap();
         let message = Message { to, parts: &parts, segment: Some(1400), ecn: 0 };
         let error = (0..1000).find_map(|_| transmit.send(&[message]).1).expect("the queue never was full");
-        assert_eq!(SendRefusal::of(&error, &message), SendRefusal::Full, "{error}");
+        assert_eq!(SendFailure::classify(&error, &message), SendFailure::Full, "{error}");
     });
 }
 
 #[test]
-fn a_port_that_is_taken_is_named_with_its_holder() {
+fn port_in_use_error_names_the_owner() {
     in_own_namespace(|| {
         for queues in [1, 2] {
             // Another test's child process may still hold the port between fork and exec.
@@ -575,7 +579,7 @@ fn a_port_that_is_taken_is_named_with_its_holder() {
 
 /// Waits for all datagrams that were `sent`. Returns how many of them have come to each network's sockets, by VNI.
 fn received<const N: usize>(
-    mut networks: [&mut Vec<(Receive, Vec<Transmit>)>; N],
+    mut networks: [&mut Vec<(ReceiveSocket, Vec<TransmitSocket>)>; N],
     sent: usize,
 ) -> [[usize; 4]; N] {
     let mut counts = [[0_usize; 4]; N];
@@ -640,19 +644,19 @@ fn share_a_port(loopback: IpAddr) {
 
 /// The handover also works while another network shares the port.
 #[test]
-fn what_waits_in_the_files_of_a_data_path_comes_to_the_next_one() {
+fn queued_datagrams_survive_the_descriptor_handover() {
     for loopback in LOOPBACKS {
-        in_own_namespace(move || wait_in_files(loopback));
+        in_own_namespace(move || check_handover(loopback));
     }
 }
 
-fn wait_in_files(loopback: IpAddr) {
+fn check_handover(loopback: IpAddr) {
     const EACH: usize = 40;
     const QUEUES: usize = 2;
     let vni = |vni: u64| Vni::try_from(vni).unwrap();
     let open =
         |network, queues| eventually("the port", || socket::open(loopback, PORT, vni(network), queues).ok());
-    let left = |taps: Vec<Tap>, sockets: Vec<(Receive, Vec<Transmit>)>| {
+    let into_descriptors = |taps: Vec<Tap>, sockets: Vec<(ReceiveSocket, Vec<TransmitSocket>)>| {
         let pairs = taps.into_iter().zip(sockets);
         let queues =
             pairs.map(|(tap, (receive, transmit))| Queue { tap, sockets: Sockets { receive, transmit } });
@@ -662,7 +666,7 @@ fn wait_in_files(loopback: IpAddr) {
         files
     };
     let mut other = open(2, 1);
-    let files = left(device("flannel.1", QUEUES).0, open(1, QUEUES));
+    let files = into_descriptors(device("flannel.1", QUEUES).0, open(1, QUEUES));
     for _ in 0..EACH {
         let from = UdpSocket::bind((loopback, 0)).unwrap();
         for vni in 1..=2 {
@@ -674,8 +678,9 @@ fn wait_in_files(loopback: IpAddr) {
     assert_eq!((taps.len(), offloads > TapOffloads::Nothing), (QUEUES, true));
     assert_eq!(received([&mut sockets, &mut other], 2 * EACH), [[0, EACH, 0, 0], [0, 0, EACH, 0]]);
     // Descriptors that do not match the expected configuration are closed.
-    let refusal =
-        handover::adopt(left(taps, sockets), Expected { queues: 1, ..wanted }).unwrap_err().to_string();
+    let refusal = handover::adopt(into_descriptors(taps, sockets), Expected { queues: 1, ..wanted })
+        .unwrap_err()
+        .to_string();
     assert!(refusal.contains("expected 1 queues of flannel.1 at port 8472, but found"), "{refusal}");
     assert!(sh("ip -d link show flannel.1").contains("numqueues 0"));
     open(1, 1);

@@ -16,8 +16,8 @@ fn peer(host: u8) -> String {
     )
 }
 
-fn says(daemon: &Process, words: &str) {
-    eventually(&format!("{words:?} in the log"), SOON, || daemon.log().contains(words).then_some(()));
+fn wait_for_log(daemon: &Process, text: &str) {
+    eventually(&format!("{text:?} in the log"), SOON, || daemon.log().contains(text).then_some(()));
 }
 
 fn stop(mut daemon: Process) {
@@ -26,7 +26,7 @@ fn stop(mut daemon: Process) {
 }
 
 #[test]
-fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
+fn subnets_that_overlap_host_networks_are_not_leased_or_routed() {
     // The hosts' own network is the first of four subnets.
     let hosts =
         Hosts::new(r#"{"Network":"10.99.0.0/22","SubnetMin":"10.99.0.0","Backend":{"Type":"vxlan"}}"#);
@@ -45,7 +45,7 @@ fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
 
     // Another host leases the overlapping subnet anyway.
     hosts.set("subnets/10.99.0.0-24", &peer(41));
-    says(
+    wait_for_log(
         &first,
         "ignoring the lease 10.99.0.0/24: it contains 10.99.0.2, the PublicIP of this host's own subnet",
     );
@@ -64,7 +64,7 @@ fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
     hosts.ip(0, &["link", "set", "lan1", "up"]);
     let address = format!("{}7/25", free.strip_suffix('0').unwrap());
     hosts.ip(0, &["addr", "add", &address, "dev", "lan1"]);
-    says(
+    wait_for_log(
         &first,
         &format!("ignoring the lease {free}/24: it overlaps {free}/25, the network of interface lan1"),
     );
@@ -73,8 +73,8 @@ fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
     eventually("its route comes back", SOON, || programmed().then_some(()));
     let route = [&format!("{free}/24"), "via", "10.99.0.3"];
     hosts.ip(0, &[&["route", "replace"], &route[..]].concat());
-    hosts.ask_to_look();
-    says(
+    hosts.trigger_host_check();
+    wait_for_log(
         &first,
         &format!(
             "ignoring the lease {free}/24: it overlaps {free}/24, which this host reaches via 10.99.0.3"
@@ -82,14 +82,14 @@ fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
     );
     assert!(hosts.ip(0, &["route", "show", &format!("{free}/24")]).contains("via 10.99.0.3"));
     hosts.ip(0, &[&["route", "del"], &route[..]].concat());
-    hosts.ask_to_look();
+    hosts.trigger_host_check();
     // A host route that covers only part of a peer's subnet is kept, and overlayd logs it.
     eventually("its route comes back", SOON, || programmed().then_some(()));
     let part = [&format!("{free}/26"), "via", "10.99.0.9"];
     hosts.ip(0, &[&["route", "add"], &part[..]].concat());
-    hosts.ask_to_look();
+    hosts.trigger_host_check();
     let words = "which this host reaches via 10.99.0.9, cannot be reached from here";
-    says(&first, &format!("containers in {free}/26, {words}"));
+    wait_for_log(&first, &format!("containers in {free}/26, {words}"));
     assert!(programmed());
     hosts.ip(0, &[&["route", "del"], &part[..]].concat());
     hosts.etcdctl(&["rm", &format!("{PREFIX}/subnets/{free}-24")]);
@@ -101,7 +101,7 @@ fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
     hosts.ip(0, &["link", "set", "docker0", "up"]);
     let address = format!("{}7/24", a.strip_suffix('0').unwrap());
     hosts.ip(0, &["addr", "add", &address, "dev", "lan1"]);
-    says(
+    wait_for_log(
         &first,
         &format!(
             "this host's own subnet {a}/24 overlaps {a}/24, the network of interface lan1, which cannot be reached"
@@ -116,7 +116,7 @@ fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
     assert_eq!(hosts.routes(0), [format!("{b}/24 via {b} onlink")]);
     let (first, other) = hosts.ready(0, &[]);
     assert_eq!(other, free, "{}", first.log());
-    says(
+    wait_for_log(
         &first,
         &format!("deleted the overlay's route to {b}/24: this host is connected to a network there"),
     );
@@ -135,14 +135,14 @@ fn subnets_that_the_hosts_use_themselves_are_left_to_them() {
 }
 
 #[test]
-fn a_host_without_containers_leaves_its_subnet_to_a_network_that_appears() {
-    let hosts = Hosts::new(PLAIN);
+fn host_without_containers_changes_subnet_when_a_host_network_overlaps() {
+    let hosts = Hosts::new(VXLAN_CONFIG);
     let (daemon, a) = hosts.ready(0, &[]);
     hosts.ip(0, &["link", "add", "lan1", "type", "veth", "peer", "name", "lan2"]);
     hosts.ip(0, &["link", "set", "lan1", "up"]);
     let address = format!("{}7/24", a.strip_suffix('0').unwrap());
     hosts.ip(0, &["addr", "add", &address, "dev", "lan1"]);
-    says(
+    wait_for_log(
         &daemon,
         &format!(
             "this host's own subnet {a}/24 overlaps {a}/24, the network of interface lan1, and no containers are there: taking \
@@ -164,7 +164,7 @@ fn a_host_without_containers_leaves_its_subnet_to_a_network_that_appears() {
 /// or a clone of this host has its address.
 #[test]
 fn a_subnet_outlives_a_reboot_without_the_store() {
-    let mut hosts = Hosts::new(PLAIN);
+    let mut hosts = Hosts::new(VXLAN_CONFIG);
     let saved = hosts.dir.path().join("kept/subnet.env");
     let args = [&format!("-saved-subnet-file={}", saved.display())[..]];
     let (daemon, subnet) = hosts.ready(1, &args);
@@ -182,10 +182,10 @@ fn a_subnet_outlives_a_reboot_without_the_store() {
     reboot(daemon);
     hosts.stop_etcd();
     // A LAN now overlaps the saved subnet.
-    hosts.second_cable(["172.20.0.2/16", "172.20.0.3/16"]);
+    hosts.add_second_link(["172.20.0.2/16", "172.20.0.3/16"]);
     let waits = |words| {
         let daemon = hosts.overlayd(1, &args, &[]);
-        says(&daemon, words);
+        wait_for_log(&daemon, words);
         assert!(!hosts.env_file(1).exists());
         stop(daemon);
     };
@@ -194,7 +194,7 @@ fn a_subnet_outlives_a_reboot_without_the_store() {
     );
     hosts.ip(1, &["link", "del", "eth1"]);
     let daemon = hosts.overlayd(1, &[args[0], "-ip-masq"], &[]);
-    says(&daemon, "as before the reboot: the store does not answer, and the lease is still valid");
+    wait_for_log(&daemon, "as before the reboot: the store does not answer, and the lease is still valid");
     assert_eq!(hosts.subnet(1), subnet);
     eventually("masquerading without the store", SOON, || {
         let rules = hosts.exec(1, &["iptables", "--wait", "-t", "nat", "-S", "POSTROUTING"]);
@@ -211,7 +211,7 @@ fn a_subnet_outlives_a_reboot_without_the_store() {
 }
 
 #[test]
-fn a_network_that_is_the_hosts_own_ends_the_start_with_the_cure() {
+fn startup_fails_with_a_fix_when_the_overlay_equals_the_host_network() {
     let hosts = Hosts::new(r#"{"Network":"10.99.0.0/24","Backend":{"Type":"vxlan"}}"#);
     let mut daemon = hosts.overlayd(0, &[], &[]);
     assert_eq!(exit_code(&mut daemon), 1);
@@ -224,7 +224,7 @@ fn a_network_that_is_the_hosts_own_ends_the_start_with_the_cure() {
 #[test]
 fn inside_the_network_of_an_interface_only_reserved_subnets_are_used() {
     let hosts = Hosts::new(r#"{"Network":"10.32.0.0/16","Backend":{"Type":"vxlan"}}"#);
-    hosts.second_cable(["10.77.0.2/8", "10.77.0.3/8"]);
+    hosts.add_second_link(["10.77.0.2/8", "10.77.0.3/8"]);
     let mut daemon = hosts.overlayd(0, &[], &[]);
     assert_eq!(exit_code(&mut daemon), 1);
     let words = "the unleased part of the overlay network 10.32.0.0/16 overlaps 10.0.0.0/8, the network of interface eth1";
@@ -236,7 +236,10 @@ fn inside_the_network_of_an_interface_only_reserved_subnets_are_used() {
     let (first, a) = hosts.ready(0, &[]);
     let (_second, b) = hosts.ready(1, &[]);
     assert_eq!([a.as_str(), b.as_str()], ["10.32.2.0", "10.32.3.0"]);
-    says(&first, "the overlay network 10.32.0.0/16 lies inside 10.0.0.0/8, the network of interface eth1");
+    wait_for_log(
+        &first,
+        "the overlay network 10.32.0.0/16 lies inside 10.0.0.0/8, the network of interface eth1",
+    );
     eventually("the overlay", SOON, || {
         hosts.try_exec(0, &["ping", "-c1", "-W1", &b]).ok().is_ok().then_some(())
     });
@@ -246,7 +249,7 @@ fn inside_the_network_of_an_interface_only_reserved_subnets_are_used() {
 }
 
 #[test]
-fn what_belongs_to_the_overlay_or_covers_it_is_in_nobodys_way() {
+fn docker_bridges_and_covering_routes_are_not_overlaps() {
     let hosts = Hosts::new(r#"{"Network":"172.17.0.0/16","Backend":{"Type":"vxlan"}}"#);
     // Simulate a host where Docker was installed first, and that has routes that cover the overlay network.
     hosts.ip(0, &["link", "add", "docker0", "type", "bridge"]);
@@ -280,7 +283,7 @@ fn what_belongs_to_the_overlay_or_covers_it_is_in_nobodys_way() {
 }
 
 /// Starts both hosts, gives the second another address, and waits until they reach each other again.
-fn moves(hosts: &Hosts, args: &[&str]) {
+fn check_address_change(hosts: &Hosts, args: &[&str]) {
     let (_first, a) = hosts.ready(0, &[]);
     let args = [args, &["-healthz-port=8089"]].concat();
     let (second, b) = hosts.ready(1, &args);
@@ -295,11 +298,11 @@ fn moves(hosts: &Hosts, args: &[&str]) {
     assert_eq!(ready(), "200");
 
     hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
-    says(&second, "no packets can pass: eth0 no longer has the address 10.99.0.3");
+    wait_for_log(&second, "no packets can pass: eth0 no longer has the address 10.99.0.3");
     eventually("the answer 503", SOON, || (ready() == "503").then_some(()));
     hosts.ip(1, &["addr", "add", "10.99.0.33/24", "dev", "eth0"]);
     hosts.ip(1, &["route", "add", "default", "via", "10.99.0.1"]);
-    says(&second, "this host has the address 10.99.0.33 at eth0 now: starting again");
+    wait_for_log(&second, "this host has the address 10.99.0.33 at eth0 now: starting again");
     eventually("the new address in the lease", SOON, || {
         let lease = hosts.get(&format!("subnets/{b}-24"))?;
         assert!(lease.contains(&mac), "{lease}");
@@ -314,23 +317,23 @@ fn moves(hosts: &Hosts, args: &[&str]) {
     stop(second);
 }
 
-const PLAIN: &str = r#"{"Network":"172.20.0.0/16","Backend":{"Type":"vxlan"}}"#;
+const VXLAN_CONFIG: &str = r#"{"Network":"172.20.0.0/16","Backend":{"Type":"vxlan"}}"#;
 
 #[test]
 fn a_new_address_is_registered_with_the_kernels_data_path() {
-    moves(&Hosts::new(PLAIN), &["-datapath=kernel"]);
-    moves(&Hosts::new(PLAIN), &["-datapath=kernel", "-iface-can-reach=10.99.0.2"]);
+    check_address_change(&Hosts::new(VXLAN_CONFIG), &["-datapath=kernel"]);
+    check_address_change(&Hosts::new(VXLAN_CONFIG), &["-datapath=kernel", "-iface-can-reach=10.99.0.2"]);
 }
 
 #[test]
 fn a_new_address_is_registered_with_the_rust_data_path() {
-    moves(&Hosts::new(PLAIN), &["-datapath=rust", "-iface=eth0"]);
+    check_address_change(&Hosts::new(VXLAN_CONFIG), &["-datapath=rust", "-iface=eth0"]);
 }
 
 #[test]
 fn a_lease_names_no_address_while_its_host_has_none() {
-    let hosts = Hosts::new(PLAIN);
-    hosts.second_cable(["10.77.0.2/24", "10.77.0.3/24"]);
+    let hosts = Hosts::new(VXLAN_CONFIG);
+    hosts.add_second_link(["10.77.0.2/24", "10.77.0.3/24"]);
     // Reach the store through the second link. Otherwise connections from the lost address would have to time
     // out, which `tests/machines/kernel_modules.rs` covers.
     hosts.ip(1, &["route", "add", "10.99.0.2", "via", "10.77.0.2"]);
@@ -343,7 +346,7 @@ fn a_lease_names_no_address_while_its_host_has_none() {
 
     hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
     let line = "24: it belongs to a host that has lost its address, and has no other one yet";
-    says(&first, &format!("lease {b}/{line}"));
+    wait_for_log(&first, &format!("lease {b}/{line}"));
     let lease = hosts.get(&key).unwrap();
     assert!(lease.contains(r#""PublicIP":"0.0.0.0""#) && lease.contains(&hosts.mac(1)), "{lease}");
     eventually("no packets go to the next owner of the address", SOON, || {
@@ -358,8 +361,8 @@ fn a_lease_names_no_address_while_its_host_has_none() {
 }
 
 #[test]
-fn a_start_that_fails_time_and_again_is_logged_once() {
-    let hosts = Hosts::new(PLAIN);
+fn repeated_startup_failure_is_logged_once() {
+    let hosts = Hosts::new(VXLAN_CONFIG);
     let start = |args: &[&str], env: &[(&str, &str)]| {
         let mut daemon = hosts.overlayd(0, args, env);
         assert_eq!(exit_code(&mut daemon), 1);
@@ -377,8 +380,8 @@ fn a_start_that_fails_time_and_again_is_logged_once() {
 
 #[test]
 fn a_new_uplink_is_taken_when_the_old_one_is_gone() {
-    let hosts = Hosts::new(PLAIN);
-    hosts.second_cable(["10.77.0.2/24", "10.77.0.3/24"]);
+    let hosts = Hosts::new(VXLAN_CONFIG);
+    hosts.add_second_link(["10.77.0.2/24", "10.77.0.3/24"]);
     let (_first, a) = hosts.ready(0, &["-iface=eth1"]);
     let (second, b) = hosts.ready(1, &[]);
     assert!(
@@ -389,9 +392,9 @@ fn a_new_uplink_is_taken_when_the_old_one_is_gone() {
     // Deleting the veth removes both ends, so first move the store's address to `lo`.
     hosts.ip(0, &["addr", "add", "10.99.0.2/32", "dev", "lo"]);
     hosts.ip(1, &["link", "del", "eth0"]);
-    says(&second, "no packets can pass: the external interface eth0 is gone");
+    wait_for_log(&second, "no packets can pass: the external interface eth0 is gone");
     hosts.ip(1, &["route", "add", "default", "via", "10.77.0.2"]);
-    says(&second, "this host has the address 10.77.0.3 at eth1 now: starting again");
+    wait_for_log(&second, "this host has the address 10.77.0.3 at eth1 now: starting again");
     eventually("the overlay over the new uplink", SOON, || {
         hosts.try_exec(0, &["ping", "-c1", "-W1", &b]).ok().is_ok().then_some(())
     });
@@ -414,7 +417,7 @@ fn a_store_behind_the_default_route_stays_reachable() {
     assert_eq!(subnet, "10.50.2.0", "{}", daemon.log());
     // Another host leases the other subnet. A route to it would make the store unreachable.
     hosts.set("subnets/10.50.1.0-24", &peer(41));
-    says(&daemon, "ignoring the lease 10.50.1.0/24: it overlaps 10.50.1.9, an address of the store");
+    wait_for_log(&daemon, "ignoring the lease 10.50.1.0/24: it overlaps 10.50.1.9, an address of the store");
     assert_eq!(hosts.routes(1), [""; 0]);
     stop(daemon);
     // This time the route already exists when the store's address changes.
@@ -422,7 +425,7 @@ fn a_store_behind_the_default_route_stays_reachable() {
     eventually("the route", SOON, || (hosts.routes(1).len() == 1).then_some(()));
     stop(daemon);
     let (daemon, _) = hosts.ready(1, &["-etcd-endpoints=http://10.50.1.9:2379"]);
-    says(
+    wait_for_log(
         &daemon,
         "the store does not answer, and has an address in 10.50.1.0/24: trying without the overlay's route",
     );
@@ -442,8 +445,8 @@ fn a_store_behind_the_default_route_stays_reachable() {
 }
 
 #[test]
-fn a_second_overlay_network_leaves_the_firsts_subnet_alone() {
-    let hosts = Hosts::new(PLAIN);
+fn second_overlay_network_avoids_the_subnets_of_the_first() {
+    let hosts = Hosts::new(VXLAN_CONFIG);
     let (_first, own) = hosts.ready(0, &[]);
     let config = format!(
         r#"{{"Network":"172.20.0.0/16","SubnetMin":"{own}","SubnetMax":"{own}","Backend":{{"Type":"vxlan","VNI":2}}}}"#
@@ -463,7 +466,7 @@ fn a_second_overlay_network_leaves_the_firsts_subnet_alone() {
     eventually("the route", SOON, || (hosts.routes(0).len() == 1).then_some(()));
     hosts.etcdctl(&["set", "/blue/network/subnets/172.20.177.0-24", &peer(42)]);
     let second = hosts.overlayd(0, &["-etcd-prefix=/blue/network", &file], &[]);
-    says(
+    wait_for_log(
         &second,
         "ignoring the lease 172.20.177.0/24: it overlaps 172.20.177.0/24, another host's subnet in another overlay network \
          (flannel.1)",
@@ -473,8 +476,8 @@ fn a_second_overlay_network_leaves_the_firsts_subnet_alone() {
 }
 
 #[test]
-fn an_address_that_the_flags_ask_for_and_nobody_has_ends_the_daemon() {
-    let hosts = Hosts::new(PLAIN);
+fn startup_fails_when_the_host_lacks_the_configured_public_ip() {
+    let hosts = Hosts::new(VXLAN_CONFIG);
     let args = ["-public-ip=10.99.0.3"];
     // A running daemon exits 10 s after losing the address, which `tests/machines/kernel_modules.rs` covers.
     stop(hosts.ready(1, &args).0);
@@ -493,8 +496,8 @@ fn an_address_that_the_flags_ask_for_and_nobody_has_ends_the_daemon() {
 
 #[test]
 fn packets_leave_from_the_public_address_also_on_the_second_interface() {
-    let hosts = Hosts::new(PLAIN);
-    hosts.second_cable(["10.77.0.2/24", "10.77.0.3/24"]);
+    let hosts = Hosts::new(VXLAN_CONFIG);
+    hosts.add_second_link(["10.77.0.2/24", "10.77.0.3/24"]);
     for host in [0, 1] {
         hosts.exec(host, &["sysctl", "-qw", "net.ipv4.conf.all.rp_filter=1"]);
     }

@@ -44,10 +44,10 @@ fn start(hosts: &Hosts, host: usize) -> Process {
 pub(crate) fn reach_each_other(hosts: &Hosts, device: &str) {
     let bases = [0, 1].map(|host| ipv6_subnet(hosts, host));
     for (from, to) in [(0, &bases[1]), (1, &bases[0])] {
-        let way = || hosts.ip(from, &["-6", "route", "get", to]);
+        let route = || hosts.ip(from, &["-6", "route", "get", to]);
         eventually(&format!("host {from} sends to {to} through {device}"), SOON, || {
             let ping = ["ping", "-6", "-c", "1", "-W", "1", "-s", "1300", to];
-            (way().contains(device) && hosts.try_exec(from, &ping).ok().is_ok()).then_some(())
+            (route().contains(device) && hosts.try_exec(from, &ping).ok().is_ok()).then_some(())
         });
     }
 }
@@ -80,25 +80,30 @@ fn an_ipv4_network_gets_ipv6_host_by_host_and_loses_nothing() {
     drop((first, second));
 
     // Switch to IPv6 only. No IPv4 device or rule may remain.
-    let alone = |backend: &str| format!(r#"{{"EnableIPv4":false,{IPV6},"Backend":{backend}}}"#);
+    let ipv6_only = |backend: &str| format!(r#"{{"EnableIPv4":false,{IPV6},"Backend":{backend}}}"#);
     for (backend, device) in [
         (r#"{"Type":"vxlan"}"#, "flannel-v6.1"),
         (r#"{"Type":"host-gw"}"#, "eth0"),
         (r#"{"Type":"wireguard"}"#, "flannel-wg-v6"),
     ] {
         let before = [0, 1].map(|host| ipv6_subnet(&hosts, host));
-        hosts.set("config", &alone(backend));
+        hosts.set("config", &ipv6_only(backend));
         let daemons = [start(&hosts, 0), start(&hosts, 1)];
         reach_each_other(&hosts, device);
         let log = daemons[0].log();
-        assert!(!log.contains("cannot be set") && !log.contains("cannot be configured") && !log.contains("cannot be opened"), "{log}");
+        assert!(
+            !log.contains("cannot be set")
+                && !log.contains("cannot be configured")
+                && !log.contains("cannot be opened"),
+            "{log}"
+        );
         assert_eq!([0, 1].map(|host| ipv6_subnet(&hosts, host)), before, "{backend}");
         let links = hosts.ip(0, &["link"]);
         assert!(!links.contains("flannel.1") && links.matches("flannel").count() < 2, "{links}");
         let rules = hosts.exec(0, &["iptables-save"]);
         assert!(!rules.contains("172.17."), "{rules}");
     }
-    hosts.set("config", &alone(r#"{"Type":"vxlan","MTU":1300}"#));
+    hosts.set("config", &ipv6_only(r#"{"Type":"vxlan","MTU":1300}"#));
     let mut refused = hosts.overlayd(0, &[], &[]);
     assert_eq!(exit_code(&mut refused), 1);
     let log = refused.log();
@@ -156,7 +161,7 @@ fn one_tunnel_of_wireguard_carries_both_families() {
 }
 
 #[test]
-fn wireguard_leaves_a_deprecated_address_whether_or_not_overlayd_runs_then() {
+fn wireguard_stops_using_a_deprecated_address_at_runtime_and_after_a_restart() {
     let hosts = hosts(&format!(r#"{{"EnableIPv4":false,{IPV6},"Backend":{{"Type":"wireguard"}}}}"#));
     let sh = |host, script: &str| hosts.exec(host, &["sh", "-ec", script]);
     let [_first, second] = [start(&hosts, 0), start(&hosts, 1)];
@@ -173,26 +178,26 @@ fn wireguard_leaves_a_deprecated_address_whether_or_not_overlayd_runs_then() {
     };
     // These rules only count packets. A packet from the old address would make the other host reply to that
     // address.
-    let is_left = |old: &str| {
+    let wait_until_unused = |old: &str| {
         let script = format!(
             "ip6tables -F; ip6tables -A INPUT -p udp -s {old}::3; ip6tables -A OUTPUT -p udp -d {old}::3
             ping -c 2 -i 0.1 -W 1 {subnet} >/dev/null && ip6tables-save -c -t filter || true"
         );
         eventually(&format!("echoes without {old}::3"), SOON, || {
-            hosts.ask_to_look();
+            hosts.trigger_host_check();
             (sh(0, &script).matches("[0:0] -A ").count() == 2).then_some(())
         });
         assert_eq!(ipv6_subnet(&hosts, 1), subnet);
     };
     change_prefix("fd99", "fd98");
-    is_left("fd99");
+    wait_until_unused("fd99");
     eventually("overlayd's move", SOON, || {
-        hosts.ask_to_look();
+        hosts.trigger_host_check();
         second.log().contains("interface address (fd98::3)").then_some(())
     });
 
     drop(second);
     change_prefix("fd98", "fd97");
     let _second = start(&hosts, 1);
-    is_left("fd98");
+    wait_until_unused("fd98");
 }

@@ -24,7 +24,7 @@ async fn open(config: &VxlanConfig) -> Result<KernelVxlan, String> {
 }
 
 #[test]
-fn a_second_device_of_the_same_vni_is_named_as_the_obstacle() {
+fn error_names_a_vxlan_device_with_the_same_vni_or_port() {
     in_own_namespace(|| async {
         sh("ip link add other type vxlan id 1 dstport 8472 local 10.99.0.2 dev up0");
         let error = open(&VXLAN).await.map(drop).unwrap_err();
@@ -76,7 +76,7 @@ fn a_device_of_another_type_is_replaced_and_all_options_are_set() {
 }
 
 #[test]
-fn what_is_amiss_on_the_device_is_put_right_and_what_is_not_ours_stays() {
+fn sync_repairs_drift_and_keeps_foreign_entries() {
     in_own_namespace(|| async {
         let mut vxlan = open(&VXLAN).await.unwrap();
         vxlan.configure("10.32.77.0/24".parse().unwrap()).await.unwrap();
@@ -95,8 +95,8 @@ fn what_is_amiss_on_the_device_is_put_right_and_what_is_not_ours_stays() {
         assert!(good.contains(&"10.32.0.0/16 tos 0xfc scope link".to_owned()), "{good:#?}");
         sh("ip route add default via 10.99.0.9");
         for tos in ["", " tos 0xfc", " tos 0x10"] {
-            let way = sh(&format!("ip route get 10.32.200.1{tos}")).join(" ");
-            assert!(way.contains("via 10.99.0.9 dev up0"), "{way}");
+            let route = sh(&format!("ip route get 10.32.200.1{tos}")).join(" ");
+            assert!(route.contains("via 10.99.0.9 dev up0"), "{route}");
         }
         for damage in [
             "ip route del 10.32.0.0/16 tos 0xfc",
@@ -128,7 +128,7 @@ fn what_is_amiss_on_the_device_is_put_right_and_what_is_not_ours_stays() {
 }
 
 #[test]
-fn the_external_interface_may_be_renamed_and_made_anew() {
+fn external_interface_can_be_renamed_and_recreated() {
     in_own_namespace(|| async {
         let mut vxlan = open(&VXLAN).await.unwrap();
         vxlan.configure("10.32.77.0/24".parse().unwrap()).await.unwrap();

@@ -13,7 +13,7 @@ const TABLE: &str = "table ip kube-proxy {
 }";
 
 #[test]
-fn its_mark_does_not_reach_the_tunnel_and_bridges_that_bypass_it_are_named() {
+fn masquerade_mark_spares_tunnel_packets_and_disabled_bridge_netfilter_is_logged() {
     for uses_nft in [false, true] {
         let hosts = Hosts::new(&format!(r#"{{"Network":"172.17.0.0/16","EnableNFTables":{uses_nft}}}"#));
         hosts.exec(0, &["nft", TABLE]);
@@ -22,8 +22,8 @@ fn its_mark_does_not_reach_the_tunnel_and_bridges_that_bypass_it_are_named() {
         }
         let ((daemon, _), (other, pod)) = (hosts.ready(0, &["-ip-masq"]), hosts.ready(1, &["-ip-masq"]));
         // The warning is logged after the rules are installed.
-        let cure = "sysctl -w net.bridge.bridge-nf-call-iptables=1";
-        eventually("the warning", SOON, || daemon.log().contains(cure).then_some(()));
+        let fix = "sysctl -w net.bridge.bridge-nf-call-iptables=1";
+        eventually("the warning", SOON, || daemon.log().contains(fix).then_some(()));
         hosts.exec(
             0,
             &[
@@ -36,7 +36,7 @@ fn its_mark_does_not_reach_the_tunnel_and_bridges_that_bypass_it_are_named() {
         });
         assert_eq!(hosts.exec(0, &["conntrack", "-L", "-p", "udp", "--dport", "8472", "--src-nat"]), "");
         assert!(
-            !other.log().contains(cure) && !daemon.log().contains("repairing the firewall"),
+            !other.log().contains(fix) && !daemon.log().contains("repairing the firewall"),
             "{}",
             daemon.log()
         );

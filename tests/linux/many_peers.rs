@@ -28,7 +28,7 @@ async fn device() -> KernelVxlan {
 fn assert_programmed(peers: &BTreeMap<Subnet, Peer>) {
     let expected = |line: fn(&Subnet, &VxlanPeer) -> String| {
         let mut lines: Vec<String> =
-            peers.iter().map(|(subnet, peer)| line(subnet, &VxlanPeer::of(peer).unwrap())).collect();
+            peers.iter().map(|(subnet, peer)| line(subnet, &VxlanPeer::from_peer(peer).unwrap())).collect();
         lines.sort();
         lines
     };
@@ -87,7 +87,7 @@ fn five_thousand_peers_and_a_burst_of_changes_are_programmed() {
 }
 
 #[test]
-fn an_entry_that_the_kernel_refuses_is_named_and_keeps_no_other_out() {
+fn rejected_entry_is_reported_and_does_not_block_the_others() {
     in_own_namespace(|| async {
         let mut vxlan = device().await;
         let good = peers(1500);

@@ -4,7 +4,7 @@
 use std::net::{Ipv4Addr, UdpSocket};
 use std::os::fd::OwnedFd;
 
-use overlay_datapath::kernel::socket::{self, DATAGRAM_BUFFER_BYTES, Receive, Transmit};
+use overlay_datapath::kernel::socket::{self, DATAGRAM_BUFFER_BYTES, ReceiveSocket, TransmitSocket};
 use overlay_types::Vni;
 use weft_test_support::wait::{SOON, eventually};
 
@@ -15,7 +15,7 @@ const PORT: u16 = 8472;
 /// How many datagrams are sent to each network.
 const EACH: u8 = 40;
 
-type Sockets = Vec<(Receive, Vec<Transmit>)>;
+type Sockets = Vec<(ReceiveSocket, Vec<TransmitSocket>)>;
 
 /// Opens the sockets, with retries: another test's child process may still hold the port between fork and
 /// exec.
@@ -31,7 +31,7 @@ fn restart(vni: Vni, sockets: Sockets) -> Sockets {
 }
 
 /// Sends datagrams to both networks, and asserts that each network receives exactly those with its VNI.
-fn each_gets_its_own(networks: &mut [(Vni, Sockets); 2]) {
+fn assert_steered_by_vni(networks: &mut [(Vni, Sockets); 2]) {
     for _ in 0..EACH {
         let from = UdpSocket::bind((LOOPBACK, 0)).unwrap();
         for (vni, _) in &*networks {
@@ -60,9 +60,9 @@ fn another_network_can_still_share_the_port() {
         let [first, second] = [1_u64, 2].map(|vni| Vni::try_from(vni).unwrap());
         let restarted = restart(first, open(first));
         let mut networks = [(first, restarted), (second, open(second))];
-        each_gets_its_own(&mut networks);
+        assert_steered_by_vni(&mut networks);
         // Restart again, this time while the other network is using the port.
         let [(_, sockets), other] = networks;
-        each_gets_its_own(&mut [(first, restart(first, sockets)), other]);
+        assert_steered_by_vni(&mut [(first, restart(first, sockets)), other]);
     });
 }

@@ -16,10 +16,10 @@ use etherparse::PacketBuilder;
 use nix::sched::{CloneFlags, CpuSet, sched_getaffinity, unshare};
 use nix::unistd::Pid;
 use overlay::exports::host::Netlink;
-use overlay::testing::backend::{DataPath, Place};
-use overlay::testing::filter::{Checked, SourceCheck};
+use overlay::testing::backend::{BackendContext, DataPath};
+use overlay::testing::filter::{SourceCheck, SourceCheckStatus};
 use overlay::testing::host::External;
-use overlay::testing::vxlan::{self as carrier, HostOptions, UserspaceVxlan, Vxlan, Waiting};
+use overlay::testing::vxlan::{self as carrier, FdStore, HostOptions, UserspaceVxlan, Vxlan};
 use overlay_api::config::DatapathOptions;
 use overlay_api::config::network::vxlan::VxlanConfig;
 use overlay_api::wire::handover::Handover;
@@ -32,20 +32,20 @@ use crate::namespace::{self, external, in_own_namespace, mac, peers, sh};
 const VXLAN: VxlanConfig = VxlanConfig::DEFAULT;
 
 /// A shell command that prints the device state that flannel users inspect.
-const LOOK: &str = "ip -o link show flannel.1 | cut -d: -f2-; ip -4 -o addr show flannel.1 | cut -d: -f2-; \
+const SHOW_DEVICE: &str = "ip -o link show flannel.1 | cut -d: -f2-; ip -4 -o addr show flannel.1 | cut -d: -f2-; \
                     ip route show dev flannel.1; ip -4 neigh show dev flannel.1";
 
-fn local(choice: DatapathChoice, dir: &Path) -> HostOptions {
+fn host_options(choice: DatapathChoice, dir: &Path) -> HostOptions {
     let options = DatapathOptions { choice: Some(choice), ..DatapathOptions::default() };
-    HostOptions { options, handover: dir.join("handover.json"), waiting: Waiting::default() }
+    HostOptions { options, handover: dir.join("handover.json"), fd_store: FdStore::default() }
 }
 
-fn place(netlink: Netlink, external: External, local: &HostOptions) -> Place {
+fn backend_context(netlink: Netlink, external: External, local: &HostOptions) -> BackendContext {
     let (network, key_file) = ("10.32.0.0/16".parse().unwrap(), local.handover.with_file_name("wgkey"));
-    Place { netlink, external, network, former: None, key_file, has_blackhole: false }
+    BackendContext { netlink, external, network, former: None, key_file, has_blackhole: false }
 }
 
-fn own() -> Subnet {
+fn own_subnet() -> Subnet {
     "10.32.77.0/24".parse().unwrap()
 }
 
@@ -57,19 +57,19 @@ async fn open_with(config: &VxlanConfig, local: HostOptions) -> Result<Box<dyn D
     let netlink = if has_vxlan { netlink } else { netlink.without_vxlan() };
     let external = external(&netlink).await;
     let resumed = carrier::resume(&netlink, &external, &local).await;
-    let place = place(netlink, external, &local);
+    let place = backend_context(netlink, external, &local);
     let opened = carrier::open(&place, &Vxlan::from(*config), local, [2, 0, 0, 0, 0, 1], resumed).await;
     opened.map_err(|e| e.to_string())
 }
 
 async fn open(choice: DatapathChoice, dir: &Path) -> Box<dyn DataPath> {
-    open_with(&VXLAN, local(choice, dir)).await.unwrap()
+    open_with(&VXLAN, host_options(choice, dir)).await.unwrap()
 }
 
 /// Opens a data path, and configures the local subnet and `count` peers.
 async fn running(choice: DatapathChoice, dir: &Path, count: u16) -> Box<dyn DataPath> {
     let mut vxlan = open(choice, dir).await;
-    vxlan.configure(own()).await.unwrap();
+    vxlan.configure(own_subnet()).await.unwrap();
     vxlan.sync(&peers(count)).await.unwrap();
     vxlan
 }
@@ -77,7 +77,7 @@ async fn running(choice: DatapathChoice, dir: &Path, count: u16) -> Box<dyn Data
 async fn resume(dir: &Path) -> Option<UserspaceVxlan> {
     let netlink = Netlink::open().unwrap();
     let external = external(&netlink).await;
-    UserspaceVxlan::resume(netlink, &external, local(DatapathChoice::Rust, dir)).await
+    UserspaceVxlan::resume(netlink, &external, host_options(DatapathChoice::Rust, dir)).await
 }
 
 fn report(vxlan: &dyn DataPath) -> Report {
@@ -93,7 +93,7 @@ fn index() -> Vec<String> {
 }
 
 #[test]
-fn the_device_is_as_flannel_leaves_it_but_for_its_kind() {
+fn tap_device_matches_flannel_except_for_its_type() {
     in_own_namespace(|| async {
         let dir = tempfile::tempdir().unwrap();
         let mut vxlan = open(DatapathChoice::Rust, dir.path()).await;
@@ -101,7 +101,7 @@ fn the_device_is_as_flannel_leaves_it_but_for_its_kind() {
             (vxlan.device(), vxlan.mtu().get(), mac(&*vxlan).as_str()),
             ("flannel.1", 1550, "02:00:00:00:00:01")
         );
-        vxlan.configure(own()).await.unwrap();
+        vxlan.configure(own_subnet()).await.unwrap();
         // Each peer needs one neighbour entry and one route.
         assert_eq!(vxlan.sync(&peers(2)).await.unwrap(), 4);
         assert_eq!(vxlan.sync(&peers(2)).await.unwrap(), 0);
@@ -132,7 +132,10 @@ fn the_device_is_as_flannel_leaves_it_but_for_its_kind() {
         assert!(sh("bridge fdb show dev flannel.1").iter().all(|entry| !entry.contains("dst")));
 
         let report = report(&*vxlan);
-        assert_eq!((report.datapath, report.port, report.subnet, report.peers), (Kind::Rust, 8472, own(), 2));
+        assert_eq!(
+            (report.datapath, report.port, report.subnet, report.peers),
+            (Kind::Rust, 8472, own_subnet(), 2)
+        );
         let engine = report.engine.unwrap();
         assert!(engine.running && engine.workers.len() == 1, "{engine:?}");
         assert_eq!(
@@ -143,7 +146,7 @@ fn the_device_is_as_flannel_leaves_it_but_for_its_kind() {
 }
 
 #[test]
-fn the_kinds_replace_each_other() {
+fn switching_data_paths_replaces_the_device_and_keeps_its_mac() {
     in_own_namespace(|| async {
         let dir = tempfile::tempdir().unwrap();
         let kind = || sh("ip -d -o link show flannel.1 | grep -o 'vxlan id 1\\|tun type tap'");
@@ -176,12 +179,14 @@ fn the_kinds_replace_each_other() {
         }
         // Without the flag, the network config selects the data path.
         let config = VxlanConfig { datapath: Some(DatapathChoice::Rust), ..VXLAN };
-        let silent =
-            HostOptions { options: DatapathOptions::default(), ..local(DatapathChoice::Rust, dir.path()) };
-        let vxlan = open_with(&config, silent).await.unwrap();
+        let without_flag = HostOptions {
+            options: DatapathOptions::default(),
+            ..host_options(DatapathChoice::Rust, dir.path())
+        };
+        let vxlan = open_with(&config, without_flag).await.unwrap();
         assert_eq!(kind(), ["tun type tap"]);
         drop(vxlan);
-        let vxlan = open_with(&config, local(DatapathChoice::Kernel, dir.path())).await.unwrap();
+        let vxlan = open_with(&config, host_options(DatapathChoice::Kernel, dir.path())).await.unwrap();
         assert_eq!((kind(), report(&*vxlan).datapath), (vec!["vxlan id 1".to_owned()], Kind::Kernel));
     });
 }
@@ -201,7 +206,7 @@ fn in_vxlan(to: (&str, IpAddr), from: (VtepMac, IpAddr)) -> Vec<u8> {
 }
 
 #[test]
-fn both_halves_of_a_network_share_the_port_and_let_in_only_what_its_hosts_send() {
+fn ipv4_and_ipv6_share_the_port_and_accept_only_known_peers() {
     for has_vxlan in [true, false] {
         in_own_namespace(move || share_a_port(has_vxlan));
     }
@@ -219,33 +224,35 @@ async fn share_a_port(has_vxlan: bool) {
     let (dir, network, netlink) =
         (tempfile::tempdir().unwrap(), Vxlan::from(VXLAN), Netlink::open().unwrap());
     let netlink = if has_vxlan { netlink } else { netlink.without_vxlan() };
-    let mut halves = Vec::new();
+    let mut stacks = Vec::new();
     for (family, subnets, last) in
         [(Family::V4, ["10.32.77.0/24", "10.32.1.0/24"], 3), (Family::V6, ["fd00:77::/64", "fd00:1::/64"], 4)]
     {
         let [own, other] = subnets.map(|subnet| subnet.parse::<Subnet>().unwrap());
         let external = namespace::external_of(&netlink, family).await;
-        let local = local(DatapathChoice::Rust, dir.path());
-        let place = place(netlink.of(family), external, &local);
+        let local = host_options(DatapathChoice::Rust, dir.path());
+        let place = backend_context(netlink.for_family(family), external, &local);
         let opened = carrier::open(&place, &network, local, [2, 0, 0, 0, 1, last], None);
-        let mut half = opened.await.unwrap();
-        half.configure(own).await.unwrap();
+        let mut datapath = opened.await.unwrap();
+        datapath.configure(own).await.unwrap();
         let mac = VtepMac::try_from([2, 0, 0, 0, 2, last]).unwrap();
-        let public_ip = UNDERLAY[halves.len()][1].parse().unwrap();
+        let public_ip = UNDERLAY[stacks.len()][1].parse().unwrap();
         let peers: BTreeMap<Subnet, Peer> = [(other, VxlanPeer { mac, public_ip }.into())].into();
-        half.sync(&peers).await.unwrap();
-        let check = half
+        datapath.sync(&peers).await.unwrap();
+        let check = datapath
             .source_check()
             .map(|(vni, port)| SourceCheck::start(family, vni, port, [VxlanPeer { mac, public_ip }].into()));
-        let status = Checked { source: half.source(), checks: Vec::from_iter(check) };
-        halves.push((half, status, own.base(), other.base(), mac, peers));
+        let status = SourceCheckStatus { source: datapath.source(), checks: Vec::from_iter(check) };
+        stacks.push((datapath, status, own.base(), other.base(), mac, peers));
     }
     for (round, last_up) in ["flannel-v6.1", "flannel.1"].into_iter().enumerate() {
         sh(&format!("ip link set {last_up} down"));
-        for (half, .., peers) in &mut halves {
-            half.sync(peers).await.unwrap();
+        for (datapath, .., peers) in &mut stacks {
+            datapath.sync(peers).await.unwrap();
         }
-        for ((half, status, own, other, peer, _), [here, there, nobody]) in halves.iter().zip(UNDERLAY) {
+        for ((datapath, status, own, other, peer, _), [here, there, unknown_ip]) in
+            stacks.iter().zip(UNDERLAY)
+        {
             // The kernel adds the local route of an IPv6 address a moment after the address, and drops its packets until then.
             for address in [&own.to_string(), here] {
                 eventually("a local route", SOON, || {
@@ -257,9 +264,9 @@ async fn share_a_port(has_vxlan: bool) {
             }
             let inner = UdpSocket::bind((*own, 7000)).unwrap();
             inner.set_read_timeout(Some(SOON)).unwrap();
-            let address = mac(&**half);
-            let stranger = VtepMac::try_from([2, 0, 0, 0, 9, 9]).unwrap();
-            for (host, sender) in [(nobody, *peer), (there, stranger), (there, *peer)] {
+            let address = mac(&**datapath);
+            let unknown_mac = VtepMac::try_from([2, 0, 0, 0, 9, 9]).unwrap();
+            for (host, sender) in [(unknown_ip, *peer), (there, unknown_mac), (there, *peer)] {
                 let outer = UdpSocket::bind((host, 0)).unwrap();
                 let datagram = in_vxlan((&address, *own), (sender, *other));
                 outer.send_to(&datagram, (here, 8472)).unwrap();
@@ -283,21 +290,21 @@ async fn share_a_port(has_vxlan: bool) {
     // A frame for one family's device that arrives over the other family's underlay is dropped by the other
     // family's source check.
     for (to, by) in [(0, 1), (1, 0)] {
-        let ((half, _, own, other, peer, _), [here, there, _]) = (&halves[to], UNDERLAY[by]);
-        let datagram = in_vxlan((&mac(&**half), *own), (*peer, *other));
+        let ((datapath, _, own, other, peer, _), [here, there, _]) = (&stacks[to], UNDERLAY[by]);
+        let datagram = in_vxlan((&mac(&**datapath), *own), (*peer, *other));
         UdpSocket::bind((there, 0)).unwrap().send_to(&datagram, (here, 8472)).unwrap();
-        let unknown = || halves[by].1.report().engine.unwrap().total.drops["unknown_source"];
+        let unknown = || stacks[by].1.report().engine.unwrap().total.drops["unknown_source"];
         eventually("the drop", SOON, || (unknown() == 3).then_some(()));
     }
 }
 
 #[test]
-fn what_is_amiss_is_put_right() {
+fn sync_repairs_drift_of_the_tap_device() {
     in_own_namespace(|| async {
         let dir = tempfile::tempdir().unwrap();
         let mut vxlan = running(DatapathChoice::Rust, dir.path(), 3).await;
         let want = peers(3);
-        let good = sh(LOOK);
+        let good = sh(SHOW_DEVICE);
         for damage in [
             "ip addr add 10.32.78.0/24 dev flannel.1",
             "ip addr del 10.32.77.0/32 dev flannel.1",
@@ -317,7 +324,7 @@ fn what_is_amiss_is_put_right() {
         ] {
             sh(damage);
             assert!(vxlan.sync(&want).await.unwrap() > 0, "{damage}: nothing was found");
-            assert_eq!(sh(LOOK), good, "{damage}");
+            assert_eq!(sh(SHOW_DEVICE), good, "{damage}");
             assert!(is_running(&*vxlan), "{damage}");
             assert_eq!(vxlan.sync(&want).await.unwrap(), 0, "{damage}");
         }
@@ -344,18 +351,18 @@ fn a_restart_adopts_the_device_and_carries_on_before_the_store_answers() {
 
         let resumed = resume(dir.path()).await.expect("the device and the file are there");
         let report = resumed.source().report();
-        assert_eq!((report.peers, report.subnet, report.mac), (2, own(), address.clone()));
+        assert_eq!((report.peers, report.subnet, report.mac), (2, own_subnet(), address.clone()));
         assert!(report.engine.is_some_and(|engine| engine.running));
         assert!(sh("ip link show flannel.1").join(" ").contains("LOWER_UP"));
 
         // The store has answered; the flags differ.
         let netlink = Netlink::open().unwrap().without_vxlan();
         let external = external(&netlink).await;
-        let local = local(DatapathChoice::Rust, dir.path());
-        let place = place(netlink, external, &local);
+        let local = host_options(DatapathChoice::Rust, dir.path());
+        let place = backend_context(netlink, external, &local);
         let opened = carrier::open(&place, &VXLAN.into(), local, [9; 6], Some(resumed)).await;
         let mut second = opened.map_err(|e| e.to_string()).unwrap();
-        second.configure(own()).await.unwrap();
+        second.configure(own_subnet()).await.unwrap();
         assert_eq!((mac(&*second), index()), (address.clone(), device.clone()));
         assert_eq!(sh("ip route show dev flannel.1").len(), 2, "peers stay until the first sync");
         second.sync(&peers(1)).await.unwrap();
@@ -369,14 +376,14 @@ fn a_restart_adopts_the_device_and_carries_on_before_the_store_answers() {
         assert!(sh("ip -4 -o addr show flannel.1")[0].contains("inet 10.32.78.0/32"));
         drop(third);
         let narrow = VxlanConfig { mtu: Some(1400u64.try_into().unwrap()), ..VXLAN };
-        let fourth = open_with(&narrow, self::local(DatapathChoice::Rust, dir.path())).await.unwrap();
+        let fourth = open_with(&narrow, self::host_options(DatapathChoice::Rust, dir.path())).await.unwrap();
         assert_eq!((fourth.mtu().get(), mac(&*fourth), index()), (1350, address, device));
         assert!(sh("ip link show flannel.1").join(" ").contains("mtu 1350"));
     });
 }
 
 #[test]
-fn only_what_fits_the_device_is_resumed() {
+fn resume_requires_a_handover_file_that_matches_the_device() {
     in_own_namespace(|| async {
         let dir = tempfile::tempdir().unwrap();
         assert!(resume(dir.path()).await.is_none(), "no file");
@@ -399,11 +406,11 @@ fn only_what_fits_the_device_is_resumed() {
 }
 
 #[test]
-fn what_stands_in_the_way_is_named() {
+fn open_errors_name_unsupported_options_and_resources_in_use() {
     in_own_namespace(|| async {
         let dir = tempfile::tempdir().unwrap();
         let try_open = async |config: VxlanConfig| {
-            open_with(&config, local(DatapathChoice::Rust, dir.path())).await.map(drop).unwrap_err()
+            open_with(&config, host_options(DatapathChoice::Rust, dir.path())).await.map(drop).unwrap_err()
         };
         let error = try_open(VxlanConfig { gbp: true, ..VXLAN }).await;
         assert!(error.starts_with("Backend.GBP works only with -datapath=kernel"), "{error}");
@@ -426,7 +433,7 @@ fn what_stands_in_the_way_is_named() {
 }
 
 #[test]
-fn a_lost_underlay_address_is_said_and_the_rest_is_programmed() {
+fn lost_underlay_address_is_reported_and_peers_are_still_programmed() {
     in_own_namespace(|| async {
         let dir = tempfile::tempdir().unwrap();
         let mut vxlan = running(DatapathChoice::Rust, dir.path(), 1).await;
@@ -444,10 +451,10 @@ fn a_lost_underlay_address_is_said_and_the_rest_is_programmed() {
 fn several_queues_have_a_worker_each() {
     in_own_namespace(|| async {
         let dir = tempfile::tempdir().unwrap();
-        let options = DatapathOptions { queues: 3, ..local(DatapathChoice::Rust, dir.path()).options };
-        let three = HostOptions { options, ..local(DatapathChoice::Rust, dir.path()) };
+        let options = DatapathOptions { queues: 3, ..host_options(DatapathChoice::Rust, dir.path()).options };
+        let three = HostOptions { options, ..host_options(DatapathChoice::Rust, dir.path()) };
         let mut vxlan = open_with(&VXLAN, three).await.unwrap();
-        vxlan.configure(own()).await.unwrap();
+        vxlan.configure(own_subnet()).await.unwrap();
         vxlan.sync(&peers(1)).await.unwrap();
         assert_eq!(report(&*vxlan).engine.unwrap().workers.len(), 3);
         assert!(sh("ip -d link show flannel.1").join(" ").contains("numqueues 3"));
@@ -459,7 +466,7 @@ fn several_queues_have_a_worker_each() {
 }
 
 #[test]
-fn a_sender_whose_packets_are_too_long_is_told_and_believes_it() {
+fn oversized_packets_get_icmp_errors_that_update_the_path_mtu() {
     in_own_namespace(|| async {
         let dir = tempfile::tempdir().unwrap();
         let vxlan = running(DatapathChoice::Rust, dir.path(), 2).await;
@@ -467,7 +474,7 @@ fn a_sender_whose_packets_are_too_long_is_told_and_believes_it() {
         sh("ip link set flannel.1 mtu 1600");
         sh("ip addr add fd99::1/64 dev flannel.1 nodad");
         sh("ip neigh add fd99::2 lladdr 02:00:00:01:00:01 dev flannel.1 nud permanent");
-        for (ping, told) in [
+        for (ping, icmp_error) in [
             ("-s 1522 10.32.1.9", None),
             ("-s 1523 10.32.1.9", Some("Frag needed and DF set (mtu = 1550)")),
             ("-s 1502 fd99::2", None),
@@ -475,17 +482,17 @@ fn a_sender_whose_packets_are_too_long_is_told_and_believes_it() {
         ] {
             // `ping` exits as soon as it gets the ICMP error. Otherwise it gets no reply, and waits for its
             // timeout.
-            let wait = if told.is_some() { SOON } else { SILENCE }.as_secs_f32();
-            let said = sh(&format!("ping -n -c 1 -W {wait} -M do {ping} 2>&1 || true")).join("\n");
-            match told {
-                Some(text) => assert!(said.contains(text), "{ping}: {said}"),
-                None => assert!(!said.contains("mtu"), "{ping}: {said}"),
+            let wait = if icmp_error.is_some() { SOON } else { SILENCE }.as_secs_f32();
+            let output = sh(&format!("ping -n -c 1 -W {wait} -M do {ping} 2>&1 || true")).join("\n");
+            match icmp_error {
+                Some(text) => assert!(output.contains(text), "{ping}: {output}"),
+                None => assert!(!output.contains("mtu"), "{ping}: {output}"),
             }
         }
         // The kernel has cached the path MTU, so it rejects the next packet locally.
         let wait = SILENCE.as_secs_f32();
-        let said = sh(&format!("ping -n -c 1 -W {wait} -M do -s 1523 10.32.1.9 2>&1 || true")).join("\n");
-        assert!(said.contains("message too long, mtu=1550"), "{said}");
+        let output = sh(&format!("ping -n -c 1 -W {wait} -M do -s 1523 10.32.1.9 2>&1 || true")).join("\n");
+        assert!(output.contains("message too long, mtu=1550"), "{output}");
         // A worker may count a frame after it has answered it.
         let counted = eventually("the counts", SOON, || {
             let total = report(&*vxlan).engine.unwrap().total;
@@ -497,7 +504,7 @@ fn a_sender_whose_packets_are_too_long_is_told_and_believes_it() {
 }
 
 #[test]
-fn the_kernels_device_stays_where_there_can_be_no_tap() {
+fn kernel_device_is_kept_when_the_tun_driver_is_missing() {
     in_own_namespace(|| async {
         let dir = tempfile::tempdir().unwrap();
         drop(running(DatapathChoice::Kernel, dir.path(), 1).await);
@@ -505,14 +512,14 @@ fn the_kernels_device_stays_where_there_can_be_no_tap() {
         unshare(CloneFlags::CLONE_FS).unwrap();
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         sh("mount --make-rprivate / && mount -t tmpfs none /dev/net");
-        let error = open_with(&VXLAN, local(DatapathChoice::Rust, dir.path())).await.err().unwrap();
+        let error = open_with(&VXLAN, host_options(DatapathChoice::Rust, dir.path())).await.err().unwrap();
         assert!(error.contains("modprobe tun"), "{error}");
         assert_eq!(index(), before);
     });
 }
 
 #[test]
-fn what_the_devices_full_queue_dropped_is_counted() {
+fn tap_queue_overflows_are_counted() {
     in_own_namespace(|| async {
         let dir = tempfile::tempdir().unwrap();
         let dropped = |vxlan: &dyn DataPath| report(vxlan).engine.unwrap().total.drops["queue_full"];
@@ -541,12 +548,15 @@ fn workers_stay_on_the_cpus_given() {
         let mut cpus: Vec<usize> = (0..CpuSet::count()).filter(allowed).take(2).collect();
         cpus.reverse();
         let expected: BTreeMap<_, _> = (0..).map(|n| format!("datapath-{n}")).zip(cpus.clone()).collect();
-        let options =
-            DatapathOptions { queues: cpus.len(), cpus, ..local(DatapathChoice::Rust, dir.path()).options };
-        let pinned = HostOptions { options, ..local(DatapathChoice::Rust, dir.path()) };
+        let options = DatapathOptions {
+            queues: cpus.len(),
+            cpus,
+            ..host_options(DatapathChoice::Rust, dir.path()).options
+        };
+        let pinned = HostOptions { options, ..host_options(DatapathChoice::Rust, dir.path()) };
         let mut vxlan = open_with(&VXLAN, pinned).await.unwrap();
         let before = threads();
-        vxlan.configure(own()).await.unwrap();
+        vxlan.configure(own_subnet()).await.unwrap();
         let deadline = std::time::Instant::now() + SOON;
         loop {
             let new = threads().into_iter().filter(|(id, _)| !before.contains_key(id));

@@ -18,8 +18,8 @@ use crate::namespace::{in_own_namespace, peers, sh};
 use crate::support::Hosts;
 
 const PEER: [u8; 6] = [2, 0, 0, 0, 0, 3];
-const STRANGER: [u8; 6] = [2, 0, 0, 0, 0, 4];
-const PLAIN: &str = r#"{"Network":"172.17.0.0/16","Backend":{"Type":"vxlan"}}"#;
+const UNKNOWN_PEER: [u8; 6] = [2, 0, 0, 0, 0, 4];
+const VXLAN_CONFIG: &str = r#"{"Network":"172.17.0.0/16","Backend":{"Type":"vxlan"}}"#;
 const RUST: &[&str] = &["-datapath=rust", "-iptables-resync=1"];
 const TABLE: &str = "ip overlayd-sources-1";
 
@@ -38,7 +38,7 @@ fn arrives(here: &str, send: impl FnOnce()) -> bool {
     let tunnel = UdpSocket::bind((here, 8472)).unwrap();
     tunnel.set_read_timeout(Some(SOON)).unwrap();
     send();
-    tunnel.send_to(&datagram(99, STRANGER, 0), (here, 8472)).unwrap();
+    tunnel.send_to(&datagram(99, UNKNOWN_PEER, 0), (here, 8472)).unwrap();
     let mut header = [0; 8];
     tunnel.recv(&mut header).unwrap();
     header[6] != 99
@@ -56,18 +56,18 @@ fn each_network_lets_in_only_its_own_peers_also_in_fragments() {
         sh("ip link set lo mtu 1280 && sysctl -qw net.ipv6.ip_nonlocal_bind=1");
         for [here, there, nobody] in [["127.0.0.1", "127.0.0.3", "127.0.0.4"], ["::1", "fd99::3", "fd99::4"]]
         {
-            drop((start(1, PEER, there), start(2, STRANGER, nobody)));
-            for (from, vni, mac, is_let) in [
+            drop((start(1, PEER, there), start(2, UNKNOWN_PEER, nobody)));
+            for (from, vni, mac, is_allowed) in [
                 (there, 1, PEER, true),
                 (nobody, 1, PEER, false),
-                (there, 1, STRANGER, false),
-                (nobody, 1, STRANGER, false),
-                (nobody, 2, STRANGER, true),
+                (there, 1, UNKNOWN_PEER, false),
+                (nobody, 1, UNKNOWN_PEER, false),
+                (nobody, 2, UNKNOWN_PEER, true),
                 (there, 2, PEER, false),
             ] {
                 for padding in [40, 3000] {
                     let has_passed = passes(from, here, &datagram(vni, mac, padding));
-                    assert_eq!(has_passed, is_let, "{from}, VNI {vni}, {mac:?}, {padding} bytes");
+                    assert_eq!(has_passed, is_allowed, "{from}, VNI {vni}, {mac:?}, {padding} bytes");
                 }
             }
         }
@@ -77,7 +77,7 @@ fn each_network_lets_in_only_its_own_peers_also_in_fragments() {
 #[test]
 fn an_ipv6_fragment_that_ends_before_the_vni_or_the_mac_is_dropped() {
     in_own_namespace(|| async {
-        let (payload, here) = (datagram(1, STRANGER, 40), Ipv6Addr::LOCALHOST);
+        let (payload, here) = (datagram(1, UNKNOWN_PEER, 40), Ipv6Addr::LOCALHOST);
         let mut udp = UdpHeader::without_ipv4_checksum(7000, 8472, payload.len()).unwrap();
         udp.checksum = udp.calc_checksum_ipv6_raw(here.octets(), here.octets(), &payload).unwrap();
         let whole = [&udp.to_bytes()[..], &payload].concat();
@@ -99,7 +99,8 @@ fn an_ipv6_fragment_that_ends_before_the_vni_or_the_mac_is_dropped() {
 #[test]
 fn the_check_survives_a_restart_and_a_saved_ruleset_and_lapses_without_overlayd() {
     in_own_namespace(|| async {
-        let passing = || [PEER, STRANGER].map(|mac| passes("127.0.0.3", "127.0.0.1", &datagram(1, mac, 40)));
+        let passing =
+            || [PEER, UNKNOWN_PEER].map(|mac| passes("127.0.0.3", "127.0.0.1", &datagram(1, mac, 40)));
         let restart = || SourceCheck::start(Family::V4, Vni::DEFAULT, 8472, BTreeSet::new());
         restart();
         assert_eq!(passing(), [false, false], "a new device");
@@ -116,7 +117,7 @@ fn the_check_survives_a_restart_and_a_saved_ruleset_and_lapses_without_overlayd(
 }
 
 #[test]
-fn five_thousand_peers_change_by_differences() {
+fn five_thousand_peers_are_updated_incrementally() {
     in_own_namespace(|| async {
         let check = SourceCheck::start(Family::V4, Vni::DEFAULT, 8472, BTreeSet::new());
         let handle = || sh("nft -a -t list ruleset | grep ^table");
@@ -156,7 +157,7 @@ fn table(hosts: &Hosts) -> String {
 
 #[test]
 fn the_daemon_repairs_the_table_and_counts_from_its_start() {
-    let hosts = Hosts::new(PLAIN);
+    let hosts = Hosts::new(VXLAN_CONFIG);
     let [(first, a), (_second, b)] = [0, 1].map(|host| hosts.ready(host, RUST));
     reaches(&hosts, &b);
     let spoofed = || {
@@ -192,7 +193,7 @@ fn the_daemon_repairs_the_table_and_counts_from_its_start() {
 
 #[test]
 fn the_check_comes_and_goes_with_the_settings_and_no_packet_is_lost() {
-    let hosts = Hosts::new(PLAIN);
+    let hosts = Hosts::new(VXLAN_CONFIG);
     let (_second, b) = hosts.ready(1, &[]);
     drop(hosts.ready(0, &[]));
     reaches(&hosts, &b);
@@ -208,14 +209,14 @@ fn the_check_comes_and_goes_with_the_settings_and_no_packet_is_lost() {
     }
     assert_eq!(ping.received(), 200);
     for (backend, is_checked) in [(r#""vxlan","VNI":7"#, true), (r#""host-gw""#, false)] {
-        hosts.set("config", &PLAIN.replace(r#""vxlan""#, backend));
+        hosts.set("config", &VXLAN_CONFIG.replace(r#""vxlan""#, backend));
         assert_eq!(has_check(RUST), is_checked, "{backend}");
     }
 }
 
 #[test]
 fn a_check_that_cannot_be_set_is_a_warning_and_is_reported_as_off() {
-    let hosts = Hosts::new(PLAIN);
+    let hosts = Hosts::new(VXLAN_CONFIG);
     // Only the process that created a table with the `owner` flag may change it.
     let script =
         format!("mkfifo $0; exec <>$0; echo 'add table {TABLE} {{ flags owner; }}' >$0; exec nft -i");
@@ -231,8 +232,8 @@ fn a_check_that_cannot_be_set_is_a_warning_and_is_reported_as_off() {
 }
 
 #[test]
-fn a_saved_firewall_that_the_table_keeps_from_loading_is_a_warning() {
-    let hosts = Hosts::new(PLAIN);
+fn warns_when_a_saved_copy_of_the_table_breaks_nftables_conf() {
+    let hosts = Hosts::new(VXLAN_CONFIG);
     let loads = || hosts.try_exec(0, &["unshare", "--net", "nft", "-f", "/etc/nftables.conf"]).ok().is_ok();
     let complaints = || hosts.try_exec(0, &["curl", "-s", "http://127.0.0.1:8080/metrics"]).stdout;
     let has_complaints = |count| {
@@ -250,9 +251,9 @@ fn a_saved_firewall_that_the_table_keeps_from_loading_is_a_warning() {
 
 #[test]
 fn the_external_devices_of_release_0_2_0_are_replaced_and_keep_their_addresses() {
-    let dual_stack = PLAIN.replacen('{', r#"{"EnableIPv6":true,"IPv6Network":"fd00:17::/48","#, 1);
+    let dual_stack = VXLAN_CONFIG.replacen('{', r#"{"EnableIPv6":true,"IPv6Network":"fd00:17::/48","#, 1);
     let devices = [("flannel.1", "02:11:22:33:44:04"), ("flannel-v6.1", "02:11:22:33:44:06")];
-    for (config, devices) in [(PLAIN, &devices[..1]), (&dual_stack, &devices[..])] {
+    for (config, devices) in [(VXLAN_CONFIG, &devices[..1]), (&dual_stack, &devices[..])] {
         let hosts = crate::ipv6::hosts(config);
         for (name, mac) in devices {
             let add = format!("link add {name} address {mac} up type vxlan external vnifilter dstport 8472");

@@ -19,7 +19,7 @@ use overlay_api::wire::mesh::node_report::request_key;
 use weft_test_support::command::{self, Output};
 use weft_test_support::process::Process;
 use weft_test_support::programs;
-use weft_test_support::wait::{PATIENCE, SOON, etcdctl_timeouts, eventually};
+use weft_test_support::wait::{SOON, TIMEOUT, etcdctl_timeouts, eventually};
 
 pub(crate) const STORE: &str = "http://10.99.0.2:2379";
 pub(crate) const PREFIX: &str = "/coreos.com/network";
@@ -95,7 +95,7 @@ impl Hosts {
     }
 
     /// Connects the hosts with a second veth pair, named `eth1` on both.
-    pub(crate) fn second_cable(&self, addresses: [&str; 2]) {
+    pub(crate) fn add_second_link(&self, addresses: [&str; 2]) {
         let [a, b] = &self.names;
         run(&["ip", "link", "add", "eth1", "netns", a, "type", "veth", "peer", "name", "eth1", "netns", b]);
         for (host, address) in addresses.into_iter().enumerate() {
@@ -178,7 +178,7 @@ impl Hosts {
 
     /// Requests reports as `cli health` does, which makes the daemons inspect their hosts immediately.
     /// `tests/machines/kernel_modules.rs` covers the periodic check every 10 s.
-    pub(crate) fn ask_to_look(&self) {
+    pub(crate) fn trigger_host_check(&self) {
         self.etcdctl(&["set", &request_key(PREFIX), "now"]);
     }
 
@@ -294,7 +294,7 @@ impl Ping {
     /// Waits for `ping` to exit and returns how many of the first `count` requests were answered. Replies to
     /// later requests do not make up for lost ones.
     pub(crate) fn received(mut self) -> usize {
-        self.process.wait_exit(PATIENCE).unwrap();
+        self.process.wait_exit(TIMEOUT).unwrap();
         let log = self.process.log();
         let answers = log.lines().filter(|line| line.contains(" bytes from "));
         let numbers =

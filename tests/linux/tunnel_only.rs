@@ -25,7 +25,7 @@ fn reaches(hosts: &Hosts, from: usize, args: &str) -> bool {
 
 /// Two hosts, of which only the second runs overlayd. The first answers unencrypted packets to overlay
 /// addresses, which reveals leaks.
-struct Scene {
+struct Fixture {
     hosts: Hosts,
     /// The shell command that lists the rules of both families.
     list: &'static str,
@@ -33,9 +33,9 @@ struct Scene {
 }
 
 /// The addresses of a remote container and of its host, for each family.
-const FAR: [(&str, &str); 2] = [("172.17.9.2", "10.99.0.2"), ("fd00:17:0:9::2", "fd99::2")];
+const REMOTE: [(&str, &str); 2] = [("172.17.9.2", "10.99.0.2"), ("fd00:17:0:9::2", "fd99::2")];
 
-impl Scene {
+impl Fixture {
     fn new(list: &'static str, flush: &'static str) -> Self {
         let hosts = Hosts::new(&config("wireguard"));
         sh(
@@ -49,7 +49,7 @@ impl Scene {
             "ip addr add fd99::3/64 dev eth0 nodad; ip route add default via fd99::2; sysctl -qw net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.eth0.rp_filter=0",
         );
         // Another program's policy route, which wins over all of overlayd's.
-        for (family, (_, host)) in ["-4", "-6"].into_iter().zip(FAR) {
+        for (family, (_, host)) in ["-4", "-6"].into_iter().zip(REMOTE) {
             sh(
                 &hosts,
                 1,
@@ -62,19 +62,19 @@ impl Scene {
         Self { hosts, list, flush }
     }
 
-    fn saves(&self) -> String {
+    fn saved_subnet_flag(&self) -> String {
         format!("-saved-subnet-file={}/kept/", self.hosts.dir.path().display())
     }
 
     fn start(&self) -> Process {
-        self.hosts.ready(1, &[&self.saves(), "-iptables-resync=1"]).0
+        self.hosts.ready(1, &[&self.saved_subnet_flag(), "-iptables-resync=1"]).0
     }
 
     /// Simulates a boot: flushes the rules, and runs the command of `overlayd-filter.service`.
     fn boot(&self) {
         sh(&self.hosts, 1, self.flush);
         let overlayd = programs::ours("overlayd").unwrap();
-        self.hosts.exec(1, &[overlayd.to_str().unwrap(), "-filter-only", &self.saves()]);
+        self.hosts.exec(1, &[overlayd.to_str().unwrap(), "-filter-only", &self.saved_subnet_flag()]);
     }
 
     /// Returns the number of chains that end in a drop rule.
@@ -96,33 +96,33 @@ impl Scene {
             let before = echoes(1 - from);
             reaches(&self.hosts, from, args) || echoes(1 - from) != before
         };
-        [(FAR[0].0, "10.99.0.3"), (FAR[1].0, "fd99::3")]
+        [(REMOTE[0].0, "10.99.0.3"), (REMOTE[1].0, "fd99::3")]
             .map(|(far, own)| [arrives(1, far), arrives(0, &format!("-I {far} {own}"))])
     }
 
-    fn is_sealed(&self) {
+    fn assert_no_leaks(&self) {
         assert_eq!((self.chains(), self.leaks()), (4, [[false; 2]; 2]));
     }
 
-    fn is_open(&self) {
+    fn assert_unfiltered(&self) {
         assert_eq!(self.chains(), 0);
         eventually("packets pass", SOON, || (self.leaks() == [[true; 2]; 2]).then_some(()));
     }
 
-    fn stands_from_the_boot_on_until_encryption_ends(&self) {
+    fn check_filter_lifecycle(&self) {
         self.boot();
-        self.is_open();
+        self.assert_unfiltered();
         let mut daemon = self.start();
-        self.is_sealed();
+        self.assert_no_leaks();
 
         sh(&self.hosts, 1, self.flush);
         eventually("the filter is back", SOON, || (self.chains() == 4).then_some(()));
         daemon.signal(Signal::SIGKILL).unwrap();
         daemon.wait_exit(SOON).unwrap();
-        self.is_sealed();
+        self.assert_no_leaks();
 
         self.boot();
-        self.is_sealed();
+        self.assert_no_leaks();
         // Earlier releases saved only the network config.
         std::fs::remove_file(self.hosts.dir.path().join("kept/overlayd.filter.json")).unwrap();
         self.boot();
@@ -130,15 +130,15 @@ impl Scene {
 
         self.hosts.set("config", &config("vxlan"));
         drop(self.start());
-        self.is_open();
+        self.assert_unfiltered();
         self.boot();
         assert_eq!(self.chains(), 0);
     }
 }
 
 #[test]
-fn the_filter_stands_from_the_boot_on_until_encryption_ends() {
-    Scene::new("nft list ruleset", "nft flush ruleset").stands_from_the_boot_on_until_encryption_ends();
+fn filter_is_active_from_boot_until_encryption_is_disabled() {
+    Fixture::new("nft list ruleset", "nft flush ruleset").check_filter_lifecycle();
 }
 
 /// Bind-mounts the file `by` over `program`, for this thread and its child processes.
@@ -149,28 +149,28 @@ fn replace(program: &str, by: &str) {
 }
 
 #[test]
-fn iptables_legacy_alone_has_the_filter_too() {
+fn filter_works_with_only_iptables_legacy() {
     replace("/usr/sbin/nft", "/dev/null");
     replace("/usr/sbin/xtables-nft-multi", "/usr/sbin/xtables-legacy-multi");
     let list = "iptables -t mangle -S; ip6tables -t mangle -S";
     let flush = "for it in iptables ip6tables; do $it -t mangle -F; $it -t mangle -X; done";
-    Scene::new(list, flush).stands_from_the_boot_on_until_encryption_ends();
+    Fixture::new(list, flush).check_filter_lifecycle();
 }
 
 #[test]
-fn a_host_without_a_packet_filter_says_so() {
+fn warns_when_neither_nft_nor_iptables_is_installed() {
     for program in ["nft", "xtables-nft-multi", "xtables-legacy-multi"] {
         replace(&format!("/usr/sbin/{program}"), "/dev/null");
     }
-    let log = Scene::new("", "").start().log();
+    let log = Fixture::new("", "").start().log();
     let words = "172.17.0.0/16 can leave and enter this host unencrypted, because neither nft nor iptables is installed";
     assert!(log.contains(words), "{log}");
 }
 
 #[test]
 fn the_hosts_own_networks_pass_and_an_old_route_to_containers_does_not() {
-    let scene = Scene::new("nft list ruleset", "nft flush ruleset");
-    let hosts = &scene.hosts;
+    let fixture = Fixture::new("nft list ruleset", "nft flush ruleset");
+    let hosts = &fixture.hosts;
     sh(hosts, 0, "ip addr add 172.17.10.2 dev lo");
     sh(
         hosts,
@@ -178,12 +178,12 @@ fn the_hosts_own_networks_pass_and_an_old_route_to_containers_does_not() {
         "ip rule del pref 52; ip route add 172.17.8.0/22 via 10.99.0.2; ip route add 172.17.9.0/24 via 10.99.0.2",
     );
     hosts.ping(1, "172.17.9.2");
-    let daemon = scene.start();
+    let daemon = fixture.start();
     // Add a LAN after overlayd has started.
-    hosts.second_cable(["172.17.200.2/24", "172.17.200.3/24"]);
+    hosts.add_second_link(["172.17.200.2/24", "172.17.200.3/24"]);
     let are_reached = || reaches(hosts, 1, "172.17.200.2") && reaches(hosts, 1, "172.17.10.2");
     eventually("the host's own networks", SOON, || are_reached().then_some(()));
-    assert_eq!(scene.leaks()[0], [false; 2]);
+    assert_eq!(fixture.leaks()[0], [false; 2]);
 
     let saved = hosts.dir.path().join("kept/overlayd.filter.json");
     eventually("the saved filter", SOON, || {
@@ -192,25 +192,25 @@ fn the_hosts_own_networks_pass_and_an_old_route_to_containers_does_not() {
             .filter(|it| it.contains("eth1") && it.contains(r#""leased":["172"#))
     });
     drop(daemon);
-    scene.boot();
+    fixture.boot();
     eventually("the same after a boot", SOON, || are_reached().then_some(()));
-    assert_eq!(scene.leaks()[0], [false; 2]);
+    assert_eq!(fixture.leaks()[0], [false; 2]);
 }
 
 #[test]
 fn a_policy_route_to_an_unleased_part_passes_and_drops_are_logged() {
-    let scene = Scene::new("nft list ruleset", "nft flush ruleset");
-    let hosts = &scene.hosts;
+    let fixture = Fixture::new("nft list ruleset", "nft flush ruleset");
+    let hosts = &fixture.hosts;
     // `SubnetMin` keeps the host's own subnet away from the addresses used here.
     hosts.set("config", &config("wireguard").replacen('{', r#"{"SubnetMin":"172.17.100.0","#, 1));
     sh(hosts, 0, "ip addr add 172.17.10.2 dev lo; ip addr add 172.17.20.2 dev lo");
     sh(hosts, 1, "for to in 172.17.8.0/22 172.17.0.0/16; do ip route add $to via 10.99.0.2 table 52; done");
-    let daemon = scene.start();
+    let daemon = fixture.start();
     assert!(!daemon.log().contains("has dropped"), "{}", daemon.log());
     eventually("the unleased part", SOON, || reaches(hosts, 1, "172.17.10.2").then_some(()));
     assert!(!reaches(hosts, 1, "172.17.20.2"), "a route for the whole network must not be exempt");
     eventually("a warning for each direction", SOON, || {
-        assert_eq!(scene.leaks()[0], [false; 2]);
+        assert_eq!(fixture.leaks()[0], [false; 2]);
         let is_logged =
             |packets| daemon.log().contains(&format!("dropped {packets} addresses of 172.17.0.0/16"));
         ["outgoing packets for", "incoming packets from"].into_iter().all(is_logged).then_some(())
@@ -235,7 +235,7 @@ fn a_policy_route_to_an_unleased_part_passes_and_drops_are_logged() {
     assert!(!from_the_subnet("172.17.250.2") && echoes() == before);
     hosts.set("subnets/172.17.250.0-24", r#"{"PublicIP":"10.99.0.7","BackendType":"host-gw"}"#);
     eventually("the end of the exemption", SOON, || {
-        sh(hosts, 1, scene.list).contains("daddr 172.17.250.0/24 counter").then_some(())
+        sh(hosts, 1, fixture.list).contains("daddr 172.17.250.0/24 counter").then_some(())
     });
     assert!(!reaches(hosts, 1, "172.17.250.2"));
 }

@@ -7,7 +7,7 @@ use overlay_types::Family;
 use crate::namespace::{in_own_namespace, sh};
 
 /// Creates a veth pair for each name. The other end has the suffix `-peer`.
-fn plug(names: &str) {
+fn add_veths(names: &str) {
     sh(&format!(
         "set -e; for n in {names}; do ip link add $n type veth peer name $n-peer; ip link set $n up; ip link set $n-peer up; done"
     ));
@@ -15,7 +15,7 @@ fn plug(names: &str) {
 
 /// Returns the interface and the address that overlayd would use without flags.
 async fn chosen(family: Family) -> String {
-    let host = Netlink::open().unwrap().of(family).host_state(None, None).await.unwrap();
+    let host = Netlink::open().unwrap().for_family(family).host_state(None, None).await.unwrap();
     let external = choose(&EndpointFlags { family, ..EndpointFlags::default() }, &host).unwrap().external;
     format!("{} {}", external.name, external.address)
 }
@@ -23,7 +23,7 @@ async fn chosen(family: Family) -> String {
 #[test]
 fn a_host_with_its_address_at_lo_uses_an_uplink_that_is_up() {
     in_own_namespace(|| async {
-        plug("eth0 eth1");
+        add_veths("eth0 eth1");
         sh("ip address add 10.1.1.1/32 dev lo &&
             ip route add default src 10.1.1.1 nexthop via inet6 fe80::1 dev eth0 nexthop via inet6 fe80::1 dev eth1");
         assert_eq!(chosen(Family::V4).await, "eth0 10.1.1.1");
@@ -45,9 +45,9 @@ fn a_deprecated_address_is_the_last_choice() {
 }
 
 #[test]
-fn interfaces_that_listen_to_routers_go_on_doing_so_and_no_others_begin() {
+fn accept_ra_is_raised_only_on_interfaces_that_use_router_advertisements() {
     in_own_namespace(|| async {
-        plug("routed addressed deaf static port");
+        add_veths("routed addressed deaf static port");
         sh("set -e; ip link add docker0 up type bridge; ip link set port master docker0
             ip -6 route add default via fe80::1 dev routed proto ra
             ip address add 2001:db8:1::2/64 dev static

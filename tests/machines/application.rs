@@ -3,10 +3,10 @@
 
 use anyhow::{Context as _, Result, ensure};
 use weft_tests::application::{Application, Outcome, Variant};
-use weft_tests::command::says;
+use weft_tests::command::expect_stdout;
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::manual::block;
-use weft_tests::wait::{ONE_TRY, PATIENCE, SOON, wait_for};
+use weft_tests::wait::{ONE_TRY, SOON, TIMEOUT, wait_for};
 
 /// A command that lists a host's running containers with their addresses.
 const RUNNING: &str = "docker inspect --format '{{.Name}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' $(docker ps --quiet) | sort";
@@ -36,16 +36,14 @@ fn planned_events_fail_no_request_and_none_reaches_another_project() -> Result<(
     let fabric = Fabric::new(&HOSTS)?;
     let app = &mut Application::new(&fabric, Variant::Strict)?;
     app.start_on_weft()?;
-    app.types("cli cluster backup before.db")?.ok()?;
-    fails_no_request(app, "a drained redeploy", |app| app.deploy_again())?;
-    fails_no_request(app, "a restore", |app| {
-        app.types("cli cluster restore before.db --yes")?.ok().map(drop)
-    })?;
+    app.run("cli cluster backup before.db")?.ok()?;
+    fails_no_request(app, "a drained redeploy", |app| app.redeploy())?;
+    fails_no_request(app, "a restore", |app| app.run("cli cluster restore before.db --yes")?.ok().map(drop))?;
     fails_no_request(app, "a clean shutdown", |app| app.shut_down(1))?;
 
     survives(app, "a power cut", |app| {
-        let told = app.types("cli containers")?.ok()?.to_owned();
-        ensure!(!told.contains("web2  shop-web-1 ") || told.contains("(stopping)"), "{told}");
+        let listing = app.run("cli containers")?.ok()?.to_owned();
+        ensure!(!listing.contains("web2  shop-web-1 ") || listing.contains("(stopping)"), "{listing}");
         for at in [0, 2] {
             app.cut_power(at)?;
         }
@@ -54,7 +52,7 @@ fn planned_events_fail_no_request_and_none_reaches_another_project() -> Result<(
         // nginx may wait for the dead replica, and the live replica may wait for its database.
         let timeout = Variant::Strict.request_timeout().as_secs();
         let get = format!("busybox timeout {timeout} busybox wget -qO- http://127.0.0.1/");
-        wait_for("a replica without its database", PATIENCE, || {
+        wait_for("a replica without its database", TIMEOUT, || {
             let page = app.machine(0)?.run(&get)?;
             ensure!(page.ok()?.contains("no database"), "{page}");
             Ok(())
@@ -64,14 +62,14 @@ fn planned_events_fail_no_request_and_none_reaches_another_project() -> Result<(
 
     let running = |app: &Application<'_>| anyhow::Ok(app.machine(1)?.run(RUNNING)?.ok()?.to_owned());
     fails_no_request(app, "a removal", |app| {
-        app.types("cli cluster remove web2 --yes --restart-docker")?.ok().map(drop)
+        app.run("cli cluster remove web2 --yes --restart-docker")?.ok().map(drop)
     })?;
     let alone = running(app)?;
     ensure!(alone.matches(" 172.18.").count() == 2, "{alone}");
     app.machine(1)?
         .run(&format!("docker exec shop-web-1 busybox ping -c 1 -W {} cache", SOON.as_secs()))?
         .ok()?;
-    app.types(&format!("cli cluster up root@{} --yes --restart-docker", HOSTS[1]))?.ok()?;
+    app.run(&format!("cli cluster up root@{} --yes --restart-docker", HOSTS[1]))?.ok()?;
     let back = running(app)?;
     ensure!(back.matches(" 172.17.").count() == 2, "{back}");
     app.wait_for_both_replicas()
@@ -98,7 +96,7 @@ fn stream_flows(app: &Application<'_>) -> Result<f64> {
             .collect())
     };
     let before = arrivals()?.len();
-    wait_for("more lines of the stream", PATIENCE, || {
+    wait_for("more lines of the stream", TIMEOUT, || {
         let all = arrivals()?;
         ensure!(all.len() > before + 5);
         Ok(all.windows(2).map(|pair| pair[1] - pair[0]).fold(0.0, f64::max))
@@ -106,7 +104,7 @@ fn stream_flows(app: &Application<'_>) -> Result<f64> {
 }
 
 /// Returns the number of hosts that have the eBPF fast path, which only the `rust` data path provides.
-fn shortcuts(app: &Application<'_>) -> Result<usize> {
+fn hosts_with_fast_path(app: &Application<'_>) -> Result<usize> {
     let has_one =
         |at| Ok(usize::from(app.machine(at)?.run("cli overlay datapath")?.ok()?.contains("\n  fast path ")));
     (0..HOSTS.len()).map(has_one).sum()
@@ -120,7 +118,8 @@ fn ping_redis(name: &str) -> String {
 /// Runs the manual's first examples after the installation. The images are substitutes that lack `redis-cli`.
 fn the_first_containers_find_each_other(app: &Application<'_>) -> Result<()> {
     let on = |at, line: &str| app.machine(at)?.run(line);
-    let answers = |at, line: &str| wait_for("an answer from db", PATIENCE, || says(&on(at, line)?, "PONG"));
+    let answers =
+        |at, line: &str| wait_for("an answer from db", TIMEOUT, || expect_stdout(&on(at, line)?, "PONG"));
     let ping = ping_redis("db");
     let [db, client] = block("docs/install/README.md#installing-weft", 1)?
         .with("redis-cli -h db ping", &ping)?
@@ -144,16 +143,19 @@ fn the_first_containers_find_each_other(app: &Application<'_>) -> Result<()> {
 /// application's Redis on web3 only once a label allows it.
 fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
     let blog_gets_in = |app: &Application<'_>, is_expected: bool| {
-        wait_for("the other project at the application's Redis", PATIENCE, || {
-            let said = app.machine(1)?.run(&format!("docker exec redis {}", ping_redis("redis.shop")))?;
-            ensure!(said.stdout.contains("PONG") == is_expected, "{said}");
+        wait_for("the other project at the application's Redis", TIMEOUT, || {
+            let output = app.machine(1)?.run(&format!("docker exec redis {}", ping_redis("redis.shop")))?;
+            ensure!(output.stdout.contains("PONG") == is_expected, "{output}");
             Ok(())
         })
     };
     blog_gets_in(app, true)?;
     survives(app, "isolation", |app| {
         let isolate = block("docs/start/application.md#isolating-the-application", 0)?.command()?;
-        says(&app.types(&format!("{isolate} --yes"))?, "sink would refuse source at port 7000; to allow that")
+        expect_stdout(
+            &app.run(&format!("{isolate} --yes"))?,
+            "sink would refuse source at port 7000; to allow that",
+        )
     })?;
     blog_gets_in(app, false)?;
     survives(app, "a reboot with isolation", |app| {
@@ -161,9 +163,9 @@ fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
         app.boot(2)
     })?;
     blog_gets_in(app, false)?;
-    wait_for("the reason", PATIENCE, || {
-        says(
-            &app.types("cli reach cache.blog redis.shop:6379")?,
+    wait_for("the reason", TIMEOUT, || {
+        expect_stdout(
+            &app.run("cli reach cache.blog redis.shop:6379")?,
             "refused by the isolation of the project shop",
         )
     })?;
@@ -189,30 +191,30 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
 
     survives(app, "encryption", |app| {
         let encrypt = block("docs/start/application.md#encrypting-the-network", 0)?.command()?;
-        let done = app.types(&format!("{encrypt} --yes"))?;
+        let done = app.run(&format!("{encrypt} --yes"))?;
         println!("{done}");
         done.ok().map(drop)
     })?;
     println!("the stream has paused for {:.1} s", stream_flows(app)?);
-    wait_for("a complete mesh", PATIENCE, || {
-        says(&app.types("cli ping-mesh")?, "packets were seen encrypted on 6 of 6 paths")
+    wait_for("a complete mesh", TIMEOUT, || {
+        expect_stdout(&app.run("cli ping-mesh")?, "packets were seen encrypted on 6 of 6 paths")
     })?;
     the_first_containers_find_each_other(app)?;
     survives(app, "a deploy with encryption", |app| {
         app.start_projects()?;
-        app.deploy_again()
+        app.redeploy()
     })?;
     survives(app, "enabling metrics and disabling encryption", |app| {
         let metrics = block("docs/guides/monitoring.md#monitoring", 0)?.command()?;
-        app.types(&format!("{metrics} --yes >said || {{ cat said; false; }}"))?.ok()?;
-        says(
-            &app.types("cli cluster up --no-encrypt --yes")?,
+        app.run(&format!("{metrics} --yes >said || {{ cat said; false; }}"))?.ok()?;
+        expect_stdout(
+            &app.run("cli cluster up --no-encrypt --yes")?,
             "containers' packets are no longer encrypted",
         )?;
         let check = r"ssh root@web2 cat /usr/share/weft/monitoring/weft-alerts.yml >weft-alerts.yml
             sed -n '/^rule_files/,$p' said >prometheus.yml; promtool check config prometheus.yml
             for target in $(grep -o '192[0-9.]*:238[12]' prometheus.yml); do curl -fsS --noproxy '*' $target/metrics; done";
-        let metrics = app.types(check)?;
+        let metrics = app.run(check)?;
         ensure!(
             ["\noverlayd_ready 1", "\nweft_store_alarms 0"].map(|it| metrics.stdout.matches(it).count())
                 == [3, 3],
@@ -224,7 +226,7 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
     // Simulate a firewall in front of web3 that allows only VXLAN on the tunnel's port.
     fabric.hosts[2].ns.nft("add table ip way; add chain ip way in { type filter hook prerouting priority -500; }; add rule ip way in udp dport 8472 @th,64,8 != 8 drop")?;
     survives(app, "a change that is rolled back", |app| {
-        let failed = app.types("cli cluster up --encrypt --yes")?;
+        let failed = app.run("cli cluster up --encrypt --yes")?;
         println!("{failed}");
         ensure!(
             failed.code == Some(1) && failed.stderr.contains("the previous network config is back in use"),
@@ -233,22 +235,20 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
         Ok(())
     })?;
     survives(app, "another data path", |app| {
-        app.types("cli cluster up --datapath kernel --yes")?.ok().map(drop)
+        app.run("cli cluster up --datapath kernel --yes")?.ok().map(drop)
     })?;
-    ensure!(shortcuts(app)? == 0, "a host keeps the data path rust");
+    ensure!(hosts_with_fast_path(app)? == 0, "a host keeps the data path rust");
     stream_flows(app)?;
     ensure!(started(app)? == before, "a container was restarted");
 
     projects_are_isolated(app)?;
 
     fabric.add_ipv6()?;
-    let asked = app.types("cli cluster up --ipv6-network fd00:17::/48 --yes")?;
-    says(&asked, "containers are stopped only if --restart-docker")?;
-    app.types(
-        "cli cluster up --ipv6-network fd00:17::/48 --mtu 1400 --datapath rust --yes --restart-docker",
-    )?
-    .ok()?;
-    ensure!(shortcuts(app)? == HOSTS.len(), "a host keeps the data path kernel");
+    let asked = app.run("cli cluster up --ipv6-network fd00:17::/48 --yes")?;
+    expect_stdout(&asked, "containers are stopped only if --restart-docker")?;
+    app.run("cli cluster up --ipv6-network fd00:17::/48 --mtu 1400 --datapath rust --yes --restart-docker")?
+        .ok()?;
+    ensure!(hosts_with_fast_path(app)? == HOSTS.len(), "a host keeps the data path kernel");
     let address = app.machine(1)?.run(
         "docker inspect --format '{{.NetworkSettings.GlobalIPv6Address}}' $(docker run --detach --label weft.allow=pinger busybox busybox sleep 9999)",
     )?;
@@ -259,8 +259,8 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
     let mtu = on_web1("docker exec pinger busybox cat /sys/class/net/eth0/mtu")?;
     ensure!(mtu == "1330\n", "the MTU is {mtu}");
     let ping = format!("docker exec pinger busybox ping -6 -c 1 -w 1 {}", address.ok()?.trim());
-    wait_for("an echo by IPv6", PATIENCE, || on_web1(&ping))?;
+    wait_for("an echo by IPv6", TIMEOUT, || on_web1(&ping))?;
     on_web1("docker rm --force pinger")?;
     app.wait_for_both_replicas()?;
-    says(&app.types("cli cluster up --ipv6-network fd00:17::/48 --metrics --yes")?, "nothing to do")
+    expect_stdout(&app.run("cli cluster up --ipv6-network fd00:17::/48 --metrics --yes")?, "nothing to do")
 }

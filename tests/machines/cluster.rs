@@ -4,13 +4,13 @@
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::command::{Output, says};
+use weft_tests::command::{Output, expect_stdout};
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::machine::{Machine, Root};
 use weft_tests::manual::block;
 use weft_tests::operator::{Operator, boot, cut_power, host_disks};
 use weft_tests::programs;
-use weft_tests::wait::{LONG, PATIENCE, SOON, wait_for};
+use weft_tests::wait::{LONG, SOON, TIMEOUT, wait_for};
 
 /// The recipes of the hosts' disks.
 const DISKS: [&str; 4] = ["debian-docker", "debian-docker-ufw", "debian-docker", "debian-docker"];
@@ -18,7 +18,7 @@ const DISKS: [&str; 4] = ["debian-docker", "debian-docker-ufw", "debian-docker",
 const SPARE: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 67);
 const FIREWALL: &str = "ufw allow 22/tcp; ufw --force enable";
 /// A script that creates the binaries for an upgrade. The new `store` differs only by an appended newline.
-const NEW_PROGRAMS: &str = "mkdir new; cp $PROGRAMS/{store,overlayd,cli} new; echo >>new/store";
+const NEW_BINARIES: &str = "mkdir new; cp $PROGRAMS/{store,overlayd,cli} new; echo >>new/store";
 
 /// An operator, and the network and disks of the hosts.
 pub(crate) struct Site<'f> {
@@ -36,7 +36,7 @@ pub(crate) fn on_hosts(count: usize, test: fn(&Site<'_>, &mut Vec<Machine>) -> R
     let mut machines = boot(&fabric, &site.disks)?;
     let journal = |machine: &Machine| machine.run("journalctl -u store -u overlayd -u 'weft-*' -n 30").ok();
     test(&site, &mut machines)
-        .with_context(|| machines.iter().filter_map(journal).map(|said| said.stdout).collect::<String>())
+        .with_context(|| machines.iter().filter_map(journal).map(|output| output.stdout).collect::<String>())
 }
 
 /// Returns the first command of the installation guide.
@@ -54,40 +54,45 @@ fn replace(user: &str) -> Result<String> {
 
 impl Site<'_> {
     /// Runs a command as the operator.
-    pub(crate) fn asks(&self, command: &str) -> Result<Output> {
+    pub(crate) fn run(&self, command: &str) -> Result<Output> {
         let path = programs::directory()?.display();
-        self.operator.types(&format!("PROGRAMS={path}; export PATH=$PROGRAMS:$PATH; {command}"), LONG)
+        self.operator.run(&format!("PROGRAMS={path}; export PATH=$PROGRAMS:$PATH; {command}"), LONG)
     }
 
     /// Runs a command as the operator, once. It must succeed and print all of these texts.
-    pub(crate) fn expects(&self, command: &str, all: &[&str]) -> Result<Output> {
-        let said = self.asks(command)?;
-        said.ok()?;
-        all.iter().try_for_each(|words| says(&said, words))?;
-        Ok(said)
+    pub(crate) fn run_expecting(&self, command: &str, all: &[&str]) -> Result<Output> {
+        let output = self.run(command)?;
+        output.ok()?;
+        all.iter().try_for_each(|words| expect_stdout(&output, words))?;
+        Ok(output)
     }
 
     /// Runs a command as the operator, with `--yes`.
-    fn types(&self, command: &str) -> Result<Output> {
-        self.asks(&format!("{command} --yes"))
+    fn run_confirmed(&self, command: &str) -> Result<Output> {
+        self.run(&format!("{command} --yes"))
     }
 
     /// Repeatedly kills and reruns a command, which must resume where it stopped, and then waits for a
     /// healthy cluster. `after_kill` is called with the host of the last step.
-    fn goes_on_after(&self, command: &str, then: &mut dyn FnMut(Ipv4Addr) -> Result<()>) -> Result<Output> {
+    fn run_interrupted_with(
+        &self,
+        command: &str,
+        after_kill: &mut dyn FnMut(Ipv4Addr) -> Result<()>,
+    ) -> Result<Output> {
         let command = format!("{command} --yes");
-        let done = self.operator.types_in_spite_of_cuts(programs::directory()?, &command, LONG, then)?;
+        let done =
+            self.operator.run_with_interruptions(programs::directory()?, &command, LONG, after_kill)?;
         wait_for("a complete cluster", SOON, || {
-            let checked = self.asks("cli cluster check")?;
+            let checked = self.run("cli cluster check")?;
             let members = checked.stdout.matches("got healthy result").count();
             ensure!(checked.code == Some(0) && members == 3, "{done}\n{checked}");
-            says(&checked, "mesh is complete: 3 hosts, 6 of 6 paths")
+            expect_stdout(&checked, "mesh is complete: 3 hosts, 6 of 6 paths")
         })?;
         Ok(done)
     }
 
-    fn goes_on(&self, command: &str) -> Result<Output> {
-        self.goes_on_after(command, &mut |_| Ok(()))
+    fn run_interrupted(&self, command: &str) -> Result<Output> {
+        self.run_interrupted_with(command, &mut |_| Ok(()))
     }
 
     /// Creates an encrypted cluster of three hosts, of which web2 has a firewall.
@@ -96,7 +101,7 @@ impl Site<'_> {
         for disk in &self.disks {
             std::fs::copy(programs::tool("wireguard-go")?, disk.file("/usr/bin/wireguard-go"))?;
         }
-        self.types(&format!("{} --open-ports --encrypt", up()?))?.ok().map(drop)
+        self.run_confirmed(&format!("{} --open-ports --encrypt", up()?))?.ok().map(drop)
     }
 }
 
@@ -107,51 +112,56 @@ fn run_hello(host: &Machine) -> Result<String> {
 }
 
 fn reaches_hello(client: &Machine, is_expected: bool) -> Result<()> {
-    wait_for("the expected result of a ping to hello", PATIENCE, || {
+    wait_for("the expected result of a ping to hello", TIMEOUT, || {
         let words = if is_expected { "1 packets received" } else { "0 packets received" };
-        says(&client.run("docker run --rm busybox ping -c 1 -w 1 hello")?, words)
+        expect_stdout(&client.run("docker run --rm busybox ping -c 1 -w 1 hello")?, words)
     })
 }
 
 #[test]
-fn one_command_makes_a_cluster_of_bare_hosts() -> Result<()> {
+fn cluster_up_installs_a_cluster_on_fresh_hosts() -> Result<()> {
     on_hosts(3, |site, machines| {
         let up = &up()?;
-        names_what_is_in_the_way(site.fabric, machines, &|flags| site.types(&format!("{up} {flags}")))?;
+        preflight_checks_report_blockers(site.fabric, machines, &|flags| {
+            site.run_confirmed(&format!("{up} {flags}"))
+        })?;
 
         // Containers are stopped only with `--restart-docker`.
         machines[2].run("docker run --detach --name old-api busybox sleep 9999")?.ok()?;
-        let asked = site.types(up)?;
+        let asked = site.run_confirmed(up)?;
         ensure!(asked.code == Some(3), "{asked}");
-        says(&asked, "These come back with new addresses: old-api")?;
+        expect_stdout(&asked, "These come back with new addresses: old-api")?;
         // After each kill, also cut the power of the host that ran the last step.
-        site.goes_on_after(&format!("{up} --restart-docker"), &mut |address| {
+        site.run_interrupted_with(&format!("{up} --restart-docker"), &mut |address| {
             let at = HOSTS.iter().position(|host| *host == address).context("one of the hosts")?;
             let machine = cut_power(machines.remove(at), &site.disks[at], &site.fabric.hosts[at].ns)?;
             machines.insert(at, machine);
             Ok(())
         })?;
-        says(&machines[0].run("cat /run/flannel/subnet.env")?, "FLANNEL_MTU=1350")?;
+        expect_stdout(&machines[0].run("cat /run/flannel/subnet.env")?, "FLANNEL_MTU=1350")?;
         // The inventory can be recovered from any host.
-        says(&site.types("rm weft.hosts; cli cluster up root@192.168.31.65")?, "3 hosts reached")?;
-        let checked = site.expects(
+        expect_stdout(
+            &site.run_confirmed("rm weft.hosts; cli cluster up root@192.168.31.65")?,
+            "3 hosts reached",
+        )?;
+        let checked = site.run_expecting(
             "cat weft.hosts; cli cluster up -o json; cli cluster check -o json; true",
             &["web3 192.168.31.66 store ssh=root@192.168.31.66", "\"to_do\":[]", "\"healthy\":true"],
         )?;
         // systemd keeps a copy of overlayd's socket, which must not be reported as a port conflict.
         ensure!(!checked.stdout.contains("uses port 53"), "{checked}");
-        names_services_that_fail(&machines[2], site)?;
+        reports_failing_services(&machines[2], site)?;
         let address = run_hello(&machines[0])?;
         // With `-c 3`, ping would wait only a second for the last reply.
         let ping = format!("for echo in 1 2 3; do ping -c 1 -W {} {address}; done", SOON.as_secs());
         machines[1].run(&format!("docker run --rm busybox sh -ec '{ping}'"))?.ok()?;
-        tcp_takes_the_shortcut(&machines[0], &machines[1], &address)?;
+        tcp_takes_the_fast_path(&machines[0], &machines[1], &address)?;
         finds_hello_by_name(&machines[1], &address)
     })
 }
 
 #[test]
-fn containers_outlast_a_restore_new_certificates_and_an_upgrade() -> Result<()> {
+fn containers_survive_a_restore_certificate_renewal_and_an_upgrade() -> Result<()> {
     on_hosts(3, |site, machines| {
         site.make_cluster(machines)?;
         run_hello(&machines[0])?;
@@ -159,21 +169,22 @@ fn containers_outlast_a_restore_new_certificates_and_an_upgrade() -> Result<()> 
 
         let certificate = || machines[0].run("cat /etc/weft/ssl/server.pem");
         let before = certificate()?;
-        says(&site.types("cli cluster renew")?, "cluster is healthy")?;
+        expect_stdout(&site.run_confirmed("cli cluster renew")?, "cluster is healthy")?;
         ensure!(certificate()?.ok()? != before.ok()?, "the certificate is the old one");
-        let lost = site.types("rm -r ~/.config/weft; cli cluster renew")?;
-        says(&lost, "the key of the cluster's CA is not on this machine")?;
-        site.goes_on("cli cluster renew --new-ca")?;
+        let lost = site.run_confirmed("rm -r ~/.config/weft; cli cluster renew")?;
+        expect_stdout(&lost, "the key of the cluster's CA is not on this machine")?;
+        site.run_interrupted("cli cluster renew --new-ca")?;
 
-        site.asks(NEW_PROGRAMS)?.ok()?;
+        site.run(NEW_BINARIES)?.ok()?;
         let [upgrade, up] = block("docs/guides/upgrading.md#upgrading", 0)?.commands()?;
-        let upgraded = site.goes_on(&format!("{upgrade} --programs new"))?;
-        says(&upgraded, "the store's keys are saved in web1:/var/backups/weft-")?;
-        says(&machines[0].run("cat /proc/$(pidof store)/exe | tail -c 1 | od -A n -t x1")?, "0a")?;
-        site.types(&format!("new/{up}"))?.ok()?;
-        enables_users(site)?;
+        let upgraded = site.run_interrupted(&format!("{upgrade} --programs new"))?;
+        expect_stdout(&upgraded, "the store's keys are saved in web1:/var/backups/weft-")?;
+        expect_stdout(&machines[0].run("cat /proc/$(pidof store)/exe | tail -c 1 | od -A n -t x1")?, "0a")?;
+        site.run_confirmed(&format!("new/{up}"))?.ok()?;
+        enables_authentication(site)?;
         reaches_hello(&machines[1], true)?;
-        site.types(&block("docs/guides/isolation.md#isolating-projects-by-default", 0)?.command()?)?.ok()?;
+        site.run_confirmed(&block("docs/guides/isolation.md#isolating-projects-by-default", 0)?.command()?)?
+            .ok()?;
         reaches_hello(&machines[1], false)?;
         machines[0].run("docker exec hello hostname")?.ok().map(drop)
     })
@@ -186,36 +197,36 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
         site.make_cluster(machines)?;
         run_hello(&machines[0])?;
         // A host that is missing from the inventory is not removed.
-        let old = site.types("sed -i /web3/d weft.hosts; cli cluster up root@192.168.31.66")?;
-        says(&old, "nothing to do")?;
+        let old = site.run_confirmed("sed -i /web3/d weft.hosts; cli cluster up root@192.168.31.66")?;
+        expect_stdout(&old, "nothing to do")?;
 
         // A host is lost and replaced. It later returns, still trusting only the old CA.
         machines.swap_remove(2).power_off()?;
-        site.asks(NEW_PROGRAMS)?.ok()?;
-        let refused = site.types("cli cluster upgrade --programs new")?;
+        site.run(NEW_BINARIES)?.ok()?;
+        let refused = site.run_confirmed("cli cluster upgrade --programs new")?;
         ensure!(refused.exits(3)?.contains("the store may stop if another one fails"), "{refused}");
-        let upgraded = site.types("cli cluster upgrade --programs $PROGRAMS")?;
+        let upgraded = site.run_confirmed("cli cluster upgrade --programs $PROGRAMS")?;
         ensure!(upgraded.code == Some(1), "{upgraded}");
-        says(&upgraded, "not reached: web3")?;
+        expect_stdout(&upgraded, "not reached: web3")?;
         // The replacement is refused while the store has no quorum.
         machines[0].run("systemctl stop store")?.ok()?;
-        let early = site.types(&replace("root")?)?;
+        let early = site.run_confirmed(&replace("root")?)?;
         ensure!(early.code == Some(3), "{early}");
-        says(&early, "web3: without it, the store cannot accept writes")?;
+        expect_stdout(&early, "web3: without it, the store cannot accept writes")?;
         machines[0].run("systemctl start store")?.ok()?;
         let replace = replace("ops")?;
         let replace = format!("PATH={}:$PATH {replace}", programs::directory()?.display());
         let answers = [("password for sudo", "wrong"), ("password for sudo", "secret"), ("Continue?", "y")];
-        let replaced = site.operator.answers(&replace, &answers, LONG)?;
+        let replaced = site.operator.run_interactive(&replace, &answers, LONG)?;
         ensure!(replaced.code == Some(0), "{replaced}");
-        says(&replaced, "3 of 3 members are healthy")?;
-        says(&replaced, "mesh is complete: 3 hosts, 6 of 6 paths")?;
+        expect_stdout(&replaced, "3 of 3 members are healthy")?;
+        expect_stdout(&replaced, "mesh is complete: 3 hosts, 6 of 6 paths")?;
         reaches_hello(&machines[2], true)?;
-        site.types("sed -i s/ops@/root@/ weft.hosts; cli cluster renew --new-ca")?.ok()?;
+        site.run_confirmed("sed -i s/ops@/root@/ weft.hosts; cli cluster renew --new-ca")?.ok()?;
         machines.push(site.disks[2].boot(&site.fabric.hosts[2].ns)?);
-        let back = site.types("cli cluster up root@192.168.31.66 --restart-docker")?;
-        says(&back, "web3: move aside the files from its earlier cluster membership")?;
-        says(&back, "mesh is complete: 4 hosts, 12 of 12 paths")?;
+        let back = site.run_confirmed("cli cluster up root@192.168.31.66 --restart-docker")?;
+        expect_stdout(&back, "web3: move aside the files from its earlier cluster membership")?;
+        expect_stdout(&back, "mesh is complete: 4 hosts, 12 of 12 paths")?;
         // Removing a host must also remove its service record. Until then overlayd keeps the record, because
         // its runtime does not respond.
         let service = r#". /run/flannel/subnet.env
@@ -223,11 +234,11 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
         machines[1].run(service)?.ok()?;
         let has_service = || anyhow::Ok(machines[0].run("cli containers")?.ok()?.contains("db.shop"));
         ensure!(has_service()?, "web2 has no service");
-        site.goes_on("cli cluster remove web2 --restart-docker")?;
+        site.run_interrupted("cli cluster remove web2 --restart-docker")?;
         ensure!(!has_service()?, "the service of web2 is left");
         has_nothing_left(&machines[1])?;
         let rules = machines[1].run("ufw show added")?;
-        says(&rules, "ufw allow 2379/tcp comment 'mine'")?;
+        expect_stdout(&rules, "ufw allow 2379/tcp comment 'mine'")?;
         ensure!(["2380", "8472", "8473"].iter().all(|port| !rules.stdout.contains(port)), "{rules}");
 
         becomes_a_cluster_of_its_own((&machines[1], &site.disks[1]), site)
@@ -241,50 +252,51 @@ fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
     let [from_file, newest, older] = block("docs/guides/recovery.md#restoring-a-cluster", 0)?
         .with("weft-2026-12-19-031500", "weft-*")?
         .commands()?;
-    let saved = site.asks(&format!("set -e; cli kv put shop saved\n{backups}cli kv put shop later"))?;
+    let saved = site.run(&format!("set -e; cli kv put shop saved\n{backups}cli kv put shop later"))?;
     saved.ok()?;
-    says(&saved, ".db is saved and checked")?;
-    let restored = site.types(&from_file)?;
+    expect_stdout(&saved, ".db is saved and checked")?;
+    let restored = site.run_confirmed(&from_file)?;
     ensure!(!restored.ok()?.contains("the backup has no list"), "{restored}");
-    says(&restored, "3 of 3 members are healthy")?;
-    says(&site.asks("cli kv get shop")?, "shop\nsaved")?;
-    site.expects("cli ping-mesh", &["mesh is complete: 3 hosts, 6 of 6 paths"])?;
+    expect_stdout(&restored, "3 of 3 members are healthy")?;
+    expect_stdout(&site.run("cli kv get shop")?, "shop\nsaved")?;
+    site.run_expecting("cli ping-mesh", &["mesh is complete: 3 hosts, 6 of 6 paths"])?;
     // The timer's service saves a backup whenever one is due, and the backup of any host can be restored.
     web1.run("systemctl is-active weft-backup.timer && rm /var/backups/weft/store-*.db && systemctl start weft-backup")?.ok()?;
-    site.expects("cli health", &[" min old (web1:/var/backups/weft/store-", ".db), no problems"])?;
+    site.run_expecting("cli health", &[" min old (web1:/var/backups/weft/store-", ".db), no problems"])?;
     web1.run("echo cut short >/var/backups/weft/store-2999-01-01-000000.db")?.ok()?;
-    let restored = site.types(&format!("cli kv put shop later; {newest}"))?;
-    says(&restored, "web1:/var/backups/weft/store-2999-01-01-000000.db was skipped")?;
-    says(&restored, "serves the keys of web1:/var/backups/weft/")?;
-    says(&site.asks("cli kv get shop")?, "shop\nsaved")?;
-    site.asks(
+    let restored = site.run_confirmed(&format!("cli kv put shop later; {newest}"))?;
+    expect_stdout(&restored, "web1:/var/backups/weft/store-2999-01-01-000000.db was skipped")?;
+    expect_stdout(&restored, "serves the keys of web1:/var/backups/weft/")?;
+    expect_stdout(&site.run("cli kv get shop")?, "shop\nsaved")?;
+    site.run(
         "cli kv put shop later; scp store.db root@192.168.31.63:/var/backups/weft/store-2026-12-19-031500.db",
     )?
     .ok()?;
-    site.types(&older)?.ok()?;
-    says(&site.asks("cli kv get shop")?, "shop\nsaved")?;
+    site.run_confirmed(&older)?.ok()?;
+    expect_stdout(&site.run("cli kv get shop")?, "shop\nsaved")?;
     web1.run("docker exec hello hostname")?.ok().map(drop)
 }
 
 /// Enables authentication in both APIs. The guide's last commands check that the cluster still works.
-fn enables_users(site: &Site<'_>) -> Result<()> {
+fn enables_authentication(site: &Site<'_>) -> Result<()> {
     let v3 = block("docs/guides/authentication.md#enabling-authentication-for-the-v3-api", 0)?;
-    let v2 = block("docs/guides/authentication.md#enabling-authentication-for-the-v2-api", 0)?.with("-u root", "-u root:secret")?;
+    let v2 = block("docs/guides/authentication.md#enabling-authentication-for-the-v2-api", 0)?
+        .with("-u root", "-u root:secret")?;
     let cli = r#"cli() { command cli "$@" <<<secret; }"#;
-    let done = site.asks(&format!("set -e; {cli}\n{v3}{v2}cli auth status"))?;
+    let done = site.run(&format!("set -e; {cli}\n{v3}{v2}cli auth status"))?;
     done.ok()?;
-    says(&done, "mesh is complete: 3 hosts, 6 of 6 paths")?;
-    says(&done, "Authentication Status: true")
+    expect_stdout(&done, "mesh is complete: 3 hosts, 6 of 6 paths")?;
+    expect_stdout(&done, "Authentication Status: true")
 }
 
 /// Checks that DNS resolves `hello` from docker0 and from the network `weft`, through the host's firewall.
 /// The network `weft` is pruned first, and must be recreated.
 fn finds_hello_by_name(client: &Machine, address: &str) -> Result<()> {
-    says(&client.run("docker network prune --force")?, "weft")?;
+    expect_stdout(&client.run("docker network prune --force")?, "weft")?;
     let finds_it_in = |network: &str| {
-        wait_for("an echo from hello", PATIENCE, || {
+        wait_for("an echo from hello", TIMEOUT, || {
             let ping = format!("docker run --rm --network {network} busybox ping -c 1 hello");
-            says(&client.run(&ping)?, &format!("bytes from {address}"))
+            expect_stdout(&client.run(&ping)?, &format!("bytes from {address}"))
         })
     };
     finds_it_in("bridge")?;
@@ -300,7 +312,7 @@ fn finds_hello_by_name(client: &Machine, address: &str) -> Result<()> {
 
 /// Sends a megabyte from a container to `hello`, which has `address` on `server`, and checks that it takes
 /// the fast path.
-fn tcp_takes_the_shortcut(server: &Machine, client: &Machine, address: &str) -> Result<()> {
+fn tcp_takes_the_fast_path(server: &Machine, client: &Machine, address: &str) -> Result<()> {
     let taken = |machine: &Machine, direction: &str| -> Result<u64> {
         let status = machine.run("bash -lc 'cli overlay datapath -o json'")?;
         let report: serde_json::Value = serde_json::from_str(status.ok()?)?;
@@ -314,9 +326,9 @@ fn tcp_takes_the_shortcut(server: &Machine, client: &Machine, address: &str) -> 
     client.run("docker run --detach --name sender busybox sleep 9999")?.ok()?;
     let send =
         format!("docker exec sender sh -c 'busybox head -c 1000000 /dev/zero | busybox nc {address} 7000'");
-    wait_for("TCP on the fast path", PATIENCE, || {
+    wait_for("TCP on the fast path", TIMEOUT, || {
         let before = [taken(client, "sent")?, taken(server, "received")?];
-        says(&client.run(&send)?, "1000000")?;
+        expect_stdout(&client.run(&send)?, "1000000")?;
         let after = [taken(client, "sent")?, taken(server, "received")?];
         // The threshold is more than half of the transfer's 770 packets, and far more than the probes of
         // `cli ping-mesh`.
@@ -328,7 +340,7 @@ fn tcp_takes_the_shortcut(server: &Machine, client: &Machine, address: &str) -> 
 
 /// Checks that the preflight checks report each blocker, and that nothing changes except for the ports that
 /// `--open-ports` opens. web2 keeps its firewall afterwards.
-fn names_what_is_in_the_way(
+fn preflight_checks_report_blockers(
     fabric: &Fabric,
     machines: &[Machine],
     up: &impl Fn(&str) -> Result<Output>,
@@ -338,9 +350,12 @@ fn names_what_is_in_the_way(
     web3.run("systemd-run --quiet --unit=etcd sleep 9999")?.ok()?;
     let refused = up("")?;
     ensure!(refused.code == Some(3), "{refused}");
-    says(&refused, "web2: 2379/tcp, 2380/tcp, 8472/udp of 192.168.31.65 cannot be reached from web1, web3.")?;
-    says(&refused, "--open-ports` opens them, or on web2: ufw allow 2379/tcp && ")?;
-    says(&refused, "web3: etcd runs there, and is left alone.")?;
+    expect_stdout(
+        &refused,
+        "web2: 2379/tcp, 2380/tcp, 8472/udp of 192.168.31.65 cannot be reached from web1, web3.",
+    )?;
+    expect_stdout(&refused, "--open-ports` opens them, or on web2: ufw allow 2379/tcp && ")?;
+    expect_stdout(&refused, "web3: etcd runs there, and is left alone.")?;
     web3.run("systemctl stop etcd")?.ok()?;
 
     // ufw does not know of this rule.
@@ -348,8 +363,8 @@ fn names_what_is_in_the_way(
     web2.run(&format!("iptables -I {rule}"))?.ok()?;
     let opened = up("--open-ports")?;
     ensure!(opened.code == Some(1), "{opened}");
-    says(&opened, "web2: open 2379/tcp, 2380/tcp, 8472/udp in ufw")?;
-    says(
+    expect_stdout(&opened, "web2: open 2379/tcp, 2380/tcp, 8472/udp in ufw")?;
+    expect_stdout(
         &opened,
         "web2: 8472/udp of 192.168.31.65 cannot be reached from web1, web3. Open it in the firewall of web2",
     )?;
@@ -357,12 +372,12 @@ fn names_what_is_in_the_way(
 
     // Make the path to web2 drop large packets.
     fabric.outside.ip(&format!("link set {} mtu 1400", fabric.hosts[1].port))?;
-    let cure = "ip link set eth0 mtu 1400";
+    let fix = "ip link set eth0 mtu 1400";
     let short = up("")?;
     ensure!(short.code == Some(3), "{short}");
-    says(&short, "web2: large packets between it and web1, web3 are silently dropped")?;
-    says(&short, cure)?;
-    web2.run(&format!("{cure}; test ! -e /etc/weft"))?.ok()?;
+    expect_stdout(&short, "web2: large packets between it and web1, web3 are silently dropped")?;
+    expect_stdout(&short, fix)?;
+    web2.run(&format!("{fix}; test ! -e /etc/weft"))?.ok()?;
     Ok(())
 }
 
@@ -374,41 +389,42 @@ fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>
         .with("web3=192.168.31.66", "--encrypt")?
         .command()?;
     let unpack = block("docs/install/README.md#installing-without-ssh", 1)?.with("web1", "web2")?;
-    let packed = site.asks(&format!("{pack}; {pack}; ls ~/.config/weft"))?;
+    let packed = site.run(&format!("{pack}; {pack}; ls ~/.config/weft"))?;
     ensure!(!packed.ok()?.contains("web2-2"), "the second run created another cluster: {packed}");
     std::fs::copy(site.operator.directory().join("web2.weft"), disk.file("/root/web2.weft"))?;
     let unpacked = web2.run(&format!("cd /root\n{unpack}cat /run/flannel/subnet.env"))?;
-    says(&unpacked, "FLANNEL_NETWORK=172.17.0.0/16")?;
-    says(&web2.run("bash -lc 'cli health'")?, "cluster is healthy")?;
+    expect_stdout(&unpacked, "FLANNEL_NETWORK=172.17.0.0/16")?;
+    expect_stdout(&web2.run("bash -lc 'cli health'")?, "cluster is healthy")?;
     let has_filter = || Ok::<_, anyhow::Error>(web2.run("iptables-save")?.ok()?.contains("OVERLAYD-TUNNEL"));
     ensure!(has_filter()?, "there is no filter");
-    let ended = site.asks(
+    let ended = site.run(
         "mkdir alone; cd alone; cli cluster up root@192.168.31.65 --yes; cli cluster down --restart-docker --yes",
     )?;
     ended.ok()?;
-    says(&ended, "there is no cluster any more")?;
+    expect_stdout(&ended, "there is no cluster any more")?;
     ensure!(!has_filter()?, "the filter is still there");
     // Nothing reinstalls the rules at the next boot either.
     let units =
         web2.run("systemctl is-active overlayd-filter || true; systemctl is-enabled overlayd || true")?;
-    says(&units, "inactive\ndisabled")?;
+    expect_stdout(&units, "inactive\ndisabled")?;
     has_nothing_left(web2)?;
-    web2.run(&format!("bash -e <<'TYPED'\n{}TYPED", block("docs/install/README.md#uninstalling", 0)?))?.ok()?;
+    web2.run(&format!("bash -e <<'TYPED'\n{}TYPED", block("docs/install/README.md#uninstalling", 0)?))?
+        .ok()?;
     let left = web2.run("find /etc /usr /var -xdev -name '*weft*' -o -name 'overlayd*'; grep weft /etc/passwd /etc/group || true")?;
     ensure!(left.ok()?.is_empty(), "{left}");
     Ok(())
 }
 
 /// Checks that a crash-looping service on web3 is reported as not running, with the reason.
-fn names_services_that_fail(web3: &Machine, site: &Site<'_>) -> Result<()> {
+fn reports_failing_services(web3: &Machine, site: &Site<'_>) -> Result<()> {
     web3.run("echo ETCD_DEBUG=x >>/etc/weft/store.env; systemctl restart store || true")?.ok()?;
-    let failing = site.asks("cli cluster up -o json; cli cluster check")?;
+    let failing = site.run("cli cluster up -o json; cli cluster check")?;
     ensure!(failing.code == Some(1), "{failing}");
-    says(&failing, "web3: start the store")?;
-    says(&failing, "web3: its store member is unhealthy")?;
+    expect_stdout(&failing, "web3: start the store")?;
+    expect_stdout(&failing, "web3: its store member is unhealthy")?;
     web3.run("sed -i /ETCD_DEBUG=x/d /etc/weft/store.env; systemctl restart store")?.ok()?;
     web3.run("echo FLANNELD_IFACE=eth9 >>/etc/weft/overlayd.env; systemctl stop overlayd")?.ok()?;
-    says(&site.asks("cli cluster up --yes")?, "no interface can be used: eth9")?;
+    expect_stdout(&site.run("cli cluster up --yes")?, "no interface can be used: eth9")?;
     web3.run("sed -i /eth9/d /etc/weft/overlayd.env; systemctl restart overlayd")?.ok()?;
     Ok(())
 }
@@ -416,7 +432,7 @@ fn names_services_that_fail(web3: &Machine, site: &Site<'_>) -> Result<()> {
 /// Checks that a removed host has Docker's default network again, and no trace of the overlay.
 fn has_nothing_left(host: &Machine) -> Result<()> {
     let left = host.run("ip addr show docker0; ip route; iptables-save; ls /etc/profile.d; grep -ah '' /proc/[0-9]*/cmdline || true")?;
-    says(&left, "inet 172.17.0.1/16")?;
+    expect_stdout(&left, "inet 172.17.0.1/16")?;
     for trace in [
         "flannel",
         "172.17.0.0/16 -j ACCEPT",

@@ -6,8 +6,8 @@ use weft_tests::machine::Machine;
 
 use crate::cluster::{Site, on_hosts};
 
-fn says(output: &Output, code: i32, words: &str) -> Result<()> {
-    ensure!(output.exits(code)?.contains(words), "no `{words}` in {output}");
+fn expect_exit_and_stdout(output: &Output, code: i32, expected: &str) -> Result<()> {
+    ensure!(output.exits(code)?.contains(expected), "no `{expected}` in {output}");
     Ok(())
 }
 
@@ -18,7 +18,7 @@ fn dockers_own_settings_are_kept() -> Result<()> {
 
 /// The only member cannot listen at its old address, so the store is down until the command has run.
 #[test]
-fn containers_are_compared_after_a_restart_and_a_host_keeps_its_subnet_at_a_new_address() -> Result<()> {
+fn up_reports_restarted_containers_and_host_keeps_its_subnet_at_a_new_address() -> Result<()> {
     on_hosts(1, |site, machines| {
         let host = &machines[0];
         let start = r#"run() { docker run --detach --stop-timeout 0 "$@" busybox sleep 9999; }
@@ -27,7 +27,7 @@ fn containers_are_compared_after_a_restart_and_a_host_keeps_its_subnet_at_a_new_
             run --name bridgeonly --restart always --publish 172.17.0.1:6379:6379"#;
         host.run(start)?.ok()?;
         let up =
-            site.asks("cli cluster up root@192.168.31.63 --network 10.77.0.0/16 --yes --restart-docker")?;
+            site.run("cli cluster up root@192.168.31.63 --network 10.77.0.0/16 --yes --restart-docker")?;
         for words in [
             "with new addresses: paused, sidecar, onfail.",
             "so run them again: temp.",
@@ -35,10 +35,14 @@ fn containers_are_compared_after_a_restart_and_a_host_keeps_its_subnet_at_a_new_
             "web1: the container bridgeonly is not back: ",
             "Docker has the network weft",
         ] {
-            says(&up, 1, words)?;
+            expect_exit_and_stdout(&up, 1, words)?;
         }
-        says(&host.run("docker exec sidecar busybox ip address show eth0")?, 0, "inet 10.77.")?;
-        says(
+        expect_exit_and_stdout(
+            &host.run("docker exec sidecar busybox ip address show eth0")?,
+            0,
+            "inet 10.77.",
+        )?;
+        expect_exit_and_stdout(
             &host.run("docker inspect --format {{.State.Status}} paused && docker rm --force paused")?,
             0,
             "paused\npaused",
@@ -46,31 +50,31 @@ fn containers_are_compared_after_a_restart_and_a_host_keeps_its_subnet_at_a_new_
 
         let subnet = "grep FLANNEL_SUBNET /run/flannel/subnet.env";
         let before = host.run(subnet)?;
-        site.asks("cli kv put shop kept")?.ok()?;
+        site.run("cli kv put shop kept")?.ok()?;
         // Simulate a reboot with a new address.
         let change = "systemctl stop store overlayd; ip link delete flannel.1; rm /run/flannel/subnet.env
             ip address del 192.168.31.63/24 dev eth0; ip address add 192.168.31.99/24 dev eth0";
         host.run(change)?.ok()?;
-        says(
-            &site.asks("cli cluster up root@192.168.31.99 --yes")?,
+        expect_exit_and_stdout(
+            &site.run("cli cluster up root@192.168.31.99 --yes")?,
             0,
             "web1 has the address 192.168.31.99",
         )?;
-        says(&host.run(subnet)?, 0, before.ok()?)?;
-        site.expects("cli kv get shop && cli cluster check", &["shop\nkept"]).map(drop)
+        expect_exit_and_stdout(&host.run(subnet)?, 0, before.ok()?)?;
+        site.run_expecting("cli kv get shop && cli cluster check", &["shop\nkept"]).map(drop)
     })
 }
 
 fn joins_and_leaves(site: &Site<'_>, host: &Machine) -> Result<()> {
-    let cluster = |words: &str| site.asks(&format!("mkdir -p docker; cd docker; cli cluster {words}"));
+    let cluster = |args: &str| site.run(&format!("mkdir -p docker; cd docker; cli cluster {args}"));
     let up = || cluster("up root@192.168.31.63 --network 10.77.0.0/16 --yes --restart-docker");
     let shop = "docker exec shop busybox ip address show eth0";
 
     host.run(r#"mkdir -p /etc/docker; echo '{"bip": "172.26.0.1/16"}' >/etc/docker/daemon.json"#)?.ok()?;
     host.run("systemd-run --quiet --unit=other-dns busybox nc -ll -p 53 -e true")?.ok()?;
     let refused = up()?;
-    for words in ["Docker has \"bip\" in /etc/docker/daemon.json", "busybox uses port 53"] {
-        says(&refused, 3, words)?;
+    for args in ["Docker has \"bip\" in /etc/docker/daemon.json", "busybox uses port 53"] {
+        expect_exit_and_stdout(&refused, 3, args)?;
     }
     host.run("systemctl stop other-dns")?.ok()?;
 
@@ -89,24 +93,36 @@ fn joins_and_leaves(site: &Site<'_>, host: &Machine) -> Result<()> {
         printed.contains("runs with its former settings again") && !printed.contains("uses the subnet"),
         "{failed}"
     );
-    says(&host.run(shop)?, 0, "inet 172.17.0.")?;
+    expect_exit_and_stdout(&host.run(shop)?, 0, "inet 172.17.0.")?;
 
     host.run("rm /etc/systemd/system/docker.service.d/picky.conf; systemctl daemon-reload")?.ok()?;
-    says(&up()?, 0, "Docker uses the subnet")?;
-    for words in ["inet 10.77.", "mtu 1300"] {
-        says(&host.run(shop)?, 0, words)?;
+    expect_exit_and_stdout(&up()?, 0, "Docker uses the subnet")?;
+    for args in ["inet 10.77.", "mtu 1300"] {
+        expect_exit_and_stdout(&host.run(shop)?, 0, args)?;
     }
-    says(&host.run("docker info")?, 0, "own=yes")?;
-    says(&host.run("docker exec shop busybox cat /etc/resolv.conf")?, 0, "nameserver 192.168.31.53")?;
-    says(&host.run("docker run --rm --network weft busybox busybox ip link show eth0")?, 0, "mtu 1300")?;
+    expect_exit_and_stdout(&host.run("docker info")?, 0, "own=yes")?;
+    expect_exit_and_stdout(
+        &host.run("docker exec shop busybox cat /etc/resolv.conf")?,
+        0,
+        "nameserver 192.168.31.53",
+    )?;
+    expect_exit_and_stdout(
+        &host.run("docker run --rm --network weft busybox busybox ip link show eth0")?,
+        0,
+        "mtu 1300",
+    )?;
     let again = up()?;
-    for words in ["nothing to do", "Docker keeps its \"dns\" in /etc/docker/daemon.json"] {
-        says(&again, 0, words)?;
+    for args in ["nothing to do", "Docker keeps its \"dns\" in /etc/docker/daemon.json"] {
+        expect_exit_and_stdout(&again, 0, args)?;
     }
 
     cluster("remove web1 --yes --restart-docker")?.ok()?;
-    says(&host.run(&format!("docker network inspect own >/dev/null; {shop}"))?, 0, "inet 172.17.0.")?;
-    says(
+    expect_exit_and_stdout(
+        &host.run(&format!("docker network inspect own >/dev/null; {shop}"))?,
+        0,
+        "inet 172.17.0.",
+    )?;
+    expect_exit_and_stdout(
         &host.run("ls /etc/systemd/system/docker.service.d; systemctl is-active overlayd")?,
         3,
         "override.conf\ninactive",

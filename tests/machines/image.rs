@@ -47,7 +47,7 @@ iptables-legacy -t mangle -N KUBE-IPTABLES-HINT
 accepts legacy 10.2.0.0/16
 "#;
 
-fn make(out: &Path) -> Result<PathBuf> {
+fn build_image(out: &Path) -> Result<PathBuf> {
     let mut image = Command::new(format!("{PACKAGING}/image"));
     image
         .arg(programs::directory()?)
@@ -67,8 +67,8 @@ fn the_image_is_reproducible_and_runs_in_containerd() -> Result<()> {
         );
     }
     let dir = tempfile::tempdir()?;
-    let archive = make(dir.path())?;
-    command::run(Command::new("cmp").arg(&archive).arg(make(&dir.path().join("again"))?))?.ok()?;
+    let archive = build_image(dir.path())?;
+    command::run(Command::new("cmp").arg(&archive).arg(build_image(&dir.path().join("again"))?))?.ok()?;
 
     programs::tool("ctr")?;
     let host = Namespace::new("image")?;

@@ -7,13 +7,13 @@ use std::os::unix::fs::symlink;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
-use weft_tests::command::{Output, says};
+use weft_tests::command::{Output, expect_stdout};
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::machine::{Machine, Root};
 use weft_tests::manual::{Block, block};
 use weft_tests::operator::{Operator, boot, host_disks};
 use weft_tests::tutorial::{self, Installation};
-use weft_tests::wait::{LONG, ONE_TRY, PATIENCE, wait_for};
+use weft_tests::wait::{LONG, ONE_TRY, TIMEOUT, wait_for};
 use weft_tests::{prepared, programs};
 
 use super::package::{PLUGINS, start_pod};
@@ -29,9 +29,9 @@ struct Site<'f> {
 
 impl Site<'_> {
     /// Runs commands on the reader's machine. All must succeed.
-    fn types(&self, lines: impl Display) -> Result<Output> {
+    fn run(&self, lines: impl Display) -> Result<Output> {
         let path = programs::directory()?.display();
-        let done = self.reader.types(&format!("set -e; PATH={path}:$PATH\n{lines}"), LONG)?;
+        let done = self.reader.run(&format!("set -e; PATH={path}:$PATH\n{lines}"), LONG)?;
         done.ok()?;
         Ok(done)
     }
@@ -53,33 +53,33 @@ impl Site<'_> {
     /// Waits until a container on the third host reaches `hello` on the second. `target` is expanded by a
     /// shell on the second host.
     fn reaches(&self, target: &str) -> Result<()> {
-        wait_for("an echo from hello", PATIENCE, || {
+        wait_for("an echo from hello", TIMEOUT, || {
             let target = self.machines[1].run(&format!("echo {target}"))?;
             let ping = format!("docker run --rm busybox ping -c 1 -w {} {}", ONE_TRY.as_secs(), target.ok()?);
             self.machines[2].run(&ping)?.ok().map(drop)
         })
     }
 
-    fn reaches_its(&self, address: &str) -> Result<()> {
-        self.reaches(&format!("$(docker inspect --format '{{{{.NetworkSettings.{address}}}}}' hello)"))
+    fn reaches_address(&self, field: &str) -> Result<()> {
+        self.reaches(&format!("$(docker inspect --format '{{{{.NetworkSettings.{field}}}}}' hello)"))
     }
 
     /// Waits until all members are healthy, and the hosts' containers reach each other through an encrypted
     /// tunnel.
-    fn works(&self) -> Result<()> {
-        wait_for("a cluster that works", PATIENCE, || {
+    fn wait_healthy(&self) -> Result<()> {
+        wait_for("a cluster that works", TIMEOUT, || {
             let health = self.on_first("cli health")?;
             ensure!(health.stdout.matches("got healthy result").count() == 3, "{health}");
-            says(&self.on_first("cli ping-mesh")?, ENCRYPTED)
+            expect_stdout(&self.on_first("cli ping-mesh")?, ENCRYPTED)
         })?;
-        self.reaches_its("IPAddress")
+        self.reaches_address("IPAddress")
     }
 
     /// Adds the end of the services' journals to an error.
     fn with_journals(&self, result: Result<()>) -> Result<()> {
         let last = "journalctl -u store -u overlayd -u etcd -u flanneld -u docker -u 'weft-*' -n 20";
         let journals = self.machines.iter().filter_map(|machine| machine.run(last).ok());
-        result.with_context(|| journals.map(|said| said.stdout).collect::<String>())
+        result.with_context(|| journals.map(|output| output.stdout).collect::<String>())
     }
 }
 
@@ -111,7 +111,7 @@ fn disks(reader: &Operator<'_>) -> Result<Vec<Root>> {
 }
 
 #[test]
-fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
+fn manual_installation_commands_produce_a_working_cluster() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let reader = Operator::new(&fabric)?;
     source(&reader)?;
@@ -121,15 +121,18 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
         installs(&site)?;
         site.machines[1].run(HELLO)?.ok()?;
         encrypts(&site).context("encryption")?;
-        changes_beside_the_containers(&site).context("small changes")?;
-        adds_ipv6_and_names(&site, &fabric).context("IPv6 and DNS")?;
+        unrelated_changes_keep_the_network(&site).context("small changes")?;
+        adds_ipv6_and_dns(&site, &fabric).context("IPv6 and DNS")?;
         // The upgrade uses the same package, so it tests only the rolling restart.
-        site.types(block("docs/install/manual.md#managing-the-cluster", 0)?)?;
-        says(&site.machines[0].run(". /etc/profile.d/weft-cli.sh; cli health")?, "cluster is healthy")?;
+        site.run(block("docs/install/manual.md#managing-the-cluster", 0)?)?;
+        expect_stdout(
+            &site.machines[0].run(". /etc/profile.d/weft-cli.sh; cli health")?,
+            "cluster is healthy",
+        )?;
         replaces_lost_keys(&site).context("lost keys")?;
         restores_a_backup(&site).context("a restore")?;
         replaces_a_member(&site).context("a lost member")?;
-        site.works()?;
+        site.wait_healthy()?;
         upgrades_from_the_tarball(&site).context("the tarball")?;
         changes_to_cni(&site).context("CNI")
     };
@@ -139,7 +142,7 @@ fn a_reader_who_copies_every_command_has_a_cluster() -> Result<()> {
 fn installs(site: &Site<'_>) -> Result<()> {
     // Retry these blocks, because the test is faster than a human reader and the services may not be ready.
     let on_first = |block: Block| {
-        let limit = PATIENCE.as_secs();
+        let limit = TIMEOUT.as_secs();
         format!(
             "end=$((SECONDS + {limit}))\nuntil ssh root@$a bash -l <<'TYPED'\n{block}TYPED\ndo sleep 1; test $SECONDS -lt $end; done\n"
         )
@@ -154,14 +157,14 @@ fn installs(site: &Site<'_>) -> Result<()> {
         on_first(block("docs/install/manual.md#4-verify-connectivity", 0)?),
         block("docs/install/manual.md#4-verify-connectivity", 1)?.to_string(),
     ];
-    let done = site.types(script.concat())?;
+    let done = site.run(script.concat())?;
     for words in ["cluster is healthy", "mesh is complete: 2 hosts", "3 packets received"] {
-        says(&done, words)?;
+        expect_stdout(&done, words)?;
     }
     // The service's limited capabilities must be enough to probe container traffic.
     let unprobed = "container traffic was not probed";
     ensure!(!done.stdout.contains(unprobed), "{unprobed} in {done}");
-    says(&site.machines[1].run("cat /run/flannel/subnet.env")?, "FLANNEL_SUBNET=172.17.71.1/24")
+    expect_stdout(&site.machines[1].run("cat /run/flannel/subnet.env")?, "FLANNEL_SUBNET=172.17.71.1/24")
 }
 
 fn encrypts(site: &Site<'_>) -> Result<()> {
@@ -170,45 +173,45 @@ fn encrypts(site: &Site<'_>) -> Result<()> {
     site.on_first(config)?;
     site.on_both(overlayd)?;
     site.on_both(docker)?;
-    site.works()
+    site.wait_healthy()
 }
 
 /// Other tests check what these blocks do. Here they must leave the encrypted network alone.
-fn changes_beside_the_containers(site: &Site<'_>) -> Result<()> {
+fn unrelated_changes_keep_the_network(site: &Site<'_>) -> Result<()> {
     let reserve = block("docs/reference/overlayd.md#reserved-subnets", 0)?.with("kv put", "set")?;
     site.on_first(reserve.with("71.0", "72.0")?.with(".65", ".67")?)?;
     let compact = block("docs/troubleshooting/disk.md#storage-quota-exceeded", 0)?;
     let first = HOSTS[0];
     let cli = format!(r#"cli() {{ ssh -n root@{first} ". /etc/profile.d/weft-cli.sh; cli $*"; }}"#);
-    site.types(format!("{cli}\ncli kv put old 1\n{compact}"))?;
+    site.run(format!("{cli}\ncli kv put old 1\n{compact}"))?;
 
     let config = block("docs/guides/overlay.md#multiple-networks-on-a-host", 0)?;
     site.on_first(config)?;
     let units = block("docs/guides/overlay.md#multiple-networks-on-a-host", 1)?;
     site.on_both(units.with("/etc/cni/net.d/20-blue.conflist", "")?)?;
-    wait_for("the second network", PATIENCE, || {
+    wait_for("the second network", TIMEOUT, || {
         let mesh = site.on_first("cli ping-mesh --prefix /blue/network")?;
-        says(&mesh, "mesh is complete: 2 hosts")
+        expect_stdout(&mesh, "mesh is complete: 2 hosts")
     })?;
     site.on_first("cli rm /coreos.com/network/subnets/172.17.72.0-24")?;
-    site.works()?;
+    site.wait_healthy()?;
     site.on_both("systemctl disable --now overlayd-blue")
 }
 
-fn adds_ipv6_and_names(site: &Site<'_>, fabric: &Fabric) -> Result<()> {
+fn adds_ipv6_and_dns(site: &Site<'_>, fabric: &Fabric) -> Result<()> {
     fabric.add_ipv6()?;
     let [config, overlayd, docker] = block("docs/guides/ipv6.md#ipv6-for-containers", 0)?.commands()?;
     site.on_first(config)?;
     site.on_both(format!("{overlayd}\n{docker}"))?;
-    site.reaches_its("GlobalIPv6Address")?;
+    site.reaches_address("GlobalIPv6Address")?;
 
     // Both enabling and disabling the network `weft` change the length of docker0's prefixes.
     site.on_both(block("docs/guides/compose.md#on-manually-installed-hosts", 0)?)?;
     site.reaches("hello")?;
-    wait_for("the network weft", PATIENCE, || site.on_both("docker network inspect weft"))?;
+    wait_for("the network weft", TIMEOUT, || site.on_both("docker network inspect weft"))?;
     site.on_both(block("docs/guides/compose.md#on-manually-installed-hosts", 1)?)?;
     site.on_both("! docker network inspect weft")?;
-    site.reaches_its("GlobalIPv6Address")
+    site.reaches_address("GlobalIPv6Address")
 }
 
 fn replaces_lost_keys(site: &Site<'_>) -> Result<()> {
@@ -218,13 +221,13 @@ fn replaces_lost_keys(site: &Site<'_>) -> Result<()> {
                 --ca-file ca.pem --cert-file overlay.pem --key-file overlay-key.pem",
             HOSTS[0]
         );
-        site.types(get).is_err()
+        site.run(get).is_err()
     };
     ensure!(!is_refused(), "the key does not work to begin with");
-    site.types(block("docs/concepts/security.md#replacing-a-compromised-key", 0)?)?;
+    site.run(block("docs/concepts/security.md#replacing-a-compromised-key", 0)?)?;
     ensure!(is_refused(), "the revoked key works");
-    site.types(block("docs/concepts/security.md#replacing-a-compromised-key", 1)?)?;
-    site.works()?;
+    site.run(block("docs/concepts/security.md#replacing-a-compromised-key", 1)?)?;
+    site.wait_healthy()?;
     ensure!(!is_refused(), "the new key does not work");
     Ok(())
 }
@@ -232,7 +235,7 @@ fn replaces_lost_keys(site: &Site<'_>) -> Result<()> {
 fn restores_a_backup(site: &Site<'_>) -> Result<()> {
     site.on_first("cli set /shop saved; cli backup save store.db; cli set /shop later")?;
     let [a, b, c] = HOSTS;
-    site.types(format!(
+    site.run(format!(
         "scp root@{a}:store.db .; for host in {a} {b} {c}; do scp store.db root@$host:; ssh -n root@$host systemctl stop store; done"
     ))?;
     for (number, (machine, address)) in (1..).zip(site.machines.iter().zip(HOSTS)) {
@@ -241,22 +244,22 @@ fn restores_a_backup(site: &Site<'_>) -> Result<()> {
             .with("urls=https://192.168.31.63", &format!("urls=https://{address}"))?;
         machine.run(&format!("cd /root\n{restore}"))?.ok()?;
     }
-    site.works()?;
-    says(&site.on_first("cli get /shop")?, "saved")
+    site.wait_healthy()?;
+    expect_stdout(&site.on_first("cli get /shop")?, "saved")
 }
 
 /// Removes the data of the second host's member, and replaces the member on the same host.
 fn replaces_a_member(site: &Site<'_>) -> Result<()> {
     site.machines[1].run("systemctl stop store; mv /var/lib/weft/store /root")?.ok()?;
     let replace = block("docs/install/manual.md#replacing-a-failed-store-host", 0)?;
-    site.types(replace.with("192.168.31.67", &HOSTS[1].to_string())?)?;
-    says(&site.on_first(format!("cli get /shop --endpoints https://{}:2379", HOSTS[1]))?, "saved")
+    site.run(replace.with("192.168.31.67", &HOSTS[1].to_string())?)?;
+    expect_stdout(&site.on_first(format!("cli get /shop --endpoints https://{}:2379", HOSTS[1]))?, "saved")
 }
 
 fn upgrades_from_the_tarball(site: &Site<'_>) -> Result<()> {
     let unpack = block("docs/install/manual.md#other-linux-distributions", 0)?;
     site.machines[1].run(&format!("cd /root\n{unpack}systemctl restart store overlayd"))?.ok()?;
-    site.works()
+    site.wait_healthy()
 }
 
 /// Switches the third host from Docker to a CNI runtime.
@@ -268,15 +271,15 @@ fn changes_to_cni(site: &Site<'_>) -> Result<()> {
     start_pod(host, host.run("cat /run/flannel/subnet.env")?.ok()?, 2)?;
     let hello = site.machines[1].run("docker inspect --format '{{.NetworkSettings.IPAddress}}' hello")?;
     let ping = format!("ip netns exec pod busybox ping -c 1 -w {} {}", ONE_TRY.as_secs(), hello.ok()?);
-    wait_for("an echo from hello", PATIENCE, || {
+    wait_for("an echo from hello", TIMEOUT, || {
         host.run(&ping)?.ok()?;
-        says(&site.on_first("cli ping-mesh")?, ENCRYPTED)
+        expect_stdout(&site.on_first("cli ping-mesh")?, ENCRYPTED)
     })
 }
 
 /// The hosts have Debian's etcd, and an encrypted network. overlayd stands in for flanneld, which Debian lacks.
 #[test]
-fn a_reader_moves_from_etcd_and_back() -> Result<()> {
+fn migration_commands_switch_from_etcd_and_roll_back() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let reader = Operator::new(&fabric)?;
     let disks = disks(&reader)?;
@@ -289,7 +292,7 @@ fn a_reader_moves_from_etcd_and_back() -> Result<()> {
         fs::copy(&package.deb, disk.file("/root/weft.deb"))?;
     }
     let site = Site { machines: boot(&fabric, &disks)?, reader };
-    site.with_journals(starts_etcd_and_flanneld(&site).and_then(|()| moves_and_goes_back(&site)))
+    site.with_journals(starts_etcd_and_flanneld(&site).and_then(|()| migrates_and_rolls_back(&site)))
 }
 
 /// The `etcdctl` command for the local etcd or store member.
@@ -303,7 +306,7 @@ fn starts_etcd_and_flanneld(site: &Site<'_>) -> Result<()> {
     site.machines.iter().try_for_each(|machine| machine.run(etcd)?.ok().map(drop))?;
     let config = tutorial::NETWORK_CONFIG.replace("vxlan", "wireguard");
     let config = format!("{ETCDCTL} set /coreos.com/network/config '{config}'");
-    wait_for("etcd", PATIENCE, || site.machines[0].run(&config)?.ok().map(drop))?;
+    wait_for("etcd", TIMEOUT, || site.machines[0].run(&config)?.ok().map(drop))?;
     site.on_both(
         r"systemctl start flanneld; cd /etc/systemd/system; mkdir docker.service.d
         printf '[Service]\nEnvironmentFile=/run/flannel/subnet.env\nExecStart=\nExecStart=/usr/sbin/dockerd -H fd:// $DOCKER_NETWORK_OPTIONS\n' \
@@ -311,10 +314,10 @@ fn starts_etcd_and_flanneld(site: &Site<'_>) -> Result<()> {
         systemctl daemon-reload; systemctl restart docker",
     )?;
     site.machines[1].run(HELLO)?.ok()?;
-    site.reaches_its("IPAddress")
+    site.reaches_address("IPAddress")
 }
 
-fn moves_and_goes_back(site: &Site<'_>) -> Result<()> {
+fn migrates_and_rolls_back(site: &Site<'_>) -> Result<()> {
     let on_all =
         |lines: &str| site.machines.iter().try_for_each(|machine| machine.run(lines)?.ok().map(drop));
     let runs = |unit: &str, program: &str| {
@@ -322,19 +325,22 @@ fn moves_and_goes_back(site: &Site<'_>) -> Result<()> {
     };
     let has_the_keys = |program: &str| {
         let leases = format!("{ETCDCTL} ls --quorum /coreos.com/network/subnets | wc -l | grep -x 2");
-        wait_for(program, PATIENCE, || on_all(&format!("{}; {leases}", runs("etcd", program))))
+        wait_for(program, TIMEOUT, || on_all(&format!("{}; {leases}", runs("etcd", program))))
     };
-    site.types(block("docs/install/migration.md#1-stop-etcd-and-copy-its-data", 0)?)?;
+    site.run(block("docs/install/migration.md#1-stop-etcd-and-copy-its-data", 0)?)?;
     on_all(&block("docs/install/migration.md#2-switch-to-weft", 0)?.to_string())?;
     has_the_keys("/usr/bin/store")?;
-    wait_for("a healthy store", PATIENCE, || {
-        says(&site.machines[0].run("cli health --ca-file /opt/etcd/ssl/ca.pem")?, "cluster is healthy")
+    wait_for("a healthy store", TIMEOUT, || {
+        expect_stdout(
+            &site.machines[0].run("cli health --ca-file /opt/etcd/ssl/ca.pem")?,
+            "cluster is healthy",
+        )
     })?;
     site.on_both(block("docs/install/migration.md#2-switch-to-weft", 1)?)?;
     site.on_both(runs("flanneld", "/usr/bin/overlayd"))?;
-    site.reaches_its("IPAddress")?;
-    wait_for("encryption", PATIENCE, || {
-        says(&site.machines[0].run("cli ping-mesh --ca-file /opt/etcd/ssl/ca.pem")?, ENCRYPTED)
+    site.reaches_address("IPAddress")?;
+    wait_for("encryption", TIMEOUT, || {
+        expect_stdout(&site.machines[0].run("cli ping-mesh --ca-file /opt/etcd/ssl/ca.pem")?, ENCRYPTED)
     })?;
 
     let [etcd @ .., flanneld] = block("docs/install/migration.md#rolling-back", 0)?.commands::<5>()?;
@@ -342,5 +348,5 @@ fn moves_and_goes_back(site: &Site<'_>) -> Result<()> {
     has_the_keys("/opt/etcd/bin/real")?;
     site.on_both(flanneld)?;
     site.on_both(format!("! {}", runs("flanneld", "/usr/bin/overlayd")))?;
-    site.reaches_its("IPAddress")
+    site.reaches_address("IPAddress")
 }

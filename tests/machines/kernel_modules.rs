@@ -22,9 +22,9 @@ for host in a b; do
 done
 start_store() { ip netns exec a store --data-dir /data --listen-client-urls $store --advertise-client-urls $store & member=$!; }
 start_store
-wait_for 'the store' $PATIENCE ip netns exec a cli health
+wait_for 'the store' $TIMEOUT ip netns exec a cli health
 
-. /shortcut.sh
+. /fast_path.sh
 
 mkdir -p /run/flannel /run/a /run/b
 # The packaged service's capabilities. With these the kernel is stricter with BPF programs than with root's.
@@ -33,14 +33,14 @@ start() { # HOST FLAG
     ip netns exec $1 sh -c "mount --bind /run/$1 /run/flannel; exec $service overlayd --etcd-endpoints $store -datapath=rust $2" &
     eval $1=$!
 }
-leased() { wait_for 'both subnets' $PATIENCE test -e /run/a/subnet.env -a -e /run/b/subnet.env; }
+leased() { wait_for 'both subnets' $TIMEOUT test -e /run/a/subnet.env -a -e /run/b/subnet.env; }
 reach() {
     leased
     # The hosts' reports take seconds here.
     wait_for 'a complete mesh' $LONG ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 30s
 }
 configure() { # KEYS
-    wait_for 'the config' $PATIENCE ip netns exec a cli kv put /coreos.com/network/config '{"Network":"172.17.0.0/16",'$1'}'
+    wait_for 'the config' $TIMEOUT ip netns exec a cli kv put /coreos.com/network/config '{"Network":"172.17.0.0/16",'$1'}'
 }
 start_both() { # KEYS
     configure "$1"
@@ -68,7 +68,7 @@ kill -INT $pings; wait $pings
 # Use the kernel's counters, because the delayed replies arrive all at once and overflow the socket of ping.
 echoes() { ip netns exec b awk "/^Icmp6$1[ \t]/ { print \$2 }" /proc/net/snmp6; }
 are_answered() { [ $(echoes InEchoReplies) = $(echoes OutEchos) ]; }
-wait_for 'the last answers' $PATIENCE are_answered || true
+wait_for 'the last answers' $TIMEOUT are_answered || true
 test $(echoes OutEchos) -gt 0
 echo "of $(echoes OutEchos) echoes lost: $(($(echoes OutEchos) - $(echoes InEchoReplies)))"
 containers; flows WireGuard ${ipv6}2
@@ -144,14 +144,14 @@ containers; flows VXLAN ${ipv4}2; services_and_neighbours; ipvs; ipsec
 /// reboot and 5 s for the leases, and looks for the store at another address after 70 s without a response.
 /// Each `sleep` waits for a timer, and takes no real time.
 const STORE: &str = r#"
-put() { wait_for "the key $1" $PATIENCE ip netns exec a cli set /coreos.com/network/$1 "$2"; }
+put() { wait_for "the key $1" $TIMEOUT ip netns exec a cli set /coreos.com/network/$1 "$2"; }
 put config '{"Network":"10.50.0.0/22","SubnetMin":"10.50.1.0","SubnetMax":"10.50.2.0","Backend":{"Type":"vxlan"}}'
 put subnets/10.50.1.0-24 '{"PublicIP":"203.0.113.41","BackendType":"vxlan","BackendData":{"VtepMAC":"02:00:00:00:00:41"}}'
 ip netns exec a iptables -t nat -A PREROUTING -d 10.50.1.9 -j DNAT --to 10.99.0.2
 ip -n b route replace default via 10.99.0.2
 echo '10.99.0.2 store.test' >/etc/hosts
 trap 'cat /log' EXIT
-logs() { wait_for "'$1' in the log" $PATIENCE grep -q "$1" /log; }
+logs() { wait_for "'$1' in the log" $TIMEOUT grep -q "$1" /log; }
 peer_route() { ip -n b route show 10.50.1.0/24 dev flannel.1; }
 launch() { # STORE
     : >/log
@@ -175,11 +175,11 @@ sleep 12; test -n "$(peer_route)"
 
 # DNS records have a lease of 24 s. They survive a longer outage, locally and in the store, without being rewritten.
 record() { ip netns exec a cli kv get /coreos.com/network/names/10.50.2.0-24 -w json | grep -oE '"(mod_revision|lease)":[0-9]+'; }
-before=$(wait_for 'the record' $PATIENCE record)
+before=$(wait_for 'the record' $TIMEOUT record)
 kill -9 $member; wait $member || true
 sleep 40; grep '"10.50.2.0-24":' /kept/*names.json
 start_store; sleep 40
-test "$(wait_for 'the record' $PATIENCE record)" = "$before"
+test "$(wait_for 'the record' $TIMEOUT record)" = "$before"
 kill $b; wait $b
 
 # If an overlay route covers a store that does not respond, overlayd removes that route for 15 s.
@@ -208,19 +208,19 @@ sleep 15; ip -n b addr del 10.99.0.3/24 dev eth0; ip -n b route replace default 
 put mesh/requests/nodes now
 has() { ip netns exec a cli get /coreos.com/network/$1/10.50.2.0-24 | grep -q "$2"; }
 sleep 40
-wait_for 'a lease without an address' $PATIENCE has subnets '"PublicIP":"0.0.0.0"'
-wait_for 'the report' $PATIENCE has mesh/nodes 'no packets can pass'
+wait_for 'a lease without an address' $TIMEOUT has subnets '"PublicIP":"0.0.0.0"'
+wait_for 'the report' $TIMEOUT has mesh/nodes 'no packets can pass'
 
 # overlayd exits when another address has replaced the one in its flags.
 ip -n b addr add 10.99.0.33/24 dev eth0
-wait_for 'the end' $PATIENCE test ! -e /proc/$b
+wait_for 'the end' $TIMEOUT test ! -e /proc/$b
 wait $b || echo "overlayd exited with $?"
 grep 'flag -public-ip: 10.99.0.3 is not an address of this host' /log
 "#;
 
 /// Runs the script, which must succeed and print all of the `expected` texts.
-fn shows(script: &str, expected: &[&str]) -> Result<()> {
-    let files = [("shortcut.sh", include_str!("shortcut.sh")), ("flows.pl", include_str!("flows.pl"))];
+fn run_script(script: &str, expected: &[&str]) -> Result<()> {
+    let files = [("fast_path.sh", include_str!("fast_path.sh")), ("flows.pl", include_str!("flows.pl"))];
     let shown = emulated::run(&[HOSTS, script].concat(), &files)?;
     for words in ["\nexit status 0\n"].iter().chain(expected) {
         ensure!(shown.contains(words), "no {words:?} in {shown}");
@@ -231,29 +231,35 @@ fn shows(script: &str, expected: &[&str]) -> Result<()> {
 #[test]
 fn wireguard_encrypts_and_loses_nothing_with_a_new_key() -> Result<()> {
     let encrypted = "packets were seen encrypted on 2 of 2 paths";
-    shows(WIREGUARD, &[encrypted, ": flannel-wg: <", " echoes lost: 0\n", "the fast path carries WireGuard\n"])
+    run_script(
+        WIREGUARD,
+        &[encrypted, ": flannel-wg: <", " echoes lost: 0\n", "the fast path carries WireGuard\n"],
+    )
 }
 
 #[test]
-fn keepalives_find_a_nat_that_forgets_too_soon_and_its_cure() -> Result<()> {
-    shows(NAT, &["PersistentKeepaliveInterval=3"])
+fn short_nat_timeout_is_reported_and_the_suggested_keepalive_fixes_it() -> Result<()> {
+    run_script(NAT, &["PersistentKeepaliveInterval=3"])
 }
 
 #[test]
-fn the_store_is_waited_for_and_found_when_it_moves_behind_a_route_of_ours() -> Result<()> {
-    shows(STORE, &["overlayd exited with 1\n"])
+fn overlayd_survives_store_outages_and_finds_a_store_behind_an_overlay_route() -> Result<()> {
+    run_script(STORE, &["overlayd exited with 1\n"])
 }
 
 #[test]
 fn ipip_gets_through_a_stateful_firewall() -> Result<()> {
-    let cure = "run on 10.99.0.3: iptables -I INPUT 1 -s 10.99.0.2/32 -p 4 -j ACCEPT";
-    shows(IPIP, &["mesh is complete: 2 hosts", ": flannel.ipip@NONE: <", cure, "the fast path carries ipip\n"])
+    let fix = "run on 10.99.0.3: iptables -I INPUT 1 -s 10.99.0.2/32 -p 4 -j ACCEPT";
+    run_script(
+        IPIP,
+        &["mesh is complete: 2 hosts", ": flannel.ipip@NONE: <", fix, "the fast path carries ipip\n"],
+    )
 }
 
 #[test]
-fn vxlan_takes_the_shortcut_and_leaves_ipsec_alone() -> Result<()> {
+fn vxlan_takes_the_fast_path_and_leaves_ipsec_alone() -> Result<()> {
     let ipsec = "with IPsec, sent unencrypted: 0\n";
-    shows(
+    run_script(
         VXLAN,
         &[
             "carries to the workers\n",

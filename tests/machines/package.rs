@@ -12,7 +12,7 @@ use weft_tests::machine::{Machine, Root};
 use weft_tests::manual::block;
 use weft_tests::nodes::STALL_WARNINGS;
 use weft_tests::ns::Namespace;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 use weft_tests::{prepared, programs};
 
 /// Debian's directory for CNI plugins.
@@ -40,7 +40,7 @@ fn with_package(root: Root) -> Result<Root> {
     Ok(root)
 }
 
-fn says(out: &Output, text: &str) -> Result<()> {
+fn expect_output(out: &Output, text: &str) -> Result<()> {
     out.ok()?;
     ensure!(out.stdout.contains(text) || out.stderr.contains(text), "no `{text}` in {out}");
     Ok(())
@@ -48,7 +48,7 @@ fn says(out: &Output, text: &str) -> Result<()> {
 
 /// Builds `/root/newer.deb`, which simulates the next release: it has a higher version and different files
 /// under /etc.
-fn newer(root: &Root) -> Result<()> {
+fn build_newer_package(root: &Root) -> Result<()> {
     let script = "dpkg-deb -R /root/weft.deb /root/newer
         sed -i 's/^Version: .*/Version: 99/' /root/newer/DEBIAN/control
         echo '# of the new version' >>/root/newer/etc/weft/store.env
@@ -59,7 +59,7 @@ fn newer(root: &Root) -> Result<()> {
 }
 
 #[test]
-fn what_some_hosts_cannot_run_is_no_release() -> Result<()> {
+fn portability_check_rejects_a_newer_glibc_and_extra_libraries() -> Result<()> {
     let openssl = programs::tool("openssl")?;
     for (glibc, why) in [("2.17", "needs glibc 2."), ("99", "needs a library that some hosts lack: lib")] {
         let check = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/runs-everywhere");
@@ -71,7 +71,7 @@ fn what_some_hosts_cannot_run_is_no_release() -> Result<()> {
 
 /// The check must come before the build, which takes 20 minutes.
 #[test]
-fn what_a_package_needs_is_asked_for_first() -> Result<()> {
+fn missing_packaging_tools_are_reported_before_the_build() -> Result<()> {
     let dir = tempfile::tempdir()?;
     for name in ["bash", "dirname", "readlink"] {
         symlink(programs::tool(name)?, dir.path().join(name))?;
@@ -84,17 +84,17 @@ fn what_a_package_needs_is_asked_for_first() -> Result<()> {
 }
 
 #[test]
-fn a_tag_that_is_not_the_version_is_no_release() -> Result<()> {
+fn release_refuses_a_tag_that_differs_from_the_version() -> Result<()> {
     let release = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/release");
     let out = command::run(Command::new(release).arg("v0.1.0"))?;
-    let cure = concat!("use the tag v", env!("CARGO_PKG_VERSION"), "\n");
-    ensure!(out.code == Some(1) && out.stderr.ends_with(cure), "{out}");
+    let fix = concat!("use the tag v", env!("CARGO_PKG_VERSION"), "\n");
+    ensure!(out.code == Some(1) && out.stderr.ends_with(fix), "{out}");
     Ok(())
 }
 
 /// systemd before 239 refuses commands without an absolute path.
 #[test]
-fn older_systemds_find_every_program() -> Result<()> {
+fn units_for_older_systemd_use_absolute_paths() -> Result<()> {
     let packaging = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../packaging");
     let mut commands = 0;
     for unit in [
@@ -134,7 +134,10 @@ fn debug_symbols_are_in_a_file_of_their_own() -> Result<()> {
     command::run(Command::new(strip).arg(&built).arg(dir.path()))?.ok()?;
     let (program, symbols) =
         (dir.path().join("bin").join(&name), dir.path().join(format!("debug/{name}.debug")));
-    says(&command::run(Command::new(&program).arg("--list"))?, "debug_symbols_are_in_a_file_of_their_own")?;
+    expect_output(
+        &command::run(Command::new(&program).arg("--list"))?,
+        "debug_symbols_are_in_a_file_of_their_own",
+    )?;
     ensure!(program.metadata()?.len() < built.metadata()?.len() * 3 / 4, "the program is as large as before");
     let read = |what: &str, file: &Path| -> Result<String> {
         Ok(command::run(Command::new("readelf").arg(what).arg(file))?.ok()?.to_owned())
@@ -152,7 +155,7 @@ fn debug_symbols_are_in_a_file_of_their_own() -> Result<()> {
 
 /// Each command has a man page, and bash, zsh and fish have completions.
 #[test]
-fn the_programs_explain_themselves_where_a_host_looks_for_it() -> Result<()> {
+fn package_installs_man_pages_and_shell_completions() -> Result<()> {
     let root = root_with_package()?;
     root.run("dpkg -i /root/weft.deb")?.ok()?;
     for (page, holds) in [
@@ -182,11 +185,11 @@ fn the_programs_explain_themselves_where_a_host_looks_for_it() -> Result<()> {
 }
 
 #[test]
-fn installing_upgrading_and_removing_keep_what_is_the_operators() -> Result<()> {
+fn upgrade_and_removal_keep_settings_keys_and_data() -> Result<()> {
     let root = root_with_package()?;
     root.run("dpkg -i /root/weft.deb")?.ok()?;
     root.run("store --version && overlayd -version && cli --version && cli pki --help")?.ok()?;
-    says(&root.run("ls -ld /etc/weft/ssl")?, "drwxr-x--- 2 root weft")?;
+    expect_output(&root.run("ls -ld /etc/weft/ssl")?, "drwxr-x--- 2 root weft")?;
     let enabled = root.run("systemctl is-enabled store overlayd || true")?;
     ensure!(enabled.stdout == "disabled\ndisabled\n", "installing has enabled something: {enabled}");
 
@@ -199,20 +202,20 @@ fn installing_upgrading_and_removing_keep_what_is_the_operators() -> Result<()> 
         "grep -q mine /etc/weft/store.env && cat /etc/weft/ssl/server-key.pem /var/lib/weft/store/data";
     root.run("dpkg -i /root/weft.deb")?.ok()?;
     ensure!(root.run(kept)?.ok()? == "key\ndata\n");
-    newer(&root)?;
+    build_newer_package(&root)?;
     root.run("dpkg -i --force-confdef /root/newer.deb")?.ok()?;
     ensure!(root.run(kept)?.ok()? == "key\ndata\n");
-    says(&root.run("cat /etc/weft/store.env.dpkg-dist")?, "# of the new version")?;
-    says(&root.run("cat /etc/weft/overlayd.env")?, "# of the new version")?;
+    expect_output(&root.run("cat /etc/weft/store.env.dpkg-dist")?, "# of the new version")?;
+    expect_output(&root.run("cat /etc/weft/overlayd.env")?, "# of the new version")?;
 
     root.run("dpkg -r weft")?.ok()?;
     ensure!(root.run(kept)?.ok()? == "key\ndata\n");
     root.run("! command -v store && ! command -v overlayd && ! command -v cli")?.ok()?;
 
     let purged = root.run("dpkg -P weft")?;
-    says(&purged, "removed the settings /etc/weft/*.env and /etc/profile.d/weft-cli.sh")?;
-    says(&purged, "the store's data is still in /var/lib/weft")?;
-    says(&purged, "certificates and keys are still in /etc/weft")?;
+    expect_output(&purged, "removed the settings /etc/weft/*.env and /etc/profile.d/weft-cli.sh")?;
+    expect_output(&purged, "the store's data is still in /var/lib/weft")?;
+    expect_output(&purged, "certificates and keys are still in /etc/weft")?;
     let left = root.run("find /etc/weft /var/lib/weft -type f | sort")?;
     ensure!(left.ok()? == "/etc/weft/ssl/server-key.pem\n/var/lib/weft/store/data\n", "{left}");
     Ok(())
@@ -220,13 +223,13 @@ fn installing_upgrading_and_removing_keep_what_is_the_operators() -> Result<()> 
 
 /// `/usr/bin/cli` is how the kernel starts .NET programs where Mono is installed.
 #[test]
-fn monos_program_of_the_same_name_stays() -> Result<()> {
+fn package_does_not_replace_monos_cli() -> Result<()> {
     let root = root_with_package()?;
     root.run("update-alternatives --install /usr/bin/cli cli /bin/true 10")?.ok()?;
     let installed = root.run("dpkg -i /root/weft.deb")?;
-    says(&installed, "/usr/bin/cli is another program on this host; ours is weft-cli here")?;
+    expect_output(&installed, "/usr/bin/cli is another program on this host; ours is weft-cli here")?;
     ensure!(root.run("readlink -f /usr/bin/cli")?.ok()?.ends_with("/true\n"));
-    says(&root.run("weft-cli --version")?, "cli ")?;
+    expect_output(&root.run("weft-cli --version")?, "cli ")?;
     root.run("dpkg -r weft")?.ok()?;
     ensure!(root.run("readlink -f /usr/bin/cli")?.ok()?.ends_with("/true\n"));
     Ok(())
@@ -239,16 +242,18 @@ fn root_with_tarball() -> Result<Root> {
 }
 
 #[test]
-fn the_tarball_installs_the_same() -> Result<()> {
+fn tarball_installs_binaries_and_units_without_changing_system_directories() -> Result<()> {
     let (root, network) = (root_with_tarball()?, network()?);
     let machine = root.boot(&network)?;
     let modes = "stat -c '%a %U %n' / /usr /usr/bin /etc /lib";
     let before = machine.run(modes)?;
-    machine.run(&format!("cd /root\n{}", block("docs/install/manual.md#other-linux-distributions", 0)?))?.ok()?;
+    machine
+        .run(&format!("cd /root\n{}", block("docs/install/manual.md#other-linux-distributions", 0)?))?
+        .ok()?;
     let script = "store --version && overlayd -version && cli --version
         systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-backup.service weft-backup.timer weft-containers.service weft-drain.service weft-network.service
         ls -ld /etc/weft/ssl";
-    says(&machine.run(script)?, "drwxr-x--- 2 root weft")?;
+    expect_output(&machine.run(script)?, "drwxr-x--- 2 root weft")?;
     ensure!(machine.run(modes)?.stdout == before.stdout, "unpacking has changed the system's directories");
     Ok(())
 }
@@ -256,19 +261,20 @@ fn the_tarball_installs_the_same() -> Result<()> {
 #[test]
 fn the_tarball_works_without_the_tools_of_a_newer_systemd() -> Result<()> {
     let (root, network) = (root_with_tarball()?, network()?);
-    let [programs, settings, ..] = block("docs/install/manual.md#other-linux-distributions", 0)?.commands::<5>()?;
+    let [programs, settings, ..] =
+        block("docs/install/manual.md#other-linux-distributions", 0)?.commands::<5>()?;
     let units = block("docs/install/manual.md#other-linux-distributions", 1)?;
     let machine = root.boot(&network)?;
     machine
         .run(&format!("cd /root; {programs}; {settings}\n{units}{SET_UP}; systemctl start store"))?
         .ok()?;
-    says(&machine.run(HEALTH)?, "cluster is healthy")
+    expect_output(&machine.run(HEALTH)?, "cluster is healthy")
 }
 
 /// Checks each service's sandboxing with systemd's exposure score, from 0 (safe) to 10. The thresholds are in
 /// tenths.
 #[test]
-fn the_units_are_accepted_and_have_few_rights() -> Result<()> {
+fn units_are_valid_and_sandboxed() -> Result<()> {
     let root = root_with_package()?;
     root.run("dpkg -i /root/weft.deb")?.ok()?;
     let verify = root
@@ -282,7 +288,7 @@ fn the_units_are_accepted_and_have_few_rights() -> Result<()> {
         ensure!(rate(1)?.code != Some(0), "{unit}: the threshold is ignored");
     }
     root.run("sed -i s/Restart=/Restrat=/ /lib/systemd/system/store.service")?.ok()?;
-    says(&root.run("systemd-analyze --man=no verify store.service 2>&1")?, "Restrat")?;
+    expect_output(&root.run("systemd-analyze --man=no verify store.service 2>&1")?, "Restrat")?;
     Ok(())
 }
 
@@ -340,8 +346,8 @@ fn the_list_of_containers_follows_docker_and_does_not_start_it() -> Result<()> {
     let network = network()?;
     let machine = root.boot(&network)?;
     let list_has = |text: &str| {
-        wait_for("the list of containers", PATIENCE, || {
-            says(&machine.run("cat /run/weft-containers/list.json")?, text)
+        wait_for("the list of containers", TIMEOUT, || {
+            expect_output(&machine.run("cat /run/weft-containers/list.json")?, text)
         })
     };
     let start = "dpkg -i /root/weft.deb; systemctl start docker weft-containers; docker import /root/busybox.tar busybox
@@ -361,7 +367,7 @@ fn the_list_of_containers_follows_docker_and_does_not_start_it() -> Result<()> {
 /// Runs the store and overlayd with the limited privileges of their units, including a reboot after which the
 /// store is down.
 #[test]
-fn the_services_work_with_the_rights_they_have() -> Result<()> {
+fn services_work_with_the_privileges_of_their_units() -> Result<()> {
     // The CNI plugins of this machine may need a newer system.
     let root = with_package(Root::prepared("debian-cni")?)?;
     let network = network()?;
@@ -375,7 +381,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
     ensure!(modes.ok()? == "640 root\n640 root\n700 weft-store\n", "{modes}");
     let config = "{\"Network\": \"172.17.0.0/16\", \"Backend\": {\"Type\": \"vxlan\"}}";
     let cli = |arguments: &str| machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli {arguments}"));
-    says(&machine.run(HEALTH)?, "cluster is healthy")?;
+    expect_output(&machine.run(HEALTH)?, "cluster is healthy")?;
     cli(&format!("set /coreos.com/network/config '{config}'"))?.ok()?;
     // Anyone who can write to the store controls where every host sends its packets.
     let out = cli("get / --cert-file= --key-file=")?;
@@ -392,8 +398,8 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
         "{subnet}"
     );
     rules_are_there(&machine)?;
-    says(&machine.run(DATAPATH)?, "the kernel's vxlan device")?;
-    says(&machine.run("ls -l /etc/weft/ssl/server-key.pem")?, "-rw------- 1 weft-store")?;
+    expect_output(&machine.run(DATAPATH)?, "the kernel's vxlan device")?;
+    expect_output(&machine.run("ls -l /etc/weft/ssl/server-key.pem")?, "-rw------- 1 weft-store")?;
     // `give-keys` must refuse a directory in which the service could plant a symlink.
     let link = "cd /var/lib/weft/store && ln -s /etc/shadow key.pem && chown -h weft-store key.pem
         weft-cli give-keys weft-store $PWD/key.pem 2>&1 || true; rm key.pem; stat -c %U /etc/shadow";
@@ -410,25 +416,25 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
             "iconv -f UTF-8 -t UTF-16 {settings} >/root/saved && cat /root/saved >{settings} && systemctl restart overlayd"
         ))?
         .ok()?;
-    says(
+    expect_output(
         &machine.run("journalctl --sync; journalctl -u overlayd -u overlayd-filter")?,
         "converted /etc/weft/overlayd.env to UTF-8",
     )?;
 
     // With permission to load BPF programs, overlayd keeps the kernel's tunnel device.
     machine.run("echo FLANNELD_DATAPATH=rust >>/etc/weft/overlayd.env; systemctl restart overlayd")?.ok()?;
-    says(&machine.run(DATAPATH)?, "with overlayd's BPF programs")?;
+    expect_output(&machine.run(DATAPATH)?, "with overlayd's BPF programs")?;
     let expected = format!(": recreating it|{}", STALL_WARNINGS.join("|"));
     machine.run(&format!("! journalctl -u overlayd | grep -E 'WARN|ERROR' | grep -vE '{expected}'"))?.ok()?;
-    a_rule_in_the_way_is_named(&machine, &network, &subnet)?;
+    blocking_rule_is_reported(&machine, &network, &subnet)?;
     container_runtimes_get_the_subnet(&machine, &subnet)?;
     a_second_network_shares_the_port(&machine)?;
-    packets_wait_in_systemd(&machine)?;
+    systemd_keeps_packet_queues_across_restarts(&machine)?;
 
     // An upgrade restarts neither service, and prints how to do so.
     let pids = "systemctl show --property=MainPID store overlayd";
     let before = machine.run(pids)?;
-    says(
+    expect_output(
         &machine.run("dpkg -i /root/weft.deb")?,
         "store runs on as it was. For the new version: systemctl restart store",
     )?;
@@ -439,7 +445,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
         systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-backup.service weft-backup.timer weft-containers.service weft-drain.service weft-network.service 2>&1 && systemctl restart store overlayd";
     let verified = machine.run(older)?;
     ensure!(verified.ok()?.lines().all(|line| line.contains("deprecated")), "{verified}");
-    says(&machine.run(HEALTH)?, "cluster is healthy")?;
+    expect_output(&machine.run(HEALTH)?, "cluster is healthy")?;
     ensure!(docker_subnet(&machine)? == subnet, "another subnet with the other unit");
     machine.run("rm /etc/systemd/system/store.service /etc/systemd/system/overlayd*.service; systemctl daemon-reload")?.ok()?;
     machine.run("systemctl restart store overlayd")?.ok()?;
@@ -455,7 +461,7 @@ fn the_services_work_with_the_rights_they_have() -> Result<()> {
     start_pod(&machine, &subnet, 4)?;
     let taken = machine.run("ls /var/lib/cni/networks/weft | grep -c ^172")?;
     ensure!(taken.ok()? == "1\n", "the pod from before the reboot still has its address");
-    says(&machine.run("systemctl is-active overlayd || true")?, "activating")?;
+    expect_output(&machine.run("systemctl is-active overlayd || true")?, "activating")?;
     the_filter_is_set_without_overlayd(&machine)?;
     let machine = the_older_unit_sets_the_filter_at_boot(machine, &root, &network)?;
     machine
@@ -476,7 +482,7 @@ fn the_filter_is_set_without_overlayd(machine: &Machine) -> Result<()> {
         systemctl stop overlayd
         systemctl stop overlayd-filter";
     machine.run(&format!("{script}; {REMOVE_FILTER}; systemctl start overlayd-filter"))?.ok()?;
-    says(&machine.run(LIST_FILTER)?, "172.17.0.0/16")
+    expect_output(&machine.run(LIST_FILTER)?, "172.17.0.0/16")
 }
 
 /// Checks that the units for older systemd versions, which run as root, also install the firewall rules at
@@ -495,7 +501,7 @@ fn the_older_unit_sets_the_filter_at_boot(
     machine.run(&format!("{units}; {REMOVE_FILTER}"))?.ok()?;
     machine.power_off()?;
     let machine = root.boot(network)?;
-    wait_for("the filter", PATIENCE, || says(&machine.run(LIST_FILTER)?, "172.17.0.0/16"))?;
+    wait_for("the filter", TIMEOUT, || expect_output(&machine.run(LIST_FILTER)?, "172.17.0.0/16"))?;
     let back = "systemctl stop overlayd; rm /etc/systemd/system/overlayd*.service; systemctl daemon-reload
         chown -R weft-overlay: /var/lib/weft/overlay; systemctl --no-block start overlayd";
     machine.run(back)?.ok()?;
@@ -507,22 +513,22 @@ fn the_older_unit_sets_the_filter_at_boot(
 ///
 /// overlayd drops packets that were queued for 5 s, so this checks only the descriptors that the next process
 /// receives. `tests/overlay` checks that the packets arrive.
-fn packets_wait_in_systemd(machine: &Machine) -> Result<()> {
+fn systemd_keeps_packet_queues_across_restarts(machine: &Machine) -> Result<()> {
     let dir = "/etc/systemd/system/overlayd.service.d";
     let without = "[Service]\\nSystemCallFilter=~bpf\\nSystemCallErrorNumber=EPERM\\n";
     machine
         .run(&format!("mkdir {dir}; printf '{without}' >{dir}/bpf.conf; systemctl daemon-reload"))?
         .ok()?;
     machine.run("systemctl restart overlayd")?.ok()?;
-    says(&machine.run(DATAPATH)?, "overlayd's own data path")?;
+    expect_output(&machine.run(DATAPATH)?, "overlayd's own data path")?;
     let pid = "systemctl show --value --property=MainPID overlayd";
     for (end, files) in [("restart", "weft-waiting-"), ("kill --signal=KILL", "weft-running")] {
         let before = machine.run(&format!("{pid}; systemctl {end} overlayd"))?.ok()?.trim().to_owned();
         let environment = format!(
             "pid=$({pid}); test $pid != {before}; systemctl is-active overlayd; tr '\\0' '\\n' </proc/$pid/environ"
         );
-        wait_for("the next overlayd", PATIENCE, || says(&machine.run(&environment)?, files))?;
-        says(&machine.run(DATAPATH)?, "overlayd's own data path")?;
+        wait_for("the next overlayd", TIMEOUT, || expect_output(&machine.run(&environment)?, files))?;
+        expect_output(&machine.run(DATAPATH)?, "overlayd's own data path")?;
     }
     let log = machine.run("journalctl --sync; journalctl -u overlayd")?;
     ensure!(!log.ok()?.contains("dropping the packets that were queued"), "{log}");
@@ -534,7 +540,7 @@ fn packets_wait_in_systemd(machine: &Machine) -> Result<()> {
 
 /// Checks that the service has the privileges to identify a rule that drops container traffic to another
 /// host. That host exists only as a lease.
-fn a_rule_in_the_way_is_named(machine: &Machine, network: &Namespace, subnet: &str) -> Result<()> {
+fn blocking_rule_is_reported(machine: &Machine, network: &Namespace, subnet: &str) -> Result<()> {
     let cli = |arguments: &str| machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli {arguments}"));
     let bip = subnet.lines().find_map(|line| line.strip_prefix("FLANNEL_SUBNET=")).context("a subnet")?;
     for args in
@@ -552,7 +558,9 @@ fn a_rule_in_the_way_is_named(machine: &Machine, network: &Namespace, subnet: &s
         let words = format!(
             "{program} drops packets between containers of different hosts: `FORWARD -o flannel.1 -j DROP`"
         );
-        wait_for("the rule to be named", PATIENCE, || says(&machine.run("journalctl -u overlayd")?, &words))?;
+        wait_for("the rule to be named", TIMEOUT, || {
+            expect_output(&machine.run("journalctl -u overlayd")?, &words)
+        })?;
         machine.run(&format!("{program} -D FORWARD -o flannel.1 -j DROP"))?.ok()?;
     }
     cli("rm /coreos.com/network/subnets/172.17.254.0-24")?.ok()?;
@@ -566,8 +574,8 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
     // Create the directory with the mode that containerd uses.
     machine.run(&format!("mkdir -p {dir}; chmod 700 {dir}; {}; rm {dir}/*", use_cni()?))?.ok()?;
     let is_back = || {
-        wait_for("the list to come back", PATIENCE, || {
-            says(
+        wait_for("the list to come back", TIMEOUT, || {
+            expect_output(
                 &machine.run(&format!("stat -c '%a %U %G' {dir} {dir}/* | xargs"))?,
                 "710 root weft-overlay 644 root root",
             )
@@ -579,12 +587,12 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
         .ok()?;
     is_back()?;
     machine.run(&format!("systemctl stop overlayd-cni; rm {dir}/*"))?.ok()?;
-    wait_for("the missing list to be named", PATIENCE, || {
-        says(&machine.run(HEALTH)?, "10-weft.conflist is missing")
+    wait_for("the missing list to be named", TIMEOUT, || {
+        expect_output(&machine.run(HEALTH)?, "10-weft.conflist is missing")
     })?;
     machine.run(&format!("rmdir {dir}; mkdir -m 700 {dir}"))?.ok()?;
-    wait_for("the new directory to be noticed", PATIENCE, || {
-        says(&machine.run(HEALTH)?, "10-weft.conflist can no longer be read")
+    wait_for("the new directory to be noticed", TIMEOUT, || {
+        expect_output(&machine.run(HEALTH)?, "10-weft.conflist can no longer be read")
     })?;
     let owners = machine.run(&format!("systemctl restart overlayd; stat -c '%a %U %G' {dir} {dir}/*"))?;
     ensure!(owners.ok()? == "710 root weft-overlay\n644 root root\n", "{owners}");
@@ -616,7 +624,7 @@ pub(super) fn start_pod(machine: &Machine, subnet: &str, number: u8) -> Result<S
     machine.run(&format!("ip netns add pod; {}", call("ADD")))?.ok()?;
     let address = machine.run("ip netns exec pod ip -4 -oneline address show eth0")?;
     let network = subnet.lines().find_map(|line| line.strip_prefix("FLANNEL_SUBNET=")).context("a subnet")?;
-    says(&address, &format!("inet {}.{number}/24", network.trim_end_matches(".1/24")))?;
+    expect_output(&address, &format!("inet {}.{number}/24", network.trim_end_matches(".1/24")))?;
     Ok(call("DEL"))
 }
 
@@ -625,7 +633,7 @@ fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
     let config = "{\"Network\": \"172.21.0.0/16\", \"Backend\": {\"Type\": \"vxlan\", \"VNI\": 2}}";
     machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli set /blue/network/config '{config}'"))?.ok()?;
     machine.run(&commands.to_string())?.ok()?;
-    wait_for("two tunnels at the port", PATIENCE, || {
+    wait_for("two tunnels at the port", TIMEOUT, || {
         // Debian 11's `ip` does not print the port of such a device. A second one can be up only if they share it.
         let found = machine.run("ip -brief link show up type vxlan | wc -l")?;
         ensure!(found.ok()? == "2\n", "{found}: {}", machine.run("journalctl -u overlayd-blue -n 20")?);
@@ -633,8 +641,11 @@ fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
     })?;
     let list = "/etc/cni/net.d/20-blue.conflist";
     machine.run(&format!("rm {list}"))?.ok()?;
-    wait_for("its list to come back", PATIENCE, || {
-        says(&machine.run(&format!("cat {list} /var/lib/weft/cni{list}"))?, "\"bridge\": \"cni-2\"")?;
+    wait_for("its list to come back", TIMEOUT, || {
+        expect_output(
+            &machine.run(&format!("cat {list} /var/lib/weft/cni{list}"))?,
+            "\"bridge\": \"cni-2\"",
+        )?;
         machine
             .run(&format!("systemctl is-active --quiet overlayd-filter-blue && test -e {list}"))?
             .ok()
@@ -648,9 +659,9 @@ fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
 }
 
 fn rules_are_there(machine: &Machine) -> Result<()> {
-    wait_for("the firewall rules", PATIENCE, || {
+    wait_for("the firewall rules", TIMEOUT, || {
         let rules = machine.run("iptables -S FORWARD; iptables -t nat -S POSTROUTING")?;
-        says(&rules, "-A FORWARD -s 172.17.0.0/16 -j ACCEPT")?;
-        says(&rules, "-A POSTROUTING ! -s 172.17.0.0/16 -d 172.17.0.0/16 -j MASQUERADE")
+        expect_output(&rules, "-A FORWARD -s 172.17.0.0/16 -j ACCEPT")?;
+        expect_output(&rules, "-A POSTROUTING ! -s 172.17.0.0/16 -d 172.17.0.0/16 -j MASQUERADE")
     })
 }

@@ -12,7 +12,7 @@ use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::machine::Machine;
 use weft_tests::manual::block;
 use weft_tests::operator::{Operator, boot, host_disks};
-use weft_tests::wait::{LONG, PATIENCE, wait_for};
+use weft_tests::wait::{LONG, TIMEOUT, wait_for};
 use weft_tests::{prepared, programs};
 
 /// The address of a worker host, which has no store member.
@@ -52,14 +52,14 @@ const WRITER: &str = "
     done </dev/null &
     trap 'touch stop; wait' EXIT";
 
-fn old_programs() -> Result<String> {
+fn old_binaries() -> Result<String> {
     std::env::var("WEFT_OLD_BIN_DIR").context("WEFT_OLD_BIN_DIR: the binaries of the previous release")
 }
 
 #[test]
 #[ignore = "needs the binaries of the previous release in WEFT_OLD_BIN_DIR"]
 fn an_upgrade_loses_no_key_and_no_packet() -> Result<()> {
-    let old = old_programs()?;
+    let old = old_binaries()?;
     let fabric = Fabric::new(&[&HOSTS[..], &[FOURTH]].concat())?;
     let operator = Operator::new(&fabric)?;
     let disks = host_disks(&operator, &["debian-docker"; 4])?;
@@ -68,56 +68,62 @@ fn an_upgrade_loses_no_key_and_no_packet() -> Result<()> {
     }
     let machines = boot(&fabric, &disks)?;
     let new = programs::directory()?.display();
-    let types = |script: &str| operator.types(&format!("set -e; old={old} new={new}\n{script}"), LONG);
+    let run = |script: &str| operator.run(&format!("set -e; old={old} new={new}\n{script}"), LONG);
     let journal = |machine: &Machine| machine.run("journalctl -u store -u overlayd -u 'weft-*' -n 60").ok();
-    upgrade(&machines, &types)
-        .with_context(|| machines.iter().filter_map(journal).map(|said| said.stdout).collect::<String>())
+    upgrade(&machines, &run)
+        .with_context(|| machines.iter().filter_map(journal).map(|output| output.stdout).collect::<String>())
 }
 
-fn upgrade(machines: &[Machine], types: &impl Fn(&str) -> Result<Output>) -> Result<()> {
-    says(&types(&format!("$old/cli {UP} root@{FOURTH} --encrypt"))?, "mesh is complete: 4 hosts")?;
+fn upgrade(machines: &[Machine], run: &impl Fn(&str) -> Result<Output>) -> Result<()> {
+    expect_success_with(
+        &run(&format!("$old/cli {UP} root@{FOURTH} --encrypt"))?,
+        "mesh is complete: 4 hosts",
+    )?;
     machines[0].run(&format!(". /etc/profile.d/weft-cli.sh\n{USERS}"))?.ok()?;
-    types(CLIENT)?.ok()?;
+    run(CLIENT)?.ok()?;
     start_traffic(&machines.iter().collect::<Vec<_>>())?;
     nothing_is_lost(machines, "before")?;
 
     // `up` adds what a new cluster would have, as docs/guides/upgrading.md describes.
     for command in ["upgrade", "up"] {
-        let done = types(&format!("{WRITER}\n$new/cli cluster {command} --yes"))?;
+        let done = run(&format!("{WRITER}\n$new/cli cluster {command} --yes"))?;
         println!("{done}");
-        says(&done, "mesh is complete: 4 hosts, 12 of 12 paths")?;
+        expect_success_with(&done, "mesh is complete: 4 hosts, 12 of 12 paths")?;
         ensure!(!done.stdout.contains("run `cli cluster upgrade`"), "{done}");
         nothing_is_lost(machines, command)?;
-        no_key_is_lost(types)?;
+        no_key_is_lost(run)?;
     }
 
-    let version = types("$new/cli --version")?.ok()?.trim().trim_start_matches("cli ").to_owned();
+    let version = run("$new/cli --version")?.ok()?.trim().trim_start_matches("cli ").to_owned();
     for (at, machine) in machines.iter().enumerate() {
         for service in if at < HOSTS.len() { &["store", "overlayd"][..] } else { &["overlayd"] } {
-            says(&machine.run(&format!("/proc/$(pidof {service})/exe --version 2>&1"))?, &version)?;
+            expect_success_with(
+                &machine.run(&format!("/proc/$(pidof {service})/exe --version 2>&1"))?,
+                &version,
+            )?;
         }
     }
-    wait_for("a cluster that works", PATIENCE, || {
-        says(&types("$new/cli cluster check")?, "cluster is healthy")?;
-        says(&types("$new/cli ping-mesh")?, "packets were seen encrypted on 12 of 12 paths")
+    wait_for("a cluster that works", TIMEOUT, || {
+        expect_success_with(&run("$new/cli cluster check")?, "cluster is healthy")?;
+        expect_success_with(&run("$new/cli ping-mesh")?, "packets were seen encrypted on 12 of 12 paths")
     })?;
-    let refused = types("./client kv put --user shop:secret /other 1")?;
+    let refused = run("./client kv put --user shop:secret /other 1")?;
     ensure!(refused.stderr.contains("permission denied"), "{refused}");
     // The previous release may not be able to read the data any more.
-    let back = types("$old/cli cluster upgrade --yes")?;
+    let back = run("$old/cli cluster upgrade --yes")?;
     ensure!(back.code == Some(3) && back.stdout.contains("run the `cli` of that release"), "{back}");
     Ok(())
 }
 
 #[test]
 #[ignore = "needs the binaries of the previous release in WEFT_OLD_BIN_DIR"]
-fn the_application_outlasts_an_upgrade_with_encryption() -> Result<()> {
+fn application_survives_an_upgrade_with_encryption() -> Result<()> {
     upgrade_under_the_application("--encrypt")
 }
 
 #[test]
 #[ignore = "needs the binaries of the previous release in WEFT_OLD_BIN_DIR"]
-fn the_application_outlasts_an_upgrade_with_the_rust_data_path() -> Result<()> {
+fn application_survives_an_upgrade_with_the_rust_data_path() -> Result<()> {
     // `cli cluster up` chooses the Rust data path by default.
     upgrade_under_the_application("")
 }
@@ -125,36 +131,36 @@ fn the_application_outlasts_an_upgrade_with_the_rust_data_path() -> Result<()> {
 /// Upgrades the cluster while the application is under load. Prints how many requests failed, and how long
 /// traffic paused.
 fn upgrade_under_the_application(options: &str) -> Result<()> {
-    let (old, fabric) = (old_programs()?, Fabric::new(&HOSTS)?);
+    let (old, fabric) = (old_binaries()?, Fabric::new(&HOSTS)?);
     let app = &mut Application::new(&fabric, Variant::Guide)?;
-    let types = |app: &Application<'_>, script: &str| app.types(&format!("old={old}\n{script}"));
-    says(&types(app, &format!("$old/cli {UP} {options}"))?, "mesh is complete: 3 hosts")?;
+    let run = |app: &Application<'_>, script: &str| app.run(&format!("old={old}\n{script}"));
+    expect_success_with(&run(app, &format!("$old/cli {UP} {options}"))?, "mesh is complete: 3 hosts")?;
     app.machine(0)?.run(&format!(". /etc/profile.d/weft-cli.sh\n{USERS}"))?.ok()?;
-    types(app, CLIENT)?.ok()?;
+    run(app, CLIENT)?.ok()?;
     // The hosts' `cli` may have no `network compose` yet.
     let blog = "cd blog; cli network compose >compose.override.yaml; scp -r ../blog root@web2:
         ssh root@web2 'cd blog && docker compose up -d'";
-    app.types(blog)?.ok()?;
+    app.run(blog)?.ok()?;
     app.start_shop()?;
     start_traffic(&[app.machine(0)?, app.machine(1)?, app.machine(2)?])?;
 
     for command in block("docs/guides/upgrading.md#upgrading", 0)?.commands::<2>()? {
         let outcome = app.under_load(|app| {
-            let done = types(app, &format!("{WRITER}\n{command} --yes"))?;
+            let done = run(app, &format!("{WRITER}\n{command} --yes"))?;
             println!("{done}");
             done.ok().map(drop)
         })?;
         println!("{command}: {outcome:?}");
         ensure!(outcome.wrong == 0, "{command}: {outcome:?}");
-        no_key_is_lost(&|script| types(app, script))?;
+        no_key_is_lost(&|script| run(app, script))?;
         for at in 0..HOSTS.len() {
             println!("{command}: web{}: {}", at + 1, pauses(app.machine(at)?)?);
         }
     }
     app.wait_for_both_replicas()?;
-    wait_for("a cluster without problems", PATIENCE, || {
-        says(&app.types("cli cluster check")?, "cluster is healthy")?;
-        says(&app.types("cli health --strict")?, "no problems")
+    wait_for("a cluster without problems", TIMEOUT, || {
+        expect_success_with(&app.run("cli cluster check")?, "cluster is healthy")?;
+        expect_success_with(&app.run("cli health --strict")?, "no problems")
     })
 }
 
@@ -163,7 +169,7 @@ fn upgrade_under_the_application(options: &str) -> Result<()> {
 fn pauses(machine: &Machine) -> Result<String> {
     let lines = || anyhow::Ok(machine.run("docker logs sink")?.ok()?.lines().count());
     let before = lines()?;
-    wait_for("more lines at `sink`", PATIENCE, || (lines()? > before).then_some(()).context("none"))?;
+    wait_for("more lines at `sink`", TIMEOUT, || (lines()? > before).then_some(()).context("none"))?;
     let log = machine.run("docker logs ping")?;
     let values = |name| log.stdout.split_whitespace().filter_map(move |word| word.strip_prefix(name));
     let numbers = Vec::from_iter(values("seq=").map(str::parse).collect::<Result<BTreeSet<u32>, _>>()?);
@@ -200,7 +206,7 @@ fn nothing_is_lost(machines: &[Machine], stage: &str) -> Result<()> {
             };
             let sent = arrived()?.last().map_or(0, |last| last + 1);
             let what = format!("{stage}: all numbers at `{container}` on web{host}");
-            wait_for(&what, PATIENCE, || {
+            wait_for(&what, TIMEOUT, || {
                 let arrived = arrived()?;
                 let last = *arrived.last().filter(|last| **last > sent + 10).context("no more arrive")?;
                 let lost: Vec<usize> = (0..last).filter(|number| !arrived.contains(number)).collect();
@@ -214,16 +220,16 @@ fn nothing_is_lost(machines: &[Machine], stage: &str) -> Result<()> {
 }
 
 /// Checks that every acknowledged write is in the store. Other writes may have failed during a leader change.
-fn no_key_is_lost(types: &impl Fn(&str) -> Result<Output>) -> Result<()> {
+fn no_key_is_lost(run: &impl Fn(&str) -> Result<Output>) -> Result<()> {
     for (api, list) in [("v3", "kv get --user shop:secret /shop/ --prefix --keys-only"), ("v2", "ls /shop")] {
-        let confirmed = types(&format!("cat {api}"))?;
-        let stored = types(&format!("./client {list}"))?;
+        let confirmed = run(&format!("cat {api}"))?;
+        let stored = run(&format!("./client {list}"))?;
         let confirmed: BTreeSet<&str> = confirmed.ok()?.lines().collect();
         let lost = &confirmed - &stored.ok()?.lines().collect::<BTreeSet<_>>();
         ensure!(confirmed.len() >= 10 && lost.is_empty(), "{api}: of {} lost: {lost:?}", confirmed.len());
         println!("{api}: the store has all of {} confirmed keys", confirmed.len());
     }
-    println!("failed writes: {}", types("wc -l <failed; cat errors")?.ok()?);
+    println!("failed writes: {}", run("wc -l <failed; cat errors")?.ok()?);
     Ok(())
 }
 
@@ -239,21 +245,26 @@ fn the_tarball_makes_a_cluster() -> Result<()> {
     std::fs::copy(&package.tarball, disks[1].file("/root/weft-0.tar.xz"))?;
     let machines = boot(&fabric, &disks)?;
     machines[0].run("dpkg -i /root/weft.deb")?.ok()?;
-    machines[1].run(&format!("cd /root\n{}", block("docs/install/manual.md#other-linux-distributions", 0)?))?.ok()?;
+    machines[1]
+        .run(&format!("cd /root\n{}", block("docs/install/manual.md#other-linux-distributions", 0)?))?
+        .ok()?;
 
     let up = format!("tar -xf {} && usr/bin/cli {UP}", package.tarball.display());
-    says(&operator.types(&up, LONG)?, "mesh is complete: 3 hosts, 6 of 6 paths")?;
+    expect_success_with(&operator.run(&up, LONG)?, "mesh is complete: 3 hosts, 6 of 6 paths")?;
     machines[0].run("docker run --detach --name hello busybox sleep 9999")?.ok()?;
     for machine in &machines[1..] {
-        says(&machine.run("bash -lc 'cli health'")?, "cluster is healthy")?;
-        wait_for("an echo from hello", PATIENCE, || {
-            says(&machine.run("docker run --rm busybox ping -c 1 hello")?, "1 packets received")
+        expect_success_with(&machine.run("bash -lc 'cli health'")?, "cluster is healthy")?;
+        wait_for("an echo from hello", TIMEOUT, || {
+            expect_success_with(
+                &machine.run("docker run --rm busybox ping -c 1 hello")?,
+                "1 packets received",
+            )
         })?;
     }
     Ok(())
 }
 
-fn says(output: &Output, words: &str) -> Result<()> {
-    ensure!(output.ok()?.contains(words), "no `{words}` in {output}");
+fn expect_success_with(output: &Output, expected: &str) -> Result<()> {
+    ensure!(output.ok()?.contains(expected), "no `{expected}` in {output}");
     Ok(())
 }

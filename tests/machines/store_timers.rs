@@ -8,7 +8,7 @@ use weft_tests::emulated;
 const IDLE: &str = r#"
 busybox sysctl -qw net.ipv4.tcp_rmem='4096 16384 16384' net.ipv4.tcp_wmem='4096 16384 16384'
 store --data-dir /data --heartbeat-interval 1000 --election-timeout 5000 --stalled-client-timeout 100s --log-outputs stderr,/log &
-wait_for 'the store' $PATIENCE cli health
+wait_for 'the store' $TIMEOUT cli health
 cli set /large "$(printf %0100000d 0)" >/dev/null
 ask() { printf "GET ${1:-/version} HTTP/1.1\r\nHost: localhost\r\n\r\n"; }
 closed() { echo "$1 was closed after $(($(date +%s) - begin)) s"; }
@@ -22,12 +22,12 @@ cli kv watch key >/events 2>&1 &
 sleep 330
 echo "answers: $(grep -o 'HTTP/1.1 200' /answers | wc -l), connections: $(ss -Htn state established sport 2379 | wc -l)"
 cli kv put key late
-wait_for 'the event' $PATIENCE grep -q late /events
+wait_for 'the event' $TIMEOUT grep -q late /events
 echo events: $(cat /events)
 "#;
 
 #[test]
-fn idle_and_stalled_connections_are_closed_in_their_time() -> Result<()> {
+fn idle_and_stalled_connections_are_closed_after_their_timeouts() -> Result<()> {
     let shown = emulated::run(IDLE, &[])?;
     let closed = ["silent was closed after 30", "used was closed after 30", "stalled was closed after 10"];
     for words in ["answers: 3, connections: 2\n", "events: PUT key late\n"].iter().chain(&closed) {

@@ -6,28 +6,28 @@ use std::net::SocketAddr;
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping_patiently, tcp_exchange};
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping_with_long_timeout, tcp_exchange};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::process::Process;
-use weft_tests::wait::{PATIENCE, SOON, wait_for};
-use weft_tests::{http, prepared, programs, shortcut};
+use weft_tests::wait::{SOON, TIMEOUT, wait_for};
+use weft_tests::{fast_path, http, prepared, programs};
 
 use crate::mesh_pair::{A, B, ContainerPair};
 
 /// A cloud instance that does not run overlayd.
-const STRANGER: &str = "192.168.31.200";
+const FOREIGN_INSTANCE: &str = "192.168.31.200";
 /// Another instance without overlayd, which a test terminates.
 const TERMINATED: &str = "192.168.31.201";
 
 /// A running `clouds.py`, which serves the metadata and route APIs on the test network's router.
-struct Cloud<'f> {
+struct FakeCloud<'f> {
     backend: &'static str,
     fabric: &'f Fabric,
     dir: TempDir,
     server: Process,
 }
 
-impl<'f> Cloud<'f> {
+impl<'f> FakeCloud<'f> {
     fn start(fabric: &'f Fabric, backend: &'static str) -> Result<Self> {
         // A cloud's router forwards every packet itself.
         for (name, value) in
@@ -40,7 +40,7 @@ impl<'f> Cloud<'f> {
         command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/clouds.py")).arg(backend).arg(dir.path());
         command.arg(ROUTER.to_string()).args(fabric.hosts.iter().map(|host| host.address.to_string()));
         let mut server = Process::spawn("cloud", command, &dir.path().join("log"))?;
-        server.wait_for_log("the cloud is ready", PATIENCE)?;
+        server.wait_for_log("the cloud is ready", TIMEOUT)?;
         Ok(Self { backend, fabric, dir, server })
     }
 
@@ -54,7 +54,7 @@ impl<'f> Cloud<'f> {
             ..Default::default()
         };
         let reply =
-            http::send(Some(&self.fabric.outside), SocketAddr::from((ROUTER, 8080)), &request, PATIENCE)?;
+            http::send(Some(&self.fabric.outside), SocketAddr::from((ROUTER, 8080)), &request, TIMEOUT)?;
         reply.json().with_context(|| self.server.log_tail())
     }
 
@@ -68,7 +68,7 @@ impl<'f> Cloud<'f> {
 
     fn wait_route(&self, to: &str, host: impl Into<Value>) -> Result<()> {
         let host = host.into();
-        wait_for(&format!("the route to {to} to lead to {host}"), PATIENCE, || {
+        wait_for(&format!("the route to {to} to lead to {host}"), TIMEOUT, || {
             let routes = self.state("routes")?;
             ensure!(routes[to] == host, "{routes}; {}", self.state("faults")?);
             Ok(())
@@ -102,20 +102,20 @@ impl<'f> Cloud<'f> {
             overlay.node(host, &flags.iter().map(String::as_str).collect::<Vec<_>>())
         };
         let nodes = vec![node(0, &[])?, node(1, second)?];
-        let boxes = vec![nodes[0].container("box0")?, nodes[1].container("box1")?];
-        Ok(ContainerPair { fabric: self.fabric, nodes, boxes, overlay })
+        let containers = vec![nodes[0].container("box0")?, nodes[1].container("box1")?];
+        Ok(ContainerPair { fabric: self.fabric, nodes, containers, overlay })
     }
 
     /// Checks that no request was malformed, and that no credential appears in the logs or in `cli health`.
-    fn check_manners(&self, pair: &mut ContainerPair<'_>) -> Result<()> {
+    fn check_requests_and_secrets(&self, pair: &mut ContainerPair<'_>) -> Result<()> {
         ensure!(self.state("faults")? == json!([]), "{}", self.state("faults")?);
-        let mut said = pair.health(&[])?.stdout;
+        let mut output = pair.health(&[])?.stdout;
         for node in &mut pair.nodes {
-            said += &node.process()?.log();
+            output += &node.process()?.log();
         }
         let secrets: Vec<String> = serde_json::from_value(self.state("secrets")?)?;
-        let shown = secrets.iter().find(|secret| said.contains(&secret[..secret.len().min(20)]));
-        ensure!(!secrets.is_empty() && shown.is_none(), "{shown:?} is in {said}");
+        let shown = secrets.iter().find(|secret| output.contains(&secret[..secret.len().min(20)]));
+        ensure!(!secrets.is_empty() && shown.is_none(), "{shown:?} is in {output}");
         Ok(())
     }
 }
@@ -128,7 +128,7 @@ const NO_PROBLEMS: &str = "hosts: 2 of 2 report, no problems";
 
 fn routes_follow_the_leases(backend: &'static str) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let cloud = Cloud::start(&fabric, backend)?;
+    let cloud = FakeCloud::start(&fabric, backend)?;
     let foreign = [
         ("172.18.5.0/24", TERMINATED),
         ("172.17.6.0/24", "gateway"),
@@ -143,11 +143,12 @@ fn routes_follow_the_leases(backend: &'static str) -> Result<()> {
     let [first, second] = [0, 1].map(|node| subnet(&pair.nodes[node]));
     cloud.wait_route(&first, A)?;
     cloud.wait_route(&second, B)?;
-    pair.whole()?;
-    let exchange = || tcp_exchange(&pair.boxes[0].ns, &pair.boxes[1].ns, pair.boxes[1].address);
-    ensure!(exchange()? == pair.boxes[0].address, "the source is masqueraded");
-    shortcut::wait_taken(&shortcut::through(&pair.nodes), || exchange().map(drop))?;
-    pair.says_in_health(NO_PROBLEMS)?;
+    pair.wait_complete()?;
+    let exchange =
+        || tcp_exchange(&pair.containers[0].ns, &pair.containers[1].ns, pair.containers[1].address);
+    ensure!(exchange()? == pair.containers[0].address, "the source is masqueraded");
+    fast_path::wait_taken(&fast_path::through(&pair.nodes), || exchange().map(drop))?;
+    pair.wait_health_contains(NO_PROBLEMS)?;
     // As with flannel, the lease has no backend fields.
     let lease = pair
         .overlay
@@ -159,14 +160,14 @@ fn routes_follow_the_leases(backend: &'static str) -> Result<()> {
     let before = cloud.state("writes")?.as_array().map_or(0, Vec::len);
     pair.nodes[0].stop()?;
     pair.nodes[0].start()?;
-    pair.nodes[0].process()?.wait_for_log("checked the cloud's routes", PATIENCE)?;
-    for host in [Value::Null, STRANGER.into()] {
+    pair.nodes[0].process()?.wait_for_log("checked the cloud's routes", TIMEOUT)?;
+    for host in [Value::Null, FOREIGN_INSTANCE.into()] {
         cloud.call("route", &json!([second, host]))?;
         cloud.wait_route(&second, B)?;
     }
     let writes: Vec<String> = serde_json::from_value(cloud.state("writes")?)?;
     ensure!(writes[before..].iter().all(|write| write.ends_with(&second)), "{writes:?}");
-    cloud.check_manners(&mut pair)?;
+    cloud.check_requests_and_secrets(&mut pair)?;
 
     // A stopped daemon keeps its route, until its lease is gone. Another cluster's route stays.
     pair.nodes[1].stop()?;
@@ -174,18 +175,19 @@ fn routes_follow_the_leases(backend: &'static str) -> Result<()> {
     let checks =
         |node: &mut Node<'_>| anyhow::Ok(node.process()?.log().matches("checked the cloud's routes").count());
     let before = checks(&mut pair.nodes[0])?;
-    wait_for("two checks", PATIENCE, || {
+    wait_for("two checks", TIMEOUT, || {
         ensure!(checks(&mut pair.nodes[0])? >= before + 2);
         Ok(())
     })?;
-    ping_patiently(&pair.boxes[0].ns, pair.boxes[1].address, 56)?;
+    ping_with_long_timeout(&pair.containers[0].ns, pair.containers[1].address, 56)?;
     pair.cli(&["rm", &format!("/coreos.com/network/subnets/{}", second.replace('/', "-"))])?.ok()?;
     cloud.wait_route(&second, Value::Null)?;
-    cloud.call("route", &json!(["172.17.9.0/24", STRANGER]))?;
-    pair.says_in_health("without a lease, such as 172.17.9.0/24")?;
+    cloud.call("route", &json!(["172.17.9.0/24", FOREIGN_INSTANCE]))?;
+    pair.wait_health_contains("without a lease, such as 172.17.9.0/24")?;
     cloud.call("route", &json!([second, TERMINATED]))?;
     cloud.wait_route(&second, Value::Null)?;
-    let left = foreign.into_iter().chain([("172.17.9.0/24", STRANGER), (&first, A)]).collect::<Value>();
+    let left =
+        foreign.into_iter().chain([("172.17.9.0/24", FOREIGN_INSTANCE), (&first, A)]).collect::<Value>();
     ensure!(cloud.state("routes")? == left, "{}", cloud.state("routes")?);
     Ok(())
 }
@@ -202,9 +204,9 @@ fn gce_routes_follow_the_leases() -> Result<()> {
 
 /// Checks that `cli health` reports each cloud failure. `refusals` lists the actions that are forbidden at
 /// first, each with the expected fix.
-fn problems_have_cures(backend: &'static str, refusals: [(&str, &str); 2]) -> Result<()> {
+fn problems_are_reported_with_fixes(backend: &'static str, refusals: [(&str, &str); 2]) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let cloud = Cloud::start(&fabric, backend)?;
+    let cloud = FakeCloud::start(&fabric, backend)?;
     cloud.set("forbidden", refusals.map(|(action, _)| action))?;
     cloud.set("fault", "away")?;
     // The second host uses a key file, and calls the API over TLS through a proxy.
@@ -227,9 +229,9 @@ fn problems_have_cures(backend: &'static str, refusals: [(&str, &str); 2]) -> Re
         "NO_PROXY=localhost".to_owned(),
     ];
     let mut pair = cloud.pair(json!({}), &second)?;
-    pair.says_in_health("answers 502")?;
+    pair.wait_health_contains("answers 502")?;
     cloud.set("fault", Value::Null)?;
-    refusals.iter().try_for_each(|(_, cure)| pair.says_in_health(cure))?;
+    refusals.iter().try_for_each(|(_, fix)| pair.wait_health_contains(fix))?;
     wait_for("ping-mesh to blame the cloud", SOON, || {
         let out = pair.cli(&["ping-mesh"])?;
         ensure!(out.exits(1)?.contains("the cloud"), "{out}");
@@ -237,76 +239,79 @@ fn problems_have_cures(backend: &'static str, refusals: [(&str, &str); 2]) -> Re
     })?;
     cloud.set("limit", 1)?;
     cloud.set("forbidden", json!([]))?;
-    pair.says_in_health("or remove hosts that are gone")?;
+    pair.wait_health_contains("or remove hosts that are gone")?;
     cloud.set("limit", 50)?;
-    pair.whole()?;
+    pair.wait_complete()?;
     proxy.wait_for_log(&format!("CONNECT {ROUTER}:8443"), SOON)?;
 
     for (fault, words) in [("throttle", "is throttling requests"), ("odd", "(hidden)")] {
         cloud.set("fault", fault)?;
-        pair.says_in_health(words)?;
-        ping_patiently(&pair.boxes[0].ns, pair.boxes[1].address, 56)?;
-        cloud.check_manners(&mut pair)?;
+        pair.wait_health_contains(words)?;
+        ping_with_long_timeout(&pair.containers[0].ns, pair.containers[1].address, 56)?;
+        cloud.check_requests_and_secrets(&mut pair)?;
     }
     cloud.set("fault", Value::Null)?;
-    pair.says_in_health(NO_PROBLEMS)?;
+    pair.wait_health_contains(NO_PROBLEMS)?;
     // The first host's credentials expire early, and their replacements are short-lived.
     cloud.set("lifetime", 60)?;
     cloud.call("expire_logins", &json!([]))?;
     let first = subnet(&pair.nodes[0]);
     cloud.call("route", &json!([first, null]))?;
     cloud.wait_route(&first, A)?;
-    cloud.check_manners(&mut pair)
+    cloud.check_requests_and_secrets(&mut pair)
 }
 
 #[test]
-fn aws_problems_have_cures() -> Result<()> {
+fn aws_problems_are_reported_with_fixes() -> Result<()> {
     let refusals = [
         ("CreateRoute", "allow ec2:CreateRoute"),
         ("ModifyNetworkInterfaceAttribute", "--no-source-dest-check"),
     ];
-    problems_have_cures("aws-vpc", refusals)
+    problems_are_reported_with_fixes("aws-vpc", refusals)
 }
 
 #[test]
-fn gce_problems_have_cures() -> Result<()> {
+fn gce_problems_are_reported_with_fixes() -> Result<()> {
     let refusals =
         [("compute.routes.insert", "grant it compute.routes.create"), ("canIpForward", "--can-ip-forward")];
-    problems_have_cures("gce", refusals)
+    problems_are_reported_with_fixes("gce", refusals)
 }
 
 #[test]
-fn aws_keeps_several_tables_with_flannels_permissions() -> Result<()> {
+fn aws_maintains_several_route_tables_with_flannels_permissions() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let cloud = Cloud::start(&fabric, "aws-vpc")?;
+    let cloud = FakeCloud::start(&fabric, "aws-vpc")?;
     cloud.set("forbidden", ["ReplaceRoute"])?;
-    cloud.call("route", &json!(["172.17.1.0/24", STRANGER]))?;
+    cloud.call("route", &json!(["172.17.1.0/24", FOREIGN_INSTANCE]))?;
     let tables = cloud.call("tables", &json!([]))?;
     let mut pair = cloud.pair(json!({"RouteTableID": [tables[0], tables[1], "rtb-0"]}), &[])?;
-    pair.says_in_health("the route table rtb-0 does not exist")?;
+    pair.wait_health_contains("the route table rtb-0 does not exist")?;
     let wanted: Value = pair.nodes.iter().map(|node| (subnet(node), node.host.address.to_string())).collect();
     for table in [&tables[0], &tables[1]] {
-        wait_for("both routes", PATIENCE, || {
+        wait_for("both routes", TIMEOUT, || {
             let routes = cloud.call("routes", &json!([table]))?;
             ensure!(routes == wanted, "{routes}");
             Ok(())
         })?;
     }
-    cloud.check_manners(&mut pair)
+    cloud.check_requests_and_secrets(&mut pair)
 }
 
 #[test]
-fn gce_leaves_a_name_to_another_network() -> Result<()> {
+fn gce_avoids_a_route_name_that_another_network_uses() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let cloud = Cloud::start(&fabric, "gce")?;
-    cloud.call("route", &json!(["172.17.1.0/24", STRANGER, "projects/shared/global/networks/other"]))?;
+    let cloud = FakeCloud::start(&fabric, "gce")?;
+    cloud.call(
+        "route",
+        &json!(["172.17.1.0/24", FOREIGN_INSTANCE, "projects/shared/global/networks/other"]),
+    )?;
     let mut pair = cloud.pair(json!({}), &[])?;
-    pair.whole()?;
+    pair.wait_complete()?;
     let mut names: Vec<String> = serde_json::from_value(cloud.call("names", &json!([]))?)?;
     names.sort();
     ensure!(
         names.len() == 3 && [&names[0], &names[2]] == ["flannel-172-17-1-0-24", "flannel-172-17-2-0-24"],
         "{names:?}"
     );
-    cloud.check_manners(&mut pair)
+    cloud.check_requests_and_secrets(&mut pair)
 }

@@ -13,22 +13,22 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use overlay_api::names::client::DnsClient;
-use overlay_api::wire::cni::{own_list_path, roots_list};
+use overlay_api::dns::client::DnsClient;
+use overlay_api::wire::cni::{own_list_path, root_owned_list};
 use serde_json::{Value, json};
 use weft_tests::command::{self, Output};
-use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER, ping, ping_patiently};
-use weft_tests::flows::stamped::{Stamped, arrive};
+use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER, ping, ping_with_long_timeout};
+use weft_tests::fast_path::{tcx_programs, through, wait_listed, wait_taken};
+use weft_tests::flows::stamped::{StampedFlow, wait_for_arrivals};
 use weft_tests::nodes::Overlay;
 use weft_tests::ns::Namespace;
 use weft_tests::process::Process;
-use weft_tests::scene::RUST;
-use weft_tests::shortcut::{tcx_programs, through, wait_listed, wait_taken};
-use weft_tests::wait::{ONE_TRY, PATIENCE, SOON, wait_for};
+use weft_tests::testbed::RUST;
+use weft_tests::wait::{ONE_TRY, SOON, TIMEOUT, wait_for};
 use weft_tests::{flows, programs};
 
-use crate::shortcut::carries;
-use crate::shortcut_ports::passes_the_queue;
+use crate::fast_path::check_fast_path;
+use crate::fast_path_ports::check_passes_qdisc;
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 /// The directory of the standard CNI plugins on Debian.
@@ -69,7 +69,7 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     // Add the masquerade rule that container runtimes add. overlayd's rules must precede it to take effect.
     let theirs = format!("-t nat -I POSTROUTING -s {} ! -o cni0 -j MASQUERADE", nodes[0].env.bip);
     nodes[0].host.ns.run("iptables", &theirs)?.ok()?;
-    wait_for("overlayd's rules to be the first", PATIENCE, || {
+    wait_for("overlayd's rules to be the first", TIMEOUT, || {
         let rules = nodes[0].host.ns.run("iptables", "-t nat -S POSTROUTING 1")?;
         ensure!(!rules.ok()?.contains("! -o cni0"), "{rules}");
         Ok(())
@@ -97,7 +97,7 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     let seen = seen.join().map_err(|_| anyhow::anyhow!("the listener panicked"))??;
     ensure!(seen == own, "{seen:?} were seen instead of {own:?}");
     // The first address of a host's subnet is its bridge's.
-    ping_patiently(&pod.ns, Ipv4Addr::from(base + 1), 1400)?;
+    ping_with_long_timeout(&pod.ns, Ipv4Addr::from(base + 1), 1400)?;
 
     pod.call("DEL", &config)?.ok()?;
     ensure!(!pod.dir.join("ipam/cbr0").join(address.to_string()).exists(), "{address} is still taken");
@@ -108,7 +108,7 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     host.ip("address flush dev cni0")?;
     host.ip("address add 172.17.200.1/24 dev cni0")?;
     nodes[0].start()?;
-    wait_for("the bridge to go", PATIENCE, || {
+    wait_for("the bridge to go", TIMEOUT, || {
         ensure!(!host.ip("link show type bridge")?.contains("cni0"), "cni0 is still there");
         Ok(())
     })
@@ -118,7 +118,7 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
 /// forwarding.
 #[test]
 fn check_fails_while_other_hosts_cannot_reach_this_one() -> Result<()> {
-    for (backend, harm) in [
+    for (backend, fault) in [
         ("vxlan", Some("link delete flannel.1")),
         ("vxlan", Some("link set flannel.1 down")),
         ("host-gw", Some("route flush table all BASE")),
@@ -138,16 +138,16 @@ fn check_fails_while_other_hosts_cannot_reach_this_one() -> Result<()> {
         let mut config = pod.flannel_config(&overlay);
         config["cniVersion"] = json!("1.0.0");
         config["prevResult"] = pod.add(&config)?.1;
-        wait_for("the bridge's anycast route, which has overlayd's own address", PATIENCE, || {
+        wait_for("the bridge's anycast route, which has overlayd's own address", TIMEOUT, || {
             let routes = node.host.ns.ip("-6 route show table local")?;
             ensure!(!is_dual_stack || routes.contains("anycast fd00:17:"), "{routes}");
             Ok(())
         })?;
         pod.call("CHECK", &config)?.ok()?;
         node.stop()?;
-        if let Some(harm) = harm {
+        if let Some(fault) = fault {
             pod.call("CHECK", &config)?.ok()?;
-            node.host.ns.ip(&harm.replace("BASE", &node.env.base.to_string()))?;
+            node.host.ns.ip(&fault.replace("BASE", &node.env.base.to_string()))?;
         }
         let out = pod.call("CHECK", &config)?;
         ensure!(serde_json::from_str::<Value>(out.exits(1)?)?["code"] == 101, "{backend}: {out}");
@@ -163,7 +163,7 @@ fn check_fails_while_other_hosts_cannot_reach_this_one() -> Result<()> {
 
 /// Uses the setup of the packaged systemd unit, in which root writes the CNI config list that runtimes read.
 #[test]
-fn lists_are_repaired_or_reported_and_containers_start_without_the_store() -> Result<()> {
+fn cni_lists_are_repaired_or_reported_and_containers_start_without_the_store() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let (lists, state) = (overlay.file("net.d"), overlay.file("state"));
@@ -171,30 +171,30 @@ fn lists_are_repaired_or_reported_and_containers_start_without_the_store() -> Re
     let own = own_list_path(&state, &file);
     let flags = [format!("-cni-conf={}", file.display()), format!("-cni-state-dir={}", state.display())];
     let mut node = overlay.node(0, &[&flags[0], &flags[1]])?;
-    let health_says = |words: &str, is_said: bool| {
-        wait_for("cli health to know of the list", PATIENCE, || {
+    let wait_health_contains = |words: &str, is_expected: bool| {
+        wait_for("cli health to know of the list", TIMEOUT, || {
             let mut cli = fabric.outside.command(programs::ours("cli")?)?;
             cli.arg("health").env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
             let out = command::run(&mut cli)?;
-            ensure!(out.ok()?.contains(words) == is_said, "{out}");
+            ensure!(out.ok()?.contains(words) == is_expected, "{out}");
             Ok(())
         })
     };
     let written = std::fs::read_to_string(&own)?;
-    let is_back = || {
-        wait_for("overlayd's list", PATIENCE, || {
+    let wait_restored = || {
+        wait_for("overlayd's list", TIMEOUT, || {
             ensure!(std::fs::read_to_string(&own)? == written, "it differs");
             Ok(())
         })
     };
-    health_says(&format!("{} is missing", file.display()), true)?;
+    wait_health_contains(&format!("{} is missing", file.display()), true)?;
     std::fs::create_dir(&lists)?;
     std::fs::write(&file, &written)?;
     std::fs::write(&own, "{}")?;
-    health_says(&format!("{} has been changed", file.display()), true)?;
-    is_back()?;
-    std::fs::write(&file, roots_list(&file, &own).to_string())?;
-    health_says(&format!("the CNI list {}", file.display()), false)?;
+    wait_health_contains(&format!("{} has been changed", file.display()), true)?;
+    wait_restored()?;
+    std::fs::write(&file, root_owned_list(&file, &own).to_string())?;
+    wait_health_contains(&format!("the CNI list {}", file.display()), false)?;
 
     node.stop()?;
     node.host.ns.ip("link del docker0")?;
@@ -204,13 +204,13 @@ fn lists_are_repaired_or_reported_and_containers_start_without_the_store() -> Re
     overlayd.args(["-iface=eth0", "-etcd-endpoints=http://127.0.0.1:2379"]).args(flags);
     overlayd.arg("-subnet-file").arg(subnet_env);
     let _waiting = Process::spawn("overlayd", overlayd, &overlay.file("waiting.log"))?;
-    is_back()?;
+    wait_restored()?;
     let script = format!("ping -c 1 -W {} {}", SOON.as_secs(), Ipv4Addr::from(u32::from(node.env.base) + 1));
     run_containers(node.host, &lists, &overlay.file("containerd"), &script)?.ok().map(drop)
 }
 
 #[test]
-fn pods_take_the_shortcut_unless_their_bandwidth_is_limited() -> Result<()> {
+fn pods_take_the_fast_path_unless_their_bandwidth_is_limited() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     fabric.hosts.iter().try_for_each(Host::add_dockers_rules)?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
@@ -230,9 +230,9 @@ fn pods_take_the_shortcut_unless_their_bandwidth_is_limited() -> Result<()> {
     };
 
     let (paths, ..) = connect()?;
-    wait_for("the first echo", PATIENCE, || ping(paths[0].from, paths[0].address, 56))?;
+    wait_for("the first echo", TIMEOUT, || ping(paths[0].from, paths[0].address, 56))?;
     for path in paths {
-        carries(path, &through(&nodes), nodes[0].env.mtu)?;
+        check_fast_path(path, &through(&nodes), nodes[0].env.mtu)?;
     }
     pod.call("DEL", &config)?.ok()?;
 
@@ -249,16 +249,16 @@ fn pods_take_the_shortcut_unless_their_bandwidth_is_limited() -> Result<()> {
     let (_, limited) = pod.add(&limits)?;
     let ifb = limited["interfaces"][3]["name"].as_str().with_context(|| format!("an ifb in {limited}"))?;
     wait_listed(&nodes[1], "shaped_ports", &port)?;
-    let flows = [Stamped::start(paths[0])?, Stamped::start(paths[1])?];
-    wait_taken(&through(&nodes[..1]), || arrive(&flows))?;
-    passes_the_queue(&host.ns, &port, &flows[0])?;
-    passes_the_queue(&host.ns, ifb, &flows[1])
+    let flows = [StampedFlow::start(paths[0])?, StampedFlow::start(paths[1])?];
+    wait_taken(&through(&nodes[..1]), || wait_for_arrivals(&flows))?;
+    check_passes_qdisc(&host.ns, &port, &flows[0])?;
+    check_passes_qdisc(&host.ns, ifb, &flows[1])
 }
 
 /// Covers the whole chain: the plugin's state, `cli watch-containers`, overlayd, the store, and then DNS,
 /// `cli containers` and `cli health`.
 #[test]
-fn a_pod_has_the_names_that_its_runtime_tells() -> Result<()> {
+fn pod_gets_the_dns_names_that_its_runtime_passes() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let (list, resolv_conf) = (overlay.file("list.json"), overlay.file("resolv.conf"));
@@ -274,8 +274,8 @@ fn a_pod_has_the_names_that_its_runtime_tells() -> Result<()> {
     watch.args(["watch-containers", "--docker=", "--podman=", "--list"]).arg(list);
     watch.arg("--cni-state").arg(pod.dir.join("data"));
     let mut watcher = Process::spawn("watch-containers", watch, &overlay.file("watcher.log"))?;
-    let cli_says = |args: &[&str], words: &str| {
-        wait_for(words, PATIENCE, || {
+    let wait_cli_prints = |args: &[&str], words: &str| {
+        wait_for(words, TIMEOUT, || {
             let mut cli = fabric.outside.command(programs::ours("cli")?)?;
             let out = command::run(cli.args(args).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")))?;
             ensure!(out.ok()?.contains(words), "{out}");
@@ -288,18 +288,18 @@ fn a_pod_has_the_names_that_its_runtime_tells() -> Result<()> {
     let (address, added) = pod.add(&config)?;
     let server: IpAddr = added["dns"]["nameservers"][0].as_str().context("a DNS server")?.parse()?;
     let client = pod.ns.enter(|| DnsClient::new(server, ONE_TRY))??;
-    wait_for("the pod's name", PATIENCE, || {
+    wait_for("the pod's name", TIMEOUT, || {
         ensure!(client.lookup("db-0.shop.weft.internal")? == [address], "another address");
         Ok(())
     })?;
-    cli_says(&["containers"], &format!("{address}  db-0.shop orders\n"))?;
-    cli_says(&["containers", "-o", "json"], &format!(r#""addresses":["{address}"]"#))?;
-    cli_says(&["health"], &format!("{}: no list of containers", nodes[1].host.address))?;
+    wait_cli_prints(&["containers"], &format!("{address}  db-0.shop orders\n"))?;
+    wait_cli_prints(&["containers", "-o", "json"], &format!(r#""addresses":["{address}"]"#))?;
+    wait_cli_prints(&["health"], &format!("{}: no list of containers", nodes[1].host.address))?;
 
     pod.call("DEL", &config)?.ok()?;
-    cli_says(&["health"], "containers: 0 in the overlay, 1 problem")?;
+    wait_cli_prints(&["health"], "containers: 0 in the overlay, 1 problem")?;
     watcher.kill9()?;
-    cli_says(&["health"], "weft-containers.service does not run")
+    wait_cli_prints(&["health"], "weft-containers.service does not run")
 }
 
 /// A network namespace that CNI plugins attach to a host.
@@ -340,7 +340,7 @@ impl<'f> Pod<'f> {
         plugin.env("CNI_COMMAND", what).env("CNI_CONTAINERID", "pod").env("CNI_NETNS", self.ns.path());
         plugin.env("CNI_IFNAME", "eth0").env("CNI_PATH", PLUGINS);
         plugin.env("CNI_ARGS", "IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME=db-0");
-        command::run_with(&mut plugin, config.to_string().as_bytes(), PATIENCE)
+        command::run_with(&mut plugin, config.to_string().as_bytes(), TIMEOUT)
     }
 }
 
@@ -358,5 +358,5 @@ fn run_containers(host: &Host, lists: &Path, dir: &Path, script: &str) -> Result
         "sh",
     ]);
     shell.arg(lists).arg(dir).arg(programs::tool("busybox")?).arg(script).arg(programs::ours("cli")?);
-    command::run_with(&mut shell, b"", PATIENCE)
+    command::run_with(&mut shell, b"", TIMEOUT)
 }

@@ -11,16 +11,16 @@ use overlay_types::Vni;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use weft_tests::ns::Namespace;
-use weft_tests::wait::{PATIENCE, SOON, wait_for};
+use weft_tests::wait::{SOON, TIMEOUT, wait_for};
 use weft_tests::{command, programs};
 
 use crate::cni::PLUGINS;
 
 /// The state that commit d4b854e saved in `dataDir/CONTAINER`, as flannel's plugin does.
-const RELEASED: &str = r#"{"cniVersion":"1.0.0","hairpinMode":true,"ipMasq":false,"ipam":{"dataDir":"IPAM","ranges":[[{"subnet":"10.1.7.0/24"}]],"routes":[{"dst":"10.1.0.0/16"}],"type":"host-local"},"isDefaultGateway":true,"isGateway":true,"mtu":1450,"name":"net1","type":"bridge"}"#;
+const LEGACY_STATE: &str = r#"{"cniVersion":"1.0.0","hairpinMode":true,"ipMasq":false,"ipam":{"dataDir":"IPAM","ranges":[[{"subnet":"10.1.7.0/24"}]],"routes":[{"dst":"10.1.0.0/16"}],"type":"host-local"},"isDefaultGateway":true,"isGateway":true,"mtu":1450,"name":"net1","type":"bridge"}"#;
 
 #[test]
-fn each_interface_in_each_network_is_undone_by_itself() -> Result<()> {
+fn del_releases_each_attachment_independently() -> Result<()> {
     let host = Host::new()?;
     let pod = Namespace::new("pod")?;
     let attachments = [(1, "eth0"), (2, "eth1"), (1, "eth2")];
@@ -32,7 +32,7 @@ fn each_interface_in_each_network_is_undone_by_itself() -> Result<()> {
         host.ok("ADD", ("pod", &pod, interface), &config)?;
     }
     host.fails("ADD", ("pod", &pod, "eth0"), &host.config(1), None)?;
-    ensure!(host.taken(1) == ["10.1.7.2", "10.1.7.3"], "a repeated ADD has left {:?}", host.taken(1));
+    ensure!(host.allocated(1) == ["10.1.7.2", "10.1.7.3"], "a repeated ADD has left {:?}", host.allocated(1));
     host.fails("ADD", ("pod", &pod, "eth0"), &host.config(2), None)?;
     ensure!(pod.ip("addr show eth0")?.contains("10.1.7.2"), "another network's ADD has taken eth0");
     // Without the subnet files, DEL must rely on the state that ADD saved.
@@ -43,14 +43,14 @@ fn each_interface_in_each_network_is_undone_by_itself() -> Result<()> {
         for _ in 0..2 {
             host.ok("DEL", ("pod", &pod, interface), &host.config(network))?;
         }
-        ensure!(host.taken(1).len() + host.taken(2).len() == left, "after DEL of {interface}");
+        ensure!(host.allocated(1).len() + host.allocated(2).len() == left, "after DEL of {interface}");
     }
-    ensure!(host.names("data/_networks/net1").is_empty(), "state is left");
+    ensure!(host.file_names("data/_networks/net1").is_empty(), "state is left");
     Ok(())
 }
 
 #[test]
-fn status_agrees_with_add_and_check_sees_what_is_broken() -> Result<()> {
+fn status_agrees_with_add_and_check_detects_faults() -> Result<()> {
     let host = Host::new()?;
     let (ns, mut config) = (Namespace::new("pod")?, host.config(1));
     let pod = ("pod", &ns, "eth0");
@@ -81,15 +81,15 @@ fn status_agrees_with_add_and_check_sees_what_is_broken() -> Result<()> {
         config["prevResult"] = added;
         host.ok("CHECK", pod, &config)?;
         let port = config["prevResult"]["interfaces"][1]["name"].as_str().context("the host's end")?;
-        for (program, harm, cure) in [
+        for (program, fault, fix) in [
             ("ip", &*format!("link set {port} down"), &*format!("link set {port} up")),
             ("ip", "link set cni1 down", "link set cni1 up"),
             ("ip", "address del 10.1.7.1/24 dev cni1", "address add 10.1.7.1/24 dev cni1"),
             ("busybox", "sysctl -w net.ipv4.ip_forward=0", "sysctl -w net.ipv4.ip_forward=1"),
         ] {
-            host.ns.run(program, harm)?.ok()?;
+            host.ns.run(program, fault)?.ok()?;
             host.fails("CHECK", pod, &config, Some(101))?;
-            host.ns.run(program, cure)?.ok()?;
+            host.ns.run(program, fix)?.ok()?;
             host.ok("CHECK", pod, &config)?;
         }
         ns.ip("link del eth0")?;
@@ -100,7 +100,10 @@ fn status_agrees_with_add_and_check_sees_what_is_broken() -> Result<()> {
     // With this route, ADD fails after the address has been allocated.
     config["ipam"]["routes"] = json!([{"dst": "192.0.2.0/24", "gw": "198.51.100.1"}]);
     host.fails("ADD", pod, &config, None)?;
-    ensure!(host.taken(1).is_empty() && !ns.ip("link")?.contains("eth0"), "a failed ADD has left something");
+    ensure!(
+        host.allocated(1).is_empty() && !ns.ip("link")?.contains("eth0"),
+        "a failed ADD has left something"
+    );
     Ok(())
 }
 
@@ -110,7 +113,8 @@ fn after_a_boot_containers_wait_for_overlayd() -> Result<()> {
     let (ns, mut config) = (Namespace::new("pod")?, host.config(1));
     let (pod, subnet_env) = (("pod", &ns, "eth0"), host.path("1.env"));
     host.lease(1, "10.1.7", "10.1.0.0/16")?;
-    let network = CniNetwork::of(&fs::read_to_string(&subnet_env)?, Vni::DEFAULT).context("a network")?;
+    let network =
+        CniNetwork::from_subnet_env(&fs::read_to_string(&subnet_env)?, Vni::DEFAULT).context("a network")?;
     fs::write(host.path("list"), network.render_waiting_for(&subnet_env))?;
     config["list"] = json!(host.path("list"));
     config["prevResult"] = host.ok("ADD", pod, &config)?;
@@ -122,8 +126,8 @@ fn after_a_boot_containers_wait_for_overlayd() -> Result<()> {
     host.fails("ADD", pod, &config, Some(11))?;
     std::thread::scope(|scope| {
         let adding = scope.spawn(|| host.ok("ADD", pod, &config));
-        wait_for("the plugin to wait", PATIENCE, || {
-            ensure!(adding.is_finished() || host.has_sleeper()?, "it has not begun to");
+        wait_for("the plugin to wait", TIMEOUT, || {
+            ensure!(adding.is_finished() || host.has_sleeping_process()?, "it has not begun to");
             Ok(())
         })?;
         host.lease(1, "10.1.7", "10.1.0.0/16")?;
@@ -132,7 +136,7 @@ fn after_a_boot_containers_wait_for_overlayd() -> Result<()> {
 }
 
 #[test]
-fn del_enters_only_the_namespace_of_a_container_that_is_still_there() -> Result<()> {
+fn del_enters_only_the_namespace_of_a_live_container() -> Result<()> {
     let host = Host::new()?;
     let ([gone, other], config) = ([Namespace::new("gone")?, Namespace::new("other")?], host.config(1));
     host.lease(1, "10.1.7", "10.1.0.0/16")?;
@@ -141,20 +145,20 @@ fn del_enters_only_the_namespace_of_a_container_that_is_still_there() -> Result<
     // An unmounted namespace leaves an empty file behind.
     fs::write(host.path("unmounted"), "")?;
     ensure!(host.call("DEL", ("gone", &host.path("unmounted"), "eth0"), &config)?.0, "DEL has failed");
-    ensure!(host.taken(1) == ["10.1.7.2"], "{:?}", host.taken(1));
+    ensure!(host.allocated(1) == ["10.1.7.2"], "{:?}", host.allocated(1));
     // A namespace path that contains a PID can later refer to another namespace.
     host.ok("DEL", ("gone", &other, "eth0"), &config)?;
     // After a reboot, such a path always refers to another namespace.
     let rebooted = Namespace::new("rebooted")?;
     host.ok("ADD", ("rebooted", &rebooted, "eth0"), &config)?;
-    host.date_before_boot("rebooted")?;
+    host.backdate_to_earlier_boot("rebooted")?;
     host.ok("DEL", ("rebooted", &other, "eth0"), &config)?;
-    ensure!(host.taken(1) == ["10.1.7.2"], "{:?}", host.taken(1));
+    ensure!(host.allocated(1) == ["10.1.7.2"], "{:?}", host.allocated(1));
     other.ip("link show eth0").map(drop)
 }
 
 #[test]
-fn check_bears_with_the_other_plugins_of_a_list() -> Result<()> {
+fn check_tolerates_changes_by_chained_plugins() -> Result<()> {
     let host = Host::new()?;
     let (ns, mut config) = (Namespace::new("pod")?, host.config(1));
     let pod = ("pod", &ns, "eth0");
@@ -194,12 +198,12 @@ fn a_new_subnet_is_used_when_the_containers_of_the_old_one_are_gone() -> Result<
     host.ok("DEL", old, &checked)?;
     host.ok("STATUS", new, &config)?;
     host.ok("ADD", new, &config)?;
-    ensure!(host.taken(1) == ["10.1.8.2"], "{:?}", host.taken(1));
+    ensure!(host.allocated(1) == ["10.1.8.2"], "{:?}", host.allocated(1));
     new.1.run("ping", &format!("-c 1 -w {} 10.1.8.1", SOON.as_secs()))?.ok().map(drop)
 }
 
 #[test]
-fn addresses_of_dead_containers_are_released_also_those_of_the_last_release() -> Result<()> {
+fn addresses_of_dead_containers_are_released_even_with_legacy_state() -> Result<()> {
     let host = Host::new()?;
     host.lease(1, "10.1.7", "10.1.0.0/16")?;
     host.lease(2, "10.2.7", "10.2.0.0/16")?;
@@ -210,27 +214,27 @@ fn addresses_of_dead_containers_are_released_also_those_of_the_last_release() ->
         host.ok("ADD", (name, &ns, "eth0"), &config)?;
         let kept = host.path(&format!("data/_networks/net1/{name}:eth0"));
         if name.starts_with("old-") {
-            let text = RELEASED.replace("IPAM", &host.path("ipam").to_string_lossy());
+            let text = LEGACY_STATE.replace("IPAM", &host.path("ipam").to_string_lossy());
             fs::write(host.path("data").join(name), text)?;
         }
         if name.starts_with("old-") || name == "leaked" {
             fs::remove_file(kept)?;
         } else if name == "rebooted" {
-            host.date_before_boot(name)?;
+            host.backdate_to_earlier_boot(name)?;
         }
         pods.push(ns);
     }
     let taken = |last: &[u8]| {
         let expected: Vec<String> = last.iter().map(|last| format!("10.1.7.{last}")).collect();
-        ensure!(host.taken(1) == expected, "{:?} are taken instead of {expected:?}", host.taken(1));
+        ensure!(host.allocated(1) == expected, "{:?} are taken instead of {expected:?}", host.allocated(1));
         Ok(())
     };
     // A power failure can leave an empty reservation file.
     let damage = || fs::write(host.path("ipam/net1/10.1.7.77"), "");
     damage()?;
     // podman starts a container again under the same name.
-    let anew = Namespace::new("pod")?;
-    host.ok("ADD", ("rebooted", &anew, "eth0"), &config)?;
+    let restarted = Namespace::new("pod")?;
+    host.ok("ADD", ("rebooted", &restarted, "eth0"), &config)?;
     taken(&[2, 3, 4, 5, 6, 7, 9])?;
 
     // The legacy state applies to one network only, and is sufficient for DEL in that network.
@@ -240,7 +244,7 @@ fn addresses_of_dead_containers_are_released_also_those_of_the_last_release() ->
     taken(&[2, 3, 4, 5, 7, 9])?;
     host.lease(1, "10.1.7", "10.1.0.0/16")?;
 
-    let none = ("", &anew, "");
+    let none = ("", &restarted, "");
     host.fails("GC", none, &config, Some(7))?;
     let mut other = host.config(2);
     other["cni.dev/valid-attachments"] = Value::Null;
@@ -251,7 +255,7 @@ fn addresses_of_dead_containers_are_released_also_those_of_the_last_release() ->
     damage()?;
     host.ok("GC", none, &config)?;
     taken(&[2, 3])?;
-    let left = [host.names("data"), host.names("data/_networks/net1")].concat();
+    let left = [host.file_names("data"), host.file_names("data/_networks/net1")].concat();
     ensure!(left == ["_networks", "old-live", "live:eth0"], "{left:?}");
     Ok(())
 }
@@ -292,7 +296,7 @@ impl Host {
         })
     }
 
-    fn names(&self, dir: &str) -> Vec<String> {
+    fn file_names(&self, dir: &str) -> Vec<String> {
         let entries = fs::read_dir(self.path(dir)).into_iter().flatten().flatten();
         let mut names: Vec<String> =
             entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
@@ -301,7 +305,7 @@ impl Host {
     }
 
     /// Changes a container's record in the first network so that it appears to be from an earlier boot.
-    fn date_before_boot(&self, container: &str) -> Result<()> {
+    fn backdate_to_earlier_boot(&self, container: &str) -> Result<()> {
         let kept = self.path(&format!("data/_networks/net1/{container}:eth0"));
         let mut record: Value = serde_json::from_slice(&fs::read(&kept)?)?;
         ensure!(record["bootId"].is_string(), "{record}");
@@ -310,15 +314,18 @@ impl Host {
     }
 
     /// Returns whether a process in this namespace is sleeping, as the plugin does while it polls for a file.
-    fn has_sleeper(&self) -> Result<bool> {
-        let place = |pid: &str| fs::read_to_string(format!("/proc/{pid}/wchan")).unwrap_or_default();
+    fn has_sleeping_process(&self) -> Result<bool> {
+        let wchan = |pid: &str| fs::read_to_string(format!("/proc/{pid}/wchan")).unwrap_or_default();
         let pids = self.ns.ip(&format!("netns pids {}", self.ns.name()))?;
-        Ok(pids.lines().any(|pid| place(pid).contains("nanosleep")))
+        Ok(pids.lines().any(|pid| wchan(pid).contains("nanosleep")))
     }
 
     /// Returns the addresses that the `host-local` IPAM plugin has allocated.
-    fn taken(&self, network: u8) -> Vec<String> {
-        self.names(&format!("ipam/net{network}")).into_iter().filter(|name| name.starts_with("10.")).collect()
+    fn allocated(&self, network: u8) -> Vec<String> {
+        self.file_names(&format!("ipam/net{network}"))
+            .into_iter()
+            .filter(|name| name.starts_with("10."))
+            .collect()
     }
 
     /// Runs a CNI command. Returns whether it succeeded, and the plugin's response.
@@ -331,7 +338,7 @@ impl Host {
         let mut plugin = self.ns.command(self.path("flannel"))?;
         plugin.env("CNI_COMMAND", what).env("CNI_CONTAINERID", name).env("CNI_NETNS", namespace);
         plugin.env("CNI_IFNAME", interface).env("CNI_PATH", PLUGINS);
-        let out = command::run_with(&mut plugin, config.to_string().as_bytes(), PATIENCE)?;
+        let out = command::run_with(&mut plugin, config.to_string().as_bytes(), TIMEOUT)?;
         let answer = if out.stdout.is_empty() { Value::Null } else { serde_json::from_str(&out.stdout)? };
         Ok((out.code == Some(0), answer))
     }

@@ -9,7 +9,7 @@ use overlay_api::containers::Container;
 use overlay_api::containers::file::{Follower, NoList};
 use tempfile::TempDir;
 use weft_tests::process::Process;
-use weft_tests::wait::{LONG, PATIENCE, wait_for};
+use weft_tests::wait::{LONG, TIMEOUT, wait_for};
 use weft_tests::{command, programs};
 
 /// The init process of the host's namespaces. The runtime and its containers are killed when it exits.
@@ -37,7 +37,7 @@ impl Host {
         unshare.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", INIT, "sh"]);
         unshare.arg(programs::tool("busybox")?);
         let mut init = Process::spawn("init", unshare, &dir.path().join("init.log"))?;
-        init.wait_for_log("ready", PATIENCE)?;
+        init.wait_for_log("ready", TIMEOUT)?;
         Ok(Self { dir, init, client })
     }
 
@@ -54,7 +54,7 @@ impl Host {
     }
 
     fn run(&self, script: &str) -> Result<()> {
-        command::run_with(&mut self.command(script)?, b"", PATIENCE)?.ok().map(drop)
+        command::run_with(&mut self.command(script)?, b"", TIMEOUT)?.ok().map(drop)
     }
 
     fn start(&self, name: &str, script: &str) -> Result<Process> {
@@ -75,8 +75,8 @@ impl Host {
 
     /// Waits until the list matches `wanted`: a sorted summary of its names, addresses and unreachable
     /// runtimes.
-    fn has(&self, wanted: &str) -> Result<()> {
-        wait_for("the list", PATIENCE, || {
+    fn wait_for_list(&self, wanted: &str) -> Result<()> {
+        wait_for("the list", TIMEOUT, || {
             let list = Follower::new(&self.list()).poll()?.context("a first list")?;
             let mut words: Vec<String> =
                 list.unreachable.iter().map(|runtime| format!("no {runtime}")).collect();
@@ -97,26 +97,26 @@ impl Host {
 
     /// Starts, renames and stops containers, and checks the list after each step. Leaves `cache` running.
     fn start_and_change_containers(&self) -> Result<()> {
-        wait_for("the runtime", PATIENCE, || self.run("$client version"))?;
+        wait_for("the runtime", TIMEOUT, || self.run("$client version"))?;
         self.run(
             "tar -C /run/image -c bin | $client import - box
             $client network create --subnet 10.1.2.0/24 weft
             $client run -d --name My_DB --network weft --ip 10.1.2.7 --network-alias kv box /bin/sleep $long
             $client run -d --name web --network weft --ip 10.1.2.8 box /bin/sleep $long",
         )?;
-        self.has("10.1.2.7, 10.1.2.8, kv, my_db, web")?;
+        self.wait_for_list("10.1.2.7, 10.1.2.8, kv, my_db, web")?;
         self.run("$client rename My_DB cache; $client kill web")?;
-        self.has("10.1.2.7, cache, kv")?;
+        self.wait_for_list("10.1.2.7, cache, kv")?;
         self.run("$client run -d --name side --network container:cache box /bin/sleep $long")?;
-        self.has("10.1.2.7, cache, kv, side, side in cache")?;
+        self.wait_for_list("10.1.2.7, cache, kv, side, side in cache")?;
         self.run("$client kill side; $client rm side")?;
         // As PID 1 of the container, `sleep` ignores the stop signal.
         self.run("$client start web")?;
-        self.has("10.1.2.7, 10.1.2.8, cache, kv, web")?;
+        self.wait_for_list("10.1.2.7, 10.1.2.8, cache, kv, web")?;
         let _stopping = self.start("stop", "$client stop -t $long web")?;
-        self.has("10.1.2.7, 10.1.2.8, cache, kv, web, withdrawn")?;
+        self.wait_for_list("10.1.2.7, 10.1.2.8, cache, kv, web, withdrawn")?;
         self.run("kill -KILL $($client inspect -f '{{.State.Pid}}' web)")?;
-        self.has("10.1.2.7, cache, kv")
+        self.wait_for_list("10.1.2.7, cache, kv")
     }
 }
 
@@ -128,36 +128,36 @@ impl Drop for Host {
 }
 
 #[test]
-fn the_list_follows_docker_also_while_it_is_away() -> Result<()> {
+fn list_tracks_docker_containers_even_while_dockerd_is_down() -> Result<()> {
     const DOCKERD: &str =
         "dockerd -H unix:///run/api.sock --live-restore --storage-driver vfs --iptables=false";
     let host = Host::new("docker -H unix:///run/api.sock")?;
     let _watcher = host.watch("--docker /run/api.sock --podman ''")?;
-    host.has("")?;
+    host.wait_for_list("")?;
     let mut dockerd = host.start("dockerd", DOCKERD)?;
     host.start_and_change_containers()?;
 
     host.run("$client start web; $client inspect -f '{{.State.Pid}}' web >/run/web.pid")?;
-    host.has("10.1.2.7, 10.1.2.8, cache, kv, web")?;
+    host.wait_for_list("10.1.2.7, 10.1.2.8, cache, kv, web")?;
     host.run("kill $(cat /run/dockerd.started); while [ -d /proc/$(cat /run/dockerd.started) ]; do sleep 0.1; done")?;
-    host.has("10.1.2.7, 10.1.2.8, cache, kv, no Docker, web")?;
+    host.wait_for_list("10.1.2.7, 10.1.2.8, cache, kv, no Docker, web")?;
     host.run("kill -KILL $(cat /run/web.pid)")?;
-    host.has("10.1.2.7, cache, kv, no Docker")?;
+    host.wait_for_list("10.1.2.7, cache, kv, no Docker")?;
     dockerd.kill9().ok();
     let _dockerd = host.start("dockerd", DOCKERD)?;
-    host.has("10.1.2.7, cache, kv")?;
+    host.wait_for_list("10.1.2.7, cache, kv")?;
     host.run("$client kill cache")?;
-    host.has("")?;
+    host.wait_for_list("")?;
 
     host.run("kill -KILL $(cat /run/watcher.started)")?;
-    wait_for("the list to become invalid", PATIENCE, || {
+    wait_for("the list to become invalid", TIMEOUT, || {
         ensure!(matches!(Follower::new(&host.list()).poll(), Err(NoList::NoWriter)), "it is still valid");
         Ok(())
     })
 }
 
 #[test]
-fn the_list_follows_podman_also_where_it_stands_in_for_docker() -> Result<()> {
+fn list_tracks_podman_containers_when_podman_also_serves_the_docker_socket() -> Result<()> {
     let host = Host::new(
         "env CONTAINERS_CONF=/run/containers.conf podman --storage-driver vfs --runtime runc --cgroup-manager cgroupfs \
          --events-backend file",

@@ -7,14 +7,14 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 use anyhow::{Context, Result, ensure};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
-use weft_tests::fabric::{Fabric, HOSTS, keep_pinging, ping_patiently};
+use weft_tests::fabric::{Fabric, HOSTS, keep_pinging, ping_with_long_timeout};
 use weft_tests::flannel;
 use weft_tests::flows::Path;
 use weft_tests::flows::tcp::{Flow, both_ways, reordered, transfer};
 use weft_tests::flows::udp::{datagrams, segmented_datagrams};
 use weft_tests::ns::Namespace;
-use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, Scene, on_each_data_path};
 use weft_tests::tcpdump::PacketWatch;
+use weft_tests::testbed::{A, B, K, KERNEL, PORTABLE, Testbed, on_each_data_path};
 use weft_tests::vxlan::{self, InnerPacket, put_on_device};
 use weft_tests::wait::{ONE_TRY, SOON};
 
@@ -25,28 +25,28 @@ const HEADERS: u32 = 28;
 /// A transfer size in bytes that exercises slow start, full windows, coalescing and teardown.
 const BULK: u64 = 32 << 20;
 /// A transfer size in bytes that is enough to show that TCP works.
-const A_LITTLE: u64 = 4 << 20;
+const SMALL_TRANSFER: u64 = 4 << 20;
 /// The number of reorderings at which the data path is considered faulty. On two busy CPUs the kernel's own
 /// device causes up to 20 in one transfer of [`BULK`], which is at least 512 large segments.
 /// `segments_keep_their_order` allows none.
-const REORDERINGS: u64 = 100;
+const REORDERING_LIMIT: u64 = 100;
 /// How many seconds `ping` waits for an answer that must come.
 const WAIT: u64 = SOON.as_secs();
 
 #[test]
 fn tcp_arrives_unchanged_with_and_without_offloads() -> Result<()> {
-    on_each_data_path(1500, |_, scene| {
+    on_each_data_path(1500, |_, testbed| {
         for (at_a, at_peer) in [("on", "on"), ("off", "off"), ("off", "on")] {
-            scene.offloads(A, at_a)?;
+            testbed.set_offloads(A, at_a)?;
             for (peer, name) in [(B, "Rust"), (K, "kernel")] {
-                scene.offloads(peer, at_peer)?;
-                both_ways(scene.path(A, peer), scene.path(peer, A), BULK)
+                testbed.set_offloads(peer, at_peer)?;
+                both_ways(testbed.path(A, peer), testbed.path(peer, A), BULK)
                     .with_context(|| format!("Rust and {name}, offloads {at_a} and {at_peer}"))?;
                 // Without offloads, two CPUs send packets concurrently, so even the kernel's device reorders
                 // them.
                 for place in [A, peer].into_iter().filter(|_| at_a == "on") {
-                    let count = reordered(&scene.boxes[place].ns)?;
-                    ensure!(count < REORDERINGS, "{count} reorderings, seen from {place}");
+                    let count = reordered(&testbed.containers[place].ns)?;
+                    ensure!(count < REORDERING_LIMIT, "{count} reorderings, seen from {place}");
                 }
             }
         }
@@ -58,13 +58,13 @@ fn tcp_arrives_unchanged_with_and_without_offloads() -> Result<()> {
 /// device reorders them.
 #[test]
 fn segments_keep_their_order() -> Result<()> {
-    stay_on_one_processor()?;
-    on_each_data_path(1500, |_, scene| {
+    pin_to_one_cpu()?;
+    on_each_data_path(1500, |_, testbed| {
         for (from, to) in [(A, B), (B, A), (A, K), (K, A), (B, K), (K, B)] {
-            let flows = [(); 4].map(|()| Flow::new(scene.path(from, to)));
-            let before = reordered(&scene.boxes[from].ns)?;
-            Flow::during(&flows, || flows.iter().try_for_each(|flow| flow.wait_more(A_LITTLE)))?;
-            let count = reordered(&scene.boxes[from].ns)? - before;
+            let flows = [(); 4].map(|()| Flow::new(testbed.path(from, to)));
+            let before = reordered(&testbed.containers[from].ns)?;
+            Flow::during(&flows, || flows.iter().try_for_each(|flow| flow.wait_more(SMALL_TRANSFER)))?;
+            let count = reordered(&testbed.containers[from].ns)? - before;
             ensure!(count == 0, "{count} times segments came in another order from {from} to {to}");
         }
         Ok(())
@@ -72,7 +72,7 @@ fn segments_keep_their_order() -> Result<()> {
 }
 
 /// Pins this thread to one CPU, along with all threads and processes that it starts afterwards.
-fn stay_on_one_processor() -> Result<()> {
+fn pin_to_one_cpu() -> Result<()> {
     let allowed = sched_getaffinity(Pid::from_raw(0))?;
     let first = (0..CpuSet::count()).find(|cpu| allowed.is_set(*cpu).unwrap_or(false)).context("a CPU")?;
     let mut one = CpuSet::new();
@@ -81,20 +81,20 @@ fn stay_on_one_processor() -> Result<()> {
 }
 
 #[test]
-fn datagrams_of_every_size_arrive_cut_or_not() -> Result<()> {
-    on_each_data_path(1500, |_, scene| {
+fn datagrams_of_every_size_arrive_with_and_without_segmentation() -> Result<()> {
+    on_each_data_path(1500, |_, testbed| {
         let fits = usize::try_from(MTU - HEADERS)?;
         let sizes =
             [0, 1, 2, 17, 63, 64, 512, fits - 1, fits, fits + 1, fits + 8, 2 * fits, 9_000, 30_001, 65_507];
         for offloads in ["on", "off"] {
             for node in [A, B, K] {
-                scene.offloads(node, offloads)?;
+                testbed.set_offloads(node, offloads)?;
             }
             for (from, to) in [(A, B), (A, K), (K, A)] {
                 let place = || format!("from {from} to {to}, offloads {offloads}");
-                datagrams(scene.path(from, to), sizes).with_context(place)?;
+                datagrams(testbed.path(from, to), sizes).with_context(place)?;
                 for (segment, count) in [(1_000, 30), (u16::try_from(fits)?, 45), (100, 64), (1, 64)] {
-                    segmented_datagrams(scene.path(from, to), segment, count).with_context(place)?;
+                    segmented_datagrams(testbed.path(from, to), segment, count).with_context(place)?;
                 }
             }
         }
@@ -104,45 +104,47 @@ fn datagrams_of_every_size_arrive_cut_or_not() -> Result<()> {
 
 #[test]
 fn jumbo_frames_fill_an_underlay_of_9000() -> Result<()> {
-    on_each_data_path(9000, |_, scene| {
+    on_each_data_path(9000, |_, testbed| {
         let mtu = 8950;
-        for node in &scene.nodes {
+        for node in &testbed.nodes {
             ensure!(node.env.mtu == mtu, "MTU of {} is {}", node.host.address, node.env.mtu);
         }
         let fits = usize::try_from(mtu - HEADERS)?;
         for (from, to) in [(A, B), (A, K), (K, A)] {
-            let path = scene.path(from, to);
-            ping_patiently(path.from, path.address, mtu - HEADERS).context("a full-sized packet")?;
+            let path = testbed.path(from, to);
+            ping_with_long_timeout(path.from, path.address, mtu - HEADERS).context("a full-sized packet")?;
             datagrams(path, [1, fits, fits + 1, 40_000])?;
             segmented_datagrams(path, u16::try_from(fits)?, 7)?;
         }
-        both_ways(scene.path(A, B), scene.path(B, A), BULK)?;
-        both_ways(scene.path(A, K), scene.path(K, A), BULK)
+        both_ways(testbed.path(A, B), testbed.path(B, A), BULK)?;
+        both_ways(testbed.path(A, K), testbed.path(K, A), BULK)
     })
 }
 
 #[test]
-fn what_does_not_fit_is_refused_with_the_mtu() -> Result<()> {
-    on_each_data_path(1500, |_, scene| {
+fn oversized_packets_are_rejected_with_the_path_mtu() -> Result<()> {
+    on_each_data_path(1500, |_, testbed| {
         for (from, to) in [(A, B), (A, K), (K, A)] {
-            let path = scene.path(from, to);
-            ping_patiently(path.from, path.address, MTU - HEADERS).context("the largest packet that fits")?;
+            let path = testbed.path(from, to);
+            ping_with_long_timeout(path.from, path.address, MTU - HEADERS)
+                .context("the largest packet that fits")?;
             let refused =
                 format!("-n -M do -c 1 -W {} -s {} {}", ONE_TRY.as_secs(), MTU - HEADERS + 1, path.address);
             let out = path.from.run("ping", &refused)?;
             ensure!(format!("{out}").contains("message too long, mtu=1450"), "{out}");
             // A container whose MTU is too large gets an ICMP error from its host.
-            let port = format!("veth{}", scene.boxes[from].address.octets()[3]);
-            scene.nodes[from].host.ns.ip(&format!("link set {port} mtu 1500"))?;
+            let port = format!("veth{}", testbed.containers[from].address.octets()[3]);
+            testbed.nodes[from].host.ns.ip(&format!("link set {port} mtu 1500"))?;
             path.from.ip("link set eth0 mtu 1500")?;
             let too_big = format!("-n -M do -c 1 -W {WAIT} -s {} {}", 1500 - HEADERS, path.address);
             let out = path.from.run("ping", &too_big)?;
             ensure!(format!("{out}").contains("Frag needed and DF set (mtu = 1450)"), "{out}");
             // Packets without DF are fragmented in transit, and TCP discovers the path MTU.
             path.from.ip("route flush cache")?;
-            let uncut = format!("-n -M dont -c 2 -i 0.05 -W {WAIT} -s {} {}", 1500 - HEADERS, path.address);
-            path.from.run("ping", &uncut)?.ok()?;
-            transfer(path, A_LITTLE).context("path MTU discovery")?;
+            let without_df =
+                format!("-n -M dont -c 2 -i 0.05 -W {WAIT} -s {} {}", 1500 - HEADERS, path.address);
+            path.from.run("ping", &without_df)?.ok()?;
+            transfer(path, SMALL_TRANSFER).context("path MTU discovery")?;
             path.from.ip(&format!("link set eth0 mtu {MTU}"))?;
         }
         Ok(())
@@ -150,12 +152,12 @@ fn what_does_not_fit_is_refused_with_the_mtu() -> Result<()> {
 }
 
 #[test]
-fn congestion_marks_vlans_and_captures_are_what_users_expect() -> Result<()> {
-    on_each_data_path(1500, |fabric, scene| {
+fn ecn_marks_and_vlan_tags_are_preserved_and_tcpdump_sees_packets() -> Result<()> {
+    on_each_data_path(1500, |fabric, testbed| {
         for (from, to) in [(A, B), (A, K), (K, A)] {
             // RFC 6040: the outer header repeats ECT, so that routers on the underlay may mark it.
             for (name, mark) in [("ECT(1)", 1), ("ECT(0)", 2), ("CE", 3)] {
-                let path = scene.path(from, to);
+                let path = testbed.path(from, to);
                 let inner = format!("icmp[icmptype] == icmp-echo and ip[1] & 3 == {mark}");
                 let inner = PacketWatch::start(path.to, "eth0", &inner, 2)?;
                 path.from
@@ -163,7 +165,7 @@ fn congestion_marks_vlans_and_captures_are_what_users_expect() -> Result<()> {
                     .ok()?;
                 inner.seen().with_context(|| format!("{name} from {from} to {to}"))?;
             }
-            let path = scene.path(from, to);
+            let path = testbed.path(from, to);
             let outer = format!("src host {} and udp port 8472 and ip[1] & 3 == 2", HOSTS[from]);
             let outer = PacketWatch::start(&fabric.hosts[to].ns, "eth0", &outer, 2)?;
             path.from.run("ping", &format!("-n -c 2 -i 0.05 -W {WAIT} -Q 2 {}", path.address))?.ok()?;
@@ -173,7 +175,7 @@ fn congestion_marks_vlans_and_captures_are_what_users_expect() -> Result<()> {
             let ns = &fabric.hosts[node].ns;
             let watch = |kind| PacketWatch::start(ns, "flannel.1", &format!("icmp[icmptype] == {kind}"), 2);
             let (requests, replies) = (watch("icmp-echo")?, watch("icmp-echoreply")?);
-            let path = scene.path(A, B);
+            let path = testbed.path(A, B);
             // Keep pinging, because the first packets may still bypass the device.
             let _pings = keep_pinging(path.from, path.address)?;
             requests.seen()?;
@@ -208,7 +210,7 @@ fn send_tagged(from: &Namespace, to: &Namespace) -> Result<()> {
 }
 
 #[test]
-fn ipv6_crosses() -> Result<()> {
+fn ipv6_packets_cross_the_tunnel() -> Result<()> {
     on_each_data_path(1500, |fabric, _scene| {
         let address =
             |node: usize| Ipv6Addr::new(0xfd99, 0, 0, 0, 0, 0, 0, u16::try_from(node).unwrap_or(0) + 1);
@@ -223,8 +225,8 @@ fn ipv6_crosses() -> Result<()> {
         for (from, to) in [(A, B), (A, K), (K, A)] {
             let (from, to, address) = (&fabric.hosts[from].ns, &fabric.hosts[to].ns, address(to).into());
             let path = Path { from, to, address };
-            ping_patiently(from, address, MTU - 48).context("the largest packet that fits")?;
-            transfer(path, A_LITTLE)?;
+            ping_with_long_timeout(from, address, MTU - 48).context("the largest packet that fits")?;
+            transfer(path, SMALL_TRANSFER)?;
             datagrams(path, [1, 1000, 1402, 1403, 9000])?;
             segmented_datagrams(path, 1000, 30)?;
         }
@@ -233,18 +235,18 @@ fn ipv6_crosses() -> Result<()> {
 }
 
 #[test]
-fn several_queues_carry_the_same_with_and_without_spinning() -> Result<()> {
+fn multiple_queues_work_with_and_without_busy_polling() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let sleeping = &[PORTABLE, &["-datapath-queues=4", "-datapath-spin-us=0"]].concat();
     let pinned =
         &[PORTABLE, &["-datapath-queues=2", "-datapath-cpus=0,0", "-datapath-spin-us=1000"]].concat();
-    let scene = Scene::new(&fabric, &[sleeping, pinned, KERNEL])?;
-    let workers = scene.nodes[A].datapath_status()?["engine"]["workers"].as_array().map(Vec::len);
+    let testbed = Testbed::new(&fabric, &[sleeping, pinned, KERNEL])?;
+    let workers = testbed.nodes[A].datapath_status()?["engine"]["workers"].as_array().map(Vec::len);
     ensure!(workers == Some(4), "{workers:?} workers");
     for (from, to) in [(A, B), (A, K), (K, B)] {
-        both_ways(scene.path(from, to), scene.path(to, from), BULK / 2)?;
-        datagrams(scene.path(from, to), [1, 1400, 5000])?;
-        segmented_datagrams(scene.path(from, to), 1000, 30)?;
+        both_ways(testbed.path(from, to), testbed.path(to, from), BULK / 2)?;
+        datagrams(testbed.path(from, to), [1, 1400, 5000])?;
+        segmented_datagrams(testbed.path(from, to), 1000, 30)?;
     }
     Ok(())
 }

@@ -6,30 +6,30 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use weft_tests::fabric::{Fabric, HOSTS, ping, ping_patiently};
+use weft_tests::fabric::{Fabric, HOSTS, ping, ping_with_long_timeout};
 use weft_tests::flannel;
 use weft_tests::flows::Path;
 use weft_tests::flows::tcp::{Flow, both_ways, transfer};
-use weft_tests::flows::udp::Mailbox;
+use weft_tests::flows::udp::UdpReceiver;
 use weft_tests::nodes::Overlay;
 use weft_tests::ns::Namespace;
-use weft_tests::scene::{A, B, K, PORTABLE, RUST, Scene, TRIOS};
 use weft_tests::tcpdump::PacketWatch;
+use weft_tests::testbed::{A, B, DATA_PATH_COMBINATIONS, K, PORTABLE, RUST, Testbed};
 use weft_tests::vxlan::{self, InnerPacket, inject};
 use weft_tests::wait::{SOON, wait_for};
 
 /// A transfer size in bytes that is enough to show that TCP works.
-const A_LITTLE: u64 = 4 << 20;
+const SMALL_TRANSFER: u64 = 4 << 20;
 
 #[test]
-fn a_rule_against_another_host_holds() -> Result<()> {
-    TRIOS.iter().try_for_each(a_rule_holds)
+fn firewall_rule_that_blocks_a_peer_is_enforced() -> Result<()> {
+    DATA_PATH_COMBINATIONS.iter().try_for_each(check_rule_is_enforced)
 }
 
-fn a_rule_holds(trio: &[&[&str]; 3]) -> Result<()> {
+fn check_rule_is_enforced(trio: &[&[&str]; 3]) -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let scene = Scene::new(&fabric, trio)?;
-    let (ns, [a, b, k]) = (&fabric.hosts[B].ns, [A, B, K].map(|n| &scene.boxes[n]));
+    let testbed = Testbed::new(&fabric, trio)?;
+    let (ns, [a, b, k]) = (&fabric.hosts[B].ns, [A, B, K].map(|n| &testbed.containers[n]));
     for rule in
         ["INPUT -s 192.168.31.63/32 -p udp --dport 8472 -j DROP", "OUTPUT -d 192.168.31.63/32 -j DROP"]
     {
@@ -38,7 +38,7 @@ fn a_rule_holds(trio: &[&[&str]; 3]) -> Result<()> {
             ensure!(ping(&a.ns, b.address, 56).is_err(), "{rule}: packets still pass");
             Ok(())
         })?;
-        ping_patiently(&k.ns, b.address, 56).context("the rule is not against this host")?;
+        ping_with_long_timeout(&k.ns, b.address, 56).context("the rule is not against this host")?;
         ns.run("iptables", &format!("-D {rule}"))?.ok()?;
         wait_for("packets to pass again", SOON, || ping(&a.ns, b.address, 56))?;
     }
@@ -47,17 +47,18 @@ fn a_rule_holds(trio: &[&[&str]; 3]) -> Result<()> {
 
 #[test]
 fn transfers_survive_a_peer_that_moves() -> Result<()> {
-    TRIOS.iter().try_for_each(a_peer_moves)
+    DATA_PATH_COMBINATIONS.iter().try_for_each(check_moving_peer)
 }
 
-fn a_peer_moves(trio: &[&[&str]; 3]) -> Result<()> {
+fn check_moving_peer(trio: &[&[&str]; 3]) -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let mut scene = Scene::new(&fabric, trio)?;
-    let mut moving = scene.nodes.remove(B);
+    let mut testbed = Testbed::new(&fabric, trio)?;
+    let mut moving = testbed.nodes.remove(B);
     let base = moving.env.base;
-    let flows = [Flow::new(scene.path(A, B)), Flow::new(scene.path(B, K))];
+    let flows = [Flow::new(testbed.path(A, B)), Flow::new(testbed.path(B, K))];
     Flow::during(&flows, || {
-        let flowing = |when: &'static str| flows.iter().try_for_each(|f| f.wait_more(A_LITTLE)).context(when);
+        let flowing =
+            |when: &'static str| flows.iter().try_for_each(|f| f.wait_more(SMALL_TRANSFER)).context(when);
         flowing("before anything")?;
         moving.kill9()?;
         let ns = &moving.host.ns;
@@ -78,7 +79,7 @@ fn a_peer_moves(trio: &[&[&str]; 3]) -> Result<()> {
 }
 
 #[test]
-fn five_thousand_peers_are_taken_in() -> Result<()> {
+fn five_thousand_peers_are_loaded_with_bounded_memory() -> Result<()> {
     const PEERS: u16 = 5_000;
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(
@@ -105,7 +106,7 @@ fn five_thousand_peers_are_taken_in() -> Result<()> {
     let boxes = [nodes[0].container("box0")?, nodes[1].container("box1")?];
     wait_for("the first echo", SOON, || ping(&boxes[0].ns, boxes[1].address, 56))?;
     let path = Path { from: &boxes[0].ns, to: &boxes[1].ns, address: boxes[1].address.into() };
-    transfer(path, A_LITTLE)?;
+    transfer(path, SMALL_TRANSFER)?;
     for node in &mut nodes {
         let status = node.datapath_status()?;
         ensure!(status["datapath"] == "rust", "{status}");
@@ -118,45 +119,46 @@ fn five_thousand_peers_are_taken_in() -> Result<()> {
 }
 
 #[test]
-fn frames_of_strangers_are_dropped_and_counted_unless_the_check_is_off() -> Result<()> {
-    [RUST, PORTABLE].into_iter().try_for_each(strangers)
+fn frames_from_unknown_peers_are_dropped_and_counted_unless_the_source_check_is_off() -> Result<()> {
+    [RUST, PORTABLE].into_iter().try_for_each(check_unknown_peers)
 }
 
-fn strangers(flags: &[&str]) -> Result<()> {
+fn check_unknown_peers(flags: &[&str]) -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let scene = Scene::new(&fabric, &[flags, &["-datapath=rust", "-datapath-source-check=false"]])?;
-    let (peer, stranger) = (&fabric.hosts[B].ns, &fabric.hosts[2].ns);
+    let testbed = Testbed::new(&fabric, &[flags, &["-datapath=rust", "-datapath-source-check=false"]])?;
+    let (peer, unknown_peer) = (&fabric.hosts[B].ns, &fabric.hosts[2].ns);
     let macs = [flannel::mac(&fabric.hosts[A].ns)?, flannel::mac(peer)?];
     let macs = [vxlan::mac(&macs[0])?, vxlan::mac(&macs[1])?];
     let unknown = [2, 0, 0, 0, 0, 0x66];
     // Register another VTEP, at an address that no host has.
     let other = [2, 0, 0, 0, 0, 0x99];
-    scene.overlay.store().set(
+    testbed.overlay.store().set(
         "/coreos.com/network/subnets/172.17.199.0-24",
         r#"{"PublicIP":"192.168.31.99","BackendType":"vxlan","BackendData":{"VtepMAC":"02:00:00:00:00:99"}}"#,
     )?;
     wait_for("the third lease", SOON, || {
-        let peers = scene.nodes[A].datapath_status()?["peers"].clone();
+        let peers = testbed.nodes[A].datapath_status()?["peers"].clone();
         ensure!(peers == 2, "{peers} peers");
         Ok(())
     })?;
 
-    let mailbox = Mailbox::open(&scene.boxes[A].ns, scene.boxes[A].address)?;
+    let mailbox = UdpReceiver::open(&testbed.containers[A].ns, testbed.containers[A].address)?;
     let to_a = |from_mac, payload: &'static str| InnerPacket {
         from_mac,
         to_mac: macs[A],
-        from: scene.boxes[B].address,
-        to: scene.boxes[A].address,
+        from: testbed.containers[B].address,
+        to: testbed.containers[A].address,
         port: mailbox.address().map_or(0, |a| a.port()),
         tos: 0,
         payload: payload.as_bytes(),
     };
-    let counts =
-        || Ok::<_, anyhow::Error>((scene.dropped(A, "unknown_source")?, scene.dropped(A, "spoofed_source")?));
+    let counts = || {
+        Ok::<_, anyhow::Error>((testbed.dropped(A, "unknown_source")?, testbed.dropped(A, "spoofed_source")?))
+    };
     let before = counts()?;
-    inject(stranger, HOSTS[A], 0, &to_a(unknown, "unknown MAC from an unknown address"))?;
+    inject(unknown_peer, HOSTS[A], 0, &to_a(unknown, "unknown MAC from an unknown address"))?;
     inject(peer, HOSTS[A], 0, &to_a(unknown, "unknown MAC from a known address"))?;
-    inject(stranger, HOSTS[A], 0, &to_a(macs[B], "known MAC from an unknown address"))?;
+    inject(unknown_peer, HOSTS[A], 0, &to_a(macs[B], "known MAC from an unknown address"))?;
     inject(peer, HOSTS[A], 0, &to_a(other, "known MAC from another peer's address"))?;
     inject(peer, HOSTS[A], 0, &to_a(macs[B], "genuine"))?;
     let first = mailbox.wait()?;
@@ -168,19 +170,19 @@ fn strangers(flags: &[&str]) -> Result<()> {
         Ok(())
     })?;
 
-    congestion_on_the_underlay(&scene, peer, |tos, payload| InnerPacket { tos, ..to_a(macs[B], payload) })?;
+    check_ecn_decapsulation(&testbed, peer, |tos, payload| InnerPacket { tos, ..to_a(macs[B], payload) })?;
 
-    let mailbox = Mailbox::open(&scene.boxes[B].ns, scene.boxes[B].address)?;
+    let mailbox = UdpReceiver::open(&testbed.containers[B].ns, testbed.containers[B].address)?;
     let to_b = InnerPacket {
         from_mac: unknown,
         to_mac: macs[B],
-        from: scene.boxes[A].address,
-        to: scene.boxes[B].address,
+        from: testbed.containers[A].address,
+        to: testbed.containers[B].address,
         port: mailbox.address()?.port(),
         tos: 0,
         payload: b"from an unknown peer",
     };
-    inject(stranger, HOSTS[B], 0, &to_b)?;
+    inject(unknown_peer, HOSTS[B], 0, &to_b)?;
     let first = mailbox.wait()?;
     ensure!(first == "from an unknown peer", "not let in without the check: {first:?}");
     Ok(())
@@ -188,20 +190,20 @@ fn strangers(flags: &[&str]) -> Result<()> {
 
 /// Checks RFC 6040, section 4.2: a congestion mark from the underlay is copied to the inner header, and a
 /// marked packet that is not ECN-capable is dropped.
-fn congestion_on_the_underlay<'a>(
-    scene: &Scene<'_>,
+fn check_ecn_decapsulation<'a>(
+    testbed: &Testbed<'_>,
     peer: &Namespace,
     inner: impl Fn(u8, &'static str) -> InnerPacket<'a>,
 ) -> Result<()> {
     let marked = inner(2, "capable");
     let filter = format!("udp port {} and ip[1] & 3 == 3", marked.port);
-    let watch = PacketWatch::start(&scene.boxes[A].ns, "eth0", &filter, 1)?;
-    let before = scene.dropped(A, "ecn_mismatch")?;
+    let watch = PacketWatch::start(&testbed.containers[A].ns, "eth0", &filter, 1)?;
+    let before = testbed.dropped(A, "ecn_mismatch")?;
     inject(peer, HOSTS[A], 3, &inner(0, "not capable"))?;
     inject(peer, HOSTS[A], 3, &marked)?;
     watch.seen().context("the mark inside")?;
     wait_for("the count of ECN mismatches", SOON, || {
-        let dropped = scene.dropped(A, "ecn_mismatch")? - before;
+        let dropped = testbed.dropped(A, "ecn_mismatch")? - before;
         ensure!(dropped == 1, "{dropped} packets");
         Ok(())
     })
@@ -209,15 +211,15 @@ fn congestion_on_the_underlay<'a>(
 
 /// Replaces containers as dockerd does: a new bridge port takes over the same addresses.
 #[test]
-fn containers_are_replaced_under_traffic_and_get_only_what_is_theirs() -> Result<()> {
+fn containers_replaced_under_traffic_receive_only_their_own_packets() -> Result<()> {
     const PORT: u16 = 9000;
     const READ: u64 = 200;
-    for trio in &TRIOS {
+    for trio in &DATA_PATH_COMBINATIONS {
         let fabric = Fabric::tutorial()?;
-        let scene = Scene::new(&fabric, trio)?;
-        let node = &scene.nodes[B];
-        let targets = [1, 2, 3].map(|n| Ipv4Addr::from(u32::from(scene.boxes[B].address) + n));
-        let sender = scene.boxes[A].ns.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
+        let testbed = Testbed::new(&fabric, trio)?;
+        let node = &testbed.nodes[B];
+        let targets = [1, 2, 3].map(|n| Ipv4Addr::from(u32::from(testbed.containers[B].address) + n));
+        let sender = testbed.containers[A].ns.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
         let stop = AtomicBool::new(false);
         let replace_all = || -> Result<()> {
             for round in 0..2 {
@@ -226,7 +228,7 @@ fn containers_are_replaced_under_traffic_and_get_only_what_is_theirs() -> Result
                     // Resolve the address first: packets that are queued for an ARP reply may be overtaken by
                     // later ones.
                     wait_for("an echo of the new container", SOON, || ping(&node.host.ns, *target, 56))?;
-                    let mailbox = Mailbox::open_at(&container.ns, (*target, PORT))?;
+                    let mailbox = UdpReceiver::open_at(&container.ns, (*target, PORT))?;
                     let mut last = None;
                     for _ in 0..READ {
                         let got = mailbox.wait().context("nothing comes to a new container")?;
@@ -240,7 +242,7 @@ fn containers_are_replaced_under_traffic_and_get_only_what_is_theirs() -> Result
             }
             Ok(())
         };
-        let flows = [Flow::new(scene.path(A, B)), Flow::new(scene.path(K, B))];
+        let flows = [Flow::new(testbed.path(A, B)), Flow::new(testbed.path(K, B))];
         Flow::during(&flows, || {
             std::thread::scope(|scope| {
                 scope.spawn(|| {
@@ -259,7 +261,10 @@ fn containers_are_replaced_under_traffic_and_get_only_what_is_theirs() -> Result
                 stop.store(true, Ordering::Relaxed);
                 outcome
             })?;
-            flows.iter().try_for_each(|flow| flow.wait_more(A_LITTLE)).context("beside the new containers")
+            flows
+                .iter()
+                .try_for_each(|flow| flow.wait_more(SMALL_TRANSFER))
+                .context("beside the new containers")
         })?;
     }
     Ok(())
@@ -267,12 +272,12 @@ fn containers_are_replaced_under_traffic_and_get_only_what_is_theirs() -> Result
 
 /// Checks that no thread spins. `bench names` measures the remaining idle cost.
 #[test]
-fn an_idle_daemon_comes_to_rest() -> Result<()> {
+fn idle_daemon_uses_almost_no_cpu() -> Result<()> {
     const LENGTH: Duration = Duration::from_secs(3);
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let mut scene = Scene::new(&fabric, &[RUST, RUST])?;
-    both_ways(scene.path(A, B), scene.path(B, A), A_LITTLE)?;
-    scene.nodes[A].process()?.wait_until("the daemon to become idle", SOON, |daemon| {
+    let mut testbed = Testbed::new(&fabric, &[RUST, RUST])?;
+    both_ways(testbed.path(A, B), testbed.path(B, A), SMALL_TRANSFER)?;
+    testbed.nodes[A].process()?.wait_until("the daemon to become idle", SOON, |daemon| {
         let before = daemon.threads_time()?;
         std::thread::sleep(LENGTH);
         let used = daemon.threads_time()?.saturating_sub(before);

@@ -6,46 +6,46 @@ use std::net::UdpSocket;
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::command::{self, Output};
-use weft_tests::fabric::{Fabric, HOSTS, keep_pinging, ping, ping_patiently};
+use weft_tests::fabric::{Fabric, HOSTS, keep_pinging, ping, ping_with_long_timeout};
 use weft_tests::flows::tcp::both_ways;
-use weft_tests::flows::udp::Mailbox;
+use weft_tests::flows::udp::UdpReceiver;
 use weft_tests::programs;
-use weft_tests::scene::{A, B, K, KERNEL, PORTABLE, RUST, Scene};
 use weft_tests::tcpdump::PacketWatch;
+use weft_tests::testbed::{A, B, K, KERNEL, PORTABLE, RUST, Testbed};
 use weft_tests::wait::{SOON, wait_for};
 
 /// A transfer size in bytes that is enough to show that TCP works.
-const A_LITTLE: u64 = 4 << 20;
+const SMALL_TRANSFER: u64 = 4 << 20;
 /// The number of datagrams per sender and receiver. The datagrams of two senders fit into one socket buffer.
-const MARKED: usize = 50;
+const DATAGRAMS_PER_PAIR: usize = 50;
 const PORT: u16 = 7000;
 
 #[test]
-fn every_data_path_reaches_every_other_and_nobody_gets_what_is_not_his() -> Result<()> {
+fn all_data_paths_interoperate_without_misdelivery() -> Result<()> {
     for trio in [[RUST, PORTABLE, KERNEL], [PORTABLE, PORTABLE, KERNEL]] {
         let fabric = Fabric::new(&HOSTS)?;
-        let scene = Scene::new(&fabric, &trio)?;
+        let testbed = Testbed::new(&fabric, &trio)?;
         for (one, other) in [(A, B), (A, K), (B, K)] {
-            both_ways(scene.path(one, other), scene.path(other, one), A_LITTLE)
+            both_ways(testbed.path(one, other), testbed.path(other, one), SMALL_TRANSFER)
                 .with_context(|| format!("{:?} and {:?}", trio[one], trio[other]))?;
         }
-        marked_datagrams(&scene).with_context(|| format!("{trio:?}"))?;
+        check_datagram_delivery(&testbed).with_context(|| format!("{trio:?}"))?;
     }
     Ok(())
 }
 
 /// Sends from each container to both others at the same time, and checks that each datagram arrives exactly
 /// once, at the destination named in its payload.
-fn marked_datagrams(scene: &Scene<'_>) -> Result<()> {
+fn check_datagram_delivery(testbed: &Testbed<'_>) -> Result<()> {
     let places = [A, B, K];
-    let at = |place: usize| (scene.boxes[place].address, PORT);
-    let mail = places.map(|place| Mailbox::open_at(&scene.boxes[place].ns, at(place)));
+    let at = |place: usize| (testbed.containers[place].address, PORT);
+    let mail = places.map(|place| UdpReceiver::open_at(&testbed.containers[place].ns, at(place)));
     let mail = mail.into_iter().collect::<Result<Vec<_>>>()?;
-    let senders = places.map(|place| scene.boxes[place].ns.enter(|| UdpSocket::bind("0.0.0.0:0")));
+    let senders = places.map(|place| testbed.containers[place].ns.enter(|| UdpSocket::bind("0.0.0.0:0")));
     let senders = senders.into_iter().map(|socket| Ok(socket??)).collect::<Result<Vec<_>>>()?;
     let others = |place: usize| places.into_iter().filter(move |other| *other != place);
     let marked = |from: usize, to: usize, n: usize| format!("{n} from {from} to {to}");
-    for n in 0..MARKED {
+    for n in 0..DATAGRAMS_PER_PAIR {
         for from in places {
             for to in others(from) {
                 senders[from].send_to(marked(from, to, n).as_bytes(), at(to))?;
@@ -53,11 +53,12 @@ fn marked_datagrams(scene: &Scene<'_>) -> Result<()> {
         }
     }
     for place in places {
-        let mut wanted: BTreeSet<String> =
-            others(place).flat_map(|from| (0..MARKED).map(move |n| marked(from, place, n))).collect();
+        let mut wanted: BTreeSet<String> = others(place)
+            .flat_map(|from| (0..DATAGRAMS_PER_PAIR).map(move |n| marked(from, place, n)))
+            .collect();
         while !wanted.is_empty() {
-            let come = mail[place].wait().with_context(|| format!("missing at {place}: {wanted:?}"))?;
-            ensure!(wanted.remove(&come), "misdelivered or duplicated at {place}: {come}");
+            let received = mail[place].wait().with_context(|| format!("missing at {place}: {wanted:?}"))?;
+            ensure!(wanted.remove(&received), "misdelivered or duplicated at {place}: {received}");
         }
     }
     for (place, mail) in mail.iter().enumerate() {
@@ -68,19 +69,19 @@ fn marked_datagrams(scene: &Scene<'_>) -> Result<()> {
 }
 
 #[test]
-fn rules_ports_and_captures_of_the_user_hold() -> Result<()> {
+fn user_firewall_rules_published_ports_and_captures_work() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let scene = Scene::new(&fabric, &[RUST, RUST])?;
-    let (host, from, to) = (&fabric.hosts[B].ns, &scene.boxes[A], &scene.boxes[B]);
+    let testbed = Testbed::new(&fabric, &[RUST, RUST])?;
+    let (host, from, to) = (&fabric.hosts[B].ns, &testbed.containers[A], &testbed.containers[B]);
     let rule = format!("FORWARD -s {} -d {} -j DROP", from.address, to.address);
     host.run("iptables", &format!("-I {rule}"))?.ok()?;
     ensure!(ping(&from.ns, to.address, 56).is_err(), "a rule in FORWARD is bypassed");
     host.run("iptables", &format!("-D {rule}"))?.ok()?;
-    ping_patiently(&from.ns, to.address, 56)?;
+    ping_with_long_timeout(&from.ns, to.address, 56)?;
 
     // Simulate `docker run --publish 7001:7000/udp`, and send to the host's overlay address.
-    let published = Mailbox::open_at(&to.ns, (to.address, PORT))?;
-    let bridge = scene.nodes[B].env.bip.split('/').next().context("docker0's address")?.to_owned();
+    let published = UdpReceiver::open_at(&to.ns, (to.address, PORT))?;
+    let bridge = testbed.nodes[B].env.bip.split('/').next().context("docker0's address")?.to_owned();
     let publish =
         format!("-t nat -A PREROUTING -p udp --dport 7001 -j DNAT --to-destination {}:{PORT}", to.address);
     host.run("iptables", &publish)?.ok()?;
@@ -95,14 +96,14 @@ fn rules_ports_and_captures_of_the_user_hold() -> Result<()> {
     let seen = PacketWatch::start(host, "docker0", &format!("icmp and src host {}", from.address), 2)?;
     let _pings = keep_pinging(&from.ns, to.address)?;
     seen.seen()?;
-    ping_patiently(&from.ns, to.address, 56)
+    ping_with_long_timeout(&from.ns, to.address, 56)
 }
 
 #[test]
-fn who_has_no_right_to_cannot_send_through_the_device() -> Result<()> {
+fn unprivileged_user_cannot_attach_to_the_tap_device() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
-    let scene = Scene::new(&fabric, &[PORTABLE])?;
-    let ns = &scene.nodes[A].host.ns;
+    let testbed = Testbed::new(&fabric, &[PORTABLE])?;
+    let ns = &testbed.nodes[A].host.ns;
     // As a control, create a TAP device that this user owns. A device without an owner is open to all users,
     // but only on older kernels.
     ns.ip("tuntap add dev open0 mode tap user 65534 multi_queue vnet_hdr")?;
@@ -127,13 +128,13 @@ fn who_has_no_right_to_cannot_send_through_the_device() -> Result<()> {
 fn captures_have_both_directions() -> Result<()> {
     for flags in [RUST, PORTABLE] {
         let fabric = Fabric::new(&HOSTS[..2])?;
-        let scene = Scene::new(&fabric, &[flags, RUST])?;
+        let testbed = Testbed::new(&fabric, &[flags, RUST])?;
         let host = &fabric.hosts[A];
-        let dir = scene.overlay.file(&host.address.to_string());
+        let dir = testbed.overlay.file(&host.address.to_string());
         let file = dir.join("capture.pcapng");
         let mut cli = host.ns.command(programs::ours("cli")?)?;
         cli.args(["overlay", "datapath", "--packets=20", "--seconds=3600", "--force", "--socket"]);
-        let _pings = keep_pinging(&scene.boxes[A].ns, scene.boxes[B].address)?;
+        let _pings = keep_pinging(&testbed.containers[A].ns, testbed.containers[B].address)?;
         command::run(cli.arg(dir.join("overlayd.sock")).arg("--pcap").arg(&file))?.ok()?;
         let seen = host.ns.run("tcpdump", &format!("-n -r {}", file.display()))?;
         let seen = seen.ok()?;
@@ -143,9 +144,9 @@ fn captures_have_both_directions() -> Result<()> {
 }
 
 #[test]
-fn bpf_programs_that_somebody_removes_come_back() -> Result<()> {
+fn removed_bpf_programs_are_reattached() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let scene = Scene::new(&fabric, &[RUST, RUST])?;
+    let testbed = Testbed::new(&fabric, &[RUST, RUST])?;
     for filters in ["qdisc del dev flannel.1 clsact", "filter del dev flannel.1 ingress"] {
         fabric.hosts[A].ns.run("tc", filters)?.ok()?;
         wait_for("the programs", SOON, || {
@@ -155,7 +156,7 @@ fn bpf_programs_that_somebody_removes_come_back() -> Result<()> {
             }
             Ok(())
         })?;
-        ping_patiently(&scene.boxes[A].ns, scene.boxes[B].address, 56)?;
+        ping_with_long_timeout(&testbed.containers[A].ns, testbed.containers[B].address, 56)?;
     }
     Ok(())
 }

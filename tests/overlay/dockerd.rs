@@ -13,13 +13,13 @@ use weft_tests::flannel;
 use weft_tests::nodes::{CONFIG_KEY, datapath_status};
 use weft_tests::prepared;
 use weft_tests::programs;
-use weft_tests::stage::Stage;
+use weft_tests::tutorial_hosts::TutorialHosts;
 use weft_tests::wait::{LONG, ONE_TRY, SOON, wait_for};
 
 #[test]
 fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let stage = Stage::new(&fabric, Server::Weft)?;
+    let stage = TutorialHosts::new(&fabric, Server::Weft)?;
     let stores = stage.start_stores()?;
     stage.write_network_config()?;
     let mut overlays = [stage.start_overlay(1)?, stage.start_overlay(2)?];
@@ -37,7 +37,7 @@ fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
         let line = dockerd.command_line()?;
         let options = format!(" --bip={} --ip-masq=false --mtu=1450", env.bip);
         ensure!(line.ends_with(&options), "dockerd runs as `{line}`, not with `{options}`");
-        bridge_fits_the_overlay(&fabric, host, &env.bip)?;
+        check_docker_bridge(&fabric, host, &env.bip)?;
         dockerd.import_busybox()?;
         let address = dockerd.run_idle("box")?;
         ensure!(address.octets()[..3] == env.base.octets()[..3], "container {address} outside {}", env.bip);
@@ -65,13 +65,13 @@ fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
     }
     stage.etcdctl(0, &["set", CONFIG_KEY, config])?.ok()?;
     let _overlays = [stage.start_overlay(1)?, stage.start_overlay(2)?];
-    a_file_takes_the_shortcut(&stage, first, *a, second)
+    check_transfer_uses_fast_path(&stage, first, *a, second)
 }
 
 /// Checks that a file transfer from the container on the second host to the one on the third uses the fast
 /// path.
-fn a_file_takes_the_shortcut(
-    stage: &Stage<'_>,
+fn check_transfer_uses_fast_path(
+    stage: &TutorialHosts<'_>,
     server: &Dockerd,
     address: Ipv4Addr,
     client: &Dockerd,
@@ -85,8 +85,8 @@ fn a_file_takes_the_shortcut(
         client.exec("box", &["sh", "-c", &fetch])?;
         for (host, direction) in [(1, "sent"), (2, "received")] {
             let status = datapath_status(&stage.hosts[host].file("/run/flannel/overlayd.sock"))?;
-            let shortcut = &status["shortcut"];
-            ensure!(shortcut[direction]["shortcut"].as_u64() > Some(PACKETS), "{direction}: {shortcut}");
+            let fast_path = &status["shortcut"];
+            ensure!(fast_path[direction]["shortcut"].as_u64() > Some(PACKETS), "{direction}: {fast_path}");
         }
         Ok(())
     })
@@ -125,7 +125,7 @@ fn an_application_is_reached_by_name() -> Result<()> {
 }
 
 /// Checks that docker0 has the first address of the leased subnet, and that dockerd does not masquerade.
-fn bridge_fits_the_overlay(fabric: &Fabric, host: usize, bip: &str) -> Result<()> {
+fn check_docker_bridge(fabric: &Fabric, host: usize, bip: &str) -> Result<()> {
     let addresses = fabric.hosts[host].ns.ip("-o -4 address show dev docker0")?;
     ensure!(addresses.contains(&format!("inet {bip} ")), "docker0 has {addresses}, not {bip}");
     let rules = fabric.hosts[host].ns.run("iptables-save", "-t nat")?;

@@ -12,20 +12,20 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use weft_tests::command;
 use weft_tests::fabric::{Container, Fabric, HOSTS, Host, ping};
+use weft_tests::fast_path::{in_a_second, through, wait_taken};
 use weft_tests::flows::connection::Connection;
-use weft_tests::flows::stamped::{Stamped, arrive};
-use weft_tests::flows::{self, numbered::Numbered};
+use weft_tests::flows::stamped::{StampedFlow, wait_for_arrivals};
+use weft_tests::flows::{self, numbered::NumberedFlow};
 use weft_tests::machine::{Machine, Root};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::ns::Namespace;
-use weft_tests::scene::RUST;
-use weft_tests::shortcut::{in_a_second, through, wait_taken};
-use weft_tests::wait::{PATIENCE, SILENCE, SOON, wait_for};
+use weft_tests::testbed::RUST;
+use weft_tests::wait::{SILENCE, SOON, TIMEOUT, wait_for};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
-const MENDED: &str = "the overlay's packets are no longer blocked";
+const UNBLOCKED_MESSAGE: &str = "the overlay's packets are no longer blocked";
 /// The final arguments of an iptables command that accepts all traffic between containers.
-const ALL: &str = "-s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT";
+const ACCEPT_OVERLAY: &str = "-s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT";
 
 /// The forward chain of `CentOS`, and of hosts with firewalld's older rules.
 const REJECT: &str = "*filter\n-A FORWARD -m state --state RELATED,ESTABLISHED -j ACCEPT\n\
@@ -71,7 +71,7 @@ fn dockerd_29(container: Ipv4Addr, accepting: &str) -> String {
 }
 
 fn iptables(host: &Host, rules: &str) -> Result<()> {
-    host.ns.feed("iptables-restore", &["--noflush"], rules)
+    host.ns.run_with_input("iptables-restore", &["--noflush"], rules)
 }
 
 /// Starts overlayd and one container on each of the first two hosts.
@@ -81,7 +81,7 @@ fn start<'f>(overlay: &Overlay<'f>, flags: [&[&str]; 2]) -> Result<(Vec<Node<'f>
     Ok((nodes, boxes))
 }
 
-fn reach(boxes: &[Container]) -> Result<()> {
+fn wait_reachable(boxes: &[Container]) -> Result<()> {
     for (from, to) in [(0, 1), (1, 0)] {
         wait_for("an echo between containers", SOON, || ping(&boxes[from].ns, boxes[to].address, 56))?;
     }
@@ -89,7 +89,7 @@ fn reach(boxes: &[Container]) -> Result<()> {
 }
 
 /// Checks that a ping gets no reply.
-fn is_cut_off(from: &Namespace, to: &Container) -> Result<()> {
+fn check_unreachable(from: &Namespace, to: &Container) -> Result<()> {
     let out = from.run("ping", &format!("-n -c 1 -W {} {}", SILENCE.as_secs_f32(), to.address))?;
     ensure!(out.code == Some(1), "{} is reached: {out}", to.address);
     Ok(())
@@ -97,48 +97,48 @@ fn is_cut_off(from: &Namespace, to: &Container) -> Result<()> {
 
 /// Waits until overlayd logs that `firewall` drops container traffic because of `rule`, and returns the
 /// suggested fix.
-fn told(node: &mut Node<'_>, who: &str, what: &str) -> Result<String> {
-    let line = format!("{who} drops packets between containers of different hosts: `{what}");
-    cure_in(&node.process()?.wait_for_log(&line, SOON)?)
+fn wait_for_suggested_fix(node: &mut Node<'_>, firewall: &str, rule: &str) -> Result<String> {
+    let line = format!("{firewall} drops packets between containers of different hosts: `{rule}");
+    parse_fix(&node.process()?.wait_for_log(&line, SOON)?)
 }
 
-fn cure_in(line: &str) -> Result<String> {
-    let (_, cure) = line.split_once("; to fix that").unwrap_or_default();
-    let cure = cure.trim_start_matches([',', ' ']);
-    ensure!(!cure.is_empty(), "no fix in `{line}`");
-    Ok(cure.to_owned())
+fn parse_fix(line: &str) -> Result<String> {
+    let (_, fix) = line.split_once("; to fix that").unwrap_or_default();
+    let fix = fix.trim_start_matches([',', ' ']);
+    ensure!(!fix.is_empty(), "no fix in `{line}`");
+    Ok(fix.to_owned())
 }
 
 /// Runs the command at the end of a suggested fix, and waits until overlayd logs that traffic passes. Also
 /// checks that no fix was logged twice for the same problem.
-fn mend(node: &mut Node<'_>, cure: &str) -> Result<()> {
-    let (_, line) = cure.split_once("run: ").unwrap_or_default();
+fn apply_fix(node: &mut Node<'_>, fix: &str) -> Result<()> {
+    let (_, line) = fix.split_once("run: ").unwrap_or_default();
     let mut shell = node.host.ns.command("/bin/sh")?;
     let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default());
     command::run(shell.args(["-ec", line]).env("PATH", path))?.ok()?;
-    node.process()?.wait_for_log(MENDED, SOON)?;
+    node.process()?.wait_for_log(UNBLOCKED_MESSAGE, SOON)?;
     let log = node.process()?.log();
-    let mut said: Vec<&str> = log
+    let mut warnings: Vec<&str> = log
         .lines()
         .filter_map(|line| line.split_once(" WARN ")?.1.split_once("; to fix that"))
         .map(|(what, _)| what)
         .collect();
-    let times = said.len();
-    said.sort_unstable();
-    said.dedup();
-    ensure!(times == said.len(), "a warning is logged more than once: {log}");
+    let times = warnings.len();
+    warnings.sort_unstable();
+    warnings.dedup();
+    ensure!(times == warnings.len(), "a warning is logged more than once: {log}");
     Ok(())
 }
 
 #[test]
-fn a_forward_chain_that_ends_in_reject_is_passed() -> Result<()> {
+fn accept_rules_are_inserted_before_a_final_reject() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     for host in &fabric.hosts {
         iptables(host, REJECT)?;
     }
     let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
-    reach(&boxes)?;
+    wait_reachable(&boxes)?;
     let rules = fabric.hosts[0].ns.run("iptables", "-S FORWARD")?;
     let expected = "-P FORWARD ACCEPT\n-A FORWARD -m state --state RELATED,ESTABLISHED -j ACCEPT\n\
                     -A FORWARD -s 172.17.0.0/16 -j ACCEPT\n-A FORWARD -d 172.17.0.0/16 -j ACCEPT\n\
@@ -147,11 +147,11 @@ fn a_forward_chain_that_ends_in_reject_is_passed() -> Result<()> {
 
     // A user's rule that explicitly blocks the overlay is left in place and reported.
     iptables(&fabric.hosts[1], "*filter\n-I FORWARD -i flannel+ -j DROP\nCOMMIT\n")?;
-    let cure = told(&mut nodes[1], "iptables", "FORWARD -i flannel+ -j DROP`")?;
-    is_cut_off(&boxes[0].ns, &boxes[1])?;
-    ensure!(cure == format!("until the next boot, run: iptables -I FORWARD 1 {ALL}"), "{cure}");
-    mend(&mut nodes[1], &cure)?;
-    reach(&boxes)
+    let fix = wait_for_suggested_fix(&mut nodes[1], "iptables", "FORWARD -i flannel+ -j DROP`")?;
+    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    ensure!(fix == format!("until the next boot, run: iptables -I FORWARD 1 {ACCEPT_OVERLAY}"), "{fix}");
+    apply_fix(&mut nodes[1], &fix)?;
+    wait_reachable(&boxes)
 }
 
 /// Runs `start` in a mount namespace in which the second path of each pair is bind-mounted over the first.
@@ -172,21 +172,21 @@ fn with_files<T: Send>(replaced: &[(&Path, &Path)], start: impl FnOnce() -> Resu
 
 /// This happens when a program ships its own `iptables`. The kernel evaluates the rules of both variants.
 #[test]
-fn a_drop_of_iptables_legacy_is_named_beside_the_rules_of_today() -> Result<()> {
+fn iptables_legacy_drop_is_reported_on_an_iptables_nft_host() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     fabric.hosts[1].ns.run("iptables-legacy", "-P FORWARD DROP")?.ok()?;
     let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
-    let cure = told(&mut nodes[1], "iptables-legacy", "FORWARD policy DROP`")?;
-    is_cut_off(&boxes[0].ns, &boxes[1])?;
-    ensure!(cure == format!("until the next boot, run: iptables-legacy -A FORWARD {ALL}"), "{cure}");
-    mend(&mut nodes[1], &cure)?;
-    reach(&boxes)
+    let fix = wait_for_suggested_fix(&mut nodes[1], "iptables-legacy", "FORWARD policy DROP`")?;
+    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    ensure!(fix == format!("until the next boot, run: iptables-legacy -A FORWARD {ACCEPT_OVERLAY}"), "{fix}");
+    apply_fix(&mut nodes[1], &fix)?;
+    wait_reachable(&boxes)
 }
 
 /// Simulates a host whose `iptables` was switched to `iptables-legacy` with `update-alternatives`.
 #[test]
-fn a_drop_of_iptables_nft_is_named_where_iptables_is_the_older_one() -> Result<()> {
+fn iptables_nft_drop_is_reported_on_an_iptables_legacy_host() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let (set, links) = (Path::new("/etc/alternatives"), overlay.file("alternatives"));
@@ -204,27 +204,27 @@ fn a_drop_of_iptables_nft_is_named_where_iptables_is_the_older_one() -> Result<(
         ensure!(ours.ok()?.contains("-A FORWARD -s 172.17.0.0/16 -j ACCEPT"), "{ours}");
         Ok(())
     })?;
-    let cure = told(&mut nodes[1], "iptables-nft", "FORWARD policy DROP`")?;
-    is_cut_off(&boxes[0].ns, &boxes[1])?;
-    ensure!(cure == format!("until the next boot, run: iptables-nft -A FORWARD {ALL}"), "{cure}");
-    mend(&mut nodes[1], &cure)?;
-    reach(&boxes)
+    let fix = wait_for_suggested_fix(&mut nodes[1], "iptables-nft", "FORWARD policy DROP`")?;
+    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    ensure!(fix == format!("until the next boot, run: iptables-nft -A FORWARD {ACCEPT_OVERLAY}"), "{fix}");
+    apply_fix(&mut nodes[1], &fix)?;
+    wait_reachable(&boxes)
 }
 
 #[test]
-fn rules_of_iptables_legacy_that_no_program_can_read_are_named_once() -> Result<()> {
+fn iptables_legacy_rules_are_reported_once_if_the_binary_is_missing() -> Result<()> {
     // An empty file simulates a missing binary.
-    is_named_once("/dev/null", "install iptables-legacy (in Debian's package iptables)")
+    check_reported_once("/dev/null", "install iptables-legacy (in Debian's package iptables)")
 }
 
 #[test]
-fn rules_of_iptables_legacy_whose_program_fails_are_named_once() -> Result<()> {
-    is_named_once("/bin/false", "make iptables-legacy-save work (/")
+fn iptables_legacy_rules_are_reported_once_if_the_binary_fails() -> Result<()> {
+    check_reported_once("/bin/false", "make iptables-legacy-save work (/")
 }
 
 /// Replaces the `iptables-legacy` binary with the file `instead`, and checks that overlayd reports the
 /// unreadable rules exactly once.
-fn is_named_once(instead: &str, cure: &str) -> Result<()> {
+fn check_reported_once(instead: &str, fix: &str) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let missing = [(Path::new("/usr/sbin/xtables-legacy-multi"), Path::new(instead))];
@@ -233,7 +233,7 @@ fn is_named_once(instead: &str, cure: &str) -> Result<()> {
     let ns = &fabric.hosts[1].ns;
     let line = format!(
         "this host has rules of iptables-legacy, which overlayd cannot read, and they may drop the overlay's packets; to fix \
-         that, {cure}"
+         that, {fix}"
     );
     ensure!(!node.process()?.log().contains("iptables-legacy"), "{}", node.process()?.log());
     ns.run("iptables-legacy", "-P FORWARD DROP")?.ok()?;
@@ -242,14 +242,14 @@ fn is_named_once(instead: &str, cure: &str) -> Result<()> {
     node.process()?.wait_for_log(&line, SOON)?;
     ns.run("iptables-legacy", "-P FORWARD ACCEPT")?.ok()?;
     // The kernel does not announce this change. overlayd probes again by itself.
-    node.process()?.wait_for_log(MENDED, PATIENCE)?;
+    node.process()?.wait_for_log(UNBLOCKED_MESSAGE, TIMEOUT)?;
     let times = node.process()?.log().matches(&line).count();
     ensure!(times == 1, "logged {times} times: {}", node.process()?.log());
     Ok(())
 }
 
 #[test]
-fn a_table_of_nftables_that_drops_is_named_with_its_cure() -> Result<()> {
+fn dropping_nftables_table_is_reported_with_a_fix() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let guard = "table inet guard {
@@ -261,33 +261,35 @@ fn a_table_of_nftables_that_drops_is_named_with_its_cure() -> Result<()> {
     }\n";
     fabric.hosts[1].ns.nft(guard)?;
     let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
-    let cure = told(&mut nodes[1], "nftables", "policy drop` in table inet guard, chain forward")?;
-    is_cut_off(&boxes[0].ns, &boxes[1])?;
-    mend(&mut nodes[1], &cure)?;
-    reach(&boxes)
+    let fix =
+        wait_for_suggested_fix(&mut nodes[1], "nftables", "policy drop` in table inet guard, chain forward")?;
+    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    apply_fix(&mut nodes[1], &fix)?;
+    wait_reachable(&boxes)
 }
 
 /// The kernel sends a trace event for each rule that matches a probe, in one burst, with the drop last.
 #[test]
-fn a_drop_behind_many_rules_is_named() -> Result<()> {
+fn drop_after_many_rules_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let rules = "counter\n".repeat(1000);
     let chain = format!("type filter hook forward priority 10; policy drop;\n{rules}");
     fabric.hosts[1].ns.nft(&format!("table inet guard {{\nchain forward {{\n{chain}}}\n}}\n"))?;
     let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
-    let cure = told(&mut nodes[1], "nftables", "policy drop` in table inet guard, chain forward")?;
-    mend(&mut nodes[1], &cure)?;
-    reach(&boxes)
+    let fix =
+        wait_for_suggested_fix(&mut nodes[1], "nftables", "policy drop` in table inet guard, chain forward")?;
+    apply_fix(&mut nodes[1], &fix)?;
+    wait_reachable(&boxes)
 }
 
 /// Hosts have such tables for their virtual machines, or to prevent address spoofing.
 #[test]
-fn chains_at_bridges_and_devices_that_drop_are_named_with_their_cure() -> Result<()> {
+fn dropping_bridge_and_netdev_chains_are_reported_with_a_fix() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
-    reach(&boxes)?;
+    wait_reachable(&boxes)?;
     let host = &fabric.hosts[1];
     let guard = "table bridge guard {
         chain input {
@@ -295,10 +297,11 @@ fn chains_at_bridges_and_devices_that_drop_are_named_with_their_cure() -> Result
         }
     }\n";
     host.ns.nft(guard)?;
-    let cure = told(&mut nodes[1], "nftables", "policy drop` in table bridge guard, chain input")?;
-    is_cut_off(&boxes[0].ns, &boxes[1])?;
-    mend(&mut nodes[1], &cure)?;
-    reach(&boxes)?;
+    let fix =
+        wait_for_suggested_fix(&mut nodes[1], "nftables", "policy drop` in table bridge guard, chain input")?;
+    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    apply_fix(&mut nodes[1], &fix)?;
+    wait_reachable(&boxes)?;
 
     // Anti-spoofing rules do not block the container and must not be reported. `apply_fix` counts the
     // warnings.
@@ -316,7 +319,7 @@ fn chains_at_bridges_and_devices_that_drop_are_named_with_their_cure() -> Result
         boxes[1].address
     );
     host.ns.nft(&own)?;
-    reach(&boxes)?;
+    wait_reachable(&boxes)?;
 
     let guard = "table netdev guard {
         chain uplink {
@@ -328,14 +331,14 @@ fn chains_at_bridges_and_devices_that_drop_are_named_with_their_cure() -> Result
     host.ns.nft(guard)?;
     let what = "nftables drops what other hosts send through the tunnel: `policy drop` in table netdev guard, chain uplink";
     let line = nodes[1].process()?.wait_for_log(what, SOON)?;
-    is_cut_off(&boxes[0].ns, &boxes[1])?;
-    mend(&mut nodes[1], &cure_in(&line)?)?;
-    reach(&boxes)
+    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    apply_fix(&mut nodes[1], &parse_fix(&line)?)?;
+    wait_reachable(&boxes)
 }
 
 /// Checks that, with `-datapath=rust`, flows take the fast path and still obey the second host's firewall.
 /// The command `shut` must block an incoming flow until the command `open` is run.
-fn decides_on_the_shortcut(
+fn check_firewall_applies_to_fast_path(
     machine: &Machine,
     nodes: &mut [Node<'_>],
     boxes: &[Container],
@@ -346,7 +349,7 @@ fn decides_on_the_shortcut(
         node.stop()?;
         node.start_with(RUST)?;
     }
-    reach(boxes)?;
+    wait_reachable(boxes)?;
     let [there, back] = [(&boxes[0], &boxes[1]), (&boxes[1], &boxes[0])].map(|(from, to)| flows::Path {
         from: &from.ns,
         to: &to.ns,
@@ -356,21 +359,21 @@ fn decides_on_the_shortcut(
     // connection.
     let connection = Connection::open(there)?;
     for _ in 0..2 {
-        wait_taken(&through(nodes), || connection.talk_until(in_a_second()))?;
+        wait_taken(&through(nodes), || connection.exchange_until(in_a_second()))?;
     }
-    let flows = [Stamped::start(there)?, Stamped::start(back)?];
-    wait_taken(&through(nodes), || arrive(&flows))?;
+    let flows = [StampedFlow::start(there)?, StampedFlow::start(back)?];
+    wait_taken(&through(nodes), || wait_for_arrivals(&flows))?;
     machine.run(shut)?.ok()?;
-    flows[0].is_stopped_after(in_a_second()).context(shut.to_owned())?;
+    flows[0].check_blocked_after(in_a_second()).context(shut.to_owned())?;
     machine.run(open)?.ok()?;
-    wait_taken(&through(nodes), || arrive(&flows))?;
+    wait_taken(&through(nodes), || wait_for_arrivals(&flows))?;
     connection.exchange(1 << 20)?;
     connection.close()
 }
 
 /// With firewalld's default configuration, the tunnel port is closed and forwarded packets are rejected.
 #[test]
-fn the_commands_that_are_shown_get_the_overlay_through_firewalld() -> Result<()> {
+fn suggested_commands_unblock_the_overlay_in_firewalld() -> Result<()> {
     const TUNNEL: &str =
         "rule family=ipv4 source address=192.168.31.63/32 port port=8472 protocol=udp accept";
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -379,9 +382,9 @@ fn the_commands_that_are_shown_get_the_overlay_through_firewalld() -> Result<()>
     machine.run("systemctl start firewalld && firewall-cmd --state")?.ok()?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
-    is_cut_off(&boxes[0].ns, &boxes[1])?;
+    check_unreachable(&boxes[0].ns, &boxes[1])?;
     // The blocking rules are reported one at a time, in the order in which packets hit them.
-    for (what, cure) in [
+    for (what, fix) in [
         (
             "nftables drops what other hosts send through the tunnel: `",
             &format!("firewall-cmd --permanent --add-rich-rule='{TUNNEL}' && firewall-cmd --reload")[..],
@@ -392,73 +395,70 @@ fn the_commands_that_are_shown_get_the_overlay_through_firewalld() -> Result<()>
         ),
     ] {
         let line = nodes[1].process()?.wait_for_log(what, SOON)?;
-        ensure!(
-            line.contains("in table inet firewalld") && line.ends_with(&format!("run: {cure}")),
-            "{line}"
-        );
-        machine.run(cure)?.ok()?;
+        ensure!(line.contains("in table inet firewalld") && line.ends_with(&format!("run: {fix}")), "{line}");
+        machine.run(fix)?.ok()?;
     }
-    reach(&boxes)?;
-    nodes[1].process()?.wait_for_log(MENDED, SOON)?;
+    wait_reachable(&boxes)?;
+    nodes[1].process()?.wait_for_log(UNBLOCKED_MESSAGE, SOON)?;
     let [shut, open] = [&format!("firewall-cmd --remove-rich-rule='{TUNNEL}'"), "firewall-cmd --reload"];
-    decides_on_the_shortcut(&machine, &mut nodes, &boxes, shut, open)?;
+    check_firewall_applies_to_fast_path(&machine, &mut nodes, &boxes, shut, open)?;
     machine.power_off()
 }
 
 /// After `ufw enable`, the tunnel port is closed. Forwarded packets pass, because overlayd's rules come
 /// before ufw's final verdict.
 #[test]
-fn the_command_that_is_shown_gets_the_overlay_through_ufw() -> Result<()> {
+fn suggested_commands_unblock_the_overlay_in_ufw() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let root = Root::prepared("debian-ufw")?;
     let machine = root.boot(&fabric.hosts[1].ns)?;
     machine.run("ufw --force enable")?.ok()?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
-    is_cut_off(&boxes[0].ns, &boxes[1])?;
+    check_unreachable(&boxes[0].ns, &boxes[1])?;
     let shut = "iptables drops what other hosts send through the tunnel: `INPUT policy DROP`";
     let shut = nodes[1].process()?.wait_for_log(shut, SOON)?;
     let tunnel = "in proto udp from 192.168.31.63/32 to any port 8472";
-    let cure = &format!("ufw prepend allow {tunnel}");
-    ensure!(shut.ends_with(&format!("; to fix that, run: {cure}")), "{shut}");
-    machine.run(cure)?.ok()?;
-    reach(&boxes)?;
-    nodes[1].process()?.wait_for_log(MENDED, SOON)?;
+    let fix = &format!("ufw prepend allow {tunnel}");
+    ensure!(shut.ends_with(&format!("; to fix that, run: {fix}")), "{shut}");
+    machine.run(fix)?.ok()?;
+    wait_reachable(&boxes)?;
+    nodes[1].process()?.wait_for_log(UNBLOCKED_MESSAGE, SOON)?;
     // Simulate a user who denies forwarded traffic.
     machine.run("ufw route prepend deny in on flannel.1")?.ok()?;
-    let cure = told(&mut nodes[1], "iptables", "ufw-user-forward -i flannel.1 -j DROP`")?;
-    ensure!(cure.starts_with("run: ufw route "), "{cure}");
-    machine.run(&cure["run: ".len()..])?.ok()?;
-    reach(&boxes)?;
+    let fix = wait_for_suggested_fix(&mut nodes[1], "iptables", "ufw-user-forward -i flannel.1 -j DROP`")?;
+    ensure!(fix.starts_with("run: ufw route "), "{fix}");
+    machine.run(&fix["run: ".len()..])?.ok()?;
+    wait_reachable(&boxes)?;
     // The fixes survive a reload.
     machine.run("ufw reload")?.ok()?;
-    reach(&boxes)?;
+    wait_reachable(&boxes)?;
     // This deny rule has the same match as the suggested allow rule, so ufw treats them as one rule.
     machine.run(&format!("ufw delete allow {tunnel} && ufw deny {tunnel}"))?.ok()?;
-    is_cut_off(&boxes[0].ns, &boxes[1])?;
-    let cure =
-        cure_in(&nodes[1].process()?.wait_for_log("`ufw-user-input -s 192.168.31.63/32 -p udp", SOON)?)?;
-    machine.run(&cure["run: ".len()..])?.ok()?;
-    reach(&boxes)?;
+    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    let fix =
+        parse_fix(&nodes[1].process()?.wait_for_log("`ufw-user-input -s 192.168.31.63/32 -p udp", SOON)?)?;
+    machine.run(&fix["run: ".len()..])?.ok()?;
+    wait_reachable(&boxes)?;
     let rule = format!("deny proto udp from {}", boxes[0].address);
     let [shut, open] = ["prepend", "delete"].map(|verb| format!("ufw route {verb} {rule}"));
-    decides_on_the_shortcut(&machine, &mut nodes, &boxes, &shut, &open)?;
+    check_firewall_applies_to_fast_path(&machine, &mut nodes, &boxes, &shut, &open)?;
     machine.power_off()
 }
 
 #[test]
-fn dockerds_drops_are_passed_by_the_overlay_alone() -> Result<()> {
+fn only_overlay_traffic_bypasses_dockerds_drop_rules() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let (nodes, boxes) = start(&overlay, [&[], &[]])?;
-    let stranger = &fabric.hosts[2];
+    let external_host = &fabric.hosts[2];
     for (node, container) in nodes.iter().zip(&boxes) {
         node.host.ns.run("iptables", "-N DOCKER-USER")?.ok()?;
         iptables(node.host, &dockerd_28(container.address))?;
-        stranger.ns.ip(&format!("route add {} via {}", container.address, node.host.address))?;
+        external_host.ns.ip(&format!("route add {} via {}", container.address, node.host.address))?;
     }
-    reach(&boxes)?;
-    is_cut_off(&stranger.ns, &boxes[0])?;
+    wait_reachable(&boxes)?;
+    check_unreachable(&external_host.ns, &boxes[0])?;
 
     // Simulate a restart of dockerd, which recreates its chains and leaves DOCKER-USER unchanged.
     for (node, container) in nodes.iter().zip(&boxes) {
@@ -466,36 +466,36 @@ fn dockerds_drops_are_passed_by_the_overlay_alone() -> Result<()> {
         node.host.ns.run("iptables", "-t raw -F PREROUTING")?.ok()?;
         iptables(node.host, &dockerd_28(container.address))?;
     }
-    reach(&boxes)?;
-    is_cut_off(&stranger.ns, &boxes[0])?;
+    wait_reachable(&boxes)?;
+    check_unreachable(&external_host.ns, &boxes[0])?;
     Ok(())
 }
 
 #[test]
-fn dockerds_drops_are_left_alone_where_that_is_asked_for() -> Result<()> {
+fn dockerds_drop_rules_apply_if_docker_forward_rules_is_off() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let (mut nodes, boxes) = start(&overlay, [&[], &["-docker-forward-rules=false"]])?;
     nodes[1].host.ns.run("iptables", "-N DOCKER-USER")?.ok()?;
     iptables(nodes[1].host, &dockerd_28(boxes[1].address))?;
-    let cure = told(&mut nodes[1], "iptables", "DOCKER ! -i docker0 -o docker0 -j DROP`")?;
-    ensure!(cure == "leave out -docker-forward-rules=false and -iptables-forward-rules=false", "{cure}");
-    is_cut_off(&boxes[0].ns, &boxes[1])?;
+    let fix = wait_for_suggested_fix(&mut nodes[1], "iptables", "DOCKER ! -i docker0 -o docker0 -j DROP`")?;
+    ensure!(fix == "leave out -docker-forward-rules=false and -iptables-forward-rules=false", "{fix}");
+    check_unreachable(&boxes[0].ns, &boxes[1])?;
     Ok(())
 }
 
 #[test]
-fn dockerds_own_tables_are_passed_as_well() -> Result<()> {
+fn overlay_traffic_passes_dockerds_nftables_table() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let (nodes, boxes) = start(&overlay, [&[], &[]])?;
-    let stranger = &fabric.hosts[2];
-    stranger.ns.ip(&format!("route add {} via {}", boxes[1].address, nodes[1].host.address))?;
+    let external_host = &fabric.hosts[2];
+    external_host.ns.ip(&format!("route add {} via {}", boxes[1].address, nodes[1].host.address))?;
     // The second iteration simulates a restart of dockerd with `--bridge-accept-fwmark=0x1/0x3`.
     for accepting in ["", "meta mark and 3 == 1 counter accept comment \"ALLOW FW MARK\""] {
         nodes[1].host.ns.nft(&dockerd_29(boxes[1].address, accepting))?;
-        reach(&boxes)?;
-        is_cut_off(&stranger.ns, &boxes[1])?;
+        wait_reachable(&boxes)?;
+        check_unreachable(&external_host.ns, &boxes[1])?;
     }
     wait_for("dockerd's table without a rule of ours", SOON, || {
         let table = nodes[1].host.ns.run("nft", "list table ip docker-bridges")?;
@@ -507,7 +507,7 @@ fn dockerds_own_tables_are_passed_as_well() -> Result<()> {
         "flush chain ip docker-bridges raw-PREROUTING\nadd rule ip docker-bridges raw-PREROUTING ip daddr ";
     let others = format!("{others}{} iifname != \"docker0\" counter drop\n", boxes[1].address);
     let path = flows::Path { from: &boxes[0].ns, to: &boxes[1].ns, address: boxes[1].address.into() };
-    let outcome = Numbered::during(&[path], |sent| {
+    let outcome = NumberedFlow::during(&[path], |sent| {
         for _ in 0..5 {
             sent[0].wait_more(100)?;
             nodes[1].host.ns.nft(&others)?;
@@ -520,7 +520,7 @@ fn dockerds_own_tables_are_passed_as_well() -> Result<()> {
 
 /// An `nft` that is older than dockerd's can crash on its table.
 #[test]
-fn a_table_that_nft_cannot_list_is_not_taken_for_gone() -> Result<()> {
+fn table_that_nft_cannot_list_is_not_treated_as_deleted() -> Result<()> {
     let (fabric, dir) = (Fabric::new(&HOSTS[..2])?, tempfile::tempdir()?);
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let [real, script, broken] = ["real", "script", "broken"].map(|name| dir.path().join(name));
@@ -539,10 +539,10 @@ fn a_table_that_nft_cannot_list_is_not_taken_for_gone() -> Result<()> {
 
     fs::write(&broken, "")?;
     host.nft("add table ip another\n")?;
-    let told = nodes[1].process()?.wait_for_log("list table ip docker-bridges failed", SOON);
+    let logged = nodes[1].process()?.wait_for_log("list table ip docker-bridges failed", SOON);
     ensure!(ours()?, "our table is removed");
-    told?;
-    reach(&boxes)?;
+    logged?;
+    wait_reachable(&boxes)?;
 
     // overlayd gets no notification of this change, so it must retry by itself.
     fs::remove_file(&broken)?;
@@ -552,7 +552,7 @@ fn a_table_that_nft_cannot_list_is_not_taken_for_gone() -> Result<()> {
 }
 
 #[test]
-fn dockerds_table_for_ipv6_is_passed_too() -> Result<()> {
+fn overlay_traffic_passes_dockerds_ipv6_table() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let host = &fabric.hosts[0].ns;
     host.ip("address add fd00:31::63/64 dev eth0 nodad")?;

@@ -9,12 +9,12 @@ use nix::sys::signal::Signal;
 use overlay_api::wire::mesh::node_report::request_key;
 use weft_tests::cluster::{Cluster, Server, set_clock};
 use weft_tests::command::{self, Output};
-use weft_tests::fabric::{Fabric, HOSTS as ADDRESSES, ROUTER, ping_patiently, tcp_exchange};
+use weft_tests::fabric::{Fabric, HOSTS as ADDRESSES, ROUTER, ping_with_long_timeout, tcp_exchange};
 use weft_tests::nodes::{CONFIG_KEY, Overlay, STALL_WARNINGS};
 use weft_tests::ns::Namespace;
 use weft_tests::process::Process;
-use weft_tests::scene::{A, B, KERNEL, RUST, Scene};
-use weft_tests::wait::{LONG, PATIENCE, SILENCE, SOON, wait_for};
+use weft_tests::testbed::{A, B, KERNEL, RUST, Testbed};
+use weft_tests::wait::{LONG, SILENCE, SOON, TIMEOUT, wait_for};
 use weft_tests::{flannel, pki, programs};
 
 const HOSTS: &str = "192.168.31.63,192.168.31.65,192.168.31.66";
@@ -45,7 +45,7 @@ fn sections(out: &Output) -> Result<Vec<String>> {
 }
 
 #[test]
-fn certificates_clocks_and_urls_are_told_of_with_what_mends_them() -> Result<()> {
+fn certificate_clock_and_url_problems_are_reported_with_fixes() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let dir = tempfile::tempdir()?;
     let certs = dir.path();
@@ -66,10 +66,10 @@ fn certificates_clocks_and_urls_are_told_of_with_what_mends_them() -> Result<()>
 
     // The four certificates are the members' two, the client's and the CA's. All but the CA's expire in 10
     // days.
-    let said = sections(&health(&fabric, certs, &[])?)?;
+    let output = sections(&health(&fabric, certs, &[])?)?;
     ensure!(
-        said.len() == 4 && said[0] == "certificates: 4 in use, the first expires in 10 days, 3 problems",
-        "{said:#?}"
+        output.len() == 4 && output[0] == "certificates: 4 in use, the first expires in 10 days, 3 problems",
+        "{output:#?}"
     );
     let renew = format!("--hosts {HOSTS} --out . --reuse-ca --force");
     // Once the certificates have expired, no connection succeeds, but the fix must still be shown.
@@ -95,39 +95,39 @@ fn certificates_clocks_and_urls_are_told_of_with_what_mends_them() -> Result<()>
     let end = format!(
         "): in the directory of ca-key.pem, run `cli pki init {renew}`, and replace the old files with the new ones"
     );
-    ensure!(said.iter().any(|line| line.starts_with(begin) && line.ends_with(&end)), "{said:#?}");
+    ensure!(output.iter().any(|line| line.starts_with(begin) && line.ends_with(&end)), "{output:#?}");
     let begin = "  the certificate CN=server of member etcd03 (peer port) expires in 10 days (";
-    ensure!(said.iter().any(|line| line.starts_with(begin) && line.ends_with(&end)), "{said:#?}");
+    ensure!(output.iter().any(|line| line.starts_with(begin) && line.ends_with(&end)), "{output:#?}");
     // The suggested command fixes the problem without a restart.
     pki::init(certs, &renew)?;
     pki::init(&peer, &renew)?;
-    let said = sections(&health(&fabric, certs, &[])?)?;
-    ensure!(said == ["certificates: 4 in use, the first expires in 3649 days, no problems"], "{said:#?}");
+    let output = sections(&health(&fabric, certs, &[])?)?;
+    ensure!(output == ["certificates: 4 in use, the first expires in 3649 days, no problems"], "{output:#?}");
 
     let second = &mut cluster.members[1];
     second.kill9()?;
     second.set_clock(-125);
     second.start()?;
-    second.wait_healthy(PATIENCE)?;
-    let said = sections(&health(&fabric, certs, &[])?)?;
-    ensure!(said.len() == 3 && said[1] == "clocks: 3 compared, 1 problem", "{said:#?}");
+    second.wait_healthy(TIMEOUT)?;
+    let output = sections(&health(&fabric, certs, &[])?)?;
+    ensure!(output.len() == 3 && output[1] == "clocks: 3 compared, 1 problem", "{output:#?}");
     let words = [
         "  the clock of member etcd02 is 2m",
         " behind this machine's: run `timedatectl set-ntp true` there",
     ];
-    ensure!(said[2].starts_with(words[0]) && said[2].ends_with(words[1]), "{said:#?}");
+    ensure!(output[2].starts_with(words[0]) && output[2].ends_with(words[1]), "{output:#?}");
 
     // Simulate a copied unit file: the third member advertises the first member's URL.
     let third = &mut cluster.members[2];
     third.kill9()?;
     third.set_flag("advertise-client-urls", "https://192.168.31.63:2379")?;
     third.start()?;
-    third.wait_healthy(PATIENCE)?;
+    third.wait_healthy(TIMEOUT)?;
     let out = health(&fabric, certs, &[])?;
     let text = out.ok()?;
     let words = " answers there: correct --advertise-client-urls of member etcd03, ";
-    let cure = "or the proxy or DNS name in between\n";
-    ensure!(text.contains(words) && text.contains(cure), "{out}");
+    let fix = "or the proxy or DNS name in between\n";
+    ensure!(text.contains(words) && text.contains(fix), "{out}");
     ensure!(
         text.contains(" is unreachable: [https://192.168.31.63:2379] are all unreachable (etcd03)\n"),
         "{out}"
@@ -141,7 +141,7 @@ fn certificates_clocks_and_urls_are_told_of_with_what_mends_them() -> Result<()>
 }
 
 #[test]
-fn a_nodes_certificate_and_clock_are_told_of_too() -> Result<()> {
+fn certificate_and_clock_problems_of_an_overlay_host_are_reported() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let dir = tempfile::tempdir()?;
     let certs = dir.path();
@@ -172,23 +172,26 @@ fn a_nodes_certificate_and_clock_are_told_of_too() -> Result<()> {
     // An invalid subnet file makes overlayd log a warning.
     std::fs::write(node.join("subnet.env"), "spoilt\n")?;
     let _overlayd = Process::spawn("overlayd", overlayd, &node.join("log"))?;
-    let said = wait_for("a report", SOON, || {
-        let said = sections(&health(&fabric, certs, &[])?)?;
-        ensure!(said.iter().any(|line| line == "hosts: 1 of 1 report, no problems"), "{said:#?}");
-        Ok(said)
+    let output = wait_for("a report", SOON, || {
+        let output = sections(&health(&fabric, certs, &[])?)?;
+        ensure!(output.iter().any(|line| line == "hosts: 1 of 1 report, no problems"), "{output:#?}");
+        Ok(output)
     })?;
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
     let name = format!("of host {} (192.168.31.63)", name.trim());
-    let told = |parts: [&str; 3]| {
-        let mut lines = said.iter();
+    let has_line = |parts: [&str; 3]| {
+        let mut lines = output.iter();
         lines.any(|line| line.starts_with(parts[0]) && line.contains(parts[1]) && line.ends_with(parts[2]))
     };
-    let cure = "and replace the old files with the new ones; then `systemctl restart overlayd` on the hosts";
-    ensure!(told(["  the certificate ", &format!("{name} expires in 10 days ("), cure]), "{said:#?}");
-    let cure = " ahead of this machine's: run `timedatectl set-ntp true` there";
-    ensure!(told(["  the clock ", &format!("{name} is 5m"), cure]), "{said:#?}");
-    ensure!(told(["  ", " s ago: \"", "names no subnet, so this host may get another one\""]), "{said:#?}");
-    ensure!(said.iter().filter(|line| line.starts_with("  ")).count() == 3, "{said:#?}");
+    let fix = "and replace the old files with the new ones; then `systemctl restart overlayd` on the hosts";
+    ensure!(has_line(["  the certificate ", &format!("{name} expires in 10 days ("), fix]), "{output:#?}");
+    let fix = " ahead of this machine's: run `timedatectl set-ntp true` there";
+    ensure!(has_line(["  the clock ", &format!("{name} is 5m"), fix]), "{output:#?}");
+    ensure!(
+        has_line(["  ", " s ago: \"", "names no subnet, so this host may get another one\""]),
+        "{output:#?}"
+    );
+    ensure!(output.iter().filter(|line| line.starts_with("  ")).count() == 3, "{output:#?}");
     Ok(())
 }
 
@@ -199,42 +202,42 @@ fn health_outside(fabric: &Fabric, args: &[&str]) -> Result<Output> {
 }
 
 /// Returns the output of `cli health` from the `hosts:` line onwards.
-fn nodes(fabric: &Fabric) -> Result<Vec<String>> {
-    let said = sections(&health_outside(fabric, &[])?)?;
-    Ok(said.into_iter().skip_while(|line| !line.starts_with("hosts: ")).collect())
+fn hosts_section(fabric: &Fabric) -> Result<Vec<String>> {
+    let output = sections(&health_outside(fabric, &[])?)?;
+    Ok(output.into_iter().skip_while(|line| !line.starts_with("hosts: ")).collect())
 }
 
 /// Waits until the `hosts:` section of `cli health` equals `expected`.
-fn is_said(fabric: &Fabric, expected: &[&str]) -> Result<()> {
+fn wait_hosts_section(fabric: &Fabric, expected: &[&str]) -> Result<()> {
     wait_for("the expected hosts section", SOON, || {
-        let said = nodes(fabric)?;
-        ensure!(said == expected, "{said:#?}\ninstead of {expected:#?}");
+        let output = hosts_section(fabric)?;
+        ensure!(output == expected, "{output:#?}\ninstead of {expected:#?}");
         Ok(())
     })
 }
 
 #[test]
-fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<()> {
+fn host_misconfiguration_is_reported_with_a_fix() -> Result<()> {
     let fabric = Fabric::new(&ADDRESSES[..2])?;
-    let mut scene = Scene::new(&fabric, &[KERNEL, KERNEL])?;
-    let sound = ["hosts: 2 of 2 report, no problems"];
-    is_said(&fabric, &sound)?;
+    let mut testbed = Testbed::new(&fabric, &[KERNEL, KERNEL])?;
+    let healthy = ["hosts: 2 of 2 report, no problems"];
+    wait_hosts_section(&fabric, &healthy)?;
     let json: serde_json::Value = serde_json::from_str(health_outside(&fabric, &["-o", "json"])?.ok()?)?;
-    let node = &json["nodes"]["by_subnet"][format!("{}/24", scene.nodes[B].env.base)];
+    let node = &json["nodes"]["by_subnet"][format!("{}/24", testbed.nodes[B].env.base)];
     let report = &node["report"];
     ensure!(node["lease_age_s"].as_u64().is_some_and(|age| age < LONG.as_secs()), "{json}");
     ensure!(report["interface"] == "eth0" && report["address"] == "192.168.31.65", "{json}");
     ensure!(report["mtu"] == 1450 && report["ip_forward"] == true, "{json}");
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
     let node = format!("  {} (192.168.31.65): ", name.trim());
-    let (ns, bip) = (&fabric.hosts[B].ns, scene.nodes[B].env.bip.clone());
+    let (ns, bip) = (&fabric.hosts[B].ns, testbed.nodes[B].env.bip.clone());
 
     ns.sysctl("net/ipv4/ip_forward", "0")?;
-    let cure = "sysctl -w net.ipv4.ip_forward=1";
+    let fix = "sysctl -w net.ipv4.ip_forward=1";
     let line = format!(
-        "{node}ip_forward is 0, so containers cannot reach other hosts: run `{cure}` there, which lasts until the next boot"
+        "{node}ip_forward is 0, so containers cannot reach other hosts: run `{fix}` there, which lasts until the next boot"
     );
-    is_said(&fabric, &["hosts: 2 of 2 report, 1 problem", &line])?;
+    wait_hosts_section(&fabric, &["hosts: 2 of 2 report, 1 problem", &line])?;
     let strict = health_outside(&fabric, &["--strict", "-o", "json"])?;
     let json: serde_json::Value = serde_json::from_str(strict.exits(1)?)?;
     let findings = json["findings"].as_array().context("findings")?;
@@ -248,7 +251,7 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
         "{node}docker0 has 172.18.0.1/16 instead of {bip}, so other hosts cannot reach the containers: run `systemctl restart docker` \
          there; if that does not help, give dockerd the options of `cli docker-opts`, as /usr/share/weft/docker.conf does"
     );
-    is_said(&fabric, &["hosts: 2 of 2 report, 1 problem", &line])?;
+    wait_hosts_section(&fabric, &["hosts: 2 of 2 report, 1 problem", &line])?;
     ns.ip("address del 172.18.0.1/16 dev docker0")?;
     ns.ip(&format!("address add {bip} dev docker0"))?;
 
@@ -261,7 +264,7 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
     rename("docker0", "cni0")?;
     ns.ip("link add docker0 type bridge")?;
     ns.ip("address add 172.18.0.1/16 dev docker0")?;
-    is_said(&fabric, &sound)?;
+    wait_hosts_section(&fabric, &healthy)?;
     ns.ip("link del docker0")?;
     rename("cni0", "docker0")?;
 
@@ -274,42 +277,42 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
         "{node}containers have an MTU of 1500 and the overlay has 1450, so large datagrams can be lost: start dockerd with --mtu=1450, as \
          `cli docker-opts` writes it, and recreate the containers"
     );
-    is_said(&fabric, &["hosts: 2 of 2 report, 1 problem", &line])?;
+    wait_hosts_section(&fabric, &["hosts: 2 of 2 report, 1 problem", &line])?;
     ns.ip(&format!("link set {port} mtu 1450"))?;
 
     // overlayd does not remove a rule that it did not create.
     ns.run("iptables", "-I FORWARD -i flannel.1 -j DROP")?.ok()?;
     let words = "\"iptables drops packets between containers of different hosts: `FORWARD -i flannel.1 -j DROP`\"; to fix that \
                  until the next boot, run on that host: ";
-    let cure = wait_for("the rule to be reported", SOON, || {
-        let said = nodes(&fabric)?;
-        let line = said.get(1).and_then(|line| line.strip_prefix(&node)?.strip_prefix(words));
-        Ok(line.with_context(|| format!("{said:#?}"))?.to_owned())
+    let fix = wait_for("the rule to be reported", SOON, || {
+        let output = hosts_section(&fabric)?;
+        let line = output.get(1).and_then(|line| line.strip_prefix(&node)?.strip_prefix(words));
+        Ok(line.with_context(|| format!("{output:#?}"))?.to_owned())
     })?;
-    command::run(ns.command(programs::tool("sh")?)?.args(["-c", &cure]))?.ok()?;
+    command::run(ns.command(programs::tool("sh")?)?.args(["-c", &fix]))?.ok()?;
 
     // overlayd repairs what it can before it reports.
-    let peer = scene.nodes[A].env.base;
+    let peer = testbed.nodes[A].env.base;
     ns.ip(&format!("route del {peer}/24"))?;
     wait_for("healthy hosts", SOON, || {
-        let said = nodes(&fabric)?;
+        let output = hosts_section(&fabric)?;
         ensure!(ns.ip("route")?.contains(&format!("{peer}/24 via {peer} dev flannel.1")), "no route");
-        ensure!(said == sound, "{said:#?}");
+        ensure!(output == healthy, "{output:#?}");
         Ok(())
     })?;
 
-    a_slow_host_is_waited_for(&fabric, &mut scene)?;
+    check_health_waits_for_slow_host(&fabric, &mut testbed)?;
 
-    scene.nodes[B].kill9()?;
+    testbed.nodes[B].kill9()?;
     let line = format!(
         "  no report from 192.168.31.65 ({}/24): overlayd has stopped there, cannot reach the store, or needs longer than \
          --total-timeout; run `systemctl status overlayd` there; its lease expires in 23 h",
-        scene.nodes[B].env.base
+        testbed.nodes[B].env.base
     );
-    is_said(&fabric, &["hosts: 1 of 2 report, 1 problem", &line])?;
+    wait_hosts_section(&fabric, &["hosts: 1 of 2 report, 1 problem", &line])?;
 
     // Add many leases whose hosts never report.
-    let store = scene.overlay.store();
+    let store = testbed.overlay.store();
     for n in 0..300 {
         let (high, low) = (191 + n / 64, n % 64 * 4);
         let value = format!(
@@ -318,19 +321,20 @@ fn a_node_that_cuts_its_containers_off_is_named_with_what_mends_it() -> Result<(
         store.set(&format!("/coreos.com/network/subnets/172.17.{high}.{low}-30"), &value)?;
     }
     wait_for("the one that reports", SOON, || {
-        let said = nodes(&fabric)?;
-        ensure!(said[0].starts_with("hosts: 1 of "), "{said:#?}");
+        let output = hosts_section(&fabric)?;
+        ensure!(output[0].starts_with("hosts: 1 of "), "{output:#?}");
         Ok(())
     })
 }
 
-fn a_slow_host_is_waited_for(fabric: &Fabric, scene: &mut Scene<'_>) -> Result<()> {
+fn check_health_waits_for_slow_host(fabric: &Fabric, testbed: &mut Testbed<'_>) -> Result<()> {
     /// How long the host stays paused after the request. It exceeds the one second that `cli` waits for a
     /// host without overlayd.
     const LATE: Duration = Duration::from_millis(1500);
-    let (store, target) = (scene.overlay.store(), format!("/v2/keys{}", request_key("/coreos.com/network")));
+    let (store, target) =
+        (testbed.overlay.store(), format!("/v2/keys{}", request_key("/coreos.com/network")));
     let last_request = || anyhow::Ok(store.get(&target)?.json()?["node"]["modifiedIndex"].as_u64());
-    let (before, slow) = (last_request()?, scene.nodes[B].process()?);
+    let (before, slow) = (last_request()?, testbed.nodes[B].process()?);
     slow.signal(Signal::SIGSTOP)?;
     let out = std::thread::scope(|scope| {
         let asked = scope.spawn(|| health_outside(fabric, &[]));
@@ -344,7 +348,7 @@ fn a_slow_host_is_waited_for(fabric: &Fabric, scene: &mut Scene<'_>) -> Result<(
 }
 
 #[test]
-fn lost_names_show_in_the_log_the_metrics_and_the_strict_exit_code() -> Result<()> {
+fn missing_container_list_shows_in_the_log_the_metrics_and_the_strict_exit_code() -> Result<()> {
     let fabric = Fabric::new(&ADDRESSES[..1])?;
     let overlay = Overlay::new(&fabric, crate::mesh_pair::CONFIG)?;
     wait_for("no problem", SOON, || {
@@ -357,7 +361,7 @@ fn lost_names_show_in_the_log_the_metrics_and_the_strict_exit_code() -> Result<(
     ensure!(out.exits(1)?.contains("[config-invalid] there is no network config"), "{out}");
     let list = format!("-containers-file={}", overlay.file("missing.json").display());
     let mut node = overlay.node(0, &["-names", &list, "-healthz-ip=127.0.0.1", "-healthz-port=8089"])?;
-    node.process()?.wait_for_log("[names-no-list] ", PATIENCE)?;
+    node.process()?.wait_for_log("[names-no-list] ", TIMEOUT)?;
     wait_for("the problem", SOON, || {
         ensure!(metric(&node.host.ns, r#"overlayd_problems{code="names-no-list",severity="error"}"#)? == 1);
         health_outside(&fabric, &[])?.ok()?;
@@ -381,12 +385,12 @@ fn metric(ns: &Namespace, name: &str) -> Result<u64> {
 }
 
 #[test]
-fn what_overlayd_repairs_is_logged_once_and_counted() -> Result<()> {
+fn repairs_are_logged_once_and_counted() -> Result<()> {
     let fabric = Fabric::new(&ADDRESSES[..2])?;
     let port = ["-healthz-ip=127.0.0.1", "-healthz-port=8089"];
     let (rust, kernel) = ([RUST, &port].concat(), [KERNEL, &port].concat());
-    let mut scene = Scene::new(&fabric, &[&rust, &kernel])?;
-    let (a, b) = (scene.nodes[A].env.base, scene.nodes[B].env.base);
+    let mut testbed = Testbed::new(&fabric, &[&rust, &kernel])?;
+    let (a, b) = (testbed.nodes[A].env.base, testbed.nodes[B].env.base);
     let ns = &fabric.hosts[B].ns;
     let (mac, own) = (flannel::mac(&fabric.hosts[A].ns)?, flannel::mac(ns)?);
 
@@ -433,8 +437,8 @@ fn what_overlayd_repairs_is_logged_once_and_counted() -> Result<()> {
         repaired(what, times)?;
         // A repair may be counted before it is logged.
         let line = format!("repairing flannel.1: {line}");
-        scene.nodes[B].process()?.wait_for_log(&line, SOON)?;
-        let log = scene.nodes[B].process()?.log();
+        testbed.nodes[B].process()?.wait_for_log(&line, SOON)?;
+        let log = testbed.nodes[B].process()?.log();
         ensure!(log.matches(&line).count() == 1, "{line:?} is not there once in\n{log}");
     }
     // Repeat the change, which must be counted at whatever point of a reconciliation it happens.
@@ -444,12 +448,12 @@ fn what_overlayd_repairs_is_logged_once_and_counted() -> Result<()> {
     }
     ns.run("iptables", "-D FORWARD -s 172.17.0.0/16 -j ACCEPT")?.ok()?;
     repaired("rule", 1)?;
-    scene.nodes[B].process()?.wait_for_log("repairing the firewall rules", SOON)?;
-    let log = scene.nodes[B].process()?.log();
+    testbed.nodes[B].process()?.wait_for_log("repairing the firewall rules", SOON)?;
+    let log = testbed.nodes[B].process()?.log();
     ensure!(log.matches("repairing the firewall rules").count() == 1, "{log}");
     // None of these changes has removed the route.
     repaired("route", 2)?;
-    let log = scene.nodes[B].process()?.log();
+    let log = testbed.nodes[B].process()?.log();
     ensure!(log.matches("repairing flannel.1: set the route").count() == 1, "{log}");
 
     // Check the packet counters of the kernel data path on one host, and of the Rust data path on the other.
@@ -463,7 +467,7 @@ fn what_overlayd_repairs_is_logged_once_and_counted() -> Result<()> {
         names.flatten().map(|name| metric(ns, &name)).collect()
     };
     let before = carried()?;
-    ping_patiently(&scene.boxes[A].ns, scene.boxes[B].address, 56)?;
+    ping_with_long_timeout(&testbed.containers[A].ns, testbed.containers[B].address, 56)?;
     let more: Vec<u64> = carried()?.iter().zip(before).map(|(now, before)| now - before).collect();
     // Three echoes of 98 bytes, and whatever else was under way.
     let (packets, bytes) = more.split_at(4);
@@ -486,24 +490,24 @@ fn what_overlayd_repairs_is_logged_once_and_counted() -> Result<()> {
 }
 
 #[test]
-fn two_hosts_counts_tell_what_is_lost_between_them() -> Result<()> {
+fn per_peer_counters_reveal_packet_loss_between_two_hosts() -> Result<()> {
     let flags = [KERNEL, &["-healthz-ip=127.0.0.1", "-healthz-port=8089"]].concat();
     let fabric = Fabric::new(&ADDRESSES[..2])?;
-    counts_tell(&fabric, &Scene::new(&fabric, &[&flags, &flags])?)
+    check_loss_counters(&fabric, &Testbed::new(&fabric, &[&flags, &flags])?)
 }
 
-fn counts_tell(fabric: &Fabric, scene: &Scene<'_>) -> Result<()> {
+fn check_loss_counters(fabric: &Fabric, testbed: &Testbed<'_>) -> Result<()> {
     let [from, to] = [&fabric.hosts[A].ns, &fabric.hosts[B].ns];
-    let (a, b) = (scene.nodes[A].env.base, scene.nodes[B].env.base);
+    let (a, b) = (testbed.nodes[A].env.base, testbed.nodes[B].env.base);
     let lost = || -> Result<i128> {
         // Read the sender's counter last, so that it never lags behind the receiver's.
         let received = metric(to, &format!("overlayd_peer_received_packets_total{{peer=\"{a}/24\"}}"))?;
         let sent = metric(from, &format!("overlayd_peer_sent_packets_total{{peer=\"{b}/24\"}}"))?;
         Ok(i128::from(sent) - i128::from(received))
     };
-    let (near, far) = (&scene.boxes[A], &scene.boxes[B]);
+    let (near, far) = (&testbed.containers[A], &testbed.containers[B]);
     // Packets may really be lost while the hosts start, and the counts keep that. So only what an exchange adds is compared.
-    let before = wait_for("an exchange that adds the same to both counts", PATIENCE, || {
+    let before = wait_for("an exchange that adds the same to both counts", TIMEOUT, || {
         let before = lost()?;
         // TCP uses GSO super-frames, each of which must be counted as the packets that it contains.
         tcp_exchange(&near.ns, &far.ns, far.address)?;

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use weft_tests::fabric::{Container, Fabric, HOSTS, ping};
 use weft_tests::kube::{ApiServer, Pod};
 use weft_tests::process::Process;
-use weft_tests::scene::{A, B};
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::testbed::{A, B};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 const PREFIX: &str = "flannel.alpha.coreos.com";
 const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "SubnetLen": 31, "EnableIPv6": true, "IPv6Network": "fd00:244::/48",
@@ -27,9 +27,9 @@ fn hosts_follow_the_nodes_of_kubernetes() -> Result<()> {
     fabric.add_ipv6()?;
     let mut cluster = Cluster::join(&fabric)?;
     cluster.annotations_are_repaired()?;
-    cluster.a_wrong_address_is_waited_out()?;
+    cluster.overlayd_waits_while_the_address_is_wrong()?;
     cluster.a_reboot_keeps_the_mac_addresses()?;
-    cluster.the_api_server_starts_anew()?;
+    cluster.daemons_recover_from_an_api_server_restart()?;
     cluster.a_node_comes_back_with_another_subnet()
 }
 
@@ -54,7 +54,7 @@ fn flannelds_annotations(pod: &Pod<'_>) -> Result<Value> {
 }
 
 fn wait_ready(pod: &Pod<'_>, daemon: &mut Process, expected: bool) -> Result<()> {
-    daemon.wait_until("/readyz", PATIENCE, |_| pod.is_ready(expected))
+    daemon.wait_until("/readyz", TIMEOUT, |_| pod.is_ready(expected))
 }
 
 fn add_container(pod: &Pod<'_>, label: &str) -> Result<Container> {
@@ -74,7 +74,7 @@ impl<'f> Cluster<'f> {
         api.add_node("b", HOSTS[B], &["fd00:244:0:1::/64", "10.244.128.0/17"])?;
         let pods = [api.pod(A, "a", NET_CONF)?, api.pod(B, "b", NET_CONF)?];
         let mut daemons = [pods[A].start(&[])?, pods[B].start(&[])?];
-        daemons[A].wait_for_log("the Node a has no podCIDR: waiting for one. kube-controller-manager assigns it with --allocate-node-cidrs", PATIENCE)?;
+        daemons[A].wait_for_log("the Node a has no podCIDR: waiting for one. kube-controller-manager assigns it with --allocate-node-cidrs", TIMEOUT)?;
         pods[A].is_ready(false)?;
         ensure!(node(&api, "a")?["metadata"]["annotations"].is_null());
         let spec =
@@ -97,7 +97,7 @@ impl<'f> Cluster<'f> {
     /// Waits until the host's Node has flanneld's annotations, and `NetworkUnavailable=False` in addition to
     /// the kubelet's condition.
     fn wait_announced(&self, host: usize) -> Result<()> {
-        wait_for("the annotations and the condition", PATIENCE, || {
+        wait_for("the annotations and the condition", TIMEOUT, || {
             let node = node(&self.api, ["a", "b"][host])?;
             ensure!(node["metadata"]["annotations"] == flannelds_annotations(&self.pods[host])?, "{node}");
             let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
@@ -112,13 +112,12 @@ impl<'f> Cluster<'f> {
 
     fn wait_for_echoes(&self) -> Result<()> {
         let [from, to] = &self.containers;
-        wait_for("an echo", PATIENCE, || ping(&from.ns, to.address, 56))?;
-        to.ipv6
-            .map_or(Ok(()), |address| wait_for("an echo by IPv6", PATIENCE, || ping(&from.ns, address, 56)))
+        wait_for("an echo", TIMEOUT, || ping(&from.ns, to.address, 56))?;
+        to.ipv6.map_or(Ok(()), |address| wait_for("an echo by IPv6", TIMEOUT, || ping(&from.ns, address, 56)))
     }
 
     fn wait_for_route(&self, host: usize, subnet: &str, is_there: bool) -> Result<()> {
-        wait_for("the routes", PATIENCE, || {
+        wait_for("the routes", TIMEOUT, || {
             let routes = self.pods[host].host.ns.ip("route show dev flannel.1")?;
             ensure!(routes.contains(&format!("{subnet} via")) == is_there, "{subnet}: {routes}");
             Ok(())
@@ -126,13 +125,13 @@ impl<'f> Cluster<'f> {
     }
 
     fn annotations_are_repaired(&self) -> Result<()> {
-        let spoilt = json!({format!("{PREFIX}/public-ip"): null, format!("{PREFIX}/backend-data"): "{"});
-        self.api.request("PATCH", "/api/v1/nodes/b", &json!({"metadata": {"annotations": spoilt}}))?;
+        let corrupted = json!({format!("{PREFIX}/public-ip"): null, format!("{PREFIX}/backend-data"): "{"});
+        self.api.request("PATCH", "/api/v1/nodes/b", &json!({"metadata": {"annotations": corrupted}}))?;
         self.wait_announced(B)?;
         self.wait_for_echoes()
     }
 
-    fn a_wrong_address_is_waited_out(&mut self) -> Result<()> {
+    fn overlayd_waits_while_the_address_is_wrong(&mut self) -> Result<()> {
         for address in [json!("192.168.31.99"), Value::Null] {
             let annotations = json!({format!("{PREFIX}/node-public-ip"): address});
             self.api.request(
@@ -141,7 +140,7 @@ impl<'f> Cluster<'f> {
                 &json!({"metadata": {"annotations": annotations}}),
             )?;
             self.daemons[B]
-                .wait_for_log("node-public-ip: 192.168.31.99 is not an address of this host", PATIENCE)?;
+                .wait_for_log("node-public-ip: 192.168.31.99 is not an address of this host", TIMEOUT)?;
             wait_ready(&self.pods[B], &mut self.daemons[B], address.is_null())?;
             self.wait_for_echoes()?;
         }
@@ -167,14 +166,14 @@ impl<'f> Cluster<'f> {
 
     /// One daemon notices the outage. The other is paused throughout, so that afterwards its resource version
     /// is too old and its token has been rotated.
-    fn the_api_server_starts_anew(&mut self) -> Result<()> {
-        let flannelds = json!({"metadata": {"name": "c", "annotations": {
+    fn daemons_recover_from_an_api_server_restart(&mut self) -> Result<()> {
+        let flanneld_node = json!({"metadata": {"name": "c", "annotations": {
             format!("{PREFIX}/kube-subnet-manager"): "true",
             format!("{PREFIX}/backend-type"): "vxlan",
             format!("{PREFIX}/public-ip"): "192.168.31.98",
             format!("{PREFIX}/backend-data"): r#"{"VtepMAC":"02:00:00:00:00:98"}"#,
         }}, "spec": {"podCIDR": "10.244.3.0/24"}});
-        self.api.request("POST", "/api/v1/nodes", &flannelds)?;
+        self.api.request("POST", "/api/v1/nodes", &flanneld_node)?;
         self.wait_for_route(A, "10.244.3.0/24", true)?;
         self.daemons[A].signal(Signal::SIGSTOP)?;
         self.api.change_token()?;
@@ -185,7 +184,7 @@ impl<'f> Cluster<'f> {
         self.api.start()?;
         self.api.request("DELETE", "/api/v1/nodes/c", &Value::Null)?;
         self.daemons[A].signal(Signal::SIGCONT)?;
-        self.daemons[A].wait_for_log("the Kubernetes API no longer has all changes", PATIENCE)?;
+        self.daemons[A].wait_for_log("the Kubernetes API no longer has all changes", TIMEOUT)?;
         for host in [A, B] {
             self.wait_for_route(host, "10.244.3.0/24", false)?;
             wait_ready(&self.pods[host], &mut self.daemons[host], true)?;
@@ -196,7 +195,7 @@ impl<'f> Cluster<'f> {
     fn a_node_comes_back_with_another_subnet(&mut self) -> Result<()> {
         self.api.request("DELETE", "/api/v1/nodes/b", &Value::Null)?;
         self.wait_for_route(A, "10.244.128.0/17", false)?;
-        self.daemons[B].wait_for_log("Kubernetes has no Node b", PATIENCE)?;
+        self.daemons[B].wait_for_log("Kubernetes has no Node b", TIMEOUT)?;
         wait_ready(&self.pods[B], &mut self.daemons[B], false)?;
 
         self.api.add_node("b", HOSTS[B], &["10.244.2.0/24", "fd00:244:0:2::/64"])?;

@@ -11,15 +11,21 @@ use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS};
 use weft_tests::kube::ApiServer;
 use weft_tests::process::Process;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 use weft_tests::{prepared, programs};
 
 const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 const PODS: &str = "/api/v1/namespaces/kube-flannel/pods";
 
 /// Reruns the `cli` command `name` until it exits with `code` and prints all of `texts`.
-fn says(fabric: &Fabric, api: &ApiServer<'_>, name: &str, code: i32, texts: &[&str]) -> Result<Output> {
-    wait_for(&format!("cli {name} to say {texts:?}"), PATIENCE, || {
+fn wait_for_output(
+    fabric: &Fabric,
+    api: &ApiServer<'_>,
+    name: &str,
+    code: i32,
+    texts: &[&str],
+) -> Result<Output> {
+    wait_for(&format!("cli {name} to say {texts:?}"), TIMEOUT, || {
         let mut cli = fabric.outside.command(programs::ours("cli")?)?;
         let out = command::run(cli.args([name, "--kubeconfig"]).arg(api.admin_kubeconfig()?))?;
         out.exits(code)?;
@@ -45,8 +51,8 @@ fn add_pod_without_plugin(api: &ApiServer<'_>) -> Result<()> {
 fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let api = ApiServer::new(&fabric)?;
-    let says = |name, code, texts: &[&str]| says(&fabric, &api, name, code, texts);
-    says("health", 1, &["there is no ConfigMap kube-flannel-cfg"])?;
+    let wait_for_output = |name, code, texts: &[&str]| wait_for_output(&fabric, &api, name, code, texts);
+    wait_for_output("health", 1, &["there is no ConfigMap kube-flannel-cfg"])?;
     let config = json!({"metadata": {"name": "kube-flannel-cfg"}, "data": {"net-conf.json": NET_CONF}});
     api.request("POST", "/api/v1/namespaces/kube-flannel/configmaps", &config)?;
     api.add_node("node-a", HOSTS[0], &["10.244.0.0/24"])?;
@@ -56,10 +62,10 @@ fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
         pod.host.ns.sysctl("net/bridge/bridge-nf-call-iptables", "1")?;
     }
     let mut daemons = [pods[0].start(&[])?, pods[1].start(&[])?];
-    says("health", 0, &["2 Nodes, no problems", "hosts: 2 of 2 report, no problems"])?;
+    wait_for_output("health", 0, &["2 Nodes, no problems", "hosts: 2 of 2 report, no problems"])?;
     // Retry, because the command succeeds even if removing its annotation times out.
-    wait_for("a run that leaves nothing", PATIENCE, || {
-        says("ping-mesh", 0, &["node-a", "node-b", "mesh is complete: 2 hosts"])?;
+    wait_for("a run that leaves nothing", TIMEOUT, || {
+        wait_for_output("ping-mesh", 0, &["node-a", "node-b", "mesh is complete: 2 hosts"])?;
         let nodes = api.request("GET", "/api/v1/nodes", &Value::Null)?.to_string();
         ensure!(!nodes.contains("\"weft/"), "an annotation has stayed: {nodes}");
         Ok(())
@@ -70,23 +76,27 @@ fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
         api.request("PATCH", "/api/v1/nodes/node-b", &json!({"metadata": {"annotations": annotations}}))
     };
     annotate("public-ip-overwrite", Some("192.168.31.99"))?;
-    says("health", 1, &["public-ip-overwrite: 192.168.31.99 is not an address of this host"])?;
-    says("ping-mesh", 1, &["no probe reaches node-b at 192.168.31.99, which its annotation"])?;
+    wait_for_output("health", 1, &["public-ip-overwrite: 192.168.31.99 is not an address of this host"])?;
+    wait_for_output("ping-mesh", 1, &["no probe reaches node-b at 192.168.31.99, which its annotation"])?;
     annotate("public-ip-overwrite", None)?;
-    says("health", 0, &["hosts: 2 of 2 report, no problems"])?;
+    wait_for_output("health", 0, &["hosts: 2 of 2 report, no problems"])?;
     annotate("node-public-ip", Some("192.168.31.99"))?;
-    says("health", 1, &["node-b: it announces", "node-public-ip says 192.168.31.99"])?;
+    wait_for_output("health", 1, &["node-b: it announces", "node-public-ip says 192.168.31.99"])?;
     annotate("node-public-ip", None)?;
 
     annotate("public-ip-overwrite", Some("192.168.31.63"))?;
-    says("health", 1, &["[same-address] the leases", "has this Node's address 192.168.31.63 too"])?;
+    wait_for_output(
+        "health",
+        1,
+        &["[same-address] the leases", "has this Node's address 192.168.31.63 too"],
+    )?;
     annotate("public-ip-overwrite", None)?;
     let condition = |status: &str| {
         let condition = json!({"type": "NetworkUnavailable", "status": status, "reason": "NoRouteCreated"});
         api.request("PATCH", "/api/v1/nodes/node-a/status", &json!({"status": {"conditions": [condition]}}))
     };
     condition("True")?;
-    says("health", 1, &["[node-not-ready] node-a", "NetworkUnavailable"])?;
+    wait_for_output("health", 1, &["[node-not-ready] node-a", "NetworkUnavailable"])?;
     condition("False")?;
 
     api.add_node("far", Ipv4Addr::new(192, 168, 31, 98), &["10.9.0.0/24"])?;
@@ -95,15 +105,15 @@ fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
     pods[1].host.ns.nft("add table ip kube-proxy")?;
     let outside = "far: its podCIDR 10.9.0.0/24 is outside the network 10.244.0.0/16";
     let plugin = "node-a: pods do not start, because the CNI plugin portmap is not in";
-    says("health", 1, &[outside, plugin, "node-b (", "bridge-nf-call-iptables is 0"])?;
-    says("ping-mesh", 1, &[outside, "mesh is broken: 2 of 3 hosts"])?;
+    wait_for_output("health", 1, &[outside, plugin, "node-b (", "bridge-nf-call-iptables is 0"])?;
+    wait_for_output("ping-mesh", 1, &[outside, "mesh is broken: 2 of 3 hosts"])?;
 
     // The killed daemon's annotations and device remain, as if flanneld had created them. The pod's event
     // also remains.
     daemons[1].kill9()?;
     api.request("DELETE", "/api/v1/nodes/far", &Value::Null)?;
     api.request("PATCH", &format!("{PODS}/web/status"), &json!({"status": {"phase": "Running"}}))?;
-    says(
+    wait_for_output(
         "health",
         1,
         &["2 Nodes, no problems", "hosts: 1 of 2 report", "node-b: status unknown: it runs flanneld"],
@@ -131,7 +141,7 @@ print("ready", flush=True)
 server.serve_forever()"#;
 
 #[test]
-fn the_expired_token_of_an_auth_provider_is_renewed_and_stays_good_for_kubectl() -> Result<()> {
+fn expired_oidc_token_is_refreshed_and_saved_for_kubectl() -> Result<()> {
     /// A JWT with the claim `{"exp":1000}`.
     const EXPIRED: &str = "e30.eyJleHAiOjEwMDB9.x";
     let fabric = Fabric::new(&HOSTS[..1])?;
@@ -139,13 +149,13 @@ fn the_expired_token_of_an_auth_provider_is_renewed_and_stays_good_for_kubectl()
     let mut python = fabric.outside.command("python3")?;
     python.args(["-c", PROVIDER]).arg(api.file("account/token"));
     let mut provider = Process::spawn("provider", python, &api.file("provider.log"))?;
-    provider.wait_for_log("ready", PATIENCE)?;
+    provider.wait_for_log("ready", TIMEOUT)?;
     let (file, with_kubectl) = (api.admin_kubeconfig()?, prepared::directory("kubernetes")?.join("bin"));
     let mut config: Value = serde_json::from_slice(&fs::read(&file)?)?;
     let settings = json!({"idp-issuer-url": "http://127.0.0.1:5556", "client-id": "c", "id-token": EXPIRED, "refresh-token": "first"});
     config["users"][0]["user"] = json!({"auth-provider": {"name": "oidc", "config": settings}});
     fs::write(&file, config.to_string())?;
-    let says = |path: &Path, text: &str| {
+    let check_output = |path: &Path, text: &str| {
         let mut cli = fabric.outside.command(programs::ours("cli")?)?;
         cli.arg("health").arg("--kubeconfig").arg(&file);
         cli.env("PATH", path).env("HOME", api.file(""));
@@ -155,10 +165,10 @@ fn the_expired_token_of_an_auth_provider_is_renewed_and_stays_good_for_kubectl()
     };
     // A 403 response that names the user proves that authentication succeeded.
     let known = "system:serviceaccount:kube-flannel:flannel";
-    says(Path::new("/nowhere"), "put kubectl on the PATH")?;
-    says(&with_kubectl, known)?;
+    check_output(Path::new("/nowhere"), "put kubectl on the PATH")?;
+    check_output(&with_kubectl, known)?;
     ensure!(fs::read_to_string(&file)?.contains("first+"), "the new refresh token is not saved");
-    says(Path::new("/nowhere"), known)?;
+    check_output(Path::new("/nowhere"), known)?;
     fs::write(&file, config.to_string())?;
-    says(&with_kubectl, "log in at the provider again")
+    check_output(&with_kubectl, "log in at the provider again")
 }

@@ -13,7 +13,7 @@ use weft_tests::kube::{ADMIN_TOKEN, ApiServer};
 use weft_tests::kubelet::Kubelets;
 use weft_tests::manual::block;
 use weft_tests::process::Process;
-use weft_tests::wait::{LONG, PATIENCE, wait_for};
+use weft_tests::wait::{LONG, TIMEOUT, wait_for};
 use weft_tests::{prepared, programs};
 
 const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan"}}"#;
@@ -22,7 +22,7 @@ const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// How flannel was installed.
 #[derive(Clone, Copy, PartialEq)]
-enum Shape {
+enum FlannelInstall {
     /// The manifest up to 0.20, which uses `kube-system` and lacks the permission to get a Node.
     Early,
     /// The released manifest since 0.21, whose selector has two labels.
@@ -36,7 +36,7 @@ fn daemon_set(namespace: &str) -> String {
 }
 
 /// Creates flannel's `ConfigMap` and `DaemonSet`, and returns the `DaemonSet`.
-fn add_flannel(api: &ApiServer<'_>, namespace: &str, shape: Shape, config: &str) -> Result<Value> {
+fn add_flannel(api: &ApiServer<'_>, namespace: &str, shape: FlannelInstall, config: &str) -> Result<Value> {
     let map = json!({"metadata": {"name": "kube-flannel-cfg"}, "data": {"net-conf.json": config}});
     api.request("POST", &format!("/api/v1/namespaces/{namespace}/configmaps"), &map)?;
     let installer = |name, image, program| json!({"name": name, "image": image, "command": [program]});
@@ -46,23 +46,23 @@ fn add_flannel(api: &ApiServer<'_>, namespace: &str, shape: Shape, config: &str)
         "env": [own_name], "securityContext": {"capabilities": {"add": ["NET_ADMIN", "NET_RAW"]}},
         "volumeMounts": [{"name": "flannel-cfg", "mountPath": "/etc/kube-flannel/"}],
     });
-    let (mut labels, mut annotations, mut beside) = (json!({"app": "flannel"}), json!({}), None);
+    let (mut labels, mut annotations, mut sidecar) = (json!({"app": "flannel"}), json!({}), None);
     match shape {
-        Shape::Early => daemon["resources"] = json!({"limits": {"cpu": "100m", "memory": "50Mi"}}),
-        Shape::Release => labels["k8s-app"] = "flannel".into(),
-        Shape::Chart => {
+        FlannelInstall::Early => daemon["resources"] = json!({"limits": {"cpu": "100m", "memory": "50Mi"}}),
+        FlannelInstall::Release => labels["k8s-app"] = "flannel".into(),
+        FlannelInstall::Chart => {
             (daemon["command"], daemon["args"]) =
                 (json!(["/opt/bin/flanneld", "--kube-subnet-mgr", "--iface=eth1"]), Value::Null);
             annotations =
                 json!({"meta.helm.sh/release-name": "flannel", "meta.helm.sh/release-namespace": namespace});
-            beside = Some(installer("kube-network-policies", "policies:1", "/bin/netpol"));
+            sidecar = Some(installer("kube-network-policies", "policies:1", "/bin/netpol"));
         }
     }
-    let copier = if shape == Shape::Chart { "/opt/bin/install-conf" } else { "cp" };
+    let copier = if shape == FlannelInstall::Chart { "/opt/bin/install-conf" } else { "cp" };
     let spec = json!({
         "hostNetwork": true, "serviceAccountName": "flannel", "tolerations": [{"operator": "Exists"}],
         "initContainers": [installer("install-cni-plugin", "flannel-cni-plugin:1", "cp"), installer("install-cni", "flannel:1", copier)],
-        "containers": std::iter::once(daemon).chain(beside).collect::<Value>(),
+        "containers": std::iter::once(daemon).chain(sidecar).collect::<Value>(),
         "volumes": [{"name": "flannel-cfg", "configMap": {"name": "kube-flannel-cfg"}}],
     });
     let set = json!({
@@ -85,7 +85,7 @@ fn arguments(command: &str, image: &str) -> String {
     words.chain(["--no-wait"]).collect::<Vec<_>>().join(" ")
 }
 
-fn says(out: Output, code: i32, texts: &[&str]) -> Result<Output> {
+fn check_output(out: Output, code: i32, texts: &[&str]) -> Result<Output> {
     out.exits(code)?;
     ensure!(
         texts.iter().all(|text| out.stdout.contains(text) || out.stderr.contains(text)),
@@ -98,19 +98,20 @@ fn says(out: Output, code: i32, texts: &[&str]) -> Result<Output> {
 fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let api = ApiServer::new(&fabric)?;
-    let run =
-        |words: &str, code, texts: &[&str]| says(command::run(&mut cli(&fabric, &api, words)?)?, code, texts);
+    let run = |words: &str, code, texts: &[&str]| {
+        check_output(command::run(&mut cli(&fabric, &api, words)?)?, code, texts)
+    };
     let get = |path: &str| api.request("GET", path, &Value::Null);
     let role = get(&format!("{RBAC}/clusterroles/flannel"))?;
     let [install, _health, _ping_mesh] = block("docs/guides/kubernetes.md#the-daemonset", 0)?.commands()?;
     let install = &arguments(&install, "weft:1");
     let policies = arguments(&block("docs/guides/isolation.md#kubernetes", 0)?.command()?, "weft:2");
-    for (namespace, shape, told) in [
-        ("kube-system", Shape::Early, "add the ClusterRole weft"),
-        ("kube-flannel", Shape::Release, "kube-flannel: image flannel:1 -> weft:1"),
+    for (namespace, shape, expected) in [
+        ("kube-system", FlannelInstall::Early, "add the ClusterRole weft"),
+        ("kube-flannel", FlannelInstall::Release, "kube-flannel: image flannel:1 -> weft:1"),
         (
             "kube-flannel",
-            Shape::Chart,
+            FlannelInstall::Chart,
             "helm upgrade flannel CHART -n kube-flannel --reuse-values --set-string flannel.image.repository=weft,",
         ),
     ] {
@@ -118,7 +119,7 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
         run(install, 3, &["network 10.244.0.0/16 over vxlan", "Add --yes"])?;
         let printed: Value = serde_json::from_str(&run(&format!("{install} --dry-run"), 0, &[])?.stdout)?;
         ensure!(get(&set)? == before, "it was changed");
-        run(&format!("{install} --yes"), 0, &[told])?;
+        run(&format!("{install} --yes"), 0, &[expected])?;
         let wanted = before["spec"]
             .to_string()
             .replace("flannel:1", "weft:1")
@@ -163,7 +164,7 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
         .with("-n kube-flannel", "-n net")?
         .with("network=10.244.0.0/16", "image=weft:1,network=10.9.0.0/16,networkPolicy=true")?
         .commands()?;
-    the_chart_makes_the_same(&fabric, &api, &chart)?;
+    check_chart_matches_cli(&fabric, &api, &chart)?;
     every_kubeconfig_works(&fabric, &api)?;
     // No controller runs that would finish the deletion.
     api.request("PATCH", &daemon_set("kube-flannel"), &json!({"metadata": {"finalizers": null}}))?;
@@ -185,7 +186,7 @@ fn in_source(fabric: &Fabric, api: &ApiServer<'_>, line: &str) -> Result<()> {
 
 /// Checks that the chart creates the same config and pod spec as `cli kube install`, which must have run
 /// before.
-fn the_chart_makes_the_same(fabric: &Fabric, api: &ApiServer<'_>, install: &str) -> Result<()> {
+fn check_chart_matches_cli(fabric: &Fabric, api: &ApiServer<'_>, install: &str) -> Result<()> {
     let made = |namespace: &str| {
         let map = api.request(
             "GET",
@@ -211,7 +212,7 @@ fn the_chart_makes_the_same(fabric: &Fabric, api: &ApiServer<'_>, install: &str)
 
 /// A TLS terminator that turns tinyproxy, which has no TLS, into an `https://` proxy. It prefers HTTP/2, as
 /// such proxies may.
-const TLS_BEFORE_PROXY: &str = "
+const TLS_TERMINATOR: &str = "
 import asyncio, ssl, sys
 async def copy(reader, writer):
     while data := await reader.read(65536):
@@ -239,17 +240,17 @@ fn every_kubeconfig_works(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> {
     let mut proxy = fabric.outside.command(programs::tool("tinyproxy")?)?;
     proxy.args(["-d", "-c"]).arg(api.file("proxy.conf"));
     let mut proxy = Process::spawn("tinyproxy", proxy, &api.file("proxy.log"))?;
-    proxy.wait_for_log("Accepting connections", PATIENCE)?;
+    proxy.wait_for_log("Accepting connections", TIMEOUT)?;
     let mut front = fabric.outside.command(programs::tool("python3")?)?;
-    front.args(["-uc", TLS_BEFORE_PROXY, &ROUTER.to_string()]).current_dir(api.file(""));
+    front.args(["-uc", TLS_TERMINATOR, &ROUTER.to_string()]).current_dir(api.file(""));
     let mut front = Process::spawn("python3", front, &api.file("front.log"))?;
-    front.wait_for_log("listening", PATIENCE)?;
+    front.wait_for_log("listening", TIMEOUT)?;
     let with_tls = format!("https://me:made-up@{ROUTER}:3129");
     let (token, ca) = (json!({"token": ADMIN_TOKEN}), json!({"certificate-authority": "ssl/ca.pem"}));
     let exec = |command: &str| json!({"exec": {"command": command, "args": [json!({"status": token}).to_string()], "installHint": "get it"}});
     let through = |url: &str| json!({"certificate-authority": "ssl/ca.pem", "proxy-url": url});
     let works = "1 Node";
-    for (mut cluster, user, code, told) in [
+    for (mut cluster, user, code, expected) in [
         (ca.clone(), json!({"client-certificate": "old.pem", "client-key": "old.key"}), 3, works),
         (ca.clone(), exec("echo"), 3, works),
         (ca.clone(), exec("no-such-login"), 2, "get it"),
@@ -280,7 +281,7 @@ fn every_kubeconfig_works(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> {
         fs::write(api.file("second"), config.to_string())?;
         let files = std::env::join_paths([api.file("none"), api.admin_kubeconfig()?, api.file("second")])?;
         let out = command::run(cli(fabric, api, "kube uninstall --context other")?.env("KUBECONFIG", files))?;
-        says(out, code, &[told]).with_context(|| config.to_string())?;
+        check_output(out, code, &[expected]).with_context(|| config.to_string())?;
     }
     Ok(())
 }
@@ -305,7 +306,7 @@ fn start_nodes<'a, 'f>(fabric: &Fabric, api: &'a ApiServer<'f>) -> Result<(Kubel
         "/api/v1/nodes/dead/status",
         &json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}}),
     )?;
-    let flannel = add_flannel(api, "kube-flannel", Shape::Release, &config)?;
+    let flannel = add_flannel(api, "kube-flannel", FlannelInstall::Release, &config)?;
     let mut kubelets = Kubelets::new(api, nodes);
     wait_for("the Nodes to announce their own addresses", LONG, || {
         kubelets.step()?;
@@ -320,7 +321,7 @@ fn start_nodes<'a, 'f>(fabric: &Fabric, api: &'a ApiServer<'f>) -> Result<(Kubel
 }
 
 #[test]
-fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
+fn cli_kube_checks_each_node_and_rolls_back_on_failure() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let api = ApiServer::new(&fabric)?;
     let _controller = api.start_controller("daemonset")?;
@@ -337,7 +338,7 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
         let log = tempfile::NamedTempFile::new()?;
         let mut process = Process::spawn(
             "cli",
-            cli(&fabric, &api, &format!("kube {words} --yes --timeout {}", PATIENCE.as_secs()))?,
+            cli(&fabric, &api, &format!("kube {words} --yes --timeout {}", TIMEOUT.as_secs()))?,
             log.path(),
         )?;
         while process.is_running()? && kubelets.started.iter().all(|(_, image)| image != until) {
@@ -347,7 +348,7 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
             }
         }
         let status = if until.is_empty() {
-            process.wait_exit(PATIENCE)?.code()
+            process.wait_exit(TIMEOUT)?.code()
         } else {
             process.kill9().map(|()| None)?
         };
@@ -378,8 +379,8 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
         &["b: \"ImagePullBackOff", "when they are back: dead"],
     )?;
     ensure!(started.is_empty(), "{started}");
-    let told = ["reaches a pod on its own Node, on 1 of 2", "--node b: a new pod fails there now"];
-    run("install --image weft:evicted --node b", "", Some(3), &told)?;
+    let expected = ["reaches a pod on its own Node, on 1 of 2", "--node b: a new pod fails there now"];
+    run("install --image weft:evicted --node b", "", Some(3), &expected)?;
     let started = run(
         "install --image weft:cuts",
         "",
@@ -416,11 +417,11 @@ fn cli_kube_checks_each_node_and_goes_back() -> Result<()> {
 
 /// Checks that neither the capabilities for the Rust data path nor a probe pod remain.
 fn nothing_is_left(fabric: &Fabric, api: &ApiServer<'_>, kubelets: &mut Kubelets<'_, '_>) -> Result<()> {
-    wait_for("the Nodes' reports", PATIENCE, || {
+    wait_for("the Nodes' reports", TIMEOUT, || {
         let out = command::run(&mut cli(fabric, api, "health --kube")?)?;
-        says(out, 1, &["the data path is kernel, although rust was asked for"])
+        check_output(out, 1, &["the data path is kernel, although rust was asked for"])
     })?;
-    wait_for("the probes to be gone", PATIENCE, || {
+    wait_for("the probes to be gone", TIMEOUT, || {
         kubelets.step()?;
         ensure!(!api.request("GET", "/api/v1/pods", &Value::Null)?.to_string().contains("weft-probe"));
         Ok(())

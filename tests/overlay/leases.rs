@@ -10,12 +10,12 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use overlay_api::wire::mesh::requests_dir;
 use weft_tests::command::{self, Output};
-use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping, ping_patiently};
+use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping, ping_with_long_timeout};
 use weft_tests::nodes::{CONFIG_KEY, Overlay};
 use weft_tests::ns::Namespace;
 use weft_tests::process::Process;
 use weft_tests::relay::Relay;
-use weft_tests::scene::{A, B, KERNEL, Scene};
+use weft_tests::testbed::{A, B, KERNEL, Testbed};
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{SOON, wait_for};
 use weft_tests::{flannel, programs};
@@ -61,16 +61,16 @@ fn overlayd(overlay: &Overlay<'_>, ns: &Namespace, name: &str, flags: &[&str]) -
 }
 
 #[test]
-fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
+fn invalid_leases_are_ignored_and_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let mut scene = Scene::new(&fabric, &[KERNEL, KERNEL])?;
-    let (a, b) = (scene.nodes[A].env.base, scene.nodes[B].env.base);
+    let mut testbed = Testbed::new(&fabric, &[KERNEL, KERNEL])?;
+    let (a, b) = (testbed.nodes[A].env.base, testbed.nodes[B].env.base);
     ensure!(overlay_health(&fabric)? == ["overlay 172.17.0.0/16: 2 leases, no problems"]);
     let routes = || fabric.hosts[A].ns.ip("route show");
     let before = routes()?;
 
-    let store = scene.overlay.store();
-    let container = scene.boxes[B].address;
+    let store = testbed.overlay.store();
+    let container = testbed.containers[B].address;
     let mac = "02:00:00:00:00:99";
     for (key, public_ip) in [
         ("0.0.0.0-0".to_owned(), "192.168.31.99"),
@@ -96,9 +96,9 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
     })?;
     let now: Vec<String> = routes()?.lines().filter(|l| l.trim() != good).map(str::to_owned).collect();
     ensure!(now == before.lines().collect::<Vec<_>>(), "{now:#?} instead of\n{before}");
-    ping_patiently(&scene.boxes[A].ns, container, 56)?;
+    ping_with_long_timeout(&testbed.containers[A].ns, container, 56)?;
 
-    let log = scene.nodes[A].process()?.log();
+    let log = testbed.nodes[A].process()?.log();
     for words in [
         "ignoring the lease 0.0.0.0/0: it is outside the overlay network 172.17.0.0/16".to_owned(),
         format!("ignoring the lease {b}/25: it overlaps {b}/24 of 192.168.31.65"),
@@ -109,8 +109,8 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
     ] {
         ensure!(log.contains(&words), "no {words:?} in\n{log}");
     }
-    let told = overlay_health(&fabric)?;
-    ensure!(told[0] == "overlay 172.17.0.0/16: 12 leases, 8 problems", "{told:#?}");
+    let reported = overlay_health(&fabric)?;
+    ensure!(reported[0] == "overlay 172.17.0.0/16: 12 leases, 8 problems", "{reported:#?}");
     for line in [
         format!(
             "  the lease {SUBNETS}/{b}-25 of 192.168.31.99 is ignored: it overlaps {b}/24 of 192.168.31.65"
@@ -123,7 +123,7 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
              multicast address"
         ),
     ] {
-        ensure!(told.contains(&line), "no {line:?} in {told:#?}");
+        ensure!(reported.contains(&line), "no {line:?} in {reported:#?}");
     }
     let json = cli(&fabric, "health -o json")?;
     let json: serde_json::Value = serde_json::from_str(json.ok()?)?;
@@ -140,8 +140,8 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
     // Line breaks and control characters in a lease are escaped in the log and in the output of `cli`.
     let planted = r#"{"PublicIP":"10.9.8.7\nall is well\u001b[2J","BackendType":"vxlan"}"#;
     store.set(&format!("{SUBNETS}/172.17.211.0-24"), planted)?;
-    scene.nodes[A].process()?.wait_for_log("all is well", SOON)?;
-    let log = scene.nodes[A].process()?.log();
+    testbed.nodes[A].process()?.wait_for_log("all is well", SOON)?;
+    let log = testbed.nodes[A].process()?.log();
     let health = cli(&fabric, "health")?;
     for text in [&log, health.ok()?] {
         ensure!(
@@ -151,46 +151,46 @@ fn bad_leases_take_nothing_away_and_are_named() -> Result<()> {
     }
 
     // The invalid leases do not prevent a starting host from getting a subnet, and a restart changes nothing.
-    scene.nodes[A].kill9()?;
-    scene.nodes[A].start()?;
-    ensure!(scene.nodes[A].env.base == a, "{:?}", scene.nodes[A].env);
-    ping_patiently(&scene.boxes[B].ns, scene.boxes[A].address, 56)
+    testbed.nodes[A].kill9()?;
+    testbed.nodes[A].start()?;
+    ensure!(testbed.nodes[A].env.base == a, "{:?}", testbed.nodes[A].env);
+    ping_with_long_timeout(&testbed.containers[B].ns, testbed.containers[A].address, 56)
 }
 
 #[test]
-fn a_spoilt_network_config_is_refused_and_the_last_good_one_goes_on() -> Result<()> {
+fn invalid_network_config_is_rejected_and_the_last_valid_one_is_used() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let mut scene = Scene::new(&fabric, &[KERNEL, KERNEL])?;
-    let env = scene.nodes[A].env.clone();
-    let slip = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlna"}}"#;
-    scene.overlay.store().set(CONFIG_KEY, slip)?;
-    scene.nodes[A].kill9()?;
-    scene.nodes[A].start()?;
-    ensure!(scene.nodes[A].env == env, "{:?} instead of {env:?}", scene.nodes[A].env);
+    let mut testbed = Testbed::new(&fabric, &[KERNEL, KERNEL])?;
+    let env = testbed.nodes[A].env.clone();
+    let typo = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlna"}}"#;
+    testbed.overlay.store().set(CONFIG_KEY, typo)?;
+    testbed.nodes[A].kill9()?;
+    testbed.nodes[A].start()?;
+    ensure!(testbed.nodes[A].env == env, "{:?} instead of {env:?}", testbed.nodes[A].env);
 
-    scene.overlay.store().set(CONFIG_KEY, r#"{"Network": "128.0.0.0/1", "Backend": {"Type": "vxlan"}}"#)?;
-    scene.nodes[A].kill9()?;
-    scene.nodes[A].start()?;
-    ensure!(scene.nodes[A].env == env, "{:?} instead of {env:?}", scene.nodes[A].env);
+    testbed.overlay.store().set(CONFIG_KEY, r#"{"Network": "128.0.0.0/1", "Backend": {"Type": "vxlan"}}"#)?;
+    testbed.nodes[A].kill9()?;
+    testbed.nodes[A].start()?;
+    ensure!(testbed.nodes[A].env == env, "{:?} instead of {env:?}", testbed.nodes[A].env);
     let why = "Network 128.0.0.0/1 has multicast addresses (224.0.0.0/4); choose one that is free for containers, such as \
                172.17.0.0/16";
-    let log = scene.nodes[A].process()?.log();
+    let log = testbed.nodes[A].process()?.log();
     let words = format!(
         "the network config is invalid, and the last valid one stays in use, with the Network 172.17.0.0/16: \
          correct {CONFIG_KEY}: {why}"
     );
     ensure!(log.contains(&words), "no {words:?} in\n{log}");
     for (from, to) in [(A, B), (B, A)] {
-        ping_patiently(&scene.boxes[from].ns, scene.boxes[to].address, 56)?;
+        ping_with_long_timeout(&testbed.containers[from].ns, testbed.containers[to].address, 56)?;
     }
-    let told = overlay_health(&fabric)?;
+    let reported = overlay_health(&fabric)?;
     let expected = [
         "overlay: 2 leases, 1 problem".to_owned(),
         format!(
             "  the network config is invalid: \"{why}\". Hosts keep using the last valid one; correct the key {CONFIG_KEY}"
         ),
     ];
-    ensure!(told == expected, "{told:#?}");
+    ensure!(reported == expected, "{reported:#?}");
 
     // A host that has never seen a valid config waits for one.
     let fresh = Fabric::new(&HOSTS[..1])?;
@@ -233,8 +233,11 @@ fn a_second_host_with_the_same_public_address_is_refused() -> Result<()> {
     // The first host is unaffected: its lease was not even rewritten.
     let after = overlay.store().get(&format!("/v2/keys{key}"))?.json()?["node"]["modifiedIndex"].clone();
     ensure!(first.process()?.is_running()? && after == before, "{before} {after}");
-    let told = overlay_health(&fabric)?;
-    ensure!(told.len() == 2 && told[0] == "overlay 172.17.0.0/16: 1 lease, 1 problem", "{told:#?}");
+    let reported = overlay_health(&fabric)?;
+    ensure!(
+        reported.len() == 2 && reported[0] == "overlay 172.17.0.0/16: 1 lease, 1 problem",
+        "{reported:#?}"
+    );
     let (begin, end) = (
         format!("  the host {name} (also 192.168.31.65) got no lease "),
         format!(
@@ -243,7 +246,7 @@ fn a_second_host_with_the_same_public_address_is_refused() -> Result<()> {
             first.env.base
         ),
     );
-    ensure!(told[1].starts_with(&begin) && told[1].ends_with(&end), "{told:#?}");
+    ensure!(reported[1].starts_with(&begin) && reported[1].ends_with(&end), "{reported:#?}");
 
     // The second host does not take over the lease while the first one restarts.
     first.kill9()?;
@@ -279,10 +282,11 @@ fn a_second_host_with_the_same_public_address_is_refused() -> Result<()> {
     };
     let [relayed, store] = [4001, 2379].map(|port| SocketAddr::new(ROUTER.into(), port));
     let _relay = fabric.outside.enter(|| Relay::inspecting(relayed, store, inspect))??;
-    let mut heir = overlayd(&overlay, ns, "heir", &[flag, &format!("-etcd-endpoints=http://{relayed}")])?;
+    let mut successor =
+        overlayd(&overlay, ns, "heir", &[flag, &format!("-etcd-endpoints=http://{relayed}")])?;
     let words = format!("{name:?} advertises this host's public address 203.0.113.7: asking again in 3 s");
-    heir.wait_for_log(&words, SOON)?;
-    heir.wait_for_log(": ready subnet=", SOON)?;
+    successor.wait_for_log(&words, SOON)?;
+    successor.wait_for_log(": ready subnet=", SOON)?;
     Ok(())
 }
 
@@ -312,11 +316,11 @@ fn a_second_host_with_the_same_address_in_one_lan_is_refused() -> Result<()> {
         first.env.base
     );
     ensure!(log.contains(&words), "no {words:?} in\n{log}");
-    let told = overlay_health(&fabric)?;
+    let reported = overlay_health(&fabric)?;
     let words = format!(
         "another machine in its LAN, with the MAC address {mac}, has the same address 192.168.31.99; "
     );
-    ensure!(told.len() == 2 && told[1].contains(&words), "{told:#?}");
+    ensure!(reported.len() == 2 && reported[1].contains(&words), "{reported:#?}");
 
     // Now only the first host has the address. It restarts as after a reboot, and its second NIC in the LAN
     // also answers ARP requests.
@@ -331,7 +335,7 @@ fn a_second_host_with_the_same_address_in_one_lan_is_refused() -> Result<()> {
 
 /// Both hosts check for a duplicate address before either has a lease.
 #[test]
-fn of_two_hosts_with_one_address_that_start_together_the_slower_one_leaves_no_lease() -> Result<()> {
+fn loser_of_a_race_between_hosts_with_the_same_address_leaves_no_lease() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let address = |port| SocketAddr::new(ROUTER.into(), port);
@@ -360,7 +364,7 @@ fn of_two_hosts_with_one_address_that_start_together_the_slower_one_leaves_no_le
 }
 
 #[test]
-fn a_copied_host_takes_a_vtep_address_of_its_own() -> Result<()> {
+fn cloned_host_generates_a_new_vtep_address() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let mut original = overlay.node(A, &[])?;

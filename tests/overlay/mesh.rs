@@ -4,13 +4,13 @@
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
 use weft_tests::fabric::Fabric;
-use weft_tests::stage::Stage;
-use weft_tests::wait::{PATIENCE, SOON, wait_for};
+use weft_tests::tutorial_hosts::TutorialHosts;
+use weft_tests::wait::{SOON, TIMEOUT, wait_for};
 
 #[test]
-fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
+fn ping_mesh_reports_working_paths_broken_paths_and_stopped_daemons() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let stage = Stage::new(&fabric, Server::Weft)?;
+    let stage = TutorialHosts::new(&fabric, Server::Weft)?;
     let _stores = stage.start_stores()?;
 
     let out = stage.cli(0, &["ping-mesh"])?;
@@ -23,7 +23,7 @@ fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
     }
     // The command works from any host, even one without containers. Retry, because its peers may still be
     // adding routes.
-    wait_for("a complete mesh", PATIENCE, || {
+    wait_for("a complete mesh", TIMEOUT, || {
         let out = stage.cli(1, &["ping-mesh"])?;
         let text = out.ok()?;
         for host in &fabric.hosts {
@@ -45,7 +45,7 @@ fn ping_mesh_shows_what_works_and_what_does_not() -> Result<()> {
         serde_json::from_str(out.exits(1)?).context("-o json of a broken mesh")?;
     ensure!(!report.is_null());
     fabric.hosts[0].ns.run("iptables", &format!("-D {rule}"))?.ok()?;
-    wait_for("the repaired mesh", PATIENCE, || stage.cli(1, &["ping-mesh"])?.ok().map(drop))?;
+    wait_for("the repaired mesh", TIMEOUT, || stage.cli(1, &["ping-mesh"])?.ok().map(drop))?;
 
     // Stopped daemons send no report, but their leases, devices and last status remain.
     overlays[2].process.kill9()?;

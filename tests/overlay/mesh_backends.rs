@@ -19,7 +19,7 @@ fn config(backend: &str) -> String {
 }
 
 /// Waits until `cli ping-mesh` fails and prints all of `words`. Returns its output.
-fn broken(pair: &ContainerPair<'_>, words: &[&str]) -> Result<String> {
+fn wait_broken(pair: &ContainerPair<'_>, words: &[&str]) -> Result<String> {
     wait_for("the cause to be named", SOON, || {
         let out = pair.cli(&["ping-mesh"])?;
         let text = out.exits(1)?;
@@ -30,10 +30,12 @@ fn broken(pair: &ContainerPair<'_>, words: &[&str]) -> Result<String> {
 
 /// Applies the fixes that `text` suggests: commands to run on hosts, and a network config change followed by
 /// a restart of overlayd.
-fn follow(pair: &mut ContainerPair<'_>, text: &str) -> Result<()> {
+fn apply_fixes(pair: &mut ContainerPair<'_>, text: &str) -> Result<()> {
     for host in &pair.fabric.hosts {
-        let sign = format!("run on {}: ", host.address);
-        text.lines().filter_map(|line| line.split_once(&sign)).try_for_each(|(_, line)| shell(host, line))?;
+        let marker = format!("run on {}: ", host.address);
+        text.lines()
+            .filter_map(|line| line.split_once(&marker))
+            .try_for_each(|(_, line)| shell(host, line))?;
     }
     if let Some((_, line)) = text.lines().find_map(|line| line.split_once("after you run: cli ")) {
         pair.cli(&line.split(' ').collect::<Vec<_>>())?.ok()?;
@@ -43,11 +45,11 @@ fn follow(pair: &mut ContainerPair<'_>, text: &str) -> Result<()> {
 }
 
 /// Waits until the mesh is complete, and the containers reach each other. Returns the command's output.
-fn complete(pair: &ContainerPair<'_>) -> Result<String> {
+fn wait_complete(pair: &ContainerPair<'_>) -> Result<String> {
     let text = wait_for("a complete mesh", SOON, || Ok(pair.cli(&["ping-mesh"])?.ok()?.to_owned()))?;
     for (from, to) in [(0, 1), (1, 0)] {
         wait_for("an echo between containers", SOON, || {
-            ping(&pair.boxes[from].ns, pair.boxes[to].address, 56)
+            ping(&pair.containers[from].ns, pair.containers[to].address, 56)
         })?;
     }
     Ok(text)
@@ -55,38 +57,38 @@ fn complete(pair: &ContainerPair<'_>) -> Result<String> {
 
 /// Gives both hosts a stateful firewall that accepts only replies. `cli ping-mesh` must detect it, although
 /// earlier traffic and the probes themselves keep the path open.
-fn mend_stateful_firewalls(backend: &str, port: u16) -> Result<()> {
+fn check_stateful_firewalls(backend: &str, port: u16) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::start(&fabric, &config(backend), &[])?;
-    complete(&pair)?;
+    wait_complete(&pair)?;
     for host in &fabric.hosts {
         shell(
             host,
             "iptables -A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT; iptables -P INPUT DROP",
         )?;
     }
-    let cures = [(A, B), (B, A)].map(|(host, other)| {
+    let fixes = [(A, B), (B, A)].map(|(host, other)| {
         format!("run on {host}: iptables -A INPUT -s {other}/32 -p udp --dport {port} -j ACCEPT")
     });
-    let text = broken(&pair, &[&cures[0], &cures[1], "0 of 2 paths"])?;
+    let text = wait_broken(&pair, &[&fixes[0], &fixes[1], "0 of 2 paths"])?;
     ensure!(!text.contains("Keepalive") && (port == 8472 || !text.contains("8472")), "{text}");
-    follow(&mut pair, &text)?;
-    complete(&pair).map(drop)
+    apply_fixes(&mut pair, &text)?;
+    wait_complete(&pair).map(drop)
 }
 
 #[test]
-fn vxlan_behind_stateful_firewalls() -> Result<()> {
-    mend_stateful_firewalls("vxlan", 8472)
+fn stateful_firewalls_are_diagnosed_with_vxlan() -> Result<()> {
+    check_stateful_firewalls("vxlan", 8472)
 }
 
 #[test]
-fn wireguard_behind_stateful_firewalls() -> Result<()> {
-    mend_stateful_firewalls("wireguard", 51820)
+fn stateful_firewalls_are_diagnosed_with_wireguard() -> Result<()> {
+    check_stateful_firewalls("wireguard", 51820)
 }
 
 #[test]
-fn udp_behind_stateful_firewalls() -> Result<()> {
-    mend_stateful_firewalls("udp", 8285)
+fn stateful_firewalls_are_diagnosed_with_udp() -> Result<()> {
+    check_stateful_firewalls("udp", 8285)
 }
 
 /// Moves the second host into a LAN of its own behind the router.
@@ -101,7 +103,7 @@ fn behind_the_router(fabric: &Fabric) -> Result<()> {
 }
 
 #[test]
-fn wireguard_behind_nat_gets_keepalives() -> Result<()> {
+fn keepalives_are_suggested_for_wireguard_behind_nat() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     behind_the_router(&fabric)?;
     fabric.outside.ip(&format!("address add {TRANSLATED}/24 dev br0"))?;
@@ -120,37 +122,38 @@ fn wireguard_behind_nat_gets_keepalives() -> Result<()> {
         ContainerPair::start(&fabric, &config.to_string(), &[&format!("-public-ip={TRANSLATED}")])?;
     let closed = format!("{A} -> {TRANSLATED}: UDP port 51820 of {TRANSLATED} accepts only replies");
     let words = [closed.as_str(), "PersistentKeepaliveInterval=25", "1 of 2 paths\n"];
-    broken(&pair, &words)?;
+    wait_broken(&pair, &words)?;
     // The NAT mappings that the first run created must not mislead the second run.
-    let text = broken(&pair, &words)?;
-    follow(&mut pair, &text)?;
+    let text = wait_broken(&pair, &words)?;
+    apply_fixes(&mut pair, &text)?;
     // The behaviour after minutes without traffic is tested on virtual time, in
     // tests/machines/kernel_modules.rs.
-    complete(&pair).map(drop)
+    wait_complete(&pair).map(drop)
 }
 
 #[test]
-fn host_gw_across_a_router_gets_a_tunnel() -> Result<()> {
+fn tunnel_is_suggested_for_host_gw_across_a_router() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     behind_the_router(&fabric)?;
     let mut pair = ContainerPair::start(&fabric, &config("host-gw"), &[])?;
-    let text = broken(&pair, &[&format!("{FAR} is not in the LAN of {A}, and the backend has no tunnel")])?;
+    let text =
+        wait_broken(&pair, &[&format!("{FAR} is not in the LAN of {A}, and the backend has no tunnel")])?;
     ensure!(!text.contains("firewall"), "{text}");
-    pair.says_in_health("DirectRouting")?;
-    follow(&mut pair, &text)?;
-    complete(&pair).map(drop)
+    pair.wait_health_contains("DirectRouting")?;
+    apply_fixes(&mut pair, &text)?;
+    wait_complete(&pair).map(drop)
 }
 
 #[test]
-fn alloc_gets_its_routes_and_nobody_complains_of_them() -> Result<()> {
+fn routes_are_suggested_for_alloc_and_not_reported_as_conflicts() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::start(&fabric, &config("alloc"), &[])?;
-    let text = broken(
+    let text = wait_broken(
         &pair,
         &[&format!("run on {A}: ip route replace "), &format!("run on {B}: ip route replace ")],
     )?;
-    follow(&mut pair, &text)?;
-    complete(&pair)?;
+    apply_fixes(&mut pair, &text)?;
+    wait_complete(&pair)?;
     // Move the routes to the router, as in a cloud.
     fabric.outside.sysctl("net/ipv4/ip_forward", "1")?;
     for (node, other) in [(0, 1), (1, 0)].map(|(a, b)| (&pair.nodes[a], &pair.nodes[b])) {
@@ -159,15 +162,15 @@ fn alloc_gets_its_routes_and_nobody_complains_of_them() -> Result<()> {
     }
     pair.nodes[0].stop()?;
     pair.nodes[0].start()?;
-    complete(&pair)?;
-    pair.says_in_health("hosts: 2 of 2 report, no problems\n")?;
+    wait_complete(&pair)?;
+    pair.wait_health_contains("hosts: 2 of 2 report, no problems\n")?;
     let log = pair.nodes[0].process()?.log();
     ensure!(!log.contains("overlaps"), "{log}");
     Ok(())
 }
 
 #[test]
-fn a_vpn_gets_iface_and_a_second_card_rp_filter() -> Result<()> {
+fn iface_is_suggested_for_a_vpn_and_rp_filter_for_a_second_nic() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let host = &fabric.hosts[1];
     shell(
@@ -175,14 +178,14 @@ fn a_vpn_gets_iface_and_a_second_card_rp_filter() -> Result<()> {
         "ip link add tun0 up type veth peer name far; ip link set far up; ip address add 10.8.0.6/24 dev tun0",
     )?;
     let mut pair = ContainerPair::start(&fabric, CONFIG, &["-iface=tun0"])?;
-    let text = broken(
+    let text = wait_broken(
         &pair,
         &[&format!("uses the address 10.8.0.6 of tun0, but this host reaches {A} through eth0")],
     )?;
     let flag = text.split("restart overlayd with ").nth(1).and_then(|rest| rest.split(' ').next());
     pair.nodes[1].stop()?;
     pair.nodes[1].start_with(&[flag.with_context(|| text.clone())?])?;
-    complete(&pair)?;
+    wait_complete(&pair)?;
 
     // Packets leave through a second NIC in the same LAN, and arrive on the first.
     for (name, value) in [("rp_filter", "1"), ("arp_ignore", "1"), ("arp_announce", "2")] {
@@ -194,13 +197,13 @@ fn a_vpn_gets_iface_and_a_second_card_rp_filter() -> Result<()> {
         host,
         &format!("ip link set eth1 up; ip address add 192.168.31.165/24 dev eth1; ip route add {A} dev eth1"),
     )?;
-    let text = broken(&pair, &[&format!("run on {B}: sysctl -w net.ipv4.conf.eth0.rp_filter=2")])?;
-    follow(&mut pair, &text)?;
-    complete(&pair).map(drop)
+    let text = wait_broken(&pair, &[&format!("run on {B}: sysctl -w net.ipv4.conf.eth0.rp_filter=2")])?;
+    apply_fixes(&mut pair, &text)?;
+    wait_complete(&pair).map(drop)
 }
 
 #[test]
-fn encrypted_is_said_when_the_hosts_encrypt_and_not_when_the_config_does() -> Result<()> {
+fn encryption_status_reflects_the_hosts_and_not_the_config() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::new(&fabric, &[])?;
     let is_encrypted = |pair: &ContainerPair<'_>| -> Result<bool> {
@@ -208,21 +211,21 @@ fn encrypted_is_said_when_the_hosts_encrypt_and_not_when_the_config_does() -> Re
         health["overlay"]["encrypted"].as_bool().with_context(|| health.to_string())
     };
     pair.cli(&["set", CONFIG_KEY, &config("wireguard")])?.ok()?;
-    let text = complete(&pair)?;
+    let text = wait_complete(&pair)?;
     ensure!(
         text.contains("encryption was seen on no path") && text.contains("restart overlayd there"),
         "{text}"
     );
-    pair.says_in_health("they do not encrypt")?;
+    pair.wait_health_contains("they do not encrypt")?;
     ensure!(!is_encrypted(&pair)?);
 
     pair.nodes.iter_mut().try_for_each(|node| node.stop().and_then(|()| node.start()))?;
-    let text = complete(&pair)?;
+    let text = wait_complete(&pair)?;
     ensure!(
         text.contains("seen encrypted on 2 of 2 paths") && text.contains("not covered: published ports"),
         "{text}"
     );
-    pair.says_in_health("encryption: seen on 2 of 2 paths; not covered: published ports")?;
+    pair.wait_health_contains("encryption: seen on 2 of 2 paths; not covered: published ports")?;
     wait_for("the same in JSON", SOON, || is_encrypted(&pair)?.then_some(()).context("not encrypted"))?;
 
     // The session survives a PSK change on one side, so only the keys reveal that the tunnel is about to
@@ -230,11 +233,11 @@ fn encrypted_is_said_when_the_hosts_encrypt_and_not_when_the_config_does() -> Re
     let psk = r#""wireguard","PSK":"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=""#;
     pair.cli(&["set", CONFIG_KEY, &CONFIG.replace(r#""vxlan""#, psk)])?.ok()?;
     pair.nodes[1].stop().and_then(|()| pair.nodes[1].start())?;
-    pair.says_in_health("the PSK differs")?;
+    pair.wait_health_contains("the PSK differs")?;
     ensure!(!is_encrypted(&pair)?);
     pair.nodes[0].stop().and_then(|()| pair.nodes[0].start())?;
-    complete(&pair)?;
-    pair.says_in_health("encryption: seen on 2 of 2 paths")
+    wait_complete(&pair)?;
+    pair.wait_health_contains("encryption: seen on 2 of 2 paths")
 }
 
 #[test]
@@ -243,8 +246,11 @@ fn a_running_network_changes_its_backend_on_the_same_port() -> Result<()> {
     for host in &fabric.hosts {
         host.ns.run("iptables", "-A INPUT -i eth0 -p udp ! --dport 8472 -j DROP")?.ok()?;
     }
-    let mut pair =
-        ContainerPair::of(&fabric, &CONFIG.replace(r#""vxlan""#, r#""vxlan", "Datapath": "rust""#), &[])?;
+    let mut pair = ContainerPair::with_config(
+        &fabric,
+        &CONFIG.replace(r#""vxlan""#, r#""vxlan", "Datapath": "rust""#),
+        &[],
+    )?;
     let mut change = |backend: &str, is_refused_first: bool| -> Result<()> {
         let mut words = vec!["overlay", "config", backend];
         if is_refused_first {
@@ -255,13 +261,15 @@ fn a_running_network_changes_its_backend_on_the_same_port() -> Result<()> {
         let out = pair.cli(&words)?;
         ensure!(out.ok()?.contains("restart overlayd, then") && !out.stdout.contains("allow"), "{out}");
         pair.nodes.iter_mut().try_for_each(|node| node.stop().and_then(|()| node.start()))?;
-        wait_for("an echo between containers", SOON, || ping(&pair.boxes[0].ns, pair.boxes[1].address, 56))
+        wait_for("an echo between containers", SOON, || {
+            ping(&pair.containers[0].ns, pair.containers[1].address, 56)
+        })
     };
     change("Backend.Type=wireguard", false)?;
     change("Backend.Type=udp", true)?;
     change("Backend.Type=wireguard", false)?;
     change("Backend.Type=vxlan", true)?;
-    pair.says_in_health("no longer encrypted")?;
+    pair.wait_health_contains("no longer encrypted")?;
     for words in [["overlay", "config", "-o", "json"], ["overlay", "-o", "json", "config"]] {
         let out = pair.cli(&words)?;
         let backend = serde_json::from_str::<Value>(out.ok()?)?["Backend"].take();

@@ -11,26 +11,26 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use weft_tests::command;
-use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER, ping_patiently};
+use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER, ping_with_long_timeout};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::process::Process;
-use weft_tests::scene::DUAL_STACK;
-use weft_tests::wait::{LONG, PATIENCE, SOON, wait_for};
+use weft_tests::testbed::DUAL_STACK;
+use weft_tests::wait::{LONG, SOON, TIMEOUT, wait_for};
 
 use crate::mesh_pair::{A, B, CONFIG, ContainerPair, shell};
 
 /// The message for a rule that blocks all containers.
-const BETWEEN: &str = "iptables drops packets between containers of different hosts";
+const DROP_MESSAGE: &str = "iptables drops packets between containers of different hosts";
 /// The final arguments of an iptables command that accepts all traffic between containers.
-const ALL: &str = "-s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT";
+const ACCEPT_OVERLAY: &str = "-s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT";
 
 #[test]
-fn a_sound_mesh_is_told_and_nothing_is_left() -> Result<()> {
+fn healthy_mesh_is_reported_and_probe_endpoints_are_removed() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let nodes = (0..3).map(|host| overlay.node(host, &[])).collect::<Result<Vec<_>>>()?;
-    let boxes = (0..2).map(|n| nodes[n].container(&format!("box{n}"))).collect::<Result<Vec<_>>>()?;
-    let mut pair = ContainerPair { fabric: &fabric, nodes, boxes, overlay };
+    let containers = (0..2).map(|n| nodes[n].container(&format!("box{n}"))).collect::<Result<Vec<_>>>()?;
+    let mut pair = ContainerPair { fabric: &fabric, nodes, containers, overlay };
     let report = wait_for("a complete mesh", SOON, || {
         let report: Value = serde_json::from_str(pair.cli(&["ping-mesh", "-o", "json"])?.ok()?)?;
         ensure!(report["notes"] == Value::Array(vec![]) && report["problems"] == report["notes"], "{report}");
@@ -38,7 +38,9 @@ fn a_sound_mesh_is_told_and_nothing_is_left() -> Result<()> {
     })?;
     wait_for("a healthy cluster", SOON, || pair.cli(&["health"])?.ok().map(drop))?;
     ensure!(report["nodes"][0]["host"]["mtu"] == 1450, "{report}");
-    wait_for("the probe endpoints to be removed", SOON, || fabric.hosts.iter().try_for_each(no_stand_in))?;
+    wait_for("the probe endpoints to be removed", SOON, || {
+        fabric.hosts.iter().try_for_each(check_no_probe_endpoint)
+    })?;
 
     let log = pair.overlay.file("watch.log");
     let watching = pair.command(&["ping-mesh", "--watch", "1", "-o", "json"])?;
@@ -49,7 +51,7 @@ fn a_sound_mesh_is_told_and_nothing_is_left() -> Result<()> {
     })?;
     // The probe endpoint's device disappears when overlayd exits, even if it is killed.
     pair.nodes[0].kill9()?;
-    wait_for("the device to go", SOON, || no_stand_in(&fabric.hosts[0]))?;
+    wait_for("the device to go", SOON, || check_no_probe_endpoint(&fabric.hosts[0]))?;
     watching.signal(Signal::SIGINT)?;
     let status = watching.wait_exit(SOON)?;
     ensure!(status.success(), "{status}");
@@ -57,13 +59,13 @@ fn a_sound_mesh_is_told_and_nothing_is_left() -> Result<()> {
 }
 
 #[test]
-fn a_late_host_is_not_taken_for_a_broken_network() -> Result<()> {
+fn slow_host_is_not_reported_as_a_network_fault() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::new(&fabric, &[])?;
     // The delays end at about the time when the other host sends its large probes.
     for late_ms in [1250, 1500] {
         wait_for("the probe endpoints to be removed", SOON, || {
-            fabric.hosts.iter().try_for_each(no_stand_in)
+            fabric.hosts.iter().try_for_each(check_no_probe_endpoint)
         })?;
         let (mut cli, late) = (pair.command(&["ping-mesh", "-o", "json"])?, pair.nodes[1].process()?);
         late.signal(Signal::SIGSTOP)?;
@@ -78,54 +80,54 @@ fn a_late_host_is_not_taken_for_a_broken_network() -> Result<()> {
     Ok(())
 }
 
-fn no_stand_in(host: &Host) -> Result<()> {
+fn check_no_probe_endpoint(host: &Host) -> Result<()> {
     let links = host.ns.ip("-o link")?;
     ensure!(!links.contains("mesh."), "{links}");
     Ok(())
 }
 
 #[test]
-fn where_no_container_can_be_probed_the_tunnel_decides() -> Result<()> {
+fn tunnel_probes_decide_when_container_traffic_cannot_be_probed() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::new(&fabric, &[])?;
     // A container occupies the address of overlayd's probe endpoint.
     let last = format!("{}.254", pair.nodes[1].env.base.to_string().trim_end_matches(".0"));
-    pair.boxes[1].ns.ip(&format!("address add {last}/24 dev eth0"))?;
-    let whole = |notes: &[&str]| {
+    pair.containers[1].ns.ip(&format!("address add {last}/24 dev eth0"))?;
+    let wait_complete = |notes: &[&str]| {
         wait_for("a complete mesh", SOON, || {
             let out = pair.cli(&["ping-mesh"])?;
-            let said: Vec<&str> = out.ok()?.lines().skip(3).collect();
-            ensure!(said == [notes, &["mesh is complete: 2 hosts, 2 of 2 paths"]].concat(), "{out}");
+            let output: Vec<&str> = out.ok()?.lines().skip(3).collect();
+            ensure!(output == [notes, &["mesh is complete: 2 hosts, 2 of 2 paths"]].concat(), "{out}");
             Ok(())
         })
     };
     let taken = format!(
         "container traffic was not probed at {B}: a container has the address {last}, which the probes need"
     );
-    whole(&[&taken])?;
+    wait_complete(&[&taken])?;
     // The result then depends on the host's own checks.
     let ns = &fabric.hosts[1].ns;
     let cut =
         [(A, B), (B, A)].map(|(from, to)| format!("{from} -> {to}: containers cannot reach each other"));
-    let told = |what: &str| {
+    let wait_for_fault = |what: &str| {
         let fault = format!("{B} (<S>): {what}");
-        pair.told(&[&taken, &fault, &cut[0], &cut[1], "mesh is broken: 2 hosts, 0 of 2 paths"])
+        pair.wait_mesh_lines(&[&taken, &fault, &cut[0], &cut[1], "mesh is broken: 2 hosts, 0 of 2 paths"])
     };
     ns.sysctl("net/ipv4/ip_forward", "0")?;
-    let out = told(&format!(
+    let out = wait_for_fault(&format!(
         "it forwards no packets of containers: net.ipv4.ip_forward is 0; to fix that until the next boot, run on {B}: sysctl -w \
          net.ipv4.ip_forward=1"
     ))?;
-    pair.run_shown(&out)?;
-    whole(&[&taken])?;
+    pair.run_suggested_command(&out)?;
+    wait_complete(&[&taken])?;
     let rule = "FORWARD -i flannel.1 -j DROP";
     ns.run("iptables", &format!("-I {rule}"))?.ok()?;
-    let out = told(&format!(
-        "{BETWEEN}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I FORWARD 1 {ALL}"
+    let out = wait_for_fault(&format!(
+        "{DROP_MESSAGE}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I FORWARD 1 {ACCEPT_OVERLAY}"
     ))?;
-    pair.run_shown(&out)?;
-    whole(&[&taken])?;
-    pair.boxes[1].ns.ip(&format!("address del {last}/24 dev eth0"))?;
+    pair.run_suggested_command(&out)?;
+    wait_complete(&[&taken])?;
+    pair.containers[1].ns.ip(&format!("address del {last}/24 dev eth0"))?;
 
     for host in &fabric.hosts {
         host.ns.ip("link del docker0")?;
@@ -133,14 +135,14 @@ fn where_no_container_can_be_probed_the_tunnel_decides() -> Result<()> {
     let none = format!(
         "container traffic was not probed at {A}, {B}: there is no bridge for containers yet; docker creates it when it starts, other runtimes with the first container"
     );
-    whole(&[&none])?;
+    wait_complete(&[&none])?;
 
     // This firewall accepts the tunnel's packets, but not the probes inside them.
     let host = &fabric.hosts[1];
     host.ns.run("iptables", "-A INPUT -p udp --dport 8472 -j ACCEPT")?.ok()?;
     host.ns.run("iptables", "-A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT")?.ok()?;
     host.ns.run("iptables", "-P INPUT DROP")?.ok()?;
-    let out = pair.told(&[
+    let out = pair.wait_mesh_lines(&[
         &none,
         &format!(
             "{B} (<S>): iptables drops the probes of other hosts: `INPUT policy DROP`; to fix that until the next boot, run on \
@@ -149,14 +151,14 @@ fn where_no_container_can_be_probed_the_tunnel_decides() -> Result<()> {
         &format!("{A} -> {B}: unreachable: none of 3 probes answered"),
         "mesh is broken: 2 hosts, 1 of 2 paths",
     ])?;
-    pair.run_shown(&out)?;
-    whole(&[&none])?;
+    pair.run_suggested_command(&out)?;
+    wait_complete(&[&none])?;
 
     // The second host becomes unreachable.
     pair.nodes[1].kill9()?;
     fabric.set_cable(1, false)?;
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
-    pair.told(&[
+    pair.wait_mesh_lines(&[
         &format!("container traffic was not probed at {A}: there is no bridge for containers yet; docker creates it when it starts, other runtimes with the first container"),
         &format!(
             "{} at {B} (<S>): no report: overlayd is down there or cannot reach the store, or it is a flanneld",
@@ -171,7 +173,7 @@ fn where_no_container_can_be_probed_the_tunnel_decides() -> Result<()> {
 }
 
 #[test]
-fn a_host_that_does_not_forward_is_named() -> Result<()> {
+fn host_that_does_not_forward_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let pair = ContainerPair::new(&fabric, &["-iptables-forward-rules=false"])?;
     let host = &fabric.hosts[1];
@@ -186,44 +188,46 @@ fn a_host_that_does_not_forward_is_named() -> Result<()> {
         "{B} (<S>): it forwards no packets of containers: net.ipv4.ip_forward is 0; to fix that until the next boot, run on {B}: \
          sysctl -w net.ipv4.ip_forward=1"
     );
-    pair.mend(&pair.told(&[&forwarding, &cut, &back, broken])?)?;
+    pair.apply_fix(&pair.wait_mesh_lines(&[&forwarding, &cut, &back, broken])?)?;
 
     let filter = |rule: &str, place: &str| {
         format!(
-            "{B} (<S>): {BETWEEN}: `FORWARD {rule}`; to fix that until the next boot, run on {B}: iptables {place} {ALL}"
+            "{B} (<S>): {DROP_MESSAGE}: `FORWARD {rule}`; to fix that until the next boot, run on {B}: iptables {place} {ACCEPT_OVERLAY}"
         )
     };
     host.ns.run("iptables", "-P FORWARD DROP")?.ok()?;
-    pair.mend(&pair.told(&[&filter("policy DROP", "-A FORWARD"), &cut, &back, broken])?)?;
+    pair.apply_fix(&pair.wait_mesh_lines(&[&filter("policy DROP", "-A FORWARD"), &cut, &back, broken])?)?;
 
     host.ns.run("iptables", "-I FORWARD -j DROP")?.ok()?;
-    pair.mend(&pair.told(&[&filter("-j DROP", "-I FORWARD 1"), &cut, &back, broken])?)?;
+    pair.apply_fix(&pair.wait_mesh_lines(&[&filter("-j DROP", "-I FORWARD 1"), &cut, &back, broken])?)?;
 
     // With a full conntrack table, the host cannot open any connection, not even to the store.
-    let most: u32 = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_max")?.trim().parse()?;
-    ensure!(most <= 1 << 20, "a table with room for {most} takes too long to fill");
-    let full =
-        format!("\"its conntrack table is full with {most} entries, so the kernel drops new connections\"");
-    let (named, mut next) = (format!("{B} (<S>): {full}"), 0..most + 64);
+    let capacity: u32 =
+        std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_max")?.trim().parse()?;
+    ensure!(capacity <= 1 << 20, "a table with room for {capacity} takes too long to fill");
+    let full = format!(
+        "\"its conntrack table is full with {capacity} entries, so the kernel drops new connections\""
+    );
+    let (named, mut next) = (format!("{B} (<S>): {full}"), 0..capacity + 64);
     let mut port = 1023;
     // Other entries expire in the meantime, so each attempt refills the table first.
-    let mut while_full = |what: &str, says: &dyn Fn() -> Result<()>| {
-        wait_for(what, PATIENCE, || {
-            fill_connections(&pair.overlay, host, most, &mut next)?;
-            let said = says();
+    let mut while_full = |what: &str, check: &dyn Fn() -> Result<()>| {
+        wait_for(what, TIMEOUT, || {
+            fill_conntrack_table(&pair.overlay, host, capacity, &mut next)?;
+            let result = check();
             // On a slow machine, a request timeout can close overlayd's connection to the store. Free some
             // entries so that it can reconnect.
-            if said.as_ref().is_err_and(|error| error.to_string().contains("no report")) {
+            if result.as_ref().is_err_and(|error| error.to_string().contains("no report")) {
                 port += 1;
                 host.ns.run("conntrack", &format!("-D -p udp --sport {port}"))?;
                 pair.cli(&["health"])?;
-                fill_connections(&pair.overlay, host, most, &mut next)?;
+                fill_conntrack_table(&pair.overlay, host, capacity, &mut next)?;
                 pair.cli(&["ping-mesh"])?;
             }
-            said
+            result
         })
     };
-    while_full("the cause to be named", &|| pair.says_now(1, &named))?;
+    while_full("the cause to be named", &|| pair.check_mesh_contains(1, &named))?;
     while_full("the cause in cli health", &|| {
         let out = pair.cli(&["health"])?;
         ensure!(out.stdout.contains(&full), "{out}\ninstead of\n{full}");
@@ -233,7 +237,12 @@ fn a_host_that_does_not_forward_is_named() -> Result<()> {
 
 /// Fills the conntrack table, which holds `capacity` entries, with ASSURED entries, which the kernel does not
 /// evict. `next` holds the numbers of the entries to add, and is advanced to unused numbers.
-fn fill_connections(overlay: &Overlay<'_>, host: &Host, most: u32, next: &mut Range<u32>) -> Result<()> {
+fn fill_conntrack_table(
+    overlay: &Overlay<'_>,
+    host: &Host,
+    capacity: u32,
+    next: &mut Range<u32>,
+) -> Result<()> {
     let (own, life) = (host.address, LONG.as_secs());
     let entry = |n: u32| {
         let (from, port) = (Ipv4Addr::from(0x0a09_0000 + n / 60_000), 1024 + n % 60_000);
@@ -248,12 +257,12 @@ fn fill_connections(overlay: &Overlay<'_>, host: &Host, most: u32, next: &mut Ra
     // The command is expected to fail, because the last entries do not fit.
     host.ns.run("conntrack", &format!("-R {}", file.display()))?;
     let count = host.ns.run("sysctl", "-n net.netfilter.nf_conntrack_count")?;
-    ensure!(count.ok()?.trim().parse::<u32>()? >= most, "the table is not full: {count}");
+    ensure!(count.ok()?.trim().parse::<u32>()? >= capacity, "the table is not full: {count}");
     Ok(())
 }
 
 #[test]
-fn a_device_that_is_shut_is_named() -> Result<()> {
+fn device_that_is_down_or_does_not_forward_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let pair = ContainerPair::new(&fabric, &[])?;
     let ns = &fabric.hosts[1].ns;
@@ -262,8 +271,8 @@ fn a_device_that_is_shut_is_named() -> Result<()> {
     };
     let there = lost(A, B, &format!("packets are lost from {A} to {B}"));
     let broken = "mesh is broken: 2 hosts, 0 of 2 paths";
-    let named = |what: &str, cure: &str| {
-        format!("{B} (<S>): {what}, so containers cannot reach other hosts; to fix that{cure}")
+    let named = |what: &str, fix: &str| {
+        format!("{B} (<S>): {what}, so containers cannot reach other hosts; to fix that{fix}")
     };
 
     // systemd-networkd does this with `IPv4Forwarding=no`.
@@ -273,25 +282,25 @@ fn a_device_that_is_shut_is_named() -> Result<()> {
         &format!(" until the next boot, run on {B}: sysctl -w net.ipv4.conf.flannel/1.forwarding=1"),
     );
     let back = lost(B, A, &format!("answers are lost from {A} to {B}"));
-    pair.mend(&pair.told(&[&shut, &there, &back, broken])?)?;
+    pair.apply_fix(&pair.wait_mesh_lines(&[&shut, &there, &back, broken])?)?;
 
     ns.ip("link set docker0 down")?;
     let down = named("docker0 is down", &format!(", run on {B}: ip link set docker0 up"));
     let back = lost(B, A, &format!("packets are lost from {B} to {A}"));
-    pair.mend(&pair.told(&[&down, &there, &back, broken])?)?;
+    pair.apply_fix(&pair.wait_mesh_lines(&[&down, &there, &back, broken])?)?;
 
     // Use another runtime's bridge, next to an unused docker0.
     for args in ["link set docker0 down", "link set docker0 name cni0", "link add docker0 type bridge"] {
         ns.ip(args)?;
     }
     let down = named("cni0 is down", &format!(", run on {B}: ip link set cni0 up"));
-    pair.mend(&pair.told(&[&down, &there, &back, broken])?)
+    pair.apply_fix(&pair.wait_mesh_lines(&[&down, &there, &back, broken])?)
 }
 
 /// Adds a policy route, as a VPN does. The opposite direction still works, so conntrack has entries for
 /// connections between the two hosts.
 #[test]
-fn another_programs_way_to_a_subnet_is_named() -> Result<()> {
+fn foreign_route_to_a_peer_subnet_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let pair = ContainerPair::new(&fabric, &[])?;
     let (ns, to) = (&fabric.hosts[1].ns, pair.nodes[0].env.base);
@@ -310,11 +319,11 @@ fn another_programs_way_to_a_subnet_is_named() -> Result<()> {
         Ok(())
     })?;
     ns.ip(&format!("rule del to {to}/24 lookup 100"))?;
-    pair.whole()
+    pair.wait_complete()
 }
 
 #[test]
-fn a_network_of_the_host_in_the_place_of_a_subnet_is_named() -> Result<()> {
+fn local_network_that_shadows_a_peer_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::new(&fabric, &[])?;
     let (ns, subnet) = (&fabric.hosts[1].ns, pair.nodes[0].env.base);
@@ -330,16 +339,16 @@ fn a_network_of_the_host_in_the_place_of_a_subnet_is_named() -> Result<()> {
         Ok(())
     })?;
     ns.ip("link del lan")?;
-    pair.whole()?;
+    pair.wait_complete()?;
 
     // Add a bridge, as `docker compose` does, whose subnet contains the other host's address.
     let other = &fabric.hosts[0].ns;
     other.ip("link add br-app type bridge")?;
     other.ip("address add 192.168.31.66/30 dev br-app")?;
     other.ip("link set br-app up")?;
-    pair.says(1, &format!("\"the host's own network 192.168.31.64/30 at br-app hides {B}"))?;
+    pair.wait_mesh_contains(1, &format!("\"the host's own network 192.168.31.64/30 at br-app hides {B}"))?;
     other.ip("link del br-app")?;
-    pair.whole()?;
+    pair.wait_complete()?;
 
     // Simulate a VPN interface that disappears while the store stays reachable over the LAN.
     fabric.outside.ip(&format!("link add lan type veth peer name lan netns {}", ns.name()))?;
@@ -353,89 +362,89 @@ fn a_network_of_the_host_in_the_place_of_a_subnet_is_named() -> Result<()> {
     pair.nodes[1].start()?;
     ns.ip("link del eth0")?;
     let gone = format!(" ({B}): \"no packets can pass: the external interface eth0 is gone");
-    pair.says(1, &gone)?;
-    pair.says_in_health(&gone)
+    pair.wait_mesh_contains(1, &gone)?;
+    pair.wait_health_contains(&gone)
 }
 
 #[test]
-fn a_rule_against_new_connections_is_named() -> Result<()> {
+fn rule_that_drops_new_connections_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let pair = ContainerPair::new(&fabric, &[])?;
     let rule = "FORWARD -i flannel.1 -m conntrack --ctstate NEW -j DROP";
     fabric.hosts[1].ns.run("iptables", &format!("-I {rule}"))?.ok()?;
-    let out = pair.told(&[
+    let out = pair.wait_mesh_lines(&[
         &format!(
-            "{B} (<S>): {BETWEEN}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I FORWARD 1 {ALL}"
+            "{B} (<S>): {DROP_MESSAGE}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I FORWARD 1 {ACCEPT_OVERLAY}"
         ),
         &format!("{A} -> {B}: containers cannot reach each other: their packets are lost from {A} to {B}"),
         "mesh is broken: 2 hosts, 1 of 2 paths",
     ])?;
-    pair.mend(&out)
+    pair.apply_fix(&out)
 }
 
 /// The length match stands for any other condition, such as a payload, time or rate match.
 #[test]
-fn a_rule_with_any_condition_is_named() -> Result<()> {
+fn drop_rule_with_an_arbitrary_match_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let pair = ContainerPair::new(&fabric, &[])?;
     let rule = "FORWARD -i flannel.1 -m length --length 0:65535 -j DROP";
     fabric.hosts[1].ns.run("iptables", &format!("-I {rule}"))?.ok()?;
-    let out = pair.told(&[
+    let out = pair.wait_mesh_lines(&[
         &format!(
-            "{B} (<S>): {BETWEEN}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I FORWARD 1 {ALL}"
+            "{B} (<S>): {DROP_MESSAGE}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I FORWARD 1 {ACCEPT_OVERLAY}"
         ),
         &format!("{A} -> {B}: containers cannot reach each other: their packets are lost from {A} to {B}"),
         &format!("{B} -> {A}: containers cannot reach each other: their answers are lost from {A} to {B}"),
         "mesh is broken: 2 hosts, 0 of 2 paths",
     ])?;
-    pair.mend(&out)
+    pair.apply_fix(&out)
 }
 
 /// Docker's chains come before overlayd's rules in `FORWARD`.
 #[test]
-fn a_rule_in_dockers_chains_is_named() -> Result<()> {
+fn drop_rule_in_dockers_chains_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let pair = ContainerPair::new(&fabric, &["-docker-forward-rules=false"])?;
     let rule = "DOCKER-USER -i flannel.1 -m conntrack --ctstate NEW -j DROP";
     for args in ["-N DOCKER-USER", "-I FORWARD -j DOCKER-USER", &format!("-A {rule}")] {
         fabric.hosts[1].ns.run("iptables", args)?.ok()?;
     }
-    let out = pair.told(&[
+    let out = pair.wait_mesh_lines(&[
         &format!(
-            "{B} (<S>): {BETWEEN}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I DOCKER-USER 1 {ALL}"
+            "{B} (<S>): {DROP_MESSAGE}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I DOCKER-USER 1 {ACCEPT_OVERLAY}"
         ),
         &format!("{A} -> {B}: containers cannot reach each other: their packets are lost from {A} to {B}"),
         "mesh is broken: 2 hosts, 1 of 2 paths",
     ])?;
-    pair.mend(&out)
+    pair.apply_fix(&out)
 }
 
 /// dockerd 28 adds such a rule for each container. It does not match the addresses that the probes use.
 #[test]
-fn a_rule_against_single_containers_is_named() -> Result<()> {
+fn drop_rule_for_a_single_container_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let pair = ContainerPair::new(&fabric, &["-docker-forward-rules=false"])?;
-    let (ns, container) = (&fabric.hosts[1].ns, pair.boxes[1].address);
+    let (ns, container) = (&fabric.hosts[1].ns, pair.containers[1].address);
     let rule = format!("PREROUTING -d {container}/32 ! -i docker0 -j DROP");
     ns.run("iptables", &format!("-t raw -A {rule}"))?.ok()?;
-    pair.told(&[
+    pair.wait_mesh_lines(&[
         &format!(
             "{B} (<S>): iptables drops what other hosts' containers send to {container}: `{rule}` in table raw; to fix that, leave out -docker-forward-rules=false and -iptables-forward-rules=false"
         ),
         "mesh is broken: 2 hosts, 2 of 2 paths pass the probes, but see the problems above",
     ])?;
     ns.run("iptables", &format!("-t raw -D {rule}"))?.ok()?;
-    pair.whole()
+    pair.wait_complete()
 }
 
 #[test]
-fn a_bridge_outside_the_subnet_is_named() -> Result<()> {
+fn bridge_address_outside_the_subnet_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let pair = ContainerPair::new(&fabric, &[])?;
     let (host, bip) = (&fabric.hosts[1], &pair.nodes[1].env.bip);
     host.ns.ip(&format!("address del {bip} dev docker0"))?;
     host.ns.ip("address add 172.30.0.1/16 dev docker0")?;
-    pair.told(&[
+    pair.wait_mesh_lines(&[
         &format!(
             "{B} (<S>): docker0 has 172.30.0.1 and not <W>, so no container there is reached; to fix that, let docker \
              take its options from subnet.env, and run on {B}: systemctl restart docker"
@@ -447,11 +456,11 @@ fn a_bridge_outside_the_subnet_is_named() -> Result<()> {
     // Correct the address, as dockerd would after the suggested fix.
     host.ns.ip("address del 172.30.0.1/16 dev docker0")?;
     host.ns.ip(&format!("address add {bip} dev docker0"))?;
-    pair.whole()
+    pair.wait_complete()
 }
 
 #[test]
-fn a_port_that_is_closed_in_one_direction_is_named() -> Result<()> {
+fn port_that_is_closed_in_one_direction_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let pair = ContainerPair::new(&fabric, &[])?;
     let closed = format!("none of 3 probes answered; UDP port 8472 is closed from {A} to {B}");
@@ -470,7 +479,7 @@ fn a_port_that_is_closed_in_one_direction_is_named() -> Result<()> {
         let named = format!(
             "{B} (<S>): {program} drops what other hosts send through the tunnel: `INPUT {rule}`; to fix that until the next boot, run on {B}: {program} -I INPUT 1 -s {A}/32 -p udp --dport 8472 -j ACCEPT"
         );
-        pair.mend(&pair.told(&[&named, there, back, broken])?)?;
+        pair.apply_fix(&pair.wait_mesh_lines(&[&named, there, back, broken])?)?;
     }
 
     // Now block the port in the network between the hosts, where neither host can see the rule.
@@ -480,9 +489,9 @@ fn a_port_that_is_closed_in_one_direction_is_named() -> Result<()> {
     );
     let mut between = fabric.outside.command("/bin/sh")?;
     command::run(between.args(["-ec", &drop]))?.ok()?;
-    let cure = "; look for a firewall between them (of the cloud, or a router)";
-    let [there, back, broken] = &lines(&format!("{closed}{cure}"));
-    pair.told(&[there, back, broken])?;
+    let fix = "; look for a firewall between them (of the cloud, or a router)";
+    let [there, back, broken] = &lines(&format!("{closed}{fix}"));
+    pair.wait_mesh_lines(&[there, back, broken])?;
 
     // Many clouds drop pings too.
     let drop = |what: &str| {
@@ -497,63 +506,63 @@ fn a_port_that_is_closed_in_one_direction_is_named() -> Result<()> {
         )
     };
     drop("ip protocol icmp")?;
-    let [there, back, broken] = &lines(&format!("{closed}{cure}{}", pings(B)));
-    pair.told(&[there, back, broken])?;
+    let [there, back, broken] = &lines(&format!("{closed}{fix}{}", pings(B)));
+    pair.wait_mesh_lines(&[there, back, broken])?;
     drop(&format!("ip saddr {B} udp dport 8472"))?;
     let other =
-        format!("none of 3 probes answered; UDP port 8472 is closed from {B} to {A}{cure}{}", pings(A));
+        format!("none of 3 probes answered; UDP port 8472 is closed from {B} to {A}{fix}{}", pings(A));
     let [_, back, broken] = &lines(&other);
-    pair.told(&[there, back, broken])?;
+    pair.wait_mesh_lines(&[there, back, broken])?;
     Ok(())
 }
 
 #[test]
-fn different_ports_and_networks_of_the_tunnel_are_named() -> Result<()> {
+fn mismatched_tunnel_ports_and_vnis_are_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::new(&fabric, &[])?;
     let config = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan", "Port": 4789}}"#;
     pair.cli(&["set", "/coreos.com/network/config", config])?.ok()?;
     let restart = |node: &mut Node<'_>| node.kill9().and_then(|()| node.start());
     restart(&mut pair.nodes[1])?;
-    pair.says_in_health(&format!("({A}): \"overlayd runs with another network config"))?;
+    pair.wait_health_contains(&format!("({A}): \"overlayd runs with another network config"))?;
     wait_for("the strict exit code", SOON, || {
         let strict = pair.cli(&["health", "--strict"])?;
         ensure!(strict.code == Some(1) && strict.stdout.contains("2 report, 1 problem"), "{strict}");
         Ok(())
     })?;
-    let cure = "to apply the port from the network config, run on both: systemctl restart overlayd";
+    let fix = "to apply the port from the network config, run on both: systemctl restart overlayd";
     let unreachable = "unreachable: none of 3 probes answered";
-    pair.told(&[
-        &format!("{A} -> {B}: {unreachable}; the tunnel uses UDP port 8472 at {A} and 4789 at {B}; {cure}"),
-        &format!("{B} -> {A}: {unreachable}; the tunnel uses UDP port 4789 at {B} and 8472 at {A}; {cure}"),
+    pair.wait_mesh_lines(&[
+        &format!("{A} -> {B}: {unreachable}; the tunnel uses UDP port 8472 at {A} and 4789 at {B}; {fix}"),
+        &format!("{B} -> {A}: {unreachable}; the tunnel uses UDP port 4789 at {B} and 8472 at {A}; {fix}"),
         "mesh is broken: 2 hosts, 0 of 2 paths",
     ])?;
     restart(&mut pair.nodes[0])?;
-    pair.whole()?;
-    pair.says_in_health("hosts: 2 of 2 report, no problems")?;
+    pair.wait_complete()?;
+    pair.wait_health_contains("hosts: 2 of 2 report, no problems")?;
 
     let config = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan", "Port": 4789, "VNI": 5}}"#;
     pair.cli(&["set", "/coreos.com/network/config", config])?.ok()?;
     restart(&mut pair.nodes[1])?;
-    let cure = "to apply the VNI from the network config, run on both: systemctl restart overlayd";
-    pair.told(&[
-        &format!("{A} -> {B}: {unreachable}; the tunnel has the VNI 1 at {A} and 5 at {B}; {cure}"),
-        &format!("{B} -> {A}: {unreachable}; the tunnel has the VNI 5 at {B} and 1 at {A}; {cure}"),
+    let fix = "to apply the VNI from the network config, run on both: systemctl restart overlayd";
+    pair.wait_mesh_lines(&[
+        &format!("{A} -> {B}: {unreachable}; the tunnel has the VNI 1 at {A} and 5 at {B}; {fix}"),
+        &format!("{B} -> {A}: {unreachable}; the tunnel has the VNI 5 at {B} and 1 at {A}; {fix}"),
         "mesh is broken: 2 hosts, 0 of 2 paths",
     ])?;
     restart(&mut pair.nodes[0])?;
-    pair.whole()
+    pair.wait_complete()
 }
 
 #[test]
-fn a_network_that_drops_long_packets_is_named() -> Result<()> {
+fn underlay_that_drops_large_packets_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::new(&fabric, &[])?;
     // The kernel lets 4 bytes more pass, for a VLAN tag.
     fabric.outside.ip(&format!("link set {} mtu 1400", fabric.hosts[1].port))?;
     let command = "cli overlay config Backend.MTU=1404";
     let lost = "packets of more than 1354 bytes are lost, and containers send up to 1450";
-    pair.told(&[
+    pair.wait_mesh_lines(&[
         &format!(
             "the network between the hosts drops packets that are larger than 1354 bytes plus the tunnel's 50; correct its \
              MTU, or restart overlayd, the container runtime and the containers on every host after you run: {command}"
@@ -574,17 +583,17 @@ fn a_network_that_drops_long_packets_is_named() -> Result<()> {
         node.start()?;
         ensure!(node.env.mtu == 1354, "{:?}", node.env);
     }
-    pair.whole()
+    pair.wait_complete()
 }
 
 /// Unlike with VXLAN, the kernel cannot recognize probes inside the packets of the `udp` backend.
 #[test]
-fn a_rule_against_the_port_of_another_backend_is_named() -> Result<()> {
+fn drop_rule_for_the_udp_backends_port_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let pair = ContainerPair::of(&fabric, &CONFIG.replace("vxlan", "udp"), &[])?;
+    let pair = ContainerPair::with_config(&fabric, &CONFIG.replace("vxlan", "udp"), &[])?;
     let rule = "INPUT -p udp -m udp --dport 8285 -j DROP";
     fabric.hosts[1].ns.run("iptables", &format!("-I {rule}"))?.ok()?;
-    pair.says(
+    pair.wait_mesh_contains(
         1,
         &format!("{B} (<S>): \"iptables drops what other hosts send through the tunnel: `{rule}`\""),
     )?;
@@ -593,23 +602,23 @@ fn a_rule_against_the_port_of_another_backend_is_named() -> Result<()> {
         ensure!(out.stdout.contains(&format!("run on {B}: ")), "{out}");
         Ok(out)
     })?;
-    pair.mend(&out)
+    pair.apply_fix(&out)
 }
 
 #[test]
-fn a_host_that_is_as_flanneld_leaves_it_is_reached_without_a_tunnel() -> Result<()> {
+fn host_gw_peer_configured_like_flanneld_is_reachable() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let mut pair = ContainerPair::of(&fabric, &CONFIG.replace("vxlan", "host-gw"), &[])?;
+    let mut pair = ContainerPair::with_config(&fabric, &CONFIG.replace("vxlan", "host-gw"), &[])?;
     pair.nodes[1].kill9()?;
     fabric.hosts[1].ns.ip(&format!("route delete local {} dev lo table local", pair.nodes[1].env.base))?;
-    pair.says(1, "2 hosts, 2 of 2 paths")
+    pair.wait_mesh_contains(1, "2 hosts, 2 of 2 paths")
 }
 
 #[test]
-fn what_stops_only_ipv6_is_named() -> Result<()> {
+fn ipv6_only_faults_are_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     fabric.add_ipv6()?;
-    let pair = ContainerPair::of(&fabric, DUAL_STACK, &["-iptables-forward-rules=false"])?;
+    let pair = ContainerPair::with_config(&fabric, DUAL_STACK, &["-iptables-forward-rules=false"])?;
     let host = &fabric.hosts[1];
     let only_ipv4 = |from, to, why: &str| format!("{from} -> {to}: IPv4 passes, but not IPv6: {why}");
     let lost = |from, to| {
@@ -626,7 +635,7 @@ fn what_stops_only_ipv6_is_named() -> Result<()> {
         "{B} (<S6>): it forwards no packets of containers: net.ipv6.conf.all.forwarding is 0; to fix that until the next boot, run on \
          {B}: sysctl -w net.ipv6.conf.all.forwarding=1"
     );
-    pair.mend(&pair.told(&[&forwarding, &lost(A, B), &lost(B, A), broken])?)?;
+    pair.apply_fix(&pair.wait_mesh_lines(&[&forwarding, &lost(A, B), &lost(B, A), broken])?)?;
 
     for program in ["ip6tables", "ip6tables-legacy"] {
         host.ns.run(program, "-I FORWARD -j DROP")?.ok()?;
@@ -634,7 +643,7 @@ fn what_stops_only_ipv6_is_named() -> Result<()> {
             "{B} (<S6>): {program} drops packets between containers of different hosts: `FORWARD -j DROP`; to fix that until the next \
              boot, run on {B}: {program} -I FORWARD 1 -s fd00:17::/48 -d fd00:17::/48 -j ACCEPT"
         );
-        pair.mend(&pair.told(&[&filter, &lost(A, B), &lost(B, A), broken])?)?;
+        pair.apply_fix(&pair.wait_mesh_lines(&[&filter, &lost(A, B), &lost(B, A), broken])?)?;
     }
 
     // This table is for both families, and its rule for one.
@@ -645,10 +654,11 @@ fn what_stops_only_ipv6_is_named() -> Result<()> {
          chain in; to fix that, add the same rules to the file that makes the table, and run on {B}: nft insert rule inet t in ip6 saddr \
          fd99::63/128 udp dport 8472 accept"
     );
-    let silent = "unreachable: none of 3 probes answered";
-    let out = pair.told(&[&port, &only_ipv4(A, B, silent), &only_ipv4(B, A, silent), broken])?;
-    pair.says_in_health("`meta nfproto ipv6 udp dport 8472 drop`")?;
-    pair.mend(&out)?;
+    let no_reply = "unreachable: none of 3 probes answered";
+    let out =
+        pair.wait_mesh_lines(&[&port, &only_ipv4(A, B, no_reply), &only_ipv4(B, A, no_reply), broken])?;
+    pair.wait_health_contains("`meta nfproto ipv6 udp dport 8472 drop`")?;
+    pair.apply_fix(&out)?;
 
     let env = &pair.nodes[1].env;
     let new_bridge = || {
@@ -656,7 +666,7 @@ fn what_stops_only_ipv6_is_named() -> Result<()> {
         host.add_docker0(&env.bip, env.mtu)
     };
     new_bridge()?;
-    pair.says(1, "docker0 has no address and not fd00:17:")?;
+    pair.wait_mesh_contains(1, "docker0 has no address and not fd00:17:")?;
 
     // A bridge without containers has tentative addresses, because duplicate address detection cannot run
     // until it has a port.
@@ -673,7 +683,7 @@ fn what_stops_only_ipv6_is_named() -> Result<()> {
 
 /// Drops the packets that `host` sends on the fast path. A rule sets the outer IP ID of slow-path packets to
 /// 0, the fast path increments the ID from there, and the switch drops every packet with a non-zero ID.
-fn lose_the_shortcuts_packets(fabric: &Fabric, host: &Host) -> Result<()> {
+fn drop_fast_path_packets(fabric: &Fabric, host: &Host) -> Result<()> {
     let stack =
         "table ip stack { chain out { type filter hook output priority 0; udp dport 8472 ip id set 0; }; }";
     host.ns.run("nft", stack)?.ok()?;
@@ -685,30 +695,31 @@ fn lose_the_shortcuts_packets(fabric: &Fabric, host: &Host) -> Result<()> {
 }
 
 #[test]
-fn a_path_on_which_only_the_shortcut_is_broken_is_named() -> Result<()> {
+fn loss_on_the_fast_path_only_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::new(&fabric, &["-datapath=rust"])?;
-    lose_the_shortcuts_packets(&fabric, &fabric.hosts[1])?;
-    let told = |pair: &ContainerPair<'_>, hosts: &str| {
+    drop_fast_path_packets(&fabric, &fabric.hosts[1])?;
+    let wait_for_fault = |pair: &ContainerPair<'_>, hosts: &str| {
         let cut = [(A, B), (B, A)].map(|(from, to)| {
             format!(
                 "{from} -> {to}: the first packet of a flow arrives, but packets on the fast path are lost; to disable the fast path, restart overlayd on {} with -datapath-fast-path=false (FLANNELD_DATAPATH_SHORTCUT=false)",
                 hosts.replace("<both>", &format!("{from} and {to}"))
             )
         });
-        pair.told(&[&cut[0], &cut[1], "mesh is broken: 2 hosts, 0 of 2 paths"])
+        pair.wait_mesh_lines(&[&cut[0], &cut[1], "mesh is broken: 2 hosts, 0 of 2 paths"])
     };
-    let out = told(&pair, B)?;
+    let out = wait_for_fault(&pair, B)?;
     ensure!(out.stdout.matches("fast path broken").count() == 2, "{out}");
-    ping_patiently(&pair.boxes[0].ns, pair.boxes[1].address, 56).context("a ping does not notice it")?;
+    ping_with_long_timeout(&pair.containers[0].ns, pair.containers[1].address, 56)
+        .context("a ping does not notice it")?;
 
     pair.nodes[0].stop()?;
     pair.nodes[0].start_with(&["-datapath=rust"])?;
-    told(&pair, "<both>")?;
+    wait_for_fault(&pair, "<both>")?;
 
     pair.nodes[1].stop()?;
     pair.nodes[1].start_with(&["-datapath=rust", "-datapath-shortcut=false"])?;
-    pair.whole()?;
+    pair.wait_complete()?;
     // The other host's working fast path is still tested.
     wait_for("probes on the fast path", SOON, || {
         let taken = || -> Result<[u64; 2]> {
@@ -725,7 +736,7 @@ fn a_path_on_which_only_the_shortcut_is_broken_is_named() -> Result<()> {
 }
 
 #[test]
-fn the_source_check_is_named_where_a_host_sends_from_another_address() -> Result<()> {
+fn source_check_drops_are_reported_when_a_host_sends_from_another_address() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let pair = ContainerPair::new(&fabric, &["-datapath=rust"])?;
     let disguise = "add table ip disguise { chain out { type filter hook postrouting priority 300; \

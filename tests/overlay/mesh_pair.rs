@@ -18,7 +18,7 @@ pub(crate) const B: &str = "192.168.31.65";
 pub(crate) struct ContainerPair<'f> {
     pub(crate) fabric: &'f Fabric,
     pub(crate) nodes: Vec<Node<'f>>,
-    pub(crate) boxes: Vec<Container>,
+    pub(crate) containers: Vec<Container>,
     pub(crate) overlay: Overlay<'f>,
 }
 
@@ -26,13 +26,13 @@ impl<'f> ContainerPair<'f> {
     /// Starts the hosts with [`CONFIG`] and waits for connectivity. `flags` are for the second host's
     /// overlayd.
     pub(crate) fn new(fabric: &'f Fabric, flags: &[&str]) -> Result<Self> {
-        Self::of(fabric, CONFIG, flags)
+        Self::with_config(fabric, CONFIG, flags)
     }
 
     /// Like [`Self::new`], but with the given network config.
-    pub(crate) fn of(fabric: &'f Fabric, config: &str, flags: &[&str]) -> Result<Self> {
+    pub(crate) fn with_config(fabric: &'f Fabric, config: &str, flags: &[&str]) -> Result<Self> {
         let pair = Self::start(fabric, config, flags)?;
-        pair.whole()?;
+        pair.wait_complete()?;
         Ok(pair)
     }
 
@@ -40,8 +40,8 @@ impl<'f> ContainerPair<'f> {
     pub(crate) fn start(fabric: &'f Fabric, config: &str, flags: &[&str]) -> Result<Self> {
         let overlay = Overlay::new(fabric, config)?;
         let nodes = vec![overlay.node(0, &[])?, overlay.node(1, flags)?];
-        let boxes = vec![nodes[0].container("box0")?, nodes[1].container("box1")?];
-        Ok(Self { fabric, nodes, boxes, overlay })
+        let containers = vec![nodes[0].container("box0")?, nodes[1].container("box1")?];
+        Ok(Self { fabric, nodes, containers, overlay })
     }
 
     /// Returns a `cli` command that runs on a machine outside the overlay.
@@ -62,8 +62,10 @@ impl<'f> ContainerPair<'f> {
     }
 
     /// Waits until the containers reach each other and `cli ping-mesh` reports a complete mesh.
-    pub(crate) fn whole(&self) -> Result<()> {
-        wait_for("an echo between containers", SOON, || ping(&self.boxes[0].ns, self.boxes[1].address, 56))?;
+    pub(crate) fn wait_complete(&self) -> Result<()> {
+        wait_for("an echo between containers", SOON, || {
+            ping(&self.containers[0].ns, self.containers[1].address, 56)
+        })?;
         wait_for("a complete mesh", SOON, || {
             let out = self.cli(&["ping-mesh"])?;
             ensure!(out.ok()?.ends_with("\nmesh is complete: 2 hosts, 2 of 2 paths\n"), "{out}");
@@ -75,7 +77,7 @@ impl<'f> ContainerPair<'f> {
     /// Waits until `cli ping-mesh` fails and prints exactly `lines` below the matrix, ignoring quotation
     /// marks. `<S>` stands for the second host's subnet, `<W>` for its first address, and `<S6>` for that
     /// host's IPv6 subnet.
-    pub(crate) fn told(&self, lines: &[&str]) -> Result<Output> {
+    pub(crate) fn wait_mesh_lines(&self, lines: &[&str]) -> Result<Output> {
         let env = &self.nodes[1].env;
         let subnet = format!("{}/24", env.base);
         let first = env.bip.trim_end_matches("/24");
@@ -91,8 +93,9 @@ impl<'f> ContainerPair<'f> {
         // remain.
         wait_for(&format!("the lines {expected:#?}"), SOON, || {
             let out = self.cli(&["ping-mesh"])?;
-            let said: Vec<String> = out.exits(1)?.lines().skip(3).map(|line| line.replace('"', "")).collect();
-            ensure!(said == expected, "{out}\ninstead of\n{}", expected.join("\n"));
+            let actual: Vec<String> =
+                out.exits(1)?.lines().skip(3).map(|line| line.replace('"', "")).collect();
+            ensure!(actual == expected, "{out}\ninstead of\n{}", expected.join("\n"));
             last = Some(out);
             Ok(())
         })?;
@@ -101,12 +104,12 @@ impl<'f> ContainerPair<'f> {
 
     /// Waits until `cli ping-mesh` exits with `code` and prints `words`, without mentioning a firewall or a
     /// raw OS error.
-    pub(crate) fn says(&self, code: i32, words: &str) -> Result<()> {
-        wait_for("the cause to be named", SOON, || self.says_now(code, words))
+    pub(crate) fn wait_mesh_contains(&self, code: i32, words: &str) -> Result<()> {
+        wait_for("the cause to be named", SOON, || self.check_mesh_contains(code, words))
     }
 
     /// Makes a single attempt of [`Self::wait_mesh_contains`].
-    pub(crate) fn says_now(&self, code: i32, words: &str) -> Result<()> {
+    pub(crate) fn check_mesh_contains(&self, code: i32, words: &str) -> Result<()> {
         let words = words.replace("<S>", &format!("{}/24", self.nodes[1].env.base));
         let out = self.cli(&["ping-mesh"])?;
         ensure!(out.exits(code)?.contains(&words), "{out}\ninstead of\n{words}");
@@ -114,7 +117,7 @@ impl<'f> ContainerPair<'f> {
         Ok(())
     }
 
-    pub(crate) fn says_in_health(&self, words: &str) -> Result<()> {
+    pub(crate) fn wait_health_contains(&self, words: &str) -> Result<()> {
         wait_for("the cause in cli health", SOON, || {
             let out = self.cli(&["health"])?;
             ensure!(out.stdout.contains(words), "{out}\ninstead of\n{words}");
@@ -123,14 +126,14 @@ impl<'f> ContainerPair<'f> {
     }
 
     /// Runs the command that `out` suggests for the second host, and waits until the mesh is complete.
-    pub(crate) fn mend(&self, out: &Output) -> Result<()> {
-        self.run_shown(out)?;
-        self.whole()
+    pub(crate) fn apply_fix(&self, out: &Output) -> Result<()> {
+        self.run_suggested_command(out)?;
+        self.wait_complete()
     }
 
-    pub(crate) fn run_shown(&self, out: &Output) -> Result<()> {
-        let sign = format!("run on {B}: ");
-        let line = out.stdout.lines().find_map(|line| line.split_once(&sign)).context("no command")?.1;
+    pub(crate) fn run_suggested_command(&self, out: &Output) -> Result<()> {
+        let marker = format!("run on {B}: ");
+        let line = out.stdout.lines().find_map(|line| line.split_once(&marker)).context("no command")?.1;
         shell(&self.fabric.hosts[1], line)
     }
 }

@@ -8,7 +8,7 @@ use weft_tests::etcdctl::etcdctl_command;
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping};
 use weft_tests::http::Request;
 use weft_tests::nodes::{CONFIG_KEY, Overlay};
-use weft_tests::scene::{A, B};
+use weft_tests::testbed::{A, B};
 use weft_tests::wait::{SOON, wait_for};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;

@@ -13,7 +13,7 @@ use weft_tests::fabric::{Fabric, HOSTS, tcp_exchange};
 use weft_tests::nodes::{CONFIG_KEY, Overlay};
 use weft_tests::process::Process;
 use weft_tests::volume::Volume;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 use weft_tests::{command, pki, programs};
 
 const ALERTS: &str = include_str!("../../packaging/monitoring/weft-alerts.yml");
@@ -56,20 +56,20 @@ impl<'f> Prometheus<'f> {
 
     fn query(&self, query: &str) -> Result<Vec<Value>> {
         let mut promtool = self.fabric.outside.command(programs::tool("promtool")?)?;
-        let said =
+        let output =
             command::run(promtool.args(["query", "instant", "-o", "json", "http://127.0.0.1:9090", query]))?;
-        serde_json::from_str(said.ok()?).with_context(|| said.to_string())
+        serde_json::from_str(output.ok()?).with_context(|| output.to_string())
     }
 
     /// Checks that `alert` is inactive before `fault` runs, and fires afterwards.
     fn fires(&mut self, alert: &'static str, fault: impl FnOnce() -> Result<()>) -> Result<()> {
         let firing = || self.query(&format!("ALERTS{{alertname='{alert}', alertstate='firing'}}"));
-        wait_for(&format!("{alert} to be inactive"), PATIENCE, || {
+        wait_for(&format!("{alert} to be inactive"), TIMEOUT, || {
             ensure!(firing()?.is_empty());
             Ok(())
         })?;
         fault()?;
-        wait_for(alert, PATIENCE, || firing()?.pop().context("it is not firing"))?;
+        wait_for(alert, TIMEOUT, || firing()?.pop().context("it is not firing"))?;
         self.fired.insert(alert);
         Ok(())
     }
@@ -113,7 +113,7 @@ fn each_alert_fires_only_for_its_fault_and_each_panel_has_data() -> Result<()> {
     for panel in dashboard["panels"].as_array().context("no panels")? {
         let query = panel["targets"][0]["expr"].as_str().context("no query")?;
         let query = query.replace("$cluster", ".*").replace("$__rate_interval", "1m");
-        wait_for(&query, PATIENCE, || {
+        wait_for(&query, TIMEOUT, || {
             tcp_exchange(&boxes[0].ns, &boxes[1].ns, boxes[1].address)?;
             cli(&["kv", "put", "key", "value"])?;
             let found = prometheus.query(&query)?;
@@ -121,7 +121,7 @@ fn each_alert_fires_only_for_its_fault_and_each_panel_has_data() -> Result<()> {
             Ok(())
         })?;
     }
-    wait_for("a healthy cluster without alerts", PATIENCE, || {
+    wait_for("a healthy cluster without alerts", TIMEOUT, || {
         let (up, firing) = (prometheus.query("up == 1")?, prometheus.query("ALERTS")?);
         ensure!(up.len() == 5 && firing.is_empty(), "{up:?} {firing:?}");
         Ok(())
@@ -129,7 +129,7 @@ fn each_alert_fires_only_for_its_fault_and_each_panel_has_data() -> Result<()> {
 
     let socket = overlay.file(&format!("{}/overlayd.sock", HOSTS[0])).display().to_string();
     let pause = || cli(&["overlay", "datapath", "--socket", &socket, "--pause", "10m"]);
-    prometheus.fires("WeftShortcutOff", || wait_for("the pause", PATIENCE, pause))?;
+    prometheus.fires("WeftShortcutOff", || wait_for("the pause", TIMEOUT, pause))?;
     prometheus.fires("WeftBackupOld", || cli(&["kv", "put", "/weft/backup", "1700000000 web1:/old.db"]))?;
     prometheus.fires("WeftProblem", || cli(&["overlay", "config", "Backend.Port=4789"]))?;
     // The alert must end without a restart.

@@ -17,15 +17,15 @@ use anyhow::{Context, Result, ensure};
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockProtocol, SockType, SockaddrStorage};
 use serde_json::{Value, json};
-use weft_tests::dice::Dice;
 use weft_tests::fabric::{Fabric, HOSTS};
-use weft_tests::flows::{Path, stamped::Stamped, udp::SocketPair};
+use weft_tests::flows::{Path, stamped::StampedFlow, udp::SocketPair};
 use weft_tests::kube::{ApiServer, Pod};
 use weft_tests::nodes::datapath_status;
 use weft_tests::ns::Namespace;
-use weft_tests::process::{Process, raise_files};
-use weft_tests::scene::{A, B};
-use weft_tests::wait::{PATIENCE, SILENCE, SOON, wait_for};
+use weft_tests::process::{Process, raise_file_limit};
+use weft_tests::rng::Rng;
+use weft_tests::testbed::{A, B};
+use weft_tests::wait::{SILENCE, SOON, TIMEOUT, wait_for};
 use weft_tests::{command, prepared, programs};
 
 const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "EnableIPv6": true, "IPv6Network": "fd00:244::/48", "Backend": {"Type": "vxlan"}}"#;
@@ -50,19 +50,19 @@ const ROUNDS: usize = 8;
 
 #[test]
 fn pods_reach_what_the_policies_allow() -> Result<()> {
-    raise_files()?;
+    raise_file_limit()?;
     let fabric = Fabric::new(&HOSTS[..2])?;
     let spaces = (0..PODS.len() + 2).map(|_| Namespace::new("pod")).collect::<Result<Vec<_>>>()?;
     let mut cluster = Cluster::new(&fabric, &spaces)?;
     let cases: [fn(&mut _) -> Result<()>; 10] = [
-        Cluster::health_names_who_does_not_enforce,
-        Cluster::seeded_policies_mean_what_the_judge_says,
-        Cluster::where_the_judge_departs,
+        Cluster::health_reports_nodes_that_do_not_enforce,
+        Cluster::random_policies_match_the_oracle,
+        Cluster::cases_where_the_oracle_differs,
         Cluster::nodes_and_services,
         Cluster::a_revoked_flow_stops,
-        Cluster::a_pod_has_only_its_own_addresses,
+        Cluster::pod_cannot_spoof_addresses,
         Cluster::a_reused_address_inherits_nothing,
-        Cluster::rules_outlast_daemons_and_a_flush,
+        Cluster::rules_survive_restarts_and_a_flush,
         Cluster::refusals_are_explained,
         Cluster::without_policies_all_is_open,
     ];
@@ -75,7 +75,7 @@ fn pods_reach_what_the_policies_allow() -> Result<()> {
 /// A named sender and receiver of probes. Clients connect to `dialled`, which differs from `addresses` for a
 /// Service.
 #[derive(Clone)]
-struct End<'f> {
+struct Endpoint<'f> {
     ns: &'f Namespace,
     addresses: Vec<IpAddr>,
     dialled: Vec<IpAddr>,
@@ -134,7 +134,7 @@ fn sctp_init(tag: u32, port: u16) -> Vec<u8> {
 
 /// Sends all probes at once. Returns the denied probes that got through, and the allowed probes that got no
 /// response.
-fn look(probes: &[Probe<'_>], first_tag: u32) -> Result<[Vec<String>; 2]> {
+fn send_probes(probes: &[Probe<'_>], first_tag: u32) -> Result<[Vec<String>; 2]> {
     let (mut listeners, mut receivers, mut senders) = (Vec::new(), Vec::new(), Vec::new());
     let targets: BTreeMap<_, _> = probes.iter().map(|it| ((it.target, it.protocol as i32), it)).collect();
     for probe in targets.values() {
@@ -193,72 +193,72 @@ fn look(probes: &[Probe<'_>], first_tag: u32) -> Result<[Vec<String>; 2]> {
     Ok(faults)
 }
 
-fn pick<T: Clone>(dice: &mut Dice, items: &[T]) -> T {
-    items[dice.index(items.len())].clone()
+fn pick<T: Clone>(rng: &mut Rng, items: &[T]) -> T {
+    items[rng.index(items.len())].clone()
 }
 
 /// Returns a random selector with up to two requirements, using only the first `operators` operators.
-fn any_selector(dice: &mut Dice, key: &str, values: &[&str], operators: usize) -> Value {
-    let [one, other] = [(); 2].map(|()| pick(dice, values));
+fn random_selector(rng: &mut Rng, key: &str, values: &[&str], operators: usize) -> Value {
+    let [one, other] = [(); 2].map(|()| pick(rng, values));
     let expressions = [
         json!({"key": key, "operator": "In", "values": [one, other]}),
         json!({"key": key, "operator": "NotIn", "values": [other]}),
         json!({"key": key, "operator": "Exists"}),
         json!({"key": key, "operator": "DoesNotExist"}),
     ];
-    match dice.roll(8) {
+    match rng.below(8) {
         0 | 1 => json!({}),
         2 => json!({"matchLabels": {key: one}}),
-        3 => json!({"matchLabels": {key: one}, "matchExpressions": [pick(dice, &expressions[..operators])]}),
-        _ => json!({"matchExpressions": [pick(dice, &expressions[..operators])]}),
+        3 => json!({"matchLabels": {key: one}, "matchExpressions": [pick(rng, &expressions[..operators])]}),
+        _ => json!({"matchExpressions": [pick(rng, &expressions[..operators])]}),
     }
 }
 
-fn any_rule(dice: &mut Dice, side: &str) -> Value {
-    let peer = |dice: &mut Dice| {
-        let pods = any_selector(dice, "tier", &["front", "back", "nobody"], 4);
+fn random_rule(rng: &mut Rng, side: &str) -> Value {
+    let peer = |rng: &mut Rng| {
+        let pods = random_selector(rng, "tier", &["front", "back", "nobody"], 4);
         // The oracle applies `Exists` and `DoesNotExist` only to the pods of the policy's own namespace.
-        let far_pods = any_selector(dice, "tier", &["front", "back"], 2);
-        let namespaces = any_selector(dice, "team", &["red", "blue"], 4);
+        let far_pods = random_selector(rng, "tier", &["front", "back"], 2);
+        let namespaces = random_selector(rng, "team", &["red", "blue"], 4);
         let blocks = [
             json!({"cidr": "198.51.100.0/24", "except": ["198.51.100.128/26"]}),
             json!({"cidr": "198.51.100.128/25"}),
             json!({"cidr": "2001:db8::/64", "except": ["2001:db8::/120", "2001:db8::190/124"]}),
             json!({"cidr": "2001:db8::/32", "except": ["2001:db8::129/128"]}),
         ];
-        match dice.roll(5) {
+        match rng.below(5) {
             0 => json!({"podSelector": pods}),
             1 => json!({"namespaceSelector": namespaces}),
             2 => json!({"podSelector": far_pods, "namespaceSelector": namespaces}),
-            _ => json!({"ipBlock": pick(dice, &blocks)}),
+            _ => json!({"ipBlock": pick(rng, &blocks)}),
         }
     };
-    let port = |dice: &mut Dice| {
-        let (protocol, number) = (pick(dice, &["TCP", "UDP", "SCTP"]), 80 + dice.roll(3));
-        match dice.roll(6) {
+    let port = |rng: &mut Rng| {
+        let (protocol, number) = (pick(rng, &["TCP", "UDP", "SCTP"]), 80 + rng.below(3));
+        match rng.below(6) {
             0 => json!({"protocol": protocol}),
             1 => json!({"protocol": protocol, "port": number - 1, "endPort": number}),
             2 => json!({"protocol": protocol, "port": number}),
-            3 => json!({"protocol": protocol, "port": pick(dice, &["main", "other", "unknown"])}),
+            3 => json!({"protocol": protocol, "port": pick(rng, &["main", "other", "unknown"])}),
             _ => pick(
-                dice,
+                rng,
                 &[json!({"protocol": "TCP", "port": "main"}), json!({"protocol": "UDP", "port": "other"})],
             ),
         }
     };
-    let peers: Vec<_> = (0..dice.roll(4)).map(|_| peer(dice)).collect();
-    json!({side: peers, "ports": (0..dice.roll(3)).map(|_| port(dice)).collect::<Vec<_>>()})
+    let peers: Vec<_> = (0..rng.below(4)).map(|_| peer(rng)).collect();
+    json!({side: peers, "ports": (0..rng.below(3)).map(|_| port(rng)).collect::<Vec<_>>()})
 }
 
-fn any_policy(dice: &mut Dice, number: u64) -> Value {
-    let types = pick(dice, &[&["Ingress"][..], &["Egress"], &["Ingress", "Egress"]]);
-    let selector = any_selector(dice, "tier", &["front", "back"], 4);
+fn random_policy(rng: &mut Rng, number: u64) -> Value {
+    let types = pick(rng, &[&["Ingress"][..], &["Egress"], &["Ingress", "Egress"]]);
+    let selector = random_selector(rng, "tier", &["front", "back"], 4);
     let mut spec = json!({"podSelector": selector, "policyTypes": types});
     for &direction in types {
         let side = if direction == "Ingress" { "from" } else { "to" };
-        spec[direction.to_lowercase()] = (0..dice.roll(4)).map(|_| any_rule(dice, side)).collect();
+        spec[direction.to_lowercase()] = (0..rng.below(4)).map(|_| random_rule(rng, side)).collect();
     }
-    policy(pick(dice, &NAMESPACES), &format!("seeded-{number}"), &spec)
+    policy(pick(rng, &NAMESPACES), &format!("seeded-{number}"), &spec)
 }
 
 fn policy(namespace: &str, name: &str, spec: &Value) -> Value {
@@ -266,7 +266,7 @@ fn policy(namespace: &str, name: &str, spec: &Value) -> Value {
 }
 
 /// Returns a policy that isolates all pods of `shop` in one direction and allows what `rules` match.
-fn shop(direction: &str, rules: &Value) -> Value {
+fn shop_policy(direction: &str, rules: &Value) -> Value {
     let name = direction.to_lowercase();
     policy("shop", &name, &json!({"podSelector": {}, "policyTypes": [direction], &name: rules}))
 }
@@ -327,7 +327,7 @@ struct Cluster<'f> {
     fabric: &'f Fabric,
     /// Network namespaces for pods that are created during the test.
     spare: &'f [Namespace],
-    ends: BTreeMap<String, End<'f>>,
+    endpoints: BTreeMap<String, Endpoint<'f>>,
     /// The Kubernetes namespaces and pods, as input for the oracle.
     objects: Vec<Value>,
     /// The API paths of the current policies.
@@ -363,29 +363,39 @@ impl<'f> Cluster<'f> {
         }
         let nodes = [api.pod(A, NODES[A], NET_CONF)?, api.pod(B, NODES[B], NET_CONF)?];
         let daemons = [nodes[A].start(&[])?, nodes[B].start(&[])?];
-        let (ends, policies, has_passed) = Default::default();
+        let (endpoints, policies, has_passed) = Default::default();
         let spare = &spaces[PODS.len()..];
-        let mut cluster =
-            Self { daemons, nodes, api, fabric, spare, ends, objects, policies, has_passed, next_tag: 0 };
+        let mut cluster = Self {
+            daemons,
+            nodes,
+            api,
+            fabric,
+            spare,
+            endpoints,
+            objects,
+            policies,
+            has_passed,
+            next_tag: 0,
+        };
         for (at, host) in fabric.hosts.iter().enumerate() {
             let own = vec![host.address.into(), format!("fd99::{}", host.address.octets()[3]).parse()?];
-            cluster.name(&format!("node-{}", NODES[at]), &host.ns, own);
-            cluster.name(&format!("bridge-{}", NODES[at]), &host.ns, addresses(at, 1)?);
-            cluster.name(&format!("tunnel-{}", NODES[at]), &host.ns, addresses(at, 0)?);
+            cluster.add_endpoint(&format!("node-{}", NODES[at]), &host.ns, own);
+            cluster.add_endpoint(&format!("bridge-{}", NODES[at]), &host.ns, addresses(at, 1)?);
+            cluster.add_endpoint(&format!("tunnel-{}", NODES[at]), &host.ns, addresses(at, 0)?);
         }
         for last in OUTSIDE {
             let both = [format!("198.51.100.{last}"), format!("2001:db8::{last}")];
             fabric
                 .outside
                 .sh(&format!("ip address add {} dev br0; ip address add {} dev br0", both[0], both[1]))?;
-            cluster.name(
+            cluster.add_endpoint(
                 &format!("outside{last}"),
                 &fabric.outside,
                 vec![both[0].parse()?, both[1].parse()?],
             );
         }
         for (at, (name, namespace, node)) in PODS.into_iter().enumerate() {
-            cluster.plug(name, &spaces[at], node, 10 + at)?;
+            cluster.attach(name, &spaces[at], node, 10 + at)?;
             let labels = [
                 json!({"app": name, "tier": "front"}),
                 json!({"app": name, "tier": "back"}),
@@ -394,23 +404,23 @@ impl<'f> Cluster<'f> {
             let ports = json!([{"name": "main", "containerPort": 80 + at % 3}, {"name": "other", "containerPort": 80 + at % 2, "protocol": "UDP"}]);
             let spec = json!({"nodeName": NODES[node], "containers": [{"name": "main", "image": "none", "ports": ports}]});
             let pod = cluster.add_pod(namespace, name, &labels[at % 3], &spec)?;
-            cluster.report(&pod, name, "Running")?;
+            cluster.set_pod_status(&pod, name, "Running")?;
             cluster.objects.push(pod);
         }
         Ok(cluster)
     }
 
-    fn name(&mut self, name: &str, ns: &'f Namespace, addresses: Vec<IpAddr>) {
-        self.ends.insert(name.to_owned(), End { ns, dialled: addresses.clone(), addresses });
+    fn add_endpoint(&mut self, name: &str, ns: &'f Namespace, addresses: Vec<IpAddr>) {
+        self.endpoints.insert(name.to_owned(), Endpoint { ns, dialled: addresses.clone(), addresses });
     }
 
     /// Attaches a namespace to the Node's bridge, replacing any endpoint with this name. Each port gets a new
     /// name, as with CNI.
-    fn plug(&mut self, name: &str, ns: &'f Namespace, node: usize, last: usize) -> Result<()> {
-        if let Some(old) = self.ends.get(name) {
+    fn attach(&mut self, name: &str, ns: &'f Namespace, node: usize, last: usize) -> Result<()> {
+        if let Some(old) = self.endpoints.get(name) {
             old.ns.ip("link delete eth0")?;
         }
-        self.name(name, ns, addresses(node, last)?);
+        self.add_endpoint(name, ns, addresses(node, last)?);
         let port = format!("veth{last}-{}", self.next_tag);
         self.fabric.hosts[node].ns.sh(&format!(
             "ip link add {port} mtu 1430 type veth peer name eth0 mtu 1430 address 02:00:00:00:0{node}:{last} netns {}
@@ -429,19 +439,19 @@ impl<'f> Cluster<'f> {
     }
 
     /// Sets the pod's phase and gives it an endpoint's addresses, as its kubelet would.
-    fn report(&self, pod: &Value, end: &str, phase: &str) -> Result<()> {
-        let all: Vec<_> = self.ends[end].addresses.iter().map(|ip| json!({"ip": ip})).collect();
+    fn set_pod_status(&self, pod: &Value, end: &str, phase: &str) -> Result<()> {
+        let all: Vec<_> = self.endpoints[end].addresses.iter().map(|ip| json!({"ip": ip})).collect();
         let status = json!({"status": {"phase": phase, "podIP": all[0]["ip"], "podIPs": all}});
         self.api.request("PATCH", &format!("{}/status", path(pod)), &status).map(drop)
     }
 
     fn restart(&mut self, node: usize, flags: &[&str]) -> Result<()> {
         if self.daemons[node].is_running()? {
-            self.daemons[node].terminate(PATIENCE)?;
+            self.daemons[node].terminate(TIMEOUT)?;
         }
         self.daemons[node] = match node {
             A => self.nodes[A].start(flags)?,
-            _ => self.nodes[B].start_with_shortcut(&self.api.admin_kubeconfig()?, flags)?,
+            _ => self.nodes[B].start_with_fast_path(&self.api.admin_kubeconfig()?, flags)?,
         };
         Ok(())
     }
@@ -477,7 +487,7 @@ impl<'f> Cluster<'f> {
                 "UDP" => SockProtocol::Udp,
                 _ => SockProtocol::Sctp,
             };
-            let (from, to, port) = (&self.ends[*from], &self.ends[*to], port.parse()?);
+            let (from, to, port) = (&self.endpoints[*from], &self.endpoints[*to], port.parse()?);
             for (&target, &dialled) in to.addresses.iter().zip(&to.dialled) {
                 let Some(&own) = from.addresses.iter().find(|it| it.is_ipv4() == target.is_ipv4()) else {
                     continue;
@@ -501,26 +511,26 @@ impl<'f> Cluster<'f> {
 
     /// Waits until exactly the allowed probes pass. With `rules_installed`, a denied probe that passes fails
     /// the test immediately.
-    fn wait_for_probes(&mut self, probes: &[Probe<'_>], rules_stand: bool) -> Result<()> {
+    fn wait_for_probes(&mut self, probes: &[Probe<'_>], rules_installed: bool) -> Result<()> {
         for probe in probes {
             *self.has_passed.entry(probe.text.clone()).or_default() |= probe.is_allowed;
         }
         wait_for("the allowed probes to pass, and no others", SOON, || {
-            let [passed, lost] = look(probes, self.next_tag)?;
+            let [passed, lost] = send_probes(probes, self.next_tag)?;
             self.next_tag += u32::try_from(probes.len())?;
             let faults = anyhow::anyhow!("refused, but passed: {passed:?}\nallowed, but lost: {lost:?}");
             match (passed.is_empty(), lost.is_empty()) {
                 (true, true) => Ok(Ok(())),
-                (false, _) if rules_stand => Ok(Err(faults)),
+                (false, _) if rules_installed => Ok(Err(faults)),
                 _ => Err(faults),
             }
         })?
     }
 
-    fn expect(&mut self, allowed: &str, refused: &str, rules_stand: bool) -> Result<()> {
+    fn expect(&mut self, allowed: &str, refused: &str, rules_installed: bool) -> Result<()> {
         let mut probes = self.probes(refused, false)?;
         probes.extend(self.probes(allowed, true)?);
-        self.wait_for_probes(&probes, rules_stand)
+        self.wait_for_probes(&probes, rules_installed)
             .with_context(|| format!("allowed: {allowed}; refused: {refused}"))
     }
 
@@ -535,7 +545,7 @@ impl<'f> Cluster<'f> {
     }
 
     /// Waits until `cli` prints `text` and exits with `code`, if one is given.
-    fn says(&self, line: &str, code: Option<i32>, text: &str) -> Result<()> {
+    fn wait_cli_prints(&self, line: &str, code: Option<i32>, text: &str) -> Result<()> {
         wait_for(&format!("cli {line} to say {text}"), SOON, || {
             let mut cli = self.fabric.outside.command(programs::ours("cli")?)?;
             let out = command::run(
@@ -555,23 +565,23 @@ impl<'f> Cluster<'f> {
         })
     }
 
-    fn health_names_who_does_not_enforce(&mut self) -> Result<()> {
+    fn health_reports_nodes_that_do_not_enforce(&mut self) -> Result<()> {
         self.apply(&NAMESPACES.map(deny_all))?;
-        self.says("health", None, "[policies-not-enforced]")?;
+        self.wait_cli_prints("health", None, "[policies-not-enforced]")?;
         self.stays("web db, web api, api job", "")?;
-        self.says("ping-mesh", Some(0), "mesh is complete: 2 hosts")?;
+        self.wait_cli_prints("ping-mesh", Some(0), "mesh is complete: 2 hosts")?;
         self.restart(A, ENFORCE)?;
-        self.says("health", None, "[separation]")?;
+        self.wait_cli_prints("health", None, "[separation]")?;
         self.restart(B, ENFORCE)?;
         self.becomes("", "web db, web api, api job")?;
-        self.says("health", Some(0), "hosts: 2 of 2 report, no problems")?;
-        self.says("ping-mesh", Some(0), "mesh is complete: 2 hosts")
+        self.wait_cli_prints("health", Some(0), "hosts: 2 of 2 report, no problems")?;
+        self.wait_cli_prints("ping-mesh", Some(0), "mesh is complete: 2 hosts")
     }
 
-    fn seeded_policies_mean_what_the_judge_says(&mut self) -> Result<()> {
+    fn random_policies_match_the_oracle(&mut self) -> Result<()> {
         let seed = std::env::var("WEFT_FAULT_SEED").map_or(Ok(1), |text| text.parse())?;
-        let (mut dice, python, file) =
-            (Dice::new(seed), prepared::python("policies")?, self.api.file("objects.json"));
+        let (mut rng, python, file) =
+            (Rng::new(seed), prepared::python("policies")?, self.api.file("objects.json"));
         let names =
             PODS.map(|pod| pod.0.to_owned()).into_iter().chain(OUTSIDE.map(|last| format!("outside{last}")));
         let (names, mut probes): (Vec<_>, _) = (names.collect(), Vec::new());
@@ -584,13 +594,13 @@ impl<'f> Cluster<'f> {
         self.wait_for_probes(&probes, true)?;
         for round in 0..ROUNDS {
             let policies: Vec<_> =
-                (0..3 + dice.roll(6)).map(|number| any_policy(&mut dice, number)).collect();
+                (0..3 + rng.below(6)).map(|number| random_policy(&mut rng, number)).collect();
             self.apply(&policies)?;
             let items = [&self.objects[..], &policies].concat();
             std::fs::write(&file, json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string())?;
-            let mut judge = self.fabric.outside.command(&python)?;
+            let mut oracle = self.fabric.outside.command(&python)?;
             let out = command::run(
-                judge
+                oracle
                     .args(["-m", "nca", "--connectivity", "--print_ipv6", "-o", "txt_no_fw_rules", "-r"])
                     .arg(&file),
             )?;
@@ -605,21 +615,24 @@ impl<'f> Cluster<'f> {
     }
 
     /// Checks, with fixed expectations, the cases in which the oracle's semantics differ.
-    fn where_the_judge_departs(&mut self) -> Result<()> {
+    fn cases_where_the_oracle_differs(&mut self) -> Result<()> {
         // An `ipBlock` also matches pod addresses.
         let blocks = json!([{"ipBlock": {"cidr": "10.244.0.0/16", "except": ["10.244.1.14/32"]}},
             {"ipBlock": {"cidr": "fd00:244::/48", "except": ["fd00:244:0:1::14/128"]}}]);
-        self.apply(&[shop("Ingress", &json!([{"from": blocks}]))])?;
+        self.apply(&[shop_policy("Ingress", &json!([{"from": blocks}]))])?;
         self.becomes("tool db, job db, job api", "cache db, cache api, outside1 db")?;
-        self.apply(&[shop("Egress", &json!([{"to": blocks}]))])?;
+        self.apply(&[shop_policy("Egress", &json!([{"to": blocks}]))])?;
         self.becomes("db tool, db job, api job", "db cache, api cache, db outside1")?;
 
         // A `hostNetwork` pod is neither selected by a policy nor matched as a peer.
         let spec =
             json!({"nodeName": "b", "hostNetwork": true, "containers": [{"name": "main", "image": "none"}]});
         let agent = self.add_pod("shop", "agent", &json!({"app": "tool"}), &spec)?;
-        self.report(&agent, "node-b", "Running")?;
-        self.apply(&[shop("Ingress", &json!([])), shop("Egress", &json!([{"to": [app("tool")]}]))])?;
+        self.set_pod_status(&agent, "node-b", "Running")?;
+        self.apply(&[
+            shop_policy("Ingress", &json!([])),
+            shop_policy("Egress", &json!([{"to": [app("tool")]}])),
+        ])?;
         self.becomes(
             "web tool, node-b outside1, outside1 node-b, job node-b",
             "web node-b, web job, job api",
@@ -632,7 +645,7 @@ impl<'f> Cluster<'f> {
             ("DoesNotExist", "tool db", "proxy db, cache api"),
         ] {
             let peer = json!({"namespaceSelector": {}, "podSelector": {"matchExpressions": [{"key": "tier", "operator": operator}]}});
-            let mut ingress = shop("Ingress", &json!([{"from": [peer]}]));
+            let mut ingress = shop_policy("Ingress", &json!([{"from": [peer]}]));
             ingress["spec"]["egress"] = json!([{"to": [app("nobody")]}]);
             self.apply(&[ingress])?;
             self.becomes(allowed, refused)?;
@@ -650,14 +663,15 @@ impl<'f> Cluster<'f> {
             "tunnel-b web, bridge-b web, web node-a, web bridge-a, api bridge-b",
         )?;
         let node = json!([{"ipBlock": {"cidr": "192.168.31.63/32"}}, {"ipBlock": {"cidr": "fd99::63/128"}}]);
-        self.apply(&[shop("Egress", &json!([{"to": node, "ports": [{"port": 80}]}]))])?;
+        self.apply(&[shop_policy("Egress", &json!([{"to": node, "ports": [{"port": 80}]}]))])?;
         self.becomes("web node-a TCP 80", "web node-a TCP 81, web node-a UDP 80, web bridge-a")?;
 
         // Emulate kube-proxy's rules for Services with one endpoint each.
         for (at, name) in ["db", "api"].into_iter().enumerate() {
             let dialled: Vec<IpAddr> =
                 vec![format!("10.96.0.1{at}").parse()?, format!("fd00:96::1{at}").parse()?];
-            for ((family, service), pod) in ["ip", "ip6"].iter().zip(&dialled).zip(&self.ends[name].addresses)
+            for ((family, service), pod) in
+                ["ip", "ip6"].iter().zip(&dialled).zip(&self.endpoints[name].addresses)
             {
                 let rules = format!(
                     "table {family} services {{
@@ -667,20 +681,21 @@ impl<'f> Cluster<'f> {
                 );
                 self.fabric.hosts.iter().try_for_each(|host| host.ns.nft(&rules))?;
             }
-            self.ends.insert(format!("{name}-service"), End { dialled, ..self.ends[name].clone() });
+            self.endpoints
+                .insert(format!("{name}-service"), Endpoint { dialled, ..self.endpoints[name].clone() });
         }
-        let ingress = shop("Ingress", &json!([{"from": [app("web"), app("job")]}]));
-        self.apply(&[ingress, shop("Egress", &json!([{"to": [app("db")]}]))])?;
+        let ingress = shop_policy("Ingress", &json!([{"from": [app("web"), app("job")]}]));
+        self.apply(&[ingress, shop_policy("Egress", &json!([{"to": [app("db")]}]))])?;
         self.becomes(
             "web db-service, job db-service, job api-service, db db-service, api api-service",
             "web api-service, tool db-service, cron db-service, cron api-service",
         )?;
-        self.apply(&[shop("Ingress", &json!([{}]))])?;
+        self.apply(&[shop_policy("Ingress", &json!([{}]))])?;
         self.becomes("web api-service, tool db-service, cron db-service, cron api-service", "")
     }
 
     fn paths(&self, from: &str, to: &str) -> Vec<Path<'f>> {
-        let (from, to) = (&self.ends[from], &self.ends[to]);
+        let (from, to) = (&self.endpoints[from], &self.endpoints[to]);
         to.addresses.iter().map(|&address| Path { from: from.ns, to: to.ns, address }).collect()
     }
 
@@ -688,21 +703,21 @@ impl<'f> Cluster<'f> {
     /// because they alone must not keep a flow alive.
     fn a_revoked_flow_stops(&mut self) -> Result<()> {
         let closed = policy("lab", "closed", &json!({"podSelector": {}}));
-        self.apply(&[closed.clone(), shop("Ingress", &json!([{"from": [app("tool"), app("job")]}]))])?;
+        self.apply(&[closed.clone(), shop_policy("Ingress", &json!([{"from": [app("tool"), app("job")]}]))])?;
         self.becomes("tool db, job db, tool api, job api", "db tool, api job")?;
         let paths =
             ["tool", "job"].map(|from| ["db", "api"].map(|to| self.paths(from, to)).concat()).concat();
         let flows = paths.into_iter().map(SocketPair::new).collect::<Result<Vec<_>>>()?;
-        let shortcuts = || {
+        let fast_path_packets = || {
             anyhow::Ok(datapath_status(&self.nodes[B].dir.join("run/overlayd.sock"))?["shortcut"]["sent"]["shortcut"].as_u64())
         };
-        let before = shortcuts()?.unwrap_or(0);
+        let before = fast_path_packets()?.unwrap_or(0);
         wait_for("allowed flows to take the fast path", SOON, || {
             flows.iter().try_for_each(|flow| flow.exchange([64; 50]))?;
-            ensure!(shortcuts()? > Some(before + 100), "too few packets did");
+            ensure!(fast_path_packets()? > Some(before + 100), "too few packets did");
             Ok(())
         })?;
-        self.apply(&[closed, shop("Ingress", &json!([]))])?;
+        self.apply(&[closed, shop_policy("Ingress", &json!([]))])?;
         for is_answer in [true, false] {
             let ends =
                 flows.iter().map(|it| if is_answer { (&it.far, &it.near) } else { (&it.near, &it.far) });
@@ -724,15 +739,15 @@ impl<'f> Cluster<'f> {
     }
 
     /// Spoofs with SCTP probes, because they need no reply, which would go to the address's real owner.
-    fn a_pod_has_only_its_own_addresses(&mut self) -> Result<()> {
+    fn pod_cannot_spoof_addresses(&mut self) -> Result<()> {
         for (forger, owner, target) in [("tool", "web", "db"), ("cron", "job", "api")] {
-            let (ns, stolen) = (self.ends[forger].ns, self.ends[owner].addresses.clone());
-            self.name("forger", ns, stolen.clone());
+            let (ns, stolen) = (self.endpoints[forger].ns, self.endpoints[owner].addresses.clone());
+            self.add_endpoint("forger", ns, stolen.clone());
             for (name, last) in [(forger, 1), (target, 2)] {
-                self.ends[name].ns.ip(&format!("address add fe80::{last}/64 dev eth0"))?;
-                self.name(
+                self.endpoints[name].ns.ip(&format!("address add fe80::{last}/64 dev eth0"))?;
+                self.add_endpoint(
                     &format!("{name}-link"),
-                    self.ends[name].ns,
+                    self.endpoints[name].ns,
                     vec![format!("fe80::{last}").parse()?],
                 );
             }
@@ -743,12 +758,12 @@ impl<'f> Cluster<'f> {
                 "for address in {} {}; do ip address add $address dev eth0; done",
                 stolen[0], stolen[1]
             ))?;
-            let tricks = format!(
+            let bypass_attempts = format!(
                 "forger db SCTP 80, forger api SCTP 80, {forger}-link {target}-link, {forger}-link {target}, {forger} {target}-link"
             );
-            self.becomes(&tricks, "")?;
-            self.apply(&[shop("Ingress", &json!([{"from": [app(owner)]}]))])?;
-            self.becomes(&format!("{owner} {target} SCTP 80"), &tricks)?;
+            self.becomes(&bypass_attempts, "")?;
+            self.apply(&[shop_policy("Ingress", &json!([{"from": [app(owner)]}]))])?;
+            self.becomes(&format!("{owner} {target} SCTP 80"), &bypass_attempts)?;
             ns.sh(&format!(
                 "ip address delete {}/32 dev eth0; ip address delete {}/128 dev eth0",
                 stolen[0], stolen[1]
@@ -758,7 +773,7 @@ impl<'f> Cluster<'f> {
         [A, B]
             .iter()
             .try_for_each(|&node| self.fabric.hosts[node].ns.ip("neighbour flush dev docker0").map(drop))?;
-        self.ends.values().try_for_each(|end| end.ns.sh("ip neighbour flush dev eth0 || true"))
+        self.endpoints.values().try_for_each(|end| end.ns.sh("ip neighbour flush dev eth0 || true"))
     }
 
     /// A successor pod reuses its predecessor's IP addresses, MAC address and UDP ports.
@@ -771,38 +786,38 @@ impl<'f> Cluster<'f> {
             }
         }
         let spec = json!({"nodeName": "a", "containers": [{"name": "main", "image": "none"}]});
-        let trusted = shop("Ingress", &json!([{"from": [app("trusted")]}]));
+        let trusted = shop_policy("Ingress", &json!([{"from": [app("trusted")]}]));
         let closed = policy("lab", "closed", &json!({"podSelector": {}}));
         for (last, is_stopped) in [(30, false), (31, true)] {
             self.apply(std::slice::from_ref(&trusted))?;
             self.becomes("tool job, db tool, api job", "tool db, tool api, job db, job api")?;
             let old = self.add_pod("lab", &format!("old{last}"), &json!({"app": "trusted"}), &spec)?;
-            self.plug("new", &self.spare[0], A, last)?;
+            self.attach("new", &self.spare[0], A, last)?;
             self.stays("tool job", "new tool, tool new, new job, job new, new outside1, new db")?;
-            self.nodes[A].announce(&old, &self.ends["new"].addresses)?;
+            self.nodes[A].announce(&old, &self.endpoints["new"].addresses)?;
             // Pause overlayd, to prove that it installed the rules before it responded.
             self.daemons[A].signal(nix::sys::signal::SIGSTOP)?;
             self.stays("new tool, tool new, new job, job new, new outside1, new db", "")?;
             self.daemons[A].signal(nix::sys::signal::SIGCONT)?;
-            self.report(&old, "new", "Running")?;
+            self.set_pod_status(&old, "new", "Running")?;
             self.becomes(&format!("{FLOWS}, db new UDP 81 5001, api new UDP 81 5001"), "")?;
 
             if is_stopped {
                 self.daemons[A].kill9()?;
             }
-            self.plug("new", &self.spare[1], A, last)?;
+            self.attach("new", &self.spare[1], A, last)?;
             if is_stopped {
                 self.stays("tool job", FLOWS)?;
             }
-            self.report(&old, "new", "Succeeded")?;
-            let heir = self.add_pod("lab", &format!("heir{last}"), &json!({}), &spec)?;
+            self.set_pod_status(&old, "new", "Succeeded")?;
+            let successor = self.add_pod("lab", &format!("heir{last}"), &json!({}), &spec)?;
             if is_stopped {
                 self.restart(A, ENFORCE)?;
             } else {
-                self.nodes[A].announce(&heir, &self.ends["new"].addresses)?;
+                self.nodes[A].announce(&successor, &self.endpoints["new"].addresses)?;
                 self.stays("new tool", "new db, new db UDP 80 5000")?;
             }
-            self.report(&heir, "new", "Running")?;
+            self.set_pod_status(&successor, "new", "Running")?;
             self.becomes("new tool, new job", FLOWS)?;
             // Late replies would start flows in the opposite direction, and the successor's packets would
             // then pass as replies.
@@ -813,7 +828,7 @@ impl<'f> Cluster<'f> {
             if is_stopped {
                 self.restart(A, ENFORCE)?;
             } else {
-                self.while_nftables_refuses()?;
+                self.lock_table_until_reported()?;
             }
             self.becomes("new tool", "db new UDP 5000 80, new db UDP 80 5000")?;
 
@@ -824,7 +839,7 @@ impl<'f> Cluster<'f> {
             self.becomes("new db", "")?;
             wait_for("the predecessor's entries to go", SOON, || {
                 let entries = self.fabric.hosts[A].ns.run("conntrack", "-L -p udp --sport 5000")?;
-                let db = self.ends["db"].addresses.iter();
+                let db = self.endpoints["db"].addresses.iter();
                 ensure!(
                     !db.map(|it| format!("dst={it} ")).any(|it| entries.stdout.contains(&it)),
                     "{entries}"
@@ -837,40 +852,40 @@ impl<'f> Cluster<'f> {
     }
 
     /// Lets another process own the isolation table on Node `a` until `cli health` reports the problem.
-    fn while_nftables_refuses(&self) -> Result<()> {
+    fn lock_table_until_reported(&self) -> Result<()> {
         // Only the process that created a table with the `owner` flag may change it.
         let script =
             "mkfifo $0; exec <>$0; echo \"delete table $1; add table $1 { flags owner; }\" >$0; exec nft -i";
         let mut shell = self.fabric.hosts[A].ns.command("sh")?;
         shell.args(["-ec", script]).arg(self.api.file("commands")).arg("inet overlayd-separation-1");
         let owner = Process::spawn("nft", shell, &self.api.file("nft.log"))?;
-        self.says("health", None, "nftables refuses the rules")?;
+        self.wait_cli_prints("health", None, "nftables refuses the rules")?;
         drop(owner);
-        self.says("health", Some(0), "hosts: 2 of 2 report, no problems")
+        self.wait_cli_prints("health", Some(0), "hosts: 2 of 2 report, no problems")
     }
 
-    fn rules_outlast_daemons_and_a_flush(&mut self) -> Result<()> {
+    fn rules_survive_restarts_and_a_flush(&mut self) -> Result<()> {
         const ALLOWED: &str = "tool db, tool api, job db, job api";
         const REFUSED: &str = "proxy db, proxy api, cache db, cache api";
-        let from_lab = shop("Ingress", &json!([{"from": [app("tool"), app("job")]}]));
+        let from_lab = shop_policy("Ingress", &json!([{"from": [app("tool"), app("job")]}]));
         self.apply(std::slice::from_ref(&from_lab))?;
         self.becomes(ALLOWED, REFUSED)?;
         let paths = [self.paths("tool", "db"), self.paths("tool", "api"), self.paths("job", "db")].concat();
         let (start, flows) =
-            (Instant::now(), paths.into_iter().map(Stamped::start).collect::<Result<Vec<_>>>()?);
+            (Instant::now(), paths.into_iter().map(StampedFlow::start).collect::<Result<Vec<_>>>()?);
         self.daemons.iter_mut().try_for_each(Process::kill9)?;
         self.api.kill9()?;
         self.stays(ALLOWED, REFUSED)?;
         for node in [A, B] {
             self.restart(node, ENFORCE)?;
-            self.daemons[node].wait_until("/readyz", PATIENCE, |_| self.nodes[node].is_ready(false))?;
+            self.daemons[node].wait_until("/readyz", TIMEOUT, |_| self.nodes[node].is_ready(false))?;
         }
         self.stays(ALLOWED, REFUSED)?;
         self.api.start()?;
         self.apply(&[from_lab, deny_all("edge")])?;
         self.stays(ALLOWED, REFUSED)?;
         self.becomes(ALLOWED, "proxy outside1, cache outside1")?;
-        flows.into_iter().try_for_each(|flow| flow.is_whole_since(start))?;
+        flows.into_iter().try_for_each(|flow| flow.check_lossless_since(start))?;
 
         for (node, host) in self.fabric.hosts.iter().enumerate() {
             host.ns.nft("flush ruleset")?;
@@ -927,7 +942,7 @@ impl<'f> Cluster<'f> {
             ("edge/proxy 198.51.100.1:80", 1, "deny-all"),
             ("shop/web shop/nobody:80", 1, "nobody"),
         ] {
-            self.says(&format!("reach {question}"), Some(code), text)?;
+            self.wait_cli_prints(&format!("reach {question}"), Some(code), text)?;
         }
         Ok(())
     }

@@ -11,19 +11,19 @@ use weft_tests::nodes::{Node, Overlay};
 use weft_tests::older_kernel::without_tunnel_programs;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::scene::RUST;
+use weft_tests::testbed::RUST;
 use weft_tests::wait::{SOON, wait_for};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
 
 /// The `overlayd` of a second network, `/blue/network`. Its files are in the same directory as the first
 /// network's.
-struct Blue {
+struct BlueDaemon {
     daemon: Process,
     file: PathBuf,
 }
 
-impl Blue {
+impl BlueDaemon {
     fn start(overlay: &Overlay<'_>, host: &Host, config: &str, flags: &[&str]) -> Result<Self> {
         overlay.store().set("/blue/network/config", config)?;
         let dir = overlay.file(&host.address.to_string());
@@ -86,7 +86,7 @@ fn two_networks(flags: &[&str]) -> Result<()> {
     let config = r#"{"Network": "172.21.0.0/16", "Backend": {"Type": "vxlan", "VNI": 2}}"#;
     let mut blues = Vec::new();
     for host in &fabric.hosts {
-        blues.push(Blue::start(&overlay, host, config, flags)?.ready()?);
+        blues.push(BlueDaemon::start(&overlay, host, config, flags)?.ready()?);
     }
     // Ping between the hosts in both networks, which share one UDP port.
     for (device, network) in [("flannel.1", "172.17."), ("flannel.2", "172.21.")] {
@@ -118,7 +118,7 @@ fn each_network_has_an_nftables_table_of_its_own() -> Result<()> {
     let host = &fabric.hosts[0];
     let second =
         r#"{"Network": "172.21.0.0/16", "EnableNFTables": true, "Backend": {"Type": "vxlan", "VNI": 2}}"#;
-    let _blue = Blue::start(&overlay, host, second, &["-iptables-resync=1"])?.ready()?;
+    let _blue = BlueDaemon::start(&overlay, host, second, &["-iptables-resync=1"])?.ready()?;
     let apart = || -> Result<()> {
         let (first, second) = (("flannel-ipv4", "172.17.0.0/16"), ("flannel-ipv4-2", "172.21.0.0/16"));
         for ((table, own), (_, other)) in [(first, second), (second, first)] {
@@ -133,7 +133,7 @@ fn each_network_has_an_nftables_table_of_its_own() -> Result<()> {
 }
 
 #[test]
-fn a_network_that_was_here_before_keeps_its_rules_as_another_one() -> Result<()> {
+fn rules_of_a_former_address_range_stay_when_another_network_uses_it() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let mut node = overlay.node(0, &["-iptables-resync=1"])?;
@@ -142,7 +142,7 @@ fn a_network_that_was_here_before_keeps_its_rules_as_another_one() -> Result<()>
     let config = CONFIG.replace("172.17", "172.18");
     overlay.store().set("/coreos.com/network/config", &config)?;
     let second = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan", "VNI": 2}}"#;
-    let _blue = Blue::start(&overlay, &fabric.hosts[0], second, &["-iptables-resync=1"])?.ready()?;
+    let _blue = BlueDaemon::start(&overlay, &fabric.hosts[0], second, &["-iptables-resync=1"])?.ready()?;
     node.start()?;
     has_rules_of(&fabric.hosts[0], &["172.17.0.0/16", "172.18.0.0/16"])?;
     let deleted = format!("{}", node.process()?.log().matches("iptables -D").count());
@@ -151,7 +151,7 @@ fn a_network_that_was_here_before_keeps_its_rules_as_another_one() -> Result<()>
 }
 
 #[test]
-fn what_two_networks_cannot_share_is_refused_before_a_lease_is_taken() -> Result<()> {
+fn conflicts_between_networks_are_rejected_before_a_lease_is_taken() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let mut node = overlay.node(0, &["-datapath=rust"])?;
@@ -159,7 +159,7 @@ fn what_two_networks_cannot_share_is_refused_before_a_lease_is_taken() -> Result
     let holder = format!("process {} (overlayd)", node.process()?.pid());
 
     let same_vni = r#"{"Network": "172.21.0.0/16", "Backend": {"Type": "vxlan"}}"#;
-    let why = Blue::start(&overlay, host, same_vni, &[])?.refused(&overlay)?;
+    let why = BlueDaemon::start(&overlay, host, same_vni, &[])?.refused(&overlay)?;
     let words = format!(
         "the network /blue/network has the VNI 1, which the network /coreos.com/network already uses on this host ({holder}): set another \
          Backend.VNI in one of the two configs (only the vxlan backend has this option), and restart overlayd on all hosts"
@@ -169,13 +169,13 @@ fn what_two_networks_cannot_share_is_refused_before_a_lease_is_taken() -> Result
     let socket =
         format!("-status-socket={}", overlay.file(&host.address.to_string()).join("overlayd.sock").display());
     let second = r#"{"Network": "172.21.0.0/16", "Backend": {"Type": "vxlan", "VNI": 2}}"#;
-    let why = Blue::start(&overlay, host, second, &[&socket])?.refused(&overlay)?;
+    let why = BlueDaemon::start(&overlay, host, second, &[&socket])?.refused(&overlay)?;
     let words = "overlayd.sock: another overlayd answers there: stop it, or give each network a -subnet-file of its own";
     ensure!(why.contains(words), "{why}");
 
     host.ns.ip("link add other up type vxlan external dstport 4789")?;
     let taken = r#"{"Network": "172.21.0.0/16", "Backend": {"Type": "vxlan", "VNI": 2, "Port": 4789}}"#;
-    let why = Blue::start(&overlay, host, taken, &["-datapath=kernel"])?.refused(&overlay)?;
+    let why = BlueDaemon::start(&overlay, host, taken, &["-datapath=kernel"])?.refused(&overlay)?;
     let words =
         "UDP port 4789 is taken by the VXLAN device other, which does not share it: set another Backend.Port";
     ensure!(why.contains(words), "{why}");
@@ -184,7 +184,7 @@ fn what_two_networks_cannot_share_is_refused_before_a_lease_is_taken() -> Result
     symlink("/etc", &link)?;
     lchown(&link, Some(4711), None)?;
     let file = format!("-subnet-file={}", link.join("subnet.env").display());
-    let why = Blue::start(&overlay, host, second, &[&file])?.refused(&overlay)?;
+    let why = BlueDaemon::start(&overlay, host, second, &[&file])?.refused(&overlay)?;
     let words = "link/subnet.env: link is a symbolic link that belongs to user 4711, and is not followed: give a path without it";
     ensure!(why.contains("flag -subnet-file: ") && why.contains(words), "{why}");
     Ok(())

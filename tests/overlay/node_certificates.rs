@@ -8,14 +8,14 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use overlay_api::containers::List;
 use overlay_api::containers::file::Writer;
-use overlay_api::names::client::DnsClient;
+use overlay_api::dns::client::DnsClient;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping};
 use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
 use weft_tests::pki::{self, host_id};
 use weft_tests::programs;
-use weft_tests::scene::{A, B};
+use weft_tests::testbed::{A, B};
 use weft_tests::wait::{ONE_TRY, SOON, wait_for};
 
 const CONFIG: &str = r#"{"Network": "172.17.0.0/16", "EnableIPv6": true, "IPv6Network": "fd00:17::/48", "Backend": {"Type": "vxlan"}}"#;
@@ -45,7 +45,7 @@ fn flags(certs: &Path, name: &str) -> [String; 7] {
 }
 
 #[test]
-fn nodes_run_the_overlay_and_change_only_their_own_subnets() -> Result<()> {
+fn worker_hosts_run_the_overlay_and_change_only_their_own_subnets() -> Result<()> {
     let (fabric, dir) = (Fabric::new(&HOSTS[..2])?, tempfile::tempdir()?);
     let certs = dir.path();
     fabric.add_ipv6()?;

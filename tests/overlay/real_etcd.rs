@@ -5,15 +5,15 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
 use weft_tests::fabric::Fabric;
 use weft_tests::flannel;
-use weft_tests::stage::Stage;
-use weft_tests::wait::{PATIENCE, SOON, wait_for};
+use weft_tests::tutorial_hosts::TutorialHosts;
+use weft_tests::wait::{SOON, TIMEOUT, wait_for};
 
 #[test]
 fn the_overlay_runs_on_debians_etcd() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let stage = Stage::new(&fabric, Server::Debian)?;
+    let stage = TutorialHosts::new(&fabric, Server::Debian)?;
     let _stores = stage.start_stores()?;
-    wait_for("etcd to be healthy", PATIENCE, || {
+    wait_for("etcd to be healthy", TIMEOUT, || {
         let out = stage.etcdctl(0, &["cluster-health"])?;
         let lines = out.ok()?.lines().filter(|l| l.contains(" is healthy")).count();
         ensure!(lines == 4, "{out}");
@@ -27,9 +27,9 @@ fn the_overlay_runs_on_debians_etcd() -> Result<()> {
     let _first = stage.start_overlay(1)?;
     let mut second = stage.start_overlay(2)?;
     let envs = [flannel::checked_subnet_env(&stage, 1)?, flannel::checked_subnet_env(&stage, 2)?];
-    flannel::both_nodes_are_right(&stage, &fabric, &envs)?;
+    flannel::check_both_hosts(&stage, &fabric, &envs)?;
     flannel::containers_reach_each_other(&fabric, &envs)?;
-    wait_for("a complete mesh", PATIENCE, || stage.cli(0, &["ping-mesh"])?.ok().map(drop))?;
+    wait_for("a complete mesh", TIMEOUT, || stage.cli(0, &["ping-mesh"])?.ok().map(drop))?;
 
     // A restart keeps subnet, device and routes.
     let mac = flannel::mac(&fabric.hosts[2].ns)?;
@@ -38,12 +38,12 @@ fn the_overlay_runs_on_debians_etcd() -> Result<()> {
     let mut second = stage.start_overlay(2).context("restart")?;
     ensure!(flannel::checked_subnet_env(&stage, 2)? == envs[1], "another subnet after a restart");
     ensure!(flannel::mac(&fabric.hosts[2].ns)? == mac, "another MAC after a restart");
-    flannel::both_nodes_are_right(&stage, &fabric, &envs)?;
+    flannel::check_both_hosts(&stage, &fabric, &envs)?;
 
     // When its lease is revoked, a daemon exits with an error so that systemd restarts it, and its peers
     // remove their entries for it.
     stage.etcdctl(0, &["rm", &format!("/coreos.com/network/subnets/{}-24", envs[1].base)])?.ok()?;
     let status = second.process.wait_exit(SOON)?;
     ensure!(status.code() == Some(1), "lost lease: {status}\n{}", second.process.log_tail());
-    flannel::peer_entries(&fabric, 1, &[])
+    flannel::check_peer_entries(&fabric, 1, &[])
 }

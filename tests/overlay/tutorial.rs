@@ -12,13 +12,13 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
 use weft_tests::fabric::Fabric;
 use weft_tests::flannel;
-use weft_tests::stage::{Stage, SubnetEnv};
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::tutorial_hosts::{SubnetEnv, TutorialHosts};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 #[test]
 fn every_step_of_the_guide_works() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let stage = Stage::new(&fabric, Server::Weft)?;
+    let stage = TutorialHosts::new(&fabric, Server::Weft)?;
 
     let _stores = stage.start_stores().context("etcd chapter: systemctl start etcd")?;
     cluster_is_healthy(&stage)?;
@@ -27,9 +27,9 @@ fn every_step_of_the_guide_works() -> Result<()> {
     let _first = stage.start_overlay(1).context("systemctl start flanneld on the first node")?;
     let _second = stage.start_overlay(2).context("systemctl start flanneld on the second node")?;
     let envs = [flannel::checked_subnet_env(&stage, 1)?, flannel::checked_subnet_env(&stage, 2)?];
-    flannel::both_nodes_are_right(&stage, &fabric, &envs)?;
-    flannel::rules_are_flannels(&fabric, 1, &envs[0])?;
-    flannel::rules_are_flannels(&fabric, 2, &envs[1])?;
+    flannel::check_both_hosts(&stage, &fabric, &envs)?;
+    flannel::check_rules(&fabric, 1, &envs[0])?;
+    flannel::check_rules(&fabric, 2, &envs[1])?;
 
     docker_options(&stage, &envs)?;
     flannel::containers_reach_each_other(&fabric, &envs)?;
@@ -38,9 +38,9 @@ fn every_step_of_the_guide_works() -> Result<()> {
 
 /// Runs the guide's health check with Debian's etcdctl. Expects the exact wording, one line per member, and
 /// exit status 0.
-fn cluster_is_healthy(stage: &Stage<'_>) -> Result<()> {
+fn cluster_is_healthy(stage: &TutorialHosts<'_>) -> Result<()> {
     // etcdctl asks each member only once, and a member calls itself unhealthy after one second without a quorum.
-    let out = wait_for("healthy members", PATIENCE, || {
+    let out = wait_for("healthy members", TIMEOUT, || {
         let out = stage.etcdctl(0, &["cluster-health"])?;
         ensure!(!out.stdout.contains("unhealthy"), "{out}");
         Ok(out)
@@ -64,7 +64,7 @@ fn cluster_is_healthy(stage: &Stage<'_>) -> Result<()> {
         let url = format!("{endpoint}/health");
         let words = [&["curl", "-sS", "-f"], &ca[..], &[&url]].concat();
         let words: Vec<String> = words.into_iter().map(str::to_owned).collect();
-        wait_for(&url, PATIENCE, || {
+        wait_for(&url, TIMEOUT, || {
             let out = weft_tests::command::run(&mut stage.hosts[0].command(&words)?)?;
             ensure!(out.ok()?.contains("true"), "{out}");
             Ok(())
@@ -75,7 +75,7 @@ fn cluster_is_healthy(stage: &Stage<'_>) -> Result<()> {
 
 /// Runs the unit's `ExecStartPost` command, which overwrites its own input file, and checks the Docker
 /// options.
-fn docker_options(stage: &Stage<'_>, envs: &[SubnetEnv; 2]) -> Result<()> {
+fn docker_options(stage: &TutorialHosts<'_>, envs: &[SubnetEnv; 2]) -> Result<()> {
     for (host, env) in [1, 2].into_iter().zip(envs) {
         stage.run_docker_opts(host)?;
         let bip = &env.bip;
@@ -90,10 +90,10 @@ fn docker_options(stage: &Stage<'_>, envs: &[SubnetEnv; 2]) -> Result<()> {
 }
 
 /// Runs `cli health` and `cli ping-mesh` against the same cluster.
-fn operator_commands(stage: &Stage<'_>) -> Result<()> {
+fn operator_commands(stage: &TutorialHosts<'_>) -> Result<()> {
     let out = stage.cli(0, &["health"])?;
     ensure!(out.ok()?.lines().any(|line| line == "cluster is healthy"), "{out}");
-    let out = wait_for("a complete mesh", PATIENCE, || {
+    let out = wait_for("a complete mesh", TIMEOUT, || {
         let out = stage.cli(0, &["ping-mesh"])?;
         out.ok()?;
         Ok(out)
@@ -102,7 +102,7 @@ fn operator_commands(stage: &Stage<'_>) -> Result<()> {
     for host in ["192.168.31.65", "192.168.31.66"] {
         ensure!(text.contains(host), "no {host} in the matrix: {out}");
     }
-    let report: serde_json::Value = wait_for("a complete mesh in JSON", PATIENCE, || {
+    let report: serde_json::Value = wait_for("a complete mesh in JSON", TIMEOUT, || {
         let out = stage.cli(0, &["ping-mesh", "-o", "json"])?;
         serde_json::from_str(out.ok()?).context("ping-mesh -o json")
     })?;

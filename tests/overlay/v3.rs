@@ -17,15 +17,15 @@ use weft_tests::{
     cluster::{Cluster, Server},
     command::{self, Output},
     etcdctl::Etcdctl,
-    fabric::{Fabric, HOSTS, ROUTER, ping, ping_patiently},
+    fabric::{Fabric, HOSTS, ROUTER, ping, ping_with_long_timeout},
     flannel,
     nodes::{CONFIG_KEY, Node, Overlay},
     ports::free_addresses,
     process::Process,
     programs,
     relay::Relay,
-    scene::{A, B},
-    wait::{PATIENCE, SOON, wait_for},
+    testbed::{A, B},
+    wait::{SOON, TIMEOUT, wait_for},
 };
 
 const CONFIG: &str =
@@ -45,8 +45,8 @@ fn cli(fabric: &Fabric, args: &str) -> Result<Output> {
 }
 
 /// Returns a client whose timeouts are long enough for a stalled store.
-fn patient_client(endpoint: String) -> Result<Client, ClientError> {
-    let (dial_timeout, request_timeout) = (PATIENCE, Some(PATIENCE));
+fn long_timeout_client(endpoint: String) -> Result<Client, ClientError> {
+    let (dial_timeout, request_timeout) = (TIMEOUT, Some(TIMEOUT));
     Client::new(Config { endpoints: vec![endpoint], dial_timeout, request_timeout, ..Config::default() })
 }
 
@@ -81,12 +81,12 @@ fn routes(fabric: &Fabric, host: usize) -> Result<String> {
 }
 
 #[test]
-fn a_key_stays_when_the_answer_to_its_renewal_is_lost() -> Result<()> {
+fn key_survives_a_lost_response_to_its_renewal() -> Result<()> {
     let mut store = Cluster::on_loopback(Server::Weft, 1)?;
     store.start()?;
     let ([relayed], direct) = (free_addresses()?, store.members[0].endpoint().address);
-    let _relay = Relay::losing_answers(relayed, direct, b"renewed")?;
-    let keys = |address| patient_client(format!("http://{address}")).map(Keys::V3);
+    let _relay = Relay::dropping_responses(relayed, direct, b"renewed")?;
+    let keys = |address| long_timeout_client(format!("http://{address}")).map(Keys::V3);
     let (relayed, direct) = (keys(relayed)?, keys(direct)?);
     tokio::runtime::Runtime::new()?.block_on(async {
         let first = relayed.put("/n/a", "first".to_owned(), Some(600), Condition::Absent).await?;
@@ -188,7 +188,7 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
         ensure!(routes.contains("172.17.210.0/24"), "{routes}");
         Ok(())
     })?;
-    ping_patiently(&boxes[A].ns, boxes[B].address, 56)
+    ping_with_long_timeout(&boxes[A].ns, boxes[B].address, 56)
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn a_lease_is_kept_and_lost_as_with_v2() -> Result<()> {
 }
 
 #[test]
-fn the_keyspace_is_found_or_chosen() -> Result<()> {
+fn api_version_is_detected_or_set_by_the_flag() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = overlay(&fabric, true)?;
     let mut first = overlay.node(A, &[])?;
@@ -292,7 +292,7 @@ fn the_keyspace_is_found_or_chosen() -> Result<()> {
 }
 
 #[test]
-fn a_store_without_the_api_that_is_asked_for_is_told_from_one_that_waits() -> Result<()> {
+fn missing_v2_api_causes_an_error_instead_of_a_wait() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let overlay = overlay(&fabric, false)?;
     let mut command = fabric.hosts[A].ns.command(programs::ours("overlayd")?)?;
@@ -311,21 +311,21 @@ fn a_store_without_the_api_that_is_asked_for_is_told_from_one_that_waits() -> Re
 
 /// overlayd uses `Keys` without knowing which API is behind it, so both APIs must behave identically.
 #[test]
-fn the_keys_of_both_apis_answer_alike() -> Result<()> {
+fn keys_behave_the_same_with_both_apis() -> Result<()> {
     for server in [Server::Debian, Server::Weft] {
-        both_apis_answer_alike(server).with_context(|| format!("{server:?}"))?;
+        check_both_apis(server).with_context(|| format!("{server:?}"))?;
     }
     Ok(())
 }
 
-fn both_apis_answer_alike(server: Server) -> Result<()> {
+fn check_both_apis(server: Server) -> Result<()> {
     let mut store = Cluster::on_loopback(server, 1)?;
     store.start()?;
     let endpoint = format!("http://{}", store.members[0].endpoint().address);
-    let client = &patient_client(endpoint.clone())?;
+    let client = &long_timeout_client(endpoint.clone())?;
     tokio::runtime::Runtime::new()?.block_on(async {
         for keys in [Keys::V2(client.v2().clone()), Keys::V3(client.clone())] {
-            let answers = tokio::time::timeout(PATIENCE, keys_answer(&keys)).await;
+            let answers = tokio::time::timeout(TIMEOUT, check_key_operations(&keys)).await;
             answers.context("an answer is missing")?.with_context(|| format!("{keys:?}"))?;
         }
         // flannel uses a v3 prefix verbatim, whereas every v2 key begins with a slash.
@@ -348,20 +348,20 @@ fn both_apis_answer_alike(server: Server) -> Result<()> {
     })?;
     // The `cli` commands resolve prefixes in the same way.
     for (given, found) in [("my/network", "my/network"), ("own/network", "/own/network")] {
-        for (command, says) in [
+        for (command, expected) in [
             ("health", format!("correct the key {found}/config")),
             ("ping-mesh", format!("no lease under {found}/subnets")),
         ] {
             let mut cli = Command::new(programs::ours("cli")?);
             cli.args([command, "--prefix", given, "--endpoints", &endpoint]);
             let out = command::run(&mut cli)?;
-            ensure!(out.stdout.contains(&says), "{out}");
+            ensure!(out.stdout.contains(&expected), "{out}");
         }
     }
     Ok(())
 }
 
-async fn keys_answer(keys: &Keys) -> Result<()> {
+async fn check_key_operations(keys: &Keys) -> Result<()> {
     fn code<T>(answer: Result<T, ClientError>) -> Option<u32> {
         answer.err().and_then(|error| error.api_code())
     }

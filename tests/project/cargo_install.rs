@@ -4,12 +4,12 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use weft_tests::wait::{LONG, PATIENCE};
+use weft_tests::wait::{LONG, TIMEOUT};
 use weft_tests::{command, prepared, programs};
 
 /// Runs `install` and then restores the binaries in target/debug. `cargo install` moves them away, but the
 /// README and the scripts expect them there after `cargo build`.
-fn keeping_the_built_programs<T>(install: impl FnOnce() -> Result<T>) -> Result<T> {
+fn preserving_built_binaries<T>(install: impl FnOnce() -> Result<T>) -> Result<T> {
     let debug = programs::target_dir()?.join("debug");
     let kept = tempfile::tempdir_in(&debug)?;
     let built: Vec<_> =
@@ -28,7 +28,7 @@ fn keeping_the_built_programs<T>(install: impl FnOnce() -> Result<T>) -> Result<
 /// libraries that are already built.
 #[test]
 #[ignore = "needs root: tests/run"]
-fn one_command_installs_three_programs_that_run_the_demo() -> Result<()> {
+fn one_command_installs_three_binaries_that_run_the_demo() -> Result<()> {
     programs::require_root()?;
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("workspace root")?;
     let prefix = tempfile::tempdir()?;
@@ -38,7 +38,7 @@ fn one_command_installs_three_programs_that_run_the_demo() -> Result<()> {
     // build without it.
     install.args(["--features", "tokio/test-util"]);
     install.arg("--root").arg(prefix.path()).arg("--target-dir").arg(programs::target_dir()?);
-    keeping_the_built_programs(|| command::run_with(&mut install, b"", LONG))?.ok()?;
+    preserving_built_binaries(|| command::run_with(&mut install, b"", LONG))?.ok()?;
 
     let bin = prefix.path().join("bin");
     let mut installed: Vec<String> = std::fs::read_dir(&bin)?
@@ -58,7 +58,7 @@ fn one_command_installs_three_programs_that_run_the_demo() -> Result<()> {
     let empty = tempfile::tempdir()?;
     let mut demo = Command::new(bin.join("cli"));
     demo.arg("demo").current_dir(empty.path()).env_clear().env("PATH", "/nonexistent");
-    let out = command::run_with(&mut demo, b"", PATIENCE)?;
+    let out = command::run_with(&mut demo, b"", TIMEOUT)?;
     ensure!(out.ok()?.contains("mesh is complete"), "{out}");
     ensure!(std::fs::read_dir(empty.path())?.next().is_none(), "the demo left something in its directory");
     Ok(())

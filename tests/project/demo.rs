@@ -8,18 +8,18 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use weft_tests::demo::{DemoScene, NOBODY};
+use weft_tests::demo::{DemoFixture, NOBODY};
 use weft_tests::manual::block;
 use weft_tests::older_kernel::without_tunnel_programs;
 use weft_tests::process::Process;
-use weft_tests::wait::{PATIENCE, SOON, wait_for};
+use weft_tests::wait::{SOON, TIMEOUT, wait_for};
 use weft_tests::{command, ns, programs};
 
 /// Starts a demo and waits until the stores are running, which is when there is the most to tear down.
-fn begun(scene: &DemoScene) -> Result<Process> {
-    let mut demo = scene.start()?;
-    demo.wait_until("a store to run", PATIENCE, |_| {
-        let all = scene.processes();
+fn start_until_stores_run(fixture: &DemoFixture) -> Result<Process> {
+    let mut demo = fixture.start()?;
+    demo.wait_until("a store to run", TIMEOUT, |_| {
+        let all = fixture.processes();
         ensure!(all.iter().any(|(_, line)| line.contains("store ")), "{all:?}");
         Ok(())
     })?;
@@ -27,8 +27,8 @@ fn begun(scene: &DemoScene) -> Result<Process> {
 }
 
 /// Checks that `command` exits with 1 and prints all of `why` to stderr.
-fn refused(mut command: Command, why: &[&str]) -> Result<()> {
-    let out = command::run_with(&mut command, b"", PATIENCE)?;
+fn check_fails(mut command: Command, why: &[&str]) -> Result<()> {
+    let out = command::run_with(&mut command, b"", TIMEOUT)?;
     out.exits(1)?;
     for part in why {
         ensure!(out.stderr.contains(part), "no `{part}` said by {out}");
@@ -40,9 +40,9 @@ fn refused(mut command: Command, why: &[&str]) -> Result<()> {
 #[ignore = "needs root: tests/run"]
 fn the_demo_succeeds_and_leaves_nothing() -> Result<()> {
     programs::require_root()?;
-    let scene = DemoScene::new()?;
-    let mut demo = scene.start()?;
-    let status = demo.wait_exit(PATIENCE)?;
+    let fixture = DemoFixture::new()?;
+    let mut demo = fixture.start()?;
+    let status = demo.wait_exit(TIMEOUT)?;
     ensure!(status.success(), "cli demo: {status}\n{}", demo.log());
     let log = demo.log();
     ensure!(log.contains("refused by the label weft.allow="), "no refusal shown:\n{log}");
@@ -55,30 +55,30 @@ fn the_demo_succeeds_and_leaves_nothing() -> Result<()> {
     let last = log.lines().last().unwrap_or_default();
     let figures = last.split(' ').filter(|word| word.parse::<u64>().is_ok_and(|trips| trips > 0));
     ensure!(last.contains(" with the fast path, ") && figures.count() == 2, "nothing measured:\n{log}");
-    scene.nothing_is_left()
+    fixture.check_no_leftovers()
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
 fn the_demo_also_succeeds_with_the_kernels_data_path() -> Result<()> {
     programs::require_root()?;
-    let scene = DemoScene::new()?;
-    let mut demo = scene.start_with(&["--datapath", "kernel", "--verbose"])?;
-    let status = demo.wait_exit(PATIENCE)?;
+    let fixture = DemoFixture::new()?;
+    let mut demo = fixture.start_with(&["--datapath", "kernel", "--verbose"])?;
+    let status = demo.wait_exit(TIMEOUT)?;
     let log = demo.log();
     ensure!(status.success(), "cli demo --datapath kernel: {status}\n{log}");
     ensure!(log.contains("-datapath=kernel"), "overlayd did not get the flag:\n{log}");
     ensure!(log.ends_with("The fast path was not measured: only --datapath rust has it.\n"), "{log}");
-    scene.nothing_is_left()
+    fixture.check_no_leftovers()
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn on_a_kernel_without_the_programs_the_demo_says_so_and_succeeds() -> Result<()> {
+fn demo_succeeds_and_explains_when_the_kernel_rejects_the_bpf_programs() -> Result<()> {
     programs::require_root()?;
-    let scene = DemoScene::new()?;
-    let mut demo = without_tunnel_programs(|| scene.start())?;
-    let status = demo.wait_exit(PATIENCE)?;
+    let fixture = DemoFixture::new()?;
+    let mut demo = without_tunnel_programs(|| fixture.start())?;
+    let status = demo.wait_exit(TIMEOUT)?;
     let log = demo.log();
     ensure!(status.success(), "cli demo: {status}\n{log}");
     let why = log
@@ -86,7 +86,7 @@ fn on_a_kernel_without_the_programs_the_demo_says_so_and_succeeds() -> Result<()
         .last()
         .and_then(|last| last.strip_prefix("The fast path was not measured: host1 has none: "));
     ensure!(why.is_some_and(|why| why != "."), "no reason:\n{log}");
-    scene.nothing_is_left()
+    fixture.check_no_leftovers()
 }
 
 #[test]
@@ -94,97 +94,98 @@ fn on_a_kernel_without_the_programs_the_demo_says_so_and_succeeds() -> Result<()
 fn an_interrupted_demo_leaves_nothing() -> Result<()> {
     programs::require_root()?;
     for signal in [Signal::SIGINT, Signal::SIGTERM] {
-        let scene = DemoScene::new()?;
-        let mut demo = begun(&scene)?;
+        let fixture = DemoFixture::new()?;
+        let mut demo = start_until_stores_run(&fixture)?;
         demo.signal(signal)?;
-        let status = demo.wait_exit(PATIENCE).with_context(|| format!("after {signal}"))?;
+        let status = demo.wait_exit(TIMEOUT).with_context(|| format!("after {signal}"))?;
         ensure!(
             !status.success(),
             "an interrupted demo must not report success ({status}, {:?})",
             status.signal()
         );
-        scene.nothing_is_left().with_context(|| format!("after {signal}\n{}", demo.log()))?;
+        fixture.check_no_leftovers().with_context(|| format!("after {signal}\n{}", demo.log()))?;
     }
     Ok(())
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_demo_with_its_outer_half_killed_leaves_nothing() -> Result<()> {
+fn killing_the_outer_process_leaves_nothing() -> Result<()> {
     programs::require_root()?;
-    let scene = DemoScene::new()?;
-    let mut demo = begun(&scene)?;
+    let fixture = DemoFixture::new()?;
+    let mut demo = start_until_stores_run(&fixture)?;
     demo.kill9()?;
-    scene.nothing_is_left().with_context(|| demo.log())
+    fixture.check_no_leftovers().with_context(|| demo.log())
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_demo_with_its_inner_half_killed_leaves_nothing() -> Result<()> {
+fn killing_the_inner_process_leaves_nothing() -> Result<()> {
     programs::require_root()?;
-    let scene = DemoScene::new()?;
-    let mut demo = begun(&scene)?;
-    scene.kill_stage()?;
-    let status = demo.wait_exit(PATIENCE)?;
+    let fixture = DemoFixture::new()?;
+    let mut demo = start_until_stores_run(&fixture)?;
+    fixture.kill_stage()?;
+    let status = demo.wait_exit(TIMEOUT)?;
     ensure!(status.code() == Some(1), "{status}\n{}", demo.log());
     ensure!(demo.log().contains("inner process ended unexpectedly"), "{}", demo.log());
-    scene.nothing_is_left().with_context(|| demo.log())
+    fixture.check_no_leftovers().with_context(|| demo.log())
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
 fn a_kept_demo_stays_up_until_it_is_taken_down() -> Result<()> {
     programs::require_root()?;
-    let scene = DemoScene::new()?;
-    let mut kept = scene.keep()?;
-    kept.runs()?;
+    let fixture = DemoFixture::new()?;
+    let mut kept = fixture.keep()?;
+    kept.check_running()?;
     let named: Vec<String> = ns::names().into_iter().filter(|name| name.starts_with("weft-demo-")).collect();
     ensure!(named.len() == 7, "the fabric, three hosts and three containers have names: {named:?}");
-    kept.look_around()?;
-    let page = block("docs/start/demo.md#keeping-the-cluster-running", 0)?.with("172.17.34.2", kept.pinged()?)?;
+    kept.run_suggested_commands()?;
+    let page = block("docs/start/demo.md#keeping-the-cluster-running", 0)?
+        .with("172.17.34.2", kept.ping_target()?)?;
     let [keep, route, ping, down] = page.commands()?;
-    kept.typed(&format!("{route} && {ping} -c 1 -W {}", SOON.as_secs()))?.ok()?;
-    let cli = |line: &str| scene.cli(&line.split(' ').skip(1).collect::<Vec<_>>());
+    kept.run_in_shell(&format!("{route} && {ping} -c 1 -W {}", SOON.as_secs()))?.ok()?;
+    let cli = |line: &str| fixture.cli(&line.split(' ').skip(1).collect::<Vec<_>>());
 
-    refused(cli(&keep)?, &["a demo is still up", "cli demo --down"])?;
+    check_fails(cli(&keep)?, &["a demo is still up", "cli demo --down"])?;
     // A demo without `--keep` can run alongside the kept one, and does not disturb it.
-    let mut second = scene.start()?;
-    let status = second.wait_exit(PATIENCE)?;
+    let mut second = fixture.start()?;
+    let status = second.wait_exit(TIMEOUT)?;
     ensure!(status.success(), "a demo beside a kept one: {status}\n{}", second.log());
-    kept.runs()?;
-    kept.look_around()?;
+    kept.check_running()?;
+    kept.run_suggested_commands()?;
 
     let out = kept.take_down()?;
     ensure!(out.ok()?.contains("Nothing is left"), "{out}");
-    scene.nothing_is_left()?;
-    refused(cli(&down)?, &["no demo is up", "cli demo --keep"])
+    fixture.check_no_leftovers()?;
+    check_fails(cli(&down)?, &["no demo is up", "cli demo --keep"])
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
 fn a_kept_demo_that_has_died_is_cleared_away() -> Result<()> {
     programs::require_root()?;
-    let scene = DemoScene::new()?;
+    let fixture = DemoFixture::new()?;
     // A stale namespace name that is not recorded anywhere must not block the demo.
     fs::write("/run/netns/weft-demo-host1", "")?;
-    let mut kept = scene.keep()?;
-    scene.kill_stage()?;
-    wait_for("the demo's processes to exit", PATIENCE, || {
-        let left = scene.processes();
+    let mut kept = fixture.keep()?;
+    fixture.kill_stage()?;
+    wait_for("the demo's processes to exit", TIMEOUT, || {
+        let left = fixture.processes();
         ensure!(left.is_empty(), "{left:?}");
         Ok(())
     })?;
     let out = kept.take_down()?;
     ensure!(out.ok()?.contains("had already exited"), "{out}");
-    scene.nothing_is_left()
+    fixture.check_no_leftovers()
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_plain_user_can_run_the_demo() -> Result<()> {
-    let scene = DemoScene::of_nobody()?;
-    let mut demo = scene.start()?;
-    let status = demo.wait_exit(PATIENCE)?;
+fn unprivileged_user_can_run_the_demo() -> Result<()> {
+    let fixture = DemoFixture::for_nobody()?;
+    let mut demo = fixture.start()?;
+    let status = demo.wait_exit(TIMEOUT)?;
     // If the kernel forbids this, the demo's output names the setting that is responsible.
     ensure!(status.success(), "cli demo as user {NOBODY}: {status}\n{}", demo.log());
     for shown in [
@@ -195,32 +196,32 @@ fn a_plain_user_can_run_the_demo() -> Result<()> {
     ] {
         ensure!(demo.log().contains(shown), "no `{shown}`:\n{}", demo.log());
     }
-    scene.nothing_is_left()
+    fixture.check_no_leftovers()
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_plain_user_can_keep_a_demo_and_take_it_down() -> Result<()> {
-    let scene = DemoScene::of_nobody()?;
-    let mut kept = scene.keep()?;
-    kept.runs()?;
-    kept.look_around()?;
-    refused(scene.cli(&["demo", "--keep"])?, &["a demo is still up", "cli demo --down"])?;
+fn unprivileged_user_can_keep_a_demo_and_take_it_down() -> Result<()> {
+    let fixture = DemoFixture::for_nobody()?;
+    let mut kept = fixture.keep()?;
+    kept.check_running()?;
+    kept.run_suggested_commands()?;
+    check_fails(fixture.cli(&["demo", "--keep"])?, &["a demo is still up", "cli demo --down"])?;
     let out = kept.take_down()?;
     ensure!(out.ok()?.contains("Nothing is left"), "{out}");
-    scene.nothing_is_left()
+    fixture.check_no_leftovers()
 }
 
 /// The sysctl is changed inside a user namespace, so the machine's own setting is unaffected.
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_kernel_that_forbids_user_namespaces_is_named() -> Result<()> {
-    let scene = DemoScene::new()?;
+fn disabled_user_namespaces_are_reported() -> Result<()> {
+    let fixture = DemoFixture::new()?;
     let forbid = "echo 0 > /proc/sys/user/max_user_namespaces";
-    let without_rights = "exec setpriv --bounding-set=-all --inh-caps=-all";
+    let drop_capabilities = "exec setpriv --bounding-set=-all --inh-caps=-all";
     let mut shell = Command::new(programs::tool("unshare")?);
-    shell.args(["--user", "--map-root-user", "sh", "-c"]).env("TMPDIR", scene.tmp());
-    shell.arg(format!("{forbid} && {without_rights} {} demo", programs::ours("cli")?.display()));
-    refused(shell, &["user.max_user_namespaces is 0", "run the demo as root"])?;
-    scene.nothing_is_left()
+    shell.args(["--user", "--map-root-user", "sh", "-c"]).env("TMPDIR", fixture.tmp());
+    shell.arg(format!("{forbid} && {drop_capabilities} {} demo", programs::ours("cli")?.display()));
+    check_fails(shell, &["user.max_user_namespaces is 0", "run the demo as root"])?;
+    fixture.check_no_leftovers()
 }

@@ -97,7 +97,7 @@ fn target_of(page: &Path, link: &str) -> PathBuf {
 }
 
 #[test]
-fn links_lead_somewhere() -> Result<()> {
+fn no_link_is_broken() -> Result<()> {
     let mut dead = Vec::new();
     for page in pages()? {
         let text = read(&page)?;
@@ -119,7 +119,7 @@ fn links_lead_somewhere() -> Result<()> {
 }
 
 #[test]
-fn the_contents_name_every_page() -> Result<()> {
+fn table_of_contents_lists_every_page() -> Result<()> {
     let contents = Path::new("docs/SUMMARY.md");
     let text = read(contents)?;
     let named: BTreeSet<PathBuf> = links(&text).map(|(_, link)| target_of(contents, link)).collect();
@@ -179,11 +179,14 @@ const RUN_BY_HAND: &[(&str, usize)] = &[
 
 /// Shell blocks that build the binaries or an image, and change no cluster. `demo.rs` runs the demo, and
 /// `tests/machines/image.rs` builds and imports an image of the tested binaries.
-const BUILDS: &[(&str, usize)] =
-    &[("README.md#weft", 0), ("docs/start/demo.md#running-the-demo", 0), ("docs/guides/kubernetes.md#building-the-image", 0)];
+const BUILDS: &[(&str, usize)] = &[
+    ("README.md#weft", 0),
+    ("docs/start/demo.md#running-the-demo", 0),
+    ("docs/guides/kubernetes.md#building-the-image", 0),
+];
 
 /// Returns the arguments of each call to [`manual::block`] in the tests.
-fn taken_blocks() -> Result<Vec<(String, usize)>> {
+fn tested_blocks() -> Result<Vec<(String, usize)>> {
     let mut taken = Vec::new();
     for dir in ["tests/src", "tests/machines", "tests/overlay", "tests/project", "tests/store"] {
         for file in files(dir, "rs")? {
@@ -200,19 +203,19 @@ fn taken_blocks() -> Result<Vec<(String, usize)>> {
 }
 
 #[test]
-fn tests_take_the_commands_from_the_pages() -> Result<()> {
+fn every_shell_block_is_tested_or_exempt() -> Result<()> {
     let mut blocks = BTreeSet::new();
     for page in pages()?.iter().filter(|page| !is_chinese(page)) {
         let page = page.to_string_lossy();
         let for_developers = ["CONTRIBUTING.md", "docs/dev/", "docs/adr/", "docs/reference/performance.md"];
         if !for_developers.iter().any(|start| page.starts_with(start)) {
             let commands = manual::blocks(&page)?.into_iter().filter(|block| block.language == "sh");
-            blocks.extend(commands.map(|block| (block.place, block.index)));
+            blocks.extend(commands.map(|block| (block.section, block.index)));
         }
     }
     let listed = [READ_ONLY, RUN_BY_HAND, BUILDS].concat();
     let listed: BTreeSet<_> = listed.into_iter().map(|(place, index)| (place.to_owned(), index)).collect();
-    let taken: BTreeSet<_> = taken_blocks()?.into_iter().collect();
+    let taken: BTreeSet<_> = tested_blocks()?.into_iter().collect();
     let known = &listed | &taken;
     let (gone, missed, both) = (&known - &blocks, &blocks - &known, &listed & &taken);
     ensure!(gone.is_empty(), "the tests name blocks that the pages do not have: {gone:?}");

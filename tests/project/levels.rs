@@ -44,8 +44,8 @@ const CRATES: Levels = &[
 const OVERLAY: Levels = &[
     &["problem"],
     &["host"],
-    &["backend", "cloud", "filter", "leases", "names"],
-    &["separation"],
+    &["backend", "cloud", "dns", "leases", "netfilter"],
+    &["isolation"],
     &["diagnosis"],
     &["daemon"],
     &["exports", "testing", "lib", "main"],

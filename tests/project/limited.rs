@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use weft_tests::command;
 use weft_tests::process::Process;
-use weft_tests::wait::{LONG, PATIENCE, wait_for};
+use weft_tests::wait::{LONG, TIMEOUT, wait_for};
 
 /// A script that starts three hanging processes: one in the background, one that ignores SIGTERM, and one in
 /// its own process group. It writes their PIDs to files.
@@ -37,59 +37,59 @@ fn limited(limit: Duration, script: &str, dir: &Path) -> Command {
 
 /// Returns the PIDs of the processes of [`HANGS`], or an error if they have not all started yet.
 fn started(dir: &Path) -> Result<Vec<String>> {
-    let numbers = ["a", "b", "c"].map(|name| std::fs::read_to_string(dir.join(name)));
+    let pids = ["a", "b", "c"].map(|name| std::fs::read_to_string(dir.join(name)));
     let mut started = Vec::new();
-    for number in numbers {
-        let number = number?.trim().to_owned();
-        ensure!(!number.is_empty(), "not yet written");
-        ensure!(std::fs::read(format!("/proc/{number}/cmdline"))?.starts_with(b"sleep\0"), "still the shell");
-        started.push(number);
+    for pid in pids {
+        let pid = pid?.trim().to_owned();
+        ensure!(!pid.is_empty(), "not yet written");
+        ensure!(std::fs::read(format!("/proc/{pid}/cmdline"))?.starts_with(b"sleep\0"), "still the shell");
+        started.push(pid);
     }
     Ok(started)
 }
 
-fn all_ended(numbers: &[String]) -> Result<()> {
-    for number in numbers {
-        let status = std::fs::read_to_string(format!("/proc/{number}/status")).unwrap_or_default();
+fn check_all_exited(pids: &[String]) -> Result<()> {
+    for pid in pids {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         ensure!(status.is_empty() || status.contains("State:\tZ"), "{status}");
     }
     Ok(())
 }
 
 #[test]
-fn what_is_not_done_in_time_is_named_and_ended_with_all_it_started() -> Result<()> {
+fn timeout_lists_and_kills_all_descendants() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let (mut command, clock) = (limited(LONG, HANGS, dir.path()), dir.path().join("clock"));
     std::fs::write(&clock, CLOCK)?;
     command.env("BASH_ENV", &clock);
     let mut process = Process::spawn("limited", command, &dir.path().join("log"))?;
-    let numbers = wait_for("the start", PATIENCE, || started(dir.path()))?;
+    let pids = wait_for("the start", TIMEOUT, || started(dir.path()))?;
     std::fs::remove_file(&clock)?;
-    let (status, log) = (process.wait_exit(PATIENCE)?, process.log());
+    let (status, log) = (process.wait_exit(TIMEOUT)?, process.log());
     ensure!(status.code() == Some(124), "{status}\n{log}");
     ensure!(log.contains(&format!("not done after {}s", LONG.as_secs())), "{log}");
     // The script's own text has these words too, but not at the end of a line.
     for sleep in ["sleep 1001 \n", "sleep 1002 \n", "sleep 1003 \n"] {
         ensure!(log.contains(sleep), "{log}");
     }
-    all_ended(&numbers)
+    check_all_exited(&pids)
 }
 
 #[test]
-fn what_is_done_in_time_says_how_it_went() -> Result<()> {
+fn exit_code_is_passed_through() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    command::run(&mut limited(PATIENCE, "exit 3", dir.path()))?.exits(3)?;
-    command::run(&mut limited(PATIENCE, "echo done", dir.path()))?.ok()?;
+    command::run(&mut limited(TIMEOUT, "exit 3", dir.path()))?.exits(3)?;
+    command::run(&mut limited(TIMEOUT, "echo done", dir.path()))?.ok()?;
     Ok(())
 }
 
 #[test]
-fn who_ends_it_ends_what_it_runs() -> Result<()> {
+fn sigterm_kills_all_descendants() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut process = Process::spawn("limited", limited(LONG, HANGS, dir.path()), &dir.path().join("log"))?;
-    let numbers = wait_for("the start", PATIENCE, || started(dir.path()))?;
+    let pids = wait_for("the start", TIMEOUT, || started(dir.path()))?;
     process.signal(Signal::SIGTERM)?;
-    let status = process.wait_exit(PATIENCE)?;
+    let status = process.wait_exit(TIMEOUT)?;
     ensure!(status.code() == Some(143), "{status}");
-    all_ended(&numbers).context("after SIGTERM")
+    check_all_exited(&pids).context("after SIGTERM")
 }

@@ -27,8 +27,8 @@ impl Page {
     fn add(&mut self, line: &str) -> Result<()> {
         let words: Vec<&str> = line.split(' ').collect();
         let mut program = Command::new(programs::ours(words[0])?);
-        let said = command::run(program.args(&words[1..]).arg("--help").env("COLUMNS", "100"))?;
-        let help = format!("{}{}", said.ok()?, said.stderr);
+        let output = command::run(program.args(&words[1..]).arg("--help").env("COLUMNS", "100"))?;
+        let help = format!("{}{}", output.ok()?, output.stderr);
         let (mut own, mut links, mut inner) = (Vec::new(), String::new(), Vec::new());
         for group in help.trim_end().split("\n\n") {
             let heading = group.lines().next().unwrap_or_default();
@@ -51,7 +51,7 @@ impl Page {
 }
 
 #[test]
-fn the_reference_is_what_the_programs_say() -> Result<()> {
+fn reference_pages_match_the_help_output() -> Result<()> {
     let folder = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/generated"));
     let store = ["store", "store dump", "store restore", "store status", "store gateway start"];
     for lines in [&["cli"][..], &["overlayd"], &store] {

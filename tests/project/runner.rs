@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 use weft_tests::{command, programs};
 
 /// The compiler ignores a file that no `main.rs` declares as a module, so its tests would never run.
@@ -50,7 +50,7 @@ fn a_test_has_a_network_and_directories_of_its_own_and_leaves_nothing() -> Resul
     out.exits(3)?;
     let ["lo", directory, child] = out.stdout.lines().collect::<Vec<_>>()[..] else { anyhow::bail!("{out}") };
     ensure!(!Path::new(directory).exists(), "{directory} is left");
-    wait_for("the end of the test's child", PATIENCE, || {
+    wait_for("the end of the test's child", TIMEOUT, || {
         let status = std::fs::read_to_string(format!("/proc/{child}/status")).unwrap_or_default();
         ensure!(status.is_empty() || status.contains("State:\tZ"), "{status}");
         Ok(())
@@ -61,7 +61,7 @@ fn a_test_has_a_network_and_directories_of_its_own_and_leaves_nothing() -> Resul
 /// timestamp in the copy.
 #[test]
 #[ignore = "needs rsync: tests/run"]
-fn in_the_copy_of_the_sources_exactly_the_changed_files_are_new() -> Result<()> {
+fn copy_sources_updates_the_timestamps_of_changed_files_only() -> Result<()> {
     programs::tool("rsync")?;
     let script = r#"mkdir -p clone/target
         for name in same changed deleted; do echo one >clone/$name; done
@@ -80,10 +80,10 @@ fn in_the_copy_of_the_sources_exactly_the_changed_files_are_new() -> Result<()> 
 /// `tests/tools/groups` lists the subjects that the merge check must cover. Renaming a test must not silently
 /// drop one.
 #[test]
-fn the_merge_check_runs_tests_of_no_group_and_refuses_to_lose_a_subject() -> Result<()> {
+fn merge_check_runs_ungrouped_tests_and_fails_if_a_subject_is_uncovered() -> Result<()> {
     let groups = |args: &[&str], tests: &str| {
         let mut groups = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tools/groups"));
-        command::run_with(groups.args(args), tests.as_bytes(), PATIENCE)
+        command::run_with(groups.args(args), tests.as_bytes(), TIMEOUT)
     };
     let (slow, new) = ("machines-tests::machines kernel_modules::slow\n", "store-tests::store new::test\n");
     let refused = groups(&["select", "merge"], new)?;

@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 
 use crate::history::{self, RequestOutcome};
 use crate::http::{Reply, Request};
-use crate::keepalive::{KeepAliveConnection, NoAnswer};
-use crate::key_model::{Ask, SeenValue, StoreAnswer};
+use crate::keepalive::{KeepAliveConnection, NoResponse};
+use crate::key_model::{KeyRequest, KeyResponse, SeenValue};
 use crate::v2::MemberEndpoint;
 
 /// The version of etcd's API that a client uses.
@@ -32,25 +32,25 @@ impl Api {
     /// Sends the request for an operation on `key`, and waits for the response.
     ///
     /// # Errors
-    /// [`NoAnswer`].
+    /// [`NoResponse`].
     pub fn send(
         self,
         connection: &mut KeepAliveConnection<'_>,
         key: &str,
-        ask: Ask,
+        ask: KeyRequest,
         limit: Duration,
-    ) -> Result<Reply, NoAnswer> {
+    ) -> Result<Reply, NoResponse> {
         match self {
             Self::V2 => {
                 let form = ask.value().map(|value| format!("value={value}")).unwrap_or_default();
                 let body = ask.value().map(|_| ("application/x-www-form-urlencoded", form.as_str()));
                 let (method, query) = match ask {
-                    Ask::Get => ("GET", "?quorum=true".to_owned()),
-                    Ask::Set(_) => ("PUT", String::new()),
-                    Ask::Create(_) => ("PUT", "?prevExist=false".to_owned()),
-                    Ask::SwapValue { prev, .. } => ("PUT", format!("?prevValue={prev}")),
-                    Ask::SwapIndex { prev, .. } => ("PUT", format!("?prevIndex={prev}")),
-                    Ask::Delete => ("DELETE", String::new()),
+                    KeyRequest::Get => ("GET", "?quorum=true".to_owned()),
+                    KeyRequest::Set(_) => ("PUT", String::new()),
+                    KeyRequest::Create(_) => ("PUT", "?prevExist=false".to_owned()),
+                    KeyRequest::SwapValue { prev, .. } => ("PUT", format!("?prevValue={prev}")),
+                    KeyRequest::SwapIndex { prev, .. } => ("PUT", format!("?prevIndex={prev}")),
+                    KeyRequest::Delete => ("DELETE", String::new()),
                 };
                 let target = format!("/v2/keys{key}{query}");
                 connection.send(&Request { method, target: &target, body, headers: &[] }, limit)
@@ -67,7 +67,7 @@ impl Api {
     ///
     /// # Errors
     /// When a conclusive reply is malformed or contradicts itself.
-    pub fn outcome(self, ask: Ask, reply: &Reply) -> Result<RequestOutcome> {
+    pub fn outcome(self, ask: KeyRequest, reply: &Reply) -> Result<RequestOutcome> {
         match self {
             Self::V2 => history::outcome(ask, reply),
             Self::V3 => v3_outcome(ask, reply),
@@ -78,7 +78,7 @@ impl Api {
     ///
     /// # Errors
     /// When there is no answer.
-    pub fn level(self, endpoint: &MemberEndpoint<'_>) -> Result<u64> {
+    pub fn applied_index(self, endpoint: &MemberEndpoint<'_>) -> Result<u64> {
         match self {
             Self::V2 => {
                 let reply = endpoint.get("/v2/keys/")?;
@@ -101,16 +101,16 @@ impl Api {
         endpoint: &MemberEndpoint<'_>,
         directory: &str,
     ) -> Result<BTreeMap<String, SeenValue>> {
-        let read = |by_itself: bool| -> Result<Vec<Value>> {
+        let read = |is_local: bool| -> Result<Vec<Value>> {
             let (reply, list) = match self {
                 Self::V2 => {
-                    let quorum = !by_itself;
+                    let quorum = !is_local;
                     let target = format!("/v2/keys{directory}?recursive=true&sorted=true&quorum={quorum}");
                     (endpoint.get(&target)?, "/node/nodes")
                 }
                 Self::V3 => {
                     let mut body = range(directory);
-                    body["serializable"] = by_itself.into();
+                    body["serializable"] = is_local.into();
                     (endpoint.send(&post("/v3/kv/range", &body.to_string()))?, "/kvs")
                 }
             };
@@ -128,8 +128,8 @@ impl Api {
             Self::V3 => decoded(&node["key"]),
         };
         let seen = |node: &Value| match self {
-            Self::V2 => history::seen(node),
-            Self::V3 => v3_seen(node),
+            Self::V2 => history::parse_node(node),
+            Self::V3 => parse_v3_value(node),
         };
         quorum.iter().map(|node| Ok((key_of(node).context("a key")?, seen(node)?))).collect()
     }
@@ -165,7 +165,7 @@ fn revision(body: &Value) -> Result<u64> {
     number(&body["header"]["revision"]).with_context(|| format!("no revision: {body}"))
 }
 
-fn v3_request(key: &str, ask: Ask) -> (&'static str, Value) {
+fn v3_request(key: &str, ask: KeyRequest) -> (&'static str, Value) {
     let key = encoded(key);
     let value = encoded(&ask.value().map(|value| value.to_string()).unwrap_or_default());
     let txn = |condition: &str, field: &str, equal: String| {
@@ -176,19 +176,19 @@ fn v3_request(key: &str, ask: Ask) -> (&'static str, Value) {
         ("/v3/kv/txn", json!({"compare": [compare], "success": [put], "failure": [read]}))
     };
     match ask {
-        Ask::Get => ("/v3/kv/range", json!({"key": key})),
-        Ask::Set(_) => ("/v3/kv/put", json!({"key": key, "value": value, "prev_kv": true})),
-        Ask::Delete => ("/v3/kv/deleterange", json!({"key": key, "prev_kv": true})),
-        Ask::Create(_) => txn("CREATE", "create_revision", "0".to_owned()),
-        Ask::SwapValue { prev, .. } => txn("VALUE", "value", encoded(&prev.to_string())),
-        Ask::SwapIndex { prev, .. } => txn("MOD", "mod_revision", prev.to_string()),
+        KeyRequest::Get => ("/v3/kv/range", json!({"key": key})),
+        KeyRequest::Set(_) => ("/v3/kv/put", json!({"key": key, "value": value, "prev_kv": true})),
+        KeyRequest::Delete => ("/v3/kv/deleterange", json!({"key": key, "prev_kv": true})),
+        KeyRequest::Create(_) => txn("CREATE", "create_revision", "0".to_owned()),
+        KeyRequest::SwapValue { prev, .. } => txn("VALUE", "value", encoded(&prev.to_string())),
+        KeyRequest::SwapIndex { prev, .. } => txn("MOD", "mod_revision", prev.to_string()),
     }
 }
 
-fn v3_outcome(ask: Ask, reply: &Reply) -> Result<RequestOutcome> {
+fn v3_outcome(ask: KeyRequest, reply: &Reply) -> Result<RequestOutcome> {
     if reply.status != 200 {
         let text = format!("status {}: {}", reply.status, reply.text().trim_end());
-        return Ok(if ask == Ask::Get {
+        return Ok(if ask == KeyRequest::Get {
             RequestOutcome::Failed(text)
         } else {
             RequestOutcome::Unknown(text)
@@ -196,34 +196,36 @@ fn v3_outcome(ask: Ask, reply: &Reply) -> Result<RequestOutcome> {
     }
     let body = reply.json()?;
     let revision = revision(&body)?;
-    let first = |list: &Value| list.get(0).map(v3_seen).transpose();
-    let changed = |prev| StoreAnswer::Changed { index: revision, prev };
+    let first = |list: &Value| list.get(0).map(parse_v3_value).transpose();
+    let changed = |prev| KeyResponse::Changed { index: revision, prev };
     let answer = match ask {
-        Ask::Get => first(&body["kvs"])?.map_or(StoreAnswer::Absent, StoreAnswer::Found),
-        Ask::Set(_) => changed(body.get("prev_kv").map(v3_seen).transpose()?),
-        Ask::Delete if number(&body["deleted"]).is_none_or(|deleted| deleted == 0) => StoreAnswer::Absent,
-        Ask::Delete => changed(first(&body["prev_kvs"])?),
+        KeyRequest::Get => first(&body["kvs"])?.map_or(KeyResponse::Absent, KeyResponse::Found),
+        KeyRequest::Set(_) => changed(body.get("prev_kv").map(parse_v3_value).transpose()?),
+        KeyRequest::Delete if number(&body["deleted"]).is_none_or(|deleted| deleted == 0) => {
+            KeyResponse::Absent
+        }
+        KeyRequest::Delete => changed(first(&body["prev_kvs"])?),
         _ => {
             let response = &body["responses"][0];
             if body["succeeded"] == true {
-                changed(response["response_put"].get("prev_kv").map(v3_seen).transpose()?)
+                changed(response["response_put"].get("prev_kv").map(parse_v3_value).transpose()?)
             } else {
                 let found = first(&response["response_range"]["kvs"])?;
                 let holds = match ask {
-                    Ask::SwapValue { prev, .. } => found.is_some_and(|seen| seen.value == prev),
-                    Ask::SwapIndex { prev, .. } => found.is_some_and(|seen| seen.index == prev),
+                    KeyRequest::SwapValue { prev, .. } => found.is_some_and(|seen| seen.value == prev),
+                    KeyRequest::SwapIndex { prev, .. } => found.is_some_and(|seen| seen.index == prev),
                     _ => false,
                 };
                 ensure!(!holds, "the condition holds, but the transaction failed: {body}");
                 match (ask, found) {
-                    (Ask::Create(_), found) => {
+                    (KeyRequest::Create(_), found) => {
                         found.with_context(|| {
                             format!("the create was refused, but the key does not exist: {body}")
                         })?;
-                        StoreAnswer::Exists
+                        KeyResponse::Exists
                     }
-                    (_, Some(_)) => StoreAnswer::Mismatch,
-                    (_, None) => StoreAnswer::Absent,
+                    (_, Some(_)) => KeyResponse::Mismatch,
+                    (_, None) => KeyResponse::Absent,
                 }
             }
         }
@@ -231,7 +233,7 @@ fn v3_outcome(ask: Ask, reply: &Reply) -> Result<RequestOutcome> {
     Ok(RequestOutcome::Answered(answer, revision))
 }
 
-fn v3_seen(kv: &Value) -> Result<SeenValue> {
+fn parse_v3_value(kv: &Value) -> Result<SeenValue> {
     let value = decoded(&kv["value"]).and_then(|text| text.parse().ok());
     let index = number(&kv["mod_revision"]);
     value.zip(index).map(|(value, index)| SeenValue { value, index }).with_context(|| format!("key {kv}"))
@@ -243,7 +245,7 @@ mod tests {
     use super::*;
     use crate::http;
 
-    fn read(ask: Ask, body: &Value) -> StoreAnswer {
+    fn read(ask: KeyRequest, body: &Value) -> KeyResponse {
         let body = body.to_string();
         let text = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         match Api::V3.outcome(ask, &http::parse(text.as_bytes(), false).unwrap()).unwrap() {
@@ -253,30 +255,30 @@ mod tests {
     }
 
     #[test]
-    fn answers_of_the_gateway_are_read() {
+    fn gateway_responses_are_parsed() {
         let header = json!({"revision": "12"});
         let kv = json!({"key": "L2E=", "value": "Nw==", "mod_revision": "9", "create_revision": "3"});
         let seen = SeenValue { value: 7, index: 9 };
-        assert_eq!(read(Ask::Get, &json!({"header": header, "kvs": [kv]})), StoreAnswer::Found(seen));
-        assert_eq!(read(Ask::Get, &json!({"header": header})), StoreAnswer::Absent);
-        let changed = StoreAnswer::Changed { index: 12, prev: Some(seen) };
-        assert_eq!(read(Ask::Set(8), &json!({"header": header, "prev_kv": kv})), changed);
+        assert_eq!(read(KeyRequest::Get, &json!({"header": header, "kvs": [kv]})), KeyResponse::Found(seen));
+        assert_eq!(read(KeyRequest::Get, &json!({"header": header})), KeyResponse::Absent);
+        let changed = KeyResponse::Changed { index: 12, prev: Some(seen) };
+        assert_eq!(read(KeyRequest::Set(8), &json!({"header": header, "prev_kv": kv})), changed);
         let deleted = json!({"header": header, "deleted": "1", "prev_kvs": [kv]});
-        assert_eq!(read(Ask::Delete, &deleted), changed);
-        assert_eq!(read(Ask::Delete, &json!({"header": header})), StoreAnswer::Absent);
-        let swap = Ask::SwapIndex { prev: 9, value: 8 };
+        assert_eq!(read(KeyRequest::Delete, &deleted), changed);
+        assert_eq!(read(KeyRequest::Delete, &json!({"header": header})), KeyResponse::Absent);
+        let swap = KeyRequest::SwapIndex { prev: 9, value: 8 };
         let put =
             json!({"header": header, "succeeded": true, "responses": [{"response_put": {"prev_kv": kv}}]});
         assert_eq!(read(swap, &put), changed);
         let other = json!({"header": header, "responses": [{"response_range": {"kvs": [kv]}}]});
-        let swap = Ask::SwapIndex { prev: 8, value: 8 };
+        let swap = KeyRequest::SwapIndex { prev: 8, value: 8 };
         assert_eq!(
-            (read(swap, &other), read(Ask::Create(8), &other)),
-            (StoreAnswer::Mismatch, StoreAnswer::Exists)
+            (read(swap, &other), read(KeyRequest::Create(8), &other)),
+            (KeyResponse::Mismatch, KeyResponse::Exists)
         );
         assert_eq!(
             read(swap, &json!({"header": header, "responses": [{"response_range": {}}]})),
-            StoreAnswer::Absent
+            KeyResponse::Absent
         );
     }
 }

@@ -24,16 +24,16 @@ use crate::fabric::{Fabric, HOSTS};
 use crate::machine::{Machine, Root};
 use crate::manual::{self, block};
 use crate::operator::{Operator, boot, boot_again, host_disks};
-use crate::wait::{LONG, PATIENCE, wait_for};
+use crate::wait::{LONG, TIMEOUT, wait_for};
 use crate::{prepared, programs};
 
 const PROJECT: &str = "docs/start/application.md#the-example-project";
 /// The interval between two requests.
-const SPACING: Duration = Duration::from_millis(100);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 /// The line of the guide's `nginx.conf` that lets nginx turn to another replica quickly.
 const SHORT_TIMEOUT: &str = "proxy_connect_timeout 1s;";
 /// The application counts as stable after this many consecutive successful requests.
-const STEADY: usize = 30;
+const STABLE_SUCCESSES: usize = 30;
 
 const IMAGES: &str = r#"docker import --change 'CMD ["/usr/sbin/nginx", "-g", "daemon off;"]' image.tar nginx
     docker import --change 'CMD ["/usr/bin/redis-server", "--protected-mode", "no"]' image.tar redis"#;
@@ -85,12 +85,12 @@ impl Variant {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Answer {
-    Right,
+enum RequestResult {
+    Success,
     /// The request failed. The string describes what was received.
     Failed(String),
     /// The response came from the other project's Redis.
-    Wrong,
+    WrongRedis,
 }
 
 /// Statistics of the requests that were sent during an event.
@@ -118,7 +118,7 @@ pub struct Application<'f> {
     is_on_swarm: bool,
 }
 
-fn request(timeout: Duration) -> Answer {
+fn request(timeout: Duration) -> RequestResult {
     let (began, mut answer) = (Instant::now(), String::new());
     let read = TcpStream::connect_timeout(&(HOSTS[0], 80).into(), timeout).and_then(|mut stream| {
         stream.set_read_timeout(Some(timeout))?;
@@ -126,11 +126,11 @@ fn request(timeout: Duration) -> Answer {
         stream.read_to_string(&mut answer)
     });
     if answer.contains("blog.rdb") {
-        Answer::Wrong
+        RequestResult::WrongRedis
     } else if answer.contains("dump.rdb") && began.elapsed() < timeout {
-        Answer::Right
+        RequestResult::Success
     } else {
-        Answer::Failed(format!("{read:?} after {:.1?}: {answer:?}", began.elapsed()))
+        RequestResult::Failed(format!("{read:?} after {:.1?}: {answer:?}", began.elapsed()))
     }
 }
 
@@ -176,7 +176,7 @@ impl<'f> Application<'f> {
         for (number, address) in (1..).zip(HOSTS) {
             writeln!(names, "Host web{number}\nHostName {address}")?;
         }
-        application.types(&format!("echo '{names}' >>~/.ssh/config"))?.ok()?;
+        application.run(&format!("echo '{names}' >>~/.ssh/config"))?.ok()?;
         Ok(application)
     }
 
@@ -184,10 +184,10 @@ impl<'f> Application<'f> {
     ///
     /// # Errors
     /// When they do not end in time.
-    pub fn types(&self, lines: &str) -> Result<Output> {
+    pub fn run(&self, lines: &str) -> Result<Output> {
         let path = programs::directory()?.display();
         // Group the lines into one command, or `ssh` would consume the following lines from stdin.
-        self.operator.types(&format!("set -e; PATH={path}:$PATH; {{\n{lines}\n}} </dev/null"), LONG)
+        self.operator.run(&format!("set -e; PATH={path}:$PATH; {{\n{lines}\n}} </dev/null"), LONG)
     }
 
     /// Returns the machine at this index.
@@ -204,7 +204,7 @@ impl<'f> Application<'f> {
     /// When a command fails.
     pub fn start_on_weft(&self) -> Result<()> {
         let [_install, up] = block("README.md#three-hosts", 0)?.commands()?;
-        self.types(&format!("{up} --yes"))?.ok()?;
+        self.run(&format!("{up} --yes"))?.ok()?;
         self.start_projects()
     }
 
@@ -213,7 +213,7 @@ impl<'f> Application<'f> {
     /// # Errors
     /// When a command fails.
     pub fn start_projects(&self) -> Result<()> {
-        self.types("scp -r blog root@web2:")?.ok()?;
+        self.run("scp -r blog root@web2:")?.ok()?;
         let blog = block("docs/guides/compose.md#compose-podman-and-the-weft-network", 0)?;
         self.machine(1)?.run(&format!("cd /root/blog\n{blog}"))?.ok()?;
         self.start_shop()
@@ -229,7 +229,7 @@ impl<'f> Application<'f> {
             .with("web1 web2", "web1 web2 web3")?
             .with("redis web proxy", "proxy")?;
         let third = "ssh root@web3 'cd shop && docker compose up -d --no-deps redis web'";
-        self.types(&format!("{convert}{start}{third}"))?.ok()?;
+        self.run(&format!("{convert}{start}{third}"))?.ok()?;
         self.wait_for_both_replicas()
     }
 
@@ -251,7 +251,7 @@ impl<'f> Application<'f> {
                     --mount type=bind,source=/root/shop/nginx.conf,target=/etc/nginx/nginx.conf nginx'",
             HOSTS[0]
         );
-        self.types(&script)?.ok()?;
+        self.run(&script)?.ok()?;
         self.is_on_swarm = true;
         self.wait_for_both_replicas()
     }
@@ -263,8 +263,8 @@ impl<'f> Application<'f> {
     pub fn wait_for_both_replicas(&self) -> Result<()> {
         wait_for("two replicas", LONG, || {
             let lookup = "docker exec $(docker ps --quiet --filter name=proxy) busybox nslookup -type=a web.shop. 127.0.0.11";
-            let told = self.machine(0)?.run(lookup)?;
-            ensure!(told.stdout.matches("Name:").count() == 2, "{told}");
+            let output = self.machine(0)?.run(lookup)?;
+            ensure!(output.stdout.matches("Name:").count() == 2, "{output}");
             Ok(())
         })
     }
@@ -273,13 +273,13 @@ impl<'f> Application<'f> {
     ///
     /// # Errors
     /// When a command fails.
-    pub fn deploy_again(&self) -> Result<()> {
+    pub fn redeploy(&self) -> Result<()> {
         let swarm = "ssh root@web1 docker service update --quiet --no-resolve-image --force web";
         let weft = block("docs/start/application.md#performing-a-rolling-update", 0)?
             .with("web1 web2", "web2 web3")?
             .with("break", "exit")?
             .to_string();
-        self.types(if self.is_on_swarm { swarm } else { &weft })?.ok().map(drop)
+        self.run(if self.is_on_swarm { swarm } else { &weft })?.ok().map(drop)
     }
 
     /// Shuts a machine down cleanly.
@@ -318,7 +318,7 @@ impl<'f> Application<'f> {
     /// When the event fails, or requests keep failing.
     pub fn under_load(&mut self, event: impl FnOnce(&mut Self) -> Result<()>) -> Result<Outcome> {
         // The start time of each request, and its result once it has finished.
-        let requests: Mutex<Vec<(Instant, Option<Answer>)>> = Mutex::default();
+        let requests: Mutex<Vec<(Instant, Option<RequestResult>)>> = Mutex::default();
         let all = || requests.lock().expect("no request panics");
         let (is_over, outside) = (AtomicBool::new(false), &self.fabric.outside);
         let timeout = self.variant.request_timeout();
@@ -331,17 +331,18 @@ impl<'f> Application<'f> {
                         let answer = request(timeout);
                         all()[at].1 = Some(answer);
                     });
-                    thread::sleep(SPACING);
+                    thread::sleep(REQUEST_INTERVAL);
                 }
             });
         };
         let steady = || {
             let from = all().len();
-            wait_for("requests that succeed", PATIENCE, || {
+            wait_for("requests that succeed", TIMEOUT, || {
                 let mut runs = all()[from..].iter().map(|it| it.1.clone()).collect::<Vec<_>>();
                 runs.truncate(runs.iter().position(Option::is_none).unwrap_or(runs.len()));
-                let good = runs.iter().rev().take_while(|answer| **answer == Some(Answer::Right)).count();
-                ensure!(good >= STEADY, "only the last {good} of {} succeeded", runs.len());
+                let good =
+                    runs.iter().rev().take_while(|answer| **answer == Some(RequestResult::Success)).count();
+                ensure!(good >= STABLE_SUCCESSES, "only the last {good} of {} succeeded", runs.len());
                 Ok(from + runs.len() - good)
             })
         };
@@ -355,7 +356,7 @@ impl<'f> Application<'f> {
         let failures: Vec<(Duration, &String)> = requests
             .iter()
             .filter_map(|(sent, answer)| match answer {
-                Some(Answer::Failed(why)) => Some((*sent - requests[0].0, why)),
+                Some(RequestResult::Failed(why)) => Some((*sent - requests[0].0, why)),
                 _ => None,
             })
             .collect();
@@ -363,9 +364,10 @@ impl<'f> Application<'f> {
         Ok(Outcome {
             sent: requests.len(),
             failed: failures.len(),
-            wrong: requests.iter().filter(|(_, answer)| *answer == Some(Answer::Wrong)).count(),
-            failing: failing
-                .map_or(Duration::ZERO, |((first, _), (last, _))| last.saturating_sub(*first) + SPACING),
+            wrong: requests.iter().filter(|(_, answer)| *answer == Some(RequestResult::WrongRedis)).count(),
+            failing: failing.map_or(Duration::ZERO, |((first, _), (last, _))| {
+                last.saturating_sub(*first) + REQUEST_INTERVAL
+            }),
             first_failure: failures.first().map(|(sent, why)| format!("sent after {sent:.1?}: {why}")),
         })
     }

@@ -17,7 +17,7 @@ use crate::process::Process;
 use crate::programs;
 use crate::v2::MemberEndpoint;
 use crate::volume::Volume;
-use crate::wait::{PATIENCE, wait_for};
+use crate::wait::{TIMEOUT, wait_for};
 
 /// Sets the longest election timeout that a member accepts. The member then starts no election for 50 s, and
 /// its request timeout is 105 s instead of 7 s.
@@ -45,7 +45,7 @@ impl Server {
     }
 
     /// Returns the flags that only this server needs.
-    fn extra(self) -> &'static [&'static str] {
+    fn extra_flags(self) -> &'static [&'static str] {
         match self {
             Self::Weft => &[],
             Self::Debian => &["--enable-v2=true"],
@@ -68,10 +68,10 @@ pub struct Member<'f> {
     /// The member's data directory.
     pub data_dir: PathBuf,
     ns: Option<&'f Namespace>,
-    plain: SocketAddr,
+    plaintext_address: SocketAddr,
     program: PathBuf,
     args: Vec<String>,
-    files: Option<u32>,
+    max_open_files: Option<u32>,
     clock_ahead_s: i64,
     log: PathBuf,
     process: Option<Process>,
@@ -181,7 +181,7 @@ impl<'f> Cluster<'f> {
     ///
     /// # Errors
     /// As [`Self::on_loopback`].
-    pub fn lone() -> Result<Self> {
+    pub fn standalone() -> Result<Self> {
         let mut cluster = Self::on_loopback(Server::Weft, 1)?;
         cluster.members[0].push_flag(LONGEST_TIMEOUTS);
         Ok(cluster)
@@ -231,7 +231,7 @@ impl<'f> Cluster<'f> {
     ///
     /// # Errors
     /// As [`Self::start`].
-    pub fn start_with_lasting_leader(&mut self) -> Result<usize> {
+    pub fn start_with_stable_leader(&mut self) -> Result<usize> {
         let first: Vec<usize> = (0..self.members.len().min(3)).collect();
         let members = &mut self.members[..first.len()];
         members[0].start()?;
@@ -249,7 +249,7 @@ impl<'f> Cluster<'f> {
     /// # Errors
     /// When `to` does not become leader in time.
     pub fn move_leader(&self, to: usize, among: &[usize]) -> Result<()> {
-        wait_for(&format!("{} to lead", self.members[to].name), PATIENCE, || {
+        wait_for(&format!("{} to lead", self.members[to].name), TIMEOUT, || {
             let status = self.members[to].endpoint().send(&post("/v3/maintenance/status", "{}"))?.json()?;
             let target = format!(r#"{{"targetID":{}}}"#, status["header"]["member_id"]);
             let leader = self.members[self.wait_leader(among)?].endpoint();
@@ -268,7 +268,7 @@ impl<'f> Cluster<'f> {
         // members have applied what the last ones published.
         for _ in 0..self.members.len().min(2) {
             for member in self.members.iter_mut().filter(|m| m.process.is_some()) {
-                member.wait_healthy(PATIENCE)?;
+                member.wait_healthy(TIMEOUT)?;
             }
         }
         Ok(())
@@ -279,7 +279,7 @@ impl<'f> Cluster<'f> {
     /// # Errors
     /// When they do not agree in time.
     pub fn wait_leader(&self, among: &[usize]) -> Result<usize> {
-        wait_for("agreement on a leader", PATIENCE, || {
+        wait_for("agreement on a leader", TIMEOUT, || {
             let mut named = Vec::new();
             for &n in among {
                 let member = &self.members[n];
@@ -315,12 +315,12 @@ impl<'f> Member<'f> {
         server: Server,
         dir: &Path,
         urls: &Urls,
-        plain: SocketAddr,
+        plaintext_address: SocketAddr,
         ns: Option<&'f Namespace>,
     ) -> Result<Self> {
         let data_dir = dir.join(name).join("default.etcd");
         std::fs::create_dir_all(dir.join(name))?;
-        let mut args: Vec<String> = server.extra().iter().map(|&s| s.to_owned()).collect();
+        let mut args: Vec<String> = server.extra_flags().iter().map(|&s| s.to_owned()).collect();
         args.extend([
             format!("--name={name}"),
             format!("--data-dir={}", data_dir.display()),
@@ -337,10 +337,10 @@ impl<'f> Member<'f> {
             name: name.to_owned(),
             data_dir,
             ns,
-            plain,
+            plaintext_address,
             program: server.program()?,
             args,
-            files: None,
+            max_open_files: None,
             clock_ahead_s: 0,
             log,
             process: None,
@@ -376,7 +376,7 @@ impl<'f> Member<'f> {
 
     /// Limits the member's open files (`ulimit -n`) from its next start on.
     pub fn limit_files(&mut self, files: u32) {
-        self.files = Some(files);
+        self.max_open_files = Some(files);
     }
 
     /// Offsets the member's wall clock by `ahead_s` seconds, which may be negative, from its next start on.
@@ -390,12 +390,13 @@ impl<'f> Member<'f> {
     /// When it cannot be started.
     pub fn start(&mut self) -> Result<()> {
         // prlimit execs the program, so the child's pid is the program's.
-        let first = if self.files.is_some() { programs::tool("prlimit")? } else { self.program.clone() };
+        let first =
+            if self.max_open_files.is_some() { programs::tool("prlimit")? } else { self.program.clone() };
         let mut command = match self.ns {
             Some(ns) => ns.command(&first)?,
             None => Command::new(&first),
         };
-        if let Some(files) = self.files {
+        if let Some(files) = self.max_open_files {
             command.arg(format!("--nofile={files}")).arg("--").arg(&self.program);
         }
         if self.clock_ahead_s != 0 {
@@ -439,7 +440,7 @@ impl<'f> Member<'f> {
     /// # Errors
     /// When it exits or does not become healthy in time. The error includes the end of its log.
     pub fn wait_healthy(&mut self, limit: Duration) -> Result<()> {
-        let endpoint = MemberEndpoint { ns: self.ns, address: self.plain };
+        let endpoint = MemberEndpoint { ns: self.ns, address: self.plaintext_address };
         self.process()?.wait_until("a healthy answer", limit, |_| endpoint.healthy())
     }
 
@@ -447,15 +448,15 @@ impl<'f> Member<'f> {
     ///
     /// # Errors
     /// When it cannot be copied.
-    pub fn keep_log(&self, place: &Path) -> Result<()> {
-        std::fs::copy(&self.log, place.join(format!("{}.log", self.name)))
+    pub fn save_log(&self, directory: &Path) -> Result<()> {
+        std::fs::copy(&self.log, directory.join(format!("{}.log", self.name)))
             .with_context(|| format!("copying {}", self.log.display()))?;
         Ok(())
     }
 
     /// Returns the member's plaintext client endpoint.
     pub fn endpoint(&self) -> MemberEndpoint<'f> {
-        MemberEndpoint { ns: self.ns, address: self.plain }
+        MemberEndpoint { ns: self.ns, address: self.plaintext_address }
     }
 }
 
@@ -463,8 +464,8 @@ impl<'f> Member<'f> {
 ///
 /// # Errors
 /// When the wait times out.
-pub fn wait_unlinked(member: &MemberEndpoint<'_>) -> Result<()> {
-    wait_for("the lost link", PATIENCE, || {
+pub fn wait_peer_disconnected(member: &MemberEndpoint<'_>) -> Result<()> {
+    wait_for("the lost link", TIMEOUT, || {
         let metrics = member.get("/metrics")?.text();
         let mut links = metrics.lines().filter(|line| line.starts_with("weft_store_peer_linked{"));
         ensure!(links.any(|line| line.ends_with(" 0")), "{metrics}");

@@ -17,7 +17,7 @@ use crate::command::{self, Output};
 use crate::ns;
 use crate::process::Process;
 use crate::programs;
-use crate::wait::{PATIENCE, SOON, wait_for};
+use crate::wait::{SOON, TIMEOUT, wait_for};
 
 /// The user and group ID of `nobody`.
 pub const NOBODY: u32 = 65534;
@@ -28,7 +28,7 @@ const PROGRAMS: [(&str, usize); 3] = [("store ", 3), ("overlayd ", 3), (STAGE, 1
 
 /// Runs the demo as a given user, and records the machine's initial state to detect leftovers.
 #[derive(Debug)]
-pub struct DemoScene {
+pub struct DemoFixture {
     namespaces: BTreeSet<String>,
     links: BTreeSet<String>,
     mounts: BTreeSet<String>,
@@ -39,7 +39,7 @@ pub struct DemoScene {
     copies: Option<TempDir>,
 }
 
-impl DemoScene {
+impl DemoFixture {
     /// Records the machine's state. The demo will run as the test's user.
     ///
     /// # Errors
@@ -57,13 +57,13 @@ impl DemoScene {
         })
     }
 
-    /// As [`DemoScene::new`], but the demo runs as [`NOBODY`].
+    /// As [`DemoFixture::new`], but the demo runs as [`NOBODY`].
     ///
     /// # Errors
     /// When not root, or the programs cannot be copied.
-    pub fn of_nobody() -> Result<Self> {
+    pub fn for_nobody() -> Result<Self> {
         programs::require_root()?;
-        let mut scene = Self::new()?;
+        let mut fixture = Self::new()?;
         let copies = tempfile::Builder::new()
             .prefix("weft-demo-programs-")
             .permissions(fs::Permissions::from_mode(0o755))
@@ -72,9 +72,9 @@ impl DemoScene {
             let from = programs::ours(name)?;
             fs::copy(&from, copies.path().join(name)).with_context(|| format!("{}", from.display()))?;
         }
-        chown(scene.tmp.path(), Some(Uid::from_raw(NOBODY)), Some(Gid::from_raw(NOBODY)))?;
-        scene.copies = Some(copies);
-        Ok(scene)
+        chown(fixture.tmp.path(), Some(Uid::from_raw(NOBODY)), Some(Gid::from_raw(NOBODY)))?;
+        fixture.copies = Some(copies);
+        Ok(fixture)
     }
 
     /// Builds a command that runs `program` as the demo's user, in a cleared environment with `TMPDIR` set.
@@ -111,7 +111,7 @@ impl DemoScene {
         self.start_with(&[])
     }
 
-    /// As [`DemoScene::start`], with options.
+    /// As [`DemoFixture::start`], with options.
     ///
     /// # Errors
     /// When it cannot be started.
@@ -124,10 +124,10 @@ impl DemoScene {
     ///
     /// # Errors
     /// When it fails. The error includes its output.
-    pub fn keep(&self) -> Result<Kept<'_>> {
-        let out = command::run_with(&mut self.cli(&["demo", "--keep"])?, b"", PATIENCE)?;
-        let said = out.ok()?.to_owned();
-        Ok(Kept { scene: self, said, down: false })
+    pub fn keep(&self) -> Result<KeptDemo<'_>> {
+        let out = command::run_with(&mut self.cli(&["demo", "--keep"])?, b"", TIMEOUT)?;
+        let stdout = out.ok()?.to_owned();
+        Ok(KeptDemo { fixture: self, stdout, down: false })
     }
 
     /// The directory for the demo's temporary files.
@@ -162,7 +162,7 @@ impl DemoScene {
         let stage = all.iter().find(|(_, line)| line.contains(STAGE));
         let (pid, _) = stage.with_context(|| format!("no inner process: {all:?}"))?;
         kill(Pid::from_raw(*pid), Signal::SIGKILL).context("kill -9 of the demo's inner process")?;
-        wait_for("the inner process to have ended", PATIENCE, || {
+        wait_for("the inner process to have ended", TIMEOUT, || {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
             // A zombie has already exited. The state follows the name, in field 3 (see proc(5)).
             let state = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
@@ -175,13 +175,13 @@ impl DemoScene {
     ///
     /// # Errors
     /// When something remains. The error lists it.
-    pub fn nothing_is_left(&self) -> Result<()> {
+    pub fn check_no_leftovers(&self) -> Result<()> {
         // Other tests' namespaces may come and go meanwhile; they are known by their names.
         let foreign = |name: &String| name.contains("weft-t") || name.starts_with("weft-ov");
         let more = |now: BTreeSet<String>, then: &BTreeSet<String>| -> Vec<String> {
             now.difference(then).filter(|name| !foreign(name)).cloned().collect()
         };
-        wait_for("everything to be gone", PATIENCE, || {
+        wait_for("everything to be gone", TIMEOUT, || {
             for (what, left) in [
                 ("processes", self.processes().into_iter().map(|(_, line)| line).collect()),
                 ("temporary files", entries(self.tmp.path()).into_iter().collect()),
@@ -197,7 +197,7 @@ impl DemoScene {
     }
 }
 
-impl Drop for DemoScene {
+impl Drop for DemoFixture {
     fn drop(&mut self) {
         fs::remove_file(self.tmp.path().with_extension("log")).ok();
     }
@@ -205,22 +205,22 @@ impl Drop for DemoScene {
 
 /// A demo that `--keep` left running. Dropping it takes the demo down, unless the test already has.
 #[derive(Debug)]
-pub struct Kept<'a> {
-    scene: &'a DemoScene,
+pub struct KeptDemo<'a> {
+    fixture: &'a DemoFixture,
     /// The demo's output.
-    said: String,
+    stdout: String,
     down: bool,
 }
 
-impl Kept<'_> {
+impl KeptDemo<'_> {
     /// Checks that all processes of the demo cluster are running.
     ///
     /// # Errors
     /// When one is missing, or there are too many.
-    pub fn runs(&self) -> Result<()> {
+    pub fn check_running(&self) -> Result<()> {
         // Between fork and exec, a process that spawns another briefly appears twice.
-        wait_for("every program to run", PATIENCE, || {
-            let all = self.scene.processes();
+        wait_for("every program to run", TIMEOUT, || {
+            let all = self.fixture.processes();
             for (program, wanted) in PROGRAMS {
                 let running = all.iter().filter(|(_, line)| line.contains(program)).count();
                 ensure!(
@@ -236,7 +236,7 @@ impl Kept<'_> {
     ///
     /// # Errors
     /// When a line is missing, fails or shows something else.
-    pub fn look_around(&self) -> Result<()> {
+    pub fn run_suggested_commands(&self) -> Result<()> {
         let mut seen = Vec::new();
         for line in self.printed("Look around:")? {
             let (line, what, shown) = match line {
@@ -251,7 +251,7 @@ impl Kept<'_> {
                 _ if line.starts_with("less ") => (line.replacen("less", "cat", 1), "logs", "etcd02"),
                 _ => bail!("the test does not know the printed line `{line}`"),
             };
-            let out = self.typed(&line)?;
+            let out = self.run_in_shell(&line)?;
             ensure!(out.ok()?.contains(shown), "no `{shown}` shown by {out}");
             seen.push(what);
         }
@@ -263,7 +263,7 @@ impl Kept<'_> {
     ///
     /// # Errors
     /// When there is no such line.
-    pub fn pinged(&self) -> Result<&str> {
+    pub fn ping_target(&self) -> Result<&str> {
         let lines = self.printed("Look around:")?;
         lines.into_iter().find_map(|line| Some(line.split_once(" ping ")?.1)).context("no ping was printed")
     }
@@ -275,14 +275,14 @@ impl Kept<'_> {
     pub fn take_down(&mut self) -> Result<Output> {
         let line = self.printed("Take it down:")?.join("\n");
         self.down = true;
-        self.typed(&line)
+        self.run_in_shell(&line)
     }
 
     /// Returns the indented lines that the demo printed under `title`.
     fn printed(&self, title: &str) -> Result<Vec<&str>> {
-        let under = self.said.lines().skip_while(|line| *line != title).skip(1);
+        let under = self.stdout.lines().skip_while(|line| *line != title).skip(1);
         let lines: Vec<&str> = under.map_while(|line| line.strip_prefix("  ")).collect();
-        ensure!(!lines.is_empty(), "nothing printed under `{title}`:\n{}", self.said);
+        ensure!(!lines.is_empty(), "nothing printed under `{title}`:\n{}", self.stdout);
         Ok(lines)
     }
 
@@ -290,14 +290,14 @@ impl Kept<'_> {
     ///
     /// # Errors
     /// When it does not end.
-    pub fn typed(&self, line: &str) -> Result<Output> {
-        let mut shell = self.scene.command("/bin/sh");
+    pub fn run_in_shell(&self, line: &str) -> Result<Output> {
+        let mut shell = self.fixture.command("/bin/sh");
         shell.args(["-c", line]).env("PATH", "/usr/bin:/bin:/usr/sbin:/sbin");
-        command::run_with(&mut shell, b"", PATIENCE)
+        command::run_with(&mut shell, b"", TIMEOUT)
     }
 }
 
-impl Drop for Kept<'_> {
+impl Drop for KeptDemo<'_> {
     fn drop(&mut self) {
         if !self.down
             && let Err(err) = self.take_down()

@@ -12,7 +12,7 @@ use crate::command::{self, Output};
 use crate::process::Process;
 use crate::programs;
 use crate::tutorial::{DOCKER_UNIT, Installation};
-use crate::wait::{LONG, PATIENCE, wait_for};
+use crate::wait::{LONG, TIMEOUT, wait_for};
 
 /// The name of the image made by [`Dockerd::import_busybox`].
 pub const IMAGE: &str = "weft-busybox";
@@ -41,7 +41,7 @@ impl Dockerd {
         let process = Process::spawn(&format!("dockerd on {}", on.host.address), command, log)?;
         let mut dockerd = Self { process, socket: on.file("/run/docker.sock"), init: None };
         let client = dockerd.client()?;
-        dockerd.process.wait_until("an answer of dockerd", PATIENCE, |_| {
+        dockerd.process.wait_until("an answer of dockerd", TIMEOUT, |_| {
             let mut version = Command::new(&client.0);
             command::run(version.args(["-H", &client.1, "version"]))?.ok().map(|_| ())
         })?;
@@ -64,7 +64,7 @@ impl Dockerd {
 
     fn docker_with(&self, args: &[&str], input: &[u8]) -> Result<Output> {
         let (program, socket) = self.client()?;
-        command::run_with(Command::new(program).args(["-H", &socket]).args(args), input, PATIENCE)
+        command::run_with(Command::new(program).args(["-H", &socket]).args(args), input, TIMEOUT)
     }
 
     /// Builds [`IMAGE`] from Debian's static busybox.
@@ -139,7 +139,7 @@ impl Drop for Dockerd {
         }
         self.process.kill9().ok();
         if let Some(init) = self.init {
-            let gone = wait_for("dockerd's processes to end", PATIENCE, || {
+            let gone = wait_for("dockerd's processes to end", TIMEOUT, || {
                 ensure!(!Path::new("/proc").join(init.to_string()).exists(), "process {init} is still there");
                 Ok(())
             });

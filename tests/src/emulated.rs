@@ -9,7 +9,7 @@ use anyhow::Result;
 use crate::command;
 use crate::prepared;
 use crate::programs;
-use crate::wait::{LONG, ONE_TRY, PATIENCE, SOON};
+use crate::wait::{LONG, ONE_TRY, SOON, TIMEOUT};
 
 /// The machine's first process.
 const INIT: &str = "#!/bin/sh
@@ -36,7 +36,7 @@ const WAIT_FOR: &str = r#"wait_for() {
 /// the console output. Apart from kernel messages, its last line is `exit status N`, with the script's exit
 /// status.
 ///
-/// The script can call `wait_for WHAT SECONDS COMMAND...`, with `$PATIENCE`, `$SOON` or `$LONG` as the deadline. These and `$ONE_TRY` are
+/// The script can call `wait_for WHAT SECONDS COMMAND...`, with `$TIMEOUT`, `$SOON` or `$LONG` as the deadline. These and `$ONE_TRY` are
 /// in its environment, in seconds.
 ///
 /// The NICs `eth0` and `eth1` are connected only to each other. Unlike a veth pair, they make the kernel
@@ -56,7 +56,7 @@ pub fn run(script: &str, files: &[(&str, &str)]) -> Result<String> {
         command::run(&mut strip)?.ok()?;
     }
     std::fs::copy(programs::tool("busybox")?, file("usr/bin/busybox"))?;
-    let deadlines = [("PATIENCE", PATIENCE), ("SOON", SOON), ("LONG", LONG), ("ONE_TRY", ONE_TRY)]
+    let deadlines = [("TIMEOUT", TIMEOUT), ("SOON", SOON), ("LONG", LONG), ("ONE_TRY", ONE_TRY)]
         .map(|(name, limit)| format!("{name}={}", limit.as_secs()));
     let script = format!("export {}\n{WAIT_FOR}\n{script}", deadlines.join(" "));
     for (name, text) in [("script", script.as_str()), ("init", INIT)].iter().chain(files) {
@@ -74,9 +74,9 @@ pub fn run(script: &str, files: &[(&str, &str)]) -> Result<String> {
     );
     // An instruction takes 1 ns, and idle time is skipped.
     qemu.args(["-icount", "shift=0,sleep=off", "-rtc", "clock=vm"]);
-    for card in ["a", "b"] {
-        qemu.arg("-netdev").arg(format!("hubport,id={card},hubid=0"));
-        qemu.arg("-device").arg(format!("virtio-net-pci,netdev={card},romfile="));
+    for nic in ["a", "b"] {
+        qemu.arg("-netdev").arg(format!("hubport,id={nic},hubid=0"));
+        qemu.arg("-device").arg(format!("virtio-net-pci,netdev={nic},romfile="));
     }
     qemu.arg("-kernel").arg(kernel.join("vmlinuz"));
     // With address randomization, QEMU would translate a program again each time it starts.

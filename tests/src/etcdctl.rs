@@ -7,7 +7,7 @@ use anyhow::Result;
 
 use crate::cluster::Member;
 use crate::ns::Namespace;
-use crate::wait::{PATIENCE, etcdctl_timeouts};
+use crate::wait::{TIMEOUT, etcdctl_timeouts};
 use crate::{command, programs};
 
 /// Builds an `etcdctl` command for API `2` or `3`, in `ns` or in the test's own namespace. Its timeouts are
@@ -38,7 +38,7 @@ impl<'a> Etcdctl<'a> {
     }
 
     /// Connects to these members without TLS. The commands that work on files need no member.
-    pub fn of<'m: 'a>(members: impl IntoIterator<Item = &'a Member<'m>>) -> Self {
+    pub fn for_members<'m: 'a>(members: impl IntoIterator<Item = &'a Member<'m>>) -> Self {
         let addresses: Vec<String> =
             members.into_iter().map(|member| member.endpoint().address.to_string()).collect();
         Self::at(addresses.join(","))
@@ -76,7 +76,7 @@ impl<'a> Etcdctl<'a> {
     /// # Errors
     /// When the command fails or does not end in time.
     pub fn run_with_input(&self, args: &[&str], input: &[u8]) -> Result<String> {
-        let output = command::run_with(&mut self.command(args)?, input, PATIENCE)?;
+        let output = command::run_with(&mut self.command(args)?, input, TIMEOUT)?;
         Ok(output.ok()?.to_owned())
     }
 }

@@ -60,7 +60,7 @@ COMMIT
 
 /// Features for [`Fabric::set_offloads`] with which packets are segmented to the MTU and coalesced again
 /// (GRO), as with physical NICs.
-pub const AS_CARDS: &str =
+pub const NIC_LIKE_OFFLOADS: &str =
     "tso off tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off tx-udp-segmentation off gro on";
 
 /// An underlay with hosts on it.
@@ -162,7 +162,7 @@ impl Fabric {
     ///
     /// # Errors
     /// When ethtool fails.
-    pub fn offloads(&self, features: &str) -> Result<()> {
+    pub fn set_offloads(&self, features: &str) -> Result<()> {
         for host in &self.hosts {
             host.ns.run("ethtool", &format!("-K eth0 {features}"))?.ok()?;
             self.outside.run("ethtool", &format!("-K {} {features}", host.port))?.ok()?;
@@ -189,15 +189,15 @@ impl Fabric {
     ///
     /// # Errors
     /// When `nft` fails.
-    pub fn cut(&self, pairs: &[(usize, usize)]) -> Result<()> {
-        self.lose(&pairs.iter().flat_map(|&(a, b)| [(a, b), (b, a)]).collect::<Vec<_>>())
+    pub fn partition(&self, pairs: &[(usize, usize)]) -> Result<()> {
+        self.drop_one_way(&pairs.iter().flat_map(|&(a, b)| [(a, b), (b, a)]).collect::<Vec<_>>())
     }
 
     /// Drops the packets from the first to the second host of each pair.
     ///
     /// # Errors
     /// When `nft` fails.
-    pub fn lose(&self, pairs: &[(usize, usize)]) -> Result<()> {
+    pub fn drop_one_way(&self, pairs: &[(usize, usize)]) -> Result<()> {
         let table = Self::TABLE;
         for &(from, to) in pairs {
             let source = self.hosts[from].address;
@@ -214,7 +214,7 @@ impl Fabric {
     ///
     /// # Errors
     /// When `nft` fails.
-    pub fn lose_nothing(&self) -> Result<()> {
+    pub fn heal_partitions(&self) -> Result<()> {
         // Some versions of nft lack `destroy`. Creating the table first ensures that `delete` succeeds.
         let rules = format!("table {0} {{}}\ndelete table {0}\n", Self::TABLE);
         self.hosts.iter().try_for_each(|host| host.ns.nft(&rules))
@@ -233,7 +233,7 @@ impl Host {
         }
         for program in ["iptables", "ip6tables"] {
             self.ns.sysctl(&format!("net/bridge/bridge-nf-call-{program}"), "1")?;
-            self.ns.feed(&format!("{program}-restore"), &["--noflush"], DOCKERS_RULES)?;
+            self.ns.run_with_input(&format!("{program}-restore"), &["--noflush"], DOCKERS_RULES)?;
         }
         Ok(())
     }
@@ -293,7 +293,7 @@ impl Host {
     ///
     /// # Errors
     /// When `ip` fails.
-    pub fn add_neighbour_at(&self, first: &Container, after: u8) -> Result<Container> {
+    pub fn add_neighbour_at(&self, first: &Container, offset: u8) -> Result<Container> {
         let bridge: Value = serde_json::from_str(&self.ns.ip("-j link show docker0")?)?;
         // Pin the bridge's MAC address, or the bridge would adopt the new port's address if that is lower.
         self.ns.ip(&format!(
@@ -302,11 +302,11 @@ impl Host {
         ))?;
         let mtu = bridge[0]["mtu"].as_u64().context("no MTU")?.try_into()?;
         let [gateway, address] =
-            [first.address.to_bits() - 1, first.address.to_bits() + u32::from(after)].map(Ipv4Addr::from);
+            [first.address.to_bits() - 1, first.address.to_bits() + u32::from(offset)].map(Ipv4Addr::from);
         let mut next = self.add_container_at("neighbour", &format!("{gateway}/24"), mtu, address)?;
         if let Some(first) = first.ipv6 {
             let [gateway, address] =
-                [first.to_bits() - 1, first.to_bits() + u128::from(after)].map(Ipv6Addr::from);
+                [first.to_bits() - 1, first.to_bits() + u128::from(offset)].map(Ipv6Addr::from);
             next.ns.ip(&format!("address add {address}/64 dev eth0"))?;
             next.ns.ip(&format!("-6 route add default via {gateway}"))?;
             next.ipv6 = Some(address);
@@ -343,7 +343,7 @@ pub fn ping(from: &Namespace, to: impl Into<IpAddr>, payload_bytes: u32) -> Resu
 ///
 /// # Errors
 /// As [`ping`].
-pub fn ping_patiently(from: &Namespace, to: impl Into<IpAddr>, payload_bytes: u32) -> Result<()> {
+pub fn ping_with_long_timeout(from: &Namespace, to: impl Into<IpAddr>, payload_bytes: u32) -> Result<()> {
     ping_within(from, to.into(), payload_bytes, SOON.as_secs())
 }
 
@@ -396,7 +396,7 @@ fn exchange_within(
     client: &Namespace,
     server: &Namespace,
     address: Ipv4Addr,
-    connecting: Duration,
+    connect_timeout: Duration,
 ) -> Result<IpAddr> {
     const SIZE: usize = 1 << 20;
     let listener = server.enter(|| TcpListener::bind((address, 0)))??;
@@ -404,7 +404,7 @@ fn exchange_within(
     let target = listener.local_addr()?;
     // Connect before the server starts to wait, so that a refused connection is reported immediately.
     let connected = client
-        .enter(|| TcpStream::connect_timeout(&target, connecting))?
+        .enter(|| TcpStream::connect_timeout(&target, connect_timeout))?
         .with_context(|| format!("connecting to {target}"))?;
     std::thread::scope(|scope| {
         let serving = scope.spawn(move || -> Result<IpAddr> {

@@ -5,9 +5,9 @@ use nix::sys::signal::Signal;
 
 use crate::api::Api;
 use crate::cluster::Cluster;
-use crate::dice::Dice;
 use crate::fabric::Fabric;
-use crate::wait::{PATIENCE, wait_for};
+use crate::rng::Rng;
+use crate::wait::{TIMEOUT, wait_for};
 
 /// One kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,11 +54,11 @@ pub const FAULTS: [InjectedFault; 11] = [
 
 /// Returns one fault for each of `rounds` rounds. Every kind occurs once, in random order, before any kind
 /// repeats.
-pub fn schedule(dice: &mut Dice, rounds: usize) -> Vec<InjectedFault> {
+pub fn schedule(rng: &mut Rng, rounds: usize) -> Vec<InjectedFault> {
     let mut schedule = Vec::new();
     while schedule.len() < rounds {
         let mut kinds = FAULTS;
-        dice.shuffle(&mut kinds);
+        rng.shuffle(&mut kinds);
         schedule.extend(kinds);
     }
     schedule.truncate(rounds);
@@ -69,73 +69,73 @@ const ALL: [usize; 3] = [0, 1, 2];
 
 /// Injects faults into a three-member cluster on a fabric.
 #[derive(Debug)]
-pub struct Victim<'a, 'f> {
+pub struct FaultInjector<'a, 'f> {
     /// The network that the members run on.
     pub fabric: &'f Fabric,
     pub cluster: &'a mut Cluster<'f>,
 }
 
-impl Victim<'_, '_> {
+impl FaultInjector<'_, '_> {
     /// Injects `fault`, calls `during_fault` with the members that must remain available, and then removes
     /// the fault. Returns when all members are healthy again.
     ///
     /// # Errors
     /// When a remaining quorum elects no leader, or a member does not recover.
-    pub fn suffer(
+    pub fn inject(
         &mut self,
         fault: InjectedFault,
-        dice: &mut Dice,
-        meanwhile: impl FnOnce(&[usize]) -> Result<()>,
+        rng: &mut Rng,
+        during_fault: impl FnOnce(&[usize]) -> Result<()>,
     ) -> Result<()> {
         let leader = self.cluster.wait_leader(&ALL)?;
-        let follower = (leader + 1 + dice.index(2)) % 3;
-        let spared = (leader + dice.index(3)) % 3;
+        let follower = (leader + 1 + rng.index(2)) % 3;
+        let spared = (leader + rng.index(3)) % 3;
         let without = |gone: usize| ALL.into_iter().filter(move |&n| n != gone).collect::<Vec<_>>();
         let others = without(leader);
         match fault {
             InjectedFault::KillLeader => {
                 self.kill(&[leader])?;
-                self.goes_on(&others, meanwhile)?;
+                self.run_with_quorum(&others, during_fault)?;
             }
             InjectedFault::KillFollower => {
                 self.kill(&[follower])?;
-                self.goes_on(&without(follower), meanwhile)?;
+                self.run_with_quorum(&without(follower), during_fault)?;
             }
             InjectedFault::KillTwo => {
                 self.kill(&without(spared))?;
-                meanwhile(&[])?;
+                during_fault(&[])?;
             }
             InjectedFault::KillAll => self.kill(&ALL)?,
             InjectedFault::FreezeLeader => {
                 self.cluster.members[leader].process()?.signal(Signal::SIGSTOP)?;
-                let outcome = self.goes_on(&others, meanwhile);
+                let outcome = self.run_with_quorum(&others, during_fault);
                 self.cluster.members[leader].process()?.signal(Signal::SIGCONT)?;
                 outcome?;
             }
             InjectedFault::CutLeader => {
-                self.fabric.cut(&[(leader, others[0]), (leader, others[1])])?;
-                self.goes_on(&others, meanwhile)?;
+                self.fabric.partition(&[(leader, others[0]), (leader, others[1])])?;
+                self.run_with_quorum(&others, during_fault)?;
             }
             InjectedFault::CutFollower => {
                 let others = without(follower);
-                self.fabric.cut(&[(follower, others[0]), (follower, others[1])])?;
-                self.goes_on(&others, meanwhile)?;
+                self.fabric.partition(&[(follower, others[0]), (follower, others[1])])?;
+                self.run_with_quorum(&others, during_fault)?;
             }
             InjectedFault::CutAll => {
-                self.fabric.cut(&[(0, 1), (1, 2), (2, 0)])?;
-                meanwhile(&[])?;
+                self.fabric.partition(&[(0, 1), (1, 2), (2, 0)])?;
+                during_fault(&[])?;
             }
             InjectedFault::MuteLeader => {
-                self.fabric.lose(&[(leader, others[0]), (leader, others[1])])?;
-                self.goes_on(&others, meanwhile)?;
+                self.fabric.drop_one_way(&[(leader, others[0]), (leader, others[1])])?;
+                self.run_with_quorum(&others, during_fault)?;
             }
             InjectedFault::DeafLeader => {
-                self.fabric.lose(&[(others[0], leader), (others[1], leader)])?;
-                self.goes_on(&others, meanwhile)?;
+                self.fabric.drop_one_way(&[(others[0], leader), (others[1], leader)])?;
+                self.run_with_quorum(&others, during_fault)?;
             }
             InjectedFault::CutLeaderKillAll => {
-                self.fabric.cut(&[(leader, others[0]), (leader, others[1])])?;
-                self.goes_on(&others, meanwhile)?;
+                self.fabric.partition(&[(leader, others[0]), (leader, others[1])])?;
+                self.run_with_quorum(&others, during_fault)?;
                 self.kill(&ALL)?;
             }
         }
@@ -143,9 +143,13 @@ impl Victim<'_, '_> {
     }
 
     /// Waits until the remaining quorum has a leader, and then calls `during_fault`.
-    fn goes_on(&self, majority: &[usize], meanwhile: impl FnOnce(&[usize]) -> Result<()>) -> Result<()> {
+    fn run_with_quorum(
+        &self,
+        majority: &[usize],
+        during_fault: impl FnOnce(&[usize]) -> Result<()>,
+    ) -> Result<()> {
         self.cluster.wait_leader(majority)?;
-        meanwhile(majority)
+        during_fault(majority)
     }
 
     fn kill(&mut self, members: &[usize]) -> Result<()> {
@@ -158,14 +162,14 @@ impl Victim<'_, '_> {
 
     /// Lets packets through again, restarts the killed members, and waits until all are healthy under one leader.
     fn heal(&mut self) -> Result<()> {
-        self.fabric.lose_nothing()?;
+        self.fabric.heal_partitions()?;
         for member in &mut self.cluster.members {
             if member.process().is_err() {
                 member.start()?;
             }
         }
         for member in &mut self.cluster.members {
-            member.wait_healthy(PATIENCE)?;
+            member.wait_healthy(TIMEOUT)?;
         }
         self.cluster.wait_leader(&ALL)?;
         Ok(())
@@ -175,9 +179,9 @@ impl Victim<'_, '_> {
     ///
     /// # Errors
     /// When they do not converge in time.
-    pub fn wait_level(&self, api: Api) -> Result<u64> {
-        wait_for("the same index everywhere", PATIENCE, || {
-            let indices = self.cluster.members.iter().map(|member| api.level(&member.endpoint()));
+    pub fn wait_converged(&self, api: Api) -> Result<u64> {
+        wait_for("the same index everywhere", TIMEOUT, || {
+            let indices = self.cluster.members.iter().map(|member| api.applied_index(&member.endpoint()));
             let indices = indices.collect::<Result<Vec<u64>>>()?;
             ensure!(indices.iter().all(|&index| index == indices[0]), "{indices:?}");
             Ok(indices[0])
@@ -191,12 +195,12 @@ mod tests {
 
     #[test]
     fn every_kind_of_fault_comes_once_before_one_comes_again() {
-        let faults = schedule(&mut Dice::new(3), 25);
+        let faults = schedule(&mut Rng::new(3), 25);
         assert_eq!(faults.len(), 25);
         for kind in FAULTS {
             assert!(faults[..11].contains(&kind) && faults[11..22].contains(&kind), "{kind:?}");
         }
-        assert_eq!(faults, schedule(&mut Dice::new(3), 25));
-        assert_ne!(faults, schedule(&mut Dice::new(4), 25));
+        assert_eq!(faults, schedule(&mut Rng::new(3), 25));
+        assert_ne!(faults, schedule(&mut Rng::new(4), 25));
     }
 }

@@ -6,16 +6,16 @@ use std::net::{IpAddr, Ipv4Addr};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use crate::fabric::{Container, Fabric, ROUTER, ping, ping_patiently, tcp_exchange};
+use crate::fabric::{Container, Fabric, ROUTER, ping, ping_with_long_timeout, tcp_exchange};
 use crate::ns::Namespace;
-use crate::stage::{Stage, SubnetEnv};
+use crate::tutorial_hosts::{SubnetEnv, TutorialHosts};
 use crate::wait::{LONG, SOON, wait_for};
 
 /// Checks that `subnet.env` has exactly flannel's format, and returns its values.
 ///
 /// # Errors
 /// When the file is missing or differs.
-pub fn checked_subnet_env(stage: &Stage<'_>, host: usize) -> Result<SubnetEnv> {
+pub fn checked_subnet_env(stage: &TutorialHosts<'_>, host: usize) -> Result<SubnetEnv> {
     let env = stage.subnet_env(host)?;
     let expected = format!(
         "FLANNEL_NETWORK=172.17.0.0/16\nFLANNEL_SUBNET={}\nFLANNEL_MTU=1450\nFLANNEL_IPMASQ=true\n",
@@ -48,7 +48,7 @@ pub fn mac(ns: &Namespace) -> Result<String> {
 ///
 /// # Errors
 /// When the device is missing or differs.
-pub fn device_is_flannels(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Result<()> {
+pub fn check_device(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Result<()> {
     let host = &fabric.hosts[host];
     let link = &json(&host.ns.ip("-d -j link show dev flannel.1")?)?[0];
     let data = &link["linkinfo"]["info_data"];
@@ -78,20 +78,20 @@ pub fn device_is_flannels(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Resu
 ///
 /// # Errors
 /// When one of them is missing or differs.
-pub fn both_nodes_are_right(stage: &Stage<'_>, fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Result<()> {
+pub fn check_both_hosts(stage: &TutorialHosts<'_>, fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Result<()> {
     ensure!(envs[0].base != envs[1].base, "both hosts lease {}", envs[0].base);
-    device_is_flannels(fabric, 1, &envs[0])?;
-    device_is_flannels(fabric, 2, &envs[1])?;
-    leases_are_flannels(stage, fabric, envs)?;
-    peer_entries(fabric, 1, &[(2, &envs[1])])?;
-    peer_entries(fabric, 2, &[(1, &envs[0])])
+    check_device(fabric, 1, &envs[0])?;
+    check_device(fabric, 2, &envs[1])?;
+    check_leases(stage, fabric, envs)?;
+    check_peer_entries(fabric, 1, &[(2, &envs[1])])?;
+    check_peer_entries(fabric, 2, &[(1, &envs[0])])
 }
 
 /// Checks that the leases in the store have flannel's key, its order of JSON fields, and a TTL of one day.
 ///
 /// # Errors
 /// When a lease is missing or differs.
-pub fn leases_are_flannels(stage: &Stage<'_>, fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Result<()> {
+pub fn check_leases(stage: &TutorialHosts<'_>, fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Result<()> {
     for (host, env) in [1, 2].into_iter().zip(envs) {
         let key = format!("/coreos.com/network/subnets/{}-24", env.base);
         let out = stage.etcdctl(0, &["-o", "extended", "get", &key])?;
@@ -116,7 +116,7 @@ pub fn leases_are_flannels(stage: &Stage<'_>, fabric: &Fabric, envs: &[SubnetEnv
 ///
 /// # Errors
 /// When the entries do not match in time.
-pub fn peer_entries(fabric: &Fabric, host: usize, peers: &[(usize, &SubnetEnv)]) -> Result<()> {
+pub fn check_peer_entries(fabric: &Fabric, host: usize, peers: &[(usize, &SubnetEnv)]) -> Result<()> {
     let mut routes = Vec::new();
     let mut neighbours = Vec::new();
     let mut fdb = Vec::new();
@@ -146,7 +146,7 @@ pub fn peer_entries(fabric: &Fabric, host: usize, peers: &[(usize, &SubnetEnv)])
 ///
 /// # Errors
 /// When the rules do not match in time.
-pub fn rules_are_flannels(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Result<()> {
+pub fn check_rules(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Result<()> {
     let subnet = format!("{}/24", env.base);
     let network = "172.17.0.0/16";
     let nat = [
@@ -189,12 +189,12 @@ pub fn containers_reach_each_other(fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Re
     for (from, to) in [(a, b), (b, a)] {
         wait_for("the first echo", SOON, || ping(&from.ns, to.address, 56))?;
         // The largest packet that fits the overlay's MTU: 1450 less 20 (IP) and 8 (ICMP).
-        ping_patiently(&from.ns, to.address, 1422).context("a full-sized packet")?;
+        ping_with_long_timeout(&from.ns, to.address, 1422).context("a full-sized packet")?;
         let seen = tcp_exchange(&from.ns, &to.ns, to.address)?;
         ensure!(seen == IpAddr::V4(from.address), "inside the overlay {} appears as {seen}", from.address);
     }
     let other_bridge: Ipv4Addr = envs[1].bip.split('/').next().unwrap_or_default().parse()?;
-    ping_patiently(&fabric.hosts[1].ns, other_bridge, 56)
+    ping_with_long_timeout(&fabric.hosts[1].ns, other_bridge, 56)
         .context("the guide's ping of the other host's docker0")?;
     let seen = tcp_exchange(&a.ns, &fabric.outside, ROUTER).context("from a container to the outside")?;
     ensure!(seen == IpAddr::V4(fabric.hosts[1].address), "ip-masq: the outside sees {seen}");

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::raw::is_timeout;
-use crate::wait::PATIENCE;
+use crate::wait::TIMEOUT;
 
 /// The frame type for body data. RFC 9113 section 6 defines the frame types.
 pub const DATA: u8 = 0;
@@ -40,8 +40,8 @@ pub const ENHANCE_YOUR_CALM: u32 = 11;
 pub const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 /// The default maximum frame size.
-const FRAME: usize = 16 << 10;
-const STEP: Duration = Duration::from_millis(500);
+const MAX_FRAME_SIZE: usize = 16 << 10;
+const READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Http2Frame {
@@ -131,9 +131,9 @@ impl H2 {
     pub fn open(address: SocketAddr, window: u32) -> Result<Self> {
         // Take the time before any of the server's timers can start.
         let begun = Instant::now();
-        let tcp = TcpStream::connect_timeout(&address, PATIENCE)
+        let tcp = TcpStream::connect_timeout(&address, TIMEOUT)
             .with_context(|| format!("connecting to {address}"))?;
-        tcp.set_write_timeout(Some(PATIENCE))?;
+        tcp.set_write_timeout(Some(TIMEOUT))?;
         let mut h2 = Self { tcp, begun, next: 1, read: Vec::new() };
         let mut settings = Vec::new();
         // SETTINGS_HEADER_TABLE_SIZE, so that no header refers to an earlier one, and SETTINGS_INITIAL_WINDOW_SIZE.
@@ -170,7 +170,7 @@ impl H2 {
         }
         let stream = self.next;
         self.next += 2;
-        let mut parts: Vec<&[u8]> = block.chunks(FRAME).collect();
+        let mut parts: Vec<&[u8]> = block.chunks(MAX_FRAME_SIZE).collect();
         let last = parts.pop().unwrap_or_default();
         let mut bytes = Vec::new();
         let mut kind = (HEADERS, u8::from(end) * END_STREAM);
@@ -221,7 +221,7 @@ impl H2 {
     ///
     /// # Errors
     /// As [`Self::get`].
-    pub fn hold_place(&mut self) -> Result<u32> {
+    pub fn hold_request_slot(&mut self) -> Result<u32> {
         let grpc = [("content-type", "application/grpc")];
         let (stream, bytes) = self.request("POST", "/etcdserverpb.KV/RangeStream", &grpc, false);
         self.send(&bytes)?;
@@ -257,7 +257,7 @@ impl H2 {
     ///
     /// # Errors
     /// As [`Self::get`].
-    pub fn make_room(&mut self, stream: u32, bytes: u32) -> Result<()> {
+    pub fn send_window_update(&mut self, stream: u32, bytes: u32) -> Result<()> {
         self.send(&frame(WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes()))
     }
 
@@ -267,12 +267,12 @@ impl H2 {
     /// When neither comes within `limit`.
     pub fn next(&mut self, limit: Duration) -> Result<Option<Http2Frame>> {
         let deadline = Instant::now() + limit;
-        let mut buffer = [0; FRAME];
+        let mut buffer = [0; MAX_FRAME_SIZE];
         loop {
             if let Some(frame) = self.take() {
                 return Ok(Some(frame));
             }
-            self.tcp.set_read_timeout(Some(STEP))?;
+            self.tcp.set_read_timeout(Some(READ_TIMEOUT))?;
             match self.tcp.read(&mut buffer) {
                 Ok(0) => return Ok(None),
                 Ok(n) => self.read.extend_from_slice(&buffer[..n]),
@@ -356,7 +356,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn statuses_are_read_however_they_are_written() {
+    fn status_is_decoded_from_indexed_literal_and_huffman_fields() {
         let status = |payload: &[u8]| {
             let frame = Http2Frame { kind: HEADERS, flags: 4, stream: 1, payload: payload.to_vec() };
             frame.status()
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn long_strings_have_long_lengths() {
+    fn long_literal_has_a_multi_byte_length() {
         // 1337 with a prefix of 5 bits is the example of RFC 7541, C.1.2; here the prefix has 7.
         let mut block = Vec::new();
         literal(&mut block, &"x".repeat(1337));

@@ -9,14 +9,14 @@ use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
 
 use crate::http::Reply;
-use crate::key_model::{Ask, KeyModel, KeyOperation, SeenValue, StoreAnswer};
+use crate::key_model::{KeyModel, KeyOperation, KeyRequest, KeyResponse, SeenValue};
 use crate::linear::{Call, LinearVerdict, Stuck, check};
 
 /// The outcome of a request, as its client sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RequestOutcome {
     /// Answered, with the store's index (`X-Etcd-Index`) at that moment.
-    Answered(StoreAnswer, u64),
+    Answered(KeyResponse, u64),
     /// The request definitely had no effect.
     Failed(String),
     /// The request may have taken effect, or may do so later.
@@ -33,7 +33,7 @@ pub struct Record {
     /// The key, below `/v2/keys`.
     pub key: String,
     /// The requested operation.
-    pub ask: Ask,
+    pub ask: KeyRequest,
     /// When the request was sent, in nanoseconds since the run began.
     pub invoked_ns: u64,
     /// When the response arrived, or the client gave up.
@@ -46,7 +46,7 @@ pub struct Record {
 ///
 /// # Errors
 /// When a conclusive reply is malformed.
-pub fn outcome(ask: Ask, reply: &Reply) -> Result<RequestOutcome> {
+pub fn outcome(ask: KeyRequest, reply: &Reply) -> Result<RequestOutcome> {
     let body = reply.json()?;
     let index = reply.header("X-Etcd-Index").and_then(|text| text.parse().ok());
     let answer = match (reply.status, body["errorCode"].as_u64()) {
@@ -54,14 +54,17 @@ pub fn outcome(ask: Ask, reply: &Reply) -> Result<RequestOutcome> {
             let node = &body["node"];
             let at = node["modifiedIndex"].as_u64().with_context(|| format!("no modifiedIndex: {body}"))?;
             match ask {
-                Ask::Get => StoreAnswer::Found(seen(node)?),
-                _ => StoreAnswer::Changed { index: at, prev: body.get("prevNode").map(seen).transpose()? },
+                KeyRequest::Get => KeyResponse::Found(parse_node(node)?),
+                _ => KeyResponse::Changed {
+                    index: at,
+                    prev: body.get("prevNode").map(parse_node).transpose()?,
+                },
             }
         }
-        (404, Some(100)) => StoreAnswer::Absent,
-        (412, Some(101)) => StoreAnswer::Mismatch,
-        (412, Some(105)) => StoreAnswer::Exists,
-        _ if ask == Ask::Get => return Ok(RequestOutcome::Failed(reply.text())),
+        (404, Some(100)) => KeyResponse::Absent,
+        (412, Some(101)) => KeyResponse::Mismatch,
+        (412, Some(105)) => KeyResponse::Exists,
+        _ if ask == KeyRequest::Get => return Ok(RequestOutcome::Failed(reply.text())),
         _ => {
             return Ok(RequestOutcome::Unknown(format!(
                 "status {}: {}",
@@ -77,7 +80,7 @@ pub fn outcome(ask: Ask, reply: &Reply) -> Result<RequestOutcome> {
 ///
 /// # Errors
 /// When the value is not a number.
-pub fn seen(node: &Value) -> Result<SeenValue> {
+pub fn parse_node(node: &Value) -> Result<SeenValue> {
     let value = node["value"].as_str().and_then(|text| text.parse().ok());
     let index = node["modifiedIndex"].as_u64();
     value.zip(index).map(|(value, index)| SeenValue { value, index }).with_context(|| format!("node {node}"))
@@ -131,7 +134,7 @@ pub fn check_linearizable(history: &[Record], limit: u64) -> Result<()> {
             LinearVerdict::NotLinearizable(stuck) => ("is not linearizable", stuck),
             LinearVerdict::Undecided(stuck) => ("was not decided in time", stuck),
         };
-        bail!("the history of {key} {what}:\n{}", around(&records, &stuck));
+        bail!("the history of {key} {what}:\n{}", describe_conflict(&records, &stuck));
     }
     Ok(())
 }
@@ -141,7 +144,7 @@ pub fn check_linearizable(history: &[Record], limit: u64) -> Result<()> {
 fn call(record: &Record) -> Option<Call<KeyOperation>> {
     let (answer, returned) = match record.outcome {
         RequestOutcome::Answered(answer, _) => (Some(answer), Some(record.returned_ns)),
-        RequestOutcome::Unknown(_) if record.ask != Ask::Get => (None, None),
+        RequestOutcome::Unknown(_) if record.ask != KeyRequest::Get => (None, None),
         RequestOutcome::Unknown(_) | RequestOutcome::Failed(_) => return None,
     };
     Some(Call { operation: (record.ask, answer), invoked: record.invoked_ns, returned })
@@ -149,7 +152,7 @@ fn call(record: &Record) -> Option<Call<KeyOperation>> {
 
 /// Describes where the search got stuck: the last calls of the longest valid order, the call that had to
 /// follow, and the calls concurrent with it.
-fn around(records: &[&Record], stuck: &Stuck) -> String {
+fn describe_conflict(records: &[&Record], stuck: &Stuck) -> String {
     let blocked = records[stuck.blocked];
     let overlaps = |r: &Record| r.invoked_ns <= blocked.returned_ns && r.returned_ns >= blocked.invoked_ns;
     let mut text = format!("{} calls could be put in order, the last of them:\n", stuck.ordered);
@@ -180,7 +183,7 @@ pub fn check_indices(history: &[Record]) -> Result<()> {
     for record in history {
         let RequestOutcome::Answered(answer, store) = record.outcome else { continue };
         let reached = match answer {
-            StoreAnswer::Changed { index, .. } => {
+            KeyResponse::Changed { index, .. } => {
                 if let Some(other) = changes.insert(index, record) {
                     bail!("two changes have index {index}:\n  {}\n  {}", line(other), line(record));
                 }
@@ -202,7 +205,7 @@ pub fn check_indices(history: &[Record]) -> Result<()> {
             }
         }
         let Some((most, earlier)) = highest else { continue };
-        let is_change = matches!(record.outcome, RequestOutcome::Answered(StoreAnswer::Changed { .. }, _));
+        let is_change = matches!(record.outcome, RequestOutcome::Answered(KeyResponse::Changed { .. }, _));
         let ok = if is_change { reached > most } else { reached >= most };
         ensure!(ok, "the store's index went back:\n  {}\nand later\n  {}", line(earlier), line(record));
     }
@@ -212,7 +215,7 @@ pub fn check_indices(history: &[Record]) -> Result<()> {
 /// Returns the key of each acknowledged change, by index.
 pub fn acknowledged(history: &[Record]) -> BTreeMap<u64, &str> {
     let changes = history.iter().filter_map(|record| match record.outcome {
-        RequestOutcome::Answered(StoreAnswer::Changed { index, .. }, _) => Some((index, record.key.as_str())),
+        RequestOutcome::Answered(KeyResponse::Changed { index, .. }, _) => Some((index, record.key.as_str())),
         _ => None,
     });
     changes.collect()
@@ -245,67 +248,79 @@ mod tests {
         http::parse(text.as_bytes(), false).unwrap()
     }
 
-    fn record(key: &str, invoked_ns: u64, returned_ns: u64, ask: Ask, outcome: RequestOutcome) -> Record {
+    fn record(
+        key: &str,
+        invoked_ns: u64,
+        returned_ns: u64,
+        ask: KeyRequest,
+        outcome: RequestOutcome,
+    ) -> Record {
         Record { client: 1, member: 2, key: key.into(), ask, invoked_ns, returned_ns, outcome }
     }
 
     fn set(key: &str, invoked_ns: u64, value: u64, index: u64) -> Record {
-        let answer = StoreAnswer::Changed { index, prev: None };
-        record(key, invoked_ns, invoked_ns + 5, Ask::Set(value), RequestOutcome::Answered(answer, index))
+        let answer = KeyResponse::Changed { index, prev: None };
+        record(
+            key,
+            invoked_ns,
+            invoked_ns + 5,
+            KeyRequest::Set(value),
+            RequestOutcome::Answered(answer, index),
+        )
     }
 
     #[test]
-    fn replies_are_read() {
+    fn v2_replies_are_parsed() {
         let node = r#"{"key":"/a","value":"7","modifiedIndex":9,"createdIndex":3}"#;
         let seen = SeenValue { value: 7, index: 9 };
         let found = reply(200, 12, &format!(r#"{{"action":"get","node":{node}}}"#));
         assert_eq!(
-            outcome(Ask::Get, &found).unwrap(),
-            RequestOutcome::Answered(StoreAnswer::Found(seen), 12)
+            outcome(KeyRequest::Get, &found).unwrap(),
+            RequestOutcome::Answered(KeyResponse::Found(seen), 12)
         );
         let deleted =
             r#"{"action":"delete","node":{"key":"/a","modifiedIndex":11,"createdIndex":3},"prevNode":"#;
         let deleted = reply(200, 11, &format!("{deleted}{node}}}"));
-        let changed = StoreAnswer::Changed { index: 11, prev: Some(seen) };
-        assert_eq!(outcome(Ask::Delete, &deleted).unwrap(), RequestOutcome::Answered(changed, 11));
+        let changed = KeyResponse::Changed { index: 11, prev: Some(seen) };
+        assert_eq!(outcome(KeyRequest::Delete, &deleted).unwrap(), RequestOutcome::Answered(changed, 11));
         for (status, code, answer) in [
-            (404, 100, StoreAnswer::Absent),
-            (412, 101, StoreAnswer::Mismatch),
-            (412, 105, StoreAnswer::Exists),
+            (404, 100, KeyResponse::Absent),
+            (412, 101, KeyResponse::Mismatch),
+            (412, 105, KeyResponse::Exists),
         ] {
             let body = format!(r#"{{"errorCode":{code},"message":"","index":11}}"#);
-            let settled = outcome(Ask::Create(1), &reply(status, 11, &body)).unwrap();
+            let settled = outcome(KeyRequest::Create(1), &reply(status, 11, &body)).unwrap();
             assert_eq!(settled, RequestOutcome::Answered(answer, 11));
         }
         let late = reply(500, 0, r#"{"errorCode":300,"message":"Raft Internal Error","index":0}"#);
-        assert!(matches!(outcome(Ask::Set(1), &late).unwrap(), RequestOutcome::Unknown(_)));
-        assert!(matches!(outcome(Ask::Get, &late).unwrap(), RequestOutcome::Failed(_)));
-        assert!(outcome(Ask::Get, &reply(200, 1, r#"{"action":"get","node":{}}"#)).is_err());
+        assert!(matches!(outcome(KeyRequest::Set(1), &late).unwrap(), RequestOutcome::Unknown(_)));
+        assert!(matches!(outcome(KeyRequest::Get, &late).unwrap(), RequestOutcome::Failed(_)));
+        assert!(outcome(KeyRequest::Get, &reply(200, 1, r#"{"action":"get","node":{}}"#)).is_err());
     }
 
     #[test]
     fn keys_are_checked_one_by_one_and_a_failure_shows_its_surroundings() {
         let get = |key, at, value, index| {
-            let answer = RequestOutcome::Answered(StoreAnswer::Found(SeenValue { value, index }), index);
-            record(key, at, at + 5, Ask::Get, answer)
+            let answer = RequestOutcome::Answered(KeyResponse::Found(SeenValue { value, index }), index);
+            record(key, at, at + 5, KeyRequest::Get, answer)
         };
         let mut history = vec![set("/a", 10, 1, 5), set("/b", 12, 2, 6), get("/b", 30, 2, 6)];
         check_linearizable(&history, 1000).unwrap();
         history.push(get("/a", 40, 9, 3));
-        let told = format!("{:#}", check_linearizable(&history, 1000).unwrap_err());
-        assert!(told.contains("/a is not linearizable") && told.contains("value: 9"), "{told}");
+        let message = format!("{:#}", check_linearizable(&history, 1000).unwrap_err());
+        assert!(message.contains("/a is not linearizable") && message.contains("value: 9"), "{message}");
         assert_eq!(acknowledged(&history), BTreeMap::from([(5, "/a"), (6, "/b")]));
     }
 
     #[test]
-    fn indices_follow_time_across_keys() {
+    fn duplicate_or_decreasing_indices_are_detected_across_keys() {
         check_indices(&[set("/a", 10, 1, 6), set("/b", 12, 2, 5), set("/c", 20, 3, 7)]).unwrap();
         let twice = check_indices(&[set("/a", 10, 1, 5), set("/b", 11, 2, 5)]).unwrap_err();
         assert!(format!("{twice}").contains("two changes have index 5"));
         let back = check_indices(&[set("/a", 10, 1, 6), set("/b", 20, 2, 5)]).unwrap_err();
         assert!(format!("{back}").contains("went back"));
-        let stale = RequestOutcome::Answered(StoreAnswer::Absent, 5);
-        let old = [set("/a", 10, 1, 6), record("/b", 20, 25, Ask::Get, stale)];
+        let stale = RequestOutcome::Answered(KeyResponse::Absent, 5);
+        let old = [set("/a", 10, 1, 6), record("/b", 20, 25, KeyRequest::Get, stale)];
         assert!(check_indices(&old).is_err(), "a stale quorum read of another key must be detected");
     }
 }

@@ -96,7 +96,7 @@ pub fn send_unix(path: &Path, request: &Request<'_>, limit: Duration) -> Result<
 pub struct Exchange {
     stream: TcpStream,
     bytes: Vec<u8>,
-    line: String,
+    description: String,
     bodiless: bool,
 }
 
@@ -119,11 +119,11 @@ impl Exchange {
         let mut stream = stream.with_context(|| format!("connecting to {address}"))?;
         stream.set_write_timeout(Some(limit))?;
         let method = if request.method.is_empty() { "GET" } else { request.method };
-        let line = format!("{method} {} at {address}", request.target);
+        let description = format!("{method} {} at {address}", request.target);
         stream
             .write_all(message(method, &address, request, false).as_bytes())
-            .with_context(|| line.clone())?;
-        Ok(Self { stream, bytes: Vec::new(), line, bodiless: method == "HEAD" })
+            .with_context(|| description.clone())?;
+        Ok(Self { stream, bytes: Vec::new(), description, bodiless: method == "HEAD" })
     }
 
     /// Reads until what has arrived satisfies `enough`, or the server closes.
@@ -134,7 +134,7 @@ impl Exchange {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 let so_far = String::from_utf8_lossy(&self.bytes);
-                bail!("{}: not answered within {limit:?}; so far: {so_far}", self.line);
+                bail!("{}: not answered within {limit:?}; so far: {so_far}", self.description);
             }
             self.stream.set_read_timeout(Some(left))?;
             match self.stream.read(&mut buffer) {
@@ -142,7 +142,7 @@ impl Exchange {
                 Ok(n) => self.bytes.extend_from_slice(&buffer[..n]),
                 // A read with a timeout is interrupted when the process is stopped and resumed.
                 Err(e) if matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
-                Err(e) => return Err(e).with_context(|| self.line.clone()),
+                Err(e) => return Err(e).with_context(|| self.description.clone()),
             }
         }
         Ok(())
@@ -164,7 +164,7 @@ impl Exchange {
         // A line of JSON never holds a newline, and chunk ends are CRLF.
         let count = |bytes: &[u8]| bytes.windows(2).filter(|w| w == b"}\n").count();
         self.read_until(limit, |bytes| bytes.ends_with(b"\r\n") && count(bytes) >= lines)?;
-        parse(&self.bytes, self.bodiless).with_context(|| self.line)
+        parse(&self.bytes, self.bodiless).with_context(|| self.description)
     }
 
     /// Waits until more than `known` lines of the body have arrived, or the server has closed the connection.
@@ -175,7 +175,7 @@ impl Exchange {
     pub fn wait_lines(&mut self, known: usize, limit: Duration) -> Result<Vec<String>> {
         let count = |bytes: &[u8]| bytes.windows(2).filter(|w| w == b"}\n").count();
         self.read_until(limit, |bytes| bytes.ends_with(b"}\n\r\n") && count(bytes) > known)?;
-        let reply = parse(&self.bytes, self.bodiless).with_context(|| self.line.clone())?;
+        let reply = parse(&self.bytes, self.bodiless).with_context(|| self.description.clone())?;
         Ok(reply.text().lines().map(str::to_owned).collect())
     }
 
@@ -185,14 +185,19 @@ impl Exchange {
     /// When it is not complete within `limit`, or is not HTTP.
     pub fn finish(mut self, limit: Duration) -> Result<Reply> {
         self.read_until(limit, |_| false)?;
-        parse(&self.bytes, self.bodiless).with_context(|| self.line)
+        parse(&self.bytes, self.bodiless).with_context(|| self.description)
     }
 }
 
 /// Serializes a request. `keep_alive` leaves the connection open for another request.
-pub(crate) fn message(method: &str, host: &dyn fmt::Display, request: &Request<'_>, keep: bool) -> String {
+pub(crate) fn message(
+    method: &str,
+    host: &dyn fmt::Display,
+    request: &Request<'_>,
+    keep_alive: bool,
+) -> String {
     let mut message = format!("{method} {} HTTP/1.1\r\nHost: {host}\r\n", request.target);
-    if !keep {
+    if !keep_alive {
         message.push_str("Connection: close\r\n");
     }
     for &(name, value) in request.headers {

@@ -14,7 +14,7 @@ use crate::ns::Namespace;
 
 /// The reason why a request got no response.
 #[derive(Debug)]
-pub enum NoAnswer {
+pub enum NoResponse {
     /// There was no connection: the request has certainly not been received.
     NotSent(Error),
     /// The request may have been received, and may still be executed.
@@ -39,14 +39,14 @@ impl<'a> KeepAliveConnection<'a> {
     /// request reconnects.
     ///
     /// # Errors
-    /// [`NoAnswer`].
-    pub fn send(&mut self, request: &Request<'_>, limit: Duration) -> Result<Reply, NoAnswer> {
+    /// [`NoResponse`].
+    pub fn send(&mut self, request: &Request<'_>, limit: Duration) -> Result<Reply, NoResponse> {
         let deadline = Instant::now() + limit;
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
-            None => self.dial(limit).map_err(NoAnswer::NotSent)?,
+            None => self.dial(limit).map_err(NoResponse::NotSent)?,
         };
-        let reply = exchange(&mut stream, self.address, request, deadline).map_err(NoAnswer::Unknown)?;
+        let reply = exchange(&mut stream, self.address, request, deadline).map_err(NoResponse::Unknown)?;
         if !reply.header("Connection").is_some_and(|value| value.eq_ignore_ascii_case("close")) {
             self.stream = Some(stream);
         }
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_end_of_an_answer_is_found() {
+    fn end_of_response_is_detected() {
         let counted = b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc";
         assert!(is_complete(counted) && !is_complete(&counted[..counted.len() - 1]));
         let chunked = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n3\r\nab\n\r\n0\r\n\r\n";

@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use crate::cluster::{Cluster, Server};
 use crate::fabric::{Fabric, Host, ROUTER};
 use crate::process::Process;
-use crate::stage::SubnetEnv;
+use crate::tutorial_hosts::SubnetEnv;
 use crate::wait::{LONG, SOON, wait_for};
 use crate::{command, pki, prepared, programs};
 
@@ -331,7 +331,7 @@ impl Pod<'_> {
     ///
     /// # Errors
     /// As [`Self::start`].
-    pub fn start_with_shortcut(&self, kubeconfig: &Path, flags: &[&str]) -> Result<Process> {
+    pub fn start_with_fast_path(&self, kubeconfig: &Path, flags: &[&str]) -> Result<Process> {
         let mut command = self.host.ns.command(programs::ours("overlayd")?)?;
         command.args(["--ip-masq", "--kube-subnet-mgr", "--healthz-port=8081", "--datapath=rust"]);
         command.arg("--kubeconfig-file").arg(kubeconfig);

@@ -20,10 +20,10 @@ use crate::fabric::Container;
 use crate::kube::{ApiServer, Pod};
 use crate::process::Process;
 use crate::programs;
-use crate::wait::{PATIENCE, SOON};
+use crate::wait::{SOON, TIMEOUT};
 
 const PODS: &str = "/api/v1/namespaces/kube-flannel/pods";
-const CUT: &str =
+const DROP_FORWARDED: &str =
     "add table ip cut; add chain ip cut forward { type filter hook forward priority 0; policy drop; }";
 
 /// The fake scheduler and the kubelets of all Nodes. A test drives them by calling [`Self::step`].
@@ -65,7 +65,7 @@ impl<'a, 'f> Kubelets<'a, 'f> {
                 Some(node) if !self.nodes.contains_key(node) => continue,
                 Some(node) if pod["metadata"]["deletionTimestamp"].is_string() => {
                     if let Some((mut daemon, None)) = self.running.remove(name) {
-                        daemon.terminate(PATIENCE)?;
+                        daemon.terminate(TIMEOUT)?;
                         self.nodes[node].host.ns.nft("add table ip cut; delete table ip cut")?;
                     }
                     ("DELETE", "?gracePeriodSeconds=0", Value::Null)
@@ -128,7 +128,7 @@ impl<'a, 'f> Kubelets<'a, 'f> {
     fn start_daemon(&mut self, node: &str, image: &str) -> Result<Process> {
         self.started.push((node.to_owned(), image.to_owned()));
         if image.ends_with(":cuts") {
-            self.nodes[node].host.ns.nft(CUT)?;
+            self.nodes[node].host.ns.nft(DROP_FORWARDED)?;
         }
         self.nodes[node].start(&[])
     }
@@ -147,13 +147,13 @@ impl<'a, 'f> Kubelets<'a, 'f> {
         let gateway: Ipv4Addr = env.bip.split('/').next().unwrap_or_default().parse()?;
         let address = Ipv4Addr::from(u32::from(gateway) + u32::from(self.containers));
         let inside = node.host.add_container_at("probe", &env.bip, env.mtu, address)?;
-        let words = ["command", "args"].into_iter().filter_map(|key| container[key].as_array()).flatten();
+        let args = ["command", "args"].into_iter().filter_map(|key| container[key].as_array()).flatten();
         let mut command = inside.ns.command(programs::ours("cli")?)?;
         // `cli kube` gives a probe a timeout as short as 5 s. Extend it unless the probe is meant to fail.
         let is_cut = self.started.last().is_some_and(|(_, image)| image.ends_with(":cuts"));
-        let patient = format!("--patience={}", SOON.as_secs());
-        for word in words.skip(1).filter_map(Value::as_str) {
-            command.arg(if word.starts_with("--patience=") && !is_cut { patient.as_str() } else { word });
+        let long_timeout = format!("--patience={}", SOON.as_secs());
+        for arg in args.skip(1).filter_map(Value::as_str) {
+            command.arg(if arg.starts_with("--patience=") && !is_cut { long_timeout.as_str() } else { arg });
         }
         Ok((Process::spawn(name, command, &node.dir.join(name))?, Some(inside)))
     }

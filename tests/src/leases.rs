@@ -9,9 +9,9 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::api::{encoded, number, post};
-use crate::dice::Dice;
 use crate::http::Exchange;
 use crate::keepalive::KeepAliveConnection;
+use crate::rng::Rng;
 use crate::v2::MemberEndpoint;
 use crate::wait::ONE_TRY;
 
@@ -26,10 +26,10 @@ pub struct LeaseClients {
 }
 
 struct Client<'a> {
-    all: &'a LeaseClients,
+    shared: &'a LeaseClients,
     endpoints: &'a [MemberEndpoint<'a>],
     connections: Vec<KeepAliveConnection<'a>>,
-    dice: Dice,
+    rng: Rng,
 }
 
 impl LeaseClients {
@@ -42,18 +42,18 @@ impl LeaseClients {
         &self,
         endpoints: &[MemberEndpoint<'_>],
         seed: u64,
-        lives: &AtomicUsize,
+        completed: &AtomicUsize,
         stopped: impl Fn() -> bool,
     ) -> Result<()> {
         let connections = endpoints.iter().map(|it| KeepAliveConnection::new(it.ns, it.address)).collect();
-        let mut client = Client { all: self, endpoints, connections, dice: Dice::new(seed) };
+        let mut client = Client { shared: self, endpoints, connections, rng: Rng::new(seed) };
         for number in (0..u64::MAX).take_while(|_| !stopped()) {
-            std::thread::sleep(Duration::from_millis(client.dice.roll(30)));
-            match client.life(&format!("/leased/{seed}/{number}")) {
+            std::thread::sleep(Duration::from_millis(client.rng.below(30)));
+            match client.check_lifecycle(&format!("/leased/{seed}/{number}")) {
                 Err(error) if error.is::<Unanswered>() => {}
                 outcome => {
                     outcome?;
-                    lives.fetch_add(1, Ordering::Relaxed);
+                    completed.fetch_add(1, Ordering::Relaxed);
                 }
             }
         }
@@ -74,8 +74,8 @@ impl std::fmt::Display for Unanswered {
 impl Client<'_> {
     /// Sends a request to a random member, and returns the response and the revision in its header.
     fn call(&mut self, path: &str, request: &Value) -> Result<(Value, u64)> {
-        let known = self.all.newest.load(Ordering::SeqCst);
-        let connection = &mut self.connections[self.dice.index(self.endpoints.len())];
+        let known = self.shared.newest.load(Ordering::SeqCst);
+        let connection = &mut self.connections[self.rng.index(self.endpoints.len())];
         let reply = connection.send(&post(path, &request.to_string()), ONE_TRY).ok().context(Unanswered)?;
         ensure!(reply.status == 200 || reply.status >= 408, "{path} {request}: {}", reply.text());
         let answer = (reply.status == 200).then_some(reply).context(Unanswered)?.json()?;
@@ -84,11 +84,11 @@ impl Client<'_> {
             revision >= known,
             "{path} {request} returned revision {revision}, but an earlier response had {known}"
         );
-        self.all.newest.fetch_max(revision, Ordering::SeqCst);
+        self.shared.newest.fetch_max(revision, Ordering::SeqCst);
         Ok((answer, revision))
     }
 
-    fn life(&mut self, key: &str) -> Result<()> {
+    fn check_lifecycle(&mut self, key: &str) -> Result<()> {
         let key = encoded(key);
         let (granted, began) = self.call("/v3/lease/grant", &json!({"TTL": TTL_S}))?;
         let id = &granted["ID"];
@@ -108,21 +108,21 @@ impl Client<'_> {
                 read["kvs"]
             );
         }
-        let told = self.watch(&key, began + 1)?;
+        let events = self.watch(&key, began + 1)?;
         ensure!(
-            told == [(false, put), (true, revoked)],
-            "put at {put} and revoked at {revoked}, but a watch reports {told:?}"
+            events == [(false, put), (true, revoked)],
+            "put at {put} and revoked at {revoked}, but a watch reports {events:?}"
         );
         Ok(())
     }
 
     /// Returns the first two events of a key, each as whether it is a deletion, and its revision.
     fn watch(&mut self, key: &str, from: u64) -> Result<Vec<(bool, u64)>> {
-        let endpoint = &self.endpoints[self.dice.index(self.endpoints.len())];
+        let endpoint = &self.endpoints[self.rng.index(self.endpoints.len())];
         let body = json!({"create_request": {"key": key, "start_revision": from}}).to_string();
         let watch = Exchange::start(endpoint.ns, endpoint.address, &post("/v3/watch", &body), ONE_TRY);
-        let (mut watch, mut known, mut told) = (watch.ok().context(Unanswered)?, 0, Vec::new());
-        while told.len() < 2 {
+        let (mut watch, mut known, mut events) = (watch.ok().context(Unanswered)?, 0, Vec::new());
+        while events.len() < 2 {
             let lines = watch
                 .wait_lines(known, ONE_TRY)
                 .ok()
@@ -136,11 +136,11 @@ impl Client<'_> {
                         revision <= number(&result["header"]["revision"]),
                         "an event is ahead of its header: {line}"
                     );
-                    told.push((event["type"] == "DELETE", revision.unwrap_or_default()));
+                    events.push((event["type"] == "DELETE", revision.unwrap_or_default()));
                 }
             }
             known = lines.len();
         }
-        Ok(told)
+        Ok(events)
     }
 }

@@ -19,23 +19,23 @@
 //! | [`api`] | v2 and v3 requests and responses for linearizability tests |
 //! | [`etcdctl`] | runs etcd's own `etcdctl` |
 //! | [`keepalive`] | a persistent HTTP connection that distinguishes lost requests from unsent ones |
-//! | [`load`], [`history`], [`follow`] | concurrent clients and watchers, their recorded history, and its consistency checks |
-//! | [`large_answers`] | the latency of small requests while other clients fetch large responses |
+//! | [`load`], [`history`], [`watcher`] | concurrent clients and watchers, their recorded history, and its consistency checks |
+//! | [`large_responses`] | the latency of small requests while other clients fetch large responses |
 //! | [`transfers`] | a workload that checks the atomicity of two-key transactions |
-//! | [`faults`], [`dice`] | a seeded schedule of kills, freezes and partitions |
+//! | [`faults`], [`rng`] | a seeded schedule of kills, freezes and partitions |
 //! | [`cluster`] | three members of our store or of Debian's etcd |
 //! | [`tutorial`], [`systemd`] | the files of the manual installation guide, and the commands that systemd would run for them |
 //! | [`nodes`] | overlay hosts with any flags and one store, for the data path's tests and measurements |
 //! | [`kube`] | a kube-apiserver on our store, and overlayd as in flannel's pod |
 //! | [`leases`] | clients that check the revisions in the responses about v3 leases |
 //! | [`kubelet`] | runs the pods of that API server's DaemonSet |
-//! | [`scene`] | running overlay hosts with connected containers |
+//! | [`testbed`] | running overlay hosts with connected containers |
 //! | [`trips`] | Services, published ports and the other traffic paths to and from a container |
-//! | [`shortcut`] | checks whether packets take a host's eBPF fast path |
+//! | [`fast_path`] | checks whether packets take a host's eBPF fast path |
 //! | [`older_kernel`] | runs programs as if the kernel lacked recent features |
 //! | [`flows`], [`vxlan`] | traffic whose every byte is checked; crafted VXLAN packets |
 //! | [`tcpdump`] | packet captures with tcpdump |
-//! | [`stage`] | the three hosts of the manual installation guide, brought up step by step |
+//! | [`tutorial_hosts`] | the three hosts of the manual installation guide, brought up step by step |
 //! | [`flannel`] | checks that a host's state matches what flanneld would create |
 //! | [`docker`] | a private `dockerd` in a namespace |
 //! | [`machine`] | Debian systems that boot with systemd |
@@ -51,22 +51,21 @@ pub mod api;
 pub mod application;
 pub mod cluster;
 pub mod demo;
-pub mod dice;
 pub mod docker;
 pub mod emulated;
 pub mod etcdctl;
 pub mod fabric;
+pub mod fast_path;
 pub mod faults;
 pub mod flannel;
 pub mod flows;
-pub mod follow;
 pub mod h2;
 pub mod history;
 pub mod http;
 pub mod keepalive;
 pub mod kube;
 pub mod kubelet;
-pub mod large_answers;
+pub mod large_responses;
 pub mod leases;
 pub mod load;
 pub mod machine;
@@ -82,16 +81,17 @@ pub mod ports;
 pub mod prepared;
 pub mod raw;
 pub mod relay;
-pub mod scene;
-pub mod shortcut;
-pub mod stage;
+pub mod rng;
 pub mod systemd;
 pub mod tcpdump;
+pub mod testbed;
 pub mod transfers;
 pub mod trips;
 pub mod tutorial;
+pub mod tutorial_hosts;
 pub mod v2;
 pub mod volume;
 pub mod vxlan;
+pub mod watcher;
 
 pub use weft_test_support::{command, key_model, linear, process, programs, wait};

@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 
 use crate::api::Api;
-use crate::dice::Dice;
 use crate::history::{Record, RequestOutcome};
-use crate::keepalive::{KeepAliveConnection, NoAnswer};
-use crate::key_model::{Ask, SeenValue, StoreAnswer};
+use crate::keepalive::{KeepAliveConnection, NoResponse};
+use crate::key_model::{KeyRequest, KeyResponse, SeenValue};
+use crate::rng::Rng;
 use crate::v2::MemberEndpoint;
 use crate::wait::{ONE_TRY, wait_for};
 
@@ -25,9 +25,9 @@ const KEYS: u64 = 4;
 /// The number of requests after which all clients move on to a new set of keys.
 const CALLS_PER_GENERATION: u64 = 4000;
 /// The maximum delay between a client's requests, in milliseconds.
-const REST_MS: u64 = 16;
+const MAX_DELAY_MS: u64 = 16;
 /// The number of requests for which an unpinned client avoids a member that did not respond.
-const AVOIDED: u64 = 20;
+const AVOID_FOR_REQUESTS: u64 = 20;
 
 /// The state that all clients share.
 #[derive(Debug)]
@@ -106,7 +106,7 @@ impl Load {
         let mut client = LoadClient {
             load: self,
             number: client,
-            dice: Dice::new(seed ^ (client as u64) << 32),
+            rng: Rng::new(seed ^ (client as u64) << 32),
             home,
             connections: endpoints.iter().map(|e| KeepAliveConnection::new(e.ns, e.address)).collect(),
             avoid: vec![0; endpoints.len()],
@@ -115,8 +115,8 @@ impl Load {
         let mut records = Vec::new();
         let mut outcome = Ok(());
         while !self.stopped() && outcome.is_ok() {
-            outcome = client.turn().map(|record| records.push(record));
-            std::thread::sleep(Duration::from_millis(client.dice.roll(REST_MS)));
+            outcome = client.send_request().map(|record| records.push(record));
+            std::thread::sleep(Duration::from_millis(client.rng.below(MAX_DELAY_MS)));
         }
         self.history.lock().unwrap_or_else(PoisonError::into_inner).extend(records);
         outcome
@@ -126,7 +126,7 @@ impl Load {
 struct LoadClient<'a> {
     load: &'a Load,
     number: usize,
-    dice: Dice,
+    rng: Rng,
     home: Option<usize>,
     connections: Vec<KeepAliveConnection<'a>>,
     avoid: Vec<u64>,
@@ -135,9 +135,9 @@ struct LoadClient<'a> {
 }
 
 impl LoadClient<'_> {
-    fn turn(&mut self) -> Result<Record> {
+    fn send_request(&mut self) -> Result<Record> {
         let generation = self.load.calls.fetch_add(1, Ordering::Relaxed) / CALLS_PER_GENERATION;
-        let key = format!("{DIRECTORY}/{generation}-{}", self.dice.roll(KEYS));
+        let key = format!("{DIRECTORY}/{generation}-{}", self.rng.below(KEYS));
         let ask = self.choose(&key);
         let member = self.member();
         let invoked_ns = self.load.now_ns();
@@ -148,23 +148,23 @@ impl LoadClient<'_> {
             Ok(reply) => {
                 api.outcome(ask, &reply).with_context(|| format!("{ask:?} of {key}: {}", reply.text()))?
             }
-            Err(NoAnswer::NotSent(why)) => RequestOutcome::Failed(format!("{why:#}")),
-            Err(NoAnswer::Unknown(why)) => RequestOutcome::Unknown(format!("{why:#}")),
+            Err(NoResponse::NotSent(why)) => RequestOutcome::Failed(format!("{why:#}")),
+            Err(NoResponse::Unknown(why)) => RequestOutcome::Unknown(format!("{why:#}")),
         };
         self.learn(&key, ask, member, &outcome);
         Ok(Record { client: self.number, member, key, ask, invoked_ns, returned_ns, outcome })
     }
 
-    fn choose(&mut self, key: &str) -> Ask {
+    fn choose(&mut self, key: &str) -> KeyRequest {
         let value = self.load.next_value.fetch_add(1, Ordering::Relaxed);
         let known = self.last.get(key).copied();
-        match (self.dice.roll(20), known) {
-            (0..4, _) => Ask::Set(value),
-            (4..6, _) => Ask::Create(value),
-            (6..8, _) => Ask::Delete,
-            (8..10, Some(seen)) => Ask::SwapValue { prev: seen.value, value },
-            (10..12, Some(seen)) => Ask::SwapIndex { prev: seen.index, value },
-            _ => Ask::Get,
+        match (self.rng.below(20), known) {
+            (0..4, _) => KeyRequest::Set(value),
+            (4..6, _) => KeyRequest::Create(value),
+            (6..8, _) => KeyRequest::Delete,
+            (8..10, Some(seen)) => KeyRequest::SwapValue { prev: seen.value, value },
+            (10..12, Some(seen)) => KeyRequest::SwapIndex { prev: seen.index, value },
+            _ => KeyRequest::Get,
         }
     }
 
@@ -175,23 +175,23 @@ impl LoadClient<'_> {
         for avoid in &mut self.avoid {
             *avoid = avoid.saturating_sub(1);
         }
-        let willing: Vec<usize> = (0..self.avoid.len()).filter(|&n| self.avoid[n] == 0).collect();
-        if willing.is_empty() {
-            self.dice.index(self.avoid.len())
+        let candidates: Vec<usize> = (0..self.avoid.len()).filter(|&n| self.avoid[n] == 0).collect();
+        if candidates.is_empty() {
+            self.rng.index(self.avoid.len())
         } else {
-            willing[self.dice.index(willing.len())]
+            candidates[self.rng.index(candidates.len())]
         }
     }
 
-    fn learn(&mut self, key: &str, ask: Ask, member: usize, outcome: &RequestOutcome) {
+    fn learn(&mut self, key: &str, ask: KeyRequest, member: usize, outcome: &RequestOutcome) {
         let RequestOutcome::Answered(answer, _) = *outcome else {
-            self.avoid[member] = AVOIDED;
+            self.avoid[member] = AVOID_FOR_REQUESTS;
             return;
         };
         self.load.answered[member].fetch_add(1, Ordering::Relaxed);
         let seen = match (answer, ask.value()) {
-            (StoreAnswer::Found(seen), _) => Some(seen),
-            (StoreAnswer::Changed { index, .. }, Some(value)) => Some(SeenValue { value, index }),
+            (KeyResponse::Found(seen), _) => Some(seen),
+            (KeyResponse::Changed { index, .. }, Some(value)) => Some(SeenValue { value, index }),
             _ => None,
         };
         match seen {

@@ -15,7 +15,7 @@ use crate::ns::Namespace;
 use crate::prepared;
 use crate::process::Process;
 use crate::programs;
-use crate::wait::{PATIENCE, wait_for};
+use crate::wait::{TIMEOUT, wait_for};
 
 /// The disk of a machine. It is an overlayfs mount over a prepared root, so nothing has to be copied.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl Drop for ControlGroup {
         let _ = std::fs::write(self.path.join("cgroup.kill"), "1");
         let mut remove = Command::new("find");
         remove.arg(&self.path).args(["-depth", "-type", "d", "-exec", "rmdir", "{}", "+"]);
-        let _ = wait_for("the end of a machine", PATIENCE, || {
+        let _ = wait_for("the end of a machine", TIMEOUT, || {
             command::run(&mut remove)?.ok()?;
             Ok(())
         });
@@ -149,7 +149,7 @@ impl Root {
         let console = self.dir.path().join("console.log");
         let mut nspawn = Process::spawn("systemd-nspawn", nspawn, &console)?;
         let children = format!("/proc/{0}/task/{0}/children", nspawn.pid());
-        let init = nspawn.wait_until("systemd in the machine", PATIENCE, |_| {
+        let init = nspawn.wait_until("systemd in the machine", TIMEOUT, |_| {
             let children = std::fs::read_to_string(&children)?;
             // The first child only prepares the machine.
             let is_systemd = |pid: &&str| {
@@ -159,7 +159,7 @@ impl Root {
         })?;
         let machine = Machine { nspawn, init, group };
         // Services may still be waiting, for the store for example.
-        wait_for("the machine to allow logins", PATIENCE, || {
+        wait_for("the machine to allow logins", TIMEOUT, || {
             machine.run("systemctl is-active systemd-user-sessions")?.ok()?;
             Ok(())
         })?;
@@ -208,7 +208,7 @@ impl Machine {
     /// When it does not end in time.
     pub fn power_off(mut self) -> Result<()> {
         self.run("systemctl --no-block poweroff")?.ok()?;
-        self.nspawn.wait_exit(PATIENCE)?;
+        self.nspawn.wait_exit(TIMEOUT)?;
         self.group.was_waited_for = true;
         Ok(())
     }

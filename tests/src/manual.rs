@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Block {
     /// The page and the heading above the block, as in a link from the root of the repository.
-    pub place: String,
+    pub section: String,
     /// How many blocks of its language come before it below that heading.
     pub index: usize,
     pub language: String,
@@ -32,40 +32,43 @@ pub fn anchor(heading: &str) -> String {
 pub fn blocks(page: &str) -> Result<Vec<Block>> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page);
     let text = fs::read_to_string(path).context(page.to_owned())?;
-    let (mut all, mut place, mut lines) = (Vec::<Block>::new(), page.to_owned(), text.lines());
+    let (mut all, mut section, mut lines) = (Vec::<Block>::new(), page.to_owned(), text.lines());
     while let Some(line) = lines.next() {
         if line.starts_with('#') {
-            place = format!("{page}#{}", anchor(line));
+            section = format!("{page}#{}", anchor(line));
         } else if let Some((indent, language)) = line.split_once("```").filter(|it| it.0.trim().is_empty()) {
             let code = lines.by_ref().take_while(|line| line.trim() != "```");
             let text = code.flat_map(|line| [line.strip_prefix(indent).unwrap_or(line), "\n"]).collect();
-            let index = all.iter().filter(|it| it.place == place && it.language == language).count();
-            all.push(Block { place: place.clone(), index, language: language.to_owned(), text });
+            let index = all.iter().filter(|it| it.section == section && it.language == language).count();
+            all.push(Block { section: section.clone(), index, language: language.to_owned(), text });
         }
     }
     Ok(all)
 }
 
-fn find(place: &str, language: &str, index: usize) -> Result<Block> {
-    let page = place.split('#').next().unwrap_or(place);
-    let is_it = |it: &Block| it.place == place && it.language == language && it.index == index;
-    blocks(page)?.into_iter().find(is_it).with_context(|| format!("{place} has no {language} block {index}"))
+fn find(section: &str, language: &str, index: usize) -> Result<Block> {
+    let page = section.split('#').next().unwrap_or(section);
+    let is_it = |it: &Block| it.section == section && it.language == language && it.index == index;
+    blocks(page)?
+        .into_iter()
+        .find(is_it)
+        .with_context(|| format!("{section} has no {language} block {index}"))
 }
 
 /// Returns the `sh` block with this index below a heading, such as `docs/guides/authentication.md#enabling-authentication-for-the-v3-api`.
 ///
 /// # Errors
 /// When there is none.
-pub fn block(place: &str, index: usize) -> Result<Block> {
-    find(place, "sh", index)
+pub fn block(section: &str, index: usize) -> Result<Block> {
+    find(section, "sh", index)
 }
 
 /// Returns the text of the first block of this language below a heading.
 ///
 /// # Errors
 /// When there is none.
-pub fn file(place: &str, language: &str) -> Result<String> {
-    Ok(find(place, language, 0)?.text)
+pub fn file(section: &str, language: &str) -> Result<String> {
+    Ok(find(section, language, 0)?.text)
 }
 
 impl Block {
@@ -74,7 +77,7 @@ impl Block {
     /// # Errors
     /// When the block does not contain `from`.
     pub fn with(self, from: &str, to: &str) -> Result<Self> {
-        ensure!(self.text.contains(from), "{} has no `{from}` in\n{self}", self.place);
+        ensure!(self.text.contains(from), "{} has no `{from}` in\n{self}", self.section);
         Ok(Self { text: self.text.replace(from, to), ..self })
     }
 
@@ -86,7 +89,7 @@ impl Block {
         let joined = self.text.replace("\\\n", "");
         let lines = joined.lines().map(|line| line.split(" # ").next().unwrap_or(line).trim());
         let commands: Vec<String> = lines.filter(|line| !line.is_empty()).map(str::to_owned).collect();
-        commands.try_into().map_err(|_| anyhow!("{} does not have {N} commands in\n{self}", self.place))
+        commands.try_into().map_err(|_| anyhow!("{} does not have {N} commands in\n{self}", self.section))
     }
 
     /// Returns the block's only command.

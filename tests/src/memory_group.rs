@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-use crate::wait::{PATIENCE, wait_for};
+use crate::wait::{TIMEOUT, wait_for};
 
 /// A cgroup with a memory limit. Dropping it removes the cgroup, once its processes have exited.
 #[derive(Debug)]
@@ -52,6 +52,6 @@ impl MemoryGroup {
 impl Drop for MemoryGroup {
     fn drop(&mut self) {
         // It may take a moment until the last process is gone.
-        let _ = wait_for("the end of a group", PATIENCE, || Ok(fs::remove_dir(&self.0)?));
+        let _ = wait_for("the end of a group", TIMEOUT, || Ok(fs::remove_dir(&self.0)?));
     }
 }

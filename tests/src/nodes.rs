@@ -21,10 +21,10 @@ use crate::notify::NotifySocket;
 use crate::older_kernel::without_tunnel_programs;
 use crate::process::Process;
 use crate::programs;
-use crate::scene::PORTABLE;
-use crate::stage::SubnetEnv;
+use crate::testbed::PORTABLE;
+use crate::tutorial_hosts::SubnetEnv;
 use crate::v2::MemberEndpoint;
-use crate::wait::PATIENCE;
+use crate::wait::TIMEOUT;
 
 /// The key that holds the network config.
 pub const CONFIG_KEY: &str = "/coreos.com/network/config";
@@ -155,7 +155,7 @@ impl Node<'_> {
     /// # Errors
     /// When it is not running, or does not exit in time.
     pub fn stop(&mut self) -> Result<()> {
-        self.process()?.terminate(PATIENCE)?;
+        self.process()?.terminate(TIMEOUT)?;
         self.running = None;
         Ok(())
     }
@@ -215,7 +215,7 @@ impl Node<'_> {
 /// As [`Node::datapath_status`].
 pub fn datapath_status(socket: &Path) -> Result<Value> {
     let request = http::Request { target: "/v1/datapath", ..Default::default() };
-    let reply = http::send_unix(socket, &request, PATIENCE)?;
+    let reply = http::send_unix(socket, &request, TIMEOUT)?;
     anyhow::ensure!(reply.status == 200, "GET /v1/datapath: {} {}", reply.status, reply.text());
     reply.json()
 }
@@ -233,19 +233,19 @@ fn all_flags(dir: &Path, flags: &[&str]) -> Vec<String> {
 /// Starts overlayd and waits until it is ready. If the flags include [`PORTABLE`], an older kernel is
 /// simulated, so that overlayd uses the user-space data path.
 fn start(host: &Host, dir: &Path, flags: &[String], manager: &NotifySocket) -> Result<(Process, SubnetEnv)> {
-    let start = || start_here(host, dir, flags, manager);
+    let start = || start_and_wait(host, dir, flags, manager);
     let is_portable = PORTABLE.iter().all(|flag| flags.iter().any(|it| it == flag));
     if is_portable { without_tunnel_programs(start) } else { start() }
 }
 
-fn start_here(
+fn start_and_wait(
     host: &Host,
     dir: &Path,
     flags: &[String],
     manager: &NotifySocket,
 ) -> Result<(Process, SubnetEnv)> {
     let mut process = spawn(host, dir, flags, manager)?;
-    process.wait_until("READY=1", PATIENCE, |_| manager.ready())?;
+    process.wait_until("READY=1", TIMEOUT, |_| manager.ready())?;
     Ok((process, SubnetEnv::read(&dir.join("subnet.env"))?))
 }
 

@@ -21,17 +21,17 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 
 use crate::programs;
-use crate::wait::{PATIENCE, wait_for};
+use crate::wait::{TIMEOUT, wait_for};
 
 /// The maximum number of file descriptors in one message.
-const FILES: usize = 64;
+const MAX_FDS: usize = 64;
 
 /// Stored descriptors are first duplicated to this number or above, so that they cannot collide with low
 /// descriptor numbers.
-const ASIDE: RawFd = 200;
+const FIRST_TEMPORARY_FD: RawFd = 200;
 
 /// A barrier message that this module sends to itself. Once it has been read, so have all earlier messages.
-const MARK: &str = "X_MARK=1";
+const BARRIER: &str = "X_MARK=1";
 
 /// The socket for a daemon's `NOTIFY_SOCKET`. A thread reads it continuously, because senders would block
 /// otherwise.
@@ -39,22 +39,22 @@ const MARK: &str = "X_MARK=1";
 pub struct NotifySocket {
     socket: UnixDatagram,
     path: PathBuf,
-    told: Arc<Told>,
+    state: Arc<NotifyState>,
     reader: Option<JoinHandle<()>>,
 }
 
 /// The readiness and the file descriptors that the daemon has sent.
 #[derive(Debug, Default)]
-struct Told {
+struct NotifyState {
     is_ready: AtomicBool,
     /// The number of barrier messages read.
-    marks: AtomicU32,
-    kept: Mutex<Vec<(String, OwnedFd)>>,
+    barriers: AtomicU32,
+    fd_store: Mutex<Vec<(String, OwnedFd)>>,
 }
 
-impl Told {
-    fn kept(&self) -> MutexGuard<'_, Vec<(String, OwnedFd)>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+impl NotifyState {
+    fn fd_store(&self) -> MutexGuard<'_, Vec<(String, OwnedFd)>> {
+        self.fd_store.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -65,12 +65,12 @@ impl NotifySocket {
     /// When it cannot be bound.
     pub fn bind(path: &Path) -> Result<Self> {
         let socket = UnixDatagram::bind(path).with_context(|| format!("binding {}", path.display()))?;
-        let told = Arc::new(Told::default());
+        let state = Arc::new(NotifyState::default());
         let reader = thread::spawn({
-            let (socket, told) = (socket.try_clone()?, Arc::clone(&told));
-            move || read(&socket, &told)
+            let (socket, state) = (socket.try_clone()?, Arc::clone(&state));
+            move || read(&socket, &state)
         });
-        Ok(Self { socket, path: path.to_owned(), told, reader: Some(reader) })
+        Ok(Self { socket, path: path.to_owned(), state, reader: Some(reader) })
     }
 
     /// Returns the value for `NOTIFY_SOCKET`.
@@ -83,16 +83,16 @@ impl NotifySocket {
     /// # Errors
     /// When it has not arrived yet.
     pub fn ready(&self) -> Result<()> {
-        ensure!(self.told.is_ready.load(Ordering::Relaxed), "no READY=1 on NOTIFY_SOCKET yet");
+        ensure!(self.state.is_ready.load(Ordering::Relaxed), "no READY=1 on NOTIFY_SOCKET yet");
         Ok(())
     }
 
     /// Waits until all messages sent so far have been processed.
     fn catch_up(&self) -> Result<()> {
-        let before = self.told.marks.load(Ordering::Relaxed);
-        UnixDatagram::unbound()?.send_to(MARK.as_bytes(), &self.path)?;
-        wait_for("the messages of a daemon", PATIENCE, || {
-            ensure!(self.told.marks.load(Ordering::Relaxed) != before);
+        let before = self.state.barriers.load(Ordering::Relaxed);
+        UnixDatagram::unbound()?.send_to(BARRIER.as_bytes(), &self.path)?;
+        wait_for("the messages of a daemon", TIMEOUT, || {
+            ensure!(self.state.barriers.load(Ordering::Relaxed) != before);
             Ok(())
         })
     }
@@ -104,12 +104,12 @@ impl NotifySocket {
     /// When there is no `bash`, or no file can be opened.
     pub fn service(&self, mut command: Command) -> Result<Command> {
         self.catch_up()?;
-        self.told.is_ready.store(false, Ordering::Relaxed);
+        self.state.is_ready.store(false, Ordering::Relaxed);
         command.env("NOTIFY_SOCKET", &self.path);
         let (mut names, mut files, mut moves) = (Vec::new(), Vec::new(), String::new());
-        for (place, (name, file)) in self.told.kept().iter().enumerate() {
-            let aside = fcntl(file, FcntlArg::F_DUPFD_CLOEXEC(ASIDE))?;
-            let _ = write!(moves, "exec {}<&{aside} {aside}<&-; ", place + 3);
+        for (index, (name, file)) in self.state.fd_store().iter().enumerate() {
+            let aside = fcntl(file, FcntlArg::F_DUPFD_CLOEXEC(FIRST_TEMPORARY_FD))?;
+            let _ = write!(moves, "exec {}<&{aside} {aside}<&-; ", index + 3);
             // SAFETY: the kernel has just opened this file for this process, and nobody else knows its number.
             files.push(unsafe { OwnedFd::from_raw_fd(aside) });
             names.push(name.clone());
@@ -144,19 +144,19 @@ impl NotifySocket {
 
 /// Reads messages, and stores or removes descriptors as they request. Like systemd, it discards descriptors
 /// with a pending error, unless the message has `FDPOLL=0`.
-fn read(socket: &UnixDatagram, told: &Told) {
+fn read(socket: &UnixDatagram, state: &NotifyState) {
     let mut buffer = [0_u8; 4096];
     loop {
-        let mut files = cmsg_space!([RawFd; FILES]);
+        let mut files = cmsg_space!([RawFd; MAX_FDS]);
         let mut into = [IoSliceMut::new(&mut buffer)];
         let flags = MsgFlags::MSG_CMSG_CLOEXEC;
-        let mut come = Vec::new();
+        let mut received = Vec::new();
         let length = match recvmsg::<()>(socket.as_raw_fd(), &mut into, Some(&mut files), flags) {
             Ok(message) => {
                 for part in message.cmsgs().into_iter().flatten() {
                     if let ControlMessageOwned::ScmRights(files) = part {
                         // SAFETY: the kernel has just opened these files for this process, and nobody else knows them.
-                        come.extend(files.into_iter().map(|file| unsafe { OwnedFd::from_raw_fd(file) }));
+                        received.extend(files.into_iter().map(|file| unsafe { OwnedFd::from_raw_fd(file) }));
                     }
                 }
                 message.bytes
@@ -169,19 +169,19 @@ fn read(socket: &UnixDatagram, told: &Told) {
             return;
         }
         let text = String::from_utf8_lossy(&buffer[..length]);
-        let says = |line: &str| text.lines().any(|said| said == line);
-        if says("READY=1") {
-            told.is_ready.store(true, Ordering::Relaxed);
+        let has_line = |line: &str| text.lines().any(|candidate| candidate == line);
+        if has_line("READY=1") {
+            state.is_ready.store(true, Ordering::Relaxed);
         }
-        told.marks.fetch_add(says(MARK).into(), Ordering::Relaxed);
+        state.barriers.fetch_add(has_line(BARRIER).into(), Ordering::Relaxed);
         let name = text.lines().find_map(|line| line.strip_prefix("FDNAME=")).unwrap_or("stored");
-        if says("FDSTOREREMOVE=1") {
-            told.kept().retain(|(kept, _)| kept != name);
+        if has_line("FDSTOREREMOVE=1") {
+            state.fd_store().retain(|(kept, _)| kept != name);
         }
         // Without `FDSTORE=1`, the received descriptors are closed.
-        if says("FDSTORE=1") {
-            come.retain(|file| says("FDPOLL=0") || !has_error(file.as_fd()));
-            told.kept().extend(come.into_iter().map(|file| (name.to_owned(), file)));
+        if has_line("FDSTORE=1") {
+            received.retain(|file| has_line("FDPOLL=0") || !has_error(file.as_fd()));
+            state.fd_store().extend(received.into_iter().map(|file| (name.to_owned(), file)));
         }
     }
 }

@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 
 use crate::command::{self, Output};
 use crate::programs;
-use crate::wait::PATIENCE;
+use crate::wait::TIMEOUT;
 
 /// Every name starts with this prefix, followed by the PID of the process that created the namespace.
 const PREFIX: &str = "weft-t";
@@ -90,9 +90,9 @@ impl Namespace {
     ///
     /// # Errors
     /// When it fails.
-    pub fn feed(&self, tool: &str, args: &[&str], input: &str) -> Result<()> {
+    pub fn run_with_input(&self, tool: &str, args: &[&str], input: &str) -> Result<()> {
         let mut command = self.command(programs::tool(tool)?)?;
-        command::run_with(command.args(args), input.as_bytes(), PATIENCE)?.ok().map(drop)
+        command::run_with(command.args(args), input.as_bytes(), TIMEOUT)?.ok().map(drop)
     }
 
     /// Runs a shell script in the namespace.
@@ -100,7 +100,7 @@ impl Namespace {
     /// # Errors
     /// When one of its commands fails.
     pub fn sh(&self, script: &str) -> Result<()> {
-        self.feed("sh", &["-ec", &format!("PATH=$PATH:/usr/sbin:/sbin; {script}")], "")
+        self.run_with_input("sh", &["-ec", &format!("PATH=$PATH:/usr/sbin:/sbin; {script}")], "")
     }
 
     /// Runs these `nft` commands in the namespace.
@@ -108,14 +108,14 @@ impl Namespace {
     /// # Errors
     /// When it refuses them.
     pub fn nft(&self, commands: &str) -> Result<()> {
-        self.feed("nft", &["-f", "-"], commands)
+        self.run_with_input("nft", &["-f", "-"], commands)
     }
 
     /// Returns the packet count of the first counter in an nftables table. `table` is its family and name.
     ///
     /// # Errors
     /// When there is none.
-    pub fn counted(&self, table: &str) -> Result<usize> {
+    pub fn nft_packet_count(&self, table: &str) -> Result<usize> {
         let out = self.run("nft", &format!("list table {table}"))?;
         let count = out.ok()?.split_once("counter packets ").and_then(|(_, rest)| rest.split(' ').next());
         Ok(count.with_context(|| format!("no counter: {out}"))?.parse()?)

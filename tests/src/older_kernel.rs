@@ -39,9 +39,9 @@ pub fn without_tunnel_programs<T: Send>(start: impl FnOnce() -> Result<T> + Send
             let calls = intercept().context("seccomp")?;
             // This thread inherits the filter too, so the filter always has a user, and the thread runs until
             // the process exits.
-            std::thread::spawn(
-                move || while matches!(answer(&calls), Ok(()) | Err(Errno::EINTR | Errno::ENOENT)) {},
-            );
+            std::thread::spawn(move || {
+                while matches!(handle_call(&calls), Ok(()) | Err(Errno::EINTR | Errno::ENOENT)) {}
+            });
             start()
         });
         inside.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -51,11 +51,12 @@ pub fn without_tunnel_programs<T: Send>(start: impl FnOnce() -> Result<T> + Send
 /// Installs a seccomp filter that suspends each `BPF_PROG_LOAD` of this thread and its descendants until
 /// [`handle_call`] replies. Returns the notification descriptor.
 fn intercept() -> Result<OwnedFd, Errno> {
-    let step = |code: u32, jt, jf, k| sock_filter { code: u16::try_from(code).unwrap_or(0), jt, jf, k };
-    let load = |place| step(BPF_LD | BPF_W | BPF_ABS, 0, 0, place);
-    let is = |number, yes, no| step(BPF_JMP | BPF_JEQ | BPF_K, yes, no, number);
-    let end = |verdict| step(BPF_RET | BPF_K, 0, 0, verdict);
-    let mut steps = [
+    let instruction =
+        |code: u32, jt, jf, k| sock_filter { code: u16::try_from(code).unwrap_or(0), jt, jf, k };
+    let load = |offset| instruction(BPF_LD | BPF_W | BPF_ABS, 0, 0, offset);
+    let is = |number, yes, no| instruction(BPF_JMP | BPF_JEQ | BPF_K, yes, no, number);
+    let end = |verdict| instruction(BPF_RET | BPF_K, 0, 0, verdict);
+    let mut instructions = [
         load(NUMBER),
         is(u32::try_from(libc::SYS_bpf).unwrap_or(0), 0, 2),
         load(FIRST_ARGUMENT),
@@ -63,7 +64,8 @@ fn intercept() -> Result<OwnedFd, Errno> {
         end(SECCOMP_RET_ALLOW),
         end(SECCOMP_RET_USER_NOTIF),
     ];
-    let program = sock_fprog { len: u16::try_from(steps.len()).unwrap_or(0), filter: steps.as_mut_ptr() };
+    let program =
+        sock_fprog { len: u16::try_from(instructions.len()).unwrap_or(0), filter: instructions.as_mut_ptr() };
     let (mode, flags) = (libc::SECCOMP_SET_MODE_FILTER, libc::SECCOMP_FILTER_FLAG_NEW_LISTENER);
     // SAFETY: the kernel copies the program, which outlives the call.
     let file = Errno::result(unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) })?;
@@ -74,7 +76,7 @@ fn intercept() -> Result<OwnedFd, Errno> {
 
 /// Handles the next intercepted call, and rejects it if it loads a tc program. The seccomp filter cannot
 /// decide that, because the program type is in the caller's memory.
-fn answer(calls: &OwnedFd) -> Result<(), Errno> {
+fn handle_call(calls: &OwnedFd) -> Result<(), Errno> {
     let data = libc::seccomp_data { nr: 0, arch: 0, instruction_pointer: 0, args: [0; 6] };
     let mut call = libc::seccomp_notif { id: 0, pid: 0, flags: 0, data };
     // SAFETY: the request writes one structure of this type.

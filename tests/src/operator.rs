@@ -17,7 +17,7 @@ use crate::fabric::Fabric;
 use crate::machine::{Machine, Root};
 use crate::ns::Namespace;
 use crate::programs;
-use crate::wait::{PATIENCE, wait_for};
+use crate::wait::{TIMEOUT, wait_for};
 
 /// A script that runs its first argument in a shell on a pseudo-terminal. The other arguments are pairs of a
 /// prompt and its answer.
@@ -43,7 +43,7 @@ sys.exit(os.waitstatus_to_exitcode(os.waitpid(process, 0)[1]))
 "#;
 
 /// A wrapper for `ssh` that kills the calling command after a number of steps.
-const CUTS: &str = include_str!("cuts.py");
+const INTERRUPTING_SSH: &str = include_str!("cuts.py");
 /// The number of steps after which a command is first killed. It doubles with each further run.
 const STEPS: usize = 8;
 const SIGKILL: i32 = 128 + 9;
@@ -80,7 +80,7 @@ impl<'f> Operator<'f> {
     ///
     /// # Errors
     /// When the disk is full.
-    pub fn may_enter(&self, host: &Root) -> Result<()> {
+    pub fn authorize_on(&self, host: &Root) -> Result<()> {
         let key = self.dir.path().join("home/.ssh/id_ed25519.pub");
         for home in ["/root", "/home/ops"] {
             std::fs::create_dir_all(host.file(&format!("{home}/.ssh")))?;
@@ -93,7 +93,7 @@ impl<'f> Operator<'f> {
     ///
     /// # Errors
     /// When it does not end within `limit`.
-    pub fn types(&self, script: &str, limit: Duration) -> Result<Output> {
+    pub fn run(&self, script: &str, limit: Duration) -> Result<Output> {
         command::run_with(&mut self.shell()?, script.as_bytes(), limit)
     }
 
@@ -105,17 +105,17 @@ impl<'f> Operator<'f> {
     ///
     /// # Errors
     /// When the command is never killed, or one run exceeds `limit`.
-    pub fn types_in_spite_of_cuts(
+    pub fn run_with_interruptions(
         &self,
         path: &Path,
         command: &str,
         limit: Duration,
-        then: &mut dyn FnMut(Ipv4Addr) -> Result<()>,
+        after_kill: &mut dyn FnMut(Ipv4Addr) -> Result<()>,
     ) -> Result<Output> {
         let always = std::env::var("WEFT_CUT_STEPS").ok().map(|steps| steps.parse::<usize>()).transpose()?;
         let dir = tempfile::tempdir_in(self.dir.path())?;
         let (ssh, made) = (dir.path().join("ssh"), dir.path().join("steps"));
-        std::fs::write(&ssh, format!("#!/usr/bin/python3\n{CUTS}"))?;
+        std::fs::write(&ssh, format!("#!/usr/bin/python3\n{INTERRUPTING_SSH}"))?;
         std::fs::set_permissions(&ssh, Permissions::from_mode(0o755))?;
         std::fs::write(&made, "")?;
         let (mut steps, mut before, mut printed) = (always.unwrap_or(STEPS), 0, String::new());
@@ -123,7 +123,7 @@ impl<'f> Operator<'f> {
             let dir = dir.path().display();
             let settings =
                 format!("CUTS={dir} STEPS={steps} BEFORE={before} PATH={dir}:{}:$PATH", path.display());
-            let done = self.types(&format!("export {settings}\n{command}"), limit)?;
+            let done = self.run(&format!("export {settings}\n{command}"), limit)?;
             printed += &done.stdout;
             if done.code != Some(SIGKILL) {
                 ensure!(before > 0, "`{command}` was done before it could be killed: {done}");
@@ -134,7 +134,7 @@ impl<'f> Operator<'f> {
             let last = made.lines().last().unwrap_or_default();
             writeln!(printed, "killed after {before} steps: {last}")?;
             // The line begins with `root@ADDRESS`.
-            then(last.split(['@', ' ']).nth(1).unwrap_or_default().parse()?)
+            after_kill(last.split(['@', ' ']).nth(1).unwrap_or_default().parse()?)
                 .with_context(|| printed.clone())?;
             steps = always.unwrap_or(2 * steps);
         }
@@ -144,7 +144,12 @@ impl<'f> Operator<'f> {
     ///
     /// # Errors
     /// When it does not end within `limit`.
-    pub fn answers(&self, command: &str, answers: &[(&str, &str)], limit: Duration) -> Result<Output> {
+    pub fn run_interactive(
+        &self,
+        command: &str,
+        answers: &[(&str, &str)],
+        limit: Duration,
+    ) -> Result<Output> {
         let mut shell = self.shell()?;
         let script = format!("exec python3 - \"$@\" <<'PYTHON'\n{TERMINAL}PYTHON\n");
         // The arguments of the shell, which reads the script from its input.
@@ -176,7 +181,7 @@ impl<'f> Operator<'f> {
 pub fn host_disks(operator: &Operator<'_>, recipes: &[&str]) -> Result<Vec<Root>> {
     let disk = |recipe: &&str| {
         let disk = Root::prepared(recipe)?;
-        operator.may_enter(&disk)?;
+        operator.authorize_on(&disk)?;
         Ok(disk)
     };
     recipes.iter().map(disk).collect()
@@ -224,6 +229,6 @@ pub fn boot_again(disk: &Root, network: &Namespace, plug_in: impl FnOnce() -> Re
     network.run("nft", "flush ruleset")?.ok()?;
     plug_in()?;
     let machine = disk.boot(network)?;
-    wait_for("ssh", PATIENCE, || machine.run("systemctl is-active ssh")?.ok().map(drop))?;
+    wait_for("ssh", TIMEOUT, || machine.run("systemctl is-active ssh")?.ok().map(drop))?;
     Ok(machine)
 }

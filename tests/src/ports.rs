@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use anyhow::Result;
 use weft_test_support::held_port::HeldPort;
 
-use crate::process::raise_files;
+use crate::process::raise_file_limit;
 
 /// Returns `N` loopback addresses with reserved ports.
 ///
@@ -29,9 +29,9 @@ pub fn free_list(count: usize) -> Result<Vec<SocketAddr>> {
 }
 
 fn fill(free: &mut [SocketAddr]) -> Result<()> {
-    raise_files()?;
-    for place in free {
-        *place = Box::leak(Box::new(HeldPort::new()?)).address;
+    raise_file_limit()?;
+    for slot in free {
+        *slot = Box::leak(Box::new(HeldPort::new()?)).address;
     }
     Ok(())
 }

@@ -13,38 +13,38 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use nix::sys::socket::{setsockopt, sockopt};
 
-use crate::wait::PATIENCE;
+use crate::wait::TIMEOUT;
 
 /// The interval between two polls, or between two trickled bytes.
-const STEP: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The size of the receive buffer. Without a fixed size, the kernel could buffer tens of MB for a client that
 /// does not read.
-const UNREAD: usize = 64 << 10;
+const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
-pub struct Raw {
+pub struct RawConnection {
     stream: TcpStream,
     begun: Instant,
 }
 
 /// How a connection ended.
 #[derive(Debug)]
-pub struct Ended {
+pub struct ClosedConnection {
     /// The bytes that the server sent before it closed the connection.
-    pub said: Vec<u8>,
+    pub received: Vec<u8>,
     /// How long the connection was open.
     pub after: Duration,
 }
 
-impl Ended {
+impl ClosedConnection {
     /// Returns the received bytes as text.
     pub fn text(&self) -> String {
-        String::from_utf8_lossy(&self.said).into_owned()
+        String::from_utf8_lossy(&self.received).into_owned()
     }
 }
 
-impl Raw {
+impl RawConnection {
     /// Connects and sends `bytes`.
     ///
     /// # Errors
@@ -52,10 +52,10 @@ impl Raw {
     pub fn open(address: SocketAddr, bytes: &[u8]) -> Result<Self> {
         // Take the time before any of the server's timers can start.
         let begun = Instant::now();
-        let stream = TcpStream::connect_timeout(&address, PATIENCE)
+        let stream = TcpStream::connect_timeout(&address, TIMEOUT)
             .with_context(|| format!("connecting to {address}"))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
-        setsockopt(&stream, sockopt::RcvBuf, &UNREAD)?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
+        setsockopt(&stream, sockopt::RcvBuf, &RECEIVE_BUFFER_BYTES)?;
         let mut raw = Self { stream, begun };
         raw.send(bytes)?;
         Ok(raw)
@@ -74,19 +74,19 @@ impl Raw {
     /// # Errors
     /// When `limit` expires or the connection closes first. The error includes the received bytes.
     pub fn read_until(&mut self, limit: Duration, enough: impl Fn(&[u8]) -> bool) -> Result<Vec<u8>> {
-        let (deadline, mut said) = (Instant::now() + limit, Vec::new());
+        let (deadline, mut received) = (Instant::now() + limit, Vec::new());
         let mut buffer = [0; 16 << 10];
-        while !enough(&said) {
-            self.stream.set_read_timeout(Some(STEP))?;
-            let shown = || String::from_utf8_lossy(&said[..said.len().min(500)]).into_owned();
+        while !enough(&received) {
+            self.stream.set_read_timeout(Some(POLL_INTERVAL))?;
+            let shown = || String::from_utf8_lossy(&received[..received.len().min(500)]).into_owned();
             match self.stream.read(&mut buffer) {
                 Ok(0) => bail!("the connection ended after: {}", shown()),
-                Ok(n) => said.extend_from_slice(&buffer[..n]),
+                Ok(n) => received.extend_from_slice(&buffer[..n]),
                 Err(e) if is_timeout(&e) && Instant::now() < deadline => {}
                 Err(e) => return Err(e).with_context(|| format!("after: {}", shown())),
             }
         }
-        Ok(said)
+        Ok(received)
     }
 
     /// Reads one response's status line and headers.
@@ -94,8 +94,8 @@ impl Raw {
     /// # Errors
     /// As [`Self::read_until`].
     pub fn head(&mut self, limit: Duration) -> Result<String> {
-        let said = self.read_until(limit, |said| said.windows(4).any(|w| w == b"\r\n\r\n"))?;
-        Ok(String::from_utf8_lossy(&said).into_owned())
+        let received = self.read_until(limit, |received| received.windows(4).any(|w| w == b"\r\n\r\n"))?;
+        Ok(String::from_utf8_lossy(&received).into_owned())
     }
 
     /// Waits until the server closes the connection. Meanwhile it sends one byte of `drip` per interval,
@@ -103,17 +103,17 @@ impl Raw {
     ///
     /// # Errors
     /// When it does not within `limit`.
-    pub fn until_closed(mut self, drip: &[u8], limit: Duration) -> Result<Ended> {
-        let mut said = Vec::new();
+    pub fn until_closed(mut self, drip: &[u8], limit: Duration) -> Result<ClosedConnection> {
+        let mut received = Vec::new();
         let mut buffer = [0; 16 << 10];
         let mut drops = drip.iter().cycle();
         loop {
-            self.stream.set_read_timeout(Some(STEP))?;
+            self.stream.set_read_timeout(Some(POLL_INTERVAL))?;
             match self.stream.read(&mut buffer) {
-                Ok(n) if n > 0 => said.extend_from_slice(&buffer[..n]),
+                Ok(n) if n > 0 => received.extend_from_slice(&buffer[..n]),
                 Err(e) if is_timeout(&e) => {
                     if self.begun.elapsed() > limit {
-                        bail!("still open after {limit:?}; so far: {}", String::from_utf8_lossy(&said));
+                        bail!("still open after {limit:?}; so far: {}", String::from_utf8_lossy(&received));
                     }
                     if let Some(drop) = drops.next() {
                         // A failure shows in the next read.
@@ -121,7 +121,7 @@ impl Raw {
                     }
                 }
                 // The server has closed or reset the connection.
-                _ => return Ok(Ended { said, after: self.begun.elapsed() }),
+                _ => return Ok(ClosedConnection { received, after: self.begun.elapsed() }),
             }
         }
     }

@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 use nix::sys::socket::shutdown;
 
 /// The maximum number of bytes forwarded at a time.
-const PIECE: usize = 16 << 10;
+const CHUNK_BYTES: usize = 16 << 10;
 
 /// Forwards connections to another address. All connections share a byte budget toward the server, and stall
 /// when it is used up, until [`Self::open`] is called. Responses are not limited. Dropping the relay closes
@@ -28,7 +28,7 @@ pub struct Relay {
 struct RelayState {
     /// Bytes that may still pass.
     left: usize,
-    over: bool,
+    is_closed: bool,
     streams: Vec<TcpStream>,
 }
 
@@ -61,8 +61,8 @@ impl Relay {
     ///
     /// # Errors
     /// When the address is taken.
-    pub fn losing_answers(at: SocketAddr, to: SocketAddr, words: &'static [u8]) -> Result<Self> {
-        Self::with(at, to, usize::MAX, move |piece| piece.windows(words.len()).any(|part| part == words))
+    pub fn dropping_responses(at: SocketAddr, to: SocketAddr, pattern: &'static [u8]) -> Result<Self> {
+        Self::with(at, to, usize::MAX, move |piece| piece.windows(pattern.len()).any(|part| part == pattern))
     }
 
     /// Starts a relay. `inspect` returns whether to drop the response to a chunk.
@@ -92,7 +92,7 @@ impl Drop for Relay {
     fn drop(&mut self) {
         {
             let mut state = lock(&self.state.0);
-            state.over = true;
+            state.is_closed = true;
             for stream in state.streams.drain(..) {
                 stream.shutdown(Shutdown::Both).ok();
             }
@@ -121,7 +121,7 @@ fn accept(
             // If the target is down, close the connection, as if the relay were down too.
             let into = TcpStream::connect(to);
             let mut state = lock(&shared.0);
-            if state.over {
+            if state.is_closed {
                 break;
             }
             let Ok(into) = into else { continue };
@@ -132,31 +132,31 @@ fn accept(
             let is_lost = Arc::new(AtomicBool::new(false));
             let loses = Arc::clone(&is_lost);
             threads.spawn(move || {
-                pass(from, into, |piece| {
+                forward(from, into, |piece| {
                     loses.fetch_or(inspect(piece), Ordering::Relaxed);
                     take(shared, piece.len())
                 });
             });
-            threads.spawn(move || pass(into2, from2, |_| !is_lost.load(Ordering::Relaxed)));
+            threads.spawn(move || forward(into2, from2, |_| !is_lost.load(Ordering::Relaxed)));
         }
     });
 }
 
 /// Waits until the budget allows `bytes`, and deducts them. Returns `false` if the relay was dropped.
 fn take(shared: &(Mutex<RelayState>, Condvar), bytes: usize) -> bool {
-    let waits = |state: &mut RelayState| !state.over && state.left < bytes;
+    let waits = |state: &mut RelayState| !state.is_closed && state.left < bytes;
     let mut state = shared.1.wait_while(lock(&shared.0), waits).unwrap_or_else(PoisonError::into_inner);
     if state.left != usize::MAX {
         state.left = state.left.saturating_sub(bytes);
     }
-    !state.over
+    !state.is_closed
 }
 
 /// Forwards one direction until either end is closed.
-fn pass(mut from: TcpStream, mut into: TcpStream, may: impl Fn(&[u8]) -> bool) {
-    let mut piece = vec![0; PIECE];
+fn forward(mut from: TcpStream, mut into: TcpStream, is_allowed: impl Fn(&[u8]) -> bool) {
+    let mut piece = vec![0; CHUNK_BYTES];
     while let Ok(bytes @ 1..) = from.read(&mut piece) {
-        if !may(&piece[..bytes]) || into.write_all(&piece[..bytes]).is_err() {
+        if !is_allowed(&piece[..bytes]) || into.write_all(&piece[..bytes]).is_err() {
             break;
         }
     }
@@ -173,17 +173,17 @@ mod tests {
 
     use super::*;
     use crate::ports::free_addresses;
-    use crate::wait::PATIENCE;
+    use crate::wait::TIMEOUT;
 
     #[test]
-    fn it_stops_and_goes_on() -> Result<()> {
+    fn relay_stalls_at_its_budget_and_resumes_when_opened() -> Result<()> {
         let behind = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let [at] = free_addresses()?;
-        let relay = Relay::start(at, behind.local_addr()?, PIECE)?;
+        let relay = Relay::start(at, behind.local_addr()?, CHUNK_BYTES)?;
         let mut client = TcpStream::connect(relay.listener.local_addr()?)?;
         let (mut server, _) = behind.accept()?;
-        client.write_all(&[7; PIECE])?;
-        let mut got = vec![0; PIECE];
+        client.write_all(&[7; CHUNK_BYTES])?;
+        let mut got = vec![0; CHUNK_BYTES];
         server.read_exact(&mut got)?;
         client.write_all(&[8])?;
         // Shorter than `SILENCE`, which would be most of this test's time.
@@ -192,7 +192,7 @@ mod tests {
         server.write_all(&[9])?;
         client.read_exact(&mut got[..1])?;
         relay.open();
-        server.set_read_timeout(Some(PATIENCE))?;
+        server.set_read_timeout(Some(TIMEOUT))?;
         server.read_exact(&mut got[..1])?;
         ensure!(got[0] == 8);
         drop(relay);

@@ -36,7 +36,7 @@ pub fn values(unit: &str, key: &str) -> Vec<String> {
 ///
 /// # Errors
 /// When a `${` is not closed, or nothing is left.
-pub fn words(line: &str, environment: &Environment) -> Result<Vec<String>> {
+pub fn expand_command(line: &str, environment: &Environment) -> Result<Vec<String>> {
     let mut words = Vec::new();
     for word in line.split_ascii_whitespace() {
         match word.strip_prefix('$') {
@@ -44,7 +44,7 @@ pub fn words(line: &str, environment: &Environment) -> Result<Vec<String>> {
                 let value = environment.get(name).map_or("", String::as_str);
                 words.extend(value.split_ascii_whitespace().map(str::to_owned));
             }
-            _ => words.push(braces(word, environment)?),
+            _ => words.push(expand_braces(word, environment)?),
         }
     }
     if words.is_empty() {
@@ -53,7 +53,7 @@ pub fn words(line: &str, environment: &Environment) -> Result<Vec<String>> {
     Ok(words)
 }
 
-fn braces(word: &str, environment: &Environment) -> Result<String> {
+fn expand_braces(word: &str, environment: &Environment) -> Result<String> {
     let mut out = String::new();
     let mut rest = word;
     while let Some((before, after)) = rest.split_once("${") {
@@ -77,7 +77,7 @@ mod tests {
         let unit = "[Service]\nExecStart=/bin/p \\\n--b=${B},${A} \\\n$A $NONE\nExecStartPost=/bin/q\n";
         let lines = values(unit, "ExecStart");
         assert_eq!(lines.len(), 1);
-        assert_eq!(words(&lines[0], &env).unwrap(), ["/bin/p", "--b=u,1 2", "1", "2"]);
-        assert!(words("${A", &env).is_err());
+        assert_eq!(expand_command(&lines[0], &env).unwrap(), ["/bin/p", "--b=u,1 2", "1", "2"]);
+        assert!(expand_command("${A", &env).is_err());
     }
 }

@@ -6,7 +6,7 @@ use tempfile::TempDir;
 use crate::ns::Namespace;
 use crate::process::Process;
 use crate::programs;
-use crate::wait::PATIENCE;
+use crate::wait::TIMEOUT;
 
 /// A tcpdump process that exits after a given number of packets.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ impl PacketWatch {
         let mut command = ns.command(programs::tool("tcpdump")?)?;
         command.args(["-n", "-e", "-l", "-c", &count.to_string(), "-i", device, filter]);
         let mut process = Process::spawn("tcpdump", command, &dir.path().join("log"))?;
-        process.wait_for_log("listening on", PATIENCE)?;
+        process.wait_for_log("listening on", TIMEOUT)?;
         let what = format!("{count} packets of `{filter}` on {device} in {}", ns.name());
         Ok(Self { process, what, _dir: dir })
     }
@@ -36,7 +36,7 @@ impl PacketWatch {
     /// # Errors
     /// When they do not come in time.
     pub fn seen(mut self) -> Result<String> {
-        let ended = self.process.wait_exit(PATIENCE).with_context(|| self.what.clone())?;
+        let ended = self.process.wait_exit(TIMEOUT).with_context(|| self.what.clone())?;
         ensure!(ended.success(), "{}: {ended}\n{}", self.what, self.process.log_tail());
         Ok(self.process.log())
     }

@@ -9,8 +9,8 @@ use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::api::{decoded, encoded, number, post};
-use crate::dice::Dice;
 use crate::keepalive::KeepAliveConnection;
+use crate::rng::Rng;
 use crate::v2::MemberEndpoint;
 use crate::wait::ONE_TRY;
 
@@ -19,7 +19,7 @@ const ACCOUNTS: [&str; 2] = ["/accounts/a", "/accounts/b"];
 /// The constant sum of both balances.
 const TOTAL: u64 = 1000;
 /// The maximum delay between a client's transfers, in milliseconds.
-const REST_MS: u64 = 16;
+const MAX_DELAY_MS: u64 = 16;
 
 /// The balances, and the revision at which they were written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,21 +73,21 @@ pub fn client(
     moved: &AtomicUsize,
     stopped: impl Fn() -> bool,
 ) -> Result<()> {
-    let mut dice = Dice::new(seed);
+    let mut rng = Rng::new(seed);
     let mut connections: Vec<_> =
         endpoints.iter().map(|e| KeepAliveConnection::new(e.ns, e.address)).collect();
     let mut newest = 0;
     let reads = ACCOUNTS.map(|key| json!({"request_range": {"key": encoded(key)}}));
     while !stopped() {
-        std::thread::sleep(Duration::from_millis(dice.roll(REST_MS)));
-        let connection = &mut connections[dice.index(endpoints.len())];
+        std::thread::sleep(Duration::from_millis(rng.below(MAX_DELAY_MS)));
+        let connection = &mut connections[rng.index(endpoints.len())];
         let Some(found) = transact(connection, &json!({"success": reads})) else { continue };
         let found = Accounts::read(&found["responses"])?;
         ensure!(found.revision >= newest, "revision {newest} was acknowledged, and is gone: {found:?}");
         newest = found.revision;
 
         let from = usize::from(found.amounts[0] == 0);
-        let amount = 1 + dice.roll(found.amounts[from]);
+        let amount = 1 + rng.below(found.amounts[from]);
         let mut amounts = found.amounts;
         (amounts[from], amounts[1 - from]) = (amounts[from] - amount, amounts[1 - from] + amount);
         let unchanged = ACCOUNTS.map(|key| {
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_a_transfer_is_noticed() {
+    fn partial_transfer_is_detected() {
         let answer = |amounts: [u64; 2], revisions: [u64; 2]| {
             let one = |n: usize| {
                 let value = encoded(&amounts[n].to_string());

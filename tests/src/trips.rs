@@ -13,22 +13,22 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use anyhow::{Context, Result};
 
 use crate::fabric::{Container, Fabric, HOSTS, ROUTER, ping};
+use crate::fast_path::{HostDirection, through};
 use crate::flows::{Path, Ports};
 use crate::ns::Namespace;
-use crate::scene::{A, B, Scene};
-use crate::shortcut::{Passage, through};
+use crate::testbed::{A, B, Testbed};
 use crate::wait::{SOON, wait_for};
 
 /// Scripts that enable and disable checksum verification in a container. A veth trusts offloaded checksums,
 /// so incoming packets are redirected through an ifb device, which completes the checksums so that they are
 /// verified.
-pub const SUM_ON_ARRIVAL: [&str; 2] = [
+pub const CHECKSUM_ON_ARRIVAL: [&str; 2] = [
     "ip link add sum up type ifb; ethtool -K sum tx off; tc qdisc add dev eth0 ingress
      tc filter add dev eth0 ingress u32 match u32 0 0 action mirred egress redirect dev sum",
     "tc qdisc del dev eth0 ingress; ip link del sum",
 ];
 /// Scripts that make a container compute its outgoing checksums in software, and that undo this.
-pub const SUM_AT_SOURCE: [&str; 2] = ["ethtool -K eth0 tx off", "ethtool -K eth0 tx on"];
+pub const CHECKSUM_AT_SOURCE: [&str; 2] = ["ethtool -K eth0 tx off", "ethtool -K eth0 tx on"];
 
 /// The peer of A's container, and the NAT on the path between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,7 +77,7 @@ pub fn by_both_families(trips: &[Trip]) -> impl Iterator<Item = (Trip, Family)> 
 
 impl Family {
     /// Returns the container's address of this family.
-    pub fn of(self, container: &Container) -> IpAddr {
+    pub fn address_of(self, container: &Container) -> IpAddr {
         container.ipv6.filter(|_| self == Self::V6).map_or(container.address.into(), IpAddr::from)
     }
 
@@ -91,7 +91,7 @@ impl Family {
 #[derive(Debug)]
 pub struct Trips<'f> {
     pub fabric: &'f Fabric,
-    pub scene: Scene<'f>,
+    pub testbed: Testbed<'f>,
     pub neighbour: Container,
     opened: Cell<u16>,
 }
@@ -100,11 +100,11 @@ impl<'f> Trips<'f> {
     /// Starts overlayd with `flags` on both hosts, and adds A's second container.
     ///
     /// # Errors
-    /// As [`Scene::new`].
+    /// As [`Testbed::new`].
     pub fn new(fabric: &'f Fabric, backend: &str, flags: &[&str]) -> Result<Self> {
-        let (scene, host) = (Scene::with_docker(fabric, backend, &[flags, flags])?, &fabric.hosts[A]);
-        let neighbour = host.add_neighbour(&scene.boxes[A])?;
-        host.ns.sh(&format!("bridge link set dev {} hairpin on", scene.boxes[A].port()))?;
+        let (testbed, host) = (Testbed::with_docker(fabric, backend, &[flags, flags])?, &fabric.hosts[A]);
+        let neighbour = host.add_neighbour(&testbed.containers[A])?;
+        host.ns.sh(&format!("bridge link set dev {} hairpin on", testbed.containers[A].port()))?;
         // These chains run before overlayd's rules, which exempt traffic between containers from
         // masquerading.
         host.ns.nft(
@@ -112,11 +112,11 @@ impl<'f> Trips<'f> {
              chain post { type nat hook postrouting priority 99; }; }",
         )?;
         for family in [Family::V4, Family::V6] {
-            for from in [&scene.boxes[A].ns, &host.ns] {
-                wait_for("the neighbour's echo", SOON, || ping(from, family.of(&neighbour), 56))?;
+            for from in [&testbed.containers[A].ns, &host.ns] {
+                wait_for("the neighbour's echo", SOON, || ping(from, family.address_of(&neighbour), 56))?;
             }
         }
-        Ok(Self { fabric, scene, neighbour, opened: Cell::new(0) })
+        Ok(Self { fabric, testbed, neighbour, opened: Cell::new(0) })
     }
 
     /// The namespace of A.
@@ -126,22 +126,22 @@ impl<'f> Trips<'f> {
 
     /// Returns A's container, its neighbour, and B's container.
     pub fn containers(&self) -> [&Container; 3] {
-        [&self.scene.boxes[A], &self.neighbour, &self.scene.boxes[B]]
+        [&self.testbed.containers[A], &self.neighbour, &self.testbed.containers[B]]
     }
 
     /// Returns both directions through each host that the trip crosses.
-    pub fn passages(&self, trip: Trip) -> Vec<Passage<'_>> {
+    pub fn directions(&self, trip: Trip) -> Vec<HostDirection<'_>> {
         let is_far = matches!(trip, Trip::Direct | Trip::Service | Trip::Masqueraded);
-        through(&self.scene.nodes[..=if is_far { B } else { A }])
+        through(&self.testbed.nodes[..=if is_far { B } else { A }])
     }
 
     /// Returns the trip's source and destination.
     pub fn path(&self, trip: Trip, family: Family) -> Path<'_> {
         let ([own, neighbour, far], outside) = (self.containers(), &self.fabric.outside);
         let (to, address) = match trip {
-            Trip::Direct | Trip::Service | Trip::Masqueraded => (&far.ns, family.of(far)),
-            Trip::Local | Trip::LocalService => (&neighbour.ns, family.of(neighbour)),
-            Trip::Hairpin | Trip::Published => (&own.ns, family.of(own)),
+            Trip::Direct | Trip::Service | Trip::Masqueraded => (&far.ns, family.address_of(far)),
+            Trip::Local | Trip::LocalService => (&neighbour.ns, family.address_of(neighbour)),
+            Trip::Hairpin | Trip::Published => (&own.ns, family.address_of(own)),
             Trip::Outside => (outside, family.either(ROUTER, [0xfd99, 1])),
         };
         Path { from: if trip == Trip::Published { outside } else { &own.ns }, to, address }
@@ -163,7 +163,7 @@ impl<'f> Trips<'f> {
             _ => family.either(Ipv4Addr::new(10, 96, 0, 1), [0xfd96, 1]),
         };
         let ports = Ports { listening, dialled: Some((address, dialled).into()), source };
-        self.lead_to(path, ports)?;
+        self.add_dnat(path, ports)?;
         if matches!(trip, Trip::Masqueraded | Trip::Hairpin) {
             self.translate("post", listening, &format!("masquerade to :{masked}"))?;
         }
@@ -174,7 +174,7 @@ impl<'f> Trips<'f> {
     ///
     /// # Errors
     /// When `nft` fails.
-    pub fn lead_to(&self, path: Path<'_>, ports: Ports) -> Result<()> {
+    pub fn add_dnat(&self, path: Path<'_>, ports: Ports) -> Result<()> {
         let target = SocketAddr::new(path.address, ports.listening);
         let family = if target.is_ipv4() { "ip" } else { "ip6" };
         self.translate(

@@ -94,15 +94,15 @@ impl<'f> Installation<'f> {
         ] {
             std::fs::create_dir_all(root.join(dir))?;
         }
-        for (source, place) in [
+        for (source, destination) in [
             (server.program()?, "opt/etcd/bin/etcd"),
             (programs::tool("etcdctl")?, "opt/etcd/bin/etcdctl"),
             (programs::ours("cli")?, "opt/etcd/bin/cli"),
             (programs::ours("overlayd")?, "opt/kubernetes/bin/flanneld"),
         ] {
             // A symlink would break if the build directory were below one of the bind mounts.
-            if std::fs::hard_link(&source, root.join(place)).is_err() {
-                std::fs::copy(&source, root.join(place))
+            if std::fs::hard_link(&source, root.join(destination)).is_err() {
+                std::fs::copy(&source, root.join(destination))
                     .with_context(|| format!("copying {}", source.display()))?;
             }
         }
@@ -126,12 +126,12 @@ impl<'f> Installation<'f> {
     ///
     /// # Errors
     /// When `nsenter` or `unshare` is missing.
-    pub fn command(&self, words: &[String]) -> Result<Command> {
+    pub fn command(&self, argv: &[String]) -> Result<Command> {
         // Each wrapper execs the next, so the child's pid is the program's.
         let mounts =
             "for d in opt run var/lib; do mount --bind \"$0/$d\" \"/$d\" || exit 126; done; exec \"$@\"";
         let mut command = self.host.ns.command(programs::tool("unshare")?)?;
-        command.args(["--mount", "--propagation", "private", "sh", "-c", mounts]).arg(&self.root).args(words);
+        command.args(["--mount", "--propagation", "private", "sh", "-c", mounts]).arg(&self.root).args(argv);
         Ok(command)
     }
 
@@ -148,8 +148,10 @@ impl<'f> Installation<'f> {
             environment.extend(systemd::environment(&text).with_context(|| file)?);
         }
         let lines = systemd::values(unit, key);
-        let mut words =
-            systemd::words(lines.first().with_context(|| format!("{key}= in the unit"))?, &environment)?;
+        let mut words = systemd::expand_command(
+            lines.first().with_context(|| format!("{key}= in the unit"))?,
+            &environment,
+        )?;
         // Debian keeps some programs in another directory than the guide's system does.
         if !self.file(&words[0]).exists() {
             let name = words[0].rsplit('/').next().unwrap_or_default().to_owned();

@@ -45,11 +45,11 @@ impl Volume {
                 eprintln!("cannot remove the volumes of killed tests: {error:#}");
             }
         });
-        Self::of(std::process::id(), mib)
+        Self::owned_by(std::process::id(), mib)
     }
 
     /// Creates a volume whose name marks it as owned by `pid`.
-    fn of(pid: u32, mib: u64) -> Result<Self> {
+    fn owned_by(pid: u32, mib: u64) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix(&format!("{PREFIX}{pid}-")).tempdir()?;
         let (image, mount) = (dir.path().join("image"), dir.path().join("mount"));
         std::fs::File::create(&image)?.set_len(mib << 20)?;
@@ -150,7 +150,7 @@ mod tests {
     use anyhow::Context;
 
     use super::*;
-    use crate::wait::{PATIENCE, wait_for};
+    use crate::wait::{TIMEOUT, wait_for};
 
     fn is_mounted(path: &Path) -> Result<bool> {
         Ok(std::fs::read_to_string("/proc/self/mounts")?.contains(&path.display().to_string()))
@@ -158,12 +158,12 @@ mod tests {
 
     #[test]
     #[ignore = "needs root: tests/run"]
-    fn what_a_killed_process_left_is_thawed_and_removed() -> Result<()> {
+    fn volume_of_a_dead_process_is_thawed_and_removed() -> Result<()> {
         require_root()?;
         let mut ended = Command::new("true").spawn()?;
         ended.wait()?;
         let mine = Volume::new()?;
-        let left = Volume::of(ended.id(), VOLUME_MIB)?;
+        let left = Volume::owned_by(ended.id(), VOLUME_MIB)?;
         let dir = left.dir.path().to_owned();
         let frozen = left.freeze()?;
         // This process blocks until the thaw. Not even SIGKILL ends it.
@@ -171,7 +171,7 @@ mod tests {
         ensure!(is_mounted(left.path())? && writer.try_wait()?.is_none());
 
         sweep()?;
-        wait_for("the writer to exit", PATIENCE, || writer.try_wait()?.context("it still waits"))?;
+        wait_for("the writer to exit", TIMEOUT, || writer.try_wait()?.context("it still waits"))?;
         ensure!(!is_mounted(left.path())?, "{} is still mounted", left.path().display());
         ensure!(!dir.exists(), "{} is still there", dir.display());
         ensure!(is_mounted(mine.path())?, "a volume that is in use was removed");

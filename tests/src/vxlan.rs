@@ -88,22 +88,22 @@ pub fn inject(from: &Namespace, to: Ipv4Addr, outer_tos: u8, inner: &InnerPacket
 /// A VXLAN datagram of a running IPv4 UDP flow, captured on the underlay. The first byte of the inner payload
 /// is inverted, so that replays can be recognized.
 #[derive(Debug)]
-pub struct Recorded {
+pub struct CapturedDatagram {
     /// Whether the inner checksum was complete, rather than offloaded to the NIC. This is valid only for even
     /// lengths.
-    pub was_summed: bool,
+    pub had_complete_checksum: bool,
     source_port: u16,
     to: Ipv4Addr,
     has_checksum: bool,
     bytes: Vec<u8>,
 }
 
-impl Recorded {
+impl CapturedDatagram {
     /// Captures the next datagram that passes through `ns` from the host `from` to the container port `port`.
     ///
     /// # Errors
     /// When none comes.
-    pub fn take(ns: &Namespace, from: Ipv4Addr, port: u16) -> Result<Self> {
+    pub fn capture(ns: &Namespace, from: Ipv4Addr, port: u16) -> Result<Self> {
         // The offsets of the outer and inner UDP headers.
         const OUTER: usize = 20;
         const INNER: usize = OUTER + 8 + 8 + 14 + 20;
@@ -118,14 +118,14 @@ impl Recorded {
             if is_tunnelled && word(INNER + 2) == port {
                 let (source_port, has_checksum) = (word(OUTER), word(OUTER + 6) != 0);
                 let pseudo_header = [&packet[INNER - 8..INNER], &[0, 17], &length(got - INNER)].concat();
-                let was_summed = checksum(&[&pseudo_header, &packet[INNER..got]].concat()) == 0;
+                let had_complete_checksum = checksum(&[&pseudo_header, &packet[INNER..got]].concat()) == 0;
                 // The inner checksum may be incomplete because of offloading, so set it to zero, which means
                 // "none".
                 packet[INNER + 6..INNER + 8].fill(0);
                 packet[INNER + 8] ^= 0xff;
                 let to = Ipv4Addr::new(packet[16], packet[17], packet[18], packet[19]);
                 return Ok(Self {
-                    was_summed,
+                    had_complete_checksum,
                     source_port,
                     to,
                     has_checksum,

@@ -21,7 +21,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use etcd_proto::etcdserverpb::RangeRequest;
 use prost_reflect::{DescriptorPool, DynamicMessage, prost::Message as _};
-use store::auth::access::{Api, ROUTES, RPCS, Rpc, Who};
+use store::auth::access::{AccessLevel, Api, ROUTES, RPCS, Rpc};
 use store_client::{TlsFiles, v3};
 use weft_tests::{
     cluster::{Cluster, Server},
@@ -32,7 +32,7 @@ use weft_tests::{
     process::Process,
     programs,
     v2::MemberEndpoint,
-    wait::{PATIENCE, wait_for},
+    wait::{TIMEOUT, wait_for},
 };
 
 use crate::tools::etcdctl_command;
@@ -62,7 +62,7 @@ struct AccessClient {
 struct AccessRequest {
     path: String,
     method: &'static str,
-    who: Who,
+    who: AccessLevel,
     is_for_metrics: bool,
     is_stream: bool,
     /// The path of a file with the body, and whether the body is gRPC-encoded.
@@ -71,7 +71,7 @@ struct AccessRequest {
 
 /// Returns a JSON request for the RPC at `path` that refers to protected data. RPCs that are denied
 /// regardless of their content get an empty request.
-fn sample(path: &str) -> &'static str {
+fn sample_request(path: &str) -> &'static str {
     match path {
         "/etcdserverpb.KV/Range"
         | "/etcdserverpb.KV/RangeStream"
@@ -95,7 +95,7 @@ fn sample(path: &str) -> &'static str {
 }
 
 /// Encodes a JSON request as a length-prefixed gRPC message.
-fn grpc(pool: &DescriptorPool, path: &str, json: &str) -> Result<Vec<u8>> {
+fn grpc_body(pool: &DescriptorPool, path: &str, json: &str) -> Result<Vec<u8>> {
     let (service, method) = path[1..].split_once('/').context("a call")?;
     let service = pool.get_service_by_name(&service.replace("v1alpha", "v1")).context("a service")?;
     let kind = service.methods().find(|one| one.name() == method).context("a method")?.input();
@@ -106,9 +106,9 @@ fn grpc(pool: &DescriptorPool, path: &str, json: &str) -> Result<Vec<u8>> {
 
 /// Builds the requests for the whole access table: each route with each of its methods, and each RPC both as
 /// gRPC and as JSON.
-fn table(dir: &Path) -> Result<Vec<AccessRequest>> {
+fn all_requests(dir: &Path) -> Result<Vec<AccessRequest>> {
     let pool = DescriptorPool::decode(etcd_proto::DESCRIPTORS)?;
-    let mut asked = Vec::new();
+    let mut requests = Vec::new();
     for route in ROUTES {
         let path = match route.path {
             "/v2/keys" => "/v2/keys/hidden".to_owned(),
@@ -116,10 +116,10 @@ fn table(dir: &Path) -> Result<Vec<AccessRequest>> {
             path => path.to_owned(),
         };
         for method in route.methods.split(',') {
-            let who = route.who(["GET", "HEAD"].contains(&method));
+            let who = route.level(["GET", "HEAD"].contains(&method));
             let method = ["HEAD", "GET", "PUT", "POST", "DELETE"].into_iter().find(|known| *known == method);
             let (method, is_for_metrics) = (method.context("a method")?, route.is_for_metrics);
-            asked.push(AccessRequest {
+            requests.push(AccessRequest {
                 path: path.clone(),
                 method,
                 who,
@@ -130,13 +130,13 @@ fn table(dir: &Path) -> Result<Vec<AccessRequest>> {
         }
     }
     // Also request the protected key through `..`, from a directory that `ann` may read.
-    asked.push(AccessRequest { path: "/v2/keys/a/%2e%2e/hidden".to_owned(), ..asked[1].clone() });
+    requests.push(AccessRequest { path: "/v2/keys/a/%2e%2e/hidden".to_owned(), ..requests[1].clone() });
     let mut add = |call: &Rpc, json: &str, number: usize| -> Result<()> {
         let mut add = |path: String, who, bytes: Vec<u8>, is_grpc: bool| -> Result<()> {
             let file = dir.join(format!("{number}-{is_grpc}"));
             std::fs::write(&file, bytes)?;
             let body = Some((file.display().to_string(), is_grpc));
-            asked.push(AccessRequest {
+            requests.push(AccessRequest {
                 path,
                 method: "POST",
                 who,
@@ -146,17 +146,17 @@ fn table(dir: &Path) -> Result<Vec<AccessRequest>> {
             });
             Ok(())
         };
-        add(call.path.to_owned(), call.who, grpc(&pool, call.path, json)?, true)?;
-        call.json.iter().try_for_each(|path| add(format!("/v3{path}"), call.who, json.into(), false))
+        add(call.path.to_owned(), call.level, grpc_body(&pool, call.path, json)?, true)?;
+        call.json.iter().try_for_each(|path| add(format!("/v3{path}"), call.level, json.into(), false))
     };
     for (number, call) in RPCS.iter().enumerate() {
-        add(call, sample(call.path), number)?;
+        add(call, sample_request(call.path), number)?;
     }
     // Any user may list alarms, but may not raise one.
     let alarm = RPCS.iter().find(|call| call.path.ends_with("/Alarm")).context("alarms")?;
-    let alarm = Rpc { who: Who::Operator, ..*alarm };
+    let alarm = Rpc { level: AccessLevel::Operator, ..*alarm };
     add(&alarm, r#"{"action":"ACTIVATE","alarm":"NOSPACE"}"#, RPCS.len())?;
-    Ok(asked)
+    Ok(requests)
 }
 
 /// Runs one curl per configuration, concurrently. Returns whether each one timed out.
@@ -165,7 +165,7 @@ fn curl(configs: &[String]) -> Result<Vec<bool>> {
     std::thread::scope(|scope| {
         let run = |config: &String| {
             let mut curl = Command::new(programs::tool("curl")?);
-            Ok(run_with(curl.args(["-K", "-"]), config.as_bytes(), PATIENCE)?.code == Some(TIMED_OUT))
+            Ok(run_with(curl.args(["-K", "-"]), config.as_bytes(), TIMEOUT)?.code == Some(TIMED_OUT))
         };
         let curls: Vec<_> = configs.iter().map(|config| scope.spawn(move || run(config))).collect();
         curls.into_iter().map(|curl| curl.join().expect("it does not panic")).collect()
@@ -176,17 +176,17 @@ fn curl(configs: &[String]) -> Result<Vec<bool>> {
 ///
 /// A stream for which `is_allowed` is true may send only headers. For all other requests, headers alone do
 /// not count as a response.
-fn ask(
+fn send_all(
     client: &AccessClient,
-    asked: &[AccessRequest],
-    may: impl Fn(&AccessRequest) -> bool,
+    requests: &[AccessRequest],
+    is_allowed: impl Fn(&AccessRequest) -> bool,
     dir: &Path,
 ) -> Result<Vec<String>> {
     let answer = |number: usize| dir.join(format!("answer-{number}"));
     // Each gRPC call gets its own connection, and the other requests use HTTP/1, because curl 7 may lose a
     // response that arrives before it has sent the whole request.
     let (mut together, mut alone) = (String::new(), Vec::new());
-    for (number, AccessRequest { path, method, is_stream, body, .. }) in asked.iter().enumerate() {
+    for (number, AccessRequest { path, method, is_stream, body, .. }) in requests.iter().enumerate() {
         let mut config =
             format!("url = \"{}{path}\"\noutput = \"{}\"\n", client.url, answer(number).display());
         config += "path-as-is\ninclude\nsilent\nlocation\n";
@@ -220,37 +220,41 @@ fn ask(
     // A timeout is needed, because streams may never end and curl hangs when it loses a response. The timeout
     // grows, because the member may just be slow.
     let mut seconds = 1;
-    wait_for("all answers", PATIENCE, || {
+    wait_for("all answers", TIMEOUT, || {
         let limited = |(number, config): &(usize, String)| {
-            format!("{config}max-time = {}\n", if asked[*number].is_stream { seconds } else { seconds + 8 })
+            format!(
+                "{config}max-time = {}\n",
+                if requests[*number].is_stream { seconds } else { seconds + 8 }
+            )
         };
-        let mut were_cut = curl(&alone.iter().map(limited).collect::<Vec<_>>())?.into_iter();
+        let mut timeouts = curl(&alone.iter().map(limited).collect::<Vec<_>>())?.into_iter();
         seconds = (2 * seconds).min(16);
         alone.retain(|&(number, _)| {
-            let (one, was_cut) = (&asked[number], were_cut.next() == Some(true));
-            let Ok(said) = std::fs::read(answer(number)) else { return true };
-            let said = String::from_utf8_lossy(&said);
+            let (one, timed_out) = (&requests[number], timeouts.next() == Some(true));
+            let Ok(response) = std::fs::read(answer(number)) else { return true };
+            let response = String::from_utf8_lossy(&response);
             // A denied watch gets an error message, but its stream stays open.
-            let has_spoken = said.contains("grpc-status:") || !said.ends_with("\r\n\r\n");
-            let is_answered = !was_cut || has_spoken || one.is_stream && may(one);
+            let has_result = response.contains("grpc-status:") || !response.ends_with("\r\n\r\n");
+            let is_answered = !timed_out || has_result || one.is_stream && is_allowed(one);
             !is_answered
         });
-        let open: Vec<_> = alone.iter().map(|(number, _)| &asked[*number].path).collect();
+        let open: Vec<_> = alone.iter().map(|(number, _)| &requests[*number].path).collect();
         ensure!(open.is_empty(), "{}: no answer to {open:?}", client.name);
         Ok(())
     })?;
     let read = |number: usize| {
         let read = std::fs::read(answer(number));
-        let read = read.with_context(|| format!("{}: no answer to {}", client.name, asked[number].path))?;
+        let read =
+            read.with_context(|| format!("{}: no answer to {}", client.name, requests[number].path))?;
         std::fs::remove_file(answer(number))?;
         Ok(String::from_utf8_lossy(&read).into_owned())
     };
-    (0..asked.len()).map(read).collect()
+    (0..requests.len()).map(read).collect()
 }
 
 #[test]
 #[ignore = "needs openssl: tests/run"]
-fn nobody_gets_in_without_a_right() -> Result<()> {
+fn every_route_and_rpc_denies_clients_without_permission() -> Result<()> {
     let dir = tempfile::tempdir()?;
     pki::init(dir.path(), "--hosts 127.0.0.1 --out .")?;
     let file = |name: &str| dir.path().join(name).display().to_string();
@@ -294,11 +298,11 @@ fn nobody_gets_in_without_a_right() -> Result<()> {
     let _proxy = start_proxy(dir.path(), &peers, proxied)?;
 
     let plain = format!("http://{plain}");
-    let asked = table(dir.path())?;
-    check_node(&secure_url, &[], &asked, dir.path())?;
+    let requests = all_requests(dir.path())?;
+    check_worker_access(&secure_url, &[], &requests, dir.path())?;
     let read = early_client(dir.path(), &secure_url)?;
     read()?;
-    let tokens = users(&plain)?;
+    let tokens = set_up_users(&plain)?;
     read().context("ann after authentication was enabled")?;
     let [root, ann, gone] = tokens.map(|token| format!("token: {token}"));
     let basic = |login: &str| format!("authorization: Basic {}", BASE64.encode(login));
@@ -309,20 +313,23 @@ fn nobody_gets_in_without_a_right() -> Result<()> {
         headers: headers.iter().map(ToString::to_string).collect(),
         files: None,
     };
-    let stranger = Some((file("admin.pem"), file("admin-key.pem")));
+    let unknown_user_files = Some((file("admin.pem"), file("admin-key.pem")));
     let through_proxy = format!("http://127.0.0.1:{proxied}");
     let clients = [
         client("nobody", &plain, &[]),
-        AccessClient { files: stranger, ..client("a certificate without a user", &secure_url, &[]) },
+        AccessClient {
+            files: unknown_user_files,
+            ..client("a certificate without a user", &secure_url, &[])
+        },
         client("a deleted user", &plain, &[&gone, &basic("gone:secret")]),
         client("ann", &plain, &[&ann, &basic("ann:secret")]),
         client("nobody, through a proxy", &through_proxy, &[]),
         client("root at the port for metrics", &format!("http://127.0.0.1:{metrics}"), &[&root, &root_basic]),
     ];
     for client in &clients {
-        check(client, &asked, dir.path())?;
+        check_access(client, &requests, dir.path())?;
     }
-    check_node(&secure_url, &[&root, &root_basic], &asked, dir.path())?;
+    check_worker_access(&secure_url, &[&root, &root_basic], &requests, dir.path())?;
 
     // Test the HTTPS ports again, without client certificate authentication.
     let member = &mut cluster.members[0];
@@ -336,17 +343,17 @@ fn nobody_gets_in_without_a_right() -> Result<()> {
         client("nobody, by https", &secure_url, &[]),
         client("root by https at the port for metrics", &secure_metrics, &[&root, &root_basic]),
     ] {
-        check(&client, &asked, dir.path())?;
+        check_access(&client, &requests, dir.path())?;
     }
 
     // Root is allowed to send every request. The requests that disable authentication come last.
     let root = client("root", &plain, &[&root, &root_basic]);
     let (last, first): (Vec<AccessRequest>, Vec<AccessRequest>) =
-        asked.into_iter().partition(|one| one.path.contains("isable") || one.path == "/v2/auth/enable");
-    for asked in [first, last] {
-        for (asked, answer) in asked.iter().zip(ask(&root, &asked, |_| true, dir.path())?) {
+        requests.into_iter().partition(|one| one.path.contains("isable") || one.path == "/v2/auth/enable");
+    for requests in [first, last] {
+        for (requests, answer) in requests.iter().zip(send_all(&root, &requests, |_| true, dir.path())?) {
             let is_refused = REFUSALS.iter().any(|refusal| answer.contains(refusal));
-            ensure!(!is_refused, "root: {} {}: {answer}", asked.method, asked.path);
+            ensure!(!is_refused, "root: {} {}: {answer}", requests.method, requests.path);
         }
     }
     Ok(())
@@ -354,21 +361,21 @@ fn nobody_gets_in_without_a_right() -> Result<()> {
 
 /// Sends all requests as an unprivileged client. Asserts that exactly the unauthorized ones are denied, and
 /// that no denial leaks protected data.
-fn check(client: &AccessClient, asked: &[AccessRequest], dir: &Path) -> Result<()> {
-    let is_allowed = |asked: &AccessRequest| match asked.who {
-        _ if client.name.ends_with("metrics") => asked.is_for_metrics,
-        Who::Anybody => true,
-        Who::User => client.name == "ann",
+fn check_access(client: &AccessClient, requests: &[AccessRequest], dir: &Path) -> Result<()> {
+    let is_allowed = |requests: &AccessRequest| match requests.who {
+        _ if client.name.ends_with("metrics") => requests.is_for_metrics,
+        AccessLevel::Anybody => true,
+        AccessLevel::User => client.name == "ann",
         _ => false,
     };
-    for (asked, answer) in asked.iter().zip(ask(client, asked, is_allowed, dir)?) {
-        let may = is_allowed(asked);
-        let what = format!("{}: {} {}: {answer}", client.name, asked.method, asked.path);
+    for (requests, answer) in requests.iter().zip(send_all(client, requests, is_allowed, dir)?) {
+        let may = is_allowed(requests);
+        let what = format!("{}: {} {}: {answer}", client.name, requests.method, requests.path);
         let is_refused = REFUSALS.iter().any(|refusal| answer.contains(refusal));
         // A response to HEAD has no body, so check its status.
         let mut statuses = answer.lines().filter(|line| line.starts_with("HTTP/"));
         let is_refused = is_refused
-            || asked.method == "HEAD"
+            || requests.method == "HEAD"
                 && statuses.any(|status| [" 401", " 404"].iter().any(|code| status.contains(code)));
         ensure!(is_refused != may, "{what}");
         // The response may echo the request path.
@@ -383,7 +390,7 @@ fn check(client: &AccessClient, asked: &[AccessRequest], dir: &Path) -> Result<(
 
 /// Sends all requests with a worker certificate. Regardless of any other credentials, only the requests that
 /// overlayd and `cli health` need are allowed.
-fn check_node(url: &str, headers: &[&String], asked: &[AccessRequest], dir: &Path) -> Result<()> {
+fn check_worker_access(url: &str, headers: &[&String], requests: &[AccessRequest], dir: &Path) -> Result<()> {
     const READS: &str =
         "/health /livez /readyz /metrics /version /v2/machines /v2/members /v2/stats/self /weft/revoked";
     const CALLS: &str = "/LeaseGrant /lease/grant /MemberList /member/list /Status /maintenance/status /Authenticate /authenticate";
@@ -395,7 +402,9 @@ fn check_node(url: &str, headers: &[&String], asked: &[AccessRequest], dir: &Pat
         "GET" | "HEAD" => READS.split(' ').any(|read| read == path),
         _ => CALLS.split(' ').any(|call| path.ends_with(call)),
     };
-    for (one @ AccessRequest { path, method, .. }, answer) in asked.iter().zip(ask(&node, asked, may, dir)?) {
+    for (one @ AccessRequest { path, method, .. }, answer) in
+        requests.iter().zip(send_all(&node, requests, may, dir)?)
+    {
         let is_refused =
             answer.contains("a node's certificate may only") || *method == "HEAD" && answer.contains(" 403 ");
         ensure!(is_refused != may(one), "a node: {method} {path}: {answer}");
@@ -412,7 +421,7 @@ fn start_proxy(dir: &Path, peers: &str, port: u16) -> Result<Process> {
     proxy.args(["--trusted-ca-file", &file("ca.pem")]);
     proxy.args(["--cert-file", &file("root.pem"), "--key-file", &file("root-key.pem")]);
     let mut proxy = Process::spawn("proxy", proxy, &dir.join("proxy.log"))?;
-    proxy.wait_for_log("forwarding clients", PATIENCE)?;
+    proxy.wait_for_log("forwarding clients", TIMEOUT)?;
     Ok(proxy)
 }
 
@@ -426,8 +435,8 @@ fn early_client(dir: &Path, url: &str) -> Result<impl Fn() -> Result<()> + use<>
         tls: TlsFiles { ca: path("ca.pem"), cert: path("admin.pem"), key: path("admin-key.pem") },
         username: Some("ann".to_owned()),
         password: Some("secret".to_owned()),
-        dial_timeout: PATIENCE,
-        request_timeout: Some(PATIENCE),
+        dial_timeout: TIMEOUT,
+        request_timeout: Some(TIMEOUT),
     })?;
     let runtime = tokio::runtime::Runtime::new()?;
     Ok(move || {
@@ -439,7 +448,7 @@ fn early_client(dir: &Path, url: &str) -> Result<impl Fn() -> Result<()> + use<>
 
 /// Creates users, a protected key and a protected role in both APIs, and enables authentication. Returns the
 /// tokens of root, of `ann` (who may access `/a/`), and of a deleted user.
-fn users(url: &str) -> Result<[String; 3]> {
+fn set_up_users(url: &str) -> Result<[String; 3]> {
     let etcdctl = |api: &str, args: &[&str]| -> Result<String> {
         // Without `--no-sync`, etcdctl would switch to the member's advertised URL.
         let stay = (api == "2").then_some("--no-sync");
@@ -532,7 +541,7 @@ fn basic_login(login: &str) -> String {
     format!("Basic {}", BASE64.encode(login))
 }
 
-fn lone_member() -> Result<Cluster<'static>> {
+fn start_single_member() -> Result<Cluster<'static>> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     cluster.members[0].push_flag("--bcrypt-cost=4");
     cluster.start()?;
@@ -541,48 +550,52 @@ fn lone_member() -> Result<Cluster<'static>> {
 
 /// Returns the requests that are not denied to an unauthorized client, which claims to be root with the
 /// password `mine` in both APIs.
-fn open_to_stranger(member: &MemberEndpoint<'_>, asked: &[AccessRequest], dir: &Path) -> Result<Vec<String>> {
+fn open_to_unauthorized_client(
+    member: &MemberEndpoint<'_>,
+    requests: &[AccessRequest],
+    dir: &Path,
+) -> Result<Vec<String>> {
     let login = ("POST", "/v3/auth/authenticate", r#"{"name":"root","password":"mine"}"#.to_owned());
     let token = send(member, &login, &[])?.json()?["token"].as_str().map(|token| format!("token: {token}"));
     let headers = token.into_iter().chain([format!("authorization: {}", basic_login("root:mine"))]).collect();
-    let stranger = AccessClient {
+    let client = AccessClient {
         name: "an unauthorized client",
         url: format!("http://{}", member.address),
         headers,
         files: None,
     };
-    let answers = asked.iter().zip(ask(&stranger, asked, |_| false, dir)?);
+    let answers = requests.iter().zip(send_all(&client, requests, |_| false, dir)?);
     let open = answers.filter(|(_, answer)| !REFUSALS.iter().any(|refusal| answer.contains(refusal)));
-    Ok(open.map(|(asked, _)| format!("{} {}", asked.method, asked.path)).collect())
+    Ok(open.map(|(requests, _)| format!("{} {}", requests.method, requests.path)).collect())
 }
 
 /// Only one API has authentication enabled. The client may have created a root user in the other API
 /// beforehand.
 #[test]
 #[ignore = "needs curl: tests/run"]
-fn nothing_that_a_stranger_may_do_widens_what_he_may_do() -> Result<()> {
+fn unauthorized_client_cannot_escalate_through_the_open_api() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let mut asked = table(dir.path())?;
+    let mut requests = all_requests(dir.path())?;
     // Skip gRPC: JSON calls pass the same check, and do not need a process each. Skip HEAD: its denial has no
     // body.
-    asked.retain(|one| !matches!(one.body, Some((_, true))) && one.method != "HEAD");
-    asked.retain(|one| !one.is_stream || one.who == Who::RootOfBoth);
+    requests.retain(|one| !matches!(one.body, Some((_, true))) && one.method != "HEAD");
+    requests.retain(|one| !one.is_stream || one.who == AccessLevel::RootOfBoth);
     for (closed, open) in [(Api::V3, Api::V2), (Api::V2, Api::V3)] {
         for is_prepared in [false, true] {
-            let cluster = lone_member()?;
+            let cluster = start_single_member()?;
             let member = cluster.members[0].endpoint();
             let steps = make_root(open, "mine");
             take_steps(&member, &steps[..if is_prepared { steps.len() - 1 } else { 0 }], &[])?;
             take_steps(&member, &make_root(closed, "secret"), &[])?;
 
             // This also executes every request that the client is allowed to send.
-            let before = open_to_stranger(&member, &asked, dir.path())?;
+            let before = open_to_unauthorized_client(&member, &requests, dir.path())?;
             ensure!(before.iter().any(|open| open == "GET /version"), "{before:?}");
             ensure!(!before.iter().any(|open| open == "POST /v2/members"), "{before:?}");
             let mut replies = Vec::new();
             for step in &steps {
                 replies.push(send(&member, step, &[("Authorization", &basic_login("root:mine"))])?.text());
-                let now = open_to_stranger(&member, &asked, dir.path())?;
+                let now = open_to_unauthorized_client(&member, &requests, dir.path())?;
                 let gained: Vec<_> = now.iter().filter(|open| !before.contains(open)).collect();
                 ensure!(gained.is_empty(), "{closed:?} has users, and {step:?} opens {gained:?}");
             }
@@ -602,7 +615,7 @@ fn nothing_that_a_stranger_may_do_widens_what_he_may_do() -> Result<()> {
 
 /// The request headers arrive while authentication is disabled, and the body arrives after it was enabled.
 #[test]
-fn a_change_that_is_held_back_until_there_are_users_is_refused() -> Result<()> {
+fn request_delayed_until_authentication_is_enabled_is_denied() -> Result<()> {
     let member_at = |port: u16| format!(r#"{{"peerURLs":["http://127.0.0.1:{port}"]}}"#);
     let [first, second] = free_addresses()?.map(|address| address.port());
     let steps: [Step; 4] = [
@@ -612,11 +625,11 @@ fn a_change_that_is_held_back_until_there_are_users_is_refused() -> Result<()> {
         ("POST", "/v3/cluster/member/add", member_at(second)),
     ];
     for closed in [Api::V2, Api::V3] {
-        let cluster = lone_member()?;
+        let cluster = start_single_member()?;
         let member = cluster.members[0].endpoint();
         let begin = |(method, path, json): &Step| -> Result<TcpStream> {
             let mut stream = TcpStream::connect(member.address)?;
-            stream.set_read_timeout(Some(PATIENCE))?;
+            stream.set_read_timeout(Some(TIMEOUT))?;
             let headers = "Host: localhost\r\nConnection: close\r\nExpect: 100-continue\r\nContent-Type: application/json";
             write!(
                 stream,
@@ -643,8 +656,8 @@ fn a_change_that_is_held_back_until_there_are_users_is_refused() -> Result<()> {
 
 /// As in etcd, the permission applies only if the request path has a trailing slash.
 #[test]
-fn a_right_on_all_below_a_directory_lets_a_user_list_and_create_it() -> Result<()> {
-    let cluster = lone_member()?;
+fn wildcard_permission_allows_listing_and_creating_the_directory() -> Result<()> {
+    let cluster = start_single_member()?;
     let member = cluster.members[0].endpoint();
     member.set("/foo/a", "1")?;
     member.set("/file", "1")?;
@@ -690,18 +703,18 @@ fn a_right_on_all_below_a_directory_lets_a_user_list_and_create_it() -> Result<(
 
 /// Alarms and leadership concern the clients of both APIs.
 #[test]
-fn with_only_v2_users_a_stranger_changes_neither_alarms_nor_the_leader() -> Result<()> {
-    let cluster = lone_member()?;
+fn v2_authentication_also_protects_alarms_and_leadership_transfer() -> Result<()> {
+    let cluster = start_single_member()?;
     let member = cluster.members[0].endpoint();
     take_steps(&member, &make_root(Api::V2, "secret"), &[])?;
     let alarm =
         |action| ("POST", "/v3/maintenance/alarm", format!(r#"{{"action":"{action}","alarm":"CORRUPT"}}"#));
     let move_leader = ("POST", "/v3/maintenance/transfer-leadership", r#"{"targetID":"1"}"#.to_owned());
     for step in [alarm("ACTIVATE"), alarm("DEACTIVATE"), move_leader] {
-        let stranger = send(&member, &step, &[])?.text();
+        let anonymous = send(&member, &step, &[])?.text();
         ensure!(
-            stranger.contains("the v2 API has users, so its root user is required"),
-            "{step:?}: {stranger}"
+            anonymous.contains("the v2 API has users, so its root user is required"),
+            "{step:?}: {anonymous}"
         );
         let root = send(&member, &step, &[("Authorization", &basic_login("root:secret"))])?.text();
         ensure!(!root.contains("permission denied"), "{step:?}: {root}");
@@ -711,7 +724,7 @@ fn with_only_v2_users_a_stranger_changes_neither_alarms_nor_the_leader() -> Resu
 
 /// The mirror copies whatever either API has accepted.
 #[test]
-fn the_log_warns_of_a_mirror_between_an_open_api_and_one_with_users() -> Result<()> {
+fn mirror_warns_when_only_one_api_requires_authentication() -> Result<()> {
     for (closed, warning) in [(Api::V2, "through the v3 API"), (Api::V3, "through the v2 API")] {
         let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
         cluster.members[0].push_flag("--bcrypt-cost=4");
@@ -726,7 +739,7 @@ fn the_log_warns_of_a_mirror_between_an_open_api_and_one_with_users() -> Result<
             take_steps(&member, &[("POST", "/v3/kv/put", put)], &[])?;
         }
         let warning = format!("anyone can read and change the mirrored keys {warning}");
-        cluster.members[0].process()?.wait_for_log(&warning, PATIENCE)?;
+        cluster.members[0].process()?.wait_for_log(&warning, TIMEOUT)?;
     }
     Ok(())
 }

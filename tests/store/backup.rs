@@ -18,9 +18,9 @@ use weft_tests::command::{self, Output};
 use weft_tests::http::Request;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
-use crate::tools::{cli, etcdctl, etcdctl_command, v3};
+use crate::tools::{cli, dump_v3, etcdctl, etcdctl_command};
 
 const KEYS: usize = 60;
 const NOBODY: u32 = 65534;
@@ -38,7 +38,7 @@ fn fill_v3(member: &Member<'_>) -> Result<()> {
 }
 
 /// Returns the flags that identify a member and its new cluster for a restore.
-fn identity(member: &Member<'_>) -> Result<Vec<String>> {
+fn identity_flags(member: &Member<'_>) -> Result<Vec<String>> {
     let names = ["initial-advertise-peer-urls", "initial-cluster", "initial-cluster-token"];
     let flag = |name| Ok(format!("--{name}={}", member.flag(name).with_context(|| format!("--{name}"))?));
     let mut flags: Vec<String> = names.into_iter().map(flag).collect::<Result<_>>()?;
@@ -48,7 +48,7 @@ fn identity(member: &Member<'_>) -> Result<Vec<String>> {
 
 fn restore(file: &Path, member: &Member<'_>) -> Result<()> {
     let file = file.display().to_string();
-    let flags = identity(member)?;
+    let flags = identity_flags(member)?;
     let mut words = vec!["backup", "restore", &file];
     words.extend(flags.iter().map(String::as_str));
     cli(&words)?;
@@ -57,7 +57,7 @@ fn restore(file: &Path, member: &Member<'_>) -> Result<()> {
 
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
-fn a_new_cluster_begins_with_all_that_the_old_one_had() -> Result<()> {
+fn restored_cluster_has_all_keys_of_both_apis() -> Result<()> {
     let dir = TempDir::new()?;
     let (first, second) = (dir.path().join("first.db"), dir.path().join("second.db"));
     let mut old = Cluster::on_loopback(Server::Weft, 3)?;
@@ -70,7 +70,7 @@ fn a_new_cluster_begins_with_all_that_the_old_one_had() -> Result<()> {
     endpoint.send(&Request { method: "PUT", target: "/v2/keys/_hidden", body, ..Request::default() })?;
     fill_v3(&old.members[0])?;
     let listing = "/v2/keys/a?recursive=true&sorted=true";
-    let (v2_before, v3_before) = (endpoint.get(listing)?.json()?["node"].clone(), v3(&old.members[0])?);
+    let (v2_before, v3_before) = (endpoint.get(listing)?.json()?["node"].clone(), dump_v3(&old.members[0])?);
     let url = format!("http://{}", old.members[2].endpoint().address);
     cli(&["backup", "save", &first.display().to_string(), "--endpoints", &url])?;
     let status = cli(&["backup", "status", &first.display().to_string()])?;
@@ -91,7 +91,7 @@ fn a_new_cluster_begins_with_all_that_the_old_one_had() -> Result<()> {
         ensure!(found["node"] == v2_before, "{found}");
         let ttl = hidden.json()?["node"]["ttl"].as_i64();
         ensure!(ttl.is_some_and(|ttl| (2000..=3000).contains(&ttl)), "{ttl:?}");
-        let found = v3(member)?;
+        let found = dump_v3(member)?;
         ensure!(found == v3_before, "{found:?}\nbefore: {v3_before:?}");
     }
     new.members[0].endpoint().set("/a/new", "1")?;
@@ -102,7 +102,7 @@ fn a_new_cluster_begins_with_all_that_the_old_one_had() -> Result<()> {
 /// If a backup contains a write, it also contains all earlier writes to either API.
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
-fn a_backup_beside_writes_is_of_one_moment() -> Result<()> {
+fn backup_during_writes_is_consistent_across_both_apis() -> Result<()> {
     let dir = TempDir::new()?;
     let file = dir.path().join("busy.db");
     let mut old = Cluster::on_loopback(Server::Weft, 3)?;
@@ -125,7 +125,7 @@ fn a_backup_beside_writes_is_of_one_moment() -> Result<()> {
             }
             Ok(())
         });
-        let saved = wait_for("some keys", PATIENCE, || source.value("/n/50", false))
+        let saved = wait_for("some keys", TIMEOUT, || source.value("/n/50", false))
             .and_then(|_| cli(&["backup", "save", &file.display().to_string(), "--endpoints", &url]));
         is_saved.store(true, Ordering::Relaxed);
         writing.join().map_err(|_| anyhow!("the writer panicked"))??;
@@ -146,42 +146,42 @@ fn a_backup_beside_writes_is_of_one_moment() -> Result<()> {
 
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
-fn etcd_takes_our_backup_and_we_take_its_snapshot() -> Result<()> {
+fn backups_are_interchangeable_with_etcd_snapshots() -> Result<()> {
     let dir = TempDir::new()?;
     let file = dir.path().join("moving.db");
     let file_name = file.display().to_string();
     let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
     ours.start()?;
     fill_v3(&ours.members[0])?;
-    let before = v3(&ours.members[0])?;
+    let before = dump_v3(&ours.members[0])?;
     let url = format!("http://{}", ours.members[0].endpoint().address);
     cli(&["backup", "save", &file_name, "--endpoints", &url])?;
     drop(ours);
 
     let mut theirs = Cluster::on_loopback(Server::Debian, 1)?;
-    let flags = identity(&theirs.members[0])?;
+    let flags = identity_flags(&theirs.members[0])?;
     let mut words = vec!["snapshot", "restore", &file_name];
     words.extend(flags.iter().map(String::as_str));
     etcdctl(None, &words)?;
     theirs.start()?;
-    ensure!(v3(&theirs.members[0])? == before, "etcd has something else");
+    ensure!(dump_v3(&theirs.members[0])? == before, "etcd has something else");
     etcdctl(Some(&theirs.members[0]), &["put", "more", "1"])?;
-    let before = v3(&theirs.members[0])?;
+    let before = dump_v3(&theirs.members[0])?;
     std::fs::remove_file(&file)?;
     etcdctl(Some(&theirs.members[0]), &["snapshot", "save", &file_name])?;
-    theirs.members[0].process()?.terminate(PATIENCE)?;
+    theirs.members[0].process()?.terminate(TIMEOUT)?;
 
     // Restore both the snapshot and the database file of the stopped etcd.
     let database = theirs.members[0].data_dir.join("member/snap/db").display().to_string();
     let bump = ["--bump-revision", "1000", "--mark-compacted"].as_slice();
     for (file, more) in [(&file_name, bump), (&database, &["--skip-hash-check"])] {
         let mut back = Cluster::on_loopback(Server::Weft, 1)?;
-        let flags = identity(&back.members[0])?;
+        let flags = identity_flags(&back.members[0])?;
         let mut words = [&["backup", "restore"], more, &[file]].concat();
         words.extend(flags.iter().map(String::as_str));
         cli(&words)?;
         back.start()?;
-        let mut found = v3(&back.members[0])?;
+        let mut found = dump_v3(&back.members[0])?;
         if more == bump {
             let revision = |lines: &[String]| -> Result<i64> {
                 let line = lines.first().and_then(|line| line.strip_prefix("\"Revision\" : "));
@@ -192,11 +192,11 @@ fn etcd_takes_our_backup_and_we_take_its_snapshot() -> Result<()> {
             found[0].clone_from(&before[0]);
             // Simulate a client that has seen a later revision than the snapshot's.
             let seen = format!("--rev={}", old + 5);
-            for (command, says) in [("get", "has been compacted"), ("watch", "canceled by the server")] {
+            for (command, expected) in [("get", "has been compacted"), ("watch", "canceled by the server")] {
                 let refused = etcdctl(Some(&back.members[0]), &[command, "more", &seen]);
                 let refused =
                     refused.err().with_context(|| format!("{command} succeeded unexpectedly"))?.to_string();
-                ensure!(refused.contains(says), "{refused}");
+                ensure!(refused.contains(expected), "{refused}");
             }
         }
         ensure!(found == before, "{found:?}\nbefore: {before:?}");
@@ -207,7 +207,7 @@ fn etcd_takes_our_backup_and_we_take_its_snapshot() -> Result<()> {
 /// The keys of both APIs are restored from the snapshot and the log of a stopped etcd.
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn the_directory_of_an_etcd_is_taken_whole() -> Result<()> {
+fn etcd_data_directory_is_restored_completely() -> Result<()> {
     let mut theirs = Cluster::on_loopback(Server::Debian, 3)?;
     // This puts some of the keys in a snapshot, and leaves others only in the log.
     theirs.members.iter_mut().for_each(|member| member.push_flag("--snapshot-count=50"));
@@ -230,17 +230,18 @@ fn the_directory_of_an_etcd_is_taken_whole() -> Result<()> {
     form("PUT", "/v2/keys/a/empty", "dir=true&ttl=3000")?;
     fill_v3(&theirs.members[0])?;
     let listing = "/v2/keys/a?recursive=true&sorted=true&quorum=true";
-    let (v2_before, v3_before) = (endpoint.get(listing)?.json()?["node"].clone(), v3(&theirs.members[0])?);
+    let (v2_before, v3_before) =
+        (endpoint.get(listing)?.json()?["node"].clone(), dump_v3(&theirs.members[0])?);
     // End with a lease grant, which etcd does not count as a change to its database.
     etcdctl(Some(&theirs.members[0]), &["lease", "grant", "3000"])?;
-    theirs.members[0].process()?.terminate(PATIENCE)?;
+    theirs.members[0].process()?.terminate(TIMEOUT)?;
 
     let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
     restore(&theirs.members[0].data_dir, &ours.members[0])?;
     ours.start()?;
     let found = ours.members[0].endpoint().get(listing)?.json()?["node"].clone();
     ensure!(without_ttl(&found) == without_ttl(&v2_before), "{found}\nbefore: {v2_before}");
-    ensure!(v3(&ours.members[0])? == v3_before, "the v3 keys differ");
+    ensure!(dump_v3(&ours.members[0])? == v3_before, "the v3 keys differ");
 
     // Restore a directory without a v3 database, like that of etcd 2.
     let dir = TempDir::new()?;
@@ -257,12 +258,12 @@ fn the_directory_of_an_etcd_is_taken_whole() -> Result<()> {
 
     // A killed etcd may have its latest changes only in its log.
     etcdctl(Some(&theirs.members[1]), &["put", "last", "1"])?;
-    let last = v3(&theirs.members[1])?;
+    let last = dump_v3(&theirs.members[1])?;
     theirs.members[1].kill9()?;
     let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
     restore(&theirs.members[1].data_dir, &ours.members[0])?;
     ours.start()?;
-    let found = v3(&ours.members[0])?;
+    let found = dump_v3(&ours.members[0])?;
     ensure!(found == last, "{found:?}\nbefore: {last:?}");
     Ok(())
 }
@@ -270,20 +271,20 @@ fn the_directory_of_an_etcd_is_taken_whole() -> Result<()> {
 /// Users are changed, and etcd is killed before it has committed the changes to its database.
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn users_that_only_the_log_of_an_etcd_has_are_taken() -> Result<()> {
+fn auth_changes_are_restored_from_the_etcd_log() -> Result<()> {
     let mut theirs = Cluster::on_loopback(Server::Debian, 1)?;
     theirs.members[0].push_flag("--backend-batch-interval=1h");
     theirs.start()?;
-    let ask = |member: &Member<'_>, api: &str, args: &[&str], input: &str| -> Result<Output> {
+    let run_etcdctl = |member: &Member<'_>, api: &str, args: &[&str], input: &str| -> Result<Output> {
         let endpoint = format!("--endpoints=http://{}", member.endpoint().address);
-        command::run_with(etcdctl_command(None, api)?.arg(endpoint).args(args), input.as_bytes(), PATIENCE)
+        command::run_with(etcdctl_command(None, api)?.arg(endpoint).args(args), input.as_bytes(), TIMEOUT)
     };
     let (root, user) = ("--user=root:x", "--user=u:new");
     // etcd commits its database when authentication is enabled, but not for the later changes.
     for args in
         [["user", "add", "root:x"].as_slice(), &["user", "grant-role", "root", "root"], &["auth", "enable"]]
     {
-        ask(&theirs.members[0], "3", args, "")?.ok()?;
+        run_etcdctl(&theirs.members[0], "3", args, "")?.ok()?;
     }
     for args in [
         ["user", "add", "u:old"].as_slice(),
@@ -301,12 +302,12 @@ fn users_that_only_the_log_of_an_etcd_has_are_taken() -> Result<()> {
         &["role", "delete", "s"],
         &["user", "delete", "gone"],
     ] {
-        ask(&theirs.members[0], "3", &[&[root], args].concat(), "")?.ok()?;
+        run_etcdctl(&theirs.members[0], "3", &[&[root], args].concat(), "")?.ok()?;
     }
     let change = [root, "user", "passwd", "u", "--interactive=false"];
-    ask(&theirs.members[0], "3", &change, "new\n")?.ok()?;
-    ask(&theirs.members[0], "3", &[user, "put", "own/a", "2"], "")?.ok()?;
-    let refused = ask(&theirs.members[0], "3", &[user, "put", "other", "2"], "")?;
+    run_etcdctl(&theirs.members[0], "3", &change, "new\n")?.ok()?;
+    run_etcdctl(&theirs.members[0], "3", &[user, "put", "own/a", "2"], "")?.ok()?;
+    let refused = run_etcdctl(&theirs.members[0], "3", &[user, "put", "other", "2"], "")?;
     ensure!(refused.stderr.contains("permission denied"), "{refused}");
     for args in [
         ["user", "add", "root:y"].as_slice(),
@@ -315,7 +316,7 @@ fn users_that_only_the_log_of_an_etcd_has_are_taken() -> Result<()> {
         &["auth", "enable"],
         &["-u", "root:y", "role", "revoke", "--path", "/*", "--write", "guest"],
     ] {
-        ask(&theirs.members[0], "2", args, "")?.ok()?;
+        run_etcdctl(&theirs.members[0], "2", args, "")?.ok()?;
     }
     theirs.members[0].kill9()?;
 
@@ -339,8 +340,9 @@ fn users_that_only_the_log_of_an_etcd_has_are_taken() -> Result<()> {
         ("2", &["-u", "root:y", "role", "get", "guest"]),
         ("2", &["set", "/a", "1"]),
     ] {
-        let [found, wanted] = [&ours, &theirs]
-            .map(|cluster| ask(&cluster.members[0], api, args, "").map(|found| (found.code, found.stdout)));
+        let [found, wanted] = [&ours, &theirs].map(|cluster| {
+            run_etcdctl(&cluster.members[0], api, args, "").map(|found| (found.code, found.stdout))
+        });
         let (found, wanted) = (found?, wanted?);
         ensure!(found == wanted, "{args:?}: {found:?}, with etcd {wanted:?}");
     }
@@ -350,7 +352,7 @@ fn users_that_only_the_log_of_an_etcd_has_are_taken() -> Result<()> {
 /// Restoring needs the Raft log. Dumping also works after the log's disk is lost.
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
-fn the_directory_of_a_store_is_taken_too() -> Result<()> {
+fn store_data_directory_can_be_restored_and_dumped() -> Result<()> {
     let dir = TempDir::new()?;
     let log = dir.path().join("log");
     let mut old = Cluster::on_loopback(Server::Weft, 1)?;
@@ -358,8 +360,8 @@ fn the_directory_of_a_store_is_taken_too() -> Result<()> {
     old.start()?;
     old.members[0].endpoint().set("/a", "1")?;
     fill_v3(&old.members[0])?;
-    let before = v3(&old.members[0])?;
-    old.members[0].process()?.terminate(PATIENCE)?;
+    let before = dump_v3(&old.members[0])?;
+    old.members[0].process()?.terminate(TIMEOUT)?;
     let data = &old.members[0].data_dir;
     // Add the files that etcd leaves when it is started in this directory by mistake.
     std::fs::create_dir_all(data.join("member/wal"))?;
@@ -373,7 +375,7 @@ fn the_directory_of_a_store_is_taken_too() -> Result<()> {
     restore(data, &new.members[0])?;
     new.start()?;
     ensure!(new.members[0].endpoint().value("/a", false)? == "1", "the v2 keys differ");
-    ensure!(v3(&new.members[0])? == before, "the v3 keys differ");
+    ensure!(dump_v3(&new.members[0])? == before, "the v3 keys differ");
 
     std::fs::remove_dir_all(&log)?;
     let mut dump = Command::new(programs::ours("cli")?);
@@ -413,7 +415,7 @@ fn saved_and_stopped(file: &Path) -> Result<Cluster<'static>> {
 /// of who runs the restore.
 #[test]
 #[ignore = "needs root: tests/run"]
-fn restored_files_are_the_owners_alone() -> Result<()> {
+fn restored_files_are_accessible_only_to_the_directory_owner() -> Result<()> {
     let dir = TempDir::new()?;
     let backup = dir.path().join("x.db");
     saved_and_stopped(&backup)?;
@@ -449,10 +451,10 @@ fn a_slow_backup_shows_its_progress_only_on_a_terminal() -> Result<()> {
     let member = cluster.members[0].process()?;
     member.signal(Signal::SIGSTOP)?;
     let mut saving = [save("log", &["sh", "-c"])?, save("terminal", &["script", "-qef", "/dev/null", "-c"])?];
-    saving[1].wait_for_log("saving the backup: 2 s", PATIENCE)?;
+    saving[1].wait_for_log("saving the backup: 2 s", TIMEOUT)?;
     member.signal(Signal::SIGCONT)?;
     for cli in &mut saving {
-        ensure!(cli.wait_exit(PATIENCE)?.success(), "{}", cli.log());
+        ensure!(cli.wait_exit(TIMEOUT)?.success(), "{}", cli.log());
     }
     let [log, terminal] = saving.each_ref().map(Process::log);
     ensure!(!log.contains("saving the backup"), "{log}");
@@ -466,13 +468,13 @@ fn a_damaged_backup_changes_nothing() -> Result<()> {
     let dir = TempDir::new()?;
     let file = dir.path().join("x.db");
     let cluster = saved_and_stopped(&file)?;
-    let whole = std::fs::read(&file)?;
-    let mut turned = whole.clone();
-    turned[whole.len() / 2] ^= 1;
+    let intact = std::fs::read(&file)?;
+    let mut corrupted = intact.clone();
+    corrupted[intact.len() / 2] ^= 1;
     let new = Cluster::on_loopback(Server::Weft, 1)?;
     for (damaged, why) in [
-        (&turned[..], "checksum is wrong"),
-        (&whole[..whole.len() - 1], "it is incomplete"),
+        (&corrupted[..], "checksum is wrong"),
+        (&intact[..intact.len() - 1], "it is incomplete"),
         (&[], "it is incomplete"),
     ] {
         std::fs::write(&file, damaged)?;
@@ -480,7 +482,7 @@ fn a_damaged_backup_changes_nothing() -> Result<()> {
         ensure!(refused.contains(why) && refused.contains("x.db"), "{refused}");
         ensure!(!new.members[0].data_dir.join("member").exists());
     }
-    std::fs::write(&file, &whole)?;
+    std::fs::write(&file, &intact)?;
     // Run the command from the manual. It needs no certificate, and ignores a unit's listen URLs.
     let secure = dir.path().join("secure");
     let mut command = Command::new(programs::ours("cli")?);
@@ -505,12 +507,12 @@ fn members_start_on_what_etcds_own_tool_has_restored() -> Result<()> {
     old.start()?;
     fill_v3(&old.members[0])?;
     etcdctl(Some(&old.members[0]), &["snapshot", "save", &file])?;
-    let saved = v3(&old.members[0])?;
+    let saved = dump_v3(&old.members[0])?;
     for size in [1, 3] {
         let mut new = Cluster::on_loopback(Server::Weft, size)?;
         for member in &new.members {
             // One member is restored without its name and URL, as Kubernetes' manual does it.
-            let mut flags = identity(member)?;
+            let mut flags = identity_flags(member)?;
             flags.retain(|flag| size > 1 || flag.starts_with("--data-dir="));
             let words = ["snapshot", "restore", &file].into_iter().chain(flags.iter().map(String::as_str));
             etcdctl(None, &words.collect::<Vec<_>>())?;
@@ -526,7 +528,7 @@ fn members_start_on_what_etcds_own_tool_has_restored() -> Result<()> {
         }
         new.start()?;
         for member in &new.members {
-            ensure!(v3(member)? == saved && member.data_dir.join("member.etcd/snap/db").exists());
+            ensure!(dump_v3(member)? == saved && member.data_dir.join("member.etcd/snap/db").exists());
         }
         etcdctl(Some(&new.members[0]), &["put", "later", "kept"])?;
         new.members[0].kill9()?;

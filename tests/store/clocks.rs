@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::http::{Reply, Request};
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 fn put(endpoint: &MemberEndpoint<'_>, key: &str, ttl_s: u32) -> Result<Reply> {
     let target = format!("/v2/keys/{key}?value=1&ttl={ttl_s}");
@@ -15,7 +15,7 @@ fn put(endpoint: &MemberEndpoint<'_>, key: &str, ttl_s: u32) -> Result<Reply> {
 }
 
 /// Returns a key's remaining TTL in seconds, or `None` if the key does not exist.
-fn left_s(endpoint: &MemberEndpoint<'_>, key: &str) -> Result<Option<i64>> {
+fn remaining_ttl_s(endpoint: &MemberEndpoint<'_>, key: &str) -> Result<Option<i64>> {
     let reply = endpoint.get(&format!("/v2/keys/{key}?quorum=true"))?;
     if reply.status == 404 {
         return Ok(None);
@@ -27,14 +27,14 @@ fn left_s(endpoint: &MemberEndpoint<'_>, key: &str) -> Result<Option<i64>> {
 #[ignore = "needs faketime: tests/run"]
 fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
-    let leader = cluster.start_with_lasting_leader()?;
+    let leader = cluster.start_with_stable_leader()?;
     let followers: Vec<usize> = (0..3).filter(|n| *n != leader).collect();
     for (follower, ahead_s) in followers.iter().zip([-3600, 3600]) {
         let member = &mut cluster.members[*follower];
         member.kill9()?;
         member.set_clock(ahead_s);
         member.start()?;
-        member.wait_healthy(PATIENCE)?;
+        member.wait_healthy(TIMEOUT)?;
     }
     ensure!(cluster.wait_leader(&[0, 1, 2])? == leader, "the leader's clock is the right one");
 
@@ -53,16 +53,16 @@ fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
         put(&cluster.members[asked].endpoint(), key, 3)?;
     }
     for key in &brief {
-        wait_for("the end of a time to live of 3 s", PATIENCE, || {
-            let left = left_s(&cluster.members[leader].endpoint(), key)?;
+        wait_for("the end of a time to live of 3 s", TIMEOUT, || {
+            let left = remaining_ttl_s(&cluster.members[leader].endpoint(), key)?;
             ensure!(left.is_none(), "{key} has {left:?} s left");
             Ok(())
         })?;
     }
     for (asked, member) in cluster.members.iter().enumerate() {
         for key in ["k0", "k1", "k2"] {
-            wait_for(&format!("{key} to count down at member {asked}"), PATIENCE, || {
-                let left = left_s(&member.endpoint(), key)?;
+            wait_for(&format!("{key} to count down at member {asked}"), TIMEOUT, || {
+                let left = remaining_ttl_s(&member.endpoint(), key)?;
                 ensure!(left.is_some_and(|left| (500..1000).contains(&left)), "it has {left:?} s left");
                 Ok(())
             })?;

@@ -17,7 +17,7 @@ use weft_tests::command;
 use weft_tests::http::{Exchange, Reply, Request, parse};
 use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 const FORM: &str = "application/x-www-form-urlencoded";
 /// The TTL of keys whose expiry a test waits for. All other TTLs are thousands of seconds.
@@ -45,13 +45,13 @@ impl V2Comparison {
         let mut pair = Self { ours, theirs, differences: String::new(), compared: 0 };
         // The internal startup writes are complete when the index reaches 2n+1 for n members.
         for endpoint in pair.endpoints() {
-            wait_for("the start's own writes", PATIENCE, || {
+            wait_for("the start's own writes", TIMEOUT, || {
                 let index = endpoint.get("/v2/keys/")?.header("X-Etcd-Index").map(str::to_owned);
                 ensure!(index.as_deref() == Some("3"), "index {index:?}");
                 Ok(())
             })?;
         }
-        pair.both("an empty store", &Request { target: "/v2/keys/", ..Request::default() })?;
+        pair.send_to_both("an empty store", &Request { target: "/v2/keys/", ..Request::default() })?;
         Ok(pair)
     }
 
@@ -60,7 +60,7 @@ impl V2Comparison {
     }
 
     /// Sends one request to both servers and records any difference.
-    fn both(&mut self, what: &str, request: &Request<'_>) -> Result<()> {
+    fn send_to_both(&mut self, what: &str, request: &Request<'_>) -> Result<()> {
         let [ours, theirs] = self.endpoints().map(|e| e.send(request));
         self.compare(what, &ours?, &theirs?);
         Ok(())
@@ -68,7 +68,7 @@ impl V2Comparison {
 
     fn compare(&mut self, what: &str, ours: &Reply, theirs: &Reply) {
         self.compared += 1;
-        let (ours, theirs) = (shown(ours), shown(theirs));
+        let (ours, theirs) = (normalize(ours), normalize(theirs));
         if ours != theirs {
             writeln!(self.differences, "{what}\n  ours:   {ours}\n  etcd's: {theirs}").ok();
         }
@@ -81,7 +81,7 @@ impl V2Comparison {
             let mut words = line.splitn(3, ' ');
             let (method, target) = (words.next().unwrap_or_default(), words.next().context("target")?);
             let body = words.next().map(|b| (FORM, b));
-            self.both(line, &Request { method, target, body, ..Request::default() })?;
+            self.send_to_both(line, &Request { method, target, body, ..Request::default() })?;
             if method == "HEAD" {
                 self.head_over_http2(target)?;
             }
@@ -102,7 +102,7 @@ impl V2Comparison {
         ensure!(head.starts_with("HTTP/2 "), "{head}");
         let second = parse(head.as_bytes(), true)?;
         let seen = |reply: &Reply| {
-            format!("{} [Content-Length: {:?}]", shown(reply), reply.header("Content-Length"))
+            format!("{} [Content-Length: {:?}]", normalize(reply), reply.header("Content-Length"))
         };
         ensure!(seen(&first) == seen(&second), "HEAD {target}: {} and {}", seen(&first), seen(&second));
         Ok(())
@@ -113,19 +113,19 @@ impl V2Comparison {
         let mut watches = Vec::new();
         for endpoint in self.endpoints() {
             let request = Request { target, ..Request::default() };
-            let mut watch = Exchange::start(endpoint.ns, endpoint.address, &request, PATIENCE)?;
-            watch.wait_headers(PATIENCE).context("a watch's headers come at once")?;
+            let mut watch = Exchange::start(endpoint.ns, endpoint.address, &request, TIMEOUT)?;
+            watch.wait_headers(TIMEOUT).context("a watch's headers come at once")?;
             watches.push(watch);
         }
         self.transcript(trigger)?;
-        let replies = watches.into_iter().map(|w| w.finish(PATIENCE)).collect::<Result<Vec<_>>>();
+        let replies = watches.into_iter().map(|w| w.finish(TIMEOUT)).collect::<Result<Vec<_>>>();
         let replies = replies.with_context(|| format!("watch {target} after {trigger}"))?;
         self.compare(&format!("watch {target} after {trigger}"), &replies[0], &replies[1]);
         Ok(())
     }
 
     /// Fails with all recorded differences, or if fewer than `at_least` responses were compared.
-    fn verdict(self, at_least: usize) -> Result<()> {
+    fn assert_no_differences(self, at_least: usize) -> Result<()> {
         ensure!(self.compared >= at_least, "only {} answers were compared", self.compared);
         if self.differences.is_empty() {
             return Ok(());
@@ -135,7 +135,7 @@ impl V2Comparison {
 }
 
 /// Formats a response without the values that depend on the server or the time.
-fn shown(reply: &Reply) -> String {
+fn normalize(reply: &Reply) -> String {
     let mut text = format!("{}", reply.status);
     for name in HEADERS {
         if let Some(value) = reply.header(name) {
@@ -161,13 +161,13 @@ fn without_times(body: &str) -> String {
         write!(out, "{before}\"expiration\":\"{}\"", if rfc3339 { "<time>" } else { time }).ok();
         rest = tail;
     }
-    rounded(&(out + rest))
+    round_ttls(&(out + rest))
 }
 
 /// Rounds long remaining TTLs up to thousands of seconds, and removes short ones, because the servers are
 /// queried one after the other and either may be delayed. A positive TTL in an `expire` event is kept,
 /// because it reveals an early expiry.
-fn rounded(body: &str) -> String {
+fn round_ttls(body: &str) -> String {
     let is_expiry = body.starts_with("{\"action\":\"expire\"");
     let mut parts = body.split("\"ttl\":");
     let mut out = parts.next().unwrap_or_default().to_owned();
@@ -189,7 +189,7 @@ fn rounded(body: &str) -> String {
 fn keys_are_written_read_and_deleted_as_in_etcd() -> Result<()> {
     let mut pair = V2Comparison::start()?;
     pair.transcript(include_str!("../transcripts/keys.txt"))?;
-    pair.verdict(90)
+    pair.assert_no_differences(90)
 }
 
 #[test]
@@ -205,18 +205,18 @@ fn requests_are_checked_in_etcds_order() -> Result<()> {
                 body: Some((kind, "value=1")),
                 ..Request::default()
             };
-            pair.both(&format!("{method} with content type `{kind}`"), &request)?;
+            pair.send_to_both(&format!("{method} with content type `{kind}`"), &request)?;
             pair.transcript("DELETE /v2/keys/kind?recursive=true")?;
         }
     }
     let megabyte = format!("value={}", "x".repeat(1 << 20));
     for target in ["/v2/keys/large", "/v2/keys/large?noValueOnSuccess=true"] {
-        pair.both(
+        pair.send_to_both(
             target,
             &Request { method: "PUT", target, body: Some((FORM, &megabyte)), ..Request::default() },
         )?;
     }
-    pair.verdict(60)
+    pair.assert_no_differences(60)
 }
 
 /// Sends every parameter with empty, malformed and boundary values: alone and before a valid value, in the
@@ -264,7 +264,7 @@ fn parameters_with_odd_values_answer_as_in_etcd() -> Result<()> {
             }
         }
     }
-    pair.verdict(2500)
+    pair.assert_no_differences(2500)
 }
 
 #[test]
@@ -297,7 +297,7 @@ fn other_paths_and_methods_answer_as_in_etcd() -> Result<()> {
     )?;
     for body in [r#"{"Level":"DEBUG"}"#, r#"{"Level":"x=="}"#, "DEBUG", r#"{"Level":"INFO"}"#] {
         let (target, body) = ("/config/local/log", Some(("application/json", body)));
-        pair.both("a log level", &Request { method: "PUT", target, body, ..Request::default() })?;
+        pair.send_to_both("a log level", &Request { method: "PUT", target, body, ..Request::default() })?;
     }
     // These responses depend on the server, so compare only their structure.
     for target in
@@ -332,7 +332,7 @@ fn other_paths_and_methods_answer_as_in_etcd() -> Result<()> {
         let on_keys = endpoint.get("/v2/keys/")?.header("X-Etcd-Cluster-Id").map(str::to_owned);
         ensure!(on_keys.is_some() && (id.is_none() || id == on_keys), "{id:?} {on_keys:?}");
     }
-    pair.verdict(15)
+    pair.assert_no_differences(15)
 }
 
 /// Returns the paths of all keys of a JSON value, sorted.
@@ -358,7 +358,7 @@ fn keys(value: &serde_json::Value) -> Vec<String> {
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn watches_see_what_etcds_see() -> Result<()> {
+fn watches_deliver_the_same_events_as_etcd() -> Result<()> {
     let mut pair = V2Comparison::start()?;
     pair.transcript("PUT /v2/keys/w value=0\nPUT /v2/keys/dir/old value=0")?;
     for (target, trigger) in [
@@ -393,19 +393,19 @@ fn watches_see_what_etcds_see() -> Result<()> {
         ",
     )?;
     streams_deliver_every_event(&mut pair)?;
-    pair.verdict(40)
+    pair.assert_no_differences(40)
 }
 
 fn streams_deliver_every_event(pair: &mut V2Comparison) -> Result<()> {
     let request = Request { target: "/v2/keys/s?wait=true&stream=true&recursive=true", ..Request::default() };
     let mut streams = Vec::new();
     for endpoint in pair.endpoints() {
-        let mut stream = Exchange::start(endpoint.ns, endpoint.address, &request, PATIENCE)?;
-        stream.wait_headers(PATIENCE)?;
+        let mut stream = Exchange::start(endpoint.ns, endpoint.address, &request, TIMEOUT)?;
+        stream.wait_headers(TIMEOUT)?;
         streams.push(stream);
     }
     pair.transcript("PUT /v2/keys/s/1 value=1\nPUT /v2/keys/s/2 value=2\nDELETE /v2/keys/s/1")?;
-    let replies = streams.into_iter().map(|s| s.take_lines(3, PATIENCE)).collect::<Result<Vec<_>>>()?;
+    let replies = streams.into_iter().map(|s| s.take_lines(3, TIMEOUT)).collect::<Result<Vec<_>>>()?;
     pair.compare("a stream", &replies[0], &replies[1]);
     Ok(())
 }
@@ -443,7 +443,7 @@ fn keys_expire_as_in_etcd() -> Result<()> {
     pair.watch("/v2/keys/z?wait=true&recursive=true", "PUT /v2/keys/z/in value=1")?;
     pair.watch("/v2/keys/z/in?wait=true", &format!("PUT /v2/keys/z?prevExist=true dir=true&ttl={SHORT_S}"))?;
     pair.transcript("GET /v2/keys/e\nGET /v2/keys/z\nGET /v2/keys/z/in\nPUT /v2/keys/after value=1")?;
-    pair.verdict(25)
+    pair.assert_no_differences(25)
 }
 
 /// Formats a normalized response without its indices.
@@ -453,11 +453,11 @@ fn without_indices(reply: &Reply) -> String {
         let first = parts.next().unwrap_or_default().to_owned();
         parts.fold(first, |out, part| out + before + part.trim_start_matches(|c: char| c.is_ascii_digit()))
     };
-    without(without(shown(reply), "Index: "), "ndex\\\":")
+    without(without(normalize(reply), "Index: "), "ndex\\\":")
 }
 
 /// The requests of the v2 authentication test: credentials (empty for anonymous), method, path and body.
-const USERS: &[(&str, &str, &str, &str)] = &[
+const AUTH_REQUESTS: &[(&str, &str, &str, &str)] = &[
     ("", "GET", "auth/enable", ""),
     ("", "PUT", "auth/enable", ""),
     ("", "DELETE", "auth/enable", ""),
@@ -525,9 +525,9 @@ const USERS: &[(&str, &str, &str, &str)] = &[
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn users_may_do_what_they_may_in_etcd() -> Result<()> {
+fn v2_authentication_matches_etcd() -> Result<()> {
     let pair = V2Comparison::start()?;
-    for (user, method, target, body) in USERS {
+    for (user, method, target, body) in AUTH_REQUESTS {
         let credentials = format!("Basic {}", BASE64.encode(user));
         let headers = [("Authorization", credentials.as_str())];
         let kind = if target.starts_with("keys") { FORM } else { "application/json" };

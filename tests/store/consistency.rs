@@ -11,7 +11,7 @@ use store::storage::checkpoint::StateStore as _;
 use store::storage::checkpoint::sled::SledState;
 use weft_tests::api::post;
 use weft_tests::cluster::{Cluster, Server};
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 use weft_tests::{command, programs};
 
 /// Gives one key another value in the stored state, and writes the digest to match.
@@ -29,38 +29,38 @@ fn alter(data_dir: &Path) -> Result<()> {
 }
 
 #[test]
-fn a_state_that_was_altered_on_disk_raises_an_alarm_that_every_member_tells() -> Result<()> {
+fn altered_state_raises_a_cluster_wide_corrupt_alarm() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
     for member in &mut cluster.members {
         member.push_flag("--experimental-corrupt-check-time=1s");
     }
     // Keep the leader fixed. If the altered member became leader, the other two would appear corrupt.
-    let leader = cluster.start_with_lasting_leader()?;
+    let leader = cluster.start_with_stable_leader()?;
     let (good, bad) = ((leader + 1) % 3, (leader + 2) % 3);
     for n in 0..20 {
         cluster.members[leader].endpoint().set(if n == 7 { "/altered" } else { "/other" }, &n.to_string())?;
     }
     // Without an alarm, `/health` has the same body as in etcd. Retry, because a member is briefly unhealthy
     // if its quorum read takes a second.
-    wait_for("a healthy answer without an alarm", PATIENCE, || {
+    wait_for("a healthy answer without an alarm", TIMEOUT, || {
         let body = cluster.members[good].endpoint().get("/health")?;
         ensure!(body.status == 200 && body.text() == "{\"health\":\"true\"}", "{}", body.text());
         Ok(())
     })?;
     // The other two members form a quorum, so the third may not have the key yet.
-    wait_for("the key at the third", PATIENCE, || cluster.members[bad].endpoint().value("/altered", false))?;
+    wait_for("the key at the third", TIMEOUT, || cluster.members[bad].endpoint().value("/altered", false))?;
 
     // A clean shutdown writes the member's checkpoint.
-    cluster.members[bad].process()?.terminate(PATIENCE)?;
+    cluster.members[bad].process()?.terminate(TIMEOUT)?;
     alter(&cluster.members[bad].data_dir)?;
     cluster.members[bad].start()?;
     // The member's local checks cannot detect the change.
-    wait_for("the altered member to serve", PATIENCE, || {
+    wait_for("the altered member to serve", TIMEOUT, || {
         ensure!(cluster.members[bad].endpoint().value("/altered", false)? != "7", "it is not altered");
         Ok(())
     })?;
 
-    let reason = wait_for("the alarm at a member that is right", PATIENCE, || {
+    let reason = wait_for("the alarm at a member that is right", TIMEOUT, || {
         cluster.members[leader].endpoint().set("/other", "again")?;
         let health = cluster.members[good].endpoint().get("/health")?;
         let json = health.json()?;
@@ -76,12 +76,12 @@ fn a_state_that_was_altered_on_disk_raises_an_alarm_that_every_member_tells() ->
     ensure!(put.text().contains(r#""etcdserver: corrupt cluster""#) && put.status == 500, "{}", put.text());
     ensure!(endpoint.send(&post("/v3/kv/range", r#"{"key":"YQ=="}"#))?.status == 200);
     endpoint.set("/other", "goes on")?;
-    wait_for("the alarm at the altered member", PATIENCE, || {
+    wait_for("the alarm at the altered member", TIMEOUT, || {
         let own = cluster.members[bad].endpoint().get("/health")?;
         ensure!(own.status == 503 && own.json()?["health"] == "false", "{}", own.text());
         Ok(())
     })?;
-    let log = cluster.members[bad].process()?.wait_for_log("state differs from the leader's", PATIENCE)?;
+    let log = cluster.members[bad].process()?.wait_for_log("state differs from the leader's", TIMEOUT)?;
     ensure!(log.contains("own_digest") && log.contains("leader_digest"), "both digests: {log}");
 
     let endpoint = format!("http://{}", cluster.members[good].endpoint().address);
@@ -95,7 +95,7 @@ fn a_state_that_was_altered_on_disk_raises_an_alarm_that_every_member_tells() ->
     }
 
     // Once the corrupt member is stopped, the alarm can be cleared, and clients can write again.
-    cluster.members[bad].process()?.terminate(PATIENCE)?;
+    cluster.members[bad].process()?.terminate(TIMEOUT)?;
     let endpoint = cluster.members[good].endpoint();
     endpoint.send(&post("/v3/maintenance/alarm", r#"{"action":"DEACTIVATE","alarm":"CORRUPT"}"#))?;
     let put = endpoint.send(&post("/v3/kv/put", r#"{"key":"YQ=="}"#))?;

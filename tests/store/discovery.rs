@@ -16,7 +16,7 @@ use weft_tests::ns::Namespace;
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 use weft_tests::{command, programs};
 
 use crate::tools::etcdctl_command;
@@ -31,9 +31,9 @@ fn put(endpoint: &MemberEndpoint<'_>, key: &str) -> Result<u16> {
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
 fn members_find_each_other_in_a_directory_and_a_proxy_finds_them() -> Result<()> {
-    let mut elsewhere = Cluster::on_loopback(Server::Weft, 1)?;
-    elsewhere.start()?;
-    let directory = elsewhere.members[0].endpoint();
+    let mut discovery_store = Cluster::on_loopback(Server::Weft, 1)?;
+    discovery_store.start()?;
+    let directory = discovery_store.members[0].endpoint();
     directory.set("/discovery/token/_config/size", "3")?;
     let url = format!("http://{}/v2/keys/discovery/token", directory.address);
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
@@ -49,18 +49,18 @@ fn members_find_each_other_in_a_directory_and_a_proxy_finds_them() -> Result<()>
     ensure!(put(&proxy, "/v2/keys/a")? == 201);
     // Wait for every member, because the non-quorum reads below see only what a member has applied.
     for member in &cluster.members {
-        ensure!(wait_for("the key", PATIENCE, || member.endpoint().value("/a", true))? == "1");
+        ensure!(wait_for("the key", TIMEOUT, || member.endpoint().value("/a", true))? == "1");
     }
     let endpoint = format!("--endpoints={}", proxy.address);
     ensure!(command::run(etcdctl_command(None, "3")?.arg(endpoint).args(["put", "b", "1"]))?.ok()? == "OK\n");
 
     // The proxy has saved the discovered members, so it no longer needs the discovery store.
     late.members[0].kill9()?;
-    elsewhere.members[0].kill9()?;
+    discovery_store.members[0].kill9()?;
     let leader = cluster.wait_leader(&[0, 1, 2])?;
     cluster.members[leader].kill9()?;
     late.members[0].start()?;
-    late.members[0].wait_healthy(PATIENCE)?;
+    late.members[0].wait_healthy(TIMEOUT)?;
     for _ in 0..4 {
         ensure!(proxy.value("/a", false)? == "1");
     }
@@ -82,10 +82,10 @@ fn members_find_each_other_in_a_directory_and_a_proxy_finds_them() -> Result<()>
 }
 
 #[test]
-fn members_find_each_other_in_the_v3_keys_of_a_store_with_users() -> Result<()> {
-    let mut elsewhere = Cluster::on_loopback(Server::Weft, 1)?;
-    elsewhere.start()?;
-    let registry = elsewhere.members[0].endpoint();
+fn v3_discovery_works_with_an_authenticated_discovery_store() -> Result<()> {
+    let mut discovery_store = Cluster::on_loopback(Server::Weft, 1)?;
+    discovery_store.start()?;
+    let registry = discovery_store.members[0].endpoint();
     let size =
         format!(r#"{{"key":"{}","value":"{}"}}"#, encoded("/_etcd/registry/t/_config/size"), encoded("3"));
     for (path, body) in [
@@ -117,7 +117,7 @@ fn members_find_each_other_in_the_v3_keys_of_a_store_with_users() -> Result<()> 
     ensure!(vars.contains("--discovery-user=***") && !vars.contains("secret"), "{vars}");
 
     // Each of these members must report an error, and must not form its own cluster.
-    for (token, login, says) in [
+    for (token, login, expected) in [
         ("t", "root:secret", "already has all its members"),
         ("other", "root:secret", "no v3 key /_etcd/registry/other/_config/size"),
         ("t", "root:wrong", "--discovery-password"),
@@ -125,37 +125,39 @@ fn members_find_each_other_in_the_v3_keys_of_a_store_with_users() -> Result<()> 
     ] {
         let mut late = members(1, token, login)?;
         late.members[0].start()?;
-        wait_for(says, PATIENCE, || {
+        wait_for(expected, TIMEOUT, || {
             let log = late.members[0].process()?.log();
-            ensure!(log.lines().any(|line| line.contains("ERROR") && line.contains(says)), "{log}");
+            ensure!(log.lines().any(|line| line.contains("ERROR") && line.contains(expected)), "{log}");
             Ok(())
         })?;
     }
 
     // A member with data no longer needs the discovery store.
-    elsewhere.members[0].kill9()?;
+    discovery_store.members[0].kill9()?;
     cluster.members[0].kill9()?;
     cluster.members[0].start()?;
     cluster.wait_healthy()?;
 
-    for (address, says) in free_addresses::<2>()?.into_iter().zip(["isLearner", "too many learner members"]) {
+    for (address, expected) in
+        free_addresses::<2>()?.into_iter().zip(["isLearner", "too many learner members"])
+    {
         let learner = format!(r#"{{"peerURLs":["http://{address}"],"isLearner":true}}"#);
         let answer = cluster.members[1].endpoint().send(&post("/v3/cluster/member/add", &learner))?.text();
-        ensure!(answer.contains(says), "{answer}");
+        ensure!(answer.contains(expected), "{answer}");
     }
     Ok(())
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_gateway_leads_to_whoever_answers() -> Result<()> {
+fn gateway_forwards_to_reachable_members() -> Result<()> {
     let ns = Namespace::new("gateway")?;
     let mut cluster = Cluster::in_namespace(&ns, Server::Weft, IPV6, 3)?;
     cluster.start()?;
     cluster.members[0].endpoint().set("/a", "1")?;
     // The non-quorum reads below see only what a member has applied.
     for member in &cluster.members {
-        wait_for("the key at every member", PATIENCE, || member.endpoint().value("/a", false))?;
+        wait_for("the key at every member", TIMEOUT, || member.endpoint().value("/a", false))?;
     }
     let address = SocketAddr::from((IPV6, 23790));
     let endpoints: Vec<String> =
@@ -165,18 +167,18 @@ fn a_gateway_leads_to_whoever_answers() -> Result<()> {
     gateway.arg(format!("--endpoints={}", endpoints.join(",")));
     let dir = tempfile::tempdir()?;
     let mut gateway = Process::spawn("gateway", gateway, &dir.path().join("log"))?;
-    gateway.wait_for_log("forwarding clients", PATIENCE)?;
+    gateway.wait_for_log("forwarding clients", TIMEOUT)?;
     cluster.members[0].kill9()?;
     let endpoint = MemberEndpoint { ns: Some(&ns), address };
     for _ in 0..6 {
         ensure!(endpoint.value("/a", false)? == "1");
     }
-    gateway.terminate(PATIENCE)?;
+    gateway.terminate(TIMEOUT)?;
     Ok(())
 }
 
 /// Writes a wrapper script that runs `store` with the shell fragment `line` as a prefix.
-fn store_after(dir: &Path, line: &str) -> Result<PathBuf> {
+fn store_wrapper(dir: &Path, line: &str) -> Result<PathBuf> {
     let program = dir.join("store");
     fs::write(&program, format!("#!/bin/sh\n{line} {} \"$@\"\n", programs::ours("store")?.display()))?;
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755))?;
@@ -187,14 +189,15 @@ fn store_after(dir: &Path, line: &str) -> Result<PathBuf> {
 /// store through an HTTP proxy.
 #[test]
 #[ignore = "needs root: tests/run"]
-fn members_encrypt_without_files_and_go_through_a_proxy() -> Result<()> {
+fn discovery_works_with_auto_tls_and_an_http_proxy() -> Result<()> {
     let ns = Namespace::new("proxied")?;
     let dir = tempfile::tempdir()?;
-    let mut elsewhere = Cluster::single(&ns, Server::Weft, Ipv4Addr::new(127, 0, 0, 2))?;
-    elsewhere.members[0].set_flag("listen-client-urls", "http://127.0.0.2:2379,https://127.0.0.2:2378")?;
-    elsewhere.members[0].push_flag("--auto-tls");
-    elsewhere.start()?;
-    let directory = elsewhere.members[0].endpoint();
+    let mut discovery_store = Cluster::single(&ns, Server::Weft, Ipv4Addr::new(127, 0, 0, 2))?;
+    discovery_store.members[0]
+        .set_flag("listen-client-urls", "http://127.0.0.2:2379,https://127.0.0.2:2378")?;
+    discovery_store.members[0].push_flag("--auto-tls");
+    discovery_store.start()?;
+    let directory = discovery_store.members[0].endpoint();
     directory.set("/encrypted/_config/size", "3")?;
     directory.set("/plain/_config/size", "1")?;
 
@@ -209,10 +212,10 @@ fn members_encrypt_without_files_and_go_through_a_proxy() -> Result<()> {
         },
         &dir.path().join("log"),
     )?;
-    proxy.wait_for_log("Accepting connections", PATIENCE)?;
+    proxy.wait_for_log("Accepting connections", TIMEOUT)?;
 
-    let certificate = elsewhere.members[0].data_dir.join("fixtures/client/cert.pem");
-    let program = store_after(dir.path(), &format!("SSL_CERT_FILE='{}' exec", certificate.display()))?;
+    let certificate = discovery_store.members[0].data_dir.join("fixtures/client/cert.pem");
+    let program = store_wrapper(dir.path(), &format!("SSL_CERT_FILE='{}' exec", certificate.display()))?;
     // The zone is written with a bare `%`, as users tend to do, although URLs require `%25`.
     ns.ip("link add lan0 type bridge")?;
     ns.ip("address add fe80::3/64 dev lan0 nodad")?;
@@ -239,7 +242,7 @@ fn members_encrypt_without_files_and_go_through_a_proxy() -> Result<()> {
     }
     ensure!(encrypted.members[2].endpoint().value("/a", true)? == "1");
     for request in ["CONNECT 127.0.0.2:2378", "GET http://127.0.0.2:2379/v2/keys/plain"] {
-        proxy.wait_for_log(request, PATIENCE)?;
+        proxy.wait_for_log(request, TIMEOUT)?;
     }
     Ok(())
 }
@@ -257,11 +260,11 @@ fn name_server(ns: &Namespace, dir: &Path, records: &[String]) -> Result<(Proces
     dns.args(["--user=root", "--pid-file=", "--log-facility=-", "--listen-address=127.0.0.1,::1"])
         .args(records);
     let mut dns = Process::spawn("dnsmasq", dns, &dir.join("dns.log"))?;
-    dns.wait_for_log("started", PATIENCE)?;
+    dns.wait_for_log("started", TIMEOUT)?;
     let resolv = dir.join("resolv.conf");
     fs::write(&resolv, "nameserver ::1\nsearch example.test test\n")?;
     let mount = format!("mount --bind {} /etc/resolv.conf && exec \"$@\"", resolv.display());
-    Ok((dns, store_after(dir, &format!("exec unshare --mount sh -c '{mount}' sh"))?))
+    Ok((dns, store_wrapper(dir, &format!("exec unshare --mount sh -c '{mount}' sh"))?))
 }
 
 #[test]
@@ -290,7 +293,7 @@ fn members_find_each_other_by_srv_records() -> Result<()> {
 /// As in a `StatefulSet`: a pod advertises its host name, which enters DNS after the pod has started.
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_member_knows_itself_by_another_name_for_its_address() -> Result<()> {
+fn member_recognizes_its_peer_url_under_a_dns_alias() -> Result<()> {
     let ns = Namespace::new("alias")?;
     let dir = tempfile::tempdir()?;
     let hosts = dir.path().join("hosts");
@@ -308,28 +311,28 @@ fn a_member_knows_itself_by_another_name_for_its_address() -> Result<()> {
     let cli = |args: &str| command::run(ns.command(programs::ours("cli")?)?.args(args.split(' ')));
     let cluster = "--initial-cluster=a=http://m.example.test:2380";
     let mut first = start("a", 2379, &format!("{cluster} --initial-advertise-peer-urls=http://m:2380"))?;
-    first.wait_for_log("cannot look up http://m.example.test:2380", PATIENCE)?;
+    first.wait_for_log("cannot look up http://m.example.test:2380", TIMEOUT)?;
     fs::write(&hosts, "127.0.0.1 m.example.test\n")?;
     dns.signal(Signal::SIGHUP)?;
-    first.wait_for_log("ready to serve client requests", PATIENCE)?;
+    first.wait_for_log("ready to serve client requests", TIMEOUT)?;
     let members = cli("member list")?;
     ensure!(members.ok()?.contains("http://m.example.test:2380"), "{members}");
 
     cli("member add b --peer-urls=http://127.0.0.1:2390")?.ok()?;
     let mut second =
         start("b", 2389, &format!("{cluster},b=http://m:2390 --initial-cluster-state=existing"))?;
-    second.wait_for_log("ready to serve client requests", PATIENCE)?;
+    second.wait_for_log("ready to serve client requests", TIMEOUT)?;
 
     let elsewhere = "--initial-cluster=c=http://m:2400 --initial-advertise-peer-urls=http://127.0.0.2:2400";
     let mut third = start("c", 2399, elsewhere)?;
-    ensure!(third.wait_exit(PATIENCE)?.code() == Some(1));
+    ensure!(third.wait_exit(TIMEOUT)?.code() == Some(1));
     ensure!(third.log().contains("--initial-cluster must include"), "{}", third.log());
     Ok(())
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_member_is_followed_when_its_name_gets_another_address() -> Result<()> {
+fn peers_reconnect_when_a_member_name_resolves_to_a_new_address() -> Result<()> {
     let ns = Namespace::new("names")?;
     let dir = tempfile::tempdir()?;
     let hosts = dir.path().join("hosts");
@@ -356,10 +359,10 @@ fn a_member_is_followed_when_its_name_gets_another_address() -> Result<()> {
     dns.signal(Signal::SIGHUP)?;
     cluster.members[2].set_flag("listen-peer-urls", &format!("http://127.0.0.22:{}", port(2)))?;
     cluster.members[2].start()?;
-    cluster.members[2].wait_healthy(PATIENCE)?;
+    cluster.members[2].wait_healthy(TIMEOUT)?;
     // The moved member must form a quorum with a member that was not restarted.
     cluster.members[1].kill9()?;
-    wait_for("a write by the two that are left", PATIENCE, || cluster.members[2].endpoint().set("/a", "1"))?;
+    wait_for("a write by the two that are left", TIMEOUT, || cluster.members[2].endpoint().set("/a", "1"))?;
     ensure!(cluster.members[0].endpoint().value("/a", true)? == "1");
     Ok(())
 }

@@ -10,7 +10,7 @@ use weft_tests::http::Request;
 use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::volume::Volume;
-use weft_tests::wait::{PATIENCE, SILENCE, wait_for};
+use weft_tests::wait::{SILENCE, TIMEOUT, wait_for};
 
 const ALL: [usize; 3] = [0, 1, 2];
 
@@ -21,11 +21,11 @@ fn volumes() -> Result<Vec<Volume>> {
 /// Starts three members that never start an election on their own, because a member with an unwritable disk
 /// could not save the new term and would stop following. Also returns the leader's index. Only the leader
 /// uses `heartbeat_ms`.
-fn with_lasting_leader(volumes: &[Volume], heartbeat_ms: u32) -> Result<(Cluster<'static>, usize)> {
+fn start_with_fixed_leader(volumes: &[Volume], heartbeat_ms: u32) -> Result<(Cluster<'static>, usize)> {
     let mut cluster = Cluster::on_loopback(Server::Weft, ALL.len())?;
     cluster.keep_data_on(volumes)?;
     cluster.members[1].push_flag(&format!("--heartbeat-interval={heartbeat_ms}"));
-    let leader = cluster.start_with_lasting_leader()?;
+    let leader = cluster.start_with_stable_leader()?;
     // Member 0 needs a restart to pick up its long election timeout.
     cluster.members[0].kill9()?;
     cluster.members[0].start()?;
@@ -33,8 +33,8 @@ fn with_lasting_leader(volumes: &[Volume], heartbeat_ms: u32) -> Result<(Cluster
     Ok((cluster, leader))
 }
 
-fn lone(volume: &Volume) -> Result<Cluster<'static>> {
-    let mut cluster = Cluster::lone()?;
+fn start_single_member(volume: &Volume) -> Result<Cluster<'static>> {
+    let mut cluster = Cluster::standalone()?;
     cluster.keep_data_on(std::slice::from_ref(volume))?;
     cluster.start()?;
     Ok(cluster)
@@ -43,7 +43,7 @@ fn lone(volume: &Volume) -> Result<Cluster<'static>> {
 /// Writes a key, and retries if the request is lost to a leader change or a broken connection. Fails if the
 /// write is rejected for lack of space.
 fn set(member: &Member<'_>, key: &str, value: &str) -> Result<()> {
-    let answer = wait_for("the answer to a write", PATIENCE, || match member.endpoint().set(key, value) {
+    let answer = wait_for("the answer to a write", TIMEOUT, || match member.endpoint().set(key, value) {
         Err(lost) if !format!("{lost:#}").contains("no space") => Err(lost),
         answer => Ok(answer),
     })?;
@@ -60,9 +60,9 @@ fn write(cluster: &Cluster<'_>, to: usize, name: &str, count: usize, size: usize
 }
 
 /// Waits until a member has applied all keys that [`write`] wrote.
-fn has_all(cluster: &Cluster<'_>, member: usize, name: &str, count: usize) -> Result<()> {
+fn wait_for_keys(cluster: &Cluster<'_>, member: usize, name: &str, count: usize) -> Result<()> {
     let endpoint = cluster.members[member].endpoint();
-    wait_for(&format!("all of /{name} on {}", cluster.members[member].name), PATIENCE, || {
+    wait_for(&format!("all of /{name} on {}", cluster.members[member].name), TIMEOUT, || {
         for n in (0..count).rev() {
             let value = endpoint.value(&format!("/{name}/{n}"), false)?;
             ensure!(value.starts_with(&format!("{n}-")), "/{name}/{n}: {value:.20}");
@@ -72,8 +72,8 @@ fn has_all(cluster: &Cluster<'_>, member: usize, name: &str, count: usize) -> Re
 }
 
 /// Waits until a member's `/health` reports that it is out of disk space.
-fn is_short_of_room(cluster: &Cluster<'_>, member: usize) -> Result<()> {
-    wait_for("an alarm", PATIENCE, || {
+fn wait_for_no_space(cluster: &Cluster<'_>, member: usize) -> Result<()> {
+    wait_for("an alarm", TIMEOUT, || {
         let reply = cluster.members[member].endpoint().get("/health")?;
         let text = reply.text();
         ensure!(reply.status == 503 && text.contains("no space: "), "{}: {text}", reply.status);
@@ -83,11 +83,11 @@ fn is_short_of_room(cluster: &Cluster<'_>, member: usize) -> Result<()> {
 
 /// Waits until another member also reports the alarm. Checks that `cli health`, which queries all members,
 /// shows it only once.
-fn is_told_once(cluster: &Cluster<'_>, full: usize, other: usize) -> Result<()> {
+fn assert_alarm_reported_once(cluster: &Cluster<'_>, full: usize, other: usize) -> Result<()> {
     let other = cluster.members[other].endpoint();
-    wait_for("an alarm that all know of", PATIENCE, || {
-        let said = other.get("/health")?.json()?;
-        ensure!(said["alarms"][0]["alarm"] == "NOSPACE" && said["health"] == "true", "{said}");
+    wait_for("an alarm that all know of", TIMEOUT, || {
+        let health = other.get("/health")?.json()?;
+        ensure!(health["alarms"][0]["alarm"] == "NOSPACE" && health["health"] == "true", "{health}");
         Ok(())
     })?;
     let own = cluster.members[full].endpoint().get("/health")?.json()?;
@@ -95,7 +95,7 @@ fn is_told_once(cluster: &Cluster<'_>, full: usize, other: usize) -> Result<()> 
     let mut cli = Command::new(programs::ours("cli")?);
     cli.args(["health", "-o", "json", "--endpoints", &format!("http://{}", other.address)]);
     // Retry, because no member is healthy during a leader change.
-    wait_for("one alarm and two healthy members", PATIENCE, || {
+    wait_for("one alarm and two healthy members", TIMEOUT, || {
         let report: serde_json::Value = serde_json::from_str(command::run(&mut cli)?.exits(1)?)?;
         ensure!(report["alarms"].as_array().is_some_and(|alarms| alarms.len() == 1), "{report}");
         ensure!(report["members_healthy"] == 2, "{report}");
@@ -112,9 +112,9 @@ fn refuses_writes(cluster: &Cluster<'_>, member: usize) -> Result<()> {
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<()> {
+fn full_disk_refuses_writes_and_recovers_without_a_restart() -> Result<()> {
     let volumes = volumes()?;
-    let (mut cluster, full) = with_lasting_leader(&volumes, 100)?;
+    let (mut cluster, full) = start_with_fixed_leader(&volumes, 100)?;
     let other = (full + 1) % 3;
     write(&cluster, full, "before", 5, 10)?;
     let reserve = volumes[full].path().join("data/member/log/reserve");
@@ -122,26 +122,26 @@ fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<(
 
     // With little free space, the member rejects writes and hands over leadership, but keeps replicating.
     volumes[full].fill(20 << 20)?;
-    is_short_of_room(&cluster, full)?;
+    wait_for_no_space(&cluster, full)?;
     refuses_writes(&cluster, full)?;
-    is_told_once(&cluster, full, other)?;
-    wait_for("another leader", PATIENCE, || {
+    assert_alarm_reported_once(&cluster, full, other)?;
+    wait_for("another leader", TIMEOUT, || {
         let leader = cluster.wait_leader(&ALL)?;
         ensure!(leader != full, "the member without room still leads");
         Ok(())
     })?;
     write(&cluster, other, "low", 5, 10)?;
-    has_all(&cluster, full, "low", 5)?;
+    wait_for_keys(&cluster, full, "low", 5)?;
 
     // With no free space, the member deletes its reserve file, and then buffers entries in memory up to a
     // limit.
     volumes[full].fill(0)?;
     write(&cluster, other, "none", 300, 100_000)?;
-    cluster.members[full].process()?.wait_for_log("deleted the reserve file", PATIENCE)?;
-    has_all(&cluster, full, "none", 300)?;
+    cluster.members[full].process()?.wait_for_log("deleted the reserve file", TIMEOUT)?;
+    wait_for_keys(&cluster, full, "none", 300)?;
     // The disk has taken 18 MiB, and the memory buffer holds 64 MiB: about 860 of these 1,000 values.
     write(&cluster, other, "more", 700, 100_000)?;
-    cluster.members[full].process()?.wait_for_log("the disk is stalled: sending clients", PATIENCE)?;
+    cluster.members[full].process()?.wait_for_log("the disk is stalled: sending clients", TIMEOUT)?;
     let behind = cluster.members[full].endpoint().value("/more/650", false);
     ensure!(behind.is_err(), "it keeps more in memory than it may");
     refuses_writes(&cluster, full)?;
@@ -149,10 +149,10 @@ fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<(
 
     // Once space is available, the member recovers without a restart.
     volumes[full].clear()?;
-    cluster.members[full].wait_healthy(PATIENCE)?;
-    has_all(&cluster, full, "more", 700)?;
+    cluster.members[full].wait_healthy(TIMEOUT)?;
+    wait_for_keys(&cluster, full, "more", 700)?;
     write(&cluster, full, "after", 5, 10)?;
-    wait_for("the reserve", PATIENCE, || {
+    wait_for("the reserve", TIMEOUT, || {
         ensure!(reserve.metadata()?.len() == 16 << 20);
         Ok(())
     })?;
@@ -163,14 +163,14 @@ fn a_full_disk_refuses_writes_and_is_left_behind_without_a_restart() -> Result<(
     // The recovered data must be durable.
     cluster.members[full].kill9()?;
     cluster.members[full].start()?;
-    cluster.members[full].wait_healthy(PATIENCE)?;
-    has_all(&cluster, full, "more", 700)?;
-    has_all(&cluster, full, "after", 5)
+    cluster.members[full].wait_healthy(TIMEOUT)?;
+    wait_for_keys(&cluster, full, "more", 700)?;
+    wait_for_keys(&cluster, full, "after", 5)
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn when_all_disks_are_full_reads_go_on_until_there_is_room() -> Result<()> {
+fn reads_work_while_all_disks_are_full() -> Result<()> {
     let volumes = volumes()?;
     let mut cluster = Cluster::on_volumes(&volumes)?;
     write(&cluster, 0, "kept", 5, 10)?;
@@ -178,7 +178,7 @@ fn when_all_disks_are_full_reads_go_on_until_there_is_room() -> Result<()> {
         volume.fill(10 << 20)?;
     }
     for n in ALL {
-        is_short_of_room(&cluster, n)?;
+        wait_for_no_space(&cluster, n)?;
         refuses_writes(&cluster, n)?;
         ensure!(cluster.members[n].endpoint().value("/kept/0", true)?.starts_with("0-"));
     }
@@ -196,10 +196,10 @@ fn when_all_disks_are_full_reads_go_on_until_there_is_room() -> Result<()> {
 /// The member must reclaim space before an alarm is raised, or soon afterwards.
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_disk_that_a_member_fills_by_itself_it_also_empties() -> Result<()> {
+fn member_reclaims_the_disk_space_of_overwritten_keys() -> Result<()> {
     const MIB: usize = 768;
     let volume = Volume::with_mib(MIB as u64)?;
-    let mut cluster = lone(&volume)?;
+    let mut cluster = start_single_member(&volume)?;
     let endpoint = cluster.members[0].endpoint();
     let value = "v".repeat(1 << 20);
     let mut written = 0;
@@ -209,25 +209,25 @@ fn a_disk_that_a_member_fills_by_itself_it_also_empties() -> Result<()> {
             continue;
         };
         ensure!(format!("{error:#}").contains("no space"), "{error:#}");
-        cluster.members[0].wait_healthy(PATIENCE).with_context(|| format!("after {written} writes"))?;
+        cluster.members[0].wait_healthy(TIMEOUT).with_context(|| format!("after {written} writes"))?;
     }
 
     endpoint.set("/k0", "last")?;
     cluster.members[0].kill9()?;
     cluster.members[0].start()?;
-    cluster.members[0].wait_healthy(PATIENCE)?;
+    cluster.members[0].wait_healthy(TIMEOUT)?;
     ensure!(endpoint.value("/k0", false)? == "last" && endpoint.value("/k1", false)? == value);
     Ok(())
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn deletes_are_taken_and_durable_while_writes_are_refused() -> Result<()> {
+fn deletes_are_accepted_and_durable_while_writes_are_refused() -> Result<()> {
     let volume = Volume::new()?;
-    let mut cluster = lone(&volume)?;
+    let mut cluster = start_single_member(&volume)?;
     write(&cluster, 0, "kept", 3, 100_000)?;
     volume.fill(20 << 20)?;
-    is_short_of_room(&cluster, 0)?;
+    wait_for_no_space(&cluster, 0)?;
     refuses_writes(&cluster, 0)?;
     let endpoint = cluster.members[0].endpoint();
     let delete = Request { method: "DELETE", target: "/v2/keys/kept/1", ..Request::default() };
@@ -237,7 +237,7 @@ fn deletes_are_taken_and_durable_while_writes_are_refused() -> Result<()> {
     cluster.members[0].kill9()?;
     volume.clear()?;
     cluster.members[0].start()?;
-    cluster.members[0].wait_healthy(PATIENCE)?;
+    cluster.members[0].wait_healthy(TIMEOUT)?;
     ensure!(endpoint.get("/v2/keys/kept/1")?.status == 404, "it was deleted");
     ensure!(endpoint.value("/kept/2", false)?.starts_with("2-"));
     Ok(())
@@ -245,7 +245,7 @@ fn deletes_are_taken_and_durable_while_writes_are_refused() -> Result<()> {
 
 /// Sends writes and quorum reads to every member. A request that waited for a frozen disk would never
 /// complete.
-fn nobody_waits(cluster: &Cluster<'_>) -> Result<()> {
+fn assert_requests_complete(cluster: &Cluster<'_>) -> Result<()> {
     for (n, member) in cluster.members.iter().cycle().take(30).enumerate() {
         let value = n.to_string();
         set(member, "/quick", &value)?;
@@ -269,27 +269,27 @@ fn slow_disks(cluster: &Cluster<'_>) -> Result<String> {
 }
 
 /// Briefly freezes a member's disk. Checks that no request waits for it, and that `cli health` reports it.
-fn stalls(cluster: &Cluster<'_>, volume: &Volume, member: usize) -> Result<()> {
+fn check_stall_is_tolerated(cluster: &Cluster<'_>, volume: &Volume, member: usize) -> Result<()> {
     let _frozen = volume.freeze()?;
-    nobody_waits(cluster)?;
-    wait_for("the slow disk in cli health", PATIENCE, || {
-        let (said, name) = (slow_disks(cluster)?, &cluster.members[member].name);
-        ensure!(said.contains(&format!("the disk of member {name} takes")), "{said}");
+    assert_requests_complete(cluster)?;
+    wait_for("the slow disk in cli health", TIMEOUT, || {
+        let (problems, name) = (slow_disks(cluster)?, &cluster.members[member].name);
+        ensure!(problems.contains(&format!("the disk of member {name} takes")), "{problems}");
         Ok(())
     })?;
-    nobody_waits(cluster)
+    assert_requests_complete(cluster)
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_disk_that_stalls_slows_nobody_and_a_leader_with_one_hands_over() -> Result<()> {
+fn stalled_disk_blocks_no_requests_and_a_stalled_leader_hands_over() -> Result<()> {
     let volumes = volumes()?;
     // A leader with little unsaved data hands over after 300 heartbeats. At 1 s each, that is beyond every
     // deadline of this test.
-    let (mut cluster, leader) = with_lasting_leader(&volumes, 1000)?;
+    let (mut cluster, leader) = start_with_fixed_leader(&volumes, 1000)?;
     write(&cluster, leader, "before", 20, 10)?;
     for member in ALL.into_iter().filter(|&n| n != leader).chain([leader]) {
-        stalls(&cluster, &volumes[member], member)?;
+        check_stall_is_tolerated(&cluster, &volumes[member], member)?;
         ensure!(cluster.wait_leader(&ALL)? == leader, "there was no need for another leader");
     }
 
@@ -302,24 +302,24 @@ fn a_disk_that_stalls_slows_nobody_and_a_leader_with_one_hands_over() -> Result<
         let _frozen = volumes[stalled].freeze()?;
         // This is at least half of what the member can buffer in memory.
         write(&cluster, rest[0], "large", 40, 1 << 20)?;
-        let next = wait_for("another leader", PATIENCE, || {
+        let next = wait_for("another leader", TIMEOUT, || {
             cluster.members[rest[0]].endpoint().set("/probe", "x")?;
             cluster.wait_leader(&rest)
         })?;
         ensure!(next != stalled);
         write(&cluster, rest[0], "meanwhile", 50, 10)?;
         // The stalled member cannot save the new term, so it gets no entries from the new leader yet.
-        has_all(&cluster, stalled, "before", 20).context("reads of a stalled member")?;
+        wait_for_keys(&cluster, stalled, "before", 20).context("reads of a stalled member")?;
         ensure!(cluster.members[stalled].process()?.is_running()?);
     }
-    cluster.members[stalled].wait_healthy(PATIENCE)?;
+    cluster.members[stalled].wait_healthy(TIMEOUT)?;
     write(&cluster, stalled, "after", 20, 10)?;
     // The entries that the member applied during the stall must be durable by now.
     cluster.members[stalled].kill9()?;
     cluster.members[stalled].start()?;
     for n in ALL {
         for (name, count) in [("before", 20), ("meanwhile", 50), ("after", 20)] {
-            has_all(&cluster, n, name, count)?;
+            wait_for_keys(&cluster, n, name, count)?;
         }
     }
     Ok(())
@@ -327,9 +327,9 @@ fn a_disk_that_stalls_slows_nobody_and_a_leader_with_one_hands_over() -> Result<
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn defrag_names_a_member_whose_disk_stalls_and_frees_the_space_when_it_goes_on() -> Result<()> {
+fn defrag_reports_a_stalled_member_and_finishes_when_its_disk_resumes() -> Result<()> {
     let (volumes, dir) = (volumes()?, tempfile::tempdir()?);
-    let (cluster, leader) = with_lasting_leader(&volumes, 1000)?;
+    let (cluster, leader) = start_with_fixed_leader(&volumes, 1000)?;
     let stalled = (leader + 1) % 3;
     let url = format!("http://{}", cluster.members[stalled].endpoint().address);
     let cli = |args: &str| {
@@ -338,7 +338,7 @@ fn defrag_names_a_member_whose_disk_stalls_and_frees_the_space_when_it_goes_on()
         anyhow::Ok(cli)
     };
     let succeeds = |args: &str| anyhow::Ok(command::run(&mut cli(args)?)?.ok()?.to_owned());
-    wait_for("the v3 API", PATIENCE, || succeeds("kv get a"))?;
+    wait_for("the v3 API", TIMEOUT, || succeeds("kv get a"))?;
     for _ in 0..8 {
         succeeds(&format!("kv put a {}", "v".repeat(100 << 10)))?;
     }
@@ -351,9 +351,9 @@ fn defrag_names_a_member_whose_disk_stalls_and_frees_the_space_when_it_goes_on()
     let brief = command::run(cli("defrag")?.arg(format!("--command-timeout={SILENCE:?}")))?;
     ensure!(brief.code == Some(1) && brief.stderr.contains(&format!("[{url}] (no answer within")), "{brief}");
     let mut waiting = Process::spawn("cli", cli("defrag")?, &dir.path().join("log"))?;
-    waiting.wait_for_log(&format!("Still waiting for etcd member[{url}]"), PATIENCE)?;
+    waiting.wait_for_log(&format!("Still waiting for etcd member[{url}]"), TIMEOUT)?;
     drop(frozen);
-    waiting.wait_for_log("Finished defragmenting", PATIENCE)?;
+    waiting.wait_for_log("Finished defragmenting", TIMEOUT)?;
     let status: serde_json::Value = serde_json::from_str(&succeeds("endpoint status -w json")?)?;
     ensure!(status[0]["Status"]["dbSize"].as_u64().is_some_and(|bytes| bytes < 200 << 10), "{status}");
     Ok(())

@@ -10,51 +10,51 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use weft_tests::cluster::{Cluster, LONGEST_TIMEOUTS, Member, Server, wait_unlinked};
+use weft_tests::cluster::{Cluster, LONGEST_TIMEOUTS, Member, Server, wait_peer_disconnected};
 use weft_tests::fabric::Fabric;
 use weft_tests::http::{self, Request};
 use weft_tests::pki;
 use weft_tests::tutorial::make_certificates;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, SILENCE, wait_for};
+use weft_tests::wait::{SILENCE, TIMEOUT, wait_for};
 
 const ALL: [usize; 3] = [0, 1, 2];
 
 /// The shared state of writers that continue after failures and record their acknowledged writes.
-struct PromisedWrites {
+struct WriteLoad {
     round: usize,
     stop: AtomicBool,
     acknowledged: AtomicUsize,
-    promises: Mutex<Vec<(String, String)>>,
+    acked_writes: Mutex<Vec<(String, String)>>,
 }
 
-impl PromisedWrites {
+impl WriteLoad {
     fn new(round: usize) -> Self {
         Self {
             round,
             stop: AtomicBool::new(false),
             acknowledged: AtomicUsize::new(0),
-            promises: Mutex::default(),
+            acked_writes: Mutex::default(),
         }
     }
 
     /// Writes keys sequentially, and switches to the next member whenever a write fails.
     fn write(&self, writer: usize, endpoints: &[MemberEndpoint<'_>]) {
         let mut at = writer;
-        let mut promised = Vec::new();
+        let mut acked = Vec::new();
         for n in 0.. {
             if self.stop.load(Ordering::Relaxed) {
                 break;
             }
             let (key, value) = (format!("/load/{}-{writer}/{n}", self.round), format!("{writer}-{n}"));
             if endpoints[at % endpoints.len()].set(&key, &value).is_ok() {
-                promised.push((key, value));
+                acked.push((key, value));
                 self.acknowledged.fetch_add(1, Ordering::Relaxed);
             } else {
                 at += 1;
             }
         }
-        self.promises.lock().unwrap_or_else(std::sync::PoisonError::into_inner).extend(promised);
+        self.acked_writes.lock().unwrap_or_else(std::sync::PoisonError::into_inner).extend(acked);
     }
 
     /// Waits until `more` further writes are acknowledged.
@@ -63,7 +63,7 @@ impl PromisedWrites {
         let goal = last + more;
         // The timeout applies to each write, so a slow disk is fine as long as there is progress.
         while last < goal {
-            last = wait_for("another acknowledged write", PATIENCE, || {
+            last = wait_for("another acknowledged write", TIMEOUT, || {
                 let now = self.acknowledged.load(Ordering::Relaxed);
                 ensure!(now > last, "{now} on the way to {goal}");
                 Ok(now)
@@ -76,7 +76,7 @@ impl PromisedWrites {
     fn during(
         round: usize,
         endpoints: &[MemberEndpoint<'_>],
-        scene: impl FnOnce(&Self) -> Result<()>,
+        scenario: impl FnOnce(&Self) -> Result<()>,
     ) -> Result<Vec<(String, String)>> {
         let load = Self::new(round);
         std::thread::scope(|scope| {
@@ -84,25 +84,25 @@ impl PromisedWrites {
                 let load = &load;
                 scope.spawn(move || load.write(writer, endpoints));
             }
-            let outcome = scene(&load);
+            let outcome = scenario(&load);
             load.stop.store(true, Ordering::Relaxed);
             outcome
         })?;
-        Ok(load.promises.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner))
+        Ok(load.acked_writes.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner))
     }
 }
 
 /// Asserts that every member has every acknowledged write in its local state.
-fn promises_are_kept(cluster: &Cluster<'_>, promises: &[(String, String)]) -> Result<()> {
-    ensure!(!promises.is_empty(), "no write was acknowledged at all: the test has tested nothing");
+fn assert_no_lost_writes(cluster: &Cluster<'_>, acked_writes: &[(String, String)]) -> Result<()> {
+    ensure!(!acked_writes.is_empty(), "no write was acknowledged at all: the test has tested nothing");
     for n in ALL {
         let member = &cluster.members[n];
         // After a quorum read, the member's local reads are at least as recent.
-        wait_for("a quorum read", PATIENCE, || member.endpoint().value(&promises[0].0, true))?;
+        wait_for("a quorum read", TIMEOUT, || member.endpoint().value(&acked_writes[0].0, true))?;
         let tree = member.endpoint().get("/v2/keys/load?recursive=true")?.json()?;
         let mut found = std::collections::BTreeMap::new();
         collect(&tree["node"], &mut found);
-        let lost: Vec<_> = promises
+        let lost: Vec<_> = acked_writes
             .iter()
             .filter(|(k, v)| found.get(k.as_str()) != Some(&v.as_str()))
             .map(|(k, _)| k)
@@ -112,7 +112,7 @@ fn promises_are_kept(cluster: &Cluster<'_>, promises: &[(String, String)]) -> Re
             "{} has lost {} of {} acknowledged writes, e.g. {:?}",
             member.name,
             lost.len(),
-            promises.len(),
+            acked_writes.len(),
             &lost[..lost.len().min(5)]
         );
     }
@@ -130,7 +130,7 @@ fn collect<'a>(node: &'a serde_json::Value, found: &mut std::collections::BTreeM
 
 /// Waits until all members report the same store index, as they must once they have applied all entries.
 fn same_index_everywhere(cluster: &Cluster<'_>) -> Result<()> {
-    wait_for("the same index everywhere", PATIENCE, || {
+    wait_for("the same index everywhere", TIMEOUT, || {
         let mut indices = Vec::new();
         for n in ALL {
             let reply = cluster.members[n].endpoint().get("/v2/keys/")?;
@@ -141,7 +141,7 @@ fn same_index_everywhere(cluster: &Cluster<'_>) -> Result<()> {
     })
 }
 
-fn started(fabric: &Fabric) -> Result<(Cluster<'_>, tempfile::TempDir)> {
+fn start_cluster(fabric: &Fabric) -> Result<(Cluster<'_>, tempfile::TempDir)> {
     let certs = tempfile::tempdir()?;
     make_certificates(certs.path())?;
     let mut cluster = Cluster::on_fabric(fabric, Server::Weft, certs.path())?;
@@ -153,24 +153,24 @@ fn started(fabric: &Fabric) -> Result<(Cluster<'_>, tempfile::TempDir)> {
 #[ignore = "needs root: tests/run"]
 fn no_acknowledged_write_is_lost_when_the_leader_is_killed() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let (mut cluster, _certs) = started(&fabric)?;
+    let (mut cluster, _certs) = start_cluster(&fabric)?;
     let endpoints = ALL.map(|n| cluster.members[n].endpoint());
-    let mut promises = Vec::new();
+    let mut acked_writes = Vec::new();
     // Run two rounds, so that the second starts with a log that was already replayed once.
     for round in 0..2 {
         let leader = cluster.wait_leader(&ALL)?;
         let rest: Vec<usize> = ALL.into_iter().filter(|&n| n != leader).collect();
-        promises.extend(PromisedWrites::during(round, &endpoints, |load| {
+        acked_writes.extend(WriteLoad::during(round, &endpoints, |load| {
             load.wait_more(100)?;
             cluster.members[leader].kill9()?;
             load.wait_more(100).context("after the leader was killed")?;
             let next = cluster.wait_leader(&rest)?;
             ensure!(next != leader, "the killed member leads");
             cluster.members[leader].start()?;
-            cluster.members[leader].wait_healthy(PATIENCE).context("the killed member again")?;
+            cluster.members[leader].wait_healthy(TIMEOUT).context("the killed member again")?;
             load.wait_more(100)
         })?);
-        promises_are_kept(&cluster, &promises)?;
+        assert_no_lost_writes(&cluster, &acked_writes)?;
     }
     Ok(())
 }
@@ -179,12 +179,12 @@ fn no_acknowledged_write_is_lost_when_the_leader_is_killed() -> Result<()> {
 #[ignore = "needs root: tests/run"]
 fn no_acknowledged_write_is_lost_when_all_members_are_killed_at_once() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let (mut cluster, _certs) = started(&fabric)?;
+    let (mut cluster, _certs) = start_cluster(&fabric)?;
     let endpoints = ALL.map(|n| cluster.members[n].endpoint());
     // Wait until the published attributes of each member have reached all members.
     same_index_everywhere(&cluster)?;
     let ids = cluster.members[0].endpoint().get("/v2/members")?.json()?;
-    let promises = PromisedWrites::during(0, &endpoints, |load| {
+    let acked_writes = WriteLoad::during(0, &endpoints, |load| {
         load.wait_more(300)?;
         for member in &mut cluster.members {
             member.kill9()?;
@@ -196,7 +196,7 @@ fn no_acknowledged_write_is_lost_when_all_members_are_killed_at_once() -> Result
         ensure!(refused.is_err(), "{} still answers", cluster.members[n].name);
     }
     cluster.start()?;
-    promises_are_kept(&cluster, &promises)?;
+    assert_no_lost_writes(&cluster, &acked_writes)?;
     history_is_kept(&cluster)?;
     ensure!(cluster.members[2].endpoint().get("/v2/members")?.json()? == ids, "the membership has changed");
     // The cluster must still accept writes.
@@ -221,7 +221,7 @@ fn history_is_kept(cluster: &Cluster<'_>) -> Result<()> {
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_member_that_was_away_for_longer_than_the_log_gets_a_snapshot() -> Result<()> {
+fn member_behind_the_compacted_log_gets_a_snapshot() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let certs = tempfile::tempdir()?;
     make_certificates(certs.path())?;
@@ -232,30 +232,30 @@ fn a_member_that_was_away_for_longer_than_the_log_gets_a_snapshot() -> Result<()
     cluster.start()?;
     let endpoints = ALL.map(|n| cluster.members[n].endpoint());
     let leader = cluster.wait_leader(&ALL)?;
-    let away = (leader + 1) % 3;
+    let lagging = (leader + 1) % 3;
     // This key is deleted while the member is down, so the snapshot must remove it.
-    endpoints[away].set("/load/old", "to be deleted")?;
+    endpoints[lagging].set("/load/old", "to be deleted")?;
     same_index_everywhere(&cluster)?;
-    cluster.members[away].kill9()?;
+    cluster.members[lagging].kill9()?;
     let delete = Request { method: "DELETE", target: "/v2/keys/load/old", ..Request::default() };
     ensure!(endpoints[leader].send(&delete)?.status == 200);
-    let promises = PromisedWrites::during(0, &endpoints, |load| load.wait_more(600))?;
-    cluster.members[away].start()?;
-    cluster.members[away].wait_healthy(PATIENCE)?;
-    promises_are_kept(&cluster, &promises)?;
-    let gone = endpoints[away].get("/v2/keys/load/old")?;
+    let acked_writes = WriteLoad::during(0, &endpoints, |load| load.wait_more(600))?;
+    cluster.members[lagging].start()?;
+    cluster.members[lagging].wait_healthy(TIMEOUT)?;
+    assert_no_lost_writes(&cluster, &acked_writes)?;
+    let gone = endpoints[lagging].get("/v2/keys/load/old")?;
     ensure!(gone.status == 404, "a deleted key is back: {}", gone.text());
     // The installed snapshot must survive an immediate crash.
-    cluster.members[away].kill9()?;
-    cluster.members[away].start()?;
-    cluster.members[away].wait_healthy(PATIENCE)?;
-    promises_are_kept(&cluster, &promises)
+    cluster.members[lagging].kill9()?;
+    cluster.members[lagging].start()?;
+    cluster.members[lagging].wait_healthy(TIMEOUT)?;
+    assert_no_lost_writes(&cluster, &acked_writes)
 }
 
 /// Starts a member whose data directory has been wiped, and checks that it exits with an explanation.
-fn is_turned_away(member: &mut Member<'_>, id: &str) -> Result<()> {
+fn assert_rejoin_is_rejected(member: &mut Member<'_>, id: &str) -> Result<()> {
     member.start()?;
-    let status = member.process()?.wait_exit(PATIENCE).context("a wiped member must not run")?;
+    let status = member.process()?.wait_exit(TIMEOUT).context("a wiped member must not run")?;
     let log = member.process()?.log();
     ensure!(status.code() == Some(1), "exit code 1 is a failure that a service manager sees: {status}");
     let text = format!("member {id} has already been bootstrapped");
@@ -272,7 +272,7 @@ fn is_turned_away(member: &mut Member<'_>, id: &str) -> Result<()> {
 #[ignore = "needs root: tests/run"]
 fn a_member_whose_data_was_wiped_does_not_come_back_under_its_old_id() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let (mut cluster, _certs) = started(&fabric)?;
+    let (mut cluster, _certs) = start_cluster(&fabric)?;
     let leader = cluster.wait_leader(&ALL)?;
     let (a, b) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.members[leader].endpoint().set("/load/kept", "1")?;
@@ -284,21 +284,20 @@ fn a_member_whose_data_was_wiped_does_not_come_back_under_its_old_id() -> Result
 
     cluster.members[a].kill9()?;
     std::fs::remove_dir_all(&cluster.members[a].data_dir)?;
-    is_turned_away(&mut cluster.members[a], &id).context("both others run")?;
+    assert_rejoin_is_rejected(&mut cluster.members[a], &id).context("both others run")?;
     // The empty log that it left behind makes no difference at the next attempt.
-    is_turned_away(&mut cluster.members[a], &id).context("again")?;
+    assert_rejoin_is_rejected(&mut cluster.members[a], &id).context("again")?;
     cluster.members[b].endpoint().set("/load/kept", "2")?;
     ensure!(cluster.members[leader].endpoint().value("/load/kept", true)? == "2");
-    let refused =
-        cluster.members[b].process()?.wait_for_log("but has already been bootstrapped", PATIENCE)?;
+    let refused = cluster.members[b].process()?.wait_for_log("but has already been bootstrapped", TIMEOUT)?;
     ensure!(refused.contains(&format!("peer={id}")), "the others' log names it: {refused}");
 
     // This is the dangerous case: with the leader down, the wiped member and the remaining one would form a
     // quorum.
     cluster.members[leader].kill9()?;
-    is_turned_away(&mut cluster.members[a], &id).context("one other runs")?;
+    assert_rejoin_is_rejected(&mut cluster.members[a], &id).context("one other runs")?;
     // A leader without a quorum may still commit a write later, when the others return.
-    wait_for("the last member not to lead", PATIENCE, || {
+    wait_for("the last member not to lead", TIMEOUT, || {
         let last = &cluster.members[b];
         ensure!(!last.endpoint().leader().is_ok_and(|(name, _)| name == last.name));
         Ok(())
@@ -306,7 +305,7 @@ fn a_member_whose_data_was_wiped_does_not_come_back_under_its_old_id() -> Result
     let write = cluster.members[b].endpoint().set("/load/kept", "3");
     ensure!(write.is_err(), "one of three has taken a write");
     cluster.members[leader].start()?;
-    cluster.members[leader].wait_healthy(PATIENCE)?;
+    cluster.members[leader].wait_healthy(TIMEOUT)?;
     ensure!(cluster.members[b].endpoint().value("/load/kept", true)? == "2");
     Ok(())
 }
@@ -320,22 +319,22 @@ fn a_new_member_waits_for_a_majority_and_can_be_stopped() -> Result<()> {
     make_certificates(certs.path())?;
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
     cluster.members[0].start()?;
-    cluster.members[0].process()?.wait_for_log("asking the other members", PATIENCE)?;
+    cluster.members[0].process()?.wait_for_log("asking the other members", TIMEOUT)?;
     let (new, health) = (cluster.members[0].endpoint(), Request { target: "/health", ..Request::default() });
     let answer = http::send(new.ns, new.address, &health, SILENCE);
     ensure!(answer.is_err(), "it serves clients before it is a member");
-    let status = cluster.members[0].process()?.terminate(PATIENCE)?;
+    let status = cluster.members[0].process()?.terminate(TIMEOUT)?;
     ensure!(status.code() == Some(143), "128 + SIGTERM, as etcd: {status}");
 
     // After a restart the member is still new. Two of the three members are enough to start the cluster.
     cluster.members[0].start()?;
     cluster.members[1].start()?;
     for n in [0, 1] {
-        cluster.members[n].wait_healthy(PATIENCE)?;
+        cluster.members[n].wait_healthy(TIMEOUT)?;
     }
     cluster.members[0].endpoint().set("/load/x", "1")?;
     cluster.members[2].start()?;
-    cluster.members[2].wait_healthy(PATIENCE).context("the third joins later")?;
+    cluster.members[2].wait_healthy(TIMEOUT).context("the third joins later")?;
     ensure!(cluster.members[2].endpoint().value("/load/x", true)? == "1");
     same_index_everywhere(&cluster)
 }
@@ -344,7 +343,7 @@ fn a_new_member_waits_for_a_majority_and_can_be_stopped() -> Result<()> {
 #[ignore = "needs root: tests/run"]
 fn keys_expire_under_a_new_leader_and_sigterm_hands_over() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let (mut cluster, _certs) = started(&fabric)?;
+    let (mut cluster, _certs) = start_cluster(&fabric)?;
     let leader = cluster.wait_leader(&ALL)?;
     let rest: Vec<usize> = ALL.into_iter().filter(|&n| n != leader).collect();
     let form = Some(("application/x-www-form-urlencoded", "value=1&ttl=1000"));
@@ -356,10 +355,10 @@ fn keys_expire_under_a_new_leader_and_sigterm_hands_over() -> Result<()> {
     let form = Some(("application/x-www-form-urlencoded", "value=1&ttl=10"));
     ensure!(cluster.members[leader].endpoint().send(&Request { body: form, ..set })?.status == 200);
 
-    cluster.members[leader].process()?.terminate(PATIENCE).context("SIGTERM to the leader")?;
+    cluster.members[leader].process()?.terminate(TIMEOUT).context("SIGTERM to the leader")?;
     let next = cluster.wait_leader(&rest)?;
     for &n in &rest {
-        wait_for("the key to expire", PATIENCE, || {
+        wait_for("the key to expire", TIMEOUT, || {
             let reply = cluster.members[n].endpoint().get("/v2/keys/load/short")?;
             ensure!(reply.status == 404, "{}", reply.text());
             Ok(())
@@ -373,7 +372,7 @@ fn keys_expire_under_a_new_leader_and_sigterm_hands_over() -> Result<()> {
     let log = cluster.members[next].process()?.log();
     ensure!(!log.contains("panicked"), "{log}");
     cluster.members[leader].start()?;
-    cluster.members[leader].wait_healthy(PATIENCE)?;
+    cluster.members[leader].wait_healthy(TIMEOUT)?;
     same_index_everywhere(&cluster)
 }
 
@@ -393,31 +392,31 @@ fn writes_wait_for_a_leader_that_was_killed_or_the_next_one() -> Result<()> {
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
     cluster.members[0].push_flag(LONGEST_TIMEOUTS);
     cluster.start()?;
-    let asked = cluster.members[0].endpoint();
+    let follower = cluster.members[0].endpoint();
     for back_at_once in [false, true] {
         let leader = cluster.wait_leader(&[0, 1, 2, 3, 4])?;
         let leader = &mut cluster.members[leader];
         leader.kill9()?;
-        wait_unlinked(&asked)?;
+        wait_peer_disconnected(&follower)?;
         if back_at_once {
             leader.push_flag(LONGEST_TIMEOUTS);
             leader.start()?;
         }
-        let write = asked.set("/load/restart", "1");
+        let write = follower.set("/load/restart", "1");
         write.with_context(|| format!("the leader is back at once: {back_at_once}"))?;
         if !back_at_once {
             leader.start()?;
         }
-        leader.wait_healthy(PATIENCE)?;
+        leader.wait_healthy(TIMEOUT)?;
     }
     Ok(())
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_member_that_is_cut_off_refuses_and_later_catches_up() -> Result<()> {
+fn partitioned_member_rejects_quorum_requests_and_later_catches_up() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let (mut cluster, _certs) = started(&fabric)?;
+    let (mut cluster, _certs) = start_cluster(&fabric)?;
     for cut_the_leader in [false, true] {
         let leader = cluster.wait_leader(&ALL)?;
         let cut = if cut_the_leader { leader } else { (leader + 1) % 3 };
@@ -428,19 +427,20 @@ fn a_member_that_is_cut_off_refuses_and_later_catches_up() -> Result<()> {
         same_index_everywhere(&cluster)?;
 
         fabric.set_cable(cut, false)?;
-        majority_goes_on(&cluster, &rest, &before, who).with_context(|| format!("the {who} is cut off"))?;
+        assert_majority_is_available(&cluster, &rest, &before, who)
+            .with_context(|| format!("the {who} is cut off"))?;
         minority_refuses(&cluster.members[cut].endpoint(), &before)
             .with_context(|| format!("cut-off {who}"))?;
-        cluster.members[cut].process()?.wait_until("running on", PATIENCE, |_| Ok(()))?;
+        cluster.members[cut].process()?.wait_until("running on", TIMEOUT, |_| Ok(()))?;
 
         fabric.set_cable(cut, true)?;
         let latest = format!("during-{who}");
-        wait_for("catching up", PATIENCE, || {
+        wait_for("catching up", TIMEOUT, || {
             let value = cluster.members[cut].endpoint().value("/load/x", false)?;
             ensure!(value == latest, "it still says {value}");
             Ok(())
         })?;
-        cluster.members[cut].wait_healthy(PATIENCE)?;
+        cluster.members[cut].wait_healthy(TIMEOUT)?;
         cluster.wait_leader(&ALL)?;
         let written = cluster.members[cut].endpoint().value("/load/minority", true);
         ensure!(written.is_err(), "the refused write was applied after all: {written:?}");
@@ -450,7 +450,12 @@ fn a_member_that_is_cut_off_refuses_and_later_catches_up() -> Result<()> {
 }
 
 /// Asserts that the two connected members have a leader, and serve writes and quorum reads.
-fn majority_goes_on(cluster: &Cluster<'_>, rest: &[usize], before: &str, who: &str) -> Result<()> {
+fn assert_majority_is_available(
+    cluster: &Cluster<'_>,
+    rest: &[usize],
+    before: &str,
+    who: &str,
+) -> Result<()> {
     cluster.wait_leader(rest)?;
     let during = format!("during-{who}");
     for &n in rest {

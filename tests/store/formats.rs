@@ -43,7 +43,7 @@ fn v3(endpoint: &MemberEndpoint<'_>, credentials: &[&str]) -> Result<Value> {
 
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
-fn what_earlier_releases_stored_opens_whole() -> Result<()> {
+fn data_directories_of_earlier_releases_open_with_all_data() -> Result<()> {
     let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("../formats");
     for format in 1..=3 {
         let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
@@ -58,12 +58,12 @@ fn what_earlier_releases_stored_opens_whole() -> Result<()> {
         member.set_flag("initial-advertise-peer-urls", PEER_URL)?;
         member.set_flag("initial-cluster", &format!("first={PEER_URL}"))?;
 
-        let stored = answered(&format!("{format}.json"))?;
+        let stored = recorded_response(&format!("{format}.json"))?;
         cluster.start()?;
         let found = keys(&cluster.members[0].endpoint())?;
         ensure!(found == stored, "format {format}: {found:#}\ninstead of {stored:#}");
         if format > 1 {
-            let stored = answered(&format!("{format}.v3.json"))?;
+            let stored = recorded_response(&format!("{format}.v3.json"))?;
             let endpoint = cluster.members[0].endpoint();
             // The fixture for format 3 has authentication enabled.
             let has_users = format == 3;
@@ -85,14 +85,14 @@ fn what_earlier_releases_stored_opens_whole() -> Result<()> {
 }
 
 /// Reads a response that was recorded from an earlier release, from `tests/formats`.
-fn answered(name: &str) -> Result<Value> {
+fn recorded_response(name: &str) -> Result<Value> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../formats").join(name);
     serde_json::from_str(&std::fs::read_to_string(path)?).context(name.to_owned())
 }
 
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
-fn a_backup_of_an_earlier_release_is_restored_whole() -> Result<()> {
+fn backup_of_an_earlier_release_is_restored_completely() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     let member = &mut cluster.members[0];
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("../formats/backup-1.db.gz");
@@ -107,9 +107,9 @@ fn a_backup_of_an_earlier_release_is_restored_whole() -> Result<()> {
     command::run(&mut cli)?.ok()?;
     cluster.start()?;
     let endpoint = cluster.members[0].endpoint();
-    let (v2, stored) = (keys(&endpoint)?, answered("2.json")?);
+    let (v2, stored) = (keys(&endpoint)?, recorded_response("2.json")?);
     ensure!(v2 == stored, "{v2:#}\ninstead of {stored:#}");
-    let (v3, stored) = (v3(&endpoint, &[])?, answered("2.v3.json")?);
+    let (v3, stored) = (v3(&endpoint, &[])?, recorded_response("2.v3.json")?);
     ensure!(v3 == stored, "{v3:#}\ninstead of {stored:#}");
     Ok(())
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, ensure};
 use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::etcdctl::Etcdctl;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 const ALL: [usize; 3] = [0, 1, 2];
 /// The number of member restarts.
@@ -31,14 +31,14 @@ fn write(at: &str, round: usize) -> Result<()> {
     }
     // An empty line ends each section: the comparisons, the success operations and the failure operations.
     let _ = writeln!(ops, "del other-{} other-{}\n\n", round % 7, round % 7 + 2);
-    wait_for("a transaction", PATIENCE, || Etcdctl::at(at).run_with_input(&["txn"], ops.as_bytes()))?;
-    wait_for("a put", PATIENCE, || Etcdctl::at(at).run(&["put", &format!("other-{}", round % 9), "1"]))?;
+    wait_for("a transaction", TIMEOUT, || Etcdctl::at(at).run_with_input(&["txn"], ops.as_bytes()))?;
+    wait_for("a put", TIMEOUT, || Etcdctl::at(at).run(&["put", &format!("other-{}", round % 9), "1"]))?;
     Ok(())
 }
 
 /// Waits until all members have the same keyspace hash and revision.
-fn are_equal(cluster: &Cluster<'_>) -> Result<()> {
-    wait_for("equal members", PATIENCE, || {
+fn wait_for_equal_hashes(cluster: &Cluster<'_>) -> Result<()> {
+    wait_for("equal members", TIMEOUT, || {
         let mut hashes = Vec::new();
         for member in ALL {
             let answer = Etcdctl::at(address(cluster, member)).run(&["endpoint", "hashkv", "-w", "json"])?;
@@ -85,57 +85,57 @@ fn members_keep_their_v3_keys() -> Result<()> {
             // The sleep only varies the timing of the kill. Any timing is valid.
             std::thread::sleep(Duration::from_millis(700 + 300 * (round as u64 % 4)));
             if round % 4 == 3 {
-                member.process()?.terminate(PATIENCE)?;
+                member.process()?.terminate(TIMEOUT)?;
             } else {
                 member.kill9()?;
             }
             member.start()?;
-            member.wait_healthy(PATIENCE)
+            member.wait_healthy(TIMEOUT)
         });
         stop.store(true, Ordering::Relaxed);
         writer.join().map_err(|_| anyhow!("the writer has panicked"))??;
         ended
     })?;
-    are_equal(&cluster)?;
+    wait_for_equal_hashes(&cluster)?;
     // Kill all members at once, so that none can recover from another's memory.
     cluster.members.iter_mut().try_for_each(Member::kill9)?;
     cluster.start()?;
-    are_equal(&cluster)?;
+    wait_for_equal_hashes(&cluster)?;
     let found = Etcdctl::at(&all).run(&["get", "key-49", "--print-value-only"])?;
     ensure!(found.starts_with(&format!("{}-v", round - 1)), "{found}, after {round} rounds");
 
     let leader = cluster.wait_leader(&ALL)?;
-    let away = (leader + 1) % 3;
-    cluster.members[away].kill9()?;
+    let lagging = (leader + 1) % 3;
+    cluster.members[lagging].kill9()?;
     let large = vec![b'v'; MIB];
     for key in 0..LARGE {
-        wait_for("a large value", PATIENCE, || {
+        wait_for("a large value", TIMEOUT, || {
             Etcdctl::at(&all).run_with_input(&["put", &format!("large-{key}")], &large)
         })?;
     }
-    cluster.members[away].start()?;
+    cluster.members[lagging].start()?;
     for round in 0..20 {
         write(&address(&cluster, leader), round)?;
     }
-    cluster.members[away].process()?.wait_for_log("installing a snapshot from the leader", PATIENCE)?;
-    cluster.members[away].wait_healthy(PATIENCE)?;
-    are_equal(&cluster)?;
-    cluster.members[away].kill9()?;
-    cluster.members[away].start()?;
-    are_equal(&cluster)?;
+    cluster.members[lagging].process()?.wait_for_log("installing a snapshot from the leader", TIMEOUT)?;
+    cluster.members[lagging].wait_healthy(TIMEOUT)?;
+    wait_for_equal_hashes(&cluster)?;
+    cluster.members[lagging].kill9()?;
+    cluster.members[lagging].start()?;
+    wait_for_equal_hashes(&cluster)?;
 
     // Compaction and defragmentation must free the space of deleted keys.
-    let dir = cluster.members[away].data_dir.join("member/keyspace");
+    let dir = cluster.members[lagging].data_dir.join("member/keyspace");
     ensure!(disk_usage(&dir)? > (LARGE * MIB) as u64);
     Etcdctl::at(&all).run(&["del", "large-", "--prefix"])?;
     let status = Etcdctl::at(address(&cluster, leader)).run(&["get", "key-01", "-w", "json"])?;
     let status: serde_json::Value = serde_json::from_str(&status)?;
     Etcdctl::at(&all).run(&["compact", &status["header"]["revision"].to_string()])?;
-    wait_for("free space", PATIENCE, || {
-        Etcdctl::at(address(&cluster, away)).run(&["defrag"])?;
+    wait_for("free space", TIMEOUT, || {
+        Etcdctl::at(address(&cluster, lagging)).run(&["defrag"])?;
         let used = disk_usage(&dir)?;
         ensure!(used < 4 * MIB as u64, "{used} bytes are used");
         Ok(())
     })?;
-    are_equal(&cluster)
+    wait_for_equal_hashes(&cluster)
 }

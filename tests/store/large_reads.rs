@@ -6,23 +6,23 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, ensure};
 use weft_tests::cluster::Cluster;
 use weft_tests::http::{self, Request};
-use weft_tests::large_answers::{self, DIRECTORY_MIB, MIB};
+use weft_tests::large_responses::{self, DIRECTORY_MIB, MIB};
 use weft_tests::process::{CPU_TICK, Process};
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::PATIENCE;
+use weft_tests::wait::TIMEOUT;
 
 const READERS: usize = 12;
 
 fn read_directory(endpoint: MemberEndpoint<'_>) -> Result<()> {
     let request = Request { target: "/v2/keys/d?recursive=true", ..Request::default() };
-    let reply = http::send(endpoint.ns, endpoint.address, &request, PATIENCE)?;
+    let reply = http::send(endpoint.ns, endpoint.address, &request, TIMEOUT)?;
     let is_whole = reply.status == 200 && reply.body.len() > DIRECTORY_MIB * MIB;
     ensure!(is_whole, "status {}, {} bytes: {:.200}", reply.status, reply.body.len(), reply.text());
     Ok(())
 }
 
 /// Returns the CPU time of the threads that serve peer connections, and the CPU time of the whole process.
-fn processor_times(member: &Process) -> Result<(Duration, Duration)> {
+fn cpu_times(member: &Process) -> Result<(Duration, Duration)> {
     let mut ticks = Vec::new();
     for task in std::fs::read_dir(format!("/proc/{}/task", member.pid()))? {
         // The thread may have just exited.
@@ -40,15 +40,15 @@ fn processor_times(member: &Process) -> Result<(Duration, Duration)> {
 /// On the peer threads, large responses would delay heartbeats and cost the leader its leadership. In a
 /// single-member cluster those threads have no other work, so they must stay nearly idle.
 #[test]
-fn large_reads_keep_off_the_threads_that_carry_heartbeats() -> Result<()> {
-    let mut cluster = Cluster::lone()?;
+fn large_reads_do_not_run_on_the_peer_threads() -> Result<()> {
+    let mut cluster = Cluster::standalone()?;
     cluster.start()?;
     let endpoint = cluster.members[0].endpoint();
     let value = "v".repeat(MIB);
     for n in 0..DIRECTORY_MIB {
         endpoint.set(&format!("/d/{n}"), &value)?;
     }
-    let before = processor_times(cluster.members[0].process()?)?;
+    let before = cpu_times(cluster.members[0].process()?)?;
     thread::scope(|scope| {
         let readers: Vec<_> = (0..READERS).map(|_| scope.spawn(|| read_directory(endpoint))).collect();
         while readers.iter().any(|reader| !reader.is_finished()) {
@@ -56,15 +56,15 @@ fn large_reads_keep_off_the_threads_that_carry_heartbeats() -> Result<()> {
         }
         readers.into_iter().try_for_each(|reader| reader.join().map_err(|_| anyhow!("a reader panicked"))?)
     })?;
-    let after = processor_times(cluster.members[0].process()?)?;
+    let after = cpu_times(cluster.members[0].process()?)?;
     let (links, all) = (after.0.saturating_sub(before.0), after.1.saturating_sub(before.1));
     ensure!(links < all / 10, "the peer threads used {links:?} of the member's {all:?} of CPU time");
     Ok(())
 }
 
 #[test]
-fn large_answers_as_json_are_whole_and_others_are_answered() -> Result<()> {
-    let mut cluster = Cluster::lone()?;
+fn large_json_responses_are_complete_and_do_not_block_other_clients() -> Result<()> {
+    let mut cluster = Cluster::standalone()?;
     cluster.start()?;
-    large_answers::read_beside(cluster.members[0].endpoint()).map(drop)
+    large_responses::measure_concurrent_reads(cluster.members[0].endpoint()).map(drop)
 }

@@ -12,18 +12,18 @@ use weft_tests::h2::{self, H2};
 use weft_tests::http::{self, Exchange, Request};
 use weft_tests::memory_group::MemoryGroup;
 use weft_tests::ports::free_addresses;
-use weft_tests::process::raise_files;
-use weft_tests::raw::Raw;
+use weft_tests::process::raise_file_limit;
+use weft_tests::raw::RawConnection;
 use weft_tests::tutorial::make_certificates;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 /// The minimum time that a member waits before it disconnects a slow client.
 const LEAST_TIME_FOR_SLOW_CLIENTS: Duration = Duration::from_secs(10);
 const FORM: &str = "Content-Type: application/x-www-form-urlencoded";
 
-fn single() -> Result<(Cluster<'static>, MemberEndpoint<'static>)> {
-    let mut cluster = Cluster::lone()?;
+fn start_single_member() -> Result<(Cluster<'static>, MemberEndpoint<'static>)> {
+    let mut cluster = Cluster::standalone()?;
     cluster.start()?;
     let endpoint = cluster.members[0].endpoint();
     Ok((cluster, endpoint))
@@ -43,7 +43,7 @@ fn watchers(endpoint: &MemberEndpoint<'_>) -> Result<u64> {
 }
 
 fn wait_watchers(endpoint: &MemberEndpoint<'_>, count: u64) -> Result<()> {
-    wait_for(&format!("{count} watchers"), PATIENCE, || {
+    wait_for(&format!("{count} watchers"), TIMEOUT, || {
         let now = watchers(endpoint)?;
         ensure!(now == count, "{now}");
         Ok(())
@@ -55,26 +55,26 @@ fn wait_watchers(endpoint: &MemberEndpoint<'_>, count: u64) -> Result<()> {
 #[test]
 fn ten_thousand_watches_wait_and_take_little_memory() -> Result<()> {
     const EACH_KIB: u64 = 8;
-    let files = raise_files()?;
+    let files = raise_file_limit()?;
     let watches = (files / 2).min(10_000);
-    let (mut cluster, endpoint) = single()?;
+    let (mut cluster, endpoint) = start_single_member()?;
     let before = cluster.members[0].process()?.resident_kib()?;
     let watch = get("/v2/keys/waited?wait=true");
-    let open = |_| Raw::open(endpoint.address, watch.as_bytes());
+    let open = |_| RawConnection::open(endpoint.address, watch.as_bytes());
     let mut waiting = (0..watches).map(open).collect::<Result<Vec<_>>>()?;
     wait_watchers(&endpoint, watches)?;
     let grown = cluster.members[0].process()?.resident_kib()? - before;
     ensure!(grown <= EACH_KIB * watches, "{grown} KiB for {watches} watches");
     endpoint.set("/waited", "done")?;
     for client in &mut waiting {
-        let event = client.read_until(PATIENCE, |said| said.ends_with(b"\r\n0\r\n\r\n"))?;
+        let event = client.read_until(TIMEOUT, |output| output.ends_with(b"\r\n0\r\n\r\n"))?;
         ensure!(String::from_utf8_lossy(&event).contains("\"value\":\"done\""));
     }
     wait_watchers(&endpoint, 0)?;
     for client in &mut waiting[..10] {
         client.send(get("/v2/keys/waited").as_bytes())?;
-        let said = client.read_until(PATIENCE, |said| said.ends_with(b"}\n"))?;
-        ensure!(String::from_utf8_lossy(&said).contains("\"action\":\"get\""));
+        let output = client.read_until(TIMEOUT, |output| output.ends_with(b"}\n"))?;
+        ensure!(String::from_utf8_lossy(&output).contains("\"action\":\"get\""));
     }
     Ok(())
 }
@@ -85,7 +85,7 @@ fn ten_thousand_watches_wait_and_take_little_memory() -> Result<()> {
 #[ignore = "needs root: tests/run"]
 fn a_member_with_little_memory_survives_the_worst_requests() -> Result<()> {
     const EACH: usize = 40;
-    raise_files()?;
+    raise_file_limit()?;
     let dir = tempfile::tempdir()?;
     let group = MemoryGroup::new(256 << 20)?;
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
@@ -106,7 +106,7 @@ fn a_member_with_little_memory_survives_the_worst_requests() -> Result<()> {
     ];
     let send = |request: &String| -> std::io::Result<()> {
         let mut tcp = TcpStream::connect(endpoint.address)?;
-        tcp.set_read_timeout(Some(PATIENCE))?;
+        tcp.set_read_timeout(Some(TIMEOUT))?;
         // It may be refused before all of it is sent.
         let _ = tcp.write_all(request.as_bytes());
         let _ = tcp.read(&mut [0; 64]);
@@ -125,47 +125,49 @@ fn a_member_with_little_memory_survives_the_worst_requests() -> Result<()> {
 /// This guards against request smuggling. Users behind a proxy share connections, so one could inject a
 /// request for another, or receive another's response.
 #[test]
-fn what_a_watch_carries_with_it_is_no_request() -> Result<()> {
-    let (_cluster, endpoint) = single()?;
+fn body_of_a_watch_request_is_not_parsed_as_a_request() -> Result<()> {
+    let (_cluster, endpoint) = start_single_member()?;
     let hidden = "PUT /v2/keys/hidden?value=1 HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n";
     let length = hidden.len();
     let watch = format!(
         "GET /v2/keys/a?wait=true HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{hidden}"
     );
-    let mut raw = Raw::open(endpoint.address, watch.as_bytes())?;
+    let mut raw = RawConnection::open(endpoint.address, watch.as_bytes())?;
     wait_watchers(&endpoint, 1)?;
     endpoint.set("/a", "1")?;
-    raw.read_until(PATIENCE, |said| said.ends_with(b"0\r\n\r\n"))?;
+    raw.read_until(TIMEOUT, |output| output.ends_with(b"0\r\n\r\n"))?;
     // Once this request is answered or the connection is closed, the member has consumed all earlier bytes.
-    let _ = raw
-        .send(get("/version").as_bytes())
-        .and_then(|()| raw.read_until(PATIENCE, |said| said.windows(10).any(|part| part == b"etcdserver")));
+    let _ = raw.send(get("/version").as_bytes()).and_then(|()| {
+        raw.read_until(TIMEOUT, |output| output.windows(10).any(|part| part == b"etcdserver"))
+    });
     ensure!(endpoint.get("/v2/keys/hidden")?.status == 404);
     Ok(())
 }
 
 /// Without the `Host` check, a web page could reach a member on a loopback address through DNS rebinding.
 #[test]
-fn a_loopback_url_answers_to_its_own_names_and_all_addresses_are_heard() -> Result<()> {
-    let (_own, endpoint) = single()?;
-    let mut page = Raw::open(endpoint.address, b"GET /version HTTP/1.1\r\nHost: page.example\r\n\r\n")?;
-    ensure!(page.head(PATIENCE)?.starts_with("HTTP/1.1 403 "));
+fn loopback_listener_rejects_foreign_hosts_and_wildcard_listener_accepts_ipv6() -> Result<()> {
+    let (_own, endpoint) = start_single_member()?;
+    let mut page =
+        RawConnection::open(endpoint.address, b"GET /version HTTP/1.1\r\nHost: page.example\r\n\r\n")?;
+    ensure!(page.head(TIMEOUT)?.starts_with("HTTP/1.1 403 "));
     let mut everywhere = Cluster::on_loopback(Server::Weft, 1)?;
     let port = everywhere.members[0].endpoint().address.port();
     everywhere.members[0].set_flag("listen-client-urls", &format!("http://0.0.0.0:{port}"))?;
     everywhere.start()?;
-    let mut six = Raw::open((std::net::Ipv6Addr::LOCALHOST, port).into(), get("/version").as_bytes())
-        .context("this test needs the address ::1")?;
-    ensure!(six.head(PATIENCE)?.starts_with("HTTP/1.1 200 "));
+    let mut six =
+        RawConnection::open((std::net::Ipv6Addr::LOCALHOST, port).into(), get("/version").as_bytes())
+            .context("this test needs the address ::1")?;
+    ensure!(six.head(TIMEOUT)?.starts_with("HTTP/1.1 200 "));
     Ok(())
 }
 
 /// Runs every kind of Slowloris attack concurrently, alongside a well-behaved client.
 #[test]
-fn who_dribbles_is_dropped_in_time_and_nobody_else_notices() -> Result<()> {
+fn slow_clients_time_out_without_affecting_others() -> Result<()> {
     let certs = tempfile::tempdir()?;
     make_certificates(certs.path())?;
-    let mut cluster = Cluster::lone()?;
+    let mut cluster = Cluster::standalone()?;
     let member = &mut cluster.members[0];
     let endpoint = member.endpoint();
     let [tls] = free_addresses()?;
@@ -180,9 +182,10 @@ fn who_dribbles_is_dropped_in_time_and_nobody_else_notices() -> Result<()> {
     let body = put_head("slow", 100_000);
     let mut call = H2::open(plain, 65_535)?;
     let unfinished = call.begin_call("/etcdserverpb.KV/Put", &[0, 0, 0, 0, 9])?;
-    let closed = |address, first: &[u8], drip: &[u8]| Raw::open(address, first)?.until_closed(drip, PATIENCE);
+    let closed =
+        |address, first: &[u8], drip: &[u8]| RawConnection::open(address, first)?.until_closed(drip, TIMEOUT);
     let (stopped, ends) = std::thread::scope(|scope| {
-        let silent = Raw::open(plain, b"");
+        let silent = RawConnection::open(plain, b"");
         let cases = [
             ("a silent TLS client", tls, b"".as_slice(), b"".as_slice(), ""),
             ("half a TLS hello", tls, half_hello, b"", ""),
@@ -207,7 +210,7 @@ fn who_dribbles_is_dropped_in_time_and_nobody_else_notices() -> Result<()> {
         (stopped, threads.map(|(what, status, thread)| (what, status, thread.join())))
     });
     stopped?;
-    call.wait(PATIENCE, |frame| frame.is(h2::HEADERS, unfinished)).context("a stalled gRPC call")?;
+    call.wait(TIMEOUT, |frame| frame.is(h2::HEADERS, unfinished)).context("a stalled gRPC call")?;
     for (what, status, ended) in ends {
         let ended = ended.map_err(|_| anyhow::anyhow!("panic"))?.context(what)?;
         ensure!(ended.after >= LEAST_TIME_FOR_SLOW_CLIENTS, "{what}: closed after {:?}", ended.after);
@@ -225,24 +228,24 @@ fn who_dribbles_is_dropped_in_time_and_nobody_else_notices() -> Result<()> {
         }
     }
     let process = cluster.members[0].process()?;
-    for told in [
+    for message in [
         "TLS handshake took too long",
         "request headers took too long to arrive",
         "form did not arrive in time",
     ] {
-        let line = process.wait_for_log(told, PATIENCE)?;
+        let line = process.wait_for_log(message, TIMEOUT)?;
         ensure!(line.contains("from=127.0.0.1:"), "{line}");
     }
-    for told in ["request headers took", "form did not arrive in time"] {
-        let lines = process.log().lines().filter(|l| l.contains(told)).count();
-        ensure!(lines == 1, "one line of `{told}` for all from one address: {lines}");
+    for message in ["request headers took", "form did not arrive in time"] {
+        let lines = process.log().lines().filter(|l| l.contains(message)).count();
+        ensure!(lines == 1, "one line of `{message}` for all from one address: {lines}");
     }
     Ok(())
 }
 
 #[test]
-fn what_is_too_large_is_refused_with_etcds_words_where_it_has_any() -> Result<()> {
-    let (_cluster, endpoint) = single()?;
+fn oversized_requests_are_rejected_with_etcd_compatible_errors() -> Result<()> {
+    let (_cluster, endpoint) = start_single_member()?;
     let address = endpoint.address;
     let long = "x".repeat(200 << 10);
     let many = "X: y\r\n".repeat(101);
@@ -251,24 +254,24 @@ fn what_is_too_large_is_refused_with_etcds_words_where_it_has_any() -> Result<()
         ("a request line", get(&format!("/v2/keys/?x={}", &long[..70_000])), "414"),
         ("headers", format!("GET /version HTTP/1.1\r\nHost: localhost\r\n{many}\r\n"), "431"),
     ] {
-        let mut client = Raw::open(address, b"")?;
+        let mut client = RawConnection::open(address, b"")?;
         // It may be refused before all of it is sent.
         let _ = client.send(request.as_bytes());
-        let ended = client.until_closed(b"", PATIENCE).context(what)?;
+        let ended = client.until_closed(b"", TIMEOUT).context(what)?;
         ensure!(ended.text().starts_with(&format!("HTTP/1.1 {status} ")), "{what}: {}", ended.text());
     }
 
     let too_large = "{\"errorCode\":210,\"message\":\"Invalid POST form\",\"cause\":\"http: POST too large\",\"index\":0}\n";
     // The error arrives before the client has sent the body.
     let declared =
-        Raw::open(address, put_head("a", (10 << 20) + 1).as_bytes())?.until_closed(b"", PATIENCE)?;
+        RawConnection::open(address, put_head("a", (10 << 20) + 1).as_bytes())?.until_closed(b"", TIMEOUT)?;
     ensure!(
         declared.text().starts_with("HTTP/1.1 400") && declared.text().ends_with(too_large),
         "{declared:?}"
     );
     let head =
         format!("PUT /v2/keys/a HTTP/1.1\r\nHost: localhost\r\n{FORM}\r\nTransfer-Encoding: chunked\r\n\r\n");
-    let mut chunked = Raw::open(address, head.as_bytes())?;
+    let mut chunked = RawConnection::open(address, head.as_bytes())?;
     let chunk = format!("100000\r\n{}\r\n", "v".repeat(1 << 20));
     // The server responds once the limit is exceeded, possibly before it has the whole body.
     for _ in 0..11 {
@@ -276,35 +279,36 @@ fn what_is_too_large_is_refused_with_etcds_words_where_it_has_any() -> Result<()
             break;
         }
     }
-    let ended = chunked.until_closed(b"", PATIENCE)?;
+    let ended = chunked.until_closed(b"", TIMEOUT)?;
     ensure!(ended.text().contains(too_large), "{}", ended.text());
     endpoint.set("/large", &"v".repeat((10 << 20) - 6)).context("the largest form")?;
 
     let mut h2 = H2::open(address, 65_535)?;
     for (length, status) in [(140 << 10, 431), (100 << 10, 200)] {
         let stream = h2.get_with_header("/version", length)?;
-        let head = h2.wait(PATIENCE, |frame| frame.is(h2::HEADERS, stream))?;
+        let head = h2.wait(TIMEOUT, |frame| frame.is(h2::HEADERS, stream))?;
         ensure!(head.status()? == status, "{length} bytes: {head:?}");
     }
     // A header block with this many frames counts as abuse. The connection may close before the last frames
     // are sent.
     let _ = h2.get_with_header("/version", 400 << 10);
-    ensure!(h2.wait(PATIENCE, |frame| frame.kind == h2::GOAWAY)?.code()? == h2::ENHANCE_YOUR_CALM);
+    ensure!(h2.wait(TIMEOUT, |frame| frame.kind == h2::GOAWAY)?.code()? == h2::ENHANCE_YOUR_CALM);
     endpoint.set("/small", "v").map(drop)
 }
 
 /// A limit of 372 file descriptors allows 44 client connections, of which 33 may be watches.
 #[test]
-fn a_full_member_lets_in_who_asks_and_keeps_its_own_descriptors() -> Result<()> {
+fn connection_limit_evicts_idle_clients_and_reserves_descriptors() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     cluster.members[0].limit_files(372);
     cluster.start()?;
     let endpoint = cluster.members[0].endpoint();
     let address = endpoint.address;
 
-    let idle: Vec<Raw> = (0..400).map(|_| Raw::open(address, b"")).collect::<Result<_>>()?;
-    wait_for("the oldest idle ones to be closed", PATIENCE, || {
-        let open = idle.iter().map(Raw::is_quiet).collect::<Result<Vec<_>>>()?;
+    let idle: Vec<RawConnection> =
+        (0..400).map(|_| RawConnection::open(address, b"")).collect::<Result<_>>()?;
+    wait_for("the oldest idle ones to be closed", TIMEOUT, || {
+        let open = idle.iter().map(RawConnection::is_quiet).collect::<Result<Vec<_>>>()?;
         let count = open.iter().filter(|open| **open).count();
         ensure!(count <= 44, "{count} are open");
         ensure!(!open[0], "the oldest is");
@@ -313,12 +317,12 @@ fn a_full_member_lets_in_who_asks_and_keeps_its_own_descriptors() -> Result<()> 
     endpoint.set("/a", "1").context("an idle connection makes room")?;
     cluster.members[0]
         .process()?
-        .wait_for_log("closing those that were idle longest to admit new ones", PATIENCE)?;
+        .wait_for_log("closing those that were idle longest to admit new ones", TIMEOUT)?;
 
     let mut watches = Vec::new();
     for _ in 0..33 {
-        let mut watch = Raw::open(address, get("/v2/keys/w?wait=true").as_bytes())?;
-        ensure!(watch.head(PATIENCE)?.starts_with("HTTP/1.1 200"), "a watch");
+        let mut watch = RawConnection::open(address, get("/v2/keys/w?wait=true").as_bytes())?;
+        ensure!(watch.head(TIMEOUT)?.starts_with("HTTP/1.1 200"), "a watch");
         watches.push(watch);
     }
     let refused = endpoint.get("/v2/keys/w?wait=true")?;
@@ -330,12 +334,13 @@ fn a_full_member_lets_in_who_asks_and_keeps_its_own_descriptors() -> Result<()> 
 
     // Eleven slow requests occupy the remaining connections for several seconds.
     let head = put_head("slow", 100_000);
-    let mut slow: Vec<Raw> = (0..11).map(|_| Raw::open(address, head.as_bytes())).collect::<Result<_>>()?;
-    let turned_away = wait_for("all connections to be in use", PATIENCE, || {
+    let mut slow: Vec<RawConnection> =
+        (0..11).map(|_| RawConnection::open(address, head.as_bytes())).collect::<Result<_>>()?;
+    let turned_away = wait_for("all connections to be in use", TIMEOUT, || {
         let reply = endpoint.get("/v2/keys/a")?;
         if reply.status != 503 {
             // A slow client was rejected because an earlier request still held a slot, which is now free.
-            slow.push(Raw::open(address, head.as_bytes())?);
+            slow.push(RawConnection::open(address, head.as_bytes())?);
         }
         ensure!(reply.status == 503, "{}", reply.status);
         Ok(reply)
@@ -345,9 +350,9 @@ fn a_full_member_lets_in_who_asks_and_keeps_its_own_descriptors() -> Result<()> 
         "{}",
         turned_away.text()
     );
-    cluster.members[0].process()?.wait_for_log("connection rejected: all connections", PATIENCE)?;
+    cluster.members[0].process()?.wait_for_log("connection rejected: all connections", TIMEOUT)?;
     drop(slow);
-    wait_for("a free connection slot", PATIENCE, || endpoint.set("/a", "2"))?;
+    wait_for("a free connection slot", TIMEOUT, || endpoint.set("/a", "2"))?;
     drop((idle, watches));
     wait_watchers(&endpoint, 0)?;
     ensure!(
@@ -361,10 +366,10 @@ fn a_full_member_lets_in_who_asks_and_keeps_its_own_descriptors() -> Result<()> 
 /// event exceeds the kernel's socket buffers, because otherwise the connection would merely look idle.
 #[test]
 fn a_watcher_that_never_reads_is_cut_off() -> Result<()> {
-    let (mut cluster, endpoint) = single()?;
+    let (mut cluster, endpoint) = start_single_member()?;
     let request = get("/v2/keys/w?wait=true&stream=true");
-    let watches: Vec<Raw> =
-        (0..20).map(|_| Raw::open(endpoint.address, request.as_bytes())).collect::<Result<_>>()?;
+    let watches: Vec<RawConnection> =
+        (0..20).map(|_| RawConnection::open(endpoint.address, request.as_bytes())).collect::<Result<_>>()?;
     wait_watchers(&endpoint, 20)?;
     let value = "v".repeat(5 << 20);
     for _ in 0..5 {
@@ -372,7 +377,7 @@ fn a_watcher_that_never_reads_is_cut_off() -> Result<()> {
         endpoint.set("/w?noValueOnSuccess=true", &value)?;
     }
     wait_watchers(&endpoint, 0)?;
-    let line = cluster.members[0].process()?.wait_for_log("it stopped reading its response", PATIENCE)?;
+    let line = cluster.members[0].process()?.wait_for_log("it stopped reading its response", TIMEOUT)?;
     ensure!(line.contains("from=127.0.0.1:"), "{line}");
     drop(watches);
     Ok(())
@@ -381,14 +386,14 @@ fn a_watcher_that_never_reads_is_cut_off() -> Result<()> {
 /// The body of a rejected request may arrive after the response, and must not be parsed as the next request.
 /// The member may also close the connection.
 #[test]
-fn what_is_left_of_a_refused_request_is_passed_over() -> Result<()> {
-    let (_cluster, endpoint) = single()?;
+fn body_of_a_rejected_request_is_discarded() -> Result<()> {
+    let (_cluster, endpoint) = start_single_member()?;
     let (head, body) = ("PUT /nothing HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n", "<<<`````>");
     let ask_next = |first: &str, rest: &str| {
-        let mut connection = Raw::open(endpoint.address, first.as_bytes())?;
+        let mut connection = RawConnection::open(endpoint.address, first.as_bytes())?;
         // It may be closed already.
         let _ = connection.send(rest.as_bytes()).and_then(|()| connection.send(get("/version").as_bytes()));
-        connection.read_until(PATIENCE, |said| said.windows(10).any(|part| part == b"etcdserver"))
+        connection.read_until(TIMEOUT, |output| output.windows(10).any(|part| part == b"etcdserver"))
     };
     // Repeat, because the outcome depends on when the body arrives.
     for _ in 0..200 {
@@ -402,8 +407,8 @@ fn what_is_left_of_a_refused_request_is_passed_over() -> Result<()> {
 /// Each response has 33 MiB, and 48 MiB may be in flight to one address. Further large responses wait, but
 /// small ones do not.
 #[test]
-fn large_answers_that_nobody_reads_share_a_room_of_their_own() -> Result<()> {
-    let (mut cluster, endpoint) = single()?;
+fn unread_large_responses_share_a_separate_memory_budget() -> Result<()> {
+    let (mut cluster, endpoint) = start_single_member()?;
     let value = "v".repeat(4 << 20);
     for n in 0..8 {
         endpoint.set(&format!("/large/{n}"), &value)?;
@@ -411,45 +416,46 @@ fn large_answers_that_nobody_reads_share_a_room_of_their_own() -> Result<()> {
     endpoint.set("/small", "v")?;
     let before = cluster.members[0].process()?.resident_kib()?;
     let request = get("/v2/keys/large?recursive=true");
-    let readers: Vec<Raw> =
-        (0..8).map(|_| Raw::open(endpoint.address, request.as_bytes())).collect::<Result<_>>()?;
+    let readers: Vec<RawConnection> =
+        (0..8).map(|_| RawConnection::open(endpoint.address, request.as_bytes())).collect::<Result<_>>()?;
     // Peek at the responses without consuming them.
     let begun = || -> Result<Vec<String>> {
-        let said = readers.iter().map(Raw::peek).collect::<Result<Vec<_>>>()?;
-        Ok(said.into_iter().filter(|said| !said.is_empty()).collect())
+        let responses = readers.iter().map(RawConnection::peek).collect::<Result<Vec<_>>>()?;
+        Ok(responses.into_iter().filter(|responses| !responses.is_empty()).collect())
     };
-    wait_for("an answer", PATIENCE, || begun()?.pop().context("none yet"))?;
+    wait_for("an answer", TIMEOUT, || begun()?.pop().context("none yet"))?;
     ensure!(endpoint.value("/small", false)? == "v", "small ones go on");
     // A client that reads nothing for twenty seconds is disconnected, which frees its share of the budget.
-    cluster.members[0].process()?.wait_for_log("it stopped reading its response", PATIENCE)?;
+    cluster.members[0].process()?.wait_for_log("it stopped reading its response", TIMEOUT)?;
     let grown = cluster.members[0].process()?.resident_kib()?.saturating_sub(before) / 1024;
     ensure!(grown < 600, "{grown} MiB more");
-    let said = begun()?;
+    let responses = begun()?;
     ensure!(
-        said.len() < readers.len() && said.iter().all(|said| said.starts_with("HTTP/1.1 200")),
-        "{said:?}"
+        responses.len() < readers.len()
+            && responses.iter().all(|responses| responses.starts_with("HTTP/1.1 200")),
+        "{responses:?}"
     );
     drop(readers);
     let large = Request { target: "/v2/keys/large?recursive=true", ..Request::default() };
-    let reply = http::send(endpoint.ns, endpoint.address, &large, PATIENCE)?;
+    let reply = http::send(endpoint.ns, endpoint.address, &large, TIMEOUT)?;
     ensure!(reply.status == 200 && reply.body.len() > 32 << 20, "{}", reply.status);
     Ok(())
 }
 
 /// Without a quorum, a member queues proposals up to a limit.
 #[test]
-fn proposals_that_nobody_can_carry_out_are_bounded() -> Result<()> {
-    raise_files()?;
+fn pending_proposals_are_bounded_without_a_quorum() -> Result<()> {
+    raise_file_limit()?;
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
     cluster.start()?;
     cluster.members[1].kill9()?;
     cluster.members[2].kill9()?;
     // Restart the member, so that it knows of no leader, regardless of its election timeout.
-    cluster.members[0].process()?.terminate(PATIENCE)?;
+    cluster.members[0].process()?.terminate(TIMEOUT)?;
     cluster.members[0].push_flag(LONGEST_TIMEOUTS);
     cluster.members[0].start()?;
     let endpoint = cluster.members[0].endpoint();
-    wait_for("no leader", PATIENCE, || {
+    wait_for("no leader", TIMEOUT, || {
         ensure!(endpoint.get("/v2/members/leader")?.status == 503);
         Ok(())
     })?;
@@ -457,46 +463,47 @@ fn proposals_that_nobody_can_carry_out_are_bounded() -> Result<()> {
     // One address may have 2,048 pending proposals. Further ones are rejected immediately, because there is
     // no leader.
     let request = format!("{}value=v", put_head("a", 7));
-    let mut writers: Vec<Raw> = (0..2200).map(|_| Raw::open(endpoint.address, b"")).collect::<Result<_>>()?;
+    let mut writers: Vec<RawConnection> =
+        (0..2200).map(|_| RawConnection::open(endpoint.address, b"")).collect::<Result<_>>()?;
     for writer in &mut writers {
         writer.send(request.as_bytes())?;
     }
     ensure!(endpoint.get("/v2/keys/")?.status == 200, "a read that needs no leader goes on");
-    wait_for("the refusals", PATIENCE, || {
-        let said = writers.iter().map(Raw::peek).collect::<Result<Vec<_>>>()?;
-        let answered = said.iter().filter(|said| !said.is_empty()).count();
+    wait_for("the refusals", TIMEOUT, || {
+        let response = writers.iter().map(RawConnection::peek).collect::<Result<Vec<_>>>()?;
+        let answered = response.iter().filter(|response| !response.is_empty()).count();
         ensure!(answered >= 2200 - 2048, "{answered} are answered");
         Ok(())
     })?;
-    cluster.members[0].process()?.wait_for_log("too many requests", PATIENCE)?;
+    cluster.members[0].process()?.wait_for_log("too many requests", TIMEOUT)?;
 
     cluster.members[1].start()?;
     cluster.members[2].start()?;
     let mut refused = 0;
     for writer in &mut writers {
-        let said = writer.read_until(PATIENCE, |said| said.ends_with(b"}\n"))?;
-        let said = String::from_utf8_lossy(&said);
-        if said.starts_with("HTTP/1.1 500") && said.contains("\"etcdserver: too many requests\"") {
+        let response = writer.read_until(TIMEOUT, |response| response.ends_with(b"}\n"))?;
+        let response = String::from_utf8_lossy(&response);
+        if response.starts_with("HTTP/1.1 500") && response.contains("\"etcdserver: too many requests\"") {
             refused += 1;
         } else {
             // A write is lost if the leader changes again.
-            ensure!(said.starts_with("HTTP/1.1 20") || said.contains("timed out"), "{said}");
+            ensure!(response.starts_with("HTTP/1.1 20") || response.contains("timed out"), "{response}");
         }
     }
     ensure!(refused == 2200 - 2048, "{refused} were refused");
-    wait_for("a write", PATIENCE, || endpoint.set("/a", "v")).map(drop)
+    wait_for("a write", TIMEOUT, || endpoint.set("/a", "v")).map(drop)
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_client_whose_host_is_gone_is_noticed() -> Result<()> {
+fn watch_of_an_unreachable_client_is_closed() -> Result<()> {
     let fabric = Fabric::new(&[Ipv4Addr::new(192, 168, 31, 63), Ipv4Addr::new(192, 168, 31, 65)])?;
     let mut cluster = Cluster::single(&fabric.hosts[0].ns, Server::Weft, fabric.hosts[0].address)?;
     cluster.start()?;
     let endpoint = cluster.members[0].endpoint();
     let request = Request { target: "/v2/keys/w?wait=true", ..Request::default() };
-    let mut watch = Exchange::start(Some(&fabric.hosts[1].ns), endpoint.address, &request, PATIENCE)?;
-    watch.wait_headers(PATIENCE)?;
+    let mut watch = Exchange::start(Some(&fabric.hosts[1].ns), endpoint.address, &request, TIMEOUT)?;
+    watch.wait_headers(TIMEOUT)?;
     wait_watchers(&endpoint, 1)?;
     fabric.set_cable(1, false)?;
     wait_watchers(&endpoint, 0)
@@ -504,22 +511,25 @@ fn a_client_whose_host_is_gone_is_noticed() -> Result<()> {
 
 /// Connections to the peer port must complete the handshake promptly.
 #[test]
-fn strangers_at_the_peer_port_are_few_and_do_not_stay() -> Result<()> {
-    let (mut cluster, _) = single()?;
+fn peer_connections_without_a_handshake_are_limited_and_time_out() -> Result<()> {
+    let (mut cluster, _) = start_single_member()?;
     let url = cluster.members[0].flag("listen-peer-urls").context("--listen-peer-urls")?;
     let peer: SocketAddr = url.trim_start_matches("http://").parse()?;
-    let strangers: Vec<Raw> = (0..100).map(|_| Raw::open(peer, b"")).collect::<Result<_>>()?;
+    let unknown_peers: Vec<RawConnection> =
+        (0..100).map(|_| RawConnection::open(peer, b"")).collect::<Result<_>>()?;
     // The connections would time out after 3 s anyway. The log check below shows that the limit closed them.
-    wait_for("most to be closed", PATIENCE, || {
-        let quiet = strangers.iter().map(Raw::is_quiet).collect::<Result<Vec<_>>>()?;
+    wait_for("most to be closed", TIMEOUT, || {
+        let quiet = unknown_peers.iter().map(RawConnection::is_quiet).collect::<Result<Vec<_>>>()?;
         let waiting = quiet.iter().filter(|quiet| **quiet).count();
         ensure!(waiting <= 8, "{waiting} wait");
         Ok(())
     })?;
-    wait_for("all to be closed", PATIENCE, || {
-        ensure!(!strangers.iter().map(Raw::is_quiet).collect::<Result<Vec<_>>>()?.contains(&true));
+    wait_for("all to be closed", TIMEOUT, || {
+        ensure!(
+            !unknown_peers.iter().map(RawConnection::is_quiet).collect::<Result<Vec<_>>>()?.contains(&true)
+        );
         Ok(())
     })?;
-    cluster.members[0].process()?.wait_for_log("have not said hello yet", PATIENCE)?;
+    cluster.members[0].process()?.wait_for_log("have not said hello yet", TIMEOUT)?;
     cluster.wait_healthy()
 }

@@ -7,17 +7,17 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Cluster;
 use weft_tests::h2::{self, H2, Http2Frame};
 use weft_tests::http::{self, Request};
-use weft_tests::raw::Raw;
+use weft_tests::raw::RawConnection;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 /// The member closes a connection that reads nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The default initial window size of HTTP/2.
-const USUAL: u32 = 65_535;
+const DEFAULT_WINDOW: u32 = 65_535;
 
-fn single(files: Option<u32>) -> Result<(Cluster<'static>, MemberEndpoint<'static>)> {
-    let mut cluster = Cluster::lone()?;
+fn start_single_member(files: Option<u32>) -> Result<(Cluster<'static>, MemberEndpoint<'static>)> {
+    let mut cluster = Cluster::standalone()?;
     // With this size limit, an unfinished request can hold its slot for hours.
     cluster.members[0].push_flag("--max-request-bytes=1073741824");
     if let Some(files) = files {
@@ -29,7 +29,7 @@ fn single(files: Option<u32>) -> Result<(Cluster<'static>, MemberEndpoint<'stati
 }
 
 fn wait_watchers(endpoint: &MemberEndpoint<'_>, count: u64) -> Result<()> {
-    wait_for(&format!("{count} watchers"), PATIENCE, || {
+    wait_for(&format!("{count} watchers"), TIMEOUT, || {
         let now = endpoint.get("/v2/stats/store")?.json()?["watchers"].as_u64().context("watchers")?;
         ensure!(now == count, "{now}");
         Ok(())
@@ -57,25 +57,26 @@ fn settings(frame: &Http2Frame) -> Result<Vec<(u16, u32)>> {
 }
 
 #[test]
-fn streams_and_windows_are_few_and_calls_that_time_out_do_no_harm() -> Result<()> {
-    let (mut cluster, endpoint) = single(None)?;
-    let mut client = H2::open(endpoint.address, USUAL)?;
-    let said = settings(&client.wait(PATIENCE, |frame| frame.kind == h2::SETTINGS && frame.flags == 0)?)?;
+fn streams_and_windows_are_limited_and_stream_resets_are_harmless() -> Result<()> {
+    let (mut cluster, endpoint) = start_single_member(None)?;
+    let mut client = H2::open(endpoint.address, DEFAULT_WINDOW)?;
+    let advertised =
+        settings(&client.wait(TIMEOUT, |frame| frame.kind == h2::SETTINGS && frame.flags == 0)?)?;
     for wanted in [(3, 4096), (4, 256 << 10), (6, 128 << 10)] {
-        ensure!(said.contains(&wanted), "{wanted:?} in {said:?}");
+        ensure!(advertised.contains(&wanted), "{wanted:?} in {advertised:?}");
     }
-    let more = client.wait(PATIENCE, |frame| frame.is(h2::WINDOW_UPDATE, 0))?;
+    let more = client.wait(TIMEOUT, |frame| frame.is(h2::WINDOW_UPDATE, 0))?;
     ensure!(more.payload == ((16 << 20) - 65_535_u32).to_be_bytes(), "{more:?}");
 
-    let streams: Vec<u32> = (0..4097).map(|_| client.hold_place()).collect::<Result<_>>()?;
-    let refused = client.wait(PATIENCE, |frame| frame.kind == h2::RST_STREAM)?;
+    let streams: Vec<u32> = (0..4097).map(|_| client.hold_request_slot()).collect::<Result<_>>()?;
+    let refused = client.wait(TIMEOUT, |frame| frame.kind == h2::RST_STREAM)?;
     ensure!((refused.stream, refused.code()?) == (streams[4096], h2::REFUSED_STREAM), "{refused:?}");
     ensure!(endpoint.get("/v2/keys/")?.status == 200, "other connections are served");
 
-    let mut client = H2::open(endpoint.address, USUAL)?;
+    let mut client = H2::open(endpoint.address, DEFAULT_WINDOW)?;
     client.open_and_reset("/v2/keys/a?wait=true", 200)?;
     let later = client.get("/version")?;
-    let answer = client.wait(PATIENCE, |frame| frame.kind == h2::GOAWAY || frame.stream == later)?;
+    let answer = client.wait(TIMEOUT, |frame| frame.kind == h2::GOAWAY || frame.stream == later)?;
     ensure!(answer.kind == h2::HEADERS, "{answer:?}");
     wait_watchers(&endpoint, 0)?;
     ensure!(cluster.members[0].process()?.is_running()?);
@@ -85,30 +86,31 @@ fn streams_and_windows_are_few_and_calls_that_time_out_do_no_harm() -> Result<()
 /// A limit of 280 file descriptors allows 16 connections and 32 concurrent requests in total. One connection
 /// may have 21 requests, and the last 8 slots are reserved for connections with few requests.
 #[test]
-fn requests_beyond_those_that_are_answered_leave_nothing_behind() -> Result<()> {
-    let (mut cluster, endpoint) = single(Some(280))?;
-    let mut clients = [H2::open(endpoint.address, USUAL)?, H2::open(endpoint.address, USUAL)?];
+fn requests_over_the_concurrency_limit_are_reset_without_leaking_slots() -> Result<()> {
+    let (mut cluster, endpoint) = start_single_member(Some(280))?;
+    let mut clients =
+        [H2::open(endpoint.address, DEFAULT_WINDOW)?, H2::open(endpoint.address, DEFAULT_WINDOW)?];
     for client in &mut clients {
-        (0..20).try_for_each(|_| client.hold_place().map(drop))?;
+        (0..20).try_for_each(|_| client.hold_request_slot().map(drop))?;
         // Once this request has ended, the member has seen the connection's earlier requests.
         let stream = client.get("/v2/keys/")?;
-        client.wait(PATIENCE, |frame| frame.stream == stream)?;
+        client.wait(TIMEOUT, |frame| frame.stream == stream)?;
     }
     for _ in 0..50 {
         let stream = clients[1].get("/v2/keys/")?;
-        let frame = clients[1].wait(PATIENCE, |frame| frame.stream == stream)?;
+        let frame = clients[1].wait(TIMEOUT, |frame| frame.stream == stream)?;
         ensure!(frame.kind == h2::RST_STREAM && frame.code()? == h2::REFUSED_STREAM, "{frame:?}");
     }
     ensure!(endpoint.get("/v2/keys/")?.status == 200, "other connections are served");
     cluster.members[0]
         .process()?
-        .wait_for_log("stream reset: this member is at its limit of concurrent requests", PATIENCE)?;
+        .wait_for_log("stream reset: this member is at its limit of concurrent requests", TIMEOUT)?;
     drop(clients);
-    wait_for("as many requests on a new connection", PATIENCE, || {
-        let mut client = H2::open(endpoint.address, USUAL)?;
-        (0..20).try_for_each(|_| client.hold_place().map(drop))?;
+    wait_for("as many requests on a new connection", TIMEOUT, || {
+        let mut client = H2::open(endpoint.address, DEFAULT_WINDOW)?;
+        (0..20).try_for_each(|_| client.hold_request_slot().map(drop))?;
         let stream = client.get("/v2/keys/")?;
-        ensure!(client.wait(PATIENCE, |frame| frame.stream == stream)?.status()? == 200);
+        ensure!(client.wait(TIMEOUT, |frame| frame.stream == stream)?.status()? == 200);
         Ok(())
     })
 }
@@ -116,8 +118,8 @@ fn requests_beyond_those_that_are_answered_leave_nothing_behind() -> Result<()> 
 /// The clients advertise a zero window. The cases cover small and large responses, and past and future watch
 /// events.
 #[test]
-fn what_is_not_taken_is_closed_in_time_and_keeps_nobody_else_waiting() -> Result<()> {
-    let (mut cluster, endpoint) = single(None)?;
+fn unread_responses_time_out_without_blocking_other_clients() -> Result<()> {
+    let (mut cluster, endpoint) = start_single_member(None)?;
     let value = "v".repeat(6 << 20);
     for n in 0..9 {
         put(&endpoint, &format!("/large/{n}"), &value)?;
@@ -137,7 +139,7 @@ fn what_is_not_taken_is_closed_in_time_and_keeps_nobody_else_waiting() -> Result
     for path in cases {
         let mut client = H2::open(endpoint.address, 0)?;
         let stream = client.get(&path)?;
-        let status = client.wait(PATIENCE, |frame| frame.is(h2::HEADERS, stream))?.status()?;
+        let status = client.wait(TIMEOUT, |frame| frame.is(h2::HEADERS, stream))?.status()?;
         ensure!(status == 200, "{path}: {status}");
         clients.push((path, client));
     }
@@ -146,18 +148,18 @@ fn what_is_not_taken_is_closed_in_time_and_keeps_nobody_else_waiting() -> Result
     // The large response takes the whole budget, so a second one waits until its connection is closed.
     // Smaller requests are unaffected.
     let large = Request { target: "/v2/keys/large?recursive=true", ..Request::default() };
-    let waiting = std::thread::spawn(move || http::send(None, endpoint.address, &large, PATIENCE));
+    let waiting = std::thread::spawn(move || http::send(None, endpoint.address, &large, TIMEOUT));
     ensure!(endpoint.value("/middle", false)?.len() == 20_000);
     endpoint.set("/other", &"v".repeat(20_000))?;
 
     for (path, mut client) in clients {
-        let after = client.until_closed(PATIENCE).with_context(|| path.clone())?;
+        let after = client.until_closed(TIMEOUT).with_context(|| path.clone())?;
         ensure!(after >= STALL_TIMEOUT, "{path}: closed after {after:?}");
     }
     let reply = waiting.join().expect("it does not panic")?;
     ensure!(reply.status == 200 && reply.body.len() > 54 << 20, "{}", reply.status);
-    for told in ["it stopped reading its response", "it reads its response too slowly"] {
-        cluster.members[0].process()?.wait_for_log(told, PATIENCE)?;
+    for message in ["it stopped reading its response", "it reads its response too slowly"] {
+        cluster.members[0].process()?.wait_for_log(message, TIMEOUT)?;
     }
     wait_watchers(&endpoint, 0)
 }
@@ -165,8 +167,8 @@ fn what_is_not_taken_is_closed_in_time_and_keeps_nobody_else_waiting() -> Result
 /// If a watch from a past index retained its undelivered events, each watch could pin 64 MiB of history. The
 /// test verifies that such events are no longer delivered once the history has dropped them.
 #[test]
-fn watches_that_take_nothing_do_not_keep_the_past() -> Result<()> {
-    let (_cluster, endpoint) = single(None)?;
+fn unread_watches_do_not_retain_the_history() -> Result<()> {
+    let (_cluster, endpoint) = start_single_member(None)?;
     let value = "v".repeat(4 << 20);
     let mark = |key: &str| endpoint.set(key, "v")?["node"]["modifiedIndex"].as_u64().context("index");
     let begin = mark("/w/begin")?;
@@ -175,13 +177,13 @@ fn watches_that_take_nothing_do_not_keep_the_past() -> Result<()> {
     let end = mark("/w/end")?;
 
     let path = format!("/v2/keys/w?wait=true&stream=true&recursive=true&waitIndex={begin}");
-    let mut client = H2::open(endpoint.address, USUAL)?;
+    let mut client = H2::open(endpoint.address, DEFAULT_WINDOW)?;
     let stream = client.get(&path)?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-    let raw = Raw::open(endpoint.address, request.as_bytes())?;
+    let raw = RawConnection::open(endpoint.address, request.as_bytes())?;
     wait_watchers(&endpoint, 2)?;
     // These writes also overflow the watchers' queues, so the watches end regardless of what they retained.
-    wait_for("the history to move on", PATIENCE, || {
+    wait_for("the history to move on", TIMEOUT, || {
         put(&endpoint, "/w/later", &value)?;
         let old = endpoint.get(&format!("/v2/keys/w/end?wait=true&waitIndex={end}"))?.json()?;
         ensure!(old["errorCode"] == 401, "{old}");
@@ -189,9 +191,9 @@ fn watches_that_take_nothing_do_not_keep_the_past() -> Result<()> {
     })?;
 
     // It may be closed already.
-    let _ = [0, stream].into_iter().try_for_each(|stream| client.make_room(stream, 64 << 20));
+    let _ = [0, stream].into_iter().try_for_each(|stream| client.send_window_update(stream, 64 << 20));
     let mut taken = Vec::new();
-    while let Some(frame) = client.next(PATIENCE)? {
+    while let Some(frame) = client.next(TIMEOUT)? {
         if frame.is(h2::DATA, stream) {
             taken.extend_from_slice(&frame.payload);
             if frame.flags & h2::END_STREAM != 0 {
@@ -199,10 +201,10 @@ fn watches_that_take_nothing_do_not_keep_the_past() -> Result<()> {
             }
         }
     }
-    for (version, said) in [(2, taken), (1, raw.until_closed(b"", PATIENCE)?.said)] {
-        let said = String::from_utf8_lossy(&said);
-        ensure!(said.contains("/w/begin"), "HTTP/{version}: {said:.500}");
-        ensure!(!said.contains("/w/end"), "HTTP/{version}: the watch has kept {} bytes", said.len());
+    for (version, output) in [(2, taken), (1, raw.until_closed(b"", TIMEOUT)?.received)] {
+        let output = String::from_utf8_lossy(&output);
+        ensure!(output.contains("/w/begin"), "HTTP/{version}: {output:.500}");
+        ensure!(!output.contains("/w/end"), "HTTP/{version}: the watch has kept {} bytes", output.len());
     }
     wait_watchers(&endpoint, 0)
 }

@@ -28,18 +28,18 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use weft_tests::api::Api;
 use weft_tests::cluster::{Cluster, Server};
-use weft_tests::dice::Dice;
 use weft_tests::fabric::Fabric;
-use weft_tests::faults::{Victim, schedule};
-use weft_tests::follow::{Follower, FollowerEvents as Followed, check_followers};
+use weft_tests::faults::{FaultInjector, schedule};
 use weft_tests::history::{self, Record, RequestOutcome};
-use weft_tests::keepalive::{KeepAliveConnection, NoAnswer};
-use weft_tests::key_model::{Ask, SeenValue, StoreAnswer};
+use weft_tests::keepalive::{KeepAliveConnection, NoResponse};
+use weft_tests::key_model::{KeyRequest, KeyResponse, SeenValue};
 use weft_tests::leases::LeaseClients;
 use weft_tests::load::{DIRECTORY, Load};
+use weft_tests::rng::Rng;
 use weft_tests::transfers;
 use weft_tests::tutorial::make_certificates;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
+use weft_tests::watcher::{MemberWatcher, WatchedEvents as Followed, check_watchers};
 
 const ALL: [usize; 3] = [0, 1, 2];
 /// The number of clients per API: one pinned to each member, and two that use all members.
@@ -53,12 +53,12 @@ const CHECK_STEPS: u64 = 20_000_000;
 struct ApiClients {
     api: Api,
     load: Load,
-    followers: [Follower; 3],
+    followers: [MemberWatcher; 3],
 }
 
 impl ApiClients {
     fn new(api: Api) -> Self {
-        Self { api, load: Load::new(ALL.len(), api), followers: ALL.map(|_| Follower::default()) }
+        Self { api, load: Load::new(ALL.len(), api), followers: ALL.map(|_| MemberWatcher::default()) }
     }
 }
 
@@ -70,10 +70,10 @@ struct ApiRun {
     /// The index that all members and watch clients have reached.
     last: u64,
     /// The directory as each member has it at that index.
-    left: Vec<BTreeMap<String, SeenValue>>,
+    final_states: Vec<BTreeMap<String, SeenValue>>,
 }
 
-fn setting(name: &str) -> Result<Option<u64>> {
+fn env_number(name: &str) -> Result<Option<u64>> {
     let text = std::env::var(name).ok();
     text.map(|text| text.parse().with_context(|| format!("{name}={text}: not a number"))).transpose()
 }
@@ -81,8 +81,8 @@ fn setting(name: &str) -> Result<Option<u64>> {
 #[test]
 #[ignore = "needs root: tests/run"]
 fn every_history_under_faults_is_linearizable() -> Result<()> {
-    let rounds = setting("WEFT_FAULT_ROUNDS")?.map_or(Ok(ROUNDS), usize::try_from)?;
-    let seed = setting("WEFT_FAULT_SEED")?.unwrap_or(1);
+    let rounds = env_number("WEFT_FAULT_ROUNDS")?.map_or(Ok(ROUNDS), usize::try_from)?;
+    let seed = env_number("WEFT_FAULT_SEED")?.unwrap_or(1);
     println!("{rounds} rounds; WEFT_FAULT_SEED={seed}");
     let kept = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("linear-{seed}"));
     let fabric = Fabric::tutorial()?;
@@ -97,7 +97,7 @@ fn every_history_under_faults_is_linearizable() -> Result<()> {
         }
     }
     cluster.start()?;
-    let mut victim = Victim { fabric: &fabric, cluster: &mut cluster };
+    let mut victim = FaultInjector { fabric: &fabric, cluster: &mut cluster };
     let sides = [Api::V2, Api::V3].map(ApiClients::new);
     let outcome = run(&mut victim, &sides, seed, rounds);
     let histories = || sides.iter().flat_map(|side| side.load.take_history()).collect();
@@ -110,33 +110,34 @@ fn every_history_under_faults_is_linearizable() -> Result<()> {
         })
     });
     outcome.map_err(|(error, history)| {
-        let place = keep(&history, &cluster, &kept);
+        let place = save_artifacts(&history, &cluster, &kept);
         error.context(format!("WEFT_FAULT_SEED={seed}, {rounds} rounds; history and logs: {place}"))
     })
 }
 
 /// Saves the history and the members' logs for debugging a failure. Returns their location, or the error.
-fn keep(history: &[Record], cluster: &Cluster<'_>, place: &Path) -> String {
-    let saved = std::fs::create_dir_all(place).map_err(Into::into).and_then(|()| {
-        history::write(history, &place.join("history.jsonl"))?;
-        cluster.members.iter().try_for_each(|member| member.keep_log(place))
+fn save_artifacts(history: &[Record], cluster: &Cluster<'_>, dir: &Path) -> String {
+    let saved = std::fs::create_dir_all(dir).map_err(Into::into).and_then(|()| {
+        history::write(history, &dir.join("history.jsonl"))?;
+        cluster.members.iter().try_for_each(|member| member.save_log(dir))
     });
     match saved {
-        Ok(()) => place.display().to_string(),
+        Ok(()) => dir.display().to_string(),
         Err(error) => format!("could not be kept: {error:#}"),
     }
 }
 
 /// Injects the faults while all clients are running, then stops the clients and collects their results.
 fn run(
-    victim: &mut Victim<'_, '_>,
+    victim: &mut FaultInjector<'_, '_>,
     sides: &[ApiClients; 2],
     seed: u64,
     rounds: usize,
 ) -> Result<Vec<ApiRun>> {
     let endpoints = ALL.map(|n| victim.cluster.members[n].endpoint());
-    wait_for("the accounts", PATIENCE, || transfers::open(&endpoints[0]))?;
-    let from = sides.iter().map(|side| Ok(victim.wait_level(side.api)? + 1)).collect::<Result<Vec<u64>>>()?;
+    wait_for("the accounts", TIMEOUT, || transfers::open(&endpoints[0]))?;
+    let from =
+        sides.iter().map(|side| Ok(victim.wait_converged(side.api)? + 1)).collect::<Result<Vec<u64>>>()?;
     let (ended, endpoints) = (AtomicBool::new(false), &endpoints);
     let stopped = || ended.load(Ordering::Relaxed);
     let (stopped, leasing) = (&stopped, &LeaseClients::default());
@@ -151,7 +152,7 @@ fn run(
             }
             following.push(ALL.map(|n| {
                 let follow =
-                    move || side.followers[n].follow(side.api, &endpoints[n], DIRECTORY, from, stopped);
+                    move || side.followers[n].watch(side.api, &endpoints[n], DIRECTORY, from, stopped);
                 scope.spawn(follow)
             }));
         }
@@ -163,8 +164,8 @@ fn run(
         let leasing = [3, 4].map(|n| {
             scope.spawn(move || leasing.run(endpoints, seed ^ n << 40, lives, || sides[1].load.stopped()))
         });
-        let suffered = faults(victim, sides, seed, rounds).and_then(|()| {
-            wait_for("a transfer and a lease", PATIENCE, || {
+        let fault_result = inject_faults(victim, sides, seed, rounds).and_then(|()| {
+            wait_for("a transfer and a lease", TIMEOUT, || {
                 ensure!(moved.load(Ordering::Relaxed) > 0, "no transfer was acknowledged");
                 ensure!(lives.load(Ordering::Relaxed) > 0, "no lease was followed to its end");
                 Ok(())
@@ -173,13 +174,13 @@ fn run(
         for side in sides {
             side.load.stop();
         }
-        let asked: Vec<_> = clients.into_iter().map(ScopedJoinHandle::join).collect();
-        let ends =
-            suffered.and_then(|()| sides.iter().map(|side| end(victim, side)).collect::<Result<Vec<_>>>());
+        let client_results: Vec<_> = clients.into_iter().map(ScopedJoinHandle::join).collect();
+        let ends = fault_result
+            .and_then(|()| sides.iter().map(|side| converge(victim, side)).collect::<Result<Vec<_>>>());
         ended.store(true, Ordering::Relaxed);
         let followed: Vec<_> = following.into_iter().map(|side| side.map(ScopedJoinHandle::join)).collect();
         let panicked = |_| anyhow!("a client panicked");
-        asked.into_iter().try_for_each(|client| client.map_err(panicked)?)?;
+        client_results.into_iter().try_for_each(|client| client.map_err(panicked)?)?;
         transferring.into_iter().chain(leasing).try_for_each(|client| client.join().map_err(panicked)?)?;
         println!("{moved:?} transfers between two keys, {lives:?} leases");
         // Report a watch client's error first, because it is the cause of any timeout in waiting for that
@@ -188,9 +189,9 @@ fn run(
             followed.into_iter().map(|side| side.into_iter().map(|seen| seen.map_err(panicked)?).collect());
         let followed = followed.collect::<Result<Vec<Vec<Followed>>>>()?;
         let runs = sides.iter().zip(ends?).zip(followed);
-        let runs = runs.map(|((side, (last, left)), followed)| {
+        let runs = runs.map(|((side, (last, final_states)), followed)| {
             let history = side.load.take_history();
-            let mut run = ApiRun { api: side.api, history, followed, last, left };
+            let mut run = ApiRun { api: side.api, history, followed, last, final_states };
             let reads = final_reads(&run, side.load.now_ns());
             run.history.extend(reads);
             Ok(run)
@@ -199,24 +200,29 @@ fn run(
     })
 }
 
-fn faults(victim: &mut Victim<'_, '_>, sides: &[ApiClients; 2], seed: u64, rounds: usize) -> Result<()> {
-    let mut dice = Dice::new(seed);
+fn inject_faults(
+    victim: &mut FaultInjector<'_, '_>,
+    sides: &[ApiClients; 2],
+    seed: u64,
+    rounds: usize,
+) -> Result<()> {
+    let mut rng = Rng::new(seed);
     let begin = Instant::now();
     let wait_answers =
-        |members: &[usize]| sides.iter().try_for_each(|side| side.load.wait_answers(members, 10, PATIENCE));
-    for (round, fault) in schedule(&mut dice, rounds).into_iter().enumerate() {
+        |members: &[usize]| sides.iter().try_for_each(|side| side.load.wait_answers(members, 10, TIMEOUT));
+    for (round, fault) in schedule(&mut rng, rounds).into_iter().enumerate() {
         let context = || format!("round {round}, {fault:?}");
         wait_answers(&ALL).with_context(context)?;
-        lasts(dice.roll(400));
-        let hold = dice.roll(1200);
+        sleep_ms(rng.below(400));
+        let hold = rng.below(1200);
         let meanwhile = |majority: &[usize]| {
             // The majority must keep serving during the fault. If there is none, the fault just lasts for its
             // scheduled time.
             wait_answers(majority)?;
-            lasts(hold);
+            sleep_ms(hold);
             Ok(())
         };
-        victim.suffer(fault, &mut dice, meanwhile).with_context(context)?;
+        victim.inject(fault, &mut rng, meanwhile).with_context(context)?;
         println!("{:6.1?} round {round}: {fault:?}", begin.elapsed());
     }
     wait_answers(&ALL)
@@ -224,29 +230,32 @@ fn faults(victim: &mut Victim<'_, '_>, sides: &[ApiClients; 2], seed: u64, round
 
 /// Sleeps for the scheduled duration of a fault, or of the gap between two faults. This is not a wait for a
 /// condition.
-fn lasts(milliseconds: u64) {
+fn sleep_ms(milliseconds: u64) {
     std::thread::sleep(Duration::from_millis(milliseconds));
 }
 
 /// Waits, after the load has stopped, until all members and watch clients reach the same index. Returns that
 /// index and each member's keys.
-fn end(victim: &Victim<'_, '_>, side: &ApiClients) -> Result<(u64, Vec<BTreeMap<String, SeenValue>>)> {
+fn converge(
+    victim: &FaultInjector<'_, '_>,
+    side: &ApiClients,
+) -> Result<(u64, Vec<BTreeMap<String, SeenValue>>)> {
     let endpoints = ALL.map(|n| victim.cluster.members[n].endpoint());
     // This write is ordered after all requests that are still in flight, and gives the watch clients a final
     // index to reach.
-    let last = wait_for("the last write", PATIENCE, || {
+    let last = wait_for("the last write", TIMEOUT, || {
         let mut connection = KeepAliveConnection::new(endpoints[0].ns, endpoints[0].address);
-        let (key, ask) = (format!("{DIRECTORY}/last"), Ask::Set(0));
-        let sent = side.api.send(&mut connection, &key, ask, PATIENCE);
-        let reply = sent.map_err(|(NoAnswer::NotSent(why) | NoAnswer::Unknown(why))| why)?;
+        let (key, ask) = (format!("{DIRECTORY}/last"), KeyRequest::Set(0));
+        let sent = side.api.send(&mut connection, &key, ask, TIMEOUT);
+        let reply = sent.map_err(|(NoResponse::NotSent(why) | NoResponse::Unknown(why))| why)?;
         match side.api.outcome(ask, &reply)? {
-            RequestOutcome::Answered(StoreAnswer::Changed { index, .. }, _) => Ok(index),
+            RequestOutcome::Answered(KeyResponse::Changed { index, .. }, _) => Ok(index),
             other => bail!("{other:?}"),
         }
     })?;
-    victim.wait_level(side.api)?;
+    victim.wait_converged(side.api)?;
     for (n, follower) in side.followers.iter().enumerate() {
-        wait_for("the follower to arrive", PATIENCE, || {
+        wait_for("the follower to arrive", TIMEOUT, || {
             let reached = follower.reached();
             ensure!(reached >= last, "member {n}: {reached} of {last}");
             Ok(())
@@ -261,28 +270,32 @@ fn end(victim: &Victim<'_, '_>, side: &ApiClients) -> Result<(u64, Vec<BTreeMap<
 fn final_reads(run: &ApiRun, now_ns: u64) -> Vec<Record> {
     let keys: BTreeSet<&str> = run.history.iter().map(|record| record.key.as_str()).collect();
     let read = |member: usize, left: &BTreeMap<String, SeenValue>, key: &str| {
-        let answer = left.get(key).copied().map_or(StoreAnswer::Absent, StoreAnswer::Found);
+        let answer = left.get(key).copied().map_or(KeyResponse::Absent, KeyResponse::Found);
         Record {
             client: CLIENTS,
             member,
             key: key.to_owned(),
-            ask: Ask::Get,
+            ask: KeyRequest::Get,
             invoked_ns: now_ns,
             returned_ns: now_ns,
             outcome: RequestOutcome::Answered(answer, run.last),
         }
     };
-    let members = run.left.iter().enumerate();
+    let members = run.final_states.iter().enumerate();
     members.flat_map(|(member, left)| keys.iter().map(move |key| read(member, left, key))).collect()
 }
 
 fn check(run: &ApiRun) -> Result<()> {
-    ensure!(run.left.windows(2).all(|pair| pair[0] == pair[1]), "the members differ: {:#?}", run.left);
+    ensure!(
+        run.final_states.windows(2).all(|pair| pair[0] == pair[1]),
+        "the members differ: {:#?}",
+        run.final_states
+    );
     let acknowledged = history::acknowledged(&run.history);
     ensure!(!acknowledged.is_empty(), "no write was acknowledged at all: the test has tested nothing");
     history::check_indices(&run.history)?;
     history::check_linearizable(&run.history, CHECK_STEPS)?;
-    check_followers(&run.followed, &acknowledged, run.last)
+    check_watchers(&run.followed, &acknowledged, run.last)
 }
 
 fn report(run: &ApiRun, checked_in: Duration) {

@@ -12,8 +12,8 @@ use weft_tests::fabric::{Container, Fabric, HOSTS, ping};
 use weft_tests::manual::{Block, block};
 use weft_tests::nodes::{CONFIG_KEY, Node, Overlay};
 use weft_tests::process::Process;
-use weft_tests::scene::WIREGUARD;
-use weft_tests::wait::{PATIENCE, etcdctl_timeouts, wait_for};
+use weft_tests::testbed::WIREGUARD;
+use weft_tests::wait::{TIMEOUT, etcdctl_timeouts, wait_for};
 use weft_tests::{command, programs};
 
 const OURS: &str = "192.168.31.63";
@@ -43,17 +43,17 @@ impl Reader {
         Ok(bash)
     }
 
-    fn tries(&self, lines: impl Display) -> Result<String> {
+    fn run_script(&self, lines: impl Display) -> Result<String> {
         Ok(command::run(&mut self.shell(lines)?)?.ok()?.to_owned())
     }
 
     /// Runs commands that are not retried, with longer etcdctl timeouts in case the store stalls.
-    fn types(&self, lines: impl Display) -> Result<String> {
+    fn run_once(&self, lines: impl Display) -> Result<String> {
         let timeouts = etcdctl_timeouts("3").join(" ");
-        self.tries(format!("etcdctl() {{ command etcdctl {timeouts} \"$@\"; }}\n{lines}"))
+        self.run_script(format!("etcdctl() {{ command etcdctl {timeouts} \"$@\"; }}\n{lines}"))
     }
 
-    fn starts(&self, name: &str, line: &str) -> Result<Process> {
+    fn spawn(&self, name: &str, line: &str) -> Result<Process> {
         Process::spawn(
             name,
             self.shell(format!("exec {line}"))?,
@@ -62,10 +62,10 @@ impl Reader {
     }
 
     /// Runs the commands repeatedly until their output contains `expected`.
-    fn sees(&self, lines: &str, words: &str) -> Result<()> {
-        wait_for(words, PATIENCE, || {
-            let said = self.tries(lines)?;
-            ensure!(said.contains(words), "{lines}: {said}");
+    fn wait_for_output(&self, lines: &str, expected: &str) -> Result<()> {
+        wait_for(expected, TIMEOUT, || {
+            let output = self.run_script(lines)?;
+            ensure!(output.contains(expected), "{lines}: {output}");
             Ok(())
         })
     }
@@ -93,91 +93,98 @@ impl<'r> Network<'r> {
     fn start(reader: &'r Reader, mut store: Cluster<'r>, address: &'static str) -> Result<Self> {
         store.start()?;
         let config = format!(r#"{{"Network": "172.17.0.0/16", "Backend": {WIREGUARD}}}"#);
-        reader
-            .sees(&format!("cli --endpoints http://{address}:2379 kv put {CONFIG_KEY} '{config}'"), "OK")?;
+        reader.wait_for_output(
+            &format!("cli --endpoints http://{address}:2379 kv put {CONFIG_KEY} '{config}'"),
+            "OK",
+        )?;
         let overlay = Overlay::with_store(&reader.fabric, store)?;
         let flag = endpoints(address);
         let nodes = [overlay.node(0, &[&flag])?, overlay.node(1, &[&flag])?];
         let containers = [nodes[0].container("box0")?, nodes[1].container("box1")?];
         let network = Self { reader, address, nodes, containers, overlay };
-        network.works().map(|()| network)
+        network.assert_connected().map(|()| network)
     }
 
-    fn works(&self) -> Result<()> {
+    fn assert_connected(&self) -> Result<()> {
         let [from, to] = &self.containers;
-        wait_for("an echo between containers", PATIENCE, || ping(&from.ns, to.address, 56))?;
+        wait_for("an echo between containers", TIMEOUT, || ping(&from.ns, to.address, 56))?;
         let mesh = format!("cli ping-mesh --endpoints http://{}:2379", self.address);
-        self.reader.sees(&mesh, "packets were seen encrypted on 2 of 2 paths")
+        self.reader.wait_for_output(&mesh, "packets were seen encrypted on 2 of 2 paths")
     }
 
     /// Stops `cli migrate` as the manual describes, and restarts the clients with the store at `address`.
     fn switch(&mut self, mut migrating: Process, address: &'static str) -> Result<()> {
-        migrating.wait_for_log("Following the changes of the old store", PATIENCE)?;
+        migrating.wait_for_log("Following the changes of the old store", TIMEOUT)?;
         self.nodes.iter_mut().try_for_each(Node::stop)?;
         migrating.signal(Signal::SIGINT)?;
-        let status = migrating.wait_exit(PATIENCE)?;
+        let status = migrating.wait_exit(TIMEOUT)?;
         ensure!(status.success() && migrating.log().contains("Everything is copied"), "{}", migrating.log());
         self.address = address;
         self.nodes.iter_mut().try_for_each(|node| node.start_with(&[&endpoints(address)]))?;
-        self.works()
+        self.assert_connected()
     }
 }
 
 #[test]
 #[ignore = "needs root, etcd and wireguard-go: tests/run"]
-fn a_reader_copies_a_running_etcd_and_goes_back() -> Result<()> {
+fn documented_migration_from_etcd_and_back_works() -> Result<()> {
     let reader = Reader::new()?;
     let old = Cluster::single(&reader.fabric.outside, Server::Debian, OTHER)?;
     let old_data = old.members[0].data_dir.display().to_string();
     let mut ours = Cluster::single(&reader.fabric.outside, Server::Weft, OURS)?;
     let etcd = format!("cli --endpoints http://{OTHER}:2379");
     let mut network = Network::start(&reader, old, OTHER)?;
-    reader.types(format!("{etcd} kv put early 1"))?;
+    reader.run_once(format!("{etcd} kv put early 1"))?;
     let flag = |name| anyhow::Ok(format!("--{name}={} ", ours.members[0].flag(name).context(name)?));
     let flags = ["name", "data-dir", "initial-advertise-peer-urls", "initial-cluster"].map(flag);
     let flags = flags.into_iter().collect::<Result<String>>()?;
-    reader
-        .types(without_tls(block("docs/install/live-migration.md#steps", 0)?)?.with("--name=etcd01 ...", &flags)?)?;
-    reader.types(format!("{etcd} kv put late 2"))?;
+    reader.run_once(
+        without_tls(block("docs/install/live-migration.md#steps", 0)?)?.with("--name=etcd01 ...", &flags)?,
+    )?;
+    reader.run_once(format!("{etcd} kv put late 2"))?;
     let [migrate, _systemctl] = without_tls(block("docs/install/live-migration.md#steps", 1)?)?.commands()?;
-    let mut migrating = reader.starts("migrate", &migrate)?;
-    migrating.wait_for_log("waiting for it", PATIENCE)?;
+    let mut migrating = reader.spawn("migrate", &migrate)?;
+    migrating.wait_for_log("waiting for it", TIMEOUT)?;
     ours.start()?;
     // The clients stay with etcd, so that the next block can copy again.
     network.switch(migrating, OTHER)?;
-    reader.sees("cli kv get '' --prefix", "early\n1\nlate\n2\n")?;
+    reader.wait_for_output("cli kv get '' --prefix", "early\n1\nlate\n2\n")?;
 
-    reader.types(format!("{etcd} set /_registry/a 3; {etcd} set /jobs/_locks/b 4"))?;
+    reader.run_once(format!("{etcd} set /_registry/a 3; {etcd} set /jobs/_locks/b 4"))?;
     let [dump, migrate] = without_tls(block("docs/install/live-migration.md#v2-keys", 0)?)?
         .with("/var/lib/etcd/default", &old_data)?
         .commands()?;
-    reader.sees(&dump, "/jobs/_locks")?;
-    network.switch(reader.starts("hidden", &migrate)?, OURS)?;
-    reader.sees("cli get /_registry/a; cli get /jobs/_locks/b", "3\n4\n")?;
+    reader.wait_for_output(&dump, "/jobs/_locks")?;
+    network.switch(reader.spawn("hidden", &migrate)?, OURS)?;
+    reader.wait_for_output("cli get /_registry/a; cli get /jobs/_locks/b", "3\n4\n")?;
 
     network.overlay.store.members[0].kill9()?;
     let mut new = Cluster::single(&reader.fabric.outside, Server::Debian, OTHER)?;
-    let [save, restore, migrate] = without_tls(block("docs/guides/recovery.md#moving-data-to-and-from-etcd", 0)?)?
-        .with("etcd01", &new.members[0].name)?
-        .with("/var/lib/etcd/default", &new.members[0].data_dir.display().to_string())?
-        .commands()?;
-    reader.types(format!("cli set /v2 5\n{save}\n{restore}\ncli kv put last 6"))?;
-    let migrating = reader.starts("back", &migrate)?;
+    let [save, restore, migrate] =
+        without_tls(block("docs/guides/recovery.md#moving-data-to-and-from-etcd", 0)?)?
+            .with("etcd01", &new.members[0].name)?
+            .with("/var/lib/etcd/default", &new.members[0].data_dir.display().to_string())?
+            .commands()?;
+    reader.run_once(format!("cli set /v2 5\n{save}\n{restore}\ncli kv put last 6"))?;
+    let migrating = reader.spawn("back", &migrate)?;
     new.start()?;
     network.switch(migrating, OTHER)?;
-    reader.sees(&format!("{etcd} kv get '' --prefix; {etcd} get /v2"), "early\n1\nlast\n6\nlate\n2\n5\n")
+    reader.wait_for_output(
+        &format!("{etcd} kv get '' --prefix; {etcd} get /v2"),
+        "early\n1\nlast\n6\nlate\n2\n5\n",
+    )
 }
 
 #[test]
 #[ignore = "needs root and jq: tests/run"]
-fn a_reader_ends_the_alarm_of_the_quota() -> Result<()> {
+fn documented_commands_clear_the_quota_alarm() -> Result<()> {
     let reader = Reader::new()?;
     let mut cluster = Cluster::in_namespace(&reader.fabric.outside, Server::Weft, OURS, 3)?;
     cluster.members.iter_mut().for_each(|member| member.push_flag("--quota-backend-bytes=1000000"));
     cluster.start()?;
-    reader.sees("cli kv put a $(printf %0100000d 0) || true; cli alarm list", "NOSPACE")?;
-    reader.types(block("docs/troubleshooting/disk.md#storage-quota-exceeded", 0)?)?;
-    reader.sees("cli kv put b 1", "OK")
+    reader.wait_for_output("cli kv put a $(printf %0100000d 0) || true; cli alarm list", "NOSPACE")?;
+    reader.run_once(block("docs/troubleshooting/disk.md#storage-quota-exceeded", 0)?)?;
+    reader.wait_for_output("cli kv put b 1", "OK")
 }
 
 #[test]
@@ -185,27 +192,27 @@ fn a_reader_ends_the_alarm_of_the_quota() -> Result<()> {
 fn the_examples_of_the_reference_work() -> Result<()> {
     let reader = Reader::new()?;
     let store = block("docs/reference/store.md#store", 0)?.with("/var/lib/store", "n1")?.command()?;
-    let store = reader.starts("n1", &store)?;
-    reader.sees("cli health --endpoints http://localhost:2379", "cluster is healthy")?;
+    let store = reader.spawn("n1", &store)?;
+    reader.wait_for_output("cli health --endpoints http://localhost:2379", "cluster is healthy")?;
     drop(store);
 
     let mut cluster = Cluster::single(&reader.fabric.outside, Server::Weft, OURS)?;
     cluster.members[0].set_flag("listen-client-urls", "http://0.0.0.0:2379")?;
     let network = Network::start(&reader, cluster, OURS)?;
     let [set, wait] = block("docs/reference/etcd-v2.md#the-v2-api", 0)?.commands()?;
-    reader.sees(&set, r#""value":"hello""#)?;
+    reader.wait_for_output(&set, r#""value":"hello""#)?;
     // This command exits once it has printed a change.
-    let waiting = reader.starts("wait", &wait)?;
-    wait_for("the next change", PATIENCE, || {
-        reader.types(&set)?;
+    let waiting = reader.spawn("wait", &wait)?;
+    wait_for("the next change", TIMEOUT, || {
+        reader.run_once(&set)?;
         ensure!(waiting.log().contains("prevNode"), "{}", waiting.log());
         Ok(())
     })?;
-    reader.types(block("docs/reference/etcd-v3.md#the-v3-api", 0)?)?;
+    reader.run_once(block("docs/reference/etcd-v3.md#the-v3-api", 0)?)?;
     let [range, watch] = block("docs/reference/etcd-v3.md#json-over-http", 0)?.commands()?;
-    reader.sees(&range, r#""value":"aGVsbG8=""#)?;
-    reader.starts("watch", &watch)?.wait_for_log(r#""created":true"#, PATIENCE)?;
-    network.works()
+    reader.wait_for_output(&range, r#""value":"aGVsbG8=""#)?;
+    reader.spawn("watch", &watch)?.wait_for_log(r#""created":true"#, TIMEOUT)?;
+    network.assert_connected()
 }
 
 #[test]
@@ -216,7 +223,7 @@ fn members_find_each_other_as_the_reference_says() -> Result<()> {
         Network::start(&reader, Cluster::single(&reader.fabric.outside, Server::Weft, OTHER)?, OTHER)?;
     let page = block("docs/reference/store.md#cluster-discovery", 0)?;
     let [size, _] = page.commands()?;
-    reader.types(size)?;
+    reader.run_once(size)?;
     let start = |number: usize| {
         let [client, peer] = [2379, 2380].map(|port| format!("http://{OURS}:{}", port + 10 * number));
         let own = format!(
@@ -224,9 +231,9 @@ fn members_find_each_other_as_the_reference_says() -> Result<()> {
              --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}"
         );
         let [_, store] = page.clone().with("etcd01 ...", &own)?.commands()?;
-        reader.starts(&format!("m{number}"), &store)
+        reader.spawn(&format!("m{number}"), &store)
     };
     let _members = (0..3).map(start).collect::<Result<Vec<_>>>()?;
-    reader.sees("cli health | grep -c 'got healthy result'", "3")?;
-    network.works()
+    reader.wait_for_output("cli health | grep -c 'got healthy result'", "3")?;
+    network.assert_connected()
 }

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use weft_tests::api::{Api, post};
-use weft_tests::cluster::{Cluster, LONGEST_TIMEOUTS, Member, Server, wait_unlinked};
+use weft_tests::cluster::{Cluster, LONGEST_TIMEOUTS, Member, Server, wait_peer_disconnected};
 use weft_tests::command;
 use weft_tests::etcdctl::Etcdctl;
 use weft_tests::fabric::Fabric;
@@ -19,7 +19,7 @@ use weft_tests::load::{DIRECTORY, Load};
 use weft_tests::pki;
 use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 use crate::metrics::metrics;
 use crate::tools::etcdctl_command;
@@ -74,7 +74,7 @@ fn id(endpoint: &MemberEndpoint<'_>, name: &str) -> Result<String> {
 
 fn remove(endpoint: &MemberEndpoint<'_>, id: &str) -> Result<()> {
     let target = format!("/v2/members/{id}");
-    wait_for("the removal of a member", PATIENCE, || {
+    wait_for("the removal of a member", TIMEOUT, || {
         let reply = endpoint.send(&Request { method: "DELETE", target: &target, ..Request::default() })?;
         // A retry after a lost response gets 410.
         ensure!([204, 410].contains(&reply.status), "{}: {}", reply.status, reply.text());
@@ -84,7 +84,7 @@ fn remove(endpoint: &MemberEndpoint<'_>, id: &str) -> Result<()> {
 
 fn add(endpoint: &MemberEndpoint<'_>, peer_url: &str) -> Result<()> {
     let body = format!(r#"{{"peerURLs":["{peer_url}"]}}"#);
-    wait_for("the addition of a member", PATIENCE, || {
+    wait_for("the addition of a member", TIMEOUT, || {
         let reply = endpoint.send(&post("/v2/members", &body))?;
         let exists = reply.status == 409 && reply.text().contains("peerURL exists");
         ensure!(reply.status == 201 || exists, "{}: {}", reply.status, reply.text());
@@ -93,12 +93,12 @@ fn add(endpoint: &MemberEndpoint<'_>, peer_url: &str) -> Result<()> {
 }
 
 /// Updates a member's peer URL in the cluster, then kills the member and restarts it at that URL.
-fn move_to(cluster: &mut Cluster<'_>, mover: usize, url: &str, asked: &MemberEndpoint<'_>) -> Result<()> {
+fn move_to(cluster: &mut Cluster<'_>, mover: usize, url: &str, endpoint: &MemberEndpoint<'_>) -> Result<()> {
     let body = format!(r#"{{"peerURLs":["{url}"]}}"#);
-    let target = format!("/v2/members/{}", id(asked, &cluster.members[mover].name)?);
-    wait_for("the change of a URL", PATIENCE, || {
+    let target = format!("/v2/members/{}", id(endpoint, &cluster.members[mover].name)?);
+    wait_for("the change of a URL", TIMEOUT, || {
         let body = Some(("application/json", body.as_str()));
-        let reply = asked.send(&Request { method: "PUT", target: &target, body, ..Request::default() })?;
+        let reply = endpoint.send(&Request { method: "PUT", target: &target, body, ..Request::default() })?;
         ensure!(reply.status == 204, "{}: {}", reply.status, reply.text());
         Ok(())
     })?;
@@ -108,12 +108,12 @@ fn move_to(cluster: &mut Cluster<'_>, mover: usize, url: &str, asked: &MemberEnd
         member.set_flag(flag, url)?;
     }
     member.start()?;
-    member.wait_healthy(PATIENCE)
+    member.wait_healthy(TIMEOUT)
 }
 
 /// Waits until a member has caught up and votes.
 fn wait_vote(endpoint: &MemberEndpoint<'_>, name: &str) -> Result<()> {
-    wait_for("the vote of the new member", PATIENCE, || {
+    wait_for("the vote of the new member", TIMEOUT, || {
         let listed = members(endpoint)?.into_iter().find(|member| member["name"] == name);
         let listed = listed.with_context(|| format!("{name} has not published itself"))?;
         ensure!(listed["isLearner"] != true, "{listed}");
@@ -143,10 +143,10 @@ fn members_are_replaced_under_load_and_kills() -> Result<()> {
     })?;
     let history = load.take_history();
     history::check_linearizable(&history, CHECK_STEPS)?;
-    have_the_same(Api::V2, endpoints, &left)
+    assert_same_keys(Api::V2, endpoints, &left)
 }
 
-fn have_the_same(api: Api, endpoints: &[MemberEndpoint<'_>], members: &[usize]) -> Result<()> {
+fn assert_same_keys(api: Api, endpoints: &[MemberEndpoint<'_>], members: &[usize]) -> Result<()> {
     let listings = members.iter().map(|n| api.listing(&endpoints[*n], DIRECTORY));
     let listings = listings.collect::<Result<Vec<_>>>()?;
     ensure!(listings.windows(2).all(|pair| pair[0] == pair[1]), "the members differ: {listings:#?}");
@@ -155,7 +155,7 @@ fn have_the_same(api: Api, endpoints: &[MemberEndpoint<'_>], members: &[usize]) 
 
 /// Replaces members while killing some of them. Returns the indices of the final members.
 fn replace(cluster: &mut Cluster<'_>, load: &Load, endpoints: &[MemberEndpoint<'_>]) -> Result<Vec<usize>> {
-    load.wait_answers(&[0, 1, 2], 10, PATIENCE)?;
+    load.wait_answers(&[0, 1, 2], 10, TIMEOUT)?;
     // The leader's host dies for good.
     let dead = cluster.wait_leader(&[0, 1, 2])?;
     cluster.members[dead].kill9()?;
@@ -168,12 +168,12 @@ fn replace(cluster: &mut Cluster<'_>, load: &Load, endpoints: &[MemberEndpoint<'
     cluster.members[leader].kill9()?;
     cluster.members[3].start()?;
     cluster.members[leader].start()?;
-    cluster.members[3].wait_healthy(PATIENCE)?;
+    cluster.members[3].wait_healthy(TIMEOUT)?;
     wait_vote(&endpoints[other], "m3")?;
-    load.wait_answers(&[leader, other, 3], 10, PATIENCE)?;
+    load.wait_answers(&[leader, other, 3], 10, TIMEOUT)?;
     // The removed member comes back with its data, and must exit.
     cluster.members[dead].start()?;
-    let status = cluster.members[dead].process()?.wait_exit(PATIENCE)?;
+    let status = cluster.members[dead].process()?.wait_exit(TIMEOUT)?;
     ensure!(status.success(), "a removed member exits successfully: {status}");
     let log = cluster.members[dead].process()?.log();
     ensure!(log.contains("this member has been removed from its cluster"), "{log}");
@@ -184,27 +184,27 @@ fn replace(cluster: &mut Cluster<'_>, load: &Load, endpoints: &[MemberEndpoint<'
     // A member that is killed before or during its first snapshot must resume joining.
     cluster.members[4].kill9()?;
     cluster.members[4].start()?;
-    cluster.members[4].wait_healthy(PATIENCE)?;
+    cluster.members[4].wait_healthy(TIMEOUT)?;
     wait_vote(&endpoints[3], "m4")?;
     let leader = cluster.wait_leader(&[leader, other, 3, 4])?;
     remove(&endpoints[leader], &id(&endpoints[leader], &format!("m{leader}"))?)?;
-    let status = cluster.members[leader].process()?.wait_exit(PATIENCE)?;
+    let status = cluster.members[leader].process()?.wait_exit(TIMEOUT)?;
     ensure!(status.success(), "a removed member exits successfully: {status}");
     let left: Vec<usize> = (0..5).filter(|n| ![dead, leader].contains(n)).collect();
     cluster.wait_leader(&left)?;
-    load.wait_answers(&left, 10, PATIENCE)?;
+    load.wait_answers(&left, 10, TIMEOUT)?;
     ensure!(members(&endpoints[left[0]])?.len() == 3);
 
     // Move a member to the address of the dead one.
     let url = peer_url(&cluster.members[dead])?;
     move_to(cluster, left[0], &url, &endpoints[left[1]])?;
-    load.wait_answers(&left, 10, PATIENCE)?;
+    load.wait_answers(&left, 10, TIMEOUT)?;
     Ok(left)
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn members_are_replaced_under_load_and_cuts() -> Result<()> {
+fn members_are_replaced_under_load_and_partitions() -> Result<()> {
     let addresses = [63, 65, 66, 67].map(|last| Ipv4Addr::new(192, 168, 31, last));
     let fabric = Fabric::new(&addresses)?;
     let certs = tempfile::tempdir()?;
@@ -222,7 +222,7 @@ fn members_are_replaced_under_load_and_cuts() -> Result<()> {
         let load = &load;
         let clients: Vec<_> =
             (0..CLIENTS).map(|n| scope.spawn(move || load.client(n, 7, None, endpoints))).collect();
-        let left = replace_beside_cuts(&fabric, &mut cluster, load, endpoints);
+        let left = replace_during_partitions(&fabric, &mut cluster, load, endpoints);
         load.stop();
         for client in clients {
             client.join().map_err(|_| anyhow!("a client panicked"))??;
@@ -230,11 +230,11 @@ fn members_are_replaced_under_load_and_cuts() -> Result<()> {
         left
     })?;
     history::check_linearizable(&load.take_history(), CHECK_STEPS)?;
-    have_the_same(Api::V3, endpoints, &left)
+    assert_same_keys(Api::V3, endpoints, &left)
 }
 
 /// Replaces members during network partitions. Returns the indices of the final members.
-fn replace_beside_cuts(
+fn replace_during_partitions(
     fabric: &Fabric,
     cluster: &mut Cluster<'_>,
     load: &Load,
@@ -242,9 +242,9 @@ fn replace_beside_cuts(
 ) -> Result<Vec<usize>> {
     let without = |gone: usize, all: usize| (0..all).filter(|n| *n != gone).collect::<Vec<_>>();
     let cut_off = |gone: usize, others: &[usize]| {
-        fabric.cut(&others.iter().map(|other| (gone, *other)).collect::<Vec<_>>())
+        fabric.partition(&others.iter().map(|other| (gone, *other)).collect::<Vec<_>>())
     };
-    load.wait_answers(&[0, 1, 2], 10, PATIENCE)?;
+    load.wait_answers(&[0, 1, 2], 10, TIMEOUT)?;
     // A partitioned leader cannot change the membership.
     let old = cluster.wait_leader(&[0, 1, 2])?;
     let others = without(old, 3);
@@ -257,13 +257,13 @@ fn replace_beside_cuts(
     cluster.wait_leader(&others)?;
     add(&endpoints[others[0]], &url)?;
     cluster.members[3].start()?;
-    cluster.members[3].wait_healthy(PATIENCE)?;
+    cluster.members[3].wait_healthy(TIMEOUT)?;
     wait_vote(&endpoints[others[0]], "etcd04")?;
-    load.wait_answers(&[others[0], others[1], 3], 10, PATIENCE)?;
-    fabric.lose_nothing()?;
-    load.wait_answers(&[0, 1, 2, 3], 10, PATIENCE)?;
+    load.wait_answers(&[others[0], others[1], 3], 10, TIMEOUT)?;
+    fabric.heal_partitions()?;
+    load.wait_answers(&[0, 1, 2, 3], 10, TIMEOUT)?;
     for endpoint in endpoints {
-        wait_for("the same four members everywhere", PATIENCE, || {
+        wait_for("the same four members everywhere", TIMEOUT, || {
             let members = members(endpoint)?;
             ensure!(members.len() == 4, "{members:?}");
             Ok(())
@@ -276,11 +276,11 @@ fn replace_beside_cuts(
     let left = without(gone, 4);
     cut_off(gone, &left)?;
     remove(&endpoints[leader], &id(&endpoints[leader], &format!("etcd{:02}", gone + 1))?)?;
-    load.wait_answers(&left, 10, PATIENCE)?;
-    fabric.lose_nothing()?;
-    let status = cluster.members[gone].process()?.wait_exit(PATIENCE)?;
+    load.wait_answers(&left, 10, TIMEOUT)?;
+    fabric.heal_partitions()?;
+    let status = cluster.members[gone].process()?.wait_exit(TIMEOUT)?;
     ensure!(status.success(), "a removed member exits successfully: {status}");
-    load.wait_answers(&left, 10, PATIENCE)?;
+    load.wait_answers(&left, 10, TIMEOUT)?;
     ensure!(members(&endpoints[leader])?.len() == 3);
     Ok(left)
 }
@@ -300,7 +300,7 @@ fn wait_ticks(leaders: &[MemberEndpoint<'_>], id: &str, ticks: f64) -> Result<()
             .sum()
     };
     let goal = answered()? + ticks;
-    wait_for("heartbeats", PATIENCE, || {
+    wait_for("heartbeats", TIMEOUT, || {
         let now = answered()?;
         ensure!(now >= goal, "{now} of {goal}");
         Ok(())
@@ -309,7 +309,7 @@ fn wait_ticks(leaders: &[MemberEndpoint<'_>], id: &str, ticks: f64) -> Result<()
 
 /// The rejected removal must not take effect later, when the unreachable member returns.
 #[test]
-fn a_removal_that_leaves_no_majority_is_refused_for_good() -> Result<()> {
+fn removal_that_would_lose_quorum_is_rejected_permanently() -> Result<()> {
     let mut cluster = cluster(3)?;
     // Member 0 never leads, and waits for the outcome far longer than the leader takes to abort the removal.
     cluster.members[0].push_flag(LONGEST_TIMEOUTS);
@@ -327,7 +327,7 @@ fn a_removal_that_leaves_no_majority_is_refused_for_good() -> Result<()> {
     let reply = ask_to_remove(&asked, &id)?;
     ensure!(reply.status == 412 && reply.text().contains("unhealthy cluster"), "{}", reply.text());
     cluster.members[absent].process()?.signal(Signal::SIGCONT)?;
-    cluster.members[absent].wait_healthy(PATIENCE)?;
+    cluster.members[absent].wait_healthy(TIMEOUT)?;
     // The leader compares the list with raft's configuration several times a second.
     wait_ticks(&others, &id, 40.0)?;
     let left = members(&asked)?.len();
@@ -335,14 +335,14 @@ fn a_removal_that_leaves_no_majority_is_refused_for_good() -> Result<()> {
 
     // If the member's connections are closed too, the removal is rejected immediately.
     cluster.members[absent].kill9()?;
-    wait_unlinked(&asked)?;
+    wait_peer_disconnected(&asked)?;
     let reply = ask_to_remove(&asked, &id)?;
     ensure!(reply.status == 412, "{}", reply.text());
     Ok(())
 }
 
 #[test]
-fn a_removal_that_leaves_no_majority_is_done_if_the_flag_says_so() -> Result<()> {
+fn removal_that_loses_quorum_is_allowed_without_strict_reconfig_check() -> Result<()> {
     let mut cluster = cluster(3)?;
     cluster.members.iter_mut().for_each(|member| member.push_flag("--strict-reconfig-check=false"));
     cluster.start()?;
@@ -353,7 +353,7 @@ fn a_removal_that_leaves_no_majority_is_done_if_the_flag_says_so() -> Result<()>
     remove(&stays, &first)?;
     // The cluster regains its quorum as soon as the killed member is back.
     cluster.members[2].start()?;
-    wait_for("the two that are left", PATIENCE, || {
+    wait_for("the two that are left", TIMEOUT, || {
         stays.set("/after", "1")?;
         let left = members(&stays)?.len();
         ensure!(left == 2, "{left} members");
@@ -373,14 +373,14 @@ fn a_member_moves_to_another_address_and_one_that_nobody_added_is_refused() -> R
     move_to(&mut cluster, 2, &url, &endpoint)?;
     // The moved member must form a quorum with one other member.
     cluster.members[1].kill9()?;
-    wait_for("a write through the member that has moved", PATIENCE, || {
+    wait_for("a write through the member that has moved", TIMEOUT, || {
         cluster.members[2].endpoint().set("/moved", "1")
     })?;
     cluster.members[1].start()?;
-    cluster.members[1].wait_healthy(PATIENCE)?;
+    cluster.members[1].wait_healthy(TIMEOUT)?;
 
     cluster.members[3].start()?;
-    let status = cluster.members[3].process()?.wait_exit(PATIENCE)?;
+    let status = cluster.members[3].process()?.wait_exit(TIMEOUT)?;
     ensure!(status.code() == Some(1), "{status}");
     let log = cluster.members[3].process()?.log();
     let url = peer_url(&cluster.members[3])?;
@@ -392,7 +392,7 @@ fn a_member_moves_to_another_address_and_one_that_nobody_added_is_refused() -> R
 #[ignore = "needs etcdctl: tests/run"]
 fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
     let mut cluster = cluster(4)?;
-    cluster.start_with_lasting_leader()?;
+    cluster.start_with_stable_leader()?;
     let endpoint = cluster.members[0].endpoint();
     let endpoints: Vec<String> =
         cluster.members[..3].iter().map(|member| member.endpoint().address.to_string()).collect();
@@ -401,22 +401,22 @@ fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
     let target = 2;
     let next = id(&endpoint, &cluster.members[target].name)?;
     // Retry, because a member that is waiting for its disk does not take over.
-    let said = wait_for("the move", PATIENCE, || etcdctl(&["move-leader", &next]))?;
-    ensure!(said.ends_with(&format!(" to {next}\n")), "{said}");
+    let output = wait_for("the move", TIMEOUT, || etcdctl(&["move-leader", &next]))?;
+    ensure!(output.ends_with(&format!(" to {next}\n")), "{output}");
     ensure!(cluster.wait_leader(&[0, 1, 2])? == target);
-    let said = etcdctl(&["move-leader", &next])?;
-    ensure!(said.ends_with(&format!(" from {next} to {next}\n")), "to the leader itself: {said}");
+    let output = etcdctl(&["move-leader", &next])?;
+    ensure!(output.ends_with(&format!(" from {next} to {next}\n")), "to the leader itself: {output}");
 
     let urls = format!("--peer-urls={}", peer_url(&cluster.members[3])?);
-    wait_for("a new member", PATIENCE, || etcdctl(&["member", "add", "m3", "--learner", &urls]))?;
+    wait_for("a new member", TIMEOUT, || etcdctl(&["member", "add", "m3", "--learner", &urls]))?;
     cluster.members[3].start()?;
     let added = || members(&endpoint)?.into_iter().find(|member| member["name"] == "m3").context("no m3");
-    ensure!(wait_for("its start", PATIENCE, added)?["isLearner"] == true);
+    ensure!(wait_for("its start", TIMEOUT, added)?["isLearner"] == true);
     let added = id(&endpoint, "m3")?;
     // Promotion fails until the learner has caught up.
-    wait_for("its promotion", PATIENCE, || etcdctl(&["member", "promote", &added]))?;
+    wait_for("its promotion", TIMEOUT, || etcdctl(&["member", "promote", &added]))?;
     wait_vote(&endpoint, "m3")?;
-    cluster.members[3].wait_healthy(PATIENCE)?;
+    cluster.members[3].wait_healthy(TIMEOUT)?;
 
     // Change the membership through the v2 API as well.
     let address = &endpoints[0];
@@ -425,16 +425,16 @@ fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
         etcdctl.arg(format!("--endpoints=http://{address}")).args(args);
         Ok::<_, anyhow::Error>(command::run(&mut etcdctl)?.ok()?.to_owned())
     };
-    let said = etcdctl(&["member", "update", &added, &peer_url(&cluster.members[3])?])?;
-    ensure!(said.contains(&format!("Updated member with ID {added}")), "{said}");
-    let said = etcdctl(&["member", "remove", &added])?;
-    ensure!(said.contains(&format!("Removed member {added}")), "{said}");
-    cluster.members[3].process()?.wait_exit(PATIENCE)?;
+    let output = etcdctl(&["member", "update", &added, &peer_url(&cluster.members[3])?])?;
+    ensure!(output.contains(&format!("Updated member with ID {added}")), "{output}");
+    let output = etcdctl(&["member", "remove", &added])?;
+    ensure!(output.contains(&format!("Removed member {added}")), "{output}");
+    cluster.members[3].process()?.wait_exit(TIMEOUT)?;
     Ok(())
 }
 
 /// Reads a v2 key from the member's local state, without a quorum.
-fn plain(endpoint: &MemberEndpoint<'_>, key: &str) -> Result<Value> {
+fn local_read(endpoint: &MemberEndpoint<'_>, key: &str) -> Result<Value> {
     let reply = endpoint.get(&format!("/v2/keys{key}"))?;
     ensure!(reply.status == 200, "{}: {}", reply.status, reply.text());
     Ok(reply.json()?["node"].clone())
@@ -453,7 +453,7 @@ fn dump_has_everything(member: &Member<'_>) -> Result<()> {
 }
 
 #[test]
-fn from_the_last_disk_of_three_a_cluster_goes_on_with_everything() -> Result<()> {
+fn force_new_cluster_recovers_all_data_from_the_last_member() -> Result<()> {
     let mut cluster = cluster(4)?;
     for member in &mut cluster.members[..3] {
         member.start()?;
@@ -463,7 +463,7 @@ fn from_the_last_disk_of_three_a_cluster_goes_on_with_everything() -> Result<()>
     let one = cluster.wait_leader(&[0, 1, 2])?;
     let [last, other] = [(one + 1) % 3, (one + 2) % 3];
     for n in 0..150 {
-        wait_for("a write", PATIENCE, || endpoints[one].set(&format!("/kept/{n}"), &n.to_string()))?;
+        wait_for("a write", TIMEOUT, || endpoints[one].set(&format!("/kept/{n}"), &n.to_string()))?;
     }
     let ttl = Some(("application/x-www-form-urlencoded", "value=x&ttl=3000"));
     endpoints[one].send(&Request {
@@ -487,8 +487,8 @@ fn from_the_last_disk_of_three_a_cluster_goes_on_with_everything() -> Result<()>
 
     // The surviving member serves local reads, but no writes.
     cluster.members[last].start()?;
-    wait_for("plain reads without a majority", PATIENCE, || {
-        ensure!(plain(&endpoints[last], "/kept/7")?["value"] == "7");
+    wait_for("plain reads without a majority", TIMEOUT, || {
+        ensure!(local_read(&endpoints[last], "/kept/7")?["value"] == "7");
         Ok(())
     })?;
     ensure!(endpoints[last].set("/kept/7", "8").is_err());
@@ -497,11 +497,11 @@ fn from_the_last_disk_of_three_a_cluster_goes_on_with_everything() -> Result<()>
 
     cluster.members[last].push_flag("--force-new-cluster");
     cluster.members[last].start()?;
-    cluster.members[last].wait_healthy(PATIENCE)?;
+    cluster.members[last].wait_healthy(TIMEOUT)?;
     for n in 0..150 {
-        ensure!(plain(&endpoints[last], &format!("/kept/{n}"))?["value"] == n.to_string());
+        ensure!(local_read(&endpoints[last], &format!("/kept/{n}"))?["value"] == n.to_string());
     }
-    let hidden = plain(&endpoints[last], "/_hidden")?;
+    let hidden = local_read(&endpoints[last], "/_hidden")?;
     ensure!(hidden["ttl"].as_i64().is_some_and(|ttl| (1000..=3000).contains(&ttl)), "{hidden}");
     ensure!(v3(last, "range", r#"{"key":"YQ=="}"#)?["kvs"][0]["value"] == "Yg==");
     ensure!(members(&endpoints[last])?.len() == 1);
@@ -513,17 +513,17 @@ fn from_the_last_disk_of_three_a_cluster_goes_on_with_everything() -> Result<()>
     let new = format!("{only},m3={}", peer_url(&cluster.members[3])?);
     cluster.members[3].set_flag("initial-cluster", &new)?;
     cluster.members[3].start()?;
-    cluster.members[3].wait_healthy(PATIENCE)?;
+    cluster.members[3].wait_healthy(TIMEOUT)?;
     wait_vote(&endpoints[last], "m3")?;
     cluster.members[last].kill9()?;
     cluster.members[last].start()?;
-    cluster.members[last].wait_healthy(PATIENCE)?;
+    cluster.members[last].wait_healthy(TIMEOUT)?;
     ensure!(members(&endpoints[last])?.len() == 2);
-    ensure!(plain(&endpoints[3], "/kept/149")?["value"] == "149");
+    ensure!(local_read(&endpoints[3], "/kept/149")?["value"] == "149");
 
     // A lost member comes back with its data, and must exit because it was removed.
     cluster.members[other].start()?;
-    let status = cluster.members[other].process()?.wait_exit(PATIENCE)?;
+    let status = cluster.members[other].process()?.wait_exit(TIMEOUT)?;
     ensure!(status.success(), "a removed member exits successfully: {status}");
     Ok(())
 }

@@ -7,7 +7,7 @@ use weft_tests::api::post;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::ports::free_addresses;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 /// Scrapes a member, and returns every sample by its name and labels.
 pub(crate) fn metrics(endpoint: &MemberEndpoint<'_>) -> Result<BTreeMap<String, f64>> {
@@ -21,11 +21,11 @@ pub(crate) fn metrics(endpoint: &MemberEndpoint<'_>) -> Result<BTreeMap<String, 
 }
 
 #[test]
-fn dashboards_made_for_etcd_find_their_numbers() -> Result<()> {
+fn metrics_used_by_etcd_dashboards_are_exported() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
-    let [apart] = free_addresses()?;
-    cluster.members[1].push_flag(&format!("--listen-metrics-urls=http://{apart}"));
-    ensure!(cluster.start_with_lasting_leader()? == 1);
+    let [metrics_address] = free_addresses()?;
+    cluster.members[1].push_flag(&format!("--listen-metrics-urls=http://{metrics_address}"));
+    ensure!(cluster.start_with_stable_leader()? == 1);
     let endpoint = cluster.members[1].endpoint();
     for n in 0..10 {
         endpoint.set(&format!("/{n}"), "x")?;
@@ -51,7 +51,7 @@ fn dashboards_made_for_etcd_find_their_numbers() -> Result<()> {
     // The leader measures the round-trip time to each follower.
     let trips = "etcd_network_peer_round_trip_time_seconds_count{To=";
     let trips = |(name, count): (&String, &f64)| name.starts_with(trips) && *count >= 1.0;
-    wait_for("heartbeats of both others", PATIENCE, || {
+    wait_for("heartbeats of both others", TIMEOUT, || {
         let found = metrics(&endpoint)?;
         ensure!(found.iter().filter(|sample| trips(*sample)).count() == 2, "{found:#?}");
         Ok(())
@@ -83,8 +83,8 @@ fn dashboards_made_for_etcd_find_their_numbers() -> Result<()> {
     ensure!(vars["raft.status"]["lead"].as_str().is_some_and(|id| id.len() > 8), "{vars}");
     ensure!(vars["cmdline"][0].as_str().is_some_and(|program| program.ends_with("store")), "{vars}");
 
-    let apart = MemberEndpoint { ns: None, address: apart };
-    ensure!(metrics(&apart)?.len() >= found.len());
-    ensure!(apart.get("/v2/keys/")?.status == 404, "only metrics and health are there");
+    let metrics_address = MemberEndpoint { ns: None, address: metrics_address };
+    ensure!(metrics(&metrics_address)?.len() >= found.len());
+    ensure!(metrics_address.get("/v2/keys/")?.status == 404, "only metrics and health are there");
     Ok(())
 }

@@ -50,14 +50,15 @@ fn names(member: &Member<'_>) -> Result<BTreeSet<String>> {
 
 /// Starts the cluster and runs a workload that exercises all of etcd's metrics. Returns the metrics that the
 /// members then export.
-fn used(cluster: &mut Cluster<'_>, dir: &Path) -> Result<BTreeSet<String>> {
+fn names_after_workload(cluster: &mut Cluster<'_>, dir: &Path) -> Result<BTreeSet<String>> {
     cluster.start()?;
     let run = |members: &[Member<'_>], args: &[&str], input: &str| -> Result<String> {
-        Etcdctl::of(members).run_with_input(args, input.as_bytes())
+        Etcdctl::for_members(members).run_with_input(args, input.as_bytes())
     };
     let all = &cluster.members;
     let log = dir.join("watch.log");
-    let watch = Process::spawn("watch", Etcdctl::of(&all[..1]).command(&["watch", "--prefix", "a"])?, &log)?;
+    let watch =
+        Process::spawn("watch", Etcdctl::for_members(&all[..1]).command(&["watch", "--prefix", "a"])?, &log)?;
     for n in 0..20 {
         run(all, &["put", &format!("a{}", n % 7), "x"], "")?;
     }
@@ -128,18 +129,18 @@ fn newer_etcd() -> Result<PathBuf> {
 
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
-fn every_name_of_etcds_is_there_but_for_a_short_list() -> Result<()> {
+fn all_etcd_metrics_exist_except_the_documented_omissions() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let cluster = |server| Cluster::on_loopback(server, 3);
     let mut ours = cluster(Server::Weft)?;
     // The quota metric exists only if a quota is set.
     ours.members.iter_mut().for_each(|member| member.push_flag("--quota-backend-bytes=2147483648"));
-    let ours = used(&mut ours, dir.path())?;
-    let mut theirs = used(&mut cluster(Server::Debian)?, dir.path())?;
+    let ours = names_after_workload(&mut ours, dir.path())?;
+    let mut theirs = names_after_workload(&mut cluster(Server::Debian)?, dir.path())?;
     let mut newer = cluster(Server::Debian)?;
     let program = newer_etcd()?;
     newer.members.iter_mut().for_each(|member| member.set_program(program.clone()));
-    theirs.extend(used(&mut newer, dir.path())?);
+    theirs.extend(names_after_workload(&mut newer, dir.path())?);
     ensure!(theirs.len() > 100, "{theirs:#?}");
 
     let name = |signature: &String| signature.split('{').next().unwrap_or_default().to_owned();

@@ -17,10 +17,10 @@ use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::relay::Relay;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 use crate::metrics::metrics;
-use crate::tools::{call, cli, etcdctl, etcdctl_command, grant, run_cli, v3};
+use crate::tools::{call, cli, dump_v3, etcdctl, etcdctl_command, grant, run_cli};
 
 /// More operations than a transaction allows by default.
 const MANY: usize = 3000;
@@ -44,14 +44,14 @@ fn revision(member: &Member<'_>) -> Result<i64> {
 
 /// Waits until a member has reached the revision `at_least`.
 fn wait_revision(member: &Member<'_>, at_least: i64) -> Result<()> {
-    wait_for(&format!("revision {at_least}"), PATIENCE, || {
+    wait_for(&format!("revision {at_least}"), TIMEOUT, || {
         let now = revision(member)?;
         ensure!(now >= at_least, "it is at {now}");
         Ok(())
     })
 }
 
-fn put_bound(endpoint: &MemberEndpoint<'_>, key: &str, value: &str, lease: &Value) -> Result<()> {
+fn put_with_lease(endpoint: &MemberEndpoint<'_>, key: &str, value: &str, lease: &Value) -> Result<()> {
     let mut bound = put(key, value);
     bound["lease"] = lease.clone();
     call(endpoint, "kv/put", &bound)?;
@@ -115,7 +115,7 @@ fn refusal(old: &Cluster<'_>, new: &Cluster<'_>, flags: &[&str]) -> Result<Strin
 /// Stops `cli migrate` with SIGINT (Ctrl-C), and checks that it has copied everything.
 fn finish(mut migrating: Process, old: &Member<'_>) -> Result<()> {
     migrating.signal(Signal::SIGINT)?;
-    let status = migrating.wait_exit(PATIENCE)?;
+    let status = migrating.wait_exit(TIMEOUT)?;
     let last = format!("v3 keys up to revision {} of the old store", revision(old)?);
     ensure!(status.success() && migrating.log().contains(&last), "{status}: {}", migrating.log_tail());
     Ok(())
@@ -123,7 +123,7 @@ fn finish(mut migrating: Process, old: &Member<'_>) -> Result<()> {
 
 /// Asserts that both stores have the same keys, now and at a sample of the revisions from `since` onwards.
 fn ensure_equal(old: &Member<'_>, new: &Member<'_>, since: i64) -> Result<()> {
-    let (before, found) = (v3(old)?, v3(new)?);
+    let (before, found) = (dump_v3(old)?, dump_v3(new)?);
     ensure!(before == found, "{}", first_difference(&before, &found));
     let now = revision(old)?;
     for at in (since..=now).step_by(usize::try_from((now - since) / 20)?.max(1)) {
@@ -174,14 +174,14 @@ fn write(endpoint: &MemberEndpoint<'_>, is_over: &AtomicBool) -> Result<()> {
         call(endpoint, "kv/txn", &json!({"success": all}))?;
         let all: Vec<Value> = (0..5).map(|m| puts(format!("t/{m}"))).collect();
         call(endpoint, "kv/txn", &json!({"success": all}))?;
-        put_bound(endpoint, "own", &value, &own)?;
+        put_with_lease(endpoint, "own", &value, &own)?;
         if n % 10 == 0 {
             // One lease is revoked immediately, and the other when its successor exists. The backup therefore
             // has a lease that ends before the migration begins.
             let (brief, next) = (grant(endpoint, 600)?, grant(endpoint, 600)?);
             for (name, lease) in [("brief", &brief), ("lasting", &next)] {
-                put_bound(endpoint, &format!("l/a-{name}/{n}"), &value, lease)?;
-                put_bound(endpoint, &format!("l/b-{name}/{n}"), &value, lease)?;
+                put_with_lease(endpoint, &format!("l/a-{name}/{n}"), &value, lease)?;
+                put_with_lease(endpoint, &format!("l/b-{name}/{n}"), &value, lease)?;
             }
             revoke(brief)?;
             revoke(std::mem::replace(&mut lasting, next))?;
@@ -202,7 +202,7 @@ fn v3_keys_keep_their_revisions_while_clients_write() -> Result<()> {
         (0..MANY).map(|n| json!({"request_put": put(&format!("{prefix}/{n:05}"), "1")})).collect()
     };
     call(&endpoint, "kv/txn", &json!({"success": all("many")}))?;
-    put_bound(&endpoint, "long", "lived", &grant(&endpoint, 600)?)?;
+    put_with_lease(&endpoint, "long", "lived", &grant(&endpoint, 600)?)?;
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let writing = scope.spawn(|| write(&endpoint, &is_over));
@@ -230,9 +230,9 @@ fn move_to_store(
     let mut new = Cluster::on_loopback(Server::Weft, 3)?;
     restore(&file, &new, Server::Weft)?;
     let mut migrating = migrate(dir, &urls(old), &new, &[])?;
-    migrating.wait_for_log("waiting for it", PATIENCE)?;
+    migrating.wait_for_log("waiting for it", TIMEOUT)?;
     new.start()?;
-    migrating.wait_for_log("Following", PATIENCE)?;
+    migrating.wait_for_log("Following", TIMEOUT)?;
 
     // Put many keys in one revision. In another revision, delete all keys under `many/` except one.
     call(&endpoint, "kv/txn", &json!({"success": puts}))?;
@@ -256,18 +256,18 @@ fn move_to_store(
     ensure!(before.len() == 2 && before == found, "{before:?}, and in the new store {found:?}");
 
     // A watch must get the same events from the new store as from the old one.
-    let mut told = Vec::new();
+    let mut event_logs = Vec::new();
     for (name, member) in [("old", member), ("new", &new.members[1])] {
         let mut watching = watch(dir, name, member, since - 50)?;
         call(&member.endpoint(), "kv/put", &put("the end", ""))?;
         // The key and its empty value are printed one after the other.
-        watching.wait_until("the last event", PATIENCE, |watching| {
+        watching.wait_until("the last event", TIMEOUT, |watching| {
             ensure!(watching.log().contains("the end\n\n"), "not in the log");
             Ok(())
         })?;
-        told.push(watching.log());
+        event_logs.push(watching.log());
     }
-    ensure!(told[0] == told[1], "the watch events differ");
+    ensure!(event_logs[0] == event_logs[1], "the watch events differ");
     Ok(())
 }
 
@@ -291,7 +291,7 @@ fn a_short_lease_is_renewed_in_the_new_store_before_it_ends() -> Result<()> {
     restore(&file, &new, Server::Weft)?;
     new.start()?;
     let mut migrating = migrate(dir.path(), &urls(&old), &new, &["--only=v3"])?;
-    migrating.wait_until("a second renewal", PATIENCE, |_| {
+    migrating.wait_until("a second renewal", TIMEOUT, |_| {
         keep()?;
         let found = metrics(&new.members[0].endpoint())?;
         let [renewed, granted] =
@@ -305,7 +305,7 @@ fn a_short_lease_is_renewed_in_the_new_store_before_it_ends() -> Result<()> {
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn the_way_back_to_etcd_is_the_same() -> Result<()> {
+fn migration_back_to_etcd_survives_outages_and_late_writers() -> Result<()> {
     let dir = TempDir::new()?;
     let file = dir.path().join("ours.db");
     let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
@@ -318,7 +318,7 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     // Attach more keys to the lease than one etcd transaction can delete. Interleave other keys, so that a
     // range delete is impossible.
     for n in 0..300 {
-        put_bound(&endpoint, &format!("k/{n:03}"), "1", &lease)?;
+        put_with_lease(&endpoint, &format!("k/{n:03}"), "1", &lease)?;
         call(&endpoint, "kv/put", &put(&format!("k/{n:03}x"), "1"))?;
     }
     let mut theirs = Cluster::on_loopback(Server::Debian, 1)?;
@@ -334,13 +334,13 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
         }
     })?;
     let mut migrating = migrate(dir.path(), &format!("http://{relayed}"), &theirs, &[])?;
-    migrating.wait_for_log("Following", PATIENCE)?;
+    migrating.wait_for_log("Following", TIMEOUT)?;
     call(&endpoint, "lease/revoke", &json!({"ID": lease}))?;
     wait_revision(&theirs.members[0], revision(member)?)?;
 
     // The old store is temporarily unreachable.
     ours.members[0].kill9()?;
-    migrating.wait_for_log("trying again", PATIENCE)?;
+    migrating.wait_for_log("trying again", TIMEOUT)?;
     ours.members[0].start()?;
     ours.wait_healthy()?;
     let member = &ours.members[0];
@@ -350,9 +350,9 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     is_forgotten.store(true, Ordering::Relaxed);
     migrating.signal(Signal::SIGINT)?;
     migrating
-        .wait_for_log("a client still writes to the old store, for example the key forgotten:", PATIENCE)?;
+        .wait_for_log("a client still writes to the old store, for example the key forgotten:", TIMEOUT)?;
     is_forgotten.store(false, Ordering::Relaxed);
-    let (status, log) = (migrating.wait_exit(PATIENCE)?, migrating.log());
+    let (status, log) = (migrating.wait_exit(TIMEOUT)?, migrating.log());
     ensure!(status.success() && log.contains("Everything is copied"), "{status}: {log}");
     ensure_equal(member, &theirs.members[0], since)?;
 
@@ -360,14 +360,14 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     call(&member.endpoint(), "kv/put", &put("later", "2"))?;
     std::fs::remove_file(dir.path().join("migrate.log"))?;
     let mut migrating = migrate(dir.path(), &urls(&ours), &theirs, &[])?;
-    migrating.wait_for_log("Following", PATIENCE)?;
+    migrating.wait_for_log("Following", TIMEOUT)?;
     theirs.members[0].kill9()?;
     migrating.signal(Signal::SIGINT)?;
-    migrating.wait_for_log("the new store: ", PATIENCE)?;
+    migrating.wait_for_log("the new store: ", TIMEOUT)?;
     // This sleep is the duration of the outage.
     std::thread::sleep(Duration::from_secs(1));
     theirs.members[0].start()?;
-    let (status, log) = (migrating.wait_exit(PATIENCE)?, migrating.log());
+    let (status, log) = (migrating.wait_exit(TIMEOUT)?, migrating.log());
     ensure!(status.success() && log.contains("Everything is copied"), "{status}: {log}");
     ensure_equal(member, &theirs.members[0], since)?;
 
@@ -375,19 +375,19 @@ fn the_way_back_to_etcd_is_the_same() -> Result<()> {
     let last = revision(member)?;
     std::fs::remove_file(dir.path().join("migrate.log"))?;
     let mut migrating = migrate(dir.path(), &urls(&ours), &theirs, &["--only=v3"])?;
-    migrating.wait_for_log("Following", PATIENCE)?;
+    migrating.wait_for_log("Following", TIMEOUT)?;
     ours.members[0].kill9()?;
-    migrating.wait_for_log("trying again", PATIENCE)?;
+    migrating.wait_for_log("trying again", TIMEOUT)?;
     migrating.signal(Signal::SIGINT)?;
-    let (status, log) = (migrating.wait_exit(PATIENCE)?, migrating.log());
-    let says = format!("has all v3 keys up to revision {last}");
-    ensure!(status.code() == Some(1) && log.contains(&says), "{status}: {log}");
+    let (status, log) = (migrating.wait_exit(TIMEOUT)?, migrating.log());
+    let expected = format!("has all v3 keys up to revision {last}");
+    ensure!(status.code() == Some(1) && log.contains(&expected), "{status}: {log}");
     Ok(())
 }
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn what_does_not_belong_together_is_refused() -> Result<()> {
+fn migration_rejects_mismatched_stores_with_a_fix() -> Result<()> {
     let dir = TempDir::new()?;
     let file = dir.path().join("old.db");
     let mut old = Cluster::on_loopback(Server::Debian, 1)?;
@@ -399,7 +399,7 @@ fn what_does_not_belong_together_is_refused() -> Result<()> {
     save(member, &file)?;
     put_old("b", "1")?;
     endpoint.set("/v2", "1")?;
-    let says = |text: &str, parts: &[&str]| -> Result<()> {
+    let assert_contains = |text: &str, parts: &[&str]| -> Result<()> {
         ensure!(parts.iter().all(|part| text.contains(part)), "{parts:?} is not in: {text}");
         Ok(())
     };
@@ -407,11 +407,17 @@ fn what_does_not_belong_together_is_refused() -> Result<()> {
     // The new store was not restored from a backup, or holds the data of a different store.
     let mut other = Cluster::on_loopback(Server::Weft, 1)?;
     other.start()?;
-    says(&refusal(&old, &other, &[])?, &["the old store has v3 keys (2)", "cli backup save", "--only v2"])?;
+    assert_contains(
+        &refusal(&old, &other, &[])?,
+        &["the old store has v3 keys (2)", "cli backup save", "--only v2"],
+    )?;
     call(&other.members[0].endpoint(), "kv/put", &put("a", "2"))?;
-    says(&refusal(&old, &other, &[])?, &["do not come from a backup", "in the key a", "--only v2"])?;
-    says(&refusal(&old, &old, &[])?, &["this is the new store itself"])?;
-    says(&refusal(&other, &old, &["--only=v3"])?, &["is at revision 3, and the old one at 2"])?;
+    assert_contains(
+        &refusal(&old, &other, &[])?,
+        &["do not come from a backup", "in the key a", "--only v2"],
+    )?;
+    assert_contains(&refusal(&old, &old, &[])?, &["this is the new store itself"])?;
+    assert_contains(&refusal(&other, &old, &["--only=v3"])?, &["is at revision 3, and the old one at 2"])?;
     drop(other);
 
     // Another client writes to the new store.
@@ -423,29 +429,35 @@ fn what_does_not_belong_together_is_refused() -> Result<()> {
     };
     let new = restored()?;
     let mut migrating = migrate(dir.path(), &urls(&old), &new, &[])?;
-    migrating.wait_for_log("Following", PATIENCE)?;
+    migrating.wait_for_log("Following", TIMEOUT)?;
     call(&new.members[0].endpoint(), "kv/put", &put("mine", "1"))?;
-    let status = migrating.wait_exit(PATIENCE)?;
+    let status = migrating.wait_exit(TIMEOUT)?;
     ensure!(status.code() == Some(1), "{status}");
-    says(&migrating.log(), &["another client writes to the new store: it is at revision 4 instead of 3"])?;
+    assert_contains(
+        &migrating.log(),
+        &["another client writes to the new store: it is at revision 4 instead of 3"],
+    )?;
     drop(new);
 
     // A value exceeds the new store's request size limit.
     let mut new = restored()?;
     put_old("large", &"x".repeat(2_000_000))?;
-    says(&refusal(&old, &new, &[])?, &["refused revision 4", "--max-request-bytes="])?;
-    new.members[0].process()?.terminate(PATIENCE)?;
+    assert_contains(&refusal(&old, &new, &[])?, &["refused revision 4", "--max-request-bytes="])?;
+    new.members[0].process()?.terminate(TIMEOUT)?;
     new.members[0].push_flag("--max-request-bytes=4000000");
     new.start()?;
     // The first attempt has already copied the v2 keys.
-    let status = migrate(dir.path(), &urls(&old), &new, &["--once"])?.wait_exit(PATIENCE)?;
+    let status = migrate(dir.path(), &urls(&old), &new, &["--once"])?.wait_exit(TIMEOUT)?;
     ensure!(status.success(), "{status}");
     ensure_equal(member, &new.members[0], 2)?;
     drop(new);
 
     // The history since the backup was compacted.
     etcdctl(Some(member), &["compaction", "4"])?;
-    says(&refusal(&old, &restored()?, &[])?, &["compacted the changes after revision 2", "cli backup save"])?;
+    assert_contains(
+        &refusal(&old, &restored()?, &[])?,
+        &["compacted the changes after revision 2", "cli backup save"],
+    )?;
 
     // The backup contains users, and the old store requires authentication.
     etcdctl(Some(member), &["user", "add", "root:secret"])?;
@@ -454,7 +466,7 @@ fn what_does_not_belong_together_is_refused() -> Result<()> {
     save(member, &file)?;
     etcdctl(Some(member), &["auth", "enable"])?;
     let new = restored()?;
-    says(&refusal(&old, &new, &[])?, &["--from-username", "--only v2"])?;
+    assert_contains(&refusal(&old, &new, &[])?, &["--from-username", "--only v2"])?;
     etcdctl(Some(member), &["put", "c", "1", "--user=root:secret"])?;
     let words = [
         "migrate",
@@ -465,5 +477,5 @@ fn what_does_not_belong_together_is_refused() -> Result<()> {
         "--once",
         "--from-username=root:secret",
     ];
-    says(&cli(&words)?, &["users and roles", "up to revision 5"])
+    assert_contains(&cli(&words)?, &["users and roles", "up to revision 5"])
 }

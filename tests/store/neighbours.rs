@@ -30,12 +30,12 @@ use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::h2::{self, H2};
 use weft_tests::http::Request;
 use weft_tests::memory_group::MemoryGroup;
-use weft_tests::raw::Raw;
+use weft_tests::raw::RawConnection;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 use crate::metrics::metrics;
-use crate::v3_streams::patient_client;
+use crate::v3_streams::long_timeout_client;
 
 const FORM: &str = "application/x-www-form-urlencoded";
 const PUT: &str = "/etcdserverpb.KV/Put";
@@ -50,7 +50,7 @@ const FILES: u32 = 1024;
 /// The connections of a greedy client.
 type Held = Box<dyn Any>;
 /// A greedy client. It reaches a limit, checks the member's response, and returns its open connections.
-type Greedy = fn(&mut Scene) -> Result<Held>;
+type Greedy = fn(&mut Fixture) -> Result<Held>;
 
 /// Each limit, a client that reaches it, and whether large requests have to wait for that client.
 const LIMITS: [(&str, Greedy, bool); 11] = [
@@ -70,7 +70,8 @@ const LIMITS: [(&str, Greedy, bool); 11] = [
 #[test]
 fn a_healthy_client_is_served_beside_a_greedy_one() -> Result<()> {
     for (limit, greedy, holds_up) in LIMITS {
-        beside(Scene::new()?, greedy, holds_up).with_context(|| format!("at the limit on {limit}"))?;
+        check_healthy_client(Fixture::new()?, greedy, holds_up)
+            .with_context(|| format!("at the limit on {limit}"))?;
     }
     Ok(())
 }
@@ -81,24 +82,28 @@ fn a_healthy_client_is_served_beside_a_greedy_one() -> Result<()> {
 fn a_healthy_client_is_served_beside_those_that_fill_all_queues_and_windows() -> Result<()> {
     for greedy in [all_unread_changes, all_unread_events, all_windows] {
         let (group, dir) = (MemoryGroup::new(256 << 20)?, tempfile::tempdir()?);
-        beside(Scene::of(group.program(&Server::Weft.program()?, dir.path())?)?, greedy, false)?;
+        check_healthy_client(
+            Fixture::with_program(group.program(&Server::Weft.program()?, dir.path())?)?,
+            greedy,
+            false,
+        )?;
     }
     Ok(())
 }
 
 /// Runs `greedy`, and checks that a healthy client is served meanwhile. If `holds_up` is set, large writes
 /// must wait until the greedy client disconnects.
-fn beside(mut scene: Scene, greedy: Greedy, holds_up: bool) -> Result<()> {
-    let (endpoint, large) = (scene.endpoint, "v".repeat(LARGE));
+fn check_healthy_client(mut fixture: Fixture, greedy: Greedy, holds_up: bool) -> Result<()> {
+    let (endpoint, large) = (fixture.endpoint, "v".repeat(LARGE));
     endpoint.set("/large", &large)?;
-    scene.put("large", LARGE)?;
-    scene.put("replaced", LARGE)?;
+    fixture.put("large", LARGE)?;
+    fixture.put("replaced", LARGE)?;
     // Like etcd's clients, the healthy client uses one connection for everything.
-    let healthy = scene.client()?;
-    let mut watch = scene.watch(&healthy, [b"small".to_vec()])?;
-    ensure!(scene.next(&mut watch)?.created);
+    let healthy = fixture.client()?;
+    let mut watch = fixture.watch(&healthy, [b"small".to_vec()])?;
+    ensure!(fixture.next(&mut watch)?.created);
 
-    let held = greedy(&mut scene)?;
+    let held = greedy(&mut fixture)?;
     let put = |key: &str, value: &str| json!({"key": encoded(key), "value": encoded(value)});
     let puts: Vec<_> =
         (0..100).map(|n| json!({"request_put": put(&n.to_string(), "a small value")})).collect();
@@ -116,34 +121,34 @@ fn beside(mut scene: Scene, greedy: Greedy, holds_up: bool) -> Result<()> {
         request("GET /v2/keys/large", ""),
         request("POST /v3/kv/range", &json!({"key": encoded("large")}).to_string()),
     ];
-    let open = |request: &String| Raw::open(endpoint.address, request.as_bytes());
+    let open = |request: &String| RawConnection::open(endpoint.address, request.as_bytes());
     let mut waiting = writes.iter().chain(&reads).map(open).collect::<Result<Vec<_>>>()?;
 
     let mut v2_watch = open(&request("GET /v2/keys/small?wait=true", ""))?;
-    ensure!(v2_watch.head(PATIENCE)?.starts_with("HTTP/1.1 200"));
+    ensure!(v2_watch.head(TIMEOUT)?.starts_with("HTTP/1.1 200"));
     endpoint.set("/small", "v")?;
-    v2_watch.read_until(PATIENCE, |said| said.ends_with(b"\r\n0\r\n\r\n"))?;
+    v2_watch.read_until(TIMEOUT, |output| output.ends_with(b"\r\n0\r\n\r\n"))?;
     ensure!(endpoint.value("/small", true)? == "v");
     // This transaction is small on the wire, but large once it is parsed.
     let txn = endpoint.send(&post("/v3/kv/txn", &json!({"success": puts}).to_string()))?;
     ensure!(txn.status == 200, "{}", txn.text());
-    let mut new_watch = scene.watch(&healthy, [b"small".to_vec()])?;
-    ensure!(!scene.next(&mut new_watch)?.canceled);
-    scene.run(scene.puts(&healthy, "small", 1, 1))???;
-    ensure!(scene.next(&mut watch)?.events.len() == 1 && scene.next(&mut new_watch)?.events.len() == 1);
-    scene.renew(&healthy)?;
+    let mut new_watch = fixture.watch(&healthy, [b"small".to_vec()])?;
+    ensure!(!fixture.next(&mut new_watch)?.canceled);
+    fixture.run(fixture.puts(&healthy, "small", 1, 1))???;
+    ensure!(fixture.next(&mut watch)?.events.len() == 1 && fixture.next(&mut new_watch)?.events.len() == 1);
+    fixture.renew(&healthy)?;
     // A completed write is answered, even if its answer is large.
     let replace = PutRequest { key: "replaced".into(), prev_kv: true, ..PutRequest::default() };
-    let replaced = scene.run(KvClient::new(healthy.channel()).put(replace))??.into_inner();
+    let replaced = fixture.run(KvClient::new(healthy.channel()).put(replace))??.into_inner();
     ensure!(replaced.prev_kv.is_some_and(|before| before.value.len() == LARGE));
-    scene.closed_nobody()?;
+    fixture.assert_no_client_was_closed()?;
     for write in waiting.iter().take(writes.len()).filter(|_| holds_up) {
         ensure!(write.is_quiet()?, "a large write has not waited: {}", write.peek()?);
     }
 
     drop(held);
     for client in &mut waiting {
-        let head = client.head(PATIENCE)?;
+        let head = client.head(TIMEOUT)?;
         ensure!(head.starts_with("HTTP/1.1 20"), "{head}");
     }
     Ok(())
@@ -155,37 +160,39 @@ fn writes_beyond_the_limit_wait_and_small_ones_pass_large_ones() -> Result<()> {
     const PENDING: &str = "etcd_server_proposals_pending";
     let mut cluster = Cluster::on_loopback(Server::Weft, 2)?;
     // This leader stays in office for a minute without its follower.
-    let leader = cluster.start_with_lasting_leader()?;
-    let mut scene = Scene { endpoint: cluster.members[leader].endpoint(), cluster, runtime: Runtime::new()? };
-    wait_for("the v3 API", PATIENCE, || scene.put("first", 1))?;
-    let endpoint = scene.endpoint;
+    let leader = cluster.start_with_stable_leader()?;
+    let mut fixture =
+        Fixture { endpoint: cluster.members[leader].endpoint(), cluster, runtime: Runtime::new()? };
+    wait_for("the v3 API", TIMEOUT, || fixture.put("first", 1))?;
+    let endpoint = fixture.endpoint;
     let pending = |count: u32| {
-        wait_for(&format!("{count} pending writes"), PATIENCE, || {
+        wait_for(&format!("{count} pending writes"), TIMEOUT, || {
             let now = metrics(&endpoint)?[PENDING];
             ensure!(now.total_cmp(&count.into()).is_eq(), "{now}");
             Ok(())
         })
     };
-    let (greedy, healthy) = (scene.client()?, scene.client()?);
-    scene.cluster.members[1 - leader].process()?.signal(Signal::SIGSTOP)?;
+    let (greedy, healthy) = (fixture.client()?, fixture.client()?);
+    fixture.cluster.members[1 - leader].process()?.signal(Signal::SIGSTOP)?;
 
-    let large = scene.puts(&greedy, "large", 56, (1 << 20) - 100);
+    let large = fixture.puts(&greedy, "large", 56, (1 << 20) - 100);
     pending(48)?;
-    scene.cluster.members[leader].process()?.wait_for_log("a write waits for earlier ones", PATIENCE)?;
-    let passing = scene.puts(&healthy, "healthy", 1, 1);
+    fixture.cluster.members[leader].process()?.wait_for_log("a write waits for earlier ones", TIMEOUT)?;
+    let passing = fixture.puts(&healthy, "healthy", 1, 1);
     pending(48 + 1)?;
-    let small = scene.puts(&greedy, "small", 3000, 1);
+    let small = fixture.puts(&greedy, "small", 3000, 1);
     pending(48 + 2048)?;
-    let waiting = [1, LARGE].map(|bytes| scene.puts(&healthy, "healthy", 1, bytes));
-    let mut v2 = Raw::open(endpoint.address, request("PUT /v2/keys/healthy", "value=v").as_bytes())?;
+    let waiting = [1, LARGE].map(|bytes| fixture.puts(&healthy, "healthy", 1, bytes));
+    let mut v2 =
+        RawConnection::open(endpoint.address, request("PUT /v2/keys/healthy", "value=v").as_bytes())?;
     ensure!(endpoint.get("/v2/keys/")?.status == 200, "reads go on");
 
-    scene.cluster.members[1 - leader].process()?.signal(Signal::SIGCONT)?;
-    ensure!(scene.run(passing)??? < scene.run(large)???, "a small write has waited for large ones");
+    fixture.cluster.members[1 - leader].process()?.signal(Signal::SIGCONT)?;
+    ensure!(fixture.run(passing)??? < fixture.run(large)???, "a small write has waited for large ones");
     for writes in waiting.into_iter().chain([small]) {
-        scene.run(writes)???;
+        fixture.run(writes)???;
     }
-    ensure!(v2.head(PATIENCE)?.starts_with("HTTP/1.1 201"));
+    ensure!(v2.head(TIMEOUT)?.starts_with("HTTP/1.1 201"));
     Ok(())
 }
 
@@ -193,34 +200,34 @@ fn writes_beyond_the_limit_wait_and_small_ones_pass_large_ones() -> Result<()> {
 /// until that connection is closed.
 #[test]
 fn connections_that_wait_take_turns() -> Result<()> {
-    let mut scene = Scene::new()?;
+    let mut fixture = Fixture::new()?;
     // Small enough to be encoded inline, so that a read is in the queue before the next request is answered.
-    scene.endpoint.set("/read", &"v".repeat(60 << 10))?;
-    let held = unread_answers(&mut scene)?;
+    fixture.endpoint.set("/read", &"v".repeat(60 << 10))?;
+    let held = unread_answers(&mut fixture)?;
     let waiting = |reads: usize| {
-        let mut client = H2::open(scene.endpoint.address, 0)?;
+        let mut client = H2::open(fixture.endpoint.address, 0)?;
         (0..reads).try_for_each(|_| client.get("/v2/keys/read").map(drop))?;
         let last = client.get("/version")?;
-        client.wait(PATIENCE, |frame| frame.is(h2::HEADERS, last))?;
+        client.wait(TIMEOUT, |frame| frame.is(h2::HEADERS, last))?;
         anyhow::Ok(client)
     };
     let (_greedy, mut healthy) = (waiting(400)?, waiting(1)?);
     drop(held);
-    ensure!(healthy.wait(PATIENCE, |frame| frame.kind == h2::HEADERS)?.status()? == 200);
-    scene.closed_nobody()
+    ensure!(healthy.wait(TIMEOUT, |frame| frame.kind == h2::HEADERS)?.status()? == 200);
+    fixture.assert_no_client_was_closed()
 }
 
 /// A connection may have 928 streams here. The client queues further calls until streams are free.
 #[test]
-fn a_client_with_more_calls_than_places_is_not_refused() -> Result<()> {
-    let scene = Scene::new()?;
-    let client = scene.client()?;
+fn calls_beyond_the_stream_limit_are_queued_by_the_client() -> Result<()> {
+    let fixture = Fixture::new()?;
+    let client = fixture.client()?;
     // After the first call, the client has received the member's HTTP/2 settings.
-    scene.run(scene.puts(&client, "a", 1, 1))???;
-    scene.run(scene.puts(&client, "a", 3000, 1))??.map(drop)
+    fixture.run(fixture.puts(&client, "a", 1, 1))???;
+    fixture.run(fixture.puts(&client, "a", 3000, 1))??.map(drop)
 }
 
-fn too_large(scene: &mut Scene) -> Result<Held> {
+fn too_large(fixture: &mut Fixture) -> Result<Held> {
     let puts = vec![json!({"request_put": {"key": "YQ=="}}); 129];
     let parts = format!("{{\"success\":[{}{{}}]}}", "{},".repeat(40_000));
     for (method, target, body, words) in [
@@ -237,124 +244,124 @@ fn too_large(scene: &mut Scene) -> Result<Held> {
         ("POST", "/v3/kv/txn".into(), parts, "more than 32768 parts"),
     ] {
         let body = Some(("application/json", body.as_str()));
-        let reply = scene.endpoint.send(&Request { method, target: &target, body, headers: &[] })?;
+        let reply = fixture.endpoint.send(&Request { method, target: &target, body, headers: &[] })?;
         ensure!(reply.status >= 400 && reply.text().contains(words), "{words}: {}", reply.text());
     }
-    let refused = scene.put("a", 3 << 20).err().context("a message of 3 MiB was taken")?;
+    let refused = fixture.put("a", 3 << 20).err().context("a message of 3 MiB was taken")?;
     ensure!(format!("{refused:#}").contains("larger than max"), "{refused:#}");
     Ok(Box::new(()))
 }
 
-fn unfinished_forms(scene: &mut Scene) -> Result<Held> {
-    Ok(Box::new(hold_request_memory(&mut scene.cluster.members[0])?))
+fn unfinished_forms(fixture: &mut Fixture) -> Result<Held> {
+    Ok(Box::new(hold_request_memory(&mut fixture.cluster.members[0])?))
 }
 
 /// Exhausts the 48 MiB of request memory of one address with unfinished forms. They have sent enough data to
 /// be allowed minutes for the rest.
-pub(crate) fn hold_request_memory(member: &mut Member<'_>) -> Result<Vec<Raw>> {
+pub(crate) fn hold_request_memory(member: &mut Member<'_>) -> Result<Vec<RawConnection>> {
     let head = format!("{}Content-Length: {}\r\n\r\n", head("PUT /v2/keys/greedy"), 10 << 20);
     let (address, most) = (member.endpoint().address, vec![b'v'; (10 << 20) - 1]);
     let mut forms = Vec::new();
     for _ in 0..4 {
-        let mut form = Raw::open(address, head.as_bytes())?;
+        let mut form = RawConnection::open(address, head.as_bytes())?;
         form.send(&most)?;
         forms.push(form);
     }
-    forms.push(Raw::open(address, head.as_bytes())?);
-    member.process()?.wait_for_log("a large request waits for memory", PATIENCE)?;
+    forms.push(RawConnection::open(address, head.as_bytes())?);
+    member.process()?.wait_for_log("a large request waits for memory", TIMEOUT)?;
     Ok(forms)
 }
 
 /// Exceeds the limit on waiting requests per connection. Without it, their data could fill the connection's
 /// window and block even small calls.
-fn too_many_waiting(scene: &mut Scene) -> Result<Held> {
-    let forms = unfinished_forms(scene)?;
-    let mut client = H2::open(scene.endpoint.address, 65_535)?;
+fn too_many_waiting(fixture: &mut Fixture) -> Result<Held> {
+    let forms = unfinished_forms(fixture)?;
+    let mut client = H2::open(fixture.endpoint.address, 65_535)?;
     // Each call announces a message of 1 MiB.
     let calls: Vec<u32> =
         (0..49).map(|_| client.begin_call(PUT, &[0, 0, 16, 0, 0])).collect::<Result<_>>()?;
-    let refused = client.wait(PATIENCE, |frame| frame.kind == h2::HEADERS)?;
+    let refused = client.wait(TIMEOUT, |frame| frame.kind == h2::HEADERS)?;
     ensure!(refused.stream == calls[48], "{refused:?}");
-    scene.logs("too many large requests arrive at the same time")?;
+    fixture.wait_for_log("too many large requests arrive at the same time")?;
     let small = client.call(PUT, &framed(&PutRequest { key: "a".into(), ..PutRequest::default() })?)?;
-    let answer = client.wait(PATIENCE, |frame| frame.kind == h2::HEADERS)?;
+    let answer = client.wait(TIMEOUT, |frame| frame.kind == h2::HEADERS)?;
     ensure!(answer.stream == small, "{answer:?}");
-    client.wait(PATIENCE, |frame| frame.is(h2::DATA, small))?;
+    client.wait(TIMEOUT, |frame| frame.is(h2::DATA, small))?;
     // Calls of 20 KiB take less of the window, so more of them may wait.
-    let mut modest = H2::open(scene.endpoint.address, 65_535)?;
+    let mut modest = H2::open(fixture.endpoint.address, 65_535)?;
     (0..500).try_for_each(|_| modest.begin_call(PUT, &[0, 0, 0, 80, 0]).map(drop))?;
     let last = modest.get("/version")?;
-    ensure!(modest.wait(PATIENCE, |frame| frame.kind == h2::HEADERS)?.stream == last);
+    ensure!(modest.wait(TIMEOUT, |frame| frame.kind == h2::HEADERS)?.stream == last);
     Ok(Box::new((forms, client, modest)))
 }
 
 /// Exhausts the 16 MiB that one address has for responses of this size, which takes 18 responses.
-fn unread_answers(scene: &mut Scene) -> Result<Held> {
-    scene.endpoint.set("/greedy", &"v".repeat(900 << 10))?;
-    let mut client = H2::open(scene.endpoint.address, 0)?;
+fn unread_answers(fixture: &mut Fixture) -> Result<Held> {
+    fixture.endpoint.set("/greedy", &"v".repeat(900 << 10))?;
+    let mut client = H2::open(fixture.endpoint.address, 0)?;
     for _ in 0..30 {
         client.get("/v2/keys/greedy")?;
     }
     for _ in 0..18 {
-        ensure!(client.wait(PATIENCE, |frame| frame.kind == h2::HEADERS)?.status()? == 200);
+        ensure!(client.wait(TIMEOUT, |frame| frame.kind == h2::HEADERS)?.status()? == 200);
     }
     Ok(Box::new(client))
 }
 
-fn too_many_requests(scene: &mut Scene) -> Result<Held> {
+fn too_many_requests(fixture: &mut Fixture) -> Result<Held> {
     let greedy = |_| {
-        let mut client = H2::open(scene.endpoint.address, 65_535)?;
-        (0..1500).try_for_each(|_| client.hold_place().map(drop))?;
-        ensure!(client.wait(PATIENCE, |frame| frame.kind == h2::RST_STREAM)?.code()? == h2::REFUSED_STREAM);
+        let mut client = H2::open(fixture.endpoint.address, 65_535)?;
+        (0..1500).try_for_each(|_| client.hold_request_slot().map(drop))?;
+        ensure!(client.wait(TIMEOUT, |frame| frame.kind == h2::RST_STREAM)?.code()? == h2::REFUSED_STREAM);
         Ok(client)
     };
     let clients = (0..2).map(greedy).collect::<Result<Vec<_>>>()?;
-    scene.logs("stream reset: this member is at its limit of concurrent requests")?;
+    fixture.wait_for_log("stream reset: this member is at its limit of concurrent requests")?;
     Ok(Box::new(clients))
 }
 
-fn all_windows(scene: &mut Scene) -> Result<Held> {
+fn all_windows(fixture: &mut Fixture) -> Result<Held> {
     let (mut clients, mut added) = (Vec::new(), Vec::new());
     for _ in 0..17 {
-        let mut client = H2::open(scene.endpoint.address, 65_535)?;
+        let mut client = H2::open(fixture.endpoint.address, 65_535)?;
         client.get("/version")?;
-        added = client.wait(PATIENCE, |frame| frame.is(h2::WINDOW_UPDATE, 0))?.payload;
+        added = client.wait(TIMEOUT, |frame| frame.is(h2::WINDOW_UPDATE, 0))?.payload;
         clients.push(client);
     }
     ensure!(added == ((128 << 10) - 65_535_u32).to_be_bytes(), "the last window grows by {added:?}");
     // A new connection has the narrow window too.
-    scene.put("narrow", 1 << 20)?;
+    fixture.put("narrow", 1 << 20)?;
     Ok(Box::new(clients))
 }
 
 /// Opens and resets streams continuously. The member may close the connection if it falls behind.
-fn endless_resets(scene: &mut Scene) -> Result<Held> {
-    let (mut client, held) = (H2::open(scene.endpoint.address, 65_535)?, Arc::new(()));
-    let wish = Arc::downgrade(&held);
+fn endless_resets(fixture: &mut Fixture) -> Result<Held> {
+    let (mut client, held) = (H2::open(fixture.endpoint.address, 65_535)?, Arc::new(()));
+    let still_held = Arc::downgrade(&held);
     client.open_and_reset("/version", 4096)?;
-    std::thread::spawn(
-        move || while wish.strong_count() > 0 && client.open_and_reset("/version", 5000).is_ok() {},
-    );
+    std::thread::spawn(move || {
+        while still_held.strong_count() > 0 && client.open_and_reset("/version", 5000).is_ok() {}
+    });
     Ok(Box::new(held))
 }
 
-fn too_many_streams(scene: &mut Scene) -> Result<Held> {
-    let mut client = H2::open(scene.endpoint.address, 65_535)?;
+fn too_many_streams(fixture: &mut Fixture) -> Result<Held> {
+    let mut client = H2::open(fixture.endpoint.address, 65_535)?;
     let create = framed(&create_watch(b"greedy".to_vec()))?;
     for _ in 0..530 {
         client.begin_call(WATCH, &create)?;
     }
-    scene.logs("cannot serve more streams and watches")?;
+    fixture.wait_for_log("cannot serve more streams and watches")?;
     Ok(Box::new(client))
 }
 
 /// Exhausts the 128 MiB for watches, which include their keys. Progressively shorter keys use up the
 /// remainder, each size on its own stream.
-fn too_many_watches(scene: &mut Scene) -> Result<Held> {
-    let (client, mut streams) = (scene.client()?, Vec::new());
+fn too_many_watches(fixture: &mut Fixture) -> Result<Held> {
+    let (client, mut streams) = (fixture.client()?, Vec::new());
     for (count, bytes) in [(129, 1 << 20), (300, 4 << 10), (20, 1)] {
-        let mut watches = scene.watch(&client, (0..count).map(move |_| vec![b'k'; bytes]))?;
-        let answers = (0..count).map(|_| scene.next(&mut watches)).collect::<Result<Vec<_>>>()?;
+        let mut watches = fixture.watch(&client, (0..count).map(move |_| vec![b'k'; bytes]))?;
+        let answers = (0..count).map(|_| fixture.next(&mut watches)).collect::<Result<Vec<_>>>()?;
         ensure!(answers[count - 1].cancel_reason.ends_with("cannot serve more watches"), "{bytes}");
         streams.push(watches);
     }
@@ -362,22 +369,22 @@ fn too_many_watches(scene: &mut Scene) -> Result<Held> {
 }
 
 /// Exceeds the 4 MiB of unread changes that a v3 watch stream may queue.
-fn unread_changes(scene: &mut Scene) -> Result<Held> {
-    let mut client = H2::open(scene.endpoint.address, 65_535)?;
+fn unread_changes(fixture: &mut Fixture) -> Result<Held> {
+    let mut client = H2::open(fixture.endpoint.address, 65_535)?;
     let stream = client.begin_call(WATCH, &framed(&create_watch(b"greedy".to_vec()))?)?;
-    client.wait(PATIENCE, |frame| frame.is(h2::DATA, stream))?;
-    (0..8).try_for_each(|_| scene.put("greedy", 1 << 20))?;
+    client.wait(TIMEOUT, |frame| frame.is(h2::DATA, stream))?;
+    (0..8).try_for_each(|_| fixture.put("greedy", 1 << 20))?;
     Ok(Box::new(client))
 }
 
 /// Exceeds the 100 unread events that a v2 watcher may queue, which ends its watch.
-fn unread_events(scene: &mut Scene) -> Result<Held> {
-    let mut client = H2::open(scene.endpoint.address, 0)?;
+fn unread_events(fixture: &mut Fixture) -> Result<Held> {
+    let mut client = H2::open(fixture.endpoint.address, 0)?;
     let stream = client.get("/v2/keys/greedy?wait=true&stream=true")?;
-    client.wait(PATIENCE, |frame| frame.is(h2::HEADERS, stream))?;
-    (0..110).try_for_each(|_| scene.endpoint.set("/greedy", "v").map(drop))?;
-    wait_for("its watch to end", PATIENCE, || {
-        ensure!(scene.endpoint.get("/v2/stats/store")?.json()?["watchers"] == 0);
+    client.wait(TIMEOUT, |frame| frame.is(h2::HEADERS, stream))?;
+    (0..110).try_for_each(|_| fixture.endpoint.set("/greedy", "v").map(drop))?;
+    wait_for("its watch to end", TIMEOUT, || {
+        ensure!(fixture.endpoint.get("/v2/stats/store")?.json()?["watchers"] == 0);
         Ok(())
     })?;
     Ok(Box::new(client))
@@ -388,23 +395,23 @@ const KEYS: [&str; 16] = ["A", "B", "C", "D", "E", "F", "G", "H", "I", "J", "K",
 
 /// Exhausts the queue memory of all v3 watches. Watches that get no memory fall behind, and catch up from the
 /// history.
-fn all_unread_changes(scene: &mut Scene) -> Result<Held> {
-    let mut client = H2::open(scene.endpoint.address, 0)?;
+fn all_unread_changes(fixture: &mut Fixture) -> Result<Held> {
+    let mut client = H2::open(fixture.endpoint.address, 0)?;
     for key in KEYS {
         let stream = client.begin_call(WATCH, &framed(&create_watch(key.into()))?)?;
-        client.wait(PATIENCE, |frame| frame.is(h2::HEADERS, stream))?;
+        client.wait(TIMEOUT, |frame| frame.is(h2::HEADERS, stream))?;
     }
     let watches = |kind: &str| {
-        anyhow::Ok(metrics(&scene.endpoint)?[format!("etcd_debugging_mvcc_{kind}_total").as_str()])
+        anyhow::Ok(metrics(&fixture.endpoint)?[format!("etcd_debugging_mvcc_{kind}_total").as_str()])
     };
-    wait_for("its watches", PATIENCE, || {
+    wait_for("its watches", TIMEOUT, || {
         ensure!(watches("watcher")? > 16.0);
         Ok(())
     })?;
     for key in KEYS {
-        scene.run(scene.puts(&scene.client()?, key, 3, 1 << 20))???;
+        fixture.run(fixture.puts(&fixture.client()?, key, 3, 1 << 20))???;
     }
-    wait_for("one to fall behind", PATIENCE, || {
+    wait_for("one to fall behind", TIMEOUT, || {
         ensure!(watches("slow_watcher")? > 0.0);
         Ok(())
     })?;
@@ -412,35 +419,35 @@ fn all_unread_changes(scene: &mut Scene) -> Result<Held> {
 }
 
 /// Exhausts the queue memory of all v2 watchers with 48 MiB of events, so that the oldest are dropped.
-fn all_unread_events(scene: &mut Scene) -> Result<Held> {
-    let (mut client, value) = (H2::open(scene.endpoint.address, 0)?, "v".repeat(1 << 20));
+fn all_unread_events(fixture: &mut Fixture) -> Result<Held> {
+    let (mut client, value) = (H2::open(fixture.endpoint.address, 0)?, "v".repeat(1 << 20));
     let mut streams = Vec::new();
     for key in KEYS {
         let stream = client.get(&format!("/v2/keys/{key}?wait=true&stream=true&recursive=true"))?;
-        streams.push(client.wait(PATIENCE, |frame| frame.is(h2::HEADERS, stream))?.stream);
+        streams.push(client.wait(TIMEOUT, |frame| frame.is(h2::HEADERS, stream))?.stream);
     }
     for key in KEYS {
         // An answer with the value would wait for the memory that these watchers hold.
         (0..3).try_for_each(|n| {
-            scene.endpoint.set(&format!("/{key}/{n}?noValueOnSuccess=true"), &value).map(drop)
+            fixture.endpoint.set(&format!("/{key}/{n}?noValueOnSuccess=true"), &value).map(drop)
         })?;
     }
-    [0, streams[0]].into_iter().try_for_each(|stream| client.make_room(stream, 4 << 20))?;
+    [0, streams[0]].into_iter().try_for_each(|stream| client.send_window_update(stream, 4 << 20))?;
     let is_end = |frame: &h2::Http2Frame| frame.is(h2::DATA, streams[0]) && frame.flags & h2::END_STREAM != 0;
-    client.wait(PATIENCE, is_end).context("the end of the first watch")?;
+    client.wait(TIMEOUT, is_end).context("the end of the first watch")?;
     Ok(Box::new(client))
 }
 
 /// Exceeds the limit on pending lease renewals: 256 per stream, and 1,024 per address. The renewals complete
 /// although their responses are never read.
-fn unread_renewals(scene: &mut Scene) -> Result<Held> {
+fn unread_renewals(fixture: &mut Fixture) -> Result<Held> {
     const APPLIED: &str = "etcd_server_proposals_applied_total";
-    let before = metrics(&scene.endpoint)?[APPLIED];
-    let mut client = H2::open(scene.endpoint.address, 0)?;
+    let before = metrics(&fixture.endpoint)?[APPLIED];
+    let mut client = H2::open(fixture.endpoint.address, 0)?;
     let renewals = framed(&LeaseKeepAliveRequest { id: 1 })?.repeat(300);
     (0..20).try_for_each(|_| client.begin_call(KEEP_ALIVE, &renewals).map(drop))?;
-    wait_for("its renewals", PATIENCE, || {
-        let applied = metrics(&scene.endpoint)?[APPLIED] - before;
+    wait_for("its renewals", TIMEOUT, || {
+        let applied = metrics(&fixture.endpoint)?[APPLIED] - before;
         ensure!(applied >= 20.0 * 256.0, "{applied}");
         Ok(())
     })?;
@@ -448,37 +455,37 @@ fn unread_renewals(scene: &mut Scene) -> Result<Held> {
 }
 
 /// A fresh member for each greedy client, so that no state carries over, and a runtime for the gRPC clients.
-struct Scene {
+struct Fixture {
     cluster: Cluster<'static>,
     endpoint: MemberEndpoint<'static>,
     runtime: Runtime,
 }
 
-impl Scene {
-    fn new() -> Result<Scene> {
-        Scene::of(Server::Weft.program()?)
+impl Fixture {
+    fn new() -> Result<Fixture> {
+        Fixture::with_program(Server::Weft.program()?)
     }
 
-    fn of(program: PathBuf) -> Result<Scene> {
-        let mut cluster = Cluster::lone()?;
+    fn with_program(program: PathBuf) -> Result<Fixture> {
+        let mut cluster = Cluster::standalone()?;
         cluster.members[0].set_program(program);
         cluster.members[0].limit_files(FILES);
         // The greedy client must keep what it has for as long as the test takes.
         cluster.members[0].push_flag("--stalled-client-timeout=1h");
         cluster.start()?;
-        Ok(Scene { endpoint: cluster.members[0].endpoint(), cluster, runtime: Runtime::new()? })
+        Ok(Fixture { endpoint: cluster.members[0].endpoint(), cluster, runtime: Runtime::new()? })
     }
 
     fn run<T>(&self, step: impl Future<Output = T>) -> Result<T> {
-        Ok(self.runtime.block_on(async { tokio::time::timeout(PATIENCE, step).await })?)
+        Ok(self.runtime.block_on(async { tokio::time::timeout(TIMEOUT, step).await })?)
     }
 
-    fn logs(&mut self, text: &str) -> Result<()> {
-        self.cluster.members[0].process()?.wait_for_log(text, PATIENCE).map(drop)
+    fn wait_for_log(&mut self, text: &str) -> Result<()> {
+        self.cluster.members[0].process()?.wait_for_log(text, TIMEOUT).map(drop)
     }
 
     /// Checks that the healthy client was not served only because the member has closed the greedy one.
-    fn closed_nobody(&mut self) -> Result<()> {
+    fn assert_no_client_was_closed(&mut self) -> Result<()> {
         let log = self.cluster.members[0].process()?.log();
         ensure!(!log.contains("closed: it"), "{log}");
         Ok(())
@@ -486,7 +493,7 @@ impl Scene {
 
     /// Creates a gRPC client with its own connection.
     fn client(&self) -> Result<Client> {
-        patient_client(&self.endpoint)
+        long_timeout_client(&self.endpoint)
     }
 
     fn put(&self, key: &'static str, bytes: usize) -> Result<()> {

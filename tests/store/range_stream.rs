@@ -13,23 +13,23 @@ use store_client::v3::{Client, Code};
 use tonic::{Status, Streaming};
 use weft_tests::cluster::Cluster;
 use weft_tests::h2::{DATA, H2};
-use weft_tests::wait::PATIENCE;
+use weft_tests::wait::TIMEOUT;
 
 use crate::neighbours::hold_request_memory;
-use crate::v3_streams::patient_client;
+use crate::v3_streams::long_timeout_client;
 
 const VALUE_BYTES: usize = 100 << 10;
 /// Enough keys to exceed the windows and buffers between member and client many times over.
 const MANY_KEYS: usize = 400;
 
 fn run<T>(test: impl Future<Output = Result<T>>) -> Result<T> {
-    tokio::runtime::Runtime::new()?.block_on(async { tokio::time::timeout(PATIENCE, test).await? })
+    tokio::runtime::Runtime::new()?.block_on(async { tokio::time::timeout(TIMEOUT, test).await? })
 }
 
-fn lone_member() -> Result<(Cluster<'static>, Client)> {
-    let mut cluster = Cluster::lone()?;
+fn start_single_member() -> Result<(Cluster<'static>, Client)> {
+    let mut cluster = Cluster::standalone()?;
     cluster.start()?;
-    let client = patient_client(&cluster.members[0].endpoint())?;
+    let client = long_timeout_client(&cluster.members[0].endpoint())?;
     Ok((cluster, client))
 }
 
@@ -73,8 +73,8 @@ async fn merge(mut chunks: Streaming<RangeStreamResponse>) -> Result<RangeRespon
 }
 
 #[test]
-fn the_chunks_add_up_to_the_answer_of_range() -> Result<()> {
-    let (_cluster, client) = lone_member()?;
+fn merged_chunks_equal_the_range_response() -> Result<()> {
+    let (_cluster, client) = start_single_member()?;
     run(async {
         let revision = fill(&client, 10).await?;
         for request in [
@@ -111,9 +111,9 @@ fn the_chunks_add_up_to_the_answer_of_range() -> Result<()> {
 
 #[test]
 fn a_stream_stays_at_its_revision_until_that_is_compacted() -> Result<()> {
-    let (cluster, client) = lone_member()?;
+    let (cluster, client) = start_single_member()?;
     // Use a separate connection, because an unread stream would use up the window of a shared one.
-    let reader = patient_client(&cluster.members[0].endpoint())?;
+    let reader = long_timeout_client(&cluster.members[0].endpoint())?;
     run(async {
         let revision = fill(&client, MANY_KEYS).await?;
         let mut early = open(&reader, list()).await?;
@@ -140,7 +140,7 @@ fn a_stream_stays_at_its_revision_until_that_is_compacted() -> Result<()> {
 
 #[test]
 fn clients_that_do_not_read_cost_little_memory_and_are_disconnected() -> Result<()> {
-    let (mut cluster, client) = lone_member()?;
+    let (mut cluster, client) = start_single_member()?;
     run(fill(&client, MANY_KEYS))?;
     let member = &mut cluster.members[0];
     let before_kib = member.process()?.resident_kib()?;
@@ -148,34 +148,34 @@ fn clients_that_do_not_read_cost_little_memory_and_are_disconnected() -> Result<
     let mut connection = H2::open(member.endpoint().address, 1)?;
     for _ in 0..4 {
         let stream = connection.call("/etcdserverpb.KV/RangeStream", &request)?;
-        connection.wait(PATIENCE, |frame| frame.is(DATA, stream))?;
+        connection.wait(TIMEOUT, |frame| frame.is(DATA, stream))?;
     }
     let grown_kib = member.process()?.resident_kib()?.saturating_sub(before_kib);
     let list_kib = u64::try_from(MANY_KEYS * VALUE_BYTES / 1024)?;
     ensure!(grown_kib < list_kib / 2, "four streams of {list_kib} KiB each take {grown_kib} KiB");
-    connection.until_closed(PATIENCE)?;
+    connection.until_closed(TIMEOUT)?;
     Ok(())
 }
 
 /// Reads one frame every 100 ms until the member exits. That is fast enough not to be disconnected, but too
-/// slow for 50 MB to arrive within [`PATIENCE`].
+/// slow for 50 MB to arrive within [`TIMEOUT`].
 fn read_slowly(mut connection: H2, stream: u32) -> Result<()> {
     loop {
         std::thread::sleep(Duration::from_millis(100));
-        [0, stream].into_iter().try_for_each(|stream| connection.make_room(stream, 16 << 10))?;
-        connection.wait(PATIENCE, |frame| frame.is(DATA, stream))?;
+        [0, stream].into_iter().try_for_each(|stream| connection.send_window_update(stream, 16 << 10))?;
+        connection.wait(TIMEOUT, |frame| frame.is(DATA, stream))?;
     }
 }
 
 #[test]
-fn a_large_list_that_is_hardly_read_keeps_no_other_waiting() -> Result<()> {
-    let (cluster, client) = lone_member()?;
+fn slowly_read_large_range_does_not_block_another() -> Result<()> {
+    let (cluster, client) = start_single_member()?;
     run(async {
         // This exceeds the memory budget for responses, which only one response at a time may do.
         let revision = fill(&client, 500).await?;
         let mut stalled = H2::open(cluster.members[0].endpoint().address, 65_535)?;
         let stream = stalled.call("/etcdserverpb.KV/Range", &framed_list()?)?;
-        stalled.wait(PATIENCE, |frame| frame.is(DATA, stream))?;
+        stalled.wait(TIMEOUT, |frame| frame.is(DATA, stream))?;
         std::thread::spawn(move || read_slowly(stalled, stream));
         let whole = client.range(list()).await?;
         ensure!(whole.header.is_some_and(|header| header.revision == revision && header.member_id != 0));
@@ -187,7 +187,7 @@ fn a_large_list_that_is_hardly_read_keeps_no_other_waiting() -> Result<()> {
 
 #[test]
 fn a_large_write_waits_for_memory_and_holds_up_no_small_one() -> Result<()> {
-    let (mut cluster, client) = lone_member()?;
+    let (mut cluster, client) = start_single_member()?;
     let put = |bytes| {
         client.put(PutRequest { key: "k".into(), value: vec![0; bytes].into(), ..PutRequest::default() })
     };

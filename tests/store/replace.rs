@@ -8,7 +8,7 @@ use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::command;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 /// An operator's shell, with `cli` and `store` in `PATH` and the cluster in `WEFT_ENDPOINTS`.
 struct OperatorShell {
@@ -38,7 +38,7 @@ impl OperatorShell {
         shell
     }
 
-    fn types(&self, line: &str) -> Result<String> {
+    fn run(&self, line: &str) -> Result<String> {
         Ok(command::run(&mut self.shell(line))?.ok()?.to_owned())
     }
 
@@ -52,14 +52,14 @@ impl OperatorShell {
             Process::spawn(name, self.shell(&line), &self.dir.path().join(format!("{name}.log")))?;
         let url = settings.lines().find_map(|line| line.strip_prefix("ETCD_ADVERTISE_CLIENT_URLS="));
         let url = url.with_context(|| format!("no URL for clients in {settings}"))?.trim_matches('"');
-        member.wait_until("the new member to have everything", PATIENCE, |_| {
+        member.wait_until("the new member to have everything", TIMEOUT, |_| {
             let get = format!("cli --no-sync --endpoints {url} get /kept; cli kv get --endpoints {url} kept");
-            let kept = self.types(&get)?;
+            let kept = self.run(&get)?;
             ensure!(kept == "v2\nkept\nv3\n", "{kept}");
             Ok(())
         })?;
-        member.wait_until("the new member's vote", PATIENCE, |_| {
-            let members = self.types("cli member list -w simple")?;
+        member.wait_until("the new member's vote", TIMEOUT, |_| {
+            let members = self.run("cli member list -w simple")?;
             ensure!(members.lines().all(|line| line.ends_with(", false")), "{members}");
             Ok(())
         })?;
@@ -72,8 +72,8 @@ fn flag<'a>(member: &'a Member<'_>, name: &str) -> Result<&'a str> {
 }
 
 /// Waits for a member to refuse to start, and returns the command that its log suggests.
-fn advice(member: &mut Member<'_>) -> Result<String> {
-    let status = member.process()?.wait_exit(PATIENCE)?;
+fn suggested_command(member: &mut Member<'_>) -> Result<String> {
+    let status = member.process()?.wait_exit(TIMEOUT)?;
     ensure!(status.code() == Some(1), "{status}");
     ensure!(!member.data_dir.join("member").exists(), "a member that must not start has written to its disk");
     let log = member.process()?.log();
@@ -82,7 +82,7 @@ fn advice(member: &mut Member<'_>) -> Result<String> {
 }
 
 #[test]
-fn a_lost_disk_is_replaced_by_what_the_messages_say() -> Result<()> {
+fn suggested_commands_replace_a_member_with_a_lost_disk() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 4)?;
     let three =
         flag(&cluster.members[0], "initial-cluster")?.rsplit_once(',').context("four members")?.0.to_owned();
@@ -92,7 +92,7 @@ fn a_lost_disk_is_replaced_by_what_the_messages_say() -> Result<()> {
     }
     cluster.wait_healthy()?;
     let operator = OperatorShell::new(&cluster)?;
-    operator.types("cli set /kept v2 && cli kv put kept v3")?;
+    operator.run("cli set /kept v2 && cli kv put kept v3")?;
 
     // The old host gets an empty disk.
     cluster.members[1].kill9()?;
@@ -101,33 +101,33 @@ fn a_lost_disk_is_replaced_by_what_the_messages_say() -> Result<()> {
     std::fs::remove_dir_all(&lost.data_dir)?;
     lost.set_flag("initial-cluster-state", "existing")?;
     lost.start()?;
-    let command = advice(lost)?;
+    let command = suggested_command(lost)?;
     ensure!(command.starts_with("cli member replace "), "{command}");
-    let settings = operator.types(&command)?;
+    let settings = operator.run(&command)?;
     ensure!(settings.starts_with("ETCD_NAME=\"m1\"\n"), "{settings}");
     let mut second = operator.start("m1", &settings)?;
     // The new member must form a quorum with one other member.
     cluster.members[2].kill9()?;
-    wait_for("a write with the new member's vote", PATIENCE, || operator.types("cli set /more 1"))?;
+    wait_for("a write with the new member's vote", TIMEOUT, || operator.run("cli set /more 1"))?;
     cluster.members[2].start()?;
-    cluster.members[2].wait_healthy(PATIENCE)?;
+    cluster.members[2].wait_healthy(TIMEOUT)?;
 
     // Simulate a `cli member replace` that was interrupted after the removal.
     let first = &mut cluster.members[0];
     first.kill9()?;
     let url = flag(first, "initial-advertise-peer-urls")?.to_owned();
     // Retry, because the list names the leader and therefore fails during an election.
-    let listed = wait_for("the members", PATIENCE, || operator.types("cli member list"))?;
+    let listed = wait_for("the members", TIMEOUT, || operator.run("cli member list"))?;
     let line = listed.lines().find(|line| line.contains(": name=m0 ")).with_context(|| listed.clone())?;
     let id = line.split(':').next().unwrap_or_default();
-    wait_for("the removal", PATIENCE, || {
+    wait_for("the removal", TIMEOUT, || {
         // During the election a removal may time out, and take effect all the same.
-        let outcome = operator.types(&format!("cli member remove {id}"));
-        ensure!(!operator.types("cli member list")?.contains(id), "{outcome:?}");
+        let outcome = operator.run(&format!("cli member remove {id}"));
+        ensure!(!operator.run("cli member list")?.contains(id), "{outcome:?}");
         Ok(())
     })?;
-    let settings = operator.types(&format!("cli member replace m0 --peer-url {url}"))?;
-    let again = operator.types(&format!("cli member replace m0 --peer-url {url}"))?;
+    let settings = operator.run(&format!("cli member replace m0 --peer-url {url}"))?;
+    let again = operator.run(&format!("cli member replace m0 --peer-url {url}"))?;
     ensure!(again == settings, "{again}\n{settings}");
     // The removal lost the member's client URL. Set it explicitly, because all members share one host and
     // need different ports.
@@ -139,13 +139,13 @@ fn a_lost_disk_is_replaced_by_what_the_messages_say() -> Result<()> {
     let fourth = &mut cluster.members[3];
     fourth.set_flag("initial-cluster-state", "existing")?;
     fourth.start()?;
-    let command = advice(fourth)?;
+    let command = suggested_command(fourth)?;
     ensure!(command.starts_with("cli member add m3 --peer-urls="), "{command}");
-    operator.types(&command)?;
+    operator.run(&command)?;
     fourth.start()?;
-    fourth.wait_healthy(PATIENCE)?;
-    wait_for("four members", PATIENCE, || {
-        let listed = operator.types("cli member list")?;
+    fourth.wait_healthy(TIMEOUT)?;
+    wait_for("four members", TIMEOUT, || {
+        let listed = operator.run("cli member list")?;
         ensure!(listed.lines().filter(|line| line.contains(": name=m")).count() == 4, "{listed}");
         Ok(())
     })?;

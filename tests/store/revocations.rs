@@ -17,7 +17,7 @@ use weft_tests::pki::{self, host_id};
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 /// The path and curl arguments of a v2 watch over HTTP/1, and of a v3 watch over HTTP/2.
 const WATCHES: [(&str, &[&str]); 2] = [
@@ -27,23 +27,25 @@ const WATCHES: [(&str, &[&str]); 2] = [
 
 /// A directory of certificates, and the client and metrics URLs of a member that requires client
 /// certificates.
-struct Stage {
+struct TlsFixture {
     dir: TempDir,
     url: String,
     metrics: String,
 }
 
-impl Stage {
-    fn new(member: &mut Member<'_>) -> Result<Stage> {
+impl TlsFixture {
+    fn new(member: &mut Member<'_>) -> Result<TlsFixture> {
         let dir = TempDir::new()?;
         pki::init(dir.path(), "--hosts 127.0.0.1 --out . --key-algo ecdsa")?;
         let [url, metrics] = free_addresses()?.map(|address| format!("https://{address}"));
-        let stage = Stage { dir, url, metrics };
-        member
-            .set_flag("listen-client-urls", &format!("http://{},{}", member.endpoint().address, stage.url))?;
-        member.push_flag(&format!("--listen-metrics-urls={}", stage.metrics));
-        stage.tls_flags().iter().for_each(|flag| member.push_flag(flag));
-        Ok(stage)
+        let fixture = TlsFixture { dir, url, metrics };
+        member.set_flag(
+            "listen-client-urls",
+            &format!("http://{},{}", member.endpoint().address, fixture.url),
+        )?;
+        member.push_flag(&format!("--listen-metrics-urls={}", fixture.metrics));
+        fixture.tls_flags().iter().for_each(|flag| member.push_flag(flag));
+        Ok(fixture)
     }
 
     fn file(&self, name: &str) -> String {
@@ -81,10 +83,7 @@ impl Stage {
             curl.args(["--verbose", "--no-buffer"]).args(args);
             let (_, log) = tempfile::NamedTempFile::new_in(self.dir.path())?.keep()?;
             let mut curl = Process::spawn("curl", curl, &log)?;
-            curl.wait_for_log(
-                if args[0] == "--http2" { "< HTTP/2 200" } else { "< HTTP/1.1 200" },
-                PATIENCE,
-            )?;
+            curl.wait_for_log(if args[0] == "--http2" { "< HTTP/2 200" } else { "< HTTP/1.1 200" }, TIMEOUT)?;
             Ok(curl)
         };
         WATCHES.into_iter().map(watch).collect()
@@ -106,7 +105,7 @@ impl Stage {
             key: file(&format!("{name}-key.pem")),
         };
         let endpoints = vec![self.url.clone()];
-        let (dial_timeout, request_timeout) = (PATIENCE, Some(PATIENCE));
+        let (dial_timeout, request_timeout) = (TIMEOUT, Some(TIMEOUT));
         Ok(Client::new(Config { endpoints, tls, dial_timeout, request_timeout, ..Config::default() })?)
     }
 
@@ -122,7 +121,7 @@ impl Stage {
 }
 
 fn wait_ended(watches: Vec<Process>) -> Result<()> {
-    watches.into_iter().try_for_each(|mut watch| watch.wait_exit(PATIENCE).map(drop))
+    watches.into_iter().try_for_each(|mut watch| watch.wait_exit(TIMEOUT).map(drop))
 }
 
 fn check_running(watches: &mut [Process]) -> Result<()> {
@@ -145,7 +144,7 @@ fn revoke(member: &Member<'_>, revocation: &str) -> Result<()> {
 }
 
 fn wait_enforced(member: &Member<'_>, revocation: &str) -> Result<()> {
-    wait_for("the revocation", PATIENCE, || {
+    wait_for("the revocation", TIMEOUT, || {
         let list = member.endpoint().get("/weft/revoked")?.json()?;
         ensure!(list["revoked"].as_array().is_some_and(|all| all.contains(&revocation.into())), "{list}");
         Ok(())
@@ -156,8 +155,8 @@ fn wait_enforced(member: &Member<'_>, revocation: &str) -> Result<()> {
 #[ignore = "needs openssl: tests/run"]
 fn a_member_and_its_proxy_shut_out_a_revoked_host_and_a_revoked_key() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
-    let stage = Stage::new(&mut cluster.members[0])?;
-    let (dir, url) = (stage.dir.path(), &stage.url);
+    let fixture = TlsFixture::new(&mut cluster.members[0])?;
+    let (dir, url) = (fixture.dir.path(), &fixture.url);
     for (name, uri) in [("lost", "host"), ("lost-later", "node")] {
         pki::issue(dir, name, &format!("URI:weft://{uri}/{}", host_id(1)))?;
     }
@@ -171,38 +170,38 @@ fn a_member_and_its_proxy_shut_out_a_revoked_host_and_a_revoked_key() -> Result<
         cluster.members[0].flag("initial-cluster").context("members")?,
     ]);
     proxy
-        .args(["--data-dir", &stage.file("proxy"), "--listen-client-urls", &proxied])
-        .args(stage.tls_flags());
+        .args(["--data-dir", &fixture.file("proxy"), "--listen-client-urls", &proxied])
+        .args(fixture.tls_flags());
     let mut proxy = Process::spawn("proxy", proxy, &dir.join("proxy.log"))?;
-    proxy.wait_for_log("the members have changed", PATIENCE)?;
+    proxy.wait_for_log("the members have changed", TIMEOUT)?;
     // The proxy must reject a worker certificate, which would otherwise gain the proxy's permissions.
-    let out = command::run(stage.curl("node", &format!("{proxied}/version"))?.arg("--http1.1"))?;
+    let out = command::run(fixture.curl("node", &format!("{proxied}/version"))?.arg("--http1.1"))?;
     ensure!(out.stdout.contains("does not accept a node's certificate"), "{out}");
 
-    let (runtime, admin) = (Runtime::new()?, stage.client("admin")?);
-    let mut others = stage.watches("node", url)?;
-    let revocations = [format!("host-{}", host_id(1)), stage.key_of("overlay")?];
+    let (runtime, admin) = (Runtime::new()?, fixture.client("admin")?);
+    let mut others = fixture.watches("node", url)?;
+    let revocations = [format!("host-{}", host_id(1)), fixture.key_of("overlay")?];
     for (name, revocation) in ["lost", "overlay"].into_iter().zip(&revocations) {
-        let watches = [stage.watches(name, url)?, stage.watches(name, &proxied)?];
-        let kept_open = stage.client(name)?;
+        let watches = [fixture.watches(name, url)?, fixture.watches(name, &proxied)?];
+        let kept_open = fixture.client(name)?;
         runtime.block_on(kept_open.members())?;
         for _ in 0..2 {
             runtime.block_on(admin.revoke(revocation))?;
         }
         ensure!(runtime.block_on(kept_open.members()).is_err(), "{name} is still served");
         watches.into_iter().try_for_each(wait_ended)?;
-        [url, &stage.metrics, &proxied]
+        [url, &fixture.metrics, &proxied]
             .into_iter()
-            .try_for_each(|url| stage.check_refused(name, url, "revoked"))?;
+            .try_for_each(|url| fixture.check_refused(name, url, "revoked"))?;
     }
-    stage.check_refused("lost-later", url, "revoked")?;
+    fixture.check_refused("lost-later", url, "revoked")?;
 
     for (client, revocation, expected) in [
-        ("admin", stage.key_of("admin")?, 409),
+        ("admin", fixture.key_of("admin")?, 409),
         ("admin", "web1".to_owned(), 400),
-        ("node", stage.key_of("admin")?, 403),
+        ("node", fixture.key_of("admin")?, 403),
     ] {
-        let answer = runtime.block_on(stage.client(client)?.revoke(&revocation));
+        let answer = runtime.block_on(fixture.client(client)?.revoke(&revocation));
         ensure!(matches!(answer, Err(ClientError::Http { status, .. }) if status == expected), "{answer:?}");
     }
     let listed = runtime.block_on(admin.revocations(url))?.context("a list")?;
@@ -215,15 +214,15 @@ fn a_member_and_its_proxy_shut_out_a_revoked_host_and_a_revoked_key() -> Result<
 fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 2)?;
     let [first, second] = &mut cluster.members[..] else { unreachable!("there are two") };
-    let stage = Stage::new(first)?;
+    let fixture = TlsFixture::new(first)?;
     let flag = |member: &Member<'_>, name: &str| member.flag(name).map(str::to_owned).context("a flag");
     let alone = format!("m0={}", flag(first, "initial-advertise-peer-urls")?);
     first.set_flag("initial-cluster", &alone)?;
     first.start()?;
-    first.wait_healthy(PATIENCE)?;
-    let (early, late) = (stage.key_of("kube-proxy")?, stage.key_of("overlay")?);
+    first.wait_healthy(TIMEOUT)?;
+    let (early, late) = (fixture.key_of("kube-proxy")?, fixture.key_of("overlay")?);
     revoke(first, &early)?;
-    let (dir, plain) = (stage.dir.path(), format!("--endpoints=http://{}", first.endpoint().address));
+    let (dir, plain) = (fixture.dir.path(), format!("--endpoints=http://{}", first.endpoint().address));
     let ask = |args: &[&str]| cli(dir, &[args, &[plain.as_str()]].concat());
     ask(&["backup", "save", "backup.db"])?;
 
@@ -232,7 +231,7 @@ fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
     ask(&["member", "add", "m1", &format!("--peer-urls={peer}")])?;
     second.set_flag("initial-cluster-state", "existing")?;
     second.start()?;
-    second.wait_healthy(PATIENCE)?;
+    second.wait_healthy(TIMEOUT)?;
     wait_enforced(second, &early)?;
 
     // After the crash, this revocation is only in the log, and there is no leader to confirm that it is
@@ -241,13 +240,13 @@ fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
     first.kill9()?;
     second.kill9()?;
     first.start()?;
-    wait_for("the port for metrics", PATIENCE, || {
-        let out = command::run(&mut stage.curl("admin", &format!("{}/metrics", stage.metrics))?)?;
+    wait_for("the port for metrics", TIMEOUT, || {
+        let out = command::run(&mut fixture.curl("admin", &format!("{}/metrics", fixture.metrics))?)?;
         out.ok().map(drop)
     })?;
     ["kube-proxy", "overlay"]
         .into_iter()
-        .try_for_each(|name| stage.check_refused(name, &stage.metrics, "revoked"))?;
+        .try_for_each(|name| fixture.check_refused(name, &fixture.metrics, "revoked"))?;
 
     first.kill9()?;
     first.lose_disk()?;
@@ -255,20 +254,20 @@ fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
     let identity = identity.map(|name| format!("--{name}={}", first.flag(name).unwrap_or_default()));
     cli(dir, &[&["backup", "restore", "backup.db"][..], &identity.each_ref().map(String::as_str)].concat())?;
     first.start()?;
-    first.wait_healthy(PATIENCE)?;
-    stage.check_refused("kube-proxy", &stage.url, "revoked")
+    first.wait_healthy(TIMEOUT)?;
+    fixture.check_refused("kube-proxy", &fixture.url, "revoked")
 }
 
 #[test]
 #[ignore = "needs curl: tests/run"]
 fn a_new_crl_and_another_ca_end_open_connections() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
-    let stage = Stage::new(&mut cluster.members[0])?;
-    let (dir, url) = (stage.dir.path(), &stage.url);
+    let fixture = TlsFixture::new(&mut cluster.members[0])?;
+    let (dir, url) = (fixture.dir.path(), &fixture.url);
     cli(dir, &["pki", "revoke", "kube-proxy.pem"])?;
-    cluster.members[0].push_flag(&format!("--client-crl-file={}", stage.file("crl.pem")));
+    cluster.members[0].push_flag(&format!("--client-crl-file={}", fixture.file("crl.pem")));
     cluster.start()?;
-    let (revoked, mut others) = (stage.watches("overlay", url)?, stage.watches("admin", url)?);
+    let (revoked, mut others) = (fixture.watches("overlay", url)?, fixture.watches("admin", url)?);
     cli(dir, &["pki", "revoke", "overlay.pem"])?;
     wait_ended(revoked)?;
     check_running(&mut others)?;
@@ -293,21 +292,25 @@ fn members_end_their_links_to_a_revoked_one() -> Result<()> {
     ensure!(list == serde_json::json!({"revoked": [], "demandsCertificates": false}), "{list}");
 
     let revocation = format!("host-{}", host_id(1));
-    wait_for("the revocation", PATIENCE, || revoke(&cluster.members[0], &revocation))?;
+    wait_for("the revocation", TIMEOUT, || revoke(&cluster.members[0], &revocation))?;
     for member in &mut cluster.members[..2] {
         wait_enforced(member, &revocation)?;
         let process = member.process()?;
-        for told in ["lost the link to peer", "cannot link to peer", "connection from a peer refused or lost"]
+        for message in
+            ["lost the link to peer", "cannot link to peer", "connection from a peer refused or lost"]
         {
-            process.wait_until(told, PATIENCE, |process| {
+            process.wait_until(message, TIMEOUT, |process| {
                 let log = process.log();
-                ensure!(log.lines().any(|line| line.contains(told) && line.contains("revoked")), "not yet");
+                ensure!(
+                    log.lines().any(|line| line.contains(message) && line.contains("revoked")),
+                    "not yet"
+                );
                 Ok(())
             })?;
         }
     }
-    wait_for("a write", PATIENCE, || cluster.members[0].endpoint().set("/secret", "1"))?;
-    wait_for("the revoked member to lose its quorum", PATIENCE, || {
+    wait_for("a write", TIMEOUT, || cluster.members[0].endpoint().set("/secret", "1"))?;
+    wait_for("the revoked member to lose its quorum", TIMEOUT, || {
         ensure!(cluster.members[2].endpoint().healthy().is_err());
         Ok(())
     })?;

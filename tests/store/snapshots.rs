@@ -10,16 +10,16 @@ use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::ports::free_addresses;
 use weft_tests::relay::Relay;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 use crate::metrics::metrics;
 
 const MIB: usize = 1 << 20;
 /// The number of bytes that the relay forwards before it blocks. This is well above the part of the snapshot
 /// that must survive a restart, and well below the total.
-const HALF: usize = 24 * MIB;
+const RELAY_LIMIT_BYTES: usize = 24 * MIB;
 /// The number of writes that the leader must accept during a snapshot transfer.
-const MEANWHILE: usize = 50;
+const WRITES_DURING_TRANSFER: usize = 50;
 /// The number of 1 MiB values that the test of disk and memory usage writes.
 const WRITES: u64 = 460;
 /// The limit for the log: 320 MiB of entries, and 128 MiB of files that are not reclaimed yet.
@@ -30,39 +30,39 @@ const DISK_MIB: u64 = LOG_MIB + 6 * (4 + 64);
 const MEMORY_MIB: u64 = 500;
 
 /// Three members with a short log and a large state. One member is down and needs a snapshot.
-struct SnapshotScene {
+struct SnapshotFixture {
     cluster: Cluster<'static>,
     leader: usize,
-    away: usize,
+    lagging: usize,
 }
 
 /// The number of keys that make up the bulk of the state.
 const KEYS: usize = 300;
 const VALUE_BYTES: usize = 200 << 10;
 
-impl SnapshotScene {
+impl SnapshotFixture {
     /// Starts the cluster, kills one member, and writes more than the log retains.
-    fn with_one_away() -> Result<SnapshotScene> {
+    fn with_lagging_member() -> Result<SnapshotFixture> {
         let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
         for member in &mut cluster.members {
             member.push_flag("--snapshot-count=100");
         }
         // Keep the leader fixed, because a new leader would send a different snapshot.
-        cluster.start_with_lasting_leader()?;
+        cluster.start_with_stable_leader()?;
         // Member 0 has the short election timeout, but cannot win an election with its stale log.
-        let (away, leader) = (0, 2);
-        cluster.members[away].kill9()?;
+        let (lagging, leader) = (0, 2);
+        cluster.members[lagging].kill9()?;
         // The old leader would keep its log for a member that it has just heard from.
         cluster.move_leader(leader, &[1, 2])?;
-        let mut scene = SnapshotScene { cluster, leader, away };
-        scene.write_bulk()?;
+        let mut fixture = SnapshotFixture { cluster, leader, lagging };
+        fixture.write_bulk()?;
         // After this compaction, even the entries retained for slow followers do not reach back to the
         // lagging member.
-        let log = scene.cluster.members[scene.leader]
+        let log = fixture.cluster.members[fixture.leader]
             .process()?
-            .wait_for_log("compacted the raft log", PATIENCE)?;
+            .wait_for_log("compacted the raft log", TIMEOUT)?;
         ensure!(log.contains("compacted"), "{log}");
-        Ok(scene)
+        Ok(fixture)
     }
 
     fn write_bulk(&self) -> Result<()> {
@@ -86,12 +86,12 @@ impl SnapshotScene {
     /// Starts the lagging member behind a relay, which blocks after [`RELAY_LIMIT_BYTES`] from the other
     /// members until it is opened.
     fn start_behind_relay(&mut self) -> Result<Relay> {
-        let member = &mut self.cluster.members[self.away];
+        let member = &mut self.cluster.members[self.lagging];
         let url = member.flag("initial-advertise-peer-urls").context("--initial-advertise-peer-urls")?;
         let at: SocketAddr = url.trim_start_matches("http://").parse()?;
         let [behind] = free_addresses()?;
         member.set_flag("listen-peer-urls", &format!("http://{behind}"))?;
-        let relay = Relay::start(at, behind, HALF)?;
+        let relay = Relay::start(at, behind, RELAY_LIMIT_BYTES)?;
         member.start()?;
         Ok(relay)
     }
@@ -99,7 +99,7 @@ impl SnapshotScene {
     /// Returns the path of the lagging member's incoming snapshot. Fails unless more than `bytes` have
     /// arrived.
     fn part_of_snapshot(&self, bytes: u64) -> Result<PathBuf> {
-        let dir = self.cluster.members[self.away].data_dir.join("member/snap-in");
+        let dir = self.cluster.members[self.lagging].data_dir.join("member/snap-in");
         for entry in std::fs::read_dir(&dir).with_context(|| dir.display().to_string())? {
             let entry = entry?;
             if entry.metadata()?.len() > bytes {
@@ -124,13 +124,13 @@ fn reset_peak(member: &mut Member<'_>) -> Result<u64> {
 /// Waits until the member has written all earlier changes to its checkpoint, which also uses memory. This
 /// takes three rounds of the checkpoint thread: one may be in progress, the next has all changes and may
 /// replace the checkpoint, and the third shows that this is done.
-fn wait_for_image(endpoint: &MemberEndpoint<'_>) -> Result<()> {
+fn wait_for_checkpoint(endpoint: &MemberEndpoint<'_>) -> Result<()> {
     let rounds = || {
         let name = "etcd_disk_backend_commit_duration_seconds_count";
         metrics(endpoint)?.get(name).copied().context(name)
     };
     let before = rounds()?;
-    wait_for("three rounds of the checkpoint thread", PATIENCE, || {
+    wait_for("three rounds of the checkpoint thread", TIMEOUT, || {
         ensure!(rounds()? >= before + 3.0, "not yet");
         Ok(())
     })
@@ -140,7 +140,7 @@ fn wait_for_image(endpoint: &MemberEndpoint<'_>) -> Result<()> {
 fn write_until(stop: &AtomicBool, endpoint: &MemberEndpoint<'_>, written: &AtomicUsize) -> Result<()> {
     while !stop.load(Ordering::Relaxed) {
         let n = written.load(Ordering::Relaxed);
-        wait_for("a write", PATIENCE, || endpoint.set(&format!("/load/{}", n % 100), &n.to_string()))?;
+        wait_for("a write", TIMEOUT, || endpoint.set(&format!("/load/{}", n % 100), &n.to_string()))?;
         written.store(n + 1, Ordering::Relaxed);
     }
     Ok(())
@@ -151,32 +151,32 @@ fn state_bytes() -> usize {
 }
 
 #[test]
-fn the_leader_serves_while_a_snapshot_goes_out_and_holds_no_second_state() -> Result<()> {
-    let mut scene = SnapshotScene::with_one_away()?;
-    let (leader, away) = (scene.leader, scene.away);
-    let endpoint = scene.cluster.members[leader].endpoint();
+fn leader_serves_during_a_snapshot_transfer_without_copying_its_state() -> Result<()> {
+    let mut fixture = SnapshotFixture::with_lagging_member()?;
+    let (leader, lagging) = (fixture.leader, fixture.lagging);
+    let endpoint = fixture.cluster.members[leader].endpoint();
     let (stop, written) = (AtomicBool::new(false), AtomicUsize::new(0));
-    wait_for_image(&endpoint)?;
-    let before = reset_peak(&mut scene.cluster.members[leader])?;
+    wait_for_checkpoint(&endpoint)?;
+    let before = reset_peak(&mut fixture.cluster.members[leader])?;
     let _relay = std::thread::scope(|threads| {
         let load = threads.spawn(|| write_until(&stop, &endpoint, &written));
-        let scene = &mut scene;
+        let fixture = &mut fixture;
         let caught_up = (|| {
-            let relay = scene.start_behind_relay()?;
-            wait_for("a part of the snapshot", PATIENCE, || scene.part_of_snapshot(8 * MIB as u64))?;
+            let relay = fixture.start_behind_relay()?;
+            wait_for("a part of the snapshot", TIMEOUT, || fixture.part_of_snapshot(8 * MIB as u64))?;
             let begun = written.load(Ordering::Relaxed);
-            wait_for("writes while the snapshot is half-way", PATIENCE, || {
+            wait_for("writes while the snapshot is half-way", TIMEOUT, || {
                 let meanwhile = written.load(Ordering::Relaxed) - begun;
-                ensure!(meanwhile >= MEANWHILE, "only {meanwhile} writes");
+                ensure!(meanwhile >= WRITES_DURING_TRANSFER, "only {meanwhile} writes");
                 Ok(())
             })?;
-            scene.part_of_snapshot(0).context("it has arrived meanwhile: the test has tested nothing")?;
+            fixture.part_of_snapshot(0).context("it has arrived meanwhile: the test has tested nothing")?;
             relay.open();
-            scene.cluster.members[away].wait_healthy(PATIENCE)?;
-            scene.cluster.members[away]
+            fixture.cluster.members[lagging].wait_healthy(TIMEOUT)?;
+            fixture.cluster.members[lagging]
                 .process()?
-                .wait_for_log("installing a snapshot from the leader", PATIENCE)?;
-            wait_for("everything", PATIENCE, || scene.has_everything(away))?;
+                .wait_for_log("installing a snapshot from the leader", TIMEOUT)?;
+            wait_for("everything", TIMEOUT, || fixture.has_everything(lagging))?;
             anyhow::Ok(relay)
         })();
         stop.store(true, Ordering::Relaxed);
@@ -184,38 +184,39 @@ fn the_leader_serves_while_a_snapshot_goes_out_and_holds_no_second_state() -> Re
         load.context("a write during the transfer")?;
         caught_up
     })?;
-    let grown = scene.cluster.members[leader].process()?.peak_kib()?.saturating_sub(before);
+    let grown = fixture.cluster.members[leader].process()?.peak_kib()?.saturating_sub(before);
     let state_kib = state_bytes() as u64 / 1024;
     ensure!(grown < state_kib / 2, "the leader took {grown} KiB more to send a state of {state_kib} KiB");
-    wait_for("the files of the snapshot to be removed", PATIENCE, || {
-        let left = std::fs::read_dir(scene.cluster.members[away].data_dir.join("member/snap-in"))?.count();
+    wait_for("the files of the snapshot to be removed", TIMEOUT, || {
+        let left =
+            std::fs::read_dir(fixture.cluster.members[lagging].data_dir.join("member/snap-in"))?.count();
         ensure!(left == 0, "{left} are left");
         Ok(())
     })?;
     // Writes after the snapshot are replicated through the log.
-    wait_for("a write", PATIENCE, || endpoint.set("/load/last", "1"))?;
-    wait_for("the last write", PATIENCE, || {
-        ensure!(scene.cluster.members[away].endpoint().value("/load/last", false)? == "1");
+    wait_for("a write", TIMEOUT, || endpoint.set("/load/last", "1"))?;
+    wait_for("the last write", TIMEOUT, || {
+        ensure!(fixture.cluster.members[lagging].endpoint().value("/load/last", false)? == "1");
         Ok(())
     })
 }
 
 #[test]
-fn a_receiver_that_is_killed_goes_on_where_it_was() -> Result<()> {
-    let mut scene = SnapshotScene::with_one_away()?;
-    let away = scene.away;
-    let relay = scene.start_behind_relay()?;
-    wait_for("a part of the snapshot", PATIENCE, || scene.part_of_snapshot(8 * MIB as u64))?;
-    scene.cluster.members[away].kill9()?;
-    let part = scene.part_of_snapshot(0).context("killed before all was there")?;
+fn killed_receiver_resumes_the_snapshot_transfer() -> Result<()> {
+    let mut fixture = SnapshotFixture::with_lagging_member()?;
+    let lagging = fixture.lagging;
+    let relay = fixture.start_behind_relay()?;
+    wait_for("a part of the snapshot", TIMEOUT, || fixture.part_of_snapshot(8 * MIB as u64))?;
+    fixture.cluster.members[lagging].kill9()?;
+    let part = fixture.part_of_snapshot(0).context("killed before all was there")?;
     let kept = std::fs::metadata(&part)?.len();
     ensure!(kept < state_bytes() as u64, "it was killed too late: all {kept} bytes are there");
 
     relay.open();
-    scene.cluster.members[away].start()?;
-    scene.cluster.members[away].wait_healthy(PATIENCE)?;
-    wait_for("everything", PATIENCE, || scene.has_everything(away))?;
-    let log = scene.cluster.members[away].process()?.log();
+    fixture.cluster.members[lagging].start()?;
+    fixture.cluster.members[lagging].wait_healthy(TIMEOUT)?;
+    wait_for("everything", TIMEOUT, || fixture.has_everything(lagging))?;
+    let log = fixture.cluster.members[lagging].process()?.log();
     let resumed = log.lines().filter(|line| line.contains("receiving a snapshot")).any(|line| {
         let from =
             line.split(" from=").nth(1).and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
@@ -242,24 +243,24 @@ fn disk_usage(dir: &Path) -> Result<u64> {
 /// back compaction here. With only a limit on the number of entries, the log would retain all writes.
 #[test]
 fn disk_and_memory_are_bounded_by_bytes() -> Result<()> {
-    let mut cluster = Cluster::lone()?;
+    let mut cluster = Cluster::standalone()?;
     cluster.start()?;
     let (endpoint, all) = (cluster.members[0].endpoint(), cluster.members[0].data_dir.clone());
     let log = all.join("member/log");
     let large = "v".repeat(MIB);
-    let (mut most, mut most_of_all) = (0, 0);
+    let (mut max_log_mib, mut max_total_mib) = (0, 0);
     for n in 0..WRITES {
         endpoint.set(&format!("/large/{}", n % 4), &large)?;
         if n % 20 == 0 {
-            most = most.max(disk_usage(&log)? >> 20);
-            most_of_all = most_of_all.max(disk_usage(&all)? >> 20);
+            max_log_mib = max_log_mib.max(disk_usage(&log)? >> 20);
+            max_total_mib = max_total_mib.max(disk_usage(&all)? >> 20);
         }
     }
-    ensure!(most > 64, "only {most} MiB of log: the writes have not got there");
-    ensure!(most < LOG_MIB, "{most} MiB of log after {WRITES} MiB of writes");
+    ensure!(max_log_mib > 64, "only {max_log_mib} MiB of log: the writes have not got there");
+    ensure!(max_log_mib < LOG_MIB, "{max_log_mib} MiB of log after {WRITES} MiB of writes");
     ensure!(
-        most_of_all < DISK_MIB,
-        "{most_of_all} MiB on disk after {WRITES} MiB of writes to 4 MiB of keys"
+        max_total_mib < DISK_MIB,
+        "{max_total_mib} MiB on disk after {WRITES} MiB of writes to 4 MiB of keys"
     );
     let peak = cluster.members[0].process()?.peak_kib()? >> 10;
     ensure!(peak < MEMORY_MIB, "{peak} MiB of memory after {WRITES} MiB of writes to 4 MiB of keys");

@@ -17,7 +17,7 @@ const STALL: Duration = Duration::from_secs(3);
 #[test]
 fn one_attempt_of_cli_outlasts_a_stall_of_the_majority() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
-    let leader = cluster.start_with_lasting_leader()?;
+    let leader = cluster.start_with_stable_leader()?;
     let url = format!("http://{}", cluster.members[leader].endpoint().address);
     let mut signal_followers = |signal| {
         (0..3).filter(|at| *at != leader).try_for_each(|at| cluster.members[at].process()?.signal(signal))
@@ -41,7 +41,7 @@ fn one_attempt_of_cli_outlasts_a_stall_of_the_majority() -> Result<()> {
 #[test]
 fn a_write_avoids_a_member_that_hangs() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
-    let leader = cluster.start_with_lasting_leader()?;
+    let leader = cluster.start_with_stable_leader()?;
     let addresses: Vec<_> = cluster.members.iter().map(|member| member.endpoint().address).collect();
     for hanging in (0..3).filter(|at| *at != leader) {
         cluster.members[hanging].process()?.signal(Signal::SIGSTOP)?;

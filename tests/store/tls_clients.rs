@@ -13,7 +13,7 @@ use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::tutorial::make_certificates;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, etcdctl_timeouts};
+use weft_tests::wait::{TIMEOUT, etcdctl_timeouts};
 
 use crate::tools::etcdctl_command;
 
@@ -21,15 +21,15 @@ use crate::tools::etcdctl_command;
 fn log_without_config(overlayd: Command) -> Result<String> {
     let dir = tempfile::tempdir()?;
     let mut overlayd = Process::spawn("overlayd", overlayd, &dir.path().join("log"))?;
-    overlayd.wait_for_log("Key not found", PATIENCE)?;
-    overlayd.terminate(PATIENCE)?;
+    overlayd.wait_for_log("Key not found", TIMEOUT)?;
+    overlayd.terminate(TIMEOUT)?;
     Ok(overlayd.log())
 }
 
 /// `SSL_CERT_FILE` replaces the system's trust store for this test.
 #[test]
 #[ignore = "needs root: tests/run"]
-fn without_a_ca_file_the_systems_certificates_count() -> Result<()> {
+fn clients_without_a_ca_file_use_the_system_trust_store() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let (certs, foreign) = (tempfile::tempdir()?, tempfile::tempdir()?);
     make_certificates(certs.path())?;
@@ -66,7 +66,7 @@ fn curl(ns: &Namespace, args: &[&str]) -> Result<Output> {
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn client_cert_auth_lets_in_who_has_a_certificate() -> Result<()> {
+fn client_cert_auth_accepts_only_trusted_certificates() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let (certs, foreign) = (tempfile::tempdir()?, tempfile::tempdir()?);
     make_certificates(certs.path())?;
@@ -151,8 +151,7 @@ fn client_cert_auth_lets_in_who_has_a_certificate() -> Result<()> {
     let out = curl(ns, &["--cacert", &file(&foreign, "ca.pem"), URL])?;
     ensure!(out.stderr.contains("certificate"), "curl does not trust a foreign CA: {out}");
     // The log must point to the client's configuration, and not to the member's certificate.
-    let line =
-        cluster.members[0].process()?.wait_for_log("it refuses this member's certificate", PATIENCE)?;
+    let line = cluster.members[0].process()?.wait_for_log("it refuses this member's certificate", TIMEOUT)?;
     ensure!(
         line.contains("it needs the certificate of the issuing CA") && !line.contains("reissue"),
         "{line}"
@@ -169,7 +168,7 @@ fn client_cert_auth_lets_in_who_has_a_certificate() -> Result<()> {
 /// Here an intermediate CA signs them.
 #[test]
 #[ignore = "needs root: tests/run"]
-fn certificates_that_are_marked_as_a_ca_will_do() -> Result<()> {
+fn leaf_certificates_marked_as_ca_are_accepted() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let certs = tempfile::tempdir()?;
     make_certificates(certs.path())?;
@@ -229,7 +228,7 @@ fn certificates_that_are_marked_as_a_ca_will_do() -> Result<()> {
         ensure!(log.contains("/coreos.com/network/config"), "{log}");
         ensure!(log.contains("marked as a CA (CA:TRUE)") && !log.contains("TLS"), "{log}");
         if matches!(server, Server::Weft) {
-            cluster.members[0].process()?.wait_for_log("marked as a CA (CA:TRUE)", PATIENCE)?;
+            cluster.members[0].process()?.wait_for_log("marked as a CA (CA:TRUE)", TIMEOUT)?;
         }
     }
     Ok(())

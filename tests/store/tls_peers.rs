@@ -18,7 +18,7 @@ use weft_tests::http::{self, Request};
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, SILENCE, wait_for};
+use weft_tests::wait::{SILENCE, TIMEOUT, wait_for};
 
 const GOOD_SANS: &str = "IP:192.168.31.63,IP:192.168.31.65,IP:192.168.31.66,IP:127.0.0.1";
 const BOTH_USAGES: &str = "serverAuth,clientAuth";
@@ -31,9 +31,9 @@ struct Case {
     /// The message of a valid member that the third dials.
     accepting: &'static str,
     /// The third member's message when it dials.
-    told_dialling: &'static str,
+    third_dialling: &'static str,
     /// The third member's message when it is dialled.
-    told_accepting: Option<&'static str>,
+    third_accepting: Option<&'static str>,
 }
 
 /// The log messages for a failed outgoing peer connection, before and after the member has started.
@@ -113,7 +113,7 @@ fn third_is_refused(fabric: &Fabric, good: &Path, third: &Path, third_ca: &str, 
         member.start()?;
     }
     for n in [0, 1] {
-        cluster.members[n].wait_healthy(PATIENCE).context("the two good members are a majority")?;
+        cluster.members[n].wait_healthy(TIMEOUT).context("the two good members are a majority")?;
     }
     cluster.members[0].endpoint().set("/x", "1")?;
 
@@ -124,12 +124,12 @@ fn third_is_refused(fabric: &Fabric, good: &Path, third: &Path, third_ca: &str, 
             has_line(&mut cluster.members[n], &DIALLED, &third_id, words)?;
         }
         has_line(&mut cluster.members[n], &ACCEPTED, &third_id, case.accepting)?;
-        has_line(&mut cluster.members[2], &DIALLED, &good_id, case.told_dialling)?;
-        if let Some(words) = case.told_accepting {
+        has_line(&mut cluster.members[2], &DIALLED, &good_id, case.third_dialling)?;
+        if let Some(words) = case.third_accepting {
             has_line(&mut cluster.members[2], &ACCEPTED, &good_id, words)?;
         }
     }
-    told_once(&mut cluster.members[0], case.accepting)?;
+    assert_logged_once(&mut cluster.members[0], case.accepting)?;
     // The rejected member must not have received any data.
     let third = &mut cluster.members[2];
     if third.process()?.is_running()? {
@@ -156,7 +156,7 @@ fn id_of(cluster: &Cluster<'_>, address: &str) -> Result<String> {
 fn has_line(member: &mut Member<'_>, openings: &[&str], peer: &str, words: &str) -> Result<()> {
     let peer = format!("peer={peer} ");
     let what = format!("{openings:?} with {peer:?} and {words:?} in the log of {}", member.name);
-    member.process()?.wait_until(&what, PATIENCE, |process| {
+    member.process()?.wait_until(&what, TIMEOUT, |process| {
         let log = process.log();
         let fits = |line: &&str| {
             openings.iter().any(|opening| line.contains(opening))
@@ -172,7 +172,7 @@ fn has_line(member: &mut Member<'_>, openings: &[&str], peer: &str, words: &str)
 /// Asserts that the rejection is logged only once, although the third member dials four times a second. A
 /// slow machine also logs reminders with the number of suppressed messages. They are ignored here, and
 /// `log_throttle` tests their interval.
-fn told_once(member: &mut Member<'_>, words: &str) -> Result<()> {
+fn assert_logged_once(member: &mut Member<'_>, words: &str) -> Result<()> {
     std::thread::sleep(SILENCE);
     let log = member.process()?.log();
     let is_reminder = |line: &str| line.contains("held_back=") && !line.contains("held_back=0");
@@ -202,8 +202,8 @@ fn a_certificate_of_another_authority_is_refused() -> Result<()> {
         name: "wrong CA",
         dialling: Some("not in the trusted CA file (wrong CA)"),
         accepting: "not in the trusted CA file (wrong CA)",
-        told_dialling: "refuses our certificate: signed by a",
-        told_accepting: Some("refuses our certificate: signed by a"),
+        third_dialling: "refuses our certificate: signed by a",
+        third_accepting: Some("refuses our certificate: signed by a"),
     };
     run(&case, |_, third| {
         let other = third.join("ca");
@@ -219,8 +219,8 @@ fn an_expired_certificate_is_refused() -> Result<()> {
         name: "expired",
         dialling: Some("its certificate has expired on 2021-01-01"),
         accepting: "its certificate has expired on 2021-01-01",
-        told_dialling: "refuses our certificate: expired",
-        told_accepting: Some("refuses our certificate: expired"),
+        third_dialling: "refuses our certificate: expired",
+        third_accepting: Some("refuses our certificate: expired"),
     };
     run(&case, |good, third| make_server(third, good, GOOD_SANS, BOTH_USAGES, true))
 }
@@ -232,8 +232,8 @@ fn a_certificate_without_the_peers_address_is_refused() -> Result<()> {
         name: "missing SAN",
         dialling: Some("its certificate is not valid for 192.168.31.66"),
         accepting: "its certificate is not valid for 192.168.31.66, where it dials from",
-        told_dialling: "it is not valid for the address that this member dials from (SAN missing)",
-        told_accepting: Some("not valid for the name or address by which it reaches us (SAN missing)"),
+        third_dialling: "it is not valid for the address that this member dials from (SAN missing)",
+        third_accepting: Some("not valid for the name or address by which it reaches us (SAN missing)"),
     };
     run(&case, |good, third| make_server(third, good, "IP:10.9.9.9", BOTH_USAGES, false))
 }
@@ -245,8 +245,8 @@ fn a_certificate_without_the_usage_is_refused() -> Result<()> {
         name: "missing usage",
         dialling: Some("its certificate lacks the usage"),
         accepting: "its certificate lacks the usage",
-        told_dialling: "refuses our certificate: lacks the usage",
-        told_accepting: Some("refuses our certificate: lacks the usage"),
+        third_dialling: "refuses our certificate: lacks the usage",
+        third_accepting: Some("refuses our certificate: lacks the usage"),
     };
     run(&case, |good, third| make_server(third, good, GOOD_SANS, "codeSigning", false))
 }
@@ -260,8 +260,8 @@ fn the_certificate_of_another_host_is_refused() -> Result<()> {
         name: "another host's",
         dialling: Some("its certificate is not valid for 192.168.31.66"),
         accepting: "its certificate is not that of this member",
-        told_dialling: "or it does not belong to this member",
-        told_accepting: Some("not valid for the name or address by which it reaches us (SAN missing)"),
+        third_dialling: "or it does not belong to this member",
+        third_accepting: Some("not valid for the name or address by which it reaches us (SAN missing)"),
     };
     run(&case, |good, third| make_server(third, good, "DNS:other.example.com", BOTH_USAGES, false))
 }
@@ -285,7 +285,7 @@ fn only_the_allowed_common_name_is_let_in() -> Result<()> {
         member.start()?;
     }
     for n in [0, 1] {
-        cluster.members[n].wait_healthy(PATIENCE).context("the two good members are a majority")?;
+        cluster.members[n].wait_healthy(TIMEOUT).context("the two good members are a majority")?;
     }
     let third = id_of(&cluster, "192.168.31.66")?;
     let why = "and --peer-cert-allowed-cn allows only etcd, etcd-new";
@@ -301,8 +301,8 @@ fn a_certificate_for_servers_only_is_refused() -> Result<()> {
         name: "server usage only",
         dialling: None,
         accepting: "its certificate lacks the usage",
-        told_dialling: "refuses our certificate: lacks the usage",
-        told_accepting: None,
+        third_dialling: "refuses our certificate: lacks the usage",
+        third_accepting: None,
     };
     run(&case, |good, third| make_server(third, good, GOOD_SANS, "serverAuth", false))
 }
@@ -310,7 +310,7 @@ fn a_certificate_for_servers_only_is_refused() -> Result<()> {
 /// Writes through every member, and so over every link, until each link has moved to the new certificates.
 fn write_until_links_are_renewed(cluster: &mut Cluster<'_>) -> Result<()> {
     // Only the outer result is retried. A failed write fails the test.
-    wait_for("the renewal of all links", PATIENCE, || {
+    wait_for("the renewal of all links", TIMEOUT, || {
         for member in &mut cluster.members {
             if let Err(error) = member.endpoint().set("/x", "renewing") {
                 return Ok(Err(error));
@@ -343,7 +343,7 @@ fn the_ca_of_a_live_cluster_changes_without_a_failed_request() -> Result<()> {
     cluster.start()?;
     // A link that came up later would have the new certificates from the start.
     for member in &cluster.members {
-        wait_for("links to both peers", PATIENCE, || {
+        wait_for("links to both peers", TIMEOUT, || {
             let metrics = member.endpoint().get("/metrics")?.text();
             let is_up = |line: &&str| line.starts_with("weft_store_peer_linked{") && line.ends_with(" 1");
             ensure!(metrics.lines().filter(is_up).count() == 2, "{metrics}");
@@ -381,7 +381,7 @@ fn the_ca_of_a_live_cluster_changes_without_a_failed_request() -> Result<()> {
     for member in [0, 1, 2] {
         cluster.members[member].kill9()?;
         cluster.members[member].start()?;
-        cluster.members[member].wait_healthy(PATIENCE)?;
+        cluster.members[member].wait_healthy(TIMEOUT)?;
     }
     cluster.members[0].endpoint().set("/x", "1")?;
     Ok(())
@@ -433,13 +433,13 @@ fn the_check_of_a_diallers_address_can_be_turned_off() -> Result<()> {
     }
     cluster.start()?;
     cluster.members[2].endpoint().set("/x", "1")?;
-    cluster.members[0].process()?.wait_for_log("can act as any member", PATIENCE).map(drop)
+    cluster.members[0].process()?.wait_for_log("can act as any member", TIMEOUT).map(drop)
 }
 
 /// The members also use a discovery store whose certificate they cannot verify.
 #[test]
 #[ignore = "needs openssl: tests/run"]
-fn members_without_a_ca_file_trust_the_systems() -> Result<()> {
+fn members_without_a_ca_file_use_the_system_trust_store() -> Result<()> {
     let dir = tempfile::tempdir()?;
     make_ca(dir.path())?;
     make_server(dir.path(), dir.path(), "IP:127.0.0.1", BOTH_USAGES, false)?;
@@ -454,7 +454,7 @@ fn members_without_a_ca_file_trust_the_systems() -> Result<()> {
         Process::spawn(name, store, &dir.path().join(format!("{name}.log")))
     };
     let mut other = start("other", format!("https://{registry},unix:other"), addresses[0], "--auto-tls")?;
-    other.wait_for_log("ready to serve", PATIENCE)?;
+    other.wait_for_log("ready to serve", TIMEOUT)?;
     let mut size = Command::new(programs::ours("cli")?);
     size.current_dir(dir.path())
         .args("--endpoints unix:other kv put /_etcd/registry/t/_config/size 2".split(' '));
@@ -465,7 +465,7 @@ fn members_without_a_ca_file_trust_the_systems() -> Result<()> {
     let member =
         |name, at: usize| start(name, format!("http://{}", addresses[at]), addresses[at + 1], &found);
     for member in &mut [member("a", 1)?, member("b", 3)?] {
-        member.wait_for_log("ready to serve", PATIENCE)?;
+        member.wait_for_log("ready to serve", TIMEOUT)?;
     }
     Ok(())
 }
@@ -473,7 +473,7 @@ fn members_without_a_ca_file_trust_the_systems() -> Result<()> {
 /// As in etcd, the `clientAuth` usage is required only with `--peer-client-cert-auth`.
 #[test]
 #[ignore = "needs openssl: tests/run"]
-fn good_certificates_are_accepted() -> Result<()> {
+fn server_only_certificates_are_accepted_with_a_warning_by_default() -> Result<()> {
     let dir = tempfile::tempdir()?;
     make_ca(dir.path())?;
     make_server(dir.path(), dir.path(), GOOD_SANS, "serverAuth", false)?;

@@ -11,17 +11,17 @@ use weft_tests::etcdctl::Etcdctl;
 pub(crate) use weft_tests::etcdctl::etcdctl_command;
 use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 /// Runs a v3 `etcdctl` command, which must succeed, and returns its output. Commands that work on files need
 /// no member.
 pub(crate) fn etcdctl(member: Option<&Member<'_>>, args: &[&str]) -> Result<String> {
-    Etcdctl::of(member).run(args)
+    Etcdctl::for_members(member).run(args)
 }
 
 /// Returns a member's v3 keyspace: the store's revision, and each key with its revisions, version, lease and
 /// value.
-pub(crate) fn v3(member: &Member<'_>) -> Result<Vec<String>> {
+pub(crate) fn dump_v3(member: &Member<'_>) -> Result<Vec<String>> {
     let keys = etcdctl(Some(member), &["get", "", "--prefix", "-w", "fields"])?;
     let header = ["\"ClusterID\"", "\"MemberID\"", "\"RaftTerm\""];
     let lines = keys.lines().filter(|line| !header.iter().any(|name| line.starts_with(name)));
@@ -59,7 +59,7 @@ pub(crate) fn time_left(endpoint: &MemberEndpoint<'_>, lease: &Value) -> Result<
 /// Waits until `lease` has more time left than `younger`, which was granted later with the same time to live. Only a renewal does that,
 /// and no stall undoes it.
 pub(crate) fn wait_renewed(endpoint: &MemberEndpoint<'_>, lease: &Value, younger: &Value) -> Result<()> {
-    wait_for("a renewal", PATIENCE, || {
+    wait_for("a renewal", TIMEOUT, || {
         // Query in this order, so that the time between the two queries cannot be mistaken for a renewal.
         let (unrenewed, left) = (time_left(endpoint, younger)?, time_left(endpoint, lease)?);
         ensure!(left > unrenewed, "it has {left} s left, and a younger lease {unrenewed} s");

@@ -8,7 +8,7 @@ use weft_tests::command::{self, Output};
 use weft_tests::ports::free_addresses;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 use crate::tools::etcdctl_command;
 
@@ -28,9 +28,9 @@ fn run(dir: &Path, program: &Path, args: &str) -> Result<Output> {
 }
 
 /// Checks that `cli health` succeeds and prints this text.
-fn check_health(dir: &Path, endpoint: &str, says: &str) -> Result<()> {
+fn check_health(dir: &Path, endpoint: &str, expected: &str) -> Result<()> {
     let out = run(dir, &programs::ours("cli")?, &format!("--endpoints {endpoint} health"))?;
-    ensure!(out.ok()?.contains(says), "{out}");
+    ensure!(out.ok()?.contains(expected), "{out}");
     Ok(())
 }
 
@@ -40,7 +40,7 @@ fn clients_are_served_on_a_socket_with_tls_and_without() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let dir = dir.path();
     let mut member = store(dir, "data", "unix://s.sock:1,unixs://s.sock:1", &["--auto-tls"])?;
-    member.wait_for_log(READY, PATIENCE)?;
+    member.wait_for_log(READY, TIMEOUT)?;
     let (cli, ca) = (programs::ours("cli")?, "data/fixtures/client/cert.pem");
     let put = "--endpoints unix://s.sock:1 put a 1".split(' ');
     command::run(etcdctl_command(None, "3")?.current_dir(dir).args(put))?.ok()?;
@@ -49,9 +49,9 @@ fn clients_are_served_on_a_socket_with_tls_and_without() -> Result<()> {
     let absolute = format!("unix://{}/s.sock:1", dir.display());
     let (short, encrypted) = (absolute.replacen("//", "", 1), format!("unixs://s.sock:1 --ca-file {ca}"));
     for endpoint in ["unix://s.sock:1", "unix:s.sock:1", &absolute, &short, &encrypted] {
-        for (args, says) in [("kv get a", "a\n1\n"), ("get /b", "2\n")] {
+        for (args, expected) in [("kv get a", "a\n1\n"), ("get /b", "2\n")] {
             let out = run(dir, &cli, &format!("--endpoints {endpoint} {args}"))?;
-            ensure!(out.ok()?.contains(says), "{out}");
+            ensure!(out.ok()?.contains(expected), "{out}");
         }
         check_health(dir, endpoint, "is healthy")?;
     }
@@ -64,18 +64,18 @@ fn a_socket_is_taken_over_from_a_killed_store_and_not_from_a_running_one() -> Re
     let (dir, url) = (dir.path(), "unix://s.sock");
     let cli = |args: &str| run(dir, &programs::ours("cli")?, &format!("--endpoints {url} {args}"));
     let mut first = store(dir, "first", url, &[])?;
-    first.wait_for_log(READY, PATIENCE)?;
+    first.wait_for_log(READY, TIMEOUT)?;
     let mut second = store(dir, "second", url, &[])?;
-    ensure!(second.wait_exit(PATIENCE)?.code() == Some(1));
+    ensure!(second.wait_exit(TIMEOUT)?.code() == Some(1));
     ensure!(second.log().contains("another process listens there"), "{}", second.log());
     cli("set /a 1")?.ok()?;
 
     first.kill9()?;
     ensure!(dir.join("s.sock").exists());
     let mut third = store(dir, "third", url, &[])?;
-    third.wait_for_log(READY, PATIENCE)?;
+    third.wait_for_log(READY, TIMEOUT)?;
     cli("set /a 1")?.ok()?;
-    third.terminate(PATIENCE)?;
+    third.terminate(TIMEOUT)?;
     let out = cli("get /a")?;
     ensure!(out.stderr.contains("dial unix s.sock: connect: no such file or directory"), "{out}");
     Ok(())
@@ -100,7 +100,7 @@ fn members_with_one_socket_path_are_not_taken_for_each_other() -> Result<()> {
     };
     let mut members = [member("a", peers[0])?, member("b", peers[1])?];
     for member in &mut members {
-        member.wait_for_log(READY, PATIENCE)?;
+        member.wait_for_log(READY, TIMEOUT)?;
     }
     let cli =
         |args| run(&dir.path().join("a"), &programs::ours("cli")?, &format!("--endpoints unix:s {args}"));
@@ -108,14 +108,14 @@ fn members_with_one_socket_path_are_not_taken_for_each_other() -> Result<()> {
         let out = cli(args)?;
         ensure!(out.ok().is_err() && out.stderr.contains("reaches a different member ("), "{out}");
     }
-    let says = "1 of 2 members are healthy, and 1 could not be asked from here";
-    check_health(&dir.path().join("a"), "unix:s", says)?;
-    start("proxy", "--proxy=on")?.wait_for_log("advertises only Unix sockets", PATIENCE)?;
+    let expected = "1 of 2 members are healthy, and 1 could not be asked from here";
+    check_health(&dir.path().join("a"), "unix:s", expected)?;
+    start("proxy", "--proxy=on")?.wait_for_log("advertises only Unix sockets", TIMEOUT)?;
     Ok(())
 }
 
 #[test]
-fn members_on_unix_sockets_keep_a_leases_time_across_leaders() -> Result<()> {
+fn lease_ttl_survives_a_leader_change_with_peers_on_unix_sockets() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let start = |name: &str| {
         let mut store = Command::new(programs::ours("store")?);
@@ -129,15 +129,15 @@ fn members_on_unix_sockets_keep_a_leases_time_across_leaders() -> Result<()> {
     };
     let mut members = [start("a")?, start("b")?, start("c")?];
     for member in &mut members {
-        member.wait_for_log(READY, PATIENCE)?;
+        member.wait_for_log(READY, TIMEOUT)?;
     }
     let cli = |args: &str| {
         run(dir.path(), &programs::ours("cli")?, &format!("--endpoints unix:a,unix:b,unix:c {args}"))
     };
     let id = cli("lease grant 10000")?.ok()?.split(' ').nth(1).unwrap_or_default().to_owned();
     let left = || -> Result<u32> {
-        let said = cli(&format!("lease timetolive {id}"))?;
-        Ok(said
+        let output = cli(&format!("lease timetolive {id}"))?;
+        Ok(output
             .ok()?
             .split("remaining(")
             .nth(1)
@@ -145,11 +145,11 @@ fn members_on_unix_sockets_keep_a_leases_time_across_leaders() -> Result<()> {
             .unwrap_or_default()
             .parse()?)
     };
-    wait_for("time to pass", PATIENCE, || {
+    wait_for("time to pass", TIMEOUT, || {
         ensure!(left()? < 9989);
         Ok(())
     })?;
-    let leader = wait_for("a leader", PATIENCE, || {
+    let leader = wait_for("a leader", TIMEOUT, || {
         // This write also commits any lease checkpoint that is overdue after a stall.
         cli("kv put k v")?.ok()?;
         let status = cli("endpoint status")?;
@@ -157,7 +157,7 @@ fn members_on_unix_sockets_keep_a_leases_time_across_leaders() -> Result<()> {
     })?;
     members[leader].kill9()?;
     for _ in 0..2 {
-        wait_for("another leader", PATIENCE, || cli("kv put k v")?.ok().map(drop))?;
+        wait_for("another leader", TIMEOUT, || cli("kv put k v")?.ok().map(drop))?;
     }
     ensure!((9000..9996).contains(&left()?), "{} s are left", left()?);
     Ok(())

@@ -8,7 +8,7 @@ use weft_tests::command::{self, Output};
 use weft_tests::fabric::Fabric;
 use weft_tests::programs;
 use weft_tests::tutorial::make_certificates;
-use weft_tests::wait::PATIENCE;
+use weft_tests::wait::TIMEOUT;
 
 use crate::tools::etcdctl_command;
 
@@ -17,14 +17,14 @@ const ROOT: &str = "--user=root:secret";
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_change_of_users_holds_on_every_member() -> Result<()> {
+fn permission_changes_apply_on_every_member() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let certs = tempfile::tempdir()?;
     make_certificates(certs.path())?;
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
     cluster.members.iter_mut().for_each(|member| member.push_flag("--client-cert-auth"));
     cluster.start()?;
-    let ask = |host: usize, args: &[&str]| -> Result<Output> {
+    let run_v3 = |host: usize, args: &[&str]| -> Result<Output> {
         let mut etcdctl = etcdctl_command(Some(&fabric.hosts[host].ns), "3")?;
         let file = |name: &str| certs.path().join(name).display().to_string();
         let endpoint = format!("https://{}:2379", fabric.hosts[host].address);
@@ -41,31 +41,31 @@ fn a_change_of_users_holds_on_every_member() -> Result<()> {
         &["user", "grant-role", "etcd", "own"],
         &["auth", "enable"],
     ] {
-        ask(0, args)?.ok()?;
+        run_v3(0, args)?.ok()?;
     }
     for host in 0..3 {
-        ask(host, &["put", "/own/a", "1"])?.ok()?;
+        run_v3(host, &["put", "/own/a", "1"])?.ok()?;
         for args in
             [["put", "/other", "1"].as_slice(), &["get", "/other"], &["user", "list"], &["compaction", "2"]]
         {
-            let refused = ask(host, args)?;
+            let refused = run_v3(host, args)?;
             ensure!(refused.stderr.contains(DENIED), "host {host}: {args:?}: {refused}");
         }
-        ask(host, &["put", "/other", "1", ROOT])?.ok()?;
+        run_v3(host, &["put", "/other", "1", ROOT])?.ok()?;
     }
 
     // A change must apply immediately on the third member, even if that member has not applied it yet when
     // the request arrives.
     for _ in 0..10 {
-        ask(0, &["role", "revoke-permission", "own", "/own/", "--prefix", ROOT])?.ok()?;
-        let refused = ask(2, &["put", "/own/a", "2"])?;
+        run_v3(0, &["role", "revoke-permission", "own", "/own/", "--prefix", ROOT])?.ok()?;
+        let refused = run_v3(2, &["put", "/own/a", "2"])?;
         ensure!(refused.stderr.contains(DENIED), "{refused}");
-        ask(1, &["role", "grant-permission", "own", "readwrite", "/own/", "--prefix", ROOT])?.ok()?;
-        ask(2, &["put", "/own/a", "3"])?.ok()?;
+        run_v3(1, &["role", "grant-permission", "own", "readwrite", "/own/", "--prefix", ROOT])?.ok()?;
+        run_v3(2, &["put", "/own/a", "3"])?.ok()?;
     }
 
     // The v2 API has separate users, which can also authenticate with certificates.
-    let ask_v2 = |args: &[&str]| -> Result<Output> {
+    let run_v2 = |args: &[&str]| -> Result<Output> {
         let mut etcdctl = etcdctl_command(Some(&fabric.hosts[1].ns), "2")?;
         let file = |name: &str| certs.path().join(name).display().to_string();
         let endpoint = format!("https://{}:2379", fabric.hosts[1].address);
@@ -82,24 +82,24 @@ fn a_change_of_users_holds_on_every_member() -> Result<()> {
         &["auth", "enable"],
         &["role", "revoke", "--path", "/*", "--readwrite", "guest"],
     ] {
-        ask_v2(&[&["-u", "root:secret"], args].concat())?.ok()?;
+        run_v2(&[&["-u", "root:secret"], args].concat())?.ok()?;
     }
-    ask_v2(&["set", "/own/a", "1"])?.ok()?;
-    let refused = ask_v2(&["set", "/other", "1"])?;
+    run_v2(&["set", "/own/a", "1"])?.ok()?;
+    let refused = run_v2(&["set", "/other", "1"])?;
     ensure!(refused.stderr.contains("Insufficient credentials"), "{refused}");
-    ask_v2(&["-u", "root:secret", "auth", "disable"])?.ok()?;
+    run_v2(&["-u", "root:secret", "auth", "disable"])?.ok()?;
 
     let leader = cluster.wait_leader(&[0, 1, 2])?;
     cluster.members[leader].kill9()?;
     let others: Vec<usize> = (0..3).filter(|host| *host != leader).collect();
     cluster.wait_leader(&others)?;
-    ask(others[0], &["role", "revoke-permission", "own", "/own/", "--prefix", ROOT])?.ok()?;
+    run_v3(others[0], &["role", "revoke-permission", "own", "/own/", "--prefix", ROOT])?.ok()?;
     cluster.members[leader].start()?;
     cluster.wait_healthy()?;
     for host in 0..3 {
-        let refused = ask(host, &["get", "/own/a"])?;
+        let refused = run_v3(host, &["get", "/own/a"])?;
         ensure!(refused.stderr.contains(DENIED), "host {host}: {refused}");
-        let users = ask(host, &["user", "list", ROOT])?;
+        let users = run_v3(host, &["user", "list", ROOT])?;
         ensure!(users.ok()? == "etcd\nroot\n", "{users}");
     }
     Ok(())
@@ -109,7 +109,7 @@ fn a_change_of_users_holds_on_every_member() -> Result<()> {
 /// authentication enabled.
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
-fn a_snapshot_shows_v2_keys_to_nobody_else() -> Result<()> {
+fn snapshot_requires_the_v2_root_user() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     cluster.start()?;
@@ -209,8 +209,8 @@ fn users_get_json_web_tokens() -> Result<()> {
         ("certified", "p", 400),
         ("back", "p", 200),
     ] {
-        let said = send("authenticate", &format!(r#"{{"name":"{name}","password":"{password}"}}"#))?;
-        ensure!(said.status == status, "{name} {password:?}: {}", said.text());
+        let reply = send("authenticate", &format!(r#"{{"name":"{name}","password":"{password}"}}"#))?;
+        ensure!(reply.status == status, "{name} {password:?}: {}", reply.text());
     }
     ask(&[ROOT, "put", "a", "1"])?.ok()?;
     let refused = ask(&["put", "a", "2"])?;
@@ -220,7 +220,7 @@ fn users_get_json_web_tokens() -> Result<()> {
     let endpoint = cluster.members[0].endpoint().address.to_string();
     change.args(["--endpoints", &endpoint, ROOT]);
     change.args(["user", "passwd", "root", "--interactive=false"]);
-    command::run_with(&mut change, b"another-one\n", PATIENCE)?.ok()?;
+    command::run_with(&mut change, b"another-one\n", TIMEOUT)?.ok()?;
     let refused = ask(&[ROOT, "put", "a", "3"])?;
     ensure!(refused.stderr.contains("authentication failed"), "{refused}");
     ask(&["--user=root:another-one", "put", "a", "3"])?.ok()?;

@@ -6,11 +6,11 @@ use weft_tests::command;
 use weft_tests::fabric::Fabric;
 use weft_tests::pki;
 use weft_tests::prepared::python;
-use weft_tests::wait::{LONG, PATIENCE};
+use weft_tests::wait::{LONG, TIMEOUT};
 
 #[test]
 #[ignore = "needs Python: tests/run"]
-fn python_etcd_does_what_it_does_with_etcd() -> Result<()> {
+fn python_etcd_behaves_as_with_etcd() -> Result<()> {
     let python = python("etcd")?;
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/etcd_client.py");
     let (fabric, certs) = (Fabric::tutorial()?, tempfile::tempdir()?);
@@ -20,7 +20,7 @@ fn python_etcd_does_what_it_does_with_etcd() -> Result<()> {
         let mut cluster = Cluster::on_fabric(&fabric, server, certs.path())?;
         cluster.start()?;
         let mut client = fabric.outside.command(&python)?;
-        client.arg(script).arg(PATIENCE.as_secs().to_string()).arg(certs.path()).args(&addresses);
+        client.arg(script).arg(TIMEOUT.as_secs().to_string()).arg(certs.path()).args(&addresses);
         let output = command::run_with(&mut client, b"", LONG)?;
         ensure!(output.ok()?.trim() == "done", "{server:?}: {output}");
     }

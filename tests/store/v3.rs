@@ -14,19 +14,19 @@ use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::command::{self, Output};
 use weft_tests::etcdctl::Etcdctl;
 use weft_tests::http::{Exchange, Request};
-use weft_tests::process::{Process, raise_files};
+use weft_tests::process::{Process, raise_file_limit};
 use weft_tests::programs;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 use crate::tools::{grant, time_left, wait_renewed};
 
 /// Builds an `etcdctl` command for `members`. `args` is split at spaces.
 fn etcdctl<'a>(members: impl IntoIterator<Item = &'a Member<'static>>, args: &str) -> Result<Command> {
-    Etcdctl::of(members).command(&args.split(' ').collect::<Vec<_>>())
+    Etcdctl::for_members(members).command(&args.split(' ').collect::<Vec<_>>())
 }
 
 fn run(member: &Member<'static>, args: &str, input: &str) -> Result<Output> {
-    command::run_with(&mut etcdctl([member], args)?, input.as_bytes(), PATIENCE)
+    command::run_with(&mut etcdctl([member], args)?, input.as_bytes(), TIMEOUT)
 }
 
 #[test]
@@ -97,7 +97,7 @@ impl V3Comparison {
         let (args, input) = line.split_once(" | ").unwrap_or((line, ""));
         let input = input.replace(';', "\n");
         let [ours, theirs] =
-            self.members().map(|member| run(member, args, &input).map(|output| shown(&output)));
+            self.members().map(|member| run(member, args, &input).map(|output| normalize(&output)));
         self.compare(line, [ours?, theirs?]);
         Ok(())
     }
@@ -125,7 +125,7 @@ impl V3Comparison {
         Ok(())
     }
 
-    fn verdict(self, at_least: usize) -> Result<()> {
+    fn assert_no_differences(self, at_least: usize) -> Result<()> {
         ensure!(self.compared >= at_least, "only {} answers were compared", self.compared);
         if self.differences.is_empty() {
             return Ok(());
@@ -135,7 +135,7 @@ impl V3Comparison {
 }
 
 /// Formats etcdctl's exit code and output for comparison, without its log lines.
-fn shown(output: &Output) -> String {
+fn normalize(output: &Output) -> String {
     let errors: Vec<&str> = output.stderr.lines().filter(|line| !line.starts_with('{')).collect();
     let text = match serde_json::from_str::<Value>(&output.stdout) {
         Ok(mut json) if json.is_object() => {
@@ -259,27 +259,31 @@ fn lines(text: &str) -> impl Iterator<Item = &str> {
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn answers_are_those_of_debians_etcd() -> Result<()> {
+fn responses_match_debians_etcd() -> Result<()> {
     let mut pair = V3Comparison::start()?;
     lines(ETCDCTL).try_for_each(|line| pair.etcdctl(line))?;
-    pair.verdict(30)?;
+    pair.assert_no_differences(30)?;
     let mut pair = V3Comparison::start()?;
     lines(POSTS).try_for_each(|line| pair.post(line))?;
-    pair.verdict(30)?;
+    pair.assert_no_differences(30)?;
     let mut pair = V3Comparison::start()?;
     lines(ELECTION).try_for_each(|line| pair.post(line))?;
-    pair.verdict(11)
+    pair.assert_no_differences(11)
 }
 
 /// Returns the values of the PUT events in the output of `etcdctl watch`, in order.
 fn watched(log: &str) -> Vec<&str> {
-    let told: Vec<&str> = log.lines().collect();
-    told.chunks(3).filter(|event| event.len() == 3 && event[0] == "PUT").map(|event| event[2]).collect()
+    let output_lines: Vec<&str> = log.lines().collect();
+    output_lines
+        .chunks(3)
+        .filter(|event| event.len() == 3 && event[0] == "PUT")
+        .map(|event| event[2])
+        .collect()
 }
 
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
-fn a_watch_goes_on_over_the_death_of_the_leader() -> Result<()> {
+fn watch_continues_after_the_leader_is_killed() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
     cluster.start()?;
     let dir = tempfile::tempdir()?;
@@ -291,7 +295,7 @@ fn a_watch_goes_on_over_the_death_of_the_leader() -> Result<()> {
     for n in 0..5 {
         run(&cluster.members[order[1]], &format!("put k{n} {n}"), "")?.ok()?;
     }
-    wait_for("the first events", PATIENCE, || {
+    wait_for("the first events", TIMEOUT, || {
         ensure!(watched(&watch.log()).len() == 5, "{}", watch.log());
         Ok(())
     })?;
@@ -301,7 +305,7 @@ fn a_watch_goes_on_over_the_death_of_the_leader() -> Result<()> {
         run(&cluster.members[order[1]], &format!("put k{n} {n}"), "")?.ok()?;
     }
     let wanted: Vec<String> = (0..10).map(|n| n.to_string()).collect();
-    wait_for("the events after it", PATIENCE, || {
+    wait_for("the events after it", TIMEOUT, || {
         ensure!(watched(&watch.log()) == wanted, "{}", watch.log());
         Ok(())
     })?;
@@ -314,14 +318,14 @@ fn keeps_a_lease(member: &Member<'static>, dir: &Path) -> Result<()> {
     let endpoint = member.endpoint();
     let (lease, younger) = (grant(&endpoint, 1000)?, grant(&endpoint, 1000)?);
     // TTLs are reported in whole seconds.
-    wait_for("a second to pass", PATIENCE, || {
+    wait_for("a second to pass", TIMEOUT, || {
         ensure!(time_left(&endpoint, &younger)? < 999);
         Ok(())
     })?;
     let id: i64 = lease.as_str().context("a lease")?.parse()?;
     let keep = etcdctl([member], &format!("lease keep-alive {id:x}"))?;
     let mut keeping = Process::spawn("keep-alive", keep, &dir.join("keep-alive"))?;
-    keeping.wait_for_log("keepalived with TTL(1000)", PATIENCE)?;
+    keeping.wait_for_log("keepalived with TTL(1000)", TIMEOUT)?;
     wait_renewed(&endpoint, &lease, &younger)?;
     ensure!(keeping.is_running()?, "{}", keeping.log());
     Ok(())
@@ -339,18 +343,18 @@ fn etcdctl_keeps_a_lease_wins_an_election_and_copies_to_another_store() -> Resul
     let spawn =
         |name: &str, args: &str| Process::spawn(name, etcdctl([member], args)?, &dir.path().join(name));
     let mut leading = spawn("elect", "elect post one")?;
-    leading.wait_for_log("one", PATIENCE)?;
+    leading.wait_for_log("one", TIMEOUT)?;
     let mut observing = spawn("observe", "elect --listen post")?;
-    observing.wait_for_log("one", PATIENCE)?;
+    observing.wait_for_log("one", TIMEOUT)?;
     run(member, "put early 1", "")?.ok()?;
     let mut copying = spawn("make-mirror", &format!("make-mirror {}", other.endpoint().address))?;
-    wait_for("the keys that were there", PATIENCE, || {
+    wait_for("the keys that were there", TIMEOUT, || {
         let got = run(other, "get early --print-value-only", "")?;
         ensure!(got.ok()? == "1\n", "{got}");
         Ok(())
     })?;
     run(member, "put late 2", "")?.ok()?;
-    wait_for("a later key", PATIENCE, || {
+    wait_for("a later key", TIMEOUT, || {
         let got = run(other, "get late --print-value-only", "")?;
         ensure!(got.ok()? == "2\n", "{got}");
         Ok(())
@@ -386,13 +390,13 @@ fn curl_reads_writes_and_watches_by_json() -> Result<()> {
     let (mut watching, dir) = (Command::new(programs::tool("curl")?), tempfile::tempdir()?);
     watching.args(["-sSN", &format!("http://{address}/v3/watch"), "-d", &watch.to_string()]);
     let mut watching = Process::spawn("curl", watching, &dir.path().join("watch"))?;
-    watching.wait_for_log(&BASE64_STANDARD.encode("v3alpha"), PATIENCE)?;
+    watching.wait_for_log(&BASE64_STANDARD.encode("v3alpha"), TIMEOUT)?;
     // The watch continues after the past events.
     let later = BASE64_STANDARD.encode("later");
     curl("-sSf", "v3/kv/put", &json!({"key": key, "value": later}))?.ok()?;
-    watching.wait_for_log(&later, PATIENCE)?;
-    let told = watching.log();
-    ensure!(told.matches("\"kv\"").count() == 4, "{told}");
+    watching.wait_for_log(&later, TIMEOUT)?;
+    let events = watching.log();
+    ensure!(events.matches("\"kv\"").count() == 4, "{events}");
     Ok(())
 }
 
@@ -406,14 +410,14 @@ fn a_watch_that_needs_a_leader_ends_without_one() -> Result<()> {
         let dir = tempfile::tempdir()?;
         let mut watch =
             Process::spawn("watch", etcdctl([&cluster.members[0]], "watch k")?, &dir.path().join("watch"))?;
-        wait_for("the watch", PATIENCE, || {
+        wait_for("the watch", TIMEOUT, || {
             run(&cluster.members[0], "put k 1", "")?.ok()?;
             ensure!(watch.log().contains("PUT"), "{}", watch.log());
             Ok(())
         })?;
         cluster.members[1].kill9()?;
         cluster.members[2].kill9()?;
-        watch.wait_exit(PATIENCE).with_context(|| format!("{server:?}"))?;
+        watch.wait_exit(TIMEOUT).with_context(|| format!("{server:?}"))?;
         ensure!(watch.log().contains("no leader"), "{server:?}: {}", watch.log());
     }
     Ok(())
@@ -429,17 +433,17 @@ fn a_lock_is_passed_on_when_its_lease_ends() -> Result<()> {
         Process::spawn(name, etcdctl([&cluster.members[0]], args)?, &log.join(name))
     };
     // Retry, because the short lease may expire before the lock is acquired.
-    let mut first = wait_for("the first holder", PATIENCE, || {
+    let mut first = wait_for("the first holder", TIMEOUT, || {
         let mut first = spawn("first", "lock --ttl=2 door", dir.path())?;
-        first.wait_for_log("door/", PATIENCE)?;
+        first.wait_for_log("door/", TIMEOUT)?;
         Ok(first)
     })?;
     let mut second = spawn("second", "lock --ttl=1000 door", dir.path())?;
     // Server-side locks use the same queue.
     let endpoint = cluster.members[0].endpoint();
     first.kill9()?;
-    second.wait_for_log("door/", PATIENCE)?;
-    second.terminate(PATIENCE)?;
+    second.wait_for_log("door/", TIMEOUT)?;
+    second.terminate(TIMEOUT)?;
     let lock = Request {
         method: "POST",
         target: "/v3/lock/lock",
@@ -453,7 +457,7 @@ fn a_lock_is_passed_on_when_its_lease_ends() -> Result<()> {
 
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
-fn requests_have_the_limits_that_flags_give() -> Result<()> {
+fn request_limits_and_auto_compaction_follow_the_flags() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     let dir = tempfile::tempdir()?;
     let log = dir.path().join("log");
@@ -475,7 +479,7 @@ fn requests_have_the_limits_that_flags_give() -> Result<()> {
     for value in ["1", "2", "3"] {
         run(member, "put a", value)?.ok()?;
     }
-    wait_for("the end of the history", PATIENCE, || {
+    wait_for("the end of the history", TIMEOUT, || {
         let old = run(member, "get a --rev=2", "")?;
         ensure!(old.stderr.contains("required revision has been compacted"), "{old}");
         Ok(())
@@ -484,7 +488,7 @@ fn requests_have_the_limits_that_flags_give() -> Result<()> {
 
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
-fn beyond_the_quota_only_what_makes_room_is_taken() -> Result<()> {
+fn exceeded_quota_allows_only_requests_that_free_space() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     cluster.members[0].push_flag("--quota-backend-bytes=1000000");
     cluster.start()?;
@@ -497,14 +501,14 @@ fn beyond_the_quota_only_what_makes_room_is_taken() -> Result<()> {
     ensure!((0..100).any(|_| send("/v3/kv/put", &fill).is_ok_and(|put| put.status != 200)));
     let listed = send("/v3/maintenance/alarm", "{}")?.text();
     ensure!(listed.contains("NOSPACE"), "{listed}");
-    let refused = wait_for("a refusal", PATIENCE, || {
+    let refused = wait_for("a refusal", TIMEOUT, || {
         let put = put()?;
         ensure!(put.code != Some(0), "there is room");
         Ok(put)
     })?;
     ensure!(refused.stderr.contains("etcdserver: mvcc: database space exceeded"), "{refused}");
     let alarms = |expected: &str| {
-        wait_for("the alarm or its end", PATIENCE, || {
+        wait_for("the alarm or its end", TIMEOUT, || {
             let alarms = run(member, "alarm list", "")?;
             ensure!(alarms.ok()?.trim_end().ends_with(expected), "{alarms}");
             ensure!(!expected.is_empty() || alarms.stdout.trim().is_empty(), "{alarms}");
@@ -522,7 +526,7 @@ fn beyond_the_quota_only_what_makes_room_is_taken() -> Result<()> {
     run(member, &format!("compaction {revision}"), "")?.ok()?;
     // Defragment once, right after the compaction, as scripts do.
     run(member, "defrag", "")?.ok()?;
-    wait_for("room", PATIENCE, || put()?.ok().map(drop))?;
+    wait_for("room", TIMEOUT, || put()?.ok().map(drop))?;
     // Unlike in etcd, the alarm clears without being disarmed.
     alarms("")?;
 
@@ -548,9 +552,9 @@ fn beyond_the_quota_only_what_makes_room_is_taken() -> Result<()> {
 
 /// The watches run first on one stream, and then on a thousand streams.
 #[test]
-fn ten_thousand_watches_are_told_of_their_keys() -> Result<()> {
+fn ten_thousand_watches_receive_only_their_own_keys() -> Result<()> {
     const WATCHES: usize = 10_000;
-    ensure!(raise_files()? >= 4096, "this test needs `ulimit -Hn` of 4096 or more");
+    ensure!(raise_file_limit()? >= 4096, "this test needs `ulimit -Hn` of 4096 or more");
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     cluster.start()?;
     let endpoint = cluster.members[0].endpoint();
@@ -560,11 +564,11 @@ fn ten_thousand_watches_are_told_of_their_keys() -> Result<()> {
         let open = |stream: usize| {
             let create = |n| json!({"create_request": {"key": key(n)}}).to_string();
             let body: String = (stream * each..(stream + 1) * each).map(create).collect();
-            Exchange::start(None, endpoint.address, &post("/v3/watch", &body), PATIENCE)
+            Exchange::start(None, endpoint.address, &post("/v3/watch", &body), TIMEOUT)
         };
         let mut watching = (0..streams).map(open).collect::<Result<Vec<_>>>()?;
         for stream in &mut watching {
-            let created = stream.wait_lines(each - 1, PATIENCE)?;
+            let created = stream.wait_lines(each - 1, TIMEOUT)?;
             ensure!(created.iter().all(|line| line.contains("\"created\":true")), "{}", created[0]);
         }
         // Change some keys, and then one key of each stream, which marks the end of that stream's events.
@@ -577,23 +581,23 @@ fn ten_thousand_watches_are_told_of_their_keys() -> Result<()> {
         for (at, stream) in watching.iter_mut().enumerate() {
             let of_stream = changed.iter().filter(|n| *n / each == at);
             let mut expected: Vec<String> = of_stream.map(|n| key(*n)).collect();
-            let lines = stream.wait_lines((each + expected.len()) - 1, PATIENCE)?;
-            let told = lines[each..].iter().map(|line| {
+            let lines = stream.wait_lines((each + expected.len()) - 1, TIMEOUT)?;
+            let received = lines[each..].iter().map(|line| {
                 let event: Value = serde_json::from_str(line)?;
                 Ok(event["result"]["events"][0]["kv"]["key"].as_str().context("a key")?.to_owned())
             });
-            let mut told = told.collect::<Result<Vec<_>>>()?;
+            let mut received = received.collect::<Result<Vec<_>>>()?;
             // Events are ordered within a watch, but not across the watches of a stream.
-            told.sort();
+            received.sort();
             expected.sort();
-            ensure!(told == expected, "stream {at} of {streams}: {told:?} instead of {expected:?}");
+            ensure!(received == expected, "stream {at} of {streams}: {received:?} instead of {expected:?}");
         }
     }
     Ok(())
 }
 
 #[test]
-fn a_downgrade_is_refused_with_the_way_back() -> Result<()> {
+fn downgrade_is_rejected_with_advice_to_restore_a_backup() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     cluster.start()?;
     let request = post("/v3/maintenance/downgrade", r#"{"action":"ENABLE","version":"3.4"}"#);
@@ -605,7 +609,7 @@ fn a_downgrade_is_refused_with_the_way_back() -> Result<()> {
 /// kubeadm wants 3.5.24 or later. From such a version an API server concludes that a progress request is answered with the current
 /// revision, after all events up to it, and also on a watch that has had no event.
 #[test]
-fn the_store_does_what_kubernetes_concludes_from_its_version() -> Result<()> {
+fn progress_requests_behave_as_kubernetes_expects_from_the_version() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     cluster.start()?;
     let endpoint = cluster.members[0].endpoint();
@@ -621,10 +625,10 @@ fn the_store_does_what_kubernetes_concludes_from_its_version() -> Result<()> {
     for (start, expected) in [(2, 2), (3, 1), (4, 0)] {
         let create = json!({ "create_request": { "key": "YQ==", "start_revision": start } });
         let requests = format!("{create}{}", json!({ "progress_request": {} }));
-        let mut watch = Exchange::start(None, endpoint.address, &post("/v3/watch", &requests), PATIENCE)?;
+        let mut watch = Exchange::start(None, endpoint.address, &post("/v3/watch", &requests), TIMEOUT)?;
         let (mut events, mut seen) = (0, 0);
         let progress = loop {
-            let answer: Value = serde_json::from_str(&watch.wait_lines(seen, PATIENCE)?[seen])?;
+            let answer: Value = serde_json::from_str(&watch.wait_lines(seen, TIMEOUT)?[seen])?;
             if answer["result"]["watch_id"] == "-1" {
                 break answer;
             }

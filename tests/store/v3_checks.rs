@@ -9,19 +9,19 @@ use weft_tests::wait::LONG;
 use crate::tools::etcdctl_command;
 
 fn check(what: &str, finds: &str) -> Result<()> {
-    let mut cluster = Cluster::lone()?;
+    let mut cluster = Cluster::standalone()?;
     cluster.start()?;
     let url = format!("http://{}", cluster.members[0].endpoint().address);
     let out =
         command::run_with(etcdctl_command(None, "3")?.args(["--endpoints", &url, "check", what]), b"", LONG)?;
-    let said = out.to_string();
-    ensure!(said.contains(finds) && !said.contains("too many errors"), "{said}");
+    let output = out.to_string();
+    ensure!(output.contains(finds) && !output.contains("too many errors"), "{output}");
     Ok(())
 }
 
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
-fn etcdctl_checks_how_fast_and_large_a_member_is() -> Result<()> {
+fn etcdctl_check_perf_and_datascale_complete() -> Result<()> {
     std::thread::scope(|scope| {
         let checks = [("perf", "Throughput"), ("datascale", "Approximate system memory used")];
         let running = checks.map(|(what, finds)| scope.spawn(move || check(what, finds)));

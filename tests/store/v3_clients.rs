@@ -18,7 +18,7 @@ use weft_tests::pki;
 use weft_tests::prepared::python;
 use weft_tests::process::Process;
 use weft_tests::programs;
-use weft_tests::wait::{LONG, ONE_TRY, PATIENCE, SOON, wait_for};
+use weft_tests::wait::{LONG, ONE_TRY, SOON, TIMEOUT, wait_for};
 
 use crate::tools::{call, grant, wait_renewed};
 
@@ -29,14 +29,14 @@ const NOBODY: u32 = 65534;
 
 #[test]
 #[ignore = "needs Python: tests/run"]
-fn pythons_etcd3_does_what_it_does_with_etcd() -> Result<()> {
+fn python_etcd3_behaves_as_with_etcd() -> Result<()> {
     let python = python("etcd3")?;
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/etcd3_client.py");
     for server in [Server::Debian, Server::Weft] {
         let mut cluster = Cluster::on_loopback(server, 1)?;
         cluster.start()?;
         let port = cluster.members[0].endpoint().address.port().to_string();
-        let args = [PATIENCE.as_secs().to_string(), port];
+        let args = [TIMEOUT.as_secs().to_string(), port];
         let output = command::run_with(Command::new(&python).arg(script).args(args), b"", LONG)?;
         ensure!(output.ok()?.trim() == "done", "{server:?}: {output}");
     }
@@ -62,7 +62,7 @@ impl Postgres {
         command::run(&mut copy)?.ok()?;
         fs::copy(ca, dir.path().join("ca.pem"))?;
         // The test's waits must outlast Patroni's own timeout, after which Patroni retries.
-        let timeout = (PATIENCE / 3).as_secs().to_string();
+        let timeout = (TIMEOUT / 3).as_secs().to_string();
         let config = include_str!("../clients/patroni.yml").replace("$TIMEOUT", &timeout);
         fs::write(dir.path().join("patroni.yml"), config)?;
         let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
@@ -142,9 +142,9 @@ fn replace(from: &Namespace, member: &mut Member<'_>, store: &[String], ca: &Pat
         member.set_flag(flag, value.with_context(|| format!("{name}: {settings}"))?.trim_matches('"'))?;
     }
     member.start()?;
-    member.wait_healthy(PATIENCE)?;
+    member.wait_healthy(TIMEOUT)?;
     // The new member starts as a learner.
-    wait_for("the new member's vote", PATIENCE, || {
+    wait_for("the new member's vote", TIMEOUT, || {
         let mut list = from.command(programs::ours("cli")?)?;
         list.arg("--ca-file").arg(ca).args(["--endpoints", &format!("https://{}", store[0])]);
         let listed = command::run(list.args(["member", "list", "-w", "simple"]))?;
@@ -168,7 +168,7 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
     let start = |n: usize| postgres.start(&format!("pg{n}"), &fabric.hosts[n], &store.join(","));
     let mut patronis = [start(0)?, start(1)?];
     let find_primary = || primary_of(from, &fabric.hosts[..2]);
-    let primary = patronis[0].wait_until("a primary and its replica", PATIENCE, |_| find_primary())?;
+    let primary = patronis[0].wait_until("a primary and its replica", TIMEOUT, |_| find_primary())?;
     let (first, second) = (&fabric.hosts[primary], &fabric.hosts[1 - primary]);
     postgres.sql(from, first, "CREATE TABLE words (word text)")?;
 
@@ -192,22 +192,20 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
     let lease = lease_of_lock(primary)?;
     // The reference lease has the same TTL as `patroni.yml`.
     wait_renewed(&endpoint, &lease, &grant(&endpoint, 1000)?)?;
-    wait_for("the word at the replica", PATIENCE, || {
+    wait_for("the word at the replica", TIMEOUT, || {
         let words = postgres.sql(from, second, "SELECT word FROM words")?;
         ensure!(words == "kept", "{words:?}");
         Ok(())
     })?;
     ensure!(
-        wait_for("a primary and its replica", PATIENCE, find_primary)? == primary,
+        wait_for("a primary and its replica", TIMEOUT, find_primary)? == primary,
         "the primary has changed"
     );
 
     // Kill the primary. Revoking its lease deletes the leader key, and the replica takes over with all data.
     patronis[primary].kill9()?;
     call(&endpoint, "lease/revoke", &json!({"ID": lease}))?;
-    wait_for("another primary", PATIENCE, || {
-        postgres.sql(from, second, "INSERT INTO words VALUES ('more')")
-    })?;
+    wait_for("another primary", TIMEOUT, || postgres.sql(from, second, "INSERT INTO words VALUES ('more')"))?;
     ensure!(postgres.sql(from, second, "SELECT string_agg(word, ' ') FROM words")? == "kept more");
     ensure!(lease_of_lock(1 - primary)? != lease, "the lock has the revoked lease");
     Ok(())

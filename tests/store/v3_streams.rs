@@ -21,25 +21,25 @@ use store_client::v3::proto::v3electionpb::{CampaignRequest, LeaderRequest, Proc
 use tonic::Request;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{PATIENCE, wait_for};
+use weft_tests::wait::{TIMEOUT, wait_for};
 
 const TTL_S: i64 = 1000;
 
 /// Creates a client with its own connection, and with timeouts that are long enough for a stalled member.
-pub(crate) fn patient_client(member: &MemberEndpoint<'_>) -> Result<Client> {
+pub(crate) fn long_timeout_client(member: &MemberEndpoint<'_>) -> Result<Client> {
     let endpoints = vec![format!("http://{}", member.address)];
     let config =
-        Config { endpoints, dial_timeout: PATIENCE, request_timeout: Some(PATIENCE), ..Config::default() };
+        Config { endpoints, dial_timeout: TIMEOUT, request_timeout: Some(TIMEOUT), ..Config::default() };
     Ok(Client::new(config)?)
 }
 
 /// Creates a client for the first member.
 fn client(cluster: &Cluster<'_>) -> Result<Client> {
-    patient_client(&cluster.members[0].endpoint())
+    long_timeout_client(&cluster.members[0].endpoint())
 }
 
 fn run(test: impl Future<Output = Result<()>>) -> Result<()> {
-    tokio::runtime::Runtime::new()?.block_on(async { tokio::time::timeout(PATIENCE, test).await? })
+    tokio::runtime::Runtime::new()?.block_on(async { tokio::time::timeout(TIMEOUT, test).await? })
 }
 
 /// The renewals arrive much faster than they could be processed one at a time.
@@ -47,7 +47,7 @@ fn run(test: impl Future<Output = Result<()>>) -> Result<()> {
 fn thousands_of_leases_are_kept_on_one_stream_beside_a_watch() -> Result<()> {
     // The IDs are as long as those that etcd generates.
     let ids = || (1..=3000).map(|n| n | 1 << 62);
-    let mut cluster = Cluster::lone()?;
+    let mut cluster = Cluster::standalone()?;
     cluster.start()?;
     let client = client(&cluster)?;
     run(async {
@@ -58,8 +58,8 @@ fn thousands_of_leases_are_kept_on_one_stream_beside_a_watch() -> Result<()> {
         let create = WatchCreateRequest { key: "k".into(), ..WatchCreateRequest::default() };
         let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let watch = stream::iter([create]).chain(stream::pending());
-        let mut told = WatchClient::new(client.channel()).watch(watch).await?.into_inner();
-        ensure!(told.message().await?.context("no watch")?.created);
+        let mut events = WatchClient::new(client.channel()).watch(watch).await?.into_inner();
+        ensure!(events.message().await?.context("no watch")?.created);
         let renewals = stream::iter(ids().chain(ids())).then(|id| async move {
             // Yield, so that each renewal gets its own frame.
             tokio::task::yield_now().await;
@@ -73,8 +73,8 @@ fn thousands_of_leases_are_kept_on_one_stream_beside_a_watch() -> Result<()> {
         ensure!(answers.message().await?.is_none());
 
         client.put(PutRequest { key: "k".into(), ..PutRequest::default() }).await?;
-        let told = told.message().await?.context("the watch ended")?;
-        ensure!(told.events.len() == 1, "{told:?}");
+        let events = events.message().await?.context("the watch ended")?;
+        ensure!(events.events.len() == 1, "{events:?}");
         Ok(())
     })
 }
@@ -108,35 +108,36 @@ fn a_stream_of_renewals_that_needs_a_leader_ends_without_one() -> Result<()> {
 }
 
 #[test]
-fn who_observes_an_election_is_told_of_all_that_its_leader_says() -> Result<()> {
-    let mut cluster = Cluster::lone()?;
+fn election_observer_receives_every_proclamation() -> Result<()> {
+    let mut cluster = Cluster::standalone()?;
     cluster.start()?;
     let client = client(&cluster)?;
     run(async {
         let election = ElectionClient::new(client.channel());
         let observe = LeaderRequest { name: "e".into() };
-        let mut told = election.clone().observe(observe).await?.into_inner();
+        let mut observed = election.clone().observe(observe).await?.into_inner();
         // The second leads when the lease of the first has ended.
         for name in ["first", "second"] {
             let lease = client.lease_grant(LeaseGrantRequest { id: 0, ttl: TTL_S }).await?.id;
             let campaign = CampaignRequest { name: "e".into(), lease, value: name.into() };
             let leader = election.clone().campaign(campaign).await?.into_inner().leader;
-            let first = told.message().await?.and_then(|told| told.kv).context("no leader")?;
+            let first = observed.message().await?.and_then(|observed| observed.kv).context("no leader")?;
             ensure!(first.value == name, "{first:?}");
 
             let proclaim = |n: usize| {
                 let (mut election, leader) = (election.clone(), leader.clone());
                 async move {
-                    let said = ProclaimRequest { leader, value: n.to_string().into() };
-                    let header = election.proclaim(said).await?.into_inner().header;
+                    let request = ProclaimRequest { leader, value: n.to_string().into() };
+                    let header = election.proclaim(request).await?.into_inner().header;
                     anyhow::Ok(header.context("no header")?.revision)
                 }
             };
-            let said = stream::iter(0..300).map(proclaim).buffer_unordered(16);
-            let mut said: Vec<i64> = said.try_collect().await?;
-            said.sort_unstable();
-            for revision in said {
-                let kv = told.message().await?.and_then(|told| told.kv).context("the stream ended")?;
+            let proclamations = stream::iter(0..300).map(proclaim).buffer_unordered(16);
+            let mut revisions: Vec<i64> = proclamations.try_collect().await?;
+            revisions.sort_unstable();
+            for revision in revisions {
+                let kv =
+                    observed.message().await?.and_then(|observed| observed.kv).context("the stream ended")?;
                 ensure!(kv.mod_revision == revision, "{kv:?} instead of revision {revision}");
             }
             client.lease_revoke(LeaseRevokeRequest { id: lease }).await?;
@@ -149,7 +150,7 @@ fn who_observes_an_election_is_told_of_all_that_its_leader_says() -> Result<()> 
 /// nothing.
 #[test]
 fn a_revoked_lease_names_the_revision_that_has_deleted_its_key() -> Result<()> {
-    let mut cluster = Cluster::lone()?;
+    let mut cluster = Cluster::standalone()?;
     cluster.start()?;
     let client = client(&cluster)?;
     run(async {
@@ -174,7 +175,7 @@ fn a_revoked_lease_names_the_revision_that_has_deleted_its_key() -> Result<()> {
 #[test]
 fn a_lease_with_checkpoints_keeps_its_time_when_all_members_restart() -> Result<()> {
     const LONG_TTL_S: i64 = 3600;
-    let mut cluster = Cluster::lone()?;
+    let mut cluster = Cluster::standalone()?;
     cluster.members[0].push_flag("--experimental-enable-lease-checkpoint");
     cluster.start()?;
     let runtime = tokio::runtime::Runtime::new()?;
@@ -197,18 +198,18 @@ fn a_lease_with_checkpoints_keeps_its_time_when_all_members_restart() -> Result<
         Ok(reply.header("X-Raft-Index").context("X-Raft-Index")?.parse()?)
     };
     let entry_after = |cluster: &Cluster<'_>, index| {
-        wait_for("an entry", PATIENCE, || {
+        wait_for("an entry", TIMEOUT, || {
             Some(applied(cluster)?).filter(|now| *now > index).context("none yet")
         })
     };
-    let passed_s = wait_for("some time to pass", PATIENCE, || {
+    let passed_s = wait_for("some time to pass", TIMEOUT, || {
         Some(left_s(&cluster)?).filter(|left_s| *left_s < LONG_TTL_S - 3).context("not yet")
     })?;
     // Only lease checkpoints are written after this, so the next entry is a checkpoint from a later time.
     cluster.members[0].endpoint().set("/passed", "")?;
     let index = entry_after(&cluster, applied(&cluster)?)?;
     // After a clean stop, no checkpoint is applied again from the log.
-    cluster.members[0].process()?.terminate(PATIENCE)?;
+    cluster.members[0].process()?.terminate(TIMEOUT)?;
     cluster.start()?;
     // Wait for three entries: the first of the new term, the member's URLs, and the leases' new deadlines.
     entry_after(&cluster, index + 2)?;

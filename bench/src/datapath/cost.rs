@@ -22,12 +22,12 @@ use nix::unistd::Pid;
 use weft_tests::flows::Path;
 
 /// The time after which a packet is considered lost.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// The socket buffer size. It must hold an entire write, because nothing reads while the thread writes.
 const BUFFER_BYTES: usize = 4 << 20;
 /// The maximum number of connections per round. Each stays in the conntrack table until the round ends, and
 /// all namespaces share that table.
-const MOST_CONNECTIONS: u32 = 3000;
+const MAX_CONNECTIONS: u32 = 3000;
 
 /// The network operation that is repeated and timed.
 #[derive(Debug, Clone, Copy)]
@@ -53,17 +53,18 @@ pub(crate) fn microseconds<'p>(
     clock: ClockId,
     length: Duration,
 ) -> Result<[f64; 3]> {
-    let mut processor = CpuSet::new();
-    processor.set(sched_getcpu()?)?;
+    let mut cpu = CpuSet::new();
+    cpu.set(sched_getcpu()?)?;
     // The threads pass a token around a ring of channels, so that only one path is timed at once.
     let (mut nexts, turns): (Vec<_>, Vec<_>) = paths.iter().map(|_| channel()).unzip();
     nexts[0].send(())?;
     nexts.rotate_left(1);
     let figures = thread::scope(|scope| {
         let start = |((name, path), (turn, next)): ((&str, Path<'p>), _)| {
-            let timer = Timer { clock, length, turn, next, batch: 100, warm_up: 100, most: u32::MAX };
+            let timer =
+                Timer { clock, length, turn, next, batch: 100, warm_up: 100, max_exchanges: u32::MAX };
             let pinned = move || {
-                sched_setaffinity(Pid::from_raw(0), &processor)?;
+                sched_setaffinity(Pid::from_raw(0), &cpu)?;
                 repeat(path, exchange, timer)
             };
             thread::Builder::new()
@@ -83,7 +84,7 @@ fn repeat(path: Path<'_>, exchange: Exchange, timer: Timer) -> Result<f64> {
     match exchange {
         Exchange::RoundTrip => {
             let (mut ends, mut bytes) = (connect(path)?, [0; 64]);
-            timer.repeat(|| ask_and_answer(&mut ends, &mut bytes))
+            timer.repeat(|| round_trip(&mut ends, &mut bytes))
         }
         Exchange::Bulk => {
             let ((mut client, mut server), mut bytes) = (connect(path)?, vec![0; 60 << 10]);
@@ -93,11 +94,11 @@ fn repeat(path: Path<'_>, exchange: Exchange, timer: Timer) -> Result<f64> {
         Exchange::Connection => {
             let listener = listen(path)?;
             let (target, mut bytes) = ((path.address, listener.local_addr()?.port()), [0; 64]);
-            Timer { batch: 20, most: MOST_CONNECTIONS, ..timer }.repeat(|| {
+            Timer { batch: 20, max_exchanges: MAX_CONNECTIONS, ..timer }.repeat(|| {
                 let client = TcpStream::connect(target)?;
-                client.set_read_timeout(Some(PATIENCE))?;
+                client.set_read_timeout(Some(TIMEOUT))?;
                 let mut ends = (client, listener.accept()?.0);
-                ask_and_answer(&mut ends, &mut bytes)?;
+                round_trip(&mut ends, &mut bytes)?;
                 // The server closes first, so that the client's ports are free again at once.
                 drop(ends.1);
                 Ok(())
@@ -106,7 +107,7 @@ fn repeat(path: Path<'_>, exchange: Exchange, timer: Timer) -> Result<f64> {
     }
 }
 
-fn ask_and_answer((client, server): &mut (TcpStream, TcpStream), bytes: &mut [u8]) -> io::Result<()> {
+fn round_trip((client, server): &mut (TcpStream, TcpStream), bytes: &mut [u8]) -> io::Result<()> {
     client.write_all(bytes)?;
     server.read_exact(bytes)?;
     server.write_all(bytes)?;
@@ -116,7 +117,7 @@ fn ask_and_answer((client, server): &mut (TcpStream, TcpStream), bytes: &mut [u8
 /// Opens a listener at the far end of `path`. Accepted connections inherit its read timeout.
 fn listen(path: Path<'_>) -> Result<TcpListener> {
     let listener = path.to.enter(|| TcpListener::bind("0.0.0.0:0"))??;
-    let limit = nix::sys::time::TimeVal::new(PATIENCE.as_secs().try_into()?, 0);
+    let limit = nix::sys::time::TimeVal::new(TIMEOUT.as_secs().try_into()?, 0);
     setsockopt(&listener, sockopt::ReceiveTimeout, &limit)?;
     setsockopt(&listener, sockopt::RcvBufForce, &BUFFER_BYTES)?;
     Ok(listener)
@@ -125,10 +126,10 @@ fn listen(path: Path<'_>) -> Result<TcpListener> {
 /// Returns the client's end and the server's.
 fn connect(path: Path<'_>) -> Result<(TcpStream, TcpStream)> {
     let listener = listen(path)?;
-    let client = TcpStream::connect_timeout(&(path.address, listener.local_addr()?.port()).into(), PATIENCE)?;
+    let client = TcpStream::connect_timeout(&(path.address, listener.local_addr()?.port()).into(), TIMEOUT)?;
     let (server, _) = listener.accept()?;
     setsockopt(&client, sockopt::SndBufForce, &BUFFER_BYTES)?;
-    client.set_read_timeout(Some(PATIENCE))?;
+    client.set_read_timeout(Some(TIMEOUT))?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
     Ok((client, server))
@@ -138,7 +139,7 @@ fn connect(path: Path<'_>) -> Result<(TcpStream, TcpStream)> {
 /// acknowledgements on the slower path only.
 fn datagrams(path: Path<'_>, bytes: usize, flows: usize, timer: Timer) -> Result<f64> {
     let server = path.to.enter(|| UdpSocket::bind("0.0.0.0:0"))??;
-    server.set_read_timeout(Some(PATIENCE))?;
+    server.set_read_timeout(Some(TIMEOUT))?;
     let clients = (0..flows).map(|_| {
         let client = UdpSocket::bind("0.0.0.0:0")?;
         client.connect((path.address, server.local_addr()?.port()))?;
@@ -166,7 +167,7 @@ struct Timer {
     /// The number of exchanges in the first turn, which is not measured.
     warm_up: u32,
     /// The number of exchanges after which the measurement stops early.
-    most: u32,
+    max_exchanges: u32,
 }
 
 impl Timer {
@@ -185,7 +186,7 @@ impl Timer {
         in_turn(self.warm_up)?;
         let (mut taken, mut count) = (Duration::ZERO, 0);
         while taken < self.length
-            && count < self.most
+            && count < self.max_exchanges
             && let Some(more) = in_turn(self.batch)?
         {
             (taken, count) = (taken + more, count + self.batch);

@@ -114,7 +114,7 @@ impl Row {
     }
 
     /// Returns the rows for `--routes`: Redis and nginx, followed by three CPU cost metrics on every route.
-    pub(super) fn of_every_route() -> Vec<Self> {
+    pub(super) fn for_all_routes() -> Vec<Self> {
         let applications = [
             (Metric::Redis50, Route::Service),
             (Metric::Nginx, Route::Direct),
@@ -133,7 +133,7 @@ impl Row {
 
     /// Returns the testbed settings that this row needs: the underlay MTU and an optional extra flag for
     /// overlayd.
-    pub(super) fn needs(self) -> (u32, Option<&'static str>) {
+    pub(super) fn testbed_settings(self) -> (u32, Option<&'static str>) {
         let is_on = matches!(self.route, Route::PublishedOn | Route::OutsideOn);
         (self.metric.mtu(), is_on.then_some("-datapath-shortcut-outside"))
     }
@@ -191,8 +191,9 @@ impl Summary {
     pub(super) fn new(row: Row, samples: &[Sample]) -> Self {
         let own = || samples.iter().filter(|s| s.row == row);
         let less_is_better = row.metric.title_and_unit().1 == TIME;
-        let ratio = |of: fn(&Sample) -> f64| {
-            let all = || own().map(|s| if less_is_better { s.flannel / of(s) } else { of(s) / s.flannel });
+        let ratio = |value: fn(&Sample) -> f64| {
+            let all =
+                || own().map(|s| if less_is_better { s.flannel / value(s) } else { value(s) / s.flannel });
             Ratio {
                 median: median(all()),
                 lowest: all().fold(f64::INFINITY, f64::min),
@@ -227,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn half_the_time_is_twice_as_good() {
+    fn ratio_is_inverted_for_time_metrics() {
         let all = [sample(Metric::Udp64, 10.0, 5.0, Some(0.9)), sample(Metric::Tcp1, 1.0, 9.0, Some(1.0))];
         let out = Summary::new(all[0].row, &all);
         assert_eq!((out.rust.to_string().as_str(), out.share), ("2.00 (2.00..2.00)", Some(0.9)));

@@ -18,7 +18,7 @@ use clap::Args;
 use nix::time::ClockId;
 use serde_json::json;
 use weft_tests::flows::Path;
-use weft_tests::process::raise_files;
+use weft_tests::process::raise_file_limit;
 use weft_tests::wait::not_interrupted;
 
 use self::cost::Exchange;
@@ -89,24 +89,26 @@ impl DatapathBenchArgs {
 /// # Errors
 /// When not root, a program is missing, or a path carries no traffic.
 pub(crate) fn run(args: &DatapathBenchArgs) -> Result<BenchReport> {
-    raise_files()?;
+    raise_file_limit()?;
     let (mut samples, mut method) = (Vec::new(), method(args));
-    let rows = if args.routes { Row::of_every_route() } else { args.only.clone() };
+    let rows = if args.routes { Row::for_all_routes() } else { args.only.clone() };
     // Consecutive rows that need the same MTU and overlayd flag share a testbed.
-    for alike in rows.chunk_by(|a, b| a.needs() == b.needs()) {
-        let (mtu, flag) = alike[0].needs();
+    for group in rows.chunk_by(|a, b| a.testbed_settings() == b.testbed_settings()) {
+        let (mtu, flag) = group[0].testbed_settings();
         method.extend(flag.map(|flag| format!("routes that end in -on: with {flag}")));
         let hosts = [testbed::hosts(mtu, args.whole)?, testbed::hosts(mtu, args.whole)?];
         let testbed = Testbed::new(args, mtu, flag, &hosts)?;
         for round in 1..=args.rounds {
-            for &row in alike {
-                samples.push(take_turns(args, &testbed, row, round)?);
+            for &row in group {
+                samples.push(measure_row(args, &testbed, row, round)?);
             }
         }
-        method.extend(testbed.obstacle()?.map(|reason| format!("fast path status from overlayd: {reason}")));
+        method.extend(
+            testbed.fast_path_blocker()?.map(|reason| format!("fast path status from overlayd: {reason}")),
+        );
     }
     let summaries: Vec<_> = rows.iter().map(|&row| Summary::new(row, &samples)).collect();
-    let machine = if args.workers { BenchMachine::here() } else { BenchMachine::with_any_build() };
+    let machine = if args.workers { BenchMachine::current() } else { BenchMachine::with_any_build() };
     Ok(BenchReport {
         method,
         machine,
@@ -117,7 +119,7 @@ pub(crate) fn run(args: &DatapathBenchArgs) -> Result<BenchReport> {
 }
 
 /// Measures each path once.
-fn take_turns(args: &DatapathBenchArgs, testbed: &Testbed<'_>, row: Row, round: u32) -> Result<Sample> {
+fn measure_row(args: &DatapathBenchArgs, testbed: &Testbed<'_>, row: Row, round: u32) -> Result<Sample> {
     let (metric, title, unit) = (row.metric, row.title(), row.metric.title_and_unit().1);
     let [flannel, rust, hosts] = testbed.paths(row.route);
     let before = testbed.packets()?;
@@ -125,11 +127,11 @@ fn take_turns(args: &DatapathBenchArgs, testbed: &Testbed<'_>, row: Row, round: 
     let figures = measure(args, metric, [("flannel", flannel), ("rust", rust), ("hosts", hosts)], round)
         .with_context(|| format!("round {round}, {title}"))?;
     if matches!(metric, Metric::Connect | Metric::Nginx) {
-        testbed.forget_connections()?;
+        testbed.flush_conntrack()?;
     }
     let after = testbed.packets()?;
-    let [shortcut, ordinary] = [after[0] - before[0], after[1] - before[1]];
-    let share = (shortcut + ordinary > 0.0).then(|| shortcut / (shortcut + ordinary));
+    let [fast_path, slow_path] = [after[0] - before[0], after[1] - before[1]];
+    let share = (fast_path + slow_path > 0.0).then(|| fast_path / (fast_path + slow_path));
     let [flannel, rust, hosts] = figures;
     eprintln!(
         "round {round} of {}, {title}: flannel {flannel:.2}, rust {rust:.2}, hosts {hosts:.2} {unit}",

@@ -23,17 +23,17 @@ use weft_tests::nodes::CONFIG_KEY;
 use weft_tests::ns::Namespace;
 use weft_tests::older_kernel::without_tunnel_programs;
 use weft_tests::process::Process;
-use weft_tests::stage::SubnetEnv;
-use weft_tests::wait::{PATIENCE, SOON, wait_for};
+use weft_tests::tutorial_hosts::SubnetEnv;
+use weft_tests::wait::{SOON, TIMEOUT, wait_for};
 use weft_tests::{command, http, programs};
 
 use super::DatapathBenchArgs;
 use super::metric::Route;
-use crate::by_hand;
+use crate::baseline;
 
 /// The ethtool settings that make a veth behave like a NIC: it segments outgoing packets to the MTU and
 /// coalesces incoming ones (GRO).
-const LIKE_CARDS: &str =
+const NIC_LIKE_OFFLOADS: &str =
     "tso off tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off tx-udp-segmentation off gro on";
 /// The capabilities from `packaging/overlayd.service`. The kernel adds speculation barriers to the eBPF
 /// programs of a process that has only these.
@@ -49,7 +49,7 @@ const PUBLISHED: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 76);
 ///
 /// # Errors
 /// Fails if not run as root, or if a device or rule cannot be created.
-pub(super) fn hosts(mtu: u32, stay_whole: bool) -> Result<[Host; 2]> {
+pub(super) fn hosts(mtu: u32, skip_segmentation: bool) -> Result<[Host; 2]> {
     let host = |last| -> Result<Host> {
         Ok(Host {
             ns: Namespace::new("host")?,
@@ -65,12 +65,12 @@ pub(super) fn hosts(mtu: u32, stay_whole: bool) -> Result<[Host; 2]> {
     for Host { ns, address, .. } in &hosts {
         ns.ip(&format!("address add {address}/24 dev eth0"))?;
         ns.ip("link set eth0 up")?;
-        if !stay_whole {
-            ns.run("ethtool", &format!("-K eth0 {LIKE_CARDS}"))?.ok()?;
+        if !skip_segmentation {
+            ns.run("ethtool", &format!("-K eth0 {NIC_LIKE_OFFLOADS}"))?.ok()?;
         }
         ns.sysctl("net/bridge/bridge-nf-call-iptables", "1").context("run `modprobe br_netfilter`")?;
         let mut restore = ns.command(programs::tool("iptables-restore")?)?;
-        command::run_with(&mut restore, include_bytes!("../../hosts/docker.rules"), PATIENCE)?.ok()?;
+        command::run_with(&mut restore, include_bytes!("../../hosts/docker.rules"), TIMEOUT)?.ok()?;
     }
     Ok(hosts)
 }
@@ -78,19 +78,19 @@ pub(super) fn hosts(mtu: u32, stay_whole: bool) -> Result<[Host; 2]> {
 /// Two hosts with their containers.
 struct Pair<'h> {
     hosts: &'h [Host; 2],
-    boxes: [Container; 2],
+    containers: [Container; 2],
     /// The second container on the first host.
     neighbour: Container,
 }
 
 impl<'h> Pair<'h> {
-    fn new(hosts: &'h [Host; 2], boxes: [Container; 2]) -> Result<Self> {
-        let neighbour = hosts[0].add_neighbour(&boxes[0])?;
+    fn new(hosts: &'h [Host; 2], containers: [Container; 2]) -> Result<Self> {
+        let neighbour = hosts[0].add_neighbour(&containers[0])?;
         hosts[1].ns.ip(&format!("address add {PUBLISHED}/24 dev eth0"))?;
         for (host, chain, address, to) in [
-            (0, "PREROUTING", SERVICES[0], &boxes[1]),
+            (0, "PREROUTING", SERVICES[0], &containers[1]),
             (0, "PREROUTING", SERVICES[1], &neighbour),
-            (1, "DOCKER", PUBLISHED, &boxes[1]),
+            (1, "DOCKER", PUBLISHED, &containers[1]),
         ] {
             hosts[host]
                 .ns
@@ -98,25 +98,27 @@ impl<'h> Pair<'h> {
         }
         // Force CUBIC, Linux's default congestion control. This machine might use BBR, which sends from
         // timers that no thread's CPU time includes.
-        for ns in [&hosts[0].ns, &hosts[1].ns, &boxes[0].ns, &boxes[1].ns, &neighbour.ns] {
+        for ns in [&hosts[0].ns, &hosts[1].ns, &containers[0].ns, &containers[1].ns, &neighbour.ns] {
             let routes = ns.ip("route show")?;
             for route in routes.lines().filter(|route| route.contains("dev eth0")) {
                 ns.ip(&format!("route change {} congctl cubic", route.replace("linkdown", "")))?;
             }
         }
-        let pair = Self { hosts, boxes, neighbour };
+        let pair = Self { hosts, containers, neighbour };
         wait_for("the first ping replies", SOON, || pair.ping())?;
         Ok(pair)
     }
 
     fn ping(&self) -> Result<()> {
-        [&self.boxes[1], &self.neighbour].iter().try_for_each(|to| ping(&self.boxes[0].ns, to.address, 56))
+        [&self.containers[1], &self.neighbour]
+            .iter()
+            .try_for_each(|to| ping(&self.containers[0].ns, to.address, 56))
     }
 
     /// Returns the endpoints of `route`. The client connects to the returned address, which differs from the
     /// server's address under DNAT.
     fn path(&self, route: Route) -> Path<'_> {
-        let Self { hosts, boxes: [near, far], neighbour } = self;
+        let Self { hosts, containers: [near, far], neighbour } = self;
         let (from, to, address) = match route {
             Route::Direct => (&near.ns, &far.ns, far.address),
             Route::Service => (&near.ns, &far.ns, SERVICES[0]),
@@ -133,7 +135,7 @@ impl<'h> Pair<'h> {
 pub(super) struct Testbed<'h> {
     /// The flannel pair, followed by the overlayd pair.
     pairs: [Pair<'h>; 2],
-    rust: [Node; 2],
+    rust: [Daemon; 2],
     _store: Cluster<'h>,
 }
 
@@ -148,17 +150,17 @@ impl<'h> Testbed<'h> {
         flag: Option<&str>,
         [theirs, ours]: &'h [[Host; 2]; 2],
     ) -> Result<Self> {
-        let flannel = by_hand::flannel(theirs.each_ref(), &args.backend, mtu)?;
+        let flannel = baseline::flannel(theirs.each_ref(), &args.backend, mtu)?;
         let mut store = Cluster::single(&ours[0].ns, Server::Weft, ours[0].address)?;
         store.start()?;
         let config = json!({"Network": "172.17.0.0/16", "Backend": {"Type": args.backend}});
         store.members[0].endpoint().set(CONFIG_KEY, &config.to_string())?;
-        let node = |host| Node::start(args, flag, host, ours[0].address);
+        let node = |host| Daemon::start(args, flag, host, ours[0].address);
         let ((first, near), (second, far)) = (node(&ours[0])?, node(&ours[1])?);
         let pairs = [Pair::new(theirs, flannel)?, Pair::new(ours, [near, far])?];
         for (node, last_port) in [(&first, 1), (&second, 0)] {
             wait_for("the fast path on the containers' ports", SOON, || {
-                let status = node.shortcut()?;
+                let status = node.fast_path_status()?;
                 // Before Linux 6.6, the fast path is attached to a port only after the port's first packets.
                 pairs[1].ping()?;
                 ensure!(
@@ -183,7 +185,7 @@ impl<'h> Testbed<'h> {
     ///
     /// # Errors
     /// When `conntrack` is missing.
-    pub(super) fn forget_connections(&self) -> Result<()> {
+    pub(super) fn flush_conntrack(&self) -> Result<()> {
         let mut hosts = self.pairs.iter().flat_map(|pair| pair.hosts);
         hosts.try_for_each(|host| host.ns.run("conntrack", "-F")?.ok().map(drop))
     }
@@ -193,17 +195,17 @@ impl<'h> Testbed<'h> {
     /// # Errors
     /// Fails if a daemon does not respond.
     pub(super) fn packets(&self) -> Result<[f64; 2]> {
-        let both = [self.rust[0].shortcut()?, self.rust[1].shortcut()?];
+        let both = [self.rust[0].fast_path_status()?, self.rust[1].fast_path_status()?];
         let shares = || both.iter().flat_map(|status| [&status["sent"], &status["received"]]);
-        Ok(["shortcut", "ordinary"].map(|way| shares().filter_map(|share| share[way].as_f64()).sum()))
+        Ok(["shortcut", "ordinary"].map(|path| shares().filter_map(|share| share[path].as_f64()).sum()))
     }
 
     /// Returns the reason why packets cannot take the fast path, if either daemon reports one.
     ///
     /// # Errors
     /// Fails if a daemon does not respond.
-    pub(super) fn obstacle(&self) -> Result<Option<String>> {
-        let both = [self.rust[0].shortcut()?, self.rust[1].shortcut()?];
+    pub(super) fn fast_path_blocker(&self) -> Result<Option<String>> {
+        let both = [self.rust[0].fast_path_status()?, self.rust[1].fast_path_status()?];
         Ok(both
             .iter()
             .filter_map(|status| status["reason"].as_str())
@@ -213,13 +215,13 @@ impl<'h> Testbed<'h> {
 }
 
 /// A running overlayd process and its status socket.
-struct Node {
+struct Daemon {
     socket: PathBuf,
     _process: Process,
     _folder: TempDir,
 }
 
-impl Node {
+impl Daemon {
     /// Starts overlayd on `host`, and returns it with a new container on that host.
     fn start(
         args: &DatapathBenchArgs,
@@ -238,7 +240,7 @@ impl Node {
         command.args(["-iface=eth0", "-ip-masq"]).args(args.flags()).args(flag);
         let spawn = || Process::spawn("overlayd", command, &log);
         let mut process = if args.workers { without_tunnel_programs(spawn) } else { spawn() }?;
-        process.wait_for_log("ready subnet", PATIENCE)?;
+        process.wait_for_log("ready subnet", TIMEOUT)?;
         let SubnetEnv { bip, mtu, .. } = SubnetEnv::read(&env)?;
         host.add_docker0(&bip, mtu)?;
         let container = host.add_container("box", &bip, mtu)?;
@@ -247,7 +249,7 @@ impl Node {
     }
 
     /// Returns the fast path section of the daemon's status, or null if it has no fast path.
-    fn shortcut(&self) -> Result<Value> {
+    fn fast_path_status(&self) -> Result<Value> {
         let request = http::Request { target: "/v1/datapath", ..Default::default() };
         let reply = http::send_unix(&self.socket, &request, Duration::from_secs(5))?;
         ensure!(reply.status == 200, "overlayd's status: {} {}", reply.status, reply.text());

@@ -16,15 +16,15 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use cli_common::{exit::Exit, replace::replace};
 use nix::unistd::User;
-use overlay_api::wire::cni::{PLUGIN, own_list_path, roots_list};
+use overlay_api::wire::cni::{PLUGIN, own_list_path, root_owned_list};
 
 /// The directory for overlayd's private lists, whose paths below it mirror those of the root-owned lists. The
 /// unit passes it to overlayd as `-cni-state-dir`.
-const OWN: &str = "/var/lib/weft/cni";
+const STATE_DIR: &str = "/var/lib/weft/cni";
 /// Where container runtimes look for plugins.
-const PLUGINS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
+const PLUGIN_DIRS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
 /// How often `--keep` checks the list.
-const CHECK: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Install the CNI configuration for an overlayd that does not run as root
 #[derive(Debug, Args)]
@@ -52,14 +52,14 @@ pub struct CniListArgs {
 pub fn run(CniListArgs { user, file, keep }: &CniListArgs) -> Result<Exit> {
     let found = User::from_name(user).with_context(|| format!("cannot look up the user {user}"))?;
     let user = found.with_context(|| format!("there is no user {user}"))?;
-    let own = own(Path::new(OWN), file)?;
+    let private_list = private_list_path(Path::new(STATE_DIR), file)?;
     if !*keep {
-        return install(&user, file, &own).map(|()| Exit::Success);
+        return install(&user, file, &private_list).map(|()| Exit::Success);
     }
-    let (text, mut failure) = (text(file, &own), None);
+    let (text, mut failure) = (render_list(file, &private_list), None);
     loop {
         if !fs::read_to_string(file).is_ok_and(|found| found == text) {
-            let now = install(&user, file, &own).err().map(|error| format!("{error:#}"));
+            let now = install(&user, file, &private_list).err().map(|error| format!("{error:#}"));
             match &now {
                 None => eprintln!("{} was missing or changed: wrote it again", file.display()),
                 Some(why) if now != failure => eprintln!("{why}"),
@@ -67,31 +67,32 @@ pub fn run(CniListArgs { user, file, keep }: &CniListArgs) -> Result<Exit> {
             }
             failure = now;
         }
-        sleep(CHECK);
+        sleep(CHECK_INTERVAL);
     }
 }
 
-fn text(file: &Path, own: &Path) -> String {
-    format!("{:#}\n", roots_list(file, own))
+fn render_list(file: &Path, private_list: &Path) -> String {
+    format!("{:#}\n", root_owned_list(file, private_list))
 }
 
 /// Creates the root-owned list `file`, the directory for overlayd's list `private_list`, and the plugin
 /// symlinks.
-fn install(user: &User, file: &Path, own: &Path) -> Result<()> {
-    let dir = own.parent().context("a directory")?;
+fn install(user: &User, file: &Path, private_list: &Path) -> Result<()> {
+    let dir = private_list.parent().context("a directory")?;
     let made = DirBuilder::new().recursive(true).mode(0o755).create(dir);
     made.and_then(|()| chown(dir, Some(user.uid.as_raw()), None))
         .with_context(|| format!("cannot create {} for {}", dir.display(), user.name))?;
-    write(file, &text(file, own)).with_context(|| format!("cannot write {}", file.display()))?;
+    write(file, &render_list(file, private_list))
+        .with_context(|| format!("cannot write {}", file.display()))?;
     let program = env::current_exe().context("this program's path")?;
-    link_plugin(&PLUGINS.map(Path::new), &program)?;
+    link_plugin(&PLUGIN_DIRS.map(Path::new), &program)?;
     let lists = file.parent().context("a directory")?;
-    admit(lists, user.gid.as_raw())
+    grant_search_permission(lists, user.gid.as_raw())
         .with_context(|| format!("cannot give {} access to {}", user.name, lists.display()))
 }
 
 /// Returns the path below `base` of overlayd's private list for the runtime's list `file`.
-fn own(base: &Path, file: &Path) -> Result<PathBuf> {
+fn private_list_path(base: &Path, file: &Path) -> Result<PathBuf> {
     ensure!(
         file.is_absolute() && file.components().all(|part| part.as_os_str() != ".."),
         "{}: use an absolute path, such as /etc/cni/net.d/10-weft.conflist",
@@ -103,7 +104,7 @@ fn own(base: &Path, file: &Path) -> Result<PathBuf> {
 /// Lets overlayd check whether the list still exists. containerd creates the directory with access for root
 /// only. In that case overlayd's group gets search permission, so it can open world-readable files but cannot
 /// list the directory.
-fn admit(dir: &Path, group: u32) -> std::io::Result<()> {
+fn grant_search_permission(dir: &Path, group: u32) -> std::io::Result<()> {
     let mode = fs::metadata(dir)?.mode() & 0o7777;
     if mode & 0o071 != 0 {
         return Ok(());
@@ -148,14 +149,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_list_names_the_network_and_where_its_subnet_is() {
+    fn list_contains_network_name_and_private_list_path() {
         for (file, name) in [
             ("/etc/cni/net.d/10-weft.conflist", "weft"),
             ("/opt/cni/config/20-blue.conflist", "blue"),
             ("/etc/cni/net.d/10.conflist", "weft"),
         ] {
-            let own = own(Path::new(OWN), Path::new(file)).unwrap();
-            let list = roots_list(Path::new(file), &own);
+            let own = private_list_path(Path::new(STATE_DIR), Path::new(file)).unwrap();
+            let list = root_owned_list(Path::new(file), &own);
             assert_eq!(
                 (list["name"].as_str(), list["plugins"][0]["type"].as_str()),
                 (Some(name), Some("weft"))
@@ -163,13 +164,13 @@ mod tests {
             assert_eq!(list["plugins"][0]["list"], format!("/var/lib/weft/cni{file}"));
         }
         for wrong in ["10-weft.conflist", "/etc/../root/x.conflist"] {
-            own(Path::new(OWN), Path::new(wrong)).unwrap_err();
+            private_list_path(Path::new(STATE_DIR), Path::new(wrong)).unwrap_err();
         }
     }
 
     #[test]
     #[ignore = "needs root: tests/run"]
-    fn the_list_is_roots_and_the_plugin_is_beside_the_others() {
+    fn list_is_owned_by_root_and_plugin_is_linked_next_to_bridge() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("net.d/10-weft.conflist");
         write(&file, "old").unwrap();
@@ -182,7 +183,7 @@ mod tests {
 
         for (before, after) in [(0o755, (0o755, 0)), (0o750, (0o750, 0)), (0o700, (0o710, 65534))] {
             fs::set_permissions(dir.path(), Permissions::from_mode(before)).unwrap();
-            admit(dir.path(), 65534).unwrap();
+            grant_search_permission(dir.path(), 65534).unwrap();
             let found = fs::metadata(dir.path()).unwrap();
             assert_eq!((found.mode() & 0o777, found.gid()), after);
         }

@@ -31,7 +31,7 @@ const MARK: &str = "0x1000/0x1000";
 
 /// Docker's configuration file, which may already set [`ACCEPT_MARK`]. dockerd does not start if the option
 /// is set twice.
-const DOCKERS_CONFIG: &str = "/etc/docker/daemon.json";
+const DOCKER_CONFIG: &str = "/etc/docker/daemon.json";
 
 /// Convert overlayd's subnet.env to dockerd options, like mk-docker-opts.sh
 #[derive(Debug, Args)]
@@ -102,7 +102,7 @@ pub fn run(args: &DockerOptsArgs) -> anyhow::Result<Exit> {
         combined: args.combined || both,
         key: &args.key,
         ip_masq: !args.without_ip_masq,
-        mark: takes_mark(),
+        mark: can_set_accept_mark(),
     };
     let name = args.input.display().to_string();
     let input = match fs::read(&args.input) {
@@ -117,21 +117,21 @@ pub fn run(args: &DockerOptsArgs) -> anyhow::Result<Exit> {
     replace(&args.output, &text)
         .map_err(|e| anyhow::anyhow!("-d {}: cannot write it: {e}", args.output.display()))?;
     if !text.contains("--bip=") {
-        eprintln!("warning: -f {}", without_subnet(&name, input.as_deref()));
+        eprintln!("warning: -f {}", missing_subnet_warning(&name, input.as_deref()));
     }
     Ok(Exit::Success)
 }
 
 /// Returns whether this host's dockerd supports [`ACCEPT_MARK`] and `daemon.json` does not set it yet.
-fn takes_mark() -> bool {
-    let config = fs::read_to_string(DOCKERS_CONFIG).unwrap_or_default();
+fn can_set_accept_mark() -> bool {
+    let config = fs::read_to_string(DOCKER_CONFIG).unwrap_or_default();
     let help = Command::new("dockerd").arg("--help").output();
     help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains(ACCEPT_MARK))
         && !config.contains(ACCEPT_MARK.trim_start_matches('-'))
 }
 
 /// Returns a warning that explains why Docker gets no subnet, and the consequences.
-fn without_subnet(name: &str, input: Option<&str>) -> String {
+fn missing_subnet_warning(name: &str, input: Option<&str>) -> String {
     let found = match input {
         None => "the file does not exist",
         Some(text) if text.trim().is_empty() => "the file is empty",
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_give_the_scripts_bytes() {
+    fn default_output_matches_flannel_script() {
         assert_eq!(
             rendered(SUBNET_ENV, &[("PATH", "/bin")], ALL).unwrap(),
             "\
@@ -243,7 +243,7 @@ DOCKER_OPTS=\" --bip=172.17.11.1/24 --ip-masq=false --mtu=1450\"
     }
 
     #[test]
-    fn each_flag_gives_the_scripts_bytes() {
+    fn output_for_each_flag_matches_flannel_script() {
         let k = OutputOptions { key: "DOCKER_NETWORK_OPTIONS", ..ALL };
         assert!(
             rendered(SUBNET_ENV, &[], k)
@@ -274,7 +274,7 @@ DOCKER_OPTS=\" --bip=172.17.11.1/24 --ip-masq=false --mtu=1450\"
     }
 
     #[test]
-    fn a_dual_stack_host_tells_docker_of_both_subnets() {
+    fn dual_stack_host_passes_both_subnets_to_docker() {
         let two_lines = "FLANNEL_IPV6_NETWORK=fd00:17::/48\nFLANNEL_IPV6_SUBNET=fd00:17:0:58::1/64\n";
         let input = SUBNET_ENV.replace("FLANNEL_MTU", &format!("{two_lines}FLANNEL_MTU"));
         let combined = OutputOptions { individual: false, ..ALL };
@@ -284,7 +284,7 @@ DOCKER_OPTS=\" --bip=172.17.11.1/24 --ip-masq=false --mtu=1450\"
     }
 
     #[test]
-    fn a_dockerd_that_takes_a_mark_gets_one() {
+    fn accept_mark_is_added_if_dockerd_supports_it() {
         let marked = OutputOptions { individual: false, mark: true, ..ALL };
         let options = " --bip=172.17.11.1/24 --ip-masq=false --bridge-accept-fwmark=0x1000/0x1000 --mtu=1450";
         let first = rendered(SUBNET_ENV, &[], marked).unwrap();
@@ -297,7 +297,7 @@ DOCKER_OPTS=\" --bip=172.17.11.1/24 --ip-masq=false --mtu=1450\"
     }
 
     #[test]
-    fn a_line_that_is_not_read_is_named() {
+    fn error_identifies_the_unparsable_line() {
         assert_eq!(
             rendered("FLANNEL_MTU=1450\nFLANNEL_SUBNET = 172.17.11.1/24\n", &[], ALL)
                 .unwrap_err()
@@ -312,7 +312,7 @@ DOCKER_OPTS=\" --bip=172.17.11.1/24 --ip-masq=false --mtu=1450\"
     }
 
     #[test]
-    fn the_environment_takes_part() {
+    fn environment_variables_are_merged_into_the_options() {
         let text = rendered(SUBNET_ENV, &[("DOCKER_OPTS", "--debug"), ("DOCKER_OPT_Z", "--icc=false")], ALL)
             .unwrap();
         assert_eq!(
@@ -333,7 +333,7 @@ DOCKER_OPTS=\" --bip=172.17.11.1/24 --ip-masq=false --mtu=1450\"
     }
 
     #[test]
-    fn what_cannot_be_written_is_refused_by_name() {
+    fn invalid_keys_and_values_are_rejected_by_name() {
         let error = rendered("FLANNEL_IPMASQ=yes\n", &[], ALL).unwrap_err().to_string();
         assert!(
             error.starts_with("Invalid value of FLANNEL_IPMASQ: yes") && error.contains("subnet.env"),

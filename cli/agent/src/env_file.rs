@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_systemd_cannot_read_is_saved_anew() {
+    fn only_files_that_systemd_cannot_read_are_converted() {
         let settings = "# Zürich\nETCD_NAME=\"etcd01\"\r\n";
         assert_eq!(converted(settings.as_bytes()), Ok(None));
         let utf16 = |text: &str| {

@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
-use cli_common::{exit::Exit, output::say};
+use cli_common::{exit::Exit, output::print_stderr};
 use nix::{fcntl::OFlag, unistd::User};
 
 /// The maximum number of symlinks to follow. The kernel has the same limit.
@@ -48,15 +48,15 @@ pub fn run(GiveKeysArgs { user, keys }: &GiveKeysArgs) -> Result<Exit> {
     let uid = found.with_context(|| format!("there is no user {user}"))?.uid.as_raw();
     let mut exit = Exit::Success;
     for key in keys.iter().filter(|key| !key.is_empty()).map(Path::new) {
-        if let Err(error) = give(key, uid) {
-            say(format_args!("{}: cannot make {user} its owner: {error:#}", key.display()));
+        if let Err(error) = chown_key(key, uid) {
+            print_stderr(format_args!("{}: cannot make {user} its owner: {error:#}", key.display()));
             exit = Exit::Failure;
         }
     }
     Ok(exit)
 }
 
-fn give(key: &Path, uid: u32) -> Result<()> {
+fn chown_key(key: &Path, uid: u32) -> Result<()> {
     if fs::metadata(key)?.uid() == uid {
         return Ok(());
     }
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root: tests/run"]
-    fn a_service_gets_its_key_and_nothing_that_it_can_put_in_the_place() {
+    fn key_is_chowned_only_if_root_controls_its_path() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         let owner = |name: &str| fs::metadata(at(name)).unwrap().uid();
@@ -143,23 +143,23 @@ mod tests {
         symlink(at("data/key.pem"), at("ssl/far.pem")).unwrap();
 
         for key in ["ssl/key.pem", "ssl/link.pem"] {
-            give(&at(key), SERVICE).unwrap();
+            chown_key(&at(key), SERVICE).unwrap();
             assert_eq!(owner(key), SERVICE);
         }
         for key in ["data/key.pem", "data/own.pem", "ssl/far.pem"] {
-            let refused = give(&at(key), SERVICE).unwrap_err().to_string();
+            let refused = chown_key(&at(key), SERVICE).unwrap_err().to_string();
             let why = format!("users other than root can write to {}, ", at("data").display());
             assert!(refused.starts_with(&why), "{key}: {refused}");
             assert_eq!(owner(key), 0, "{key}");
         }
         assert_eq!(owner("shadow"), 0);
-        assert_eq!(give(&at("ssl"), SERVICE).unwrap_err().to_string(), "it is not a regular file");
+        assert_eq!(chown_key(&at("ssl"), SERVICE).unwrap_err().to_string(), "it is not a regular file");
         assert_eq!(
-            give(Path::new("key.pem"), SERVICE).unwrap_err().to_string(),
+            chown_key(Path::new("key.pem"), SERVICE).unwrap_err().to_string(),
             "No such file or directory (os error 2)"
         );
         // A key that the service already owns is accepted in any directory.
         chown(at("data/own.pem"), Some(SERVICE), None).unwrap();
-        give(&at("data/own.pem"), SERVICE).unwrap();
+        chown_key(&at("data/own.pem"), SERVICE).unwrap();
     }
 }

@@ -27,58 +27,58 @@ const LINKS: [(&str, &[&str]); 4] = [
 ///
 /// # Errors
 /// A request for help, or a usage error.
-pub fn parse<P: Parser>(words: &[OsString]) -> Result<P, clap::Error> {
-    P::try_parse_from(for_clap(words, &P::command()))
+pub fn parse<P: Parser>(args: &[OsString]) -> Result<P, clap::Error> {
+    P::try_parse_from(for_clap(args, &P::command()))
 }
 
 /// Returns the name that this binary was invoked under.
-pub fn program_name(words: &[OsString]) -> Option<&str> {
-    Path::new(words.first()?).file_name()?.to_str()
+pub fn program_name(args: &[OsString]) -> Option<&str> {
+    Path::new(args.first()?).file_name()?.to_str()
 }
 
 /// Returns the subcommand's name from arguments that [`for_clap`] has rewritten.
-pub fn command_name(words: &[OsString]) -> Option<&str> {
-    words.iter().skip(1).find_map(|word| word.to_str().filter(|word| !word.starts_with('-')))
+pub fn command_name(args: &[OsString]) -> Option<&str> {
+    args.iter().skip(1).find_map(|word| word.to_str().filter(|word| !word.starts_with('-')))
 }
 
 /// Reorders and normalizes the arguments for clap. If they name no command they stay unchanged, and clap
 /// reports the error.
-pub fn for_clap(words: &[OsString], root: &Command) -> Vec<OsString> {
-    let link = LINKS.iter().find(|(name, _)| program_name(words) == Some(name));
-    let words = match link {
-        Some((_, command)) => command.iter().map(OsString::from).chain(words[1..].iter().cloned()).collect(),
-        None => words.to_vec(),
+pub fn for_clap(args: &[OsString], root: &Command) -> Vec<OsString> {
+    let link = LINKS.iter().find(|(name, _)| program_name(args) == Some(name));
+    let args = match link {
+        Some((_, command)) => command.iter().map(OsString::from).chain(args[1..].iter().cloned()).collect(),
+        None => args.to_vec(),
     };
     // Options before the command, with their values: `first` may stay there, and `moved` must go after the command.
     let (mut first, mut moved) = (Vec::new(), Vec::new());
     let mut at = 1;
-    while let Some(word) = words.get(at).and_then(|word| word.to_str()).filter(|word| word.starts_with('-')) {
+    while let Some(word) = args.get(at).and_then(|word| word.to_str()).filter(|word| word.starts_with('-')) {
         if ["-", "--", "-h", "--help", "-V", "--version"].contains(&word) {
-            return words;
+            return args;
         }
-        let has_value = takes_next(word, words.get(at + 1), root);
-        let piece = &words[at..words.len().min(at + 1 + usize::from(has_value))];
+        let has_value = takes_next(word, args.get(at + 1), root);
+        let piece = &args[at..args.len().min(at + 1 + usize::from(has_value))];
         let is_known = root.get_arguments().any(|arg| is_named(arg, word));
         if is_known { &mut first } else { &mut moved }.extend_from_slice(piece);
         at += piece.len();
     }
     let mut commands = vec![root];
-    while let Some(inner) = words.get(at).and_then(|word| subcommand(commands[commands.len() - 1], word)) {
+    while let Some(inner) = args.get(at).and_then(|word| subcommand(commands[commands.len() - 1], word)) {
         commands.push(inner);
-        first.push(words[at].clone());
+        first.push(args[at].clone());
         at += 1;
     }
     if commands.len() == 1 {
-        return words;
+        return args;
     }
     let known: Vec<&Arg> = commands.iter().flat_map(|command| command.get_arguments()).collect();
-    let mut is_over = false;
-    let spelled = |word: &OsString| {
-        is_over |= word == "--";
-        if is_over { Some(word.clone()) } else { spelled(word, &known) }
+    let mut options_ended = false;
+    let normalize = |word: &OsString| {
+        options_ended |= word == "--";
+        if options_ended { Some(word.clone()) } else { normalize_option(word, &known) }
     };
-    let arguments = first.iter().chain(&moved).chain(&words[at..]).filter_map(spelled);
-    words[..1].iter().cloned().chain(arguments).collect()
+    let arguments = first.iter().chain(&moved).chain(&args[at..]).filter_map(normalize);
+    args[..1].iter().cloned().chain(arguments).collect()
 }
 
 /// Returns whether the next argument is this option's value. The command is not known yet, so the options of
@@ -130,7 +130,7 @@ fn subcommand<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Command> {
 
 /// Converts a Go-style option to clap's syntax. Returns `None` for a switch that is set to false. Other
 /// arguments stay unchanged.
-fn spelled(word: &OsString, known: &[&Arg]) -> Option<OsString> {
+fn normalize_option(word: &OsString, known: &[&Arg]) -> Option<OsString> {
     let as_is = || Some(word.clone());
     let Some(text) = word.to_str().filter(|text| text.len() > 1 && text.starts_with('-')) else {
         return as_is();

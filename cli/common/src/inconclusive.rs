@@ -2,10 +2,10 @@
 
 pub const TOO_BUSY: &str = "was too busy to take part";
 
-pub const TRIES_DIFFER: &str = "two tries had different results";
+pub const ATTEMPTS_DIFFER: &str = "two tries had different results";
 
 /// Returns whether this `ping-mesh` output, in any format, is inconclusive because the store or a host was
 /// slow, so that another run may help.
 pub fn is_worth_repeating(printed: &str) -> bool {
-    printed.is_empty() || [TOO_BUSY, TRIES_DIFFER].iter().any(|words| printed.contains(words))
+    printed.is_empty() || [TOO_BUSY, ATTEMPTS_DIFFER].iter().any(|words| printed.contains(words))
 }

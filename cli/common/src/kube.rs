@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::exit::Exit;
 
 /// The delay before a retry, unless the server sends `Retry-After`.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub const CONFIG_MAP: &str = "kube-flannel-cfg";
 
@@ -32,8 +32,8 @@ pub enum KubeError {
     File { path: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Api(#[from] ApiError),
-    #[error("the Kubernetes API at {server} has not answered within {limit:?}; {cure}")]
-    Slow { server: String, limit: Duration, cure: &'static str },
+    #[error("the Kubernetes API at {server} has not answered within {limit:?}; {fix}")]
+    Slow { server: String, limit: Duration, fix: &'static str },
     #[error(
         "there is no ConfigMap {CONFIG_MAP} with a net-conf.json: run `cli kube install`, or name overlayd's network config with --net-config-path"
     )]
@@ -60,10 +60,10 @@ pub struct Api {
     pub client: Client,
     pub limit: Duration,
     /// The advice to print after a timeout. It varies, because not every command has a timeout option.
-    if_slow: &'static str,
+    timeout_hint: &'static str,
     /// Whether any request has succeeded. Before that, a failure is more likely a misconfiguration than a
     /// server restart.
-    has_answered: AtomicBool,
+    has_succeeded: AtomicBool,
 }
 
 impl Api {
@@ -73,7 +73,7 @@ impl Api {
         kubeconfig: Option<&Path>,
         context: Option<&str>,
         limit: Duration,
-        if_slow: &'static str,
+        timeout_hint: &'static str,
     ) -> Result<Self, KubeError> {
         let mut search = Search { context: context.map(str::to_owned), ..Search::default() };
         search.files.extend(kubeconfig.map(PathBuf::from));
@@ -87,45 +87,45 @@ impl Api {
         }
         let client = Client::new(Access::find(&search)?)?;
         client.log_in().await?;
-        Ok(Self { client, limit, if_slow, has_answered: AtomicBool::new(false) })
+        Ok(Self { client, limit, timeout_hint, has_succeeded: AtomicBool::new(false) })
     }
 
     /// Runs a request within the timeout. Retries while the server is overloaded, and once if the credentials
     /// have expired. If `is_idempotent`, also retries after connection and server errors, to ride out a
     /// server restart.
-    pub async fn in_time<T, F: Future<Output = Result<T, ApiError>>>(
+    pub async fn with_retries<T, F: Future<Output = Result<T, ApiError>>>(
         &self,
-        is_harmless: bool,
+        is_idempotent: bool,
         request: impl Fn() -> F,
     ) -> Result<T, KubeError> {
-        let end = Instant::now() + self.limit;
+        let deadline = Instant::now() + self.limit;
         let slow = |_| KubeError::Slow {
             server: self.client.server().to_owned(),
             limit: self.limit,
-            cure: self.if_slow,
+            fix: self.timeout_hint,
         };
-        let mut may_log_in = self.has_answered.load(Ordering::Relaxed);
+        let mut may_log_in = self.has_succeeded.load(Ordering::Relaxed);
         loop {
-            let answer = timeout_at(end, request()).await.map_err(slow)?;
-            let pause = match &answer {
+            let answer = timeout_at(deadline, request()).await.map_err(slow)?;
+            let delay = match &answer {
                 Err(ApiError::Status { code: 429, retry_after_s, .. }) => {
-                    retry_after_s.map_or(PAUSE, |seconds| Duration::from_secs(seconds.max(1)))
+                    retry_after_s.map_or(RETRY_DELAY, |seconds| Duration::from_secs(seconds.max(1)))
                 }
                 // The client has discarded the rejected credentials, and gets new ones from its credential
                 // plugin.
                 Err(ApiError::Status { code: 401, .. }) if std::mem::take(&mut may_log_in) => Duration::ZERO,
                 Err(ApiError::Unreachable { .. } | ApiError::Status { code: 500.., .. })
-                    if is_harmless && self.has_answered.load(Ordering::Relaxed) =>
+                    if is_idempotent && self.has_succeeded.load(Ordering::Relaxed) =>
                 {
-                    PAUSE
+                    RETRY_DELAY
                 }
                 _ => Duration::MAX,
             };
-            if pause >= end.saturating_duration_since(Instant::now()) {
-                self.has_answered.fetch_or(answer.is_ok(), Ordering::Relaxed);
+            if delay >= deadline.saturating_duration_since(Instant::now()) {
+                self.has_succeeded.fetch_or(answer.is_ok(), Ordering::Relaxed);
                 return Ok(answer?);
             }
-            sleep(pause).await;
+            sleep(delay).await;
         }
     }
 
@@ -133,7 +133,7 @@ impl Api {
     pub async fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, KubeError> {
         let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
         let request = || self.client.request(method.clone(), path, body.map(|body| (kind, body.to_string())));
-        let answer = self.in_time(method != Method::POST, request).await?;
+        let answer = self.with_retries(method != Method::POST, request).await?;
         Ok(serde_json::from_slice(&answer).map_err(|error| ApiError::Unreadable(error.to_string()))?)
     }
 
@@ -196,7 +196,7 @@ mod tests {
         io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
         net::TcpListener,
     };
-    use weft_test_support::wait::PATIENCE;
+    use weft_test_support::wait::TIMEOUT;
 
     use super::*;
 
@@ -210,7 +210,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = Some(format!("http://{}", listener.local_addr().unwrap()));
         let client = Client::new(Access::find(&Search { url, ..Search::default() }).unwrap()).unwrap();
-        (Api { client, limit, if_slow: "wait longer", has_answered: AtomicBool::new(false) }, listener)
+        (Api { client, limit, timeout_hint: "wait longer", has_succeeded: AtomicBool::new(false) }, listener)
     }
 
     /// Sends a request to a server that replies with `answers` and then with [`OK`]. Returns whether it
@@ -236,15 +236,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_overloaded_server_is_asked_again_unless_its_pause_is_too_long() {
-        let server = api(PATIENCE).await;
+    async fn throttled_request_is_retried_unless_retry_after_exceeds_the_timeout() {
+        let server = api(TIMEOUT).await;
         assert_eq!(send(&server, Method::POST, &[BUSY]).await, (true, 2));
         assert_eq!(send(&server, Method::GET, &[&format!("{BUSY}000")]).await, (false, 1));
     }
 
     #[tokio::test]
-    async fn a_harmless_request_outlasts_the_restart_of_a_server_that_has_answered() {
-        let server = api(PATIENCE).await;
+    async fn idempotent_request_is_retried_across_a_restart_after_a_first_success() {
+        let server = api(TIMEOUT).await;
         assert_eq!(send(&server, Method::GET, &[GONE]).await, (false, 1));
         assert_eq!(send(&server, Method::GET, &[]).await, (true, 1));
         assert_eq!(send(&server, Method::GET, &[GONE, "503 Starting"]).await, (true, 3));
@@ -252,8 +252,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_login_that_has_worked_gets_one_more_try() {
-        let server = api(PATIENCE).await;
+    async fn unauthorized_request_is_retried_once_after_a_first_success() {
+        let server = api(TIMEOUT).await;
         assert_eq!(send(&server, Method::GET, &[EXPIRED]).await, (false, 1));
         assert_eq!(send(&server, Method::GET, &[]).await, (true, 1));
         assert_eq!(send(&server, Method::POST, &[EXPIRED]).await, (true, 2));
@@ -261,9 +261,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_silent_server_is_named_with_the_cure() {
+    async fn timeout_error_includes_the_hint() {
         let (api, _) = api(Duration::ZERO).await;
-        let error = api.in_time::<(), _>(true, pending).await.unwrap_err();
+        let error = api.with_retries::<(), _>(true, pending).await.unwrap_err();
         assert!(error.to_string().ends_with("; wait longer"), "{error}");
     }
 }

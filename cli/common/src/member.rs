@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::hosts;
 
 /// The timeout for one request to a member.
-pub const QUESTION: Duration = Duration::from_secs(4);
+pub const MEMBER_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub fn range(key: &str, serializable: bool) -> RangeRequest {
     RangeRequest { key: key.to_owned().into(), serializable, ..RangeRequest::default() }
@@ -21,14 +21,14 @@ pub fn range(key: &str, serializable: bool) -> RangeRequest {
 /// Reads the host list from the member at `url`. Returns a client for only that member, and the response.
 pub async fn roster_at(all: &Client, url: &str, serializable: bool) -> Result<(Client, RangeResponse)> {
     let one = all.with_endpoints(&[url.to_owned()])?;
-    let answer = timeout(QUESTION, one.range(range(hosts::KEY, serializable))).await;
+    let answer = timeout(MEMBER_REQUEST_TIMEOUT, one.range(range(hosts::KEY, serializable))).await;
     Ok((one, answer.with_context(|| format!("{url} does not answer"))??))
 }
 
 /// Reads the host list from all members concurrently and returns the first success, so that a hanging member
 /// causes no delay.
-pub async fn first_answer(all: &Client, serializable: bool) -> Result<(Client, RangeResponse)> {
+pub async fn first_responder(all: &Client, serializable: bool) -> Result<(Client, RangeResponse)> {
     let urls = all.endpoints();
-    let asked = urls.iter().map(|url| Box::pin(roster_at(all, url, serializable)));
-    Ok(select_ok(asked).await?.0)
+    let requests = urls.iter().map(|url| Box::pin(roster_at(all, url, serializable)));
+    Ok(select_ok(requests).await?.0)
 }

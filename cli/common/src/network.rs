@@ -33,7 +33,7 @@ impl Network {
             return Ok(None);
         }
         let (limit, prefix) = (connect::total_timeout(args), prefix.trim_end_matches('/'));
-        let store = match in_time(limit, connect::synced_store(args)).await? {
+        let store = match with_timeout(limit, connect::synced_store(args)).await? {
             Err(error @ ConnectError::Settings(_)) => {
                 wrong_usage(error);
                 return Ok(None);
@@ -42,18 +42,18 @@ impl Network {
             // twice.
             store => store.map_err(|error| anyhow!("{error}"))?,
         };
-        let found = in_time(limit, search::find(&store, prefix, EtcdApi::Auto)).await?;
+        let found = with_timeout(limit, search::find(&store, prefix, EtcdApi::Auto)).await?;
         let found = found.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
         let report_timeout = connect::report_timeout(args);
         Ok(Some(Self { store, keys: found.keys, prefix: found.prefix, limit, report_timeout }))
     }
 
-    pub fn in_time<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
-        in_time(self.limit, Box::pin(work))
+    pub fn with_timeout<T>(&self, work: impl Future<Output = T>) -> impl Future<Output = Result<T>> {
+        with_timeout(self.limit, Box::pin(work))
     }
 }
 
-async fn in_time<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {
+async fn with_timeout<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {
     let slow = |_| anyhow!("no answer from the store within {limit:?}; raise --total-timeout to wait longer");
     tokio::time::timeout(limit, work).await.map_err(slow)
 }

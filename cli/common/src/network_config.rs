@@ -3,7 +3,7 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use overlay_api::{config::network::NetworkConfig, wire::config_keys::unknown_keys};
-use overlay_types::{DatapathChoice, Family, Subnet, Wrapping};
+use overlay_types::{DatapathChoice, Encapsulation, Family, Subnet};
 use serde_json::{Map, Value, json};
 
 type Object = Map<String, Value>;
@@ -11,7 +11,7 @@ type Object = Map<String, Value>;
 const BACKEND: &str = "Backend";
 const HIDDEN: &str = "***";
 /// The keys whose change leaves the containers' addresses and MTU as they are.
-const ONLY_OVERLAYD: [&str; 12] = [
+const KEYS_WITHOUT_CONTAINER_RESTART: [&str; 12] = [
     "EnableNFTables",
     "Isolate",
     "Backend.Datapath",
@@ -62,20 +62,20 @@ pub fn edit(text: &str, settings: &[Setting]) -> Result<Edited> {
     let mut config = before.clone();
     let is_type = |setting: &&Setting| setting.0.eq_ignore_ascii_case("Backend.Type");
     settings.iter().filter(is_type).for_each(|setting| apply(&mut config, setting));
-    if kind(&config) != kind(&before) {
-        for (key, _) in flat(&before) {
+    if backend_type(&config) != backend_type(&before) {
+        for (key, _) in flatten(&before) {
             if is_known(&key, &before) && !is_known(&key, &config) {
                 apply(&mut config, &Setting(key, None));
             }
         }
-        let port = old.as_ref().map(|old| old.backend.wrapping(old.network.family()));
+        let port = old.as_ref().map(|old| old.backend.encapsulation(old.network.family()));
         let key = ["Backend.Port", "Backend.ListenPort"].into_iter().find(|key| is_known(key, &config));
-        if let (Some(Wrapping::Udp(port)), Some(key)) = (port, key) {
+        if let (Some(Encapsulation::Udp(port)), Some(key)) = (port, key) {
             apply(&mut config, &Setting(key.to_owned(), Some(port.into())));
         }
     }
     for setting @ Setting(key, value) in settings {
-        let is_set = || flat(&before).iter().any(|(set, _)| set.eq_ignore_ascii_case(key));
+        let is_set = || flatten(&before).iter().any(|(set, _)| set.eq_ignore_ascii_case(key));
         ensure!(
             value.is_some() || is_set() || is_known(key, &config),
             "the network config has no key {key:?}"
@@ -84,10 +84,11 @@ pub fn edit(text: &str, settings: &[Setting]) -> Result<Edited> {
     }
     let new_text = Value::Object(config.clone()).to_string();
     if let Some((key, _)) =
-        flat(&config).into_iter().find(|it| !is_known(&it.0, &config) && !flat(&before).contains(it))
+        flatten(&config).into_iter().find(|it| !is_known(&it.0, &config) && !flatten(&before).contains(it))
     {
-        let said = unknown_keys(&alone(&key, &config)).into_iter().map(|unknown| unknown.to_string());
-        bail!("{}", said.collect::<String>().replacen(" is ignored", " would be ignored", 1));
+        let warnings =
+            unknown_keys(&single_key_config(&key, &config)).into_iter().map(|unknown| unknown.to_string());
+        bail!("{}", warnings.collect::<String>().replacen(" is ignored", " would be ignored", 1));
     }
     let edited = between(text, &new_text)?;
     // An existing fault in the config must not block other edits.
@@ -104,12 +105,12 @@ fn check_usable(text: &str) -> Result<()> {
     let mtu = value(text, "Backend.MTU").and_then(|mtu| mtu.as_u64()).filter(|mtu| *mtu > 0);
     for family in config.networks().map(Subnet::family) {
         let least = if family == Family::V6 { 1280 } else { 576 }
-            + config.backend.below_mtu_option(family).unwrap_or(0);
+            + config.backend.mtu_option_overhead(family).unwrap_or(0);
         ensure!(
             mtu.is_none_or(|mtu| mtu >= least.into()),
             "{family} needs an MTU of {least} between the hosts: set a higher one"
         );
-        if let Some(why) = config.backend.lacks(family) {
+        if let Some(why) = config.backend.unsupported_reason(family) {
             bail!("{why}");
         }
     }
@@ -134,38 +135,41 @@ pub fn between(text: &str, new_text: &str) -> Result<Edited> {
     let (before, old) = (read(text)?, NetworkConfig::parse(text).ok());
     let new = NetworkConfig::parse(new_text).context("the network config would be invalid")?;
     let changed = differences(&before, &read(new_text)?);
-    let mut added = new.wrappings();
+    let mut added = new.encapsulations();
     added.dedup();
-    added.retain(|wrapping| old.as_ref().is_none_or(|old| !old.wrappings().contains(wrapping)));
-    let words = |wrapping| match wrapping {
-        Wrapping::Udp(port) => format!("UDP port {port}"),
-        Wrapping::IpInIp => "IP protocol 4".to_owned(),
-        Wrapping::Bare => "packets with containers' addresses".to_owned(),
+    added.retain(|wrapping| old.as_ref().is_none_or(|old| !old.encapsulations().contains(wrapping)));
+    let describe = |wrapping| match wrapping {
+        Encapsulation::Udp(port) => format!("UDP port {port}"),
+        Encapsulation::IpInIp => "IP protocol 4".to_owned(),
+        Encapsulation::Direct => "packets with containers' addresses".to_owned(),
     };
     Ok(Edited {
         text: new_text.to_owned(),
-        ends_encryption: kind(&before) == "wireguard" && !new.backend.is_encrypted(),
-        to_open: added.into_iter().map(words).collect(),
+        ends_encryption: backend_type(&before) == "wireguard" && !new.backend.is_encrypted(),
+        to_open: added.into_iter().map(describe).collect(),
         restarts_containers: changed
             .iter()
-            .any(|(key, _)| !ONLY_OVERLAYD.iter().any(|it| it.eq_ignore_ascii_case(key))),
+            .any(|(key, _)| !KEYS_WITHOUT_CONTAINER_RESTART.iter().any(|it| it.eq_ignore_ascii_case(key))),
         changes: changed.into_iter().map(|(key, change)| format!("{key}: {change}")).collect(),
     })
 }
 
 /// Returns the value of a key such as `Backend.MTU`.
 pub fn value(text: &str, key: &str) -> Option<Value> {
-    flat(&read(text).ok()?).into_iter().find(|(its, _)| its.eq_ignore_ascii_case(key)).map(|(_, value)| value)
+    flatten(&read(text).ok()?)
+        .into_iter()
+        .find(|(its, _)| its.eq_ignore_ascii_case(key))
+        .map(|(_, value)| value)
 }
 
 /// Returns the config with its secrets redacted.
 ///
 /// # Errors
 /// `text` is not a JSON object.
-pub fn shown(text: &str) -> Result<Value> {
+pub fn redacted(text: &str) -> Result<Value> {
     let config = read(text)?;
     let mut shown = config.clone();
-    for (key, _) in flat(&config).into_iter().filter(|(key, _)| is_secret(key, &config)) {
+    for (key, _) in flatten(&config).into_iter().filter(|(key, _)| is_secret(key, &config)) {
         apply(&mut shown, &Setting(key, Some(HIDDEN.into())));
     }
     Ok(Value::Object(shown))
@@ -183,25 +187,25 @@ fn is_secret(key: &str, config: &Object) -> bool {
 }
 
 fn is_known(key: &str, config: &Object) -> bool {
-    unknown_keys(&alone(key, config)).is_empty()
+    unknown_keys(&single_key_config(key, config)).is_empty()
 }
 
 /// Builds a minimal config with only `key` and the backend type of `config`.
-fn alone(key: &str, config: &Object) -> String {
-    let mut alone = Object::from_iter([(BACKEND.to_owned(), json!({"Type": kind(config)}))]);
+fn single_key_config(key: &str, config: &Object) -> String {
+    let mut alone = Object::from_iter([(BACKEND.to_owned(), json!({"Type": backend_type(config)}))]);
     if !key.eq_ignore_ascii_case("Backend.Type") {
         apply(&mut alone, &Setting(key.to_owned(), Some(0.into())));
     }
     Value::Object(alone).to_string()
 }
 
-fn kind(config: &Object) -> String {
-    let found = flat(config).into_iter().find(|(key, _)| key.eq_ignore_ascii_case("Backend.Type"));
+fn backend_type(config: &Object) -> String {
+    let found = flatten(config).into_iter().find(|(key, _)| key.eq_ignore_ascii_case("Backend.Type"));
     found.and_then(|(_, kind)| Some(kind.as_str()?.to_lowercase())).unwrap_or_else(|| "vxlan".to_owned())
 }
 
 /// Flattens the config into pairs with dotted keys, such as `Backend.MTU`.
-fn flat(config: &Object) -> Vec<(String, Value)> {
+fn flatten(config: &Object) -> Vec<(String, Value)> {
     let of_key = |(key, value): (&String, &Value)| match value.as_object() {
         Some(backend) if key.eq_ignore_ascii_case(BACKEND) => {
             backend.iter().map(|(key, value)| (format!("{BACKEND}.{key}"), value.clone())).collect()
@@ -236,7 +240,7 @@ fn set(object: &mut Object, key: &str, value: Option<Value>) {
 
 /// Returns the keys that differ, each with a description of the form `old -> new`.
 fn differences(before: &Object, after: &Object) -> Vec<(String, String)> {
-    let [old, new] = [before, after].map(|config| flat(config).into_iter().collect::<Object>());
+    let [old, new] = [before, after].map(|config| flatten(config).into_iter().collect::<Object>());
     let keys = new.keys().chain(old.keys().filter(|key| !new.contains_key(*key)));
     let change = |key: &String| {
         let [from, to] = [(&old, before), (&new, after)].map(|(values, config)| match values.get(key) {
@@ -269,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn another_backend_keeps_the_port_and_drops_what_it_does_not_know() {
+    fn backend_change_keeps_the_port_and_drops_unsupported_keys() {
         let new = edited(r#""Type":"vxlan","GBP":true,"MTU":1400"#, "Backend.Type=wireguard").unwrap();
         let backend = serde_json::from_str::<Value>(&new.text).unwrap()["backend"].take();
         assert_eq!(backend, json!({"Type": "wireguard", "ListenPort": 8472, "MTU": 1400}));
@@ -283,28 +287,28 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_replaced_however_it_is_spelt() {
+    fn keys_match_case_insensitively() {
         let new = edited(r#""Type":"vxlan","port":1"#, "Backend.Port=2").unwrap();
         assert!(new.changes == ["Backend.port: 1 -> 2"] && !new.restarts_containers, "{new:?}");
         assert!(edited(r#""Type":"vxlan""#, "Backend.Type=vxlan").unwrap().changes.is_empty());
     }
 
     #[test]
-    fn what_overlayd_would_refuse_or_ignore_is_refused() {
-        for (words, says) in [
+    fn invalid_values_and_ignored_keys_are_rejected() {
+        for (words, expected) in [
             ("Network=nowhere", "would be invalid"),
             ("Backend.Type=wiregaurd", "would be invalid"),
             ("Backend.PSK=secret", "would be ignored"),
             ("MTU=1400", "would be ignored"),
         ] {
             let error = format!("{:#}", edited(r#""Type":"vxlan""#, words).unwrap_err());
-            assert!(error.contains(says) && !error.contains("secret"), "{words}: {error}");
+            assert!(error.contains(expected) && !error.contains("secret"), "{words}: {error}");
         }
     }
 
     #[test]
     fn no_secret_is_shown() {
-        let shown = shown(&format!(
+        let shown = redacted(&format!(
             r#"{{"Network":"10.5.0.0/16","PKS":"{PSK}","Backend":{{"Type":"wireguard","psk":"{PSK}"}}}}"#
         ));
         assert_eq!(
@@ -320,7 +324,7 @@ mod usable_tests {
     use super::*;
 
     #[test]
-    fn what_would_stop_overlayd_is_refused() {
+    fn unusable_settings_are_rejected() {
         let config = r#"{"Network": "10.1.0.0/16", "Backend": {"Type": "vxlan", "Datapath": "rust"}}"#;
         for (words, why) in [
             ("EnableIPv6=true IPv6Network=fd00::/48 Backend.MTU=1300", "IPv6 needs an MTU of 1350"),

@@ -57,21 +57,21 @@ pub fn print_json(out: &mut dyn Write, value: &impl Serialize) -> io::Result<()>
 
 /// Truncates a string from the store to [`MAX_TEXT`] characters.
 pub fn short(text: &str) -> Cow<'_, str> {
-    cut(text, MAX_TEXT)
+    truncate(text, MAX_TEXT)
 }
 
 /// Truncates an error message to [`MAX_ERROR`] characters.
 pub fn short_error(text: &str) -> Cow<'_, str> {
-    cut(text, MAX_ERROR)
+    truncate(text, MAX_ERROR)
 }
 
-fn cut(text: &str, most: usize) -> Cow<'_, str> {
+fn truncate(text: &str, max_chars: usize) -> Cow<'_, str> {
     const END: &str = "...";
-    if text.char_indices().nth(most).is_none() {
+    if text.char_indices().nth(max_chars).is_none() {
         return Cow::Borrowed(text);
     }
     // The result, including the dots, is short enough not to be cut again.
-    let kept = text.chars().take(most - END.len());
+    let kept = text.chars().take(max_chars - END.len());
     Cow::Owned(kept.chain(END.chars()).collect())
 }
 
@@ -106,38 +106,38 @@ pub fn key_output(out: impl Write + Send + 'static) -> Box<dyn Write + Send> {
 }
 
 /// Prints an error, a warning or a note to standard error. It is sanitized, because it may quote untrusted text.
-pub fn say(text: impl Display) {
+pub fn print_stderr(text: impl Display) {
     let _ = writeln!(Printable::text(io::stderr()), "{}", short_error(&text.to_string()));
 }
 
 /// Prints what is wrong with the command line or the settings, and returns the exit code for that.
 pub fn wrong_usage(why: impl Display) -> Exit {
-    say(format_args!("Error:  {why}"));
+    print_stderr(format_args!("Error:  {why}"));
     Exit::Usage
 }
 
 /// Parses JSON from the store, and truncates its strings to [`MAX_TEXT`] characters, except in fields named
 /// `exempt_field`.
-pub fn read_json<T: DeserializeOwned>(json: &str, whole: &str) -> serde_json::Result<T> {
-    fn shorten(value: &mut Value, whole: &str) {
+pub fn read_json<T: DeserializeOwned>(json: &str, exempt_field: &str) -> serde_json::Result<T> {
+    fn shorten(value: &mut Value, exempt_field: &str) {
         match value {
             Value::String(text) => {
                 if let Cow::Owned(cut) = short(text) {
                     *text = cut;
                 }
             }
-            Value::Array(values) => values.iter_mut().for_each(|value| shorten(value, whole)),
+            Value::Array(values) => values.iter_mut().for_each(|value| shorten(value, exempt_field)),
             Value::Object(fields) => {
                 fields
                     .iter_mut()
-                    .filter(|(name, _)| *name != whole)
-                    .for_each(|(_, value)| shorten(value, whole));
+                    .filter(|(name, _)| *name != exempt_field)
+                    .for_each(|(_, value)| shorten(value, exempt_field));
             }
             Value::Null | Value::Bool(_) | Value::Number(_) => {}
         }
     }
     let mut value = serde_json::from_str(json)?;
-    shorten(&mut value, whole);
+    shorten(&mut value, exempt_field);
     serde_json::from_value(value)
 }
 
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_wrote_is_cut_and_cannot_end_its_quotation() {
+    fn untrusted_text_is_truncated_and_cannot_escape_its_quotes() {
         let long = "ü".repeat(MAX_TEXT + 1);
         assert_eq!(short(&long[2..]), long[2..]);
         assert_eq!(short(&long), format!("{}...", "ü".repeat(MAX_TEXT - 3)));
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cause_is_told_once() {
+    fn error_cause_is_printed_once() {
         let error = anyhow!("no such file").context("ca.pem: cannot open it: no such file");
         assert_eq!(with_causes(&error), "ca.pem: cannot open it: no such file");
         assert_eq!(

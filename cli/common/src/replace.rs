@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_else_reads_a_private_file_whatever_was_there() {
+    fn create_private_replaces_existing_files_and_symlinks() {
         let folder = tempfile::tempdir().unwrap();
         let (path, other) = (folder.path().join("store.db.part"), folder.path().join("other"));
         fs::write(&path, "older").unwrap();
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root: tests/run"]
-    fn the_file_is_replaced_whole_and_keeps_its_mode() {
+    fn replace_keeps_the_mode_and_rejects_symlinks_of_other_users() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("docker.env");
         replace(&path, "first, longer\n").unwrap();

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::output::last_line;
 
 /// The timeout for a subprocess that only queries state.
-pub const LIMIT: Duration = Duration::from_secs(10);
+pub const SUBPROCESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The exit code and output of a subprocess. Hosts send it to `cli cluster` as JSON.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ pub struct Output {
 }
 
 /// Runs a program to completion with empty standard input, and kills it after `timeout`.
-pub async fn output(command: &[impl AsRef<str>], limit: Duration) -> Result<Output> {
+pub async fn output(command: &[impl AsRef<str>], timeout: Duration) -> Result<Output> {
     let (program, arguments) = command.split_first().context("no program")?;
     let child = tokio::process::Command::new(program.as_ref())
         .args(arguments.iter().map(AsRef::<str>::as_ref))
@@ -30,8 +30,11 @@ pub async fn output(command: &[impl AsRef<str>], limit: Duration) -> Result<Outp
         .kill_on_drop(true)
         .spawn()
         .with_context(|| program.as_ref().to_owned())?;
-    let Ok(ended) = tokio::time::timeout(limit, child.wait_with_output()).await else {
-        return Ok(Output { stderr: format!("timed out after {} s", limit.as_secs()), ..Output::default() });
+    let Ok(ended) = tokio::time::timeout(timeout, child.wait_with_output()).await else {
+        return Ok(Output {
+            stderr: format!("timed out after {} s", timeout.as_secs()),
+            ..Output::default()
+        });
     };
     let ended = ended?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -40,14 +43,14 @@ pub async fn output(command: &[impl AsRef<str>], limit: Duration) -> Result<Outp
 
 /// Runs a program and returns its standard output, or `None` if it fails.
 pub async fn try_stdout(command: &[&str]) -> Option<String> {
-    let output = output(command, LIMIT).await.ok()?;
+    let output = output(command, SUBPROCESS_TIMEOUT).await.ok()?;
     (output.code == Some(0)).then_some(output.stdout)
 }
 
 /// Runs a program and returns its standard output. If it fails, the last line of its output becomes the
 /// error.
-pub async fn stdout(command: &[&str], limit: Duration) -> Result<String> {
-    let ended = output(command, limit).await?;
+pub async fn stdout(command: &[&str], timeout: Duration) -> Result<String> {
+    let ended = output(command, timeout).await?;
     ensure!(ended.code == Some(0), "{}", last_line(&(ended.stdout + &ended.stderr)));
     Ok(ended.stdout)
 }

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_names_are_counted() {
+    fn long_lists_are_abbreviated() {
         assert_eq!(several(["a"]), "a");
         assert_eq!(several(["a", "b", "c", "d"]), "a, b, c and d");
         assert_eq!(several(["a", "b", "c", "d", "e"]), "a, b, c and 2 more");

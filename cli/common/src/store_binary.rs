@@ -12,23 +12,23 @@ use anyhow::{Context, Result};
 
 /// Replaces this process with the `store` binary, which is looked up next to the current executable and then
 /// in `PATH`.
-pub fn become_store(words: &[OsString]) -> Result<Infallible> {
+pub fn exec_store(args: &[OsString]) -> Result<Infallible> {
     let program = program();
-    let error = Command::new(&program).args(words).exec();
+    let error = Command::new(&program).args(args).exec();
     Err(error).with_context(|| cannot_run(&program))
 }
 
 /// Runs `store` and returns its standard output. Returns `None` if it fails, in which case it has printed the
 /// reason to standard error.
-pub fn ask_store(words: &[OsString]) -> Result<Option<Vec<u8>>> {
-    let done = run_store(words, Stdio::inherit())?;
+pub fn store_stdout(args: &[OsString]) -> Result<Option<Vec<u8>>> {
+    let done = run_store(args, Stdio::inherit())?;
     Ok(done.status.success().then_some(done.stdout))
 }
 
 /// Runs `store` to completion, with its standard error connected to `stderr`.
-pub fn run_store(words: &[OsString], errors: Stdio) -> Result<Output> {
+pub fn run_store(args: &[OsString], stderr: Stdio) -> Result<Output> {
     let program = program();
-    let done = Command::new(&program).args(words).stdin(Stdio::null()).stderr(errors).output();
+    let done = Command::new(&program).args(args).stdin(Stdio::null()).stderr(stderr).output();
     done.with_context(|| cannot_run(&program))
 }
 

@@ -10,7 +10,7 @@ use store_client::{ClientError, Node};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// Accumulates the hosts' responses to one request as they arrive in the store.
-pub(crate) trait Awaited {
+pub(crate) trait Collector {
     /// Records a key that was listed or has changed.
     fn add(&mut self, node: Node);
 
@@ -24,10 +24,10 @@ pub(crate) async fn collect(
     keys: &Keys,
     dir: &str,
     limit: Duration,
-    awaited: &mut impl Awaited,
+    collector: &mut impl Collector,
 ) -> Result<(), ClientError> {
     const RETRY: Duration = Duration::from_millis(200);
-    while let Some(end) = awaited.deadline() {
+    while let Some(end) = collector.deadline() {
         let (nodes, index) = match timeout_at(end.max(Instant::now() + limit), keys.list(dir, false)).await {
             Err(_) => break,
             Ok(Ok(listing)) => (listing.node.unwrap_or_default().nodes, listing.etcd_index),
@@ -40,14 +40,14 @@ pub(crate) async fn collect(
             Ok(Err(error)) => return Err(error),
         };
         for node in nodes {
-            awaited.add(node);
+            collector.add(node);
         }
         // Watch for the remaining reports instead of polling, because a listing of all reports is large.
         let mut changes = keys.watch(dir, index);
-        while let Some(end) = awaited.deadline() {
+        while let Some(end) = collector.deadline() {
             match timeout_at(end, changes.next()).await {
                 Err(_) => return Ok(()),
-                Ok(Ok(change)) => awaited.add(change.node.unwrap_or_default()),
+                Ok(Ok(change)) => collector.add(change.node.unwrap_or_default()),
                 // The endpoint has gone down, or the store's history no longer contains the index. List
                 // again.
                 Ok(Err(error)) => {

@@ -14,7 +14,7 @@ pub(crate) type HostNames = BTreeMap<Subnet, String>;
 ///
 /// Operators run commands on the host that the output names. A reported name is therefore accepted only if it
 /// is a valid host name that no other host uses.
-pub(crate) fn of<'a>(
+pub(crate) fn resolve<'a>(
     leases: &[Lease],
     listed: &'a [Host],
     reported: impl Fn(&Lease) -> Option<&'a str>,
@@ -34,8 +34,8 @@ pub(crate) fn of<'a>(
 /// Returns whether `name` is a simple host name that cannot be mistaken for an address, an option or shell
 /// syntax.
 fn is_host_name(name: &str) -> bool {
-    const LONGEST: usize = 64;
-    name.len() <= LONGEST
+    const MAX_LEN: usize = 64;
+    name.len() <= MAX_LEN
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-._".contains(&b))
         && name.contains(|c: char| c.is_ascii_alphabetic())
@@ -48,12 +48,12 @@ mod tests {
     use crate::ping_mesh::fixtures::{host, lease, subnet};
 
     #[test]
-    fn a_reported_name_counts_if_it_is_plain_and_nobody_elses() {
+    fn reported_name_is_used_only_if_valid_and_unique() {
         let reported =
             ["renamed", "web", "twin", "twin", "host1", "10.0.0.1", "a; reboot", "-oX", "localhost"];
         let leases: Vec<Lease> = (1..=10).map(lease).collect();
         let by_lease = |of: &Lease| reported.get(leases.iter().position(|it| it == of)?).copied();
         let names = [(subnet(1), "host1".to_owned()), (subnet(2), "web".to_owned())];
-        assert_eq!(of(&leases, &[host(1)], by_lease), names.into());
+        assert_eq!(resolve(&leases, &[host(1)], by_lease), names.into());
     }
 }

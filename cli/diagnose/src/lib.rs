@@ -7,17 +7,17 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::missing_errors_doc, reason = "an internal crate, whose errors describe themselves")]
 
-mod answer;
 mod collect;
 pub mod containers;
 pub mod datapath;
 pub mod health;
 pub(crate) mod host_names;
 pub(crate) mod kube;
-mod picture;
+mod network_state;
 pub mod ping_mesh;
 mod problem;
 pub mod reach;
+mod response;
 
 // Linking this crate clears the user's environment variables, which would affect tests that parse a command
 // line.

@@ -12,8 +12,8 @@ use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 /// A list with more problems than this shows only the first `MAX_LINES_PER_CODE` problems of each code.
-const MOST_LINES: usize = 20;
-const OF_A_CODE: usize = 2;
+const MAX_LINES: usize = 20;
+const MAX_LINES_PER_CODE: usize = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Problem {
@@ -75,17 +75,17 @@ impl Problems {
     }
 
     pub(crate) fn print(&self, out: &mut dyn Write, indent: &str) -> io::Result<()> {
-        let most = if self.0.len() > MOST_LINES { OF_A_CODE } else { MOST_LINES };
+        let max_per_code = if self.0.len() > MAX_LINES { MAX_LINES_PER_CODE } else { MAX_LINES };
         let mut by_code: BTreeMap<Code, Vec<&Problem>> = BTreeMap::new();
         for problem @ Problem { code, line, .. } in &self.0 {
             let alike = by_code.entry(*code).or_default();
             alike.push(problem);
-            if alike.len() <= most {
+            if alike.len() <= max_per_code {
                 writeln!(out, "{indent}[{code}] {line}")?;
             }
         }
-        for (code, alike) in by_code.iter().filter(|(_, alike)| alike.len() > most) {
-            let rest = &alike[most..];
+        for (code, alike) in by_code.iter().filter(|(_, alike)| alike.len() > max_per_code) {
+            let rest = &alike[max_per_code..];
             let subjects = several(rest.iter().flat_map(|it| &it.subjects).collect::<BTreeSet<_>>());
             writeln!(
                 out,
@@ -105,7 +105,7 @@ impl Serialize for Problems {
 
 /// Builds the `findings` field of a JSON report, with one object for each problem.
 pub(crate) fn findings<'a>(all: impl IntoIterator<Item = &'a Problems>) -> Vec<Value> {
-    let finding = |Problem { code, subjects, line }: &Problem| json!({"code": code, "severity": code.severity(), "subjects": subjects, "text": line, "cure": code.cure()});
+    let finding = |Problem { code, subjects, line }: &Problem| json!({"code": code, "severity": code.severity(), "subjects": subjects, "text": line, "cure": code.fix()});
     all.into_iter().flat_map(|problems| &problems.0).map(finding).collect()
 }
 
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thousand_hosts_take_a_few_lines() {
+    fn problems_of_many_hosts_are_summarized_in_few_lines() {
         let mut problems = Problems::default();
         problems.add_each((0..1000).map(|n| (format!("web{n:03}"), Code::IpForward, "the same".to_owned())));
         problems.add_each((0..1000).map(|n| (format!("web{n:03}"), Code::Clock, format!("{n:03} s"))));
@@ -130,7 +130,7 @@ mod tests {
         assert!(
             first["severity"] == "error"
                 && first["subjects"][999] == "web999"
-                && first["cure"] == Code::IpForward.cure()
+                && first["cure"] == Code::IpForward.fix()
         );
     }
 }

@@ -3,18 +3,18 @@
 
 use std::time::Duration;
 
-use cli_common::{connect::login::Api, output::say};
+use cli_common::{connect::login::Api, output::print_stderr};
 use etcd_proto::etcdserverpb::AuthStatusRequest;
 use store_client::{UsersRequest, v3::Client};
 
 /// The timeout for querying the authentication status of the other API.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Prints a warning if the API other than `enabled` has authentication disabled. A failed query is taken to
 /// mean that the API is not served or already requires authentication.
 pub(crate) async fn warn_if_other_is_open(enabled: Api, store: &Client) {
-    if let Ok(Some(warning)) = tokio::time::timeout(PATIENCE, warning(enabled, store)).await {
-        say(warning);
+    if let Ok(Some(warning)) = tokio::time::timeout(TIMEOUT, warning(enabled, store)).await {
+        print_stderr(warning);
     }
 }
 

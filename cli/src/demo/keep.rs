@@ -28,7 +28,7 @@ use super::privilege::Privilege;
 use super::progress::DemoProgress;
 
 /// The directory in which `ip netns` looks for named namespaces.
-const NAMES_DIR: &str = "/run/netns";
+const NETNS_DIR: &str = "/run/netns";
 /// How long the inner process may take to stop its daemons and exit.
 const DOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -96,7 +96,7 @@ pub(super) fn write_record(
     let names = if user_namespace {
         Vec::new()
     } else {
-        networks.iter().map(|network| name_file(&network.name)).collect()
+        networks.iter().map(|network| netns_path(&network.name)).collect()
     };
     let kept = KeptDemo {
         pid,
@@ -114,7 +114,7 @@ pub(super) fn write_record(
             format!("{}: cannot write the file that tells `cli demo --down` what is up", file.display())
         })?;
     output.write_all(&serde_json::to_vec_pretty(&kept)?)?;
-    if let Err(err) = mount_names(&kept) {
+    if let Err(err) = mount_namespaces(&kept) {
         remove_record(&kept)?;
         return Err(err);
     }
@@ -128,7 +128,7 @@ pub(super) fn write_record(
 pub(super) fn remove_record(kept: &KeptDemo) -> Result<()> {
     let mut problems = Vec::new();
     for name in &kept.names {
-        problems.extend(remove_name(name));
+        problems.extend(remove_netns_mount(name));
     }
     problems.extend(remove(&kept.file));
     ensure!(problems.is_empty(), "{}", problems.join("\n"));
@@ -136,7 +136,7 @@ pub(super) fn remove_record(kept: &KeptDemo) -> Result<()> {
 }
 
 /// Unmounts and removes a named namespace. Returns an error message on failure.
-fn remove_name(name: &Path) -> Option<String> {
+fn remove_netns_mount(name: &Path) -> Option<String> {
     // Fails if nothing is mounted there, which does not matter: the file has to go.
     let _ = umount2(name, MntFlags::MNT_DETACH);
     remove(name)
@@ -151,19 +151,19 @@ fn remove(file: &Path) -> Option<String> {
 }
 
 /// Returns the mount point under which `ip netns` finds a namespace.
-fn name_file(network: &str) -> PathBuf {
-    Path::new(NAMES_DIR).join(format!("weft-demo-{network}"))
+fn netns_path(network: &str) -> PathBuf {
+    Path::new(NETNS_DIR).join(format!("weft-demo-{network}"))
 }
 
 /// Names the namespaces as `ip netns` does, by bind-mounting each on an empty file.
-fn mount_names(kept: &KeptDemo) -> Result<()> {
+fn mount_namespaces(kept: &KeptDemo) -> Result<()> {
     if kept.names.is_empty() {
         return Ok(());
     }
-    DirBuilder::new().recursive(true).mode(0o755).create(NAMES_DIR).context(NAMES_DIR)?;
+    DirBuilder::new().recursive(true).mode(0o755).create(NETNS_DIR).context(NETNS_DIR)?;
     for (name, network) in kept.names.iter().zip(&kept.networks) {
         // No record existed, so an existing mount point is left over from a demo whose record was deleted.
-        if let Some(why) = remove_name(name) {
+        if let Some(why) = remove_netns_mount(name) {
             bail!("{why}");
         }
         File::create_new(name).with_context(|| format!("{}", name.display()))?;
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_in_fits_the_privilege() {
+    fn instructions_use_ip_netns_as_root_and_nsenter_otherwise() {
         let root = instructions(&kept(false));
         assert!(root.contains("ip netns exec weft-demo-host1 ip addr"), "{root}");
         assert!(root.contains("ip netns exec weft-demo-container1 ping 172.17.71.2"), "{root}");

@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_there_is_left() {
+    fn existing_directory_is_reported_as_a_leftover() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(find(&BTreeSet::new(), dir.path()).len(), 1);
         assert_eq!(find(&BTreeSet::new(), &dir.path().join("gone")), Vec::<String>::new());

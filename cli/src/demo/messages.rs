@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_survive_the_way_as_one_line_each() {
+    fn messages_round_trip_as_one_line_each() {
         let namespace = NamespaceRef { name: "host1".into(), fd: 7, inode: 4_026_532_000 };
         for message in [
             FromInner::Namespaces { networks: vec![namespace], pid_namespace: 9 },

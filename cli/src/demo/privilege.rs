@@ -46,7 +46,7 @@ pub(super) fn enter() -> Result<Privilege> {
 
 /// Returns whether this process is in the initial user namespace, which maps all IDs. This is false for root
 /// in a rootless container.
-pub(super) fn is_machines_root() -> bool {
+pub(super) fn is_in_initial_user_namespace() -> bool {
     read_setting("/proc/self/uid_map").is_none_or(|map| map.split_whitespace().eq(["0", "0", "4294967295"]))
 }
 
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_names_the_setting_in_the_way() {
+    fn refusal_names_the_blocking_sysctl() {
         let with = |on: &'static str, value: &'static str| {
             move |path: &str| path.ends_with(on).then(|| value.to_owned())
         };

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn details_stand_under_the_title() {
+    fn details_are_aligned_with_the_title() {
         let title = format!("{} x", stamp(Duration::from_millis(1234)));
         assert_eq!(title, "[ 1.2s] x");
         assert_eq!(title.find('x'), Some(INDENT.len()));

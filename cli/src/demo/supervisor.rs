@@ -35,7 +35,7 @@ use super::progress::DemoProgress;
 /// How long the inner process may take to exit after [`ToInner::Stop`].
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the kernel may take to kill the last processes of the namespaces.
-const GONE_TIMEOUT: Duration = Duration::from_secs(5);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum length of the demo directory's path. A socket path is limited to 107 bytes (`unix(7)`), and
 /// the demo's longest one must fit.
 const MAX_WORK_DIR_BYTES: usize = 107 - "/host1/flannel/overlayd.sock".len();
@@ -56,7 +56,7 @@ pub(super) fn run(
         Some(dir) => dir.canonicalize().with_context(|| format!("--bin-dir {}", dir.display()))?,
         None => cli.parent().context("the path of this program has no directory")?.to_owned(),
     };
-    let (store, overlayd) = (program(&bin_dir, "store")?, program(&bin_dir, "overlayd")?);
+    let (store, overlayd) = (find_binary(&bin_dir, "store")?, find_binary(&bin_dir, "overlayd")?);
     let record = if keep { Some(keep::unused_record_path()?) } else { None };
     let privilege = privilege::enter()?;
     if privilege == Privilege::UserNamespace {
@@ -67,7 +67,7 @@ pub(super) fn run(
     // Install the signal handlers before creating anything that needs cleanup.
     let signals = {
         let _context = runtime.enter();
-        EndSignals::new()?
+        ShutdownSignals::new()?
     };
     // The directory holds private keys and the stores' data.
     let private = fs::Permissions::from_mode(0o700);
@@ -80,7 +80,7 @@ pub(super) fn run(
         "the path {} is too long for sockets: set TMPDIR to a shorter one, such as /tmp",
         env::temp_dir().display()
     );
-    let is_root = privilege::is_machines_root();
+    let is_root = privilege::is_in_initial_user_namespace();
     // In a user namespace the kernel loads no BPF programs, and `rust` would need /dev/net/tun.
     let datapath = datapath.unwrap_or(if is_root { Datapath::Rust } else { Datapath::Auto });
     let plan = DemoPlan {
@@ -106,7 +106,7 @@ pub(super) fn run(
 }
 
 /// Returns the path of the binary `name` in `dir`, or fails if it is missing.
-fn program(dir: &Path, name: &str) -> Result<PathBuf> {
+fn find_binary(dir: &Path, name: &str) -> Result<PathBuf> {
     let path = dir.join(name);
     ensure!(
         path.is_file(),
@@ -145,7 +145,7 @@ impl InnerProcess {
         &mut self,
         plan: &DemoPlan,
         plan_file: &Path,
-        mut signals: EndSignals,
+        mut signals: ShutdownSignals,
         progress: &DemoProgress,
     ) -> Result<DemoEnd> {
         let (ours, theirs) = StdUnixStream::pair()?;
@@ -256,7 +256,7 @@ fn finish(
     } else {
         work_dir.close().with_context(|| format!("{} cannot be removed", path.display()))?;
     }
-    let left = wait_gone(&inner.namespaces(), if logs_stay { Path::new("") } else { &path });
+    let left = wait_for_cleanup(&inner.namespaces(), if logs_stay { Path::new("") } else { &path });
     ensure!(left.is_empty(), "the demo has left behind: {}", left.join(", "));
     match end? {
         DemoEnd::Exited(status) if status.success() => {
@@ -287,8 +287,8 @@ fn finish(
 
 /// Waits for the leftovers to disappear, and returns those that remain after the timeout. The kernel needs a
 /// moment to kill the other processes after PID 1 has exited.
-fn wait_gone(namespaces: &BTreeSet<u64>, work_dir: &Path) -> Vec<String> {
-    let deadline = Instant::now() + GONE_TIMEOUT;
+fn wait_for_cleanup(namespaces: &BTreeSet<u64>, work_dir: &Path) -> Vec<String> {
+    let deadline = Instant::now() + CLEANUP_TIMEOUT;
     loop {
         let left = leftovers::find(namespaces, work_dir);
         if left.is_empty() || Instant::now() >= deadline {
@@ -299,13 +299,13 @@ fn wait_gone(namespaces: &BTreeSet<u64>, work_dir: &Path) -> Vec<String> {
 }
 
 /// The signals that end a demo.
-struct EndSignals {
+struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,
     hangup: Signal,
 }
 
-impl EndSignals {
+impl ShutdownSignals {
     fn new() -> Result<Self> {
         let listen = |kind| signal(kind).context("cannot listen for signals");
         Ok(Self {

@@ -50,7 +50,7 @@ pub(crate) enum Defaults {
 
 pub(super) fn certinfo(args: &CertinfoArgs) -> anyhow::Result<ExitCode> {
     let Some(file) = &args.cert else {
-        return Ok(usage(&args.instead()));
+        return Ok(usage(&args.missing_cert_message()));
     };
     let (file, pem) = read_input(file)?;
     let info = CertInfo::from_pem(&file, &pem)?;
@@ -61,7 +61,7 @@ pub(super) fn certinfo(args: &CertinfoArgs) -> anyhow::Result<ExitCode> {
 impl CertinfoArgs {
     /// Returns the usage error for a missing `-cert`. If an unsupported cfssl flag was given, it suggests an
     /// alternative.
-    fn instead(&self) -> String {
+    fn missing_cert_message(&self) -> String {
         if let Some(file) = &self.csr {
             return format!("--csr is not supported: use `cli pki inspect {file}`");
         }

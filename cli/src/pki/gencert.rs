@@ -74,7 +74,7 @@ pub(super) fn run(args: &GencertArgs) -> anyhow::Result<ExitCode> {
         None => None,
     };
     let envelope = match &args.request {
-        Some(request) if !args.renewca => args.make(request)?,
+        Some(request) if !args.renewca => args.generate(request)?,
         _ => args.renew()?,
     };
     match (&args.out, name) {
@@ -115,12 +115,12 @@ impl GencertArgs {
     }
 
     /// Generates a new CA, or a key and a certificate signed by the given CA.
-    fn make(&self, request: &Path) -> anyhow::Result<Envelope> {
+    fn generate(&self, request: &Path) -> anyhow::Result<Envelope> {
         let (file, mut request) = read_request(request, &self.log)?;
         if let Some(cn) = self.cn.as_ref().filter(|cn| !cn.is_empty()) {
             request.subject.common_name = Some(cn.clone());
         }
-        if let Some(hosts) = hosts_of_flag(self.hostname.as_deref(), &self.log)? {
+        if let Some(hosts) = parse_hostname_flag(self.hostname.as_deref(), &self.log)? {
             request.hosts = hosts;
         }
         if self.initca {
@@ -135,7 +135,7 @@ impl GencertArgs {
             ));
         }
         let now = OffsetDateTime::now_utc();
-        let profile = self.signer.profile.granted(Profile::default(), &self.log)?;
+        let profile = self.signer.profile.resolve(Profile::default(), &self.log)?;
         let authority = self.signer.authority(now)?;
         let key = PrivateKey::generate(request.key)?;
         let serial = Serial::random()?;
@@ -179,7 +179,7 @@ pub(super) fn read_request(path: &Path, log: &LogArgs) -> anyhow::Result<(String
         );
     }
     let (request, empty, notes) = CertRequest::parse_with_notes(&file, &json)?;
-    log.without_effect(&notes);
+    log.warn_ignored(&notes);
     if empty > 0 {
         log.warn(format_args!("{file}: hosts: an empty host is ignored; is a variable not set?"));
     }
@@ -188,7 +188,7 @@ pub(super) fn read_request(path: &Path, log: &LogArgs) -> anyhow::Result<(String
 
 /// Parses `-hostname`, whose hosts replace those in the request. Returns `None` if the flag is absent or
 /// empty.
-pub(super) fn hosts_of_flag(list: Option<&str>, log: &LogArgs) -> anyhow::Result<Option<Vec<Host>>> {
+pub(super) fn parse_hostname_flag(list: Option<&str>, log: &LogArgs) -> anyhow::Result<Option<Vec<Host>>> {
     let Some(list) = list.filter(|list| !list.is_empty()) else { return Ok(None) };
     let (hosts, empty): (Vec<&str>, Vec<&str>) = list.split(',').partition(|host| !host.trim().is_empty());
     if !empty.is_empty() {

@@ -112,7 +112,7 @@ pub(super) fn selfsign(args: &SelfsignArgs) -> anyhow::Result<ExitCode> {
         request.hosts.insert(0, host);
     }
     let default = Profile { expiry: SELF_SIGNED_EXPIRY, ..Profile::default() };
-    let profile = args.profile.granted(default, &args.log)?;
+    let profile = args.profile.resolve(default, &args.log)?;
     let key = PrivateKey::generate(request.key)?;
     let now = OffsetDateTime::now_utc();
     let issued = self_signed_server(&request, &profile, &key, Serial::random()?, now)?;

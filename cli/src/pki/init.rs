@@ -73,7 +73,7 @@ fn report(identities: &[Identity], dir: &Path) -> String {
         let _ = writeln!(text, "{}\n{}", cert.display(), key.display());
     }
     for (names, warning) in warnings(identities) {
-        super::complain(format_args!("warning: {}: {warning}", names.join(", ")));
+        super::print_stderr(format_args!("warning: {}: {warning}", names.join(", ")));
     }
     text
 }

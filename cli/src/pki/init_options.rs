@@ -64,12 +64,12 @@ impl InitOptions {
 
     /// Returns the hosts in the existing server certificate, which is about to be replaced.
     fn known_hosts(&self, is_kubernetes: bool) -> anyhow::Result<Vec<Host>> {
-        let (name, whose) =
+        let (name, role) =
             if is_kubernetes { ("apiserver.pem", "API servers") } else { ("server.pem", "store's members") };
         let path = self.out.join(name);
         let file = path.display().to_string();
         let pem = disk::read(&path)
-            .with_context(|| format!("name the {whose}, because there is no {name} with their names"))?;
+            .with_context(|| format!("name the {role}, because there is no {name} with their names"))?;
         let items = inspect::parse(&file, &pem, OffsetDateTime::now_utc())?;
         let names = items.iter().flat_map(|item| match item {
             Item::Certificate(certificate) => certificate.names.as_slice(),
@@ -83,7 +83,7 @@ impl InitOptions {
         let hosts = hosts.map(Host::parse).collect::<Result<Vec<_>, _>>().context(file)?;
         ensure!(
             !hosts.is_empty(),
-            "name the {whose}, because {name} has only the names that every cluster has"
+            "name the {role}, because {name} has only the names that every cluster has"
         );
         Ok(hosts)
     }

@@ -63,7 +63,7 @@ struct ItemReport {
 pub(super) fn run(args: &InspectArgs) -> anyhow::Result<ExitCode> {
     let now = OffsetDateTime::now_utc();
     let mut reports: Vec<FileReport> = Vec::new();
-    for path in with_keys_beside(&args.files) {
+    for path in with_sibling_keys(&args.files) {
         reports.push(read(&path, now));
     }
     find_relations(&mut reports);
@@ -78,11 +78,11 @@ pub(super) fn run(args: &InspectArgs) -> anyhow::Result<ExitCode> {
 
 /// Returns the given files, inserting `NAME-key.pem` after each `NAME.pem` if it exists and was not given
 /// explicitly.
-fn with_keys_beside(files: &[PathBuf]) -> Vec<PathBuf> {
+fn with_sibling_keys(files: &[PathBuf]) -> Vec<PathBuf> {
     let mut all = Vec::new();
     for file in files {
         all.push(file.clone());
-        if let Some(key) = key_beside(file)
+        if let Some(key) = sibling_key(file)
             && key.is_file()
             && !files.contains(&key)
         {
@@ -93,7 +93,7 @@ fn with_keys_beside(files: &[PathBuf]) -> Vec<PathBuf> {
 }
 
 /// Returns the path of the `NAME-key.pem` next to `NAME.pem`.
-fn key_beside(cert: &Path) -> Option<PathBuf> {
+fn sibling_key(cert: &Path) -> Option<PathBuf> {
     let stem = cert.file_name()?.to_str()?.strip_suffix(".pem").filter(|stem| !stem.ends_with("-key"))?;
     Some(cert.with_file_name(format!("{stem}-key.pem")))
 }
@@ -138,7 +138,7 @@ fn find_relations(reports: &mut [FileReport]) {
     // If there is exactly one certificate and one key, expect them to match regardless of their file names.
     let a_pair = keys.len() == 1 && certificates.len() == 1;
     for report in reports {
-        let beside = key_beside(&report.path);
+        let beside = sibling_key(&report.path);
         for (index, entry) in report.items.iter_mut().enumerate() {
             let belongs = |key: &Key| match &entry.item {
                 Item::Certificate(cert) => cert.belongs_to(key),
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_cannot_write_to_the_terminal() {
+    fn control_characters_in_a_subject_are_escaped() {
         let subject = Subject::common_name("x\u{1b}[2J\n  private key: x");
         let request =
             CertRequest { subject, hosts: vec![], key: KeySpec::new("ecdsa", 256).unwrap(), ca: None };

@@ -54,9 +54,9 @@ pub(super) fn run(args: &JsonArgs) -> anyhow::Result<ExitCode> {
     }
     let (file, json) = read_input(args.file.as_ref().unwrap_or(&args.input))?;
     let envelope = Envelope::parse(&file, &json)?;
-    if args.bare && is_api_answer(&json) {
+    if args.bare && is_api_response(&json) {
         // cfssljson would silently write nothing in this case.
-        super::complain(format_args!("note: {file} is an API response; -bare is not needed"));
+        super::print_stderr(format_args!("note: {file} is an API response; -bare is not needed"));
     }
     if args.stdout {
         // Keep cfssljson's order, because some programs read only the first PEM block.
@@ -69,7 +69,7 @@ pub(super) fn run(args: &JsonArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn is_api_answer(json: &[u8]) -> bool {
+fn is_api_response(json: &[u8]) -> bool {
     serde_json::from_slice::<serde_json::Value>(json).is_ok_and(|v| v.get("success").is_some())
 }
 
@@ -97,11 +97,11 @@ pub(super) fn envelope_files(envelope: &Envelope, name: &Path) -> Vec<File> {
 /// Writes the files, and suggests `--force` if any already exist. A public file that already has the same
 /// contents, such as the request that was just signed, is skipped.
 pub(super) fn write(files: &[File], force: bool) -> anyhow::Result<()> {
-    let is_there = |file: &&File| {
+    let is_unchanged = |file: &&File| {
         file.access == Access::Public
             && disk::read(&file.path).is_ok_and(|there| there == file.contents.as_bytes())
     };
-    let files: Vec<File> = files.iter().filter(|file| !is_there(file)).cloned().collect();
+    let files: Vec<File> = files.iter().filter(|file| !is_unchanged(file)).cloned().collect();
     match disk::write_all(&files, force) {
         Err(error @ DiskError::Exists { .. }) => {
             bail!("{error}; nothing was written (to replace them, add --force)")

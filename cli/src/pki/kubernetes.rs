@@ -31,7 +31,7 @@ pub(super) struct KubernetesArgs {
     #[arg(long, value_name = "NODES", value_delimiter = ',', requires = "kubernetes", value_parser = parse_node)]
     nodes: Vec<Node>,
     /// With --kubernetes: the service CIDR, as in the API server's --service-cluster-ip-range
-    #[arg(long, value_name = "NETWORK", default_value = "10.96.0.0/12", requires = "kubernetes", value_parser = first_service)]
+    #[arg(long, value_name = "NETWORK", default_value = "10.96.0.0/12", requires = "kubernetes", value_parser = kubernetes_service_ip)]
     service_cidr: IpAddr,
     /// With --kubernetes: the API server URL for clients [default: port 6443 on the first of --hosts; without
     /// --hosts, the URL in admin.kubeconfig]
@@ -100,7 +100,7 @@ fn parse_node(text: &str) -> anyhow::Result<Node> {
 
 /// Returns the cluster IP of the `kubernetes` service, which is the first host address of the first service
 /// CIDR.
-fn first_service(networks: &str) -> anyhow::Result<IpAddr> {
+fn kubernetes_service_ip(networks: &str) -> anyhow::Result<IpAddr> {
     let first = networks.split(',').next().unwrap_or_default();
     let network = first.parse::<Subnet>().ok().filter(|network| *network != Subnet::host(network.base()));
     network
@@ -123,7 +123,7 @@ pub(super) fn run(
     let name = host.to_string();
     if !servers.hosts.contains(&host) && !API_NAMES.contains(&name.as_str()) && name != "127.0.0.1" {
         if !has_control_plane {
-            super::complain(format_args!(
+            super::print_stderr(format_args!(
                 "warning: apiserver.pem does not name {host}, so nodes may refuse it: run this with --force and without --nodes as well"
             ));
         }
@@ -146,7 +146,7 @@ pub(super) fn run(
         other => other?,
     }
     for (name, warning) in &made.warnings {
-        super::complain(format_args!("warning: {name}: {warning}"));
+        super::print_stderr(format_args!("warning: {name}: {warning}"));
     }
     let mut paths: Vec<&PathBuf> = made.files.iter().map(|file| &file.path).collect();
     paths.sort();
@@ -172,22 +172,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_api_server_has_the_first_address_of_the_services() {
+    fn kubernetes_service_gets_the_first_address_of_the_service_cidr() {
         for (networks, first) in [
             ("10.96.0.0/12", "10.96.0.1"),
             ("10.97.3.4/12", "10.96.0.1"),
             ("fd00:10:96::/112", "fd00:10:96::1"),
             ("10.96.0.0/12,fd00::/108", "10.96.0.1"),
         ] {
-            assert_eq!(first_service(networks).unwrap().to_string(), first);
+            assert_eq!(kubernetes_service_ip(networks).unwrap().to_string(), first);
         }
         for wrong in ["", "10.96.0.0", "10.96.0.0/32", "10.96.0.0/33", "fd00::/128", "x/8"] {
-            first_service(wrong).unwrap_err();
+            kubernetes_service_ip(wrong).unwrap_err();
         }
     }
 
     #[test]
-    fn the_api_server_is_a_url_with_a_host_that_a_certificate_can_name() {
+    fn api_server_url_is_validated() {
         for (url, host) in [
             ("https://lb.example:6443", "lb.example"),
             ("https://lb.example/clusters/a", "lb.example"),
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_have_names_and_addresses_of_both_families() {
+    fn node_names_are_parsed_with_ipv4_and_ipv6_addresses() {
         for (text, name, address) in [
             ("192.168.31.65", "192.168.31.65", None),
             ("web1=192.168.31.65", "web1", Some("192.168.31.65")),

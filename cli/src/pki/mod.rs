@@ -13,10 +13,10 @@ mod init_options;
 mod inspect;
 mod json;
 mod kubernetes;
-mod refused;
 mod revoke;
 mod sign;
 mod signer;
+mod unsupported;
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind, Read, Write};
@@ -31,7 +31,7 @@ use store_client::Printable;
 use time::OffsetDateTime;
 use time::macros::format_description;
 
-pub(crate) use refused::instead;
+pub(crate) use unsupported::unsupported_hint;
 
 /// The certificate commands.
 #[derive(Debug, clap::Subcommand)]
@@ -78,7 +78,7 @@ struct LogArgs {
 impl LogArgs {
     fn warn(&self, warning: impl Display) {
         if self.loglevel <= 2 {
-            complain(format_args!("warning: {warning}"));
+            print_stderr(format_args!("warning: {warning}"));
         }
     }
 
@@ -88,7 +88,7 @@ impl LogArgs {
         if self.loglevel <= 1 {
             let form = format_description!("[year]/[month]/[day] [hour]:[minute]:[second]");
             let now = OffsetDateTime::now_utc().format(form).unwrap_or_default();
-            complain(format_args!(
+            print_stderr(format_args!(
                 "{now} [INFO] signed certificate with serial number {}",
                 serial.to_decimal()
             ));
@@ -96,7 +96,7 @@ impl LogArgs {
     }
 
     /// Warns of settings in a cfssl file that have no effect.
-    fn without_effect(&self, notes: &[InputError]) {
+    fn warn_ignored(&self, notes: &[InputError]) {
         for note in notes {
             self.warn(format_args!("{note}; it has no effect"));
         }
@@ -146,7 +146,7 @@ fn read_input(path: &Path) -> Result<(String, Vec<u8>), DiskError> {
 }
 
 /// Prints a line to standard error. It is sanitized, because it may quote an untrusted file.
-fn complain(line: impl Display) {
+fn print_stderr(line: impl Display) {
     let _ = writeln!(Printable::lines(io::stderr()), "{line}");
 }
 

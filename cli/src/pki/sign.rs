@@ -11,7 +11,7 @@ use pki::serial::Serial;
 use pki::signing_request::SigningRequest;
 use time::OffsetDateTime;
 
-use super::gencert::hosts_of_flag;
+use super::gencert::parse_hostname_flag;
 use super::signer::SignerArgs;
 use super::{LogArgs, print, read_input, usage};
 
@@ -54,11 +54,11 @@ pub(super) fn run(args: &SignArgs) -> anyhow::Result<ExitCode> {
     let file = args.csr.as_ref().or(args.request.as_ref()).context("need a signing request")?;
     let (file, pem) = read_input(file)?;
     let mut request = SigningRequest::from_pem(&file, &pem)?;
-    if let Some(hosts) = hosts_of_flag(args.hostname.as_deref(), &args.log)? {
+    if let Some(hosts) = parse_hostname_flag(args.hostname.as_deref(), &args.log)? {
         request.hosts = hosts;
     }
     let now = OffsetDateTime::now_utc();
-    let profile = args.signer.profile.granted(Profile::default(), &args.log)?;
+    let profile = args.signer.profile.resolve(Profile::default(), &args.log)?;
     let serial = Serial::random()?;
     let issued = args.signer.authority(now)?.sign(&request, &profile, serial, now)?;
     args.log.warn_all(&issued.warnings);

@@ -49,7 +49,7 @@ pub(super) struct ProfileArgs {
 impl SignerArgs {
     /// Returns a usage error if the flags do not allow signing with a CA.
     pub(super) fn usage_error(&self) -> Option<&'static str> {
-        if let Some(problem) = self.refused() {
+        if let Some(problem) = self.unsupported_flag() {
             return Some(problem);
         }
         if self.ca().is_none() {
@@ -59,7 +59,7 @@ impl SignerArgs {
     }
 
     /// Returns an error message with an alternative if an unsupported flag was given.
-    pub(super) fn refused(&self) -> Option<&'static str> {
+    pub(super) fn unsupported_flag(&self) -> Option<&'static str> {
         let is_given = |value: &Option<String>| value.as_ref().is_some_and(|value| !value.is_empty());
         if is_given(&self.remote) {
             return Some(
@@ -96,7 +96,7 @@ impl SignerArgs {
 
 impl ProfileArgs {
     /// Returns the selected profile, or `default` if `-config` is not given.
-    pub(super) fn granted(&self, default: Profile, log: &LogArgs) -> anyhow::Result<Profile> {
+    pub(super) fn resolve(&self, default: Profile, log: &LogArgs) -> anyhow::Result<Profile> {
         let Some((file, config)) = self.read(log)? else {
             if self.name().is_some() {
                 log.warn(
@@ -127,7 +127,7 @@ impl ProfileArgs {
         let Some(path) = given(self.config.as_ref()) else { return Ok(None) };
         let file = path.display().to_string();
         let (config, notes) = Config::parse_with_notes(&file, &disk::read(path)?)?;
-        log.without_effect(&notes);
+        log.warn_ignored(&notes);
         Ok(Some((file, config)))
     }
 }

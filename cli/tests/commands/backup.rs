@@ -3,10 +3,10 @@
 
 use std::fs;
 
-use crate::support::{Link, SingleEtcd, cli, run};
+use crate::support::{EtcdctlSymlink, SingleEtcd, cli, run};
 
 #[test]
-fn rotation_keeps_the_newest_backups_and_nobody_elses_files_go() {
+fn rotation_keeps_the_newest_backups_and_unrelated_files() {
     let (store, folder) = (SingleEtcd::start_store(), tempfile::tempdir().unwrap());
     let cli = |args: &[&str]| run(&cli(), &store, &[args, &["--endpoints", "{}"]].concat());
     let names = || {
@@ -44,12 +44,12 @@ fn rotation_keeps_the_newest_backups_and_nobody_elses_files_go() {
     );
 
     // A corrupt backup neither counts as recent nor causes an intact one to be deleted.
-    let whole = folder.path().join("store-2021-01-01-000000.db");
-    fs::copy(folder.path().join(&kept[1]), &whole).unwrap();
+    let intact = folder.path().join("store-2021-01-01-000000.db");
+    fs::copy(folder.path().join(&kept[1]), &intact).unwrap();
     fs::remove_file(folder.path().join(&kept[1])).unwrap();
     fs::write(folder.path().join("store-2022-01-01-000000.db"), "cut short").unwrap();
     assert!(
-        cli(&rotate).stdout.starts_with("Saved ") && whole.exists() && names().len() == 3,
+        cli(&rotate).stdout.starts_with("Saved ") && intact.exists() && names().len() == 3,
         "{:?}",
         names()
     );
@@ -58,20 +58,22 @@ fn rotation_keeps_the_newest_backups_and_nobody_elses_files_go() {
 }
 
 #[test]
-fn what_lists_something_prints_json_when_asked() {
+fn listing_commands_support_json_output() {
     let (store, folder) = (SingleEtcd::start_store(), tempfile::tempdir().unwrap());
     let file = folder.path().join("store.db");
     let json = |line: &str| {
         // The path may have spaces.
         let words = line.split(' ').map(|word| if word == "FILE" { file.to_str().unwrap() } else { word });
-        let said = run(&cli(), &store, &words.chain(["-o", "json"]).collect::<Vec<_>>());
-        serde_json::from_str::<serde_json::Value>(&said.stdout).unwrap_or_else(|_| panic!("{line}: {said:?}"))
+        let output = run(&cli(), &store, &words.chain(["-o", "json"]).collect::<Vec<_>>());
+        serde_json::from_str::<serde_json::Value>(&output.stdout)
+            .unwrap_or_else(|_| panic!("{line}: {output:?}"))
     };
     let saved = run(&cli(), &store, &["backup", "save", file.to_str().unwrap(), "--endpoints", "{}"]);
     assert_eq!(saved.stderr, "", "progress is only for a terminal");
     assert_eq!(json("backup status FILE")["v3"]["keys"], 0);
     assert_eq!(json("member list --endpoints {}")["members"][0]["isLeader"], true);
-    let as_etcdctl = run(&Link::new().path(), &store, &["-o", "json", "--endpoints", "{}", "member", "list"]);
+    let as_etcdctl =
+        run(&EtcdctlSymlink::new().path(), &store, &["-o", "json", "--endpoints", "{}", "member", "list"]);
     assert!(as_etcdctl.stdout.ends_with("isLeader=true\n"), "{as_etcdctl:?}");
     for line in
         ["user list", "role list", "lease list", "alarm list", "endpoint status", "ls", "kv get a", "health"]

@@ -9,7 +9,7 @@ use std::process::Command;
 use weft_test_support::programs::ours;
 
 /// Creates a temporary directory with the symlinks and a CA in `ca.pem`.
-fn guide() -> tempfile::TempDir {
+fn cfssl_dir() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     for name in ["cfssl", "cfssljson", "cfssl-certinfo"] {
         symlink(ours("cli").unwrap(), dir.path().join(name)).unwrap();
@@ -35,8 +35,8 @@ fn sh(dir: &Path, script: &str) -> (String, String) {
 }
 
 #[test]
-fn a_script_runs_a_second_time() {
-    let dir = guide();
+fn cfssljson_overwrites_existing_files() {
+    let dir = cfssl_dir();
     let dir = dir.path();
     let before = fs::read(dir.join("ca-key.pem")).unwrap();
     sh(dir, "cfssl gencert -initca ca-csr.json | cfssljson -bare ca");
@@ -46,8 +46,8 @@ fn a_script_runs_a_second_time() {
 
 #[test]
 #[ignore = "needs openssl: tests/run"]
-fn the_defaults_lead_to_a_certificate() {
-    let dir = guide();
+fn default_files_produce_a_valid_certificate() {
+    let dir = cfssl_dir();
     let script = "cfssl print-defaults config > ca-config.json
         cfssl print-defaults csr > csr.json
         sed -i 's/www\\.example\\.net/10.0.0.1/; 0,/CN/{s/example\\.net/node1/}' csr.json
@@ -63,7 +63,7 @@ fn the_defaults_lead_to_a_certificate() {
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn a_request_is_made_on_one_machine_and_signed_on_another() {
-    let dir = guide();
+    let dir = cfssl_dir();
     let dir = dir.path();
     fs::write(dir.join("node.json"), r#"{"CN": "node1", "hosts": ["10.0.0.1"], "names": [{"O": "Ops"}]}"#)
         .unwrap();
@@ -83,7 +83,7 @@ fn a_request_is_made_on_one_machine_and_signed_on_another() {
     ] {
         assert!(out.contains(part), "{part}: {out}");
     }
-    for (command, says) in [
+    for (command, expected) in [
         (format!("{sign} again.csr"), "env:CA_KEY: the variable CA_KEY is not set"),
         (
             "cfssl sign -ca ca.pem -ca-key ca-key.pem node.json".to_owned(),
@@ -95,14 +95,14 @@ fn a_request_is_made_on_one_machine_and_signed_on_another() {
         ),
     ] {
         let (success, _, err) = try_sh(dir, &command);
-        assert!(!success && err.contains(says), "{command}: {err}");
+        assert!(!success && err.contains(expected), "{command}: {err}");
     }
 }
 
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn a_certificate_needs_no_subject() {
-    let dir = guide();
+    let dir = cfssl_dir();
     let dir = dir.path();
     let (out, _) = sh(
         dir,
@@ -120,8 +120,8 @@ fn a_certificate_needs_no_subject() {
 
 #[test]
 #[ignore = "needs openssl: tests/run"]
-fn a_request_of_openssl_is_signed_and_a_ca_only_by_a_profile_for_cas() {
-    let dir = guide();
+fn openssl_csr_is_signed_and_a_ca_csr_requires_a_ca_profile() {
+    let dir = cfssl_dir();
     let dir = dir.path();
     let req = "openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-384 -nodes -keyout k.pem -subj '/C=DE/DC=example/CN=sub'";
     fs::write(
@@ -159,8 +159,8 @@ fn a_request_of_openssl_is_signed_and_a_ca_only_by_a_profile_for_cas() {
 
 #[test]
 #[ignore = "needs openssl: tests/run"]
-fn a_renewed_ca_keeps_what_it_has_signed() {
-    let dir = guide();
+fn renewed_ca_still_verifies_existing_certificates() {
+    let dir = cfssl_dir();
     let (out, _) = sh(
         dir.path(),
         "cfssl print-defaults csr | cfssl gencert -ca ca.pem -ca-key ca-key.pem - | cfssljson -bare leaf
@@ -175,7 +175,7 @@ fn a_renewed_ca_keeps_what_it_has_signed() {
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn certinfo_and_version_print_what_scripts_look_for() {
-    let dir = guide();
+    let dir = cfssl_dir();
     let dir = dir.path();
     let (shown, _) = sh(
         dir,
@@ -197,7 +197,7 @@ fn certinfo_and_version_print_what_scripts_look_for() {
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn harmless_input_is_accepted_with_a_warning() {
-    let dir = guide();
+    let dir = cfssl_dir();
     let dir = dir.path();
     fs::write(dir.join("gap.json"), r#"{"CN": "x", "hosts": ["10.0.0.1", ""]}"#).unwrap();
     let sign = "cfssl gencert -ca ca.pem -ca-key ca-key.pem -config= -profile= -remote=";
@@ -217,11 +217,11 @@ fn harmless_input_is_accepted_with_a_warning() {
             "warning: -hostname: an empty host is ignored; is a variable not set?\n",
         ),
     ] {
-        let said = sh(dir, &command).1;
+        let stderr = sh(dir, &command).1;
         // cfssl logs this line for each certificate that it signs.
-        let (before, serial) = said.split_once(" [INFO] signed certificate with serial number ").expect(&said);
+        let (before, serial) = stderr.split_once(" [INFO] signed certificate with serial number ").expect(&stderr);
         assert_eq!(&before[..before.len() - "2006/01/02 15:04:05".len()], warning, "{command}");
-        assert!(serial.trim_end().parse::<f64>().is_ok(), "{said}");
+        assert!(serial.trim_end().parse::<f64>().is_ok(), "{stderr}");
     }
     let (out, err) = sh(
         dir,
@@ -235,7 +235,7 @@ fn harmless_input_is_accepted_with_a_warning() {
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn gencrl_revokes_the_serial_number_that_gencert_has_logged() {
-    let dir = guide();
+    let dir = cfssl_dir();
     let dir = dir.path();
     sh(
         dir,
@@ -264,8 +264,8 @@ fn gencrl_revokes_the_serial_number_that_gencert_has_logged() {
 }
 
 #[test]
-fn gencrl_says_when_its_input_would_revoke_nothing() {
-    let dir = guide();
+fn gencrl_reports_invalid_or_empty_input() {
+    let dir = cfssl_dir();
     let dir = dir.path();
     for bad in ["4F2A", "-5", "1_0", &"9".repeat(49)] {
         let (success, out, err) =

@@ -6,21 +6,21 @@ use std::process::Command;
 use weft_test_support::{command, held_port::HeldPort, programs};
 
 #[test]
-fn a_cluster_that_is_away_is_neither_sound_nor_missing() {
+fn unreachable_cluster_is_reported_as_a_problem() {
     let (dir, nobody) = (tempfile::tempdir().unwrap(), HeldPort::new().unwrap());
     let list = format!("web1 192.0.2.1 store ssh=ssh://{}\n", nobody.address);
     std::fs::write(dir.path().join("weft.hosts"), list).unwrap();
     for (args, code) in [(&["check"][..], 1), (&["renew", "--yes"], 3), (&["upgrade", "--yes"], 3)] {
         let mut cli = Command::new(programs::ours("cli").unwrap());
         let out = command::run(cli.arg("cluster").args(args).current_dir(dir.path())).unwrap();
-        let said = out.exits(code).unwrap();
-        assert!(said.contains("0 hosts reached") && said.contains("1 problem\n  web1: "), "{out}");
+        let text = out.exits(code).unwrap();
+        assert!(text.contains("0 hosts reached") && text.contains("1 problem\n  web1: "), "{out}");
     }
 }
 
 /// A script that starts a store configured as by `cli cluster`, and accesses it as an administrator who has
 /// the CAs of two clusters.
-const BESIDE_THE_LIST: &str = r#"set -e
+const INVENTORY_SCRIPT: &str = r#"set -e
 ip link set lo up
 cli pki init --hosts 127.0.0.2 --out ssl >/dev/null
 cli pki init --hosts 127.0.0.2 --out config/weft/other >/dev/null
@@ -41,14 +41,14 @@ printf '# %s\n' "Fingerprints of the cluster's CA and members: 0000000000000000"
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn beside_the_list_of_hosts_the_key_of_the_ca_is_enough() {
+fn inventory_and_ca_key_are_enough_to_connect() {
     let dir = tempfile::tempdir().unwrap();
     let path = format!("{}:{}", programs::directory().unwrap().display(), std::env::var("PATH").unwrap());
     let mut shell = Command::new("unshare");
-    shell.args(["--net", "--pid", "--mount-proc", "--kill-child", "sh", "-c", BESIDE_THE_LIST]);
+    shell.args(["--net", "--pid", "--mount-proc", "--kill-child", "sh", "-c", INVENTORY_SCRIPT]);
     shell.current_dir(dir.path()).env("PATH", path).env("XDG_CONFIG_HOME", dir.path().join("config"));
     let out = command::run(&mut shell).unwrap();
-    let said = out.exits(0).unwrap();
+    let text = out.exits(0).unwrap();
     for words in [
         "weft.hosts: this machine reaches no member",
         "weft.hosts: the key of this cluster's CA is not on this machine",
@@ -56,7 +56,7 @@ fn beside_the_list_of_hosts_the_key_of_the_ca_is_enough() {
         "ca.pem: found",
         "weft.hosts: it belongs to a different cluster: its fingerprints match neither the CA nor the key of https://127.0.0.2:2379",
     ] {
-        assert!(said.contains(words), "no `{words}` in {out}");
+        assert!(text.contains(words), "no `{words}` in {out}");
     }
-    assert_eq!(said.matches("cluster is healthy").count(), 2, "{out}");
+    assert_eq!(text.matches("cluster is healthy").count(), 2, "{out}");
 }

@@ -21,9 +21,9 @@ exec unshare --uts --net --mount sh -c 'hostname "${HOST%:*}"; mount -t tmpfs ru
 
 /// The operator's working directory. It contains the fake executables and the home directory of the simulated
 /// hosts.
-struct Stage(TempDir);
+struct Fixture(TempDir);
 
-impl Stage {
+impl Fixture {
     fn new(programs: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("home/.cache")).unwrap();
@@ -49,26 +49,27 @@ impl Stage {
 
 #[test]
 #[ignore = "needs tcsh: tests/run"]
-fn tcsh_and_a_login_script_without_a_line_end_are_no_obstacle() {
+fn login_works_with_tcsh_and_login_output_without_a_newline() {
     programs::tool("tcsh").unwrap();
-    let stage = Stage::new(&[]);
-    fs::write(stage.0.path().join("home/.tcshrc"), "printf 'hello \\377'\n").unwrap();
-    let out = stage.run("tcsh", "cli cluster check root@web1:2222", "");
+    let fixture = Fixture::new(&[]);
+    fs::write(fixture.0.path().join("home/.tcshrc"), "printf 'hello \\377'\n").unwrap();
+    let out = fixture.run("tcsh", "cli cluster check root@web1:2222", "");
     assert!(out.stdout.starts_with("1 host reached"), "{out}");
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
 fn a_login_script_cannot_fill_the_memory() {
-    let out = Stage::new(&[("chatty", "exec yes")]).run("chatty", "cli cluster check web1", "");
+    let out = Fixture::new(&[("chatty", "exec yes")]).run("chatty", "cli cluster check web1", "");
     assert!(out.exits(1).unwrap().contains("web1: its login scripts print more than 1 MiB"), "{out}");
 }
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn sudo_that_wants_a_terminal_has_a_cure() {
+fn sudo_requiretty_error_suggests_a_fix() {
     let sudo = "echo 'sudo: sorry, you must have a tty to run sudo' >&2; exit 1";
-    let out = Stage::new(&[("id", "echo 1000"), ("sudo", sudo)]).run("sh", "cli cluster check ops@web1", "");
+    let out =
+        Fixture::new(&[("id", "echo 1000"), ("sudo", sudo)]).run("sh", "cli cluster check ops@web1", "");
     assert!(out.exits(1).unwrap().contains("Defaults:USER !requiretty"), "{out}");
 }
 
@@ -76,27 +77,27 @@ fn sudo_that_wants_a_terminal_has_a_cure() {
 #[ignore = "needs root: tests/run"]
 fn a_password_goes_only_to_the_host_for_which_it_was_typed() {
     let sudo = r#"printf %s "$3" >&2; read -r password; echo "$password" >"$HOST.password"; exit 1"#;
-    let stage = Stage::new(&[("id", "echo 1000"), ("sudo", sudo)]);
+    let fixture = Fixture::new(&[("id", "echo 1000"), ("sudo", sudo)]);
     let line = "script --quiet --command 'cli cluster check ops@web1 ops@web2' /dev/null";
-    let out = stage.run("sh", line, "first\nsecond\n");
+    let out = fixture.run("sh", line, "first\nsecond\n");
     let mut got = ["web1", "web2"]
-        .map(|host| fs::read_to_string(stage.0.path().join(format!("{host}.password"))).unwrap());
+        .map(|host| fs::read_to_string(fixture.0.path().join(format!("{host}.password"))).unwrap());
     got.sort();
     assert_eq!(got, ["first\n", "second\n"], "{out}");
 }
 
 #[test]
-fn a_banner_is_not_taken_for_advice() {
+fn ssh_banner_is_not_shown_as_advice() {
     let ssh = "printf 'No key?\\n  ssh-keygen -t ed25519; reboot\\nroot@web1: Permission denied (publickey).\\r\\n' >&2; exit 255";
-    let out = Stage::new(&[("ssh", ssh)]).run("sh", "cli cluster check root@web1", "");
-    let said = out.exits(1).unwrap();
-    assert!(said.contains("Permission denied (publickey). Try: ssh root@web1"), "{out}");
-    assert!(!said.contains("reboot") && !out.stderr.contains("reboot"), "{out}");
+    let out = Fixture::new(&[("ssh", ssh)]).run("sh", "cli cluster check root@web1", "");
+    let text = out.exits(1).unwrap();
+    assert!(text.contains("Permission denied (publickey). Try: ssh root@web1"), "{out}");
+    assert!(!text.contains("reboot") && !out.stderr.contains("reboot"), "{out}");
 }
 
 #[test]
 fn a_command_that_is_killed_leaves_no_directory() {
     let ssh = r#"dir=${1#*=}; dir=${dir%/*}; test -d "$dir" && echo "$dir" >sockets; kill -9 $PPID"#;
     let line = r#"cli cluster check web1; dir=$(cat sockets) && while test -e "$dir"; do sleep 0.1; done"#;
-    Stage::new(&[("ssh", ssh)]).run("sh", line, "").exits(0).unwrap();
+    Fixture::new(&[("ssh", ssh)]).run("sh", line, "").exits(0).unwrap();
 }

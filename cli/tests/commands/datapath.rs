@@ -18,7 +18,7 @@ use overlay_datapath::{
     status::{Engine, Kind, Report, Source},
 };
 use tokio::runtime::Runtime;
-use weft_test_support::{programs::ours, wait::PATIENCE};
+use weft_test_support::{programs::ours, wait::TIMEOUT};
 
 /// A fake overlayd that consists only of the real status socket server.
 struct Daemon {
@@ -56,7 +56,7 @@ fn report(datapath: Kind, engine: Option<Engine>) -> Report {
         engine,
         traffic: Vec::new(),
         knows_drops: false,
-        shortcut: None,
+        fast_path: None,
     }
 }
 
@@ -84,7 +84,7 @@ impl Daemon {
 
     /// Starts `cli overlay datapath` in the daemon's folder.
     fn start(&self, line: &str) -> Child {
-        self.start_words(&format!("overlay datapath --socket s.sock {line}"))
+        self.spawn_cli(&format!("overlay datapath --socket s.sock {line}"))
     }
 
     /// Starts a capture whose time limit is long enough not to expire during the test.
@@ -92,14 +92,14 @@ impl Daemon {
         self.start(&format!("{line} --seconds 3600"))
     }
 
-    fn start_words(&self, line: &str) -> Child {
+    fn spawn_cli(&self, line: &str) -> Child {
         let mut command = Command::new(ours("cli").unwrap());
         command.args(line.split_whitespace()).current_dir(self.folder.path());
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
     }
 
     fn run(&self, line: &str) -> (i32, String, String) {
-        ended(self.start(line))
+        wait_output(self.start(line))
     }
 
     /// Passes frames to the capture as soon as one is running.
@@ -124,7 +124,7 @@ fn frame(n: u16) -> Vec<u8> {
 }
 
 /// Waits for the process to exit, and returns its exit code, stdout and stderr.
-fn ended(mut child: Child) -> (i32, String, String) {
+fn wait_output(mut child: Child) -> (i32, String, String) {
     let (mut out, mut err) = (child.stdout.take(), child.stderr.take().unwrap());
     let reader = thread::spawn(move || {
         let mut text = String::new();
@@ -144,7 +144,7 @@ fn ended(mut child: Child) -> (i32, String, String) {
 }
 
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting for {what}");
         thread::sleep(Duration::from_millis(5));
@@ -161,13 +161,13 @@ fn tcpdump(args: &str, input: Stdio) -> Vec<String> {
 }
 
 #[test]
-fn the_report_as_text_and_as_json() {
+fn report_is_printed_as_text_and_as_json() {
     let daemon = Daemon::running();
     let (code, out, err) = daemon.run("");
     assert_eq!((code, err.as_str()), (0, ""));
     assert!(out.starts_with("flannel.7: overlayd's own data path, running for "), "{out}");
     for line in ["overlay datapath --socket s.sock -o json", "-o json overlay datapath --socket s.sock"] {
-        let (code, out, err) = ended(daemon.start_words(line));
+        let (code, out, err) = wait_output(daemon.spawn_cli(line));
         assert_eq!((code, err.as_str()), (0, ""), "{line}");
         let json: serde_json::Value = serde_json::from_str(&out).unwrap();
         assert_eq!((&json["datapath"], &json["engine"]["running"]), (&"rust".into(), &true.into()));
@@ -176,7 +176,7 @@ fn the_report_as_text_and_as_json() {
 }
 
 #[test]
-fn a_stopped_engine_is_a_failure_and_the_kernel_is_not() {
+fn stopped_engine_fails_but_the_kernel_data_path_succeeds() {
     let stopped = Daemon::new(report(Kind::Rust, Some(Engine::default())));
     let (code, out, _) = stopped.run("");
     assert_eq!(code, 1);
@@ -198,7 +198,7 @@ fn a_stopped_engine_is_a_failure_and_the_kernel_is_not() {
 }
 
 #[test]
-fn a_daemon_that_is_not_there_and_words_that_make_no_sense() {
+fn missing_daemon_and_invalid_arguments_are_reported() {
     let mut daemon = Daemon::running();
     drop(daemon.serving.take());
     let (code, out, err) = daemon.run("");
@@ -223,11 +223,11 @@ fn a_daemon_that_is_not_there_and_words_that_make_no_sense() {
 
 #[test]
 #[ignore = "needs tcpdump: tests/run"]
-fn a_capture_is_what_tcpdump_reads() {
+fn capture_is_readable_by_tcpdump() {
     let daemon = Daemon::running();
     let child = daemon.start_capture("--pcap x.pcapng --packets 3");
     daemon.offer(5);
-    let (code, out, err) = ended(child);
+    let (code, out, err) = wait_output(child);
     assert_eq!((code, out.as_str()), (0, ""), "{err}");
     let size = fs::metadata(daemon.file()).unwrap().len();
     assert_eq!(err, format!("x.pcapng: 3 packets, {size} B\n"));
@@ -245,7 +245,7 @@ fn a_capture_is_what_tcpdump_reads() {
 
 #[test]
 #[ignore = "needs tcpdump: tests/run"]
-fn a_file_that_is_there_is_kept_unless_forced() {
+fn existing_file_is_overwritten_only_with_force() {
     let daemon = Daemon::running();
     fs::write(daemon.file(), "precious").unwrap();
     let (code, _, err) = daemon.run("--pcap x.pcapng");
@@ -254,7 +254,7 @@ fn a_file_that_is_there_is_kept_unless_forced() {
     assert_eq!(fs::read_to_string(daemon.file()).unwrap(), "precious");
     let child = daemon.start_capture("--pcap x.pcapng --force --packets 1 -o json");
     daemon.offer(1);
-    let (code, out, err) = ended(child);
+    let (code, out, err) = wait_output(child);
     assert_eq!((code, err.as_str()), (0, ""));
     let json: serde_json::Value = serde_json::from_str(&out).unwrap();
     assert_eq!(
@@ -266,7 +266,7 @@ fn a_file_that_is_there_is_kept_unless_forced() {
 }
 
 #[test]
-fn a_busy_daemon_and_a_folder_that_is_not_there() {
+fn capture_fails_if_another_is_running_or_the_directory_is_missing() {
     let daemon = Daemon::running();
     let reader = daemon.capture.start(100).unwrap();
     let (code, _, err) = daemon.run("--pcap x.pcapng");
@@ -281,7 +281,7 @@ fn a_busy_daemon_and_a_folder_that_is_not_there() {
 
 #[test]
 #[ignore = "needs tcpdump: tests/run"]
-fn tcpdump_reads_a_capture_as_it_comes() {
+fn capture_is_streamed_to_tcpdump() {
     let daemon = Daemon::running();
     let mut child = daemon.start_capture("--pcap -");
     let out = child.stdout.take().unwrap();
@@ -294,7 +294,7 @@ fn tcpdump_reads_a_capture_as_it_comes() {
         daemon.capture.frame(Direction::Inbound, || UNIX_EPOCH, &[&frame(1)]);
         child.try_wait().unwrap().is_some()
     });
-    let (code, _, err) = ended(child);
+    let (code, _, err) = wait_output(child);
     assert_eq!((code, err.as_str()), (0, ""));
 }
 
@@ -312,13 +312,13 @@ fn packets_in(file: &Path) -> usize {
 
 #[test]
 #[ignore = "needs tcpdump: tests/run"]
-fn an_interrupted_capture_is_a_file_all_the_same() {
+fn interrupted_capture_leaves_a_valid_file() {
     let daemon = Daemon::running();
     let child = daemon.start_capture("--pcap x.pcapng");
     daemon.offer(4);
     wait_until("four frames", || packets_in(&daemon.file()) == 4);
     kill(Pid::from_raw(i32::try_from(child.id()).unwrap()), Signal::SIGINT).unwrap();
-    let (code, _, err) = ended(child);
+    let (code, _, err) = wait_output(child);
     assert_eq!(code, 0, "{err}");
     assert!(err.starts_with("x.pcapng: 4 packets, ") && err.ends_with("; interrupted\n"), "{err}");
     assert_eq!(tcpdump(&format!("-n -r {}", daemon.file().display()), Stdio::null()).len(), 4);
@@ -327,13 +327,13 @@ fn an_interrupted_capture_is_a_file_all_the_same() {
 
 #[test]
 #[ignore = "needs tcpdump: tests/run"]
-fn a_daemon_that_ends_meanwhile_is_an_error_and_what_came_is_kept() {
+fn daemon_exit_fails_the_capture_but_keeps_its_packets() {
     let mut daemon = Daemon::running();
     let child = daemon.start_capture("--pcap x.pcapng");
     daemon.offer(4);
     wait_until("four frames", || packets_in(&daemon.file()) == 4);
     drop(daemon.serving.take());
-    let (code, _, err) = ended(child);
+    let (code, _, err) = wait_output(child);
     assert_eq!(code, 1, "{err}");
     assert!(
         err.starts_with("x.pcapng: 4 packets, ") && err.contains("\nError:  the capture was interrupted: "),
@@ -343,19 +343,19 @@ fn a_daemon_that_ends_meanwhile_is_an_error_and_what_came_is_kept() {
 }
 
 #[test]
-fn watching_ends_with_the_daemon_or_by_interruption() {
+fn watch_stops_on_sigint_or_daemon_exit() {
     let mut daemon = Daemon::running();
     let mut child = daemon.start("--watch");
     let mut out = child.stdout.take().unwrap();
     let mut first = [0; 6];
     out.read_exact(&mut first).unwrap();
     kill(Pid::from_raw(i32::try_from(child.id()).unwrap()), Signal::SIGINT).unwrap();
-    assert_eq!(ended(child).0, 0);
+    assert_eq!(wait_output(child).0, 0);
     let mut child = daemon.start("--watch -o json");
     let mut out = child.stdout.take().unwrap();
     out.read_exact(&mut first).unwrap();
     drop(daemon.serving.take());
-    let (code, _, err) = ended(child);
+    let (code, _, err) = wait_output(child);
     assert_eq!(code, 1);
     assert!(err.contains("s.sock: "), "{err}");
     drop(daemon.runtime);

@@ -15,7 +15,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 use weft_test_support::programs::ours;
-use weft_test_support::wait::PATIENCE;
+use weft_test_support::wait::TIMEOUT;
 
 /// Temporary directories for the fake binaries (`bin`) and for everything that the demo writes (`tmp`).
 struct Fixture {
@@ -82,7 +82,7 @@ impl Fixture {
     }
 
     fn wait_nothing_left(&self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         // A process's command line is briefly empty during `exec`, so require several empty results in a row.
         let mut empty = 0;
         while Instant::now() < deadline && empty < 10 {
@@ -133,7 +133,7 @@ fn keep_keeps_the_logs_of_a_failure_and_says_where() {
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn signals_take_everything_down() {
+fn signals_trigger_a_full_cleanup() {
     for (sent, code) in [(Signal::SIGINT, 130), (Signal::SIGTERM, 143), (Signal::SIGHUP, 129)] {
         let fixture = Fixture::new(STUCK);
         let (mut child, mut output) = fixture.start_until(STORES);
@@ -161,7 +161,7 @@ fn even_a_killed_demo_leaves_nothing() {
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_reader_that_goes_away_does_not_keep_it_from_cleaning_up() {
+fn cleanup_runs_even_if_the_output_pipes_are_closed() {
     let fixture = Fixture::new("exit 3");
     let mut child = fixture.command(&[]).spawn().unwrap();
     drop((child.stdout.take(), child.stderr.take()));
@@ -170,15 +170,15 @@ fn a_reader_that_goes_away_does_not_keep_it_from_cleaning_up() {
 }
 
 #[test]
-fn missing_programs_and_misuse_are_explained() {
+fn missing_binaries_and_misuse_are_explained() {
     let fixture = Fixture::new("exit 3");
     fs::remove_file(fixture.bin.path().join("overlayd")).unwrap();
     let missing = fixture.command(&[]).output().unwrap();
     assert_eq!(missing.status.code(), Some(1));
     assert!(text(&missing).contains("overlayd: the binary is missing"), "{}", text(&missing));
-    let by_hand = Command::new(ours("cli").unwrap()).args(["demo", "--stage", "/x"]).output().unwrap();
-    assert!(!by_hand.status.success());
-    assert!(text(&by_hand).contains("run `cli demo`"), "{}", text(&by_hand));
+    let manual = Command::new(ours("cli").unwrap()).args(["demo", "--stage", "/x"]).output().unwrap();
+    assert!(!manual.status.success());
+    assert!(text(&manual).contains("run `cli demo`"), "{}", text(&manual));
     let both = Command::new(ours("cli").unwrap()).args(["demo", "--keep", "--down"]).output().unwrap();
     assert_eq!(both.status.code(), Some(2), "{}", text(&both));
 }

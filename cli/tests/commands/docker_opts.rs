@@ -23,7 +23,7 @@ fn text(bytes: &[u8]) -> &str {
 }
 
 #[test]
-fn a_missing_subnet_is_said_with_what_docker_does_then() {
+fn missing_subnet_warns_about_the_effect_on_docker() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     for (input, found) in [
@@ -83,7 +83,7 @@ fn the_file_is_read_as_a_shell_reads_it() {
 }
 
 #[test]
-fn a_file_saved_on_windows_means_the_same() {
+fn windows_encodings_and_line_endings_are_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let input = "\u{feff}FLANNEL_SUBNET=172.17.11.1/24\r\nFLANNEL_MTU=1450\r\n";

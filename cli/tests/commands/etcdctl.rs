@@ -7,7 +7,7 @@
 use weft_test_support::wait::etcdctl_timeouts;
 
 use crate::support;
-use crate::support::{CommandResult, Link, SingleEtcd, cli, run, run_program, run_with_stdin};
+use crate::support::{CommandResult, EtcdctlSymlink, SingleEtcd, cli, run, run_program, run_with_stdin};
 
 /// Runs a command line with both programs; `{}` stands for the endpoint.
 fn both(
@@ -18,7 +18,7 @@ fn both(
 ) -> (CommandResult, CommandResult) {
     let cli = run_with_stdin(&cli(), ours, args, stdin);
     let etcdctl = run_with_stdin("etcdctl", theirs, args, stdin);
-    (cli.normal(ours), etcdctl.normal(theirs))
+    (cli.normalize(ours), etcdctl.normalize(theirs))
 }
 
 /// The command lines to compare. Both programs run them in this order, so that the stores' indexes match.
@@ -182,15 +182,15 @@ const USERS: &[&[&str]] = &[
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn users_of_the_v2_api_are_changed_as_by_etcdctl() {
-    let link = Link::new();
+fn v2_auth_commands_match_etcdctl() {
+    let link = EtcdctlSymlink::new();
     let link = link.path();
     let (theirs, etcd) = (SingleEtcd::start(), SingleEtcd::start());
     let (stores, mut by_cli) =
         ([SingleEtcd::start_store(), SingleEtcd::start_store()], SingleEtcd::start_store());
     let mut differences = Vec::new();
     for args in USERS {
-        let mut expected = run("etcdctl", &theirs, args).normal(&theirs);
+        let mut expected = run("etcdctl", &theirs, args).normalize(&theirs);
         // etcdctl prints one extra space per role before the role names.
         expected.stdout = expected.stdout.replace("Roles:  ", "Roles: ");
         for (program, name, server) in [
@@ -200,12 +200,12 @@ fn users_of_the_v2_api_are_changed_as_by_etcdctl() {
             // `ETCDCTL_API` also selects the API of these commands when the binary is invoked as `cli`.
             (&cli(), "store", &by_cli),
         ] {
-            let mut found = run(program, server, args).normal(server);
+            let mut found = run(program, server, args).normalize(server);
             found.stdout = found.stdout.replace("Roles:  ", "Roles: ");
             let is_on = args.ends_with(&["auth", "enable"]) && found.code == 0 && program != "etcdctl";
             // etcd 3.4 does not report its v3 authentication status, so only Weft's store triggers the
             // warning.
-            assert_eq!(found.takes_warning("v3"), is_on && name == "store", "{args:?}: {found:?}");
+            assert_eq!(found.strip_auth_warning("v3"), is_on && name == "store", "{args:?}: {found:?}");
             if found != expected {
                 differences.push(format!(
                     "{args:?}\n  {program} on {name}: {found:?}\n  etcdctl on etcd: {expected:?}"
@@ -215,7 +215,7 @@ fn users_of_the_v2_api_are_changed_as_by_etcdctl() {
     }
     assert!(differences.is_empty(), "{} differ:\n{}", differences.len(), differences.join("\n"));
     // There is no warning once both APIs require authentication.
-    assert!(run(&cli(), &by_cli, &["auth", "enable"]).takes_warning("v3"));
+    assert!(run(&cli(), &by_cli, &["auth", "enable"]).strip_auth_warning("v3"));
     by_cli.api = "3";
     assert_eq!(run(&cli(), &by_cli, &["--user", "root:secret", "user", "add", "root:secret"]).code, 0);
     let both = run(&cli(), &by_cli, &["--user", "root:secret", "auth", "enable"]);
@@ -224,7 +224,7 @@ fn users_of_the_v2_api_are_changed_as_by_etcdctl() {
 
 #[test]
 #[ignore = "needs script: tests/run"]
-fn a_password_that_is_missing_is_asked_for_and_never_shown() {
+fn missing_password_is_prompted_for_and_never_logged() {
     let store = SingleEtcd::start_store();
     for args in [&["user", "add", "root:secret"][..], &["auth", "enable"]] {
         assert_eq!(run(&cli(), &store, args).code, 0, "{args:?}");
@@ -277,9 +277,9 @@ fn every_command_asks_for_a_missing_password() {
         (save("b", "-u root --v2-username root"), "secret\nsecret\n", "Password for the v2 API: "),
     ] {
         // Run the command first on a terminal, and then without one.
-        let told = run_program("script", &["-qec", &line, "/dev/null"], passwords);
-        assert!(told.code == 0 && told.stdout.contains("Password: "), "{line}: {told:?}");
-        assert!(told.stdout.contains(shown), "{line}: {told:?}");
+        let prompted = run_program("script", &["-qec", &line, "/dev/null"], passwords);
+        assert!(prompted.code == 0 && prompted.stdout.contains("Password: "), "{line}: {prompted:?}");
+        assert!(prompted.stdout.contains(shown), "{line}: {prompted:?}");
         let refused = run_program("sh", &["-c", &line], passwords);
         assert!(refused.code != 0 && refused.stderr.contains("root: no password"), "{line}: {refused:?}");
     }
@@ -287,7 +287,7 @@ fn every_command_asks_for_a_missing_password() {
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn a_missing_value_comes_from_stdin_with_its_line_end() {
+fn omitted_value_is_read_from_stdin_including_its_newline() {
     let (ours, theirs) = (SingleEtcd::start(), SingleEtcd::start());
     for (args, stdin) in [
         (["set", "/motd"].as_slice(), "two\nlines\n"),
@@ -303,8 +303,8 @@ fn a_missing_value_comes_from_stdin_with_its_line_end() {
 
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
-fn without_a_server_the_exit_codes_are_etcdctls() {
-    let nobody = SingleEtcd::nobody();
+fn exit_codes_match_etcdctl_without_a_server() {
+    let nobody = SingleEtcd::unreachable();
     for args in [
         ["get", "/a"].as_slice(),
         &["--no-sync", "get", "/a"],
@@ -335,7 +335,7 @@ fn without_a_server_the_exit_codes_are_etcdctls() {
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn a_watch_goes_on_and_ends_with_success_when_interrupted() {
+fn watch_forever_streams_changes_and_exits_zero_on_sigint() {
     let etcd = SingleEtcd::start();
     let set = |value: &str| assert_eq!(run(&cli(), &etcd, &["set", "/w/k", value]).code, 0);
     set("0");
@@ -350,8 +350,8 @@ fn a_watch_goes_on_and_ends_with_success_when_interrupted() {
 }
 
 #[test]
-fn usage_errors_end_as_the_mirrored_program_does() {
-    let nobody = SingleEtcd::nobody();
+fn usage_errors_use_the_exit_code_of_the_replaced_program() {
+    let nobody = SingleEtcd::unreachable();
     for (args, code) in [
         (["get", "--bogus", "/a"].as_slice(), 1),
         (&["get", "/a", "extra"], 1),
@@ -376,15 +376,15 @@ fn usage_errors_end_as_the_mirrored_program_does() {
 }
 
 #[test]
-fn the_backup_of_an_etcds_files_names_ours() {
+fn etcdctl_backup_suggests_cli_backup_save() {
     let words = ["backup", "--data-dir", "/var/lib/etcd", "--backup-dir=/tmp/backup"];
-    let outcome = run(&Link::new().path(), &SingleEtcd::nobody(), &words);
+    let outcome = run(&EtcdctlSymlink::new().path(), &SingleEtcd::unreachable(), &words);
     assert!(outcome.code == 2 && outcome.stderr.contains("`cli backup save FILE`"), "{outcome:?}");
 }
 
 #[test]
-fn completions_are_scripts_of_their_shell() {
-    let nobody = SingleEtcd::nobody();
+fn completions_are_generated_for_each_shell() {
+    let nobody = SingleEtcd::unreachable();
     for (shell, sign) in [("bash", "complete -F _cli"), ("zsh", "#compdef cli"), ("fish", "complete -c cli")]
     {
         let outcome = run(&cli(), &nobody, &["completions", shell]);
@@ -399,7 +399,7 @@ fn completions_are_scripts_of_their_shell() {
 }
 
 #[test]
-fn a_closed_pipe_is_quiet() {
+fn closed_pipe_is_not_an_error() {
     let cli = cli();
     let line = format!("{cli} completions bash | head -n 1 >/dev/null; echo ${{PIPESTATUS[0]}}");
     let outcome = support::run_program("bash", &["-c", &line], "");

@@ -5,7 +5,8 @@
 //! Needs Debian's packages `etcd-server` and `etcd-client`; without them the tests fail.
 
 use crate::support::{
-    CommandResult, Link, RunningCommand, SingleEtcd, cli, run, run_program, run_with_stdin, wait_for,
+    CommandResult, EtcdctlSymlink, RunningCommand, SingleEtcd, cli, run, run_program, run_with_stdin,
+    wait_for,
 };
 
 fn start() -> SingleEtcd {
@@ -21,11 +22,11 @@ fn start_store() -> SingleEtcd {
 }
 
 /// Maps the values that differ between servers (decimal and hexadecimal IDs, and URLs) to fixed placeholders.
-struct Names(Vec<(String, &'static str)>);
+struct Placeholders(Vec<(String, &'static str)>);
 
-impl Names {
+impl Placeholders {
     /// Queries the server's IDs, and grants a lease that commands can refer to as `LEASE`.
-    fn of(etcd: &SingleEtcd) -> Self {
+    fn for_server(etcd: &SingleEtcd) -> Self {
         let number = |text: &str, name: &str| -> u64 {
             let rest = text.split_once(name).unwrap().1;
             rest[..rest.find(|c: char| !c.is_ascii_digit()).unwrap()].parse().unwrap()
@@ -48,7 +49,7 @@ impl Names {
     }
 
     /// Substitutes the placeholders in a result, masks durations, and removes the log lines of etcd's client.
-    fn normal(&self, outcome: CommandResult) -> CommandResult {
+    fn normalize(&self, outcome: CommandResult) -> CommandResult {
         let clean = |text: String| {
             let text = self.0.iter().fold(text, |text, (id, name)| text.replace(id, name));
             let lines = text.lines().filter(|line| !line.starts_with("{\"level\":"));
@@ -206,7 +207,7 @@ const EQUAL_BUT_FOR_STDERR: &[(&[&str], &str)] = &[
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn every_command_prints_and_exits_as_etcdctl() {
-    let (link, theirs) = (Link::new(), start());
+    let (link, theirs) = (EtcdctlSymlink::new(), start());
     let expected = outcomes("etcdctl", &theirs);
     for server in [start(), start_store()] {
         let differences: Vec<_> = outcomes(&link.path(), &server)
@@ -221,11 +222,11 @@ fn every_command_prints_and_exits_as_etcdctl() {
 
 /// Runs all command lines with one program and returns the normalized results.
 fn outcomes(program: &str, server: &SingleEtcd) -> Vec<(&'static [&'static str], CommandResult)> {
-    let names = Names::of(server);
+    let names = Placeholders::for_server(server);
     let run = |(args, stdin): &(&'static [&'static str], &str)| {
         let words = names.in_arguments(args);
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        (*args, names.normal(run_with_stdin(program, server, &words, stdin)))
+        (*args, names.normalize(run_with_stdin(program, server, &words, stdin)))
     };
     let without_stderr = |(args, mut outcome): (_, CommandResult)| {
         assert!(outcome.code == 0 || !outcome.stderr.is_empty(), "{args:?}: {outcome:?}");
@@ -313,17 +314,17 @@ const USERS: &[&[&str]] = &[
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn users_are_managed_as_by_etcdctl() {
-    let link = Link::new();
+fn auth_commands_match_etcdctl() {
+    let link = EtcdctlSymlink::new();
     let ours = link.path();
     let outcomes = |program: &str, server: &SingleEtcd| {
-        let names = Names::of(server);
+        let names = Placeholders::for_server(server);
         let run = |args: &&'static [&'static str]| {
             let mut outcome = run(program, server, args);
-            let is_warned = outcome.takes_warning("v2");
+            let is_warned = outcome.strip_auth_warning("v2");
             let is_on = *args == ["auth", "enable"] && outcome.code == 0 && program == ours;
             assert_eq!(is_warned, is_on, "{args:?}: {outcome:?}");
-            (*args, names.normal(outcome))
+            (*args, names.normalize(outcome))
         };
         USERS.iter().map(run).collect::<Vec<_>>()
     };
@@ -346,8 +347,8 @@ fn users_are_managed_as_by_etcdctl() {
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn the_state_of_a_member_is_shown_as_by_etcdctl() {
-    let (link, etcd) = (Link::new(), start());
+fn member_and_endpoint_status_match_etcdctl() {
+    let (link, etcd) = (EtcdctlSymlink::new(), start());
     assert_eq!(run(&link.path(), &etcd, &["put", "a", "b"]).code, 0);
     // Flush etcd's database now. A later flush would change its size between two responses.
     assert_eq!(run("etcdctl", &etcd, &["defrag"]).code, 0);
@@ -366,8 +367,8 @@ fn the_state_of_a_member_is_shown_as_by_etcdctl() {
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn a_snapshot_is_told_as_by_etcdctl() {
-    let (link, dir) = (Link::new(), tempfile::tempdir().unwrap());
+fn snapshot_commands_match_etcdctl() {
+    let (link, dir) = (EtcdctlSymlink::new(), tempfile::tempdir().unwrap());
     for (name, server) in [("theirs.db", start()), ("ours.db", start_store())] {
         let file = dir.path().join(name).display().to_string();
         for args in [["put", "a", "b"], ["put", "a", "c"], ["snapshot", "save", file.as_str()]] {
@@ -390,9 +391,9 @@ fn a_snapshot_is_told_as_by_etcdctl() {
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn alarms_are_shown_and_disarmed_as_by_etcdctl() {
-    let (link, ours, theirs) = (Link::new(), start(), start());
-    let (our_names, their_names) = (Names::of(&ours), Names::of(&theirs));
+fn alarm_commands_match_etcdctl() {
+    let (link, ours, theirs) = (EtcdctlSymlink::new(), start(), start());
+    let (our_names, their_names) = (Placeholders::for_server(&ours), Placeholders::for_server(&theirs));
     // Raise one alarm at a time, because etcd lists multiple alarms in arbitrary order.
     for (member, alarm) in [(5, "NOSPACE"), (6, "CORRUPT")] {
         for etcd in [&ours, &theirs] {
@@ -406,8 +407,8 @@ fn alarms_are_shown_and_disarmed_as_by_etcdctl() {
             &["alarm", "disarm"],
             &["alarm", "list"],
         ] {
-            let cli = our_names.normal(run(&link.path(), &ours, args));
-            assert_eq!(cli, their_names.normal(run("etcdctl", &theirs, args)), "{args:?}");
+            let cli = our_names.normalize(run(&link.path(), &ours, args));
+            assert_eq!(cli, their_names.normalize(run("etcdctl", &theirs, args)), "{args:?}");
         }
     }
 }
@@ -415,7 +416,7 @@ fn alarms_are_shown_and_disarmed_as_by_etcdctl() {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn a_watch_prints_what_etcdctl_prints() {
-    let (link, ours, theirs) = (Link::new(), start(), start());
+    let (link, ours, theirs) = (EtcdctlSymlink::new(), start(), start());
     let watched = |program: &str, etcd: &SingleEtcd| {
         let done = |args: &[&str]| assert_eq!(run("etcdctl", etcd, args).code, 0);
         done(&["put", "w/a", "1"]);
@@ -439,9 +440,9 @@ fn a_watch_prints_what_etcdctl_prints() {
         assert_eq!(watch.interrupt(), None, "the signal ends it");
         printed
     };
-    let names = (Names::of(&ours), Names::of(&theirs));
-    let normal = |names: &Names, lines: Vec<String>| {
-        names.normal(CommandResult { stdout: lines.join("\n"), stderr: String::new(), code: 0 }).stdout
+    let names = (Placeholders::for_server(&ours), Placeholders::for_server(&theirs));
+    let normal = |names: &Placeholders, lines: Vec<String>| {
+        names.normalize(CommandResult { stdout: lines.join("\n"), stderr: String::new(), code: 0 }).stdout
     };
     let (cli, etcdctl) = (watched(&link.path(), &ours), watched("etcdctl", &theirs));
     assert_eq!(normal(&names.0, cli), normal(&names.1, etcdctl));
@@ -450,7 +451,7 @@ fn a_watch_prints_what_etcdctl_prints() {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn locks_and_elections_are_shared_with_etcdctl() {
-    let (link, etcd) = (Link::new(), start());
+    let (link, etcd) = (EtcdctlSymlink::new(), start());
     let link = link.path();
     let keys = |name: &str| {
         run("etcdctl", &etcd, &["get", "--prefix", name, "--keys-only"]).stdout.lines().count() / 2
@@ -463,7 +464,7 @@ fn locks_and_elections_are_shared_with_etcdctl() {
         for program in [link.as_str(), "etcdctl", &link] {
             let mut next = RunningCommand::start(program, &etcd, command);
             wait_for("the next contender to join the queue", || keys(&name) == 2);
-            assert!(next.is_silent(), "{program} does not wait");
+            assert!(next.has_no_output(), "{program} does not wait");
             assert_eq!(holder.interrupt(), Some(0));
             let line = next.lines(2);
             assert!(line[0].starts_with(&name) && line[1] == value, "{line:?}");
@@ -481,7 +482,7 @@ fn locks_and_elections_are_shared_with_etcdctl() {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn a_lock_is_held_while_a_command_runs() {
-    let (link, etcd) = (Link::new(), start());
+    let (link, etcd) = (EtcdctlSymlink::new(), start());
     let script = "echo $ETCD_LOCK_KEY; exit 3";
     let outcome = run(&link.path(), &etcd, &["lock", "l", "--ttl=1000", "--", "sh", "-c", script]);
     assert_eq!((outcome.code, outcome.stdout.starts_with("l/")), (3, true), "{outcome:?}");
@@ -493,7 +494,7 @@ fn a_lock_is_held_while_a_command_runs() {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn an_observer_sees_each_leader() {
-    let (link, etcd) = (Link::new(), start());
+    let (link, etcd) = (EtcdctlSymlink::new(), start());
     let mut observers = [link.path().as_str(), "etcdctl"]
         .map(|program| RunningCommand::start(program, &etcd, &["elect", "-l", "e"]));
     for leader in ["one", "two"] {
@@ -510,8 +511,8 @@ fn an_observer_sees_each_leader() {
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn the_variable_decides_between_the_two_apis() {
-    let (link, mut etcd) = (Link::new(), SingleEtcd::start());
+fn etcdctl_api_variable_selects_the_api() {
+    let (link, mut etcd) = (EtcdctlSymlink::new(), SingleEtcd::start());
     let link = link.path();
     for api in ["2", ""] {
         etcd.api = api;
@@ -540,24 +541,24 @@ fn the_variable_decides_between_the_two_apis() {
 }
 
 #[test]
-fn what_is_missing_is_refused_by_name() {
-    let (link, mut nobody) = (Link::new(), SingleEtcd::nobody());
+fn unsupported_features_are_rejected_with_a_hint() {
+    let (link, mut nobody) = (EtcdctlSymlink::new(), SingleEtcd::unreachable());
     nobody.api = "3";
-    for (args, says) in [
+    for (args, expected) in [
         (["make-mirror", "x"].as_slice(), "make-mirror is not supported: "),
         (&["get", "a", "--discovery-srv", "example.com"], "--endpoints"),
         (&["get", "a", "--insecure-skip-tls-verify"], "--cacert"),
         (&["watch", "-i"], "--interactive"),
     ] {
         let outcome = run(&link.path(), &nobody, args);
-        assert!(outcome.code == 4 && outcome.stderr.contains(says), "{args:?}: {outcome:?}");
+        assert!(outcome.code == 4 && outcome.stderr.contains(expected), "{args:?}: {outcome:?}");
     }
 }
 
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
-fn without_a_server_the_exit_codes_are_etcdctls() {
-    let (link, mut nobody) = (Link::new(), SingleEtcd::nobody());
+fn exit_codes_match_etcdctl_without_a_server() {
+    let (link, mut nobody) = (EtcdctlSymlink::new(), SingleEtcd::unreachable());
     nobody.api = "3";
     for args in [
         ["get", "a"].as_slice(),
@@ -579,14 +580,14 @@ fn without_a_server_the_exit_codes_are_etcdctls() {
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn a_value_is_whole_for_a_program_and_harmless_on_a_terminal() {
+fn values_are_raw_in_a_pipe_and_escaped_on_a_terminal() {
     let etcd = start();
     let value = "one\ttwo\n\u{1b}]0;title\u{7}";
     assert_eq!(run(&cli(), &etcd, &["kv", "put", "a", value]).code, 0);
     let args = ["kv", "get", "a", "--print-value-only"];
     assert_eq!(run(&cli(), &etcd, &args).stdout, format!("{value}\n"));
     let message = ["get", "a", "-w", "protobuf"];
-    assert_eq!(run(&Link::new().path(), &etcd, &message), run("etcdctl", &etcd, &message));
+    assert_eq!(run(&EtcdctlSymlink::new().path(), &etcd, &message), run("etcdctl", &etcd, &message));
     // `script` gives the command a terminal.
     let program = format!("{} --endpoints {}", cli(), etcd.url);
     let command = format!("{program} {}", args.join(" "));
@@ -601,8 +602,8 @@ fn a_value_is_whole_for_a_program_and_harmless_on_a_terminal() {
 /// Some published guides put a command's options before the command.
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn options_may_stand_before_the_command() {
-    let (etcd, link) = (start(), Link::new());
+fn options_may_precede_the_command() {
+    let (etcd, link) = (start(), EtcdctlSymlink::new());
     assert_eq!(run(&cli(), &etcd, &["kv", "put", "/a", "1"]).code, 0);
     for (program, args) in [
         (link.path(), &["--prefix", "--keys-only=true", "get", "/"][..]),
@@ -617,7 +618,7 @@ fn options_may_stand_before_the_command() {
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn the_speed_is_checked_and_nothing_stays_behind() {
+fn check_perf_reports_and_deletes_its_keys() {
     let etcd = start();
     let check = ["check", "perf", "--duration=1", "--auto-compact", "--auto-defrag"];
     let outcome = run(&cli(), &etcd, &check);

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use weft_test_support::held_port::HeldPort;
 
-use crate::support::{CommandResult, Link, SingleEtcd, cli, run, wait_for};
+use crate::support::{CommandResult, EtcdctlSymlink, SingleEtcd, cli, run, wait_for};
 
 /// Returns the ID, status, name and peer URL of each member.
 fn members(etcd: &SingleEtcd) -> Vec<[String; 4]> {
@@ -20,7 +20,7 @@ fn members(etcd: &SingleEtcd) -> Vec<[String; 4]> {
 
 /// Masks IDs and ports in a command's result, and removes the log lines of etcd's client. Member lists are
 /// sorted, because their original order depends on the IDs.
-fn normal(outcome: &CommandResult) -> CommandResult {
+fn normalize(outcome: &CommandResult) -> CommandResult {
     let clean = |text: &str| {
         let mut words = String::new();
         let mut rest = text;
@@ -29,12 +29,12 @@ fn normal(outcome: &CommandResult) -> CommandResult {
             let (number, after) =
                 from.split_at(from.find(|c: char| !c.is_ascii_hexdigit()).unwrap_or(from.len()));
             words.push_str(before);
-            let is_own = number.len() > 10 || words.ends_with("127.0.0.1:");
+            let is_id_or_port = number.len() > 10 || words.ends_with("127.0.0.1:");
             // Remove the padding before a short ID.
-            while is_own && words.ends_with("  ") {
+            while is_id_or_port && words.ends_with("  ") {
                 words.pop();
             }
-            words.push_str(if is_own { "*" } else { number });
+            words.push_str(if is_id_or_port { "*" } else { number });
             rest = after;
         }
         let words = words + rest;
@@ -122,7 +122,7 @@ const V2: &[&[&str]] = &[
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn every_command_prints_and_exits_as_etcdctl() {
-    let link = Link::new();
+    let link = EtcdctlSymlink::new();
     let mut differences = Vec::new();
     for (api, commands) in [("3", V3), ("2", V2)] {
         let mut servers =
@@ -146,7 +146,7 @@ fn every_command_prints_and_exits_as_etcdctl() {
                 }
                 let args: Vec<String> =
                     args.iter().map(|arg| arg.replace("PEER", &peer).replace("NEW", &new)).collect();
-                normal(&run(&program, &etcd, &args.iter().map(String::as_str).collect::<Vec<_>>()))
+                normalize(&run(&program, &etcd, &args.iter().map(String::as_str).collect::<Vec<_>>()))
             });
             outcomes.collect::<Vec<_>>()
         });
@@ -170,14 +170,14 @@ fn free_url() -> String {
 }
 
 /// A member that was started with printed settings; it is killed when this is dropped.
-struct Joined {
+struct JoinedMember {
     process: Child,
     /// The member's client URL.
     url: String,
     _data: tempfile::TempDir,
 }
 
-impl Joined {
+impl JoinedMember {
     /// Starts a member with the variables in `printed`, and with defaults for the required variables that it
     /// lacks.
     fn start(program: &str, printed: &str, peer_url: &str) -> Self {
@@ -205,7 +205,7 @@ impl Joined {
     }
 }
 
-impl Drop for Joined {
+impl Drop for JoinedMember {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -220,7 +220,7 @@ fn wait_started(etcd: &SingleEtcd, name: &str) {
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn members_start_with_what_is_printed_and_a_dead_one_is_replaced() {
+fn added_and_replaced_members_start_with_the_printed_settings() {
     // `tests/store/replace.rs` tests the same commands against Weft's store.
     let program = "etcd";
     let etcd = SingleEtcd::start();
@@ -234,8 +234,8 @@ fn members_start_with_what_is_printed_and_a_dead_one_is_replaced() {
         let mut stdout = String::new();
         wait_for("the members to be connected", || {
             let outcome = run(&cli(), &etcd, args);
-            let may_pass = ["unhealthy cluster", "HTTP status 500", "in sync with leader"];
-            let is_expected = may_pass.iter().any(|words| outcome.stderr.contains(words));
+            let transient = ["unhealthy cluster", "HTTP status 500", "in sync with leader"];
+            let is_expected = transient.iter().any(|words| outcome.stderr.contains(words));
             assert!(outcome.code == 0 || is_expected, "{args:?}: {outcome:?}");
             stdout = outcome.stdout;
             outcome.code == 0
@@ -246,32 +246,35 @@ fn members_start_with_what_is_printed_and_a_dead_one_is_replaced() {
 
     // Add a voting member through the v2 API.
     let peer_url = free_url();
-    let second = Joined::start(program, &ok(&["member", "add", "second", &peer_url]), &peer_url);
+    let second = JoinedMember::start(program, &ok(&["member", "add", "second", &peer_url]), &peer_url);
     wait_started(&etcd, "second");
     // Add a learner through the v3 API, and promote it once it has caught up.
     let peer_url = free_url();
     let printed = settled(&["member", "add", "third", "--learner", &format!("--peer-urls={peer_url}")]);
-    let third = Joined::start(program, &printed, &peer_url);
+    let third = JoinedMember::start(program, &printed, &peer_url);
     wait_started(&etcd, "third");
     let id = members(&etcd).into_iter().find(|member| member[2] == "third").unwrap()[0].clone();
-    let said = settled(&["member", "promote", &id]);
-    assert!(said.starts_with(&format!("Member {id:>16} promoted in cluster ")), "{said}");
+    let output = settled(&["member", "promote", &id]);
+    assert!(output.starts_with(&format!("Member {id:>16} promoted in cluster ")), "{output}");
 
     let (new, refused) = (free_url(), |args: &[&str]| {
         let outcome = run(&cli(), &etcd, &[&["member", "replace"], args].concat());
         assert_eq!((outcome.code, outcome.stdout.as_str()), (1, ""), "{outcome:?}");
         outcome.stderr
     });
-    let said = refused(&["third", "--peer-url", &new]);
-    assert!(said.contains(&format!("third ({id}) still answers: stop it first")), "{said}");
+    let output = refused(&["third", "--peer-url", &new]);
+    assert!(output.contains(&format!("third ({id}) still answers: stop it first")), "{output}");
     let client_url = third.url.clone();
     drop(third);
-    let said = refused(&["thrid", "--peer-url", &new, "-w", "json"]);
-    assert!(said.contains("no member is called thrid: the members are ") && said.contains(&id), "{said}");
+    let output = refused(&["thrid", "--peer-url", &new, "-w", "json"]);
+    assert!(
+        output.contains("no member is called thrid: the members are ") && output.contains(&id),
+        "{output}"
+    );
 
     let printed = ok(&["member", "replace", "third", "--peer-url", &new]);
     assert!(printed.contains(&format!("ETCD_ADVERTISE_CLIENT_URLS=\"{client_url}\"\n")), "{printed}");
-    let third = Joined::start(program, &printed, "");
+    let third = JoinedMember::start(program, &printed, "");
     wait_started(&etcd, "third");
     assert!(members(&etcd).iter().all(|member| member[0] != id), "the dead member is still there");
     wait_for("the new member to have the keys", || {
@@ -281,15 +284,15 @@ fn members_start_with_what_is_printed_and_a_dead_one_is_replaced() {
 
     // With only two members left, losing one loses the quorum, so it cannot be replaced.
     let id = members(&etcd).into_iter().find(|member| member[2] == "third").unwrap()[0].clone();
-    let mut said = String::new();
+    let mut output = String::new();
     wait_for("the removal", || {
         let outcome = run(&cli(), &etcd, &["member", "remove", &id]);
-        said += &outcome.stdout;
+        output += &outcome.stdout;
         // etcd may apply the removal and still return an error.
         outcome.code == 0 || outcome.stderr.contains("Couldn't find a member")
     });
-    assert!(said.is_empty() || said == format!("Removed member {id} from cluster\n"), "{said}");
+    assert!(output.is_empty() || output == format!("Removed member {id} from cluster\n"), "{output}");
     drop(second);
-    let said = refused(&["second", "--peer-url", &free_url()]);
-    assert!(said.contains("1 of 2 members answer, but 2 are needed to change the members"), "{said}");
+    let output = refused(&["second", "--peer-url", &free_url()]);
+    assert!(output.contains("1 of 2 members answer, but 2 are needed to change the members"), "{output}");
 }

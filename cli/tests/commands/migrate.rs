@@ -17,7 +17,7 @@ fn keys(store: &SingleEtcd) -> Vec<(String, String)> {
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn keys_move_and_changes_follow_until_the_switch() {
+fn keys_are_copied_and_changes_replicated_until_interrupted() {
     let (old, new) = (SingleEtcd::start(), SingleEtcd::start_store());
     let at = |store: &SingleEtcd, args: &[&str]| {
         let outcome = run("etcdctl", store, args);
@@ -38,12 +38,12 @@ fn keys_move_and_changes_follow_until_the_switch() {
     let outcome = run(&cli(), &new, &once);
     assert!(outcome.code == 0 && outcome.stdout.contains("Copied "), "{outcome:?}");
     assert_eq!(keys(&new), keys(&old));
-    let lives_on = |store: &SingleEtcd, key| {
+    let assert_ttl_kept = |store: &SingleEtcd, key| {
         let shown = at(store, &["-o", "extended", "get", key]);
         let ttl = shown.lines().find_map(|line| line.strip_prefix("TTL: ")).unwrap().parse::<u64>();
         assert!((100_000 - LONG.as_secs()..=100_000).contains(&ttl.unwrap()), "{shown}");
     };
-    lives_on(&new, "/short");
+    assert_ttl_kept(&new, "/short");
     // A new in-order key must sort after the copied ones.
     assert!(new.post("/v2/keys/queue?value=x", "").contains(" 201 "));
     let names = |store: &SingleEtcd| {
@@ -72,7 +72,7 @@ fn keys_move_and_changes_follow_until_the_switch() {
     let back = run(&cli(), &old, &["migrate", "--from", &new.url, "--once", "--overwrite"]);
     assert!(back.code == 0 && back.stdout.contains("Copied "), "{back:?}");
     assert_eq!(keys(&old), keys(&new));
-    lives_on(&old, "/written/here");
+    assert_ttl_kept(&old, "/written/here");
 }
 
 /// Returns the output of `etcdctl get` for a key.
@@ -82,7 +82,7 @@ fn value(store: &SingleEtcd, key: &str) -> String {
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn hidden_names_are_found_where_that_is_possible_and_can_be_named() {
+fn hidden_keys_are_discovered_from_history_or_given_as_prefixes() {
     for old in [SingleEtcd::start(), SingleEtcd::start_store()] {
         let set = |key: &str, value: &str| {
             assert_eq!(run("etcdctl", &old, &["set", key, value]).code, 0, "{key}");
@@ -102,18 +102,18 @@ fn hidden_names_are_found_where_that_is_possible_and_can_be_named() {
         let from = ["migrate", "--from", &old.url];
         let new = SingleEtcd::start_store();
         let once = run(&cli(), &new, &[&from[..], &["--once"]].concat());
-        let told: Vec<&str> = once.stdout.lines().filter(|line| line.contains("begins with _")).collect();
+        let notes: Vec<&str> = once.stdout.lines().filter(|line| line.contains("begins with _")).collect();
         assert!(
-            told.len() == 1
-                && told[0].contains("found and copied: /jobs/_busy)")
-                && told[0].contains("cli store dump --hidden"),
+            notes.len() == 1
+                && notes[0].contains("found and copied: /jobs/_busy)")
+                && notes[0].contains("cli store dump --hidden"),
             "{once:?}"
         );
         assert_eq!([value(&new, "/jobs/_busy/2"), value(&new, "/jobs/_quiet")], ["1\n", ""]);
 
         // Pass the hidden keys that were not discovered as prefixes, except `/jobs/_quiet`.
-        let places = ["--overwrite", "--prefix=/", "--prefix=/_quiet", "--prefix=/_quiet/b/_deep"];
-        let mut following = RunningCommand::start(&cli(), &new, &[&from[..], &places].concat());
+        let prefix_args = ["--overwrite", "--prefix=/", "--prefix=/_quiet", "--prefix=/_quiet/b/_deep"];
+        let mut following = RunningCommand::start(&cli(), &new, &[&from[..], &prefix_args].concat());
         let lines = following.lines(3);
         assert!(lines[1].contains("/_quiet, /_quiet/b/_deep, /jobs/_busy"), "{lines:?}");
         assert_eq!([value(&new, "/_quiet/a"), value(&new, "/_quiet/b/_deep")], ["1\n", "1\n"]);
@@ -133,7 +133,7 @@ fn hidden_names_are_found_where_that_is_possible_and_can_be_named() {
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn several_places_are_followed_and_nothing_beside_them() {
+fn only_the_given_prefixes_are_replicated() {
     let (old, new) = (SingleEtcd::start(), SingleEtcd::start_store());
     let set =
         |key: &str, value: &str| assert_eq!(run("etcdctl", &old, &["set", key, value]).code, 0, "{key}");
@@ -154,7 +154,7 @@ fn several_places_are_followed_and_nothing_beside_them() {
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn what_is_not_copied_is_named() {
+fn data_that_is_not_copied_is_reported() {
     let (old, new) = (SingleEtcd::start(), SingleEtcd::start_store());
     let args = ["migrate", "--from", &old.url, "--once"];
     let plain = run(&cli(), &new, &args);

@@ -89,7 +89,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[test]
-fn the_tutorials_two_commands() {
+fn tutorial_commands_create_a_ca_and_a_server_certificate() {
     let dir = tutorial();
     let dir = dir.path();
     shell(
@@ -236,7 +236,7 @@ fn every_mistake_names_the_file_and_the_field() {
 }
 
 #[test]
-fn a_key_stays_where_it_was_made() {
+fn genkey_and_sign_produce_a_matching_key_and_certificate() {
     let dir = tutorial();
     let dir = dir.path();
     ok(dir, "pki gencert -initca -out . ca-csr.json");
@@ -250,7 +250,7 @@ fn a_key_stays_where_it_was_made() {
 }
 
 #[test]
-fn json_keeps_what_is_there_and_passes_failures_on() {
+fn json_protects_existing_files_and_reports_upstream_errors() {
     let dir = tutorial();
     let dir = dir.path();
     let envelope = ok(dir, "pki gencert -initca ca-csr.json");
@@ -286,7 +286,7 @@ fn json_keeps_what_is_there_and_passes_failures_on() {
 }
 
 #[test]
-fn init_makes_a_whole_cluster_and_guards_it() {
+fn init_creates_all_certificates_and_protects_existing_files() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let listed = ok(dir, &format!("pki init --hosts {HOSTS} --out a/ssl"));
@@ -359,7 +359,7 @@ fn init_makes_a_whole_cluster_and_guards_it() {
 }
 
 #[test]
-fn inspect_tells_right_from_wrong() {
+fn inspect_detects_mismatched_keys_and_unreadable_files() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     ok(dir, "pki init --hosts 10.0.0.1 --out . --key-algo ecdsa");
@@ -416,7 +416,7 @@ fn inspect_tells_right_from_wrong() {
 
 #[test]
 #[ignore = "needs openssl: tests/run"]
-fn a_list_of_revoked_certificates_grows_and_openssl_trusts_it() {
+fn revoke_extends_a_crl_that_openssl_verifies() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     for out in ["ssl", "other"] {

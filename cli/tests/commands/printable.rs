@@ -9,7 +9,7 @@ const PREFIX: &str = "/coreos.com/network";
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn a_report_cannot_fake_a_whole_mesh() {
+fn host_report_cannot_forge_the_ping_mesh_summary() {
     let etcd = SingleEtcd::start();
     let set = |key: &str, value: &str| {
         assert_eq!(run("etcdctl", &etcd, &["set", &format!("{PREFIX}/{key}"), value]).code, 0);
@@ -21,7 +21,7 @@ fn a_report_cannot_fake_a_whole_mesh() {
     let longest = MAX_DURATION.as_millis().to_string();
     let args = ["ping-mesh", "--count", "1", "--interval-ms", "0", "--timeout-ms", &longest];
     let outcome = std::thread::scope(|scope| {
-        let asked = scope.spawn(|| run(&cli(), &etcd, &args));
+        let ping_mesh = scope.spawn(|| run(&cli(), &etcd, &args));
         let mut id = String::new();
         wait_for("the request", || {
             let listed = run("etcdctl", &etcd, &["ls", &format!("{PREFIX}/mesh/requests")]);
@@ -36,7 +36,7 @@ fn a_report_cannot_fake_a_whole_mesh() {
             );
             set(&format!("mesh/results/{id}/172.17.{host}.0-24"), &report);
         }
-        asked.join().unwrap()
+        ping_mesh.join().unwrap()
     });
     assert_eq!(outcome.code, 1, "{outcome:?}");
     let forged = r#""\u001b[2J\u009b1;1H\nmesh is complete: 2 hosts, 2 of 2 paths\n""#;
@@ -58,7 +58,7 @@ mesh is broken: 2 hosts, 0 of 2 paths
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
-fn a_value_is_whole_for_a_program_and_harmless_on_a_terminal() {
+fn values_are_raw_in_a_pipe_and_escaped_on_a_terminal() {
     let etcd = SingleEtcd::start();
     let value = "one\ttwo\n\u{1b}]0;title\u{7}\u{9b}2Jthree";
     assert_eq!(run("etcdctl", &etcd, &["set", "/a", value]).code, 0);

@@ -10,7 +10,7 @@ use std::{
 };
 
 use weft_test_support::held_port::HeldPort;
-use weft_test_support::wait::{PATIENCE, etcdctl_timeouts, eventually};
+use weft_test_support::wait::{TIMEOUT, etcdctl_timeouts, eventually};
 
 /// Returns the path of the `cli` binary under test.
 pub(crate) fn cli() -> String {
@@ -18,9 +18,9 @@ pub(crate) fn cli() -> String {
 }
 
 /// A temporary symlink named `etcdctl` that points to `cli`.
-pub(crate) struct Link(tempfile::TempDir);
+pub(crate) struct EtcdctlSymlink(tempfile::TempDir);
 
-impl Link {
+impl EtcdctlSymlink {
     pub(crate) fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         symlink(cli(), folder.path().join("etcdctl")).unwrap();
@@ -105,7 +105,7 @@ impl SingleEtcd {
     }
 
     /// Returns an endpoint on which nothing listens.
-    pub(crate) fn nobody() -> Self {
+    pub(crate) fn unreachable() -> Self {
         Self { process: None, url: "http://127.0.0.1:1".to_owned(), api: "2", folder: None }
     }
 }
@@ -129,7 +129,7 @@ pub(crate) struct CommandResult {
 
 impl CommandResult {
     /// Masks the values that differ between servers: ports, IDs and expiry times.
-    pub(crate) fn normal(&self, etcd: &SingleEtcd) -> Self {
+    pub(crate) fn normalize(&self, etcd: &SingleEtcd) -> Self {
         let clean = |text: &str| {
             let mut words = text.replace(&etcd.url, "URL");
             for (begin, ends) in [("\"expiration\":\"", '"'), ("peerURLs=", ' '), ("member ", ' ')] {
@@ -153,13 +153,13 @@ impl CommandResult {
 }
 
 /// Replaces each nonzero number that follows `label` with `*`.
-fn without_numbers_after(text: &str, words: &str) -> String {
-    let mut parts = text.split(words);
+fn without_numbers_after(text: &str, label: &str) -> String {
+    let mut parts = text.split(label);
     let mut out = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let rest = part.trim_start_matches(|c: char| c.is_ascii_digit());
         let number = &part[..part.len() - rest.len()];
-        out.extend([words, if number.trim_matches('0').is_empty() { number } else { "*" }, rest]);
+        out.extend([label, if number.trim_matches('0').is_empty() { number } else { "*" }, rest]);
     }
     out
 }
@@ -211,7 +211,7 @@ fn finish(mut command: Command, stdin: &str) -> CommandResult {
     // Kill a command that hangs, so that the test can show its output.
     let pid = nix::unistd::Pid::from_raw(i32::try_from(child.id()).unwrap());
     let guard = std::thread::spawn(move || {
-        if finished.recv_timeout(PATIENCE).is_err_and(|e| e == mpsc::RecvTimeoutError::Timeout) {
+        if finished.recv_timeout(TIMEOUT).is_err_and(|e| e == mpsc::RecvTimeoutError::Timeout) {
             let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL);
         }
     });
@@ -242,11 +242,11 @@ impl RunningCommand {
 
     /// Waits for the next `count` lines of output.
     pub(crate) fn lines(&mut self, count: usize) -> Vec<String> {
-        (0..count).map(|_| self.lines.recv_timeout(PATIENCE).expect("no further line in time")).collect()
+        (0..count).map(|_| self.lines.recv_timeout(TIMEOUT).expect("no further line in time")).collect()
     }
 
     /// Returns whether the command has printed nothing since the last line that was read.
-    pub(crate) fn is_silent(&self) -> bool {
+    pub(crate) fn has_no_output(&self) -> bool {
         self.lines.try_recv().is_err()
     }
 
@@ -274,7 +274,7 @@ impl Drop for RunningCommand {
 impl CommandResult {
     /// Removes the warning about the unprotected `other` API, which `cli` prints after `auth enable` and
     /// etcdctl does not. Returns whether the warning was present.
-    pub(crate) fn takes_warning(&mut self, other: &str) -> bool {
+    pub(crate) fn strip_auth_warning(&mut self, other: &str) -> bool {
         let end = format!("still read and write every {other} key");
         let is_there = self.stderr.starts_with("warning: only ")
             && self.stderr.contains(&end)
@@ -291,5 +291,5 @@ impl CommandResult {
 /// # Panics
 /// When it does not hold in time.
 pub(crate) fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    eventually(what, PATIENCE, || condition().then_some(()));
+    eventually(what, TIMEOUT, || condition().then_some(()));
 }

@@ -24,10 +24,10 @@ use overlay_api::config::UsageError;
 use weft_test_support::{command, programs::ours};
 
 /// The flags, fixed values and subcommands that each command accepts.
-type Words = BTreeMap<String, BTreeSet<String>>;
+type AcceptedArgs = BTreeMap<String, BTreeSet<String>>;
 
-fn read_list(text: &str) -> Words {
-    let mut list = Words::new();
+fn read_list(text: &str) -> AcceptedArgs {
+    let mut list = AcceptedArgs::new();
     for paragraph in text.split("\n\n") {
         let (commands, words) = paragraph.split_once(':').unwrap();
         for command in commands.split(',') {
@@ -40,7 +40,7 @@ fn read_list(text: &str) -> Words {
 
 /// Formats the list. Arguments that the same set of commands accepts share a paragraph, because the store
 /// options would otherwise be repeated for every command.
-fn write_list(list: &Words) -> String {
+fn write_list(list: &AcceptedArgs) -> String {
     let mut commands_of: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (command, words) in list {
         for word in words {
@@ -56,7 +56,7 @@ fn write_list(list: &Words) -> String {
 }
 
 /// Adds the flags, fixed values and subcommands of a command in all spellings, and those of its subcommands.
-fn collect(path: &str, command: &clap::Command, list: &mut Words) {
+fn collect(path: &str, command: &clap::Command, list: &mut AcceptedArgs) {
     let mut words = BTreeSet::new();
     for arg in command.get_arguments() {
         let longs = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
@@ -92,7 +92,7 @@ fn collect(path: &str, command: &clap::Command, list: &mut Words) {
 /// minutes.
 #[test]
 fn cli_has_every_released_subcommand_and_flag() {
-    let mut offered = Words::new();
+    let mut offered = AcceptedArgs::new();
     for (name, mut command) in cli::definitions() {
         command.build();
         collect(name, &command, &mut offered);
@@ -112,7 +112,7 @@ fn cli_has_every_released_subcommand_and_flag() {
 }
 
 #[test]
-fn the_programs_answer_to_their_released_names() {
+fn binaries_work_under_all_released_names() {
     for (program, api, line, answer) in [
         ("cli", "", "cli --help", "ping-mesh"),
         ("cli", "", "cli env-file --help", "UTF-8"),

@@ -36,7 +36,7 @@ use crate::runtimes::slices::has_size_of_slice;
 
 /// A network or address that this host reaches without this overlay network.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Reached {
+pub struct ReachableNetwork {
     pub network: Subnet,
     /// The outgoing interface.
     pub interface: String,
@@ -63,7 +63,7 @@ pub enum ReachedBy {
     Host,
 }
 
-impl fmt::Display for Reached {
+impl fmt::Display for ReachableNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { network, interface, by } = self;
         match by {
@@ -86,7 +86,7 @@ impl fmt::Display for Reached {
     }
 }
 
-impl Reached {
+impl ReachableNetwork {
     fn is_runtime_bridge(&self) -> bool {
         is_runtime_bridge(&self.interface)
     }
@@ -100,44 +100,44 @@ pub fn is_overlay_device(name: &str) -> bool {
 /// The host's own networks and addresses that lie inside the overlay network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostNetworks {
-    inside: Vec<Reached>,
+    inside: Vec<ReachableNetwork>,
     /// Networks of interfaces that are larger than the overlay network and cover it.
-    covering: Vec<Reached>,
+    covering: Vec<ReachableNetwork>,
     /// The broadcast addresses of the interfaces.
     broadcast: BTreeMap<IpAddr, String>,
     /// Other hosts' subnets in other overlay networks. There may be thousands; they do not overlap each other.
-    elsewhere: BTreeMap<Subnet, Reached>,
+    other_overlay_subnets: BTreeMap<Subnet, ReachableNetwork>,
 }
 
 impl HostNetworks {
     /// Keeps those entries of `reached` that concern the overlay `network`.
-    pub fn new(network: Subnet, reached: impl IntoIterator<Item = Reached>) -> Self {
-        let reached: Vec<Reached> = reached.into_iter().collect();
-        let everybody = |r: &Reached| {
+    pub fn new(network: Subnet, reached: impl IntoIterator<Item = ReachableNetwork>) -> Self {
+        let reached: Vec<ReachableNetwork> = reached.into_iter().collect();
+        let broadcast_address = |r: &ReachableNetwork| {
             let is_shared = matches!(r.by, ReachedBy::Address { .. }) && r.network.len() <= 30;
             is_shared.then(|| (r.network.last(), r.interface.clone()))
         };
-        let broadcast = reached.iter().filter_map(everybody).collect();
-        let matters = |r: &Reached| {
+        let broadcast = reached.iter().filter_map(broadcast_address).collect();
+        let matters = |r: &ReachableNetwork| {
             let is_in_overlay = is_overlay_device(&r.interface)
                 && !matches!(r.by, ReachedBy::Overlay | ReachedBy::OverlayPeer)
                 || r.by == ReachedBy::Store && r.is_runtime_bridge();
             r.network.overlaps(network) && !is_in_overlay
         };
         let reached = reached.into_iter().filter(matters);
-        let (elsewhere, reached): (BTreeSet<Reached>, _) =
+        let (other_overlay_subnets, reached): (BTreeSet<ReachableNetwork>, _) =
             reached.partition(|r| r.by == ReachedBy::OverlayPeer);
-        let elsewhere = elsewhere.into_iter().map(|r| (r.network, r)).collect();
-        let covers = |r: &Reached| r.network != network && r.network.contains_subnet(network);
-        let is_address = |r: &Reached| matches!(r.by, ReachedBy::Address { .. });
-        let covering: Vec<Reached> = reached
+        let other_overlay_subnets = other_overlay_subnets.into_iter().map(|r| (r.network, r)).collect();
+        let covers = |r: &ReachableNetwork| r.network != network && r.network.contains_subnet(network);
+        let is_address = |r: &ReachableNetwork| matches!(r.by, ReachedBy::Address { .. });
+        let covering: Vec<ReachableNetwork> = reached
             .iter()
             .filter(|r| covers(r) && is_address(r) && !r.is_runtime_bridge())
             .cloned()
             .collect();
-        let in_covering = |r: &Reached| covering.iter().any(|c| c.interface == r.interface);
+        let in_covering = |r: &ReachableNetwork| covering.iter().any(|c| c.interface == r.interface);
         let routers = reached.iter().filter_map(|r| match r.by {
-            ReachedBy::Route(Some(gateway)) if network.contains(gateway) => Some(Reached {
+            ReachedBy::Route(Some(gateway)) if network.contains(gateway) => Some(ReachableNetwork {
                 network: Subnet::host(gateway),
                 interface: r.interface.clone(),
                 by: ReachedBy::Host,
@@ -146,71 +146,74 @@ impl HostNetworks {
         });
         let hosts =
             reached.iter().filter(|r| r.by == ReachedBy::Host).cloned().chain(routers).filter(in_covering);
-        let networks = |r: &&Reached| match r.by {
+        let networks = |r: &&ReachableNetwork| match r.by {
             ReachedBy::Address { .. } => !covering.contains(r),
             ReachedBy::Route(_) => !covers(r),
             ReachedBy::Overlay => true,
             ReachedBy::Store | ReachedBy::OverlayPeer | ReachedBy::Host => false,
         };
-        let networks: Vec<&Reached> = reached.iter().filter(networks).collect();
+        let networks: Vec<&ReachableNetwork> = reached.iter().filter(networks).collect();
         // A store member inside one of these networks is protected with that network.
-        let is_alone = |r: &&Reached| {
-            let holds = |n: &Reached| n.network.contains_subnet(r.network) && !n.is_runtime_bridge();
+        let is_alone = |r: &&ReachableNetwork| {
+            let holds = |n: &ReachableNetwork| n.network.contains_subnet(r.network) && !n.is_runtime_bridge();
             r.by == ReachedBy::Store && !networks.iter().any(|n| holds(n))
         };
         let members = reached.iter().filter(is_alone).cloned();
-        let inside: BTreeSet<Reached> =
+        let inside: BTreeSet<ReachableNetwork> =
             networks.iter().copied().cloned().chain(members).chain(hosts).collect();
-        Self { inside: inside.into_iter().collect(), covering, broadcast, elsewhere }
+        Self { inside: inside.into_iter().collect(), covering, broadcast, other_overlay_subnets }
     }
 
     /// Returns the peers' subnets in this host's other overlay networks. A new subnet must not overlap them.
-    pub fn elsewhere(&self) -> impl Iterator<Item = Subnet> {
-        self.elsewhere.keys().copied()
+    pub fn other_overlay_subnets(&self) -> impl Iterator<Item = Subnet> {
+        self.other_overlay_subnets.keys().copied()
     }
 
-    fn is_elsewhere(&self, subnet: Subnet) -> Option<&Reached> {
-        let nearest = [self.elsewhere.range(..=subnet).next_back(), self.elsewhere.range(subnet..).next()];
+    fn overlap_with_other_overlay(&self, subnet: Subnet) -> Option<&ReachableNetwork> {
+        let nearest = [
+            self.other_overlay_subnets.range(..=subnet).next_back(),
+            self.other_overlay_subnets.range(subnet..).next(),
+        ];
         nearest.into_iter().flatten().map(|(_, reached)| reached).find(|r| r.network.overlaps(subnet))
     }
 
     /// Returns the host's networks that a new subnet for this host must not overlap.
-    pub fn taken(&self) -> impl Iterator<Item = &Reached> {
+    pub fn taken(&self) -> impl Iterator<Item = &ReachableNetwork> {
         self.covering.iter().chain(self.inside.iter().filter(|r| !r.is_runtime_bridge()))
     }
 
     /// The address of a store member that lies inside the overlay network and has no specific route.
-    pub fn lone_member(&self) -> Option<IpAddr> {
+    pub fn unrouted_store_member(&self) -> Option<IpAddr> {
         self.inside.iter().find(|r| r.by == ReachedBy::Store).map(|r| r.network.base())
     }
 
     /// Returns a network of the host that overlaps the overlay network and is not contained in `own`, this
     /// host's subnet.
-    pub fn inside_besides(&self, own: Subnet) -> Option<&Reached> {
+    pub fn overlap_outside(&self, own: Subnet) -> Option<&ReachableNetwork> {
         self.taken().find(|reached| !own.contains_subnet(reached.network))
     }
 
     /// The subnet that this host had before `own`, if a runtime's bridge still has it. Containers use it until the runtime
     /// is restarted.
-    pub fn former(&self, own: Subnet) -> Option<Subnet> {
+    pub fn previous_subnet(&self, own: Subnet) -> Option<Subnet> {
         // The runtime's default network has another size, and the runtime masquerades it itself.
         let is_ours = |network: &Subnet| network.len() == own.len() || has_size_of_slice(*network, own.len());
-        let ours = self.of_runtime_bridges().filter(is_ours);
+        let ours = self.runtime_bridge_networks().filter(is_ours);
         ours.filter_map(|network| Subnet::containing(network.base(), own.len())).find(|subnet| *subnet != own)
     }
 
     /// Whether the runtimes' bridges have [slices](crate::runtimes::slices) of the subnet `own`.
     pub fn is_divided(&self, own: Subnet) -> bool {
-        self.of_runtime_bridges()
+        self.runtime_bridge_networks()
             .any(|network| own.contains_subnet(network) && has_size_of_slice(network, own.len()))
     }
 
-    fn of_runtime_bridges(&self) -> impl Iterator<Item = Subnet> {
+    fn runtime_bridge_networks(&self) -> impl Iterator<Item = Subnet> {
         self.inside.iter().filter(|r| r.is_runtime_bridge()).map(|r| r.network)
     }
 
     /// Networks of interfaces that are larger than the overlay network and cover it.
-    pub fn covering(&self) -> &[Reached] {
+    pub fn covering(&self) -> &[ReachableNetwork] {
         &self.covering
     }
 
@@ -220,15 +223,15 @@ impl HostNetworks {
     /// `are_assigned` means that subnets are assigned externally, as in Kubernetes. The advice then differs,
     /// because changing the network config alone cannot move the pods. A route to one of the `peers` via that
     /// peer is a leftover of flanneld and is not reported.
-    pub fn overlaps(
+    pub fn overlap_warnings(
         &self,
         network: Subnet,
         own: Subnet,
         peers: &BTreeMap<Subnet, Peer>,
         are_assigned: bool,
     ) -> Vec<String> {
-        const NAMED: usize = 3;
-        let (effect, cure) = if are_assigned {
+        const MAX_LISTED: usize = 3;
+        let (effect, fix) = if are_assigned {
             (
                 "pods may get these addresses too. If flanneld has left that route to a deleted Node, remove it with `ip route del`",
                 "Otherwise give the cluster a pod network that no host uses",
@@ -236,31 +239,31 @@ impl HostNetworks {
         } else {
             ("no subnets are leased there", "Write a Network that no host uses to the network config")
         };
-        let covered = if are_assigned { "Give the cluster a pod network that no host uses" } else { cure };
+        let covered = if are_assigned { "Give the cluster a pod network that no host uses" } else { fix };
         let inside = self.covering.iter().map(|covering| {
             format!(
                 "the overlay network {network} lies inside {covering}: machines there that have the address of a container cannot be \
                  reached. {covered}"
             )
         });
-        let leads_to_peer = |r: &Reached| {
+        let leads_to_peer = |r: &ReachableNetwork| {
             peers.get(&r.network).is_some_and(|peer| r.by == ReachedBy::Route(Some(peer.public_ip)))
         };
         let others = self
             .taken()
             .filter(|r| !own.contains_subnet(r.network) && !self.covering.contains(r) && !leads_to_peer(r));
-        let others: Vec<String> = others.take(NAMED + 1).map(ToString::to_string).collect();
+        let others: Vec<String> = others.take(MAX_LISTED + 1).map(ToString::to_string).collect();
         let overlapping = (!others.is_empty()).then(|| {
-            let more = if others.len() > NAMED { ", and others" } else { "" };
-            let named = others[..others.len().min(NAMED)].join("; ");
-            format!("the overlay network {network} overlaps {named}{more}: {effect}. {cure}")
+            let more = if others.len() > MAX_LISTED { ", and others" } else { "" };
+            let named = others[..others.len().min(MAX_LISTED)].join("; ");
+            format!("the overlay network {network} overlaps {named}{more}: {effect}. {fix}")
         });
         inside.chain(overlapping).collect()
     }
 
     /// Returns the network that would become unreachable if this host assigned the subnet `own` to a
     /// container bridge.
-    pub fn hidden_by_own(&self, own: Subnet) -> Option<&Reached> {
+    pub fn shadowed_by_own(&self, own: Subnet) -> Option<&ReachableNetwork> {
         self.inside.iter().filter(|r| !r.is_runtime_bridge()).find(|r| match r.by {
             ReachedBy::Address { is_gateway } => {
                 r.network.contains_subnet(own) && !(is_gateway && r.network == own)
@@ -289,7 +292,7 @@ impl HostNetworks {
     }
 
     /// Returns the network that would become unreachable if this host added a route to a peer's `subnet`.
-    pub fn hidden_by_peer(&self, subnet: Subnet, peer: &Peer) -> Option<&Reached> {
+    pub fn shadowed_by_peer(&self, subnet: Subnet, peer: &Peer) -> Option<&ReachableNetwork> {
         let inside = self.inside.iter().find(|r| match r.by {
             // Until dockerd is restarted with our options, docker0 has its default network, which may cover the overlay
             // network.
@@ -301,11 +304,14 @@ impl HostNetworks {
                 subnet.contains(r.network.base())
             }
         });
-        inside.or_else(|| self.is_elsewhere(subnet))
+        inside.or_else(|| self.overlap_with_other_overlay(subnet))
     }
 
     /// The host's own routes into a part of a peer's subnet. The kernel prefers them to the overlay's route.
-    pub fn detours<'a>(&'a self, peers: &'a BTreeMap<Subnet, Peer>) -> impl Iterator<Item = &'a Reached> {
+    pub fn overriding_routes<'a>(
+        &'a self,
+        peers: &'a BTreeMap<Subnet, Peer>,
+    ) -> impl Iterator<Item = &'a ReachableNetwork> {
         self.inside.iter().filter(|r| {
             let ReachedBy::Route(gateway) = r.by else { return false };
             // Subnets of peers do not overlap.
@@ -318,12 +324,12 @@ impl HostNetworks {
 
     /// Describes how a route to this peer would conflict with the host's networks. Returns `None` if there is
     /// no conflict.
-    pub fn harm_by(&self, subnet: Subnet, peer: &Peer) -> Option<String> {
+    pub fn conflict_with_peer(&self, subnet: Subnet, peer: &Peer) -> Option<String> {
         if let Some(interface) = self.broadcast.get(&peer.public_ip) {
             let ip = peer.public_ip;
             return Some(format!("has the PublicIP {ip}, the broadcast address of interface {interface}"));
         }
-        self.hidden_by_peer(subnet, peer).map(|reached| format!("overlaps {reached}"))
+        self.shadowed_by_peer(subnet, peer).map(|reached| format!("overlaps {reached}"))
     }
 }
 

@@ -11,15 +11,15 @@ fn subnet(text: &str) -> Subnet {
     text.parse().unwrap()
 }
 
-fn reached(network: &str, interface: &str, by: ReachedBy) -> Reached {
-    Reached { network: subnet(network), interface: interface.into(), by }
+fn reached(network: &str, interface: &str, by: ReachedBy) -> ReachableNetwork {
+    ReachableNetwork { network: subnet(network), interface: interface.into(), by }
 }
 
-fn address(network: &str, interface: &str) -> Reached {
+fn address(network: &str, interface: &str) -> ReachableNetwork {
     reached(network, interface, ReachedBy::Address { is_gateway: false })
 }
 
-fn route(network: &str, via: [u8; 4]) -> Reached {
+fn route(network: &str, via: [u8; 4]) -> ReachableNetwork {
     reached(network, "eth0", ReachedBy::Route(Some(via.into())))
 }
 
@@ -34,13 +34,13 @@ const OTHER: [u8; 4] = [203, 0, 113, 9];
 fn refused(host: &HostNetworks, candidate: &str) -> String {
     let candidate = subnet(candidate);
     let new = host.taken().any(|r| r.network.overlaps(candidate));
-    let own = host.hidden_by_own(candidate).is_some();
-    let of_peer = host.hidden_by_peer(candidate, &peer(OTHER)).is_some();
+    let own = host.shadowed_by_own(candidate).is_some();
+    let of_peer = host.shadowed_by_peer(candidate, &peer(OTHER)).is_some();
     [(new, 'n'), (own, 'o'), (of_peer, 'p')].map(|(on, c)| if on { c } else { '-' }).iter().collect()
 }
 
 #[test]
-fn a_network_of_the_host_that_shares_addresses_with_the_overlay_is_seen() {
+fn host_network_that_overlaps_the_overlay_is_detected() {
     let gateway = |network: &str, bridge| reached(network, bridge, ReachedBy::Address { is_gateway: true });
     for (what, is_inside) in [
         (address("172.17.200.0/24", "eth1"), true),
@@ -57,7 +57,7 @@ fn a_network_of_the_host_that_shares_addresses_with_the_overlay_is_seen() {
         (route("172.17.5.128/25", OTHER), false),
     ] {
         let host = HostNetworks::new(subnet("172.17.0.0/16"), [what.clone()]);
-        assert_eq!(host.inside_besides(subnet("172.17.5.0/24")).is_some(), is_inside, "{what}");
+        assert_eq!(host.overlap_outside(subnet("172.17.5.0/24")).is_some(), is_inside, "{what}");
     }
 }
 
@@ -84,7 +84,7 @@ fn each_kind_of_network_is_protected_as_the_table_says() {
         ],
     );
     assert_eq!(host.taken().filter(|r| r.by == ReachedBy::Store).count(), 1, "one is in the network of eth0");
-    assert_eq!(host.elsewhere().collect::<Vec<_>>(), [subnet("10.41.1.0/24")]);
+    assert_eq!(host.other_overlay_subnets().collect::<Vec<_>>(), [subnet("10.41.1.0/24")]);
     for (candidate, expected) in [
         ("10.33.0.0/24", "---"),
         ("10.33.1.0/24", "nop"),
@@ -110,7 +110,7 @@ fn each_kind_of_network_is_protected_as_the_table_says() {
 }
 
 #[test]
-fn what_covers_the_overlay_and_what_is_flannels_does_not_count() {
+fn aggregate_routes_and_flannel_devices_are_ignored() {
     let overlay = subnet("10.244.0.0/16");
     let own = "10.244.5.0/24";
     let gateway = ReachedBy::Address { is_gateway: true };
@@ -139,18 +139,18 @@ fn what_covers_the_overlay_and_what_is_flannels_does_not_count() {
         assert!(HostNetworks::new(overlay, [one.clone()]).has_containers(subnet(own)), "{one}");
     }
     let host = HostNetworks::new(overlay, containers);
-    assert_eq!(host.hidden_by_own(subnet(own)), None);
+    assert_eq!(host.shadowed_by_own(subnet(own)), None);
     assert!(!host.has_containers(subnet("10.244.6.0/24")));
     // A network that is as large as the overlay's is no aggregate.
     let host = HostNetworks::new(overlay, [route("10.244.0.0/16", [192, 168, 1, 9])]);
     assert_eq!(refused(&host, own), "nop");
     assert!(!host.has_containers(subnet(own)));
     let lan = HostNetworks::new(overlay, [address(own, "eth1")]);
-    assert!(lan.hidden_by_own(subnet(own)).is_some() && !lan.has_containers(subnet(own)));
+    assert!(lan.shadowed_by_own(subnet(own)).is_some() && !lan.has_containers(subnet(own)));
 }
 
 #[test]
-fn inside_the_network_of_an_interface_a_cluster_that_runs_goes_on() {
+fn existing_cluster_keeps_running_inside_an_interface_network() {
     let host = HostNetworks::new(
         subnet("10.244.0.0/16"),
         [
@@ -174,7 +174,7 @@ fn inside_the_network_of_an_interface_a_cluster_that_runs_goes_on() {
 }
 
 #[test]
-fn dockers_first_bridge_is_in_nobodys_way_and_a_later_one_is_not_cut_off() {
+fn default_docker_bridge_is_ignored_and_a_configured_one_is_protected() {
     let overlay = subnet("172.17.0.0/16");
     let gateway = ReachedBy::Address { is_gateway: true };
     let installed = HostNetworks::new(overlay, [reached("172.17.0.0/16", "docker0", gateway)]);
@@ -185,7 +185,7 @@ fn dockers_first_bridge_is_in_nobodys_way_and_a_later_one_is_not_cut_off() {
 }
 
 #[test]
-fn refused_peers_are_named_with_what_they_would_hide() {
+fn peer_conflict_names_the_shadowed_network() {
     let host = HostNetworks::new(
         subnet("10.0.0.0/8"),
         [
@@ -205,7 +205,7 @@ fn refused_peers_are_named_with_what_they_would_hide() {
         ("10.7.0.0/24", OTHER),
     ];
     let (why, left): (Vec<_>, Vec<_>) = peers
-        .map(|(s, ip)| (host.harm_by(subnet(s), &peer(ip)), s))
+        .map(|(s, ip)| (host.conflict_with_peer(subnet(s), &peer(ip)), s))
         .into_iter()
         .partition(|(why, _)| why.is_some());
     assert_eq!(
@@ -221,7 +221,7 @@ fn refused_peers_are_named_with_what_they_would_hide() {
 }
 
 #[test]
-fn no_peer_is_at_an_address_that_reaches_everybody() {
+fn peer_at_a_broadcast_address_is_rejected() {
     let host = HostNetworks::new(
         subnet("172.17.0.0/16"),
         [
@@ -230,7 +230,7 @@ fn no_peer_is_at_an_address_that_reaches_everybody() {
             route("10.97.0.0/24", [10, 99, 0, 1]),
         ],
     );
-    let harm = |public_ip| host.harm_by(subnet("172.17.5.0/24"), &peer(public_ip));
+    let harm = |public_ip| host.conflict_with_peer(subnet("172.17.5.0/24"), &peer(public_ip));
     let why = "has the PublicIP 10.99.0.255, the broadcast address of interface eth0";
     assert_eq!(harm([10, 99, 0, 255]).as_deref(), Some(why));
     // A /31 link has no broadcast address, and in a routed network the last address may belong to a host.
@@ -238,13 +238,13 @@ fn no_peer_is_at_an_address_that_reaches_everybody() {
 }
 
 #[test]
-fn a_route_into_a_part_of_a_peers_subnet_is_a_detour() {
+fn route_into_part_of_a_peer_subnet_is_reported_as_overriding() {
     let routes = ["172.17.5.64/26", "172.17.6.0/26", "172.17.7.0/26"].map(|part| route(part, [10, 99, 0, 1]));
     let to_the_peer = route("172.17.5.0/25", OTHER);
     let host = HostNetworks::new(subnet("172.17.0.0/16"), [&routes[..], &[to_the_peer]].concat());
     let peers = ["172.17.4.0/24", "172.17.5.0/24", "172.17.6.0/24"].map(|one| (subnet(one), peer(OTHER)));
     let peers = peers.into();
-    assert_eq!(host.detours(&peers).collect::<Vec<_>>(), [&routes[0], &routes[1]]);
+    assert_eq!(host.overriding_routes(&peers).collect::<Vec<_>>(), [&routes[0], &routes[1]]);
 }
 
 /// Returns the longest-prefix match in `routes`. On a tie the last route wins, because it replaced the
@@ -264,14 +264,14 @@ proptest! {
     ) {
         let overlay = subnet("10.32.0.0/16");
         let inside = |n: u16, len| Subnet::containing(Family::V4.address((0x0a20_0000 | u32::from(n)).into()), len).unwrap();
-        let found: Vec<Reached> = own.iter().map(|(n, len, connected)| {
+        let found: Vec<ReachableNetwork> = own.iter().map(|(n, len, connected)| {
             let by = if *connected { ReachedBy::Address { is_gateway: false } } else { ReachedBy::Route(Some([10, 0, 0, 1].into())) };
-            Reached { network: inside(*n, *len), interface: "eth0".into(), by }
+            ReachableNetwork { network: inside(*n, *len), interface: "eth0".into(), by }
         }).collect();
         let host = HostNetworks::new(overlay, found.clone());
         let peers = leases.iter().map(|(n, len)| inside(*n, *len));
-        let peers: BTreeSet<Subnet> = peers.filter(|subnet| host.harm_by(*subnet, &peer(OTHER)).is_none()).collect();
-        let counts = |r: &&Reached| !r.network.contains_subnet(overlay) || r.network == overlay;
+        let peers: BTreeSet<Subnet> = peers.filter(|subnet| host.conflict_with_peer(*subnet, &peer(OTHER)).is_none()).collect();
+        let counts = |r: &&ReachableNetwork| !r.network.contains_subnet(overlay) || r.network == overlay;
         let before: Vec<(Subnet, &str)> = found.iter().filter(counts).map(|r| (r.network, "host")).collect();
         let after: Vec<(Subnet, &str)> = before.iter().copied().chain(peers.iter().map(|s| (*s, "overlay"))).collect();
         let edges = found.iter().flat_map(|r| [r.network.base(), r.network.last()]);
@@ -288,24 +288,25 @@ fn a_route_to_a_peer_via_that_peer_is_no_overlap() {
     let (network, own) = (subnet("10.244.0.0/16"), subnet("10.244.0.0/24"));
     let host = HostNetworks::new(network, [route("10.244.2.0/24", [10, 99, 0, 4])]);
     let warnings =
-        |to, at| host.overlaps(network, own, &BTreeMap::from([(subnet(to), peer(at))]), true).len();
+        |to, at| host.overlap_warnings(network, own, &BTreeMap::from([(subnet(to), peer(at))]), true).len();
     assert_eq!(warnings("10.244.2.0/24", [10, 99, 0, 4]), 0);
     assert_eq!(warnings("10.244.2.0/24", OTHER), 1);
     assert_eq!(warnings("10.244.3.0/24", [10, 99, 0, 4]), 1);
 }
 
 #[test]
-fn in_kubernetes_a_route_into_the_network_may_be_flannelds() {
+fn overlap_warning_in_kubernetes_mentions_leftover_flanneld_routes() {
     let (network, own) = (subnet("10.244.0.0/16"), subnet("10.244.0.0/24"));
     let host = HostNetworks::new(network, [route("10.244.2.0/24", [10, 99, 0, 4])]);
-    let said = |is_kubernetes| host.overlaps(network, own, &BTreeMap::new(), is_kubernetes).concat();
+    let warning =
+        |is_kubernetes| host.overlap_warnings(network, own, &BTreeMap::new(), is_kubernetes).concat();
     assert!(
-        said(true).contains("`ip route del`") && !said(true).contains("network config"),
+        warning(true).contains("`ip route del`") && !warning(true).contains("network config"),
         "{}",
-        said(true)
+        warning(true)
     );
     assert_eq!(
-        said(false),
+        warning(false),
         "the overlay network 10.244.0.0/16 overlaps 10.244.2.0/24, which this host reaches via 10.99.0.4: no subnets are leased there. \
          Write a Network that no host uses to the network config"
     );

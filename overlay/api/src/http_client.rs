@@ -25,7 +25,7 @@ use tokio_rustls::client::TlsStream;
 use weft_common::error::innermost;
 
 /// The connect timeout, which is also the TCP keepalive time and interval.
-pub const CONNECT: Duration = Duration::from_secs(10);
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub type Failure = Box<dyn Error + Send + Sync>;
 
@@ -42,7 +42,7 @@ pub struct Tls {
 
 impl Tls {
     /// Returns settings that trust the system's CAs and have no client certificate.
-    pub async fn of_system() -> Result<&'static Self, Failure> {
+    pub async fn with_system_roots() -> Result<&'static Self, Failure> {
         static TLS: OnceCell<Tls> = OnceCell::const_new();
         let read = async || {
             let roots = pem::system_roots().map_err(|why| {
@@ -59,7 +59,7 @@ impl Tls {
     }
 
     /// Performs the TLS handshake with `host`.
-    pub async fn begin<S: Stream>(&self, host: &str, stream: S) -> Result<TlsStream<S>, Failure> {
+    pub async fn handshake<S: Stream>(&self, host: &str, stream: S) -> Result<TlsStream<S>, Failure> {
         let name = self.name.as_deref().unwrap_or(weft_common::url::without_zone(host));
         let name = ServerName::try_from(name.to_owned())?;
         Ok(TlsConnector::from(Arc::clone(&self.config)).connect(name, stream).await?)
@@ -78,26 +78,26 @@ pub fn connect<'a>(
         let opening = async {
             let Some(proxy) = proxy else { return Ok(Box::new(dial(host, port).await?) as Box<dyn Stream>) };
             let name = host_and_port(proxy.uri()).0;
-            through(proxy, tls, host, port)
+            connect_through_proxy(proxy, tls, host, port)
                 .await
                 .map_err(|error| format!("the proxy {name}: {}", innermost(&*error)).into())
         };
-        let late = if proxy.is_some() {
+        let timeout_message = if proxy.is_some() {
             "connecting through the proxy has timed out"
         } else {
             "connecting has timed out"
         };
-        timeout(CONNECT, Box::pin(opening)).await.map_err(|_| late)?
+        timeout(CONNECT_TIMEOUT, Box::pin(opening)).await.map_err(|_| timeout_message)?
     })
 }
 
 pub fn host_and_port(uri: &Uri) -> (&str, u16) {
-    let usual = match uri.scheme_str() {
+    let default_port = match uri.scheme_str() {
         Some("https") => 443,
         Some("socks5" | "socks5h") => 1080,
         _ => 80,
     };
-    (uri.host().unwrap_or_default().trim_matches(['[', ']']), uri.port_u16().unwrap_or(usual))
+    (uri.host().unwrap_or_default().trim_matches(['[', ']']), uri.port_u16().unwrap_or(default_port))
 }
 
 async fn dial(host: &str, port: u16) -> Result<TcpStream, Failure> {
@@ -106,12 +106,15 @@ async fn dial(host: &str, port: u16) -> Result<TcpStream, Failure> {
         tcp.map_err(|last| last.map_or(Failure::from("the name has no address"), |(_, error)| error.into()))?;
     tcp.set_nodelay(true)?;
     // Without TCP keepalives, a watch over HTTP/1.1 cannot detect a dead server.
-    let keepalive = socket2::TcpKeepalive::new().with_time(CONNECT).with_interval(CONNECT).with_retries(2);
+    let keepalive = socket2::TcpKeepalive::new()
+        .with_time(CONNECT_TIMEOUT)
+        .with_interval(CONNECT_TIMEOUT)
+        .with_retries(2);
     socket2::SockRef::from(&tcp).set_tcp_keepalive(&keepalive)?;
     Ok(tcp)
 }
 
-async fn through(
+async fn connect_through_proxy(
     proxy: &Intercept,
     tls: Option<&Tls>,
     host: &str,
@@ -121,10 +124,10 @@ async fn through(
     let mut stream: Box<dyn Stream> = match proxy.uri().scheme_str() {
         Some("http") => Box::new(dial(proxy_host, proxy_port).await?),
         Some("https") => {
-            let mut tls = if let Some(tls) = tls { tls } else { Tls::of_system().await? }.clone();
-            // The `CONNECT` request uses HTTP/1.1.
+            let mut tls = if let Some(tls) = tls { tls } else { Tls::with_system_roots().await? }.clone();
+            // The `CONNECT_TIMEOUT` request uses HTTP/1.1.
             Arc::make_mut(&mut tls.config).alpn_protocols.clear();
-            Box::new(tls.begin(proxy_host, dial(proxy_host, proxy_port).await?).await?)
+            Box::new(tls.handshake(proxy_host, dial(proxy_host, proxy_port).await?).await?)
         }
         Some("socks5" | "socks5h") => {
             let mut tcp = dial(proxy_host, proxy_port).await?;
@@ -147,18 +150,18 @@ async fn socks(
     host: &str,
     port: u16,
 ) -> Result<(), Failure> {
-    let counted = |text: &str| u8::try_from(text.len()).map(|len| [&[len], text.as_bytes()].concat());
+    let length_prefixed = |text: &str| u8::try_from(text.len()).map(|len| [&[len], text.as_bytes()].concat());
     let mut answer = [0; 2];
     tcp.write_all(if login.is_some() { &[5, 2, 0, 2] } else { &[5, 1, 0] }).await?;
     tcp.read_exact(&mut answer).await?;
     if let ([5, 2], Some((name, password))) = (answer, login) {
-        tcp.write_all(&[vec![1], counted(name)?, counted(password)?].concat()).await?;
+        tcp.write_all(&[vec![1], length_prefixed(name)?, length_prefixed(password)?].concat()).await?;
         tcp.read_exact(&mut answer).await?;
     }
     if answer[1] != 0 {
         return Err("it refuses the login, or does not speak SOCKS 5".into());
     }
-    tcp.write_all(&[vec![5, 1, 0, 3], counted(host)?, port.to_be_bytes().to_vec()].concat()).await?;
+    tcp.write_all(&[vec![5, 1, 0, 3], length_prefixed(host)?, port.to_be_bytes().to_vec()].concat()).await?;
     // The reply ends with the proxy's bound address and port. `head` includes the first byte of the address,
     // which is the length if the address is a name.
     let mut head = [0; 5];

@@ -17,10 +17,10 @@
 
 pub mod config;
 pub mod containers;
+pub mod dns;
 pub mod host_networks;
 pub mod http_client;
 pub mod keys;
 pub mod leases;
-pub mod names;
 pub mod runtimes;
 pub mod wire;

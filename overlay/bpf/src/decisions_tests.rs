@@ -8,18 +8,18 @@ use etherparse::{
 };
 use proptest::prelude::*;
 
-use crate::packet::{ETHER_IPV4, ETHER_IPV6, Flow, HEAD_BYTES, Packet, Signal, Size, address};
-use crate::question::{Entrance, Key, NO_TICKET, Origin, Question, Term, Ticket};
-use crate::resident::Resident;
+use crate::endpoint::Endpoint;
+use crate::fast_path::{HelperPorts, Prefix, Prefixes, Settings};
+use crate::flow_entry::{Action, Egress, FlowEntry, SampleResult};
+use crate::packet::{ETHER_IPV4, ETHER_IPV6, Flow, HEAD_BYTES, Packet, Size, TcpEvent, address};
 use crate::rewrite::Rewrite;
-use crate::shortcut::{Addresses, HelperPorts, Prefix, Settings};
-use crate::vxlan::{self, ENVELOPE_BYTES, End, Envelope, SourcePorts};
-use crate::way::{Answer, Exit, Step, Way};
-use crate::{at, fold, put};
+use crate::sample::{FlowKey, Ingress, NO_SAMPLE, Origin, Sample, SampleId, Validity};
+use crate::vxlan::{self, OUTER_HEADER_BYTES, OuterHeaders, SourcePorts, Vtep};
+use crate::{fold_checksum, read_at, write_at};
 
 const NOW: u64 = 1000;
 const TICKS: u32 = 237;
-const NEXT_TERM: u64 = NOW + TICKS as u64;
+const NEXT_PERIOD: u64 = NOW + TICKS as u64;
 const HASH: u32 = 0x1234_5678;
 
 fn prefix(text: &str) -> Prefix {
@@ -29,10 +29,10 @@ fn prefix(text: &str) -> Prefix {
 
 fn settings() -> Settings {
     Settings {
-        ticks: TICKS,
-        has_tcp: 1,
-        ipv4: Addresses { network: prefix("172.20.0.0/14"), own: prefix("172.21.1.128/25") },
-        ipv6: Addresses { network: prefix("fd00:17::/48"), own: prefix("fd00:17:0:1::/64") },
+        validity_jiffies: TICKS,
+        allow_tcp: 1,
+        ipv4: Prefixes { network: prefix("172.20.0.0/14"), local: prefix("172.21.1.128/25") },
+        ipv6: Prefixes { network: prefix("fd00:17::/48"), local: prefix("fd00:17:0:1::/64") },
         ..Settings::default()
     }
 }
@@ -68,7 +68,7 @@ fn ip(from: &str, to: &str, tcp: Option<TcpHeader>, payload: usize) -> Vec<u8> {
     bytes
 }
 
-fn segment() -> TcpHeader {
+fn ack_header() -> TcpHeader {
     TcpHeader { ack: true, acknowledgment_number: 99, ..TcpHeader::new(4000, 80, 1234, 512) }
 }
 
@@ -77,77 +77,83 @@ fn segment() -> TcpHeader {
 fn outgoing(payload: usize) -> impl Iterator<Item = (Vec<u8>, usize)> {
     let ends = [("172.21.1.130", "172.22.2.2", 20), ("fd00:17:0:1::2", "fd00:17:0:2::2", 40)];
     ends.into_iter().flat_map(move |(from, to, header)| {
-        [Some(segment()), None].map(|tcp| (ip(from, to, tcp, payload), header))
+        [Some(ack_header()), None].map(|tcp| (ip(from, to, tcp, payload), header))
     })
 }
 
 /// Parses a packet as the programs do. Their buffer is reused, so the bytes after a small packet are filled
 /// with `stale`.
-fn read_with(bytes: &[u8], segment: u32, stale: u8) -> Option<Packet> {
+fn parse_with(bytes: &[u8], gso_size: u32, stale: u8) -> Option<Packet> {
     let mut head = [stale; HEAD_BYTES];
-    head.iter_mut().zip(bytes).for_each(|(place, byte)| *place = *byte);
+    head.iter_mut().zip(bytes).for_each(|(slot, byte)| *slot = *byte);
     let ether_type = if head[0] >> 4 == 6 { ETHER_IPV6 } else { ETHER_IPV4 };
     let mut packet = Packet::default();
-    let is_ip = packet.read(ether_type, &head, Size { bytes: bytes.len().try_into().unwrap(), segment });
-    packet.read_details(&head);
+    let is_ip = packet.parse(ether_type, &head, Size { bytes: bytes.len().try_into().unwrap(), gso_size });
+    packet.parse_fingerprint(&head);
     is_ip.then_some(packet)
 }
 
-fn read(bytes: &[u8]) -> Packet {
-    read_with(bytes, 0, 0xee).unwrap()
+fn parse(bytes: &[u8]) -> Packet {
+    parse_with(bytes, 0, 0xee).unwrap()
 }
 
 /// Returns the packet rewritten to the flow `to`, with its TCP or UDP checksum updated as the kernel would do
 /// it.
 fn rewritten(bytes: &[u8], to: &Flow) -> Vec<u8> {
     let (mut rewrite, mut changed) = (Rewrite::default(), [bytes, &[0; HEAD_BYTES]].concat());
-    rewrite.learn(&read(bytes).flow, to);
+    rewrite.learn(&parse(bytes).flow, to);
     rewrite.apply(changed.first_chunk_mut().unwrap());
-    let place = if to.version == 4 { 20 } else { 40 } + if to.protocol == 6 { 16 } else { 6 };
-    let parts = [!u16::from_ne_bytes(at(bytes, place)), rewrite.in_addresses, rewrite.in_ports];
-    put(&mut changed, place, (!fold(parts.into_iter().map(u64::from).sum())).to_ne_bytes());
+    let offset = if to.version == 4 { 20 } else { 40 } + if to.protocol == 6 { 16 } else { 6 };
+    let parts = [!u16::from_ne_bytes(read_at(bytes, offset)), rewrite.address_delta, rewrite.port_delta];
+    write_at(&mut changed, offset, (!fold_checksum(parts.into_iter().map(u64::from).sum())).to_ne_bytes());
     changed[..bytes.len()].to_vec()
 }
 
 /// Returns the packet as it looks after routing, with its TTL decremented.
 fn forwarded(bytes: &[u8]) -> Vec<u8> {
-    rewritten(bytes, &Flow { hops: 63, ..read(bytes).flow })
+    rewritten(bytes, &Flow { ttl: 63, ..parse(bytes).flow })
 }
 
 /// Returns the sample that is recorded when this packet arrives from a container.
-fn question(bytes: &[u8], now: u64) -> Question {
-    let Packet { flow, details, longest, .. } = read(bytes);
-    let key = Key { flow, origin: Origin { entrance: Entrance::Port, ..Origin::default() } };
-    Question { key, details, term: Term::new(longest, &settings(), now), hash: HASH, is_carried: false }
+fn sample(bytes: &[u8], now: u64) -> Sample {
+    let Packet { flow, fingerprint, max_len, .. } = parse(bytes);
+    let key = FlowKey { flow, origin: Origin { ingress: Ingress::Port, ..Origin::default() } };
+    Sample {
+        key,
+        fingerprint,
+        validity: Validity::new(max_len, &settings(), now),
+        hash: HASH,
+        used_peer_entry: false,
+    }
 }
 
 /// Updates `entry` as if the sampled packet had left the slow path through `device`.
-fn answer_at(way: &mut Way, bytes: &[u8], device: u32, now: u64) {
-    let answer = Answer { exit: Exit::Container, device, addresses: &[2; 12], packet: &read(bytes) };
-    way.learn(&question(bytes, now), answer, &settings(), now);
+fn learn_at(entry: &mut FlowEntry, bytes: &[u8], device: u32, now: u64) {
+    let result = SampleResult { egress: Egress::Container, device, macs: &[2; 12], packet: &parse(bytes) };
+    entry.learn(&sample(bytes, now), result, &settings(), now);
 }
 
 /// Updates `entry` as if the packet with this sample ID had left the slow path through device 7.
-fn answer(way: &mut Way, bytes: &[u8], ticket: Ticket, now: u64) {
-    answer_at(way, bytes, 7, now);
-    way.release(ticket);
+fn complete_sample(entry: &mut FlowEntry, bytes: &[u8], sample_id: SampleId, now: u64) {
+    learn_at(entry, bytes, 7, now);
+    entry.release(sample_id);
 }
 
 /// Returns the action for a packet, without changing `entry`.
-fn step(packet: &Packet, way: &Way, settings: &Settings, now: u64) -> Step {
-    { *way }.step(packet, settings, now)
+fn decide(packet: &Packet, entry: &FlowEntry, settings: &Settings, now: u64) -> Action {
+    { *entry }.decide(packet, settings, now)
 }
 
 /// Returns a valid flow entry, learned from this packet at `NOW`.
-fn way(bytes: &[u8]) -> Way {
-    let mut way = Way::default();
-    way.hold(1);
-    answer(&mut way, bytes, 1, NOW);
-    way
+fn learned_entry(bytes: &[u8]) -> FlowEntry {
+    let mut entry = FlowEntry::default();
+    entry.hold(1);
+    complete_sample(&mut entry, bytes, 1, NOW);
+    entry
 }
 
 #[test]
-fn only_other_hosts_subnets_are_reached_unless_the_outside_is_asked_for() {
+fn only_overlay_traffic_is_eligible_unless_external_traffic_is_enabled() {
     for (from, to, out, inward) in [
         ("172.21.1.130", "172.22.2.2", true, false),
         ("172.21.1.130", "172.21.1.127", true, false),
@@ -159,26 +165,26 @@ fn only_other_hosts_subnets_are_reached_unless_the_outside_is_asked_for() {
         ("fd00:17:0:1::2", "fd00:18::2", false, false),
         ("fd00:17:0:2::2", "fd00:17:0:1::2", false, true),
     ] {
-        let flow = read(&ip(from, to, None, 0)).flow;
-        let goes = |settings: Settings| [settings.may_go_out(&flow), settings.may_come_in(&flow)];
-        assert_eq!(goes(Settings { has_outside: 1, ..settings() }), [true, true]);
-        assert_eq!(goes(settings()), [out, inward], "from {from} to {to}");
-        assert_eq!(goes(Settings::default()), [false, false], "a family that the network does not have");
+        let flow = parse(&ip(from, to, None, 0)).flow;
+        let allowed = |settings: Settings| [settings.allows_outbound(&flow), settings.allows_inbound(&flow)];
+        assert_eq!(allowed(Settings { allow_external: 1, ..settings() }), [true, true]);
+        assert_eq!(allowed(settings()), [out, inward], "from {from} to {to}");
+        assert_eq!(allowed(Settings::default()), [false, false], "a family that the network does not have");
     }
 }
 
 #[test]
-fn the_host_sees_whatever_is_not_plain() {
+fn ineligible_packets_take_the_slow_path() {
     let tcp = |tcp| ip("172.21.1.130", "172.22.2.2", Some(tcp), 30);
-    let changed = |mut bytes: Vec<u8>, place: usize, to: &[u8]| {
-        bytes[place..place + to.len()].copy_from_slice(to);
+    let changed = |mut bytes: Vec<u8>, offset: usize, to: &[u8]| {
+        bytes[offset..offset + to.len()].copy_from_slice(to);
         bytes
     };
-    let (plain, ipv6) = (tcp(segment()), ip("fd00:17:0:1::2", "fd00:17:0:2::2", None, 30));
+    let (plain, ipv6) = (tcp(ack_header()), ip("fd00:17:0:1::2", "fd00:17:0:2::2", None, 30));
     for (what, bytes) in [
-        ("SYN", tcp(TcpHeader { syn: true, ack: false, ..segment() })),
-        ("FIN", tcp(TcpHeader { fin: true, ..segment() })),
-        ("RST", tcp(TcpHeader { rst: true, ..segment() })),
+        ("SYN", tcp(TcpHeader { syn: true, ack: false, ..ack_header() })),
+        ("FIN", tcp(TcpHeader { fin: true, ..ack_header() })),
+        ("RST", tcp(TcpHeader { rst: true, ..ack_header() })),
         ("IP options", changed(plain.clone(), 0, &[0x46])),
         ("a first fragment", changed(plain.clone(), 6, &[0x20, 0])),
         ("a later fragment", changed(plain.clone(), 6, &[0, 1])),
@@ -191,35 +197,39 @@ fn the_host_sees_whatever_is_not_plain() {
         ("an extension header", changed(ipv6.clone(), 6, &[44])),
         ("UDP without a checksum", changed(ipv6.clone(), 46, &[0, 0])),
     ] {
-        assert_eq!(step(&read(&bytes), &way(&plain), &settings(), NOW), Step::Pass, "{what}");
+        assert_eq!(
+            decide(&parse(&bytes), &learned_entry(&plain), &settings(), NOW),
+            Action::SlowPath,
+            "{what}"
+        );
     }
-    let accepting = tcp(TcpHeader { syn: true, ..segment() });
-    assert_eq!(step(&read(&accepting), &way(&plain), &settings(), NOW), Step::Ask);
-    assert_eq!(step(&read(&plain), &way(&accepting), &settings(), NOW), Step::Shortcut);
-    let padded = [&ip("172.21.1.130", "172.22.2.2", Some(segment()), 0)[..], &[0; 6]].concat();
-    assert_eq!(step(&read(&padded), &way(&plain), &settings(), NOW), Step::Shortcut);
-    let only_udp = Settings { has_tcp: 0, ..settings() };
+    let syn_ack = tcp(TcpHeader { syn: true, ..ack_header() });
+    assert_eq!(decide(&parse(&syn_ack), &learned_entry(&plain), &settings(), NOW), Action::Sample);
+    assert_eq!(decide(&parse(&plain), &learned_entry(&syn_ack), &settings(), NOW), Action::FastPath);
+    let padded = [&ip("172.21.1.130", "172.22.2.2", Some(ack_header()), 0)[..], &[0; 6]].concat();
+    assert_eq!(decide(&parse(&padded), &learned_entry(&plain), &settings(), NOW), Action::FastPath);
+    let only_udp = Settings { allow_tcp: 0, ..settings() };
     assert_eq!(
-        [&plain, &ipv6].map(|bytes| step(&read(bytes), &Way::default(), &only_udp, NOW)),
-        [Step::Pass, Step::Ask]
+        [&plain, &ipv6].map(|bytes| decide(&parse(bytes), &FlowEntry::default(), &only_udp, NOW)),
+        [Action::SlowPath, Action::Sample]
     );
 }
 
 #[test]
-fn a_reset_is_told_from_a_refusal_and_from_an_orderly_end() {
+fn tcp_reset_is_distinguished_from_refusal_and_close() {
     for (tcp, signal) in [
-        (TcpHeader { psh: true, ..segment() }, Signal::None),
-        (TcpHeader { syn: true, ack: false, ..segment() }, Signal::Opens),
-        (TcpHeader { fin: true, ..segment() }, Signal::Closes),
-        (TcpHeader { rst: true, ..segment() }, Signal::Resets),
-        (TcpHeader { rst: true, sequence_number: 0, ..segment() }, Signal::Closes),
+        (TcpHeader { psh: true, ..ack_header() }, TcpEvent::None),
+        (TcpHeader { syn: true, ack: false, ..ack_header() }, TcpEvent::Syn),
+        (TcpHeader { fin: true, ..ack_header() }, TcpEvent::Close),
+        (TcpHeader { rst: true, ..ack_header() }, TcpEvent::Reset),
+        (TcpHeader { rst: true, sequence_number: 0, ..ack_header() }, TcpEvent::Close),
     ] {
-        assert_eq!(read(&ip("172.21.1.130", "172.22.2.2", Some(tcp), 0)).signal, signal);
+        assert_eq!(parse(&ip("172.21.1.130", "172.22.2.2", Some(tcp), 0)).tcp_event, signal);
     }
 }
 
 #[test]
-fn whoever_has_sent_from_a_port_is_the_one_whom_answers_are_for() {
+fn sender_and_receiver_of_the_reply_are_the_same_endpoint() {
     let (container, bridge) = ([2; 6], [4; 6]);
     let arp = [&[0, 1, 8, 0, 6, 4, 0, 2][..], &container, &[172, 21, 1, 130], &[0; 10]].concat();
     for (own, other, ether_type, sent) in [
@@ -227,199 +237,221 @@ fn whoever_has_sent_from_a_port_is_the_one_whom_answers_are_for() {
         ("172.21.1.130", "172.22.2.2", 0x0806, Some(arp)),
         ("fd00:17:0:1::2", "fd00:17:0:2::2", ETHER_IPV6, None),
     ] {
-        let frame =
-            |to: [u8; 6], from: [u8; 6], packet: &[u8]| at(&[&to[..], &from, &[0; 2], packet].concat(), 0);
-        let (sent, answer) = (sent.unwrap_or_else(|| ip(own, other, None, 0)), ip(other, own, None, 0));
-        let [mut sender, mut receiver] = [Resident::default(); 2];
-        let version = sender.of_sender(ether_type, &frame(bridge, container, &sent), 7).unwrap();
-        receiver.of_receiver(&read(&answer).flow, &frame(container, bridge, &answer), 7);
-        assert_eq!([sender, receiver], [Resident::new(address(own.parse().unwrap()), container, 7); 2]);
-        assert!(settings().is_own(&sender.address, version));
+        let frame = |to: [u8; 6], from: [u8; 6], packet: &[u8]| {
+            read_at(&[&to[..], &from, &[0; 2], packet].concat(), 0)
+        };
+        let (sent, reply) = (sent.unwrap_or_else(|| ip(own, other, None, 0)), ip(other, own, None, 0));
+        let [mut sender, mut receiver] = [Endpoint::default(); 2];
+        let version = sender.set_to_sender(ether_type, &frame(bridge, container, &sent), 7).unwrap();
+        receiver.set_to_receiver(&parse(&reply).flow, &frame(container, bridge, &reply), 7);
+        assert_eq!([sender, receiver], [Endpoint::new(address(own.parse().unwrap()), container, 7); 2]);
+        assert!(settings().is_local(&sender.address, version));
     }
 }
 
 #[test]
-fn a_way_counts_for_its_time_its_epoch_and_what_is_no_longer() {
+fn entry_is_limited_by_expiry_epoch_and_packet_size() {
     for ((bytes, _), (longer, _)) in outgoing(1000).zip(outgoing(1001)) {
-        let (packet, mut way, last) = (read(&bytes), way(&bytes), NOW + u64::from(TICKS) - 1);
-        let step_at = |way: &Way, now| step(&packet, way, &settings(), now);
-        assert_eq!(step(&packet, &Way::default(), &settings(), NOW), Step::Ask);
-        assert_eq!([last, last + 1].map(|now| step_at(&way, now)), [Step::Shortcut, Step::Ask]);
-        assert_eq!(step(&packet, &way, &Settings { epoch: 1, ..settings() }, NOW), Step::Ask);
-        assert_eq!(step(&read(&longer), &way, &settings(), NOW), Step::Ask);
-        way.hold(NO_TICKET);
-        assert_eq!(step_at(&way, NOW), Step::Ask);
-        way.leave(&settings(), NOW);
-        assert_eq!([last, last + 1].map(|now| step_at(&way, now)), [Step::Pass, Step::Ask]);
+        let (packet, mut entry, last) = (parse(&bytes), learned_entry(&bytes), NOW + u64::from(TICKS) - 1);
+        let action_at = |entry: &FlowEntry, now| decide(&packet, entry, &settings(), now);
+        assert_eq!(decide(&packet, &FlowEntry::default(), &settings(), NOW), Action::Sample);
+        assert_eq!([last, last + 1].map(|now| action_at(&entry, now)), [Action::FastPath, Action::Sample]);
+        assert_eq!(decide(&packet, &entry, &Settings { epoch: 1, ..settings() }, NOW), Action::Sample);
+        assert_eq!(decide(&parse(&longer), &entry, &settings(), NOW), Action::Sample);
+        entry.hold(NO_SAMPLE);
+        assert_eq!(action_at(&entry, NOW), Action::Sample);
+        entry.suspend(&settings(), NOW);
+        assert_eq!([last, last + 1].map(|now| action_at(&entry, now)), [Action::SlowPath, Action::Sample]);
     }
     for ((short, _), (longer, _)) in outgoing(0).zip(outgoing(400)) {
-        assert_eq!(step(&read(&longer), &way(&short), &settings(), NOW), Step::Shortcut);
+        assert_eq!(decide(&parse(&longer), &learned_entry(&short), &settings(), NOW), Action::FastPath);
     }
 }
 
 #[test]
-fn a_flow_waits_for_the_last_packet_of_a_burst_and_keeps_the_longest() {
+fn flow_is_held_until_its_last_sample_completes_and_keeps_the_largest_size() {
     let [long, short] = [1400, 10].map(|payload| ip("172.22.2.2", "172.21.1.130", None, payload));
-    let next = |way: &Way| step(&read(&long), way, &settings(), NOW);
-    let mut way = Way::default();
-    (1..=3).for_each(|ticket| way.hold(ticket));
-    for (ticket, bytes, then) in [(1, &long, Step::Ask), (2, &long, Step::Ask), (3, &short, Step::Shortcut)] {
-        answer(&mut way, bytes, ticket, NOW);
-        assert_eq!(next(&way), then, "after {ticket}");
+    let next = |entry: &FlowEntry| decide(&parse(&long), entry, &settings(), NOW);
+    let mut entry = FlowEntry::default();
+    (1..=3).for_each(|sample_id| entry.hold(sample_id));
+    for (sample_id, bytes, then) in
+        [(1, &long, Action::Sample), (2, &long, Action::Sample), (3, &short, Action::FastPath)]
+    {
+        complete_sample(&mut entry, bytes, sample_id, NOW);
+        assert_eq!(next(&entry), then, "after {sample_id}");
     }
     // An unsampled packet, such as a fragment, follows the sample on the slow path, so the entry stays held.
-    way.hold(4);
-    way.hold(NO_TICKET);
-    answer(&mut way, &long, 4, NOW);
-    assert_eq!(next(&way), Step::Ask);
+    entry.hold(4);
+    entry.hold(NO_SAMPLE);
+    complete_sample(&mut entry, &long, 4, NOW);
+    assert_eq!(next(&entry), Action::Sample);
     // If the slow path's queue never drains, the hold still ends after many samples.
-    let answers = (0..5000).position(|_| {
-        way.hold(6);
-        answer(&mut way, &long, 5, NOW);
-        next(&way) == Step::Shortcut
+    let samples = (0..5000).position(|_| {
+        entry.hold(6);
+        complete_sample(&mut entry, &long, 5, NOW);
+        next(&entry) == Action::FastPath
     });
-    assert!(answers.is_some_and(|answers| answers > 1000), "{answers:?}");
+    assert!(samples.is_some_and(|samples| samples > 1000), "{samples:?}");
     // Samples of small packets do not keep large packets on the fast path.
     let later = NOW + u64::from(TICKS);
     for now in [later - 1, later] {
-        answer(&mut way, &short, 7, now);
+        complete_sample(&mut entry, &short, 7, now);
     }
-    let steps = [&short, &long].map(|bytes| step(&read(bytes), &way, &settings(), later));
-    assert_eq!(steps, [Step::Shortcut, Step::Ask]);
+    let steps = [&short, &long].map(|bytes| decide(&parse(bytes), &entry, &settings(), later));
+    assert_eq!(steps, [Action::FastPath, Action::Sample]);
 }
 
 #[test]
-fn only_short_packets_of_tcp_skip_the_last_queue_and_not_right_after_an_answer() {
-    let at_once =
-        |tcp, payload, now| way(&ip("172.22.2.2", "172.21.1.130", tcp, payload)).arrives_at_once(now);
-    assert!(at_once(Some(segment()), 0, NOW), "after a handshake");
+fn redirect_peer_is_only_for_small_tcp_packets_and_not_right_after_a_sample() {
+    let redirects_peer = |tcp, payload, now| {
+        learned_entry(&ip("172.22.2.2", "172.21.1.130", tcp, payload)).can_redirect_peer(now)
+    };
+    assert!(redirects_peer(Some(ack_header()), 0, NOW), "after a handshake");
     let cases = [(100, true, NOW + 2), (100, true, NOW + 1), (100, false, NOW + 2), (1400, true, NOW + 2)];
     assert_eq!(
-        cases.map(|(payload, is_tcp, now)| at_once(is_tcp.then(segment), payload, now)),
+        cases.map(|(payload, is_tcp, now)| redirects_peer(is_tcp.then(ack_header), payload, now)),
         [true, false, false, false]
     );
 }
 
 #[test]
-fn a_changed_answer_counts_from_the_next_term_and_two_that_alternate_never() {
+fn changed_result_applies_from_the_next_period_and_alternating_results_never_do() {
     let bytes = ip("172.21.1.130", "172.22.2.2", None, 30);
-    for (devices, expected) in [(&[8][..], [Step::Pass, Step::Shortcut]), (&[8, 7], [Step::Pass; 2])] {
-        let mut way = way(&bytes);
-        let steps = [NEXT_TERM, 2 * NEXT_TERM].map(|now| {
-            way.hold(1);
+    for (devices, expected) in
+        [(&[8][..], [Action::SlowPath, Action::FastPath]), (&[8, 7], [Action::SlowPath; 2])]
+    {
+        let mut entry = learned_entry(&bytes);
+        let steps = [NEXT_PERIOD, 2 * NEXT_PERIOD].map(|now| {
+            entry.hold(1);
             for device in devices {
-                answer_at(&mut way, &bytes, *device, now);
-                way.release(1);
+                learn_at(&mut entry, &bytes, *device, now);
+                entry.release(1);
             }
-            step(&read(&bytes), &way, &settings(), now)
+            decide(&parse(&bytes), &entry, &settings(), now)
         });
         assert_eq!(steps, expected, "{devices:?}");
     }
 }
 
 #[test]
-fn a_way_ends_with_its_connection_and_the_next_one_may_lead_elsewhere() {
-    let [data, fin, syn] =
-        [segment(), TcpHeader { fin: true, ..segment() }, TcpHeader { syn: true, ack: false, ..segment() }]
-            .map(|tcp| ip("172.21.1.130", "10.96.0.1", Some(tcp), 0));
-    let mut way = way(&data);
-    let steps = [&data, &fin, &data, &syn, &data].map(|bytes| way.step(&read(bytes), &settings(), NOW));
-    assert_eq!(steps, [Step::Shortcut, Step::Pass, Step::Pass, Step::Pass, Step::Ask]);
-    way.hold(2);
-    answer_at(&mut way, &data, 8, NOW);
-    way.release(2);
+fn entry_ends_with_its_connection_and_is_relearned_for_the_next() {
+    let [data, fin, syn] = [
+        ack_header(),
+        TcpHeader { fin: true, ..ack_header() },
+        TcpHeader { syn: true, ack: false, ..ack_header() },
+    ]
+    .map(|tcp| ip("172.21.1.130", "10.96.0.1", Some(tcp), 0));
+    let mut entry = learned_entry(&data);
+    let steps = [&data, &fin, &data, &syn, &data].map(|bytes| entry.decide(&parse(bytes), &settings(), NOW));
     assert_eq!(
-        (way.step(&read(&data), &settings(), NOW), way.device, way.is_young),
-        (Step::Shortcut, 8, true)
+        steps,
+        [Action::FastPath, Action::SlowPath, Action::SlowPath, Action::SlowPath, Action::Sample]
     );
-    assert_eq!((way.step(&read(&data), &settings(), NEXT_TERM), way.is_young), (Step::Ask, false));
+    entry.hold(2);
+    learn_at(&mut entry, &data, 8, NOW);
+    entry.release(2);
+    assert_eq!(
+        (entry.decide(&parse(&data), &settings(), NOW), entry.device, entry.is_new_connection),
+        (Action::FastPath, 8, true)
+    );
+    assert_eq!(
+        (entry.decide(&parse(&data), &settings(), NEXT_PERIOD), entry.is_new_connection),
+        (Action::Sample, false)
+    );
 }
 
 #[test]
-fn a_peer_carries_what_is_no_longer_than_its_answer_and_only_in_that_term() {
+fn peer_entry_is_limited_by_sampled_size_and_validity() {
     let [short, long] =
-        [900, 901].map(|payload| read(&ip("172.21.1.130", "172.22.2.2", Some(segment()), payload)));
-    let mut peer = Way::default();
-    peer.renew(&Term::new(short.longest, &settings(), NOW), Exit::Frame, &settings(), NOW);
-    peer.learn_envelope(&envelope(&[]), 2, short.longest);
-    let cases = [(&short, NOW), (&long, NOW), (&short, NEXT_TERM)];
-    assert_eq!(cases.map(|(packet, now)| peer.carries(packet, &settings(), now)), [true, false, false]);
-    peer.learn_envelope(&envelope(&[]), 3, short.longest);
-    assert!(!peer.carries(&short, &settings(), NOW), "one of the two may be a copy");
+        [900, 901].map(|payload| parse(&ip("172.21.1.130", "172.22.2.2", Some(ack_header()), payload)));
+    let mut peer = FlowEntry::default();
+    peer.renew(&Validity::new(short.max_len, &settings(), NOW), Egress::Ethernet, &settings(), NOW);
+    peer.learn_outer_headers(&outer_headers(&[]), 2, short.max_len);
+    let cases = [(&short, NOW), (&long, NOW), (&short, NEXT_PERIOD)];
+    assert_eq!(cases.map(|(packet, now)| peer.can_tunnel(packet, &settings(), now)), [true, false, false]);
+    peer.learn_outer_headers(&outer_headers(&[]), 3, short.max_len);
+    assert!(!peer.can_tunnel(&short, &settings(), NOW), "one of the two may be a copy");
 }
 
 #[test]
-fn a_translated_packet_is_known_by_its_hash_and_judged_by_where_it_goes() {
-    let asked = question(&ip("172.21.1.130", "10.96.0.1", None, 30), NOW);
+fn sample_is_matched_by_hash_after_nat_and_cached_by_its_new_destination() {
+    let sampled = sample(&ip("172.21.1.130", "10.96.0.1", None, 30), NOW);
     let [near, far, outside] =
         ["172.21.1.131", "172.22.2.2", "192.0.2.1"].map(|to| ip("172.21.1.130", to, None, 30));
-    assert_eq!([HASH, 1].map(|hash| asked.is_about(&read(&far), hash)), [true, false]);
-    let is_repeated = |bytes: &[u8], to_port| asked.is_as_expected(&read(bytes), to_port, &settings());
+    assert_eq!([HASH, 1].map(|hash| sampled.matches(&parse(&far), hash)), [true, false]);
+    let is_cacheable = |bytes: &[u8], to_port| sampled.is_cacheable(&parse(bytes), to_port, &settings());
     assert!(
-        is_repeated(&near, true)
-            && is_repeated(&forwarded(&near), true)
-            && is_repeated(&forwarded(&far), false)
+        is_cacheable(&near, true)
+            && is_cacheable(&forwarded(&near), true)
+            && is_cacheable(&forwarded(&far), false)
     );
-    assert!(!is_repeated(&far, false) && !is_repeated(&forwarded(&outside), false));
+    assert!(!is_cacheable(&far, false) && !is_cacheable(&forwarded(&outside), false));
 }
 
 #[test]
-fn a_packet_that_is_yet_to_be_cut_is_as_long_as_its_segments() {
-    let packet = read_with(&ip("172.21.1.130", "172.22.2.2", Some(segment()), 2821), 1410, 0).unwrap();
-    assert_eq!((packet.longest, packet.segments, packet.wire_bytes), (1450, 3, 2821 + 3 * 40));
+fn gso_packet_is_measured_by_its_segments() {
+    let packet = parse_with(&ip("172.21.1.130", "172.22.2.2", Some(ack_header()), 2821), 1410, 0).unwrap();
+    assert_eq!((packet.max_len, packet.segments, packet.wire_bytes), (1450, 3, 2821 + 3 * 40));
 }
 
 /// Flips each bit of the headers in turn. Only addresses, ports, checksums and the flags that GRO changes may
 /// differ from the sample.
 #[test]
-fn a_packet_that_the_host_has_changed_is_no_answer() {
+fn sample_with_other_header_changes_is_not_cached() {
     for (bytes, ip_bytes) in outgoing(30) {
-        let (question, passed) = (question(&bytes, NOW), forwarded(&bytes));
-        let answers = |bytes: &[u8]| {
-            let is_answer = |packet| {
-                question.is_about(&packet, HASH)
-                    && question.is_as_expected(&packet, false, &Settings { has_outside: 1, ..settings() })
+        let (sample, passed) = (sample(&bytes, NOW), forwarded(&bytes));
+        let is_cached = |bytes: &[u8]| {
+            let is_accepted = |packet| {
+                sample.matches(&packet, HASH)
+                    && sample.is_cacheable(&packet, false, &Settings { allow_external: 1, ..settings() })
             };
-            read_with(bytes, 0, 0).is_some_and(is_answer)
+            parse_with(bytes, 0, 0).is_some_and(is_accepted)
         };
-        assert!(answers(&passed) && !answers(&bytes));
-        let transport = if read(&bytes).flow.protocol == 6 { 16 } else { 6 };
-        for (place, bit) in (0..ip_bytes + transport).flat_map(|place| (0..8).map(move |bit| (place, bit))) {
-            let is_translated = (if ip_bytes == 20 { 10 } else { 8 }..ip_bytes + 4).contains(&place);
-            let is_psh_or_cwr = place == ip_bytes + 13 && (bit == 3 || bit == 7);
+        assert!(is_cached(&passed) && !is_cached(&bytes));
+        let transport = if parse(&bytes).flow.protocol == 6 { 16 } else { 6 };
+        for (offset, bit) in (0..ip_bytes + transport).flat_map(|offset| (0..8).map(move |bit| (offset, bit)))
+        {
+            let is_translated = (if ip_bytes == 20 { 10 } else { 8 }..ip_bytes + 4).contains(&offset);
+            let is_psh_or_cwr = offset == ip_bytes + 13 && (bit == 3 || bit == 7);
             let mut changed = passed.clone();
-            changed[place] ^= 1 << bit;
-            let is_answer = answers(&changed);
-            assert_eq!(is_answer, is_translated || is_psh_or_cwr, "bit {bit} of byte {place} in {passed:?}");
+            changed[offset] ^= 1 << bit;
+            let is_accepted = is_cached(&changed);
+            assert_eq!(
+                is_accepted,
+                is_translated || is_psh_or_cwr,
+                "bit {bit} of byte {offset} in {passed:?}"
+            );
         }
     }
 }
 
 /// Returns the headers that a VXLAN device at 192.0.2.1 prepends to a packet for 192.0.2.2.
-fn envelope(inner: &[u8]) -> Envelope {
+fn outer_headers(inner: &[u8]) -> OuterHeaders {
     let payload = [&[8, 0, 0, 0, 0, 0, 7, 0][..], &[4; 6], &[6; 6], &[8, 0], inner].concat();
     let mut frame = Vec::new();
     let builder =
         PacketBuilder::ethernet2([2; 6], [8; 6]).ipv4([192, 0, 2, 1], [192, 0, 2, 2], 64).udp(50_000, 8472);
     builder.write(&mut frame, &payload).unwrap();
-    at(&frame, 0)
+    read_at(&frame, 0)
 }
 
 #[test]
-fn only_whole_packets_of_this_tunnel_are_unwrapped() {
-    let (good, end) = (envelope(&[0; 100]), End::new([192, 0, 2, 2], 8472, 7));
-    assert!(end.receives(&good, 100) && end.wraps(&good, 100));
+fn only_well_formed_packets_of_this_tunnel_are_decapsulated() {
+    let (good, vtep) = (outer_headers(&[0; 100]), Vtep::new([192, 0, 2, 2], 8472, 7));
+    assert!(vtep.matches_inbound(&good, 100) && vtep.matches(&good, 100));
     assert_eq!(
-        (vxlan::sender(&good), vxlan::inner_addresses(&good)[5..7].to_vec()),
+        (vxlan::outer_source(&good), vxlan::inner_macs(&good)[5..7].to_vec()),
         ([192, 0, 2, 1], vec![4, 6])
     );
     let others = [
-        End::new([192, 0, 2, 3], 8472, 7),
-        End::new([192, 0, 2, 2], 4789, 7),
-        End::new([192, 0, 2, 2], 8472, 8),
+        Vtep::new([192, 0, 2, 3], 8472, 7),
+        Vtep::new([192, 0, 2, 2], 4789, 7),
+        Vtep::new([192, 0, 2, 2], 8472, 8),
     ];
-    assert!(!end.receives(&good, 99) && others.iter().all(|other| !other.receives(&good, 100)));
-    for (what, place, byte) in [
+    assert!(
+        !vtep.matches_inbound(&good, 99) && others.iter().all(|other| !other.matches_inbound(&good, 100))
+    );
+    for (what, offset, byte) in [
         ("not IPv4", 12, 0x86),
         ("options", 14, 0x46),
         ("a fragment", 20, 0x20),
@@ -429,39 +461,39 @@ fn only_whole_packets_of_this_tunnel_are_unwrapped() {
         ("an inner VLAN tag", 62, 0x81),
     ] {
         let mut other = good;
-        other[place] = byte;
-        assert!(!end.receives(&other, 100) && !end.wraps(&other, 100), "{what}");
+        other[offset] = byte;
+        assert!(!vtep.matches_inbound(&other, 100) && !vtep.matches(&other, 100), "{what}");
     }
     let mut blank = good;
     blank[30..34].fill(0);
     blank[36..38].fill(0);
     blank[42..50].fill(0);
-    assert!(!End::default().receives(&blank, 100), "there is no tunnel");
+    assert!(!Vtep::default().matches_inbound(&blank, 100), "there is no tunnel");
 }
 
 #[test]
-fn congestion_bits_go_out_as_rfc_6040_says_and_marks_are_left_to_the_host() {
+fn outer_ecn_follows_rfc_6040_and_congestion_marks_are_detected() {
     for (inner, outer) in [(0, 0), (1, 1), (2, 2), (3, 2)] {
-        let mut headers = envelope(&[]);
-        vxlan::fill_in(&mut headers, 100, 0xb8 | inner, 1);
+        let mut headers = outer_headers(&[]);
+        vxlan::update_headers(&mut headers, 100, 0xb8 | inner, 1);
         assert_eq!(headers[15], outer);
         for arriving in 0..4 {
             headers[15] = arriving;
-            assert_eq!(vxlan::is_marked(&headers, inner), arriving != 0 && arriving != outer);
+            assert_eq!(vxlan::is_ecn_marked(&headers, inner), arriving != 0 && arriving != outer);
         }
     }
 }
 
 proptest! {
     #[test]
-    fn a_rewritten_packet_has_right_checksums(which in 0_usize..4, mut ends: [[u32; 4]; 2], ports: [u8; 4], hops in 2_u8..) {
+    fn rewritten_packet_has_valid_checksums(which in 0_usize..4, mut ends: [[u32; 4]; 2], ports: [u8; 4], ttl in 2_u8..) {
         let (bytes, ip_bytes) = outgoing(31).nth(which).unwrap();
         if ip_bytes == 20 {
             ends = ends.map(|end| [end[0], 0, 0, 0]);
         }
-        let to = Flow { source: ends[0], destination: ends[1], ports, hops, ..read(&bytes).flow };
+        let to = Flow { source: ends[0], destination: ends[1], ports, ttl, ..parse(&bytes).flow };
         let after = rewritten(&bytes, &to);
-        prop_assert_eq!(read(&after).flow, to);
+        prop_assert_eq!(parse(&after).flow, to);
         let sum = |bytes: &[u8]| etherparse::checksum::Sum16BitWords::new().add_slice(bytes).ones_complement();
         // The bytes from the addresses on cover the part of the pseudo-header that changes, and the whole TCP
         // or UDP packet.
@@ -471,25 +503,25 @@ proptest! {
     }
 
     #[test]
-    fn helpers_ports_are_found_in_any_place(listed in prop::collection::vec(250_u16..300, 0..=24), ports in [250_u16..300, 1..300, 1..u16::MAX, 250..300]) {
+    fn conntrack_helper_port_is_found_in_any_position(listed in prop::collection::vec(250_u16..300, 0..=24), ports in [250_u16..300, 1..300, 1..u16::MAX, 250..300]) {
         let flow = |from: u16, to: u16| Flow { ports: (u32::from(from) << 16 | u32::from(to)).to_be_bytes(), ..Flow::default() };
-        let found = HelperPorts::new(listed.clone()).concern(&flow(ports[0], ports[1]), &flow(ports[2], ports[3]));
+        let found = HelperPorts::new(listed.clone()).matches_either(&flow(ports[0], ports[1]), &flow(ports[2], ports[3]));
         prop_assert_eq!(found, ports.iter().any(|port| listed.contains(port)));
     }
 
     #[test]
     fn a_source_port_is_in_the_hosts_range(hash: u32) {
-        let (ports, mut headers) = (SourcePorts { first: 32_768, last: 40_000 }, envelope(&[]));
-        prop_assert!(!ports.is_chosen(&headers, hash));
-        ports.choose(&mut headers, hash);
-        prop_assert!(ports.is_chosen(&headers, hash) && (32_768..40_000).contains(&u16::from_be_bytes(at(&headers, 34))));
+        let (ports, mut headers) = (SourcePorts { first: 32_768, last: 40_000 }, outer_headers(&[]));
+        prop_assert!(!ports.matches(&headers, hash));
+        ports.set_port(&mut headers, hash);
+        prop_assert!(ports.matches(&headers, hash) && (32_768..40_000).contains(&u16::from_be_bytes(read_at(&headers, 34))));
     }
 
     #[test]
-    fn the_headers_of_one_packet_fit_any_other(bytes in 20..=vxlan::LONGEST, class: u8, id: u16) {
-        let mut headers = envelope(&[0; 77]);
-        vxlan::fill_in(&mut headers, bytes, class, id);
-        prop_assert!(End::new([0; 4], 8472, 7).wraps(&headers, bytes));
+    fn cached_outer_headers_can_be_updated_for_any_packet(bytes in 20..=vxlan::MAX_INNER_BYTES, class: u8, id: u16) {
+        let mut headers = outer_headers(&[0; 77]);
+        vxlan::update_headers(&mut headers, bytes, class, id);
+        prop_assert!(Vtep::new([0; 4], 8472, 7).matches(&headers, bytes));
         let frame = [&headers[..], &vec![0; bytes as usize]].concat();
         let sliced = SlicedPacket::from_ethernet(&frame).unwrap();
         let (Some(NetSlice::Ipv4(ip)), Some(TransportSlice::Udp(udp))) = (sliced.net, sliced.transport) else {
@@ -497,12 +529,12 @@ proptest! {
         };
         let header = ip.header().to_header();
         prop_assert_eq!((header.identification, header.header_checksum), (id, header.calc_header_checksum()));
-        prop_assert_eq!((udp.checksum(), udp.payload()), (0, &frame[ENVELOPE_BYTES - 22..]));
+        prop_assert_eq!((udp.checksum(), udp.payload()), (0, &frame[OUTER_HEADER_BYTES - 22..]));
     }
 
     /// The programs read into a buffer that still holds the previous packet.
     #[test]
-    fn what_follows_a_packet_does_not_decide(
+    fn stale_bytes_after_a_packet_do_not_affect_parsing(
         which in 0_usize..4,
         changes in prop::collection::vec((0_usize..HEAD_BYTES, any::<u8>()), 0..4),
         length in 1_usize..80,
@@ -510,11 +542,11 @@ proptest! {
     ) {
         let (mut bytes, ip_bytes) = outgoing(80).nth(which).unwrap();
         let stated = if ip_bytes == 20 { (2, length) } else { (4, length.saturating_sub(40)) };
-        put(&mut bytes, stated.0, u16::try_from(stated.1).unwrap().to_be_bytes());
-        for (place, byte) in changes {
-            bytes[place] = byte;
+        write_at(&mut bytes, stated.0, u16::try_from(stated.1).unwrap().to_be_bytes());
+        for (offset, byte) in changes {
+            bytes[offset] = byte;
         }
-        let [one, other] = [0, 0xff].map(|stale| read_with(&bytes[..length], segment, stale).filter(|packet| packet.is_plain));
+        let [one, other] = [0, 0xff].map(|stale| parse_with(&bytes[..length], segment, stale).filter(|packet| packet.is_eligible));
         prop_assert_eq!(one, other);
     }
 }

@@ -13,7 +13,7 @@ use core::marker::PhantomData;
 use core::ptr;
 use core::sync::atomic::{AtomicU64, Ordering};
 
-use crate::question::Ticket;
+use crate::sample::SampleId;
 
 /// Calls the BPF helper with this number from `linux/bpf.h`. The compiler treats the number as the function's
 /// address.
@@ -32,7 +32,7 @@ pub struct Verdict(pub i64);
 
 impl Verdict {
     /// `TC_ACT_UNSPEC`: the packet goes to the next filter, and then continues normally.
-    pub const GO_ON: Self = Self(-1);
+    pub const CONTINUE: Self = Self(-1);
     /// `TC_ACT_SHOT`.
     pub const DROP: Self = Self(2);
     /// `TC_ACT_STOLEN`: the packet is freed, but not counted as dropped.
@@ -41,10 +41,10 @@ impl Verdict {
 
 /// A helper call failed and left the packet unchanged.
 #[derive(Debug)]
-pub struct Refused;
+pub struct HelperError;
 
-fn done(result: i64) -> Result<(), Refused> {
-    if result == 0 { Ok(()) } else { Err(Refused) }
+fn check(result: i64) -> Result<(), HelperError> {
+    if result == 0 { Ok(()) } else { Err(HelperError) }
 }
 
 /// `struct __sk_buff`: the packet context of a tc program.
@@ -101,14 +101,14 @@ impl Skb {
         /// `len`: the length of the packet.
         bytes at 0;
         /// The packet type: 0 (`PACKET_HOST`) if the frame is addressed to this host.
-        addressee at 4;
+        pkt_type at 4;
         mark at 8;
         protocol at 16;
         has_vlan_tag at 20;
         priority at 32;
         /// `ifindex`: the device at which the program runs.
         device at 40;
-        index at 44;
+        tc_index at 44;
         /// The flow hash, or 0 if the kernel has not computed it yet.
         hash at 68;
         /// `wire_len`: the total length of all segments on the wire. It is valid only at egress.
@@ -116,7 +116,7 @@ impl Skb {
         /// `gso_segs`: the number of segments in a GSO packet.
         segments at 164;
         /// The payload size of each segment of a GSO packet, or 0 for any other packet.
-        segment_bytes at 176;
+        gso_size at 176;
     }
 
     pub fn ether_type(&self) -> u16 {
@@ -130,17 +130,17 @@ impl Skb {
 
     /// Returns the packet's sample ID. It is stored in `tc_index`, which stays with the packet through the
     /// network stack. Unlike the mark, that field affects no firewall rule and no route.
-    pub fn ticket(&self) -> Ticket {
-        let [low, high, ..] = self.index().to_le_bytes();
-        Ticket::from_le_bytes([low, high])
+    pub fn sample_id(&self) -> SampleId {
+        let [low, high, ..] = self.tc_index().to_le_bytes();
+        SampleId::from_le_bytes([low, high])
     }
 
-    pub fn set_ticket(&mut self, ticket: Ticket) {
-        self.set_field::<44>(ticket.into());
+    pub fn set_sample_id(&mut self, sample_id: SampleId) {
+        self.set_field::<44>(sample_id.into());
     }
 
     /// Returns the flow hash, and computes it first if necessary (`bpf_get_hash_recalc`).
-    pub fn make_hash(&mut self) -> u32 {
+    pub fn get_hash_recalc(&mut self) -> u32 {
         helper!(34, fn(self => *mut Self) -> u32)
     }
 
@@ -150,70 +150,70 @@ impl Skb {
 
     /// Sets the packet type to `PACKET_HOST`, so that the receiver accepts the packet as its own
     /// (`bpf_skb_change_type`).
-    pub fn address_to_receiver(&mut self) {
+    pub fn set_pkt_type_host(&mut self) {
         helper!(32, fn(self => *mut Self, 0 => u32) -> i64);
     }
 
     /// Updates the TCP or UDP checksum at `offset` (`bpf_l4_csum_replace`). `delta` is the change in the sum
     /// of the addresses if `in_pseudo_header` is set, and otherwise in the sum of the ports.
-    pub fn correct_checksum(
+    pub fn update_l4_checksum(
         &mut self,
-        place: usize,
-        change: u16,
+        offset: usize,
+        delta: u16,
         is_udp: bool,
-        of_addresses: bool,
-    ) -> Result<(), Refused> {
+        in_pseudo_header: bool,
+    ) -> Result<(), HelperError> {
         // The flags are the field size of 4 bytes, `BPF_F_PSEUDO_HDR` and `BPF_F_MARK_MANGLED_0`.
-        let flags = 4 | u64::from(of_addresses) << 4 | u64::from(is_udp) << 5;
-        done(
-            helper!(11, fn(self => *mut Self, place => usize, 0 => u64, change.into() => u64, flags => u64) -> i64),
+        let flags = 4 | u64::from(in_pseudo_header) << 4 | u64::from(is_udp) << 5;
+        check(
+            helper!(11, fn(self => *mut Self, offset => usize, 0 => u64, delta.into() => u64, flags => u64) -> i64),
         )
     }
 
     /// Transmits a clone of the packet on `device`, and consumes the original (`bpf_clone_redirect`). Unlike
     /// with [`redirect`], the transmitted packet belongs to no socket.
-    pub fn send_clone_by(&mut self, device: u32) -> Verdict {
+    pub fn clone_redirect(&mut self, device: u32) -> Verdict {
         helper!(13, fn(self => *mut Self, device => u32, 0 => u64) -> i64);
         Verdict::CONSUMED
     }
 
     /// Copies the bytes at `offset` into `to`, which must not be empty (`bpf_skb_load_bytes`).
-    pub fn read(&self, place: usize, to: &mut [u8]) -> Result<(), Refused> {
-        done(
-            helper!(26, fn(self => *const Self, place => usize, to.as_mut_ptr() => *mut u8, to.len() => usize) -> i64),
+    pub fn read(&self, offset: usize, to: &mut [u8]) -> Result<(), HelperError> {
+        check(
+            helper!(26, fn(self => *const Self, offset => usize, to.as_mut_ptr() => *mut u8, to.len() => usize) -> i64),
         )
     }
 
     /// Overwrites the start of the packet (`bpf_skb_store_bytes`).
-    pub fn write(&mut self, from: &[u8]) -> Result<(), Refused> {
-        done(
+    pub fn write(&mut self, from: &[u8]) -> Result<(), HelperError> {
+        check(
             helper!(9, fn(self => *mut Self, 0 => u32, from.as_ptr() => *const u8, from.len() => usize, 0 => u64) -> i64),
         )
     }
 
     /// Inserts bytes after the Ethernet header, or removes them if `bytes` is negative
     /// (`bpf_skb_adjust_room`).
-    pub fn adjust_room(&mut self, bytes: i32, flags: u64) -> Result<(), Refused> {
-        const BEHIND_ETHERNET: u32 = 1;
-        done(helper!(50, fn(self => *mut Self, bytes => i32, BEHIND_ETHERNET => u32, flags => u64) -> i64))
+    pub fn adjust_room(&mut self, bytes: i32, flags: u64) -> Result<(), HelperError> {
+        const BPF_ADJ_ROOM_MAC: u32 = 1;
+        check(helper!(50, fn(self => *mut Self, bytes => i32, BPF_ADJ_ROOM_MAC => u32, flags => u64) -> i64))
     }
 
     /// Prepends space for an Ethernet header to a packet that has none (`bpf_skb_change_head`).
-    pub fn add_header(&mut self, bytes: usize) -> Result<(), Refused> {
-        done(helper!(43, fn(self => *mut Self, bytes => usize, 0 => u64) -> i64))
+    pub fn add_header(&mut self, bytes: usize) -> Result<(), HelperError> {
+        check(helper!(43, fn(self => *mut Self, bytes => usize, 0 => u64) -> i64))
     }
 
     /// Tells the kernel that the outermost checksum that the NIC verified was removed by decapsulation
     /// (`bpf_csum_level`).
-    pub fn drop_checked_checksum(&mut self) {
-        const ONE_LESS: u64 = 2;
-        helper!(135, fn(self => *mut Self, ONE_LESS => u64) -> i64);
+    pub fn decrement_csum_level(&mut self) {
+        const BPF_CSUM_LEVEL_DEC: u64 = 2;
+        helper!(135, fn(self => *mut Self, BPF_CSUM_LEVEL_DEC => u64) -> i64);
     }
 
     /// Adds `delta` to the NIC's checksum of the whole packet (`CHECKSUM_COMPLETE`), if there is one
     /// (`bpf_csum_update`).
-    pub fn add_to_sum(&mut self, change: u32) {
-        helper!(40, fn(self => *mut Self, change => u32) -> i64);
+    pub fn csum_update(&mut self, delta: u32) {
+        helper!(40, fn(self => *mut Self, delta => u32) -> i64);
     }
 
     /// Returns whether `IPsec` has decrypted the packet, or the NIC is going to encrypt it
@@ -226,34 +226,34 @@ impl Skb {
 }
 
 /// Transmits the packet on `device` (`bpf_redirect`).
-pub fn send_by(device: u32) -> Verdict {
+pub fn redirect(device: u32) -> Verdict {
     Verdict(helper!(23, fn(device => u32, 0 => u64) -> i64))
 }
 
 /// Transmits the packet on `device`, after looking up the route to its destination through that device
 /// (`bpf_redirect_neigh`).
-pub fn route_by(device: u32) -> Verdict {
+pub fn redirect_neigh(device: u32) -> Verdict {
     Verdict(helper!(152, fn(device => u32, ptr::null() => *const c_void, 0 => u32, 0 => u64) -> i64))
 }
 
 /// Delivers the packet as if `device` had received it (`bpf_redirect` with `BPF_F_INGRESS`).
-pub fn arrive_at(device: u32) -> Verdict {
+pub fn redirect_ingress(device: u32) -> Verdict {
     Verdict(helper!(23, fn(device => u32, 1 => u64) -> i64))
 }
 
 /// Delivers the packet, without queueing, to the peer of `device` in another network namespace
 /// (`bpf_redirect_peer`).
-pub fn arrive_behind(device: u32) -> Verdict {
+pub fn redirect_peer(device: u32) -> Verdict {
     Verdict(helper!(155, fn(device => u32, 0 => u64) -> i64))
 }
 
 /// Returns the kernel's tick counter, a coarse clock that is very cheap to read (`bpf_jiffies64`).
-pub fn ticks() -> u64 {
+pub fn jiffies() -> u64 {
     helper!(118, fn() -> u64)
 }
 
 /// Returns the time of the monotonic clock (`bpf_ktime_get_ns`).
-pub fn nanoseconds() -> u64 {
+pub fn monotonic_ns() -> u64 {
     helper!(5, fn() -> u64)
 }
 
@@ -263,14 +263,14 @@ pub fn random() -> u16 {
 }
 
 /// Returns the number of the current CPU (`bpf_get_smp_processor_id`).
-pub fn processor() -> u32 {
+pub fn cpu_id() -> u32 {
     helper!(8, fn() -> u32)
 }
 
 /// Adds atomically to a counter that several CPUs share.
-pub fn add(count: &mut u64, more: u64) {
+pub fn atomic_add(counter: &mut u64, amount: u64) {
     // SAFETY: the pointer comes from a reference, and the kernel aligns map values.
-    unsafe { AtomicU64::from_ptr(count) }.fetch_add(more, Ordering::Relaxed);
+    unsafe { AtomicU64::from_ptr(counter) }.fetch_add(amount, Ordering::Relaxed);
 }
 
 /// A BPF map. When overlayd loads a program, it replaces each reference to the map's symbol with the real
@@ -307,29 +307,29 @@ pub struct Datagram(u8);
 
 impl Datagram {
     /// Reads a big-endian `u32` at `offset` from the start of the UDP header (`bpf_skb_load_bytes`).
-    pub fn number(&self, place: u32) -> Option<u32> {
+    pub fn read_udp_u32(&self, offset: u32) -> Option<u32> {
         let mut bytes = [0; 4];
-        let read = helper!(26, fn(self => *const Self, place => u32, bytes.as_mut_ptr() => *mut u8, 4 => u32) -> i64);
+        let read = helper!(26, fn(self => *const Self, offset => u32, bytes.as_mut_ptr() => *mut u8, 4 => u32) -> i64);
         (read == 0).then(|| u32::from_be_bytes(bytes))
     }
 
     /// Reads a big-endian `u32` at `offset` from the start of the IP header (`bpf_skb_load_bytes_relative`).
-    pub fn number_in_ip(&self, place: u32) -> Option<u32> {
+    pub fn read_ip_u32(&self, offset: u32) -> Option<u32> {
         let mut bytes = [0; 4];
-        let read = helper!(68, fn(self => *const Self, place => u32, bytes.as_mut_ptr() => *mut u8, 4 => u32, 1 => u32) -> i64);
+        let read = helper!(68, fn(self => *const Self, offset => u32, bytes.as_mut_ptr() => *mut u8, 4 => u32, 1 => u32) -> i64);
         (read == 0).then(|| u32::from_be_bytes(bytes))
     }
 
     /// Delivers the datagram to the socket at `index` in `sockets`, if there is one
     /// (`bpf_sk_select_reuseport`).
-    pub fn give_to(&mut self, sockets: &Map<u32, u32>, number: u32) {
-        helper!(82, fn(self => *mut Self, ptr::from_ref(sockets).cast() => *const c_void, &raw const number => *const u32, 0 => u64) -> i64);
+    pub fn select_socket(&mut self, sockets: &Map<u32, u32>, index: u32) {
+        helper!(82, fn(self => *mut Self, ptr::from_ref(sockets).cast() => *const c_void, &raw const index => *const u32, 0 => u64) -> i64);
     }
 }
 
 /// Declares the symbols that overlayd resolves by name when it loads a program: maps, and the single value of
 /// a settings map.
-macro_rules! given {
+macro_rules! extern_maps {
     ($($(#[$doc:meta])* $name:ident: $kind:ty;)+) => {
         #[allow(unsafe_code, reason = "overlayd creates each map from the same types")]
         unsafe extern "C" {
@@ -337,7 +337,7 @@ macro_rules! given {
         }
     };
 }
-pub(crate) use given;
+pub(crate) use extern_maps;
 
 /// Declares entry points. Each gets the section `program/<its name>`, by which overlayd finds it.
 macro_rules! programs {

@@ -26,18 +26,18 @@
 #![deny(unsafe_code)]
 #![allow(missing_docs, reason = "a comment that repeats a name says nothing")]
 
+pub mod endpoint;
+pub mod fast_path;
+pub mod flow_entry;
 #[cfg(any(target_arch = "bpf", clippy))]
 pub mod kernel;
 pub mod packet;
 #[cfg(any(target_arch = "bpf", clippy))]
 pub mod programs;
-pub mod question;
-pub mod resident;
 pub mod rewrite;
-pub mod shortcut;
+pub mod sample;
 pub mod tunnel;
 pub mod vxlan;
-pub mod way;
 
 /// The compiled programs: an ELF object with one section per program.
 #[cfg(not(target_arch = "bpf"))]
@@ -48,29 +48,29 @@ pub const OBJECT: &[u8] = include_bytes!("../programs.o");
 /// # Safety
 /// The type must have C layout without padding, and every bit pattern must be a valid value.
 #[allow(unsafe_code, reason = "the compiler cannot check a layout")]
-pub unsafe trait Plain: Copy + Default {}
+pub unsafe trait Pod: Copy + Default {}
 
 #[allow(unsafe_code, reason = "the compiler cannot check a layout")]
 mod plain {
-    use crate::{Plain, packet, resident, shortcut, tunnel};
+    use crate::{Pod, endpoint, fast_path, packet, tunnel};
 
     macro_rules! plain {
         ($($name:ty: $bytes:literal,)+) => {$(
             const _: () = assert!(size_of::<$name>() == $bytes);
             // SAFETY: the type is `repr(C)` and consists of integers whose sizes add up to its own, so it has
             // no padding.
-            unsafe impl Plain for $name {}
+            unsafe impl Pod for $name {}
         )+};
     }
 
     plain! {
         u32: 4,
         packet::Flow: 40,
-        resident::Resident: 28,
-        shortcut::Settings: 400,
-        shortcut::ProcessorBytes: 832,
+        endpoint::Endpoint: 28,
+        fast_path::Settings: 400,
+        fast_path::RawCpuState: 832,
         tunnel::PeerKey: 8,
-        tunnel::KnownPeer: 48,
+        tunnel::PeerTraffic: 48,
     }
 }
 
@@ -82,7 +82,7 @@ mod plain {
 ///   stack. That is slow, because the kernel inserts a speculation barrier after each write to the stack.
 /// - At the end of two branches, it stops the compiler from merging them into one access with a computed
 ///   address, which the verifier would reject.
-fn settle<T>(value: &mut T) {
+fn compiler_barrier<T>(value: &mut T) {
     #[cfg(target_arch = "bpf")]
     #[allow(unsafe_code, reason = "no safe function does this without the stack")]
     // SAFETY: the assembly is only a comment and emits no instruction.
@@ -94,7 +94,7 @@ fn settle<T>(value: &mut T) {
 
 /// Returns `number` unchanged, but forces the compiler to compute it at this point. The compiler would
 /// otherwise start all terms of a long expression at once, and spill them to the stack.
-fn settled(number: u64) -> u64 {
+fn value_barrier(number: u64) -> u64 {
     #[cfg(target_arch = "bpf")]
     #[allow(unsafe_code, reason = "no safe function does this without the stack")]
     // SAFETY: the assembly is only a comment and emits no instruction.
@@ -108,25 +108,25 @@ fn settled(number: u64) -> u64 {
 
 /// Returns the `N` bytes at `offset`. The programs pass only constant offsets, so the compiler removes the
 /// bounds check.
-fn at<const N: usize>(bytes: &[u8], place: usize) -> [u8; N] {
+fn read_at<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
     let mut part = [0; N];
-    part.copy_from_slice(&bytes[place..place + N]);
+    part.copy_from_slice(&bytes[offset..offset + N]);
     part
 }
 
 /// Writes `part` at `offset`. In the programs the offset must be a constant, so that the compiler removes the
 /// bounds check.
-fn put<const N: usize>(bytes: &mut [u8], place: usize, part: [u8; N]) {
-    bytes[place..place + N].copy_from_slice(&part);
+fn write_at<const N: usize>(bytes: &mut [u8], offset: usize, part: [u8; N]) {
+    bytes[offset..offset + N].copy_from_slice(&part);
 }
 
 /// Folds a sum of words into the 16-bit one's complement sum of the internet checksum (RFC 1071). This works
 /// in either byte order, and for words of any width.
-fn fold(mut sum: u64) -> u16 {
+fn fold_checksum(mut sum: u64) -> u16 {
     for _ in 0..3 {
         sum = (sum & 0xffff) + (sum >> 16);
     }
-    u16::from_le_bytes(at(&sum.to_le_bytes(), 0))
+    u16::from_le_bytes(read_at(&sum.to_le_bytes(), 0))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use core::net::IpAddr;
 
-use crate::{at, settle};
+use crate::{compiler_barrier, read_at};
 
 pub const ETHERNET_BYTES: usize = 14;
 pub const IPV4_BYTES: usize = 20;
@@ -24,7 +24,7 @@ pub(crate) const ECN: u8 = 3;
 pub(crate) const FRAGMENT: u16 = 0x3fff;
 /// The mask of PSH and CWR in the fourth word of the TCP header. These flags change when segments are
 /// coalesced (GRO).
-const JOINED_FLAGS: u32 = 0x88 << 16;
+const GRO_FLAGS: u32 = 0x88 << 16;
 
 /// An IP address in network byte order. An IPv4 address occupies the first word.
 pub type Address = [u32; 4];
@@ -42,19 +42,19 @@ pub struct Flow {
     /// The traffic class without the ECN bits.
     pub class: u8,
     /// Time to live, or hop limit.
-    pub hops: u8,
+    pub ttl: u8,
     /// The IP version, 4 or 6.
     pub version: u8,
 }
 
 impl Flow {
     /// Sets `self` to the reply direction of the TCP flow `flow`, with a traffic class and TTL of 0.
-    pub fn reply_to(&mut self, flow: &Self) {
+    pub fn set_to_reply_of(&mut self, flow: &Self) {
         self.source = flow.destination;
         self.destination = flow.source;
         self.ports = u32::from_ne_bytes(flow.ports).rotate_left(16).to_ne_bytes();
-        (self.protocol, self.class, self.hops, self.version) = (TCP, 0, 0, flow.version);
-        settle(self);
+        (self.protocol, self.class, self.ttl, self.version) = (TCP, 0, 0, flow.version);
+        compiler_barrier(self);
     }
 }
 
@@ -62,7 +62,7 @@ impl Flow {
 /// egress, and to detect that something else on the host has modified it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C, align(8))]
-pub struct Details {
+pub struct Fingerprint {
     /// Identification and flags of IPv4; the flow label of IPv6.
     ip: [u8; 4],
     ecn: u32,
@@ -76,7 +76,7 @@ pub struct Size {
     /// The length from the start of the IP header.
     pub bytes: u32,
     /// The payload size of each segment of a GSO packet, or 0 for any other packet.
-    pub segment: u32,
+    pub gso_size: u32,
 }
 
 /// A parsed packet. It is filled in place, because the programs avoid the BPF stack.
@@ -85,52 +85,52 @@ pub struct Size {
 pub struct Packet {
     pub flow: Flow,
     /// Stale until [`Self::parse_fingerprint`] is called. Only packets on the slow path need it.
-    pub details: Details,
+    pub fingerprint: Fingerprint,
     /// The length on the wire, from the IP header on. For a GSO packet it is the length of the largest
     /// segment.
-    pub longest: u32,
+    pub max_len: u32,
     /// The number of packets on the wire, which is 1 without GSO.
     pub segments: u32,
     /// The total length of all segments, including the headers of each.
     pub wire_bytes: u32,
     /// Whether the fast path can handle the packet: it is complete TCP or UDP with a checksum, and nothing in
     /// its IP header needs the kernel (options, fragmentation, an expiring TTL).
-    pub is_plain: bool,
+    pub is_eligible: bool,
     pub is_fragment: bool,
     /// Whether the packet has a payload. Valid only if `is_eligible` is set.
     pub has_data: bool,
-    pub signal: Signal,
+    pub tcp_event: TcpEvent,
 }
 
 /// The change of connection state that a packet's TCP flags announce.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Signal {
+pub enum TcpEvent {
     /// The packet has no SYN, FIN or RST, or is not TCP.
     #[default]
     None,
-    Opens,
+    Syn,
     /// A SYN-ACK must take the slow path. It can serve as a sample, because the kernel treats it like the
     /// data that follows.
-    Accepts,
+    SynAck,
     /// A FIN, a RST that refuses a new connection, or an invalid combination of flags.
-    Closes,
+    Close,
     /// A RST that aborts an existing connection. Unlike a refusal, it has a non-zero sequence number.
-    Resets,
+    Reset,
 }
 
-impl Signal {
-    fn of(tcp: &[u8]) -> Self {
+impl TcpEvent {
+    fn from_header(tcp: &[u8]) -> Self {
         const FIN: u8 = 0x01;
         const SYN: u8 = 0x02;
         const RST: u8 = 0x04;
         const ACK: u8 = 0x10;
         match tcp[13] & (FIN | SYN | RST) {
             0 => Self::None,
-            SYN if tcp[13] & ACK == 0 => Self::Opens,
-            SYN => Self::Accepts,
-            RST if at(tcp, 4) != [0; 4] => Self::Resets,
-            _ => Self::Closes,
+            SYN if tcp[13] & ACK == 0 => Self::Syn,
+            SYN => Self::SynAck,
+            RST if read_at(tcp, 4) != [0; 4] => Self::Reset,
+            _ => Self::Close,
         }
     }
 }
@@ -139,88 +139,88 @@ impl Signal {
 pub fn address(ip: IpAddr) -> Address {
     match ip {
         IpAddr::V4(ip) => [u32::from_ne_bytes(ip.octets()), 0, 0, 0],
-        IpAddr::V6(ip) => [0, 4, 8, 12].map(|place| u32::from_ne_bytes(at(&ip.octets(), place))),
+        IpAddr::V6(ip) => [0, 4, 8, 12].map(|offset| u32::from_ne_bytes(read_at(&ip.octets(), offset))),
     }
 }
 
 impl Packet {
     /// Parses the packet that begins with `head`, and returns whether it is IP. Bytes of `head` beyond the
     /// end of the packet may have any value.
-    pub fn read(&mut self, ether_type: u16, head: &[u8; HEAD_BYTES], size: Size) -> bool {
-        let word = |place| u32::from_ne_bytes(at(head, place));
-        let number = |place| u16::from_be_bytes(at(head, place));
-        (self.longest, self.segments, self.wire_bytes, self.is_plain) = (size.bytes, 1, size.bytes, false);
-        self.signal = Signal::None;
-        settle(self);
+    pub fn parse(&mut self, ether_type: u16, head: &[u8; HEAD_BYTES], size: Size) -> bool {
+        let word = |offset| u32::from_ne_bytes(read_at(head, offset));
+        let be_u16 = |offset| u16::from_be_bytes(read_at(head, offset));
+        (self.max_len, self.segments, self.wire_bytes, self.is_eligible) = (size.bytes, 1, size.bytes, false);
+        self.tcp_event = TcpEvent::None;
+        compiler_barrier(self);
         let flow = &mut self.flow;
         match (ether_type, head[0] >> 4) {
             (ETHER_IPV4, 4) if size.bytes >= 20 => {
                 flow.source = [word(12), 0, 0, 0];
                 flow.destination = [word(16), 0, 0, 0];
-                flow.ports = at(head, IPV4_BYTES);
-                (flow.protocol, flow.class, flow.hops, flow.version) = (head[9], head[1] & !ECN, head[8], 4);
-                self.is_fragment = number(6) & FRAGMENT != 0;
+                flow.ports = read_at(head, IPV4_BYTES);
+                (flow.protocol, flow.class, flow.ttl, flow.version) = (head[9], head[1] & !ECN, head[8], 4);
+                self.is_fragment = be_u16(6) & FRAGMENT != 0;
                 if head[0] == 0x45 && !self.is_fragment {
-                    self.read_transport(&head[IPV4_BYTES..], 20, number(2).into(), size);
+                    self.parse_transport(&head[IPV4_BYTES..], 20, be_u16(2).into(), size);
                 }
             }
             (ETHER_IPV6, 6) if size.bytes >= 40 => {
                 flow.source = [word(8), word(12), word(16), word(20)];
                 flow.destination = [word(24), word(28), word(32), word(36)];
-                flow.ports = at(head, IPV6_BYTES);
-                (flow.protocol, flow.class, flow.hops, flow.version) =
+                flow.ports = read_at(head, IPV6_BYTES);
+                (flow.protocol, flow.class, flow.ttl, flow.version) =
                     (head[6], ipv6_class(head) & !ECN, head[7], 6);
                 self.is_fragment = head[6] == IPV6_FRAGMENT;
-                self.read_transport(&head[IPV6_BYTES..], 40, 40 + u32::from(number(4)), size);
+                self.parse_transport(&head[IPV6_BYTES..], 40, 40 + u32::from(be_u16(4)), size);
             }
             _ => return false,
         }
-        settle(self);
+        compiler_barrier(self);
         true
     }
 
     /// Parses the TCP or UDP header in `head`, and decides whether the packet is eligible. `total_len` is the
     /// packet's length according to its IP header.
-    fn read_transport(&mut self, head: &[u8], ip: u32, stated: u32, size: Size) {
-        settle(self);
+    fn parse_transport(&mut self, head: &[u8], ip_header_len: u32, total_len: u32, size: Size) {
+        compiler_barrier(self);
         // The two lengths must agree, except that Ethernet pads a small payload to 46 bytes.
-        if self.flow.hops <= 1 || stated > size.bytes || (stated < size.bytes && size.bytes > 46) {
+        if self.flow.ttl <= 1 || total_len > size.bytes || (total_len < size.bytes && size.bytes > 46) {
             return;
         }
         if self.flow.protocol == TCP {
-            self.signal = Signal::of(head);
+            self.tcp_event = TcpEvent::from_header(head);
         }
         let headers = match self.flow.protocol {
-            TCP if head[12] >= 5 << 4 => ip + u32::from(head[12] >> 4) * 4,
+            TCP if head[12] >= 5 << 4 => ip_header_len + u32::from(head[12] >> 4) * 4,
             // UDP without a checksum is protected only by the tunnel's outer checksum, which the fast path
             // does not verify.
-            UDP if at(head, 6) != [0; 2] => ip + UDP_BYTES,
+            UDP if read_at(head, 6) != [0; 2] => ip_header_len + UDP_BYTES,
             _ => return,
         };
-        (self.is_plain, self.has_data) = (headers <= stated, headers < stated);
-        if size.segment != 0 && size.bytes > headers + size.segment {
-            self.longest = headers + size.segment;
-            self.segments = (size.bytes - headers - 1) / size.segment + 1;
+        (self.is_eligible, self.has_data) = (headers <= total_len, headers < total_len);
+        if size.gso_size != 0 && size.bytes > headers + size.gso_size {
+            self.max_len = headers + size.gso_size;
+            self.segments = (size.bytes - headers - 1) / size.gso_size + 1;
             self.wire_bytes = size.bytes + (self.segments - 1) * headers;
         }
     }
 
     /// Fills in `fingerprint`. `head` must be the packet that was last passed to [`Self::parse`].
-    pub fn read_details(&mut self, head: &[u8; HEAD_BYTES]) {
+    pub fn parse_fingerprint(&mut self, head: &[u8; HEAD_BYTES]) {
         if self.flow.version == 4 {
-            self.set_details(at(head, 4), head[1], &head[IPV4_BYTES..]);
+            self.set_fingerprint(read_at(head, 4), head[1], &head[IPV4_BYTES..]);
         } else {
-            self.set_details(at(head, 0), ipv6_class(head), &head[IPV6_BYTES..]);
+            self.set_fingerprint(read_at(head, 0), ipv6_class(head), &head[IPV6_BYTES..]);
         }
     }
 
-    fn set_details(&mut self, ip: [u8; 4], class: u8, transport: &[u8]) {
-        let word = |place| u32::from_be_bytes(at(transport, place));
-        self.details = Details { ip, ecn: (class & ECN).into(), transport: [word(4) >> 16, 0, 0, 0] };
+    fn set_fingerprint(&mut self, ip: [u8; 4], class: u8, transport: &[u8]) {
+        let word = |offset| u32::from_be_bytes(read_at(transport, offset));
+        self.fingerprint = Fingerprint { ip, ecn: (class & ECN).into(), transport: [word(4) >> 16, 0, 0, 0] };
         if self.flow.protocol == TCP {
-            self.details.transport = [word(4), word(8), word(12) & !JOINED_FLAGS, 0];
+            self.fingerprint.transport = [word(4), word(8), word(12) & !GRO_FLAGS, 0];
         }
-        settle(self);
+        compiler_barrier(self);
     }
 }
 

@@ -1,10 +1,10 @@
-//! The key and value types of the `PEERS` map, in which the eBPF programs count the VXLAN traffic to and from
+//! The key and value types of the `MAX_PEERS` map, in which the eBPF programs count the VXLAN traffic to and from
 //! each peer (another host of the overlay). overlayd adds the peers and reads the counters.
 
 /// The maximum number of peers in the map.
-pub const PEERS: u32 = 1 << 16;
+pub const MAX_PEERS: u32 = 1 << 16;
 /// The number of socket slots over which the user-space data path spreads the datagrams of one network.
-pub const SOCKETS_EACH: u32 = 16;
+pub const SOCKETS_PER_NETWORK: u32 = 16;
 
 /// The MAC address of a peer's VXLAN device.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -18,8 +18,8 @@ impl PeerKey {
 
     /// Returns the reserved key that counts frames for which there is no peer. There is one for unicast, and
     /// one for multicast and broadcast. Bit 48 keeps both distinct from every MAC address.
-    pub fn nobody(is_group: bool) -> Self {
-        Self(1 << 48 | u64::from(is_group))
+    pub fn no_peer(is_multicast: bool) -> Self {
+        Self(1 << 48 | u64::from(is_multicast))
     }
 }
 
@@ -36,7 +36,7 @@ pub struct Traffic {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
-pub struct KnownPeer {
+pub struct PeerTraffic {
     pub sent: Traffic,
     pub received: Traffic,
 }

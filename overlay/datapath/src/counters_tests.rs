@@ -59,7 +59,7 @@ fn the_json_is_stable() {
 }
 
 #[test]
-fn another_releases_json_is_read_as_far_as_it_is_known() {
+fn json_with_unknown_or_missing_fields_is_accepted() {
     let json =
         r#"{"sends": 3, "gigaflops": 9, "drops": {"cosmic_ray": 4, "flood": 1}, "encap": {"frames": 5}}"#;
     let snapshot: Snapshot = serde_json::from_str(json).unwrap();
@@ -92,8 +92,8 @@ fn distinct() -> Counters {
         value += 1;
         counter.store(value, Relaxed);
     };
-    for way in [&counters.encap, &counters.decap] {
-        [&way.frames, &way.super_frames, &way.bytes].into_iter().for_each(&mut set);
+    for traffic in [&counters.encap, &counters.decap] {
+        [&traffic.frames, &traffic.super_frames, &traffic.bytes].into_iter().for_each(&mut set);
     }
     let c = &counters;
     [&c.answered_arp, &c.answered_nd, &c.too_big_signalled, &c.tap_reads, &c.tap_writes]
@@ -120,7 +120,7 @@ fn numbers(value: &serde_json::Value) -> Vec<u64> {
 }
 
 #[test]
-fn a_snapshot_has_every_counter_and_sums_of_snapshots_too() {
+fn snapshots_and_their_sums_include_every_counter() {
     let one = distinct().snapshot();
     let values: BTreeSet<u64> = numbers(&serde_json::to_value(&one).unwrap()).into_iter().collect();
     assert_eq!(values.len(), 6 + 5 + 8 + 4 * Histogram::BUCKETS + DropReason::COUNT);

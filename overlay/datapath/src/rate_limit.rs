@@ -7,20 +7,20 @@ use std::time::{Duration, Instant};
 #[derive(Debug)]
 pub struct RateLimit {
     per_second: u32,
-    since: Instant,
+    window_start: Instant,
     used: u32,
 }
 
 impl RateLimit {
     /// Allows this many events a second, from `now` on.
     pub fn new(per_second: u32, now: Instant) -> Self {
-        Self { per_second, since: now, used: 0 }
+        Self { per_second, window_start: now, used: 0 }
     }
 
     /// Returns whether another event is allowed at `now`, and counts it if so.
     pub fn take(&mut self, now: Instant) -> bool {
-        if now - self.since >= Duration::from_secs(1) {
-            (self.since, self.used) = (now, 0);
+        if now - self.window_start >= Duration::from_secs(1) {
+            (self.window_start, self.used) = (now, 0);
         }
         let allowed = self.used < self.per_second;
         self.used += u32::from(allowed);
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_second_has_its_own_share() {
+    fn limit_resets_every_second() {
         let start = Instant::now();
         let mut limit = RateLimit::new(200, start);
         assert_eq!((0..1000).filter(|_| limit.take(start)).count(), 200);

@@ -55,8 +55,8 @@ pub struct Report {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub knows_drops: bool,
     /// The status of the eBPF fast path, or `None` if it is not enabled.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub shortcut: Option<ShortcutReport>,
+    #[serde(rename = "shortcut", default, skip_serializing_if = "Option::is_none")]
+    pub fast_path: Option<FastPathReport>,
 }
 
 /// The [`FastPathReport::reason`] after overlayd has stalled. The condition clears by itself.
@@ -65,7 +65,7 @@ pub const TOO_BUSY: &str = "overlayd is too busy to watch the host's devices";
 /// The status of the eBPF fast path on this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ShortcutReport {
+pub struct FastPathReport {
     /// Whether the fast path is active.
     pub on: bool,
     /// Why the fast path is off. If it is on, this names the traffic that is excluded and why, or is empty.
@@ -75,19 +75,21 @@ pub struct ShortcutReport {
     /// The ports that are excluded because another program has attached a qdisc, filter or chain to them.
     pub shaped_ports: Vec<String>,
     /// All packets from containers, including those at excluded ports.
-    pub sent: Share,
+    pub sent: PathCounts,
     /// All packets to containers, including those at excluded ports.
-    pub received: Share,
+    pub received: PathCounts,
 }
 
 /// The number of packets on the wire that took each path through the host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Share {
+pub struct PathCounts {
     /// Packets on the eBPF fast path.
-    pub shortcut: u64,
+    #[serde(rename = "shortcut")]
+    pub fast_path: u64,
     /// Packets on the slow path.
-    pub ordinary: u64,
+    #[serde(rename = "ordinary")]
+    pub slow_path: u64,
 }
 
 /// The counters, settings and detected features of the Rust data path.
@@ -240,11 +242,11 @@ pub trait Source: Send + Sync {
 
     /// Notifies the data path that a capture has started. A data path that does not see the packets itself
     /// must now start copying them.
-    fn capturing(&self) {}
+    fn on_capture_started(&self) {}
 
     /// Sends all packets through the slow path for the given time, which replaces any earlier pause. Returns
     /// whether there is a fast path to pause.
-    fn pause_shortcut(&self, _time: Duration) -> bool {
+    fn pause_fast_path(&self, _time: Duration) -> bool {
         false
     }
 }

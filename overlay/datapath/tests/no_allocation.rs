@@ -26,10 +26,10 @@ use overlay_datapath::engine::{Engine, EngineSettings, Queue};
 use overlay_datapath::kernel::{socket, tap};
 use overlay_datapath::packet::decap::{Datagram, Decap, DecapSettings};
 use overlay_datapath::packet::encap::{BUFFER_BYTES, Encap, EncapSettings};
-use overlay_datapath::packet::forwarding::{ForwardingTable, Shared};
+use overlay_datapath::packet::forwarding::{ForwardingTable, SharedTable};
 use overlay_types::{Mtu, Vni, VtepMac, VxlanPeer};
 use packets::Packet;
-use weft_test_support::wait::PATIENCE;
+use weft_test_support::wait::TIMEOUT;
 
 /// An allocator that counts allocations and delegates to the system allocator.
 struct Counting;
@@ -73,13 +73,13 @@ fn allocations(body: impl FnOnce()) -> u64 {
     ALLOCATIONS.load(Ordering::Relaxed) - before
 }
 
-const OURS: [u8; 6] = [2, 0, 0, 0, 0, 1];
-const THEIRS: [u8; 6] = [2, 0, 0, 0, 0, 2];
+const LOCAL_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
+const PEER_MAC: [u8; 6] = [2, 0, 0, 0, 0, 2];
 /// This host's address on the underlay, and the peer's.
 const ENDS: [[&str; 2]; 2] = [["127.0.0.1", "127.0.0.2"], ["::1", "fd99::2"]];
 
 fn table(peer: IpAddr) -> ForwardingTable {
-    let peer = VxlanPeer { mac: VtepMac::try_from(THEIRS).unwrap(), public_ip: peer };
+    let peer = VxlanPeer { mac: VtepMac::try_from(PEER_MAC).unwrap(), public_ip: peer };
     ForwardingTable::build([("10.5.2.0/24".parse().unwrap(), peer)].into_iter(), &ForwardingTable::default())
 }
 
@@ -110,14 +110,14 @@ fn once_warm_nothing_is_allocated() {
     decapsulation();
     for ends in ENDS {
         let ends = ends.map(|ip| ip.parse().unwrap());
-        if let Err(panic) = std::thread::spawn(move || a_worker(ends)).join() {
+        if let Err(panic) = std::thread::spawn(move || real_worker(ends)).join() {
             std::panic::resume_unwind(panic);
         }
     }
 }
 
 fn encapsulation() {
-    let mac = VtepMac::try_from(OURS).unwrap();
+    let mac = VtepMac::try_from(LOCAL_MAC).unwrap();
     let mut encap =
         Encap::new(EncapSettings { vni: Vni::DEFAULT, mtu: mtu(), mac, sockets: 8, segments: 64 });
     let table = table([127, 0, 0, 2].into());
@@ -144,7 +144,7 @@ fn decapsulation() {
     let settings = DecapSettings {
         vni: Vni::DEFAULT,
         mtu: mtu(),
-        mac: VtepMac::try_from(OURS).unwrap(),
+        mac: VtepMac::try_from(LOCAL_MAC).unwrap(),
         source_check: true,
         udp_super_frames: true,
     };
@@ -152,7 +152,7 @@ fn decapsulation() {
     let peer = [127, 0, 0, 2].into();
     let (table, from) = (table(peer), (peer, 5000).into());
     let datagram = |packet: &Packet| {
-        let packet = Packet { source: THEIRS, destination: OURS, ..packet.clone() };
+        let packet = Packet { source: PEER_MAC, destination: LOCAL_MAC, ..packet.clone() };
         [&[8, 0, 0, 0, 0, 0, 1, 0], &packet.frame()[..]].concat()
     };
     let datagrams: Vec<Vec<u8>> = traffic().iter().map(datagram).collect();
@@ -181,7 +181,7 @@ fn sh(command: &str) {
 
 /// Runs a worker with a real TAP device and real sockets. Traffic flows in both directions, and each batch is
 /// awaited before the next.
-fn a_worker([local, there]: [IpAddr; 2]) {
+fn real_worker([local, remote]: [IpAddr; 2]) {
     unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace of its own (this test needs root)");
     sh("ip link set lo up && ip addr add fd99::2/128 dev lo");
     let (taps, _, _) = tap::open("weft-na", 1).unwrap();
@@ -195,7 +195,7 @@ fn a_worker([local, there]: [IpAddr; 2]) {
     let settings = EngineSettings {
         vni: Vni::DEFAULT,
         port: 9999,
-        mac: VtepMac::try_from(OURS).unwrap(),
+        mac: VtepMac::try_from(LOCAL_MAC).unwrap(),
         mtu: mtu(),
         spin: Duration::from_micros(50),
         cpus: vec![],
@@ -204,21 +204,21 @@ fn a_worker([local, there]: [IpAddr; 2]) {
         udp_super_frames: true,
     };
     let queues = taps.into_iter().zip(sockets).map(queue).collect();
-    let (table, capture) = (Arc::new(Shared::new(table(there))), Arc::new(Capture::new()));
+    let (table, capture) = (Arc::new(SharedTable::new(table(remote))), Arc::new(Capture::new()));
     let engine = Engine::start(&settings, queues, &table, &capture).unwrap();
 
     let open = |address: (IpAddr, u16)| {
         let socket = UdpSocket::bind(address).unwrap();
-        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket
     };
-    let (peer, app) = (open((there, 9999)), open(([10, 5, 1, 0].into(), 7777)));
+    let (peer, app) = (open((remote, 9999)), open(([10, 5, 1, 0].into(), 7777)));
     // These datagrams go from the peer to the application's socket.
     let inbound: Vec<Vec<u8>> = (0..40u16)
         .map(|n| {
             let packet = Packet {
-                source: THEIRS,
-                destination: OURS,
+                source: PEER_MAC,
+                destination: LOCAL_MAC,
                 id: n,
                 payload: vec![3; 400],
                 ..Packet::default()

@@ -27,12 +27,12 @@ pub(crate) enum Credential {
 impl Credential {
     pub(crate) fn read(&self) -> Result<Vec<u8>, AccessError> {
         match self {
-            Self::File(path) => std::fs::read(path).map_err(|error| self.wrong(error)),
+            Self::File(path) => std::fs::read(path).map_err(|error| self.error(error)),
             Self::Inline(_, bytes) => Ok(bytes.clone()),
         }
     }
 
-    pub(crate) fn wrong(&self, why: impl fmt::Display) -> AccessError {
+    pub(crate) fn error(&self, why: impl fmt::Display) -> AccessError {
         AccessError(format!("{self:?}: {why}"))
     }
 }
@@ -106,7 +106,7 @@ pub struct Access {
     /// The source of short-lived credentials, if the kubeconfig has no static ones.
     pub(crate) renewal: Option<Renewal>,
     /// The impersonation headers.
-    pub(crate) acting_as: Vec<(&'static str, String)>,
+    pub(crate) impersonation: Vec<(&'static str, String)>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -119,14 +119,14 @@ pub(crate) struct Login {
 /// A source of short-lived credentials.
 #[derive(Debug, Clone)]
 pub(crate) enum Renewal {
-    Program(Program),
+    Program(ExecPlugin),
     /// An `auth-provider`, with the location of the kubeconfig.
     Provider(Search),
 }
 
 /// A kubeconfig's `exec` credential plugin.
 #[derive(Clone)]
-pub(crate) struct Program {
+pub(crate) struct ExecPlugin {
     pub(crate) path: PathBuf,
     /// The kubeconfig's `exec`.
     pub(crate) exec: Value,
@@ -134,16 +134,16 @@ pub(crate) struct Program {
 }
 
 /// Omits the arguments and environment variables, which may contain secrets.
-impl fmt::Debug for Program {
+impl fmt::Debug for ExecPlugin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the login program {}", self.path.display())
     }
 }
 
 impl Access {
-    pub(crate) fn at(server: Server) -> Self {
-        let (proxy, ca, server_name, is_unverified, login, renewal, acting_as) = Default::default();
-        Self { server, proxy, ca, server_name, is_unverified, login, renewal, acting_as }
+    pub(crate) fn new(server: Server) -> Self {
+        let (proxy, ca, server_name, is_unverified, login, renewal, impersonation) = Default::default();
+        Self { server, proxy, ca, server_name, is_unverified, login, renewal, impersonation }
     }
 
     pub(crate) fn without_kubeconfig(
@@ -158,7 +158,7 @@ impl Access {
         Ok(Self {
             ca: file("ca.crt"),
             login: Login { identity: None, token: file("token") },
-            ..Self::at(server)
+            ..Self::new(server)
         })
     }
 }

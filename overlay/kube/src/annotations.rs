@@ -93,7 +93,7 @@ pub struct Families {
 }
 
 impl Families {
-    pub fn of(config: &NetworkConfig) -> Self {
+    pub fn from_config(config: &NetworkConfig) -> Self {
         let has = |family| config.networks().any(|network| network.family() == family);
         Self { ipv4: has(Family::V4), ipv6: has(Family::V6) }
     }
@@ -126,13 +126,13 @@ pub fn lease(node: &Node, prefix: &Prefix, families: Families) -> Result<Option<
     let backend_type = annotation(prefix, node, BACKEND_TYPE).unwrap_or_default().to_owned();
     let value =
         LeaseValue { public_ip, backend_type, backend_data: annotated_data(prefix, node, family)?, ipv6 };
-    let LeaseName { subnet, rest } = LeaseName::of(subnet, ipv6_subnet);
+    let LeaseName { subnet, rest } = LeaseName::new(subnet, ipv6_subnet);
     Ok(Some(Lease { subnet, rest, value, ttl_s: None, modified_index: 0, created_index: node.created_s }))
 }
 
 /// Returns the annotations that announce `value` on `node`. The Node's `*-overwrite` annotations replace the
 /// announced addresses.
-pub fn of_lease(value: &LeaseValue, vni: Vni, node: &Node, prefix: &Prefix) -> BTreeMap<String, String> {
+pub fn from_lease(value: &LeaseValue, vni: Vni, node: &Node, prefix: &Prefix) -> BTreeMap<String, String> {
     let mut all = BTreeMap::from([(MANAGED, "true".to_owned()), (BACKEND_TYPE, value.backend_type.clone())]);
     let mut add = |public_ip: IpAddr, backend_data: Option<&Value>| {
         let family = Family::of(public_ip);
@@ -198,7 +198,7 @@ pub(crate) fn own_address(node: &Node, prefix: &Prefix, family: Family) -> Optio
 }
 
 /// Returns the errors in user-written annotations. Invalid annotations are treated as absent.
-pub fn mistakes(node: &Node, prefix: &Prefix) -> Vec<AnnotationError> {
+pub fn user_annotation_errors(node: &Node, prefix: &Prefix) -> Vec<AnnotationError> {
     let of_family = |family| {
         let Names { node_public_ip, overwrite, .. } = names(family);
         [node_public_ip, overwrite].map(|name| annotated_address(prefix, node, name, family).err())

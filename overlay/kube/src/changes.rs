@@ -15,12 +15,12 @@ use crate::client::{ApiError, Client, Watch};
 use crate::node::{WatchEvent, Watched};
 
 /// How long a watch may be idle before the caller must relist. Bookmarks arrive about once a minute.
-const SILENCE: Duration = Duration::from_secs(150);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
 /// The range of the random relist interval, in seconds. Periodic relists are needed because a restored store
 /// may have passed our resource version unnoticed.
 const RELIST_S: std::ops::Range<u64> = 1800..3600;
 /// The minimum interval between opening two watches.
-const SPACING: Duration = Duration::from_secs(1);
+const MIN_WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 pub enum Change<T> {
     /// A watch has begun.
@@ -48,7 +48,7 @@ impl<'a, T: Watched> Changes<'a, T> {
     /// Returns the next change, or `None` when the caller must relist.
     pub async fn next(&mut self) -> Result<Option<Change<T>>, ApiError> {
         if let Some(mut watch) = self.watch.take() {
-            let Ok(event) = timeout(SILENCE, watch.next()).await else { return Ok(None) };
+            let Ok(event) = timeout(IDLE_TIMEOUT, watch.next()).await else { return Ok(None) };
             watch.version().clone_into(&mut self.version);
             match event {
                 Ok(Some(event)) => {
@@ -65,7 +65,7 @@ impl<'a, T: Watched> Changes<'a, T> {
             return Ok(None);
         }
         self.watch = Some(self.client.watch(&self.version, None).await?);
-        self.next_watch = Instant::now() + SPACING;
+        self.next_watch = Instant::now() + MIN_WATCH_INTERVAL;
         Ok(Some(Change::Opened))
     }
 }
@@ -83,7 +83,7 @@ mod tests {
     /// After its store has been restored, the API server accepts a watch from a future resource version and
     /// sends no events.
     #[tokio::test]
-    async fn all_is_listed_again_when_a_watch_is_silent_and_now_and_then_anyway() {
+    async fn relist_is_requested_after_an_idle_watch_and_periodically() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = Some(format!("http://{}", server.local_addr().unwrap()));
         let access = Access::find(&Search { url, ..Search::default() }).unwrap();
@@ -102,7 +102,7 @@ mod tests {
         tokio::time::pause();
         let begun = Instant::now();
         assert!(matches!(changes.next().await, Ok(None)));
-        assert_eq!(begun.elapsed().as_secs(), SILENCE.as_secs());
+        assert_eq!(begun.elapsed().as_secs(), IDLE_TIMEOUT.as_secs());
 
         let mut changes = Changes::<Node>::after(&client, "9".to_owned());
         tokio::time::advance(Duration::from_secs(RELIST_S.end)).await;

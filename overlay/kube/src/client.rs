@@ -20,22 +20,22 @@ use weft_common::error::innermost;
 
 use crate::access::{Access, AccessError, Login};
 use crate::connection;
-use crate::login::Granted;
+use crate::login::ExpiringLogin;
 use crate::node::{Node, Page, WatchEvent, WatchLine, Watched, message};
 
 /// How long a request may take. The API server's own limit is a minute.
-const ANSWER: Duration = Duration::from_secs(65);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(65);
 /// The number of objects per page of a list.
-const PAGE: usize = 500;
+const PAGE_SIZE: usize = 500;
 /// The maximum size of a response body.
-const ANSWER_BYTES: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// The maximum length of a line in a watch. The API server accepts no object larger than 3 MiB.
-const LINE_BYTES: usize = 8 << 20;
+const MAX_LINE_BYTES: usize = 8 << 20;
 /// The number of characters to show from an error response that is not a `Status` object.
 const SHOWN_CHARS: usize = 200;
 /// The range of a watch's `timeoutSeconds`. The value is random, so that the hosts do not all reconnect at
 /// once.
-const WATCH_S: std::ops::Range<u32> = 300..600;
+const WATCH_TIMEOUT_S: std::ops::Range<u32> = 300..600;
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
 
 /// Why a request has failed.
@@ -43,7 +43,7 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
 pub enum ApiError {
     #[error("the Kubernetes API at {server} does not answer: {why}")]
     Unreachable { server: String, why: String },
-    #[error("the Kubernetes API answers {code}: {message}{}", cure(*code))]
+    #[error("the Kubernetes API answers {code}: {message}{}", fix(*code))]
     Status { code: u16, message: String, retry_after_s: Option<u64> },
     #[error("the answer of the Kubernetes API cannot be read: {0}")]
     Unreadable(String),
@@ -51,7 +51,7 @@ pub enum ApiError {
     Access(#[from] AccessError),
 }
 
-fn cure(code: u16) -> &'static str {
+fn fix(code: u16) -> &'static str {
     match code {
         401 => "; the token or client certificate has expired, or belongs to another cluster",
         403 => "; add that permission to the ClusterRole of this user",
@@ -71,7 +71,7 @@ impl ApiError {
 pub struct Client {
     access: Arc<Access>,
     /// The cached credentials from the exec plugin or auth provider.
-    granted: Arc<Mutex<Option<Granted>>>,
+    cached_login: Arc<Mutex<Option<ExpiringLogin>>>,
 }
 
 impl Client {
@@ -82,7 +82,7 @@ impl Client {
     pub fn new(access: Access) -> Result<Self, AccessError> {
         connection::tls(&access, &access.login)?;
         authorization(&access.login)?;
-        Ok(Self { access: Arc::new(access), granted: Arc::default() })
+        Ok(Self { access: Arc::new(access), cached_login: Arc::default() })
     }
 
     /// The server's URL.
@@ -102,8 +102,8 @@ impl Client {
     fn login(&self) -> BoxFuture<'_, Result<Login, AccessError>> {
         Box::pin(async move {
             let Some(renewal) = &self.access.renewal else { return Ok(self.access.login.clone()) };
-            let mut last = self.granted.lock().await;
-            let granted = match last.take().filter(Granted::is_valid) {
+            let mut last = self.cached_login.lock().await;
+            let granted = match last.take().filter(ExpiringLogin::is_valid) {
                 Some(granted) => granted,
                 None => renewal.run().await?,
             };
@@ -122,7 +122,7 @@ impl Client {
         body: Option<(&'a str, String)>,
     ) -> BoxFuture<'a, Result<Bytes, ApiError>> {
         Box::pin(async move {
-            self.in_time(async { self.read(self.open(method, path, body).await?).await }).await
+            self.with_timeout(async { self.read(self.open(method, path, body).await?).await }).await
         })
     }
 
@@ -162,7 +162,7 @@ impl Client {
     /// # Errors
     /// Fails if a page cannot be read. `each` may already have received some objects.
     pub async fn list<T: Watched>(&self, mut each: impl FnMut(T)) -> Result<String, ApiError> {
-        let first = format!("{}?limit={PAGE}", T::PATH);
+        let first = format!("{}?limit={PAGE_SIZE}", T::PATH);
         let mut path = first.clone();
         loop {
             let Page { metadata, items } = self.get(&path).await?;
@@ -185,10 +185,10 @@ impl Client {
             "{}?watch=1&allowWatchBookmarks=true&resourceVersion={}&timeoutSeconds={}{}",
             T::PATH,
             escape(version),
-            rand::random_range(WATCH_S),
+            rand::random_range(WATCH_TIMEOUT_S),
             selector.unwrap_or_default()
         );
-        let body = self.in_time(self.open(Method::GET, &path, None)).await?;
+        let body = self.with_timeout(self.open(Method::GET, &path, None)).await?;
         Ok(Watch {
             client: self.clone(),
             body,
@@ -239,7 +239,7 @@ impl Client {
             if let Some(authorization) = authorization(&login)? {
                 request = request.header(AUTHORIZATION, authorization);
             }
-            for (name, value) in &self.access.acting_as {
+            for (name, value) in &self.access.impersonation {
                 request = request.header(*name, value);
             }
             if let Some((content_type, _)) = &body {
@@ -254,13 +254,13 @@ impl Client {
                 return Ok(body);
             }
             if head.status == StatusCode::UNAUTHORIZED {
-                self.granted.lock().await.take();
+                self.cached_login.lock().await.take();
             }
             let body = self.read(body).await?;
-            let as_it_is = || String::from_utf8_lossy(&body).trim().chars().take(SHOWN_CHARS).collect();
+            let raw_body = || String::from_utf8_lossy(&body).trim().chars().take(SHOWN_CHARS).collect();
             Err(ApiError::Status {
                 code: head.status.as_u16(),
-                message: message(&body).unwrap_or_else(as_it_is),
+                message: message(&body).unwrap_or_else(raw_body),
                 retry_after_s: head
                     .headers
                     .get(RETRY_AFTER)
@@ -270,15 +270,22 @@ impl Client {
     }
 
     async fn read(&self, body: Incoming) -> Result<Bytes, ApiError> {
-        match Limited::new(body, ANSWER_BYTES).collect().await {
+        match Limited::new(body, MAX_RESPONSE_BYTES).collect().await {
             Ok(all) => Ok(all.to_bytes()),
             Err(error) if error.is::<hyper::Error>() => Err(self.unreachable(&*error)),
-            Err(_) => Err(ApiError::Unreadable(format!("it is larger than {} MiB", ANSWER_BYTES >> 20))),
+            Err(_) => {
+                Err(ApiError::Unreadable(format!("it is larger than {} MiB", MAX_RESPONSE_BYTES >> 20)))
+            }
         }
     }
 
-    async fn in_time<T>(&self, request: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
-        timeout(ANSWER, Box::pin(request)).await.unwrap_or_else(|elapsed| Err(self.unreachable(&elapsed)))
+    async fn with_timeout<T>(
+        &self,
+        request: impl Future<Output = Result<T, ApiError>>,
+    ) -> Result<T, ApiError> {
+        timeout(REQUEST_TIMEOUT, Box::pin(request))
+            .await
+            .unwrap_or_else(|elapsed| Err(self.unreachable(&elapsed)))
     }
 
     fn unreachable(&self, error: &(dyn Error + 'static)) -> ApiError {
@@ -291,7 +298,7 @@ impl Client {
 fn authorization(login: &Login) -> Result<Option<HeaderValue>, AccessError> {
     let Some(token) = &login.token else { return Ok(None) };
     let text = [b"Bearer ".as_slice(), token.read()?.trim_ascii()].concat();
-    let mut value = HeaderValue::from_bytes(&text).map_err(|_| token.wrong("a token is one line of text"))?;
+    let mut value = HeaderValue::from_bytes(&text).map_err(|_| token.error("a token is one line of text"))?;
     value.set_sensitive(true);
     Ok(Some(value))
 }
@@ -345,10 +352,10 @@ impl<T: Watched> Watch<T> {
         loop {
             let end = self.unread.iter().position(|byte| *byte == b'\n');
             let part = self.unread.split_to(end.map_or(self.unread.len(), |end| end + 1));
-            if self.line.len() + part.len() > LINE_BYTES {
+            if self.line.len() + part.len() > MAX_LINE_BYTES {
                 return Err(ApiError::Unreadable(format!(
                     "an event is larger than {} MiB",
-                    LINE_BYTES >> 20
+                    MAX_LINE_BYTES >> 20
                 )));
             }
             self.line.extend_from_slice(&part);

@@ -9,7 +9,7 @@ use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http2;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use overlay_api::http_client::{CONNECT, Failure, Tls, connect, send_http1};
+use overlay_api::http_client::{CONNECT_TIMEOUT, Failure, Tls, connect, send_http1};
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::verify_server_name;
 use rustls::server::ParsedCertificate;
@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use crate::access::{Access, AccessError, Credential, Login};
 
 /// The interval and the timeout of HTTP/2 pings. Without pings, a watch cannot detect a dead server.
-const PING: Duration = Duration::from_secs(10);
+const PING_INTERVAL: Duration = Duration::from_secs(10);
 const HTTP2: &[u8] = b"h2";
 
 /// Builds the TLS configuration from the current files. Returns `None` for a server without TLS.
@@ -38,7 +38,7 @@ pub(crate) fn tls(access: &Access, login: &Login) -> Result<Option<ClientConfig>
     let verifier: Arc<dyn ServerCertVerifier> = if access.is_unverified {
         Arc::new(AnyCertificate::new())
     } else {
-        Arc::new(ServerVerifier(Arc::new(Trust::of(access.ca.as_ref())?)))
+        Arc::new(ServerVerifier(Arc::new(Trust::from_ca(access.ca.as_ref())?)))
     };
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = match &login.identity {
@@ -53,7 +53,7 @@ pub(crate) fn tls(access: &Access, login: &Login) -> Result<Option<ClientConfig>
 
 fn certificates(credential: &Credential) -> Result<Vec<CertificateDer<'static>>, AccessError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&credential.read()?).collect();
-    found.ok().filter(|found| !found.is_empty()).ok_or_else(|| credential.wrong("no certificate in PEM"))
+    found.ok().filter(|found| !found.is_empty()).ok_or_else(|| credential.error("no certificate in PEM"))
 }
 
 fn identity(certificate: &Credential, key: &Credential) -> Result<CertifiedKey, AccessError> {
@@ -61,13 +61,13 @@ fn identity(certificate: &Credential, key: &Credential) -> Result<CertifiedKey, 
     let private = private.and_then(|private| pem::provider().key_provider.load_private_key(private).ok());
     let both = CertifiedKey::new(
         certificates(certificate)?,
-        private.ok_or_else(|| key.wrong("no usable private key"))?,
+        private.ok_or_else(|| key.error("no usable private key"))?,
     );
     // Any other error means that webpki cannot parse the certificate, for example because it is X.509
     // version 1. The API server can parse it.
     if both.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
         return Err(
-            certificate.wrong("cannot be used with its key: the certificate and the key do not match")
+            certificate.error("cannot be used with its key: the certificate and the key do not match")
         );
     }
     Ok(both)
@@ -82,7 +82,7 @@ struct Trust {
 }
 
 impl Trust {
-    fn of(ca: Option<&Credential>) -> Result<Self, AccessError> {
+    fn from_ca(ca: Option<&Credential>) -> Result<Self, AccessError> {
         let Some(ca) = ca else {
             let roots = pem::system_roots().map_err(|why| {
                 AccessError(format!(
@@ -93,7 +93,7 @@ impl Trust {
         };
         let (mut roots, pinned) = (RootCertStore::empty(), certificates(ca)?);
         for certificate in pinned.clone() {
-            roots.add(certificate).map_err(|error| ca.wrong(format_args!("not usable as a CA: {error}")))?;
+            roots.add(certificate).map_err(|error| ca.error(format_args!("not usable as a CA: {error}")))?;
         }
         Ok(Self { roots, pinned })
     }
@@ -130,16 +130,17 @@ pub(crate) async fn send(
     let tls = tls.map(|config| Tls { config: Arc::new(config), name: access.server_name.clone() });
     let tcp = connect(address.host(), port, access.proxy.as_ref(), tls.as_ref()).await?;
     let Some(tls) = tls else { return send_http1(tcp, request).await };
-    let handshake = tls.begin(address.host(), tcp);
-    let stream = timeout(CONNECT, handshake).await.map_err(|_| "the TLS handshake has timed out")??;
+    let handshake = tls.handshake(address.host(), tcp);
+    let stream =
+        timeout(CONNECT_TIMEOUT, handshake).await.map_err(|_| "the TLS handshake has timed out")??;
     if stream.get_ref().1.alpn_protocol() != Some(HTTP2) {
         return send_http1(Box::new(stream), request).await;
     }
     let mut builder = http2::Builder::new(TokioExecutor::new());
     builder
         .timer(TokioTimer::new())
-        .keep_alive_interval(PING)
-        .keep_alive_timeout(PING)
+        .keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_INTERVAL)
         .keep_alive_while_idle(true);
     let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);

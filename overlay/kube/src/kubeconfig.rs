@@ -11,13 +11,13 @@ use serde_json::{Map, Value};
 use yaml_rust2::parser::{Event, Parser};
 use yaml_rust2::{ScanError, Yaml, YamlLoader};
 
-use crate::access::{Access, AccessError, Credential, Login, Program, Renewal, Search, Server, proxy_for};
+use crate::access::{Access, AccessError, Credential, ExecPlugin, Login, Renewal, Search, Server, proxy_for};
 
 /// The maximum nesting depth of a document. The YAML loader is recursive.
-const DEPTH: usize = 32;
+const MAX_DEPTH: usize = 32;
 /// The maximum amount of data that YAML aliases may expand to. A few lines of aliases could otherwise exhaust
 /// the memory.
-const COPIED_BYTES: usize = 16 << 20;
+const MAX_COPIED_BYTES: usize = 16 << 20;
 
 impl Access {
     /// Determines the API server and the credentials. Without a kubeconfig, a pod uses its service account,
@@ -43,8 +43,8 @@ impl Access {
             }
             config.access(context.as_deref(), url.as_deref()).map_err(|why| wrong(files, why))?
         };
-        if let Some(Renewal::Provider(way)) = &mut access.renewal {
-            way.clone_from(search);
+        if let Some(Renewal::Provider(provider_search)) = &mut access.renewal {
+            provider_search.clone_from(search);
         }
         access.proxy = access.proxy.or_else(|| proxy_for(&access.server, &|name| std::env::var(name).ok()));
         Ok(access)
@@ -54,7 +54,7 @@ impl Access {
     ///
     /// # Errors
     /// Fails if the kubeconfig is invalid.
-    pub fn of_kubeconfig(text: &str, directory: &Path, url: Option<&str>) -> Result<Self> {
+    pub fn from_kubeconfig(text: &str, directory: &Path, url: Option<&str>) -> Result<Self> {
         let mut config = Kubeconfig::default();
         config.add(text.as_bytes(), directory)?;
         config.access(None, url)
@@ -91,7 +91,7 @@ impl Kubeconfig {
             ca: pem(cluster, "certificate-authority", directory)?,
             server_name: string(cluster, "tls-server-name").map(str::to_owned),
             is_unverified: cluster["insecure-skip-tls-verify"] == true,
-            ..Access::at(server)
+            ..Access::new(server)
         };
         let Some(user) = string(context, "user") else { return Ok(access) };
         let (user, directory) = self.entry("user", user)?;
@@ -103,7 +103,8 @@ impl Kubeconfig {
                 let command = string(&exec, "command").context("its user's exec has no command")?;
                 // A command without a slash is looked for in `PATH`.
                 let path = if command.contains('/') { directory.join(command) } else { command.into() };
-                access.renewal = Some(Renewal::Program(Program { path, exec, cluster: told_of(cluster) }));
+                access.renewal =
+                    Some(Renewal::Program(ExecPlugin { path, exec, cluster: cluster_info(cluster) }));
             } else if is_renewable(user) {
                 access.renewal = Some(Renewal::Provider(Search::default()));
             }
@@ -113,7 +114,7 @@ impl Kubeconfig {
             user["as-groups"].as_array().into_iter().flatten().map(|it| ("Impersonate-Group", it.as_str()));
         let acting_as =
             [("Impersonate-User", string(user, "as")), ("Impersonate-Uid", string(user, "as-uid"))];
-        access.acting_as = acting_as
+        access.impersonation = acting_as
             .into_iter()
             .chain(groups)
             .filter_map(|(name, it)| Some((name, it?.to_owned())))
@@ -160,16 +161,16 @@ fn is_renewable(user: &Value) -> bool {
 }
 
 /// Returns the cluster information that an exec plugin receives with `provideClusterInfo`.
-fn told_of(cluster: &Value) -> Value {
+fn cluster_info(cluster: &Value) -> Value {
     let fields =
         ["server", "tls-server-name", "insecure-skip-tls-verify", "certificate-authority-data", "proxy-url"];
-    let mut told: Value =
+    let mut info: Value =
         fields.into_iter().filter_map(|field| Some((field, cluster.get(field)?.clone()))).collect();
     let mut extensions = cluster["extensions"].as_array().into_iter().flatten();
     if let Some(own) = extensions.find(|it| it["name"] == "client.authentication.k8s.io/exec") {
-        told["config"] = own["extension"].clone();
+        info["config"] = own["extension"].clone();
     }
-    told
+    info
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte-order mark, which PowerShell writes.
@@ -210,7 +211,7 @@ struct Size {
 fn check_size(text: &str) -> Result<()> {
     const EMPTY: Size = Size { bytes: size_of::<Yaml>(), depth: 0 };
     const NO_ANCHOR: usize = 0;
-    let too_deep = || anyhow!("it is nested more than {DEPTH} deep");
+    let too_deep = || anyhow!("it is nested more than {MAX_DEPTH} deep");
     let (mut parser, mut anchored, mut copied) = (Parser::new_from_str(text), BTreeMap::new(), 0);
     // The lists and maps that have not ended, each with its anchor.
     let mut open: Vec<(usize, Size)> = Vec::new();
@@ -218,7 +219,7 @@ fn check_size(text: &str) -> Result<()> {
         let (event, place) = parser.next_token().map_err(|error| invalid(&error))?;
         let (anchor, size) = match event {
             Event::StreamEnd => return Ok(()),
-            Event::SequenceStart(..) | Event::MappingStart(..) if open.len() == DEPTH => {
+            Event::SequenceStart(..) | Event::MappingStart(..) if open.len() == MAX_DEPTH => {
                 return Err(too_deep());
             }
             Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => {
@@ -239,10 +240,10 @@ fn check_size(text: &str) -> Result<()> {
             anchored.insert(anchor, size);
             copied += size.bytes;
         }
-        if copied > COPIED_BYTES {
-            bail!("its YAML aliases repeat more than {} MiB: use fewer", COPIED_BYTES >> 20);
+        if copied > MAX_COPIED_BYTES {
+            bail!("its YAML aliases repeat more than {} MiB: use fewer", MAX_COPIED_BYTES >> 20);
         }
-        ensure!(open.len() + size.depth <= DEPTH, too_deep());
+        ensure!(open.len() + size.depth <= MAX_DEPTH, too_deep());
         if let Some((_, outer)) = open.last_mut() {
             *outer = Size { bytes: outer.bytes + size.bytes, depth: outer.depth.max(size.depth + 1) };
         }

@@ -16,34 +16,34 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::process::Command;
 
-use crate::access::{Access, AccessError, Credential, Login, Program, Renewal, Search};
+use crate::access::{Access, AccessError, Credential, ExecPlugin, Login, Renewal, Search};
 use crate::kubeconfig::string;
 
 impl Renewal {
-    pub(crate) async fn run(&self) -> Result<Granted, AccessError> {
+    pub(crate) async fn run(&self) -> Result<ExpiringLogin, AccessError> {
         match self {
             Self::Program(program) => program.run().await,
-            Self::Provider(search) => of_provider(search).await,
+            Self::Provider(search) => auth_provider_login(search).await,
         }
     }
 }
 
 /// Credentials from an exec plugin or auth provider, with their expiry time.
 #[derive(Debug, Clone)]
-pub(crate) struct Granted {
+pub(crate) struct ExpiringLogin {
     pub(crate) login: Login,
     until: Option<SystemTime>,
 }
 
-impl Granted {
+impl ExpiringLogin {
     pub(crate) fn is_valid(&self) -> bool {
         self.until.is_none_or(|until| SystemTime::now() < until)
     }
 }
 
-impl Program {
+impl ExecPlugin {
     /// Runs the plugin. It may interact with the user through standard input and standard error.
-    async fn run(&self) -> Result<Granted, AccessError> {
+    async fn run(&self) -> Result<ExpiringLogin, AccessError> {
         let exec = &self.exec;
         let wrong = |why: &dyn fmt::Display| AccessError(format!("{self:?}: {why}"));
         let is_interactive = exec["interactiveMode"] != "Never" && io::stdin().is_terminal();
@@ -68,7 +68,7 @@ impl Program {
         if !output.status.success() {
             return Err(wrong(&format_args!("it has failed ({})", output.status)));
         }
-        granted(&output.stdout)
+        parse_exec_credential(&output.stdout)
             .ok_or_else(|| wrong(&"it has printed neither a token nor a certificate with its key"))
     }
 }
@@ -76,8 +76,8 @@ impl Program {
 /// Returns the credentials of a user with an `auth-provider`. An expired token is renewed by running kubectl:
 /// most providers accept a refresh token only once, so the new one must be saved in the kubeconfig under
 /// kubectl's lock.
-async fn of_provider(search: &Search) -> Result<Granted, AccessError> {
-    let read = || Access::find(search).map(|it| Granted { until: expiry(&it.login), login: it.login });
+async fn auth_provider_login(search: &Search) -> Result<ExpiringLogin, AccessError> {
+    let read = || Access::find(search).map(|it| ExpiringLogin { until: expiry(&it.login), login: it.login });
     let before = read()?;
     if before.is_valid() {
         return Ok(before);
@@ -111,7 +111,7 @@ fn expiry(login: &Login) -> Option<SystemTime> {
     SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds.saturating_sub(MARGIN_S)))
 }
 
-fn granted(printed: &[u8]) -> Option<Granted> {
+fn parse_exec_credential(printed: &[u8]) -> Option<ExpiringLogin> {
     let status = &serde_json::from_slice::<Value>(printed).ok()?["status"];
     let field =
         |name: &str| Some(Credential::Inline(format!("the {name} from exec"), string(status, name)?.into()));
@@ -119,7 +119,7 @@ fn granted(printed: &[u8]) -> Option<Granted> {
         Login { identity: field("clientCertificateData").zip(field("clientKeyData")), token: field("token") };
     let until =
         string(status, "expirationTimestamp").and_then(|text| OffsetDateTime::parse(text, &Rfc3339).ok());
-    (login != Login::default()).then(|| Granted { login, until: until.map(SystemTime::from) })
+    (login != Login::default()).then(|| ExpiringLogin { login, until: until.map(SystemTime::from) })
 }
 
 #[cfg(test)]
@@ -140,8 +140,8 @@ mod tests {
         let script = r#"printf x >>"$0"; read -r runs <"$0"; printf '{"status": {"token": "%s", "expirationTimestamp": "%s"}}' $runs $1"#;
         let exec = json!({"command": "sh", "args": ["-c", script, folder.path().join("runs"), until], "interactiveMode": "Never"});
         let server = Server::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
-        let renewal = Some(Renewal::Program(Program { path: "sh".into(), exec, cluster: Value::Null }));
-        let client = Client::new(Access { renewal, ..Access::at(server) }).unwrap();
+        let renewal = Some(Renewal::Program(ExecPlugin { path: "sh".into(), exec, cluster: Value::Null }));
+        let client = Client::new(Access { renewal, ..Access::new(server) }).unwrap();
         let mut tokens = Vec::new();
         for status in statuses {
             let serve = async {
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_program_runs_again_when_its_token_has_expired_or_is_refused() {
+    async fn exec_plugin_runs_again_when_its_token_expires_or_is_rejected() {
         assert_eq!(tokens("2000-01-01T00:00:00Z", &[200, 200]).await, ["x", "xx"]);
         assert_eq!(tokens("2999-01-01T00:00:00Z", &[200, 403, 401, 200]).await, ["x", "x", "x", "xx"]);
     }

@@ -119,7 +119,7 @@ fn values(list: Option<Vec<Typed>>, kind: &str) -> impl Iterator<Item = String> 
 /// A Kubernetes `Status` object that reports an error. Unlike a Node's, its `status` field is a string.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Refusal {
+struct ErrorStatus {
     code: u16,
     message: String,
 }
@@ -152,7 +152,10 @@ pub(crate) struct Page<T = Node> {
 
 /// Returns the error message if `body` is a `Status` object.
 pub(crate) fn message(body: &[u8]) -> Option<String> {
-    serde_json::from_slice::<Refusal>(body).ok().map(|status| status.message).filter(|text| !text.is_empty())
+    serde_json::from_slice::<ErrorStatus>(body)
+        .ok()
+        .map(|status| status.message)
+        .filter(|text| !text.is_empty())
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -185,8 +188,8 @@ impl<T: Watched> WatchLine<T> {
         let Line { r#type, object } = match serde_json::from_slice::<Line<T>>(line) {
             Ok(read) if read.r#type != "ERROR" => read,
             read => {
-                return match serde_json::from_slice::<Line<Refusal>>(line) {
-                    Ok(Line { r#type, object: Refusal { code, message } }) if r#type == "ERROR" => {
+                return match serde_json::from_slice::<Line<ErrorStatus>>(line) {
+                    Ok(Line { r#type, object: ErrorStatus { code, message } }) if r#type == "ERROR" => {
                         Ok(Self::Error { code, message })
                     }
                     other => Err(read.err().or(other.err()).unwrap_or_else(|| Error::custom(""))),

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_api::config::Prefix;
-use overlay_api::host_networks::{Reached, ReachedBy};
+use overlay_api::host_networks::{ReachableNetwork, ReachedBy};
 use overlay_api::wire::lease::{LeaseName, LeaseValue};
 use overlay_types::{Family, Subnet, Vni};
 use serde_json::{Value, json};
@@ -78,7 +78,7 @@ pub struct Announced {
 
 /// The action that the Node's current state requires.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Need {
+pub enum NodeAction {
     Nothing,
     /// Write these annotations, which are missing or differ.
     Patch(BTreeMap<String, Option<String>>),
@@ -104,7 +104,7 @@ impl OwnNode {
             Some(subnet) => Err(NoSubnet::Outside { node: name(), subnet, network }),
             None => Err(NoSubnet::OtherFamily { node: name(), network, has: node.pod_cidrs.join(",") }),
         };
-        Ok(LeaseName::of(inside(self.network)?, self.ipv6.map(inside).transpose()?))
+        Ok(LeaseName::new(inside(self.network)?, self.ipv6.map(inside).transpose()?))
     }
 
     /// Returns the addresses with which `node` overrides `-public-ip` and `-public-ipv6`.
@@ -118,7 +118,7 @@ impl OwnNode {
 
     /// Returns whether `other` is a different Node that has this host's `address`. The announcement of a dead
     /// Node is ignored, because its address may have been reassigned to this host.
-    pub fn is_twin(&self, other: &Node, address: IpAddr) -> bool {
+    pub fn shares_address(&self, other: &Node, address: IpAddr) -> bool {
         let announced = annotations::own_address(other, &self.prefix, Family::of(address));
         let left = other.annotations.get(SHARED_ADDRESS).and_then(|text| text.parse().ok());
         other.name != self.name && (left == Some(address) || announced == Some(address) && !other.is_silent)
@@ -126,7 +126,7 @@ impl OwnNode {
 
     /// Returns the `InternalIP` that `node` can use instead of a shared `address`. Returns `None` if the user
     /// chose the address explicitly.
-    pub fn instead_of(&self, node: &Node, address: IpAddr) -> Option<IpAddr> {
+    pub fn fallback_address(&self, node: &Node, address: IpAddr) -> Option<IpAddr> {
         let family = Family::of(address);
         let is_chosen = !self.guesses_address
             || self.public_ips(node) != [None; 2]
@@ -135,29 +135,29 @@ impl OwnNode {
     }
 
     /// Returns the action that makes `node` consistent with `announced`.
-    pub fn need(&self, node: Option<&Node>, announced: &Announced) -> Need {
+    pub fn required_action(&self, node: Option<&Node>, announced: &Announced) -> NodeAction {
         let (name, node) = match (self.subnets(node), node) {
             (Ok(name), Some(node)) => (name, node),
             (Err(why), _) if why.is_fatal() => {
-                return Need::Restart(format!("the Node {} has other podCIDRs now", self.name));
+                return NodeAction::Restart(format!("the Node {} has other podCIDRs now", self.name));
             }
-            (Err(why), _) => return Need::Wait(why),
-            (Ok(_), None) => return Need::Wait(NoSubnet::NoNode(self.name.clone())),
+            (Err(why), _) => return NodeAction::Wait(why),
+            (Ok(_), None) => return NodeAction::Wait(NoSubnet::NoNode(self.name.clone())),
         };
         if name != announced.name {
-            return Need::Restart(format!(
+            return NodeAction::Restart(format!(
                 "the Node {} has the podCIDR {} now",
                 self.name,
                 node.pod_cidrs.join(",")
             ));
         }
         if self.public_ips(node) != announced.public_ips {
-            return Need::Restart(format!("the Node {} has another public address now", self.name));
+            return NodeAction::Restart(format!("the Node {} has another public address now", self.name));
         }
-        let wanted = annotations::of_lease(&announced.value, announced.vni, node, &self.prefix);
+        let wanted = annotations::from_lease(&announced.value, announced.vni, node, &self.prefix);
         let differing = wanted.into_iter().filter(|(key, value)| node.annotations.get(key) != Some(value));
         let patch: BTreeMap<_, _> = differing.map(|(key, value)| (key, Some(value))).collect();
-        if patch.is_empty() { Need::Nothing } else { Need::Patch(patch) }
+        if patch.is_empty() { NodeAction::Nothing } else { NodeAction::Patch(patch) }
     }
 }
 
@@ -176,7 +176,7 @@ pub fn foreign_address(key: &str, address: IpAddr, interface: &str) -> String {
 /// interface as a route to an existing Node, which shows that flanneld ran last. In addition, its gateway
 /// must not be the next hop of any route outside the overlay network.
 pub fn left_by_flanneld(
-    reached: &[Reached],
+    reached: &[ReachableNetwork],
     network: Subnet,
     pod_cidrs: &BTreeSet<Subnet>,
 ) -> BTreeSet<(Subnet, IpAddr)> {

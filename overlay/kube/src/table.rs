@@ -106,7 +106,7 @@ impl NodeTable {
         }
         let event = |name: LeaseName| match self.holder(&name) {
             Some((_, lease)) => LeaseEvent::Put(lease.clone()),
-            None => LeaseEvent::Gone(name),
+            None => LeaseEvent::Removed(name),
         };
         // Emit the new lease first, so that a route that both leases need is not removed in between.
         taken.into_iter().chain(left).map(event).collect()

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use overlay_api::config::Prefix;
 use overlay_api::config::kube::in_cluster_url;
-use overlay_api::host_networks::{Reached, ReachedBy};
+use overlay_api::host_networks::{ReachableNetwork, ReachedBy};
 use overlay_api::leases::events::LeaseEvent;
 use overlay_api::wire::lease::{Ipv6Half, LeaseName, LeaseValue};
 use overlay_types::{Family, Vni};
@@ -16,7 +16,7 @@ use super::*;
 use crate::access::{Credential, Server, proxy_for};
 use crate::kubeconfig::Kubeconfig;
 use crate::own_node::{
-    Announced, Need, NoSubnet, OwnNode, SHARED_ADDRESS, left_by_flanneld, network_available,
+    Announced, NoSubnet, NodeAction, OwnNode, SHARED_ADDRESS, left_by_flanneld, network_available,
 };
 use crate::table::NodeTable;
 
@@ -43,13 +43,13 @@ fn vxlan() -> LeaseValue {
 }
 
 fn announce(mut node: Node, value: &LeaseValue) -> Node {
-    let written = annotations::of_lease(value, Vni::DEFAULT, &node, &Prefix::default());
+    let written = annotations::from_lease(value, Vni::DEFAULT, &node, &Prefix::default());
     node.annotations.extend(written);
     node
 }
 
 #[test]
-fn the_annotations_are_flannelds_and_are_read_back() {
+fn annotations_match_flanneld_and_round_trip() {
     let (v4, v6) = ("10.0.0.1".parse().unwrap(), "fd99::1".parse().unwrap());
     let vtep = (Some(json!({ "VNI": 1, "VtepMAC": MAC })), format!(r#"{{"VNI":1,"VtepMAC":"{MAC}"}}"#));
     let key = (
@@ -91,7 +91,7 @@ fn the_annotations_are_flannelds_and_are_read_back() {
 }
 
 #[test]
-fn a_node_that_is_no_peer_says_why() {
+fn invalid_annotations_report_the_reason() {
     let good = announce(node("a", &["10.244.1.0/24"]), &vxlan());
     let read = |name: &str, value: &str| {
         let mut node = good.clone();
@@ -165,7 +165,7 @@ users:
 
 #[test]
 fn a_kubeconfig_is_read_as_by_kubectl() {
-    let read = |text: &str, url| Access::of_kubeconfig(text, Path::new("/etc/k"), url);
+    let read = |text: &str, url| Access::from_kubeconfig(text, Path::new("/etc/k"), url);
     let access = read(KUBECONFIG, None).unwrap();
     assert_eq!(access.server.url, "https://10.0.0.1:6443");
     assert_eq!(access.ca.as_ref().unwrap().read().unwrap(), b"ca");
@@ -191,7 +191,7 @@ fn a_kubeconfig_is_read_as_by_kubectl() {
 }
 
 #[test]
-fn aliases_are_resolved_unless_they_multiply_or_nest_without_end() {
+fn yaml_aliases_are_resolved_within_size_and_depth_limits() {
     let text = "{a: &a {x: 1, y: 1}, b: &b {y: 2, z: &z 2}, c: {x: *z, <<: [*a, *b]}, d: {<<: *b}}";
     let read = documents(text).unwrap().remove(0);
     assert_eq!((&read["c"], &read["d"]), (&json!({"x": 2, "y": 1, "z": 2}), &read["b"]));
@@ -204,7 +204,7 @@ fn aliases_are_resolved_unless_they_multiply_or_nest_without_end() {
 }
 
 #[test]
-fn of_several_kubeconfigs_the_first_entry_counts_with_its_own_directory() {
+fn first_kubeconfig_entry_wins_and_keeps_its_directory() {
     let mut config = Kubeconfig::default();
     let first = "{users: [{name: u, user: {tokenFile: t, as: me}}], contexts: [{name: a, context: {cluster: c, user: u}}]}";
     let wide: Vec<u8> =
@@ -218,7 +218,7 @@ fn of_several_kubeconfigs_the_first_entry_counts_with_its_own_directory() {
             (access.login.token, access.login.identity),
             (Some(Credential::File("/first/t".into())), None)
         );
-        assert_eq!(access.acting_as, [("Impersonate-User", "me".to_owned())]);
+        assert_eq!(access.impersonation, [("Impersonate-User", "me".to_owned())]);
     }
     assert!(
         config.access(Some("z"), None).unwrap_err().to_string().contains("no context with the name \"z\"")
@@ -226,7 +226,7 @@ fn of_several_kubeconfigs_the_first_entry_counts_with_its_own_directory() {
 }
 
 #[test]
-fn the_variables_name_a_proxy_for_other_hosts() {
+fn proxy_variables_apply_except_to_loopback_and_no_proxy() {
     let env = |name: &str| match name {
         "https_proxy" => Some("http://proxy:3128".to_owned()),
         "NO_PROXY" => Some("10.96.0.0/12,.inside".to_owned()),
@@ -238,23 +238,23 @@ fn the_variables_name_a_proxy_for_other_hosts() {
 }
 
 #[test]
-fn a_node_leaves_only_a_guessed_address_that_a_living_node_shares() {
+fn node_uses_its_internal_ip_only_if_a_live_node_shares_its_detected_address() {
     let network = "10.244.0.0/16".parse().unwrap();
     let own =
         OwnNode { name: "a".into(), prefix: Prefix::default(), network, ipv6: None, guesses_address: true };
     let (shared, internal) = (vxlan().public_ip, "192.168.56.2".parse().unwrap());
     let mut mine = Node { internal_ips: vec![internal], ..announce(node("a", &[]), &vxlan()) };
     let twin = Node { name: "b".into(), ..mine.clone() };
-    assert!(own.is_twin(&twin, shared) && !own.is_twin(&mine, shared));
-    assert!(!own.is_twin(&Node { is_silent: true, ..twin }, shared));
-    assert_eq!((own.public_ips(&mine), own.instead_of(&mine, shared)), ([None; 2], Some(internal)));
-    assert_eq!(own.instead_of(&mine, internal), None);
+    assert!(own.shares_address(&twin, shared) && !own.shares_address(&mine, shared));
+    assert!(!own.shares_address(&Node { is_silent: true, ..twin }, shared));
+    assert_eq!((own.public_ips(&mine), own.fallback_address(&mine, shared)), ([None; 2], Some(internal)));
+    assert_eq!(own.fallback_address(&mine, internal), None);
 
     mine.annotations = [(SHARED_ADDRESS.to_owned(), shared.to_string())].into();
-    assert_eq!((own.public_ips(&mine), own.instead_of(&mine, shared)), ([Some(internal), None], None));
-    assert!(own.is_twin(&Node { name: "b".into(), ..mine.clone() }, shared));
+    assert_eq!((own.public_ips(&mine), own.fallback_address(&mine, shared)), ([Some(internal), None], None));
+    assert!(own.shares_address(&Node { name: "b".into(), ..mine.clone() }, shared));
     let with_flags = OwnNode { guesses_address: false, ..own };
-    assert_eq!((with_flags.public_ips(&mine), with_flags.instead_of(&mine, shared)), ([None; 2], None));
+    assert_eq!((with_flags.public_ips(&mine), with_flags.fallback_address(&mine, shared)), ([None; 2], None));
 }
 
 #[test]
@@ -275,27 +275,27 @@ fn a_pod_logs_in_with_its_service_account() {
 }
 
 #[test]
-fn the_network_config_does_not_size_subnets() {
+fn subnet_allocation_keys_are_ignored() {
     let (config, text) =
         network_config(r#"{"Network":"10.244.0.0/24","subnetlen":24,"SubnetMin":"1.2.3.4"}"#).unwrap();
-    assert_eq!((config.backend.lease_type(), Families::of(&config)), ("", IPV4));
+    assert_eq!((config.backend.lease_type(), Families::from_config(&config)), ("", IPV4));
     assert_eq!(text, r#"{"Backend":{"Type":"udp"},"Network":"10.244.0.0/24"}"#);
 }
 
 #[test]
-fn the_own_node_gets_what_it_needs() {
+fn own_node_state_selects_wait_patch_or_restart() {
     let network = "10.244.0.0/16".parse().unwrap();
     let own =
         OwnNode { name: "a".into(), prefix: Prefix::default(), network, ipv6: None, guesses_address: true };
-    let name = LeaseName::of("10.244.0.0/24".parse().unwrap(), None);
+    let name = LeaseName::new("10.244.0.0/24".parse().unwrap(), None);
     let announced = Announced { name, value: vxlan(), vni: Vni::DEFAULT, public_ips: [None; 2] };
-    let need = |node: &Node| own.need(Some(node), &announced);
-    assert_eq!(own.need(None, &announced), Need::Wait(NoSubnet::NoNode("a".into())));
+    let need = |node: &Node| own.required_action(Some(node), &announced);
+    assert_eq!(own.required_action(None, &announced), NodeAction::Wait(NoSubnet::NoNode("a".into())));
     assert!(
-        matches!(need(&node("a", &[])), Need::Wait(why) if why.to_string().contains("--cluster-cidr=10.244.0.0/16"))
+        matches!(need(&node("a", &[])), NodeAction::Wait(why) if why.to_string().contains("--cluster-cidr=10.244.0.0/16"))
     );
-    assert!(matches!(need(&node("a", &["10.244.0.0/24"])), Need::Patch(all) if all.len() == 4));
-    assert!(matches!(need(&node("a", &["10.244.1.0/24"])), Need::Restart(_)));
+    assert!(matches!(need(&node("a", &["10.244.0.0/24"])), NodeAction::Patch(all) if all.len() == 4));
+    assert!(matches!(need(&node("a", &["10.244.1.0/24"])), NodeAction::Restart(_)));
     for (cidr, why) in
         [("10.245.0.0/24", "lies outside the network 10.244.0.0/16"), ("fd00::/64", "no IPv4 podCIDR")]
     {
@@ -308,13 +308,17 @@ fn the_own_node_gets_what_it_needs() {
         node.annotations.extend(annotated(&[(name, value)]));
         node
     };
-    let public_ip = |text: &str| Need::Patch([(own.prefix.key("public-ip"), Some(text.to_owned()))].into());
-    assert_eq!(need(&with("other", "x")), Need::Nothing);
+    let public_ip =
+        |text: &str| NodeAction::Patch([(own.prefix.key("public-ip"), Some(text.to_owned()))].into());
+    assert_eq!(need(&with("other", "x")), NodeAction::Nothing);
     assert_eq!(need(&with("public-ip", "10.0.0.9")), public_ip("10.0.0.1"));
     assert_eq!(need(&with("public-ip-overwrite", "192.0.2.1")), public_ip("192.0.2.1"));
-    assert!(matches!(need(&with("node-public-ip", "10.0.1.1")), Need::Restart(_)));
+    assert!(matches!(need(&with("node-public-ip", "10.0.1.1")), NodeAction::Restart(_)));
     let mistaken = with("public-ip-overwrite", "eth0");
-    assert_eq!((need(&mistaken), annotations::mistakes(&mistaken, &own.prefix).len()), (Need::Nothing, 1));
+    assert_eq!(
+        (need(&mistaken), annotations::user_annotation_errors(&mistaken, &own.prefix).len()),
+        (NodeAction::Nothing, 1)
+    );
     assert_eq!(
         network_available(60)["status"]["conditions"][0]["lastTransitionTime"],
         "1970-01-01T00:01:00Z"
@@ -322,7 +326,7 @@ fn the_own_node_gets_what_it_needs() {
 }
 
 #[test]
-fn a_change_of_the_status_is_no_event() {
+fn node_status_update_produces_no_lease_event() {
     let mut table = NodeTable::new("own", &Prefix::default(), IPV4);
     let peer = announce(node("a", &["10.244.1.0/24"]), &vxlan());
     assert!(matches!(table.put(&peer)[..], [LeaseEvent::Put(_)]));
@@ -343,7 +347,7 @@ proptest! {
             for event in if subnet == 0 { table.remove(&node.name) } else { table.put(&node) } {
                 match event {
                     LeaseEvent::Put(lease) => drop(known.insert(lease.name(), lease)),
-                    LeaseEvent::Gone(name) => drop(known.remove(&name)),
+                    LeaseEvent::Removed(name) => drop(known.remove(&name)),
                     other => panic!("{other:?}"),
                 }
             }
@@ -353,8 +357,8 @@ proptest! {
 }
 
 #[test]
-fn a_route_to_no_node_is_flannelds_only_if_it_is_like_one_to_a_node() {
-    let route = |to: &str, host: u8, interface: &str| Reached {
+fn stale_flanneld_route_must_resemble_a_route_to_an_existing_node() {
+    let route = |to: &str, host: u8, interface: &str| ReachableNetwork {
         network: to.parse().unwrap(),
         interface: interface.to_owned(),
         by: ReachedBy::Route(Some([10, 0, 0, host].into())),
@@ -368,7 +372,8 @@ fn a_route_to_no_node_is_flannelds_only_if_it_is_like_one_to_a_node() {
         route("10.244.128.0/17", 15, "eth0"),
     ];
     let pod_cidrs = ["10.244.1.0/24".parse().unwrap()].into();
-    let left = |routes: &[Reached]| left_by_flanneld(routes, "10.244.0.0/16".parse().unwrap(), &pod_cidrs);
+    let left =
+        |routes: &[ReachableNetwork]| left_by_flanneld(routes, "10.244.0.0/16".parse().unwrap(), &pod_cidrs);
     assert_eq!(Vec::from_iter(left(&routes)), [(routes[1].network, std::net::IpAddr::from([10, 0, 0, 12]))]);
     assert!(left(&routes[1..]).is_empty());
 }

@@ -22,7 +22,7 @@ use crate::problem::should_log;
 
 /// The maximum number of reconciliation passes in one call. One pass is usually enough. A second one is
 /// needed when bringing the device up or replacing it made the kernel flush the device's routes and entries.
-const PASSES: usize = 3;
+const MAX_PASSES: usize = 3;
 
 /// An error from setting up or reconciling the overlay's device.
 #[derive(Debug, thiserror::Error)]
@@ -79,7 +79,9 @@ pub enum DeviceError {
     #[error("cannot create the overlay's TUN device through /dev/net/tun: {0}")]
     Tun(std::io::Error),
     /// The device keeps changing while it is being repaired.
-    #[error("another program keeps changing {device}: after {PASSES} attempts overlayd still has to {left}")]
+    #[error(
+        "another program keeps changing {device}: after {MAX_PASSES} attempts overlayd still has to {left}"
+    )]
     NotReconciled { device: String, left: String },
 }
 
@@ -88,16 +90,16 @@ pub(super) struct Device {
     pub(super) netlink: Netlink,
     pub(super) desired: Desired,
     /// The last observed kernel state, updated with the changes applied since; `None` after a failure.
-    compared: Option<Box<Observed>>,
+    cached: Option<Box<Observed>>,
     /// Whether the last sync completed, so that all desired peers are programmed.
-    is_settled: bool,
+    is_synced: bool,
 }
 
 impl Device {
     /// Returns a device whose desired state has no address and no peers. Changes nothing in the kernel.
     pub(super) fn new(netlink: Netlink, link: LinkSpec) -> Self {
         let desired = Desired { link, address: None, network: None, peers: BTreeMap::new() };
-        Self { netlink, desired, compared: None, is_settled: false }
+        Self { netlink, desired, cached: None, is_synced: false }
     }
 
     /// Opens the device that an earlier run left, or creates one, and gives it the MAC and MTU of `link`. An existing
@@ -113,7 +115,7 @@ impl Device {
             link.mac = mac;
         }
         let device = Self::new(netlink, link);
-        device.reconcile(Change::is_to_device).await?;
+        device.reconcile(Change::is_device_change).await?;
         if let Err(error) = sysctl::ignore_router_advertisements(device.name()) {
             debug!(device = device.name(), %error, "accept_ra cannot be set");
         }
@@ -131,7 +133,7 @@ impl Device {
 
     /// Returns the device's interface index from the cached state.
     pub(super) fn index(&self) -> Option<u32> {
-        self.compared.as_ref()?.link.as_ref().map(|link| link.index)
+        self.cached.as_ref()?.link.as_ref().map(|link| link.index)
     }
 
     /// Reads the device's current state. Returns `None` if the device is missing or incompatible.
@@ -141,9 +143,9 @@ impl Device {
     }
 
     /// Brings up the device with this address and no other.
-    pub(super) async fn address(&mut self, address: IpAddr) -> Result<(), DeviceError> {
+    pub(super) async fn set_address(&mut self, address: IpAddr) -> Result<(), DeviceError> {
         self.desired.address = Some(address);
-        self.reconcile(Change::is_to_device).await.map(drop)
+        self.reconcile(Change::is_device_change).await.map(drop)
     }
 
     /// Adds a route to the desired state that keeps programs such as dockerd from allocating from the overlay
@@ -154,29 +156,29 @@ impl Device {
 
     /// Sets the desired peers. Returns the `new` peers if an incremental update is enough (all other peers
     /// are already programmed), and whether anything needs to be updated.
-    pub(super) fn want(
+    pub(super) fn set_peers(
         &mut self,
         peers: &BTreeMap<Subnet, Peer>,
         new: Option<&BTreeMap<Subnet, Peer>>,
     ) -> (Option<BTreeMap<Subnet, VxlanPeer>>, bool) {
-        let was_settled = std::mem::take(&mut self.is_settled);
+        let was_synced = std::mem::take(&mut self.is_synced);
         let wanted = &mut self.desired.peers;
-        if let Some(new) = new.filter(|new| was_settled && wanted.len() + new.len() == peers.len()) {
-            let new = of_vxlan(new);
+        if let Some(new) = new.filter(|new| was_synced && wanted.len() + new.len() == peers.len()) {
+            let new = vxlan_peers(new);
             wanted.extend(&new);
             return (Some(new), true);
         }
-        let peers = of_vxlan(peers);
+        let peers = vxlan_peers(peers);
         let has_changed = *wanted != peers;
         if has_changed {
             *wanted = peers;
         }
-        (None, has_changed || !was_settled)
+        (None, has_changed || !was_synced)
     }
 
     /// Records that the peers from the last [`Self::set_peers`] call are fully programmed.
-    pub(super) fn settle(&mut self) {
-        self.is_settled = true;
+    pub(super) fn mark_synced(&mut self) {
+        self.is_synced = true;
     }
 
     /// Programs exactly the desired peers and repairs whatever differs; returns how many changes that took.
@@ -188,29 +190,29 @@ impl Device {
         &mut self,
         new: Option<&BTreeMap<Subnet, VxlanPeer>>,
     ) -> Result<usize, DeviceError> {
-        let mut was_right = false;
-        if let Some(mut compared) = self.compared.take() {
+        let mut was_in_sync = false;
+        if let Some(mut cached) = self.cached.take() {
             let changes = match new {
-                Some(new) => additions(&self.desired.link, new, &compared),
-                None => plan(&self.desired, &compared),
+                Some(new) => additions(&self.desired.link, new, &cached),
+                None => plan(&self.desired, &cached),
             };
-            was_right = changes.is_empty();
-            let index = compared.link.as_ref().map_or(0, |link| link.index);
-            if !changes.is_empty() && !changes.iter().any(Change::is_to_device) {
+            was_in_sync = changes.is_empty();
+            let index = cached.link.as_ref().map_or(0, |link| link.index);
+            if !changes.is_empty() && !changes.iter().any(Change::is_device_change) {
                 for change in &changes {
-                    self.announce(change, false);
+                    self.log_change(change, false);
                 }
                 if self.netlink.apply_entries(self.name(), index, &changes).await.is_ok() {
                     for change in &changes {
-                        compared.note(change);
+                        cached.record(change);
                     }
-                    self.compared = Some(compared);
+                    self.cached = Some(cached);
                     return Ok(changes.len());
                 }
             }
         }
-        let (made, observed) = self.repair(|_| true, was_right).await?;
-        self.compared = Some(Box::new(observed));
+        let (made, observed) = self.repair(|_| true, was_in_sync).await?;
+        self.cached = Some(Box::new(observed));
         Ok(made)
     }
 
@@ -221,8 +223,8 @@ impl Device {
 
     /// Discards the cached state after overlayd has recreated the device, so that the missing entries are not
     /// reported as repairs.
-    pub(super) fn forget(&mut self) {
-        self.compared = None;
+    pub(super) fn clear_cache(&mut self) {
+        self.cached = None;
     }
 
     /// Like [`Self::reconcile`], but also returns the device's final state. If `was_in_sync` is set, any
@@ -230,17 +232,17 @@ impl Device {
     async fn repair(
         &self,
         wanted: fn(&Change) -> bool,
-        was_right: bool,
+        was_in_sync: bool,
     ) -> Result<(usize, Observed), DeviceError> {
         let mut made = 0;
         // A later pass can find more differences, because the state is not read atomically.
         let mut repaired = BTreeSet::new();
-        let mut is_repair = was_right;
+        let mut is_repair = was_in_sync;
         let mut refused = None;
-        for _ in 0..PASSES {
+        for _ in 0..MAX_PASSES {
             let observed = self.netlink.observe(self.name()).await?;
             let changes = plan(&self.desired, &observed).into_iter().filter(wanted);
-            let (changes, entries): (Vec<Change>, Vec<Change>) = changes.partition(Change::is_to_device);
+            let (changes, entries): (Vec<Change>, Vec<Change>) = changes.partition(Change::is_device_change);
             if changes.is_empty() && entries.is_empty() {
                 // Count the repairs only now, because readers of the counters assume that they are complete.
                 repairs::count_repairs(&repaired);
@@ -252,13 +254,13 @@ impl Device {
             if is_repair {
                 // Deleting a device also deletes its routes and entries, so recreating it counts as one
                 // repair.
-                let is_told = |change: &&Change| !is_new || **change == Change::CreateLink;
-                let news = all.filter(is_told).filter(|change| !repaired.contains(*change));
-                let news: Vec<Change> = news.cloned().collect();
-                repairs::log_repairs(self.name(), &news);
-                repaired.extend(news);
+                let is_reported = |change: &&Change| !is_new || **change == Change::CreateLink;
+                let unreported = all.filter(is_reported).filter(|change| !repaired.contains(*change));
+                let unreported: Vec<Change> = unreported.cloned().collect();
+                repairs::log_repairs(self.name(), &unreported);
+                repaired.extend(unreported);
             } else {
-                all.for_each(|change| self.announce(change, is_new));
+                all.for_each(|change| self.log_change(change, is_new));
             }
             // Populating a newly created device is not a repair.
             is_repair &= !is_new;
@@ -305,11 +307,11 @@ impl Device {
         Ok(self.netlink.apply(link, index, change).await?)
     }
 
-    fn announce(&self, change: &Change, is_new: bool) {
+    fn log_change(&self, change: &Change, is_new: bool) {
         let device = self.name();
         // Throttle only changes to the device. Entries, of which there may be thousands, are logged at debug
         // level.
-        if change.is_to_device() && !should_log(&format!("{device}: {change}")) {
+        if change.is_device_change() && !should_log(&format!("{device}: {change}")) {
             return;
         }
         match change {
@@ -332,8 +334,8 @@ impl Device {
     }
 }
 
-fn of_vxlan(peers: &BTreeMap<Subnet, Peer>) -> BTreeMap<Subnet, VxlanPeer> {
-    peers.iter().filter_map(|(subnet, peer)| Some((*subnet, VxlanPeer::of(peer)?))).collect()
+fn vxlan_peers(peers: &BTreeMap<Subnet, Peer>) -> BTreeMap<Subnet, VxlanPeer> {
+    peers.iter().filter_map(|(subnet, peer)| Some((*subnet, VxlanPeer::from_peer(peer)?))).collect()
 }
 
 /// Returns the MTU for containers: the underlay MTU minus the tunnel's overhead. The `configured` underlay
@@ -344,14 +346,14 @@ pub(super) fn inner_mtu(
     external: &External,
     (tunnel, bytes): (&'static str, u16),
 ) -> Result<Mtu, DeviceError> {
-    let External { name, mtu: carried, .. } = external;
-    if let Some(configured) = configured.filter(|configured| configured > carried) {
+    let External { name, mtu: interface_mtu, .. } = external;
+    if let Some(configured) = configured.filter(|configured| configured > interface_mtu) {
         info!(
-            "{name} has an MTU of {carried}, which is less than the {configured} of Backend.MTU in the network config: using \
-             {carried}"
+            "{name} has an MTU of {interface_mtu}, which is less than the {configured} of Backend.MTU in the network config: using \
+             {interface_mtu}"
         );
     }
-    let outer = configured.unwrap_or(*carried).min(*carried);
+    let outer = configured.unwrap_or(*interface_mtu).min(*interface_mtu);
     let inner =
         outer.inside(bytes).map_err(|error| DeviceError::Mtu { name: name.clone(), tunnel, bytes, error })?;
     if external.address.is_ipv6() {

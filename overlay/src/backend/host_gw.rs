@@ -10,18 +10,18 @@ use super::{Backend, DataPath, DeviceError, HostSetup, vxlan};
 /// A backend without a tunnel. These backends differ only in their routing mode.
 #[derive(Debug)]
 pub(super) struct WithoutTunnel {
-    pub(super) way: RouteMode,
+    pub(super) mode: RouteMode,
 }
 
-pub(super) const HOST_GW: WithoutTunnel = WithoutTunnel { way: RouteMode::Direct };
+pub(super) const HOST_GW: WithoutTunnel = WithoutTunnel { mode: RouteMode::Direct };
 
-pub(super) const ALLOC: WithoutTunnel = WithoutTunnel { way: RouteMode::Nowhere };
+pub(super) const ALLOC: WithoutTunnel = WithoutTunnel { mode: RouteMode::Unmanaged };
 
 impl Backend for WithoutTunnel {
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>> {
         Box::pin(async move {
-            vxlan::end(host.resumed, &host.local);
-            Ok(Box::new(Routed::new(host.place, Vni::DEFAULT, self.way, None)) as Box<dyn DataPath>)
+            vxlan::stop_userspace(host.resumed, &host.local);
+            Ok(Box::new(Routed::new(host.context, Vni::DEFAULT, self.mode, None)) as Box<dyn DataPath>)
         })
     }
 }

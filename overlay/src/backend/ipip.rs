@@ -23,13 +23,14 @@ pub(super) struct IpIp {
 impl Backend for IpIp {
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>> {
         Box::pin(async move {
-            let HostSetup { place, local, resumed, .. } = host;
-            vxlan::end(resumed, &local);
-            let mtu = inner_mtu(None, &place.external, ("IP in IP", OVERHEAD_BYTES))?;
-            let kind = KindSpec::IpIp(place.external.address);
-            let tunnel = Tunnel::open(&place, "ipip", (DEVICE, kind), mtu, 0).await?;
-            let way = RouteMode::Far { direct: self.direct_routing };
-            Ok(Box::new(Routed::new(place, Vni::DEFAULT, way, Some(Box::new(tunnel)))) as Box<dyn DataPath>)
+            let HostSetup { context, local, resumed, .. } = host;
+            vxlan::stop_userspace(resumed, &local);
+            let mtu = inner_mtu(None, &context.external, ("IP in IP", OVERHEAD_BYTES))?;
+            let kind = KindSpec::IpIp(context.external.address);
+            let tunnel = Tunnel::open(&context, "ipip", (DEVICE, kind), mtu, 0).await?;
+            let mode = RouteMode::TunnelRoutes { direct: self.direct_routing };
+            Ok(Box::new(Routed::new(context, Vni::DEFAULT, mode, Some(Box::new(tunnel))))
+                as Box<dyn DataPath>)
         })
     }
 }

@@ -16,12 +16,12 @@
 //! bypass the host's bridge, netfilter and routing. The backends' options are in [`BackendConfig`].
 
 mod device;
+pub(crate) mod fast_path;
 mod host_gw;
 mod ipip;
 pub(crate) mod plan;
 mod repairs;
 mod routed;
-pub(crate) mod shortcut;
 mod status;
 mod tunnel;
 mod udp;
@@ -39,9 +39,9 @@ use overlay_types::{HostId, Mtu, Peer, Subnet, Vni};
 use serde_json::Value;
 
 pub(crate) use self::device::DeviceError;
+use self::fast_path::FastPathSupport;
 use self::routed::RouteMode;
 pub(crate) use self::routed::remove_devices;
-use self::shortcut::Reach;
 pub(crate) use self::status::DualStack;
 use self::vxlan::Vxlan;
 use self::vxlan::userspace::{HostOptions, UserspaceVxlan};
@@ -58,7 +58,7 @@ pub(crate) fn select(config: &BackendConfig) -> Box<dyn Backend> {
         BackendConfig::Udp { port } => Box::new(udp::Udp { port }),
         BackendConfig::Alloc => Box::new(host_gw::ALLOC),
         BackendConfig::Cloud(cloud) => {
-            Box::new(host_gw::WithoutTunnel { way: RouteMode::Cloud(cloud.name()) })
+            Box::new(host_gw::WithoutTunnel { mode: RouteMode::Cloud(cloud.name()) })
         }
     }
 }
@@ -66,12 +66,15 @@ pub(crate) fn select(config: &BackendConfig) -> Box<dyn Backend> {
 /// Sets a backend up on this host.
 pub(crate) trait Backend: Send + Sync {
     /// Returns this host's VTEP MAC address or WireGuard key from the previous run, if there is one.
-    fn known_id<'a>(&'a self, _place: &'a Place) -> BoxFuture<'a, Result<Option<HostId>, DeviceError>> {
+    fn previous_id<'a>(
+        &'a self,
+        _context: &'a BackendContext,
+    ) -> BoxFuture<'a, Result<Option<HostId>, DeviceError>> {
         Box::pin(ready(Ok(None)))
     }
 
     /// Generates a new host ID. Called when another host has the same ID.
-    fn take_new_id<'a>(&'a self, _host: &'a mut HostSetup) -> BoxFuture<'a, Result<(), DeviceError>> {
+    fn regenerate_id<'a>(&'a self, _host: &'a mut HostSetup) -> BoxFuture<'a, Result<(), DeviceError>> {
         Box::pin(ready(Ok(())))
     }
 
@@ -80,7 +83,7 @@ pub(crate) trait Backend: Send + Sync {
 
     /// Sets up both data paths of a dual-stack network, without peers. The caller always syncs the IPv4 data
     /// path before the IPv6 one.
-    fn open_both(
+    fn open_dual_stack(
         &self,
         ipv4: HostSetup,
         ipv6: HostSetup,
@@ -103,7 +106,7 @@ fn open_each<B: Backend + ?Sized>(
 
 /// The host and network on which a backend is set up.
 #[derive(Clone)]
-pub struct Place {
+pub struct BackendContext {
     pub netlink: Netlink,
     pub external: External,
     /// The overlay network.
@@ -118,7 +121,7 @@ pub struct Place {
 
 /// The input of [`Backend::open`].
 pub(crate) struct HostSetup {
-    pub place: Place,
+    pub context: BackendContext,
     pub local: HostOptions,
     /// Random bytes for the MAC of a new device.
     pub random: [u8; 6],
@@ -139,8 +142,8 @@ pub trait DataPath: Send {
     }
 
     /// Returns how far the eBPF fast path may forward packets.
-    fn reach(&self) -> Reach {
-        Reach::Device
+    fn reach(&self) -> FastPathSupport {
+        FastPathSupport::Device
     }
 
     /// Returns the VNI and UDP port of the datagrams whose source address the firewall must check.

@@ -10,7 +10,7 @@ use crate::problem::should_log;
 use crate::problem::stats::count_repair;
 
 /// How many simultaneous repairs of one kind are logged individually.
-const NAMED: usize = 20;
+const MAX_LOGGED: usize = 20;
 
 /// Returns the kind of repair under which `change` is grouped and counted.
 fn kind(change: &Change) -> &'static str {
@@ -40,7 +40,7 @@ pub(crate) fn log_repairs(device: &str, changes: &[Change]) {
 fn lines(device: &str, changes: &[&Change]) -> Vec<String> {
     let line = |change| format!("repairing {device}: {change}");
     match changes {
-        [first, others @ ..] if others.len() >= NAMED => {
+        [first, others @ ..] if others.len() >= MAX_LOGGED => {
             for change in others {
                 debug!(device, "{}", line(*change));
             }
@@ -67,7 +67,7 @@ mod tests {
         let all: Vec<&Change> = changes.iter().collect();
         assert_eq!(lines("flannel.1", &all[..20]).len(), 20);
         let example = format!("repairing flannel.1: {}", changes[0]);
-        let told = format!("{example}, and 20 others like it (-log-level=debug names each)");
-        assert_eq!(lines("flannel.1", &all), [told]);
+        let expected = format!("{example}, and 20 others like it (-log-level=debug names each)");
+        assert_eq!(lines("flannel.1", &all), [expected]);
     }
 }

@@ -17,10 +17,10 @@ use overlay_types::{Mtu, Peer, Subnet, Vni};
 use serde_json::Value;
 use tracing::info;
 
-use super::shortcut::Reach;
+use super::fast_path::FastPathSupport;
 use super::status::DeviceStatus;
-use super::{DataPath, DeviceError, Place};
-use crate::host::claim::of_other_networks;
+use super::{BackendContext, DataPath, DeviceError};
+use crate::host::claim::other_network_devices;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::own_routes::OwnRoute;
 use crate::host::kernel::state::Route;
@@ -39,11 +39,11 @@ pub(super) enum RouteMode {
     DirectOrTunnel,
     /// Packets use a tunnel that needs a route for each host (`ipip`). With `direct`, packets to on-link
     /// hosts are routed directly.
-    Far { direct: bool },
+    TunnelRoutes { direct: bool },
     /// All packets are routed directly (`host-gw`).
     Direct,
     /// overlayd installs no routes to peers, and leaves routing to other software (`alloc`).
-    Nowhere,
+    Unmanaged,
     /// Packets follow the host's default route to the cloud's routers. The field is the backend's name.
     Cloud(&'static str),
 }
@@ -51,13 +51,13 @@ pub(super) enum RouteMode {
 /// A data path that combines an optional tunnel with direct routes.
 pub(super) struct Routed {
     host: Host,
-    way: RouteMode,
+    mode: RouteMode,
     tunnel: Option<Box<dyn DataPath>>,
     status: Arc<DeviceStatus>,
     /// Whether the routes left by other backends have been removed.
     is_clean: bool,
     /// Warnings about hosts that are unreachable because they are not on-link and there is no tunnel.
-    far: Problems,
+    unreachable: Problems,
 }
 
 /// This host's netlink handle, uplink and overlay addresses.
@@ -73,18 +73,24 @@ struct Host {
 }
 
 impl Routed {
-    pub(super) fn new(place: Place, vni: Vni, way: RouteMode, tunnel: Option<Box<dyn DataPath>>) -> Self {
-        let Place { netlink, external, network, former, has_blackhole, .. } = place;
-        let backend = if let RouteMode::Cloud(name) = way { name } else { "host-gw" };
-        let status = Arc::new(DeviceStatus::of(backend, &external.name, external.mtu, 0, external.address));
+    pub(super) fn new(
+        context: BackendContext,
+        vni: Vni,
+        mode: RouteMode,
+        tunnel: Option<Box<dyn DataPath>>,
+    ) -> Self {
+        let BackendContext { netlink, external, network, former, has_blackhole, .. } = context;
+        let backend = if let RouteMode::Cloud(name) = mode { name } else { "host-gw" };
+        let status =
+            Arc::new(DeviceStatus::for_backend(backend, &external.name, external.mtu, 0, external.address));
         let host = Host { netlink, external, network, former, vni, own: None, has_blackhole };
-        Self { host, way, tunnel, status, is_clean: false, far: Problems::new(Code::Routes) }
+        Self { host, mode, tunnel, status, is_clean: false, unreachable: Problems::new(Code::Routes) }
     }
 
     /// Returns the routes that prevent leaks. The guard route keeps packets from leaving unencrypted while
     /// the tunnel has no route. The blackhole route keeps packets for this host's subnet from leaving at all.
-    fn guard(&self) -> BTreeSet<OwnRoute> {
-        let guard = (self.way == RouteMode::OnlyTunnel).then_some(OwnRoute::Guard(self.host.network));
+    fn guard_routes(&self) -> BTreeSet<OwnRoute> {
+        let guard = (self.mode == RouteMode::OnlyTunnel).then_some(OwnRoute::Guard(self.host.network));
         let blackhole = self.host.own.filter(|_| self.host.has_blackhole).map(OwnRoute::Blackhole);
         guard.into_iter().chain(blackhole).collect()
     }
@@ -99,16 +105,16 @@ pub(crate) async fn remove_devices(
     netlink: &Netlink,
     vni: Vni,
     networks: &[Subnet],
-    stay: impl Fn(&str) -> bool,
+    keep: impl Fn(&str) -> bool,
 ) -> Result<Vec<String>, DeviceError> {
     let interfaces = netlink.interfaces().await?;
     let others: BTreeSet<&str> =
-        of_other_networks(vni, &interfaces).into_iter().map(|device| device.name.as_str()).collect();
-    let is_left = |name: &str| is_overlay_device(name) && !stay(name) && !others.contains(name);
+        other_network_devices(vni, &interfaces).into_iter().map(|device| device.name.as_str()).collect();
+    let is_stale = |name: &str| is_overlay_device(name) && !keep(name) && !others.contains(name);
     let mut removed = Vec::new();
-    for device in interfaces.iter().filter(|device| is_left(&device.name)) {
-        let is_in_them = |address: &IpAddr| networks.iter().any(|network| network.contains(*address));
-        if !device.addresses.iter().any(is_in_them) {
+    for device in interfaces.iter().filter(|device| is_stale(&device.name)) {
+        let is_in_networks = |address: &IpAddr| networks.iter().any(|network| network.contains(*address));
+        if !device.addresses.iter().any(is_in_networks) {
             continue;
         }
         info!("deleting the device {}, which this network no longer uses", device.name);
@@ -122,21 +128,21 @@ impl Host {
     /// Splits the peers into those that are reached without a tunnel, with their routes, and all others.
     async fn split(
         &self,
-        way: RouteMode,
+        mode: RouteMode,
         peers: &BTreeMap<Subnet, Peer>,
     ) -> Result<(BTreeSet<OwnRoute>, BTreeMap<Subnet, Peer>), DeviceError> {
-        if way == (RouteMode::Far { direct: false }) {
+        if mode == (RouteMode::TunnelRoutes { direct: false }) {
             return Ok((BTreeSet::new(), peers.clone()));
         }
         let (mut routes, mut others) = (BTreeSet::new(), BTreeMap::new());
         for (subnet, peer) in peers {
-            match self.netlink.is_next_to(peer.public_ip).await? {
+            match self.netlink.onlink_interface(peer.public_ip).await? {
                 Some(device) => {
                     routes.insert(OwnRoute::ToPeer {
                         subnet: *subnet,
                         host: peer.public_ip,
                         device,
-                        is_far: false,
+                        onlink: false,
                     });
                 }
                 None => drop(others.insert(*subnet, *peer)),
@@ -157,7 +163,7 @@ impl Host {
 
     /// Installs `routes` and removes any other routes that overlayd owns. If `peers` is given, also removes
     /// the routes that flanneld installed for them.
-    async fn keep_routes(
+    async fn sync_routes(
         &mut self,
         peers: Option<&BTreeMap<Subnet, Peer>>,
         routes: &BTreeSet<OwnRoute>,
@@ -168,7 +174,7 @@ impl Host {
                 Some(route.to) == self.own || peers.get(&route.to).map(|peer| peer.public_ip) == route.gateway
             })
         };
-        let made = self.netlink.keep_routes(&self.networks(), routes, is_flannels).await?;
+        let made = self.netlink.reconcile_routes(&self.networks(), routes, is_flannels).await?;
         self.former = None;
         Ok(made)
     }
@@ -176,7 +182,7 @@ impl Host {
     /// Returns the extra routes that a host without a tunnel needs: a local route for its overlay address,
     /// which is not assigned to any device, and the route that reserves the network.
     fn without_tunnel(&self, device: u32) -> impl Iterator<Item = OwnRoute> {
-        let (here, network) = (self.own.map(|own| OwnRoute::Here(own.base())), self.network);
+        let (here, network) = (self.own.map(|own| OwnRoute::Local(own.base())), self.network);
         let reserving = Route::can_reserve(network).then_some(OwnRoute::Reserving { network, device });
         here.into_iter().chain(reserving)
     }
@@ -188,15 +194,18 @@ impl DataPath for Routed {
     }
 
     fn uplink(&self) -> Option<&str> {
-        let is_direct = matches!(self.way, RouteMode::DirectOrTunnel | RouteMode::Far { direct: true });
+        let is_direct =
+            matches!(self.mode, RouteMode::DirectOrTunnel | RouteMode::TunnelRoutes { direct: true });
         is_direct.then_some(&self.host.external.name)
     }
 
-    fn reach(&self) -> Reach {
+    fn reach(&self) -> FastPathSupport {
         match &self.tunnel {
             Some(tunnel) => tunnel.reach(),
-            None if self.way == RouteMode::Nowhere => Reach::Nowhere("the backend alloc carries no packets"),
-            None => Reach::Device,
+            None if self.mode == RouteMode::Unmanaged => {
+                FastPathSupport::Unsupported("the backend alloc carries no packets")
+            }
+            None => FastPathSupport::Device,
         }
     }
 
@@ -230,7 +239,7 @@ impl DataPath for Routed {
             self.host.own = Some(own);
             self.status.set_subnet(own);
             // Install the guard routes before the old devices and their routes are removed.
-            self.host.netlink.add_routes(&self.guard()).await?;
+            self.host.netlink.add_routes(&self.guard_routes()).await?;
             let device = self.device().to_owned();
             let Host { netlink, vni, .. } = &self.host;
             remove_devices(netlink, *vni, &self.host.networks(), |name| name == device).await?;
@@ -238,7 +247,7 @@ impl DataPath for Routed {
                 return tunnel.configure(own).await;
             }
             // Add the local route now, because other hosts start probing this address immediately.
-            let routes = BTreeSet::from([OwnRoute::Here(own.base())]);
+            let routes = BTreeSet::from([OwnRoute::Local(own.base())]);
             Ok(self.host.netlink.add_routes(&routes).await.map(drop)?)
         })
     }
@@ -249,14 +258,14 @@ impl DataPath for Routed {
         new: Option<&'a BTreeMap<Subnet, Peer>>,
     ) -> BoxFuture<'a, Result<usize, DeviceError>> {
         Box::pin(async move {
-            if let RouteMode::Tunnel | RouteMode::OnlyTunnel | RouteMode::Nowhere = self.way {
-                let mut guard = self.guard();
+            if let RouteMode::Tunnel | RouteMode::OnlyTunnel | RouteMode::Unmanaged = self.mode {
+                let mut guard = self.guard_routes();
                 // Without a device, a local route is needed to respond to other hosts' probes.
                 guard.extend(
                     self.host
                         .own
-                        .filter(|_| self.way == RouteMode::Nowhere)
-                        .map(|own| OwnRoute::Here(own.base())),
+                        .filter(|_| self.mode == RouteMode::Unmanaged)
+                        .map(|own| OwnRoute::Local(own.base())),
                 );
                 let mut made = match &mut self.tunnel {
                     Some(tunnel) => tunnel.sync_new(peers, new).await?,
@@ -265,19 +274,19 @@ impl DataPath for Routed {
                 if new.is_none() && !(self.is_clean && guard.is_empty()) {
                     // With `alloc`, routes that look like flanneld's may belong to the operator, so keep
                     // them.
-                    let peers = Some(peers).filter(|_| self.way != RouteMode::Nowhere);
-                    made += self.host.keep_routes(peers, &guard).await?;
+                    let peers = Some(peers).filter(|_| self.mode != RouteMode::Unmanaged);
+                    made += self.host.sync_routes(peers, &guard).await?;
                     self.is_clean = true;
                 }
                 return Ok(made);
             }
-            let is_cloud = matches!(self.way, RouteMode::Cloud(_));
+            let is_cloud = matches!(self.mode, RouteMode::Cloud(_));
             let (mut routes, others) =
-                if is_cloud { Default::default() } else { self.host.split(self.way, peers).await? };
+                if is_cloud { Default::default() } else { self.host.split(self.mode, peers).await? };
             self.status.set_peers(if is_cloud { peers.len() } else { routes.len() });
-            routes.extend(self.guard());
+            routes.extend(self.guard_routes());
             let Some(tunnel) = &mut self.tunnel else {
-                self.far.set(others.iter().map(|(subnet, peer)| {
+                self.unreachable.set(others.iter().map(|(subnet, peer)| {
                     format!(
                         "containers in {subnet} cannot be reached: their host {} is not in the LAN of {}, and the backend host-gw has no \
                          tunnel. In the network config, set the Backend's Type to vxlan and DirectRouting to true, and restart overlayd on all hosts",
@@ -285,22 +294,22 @@ impl DataPath for Routed {
                     )
                 }));
                 routes.extend(self.host.without_tunnel(self.host.index(&self.host.external.name).await?));
-                return self.host.keep_routes(Some(peers), &routes).await;
+                return self.host.sync_routes(Some(peers), &routes).await;
             };
             // Sync the tunnel first: a peer that is no longer on-link needs its tunnel route before its
             // direct route is removed.
             let made = tunnel.sync(&others).await?;
-            if matches!(self.way, RouteMode::Far { .. }) {
+            if matches!(self.mode, RouteMode::TunnelRoutes { .. }) {
                 let device = self.host.index(tunnel.device()).await?;
-                let far = |(subnet, peer): (&Subnet, &Peer)| OwnRoute::ToPeer {
+                let via_tunnel = |(subnet, peer): (&Subnet, &Peer)| OwnRoute::ToPeer {
                     subnet: *subnet,
                     host: peer.public_ip,
                     device,
-                    is_far: true,
+                    onlink: true,
                 };
-                routes.extend(others.iter().map(far));
+                routes.extend(others.iter().map(via_tunnel));
             }
-            Ok(made + self.host.keep_routes(Some(peers), &routes).await?)
+            Ok(made + self.host.sync_routes(Some(peers), &routes).await?)
         })
     }
 }

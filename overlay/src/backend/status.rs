@@ -17,7 +17,7 @@ pub(super) struct DeviceStatus(Mutex<Report>);
 impl DeviceStatus {
     /// Creates the status of a VXLAN data path that uses the device `link`.
     pub(super) fn new(kind: Kind, link: &LinkSpec, vni: Vni, port: u16, underlay: IpAddr) -> Self {
-        let status = Self::of("vxlan", &link.name, link.mtu, port, underlay);
+        let status = Self::for_backend("vxlan", &link.name, link.mtu, port, underlay);
         let mut report = lock(&status.0);
         (report.datapath, report.backend) = (kind, None);
         (report.mac, report.vni) = (link.mac.to_string(), vni.get());
@@ -26,7 +26,7 @@ impl DeviceStatus {
     }
 
     /// Creates the status of a backend other than VXLAN. `port` is 0 if the backend does not use UDP.
-    pub(super) fn of(backend: &str, device: &str, mtu: Mtu, port: u16, underlay: IpAddr) -> Self {
+    pub(super) fn for_backend(backend: &str, device: &str, mtu: Mtu, port: u16, underlay: IpAddr) -> Self {
         Self(Mutex::new(Report {
             datapath: Kind::Kernel,
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -42,7 +42,7 @@ impl DeviceStatus {
             engine: None,
             traffic: Vec::new(),
             knows_drops: false,
-            shortcut: None,
+            fast_path: None,
         }))
     }
 
@@ -86,7 +86,7 @@ impl Source for DualStack {
         self.ipv4.capture()
     }
 
-    fn capturing(&self) {
-        self.ipv4.capturing();
+    fn on_capture_started(&self) {
+        self.ipv4.on_capture_started();
     }
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::device::Device;
 use super::status::DeviceStatus;
-use super::{DataPath, DeviceError, Place};
+use super::{BackendContext, DataPath, DeviceError};
 use crate::host::kernel::state::{KindSpec, LinkSpec};
 
 pub(super) struct Tunnel {
@@ -22,14 +22,14 @@ pub(super) struct Tunnel {
 impl Tunnel {
     /// Opens the device that an earlier run left, or creates one. `port` is 0 if the tunnel does not use UDP.
     pub(super) async fn open(
-        place: &Place,
+        context: &BackendContext,
         backend: &str,
         (name, kind): (&str, KindSpec),
         mtu: Mtu,
         port: u16,
     ) -> Result<Self, DeviceError> {
-        let device = Device::open(place.netlink.clone(), link(name, kind, mtu)).await?;
-        let status = Arc::new(DeviceStatus::of(backend, name, mtu, port, place.external.address));
+        let device = Device::open(context.netlink.clone(), link(name, kind, mtu)).await?;
+        let status = Arc::new(DeviceStatus::for_backend(backend, name, mtu, port, context.external.address));
         Ok(Self { device, status })
     }
 }
@@ -62,7 +62,7 @@ impl DataPath for Tunnel {
 
     fn configure(&mut self, own: Subnet) -> BoxFuture<'_, Result<(), DeviceError>> {
         self.status.set_subnet(own);
-        Box::pin(self.device.address(own.base()))
+        Box::pin(self.device.set_address(own.base()))
     }
 
     fn sync_new<'a>(

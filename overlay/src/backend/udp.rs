@@ -25,10 +25,10 @@ use tokio::task::JoinSet;
 use tracing::{debug, info};
 
 use super::device::inner_mtu;
+use super::fast_path::FastPathSupport;
 use super::routed::{RouteMode, Routed};
-use super::shortcut::Reach;
 use super::tunnel::Tunnel;
-use super::{Backend, DataPath, DeviceError, HostSetup, Place, vxlan};
+use super::{Backend, BackendContext, DataPath, DeviceError, HostSetup, vxlan};
 use crate::host::kernel::state::KindSpec;
 use crate::host::kernel::sysctl;
 use crate::host::system::retry::retry_while_taken;
@@ -36,7 +36,7 @@ use crate::host::system::retry::retry_while_taken;
 /// IPv4 and UDP headers.
 const OVERHEAD_BYTES: u16 = 28;
 /// The TTL of ICMP "network unreachable" replies.
-const ANSWER_TTL: u8 = 8;
+const ICMP_REPLY_TTL: u8 = 8;
 
 #[derive(Debug)]
 pub(super) struct Udp {
@@ -46,10 +46,10 @@ pub(super) struct Udp {
 impl Backend for Udp {
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>> {
         Box::pin(async move {
-            let HostSetup { place, local, resumed, .. } = host;
-            vxlan::end(resumed, &local);
-            let carrier = UdpDataPath::open(&place, self.port).await?;
-            Ok(Box::new(Routed::new(place, Vni::DEFAULT, RouteMode::Tunnel, Some(Box::new(carrier))))
+            let HostSetup { context, local, resumed, .. } = host;
+            vxlan::stop_userspace(resumed, &local);
+            let data_path = UdpDataPath::open(&context, self.port).await?;
+            Ok(Box::new(Routed::new(context, Vni::DEFAULT, RouteMode::Tunnel, Some(Box::new(data_path))))
                 as Box<dyn DataPath>)
         })
     }
@@ -77,7 +77,7 @@ enum Action {
     /// Send the packet to the host with this underlay address.
     Send(Ipv4Addr),
     /// Write this ICMP error back to the device.
-    Answer(Vec<u8>),
+    Reply(Vec<u8>),
     Drop,
 }
 
@@ -88,7 +88,7 @@ fn decide(packet: &mut [u8], table: &Table) -> Action {
         return table
             .own
             .and_then(|own| unreachable(packet, &header, own))
-            .map_or(Action::Drop, Action::Answer);
+            .map_or(Action::Drop, Action::Reply);
     };
     if header.ttl() <= 1 {
         return Action::Drop;
@@ -109,7 +109,7 @@ fn unreachable(packet: &[u8], header: &Ipv4HeaderSlice<'_>, own: Subnet) -> Opti
     }
     let quoted = &packet[..packet.len().min(header.slice().len() + 8)];
     let why = Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::Network);
-    let answer = PacketBuilder::ipv4(ipv4(own.base()).octets(), header.source(), ANSWER_TTL).icmpv4(why);
+    let answer = PacketBuilder::ipv4(ipv4(own.base()).octets(), header.source(), ICMP_REPLY_TTL).icmpv4(why);
     let mut bytes = Vec::with_capacity(answer.size(quoted.len()));
     answer.write(&mut bytes, quoted).ok()?;
     Some(bytes)
@@ -117,7 +117,7 @@ fn unreachable(packet: &[u8], header: &Ipv4HeaderSlice<'_>, own: Subnet) -> Opti
 
 /// The TUN device, and the tasks that read it and the socket.
 struct UdpDataPath {
-    place: Place,
+    context: BackendContext,
     port: u16,
     mtu: Mtu,
     tunnel: Tunnel,
@@ -126,38 +126,38 @@ struct UdpDataPath {
 }
 
 impl UdpDataPath {
-    async fn open(place: &Place, port: u16) -> Result<Self, DeviceError> {
-        let mtu = inner_mtu(None, &place.external, ("UDP", OVERHEAD_BYTES))?;
+    async fn open(context: &BackendContext, port: u16) -> Result<Self, DeviceError> {
+        let mtu = inner_mtu(None, &context.external, ("UDP", OVERHEAD_BYTES))?;
         let table = Arc::default();
-        let (tunnel, tasks) = start(place, port, mtu, &table).await?;
-        Ok(Self { place: place.clone(), port, mtu, tunnel, table, tasks })
+        let (tunnel, tasks) = start(context, port, mtu, &table).await?;
+        Ok(Self { context: context.clone(), port, mtu, tunnel, table, tasks })
     }
 
-    fn change(&self, change: impl FnOnce(&mut Table)) {
+    fn update_table(&self, change: impl FnOnce(&mut Table)) {
         change(&mut self.table.write().unwrap_or_else(PoisonError::into_inner));
     }
 }
 
 /// Creates the TUN device, binds the socket, and spawns the tasks that forward packets between them.
 async fn start(
-    place: &Place,
+    context: &BackendContext,
     port: u16,
     mtu: Mtu,
     table: &Arc<RwLock<Table>>,
 ) -> Result<(Tunnel, JoinSet<()>), DeviceError> {
-    let address = SocketAddrV4::new(ipv4(place.external.address), port);
+    let address = SocketAddrV4::new(ipv4(context.external.address), port);
     let socket =
         retry_while_taken(|| std::net::UdpSocket::bind(address), |e| e.kind() == io::ErrorKind::AddrInUse)
             .await;
     let socket = socket.map_err(|error| DeviceError::UdpPort { address, error })?;
     let opened = (|| {
         socket.set_nonblocking(true)?;
-        let (name, device) = tap::make_tun("flannel%d")?;
+        let (name, device) = tap::create_tun("flannel%d")?;
         Ok((name, device, UdpSocket::from_std(socket)?))
     })();
     let (name, device, socket) = opened.map_err(DeviceError::Tun)?;
     let (device, socket) = (Arc::new(device), Arc::new(socket));
-    let tunnel = Tunnel::open(place, "udp", (&name, KindSpec::Tun), mtu, port).await?;
+    let tunnel = Tunnel::open(context, "udp", (&name, KindSpec::Tun), mtu, port).await?;
     // Without `accept_local` the kernel drops the ICMP replies, because their source is a local address.
     if let Err(error) = sysctl::accept_local(&name) {
         debug!(
@@ -165,19 +165,19 @@ async fn start(
         );
     }
     let mut tasks = JoinSet::new();
-    tasks.spawn(leave(Arc::clone(&device), Arc::clone(&socket), port, Arc::clone(table)));
-    tasks.spawn(arrive(device, socket, Arc::clone(table)));
+    tasks.spawn(send_loop(Arc::clone(&device), Arc::clone(&socket), port, Arc::clone(table)));
+    tasks.spawn(receive_loop(device, socket, Arc::clone(table)));
     info!(
         "overlayd forwards packets in user space, on UDP port {port}: containers cannot reach other hosts while it is down"
     );
     Ok((tunnel, tasks))
 }
 
-const MOST_BYTES: usize = 65536;
+const MAX_PACKET_BYTES: usize = 65536;
 
 /// Reads packets from the TUN device and sends them to the peers.
-async fn leave(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, port: u16, table: Arc<RwLock<Table>>) {
-    let mut buffer = vec![0; MOST_BYTES];
+async fn send_loop(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, port: u16, table: Arc<RwLock<Table>>) {
+    let mut buffer = vec![0; MAX_PACKET_BYTES];
     loop {
         let Ok(length) = device.async_io(Interest::READABLE, |mut device| device.read(&mut buffer)).await
         else {
@@ -187,7 +187,7 @@ async fn leave(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, port: u16, ta
         let action = decide(packet, &table.read().unwrap_or_else(PoisonError::into_inner));
         let done = match action {
             Action::Send(host) => socket.send_to(packet, SocketAddrV4::new(host, port)).await,
-            Action::Answer(answer) => device.get_ref().write(&answer),
+            Action::Reply(answer) => device.get_ref().write(&answer),
             Action::Drop => continue,
         };
         if let Err(error) = done {
@@ -197,8 +197,8 @@ async fn leave(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, port: u16, ta
 }
 
 /// Receives packets from known peers and writes them to the TUN device.
-async fn arrive(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, table: Arc<RwLock<Table>>) {
-    let mut buffer = vec![0; MOST_BYTES];
+async fn receive_loop(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, table: Arc<RwLock<Table>>) {
+    let mut buffer = vec![0; MAX_PACKET_BYTES];
     loop {
         // A receive error only reports that an earlier packet was not delivered, so ignore it.
         let Ok((length, SocketAddr::V4(from))) = socket.recv_from(&mut buffer).await else { continue };
@@ -217,8 +217,8 @@ impl DataPath for UdpDataPath {
         self.tunnel.device()
     }
 
-    fn reach(&self) -> Reach {
-        Reach::Nowhere("the udp backend forwards packets in user space")
+    fn reach(&self) -> FastPathSupport {
+        FastPathSupport::Unsupported("the udp backend forwards packets in user space")
     }
 
     fn mtu(&self) -> Mtu {
@@ -238,7 +238,7 @@ impl DataPath for UdpDataPath {
     }
 
     fn configure(&mut self, own: Subnet) -> BoxFuture<'_, Result<(), DeviceError>> {
-        self.change(|table| table.own = Some(own));
+        self.update_table(|table| table.own = Some(own));
         self.tunnel.configure(own)
     }
 
@@ -247,7 +247,7 @@ impl DataPath for UdpDataPath {
         peers: &'a BTreeMap<Subnet, Peer>,
         new: Option<&'a BTreeMap<Subnet, Peer>>,
     ) -> BoxFuture<'a, Result<usize, DeviceError>> {
-        self.change(|table| {
+        self.update_table(|table| {
             table.peers = peers.iter().map(|(subnet, peer)| (*subnet, ipv4(peer.public_ip))).collect();
         });
         Box::pin(async move {
@@ -258,7 +258,7 @@ impl DataPath for UdpDataPath {
                 // Another program has deleted the device, so recreate it.
                 self.tasks.shutdown().await;
                 let desired = self.tunnel.device.desired.clone();
-                (self.tunnel, self.tasks) = start(&self.place, self.port, self.mtu, &self.table).await?;
+                (self.tunnel, self.tasks) = start(&self.context, self.port, self.mtu, &self.table).await?;
                 self.tunnel.device.desired =
                     super::plan::Desired { link: self.tunnel.device.desired.link.clone(), ..desired };
                 made = 1;
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_are_flannels_byte_for_byte() {
+    fn packets_match_flannel_byte_for_byte() {
         let mut packet = before();
         assert_eq!(decide(&mut packet, &table()), Action::Send([10, 99, 0, 3].into()));
         assert_eq!(packet, PING);
@@ -303,12 +303,12 @@ mod tests {
     }
 
     #[test]
-    fn who_calls_nobody_is_told_at_once() {
+    fn unknown_destination_gets_icmp_unreachable() {
         let mut packet = before();
         packet[18] = 11;
         assert_eq!(decide(&mut packet, &table()), Action::Drop, "no answer to ICMP");
         packet[9] = 6;
-        let Action::Answer(answer) = decide(&mut packet, &table()) else { panic!("no answer") };
+        let Action::Reply(answer) = decide(&mut packet, &table()) else { panic!("no answer") };
         let header = Ipv4HeaderSlice::from_slice(&answer).unwrap();
         assert_eq!((header.source(), header.destination()), ([172, 17, 45, 0], [172, 17, 45, 0]));
         assert_eq!((header.ttl(), answer[20], answer[21]), (8, 3, 0));

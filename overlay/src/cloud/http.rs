@@ -13,12 +13,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use weft_common::error::innermost;
 
-use super::{CloudError, variable};
+use super::{CloudError, env_var};
 
-const ANSWER: Duration = Duration::from_secs(30);
-const ANSWER_BYTES: usize = 32 << 20;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_RESPONSE_BYTES: usize = 32 << 20;
 /// The maximum length of a cloud's error message in our own messages.
-const SHOWN_CHARS: usize = 300;
+const MAX_MESSAGE_CHARS: usize = 300;
 
 /// An API or metadata server. The URL contains no credentials and no trailing slash.
 #[derive(Debug, Clone)]
@@ -28,7 +28,7 @@ pub(super) struct Endpoint {
     is_metadata: bool,
 }
 
-pub(super) struct Answer {
+pub(super) struct Response {
     pub status: u16,
     pub text: String,
 }
@@ -36,26 +36,26 @@ pub(super) struct Answer {
 impl Endpoint {
     /// Returns the API endpoint from the first of these environment `variables` that is set, or else
     /// `default_url`.
-    pub(super) fn api(variables: &[&str], usual: &str) -> Result<Self, CloudError> {
-        let given = variables.iter().find_map(|name| Some((*name, variable(name)?)));
-        let (name, url) = given.unwrap_or(("the cloud's settings", usual.to_owned()));
+    pub(super) fn api(variables: &[&str], default_url: &str) -> Result<Self, CloudError> {
+        let given = variables.iter().find_map(|name| Some((*name, env_var(name)?)));
+        let (name, url) = given.unwrap_or(("the cloud's settings", default_url.to_owned()));
         Self::parse(name, &url, false)
     }
 
     /// Returns the metadata endpoint from the environment variable `name`, or else `default_url`. The scheme
     /// is optional.
-    pub(super) fn metadata(name: &str, usual: &str) -> Result<Self, CloudError> {
-        let url = variable(name).unwrap_or_else(|| usual.to_owned());
+    pub(super) fn metadata(name: &str, default_url: &str) -> Result<Self, CloudError> {
+        let url = env_var(name).unwrap_or_else(|| default_url.to_owned());
         Self::parse(name, &if url.contains("://") { url } else { format!("http://{url}") }, true)
     }
 
     fn parse(origin: &str, url: &str, is_metadata: bool) -> Result<Self, CloudError> {
-        let is_plain = |uri: Uri| {
+        let is_http = |uri: Uri| {
             matches!(uri.scheme_str(), Some("http" | "https"))
                 && uri.host().is_some_and(|host| !host.is_empty())
         };
-        if url.contains(['@', '?', '#']) || !url.parse().is_ok_and(is_plain) {
-            return Err(CloudError::Lasting(format!(
+        if url.contains(['@', '?', '#']) || !url.parse().is_ok_and(is_http) {
+            return Err(CloudError::Permanent(format!(
                 "the URL in {origin} cannot be used: write it as https://HOST or http://HOST:PORT, without a login"
             )));
         }
@@ -70,7 +70,7 @@ impl Endpoint {
         path: &str,
         headers: &[(&str, &str)],
         body: String,
-    ) -> Result<Answer, CloudError> {
+    ) -> Result<Response, CloudError> {
         let exchange = async {
             let mut request = Request::builder().method(method).uri(format!("{}{path}", self.url));
             request = request.header(USER_AGENT, concat!("weft/", env!("CARGO_PKG_VERSION")));
@@ -83,30 +83,33 @@ impl Endpoint {
             let request = request.header("content-length", body.len());
             self.send(request.body(Full::new(Bytes::from(body)))?).await
         };
-        let answer = timeout(ANSWER, Box::pin(exchange)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let answer =
+            timeout(REQUEST_TIMEOUT, Box::pin(exchange)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let url = &self.url;
         match answer {
-            Ok(Answer { status: 429 | 503, .. }) => Err(self.throttled()),
-            Ok(Answer { status: status @ 500.., .. }) => {
-                Err(CloudError::Passing(format!("{url} answers {status}")))
+            Ok(Response { status: 429 | 503, .. }) => Err(self.throttled()),
+            Ok(Response { status: status @ 500.., .. }) => {
+                Err(CloudError::Transient(format!("{url} answers {status}")))
             }
             Ok(answer) => Ok(answer),
-            Err(error) => Err(CloudError::Passing(format!("{url} does not answer: {}", innermost(&*error)))),
+            Err(error) => {
+                Err(CloudError::Transient(format!("{url} does not answer: {}", innermost(&*error))))
+            }
         }
     }
 
     pub(super) fn throttled(&self) -> CloudError {
-        CloudError::Passing(format!(
+        CloudError::Transient(format!(
             "{} is throttling requests (-cloud-resync sets the polling interval)",
             self.url
         ))
     }
 
-    pub(super) fn unreadable(&self, what: &str) -> CloudError {
-        CloudError::Passing(format!("the response from {} has no usable {what}", self.url))
+    pub(super) fn invalid_response(&self, what: &str) -> CloudError {
+        CloudError::Transient(format!("the response from {} has no usable {what}", self.url))
     }
 
-    async fn send(&self, request: Request<Full<Bytes>>) -> Result<Answer, Failure> {
+    async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response, Failure> {
         let uri = request.uri().clone();
         let (host, port) = host_and_port(&uri);
         let proxy = (!self.is_metadata).then(|| Matcher::from_env().intercept(&uri)).flatten();
@@ -117,28 +120,29 @@ impl Endpoint {
 async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     request: Request<Full<Bytes>>,
-) -> Result<Answer, Failure> {
+) -> Result<Response, Failure> {
     let answer = if request.uri().scheme_str() == Some("https") {
-        let stream = Tls::of_system().await?.begin(host_and_port(request.uri()).0, stream).await?;
+        let stream =
+            Tls::with_system_roots().await?.handshake(host_and_port(request.uri()).0, stream).await?;
         send_http1(Box::new(stream), request).await?
     } else {
         send_http1(Box::new(stream), request).await?
     };
     let status = answer.status().as_u16();
-    let body = Limited::new(answer.into_body(), ANSWER_BYTES).collect().await?.to_bytes();
-    Ok(Answer { status, text: String::from_utf8_lossy(&body).into_owned() })
+    let body = Limited::new(answer.into_body(), MAX_RESPONSE_BYTES).collect().await?.to_bytes();
+    Ok(Response { status, text: String::from_utf8_lossy(&body).into_owned() })
 }
 
 /// Returns the truncated first line of a cloud's message with `secrets` redacted, because some messages echo
 /// the request.
-pub(super) fn shown(message: &str, secrets: &[&str]) -> String {
+pub(super) fn sanitize(message: &str, secrets: &[&str]) -> String {
     let secrets = secrets.iter().filter(|secret| !secret.is_empty());
     let clean = secrets.fold(message.to_owned(), |text, secret| text.replace(secret, "(hidden)"));
-    clean.trim().chars().take_while(|character| !character.is_control()).take(SHOWN_CHARS).collect()
+    clean.trim().chars().take_while(|character| !character.is_control()).take(MAX_MESSAGE_CHARS).collect()
 }
 
 /// Returns whether a name from the cloud is safe to use in URLs and messages.
-pub(super) fn is_name(text: &str) -> bool {
+pub(super) fn is_safe_name(text: &str) -> bool {
     (1..=256).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.:+=,@".contains(&byte))
 }
@@ -148,9 +152,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_keeps_one_line_and_no_secret() {
+    fn message_is_truncated_to_one_line_and_redacted() {
         assert_eq!(
-            shown(" key AKIA1 is wrong\nx-amz-security-token:t", &["AKIA1", ""]),
+            sanitize(" key AKIA1 is wrong\nx-amz-security-token:t", &["AKIA1", ""]),
             "key (hidden) is wrong"
         );
     }

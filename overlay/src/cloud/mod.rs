@@ -25,13 +25,13 @@ use overlay_types::Subnet;
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
-use self::plan::{Change, Planner, Route, View};
+use self::plan::{Change, CloudState, Planner, Route};
 use crate::problem::{Problems, stats};
 
 /// The route tables of a cloud, as one host uses them.
 trait Cloud: Send {
     /// Reads the routes. Also enables IP forwarding for this instance, if the cloud's API allows that.
-    fn read(&mut self) -> impl Future<Output = Result<View, CloudError>> + Send;
+    fn read(&mut self) -> impl Future<Output = Result<CloudState, CloudError>> + Send;
 
     /// Creates a route in `table` that sends `subnet` to this host, replacing `old`.
     fn set(
@@ -50,10 +50,10 @@ trait Cloud: Send {
 enum CloudError {
     /// A retry may succeed: there was no response, the call was throttled, or the last read was stale.
     #[error("{0}")]
-    Passing(String),
+    Transient(String),
     /// An operator must act. The message includes the fix.
     #[error("{0}")]
-    Lasting(String),
+    Permanent(String),
 }
 
 /// The route reconciler's inputs: this host, the overlay network and the leases.
@@ -71,40 +71,43 @@ pub(crate) struct CloudHost {
 }
 
 /// Reconciles the cloud's routes until the task is aborted. This host's route is left in place afterwards.
-pub(crate) async fn keep(config: CloudConfig, host: CloudHost) {
+pub(crate) async fn reconcile(config: CloudConfig, host: CloudHost) {
     match config {
-        CloudConfig::Aws { tables } => Box::pin(keep_in(aws::Aws::new(tables, host.address), host)).await,
-        CloudConfig::Gce => Box::pin(keep_in(gce::Gce::new(host.address), host)).await,
+        CloudConfig::Aws { tables } => {
+            Box::pin(reconcile_loop(aws::Aws::new(tables, host.address), host)).await
+        }
+        CloudConfig::Gce => Box::pin(reconcile_loop(gce::Gce::new(host.address), host)).await,
     }
 }
 
-async fn keep_in(mut cloud: impl Cloud, mut host: CloudHost) {
+async fn reconcile_loop(mut cloud: impl Cloud, mut host: CloudHost) {
     if host.leases.wait_for(Option::is_some).await.is_err() {
         return;
     }
     let mut planner = Planner::new(host.network, host.own, host.range.min..=host.range.max);
-    let (mut troubles, mut lasting, mut failures) = (Problems::new(Code::CloudRoutes), Vec::new(), 0);
+    let (mut reported, mut permanent, mut failures) = (Problems::new(Code::CloudRoutes), Vec::new(), 0);
     loop {
-        let (mut problems, mut passing) = (Vec::new(), Vec::new());
+        let (mut problems, mut transient) = (Vec::new(), Vec::new());
         let outcome = round(&mut cloud, &mut planner, &host).await;
         let has_read = outcome.is_ok();
-        for error in outcome.unwrap_or_else(|error| vec![within("the routes cannot be read", error)]) {
+        for error in outcome.unwrap_or_else(|error| vec![with_context("the routes cannot be read", error)]) {
             match error {
-                CloudError::Passing(text) => passing.push(text),
-                CloudError::Lasting(text) => problems.push(text),
+                CloudError::Transient(text) => transient.push(text),
+                CloudError::Permanent(text) => problems.push(text),
             }
         }
         // A round that could not read the routes does not show that a problem is resolved.
-        if has_read || passing.is_empty() {
-            lasting = problems;
+        if has_read || transient.is_empty() {
+            permanent = problems;
         }
-        failures = if passing.is_empty() { 0 } else { failures + 1 };
-        debug!(failures, "checked the cloud's routes: {passing:?}");
-        let told = passing.iter().filter(|_| failures >= plan::FAILURES_TO_TELL);
-        let told = told.map(|text| format!("{text}; existing routes keep working, and overlayd tries again"));
-        troubles.set(lasting.iter().cloned().chain(told));
+        failures = if transient.is_empty() { 0 } else { failures + 1 };
+        debug!(failures, "checked the cloud's routes: {transient:?}");
+        let warnings = transient.iter().filter(|_| failures >= plan::FAILURES_BEFORE_REPORT);
+        let warnings =
+            warnings.map(|text| format!("{text}; existing routes keep working, and overlayd tries again"));
+        reported.set(permanent.iter().cloned().chain(warnings));
         let hosts = host.leases.borrow().as_ref().map_or(0, Vec::len) + 1;
-        tokio::time::sleep(plan::pause(host.resync, hosts, failures, rand::random())).await;
+        tokio::time::sleep(plan::next_delay(host.resync, hosts, failures, rand::random())).await;
     }
 }
 
@@ -119,9 +122,9 @@ async fn round(
     let leased: BTreeSet<Subnet> = host.leases.borrow().iter().flatten().map(|lease| lease.subnet).collect();
     let plan = planner.plan(&view, &leased);
     let mut errors: Vec<_> =
-        view.problems.iter().chain(&plan.problems).cloned().map(CloudError::Lasting).collect();
+        view.problems.iter().chain(&plan.problems).cloned().map(CloudError::Permanent).collect();
     if plan.is_waiting {
-        errors.push(CloudError::Passing(format!(
+        errors.push(CloudError::Transient(format!(
             "the route to {} waits for the other hosts' leases",
             host.own
         )));
@@ -139,7 +142,7 @@ async fn round(
                     (Err(_), _) => {}
                 }
                 if let (Ok(()), Some(old)) = (&outcome, old) {
-                    planner.note_replaced(old);
+                    planner.record_replaced(old);
                 }
                 if is_repair && outcome.is_ok() {
                     stats::count_repair("route");
@@ -161,10 +164,10 @@ async fn round(
             }
         };
         if let Err(error) = outcome {
-            let is_passing = matches!(error, CloudError::Passing(_));
-            errors.push(within(&failure, error));
+            let is_transient = matches!(error, CloudError::Transient(_));
+            errors.push(with_context(&failure, error));
             // More calls would prolong throttling, and further deletions would fail for the same reason.
-            if is_passing || matches!(change, Change::Delete(_)) {
+            if is_transient || matches!(change, Change::Delete(_)) {
                 break;
             }
         }
@@ -172,15 +175,15 @@ async fn round(
     Ok(errors)
 }
 
-fn within(what: &str, error: CloudError) -> CloudError {
+fn with_context(what: &str, error: CloudError) -> CloudError {
     match error {
-        CloudError::Passing(why) => CloudError::Passing(format!("in the cloud, {what}: {why}")),
-        CloudError::Lasting(why) => CloudError::Lasting(format!("in the cloud, {what}: {why}")),
+        CloudError::Transient(why) => CloudError::Transient(format!("in the cloud, {what}: {why}")),
+        CloudError::Permanent(why) => CloudError::Permanent(format!("in the cloud, {what}: {why}")),
     }
 }
 
 /// Returns an environment variable, treating an empty value as unset.
-fn variable(name: &str) -> Option<String> {
+fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use overlay_types::Subnet;
 
 /// The number of consecutive rounds with a transient error after which a problem is reported.
-pub(super) const FAILURES_TO_TELL: u32 = 3;
+pub(super) const FAILURES_BEFORE_REPORT: u32 = 3;
 /// The number of rounds for which a route must have no lease before the planner acts on that. A lease may be
 /// missing only briefly, or the watch may lag.
 const ROUNDS_WITHOUT_LEASE: u32 = 2;
@@ -21,7 +21,7 @@ const ROUNDS_WITHOUT_LEASE: u32 = 2;
 /// after its lease.
 const ROUNDS_WITHOUT_ROUTE: u32 = 3;
 /// The interval between rounds is at least this long per host, because all hosts share one API quota.
-const PER_HOST: Duration = Duration::from_millis(500);
+const INTERVAL_PER_HOST: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Route {
@@ -49,7 +49,7 @@ pub(super) enum Hop {
 
 /// The cloud's state as read in one round.
 #[derive(Debug, Default)]
-pub(super) struct View {
+pub(super) struct CloudState {
     /// The tables that need this host's route.
     pub tables: Vec<String>,
     pub routes: Vec<Route>,
@@ -95,31 +95,32 @@ pub(super) struct Planner {
     /// Keyed by table, destination and target, so a modified route starts with an empty history.
     history: BTreeMap<(String, Subnet, String), History>,
     /// The tables in which this host's route has been correct at some point.
-    was_right: BTreeSet<String>,
+    was_correct: BTreeSet<String>,
     /// The table and target of each route that this host has replaced. A target that reclaims the route is a
     /// host of another cluster.
-    rivals: BTreeSet<(String, String)>,
+    replaced: BTreeSet<(String, String)>,
     /// For how many rounds a table has lacked the route of a lease.
     missing: BTreeMap<(String, Subnet), u32>,
 }
 
 impl Planner {
     pub(super) fn new(network: Subnet, own: Subnet, range: RangeInclusive<IpAddr>) -> Self {
-        let (history, was_right, rivals, missing) = Default::default();
-        Self { network, own, range, history, was_right, rivals, missing }
+        let (history, was_correct, replaced, missing) = Default::default();
+        Self { network, own, range, history, was_correct, replaced, missing }
     }
 
     /// Records that this host's route has replaced `route`.
-    pub(super) fn note_replaced(&mut self, route: &Route) {
-        self.rivals.insert((route.table.clone(), route.target.clone()));
+    pub(super) fn record_replaced(&mut self, route: &Route) {
+        self.replaced.insert((route.table.clone(), route.target.clone()));
     }
 
     /// Plans one round. `leased` contains the other hosts' subnets.
-    pub(super) fn plan<'a>(&mut self, view: &'a View, leased: &BTreeSet<Subnet>) -> Plan<'a> {
+    pub(super) fn plan<'a>(&mut self, view: &'a CloudState, leased: &BTreeSet<Subnet>) -> Plan<'a> {
         let earlier = std::mem::take(&mut self.history);
-        let (mut expired, mut strangers) = (Vec::new(), Vec::new());
-        let is_of_a_host = |route: &&Route| route.to != self.own && route.hop != Hop::NoInstance;
-        for route in view.routes.iter().filter(is_of_a_host).filter(|it| self.network.contains_subnet(it.to))
+        let (mut expired, mut foreign_routes) = (Vec::new(), Vec::new());
+        let targets_instance = |route: &&Route| route.to != self.own && route.hop != Hop::NoInstance;
+        for route in
+            view.routes.iter().filter(targets_instance).filter(|it| self.network.contains_subnet(it.to))
         {
             let key = (route.table.clone(), route.to, route.target.clone());
             let mut history = earlier.get(&key).copied().unwrap_or_default();
@@ -131,20 +132,22 @@ impl Planner {
                 if history.had_lease || route.hop == Hop::Dead && self.range.contains(&route.to.base()) {
                     expired.extend(is_certain.then_some(route));
                 } else if route.hop == Hop::Running {
-                    strangers.push((route, is_certain));
+                    foreign_routes.push((route, is_certain));
                 }
             }
             self.history.insert(key, history);
         }
         let mut plan = Plan::default();
         for table in &view.tables {
-            let stranger =
-                strangers.iter().filter(|(it, _)| it.table == *table).max_by_key(|(_, certain)| *certain);
-            self.plan_own_route(table, view, stranger.copied(), &mut plan);
+            let foreign = foreign_routes
+                .iter()
+                .filter(|(it, _)| it.table == *table)
+                .max_by_key(|(_, certain)| *certain);
+            self.plan_own_route(table, view, foreign.copied(), &mut plan);
         }
         // If another cluster shares the table, one of our expired leases may have had the same subnet as one
         // of its hosts.
-        let is_shared = |route: &Route| strangers.iter().any(|(it, _)| it.table == route.table);
+        let is_shared = |route: &Route| foreign_routes.iter().any(|(it, _)| it.table == route.table);
         plan.changes.extend(
             expired.into_iter().filter(|it| it.hop == Hop::Dead || !is_shared(it)).map(Change::Delete),
         );
@@ -153,7 +156,7 @@ impl Planner {
     }
 
     /// Returns a problem for each table that lacks the routes of other hosts.
-    fn missing_routes(&mut self, view: &View, leased: &BTreeSet<Subnet>) -> Vec<String> {
+    fn missing_routes(&mut self, view: &CloudState, leased: &BTreeSet<Subnet>) -> Vec<String> {
         let earlier = std::mem::take(&mut self.missing);
         let mut of_table = |table: &String| {
             let routed =
@@ -179,34 +182,34 @@ impl Planner {
     fn plan_own_route<'a>(
         &mut self,
         table: &'a str,
-        view: &'a View,
-        stranger: Option<(&Route, bool)>,
+        view: &'a CloudState,
+        foreign: Option<(&Route, bool)>,
         plan: &mut Plan<'a>,
     ) {
         let (network, own) = (self.network, self.own);
         let old = view.routes.iter().filter(|route| route.table == table && route.to == own);
         let old = old.max_by_key(|route| route.hop == Hop::ThisHost);
-        let is_repair = self.was_right.contains(table);
-        if let Some((stranger, true)) = stranger {
+        let is_repair = self.was_correct.contains(table);
+        if let Some((foreign, true)) = foreign {
             plan.problems.push(format!(
                 "in the cloud, {table} has routes into {network} without a lease, such as {} to {}. If another cluster has made \
                  them, give one of the two another Network; otherwise delete them",
-                stranger.to, stranger.target
+                foreign.to, foreign.target
             ));
         }
         match old {
-            Some(Route { hop: Hop::ThisHost, .. }) => drop(self.was_right.insert(table.to_owned())),
+            Some(Route { hop: Hop::ThisHost, .. }) => drop(self.was_correct.insert(table.to_owned())),
             // Wait, because replacing the route could disconnect a host of another cluster.
             Some(Route { hop: Hop::Running, .. })
-                if !is_repair && stranger.is_some_and(|(_, certain)| !certain) =>
+                if !is_repair && foreign.is_some_and(|(_, certain)| !certain) =>
             {
                 plan.is_waiting = true;
             }
             Some(Route { hop, target, .. })
                 if *hop == Hop::NoInstance
                     || *hop == Hop::Running
-                        && (!is_repair && stranger.is_some()
-                            || self.rivals.contains(&(table.to_owned(), target.clone()))) =>
+                        && (!is_repair && foreign.is_some()
+                            || self.replaced.contains(&(table.to_owned(), target.clone()))) =>
             {
                 plan.problems.push(format!(
                     "in the cloud, the route to {own} in {table} leads to {target}, so other hosts cannot reach this host's containers. \
@@ -220,10 +223,10 @@ impl Planner {
 
 /// Returns the delay until the next round, after `failures` rounds with transient errors. `random`, from 0 to
 /// 1, adds jitter so that hosts that start together do not call the API together.
-pub(super) fn pause(resync: Duration, hosts: usize, failures: u32, random: f64) -> Duration {
-    let usual = resync.max(PER_HOST.saturating_mul(u32::try_from(hosts).unwrap_or(u32::MAX)));
-    let backing_off = Duration::from_secs(1 << failures.saturating_sub(1).min(16)).min(usual * 4);
-    (if failures == 0 { usual } else { backing_off }).mul_f64(1.0 + random / 4.0)
+pub(super) fn next_delay(resync: Duration, hosts: usize, failures: u32, random: f64) -> Duration {
+    let interval = resync.max(INTERVAL_PER_HOST.saturating_mul(u32::try_from(hosts).unwrap_or(u32::MAX)));
+    let backing_off = Duration::from_secs(1 << failures.saturating_sub(1).min(16)).min(interval * 4);
+    (if failures == 0 { interval } else { backing_off }).mul_f64(1.0 + random / 4.0)
 }
 
 #[cfg(test)]
@@ -247,7 +250,7 @@ mod tests {
 
     /// Plans one round and describes the result as strings.
     fn round(planner: &mut Planner, routes: &[Route], leased: &[u8]) -> Vec<String> {
-        let view = View { tables: vec!["t".to_owned()], routes: routes.to_vec(), problems: Vec::new() };
+        let view = CloudState { tables: vec!["t".to_owned()], routes: routes.to_vec(), problems: Vec::new() };
         let plan = planner.plan(&view, &leased.iter().copied().map(subnet).collect());
         let words = plan.changes.iter().map(|change| match change {
             Change::Set { old: None, .. } => "create".to_owned(),
@@ -269,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_goes_after_its_lease_unless_that_returns_or_the_route_is_changed() {
+    fn route_is_deleted_after_its_lease_unless_the_lease_returns_or_the_route_changes() {
         let routes = |target| [route(subnet(1), "me", Hop::ThisHost), route(subnet(2), target, Hop::Running)];
         let mut planner = planner();
         for leased in [&[2][..], &[], &[2], &[]] {
@@ -291,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_for_another_clusters_subnet_does_not_cost_that_its_route() {
+    fn expired_lease_does_not_delete_another_clusters_route() {
         let routes = [(1, Hop::ThisHost), (2, Hop::Running), (3, Hop::Running), (200, Hop::Dead)];
         let (routes, mut planner) = (routes.map(|(third, hop)| route(subnet(third), "x", hop)), planner());
         for leased in [&[2][..], &[], &[], &[]] {
@@ -300,10 +303,10 @@ mod tests {
     }
 
     #[test]
-    fn a_route_that_is_taken_back_is_not_fought_over() {
+    fn reclaimed_route_is_not_replaced_again() {
         let (routes, mut planner) = ([route(subnet(1), "a", Hop::Running)], planner());
         assert_eq!(round(&mut planner, &routes, &[]), ["replace a"]);
-        planner.note_replaced(&routes[0]);
+        planner.record_replaced(&routes[0]);
         assert_eq!(round(&mut planner, &routes, &[]), ["problem"]);
     }
 
@@ -315,7 +318,7 @@ mod tests {
 
     #[test]
     fn many_hosts_share_the_quota_and_back_off() {
-        let seconds = |hosts, failures| pause(Duration::from_secs(30), hosts, failures, 0.0).as_secs();
+        let seconds = |hosts, failures| next_delay(Duration::from_secs(30), hosts, failures, 0.0).as_secs();
         assert_eq!([seconds(3, 0), seconds(1000, 0)], [30, 500]);
         assert_eq!([1, 2, 3, 7, 8, u32::MAX].map(|failures| seconds(3, failures)), [1, 2, 4, 64, 120, 120]);
     }
@@ -339,7 +342,7 @@ mod tests {
                     };
                     route(to, &hop.to_string(), [Hop::Running, Hop::Dead, Hop::NoInstance][hop])
                 });
-                let view = View { tables: vec!["t".to_owned()], routes: routes.collect(), problems: Vec::new() };
+                let view = CloudState { tables: vec!["t".to_owned()], routes: routes.collect(), problems: Vec::new() };
                 for change in planner.plan(&view, &leased).changes {
                     let (Change::Delete(route) | Change::Set { old: Some(route), .. }) = change else { continue };
                     prop_assert!(route.hop != Hop::NoInstance && !leased.contains(&route.to));

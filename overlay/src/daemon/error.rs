@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_public_address_is_blamed_on_what_has_given_it() {
+    fn wrong_public_address_error_names_its_origin() {
         let public_ip = IpAddr::from([10, 99, 0, 88]);
         let network = Subnet::all(Family::V4);
         let error = InterfaceError::PublicIp { public_ip, interface: "eth0".into(), network };

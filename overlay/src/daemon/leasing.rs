@@ -9,20 +9,20 @@ use overlay_types::{Family, HostId, VtepMac};
 use tracing::info;
 
 use super::DaemonError;
-use super::second_stack::{Ipv6Host, SecondStack};
-use super::start::{Resumed, Start};
-use crate::backend::{DataPath, DeviceError, HostSetup, Place, remove_devices, vxlan};
+use super::ipv6_stack::{Ipv6Host, Ipv6Stack};
+use super::start::{Resumed, Startup};
+use crate::backend::{BackendContext, DataPath, DeviceError, HostSetup, remove_devices, vxlan};
 use crate::diagnosis::status_socket::server::StatusServer;
 use crate::host::claim::VniClaim;
 use crate::host::system::file::Directory;
 use crate::host::underlay::endpoint::Endpoint;
 use crate::host::watch::HostWatch;
-use crate::leases::source::Upkeep;
-use crate::leases::{Claim, KeeperSettings};
+use crate::leases::source::LeaseMaintainer;
+use crate::leases::{Claim, LeaseSettings};
 use crate::problem::log_warn;
 
 /// The result of inspecting this host, before anything on it is changed.
-pub(super) struct SurveyedHost {
+pub(super) struct InspectedHost {
     host_watch: HostWatch,
     endpoint: Endpoint,
     /// The host's own networks that lie inside the overlay network.
@@ -39,13 +39,13 @@ pub(super) struct LeasedHost {
     pub(super) endpoint: Endpoint,
     pub(super) datapath: Box<dyn DataPath>,
     /// Only in a dual-stack network.
-    pub(super) second: Option<SecondStack>,
-    pub(super) upkeep: Box<dyn Upkeep>,
+    pub(super) second: Option<Ipv6Stack>,
+    pub(super) maintainer: Box<dyn LeaseMaintainer>,
     pub(super) name: LeaseName,
     pub(super) id: HostId,
 }
 
-impl Start<'_> {
+impl Startup<'_> {
     /// The network's address family; IPv4 if it is dual-stack.
     pub(super) fn family(&self) -> Family {
         self.network.network.family()
@@ -53,49 +53,54 @@ impl Start<'_> {
 
     /// The network and subnet of the previous run, in that family.
     pub(super) fn previous(&self) -> Previous {
-        Previous::of(self.family(), &self.left)
+        Previous::parse_family(self.family(), &self.previous_env)
     }
 
     /// Inspects the host, and checks that the backend can carry the network on it.
-    pub(super) async fn survey(
+    pub(super) async fn inspect_host(
         &self,
         mut host_watch: HostWatch,
         mut endpoint: Endpoint,
         [(local, resumed), second]: [Resumed; 2],
         mac: [u8; 6],
-    ) -> Result<SurveyedHost, DaemonError> {
-        let Self { config, netlink, leases, network, left, .. } = self;
+    ) -> Result<InspectedHost, DaemonError> {
+        let Self { config, netlink, leases, network, previous_env, .. } = self;
         let (backend, family) = (&network.backend, self.family());
         info!(network = %network.network, "using network config");
-        if let Some(why) = network.networks().find_map(|network| backend.lacks(network.family())) {
+        if let Some(why) = network.networks().find_map(|network| backend.unsupported_reason(network.family()))
+        {
             return Err(DeviceError::Family(why).into());
         }
         if Family::of(endpoint.public_ip) != family {
             (host_watch, endpoint) = HostWatch::new(netlink, config, family).await?;
         }
         let networks = host_watch
-            .survey(network.network, backend, &leases.endpoints(), leases.are_assigned())
+            .discover_networks(network.network, backend, &leases.endpoints(), leases.are_assigned())
             .await?
             .clone();
         let ipv6 = if let Some(ipv6) = network.ipv6 {
-            let mut host = Ipv6Host::find(netlink, config, ipv6, left, &**leases, backend, second).await?;
+            let mut host =
+                Ipv6Host::find(netlink, config, ipv6, previous_env, &**leases, backend, second).await?;
             host.setup.has_moved = self.has_moved;
             Some(host)
         } else {
-            vxlan::end(second.1, &second.0);
+            vxlan::stop_userspace(second.1, &second.0);
             None
         };
-        if backend.takes_all() {
+        if backend.routes_whole_network() {
             let of_ipv6 = ipv6.as_ref().map(Ipv6Host::networks);
-            let hidden = [Some(&networks), of_ipv6].into_iter().flatten().find_map(HostNetworks::lone_member);
+            let hidden = [Some(&networks), of_ipv6]
+                .into_iter()
+                .flatten()
+                .find_map(HostNetworks::unrouted_store_member);
             if let Some(address) = hidden {
                 // `udp` leases have no `BackendType`.
                 let name = Some(backend.lease_type()).filter(|name| !name.is_empty()).unwrap_or("udp");
                 return Err(DaemonError::StoreHidden { address, backend: name });
             }
         }
-        let place = Place {
-            netlink: netlink.of(family),
+        let context = BackendContext {
+            netlink: netlink.for_family(family),
             external: endpoint.external.clone(),
             network: network.network,
             former: self.previous().network.filter(|former| *former != network.network),
@@ -103,14 +108,14 @@ impl Start<'_> {
             has_blackhole: config.blackhole_route,
         };
         let random = leases.former_mac(family).map_or(mac, VtepMac::octets);
-        let setup = HostSetup { place, local, random, resumed, has_moved: self.has_moved };
-        Ok(SurveyedHost { host_watch, endpoint, networks, setup, ipv6 })
+        let setup = HostSetup { context, local, random, resumed, has_moved: self.has_moved };
+        Ok(InspectedHost { host_watch, endpoint, networks, setup, ipv6 })
     }
 
     /// Fails if another network on this host uses the same files or VNI. Call it before changing anything.
     pub(super) async fn claim_files_and_vni(&self) -> Result<(Option<StatusServer>, VniClaim), DaemonError> {
         let config = self.config;
-        Directory::make_for(&config.subnet_file)
+        Directory::create_parent(&config.subnet_file)
             .map_err(|error| DaemonError::SubnetFile { path: config.subnet_file.clone(), error })?;
         let status = config.status_socket.as_deref().map(StatusServer::bind).transpose()?;
         Ok((status, VniClaim::take(self.network.backend.vni(), self.leases.name()).await?))
@@ -141,12 +146,12 @@ impl Start<'_> {
     /// Opens the devices and leases a subnet. Sets `mac` to the VTEP address in the lease.
     pub(super) async fn lease(
         &self,
-        mut host: SurveyedHost,
+        mut host: InspectedHost,
         mac: &mut [u8; 6],
     ) -> Result<LeasedHost, DaemonError> {
         self.check_identity(&mut host).await?;
         self.remove_other_tunnels().await?;
-        let SurveyedHost { host_watch, endpoint, networks, setup, ipv6 } = host;
+        let InspectedHost { host_watch, endpoint, networks, setup, ipv6 } = host;
         let (backend, lease_type) = (&*self.backend, self.network.backend.lease_type());
         let (datapath, second) = match ipv6 {
             Some(host) => {
@@ -154,7 +159,7 @@ impl Start<'_> {
             }
             None => (backend.open(setup).await?, None),
         };
-        self.carries.send_replace(Some(datapath.source()));
+        self.status_tx.send_replace(Some(datapath.source()));
 
         let value = LeaseValue {
             public_ip: endpoint.public_ip,
@@ -166,7 +171,7 @@ impl Start<'_> {
         if let HostId::Vtep(own) = id {
             *mac = own.octets();
         }
-        let settings = KeeperSettings {
+        let settings = LeaseSettings {
             value,
             id,
             network: self.network.network,
@@ -178,28 +183,29 @@ impl Start<'_> {
             renew_margin: self.config.renew_margin,
             seed: rand::random(),
         };
-        let (name, upkeep) = self.leases.acquire(self.config, settings).await?;
-        Ok(LeasedHost { host_watch, endpoint, datapath, second, upkeep, name, id })
+        let (name, maintainer) = self.leases.acquire(self.config, settings).await?;
+        Ok(LeasedHost { host_watch, endpoint, datapath, second, maintainer, name, id })
     }
 
     /// Fails if another host has this host's public address. Takes a new VTEP address or key if this host is a clone of
     /// another.
-    async fn check_identity(&self, host: &mut SurveyedHost) -> Result<(), DaemonError> {
+    async fn check_identity(&self, host: &mut InspectedHost) -> Result<(), DaemonError> {
         let (backend, previous) = (&*self.backend, self.previous().subnet);
-        let id = backend.known_id(&host.setup.place).await?;
-        let is_there = match previous {
+        let id = backend.previous_id(&host.setup.context).await?;
+        let has_previous_address = match previous {
             Some(subnet) => self.netlink.has_address(subnet.base()).await?,
             None => false,
         };
         let (public_ip, network) = (host.endpoint.public_ip, self.network.network);
-        let claim = Claim { public_ip, id, previous, is_there, has_moved: self.has_moved, network };
-        let is_copy = self.leases.check_duplicates(self.config, &self.netlink, claim).await?;
+        let claim =
+            Claim { public_ip, id, previous, has_previous_address, has_moved: self.has_moved, network };
+        let is_clone = self.leases.check_duplicates(self.config, &self.netlink, claim).await?;
         // Checked second, because a duplicate address makes the more helpful error.
         host.host_watch.check().await?;
-        if is_copy {
-            backend.take_new_id(&mut host.setup).await?;
+        if is_clone {
+            backend.regenerate_id(&mut host.setup).await?;
             if let Some(ipv6) = &mut host.ipv6 {
-                backend.take_new_id(&mut ipv6.setup).await?;
+                backend.regenerate_id(&mut ipv6.setup).await?;
             }
         }
         Ok(())

@@ -9,8 +9,8 @@ use overlay_types::{DeviceName, Family, Vni};
 use tracing::warn;
 
 use crate::backend::{DeviceError, remove_devices};
-use crate::filter::{Basis, Firewall, FirewallConfig, FirewallError, source_check, tunnel_filter};
 use crate::host::kernel::netlink::Netlink;
+use crate::netfilter::{Firewall, FirewallConfig, FirewallError, RuleScope, source_check, tunnel_filter};
 
 /// Removes the devices, routes and firewall rules of one address family. `previous_env` is the text of the
 /// `subnet.env` that names the network. For `prefer_nft`, see [`Firewall::find`].
@@ -20,31 +20,31 @@ use crate::host::kernel::netlink::Netlink;
 pub fn remove<'a>(
     netlink: &'a Netlink,
     family: Family,
-    left: &'a str,
+    previous_env: &'a str,
     vni: Vni,
     prefer_nft: bool,
 ) -> LocalBoxFuture<'a, Result<(), DeviceError>> {
     Box::pin(async move {
         remove_source_check(family, vni);
-        let Previous { network, subnet } = Previous::of(family, left);
+        let Previous { network, subnet } = Previous::parse_family(family, previous_env);
         let Some((network, subnet)) = network.zip(subnet) else { return Ok(()) };
-        let netlink = netlink.of(family);
+        let netlink = netlink.for_family(family);
         let devices = remove_devices(&netlink, vni, &[network], |_| false).await?;
-        netlink.keep_routes(&[network], &BTreeSet::new(), |_| false).await?;
-        let nothing = FirewallConfig {
+        netlink.reconcile_routes(&[network], &BTreeSet::new(), |_| false).await?;
+        let no_rules = FirewallConfig {
             network,
             subnet,
             vni,
             device: DeviceName::new(devices.first().map_or("", String::as_str)),
             uplink: None,
-            basis: Basis::Network,
+            scope: RuleScope::Network,
             ip_masq: false,
             forward: false,
             docker: false,
             dns: false,
             is_divided: false,
         };
-        if let Some(firewall) = Firewall::find(nothing, Some(network), prefer_nft) {
+        if let Some(firewall) = Firewall::find(no_rules, Some(network), prefer_nft) {
             firewall.remove().await;
         }
         Ok(())

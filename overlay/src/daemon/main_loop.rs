@@ -12,10 +12,10 @@ use tracing::{info, warn};
 
 use super::DaemonError;
 use super::stack::{PeerChange, RECONCILE_RETRY, Stack};
-use crate::host::system::service_manager::tell;
+use crate::host::system::service_manager::notify;
 use crate::leases::Saver;
 use crate::leases::registry::Update;
-use crate::leases::source::Upkeep;
+use crate::leases::source::LeaseMaintainer;
 
 /// How long to wait after a device changes, so that a burst of changes is repaired at once.
 const CHANGE_DELAY: Duration = Duration::from_millis(100);
@@ -25,7 +25,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Everything the main loop owns.
 pub(super) struct MainLoop {
-    pub(super) upkeep: Box<dyn Upkeep>,
+    pub(super) maintainer: Box<dyn LeaseMaintainer>,
     /// The URLs of the servers that have the leases.
     pub(super) endpoints: Vec<String>,
     /// The name of this host's lease.
@@ -53,9 +53,9 @@ impl MainLoop {
         let mut announced = false;
         let announce_by = tokio::time::Instant::now() + READY_TIMEOUT;
         loop {
-            self.saver.save(self.upkeep.held());
-            if let Some(loss) = self.upkeep.loss() {
-                self.upkeep.give_up().await;
+            self.saver.save(self.maintainer.held());
+            if let Some(loss) = self.maintainer.loss() {
+                self.maintainer.give_up().await;
                 return loss.into();
             }
             tokio::select! {
@@ -67,7 +67,7 @@ impl MainLoop {
                         self.handle(update);
                     }
                     // Once the lease is lost, nothing more is changed. Forwarding goes on, as with flannel.
-                    if self.upkeep.loss().is_some() {
+                    if self.maintainer.loss().is_some() {
                         continue;
                     }
                     // Another program has changed the device, and the repair is pending.
@@ -79,7 +79,7 @@ impl MainLoop {
                         Err(error) => return error,
                     }
                 }
-                () = self.upkeep.step() => {
+                () = self.maintainer.step() => {
                     if *self.ready.borrow() != self.is_ready() {
                         self.publish_readiness();
                     }
@@ -102,7 +102,7 @@ impl MainLoop {
                 announced = true;
                 let peers = self.stacks.iter().map(|stack| stack.peers().len()).max().unwrap_or_default();
                 info!(subnet = %self.own.subnet, peers, "ready");
-                if let Err(error) = tell(&[NotifyState::Ready], &[]) {
+                if let Err(error) = notify(&[NotifyState::Ready], &[]) {
                     warn!("NOTIFY_SOCKET: {error}");
                 }
             }
@@ -123,12 +123,12 @@ impl MainLoop {
             if change == PeerChange::None && !is_first && next.is_none() {
                 continue;
             }
-            self.upkeep.handle_skipped(stack.skipped());
+            self.maintainer.handle_skipped(stack.skipped());
             let soon = if is_unchanged && stack.host_watch.is_fresh() {
-                stack.program(&mut *self.upkeep, true, change).await
+                stack.program(&mut *self.maintainer, true, change).await
             } else {
                 let change = if is_unchanged { change } else { PeerChange::Other };
-                stack.sync(&mut *self.upkeep, self.is_listed, change).await?
+                stack.sync(&mut *self.maintainer, self.is_listed, change).await?
             };
             next = Some(earlier(next, soon));
         }
@@ -142,11 +142,11 @@ impl MainLoop {
     async fn reconcile_all(&mut self) -> Result<tokio::time::Instant, DaemonError> {
         let mut next = None;
         for stack in &mut self.stacks {
-            let store = stack.host_watch.follow_store(&self.endpoints, stack.peers());
-            if let Some(Err(moved)) = self.upkeep.during(store).await {
+            let store = stack.host_watch.check_store_moved(&self.endpoints, stack.peers());
+            if let Some(Err(moved)) = self.maintainer.renew_during(store).await {
                 return Err(moved.into());
             }
-            let soon = stack.sync(&mut *self.upkeep, self.is_listed, PeerChange::Other).await?;
+            let soon = stack.sync(&mut *self.maintainer, self.is_listed, PeerChange::Other).await?;
             next = Some(earlier(next, soon));
         }
         self.publish_readiness();
@@ -154,7 +154,7 @@ impl MainLoop {
     }
 
     fn is_ready(&self) -> bool {
-        self.upkeep.is_ready() && self.stacks.iter().all(|stack| stack.is_ready)
+        self.maintainer.is_ready() && self.stacks.iter().all(|stack| stack.is_ready)
     }
 
     fn publish_readiness(&self) {
@@ -163,25 +163,25 @@ impl MainLoop {
 
     /// Passes an update to the maintainer of this host's lease, then applies it to the lease tables.
     fn handle(&mut self, update: Update) {
-        let is_complete = self.upkeep.observe(&update);
+        let is_complete = self.maintainer.observe(&update);
         match update {
             Update::All(listing) => {
                 // A key with an invalid value keeps the lease that it had before.
-                let spoilt = listing.invalid.into_iter().filter_map(|invalid| invalid.name);
+                let invalid_names = listing.invalid.into_iter().filter_map(|invalid| invalid.name);
                 let listed: BTreeSet<LeaseName> =
-                    listing.leases.iter().map(Lease::name).chain(spoilt).collect();
+                    listing.leases.iter().map(Lease::name).chain(invalid_names).collect();
                 if is_complete {
                     self.stacks.iter_mut().for_each(|stack| stack.retain(&listed));
                 }
                 for lease in listing.leases {
-                    self.stacks.iter_mut().for_each(|stack| stack.take(&lease));
+                    self.stacks.iter_mut().for_each(|stack| stack.upsert(&lease));
                 }
                 self.is_listed = true;
             }
             Update::One(event, _) => match event {
-                LeaseEvent::Put(lease) => self.stacks.iter_mut().for_each(|stack| stack.take(&lease)),
-                LeaseEvent::Gone(name) => self.stacks.iter_mut().for_each(|stack| stack.remove(&name)),
-                LeaseEvent::AllGone => {
+                LeaseEvent::Put(lease) => self.stacks.iter_mut().for_each(|stack| stack.upsert(&lease)),
+                LeaseEvent::Removed(name) => self.stacks.iter_mut().for_each(|stack| stack.remove(&name)),
+                LeaseEvent::AllRemoved => {
                     self.stacks.iter_mut().for_each(|stack| stack.retain(&BTreeSet::new()));
                 }
                 LeaseEvent::Invalid(_) | LeaseEvent::Unrelated => {}

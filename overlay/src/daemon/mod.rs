@@ -22,14 +22,14 @@
 //! peers are programmed.
 
 mod error;
+mod ipv6_stack;
 mod leasing;
 pub(crate) mod leftovers;
 mod main_loop;
-mod second_stack;
 mod serving;
-mod setting_up;
 pub(crate) mod source_check;
 mod stack;
+mod stack_setup;
 mod start;
 
 use std::time::Duration;
@@ -46,19 +46,19 @@ use tracing::{debug, info, warn};
 
 pub(crate) use self::error::DaemonError;
 use self::start::start;
-use crate::backend::vxlan::waiting::Waiting;
+use crate::backend::vxlan::fd_store::FdStore;
 use crate::diagnosis::last_report;
-pub use crate::filter::tunnel_filter::set_saved_filter;
-use crate::host::system::service_manager::tell;
+use crate::dns::{DnsService, Role};
+use crate::host::system::service_manager::notify;
 use crate::host::{HostError, saved_subnet};
 use crate::leases::source::{self, SourceError};
-use crate::names::{Names, Role};
+pub use crate::netfilter::tunnel_filter::set_saved_filter;
 use crate::problem;
 
 /// The delay before retrying a start that may fail again for the same reason.
-const PAUSE: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// How long shutdown waits for a task that is blocked in a system call.
-const TIDYING: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until SIGTERM or SIGINT, which is success, or until something fails.
 ///
@@ -71,13 +71,13 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
             debug!("the file descriptors from the service manager cannot be used: {error}");
             Vec::new()
         });
-        let waiting = Waiting::inherited(&mut files);
-        let names = Names::start(&config, Role::Daemon, &mut files);
+        let fd_stores = FdStore::inherited(&mut files);
+        let dns = DnsService::start(&config, Role::Daemon, &mut files);
         drop(files);
-        let mut stop = Stop::new().map_err(DaemonError::Signal)?;
+        let mut stop = ShutdownSignals::new().map_err(DaemonError::Signal)?;
         let mut tasks = JoinSet::new();
         let outcome = tokio::select! {
-            outcome = run_with_restarts(&config, &waiting, names.as_ref(), &mut tasks) => outcome,
+            outcome = run_with_restarts(&config, &fd_stores, dns.as_ref(), &mut tasks) => outcome,
             name = stop.wait() => {
                 info!(signal = name, "shutdownHandler sent cancel signal...");
                 Ok(())
@@ -86,18 +86,18 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
         tasks.abort_all();
         // The data path has stopped. Hand its descriptors to systemd, so that packets queue up until the next
         // start.
-        waiting.iter().for_each(Waiting::hand_over);
-        let _ = tell(&[NotifyState::Stopping], &[]);
+        fd_stores.iter().for_each(FdStore::hand_over);
+        let _ = notify(&[NotifyState::Stopping], &[]);
         let why = outcome.as_ref().map_or_else(|error| format!("{ENDED}{error}"), |()| STOPPED.to_owned());
         if let Some(client) = source::open(&config).ok().and_then(|source| source.store()) {
-            last_report::leave(&client, &config, why).await;
+            last_report::record_exit_reason(&client, &config, why).await;
         }
-        if let Some(names) = names {
-            names.stop().await;
+        if let Some(dns) = dns {
+            dns.stop().await;
         }
         // Tasks clean up when they are dropped. Otherwise the kernel would close each port's BPF links during
         // process exit, which takes seconds.
-        let _ = timeout(TIDYING, tasks.shutdown()).await;
+        let _ = timeout(SHUTDOWN_TIMEOUT, tasks.shutdown()).await;
         if outcome.is_ok() {
             info!("Exiting cleanly...");
         }
@@ -110,10 +110,10 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
 ///
 /// # Errors
 /// When the signals cannot be caught.
-pub fn answer_names(config: &Config) -> LocalBoxFuture<'_, Result<(), DaemonError>> {
+pub fn run_fallback_dns(config: &Config) -> LocalBoxFuture<'_, Result<(), DaemonError>> {
     Box::pin(async move {
-        let mut stop = Stop::new().map_err(DaemonError::Signal)?;
-        if let Some(names) = Names::start(config, Role::StandIn, &mut Vec::new()) {
+        let mut stop = ShutdownSignals::new().map_err(DaemonError::Signal)?;
+        if let Some(names) = DnsService::start(config, Role::Fallback, &mut Vec::new()) {
             stop.wait().await;
             names.stop().await;
         }
@@ -122,12 +122,12 @@ pub fn answer_names(config: &Config) -> LocalBoxFuture<'_, Result<(), DaemonErro
 }
 
 /// Waits for SIGTERM or SIGINT.
-struct Stop {
+struct ShutdownSignals {
     term: Signal,
     int: Signal,
 }
 
-impl Stop {
+impl ShutdownSignals {
     fn new() -> std::io::Result<Self> {
         Ok(Self { term: signal(SignalKind::terminate())?, int: signal(SignalKind::interrupt())? })
     }
@@ -142,8 +142,8 @@ impl Stop {
 
 async fn run_with_restarts(
     config: &Config,
-    waiting: &[Waiting; 2],
-    names: Option<&Names>,
+    fd_stores: &[FdStore; 2],
+    dns: Option<&DnsService>,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), DaemonError> {
     let mut has_moved = false;
@@ -151,8 +151,8 @@ async fn run_with_restarts(
     // lease.
     let mut mac = rand::random();
     loop {
-        problem::withdraw_lasting();
-        let outcome = Box::pin(start(config, waiting, names, has_moved, &mut mac, tasks)).await;
+        problem::clear_persistent();
+        let outcome = Box::pin(start(config, fd_stores, dns, has_moved, &mut mac, tasks)).await;
         // Wait until the tasks have closed their sockets, because the next start needs the ports.
         tasks.shutdown().await;
         match outcome {
@@ -168,7 +168,7 @@ async fn run_with_restarts(
                 warn!("{moved}: starting again, to look for it there");
             }
             Err(DaemonError::Host(overlap @ HostError::Overlap { .. })) => {
-                saved_subnet::forget(config);
+                saved_subnet::remove_files(config);
                 warn!("{overlap}, and no containers are there: taking another subnet");
                 has_moved = true;
             }
@@ -177,7 +177,7 @@ async fn run_with_restarts(
                     return Err(error);
                 };
                 warn!("this host does not have its public address {address}: starting again");
-                sleep(PAUSE).await;
+                sleep(RESTART_DELAY).await;
                 has_moved = true;
             }
             Ok(()) => return Ok(()),

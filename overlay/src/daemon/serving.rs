@@ -6,7 +6,6 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use overlay_api::host_networks::HostNetworks;
 use overlay_api::leases::peers::ThisHost;
-use overlay_api::names;
 use overlay_api::wire::cni::CniNetwork;
 use overlay_api::wire::dns;
 use overlay_api::wire::env::SubnetEnv;
@@ -22,113 +21,115 @@ use weft_common::host::hostname;
 use super::DaemonError;
 use super::leasing::LeasedHost;
 use super::main_loop::MainLoop;
-use super::setting_up::StackSetup;
-use super::source_check::Checked;
+use super::source_check::SourceCheckStatus;
 use super::stack::Stack;
-use super::start::Start;
+use super::stack_setup::StackSetup;
+use super::start::Startup;
 use crate::backend::DualStack;
 use crate::daemon::leftovers;
 use crate::diagnosis::Reporter;
 use crate::diagnosis::probe::{self, Identity, ProbeContext, Prober};
+use crate::dns::DnsService;
 use crate::host::cni;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::notifications::watch_kernel;
 use crate::host::saved_subnet::write_subnet_env;
 use crate::host::underlay::endpoint::Endpoint;
 use crate::leases::Saver;
-use crate::leases::source::Upkeep;
-use crate::names::Names;
+use crate::leases::source::LeaseMaintainer;
 
 /// How many lease updates can queue while the device is programmed. A full queue blocks the watch.
-const UPDATES: usize = 4096;
+const UPDATE_QUEUE_CAPACITY: usize = 4096;
 
 /// This host once its devices and rules are set up. No peers are programmed yet.
-pub(super) struct Node {
+pub(super) struct ConfiguredHost {
     endpoint: Endpoint,
-    upkeep: Box<dyn Upkeep>,
+    maintainer: Box<dyn LeaseMaintainer>,
     name: LeaseName,
     /// One stack for each address family.
     stacks: Vec<Stack>,
     /// The context for connectivity probes, one for each stack.
-    probed: Vec<ProbeContext>,
+    probe_contexts: Vec<ProbeContext>,
     /// The contents of `subnet.env`.
     env: SubnetEnv,
     /// The source of the status that the status socket and `/metrics` report.
     pub(super) source: Arc<dyn Source>,
 }
 
-impl Node {
+impl ConfiguredHost {
     /// Returns the task that publishes the DNS records of this host's containers, and watches those of its
     /// peers.
-    pub(super) fn share_names(
+    pub(super) fn sync_dns_records(
         &self,
-        names: &Names,
+        names: &DnsService,
         client: Client,
         prefix: &str,
     ) -> impl Future<Output = ()> + use<> {
-        let peers = self.probed.iter().map(|context| context.targets.clone()).collect();
-        names.share(client, prefix.to_owned(), self.name.clone(), peers)
+        let peers = self.probe_contexts.iter().map(|context| context.targets.clone()).collect();
+        names.sync_with_store(client, prefix.to_owned(), self.name.clone(), peers)
     }
 }
 
-impl Start<'_> {
+impl Startup<'_> {
     /// Gives the devices their addresses, and starts the tasks that maintain the firewall rules.
     pub(super) async fn set_up(
         &self,
         host: LeasedHost,
         tasks: &mut JoinSet<()>,
-    ) -> Result<Node, DaemonError> {
-        let Self { config, netlink, network, left, .. } = self;
-        let LeasedHost { host_watch, endpoint, datapath, second, upkeep, name, id } = host;
-        let us = |name: &LeaseName, id, of| ThisHost {
+    ) -> Result<ConfiguredHost, DaemonError> {
+        let Self { config, netlink, network, previous_env, .. } = self;
+        let LeasedHost { host_watch, endpoint, datapath, second, maintainer, name, id } = host;
+        let this_host = |name: &LeaseName, id, overlay| ThisHost {
             name: name.clone(),
             id,
             backend: network.backend.lease_type(),
-            network: of,
-            shortest: self.leases.shortest_prefix(of),
+            network: overlay,
+            min_prefix_len: self.leases.shortest_prefix(overlay),
             networks: HostNetworks::default(),
         };
-        let setting_up = StackSetup { config, network, left };
-        let (stack, probed) =
-            setting_up.stack(us(&name, id, network.network), datapath, host_watch, tasks).await?;
+        let setup = StackSetup { config, network, previous_env };
+        let (stack, probe_contexts) =
+            setup.stack(this_host(&name, id, network.network), datapath, host_watch, tasks).await?;
         for other in
             Family::ALL.into_iter().filter(|other| network.networks().all(|it| it.family() != *other))
         {
-            leftovers::remove(netlink, other, left, network.backend.vni(), network.nftables).await?;
+            leftovers::remove(netlink, other, previous_env, network.backend.vni(), network.nftables).await?;
         }
-        setting_up.warn_of_new_subnet(netlink, name.subnet, self.previous().subnet).await;
+        setup.warn_of_new_subnet(netlink, name.subnet, self.previous().subnet).await;
         let (first_mtu, mut ipv6_mtu) = (stack.datapath.mtu(), None);
         let mut source = stack.datapath.source();
-        let (mut stacks, mut probed) = (vec![stack], vec![probed]);
+        let (mut stacks, mut probe_contexts) = (vec![stack], vec![probe_contexts]);
         let mut ipv6 = None;
-        if let Some((second, half)) = second.zip(name.of_ipv6()) {
+        if let Some((second, half)) = second.zip(name.ipv6_half()) {
             ipv6 = Some((second.settings.network, half.subnet));
-            let us = us(&half, second.id, second.settings.network);
-            let (stack, context) = setting_up.stack(us, second.datapath, second.host_watch, tasks).await?;
-            probed.push(context);
+            let this_host = this_host(&half, second.id, second.settings.network);
+            let (stack, context) = setup.stack(this_host, second.datapath, second.host_watch, tasks).await?;
+            probe_contexts.push(context);
             ipv6_mtu = Some(stack.datapath.mtu());
             source = Arc::new(DualStack { ipv4: source, ipv6: stack.datapath.source() });
             stacks.push(stack);
         }
-        for context in &probed {
-            self.filter.restore_routes(context.wanted.subnet).await;
-            tasks.spawn(self.filter.clone().follow(context.wanted.subnet, context.targets.clone()).boxed());
+        for context in &probe_contexts {
+            self.filter.set_own_subnet(context.wanted.subnet).await;
+            tasks.spawn(
+                self.filter.clone().follow_leases(context.wanted.subnet, context.targets.clone()).boxed(),
+            );
         }
         let checks = stacks.iter().filter_map(|stack| stack.source_check.clone()).collect();
-        let source = setting_up.shortcut(&stacks, Arc::new(Checked { source, checks }), tasks)?;
-        self.carries.send_replace(Some(Arc::clone(&source)));
+        let source = setup.fast_path(&stacks, Arc::new(SourceCheckStatus { source, checks }), tasks)?;
+        self.status_tx.send_replace(Some(Arc::clone(&source)));
         let mtu = self.leases.containers_mtu(first_mtu, ipv6_mtu);
         let env =
             SubnetEnv { network: network.network, subnet: name.subnet, ipv6, mtu, ip_masq: config.ip_masq };
-        Ok(Node { endpoint, upkeep, name, stacks, probed, env, source })
+        Ok(ConfiguredHost { endpoint, maintainer, name, stacks, probe_contexts, env, source })
     }
 
     /// Installs the network isolation rules, before any container can start.
-    pub(super) async fn separate(&self, node: &Node, tasks: &mut JoinSet<()>) {
-        self.separation.configure(&self.network, &node.env.render()).await;
-        for context in &node.probed {
+    pub(super) async fn start_isolation(&self, host: &ConfiguredHost, tasks: &mut JoinSet<()>) {
+        self.isolation.configure(&self.network, &host.env.render()).await;
+        for context in &host.probe_contexts {
             tasks.spawn(
-                self.separation
+                self.isolation
                     .clone()
                     .follow_hosts(context.wanted.subnet.family(), context.targets.clone())
                     .boxed(),
@@ -137,12 +138,16 @@ impl Start<'_> {
     }
 
     /// Writes `subnet.env` and the CNI list. Returns the name of the bridge that the container runtime will create.
-    pub(super) fn offer_subnet(&self, node: &Node, tasks: &mut JoinSet<()>) -> Result<String, DaemonError> {
-        let (file, backend, env) = (&self.config.subnet_file, &self.network.backend, &node.env);
+    pub(super) fn publish_subnet(
+        &self,
+        host: &ConfiguredHost,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<String, DaemonError> {
+        let (file, backend, env) = (&self.config.subnet_file, &self.network.backend, &host.env);
         let ipv6 = env.ipv6.map(|(_, subnet)| subnet);
         let offered = CniNetwork { subnet: env.subnet, ipv6, mtu: env.mtu, vni: backend.vni() };
         // Write the CNI list first, because the plugin reads it as soon as `subnet.env` exists.
-        let bridge = cni::offer(self.config, offered, tasks)?;
+        let bridge = cni::install(self.config, offered, tasks)?;
         write_subnet_env(self.config, &self.render(env))
             .map_err(|error| DaemonError::SubnetFile { path: file.clone(), error })?;
         info!(file = %file.display(), "Wrote subnet file to {}", file.display());
@@ -153,20 +158,20 @@ impl Start<'_> {
     /// peers and sets `ready`.
     pub(super) fn serve(
         &self,
-        node: Node,
+        host: ConfiguredHost,
         bridge: &str,
         ready: watch::Sender<bool>,
         is_ready: watch::Receiver<bool>,
         tasks: &mut JoinSet<()>,
     ) -> Result<MainLoop, DaemonError> {
         let Self { config, leases, .. } = self;
-        let identities = self.identities(&node, bridge);
-        let Node { endpoint, upkeep, name, stacks, probed, env, source } = node;
-        let (updates, received) = mpsc::channel(UPDATES);
+        let identities = self.identities(&host, bridge);
+        let ConfiguredHost { endpoint, maintainer, name, stacks, probe_contexts, env, source } = host;
+        let (updates, received) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
         tasks.spawn(leases.watch(updates).boxed());
 
         let mut probers: Vec<Arc<Prober>> = Vec::new();
-        for (me, context) in identities.iter().zip(probed) {
+        for (me, context) in identities.iter().zip(probe_contexts) {
             let prober = Arc::new(Prober::new(
                 me.clone(),
                 context,
@@ -185,28 +190,29 @@ impl Start<'_> {
                 [stack.datapath.device(), &stack.host_watch.endpoint().external.name].map(str::to_owned);
             tasks.spawn(watch_kernel(devices, device_changed.clone()).boxed());
         }
-        let (asked, is_asked) = watch::channel(0);
-        tasks.spawn(probe::serve(self.exchange.clone(), probers, self.separation.clone(), asked).boxed());
+        let (requests_tx, requests_rx) = watch::channel(0);
+        tasks
+            .spawn(probe::serve(self.exchange.clone(), probers, self.isolation.clone(), requests_tx).boxed());
         let reporter = Reporter {
             exchange: self.exchange.clone(),
             me: identities[0].clone(),
             ipv6: identities.get(1).cloned(),
             mtu: env.mtu,
-            netlink: Netlink::open()?.of(self.family()),
+            netlink: Netlink::open()?.for_family(self.family()),
             external: endpoint.external,
-            separation: self.separation.clone(),
+            isolation: self.isolation.clone(),
             renew_margin: config.renew_margin,
             certificate: config.tls.cert.clone(),
-            compare: device_changed,
-            compared: is_ready,
+            reconcile: device_changed,
+            reconciled: is_ready,
         };
         let reporter = Arc::new(reporter);
-        self.reports.send_replace(Some(Arc::clone(&reporter)));
-        tasks.spawn(reporter.serve(is_asked).boxed());
+        self.reporter_tx.send_replace(Some(Arc::clone(&reporter)));
+        tasks.spawn(reporter.serve(requests_rx).boxed());
 
         let saver = Saver::new(config, self.render(&env), endpoint.public_ip);
         Ok(MainLoop {
-            upkeep,
+            maintainer,
             endpoints: leases.endpoints(),
             own: name,
             stacks,
@@ -220,12 +226,12 @@ impl Start<'_> {
 
     /// Renders `subnet.env`, including the DNS server's address if DNS is enabled.
     fn render(&self, env: &SubnetEnv) -> String {
-        let dns = format!("{}={}\n", names::ENV_VARIABLE, dns::server_address(env.subnet));
-        env.render() + if self.config.names.is_some() { &dns } else { "" }
+        let dns = format!("{}={}\n", overlay_api::dns::ENV_VARIABLE, dns::server_address(env.subnet));
+        env.render() + if self.config.dns.is_some() { &dns } else { "" }
     }
 
     /// Returns this host's identity in probes and reports, for each address family.
-    fn identities(&self, node: &Node, bridge: &str) -> Vec<Identity> {
+    fn identities(&self, host: &ConfiguredHost, bridge: &str) -> Vec<Identity> {
         let backend = &self.network.backend;
         let identity = |(stack, context): (&Stack, &ProbeContext)| Identity {
             subnet: context.wanted.subnet,
@@ -234,11 +240,11 @@ impl Start<'_> {
             network: context.wanted.network,
             vni: backend.vni(),
             device: context.wanted.device,
-            wrapping: backend.wrapping(context.wanted.network.family()),
+            wrapping: backend.encapsulation(context.wanted.network.family()),
             is_encrypted: backend.is_encrypted(),
-            mtu: node.env.mtu.min(stack.datapath.mtu()),
+            mtu: host.env.mtu.min(stack.datapath.mtu()),
             bridge: bridge.to_owned(),
         };
-        node.stacks.iter().zip(&node.probed).map(identity).collect()
+        host.stacks.iter().zip(&host.probe_contexts).map(identity).collect()
     }
 }

@@ -13,34 +13,34 @@ use tokio::task::JoinSet;
 
 use super::DaemonError;
 use crate::backend::DataPath;
-use crate::filter::SourceCheck;
 use crate::host::kernel::netlink::Netlink;
+use crate::netfilter::SourceCheck;
 
 /// Installs the source check if the data path requires it. Call this before a new device comes up.
 pub(super) async fn start(
     datapath: &dyn DataPath,
     family: Family,
-    every: Duration,
+    interval: Duration,
     tasks: &mut JoinSet<()>,
 ) -> Result<Option<SourceCheck>, DaemonError> {
     let Some((vni, port)) = datapath.source_check() else { return Ok(None) };
     // The leases are not listed yet, so start with the peers that the previous overlayd or flanneld left in
     // the FDB.
-    let fdb = Netlink::open()?.of(family).observe(datapath.device()).await?.fdb;
+    let fdb = Netlink::open()?.for_family(family).observe(datapath.device()).await?.fdb;
     let known = fdb.into_iter().map(|(mac, public_ip)| VxlanPeer { mac, public_ip }).collect();
     let check = SourceCheck::start(family, vni, port, known);
-    tasks.spawn(check.clone().keep(every).boxed());
+    tasks.spawn(check.clone().maintain(interval).boxed());
     Ok(Some(check))
 }
 
 /// The status of a data path, extended with the kernel's state and counters for each address family's source
 /// check.
-pub struct Checked {
+pub struct SourceCheckStatus {
     pub source: Arc<dyn Source>,
     pub checks: Vec<SourceCheck>,
 }
 
-impl Source for Checked {
+impl Source for SourceCheckStatus {
     fn report(&self) -> Report {
         let mut report = self.source.report();
         let Some(mut engine) = report.engine.take_if(|_| !self.checks.is_empty()) else { return report };
@@ -48,7 +48,7 @@ impl Source for Checked {
         for (is_in_force, drops) in self.checks.iter().map(SourceCheck::read) {
             engine.settings.source_check &= is_in_force;
             for peer in &mut engine.peers {
-                let spoofed = peer.mac.parse().ok().and_then(|mac| drops.in_name_of.get(&mac));
+                let spoofed = peer.mac.parse().ok().and_then(|mac| drops.spoofed_by_mac.get(&mac));
                 peer.counters.dropped += spoofed.unwrap_or(&0);
             }
             engine = engine
@@ -62,7 +62,7 @@ impl Source for Checked {
         self.source.capture()
     }
 
-    fn capturing(&self) {
-        self.source.capturing();
+    fn on_capture_started(&self) {
+        self.source.on_capture_started();
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use overlay_api::leases::peers::{Skipped, ThisHost};
-use overlay_api::leases::table::{LeaseTable, VerdictChange};
+use overlay_api::leases::table::{LeaseTable, SelectionChange};
 use overlay_api::wire::lease::{Lease, LeaseName, parse_subnet_key};
 use overlay_api::wire::mesh::ProbeTarget;
 use overlay_api::wire::problem::Code;
@@ -15,10 +15,10 @@ use tracing::{debug, info};
 
 use super::DaemonError;
 use crate::backend::DataPath;
-use crate::filter::{BasisChoice, SourceCheck};
 use crate::host::watch::HostWatch;
 use crate::leases::peer_log;
-use crate::leases::source::Upkeep;
+use crate::leases::source::LeaseMaintainer;
+use crate::netfilter::{ScopeChoice, SourceCheck};
 use crate::problem::{Problems, log_only, log_warn, stats};
 
 /// How often the kernel's state is reconciled with the leases.
@@ -44,11 +44,11 @@ pub(super) struct Stack {
     us: ThisHost,
     targets: watch::Sender<Option<Vec<ProbeTarget>>>,
     /// Which set of firewall rules fits the host.
-    rule_set: watch::Sender<BasisChoice>,
+    rule_set: watch::Sender<ScopeChoice>,
     table: LeaseTable,
     /// Leases that are ignored because they overlap this host's own networks. Only this host can detect that,
     /// so it reports them to `cli health`.
-    apart: Problems,
+    overlapping: Problems,
     /// The host's own routes into other hosts' subnets, which bypass the overlay.
     detours: Problems,
     /// Set while programming the device fails.
@@ -65,7 +65,7 @@ impl Stack {
         host_watch: HostWatch,
         us: ThisHost,
         targets: watch::Sender<Option<Vec<ProbeTarget>>>,
-        rule_set: watch::Sender<BasisChoice>,
+        rule_set: watch::Sender<ScopeChoice>,
     ) -> Self {
         Self {
             datapath,
@@ -75,7 +75,7 @@ impl Stack {
             us,
             targets,
             rule_set,
-            apart: Problems::new(Code::LeaseIgnored),
+            overlapping: Problems::new(Code::LeaseIgnored),
             detours: Problems::new(Code::Routes),
             failing: Problems::new(Code::Routes),
             is_ready: false,
@@ -87,25 +87,25 @@ impl Stack {
     }
 
     /// Returns whether this is the IPv6 stack of a dual-stack network.
-    fn is_second(&self) -> bool {
+    fn is_secondary(&self) -> bool {
         self.own().family() == Family::V6 && !self.us.name.rest.is_empty()
     }
 
     pub(super) fn peers(&self) -> &BTreeMap<Subnet, Peer> {
-        &self.table.verdict().peers
+        &self.table.selection().peers
     }
 
     pub(super) fn skipped(&self) -> &[Skipped] {
-        &self.table.verdict().skipped
+        &self.table.selection().skipped
     }
 
     /// Adds or updates a lease. For a dual-stack lease, only this family's part is used.
-    pub(super) fn take(&mut self, lease: &Lease) {
-        let is_whole = lease.subnet.family() == self.own().family();
-        let lease = if is_whole { Some(lease.clone()) } else { lease.of_ipv6() };
+    pub(super) fn upsert(&mut self, lease: &Lease) {
+        let is_same_family = lease.subnet.family() == self.own().family();
+        let lease = if is_same_family { Some(lease.clone()) } else { lease.ipv6_half() };
         let Some(lease) = lease else { return };
         let subnet = lease.subnet;
-        if self.table.take(lease) {
+        if self.table.upsert(lease) {
             return;
         }
         let line =
@@ -115,8 +115,8 @@ impl Stack {
 
     /// Returns the lease's name in this family's table.
     fn known_as(&self, name: &LeaseName) -> Option<LeaseName> {
-        let is_whole = name.subnet.family() == self.own().family();
-        if is_whole { Some(name.clone()) } else { name.of_ipv6() }
+        let is_same_family = name.subnet.family() == self.own().family();
+        if is_same_family { Some(name.clone()) } else { name.ipv6_half() }
     }
 
     pub(super) fn remove(&mut self, name: &LeaseName) {
@@ -134,29 +134,29 @@ impl Stack {
     /// Computes the peers from the leases and logs the differences.
     pub(super) fn refresh(&mut self) -> PeerChange {
         self.us.networks.clone_from(self.host_watch.networks());
-        let before = match self.table.judge(&self.us) {
+        let before = match self.table.evaluate(&self.us) {
             None => return PeerChange::None,
-            Some(VerdictChange::Added(peers)) => {
+            Some(SelectionChange::Added(peers)) => {
                 peer_log::log_changes(&BTreeMap::new(), &peers);
-                stats::leases(self.table.leases().len());
-                if self.is_second() {
+                stats::set_lease_count(self.table.leases().len());
+                if self.is_secondary() {
                     self.targets.send_replace(Some(self.mesh_targets()));
                 } else {
                     self.targets.send_modify(|targets| add_targets(targets.get_or_insert_default(), &peers));
                 }
                 return PeerChange::Added(peers);
             }
-            Some(VerdictChange::Other(before)) => before,
+            Some(SelectionChange::Other(before)) => before,
         };
-        let now = self.table.verdict();
+        let now = self.table.selection();
         let line = |skip: &Skipped| format!("ignoring the lease {}: it {}", skip.subnet, skip.why);
-        self.apart.set(now.apart.iter().map(line));
+        self.overlapping.set(now.local_conflicts.iter().map(line));
         let known: BTreeSet<&Skipped> = before.skipped.iter().collect();
         for skip in now.skipped.iter().filter(|skip| !known.contains(skip)) {
             log_only(Code::LeaseIgnored, &line(skip));
         }
         peer_log::log_changes(&before.peers, &now.peers);
-        stats::leases(self.table.leases().len());
+        stats::set_lease_count(self.table.leases().len());
         let changed = *now != before;
         if changed || self.targets.borrow().is_none() {
             self.targets.send_replace(Some(self.mesh_targets()));
@@ -166,7 +166,7 @@ impl Stack {
 
     /// Warns of parts of other hosts' subnets that the host's own routes divert from the overlay.
     fn warn_of_detours(&mut self) {
-        let detours = self.host_watch.networks().detours(&self.table.verdict().peers);
+        let detours = self.host_watch.networks().overriding_routes(&self.table.selection().peers);
         self.detours.set(detours.map(|route| {
             format!("containers in {route}, cannot be reached from here: delete that route if they should be")
         }));
@@ -174,15 +174,15 @@ impl Stack {
 
     fn mesh_targets(&self) -> Vec<ProbeTarget> {
         let why: BTreeMap<Subnet, &str> =
-            self.table.verdict().left_out().map(|skip| (skip.subnet, skip.why.as_str())).collect();
+            self.table.selection().all_skipped().map(|skip| (skip.subnet, skip.why.as_str())).collect();
         let target = |lease: &Lease| {
-            let (subnet, peer) = (lease.subnet, self.table.verdict().peers.get(&lease.subnet));
+            let (subnet, peer) = (lease.subnet, self.table.selection().peers.get(&lease.subnet));
             let skip = why.get(&subnet).filter(|_| peer.is_none()).map(|why| (*why).to_owned());
             let host = lease
                 .rest
                 .strip_prefix('&')
                 .and_then(parse_subnet_key)
-                .filter(|_| self.is_second())
+                .filter(|_| self.is_secondary())
                 .unwrap_or(subnet);
             ProbeTarget {
                 subnet,
@@ -204,13 +204,13 @@ impl Stack {
     /// When the host's address has changed.
     pub(super) async fn sync(
         &mut self,
-        upkeep: &mut dyn Upkeep,
+        maintainer: &mut dyn LeaseMaintainer,
         is_listed: bool,
         change: PeerChange,
     ) -> Result<tokio::time::Instant, DaemonError> {
         // Inspect first, so that a route which the host has gained meanwhile is not replaced.
         let inspection = self.host_watch.inspect(self.us.name.subnet);
-        let is_reachable = match upkeep.during(inspection).await {
+        let is_reachable = match maintainer.renew_during(inspection).await {
             Some(Ok(is_reachable)) => is_reachable,
             Some(Err(error)) => {
                 self.is_ready = false;
@@ -218,10 +218,10 @@ impl Stack {
             }
             None => return Ok(tokio::time::Instant::now()),
         };
-        if !self.is_second() {
-            upkeep.handle_address(self.host_watch.has_address());
+        if !self.is_secondary() {
+            maintainer.handle_address(self.host_watch.has_address());
         }
-        let rule_set = BasisChoice::of(self.host_watch.networks(), self.own());
+        let rule_set = ScopeChoice::for_host(self.host_watch.networks(), self.own());
         if *self.rule_set.borrow() != rule_set {
             self.rule_set.send_replace(rule_set);
         }
@@ -230,22 +230,22 @@ impl Stack {
         }
         // A change of the host's own networks can change the peers too.
         let change = if self.refresh() == PeerChange::None { change } else { PeerChange::Other };
-        Ok(self.program(upkeep, is_reachable, change).await)
+        Ok(self.program(maintainer, is_reachable, change).await)
     }
 
     /// Programs the peers. Returns the time of the next reconciliation.
     pub(super) async fn program(
         &mut self,
-        upkeep: &mut dyn Upkeep,
+        maintainer: &mut dyn LeaseMaintainer,
         is_reachable: bool,
         change: PeerChange,
     ) -> tokio::time::Instant {
-        self.host_watch.warn_of_overlaps(self.us.name.subnet, &self.table.verdict().peers);
+        self.host_watch.warn_of_overlaps(self.us.name.subnet, &self.table.selection().peers);
         self.warn_of_detours();
-        if !self.is_second() {
+        if !self.is_secondary() {
             let own = self.host_watch.endpoint().public_ip;
             let same = self.table.leases().find(|it| it.value.public_ip == own && it.subnet != self.own());
-            upkeep.handle_same_address(same.map(|lease| (lease.subnet, own)));
+            maintainer.handle_same_address(same.map(|lease| (lease.subnet, own)));
         }
         let new = match &change {
             PeerChange::Added(peers) => Some(peers),
@@ -255,8 +255,8 @@ impl Stack {
         if let Some(check) = &self.source_check {
             check.set_peers(self.peers(), new);
         }
-        let work = self.datapath.sync_new(&self.table.verdict().peers, new);
-        let Some(outcome) = upkeep.during(work).await else {
+        let work = self.datapath.sync_new(&self.table.selection().peers, new);
+        let Some(outcome) = maintainer.renew_during(work).await else {
             return tokio::time::Instant::now();
         };
         let device = self.datapath.device();
@@ -283,9 +283,9 @@ impl Stack {
 /// Inserts new peers in sorted order, which stays fast with thousands of peers.
 fn add_targets(targets: &mut Vec<ProbeTarget>, peers: &BTreeMap<Subnet, Peer>) {
     for (subnet, peer) in peers {
-        if let Err(place) = targets.binary_search_by_key(subnet, |target| target.subnet) {
+        if let Err(index) = targets.binary_search_by_key(subnet, |target| target.subnet) {
             targets.insert(
-                place,
+                index,
                 ProbeTarget { subnet: *subnet, host: *subnet, public_ip: peer.public_ip, skip: None },
             );
         }

@@ -18,11 +18,11 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::{DaemonError, leftovers};
+use crate::backend::vxlan::fd_store::FdStore;
 use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
-use crate::backend::vxlan::waiting::Waiting;
 use crate::backend::{self, Backend, vxlan};
 use crate::diagnosis::{Exchange, Health, Mailbox, Reporter, StoreKeys};
-use crate::filter::{TunnelFilter, after_reboot, source_check};
+use crate::dns::DnsService;
 use crate::host::claim::VniClaim;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::saved_config::read_config;
@@ -31,77 +31,79 @@ use crate::host::underlay::endpoint::Endpoint;
 use crate::host::underlay::iface::External;
 use crate::host::watch::HostWatch;
 use crate::host::{HostError, cni, saved_subnet};
+use crate::isolation::{self, Isolation};
 use crate::leases::source::{self, Connected, LeaseSource, Leases, SourceError};
-use crate::names::Names;
-use crate::separation::{self, Separation};
+use crate::netfilter::{TunnelFilter, after_reboot, source_check};
 
 /// How long to wait for the store after a reboot before containers may start without it.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for the store after removing the overlay's routes to it. A connection attempt that began with those
 /// routes has to time out first.
-const WITHOUT_ROUTES: Duration = Duration::from_secs(15);
+const STORE_TIMEOUT_WITHOUT_ROUTES: Duration = Duration::from_secs(15);
 
 /// The data path options of one family, and the previous run's data path if it was resumed.
 pub(super) type Resumed = (HostOptions, Option<UserspaceVxlan>);
 
 /// The state that all start-up steps share once the store has responded.
-pub(super) struct Start<'a> {
+pub(super) struct Startup<'a> {
     pub(super) config: &'a Config,
     pub(super) netlink: Netlink,
     pub(super) filter: TunnelFilter,
-    pub(super) separation: Separation,
+    pub(super) isolation: Isolation,
     pub(super) leases: Box<dyn Leases>,
     pub(super) network: NetworkConfig,
     pub(super) backend: Box<dyn Backend>,
     /// The channel through which `cli` requests reports from this host.
     pub(super) exchange: Exchange,
     /// The `subnet.env` of the previous run.
-    pub(super) left: String,
+    pub(super) previous_env: String,
     /// Whether this is a restart within the process, because the host's address or subnet has changed.
     pub(super) has_moved: bool,
     /// Passes the data path's status to `/metrics`.
-    pub(super) carries: watch::Sender<Option<Arc<dyn Source>>>,
+    pub(super) status_tx: watch::Sender<Option<Arc<dyn Source>>>,
     /// Passes the reporter, which detects this host's problems, to `/metrics`.
-    pub(super) reports: watch::Sender<Option<Arc<Reporter>>>,
+    pub(super) reporter_tx: watch::Sender<Option<Arc<Reporter>>>,
 }
 
 /// Starts all parts and runs the main loop. `mac` is the address for a new device, and is set to the one in the lease.
 pub(super) async fn start(
     config: &Config,
-    waiting: &[Waiting; 2],
-    names: Option<&Names>,
+    fd_stores: &[FdStore; 2],
+    names: Option<&DnsService>,
     has_moved: bool,
     mac: &mut [u8; 6],
     tasks: &mut JoinSet<()>,
 ) -> Result<(), DaemonError> {
     let netlink = Netlink::open()?;
     let filter = TunnelFilter::resume(config).await?;
-    let last = read_config(&config.kept("config.json"));
+    let last = read_config(&config.persistent_file("config.json"));
     let last_vni = last.as_ref().map(|last| last.backend.vni());
     let mut until_set_up = JoinSet::new();
     if let Some(vni) = last_vni {
-        until_set_up.spawn(source_check::prolong(vni));
+        until_set_up.spawn(source_check::renew_previous(vni));
     }
     let source = source::open(config)?;
-    tasks.spawn(filter.clone().keep(config.iptables_resync, source.endpoints()).boxed());
-    let config = &source.adjust(config).await;
+    tasks.spawn(filter.clone().maintain(config.iptables_resync, source.endpoints()).boxed());
+    let config = &source.apply_overrides(config).await;
     let (host_watch, endpoint) = choose_endpoint(config, &netlink).await?;
-    let resumed = resume_datapaths(config, &netlink, &endpoint.external, waiting, tasks).await;
+    let resumed = resume_datapaths(config, &netlink, &endpoint.external, fd_stores, tasks).await;
 
     let saved = saved_subnet::from_before_reboot(config, endpoint.public_ip);
-    let left = saved.as_ref().map_or_else(|| left_in(&config.subnet_file), |saved| saved.subnet_env.clone());
-    protect_host_routes(&netlink, &host_watch, &left).await;
-    let separation = Separation::start(config, names, source.kubernetes(), tasks);
+    let previous_env = saved
+        .as_ref()
+        .map_or_else(|| read_previous_env(&config.subnet_file), |saved| saved.subnet_env.clone());
+    protect_host_routes(&netlink, &host_watch, &previous_env).await;
+    let isolation = Isolation::start(config, names, source.kubernetes(), tasks);
     if let Some(last) = &last {
         // Containers may start before the store answers.
-        separation.configure(last, &left).await;
+        isolation.configure(last, &previous_env).await;
     }
     let (ready, is_ready) = watch::channel(false);
-    let (carries, carrying) = watch::channel(None);
-    let (reports, reporter) = watch::channel(None);
+    let (status_tx, status_rx) = watch::channel(None);
+    let (reporter_tx, reporter) = watch::channel(None);
     if let Some(address) = config.healthz {
         let health = Health::bind(address).await.map_err(|error| DaemonError::Health { address, error })?;
-        tasks.spawn(health.serve(is_ready.clone(), carrying, reporter, netlink.clone()).boxed());
+        tasks.spawn(health.serve(is_ready.clone(), status_rx, reporter, netlink.clone()).boxed());
     }
     let mailbox = Mailbox::default();
     let (leases, network) =
@@ -111,28 +113,28 @@ pub(super) async fn start(
         Some((keys, prefix)) => Exchange::Store(StoreKeys { keys, prefix }),
         None => Exchange::Kube(mailbox),
     };
-    let start = Start {
+    let start = Startup {
         config,
         netlink,
         filter,
-        separation,
+        isolation,
         leases,
         network,
         backend,
         exchange,
-        left,
+        previous_env,
         has_moved,
-        carries,
-        reports,
+        status_tx,
+        reporter_tx,
     };
 
-    let host = start.survey(host_watch, endpoint, resumed, *mac).await?;
+    let host = start.inspect_host(host_watch, endpoint, resumed, *mac).await?;
     let (status, mut claim) = start.claim_files_and_vni().await?;
     start.filter.configure(&start.network, config.kube.is_some()).await;
     let leased = Box::pin(start.lease(host, mac)).await?;
-    claim.show(leased.name.subnet);
+    claim.advertise_subnet(leased.name.subnet);
 
-    let node = start.set_up(leased, tasks).await?;
+    let configured = start.set_up(leased, tasks).await?;
     drop(until_set_up);
     // If the network's VNI has changed, remove the old VNI's rules. If the claim fails, another overlayd now
     // uses that VNI.
@@ -142,20 +144,20 @@ pub(super) async fn start(
         for family in Family::ALL {
             leftovers::remove_source_check(family, vni);
         }
-        separation::remove(vni).unwrap_or_else(|error| {
+        isolation::remove(vni).unwrap_or_else(|error| {
             warn!("cannot remove the network isolation rules for VNI {vni}: {error}");
         });
     }
-    start.separate(&node, tasks).await;
-    let bridge = start.offer_subnet(&node, tasks)?;
+    start.start_isolation(&configured, tasks).await;
+    let bridge = start.publish_subnet(&configured, tasks)?;
     // Dropping this removes the socket.
     let _status =
-        status.map(|status| status.serve_with(Arc::clone(&node.source), Some(start.separation.clone())));
+        status.map(|status| status.serve_with(Arc::clone(&configured.source), Some(start.isolation.clone())));
 
     if let (Some(names), Some(client), Some((_, prefix))) = (names, source.store(), start.leases.keys()) {
-        tasks.spawn(node.share_names(names, client, &prefix).boxed());
+        tasks.spawn(configured.sync_dns_records(names, client, &prefix).boxed());
     }
-    let main_loop = start.serve(node, &bridge, ready, is_ready, tasks)?;
+    let main_loop = start.serve(configured, &bridge, ready, is_ready, tasks)?;
     Err(main_loop.run().await)
 }
 
@@ -175,30 +177,30 @@ async fn resume_datapaths(
     config: &Config,
     netlink: &Netlink,
     external: &External,
-    waiting: &[Waiting; 2],
+    fd_stores: &[FdStore; 2],
     tasks: &mut JoinSet<()>,
 ) -> [Resumed; 2] {
-    let [first, second] = waiting;
-    let local = |waiting: &Waiting, handover| HostOptions {
+    let [first, second] = fd_stores;
+    let local = |fd_store: &FdStore, handover| HostOptions {
         options: config.datapath.clone(),
-        handover: config.beside(handover),
-        waiting: waiting.clone(),
+        handover: config.runtime_file(handover),
+        fd_store: fd_store.clone(),
     };
     let (local, ipv6_local) = (local(first, "handover.json"), local(second, "handover-ipv6.json"));
     let resumed = vxlan::resume(netlink, external, &local).await;
     let ipv6_resumed = vxlan::resume(netlink, external, &ipv6_local).await;
-    for waiting in waiting {
-        tasks.spawn(waiting.clone().close_when_too_old().boxed());
+    for fd_store in fd_stores {
+        tasks.spawn(fd_store.clone().close_when_too_old().boxed());
     }
     [(local, resumed), (ipv6_local, ipv6_resumed)]
 }
 
 /// Makes sure that the state left by the previous run does not break the host's own routes.
-async fn protect_host_routes(netlink: &Netlink, host_watch: &HostWatch, left: &str) {
-    if let Some(network) = Previous::parse(left).network {
-        host_watch.withdraw(network).await;
+async fn protect_host_routes(netlink: &Netlink, host_watch: &HostWatch, previous_env: &str) {
+    if let Some(network) = Previous::parse(previous_env).network {
+        host_watch.remove_shadowing_routes(network).await;
     }
-    if Previous::of(Family::V6, left).subnet.is_some() {
+    if Previous::parse_family(Family::V6, previous_env).subnet.is_some() {
         // Containers may start, and turn on forwarding, before the store answers.
         netlink.keep_router_advertisements(None).await;
     }
@@ -213,31 +215,31 @@ async fn wait_for_store(
     host_watch: &HostWatch,
     saved: Option<&SavedSubnet>,
 ) -> Result<Connected, SourceError> {
-    let mut waiting = source.connect(config, Box::new(move |of_node| mailbox.handle_annotations(of_node)));
-    if let Ok(found) = timeout(STORE_TIMEOUT, &mut waiting).await {
+    let mut connecting = source.connect(config, Box::new(move |of_node| mailbox.handle_annotations(of_node)));
+    if let Ok(found) = timeout(STORE_TIMEOUT, &mut connecting).await {
         return found;
     }
     // These tasks end when the store answers.
     let mut meanwhile = JoinSet::new();
     if let Some(saved) = saved {
         saved_subnet::restore(config, saved, host_watch, netlink).await;
-        after_reboot::keep_rules(config, saved, host_watch, netlink, &mut meanwhile).await;
+        after_reboot::maintain_rules(config, saved, host_watch, netlink, &mut meanwhile).await;
     }
     cni::restore(config);
     let routes = host_watch.remove_routes_to_store(&source.endpoints()).await;
-    let patience = if routes.is_empty() { Duration::ZERO } else { WITHOUT_ROUTES };
-    if let Ok(found) = timeout(patience, &mut waiting).await {
+    let wait = if routes.is_empty() { Duration::ZERO } else { STORE_TIMEOUT_WITHOUT_ROUTES };
+    if let Ok(found) = timeout(wait, &mut connecting).await {
         return found;
     }
     host_watch.restore_routes(routes).await;
-    waiting.await
+    connecting.await
 }
 
 /// Reads the text of the previous run's `subnet.env`; empty if there is none.
-fn left_in(file: &Path) -> String {
+fn read_previous_env(file: &Path) -> String {
     match read(file, false) {
         Ok(text) => {
-            if Family::ALL.iter().all(|family| Previous::of(*family, &text).subnet.is_none()) {
+            if Family::ALL.iter().all(|family| Previous::parse_family(*family, &text).subnet.is_none()) {
                 warn!(file = %file.display(), "{} names no subnet, so this host may get another one", file.display());
             }
             text

@@ -18,19 +18,20 @@ use super::exchange::REPORT_LEASE;
 use crate::host::system::file;
 
 /// The timeout for the write. It is short because the service manager and the next overlayd are waiting.
-const LIMIT: Duration = Duration::from_secs(1);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Writes `why` into the last report. Does nothing if there is no report or the store does not answer.
-pub(crate) async fn leave(client: &Client, config: &Config, why: String) {
-    let written = timeout(LIMIT, write(client, config, why)).await;
+pub(crate) async fn record_exit_reason(client: &Client, config: &Config, why: String) {
+    let written = timeout(WRITE_TIMEOUT, write(client, config, why)).await;
     if written.unwrap_or_default().is_none() {
         debug!("could not record overlayd's exit reason in the store");
     }
 }
 
 async fn write(client: &Client, config: &Config, why: String) -> Option<()> {
-    let left = file::read(&config.subnet_file, false).ok()?;
-    let subnet = Family::ALL.into_iter().find_map(|family| Previous::of(family, &left).subnet)?;
+    let subnet_env = file::read(&config.subnet_file, false).ok()?;
+    let subnet =
+        Family::ALL.into_iter().find_map(|family| Previous::parse_family(family, &subnet_env).subnet)?;
     let network = search::find(client, &config.prefix, config.etcd_api).await.ok()?;
     let key = report_key(&network.prefix, subnet);
     let text = network.keys.get(&key).await.ok()?.node?.value?;
@@ -39,7 +40,7 @@ async fn write(client: &Client, config: &Config, why: String) -> Option<()> {
     if report.hostname != hostname() {
         return None;
     }
-    (report.complaints, report.codes) = (vec![why], vec![Code::OverlaydStopped]);
+    (report.errors, report.codes) = (vec![why], vec![Code::OverlaydStopped]);
     report.warnings.clear();
     let text = serde_json::to_string(&report).ok()?;
     network.keys.rewrite(&key, text, REPORT_TTL_S, &REPORT_LEASE).await.ok()

@@ -25,18 +25,18 @@ use tracing_subscriber::{Layer, Registry};
 
 use crate::host::system::file;
 use crate::host::system::mutex::lock;
-use crate::host::system::service_manager::{self, tell};
-use crate::problem::Keeper;
+use crate::host::system::service_manager::{self, notify};
+use crate::problem::ProblemLayer;
 
 const PROGRAM: &str = "overlayd";
 /// For how many seconds repeated lines are suppressed.
 const REPEAT_S: u64 = 30;
 /// How many lines of a start are remembered.
-const MOST_LINES: usize = 200;
+const MAX_LINES: usize = 200;
 
 /// The log of this process.
 pub struct Log {
-    lines: Lines,
+    lines: RepeatFilter,
     file: Option<PathBuf>,
 }
 
@@ -44,9 +44,9 @@ impl Log {
     /// Starts the log, and logs the configuration.
     pub fn start(config: &Config) -> Self {
         let starting = format!("overlayd v{} starting: {config}", env!("CARGO_PKG_VERSION"));
-        let file = service_manager::is_there().then(|| config.beside("start.json"));
+        let file = service_manager::is_present().then(|| config.runtime_file("start.json"));
         let earlier = file.as_ref().and_then(|file| serde_json::from_str(&file::read(file, true).ok()?).ok());
-        let lines = Lines(Arc::new(Mutex::new(Memory::new(earlier, &starting, now()))));
+        let lines = RepeatFilter(Arc::new(Mutex::new(History::new(earlier, &starting, now()))));
 
         // Libraries log only warnings and errors. Targets match by prefix, so "overlay" covers `overlay_datapath`. Warnings
         // are always collected, for `cli health`.
@@ -63,7 +63,7 @@ impl Log {
             LogFormat::Text => format.with_ansi(false).with_filter(printed).boxed(),
             LogFormat::Json => format.json().with_filter(printed).boxed(),
         };
-        tracing_subscriber::registry().with(layer).with(Keeper).with(targets).init();
+        tracing_subscriber::registry().with(layer).with(ProblemLayer).with(targets).init();
         info!(target: PROGRAM, "{starting}");
         Self { lines, file }
     }
@@ -74,7 +74,7 @@ impl Log {
         error!(target: PROGRAM, "{reason}");
         let Some(file) = self.file else { return };
         let shown = reason.to_string().replace(char::is_control, " ");
-        if let Err(error) = tell(&[NotifyState::Status(&shown)], &[]) {
+        if let Err(error) = notify(&[NotifyState::Status(&shown)], &[]) {
             debug!("NOTIFY_SOCKET: {error}");
         }
         let text = serde_json::to_string(&lock(&self.lines.0).logged).unwrap_or_default();
@@ -98,12 +98,12 @@ struct Logged {
 
 /// The lines that this process and earlier starts have logged.
 #[derive(Debug)]
-struct Memory {
+struct History {
     earlier: BTreeSet<String>,
     logged: Logged,
 }
 
-impl Memory {
+impl History {
     /// Creates the history for a start at `now`, whose first log line is `starting`.
     fn new(earlier: Option<Logged>, starting: &str, now: u64) -> Self {
         let earlier = earlier.filter(|logged| {
@@ -120,7 +120,7 @@ impl Memory {
         }
         let line = line();
         let is_known = self.earlier.contains(&line);
-        if self.logged.lines.len() < MOST_LINES {
+        if self.logged.lines.len() < MAX_LINES {
             self.logged.lines.insert(line);
         }
         !is_known
@@ -129,9 +129,9 @@ impl Memory {
 
 /// The filter that suppresses lines which an earlier start has logged.
 #[derive(Debug, Clone)]
-struct Lines(Arc<Mutex<Memory>>);
+struct RepeatFilter(Arc<Mutex<History>>);
 
-impl<S: Subscriber> Filter<S> for Lines {
+impl<S: Subscriber> Filter<S> for RepeatFilter {
     fn enabled(&self, _: &Metadata<'_>, _: &Context<'_, S>) -> bool {
         true
     }
@@ -165,7 +165,7 @@ mod tests {
 
     /// Simulates a start at `now` that logs `lines`, and returns the lines that are not suppressed.
     fn start(earlier: &mut Option<Logged>, now: u64, lines: &[&str]) -> Vec<String> {
-        let mut memory = Memory::new(earlier.take(), lines[0], now);
+        let mut memory = History::new(earlier.take(), lines[0], now);
         let seen = lines.iter().filter(|line| memory.admit(|| (**line).to_owned(), now));
         let seen = seen.map(|line| (*line).to_owned()).collect();
         *earlier = Some(memory.logged);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn starts_that_fail_alike_are_logged_once_in_30_s() {
+    fn identical_failed_starts_are_logged_once_in_30_s() {
         let mut earlier = None;
         let failing = ["starting: a", "no interface"];
         let seen: Vec<usize> =
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_process_says_again_is_logged_again() {
+    fn repeats_within_one_process_are_not_suppressed() {
         let mut earlier = None;
         assert_eq!(start(&mut earlier, 5, &["starting", "peer", "peer"]).len(), 3);
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use overlay_api::runtimes::Runtime;
 use overlay_api::runtimes::slices::{self, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
-use overlay_api::wire::mesh::node_report::{Containers, NodeReport, REPORT_TTL_S, Warning};
+use overlay_api::wire::mesh::node_report::{ContainerBridge, NodeReport, REPORT_TTL_S, Warning};
 use overlay_api::wire::problem::{Code, Severity};
 use overlay_types::{Family, Mtu};
 use store_client::{ClientError, pem};
@@ -16,19 +16,19 @@ use tokio::sync::{mpsc, watch};
 use tracing::{debug, warn};
 
 use super::exchange::Exchange;
-use super::probe::examine::connections;
-use super::probe::forwarding::shut_devices;
+use super::probe::examine::conntrack_fault;
+use super::probe::forwarding::device_faults;
 use super::probe::{Identity, encryption};
-use crate::host::claim::is_of_another_network;
+use crate::host::claim::belongs_to_other_network;
 use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::sysctl;
 use crate::host::underlay::iface::External;
+use crate::isolation::Isolation;
 use crate::problem;
-use crate::separation::Separation;
 
 /// How long a report waits for the main loop to reconcile. After that it uses the result of the previous reconciliation.
-const COMPARISON: Duration = Duration::from_millis(500);
+const RECONCILE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a report is written without a request, so that the store always has one.
 const REFRESH: Duration = Duration::from_secs(REPORT_TTL_S / 2);
 /// The delay before a failed write is retried.
@@ -44,24 +44,24 @@ pub(crate) struct Reporter {
     pub(crate) mtu: Mtu,
     pub(crate) netlink: Netlink,
     pub(crate) external: External,
-    pub(crate) separation: Separation,
+    pub(crate) isolation: Isolation,
     pub(crate) renew_margin: Duration,
     /// The file with the client certificate for the store.
     pub(crate) certificate: Option<PathBuf>,
     /// Asks the main loop to reconcile the kernel with the leases.
-    pub(crate) compare: mpsc::Sender<()>,
+    pub(crate) reconcile: mpsc::Sender<()>,
     /// Changes after each reconciliation.
-    pub(crate) compared: watch::Receiver<bool>,
+    pub(crate) reconciled: watch::Receiver<bool>,
 }
 
 impl Reporter {
     /// Writes a report now, whenever `asked` changes, and periodically, until the task is aborted.
     pub(crate) async fn serve(self: Arc<Self>, mut asked: watch::Receiver<u64>) {
-        let (mut compared, mut was_refused) = (self.compared.clone(), false);
+        let (mut reconciled, mut was_refused) = (self.reconciled.clone(), false);
         loop {
-            compared.mark_unchanged();
-            let _ = self.compare.try_send(());
-            let _ = tokio::time::timeout(COMPARISON, compared.changed()).await;
+            reconciled.mark_unchanged();
+            let _ = self.reconcile.try_send(());
+            let _ = tokio::time::timeout(RECONCILE_TIMEOUT, reconciled.changed()).await;
             let value = serde_json::to_string(&self.report().await).unwrap_or_default();
             let next = match self.exchange.report(self.me.subnet, value).await {
                 Ok(()) => {
@@ -69,14 +69,15 @@ impl Reporter {
                     REFRESH
                 }
                 Err(error) => {
-                    let is_away = error.is_unavailable() || matches!(error, ClientError::Unanswered { .. });
-                    if is_away || std::mem::replace(&mut was_refused, true) {
+                    let is_unreachable =
+                        error.is_unavailable() || matches!(error, ClientError::Unanswered { .. });
+                    if is_unreachable || std::mem::replace(&mut was_refused, true) {
                         debug!("the report cannot be written: {error}");
                     } else {
                         warn!(
                             "the store refuses this host's reports, so `cli health` and `cli ping-mesh` cannot show its status: \
                              {error}{}",
-                            self.exchange.cure()
+                            self.exchange.fix()
                         );
                     }
                     RETRY
@@ -90,29 +91,32 @@ impl Reporter {
 
     /// Returns the state of this host's container bridge. If no bridge has this host's subnet, uses the
     /// bridge that the runtime should have configured.
-    async fn containers(&self) -> Result<Option<Containers>, NetlinkError> {
+    async fn containers(&self) -> Result<Option<ContainerBridge>, NetlinkError> {
         let bridges = self.netlink.bridges().await?;
-        let own = Bridge::of_containers(&bridges, self.me.subnet);
+        let own = Bridge::for_subnet(&bridges, self.me.subnet);
         let name = own.map_or(&self.me.bridge, |bridge| &bridge.name);
-        if own.is_none() && is_of_another_network(name, self.me.vni, &self.netlink.interfaces().await?) {
+        if own.is_none() && belongs_to_other_network(name, self.me.vni, &self.netlink.interfaces().await?) {
             return Ok(None);
         }
         let containers = self.netlink.containers(name).await?;
         let name = Some(name.clone()).filter(|name| name != DOCKER_BRIDGE);
-        Ok(containers.map(|containers| Containers { name, ..containers }))
+        Ok(containers.map(|containers| ContainerBridge { name, ..containers }))
     }
 
     /// Returns a problem message if this host has an IPv6 subnet but its containers have no IPv6.
-    async fn without_ipv6(&self, containers: Option<&Containers>) -> Result<Option<String>, NetlinkError> {
+    async fn without_ipv6(
+        &self,
+        containers: Option<&ContainerBridge>,
+    ) -> Result<Option<String>, NetlinkError> {
         let Some((subnet, containers)) = self.ipv6.as_ref().map(|me| me.subnet).zip(containers) else {
             return Ok(None);
         };
         let bridge = containers.name.as_deref().unwrap_or(DOCKER_BRIDGE);
-        let found = self.netlink.of(Family::V6).containers(bridge).await?;
+        let found = self.netlink.for_family(Family::V6).containers(bridge).await?;
         let has_it = found.is_none_or(|bridge| bridge.network_in(subnet).is_some());
         Ok((!has_it).then(|| {
-            let cure = Runtime::of_bridge(bridge).add_ipv6(subnet);
-            format!("containers have no IPv6, because {bridge} has no address in {subnet}: {cure}")
+            let fix = Runtime::from_bridge(bridge).add_ipv6_advice(subnet);
+            format!("containers have no IPv6, because {bridge} has no address in {subnet}: {fix}")
         }))
     }
 
@@ -120,7 +124,7 @@ impl Reporter {
     /// address.
     async fn faults_of_named_networks(
         &self,
-        first: Option<&Containers>,
+        first: Option<&ContainerBridge>,
     ) -> Result<Vec<(Code, String)>, NetlinkError> {
         let Some(first) = first else { return Ok(Vec::new()) };
         let named =
@@ -141,8 +145,8 @@ impl Reporter {
         found.extend(without_ipv6.into_iter().map(|text| (Code::NoIpv6, text)));
         let of_named = self.faults_of_named_networks(bridge.as_ref()).await;
         found.extend(of_named.unwrap_or_else(|error| vec![(Code::BridgeAddress, error.to_string())]));
-        let shut = shut_devices(&self.netlink, &self.me).await;
-        found.extend(shut.iter().chain(&connections()).map(|fault| (fault.code, fault.in_words())));
+        let shut = device_faults(&self.netlink, &self.me).await;
+        found.extend(shut.iter().chain(&conntrack_fault()).map(|fault| (fault.code, fault.describe())));
         let (codes, complaints) = found.into_iter().unzip();
         let warning = |it: problem::Problem| Warning {
             age_s: it.age().map(|age| age.as_secs()),
@@ -165,13 +169,13 @@ impl Reporter {
             mtu: self.mtu.get(),
             ip_forward: sysctl::forwards(self.me.subnet.family()),
             docker0: bridge,
-            complaints,
+            errors: complaints,
             codes,
             warnings: warnings.into_iter().map(warning).collect(),
             encryption,
             renew_margin_s: self.renew_margin.as_secs(),
             certificate: self.certificate.as_deref().and_then(pem::shown_certificate),
-            separation: self.separation.summary(),
+            isolation: self.isolation.summary(),
         }
     }
 }

@@ -25,9 +25,9 @@ use super::system::retry::retry_while_taken;
 use super::underlay::iface::Interface;
 
 /// The maximum length of an abstract socket's name.
-const NAME_BYTES: usize = 107;
+const MAX_NAME_BYTES: usize = 107;
 /// The prefix of the socket name that advertises this host's subnet for a VNI.
-const SUBNETS: &str = "weft/subnet/";
+const SUBNET_NAME_PREFIX: &str = "weft/subnet/";
 
 /// The error returned when another process has claimed the VNI.
 #[derive(Debug, PartialEq, Eq)]
@@ -78,20 +78,20 @@ impl VniClaim {
 
     /// Advertises this network's subnet to the overlayd processes of other networks. Not every backend has a
     /// device from which they could read it.
-    pub(crate) fn show(&mut self, subnet: Subnet) {
-        self.names.extend(bind(&format!("{SUBNETS}{}/{subnet}", self.vni)).ok());
+    pub(crate) fn advertise_subnet(&mut self, subnet: Subnet) {
+        self.names.extend(bind(&format!("{SUBNET_NAME_PREFIX}{}/{subnet}", self.vni)).ok());
     }
 
     /// Claims a VNI like [`Self::take`], but does not wait for the current holder to exit.
     pub(crate) fn try_take(vni: Vni, network: &str) -> Result<Self, VniTaken> {
         // Advertise the network before taking the lock, so that a process that fails to get the lock can name
         // the holder.
-        let named = bind(&shown(vni, network)).ok();
+        let named = bind(&network_socket_name(vni, network)).ok();
         let lock = lock_name(vni);
         let mut tasks = JoinSet::new();
         match listen(&lock) {
             Ok(listener) => {
-                tasks.spawn(answer(listener).boxed());
+                tasks.spawn(accept_connections(listener).boxed());
                 Ok(Self { vni, names: Vec::from_iter(named), _lock: tasks })
             }
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
@@ -104,7 +104,7 @@ impl VniClaim {
                 let network = network.to_owned();
                 // Skip our own entry in the table. If we could not bind that name, the entry belongs to the
                 // other process.
-                let other = others(&names, vni, named.is_some().then_some(&network));
+                let other = find_other_network(&names, vni, named.is_some().then_some(&network));
                 Err(VniTaken { vni, network, other, holder })
             }
             Err(error) => {
@@ -117,37 +117,44 @@ impl VniClaim {
 
 /// Returns whether `bridge` belongs to another overlay network, that is, one that an overlayd on this host
 /// serves with a VNI other than `own`.
-pub(crate) fn is_of_another_network(bridge: &str, own: Vni, interfaces: &[Interface]) -> bool {
+pub(crate) fn belongs_to_other_network(bridge: &str, own: Vni, interfaces: &[Interface]) -> bool {
     let sockets = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
-    serves_another(bridge, own, interfaces, &sockets)
+    bridge_serves_other_network(bridge, own, interfaces, &sockets)
 }
 
 /// Returns the devices of the networks other than `own` that an overlayd on this host serves.
-pub(crate) fn of_other_networks(own: Vni, interfaces: &[Interface]) -> Vec<&Interface> {
+pub(crate) fn other_network_devices(own: Vni, interfaces: &[Interface]) -> Vec<&Interface> {
     let sockets = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
-    served(own, interfaces, &sockets).collect()
+    claimed_devices(own, interfaces, &sockets).collect()
 }
 
-fn served<'i>(own: Vni, interfaces: &'i [Interface], sockets: &str) -> impl Iterator<Item = &'i Interface> {
-    let is_served = move |vni| is_anothers(vni, own, sockets);
+fn claimed_devices<'i>(
+    own: Vni,
+    interfaces: &'i [Interface],
+    sockets: &str,
+) -> impl Iterator<Item = &'i Interface> {
+    let is_served = move |vni| is_claimed_by_other(vni, own, sockets);
     interfaces.iter().filter(move |device| device.name.strip_prefix("flannel.").is_some_and(is_served))
 }
 
-fn is_anothers(vni: &str, own: Vni, sockets: &str) -> bool {
+fn is_claimed_by_other(vni: &str, own: Vni, sockets: &str) -> bool {
     let lock = format!("@{}", lock_name(vni));
     vni != own.to_string() && sockets.lines().any(|line| line.ends_with(&lock))
 }
 
-fn serves_another(bridge: &str, own: Vni, interfaces: &[Interface], sockets: &str) -> bool {
+fn bridge_serves_other_network(bridge: &str, own: Vni, interfaces: &[Interface], sockets: &str) -> bool {
     let Some(bridge) = interfaces.iter().find(|interface| interface.name == bridge) else { return false };
     let has_address_in = |subnet: Subnet| bridge.addresses.iter().any(|address| subnet.contains(*address));
-    let mut shown = sockets.lines().filter_map(|line| line.split_once(SUBNETS)?.1.split_once('/'));
-    if shown.any(|(vni, subnet)| is_anothers(vni, own, sockets) && subnet.parse().is_ok_and(has_address_in)) {
+    let mut advertised =
+        sockets.lines().filter_map(|line| line.split_once(SUBNET_NAME_PREFIX)?.1.split_once('/'));
+    if advertised.any(|(vni, subnet)| {
+        is_claimed_by_other(vni, own, sockets) && subnet.parse().is_ok_and(has_address_in)
+    }) {
         return true;
     }
     // Release 0.2.0 does not advertise its subnet, so infer it: the overlay device has the subnet's first
     // address, and the bridge has the second.
-    let mut others = served(own, interfaces, sockets).flat_map(|device| &device.addresses);
+    let mut others = claimed_devices(own, interfaces, sockets).flat_map(|device| &device.addresses);
     others.any(|base| {
         bridge.addresses.iter().any(|address| number(*address).checked_sub(1) == Some(number(*base)))
     })
@@ -160,7 +167,7 @@ fn listen(name: &str) -> io::Result<UnixListener> {
 }
 
 /// Accepts and closes the connections that other processes open to find the socket's owner.
-async fn answer(listener: UnixListener) {
+async fn accept_connections(listener: UnixListener) {
     loop {
         if listener.accept().await.is_err() {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -178,17 +185,17 @@ fn lock_name(vni: impl fmt::Display) -> String {
 }
 
 /// Returns the socket name that advertises which network holds the VNI.
-fn shown(vni: Vni, network: &str) -> String {
+fn network_socket_name(vni: Vni, network: &str) -> String {
     let mut name = format!("weft/network/{vni}{network}");
-    let end = (0..=NAME_BYTES.min(name.len())).rev().find(|at| name.is_char_boundary(*at));
+    let end = (0..=MAX_NAME_BYTES.min(name.len())).rev().find(|at| name.is_char_boundary(*at));
     name.truncate(end.unwrap_or(0));
     name
 }
 
 /// Searches `table`, the contents of `/proc/net/unix`, for a network other than `own` that advertises this
 /// VNI.
-fn others(table: &str, vni: Vni, own: Option<&String>) -> Option<String> {
-    let start = format!("@{}", shown(vni, "/"));
+fn find_other_network(table: &str, vni: Vni, own: Option<&String>) -> Option<String> {
+    let start = format!("@{}", network_socket_name(vni, "/"));
     let names = table.lines().filter_map(|line| line.find(&start).map(|at| &line[at + start.len() - 1..]));
     names.map(str::to_owned).find(|name| Some(name) != own)
 }
@@ -199,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bridge_of_another_network_is_known_while_that_is_served() {
+    fn bridge_of_other_network_is_recognized_while_its_overlayd_runs() {
         let interface = |name: &str, address: [u8; 4]| Interface {
             index: 1,
             name: name.to_owned(),
@@ -213,15 +220,15 @@ mod tests {
         ];
         let vni = |number: u64| Vni::try_from(number).unwrap();
         let sockets = "0: 00000002 00000000 00010000 0001 01 7 @weft/vni/1\n0: 00000002 00000000 00010000 0001 01 8 @weft/vni/2\n";
-        assert!(serves_another("docker0", vni(2), &interfaces, sockets));
-        assert!(!serves_another("docker0", vni(1), &interfaces, sockets), "it is ours");
-        assert!(!serves_another("docker0", vni(2), &interfaces, ""), "Docker needs a restart");
-        assert!(!serves_another("docker0", vni(2), &interfaces[..2], sockets), "there is none");
+        assert!(bridge_serves_other_network("docker0", vni(2), &interfaces, sockets));
+        assert!(!bridge_serves_other_network("docker0", vni(1), &interfaces, sockets), "it is ours");
+        assert!(!bridge_serves_other_network("docker0", vni(2), &interfaces, ""), "Docker needs a restart");
+        assert!(!bridge_serves_other_network("docker0", vni(2), &interfaces[..2], sockets), "there is none");
         // The first network has a backend without such a device.
         let is_of_first = |own, subnet| {
             let sockets =
                 format!("{sockets}0: 00000002 00000000 00000000 0002 01 9 @weft/subnet/1/{subnet}\n");
-            serves_another("docker0", vni(own), &interfaces[1..], &sockets)
+            bridge_serves_other_network("docker0", vni(own), &interfaces[1..], &sockets)
         };
         assert!(is_of_first(2, "172.17.5.0/24") && !is_of_first(1, "172.17.5.0/24"));
         assert!(!is_of_first(2, "172.17.6.0/24"), "Docker needs a restart");
@@ -231,7 +238,7 @@ mod tests {
     /// its `exec`.
     #[tokio::test]
     #[ignore = "needs a process of its own: tests/run"]
-    async fn a_vni_is_one_networks_and_the_refusal_names_both() {
+    async fn vni_claim_is_exclusive_and_error_names_both_networks() {
         let vni = Vni::try_from(0x00ff_fff1).unwrap();
         let claim = VniClaim::try_take(vni, "/coreos.com/network").unwrap();
         let me = format!("process {}", std::process::id());
@@ -251,14 +258,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_that_is_no_overlayds_keeps_nobody_out() {
+    async fn foreign_socket_does_not_block_a_claim() {
         let vni = Vni::try_from(0x00ff_fff4).unwrap();
         let _planted = bind(&lock_name(vni)).unwrap();
         VniClaim::try_take(vni, "/blue/network").unwrap();
     }
 
     #[tokio::test]
-    async fn long_names_are_cut() {
+    async fn long_network_names_are_truncated() {
         let vni = Vni::try_from(0x00ff_fff3).unwrap();
         let long = format!("/{}", "ä".repeat(200));
         let _claim = VniClaim::try_take(vni, &long).unwrap();

@@ -13,7 +13,7 @@ use futures_util::FutureExt as _;
 use overlay_api::config::Config;
 use overlay_api::config::network::NetworkConfig;
 use overlay_api::runtimes::slices::DOCKER_BRIDGE;
-use overlay_api::wire::cni::{CniNetwork, own_list_path, roots_list};
+use overlay_api::wire::cni::{CniNetwork, own_list_path, root_owned_list};
 use overlay_api::wire::problem::Code;
 use serde_json::Value;
 use tokio::task::JoinSet;
@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
 use super::HostError;
-use super::kernel::cni_bridge::{EarlierAddress, STOP_CONTAINERS};
+use super::kernel::cni_bridge::{STOP_CONTAINERS, StaleAddress};
 use super::kernel::netlink::Netlink;
 use super::saved_config::read_config;
 use super::system::file::{read, remove, write_atomically};
@@ -29,7 +29,7 @@ use crate::problem::{Problems, log_warn};
 
 /// The interval for checking the conflists, and for rechecking a bridge that still has an address of an
 /// earlier subnet.
-const CHECK: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the path of the conflist that overlayd writes, or `None` without `-cni-conf`.
 fn own_list(config: &Config) -> Option<PathBuf> {
@@ -51,7 +51,7 @@ fn render(config: &Config, network: &CniNetwork) -> String {
 ///
 /// # Errors
 /// When the file cannot be written.
-pub(crate) fn offer(
+pub(crate) fn install(
     config: &Config,
     network: CniNetwork,
     tasks: &mut JoinSet<()>,
@@ -63,10 +63,10 @@ pub(crate) fn offer(
     write_atomically(&own, &text).map_err(|error| HostError::CniConf { path: own.clone(), error })?;
     info!(file = %own.display(), "container runtimes get this host's subnet from {}", file.display());
     if file != own {
-        tasks.spawn(watch_roots_list(file, own.clone()).boxed());
+        tasks.spawn(watch_root_owned_list(file, own.clone()).boxed());
     }
-    tasks.spawn(keep(own, text).boxed());
-    tasks.spawn(free_bridge(Netlink::open()?, network).boxed());
+    tasks.spawn(reconcile_list(own, text).boxed());
+    tasks.spawn(remove_stale_bridge(Netlink::open()?, network).boxed());
     Ok(network.bridge())
 }
 
@@ -74,9 +74,11 @@ pub(crate) fn offer(
 /// is unreachable.
 pub(crate) fn restore(config: &Config) {
     let Some(own) = own_list(config) else { return };
-    let Some(NetworkConfig { backend, .. }) = read_config(&config.kept("config.json")) else { return };
+    let Some(NetworkConfig { backend, .. }) = read_config(&config.persistent_file("config.json")) else {
+        return;
+    };
     let subnet_env = read(&config.subnet_file, true).unwrap_or_default();
-    let Some(network) = CniNetwork::of(&subnet_env, backend.vni()) else { return };
+    let Some(network) = CniNetwork::from_subnet_env(&subnet_env, backend.vni()) else { return };
     if let Err(why) = repair(&own, &render(config, &network)) {
         warn!("{why}");
     }
@@ -93,10 +95,10 @@ pub(crate) fn withdraw(config: &Config) {
 }
 
 /// Periodically rewrites overlayd's conflist if it was deleted or modified.
-async fn keep(own: PathBuf, text: String) {
+async fn reconcile_list(own: PathBuf, text: String) {
     let mut failing = Problems::new(Code::Cni);
     loop {
-        sleep(CHECK).await;
+        sleep(CHECK_INTERVAL).await;
         match repair(&own, &text) {
             Ok(()) => drop(failing.resolve()),
             Err(why) => failing.warn(&why.to_string()),
@@ -118,28 +120,28 @@ fn repair(own: &Path, text: &str) -> anyhow::Result<()> {
 
 /// Warns while the root-owned conflist that runtimes read differs from what `cli cni-list` writes. Only root
 /// can repair it.
-async fn watch_roots_list(file: PathBuf, own: PathBuf) {
-    let (wanted, path) = (roots_list(&file, &own), file.display());
-    let cure = format!("restart overlayd, or run `cli cni-list weft-overlay {path}` as root");
+async fn watch_root_owned_list(file: PathBuf, own: PathBuf) {
+    let (wanted, path) = (root_owned_list(&file, &own), file.display());
+    let fix = format!("restart overlayd, or run `cli cni-list weft-overlay {path}` as root");
     let mut wrong = Problems::new(Code::Cni);
-    let mut was_open = false;
+    let mut was_accessible = false;
     loop {
         let found = fs::read(&file);
-        was_open |= found.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::NotFound);
+        was_accessible |= found.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::NotFound);
         match found {
             Ok(text) if serde_json::from_slice::<Value>(&text).is_ok_and(|list| list == wanted) => {
                 wrong.resolve();
             }
             Ok(_) => wrong.warn(&format!(
-                "the CNI list {path} has been changed, so new containers may not get this host's subnet: {cure}"
+                "the CNI list {path} has been changed, so new containers may not get this host's subnet: {fix}"
             )),
             Err(error) if error.kind() == ErrorKind::NotFound => wrong.warn(&format!(
-                "the CNI list {path} is missing, so new containers do not get this host's subnet: {cure}"
+                "the CNI list {path} is missing, so new containers do not get this host's subnet: {fix}"
             )),
             // For example, the directory was deleted, and containerd has recreated it with access for root
             // only.
-            Err(error) if was_open => wrong.warn(&format!(
-                "the CNI list {path} can no longer be read, and may be missing ({}): {cure}",
+            Err(error) if was_accessible => wrong.warn(&format!(
+                "the CNI list {path} can no longer be read, and may be missing ({}): {fix}",
                 error.kind()
             )),
             // Runtimes run as root, so they may still be able to read it.
@@ -148,37 +150,37 @@ async fn watch_roots_list(file: PathBuf, own: PathBuf) {
                 wrong.resolve();
             }
         }
-        sleep(CHECK).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
 /// Removes the CNI bridge if it still has an address of an earlier subnet, as soon as no container is
 /// attached to it.
-async fn free_bridge(netlink: Netlink, network: CniNetwork) {
+async fn remove_stale_bridge(netlink: Netlink, network: CniNetwork) {
     let bridge = network.bridge();
     let subnets: Vec<_> = [network.subnet].into_iter().chain(network.ipv6).collect();
     let mut waiting = Problems::new(Code::Cni);
     loop {
-        match netlink.free_bridge(&bridge, &subnets).await {
+        match netlink.remove_stale_bridge(&bridge, &subnets).await {
             Ok(None) => return,
-            Ok(Some(EarlierAddress { address, has_containers: false })) => {
+            Ok(Some(StaleAddress { address, has_containers: false })) => {
                 return info!(
                     "removed the bridge {bridge}, which had the earlier address {address} and no containers: it is recreated when the next container starts"
                 );
             }
             Ok(Some(earlier)) => {
-                let harm = if earlier.blocks_new_containers() {
+                let impact = if earlier.blocks_new_containers() {
                     "no new container starts on this host"
                 } else {
                     "some containers have IPv6 addresses that other hosts do not reach"
                 };
                 waiting.warn(&format!(
-                    "{harm} while {bridge} has the earlier address {}: {STOP_CONTAINERS}; overlayd then removes the bridge",
+                    "{impact} while {bridge} has the earlier address {}: {STOP_CONTAINERS}; overlayd then removes the bridge",
                     earlier.address
                 ));
             }
             Err(error) => waiting.warn(&format!("{bridge}: {error}")),
         }
-        sleep(CHECK).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use overlay_api::host_networks::Reached;
+use overlay_api::host_networks::ReachableNetwork;
 use overlay_types::Subnet;
 
 use super::kernel::netlink::NetlinkError;
@@ -26,7 +26,7 @@ pub enum HostError {
     /// The host's own subnet overlaps a network that it reaches, and has no containers yet. The daemon restarts and leases
     /// another subnet.
     #[error("this host's own subnet {own} overlaps {reached}")]
-    Overlap { own: Subnet, reached: Reached },
+    Overlap { own: Subnet, reached: ReachableNetwork },
     #[error("flag -cni-conf: {}: {error}", path.display())]
     CniConf { path: PathBuf, error: std::io::Error },
     #[error(transparent)]

@@ -27,7 +27,7 @@ use super::watch::HostWatch;
 /// Writes `subnet.env`, and after it the [`VERSION_FILE`], which only the plugin's `CHECK` needs.
 pub(crate) fn write_subnet_env(config: &Config, text: &str) -> io::Result<()> {
     write_atomically(&config.subnet_file, text)?;
-    let _ = write_atomically(&config.beside(VERSION_FILE), concat!(env!("CARGO_PKG_VERSION"), "\n"));
+    let _ = write_atomically(&config.runtime_file(VERSION_FILE), concat!(env!("CARGO_PKG_VERSION"), "\n"));
     Ok(())
 }
 
@@ -35,8 +35,9 @@ pub(crate) fn write_subnet_env(config: &Config, text: &str) -> io::Result<()> {
 pub(crate) fn last_family(config: &Config) -> Family {
     let files = [Some(&config.subnet_file), config.saved_subnet_file.as_ref()];
     let texts = files.into_iter().flatten().filter_map(|file| file::read(file, false).ok());
-    let mut left = texts.map(|text| Family::ALL.map(|family| Previous::of(family, &text).subnet.is_some()));
-    if left.any(|has| has == [false, true]) { Family::V6 } else { Family::V4 }
+    let mut has_subnets =
+        texts.map(|text| Family::ALL.map(|family| Previous::parse_family(family, &text).subnet.is_some()));
+    if has_subnets.any(|has| has == [false, true]) { Family::V6 } else { Family::V4 }
 }
 
 /// Returns the subnet that was saved before a reboot, if its lease is still valid. If there is no such subnet
@@ -74,10 +75,10 @@ pub(crate) async fn restore(config: &Config, saved: &SavedSubnet, host_watch: &H
         return cni::withdraw(config);
     }
     let public_ip = saved.public_ip;
-    match arp::other_holder(public_ip).await {
-        Ok(Some(card)) => {
+    match arp::find_conflict(public_ip).await {
+        Ok(Some(mac)) => {
             warn!(
-                "the machine with the MAC address {card} has this host's public address {public_ip} too, and the lease may be \
+                "the machine with the MAC address {mac} has this host's public address {public_ip} too, and the lease may be \
                  that machine's: containers wait for the store. Give one of the two another address"
             );
             return cni::withdraw(config);
@@ -85,11 +86,11 @@ pub(crate) async fn restore(config: &Config, saved: &SavedSubnet, host_watch: &H
         Ok(None) => {}
         Err(error) => debug!("ARP probe for {public_ip} failed: {error}"),
     }
-    let network = read_config(&config.kept("config.json")).filter(|it| it.backend.is_encrypted());
+    let network = read_config(&config.persistent_file("config.json")).filter(|it| it.backend.is_encrypted());
     for network in network.iter().flat_map(NetworkConfig::networks) {
         // Until there is a tunnel, containers' packets would leave unencrypted.
         let guard = BTreeSet::from([OwnRoute::Guard(network)]);
-        if let Err(error) = netlink.of(network.family()).add_routes(&guard).await {
+        if let Err(error) = netlink.for_family(network.family()).add_routes(&guard).await {
             warn!(
                 "containers wait for the store, because nothing would keep their packets from leaving unencrypted: {error}"
             );
@@ -106,7 +107,7 @@ pub(crate) async fn restore(config: &Config, saved: &SavedSubnet, host_watch: &H
 }
 
 /// Removes the files from which containers get their subnet, because this host will have another subnet or none.
-pub(crate) fn forget(config: &Config) {
+pub(crate) fn remove_files(config: &Config) {
     for file in [Some(&config.subnet_file), config.saved_subnet_file.as_ref()].into_iter().flatten() {
         if let Err(error) = file::remove(file) {
             warn!("{}: {error}", file.display());

@@ -11,44 +11,44 @@ use std::time::{Duration, Instant};
 
 use overlay_api::config::network::BackendConfig;
 use overlay_api::config::{Config, public_ip_flag};
-use overlay_api::host_networks::{HostNetworks, Reached, ReachedBy, is_overlay_device};
+use overlay_api::host_networks::{HostNetworks, ReachableNetwork, ReachedBy, is_overlay_device};
 use overlay_api::wire::env::Previous;
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Peer, Routing, Subnet, Vni};
 use tracing::{info, warn};
 
 use super::HostError;
-use super::claim::of_other_networks;
+use super::claim::other_network_devices;
 use super::kernel::netlink::{Netlink, NetlinkError};
 use super::kernel::sysctl;
 use super::system::lookup::addresses;
 use super::underlay::endpoint::{
-    Endpoint, EndpointFlags, EndpointVerdict, HostInterfaces, Watch, check, choose,
+    Endpoint, EndpointFlags, EndpointTracker, EndpointVerdict, HostInterfaces, check, choose,
 };
 use super::underlay::iface::Interface;
-use crate::problem::{Problems, log_lasting, stats};
+use crate::problem::{Problems, log_persistent, stats};
 
 /// How long an inspection of the host stays valid during a burst of leases. With thousands of routes, inspecting takes
 /// longer than programming a new peer.
-const FRESH: Duration = Duration::from_millis(250);
+const INSPECTION_TTL: Duration = Duration::from_millis(250);
 
 /// After this long without a response, the store may have changed its address. When idle, overlayd queries it
 /// once a minute.
-const AWAY: Duration = Duration::from_secs(70);
+const STORE_UNREACHABLE_AFTER: Duration = Duration::from_secs(70);
 
 /// The monitor for one address family.
 pub(crate) struct HostWatch {
     netlink: Netlink,
-    wishes: EndpointFlags,
+    flags: EndpointFlags,
     /// Whether Kubernetes assigns the hosts' subnets.
-    are_assigned: bool,
-    watch: Watch,
+    subnets_are_assigned: bool,
+    watch: EndpointTracker,
     /// The overlay network, once the config is known.
     network: Subnet,
     vni: Vni,
     routing: Routing,
     /// The addresses of the store members, each with the interface through which the host reaches it.
-    store: Vec<Reached>,
+    store: Vec<ReachableNetwork>,
     /// The addresses that the store's endpoints resolved to when the store was reachable.
     members: BTreeSet<IpAddr>,
     networks: HostNetworks,
@@ -69,33 +69,33 @@ impl HostWatch {
         config: &Config,
         family: Family,
     ) -> Result<(Self, Endpoint), HostError> {
-        Self::over(netlink, config, family, family).await
+        Self::with_underlay(netlink, config, family, family).await
     }
 
     /// Creates a monitor like [`Self::new`], for a backend that encapsulates packets of `family` in packets
     /// of the family `underlay`.
-    pub(crate) async fn over(
+    pub(crate) async fn with_underlay(
         netlink: &Netlink,
         config: &Config,
         family: Family,
         underlay: Family,
     ) -> Result<(Self, Endpoint), HostError> {
-        let wishes = EndpointFlags {
+        let flags = EndpointFlags {
             interface: config.interface.clone(),
             public_ip: config.public_ip(underlay),
             family: underlay,
         };
-        let host = netlink.of(underlay).host_state(wishes.interface.can_reach, None).await?;
-        let endpoint = choose(&wishes, &host)?;
+        let host = netlink.for_family(underlay).host_state(flags.interface.can_reach, None).await?;
+        let endpoint = choose(&flags, &host)?;
         let Endpoint { external, public_ip } = &endpoint;
         info!("Using interface with name {} and address {}", external.name, external.address);
-        if wishes.public_ip.is_some() {
+        if flags.public_ip.is_some() {
             info!("Using {public_ip} as external address");
         } else {
             info!("Defaulting external address to interface address ({public_ip})");
         }
         if host.interfaces.iter().any(|i| i.addresses.contains(public_ip)) && *public_ip != external.address {
-            log_lasting(
+            log_persistent(
                 Code::Setting,
                 &format!(
                     "{} {public_ip} is an address of this host, but packets leave from {}, and the other hosts may \
@@ -112,10 +112,10 @@ impl HostWatch {
             netlink.keep_router_advertisements((!is_settled).then_some(external.name.as_str())).await;
         }
         let host_watch = Self {
-            netlink: netlink.of(family),
-            wishes,
-            are_assigned: false,
-            watch: Watch::new(endpoint.clone()),
+            netlink: netlink.for_family(family),
+            flags,
+            subnets_are_assigned: false,
+            watch: EndpointTracker::new(endpoint.clone()),
             network: Subnet::all(family),
             vni: Vni::DEFAULT,
             routing: Routing::Tunnel,
@@ -132,7 +132,7 @@ impl HostWatch {
 
     /// Removes the previous run's routes into `network` that hide a network to which the host is now connected, because the
     /// store may be there.
-    pub(crate) async fn withdraw(&self, network: Subnet) {
+    pub(crate) async fn remove_shadowing_routes(&self, network: Subnet) {
         let host = match self.netlink.host_state(None, None).await {
             Ok(host) => host,
             Err(error) => return warn!("{error}"),
@@ -197,34 +197,34 @@ impl HostWatch {
 
     /// Returns the network that would become unreachable if containers used the subnet from before the
     /// reboot.
-    pub(crate) async fn hidden_by(&self, before: &Previous) -> Option<Reached> {
+    pub(crate) async fn hidden_by(&self, before: &Previous) -> Option<ReachableNetwork> {
         let (network, own) = before.network.zip(before.subnet)?;
         let host = self.netlink.host_state(None, Some(network)).await.ok()?;
-        HostNetworks::new(network, host.networks).hidden_by_own(own).cloned()
+        HostNetworks::new(network, host.networks).shadowed_by_own(own).cloned()
     }
 
     /// Finds the host's own networks inside the overlay `network`. Call it right after the store has answered.
     ///
     /// # Errors
     /// When the host's address has changed while it waited for the store.
-    pub(crate) async fn survey(
+    pub(crate) async fn discover_networks(
         &mut self,
         network: Subnet,
         backend: &BackendConfig,
         endpoints: &[String],
-        are_assigned: bool,
+        subnets_are_assigned: bool,
     ) -> Result<&HostNetworks, HostError> {
         (self.network, self.vni, self.routing) = (network, backend.vni(), backend.routing());
-        self.are_assigned = are_assigned;
+        self.subnets_are_assigned = subnets_are_assigned;
         let host = self.host().await?;
-        let endpoint = choose(&self.wishes, &host)?;
+        let endpoint = choose(&self.flags, &host)?;
         if endpoint != *self.watch.in_use() {
             return Err(HostError::Moved(Box::new(endpoint)));
         }
         self.store.clear();
         self.members = addresses(endpoints).await;
         for address in self.members.clone() {
-            self.store.extend(self.member(&host, address).await?);
+            self.store.extend(self.route_to_member(&host, address).await?);
         }
         self.find_networks(host).await?;
         Ok(&self.networks)
@@ -236,23 +236,27 @@ impl HostWatch {
     /// When packets sent to `-public-ip` cannot reach this host.
     pub(crate) async fn check(&self) -> Result<(), HostError> {
         let host = self.host().await?;
-        Ok(check(&self.wishes, self.watch.in_use(), &host)?)
+        Ok(check(&self.flags, self.watch.in_use(), &host)?)
     }
 
     /// Warns of networks that overlap the overlay network. Those inside our own subnet belong to containers, and are fine.
     /// Stops checking once there are no overlaps.
     pub(crate) fn warn_of_overlaps(&mut self, own: Subnet, peers: &BTreeMap<Subnet, Peer>) {
-        if self.overlaps.as_ref().is_none_or(Problems::is_standing) {
-            let now = self.networks.overlaps(self.network, own, peers, self.are_assigned);
+        if self.overlaps.as_ref().is_none_or(Problems::is_active) {
+            let now = self.networks.overlap_warnings(self.network, own, peers, self.subnets_are_assigned);
             self.overlaps.get_or_insert_with(|| Problems::new(Code::NetworkOverlap)).set(now);
         }
     }
 
     /// Looks up the interface through which the host reaches a store member.
-    async fn member(&self, host: &HostInterfaces, address: IpAddr) -> Result<Option<Reached>, NetlinkError> {
+    async fn route_to_member(
+        &self,
+        host: &HostInterfaces,
+        address: IpAddr,
+    ) -> Result<Option<ReachableNetwork>, NetlinkError> {
         let index = self.netlink.interface_towards(address).await?;
         let interface = host.interfaces.iter().find(|i| Some(i.index) == index).map(|i| i.name.clone());
-        Ok(interface.map(|interface| Reached {
+        Ok(interface.map(|interface| ReachableNetwork {
             network: Subnet::host(address),
             interface,
             by: ReachedBy::Store,
@@ -264,12 +268,12 @@ impl HostWatch {
     ///
     /// # Errors
     /// When the store has moved to such an address.
-    pub(crate) async fn follow_store(
+    pub(crate) async fn check_store_moved(
         &self,
         endpoints: &[String],
         peers: &BTreeMap<Subnet, Peer>,
     ) -> Result<(), HostError> {
-        if stats::now().heard.is_none_or(|heard| heard.elapsed() < AWAY) {
+        if stats::snapshot().last_contact.is_none_or(|heard| heard.elapsed() < STORE_UNREACHABLE_AFTER) {
             return Ok(());
         }
         let now = addresses(endpoints).await;
@@ -296,11 +300,11 @@ impl HostWatch {
                 return Ok(false);
             }
         };
-        let verdict = self.watch.judge(&self.wishes, &host, Instant::now());
+        let verdict = self.watch.evaluate(&self.flags, &host, Instant::now());
         if let Err(error) = self.find_networks(host).await {
             warn!("{error}");
         }
-        match self.networks.hidden_by_own(own) {
+        match self.networks.shadowed_by_own(own) {
             // Lease another subnet, unless that network covers the whole overlay.
             Some(reached)
                 if verdict == EndpointVerdict::Good
@@ -310,14 +314,14 @@ impl HostWatch {
                 return Err(HostError::Overlap { own, reached: reached.clone() });
             }
             Some(reached) => {
-                let cure = if reached.network.contains_subnet(self.network) {
+                let fix = if reached.network.contains_subnet(self.network) {
                     "Write a Network that no host uses to the network config"
                 } else {
                     "To give them another one, restart overlayd and then the container runtime"
                 };
                 self.hidden.warn(&format!(
                     "this host's own subnet {own} overlaps {reached}, which cannot be reached while containers use the subnet. \
-                     {cure}"
+                     {fix}"
                 ));
             }
             None => drop(self.hidden.resolve()),
@@ -351,7 +355,7 @@ impl HostWatch {
 
     /// Returns whether an inspection within the last `INSPECTION_TTL` found nothing wrong.
     pub(crate) fn is_fresh(&self) -> bool {
-        self.last_good.is_some_and(|then| then.elapsed() < FRESH)
+        self.last_good.is_some_and(|then| then.elapsed() < INSPECTION_TTL)
     }
 
     /// Discards the last inspection, because an interface or address has changed.
@@ -365,11 +369,11 @@ impl HostWatch {
     }
 
     async fn host(&self) -> Result<HostInterfaces, NetlinkError> {
-        let (can_reach, underlay) = (self.wishes.interface.can_reach, self.wishes.family);
+        let (can_reach, underlay) = (self.flags.interface.can_reach, self.flags.family);
         let mut host = self.netlink.host_state(can_reach, Some(self.network)).await?;
         if underlay != self.network.family() {
             let HostInterfaces { default, uplinks, source, .. } =
-                self.netlink.of(underlay).host_state(None, None).await?;
+                self.netlink.for_family(underlay).host_state(None, None).await?;
             host = HostInterfaces { default, uplinks, source, ..host };
         }
         Ok(host)
@@ -379,8 +383,9 @@ impl HostWatch {
     /// and the subnets of other overlay networks on this host.
     async fn find_networks(&mut self, host: HostInterfaces) -> Result<(), NetlinkError> {
         let mut others = Vec::new();
-        for device in of_other_networks(self.vni, &host.interfaces) {
-            let reached = |by| move |network| Reached { network, interface: device.name.clone(), by };
+        for device in other_network_devices(self.vni, &host.interfaces) {
+            let reached =
+                |by| move |network| ReachableNetwork { network, interface: device.name.clone(), by };
             others
                 .extend(device.addresses.iter().copied().map(Subnet::host).map(reached(ReachedBy::Overlay)));
             let peers = self.netlink.destinations(device.index).await?.into_iter();
@@ -389,7 +394,7 @@ impl HostWatch {
             );
         }
         let is_foreign =
-            |r: &Reached| !self.routing.uses_host_routes() || !matches!(r.by, ReachedBy::Route(_));
+            |r: &ReachableNetwork| !self.routing.uses_host_routes() || !matches!(r.by, ReachedBy::Route(_));
         let reached =
             host.networks.into_iter().filter(is_foreign).chain(self.store.iter().cloned()).chain(others);
         self.networks = HostNetworks::new(self.network, reached);

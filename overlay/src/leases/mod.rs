@@ -15,6 +15,6 @@ pub(crate) mod registry;
 mod saver;
 pub(crate) mod source;
 
-pub(crate) use self::lease::{Ipv6Settings, KeeperSettings};
+pub(crate) use self::lease::{Ipv6Settings, LeaseSettings};
 pub(crate) use self::saver::Saver;
 pub(crate) use self::source::duplicate::Claim;

@@ -10,7 +10,7 @@ use overlay_api::config::Config;
 use overlay_api::wire::saved_subnet::SavedSubnet;
 use tracing::warn;
 
-use super::lease::Held;
+use super::lease::HeldLease;
 use crate::host::saved_subnet::now_s;
 use crate::host::system::file::{self, write_atomically};
 
@@ -20,7 +20,7 @@ pub(crate) struct Saver {
     file: Option<PathBuf>,
     subnet_env: String,
     public_ip: IpAddr,
-    saved: Option<Held>,
+    saved: Option<HeldLease>,
 }
 
 impl Saver {
@@ -30,7 +30,7 @@ impl Saver {
     }
 
     /// Saves the lease if it has changed. Deletes the file if the lease is lost, because another host may take the subnet.
-    pub(crate) fn save(&mut self, held: Option<&Held>) {
+    pub(crate) fn save(&mut self, held: Option<&HeldLease>) {
         let Some(file) = self.file.as_ref().filter(|_| self.saved.as_ref() != held) else { return };
         self.saved = held.copied();
         let outcome = match held {

@@ -4,7 +4,7 @@
 //! | reported by | is listed |
 //! |---|---|
 //! | [`Problems`] | until it is resolved or dropped |
-//! | [`log_lasting`] | until the daemon restarts |
+//! | [`log_persistent`] | until the daemon restarts |
 //! | [`log_warn`], `warn!`, `error!` | for [`RETENTION`] after it was last logged, because it is unknown whether it still applies |
 //! | [`log_only`] | never, because `cli health` checks for the problem itself |
 
@@ -25,16 +25,16 @@ use tracing::{Event, Level, Subscriber, info, warn};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-pub(crate) use self::throttle::{Recent, should_log};
+pub(crate) use self::throttle::{LogThrottle, should_log};
 
 /// How long a logged warning stays listed unless it is logged again.
-const KEPT: Duration = Duration::from_secs(300);
+const RETENTION: Duration = Duration::from_secs(300);
 /// The maximum number of logged warnings in the list.
-const MOST: usize = 20;
+const MAX_WARNINGS: usize = 20;
 /// The number of characters to which each listed warning is truncated.
-const LONGEST: usize = 1000;
+const MAX_TEXT_CHARS: usize = 1000;
 
-static LISTED: Mutex<Listed> = Mutex::new(Listed(Vec::new()));
+static PROBLEMS: Mutex<ProblemList> = Mutex::new(ProblemList(Vec::new()));
 
 /// Something that is wrong on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,38 +63,38 @@ impl Problem {
 }
 
 /// The listed problems, oldest first.
-struct Listed(Vec<Problem>);
+struct ProblemList(Vec<Problem>);
 
-impl Listed {
+impl ProblemList {
     /// Adds a problem that is never explicitly resolved. Evicts the oldest logged warning if there are too
     /// many.
-    fn keep(&mut self, code: Code, text: &str, until: Until) {
-        let text: String = text.chars().take(LONGEST).collect();
+    fn insert(&mut self, code: Code, text: &str, until: Until) {
+        let text: String = text.chars().take(MAX_TEXT_CHARS).collect();
         self.0.retain(|it| matches!(it.until, Until::Resolved(_)) || it.text != text);
         self.0.push(Problem { code, text, until });
         let is_logged = |it: &Problem| it.code == Code::Logged;
-        if self.0.iter().filter(|it| is_logged(it)).count() > MOST
+        if self.0.iter().filter(|it| is_logged(it)).count() > MAX_WARNINGS
             && let Some(oldest) = self.0.iter().position(is_logged)
         {
             self.0.remove(oldest);
         }
     }
 
-    fn at(&mut self, now: Instant) -> Vec<Problem> {
+    fn active_at(&mut self, now: Instant) -> Vec<Problem> {
         self.0.retain(
-            |it| !matches!(it.until, Until::Expired(logged) if now.saturating_duration_since(logged) >= KEPT),
+            |it| !matches!(it.until, Until::Expired(logged) if now.saturating_duration_since(logged) >= RETENTION),
         );
         self.0.clone()
     }
 }
 
-fn listed() -> MutexGuard<'static, Listed> {
-    LISTED.lock().unwrap_or_else(PoisonError::into_inner)
+fn problem_list() -> MutexGuard<'static, ProblemList> {
+    PROBLEMS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns all listed problems, oldest first.
 pub(crate) fn all() -> Vec<Problem> {
-    listed().at(Instant::now())
+    problem_list().active_at(Instant::now())
 }
 
 /// Returns the listed problems with the severity `Error`, oldest first.
@@ -106,25 +106,25 @@ pub(crate) fn errors() -> Vec<Problem> {
 #[derive(Debug)]
 pub(crate) struct Problems {
     code: Code,
-    number: u64,
+    id: u64,
     texts: BTreeSet<String>,
 }
 
 impl Problems {
     pub(crate) fn new(code: Code) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        Self { code, number: NEXT.fetch_add(1, Ordering::Relaxed), texts: BTreeSet::new() }
+        Self { code, id: NEXT.fetch_add(1, Ordering::Relaxed), texts: BTreeSet::new() }
     }
 
     /// Replaces the active problems, and logs the new ones.
     pub(crate) fn set(&mut self, texts: impl IntoIterator<Item = String>) {
-        let (texts, until) = (BTreeSet::from_iter(texts), Until::Resolved(self.number));
+        let (texts, until) = (BTreeSet::from_iter(texts), Until::Resolved(self.id));
         if texts == self.texts {
             return;
         }
-        listed().0.retain(|it| it.until != until || texts.contains(&it.text));
+        problem_list().0.retain(|it| it.until != until || texts.contains(&it.text));
         for text in texts.difference(&self.texts) {
-            listed().0.push(Problem { code: self.code, text: text.clone(), until });
+            problem_list().0.push(Problem { code: self.code, text: text.clone(), until });
             log_only(self.code, text);
         }
         self.texts = texts;
@@ -136,15 +136,15 @@ impl Problems {
         log_only(self.code, text);
     }
 
-    pub(crate) fn is_standing(&self) -> bool {
+    pub(crate) fn is_active(&self) -> bool {
         !self.texts.is_empty()
     }
 
     /// Resolves all active problems. Returns whether there were any.
     pub(crate) fn resolve(&mut self) -> bool {
-        let was_standing = self.is_standing();
+        let was_active = self.is_active();
         self.set(None);
-        was_standing
+        was_active
     }
 }
 
@@ -155,19 +155,19 @@ impl Drop for Problems {
 }
 
 /// Logs and lists a problem that persists until the daemon restarts.
-pub(crate) fn log_lasting(code: Code, text: &str) {
-    listed().keep(code, text, Until::Restart);
+pub(crate) fn log_persistent(code: Code, text: &str) {
+    problem_list().insert(code, text, Until::Restart);
     log_only(code, text);
 }
 
 /// Clears the persistent problems before an in-process restart, which reports again those that still apply.
-pub(crate) fn withdraw_lasting() {
-    listed().0.retain(|it| it.until != Until::Restart);
+pub(crate) fn clear_persistent() {
+    problem_list().0.retain(|it| it.until != Until::Restart);
 }
 
 /// Lists a warning, and logs it unless it was logged recently.
 pub(crate) fn log_warn(text: &str) {
-    listed().keep(Code::Logged, text, Until::Expired(Instant::now()));
+    problem_list().insert(Code::Logged, text, Until::Expired(Instant::now()));
     if should_log(text) {
         warn!("{text}");
     }
@@ -189,15 +189,19 @@ pub(crate) fn log_info(line: &str) {
 
 /// A `tracing` layer that adds all other logged warnings and errors to the problem list, so that callers of
 /// `warn!` need not do so.
-pub(crate) struct Keeper;
+pub(crate) struct ProblemLayer;
 
-impl<S: Subscriber> Layer<S> for Keeper {
+impl<S: Subscriber> Layer<S> for ProblemLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let about = event.metadata();
-        if *about.level() <= Level::WARN && about.target() != module_path!() {
+        let metadata = event.metadata();
+        if *metadata.level() <= Level::WARN && metadata.target() != module_path!() {
             event.record(&mut |field: &Field, value: &dyn Debug| {
                 if field.name() == "message" {
-                    listed().keep(Code::Logged, &format!("{value:?}"), Until::Expired(Instant::now()));
+                    problem_list().insert(
+                        Code::Logged,
+                        &format!("{value:?}"),
+                        Until::Expired(Instant::now()),
+                    );
                 }
             });
         }
@@ -211,15 +215,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_goes_unless_it_lasts_or_comes_again() {
-        let (start, mut listed) = (Instant::now(), Listed(Vec::new()));
-        listed.keep(Code::SlowPath, "lasting", Until::Restart);
+    fn warning_expires_unless_it_is_persistent_or_repeated() {
+        let (start, mut listed) = (Instant::now(), ProblemList(Vec::new()));
+        listed.insert(Code::SlowPath, "lasting", Until::Restart);
         for n in 0..100 {
-            listed.keep(Code::Logged, &format!("once {n}"), Until::Expired(start));
+            listed.insert(Code::Logged, &format!("once {n}"), Until::Expired(start));
         }
-        listed.keep(Code::Logged, "once 99", Until::Expired(start + KEPT));
-        assert_eq!(listed.at(start).len(), MOST + 1);
-        let left: Vec<String> = listed.at(start + KEPT).into_iter().map(|it| it.text).collect();
+        listed.insert(Code::Logged, "once 99", Until::Expired(start + RETENTION));
+        assert_eq!(listed.active_at(start).len(), MAX_WARNINGS + 1);
+        let left: Vec<String> = listed.active_at(start + RETENTION).into_iter().map(|it| it.text).collect();
         assert_eq!(left, ["lasting", "once 99"]);
     }
 
@@ -229,7 +233,7 @@ mod tests {
             let own = all().into_iter().filter(|it| it.text.starts_with("test: "));
             own.map(|it| (it.code, it.text)).collect::<Vec<_>>()
         };
-        tracing::subscriber::with_default(tracing_subscriber::registry().with(Keeper), || {
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(ProblemLayer), || {
             warn!(target: "overlay::other", field = 1, "test: {}", "plain");
             info!(target: "overlay::other", "test: good news");
             log_only(Code::Routes, "test: examined");

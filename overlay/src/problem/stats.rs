@@ -24,7 +24,7 @@ pub(crate) struct Stats {
     /// Requests that the store did not answer.
     pub(crate) store_failures: u64,
     /// The time of the lease watch's last contact with the store.
-    pub(crate) heard: Option<Instant>,
+    pub(crate) last_contact: Option<Instant>,
 }
 
 impl Stats {
@@ -35,7 +35,7 @@ impl Stats {
             store_answers: 0,
             store_time: Duration::ZERO,
             store_failures: 0,
-            heard: None,
+            last_contact: None,
         }
     }
 }
@@ -49,7 +49,7 @@ fn stats() -> MutexGuard<'static, Stats> {
 }
 
 /// Returns a snapshot of all counters.
-pub(crate) fn now() -> Stats {
+pub(crate) fn snapshot() -> Stats {
     stats().clone()
 }
 
@@ -81,11 +81,11 @@ pub(crate) fn measured<T>(
 }
 
 /// Records the number of leases.
-pub(crate) fn leases(number: usize) {
+pub(crate) fn set_lease_count(number: usize) {
     stats().leases = number;
 }
 
 /// Records that the lease watch has received a response from the store.
-pub(crate) fn heard() {
-    stats().heard = Some(Instant::now());
+pub(crate) fn record_contact() {
+    stats().last_contact = Some(Instant::now());
 }

@@ -27,10 +27,10 @@ use tokio::time::timeout;
 use weft_common::error::innermost;
 
 /// The maximum duration of a fast path pause, so that a forgotten pause ends by itself.
-pub const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
+pub const MAX_PAUSE: Duration = Duration::from_secs(3600);
 
 /// How long overlayd may take to respond, or to start streaming a capture.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum size of a report. One with 5,000 peers has about 1 MB.
 const MAX_REPORT_BYTES: usize = 64 << 20;
@@ -47,7 +47,7 @@ pub enum ClientError {
     Dead(PathBuf),
     #[error("{}: permission denied: only root may query overlayd", .0.display())]
     Denied(PathBuf),
-    #[error("{}: no answer within {} s: overlayd hangs or is stopped", .0.display(), PATIENCE.as_secs())]
+    #[error("{}: no answer within {} s: overlayd hangs or is stopped", .0.display(), TIMEOUT.as_secs())]
     Slow(PathBuf),
     #[error("{}: {text}", path.display())]
     Refused { path: PathBuf, status: u16, text: String },
@@ -61,7 +61,7 @@ pub enum ClientError {
 #[derive(Debug, Clone)]
 pub struct Client {
     path: PathBuf,
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 /// The pcapng stream of a running capture. Dropping it stops the capture.
@@ -74,7 +74,7 @@ pub struct CaptureStream {
 impl Client {
     /// Creates a client for the overlayd that listens on this socket.
     pub fn new(path: &Path) -> Self {
-        Self { path: path.to_owned(), patience: PATIENCE }
+        Self { path: path.to_owned(), timeout: TIMEOUT }
     }
 
     /// Fetches the data path's status report.
@@ -82,12 +82,12 @@ impl Client {
     /// # Errors
     /// Fails if overlayd does not respond, or the response is not a valid report.
     pub async fn report(&self) -> Result<Report, ClientError> {
-        let asking = async {
-            let response = self.ask(Method::GET, "/v1/datapath").await?;
+        let request = async {
+            let response = self.send(Method::GET, "/v1/datapath").await?;
             let body = Limited::new(response.into_body(), MAX_REPORT_BYTES).collect().await;
             Ok(body.map_err(|error| self.broken(error))?.to_bytes())
         };
-        let body = self.in_time(asking).await?;
+        let body = self.with_timeout(request).await?;
         serde_json::from_slice(&body).map_err(|error| ClientError::Report { path: self.path.clone(), error })
     }
 
@@ -97,7 +97,7 @@ impl Client {
     /// Fails if overlayd does not respond, another capture is running, or the kernel data path is in use.
     pub async fn capture(&self, limits: Limits) -> Result<CaptureStream, ClientError> {
         let path = format!("/v1/datapath/pcap?{}", limits.query());
-        let response = self.in_time(self.ask(Method::GET, &path)).await?;
+        let response = self.with_timeout(self.send(Method::GET, &path)).await?;
         Ok(CaptureStream { path: self.path.clone(), body: response.into_body() })
     }
 
@@ -106,9 +106,9 @@ impl Client {
     ///
     /// # Errors
     /// Fails if overlayd does not respond, there is no fast path, or the time exceeds [`self::MAX_PAUSE`].
-    pub async fn pause_shortcut(&self, time: Duration) -> Result<(), ClientError> {
+    pub async fn pause_fast_path(&self, time: Duration) -> Result<(), ClientError> {
         let path = format!("/v1/datapath/pause?ms={}", time.as_millis());
-        self.in_time(self.ask(Method::POST, &path)).await.map(drop)
+        self.with_timeout(self.send(Method::POST, &path)).await.map(drop)
     }
 
     /// Notifies overlayd of a new pod, and waits until the pod's firewall rules are installed.
@@ -116,19 +116,19 @@ impl Client {
     /// # Errors
     /// Fails if overlayd does not respond, or the rules are not installed.
     pub async fn announce(&self, pod: &NewPod) -> Result<(), ClientError> {
-        self.in_time(self.ask(Method::POST, &pod.request())).await.map(drop)
+        self.with_timeout(self.send(Method::POST, &pod.request())).await.map(drop)
     }
 
-    async fn in_time<T>(
+    async fn with_timeout<T>(
         &self,
-        asking: impl Future<Output = Result<T, ClientError>>,
+        request: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
-        timeout(self.patience, asking).await.map_err(|_| ClientError::Slow(self.path.clone()))?
+        timeout(self.timeout, request).await.map_err(|_| ClientError::Slow(self.path.clone()))?
     }
 
     /// Sends a request, and returns the response if its status is 200.
-    async fn ask(&self, method: Method, path: &str) -> Result<Response<Incoming>, ClientError> {
-        let stream = UnixStream::connect(&self.path).await.map_err(|error| self.unreachable(error))?;
+    async fn send(&self, method: Method, path: &str) -> Result<Response<Incoming>, ClientError> {
+        let stream = UnixStream::connect(&self.path).await.map_err(|error| self.connect_error(error))?;
         let request = Request::builder().method(method).uri(format!("http://overlayd{path}"));
         let request = request.body(Full::default()).map_err(|error| self.broken(error))?;
         let response = send_http1(Box::new(stream), request).await.map_err(|error| self.broken(error))?;
@@ -142,7 +142,7 @@ impl Client {
         Err(ClientError::Refused { path: self.path.clone(), status: status.as_u16(), text })
     }
 
-    fn unreachable(&self, error: io::Error) -> ClientError {
+    fn connect_error(&self, error: io::Error) -> ClientError {
         let path = self.path.clone();
         match error.kind() {
             io::ErrorKind::NotFound => ClientError::Absent(path),

@@ -12,14 +12,14 @@ use overlay::testing::names::{Decision, Query, Table, Transport, decide};
 use overlay_api::config::network::NetworkConfig;
 use overlay_api::config::{self, Prefix};
 use overlay_api::containers::{Container, List, Runtime, engine};
-use overlay_api::names::records;
+use overlay_api::dns::records;
 use overlay_api::wire::env::{Previous, SubnetEnv, variables};
 use overlay_api::wire::handover::Handover;
 use overlay_api::wire::lease::{self, LeaseValue};
 use overlay_api::wire::mesh::{self, Echo, ProbeReport, ProbeRequest, ProbeTarget};
 use overlay_datapath::capture::recording::Limits;
 use overlay_datapath::status::Report as DatapathReport;
-use overlay_kube::annotations::{self, of_lease};
+use overlay_kube::annotations::{self, from_lease};
 use overlay_kube::{Access, Families, WatchEvent, WatchLine};
 use overlay_types::{Mtu, Subnet, Vni, vxlan};
 
@@ -202,12 +202,12 @@ fn container_list(data: &[u8]) {
 /// Checks that any response of Docker or podman yields a list that overlayd can parse, and IDs that are safe
 /// in a URL.
 fn engine_answer(data: &[u8]) {
-    if let Ok(Some(running)) = engine::inspected(data, Runtime::Docker) {
+    if let Ok(Some(running)) = engine::parse_inspect(data, Runtime::Docker) {
         has_only_checked_text(&running.container);
         let list = List::new(vec![running.container], Vec::new());
         assert_eq!(List::parse(list.to_json().as_bytes()).expect("what we write we read"), list);
     }
-    for id in engine::listed(data).into_iter().flatten().chain(engine::concerned(data)) {
+    for id in engine::listed_ids(data).into_iter().flatten().chain(engine::affected_container(data)) {
         assert!(
             id.as_str().starts_with(id.short()) && id.as_str().bytes().all(|byte| byte.is_ascii_hexdigit())
         );
@@ -290,7 +290,7 @@ fn node_event(data: &[u8]) {
         let Ok(Some(lease)) = annotations::lease(&node, &prefix, families) else { continue };
         assert_eq!(node.subnet(lease.subnet.family()), Some(lease.subnet));
         let mut written = node.clone();
-        written.annotations = of_lease(&lease.value, Vni::DEFAULT, &node, &prefix);
+        written.annotations = from_lease(&lease.value, Vni::DEFAULT, &node, &prefix);
         let again =
             annotations::lease(&written, &prefix, families).expect("what we write we read").expect("a lease");
         assert_eq!((again.name(), again.value.public_ip), (lease.name(), lease.value.public_ip));
@@ -303,6 +303,6 @@ fn kubeconfig(data: &[u8]) {
     const SECRET: &str = "Zq7secret";
     let Some(text) = text(data).filter(|text| !text.contains(SECRET)) else { return };
     let text = text.replace("\n    token: ", &format!("\n    token: {SECRET}"));
-    let shown = format!("{:?}", Access::of_kubeconfig(&text, Path::new("/etc"), None));
+    let shown = format!("{:?}", Access::from_kubeconfig(&text, Path::new("/etc"), None));
     assert!(!shown.contains(&format!("\"{SECRET}")), "{shown}");
 }

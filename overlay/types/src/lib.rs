@@ -351,7 +351,7 @@ impl fmt::Display for VtepMac {
 
 /// Describes `address`, for example as `a loopback address`, if no host can have it. Returns `None` for a
 /// usable address.
-pub fn not_of_a_host(address: IpAddr) -> Option<&'static str> {
+pub fn non_host_address_kind(address: IpAddr) -> Option<&'static str> {
     match address {
         a if a.is_unspecified() => Some("the unspecified address"),
         a if a.is_loopback() => Some("a loopback address"),
@@ -429,16 +429,16 @@ pub struct Peer {
 
 /// How containers' packets are encapsulated between the hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wrapping {
+pub enum Encapsulation {
     /// UDP to this port.
     Udp(u16),
     /// IP protocol 4.
     IpInIp,
     /// No encapsulation: packets are routed with the containers' addresses.
-    Bare,
+    Direct,
 }
 
-impl Wrapping {
+impl Encapsulation {
     /// The UDP port; 0 without UDP.
     pub fn port(self) -> u16 {
         if let Self::Udp(port) = self { port } else { 0 }
@@ -482,7 +482,7 @@ pub struct VxlanPeer {
 
 impl VxlanPeer {
     /// Converts a peer. Returns `None` if it is not a VXLAN peer.
-    pub fn of(peer: &Peer) -> Option<Self> {
+    pub fn from_peer(peer: &Peer) -> Option<Self> {
         let HostId::Vtep(mac) = peer.id else { return None };
         Some(Self { mac, public_ip: peer.public_ip })
     }
@@ -610,7 +610,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subnets_mask_host_bits_and_refuse_noise() {
+    fn subnet_parser_masks_host_bits_and_rejects_invalid_text() {
         assert_eq!("10.3.7.9/16".parse::<Subnet>().unwrap().to_string(), "10.3.0.0/16");
         assert_eq!("0.0.0.0/0".parse::<Subnet>().unwrap().last(), Ipv4Addr::BROADCAST);
         for bad in
@@ -641,7 +641,7 @@ mod tests {
     }
 
     #[test]
-    fn no_host_is_at_a_special_address() {
+    fn special_addresses_are_not_host_addresses() {
         for (address, what) in [
             ("0.0.0.0", Some("the unspecified address")),
             ("127.3.2.1", Some("a loopback address")),
@@ -652,12 +652,12 @@ mod tests {
             ("240.0.0.1", None),
             ("10.0.0.255", None),
         ] {
-            assert_eq!(not_of_a_host(address.parse().unwrap()), what, "{address}");
+            assert_eq!(non_host_address_kind(address.parse().unwrap()), what, "{address}");
         }
     }
 
     #[test]
-    fn data_paths_have_three_names() {
+    fn datapath_choice_round_trips_and_is_case_sensitive() {
         for choice in [DatapathChoice::Kernel, DatapathChoice::Rust, DatapathChoice::Auto] {
             assert_eq!(choice.to_string().parse(), Ok(choice));
         }
@@ -666,7 +666,7 @@ mod tests {
     }
 
     #[test]
-    fn the_overhead_is_flannels() {
+    fn vxlan_overhead_matches_flannel() {
         let inner = |outer: u64| Mtu::try_from(outer).unwrap().inside(VXLAN_OVERHEAD_BYTES).map(Mtu::get);
         assert_eq!((inner(1500), inner(9000)), (Ok(1450), Ok(8950)));
         assert!(inner(100).is_err());

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bytes_are_the_rfcs() {
+    fn header_encoding_matches_rfc_7348() {
         let vni = Vni::try_from(0x12_3456).unwrap();
         assert_eq!(encode(vni), [0x08, 0, 0, 0, 0x12, 0x34, 0x56, 0]);
     }

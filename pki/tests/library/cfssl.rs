@@ -91,7 +91,7 @@ fn assert_same(ours: &Issued, theirs: &Recorded, except: &[&str]) {
 }
 
 #[test]
-fn the_tutorials_ca() {
+fn tutorial_ca_certificate_matches_cfssl() {
     let theirs = recorded(CA);
     let now = not_before(&theirs.cert) + Duration::minutes(5);
     let request = CertRequest::parse("ca-csr.json", CA_CSR).unwrap();
@@ -103,7 +103,7 @@ fn the_tutorials_ca() {
 }
 
 #[test]
-fn the_tutorials_server_signed_by_cfssls_ca() {
+fn tutorial_server_certificate_matches_cfssl() {
     let theirs = recorded(SERVER);
     let now = not_before(&theirs.cert) + Duration::minutes(5);
     let config = Config::parse("ca-config.json", CA_CONFIG).unwrap();
@@ -119,7 +119,7 @@ fn the_tutorials_server_signed_by_cfssls_ca() {
 }
 
 #[test]
-fn cfssls_ca_is_renewed_and_keeps_its_certificates() {
+fn renewed_cfssl_ca_still_verifies_its_certificates() {
     let (ca, server) = (recorded(CA), recorded(SERVER));
     // Renew the CA years after it has expired.
     let now = not_before(&ca.cert) + Duration::days(10 * 365);
@@ -145,7 +145,7 @@ fn cfssls_ca_is_renewed_and_keeps_its_certificates() {
 }
 
 #[test]
-fn many_kinds_of_hosts_names_and_usages() {
+fn certificate_with_many_san_types_and_usages_matches_cfssl() {
     let theirs = recorded(MANY);
     let now = not_before(&theirs.cert) + Duration::hours(1);
     let config = Config::parse("many-config.json", MANY_CONFIG).unwrap();
@@ -164,7 +164,7 @@ fn many_kinds_of_hosts_names_and_usages() {
 }
 
 #[test]
-fn cfssls_certificates_are_shown() {
+fn inspect_describes_cfssl_certificates() {
     let (ca, many) = (recorded(CA), recorded(MANY));
     let now = not_before(&many.cert) + Duration::hours(2);
     let items = parse("many.pem", [many.cert, many.csr, many.key, ca.cert].concat().as_bytes(), now).unwrap();

@@ -37,7 +37,7 @@ fn text_of(dir: &Path, file: &str) -> String {
 
 #[test]
 #[ignore = "needs openssl: tests/run"]
-fn every_kind_of_key_signs_and_is_signed() {
+fn openssl_verifies_certificates_of_every_key_type() {
     for kind in KINDS {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
@@ -74,7 +74,7 @@ fn every_kind_of_key_signs_and_is_signed() {
 
 #[test]
 #[ignore = "needs openssl: tests/run"]
-fn openssl_shows_what_the_tutorial_asks_for() {
+fn openssl_shows_the_requested_fields() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let rsa = KINDS[0];
@@ -134,7 +134,7 @@ fn openssl_shows_what_the_tutorial_asks_for() {
 
 #[test]
 #[ignore = "needs openssl: tests/run"]
-fn strength_of_the_hash_follows_the_cas_key() {
+fn signature_hash_matches_the_ca_key_strength() {
     let dir = tempfile::tempdir().unwrap();
     for (kind, want) in KINDS.into_iter().zip([
         "sha256WithRSAEncryption",
@@ -155,7 +155,7 @@ fn strength_of_the_hash_follows_the_cas_key() {
 
 #[test]
 #[ignore = "needs openssl: tests/run"]
-fn openssl_knows_every_usage_by_its_meaning() {
+fn openssl_recognizes_every_usage() {
     let dir = tempfile::tempdir().unwrap();
     let ca = ca(P256, now());
     let shown = [
@@ -204,7 +204,7 @@ fn openssl_knows_every_usage_by_its_meaning() {
 
 #[test]
 #[ignore = "needs openssl: tests/run"]
-fn a_ca_made_by_openssl_signs_in_every_form_of_its_key() {
+fn openssl_ca_signs_with_every_key_format() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     for (algorithm, forms) in [
@@ -256,7 +256,7 @@ fn a_ca_made_by_openssl_signs_in_every_form_of_its_key() {
 
 #[test]
 #[ignore = "needs openssl: tests/run"]
-fn what_cannot_sign_is_refused_by_its_file() {
+fn unusable_openssl_cas_and_keys_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let authority = |cert: &str, key: &str| {
@@ -303,7 +303,7 @@ fn what_cannot_sign_is_refused_by_its_file() {
 
 #[test]
 #[ignore = "needs openssl: tests/run"]
-fn an_intermediate_made_here_holds_for_openssl() {
+fn openssl_verifies_a_chain_with_an_intermediate_ca() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let root = ca(P256, now());
@@ -334,7 +334,7 @@ fn an_intermediate_made_here_holds_for_openssl() {
 
 #[test]
 #[ignore = "needs openssl: tests/run"]
-fn names_hold_for_openssl() {
+fn openssl_matches_hostnames_and_ip_addresses() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let ca = ca(P256, now());
@@ -344,14 +344,14 @@ fn names_hold_for_openssl() {
     let key = PrivateKey::generate(P256).unwrap();
     let issued = ca.authority.issue(&request, &www(), &key, Serial::random().unwrap(), now()).unwrap();
     write(dir, &[("ca.pem", &ca.cert), ("leaf.pem", &issued.cert_pem)]);
-    for (check, name, holds) in [
+    for (check, name, should_match) in [
         ("-verify_hostname", "n1.store.example", true),
         ("-verify_hostname", "store.example", false),
         ("-verify_ip", "10.0.0.1", true),
         ("-verify_ip", "10.0.0.2", false),
     ] {
         let (success, text) = openssl_result(dir, &["verify", "-CAfile", "ca.pem", check, name, "leaf.pem"]);
-        assert_eq!(success, holds, "{name}: {text}");
+        assert_eq!(success, should_match, "{name}: {text}");
     }
     let subject = openssl(dir, &["x509", "-in", "leaf.pem", "-noout", "-subject", "-nameopt", "utf8"]);
     assert!(subject.contains("上海"), "{subject}");

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use weft_test_support::corpus;
 
 #[test]
-fn the_readers_hold_for_their_corpus() {
+fn parser_properties_hold_for_the_corpus() {
     corpus::replay("pki", properties::READERS.len(), properties::pki);
 }
 
@@ -15,7 +15,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn the_readers_hold_for_mutations(input in corpus::mutations("pki", properties::READERS.len())) {
+    fn parser_properties_hold_for_mutations(input in corpus::mutations("pki", properties::READERS.len())) {
         properties::pki(&input);
     }
 }

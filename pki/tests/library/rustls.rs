@@ -28,9 +28,9 @@ const P256: KeySpec = KeySpec::Ecdsa(Curve::P256);
 
 /// A clock that always returns the same time.
 #[derive(Debug)]
-struct At(OffsetDateTime);
+struct FixedClock(OffsetDateTime);
 
-impl TimeProvider for At {
+impl TimeProvider for FixedClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(self.0.unix_timestamp()).unwrap())))
     }
@@ -61,14 +61,14 @@ fn handshake(
     let chain = |pem: &str| vec![CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()];
     let key = |pem: &str| PrivateKeyDer::from_pem_slice(pem.as_bytes()).unwrap();
     let verifier = WebPkiClientVerifier::builder_with_provider(roots(trusted_by_server), provider.clone());
-    let server = ServerConfig::builder_with_details(provider.clone(), Arc::new(At(at)))
+    let server = ServerConfig::builder_with_details(provider.clone(), Arc::new(FixedClock(at)))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_client_cert_verifier(verifier.build().unwrap())
         .with_single_cert(chain(server.0), key(server.1))
         .unwrap();
     let verifier = WebPkiServerVerifier::builder_with_provider(roots(trusted_by_client), provider.clone());
-    let client = ClientConfig::builder_with_details(provider, Arc::new(At(at)))
+    let client = ClientConfig::builder_with_details(provider, Arc::new(FixedClock(at)))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_webpki_verifier(verifier.build().unwrap())
@@ -105,11 +105,11 @@ fn handshake(
 }
 
 /// Runs a handshake in which both sides use the same certificate, as store members do.
-fn among_members(ca: &TestCa, leaf: &Leaf, name: &str, at: OffsetDateTime) -> Result<(), Error> {
+fn peer_handshake(ca: &TestCa, leaf: &Leaf, name: &str, at: OffsetDateTime) -> Result<(), Error> {
     handshake((pair(leaf), &ca.cert), (pair(leaf), &ca.cert), name, at)
 }
 
-fn refusal(result: Result<(), Error>) -> CertificateError {
+fn expect_certificate_error(result: Result<(), Error>) -> CertificateError {
     match result {
         Err(Error::InvalidCertificate(error)) => error,
         other => panic!("expected a refused certificate, got {other:?}"),
@@ -117,12 +117,12 @@ fn refusal(result: Result<(), Error>) -> CertificateError {
 }
 
 #[test]
-fn every_kind_of_key_serves_and_is_served() {
+fn every_key_type_works_as_server_and_client() {
     for kind in KINDS {
         let ca = ca(kind, NOW);
         let leaf = leaf(&ca.authority, &www(), kind, &["etcd.example"], NOW);
         for name in ["192.168.31.63", "192.168.31.66", "etcd.example"] {
-            among_members(&ca, &leaf, name, NOW).unwrap_or_else(|e| panic!("{kind:?}, {name}: {e}"));
+            peer_handshake(&ca, &leaf, name, NOW).unwrap_or_else(|e| panic!("{kind:?}, {name}: {e}"));
         }
     }
 }
@@ -131,9 +131,9 @@ fn every_kind_of_key_serves_and_is_served() {
 fn a_name_that_is_not_in_the_certificate_is_refused() {
     let ca = ca(P256, NOW);
     let leaf = leaf(&ca.authority, &www(), P256, &["*.store.example"], NOW);
-    among_members(&ca, &leaf, "n1.store.example", NOW).unwrap();
+    peer_handshake(&ca, &leaf, "n1.store.example", NOW).unwrap();
     for name in ["192.168.31.64", "etcd", "store.example", "a.b.store.example"] {
-        let refused = refusal(among_members(&ca, &leaf, name, NOW));
+        let refused = expect_certificate_error(peer_handshake(&ca, &leaf, name, NOW));
         assert!(
             matches!(
                 refused,
@@ -145,18 +145,28 @@ fn a_name_that_is_not_in_the_certificate_is_refused() {
 }
 
 #[test]
-fn only_its_time_counts() {
+fn certificate_is_accepted_only_within_its_validity_period() {
     let ca = ca(P256, NOW);
     let hour = Profile { expiry: Duration::from_secs(3600), ..www() };
     let leaf = leaf(&ca.authority, &hour, P256, &[], NOW);
     // Backdated by five minutes, so a certificate of one hour expires in 55 minutes.
     for (minutes, valid) in [(-4, true), (0, true), (54, true)] {
         let at = NOW + time::Duration::minutes(minutes);
-        assert_eq!(among_members(&ca, &leaf, "192.168.31.63", at).is_ok(), valid, "{minutes}");
+        assert_eq!(peer_handshake(&ca, &leaf, "192.168.31.63", at).is_ok(), valid, "{minutes}");
     }
-    let late = refusal(among_members(&ca, &leaf, "192.168.31.63", NOW + time::Duration::minutes(56)));
+    let late = expect_certificate_error(peer_handshake(
+        &ca,
+        &leaf,
+        "192.168.31.63",
+        NOW + time::Duration::minutes(56),
+    ));
     assert!(matches!(late, CertificateError::Expired | CertificateError::ExpiredContext { .. }), "{late:?}");
-    let early = refusal(among_members(&ca, &leaf, "192.168.31.63", NOW - time::Duration::minutes(6)));
+    let early = expect_certificate_error(peer_handshake(
+        &ca,
+        &leaf,
+        "192.168.31.63",
+        NOW - time::Duration::minutes(6),
+    ));
     assert!(
         matches!(early, CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. }),
         "{early:?}"
@@ -172,14 +182,14 @@ fn another_cas_certificates_are_refused_on_both_sides() {
     let name = "192.168.31.63";
     handshake((pair(&our), &ours.cert), (pair(&their), &theirs.cert), name, NOW).unwrap();
     let refused = [
-        refusal(handshake((pair(&their), &ours.cert), (pair(&our), &ours.cert), name, NOW)),
-        refusal(handshake((pair(&our), &ours.cert), (pair(&their), &ours.cert), name, NOW)),
+        expect_certificate_error(handshake((pair(&their), &ours.cert), (pair(&our), &ours.cert), name, NOW)),
+        expect_certificate_error(handshake((pair(&our), &ours.cert), (pair(&their), &ours.cert), name, NOW)),
     ];
     assert_eq!(refused, [CertificateError::BadSignature, CertificateError::BadSignature]);
 }
 
 #[test]
-fn usages_are_kept_apart() {
+fn server_and_client_usages_are_not_interchangeable() {
     let ca = ca(P256, NOW);
     let with = |usage: &str| {
         let mut profile = Profile { usages: pki::usage::Usages::default(), ..www() };
@@ -193,7 +203,7 @@ fn usages_are_kept_apart() {
         (&client, &client, ExtendedKeyPurpose::ServerAuth),
         (&server, &server, ExtendedKeyPurpose::ClientAuth),
     ] {
-        match refusal(run(s, c)) {
+        match expect_certificate_error(run(s, c)) {
             CertificateError::InvalidPurpose => {}
             CertificateError::InvalidPurposeContext { required: why, .. } => assert_eq!(why, required),
             other => panic!("{other:?}"),
@@ -202,7 +212,7 @@ fn usages_are_kept_apart() {
 }
 
 #[test]
-fn a_whole_cluster_holds_together() {
+fn cluster_certificates_work_only_in_their_roles() {
     for kind in [KINDS[0], P256, KeySpec::Ed25519] {
         let hosts = ["192.168.31.63", "192.168.31.65", "192.168.31.66"].map(|h| Host::parse(h).unwrap());
         let spec = ClusterSpec { hosts: hosts.into(), key: kind, expiry: cluster::EXPIRY };
@@ -224,14 +234,14 @@ fn a_whole_cluster_holds_together() {
                     .unwrap_or_else(|e| panic!("{kind:?}: {} at {name}: {e}", leaf.name));
             }
             if leaf.name != "server" {
-                refusal(handshake((client, ca), (server, ca), "127.0.0.1", NOW));
+                expect_certificate_error(handshake((client, ca), (server, ca), "127.0.0.1", NOW));
             }
         }
         // Ten years later all of them have expired.
         let late = NOW + time::Duration::days(3660);
-        refusal(handshake((server, ca), (server, ca), "127.0.0.1", late));
+        expect_certificate_error(handshake((server, ca), (server, ca), "127.0.0.1", late));
     }
-    let nobody = ClusterSpec { hosts: vec![], key: P256, expiry: cluster::EXPIRY };
-    let (_, authority) = cluster::make_ca(&nobody, NOW).unwrap();
-    assert!(matches!(cluster::make_leaves(&nobody, &authority, NOW), Err(cluster::ClusterError::NoHosts)));
+    let no_hosts = ClusterSpec { hosts: vec![], key: P256, expiry: cluster::EXPIRY };
+    let (_, authority) = cluster::make_ca(&no_hosts, NOW).unwrap();
+    assert!(matches!(cluster::make_leaves(&no_hosts, &authority, NOW), Err(cluster::ClusterError::NoHosts)));
 }

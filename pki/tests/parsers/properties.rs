@@ -16,7 +16,7 @@ use pki::signing_request::SigningRequest;
 use time::OffsetDateTime;
 
 /// The property check of each parser, indexed by the first byte of the input.
-pub(crate) const READERS: [fn(&[u8]); 6] = [config, request, envelope, pem, authority, words];
+pub(crate) const READERS: [fn(&[u8]); 6] = [config, request, envelope, pem, authority, durations_and_hosts];
 
 /// Checks one input.
 pub(crate) fn pki(data: &[u8]) {
@@ -59,7 +59,7 @@ fn config(data: &[u8]) {
         let (authority, key, _) = ca();
         let request = CertRequest::parse(FILE, br#"{"CN":"leaf","hosts":["a.example"]}"#).expect("a request");
         if let Ok(issued) = authority.issue(&request, profile, key, serial(), now()) {
-            reads_back(&issued, profile.ca.is_some());
+            assert_consistent(&issued, profile.ca.is_some());
         }
     }
 }
@@ -70,16 +70,16 @@ fn request(data: &[u8]) {
     let Ok(request) = CertRequest::parse(FILE, data) else { return };
     let (authority, key, _) = ca();
     if let Ok(issued) = authority.issue(&request, &Profile::default(), key, serial(), now()) {
-        reads_back(&issued, false);
+        assert_consistent(&issued, false);
     }
     if let Ok(issued) = self_signed(&request, key, serial(), now()) {
-        reads_back(&issued, true);
+        assert_consistent(&issued, true);
     }
 }
 
 /// Asserts that a new certificate is signed by the CA or by itself, and matches its key and its signing
 /// request.
-fn reads_back(issued: &Issued, is_ca: bool) {
+fn assert_consistent(issued: &Issued, is_ca: bool) {
     let (_, key, ca_pem) = ca();
     let text = [&issued.cert_pem, &issued.csr_pem, key.to_pem(), ca_pem.as_str()].concat();
     let items = inspect::parse(FILE, text.as_bytes(), now()).expect("our own output parses");
@@ -126,7 +126,7 @@ fn authority(data: &[u8]) {
 }
 
 /// Parses each line as a duration and as a host, and checks that hosts survive a round trip.
-fn words(data: &[u8]) {
+fn durations_and_hosts(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     for line in text.lines() {
         let _ = duration::parse(line);

@@ -93,15 +93,17 @@ pub(super) fn put_call(key: &str, options: &PutOptions) -> HttpCall {
 }
 
 /// Decodes a response of the keys API.
-pub(super) fn response((endpoint, answer): (&Endpoint, HttpResponse)) -> Result<Response, ClientError> {
+pub(super) fn decode_keys_response(
+    (endpoint, answer): (&Endpoint, HttpResponse),
+) -> Result<Response, ClientError> {
     let event: types::KeysBody = decode(endpoint, &answer, "the response of the keys API")?;
     Ok(Response {
         action: event.action,
         node: event.node,
         prev_node: event.prev_node,
-        etcd_index: number(&answer.headers, "x-etcd-index"),
-        raft_index: number(&answer.headers, "x-raft-index"),
-        cluster_id: text(&answer.headers, "x-etcd-cluster-id").to_owned(),
+        etcd_index: header_number(&answer.headers, "x-etcd-index"),
+        raft_index: header_number(&answer.headers, "x-raft-index"),
+        cluster_id: header_text(&answer.headers, "x-etcd-cluster-id").to_owned(),
     })
 }
 
@@ -117,7 +119,10 @@ impl Response {
         headers: HeaderMap,
         body: Vec<u8>,
     ) -> Result<Self, ClientError> {
-        response((&Endpoint::parse(endpoint)?, HttpResponse { status, headers, body: body.into() }))
+        decode_keys_response((
+            &Endpoint::parse(endpoint)?,
+            HttpResponse { status, headers, body: body.into() },
+        ))
     }
 }
 
@@ -151,7 +156,7 @@ pub(super) fn http_error(endpoint: &Endpoint, answer: &HttpResponse) -> ClientEr
     // The members API uses a different JSON format for its errors.
     let is_unknown_path =
         answer.status == 404 && serde_json::from_slice::<types::PlainError>(&answer.body).is_err();
-    let body = if is_unknown_path { NO_V2.to_owned() } else { shown(answer) };
+    let body = if is_unknown_path { NO_V2.to_owned() } else { body_excerpt(answer) };
     ClientError::Http { endpoint: endpoint.url.clone(), status: answer.status, body }
 }
 
@@ -160,11 +165,11 @@ pub(super) fn server_error(answer: &HttpResponse) -> String {
     match serde_json::from_slice::<types::V2ErrorBody>(&answer.body) {
         Ok(error) if error.cause.is_empty() => format!("{} (HTTP status {})", error.message, answer.status),
         Ok(error) => format!("{}: {} (HTTP status {})", error.message, error.cause, answer.status),
-        Err(_) => format!("{} (HTTP status {})", shown(answer), answer.status),
+        Err(_) => format!("{} (HTTP status {})", body_excerpt(answer), answer.status),
     }
 }
 
-fn shown(answer: &HttpResponse) -> String {
+fn body_excerpt(answer: &HttpResponse) -> String {
     if let Ok(error) = serde_json::from_slice::<types::PlainError>(&answer.body) {
         return error.message;
     }
@@ -173,10 +178,10 @@ fn shown(answer: &HttpResponse) -> String {
     if text.is_empty() { "no body".to_owned() } else { text.chars().take(SHOWN_BODY_CHARS).collect() }
 }
 
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-fn number(headers: &HeaderMap, name: &str) -> u64 {
-    text(headers, name).parse().unwrap_or_default()
+fn header_number(headers: &HeaderMap, name: &str) -> u64 {
+    header_text(headers, name).parse().unwrap_or_default()
 }

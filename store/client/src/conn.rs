@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::{
-    dial::{DialError, Dialer, HttpVersion, StoreStream, reason},
+    dial::{DialError, Dialer, HttpVersion, StoreStream, describe_error},
     url::Endpoint,
 };
 
@@ -37,9 +37,9 @@ type ConnectionTask = JoinHandle<hyper::Result<()>>;
 
 /// The timeout policy for one request and its response.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Patience {
+pub(super) enum ExchangeTimeout {
     /// One timeout covers connecting and the response. With `None`, only connecting is limited.
-    Answer(Option<Duration>),
+    Total(Option<Duration>),
     /// The response headers must arrive within `WATCH_HEAD_TIMEOUT`, and the body has no timeout.
     LongPoll,
 }
@@ -62,7 +62,7 @@ pub(super) struct NoResponse {
 }
 
 impl NoResponse {
-    pub(super) fn late() -> Self {
+    pub(super) fn timed_out() -> Self {
         Self { sent: true, why: "timed out waiting for the answer".to_owned() }
     }
 }
@@ -87,17 +87,17 @@ impl Pool {
         &'a self,
         endpoint: &'a Endpoint,
         mut request: Request<Full<Bytes>>,
-        patience: Patience,
+        timeout_policy: ExchangeTimeout,
         repeatable: bool,
     ) -> BoxFuture<'a, Result<HttpResponse, NoResponse>> {
         Box::pin(async move {
-            let deadline = match patience {
-                Patience::Answer(limit) => limit.map(|limit| Instant::now() + limit),
-                Patience::LongPoll => None,
+            let deadline = match timeout_policy {
+                ExchangeTimeout::Total(limit) => limit.map(|limit| Instant::now() + limit),
+                ExchangeTimeout::LongPoll => None,
             };
             while let Some(sender) = self.take_idle(endpoint).await {
                 let again = repeatable.then(|| request.clone());
-                match self.send(endpoint, sender, request, patience, deadline).await {
+                match self.send(endpoint, sender, request, timeout_policy, deadline).await {
                     Ok(answer) => return Ok(answer),
                     Err((failure, unsent)) => match (unsent, again) {
                         (Some(unsent), _) => request = unsent,
@@ -107,15 +107,16 @@ impl Pool {
                 }
             }
             let unsent = |why| NoResponse { sent: false, why };
-            let sender =
-                before(deadline, self.connect(endpoint)).await.ok_or_else(|| unsent("timed out".into()))?;
+            let sender = with_deadline(deadline, self.connect(endpoint))
+                .await
+                .ok_or_else(|| unsent("timed out".into()))?;
             let (sender, connection) = sender.map_err(|error| unsent(error.to_string()))?;
-            match self.send(endpoint, sender, request, patience, deadline).await {
+            match self.send(endpoint, sender, request, timeout_policy, deadline).await {
                 Ok(answer) => Ok(answer),
                 // The server closed the connection before the request was sent. Only the connection task has
                 // the cause, such as a rejected client certificate.
-                Err((lost, Some(_))) => match before(deadline, connection).await {
-                    Some(Ok(Err(error))) => Err(unsent(reason(&error, endpoint))),
+                Err((lost, Some(_))) => match with_deadline(deadline, connection).await {
+                    Some(Ok(Err(error))) => Err(unsent(describe_error(&error, endpoint))),
                     _ => Err(lost.into()),
                 },
                 Err((lost, None)) => Err(lost.into()),
@@ -155,19 +156,19 @@ impl Pool {
         endpoint: &Endpoint,
         mut sender: RequestSender,
         request: Request<Full<Bytes>>,
-        patience: Patience,
+        timeout_policy: ExchangeTimeout,
         deadline: Option<Instant>,
     ) -> Result<HttpResponse, (LostRequest, Option<Request<Full<Bytes>>>)> {
-        let head_deadline = match patience {
-            Patience::Answer(_) => deadline,
-            Patience::LongPoll => Some(Instant::now() + WATCH_HEAD_TIMEOUT),
+        let head_deadline = match timeout_policy {
+            ExchangeTimeout::Total(_) => deadline,
+            ExchangeTimeout::LongPoll => Some(Instant::now() + WATCH_HEAD_TIMEOUT),
         };
-        let Some(head) = before(head_deadline, sender.try_send_request(request)).await else {
-            return Err((LostRequest::late(), None));
+        let Some(head) = with_deadline(head_deadline, sender.try_send_request(request)).await else {
+            return Err((LostRequest::timed_out(), None));
         };
         let response = head.map_err(|mut error| {
             let unsent = error.take_message();
-            let mut why = reason(error.error(), endpoint);
+            let mut why = describe_error(error.error(), endpoint);
             // A TLS server closes the connection like this when a client sends plaintext.
             if !endpoint.https && error.error().is_incomplete_message() {
                 why.push_str(" (is it an https:// endpoint?)");
@@ -175,8 +176,8 @@ impl Pool {
             (LostRequest { sent: unsent.is_none(), timed_out: false, why }, unsent)
         })?;
         let (parts, body) = response.into_parts();
-        let body = match before(deadline, read(body)).await {
-            None => return Err((LostRequest::late(), None)),
+        let body = match with_deadline(deadline, read(body)).await {
+            None => return Err((LostRequest::timed_out(), None)),
             Some(Err(lost)) => return Err((lost, None)),
             Some(Ok(body)) => body,
         };
@@ -197,8 +198,8 @@ struct LostRequest {
 }
 
 impl LostRequest {
-    fn late() -> Self {
-        let NoResponse { sent, why } = NoResponse::late();
+    fn timed_out() -> Self {
+        let NoResponse { sent, why } = NoResponse::timed_out();
         Self { sent, timed_out: true, why }
     }
 }
@@ -210,7 +211,10 @@ impl From<LostRequest> for NoResponse {
 }
 
 /// Awaits `future`, or returns `None` if the deadline passes first.
-pub(super) async fn before<T>(deadline: Option<Instant>, future: impl Future<Output = T>) -> Option<T> {
+pub(super) async fn with_deadline<T>(
+    deadline: Option<Instant>,
+    future: impl Future<Output = T>,
+) -> Option<T> {
     match deadline {
         Some(deadline) => timeout_at(deadline, future).await.ok(),
         None => Some(future.await),

@@ -27,7 +27,7 @@ use weft_common::error::innermost;
 use weft_common::url::{HostPort, without_zone};
 
 use super::{
-    ClientError, basic,
+    ClientError, basic_auth_header,
     tls::{self, Configs, CurrentConfigs},
     url::{Endpoint, without_login},
 };
@@ -39,9 +39,9 @@ const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_PROBES: u32 = 3;
 /// The delay before the next address of a host name is tried in parallel (Happy Eyeballs).
-const HEAD_START: Duration = Duration::from_millis(250);
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// The delay between attempts to connect to a Unix socket whose backlog is full.
-const QUEUE_PAUSE: Duration = Duration::from_millis(10);
+const BACKLOG_RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The timeout for a proxy to resolve the host name and connect, as in Go's client.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum size of a proxy's response headers.
@@ -132,7 +132,7 @@ impl HttpProxy {
             let (name, password) = login.split_once(':').unwrap_or((login, ""));
             let [name, password] =
                 [name, password].map(|word| percent_decode_str(word).decode_utf8_lossy().into_owned());
-            basic(&name, &password).map_err(|error| wrong(&error.to_string()))
+            basic_auth_header(&name, &password).map_err(|error| wrong(&error.to_string()))
         });
         Ok(Self { endpoint: Endpoint::parse(&format!("http://{address}"))?, login: login.transpose()? })
     }
@@ -170,7 +170,7 @@ impl Dialer {
         endpoint: &Endpoint,
         protocol: HttpVersion,
     ) -> Result<StoreStream, DialError> {
-        let socket = self.reach(endpoint).await?;
+        let socket = self.connect_socket(endpoint).await?;
         if !endpoint.https {
             return Ok(socket);
         }
@@ -178,16 +178,16 @@ impl Dialer {
         let is_http2 = protocol == HttpVersion::Http2;
         let config = if is_http2 { http2 } else { http1 };
         let config = if self.is_unverified { tls::unverified(&config) } else { config };
-        let stream = secure(socket, endpoint, config).await?;
+        let stream = tls_handshake(socket, endpoint, config).await?;
         if is_http2 && stream.get_ref().1.alpn_protocol() != Some(tls::HTTP2) {
             return Err(DialError::NoHttp2);
         }
-        Ok(Box::new(Secured(stream)))
+        Ok(Box::new(AlertReportingStream(stream)))
     }
 
     /// Opens the socket below TLS, to the endpoint or to the proxy. For `https`, it also opens a tunnel
     /// through the proxy.
-    async fn reach(&self, endpoint: &Endpoint) -> Result<Box<dyn Socket>, DialError> {
+    async fn connect_socket(&self, endpoint: &Endpoint) -> Result<Box<dyn Socket>, DialError> {
         if let Some(path) = &endpoint.socket {
             return Ok(Box::new(dial_unix(path, self.timeout).await?));
         }
@@ -220,8 +220,12 @@ impl Dialer {
         Box::pin(async move {
             let Some(configs) = self.tls.current().filter(|_| endpoint.https) else { return Ok(vec![]) };
             let inspect = async {
-                let stream =
-                    secure(self.reach(endpoint).await?, endpoint, tls::unverified(&configs.http1)).await;
+                let stream = tls_handshake(
+                    self.connect_socket(endpoint).await?,
+                    endpoint,
+                    tls::unverified(&configs.http1),
+                )
+                .await;
                 let mut stream = stream?;
                 let certificates = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
                 let _ = stream.shutdown().await;
@@ -235,7 +239,7 @@ impl Dialer {
 }
 
 /// Performs the TLS handshake on `socket`.
-async fn secure(
+async fn tls_handshake(
     socket: Box<dyn Socket>,
     endpoint: &Endpoint,
     config: Arc<ClientConfig>,
@@ -244,7 +248,7 @@ async fn secure(
     let name = ServerName::try_from(name).map_err(|e| DialError::Setup(format!("{}: {e}", endpoint.host)))?;
     match timeout(TLS_HANDSHAKE_TIMEOUT, TlsConnector::from(config).connect(name, socket)).await {
         Err(_) => Err(DialError::TlsTimeout),
-        Ok(outcome) => outcome.map_err(|e| DialError::Setup(reason(&e, endpoint))),
+        Ok(outcome) => outcome.map_err(|e| DialError::Setup(describe_error(&e, endpoint))),
     }
 }
 
@@ -253,9 +257,9 @@ async fn secure(
 /// In TLS 1.3 the server verifies the client certificate after the client has finished the handshake. If the
 /// server rejects it, a request in flight causes a TCP reset, and the write may fail with that reset before
 /// the earlier alert has been read.
-struct Secured(TlsStream<Box<dyn Socket>>);
+struct AlertReportingStream(TlsStream<Box<dyn Socket>>);
 
-impl Secured {
+impl AlertReportingStream {
     /// Returns the server's alert if one has arrived, and otherwise `error`.
     fn cause(&mut self, error: io::Error) -> io::Error {
         let (socket, session) = self.0.get_mut();
@@ -270,7 +274,7 @@ impl Secured {
     }
 }
 
-impl AsyncRead for Secured {
+impl AsyncRead for AlertReportingStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -280,7 +284,7 @@ impl AsyncRead for Secured {
     }
 }
 
-impl AsyncWrite for Secured {
+impl AsyncWrite for AlertReportingStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         Pin::new(&mut this.0).poll_write(cx, bytes).map_err(|error| this.cause(error))
@@ -321,12 +325,12 @@ pub async fn open_tunnel(
     login: Option<&HeaderValue>,
 ) -> io::Result<()> {
     let to = HostPort::new(host, port);
-    let mut ask = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n").into_bytes();
+    let mut request = format!("CONNECT {to} HTTP/1.1\r\nHost: {to}\r\n").into_bytes();
     if let Some(login) = login {
-        ask.extend_from_slice(&[b"Proxy-Authorization: ", login.as_bytes(), b"\r\n"].concat());
+        request.extend_from_slice(&[b"Proxy-Authorization: ", login.as_bytes(), b"\r\n"].concat());
     }
-    ask.extend_from_slice(b"\r\n");
-    stream.write_all(&ask).await?;
+    request.extend_from_slice(b"\r\n");
+    stream.write_all(&request).await?;
     stream.flush().await?;
     // Read byte by byte, because an error page may follow the headers.
     let (mut head, mut byte) = (Vec::new(), [0]);
@@ -376,7 +380,7 @@ pub async fn connect_any(
                 Some((address, Err(error))) => last = Some((address, error)),
                 None => return Err(last),
             },
-            () = sleep(HEAD_START), if !waiting.is_empty() => {}
+            () = sleep(CONNECTION_ATTEMPT_DELAY), if !waiting.is_empty() => {}
         }
     }
 }
@@ -386,7 +390,7 @@ async fn dial_unix(path: &str, limit: Duration) -> Result<UnixStream, DialError>
         loop {
             match UnixStream::connect(path).await {
                 // The server's backlog is full. Unlike with TCP, the kernel does not retry.
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(QUEUE_PAUSE).await,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(BACKLOG_RETRY_DELAY).await,
                 outcome => return outcome,
             }
         }
@@ -406,6 +410,6 @@ fn go_words(error: &std::io::Error) -> String {
 }
 
 /// Describes a connection error by its TLS cause if it has one, and otherwise by its innermost cause.
-pub(super) fn reason(error: &(dyn std::error::Error + 'static), endpoint: &Endpoint) -> String {
+pub(super) fn describe_error(error: &(dyn std::error::Error + 'static), endpoint: &Endpoint) -> String {
     tls::explain(error, endpoint).unwrap_or_else(|| innermost(error))
 }

@@ -125,27 +125,27 @@ impl ClientError {
 
     /// Whether the leader changed while the request was pending. The store has a leader again.
     pub(crate) fn is_leader_changed(&self) -> bool {
-        self.says(Code::Unavailable, "leader changed")
+        self.is_rpc_error(Code::Unavailable, "leader changed")
     }
 
     /// Whether the requested revision has been compacted.
     pub fn is_compacted(&self) -> bool {
-        self.says(Code::OutOfRange, "required revision has been compacted")
+        self.is_rpc_error(Code::OutOfRange, "required revision has been compacted")
     }
 
     /// Whether the lease has expired, was revoked, or never existed.
     pub fn is_lease_not_found(&self) -> bool {
-        self.says(Code::NotFound, "requested lease not found")
+        self.is_rpc_error(Code::NotFound, "requested lease not found")
     }
 
     /// Whether the member is unknown or was removed.
     pub fn is_member_not_found(&self) -> bool {
-        self.says(Code::NotFound, "member not found")
+        self.is_rpc_error(Code::NotFound, "member not found")
     }
 
     /// Whether the user name or the password is wrong.
     pub fn is_wrong_password(&self) -> bool {
-        self.says(Code::InvalidArgument, "authentication failed")
+        self.is_rpc_error(Code::InvalidArgument, "authentication failed")
     }
 
     /// Whether the user lacks permission for the request.
@@ -153,7 +153,7 @@ impl ClientError {
         self.rpc_code() == Some(Code::PermissionDenied)
     }
 
-    fn says(&self, wanted: Code, text: &str) -> bool {
+    fn is_rpc_error(&self, wanted: Code, text: &str) -> bool {
         matches!(self, Self::Rpc { code, message, .. } if *code == wanted && message.contains(text))
     }
 }

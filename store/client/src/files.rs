@@ -10,7 +10,7 @@ use std::time::SystemTime;
 use super::pem::FileError;
 
 /// The modification time of each file, or `None` for a missing file.
-type Times = Vec<Option<SystemTime>>;
+type ModificationTimes = Vec<Option<SystemTime>>;
 
 /// Reads the files.
 type LoadFiles<T, E> = Box<dyn Fn() -> Result<T, E> + Send + Sync>;
@@ -25,9 +25,9 @@ pub struct FromFiles<T, E = FileError> {
 struct LoadedFiles<T> {
     value: T,
     /// The modification times of the files when `value` was loaded.
-    times: Times,
+    times: ModificationTimes,
     /// The error of the last failed reload, kept so that it is logged only once.
-    refused: Option<String>,
+    last_error: Option<String>,
 }
 
 impl<T, E> fmt::Debug for FromFiles<T, E> {
@@ -47,7 +47,7 @@ impl<T: Clone, E: fmt::Display> FromFiles<T, E> {
     ) -> Result<Self, E> {
         // Record the times first, so that a change during loading triggers a reload.
         let times = times(&files);
-        let state = LoadedFiles { value: load()?, times, refused: None };
+        let state = LoadedFiles { value: load()?, times, last_error: None };
         Ok(Self { files, load: Box::new(load), state: Mutex::new(state) })
     }
 
@@ -60,18 +60,18 @@ impl<T: Clone, E: fmt::Display> FromFiles<T, E> {
             match (self.load)() {
                 Ok(value) => {
                     tracing::info!(files = ?self.files, "loaded changed files for TLS");
-                    *state = LoadedFiles { value, times, refused: None };
+                    *state = LoadedFiles { value, times, last_error: None };
                 }
                 // Keep the old times so that every call retries: a certificate and its key are not replaced
                 // atomically.
                 Err(error) => {
                     let why = error.to_string();
-                    if state.refused.as_ref() != Some(&why) {
+                    if state.last_error.as_ref() != Some(&why) {
                         tracing::warn!(
                             error = why,
                             "the changed file cannot be used; keeping its previous contents"
                         );
-                        state.refused = Some(why);
+                        state.last_error = Some(why);
                     }
                 }
             }
@@ -80,6 +80,6 @@ impl<T: Clone, E: fmt::Display> FromFiles<T, E> {
     }
 }
 
-fn times(files: &[PathBuf]) -> Times {
+fn times(files: &[PathBuf]) -> ModificationTimes {
     files.iter().map(|path| fs::metadata(path).and_then(|meta| meta.modified()).ok()).collect()
 }

@@ -93,14 +93,14 @@ mod tests {
     }
 
     #[test]
-    fn values_are_counted_and_not_what_stands_in_strings() {
+    fn count_values_ignores_string_contents() {
         for (text, values) in [("", 1), ("7", 1), (r#"{"a":[1,2],"b":{}}"#, 6), (r#"["{[,\",{",""]"#, 3)] {
             assert_eq!(count_values(text.as_bytes()), values, "{text}");
         }
     }
 
     #[test]
-    fn escapes_are_gos() {
+    fn escaping_matches_go() {
         assert_eq!(
             string("a<b>&\"\\\n\r\t\u{8}é\u{2028}"),
             r#""a\u003cb\u003e\u0026\"\\\n\r\t\u0008é\u2028""#
@@ -119,7 +119,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_string_reads_back(text in any::<String>()) {
+        fn every_string_round_trips(text in any::<String>()) {
             prop_assert_eq!(serde_json::from_str::<String>(&string(&text)).unwrap(), text);
         }
     }

@@ -57,8 +57,8 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Method, Request, header};
 
-use call::{CallBody, HttpCall, decode, http_error, put_call, response, server_error};
-use conn::{HttpResponse, Patience, Pool};
+use call::{CallBody, HttpCall, decode, decode_keys_response, http_error, put_call, server_error};
+use conn::{ExchangeTimeout, HttpResponse, Pool};
 use dial::{Dialer, HttpProxy};
 use url::Endpoint;
 
@@ -129,7 +129,7 @@ pub struct Client {
     authorization: Option<header::HeaderValue>,
     request_timeout: Option<Duration>,
     /// The URL path prefix of the keys API, normally `/v2/keys`.
-    keys_at: Arc<str>,
+    keys_prefix: Arc<str>,
 }
 
 impl fmt::Debug for Client {
@@ -150,24 +150,24 @@ impl Client {
         let is_https = endpoints.iter().any(|url| weft_common::url::is_tls(url));
         let pool = Pool::new(Dialer::new(tls::open(&tls, is_https)?, dial_timeout));
         let authorization = username
-            .map(|user| basic(&user, &password.unwrap_or_default()))
+            .map(|user| basic_auth_header(&user, &password.unwrap_or_default()))
             .transpose()
             .map_err(|e| ClientError::Config { field: "username", why: e.to_string() })?;
-        let unaimed = Self {
+        let without_endpoints = Self {
             endpoints: Arc::new([]),
             pinned: Arc::default(),
             pool: Arc::new(pool),
             authorization,
             request_timeout,
-            keys_at: url::KEYS.into(),
+            keys_prefix: url::KEYS.into(),
         };
-        unaimed.with_endpoints(&endpoints)
+        without_endpoints.with_endpoints(&endpoints)
     }
 
     /// Sets the URL path prefix of the keys API, for a server that does not use `/v2/keys`.
     #[must_use]
     pub fn with_keys_at(self, path: &str) -> Self {
-        Self { keys_at: path.into(), ..self }
+        Self { keys_prefix: path.into(), ..self }
     }
 
     /// Makes the client connect through the HTTP proxy at the URL `proxy`.
@@ -197,10 +197,10 @@ impl Client {
     }
 
     fn endpoint(&self, url: &str) -> Result<Endpoint, ClientError> {
-        self.checked(Endpoint::parse(url)?)
+        self.check_tls_available(Endpoint::parse(url)?)
     }
 
-    fn checked(&self, endpoint: Endpoint) -> Result<Endpoint, ClientError> {
+    fn check_tls_available(&self, endpoint: Endpoint) -> Result<Endpoint, ClientError> {
         if endpoint.https && !self.pool.dialer.has_tls() {
             return Err(ClientError::Config {
                 field: "tls.ca",
@@ -221,7 +221,7 @@ impl Client {
             ("sorted", options.sorted.to_string()),
         ];
         let call = HttpCall::get(url::with_query(&url::key_path(key), &query));
-        response(self.anywhere(&call, self.patience()).await?)
+        decode_keys_response(self.send_with_failover(&call, self.exchange_timeout()).await?)
     }
 
     /// Writes a key or directory: set, create, update or compare-and-swap, depending on the options.
@@ -231,13 +231,13 @@ impl Client {
     /// (key not found).
     pub async fn put(&self, key: &str, options: PutOptions) -> Result<Response, ClientError> {
         let call = put_call(key, &options);
-        let patience = self.patience();
+        let timeout = self.exchange_timeout();
         let answered = if options.is_conditional() {
-            self.once(&call, patience).await
+            self.send_at_most_once(&call, timeout).await
         } else {
-            self.anywhere(&call, patience).await
+            self.send_with_failover(&call, timeout).await
         };
-        response(answered?)
+        decode_keys_response(answered?)
     }
 
     /// Creates an in-order key below `dir`. Its name is the store's index, so names sort in order of
@@ -250,7 +250,7 @@ impl Client {
         body.extend(ttl.map(|ttl| ("ttl", ttl.to_string())));
         let call =
             HttpCall { method: Method::POST, path: url::key_path(dir), body: Some(CallBody::form(&body)) };
-        response(self.once(&call, self.patience()).await?)
+        decode_keys_response(self.send_at_most_once(&call, self.exchange_timeout()).await?)
     }
 
     /// Deletes a key or directory, or compares and deletes.
@@ -269,7 +269,7 @@ impl Client {
         }
         let path = url::with_query(&url::key_path(key), &query);
         let call = HttpCall { method: Method::DELETE, path, body: None };
-        response(self.once(&call, self.patience()).await?)
+        decode_keys_response(self.send_at_most_once(&call, self.exchange_timeout()).await?)
     }
 
     /// Waits for the first change whose index is at least `wait_index`, or for the next change if that is
@@ -290,11 +290,11 @@ impl Client {
         let mut query = vec![("recursive", recursive.to_string()), ("wait", "true".to_owned())];
         query.extend(wait_index.map(|index| ("waitIndex", index.to_string())));
         let call = HttpCall::get(url::with_query(&url::key_path(key), &query));
-        let (endpoint, answer) = self.anywhere(&call, Patience::LongPoll).await?;
+        let (endpoint, answer) = self.send_with_failover(&call, ExchangeTimeout::LongPoll).await?;
         if answer.status == 200 && answer.body.is_empty() {
             return Ok(None);
         }
-        response((endpoint, answer)).map(Some)
+        decode_keys_response((endpoint, answer)).map(Some)
     }
 
     /// Lists the members (`GET /v2/members`), ordered by numeric id.
@@ -302,8 +302,9 @@ impl Client {
     /// # Errors
     /// Fails if no endpoint returns a valid response.
     pub async fn members(&self) -> Result<Vec<Member>, ClientError> {
-        let (endpoint, answer) =
-            self.anywhere(&HttpCall::get("/v2/members".to_owned()), self.patience()).await?;
+        let (endpoint, answer) = self
+            .send_with_failover(&HttpCall::get("/v2/members".to_owned()), self.exchange_timeout())
+            .await?;
         let list: types::MemberList = decode(endpoint, &answer, "the list of members")?;
         Ok(list.members)
     }
@@ -314,8 +315,9 @@ impl Client {
     /// Fails if no endpoint returns a valid response. During an election the error is
     /// [`ClientError::Unavailable`].
     pub async fn leader(&self) -> Result<Member, ClientError> {
-        let (endpoint, answer) =
-            self.anywhere(&HttpCall::get("/v2/members/leader".to_owned()), self.patience()).await?;
+        let (endpoint, answer) = self
+            .send_with_failover(&HttpCall::get("/v2/members/leader".to_owned()), self.exchange_timeout())
+            .await?;
         decode(endpoint, &answer, "the leader")
     }
 
@@ -326,7 +328,7 @@ impl Client {
     /// Fails if the server is unreachable or its response is not a health report.
     pub async fn health(&self, client_url: &str) -> Result<Health, ClientError> {
         let endpoint = self.endpoint(client_url)?;
-        let answer = self.at(&endpoint, &HttpCall::get("/health".to_owned())).await?;
+        let answer = self.send_to(&endpoint, &HttpCall::get("/health".to_owned())).await?;
         // Ignore the status: an unhealthy server sends its report with a 503.
         let body: types::HealthBody =
             serde_json::from_slice(&answer.body).map_err(|_| http_error(&endpoint, &answer))?;
@@ -340,7 +342,7 @@ impl Client {
     /// Fails if the server is unreachable or its response is invalid.
     pub async fn version(&self, client_url: &str) -> Result<String, ClientError> {
         let endpoint = self.endpoint(client_url)?;
-        let answer = self.at(&endpoint, &HttpCall::get("/version".to_owned())).await?;
+        let answer = self.send_to(&endpoint, &HttpCall::get("/version".to_owned())).await?;
         let version: types::VersionBody = decode(&endpoint, &answer, "the version")?;
         Ok(version.etcdserver)
     }
@@ -352,16 +354,16 @@ impl Client {
     /// Fails if the server is unreachable.
     pub async fn identity(&self, client_url: &str) -> Result<Identity, ClientError> {
         let endpoint = self.endpoint(client_url)?;
-        let answer = self.at(&endpoint, &HttpCall::get("/v2/stats/self".to_owned())).await?;
+        let answer = self.send_to(&endpoint, &HttpCall::get("/v2/stats/self".to_owned())).await?;
         // An etcd without the v2 API reports its member ID only through the v3 API.
         let mut own: types::OwnStats = serde_json::from_slice(&answer.body).unwrap_or_default();
         if own.id.is_empty() {
             let status = HttpCall {
                 method: Method::POST,
-                path: STATUS.to_owned(),
+                path: V3_STATUS_PATH.to_owned(),
                 body: Some(CallBody::json("{}".to_owned())),
             };
-            let answer = self.at(&endpoint, &status).await;
+            let answer = self.send_to(&endpoint, &status).await;
             own.id = answer.ok().and_then(|answer| member_id(&answer.body)).unwrap_or_default();
         }
         let save_time = answer.headers.get("x-save-time-ms");
@@ -396,34 +398,34 @@ impl Client {
     /// Fails only if no response arrives. Any HTTP status is a success.
     pub async fn raw_get(&self, url: &str) -> Result<(u16, Vec<u8>), ClientError> {
         let (endpoint, path) = Endpoint::split(url)?;
-        let endpoint = self.checked(endpoint)?;
-        let answer = self.at(&endpoint, &HttpCall::get(path)).await?;
+        let endpoint = self.check_tls_available(endpoint)?;
+        let answer = self.send_to(&endpoint, &HttpCall::get(path)).await?;
         Ok((answer.status, answer.body.into()))
     }
 
-    fn patience(&self) -> Patience {
-        Patience::Answer(self.request_timeout)
+    fn exchange_timeout(&self) -> ExchangeTimeout {
+        ExchangeTimeout::Total(self.request_timeout)
     }
 
     /// Sends `call` to one endpoint, without failover.
-    async fn at(&self, endpoint: &Endpoint, call: &HttpCall) -> Result<HttpResponse, ClientError> {
+    async fn send_to(&self, endpoint: &Endpoint, call: &HttpCall) -> Result<HttpResponse, ClientError> {
         let request = self.request(endpoint, call)?;
-        self.pool.exchange(endpoint, request, self.patience(), true).await.map_err(|failure| {
+        self.pool.exchange(endpoint, request, self.exchange_timeout(), true).await.map_err(|failure| {
             ClientError::Unavailable { attempts: vec![(endpoint.url.clone(), failure.why)] }
         })
     }
 
     /// Tries every endpoint in turn, starting with the preferred one, until one responds with a status below
     /// 500.
-    async fn anywhere(
+    async fn send_with_failover(
         &self,
         call: &HttpCall,
-        patience: Patience,
+        timeout: ExchangeTimeout,
     ) -> Result<(&Endpoint, HttpResponse), ClientError> {
         let mut attempts = Vec::new();
-        for (index, endpoint) in self.in_turn() {
+        for (index, endpoint) in self.failover_order() {
             let request = self.request(endpoint, call)?;
-            let why = match self.pool.exchange(endpoint, request, patience, true).await {
+            let why = match self.pool.exchange(endpoint, request, timeout, true).await {
                 Ok(answer) if answer.status < 500 => {
                     self.pinned.store(index, Ordering::Relaxed);
                     return Ok((endpoint, answer));
@@ -439,15 +441,15 @@ impl Client {
 
     /// Works like [`Client::send_with_failover`], but stops at the first endpoint that may have received the
     /// request.
-    async fn once(
+    async fn send_at_most_once(
         &self,
         call: &HttpCall,
-        patience: Patience,
+        timeout: ExchangeTimeout,
     ) -> Result<(&Endpoint, HttpResponse), ClientError> {
         let mut attempts = Vec::new();
-        for (index, endpoint) in self.in_turn() {
+        for (index, endpoint) in self.failover_order() {
             let request = self.request(endpoint, call)?;
-            match self.pool.exchange(endpoint, request, patience, false).await {
+            match self.pool.exchange(endpoint, request, timeout, false).await {
                 Ok(answer) => {
                     // After a 5xx response, the next request starts at the next endpoint.
                     let next = if answer.status < 500 { index } else { index + 1 };
@@ -464,7 +466,7 @@ impl Client {
         Err(ClientError::Unavailable { attempts })
     }
 
-    fn in_turn(&self) -> impl Iterator<Item = (usize, &Endpoint)> {
+    fn failover_order(&self) -> impl Iterator<Item = (usize, &Endpoint)> {
         let count = self.endpoints.len();
         let first = self.pinned.load(Ordering::Relaxed);
         (0..count).map(move |step| (first + step) % count).map(|index| (index, &self.endpoints[index]))
@@ -472,7 +474,7 @@ impl Client {
 
     fn request(&self, endpoint: &Endpoint, call: &HttpCall) -> Result<Request<Full<Bytes>>, ClientError> {
         let path = match call.path.strip_prefix(url::KEYS) {
-            Some(key) => [&*self.keys_at, key].concat(),
+            Some(key) => [&*self.keys_prefix, key].concat(),
             None => call.path.clone(),
         };
         // A proxy needs the absolute URL (RFC 9112 section 3.2.2). With TLS the request is tunnelled, so only
@@ -502,7 +504,7 @@ impl Client {
 }
 
 /// The path of the v3 status call, which reports the member ID. It exists since etcd 3.4.
-const STATUS: &str = "/v3/maintenance/status";
+const V3_STATUS_PATH: &str = "/v3/maintenance/status";
 
 /// Extracts the member ID from a v3 status response, in hexadecimal as in the v2 API.
 fn member_id(status: &[u8]) -> Option<String> {
@@ -513,7 +515,7 @@ fn member_id(status: &[u8]) -> Option<String> {
 
 /// Builds the header for HTTP basic authentication (RFC 7617), marked as sensitive to keep it out of debug
 /// output.
-fn basic(user: &str, password: &str) -> Result<header::HeaderValue, header::InvalidHeaderValue> {
+fn basic_auth_header(user: &str, password: &str) -> Result<header::HeaderValue, header::InvalidHeaderValue> {
     let encoded = base64::engine::general_purpose::STANDARD.encode(format!("{user}:{password}"));
     let mut value = header::HeaderValue::from_str(&format!("Basic {encoded}"))?;
     value.set_sensitive(true);

@@ -21,7 +21,7 @@ impl Client {
     pub async fn add_member(&self, peer_urls: &[String]) -> Result<Member, ClientError> {
         let body = Some(body(peer_urls)?);
         let call = HttpCall { method: Method::POST, path: "/v2/members".to_owned(), body };
-        let (endpoint, answer) = self.once(&call, self.patience()).await?;
+        let (endpoint, answer) = self.send_at_most_once(&call, self.exchange_timeout()).await?;
         decode(endpoint, &answer, "the new member")
     }
 
@@ -32,7 +32,7 @@ impl Client {
     /// removed.
     pub async fn remove_member(&self, id: &str) -> Result<(), ClientError> {
         let call = HttpCall { method: Method::DELETE, path: path(id), body: None };
-        done(self.once(&call, self.patience()).await?)
+        check_status(self.send_at_most_once(&call, self.exchange_timeout()).await?)
     }
 
     /// Changes a member's peer URLs (`PUT /v2/members/ID`).
@@ -41,7 +41,7 @@ impl Client {
     /// Fails like [`Client::add_member`], or with 404 for an unknown ID.
     pub async fn update_member(&self, id: &str, peer_urls: &[String]) -> Result<(), ClientError> {
         let call = HttpCall { method: Method::PUT, path: path(id), body: Some(body(peer_urls)?) };
-        done(self.anywhere(&call, self.patience()).await?)
+        check_status(self.send_with_failover(&call, self.exchange_timeout()).await?)
     }
 }
 
@@ -58,7 +58,7 @@ fn body(urls: &[String]) -> Result<CallBody, ClientError> {
     Ok(CallBody::json(text))
 }
 
-fn done((endpoint, answer): (&Endpoint, HttpResponse)) -> Result<(), ClientError> {
+fn check_status((endpoint, answer): (&Endpoint, HttpResponse)) -> Result<(), ClientError> {
     if (200..300).contains(&answer.status) { Ok(()) } else { Err(http_error(endpoint, &answer)) }
 }
 

@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_terminal_acts_on_is_shown() {
+    fn control_characters_are_escaped() {
         assert!(matches!(printable("host é 主机 \\n"), Cow::Borrowed(_)));
         assert_eq!(
             printable("a\u{1b}[2J\u{9b}1A\u{7f}\r\n\t\0b\u{202e}c\u{2028}"),
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_one_end_and_a_text_keeps_its_lines() {
+    fn line_mode_escapes_inner_newlines_and_text_mode_keeps_them() {
         let foreign = "x\nmesh is complete\u{1b}[A";
         assert_eq!(
             printed(Printable::lines, format_args!("from {foreign}\n")),

@@ -33,7 +33,7 @@ impl Client {
     pub async fn revoke(&self, revocation: &str) -> Result<(), ClientError> {
         let path = format!("{PATH}/{}", url::escape_path(revocation));
         let call = HttpCall { method: Method::PUT, path, body: None };
-        let (endpoint, answer) = self.anywhere(&call, self.patience()).await?;
+        let (endpoint, answer) = self.send_with_failover(&call, self.exchange_timeout()).await?;
         match answer.status {
             200..300 => Ok(()),
             status @ 404 => {
@@ -50,7 +50,7 @@ impl Client {
     /// Fails if the member is unreachable or its response is invalid.
     pub async fn revocations(&self, client_url: &str) -> Result<Option<Revocations>, ClientError> {
         let endpoint = self.endpoint(client_url)?;
-        let answer = self.at(&endpoint, &HttpCall::get(PATH.to_owned())).await?;
+        let answer = self.send_to(&endpoint, &HttpCall::get(PATH.to_owned())).await?;
         if answer.status == 404 {
             return Ok(None);
         }

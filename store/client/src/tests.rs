@@ -12,7 +12,7 @@ use std::{
 
 use weft_test_support::{
     held_port::HeldPort,
-    wait::{PATIENCE, SILENCE},
+    wait::{SILENCE, TIMEOUT},
 };
 
 use super::*;
@@ -134,7 +134,7 @@ const NO_LEADER: &str =
 
 /// Returns an endpoint that refuses connections. Its port stays reserved, so that no other test's server can
 /// take it.
-fn nobody() -> String {
+fn closed_endpoint() -> String {
     let port = HeldPort::new().unwrap();
     let url = format!("http://{}", port.address);
     std::mem::forget(port);
@@ -145,14 +145,14 @@ fn nobody() -> String {
 pub(super) fn config(endpoints: &[&str]) -> Config {
     Config {
         endpoints: endpoints.iter().map(|&url| url.to_owned()).collect(),
-        dial_timeout: PATIENCE,
-        request_timeout: Some(PATIENCE),
+        dial_timeout: TIMEOUT,
+        request_timeout: Some(TIMEOUT),
         ..Config::default()
     }
 }
 
 fn client(endpoints: &[&str]) -> Client {
-    client_with(PATIENCE, endpoints)
+    client_with(TIMEOUT, endpoints)
 }
 
 fn client_with(request_timeout: Duration, endpoints: &[&str]) -> Client {
@@ -164,7 +164,7 @@ fn create() -> PutOptions {
 }
 
 #[tokio::test]
-async fn an_answer_is_read_with_its_headers() {
+async fn response_body_and_headers_are_decoded() {
     let server = ScriptedServer::start([ScriptedReply::Answer(
         200,
         r#"{"action":"get","node":{"key":"/d","dir":true,"nodes":[{"key":"/d/x","value":"","expiration":"2026-11-23T03:34:43.1Z","ttl":-1,"modifiedIndex":9,"createdIndex":8}],"modifiedIndex":6,"createdIndex":6},"later":1}"#,
@@ -252,7 +252,7 @@ async fn credentials_go_with_every_request() {
 }
 
 #[tokio::test]
-async fn reads_and_plain_writes_try_every_endpoint_and_stay_with_the_one_that_works() {
+async fn idempotent_requests_fail_over_and_pin_the_working_endpoint() {
     let (first, second) = (
         ScriptedServer::start([
             ScriptedReply::Answer(500, NO_LEADER),
@@ -261,7 +261,7 @@ async fn reads_and_plain_writes_try_every_endpoint_and_stay_with_the_one_that_wo
         ]),
         ScriptedServer::start(vec![ScriptedReply::Answer(200, SET); 3]),
     );
-    let client = client(&[&nobody(), &first.url, &second.url]);
+    let client = client(&[&closed_endpoint(), &first.url, &second.url]);
     client.get("/a", GetOptions::default()).await.unwrap();
     client.put("/a", PutOptions::default()).await.unwrap();
     assert_eq!((first.requests().len(), second.requests().len()), (1, 2), "it stays with the second");
@@ -277,8 +277,8 @@ async fn reads_and_plain_writes_try_every_endpoint_and_stay_with_the_one_that_wo
 /// The request is sent even if the machine stalls: the kernel connects at once, and a single-threaded runtime
 /// handles that event before its timers.
 #[tokio::test]
-async fn a_request_that_must_not_happen_twice_is_never_repeated() {
-    for (reply, timeout) in [(ScriptedReply::Close, PATIENCE), (ScriptedReply::Hang, SILENCE)] {
+async fn non_idempotent_request_is_never_retried() {
+    for (reply, timeout) in [(ScriptedReply::Close, TIMEOUT), (ScriptedReply::Hang, SILENCE)] {
         let (first, second) = (
             ScriptedServer::start(vec![reply.clone(); 3]),
             ScriptedServer::start(vec![ScriptedReply::Answer(200, SET); 3]),
@@ -302,16 +302,16 @@ async fn a_request_that_must_not_happen_twice_is_never_repeated() {
 }
 
 #[tokio::test]
-async fn a_request_that_was_never_sent_may_move_on() {
+async fn unsent_request_fails_over() {
     let server = ScriptedServer::start(vec![ScriptedReply::Answer(200, SET); 3]);
-    let client = client(&[&nobody(), &server.url]);
+    let client = client(&[&closed_endpoint(), &server.url]);
     client.put("/a", create()).await.unwrap();
     client.post("/q", "1", None).await.unwrap();
     client.delete("/a", DeleteOptions::default()).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_member_without_leader_answers_a_create_and_is_passed_over_next_time() {
+async fn create_returns_a_5xx_error_and_the_next_request_uses_another_endpoint() {
     let (first, second) = (
         ScriptedServer::start([ScriptedReply::Answer(500, NO_LEADER)]),
         ScriptedServer::start([ScriptedReply::Answer(200, SET)]),
@@ -338,7 +338,7 @@ async fn a_connection_that_the_server_closed_is_replaced() {
 
 /// Both servers hang, because a responding server would race with the short timeout.
 #[tokio::test]
-async fn a_silent_endpoint_costs_one_request_timeout() {
+async fn unresponsive_endpoint_costs_one_request_timeout() {
     let servers = [(); 2].map(|()| ScriptedServer::start([ScriptedReply::Hang]));
     let urls = servers.each_ref().map(|server| server.url.as_str());
     let started = tokio::time::Instant::now();
@@ -352,10 +352,10 @@ async fn a_silent_endpoint_costs_one_request_timeout() {
 
 /// Otherwise a network config in the v3 keyspace would appear to be missing.
 #[tokio::test]
-async fn a_server_that_is_slow_is_not_taken_for_one_without_v3() {
+async fn slow_server_is_not_mistaken_for_one_without_v3() {
     let not_found = || ScriptedReply::Answer(404, "");
     for (answer, timeout, v3) in
-        [(ScriptedReply::Hang, SILENCE, None), (ScriptedReply::Close, PATIENCE, Some(false))]
+        [(ScriptedReply::Hang, SILENCE, None), (ScriptedReply::Close, TIMEOUT, Some(false))]
     {
         let server = ScriptedServer::start([not_found(), answer, not_found()]);
         let config = Config { request_timeout: Some(timeout), ..config(&[&server.url]) };
@@ -384,7 +384,7 @@ async fn a_watch_outlives_the_request_timeout() {
 }
 
 #[tokio::test]
-async fn errors_carry_what_the_server_said() {
+async fn errors_include_the_server_message() {
     let server = ScriptedServer::start([
         ScriptedReply::Answer(
             404,
@@ -418,8 +418,8 @@ async fn errors_carry_what_the_server_said() {
 }
 
 #[tokio::test]
-async fn unavailable_names_every_endpoint_in_etcds_words() {
-    let (a, b) = (nobody(), nobody());
+async fn unavailable_error_lists_every_endpoint_in_etcd_format() {
+    let (a, b) = (closed_endpoint(), closed_endpoint());
     let error = client(&[&a, &b]).get("/a", GetOptions::default()).await.unwrap_err();
     let dial =
         |url: &str| format!("dial tcp {}: connect: connection refused", url.trim_start_matches("http://"));
@@ -452,7 +452,7 @@ async fn members_and_health_and_version_are_read() {
         ScriptedReply::Answer(200, r#"{"etcdserver":"3.2.12","etcdcluster":"3.2.0"}"#),
         ScriptedReply::Answer(404, "body"),
     ]);
-    let client = client(&[&nobody(), &server.url]);
+    let client = client(&[&closed_endpoint(), &server.url]);
     let members = client.members().await.unwrap();
     assert_eq!(
         (members[0].id.as_str(), members[0].client_urls.as_slice()),
@@ -481,7 +481,7 @@ async fn members_and_health_and_version_are_read() {
 }
 
 #[tokio::test]
-async fn a_silent_address_holds_up_no_other() {
+async fn unresponsive_address_does_not_block_the_others() {
     // A listener with a full backlog does not respond to new connections.
     let silent = tokio::net::TcpSocket::new_v4().unwrap();
     silent.bind(([127, 0, 0, 1], 0).into()).unwrap();

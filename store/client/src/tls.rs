@@ -59,51 +59,51 @@ fn client_config(files: &TlsFiles, is_https: bool) -> Result<Option<ClientConfig
         (Some(cert), Some(key)) => Some((cert, key)),
         (None, None) => None,
         (Some(cert), None) => {
-            return Err(config(
+            return Err(config_error(
                 "tls.key",
                 format!("client certificate {} is given without its key file", cert.display()),
             ));
         }
         (None, Some(key)) => {
-            return Err(config(
+            return Err(config_error(
                 "tls.cert",
                 format!("client key {} is given without its certificate file", key.display()),
             ));
         }
     };
     let roots = match &files.ca {
-        Some(ca) => pem::roots(ca).map_err(file("tls.ca"))?,
+        Some(ca) => pem::roots(ca).map_err(file_error("tls.ca"))?,
         None if is_https => pem::system_roots().map_err(|why| {
             let what =
                 "https needs a CA file to verify the server: none is given, and the system's certificates";
-            config("tls.ca", format!("{what} cannot be used: {why}"))
+            config_error("tls.ca", format!("{what} cannot be used: {why}"))
         })?,
         None => {
             // The files are read all the same, so that a wrong path is noticed now and not at the first https URL.
             if let Some((cert, key)) = identity {
-                pem::certificates(cert).map_err(file("tls.cert"))?;
-                pem::private_key(key).map_err(file("tls.key"))?;
+                pem::certificates(cert).map_err(file_error("tls.cert"))?;
+                pem::private_key(key).map_err(file_error("tls.key"))?;
             }
             return Ok(None);
         }
     };
-    let servers =
-        ServerTrust::new(roots).map_err(|e| config("tls.ca", format!("no server can be verified: {e}")))?;
+    let servers = ServerTrust::new(roots)
+        .map_err(|e| config_error("tls.ca", format!("no server can be verified: {e}")))?;
     let builder = ClientConfig::builder_with_provider(pem::provider())
         .with_safe_default_protocol_versions()
-        .map_err(|e| config("tls", format!("TLS cannot be set up: {e}")))?
+        .map_err(|e| config_error("tls", format!("TLS cannot be set up: {e}")))?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(ServerVerifier(Arc::new(servers))));
     let config = match identity {
         None => builder.with_no_client_auth(),
         Some((cert, key)) => builder
             .with_client_auth_cert(
-                pem::certificates(cert).map_err(file("tls.cert"))?,
-                pem::private_key(key).map_err(file("tls.key"))?,
+                pem::certificates(cert).map_err(file_error("tls.cert"))?,
+                pem::private_key(key).map_err(file_error("tls.key"))?,
             )
             .map_err(|e| {
                 let (cert, key) = (cert.display(), key.display());
-                config(
+                config_error(
                     "tls.key",
                     format!("client certificate {cert} and key {key} cannot be used together: {e}"),
                 )
@@ -125,13 +125,13 @@ pub(super) fn unverified(config: &ClientConfig) -> Arc<ClientConfig> {
     Arc::new(config)
 }
 
-fn config(field: &'static str, why: String) -> ClientError {
+fn config_error(field: &'static str, why: String) -> ClientError {
     ClientError::Config { field, why }
 }
 
 /// Returns a function that converts a file error into a configuration error for `field`.
-fn file(field: &'static str) -> impl Fn(FileError) -> ClientError {
-    move |error| config(field, error.to_string())
+fn file_error(field: &'static str) -> impl Fn(FileError) -> ClientError {
+    move |error| config_error(field, error.to_string())
 }
 
 /// Describes the TLS failure in the source chain of `error`. Returns `None` if there is none.

@@ -10,10 +10,10 @@ use rcgen::{
 };
 use rustls_pki_types::{PrivateKeyDer, pem::PemObject};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use weft_test_support::wait::PATIENCE;
+use weft_test_support::wait::TIMEOUT;
 
 use super::{
-    dial::{HttpVersion, reason},
+    dial::{HttpVersion, describe_error},
     tls::open,
     *,
 };
@@ -78,7 +78,7 @@ async fn serve((cert, key): &(String, String), client_ca: Option<&Ca>) -> Socket
 }
 
 /// Queries the server's health under the name `host`, trusting `ca`.
-async fn ask(
+async fn query_health(
     address: SocketAddr,
     host: &str,
     ca: &Ca,
@@ -99,7 +99,7 @@ async fn ask(
     Client::new(Config { tls, ..tests::config(&[&url]) })?.health(&url).await.map(|health| health.healthy)
 }
 
-fn why(result: Result<bool, ClientError>) -> String {
+fn error_text(result: Result<bool, ClientError>) -> String {
     result.expect_err("must fail").to_string()
 }
 
@@ -108,41 +108,41 @@ async fn a_server_certificate_is_refused_with_the_reason() {
     let (good, other) = (ca("weft"), ca("other"));
     let here = ["127.0.0.1"];
     let address = serve(&issue(&good, &here, |_| {}), None).await;
-    assert_eq!(ask(address, "127.0.0.1", &good, None).await, Ok(true));
+    assert_eq!(query_health(address, "127.0.0.1", &good, None).await, Ok(true));
 
-    let error = why(ask(address, "127.0.0.1", &other, None).await);
+    let error = error_text(query_health(address, "127.0.0.1", &other, None).await);
     assert!(error.contains("wrong CA") && error.contains(&format!("https://{address}")), "{error}");
 
     let impostor = ca("weft");
-    let error = why(ask(address, "127.0.0.1", &impostor, None).await);
+    let error = error_text(query_health(address, "127.0.0.1", &impostor, None).await);
     assert!(error.contains("wrong CA"), "same name, other key: {error}");
 
-    let error = why(ask(address, "localhost", &good, None).await);
+    let error = error_text(query_health(address, "localhost", &good, None).await);
     assert!(error.contains("name mismatch") && error.contains("localhost"), "{error}");
 
     let expired = issue(&good, &here, |p| {
         p.not_before = date_time_ymd(2020, 1, 1);
         p.not_after = date_time_ymd(2021, 1, 1);
     });
-    let error = why(ask(serve(&expired, None).await, "127.0.0.1", &good, None).await);
+    let error = error_text(query_health(serve(&expired, None).await, "127.0.0.1", &good, None).await);
     assert!(error.contains("expired"), "{error}");
 
     let future = issue(&good, &here, |p| {
         p.not_before = date_time_ymd(4000, 1, 1);
         p.not_after = date_time_ymd(4001, 1, 1);
     });
-    let error = why(ask(serve(&future, None).await, "127.0.0.1", &good, None).await);
+    let error = error_text(query_health(serve(&future, None).await, "127.0.0.1", &good, None).await);
     assert!(error.contains("not valid yet"), "{error}");
 
     let for_clients =
         issue(&good, &here, |p| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth]);
-    let error = why(ask(serve(&for_clients, None).await, "127.0.0.1", &good, None).await);
+    let error = error_text(query_health(serve(&for_clients, None).await, "127.0.0.1", &good, None).await);
     assert!(error.contains("wrong usage"), "{error}");
 }
 
 /// etcd's clients accept these certificates too, including those issued by an intermediate CA.
 #[tokio::test]
-async fn a_server_certificate_may_be_a_sloppy_one() {
+async fn server_certificate_may_be_marked_as_ca_or_for_any_usage() {
     let (good, other, here) = (ca("weft"), ca("other"), ["127.0.0.1"]);
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "between");
@@ -154,29 +154,33 @@ async fn a_server_certificate_may_be_a_sloppy_one() {
         for change in [&marked as &dyn Fn(&mut CertificateParams), &any] {
             let (cert, key) = issue(issuer, &here, change);
             let address = serve(&(cert + &issuer.pem(), key), None).await;
-            assert_eq!(ask(address, "127.0.0.1", &good, None).await, Ok(true));
-            let error = why(ask(address, "localhost", &good, None).await);
+            assert_eq!(query_health(address, "127.0.0.1", &good, None).await, Ok(true));
+            let error = error_text(query_health(address, "localhost", &good, None).await);
             assert!(error.contains("name mismatch"), "{error}");
-            let error = why(ask(address, "127.0.0.1", &other, None).await);
+            let error = error_text(query_health(address, "127.0.0.1", &other, None).await);
             assert!(error.contains("wrong CA") || error.contains("wrong usage"), "{error}");
         }
         let (cert, key) = issue(issuer, &here, |p| {
             marked(p);
             p.not_after = date_time_ymd(2021, 1, 1);
         });
-        let error = why(ask(serve(&(cert + &issuer.pem(), key), None).await, "127.0.0.1", &good, None).await);
+        let error = error_text(
+            query_health(serve(&(cert + &issuer.pem(), key), None).await, "127.0.0.1", &good, None).await,
+        );
         assert!(error.contains("expired"), "{error}");
         let (cert, key) = issue(issuer, &here, |p| {
             marked(p);
             p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         });
-        let error = why(ask(serve(&(cert + &issuer.pem(), key), None).await, "127.0.0.1", &good, None).await);
+        let error = error_text(
+            query_health(serve(&(cert + &issuer.pem(), key), None).await, "127.0.0.1", &good, None).await,
+        );
         assert!(error.contains("wrong usage"), "{error}");
     }
 }
 
 #[tokio::test]
-async fn a_ca_in_between_that_is_not_for_servers_is_blamed_itself() {
+async fn error_names_the_intermediate_ca_that_lacks_server_auth() {
     let (good, here) = (ca("weft"), ["127.0.0.1"]);
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "between");
@@ -184,25 +188,27 @@ async fn a_ca_in_between_that_is_not_for_servers_is_blamed_itself() {
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     let between = Ca::signed_by(params, KeyPair::generate().unwrap(), &good).unwrap();
     let (cert, key) = issue(&between, &here, |_| {});
-    let error = why(ask(serve(&(cert + &between.pem(), key), None).await, "127.0.0.1", &good, None).await);
+    let error = error_text(
+        query_health(serve(&(cert + &between.pem(), key), None).await, "127.0.0.1", &good, None).await,
+    );
     assert!(error.contains("wrong usage: the CA CN=between, which signed the server's"), "{error}");
 }
 
 #[tokio::test]
-async fn a_server_that_wants_a_client_certificate_is_understood() {
+async fn client_certificate_rejections_are_explained() {
     let (good, other) = (ca("weft"), ca("other"));
     let address = serve(&issue(&good, &["127.0.0.1"], |_| {}), Some(&good)).await;
     let for_clients =
         |p: &mut CertificateParams| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
 
     let ours = issue(&good, &["admin"], for_clients);
-    assert_eq!(ask(address, "127.0.0.1", &good, Some(&ours)).await, Ok(true));
+    assert_eq!(query_health(address, "127.0.0.1", &good, Some(&ours)).await, Ok(true));
 
-    let error = why(ask(address, "127.0.0.1", &good, None).await);
+    let error = error_text(query_health(address, "127.0.0.1", &good, None).await);
     assert!(error.contains("wants a client certificate and none was given"), "{error}");
 
     let foreign = issue(&other, &["admin"], for_clients);
-    let error = why(ask(address, "127.0.0.1", &good, Some(&foreign)).await);
+    let error = error_text(query_health(address, "127.0.0.1", &good, Some(&foreign)).await);
     assert!(error.contains("not signed by the server's CA"), "{error}");
 
     let expired = issue(&good, &["admin"], |p| {
@@ -210,7 +216,7 @@ async fn a_server_that_wants_a_client_certificate_is_understood() {
         p.not_before = date_time_ymd(2020, 1, 1);
         p.not_after = date_time_ymd(2021, 1, 1);
     });
-    let error = why(ask(address, "127.0.0.1", &good, Some(&expired)).await);
+    let error = error_text(query_health(address, "127.0.0.1", &good, Some(&expired)).await);
     assert!(error.contains("client certificate has expired"), "{error}");
 }
 
@@ -224,7 +230,7 @@ async fn the_alert_is_found_when_writing_fails() {
     std::fs::write(&path, ca.pem()).unwrap();
     let config = open(&TlsFiles { ca: Some(path), ..TlsFiles::default() }, true).unwrap();
     let endpoint = Endpoint::parse(&format!("https://{address}")).unwrap();
-    let dialer = Dialer::new(config, PATIENCE);
+    let dialer = Dialer::new(config, TIMEOUT);
     let mut stream = dialer.open(&endpoint, HttpVersion::Http1).await.unwrap();
     let error = loop {
         if let Err(error) = stream.write_all(b"GET /health HTTP/1.1\r\n").await {
@@ -232,7 +238,7 @@ async fn the_alert_is_found_when_writing_fails() {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     };
-    let error = reason(&error, &endpoint);
+    let error = describe_error(&error, &endpoint);
     assert!(error.contains("wants a client certificate and none was given"), "{error}");
 }
 
@@ -246,12 +252,12 @@ async fn a_plain_server_behind_an_https_url_is_recognised() {
         let _ = tcp.read(&mut hello).await;
         let _ = tcp.write_all(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n").await;
     });
-    let error = why(ask(address, "127.0.0.1", &ca("weft"), None).await);
+    let error = error_text(query_health(address, "127.0.0.1", &ca("weft"), None).await);
     assert!(error.contains("does not speak TLS"), "{error}");
 }
 
 #[test]
-fn a_certificate_may_be_saved_by_powershell() {
+fn pem_files_may_have_a_bom_or_be_utf16() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("ca.pem");
     let ca = ca("weft");
@@ -264,7 +270,7 @@ fn a_certificate_may_be_saved_by_powershell() {
 }
 
 #[test]
-fn files_that_cannot_work_are_named() {
+fn errors_name_the_unusable_file() {
     let folder = tempfile::tempdir().unwrap();
     let ca = ca("weft");
     let write = |name: &str, text: &str| {
@@ -279,7 +285,7 @@ fn files_that_cannot_work_are_named() {
     write("key.pem", &key);
     write("other-key.pem", &issue(&ca, &["b"], |_| {}).1);
     let path = |name: &str| (!name.is_empty()).then(|| folder.path().join(Path::new(name)));
-    for (ca, cert, key, field, says) in [
+    for (ca, cert, key, field, expected) in [
         ("no.pem", "", "", "tls.ca", "no.pem"),
         ("empty.pem", "", "", "tls.ca", "no CERTIFICATE block"),
         ("broken.pem", "", "", "tls.ca", "broken.pem"),
@@ -296,7 +302,7 @@ fn files_that_cannot_work_are_named() {
         match error.unwrap_err() {
             ClientError::Config { field: named, why } => {
                 assert_eq!(named, field, "{why}");
-                assert!(why.contains(says), "{why} should say {says}");
+                assert!(why.contains(expected), "{why} should say {expected}");
             }
             other => panic!("{other:?} for {ca} {cert} {key}"),
         }

@@ -61,9 +61,9 @@ const ANY: KeyPurposeId<'static> = KeyPurposeId::new(&[0x55, 0x1d, 0x25, 0]);
 
 /// Accepts a certificate that lists one of these usages, `anyExtendedKeyUsage`, or no extended key usage at
 /// all.
-struct Purposes<'a>(&'a [CertificateRole]);
+struct UsageValidator<'a>(&'a [CertificateRole]);
 
-impl ExtendedKeyUsageValidator for Purposes<'_> {
+impl ExtendedKeyUsageValidator for UsageValidator<'_> {
     fn validate(&self, named: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
         let mut present = Vec::new();
         for id in named {
@@ -83,19 +83,19 @@ impl ExtendedKeyUsageValidator for Purposes<'_> {
 
 /// A copy of a `CA:TRUE` certificate with that flag cleared, so that webpki accepts it as a leaf.
 #[derive(Debug)]
-struct Unmarked<'a> {
+struct PatchedCertificate<'a> {
     changed: CertificateDer<'static>,
     /// The original `tbsCertificate`, which the issuer signed.
     signed: &'a [u8],
     /// The byte range of `tbsCertificate` in the certificate.
-    place: Range<usize>,
+    signed_range: Range<usize>,
 }
 
-impl<'a> Unmarked<'a> {
+impl<'a> PatchedCertificate<'a> {
     /// Returns `None` if the certificate is not marked as a CA.
-    fn of(certificate: &'a CertificateDer<'_>) -> Option<Unmarked<'a>> {
+    fn clear_ca_flag(certificate: &'a CertificateDer<'_>) -> Option<PatchedCertificate<'a>> {
         let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-        let place_of = |part: &[u8]| {
+        let range_of = |part: &[u8]| {
             let start = part.as_ptr().addr() - certificate.as_ptr().addr();
             start..start + part.len()
         };
@@ -105,23 +105,28 @@ impl<'a> Unmarked<'a> {
         // SEQUENCE { BOOLEAN TRUE, ... }
         let [0x30, _, 1, 1, 0xff, ..] = constraints.value else { return None };
         let mut changed = certificate.to_vec();
-        changed[place_of(constraints.value).start + 4] = 0;
-        let place = place_of(parsed.tbs_certificate.as_ref());
-        Some(Unmarked { changed: changed.into(), signed: &certificate[place.clone()], place })
+        changed[range_of(constraints.value).start + 4] = 0;
+        let signed_range = range_of(parsed.tbs_certificate.as_ref());
+        Some(PatchedCertificate {
+            changed: changed.into(),
+            signed: &certificate[signed_range.clone()],
+            signed_range,
+        })
     }
 }
 
 /// Verifies the signature of a [`PatchedCertificate`] against its original bytes. Other signatures are
 /// verified normally.
 #[derive(Debug)]
-struct AsSigned<'a> {
+struct OriginalBytesVerifier<'a> {
     algorithm: &'static dyn SignatureVerificationAlgorithm,
-    unmarked: Option<&'a Unmarked<'a>>,
+    unmarked: Option<&'a PatchedCertificate<'a>>,
 }
 
-impl SignatureVerificationAlgorithm for AsSigned<'_> {
+impl SignatureVerificationAlgorithm for OriginalBytesVerifier<'_> {
     fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
-        let unmarked = self.unmarked.filter(|unmarked| unmarked.changed[unmarked.place.clone()] == *message);
+        let unmarked =
+            self.unmarked.filter(|unmarked| unmarked.changed[unmarked.signed_range.clone()] == *message);
         self.algorithm.verify_signature(key, unmarked.map_or(message, |unmarked| unmarked.signed), signature)
     }
 
@@ -152,10 +157,11 @@ pub fn verify(
     now: UnixTime,
     purposes: &[CertificateRole],
 ) -> Result<(), Error> {
-    let unmarked = Unmarked::of(certificate);
+    let unmarked = PatchedCertificate::clear_ca_flag(certificate);
     let unmarked = unmarked.as_ref();
     let known = pem::algorithms().all.iter();
-    let known: Vec<AsSigned<'_>> = known.map(|&algorithm| AsSigned { algorithm, unmarked }).collect();
+    let known: Vec<OriginalBytesVerifier<'_>> =
+        known.map(|&algorithm| OriginalBytesVerifier { algorithm, unmarked }).collect();
     let algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
         known.iter().map(|algorithm| algorithm as _).collect();
     let lists: Vec<&CertRevocationList<'_>> = revoked.iter().collect();
@@ -166,15 +172,15 @@ pub fn verify(
             .build()
     });
     let shown = unmarked.map_or(certificate, |unmarked| &unmarked.changed);
-    let parsed = EndEntityCert::try_from(shown).map_err(refusal)?;
-    let purposes = Purposes(purposes);
+    let parsed = EndEntityCert::try_from(shown).map_err(to_rustls_error)?;
+    let purposes = UsageValidator(purposes);
     let path =
         parsed.verify_for_usage(&algorithms, &roots.roots, intermediates, now, purposes, revocation, None);
-    path.map(drop).map_err(refusal)
+    path.map(drop).map_err(to_rustls_error)
 }
 
 /// Converts a webpki error into the rustls error, which determines the alert that the peer receives.
-fn refusal(error: webpki::Error) -> Error {
+fn to_rustls_error(error: webpki::Error) -> Error {
     use webpki::Error as E;
     let known = match error {
         E::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },

@@ -48,7 +48,7 @@ impl Endpoint {
     pub(super) fn parse(text: &str) -> Result<Self, ClientError> {
         let (endpoint, path) = Self::split(text)?;
         if path != "/" {
-            return Err(bad(text, "an endpoint has no path or query"));
+            return Err(invalid_endpoint(text, "an endpoint has no path or query"));
         }
         Ok(endpoint)
     }
@@ -63,18 +63,27 @@ impl Endpoint {
         let https = match scheme {
             "http" => false,
             "https" => true,
-            _ => return Err(bad(text, "it must begin with http://, https://, unix:// or unixs://")),
+            _ => {
+                return Err(invalid_endpoint(
+                    text,
+                    "it must begin with http://, https://, unix:// or unixs://",
+                ));
+            }
         };
         if authority.contains('@') {
-            return Err(bad(text, "credentials in a URL are not supported; give the user name separately"));
+            return Err(invalid_endpoint(
+                text,
+                "credentials in a URL are not supported; give the user name separately",
+            ));
         }
         let address = match HostPort::parse(authority) {
             Ok(address) if address.host().is_empty() => Err(HostPortError::NoHost),
             read => read.and_then(HostPort::for_connections),
         };
-        let address = address.map_err(|why| bad(text, &why.to_string()))?;
+        let address = address.map_err(|why| invalid_endpoint(text, &why.to_string()))?;
         let path = if path.is_empty() { "/" } else { path };
-        let path: PathAndQuery = path.parse().map_err(|why: InvalidUri| bad(text, &why.to_string()))?;
+        let path: PathAndQuery =
+            path.parse().map_err(|why: InvalidUri| invalid_endpoint(text, &why.to_string()))?;
         let endpoint = Self {
             url: format!("{scheme}://{address}"),
             https,
@@ -88,7 +97,10 @@ impl Endpoint {
 
     fn unix(text: &str, path: &str) -> Result<Self, ClientError> {
         if path.is_empty() || path.ends_with('/') {
-            return Err(bad(text, "it must name the socket's file, as in unix:///run/store.sock"));
+            return Err(invalid_endpoint(
+                text,
+                "it must name the socket's file, as in unix:///run/store.sock",
+            ));
         }
         Ok(Self {
             url: text.to_owned(),
@@ -101,7 +113,7 @@ impl Endpoint {
     }
 }
 
-fn bad(url: &str, why: &str) -> ClientError {
+fn invalid_endpoint(url: &str, why: &str) -> ClientError {
     let url = without_login(url);
     ClientError::Config { field: "endpoints", why: format!("endpoint {url:?} is not a usable URL: {why}") }
 }
@@ -190,8 +202,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_endpoint_is_refused_by_name() {
-        for (text, says) in [
+    fn invalid_endpoint_error_names_the_url() {
+        for (text, expected) in [
             ("127.0.0.1:2379", "must begin with http"),
             ("ftp://h:1", "must begin with http"),
             ("unix://", "the socket's file"),
@@ -209,7 +221,7 @@ mod tests {
                 shown.contains(&format!("{:?}", without_login(text))) && !shown.contains("u:p"),
                 "{shown}"
             );
-            assert!(text.is_empty() || shown.contains(says), "{shown} should say {says}");
+            assert!(text.is_empty() || shown.contains(expected), "{shown} should say {expected}");
         }
     }
 
@@ -242,7 +254,7 @@ mod tests {
         }
 
         #[test]
-        fn noise_never_panics(text in ".{0,60}") {
+        fn arbitrary_input_never_panics(text in ".{0,60}") {
             let _ = Endpoint::split(&text);
         }
     }

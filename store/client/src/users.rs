@@ -41,7 +41,7 @@ impl Client {
             whole.extend(percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC));
         }
         let call = HttpCall { method, path: whole, body };
-        let (endpoint, answer) = self.once(&call, self.patience()).await?;
+        let (endpoint, answer) = self.send_at_most_once(&call, self.exchange_timeout()).await?;
         if (200..300).contains(&answer.status) && answer.body.is_empty() {
             return Ok(Value::Null);
         }

@@ -12,7 +12,7 @@ use std::{
     },
 };
 
-use etcd::{Etcd, TURN, soon};
+use etcd::{CLUSTER_LOCK, Etcd, eventually};
 use nix::sys::signal::Signal;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair};
 use store_client::{
@@ -32,19 +32,19 @@ use store_client::{
         },
     },
 };
-use weft_test_support::wait::{ONE_TRY, PATIENCE};
+use weft_test_support::wait::{ONE_TRY, TIMEOUT};
 
 fn put(key: &str, value: &str) -> PutRequest {
     PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..PutRequest::default() }
 }
 
-fn all_of(prefix: &str) -> RangeRequest {
+fn prefix_range(prefix: &str) -> RangeRequest {
     let (key, range_end) = (prefix.to_owned().into(), end_of_prefix(prefix.as_bytes()).into());
     RangeRequest { key, range_end, ..RangeRequest::default() }
 }
 
-fn watch_of(prefix: &str) -> WatchCreateRequest {
-    let RangeRequest { key, range_end, .. } = all_of(prefix);
+fn prefix_watch(prefix: &str) -> WatchCreateRequest {
+    let RangeRequest { key, range_end, .. } = prefix_range(prefix);
     WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() }
 }
 
@@ -68,22 +68,22 @@ async fn next_values(watch: &mut store_client::v3::Watch, count: usize) -> Vec<S
             }
         }
     };
-    tokio::time::timeout(PATIENCE, reading).await.unwrap();
+    tokio::time::timeout(TIMEOUT, reading).await.unwrap();
     found
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: tests/run"]
 async fn every_call_works_on_etcd() {
-    let _turn = TURN.lock().await;
+    let _turn = CLUSTER_LOCK.lock().await;
     let etcd = Etcd::start(1, &["--enable-v2=false"]);
     let client = etcd.client(etcd.config()).await;
     assert_eq!(client.apis().await.unwrap(), Apis { v2: false, v3: true });
 
-    let mut watch = client.watch(watch_of("/a/"));
+    let mut watch = client.watch(prefix_watch("/a/"));
     let begun = tokio::spawn(async move { next_values(&mut watch, 5).await });
     // The watch sees only changes after its creation, so keep writing until it has received enough.
-    soon("a watch", async || {
+    eventually("a watch", async || {
         client.put(put("/a/0", "0")).await.unwrap();
         begun.is_finished().then_some(())
     })
@@ -96,7 +96,7 @@ async fn every_call_works_on_etcd() {
     let is_new =
         Compare { key: "/a/1".into(), target_union: Some(TargetUnion::Version(0)), ..Compare::default() };
     let write = RequestOp { request: Some(Request::RequestPut(put("/a/1", "2"))) };
-    let read = RequestOp { request: Some(Request::RequestRange(all_of("/a/"))) };
+    let read = RequestOp { request: Some(Request::RequestRange(prefix_range("/a/"))) };
     let txn = TxnRequest { compare: vec![is_new], success: vec![write], failure: vec![read.clone()] };
     assert!(client.txn(txn.clone()).await.unwrap().succeeded);
     assert!(!client.txn(txn).await.unwrap().succeeded);
@@ -114,7 +114,7 @@ async fn every_call_works_on_etcd() {
     assert_eq!((left.granted_ttl, left.keys), (1000, vec!["/a/2".into()]));
     assert_eq!(client.lease_leases(LeaseLeasesRequest {}).await.unwrap().leases[0].id, granted.id);
     client.lease_revoke(LeaseRevokeRequest { id: granted.id }).await.unwrap();
-    assert_eq!(client.range(all_of("/a/")).await.unwrap().count, 1);
+    assert_eq!(client.range(prefix_range("/a/")).await.unwrap().count, 1);
     let gone = client.lease_revoke(LeaseRevokeRequest { id: granted.id }).await.unwrap_err();
     assert!(gone.is_lease_not_found(), "{gone:?}");
     assert!(client.lease_keep_alive(granted.id).next().await.unwrap_err().is_lease_not_found());
@@ -133,9 +133,9 @@ async fn every_call_works_on_etcd() {
     assert_eq!(error.rpc_code(), Some(Code::InvalidArgument));
     assert_eq!(error.to_string(), "etcdserver: key is not provided");
     client.compact(CompactionRequest { revision, physical: true }).await.unwrap();
-    let old = RangeRequest { revision: revision - 1, ..all_of("/a/") };
+    let old = RangeRequest { revision: revision - 1, ..prefix_range("/a/") };
     assert!(client.range(old).await.unwrap_err().is_compacted());
-    let old = WatchCreateRequest { start_revision: revision - 1, ..watch_of("/a/") };
+    let old = WatchCreateRequest { start_revision: revision - 1, ..prefix_watch("/a/") };
     let error = client.watch(old).next().await.unwrap_err();
     assert!(error.is_compacted(), "{error:?}");
     assert_eq!(error.to_string(), "etcdserver: mvcc: required revision has been compacted");
@@ -143,13 +143,13 @@ async fn every_call_works_on_etcd() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: tests/run"]
-async fn a_watch_outlives_a_restart_and_tells_of_a_wiped_store() {
-    let _turn = TURN.lock().await;
+async fn watch_survives_a_restart_and_reports_a_wiped_store() {
+    let _turn = CLUSTER_LOCK.lock().await;
     let mut etcd = Etcd::start(1, &["--enable-v2"]);
     let client = etcd.client(etcd.config()).await;
     assert_eq!(client.apis().await.unwrap(), Apis { v2: true, v3: true });
     let first = client.put(put("/a", "1")).await.unwrap().header.unwrap().revision;
-    let mut watch = client.watch(WatchCreateRequest { start_revision: first, ..watch_of("/a") });
+    let mut watch = client.watch(WatchCreateRequest { start_revision: first, ..prefix_watch("/a") });
     assert_eq!(next_values(&mut watch, 1).await, ["1"]);
 
     etcd.kill(0);
@@ -166,7 +166,7 @@ async fn a_watch_outlives_a_restart_and_tells_of_a_wiped_store() {
     etcd.kill(0);
     etcd.wipe(0);
     etcd.spawn(0);
-    let went_back = soon("the watch to notice", async || match watch.next().await {
+    let went_back = eventually("the watch to notice", async || match watch.next().await {
         Err(error) if error.is_unavailable() => None,
         other => Some(other),
     })
@@ -176,35 +176,36 @@ async fn a_watch_outlives_a_restart_and_tells_of_a_wiped_store() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: tests/run"]
-async fn a_killed_and_a_stopped_member_are_left() {
-    let _turn = TURN.lock().await;
+async fn client_fails_over_from_killed_and_stopped_members() {
+    let _turn = CLUSTER_LOCK.lock().await;
     let mut etcd = Etcd::start(3, &[]);
     // Every call of this client is repeated until it is answered.
     let client = etcd.client(Config { request_timeout: Some(ONE_TRY), ..etcd.config() }).await;
-    let mut watch = client.watch(WatchCreateRequest { start_revision: 1, ..watch_of("/a") });
+    let mut watch = client.watch(WatchCreateRequest { start_revision: 1, ..prefix_watch("/a") });
     // A write without an answer may have been carried out. The condition keeps the watch from seeing it twice.
     let write = async |version: i64| {
         let before = Some(TargetUnion::Version(version - 1));
         let compare = vec![Compare { key: "/a".into(), target_union: before, ..Compare::default() }];
         let success = vec![RequestOp { request: Some(Request::RequestPut(put("/a", &version.to_string()))) }];
         let txn = TxnRequest { compare, success, failure: Vec::new() };
-        soon("a write", async || client.txn(txn.clone()).await.ok()).await;
+        eventually("a write", async || client.txn(txn.clone()).await.ok()).await;
     };
     write(1).await;
     assert_eq!(next_values(&mut watch, 1).await, ["1"]);
 
     // Reads fail until a leader is elected, which may take longer than the request timeout.
-    let read =
-        async || soon("a read", async || client.range(all_of("/a")).await.ok()).await.kvs[0].value.clone();
+    let read = async || {
+        eventually("a read", async || client.range(prefix_range("/a")).await.ok()).await.kvs[0].value.clone()
+    };
     // The client starts with the first member, so that member serves the watch and the calls.
     etcd.kill(0);
     assert_eq!(read().await, "1");
     write(2).await;
     assert_eq!(next_values(&mut watch, 1).await, ["2"]);
     etcd.spawn(0);
-    soon("all members", async || {
+    eventually("all members", async || {
         let first = client.with_endpoints(&etcd.urls[..1]).unwrap();
-        first.range(all_of("/a")).await.ok()
+        first.range(prefix_range("/a")).await.ok()
     })
     .await;
 
@@ -223,8 +224,8 @@ async fn a_killed_and_a_stopped_member_are_left() {
 /// runtime handles that event before its timers.
 #[tokio::test]
 #[ignore = "needs etcd: tests/run"]
-async fn a_client_that_only_writes_leaves_a_member_that_hangs() {
-    let _turn = TURN.lock().await;
+async fn write_only_client_fails_over_from_a_hung_member() {
+    let _turn = CLUSTER_LOCK.lock().await;
     let etcd = Etcd::start(1, &[]);
     etcd.client(etcd.config()).await;
     // The kernel completes connections to this listener, as it does for a stopped process.
@@ -234,13 +235,13 @@ async fn a_client_that_only_writes_leaves_a_member_that_hangs() {
     let client = store_client::v3::Client::new(config).unwrap();
     let unanswered = client.put(put("/a", "1")).await.unwrap_err();
     assert!(matches!(unanswered, store_client::ClientError::Unanswered { .. }), "{unanswered}");
-    soon("a write", async || client.put(put("/a", "2")).await.ok()).await;
+    eventually("a write", async || client.put(put("/a", "2")).await.ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: tests/run"]
 async fn reads_go_on_while_the_leader_changes() {
-    let _turn = TURN.lock().await;
+    let _turn = CLUSTER_LOCK.lock().await;
     let etcd = Etcd::start(3, &[]);
     let client = etcd.client(etcd.config()).await;
     client.put(put("/a", "1")).await.unwrap();
@@ -250,7 +251,7 @@ async fn reads_go_on_while_the_leader_changes() {
             let (client, is_over) = (client.clone(), Arc::clone(&is_over));
             tokio::spawn(async move {
                 while !is_over.load(Ordering::Relaxed) {
-                    assert_eq!(client.range(all_of("/a")).await.unwrap().kvs[0].value, "1");
+                    assert_eq!(client.range(prefix_range("/a")).await.unwrap().kvs[0].value, "1");
                 }
             })
         })
@@ -258,7 +259,7 @@ async fn reads_go_on_while_the_leader_changes() {
     for _ in 0..20 {
         // Retry, because only the leader can transfer leadership, and a stall may change the leader after the
         // status call.
-        soon("another leader", async || {
+        eventually("another leader", async || {
             let mut states = Vec::new();
             for url in &etcd.urls {
                 let state = client.status(url).await.ok()?;
@@ -279,7 +280,7 @@ async fn reads_go_on_while_the_leader_changes() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: tests/run"]
 async fn tls_is_checked_on_both_sides_and_explained() {
-    let _turn = TURN.lock().await;
+    let _turn = CLUSTER_LOCK.lock().await;
     let dir = tempfile::tempdir().unwrap();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -301,10 +302,10 @@ async fn tls_is_checked_on_both_sides_and_explained() {
         cert: Some(dir.path().join("own-cert.pem")),
         key: Some(dir.path().join("own-key.pem")),
     };
-    let stranger = rcgen::generate_simple_self_signed(["stranger".to_owned()]).unwrap();
+    let untrusted = rcgen::generate_simple_self_signed(["stranger".to_owned()]).unwrap();
     fs::copy(&ca, dir.path().join("own-ca.pem")).unwrap();
-    fs::write(dir.path().join("own-cert.pem"), stranger.cert.pem()).unwrap();
-    fs::write(dir.path().join("own-key.pem"), stranger.signing_key.serialize_pem()).unwrap();
+    fs::write(dir.path().join("own-cert.pem"), untrusted.cert.pem()).unwrap();
+    fs::write(dir.path().join("own-key.pem"), untrusted.signing_key.serialize_pem()).unwrap();
     let etcd = Etcd::start(
         1,
         &[
@@ -323,7 +324,7 @@ async fn tls_is_checked_on_both_sides_and_explained() {
     let client = Client::new(Config { tls: renewed, ..etcd.config() }).unwrap();
     let ask = async |url: &str| {
         let client = client.with_endpoints(&[url.to_owned()]).unwrap();
-        (client.range(all_of("/")).await.map(drop), client.v2().version(url).await.map(drop))
+        (client.range(prefix_range("/")).await.map(drop), client.v2().version(url).await.map(drop))
     };
     let (by_v3, by_v2) = ask(&etcd.urls[0]).await;
     for error in [by_v3.unwrap_err(), by_v2.unwrap_err()] {
@@ -336,19 +337,21 @@ async fn tls_is_checked_on_both_sides_and_explained() {
     assert_eq!(ask(&etcd.urls[0].replace("127.0.0.1", "localhost")).await, (Ok(()), Ok(())));
 
     let nameless = TlsFiles { cert: None, key: None, ..tls.clone() };
-    let error = Client::new(Config { tls: nameless, ..etcd.config() }).unwrap().range(all_of("/")).await;
+    let error =
+        Client::new(Config { tls: nameless, ..etcd.config() }).unwrap().range(prefix_range("/")).await;
     let error = error.unwrap_err().to_string();
     assert!(error.contains("TLS: the server refuses us"), "{error}");
     let endpoints = vec![etcd.urls[0].replace("https", "http")];
-    let error = Client::new(Config { endpoints, tls, ..etcd.config() }).unwrap().range(all_of("/")).await;
+    let error =
+        Client::new(Config { endpoints, tls, ..etcd.config() }).unwrap().range(prefix_range("/")).await;
     let error = error.unwrap_err().to_string();
     assert!(error.contains("is it an https:// endpoint?"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: tests/run"]
-async fn a_user_gets_a_token_and_another_when_it_has_ended() {
-    let _turn = TURN.lock().await;
+async fn client_authenticates_and_replaces_an_invalid_token() {
+    let _turn = CLUSTER_LOCK.lock().await;
     let mut etcd = Etcd::start(1, &[]);
     let client = etcd.client(etcd.config()).await;
     let user = |name: &str, password: &str| Config {
@@ -371,14 +374,14 @@ async fn a_user_gets_a_token_and_another_when_it_has_ended() {
     root.put(put("/a", "1")).await.unwrap();
     let nobody = client.put(put("/a", "2")).await.unwrap_err();
     assert_eq!(nobody.to_string(), "etcdserver: user name is empty");
-    let error = Client::new(wrong).unwrap().range(all_of("/a")).await.unwrap_err();
+    let error = Client::new(wrong).unwrap().range(prefix_range("/a")).await.unwrap_err();
     assert!(error.to_string().contains("authentication failed"), "{error}");
-    let mut watch = root.watch(WatchCreateRequest { start_revision: 2, ..watch_of("/a") });
+    let mut watch = root.watch(WatchCreateRequest { start_revision: 2, ..prefix_watch("/a") });
     assert_eq!(next_values(&mut watch, 1).await, ["1"]);
 
     // Restarting the member invalidates its tokens.
     etcd.kill(0);
     etcd.spawn(0);
-    soon("a write", async || root.put(put("/a", "3")).await.ok()).await;
+    eventually("a write", async || root.put(put("/a", "3")).await.ok()).await;
     assert_eq!(next_values(&mut watch, 1).await, ["3"]);
 }

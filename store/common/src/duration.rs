@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn what_go_refuses_is_refused() {
+    fn invalid_durations_are_rejected() {
         let owned = String::from;
         for (text, want) in [
             ("", DurationError::Empty),
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_read_as_in_go() {
+    fn formatting_matches_go() {
         for (ns, want) in [
             (0, "0s"),
             (714_669_125, "714.669125ms"),
@@ -240,17 +240,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn noise_never_panics(text in ".{0,40}") {
+        fn arbitrary_input_never_panics(text in ".{0,40}") {
             let _ = parse(&text);
         }
 
         #[test]
-        fn number_like_noise_never_panics(text in "[-+]?([0-9.]{0,40}(h|m|s|ms|us|ns|x)?){0,5}") {
+        fn number_like_input_never_panics(text in "[-+]?([0-9.]{0,40}(h|m|s|ms|us|ns|x)?){0,5}") {
             let _ = parse(&text);
         }
 
         #[test]
-        fn a_sum_of_units_is_their_sum(h in 0u64..100_000, m in 0u64..10_000, s in 0u64..10_000, ns in 0u64..1_000_000) {
+        fn components_add_up(h in 0u64..100_000, m in 0u64..10_000, s in 0u64..10_000, ns in 0u64..1_000_000) {
             let want = Duration::from_secs(h * 3600 + m * 60 + s) + Duration::from_nanos(ns);
             let text = format!("{h}h{m}m{s}s{ns}ns");
             prop_assert_eq!(parse(&text), Ok(want));

@@ -57,15 +57,15 @@ pub fn replace_at(
         Writers::Several => name.push(format!("weft{:016x}", RandomState::new().hash_one(()))),
     }
     name.push("~");
-    let beside = path.with_file_name(name);
-    let remove = || unlinkat(&directory, &beside, UnlinkatFlags::NoRemoveDir);
+    let temporary = path.with_file_name(name);
+    let remove = || unlinkat(&directory, &temporary, UnlinkatFlags::NoRemoveDir);
     // A killed process may have left the temporary file behind, or an attacker may have planted one.
     remove().or_else(|errno| if errno == Errno::ENOENT { Ok(()) } else { Err(errno) })?;
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    let mut file = File::from(openat(&directory, &beside, flags, Mode::from_bits_truncate(mode))?);
+    let mut file = File::from(openat(&directory, &temporary, flags, Mode::from_bits_truncate(mode))?);
     file.write_all(contents)
         .and_then(|()| finish(&file))
-        .and_then(|()| Ok(renameat(&directory, &beside, &directory, path)?))
+        .and_then(|()| Ok(renameat(&directory, &temporary, &directory, path)?))
         .inspect_err(|_| _ = remove())?;
     Ok(file)
 }

@@ -75,7 +75,7 @@ pub enum FlagError {
 
 impl FlagError {
     /// Creates the error for an invalid value of an integer flag.
-    pub fn no_number(name: &str, value: &str) -> Self {
+    pub fn invalid_number(name: &str, value: &str) -> Self {
         Self::Invalid {
             name: name.to_owned(),
             value: value.to_owned(),
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn booleans_do_not_eat_the_next_word() {
+    fn booleans_do_not_consume_the_next_argument() {
         let parsed = read(&["-ip-masq", "false"], &[]).unwrap();
         assert!(parsed.bool("ip-masq"));
         assert_eq!(parsed.rest(), ["false"]);
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_use_gos_words() {
+    fn error_messages_match_go() {
         let text = |args: &[&str], env: &[(&str, &str)]| read(args, env).unwrap_err().to_string();
         assert_eq!(text(&["-bogus"], &[]), "flag provided but not defined: -bogus");
         assert_eq!(text(&["--bogus=1"], &[]), "flag provided but not defined: -bogus");
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lone_dash_or_a_word_ends_the_flags() {
+    fn a_lone_or_double_dash_ends_the_flags() {
         assert_eq!(read(&["-", "-name=a"], &[]).unwrap().rest(), ["-", "-name=a"]);
         assert_eq!(read(&["--", "-name=a"], &[]).unwrap().rest(), ["-name=a"]);
     }

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_flag_stands_once() {
+    fn every_flag_is_listed_once() {
         let flag = |name, kind, default| Flag { name, kind, default, help: "Help." };
         let help = Help {
             about: "About",

@@ -12,41 +12,41 @@ const CLEAR_LINE: &str = "\r\x1b[K";
 /// A progress line on standard error. It appears after one second, and is cleared on drop.
 #[derive(Debug)]
 pub struct Progress {
-    bytes: Arc<Bytes>,
+    bytes: Arc<ByteCounts>,
     /// Dropping the sender ends the thread.
-    shown: Option<(Sender<()>, JoinHandle<()>)>,
+    display_thread: Option<(Sender<()>, JoinHandle<()>)>,
 }
 
 #[derive(Debug, Default)]
-struct Bytes {
+struct ByteCounts {
     done: AtomicU64,
     /// The total number of bytes, or 0 if unknown.
-    all: AtomicU64,
+    total: AtomicU64,
 }
 
 impl Progress {
     /// Starts the display. `what` describes the operation, such as "saving the backup".
     pub fn start(what: &'static str) -> Self {
-        let (bytes, (stop, stopped)) = (Arc::<Bytes>::default(), mpsc::channel());
+        let (bytes, (stop, stopped)) = (Arc::<ByteCounts>::default(), mpsc::channel());
         let seen = Arc::clone(&bytes);
         let show = move || {
             let mut seconds = 0;
             while stopped.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
                 seconds += 1;
                 // Return the cursor to the first column, so that other output overwrites this line.
-                let _ = write!(io::stderr(), "{CLEAR_LINE}{what}: {}{seconds} s\r", seen.in_words());
+                let _ = write!(io::stderr(), "{CLEAR_LINE}{what}: {}{seconds} s\r", seen.describe());
             }
             if seconds > 0 {
                 let _ = write!(io::stderr(), "{CLEAR_LINE}");
             }
         };
         let thread = io::stderr().is_terminal().then(|| thread::Builder::new().spawn(show).ok()).flatten();
-        Self { bytes, shown: thread.map(|thread| (stop, thread)) }
+        Self { bytes, display_thread: thread.map(|thread| (stop, thread)) }
     }
 
     /// Sets the total number of bytes.
-    pub fn expect(&self, bytes: u64) {
-        self.bytes.all.store(bytes, Relaxed);
+    pub fn set_total(&self, bytes: u64) {
+        self.bytes.total.store(bytes, Relaxed);
     }
 
     /// Adds to the number of completed bytes.
@@ -57,16 +57,16 @@ impl Progress {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if let Some((stop, thread)) = self.shown.take() {
+        if let Some((stop, thread)) = self.display_thread.take() {
             drop(stop);
             let _ = thread.join();
         }
     }
 }
 
-impl Bytes {
-    fn in_words(&self) -> String {
-        match [&self.done, &self.all].map(|bytes| bytes.load(Relaxed) >> 20) {
+impl ByteCounts {
+    fn describe(&self) -> String {
+        match [&self.done, &self.total].map(|bytes| bytes.load(Relaxed) >> 20) {
             [0, 0] => String::new(),
             [done, 0] => format!("{done} MiB, "),
             [done, all] => format!("{done} of {all} MiB, "),

@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn another_encoding_is_refused_where_it_shows() {
+    fn encoding_error_reports_the_first_invalid_byte() {
         let refused = |bytes: &[u8]| decode(bytes).map_err(|error| (error.line, error.column));
         assert_eq!(refused(b"a\nM\xfcnchen"), Err((2, 2)), "ISO 8859-1");
         assert_eq!(refused(b"{\0}\0"), Err((1, 2)), "UTF-16 without a mark");
@@ -92,7 +92,7 @@ mod tests {
         }
 
         #[test]
-        fn noise_never_panics(bytes: Vec<u8>) {
+        fn arbitrary_input_never_panics(bytes: Vec<u8>) {
             let _ = decode(&bytes);
         }
     }

@@ -75,7 +75,7 @@ impl HostPort {
         if let Some(wrong) = wrong {
             return Err(HostPortError::Character(wrong));
         }
-        let port = port.map(|port| number(port).ok_or(HostPortError::Port)).transpose()?;
+        let port = port.map(|port| parse_port(port).ok_or(HostPortError::Port)).transpose()?;
         Ok(Self { host, port })
     }
 
@@ -125,7 +125,7 @@ fn lacks_brackets(text: &str) -> bool {
 }
 
 /// Parses a port. A leading sign is rejected as in Go, although Rust's parser accepts it.
-fn number(port: &str) -> Option<u16> {
+fn parse_port(port: &str) -> Option<u16> {
     port.parse().ok().filter(|_| port.bytes().all(|digit| digit.is_ascii_digit()))
 }
 
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_are_read_in_every_form_and_printed_in_one() {
+    fn all_host_forms_are_parsed_and_printed_canonically() {
         for (text, host, port, printed) in [
             ("10.0.0.1:2379", "10.0.0.1", Some(2379), "10.0.0.1:2379"),
             ("etcd1", "etcd1", None, "etcd1"),
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_host_with_a_port_is_refused() {
+    fn malformed_host_or_port_is_rejected() {
         for (text, why) in [
             ("::1", HostPortError::NoBrackets),
             ("::1:2379", HostPortError::NoBrackets),
@@ -267,7 +267,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_printed_is_read_again(
+        fn formatted_addresses_round_trip(
             address in any::<IpAddr>(),
             link_local in any::<u64>(),
             zone in "[a-z0-9][a-z0-9._-]{0,14}",
@@ -286,7 +286,7 @@ mod tests {
         }
 
         #[test]
-        fn whatever_is_read_is_printed_and_read_again(text in "[\\[\\]:%./a-f0-9\\PC]{0,30}") {
+        fn any_accepted_input_round_trips(text in "[\\[\\]:%./a-f0-9\\PC]{0,30}") {
             if let Ok(read) = HostPort::parse(&text) {
                 prop_assert_eq!(HostPort::parse(&read.to_string()), Ok(read));
             }

@@ -15,11 +15,11 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::HeaderMap;
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::admission::memory::holding;
+use super::admission::memory::with_guard;
 use super::admission::slots::ConnectionState;
 use super::grpc_status::ok;
 use crate::os::clock::{now, time_until, within};
-use crate::shared::limits::{MAX_FORM_BYTES, PIECE_BYTES, UNCOUNTED_BYTES, form_time};
+use crate::shared::limits::{MAX_FORM_BYTES, PIECE_BYTES, UNCOUNTED_BYTES, body_timeout};
 
 /// The body of a request. The connection tracks whether it was read to the end, because unread bytes precede
 /// the next request.
@@ -68,7 +68,7 @@ impl Body for RequestBody {
 pub(super) async fn discard(mut body: RequestBody) {
     let (begun, mut read) = (now(), 0);
     while read <= MAX_FORM_BYTES {
-        let limit = || time_until(begun + form_time(read));
+        let limit = || time_until(begun + body_timeout(read));
         let Ok(Some(Ok(frame))) = within(limit, body.frame()).await else { return };
         read += frame.data_ref().map_or(0, Bytes::len);
     }
@@ -171,8 +171,8 @@ impl ActiveRequest {
     }
 
     /// Starts the timeout within which the client must read `bytes` bytes of the response.
-    fn due(&self, bytes: usize) -> UnsentData {
-        let id = self.state.activity.lock().begin_answer(now(), bytes);
+    fn track_unsent(&self, bytes: usize) -> UnsentData {
+        let id = self.state.activity.lock().begin_response(now(), bytes);
         UnsentData { state: Arc::clone(&self.state), id }
     }
 }
@@ -191,64 +191,64 @@ struct UnsentData {
 
 impl Drop for UnsentData {
     fn drop(&mut self) {
-        self.state.activity.lock().end_answer(self.id);
+        self.state.activity.lock().end_response(self.id);
     }
 }
 
 /// A response body together with the resources that it holds until the client has read it.
 pub(super) struct TrackedBody {
-    answer: ResponseBody,
-    asked: ActiveRequest,
+    body: ResponseBody,
+    request: ActiveRequest,
     /// The deadline of a response without a body. An HTTP/2 client can leave a response of any length unread,
     /// so each one has a deadline.
-    _due: Option<UnsentData>,
+    _unsent: Option<UnsentData>,
     /// The trailers to send after the last byte.
     trailers: Option<HeaderMap>,
     /// The ID under which the connection tracks a response that is sent in chunks.
-    pieces: Option<u64>,
-    _turn: Option<OwnedSemaphorePermit>,
+    chunked_id: Option<u64>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl TrackedBody {
     /// Starts tracking a response. `permit` is the request's permit from the member-wide limit on concurrent
     /// requests.
     pub(super) fn new(
-        answer: ResponseBody,
-        asked: ActiveRequest,
-        turn: Option<OwnedSemaphorePermit>,
+        body: ResponseBody,
+        request: ActiveRequest,
+        permit: Option<OwnedSemaphorePermit>,
     ) -> TrackedBody {
-        let (mut due, mut pieces, mut turn) = (None, None, turn);
-        let trailers = matches!(answer, ResponseBody::Message(_)).then(ok);
-        let answer = match answer {
+        let (mut unsent, mut chunked_id, mut permit) = (None, None, permit);
+        let trailers = matches!(body, ResponseBody::Message(_)).then(ok);
+        let body = match body {
             ResponseBody::Message(bytes) => ResponseBody::Full(bytes),
             other => other,
         };
-        let answer = match answer {
+        let body = match body {
             ResponseBody::Full(Some(bytes)) if bytes.len() > UNCOUNTED_BYTES => {
-                let due = asked.due(bytes.len());
-                pieces = Some(due.id);
-                ResponseBody::Full(Some(holding(bytes, due)))
+                let unsent = request.track_unsent(bytes.len());
+                chunked_id = Some(unsent.id);
+                ResponseBody::Full(Some(with_guard(bytes, unsent)))
             }
             // An HTTP/2 stream accepts the whole body as soon as its window is non-zero, and buffers the part
             // that does not fit.
-            ResponseBody::Full(Some(bytes)) if asked.is_http2 && !bytes.is_empty() => {
-                let due = asked.due(bytes.len());
-                ResponseBody::Full(Some(holding(bytes, (due, turn.take()))))
+            ResponseBody::Full(Some(bytes)) if request.is_http2 && !bytes.is_empty() => {
+                let unsent = request.track_unsent(bytes.len());
+                ResponseBody::Full(Some(with_guard(bytes, (unsent, permit.take()))))
             }
-            ResponseBody::Full(bytes) if asked.is_http2 => {
-                due = Some(asked.due(0));
+            ResponseBody::Full(bytes) if request.is_http2 => {
+                unsent = Some(request.track_unsent(0));
                 ResponseBody::Full(bytes)
             }
             other => other,
         };
-        TrackedBody { answer, asked, _due: due, trailers, pieces, _turn: turn }
+        TrackedBody { body, request, _unsent: unsent, trailers, chunked_id, _permit: permit }
     }
 }
 
 impl TrackedBody {
     /// Returns whether the body is a watch that is still waiting for an event.
     pub(super) fn is_waiting_watch(&self) -> bool {
-        matches!(&self.answer, ResponseBody::Watch(watch) if watch.is_waiting())
+        matches!(&self.body, ResponseBody::Watch(watch) if watch.is_waiting())
     }
 }
 
@@ -260,25 +260,25 @@ impl Body for TrackedBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let is_watch = matches!(self.answer, ResponseBody::Watch(_));
-        let Some(bytes) = ready!(self.answer.poll_bytes(cx)) else {
-            let trailers = match &mut self.answer {
+        let is_watch = matches!(self.body, ResponseBody::Watch(_));
+        let Some(bytes) = ready!(self.body.poll_bytes(cx)) else {
+            let trailers = match &mut self.body {
                 ResponseBody::Stream(messages) => messages.take_trailers(),
                 _ => self.trailers.take(),
             };
             return Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))));
         };
-        if let Some(id) = self.pieces {
+        if let Some(id) = self.chunked_id {
             // hyper polls for the next chunk only after the client has read the previous one.
-            self.asked.state.activity.lock().note_piece_read(id, now());
+            self.request.state.activity.lock().record_chunk_read(id, now());
         }
         // A client may stop reading one of the gRPC streams of its connection. At most one small message is
         // then buffered for that stream, so only large messages get a deadline.
         let is_large = bytes.len() > UNCOUNTED_BYTES;
-        let is_stream = matches!(self.answer, ResponseBody::Stream(_));
-        let bytes = if is_stream && is_large || is_watch && (is_large || self.asked.is_http2) {
-            let due = self.asked.due(bytes.len());
-            holding(bytes, due)
+        let is_stream = matches!(self.body, ResponseBody::Stream(_));
+        let bytes = if is_stream && is_large || is_watch && (is_large || self.request.is_http2) {
+            let unsent = self.request.track_unsent(bytes.len());
+            with_guard(bytes, unsent)
         } else {
             bytes
         };
@@ -286,11 +286,11 @@ impl Body for TrackedBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.answer.is_end() && self.trailers.is_none()
+        self.body.is_end() && self.trailers.is_none()
     }
 
     fn size_hint(&self) -> SizeHint {
-        let size = self.answer.size().filter(|_| self.trailers.is_none());
+        let size = self.body.size().filter(|_| self.trailers.is_none());
         size.map_or_else(SizeHint::default, |bytes| SizeHint::with_exact(bytes as u64))
     }
 }
@@ -308,7 +308,7 @@ mod tests {
         Slots::new(1).take(Activity::plain(now())).unwrap().0
     }
 
-    fn late(slot: &Slot) -> Option<Timeout> {
+    fn next_timeout(slot: &Slot) -> Option<Timeout> {
         slot.state.activity.lock().deadline().map(|(_, late)| late)
     }
 
@@ -320,12 +320,12 @@ mod tests {
     }
 
     #[test]
-    fn a_large_answer_is_due_until_its_last_byte_is_gone() {
+    fn large_response_has_a_deadline_until_its_last_chunk_is_dropped() {
         let slot = slot();
         let asked = ActiveRequest::new(Arc::clone(&slot.state), false);
         let length = 1 << 20;
         let mut served = TrackedBody::new(ResponseBody::full(vec![b'x'; length]), asked, None);
-        assert_eq!(late(&slot), Some(Timeout::Response));
+        assert_eq!(next_timeout(&slot), Some(Timeout::Response));
         let chunks: Vec<Bytes> = std::iter::from_fn(|| next(&mut served)).collect();
         assert!(chunks.len() > 1 && chunks.iter().map(Bytes::len).sum::<usize>() == length);
         drop(served);
@@ -335,18 +335,18 @@ mod tests {
     }
 
     #[test]
-    fn a_small_answer_is_due_where_it_may_stay() {
+    fn small_response_has_a_deadline_only_over_http2() {
         for (is_http2, expected) in [(false, None), (true, Some(Timeout::Response))] {
             let slot = slot();
             let asked = ActiveRequest::new(Arc::clone(&slot.state), is_http2);
             let mut served = TrackedBody::new(ResponseBody::full("{}"), asked, None);
-            assert_eq!(late(&slot), expected);
+            assert_eq!(next_timeout(&slot), expected);
             let bytes = next(&mut served).unwrap();
             drop(served);
             // A window of one byte is enough for the stream to accept and buffer the whole body.
-            assert_eq!(late(&slot), expected.or(Some(Timeout::Idle)));
+            assert_eq!(next_timeout(&slot), expected.or(Some(Timeout::Idle)));
             drop(bytes);
-            assert_eq!(late(&slot), Some(Timeout::Idle));
+            assert_eq!(next_timeout(&slot), Some(Timeout::Idle));
         }
     }
 }

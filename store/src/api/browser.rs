@@ -17,7 +17,7 @@ const ANY: &str = "*";
 
 /// The `Host` allowlist and the CORS origins.
 #[derive(Debug, Clone, Default)]
-pub struct Browsers {
+pub struct BrowserPolicy {
     /// The allowed host names, in addition to `localhost`.
     pub hosts: Vec<String>,
     /// Whether requests for other host names are rejected.
@@ -26,22 +26,22 @@ pub struct Browsers {
     pub origins: Vec<String>,
 }
 
-impl Browsers {
+impl BrowserPolicy {
     /// Returns the request's host name if it is not allowed. This stops DNS rebinding: a page can point its
     /// own name at this host's address, and the browser then lets it read the responses. An IP address cannot
     /// be rebound.
-    pub(super) fn stray_host(&self, headers: &HeaderMap) -> Option<String> {
+    pub(super) fn disallowed_host(&self, headers: &HeaderMap) -> Option<String> {
         if !self.checks_hosts || self.hosts.iter().any(|host| host == ANY) {
             return None;
         }
         let given = headers.get(HOST)?.to_str().unwrap_or_default();
-        self.stray_name(given)
+        self.disallowed_name(given)
     }
 
     /// Returns the host name in `authority` if it is not allowed.
-    fn stray_name(&self, given: &str) -> Option<String> {
-        let address = HostPort::parse(given);
-        let name = address.as_ref().map_or(given, HostPort::host).trim_end_matches('.');
+    fn disallowed_name(&self, authority: &str) -> Option<String> {
+        let address = HostPort::parse(authority);
+        let name = address.as_ref().map_or(authority, HostPort::host).trim_end_matches('.');
         let is_own = name.is_empty()
             || url::ip(name).is_some()
             || name.eq_ignore_ascii_case("localhost")
@@ -51,7 +51,7 @@ impl Browsers {
 
     /// Returns the origin of a state-changing request if it is neither listed nor this server's own. A
     /// browser lets any page send such a request, and only hides the response from the page.
-    pub(super) fn foreign_page(&self, parts: &Parts) -> Option<String> {
+    pub(super) fn disallowed_origin(&self, parts: &Parts) -> Option<String> {
         if matches!(parts.method, Method::GET | Method::HEAD | Method::OPTIONS) {
             return None;
         }
@@ -60,23 +60,23 @@ impl Browsers {
         let own = parts.uri.authority().map(Authority::as_str).or(host);
         // Without TLS, DNS rebinding can make any origin look like ours.
         let is_own = origin.split_once("://").is_some_and(|(scheme, site)| {
-            own == Some(site) && (scheme == "https" || self.stray_name(site).is_none())
+            own == Some(site) && (scheme == "https" || self.disallowed_name(site).is_none())
         });
         let is_listed = self.origins.iter().any(|listed| listed == ANY || listed == origin);
         (!is_own && !is_listed).then(|| origin.to_owned())
     }
 
     /// Adds CORS headers to the response if the request's origin is allowed.
-    pub(super) fn allow(&self, asked: &HeaderMap, answer: &mut HeaderMap) {
+    pub(super) fn add_cors_headers(&self, request: &HeaderMap, response: &mut HeaderMap) {
         let is_listed = |origin: &str| self.origins.iter().any(|one| one == origin);
-        let origin = asked.get(ORIGIN).filter(|origin| origin.to_str().is_ok_and(is_listed)).cloned();
+        let origin = request.get(ORIGIN).filter(|origin| origin.to_str().is_ok_and(is_listed)).cloned();
         let origin = if is_listed(ANY) { Some(HeaderValue::from_static(ANY)) } else { origin };
         let Some(origin) = origin else { return };
         let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
-        answer.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
-        answer.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        response.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
+        response.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         let headers = HeaderValue::from_static("accept, content-type, authorization");
-        answer.insert(ACCESS_CONTROL_ALLOW_HEADERS, headers);
+        response.insert(ACCESS_CONTROL_ALLOW_HEADERS, headers);
     }
 }
 
@@ -90,8 +90,8 @@ mod tests {
     }
 
     #[test]
-    fn only_own_names_and_addresses_lead_here() {
-        let browsers = |hosts: &[&str]| Browsers {
+    fn only_listed_names_localhost_and_ip_addresses_are_allowed_hosts() {
+        let browsers = |hosts: &[&str]| BrowserPolicy {
             hosts: hosts.iter().map(ToString::to_string).collect(),
             checks_hosts: true,
             origins: Vec::new(),
@@ -108,24 +108,24 @@ mod tests {
             "store1.:2379",
             "",
         ] {
-            assert_eq!(own.stray_host(&headers(HOST, host)), None, "{host}");
+            assert_eq!(own.disallowed_host(&headers(HOST, host)), None, "{host}");
         }
         for host in ["example.com:2379", "localhost.example.com", "store2", "a:b"] {
-            assert!(own.stray_host(&headers(HOST, host)).is_some(), "{host}");
+            assert!(own.disallowed_host(&headers(HOST, host)).is_some(), "{host}");
         }
-        assert_eq!(own.stray_host(&HeaderMap::new()), None);
-        for other in [browsers(&["*"]), Browsers::default()] {
-            assert_eq!(other.stray_host(&headers(HOST, "example.com")), None);
+        assert_eq!(own.disallowed_host(&HeaderMap::new()), None);
+        for other in [browsers(&["*"]), BrowserPolicy::default()] {
+            assert_eq!(other.disallowed_host(&headers(HOST, "example.com")), None);
         }
     }
 
     #[test]
-    fn pages_of_other_sites_change_nothing() {
+    fn writes_from_unlisted_origins_are_rejected() {
         let is_foreign = |origins: &[&str], method: Method, origin: &str| {
             let request = hyper::Request::builder().method(method).header(HOST, "127.0.0.1:2379");
             let (parts, ()) = request.header(ORIGIN, origin).body(()).unwrap().into_parts();
             let origins = origins.iter().map(ToString::to_string).collect();
-            Browsers { origins, ..Browsers::default() }.foreign_page(&parts).is_some()
+            BrowserPolicy { origins, ..BrowserPolicy::default() }.disallowed_origin(&parts).is_some()
         };
         assert!(is_foreign(&[], Method::POST, "http://b") && is_foreign(&["http://a"], Method::PUT, "null"));
         assert!(!is_foreign(&[], Method::GET, "http://b"), "the page cannot read the response");
@@ -137,16 +137,17 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_listed_sites_may_read_answers() {
-        let told = |origins: &[&str], origin: &str| {
+    fn listed_origins_get_cors_headers() {
+        let allowed_origin = |origins: &[&str], origin: &str| {
             let origins = origins.iter().map(ToString::to_string).collect();
             let mut answer = HeaderMap::new();
-            Browsers { origins, ..Browsers::default() }.allow(&headers(ORIGIN, origin), &mut answer);
+            BrowserPolicy { origins, ..BrowserPolicy::default() }
+                .add_cors_headers(&headers(ORIGIN, origin), &mut answer);
             answer.get(ACCESS_CONTROL_ALLOW_ORIGIN).map(|value| value.to_str().unwrap().to_owned())
         };
-        assert_eq!(told(&["http://a", "http://b"], "http://b").as_deref(), Some("http://b"));
-        assert_eq!(told(&["*"], "http://b").as_deref(), Some("*"));
-        assert_eq!(told(&["http://a"], "http://b"), None);
-        assert_eq!(told(&[], "http://b"), None);
+        assert_eq!(allowed_origin(&["http://a", "http://b"], "http://b").as_deref(), Some("http://b"));
+        assert_eq!(allowed_origin(&["*"], "http://b").as_deref(), Some("*"));
+        assert_eq!(allowed_origin(&["http://a"], "http://b"), None);
+        assert_eq!(allowed_origin(&[], "http://b"), None);
     }
 }

@@ -25,21 +25,23 @@ use super::admission::activity::Timeout;
 use super::admission::slots::{ConnectionState, Slot};
 use super::body::{ActiveRequest, RequestBody, TrackedBody};
 use super::context::ApiContext;
-use super::first_line::FirstLine;
 use super::http2::Http2Stream;
 use super::http2::tasks::{NewRequests, RequestTasks};
 use super::identity::ClientCertificate;
 use super::parked::{self, ParkedOrEnded, Parking, UntilParked};
+use super::request_line::RequestLineEscaper;
 use super::route;
 use super::stream::{ClientStream, send_and_close, tune_client};
 use crate::net::socket::Socket;
 use crate::os::clock::now;
-use crate::shared::limits::{HEAD_BYTES, HEAD_TIMEOUT, IDLE_TIMEOUT, MAX_PENDING_RESETS, ack_time};
+use crate::shared::limits::{
+    HEADER_TIMEOUT, IDLE_TIMEOUT, MAX_HEADER_BYTES, MAX_PENDING_RESETS, tcp_user_timeout,
+};
 use crate::tls::{self, Guarded, ServerTls, TlsStream};
 
 /// How long requests may take to finish when the member stops. Watches never finish on their own, so they are
 /// aborted after this time.
-const STOPPING: Duration = Duration::from_secs(1);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// The number of HTTP/2 response bytes that hyper may buffer.
 const SEND_BUFFER: usize = 64 << 10;
 /// The first byte of every TLS connection (RFC 8446 section 5.1: content type handshake).
@@ -53,7 +55,7 @@ const MALFORMED: &str =
     "reset a client that violates the HTTP/2 protocol; --log-level=info,h2=debug shows the violation";
 
 /// A pending response. An error resets the stream.
-type AnswerFuture = Pin<Box<dyn Future<Output = Result<Response<TrackedBody>, h2::Error>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<TrackedBody>, h2::Error>> + Send>>;
 
 /// The reason why this member closed a connection.
 #[derive(Debug)]
@@ -94,16 +96,16 @@ pub(super) struct ClientConnection {
 impl ClientConnection {
     /// Serves the connection until it ends, and logs the client's errors.
     pub(super) async fn serve(mut self, socket: Socket, tls: Option<ServerTls>) {
-        tune_client(&socket, ack_time(self.api.admission.stall_timeout));
+        tune_client(&socket, tcp_user_timeout(self.api.admission.stall_timeout));
         // Boxed separately, or a plain connection's future would be as large as that of a TLS connection.
         let ended = match tls {
-            None => Box::pin(self.plain(socket)).await,
-            Some(side) => Box::pin(self.secure(socket, side)).await,
+            None => Box::pin(self.serve_plaintext(socket)).await,
+            Some(side) => Box::pin(self.serve_tls(socket, side)).await,
         };
         let from = self.from;
         match ended {
-            Err(ConnectionEnd::TimedOut(late)) if !late.is_usual() => {
-                self.api.admission.log_limit(from, late.as_str());
+            Err(ConnectionEnd::TimedOut(expired)) if !expired.is_usual() => {
+                self.api.admission.log_limit(from, expired.as_str());
             }
             Err(ConnectionEnd::Broken(error)) => tracing::debug!(%from, %error, "client connection ended"),
             Err(end) => tracing::debug!(%from, ?end, "client connection closed"),
@@ -111,30 +113,30 @@ impl ClientConnection {
         }
     }
 
-    async fn plain(&mut self, socket: Socket) -> Result<(), ConnectionEnd> {
+    async fn serve_plaintext(&mut self, socket: Socket) -> Result<(), ConnectionEnd> {
         let mut io = ClientStream::new(socket, Arc::clone(&self.slot.state));
         let is_http2 = self.supervise(&mut pin!(io.sniff())).await??;
-        if is_http2 { Box::pin(self.http2(io)).await } else { self.http1(io).await }
+        if is_http2 { Box::pin(self.serve_http2(io)).await } else { self.serve_http1(io).await }
     }
 
-    async fn secure(&mut self, socket: Socket, side: ServerTls) -> Result<(), ConnectionEnd> {
-        let config = Arc::clone(&side.config);
+    async fn serve_tls(&mut self, socket: Socket, server_tls: ServerTls) -> Result<(), ConnectionEnd> {
+        let config = Arc::clone(&server_tls.config);
         // Boxed, so that the handshake's memory is freed afterwards.
         let Some(stream) = Box::pin(self.tls_handshake(socket, config)).await? else { return Ok(()) };
         self.slot.state.activity.lock().end_handshake(now());
-        let shown = stream.session().peer_certificates().and_then(<[_]>::first);
+        let presented = stream.session().peer_certificates().and_then(<[_]>::first);
         let protocol = stream.session().alpn_protocol().unwrap_or(tls::HTTP1);
-        let own = shown.filter(|_| !tls::is_proxied(protocol));
-        let guard = side.guard(stream.session(), None)?;
+        let unproxied = presented.filter(|_| !tls::is_proxied(protocol));
+        let guard = server_tls.guard(stream.session(), None)?;
         self.certificate = guard.as_ref().map(|guard| {
             Arc::new(ClientCertificate {
-                name: own.and_then(tls::common_name),
+                name: unproxied.and_then(tls::common_name),
                 identity: guard.identity().clone(),
             })
         });
         let is_http2 = [tls::HTTP2, tls::PROXIED_HTTP2].contains(&protocol);
         let stream = Guarded::new(stream, guard);
-        if is_http2 { Box::pin(self.http2(stream)).await } else { self.http1(stream).await }
+        if is_http2 { Box::pin(self.serve_http2(stream)).await } else { self.serve_http1(stream).await }
     }
 
     /// Does the TLS handshake; `None` if the client fails it. The stream is boxed, because each async function that it passes through
@@ -166,29 +168,34 @@ impl ClientConnection {
         }
     }
 
-    async fn http1<S: AsyncRead + AsyncWrite + Unpin>(&mut self, stream: S) -> Result<(), ConnectionEnd> {
+    async fn serve_http1<S: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        stream: S,
+    ) -> Result<(), ConnectionEnd> {
         let state = Arc::clone(&self.slot.state);
-        let mut stream = FirstLine::new(stream, Arc::clone(&state), b"");
+        let mut stream = RequestLineEscaper::new(stream, Arc::clone(&state), b"");
         loop {
             // Boxed, so that this memory is freed while a watch waits.
-            let Some((back, answer, read)) = Box::pin(self.requests(stream)).await? else { return Ok(()) };
+            let Some((back, answer, read)) = Box::pin(self.serve_until_watch(stream)).await? else {
+                return Ok(());
+            };
             let (mut back, mut rest) = back.into_parts();
             rest.splice(0..0, read);
             let Some(read) = self.supervise(&mut pin!(parked::serve(&mut back, *answer, rest))).await??
             else {
                 return Ok(());
             };
-            stream = FirstLine::new(back, Arc::clone(&state), &read);
+            stream = RequestLineEscaper::new(back, Arc::clone(&state), &read);
         }
     }
 
     /// Serves HTTP/1 requests until one is a watch. Returns the connection and that watch; `None` if the connection has ended.
-    async fn requests<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn serve_until_watch<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
-        stream: FirstLine<S>,
-    ) -> Result<Option<(FirstLine<S>, Box<Response<TrackedBody>>, Vec<u8>)>, ConnectionEnd> {
+        stream: RequestLineEscaper<S>,
+    ) -> Result<Option<(RequestLineEscaper<S>, Box<Response<TrackedBody>>, Vec<u8>)>, ConnectionEnd> {
         let mut builder = http1::Builder::new();
-        builder.title_case_headers(true).max_buf_size(HEAD_BYTES).header_read_timeout(None);
+        builder.title_case_headers(true).max_buf_size(MAX_HEADER_BYTES).header_read_timeout(None);
         let parking = Parking::default();
         let service = service_fn(self.service(Some(parking.clone())));
         let mut connection = builder.serve_connection(TokioIo::new(stream), service);
@@ -202,18 +209,25 @@ impl ClientConnection {
             }
             Err(ConnectionEnd::Stopping) => {
                 Pin::new(&mut connection).graceful_shutdown();
-                timeout(STOPPING, connection).await.map_err(|_| ConnectionEnd::Stopping)??;
+                timeout(SHUTDOWN_GRACE_PERIOD, connection).await.map_err(|_| ConnectionEnd::Stopping)??;
                 Ok(None)
             }
             Err(ConnectionEnd::TimedOut(Timeout::Head)) => {
-                send_and_close(&mut connection.into_parts().io.into_inner(), late_head().as_bytes()).await;
+                send_and_close(
+                    &mut connection.into_parts().io.into_inner(),
+                    head_timeout_response().as_bytes(),
+                )
+                .await;
                 Err(ConnectionEnd::TimedOut(Timeout::Head))
             }
             Err(end) => Err(end),
         }
     }
 
-    async fn http2<S: AsyncRead + AsyncWrite + Unpin>(&mut self, stream: S) -> Result<(), ConnectionEnd> {
+    async fn serve_http2<S: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        stream: S,
+    ) -> Result<(), ConnectionEnd> {
         self.slot.state.activity.lock().set_http2();
         let (_memory, (stream_window, window)) = self.api.admission.windows();
         self.slot.state.unread.add_permits((window / 4 * 3) as usize);
@@ -224,7 +238,7 @@ impl ClientConnection {
             .max_concurrent_streams(self.api.admission.max_streams())
             .initial_stream_window_size(stream_window)
             .initial_connection_window_size(window)
-            .max_header_list_size(u32::try_from(HEAD_BYTES).unwrap_or(u32::MAX))
+            .max_header_list_size(u32::try_from(MAX_HEADER_BYTES).unwrap_or(u32::MAX))
             .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
             .max_send_buf_size(SEND_BUFFER);
         let (admission, from) = (Arc::clone(&self.api.admission), self.from);
@@ -241,14 +255,14 @@ impl ClientConnection {
             Err(end @ (ConnectionEnd::Stopping | ConnectionEnd::TimedOut(Timeout::Idle))) => {
                 connection.as_mut().graceful_shutdown();
                 let rest = poll_fn(|cx| tasks.poll_with(connection.as_mut(), cx));
-                timeout(STOPPING, rest).await.map_err(|_| end)?.map_err(ConnectionEnd::from)
+                timeout(SHUTDOWN_GRACE_PERIOD, rest).await.map_err(|_| end)?.map_err(ConnectionEnd::from)
             }
             Err(end) => Err(end),
         }
     }
 
     /// Returns the request handler. With HTTP/1, the handler moves a waiting watch into `parking`.
-    fn service(&self, parking: Option<Parking>) -> impl Fn(Request<Incoming>) -> AnswerFuture + use<> {
+    fn service(&self, parking: Option<Parking>) -> impl Fn(Request<Incoming>) -> ResponseFuture + use<> {
         let is_http2 = parking.is_none();
         let (api, state, from) = (Arc::clone(&self.api), Arc::clone(&self.slot.state), self.from);
         let certificate = self.certificate.clone();
@@ -260,29 +274,29 @@ impl ClientConnection {
                 parts.extensions.insert(Arc::clone(certificate));
             }
             let api = Arc::clone(&api);
-            let held = if is_http2 { state.activity.lock().places() } else { 0 };
-            let asked = ActiveRequest::new(Arc::clone(&state), is_http2);
+            let held = if is_http2 { state.activity.lock().held_permits() } else { 0 };
+            let active = ActiveRequest::new(Arc::clone(&state), is_http2);
             let body = RequestBody::new(body, Arc::clone(&state));
-            let place = parking
+            let parking_spot = parking
                 .as_ref()
-                .filter(|_| Parking::suits(&parts))
-                .map(|place| (place.clone(), Arc::clone(&state)));
+                .filter(|_| Parking::can_park(&parts))
+                .map(|parking_spot| (parking_spot.clone(), Arc::clone(&state)));
             Box::pin(async move {
-                let turn = api.admission.requests.take(held);
+                let permit = api.admission.requests.take(held);
                 // A refusal in a response would take memory until the client reads it. `REFUSED_STREAM` takes none, and tells the
                 // client that it can safely retry, here or elsewhere (RFC 9113 section 8.7). Every connection may have one request.
-                if turn.is_none() && held > 0 {
+                if permit.is_none() && held > 0 {
                     api.admission
                         .log_limit(from, "stream reset: this member is at its limit of concurrent requests");
                     return Err(h2::Reason::REFUSED_STREAM.into());
                 }
                 let answer = route::route(&api, from, &parts, body).await;
-                let answer = answer.map(|answer| TrackedBody::new(answer, asked, turn));
-                if let Some((place, state)) = place
+                let answer = answer.map(|answer| TrackedBody::new(answer, active, permit));
+                if let Some((parking_spot, state)) = parking_spot
                     && answer.body().is_waiting_watch()
                     && state.activity.lock().has_sent_all()
                 {
-                    place.leave(answer);
+                    parking_spot.park(answer);
                     return pending().await;
                 }
                 Ok(answer)
@@ -293,14 +307,14 @@ impl ClientConnection {
     /// Drives `future` until it is done, or the connection has to end.
     async fn supervise<F: Future + Unpin>(&mut self, future: &mut F) -> Result<F::Output, ConnectionEnd> {
         let state = Arc::clone(&self.slot.state);
-        let mut leave = pin!(state.evicted.notified());
+        let mut evicted = pin!(state.evicted.notified());
         let mut stopped = pin!(self.stop.wait_for(|&stop| stop));
         let mut timer = pin!(sleep_until(Instant::from_std(now() + IDLE_TIMEOUT)));
         poll_fn(|cx| {
             if let Poll::Ready(output) = Pin::new(&mut *future).poll(cx) {
                 return Poll::Ready(Ok(output));
             }
-            if leave.as_mut().poll(cx).is_ready() {
+            if evicted.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(Err(ConnectionEnd::Evicted));
             }
             if stopped.as_mut().poll(cx).is_ready() {
@@ -317,23 +331,23 @@ impl ClientConnection {
 /// that a fast request causes no timer operations.
 fn poll_deadline(state: &ConnectionState, mut timer: Pin<&mut Sleep>, cx: &mut Context<'_>) -> Poll<Timeout> {
     loop {
-        let Some((by, late)) = state.activity.lock().deadline() else { return Poll::Pending };
-        let by = Instant::from_std(by);
-        if by < timer.deadline() {
-            timer.as_mut().reset(by);
+        let Some((deadline, kind)) = state.activity.lock().deadline() else { return Poll::Pending };
+        let deadline = Instant::from_std(deadline);
+        if deadline < timer.deadline() {
+            timer.as_mut().reset(deadline);
         }
         ready!(timer.as_mut().poll(cx));
-        if by <= timer.deadline() {
-            return Poll::Ready(late);
+        if deadline <= timer.deadline() {
+            return Poll::Ready(kind);
         }
-        timer.as_mut().reset(by);
+        timer.as_mut().reset(deadline);
     }
 }
 
 /// Returns the response for an HTTP/1 client whose request line and headers did not arrive in time.
-fn late_head() -> String {
+fn head_timeout_response() -> String {
     let body =
-        format!("the request line and headers did not arrive within {} seconds\n", HEAD_TIMEOUT.as_secs());
+        format!("the request line and headers did not arrive within {} seconds\n", HEADER_TIMEOUT.as_secs());
     format!(
         "HTTP/1.1 408 Request Timeout\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\
          Content-Length: {}\r\n\r\n{body}",

@@ -5,7 +5,7 @@ use super::*;
 use crate::api::admission::activity::Activity;
 use crate::api::testing;
 use crate::logging::capture::LogCapture;
-use crate::shared::limits::{NARROW_WINDOW_BYTES, WIDEST, WINDOW_BYTES};
+use crate::shared::limits::{NARROW_WINDOW_BYTES, WIDE_WINDOW_FACTOR, WINDOW_BYTES};
 
 /// The initial flow-control window of every connection (RFC 9113 section 6.9.2).
 const FIRST_WINDOW_BYTES: u32 = 65_535;
@@ -15,7 +15,7 @@ const RST_STREAM: u8 = 3;
 const GOAWAY: u8 = 7;
 const WINDOW_UPDATE: u8 = 8;
 /// The client preface, followed by an empty `SETTINGS` frame.
-const BEGINNING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+const CLIENT_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// An HTTP/2 test client that has sent its preface, with the sender of its connection's stop signal.
 struct Http2<S = TcpStream> {
@@ -37,7 +37,7 @@ impl Http2 {
         let (tcp, from) = listener.accept().await.unwrap();
         let (connection, end) = admit(api, from);
         tokio::spawn(connection.serve(Socket::Tcp(tcp), None));
-        client.write_all(BEGINNING).await.unwrap();
+        client.write_all(CLIENT_PREFACE).await.unwrap();
         Http2 { stream: client, _end: end }
     }
 }
@@ -73,24 +73,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
 }
 
 #[tokio::test]
-async fn only_so_many_clients_may_send_much_before_it_is_read() {
+async fn only_a_limited_number_of_connections_get_large_windows() {
     let (api, _queue) = testing::member(testing::machine());
     let api = Arc::new(api);
-    let wide = &api.admission.wide;
+    let wide = &api.admission.large_windows;
     let others = u32::try_from(wide.available_permits() - 1).unwrap();
     let others = Arc::clone(wide).try_acquire_many_owned(others).unwrap();
     let mut first = Http2::connect(&api).await;
     assert_eq!(first.window().await, WINDOW_BYTES.1);
     assert_eq!(Http2::connect(&api).await.window().await, NARROW_WINDOW_BYTES);
     drop(others);
-    assert_eq!(Http2::connect(&api).await.window().await, WIDEST * WINDOW_BYTES.1);
+    assert_eq!(Http2::connect(&api).await.window().await, WIDE_WINDOW_FACTOR * WINDOW_BYTES.1);
 }
 
 /// The HPACK encoding of the method `GET`, the scheme `http` and the path `/version`.
 const GET_VERSION: &[u8] = b"\x82\x86\x04\x08/version";
 
 #[tokio::test]
-async fn a_client_may_call_the_server_anything() {
+async fn any_authority_is_accepted() {
     let (api, _queue) = testing::member(testing::machine());
     let mut client = Http2::connect(&Arc::new(api)).await;
     let names =
@@ -104,15 +104,15 @@ async fn a_client_may_call_the_server_anything() {
 }
 
 #[tokio::test]
-async fn a_request_that_is_reset_for_its_form_is_logged() {
+async fn reset_of_a_malformed_request_is_logged() {
     let log = LogCapture::start();
     let (api, _queue) = testing::member(testing::machine());
     let mut client = Http2::connect(&Arc::new(api)).await;
     assert!(client.is_answered(1, GET_VERSION).await);
-    assert_eq!(log.times(MALFORMED), 0);
+    assert_eq!(log.count_lines(MALFORMED), 0);
     let without_method = &GET_VERSION[1..];
     assert!(!client.is_answered(3, without_method).await);
-    assert!(log.times(MALFORMED) == 1 && log.text().contains("PROTOCOL_ERROR"), "{}", log.text());
+    assert!(log.count_lines(MALFORMED) == 1 && log.text().contains("PROTOCOL_ERROR"), "{}", log.text());
 }
 
 /// Uses an in-memory pipe, because TCP does not reliably deliver this many frames in one read.
@@ -122,7 +122,7 @@ async fn too_many_resets_at_once_end_only_that_connection() {
     let api = Arc::new(api);
     let mut healthy = Http2::connect(&api).await;
     for (resets, expected, next) in [(MAX_PENDING_RESETS, HEADERS, 1), (MAX_PENDING_RESETS + 1, GOAWAY, 3)] {
-        let mut frames = BEGINNING.to_vec();
+        let mut frames = CLIENT_PREFACE.to_vec();
         for (count, stream) in (0..=resets).zip((1_u32..).step_by(2).map(u32::to_be_bytes)) {
             frames.extend([&[0, 0, 12, HEADERS, 5], &stream[..], GET_VERSION].concat());
             if count < resets {
@@ -132,7 +132,7 @@ async fn too_many_resets_at_once_end_only_that_connection() {
         let (mut stream, served) = duplex(frames.len());
         stream.write_all(&frames).await.unwrap();
         let (mut connection, end) = admit(&api, healthy.stream.local_addr().unwrap());
-        tokio::spawn(async move { connection.http2(served).await.is_ok() });
+        tokio::spawn(async move { connection.serve_http2(served).await.is_ok() });
         let (kind, body) = Http2 { stream, _end: end }.next_of(&[HEADERS, GOAWAY]).await;
         assert_eq!(kind, expected, "after {resets} resets");
         assert!(kind != GOAWAY || body.ends_with(b"too_many_resets"), "{body:?}");

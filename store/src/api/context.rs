@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::admission::Admission;
-use super::browser::Browsers;
-use super::identity::Identities;
+use super::browser::BrowserPolicy;
+use super::identity::Authenticator;
 use crate::consensus::replica::ProposalMemory;
 use crate::peers::PeerTable;
 use crate::shared::handle::MemberHandle;
@@ -43,7 +43,7 @@ pub struct ApiContext {
     /// Admission control.
     pub admission: Arc<Admission>,
     /// Authenticates clients.
-    pub identities: Arc<Identities>,
+    pub identities: Arc<Authenticator>,
     /// The file with the certificate that the other members see.
     pub peer_certificate: Option<PathBuf>,
     /// The pairs of certificate file and CA file, first for clients and then for peers.
@@ -55,13 +55,13 @@ pub struct ApiContext {
     /// The limits of v3 requests.
     pub v3: V3Limits,
     /// The `Host` allowlist and the CORS origins.
-    pub browsers: Arc<Browsers>,
+    pub browsers: Arc<BrowserPolicy>,
     /// Whether the v2 API is served.
     pub serves_v2: bool,
     /// Whether only `/metrics` and `/health` are served, as on `--listen-metrics-urls`.
     pub is_for_metrics: bool,
     /// Whether clients and members on other hosts must present a certificate.
-    pub demands_certificates: bool,
+    pub requires_certificates: bool,
 }
 
 impl ApiContext {

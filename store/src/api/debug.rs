@@ -28,7 +28,7 @@ pub(super) fn vars(api: &ApiContext) -> Response<ResponseBody> {
             "term": leadership.term,
             "applied": applied,
             "lead": format!("{:x}", leadership.leader),
-            "raftState": if leadership.leads { "StateLeader" } else { "StateFollower" },
+            "raftState": if leadership.is_leader { "StateLeader" } else { "StateFollower" },
         },
     });
     json(StatusCode::OK, vars.to_string() + "\n")
@@ -45,7 +45,7 @@ pub(super) async fn log(api: &ApiContext, from: SocketAddr, body: RequestBody) -
         return message(StatusCode::BAD_REQUEST, "Invalid json body");
     };
     let lower = level.to_lowercase();
-    match level::of_etcd(&lower).map(level::change) {
+    match level::from_etcd(&lower).map(level::change) {
         Some(Ok(())) => {
             tracing::info!(%from, level, "the log level was changed");
             empty(StatusCode::NO_CONTENT)

@@ -154,8 +154,8 @@ impl From<V3Refusal> for GrpcStatus {
 }
 
 impl From<InvalidRequest> for GrpcStatus {
-    fn from(unfit: InvalidRequest) -> GrpcStatus {
-        GrpcStatus::new(GrpcCode::InvalidArgument, unfit.to_string())
+    fn from(invalid: InvalidRequest) -> GrpcStatus {
+        GrpcStatus::new(GrpcCode::InvalidArgument, invalid.to_string())
     }
 }
 
@@ -246,13 +246,13 @@ mod tests {
         }
         assert_eq!(GrpcStatus::from(ApiError::too_large()), GrpcStatus::too_large());
         assert_eq!(
-            GrpcStatus::from(ApiError::late("late")),
+            GrpcStatus::from(ApiError::body_timeout("late")),
             GrpcStatus::new(GrpcCode::DeadlineExceeded, "late")
         );
     }
 
     #[test]
-    fn a_message_of_any_characters_fits_into_a_header() {
+    fn message_is_percent_encoded_in_the_header() {
         let mut headers = HeaderMap::new();
         GrpcStatus::new(GrpcCode::Internal, "100%\nä").write(&mut headers);
         assert_eq!(headers["grpc-status"], "13");

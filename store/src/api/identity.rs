@@ -23,7 +23,7 @@ use pki::identity::{CertificateIdentity, HostIdentity};
 use tokio::sync::Semaphore;
 
 use super::admission::shares::Shares;
-use crate::api::node_access::Node;
+use crate::api::worker_access::WorkerHost;
 use crate::auth::{UserRefusal, Users, jwt, password};
 use crate::config::Jwt;
 use crate::keyspace::v2::users;
@@ -32,12 +32,12 @@ use crate::os::clock::{now, now_ns};
 use crate::shared::SharedState;
 
 /// The maximum number of passwords that are hashed concurrently.
-const HASHED_AT_ONCE: usize = 2;
+const MAX_CONCURRENT_HASHES: usize = 2;
 /// The capacity of the password cache and of the token cache.
-const KNOWN: usize = 10_000;
+const CACHE_CAPACITY: usize = 10_000;
 const SECOND_NS: i64 = 1_000_000_000;
 /// A dummy hash, so that checking the password of an unknown user takes as long as for a known one.
-const NOBODY: &str = "$2b$10$abcdefghijklmnopqrstuuJ8zT5yA0bX5r7lQXq3l6cW1uFzq1c3K";
+const DUMMY_HASH: &str = "$2b$10$abcdefghijklmnopqrstuuJ8zT5yA0bX5r7lQXq3l6cW1uFzq1c3K";
 
 /// The user name and the identity in a client's certificate.
 pub(super) struct ClientCertificate {
@@ -48,18 +48,18 @@ pub(super) struct ClientCertificate {
 
 impl ClientCertificate {
     /// Returns the client certificate of a request's connection.
-    pub(super) fn of(parts: &Parts) -> Option<&Arc<ClientCertificate>> {
+    pub(super) fn from_request(parts: &Parts) -> Option<&Arc<ClientCertificate>> {
         parts.extensions.get()
     }
 
     /// Returns the host's identity if this is a worker certificate (one for a host without a store member).
-    pub(super) fn node(&self) -> Option<&HostIdentity> {
+    pub(super) fn worker_host(&self) -> Option<&HostIdentity> {
         self.identity.host.as_ref().filter(|host| host.is_node)
     }
 }
 
 /// The settings and caches for authentication.
-pub struct Identities {
+pub struct Authenticator {
     /// The bcrypt cost of new hashes.
     cost: u32,
     /// The time after which an unused token expires.
@@ -73,9 +73,9 @@ pub struct Identities {
     /// The random HMAC key of the password cache.
     key: Key,
     /// Limits the number of concurrent hashes.
-    turns: Arc<Semaphore>,
+    hash_permits: Arc<Semaphore>,
     /// Limits each host to one hash at a time.
-    turns_of_hosts: Shares,
+    host_hash_permits: Shares,
 }
 
 /// The credentials that a client sends with a request.
@@ -97,7 +97,7 @@ impl Credentials {
             from,
             token: parts.headers.get("token").cloned(),
             authorization: parts.headers.get(AUTHORIZATION).cloned(),
-            certificate: ClientCertificate::of(parts).cloned(),
+            certificate: ClientCertificate::from_request(parts).cloned(),
         }
     }
 
@@ -108,8 +108,8 @@ impl Credentials {
 
     /// Returns the client as a worker host if it has a worker certificate. No token or password lifts the
     /// restrictions of such a certificate.
-    pub(super) fn node(&self) -> Option<Node<'_>> {
-        Some(Node { host: self.certificate.as_ref()?.node()?, from: self.from.ip() })
+    pub(super) fn worker_host(&self) -> Option<WorkerHost<'_>> {
+        Some(WorkerHost { host: self.certificate.as_ref()?.worker_host()?, from: self.from.ip() })
     }
 
     fn certificate_name(&self) -> Option<&str> {
@@ -122,22 +122,22 @@ impl Credentials {
     }
 
     fn password(&self) -> Option<(String, String)> {
-        self.authorization.as_ref()?.to_str().ok().and_then(basic)
+        self.authorization.as_ref()?.to_str().ok().and_then(parse_basic_auth)
     }
 }
 
-impl Identities {
+impl Authenticator {
     /// Creates an authenticator with empty caches.
-    pub fn new(cost: u32, token_ttl: Duration, jwt: Option<jwt::Tokens>) -> Identities {
-        Identities {
+    pub fn new(cost: u32, token_ttl: Duration, jwt: Option<jwt::Tokens>) -> Authenticator {
+        Authenticator {
             cost,
             token_ttl,
             jwt,
             tokens: Mutex::default(),
             passwords: Mutex::default(),
             key: Key::new(HMAC_SHA256, &rand::random::<[u8; 32]>()),
-            turns: Arc::new(Semaphore::new(HASHED_AT_ONCE)),
-            turns_of_hosts: Shares::new(1),
+            hash_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_HASHES)),
+            host_hash_permits: Shares::new(1),
         }
     }
 
@@ -145,7 +145,7 @@ impl Identities {
     ///
     /// # Errors
     /// A key cannot be used; the error names it.
-    pub fn keys(settings: Option<&Jwt>) -> anyhow::Result<Option<jwt::Tokens>> {
+    pub fn load_jwt_keys(settings: Option<&Jwt>) -> anyhow::Result<Option<jwt::Tokens>> {
         let Some(jwt) = settings else { return Ok(None) };
         let read = |path: &Option<PathBuf>| {
             let read = |path: &PathBuf| {
@@ -159,11 +159,11 @@ impl Identities {
     }
 
     /// Waits for a permit to hash a password for the client at `from`.
-    async fn turn(&self, from: IpAddr) -> impl Send + 'static + use<> {
+    async fn acquire_hash_permit(&self, from: IpAddr) -> impl Send + 'static + use<> {
         // Acquire the host's permit first, so that a host with many requests queues behind itself. Neither
         // semaphore is ever closed.
-        let own = self.turns_of_hosts.of(host(from)).acquire_owned().await;
-        (Arc::clone(&self.turns).acquire_owned().await, own)
+        let own = self.host_hash_permits.for_client(host(from)).acquire_owned().await;
+        (Arc::clone(&self.hash_permits).acquire_owned().await, own)
     }
 
     /// Hashes a new password for the client at `from`.
@@ -171,10 +171,10 @@ impl Identities {
     /// # Errors
     /// The password cannot be hashed.
     pub(super) async fn hash(&self, from: IpAddr, password: String) -> anyhow::Result<String> {
-        let (turn, cost) = (self.turn(from).await, self.cost);
+        let (permit, cost) = (self.acquire_hash_permit(from).await, self.cost);
         let hashing = tokio::task::spawn_blocking(move || {
             // Hold the permit until the hash is done, even if the client has disconnected.
-            let _turn = turn;
+            let _permit = permit;
             password::hash(&password, cost)
         });
         hashing.await?
@@ -182,38 +182,38 @@ impl Identities {
 
     /// Returns whether a password matches a hash. Without a hash the result is `false`, and the check takes
     /// just as long.
-    pub(super) async fn fits(&self, from: IpAddr, password: &str, hash: Option<&str>) -> bool {
-        let is_known = |hash: &str| {
+    pub(super) async fn verify_password(&self, from: IpAddr, password: &str, hash: Option<&str>) -> bool {
+        let is_cached = |hash: &str| {
             let passwords = self.passwords.lock();
             passwords
                 .get(hash)
                 .is_some_and(|tag| verify(&self.key, password.as_bytes(), tag.as_ref()).is_ok())
         };
-        if hash.is_some_and(is_known) {
+        if hash.is_some_and(is_cached) {
             return true;
         }
-        let turn = self.turn(from).await;
-        let (given, stored) = (password.to_owned(), hash.unwrap_or(NOBODY).to_owned());
+        let permit = self.acquire_hash_permit(from).await;
+        let (given, stored) = (password.to_owned(), hash.unwrap_or(DUMMY_HASH).to_owned());
         let checking = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+            let _permit = permit;
             password::matches(&given, &stored)
         });
-        let fits = checking.await.unwrap_or_default();
-        if let Some(hash) = hash.filter(|_| fits) {
+        let is_valid = checking.await.unwrap_or_default();
+        if let Some(hash) = hash.filter(|_| is_valid) {
             let mut passwords = self.passwords.lock();
-            if passwords.len() >= KNOWN {
+            if passwords.len() >= CACHE_CAPACITY {
                 passwords.clear();
             }
             passwords.insert(hash.to_owned(), sign(&self.key, password.as_bytes()));
         }
-        fits
+        is_valid
     }
 
     /// Issues a token for a user whose password has been verified.
     ///
     /// # Errors
     /// The user no longer exists, or this member can only verify tokens.
-    pub(super) fn token(&self, users: &Users, name: &str) -> Result<String, UserRefusal> {
+    pub(super) fn issue_token(&self, users: &Users, name: &str) -> Result<String, UserRefusal> {
         match &self.jwt {
             None => users.token(name, unix_s()),
             Some(jwt) => jwt.issue(users, name, unix_s()).ok_or(UserRefusal::NoTokens),
@@ -221,33 +221,38 @@ impl Identities {
     }
 
     /// Verifies a token and returns the user to whom it was issued.
-    fn user_of(&self, shared: &SharedState, token: &str, is_in_use: bool) -> Result<String, UserRefusal> {
+    fn verify_token(
+        &self,
+        shared: &SharedState,
+        token: &str,
+        is_in_use: bool,
+    ) -> Result<String, UserRefusal> {
         if let Some(jwt) = &self.jwt {
             return jwt.check(shared.machine.read().keyspace.users(), token);
         }
-        let said =
+        let claims =
             shared.machine.read().keyspace.users().check_token(token).ok_or(UserRefusal::InvalidToken)?;
         if is_in_use {
-            return Ok(said.name);
+            return Ok(claims.name);
         }
         let mut used = self.tokens.lock();
         let (now, ttl) = (now(), self.token_ttl);
         let is_current = match used.get(token) {
             Some(last) => now.duration_since(*last) < ttl,
             // Another member issued the token, or it was evicted from the cache.
-            None => unix_s().abs_diff(said.given_s) < ttl.as_secs(),
+            None => unix_s().abs_diff(claims.issued_s) < ttl.as_secs(),
         };
         if !is_current {
             used.remove(token);
             return Err(UserRefusal::InvalidToken);
         }
-        if used.len() >= KNOWN {
+        if used.len() >= CACHE_CAPACITY {
             used.retain(|_, last| now.duration_since(*last) < ttl);
         }
-        if used.len() < KNOWN {
+        if used.len() < CACHE_CAPACITY {
             used.insert(token.to_owned(), now);
         }
-        Ok(said.name)
+        Ok(claims.name)
     }
 }
 
@@ -256,14 +261,18 @@ pub(super) fn unix_s() -> u64 {
     u64::try_from(now_ns() / SECOND_NS).unwrap_or_default()
 }
 
-impl Identities {
+impl Authenticator {
     /// Returns the client's v3 user name. It is empty if the client sends no credentials or authentication is
     /// disabled.
     ///
     /// # Errors
     /// [`UserRefusal::InvalidToken`].
-    pub(super) fn v3_user(&self, shared: &SharedState, shown: &Credentials) -> Result<String, UserRefusal> {
-        self.v3_user_of_stream(shared, shown, false)
+    pub(super) fn v3_user(
+        &self,
+        shared: &SharedState,
+        credentials: &Credentials,
+    ) -> Result<String, UserRefusal> {
+        self.v3_user_of_stream(shared, credentials, false)
     }
 
     /// Returns the v3 user name of a stream's client. `is_in_use` means that a stream that was opened with
@@ -272,45 +281,45 @@ impl Identities {
     pub(super) fn v3_user_of_stream(
         &self,
         shared: &SharedState,
-        shown: &Credentials,
+        credentials: &Credentials,
         is_in_use: bool,
     ) -> Result<String, UserRefusal> {
-        if !shared.requires_users() {
+        if !shared.is_v3_auth_enabled() {
             return Ok(String::new());
         }
         // Clients of the JSON gateway send the token in `Authorization`. If that header holds a user name and
         // password, they are meant for the v2 API, because a snapshot also requires the v2 root user.
-        let authorization = || shown.authorization.as_ref().filter(|_| !shown.has_password());
-        if let Some(token) = shown.token.as_ref().or_else(authorization) {
+        let authorization = || credentials.authorization.as_ref().filter(|_| !credentials.has_password());
+        if let Some(token) = credentials.token.as_ref().or_else(authorization) {
             let token = token.to_str().map_err(|_| UserRefusal::InvalidToken)?;
-            return self.user_of(shared, token.strip_prefix("Bearer ").unwrap_or(token), is_in_use);
+            return self.verify_token(shared, token.strip_prefix("Bearer ").unwrap_or(token), is_in_use);
         }
-        Ok(shown.certificate_name().unwrap_or_default().to_owned())
+        Ok(credentials.certificate_name().unwrap_or_default().to_owned())
     }
 
     /// Returns the v3 user that matches the user name and password of a v2 request, if any.
     pub(super) async fn v3_user_by_password(
         &self,
         shared: &SharedState,
-        shown: &Credentials,
+        credentials: &Credentials,
     ) -> Option<String> {
-        let (name, password) = shown.password()?;
+        let (name, password) = credentials.password()?;
         let hash = |users: &Users| users.users.get(&name).map(|user| user.password.clone());
         let hash = hash(shared.machine.read().keyspace.users()).filter(|hash| !hash.is_empty());
-        self.fits(shown.from.ip(), &password, hash.as_deref()).await.then_some(name)
+        self.verify_password(credentials.from.ip(), &password, hash.as_deref()).await.then_some(name)
     }
 
     /// Authenticates a client of the v2 API. Call this only while v2 authentication is enabled.
-    pub(super) async fn v2_client(&self, shared: &SharedState, shown: &Credentials) -> V2Client {
+    pub(super) async fn v2_client(&self, shared: &SharedState, credentials: &Credentials) -> V2Client {
         let find = |name: &str| users::V2Users(&shared.machine.read().tree).user(name).ok();
-        if shown.authorization.is_none() {
-            return shown.certificate_name().and_then(find).map_or(V2Client::Guest, V2Client::User);
+        if credentials.authorization.is_none() {
+            return credentials.certificate_name().and_then(find).map_or(V2Client::Guest, V2Client::User);
         }
-        let Some((name, password)) = shown.password() else { return V2Client::Impostor };
+        let Some((name, password)) = credentials.password() else { return V2Client::InvalidCredentials };
         let user = find(&name);
         let hash = user.as_ref().map(|user| &*user.password);
-        let fits = self.fits(shown.from.ip(), &password, hash).await;
-        user.filter(|_| fits).map_or(V2Client::Impostor, V2Client::User)
+        let is_valid = self.verify_password(credentials.from.ip(), &password, hash).await;
+        user.filter(|_| is_valid).map_or(V2Client::InvalidCredentials, V2Client::User)
     }
 }
 
@@ -320,11 +329,11 @@ pub(super) enum V2Client {
     Guest,
     User(users::V2User),
     /// The client sent a wrong password or an unknown user name.
-    Impostor,
+    InvalidCredentials,
 }
 
 /// Parses the user name and password from an HTTP basic authentication header.
-fn basic(header: &str) -> Option<(String, String)> {
+fn parse_basic_auth(header: &str) -> Option<(String, String)> {
     let (scheme, given) = header.split_once(' ')?;
     let given = BASE64.decode(given.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
     let given = String::from_utf8(given).ok()?;
@@ -346,38 +355,42 @@ mod tests {
     #[test]
     fn basic_authentication_has_a_name_and_any_password() {
         let given = |name: &str, password: &str| Some((name.to_owned(), password.to_owned()));
-        assert_eq!(basic("Basic cm9vdDpzZWM6cmV0"), given("root", "sec:ret"));
-        assert_eq!(basic("basic cm9vdDo="), given("root", ""));
+        assert_eq!(parse_basic_auth("Basic cm9vdDpzZWM6cmV0"), given("root", "sec:ret"));
+        assert_eq!(parse_basic_auth("basic cm9vdDo="), given("root", ""));
         for other in ["Bearer cm9vdDo=", "Basic", "Basic !", "Basic cm9vdA=="] {
-            assert_eq!(basic(other), None, "{other}");
+            assert_eq!(parse_basic_auth(other), None, "{other}");
         }
     }
 
     #[tokio::test]
-    async fn a_password_is_hashed_once() {
-        let known = Identities::new(4, Duration::from_secs(300), None);
-        let hash = known.hash(HOST, "secret".to_owned()).await.unwrap();
-        assert!(!known.fits(HOST, "guess", Some(&hash)).await && known.passwords.lock().is_empty());
-        assert!(known.fits(HOST, "secret", Some(&hash)).await && known.passwords.lock().len() == 1);
+    async fn only_correct_passwords_are_cached() {
+        let auth = Authenticator::new(4, Duration::from_secs(300), None);
+        let hash = auth.hash(HOST, "secret".to_owned()).await.unwrap();
+        assert!(!auth.verify_password(HOST, "guess", Some(&hash)).await && auth.passwords.lock().is_empty());
+        assert!(auth.verify_password(HOST, "secret", Some(&hash)).await && auth.passwords.lock().len() == 1);
         assert!(
-            known.fits(HOST, "secret", Some(&hash)).await && !known.fits(HOST, "guess", Some(&hash)).await
+            auth.verify_password(HOST, "secret", Some(&hash)).await
+                && !auth.verify_password(HOST, "guess", Some(&hash)).await
         );
-        assert!(!known.fits(HOST, "secret", None).await);
+        assert!(!auth.verify_password(HOST, "secret", None).await);
     }
 
     #[tokio::test]
-    async fn who_guesses_passwords_leaves_a_turn_to_others() {
-        let known = Identities::new(4, Duration::from_secs(300), None);
-        let guessing = known.turn(HOST).await;
+    async fn host_that_guesses_passwords_does_not_block_other_hosts() {
+        let auth = Authenticator::new(4, Duration::from_secs(300), None);
+        let guessing = auth.acquire_hash_permit(HOST).await;
         let mut cx = Context::from_waker(Waker::noop());
-        assert!(pin!(known.turn(HOST)).as_mut().poll(&mut cx).is_pending(), "its next guess waits");
-        assert!(pin!(known.turn(Ipv4Addr::LOCALHOST.into())).as_mut().poll(&mut cx).is_ready());
+        assert!(
+            pin!(auth.acquire_hash_permit(HOST)).as_mut().poll(&mut cx).is_pending(),
+            "its next guess waits"
+        );
+        assert!(pin!(auth.acquire_hash_permit(Ipv4Addr::LOCALHOST.into())).as_mut().poll(&mut cx).is_ready());
         drop(guessing);
-        assert!(pin!(known.turn(HOST)).as_mut().poll(&mut cx).is_ready());
+        assert!(pin!(auth.acquire_hash_permit(HOST)).as_mut().poll(&mut cx).is_ready());
     }
 
     #[test]
-    fn nobodys_hash_is_one() {
-        assert!(bcrypt::verify("any", NOBODY).is_ok());
+    fn dummy_hash_is_a_valid_bcrypt_hash() {
+        assert!(bcrypt::verify("any", DUMMY_HASH).is_ok());
     }
 }

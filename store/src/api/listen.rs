@@ -19,19 +19,19 @@ use crate::config::{Scheme, Url};
 use crate::net::host::canonical;
 use crate::net::socket::{Listener, Socket};
 use crate::os::clock::now;
-use crate::shared::limits::{HANDSHAKE_TIMEOUT, MAX_TURNED_AWAY};
+use crate::shared::limits::{HANDSHAKE_TIMEOUT, MAX_REJECTING_CONNECTIONS};
 use crate::tls::ServerTls;
 use crate::wire::v2::ApiError;
 
 /// How long to wait for an evicted connection to close, or for the first byte of a connection that is being
 /// rejected.
-const LEAVING: Duration = Duration::from_millis(500);
+const CLOSE_WAIT: Duration = Duration::from_millis(500);
 /// The delay after `accept` fails. Accepting needs a file descriptor, and an immediate retry would not free
 /// one.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// An unencrypted fatal TLS alert, "internal error" (RFC 8446 section 6). A member at its connection limit
 /// sends it instead of the handshake.
-const FULL_TLS: &[u8] = &[0x15, 3, 3, 0, 2, 2, 80];
+const OVERLOAD_TLS_ALERT: &[u8] = &[0x15, 3, 3, 0, 2, 2, 80];
 
 /// The interval of [`keep_timer`].
 const TIMER_INTERVAL: Duration = Duration::from_secs(1);
@@ -118,7 +118,7 @@ async fn asks_for_tls(socket: &Socket) -> io::Result<bool> {
 
 /// Accepts clients on one listener until `stop` is set.
 pub async fn serve(listener: Listener, port: ClientPort, mut stop: watch::Receiver<bool>) {
-    let turning_away = Arc::new(Semaphore::new(MAX_TURNED_AWAY));
+    let rejections = Arc::new(Semaphore::new(MAX_REJECTING_CONNECTIONS));
     let admission = Arc::clone(port.admission());
     loop {
         let accepted = tokio::select! {
@@ -131,7 +131,7 @@ pub async fn serve(listener: Listener, port: ClientPort, mut stop: watch::Receiv
                 if let Ok(here) = listener.local_addr() {
                     admission.log_client_error(here, "cannot accept clients", &error.to_string());
                 }
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
@@ -145,8 +145,8 @@ pub async fn serve(listener: Listener, port: ClientPort, mut stop: watch::Receiv
             });
         } else {
             admission.log_limit(from, "connection rejected: all connections of this member are in use");
-            if let Ok(turn) = Arc::clone(&turning_away).try_acquire_owned() {
-                tokio::spawn(turn_away(socket, port, turn));
+            if let Ok(permit) = Arc::clone(&rejections).try_acquire_owned() {
+                tokio::spawn(reject(socket, port, permit));
             }
         }
     }
@@ -155,13 +155,13 @@ pub async fn serve(listener: Listener, port: ClientPort, mut stop: watch::Receiv
 /// Takes a slot for a new connection, evicting idle connections if necessary.
 async fn take_slot(admission: &Admission, from: SocketAddr, tls: bool) -> Option<Slot> {
     let activity = || Activity::new(now(), tls, admission.stall_timeout);
-    let mut entered = admission.slots.take(activity());
-    if entered.is_none() {
-        let _ = timeout(LEAVING, admission.slots.slot_freed()).await;
-        entered = admission.slots.take(activity());
+    let mut taken = admission.slots.take(activity());
+    if taken.is_none() {
+        let _ = timeout(CLOSE_WAIT, admission.slots.slot_freed()).await;
+        taken = admission.slots.take(activity());
     }
-    let (slot, gone) = entered?;
-    if gone > 0 {
+    let (slot, evicted) = taken?;
+    if evicted > 0 {
         admission.log_limit(
             from,
             "all connections were in use: closing those that were idle longest to admit new ones",
@@ -171,23 +171,23 @@ async fn take_slot(admission: &Admission, from: SocketAddr, tls: bool) -> Option
 }
 
 /// Rejects a connection with a TLS alert or an HTTP 503 response, and closes it.
-async fn turn_away(mut socket: Socket, port: ClientPort, _turn: OwnedSemaphorePermit) {
+async fn reject(mut socket: Socket, port: ClientPort, _permit: OwnedSemaphorePermit) {
     let asks_for_tls = match port {
         ClientPort::Either(..) => {
-            timeout(LEAVING, asks_for_tls(&socket)).await.is_ok_and(|asks| asks.unwrap_or(false))
+            timeout(CLOSE_WAIT, asks_for_tls(&socket)).await.is_ok_and(|asks| asks.unwrap_or(false))
         }
         ClientPort::Plain(_) | ClientPort::Secure(..) => port.begins_with_tls(),
     };
     if asks_for_tls {
-        return send_and_close(&mut socket, FULL_TLS).await;
+        return send_and_close(&mut socket, OVERLOAD_TLS_ALERT).await;
     }
     let body = ApiError::busy("all connections of this member are in use").body();
-    let words = format!(
+    let response = format!(
         "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nConnection: close\r\n\
          Content-Length: {}\r\n\r\n{body}",
         body.len()
     );
-    send_and_close(&mut socket, words.as_bytes()).await;
+    send_and_close(&mut socket, response.as_bytes()).await;
 }
 
 #[cfg(test)]
@@ -206,11 +206,11 @@ mod tests {
         for _ in 0..17 {
             open.push(take().await.unwrap());
         }
-        assert_eq!((take().await.is_some(), begun.elapsed()), (false, LEAVING));
+        assert_eq!((take().await.is_some(), begun.elapsed()), (false, CLOSE_WAIT));
         let (slot, ()) = tokio::join!(take(), async {
-            sleep(LEAVING / 2).await;
+            sleep(CLOSE_WAIT / 2).await;
             drop(open.remove(0));
         });
-        assert_eq!((slot.is_some(), begun.elapsed()), (true, LEAVING * 3 / 2));
+        assert_eq!((slot.is_some(), begun.elapsed()), (true, CLOSE_WAIT * 3 / 2));
     }
 }

@@ -3,13 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use crate::api::authorize::{AccessCheck, ConfirmError};
 use crate::api::context::ApiContext;
 use crate::api::grpc_status::GrpcStatus;
-use crate::api::permit::{NotConfirmed, Permit};
 use crate::config::Url;
 use crate::os::clock::now_ns;
 use crate::shared::MemberView;
-use crate::state_machine::membership::{ClusterApi, Member, Standing, joining_id};
+use crate::state_machine::membership::{ClusterApi, Member, MembershipState, joining_id};
 use crate::state_machine::{MemberChange, MemberRefusal};
 use crate::wire::command::encoded_len;
 use crate::wire::v2::ApiError;
@@ -25,7 +25,7 @@ pub(super) enum MembershipError {
     /// The peer URLs are invalid.
     Urls(String),
     /// The remaining connected members would not form a quorum.
-    NoMajority,
+    NoQuorum,
     /// The change conflicts with the current member list.
     Change(MemberRefusal),
     /// The client may not change the members.
@@ -40,11 +40,11 @@ impl From<ApiError> for MembershipError {
     }
 }
 
-impl From<NotConfirmed> for MembershipError {
-    fn from(why: NotConfirmed) -> MembershipError {
+impl From<ConfirmError> for MembershipError {
+    fn from(why: ConfirmError) -> MembershipError {
         match why {
-            NotConfirmed::Denied(status) => MembershipError::Denied(status),
-            NotConfirmed::Failed(error) => MembershipError::Failed(error),
+            ConfirmError::Denied(status) => MembershipError::Denied(status),
+            ConfirmError::Failed(error) => MembershipError::Failed(error),
         }
     }
 }
@@ -59,7 +59,7 @@ impl From<MemberRefusal> for MembershipError {
 /// set.
 pub(super) async fn add(
     api: &ApiContext,
-    permit: Permit<'_>,
+    access: AccessCheck<'_>,
     peer_urls: &[String],
     stays_learner: bool,
 ) -> Result<Member, MembershipError> {
@@ -67,48 +67,60 @@ pub(super) async fn add(
     let unix_s = u64::try_from(now_ns() / 1_000_000_000).unwrap_or_default();
     let id = joining_id(&peer_urls, unix_s);
     let member = Member { id, name: String::new(), peer_urls: peer_urls.clone(), client_urls: Vec::new() };
-    change(api, permit, MemberChange::Add { id, peer_urls, stays_learner }).await?;
-    settle(api, |view| view.voters.has(id)).await?;
+    change(api, access, MemberChange::Add { id, peer_urls, stays_learner }).await?;
+    wait_for_config(api, |view| view.voters.has(id)).await?;
     Ok(member)
 }
 
 /// Removes a member permanently.
-pub(super) async fn remove(api: &ApiContext, permit: Permit<'_>, id: u64) -> Result<(), MembershipError> {
-    if api.strict_reconfig && !leaves_majority(api, id) {
-        return Err(MembershipError::NoMajority);
+pub(super) async fn remove(
+    api: &ApiContext,
+    access: AccessCheck<'_>,
+    id: u64,
+) -> Result<(), MembershipError> {
+    if api.strict_reconfig && !keeps_quorum(api, id) {
+        return Err(MembershipError::NoQuorum);
     }
-    change(api, permit, MemberChange::Remove { id }).await?;
+    change(api, access, MemberChange::Remove { id }).await?;
     let is_listed = |view: &MemberView| view.members.iter().any(|member| member.id == id);
     // The leader cancels a removal that would leave no quorum.
-    settle(api, |view| !is_listed(view) || !view.leaving.contains(&id)).await?;
+    wait_for_config(api, |view| !is_listed(view) || !view.leaving.contains(&id)).await?;
     let view = api.handle.shared().members.borrow();
     // A member that has removed itself may never see the final member list.
     let stays = view.removed_by.is_none() && is_listed(&view);
-    if stays { Err(MembershipError::NoMajority) } else { Ok(()) }
+    if stays { Err(MembershipError::NoQuorum) } else { Ok(()) }
 }
 
 /// Replaces a member's peer URLs.
 pub(super) async fn update(
     api: &ApiContext,
-    permit: Permit<'_>,
+    access: AccessCheck<'_>,
     id: u64,
     peer_urls: &[String],
 ) -> Result<(), MembershipError> {
     let peer_urls = check_urls(peer_urls)?;
-    change(api, permit, MemberChange::Update { id, peer_urls }).await
+    change(api, access, MemberChange::Update { id, peer_urls }).await
 }
 
 /// Promotes a learner to a voter.
-pub(super) async fn promote(api: &ApiContext, permit: Permit<'_>, id: u64) -> Result<(), MembershipError> {
-    change(api, permit, MemberChange::Promote { id }).await?;
-    settle(api, |view| view.voters.voters.contains(&id)).await
+pub(super) async fn promote(
+    api: &ApiContext,
+    access: AccessCheck<'_>,
+    id: u64,
+) -> Result<(), MembershipError> {
+    change(api, access, MemberChange::Promote { id }).await?;
+    wait_for_config(api, |view| view.voters.voters.contains(&id)).await
 }
 
-async fn change(api: &ApiContext, permit: Permit<'_>, change: MemberChange) -> Result<(), MembershipError> {
+async fn change(
+    api: &ApiContext,
+    access: AccessCheck<'_>,
+    change: MemberChange,
+) -> Result<(), MembershipError> {
     if api.handle.shared().api() != ClusterApi::V3 {
         return Err(MembershipError::NotCapable);
     }
-    let memory = permit.confirm(api, encoded_len(&change)).await?;
+    let memory = access.confirm(api, encoded_len(&change)).await?;
     if matches!(change, MemberChange::Add { stays_learner: true, .. })
         && api.max_learners.is_some_and(|most| learners(api) >= most)
     {
@@ -123,12 +135,15 @@ fn learners(api: &ApiContext) -> usize {
     machine
         .membership
         .members()
-        .filter(|member| machine.standing(member.id) == Some(Standing::Learner))
+        .filter(|member| machine.member_state(member.id) == Some(MembershipState::Learner))
         .count()
 }
 
 /// Waits until the view of the members and of Raft's configuration satisfies `is_settled`.
-async fn settle(api: &ApiContext, is_settled: impl Fn(&MemberView) -> bool) -> Result<(), MembershipError> {
+async fn wait_for_config(
+    api: &ApiContext,
+    is_settled: impl Fn(&MemberView) -> bool,
+) -> Result<(), MembershipError> {
     let mut members = api.handle.shared().members.subscribe();
     // Once this member has been removed, it receives no more updates.
     let settled = members.wait_for(|view| view.removed_by.is_some() || is_settled(view));
@@ -140,10 +155,10 @@ async fn settle(api: &ApiContext, is_settled: impl Fn(&MemberView) -> bool) -> R
 
 /// Returns whether this member and the voters that it is connected to still form a quorum after `id` is
 /// removed.
-fn leaves_majority(api: &ApiContext, id: u64) -> bool {
+fn keeps_quorum(api: &ApiContext, id: u64) -> bool {
     let shared = api.handle.shared();
     let linked: BTreeSet<u64> =
-        api.peers.stats().into_iter().filter(|(_, stats)| stats.is_linked()).map(|(id, _)| id).collect();
+        api.peers.stats().into_iter().filter(|(_, stats)| stats.is_connected()).map(|(id, _)| id).collect();
     let view = shared.members.borrow();
     if !view.voters.voters.contains(&id) {
         return true;

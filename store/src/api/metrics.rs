@@ -31,7 +31,7 @@ pub(super) fn page(api: &ApiContext) -> String {
         let help = "Quota of the v3 keyspace, in bytes.";
         add(text, "etcd_server_quota_backend_bytes", help, [("", quota)]);
     }
-    upkeep(text, api);
+    maintenance(text, api);
     keyspaces(text, shared);
     watches(text, shared);
     peers(text, shared.member_id, &api.peers.stats());
@@ -78,7 +78,7 @@ fn server(text: &mut String, shared: &SharedState, metrics: &Metrics) {
         "Whether this member knows of a leader.",
         (leadership.leader != 0).into(),
     );
-    gauge("etcd_server_is_leader", "Whether this member is the leader.", leadership.leads.into());
+    gauge("etcd_server_is_leader", "Whether this member is the leader.", leadership.is_leader.into());
     gauge("etcd_server_is_learner", "Whether this member is a learner.", is_learner.into());
     gauge("etcd_server_proposals_committed_total", "Entries of the raft log that are committed.", committed);
     gauge("etcd_server_proposals_applied_total", "Entries of the raft log that are applied.", applied);
@@ -100,22 +100,23 @@ fn server(text: &mut String, shared: &SharedState, metrics: &Metrics) {
 
 /// Appends the metrics that warn an operator before something fails: disk space, certificate expiry, alarms
 /// and backups.
-fn upkeep(text: &mut String, api: &ApiContext) {
+fn maintenance(text: &mut String, api: &ApiContext) {
     let shared = api.handle.shared();
     let free = *shared.disk.free.lock();
     add(text, "weft_store_disk_free_bytes", "Free space on this member's disk.", free.map(|free| ("", free)));
-    let mut ends = Vec::new();
+    let mut expiries = Vec::new();
     for (port, [own, authorities]) in ["client", "peer"].into_iter().zip(&*api.certificates) {
-        let of = |file: &Option<PathBuf>| file.as_deref().map(pem::expiries).unwrap_or_default().into_iter();
+        let read_expiries =
+            |file: &Option<PathBuf>| file.as_deref().map(pem::expiries).unwrap_or_default().into_iter();
         // A chain expires with its earliest certificate, and a CA bundle with its latest.
-        ends.extend(of(own).min().map(|end| (format!("{{of=\"{port}\"}}"), end)));
-        ends.extend(of(authorities).max().map(|end| (format!("{{of=\"{port}-ca\"}}"), end)));
+        expiries.extend(read_expiries(own).min().map(|end| (format!("{{of=\"{port}\"}}"), end)));
+        expiries.extend(read_expiries(authorities).max().map(|end| (format!("{{of=\"{port}-ca\"}}"), end)));
     }
     add(
         text,
         "weft_store_certificate_expiry_timestamp_seconds",
         "When each certificate expires, Unix time.",
-        ends,
+        expiries,
     );
     let request = RangeRequest { key: NEWEST_BACKUP.into(), ..RangeRequest::default() };
     let (alarms, selected) = {
@@ -197,7 +198,7 @@ fn watches(text: &mut String, shared: &SharedState) {
     let read = |count: &AtomicUsize| count.load(Ordering::Relaxed) as u64;
     count("watch_stream", "Streams of watches of the v3 keyspace.", read(&totals.streams));
     count("watcher", "Watches of the v3 keyspace.", read(&totals.watches));
-    count("slow_watcher", "Watches that are behind the current revision.", read(&totals.late));
+    count("slow_watcher", "Watches that are behind the current revision.", read(&totals.unsynced));
     count("pending_events", "Events that clients have not read yet.", read(&totals.waiting));
     let events = totals.events.load(Ordering::Relaxed);
     count("events", "Events that were queued for watches.", events);
@@ -209,9 +210,9 @@ fn peers(text: &mut String, me: u64, peers: &[(u64, std::sync::Arc<PeerStats>)])
             .iter()
             .map(move |(id, stats)| (format!("{{Local=\"{me:x}\",Remote=\"{id:x}\"}}"), number(stats)))
     };
-    let linked = by_pair(|stats| stats.is_linked().into());
+    let linked = by_pair(|stats| stats.is_connected().into());
     add(text, "etcd_network_active_peers", "Whether there is a connection to each other member.", linked);
-    let lost = by_pair(PeerStats::lost_links);
+    let lost = by_pair(PeerStats::disconnects);
     add(text, "etcd_network_disconnected_peers_total", "Lost connections to each other member.", lost);
     let by_peer = |label: &'static str, number: fn(&PeerStats) -> u64| {
         peers.iter().map(move |(id, stats)| (format!("{{{label}=\"{id:x}\"}}"), number(stats)))
@@ -224,7 +225,7 @@ fn peers(text: &mut String, me: u64, peers: &[(u64, std::sync::Arc<PeerStats>)])
     );
     let received = by_peer("From", PeerStats::received_bytes);
     add(text, "etcd_network_peer_received_bytes_total", "Bytes received from each other member.", received);
-    let linked = by_peer("To", |stats| stats.is_linked().into());
+    let linked = by_peer("To", |stats| stats.is_connected().into());
     add(text, "weft_store_peer_linked", "Whether there is a connection to each other member.", linked);
     let dropped = by_peer("To", PeerStats::failures);
     add(
@@ -258,16 +259,16 @@ fn process(text: &mut String, shared: &SharedState) {
     };
     add(text, "process_resident_memory_bytes", "Resident memory.", memory("VmRSS:"));
     add(text, "process_virtual_memory_bytes", "Virtual memory.", memory("VmSize:"));
-    let most = |what| getrlimit(what).map(|(now, _)| ("", now)).ok();
+    let soft_limit = |what| getrlimit(what).map(|(now, _)| ("", now)).ok();
     let help = "The limit on virtual memory.";
-    add(text, "process_virtual_memory_max_bytes", help, most(Resource::RLIMIT_AS));
+    add(text, "process_virtual_memory_max_bytes", help, soft_limit(Resource::RLIMIT_AS));
     let open = std::fs::read_dir("/proc/self/fd").map(|entries| ("", entries.count())).ok();
     // etcd exports each of these two values under two names.
     for name in ["process_open_fds", "os_fd_used"] {
         add(text, name, "Open files.", open);
     }
     for name in ["process_max_fds", "os_fd_limit"] {
-        add(text, name, "The limit on open files.", most(Resource::RLIMIT_NOFILE));
+        add(text, name, "The limit on open files.", soft_limit(Resource::RLIMIT_NOFILE));
     }
     add(
         text,

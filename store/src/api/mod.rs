@@ -30,12 +30,12 @@
 //! `route`.
 
 pub mod admission;
+mod authorize;
 mod body;
 pub mod browser;
 mod connection;
 pub mod context;
 mod debug;
-mod first_line;
 mod grpc_status;
 mod health;
 pub mod http2;
@@ -43,10 +43,9 @@ pub mod identity;
 pub mod listen;
 mod membership;
 mod metrics;
-pub mod node_access;
 mod parked;
-mod permit;
 pub mod proxy;
+mod request_line;
 mod response;
 mod revocations;
 mod route;
@@ -55,3 +54,4 @@ pub(crate) mod stream;
 mod testing;
 mod v2;
 mod v3;
+pub mod worker_access;

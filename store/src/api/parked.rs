@@ -23,7 +23,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use super::body::TrackedBody;
 
 /// How many bytes of the next request are buffered if a client sends them before its watch has ended.
-const EARLY_BYTES: usize = 4096;
+const MAX_PIPELINED_BYTES: usize = 4096;
 
 /// The slot in which a handler stores a watch's response for the connection to send.
 #[derive(Clone, Default)]
@@ -33,7 +33,7 @@ impl Parking {
     /// Returns whether the request may be a watch whose client accepts a chunked response and keeps the
     /// connection open. A request with a body is never parked, because its unread bytes must not be mistaken
     /// for the next request.
-    pub(super) fn suits(parts: &Parts) -> bool {
+    pub(super) fn can_park(parts: &Parts) -> bool {
         parts.uri.query().is_some_and(|query| query.contains("wait"))
             && parts.version == Version::HTTP_11
             && ![header::CONNECTION, header::CONTENT_LENGTH, header::TRANSFER_ENCODING]
@@ -41,8 +41,8 @@ impl Parking {
                 .any(|name| parts.headers.contains_key(name))
     }
 
-    pub(super) fn leave(&self, answer: Response<TrackedBody>) {
-        *self.0.lock() = Some(Box::new(answer));
+    pub(super) fn park(&self, response: Response<TrackedBody>) {
+        *self.0.lock() = Some(Box::new(response));
     }
 }
 
@@ -75,9 +75,9 @@ impl<F: Future + Unpin> Future for UntilParked<'_, F> {
 }
 
 /// Encodes the status line and headers of a chunked response in the same way as hyper.
-fn head(answer: &Response<TrackedBody>) -> Vec<u8> {
-    let mut head = format!("HTTP/1.1 {}\r\n", answer.status()).into_bytes();
-    for (name, value) in answer.headers() {
+fn head(response: &Response<TrackedBody>) -> Vec<u8> {
+    let mut head = format!("HTTP/1.1 {}\r\n", response.status()).into_bytes();
+    for (name, value) in response.headers() {
         let mut is_first = true;
         for byte in name.as_str().bytes() {
             head.push(if is_first { byte.to_ascii_uppercase() } else { byte });
@@ -101,14 +101,14 @@ enum Next {
     /// The watch has ended.
     End,
     /// The client has disconnected.
-    Gone,
+    Disconnected,
 }
 
 /// Polls for the next event, and detects when the client disconnects.
 fn poll_next<S: AsyncRead + Unpin>(
     stream: &mut S,
     mut body: Pin<&mut TrackedBody>,
-    early: &mut Vec<u8>,
+    pipelined: &mut Vec<u8>,
     cx: &mut Context<'_>,
 ) -> Poll<io::Result<Next>> {
     match body.as_mut().poll_frame(cx) {
@@ -122,12 +122,14 @@ fn poll_next<S: AsyncRead + Unpin>(
         }
         Poll::Pending => {}
     }
-    while early.len() < EARLY_BYTES {
+    while pipelined.len() < MAX_PIPELINED_BYTES {
         let mut bytes = [0; 512];
-        let mut come = ReadBuf::new(&mut bytes);
-        match Pin::new(&mut *stream).poll_read(cx, &mut come) {
-            Poll::Ready(Ok(())) if come.filled().is_empty() => return Poll::Ready(Ok(Next::Gone)),
-            Poll::Ready(Ok(())) => early.extend_from_slice(come.filled()),
+        let mut received = ReadBuf::new(&mut bytes);
+        match Pin::new(&mut *stream).poll_read(cx, &mut received) {
+            Poll::Ready(Ok(())) if received.filled().is_empty() => {
+                return Poll::Ready(Ok(Next::Disconnected));
+            }
+            Poll::Ready(Ok(())) => pipelined.extend_from_slice(received.filled()),
             Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
             Poll::Pending => return Poll::Pending,
         }
@@ -142,14 +144,14 @@ fn poll_next<S: AsyncRead + Unpin>(
 /// The connection broke.
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
-    answer: Response<TrackedBody>,
-    mut early: Vec<u8>,
+    response: Response<TrackedBody>,
+    mut pipelined: Vec<u8>,
 ) -> io::Result<Option<Vec<u8>>> {
-    stream.write_all(&head(&answer)).await?;
+    stream.write_all(&head(&response)).await?;
     stream.flush().await?;
-    let mut body = pin!(answer.into_body());
+    let mut body = pin!(response.into_body());
     loop {
-        match poll_fn(|cx| poll_next(stream, body.as_mut(), &mut early, cx)).await? {
+        match poll_fn(|cx| poll_next(stream, body.as_mut(), &mut pipelined, cx)).await? {
             // An empty chunk would terminate the response.
             Next::Event(event) if event.is_empty() => {}
             Next::Event(event) => {
@@ -162,9 +164,9 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
             Next::End => {
                 stream.write_all(b"0\r\n\r\n").await?;
                 stream.flush().await?;
-                return Ok(Some(early));
+                return Ok(Some(pipelined));
             }
-            Next::Gone => return Ok(None),
+            Next::Disconnected => return Ok(None),
         }
     }
 }

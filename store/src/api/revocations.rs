@@ -7,24 +7,24 @@ use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use pki::identity::Revocation;
 
+use super::authorize::{self, AccessCheck, ConfirmError};
 use super::body::ResponseBody;
 use super::context::ApiContext;
 use super::identity::Credentials;
-use super::permit::{self, NotConfirmed, Permit};
 use super::response::{empty, json, message, not_found};
-use crate::auth::access::{Api, Who};
+use crate::auth::access::{AccessLevel, Api};
 use crate::client::Revocations;
 use crate::state_machine::revocations;
 
 /// Handles a request from a client that was authorized at `level`. `subpath` is the path after
 /// `/weft/revoked`.
-pub(super) async fn answer(
+pub(super) async fn serve(
     api: &ApiContext,
     from: SocketAddr,
-    (who, below): (Who, &str),
+    (level, subpath): (AccessLevel, &str),
     parts: &Parts,
 ) -> Response<ResponseBody> {
-    let name = below.strip_prefix('/').unwrap_or(below);
+    let name = subpath.strip_prefix('/').unwrap_or(subpath);
     if parts.method != Method::PUT {
         return if name.is_empty() { list(api) } else { not_found() };
     }
@@ -32,16 +32,19 @@ pub(super) async fn answer(
         Ok(revocation) => revocation,
         Err(error) => return message(StatusCode::BAD_REQUEST, &format!("{error}")),
     };
-    let shown = Credentials::new(from, parts);
-    if shown.identity().is_some_and(|own| own.revocations().any(|own| own == revocation)) {
+    let credentials = Credentials::new(from, parts);
+    if credentials.identity().is_some_and(|own| own.revocations().any(|own| own == revocation)) {
         let why = "this would permanently revoke the certificate that the request was sent with: use another certificate";
         return message(StatusCode::CONFLICT, why);
     }
-    let proposed = match (Permit { shown: &shown, asked: Api::V2, who }).confirm(api, name.len()).await {
+    let proposed = match (AccessCheck { credentials: &credentials, api_version: Api::V2, level })
+        .confirm(api, name.len())
+        .await
+    {
         Ok(memory) => api.handle.propose(revocations::command(revocation), None, memory).await,
-        Err(NotConfirmed::Failed(error)) => Err(error),
-        Err(NotConfirmed::Denied(_)) => {
-            return message(StatusCode::UNAUTHORIZED, &permit::v2_refusal(api, who));
+        Err(ConfirmError::Failed(error)) => Err(error),
+        Err(ConfirmError::Denied(_)) => {
+            return message(StatusCode::UNAUTHORIZED, &authorize::v2_refusal(api, level));
         }
     };
     if let Err(error) = proposed {
@@ -54,6 +57,6 @@ pub(super) async fn answer(
 /// Lists the revocations that this member's connections enforce, rather than those in the replicated state.
 fn list(api: &ApiContext) -> Response<ResponseBody> {
     let revoked = api.handle.shared().revoked.to_vec().iter().map(ToString::to_string).collect();
-    let list = Revocations { revoked, demands_certificates: api.demands_certificates };
+    let list = Revocations { revoked, demands_certificates: api.requires_certificates };
     json(StatusCode::OK, serde_json::to_vec(&list).expect("strings can be written"))
 }

@@ -14,8 +14,8 @@ use super::context::{ApiContext, ETCD_VERSION};
 use super::response::{json, message, not_allowed, not_found, text};
 use super::v2::{keys, members, stats, users};
 use super::v3::{gateway, grpc};
-use super::{debug, health, permit, revocations};
-use crate::auth::access::{RouteAccess, Who, find_route};
+use super::{authorize, debug, health, revocations};
+use crate::auth::access::{AccessLevel, RouteAccess, find_route};
 use crate::client::escape_path;
 use crate::keyspace::v2::path;
 use crate::wire::v2::ApiError;
@@ -33,21 +33,21 @@ pub(super) async fn route(
     // Browsers use HTTP/2 only over TLS.
     let is_http2 = parts.version >= Version::HTTP_2;
     if is_http2 && grpc::is_call(parts) && !api.is_for_metrics {
-        return grpc::answer(api, from, parts, body).await;
+        return grpc::serve(api, from, parts, body).await;
     }
-    let refused = match api.browsers.stray_host(&parts.headers).filter(|_| !is_http2) {
+    let refused = match api.browsers.disallowed_host(&parts.headers).filter(|_| !is_http2) {
         Some(name) => Some(format!(
             "{name:?} is not a name of this member: use its address, or add the name to --host-whitelist"
         )),
-        None => api.browsers.foreign_page(parts).map(|site| {
+        None => api.browsers.disallowed_origin(parts).map(|site| {
             format!("web pages from {site:?} may not make changes: to allow them, add the origin to --cors")
         }),
     };
     let mut response = match refused {
-        None => answer(api, from, parts, body).await,
+        None => dispatch(api, from, parts, body).await,
         Some(why) => message(StatusCode::FORBIDDEN, &why),
     };
-    api.browsers.allow(&parts.headers, response.headers_mut());
+    api.browsers.add_cors_headers(&parts.headers, response.headers_mut());
     if parts.method == Method::HEAD { without_body(response) } else { response }
 }
 
@@ -61,7 +61,7 @@ fn without_body(response: Response<ResponseBody>) -> Response<ResponseBody> {
     Response::from_parts(parts, ResponseBody::Full(None))
 }
 
-async fn answer(
+async fn dispatch(
     api: &Arc<ApiContext>,
     from: SocketAddr,
     parts: &Parts,
@@ -80,11 +80,11 @@ async fn answer(
     if parts.method == Method::OPTIONS {
         return Response::new(ResponseBody::Full(None));
     }
-    if let Some(clean) = unclean(&path) {
+    if let Some(clean) = redirect_target(&path) {
         return moved(&clean, parts.uri.query());
     }
-    if let Some(call) = gateway::below(&path).filter(|_| api.v3.takes_json) {
-        return Box::pin(gateway::answer(api, from, call, parts, body)).await;
+    if let Some(call) = gateway::strip_version_prefix(&path).filter(|_| api.v3.takes_json) {
+        return Box::pin(gateway::serve(api, from, call, parts, body)).await;
     }
     let Some(found) = found.filter(|found| api.serves_v2 || !found.path.starts_with("/v2/")) else {
         return not_found();
@@ -92,33 +92,33 @@ async fn answer(
     if !found.methods.split(',').any(|method| method == parts.method.as_str()) {
         return not_allowed(found.methods);
     }
-    let below = &path[found.path.len()..];
+    let subpath = &path[found.path.len()..];
     let reads = matches!(parts.method, Method::GET | Method::HEAD);
-    if let Err(refusal) = permit::route_for_node(found, reads, below, parts) {
+    if let Err(refusal) = authorize::check_worker_route(found, reads, subpath, parts) {
         discard(body).await;
-        return message(StatusCode::FORBIDDEN, &permit::node_refusal(api, from, refusal).message);
+        return message(StatusCode::FORBIDDEN, &authorize::worker_refusal(api, from, refusal).message);
     }
-    let who = found.who(reads);
-    let Some(reach) = permit::route(api, from, (who, below), parts).await else {
+    let level = found.level(reads);
+    let Some(scope) = authorize::check_route(api, from, (level, subpath), parts).await else {
         // A client that is still sending its body would not see the response.
         discard(body).await;
-        return no_credentials(api, from, found, who);
+        return no_credentials(api, from, found, level);
     };
     match found.path {
-        KEYS => keys::answer(api, from, (below, reach), parts, body).await,
-        "/health" | "/livez" | "/readyz" => health::answer(api, parts).await,
+        KEYS => keys::serve(api, from, (subpath, scope), parts, body).await,
+        "/health" | "/livez" | "/readyz" => health::serve(api, parts).await,
         "/version" => version(api),
         "/metrics" => metrics(api),
         "/debug/vars" => debug::vars(api),
         "/config/local/log" => Box::pin(debug::log(api, from, body)).await,
-        "/weft/revoked" => Box::pin(revocations::answer(api, from, (who, below), parts)).await,
+        "/weft/revoked" => Box::pin(revocations::serve(api, from, (level, subpath), parts)).await,
         "/v2/machines" => members::machines(api),
-        "/v2/members" => Box::pin(members::answer(api, from, (who, below), parts, body)).await,
-        "/v2/stats/self" => stats::own(api),
+        "/v2/members" => Box::pin(members::serve(api, from, (level, subpath), parts, body)).await,
+        "/v2/stats/self" => stats::self_stats(api),
         "/v2/stats/store" => stats::store(api),
         "/v2/stats/leader" => stats::leader(api),
         _ => match path.strip_prefix("/v2/auth/") {
-            Some(path) => Box::pin(users::answer(api, from, (who, path), parts, body)).await,
+            Some(path) => Box::pin(users::serve(api, from, (level, path), parts, body)).await,
             None => not_found(),
         },
     }
@@ -129,12 +129,12 @@ fn no_credentials(
     api: &ApiContext,
     from: SocketAddr,
     route: &RouteAccess,
-    who: Who,
+    level: AccessLevel,
 ) -> Response<ResponseBody> {
     if route.path == KEYS {
         return keys::api_error(api, from, &ApiError::no_credentials());
     }
-    message(StatusCode::UNAUTHORIZED, &permit::v2_refusal(api, who))
+    message(StatusCode::UNAUTHORIZED, &authorize::v2_refusal(api, level))
 }
 
 /// Returns whether the path has a `%` that is not followed by two hex digits.
@@ -144,8 +144,8 @@ fn has_bad_escape(path: &str) -> bool {
 }
 
 /// Returns the cleaned path if Go's mux would redirect this one because of doubled slashes, `.` or `..`.
-fn unclean(path: &str) -> Option<String> {
-    let dirty = !path::is_plain(path)
+fn redirect_target(path: &str) -> Option<String> {
+    let dirty = !path::is_simple(path)
         && (path.contains("//") || path.split('/').any(|name| name == "." || name == ".."));
     if !dirty {
         return None;
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_answer_to_head_has_the_length_and_nothing_of_the_body() {
+    fn head_response_has_a_content_length_but_no_body() {
         for (body, length) in [("12345", Some("5")), ("", None)] {
             let response = without_body(text(StatusCode::NOT_FOUND, body));
             let declared = response.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok());
@@ -210,10 +210,10 @@ mod tests {
 
     #[test]
     fn paths_are_cleaned_as_gos_mux_does() {
-        assert_eq!(unclean("/v2/keys/a"), None);
-        assert_eq!(unclean("/v2/keys/a/"), None);
-        assert_eq!(unclean("/v2/keys//a").as_deref(), Some("/v2/keys/a"));
-        assert_eq!(unclean("/v2/keys/a/../b/").as_deref(), Some("/v2/keys/b/"));
+        assert_eq!(redirect_target("/v2/keys/a"), None);
+        assert_eq!(redirect_target("/v2/keys/a/"), None);
+        assert_eq!(redirect_target("/v2/keys//a").as_deref(), Some("/v2/keys/a"));
+        assert_eq!(redirect_target("/v2/keys/a/../b/").as_deref(), Some("/v2/keys/b/"));
         let to = moved("/v2/keys/a b/ü?", Some("wait=true"));
         assert_eq!(to.headers()[LOCATION], "/v2/keys/a%20b/%C3%BC%3F?wait=true");
     }

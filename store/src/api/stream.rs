@@ -25,16 +25,16 @@ const LINGER: Duration = Duration::from_secs(1);
 pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// Writes a last message, closes our side and waits a moment for the client to close.
-pub(crate) async fn send_and_close<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, words: &[u8]) {
+pub(crate) async fn send_and_close<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, message: &[u8]) {
     let mut rest = [0; 4096];
-    let said = async {
-        stream.write_all(words).await?;
+    let closing = async {
+        stream.write_all(message).await?;
         stream.shutdown().await?;
         while stream.read(&mut rest).await? > 0 {}
         Ok::<_, io::Error>(())
     };
     // The connection ends in any case.
-    let _ = timeout(LINGER, said).await;
+    let _ = timeout(LINGER, closing).await;
 }
 
 /// Sets `TCP_NODELAY`, and the timeouts for a host that acknowledges no data or no keepalive probe.
@@ -91,15 +91,15 @@ impl ClientStream {
         Ok(is_http2)
     }
 
-    fn note(&mut self, written: &Poll<io::Result<usize>>) {
+    fn record_write(&mut self, written: &Poll<io::Result<usize>>) {
         match written {
             Poll::Pending => {
                 self.is_blocked = true;
-                self.state.activity.lock().note_blocked(now());
+                self.state.activity.lock().record_blocked(now());
             }
             Poll::Ready(Ok(_)) if self.is_blocked => {
                 self.is_blocked = false;
-                self.state.activity.lock().note_unblocked();
+                self.state.activity.lock().record_unblocked();
             }
             Poll::Ready(_) => {}
         }
@@ -118,7 +118,7 @@ impl AsyncRead for ClientStream {
         let before = buf.filled().len();
         let polled = Pin::new(&mut this.socket).poll_read(cx, buf);
         if buf.filled().len() > before {
-            this.state.activity.lock().note_received(now());
+            this.state.activity.lock().record_received(now());
         }
         polled
     }
@@ -128,7 +128,7 @@ impl AsyncWrite for ClientStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = Pin::new(&mut this.socket).poll_write(cx, bytes);
-        this.note(&written);
+        this.record_write(&written);
         written
     }
 
@@ -139,7 +139,7 @@ impl AsyncWrite for ClientStream {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = Pin::new(&mut this.socket).poll_write_vectored(cx, bytes);
-        this.note(&written);
+        this.record_write(&written);
         written
     }
 

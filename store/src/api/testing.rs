@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::admission::Admission;
 use super::context::{ApiContext, V3Limits};
-use super::identity::Identities;
+use super::identity::Authenticator;
 use crate::peers::PeerTable;
 use crate::shared::SharedState;
 use crate::shared::handle::MemberHandle;
@@ -36,7 +36,7 @@ pub(super) fn member(machine: Machine) -> (ApiContext, Receiver<Input>) {
     };
     let api = ApiContext {
         browsers: Arc::default(),
-        identities: Arc::new(Identities::new(4, Duration::from_secs(300), None)),
+        identities: Arc::new(Authenticator::new(4, Duration::from_secs(300), None)),
         handle: MemberHandle::new(shared, inputs, 1, Duration::from_millis(1)),
         peers: Arc::new(PeerTable::new(1)),
         admission: Arc::new(Admission::small()),
@@ -47,7 +47,7 @@ pub(super) fn member(machine: Machine) -> (ApiContext, Receiver<Input>) {
         v3,
         serves_v2: true,
         is_for_metrics: false,
-        demands_certificates: false,
+        requires_certificates: false,
     };
     (api, queue)
 }

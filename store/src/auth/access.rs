@@ -10,7 +10,7 @@
 /// The access level that a request requires once authentication is enabled. Until then, every client may make
 /// every request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Who {
+pub enum AccessLevel {
     /// Any client.
     Anybody,
     /// Any client may open the stream; each watch in it needs permission for its keys.
@@ -20,7 +20,7 @@ pub enum Who {
     /// A user with permission for the keys that the request names.
     KeyUser,
     /// Root, or a user who asks about their own account.
-    Oneself,
+    SelfOrRoot,
     /// Root of the API to which the request belongs.
     Root,
     /// Root of the API to which the request belongs or, while only the other API has authentication enabled,
@@ -42,14 +42,14 @@ pub enum Api {
 
 /// Which APIs have authentication enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UsersRequired {
+pub struct AuthEnabled {
     pub v2: bool,
     pub v3: bool,
 }
 
 /// The user as which a client must authenticate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Proof {
+pub enum AuthRequirement {
     /// No authentication is needed.
     Nothing,
     /// A user of the API to which the request belongs.
@@ -62,30 +62,35 @@ pub enum Proof {
     BothRoots,
 }
 
-impl Who {
+impl AccessLevel {
     /// Returns the authentication that a request to `api` needs at this level. The users of an API are
     /// trusted only while it has authentication enabled, because before that any client could have created
     /// them.
-    pub fn proof(self, asked: Api, required: UsersRequired) -> Proof {
-        let has_users = match asked {
-            Api::V2 => required.v2,
-            Api::V3 => required.v3,
+    pub fn requirement(self, api: Api, enabled: AuthEnabled) -> AuthRequirement {
+        let is_enabled = match api {
+            Api::V2 => enabled.v2,
+            Api::V3 => enabled.v3,
         };
-        let roots = |of_both| match (required.v2, required.v3) {
-            (false, false) => Proof::Nothing,
-            (true, false) => Proof::Root(Api::V2),
-            (false, true) => Proof::Root(Api::V3),
+        let roots = |of_both| match (enabled.v2, enabled.v3) {
+            (false, false) => AuthRequirement::Nothing,
+            (true, false) => AuthRequirement::Root(Api::V2),
+            (false, true) => AuthRequirement::Root(Api::V3),
             (true, true) => of_both,
         };
         match self {
-            Who::User | Who::KeyUser | Who::Oneself if has_users => Proof::User,
-            Who::Root if has_users => Proof::Root(asked),
-            Who::Anybody | Who::Watcher | Who::User | Who::KeyUser | Who::Oneself | Who::Root => {
-                Proof::Nothing
+            AccessLevel::User | AccessLevel::KeyUser | AccessLevel::SelfOrRoot if is_enabled => {
+                AuthRequirement::User
             }
-            Who::UserManager => roots(Proof::Root(asked)),
-            Who::Operator => roots(Proof::EitherRoot),
-            Who::RootOfBoth => roots(Proof::BothRoots),
+            AccessLevel::Root if is_enabled => AuthRequirement::Root(api),
+            AccessLevel::Anybody
+            | AccessLevel::Watcher
+            | AccessLevel::User
+            | AccessLevel::KeyUser
+            | AccessLevel::SelfOrRoot
+            | AccessLevel::Root => AuthRequirement::Nothing,
+            AccessLevel::UserManager => roots(AuthRequirement::Root(api)),
+            AccessLevel::Operator => roots(AuthRequirement::EitherRoot),
+            AccessLevel::RootOfBoth => roots(AuthRequirement::BothRoots),
         }
     }
 }
@@ -99,13 +104,13 @@ pub struct RouteAccess {
     /// The supported methods, formatted as in the `Allow` header.
     pub methods: &'static str,
     /// The access level for GET and HEAD.
-    pub read: Who,
+    pub read: AccessLevel,
     /// The access level for all other methods.
-    pub write: Who,
+    pub write: AccessLevel,
     /// Whether `--listen-metrics-urls` serves it too.
     pub is_for_metrics: bool,
     /// Whether a worker host may use GET and HEAD. Worker hosts may never use other methods.
-    pub is_for_nodes: bool,
+    pub is_for_workers: bool,
 }
 
 /// A gRPC call, and who may make it.
@@ -118,17 +123,22 @@ pub struct Rpc {
     /// Whether requests or responses are streamed.
     pub is_stream: bool,
     /// The access level that the call requires.
-    pub who: Who,
+    pub level: AccessLevel,
     /// Whether a worker host may make the call.
-    pub is_for_nodes: bool,
+    pub is_for_workers: bool,
 }
 
-const fn route(path: &'static str, methods: &'static str, read: Who, write: Who) -> RouteAccess {
-    RouteAccess { path, is_tree: false, methods, read, write, is_for_metrics: false, is_for_nodes: false }
+const fn route(
+    path: &'static str,
+    methods: &'static str,
+    read: AccessLevel,
+    write: AccessLevel,
+) -> RouteAccess {
+    RouteAccess { path, is_tree: false, methods, read, write, is_for_metrics: false, is_for_workers: false }
 }
 
 impl RouteAccess {
-    const fn with_all_below(self) -> RouteAccess {
+    const fn with_subpaths(self) -> RouteAccess {
         RouteAccess { is_tree: true, ..self }
     }
 
@@ -136,16 +146,16 @@ impl RouteAccess {
         RouteAccess { is_for_metrics: true, ..self }
     }
 
-    const fn also_for_nodes(self) -> RouteAccess {
-        RouteAccess { is_for_nodes: true, ..self }
+    const fn also_for_workers(self) -> RouteAccess {
+        RouteAccess { is_for_workers: true, ..self }
     }
 
     /// Returns the access level for reading or for writing this path.
-    pub fn who(&self, reads: bool) -> Who {
+    pub fn level(&self, reads: bool) -> AccessLevel {
         if reads { self.read } else { self.write }
     }
 
-    fn has(&self, path: &str) -> bool {
+    fn covers(&self, path: &str) -> bool {
         let below = path.strip_prefix(self.path);
         below.is_some_and(|below| below.is_empty() || self.is_tree && below.starts_with('/'))
     }
@@ -153,111 +163,128 @@ impl RouteAccess {
 
 /// All HTTP paths, except for the v3 calls in [`RPCS`].
 pub static ROUTES: &[RouteAccess] = &[
-    route("/v2/keys", "HEAD,GET,PUT,POST,DELETE", Who::KeyUser, Who::KeyUser)
-        .with_all_below()
-        .also_for_nodes(),
-    route("/health", "GET", Who::Anybody, Who::Anybody).also_for_metrics().also_for_nodes(),
-    route("/livez", "GET", Who::Anybody, Who::Anybody).with_all_below().also_for_metrics().also_for_nodes(),
-    route("/readyz", "GET", Who::Anybody, Who::Anybody).with_all_below().also_for_metrics().also_for_nodes(),
-    route("/metrics", "GET", Who::Anybody, Who::Anybody).also_for_metrics().also_for_nodes(),
-    route("/version", "GET", Who::Anybody, Who::Anybody).also_for_nodes(),
-    route("/debug/vars", "GET", Who::Anybody, Who::Anybody),
-    route("/config/local/log", "PUT", Who::Operator, Who::Operator),
-    route("/v2/machines", "GET,HEAD", Who::Anybody, Who::Anybody).also_for_nodes(),
-    route("/v2/members", "GET,POST,DELETE,PUT", Who::Anybody, Who::Operator)
-        .with_all_below()
-        .also_for_nodes(),
-    route("/v2/stats/self", "GET", Who::Anybody, Who::Anybody).also_for_nodes(),
-    route("/v2/stats/store", "GET", Who::Anybody, Who::Anybody),
-    route("/v2/stats/leader", "GET", Who::Anybody, Who::Anybody),
-    route("/v2/auth/enable", "GET,PUT,DELETE", Who::Anybody, Who::UserManager),
-    route("/v2/auth/users", "GET,PUT,DELETE", Who::Root, Who::UserManager).with_all_below(),
-    route("/v2/auth/roles", "GET,PUT,DELETE", Who::Root, Who::UserManager).with_all_below(),
-    route("/weft/revoked", "GET,PUT", Who::Anybody, Who::Operator).with_all_below().also_for_nodes(),
+    route("/v2/keys", "HEAD,GET,PUT,POST,DELETE", AccessLevel::KeyUser, AccessLevel::KeyUser)
+        .with_subpaths()
+        .also_for_workers(),
+    route("/health", "GET", AccessLevel::Anybody, AccessLevel::Anybody).also_for_metrics().also_for_workers(),
+    route("/livez", "GET", AccessLevel::Anybody, AccessLevel::Anybody)
+        .with_subpaths()
+        .also_for_metrics()
+        .also_for_workers(),
+    route("/readyz", "GET", AccessLevel::Anybody, AccessLevel::Anybody)
+        .with_subpaths()
+        .also_for_metrics()
+        .also_for_workers(),
+    route("/metrics", "GET", AccessLevel::Anybody, AccessLevel::Anybody)
+        .also_for_metrics()
+        .also_for_workers(),
+    route("/version", "GET", AccessLevel::Anybody, AccessLevel::Anybody).also_for_workers(),
+    route("/debug/vars", "GET", AccessLevel::Anybody, AccessLevel::Anybody),
+    route("/config/local/log", "PUT", AccessLevel::Operator, AccessLevel::Operator),
+    route("/v2/machines", "GET,HEAD", AccessLevel::Anybody, AccessLevel::Anybody).also_for_workers(),
+    route("/v2/members", "GET,POST,DELETE,PUT", AccessLevel::Anybody, AccessLevel::Operator)
+        .with_subpaths()
+        .also_for_workers(),
+    route("/v2/stats/self", "GET", AccessLevel::Anybody, AccessLevel::Anybody).also_for_workers(),
+    route("/v2/stats/store", "GET", AccessLevel::Anybody, AccessLevel::Anybody),
+    route("/v2/stats/leader", "GET", AccessLevel::Anybody, AccessLevel::Anybody),
+    route("/v2/auth/enable", "GET,PUT,DELETE", AccessLevel::Anybody, AccessLevel::UserManager),
+    route("/v2/auth/users", "GET,PUT,DELETE", AccessLevel::Root, AccessLevel::UserManager).with_subpaths(),
+    route("/v2/auth/roles", "GET,PUT,DELETE", AccessLevel::Root, AccessLevel::UserManager).with_subpaths(),
+    route("/weft/revoked", "GET,PUT", AccessLevel::Anybody, AccessLevel::Operator)
+        .with_subpaths()
+        .also_for_workers(),
 ];
 
-const fn unary(path: &'static str, json: &'static [&'static str], who: Who) -> Rpc {
-    Rpc { path, json, is_stream: false, who, is_for_nodes: false }
+const fn unary(path: &'static str, json: &'static [&'static str], level: AccessLevel) -> Rpc {
+    Rpc { path, json, is_stream: false, level, is_for_workers: false }
 }
 
-const fn stream(path: &'static str, json: &'static [&'static str], who: Who) -> Rpc {
-    Rpc { path, json, is_stream: true, who, is_for_nodes: false }
+const fn stream(path: &'static str, json: &'static [&'static str], level: AccessLevel) -> Rpc {
+    Rpc { path, json, is_stream: true, level, is_for_workers: false }
 }
 
 impl Rpc {
-    const fn also_for_nodes(self) -> Rpc {
-        Rpc { is_for_nodes: true, ..self }
+    const fn also_for_workers(self) -> Rpc {
+        Rpc { is_for_workers: true, ..self }
     }
 }
 
 /// All calls; the most frequent ones come first.
 pub static RPCS: &[Rpc] = &[
-    unary("/etcdserverpb.KV/Range", &["/kv/range"], Who::KeyUser).also_for_nodes(),
-    unary("/etcdserverpb.KV/Put", &["/kv/put"], Who::KeyUser),
-    unary("/etcdserverpb.KV/Txn", &["/kv/txn"], Who::KeyUser).also_for_nodes(),
-    unary("/etcdserverpb.KV/DeleteRange", &["/kv/deleterange"], Who::KeyUser),
-    unary("/etcdserverpb.KV/Compact", &["/kv/compaction"], Who::Root),
+    unary("/etcdserverpb.KV/Range", &["/kv/range"], AccessLevel::KeyUser).also_for_workers(),
+    unary("/etcdserverpb.KV/Put", &["/kv/put"], AccessLevel::KeyUser),
+    unary("/etcdserverpb.KV/Txn", &["/kv/txn"], AccessLevel::KeyUser).also_for_workers(),
+    unary("/etcdserverpb.KV/DeleteRange", &["/kv/deleterange"], AccessLevel::KeyUser),
+    unary("/etcdserverpb.KV/Compact", &["/kv/compaction"], AccessLevel::Root),
     // As in etcd, the JSON gateway does not serve it.
-    stream("/etcdserverpb.KV/RangeStream", &[], Who::KeyUser),
-    stream("/etcdserverpb.Watch/Watch", &["/watch"], Who::Watcher).also_for_nodes(),
-    unary("/etcdserverpb.Lease/LeaseGrant", &["/lease/grant"], Who::User).also_for_nodes(),
-    stream("/etcdserverpb.Lease/LeaseKeepAlive", &["/lease/keepalive"], Who::KeyUser).also_for_nodes(),
-    unary("/etcdserverpb.Lease/LeaseRevoke", &["/lease/revoke", "/kv/lease/revoke"], Who::KeyUser)
-        .also_for_nodes(),
+    stream("/etcdserverpb.KV/RangeStream", &[], AccessLevel::KeyUser),
+    stream("/etcdserverpb.Watch/Watch", &["/watch"], AccessLevel::Watcher).also_for_workers(),
+    unary("/etcdserverpb.Lease/LeaseGrant", &["/lease/grant"], AccessLevel::User).also_for_workers(),
+    stream("/etcdserverpb.Lease/LeaseKeepAlive", &["/lease/keepalive"], AccessLevel::KeyUser)
+        .also_for_workers(),
+    unary("/etcdserverpb.Lease/LeaseRevoke", &["/lease/revoke", "/kv/lease/revoke"], AccessLevel::KeyUser)
+        .also_for_workers(),
     unary(
         "/etcdserverpb.Lease/LeaseTimeToLive",
         &["/lease/timetolive", "/kv/lease/timetolive"],
-        Who::KeyUser,
+        AccessLevel::KeyUser,
     )
-    .also_for_nodes(),
-    unary("/etcdserverpb.Lease/LeaseLeases", &["/lease/leases", "/kv/lease/leases"], Who::KeyUser),
-    unary("/etcdserverpb.Cluster/MemberList", &["/cluster/member/list"], Who::User).also_for_nodes(),
-    unary("/etcdserverpb.Cluster/MemberAdd", &["/cluster/member/add"], Who::Operator),
-    unary("/etcdserverpb.Cluster/MemberRemove", &["/cluster/member/remove"], Who::Operator),
-    unary("/etcdserverpb.Cluster/MemberUpdate", &["/cluster/member/update"], Who::Operator),
-    unary("/etcdserverpb.Cluster/MemberPromote", &["/cluster/member/promote"], Who::Operator),
-    unary("/etcdserverpb.Maintenance/Status", &["/maintenance/status"], Who::User).also_for_nodes(),
+    .also_for_workers(),
+    unary("/etcdserverpb.Lease/LeaseLeases", &["/lease/leases", "/kv/lease/leases"], AccessLevel::KeyUser),
+    unary("/etcdserverpb.Cluster/MemberList", &["/cluster/member/list"], AccessLevel::User)
+        .also_for_workers(),
+    unary("/etcdserverpb.Cluster/MemberAdd", &["/cluster/member/add"], AccessLevel::Operator),
+    unary("/etcdserverpb.Cluster/MemberRemove", &["/cluster/member/remove"], AccessLevel::Operator),
+    unary("/etcdserverpb.Cluster/MemberUpdate", &["/cluster/member/update"], AccessLevel::Operator),
+    unary("/etcdserverpb.Cluster/MemberPromote", &["/cluster/member/promote"], AccessLevel::Operator),
+    unary("/etcdserverpb.Maintenance/Status", &["/maintenance/status"], AccessLevel::User).also_for_workers(),
     // Every user may list alarms. Raising and clearing them needs an operator, because they affect the clients of both APIs.
-    unary("/etcdserverpb.Maintenance/Alarm", &["/maintenance/alarm"], Who::User),
-    unary("/etcdserverpb.Maintenance/Defragment", &["/maintenance/defragment"], Who::Root),
-    unary("/etcdserverpb.Maintenance/Hash", &["/maintenance/hash"], Who::Root),
-    unary("/etcdserverpb.Maintenance/HashKV", &["/maintenance/hashkv"], Who::Root),
-    unary("/etcdserverpb.Maintenance/MoveLeader", &["/maintenance/transfer-leadership"], Who::Operator),
-    unary("/etcdserverpb.Maintenance/Downgrade", &["/maintenance/downgrade"], Who::Root),
-    stream("/etcdserverpb.Maintenance/Snapshot", &["/maintenance/snapshot"], Who::RootOfBoth),
-    unary("/etcdserverpb.Auth/Authenticate", &["/auth/authenticate"], Who::Anybody).also_for_nodes(),
-    unary("/etcdserverpb.Auth/AuthStatus", &["/auth/status"], Who::Root),
-    unary("/etcdserverpb.Auth/AuthEnable", &["/auth/enable"], Who::UserManager),
-    unary("/etcdserverpb.Auth/AuthDisable", &["/auth/disable"], Who::UserManager),
-    unary("/etcdserverpb.Auth/UserAdd", &["/auth/user/add"], Who::UserManager),
-    unary("/etcdserverpb.Auth/UserGet", &["/auth/user/get"], Who::Oneself),
-    unary("/etcdserverpb.Auth/UserList", &["/auth/user/list"], Who::Root),
-    unary("/etcdserverpb.Auth/UserDelete", &["/auth/user/delete"], Who::UserManager),
-    unary("/etcdserverpb.Auth/UserChangePassword", &["/auth/user/changepw"], Who::UserManager),
-    unary("/etcdserverpb.Auth/UserGrantRole", &["/auth/user/grant"], Who::UserManager),
-    unary("/etcdserverpb.Auth/UserRevokeRole", &["/auth/user/revoke"], Who::UserManager),
-    unary("/etcdserverpb.Auth/RoleAdd", &["/auth/role/add"], Who::UserManager),
-    unary("/etcdserverpb.Auth/RoleGet", &["/auth/role/get"], Who::Oneself),
-    unary("/etcdserverpb.Auth/RoleList", &["/auth/role/list"], Who::Root),
-    unary("/etcdserverpb.Auth/RoleDelete", &["/auth/role/delete"], Who::UserManager),
-    unary("/etcdserverpb.Auth/RoleGrantPermission", &["/auth/role/grant"], Who::UserManager),
-    unary("/etcdserverpb.Auth/RoleRevokePermission", &["/auth/role/revoke"], Who::UserManager),
-    unary("/v3lockpb.Lock/Lock", &["/lock/lock"], Who::KeyUser),
-    unary("/v3lockpb.Lock/Unlock", &["/lock/unlock"], Who::KeyUser),
-    unary("/v3electionpb.Election/Campaign", &["/election/campaign"], Who::KeyUser),
-    unary("/v3electionpb.Election/Proclaim", &["/election/proclaim"], Who::KeyUser),
-    unary("/v3electionpb.Election/Leader", &["/election/leader"], Who::KeyUser),
-    stream("/v3electionpb.Election/Observe", &["/election/observe"], Who::KeyUser),
-    unary("/v3electionpb.Election/Resign", &["/election/resign"], Who::KeyUser),
-    unary("/grpc.health.v1.Health/Check", &[], Who::Anybody),
-    stream("/grpc.health.v1.Health/Watch", &[], Who::Anybody),
-    stream("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", &[], Who::Anybody),
-    stream("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", &[], Who::Anybody),
+    unary("/etcdserverpb.Maintenance/Alarm", &["/maintenance/alarm"], AccessLevel::User),
+    unary("/etcdserverpb.Maintenance/Defragment", &["/maintenance/defragment"], AccessLevel::Root),
+    unary("/etcdserverpb.Maintenance/Hash", &["/maintenance/hash"], AccessLevel::Root),
+    unary("/etcdserverpb.Maintenance/HashKV", &["/maintenance/hashkv"], AccessLevel::Root),
+    unary(
+        "/etcdserverpb.Maintenance/MoveLeader",
+        &["/maintenance/transfer-leadership"],
+        AccessLevel::Operator,
+    ),
+    unary("/etcdserverpb.Maintenance/Downgrade", &["/maintenance/downgrade"], AccessLevel::Root),
+    stream("/etcdserverpb.Maintenance/Snapshot", &["/maintenance/snapshot"], AccessLevel::RootOfBoth),
+    unary("/etcdserverpb.Auth/Authenticate", &["/auth/authenticate"], AccessLevel::Anybody)
+        .also_for_workers(),
+    unary("/etcdserverpb.Auth/AuthStatus", &["/auth/status"], AccessLevel::Root),
+    unary("/etcdserverpb.Auth/AuthEnable", &["/auth/enable"], AccessLevel::UserManager),
+    unary("/etcdserverpb.Auth/AuthDisable", &["/auth/disable"], AccessLevel::UserManager),
+    unary("/etcdserverpb.Auth/UserAdd", &["/auth/user/add"], AccessLevel::UserManager),
+    unary("/etcdserverpb.Auth/UserGet", &["/auth/user/get"], AccessLevel::SelfOrRoot),
+    unary("/etcdserverpb.Auth/UserList", &["/auth/user/list"], AccessLevel::Root),
+    unary("/etcdserverpb.Auth/UserDelete", &["/auth/user/delete"], AccessLevel::UserManager),
+    unary("/etcdserverpb.Auth/UserChangePassword", &["/auth/user/changepw"], AccessLevel::UserManager),
+    unary("/etcdserverpb.Auth/UserGrantRole", &["/auth/user/grant"], AccessLevel::UserManager),
+    unary("/etcdserverpb.Auth/UserRevokeRole", &["/auth/user/revoke"], AccessLevel::UserManager),
+    unary("/etcdserverpb.Auth/RoleAdd", &["/auth/role/add"], AccessLevel::UserManager),
+    unary("/etcdserverpb.Auth/RoleGet", &["/auth/role/get"], AccessLevel::SelfOrRoot),
+    unary("/etcdserverpb.Auth/RoleList", &["/auth/role/list"], AccessLevel::Root),
+    unary("/etcdserverpb.Auth/RoleDelete", &["/auth/role/delete"], AccessLevel::UserManager),
+    unary("/etcdserverpb.Auth/RoleGrantPermission", &["/auth/role/grant"], AccessLevel::UserManager),
+    unary("/etcdserverpb.Auth/RoleRevokePermission", &["/auth/role/revoke"], AccessLevel::UserManager),
+    unary("/v3lockpb.Lock/Lock", &["/lock/lock"], AccessLevel::KeyUser),
+    unary("/v3lockpb.Lock/Unlock", &["/lock/unlock"], AccessLevel::KeyUser),
+    unary("/v3electionpb.Election/Campaign", &["/election/campaign"], AccessLevel::KeyUser),
+    unary("/v3electionpb.Election/Proclaim", &["/election/proclaim"], AccessLevel::KeyUser),
+    unary("/v3electionpb.Election/Leader", &["/election/leader"], AccessLevel::KeyUser),
+    stream("/v3electionpb.Election/Observe", &["/election/observe"], AccessLevel::KeyUser),
+    unary("/v3electionpb.Election/Resign", &["/election/resign"], AccessLevel::KeyUser),
+    unary("/grpc.health.v1.Health/Check", &[], AccessLevel::Anybody),
+    stream("/grpc.health.v1.Health/Watch", &[], AccessLevel::Anybody),
+    stream("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", &[], AccessLevel::Anybody),
+    stream("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", &[], AccessLevel::Anybody),
 ];
 
 /// Returns the row for an HTTP path.
 pub fn find_route(path: &str) -> Option<&'static RouteAccess> {
-    ROUTES.iter().find(|route| route.has(path))
+    ROUTES.iter().find(|route| route.covers(path))
 }
 
 /// Returns the row for a gRPC path.

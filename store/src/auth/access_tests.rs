@@ -6,28 +6,31 @@ use prost_reflect::DescriptorPool;
 use super::*;
 
 /// The manual's description of each access level, from the least to the most restrictive.
-const ORDER: [(Who, &str); 9] = [
-    (Who::Anybody, "Anyone who can reach the port"),
-    (Who::Watcher, "A user with permission on the keys, checked for each watch"),
-    (Who::User, "Any user; to raise or clear alarms, root of either API with authentication"),
-    (Who::KeyUser, "A user with permission on the keys"),
-    (Who::Oneself, "Root, or a user who reads their own account and roles"),
-    (Who::Root, "Root of the same API"),
-    (Who::UserManager, "Root of the same API, or of the other API if only that one has authentication"),
-    (Who::Operator, "Root of either API with authentication"),
-    (Who::RootOfBoth, "A client that is root in every API with authentication"),
+const ORDER: [(AccessLevel, &str); 9] = [
+    (AccessLevel::Anybody, "Anyone who can reach the port"),
+    (AccessLevel::Watcher, "A user with permission on the keys, checked for each watch"),
+    (AccessLevel::User, "Any user; to raise or clear alarms, root of either API with authentication"),
+    (AccessLevel::KeyUser, "A user with permission on the keys"),
+    (AccessLevel::SelfOrRoot, "Root, or a user who reads their own account and roles"),
+    (AccessLevel::Root, "Root of the same API"),
+    (
+        AccessLevel::UserManager,
+        "Root of the same API, or of the other API if only that one has authentication",
+    ),
+    (AccessLevel::Operator, "Root of either API with authentication"),
+    (AccessLevel::RootOfBoth, "A client that is root in every API with authentication"),
 ];
 
 /// Renders the access table of `docs/concepts/security.md`.
-fn shown() -> String {
+fn expected_table() -> String {
     let mut table = "| Allowed clients | HTTP paths | v3 RPCs |\n|---|---|---|\n".to_owned();
-    for (who, words) in ORDER {
+    for (level, description) in ORDER {
         let mut paths = Vec::new();
         for route in ROUTES {
             let below = if route.is_tree { "/..." } else { "" };
-            let reads = route.methods.contains("GET") && route.read == who;
+            let reads = route.methods.contains("GET") && route.read == level;
             let writes = route.methods.split(',').any(|method| !["GET", "HEAD"].contains(&method));
-            let what = match (reads, writes && route.write == who) {
+            let what = match (reads, writes && route.write == level) {
                 (true, false) if writes => "reading ",
                 (true, _) => "",
                 (false, true) => "changing ",
@@ -37,7 +40,7 @@ fn shown() -> String {
             paths.push(format!("{what}`{}{below}`{star}", route.path));
         }
         let mut calls: Vec<(&str, Vec<&str>)> = Vec::new();
-        for call in RPCS.iter().filter(|call| call.who == who) {
+        for call in RPCS.iter().filter(|call| call.level == level) {
             let (service, method) = call.path[1..].split_once('/').unwrap_or_default();
             let service = service.rsplit('.').next().unwrap_or_default();
             match calls.last_mut().filter(|(last, _)| *last == service) {
@@ -50,7 +53,7 @@ fn shown() -> String {
         let calls =
             calls.into_iter().map(|(service, methods)| format!("`{service}`: {}", methods.join(", ")));
         let calls = calls.collect::<Vec<_>>().join("; ");
-        let _ = writeln!(table, "| {words} | {} | {calls} |", paths.join(", "));
+        let _ = writeln!(table, "| {description} | {} | {calls} |", paths.join(", "));
     }
     table
 }
@@ -58,13 +61,18 @@ fn shown() -> String {
 #[test]
 fn the_manual_has_the_same_table() {
     let manual = include_str!("../../../docs/concepts/security.md");
-    assert!(manual.contains(&shown()), "docs/concepts/security.md must have this table:\n{}", shown());
+    assert!(
+        manual.contains(&expected_table()),
+        "docs/concepts/security.md must have this table:\n{}",
+        expected_table()
+    );
 }
 
 #[test]
-fn the_manual_names_all_that_a_node_may_ask_for() {
-    let paths = ROUTES.iter().filter(|route| route.is_for_nodes).map(|route| format!("`{}`", route.path));
-    let calls = RPCS.iter().filter(|call| call.is_for_nodes).filter_map(|call| call.path.rsplit('/').next());
+fn manual_lists_every_request_that_a_worker_host_may_make() {
+    let paths = ROUTES.iter().filter(|route| route.is_for_workers).map(|route| format!("`{}`", route.path));
+    let calls =
+        RPCS.iter().filter(|call| call.is_for_workers).filter_map(|call| call.path.rsplit('/').next());
     let (paths, calls) = (paths.collect::<Vec<_>>().join(", "), calls.collect::<Vec<_>>().join(", "));
     let row = format!("| Endpoints | Reading {paths}; the RPCs {calls} |");
     assert!(
@@ -88,7 +96,7 @@ fn every_call_of_the_api_is_in_the_table_and_no_other_one() {
 }
 
 #[test]
-fn a_path_has_the_row_of_what_it_is_below() {
+fn subpath_matches_the_row_of_its_prefix() {
     let found = |path| find_route(path).map(|route| route.path);
     assert_eq!(found("/v2/keys"), Some("/v2/keys"));
     assert_eq!(found("/v2/keys/a/b"), Some("/v2/keys"));
@@ -102,22 +110,22 @@ fn a_path_has_the_row_of_what_it_is_below() {
 }
 
 #[test]
-fn only_root_of_an_api_with_users_changes_the_users_of_the_other() {
+fn managing_users_requires_root_of_an_api_with_authentication() {
     for (v2, v3, of_v2, of_v3) in [
-        (false, false, Proof::Nothing, Proof::Nothing),
-        (true, false, Proof::Root(Api::V2), Proof::Root(Api::V2)),
-        (false, true, Proof::Root(Api::V3), Proof::Root(Api::V3)),
-        (true, true, Proof::Root(Api::V2), Proof::Root(Api::V3)),
+        (false, false, AuthRequirement::Nothing, AuthRequirement::Nothing),
+        (true, false, AuthRequirement::Root(Api::V2), AuthRequirement::Root(Api::V2)),
+        (false, true, AuthRequirement::Root(Api::V3), AuthRequirement::Root(Api::V3)),
+        (true, true, AuthRequirement::Root(Api::V2), AuthRequirement::Root(Api::V3)),
     ] {
-        let required = UsersRequired { v2, v3 };
+        let required = AuthEnabled { v2, v3 };
         for route in ROUTES.iter().filter(|route| route.path.starts_with("/v2/auth/")) {
-            assert_eq!(route.write.proof(Api::V2, required), of_v2, "{} {required:?}", route.path);
+            assert_eq!(route.write.requirement(Api::V2, required), of_v2, "{} {required:?}", route.path);
         }
         let reads = ["Authenticate", "Status", "Get", "List"];
         let changes =
             |call: &&Rpc| call.path.contains(".Auth/") && !reads.iter().any(|end| call.path.ends_with(end));
         for call in RPCS.iter().filter(changes) {
-            assert_eq!(call.who.proof(Api::V3, required), of_v3, "{} {required:?}", call.path);
+            assert_eq!(call.level.requirement(Api::V3, required), of_v3, "{} {required:?}", call.path);
         }
     }
 }

@@ -93,7 +93,7 @@ impl Users {
     /// [`UserRefusal`]; nothing is changed then.
     pub fn change(&mut self, change: UserChange) -> Result<bool, UserRefusal> {
         let Some(kind) = change.kind else { return Ok(false) };
-        let has_changed = self.carry_out(kind)?;
+        let has_changed = self.apply_change(kind)?;
         self.revision += u32::from(has_changed);
         Ok(has_changed)
     }
@@ -101,12 +101,12 @@ impl Users {
     /// Returns the value to store instead of a new password's hash, if any: a certificate-only user gets no
     /// password, and an empty password locks the account. This is decided before the change is replicated,
     /// because members of earlier releases store whatever the change contains.
-    pub fn kept_of(&self, name: &str, password: &str) -> Option<&'static str> {
+    pub fn hash_override(&self, name: &str, password: &str) -> Option<&'static str> {
         let has_none = self.users.get(name).is_some_and(|user| user.password.is_empty());
         if has_none { Some("") } else { password.is_empty().then_some(LOCKED) }
     }
 
-    fn carry_out(&mut self, kind: UserChangeKind) -> Result<bool, UserRefusal> {
+    fn apply_change(&mut self, kind: UserChangeKind) -> Result<bool, UserRefusal> {
         match kind {
             UserChangeKind::Enable(_) if self.is_enabled => return Ok(false),
             UserChangeKind::Enable(secret) => {
@@ -117,7 +117,7 @@ impl Users {
                 (self.is_enabled, self.secret) = (true, secret);
             }
             // Authentication was disabled meanwhile, or the secret has already been replaced.
-            UserChangeKind::RenewSecret(_) if self.token_secret() == TokenSecret::Sound => return Ok(false),
+            UserChangeKind::RenewSecret(_) if self.token_secret() == TokenSecret::Valid => return Ok(false),
             UserChangeKind::RenewSecret(secret) => self.secret = secret,
             UserChangeKind::Disable(()) if !self.is_enabled => return Ok(false),
             UserChangeKind::Disable(()) => self.is_enabled = false,
@@ -136,25 +136,27 @@ impl Users {
             UserChangeKind::DeleteUser(name) => {
                 self.users.remove(&name).ok_or(UserRefusal::NoUser)?;
             }
-            UserChangeKind::ChangePassword(asked) => self.user(&asked.name)?.password = asked.hashed_password,
+            UserChangeKind::ChangePassword(request) => {
+                self.user(&request.name)?.password = request.hashed_password
+            }
             UserChangeKind::GrantRole(AuthUserGrantRoleRequest { user, role }) => {
                 self.user(&user)?;
                 if role != ROOT && !self.roles.contains_key(&role) {
                     return Err(UserRefusal::NoRole);
                 }
                 let roles = &mut self.user(&user)?.roles;
-                let Err(place) = roles.binary_search(&role) else { return Ok(false) };
-                roles.insert(place, role);
+                let Err(index) = roles.binary_search(&role) else { return Ok(false) };
+                roles.insert(index, role);
             }
-            UserChangeKind::RevokeRole(asked)
-                if self.is_enabled && asked.name == ROOT && asked.role == ROOT =>
+            UserChangeKind::RevokeRole(request)
+                if self.is_enabled && request.name == ROOT && request.role == ROOT =>
             {
                 return Err(UserRefusal::Locked);
             }
             UserChangeKind::RevokeRole(AuthUserRevokeRoleRequest { name, role }) => {
                 let roles = &mut self.user(&name)?.roles;
-                let place = roles.binary_search(&role).map_err(|_| UserRefusal::RoleNotGranted)?;
-                roles.remove(place);
+                let index = roles.binary_search(&role).map_err(|_| UserRefusal::RoleNotGranted)?;
+                roles.remove(index);
             }
             UserChangeKind::AddRole(name) if name.is_empty() => return Err(UserRefusal::NoRoleName),
             UserChangeKind::AddRole(name) if self.roles.contains_key(&name) => {
@@ -177,8 +179,8 @@ impl Users {
             }
             UserChangeKind::RevokePermission(AuthRoleRevokePermissionRequest { role, key, range_end }) => {
                 let permissions = &mut self.role(&role)?.permissions;
-                let place = permissions.iter().position(|one| one.key == key && one.range_end == range_end);
-                permissions.remove(place.ok_or(UserRefusal::PermissionNotGranted)?);
+                let index = permissions.iter().position(|one| one.key == key && one.range_end == range_end);
+                permissions.remove(index.ok_or(UserRefusal::PermissionNotGranted)?);
             }
         }
         Ok(true)
@@ -195,8 +197,8 @@ impl Users {
         if let Some(same) = same {
             *same = permission;
         } else {
-            let place = permissions.partition_point(|one| one.key <= *key);
-            permissions.insert(place, permission);
+            let index = permissions.partition_point(|one| one.key <= *key);
+            permissions.insert(index, permission);
         }
         Ok(())
     }

@@ -26,7 +26,7 @@ struct Claims {
 /// The keys and settings for signing and verifying tokens.
 pub struct Tokens {
     algorithm: Algorithm,
-    checks: Validation,
+    validation: Validation,
     public: DecodingKey,
     /// The signing key. It is `None` on a member that only verifies tokens.
     private: Option<EncodingKey>,
@@ -35,7 +35,7 @@ pub struct Tokens {
 
 /// An error in the JWT settings.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unusable {
+pub enum JwtConfigError {
     /// The signing algorithm is not supported.
     #[error(
         "sign-method={0} is not supported: use HS256 to HS512, RS256 to RS512, PS256 to PS512, ES256 or ES384"
@@ -78,14 +78,14 @@ impl Tokens {
     /// one.
     ///
     /// # Errors
-    /// [`Unusable`].
+    /// [`JwtConfigError`].
     pub fn new(
         method: &str,
         public: Option<&[u8]>,
         private: Option<&[u8]>,
         ttl_s: u64,
-    ) -> Result<Tokens, Unusable> {
-        let algorithm: Algorithm = method.parse().map_err(|_| Unusable::Method(method.to_owned()))?;
+    ) -> Result<Tokens, JwtConfigError> {
+        let algorithm: Algorithm = method.parse().map_err(|_| JwtConfigError::Method(method.to_owned()))?;
         let family = algorithm.family();
         let pair = private.map(|pem| match family {
             AlgorithmFamily::Hmac => Ok((EncodingKey::from_secret(pem)?, DecodingKey::from_secret(pem)?)),
@@ -93,34 +93,35 @@ impl Tokens {
             AlgorithmFamily::Ec => elliptic(pem, algorithm),
             AlgorithmFamily::Ed => anyhow::bail!("EdDSA keys are not supported"),
         });
-        let pair = pair.transpose().map_err(|why| Unusable::Private(algorithm, why.to_string()))?;
+        let pair = pair.transpose().map_err(|why| JwtConfigError::Private(algorithm, why.to_string()))?;
         let given = public.filter(|_| family != AlgorithmFamily::Hmac).map(|pem| match family {
             AlgorithmFamily::Rsa => DecodingKey::from_rsa_pem(pem),
             _ => DecodingKey::from_ec_pem(pem),
         });
-        let given = given.transpose().map_err(|error| Unusable::Public(algorithm, error.to_string()))?;
+        let given =
+            given.transpose().map_err(|error| JwtConfigError::Public(algorithm, error.to_string()))?;
         let (private, public) = match (pair, given) {
             (Some((private, own)), given) => (Some(private), given.unwrap_or(own)),
             (None, Some(given)) => (None, given),
-            (None, None) => return Err(Unusable::Private(algorithm, "it is missing".to_owned())),
+            (None, None) => return Err(JwtConfigError::Private(algorithm, "it is missing".to_owned())),
         };
-        let mut checks = Validation::new(algorithm);
-        checks.leeway = 0;
+        let mut validation = Validation::new(algorithm);
+        validation.leeway = 0;
         // etcd's tokens have no audience.
-        checks.validate_aud = false;
-        let tokens = Tokens { algorithm, checks, public, private, ttl_s };
-        tokens.try_out()?;
+        validation.validate_aud = false;
+        let tokens = Tokens { algorithm, validation, public, private, ttl_s };
+        tokens.self_test()?;
         Ok(tokens)
     }
 
     /// Signs and verifies a test token, so that mismatched keys are detected at startup rather than at the
     /// first login.
-    fn try_out(&self) -> Result<(), Unusable> {
+    fn self_test(&self) -> Result<(), JwtConfigError> {
         if self.private.is_none() {
             return Ok(());
         }
         let users = Users::default();
-        let unusable = |why: &str| Unusable::Private(self.algorithm, why.to_owned());
+        let unusable = |why: &str| JwtConfigError::Private(self.algorithm, why.to_owned());
         let now_s = jsonwebtoken::get_current_timestamp();
         let token =
             self.issue(&users, "test", now_s).ok_or_else(|| unusable("nothing can be signed with it"))?;
@@ -145,12 +146,12 @@ impl Tokens {
     /// [`UserRefusal::InvalidToken`], also if any user or role has changed since the token was issued,
     /// because the change may have been this user's password. All clients then request a new token.
     pub fn check(&self, users: &Users, token: &str) -> Result<String, UserRefusal> {
-        let said =
-            decode::<Claims>(token, &self.public, &self.checks).map_err(|_| UserRefusal::InvalidToken)?;
-        if said.claims.revision < users.revision.into() {
+        let decoded =
+            decode::<Claims>(token, &self.public, &self.validation).map_err(|_| UserRefusal::InvalidToken)?;
+        if decoded.claims.revision < users.revision.into() {
             return Err(UserRefusal::InvalidToken);
         }
-        Ok(said.claims.username)
+        Ok(decoded.claims.username)
     }
 }
 
@@ -169,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_the_key_knows_the_user() {
+    fn token_verifies_with_the_matching_key_until_it_expires_or_users_change() {
         let pem = |kind| {
             let key = KeyPair::generate_for(kind).unwrap();
             (key.serialize_pem(), key.public_key_pem())
@@ -198,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_cannot_work_are_named() {
+    fn config_errors_name_the_invalid_setting() {
         let key = || KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let (one, other) = (key().serialize_pem(), key().public_key_pem());
         let error = |method, public: Option<&str>, private: Option<&str>| {

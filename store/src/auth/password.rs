@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hash_fits_its_password_and_no_other() {
+    fn hash_matches_only_its_password() {
         let hashed = hash("secret", 4).unwrap();
         assert!(hashed.starts_with("$2b$04$"), "{hashed}");
         assert!(matches("secret", &hashed) && !matches("Secret", &hashed) && !matches("secret", ""));
@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn no_password_opens_what_is_locked() {
+    fn no_password_matches_the_locked_hash() {
         for password in ["", "secret"] {
             // The hash must be well-formed, or verification would fail immediately.
             assert!(!bcrypt::verify(password, LOCKED).unwrap());
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_that_would_be_cut_is_refused() {
+    fn password_that_bcrypt_would_truncate_is_rejected() {
         assert!(hash(&"a".repeat(MAX_BYTES), 4).is_ok());
         assert_eq!(
             hash(&"a".repeat(MAX_BYTES + 1), 4).unwrap_err().to_string(),

@@ -52,7 +52,7 @@ fn users() -> Users {
 }
 
 #[test]
-fn changes_are_refused_in_etcds_words() {
+fn invalid_changes_fail_with_etcds_errors() {
     let mut users = Users::default();
     let text = |refused: Result<bool, UserRefusal>| refused.unwrap_err().to_string();
     assert_eq!(
@@ -93,7 +93,7 @@ fn changes_are_refused_in_etcds_words() {
 }
 
 #[test]
-fn permissions_are_taken_together() {
+fn adjacent_permissions_are_combined() {
     let mut users = users();
     for perm in [
         permission(Type::Read, b"a", b"c"),
@@ -129,7 +129,7 @@ fn permissions_are_taken_together() {
 }
 
 #[test]
-fn a_key_joins_no_lease_that_would_delete_the_keys_of_others() {
+fn using_a_lease_requires_write_permission_on_its_keys() {
     let mut users = users();
     change(&mut users, grant("r", permission(Type::Write, b"a", b""))).unwrap();
     let mut keyspace = crate::keyspace::v3::Keyspace::default();
@@ -137,7 +137,7 @@ fn a_key_joins_no_lease_that_would_delete_the_keys_of_others() {
         V3Op::GrantLease(crate::keyspace::v3::request::GrantLease { id: 7, ttl_s: 60 }),
         V3Op::Put(PutRequest { key: "b".into(), lease: 7, ..PutRequest::default() }),
     ] {
-        keyspace.apply(crate::keyspace::v3::request::V3Request::own(0, op)).unwrap().result.unwrap();
+        keyspace.apply(crate::keyspace::v3::request::V3Request::internal(0, op)).unwrap().result.unwrap();
     }
     let put =
         |lease, prev_kv| V3Op::Put(PutRequest { key: "a".into(), lease, prev_kv, ..PutRequest::default() });
@@ -155,11 +155,11 @@ fn a_key_joins_no_lease_that_would_delete_the_keys_of_others() {
 }
 
 #[test]
-fn a_token_is_good_until_the_password_changes() {
+fn token_is_valid_until_the_password_changes() {
     let mut users = users();
     let token = users.token("u", 12).unwrap();
-    let said = users.check_token(&token).unwrap();
-    assert_eq!((&*said.name, said.given_s), ("u", 12));
+    let claims = users.check_token(&token).unwrap();
+    assert_eq!((&*claims.name, claims.issued_s), ("u", 12));
     assert_eq!(users.token("x", 12), Err(UserRefusal::WrongPassword));
     // Changing the name or the issue time invalidates the signature.
     for other in [users.token(ROOT, 12).unwrap(), users.token("u", 13).unwrap()] {
@@ -173,21 +173,21 @@ fn a_token_is_good_until_the_password_changes() {
 }
 
 #[test]
-fn a_secret_is_missing_until_the_members_have_drawn_one() {
+fn short_secret_is_replaced_only_once() {
     let mut users = users();
     let token = users.token("u", 12).unwrap();
     assert_eq!(users.token_secret(), TokenSecret::Short, "the previous release generated shorter secrets");
     assert_eq!(change(&mut users, UserChangeKind::RenewSecret(vec![1; SECRET_BYTES])), Ok(true));
-    assert!(users.token_secret() == TokenSecret::Sound && users.check_token(&token).is_none());
+    assert!(users.token_secret() == TokenSecret::Valid && users.check_token(&token).is_none());
     let token = users.token("u", 12).unwrap();
     assert_eq!(change(&mut users, UserChangeKind::RenewSecret(vec![2; SECRET_BYTES])), Ok(false));
     assert!(users.check_token(&token).is_some(), "a second renewal by another leader is ignored");
     change(&mut users, UserChangeKind::Disable(())).unwrap();
-    assert!(users.token_secret() == TokenSecret::Sound);
+    assert!(users.token_secret() == TokenSecret::Valid);
 }
 
 #[test]
-fn a_new_password_is_kept_as_etcd_keeps_it() {
+fn empty_password_locks_and_certificate_only_user_gets_no_password() {
     let mut users = users();
     let only_certified = NewUser { name: "c".to_owned(), password: String::new() };
     change(&mut users, UserChangeKind::AddUser(only_certified)).unwrap();
@@ -198,12 +198,12 @@ fn a_new_password_is_kept_as_etcd_keeps_it() {
         ("c", "", Some("")),
         ("x", "p", None),
     ] {
-        assert_eq!(users.kept_of(name, password), kept, "{name} {password:?}");
+        assert_eq!(users.hash_override(name, password), kept, "{name} {password:?}");
     }
 }
 
 #[test]
-fn what_cannot_be_read_lets_nobody_in() {
+fn undecodable_users_deny_all_access() {
     assert_eq!(Users::stored(b"\xff").check("", KeyAccess::Read, b"a", b""), Err(UserRefusal::NoName));
     assert_eq!(Users::stored(b""), Users::default());
 }
@@ -225,7 +225,7 @@ proptest! {
     }
 
     #[test]
-    fn noise_is_no_token(token in ".*") {
+    fn random_text_is_not_a_valid_token(token in ".*") {
         prop_assert_eq!(users().check_token(&token), None);
     }
 }

@@ -23,12 +23,12 @@ pub const SECRET_BYTES: usize = 48;
 pub struct CheckedToken {
     pub name: String,
     /// When the token was issued, in Unix seconds.
-    pub given_s: u64,
+    pub issued_s: u64,
 }
 
-fn signed(given_s: u64, name: &str, password: &str) -> Vec<u8> {
+fn signed_payload(issued_s: u64, name: &str, password: &str) -> Vec<u8> {
     let length = (name.len() as u64).to_be_bytes();
-    [&given_s.to_be_bytes()[..], &length, name.as_bytes(), password.as_bytes()].concat()
+    [&issued_s.to_be_bytes()[..], &length, name.as_bytes(), password.as_bytes()].concat()
 }
 
 fn key(secret: &[u8]) -> Key {
@@ -39,7 +39,7 @@ fn key(secret: &[u8]) -> Key {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenSecret {
     /// The secret is long enough, or none is needed.
-    Sound,
+    Valid,
     /// An earlier release generated a shorter secret. The leader must generate a new one.
     Short,
     /// There is no secret, as after a restore. No token can be issued until the leader has generated one.
@@ -51,7 +51,7 @@ impl Users {
         match self.secret.len() {
             0 if self.is_enabled => TokenSecret::Missing,
             1..SECRET_BYTES if self.is_enabled => TokenSecret::Short,
-            _ => TokenSecret::Sound,
+            _ => TokenSecret::Valid,
         }
     }
 
@@ -59,13 +59,13 @@ impl Users {
     ///
     /// # Errors
     /// The user no longer exists, or there is no secret yet.
-    pub fn token(&self, name: &str, given_s: u64) -> Result<String, UserRefusal> {
+    pub fn token(&self, name: &str, issued_s: u64) -> Result<String, UserRefusal> {
         let user = self.users.get(name).ok_or(UserRefusal::WrongPassword)?;
         if self.secret.is_empty() {
             return Err(UserRefusal::NoSecret);
         }
-        let mac: Tag = sign(&key(&self.secret), &signed(given_s, name, &user.password));
-        Ok(BASE64.encode([mac.as_ref(), &given_s.to_be_bytes(), name.as_bytes()].concat()))
+        let mac: Tag = sign(&key(&self.secret), &signed_payload(issued_s, name, &user.password));
+        Ok(BASE64.encode([mac.as_ref(), &issued_s.to_be_bytes(), name.as_bytes()].concat()))
     }
 
     /// Verifies a token; `None` if no member has issued it, or it is no longer valid.
@@ -75,10 +75,10 @@ impl Users {
         }
         let token = BASE64.decode(token).ok()?;
         let (mac, rest) = token.split_at_checked(MAC_BYTES)?;
-        let (given_s, name) = rest.split_first_chunk()?;
-        let (given_s, name) = (u64::from_be_bytes(*given_s), str::from_utf8(name).ok()?);
+        let (issued_s, name) = rest.split_first_chunk()?;
+        let (issued_s, name) = (u64::from_be_bytes(*issued_s), str::from_utf8(name).ok()?);
         let password = &self.users.get(name)?.password;
-        verify(&key(&self.secret), &signed(given_s, name, password), mac).ok()?;
-        Some(CheckedToken { name: name.to_owned(), given_s })
+        verify(&key(&self.secret), &signed_payload(issued_s, name, password), mac).ok()?;
+        Some(CheckedToken { name: name.to_owned(), issued_s })
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use weft_common::flags::Parsed;
 
 use super::registry::{Registry, registry};
-use super::{ConfigError, Note, Url, value};
+use super::{ConfigError, Note, Url, invalid_value};
 
 /// How the initial members are discovered, if no flag names them.
 #[derive(Debug, Clone)]
@@ -62,9 +62,12 @@ pub fn parse_cluster(text: &str) -> Result<BTreeMap<String, Vec<Url>>, ConfigErr
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         // A member that was added and has not started has no name yet.
         let Some((name, url)) = part.split_once('=').filter(|(_, url)| !url.is_empty()) else {
-            return Err(value("initial-cluster", format!("\"{part}\" does not have the form name=url")));
+            return Err(invalid_value(
+                "initial-cluster",
+                format!("\"{part}\" does not have the form name=url"),
+            ));
         };
-        let url = Url::parse(url).map_err(|error| value("initial-cluster", error.to_string()))?;
+        let url = Url::parse(url).map_err(|error| invalid_value("initial-cluster", error.to_string()))?;
         cluster.entry(name.to_owned()).or_default().push(url);
     }
     for urls in cluster.values_mut() {
@@ -79,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_flag_says_where_the_members_are() {
+    fn only_one_bootstrap_method_may_be_set() {
         let read = |args: &[&str]| {
             let args: Vec<String> = args.iter().map(ToString::to_string).collect();
             discovery(

@@ -13,7 +13,7 @@ use weft_common::flags::{self, FlagError, Parsed};
 use weft_common::text;
 use yaml_rust2::{Yaml, YamlLoader};
 
-use super::{Config, ConfigError, Invocation, Note, table, value};
+use super::{Config, ConfigError, Invocation, Note, invalid_value, table};
 
 const NAME: &str = "config-file";
 /// Each group's name and two flag prefixes: one for its ordinary keys, and one for its `allowed-*` keys.
@@ -34,13 +34,14 @@ const OFF: (&str, &str) = ("proxy", "off");
 pub fn load(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocation, ConfigError> {
     let Ok(outside) = parse(args, env) else { return Config::read(args, env) };
     let Some(path) = outside.value(NAME) else { return Config::read(args, env) };
-    let wrong = |why: &dyn std::fmt::Display| value(NAME, format!("{path}: {why}"));
+    let wrong = |why: &dyn std::fmt::Display| invalid_value(NAME, format!("{path}: {why}"));
     let bytes = fs::read(path).map_err(|error| wrong(&error))?;
     let content = text::decode(&bytes).map_err(|_| wrong(&text::NOT_UTF8))?;
     let FileSettings { args, unknown } = FileSettings::read(&content).map_err(|why| wrong(&why))?;
     let read = Config::read(&args, &BTreeMap::new());
     let is_new = !matches!(&read, Ok(Invocation::Run(config)) if config.data_dir.join("member").exists());
-    if let Some(name) = table::lost_decision(&outside, &parse(&args, &BTreeMap::new())?, is_new) {
+    if let Some(name) = table::first_ignored_critical_flag(&outside, &parse(&args, &BTreeMap::new())?, is_new)
+    {
         return Err(wrong(&format_args!(
             "--{name} is set by a flag or variable, but only the settings in this file are used: set it in the file, or remove it"
         )));
@@ -62,7 +63,7 @@ pub fn load(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocatio
 }
 
 fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, FlagError> {
-    let ((known, _), env) = (table::without_ignored(args), table::with_settled_variables(env));
+    let ((known, _), env) = (table::without_ignored(args), table::with_normalized_variables(env));
     flags::parse(&table::flags(), "ETCD", &known, &|name| env.get(name).cloned())
 }
 
@@ -87,8 +88,8 @@ impl FileSettings {
             match GROUPS.iter().find(|(group, _)| *group == name) {
                 Some((_, [all, allowed])) => {
                     for (inner, value) in settings(value)? {
-                        let before = if inner.starts_with("allowed-") { allowed } else { all };
-                        read.add(&format!("{before}{inner}"), &format!("{name}.{inner}"), value)?;
+                        let prefix = if inner.starts_with("allowed-") { allowed } else { all };
+                        read.add(&format!("{prefix}{inner}"), &format!("{name}.{inner}"), value)?;
                     }
                 }
                 None => read.add(name, name, value)?,
@@ -114,7 +115,7 @@ impl FileSettings {
     fn add(&mut self, flag: &str, shown: &str, value: &Yaml) -> anyhow::Result<()> {
         if table::is_known(flag) {
             self.args.extend(argument(flag, value)?);
-        } else if is_decisive(flag) && !matches!(argument(flag, value), Ok(None)) {
+        } else if affects_membership_or_access(flag) && !matches!(argument(flag, value), Ok(None)) {
             bail!(
                 "{shown} is not supported, and ignoring it could affect membership or access control: correct its name, or remove it"
             );
@@ -126,7 +127,7 @@ impl FileSettings {
 }
 
 /// Returns whether an unsupported setting appears to control membership or access.
-fn is_decisive(flag: &str) -> bool {
+fn affects_membership_or_access(flag: &str) -> bool {
     flag.starts_with("discovery-") || flag.starts_with("initial-cluster") || flag.contains("-allowed-")
 }
 
@@ -235,7 +236,7 @@ self-signed-cert-validity: 1
     }
 
     #[test]
-    fn the_settings_of_etcds_sample_are_taken_and_nothing_else() {
+    fn etcd_sample_file_is_loaded_and_overrides_flags_and_environment() {
         let utf16: Vec<u8> =
             [0xff, 0xfe].into_iter().chain(SAMPLE.encode_utf16().flat_map(u16::to_le_bytes)).collect();
         let windows = format!("\u{feff}{}", SAMPLE.replace('\n', "\r\n"));
@@ -250,7 +251,7 @@ self-signed-cert-validity: 1
 
     /// K3s and RKE2 write such files, and newer versions of etcd accept them.
     #[test]
-    fn what_other_versions_have_is_ignored_and_logged() {
+    fn unknown_settings_are_ignored_and_logged() {
         let content = "\
 name: node-1a2b
 experimental-watch-progress-notify-interval: 5000000000
@@ -295,7 +296,7 @@ discovery-config:
     }
 
     #[test]
-    fn a_variable_that_decides_membership_or_access_is_not_lost_beside_a_file() {
+    fn startup_fails_if_the_file_hides_a_membership_or_access_variable() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(
             file.path(),
@@ -331,8 +332,8 @@ discovery-config:
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_the_file() {
-        for (content, says) in [
+    fn errors_name_the_setting_or_the_file() {
+        for (content, expected) in [
             ("discovery-config: {token: t}", "both --discovery-token and --discovery-endpoints"),
             (
                 "discovery-config: {client: {secure: {server-name: a}}}",
@@ -349,7 +350,7 @@ discovery-config:
             ("experimental-enable-v2v3: /v2", "--experimental-enable-v2v3: not supported"),
         ] {
             let error = load_file(content.as_bytes()).unwrap_err();
-            assert!(error.contains(says), "{content}: {error}");
+            assert!(error.contains(expected), "{content}: {error}");
         }
         let missing = load(&["--config-file=/no/such".to_owned()], &BTreeMap::new()).unwrap_err().to_string();
         assert!(missing.starts_with("--config-file: /no/such: "), "{missing}");

@@ -49,7 +49,7 @@ pub enum ConfigError {
         hint: &'static str,
     },
     /// An argument that is not a flag.
-    #[error("'{0}' is not a valid flag{hint}", hint = instead_of(.0))]
+    #[error("'{0}' is not a valid flag{hint}", hint = stray_argument_hint(.0))]
     Stray(String),
     /// A value that cannot be used.
     #[error("--{name}: {why}")]
@@ -64,7 +64,7 @@ pub enum ConfigError {
 }
 
 /// Returns a hint if a stray argument looks like the value of a preceding boolean flag.
-fn instead_of(word: &str) -> &'static str {
+fn stray_argument_hint(word: &str) -> &'static str {
     if ["true", "false"].contains(&word) { ": write = before it, as in --enable-v2=false" } else { "" }
 }
 
@@ -178,7 +178,7 @@ pub enum V2Support {
 }
 
 /// The shortest interval between progress notifications, as in etcd.
-const LEAST_PROGRESS: Duration = Duration::from_millis(100);
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Settings of the v3 API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -213,14 +213,14 @@ fn log_format(parsed: &Parsed) -> Result<LogFormat, ConfigError> {
         // `console` is etcd's name for the text format.
         "text" | "console" => Ok(LogFormat::Text),
         "json" => Ok(LogFormat::Json),
-        other => Err(value("log-format", format!("\"{other}\" is neither text nor json"))),
+        other => Err(invalid_value("log-format", format!("\"{other}\" is neither text nor json"))),
     }
 }
 
 fn v3(parsed: &Parsed) -> Result<V3, ConfigError> {
     Ok(V3 {
         gateway: parsed.bool("enable-grpc-gateway"),
-        progress: duration(parsed, "experimental-watch-progress-notify-interval")?.max(LEAST_PROGRESS),
+        progress: duration(parsed, "experimental-watch-progress-notify-interval")?.max(MIN_PROGRESS_INTERVAL),
         max_request_bytes: size(parsed, "max-request-bytes")?,
         max_txn_ops: size(parsed, "max-txn-ops")?,
         quota_bytes: quota(parsed)?,
@@ -244,15 +244,15 @@ fn v2_support(parsed: &Parsed) -> Result<V2Support, ConfigError> {
             Ok(V2Support::Off)
         }
         "not-yet" => Ok(V2Support::Off),
-        other => Err(value(
+        other => Err(invalid_value(
             "v2-deprecation",
             format!("\"{other}\" is not one of not-yet, write-only, write-only-drop-data, gone"),
         )),
     }
 }
 
-const LEARNERS: &str = "experimental-max-learners";
-const LOCAL_CLIENTS: &str = "--advertise-client-urls is not set: if this process becomes a member, it will be advertised to clients as http://localhost:2379";
+const MAX_LEARNERS_FLAG: &str = "experimental-max-learners";
+const DEFAULT_CLIENT_URL_WARNING: &str = "--advertise-client-urls is not set: if this process becomes a member, it will be advertised to clients as http://localhost:2379";
 
 impl Config {
     /// Reads the command line (without the program's name) and the environment.
@@ -261,7 +261,7 @@ impl Config {
     /// Returns the first invalid flag or conflicting setting.
     pub fn read(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocation, ConfigError> {
         let (args, mut notes) = table::without_ignored(args);
-        let (flags, env) = (table::flags(), &table::with_settled_variables(env));
+        let (flags, env) = (table::flags(), &table::with_normalized_variables(env));
         let parsed = match flags::parse(&flags, "ETCD", &args, &|name| env.get(name).cloned()) {
             Ok(parsed) => parsed,
             Err(FlagError::Help) => return Ok(Invocation::Help),
@@ -294,8 +294,8 @@ impl Config {
         let name = text("name");
         let listen_peer = listen_urls(parsed, "listen-peer-urls")?;
         let mut listen_client = listen_urls(parsed, "listen-client-urls")?;
-        listen_client.extend(more_urls(parsed, "listen-client-http-urls")?);
-        let listen_metrics = more_urls(parsed, "listen-metrics-urls")?;
+        listen_client.extend(optional_listen_urls(parsed, "listen-client-http-urls")?);
+        let listen_metrics = optional_listen_urls(parsed, "listen-metrics-urls")?;
         let advertise_peer = urls(parsed, "initial-advertise-peer-urls")?;
         let (proxy, discovery) = (proxy::proxy(parsed)?, cluster::discovery(parsed, &mut notes)?);
         // As in etcd: a proxy advertises no client URLs, and discovery may turn this process into a proxy.
@@ -308,7 +308,7 @@ impl Config {
                         .to_owned(),
                 ));
             }
-            notes.extend((!proxy.is_on).then(|| Note::Warn(LOCAL_CLIENTS.to_owned())));
+            notes.extend((!proxy.is_on).then(|| Note::Warn(DEFAULT_CLIENT_URL_WARNING.to_owned())));
         }
         let advertise_client = urls(parsed, "advertise-client-urls")?;
         ports::check_all(!proxy.is_on, &listen_peer, &listen_client, &listen_metrics)?;
@@ -319,16 +319,20 @@ impl Config {
             Some(text) => parse_cluster(text)?,
             None => BTreeMap::from([(name.clone(), advertise_peer.clone())]),
         };
-        let useless = |flag: &str, url: &Url| {
+        let unreachable_warning = |flag: &str, url: &Url| {
             url.check_reachable().err().map(|error| Note::Warn(format!("--{flag}: {error}")))
         };
-        notes.extend(initial_cluster.values().flatten().filter_map(|url| useless("initial-cluster", url)));
-        notes.extend(advertise_client.iter().filter_map(|url| useless("advertise-client-urls", url)));
+        notes.extend(
+            initial_cluster.values().flatten().filter_map(|url| unreachable_warning("initial-cluster", url)),
+        );
+        notes.extend(
+            advertise_client.iter().filter_map(|url| unreachable_warning("advertise-client-urls", url)),
+        );
         let existing = match text("initial-cluster-state").as_str() {
             "new" => false,
             "existing" => true,
             other => {
-                return Err(value(
+                return Err(invalid_value(
                     "initial-cluster-state",
                     format!("\"{other}\" is neither new nor existing"),
                 ));
@@ -343,7 +347,7 @@ impl Config {
         let log_outputs = log_outputs(parsed)?;
         let snapshot_count = number(parsed, "snapshot-count")?;
         if snapshot_count == 0 {
-            return Err(value("snapshot-count", "must be at least 1".to_owned()));
+            return Err(invalid_value("snapshot-count", "must be at least 1".to_owned()));
         }
         let on_network = advertise_client.iter().filter(|url| url.socket().is_none());
         let advertised: Vec<String> = on_network.map(|url| url.host().to_owned()).collect();
@@ -377,8 +381,12 @@ impl Config {
             client_tls,
             peer_tls,
             strict_reconfig: parsed.bool("strict-reconfig-check"),
-            max_learners: parsed.value(LEARNERS).map(|_| size(parsed, LEARNERS)).transpose()?,
-            jwt: jwt::parse(&text("auth-token")).map_err(|why| value("auth-token", why.to_string()))?,
+            max_learners: parsed
+                .value(MAX_LEARNERS_FLAG)
+                .map(|_| size(parsed, MAX_LEARNERS_FLAG))
+                .transpose()?,
+            jwt: jwt::parse(&text("auth-token"))
+                .map_err(|why| invalid_value("auth-token", why.to_string()))?,
             log_level: if parsed.bool("debug") { "debug".to_owned() } else { text("log-level") },
             log_format: log_format(parsed)?,
             log_outputs,
@@ -396,7 +404,7 @@ impl Config {
     ///
     /// # Errors
     /// The peers have `https` URLs, and neither a CA nor a certificate is given.
-    pub fn check_others(&self) -> Result<(), ConfigError> {
+    pub fn check_peer_verification(&self) -> Result<(), ConfigError> {
         check_peer_ca(self.initial_cluster.values().flatten(), &self.peer_tls)
     }
 
@@ -442,7 +450,7 @@ impl Config {
     }
 }
 
-fn value(name: &'static str, why: String) -> ConfigError {
+fn invalid_value(name: &'static str, why: String) -> ConfigError {
     ConfigError::Value { name, why }
 }
 
@@ -464,7 +472,7 @@ fn lease_checkpoints(parsed: &Parsed, notes: &mut Vec<Note>) -> bool {
 fn urls(parsed: &Parsed, name: &'static str) -> Result<Vec<Url>, ConfigError> {
     let mut urls = Vec::new();
     for text in parsed.value(name).unwrap_or_default().split(',') {
-        urls.push(Url::parse(text.trim()).map_err(|error| value(name, error.to_string()))?);
+        urls.push(Url::parse(text.trim()).map_err(|error| invalid_value(name, error.to_string()))?);
     }
     urls.sort_by(|a, b| a.text().cmp(b.text()));
     Ok(urls)
@@ -474,26 +482,27 @@ fn listen_urls(parsed: &Parsed, name: &'static str) -> Result<Vec<Url>, ConfigEr
     let urls = urls(parsed, name)?;
     for url in &urls {
         if url.listen_addrs().is_none() && url.socket().is_none() {
-            return Err(value(name, format!("expected IP in URL for binding ({url})")));
+            return Err(invalid_value(name, format!("expected IP in URL for binding ({url})")));
         }
-        url.check_reachable().map_err(|error| value(name, error.to_string()))?;
+        url.check_reachable().map_err(|error| invalid_value(name, error.to_string()))?;
     }
     Ok(urls)
 }
 
 /// Works like [`listen_urls`] for a flag that may be empty.
-fn more_urls(parsed: &Parsed, name: &'static str) -> Result<Vec<Url>, ConfigError> {
+fn optional_listen_urls(parsed: &Parsed, name: &'static str) -> Result<Vec<Url>, ConfigError> {
     parsed.value(name).map_or_else(|| Ok(Vec::new()), |_| listen_urls(parsed, name))
 }
 
 fn number(parsed: &Parsed, name: &'static str) -> Result<u64, ConfigError> {
     let text = parsed.value(name).unwrap_or_default();
-    text.parse().map_err(|_| FlagError::no_number(name, text).into())
+    text.parse().map_err(|_| FlagError::invalid_number(name, text).into())
 }
 
 fn size(parsed: &Parsed, name: &'static str) -> Result<usize, ConfigError> {
     let number = number(parsed, name)?;
-    usize::try_from(number).map_err(|_| value(name, "is too large for this CPU architecture".to_owned()))
+    usize::try_from(number)
+        .map_err(|_| invalid_value(name, "is too large for this CPU architecture".to_owned()))
 }
 
 /// etcd's name for the journal output. It maps to standard error, which systemd sends to the journal.
@@ -505,7 +514,9 @@ fn log_outputs(parsed: &Parsed) -> Result<BTreeSet<LogOutput>, ConfigError> {
         return match parsed.value("log-output").unwrap_or_default() {
             "default" | "stderr" => Ok([LogOutput::Stderr].into()),
             "stdout" => Ok([LogOutput::Stdout].into()),
-            other => Err(value("log-output", format!("\"{other}\" is not one of default, stderr, stdout"))),
+            other => {
+                Err(invalid_value("log-output", format!("\"{other}\" is not one of default, stderr, stdout")))
+            }
         };
     }
     let output = |name: String| match name.as_str() {
@@ -525,7 +536,7 @@ fn list<'a>(parsed: &'a Parsed, name: &str) -> impl Iterator<Item = String> + us
 fn bcrypt_cost(parsed: &Parsed) -> Result<u32, ConfigError> {
     let cost = number(parsed, "bcrypt-cost")?;
     let possible = u32::try_from(cost).ok().filter(|cost| (4..=31).contains(cost));
-    possible.ok_or_else(|| value("bcrypt-cost", "must be between 4 and 31".to_owned()))
+    possible.ok_or_else(|| invalid_value("bcrypt-cost", "must be between 4 and 31".to_owned()))
 }
 
 /// The quota of the v3 keyspace; `None` for 0 and, as in etcd, for negative numbers.
@@ -554,11 +565,14 @@ fn retention(parsed: &Parsed) -> Result<Option<Retention>, ConfigError> {
             Ok(Some(Retention::Time(time)).filter(|_| !time.is_zero()))
         }
         "revision" => {
-            let count =
-                count.ok_or_else(|| value(NAME, format!("\"{text}\" is not a number of revisions")))?;
+            let count = count
+                .ok_or_else(|| invalid_value(NAME, format!("\"{text}\" is not a number of revisions")))?;
             Ok(Some(Retention::Revisions(i64::from(count))))
         }
-        other => Err(value("auto-compaction-mode", format!("\"{other}\" is neither periodic nor revision"))),
+        other => Err(invalid_value(
+            "auto-compaction-mode",
+            format!("\"{other}\" is neither periodic nor revision"),
+        )),
     }
 }
 
@@ -567,7 +581,7 @@ fn mirror(parsed: &Parsed) -> Result<Option<Prefix>, ConfigError> {
     const NAME: &str = "mirror-overlay";
     let text = parsed.value(NAME).unwrap_or_default();
     let prefix = Some(text).filter(|text| !text.is_empty()).map(Prefix::parse).transpose();
-    prefix.map_err(|why| value(NAME, format!("\"{text}\" {why}")))
+    prefix.map_err(|why| invalid_value(NAME, format!("\"{text}\" {why}")))
 }
 
 fn millis(parsed: &Parsed, name: &'static str) -> Result<Duration, ConfigError> {
@@ -588,13 +602,13 @@ fn stall_timeout(parsed: &Parsed) -> Result<Duration, ConfigError> {
     const NAME: &str = "stalled-client-timeout";
     let timeout = duration(parsed, NAME)?;
     let is_usable = (Duration::from_secs(20)..=Duration::from_secs(3600)).contains(&timeout);
-    is_usable.then_some(timeout).ok_or_else(|| value(NAME, "must be from 20s to 1h".to_owned()))
+    is_usable.then_some(timeout).ok_or_else(|| invalid_value(NAME, "must be from 20s to 1h".to_owned()))
 }
 
 fn check_timing(heartbeat: Duration, election: Duration) -> Result<(), ConfigError> {
     let (heartbeat_ms, election_ms) = (heartbeat.as_millis(), election.as_millis());
     if heartbeat_ms == 0 {
-        return Err(value("heartbeat-interval", "must be at least 1 ms".to_owned()));
+        return Err(invalid_value("heartbeat-interval", "must be at least 1 ms".to_owned()));
     }
     if 5 * heartbeat_ms > election_ms {
         return Err(ConfigError::Conflict(format!(
@@ -627,7 +641,7 @@ fn environment_notes(flags: &[flags::Flag], parsed: &Parsed, env: &BTreeMap<Stri
             }
             Some(flag) => Note::Info(format!(
                 "recognized and used environment variable {name}={}",
-                table::shown(flag.name, value)
+                table::redacted(flag.name, value)
             )),
         });
     }

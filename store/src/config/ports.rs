@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use super::{ConfigError, Url};
 
 /// A `--listen-*` flag and its URLs.
-struct Listens<'a> {
+struct ListenFlag<'a> {
     flag: &'static str,
     urls: &'a [Url],
     /// Whether several of the flag's URLs may have the same address.
@@ -34,9 +34,9 @@ pub(super) fn check_all(
 ) -> Result<(), ConfigError> {
     let (peer, metrics) = if is_member { (peer, metrics) } else { (&[][..], &[][..]) };
     check(&[
-        Listens { flag: "listen-peer-urls", urls: peer, may_share: false },
-        Listens { flag: "listen-client-urls", urls: client, may_share: is_member },
-        Listens { flag: "listen-metrics-urls", urls: metrics, may_share: true },
+        ListenFlag { flag: "listen-peer-urls", urls: peer, may_share: false },
+        ListenFlag { flag: "listen-client-urls", urls: client, may_share: is_member },
+        ListenFlag { flag: "listen-metrics-urls", urls: metrics, may_share: true },
     ])
 }
 
@@ -47,19 +47,20 @@ fn collide(a: &Url, b: &Url) -> bool {
     a.shares_listener(b) || !are_zones_apart && addresses.is_some_and(|(a, b)| overlaps(a, b))
 }
 
-fn check(all: &[Listens<'_>]) -> Result<(), ConfigError> {
-    let mut before: Vec<(&Listens<'_>, &Url)> = Vec::new();
+fn check(all: &[ListenFlag<'_>]) -> Result<(), ConfigError> {
+    let mut before: Vec<(&ListenFlag<'_>, &Url)> = Vec::new();
     for listens in all {
         for url in listens.urls {
             for (other, other_url) in &before {
-                let is_one = listens.flag == other.flag;
-                let may_share = is_one && listens.may_share && url.listen_addrs() == other_url.listen_addrs();
+                let is_same_flag = listens.flag == other.flag;
+                let may_share =
+                    is_same_flag && listens.may_share && url.listen_addrs() == other_url.listen_addrs();
                 if !collide(url, other_url) || may_share {
                     continue;
                 }
                 let what = if url.socket().is_some() { "socket" } else { "port" };
                 let flag = listens.flag;
-                return Err(ConfigError::Conflict(if is_one {
+                return Err(ConfigError::Conflict(if is_same_flag {
                     format!("--{flag}: {other_url} and {url} are the same {what}; leave one of them out")
                 } else {
                     format!(
@@ -79,16 +80,16 @@ fn check(all: &[Listens<'_>]) -> Result<(), ConfigError> {
 mod tests {
     use super::*;
 
-    fn wrong(peer: &str, client: &str) -> Option<String> {
+    fn conflict(peer: &str, client: &str) -> Option<String> {
         let urls = |text: &str| text.split(' ').map(|url| Url::parse(url).unwrap()).collect::<Vec<_>>();
         let (peer, client) = (urls(peer), urls(client));
-        let peer = Listens { flag: "peer", urls: &peer, may_share: false };
-        let client = Listens { flag: "client", urls: &client, may_share: true };
+        let peer = ListenFlag { flag: "peer", urls: &peer, may_share: false };
+        let client = ListenFlag { flag: "client", urls: &client, may_share: true };
         check(&[peer, client]).err().map(|error| error.to_string())
     }
 
     #[test]
-    fn urls_for_clients_may_share_a_port_and_no_others() {
+    fn only_client_urls_may_share_a_port() {
         let peer = "http://10.0.0.1:2380";
         for fine in [
             "http://10.0.0.1:2379 https://10.0.0.1:2379",
@@ -98,9 +99,9 @@ mod tests {
             "http://10.0.0.1:2379 http://10.0.0.2:2379 http://10.0.0.2:2380",
             "http://[::1]:2380 http://[fe80::1%eth0]:2380 http://[fe80::1%eth1]:2380",
         ] {
-            assert_eq!(wrong(peer, fine), None);
+            assert_eq!(conflict(peer, fine), None);
         }
-        for (peer, client, says) in [
+        for (peer, client, expected) in [
             (
                 peer,
                 "http://0.0.0.0:1 https://127.0.0.1:1",
@@ -120,8 +121,8 @@ mod tests {
             ),
             ("http://h:1 http://10.0.0.1:1 https://10.0.0.1:1", "http://a:1", "leave one of them out"),
         ] {
-            let error = wrong(peer, client).unwrap();
-            assert!(error.ends_with(says), "{error}");
+            let error = conflict(peer, client).unwrap();
+            assert!(error.ends_with(expected), "{error}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use weft_common::flags::Parsed;
 
-use super::{ConfigError, millis, value};
+use super::{ConfigError, invalid_value, millis};
 
 /// The settings of proxy mode.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,13 +31,15 @@ pub(super) fn proxy(parsed: &Parsed) -> Result<ProxySettings, ConfigError> {
             parsed.value("discovery-endpoints").is_none() || parsed.given("discovery-fallback").is_some()
         }
         "exit" => false,
-        other => return Err(value("discovery-fallback", format!("\"{other}\" is neither exit nor proxy"))),
+        other => {
+            return Err(invalid_value("discovery-fallback", format!("\"{other}\" is neither exit nor proxy")));
+        }
     };
     let (is_on, is_readonly) = match parsed.value("proxy").unwrap_or_default() {
         "off" => (false, false),
         "on" => (true, false),
         "readonly" => (true, true),
-        other => return Err(value("proxy", format!("\"{other}\" is not one of off, readonly, on"))),
+        other => return Err(invalid_value("proxy", format!("\"{other}\" is not one of off, readonly, on"))),
     };
     Ok(ProxySettings {
         is_on,

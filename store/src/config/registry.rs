@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use weft_common::flags::Parsed;
 use weft_common::url::socket_path;
 
-use super::{ConfigError, Note, duration, list, value};
+use super::{ConfigError, Note, duration, invalid_value, list};
 use crate::client::{self, TlsFiles};
 
 /// The flags with the TLS files and credentials for the discovery store.
@@ -74,10 +74,12 @@ pub(super) fn registry(
 fn login(parsed: &Parsed) -> Result<Option<(String, String)>, ConfigError> {
     let (name, password) = match (parsed.value("discovery-user"), parsed.value("discovery-password")) {
         (None, None) => return Ok(None),
-        (None, Some(_)) => return Err(value("discovery-password", "needs --discovery-user too".to_owned())),
+        (None, Some(_)) => {
+            return Err(invalid_value("discovery-password", "needs --discovery-user too".to_owned()));
+        }
         (Some(name), Some(password)) => (name, password),
         (Some(both), None) => both.split_once(':').ok_or_else(|| {
-            value(
+            invalid_value(
                 "discovery-user",
                 "has no password: write NAME:PASSWORD, or set --discovery-password".to_owned(),
             )

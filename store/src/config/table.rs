@@ -197,9 +197,9 @@ const WITHOUT_EFFECT: &[(&str, bool)] = &[
     ("warning-unary-request-duration", true),
 ];
 /// The prefix of etcd's flags before they become stable.
-const NEW: &str = "experimental-";
+const EXPERIMENTAL_PREFIX: &str = "experimental-";
 /// The supported flags that lost their `experimental-` prefix in etcd 3.6.
-const SETTLED: [&str; 5] = [
+const STABILIZED: [&str; 5] = [
     "corrupt-check-time",
     "enable-lease-checkpoint",
     "max-learners",
@@ -221,7 +221,7 @@ const DURATIONS: [&str; 6] = [
 const SECRETS: [&str; 2] = ["discovery-password", "discovery-user"];
 
 /// The name prefixes of the flags that restrict which clients or peers may connect.
-const GUARDING: [&str; 8] = [
+const ACCESS_CONTROL_PREFIXES: [&str; 8] = [
     "ca-file",
     "client-cert-allowed-",
     "client-cert-auth",
@@ -234,14 +234,14 @@ const GUARDING: [&str; 8] = [
 /// The flags that determine the initial members.
 const CLUSTER_SOURCES: [&str; 4] = ["discovery", "discovery-endpoints", "discovery-srv", "initial-cluster"];
 /// The flags that prevent a new member from bootstrapping a cluster.
-const NOT_FOUNDING: [&str; 2] = ["initial-cluster-state", "proxy"];
+const PREVENT_BOOTSTRAP: [&str; 2] = ["initial-cluster-state", "proxy"];
 
-fn settled(name: &str) -> &str {
-    name.strip_prefix(NEW).unwrap_or(name)
+fn stable_name(name: &str) -> &str {
+    name.strip_prefix(EXPERIMENTAL_PREFIX).unwrap_or(name)
 }
 
 /// Returns a flag's value with its credentials redacted.
-pub(super) fn shown(name: &str, value: &str) -> String {
+pub(super) fn redacted(name: &str, value: &str) -> String {
     if SECRETS.contains(&name) { "***".to_owned() } else { without_login(value) }
 }
 
@@ -252,9 +252,9 @@ pub(crate) fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String
         let flag = std::mem::replace(&mut previous, word.trim_start_matches('-').to_owned());
         match word.split_once('=') {
             Some((name, value)) if name.starts_with('-') && !SECRETS.contains(&&*flag) => {
-                format!("{name}={}", shown(name.trim_start_matches('-'), value))
+                format!("{name}={}", redacted(name.trim_start_matches('-'), value))
             }
-            _ => shown(&flag, &word),
+            _ => redacted(&flag, &word),
         }
     };
     words.map(hide).collect()
@@ -263,7 +263,11 @@ pub(crate) fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String
 /// Returns the first flag that is unsafe to ignore, among those that `wanted` (the command line and
 /// environment) sets and `used` (the configuration file) does not. Ignoring a flag is unsafe if that weakens
 /// access control, or lets a member that `is_new` bootstrap its own cluster.
-pub(super) fn lost_decision(wanted: &Parsed, used: &Parsed, is_new: bool) -> Option<&'static str> {
+pub(super) fn first_ignored_critical_flag(
+    wanted: &Parsed,
+    used: &Parsed,
+    is_new: bool,
+) -> Option<&'static str> {
     let changed = |parsed: &Parsed| -> Vec<&'static str> {
         let is_changed =
             |&&(name, _, default, ..): &&FlagRow| parsed.value(name).is_some_and(|it| !same(it, default));
@@ -272,17 +276,17 @@ pub(super) fn lost_decision(wanted: &Parsed, used: &Parsed, is_new: bool) -> Opt
     let used = changed(used);
     let has_source = used.iter().any(|name| CLUSTER_SOURCES.contains(name));
     let is_needed = |name: &&str| {
-        GUARDING.iter().any(|start| name.starts_with(start))
-            || is_new && (NOT_FOUNDING.contains(name) || CLUSTER_SOURCES.contains(name) && !has_source)
+        ACCESS_CONTROL_PREFIXES.iter().any(|start| name.starts_with(start))
+            || is_new && (PREVENT_BOOTSTRAP.contains(name) || CLUSTER_SOURCES.contains(name) && !has_source)
     };
     changed(wanted).into_iter().filter(|name| !used.contains(name)).find(is_needed)
 }
 
 /// Returns the environment with the variables of [`STABILIZED`] renamed to the experimental names that the
 /// table uses. If both are set, the stable name wins.
-pub(super) fn with_settled_variables(env: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+pub(super) fn with_normalized_variables(env: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let mut env = env.clone();
-    for name in SETTLED.map(|name| name.to_uppercase().replace('-', "_")) {
+    for name in STABILIZED.map(|name| name.to_uppercase().replace('-', "_")) {
         if let Some(value) = env.remove(&format!("ETCD_{name}")).filter(|value| !value.is_empty()) {
             env.insert(format!("ETCD_EXPERIMENTAL_{name}"), value);
         }
@@ -292,17 +296,17 @@ pub(super) fn with_settled_variables(env: &BTreeMap<String, String>) -> BTreeMap
 
 /// Returns whether a flag is recognized, even if it has no effect.
 pub(super) fn is_known(name: &str) -> bool {
-    FLAGS.iter().any(|(known, ..)| *known == name) || SETTLED.contains(&name) || ignored(name).is_some()
+    FLAGS.iter().any(|(known, ..)| *known == name) || STABILIZED.contains(&name) || ignored(name).is_some()
 }
 
 /// Whether a flag takes a duration such as `1m`.
 pub(super) fn is_duration(name: &str) -> bool {
-    DURATIONS.contains(&settled(name))
+    DURATIONS.contains(&stable_name(name))
 }
 
 /// Returns whether the flag consumes the next argument when it has no `=`. Unknown flags do not.
 pub(crate) fn takes_value(name: &str) -> bool {
-    let row = FLAGS.iter().find(|(known, ..)| settled(known) == settled(name));
+    let row = FLAGS.iter().find(|(known, ..)| stable_name(known) == stable_name(name));
     row.map_or_else(
         || ignored(name).is_some_and(|(takes_value, _)| takes_value),
         |(_, kind, ..)| *kind != Kind::Bool,
@@ -335,7 +339,7 @@ fn ignored(name: &str) -> Option<(bool, String)> {
     if let Some((_, takes_value)) = IGNORED.iter().find(|(known, _)| *known == name) {
         return Some((*takes_value, format!("flag \"-{name}\" is no longer supported - ignoring.")));
     }
-    let settled = settled(name);
+    let settled = stable_name(name);
     let (_, takes_value) = WITHOUT_EFFECT.iter().find(|(known, _)| *known == settled)?;
     let why = if settled.contains("log-rotation") {
         "rotate the files of --log-outputs with logrotate and its copytruncate, or they grow without limit"
@@ -356,11 +360,11 @@ pub(super) fn without_ignored(args: &[String]) -> (Vec<String>, Vec<Note>) {
         let body = word.strip_prefix("--").or_else(|| word.strip_prefix('-')).unwrap_or_default();
         let (name, inline) = body.split_once('=').map_or((body, false), |(name, _)| (name, true));
         let Some((takes_value, note)) = ignored(name) else {
-            kept.push(if SETTLED.contains(&name) {
-                word.replacen(name, &format!("{NEW}{name}"), 1)
+            kept.push(if STABILIZED.contains(&name) {
+                word.replacen(name, &format!("{EXPERIMENTAL_PREFIX}{name}"), 1)
             } else if ["experimental-v2-deprecation", "experimental-feature-gates"].contains(&name) {
                 // Released builds accepted these spellings too.
-                word.replacen(NEW, "", 1)
+                word.replacen(EXPERIMENTAL_PREFIX, "", 1)
             } else {
                 word.clone()
             });

@@ -8,7 +8,7 @@ use super::{FLAGS, WITHOUT_EFFECT};
 use crate::config::{Config, Invocation, Url};
 
 #[test]
-fn the_help_names_every_flag_also_those_that_do_nothing() {
+fn help_lists_every_flag_including_those_without_effect() {
     let help = crate::config::usage();
     let words: BTreeSet<&str> =
         help.split([' ', ',', '\n']).map(|word| word.trim_start_matches("--")).collect();
@@ -18,7 +18,7 @@ fn the_help_names_every_flag_also_those_that_do_nothing() {
 }
 
 #[test]
-fn defaults_are_made_of_other_settings_as_the_help_says() {
+fn derived_defaults_match_the_help() {
     let args = ["--name=n1".to_owned(), "--initial-advertise-peer-urls=http://h:1".to_owned()];
     let Invocation::Run(config) = Config::read(&args, &BTreeMap::new()).unwrap() else { panic!("{args:?}") };
     assert_eq!(config.data_dir.to_str(), Some("n1.etcd"));

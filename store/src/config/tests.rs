@@ -20,7 +20,7 @@ fn error(args: &[&str]) -> (String, u8) {
 /// The manual installation guide's systemd unit passes every setting as a flag, and most of them in the
 /// environment as well.
 #[test]
-fn the_guides_unit_and_environment_file_are_taken_together() {
+fn settings_may_be_given_as_both_flags_and_variables() {
     let env = [
         ("ETCD_NAME", "etcd01"),
         ("ETCD_DATA_DIR", "/var/lib/etcd/default.etcd"),
@@ -76,7 +76,7 @@ fn the_defaults_are_a_cluster_of_one_named_default() {
 }
 
 #[test]
-fn what_may_become_a_proxy_need_not_say_where_clients_reach_it() {
+fn potential_proxy_needs_no_advertised_client_urls() {
     let listen = "--listen-client-urls=http://127.0.0.1:8080";
     let proxy = read(&["--proxy=on", listen, "--initial-cluster=n=http://h:2380"], &[]).unwrap();
     assert!(proxy.proxy.is_on && !format!("{:?}", proxy.notes).contains("--advertise-client-urls"));
@@ -94,7 +94,7 @@ fn a_member_of_the_cluster_may_have_no_name_yet() {
 }
 
 #[test]
-fn what_does_not_work_together_is_said_in_etcds_words() {
+fn conflicting_settings_give_etcd_error_messages() {
     for (args, want) in [
         (
             &["--listen-client-urls=http://127.0.0.1:1"][..],
@@ -165,18 +165,18 @@ fn a_url_may_name_a_unix_socket() {
         read(&["--listen-client-urls=unix://a:1", "--advertise-client-urls=unix://a:1"], &[]).unwrap();
     assert_eq!(config.listen_client[0].socket(), Some(std::path::Path::new("a:1")));
     assert!(config.hosts.is_empty(), "{:?}", config.hosts);
-    for (flag, says) in [
+    for (flag, expected) in [
         ("--listen-metrics-urls=unix://", "must name the socket's file"),
         ("--listen-metrics-urls=unixs:///a", "--cert-file"),
     ] {
         let (text, _) = error(&[flag]);
-        assert!(text.contains(says), "{text}");
+        assert!(text.contains(expected), "{text}");
     }
 }
 
 /// Earlier releases started with such unusable advertised URLs, so they cause only a warning.
 #[test]
-fn a_link_local_address_needs_its_interface_to_listen_and_a_warning_elsewhere() {
+fn link_local_address_without_zone_fails_to_listen_and_warns_if_advertised() {
     let why = "http://[fe80::1]:2379: a link-local address needs an interface name";
     let (refused, _) =
         error(&["--listen-client-urls=http://[fe80::1]:2379", "--advertise-client-urls=http://h:2379"]);
@@ -190,7 +190,7 @@ fn a_link_local_address_needs_its_interface_to_listen_and_a_warning_elsewhere() 
 }
 
 #[test]
-fn a_wrong_number_is_said_to_be_where_it_stands() {
+fn invalid_number_error_names_the_flag_or_variable() {
     let refused = |args: &[&str], env: &[(&str, &str)]| read(args, env).unwrap_err().to_string();
     let why = "parse error; write a whole number without a unit";
     let variable = format!("invalid value \"1s\" in environment variable ETCD_HEARTBEAT_INTERVAL: {why}");
@@ -202,7 +202,7 @@ fn a_wrong_number_is_said_to_be_where_it_stands() {
 }
 
 #[test]
-fn a_member_that_joins_is_known_by_its_name() {
+fn joining_member_finds_its_peer_urls_by_name() {
     let own = |args: &[&str]| read(args, &[]).unwrap().own_peer_urls()[0].text().to_owned();
     let joins =
         ["--initial-cluster-state=existing", "--initial-cluster=a=http://h:1,b=http://h:2", "--name=b"];
@@ -212,11 +212,11 @@ fn a_member_that_joins_is_known_by_its_name() {
 
 /// `restore` takes the same flags, but does not need certificates yet.
 #[test]
-fn only_a_member_that_runs_must_be_able_to_verify_the_others() {
+fn peer_ca_is_required_to_run_but_not_for_the_bootstrap_check() {
     let cluster = ["--name=n", "--initial-cluster=n=https://h:1,m=https://h:2"];
     let config = read(&[&cluster[..], &["--initial-advertise-peer-urls=https://h:1"]].concat(), &[]).unwrap();
     config.check_bootstrap().unwrap();
-    let refused = config.check_others().unwrap_err().to_string();
+    let refused = config.check_peer_verification().unwrap_err().to_string();
     assert!(
         refused.starts_with("--peer-trusted-ca-file must be provided for peer url https://h:"),
         "{refused}"
@@ -234,22 +234,22 @@ fn unknown_and_unsupported_flags_are_named_and_exit_2() {
 }
 
 #[test]
-fn certificates_are_made_where_none_are_given() {
+fn auto_tls_applies_only_without_certificate_files() {
     let urls = ["--listen-peer-urls=https://192.0.2.1:2380", "--listen-client-urls=https://192.0.2.1:2379"];
     let more = ["--advertise-client-urls=https://192.0.2.1:2379", "--data-dir=/d", "--auto-tls"];
     let with = |args: &[&str]| read(&[&urls[..], &more, args].concat(), &[]);
     let config = with(&["--peer-auto-tls", "--self-signed-cert-validity=2"]).unwrap();
     assert_eq!(config.client_tls.cert, Some("/d/fixtures/client/cert.pem".into()));
     assert_eq!(config.peer_tls.key, Some("/d/fixtures/peer/key.pem".into()));
-    assert_eq!(config.peer_tls.made_for, Some(Duration::from_secs(2 * 365 * 86_400)));
+    assert_eq!(config.peer_tls.self_signed_validity, Some(Duration::from_secs(2 * 365 * 86_400)));
     let warns = |text: &&str| {
-        config.notes.iter().any(|note| matches!(note, Note::Warn(said) if said.starts_with(text)))
+        config.notes.iter().any(|note| matches!(note, Note::Warn(output) if output.starts_with(text)))
     };
     assert!(warns(&"--peer-auto-tls: everybody who can reach https://192.0.2.1:2380"), "{:?}", config.notes);
 
     // Explicit certificate files take precedence.
     let config = with(&["--cert-file=c", "--key-file=k", "--peer-auto-tls"]).unwrap();
-    assert_eq!((config.client_tls.cert, config.client_tls.made_for), (Some("c".into()), None));
+    assert_eq!((config.client_tls.cert, config.client_tls.self_signed_validity), (Some("c".into()), None));
     assert!(config.notes.contains(&Note::Warn("--auto-tls has no effect: --cert-file is given".to_owned())));
     let refused = with(&["--peer-auto-tls", "--peer-trusted-ca-file=ca"]).unwrap_err();
     assert!(refused.to_string().starts_with("--peer-trusted-ca-file verifies"), "{refused}");
@@ -257,7 +257,7 @@ fn certificates_are_made_where_none_are_given() {
 
 /// These are the flags that `kubeadm` writes for etcd 3.5, and their names in newer versions.
 #[test]
-fn flags_of_newer_etcds_are_taken() {
+fn flags_of_newer_etcd_versions_are_accepted() {
     let config = read(
         &[
             "--experimental-initial-corrupt-check=true",
@@ -284,7 +284,7 @@ fn flags_of_newer_etcds_are_taken() {
 }
 
 #[test]
-fn a_stalled_client_is_always_disconnected_in_the_end() {
+fn stalled_client_timeout_is_bounded() {
     assert_eq!(read(&[], &[]).unwrap().stall_timeout, Duration::from_secs(20));
     assert_eq!(read(&["--stalled-client-timeout=1h"], &[]).unwrap().stall_timeout, Duration::from_secs(3600));
     for value in ["0", "19s", "61m"] {
@@ -294,10 +294,10 @@ fn a_stalled_client_is_always_disconnected_in_the_end() {
 }
 
 #[test]
-fn what_tls_may_be_is_checked() {
+fn tls_options_are_validated() {
     let suites = ["--cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,TLS_RSA_WITH_AES_128_CBC_SHA"];
     assert_eq!(read(&suites, &[]).unwrap().client_tls.suites.len(), 2);
-    for (args, says) in [
+    for (args, expected) in [
         (&["--cipher-suites=AES"][..], "--cipher-suites: \"AES\""),
         (&["--tls-min-version=TLS1.1"], "--tls-min-version: \"TLS1.1\""),
         (&["--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"], "--tls-min-version is above"),
@@ -309,7 +309,7 @@ fn what_tls_may_be_is_checked() {
         (&["--peer-cert-allowed-cn=a"], "--peer-cert-allowed-cn needs --peer-trusted-ca-file"),
     ] {
         let (text, _) = error(args);
-        assert!(text.starts_with(says), "{args:?}: {text}");
+        assert!(text.starts_with(expected), "{args:?}: {text}");
     }
 }
 
@@ -339,9 +339,9 @@ fn the_password_for_discovery_is_shown_nowhere() {
 }
 
 #[test]
-fn what_decides_membership_or_access_has_its_effect_or_stops_the_start() {
+fn membership_and_access_settings_take_effect_or_fail_startup() {
     let (token, endpoints) = (("ETCD_DISCOVERY_TOKEN", "t"), ("ETCD_DISCOVERY_ENDPOINTS", "a:1"));
-    for (env, says) in [
+    for (env, expected) in [
         (&[token][..], "both --discovery-token and --discovery-endpoints"),
         (&[endpoints], "both --discovery-token and --discovery-endpoints"),
         (&[token, endpoints, ("ETCD_INITIAL_CLUSTER", "a=http://a:1")], "Choose one of"),
@@ -349,7 +349,7 @@ fn what_decides_membership_or_access_has_its_effect_or_stops_the_start() {
         (&[("ETCD_V2_DEPRECATION", "gone"), ("ETCD_ENABLE_V2", "true")], "mutually exclusive"),
     ] {
         let error = read(&[], env).unwrap_err().to_string();
-        assert!(error.contains(says), "{env:?}: {error}");
+        assert!(error.contains(expected), "{env:?}: {error}");
     }
     assert_eq!(read(&["--v2-deprecation=write-only"], &[]).unwrap().v2, V2Support::Off);
     assert_eq!(read(&["--v2-deprecation=not-yet"], &[]).unwrap().v2, V2Support::Served);
@@ -358,7 +358,7 @@ fn what_decides_membership_or_access_has_its_effect_or_stops_the_start() {
 }
 
 #[test]
-fn unprotected_ports_are_pointed_out() {
+fn unprotected_ports_cause_warnings() {
     let warned = |args: &[&str], flag: &str| {
         let notes = read(args, &[]).unwrap().notes;
         notes.iter().any(|note| matches!(note, Note::Warn(text) if text.starts_with(flag)))
@@ -390,7 +390,7 @@ fn the_old_ca_flag_demands_certificates() {
 }
 
 #[test]
-fn what_is_kept_of_the_history_is_a_time_or_a_number() {
+fn history_retention_is_a_duration_or_a_revision_count() {
     let retention = |args: &[&str]| read(args, &[]).map(|config| config.v3.retention);
     assert_eq!(retention(&[]).unwrap(), None);
     let hour = Duration::from_secs(3600);
@@ -416,7 +416,7 @@ fn the_overlay_is_mirrored_below_the_prefix_that_is_given() {
 
 /// `store` is a drop-in replacement for etcd, so it must accept the settings that etcd's installers write.
 #[test]
-fn what_installers_write_for_etcd_is_taken() {
+fn settings_from_etcd_installers_are_accepted() {
     let kubeadm = "--advertise-client-urls=https://10.0.0.4:2379 --cert-file=/pki/server.crt --client-cert-auth=true \
         --data-dir=/var/lib/etcd --experimental-initial-corrupt-check=true \
         --experimental-watch-progress-notify-interval=5s --initial-advertise-peer-urls=https://10.0.0.4:2380 \

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use weft_common::flags::Parsed;
 
-use super::{ConfigError, Note, Scheme, Url, list, number, value};
+use super::{ConfigError, Note, Scheme, Url, invalid_value, list, number};
 
 const VALIDITY: &str = "self-signed-cert-validity";
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -26,17 +26,17 @@ pub struct Tls {
     /// A separate certificate and key for outgoing connections.
     pub as_client: Option<(PathBuf, PathBuf)>,
     /// If this list is not empty, the remote certificate must be valid for one of these host names.
-    pub hosts: Vec<String>,
+    pub allowed_hostnames: Vec<String>,
     /// If this list is not empty, the remote certificate must have one of these common names.
-    pub names: Vec<String>,
+    pub allowed_common_names: Vec<String>,
     /// Whether to skip checking the SANs of a connecting member's certificate.
-    pub takes_any_host: bool,
+    pub skip_san_verification: bool,
     /// The allowed TLS 1.2 cipher suites. An empty list allows all.
     pub suites: Vec<String>,
     /// Whether TLS 1.2 and TLS 1.3, respectively, are disabled.
-    pub without: (bool, bool),
+    pub disabled_versions: (bool, bool),
     /// The validity of the self-signed certificate that this member generates; `None` if the operator provides one.
-    pub made_for: Option<Duration>,
+    pub self_signed_validity: Option<Duration>,
 }
 
 /// Returns the client and the peer TLS settings. Self-signed certificates get paths below `data_dir`.
@@ -75,26 +75,30 @@ pub(super) fn both_tls(parsed: &Parsed, data_dir: &Path) -> Result<(Tls, Tls), C
             ));
         }
     };
-    let names: Vec<String> = list(parsed, "peer-cert-allowed-cn").collect();
-    if !names.is_empty() && peers.trusted_ca.is_none() && !parsed.bool("peer-auto-tls") {
+    let allowed_common_names: Vec<String> = list(parsed, "peer-cert-allowed-cn").collect();
+    if !allowed_common_names.is_empty() && peers.trusted_ca.is_none() && !parsed.bool("peer-auto-tls") {
         return Err(ConfigError::Conflict(
             "--peer-cert-allowed-cn needs --peer-trusted-ca-file to verify certificates against".to_owned(),
         ));
     }
-    let takes_any_host = parsed.bool("experimental-peer-skip-client-san-verification");
-    let peers = Tls { as_client, names, takes_any_host, ..peers };
-    let (suites, without) = (suites(parsed)?, versions(parsed)?);
-    if without.1 && !suites.is_empty() && !suites.iter().any(|suite| SUITES.contains(&suite.as_str())) {
-        return Err(value(
+    let skip_san_verification = parsed.bool("experimental-peer-skip-client-san-verification");
+    let peers = Tls { as_client, allowed_common_names, skip_san_verification, ..peers };
+    let (suites, disabled_versions) = (suites(parsed)?, versions(parsed)?);
+    if disabled_versions.1
+        && !suites.is_empty()
+        && !suites.iter().any(|suite| SUITES.contains(&suite.as_str()))
+    {
+        return Err(invalid_value(
             "cipher-suites",
             format!("none of them is supported; use some of {}", SUITES.join(", ")),
         ));
     }
-    let [clients, peers] = [clients, peers].map(|tls| Tls { suites: suites.clone(), without, ..tls });
+    let [clients, peers] =
+        [clients, peers].map(|tls| Tls { suites: suites.clone(), disabled_versions, ..tls });
     let years = u32::try_from(number(parsed, VALIDITY)?).ok().filter(|years| (1..=100).contains(years));
-    let made_for =
-        YEAR * years.ok_or_else(|| value(VALIDITY, "must be between 1 and 100 years".to_owned()))?;
-    let make = |tls: Tls, flag, side| {
+    let validity =
+        YEAR * years.ok_or_else(|| invalid_value(VALIDITY, "must be between 1 and 100 years".to_owned()))?;
+    let with_auto_tls = |tls: Tls, flag, side| {
         if tls.cert.is_some() || !parsed.bool(flag) {
             return tls;
         }
@@ -103,16 +107,19 @@ pub(super) fn both_tls(parsed: &Parsed, data_dir: &Path) -> Result<(Tls, Tls), C
         Tls {
             cert: Some(dir.join("cert.pem")),
             key: Some(dir.join("key.pem")),
-            made_for: Some(made_for),
+            self_signed_validity: Some(validity),
             ..tls
         }
     };
-    let (clients, peers) = (make(clients, "auto-tls", "client"), make(peers, "peer-auto-tls", "peer"));
-    let wants_known = [
+    let (clients, peers) =
+        (with_auto_tls(clients, "auto-tls", "client"), with_auto_tls(peers, "peer-auto-tls", "peer"));
+    let verification_flags = [
         (peers.trusted_ca.is_some(), "peer-trusted-ca-file"),
         (parsed.value("peer-cert-allowed-cn").is_some(), "peer-cert-allowed-cn"),
     ];
-    if let Some((_, flag)) = wants_known.iter().find(|(is_given, _)| *is_given && peers.made_for.is_some()) {
+    if let Some((_, flag)) =
+        verification_flags.iter().find(|(is_given, _)| *is_given && peers.self_signed_validity.is_some())
+    {
         return Err(ConfigError::Conflict(format!(
             "--{flag} verifies members' certificates, and those that --peer-auto-tls makes cannot be verified; give \
              --peer-cert-file and --peer-key-file, or leave one of the two out"
@@ -132,7 +139,7 @@ fn tls(
         trusted_ca: path(ca).or_else(|| path(old_ca)),
         cert_auth: parsed.bool(auth) || parsed.given(old_ca).is_some(),
         revoked: path(revoked),
-        hosts: list(parsed, hosts).collect(),
+        allowed_hostnames: list(parsed, hosts).collect(),
         ..Tls::default()
     };
     for (given, name, missing) in [(&tls.cert, cert, key), (&tls.key, key, cert)] {
@@ -146,7 +153,7 @@ fn tls(
     if tls.cert_auth && tls.trusted_ca.is_none() {
         return Err(ConfigError::Conflict(format!("--{auth} needs --{ca} to verify certificates against")));
     }
-    if !tls.hosts.is_empty() && tls.trusted_ca.is_none() {
+    if !tls.allowed_hostnames.is_empty() && tls.trusted_ca.is_none() {
         return Err(ConfigError::Conflict(format!("--{hosts} needs --{ca} to verify certificates against")));
     }
     if tls.revoked.is_some() && tls.trusted_ca.is_none() {
@@ -174,7 +181,7 @@ fn suites(parsed: &Parsed) -> Result<Vec<String>, ConfigError> {
         .map(|name| if name.ends_with("_POLY1305") { name + "_SHA256" } else { name })
         .collect();
     match suites.iter().find(|suite| !suite.starts_with("TLS_")) {
-        Some(wrong) => Err(value("cipher-suites", format!("\"{wrong}\" is not a cipher suite"))),
+        Some(wrong) => Err(invalid_value("cipher-suites", format!("\"{wrong}\" is not a cipher suite"))),
         None => Ok(suites),
     }
 }
@@ -185,13 +192,13 @@ fn versions(parsed: &Parsed) -> Result<(bool, bool), ConfigError> {
         "" => Ok(None),
         "TLS1.2" => Ok(Some(2)),
         "TLS1.3" => Ok(Some(3)),
-        other => Err(value(name, format!("\"{other}\" is neither TLS1.2 nor TLS1.3"))),
+        other => Err(invalid_value(name, format!("\"{other}\" is neither TLS1.2 nor TLS1.3"))),
     };
-    let (least, most) = (version("tls-min-version")?.unwrap_or(2), version("tls-max-version")?.unwrap_or(3));
-    if least > most {
+    let (min, max) = (version("tls-min-version")?.unwrap_or(2), version("tls-max-version")?.unwrap_or(3));
+    if min > max {
         return Err(ConfigError::Conflict("--tls-min-version is above --tls-max-version".to_owned()));
     }
-    Ok((least > 2, most < 3))
+    Ok((min > 2, max < 3))
 }
 
 /// Checks that `https` listen URLs have a certificate, and warns about `http` URLs that leave it unused.
@@ -209,7 +216,7 @@ pub(super) fn check_scheme(
                     "TLS key/cert ({flags}) must be provided for {side} url {url} with HTTPs scheme"
                 )));
             }
-            (Scheme::Http, Some(_)) if tls.made_for.is_some() => notes.push(Note::Warn(format!(
+            (Scheme::Http, Some(_)) if tls.self_signed_validity.is_some() => notes.push(Note::Warn(format!(
                 "--auto-tls and --peer-auto-tls have no effect on {url}: it must begin with https"
             ))),
             (Scheme::Http, Some(_)) => notes.push(Note::Warn(format!(
@@ -230,22 +237,22 @@ pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls:
     let plain = open(Scheme::Http).map(|url| {
         format!("--listen-peer-urls: everybody who can reach {url} can change all keys, because http does not authenticate peers; use https")
     });
-    let unverified = open(Scheme::Https).filter(|_| peer_tls.made_for.is_some()).map(|url| {
+    let unverified = open(Scheme::Https).filter(|_| peer_tls.self_signed_validity.is_some()).map(|url| {
         format!(
             "--peer-auto-tls: everybody who can reach {url} can change all keys, because members do not verify each other; \
              'cli pki init' makes certificates that they can verify"
         )
     });
-    let has_no_ca = peer_tls.made_for.is_none() && peer_tls.trusted_ca.is_none();
+    let has_no_ca = peer_tls.self_signed_validity.is_none() && peer_tls.trusted_ca.is_none();
     let without_ca = open(Scheme::Https).filter(|_| has_no_ca).map(|url| {
         format!("--listen-peer-urls: everybody who can reach {url} can change all keys, because peers are not verified without --peer-trusted-ca-file")
     });
-    let names_nobody = client_tls.trusted_ca.is_some() && !client_tls.cert_auth;
-    let without_auth = names_nobody.then(|| {
+    let is_cert_optional = client_tls.trusted_ca.is_some() && !client_tls.cert_auth;
+    let without_auth = is_cert_optional.then(|| {
         "--trusted-ca-file does not restrict clients without --client-cert-auth: they need no certificate"
             .to_owned()
     });
-    let any_host = peer_tls.takes_any_host.then(|| {
+    let any_host = peer_tls.skip_san_verification.then(|| {
         "--peer-skip-client-san-verification: anyone with a certificate from the peer CA can act as any member".to_owned()
     });
     plain

@@ -49,7 +49,7 @@ impl Url {
     /// [`UrlError`].
     pub fn parse(text: &str) -> Result<Url, UrlError> {
         if let Some(path) = url::socket_path(text) {
-            return Url::of_socket(text, path);
+            return Url::from_socket_path(text, path);
         }
         let (name, authority, path) = url::parts(text).ok_or_else(|| UrlError::Scheme(text.to_owned()))?;
         let scheme = match name {
@@ -69,7 +69,7 @@ impl Url {
         Ok(Url { text: format!("{name}://{address}"), scheme, address, port })
     }
 
-    fn of_socket(text: &str, path: &str) -> Result<Url, UrlError> {
+    fn from_socket_path(text: &str, path: &str) -> Result<Url, UrlError> {
         if path.is_empty() || path.ends_with('/') {
             return Err(UrlError::SocketPath(text.to_owned()));
         }

@@ -10,7 +10,7 @@ use anyhow::{Context, bail};
 use raft::eraftpb::EntryType;
 
 use super::replay;
-use crate::consensus::raft_node::Fit;
+use crate::consensus::raft_node::LogAlignment;
 use crate::state_machine::Machine;
 use crate::state_machine::membership::ClusterApi;
 use crate::storage::damage::ADVICE;
@@ -21,25 +21,26 @@ use crate::storage::segments::{ArchiveTail, DiskArchive, OpenedArchive};
 /// Loads the v3 keyspace into `machine` and catches it up to the machine's applied index. `fit` describes how
 /// the log relates to the applied state. Nothing is changed on disk.
 pub(crate) fn open(
-    home: &KeyspaceDirs,
+    keyspace_dirs: &KeyspaceDirs,
     log: &impl LogStore,
-    fit: Fit,
+    fit: LogAlignment,
     machine: &mut Machine,
 ) -> anyhow::Result<Arc<DiskArchive>> {
     let applied = machine.applied.index;
     // Entries up to this index cannot be replayed: they are not in the log, or differ from the applied ones.
     let dropped = match fit {
-        Fit::Continues => log.truncated().index,
-        Fit::Begins => applied,
+        LogAlignment::Continues => log.truncated().index,
+        LogAlignment::NeedsReset => applied,
     };
-    let archive = if let Some(OpenedArchive { archive, keyspace, summary, tail }) = home.open(applied)? {
-        check(&archive, summary.index, dropped, tail.as_ref())?;
-        machine.set_keyspace(keyspace, summary.index);
-        archive
-    } else {
-        machine.keyspace_index = dropped;
-        home.first()
-    };
+    let archive =
+        if let Some(OpenedArchive { archive, keyspace, summary, tail }) = keyspace_dirs.open(applied)? {
+            check(&archive, summary.index, dropped, tail.as_ref())?;
+            machine.set_keyspace(keyspace, summary.index);
+            archive
+        } else {
+            machine.keyspace_index = dropped;
+            keyspace_dirs.initial_archive()
+        };
     let archive = Arc::new(archive);
     machine.keyspace.records_mut().set_archive(Arc::clone(&archive) as _);
     // The log has no v3 requests until all members support v3.
@@ -52,8 +53,10 @@ pub(crate) fn open(
 
 /// Loads the v3 keyspace into `machine` without replaying the log. The keyspace may be behind or ahead of the
 /// rest of the state, so the result must only be read.
-pub(crate) fn open_alone(home: &KeyspaceDirs, machine: &mut Machine) -> anyhow::Result<()> {
-    if let Some(OpenedArchive { archive, keyspace, summary, .. }) = home.open(machine.applied.index)? {
+pub(crate) fn open_without_log(keyspace_dirs: &KeyspaceDirs, machine: &mut Machine) -> anyhow::Result<()> {
+    if let Some(OpenedArchive { archive, keyspace, summary, .. }) =
+        keyspace_dirs.open(machine.applied.index)?
+    {
         machine.set_keyspace(keyspace, summary.index);
         machine.keyspace.records_mut().set_archive(Arc::new(archive) as _);
     }
@@ -64,12 +67,12 @@ pub(crate) fn open_alone(home: &KeyspaceDirs, machine: &mut Machine) -> anyhow::
 fn check(archive: &DiskArchive, index: u64, dropped: u64, tail: Option<&ArchiveTail>) -> anyhow::Result<()> {
     let dir = archive.dir().display();
     if index < dropped {
-        let place = tail.map(|ArchiveTail { path, offset, .. }| {
+        let location = tail.map(|ArchiveTail { path, offset, .. }| {
             format!("{} is damaged at byte {offset}: ", path.display())
         });
         bail!(
             "v3 keyspace in {dir}: {}it ends at raft entry {index}, and the raft log begins after entry {dropped}: the entries in between are lost. Nothing was changed. {ADVICE}",
-            place.unwrap_or_default()
+            location.unwrap_or_default()
         );
     }
     if let Some(ArchiveTail { path, offset, bytes }) = tail {

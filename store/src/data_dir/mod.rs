@@ -3,13 +3,13 @@
 //! [`keyspace`] opens the v3 keyspace, which may lag behind the raft log. [`restore`] creates the directory of a new member from a
 //! [`source`], and [`offline`] reads a directory without starting its member.
 
+mod force_new_cluster;
 mod keyspace;
 pub(crate) mod mark;
 pub mod offline;
 pub(crate) mod replay;
 pub mod restore;
 mod source;
-mod survivor;
 
 use std::fs;
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use parking_lot::Mutex;
 
 use self::mark::Marker;
 use crate::config::{Config, Url};
-use crate::consensus::raft_node::{self, CoreError, Fit, Misfit};
+use crate::consensus::raft_node::{self, LogAlignment, LogMismatch, RaftNodeError};
 use crate::keyspace::v2::Tree;
 use crate::os::dirs::{lock_dir, make_dirs, sync_dir};
 use crate::os::private;
 use crate::peers::JoinedCluster;
-use crate::shared::disk_space::{self, Space};
+use crate::shared::disk_space::{self, DiskSpaceMonitor};
 use crate::state_machine::membership::{Member, Membership};
 use crate::state_machine::{Alarms, Machine, Position};
 use crate::storage::checkpoint::sled::SledState;
@@ -45,14 +45,14 @@ pub(crate) struct OpenedDataDir {
     /// The on-disk storage of the v3 keyspace.
     pub(crate) archive: Arc<DiskArchive>,
     /// The parent directory of all v3 keyspaces.
-    pub(crate) home: KeyspaceDirs,
+    pub(crate) keyspace_dirs: KeyspaceDirs,
     /// Whether the Raft log is empty, because this member is either new or has lost its log and its vote. The
     /// log stays empty until the other members have confirmed which case applies.
     pub(crate) fresh: bool,
     /// Whether this start has created the state.
     pub(crate) is_new: bool,
     /// The monitor of the directory's free disk space.
-    pub(crate) space: Arc<Mutex<Space>>,
+    pub(crate) space: Arc<Mutex<DiskSpaceMonitor>>,
     /// The lock that prevents a second process from using the directory.
     pub(crate) _lock: nix::fcntl::Flock<fs::File>,
 }
@@ -63,7 +63,7 @@ pub(crate) struct OpenedDataDir {
 /// # Errors
 /// Fails if the directory belongs to an etcd server.
 pub(crate) fn claim(config: &Config) -> anyhow::Result<()> {
-    restore::take_over(config)?;
+    restore::convert_etcdutl_restore(config)?;
     let member_dir = config.data_dir.join("member");
     let is_etcds = member_dir.join("snap").exists() || member_dir.join("wal").exists();
     if is_etcds && has_member(config) {
@@ -88,14 +88,15 @@ pub(crate) fn open(config: &Config, joined: Option<JoinedCluster>) -> anyhow::Re
     let state_dir = member_dir.join("state");
     make_dirs(&log_dir, if config.wal_dir.is_some() { "wal-dir" } else { "data-dir" })?;
     make_dirs(&state_dir, "data-dir")?;
-    private::shut(&member_dir).with_context(|| format!("--data-dir: {}", member_dir.display()))?;
+    private::restrict_if_world_accessible(&member_dir)
+        .with_context(|| format!("--data-dir: {}", member_dir.display()))?;
     let lock = lock_dir(&member_dir)?;
-    let space = Arc::new(Mutex::new(Space::open(&log_dir, &state_dir)));
+    let space = Arc::new(Mutex::new(DiskSpaceMonitor::open(&log_dir, &state_dir)));
     let mut log = EngineLog::open(&log_dir)?;
     log.when_full(disk_space::when_full(&space));
-    let is_new = !SledState::is_in(&state_dir);
+    let is_new = !SledState::exists_in(&state_dir);
     let mut state = SledState::open(&state_dir)?;
-    let home = KeyspaceDirs::new(&member_dir);
+    let keyspace_dirs = KeyspaceDirs::new(&member_dir);
     let (identity, machine, archive) = if let Some((identity, mut machine)) = state.load()? {
         if !log.is_empty() && Marker::restored(&member_dir).is_set() {
             bail!(
@@ -112,14 +113,14 @@ pub(crate) fn open(config: &Config, joined: Option<JoinedCluster>) -> anyhow::Re
                 log_dir.display()
             );
         }
-        let fit = check_fit(&log, &state, machine.applied)?;
-        let archive = keyspace::open(&home, &log, fit, &mut machine)?;
+        let fit = check_log_matches_state(&log, &state, machine.applied)?;
+        let archive = keyspace::open(&keyspace_dirs, &log, fit, &mut machine)?;
         state.accept();
-        home.remove_others(archive.dir());
+        keyspace_dirs.remove_others(archive.dir());
         let mark = Marker::forced_new_cluster(&member_dir);
         if config.force_new_cluster {
-            let log = (fit == Fit::Continues).then_some(&log);
-            survivor::stand_alone(&mark, identity, log, &mut machine, &mut state)?;
+            let log = (fit == LogAlignment::Continues).then_some(&log);
+            force_new_cluster::become_sole_member(&mark, identity, log, &mut machine, &mut state)?;
         } else {
             // The flag is absent, so clear the marker to let a later `--force-new-cluster` take effect again.
             mark.remove()?;
@@ -128,7 +129,7 @@ pub(crate) fn open(config: &Config, joined: Option<JoinedCluster>) -> anyhow::Re
         (identity, machine, archive)
     } else {
         if !log.is_empty() {
-            return Err(state.missing("there is a raft log, so this member has been running").into());
+            return Err(state.missing_error("there is a raft log, so this member has been running").into());
         }
         if config.force_new_cluster {
             bail!(
@@ -136,15 +137,17 @@ pub(crate) fn open(config: &Config, joined: Option<JoinedCluster>) -> anyhow::Re
                 config.data_dir.display()
             );
         }
-        if home.open(u64::MAX)?.is_some() {
-            return Err(state.missing("there is a v3 keyspace, so this member has been running").into());
+        if keyspace_dirs.open(u64::MAX)?.is_some() {
+            return Err(state
+                .missing_error("there is a v3 keyspace, so this member has been running")
+                .into());
         }
         let (identity, mut machine) = match joined {
-            Some(joined) => newcomer(joined),
+            Some(joined) => joining_state(joined),
             None => bootstrap(config)?,
         };
         state.replace(identity, &machine.freeze())?;
-        let archive = Arc::new(home.first());
+        let archive = Arc::new(keyspace_dirs.initial_archive());
         machine.keyspace.records_mut().set_archive(Arc::clone(&archive) as _);
         (identity, machine, archive)
     };
@@ -153,7 +156,18 @@ pub(crate) fn open(config: &Config, joined: Option<JoinedCluster>) -> anyhow::Re
     }
     space.lock().measure();
     let fresh = log.is_empty();
-    Ok(OpenedDataDir { identity, machine, log, state, archive, home, fresh, is_new, space, _lock: lock })
+    Ok(OpenedDataDir {
+        identity,
+        machine,
+        log,
+        state,
+        archive,
+        keyspace_dirs,
+        fresh,
+        is_new,
+        space,
+        _lock: lock,
+    })
 }
 
 /// The log position of a new cluster's member before it has run.
@@ -162,29 +176,35 @@ pub(crate) fn first_position(machine: &Machine) -> Position {
 }
 
 /// Returns whether this member is configured to join an existing cluster and has no state yet.
-pub(crate) fn is_to_join(config: &Config) -> bool {
+pub(crate) fn needs_to_join(config: &Config) -> bool {
     config.existing && !has_member(config)
 }
 
 /// Whether the data directory holds a member's state.
 pub(crate) fn has_member(config: &Config) -> bool {
-    SledState::is_in(&config.data_dir.join("member").join("state"))
+    SledState::exists_in(&config.data_dir.join("member").join("state"))
 }
 
 /// The initial state of a member that has joined a cluster: only the membership. The leader sends the rest.
-fn newcomer(joined: JoinedCluster) -> (MemberIdentity, Machine) {
+fn joining_state(joined: JoinedCluster) -> (MemberIdentity, Machine) {
     let JoinedCluster { cluster, me, members } = joined;
-    let membership = Membership::seen_by_newcomer(cluster, members);
+    let membership = Membership::for_joining_member(cluster, members);
     let machine = Machine::new(Tree::new(), membership, Alarms::default(), Position::default());
     (MemberIdentity { cluster_id: cluster, member_id: me }, machine)
 }
 
 /// Checks that the log and the applied state belong together. The error names their files.
-fn check_fit(log: &EngineLog, state: &SledState, applied: Position) -> anyhow::Result<Fit> {
-    match raft_node::fit(log, applied) {
+fn check_log_matches_state(
+    log: &EngineLog,
+    state: &SledState,
+    applied: Position,
+) -> anyhow::Result<LogAlignment> {
+    match raft_node::check_log(log, applied) {
         Ok(fit) => Ok(fit),
-        Err(CoreError::Misfit(gap @ Misfit::Gap { .. })) => Err(state.lacking(&gap.to_string()).into()),
-        Err(CoreError::Misfit(misfit)) => Err(log.damaged(misfit.to_string()).into()),
+        Err(RaftNodeError::LogMismatch(gap @ LogMismatch::Gap { .. })) => {
+            Err(state.mismatch_error(&gap.to_string()).into())
+        }
+        Err(RaftNodeError::LogMismatch(misfit)) => Err(log.damaged(misfit.to_string()).into()),
         Err(error) => Err(error.into()),
     }
 }
@@ -245,12 +265,12 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_was_refused_leaves_room_for_its_successor() {
+    fn directory_of_a_rejected_member_can_be_reused() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), &[]);
         let refused = open(&config, None).unwrap();
         assert!(refused.is_new);
-        refused.state.forget().unwrap();
+        refused.state.discard_initial().unwrap();
         drop(refused);
         assert!(!has_member(&config));
         let successor = open(&config, None).unwrap();
@@ -261,10 +281,10 @@ mod tests {
 
     /// This happens if the member is started with `--wal-dir` but `restore` was run without it.
     #[test]
-    fn an_old_log_does_not_go_on_from_a_backup() {
+    fn old_log_is_rejected_after_a_restore() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), &[]);
-        stopped(&config, 3);
+        create_stopped_member(&config, 3);
         let member_dir = config.data_dir.join("member");
         Marker::restored(&member_dir).set().unwrap();
         let refused = open(&config, None).err().unwrap().to_string();
@@ -275,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_directory_that_was_lost_makes_it_fresh_again() {
+    fn losing_the_log_directory_makes_the_member_fresh_again() {
         let dir = tempfile::tempdir().unwrap();
         let wal = dir.path().join("wal/of/a");
         let config = config(dir.path(), &[&format!("--wal-dir={}", wal.display())]);
@@ -296,10 +316,10 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_nothing_names_is_kept_and_missed() {
+    fn missing_current_file_fails_the_start_and_keeps_the_checkpoint() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), &[]);
-        stopped(&config, 3);
+        create_stopped_member(&config, 3);
         let state = dir.path().join("x/y/data/member/state");
         fs::remove_file(state.join("current")).unwrap();
         let left = names(&state);
@@ -315,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_image_that_was_not_finished_is_made_again() {
+    fn unfinished_first_checkpoint_is_recreated() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), &[]);
         drop(open(&config, None).unwrap());
@@ -328,10 +348,10 @@ mod tests {
     /// If a corrupt change record leaves a gap between the checkpoint and the log, the start fails with the
     /// record's offset and does not modify the file.
     #[test]
-    fn changes_that_the_log_no_longer_has_are_not_cut_off() {
+    fn corrupt_changes_missing_from_the_log_fail_the_start() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), &[]);
-        stopped(&config, 3);
+        create_stopped_member(&config, 3);
         let mut opened = open(&config, None).unwrap();
         for value in ["one", "two", "three"] {
             let since = opened.machine.tree.index();
@@ -357,17 +377,17 @@ mod tests {
         drop(opened);
         for _ in 0..2 {
             let refused = open(&config, None).err().unwrap().to_string();
-            let names = |text: &str| assert!(refused.contains(text), "{text}: {refused}");
-            names("member/state/changes-2: the record at byte ");
-            names("is damaged, an intact record follows at byte ");
-            names(&format!("the raft log begins after entry {}", applied - 1));
+            let assert_mentions = |text: &str| assert!(refused.contains(text), "{text}: {refused}");
+            assert_mentions("member/state/changes-2: the record at byte ");
+            assert_mentions("is damaged, an intact record follows at byte ");
+            assert_mentions(&format!("the raft log begins after entry {}", applied - 1));
             assert!(fs::read(&changes).unwrap() == bytes, "a failed start truncated the file");
         }
     }
 
     /// Creates the directory of a member that has appended and applied `entries` entries, one per log record,
     /// and has then shut down cleanly.
-    fn stopped(config: &Config, entries: u64) {
+    fn create_stopped_member(config: &Config, entries: u64) {
         let mut opened = open(config, None).unwrap();
         opened.log.reset(opened.machine.applied, None).unwrap();
         let first = opened.machine.applied.index + 1;
@@ -380,10 +400,10 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_has_lost_its_end_is_no_snapshot_taken_over() {
+    fn truncated_log_is_not_mistaken_for_a_snapshot_install() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), &[]);
-        stopped(&config, 40);
+        create_stopped_member(&config, 40);
         let log = dir.path().join("x/y/data/member/log/0000000000000001.raftlog");
         let mut bytes = fs::read(&log).unwrap();
         let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
@@ -392,15 +412,16 @@ mod tests {
         fs::write(&log, bytes).unwrap();
         for start in ["first", "second"] {
             let refused = open(&config, None).err().expect(start).to_string();
-            let names = |text: &str| assert!(refused.contains(text), "the {start} start: {refused}");
-            names("0000000000000001.raftlog is damaged at byte ");
-            names("but entry 42 was applied");
-            names("Otherwise leave this member stopped");
+            let assert_mentions =
+                |text: &str| assert!(refused.contains(text), "the {start} start: {refused}");
+            assert_mentions("0000000000000001.raftlog is damaged at byte ");
+            assert_mentions("but entry 42 was applied");
+            assert_mentions("Otherwise leave this member stopped");
         }
     }
 
     #[test]
-    fn a_second_process_is_kept_out_by_name() {
+    fn second_open_fails_and_names_the_locked_directory() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), &[]);
         let first = open(&config, None).unwrap();

@@ -10,7 +10,7 @@ use anyhow::{Context, bail};
 
 use super::mark::Marker;
 use super::{keyspace, replay};
-use crate::consensus::raft_node::{self, Fit};
+use crate::consensus::raft_node::{self, LogAlignment};
 use crate::data_dir;
 use crate::etcd_files::etcd_dir::{self, member_dir};
 use crate::keyspace::v2::Tree;
@@ -22,7 +22,7 @@ use crate::storage::raft_log::engine::EngineLog;
 use crate::storage::segments::files::KeyspaceDirs;
 
 /// The maximum number of attempts to read a directory that a running member is modifying.
-const TRIES: usize = 10;
+const MAX_ATTEMPTS: usize = 10;
 
 /// The state that was read from a data directory.
 pub struct OfflineData {
@@ -33,8 +33,8 @@ pub struct OfflineData {
 }
 
 /// Returns whether `data_dir` contains the data of a Weft store.
-pub fn is_in(data_dir: &Path) -> bool {
-    SledState::is_in(&member_dir(data_dir).join("state"))
+pub fn has_store_data(data_dir: &Path) -> bool {
+    SledState::exists_in(&member_dir(data_dir).join("state"))
 }
 
 /// Reads a data directory.
@@ -44,10 +44,10 @@ pub fn is_in(data_dir: &Path) -> bool {
 pub fn read(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<OfflineData> {
     let member_dir = member_dir(data_dir);
     let log_dir = wal_dir.map_or_else(|| member_dir.join("log"), Path::to_owned);
-    let mut tries = 1;
+    let mut attempts = 1;
     loop {
         match read_once(&member_dir, &log_dir) {
-            Err(_) if tries < TRIES && dirs::is_locked(&member_dir.join("lock")) => tries += 1,
+            Err(_) if attempts < MAX_ATTEMPTS && dirs::is_locked(&member_dir.join("lock")) => attempts += 1,
             done => return done.with_context(|| data_dir.display().to_string()),
         }
     }
@@ -59,7 +59,7 @@ pub fn read(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<OfflineDa
 /// # Errors
 /// Fails if the directory has no data or cannot be read.
 pub fn read_tree(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<(Tree, Option<PathBuf>)> {
-    if !etcd_dir::is_one(data_dir) {
+    if !etcd_dir::is_etcd_dir(data_dir) {
         let OfflineData { machine, lost_log } = read(data_dir, wal_dir)?;
         return Ok((machine.tree, lost_log));
     }
@@ -68,11 +68,11 @@ pub fn read_tree(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<(Tre
             "--wal-dir: this is an etcd data directory, whose log is expected in member/wal; create a symlink there instead"
         );
     }
-    let mut tries = 1;
+    let mut attempts = 1;
     loop {
         match etcd_dir::read(data_dir) {
             // A running member may have removed a file meanwhile, or not have finished one.
-            Err(_) if tries < TRIES => tries += 1,
+            Err(_) if attempts < MAX_ATTEMPTS => attempts += 1,
             done => return Ok((done?.tree, None)),
         }
     }
@@ -82,7 +82,7 @@ fn read_once(member_dir: &Path, log_dir: &Path) -> anyhow::Result<OfflineData> {
     let copy = tempfile::Builder::new().prefix("weft-store-").tempdir();
     let copy = copy.context("cannot create a temporary directory; set TMPDIR to use another location")?;
     let (state, log) = (copy.path().join("state"), copy.path().join("log"));
-    if member_dir.parent().is_some_and(etcd_dir::is_one) {
+    if member_dir.parent().is_some_and(etcd_dir::is_etcd_dir) {
         bail!("it belongs to etcd; `cli backup restore` converts it")
     }
     if !member_dir.join("state").is_dir() {
@@ -105,17 +105,17 @@ fn read_once(member_dir: &Path, log_dir: &Path) -> anyhow::Result<OfflineData> {
         fs::create_dir(&log)?;
     }
     let Some((_, mut machine)) = SledState::open(&state)?.load()? else { bail!("it contains no store data") };
-    let (home, log) = (KeyspaceDirs::new(member_dir), EngineLog::open(&log)?);
+    let (keyspace_dirs, log) = (KeyspaceDirs::new(member_dir), EngineLog::open(&log)?);
     // An empty log is normal only for a member that has never run, such as one restored from a backup.
     if log.is_empty() && ![data_dir::first_position(&machine), Position::default()].contains(&machine.applied)
     {
-        keyspace::open_alone(&home, &mut machine)?;
+        keyspace::open_without_log(&keyspace_dirs, &mut machine)?;
         return Ok(OfflineData { machine, lost_log: Some(log_dir.to_owned()) });
     }
-    let fit = raft_node::fit(&log, machine.applied)?;
-    keyspace::open(&home, &log, fit, &mut machine)?;
-    if fit == Fit::Continues {
-        replay::everything(&log, &mut machine)?;
+    let fit = raft_node::check_log(&log, machine.applied)?;
+    keyspace::open(&keyspace_dirs, &log, fit, &mut machine)?;
+    if fit == LogAlignment::Continues {
+        replay::apply_all(&log, &mut machine)?;
     }
     Ok(OfflineData { machine, lost_log: None })
 }

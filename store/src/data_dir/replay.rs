@@ -15,13 +15,13 @@ pub(crate) fn for_each(
     log: &impl LogStore,
     after: u64,
     last: u64,
-    mut take: impl FnMut(Entry) -> anyhow::Result<()>,
+    mut visit: impl FnMut(Entry) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut next = after + 1;
     while next <= last {
         for entry in log.entries(next, last + 1, ENTRIES_BYTES)? {
             next = entry.index + 1;
-            take(entry)?;
+            visit(entry)?;
         }
     }
     Ok(())
@@ -29,7 +29,7 @@ pub(crate) fn for_each(
 
 /// Applies all log entries after the applied index of `machine`. This includes entries that this member does
 /// not know to be committed, because other members may have acknowledged them.
-pub(crate) fn everything(log: &impl LogStore, machine: &mut Machine) -> anyhow::Result<()> {
+pub(crate) fn apply_all(log: &impl LogStore, machine: &mut Machine) -> anyhow::Result<()> {
     for_each(log, machine.applied.index, log.last_index(), |entry| {
         let position = Position { index: entry.index, term: entry.term };
         if entry.entry_type == EntryType::EntryNormal {

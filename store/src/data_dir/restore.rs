@@ -15,7 +15,7 @@ use etcd_proto::etcdserverpb::RangeRequest;
 use nix::unistd::{self, Gid, Uid};
 
 use super::mark::Marker;
-use super::source::{self, EtcdSource};
+use super::source::{self, RestoreSource};
 use crate::config::Config;
 use crate::data_dir;
 use crate::etcd_files::etcd_dir::{self, RestoredMember};
@@ -28,8 +28,8 @@ use crate::storage::backup::{self, Fingerprint, Restored};
 use crate::storage::checkpoint::sled::SledState;
 use crate::storage::checkpoint::{MemberIdentity, StateStore as _};
 use crate::storage::raft_log::engine::EngineLog;
+use crate::storage::segments::builder::ArchiveBuilder;
 use crate::storage::segments::files::KeyspaceDirs;
-use crate::storage::segments::fill::ArchiveFiller;
 
 /// Restores `file`, which may also be [a data directory](RestoreSource), into `config.data_dir`.
 ///
@@ -39,72 +39,78 @@ use crate::storage::segments::fill::ArchiveFiller;
 ///
 /// # Errors
 /// Fails if the file, the flags or the directory are unusable. No partial member is left behind.
-pub fn restore(config: &Config, file: &Path, is_checked: bool, skipped_revisions: i64) -> anyhow::Result<()> {
-    let place = config.data_dir.join("member");
-    if place.exists() {
-        bail!("--data-dir: {} already exists; move it away, or use another directory", place.display());
+pub fn restore(config: &Config, file: &Path, verify: bool, skipped_revisions: i64) -> anyhow::Result<()> {
+    let target = config.data_dir.join("member");
+    if target.exists() {
+        bail!("--data-dir: {} already exists; move it away, or use another directory", target.display());
     }
     // The member creates its Raft log when it starts. An old log might match the restored position, and all
     // its entries would then be replayed.
-    if let Some(log) = config.wal_dir.as_ref().filter(|dir| EngineLog::is_in(dir)) {
+    if let Some(log) = config.wal_dir.as_ref().filter(|dir| EngineLog::exists_in(dir)) {
         bail!("--wal-dir: {} has the raft log of an earlier member; move it away", log.display());
     }
     config.check_bootstrap()?;
-    let source = EtcdSource::open(file, is_checked).with_context(|| file.display().to_string())?;
+    let source = RestoreSource::open(file, verify).with_context(|| file.display().to_string())?;
     dirs::make_dirs(&config.data_dir, "data-dir")?;
     let dir = enter_as_owner(&config.data_dir)
         .with_context(|| format!("--data-dir: cannot write to {} as its owner", config.data_dir.display()))?;
-    make_member(config, &dir, |member_dir| {
-        fill(data_dir::bootstrap(config)?, source, skipped_revisions, member_dir)
+    create_member_dir(config, &dir, |member_dir| {
+        populate_member_dir(data_dir::bootstrap(config)?, source, skipped_revisions, member_dir)
             .with_context(|| file.display().to_string())
     })
 }
 
 /// The name of etcd's `member` directory during its conversion. A start that finds it resumes the conversion.
-const TAKING: &str = "member.etcd-restoring";
+const CONVERTING_DIR: &str = "member.etcd-restoring";
 /// The name under which etcd's `member` directory is kept after the conversion.
-const TAKEN: &str = "member.etcd";
+const CONVERTED_DIR: &str = "member.etcd";
 
 /// Converts a data directory that `etcdutl snapshot restore` has created. As in etcd, the cluster consists of
 /// the members that were passed to that command. Any other directory is left alone.
 ///
 /// # Errors
 /// Fails if this member is not one of those members, or if the directory cannot be read or written.
-pub(super) fn take_over(config: &Config) -> anyhow::Result<()> {
+pub(super) fn convert_etcdutl_restore(config: &Config) -> anyhow::Result<()> {
     let (dir, member_dir) = (&config.data_dir, config.data_dir.join("member"));
-    let (taking, is_made) = (dir.join(TAKING), data_dir::has_member(config));
-    let etcds = if taking.exists() { &taking } else { &member_dir };
-    let usual_log = etcds.join("wal");
+    let (converting, is_converted) = (dir.join(CONVERTING_DIR), data_dir::has_member(config));
+    let etcd_member_dir = if converting.exists() { &converting } else { &member_dir };
+    let usual_log = etcd_member_dir.join("wal");
     let other_log = config.wal_dir.as_ref().filter(|_| !usual_log.exists());
     let restored = |dir| etcd_dir::restored_members(dir, other_log.unwrap_or(&usual_log));
-    let Some(members) = Some(etcds.as_path()).filter(|dir| etcd_dir::is_one(dir)).and_then(restored) else {
+    let Some(members) =
+        Some(etcd_member_dir.as_path()).filter(|dir| etcd_dir::is_etcd_dir(dir)).and_then(restored)
+    else {
         return Ok(());
     };
-    let about = || format!("--data-dir: {}", etcds.display());
-    if !is_made {
-        if let Some(log) = config.wal_dir.as_ref().filter(|dir| EngineLog::is_in(dir)) {
+    let context = || format!("--data-dir: {}", etcd_member_dir.display());
+    if !is_converted {
+        if let Some(log) = config.wal_dir.as_ref().filter(|dir| EngineLog::exists_in(dir)) {
             bail!("--wal-dir: {} has the raft log of an earlier member; move it away", log.display());
         }
-        let founder = founder(config, members)?;
+        let initial_state = bootstrap_restored(config, members)?;
         if let Some(log) = other_log {
-            std::path::absolute(log).and_then(|log| symlink(log, &usual_log)).with_context(about)?;
+            std::path::absolute(log).and_then(|log| symlink(log, &usual_log)).with_context(context)?;
         }
-        let source = EtcdSource::open(etcds, true).with_context(about)?;
-        make_member(config, dir, |new| {
-            fill(founder, source, 0, new).with_context(about)?;
-            fs::rename(etcds, &taking).with_context(about)?;
+        let source = RestoreSource::open(etcd_member_dir, true).with_context(context)?;
+        create_member_dir(config, dir, |new| {
+            populate_member_dir(initial_state, source, 0, new).with_context(context)?;
+            fs::rename(etcd_member_dir, &converting).with_context(context)?;
             dirs::sync_dir(dir, "data-dir")
         })?;
     }
-    let names = (0..).map(|n| dir.join(if n == 0 { TAKEN.to_owned() } else { format!("{TAKEN}.{n}") }));
-    let kept = names.take(1000).find(|name| !name.exists()).with_context(about)?;
-    fs::rename(&taking, &kept).with_context(about)?;
+    let names = (0..)
+        .map(|n| dir.join(if n == 0 { CONVERTED_DIR.to_owned() } else { format!("{CONVERTED_DIR}.{n}") }));
+    let kept = names.take(1000).find(|name| !name.exists()).with_context(context)?;
+    fs::rename(&converting, &kept).with_context(context)?;
     tracing::info!(kept = %kept.display(), "took over the keys that etcdutl has restored; etcd's files can be removed");
     dirs::sync_dir(dir, "data-dir")
 }
 
 /// Builds this member's identity and initial state for a new cluster that consists of `members`.
-fn founder(config: &Config, mut members: Vec<RestoredMember>) -> anyhow::Result<(MemberIdentity, Machine)> {
+fn bootstrap_restored(
+    config: &Config,
+    mut members: Vec<RestoredMember>,
+) -> anyhow::Result<(MemberIdentity, Machine)> {
     let own: Vec<String> = config.advertise_peer.iter().map(|url| url.text().to_owned()).collect();
     // Runbooks for single-member clusters restore without flags, so use this member's own name and URLs.
     if let [only] = &mut members[..] {
@@ -129,12 +135,12 @@ fn founder(config: &Config, mut members: Vec<RestoredMember>) -> anyhow::Result<
 }
 
 /// Creates the `member` directory in the data directory `dir`, and calls `fill` to populate it.
-fn make_member(
+fn create_member_dir(
     config: &Config,
     dir: &Path,
     fill: impl FnOnce(&Path) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let place = config.data_dir.join("member");
+    let target = config.data_dir.join("member");
     // Build it under a temporary name, so that only a complete directory can be used.
     let private = Permissions::from_mode(0o700);
     let new = tempfile::Builder::new().prefix("restoring-").permissions(private).tempdir_in(dir);
@@ -142,7 +148,7 @@ fn make_member(
     fill(new.path())?;
     let new = new.keep();
     let moved = fs::rename(&new, dir.join("member"));
-    moved.with_context(|| format!("--data-dir: cannot rename {} to {}", new.display(), place.display()))?;
+    moved.with_context(|| format!("--data-dir: cannot rename {} to {}", new.display(), target.display()))?;
     dirs::sync_dir(dir, "data-dir")
 }
 
@@ -181,9 +187,9 @@ pub struct BackupSummary {
 ///
 /// # Errors
 /// Fails if the backup is unreadable or corrupt.
-pub fn status(file: &Path, is_checked: bool, key: &str) -> anyhow::Result<BackupSummary> {
+pub fn status(file: &Path, verify: bool, key: &str) -> anyhow::Result<BackupSummary> {
     let inspect = || -> anyhow::Result<BackupSummary> {
-        let source = EtcdSource::open(file, is_checked)?;
+        let source = RestoreSource::open(file, verify)?;
         let bytes = source.bytes();
         let mut value = None;
         let Restored { tree, keyspace } = source.read(&mut |_, record| {
@@ -225,19 +231,19 @@ pub fn fingerprint(file: &Path) -> anyhow::Result<Fingerprint> {
 }
 
 /// Writes the data from `source` into `member_dir`: the v3 keyspace, the checkpoint and the restore marker.
-fn fill(
+fn populate_member_dir(
     (identity, mut machine): (MemberIdentity, Machine),
-    source: EtcdSource,
+    source: RestoreSource,
     skipped_revisions: i64,
     member_dir: &Path,
 ) -> anyhow::Result<()> {
-    let home = KeyspaceDirs::new(member_dir);
-    let first = home.first();
-    home.prepare(first.dir())?;
-    let mut filler = ArchiveFiller::new(first);
-    let restored = source.read(&mut |at, record| filler.add(at, record).map_err(ArchiveError::from))?;
+    let keyspace_dirs = KeyspaceDirs::new(member_dir);
+    let first = keyspace_dirs.initial_archive();
+    keyspace_dirs.prepare(first.dir())?;
+    let mut builder = ArchiveBuilder::new(first);
+    let restored = source.read(&mut |at, record| builder.add(at, record).map_err(ArchiveError::from))?;
     let Restored { tree, mut keyspace } = restored;
-    if skipped_revisions > 0 && keyspace.skip_revisions(skipped_revisions).is_none() {
+    if skipped_revisions > 0 && keyspace.bump_revision(skipped_revisions).is_none() {
         bail!(
             "--bump-revision={skipped_revisions} is too large: no revisions would be left for later writes. 1000000000 is usually enough"
         );
@@ -247,14 +253,14 @@ fn fill(
     }
     let index = machine.applied.index;
     if !keyspace.is_untouched() {
-        let archive = filler.finish(&keyspace, index)?;
+        let archive = builder.finish(&keyspace, index)?;
         machine.set_keyspace(keyspace, index);
         machine.keyspace.records_mut().set_archive(Arc::clone(&archive) as _);
     }
     let state = member_dir.join("state");
     SledState::open(&state)?.replace(identity, &machine.freeze())?;
     if machine.keyspace.records().has_archive() {
-        home.mark();
+        keyspace_dirs.write_marker();
     }
     Marker::restored(member_dir).set()?;
     dirs::sync_dir(member_dir, "data-dir")
@@ -278,7 +284,7 @@ mod tests {
     use crate::config::Invocation;
 
     #[test]
-    fn the_log_of_an_earlier_member_is_in_the_way() {
+    fn log_of_an_earlier_member_blocks_a_restore() {
         let dir = tempfile::tempdir().unwrap();
         let (data, log) = (dir.path().join("data"), dir.path().join("log"));
         fs::create_dir(&log).unwrap();

@@ -21,9 +21,9 @@ use crate::os::dirs;
 use crate::state_machine::Machine;
 use crate::state_machine::membership::Membership;
 use crate::storage::backup::{self, BackupError, Restored, SUM_BYTES};
+use crate::storage::segments::builder::ArchiveBuilder;
 use crate::storage::segments::files::KeyspaceDirs;
-use crate::storage::segments::fill::ArchiveFiller;
-use crate::storage::snapshot::Keep;
+use crate::storage::snapshot::RecordSink;
 
 /// The size of each read while a checksum is verified.
 const BLOCK: usize = 1 << 20;
@@ -31,7 +31,7 @@ const BLOCK: usize = 1 << 20;
 pub(crate) const SECTOR: u64 = 512;
 
 /// The data that a member is restored from.
-pub(crate) struct EtcdSource {
+pub(crate) struct RestoreSource {
     database: Option<Bolt>,
     /// The v2 keys, if they are stored outside the database.
     tree: Option<Tree>,
@@ -39,21 +39,21 @@ pub(crate) struct EtcdSource {
     _locks: Vec<Flock<File>>,
 }
 
-impl EtcdSource {
+impl RestoreSource {
     /// Opens a backup file or a data directory. If `verify` is false, a file needs no checksum, and a missing
     /// Raft log is accepted although its writes are lost.
-    pub(crate) fn open(path: &Path, is_checked: bool) -> anyhow::Result<EtcdSource> {
+    pub(crate) fn open(path: &Path, verify: bool) -> anyhow::Result<RestoreSource> {
         if !path.is_dir() {
-            return Ok(EtcdSource::from(open(path, is_checked)?));
+            return Ok(RestoreSource::from(open(path, verify)?));
         }
         // Check for Weft's data first, because an etcd that was started here by mistake leaves its own files,
         // without the keys.
-        if offline::is_in(path) {
-            return store(path, is_checked).map(EtcdSource::from);
+        if offline::has_store_data(path) {
+            return backup_of_store_dir(path, verify).map(RestoreSource::from);
         }
         let mut locks = Vec::new();
-        for place in etcd_dir::locked_files(path)? {
-            match dirs::lock_for_reading(&place) {
+        for file in etcd_dir::locked_files(path)? {
+            match dirs::lock_for_reading(&file) {
                 Err(Errno::EAGAIN) => bail!(
                     "etcd is running with this directory: stop etcd first, or save its v3 keys with `cli backup save`"
                 ),
@@ -62,17 +62,18 @@ impl EtcdSource {
             }
         }
         let Contents { tree, database, v3_changes } = etcd_dir::read(path)?;
-        let Some(place) = database else {
-            return Ok(EtcdSource { database: None, tree: Some(tree), _locks: locks });
+        let Some(database_path) = database else {
+            return Ok(RestoreSource { database: None, tree: Some(tree), _locks: locks });
         };
-        let mut database = open(&place, false).with_context(|| place.display().to_string())?;
+        let mut database =
+            open(&database_path, false).with_context(|| database_path.display().to_string())?;
         let written = backup::applied(&database)?;
         let missing: Vec<EtcdV3Request> =
             v3_changes.into_iter().filter(|logged| logged.index > written).collect();
         if !missing.is_empty() {
             database = with_changes(&database, missing).context("the last changes in its log")?;
         }
-        Ok(EtcdSource { database: Some(database), tree: Some(tree), _locks: locks })
+        Ok(RestoreSource { database: Some(database), tree: Some(tree), _locks: locks })
     }
 
     /// Returns the size of the database in bytes, or 0 if there is none.
@@ -81,32 +82,32 @@ impl EtcdSource {
     }
 
     /// Reads the whole source, and passes the v3 records to `sink`.
-    pub(crate) fn read(self, keep: &mut Keep<'_>) -> Result<Restored, BackupError> {
+    pub(crate) fn read(self, sink: &mut RecordSink<'_>) -> Result<Restored, BackupError> {
         let restored = match &self.database {
-            Some(database) => backup::read(database, keep)?,
+            Some(database) => backup::read(database, sink)?,
             None => Restored { tree: None, keyspace: Keyspace::default() },
         };
         Ok(Restored { tree: self.tree.or(restored.tree), ..restored })
     }
 }
 
-impl From<Bolt> for EtcdSource {
-    fn from(database: Bolt) -> EtcdSource {
-        EtcdSource { database: Some(database), tree: None, _locks: Vec::new() }
+impl From<Bolt> for RestoreSource {
+    fn from(database: Bolt) -> RestoreSource {
+        RestoreSource { database: Some(database), tree: None, _locks: Vec::new() }
     }
 }
 
 /// Converts the data directory of a Weft store into a temporary backup, like the one that the running store
 /// would save.
-fn store(path: &Path, is_checked: bool) -> anyhow::Result<Bolt> {
+fn backup_of_store_dir(path: &Path, verify: bool) -> anyhow::Result<Bolt> {
     let offline::OfflineData { machine, lost_log } = offline::read(path, None)?;
-    if let Some(log) = lost_log.filter(|_| is_checked) {
+    if let Some(log) = lost_log.filter(|_| verify) {
         bail!(
             "there is no raft log in {log}, so the latest writes may be missing. If the log is elsewhere (--wal-dir), create a symlink to it: ln -s DIRECTORY {log}. To continue without it, add --skip-hash-check",
             log = log.display()
         );
     }
-    save(&machine)
+    temporary_backup(&machine)
 }
 
 /// Returns a copy of etcd's `database` with the `changes` from its log applied.
@@ -114,38 +115,38 @@ fn store(path: &Path, is_checked: bool) -> anyhow::Result<Bolt> {
 /// etcd 3.4 updates the database's applied index when a key changes, but not when a lease is granted. Such a
 /// grant is then replayed a second time, which has no effect.
 fn with_changes(database: &Bolt, changes: Vec<EtcdV3Request>) -> anyhow::Result<Bolt> {
-    let dir = tempfile::tempdir().context(NO_TEMPORARY)?;
-    let home = KeyspaceDirs::new(dir.path());
-    let first = home.first();
-    home.prepare(first.dir())?;
-    let mut filler = ArchiveFiller::new(first);
-    let keep = &mut |at, record| filler.add(at, record).map_err(ArchiveError::from);
-    let Restored { mut keyspace, .. } = backup::read(database, keep)?;
-    let archive = filler.finish(&keyspace, 0)?;
+    let dir = tempfile::tempdir().context(TEMP_FILE_ERROR)?;
+    let keyspace_dirs = KeyspaceDirs::new(dir.path());
+    let first = keyspace_dirs.initial_archive();
+    keyspace_dirs.prepare(first.dir())?;
+    let mut builder = ArchiveBuilder::new(first);
+    let sink = &mut |at, record| builder.add(at, record).map_err(ArchiveError::from);
+    let Restored { mut keyspace, .. } = backup::read(database, sink)?;
+    let archive = builder.finish(&keyspace, 0)?;
     keyspace.records_mut().set_archive(archive);
-    let mut replay = Replay::from(database)?;
+    let mut replay = Replay::from_database(database)?;
     for change in changes {
-        replay.carry_out(change, &mut keyspace)?;
+        replay.apply(change, &mut keyspace)?;
     }
     let mut machine = Machine::bootstrap(Membership::bootstrap(Vec::new()));
     machine.set_keyspace(keyspace, 0);
-    save(&machine)
+    temporary_backup(&machine)
 }
 
-const NO_TEMPORARY: &str = "cannot write a temporary file; set TMPDIR to use another location";
+const TEMP_FILE_ERROR: &str = "cannot write a temporary file; set TMPDIR to use another location";
 
 /// Writes a backup of `machine` to an unnamed temporary file, and opens it.
-fn save(machine: &Machine) -> anyhow::Result<Bolt> {
-    let file = tempfile::tempfile().context(NO_TEMPORARY)?;
-    backup::write(&machine.freeze_whole(), |_, _| {}, BufWriter::new(&file)).context(NO_TEMPORARY)?;
+fn temporary_backup(machine: &Machine) -> anyhow::Result<Bolt> {
+    let file = tempfile::tempfile().context(TEMP_FILE_ERROR)?;
+    backup::write(&machine.freeze_whole(), |_, _| {}, BufWriter::new(&file)).context(TEMP_FILE_ERROR)?;
     Ok(Bolt::open(file)?)
 }
 
 /// Opens a backup file. If `verify` is set, verifies its checksum first.
-pub(crate) fn open(path: &Path, is_checked: bool) -> anyhow::Result<Bolt> {
+pub(crate) fn open(path: &Path, verify: bool) -> anyhow::Result<Bolt> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
-    if is_checked {
+    if verify {
         let Some(end) = length.checked_sub(SUM_BYTES as u64).filter(|end| end % SECTOR == 0 && *end > 0)
         else {
             bail!(
@@ -156,10 +157,10 @@ pub(crate) fn open(path: &Path, is_checked: bool) -> anyhow::Result<Bolt> {
         file.read_exact_at(&mut wanted, end)?;
         let (mut sum, mut block, mut rest) = (digest::Context::new(&digest::SHA256), vec![0; BLOCK], end);
         while rest > 0 {
-            let most = usize::try_from(rest).map_or(BLOCK, |rest| rest.min(BLOCK));
-            file.read_exact(&mut block[..most])?;
-            sum.update(&block[..most]);
-            rest -= most as u64;
+            let len = usize::try_from(rest).map_or(BLOCK, |rest| rest.min(BLOCK));
+            file.read_exact(&mut block[..len])?;
+            sum.update(&block[..len]);
+            rest -= len as u64;
         }
         if sum.finish().as_ref() != wanted {
             bail!("its checksum is wrong: it is damaged");
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn an_etcd_that_was_started_by_mistake_does_not_hide_our_keys() {
+    fn stray_etcd_files_do_not_hide_the_store_keys() {
         let dir = tempfile::tempdir().unwrap();
         let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
         let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
@@ -204,34 +205,34 @@ mod tests {
         SledState::open(&member_dir.join("state")).unwrap().replace(identity, &machine.freeze()).unwrap();
         Marker::restored(&member_dir).set().unwrap();
         for named in [dir.path(), &member_dir] {
-            let restored = EtcdSource::open(named, true).unwrap().read(&mut |_, _| Ok(())).unwrap();
+            let restored = RestoreSource::open(named, true).unwrap().read(&mut |_, _| Ok(())).unwrap();
             assert_eq!(restored.tree.unwrap().digest(), machine.tree.digest(), "{}", named.display());
         }
         // Simulate a member that has run and then lost its log.
         machine.applied.index += 5;
         SledState::open(&member_dir.join("state")).unwrap().replace(identity, &machine.freeze()).unwrap();
-        let refused = EtcdSource::open(dir.path(), true).err().unwrap().to_string();
+        let refused = RestoreSource::open(dir.path(), true).err().unwrap().to_string();
         assert!(refused.contains("ln -s") && refused.contains("--skip-hash-check"), "{refused}");
-        assert!(EtcdSource::open(dir.path(), false).is_ok());
+        assert!(RestoreSource::open(dir.path(), false).is_ok());
     }
 
     #[test]
-    fn changes_that_only_the_log_has_come_after_those_of_the_database() {
+    fn log_changes_are_replayed_on_top_of_the_database() {
         let mut machine = Machine::bootstrap(Membership::bootstrap(Vec::new()));
         let mut keyspace = Keyspace::default();
         for op in [V3Op::GrantLease(GrantLease { id: 7, ttl_s: 60 }), V3Op::Put(put("a", 7))] {
-            keyspace.apply(V3Request::own(0, op)).unwrap();
+            keyspace.apply(V3Request::internal(0, op)).unwrap();
         }
         machine.set_keyspace(keyspace, 0);
-        let database = save(&machine).unwrap();
+        let database = temporary_backup(&machine).unwrap();
         // The first grant is in both the database and the log.
         let grant = |id| EtcdV3Op::GrantLease(LeaseGrantRequest { id, ttl: 60 });
         let put = |key, lease| EtcdV3Op::Put(put(key, lease));
         let revoke = EtcdV3Op::RevokeLease(LeaseRevokeRequest { id: 7 });
         let changes =
-            [grant(7), grant(8), put("b", 8), put("none", 9), revoke].map(EtcdV3Request::of).to_vec();
+            [grant(7), grant(8), put("b", 8), put("none", 9), revoke].map(EtcdV3Request::anonymous).to_vec();
         let mut records = 0;
-        let found = EtcdSource::from(with_changes(&database, changes).unwrap()).read(&mut |_, _| {
+        let found = RestoreSource::from(with_changes(&database, changes).unwrap()).read(&mut |_, _| {
             records += 1;
             Ok(())
         });
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn the_directory_of_an_etcd_that_runs_is_not_read() {
+    fn directory_of_a_running_etcd_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("member/wal/0000000000000000-0000000000000000.wal");
         fs::create_dir_all(log.parent().unwrap()).unwrap();
@@ -250,10 +251,10 @@ mod tests {
         // Lock the file as etcd 2 does.
         let lock = FlockArg::LockExclusiveNonblock;
         let etcd = Flock::lock(File::open(&log).unwrap(), lock).unwrap();
-        let refused = EtcdSource::open(dir.path(), true).err().unwrap().to_string();
+        let refused = RestoreSource::open(dir.path(), true).err().unwrap().to_string();
         assert!(refused.starts_with("etcd is running with this directory"), "{refused}");
         drop(etcd);
-        let source = EtcdSource::open(dir.path(), true).unwrap();
+        let source = RestoreSource::open(dir.path(), true).unwrap();
         assert!(
             Flock::lock(File::open(&log).unwrap(), lock).is_err(),
             "etcd must not be able to start during the read"

@@ -8,7 +8,7 @@ use prost::Message;
 
 use crate::auth::password::LOCKED;
 use crate::auth::{Role, User, Users};
-use crate::etcd_files::bolt::Take;
+use crate::etcd_files::bolt::ElementVisitor;
 
 const ENABLED: &[u8] = b"authEnabled";
 const REVISION: &[u8] = b"authRevision";
@@ -35,26 +35,26 @@ struct StoredRole {
 
 /// The error for a bucket element that is not in etcd's format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Damaged;
+pub struct InvalidElement;
 
 impl Users {
     /// Passes to `visit` the elements of the bucket `auth`.
     ///
     /// # Errors
     /// Returns the first error of `visit`.
-    pub fn write_settings(&self, take: &mut Take<'_>) -> io::Result<()> {
+    pub fn write_settings(&self, visit: &mut ElementVisitor<'_>) -> io::Result<()> {
         if self.revision == 0 {
             return Ok(());
         }
-        take(ENABLED, &[u8::from(self.is_enabled)])?;
-        take(REVISION, &u64::from(self.revision).to_be_bytes())
+        visit(ENABLED, &[u8::from(self.is_enabled)])?;
+        visit(REVISION, &u64::from(self.revision).to_be_bytes())
     }
 
     /// Passes to `visit` the elements of the bucket `authUsers`.
     ///
     /// # Errors
     /// Returns the first error of `visit`.
-    pub fn write_users(&self, take: &mut Take<'_>) -> io::Result<()> {
+    pub fn write_users(&self, visit: &mut ElementVisitor<'_>) -> io::Result<()> {
         for (name, User { password, roles }) in &self.users {
             let stored = StoredUser {
                 name: name.clone().into_bytes(),
@@ -62,7 +62,7 @@ impl Users {
                 roles: roles.clone(),
                 options: Some(UserAddOptions { no_password: password.is_empty() }),
             };
-            take(name.as_bytes(), &stored.encode_to_vec())?;
+            visit(name.as_bytes(), &stored.encode_to_vec())?;
         }
         Ok(())
     }
@@ -71,10 +71,10 @@ impl Users {
     ///
     /// # Errors
     /// Returns the first error of `visit`.
-    pub fn write_roles(&self, take: &mut Take<'_>) -> io::Result<()> {
+    pub fn write_roles(&self, visit: &mut ElementVisitor<'_>) -> io::Result<()> {
         for (name, Role { permissions }) in &self.roles {
             let stored = StoredRole { name: name.clone().into_bytes(), permissions: permissions.clone() };
-            take(name.as_bytes(), &stored.encode_to_vec())?;
+            visit(name.as_bytes(), &stored.encode_to_vec())?;
         }
         Ok(())
     }
@@ -82,13 +82,13 @@ impl Users {
     /// Decodes and stores an element of the bucket `auth`.
     ///
     /// # Errors
-    /// [`Damaged`].
-    pub fn read_setting(&mut self, name: &[u8], value: &[u8]) -> Result<(), Damaged> {
+    /// [`InvalidElement`].
+    pub fn read_setting(&mut self, name: &[u8], value: &[u8]) -> Result<(), InvalidElement> {
         match name {
             ENABLED => self.is_enabled = *value == [1],
             REVISION => {
-                let revision = u64::from_be_bytes(*value.first_chunk().ok_or(Damaged)?);
-                self.revision = u32::try_from(revision).map_err(|_| Damaged)?;
+                let revision = u64::from_be_bytes(*value.first_chunk().ok_or(InvalidElement)?);
+                self.revision = u32::try_from(revision).map_err(|_| InvalidElement)?;
             }
             _ => {}
         }
@@ -98,9 +98,9 @@ impl Users {
     /// Decodes and stores an element of the bucket `authUsers`.
     ///
     /// # Errors
-    /// [`Damaged`].
-    pub fn read_user(&mut self, value: &[u8]) -> Result<(), Damaged> {
-        let stored = StoredUser::decode(value).map_err(|_| Damaged)?;
+    /// [`InvalidElement`].
+    pub fn read_user(&mut self, value: &[u8]) -> Result<(), InvalidElement> {
+        let stored = StoredUser::decode(value).map_err(|_| InvalidElement)?;
         let StoredUser { name, mut password, mut roles, options } = stored;
         // etcd 3.4 may have stored a password anyway, which it never accepts.
         if options.is_some_and(|options| options.no_password) {
@@ -108,7 +108,7 @@ impl Users {
         } else if password.is_empty() {
             password = LOCKED.into();
         }
-        let text = |bytes| String::from_utf8(bytes).map_err(|_| Damaged);
+        let text = |bytes| String::from_utf8(bytes).map_err(|_| InvalidElement);
         roles.sort_unstable();
         self.users.insert(text(name)?, User { password: text(password)?, roles });
         Ok(())
@@ -117,10 +117,10 @@ impl Users {
     /// Decodes and stores an element of the bucket `authRoles`.
     ///
     /// # Errors
-    /// [`Damaged`].
-    pub fn read_role(&mut self, value: &[u8]) -> Result<(), Damaged> {
-        let StoredRole { name, permissions } = StoredRole::decode(value).map_err(|_| Damaged)?;
-        self.roles.insert(String::from_utf8(name).map_err(|_| Damaged)?, Role { permissions });
+    /// [`InvalidElement`].
+    pub fn read_role(&mut self, value: &[u8]) -> Result<(), InvalidElement> {
+        let StoredRole { name, permissions } = StoredRole::decode(value).map_err(|_| InvalidElement)?;
+        self.roles.insert(String::from_utf8(name).map_err(|_| InvalidElement)?, Role { permissions });
         Ok(())
     }
 }

@@ -10,8 +10,8 @@ use crate::os::clock::now;
 /// Returns `Some` if the caller should log a recurring `cause`: the first time, and then every 30 seconds.
 #[track_caller]
 pub(crate) fn should_log(cause: &str) -> Option<Admitted> {
-    static TOLD: Mutex<LogThrottle<&Location<'static>>> = Mutex::new(LogThrottle::new());
-    TOLD.lock().admit(now(), &Location::caller(), cause)
+    static THROTTLE: Mutex<LogThrottle<&Location<'static>>> = Mutex::new(LogThrottle::new());
+    THROTTLE.lock().admit(now(), &Location::caller(), cause)
 }
 
 #[cfg(test)]
@@ -19,9 +19,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_place_tells_its_causes_once() {
-        let tell = |cause| should_log(cause).is_some();
-        assert_eq!(["a", "b", "a"].map(tell), [true, true, false]);
+    fn each_call_site_logs_each_cause_once() {
+        let is_logged = |cause| should_log(cause).is_some();
+        assert_eq!(["a", "b", "a"].map(is_logged), [true, true, false]);
         assert!(should_log("a").is_some());
     }
 }

@@ -20,14 +20,14 @@ struct CapturedLines(Arc<Mutex<Vec<u8>>>);
 impl LogCapture {
     /// Starts capturing.
     pub(crate) fn start() -> LogCapture {
-        everybody_is_asked();
+        disable_single_subscriber_caching();
         let lines = CapturedLines::default();
         let log = tracing_subscriber::fmt().with_ansi(false).with_writer(lines.clone()).finish();
         LogCapture { lines, _guard: tracing::subscriber::set_default(log) }
     }
 
     /// Returns the number of captured lines that contain `text`.
-    pub(crate) fn times(&self, text: &str) -> usize {
+    pub(crate) fn count_lines(&self, text: &str) -> usize {
         self.text().lines().filter(|line| line.contains(text)).count()
     }
 
@@ -39,12 +39,12 @@ impl LogCapture {
 
 /// With a single subscriber in the process, tracing asks the first thread that reaches a call site whether it is enabled, and caches
 /// that for all threads. Tests run in parallel, so two more permanent subscribers turn that optimization off.
-fn everybody_is_asked() {
+fn disable_single_subscriber_caching() {
     static MADE: Once = Once::new();
     MADE.call_once(|| {
         for _ in 0..2 {
-            let deaf = tracing_subscriber::fmt().with_writer(io::sink).finish();
-            std::mem::forget(tracing::Dispatch::new(deaf));
+            let discarding = tracing_subscriber::fmt().with_writer(io::sink).finish();
+            std::mem::forget(tracing::Dispatch::new(discarding));
         }
     });
 }

@@ -26,7 +26,7 @@ pub fn filter(level: &str) -> Result<&str> {
 
 /// Translates a lower-case log level of etcd 3.2, given by name, first letter or number. Other texts are returned unchanged; `None` if
 /// it is empty.
-pub fn of_etcd(level: &str) -> Option<&str> {
+pub fn from_etcd(level: &str) -> Option<&str> {
     Some(match level {
         "" => return None,
         "critical" | "c" | "e" | "0" => "error",
@@ -62,14 +62,14 @@ mod tests {
         for (etcds, ours) in
             [("critical", "error"), ("notice", "info"), ("0", "error"), ("t", "trace"), ("debug", "debug")]
         {
-            assert_eq!(of_etcd(etcds), Some(ours));
+            assert_eq!(from_etcd(etcds), Some(ours));
             assert_eq!(filter(ours).ok(), Some(ours));
         }
-        assert_eq!(of_etcd(""), None);
+        assert_eq!(from_etcd(""), None);
     }
 
     #[test]
-    fn a_word_that_is_no_level_silences_nobody() {
+    fn unknown_level_is_rejected() {
         for level in ["info", "WARN", "off", "info,raft=debug", "store::server=trace"] {
             assert_eq!(filter(level).ok(), Some(level));
         }

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_file_gets_each_line_and_keeps_what_it_had() {
+    fn lines_are_appended_to_every_file() {
         let dir = tempfile::tempdir().unwrap();
         let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
         std::fs::write(&old, "before\n").unwrap();

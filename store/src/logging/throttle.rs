@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// The minimum interval between repeats of a message.
-const REMINDER: Duration = Duration::from_secs(30);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum number of tracked messages. Beyond it, repeats may be logged more often.
 const MAX_KEPT: usize = 256;
 
 /// The messages that were logged, by subject (`K`) and cause.
 #[derive(Debug)]
 pub(crate) struct LogThrottle<K> {
-    told: BTreeMap<(K, String), LoggedLast>,
+    logged: BTreeMap<(K, String), LoggedLast>,
 }
 
 /// Permission to log a message.
@@ -32,39 +32,39 @@ struct LoggedLast {
 
 impl<K: Ord + Clone> LogThrottle<K> {
     pub(crate) const fn new() -> LogThrottle<K> {
-        LogThrottle { told: BTreeMap::new() }
+        LogThrottle { logged: BTreeMap::new() }
     }
 
     /// Returns `Some` if the message with this subject and cause should be logged now.
-    pub(crate) fn admit(&mut self, now: Instant, about: &K, why: &str) -> Option<Admitted> {
-        let key = (about.clone(), why.to_owned());
-        if let Some(told) = self.told.get_mut(&key) {
-            if now.saturating_duration_since(told.at) < REMINDER {
-                told.held_back += 1;
+    pub(crate) fn admit(&mut self, now: Instant, subject: &K, cause: &str) -> Option<Admitted> {
+        let key = (subject.clone(), cause.to_owned());
+        if let Some(entry) = self.logged.get_mut(&key) {
+            if now.saturating_duration_since(entry.at) < REPEAT_INTERVAL {
+                entry.held_back += 1;
                 return None;
             }
-            let held_back = std::mem::take(&mut told.held_back);
-            told.at = now;
+            let held_back = std::mem::take(&mut entry.held_back);
+            entry.at = now;
             return Some(Admitted { held_back: Some(held_back) });
         }
-        if self.told.len() >= MAX_KEPT {
-            self.make_room(now);
+        if self.logged.len() >= MAX_KEPT {
+            self.evict(now);
         }
-        self.told.insert(key, LoggedLast { at: now, held_back: 0 });
+        self.logged.insert(key, LoggedLast { at: now, held_back: 0 });
         Some(Admitted { held_back: None })
     }
 
     /// Forgets all messages: the next one is logged.
     pub(crate) fn clear(&mut self) {
-        self.told.clear();
+        self.logged.clear();
     }
 
-    fn make_room(&mut self, now: Instant) {
-        self.told.retain(|_, told| now.saturating_duration_since(told.at) < REMINDER);
-        if self.told.len() >= MAX_KEPT {
-            let oldest = self.told.iter().min_by_key(|(_, told)| told.at).map(|(key, _)| key.clone());
+    fn evict(&mut self, now: Instant) {
+        self.logged.retain(|_, entry| now.saturating_duration_since(entry.at) < REPEAT_INTERVAL);
+        if self.logged.len() >= MAX_KEPT {
+            let oldest = self.logged.iter().min_by_key(|(_, entry)| entry.at).map(|(key, _)| key.clone());
             if let Some(oldest) = oldest {
-                self.told.remove(&oldest);
+                self.logged.remove(&oldest);
             }
         }
     }
@@ -75,39 +75,39 @@ mod tests {
     use super::*;
     use crate::os::clock::now;
 
-    const NEWS: Option<Admitted> = Some(Admitted { held_back: None });
+    const FIRST_TIME: Option<Admitted> = Some(Admitted { held_back: None });
 
     #[test]
-    fn a_lasting_cause_is_told_once_and_then_every_reminder() {
-        let (start, mut complaints) = (now(), LogThrottle::new());
+    fn recurring_message_is_logged_once_per_interval() {
+        let (start, mut throttle) = (now(), LogThrottle::new());
         let at = |ms: u64| start + Duration::from_millis(ms);
-        assert_eq!(complaints.admit(at(0), &1, "expired"), NEWS);
+        assert_eq!(throttle.admit(at(0), &1, "expired"), FIRST_TIME);
         for quarter in 1..120 {
-            assert_eq!(complaints.admit(at(quarter * 250), &1, "expired"), None);
+            assert_eq!(throttle.admit(at(quarter * 250), &1, "expired"), None);
         }
-        assert_eq!(complaints.admit(at(30_000), &1, "expired"), Some(Admitted { held_back: Some(119) }));
-        assert_eq!(complaints.admit(at(30_250), &1, "expired"), None);
+        assert_eq!(throttle.admit(at(30_000), &1, "expired"), Some(Admitted { held_back: Some(119) }));
+        assert_eq!(throttle.admit(at(30_250), &1, "expired"), None);
     }
 
     #[test]
-    fn other_causes_and_other_peers_are_news() {
-        let (start, mut complaints) = (now(), LogThrottle::new());
-        assert_eq!(complaints.admit(start, &1, "expired"), NEWS);
-        assert_eq!(complaints.admit(start, &1, "wrong CA"), NEWS);
-        assert_eq!(complaints.admit(start, &2, "expired"), NEWS);
-        assert_eq!(complaints.admit(start, &2, "expired"), None);
-        complaints.clear();
-        assert_eq!(complaints.admit(start, &2, "expired"), NEWS);
+    fn subjects_and_causes_are_throttled_separately() {
+        let (start, mut throttle) = (now(), LogThrottle::new());
+        assert_eq!(throttle.admit(start, &1, "expired"), FIRST_TIME);
+        assert_eq!(throttle.admit(start, &1, "wrong CA"), FIRST_TIME);
+        assert_eq!(throttle.admit(start, &2, "expired"), FIRST_TIME);
+        assert_eq!(throttle.admit(start, &2, "expired"), None);
+        throttle.clear();
+        assert_eq!(throttle.admit(start, &2, "expired"), FIRST_TIME);
     }
 
     #[test]
     fn memory_is_bounded_and_the_newest_are_kept() {
-        let (start, mut complaints) = (now(), LogThrottle::new());
+        let (start, mut throttle) = (now(), LogThrottle::new());
         for who in 0..1000_u64 {
             let at = start + Duration::from_millis(who);
-            assert_eq!(complaints.admit(at, &who, "no hello"), NEWS);
-            assert!(complaints.told.len() <= MAX_KEPT);
+            assert_eq!(throttle.admit(at, &who, "no hello"), FIRST_TIME);
+            assert!(throttle.logged.len() <= MAX_KEPT);
         }
-        assert_eq!(complaints.admit(start + Duration::from_secs(1), &999, "no hello"), None);
+        assert_eq!(throttle.admit(start + Duration::from_secs(1), &999, "no hello"), None);
     }
 }

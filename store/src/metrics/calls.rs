@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use prometheus::{Histogram, HistogramVec, IntCounter, IntCounterVec};
 use prost_reflect::MethodDescriptor;
 
-use super::make::{Buckets, Maker};
+use super::factory::{Buckets, MetricFactory};
 use crate::os::clock::now;
 use crate::wire::v3_request::POOL;
 
@@ -23,26 +23,26 @@ pub struct Calls {
     handled: IntCounterVec,
     times: HistogramVec,
     requests: IntCounterVec,
-    answers: IntCounterVec,
+    responses: IntCounterVec,
     by_client: IntCounterVec,
     /// The counters of the most frequent calls, with their labels resolved in advance.
-    keys: Vec<(&'static str, KeyCalls)>,
+    kv_methods: Vec<(&'static str, MethodCounters)>,
     received: IntCounter,
     sent: IntCounter,
-    unread: IntCounterVec,
+    stream_failures: IntCounterVec,
 }
 
 /// The counters of one method.
 #[derive(Debug, Clone)]
-struct KeyCalls {
+struct MethodCounters {
     started: IntCounter,
     handled: IntCounter,
     times: Histogram,
     requests: IntCounter,
-    answers: IntCounter,
+    responses: IntCounter,
 }
 
-const KEY_CALLS: [&str; 5] = [
+const KV_METHODS: [&str; 5] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.KV/Put",
     "/etcdserverpb.KV/DeleteRange",
@@ -51,7 +51,7 @@ const KEY_CALLS: [&str; 5] = [
 ];
 
 /// The services whose counters etcd exports before their first call.
-const COUNTED: [&str; 2] = ["/etcdserverpb.", "/grpc.health."];
+const PREREGISTERED_SERVICES: [&str; 2] = ["/etcdserverpb.", "/grpc.health."];
 
 /// All codes that a call can end with, as Go names them.
 const CODES: [&str; 17] = [
@@ -99,39 +99,40 @@ fn kind(path: &str, is_stream: bool) -> &'static str {
 }
 
 impl Calls {
-    pub(super) fn new(make: &Maker) -> Calls {
+    pub(super) fn new(factory: &MetricFactory) -> Calls {
         const LABELS: &[&str] = &["grpc_method", "grpc_service", "grpc_type"];
-        let started = make.counters("grpc_server_started_total", "Calls that were started.", LABELS);
-        let handled = make.counters(
+        let started = factory.counters("grpc_server_started_total", "Calls that were started.", LABELS);
+        let handled = factory.counters(
             "grpc_server_handled_total",
             "Calls that have ended.",
             &["grpc_code", "grpc_method", "grpc_service", "grpc_type"],
         );
-        let times = make.histograms("grpc_server_handling_seconds", "Duration of calls.", LABELS, None);
+        let times = factory.histograms("grpc_server_handling_seconds", "Duration of calls.", LABELS, None);
         let requests =
-            make.counters("grpc_server_msg_received_total", "Messages that were received.", LABELS);
-        let answers = make.counters("grpc_server_msg_sent_total", "Messages that were sent.", LABELS);
+            factory.counters("grpc_server_msg_received_total", "Messages that were received.", LABELS);
+        let responses = factory.counters("grpc_server_msg_sent_total", "Messages that were sent.", LABELS);
         // Dashboards subtract handled calls from started ones, and show nothing if either series is missing.
-        for (path, kind) in
-            KINDS.iter().filter(|(path, _)| COUNTED.iter().any(|begin| path.starts_with(begin)))
+        for (path, kind) in KINDS
+            .iter()
+            .filter(|(path, _)| PREREGISTERED_SERVICES.iter().any(|begin| path.starts_with(begin)))
         {
             let (service, method) = names(path);
-            for counters in [&started, &requests, &answers] {
+            for counters in [&started, &requests, &responses] {
                 counters.with_label_values(&[method, service, kind]);
             }
             for code in CODES {
                 handled.with_label_values(&[code, method, service, kind]);
             }
         }
-        let keys = KEY_CALLS.map(|path| {
+        let keys = KV_METHODS.map(|path| {
             let (service, method) = names(path);
             let labels = &[method, service, UNARY];
-            let calls = KeyCalls {
+            let calls = MethodCounters {
                 started: started.with_label_values(labels),
                 handled: handled.with_label_values(&[OK, method, service, UNARY]),
                 times: times.with_label_values(labels),
                 requests: requests.with_label_values(labels),
-                answers: answers.with_label_values(labels),
+                responses: responses.with_label_values(labels),
             };
             (path, calls)
         });
@@ -140,17 +141,17 @@ impl Calls {
             handled,
             times,
             requests,
-            answers,
-            by_client: make.counters(
+            responses,
+            by_client: factory.counters(
                 "etcd_server_client_requests_total",
                 "Calls by the API version that the client reports.",
                 &["client_api_version", "type"],
             ),
-            keys: keys.into(),
-            received: make
+            kv_methods: keys.into(),
+            received: factory
                 .counter("etcd_network_client_grpc_received_bytes_total", "Bytes of gRPC requests."),
-            sent: make.counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of gRPC responses."),
-            unread: make.counters(
+            sent: factory.counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of gRPC responses."),
+            stream_failures: factory.counters(
                 "etcd_network_server_stream_failures_total",
                 "gRPC streams that ended because a request could not be read.",
                 &["API", "Type"],
@@ -158,15 +159,15 @@ impl Calls {
         }
     }
 
-    fn key(&self, path: &str) -> Option<&KeyCalls> {
-        self.keys.iter().find(|(known, _)| *known == path).map(|(_, calls)| calls)
+    fn kv_method(&self, path: &str) -> Option<&MethodCounters> {
+        self.kv_methods.iter().find(|(known, _)| *known == path).map(|(_, calls)| calls)
     }
 
     /// Counts the start of a call. `client` is the version that the client reports.
     pub fn started(&self, path: &str, is_stream: bool, client: Option<&str>) {
         let client = client.filter(|version| is_version(version)).unwrap_or("unknown");
         self.by_client.with_label_values(&[client, if is_stream { "stream" } else { UNARY }]).inc();
-        if let Some(calls) = self.key(path) {
+        if let Some(calls) = self.kv_method(path) {
             return calls.started.inc();
         }
         let (service, method) = names(path);
@@ -177,7 +178,7 @@ impl Calls {
     pub fn handled(&self, path: &str, is_stream: bool, begun: Instant, failure: Option<&str>) {
         let took = now().duration_since(begun).as_secs_f64();
         if failure.is_none()
-            && let Some(calls) = self.key(path)
+            && let Some(calls) = self.kv_method(path)
         {
             calls.times.observe(took);
             return calls.handled.inc();
@@ -190,38 +191,38 @@ impl Calls {
 
     /// Counts the request of a unary call, and its size.
     pub fn received(&self, path: &str, bytes: usize) {
-        match self.key(path) {
+        match self.kv_method(path) {
             Some(calls) => calls.requests.inc(),
-            None => flow(&self.requests, path, false).inc(),
+            None => message_counter(&self.requests, path, false).inc(),
         }
         self.received.inc_by(bytes as u64);
     }
 
     /// Counts the response of a unary call, and its size.
     pub fn sent(&self, path: &str, bytes: usize) {
-        match self.key(path) {
-            Some(calls) => calls.answers.inc(),
-            None => flow(&self.answers, path, false).inc(),
+        match self.kv_method(path) {
+            Some(calls) => calls.responses.inc(),
+            None => message_counter(&self.responses, path, false).inc(),
         }
         self.sent.inc_by(bytes as u64);
     }
 
     /// Counts a stream that has ended because a request could not be read. `api` is etcd's label for it.
-    pub fn unread(&self, api: &str) {
-        self.unread.with_label_values(&[api, "receive"]).inc();
+    pub fn receive_failed(&self, api: &str) {
+        self.stream_failures.with_label_values(&[api, "receive"]).inc();
     }
 
     /// Returns the counters for the requests and for the responses of a streaming call.
     pub fn stream(&self, path: &str) -> [CallTraffic; 2] {
-        let flows = [(&self.requests, &self.received), (&self.answers, &self.sent)];
+        let flows = [(&self.requests, &self.received), (&self.responses, &self.sent)];
         flows.map(|(messages, bytes)| CallTraffic {
-            messages: flow(messages, path, true),
+            messages: message_counter(messages, path, true),
             bytes: bytes.clone(),
         })
     }
 }
 
-fn flow(messages: &IntCounterVec, path: &str, is_stream: bool) -> IntCounter {
+fn message_counter(messages: &IntCounterVec, path: &str, is_stream: bool) -> IntCounter {
     let (service, method) = names(path);
     messages.with_label_values(&[method, service, kind(path, is_stream)])
 }
@@ -256,15 +257,15 @@ pub struct Http {
 }
 
 impl Http {
-    pub(super) fn new(make: &Maker) -> Http {
+    pub(super) fn new(factory: &MetricFactory) -> Http {
         Http {
-            received: make.counters("etcd_http_received_total", "Requests of the v2 API.", &["method"]),
-            failed: make.counters(
+            received: factory.counters("etcd_http_received_total", "Requests of the v2 API.", &["method"]),
+            failed: factory.counters(
                 "etcd_http_failed_total",
                 "Requests of the v2 API that were answered with an error.",
                 &["code", "method"],
             ),
-            times: make.histograms(
+            times: factory.histograms(
                 "etcd_http_successful_duration_seconds",
                 "Duration of successful requests of the v2 API, excluding watches.",
                 &["method"],
@@ -294,13 +295,13 @@ mod tests {
 
     /// Dashboards subtract handled streams from started ones, so both series must exist.
     #[test]
-    fn calls_are_there_before_the_first_one_ends() {
-        let make = Maker::default();
-        let calls = Calls::new(&make);
+    fn series_exist_before_the_first_call_ends() {
+        let factory = MetricFactory::default();
+        let calls = Calls::new(&factory);
         let watch = "/etcdserverpb.Watch/Watch";
         calls.started(watch, true, None);
         calls.started("/etcdserverpb.Maintenance/Snapshot", true, None);
-        let text = prometheus::TextEncoder::new().encode_to_string(&make.0.gather()).unwrap_or_default();
+        let text = prometheus::TextEncoder::new().encode_to_string(&factory.0.gather()).unwrap_or_default();
         let labels = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream""#;
         for line in [
             format!("grpc_server_started_total{{{labels}}} 1"),
@@ -314,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_makes_no_labels_of_its_own() {
+    fn only_etcd_versions_become_labels() {
         assert!(["3.4", "3.10"].into_iter().all(is_version));
         assert!(["", "3.", "3.100", "4.0", "3.x", "3.4.1", "x"].into_iter().all(|text| !is_version(text)));
     }

@@ -6,9 +6,9 @@ use etcd_proto::etcdserverpb::TxnResponse;
 use etcd_proto::etcdserverpb::response_op::Response;
 use prometheus::{Histogram, IntCounter};
 
-use super::make::Maker;
+use super::factory::MetricFactory;
 use crate::keyspace::v3::V3Outcome;
-use crate::keyspace::v3::request::{V3Answer, V3Change};
+use crate::keyspace::v3::request::{V3Change, V3Response};
 
 /// The counters of keyspace operations. Writes are counted on every member when they are applied.
 #[derive(Debug)]
@@ -36,8 +36,8 @@ struct Operations {
 }
 
 impl KeyspaceCounts {
-    pub(super) fn new(make: &Maker) -> KeyspaceCounts {
-        let range_times = make.histograms(
+    pub(super) fn new(factory: &MetricFactory) -> KeyspaceCounts {
+        let range_times = factory.histograms(
             "etcd_server_range_duration_seconds",
             "Duration of range reads, excluding the wait for a quorum.",
             &["success"],
@@ -45,26 +45,27 @@ impl KeyspaceCounts {
         );
         KeyspaceCounts {
             range_times: ["false", "true"].map(|success| range_times.with_label_values(&[success])),
-            ranges: make.counter("etcd_mvcc_range_total", "Ranges of the v3 keyspace that were read."),
-            puts: make.counter("etcd_mvcc_put_total", "Puts, including those within transactions."),
-            deletes: make.counter("etcd_mvcc_delete_total", "Deletes, including those within transactions."),
-            txns: make.counter("etcd_mvcc_txn_total", "Requests with several operations."),
-            put_bytes: make.counter(
+            ranges: factory.counter("etcd_mvcc_range_total", "Ranges of the v3 keyspace that were read."),
+            puts: factory.counter("etcd_mvcc_put_total", "Puts, including those within transactions."),
+            deletes: factory
+                .counter("etcd_mvcc_delete_total", "Deletes, including those within transactions."),
+            txns: factory.counter("etcd_mvcc_txn_total", "Requests with several operations."),
+            put_bytes: factory.counter(
                 "etcd_debugging_mvcc_total_put_size_in_bytes",
                 "Bytes of keys and values that were put.",
             ),
-            granted: make.counter("etcd_debugging_lease_granted_total", "Leases that were granted."),
-            revoked: make
+            granted: factory.counter("etcd_debugging_lease_granted_total", "Leases that were granted."),
+            revoked: factory
                 .counter("etcd_debugging_lease_revoked_total", "Leases that were revoked or expired."),
-            renewed: make.counter(
+            renewed: factory.counter(
                 "etcd_debugging_lease_renewed_total",
                 "Leases that were renewed while this member was the leader.",
             ),
-            expired: make.counter(
+            expired: factory.counter(
                 "etcd_debugging_server_lease_expired_total",
                 "Leases that expired while this member was the leader.",
             ),
-            times_to_live: make.histogram(
+            times_to_live: factory.histogram(
                 "etcd_debugging_lease_ttl_total",
                 "TTLs of granted leases, in seconds.",
                 (1.0, 24),
@@ -92,24 +93,24 @@ impl KeyspaceCounts {
     pub(super) fn applied(&self, outcome: &V3Outcome, leads: bool) {
         let changes = outcome.changes.len() as u64;
         match &outcome.result {
-            Ok(V3Answer::Put(_)) => self.add(&Operations { puts: 1, ..Operations::default() }),
-            Ok(V3Answer::DeleteRange(_)) => self.add(&Operations { deletes: 1, ..Operations::default() }),
-            Ok(V3Answer::Txn(txn)) => self.add(&Operations::of(txn)),
-            Ok(V3Answer::Granted { ttl_s, .. }) => {
+            Ok(V3Response::Put(_)) => self.add(&Operations { puts: 1, ..Operations::default() }),
+            Ok(V3Response::DeleteRange(_)) => self.add(&Operations { deletes: 1, ..Operations::default() }),
+            Ok(V3Response::Txn(txn)) => self.add(&Operations::from_txn(txn)),
+            Ok(V3Response::Granted { ttl_s, .. }) => {
                 self.granted.inc();
                 self.times_to_live.observe(*ttl_s as f64);
             }
-            Ok(V3Answer::Renewed(ttl_s)) => self.renewed.inc_by(u64::from(leads && *ttl_s > 0)),
-            Ok(V3Answer::Revoked(_)) => {
+            Ok(V3Response::Renewed(ttl_s)) => self.renewed.inc_by(u64::from(leads && *ttl_s > 0)),
+            Ok(V3Response::Revoked(_)) => {
                 self.revoked.inc();
                 self.add(&Operations { deletes: changes, ..Operations::default() });
             }
-            Ok(V3Answer::Expired(leases)) => {
+            Ok(V3Response::Expired(leases)) => {
                 self.revoked.inc_by(*leases);
                 self.expired.inc_by(if leads { *leases } else { 0 });
                 self.add(&Operations { deletes: changes, ..Operations::default() });
             }
-            Ok(V3Answer::Compacted(_) | V3Answer::Done) | Err(_) => {}
+            Ok(V3Response::Compacted(_) | V3Response::Done) | Err(_) => {}
         }
         let size = |change: &V3Change| (change.kv().key.len() + change.kv().value.len()) as u64;
         self.put_bytes
@@ -128,7 +129,7 @@ impl KeyspaceCounts {
 
 impl Operations {
     /// Counts the operations that a transaction executed, including those of nested transactions.
-    fn of(txn: &TxnResponse) -> Operations {
+    fn from_txn(txn: &TxnResponse) -> Operations {
         let mut all = Operations::default();
         for response in txn.responses.iter().filter_map(|op| op.response.as_ref()) {
             match response {
@@ -136,7 +137,7 @@ impl Operations {
                 Response::ResponsePut(_) => all.puts += 1,
                 Response::ResponseDeleteRange(_) => all.deletes += 1,
                 Response::ResponseTxn(inner) => {
-                    let Operations { ranges, puts, deletes } = Operations::of(inner);
+                    let Operations { ranges, puts, deletes } = Operations::from_txn(inner);
                     (all.ranges, all.puts, all.deletes) =
                         (all.ranges + ranges, all.puts + puts, all.deletes + deletes);
                 }

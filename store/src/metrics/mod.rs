@@ -2,8 +2,8 @@
 //! same thing, so dashboards and alerts for etcd work.
 
 pub mod calls;
+mod factory;
 mod keyspace;
-mod make;
 mod transfers;
 pub mod work;
 
@@ -15,8 +15,8 @@ use prometheus::proto::MetricFamily;
 use prometheus::{HistogramVec, IntCounter, IntCounterVec, IntGaugeVec, TextEncoder};
 
 use self::calls::{Calls, Http};
+use self::factory::{Buckets, MetricFactory};
 use self::keyspace::KeyspaceCounts;
-use self::make::{Buckets, Maker};
 use self::transfers::Transfers;
 use self::work::{ApplyTimes, DiskWork};
 use crate::keyspace::v3;
@@ -27,14 +27,14 @@ const SYNC: (&str, &str) = ("raft_engine_sync_log_duration_seconds", "etcd_disk_
 /// raft-engine's metric for the size of writes.
 const WRITTEN: &str = "raft_engine_write_size";
 /// The metrics that etcd 3.4 also exports with the prefix `etcd_debugging`.
-const SHOWN_TWICE: [&str; 4] =
+const DEBUGGING_ALIASES: [&str; 4] =
     ["etcd_mvcc_delete_total", "etcd_mvcc_put_total", "etcd_mvcc_range_total", "etcd_mvcc_txn_total"];
 const TRIP_BUCKETS: Buckets = (0.0001, 16);
 
 /// Counters that are incremented where the event happens. Values that can be read from the state are not kept here.
 #[derive(Debug)]
 pub struct Metrics {
-    make: Maker,
+    factory: MetricFactory,
     pub calls: Calls,
     /// Requests of the v2 API.
     pub http: Http,
@@ -68,53 +68,53 @@ pub struct Metrics {
 
 impl Default for Metrics {
     fn default() -> Metrics {
-        let make = Maker::default();
+        let factory = MetricFactory::default();
         Metrics {
-            calls: Calls::new(&make),
-            http: Http::new(&make),
-            keyspace: KeyspaceCounts::new(&make),
-            disk: DiskWork::new(&make),
-            transfers: Transfers::new(&make),
-            apply_times: ApplyTimes::new(&make),
-            failed_writes: make
+            calls: Calls::new(&factory),
+            http: Http::new(&factory),
+            keyspace: KeyspaceCounts::new(&factory),
+            disk: DiskWork::new(&factory),
+            transfers: Transfers::new(&factory),
+            apply_times: ApplyTimes::new(&factory),
+            failed_writes: factory
                 .counter("etcd_server_proposals_failed_total", "Writes that were rejected or timed out."),
-            slow_reads: make
+            slow_reads: factory
                 .counter("etcd_server_slow_read_indexes_total", "Linearizable reads that timed out."),
-            failed_reads: make
+            failed_reads: factory
                 .counter("etcd_server_read_indexes_failed_total", "Linearizable reads that were rejected."),
-            leader_changes: make.counter("etcd_server_leader_changes_seen_total", "Leader changes seen."),
-            late_heartbeats: make.counter(
+            leader_changes: factory.counter("etcd_server_leader_changes_seen_total", "Leader changes seen."),
+            late_heartbeats: factory.counter(
                 "etcd_server_heartbeat_send_failures_total",
                 "Heartbeats that this member sent late as the leader, by more than their interval.",
             ),
-            promotions: make.counter(
+            promotions: factory.counter(
                 "etcd_server_learner_promote_successes",
                 "Learners that were promoted while this member was the leader.",
             ),
-            v2_watches: make.counter(
+            v2_watches: factory.counter(
                 "etcd_debugging_store_watch_requests_total",
                 "Watches of the v2 API that were started.",
             ),
-            healthy: make.counter("etcd_server_health_success", "Healthy responses of /health."),
-            unhealthy: make.counter("etcd_server_health_failures", "Unhealthy responses of /health."),
-            checks: make.gauges(
+            healthy: factory.counter("etcd_server_health_success", "Healthy responses of /health."),
+            unhealthy: factory.counter("etcd_server_health_failures", "Unhealthy responses of /health."),
+            checks: factory.gauges(
                 "etcd_server_healthcheck",
                 "Whether each check of /livez and /readyz passed when it last ran.",
                 &["name", "type"],
             ),
-            checked: make.counters(
+            checked: factory.counters(
                 "etcd_server_healthchecks_total",
                 "Checks of /livez and /readyz.",
                 &["name", "status", "type"],
             ),
-            round_trips: make.histograms(
+            round_trips: factory.histograms(
                 "etcd_network_peer_round_trip_time_seconds",
                 "Time between a leader's heartbeat and the answer of each other member.",
                 &["To"],
                 Some(TRIP_BUCKETS),
             ),
             committed: AtomicU64::default(),
-            make,
+            factory,
         }
     }
 }
@@ -126,7 +126,7 @@ impl Metrics {
     }
 
     /// Counts a response of `/health`.
-    pub fn count_health_answer(&self, is_healthy: bool) {
+    pub fn count_health_response(&self, is_healthy: bool) {
         if is_healthy { &self.healthy } else { &self.unhealthy }.inc();
     }
 
@@ -149,9 +149,12 @@ impl Metrics {
 
     /// Returns these metrics in the Prometheus text format, and the number of bytes written to the Raft log.
     pub fn text(&self) -> (String, f64) {
-        let mut families = self.make.0.gather();
-        let twice: Vec<MetricFamily> =
-            families.iter().filter(|family| SHOWN_TWICE.contains(&family.get_name())).cloned().collect();
+        let mut families = self.factory.0.gather();
+        let twice: Vec<MetricFamily> = families
+            .iter()
+            .filter(|family| DEBUGGING_ALIASES.contains(&family.get_name()))
+            .cloned()
+            .collect();
         families.extend(twice.into_iter().map(|mut family| {
             family.set_name(family.get_name().replacen("etcd_", "etcd_debugging_", 1));
             family

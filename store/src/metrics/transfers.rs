@@ -6,7 +6,7 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use prometheus::{HistogramVec, IntCounterVec, IntGaugeVec};
 
-use super::make::Maker;
+use super::factory::MetricFactory;
 use crate::os::clock::now;
 
 /// Snapshots that this member sends and receives.
@@ -23,29 +23,29 @@ pub struct Transfers {
 pub struct SnapshotMetrics {
     succeeded: IntCounterVec,
     failed: IntCounterVec,
-    going_on: IntGaugeVec,
+    in_flight: IntGaugeVec,
     times: HistogramVec,
     begun: Mutex<HashMap<u64, Instant>>,
 }
 
 impl Transfers {
-    pub(super) fn new(make: &Maker) -> Transfers {
+    pub(super) fn new(factory: &MetricFactory) -> Transfers {
         Transfers {
-            sent: SnapshotMetrics::new(make, "send", "To"),
-            received: SnapshotMetrics::new(make, "receive", "From"),
+            sent: SnapshotMetrics::new(factory, "send", "To"),
+            received: SnapshotMetrics::new(factory, "receive", "From"),
         }
     }
 }
 
 impl SnapshotMetrics {
-    fn new(make: &Maker, which: &str, label: &str) -> SnapshotMetrics {
-        let name = |what: &str| format!("etcd_network_snapshot_{which}_{what}");
+    fn new(factory: &MetricFactory, direction: &str, label: &str) -> SnapshotMetrics {
+        let name = |what: &str| format!("etcd_network_snapshot_{direction}_{what}");
         let labels = &[label];
         SnapshotMetrics {
-            succeeded: make.counters(&name("success"), "Successful snapshot transfers.", labels),
-            failed: make.counters(&name("failures"), "Failed snapshot transfers.", labels),
-            going_on: make.gauges(&name("inflights_total"), "Snapshot transfers in progress.", labels),
-            times: make.histograms(
+            succeeded: factory.counters(&name("success"), "Successful snapshot transfers.", labels),
+            failed: factory.counters(&name("failures"), "Failed snapshot transfers.", labels),
+            in_flight: factory.gauges(&name("inflights_total"), "Snapshot transfers in progress.", labels),
+            times: factory.histograms(
                 &name("total_duration_seconds"),
                 "Time that snapshots took to arrive.",
                 labels,
@@ -59,7 +59,7 @@ impl SnapshotMetrics {
     pub fn begin(&self, member: u64) -> Instant {
         let begun = now();
         if self.begun.lock().insert(member, begun).is_none() {
-            self.going_on.with_label_values(&[&format!("{member:x}")]).inc();
+            self.in_flight.with_label_values(&[&format!("{member:x}")]).inc();
         }
         begun
     }
@@ -79,7 +79,7 @@ impl SnapshotMetrics {
     pub fn end(&self, member: u64, has_arrived: bool) {
         let Some(begun) = self.begun.lock().remove(&member) else { return };
         let labels = &[&*format!("{member:x}")];
-        self.going_on.with_label_values(labels).dec();
+        self.in_flight.with_label_values(labels).dec();
         if has_arrived {
             self.succeeded.with_label_values(labels).inc();
             self.times.with_label_values(labels).observe(now().duration_since(begun).as_secs_f64());

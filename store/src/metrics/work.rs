@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use prometheus::{Histogram, HistogramVec, IntCounter, IntGauge};
 
-use super::make::{Buckets, Maker};
+use super::factory::{Buckets, MetricFactory};
 use crate::os::clock::{self, now, wall_clock};
 
 const WRITE_BUCKETS: Buckets = (0.001, 14);
@@ -27,15 +27,15 @@ pub struct ApplyTimes {
 type CommandLabel = ((&'static str, &'static str), bool);
 
 impl ApplyTimes {
-    pub(super) fn new(make: &Maker) -> ApplyTimes {
+    pub(super) fn new(factory: &MetricFactory) -> ApplyTimes {
         ApplyTimes {
-            all: make.histograms(
+            all: factory.histograms(
                 "etcd_server_apply_duration_seconds",
                 "Time that committed entries took to be applied.",
                 &["op", "success", "version"],
                 Some(APPLY_BUCKETS),
             ),
-            slow: make.counter("etcd_server_slow_apply_total", "Entries that took more than 100 ms."),
+            slow: factory.counter("etcd_server_slow_apply_total", "Entries that took more than 100 ms."),
             known: Vec::new(),
         }
     }
@@ -90,55 +90,55 @@ struct CompactionWork {
 }
 
 impl DiskWork {
-    pub(super) fn new(make: &Maker) -> DiskWork {
+    pub(super) fn new(factory: &MetricFactory) -> DiskWork {
         DiskWork {
-            state_writes: make.histogram(
+            state_writes: factory.histogram(
                 "etcd_disk_backend_commit_duration_seconds",
                 "Duration of writes of the applied state.",
                 WRITE_BUCKETS,
             ),
-            saves: make.histogram(
+            saves: factory.histogram(
                 "etcd_debugging_snap_save_total_duration_seconds",
                 "Time to make the state durable, so that the raft log can be truncated.",
                 WRITE_BUCKETS,
             ),
-            syncs: make.histogram(
+            syncs: factory.histogram(
                 "etcd_snap_fsync_duration_seconds",
                 "Duration of syncs of the state's files.",
                 WRITE_BUCKETS,
             ),
-            installs: make.histogram(
+            installs: factory.histogram(
                 "etcd_snap_db_save_total_duration_seconds",
                 "Time to install a snapshot from the leader.",
                 (0.1, 10),
             ),
-            is_installing: make.gauge(
+            is_installing: factory.gauge(
                 "etcd_server_snapshot_apply_in_progress_total",
                 "Whether a snapshot from the leader is being installed.",
             ),
-            backups: make.histogram(
+            backups: factory.histogram(
                 "etcd_disk_backend_snapshot_duration_seconds",
                 "Duration of backups, until the client has received all data.",
                 (0.01, 17),
             ),
-            hashes: make.histogram(
+            hashes: factory.histogram(
                 "etcd_mvcc_hash_duration_seconds",
                 "Time to hash the v3 keyspace.",
                 HASH_BUCKETS,
             ),
-            past_hashes: make.histogram(
+            past_hashes: factory.histogram(
                 "etcd_mvcc_hash_rev_duration_seconds",
                 "Time to hash the v3 keyspace at a revision.",
                 HASH_BUCKETS,
             ),
-            defragmentations: make.histogram(
+            defragmentations: factory.histogram(
                 "etcd_disk_backend_defrag_duration_seconds",
                 "Duration of defragmentations.",
                 (0.1, 13),
             ),
-            is_defragmenting: make
+            is_defragmenting: factory
                 .gauge("etcd_disk_defrag_inflight", "Whether a defragmentation is in progress."),
-            compaction: CompactionWork::new(make),
+            compaction: CompactionWork::new(factory),
         }
     }
 
@@ -165,25 +165,25 @@ impl DiskWork {
 }
 
 impl CompactionWork {
-    fn new(make: &Maker) -> CompactionWork {
+    fn new(factory: &MetricFactory) -> CompactionWork {
         let pauses =
             [("db", "revisions", 1.0, 13), ("index", "keys", 0.5, 14)].map(|(of, what, start, count)| {
                 let name = format!("etcd_debugging_mvcc_{of}_compaction_pause_duration_milliseconds");
                 let help = format!("Time for which other threads waited while a compaction removed {what}.");
-                make.histogram(&name, &help, (start, count))
+                factory.histogram(&name, &help, (start, count))
             });
         CompactionWork {
             pauses,
-            totals: make.histogram(
+            totals: factory.histogram(
                 "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
                 "Total time that a compaction took to remove revisions.",
                 (100.0, 14),
             ),
-            removed: make.counter(
+            removed: factory.counter(
                 "etcd_debugging_mvcc_db_compaction_keys_total",
                 "Revisions of keys that compactions have removed.",
             ),
-            last: make.gauge(
+            last: factory.gauge(
                 "etcd_debugging_mvcc_db_compaction_last",
                 "When the last compaction ended, Unix time.",
             ),

@@ -13,7 +13,7 @@ use crate::config::Url;
 use crate::net::socket::Listener;
 
 /// The listen backlog, as in Go, if the system allows that many. A connection beyond it is delayed by a second.
-const WAITING: i32 = 4096;
+const BACKLOG: i32 = 4096;
 
 /// Binds a TCP listener. As in Go, `0.0.0.0` gives a dual-stack listener if the host supports that.
 async fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
@@ -43,7 +43,7 @@ async fn open(url: &Url, flag: &str) -> anyhow::Result<TcpListener> {
         address = found.with_context(|| format!("--{flag}: this host has no interface {zone} ({url})"))?;
     }
     let listening = listen_at(address).await.and_then(|listener| {
-        SockRef::from(&listener).listen(WAITING)?;
+        SockRef::from(&listener).listen(BACKLOG)?;
         Ok(listener)
     });
     listening.map_err(|error| {

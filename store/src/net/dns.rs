@@ -18,7 +18,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket, lookup_host};
 use tokio::time::timeout;
 
-const SETTINGS: &str = "/etc/resolv.conf";
+const RESOLV_CONF: &str = "/etc/resolv.conf";
 const PORT: u16 = 53;
 const MAX_DATAGRAM: usize = 4096;
 
@@ -57,7 +57,7 @@ fn targets(answer: &[u8]) -> anyhow::Result<Option<Vec<ServiceAddress>>> {
 /// Fails if no record was found and a lookup failed.
 pub(crate) async fn any_services<T: Copy>(names: &[(T, String)]) -> anyhow::Result<Vec<(T, ServiceAddress)>> {
     let variable = |name| env::var(name).ok();
-    let file = fs::read(SETTINGS).unwrap_or_default();
+    let file = fs::read(RESOLV_CONF).unwrap_or_default();
     let settings = settings(file, variable("LOCALDOMAIN").as_deref(), variable("RES_OPTIONS").as_deref());
     let (mut found, mut failed) = (Vec::new(), None);
     for (what, name) in names {
@@ -108,7 +108,7 @@ fn full_names(settings: &Config, own_domain: Option<String>, name: &str) -> Vec<
 async fn services(settings: &Config, name: &str) -> anyhow::Result<Vec<ServiceAddress>> {
     let mut failed = None;
     for name in full_names(settings, settings.get_system_domain(), name) {
-        match ask_in_turn(settings, &name).await {
+        match query_with_failover(settings, &name).await {
             Ok(found) if found.is_empty() => {}
             Ok(found) => return Ok(found),
             // Name servers may refuse a domain that is not theirs.
@@ -119,14 +119,14 @@ async fn services(settings: &Config, name: &str) -> anyhow::Result<Vec<ServiceAd
 }
 
 /// Queries the name servers in turn until one responds.
-async fn ask_in_turn(settings: &Config, name: &str) -> anyhow::Result<Vec<ServiceAddress>> {
+async fn query_with_failover(settings: &Config, name: &str) -> anyhow::Result<Vec<ServiceAddress>> {
     let servers = settings.get_nameservers_or_local();
     // The bounds are those of resolv.conf(5).
-    let patience = Duration::from_secs(settings.timeout.clamp(1, 30).into());
+    let query_timeout = Duration::from_secs(settings.timeout.clamp(1, 30).into());
     let mut last = None;
     let attempts = usize::try_from(settings.attempts.clamp(1, 5))?;
     for server in servers.iter().cycle().take(attempts * servers.len()) {
-        match timeout(patience, ask(server, name)).await {
+        match timeout(query_timeout, query_server(server, name)).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(error)) => last = Some(error.context(format!("name server {server}"))),
             Err(_) => last = Some(anyhow::anyhow!("name server {server} does not answer")),
@@ -136,7 +136,7 @@ async fn ask_in_turn(settings: &Config, name: &str) -> anyhow::Result<Vec<Servic
 }
 
 /// Queries one name server over UDP, and retries over TCP if the response is truncated.
-async fn ask(server: &ScopedIp, name: &str) -> anyhow::Result<Vec<ServiceAddress>> {
+async fn query_server(server: &ScopedIp, name: &str) -> anyhow::Result<Vec<ServiceAddress>> {
     // The system resolver translates the zone of a link-local address into an interface index.
     let server = lookup_host((server.to_string(), PORT)).await?.next().context("it has no address")?;
     let id = rand::random();
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_come_by_priority() {
+    fn targets_are_sorted_by_priority() {
         let name = Name::new("_etcd-server._tcp.example.com").unwrap();
         let mut answer = Packet::new_reply(1);
         for (priority, host) in [(20, "b.example.com"), (10, "a.example.com")] {

@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_of_ipv6_is_one_host_and_mapped_addresses_are_those_of_ipv4() {
+    fn addresses_are_grouped_by_ipv6_prefix_or_ipv4_address() {
         let is =
             |address: &str, expected: &str| assert_eq!(host(address.parse().unwrap()).to_string(), expected);
         is("192.0.2.1", "192.0.2.1");

@@ -14,9 +14,9 @@ use crate::logging::call_site::should_log;
 use crate::os::clock::now;
 
 /// How long to wait for a name to resolve, as in etcd. A pod's name often enters DNS after the pod has started.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Time between two lookups.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The scheme and the resolved addresses of a URL.
 type Resolved = (Scheme, Vec<SocketAddr>);
@@ -77,7 +77,7 @@ pub(crate) async fn are_same(a: &[Url], b: &[Url]) -> anyhow::Result<bool> {
 /// Fails if a name does not resolve before the timeout.
 pub async fn match_own_urls(config: &mut Config) -> anyhow::Result<()> {
     let listed = config.own_peer_urls().to_vec();
-    let deadline = now() + PATIENCE;
+    let deadline = now() + TIMEOUT;
     loop {
         match are_same(&listed, &config.advertise_peer).await {
             Ok(true) => {
@@ -100,7 +100,7 @@ pub async fn match_own_urls(config: &mut Config) -> anyhow::Result<()> {
                 }
             }
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 

@@ -33,9 +33,9 @@ mod glibc {
 
     /// The `mmap` threshold. It exceeds the size of one page of a paginated list response, so that those
     /// responses do not cause page faults every time.
-    const MAPPED_BYTES: c_int = 4 << 20;
+    const MMAP_THRESHOLD_BYTES: c_int = 4 << 20;
     /// The amount of free memory that may remain at the top of each heap.
-    const KEPT_BYTES: c_int = 2 << 20;
+    const TRIM_THRESHOLD_BYTES: c_int = 2 << 20;
     const PERIOD: Duration = Duration::from_secs(2);
     /// Allocating threads wait while their heap is trimmed. The pause after a trim is at least this many times its CPU time.
     const PAUSE_FACTOR: u32 = 200;
@@ -47,8 +47,8 @@ mod glibc {
     }
 
     pub(crate) fn start() -> io::Result<()> {
-        set(libc::M_MMAP_THRESHOLD, MAPPED_BYTES);
-        set(libc::M_TRIM_THRESHOLD, KEPT_BYTES);
+        set(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES);
+        set(libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES);
         thread::Builder::new().name("trim".to_owned()).spawn(trim).map(drop)
     }
 
@@ -73,7 +73,7 @@ mod tests {
     use std::fs::File;
     use std::os::unix::fs::FileExt as _;
 
-    use weft_test_support::wait::{PATIENCE, eventually};
+    use weft_test_support::wait::{TIMEOUT, eventually};
 
     /// Whether the page with this address is in memory (`proc_pid_pagemap(5)`).
     fn is_resident(pages: &File, address: usize) -> bool {
@@ -85,14 +85,14 @@ mod tests {
     }
 
     #[test]
-    fn memory_that_is_freed_between_blocks_in_use_goes_back() {
+    fn memory_freed_between_live_blocks_is_returned_to_the_os() {
         const BYTES: usize = 1 << 20;
         super::set_for_serving().unwrap();
         let pages = File::open("/proc/self/pagemap").unwrap();
         let mut blocks: Vec<_> = (0..32).map(|_| std::hint::black_box(vec![1_u8; BYTES])).collect();
         let freed = blocks.iter_mut().step_by(2).map(std::mem::take);
         let middles: Vec<usize> = freed.map(|block| block.as_ptr().addr() + BYTES / 2).collect();
-        eventually("the freed pages to go back", PATIENCE, || {
+        eventually("the freed pages to go back", TIMEOUT, || {
             let resident = middles.iter().filter(|middle| is_resident(&pages, **middle)).count();
             (resident < middles.len() / 2).then_some(())
         });

@@ -11,7 +11,7 @@ static BYTES: LazyLock<u64> = LazyLock::new(|| {
     let host = sysinfo().map_or(0, |info| info.ram_total());
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let read = |file: &Path| fs::read_to_string(file).ok();
-    least(&groups, read).map_or(host, |limit| limit.min(host))
+    lowest_cgroup_limit(&groups, read).map_or(host, |limit| limit.min(host))
 });
 
 /// Returns the memory that this process may use, or 0 if that is unknown.
@@ -20,13 +20,13 @@ pub(crate) fn bytes() -> u64 {
 }
 
 /// Caps a memory budget for clients at an eighth of the usable memory.
-pub(crate) fn within(limit: usize) -> usize {
+pub(crate) fn cap_budget(limit: usize) -> usize {
     if bytes() == 0 { limit } else { limit.min(usize::try_from(bytes() / 8).unwrap_or(usize::MAX)) }
 }
 
 /// Returns the lowest memory limit of a process's cgroups and their ancestors. `groups` is the content of
 /// `/proc/PID/cgroup`.
-fn least(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+fn lowest_cgroup_limit(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let files = groups.lines().filter_map(|line| {
         let (_, group) = line.split_once(':')?;
         Some(match group.split_once(':')? {
@@ -37,9 +37,9 @@ fn least(groups: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     });
     let limits = files.flat_map(|(mount, path, file)| {
         let group = PathBuf::from(format!("{mount}{path}"));
-        let around = group.ancestors().take_while(|dir| dir.starts_with(mount));
+        let ancestors = group.ancestors().take_while(|dir| dir.starts_with(mount));
         // "max" means no limit, and is skipped because it does not parse.
-        around.filter_map(|dir| read(&dir.join(file))?.trim().parse().ok()).collect::<Vec<u64>>()
+        ancestors.filter_map(|dir| read(&dir.join(file))?.trim().parse().ok()).collect::<Vec<u64>>()
     });
     limits.min()
 }
@@ -49,19 +49,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_limit_of_all_groups_counts() {
+    fn lowest_limit_of_all_cgroups_applies() {
         let read = |file: &Path| {
-            let said = match file.to_str()? {
+            let content = match file.to_str()? {
                 "/sys/fs/cgroup/system.slice/store.service/memory.max" => "max\n",
                 "/sys/fs/cgroup/system.slice/memory.max" => "268435456\n",
                 "/sys/fs/cgroup/memory/a/memory.limit_in_bytes" => "9223372036854771712\n",
                 "/sys/fs/cgroup/memory/memory.limit_in_bytes" => "1000\n",
                 _ => return None,
             };
-            Some(said.to_owned())
+            Some(content.to_owned())
         };
-        assert_eq!(least("0::/system.slice/store.service\n", read), Some(256 << 20));
-        assert_eq!(least("4:memory:/a/b\n3:cpu:/\n0::/\n", read), Some(1000));
-        assert_eq!(least("0::/\n", read), None);
+        assert_eq!(lowest_cgroup_limit("0::/system.slice/store.service\n", read), Some(256 << 20));
+        assert_eq!(lowest_cgroup_limit("4:memory:/a/b\n3:cpu:/\n0::/\n", read), Some(1000));
+        assert_eq!(lowest_cgroup_limit("0::/\n", read), None);
     }
 }

@@ -19,7 +19,7 @@ pub fn make_new_files_private() {
 ///
 /// # Errors
 /// Fails if the directory's mode cannot be read or changed.
-pub fn shut(dir: &Path) -> io::Result<()> {
+pub fn restrict_if_world_accessible(dir: &Path) -> io::Result<()> {
     let mode = Mode::from_bits_truncate(fs::metadata(dir)?.permissions().mode());
     if !mode.intersects(Mode::S_IRWXO) {
         return Ok(());
@@ -37,11 +37,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_every_user_can_enter_is_shut() {
+    fn only_world_accessible_directories_are_restricted() {
         let dir = tempfile::tempdir().unwrap();
         for (before, after) in [(0o755, 0o700), (0o701, 0o700), (0o750, 0o750), (0o700, 0o700)] {
             fs::set_permissions(dir.path(), Permissions::from_mode(before)).unwrap();
-            shut(dir.path()).unwrap();
+            restrict_if_world_accessible(dir.path()).unwrap();
             assert_eq!(fs::metadata(dir.path()).unwrap().permissions().mode() & 0o777, after, "{before:o}");
         }
     }

@@ -18,15 +18,15 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::dial::{LinkError, PeerStream, tune};
+use super::dial::{LinkError, PeerStream, set_socket_options};
 use super::frames::{read_frame, send_frame};
 use super::handshakes::HandshakeSlot;
 use super::inbox::{Inbox, MAX_BYTES};
-use super::join::Introduction;
+use super::join::MemberListResponse;
 use super::receive::SnapshotReceiver;
 use super::spool::Spool;
 use super::table::{PeerConnections, PeerTable};
-use super::{DIAL_TIMEOUT, REDIAL, WRITE_BUFFER};
+use super::{DIAL_TIMEOUT, REDIAL_DELAY, WRITE_BUFFER};
 use crate::config::Url;
 use crate::logging::throttle::{Admitted, LogThrottle};
 use crate::net::host::canonical;
@@ -50,7 +50,7 @@ pub struct Acceptor {
     /// The members that have connected with a raft log. If one of them returns without a log, it has lost its
     /// data.
     seen: Mutex<BTreeSet<u64>>,
-    complaints: Mutex<LogThrottle<IpAddr>>,
+    log_throttle: Mutex<LogThrottle<IpAddr>>,
 }
 
 impl Acceptor {
@@ -64,7 +64,7 @@ impl Acceptor {
     ) -> Acceptor {
         Acceptor {
             seen: Mutex::default(),
-            complaints: Mutex::new(LogThrottle::new()),
+            log_throttle: Mutex::new(LogThrottle::new()),
             snapshots: SnapshotReceiver::new(spool),
             shared,
             members,
@@ -73,7 +73,7 @@ impl Acceptor {
     }
 
     /// Checks that the certificate belongs to the member that the hello names as its sender.
-    fn identify(&self, certificate: &CertificateDer<'_>, hello: &Hello) -> anyhow::Result<()> {
+    fn check_certificate(&self, certificate: &CertificateDer<'_>, hello: &Hello) -> anyhow::Result<()> {
         if hello.purpose == LinkPurpose::Join {
             return Ok(());
         }
@@ -86,7 +86,7 @@ impl Acceptor {
 
     /// Checks whether a hello is acceptable. The error contains the reply for the sender and the reason for
     /// the local log.
-    fn judge(&self, hello: &Hello) -> Result<(), (HelloReply, &'static str)> {
+    fn check_hello(&self, hello: &Hello) -> Result<(), (HelloReply, &'static str)> {
         if hello.purpose == LinkPurpose::Join {
             return Ok(());
         }
@@ -124,9 +124,9 @@ impl Acceptor {
 
     /// Logs a refused or lost connection, with rate limiting. The peer is identified by its hello, or else by
     /// its address.
-    fn complain(&self, from: SocketAddr, id: Option<u64>, error: &LinkError) {
+    fn log_connection_error(&self, from: SocketAddr, id: Option<u64>, error: &LinkError) {
         let why = error.to_string();
-        let Some(Admitted { held_back }) = self.complaints.lock().admit(now(), &from.ip(), &why) else {
+        let Some(Admitted { held_back }) = self.log_throttle.lock().admit(now(), &from.ip(), &why) else {
             return;
         };
         let known = self.members.handshakes.lock().members_at(from.ip()).to_vec();
@@ -140,9 +140,9 @@ impl Acceptor {
 
     /// Logs that a message was dropped because the raft thread is overloaded. Raft retransmits the messages
     /// that it needs.
-    fn tell_dropped(&self, from: SocketAddr, id: u64) {
+    fn log_dropped(&self, from: SocketAddr, id: u64) {
         let why = "this member does not keep up with what the others send";
-        let Some(Admitted { held_back }) = self.complaints.lock().admit(now(), &from.ip(), why) else {
+        let Some(Admitted { held_back }) = self.log_throttle.lock().admit(now(), &from.ip(), why) else {
             return;
         };
         tracing::warn!(%from, peer = format_args!("{id:x}"), error = why, held_back, "message from a peer dropped");
@@ -151,32 +151,32 @@ impl Acceptor {
 
 /// Accepts peer connections on one listener forever, with TLS if `tls` is set.
 pub async fn accept(listener: Listener, tls: Option<ServerTls>, acceptor: Arc<Acceptor>) {
-    let mut complaints = LogThrottle::new();
+    let mut log_throttle = LogThrottle::new();
     loop {
         let (tcp, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                if let Some(Admitted { held_back }) = complaints.admit(now(), &(), &error.to_string()) {
+                if let Some(Admitted { held_back }) = log_throttle.admit(now(), &(), &error.to_string()) {
                     tracing::warn!(%error, held_back, "cannot accept a peer");
                 }
-                tokio::time::sleep(REDIAL).await;
+                tokio::time::sleep(REDIAL_DELAY).await;
                 continue;
             }
         };
         let from = canonical(from);
-        let (waiting, leaving) = HandshakeSlot::enter(&acceptor.members.handshakes, from.ip());
-        if let Some(leaving) = leaving {
-            leaving.until_left().await;
+        let (handshake_slot, evicted) = HandshakeSlot::acquire(&acceptor.members.handshakes, from.ip());
+        if let Some(evicted) = evicted {
+            evicted.wait_for_release().await;
         }
         if let Socket::Tcp(tcp) = &tcp {
-            tune(tcp);
+            set_socket_options(tcp);
         }
         let (tls, acceptor) = (tls.clone(), Arc::clone(&acceptor));
         tokio::spawn(async move {
             let mut id = None;
-            match serve(tcp, from, tls, &acceptor, waiting, &mut id).await {
+            match serve(tcp, from, tls, &acceptor, handshake_slot, &mut id).await {
                 Ok(()) => tracing::debug!(%from, "peer closed its connection"),
-                Err(error) => acceptor.complain(from, id, &error),
+                Err(error) => acceptor.log_connection_error(from, id, &error),
             }
         });
     }
@@ -189,7 +189,7 @@ async fn serve(
     from: SocketAddr,
     tls: Option<ServerTls>,
     acceptor: &Acceptor,
-    waiting: HandshakeSlot,
+    handshake_slot: HandshakeSlot,
     id: &mut Option<u64>,
 ) -> Result<(), LinkError> {
     let certificate_version = || tls.as_ref().map_or(0, ServerTls::certificate_version);
@@ -197,15 +197,15 @@ async fn serve(
     let greeted = tokio::select! {
         // Prefer a completed hello over an eviction.
         biased;
-        greeted = timeout(DIAL_TIMEOUT, greet(tcp, from, tls.clone(), acceptor, id)) => greeted,
-        () = waiting.until_needed() => {
+        greeted = timeout(DIAL_TIMEOUT, accept_hello(tcp, from, tls.clone(), acceptor, id)) => greeted,
+        () = handshake_slot.wait_for_eviction() => {
             let why = "closed: too many connections have not said hello yet, and this is the oldest of them";
             return Err(LinkError::Refused(why));
         }
     };
-    drop(waiting);
+    drop(handshake_slot);
     // A new member that only asked for permission to start, or for the member list, already has its reply.
-    let Some(Greeted { stream, hello, peer, slot: _slot }) =
+    let Some(AcceptedConnection { stream, hello, peer, slot: _slot }) =
         greeted.map_err(|_| LinkError::Timeout(DIAL_TIMEOUT))??
     else {
         return Ok(());
@@ -259,7 +259,7 @@ async fn serve(
         }
         if !acceptor.inbox.put(message, body.len()).await {
             peer.stats.count_refused();
-            acceptor.tell_dropped(from, hello.from);
+            acceptor.log_dropped(from, hello.from);
         }
     }
 }
@@ -277,7 +277,7 @@ fn read_message(body: &[u8], from: u64, to: u64) -> Result<Message, LinkError> {
 }
 
 /// The connection of a member whose hello was accepted.
-struct Greeted {
+struct AcceptedConnection {
     stream: Box<dyn PeerStream>,
     hello: Hello,
     peer: Arc<PeerConnections>,
@@ -287,27 +287,27 @@ struct Greeted {
 
 /// Performs the TLS handshake if TLS is enabled, reads the hello, and replies to it. Returns `None` if the
 /// hello was accepted and the connection has no further purpose.
-async fn greet(
+async fn accept_hello(
     tcp: Socket,
     from: SocketAddr,
     tls: Option<ServerTls>,
     acceptor: &Acceptor,
     id: &mut Option<u64>,
-) -> Result<Option<Greeted>, LinkError> {
-    let (mut unfit, mut certificate, has_address) = (None, None, matches!(tcp, Socket::Tcp(_)));
+) -> Result<Option<AcceptedConnection>, LinkError> {
+    let (mut certificate_error, mut certificate, has_address) = (None, None, matches!(tcp, Socket::Tcp(_)));
     let mut stream: Box<dyn PeerStream> = match tls {
         None => Box::new(tcp),
         Some(side) => {
             let stream = handshake(Arc::clone(&side.config), tcp).await?;
             let (_, session) = stream.get_ref();
-            let shown = session.peer_certificates().filter(|_| !side.takes_any_host);
+            let shown = session.peer_certificates().filter(|_| !side.skip_san_verification);
             certificate = shown.and_then(|shown| shown.first().cloned());
             let address = from.ip().to_canonical();
-            unfit = certificate
+            certificate_error = certificate
                 .as_ref()
                 .filter(|_| has_address)
                 .and_then(|certificate| tls::is_valid_for(certificate, address).err())
-                .map(|unfit| LinkError::Io(unfit.to_string()));
+                .map(|certificate_error| LinkError::Io(certificate_error.to_string()));
             let guard = side.guard(session, None)?;
             Box::new(Guarded::new(stream, guard))
         }
@@ -315,39 +315,42 @@ async fn greet(
     let mut bytes = [0; HELLO_BYTES];
     let hello = match stream.read_exact(&mut bytes).await {
         Ok(_) => Hello::decode(&bytes),
-        Err(error) => return Err(unfit.unwrap_or_else(|| error.into())),
+        Err(error) => return Err(certificate_error.unwrap_or_else(|| error.into())),
     };
     *id = hello.as_ref().ok().map(|hello| hello.from).filter(|id| acceptor.members.get(*id).is_some());
     // TLS is up, so the reply can say what is wrong with the other side's certificate.
-    let refused = match (unfit, &hello) {
-        (Some(unfit), _) => Some((HelloReply::BadCertificateName, unfit)),
+    let refused = match (certificate_error, &hello) {
+        (Some(certificate_error), _) => Some((HelloReply::BadCertificateName, certificate_error)),
         (None, Err(error @ PeerError::Version(_))) => Some((HelloReply::OtherVersion, (*error).into())),
         (None, Err(error)) => return Err((*error).into()),
         (None, Ok(hello)) => {
-            let judged = acceptor.judge(hello).map_err(|(verdict, why)| (verdict, LinkError::Refused(why)));
-            let identified = judged.and_then(|()| match &certificate {
-                Some(certificate) => acceptor
-                    .identify(certificate, hello)
-                    .map_err(|unfit| (HelloReply::BadCertificateName, LinkError::Io(unfit.to_string()))),
+            let checked =
+                acceptor.check_hello(hello).map_err(|(verdict, why)| (verdict, LinkError::Refused(why)));
+            let identified = checked.and_then(|()| match &certificate {
+                Some(certificate) => {
+                    acceptor.check_certificate(certificate, hello).map_err(|certificate_error| {
+                        (HelloReply::BadCertificateName, LinkError::Io(certificate_error.to_string()))
+                    })
+                }
                 None => Ok(()),
             });
             identified.err()
         }
     };
     if let Some((verdict, error)) = refused {
-        answer(&mut stream, verdict).await?;
+        send_reply(&mut stream, verdict).await?;
         let _ = stream.shutdown().await;
         return Err(error);
     }
     let hello = hello?;
     if hello.purpose == LinkPurpose::MayStart {
-        answer(&mut stream, HelloReply::Welcome).await?;
+        send_reply(&mut stream, HelloReply::Welcome).await?;
         return Ok(None);
     }
     if hello.purpose == LinkPurpose::Join {
-        answer(&mut stream, HelloReply::Welcome).await?;
+        send_reply(&mut stream, HelloReply::Welcome).await?;
         let revoked = acceptor.shared.revoked.to_vec();
-        let members = Introduction::of(&acceptor.shared.machine.read().membership, revoked).encode();
+        let members = MemberListResponse::new(&acceptor.shared.machine.read().membership, revoked).encode();
         send_frame(&mut stream, PeerFrameKind::Members, &[&members]).await?;
         let _ = stream.shutdown().await;
         return Ok(None);
@@ -358,12 +361,12 @@ async fn greet(
     let peer = peer.ok_or(LinkError::Refused("it is not a member of this cluster"))?;
     let slot = Arc::clone(&peer.slots).acquire_owned();
     let slot = slot.await.map_err(|_| LinkError::Refused("this member is shutting down"))?;
-    answer(&mut stream, HelloReply::Welcome).await?;
-    Ok(Some(Greeted { stream, hello, peer, slot }))
+    send_reply(&mut stream, HelloReply::Welcome).await?;
+    Ok(Some(AcceptedConnection { stream, hello, peer, slot }))
 }
 
-async fn answer(stream: &mut Box<dyn PeerStream>, verdict: HelloReply) -> Result<(), LinkError> {
-    stream.write_all(&verdict.encode()).await?;
+async fn send_reply(stream: &mut Box<dyn PeerStream>, reply: HelloReply) -> Result<(), LinkError> {
+    stream.write_all(&reply.encode()).await?;
     stream.flush().await?;
     Ok(())
 }

@@ -10,12 +10,12 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
 use super::spool::SpoolError;
-use super::{DIAL_TIMEOUT, SILENCE};
+use super::{DIAL_TIMEOUT, IO_TIMEOUT};
 use crate::config::{Scheme, Url};
 use crate::net::socket::Socket;
 use crate::shared::stats::PeerStats;
 use crate::tls::{self, ClientTls};
-use crate::wire::peer::{Hello, HelloReply, LinkPurpose, PeerError, VERDICT_BYTES};
+use crate::wire::peer::{Hello, HelloReply, LinkPurpose, PeerError, REPLY_BYTES};
 use crate::wire::transfer::{SnapshotRefusal, TransferError};
 
 /// A connection to a peer, inside TLS or not.
@@ -71,7 +71,7 @@ pub(super) enum LinkError {
     #[error("no progress with the snapshot for {0:?}")]
     Stalled(Duration),
     #[error("it closed the connection")]
-    End,
+    Closed,
     #[error("{0}")]
     Refused(&'static str),
     #[error("{}", HelloReply::AlreadyBootstrapped.advice())]
@@ -116,7 +116,7 @@ async fn dial_one(
     url.check_reachable().map_err(|error| LinkError::Io(error.to_string()))?;
     let tcp = match url.socket() {
         Some(path) => Socket::Unix(UnixStream::connect(path).await?),
-        None => Socket::Tcp(TcpStream::connect((url.host(), url.port())).await.inspect(tune)?),
+        None => Socket::Tcp(TcpStream::connect((url.host(), url.port())).await.inspect(set_socket_options)?),
     };
     let mut stream: Box<dyn PeerStream> = match (url.scheme(), &dialler.tls) {
         (Scheme::Http, _) => Box::new(tcp),
@@ -130,22 +130,22 @@ async fn dial_one(
         }
     };
     let hello = Hello { cluster: dialler.cluster, from: dialler.me, to, purpose };
-    let said = async {
+    let send_hello = async {
         stream.write_all(&hello.encode()).await?;
         stream.flush().await
     };
-    let said = said.await;
+    let sent = send_hello.await;
     // Read even if the write failed. In TLS 1.3 the server checks the client's certificate only after the
     // client has finished the handshake, so the alert that explains a rejection arrives in place of the
     // reply.
-    let mut verdict = [0; VERDICT_BYTES];
-    if let Err(heard) = stream.read_exact(&mut verdict).await {
-        return Err(match (said, tls::is_tls_error(&heard)) {
-            (Err(said), false) => said.into(),
-            (_, false) if heard.kind() == io::ErrorKind::UnexpectedEof => {
+    let mut verdict = [0; REPLY_BYTES];
+    if let Err(read_error) = stream.read_exact(&mut verdict).await {
+        return Err(match (sent, tls::is_tls_error(&read_error)) {
+            (Err(write_error), false) => write_error.into(),
+            (_, false) if read_error.kind() == io::ErrorKind::UnexpectedEof => {
                 LinkError::Refused("it closed the connection; its log says why")
             }
-            _ => heard.into(),
+            _ => read_error.into(),
         });
     }
     match HelloReply::decode(&verdict)? {
@@ -157,11 +157,11 @@ async fn dial_one(
 }
 
 /// Sets `TCP_NODELAY`, and a timeout for a peer that acknowledges nothing, as after a cut cable.
-pub(super) fn tune(tcp: &TcpStream) {
+pub(super) fn set_socket_options(tcp: &TcpStream) {
     let _ = tcp.set_nodelay(true);
     let _ = nix::sys::socket::setsockopt(
         tcp,
         nix::sys::socket::sockopt::TcpUserTimeout,
-        &u32::try_from(SILENCE.as_millis()).unwrap_or(u32::MAX),
+        &u32::try_from(IO_TIMEOUT.as_millis()).unwrap_or(u32::MAX),
     );
 }

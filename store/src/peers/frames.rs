@@ -7,8 +7,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::dial::LinkError;
-use super::{SILENCE, WRITE_BUFFER};
-use crate::wire::peer::{self, FRAME_HEAD_BYTES, PeerFrameKind};
+use super::{IO_TIMEOUT, WRITE_BUFFER};
+use crate::wire::peer::{self, FRAME_HEADER_BYTES, PeerFrameKind};
 
 /// Reads the next frame; `None` if the other side has closed the connection before it.
 ///
@@ -17,17 +17,17 @@ use crate::wire::peer::{self, FRAME_HEAD_BYTES, PeerFrameKind};
 pub(super) async fn read_frame(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<Option<(PeerFrameKind, Vec<u8>)>, LinkError> {
-    let mut head = [0; FRAME_HEAD_BYTES];
-    match within(SILENCE, stream.read_exact(&mut head)).await {
-        Err(LinkError::End) => return Ok(None),
+    let mut head = [0; FRAME_HEADER_BYTES];
+    match with_timeout(IO_TIMEOUT, stream.read_exact(&mut head)).await {
+        Err(LinkError::Closed) => return Ok(None),
         read => read?,
     };
-    let (kind, length) = peer::parse_frame_head(head)?;
+    let (kind, length) = peer::parse_frame_header(head)?;
     // The buffer grows as data arrives, so a header alone cannot cause a large allocation.
     let mut body = Vec::with_capacity(length.min(WRITE_BUFFER));
     let mut rest = stream.take(u64::try_from(length).unwrap_or(u64::MAX));
     while body.len() < length {
-        if within(SILENCE, rest.read_buf(&mut body)).await? == 0 {
+        if with_timeout(IO_TIMEOUT, rest.read_buf(&mut body)).await? == 0 {
             return Err(LinkError::Io("the connection ended within a frame".to_owned()));
         }
     }
@@ -44,10 +44,10 @@ async fn write_frame(
     parts: &[&[u8]],
 ) -> Result<(), LinkError> {
     let length = parts.iter().map(|part| part.len()).sum();
-    within(SILENCE, stream.write_all(&peer::frame_head(kind, length)?)).await?;
+    with_timeout(IO_TIMEOUT, stream.write_all(&peer::frame_header(kind, length)?)).await?;
     // The timeout applies to each piece, so a large frame may take longer as long as it makes progress.
     for piece in parts.iter().flat_map(|part| part.chunks(WRITE_BUFFER)) {
-        within(SILENCE, stream.write_all(piece)).await?;
+        with_timeout(IO_TIMEOUT, stream.write_all(piece)).await?;
     }
     Ok(())
 }
@@ -70,13 +70,13 @@ pub(super) async fn send_frame(
 /// # Errors
 /// [`LinkError`].
 async fn flush(stream: &mut (impl AsyncWrite + Unpin)) -> Result<(), LinkError> {
-    within(SILENCE, stream.flush()).await
+    with_timeout(IO_TIMEOUT, stream.flush()).await
 }
 
-async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> Result<T, LinkError> {
+async fn with_timeout<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> Result<T, LinkError> {
     match timeout(limit, work).await {
         Err(_) => Err(LinkError::Timeout(limit)),
-        Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Err(LinkError::End),
+        Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Err(LinkError::Closed),
         Ok(done) => Ok(done?),
     }
 }

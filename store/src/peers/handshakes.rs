@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use crate::net::host::host;
 
 /// The maximum total number of pending connections from addresses that belong to no member.
-const MAX_STRANGERS: usize = 64;
+const MAX_UNKNOWN: usize = 64;
 /// The maximum number of pending connections from one unknown address. An IPv6 /64 counts as one address,
 /// because one host can use all of it.
 const MAX_PER_ADDRESS: usize = 8;
@@ -35,16 +35,16 @@ enum Origin {
     /// The address of one or more members.
     Members(IpAddr),
     /// Any other address; for IPv6, its /64 prefix.
-    Strangers(IpAddr),
+    Unknown(IpAddr),
 }
 
 /// The signals with which a connection is evicted.
 #[derive(Debug, Default)]
 struct SlotSignals {
     /// Notified when a new connection needs the slot.
-    needed: Notify,
+    evicted: Notify,
     /// Notified when the slot's connection has closed or has sent its hello.
-    left: Notify,
+    released: Notify,
 }
 
 /// The pending connections, which have not sent their hello yet, and the addresses of the members.
@@ -53,14 +53,14 @@ pub(super) struct Handshakes {
     members: BTreeMap<IpAddr, Vec<u64>>,
     /// The pending connections by origin, oldest first.
     waiting: BTreeMap<Origin, VecDeque<(u64, Arc<SlotSignals>)>>,
-    strangers: usize,
-    next: u64,
+    unknown_count: usize,
+    next_id: u64,
 }
 
 impl Handshakes {
     /// Creates an empty list. `members` has the members' ids by address.
     pub(super) fn new(members: BTreeMap<IpAddr, Vec<u64>>) -> Handshakes {
-        Handshakes { members, waiting: BTreeMap::new(), strangers: 0, next: 0 }
+        Handshakes { members, waiting: BTreeMap::new(), unknown_count: 0, next_id: 0 }
     }
 
     /// Replaces the addresses of the members.
@@ -77,54 +77,54 @@ impl Handshakes {
     fn origin(&self, from: IpAddr) -> (Origin, usize) {
         let from = from.to_canonical();
         match self.members_at(from).len() {
-            0 => (Origin::Strangers(host(from)), MAX_PER_ADDRESS),
+            0 => (Origin::Unknown(host(from)), MAX_PER_ADDRESS),
             members => (Origin::Members(from), members * MAX_PER_MEMBER),
         }
     }
 
     /// Takes a slot. If all were taken, also returns the connection that is evicted.
-    fn enter(&mut self, from: IpAddr) -> (Origin, u64, Arc<SlotSignals>, Option<Arc<SlotSignals>>) {
+    fn acquire(&mut self, from: IpAddr) -> (Origin, u64, Arc<SlotSignals>, Option<Arc<SlotSignals>>) {
         let (origin, limit) = self.origin(from);
         let here = self.waiting.get(&origin).map_or(0, VecDeque::len);
-        let is_stranger = matches!(origin, Origin::Strangers(_));
+        let is_unknown = matches!(origin, Origin::Unknown(_));
         let crowded = if here >= limit {
             Some(origin)
-        } else if is_stranger && self.strangers >= MAX_STRANGERS {
+        } else if is_unknown && self.unknown_count >= MAX_UNKNOWN {
             self.most_crowded()
         } else {
             None
         };
-        let gone = crowded.and_then(|crowded| self.take_out(crowded, 0));
-        let (id, slot) = (self.next, Arc::default());
-        self.next += 1;
-        self.strangers += usize::from(is_stranger);
+        let evicted = crowded.and_then(|crowded| self.remove(crowded, 0));
+        let (id, slot) = (self.next_id, Arc::default());
+        self.next_id += 1;
+        self.unknown_count += usize::from(is_unknown);
         self.waiting.entry(origin).or_default().push_back((id, Arc::clone(&slot)));
-        (origin, id, slot, gone)
+        (origin, id, slot, evicted)
     }
 
     /// Returns the unknown address with the most connections. A tie goes to the address with the oldest
     /// connection.
     fn most_crowded(&self) -> Option<Origin> {
-        let strangers = self.waiting.iter().filter(|(origin, _)| matches!(origin, Origin::Strangers(_)));
-        let most = strangers.max_by_key(|(_, here)| (here.len(), here.front().map(|(id, _)| Reverse(*id))));
+        let unknown = self.waiting.iter().filter(|(origin, _)| matches!(origin, Origin::Unknown(_)));
+        let most = unknown.max_by_key(|(_, here)| (here.len(), here.front().map(|(id, _)| Reverse(*id))));
         most.map(|(origin, _)| *origin)
     }
 
     /// Releases a slot, unless its connection was evicted.
-    fn leave(&mut self, origin: Origin, id: u64) {
+    fn release(&mut self, origin: Origin, id: u64) {
         let at = self.waiting.get(&origin).and_then(|here| here.iter().position(|(other, _)| *other == id));
         if let Some(at) = at {
-            self.take_out(origin, at);
+            self.remove(origin, at);
         }
     }
 
-    fn take_out(&mut self, origin: Origin, at: usize) -> Option<Arc<SlotSignals>> {
+    fn remove(&mut self, origin: Origin, at: usize) -> Option<Arc<SlotSignals>> {
         let here = self.waiting.get_mut(&origin)?;
         let (_, slot) = here.remove(at)?;
         if here.is_empty() {
             self.waiting.remove(&origin);
         }
-        self.strangers -= usize::from(matches!(origin, Origin::Strangers(_)));
+        self.unknown_count -= usize::from(matches!(origin, Origin::Unknown(_)));
         Some(slot)
     }
 }
@@ -143,35 +143,35 @@ pub(super) struct Evicted(Arc<SlotSignals>);
 impl HandshakeSlot {
     /// Takes a slot. If all are taken, an old connection is told to close. The caller should wait for that, so that there are never
     /// more connections than slots.
-    pub(super) fn enter(
+    pub(super) fn acquire(
         handshakes: &Arc<Mutex<Handshakes>>,
         from: IpAddr,
     ) -> (HandshakeSlot, Option<Evicted>) {
-        let (origin, id, slot, gone) = handshakes.lock().enter(from);
+        let (origin, id, slot, gone) = handshakes.lock().acquire(from);
         let leaving = gone.map(|gone| {
-            gone.needed.notify_one();
+            gone.evicted.notify_one();
             Evicted(gone)
         });
         (HandshakeSlot { handshakes: Arc::clone(handshakes), origin, id, slot }, leaving)
     }
 
     /// Returns when another connection needs the slot.
-    pub(super) async fn until_needed(&self) {
-        self.slot.needed.notified().await;
+    pub(super) async fn wait_for_eviction(&self) {
+        self.slot.evicted.notified().await;
     }
 }
 
 impl Evicted {
     /// Returns when the connection has closed.
-    pub(super) async fn until_left(self) {
-        self.0.left.notified().await;
+    pub(super) async fn wait_for_release(self) {
+        self.0.released.notified().await;
     }
 }
 
 impl Drop for HandshakeSlot {
     fn drop(&mut self) {
-        self.handshakes.lock().leave(self.origin, self.id);
-        self.slot.left.notify_one();
+        self.handshakes.lock().release(self.origin, self.id);
+        self.slot.released.notify_one();
     }
 }
 
@@ -192,92 +192,92 @@ mod tests {
     }
 
     /// Returns whether the slot was evicted. The call consumes the notification.
-    fn must_go(waiting: &HandshakeSlot) -> bool {
-        let needed = std::pin::pin!(waiting.until_needed());
+    fn is_evicted(waiting: &HandshakeSlot) -> bool {
+        let needed = std::pin::pin!(waiting.wait_for_eviction());
         needed.poll(&mut Context::from_waker(Waker::noop())).is_ready()
     }
 
     /// Returns how many slots were not evicted, and asserts that they are the newest ones.
-    fn stay(all: &[HandshakeSlot]) -> usize {
-        let gone: Vec<bool> = all.iter().map(must_go).collect();
+    fn count_kept(all: &[HandshakeSlot]) -> usize {
+        let gone: Vec<bool> = all.iter().map(is_evicted).collect();
         let stay = gone.iter().filter(|gone| !**gone).count();
         assert!(gone[all.len() - stay..].iter().all(|gone| !gone), "the oldest are evicted: {gone:?}");
         stay
     }
 
     #[test]
-    fn strangers_cannot_take_the_members_places() {
+    fn unknown_peers_cannot_evict_a_member() {
         let handshakes = handshakes();
         let mut kept = Vec::new();
         for last in 100..=200 {
             kept.extend(
-                std::iter::repeat_with(|| HandshakeSlot::enter(&handshakes, address(last)).0).take(9),
+                std::iter::repeat_with(|| HandshakeSlot::acquire(&handshakes, address(last)).0).take(9),
             );
         }
-        assert_eq!(handshakes.lock().strangers, MAX_STRANGERS);
-        let (member, gone) = HandshakeSlot::enter(&handshakes, address(66));
-        assert!(gone.is_none() && !must_go(&member), "a member has a slot of its own");
+        assert_eq!(handshakes.lock().unknown_count, MAX_UNKNOWN);
+        let (member, gone) = HandshakeSlot::acquire(&handshakes, address(66));
+        assert!(gone.is_none() && !is_evicted(&member), "a member has a slot of its own");
         for last in 100..=200 {
-            kept.push(HandshakeSlot::enter(&handshakes, address(last)).0);
+            kept.push(HandshakeSlot::acquire(&handshakes, address(last)).0);
         }
-        assert!(!must_go(&member), "the member keeps its slot");
+        assert!(!is_evicted(&member), "the member keeps its slot");
     }
 
     /// The new connection stands for a member whose address is unknown, because it has a host name or is
     /// behind NAT.
     #[test]
-    fn a_newcomer_finds_a_place_and_those_with_many_make_room() {
+    fn new_connection_evicts_from_the_address_with_the_most_connections() {
         let handshakes = handshakes();
         let mut silent = Vec::new();
         for last in 1..=8 {
             silent.extend(
-                std::iter::repeat_with(|| HandshakeSlot::enter(&handshakes, address(last)).0).take(8),
+                std::iter::repeat_with(|| HandshakeSlot::acquire(&handshakes, address(last)).0).take(8),
             );
         }
-        assert_eq!(stay(&silent), MAX_STRANGERS);
-        let (member, gone) = HandshakeSlot::enter(&handshakes, address(99));
-        assert!(gone.is_some() && must_go(&silent[0]), "the oldest connection of the busiest address");
+        assert_eq!(count_kept(&silent), MAX_UNKNOWN);
+        let (member, gone) = HandshakeSlot::acquire(&handshakes, address(99));
+        assert!(gone.is_some() && is_evicted(&silent[0]), "the oldest connection of the busiest address");
         // The idle clients keep reconnecting while the member is still in its handshake.
         for n in 0..250 {
-            silent.push(HandshakeSlot::enter(&handshakes, address(n % 8 + 1)).0);
+            silent.push(HandshakeSlot::acquire(&handshakes, address(n % 8 + 1)).0);
         }
-        assert!(!must_go(&member), "the idle clients evict each other");
-        assert_eq!(handshakes.lock().strangers, MAX_STRANGERS);
+        assert!(!is_evicted(&member), "the idle clients evict each other");
+        assert_eq!(handshakes.lock().unknown_count, MAX_UNKNOWN);
     }
 
     #[test]
-    fn with_one_from_each_address_the_oldest_goes() {
+    fn oldest_connection_is_evicted_when_each_address_has_one() {
         let handshakes = handshakes();
         let all: Vec<HandshakeSlot> =
-            (0..80).map(|last| HandshakeSlot::enter(&handshakes, address(last)).0).collect();
+            (0..80).map(|last| HandshakeSlot::acquire(&handshakes, address(last)).0).collect();
         // One of the connections comes from the member's address.
-        assert_eq!(stay(&all[16..]), 64);
-        assert!(!must_go(&all[66]) && handshakes.lock().strangers == MAX_STRANGERS);
+        assert_eq!(count_kept(&all[16..]), 64);
+        assert!(!is_evicted(&all[66]) && handshakes.lock().unknown_count == MAX_UNKNOWN);
     }
 
     #[test]
-    fn one_address_has_few_places_and_gets_them_back() {
+    fn slots_are_limited_per_address_and_released_on_drop() {
         let handshakes = handshakes();
         let mut all: Vec<HandshakeSlot> =
-            (0..9).map(|_| HandshakeSlot::enter(&handshakes, address(9)).0).collect();
-        assert_eq!(stay(&all), MAX_PER_ADDRESS);
+            (0..9).map(|_| HandshakeSlot::acquire(&handshakes, address(9)).0).collect();
+        assert_eq!(count_kept(&all), MAX_PER_ADDRESS);
         assert!(
-            HandshakeSlot::enter(&handshakes, address(10)).1.is_none(),
+            HandshakeSlot::acquire(&handshakes, address(10)).1.is_none(),
             "another address is not affected"
         );
         all.pop();
-        assert!(HandshakeSlot::enter(&handshakes, address(9)).1.is_none());
+        assert!(HandshakeSlot::acquire(&handshakes, address(9)).1.is_none());
         drop(all);
         let handshakes = handshakes.lock();
-        assert!(handshakes.waiting.is_empty() && handshakes.strangers == 0, "{handshakes:?}");
+        assert!(handshakes.waiting.is_empty() && handshakes.unknown_count == 0, "{handshakes:?}");
     }
 
     #[test]
-    fn the_newcomer_waits_until_the_other_has_left() {
+    fn new_connection_waits_until_the_evicted_one_has_closed() {
         let handshakes = handshakes();
         let mut all: Vec<HandshakeSlot> =
-            (0..8).map(|_| HandshakeSlot::enter(&handshakes, address(9)).0).collect();
-        let left = HandshakeSlot::enter(&handshakes, address(9)).1.unwrap().until_left();
+            (0..8).map(|_| HandshakeSlot::acquire(&handshakes, address(9)).0).collect();
+        let left = HandshakeSlot::acquire(&handshakes, address(9)).1.unwrap().wait_for_release();
         let mut left = std::pin::pin!(left);
         let mut poll = || left.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         assert_eq!(poll(), Poll::Pending);
@@ -286,26 +286,26 @@ mod tests {
     }
 
     #[test]
-    fn a_mapped_address_is_the_same_address() {
+    fn ipv4_mapped_address_counts_as_its_ipv4_address() {
         let handshakes = handshakes();
         let mapped: IpAddr = "::ffff:192.168.31.66".parse().unwrap();
         assert_eq!(handshakes.lock().members_at(mapped), [3]);
         let all: Vec<HandshakeSlot> =
-            (0..MAX_PER_MEMBER).map(|_| HandshakeSlot::enter(&handshakes, mapped).0).collect();
-        let more = HandshakeSlot::enter(&handshakes, address(66));
-        assert!(more.1.is_some() && must_go(&all[0]));
+            (0..MAX_PER_MEMBER).map(|_| HandshakeSlot::acquire(&handshakes, mapped).0).collect();
+        let more = HandshakeSlot::acquire(&handshakes, address(66));
+        assert!(more.1.is_some() && is_evicted(&all[0]));
     }
 
     #[test]
-    fn half_of_an_ipv6_address_says_whose_it_is() {
+    fn unknown_ipv6_addresses_are_grouped_by_their_64_bit_prefix() {
         let at = |ip: &str| ip.parse::<IpAddr>().unwrap();
         let handshakes = Arc::new(Mutex::new(Handshakes::new([(at("2001:db8::66"), vec![3])].into())));
-        let host = |n: usize| HandshakeSlot::enter(&handshakes, at(&format!("2001:db8::1:{n:x}")));
+        let host = |n: usize| HandshakeSlot::acquire(&handshakes, at(&format!("2001:db8::1:{n:x}")));
         let all: Vec<HandshakeSlot> = (0..MAX_PER_ADDRESS).map(|n| host(n).0).collect();
-        assert!(host(99).1.is_some() && must_go(&all[0]));
-        assert!(HandshakeSlot::enter(&handshakes, at("2001:db8:0:1::1")).1.is_none(), "another network");
+        assert!(host(99).1.is_some() && is_evicted(&all[0]));
+        assert!(HandshakeSlot::acquire(&handshakes, at("2001:db8:0:1::1")).1.is_none(), "another network");
         assert!(
-            HandshakeSlot::enter(&handshakes, at("2001:db8::66")).1.is_none(),
+            HandshakeSlot::acquire(&handshakes, at("2001:db8::66")).1.is_none(),
             "a member in the same /64 has its own slots"
         );
     }

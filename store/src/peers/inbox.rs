@@ -20,30 +20,30 @@ use raft::eraftpb::{Entry, Message};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use crate::shared::inputs::{Delivery, Input};
+use crate::shared::inputs::{Input, PeerMessage};
 
 /// The memory budget for all large messages that the raft thread has queued or is processing.
 pub(super) const MAX_BYTES: usize = 256 << 20;
 /// The size up to which a message reserves no memory: a queue full of such messages takes 256 MiB.
 const SMALL_BYTES: usize = 16 << 10;
 /// How long a message waits for memory.
-const PATIENCE: Duration = Duration::from_millis(250);
+const TIMEOUT: Duration = Duration::from_millis(250);
 /// The unit in which memory is counted.
 const UNIT: usize = 4 << 10;
 
 /// The memory-limited channel that carries the peers' messages to the raft thread.
 pub(super) struct Inbox {
     inputs: SyncSender<Input>,
-    room: Arc<Semaphore>,
+    budget: Arc<Semaphore>,
     units: usize,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Inbox {
     /// Creates an inbox in which large messages may take `bytes` together.
     pub(super) fn new(inputs: SyncSender<Input>, bytes: usize) -> Inbox {
         let units = bytes / UNIT;
-        Inbox { inputs, room: Arc::new(Semaphore::new(units)), units, patience: PATIENCE }
+        Inbox { inputs, budget: Arc::new(Semaphore::new(units)), units, timeout: TIMEOUT }
     }
 
     /// The raft thread's queue, for other inputs.
@@ -55,8 +55,8 @@ impl Inbox {
     pub(super) async fn put(&self, message: Message, bytes: usize) -> bool {
         // An empty entry takes two bytes in a frame, but much more in memory.
         let bytes = bytes + message.entries.len() * size_of::<Entry>();
-        let Ok(room) = self.room(bytes).await else { return false };
-        match self.inputs.try_send(Input::Peer(Box::new(Delivery { message, room }))) {
+        let Ok(permit) = self.reserve(bytes).await else { return false };
+        match self.inputs.try_send(Input::Peer(Box::new(PeerMessage { message, permit }))) {
             Err(TrySendError::Full(_)) => {
                 tokio::task::yield_now().await;
                 false
@@ -66,20 +66,20 @@ impl Inbox {
         }
     }
 
-    async fn room(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, NoRoom> {
+    async fn reserve(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, BudgetExhausted> {
         if bytes <= SMALL_BYTES {
             return Ok(None);
         }
         // A message that is larger than the limit is admitted alone.
         let units = u32::try_from(bytes.div_ceil(UNIT).min(self.units)).unwrap_or(u32::MAX);
-        let share = timeout(self.patience, Arc::clone(&self.room).acquire_many_owned(units)).await;
+        let permit = timeout(self.timeout, Arc::clone(&self.budget).acquire_many_owned(units)).await;
         // The semaphore is never closed.
-        share.map_err(|_| NoRoom)?.map(Some).map_err(|_| NoRoom)
+        permit.map_err(|_| BudgetExhausted)?.map(Some).map_err(|_| BudgetExhausted)
     }
 }
 
 /// No memory became available in time, so the message must be dropped.
-struct NoRoom;
+struct BudgetExhausted;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
@@ -88,20 +88,20 @@ mod tests {
 
     use super::*;
 
-    const EVER: Duration = Duration::from_secs(3600);
-    const MOMENT: Duration = Duration::from_millis(10);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
+    const SHORT_TIMEOUT: Duration = Duration::from_millis(10);
 
     /// Creates an inbox with a budget for two messages of 64 KiB.
-    fn inbox(queue: usize, patience: Duration) -> (Inbox, Receiver<Input>) {
+    fn inbox(queue: usize, timeout: Duration) -> (Inbox, Receiver<Input>) {
         let (inputs, received) = sync_channel(queue);
-        (Inbox { patience, ..Inbox::new(inputs, 128 << 10) }, received)
+        (Inbox { timeout, ..Inbox::new(inputs, 128 << 10) }, received)
     }
 
     fn message(term: u64) -> Message {
         Message { term, ..Message::default() }
     }
 
-    fn next(received: &Receiver<Input>) -> Delivery {
+    fn next(received: &Receiver<Input>) -> PeerMessage {
         match received.try_recv().unwrap() {
             Input::Peer(delivery) => *delivery,
             _ => panic!("another input"),
@@ -109,8 +109,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn large_messages_wait_for_room_and_small_ones_do_not() {
-        let (inbox, received) = inbox(16, EVER);
+    async fn large_messages_wait_for_memory_and_small_ones_do_not() {
+        let (inbox, received) = inbox(16, LONG_TIMEOUT);
         assert!(inbox.put(message(1), 64 << 10).await && inbox.put(message(2), 64 << 10).await);
         let third = inbox.put(message(3), 64 << 10);
         tokio::pin!(third);
@@ -133,8 +133,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_thread_that_stands_still_makes_nobody_wait_for_long() {
-        let (inbox, received) = inbox(16, MOMENT);
+    async fn large_message_is_dropped_after_a_timeout_if_the_raft_thread_is_stuck() {
+        let (inbox, received) = inbox(16, SHORT_TIMEOUT);
         assert!(inbox.put(message(1), 1 << 30).await, "a message larger than the budget is admitted alone");
         assert!(!inbox.put(message(2), 64 << 10).await);
         assert!(inbox.put(message(3), SMALL_BYTES).await, "the next small message is delivered");
@@ -143,19 +143,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_finds_no_place_in_the_queue_gives_its_room_back() {
-        let (inbox, received) = inbox(1, EVER);
+    async fn message_dropped_at_a_full_queue_releases_its_memory() {
+        let (inbox, received) = inbox(1, LONG_TIMEOUT);
         assert!(inbox.put(message(1), 64 << 10).await);
         for _ in 0..10 {
             assert!(!inbox.put(message(2), 64 << 10).await);
         }
         drop(received);
-        assert_eq!(inbox.room.available_permits(), inbox.units);
+        assert_eq!(inbox.budget.available_permits(), inbox.units);
     }
 
     #[tokio::test]
-    async fn many_empty_entries_are_large() {
-        let (inbox, _received) = inbox(16, MOMENT);
+    async fn empty_entries_count_with_their_size_in_memory() {
+        let (inbox, _received) = inbox(16, SHORT_TIMEOUT);
         let mut many = message(1);
         many.set_entries(vec![Entry::default(); 2000].into());
         assert!(inbox.put(many.clone(), 4000).await);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use pki::identity::Revocation;
 use serde::{Deserialize, Serialize};
 
-use super::REDIAL;
+use super::REDIAL_DELAY;
 use super::dial::{Dialler, LinkError, dial};
 use super::frames::read_frame;
 use crate::config::{Config, Url};
@@ -17,11 +17,11 @@ use crate::state_machine::membership::{Member, Membership};
 use crate::wire::peer::{LinkPurpose, PeerFrameKind};
 
 /// How long to retry while the member lists do not include this member, because those lists may lag behind.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The list of members, as it is sent to a new member or a proxy.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Introduction {
+pub(crate) struct MemberListResponse {
     cluster: u64,
     pub(crate) members: Vec<Member>,
     /// The revoked certificates, which a proxy needs. Members of earlier releases neither send nor read this
@@ -30,9 +30,9 @@ pub(crate) struct Introduction {
     pub(crate) revoked: Vec<Revocation>,
 }
 
-impl Introduction {
-    pub(super) fn of(membership: &Membership, revoked: Vec<Revocation>) -> Introduction {
-        Introduction {
+impl MemberListResponse {
+    pub(super) fn new(membership: &Membership, revoked: Vec<Revocation>) -> MemberListResponse {
+        MemberListResponse {
             cluster: membership.cluster_id,
             members: membership.members().cloned().collect(),
             revoked,
@@ -74,7 +74,7 @@ pub enum JoinError {
          directory is empty. It must not come back under its old id: it has forgotten what it voted for and acknowledged. If \
          its latest data directory still exists, start with that; otherwise run `cli member replace {id:x} --peer-url {urls}`"
     )]
-    HasRun {
+    AlreadyBootstrapped {
         id: u64,
         /// This member's peer URLs.
         urls: String,
@@ -83,7 +83,7 @@ pub enum JoinError {
     #[error(
         "--initial-cluster-state=existing: --initial-cluster must name a running member of the cluster as well"
     )]
-    Alone,
+    NoOtherMember,
 }
 
 /// Requests the member list from the members in `--initial-cluster`, until a list includes this member.
@@ -100,23 +100,25 @@ pub async fn join(config: &Config, dialler: &Dialler) -> Result<JoinedCluster, J
         .cloned()
         .collect();
     if others.is_empty() {
-        return Err(JoinError::Alone);
+        return Err(JoinError::NoOtherMember);
     }
-    let mut complaints = LogThrottle::new();
+    let mut log_throttle = LogThrottle::new();
     let mut unknown_since = None;
     loop {
         for url in &others {
-            match ask(url, dialler).await {
-                Ok(told) => match find(&told, config.own_peer_urls()).await {
+            match request_members(url, dialler).await {
+                Ok(response) => match find_member(&response, config.own_peer_urls()).await {
                     Some(member) if member.name.is_empty() => {
                         return Ok(JoinedCluster {
-                            cluster: told.cluster,
+                            cluster: response.cluster,
                             me: member.id,
-                            members: told.members,
+                            members: response.members,
                         });
                     }
-                    Some(member) => return Err(JoinError::HasRun { id: member.id, urls: mine.join(",") }),
-                    None if now() - *unknown_since.get_or_insert_with(now) > PATIENCE => {
+                    Some(member) => {
+                        return Err(JoinError::AlreadyBootstrapped { id: member.id, urls: mine.join(",") });
+                    }
+                    None if now() - *unknown_since.get_or_insert_with(now) > TIMEOUT => {
                         let (name, urls) = (config.name.clone(), mine.join(","));
                         return Err(JoinError::NotAdded { name, urls, by: url.clone() });
                     }
@@ -124,14 +126,14 @@ pub async fn join(config: &Config, dialler: &Dialler) -> Result<JoinedCluster, J
                 },
                 Err(error) => {
                     if let Some(Admitted { held_back }) =
-                        complaints.admit(now(), &url.text(), &error.to_string())
+                        log_throttle.admit(now(), &url.text(), &error.to_string())
                     {
                         tracing::warn!(%url, %error, held_back, "cannot ask this member about the cluster");
                     }
                 }
             }
         }
-        tokio::time::sleep(REDIAL).await;
+        tokio::time::sleep(REDIAL_DELAY).await;
     }
 }
 
@@ -139,13 +141,13 @@ pub async fn join(config: &Config, dialler: &Dialler) -> Result<JoinedCluster, J
 pub(crate) async fn members(
     urls: &[Url],
     dialler: &Dialler,
-    complaints: &mut LogThrottle<String>,
-) -> Option<Introduction> {
+    log_throttle: &mut LogThrottle<String>,
+) -> Option<MemberListResponse> {
     for url in urls {
-        match ask(url, dialler).await {
-            Ok(told) => return Some(told),
+        match request_members(url, dialler).await {
+            Ok(response) => return Some(response),
             Err(error) => {
-                if complaints.admit(now(), &url.text().to_owned(), &error.to_string()).is_some() {
+                if log_throttle.admit(now(), &url.text().to_owned(), &error.to_string()).is_some() {
                     tracing::warn!(%url, %error, "this member does not send the list of members; trying again");
                 }
             }
@@ -154,7 +156,7 @@ pub(crate) async fn members(
     None
 }
 
-async fn ask(url: &Url, dialler: &Dialler) -> Result<Introduction, LinkError> {
+async fn request_members(url: &Url, dialler: &Dialler) -> Result<MemberListResponse, LinkError> {
     let dialled = dial(0, std::slice::from_ref(url), dialler, LinkPurpose::Join).await;
     let (mut stream, _) = dialled.map_err(|(_, error)| error)?;
     match read_frame(&mut stream).await? {
@@ -167,16 +169,16 @@ async fn ask(url: &Url, dialler: &Dialler) -> Result<Introduction, LinkError> {
 
 /// Returns the member with exactly the peer URLs `urls`, which must be sorted, or else the member whose URLs
 /// resolve to the same addresses.
-async fn find<'a>(told: &'a Introduction, urls: &[Url]) -> Option<&'a Member> {
+async fn find_member<'a>(response: &'a MemberListResponse, urls: &[Url]) -> Option<&'a Member> {
     let urls_of = |member: &Member| {
         let mut theirs: Vec<Url> = member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
         theirs.sort_by(|a, b| a.text().cmp(b.text()));
         theirs
     };
-    if let Some(member) = told.members.iter().find(|member| urls_of(member) == urls) {
+    if let Some(member) = response.members.iter().find(|member| urls_of(member) == urls) {
         return Some(member);
     }
-    for member in &told.members {
+    for member in &response.members {
         // The host name of a member that is down may not resolve.
         if peer_urls::are_same(&urls_of(member), urls).await.unwrap_or(false) {
             return Some(member);

@@ -12,9 +12,9 @@ use raft::eraftpb::{Message, MessageType};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use super::REDIAL;
+use super::REDIAL_DELAY;
 use super::dial::{Dialler, LinkError, PeerLink, dial};
-use super::send::{GIVE_UP, OutgoingSnapshot, deliver};
+use super::send::{OutgoingSnapshot, TRANSFER_TIMEOUT, deliver};
 use super::send_queue::SendQueue;
 use crate::config::Url;
 use crate::logging::throttle::{Admitted, LogThrottle};
@@ -25,7 +25,7 @@ use crate::wire::peer::LinkPurpose;
 
 /// After this time a link counts as stable, and its log messages are no longer throttled. It is longer than it takes to detect an unresponsive
 /// peer.
-const SETTLED: Duration = Duration::from_secs(10);
+const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// The delay before a retry when the raft thread's queue is full.
 const RETRY: Duration = Duration::from_millis(20);
 /// How often a link checks whether it needs a new connection.
@@ -38,9 +38,9 @@ pub struct Peers {
     inputs: SyncSender<Input>,
     runtime: tokio::runtime::Handle,
     /// The snapshot that raft's messages refer to.
-    parcel: Mutex<Option<Arc<OutgoingSnapshot>>>,
+    snapshot: Mutex<Option<Arc<OutgoingSnapshot>>>,
     /// How long a snapshot transfer may make no progress: [`TRANSFER_TIMEOUT`], except in tests.
-    pub(super) give_up: Duration,
+    pub(super) transfer_timeout: Duration,
 }
 
 struct PeerSender {
@@ -67,13 +67,20 @@ impl Peers {
         runtime: tokio::runtime::Handle,
     ) -> Peers {
         let links = BTreeMap::new();
-        let mut peers = Peers { links, dialler, inputs, runtime, parcel: Mutex::default(), give_up: GIVE_UP };
-        peers.follow(others);
+        let mut peers = Peers {
+            links,
+            dialler,
+            inputs,
+            runtime,
+            snapshot: Mutex::default(),
+            transfer_timeout: TRANSFER_TIMEOUT,
+        };
+        peers.set_peers(others);
         peers
     }
 
     /// Keeps links to exactly these peers. A member that has moved is dialled at its new URLs.
-    pub fn follow(&mut self, others: Vec<PeerLink>) {
+    pub fn set_peers(&mut self, others: Vec<PeerLink>) {
         self.links
             .retain(|id, link| others.iter().any(|other| other.id == *id && other.urls == link.peer.urls));
         for peer in others {
@@ -86,7 +93,7 @@ impl Peers {
     fn link_to(&self, peer: PeerLink) -> PeerSender {
         let queue = Arc::new(SendQueue::new(peer.stats.sent_counter()));
         let link_task =
-            keep_linked(peer.clone(), self.dialler.clone(), Arc::clone(&queue), self.inputs.clone());
+            maintain_link(peer.clone(), self.dialler.clone(), Arc::clone(&queue), self.inputs.clone());
         let link_task = self.runtime.spawn(link_task).abort_handle();
         PeerSender { queue, link_task, peer, sending: Mutex::default() }
     }
@@ -97,12 +104,12 @@ impl Peers {
             self.enqueue(message);
         }
         for link in self.links.values() {
-            link.queue.push();
+            link.queue.try_flush();
         }
     }
 
     /// Whether there is a connection to this member.
-    pub fn reaches(&self, member: u64) -> bool {
+    pub fn is_connected(&self, member: u64) -> bool {
         self.links.get(&member).is_some_and(|link| link.queue.is_open())
     }
 
@@ -127,32 +134,33 @@ impl Peers {
 
     /// Keeps this snapshot for messages that refer to it.
     pub fn keep_snapshot(&self, snapshot: Snapshot) {
-        let old = self.parcel.lock().replace(Arc::new(OutgoingSnapshot::new(snapshot)));
-        self.free(old);
+        let old = self.snapshot.lock().replace(Arc::new(OutgoingSnapshot::new(snapshot)));
+        self.drop_in_background(old);
     }
 
     /// Drops a snapshot on a background thread, because freeing a large state takes a while.
-    fn free(&self, parcel: Option<Arc<OutgoingSnapshot>>) {
-        if let Some(parcel) = parcel {
-            self.runtime.spawn_blocking(|| drop(parcel));
+    fn drop_in_background(&self, snapshot: Option<Arc<OutgoingSnapshot>>) {
+        if let Some(snapshot) = snapshot {
+            self.runtime.spawn_blocking(|| drop(snapshot));
         }
     }
 
     /// Drops the snapshot unless it is the one at `index`. Running transfers are not affected.
     pub fn forget_snapshot_except(&self, index: Option<u64>) {
-        let old = self.parcel.lock().take_if(|parcel| Some(parcel.index()) != index);
-        self.free(old);
+        let old = self.snapshot.lock().take_if(|snapshot| Some(snapshot.index()) != index);
+        self.drop_in_background(old);
     }
 
     /// Starts sending the snapshot to a follower and tells raft the outcome, because raft sends it nothing else until then.
     fn send_snapshot(&self, link: &PeerSender, message: Message) {
         let (to, inputs) = (message.to, self.inputs.clone());
         let index = message.get_snapshot().get_metadata().index;
-        let parcel = self.parcel.lock().clone().filter(|parcel| parcel.index() == index);
-        let (peer, dialler, give_up) = (link.peer.clone(), self.dialler.clone(), self.give_up);
+        let snapshot = self.snapshot.lock().clone().filter(|snapshot| snapshot.index() == index);
+        let (peer, dialler, transfer_timeout) =
+            (link.peer.clone(), self.dialler.clone(), self.transfer_timeout);
         let task = self.runtime.spawn(async move {
-            let parcel = parcel.ok_or(LinkError::Refused("the snapshot has been dropped"))?;
-            deliver(&parcel, &message, &peer, &dialler, give_up).await
+            let snapshot = snapshot.ok_or(LinkError::Refused("the snapshot has been dropped"))?;
+            deliver(&snapshot, &message, &peer, &dialler, transfer_timeout).await
         });
         // An earlier transfer to the same follower is stale: this member has lost leadership and regained it.
         if let Some(before) = link.sending.lock().replace(task.abort_handle()) {
@@ -186,25 +194,25 @@ pub async fn send_reliably(inputs: &SyncSender<Input>, mut input: Input) {
 }
 
 /// Keeps a connection to a peer, and serves its queue. Ends when the peer says that this member has been removed.
-async fn keep_linked(peer: PeerLink, dialler: Dialler, queue: Arc<SendQueue>, inputs: SyncSender<Input>) {
+async fn maintain_link(peer: PeerLink, dialler: Dialler, queue: Arc<SendQueue>, inputs: SyncSender<Input>) {
     let PeerLink { id, urls, stats } = peer;
     let mut log = LinkLog { peer: format!("{id:x}"), throttle: LogThrottle::new() };
     loop {
         let certificate_version = dialler.certificate_version();
         match dial(id, &urls, &dialler, LinkPurpose::Messages).await {
             Ok((stream, url)) => {
-                let told = log.log_link(now(), &url);
-                let _linked = stats.linked();
+                let was_logged = log.log_link(now(), &url);
+                let _linked = stats.mark_connected();
                 let mut link = std::pin::pin!(async {
                     tokio::select! {
                         error = queue.serve(stream) => error,
-                        never = keep_renewed(id, &urls, &dialler, &queue, certificate_version) => match never {},
+                        never = reconnect_on_certificate_change(id, &urls, &dialler, &queue, certificate_version) => match never {},
                     }
                 });
-                let error = if let Ok(error) = timeout(SETTLED, &mut link).await {
+                let error = if let Ok(error) = timeout(STABLE_AFTER, &mut link).await {
                     error
                 } else {
-                    log.log_lasting_link(&url, told);
+                    log.log_stable_link(&url, was_logged);
                     link.await
                 };
                 log.log_fault(now(), "lost the link to peer", &url, &error);
@@ -217,7 +225,7 @@ async fn keep_linked(peer: PeerLink, dialler: Dialler, queue: Arc<SendQueue>, in
             }
         }
         let _ = inputs.try_send(Input::Unreachable(id));
-        tokio::time::sleep(REDIAL).await;
+        tokio::time::sleep(REDIAL_DELAY).await;
     }
 }
 
@@ -227,7 +235,7 @@ async fn keep_linked(peer: PeerLink, dialler: Dialler, queue: Arc<SendQueue>, in
 /// A connection is closed when the CA of its certificates is removed from the CA file. Raft does not resend a
 /// proposal that a follower has forwarded, so a client whose write is on that connection would time out.
 /// After the switch, the link no longer depends on the old CA.
-async fn keep_renewed(
+async fn reconnect_on_certificate_change(
     id: u64,
     urls: &[Url],
     dialler: &Dialler,
@@ -264,18 +272,18 @@ struct LinkLog {
 impl LinkLog {
     /// Logs a new link. Returns `false` if the message was throttled.
     fn log_link(&mut self, now: Instant, url: &Url) -> bool {
-        let said = self.throttle.admit(now, &"linked", "");
-        if let Some(Admitted { held_back }) = said {
+        let admitted = self.throttle.admit(now, &"linked", "");
+        if let Some(Admitted { held_back }) = admitted {
             tracing::info!(peer = %self.peer, %url, held_back, "linked to peer");
         }
-        said.is_some()
+        admitted.is_some()
     }
 
     /// Resets the throttle for a stable link, and logs the link unless [`LinkLog::log_link`] already did
     /// (`was_logged`).
-    fn log_lasting_link(&mut self, url: &Url, told: bool) {
+    fn log_stable_link(&mut self, url: &Url, was_logged: bool) {
         self.throttle.clear();
-        if !told {
+        if !was_logged {
             tracing::info!(peer = %self.peer, %url, "linked to peer");
         }
     }
@@ -296,21 +304,21 @@ mod tests {
 
     #[test]
     fn a_link_that_lasts_is_logged_and_resets_the_throttle() {
-        let (told, start) = (LogCapture::start(), now());
+        let (capture, start) = (LogCapture::start(), now());
         let url = Url::parse("http://192.0.2.1:2380").unwrap();
         let mut log = LinkLog { peer: "7".to_owned(), throttle: LogThrottle::new() };
         for second in 0..5 {
             let at = start + Duration::from_secs(second);
             assert_eq!(log.log_link(at, &url), second == 0);
-            log.log_fault(at, "lost the link to peer", &url, &LinkError::End);
+            log.log_fault(at, "lost the link to peer", &url, &LinkError::Closed);
         }
-        assert_eq!((told.times("linked to peer"), told.times("lost the link")), (1, 1));
+        assert_eq!((capture.count_lines("linked to peer"), capture.count_lines("lost the link")), (1, 1));
         // The last log line must reflect the current state of the link.
         let last = log.log_link(start + Duration::from_secs(5), &url);
-        log.log_lasting_link(&url, last);
-        assert_eq!(told.times("linked to peer"), 2);
-        log.log_fault(start + Duration::from_secs(20), "lost the link to peer", &url, &LinkError::End);
+        log.log_stable_link(&url, last);
+        assert_eq!(capture.count_lines("linked to peer"), 2);
+        log.log_fault(start + Duration::from_secs(20), "lost the link to peer", &url, &LinkError::Closed);
         assert!(log.log_link(start + Duration::from_secs(21), &url));
-        assert_eq!((told.times("linked to peer"), told.times("lost the link")), (3, 2));
+        assert_eq!((capture.count_lines("linked to peer"), capture.count_lines("lost the link")), (3, 2));
     }
 }

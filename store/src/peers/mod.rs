@@ -22,8 +22,8 @@
 
 mod accept;
 mod dial;
+mod first_start;
 mod frames;
-mod fresh;
 mod handshakes;
 mod inbox;
 mod join;
@@ -46,7 +46,7 @@ use std::time::Duration;
 pub use accept::{Acceptor, accept};
 pub(crate) use dial::PeerStream;
 pub use dial::{Dialler, PeerLink};
-pub use fresh::{REMOVED_ADVICE, StartRefused, until_welcome};
+pub use first_start::{REMOVED_ADVICE, StartRefused, wait_for_start_permission};
 pub(crate) use join::members;
 pub use join::{JoinedCluster, join};
 pub use link::{Peers, send_reliably};
@@ -56,12 +56,12 @@ pub use table::PeerTable;
 /// The timeout for connecting, the TLS handshake and the hello together, on either side.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay after a failed connection attempt.
-const REDIAL: Duration = Duration::from_millis(250);
+const REDIAL_DELAY: Duration = Duration::from_millis(250);
 /// A connection is closed when a read or a write makes no progress for this long.
-const SILENCE: Duration = Duration::from_secs(5);
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between keep-alive frames on an idle connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// A snapshot transfer must make progress within this time.
-const STALL: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size of the write and read buffers, in bytes.
 const WRITE_BUFFER: usize = 64 * 1024;

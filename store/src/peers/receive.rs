@@ -19,7 +19,7 @@ use super::frames::{read_frame, send_frame};
 use super::link::send_reliably;
 use super::spool::{ArrivingSnapshot, Spool, SpoolError};
 use crate::shared::SharedState;
-use crate::shared::inputs::{Arrived, Input, ReceivedState};
+use crate::shared::inputs::{Input, ReceivedSnapshot, ReceivedState};
 use crate::wire::peer::PeerFrameKind;
 use crate::wire::raft_message;
 use crate::wire::transfer::{Offer, SnapshotId, SnapshotRefusal, TransferError, encode_have};
@@ -49,12 +49,12 @@ impl From<TransferError> for FailedTransfer {
 impl From<SpoolError> for FailedTransfer {
     fn from(error: SpoolError) -> FailedTransfer {
         let refusal = match &error {
-            SpoolError::Io { .. } | SpoolError::NoRoom { .. } | SpoolError::Keyspace(_) => {
-                SnapshotRefusal::NoRoom
+            SpoolError::Io { .. } | SpoolError::NoSpace { .. } | SpoolError::Keyspace(_) => {
+                SnapshotRefusal::NoSpace
             }
-            SpoolError::Chunk(TransferError::Whole { .. })
+            SpoolError::Chunk(TransferError::SnapshotChecksum { .. })
             | SpoolError::State { .. }
-            | SpoolError::Position { .. } => SnapshotRefusal::Unsound,
+            | SpoolError::Position { .. } => SnapshotRefusal::Invalid,
             SpoolError::Chunk(_) => SnapshotRefusal::Damaged,
         };
         FailedTransfer(LinkError::Spool(error), refusal)
@@ -69,7 +69,7 @@ impl SnapshotReceiver {
 
     /// Registers a new transfer and cancels the previous one, unless that has a newer term. Returns the
     /// signal that cancels the new transfer.
-    fn enter(&self, term: u64) -> Result<Arc<Notify>, FailedTransfer> {
+    fn supersede(&self, term: u64) -> Result<Arc<Notify>, FailedTransfer> {
         let mut current = self.current.lock();
         if let Some(before) = &*current {
             if before.term > term {
@@ -98,7 +98,7 @@ impl SnapshotReceiver {
         let Some(offer) = read_frame(&mut from).await? else { return Ok(()) };
         let counts = &shared.metrics.transfers.received;
         let begun = counts.begin(sender);
-        let taken = self.take(offer, (&mut from, &mut into), sender, shared).await;
+        let taken = self.run_transfer(offer, (&mut from, &mut into), sender, shared).await;
         counts.end_of(sender, begun, taken.is_ok());
         match taken {
             Ok(arrived) => {
@@ -115,41 +115,41 @@ impl SnapshotReceiver {
         }
     }
 
-    async fn take(
+    async fn run_transfer(
         &self,
         offer: (PeerFrameKind, Vec<u8>),
         (from, into): (&mut (impl AsyncRead + Unpin), &mut (impl AsyncWrite + Unpin)),
         sender: u64,
         shared: &SharedState,
-    ) -> Result<Arrived, FailedTransfer> {
-        let (message, id) = check(offer, sender, shared)?;
-        let stop = self.enter(message.term)?;
-        let take = async {
+    ) -> Result<ReceivedSnapshot, FailedTransfer> {
+        let (message, id) = check_offer(offer, sender, shared)?;
+        let stop = self.supersede(message.term)?;
+        let transfer = async {
             let have = watch::Sender::new(None);
-            let tell = tell(into, have.subscribe());
-            tokio::pin!(tell);
+            let reporter = report_progress(into, have.subscribe());
+            tokio::pin!(reporter);
             let restored = tokio::select! {
-                restored = self.fill(id, from, have) => restored,
-                told = &mut tell => return Err(FailedTransfer(told.err().unwrap_or(LinkError::End), SnapshotRefusal::Damaged)),
+                restored = self.receive_chunks(id, from, have) => restored,
+                reported = &mut reporter => return Err(FailedTransfer(reported.err().unwrap_or(LinkError::Closed), SnapshotRefusal::Damaged)),
             };
             // Wait for the reporter to finish, so that the next frame is not written into the middle of its
             // last one.
-            let _ = tell.await;
+            let _ = reporter.await;
             restored
         };
         let restored = tokio::select! {
-            restored = take => restored?,
+            restored = transfer => restored?,
             () = stop.notified() => {
                 let why = LinkError::Refused("a newer snapshot transfer has superseded this one");
                 return Err(FailedTransfer(why, SnapshotRefusal::Superseded));
             }
         };
-        Ok(Arrived { message, restored })
+        Ok(ReceivedSnapshot { message, restored })
     }
 
     /// Writes chunks to the spool until the snapshot is complete, and then loads the state. Publishes the
     /// number of received bytes in `have`.
-    async fn fill(
+    async fn receive_chunks(
         &self,
         id: SnapshotId,
         from: &mut (impl AsyncRead + Unpin),
@@ -159,15 +159,16 @@ impl SnapshotReceiver {
         let mut arriving = blocking(move || ArrivingSnapshot::begin(spool, id)).await?;
         have.send_replace(Some(arriving.incoming().have()));
         tracing::info!(id.index, bytes = id.total, from = arriving.incoming().have(), "receiving a snapshot");
-        while !arriving.incoming().is_whole() {
-            let gone = |error| FailedTransfer(error, SnapshotRefusal::Damaged);
-            let (kind, body) = read_frame(from).await.map_err(gone)?.ok_or_else(|| gone(LinkError::End))?;
+        while !arriving.incoming().is_complete() {
+            let interrupted = |error| FailedTransfer(error, SnapshotRefusal::Damaged);
+            let (kind, body) =
+                read_frame(from).await.map_err(interrupted)?.ok_or_else(|| interrupted(LinkError::Closed))?;
             match kind {
                 PeerFrameKind::KeepAlive => {}
                 PeerFrameKind::Chunk => {
                     // The write may block. The spool moves into the blocking task, so that no other transfer can use it before the
                     // write has ended, even if this one is cancelled.
-                    arriving = blocking(move || arriving.take(&body).map(|()| arriving)).await?;
+                    arriving = blocking(move || arriving.write_chunk(&body).map(|()| arriving)).await?;
                     have.send_replace(Some(arriving.incoming().have()));
                 }
                 PeerFrameKind::Raft
@@ -176,7 +177,9 @@ impl SnapshotReceiver {
                 | PeerFrameKind::Done
                 | PeerFrameKind::Refused
                 | PeerFrameKind::Members => {
-                    return Err(gone(LinkError::Refused("it sent an unexpected frame during a snapshot")));
+                    return Err(interrupted(LinkError::Refused(
+                        "it sent an unexpected frame during a snapshot",
+                    )));
                 }
             }
         }
@@ -186,7 +189,7 @@ impl SnapshotReceiver {
 
 /// Decodes and validates the offer that starts a transfer. Returns its raft message and the ID of the
 /// snapshot.
-fn check(
+fn check_offer(
     (kind, body): (PeerFrameKind, Vec<u8>),
     sender: u64,
     shared: &SharedState,
@@ -202,8 +205,8 @@ fn check(
     if message.from != sender || message.to != shared.member_id {
         return Err(refuse("it sends a snapshot in another member's name"));
     }
-    let is_of = (meta.index, meta.term) == (id.index, id.term) && id.index > 0;
-    if message.get_msg_type() != MessageType::MsgSnapshot || !is_of {
+    let matches_offer = (meta.index, meta.term) == (id.index, id.term) && id.index > 0;
+    if message.get_msg_type() != MessageType::MsgSnapshot || !matches_offer {
         return Err(refuse("its snapshot offer does not match the raft message"));
     }
     if message.term < shared.leadership.borrow().0.term {
@@ -216,7 +219,7 @@ fn check(
 }
 
 /// Reports the number of received bytes to the sender, whenever it grows and at least once a second.
-async fn tell(
+async fn report_progress(
     into: &mut (impl AsyncWrite + Unpin),
     mut have: watch::Receiver<Option<u64>>,
 ) -> Result<(), LinkError> {
@@ -237,6 +240,6 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, FailedTransfer> {
     match tokio::task::spawn_blocking(work).await {
         Ok(done) => Ok(done?),
-        Err(error) => Err(FailedTransfer(LinkError::Io(error.to_string()), SnapshotRefusal::NoRoom)),
+        Err(error) => Err(FailedTransfer(LinkError::Io(error.to_string()), SnapshotRefusal::NoSpace)),
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::dial::{Dialler, LinkError, PeerLink, dial};
 use super::frames::{read_frame, send_frame};
-use super::{KEEP_ALIVE, REDIAL, STALL};
+use super::{KEEP_ALIVE, REDIAL_DELAY, STALL_TIMEOUT};
 use crate::logging::throttle::{Admitted, LogThrottle};
 use crate::os::clock::now;
 use crate::storage::snapshot::Snapshot;
@@ -32,7 +32,7 @@ const CHUNKS_AHEAD: usize = 4;
 /// A transfer fails if it makes no progress for this long, across all its connections. Raft requests another
 /// transfer when the follower responds again. If the snapshot is the same, that transfer resumes where this
 /// one stopped.
-pub(super) const GIVE_UP: Duration = Duration::from_secs(20);
+pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
 
 const _: () = assert!((CHUNKS_AHEAD * CHUNK_BYTES) as u64 <= WINDOW_BYTES);
 
@@ -57,13 +57,13 @@ impl OutgoingSnapshot {
     /// without storing the bytes.
     async fn id(self: &Arc<Self>) -> Result<SnapshotId, LinkError> {
         let measure = || async {
-            let parcel = Arc::clone(self);
+            let outgoing = Arc::clone(self);
             let measured = tokio::task::spawn_blocking(move || {
-                let mut measure = BufWriter::with_capacity(CHUNK_BYTES, SizeAndSum::default());
-                parcel.snapshot.write_to(&mut measure)?;
+                let mut measure = BufWriter::with_capacity(CHUNK_BYTES, SizeAndChecksum::default());
+                outgoing.snapshot.write_to(&mut measure)?;
                 measure.into_inner().map_err(io::IntoInnerError::into_error)
             });
-            let SizeAndSum { total, crc } =
+            let SizeAndChecksum { total, crc } =
                 measured.await.map_err(|error| LinkError::Io(error.to_string()))??;
             let position = self.snapshot.applied();
             Ok(SnapshotId { index: position.index, term: position.term, total, crc: crc.finalize() })
@@ -74,11 +74,11 @@ impl OutgoingSnapshot {
     /// Encodes the chunks from `offset` on, in a separate thread, as fast as they are consumed.
     fn chunks(self: &Arc<Self>, offset: u64) -> mpsc::Receiver<(u64, Vec<u8>)> {
         let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
-        let parcel = Arc::clone(self);
+        let outgoing = Arc::clone(self);
         tokio::task::spawn_blocking(move || {
-            let mut cut =
+            let mut chunker =
                 Chunker { skip: offset, offset, chunk: Vec::with_capacity(CHUNK_BYTES), to: sender };
-            match parcel.snapshot.write_to(&mut cut).and_then(|()| cut.flush()) {
+            match outgoing.snapshot.write_to(&mut chunker).and_then(|()| chunker.flush()) {
                 // A broken pipe only means that the transfer has ended.
                 Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
                     tracing::error!(%error, "cannot read the state for a snapshot");
@@ -91,12 +91,12 @@ impl OutgoingSnapshot {
 }
 
 #[derive(Default)]
-struct SizeAndSum {
+struct SizeAndChecksum {
     total: u64,
     crc: crc32fast::Hasher,
 }
 
-impl Write for SizeAndSum {
+impl Write for SizeAndChecksum {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.total += bytes.len() as u64;
         self.crc.update(bytes);
@@ -154,33 +154,33 @@ struct ReceiverProgress {
 /// # Errors
 /// The error of the last attempt.
 pub(super) async fn deliver(
-    parcel: &Arc<OutgoingSnapshot>,
+    snapshot: &Arc<OutgoingSnapshot>,
     message: &Message,
     link: &PeerLink,
     dialler: &Dialler,
-    give_up: Duration,
+    transfer_timeout: Duration,
 ) -> Result<(), LinkError> {
     let message = message.write_to_bytes().map_err(|error| LinkError::Io(error.to_string()))?;
-    let offer = Offer { id: parcel.id().await?, message };
+    let offer = Offer { id: snapshot.id().await?, message };
     let mut progress = ReceiverProgress { have: 0, at: now() };
-    let mut complaints = LogThrottle::new();
+    let mut log_throttle = LogThrottle::new();
     loop {
-        let Err(error) = attempt(parcel, &offer, link, dialler, &mut progress).await else { return Ok(()) };
-        let for_good = matches!(&error, LinkError::Declined(why) if !why.may_retry());
-        if for_good || now() - progress.at >= give_up {
+        let Err(error) = attempt(snapshot, &offer, link, dialler, &mut progress).await else { return Ok(()) };
+        let is_permanent = matches!(&error, LinkError::Declined(why) if !why.may_retry());
+        if is_permanent || now() - progress.at >= transfer_timeout {
             return Err(error);
         }
-        if let Some(Admitted { held_back }) = complaints.admit(now(), &link.id, &error.to_string()) {
+        if let Some(Admitted { held_back }) = log_throttle.admit(now(), &link.id, &error.to_string()) {
             let peer = format!("{:x}", link.id);
             tracing::warn!(%peer, %error, held_back, received = progress.have, "sending a snapshot was interrupted; trying again");
         }
-        tokio::time::sleep(REDIAL).await;
+        tokio::time::sleep(REDIAL_DELAY).await;
     }
 }
 
 /// Sends over one connection, from the offset that the receiver has reached.
 async fn attempt(
-    parcel: &Arc<OutgoingSnapshot>,
+    snapshot: &Arc<OutgoingSnapshot>,
     offer: &Offer,
     link: &PeerLink,
     dialler: &Dialler,
@@ -191,7 +191,7 @@ async fn attempt(
     let (mut from, mut into) = tokio::io::split(stream);
     send_frame(&mut into, PeerFrameKind::Offer, &[&offer.encode()]).await?;
     let have = loop {
-        match reply(&mut from).await? {
+        match read_reply(&mut from).await? {
             SnapshotReply::Have(have) => break have,
             SnapshotReply::Wait => {}
             SnapshotReply::Done => {
@@ -204,14 +204,14 @@ async fn attempt(
     tracing::info!(%peer, %url, index, bytes = total, from = have, "sending a snapshot");
     let flow = SendWindow { window: Mutex::new(Window::open(total, have)?), opened: Notify::new() };
     let done = async {
-        let hear = hear(&mut from, &flow, total, progress);
-        tokio::pin!(hear);
+        let acks = read_acks(&mut from, &flow, total, progress);
+        tokio::pin!(acks);
         tokio::select! {
-            heard = &mut hear => return heard,
-            spoken = speak(&mut into, &flow, parcel.chunks(have), total) => spoken?,
+            result = &mut acks => return result,
+            sent = send_chunks(&mut into, &flow, snapshot.chunks(have), total) => sent?,
         }
         // Everything is sent; the receiver reports the result.
-        hear.await
+        acks.await
     };
     done.await?;
     let _ = into.shutdown().await;
@@ -227,7 +227,7 @@ struct SendWindow {
 }
 
 /// Sends chunks while the window is open, and keep-alive frames while it is not.
-async fn speak(
+async fn send_chunks(
     into: &mut (impl AsyncWrite + Unpin),
     flow: &SendWindow,
     mut chunks: mpsc::Receiver<(u64, Vec<u8>)>,
@@ -245,8 +245,8 @@ async fn speak(
             continue;
         };
         let Some((offset, data)) = next else {
-            let whole = sent_to.is_none_or(|sent_to| sent_to == total);
-            return if whole {
+            let is_complete = sent_to.is_none_or(|sent_to| sent_to == total);
+            return if is_complete {
                 Ok(())
             } else {
                 Err(LinkError::Io("the snapshot could not be written".to_owned()))
@@ -254,14 +254,14 @@ async fn speak(
         };
         let chunk = SnapshotChunk { offset, data: &data };
         // Record the chunk before sending it, because the acknowledgement may arrive at once.
-        flow.window.lock().note_sent(data.len());
-        send_frame(into, PeerFrameKind::Chunk, &[&chunk.head(), chunk.data]).await?;
+        flow.window.lock().record_sent(data.len());
+        send_frame(into, PeerFrameKind::Chunk, &[&chunk.header(), chunk.data]).await?;
         sent_to = Some(offset + data.len() as u64);
     }
 }
 
 /// Reads the receiver's acknowledgements until it confirms the snapshot. Fails if the transfer stalls.
-async fn hear(
+async fn read_acks(
     from: &mut (impl AsyncRead + Unpin),
     flow: &SendWindow,
     total: u64,
@@ -270,9 +270,9 @@ async fn hear(
     let mut last_progress = now();
     let mut all = false;
     loop {
-        match reply(from).await? {
+        match read_reply(from).await? {
             SnapshotReply::Have(have) => {
-                if flow.window.lock().note_acknowledged(have)? {
+                if flow.window.lock().record_acknowledged(have)? {
                     last_progress = now();
                     flow.opened.notify_one();
                 }
@@ -282,15 +282,15 @@ async fn hear(
                 all = have == total;
             }
             // The receiver need not acknowledge the last chunks separately.
-            SnapshotReply::Done if flow.window.lock().is_spent() => return Ok(()),
+            SnapshotReply::Done if flow.window.lock().is_all_sent() => return Ok(()),
             SnapshotReply::Done => {
                 return Err(LinkError::Refused("it confirmed the snapshot before it had all of it"));
             }
             SnapshotReply::Wait => {}
         }
         // Once it has all chunks, the receiver may take long to load the state. It reports every second that it is alive.
-        if !all && now() - last_progress >= STALL {
-            return Err(LinkError::Stalled(STALL));
+        if !all && now() - last_progress >= STALL_TIMEOUT {
+            return Err(LinkError::Stalled(STALL_TIMEOUT));
         }
     }
 }
@@ -301,8 +301,8 @@ enum SnapshotReply {
     Wait,
 }
 
-async fn reply(from: &mut (impl AsyncRead + Unpin)) -> Result<SnapshotReply, LinkError> {
-    let (kind, body) = read_frame(from).await?.ok_or(LinkError::End)?;
+async fn read_reply(from: &mut (impl AsyncRead + Unpin)) -> Result<SnapshotReply, LinkError> {
+    let (kind, body) = read_frame(from).await?.ok_or(LinkError::Closed)?;
     match kind {
         PeerFrameKind::Have => Ok(SnapshotReply::Have(decode_have(&body)?)),
         PeerFrameKind::Done => Ok(SnapshotReply::Done),

@@ -21,13 +21,13 @@ use tokio::time::timeout;
 
 use super::dial::{LinkError, PeerStream};
 use super::split::split;
-use super::{KEEP_ALIVE, SILENCE, WRITE_BUFFER};
-use crate::wire::peer::{FRAME_HEAD_BYTES, PeerFrameKind, frame_head};
+use super::{IO_TIMEOUT, KEEP_ALIVE, WRITE_BUFFER};
+use crate::wire::peer::{FRAME_HEADER_BYTES, PeerFrameKind, frame_header};
 
 /// The maximum number of queued messages for one peer.
-pub(super) const QUEUE: usize = 4096;
+pub(super) const MAX_QUEUED_MESSAGES: usize = 4096;
 /// The maximum total size of the queued entries. A single message may exceed it.
-pub(super) const QUEUE_BYTES: usize = 64 << 20;
+pub(super) const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// The maximum number of bytes written under the lock, which the raft thread and the task share.
 const BATCH_BYTES: usize = 4 * WRITE_BUFFER;
 /// How often [`SendQueue::switch_to`] checks whether the old connection has taken its last frame.
@@ -53,7 +53,7 @@ struct SendQueueState {
     queued_bytes: usize,
     /// The encoded frames. The bytes before `write_offset` have been written to the connection.
     frames: Vec<u8>,
-    taken: usize,
+    write_offset: usize,
     /// The connection accepts no data for now. Only the task writes until it does.
     blocked: bool,
     /// Bytes written to the connection since it was opened.
@@ -61,7 +61,7 @@ struct SendQueueState {
     /// The counter that is shared with [`SendQueue::sent`].
     sent: Arc<AtomicU64>,
     /// The value of `total` at the last keep-alive check.
-    seen: u64,
+    total_at_last_check: u64,
     /// Why the connection is broken.
     fault: Option<LinkError>,
     /// The peer has asked for a new connection.
@@ -82,8 +82,8 @@ impl SendQueue {
             return true;
         }
         let bytes = entry_bytes(&message);
-        let fits = inner.queued_bytes == 0 || inner.queued_bytes + bytes <= QUEUE_BYTES;
-        if !fits || inner.queue.len() >= QUEUE {
+        let fits = inner.queued_bytes == 0 || inner.queued_bytes + bytes <= MAX_QUEUED_BYTES;
+        if !fits || inner.queue.len() >= MAX_QUEUED_MESSAGES {
             return false;
         }
         inner.queued_bytes += bytes;
@@ -97,7 +97,7 @@ impl SendQueue {
     }
 
     /// Writes as much of the queue as is possible without blocking, and wakes the link's task for the rest.
-    pub(super) fn push(&self) {
+    pub(super) fn try_flush(&self) {
         let mut inner = self.inner.lock();
         if inner.blocked || inner.fault.is_some() || inner.is_idle() {
             return;
@@ -118,7 +118,7 @@ impl SendQueue {
             sent: Arc::clone(&self.sent),
             ..SendQueueState::default()
         };
-        let _closed = Closed(self);
+        let _closed = ResetOnDrop(self);
         loop {
             let closed = std::future::poll_fn(|cx| self.inner.lock().poll_closed(cx));
             tokio::select! {
@@ -160,7 +160,7 @@ impl SendQueue {
             old.shutdown().await?;
             tokio::io::copy(&mut old, &mut tokio::io::sink()).await
         };
-        let _ = timeout(SILENCE, close).await;
+        let _ = timeout(IO_TIMEOUT, close).await;
     }
 
     /// Writes the whole queue. Times out only if the connection accepts no data for [`IO_TIMEOUT`].
@@ -168,12 +168,12 @@ impl SendQueue {
         let mut total = self.inner.lock().total;
         loop {
             let written = std::future::poll_fn(|cx| self.inner.lock().poll(cx));
-            if let Ok(written) = timeout(SILENCE, written).await {
+            if let Ok(written) = timeout(IO_TIMEOUT, written).await {
                 return written;
             }
             let now = self.inner.lock().total;
             if now == total {
-                return Err(LinkError::Timeout(SILENCE));
+                return Err(LinkError::Timeout(IO_TIMEOUT));
             }
             total = now;
         }
@@ -182,9 +182,9 @@ impl SendQueue {
 
 /// A guard that drops the connection and its queued messages when [`SendQueue::serve`] returns or is
 /// cancelled.
-struct Closed<'a>(&'a SendQueue);
+struct ResetOnDrop<'a>(&'a SendQueue);
 
-impl Drop for Closed<'_> {
+impl Drop for ResetOnDrop<'_> {
     fn drop(&mut self) {
         *self.0.inner.lock() = SendQueueState::default();
     }
@@ -201,10 +201,10 @@ impl SendQueueState {
 
     /// Queues a keep-alive frame if nothing was sent since the last call.
     fn keep_alive(&mut self) -> Result<(), LinkError> {
-        if self.total == self.seen && self.is_idle() {
-            self.frames.extend(frame_head(PeerFrameKind::KeepAlive, 0)?);
+        if self.total == self.total_at_last_check && self.is_idle() {
+            self.frames.extend(frame_header(PeerFrameKind::KeepAlive, 0)?);
         }
-        self.seen = self.total;
+        self.total_at_last_check = self.total;
         Ok(())
     }
 
@@ -212,11 +212,11 @@ impl SendQueueState {
     /// The first writes after that would be lost without an error. Any data that the peer sends on this
     /// connection is a request to reconnect.
     fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<LinkError> {
-        let mut room = [0; 64];
+        let mut buffer = [0; 64];
         while let Some(stream) = &mut self.stream {
-            let mut read = ReadBuf::new(&mut room);
+            let mut read = ReadBuf::new(&mut buffer);
             match ready!(Pin::new(stream).poll_read(cx, &mut read)) {
-                Ok(()) if read.filled().is_empty() => return Poll::Ready(LinkError::End),
+                Ok(()) if read.filled().is_empty() => return Poll::Ready(LinkError::Closed),
                 Ok(()) => self.is_redial_requested = true,
                 Err(error) => return Poll::Ready(error.into()),
             }
@@ -247,18 +247,18 @@ impl SendQueueState {
             if self.frames.is_empty() {
                 return stream.poll_flush(cx).map_err(LinkError::from);
             }
-            let count = ready!(stream.as_mut().poll_write(cx, &self.frames[self.taken..]))?;
+            let count = ready!(stream.as_mut().poll_write(cx, &self.frames[self.write_offset..]))?;
             if count == 0 {
                 return Poll::Ready(Err(io::Error::from(io::ErrorKind::WriteZero).into()));
             }
-            self.taken += count;
+            self.write_offset += count;
             self.total += count as u64;
             self.sent.fetch_add(count as u64, Ordering::Relaxed);
-            if self.taken == self.frames.len() {
+            if self.write_offset == self.frames.len() {
                 self.frames.clear();
                 // Frees the memory that a large message has needed.
                 self.frames.shrink_to(2 * WRITE_BUFFER);
-                self.taken = 0;
+                self.write_offset = 0;
             }
         }
     }
@@ -271,11 +271,11 @@ impl SendQueueState {
             self.queued_bytes -= entry_bytes(&message);
             for message in split(message) {
                 let start = self.frames.len();
-                self.frames.extend([0; FRAME_HEAD_BYTES]);
+                self.frames.extend([0; FRAME_HEADER_BYTES]);
                 message.write_to_vec(&mut self.frames).map_err(|error| LinkError::Io(error.to_string()))?;
-                let head = start + FRAME_HEAD_BYTES;
+                let head = start + FRAME_HEADER_BYTES;
                 let length = self.frames.len() - head;
-                self.frames[start..head].copy_from_slice(&frame_head(PeerFrameKind::Raft, length)?);
+                self.frames[start..head].copy_from_slice(&frame_header(PeerFrameKind::Raft, length)?);
             }
         }
         Ok(())

@@ -8,13 +8,13 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
-use weft_test_support::wait::PATIENCE;
+use weft_test_support::wait::TIMEOUT;
 
 use super::dial::LinkError;
 use super::frames::read_frame;
-use super::send_queue::{QUEUE, QUEUE_BYTES, SendQueue};
-use super::{KEEP_ALIVE, SILENCE};
-use crate::wire::peer::{FRAME_HEAD_BYTES, PeerFrameKind};
+use super::send_queue::{MAX_QUEUED_BYTES, MAX_QUEUED_MESSAGES, SendQueue};
+use super::{IO_TIMEOUT, KEEP_ALIVE};
+use crate::wire::peer::{FRAME_HEADER_BYTES, PeerFrameKind};
 
 /// A queue whose other end is `far`.
 struct TestQueue {
@@ -24,7 +24,7 @@ struct TestQueue {
 }
 
 /// Returns a queue that is already connected to a pipe with a capacity of `pipe` bytes.
-async fn stage(pipe: usize) -> TestQueue {
+async fn setup(pipe: usize) -> TestQueue {
     let (near, far) = duplex(pipe);
     let queue = Arc::<SendQueue>::default();
     let served = Arc::clone(&queue);
@@ -37,14 +37,14 @@ impl TestQueue {
     /// Queues and flushes a message, as the raft thread does.
     fn send(&self, message: Message) -> bool {
         let fits = self.queue.enqueue(message);
-        self.queue.push();
+        self.queue.try_flush();
         fits
     }
 
     /// The next message that arrives.
     async fn next(&mut self) -> Message {
         loop {
-            match timeout(PATIENCE, read_frame(&mut self.far)).await.unwrap().unwrap().unwrap() {
+            match timeout(TIMEOUT, read_frame(&mut self.far)).await.unwrap().unwrap().unwrap() {
                 (PeerFrameKind::KeepAlive, _) => {}
                 (_, body) => return <Message as protobuf::Message>::parse_from_bytes(&body).unwrap(),
             }
@@ -61,160 +61,160 @@ fn message(term: u64, bytes: usize) -> Message {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_the_connection_takes_is_on_its_way_at_once() {
-    let mut stage = stage(1 << 10).await;
+async fn messages_are_written_at_once_if_the_connection_has_capacity() {
+    let mut fixture = setup(1 << 10).await;
     // Flush two messages together, without letting the task run.
-    assert!(stage.queue.enqueue(message(1, 10)) && stage.send(message(2, 10)));
-    stage.task.abort();
+    assert!(fixture.queue.enqueue(message(1, 10)) && fixture.send(message(2, 10)));
+    fixture.task.abort();
     let mut arrived = Vec::new();
-    stage.far.read_buf(&mut arrived).await.unwrap();
-    let lengths = 2 * FRAME_HEAD_BYTES + protobuf::Message::compute_size(&message(1, 10)) as usize * 2;
+    fixture.far.read_buf(&mut arrived).await.unwrap();
+    let lengths = 2 * FRAME_HEADER_BYTES + protobuf::Message::compute_size(&message(1, 10)) as usize * 2;
     assert_eq!(arrived.len(), lengths);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_it_does_not_take_follows_in_order() {
-    let mut stage = stage(64).await;
+async fn blocked_messages_are_written_later_in_order() {
+    let mut fixture = setup(64).await;
     for term in 1..=300 {
         // Some messages are larger than one write batch, and so are written in pieces.
-        assert!(stage.send(message(term, if term % 100 == 0 { 3 << 20 } else { 100 })));
+        assert!(fixture.send(message(term, if term % 100 == 0 { 3 << 20 } else { 100 })));
         if term % 7 == 0 {
             tokio::task::yield_now().await;
         }
     }
     for term in 1..=300 {
-        let got = stage.next().await;
+        let got = fixture.next().await;
         assert_eq!(
             (got.term, got.entries[0].data.len()),
             (term, if term % 100 == 0 { 3 << 20 } else { 100 })
         );
     }
     // The connection is no longer blocked, so sending works without the task.
-    assert!(stage.send(message(301, 1)));
-    stage.task.abort();
-    assert_eq!(stage.next().await.term, 301);
+    assert!(fixture.send(message(301, 1)));
+    fixture.task.abort();
+    assert_eq!(fixture.next().await.term, 301);
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_waits_is_bounded() {
-    let many = stage(64).await;
-    let taken = (0..2 * QUEUE).take_while(|_| many.send(message(1, 1))).count();
+async fn queue_is_limited_by_messages_and_by_bytes() {
+    let many = setup(64).await;
+    let taken = (0..2 * MAX_QUEUED_MESSAGES).take_while(|_| many.send(message(1, 1))).count();
     assert!(
-        (QUEUE..QUEUE + QUEUE / 2).contains(&taken),
+        (MAX_QUEUED_MESSAGES..MAX_QUEUED_MESSAGES + MAX_QUEUED_MESSAGES / 2).contains(&taken),
         "{taken}: some messages are already in the write buffer"
     );
 
-    let large = stage(64).await;
+    let large = setup(64).await;
     let taken = (0..1000).take_while(|_| large.send(message(1, 1 << 20))).count();
-    assert!((QUEUE_BYTES >> 20..=(QUEUE_BYTES >> 20) + 1).contains(&taken), "{taken}");
+    assert!((MAX_QUEUED_BYTES >> 20..=(MAX_QUEUED_BYTES >> 20) + 1).contains(&taken), "{taken}");
     // A message that exceeds the limit is accepted if the queue is empty.
-    let single = stage(64).await;
-    assert!(single.send(message(1, QUEUE_BYTES + 1)));
+    let single = setup(64).await;
+    assert!(single.send(message(1, MAX_QUEUED_BYTES + 1)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn nothing_is_kept_without_a_connection() {
     let queue = Arc::<SendQueue>::default();
-    for _ in 0..2 * QUEUE {
+    for _ in 0..2 * MAX_QUEUED_MESSAGES {
         assert!(queue.enqueue(message(1, 1000)));
     }
-    queue.push();
+    queue.try_flush();
     let (near, mut far) = duplex(1 << 20);
     let served = Arc::clone(&queue);
     let task = tokio::spawn(async move { served.serve(Box::new(near)).await });
     tokio::task::yield_now().await;
     queue.enqueue(message(2, 0));
-    queue.push();
+    queue.try_flush();
     // Messages are dropped both before the connection opens and after it closes.
     task.abort();
     let _ = task.await;
     assert!(queue.enqueue(message(3, 0)));
-    queue.push();
+    queue.try_flush();
     let mut arrived = Vec::new();
     far.read_to_end(&mut arrived).await.unwrap();
-    let length = FRAME_HEAD_BYTES + protobuf::Message::compute_size(&message(2, 0)) as usize;
+    let length = FRAME_HEADER_BYTES + protobuf::Message::compute_size(&message(2, 0)) as usize;
     assert_eq!(arrived.len(), length);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_quiet_link_says_that_it_is_alive_and_a_busy_one_need_not() {
+async fn keep_alives_are_sent_only_on_an_idle_link() {
     let begun = Instant::now();
-    let mut stage = stage(1 << 16).await;
-    let (kind, _) = timeout(PATIENCE, read_frame(&mut stage.far)).await.unwrap().unwrap().unwrap();
+    let mut fixture = setup(1 << 16).await;
+    let (kind, _) = timeout(TIMEOUT, read_frame(&mut fixture.far)).await.unwrap().unwrap().unwrap();
     assert_eq!(kind, PeerFrameKind::KeepAlive);
     assert!(begun.elapsed() >= KEEP_ALIVE);
     for term in 1..25 {
-        assert!(stage.send(message(term, 1)));
+        assert!(fixture.send(message(term, 1)));
         tokio::time::sleep(KEEP_ALIVE / 10).await;
     }
     for _ in 1..25 {
-        let (kind, _) = read_frame(&mut stage.far).await.unwrap().unwrap();
+        let (kind, _) = read_frame(&mut fixture.far).await.unwrap().unwrap();
         assert_eq!(kind, PeerFrameKind::Raft);
     }
 }
 
 /// A peer does not time out while it keeps reading, however much data is queued.
 #[tokio::test(start_paused = true)]
-async fn who_takes_nothing_is_given_up_and_who_takes_little_is_not() {
-    let mut slow = stage(64).await;
-    let stuck = stage(64).await;
+async fn stuck_peer_times_out_and_slow_peer_does_not() {
+    let mut slow = setup(64).await;
+    let stuck = setup(64).await;
     assert!(slow.send(message(1, 1 << 20)) && stuck.send(message(1, 1 << 20)));
-    let given_up = timeout(3 * SILENCE, stuck.task);
+    let given_up = timeout(3 * IO_TIMEOUT, stuck.task);
     let little = async {
-        for _ in 0..(SILENCE.as_secs() + 3) * 4 {
+        for _ in 0..(IO_TIMEOUT.as_secs() + 3) * 4 {
             slow.far.read_exact(&mut [0; 64]).await.unwrap();
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
     };
     let (error, ()) = tokio::join!(given_up, little);
-    assert!(matches!(error, Ok(Ok(LinkError::Timeout(SILENCE)))), "{error:?}");
+    assert!(matches!(error, Ok(Ok(LinkError::Timeout(IO_TIMEOUT)))), "{error:?}");
     assert!(!slow.task.is_finished());
 }
 
 /// Messages to a member that was killed would be lost, so the queue must notice the close without sending.
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_the_peer_closes_is_given_up_before_anything_is_sent() {
-    let TestQueue { queue, task, far } = stage(64).await;
+async fn closed_connection_is_detected_without_sending() {
+    let TestQueue { queue, task, far } = setup(64).await;
     assert!(queue.is_open());
     drop(far);
-    let error = timeout(PATIENCE, task).await.unwrap().unwrap();
-    assert!(matches!(error, LinkError::End), "{error}");
+    let error = timeout(TIMEOUT, task).await.unwrap().unwrap();
+    assert!(matches!(error, LinkError::Closed), "{error}");
     assert!(!queue.is_open());
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broken_connection_ends_the_service() {
-    let TestQueue { queue, task, far } = stage(64).await;
+async fn serve_returns_when_the_connection_breaks() {
+    let TestQueue { queue, task, far } = setup(64).await;
     drop(far);
     // The sender detects the error and passes it to the task, unless the task detects it first.
     assert!(queue.enqueue(message(1, 1)));
-    queue.push();
-    let error = timeout(PATIENCE, task).await.unwrap().unwrap();
-    assert!(matches!(error, LinkError::Io(_) | LinkError::End), "{error}");
+    queue.try_flush();
+    let error = timeout(TIMEOUT, task).await.unwrap().unwrap();
+    assert!(matches!(error, LinkError::Io(_) | LinkError::Closed), "{error}");
     assert!(queue.enqueue(message(2, 1)), "the message is silently dropped");
 }
 
 #[tokio::test(start_paused = true)]
 async fn no_message_is_lost_or_cut_when_the_connection_is_replaced() {
-    let mut stage = stage(1 << 10).await;
-    stage.far.write_all(&[0]).await.unwrap();
-    while !stage.queue.is_redial_requested() {
+    let mut fixture = setup(1 << 10).await;
+    fixture.far.write_all(&[0]).await.unwrap();
+    while !fixture.queue.is_redial_requested() {
         tokio::task::yield_now().await;
     }
     // More than the pipe holds, so the switch is due in the middle of a frame.
-    assert!(stage.send(message(1, 1 << 14)));
+    assert!(fixture.send(message(1, 1 << 14)));
     let (near, far) = duplex(1 << 10);
-    let queue = Arc::clone(&stage.queue);
+    let queue = Arc::clone(&fixture.queue);
     let switch = tokio::spawn(async move { queue.switch_to(Box::new(near)).await });
-    assert_eq!(stage.next().await, message(1, 1 << 14));
-    while let Some((kind, _)) = read_frame(&mut stage.far).await.unwrap() {
+    assert_eq!(fixture.next().await, message(1, 1 << 14));
+    while let Some((kind, _)) = read_frame(&mut fixture.far).await.unwrap() {
         assert_eq!(kind, PeerFrameKind::KeepAlive);
     }
-    stage.far = far;
+    fixture.far = far;
     switch.await.unwrap();
-    assert!(!stage.queue.is_redial_requested());
-    assert!(stage.send(message(2, 10)));
-    assert_eq!(stage.next().await, message(2, 10));
-    drop(stage.far);
-    timeout(PATIENCE, stage.task).await.unwrap().unwrap();
+    assert!(!fixture.queue.is_redial_requested());
+    assert!(fixture.send(message(2, 10)));
+    assert_eq!(fixture.next().await, message(2, 10));
+    drop(fixture.far);
+    timeout(TIMEOUT, fixture.task).await.unwrap().unwrap();
 }

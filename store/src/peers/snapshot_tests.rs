@@ -12,7 +12,7 @@ use raft::eraftpb::{Message, MessageType};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
-use weft_test_support::wait::{LONG, PATIENCE};
+use weft_test_support::wait::{LONG, TIMEOUT};
 
 use super::tests::{TICK, hide_stalls, next};
 use super::*;
@@ -21,13 +21,13 @@ use crate::consensus::raft_node::Leadership;
 use crate::keyspace::v2::TreeOp;
 use crate::os::clock::now;
 use crate::shared::SharedState;
-use crate::shared::inputs::{Arrived, Input};
+use crate::shared::inputs::{Input, ReceivedSnapshot};
 use crate::state_machine::Machine;
 use crate::state_machine::membership::{Member, Membership};
 use crate::storage::checkpoint::MemberIdentity;
 
 /// The timeout for the tests in which a transfer must fail. It allows for several attempts.
-const GIVE_UP: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The size of the hello and the offer, which precede the first chunk on a connection.
 const PREAMBLE_BYTES: u64 = 150;
 
@@ -57,7 +57,7 @@ struct SnapshotTransfer {
     _dir: tempfile::TempDir,
 }
 
-async fn stage(relays: &'static [RelayFault]) -> SnapshotTransfer {
+async fn setup(relays: &'static [RelayFault]) -> SnapshotTransfer {
     hide_stalls();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -71,7 +71,7 @@ async fn stage(relays: &'static [RelayFault]) -> SnapshotTransfer {
     let dir = tempfile::tempdir().unwrap();
     let (sender, inputs) = sync_channel(16);
     let table = PeerTable::new(ids[0]);
-    table.follow(&members);
+    table.update(&members);
     let spool = Spool::open(dir.path(), 0).unwrap();
     let acceptor = Acceptor::new(Arc::clone(&shared), Arc::new(table), sender, spool);
     tokio::spawn(accept(crate::net::socket::Listener::Tcp(listener), None, Arc::new(acceptor)));
@@ -82,7 +82,7 @@ async fn stage(relays: &'static [RelayFault]) -> SnapshotTransfer {
     let dialler = Dialler { cluster: identity.cluster_id, me: ids[1], tls: None };
     let (sender, reports) = sync_channel(1024);
     let mut peers = Peers::start(vec![link], dialler, sender, tokio::runtime::Handle::current());
-    peers.give_up = LONG;
+    peers.transfer_timeout = LONG;
     let mut machine = Machine::bootstrap(Membership::bootstrap(members));
     for n in 0..300 {
         let op = TreeOp::Set {
@@ -173,7 +173,7 @@ impl SnapshotTransfer {
         self.peers.send(vec![self.message(term)]);
     }
 
-    async fn arrived(&self) -> Arrived {
+    async fn arrived(&self) -> ReceivedSnapshot {
         match next(&self.inputs, |input| matches!(input, Input::Snapshot(_))).await {
             Input::Snapshot(arrived) => *arrived,
             _ => unreachable!("only this was waited for"),
@@ -200,21 +200,21 @@ impl SnapshotTransfer {
 }
 
 #[tokio::test]
-async fn a_snapshot_arrives_and_raft_is_told() {
-    let stage = stage(&[RelayFault::Passes]).await;
-    stage.send(3);
-    stage.assert_arrives().await;
-    assert_eq!(stage.passed().len(), 1);
+async fn snapshot_arrives_and_is_reported_to_raft() {
+    let fixture = setup(&[RelayFault::Passes]).await;
+    fixture.send(3);
+    fixture.assert_arrives().await;
+    assert_eq!(fixture.passed().len(), 1);
 }
 
 #[tokio::test]
-async fn a_broken_transfer_goes_on_where_it_was() {
-    let stage = stage(&[RelayFault::Cuts(700_000), RelayFault::Cuts(400_000), RelayFault::Passes]).await;
-    let total = stage.machine.snapshot().len() as u64;
+async fn interrupted_transfer_resumes_at_the_receivers_offset() {
+    let fixture = setup(&[RelayFault::Cuts(700_000), RelayFault::Cuts(400_000), RelayFault::Passes]).await;
+    let total = fixture.machine.snapshot().len() as u64;
     assert!(total > 1_400_000, "{total}");
-    stage.send(3);
-    stage.assert_arrives().await;
-    let passed = stage.passed();
+    fixture.send(3);
+    fixture.assert_arrives().await;
+    let passed = fixture.passed();
     assert_eq!(passed.len(), 3);
     let again = passed.iter().sum::<u64>() - total;
     // The overhead is at most the interrupted chunk of each of the two faults, plus the framing.
@@ -226,71 +226,71 @@ async fn a_broken_transfer_goes_on_where_it_was() {
 
 #[tokio::test]
 async fn a_damaged_chunk_is_sent_again() {
-    let stage = stage(&[RelayFault::Damages(300_000), RelayFault::Passes]).await;
-    stage.send(3);
-    stage.assert_arrives().await;
-    let passed = stage.passed();
+    let fixture = setup(&[RelayFault::Damages(300_000), RelayFault::Passes]).await;
+    fixture.send(3);
+    fixture.assert_arrives().await;
+    let passed = fixture.passed();
     assert_eq!(passed.len(), 2, "refused once");
     assert!(
-        passed[1] < stage.machine.snapshot().len() as u64,
+        passed[1] < fixture.machine.snapshot().len() as u64,
         "intact chunks are not sent again: {passed:?}"
     );
 }
 
 #[tokio::test]
-async fn a_receiver_that_is_gone_is_reported_so_that_raft_goes_on() {
-    let mut stage = stage(&[RelayFault::Cuts(300_000), RelayFault::Cuts(0)]).await;
-    stage.peers.give_up = GIVE_UP;
-    stage.send(3);
-    assert!(!stage.reported().await);
-    assert!(!stage.inputs.try_iter().any(|input| matches!(input, Input::Snapshot(_))));
+async fn unreachable_receiver_is_reported_to_raft() {
+    let mut fixture = setup(&[RelayFault::Cuts(300_000), RelayFault::Cuts(0)]).await;
+    fixture.peers.transfer_timeout = TRANSFER_TIMEOUT;
+    fixture.send(3);
+    assert!(!fixture.reported().await);
+    assert!(!fixture.inputs.try_iter().any(|input| matches!(input, Input::Snapshot(_))));
     // The receiver keeps its partial snapshot for the next attempt, but the relay forwards nothing.
-    stage.send(3);
-    assert!(!stage.reported().await);
+    fixture.send(3);
+    assert!(!fixture.reported().await);
 }
 
 #[tokio::test]
-async fn a_transfer_that_stands_still_is_given_up() {
-    let mut stage = stage(&[RelayFault::Stalls(300_000)]).await;
-    stage.peers.give_up = GIVE_UP;
-    stage.send(3);
-    assert!(!stage.reported().await);
+async fn stalled_transfer_times_out() {
+    let mut fixture = setup(&[RelayFault::Stalls(300_000)]).await;
+    fixture.peers.transfer_timeout = TRANSFER_TIMEOUT;
+    fixture.send(3);
+    assert!(!fixture.reported().await);
 }
 
 #[tokio::test]
 async fn a_snapshot_of_an_old_term_is_refused_at_once() {
-    let stage = stage(&[RelayFault::Passes]).await;
-    stage.shared.leadership.send_replace((Leadership { leader: 0, leads: false, term: 9 }, now()));
-    stage.send(8);
-    assert!(!stage.reported().await);
-    assert_eq!(stage.passed().len(), 1, "it is not tried again");
+    let fixture = setup(&[RelayFault::Passes]).await;
+    fixture.shared.leadership.send_replace((Leadership { leader: 0, is_leader: false, term: 9 }, now()));
+    fixture.send(8);
+    assert!(!fixture.reported().await);
+    assert_eq!(fixture.passed().len(), 1, "it is not tried again");
 }
 
 #[tokio::test]
-async fn a_later_transfer_takes_the_place_of_one_that_hangs() {
-    let stage = stage(&[RelayFault::Stalls(300_000), RelayFault::Passes]).await;
-    stage.send(3);
+async fn later_transfer_supersedes_a_stalled_one() {
+    let fixture = setup(&[RelayFault::Stalls(300_000), RelayFault::Passes]).await;
+    fixture.send(3);
     let half = async {
-        while stage.passed().first().is_none_or(|passed| *passed < 300_000) {
+        while fixture.passed().first().is_none_or(|passed| *passed < 300_000) {
             tokio::time::sleep(TICK).await;
         }
     };
-    timeout(PATIENCE, half).await.unwrap();
-    stage.send(4);
-    let arrived = stage.arrived().await;
+    timeout(TIMEOUT, half).await.unwrap();
+    fixture.send(4);
+    let arrived = fixture.arrived().await;
     assert_eq!(arrived.message.term, 4);
-    assert!(stage.reported().await);
+    assert!(fixture.reported().await);
     assert!(
-        stage.passed()[1] < stage.machine.snapshot().len() as u64,
+        fixture.passed()[1] < fixture.machine.snapshot().len() as u64,
         "the new transfer resumes the stalled one"
     );
 }
 
 #[tokio::test]
 async fn a_snapshot_that_was_dropped_is_reported() {
-    let stage = stage(&[RelayFault::Passes]).await;
-    stage.peers.keep_snapshot(stage.machine.freeze());
-    stage.peers.forget_snapshot_except(Some(499));
-    stage.peers.send(vec![stage.message(3)]);
-    assert!(!stage.reported().await);
+    let fixture = setup(&[RelayFault::Passes]).await;
+    fixture.peers.keep_snapshot(fixture.machine.freeze());
+    fixture.peers.forget_snapshot_except(Some(499));
+    fixture.peers.send(vec![fixture.message(3)]);
+    assert!(!fixture.reported().await);
 }

@@ -17,17 +17,17 @@ pub(super) fn split(mut message: Message) -> Vec<Message> {
     }
     let entries = message.take_entries().into_vec();
     let mut parts: Vec<Message> = Vec::new();
-    let mut room = 0;
+    let mut remaining = 0;
     for entry in entries {
         let size = entry_bytes(&entry);
-        if size > room || parts.is_empty() {
+        if size > remaining || parts.is_empty() {
             let before = parts.last().and_then(|part| part.entries.last());
             let (index, log_term) =
                 before.map_or((message.index, message.log_term), |last| (last.index, last.term));
             parts.push(Message { index, log_term, ..message.clone() });
-            room = MAX_ENTRY_BYTES.max(size);
+            remaining = MAX_ENTRY_BYTES.max(size);
         }
-        room -= size;
+        remaining -= size;
         parts.last_mut().expect("one was just pushed if there was none").mut_entries().push(entry);
     }
     parts
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_small_or_no_append_is_left_alone() {
+    fn small_appends_and_other_messages_are_not_split() {
         let small = append(&[1000, 2000]);
         assert_eq!(split(small.clone()), [small]);
         let mut proposal = append(&[2 << 20, 2 << 20]);
@@ -75,7 +75,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parts_follow_each_other_and_fit(sizes in prop::collection::vec(0usize..3 << 20, 1..12)) {
+        fn parts_are_consecutive_and_fit_into_a_frame(sizes in prop::collection::vec(0usize..3 << 20, 1..12)) {
             let message = append(&sizes);
             let parts = split(message.clone());
             let (mut index, mut term) = (message.index, message.log_term);

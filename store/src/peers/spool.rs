@@ -21,13 +21,13 @@ use tokio::sync::OwnedMutexGuard;
 use crate::keyspace::v3::records::{ArchiveError, KeyRecord, RecentRecords, Revision};
 use crate::shared::inputs::ReceivedState;
 use crate::state_machine::Machine;
-use crate::storage::checkpoint::room::{LOW_SPACE, free_bytes, image_bytes};
+use crate::storage::checkpoint::space::{LOW_SPACE, checkpoint_bytes, free_bytes};
 use crate::storage::segments;
+use crate::storage::segments::builder::ArchiveBuilder;
 use crate::storage::segments::files::KeyspaceDirs;
-use crate::storage::segments::fill::ArchiveFiller;
 use crate::storage::snapshot::{self, SnapshotError};
 use crate::wire::transfer::{
-    CHUNK_BYTES, CHUNK_HEAD_BYTES, Incoming, SnapshotChunk, SnapshotId, TransferError,
+    CHUNK_BYTES, CHUNK_HEADER_BYTES, Incoming, SnapshotChunk, SnapshotId, TransferError,
 };
 
 /// The directory for snapshots that arrive from the leader.
@@ -46,7 +46,7 @@ pub struct Spool {
 /// is written to its own files before the spool file is deleted. The checkpoint of the v2 keys takes 107 to
 /// 255 percent of their size in the snapshot, and more for small values; [`ArrivingSnapshot::finish`] checks
 /// the exact amount.
-const USUAL_PERCENT: u64 = 200;
+const DEFAULT_NEEDED_PERCENT: u64 = 200;
 
 /// Why a snapshot cannot be stored or used.
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +57,7 @@ pub(super) enum SpoolError {
         "{dir} has {free} bytes left, and a snapshot of {total} bytes needs {needed}, for itself, the checkpoint that is created from it, and the raft log",
         dir = dir.display()
     )]
-    NoRoom { dir: PathBuf, free: u64, total: u64, needed: u64 },
+    NoSpace { dir: PathBuf, free: u64, total: u64, needed: u64 },
     #[error(transparent)]
     Chunk(#[from] TransferError),
     #[error("{path}: {source}", path = path.display())]
@@ -89,7 +89,7 @@ impl Spool {
                 _ => fs::remove_file(path)?,
             }
         }
-        Ok(Spool { dir: dir.to_owned(), needed_percent: USUAL_PERCENT, keyspaces: None })
+        Ok(Spool { dir: dir.to_owned(), needed_percent: DEFAULT_NEEDED_PERCENT, keyspaces: None })
     }
 
     /// Makes the spool write the v3 records of a snapshot to a directory in `keyspaces`, instead of keeping
@@ -142,7 +142,7 @@ impl ArrivingSnapshot {
     /// Resumes the snapshot `id` from its partial file, or starts a new file.
     ///
     /// # Errors
-    /// [`SpoolError::Io`] or [`SpoolError::NoRoom`].
+    /// [`SpoolError::Io`] or [`SpoolError::NoSpace`].
     pub(super) fn begin(
         spool: OwnedMutexGuard<Spool>,
         id: SnapshotId,
@@ -156,7 +156,7 @@ impl ArrivingSnapshot {
         let end = arriving.scan().map_err(fail)?;
         arriving.file.set_len(end).map_err(fail)?;
         arriving.file.seek(SeekFrom::Start(end)).map_err(fail)?;
-        match arriving.check_begin() {
+        match arriving.check_space_to_receive() {
             Ok(()) => Ok(arriving),
             Err(error) => {
                 arriving.remove();
@@ -176,52 +176,58 @@ impl ArrivingSnapshot {
         let mut records = FileRecords { file: BufReader::new(&self.file), record: Vec::new() };
         let (mut incoming, mut end) = (self.incoming.clone(), 0);
         while let Some(chunk) = records.next()? {
-            if incoming.take(&chunk).is_err() {
+            if incoming.add_chunk(&chunk).is_err() {
                 break;
             }
-            end += 4 + CHUNK_HEAD_BYTES as u64 + chunk.data.len() as u64;
+            end += 4 + CHUNK_HEADER_BYTES as u64 + chunk.data.len() as u64;
             self.incoming = incoming.clone();
         }
         Ok(end)
     }
 
     /// Checks that the rest of the snapshot fits on the disk, because a full disk would stop the raft log.
-    fn check_begin(&self) -> Result<(), SpoolError> {
+    fn check_space_to_receive(&self) -> Result<(), SpoolError> {
         let needed = (self.incoming.id().total / 100).saturating_mul(self.spool.needed_percent);
-        self.check_room(needed.saturating_sub(self.incoming.have()))
+        self.check_free_space(needed.saturating_sub(self.incoming.have()))
     }
 
     /// Checks that the checkpoint of the received state fits on the disk. The log may have grown during the
     /// transfer, or the values may be smaller than estimated. Without enough space, the installation would
     /// wait and block this member.
-    fn check_install(&mut self, restored: &ReceivedState) -> Result<(), SpoolError> {
+    fn check_space_to_install(&mut self, restored: &ReceivedState) -> Result<(), SpoolError> {
         // The v3 keyspace is on the disk already.
-        let there = restored.archive.as_ref().map_or(0, |archive| archive.usage().size);
+        let on_disk = restored.archive.as_ref().map_or(0, |archive| archive.usage().size);
         let total = self.incoming.id().total;
-        let image = image_bytes(total.saturating_sub(there), restored.machine.tree.len() as u64);
-        self.check_room(image).inspect_err(|_| {
-            let percent = there.saturating_add(image).saturating_mul(100).div_ceil(total.max(1));
-            self.spool.needed_percent = percent.max(USUAL_PERCENT);
+        let checkpoint_size =
+            checkpoint_bytes(total.saturating_sub(on_disk), restored.machine.tree.len() as u64);
+        self.check_free_space(checkpoint_size).inspect_err(|_| {
+            let percent = on_disk.saturating_add(checkpoint_size).saturating_mul(100).div_ceil(total.max(1));
+            self.spool.needed_percent = percent.max(DEFAULT_NEEDED_PERCENT);
         })
     }
 
-    fn check_room(&self, bytes: u64) -> Result<(), SpoolError> {
+    fn check_free_space(&self, bytes: u64) -> Result<(), SpoolError> {
         let Some(free) = free_bytes(&self.spool.dir) else { return Ok(()) };
         let needed = bytes.saturating_add(LOW_SPACE);
         if free >= needed {
             return Ok(());
         }
-        Err(SpoolError::NoRoom { dir: self.spool.dir.clone(), free, total: self.incoming.id().total, needed })
+        Err(SpoolError::NoSpace {
+            dir: self.spool.dir.clone(),
+            free,
+            total: self.incoming.id().total,
+            needed,
+        })
     }
 
     /// Verifies the body of a chunk frame, and appends it to the file.
     ///
     /// # Errors
     /// [`SpoolError`]. An invalid chunk leaves the file unchanged. After any other error the file is deleted.
-    pub(super) fn take(&mut self, body: &[u8]) -> Result<(), SpoolError> {
+    pub(super) fn write_chunk(&mut self, body: &[u8]) -> Result<(), SpoolError> {
         let chunk = SnapshotChunk::decode(body)?;
-        if let Err(error) = self.incoming.take(&chunk) {
-            if matches!(error, TransferError::Whole { .. }) {
+        if let Err(error) = self.incoming.add_chunk(&chunk) {
+            if matches!(error, TransferError::SnapshotChecksum { .. }) {
                 self.remove();
             }
             return Err(error.into());
@@ -244,7 +250,7 @@ impl ArrivingSnapshot {
         let read = self.read();
         self.remove();
         let restored = read?;
-        self.check_install(&restored)?;
+        self.check_space_to_install(&restored)?;
         Ok(restored)
     }
 
@@ -253,18 +259,18 @@ impl ArrivingSnapshot {
         let mut file = &self.file;
         file.seek(SeekFrom::Start(0)).map_err(fail)?;
         let records = FileRecords { file: BufReader::with_capacity(CHUNK_BYTES, file), record: Vec::new() };
-        let data = BufReader::with_capacity(CHUNK_BYTES, Data { records, at: 0 });
+        let data = BufReader::with_capacity(CHUNK_BYTES, ChunkDataReader { records, at: 0 });
         let id = self.incoming.id();
-        let mut shelf = match &self.spool.keyspaces {
+        let mut target = match &self.spool.keyspaces {
             Some(home) => RecordsTarget::Disk(home, None),
             None => RecordsTarget::Memory(RecentRecords::new()),
         };
         let mut failed = None;
         let read = snapshot::read(data, &mut |at, record| {
-            shelf.add(id.index, at, record).map_err(|error| {
-                let said = ArchiveError(error.to_string());
+            target.add(id.index, at, record).map_err(|error| {
+                let archive_error = ArchiveError(error.to_string());
                 failed = Some(error);
-                said
+                archive_error
             })
         });
         failed.map_or(Ok(()), Err)?;
@@ -273,7 +279,7 @@ impl ArrivingSnapshot {
         if (found.index, found.term) != (id.index, id.term) {
             return Err(SpoolError::Position { found: found.index, offered: id.index });
         }
-        Ok(shelf.finish(machine)?)
+        Ok(target.finish(machine)?)
     }
 
     fn remove(&self) {
@@ -286,7 +292,7 @@ impl ArrivingSnapshot {
 /// Where the records of a v3 keyspace go.
 enum RecordsTarget<'a> {
     Memory(RecentRecords),
-    Disk(&'a KeyspaceDirs, Option<ArchiveFiller>),
+    Disk(&'a KeyspaceDirs, Option<ArchiveBuilder>),
 }
 
 impl RecordsTarget<'_> {
@@ -296,7 +302,7 @@ impl RecordsTarget<'_> {
                 records.insert(at, Arc::new(record));
                 Ok(())
             }
-            RecordsTarget::Disk(home, filler) => begun(home, filler, index)?.add(at, record),
+            RecordsTarget::Disk(home, filler) => get_or_create_writer(home, filler, index)?.add(at, record),
         }
     }
 
@@ -308,7 +314,7 @@ impl RecordsTarget<'_> {
             }
             RecordsTarget::Disk(_, None) if machine.keyspace.is_untouched() => None,
             RecordsTarget::Disk(home, mut filler) => {
-                begun(home, &mut filler, machine.applied.index)?;
+                get_or_create_writer(home, &mut filler, machine.applied.index)?;
                 let filler = filler.expect("it was begun");
                 Some(filler.finish(&machine.keyspace, machine.keyspace_index)?)
             }
@@ -318,14 +324,14 @@ impl RecordsTarget<'_> {
 }
 
 /// Returns the writer for the v3 records, and creates it and its directory on first use.
-fn begun<'a>(
+fn get_or_create_writer<'a>(
     home: &KeyspaceDirs,
-    filler: &'a mut Option<ArchiveFiller>,
+    filler: &'a mut Option<ArchiveBuilder>,
     index: u64,
-) -> Result<&'a mut ArchiveFiller, segments::Error> {
+) -> Result<&'a mut ArchiveBuilder, segments::Error> {
     match filler {
         Some(filler) => Ok(filler),
-        None => Ok(filler.insert(ArchiveFiller::new(home.arriving(index)?))),
+        None => Ok(filler.insert(ArchiveBuilder::new(home.archive_for_snapshot(index)?))),
     }
 }
 
@@ -345,29 +351,29 @@ impl<F: Read> FileRecords<F> {
         }
         let length = u32::from_be_bytes(length);
         self.record.clear();
-        if length as usize > CHUNK_HEAD_BYTES + CHUNK_BYTES {
+        if length as usize > CHUNK_HEADER_BYTES + CHUNK_BYTES {
             return Ok(None);
         }
         (&mut self.file).take(u64::from(length)).read_to_end(&mut self.record)?;
-        let whole = self.record.len() == length as usize;
-        Ok(if whole { SnapshotChunk::decode(&self.record).ok() } else { None })
+        let is_complete = self.record.len() == length as usize;
+        Ok(if is_complete { SnapshotChunk::decode(&self.record).ok() } else { None })
     }
 }
 
 /// A reader for the concatenated data of all chunks in a spool file.
-struct Data<F> {
+struct ChunkDataReader<F> {
     records: FileRecords<F>,
     /// Bytes of the current record that have been read.
     at: usize,
 }
 
-impl<F: Read> Read for Data<F> {
+impl<F: Read> Read for ChunkDataReader<F> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         if self.at >= self.records.record.len() {
             if self.records.next()?.is_none() {
                 return Ok(0);
             }
-            self.at = CHUNK_HEAD_BYTES;
+            self.at = CHUNK_HEADER_BYTES;
         }
         let rest = &self.records.record[self.at..];
         let count = rest.len().min(into.len());

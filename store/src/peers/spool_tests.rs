@@ -38,7 +38,7 @@ fn body(bytes: &[u8], offset: u64) -> Vec<u8> {
     let from = usize::try_from(offset).unwrap();
     let data = &bytes[from..bytes.len().min(from + 1000)];
     let chunk = SnapshotChunk { offset, data };
-    [&chunk.head()[..], data].concat()
+    [&chunk.header()[..], data].concat()
 }
 
 /// Opens the spool as a restarted member would, and begins or resumes the snapshot `id`.
@@ -49,7 +49,7 @@ fn begin(dir: &Path, id: SnapshotId) -> Result<ArrivingSnapshot, SpoolError> {
 
 fn take_until(arriving: &mut ArrivingSnapshot, bytes: &[u8], end: u64) {
     while arriving.incoming().have() < end {
-        arriving.take(&body(bytes, arriving.incoming().have())).unwrap();
+        arriving.write_chunk(&body(bytes, arriving.incoming().have())).unwrap();
     }
 }
 
@@ -63,7 +63,7 @@ proptest! {
     /// Wherever a crash truncates the file, and whichever byte is corrupted, the transfer resumes after the
     /// valid prefix and yields the state that was sent.
     #[test]
-    fn it_goes_on_after_a_crash(stop in any::<prop::sample::Index>(), cut in any::<prop::sample::Index>(), turned in prop::option::of(any::<prop::sample::Index>())) {
+    fn transfer_resumes_after_a_crash(stop in any::<prop::sample::Index>(), cut in any::<prop::sample::Index>(), turned in prop::option::of(any::<prop::sample::Index>())) {
         let machine = machine(40, 200);
         let bytes = machine.snapshot();
         let id = id(&machine, &bytes);
@@ -101,7 +101,7 @@ fn a_damaged_chunk_is_refused_with_its_offset_and_changes_nothing() {
     take_until(&mut arriving, &bytes, 2000);
     let mut damaged = body(&bytes, 2000);
     damaged[500] ^= 1;
-    let error = arriving.take(&damaged).unwrap_err();
+    let error = arriving.write_chunk(&damaged).unwrap_err();
     assert!(matches!(error, SpoolError::Chunk(TransferError::Checksum { offset: 2000, .. })), "{error}");
     assert!(error.to_string().contains("byte 2000"), "{error}");
     take_until(&mut arriving, &bytes, bytes.len() as u64);
@@ -109,18 +109,18 @@ fn a_damaged_chunk_is_refused_with_its_offset_and_changes_nothing() {
 }
 
 #[test]
-fn what_is_not_what_was_offered_is_forgotten() {
+fn snapshot_that_does_not_match_its_offer_is_deleted() {
     let machine = machine(10, 200);
     let bytes = machine.snapshot();
     let right = id(&machine, &bytes);
     let dir = tempfile::tempdir().unwrap();
     let mut arriving = begin(dir.path(), SnapshotId { crc: 1, ..right }).unwrap();
     let error = loop {
-        if let Err(error) = arriving.take(&body(&bytes, arriving.incoming().have())) {
+        if let Err(error) = arriving.write_chunk(&body(&bytes, arriving.incoming().have())) {
             break error;
         }
     };
-    assert!(matches!(error, SpoolError::Chunk(TransferError::Whole { wanted: 1, .. })), "{error}");
+    assert!(matches!(error, SpoolError::Chunk(TransferError::SnapshotChecksum { wanted: 1, .. })), "{error}");
     assert!(files(dir.path()).is_empty());
 
     let mut arriving = begin(dir.path(), SnapshotId { index: 77, ..right }).unwrap();
@@ -157,11 +157,11 @@ fn there_is_at_most_one_file() {
 }
 
 #[test]
-fn a_snapshot_for_which_there_is_no_room_is_not_begun() {
+fn snapshot_that_does_not_fit_on_the_disk_is_refused_up_front() {
     let dir = tempfile::tempdir().unwrap();
     let huge = SnapshotId { index: 9, term: 1, total: 1 << 50, crc: 0 };
     let error = begin(dir.path(), huge).unwrap_err();
-    assert!(matches!(error, SpoolError::NoRoom { total, .. } if total == 1 << 50), "{error}");
+    assert!(matches!(error, SpoolError::NoSpace { total, .. } if total == 1 << 50), "{error}");
     assert!(files(dir.path()).is_empty());
 }
 
@@ -170,7 +170,7 @@ fn a_snapshot_for_which_there_is_no_room_is_not_begun() {
 /// space is freed. The disk is a small tmpfs, which requires root.
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_snapshot_whose_image_has_no_room_is_refused() {
+fn snapshot_whose_checkpoint_does_not_fit_is_refused() {
     crate::testing::small_disk::on_tmpfs("size=64m", |disk| {
         let dir = disk.join("snap-in");
         let machine = machine(20_000, 20);
@@ -185,10 +185,10 @@ fn a_snapshot_whose_image_has_no_room_is_refused() {
         let free = free_bytes(disk).unwrap();
         fs::write(&ballast, vec![1; usize::try_from(free - left).unwrap()]).unwrap();
         let error = arriving.finish().unwrap_err();
-        assert!(matches!(error, SpoolError::NoRoom { .. }), "{error}");
+        assert!(matches!(error, SpoolError::NoSpace { .. }), "{error}");
         assert!(files(&dir).is_empty(), "the space is freed for the log");
         let error = begin().unwrap_err();
-        assert!(matches!(error, SpoolError::NoRoom { .. }), "the estimate has been raised: {error}");
+        assert!(matches!(error, SpoolError::NoSpace { .. }), "the estimate has been raised: {error}");
         fs::remove_file(ballast).unwrap();
         let mut arriving = begin().unwrap();
         take_until(&mut arriving, &bytes, id.total);
@@ -205,7 +205,7 @@ fn a_v3_keyspace_arrives_on_disk() {
     for key in 0..200u32 {
         let (key, value) = (key.to_string().into(), vec![7; 50_000].into());
         let put = etcd_proto::etcdserverpb::PutRequest { key, value, ..Default::default() };
-        machine.keyspace.apply(V3Request::own(0, V3Op::Put(put))).unwrap();
+        machine.keyspace.apply(V3Request::internal(0, V3Op::Put(put))).unwrap();
     }
     let bytes = machine.snapshot();
     let id = id(&machine, &bytes);

@@ -48,7 +48,7 @@ impl PeerTable {
     }
 
     /// Updates the table from the member list. Returns the peers that this member should connect to.
-    pub fn follow(&self, members: &[Member]) -> Vec<PeerLink> {
+    pub fn update(&self, members: &[Member]) -> Vec<PeerLink> {
         let others: Vec<&Member> = members.iter().filter(|member| member.id != self.me).collect();
         self.handshakes.lock().set_members(addresses(&others));
         let mut peers = self.peers.write();
@@ -94,15 +94,15 @@ fn urls(member: &Member) -> Vec<Url> {
 /// Maps the IP addresses in the peer URLs to member IDs. Host names are skipped, because their addresses may
 /// change.
 fn addresses(others: &[&Member]) -> BTreeMap<IpAddr, Vec<u64>> {
-    let mut places: BTreeMap<IpAddr, Vec<u64>> = BTreeMap::new();
+    let mut by_address: BTreeMap<IpAddr, Vec<u64>> = BTreeMap::new();
     for member in others {
         let urls = member.peer_urls.iter().filter_map(|url| Url::parse(url).ok());
         let ips: BTreeSet<IpAddr> = urls.filter_map(|url| url.ip()).collect();
         for ip in ips {
-            places.entry(ip.to_canonical()).or_default().push(member.id);
+            by_address.entry(ip.to_canonical()).or_default().push(member.id);
         }
     }
-    places
+    by_address
 }
 
 #[cfg(test)]
@@ -115,14 +115,14 @@ mod tests {
     }
 
     #[test]
-    fn the_table_follows_the_list_and_keeps_the_counters_of_those_who_stay() {
+    fn update_follows_the_member_list_and_keeps_the_counters_of_remaining_peers() {
         let [me, stays, goes, comes] = ["192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4"].map(member);
         let table = PeerTable::new(me.id);
-        table.follow(&[me.clone(), stays.clone(), goes.clone()]);
+        table.update(&[me.clone(), stays.clone(), goes.clone()]);
         table.get(stays.id).unwrap().stats.count_append_sent();
         let gone = table.get(goes.id).unwrap();
         assert!(!gone.has_left() && table.get(me.id).is_none());
-        let links = table.follow(&[me, stays.clone(), comes.clone()]);
+        let links = table.update(&[me, stays.clone(), comes.clone()]);
         let mut ids = [stays.id, comes.id];
         ids.sort_unstable();
         let mut linked: Vec<u64> = links.iter().map(|link| link.id).collect();

@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
 use weft_test_support::held_port::HeldPort;
-use weft_test_support::wait::{self, PATIENCE};
+use weft_test_support::wait::{self, TIMEOUT};
 
 use super::dial::{LinkError, dial};
 use super::frames::{read_frame, send_frame};
@@ -22,7 +22,7 @@ use crate::shared::inputs::Input;
 use crate::state_machine::Machine;
 use crate::state_machine::membership::{Member, Membership};
 use crate::storage::checkpoint::MemberIdentity;
-use crate::wire::peer::{Hello, HelloReply, LinkPurpose, PeerFrameKind, VERDICT_BYTES, frame_head};
+use crate::wire::peer::{Hello, HelloReply, LinkPurpose, PeerFrameKind, REPLY_BYTES, frame_header};
 
 /// One step of the tests' clock, which is also the polling interval.
 pub(super) const TICK: Duration = Duration::from_millis(5);
@@ -52,12 +52,12 @@ struct ListeningMember {
 }
 
 /// Starts a member that listens on a free loopback port, in a cluster whose other members are at `hosts`.
-async fn stage(hosts: &[&str]) -> ListeningMember {
-    stage_with_room(hosts, inbox::MAX_BYTES).await
+async fn setup(hosts: &[&str]) -> ListeningMember {
+    setup_with_budget(hosts, inbox::MAX_BYTES).await
 }
 
 /// Like [`setup`], with a memory budget of `bytes` for unprocessed messages.
-async fn stage_with_room(hosts: &[&str], bytes: usize) -> ListeningMember {
+async fn setup_with_budget(hosts: &[&str], bytes: usize) -> ListeningMember {
     hide_stalls();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -71,7 +71,7 @@ async fn stage_with_room(hosts: &[&str], bytes: usize) -> ListeningMember {
     let shared = Arc::new(SharedState::new(identity, "test".to_owned(), machine));
     let (sender, inputs) = sync_channel(16);
     let table = PeerTable::new(ids[0]);
-    table.follow(&shared.members.borrow().members);
+    table.update(&shared.members.borrow().members);
     let dir = tempfile::tempdir().unwrap();
     let spool = Spool::open(dir.path(), 0).unwrap();
     let members = Arc::new(table);
@@ -123,58 +123,68 @@ pub(super) async fn next(inputs: &Receiver<Input>, wanted: impl Fn(&Input) -> bo
             }
         }
     };
-    timeout(PATIENCE, next).await.expect("an input")
+    timeout(TIMEOUT, next).await.expect("an input")
 }
 
 #[tokio::test]
 async fn a_new_member_is_welcome_until_it_has_published_itself() {
-    let stage = stage(&["192.0.2.2:1", "192.0.2.3:1"]).await;
-    assert!(stage.dial(1, true).await.is_ok());
-    stage.publish(1);
-    assert!(matches!(stage.dial(1, true).await, Err(LinkError::AlreadyBootstrapped)));
-    assert!(stage.dial(1, false).await.is_ok(), "with its log it is welcome");
-    assert!(stage.dial(2, true).await.is_ok(), "another one is not affected");
+    let fixture = setup(&["192.0.2.2:1", "192.0.2.3:1"]).await;
+    assert!(fixture.dial(1, true).await.is_ok());
+    fixture.publish(1);
+    assert!(matches!(fixture.dial(1, true).await, Err(LinkError::AlreadyBootstrapped)));
+    assert!(fixture.dial(1, false).await.is_ok(), "with its log it is welcome");
+    assert!(fixture.dial(2, true).await.is_ok(), "another one is not affected");
 }
 
 /// The member list may lag behind, so the acceptor itself remembers which members have connected with a log.
 #[tokio::test]
 async fn a_member_that_came_with_a_log_cannot_come_back_without() {
-    let stage = stage(&["192.0.2.2:1"]).await;
-    drop(stage.dial(1, false).await.unwrap());
-    assert!(matches!(stage.dial(1, true).await, Err(LinkError::AlreadyBootstrapped)));
+    let fixture = setup(&["192.0.2.2:1"]).await;
+    drop(fixture.dial(1, false).await.unwrap());
+    assert!(matches!(fixture.dial(1, true).await, Err(LinkError::AlreadyBootstrapped)));
 }
 
 #[tokio::test]
-async fn who_asks_whether_it_may_start_is_told_by_whom_and_why_not() {
-    let stage = stage(&["192.0.2.2:1"]).await;
-    timeout(PATIENCE, until_welcome(&[stage.link()], &stage.dialler(1))).await.unwrap().unwrap();
-    stage.publish(1);
-    let refused = timeout(PATIENCE, until_welcome(&[stage.link()], &stage.dialler(1))).await.unwrap();
+async fn start_refusal_names_the_reason_and_the_refusing_member() {
+    let fixture = setup(&["192.0.2.2:1"]).await;
+    timeout(TIMEOUT, wait_for_start_permission(&[fixture.link()], &fixture.dialler(1)))
+        .await
+        .unwrap()
+        .unwrap();
+    fixture.publish(1);
+    let refused =
+        timeout(TIMEOUT, wait_for_start_permission(&[fixture.link()], &fixture.dialler(1))).await.unwrap();
     let text = refused.unwrap_err().to_string();
-    assert!(text.starts_with(&format!("member {:x} has already been bootstrapped", stage.ids[1])), "{text}");
-    assert!(text.contains(&format!("{:x} at http://{}", stage.ids[0], stage.address)), "{text}");
+    assert!(
+        text.starts_with(&format!("member {:x} has already been bootstrapped", fixture.ids[1])),
+        "{text}"
+    );
+    assert!(text.contains(&format!("{:x} at http://{}", fixture.ids[0], fixture.address)), "{text}");
 }
 
 #[tokio::test]
-async fn it_waits_for_members_that_are_not_there_yet() {
-    let stage = stage(&["192.0.2.2:1", "192.0.2.3:1"]).await;
+async fn first_start_waits_until_a_quorum_is_reachable() {
+    let fixture = setup(&["192.0.2.2:1", "192.0.2.3:1"]).await;
     let held = HeldPort::new().unwrap();
     let later = held.address;
     let absent = PeerLink {
-        id: stage.ids[2],
+        id: fixture.ids[2],
         urls: vec![Url::parse(&format!("http://{later}")).unwrap()],
         stats: Arc::default(),
     };
-    let dialler = stage.dialler(1);
+    let dialler = fixture.dialler(1);
     // In a cluster of three, one reachable peer is enough. An unreachable peer alone is not.
-    timeout(PATIENCE, until_welcome(&[stage.link(), absent.clone()], &dialler)).await.unwrap().unwrap();
-    let alone = timeout(wait::SILENCE, until_welcome(&[absent], &dialler)).await;
+    timeout(TIMEOUT, wait_for_start_permission(&[fixture.link(), absent.clone()], &dialler))
+        .await
+        .unwrap()
+        .unwrap();
+    let alone = timeout(wait::SILENCE, wait_for_start_permission(&[absent], &dialler)).await;
     assert!(alone.is_err(), "nobody has welcomed it");
 }
 
 /// Opens `each` idle connections from every address `127.0.0.N` with N in `addresses`.
-async fn silent(
-    stage: &ListeningMember,
+async fn idle_connections(
+    fixture: &ListeningMember,
     addresses: std::ops::RangeInclusive<u8>,
     each: usize,
 ) -> Vec<TcpStream> {
@@ -183,19 +193,18 @@ async fn silent(
         for _ in 0..each {
             let socket = TcpSocket::new_v4().unwrap();
             socket.bind(SocketAddr::from(([127, 0, 0, last], 0))).unwrap();
-            silent.push(socket.connect(stage.address).await.unwrap());
+            silent.push(socket.connect(fixture.address).await.unwrap());
         }
     }
     silent
 }
 
 #[tokio::test]
-async fn silent_connections_do_not_shut_a_member_out() {
-    let stage = stage(&["127.0.0.1:9", "192.0.2.3:1"]).await;
-    let mut silent = silent(&stage, 2..=40, 5).await;
-    timeout(PATIENCE, stage.dial(1, false)).await.unwrap().unwrap();
-    let first =
-        timeout(PATIENCE, silent[0].read(&mut [0])).await.expect("the oldest connections are evicted");
+async fn idle_connections_do_not_lock_out_a_member() {
+    let fixture = setup(&["127.0.0.1:9", "192.0.2.3:1"]).await;
+    let mut silent = idle_connections(&fixture, 2..=40, 5).await;
+    timeout(TIMEOUT, fixture.dial(1, false)).await.unwrap().unwrap();
+    let first = timeout(TIMEOUT, silent[0].read(&mut [0])).await.expect("the oldest connections are evicted");
     assert!(matches!(first, Ok(0) | Err(_)), "{first:?}");
     let last = timeout(wait::SILENCE, silent.last_mut().unwrap().read(&mut [0])).await;
     assert!(last.is_err(), "the last one waits for its hello: {last:?}");
@@ -203,79 +212,79 @@ async fn silent_connections_do_not_shut_a_member_out() {
 
 /// The member's address is unknown, and all slots for unknown addresses are taken.
 #[tokio::test]
-async fn silent_connections_do_not_shut_out_a_member_with_a_host_name() {
-    let stage = stage(&["localhost:9"]).await;
+async fn idle_connections_do_not_lock_out_a_member_with_a_host_name() {
+    let fixture = setup(&["localhost:9"]).await;
     for _ in 0..3 {
-        let _silent = silent(&stage, 2..=9, 9).await;
-        timeout(PATIENCE, stage.dial(1, false)).await.unwrap().unwrap();
+        let _silent = idle_connections(&fixture, 2..=9, 9).await;
+        timeout(TIMEOUT, fixture.dial(1, false)).await.unwrap().unwrap();
     }
     // Idle connections from the member's own address do not lock it out either.
-    let _silent = silent(&stage, 1..=1, 9).await;
-    timeout(PATIENCE, stage.dial(1, false)).await.unwrap().unwrap();
+    let _silent = idle_connections(&fixture, 1..=1, 9).await;
+    timeout(TIMEOUT, fixture.dial(1, false)).await.unwrap().unwrap();
 }
 
 /// A snapshot message that bypassed the checks of a transfer would stop the member.
 #[tokio::test]
 async fn a_snapshot_among_messages_ends_the_connection() {
     use protobuf::Message as _;
-    let stage = stage(&["127.0.0.1:9"]).await;
-    let mut message = Message { from: stage.ids[1], to: stage.ids[0], term: 7, ..Message::default() };
+    let fixture = setup(&["127.0.0.1:9"]).await;
+    let mut message = Message { from: fixture.ids[1], to: fixture.ids[0], term: 7, ..Message::default() };
     message.set_msg_type(MessageType::MsgSnapshot);
     let body = message.write_to_bytes().unwrap();
-    let mut link = stage.dial(1, false).await.unwrap();
-    link.write_all(&[&frame_head(PeerFrameKind::Raft, body.len()).unwrap()[..], &body].concat())
+    let mut link = fixture.dial(1, false).await.unwrap();
+    link.write_all(&[&frame_header(PeerFrameKind::Raft, body.len()).unwrap()[..], &body].concat())
         .await
         .unwrap();
-    let end = timeout(PATIENCE, link.read(&mut [0])).await.expect("it is closed");
+    let end = timeout(TIMEOUT, link.read(&mut [0])).await.expect("it is closed");
     assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
-    assert!(matches!(stage.inputs.try_recv(), Err(TryRecvError::Empty)));
-    assert_eq!(stage.refusals(1), 1);
+    assert!(matches!(fixture.inputs.try_recv(), Err(TryRecvError::Empty)));
+    assert_eq!(fixture.refusals(1), 1);
 }
 
 #[tokio::test]
-async fn a_member_may_have_several_connections_and_no_more() {
+async fn connections_per_member_are_limited() {
     use protobuf::Message as _;
-    let stage = stage(&["127.0.0.1:9", "127.0.0.1:10"]).await;
+    let fixture = setup(&["127.0.0.1:9", "127.0.0.1:10"]).await;
     let mut links = Vec::new();
     for _ in 0..8 {
-        links.push(stage.dial(1, false).await.unwrap());
+        links.push(fixture.dial(1, false).await.unwrap());
     }
-    let (from, to) = (stage.ids[1], stage.ids[0]);
-    let hello = Hello { cluster: stage.shared.cluster_id, from, to, purpose: LinkPurpose::Messages };
-    let mut waits = TcpStream::connect(stage.address).await.unwrap();
+    let (from, to) = (fixture.ids[1], fixture.ids[0]);
+    let hello = Hello { cluster: fixture.shared.cluster_id, from, to, purpose: LinkPurpose::Messages };
+    let mut waits = TcpStream::connect(fixture.address).await.unwrap();
     waits.write_all(&hello.encode()).await.unwrap();
-    let mut verdict = [0; VERDICT_BYTES];
+    let mut verdict = [0; REPLY_BYTES];
     assert!(timeout(wait::SILENCE, waits.read_exact(&mut verdict)).await.is_err());
 
     // Another member at the same address is served meanwhile.
-    let mut message = Message { from: stage.ids[2], to, ..Message::default() };
+    let mut message = Message { from: fixture.ids[2], to, ..Message::default() };
     message.set_msg_type(MessageType::MsgHeartbeat);
-    let mut healthy = stage.dial(2, false).await.unwrap();
+    let mut healthy = fixture.dial(2, false).await.unwrap();
     send_frame(&mut healthy, PeerFrameKind::Raft, &[&message.write_to_bytes().unwrap()]).await.unwrap();
-    assert!(matches!(stage.next_input().await, Input::Peer(got) if got.message.from == message.from));
+    assert!(matches!(fixture.next_input().await, Input::Peer(got) if got.message.from == message.from));
     links.pop();
-    timeout(PATIENCE, waits.read_exact(&mut verdict)).await.unwrap().unwrap();
+    timeout(TIMEOUT, waits.read_exact(&mut verdict)).await.unwrap().unwrap();
     assert_eq!(HelloReply::decode(&verdict), Ok(HelloReply::Welcome));
 }
 
 #[tokio::test]
-async fn messages_arrive_and_a_fresh_connection_brings_none() {
+async fn messages_are_delivered_except_on_a_may_start_connection() {
     use protobuf::Message as _;
-    let stage = stage(&["127.0.0.1:9"]).await;
+    let fixture = setup(&["127.0.0.1:9"]).await;
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgHeartbeat);
-    (message.from, message.to, message.term) = (stage.ids[1], stage.ids[0], 7);
+    (message.from, message.to, message.term) = (fixture.ids[1], fixture.ids[0], 7);
     let frame = |message: &Message| {
         let body = message.write_to_bytes().unwrap();
-        [&frame_head(PeerFrameKind::Raft, body.len()).unwrap()[..], &body].concat()
+        [&frame_header(PeerFrameKind::Raft, body.len()).unwrap()[..], &body].concat()
     };
-    let mut fresh = stage.dial(1, true).await.unwrap();
+    let mut fresh = fixture.dial(1, true).await.unwrap();
     let _ = fresh.write_all(&frame(&message)).await;
     message.term = 8;
-    let mut link = stage.dial(1, false).await.unwrap();
+    let mut link = fixture.dial(1, false).await.unwrap();
     link.write_all(&frame(&message)).await.unwrap();
     link.flush().await.unwrap();
-    let Input::Peer(got) = stage.next_input().await else { panic!("another input") };
+    let Input::Peer(got) = fixture.next_input().await else { panic!("another input") };
     assert_eq!(got.message.term, 8, "the message on the MayStart connection is ignored");
 }
 
@@ -284,62 +293,62 @@ async fn messages_arrive_and_a_fresh_connection_brings_none() {
 #[tokio::test]
 async fn large_messages_that_wait_are_bounded() {
     use protobuf::Message as _;
-    let stage = stage_with_room(&["127.0.0.1:9"], 128 << 10).await;
+    let fixture = setup_with_budget(&["127.0.0.1:9"], 128 << 10).await;
     let frame = |kind, term, bytes| {
-        let (from, to) = (stage.ids[1], stage.ids[0]);
+        let (from, to) = (fixture.ids[1], fixture.ids[0]);
         let mut message = Message { from, to, term, ..Message::default() };
         message.set_msg_type(kind);
         if bytes > 0 {
             message.mut_entries().push(Entry { data: vec![7; bytes].into(), ..Entry::default() });
         }
         let body = message.write_to_bytes().unwrap();
-        [&frame_head(PeerFrameKind::Raft, body.len()).unwrap()[..], &body].concat()
+        [&frame_header(PeerFrameKind::Raft, body.len()).unwrap()[..], &body].concat()
     };
-    let mut link = stage.dial(1, false).await.unwrap();
+    let mut link = fixture.dial(1, false).await.unwrap();
     for term in 1..=4 {
         link.write_all(&frame(MessageType::MsgPropose, term, 60_000)).await.unwrap();
     }
     link.write_all(&frame(MessageType::MsgHeartbeatResponse, 5, 0)).await.unwrap();
     let mut held = Vec::new();
     while held.last() != Some(&5) {
-        let Input::Peer(delivery) = stage.next_input().await else { panic!("another input") };
+        let Input::Peer(delivery) = fixture.next_input().await else { panic!("another input") };
         held.push(delivery.message.term);
         // Keep the reservation, as if the raft thread were still processing the message.
-        std::mem::forget(delivery.room);
+        std::mem::forget(delivery.permit);
     }
     assert_eq!(held, [1, 2, 5]);
-    assert_eq!(stage.refusals(1), 2);
+    assert_eq!(fixture.refusals(1), 2);
 }
 
 #[tokio::test]
-async fn a_listener_that_cannot_accept_says_so_once() {
+async fn repeated_accept_errors_are_logged_once() {
     use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
-    let told = crate::logging::capture::LogCapture::start();
-    let stage = stage(&["127.0.0.1:9"]).await;
+    let capture = crate::logging::capture::LogCapture::start();
+    let fixture = setup(&["127.0.0.1:9"]).await;
     // The socket does not listen, so that every accept fails.
     let fd = socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_NONBLOCK, None).unwrap();
     let listener = TcpListener::from_std(std::net::TcpListener::from(fd)).unwrap();
-    let table = PeerTable::new(stage.ids[0]);
+    let table = PeerTable::new(fixture.ids[0]);
     let dir = tempfile::tempdir().unwrap();
     let (sender, _inputs) = sync_channel(1);
     let spool = Spool::open(dir.path(), 0).unwrap();
-    let acceptor = Acceptor::new(Arc::clone(&stage.shared), Arc::new(table), sender, spool);
+    let acceptor = Acceptor::new(Arc::clone(&fixture.shared), Arc::new(table), sender, spool);
     let accepting = accept(crate::net::socket::Listener::Tcp(listener), None, Arc::new(acceptor));
-    assert!(timeout(4 * REDIAL, accepting).await.is_err());
-    assert_eq!(told.times("cannot accept a peer"), 1);
+    assert!(timeout(4 * REDIAL_DELAY, accepting).await.is_err());
+    assert_eq!(capture.count_lines("cannot accept a peer"), 1);
 }
 
 /// The peer accepts the hello and then closes the connection, repeatedly.
 #[tokio::test]
-async fn a_link_that_is_lost_again_and_again_is_not_told_each_time() {
-    let told = crate::logging::capture::LogCapture::start();
-    let stage = stage(&["127.0.0.1:9"]).await;
+async fn logs_of_a_flapping_link_are_rate_limited() {
+    let capture = crate::logging::capture::LogCapture::start();
+    let fixture = setup(&["127.0.0.1:9"]).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
     let (sender, _inputs) = sync_channel(1024);
-    let (from, to) = (stage.ids[0], stage.ids[1]);
+    let (from, to) = (fixture.ids[0], fixture.ids[1]);
     let link = PeerLink { id: to, urls: vec![url], stats: Arc::default() };
-    let peers = Peers::start(vec![link], stage.dialler(0), sender, tokio::runtime::Handle::current());
+    let peers = Peers::start(vec![link], fixture.dialler(0), sender, tokio::runtime::Handle::current());
     for _ in 0..5 {
         // Sending makes the link notice that the peer has disconnected.
         let accepted = async {
@@ -350,51 +359,55 @@ async fn a_link_that_is_lost_again_and_again_is_not_told_each_time() {
                 }
             }
         };
-        let mut link = timeout(PATIENCE, accepted).await.unwrap();
+        let mut link = timeout(TIMEOUT, accepted).await.unwrap();
         link.read_exact(&mut [0; crate::wire::peer::HELLO_BYTES]).await.unwrap();
         link.write_all(&HelloReply::Welcome.encode()).await.unwrap();
     }
-    assert_eq!(told.times("linked to peer"), 1);
+    assert_eq!(capture.count_lines("linked to peer"), 1);
     // The loss is logged twice if one close was seen as a reset and another as a broken pipe.
-    assert!((1..=2).contains(&told.times("lost the link")), "{}", told.times("lost the link"));
+    assert!(
+        (1..=2).contains(&capture.count_lines("lost the link")),
+        "{}",
+        capture.count_lines("lost the link")
+    );
 }
 
 /// Messages to an unreachable peer are dropped, and messages that are sent after it returns arrive.
 #[tokio::test]
-async fn nothing_is_kept_for_a_peer_that_is_away() {
-    let stage = stage(&["127.0.0.1:9"]).await;
+async fn messages_to_an_unreachable_peer_are_not_queued() {
+    let fixture = setup(&["127.0.0.1:9"]).await;
     let held = HeldPort::new().unwrap();
     let address = held.address;
     let (sender, inputs) = sync_channel(1024);
-    let to = stage.ids[1];
+    let to = fixture.ids[1];
     let link = PeerLink {
         id: to,
         urls: vec![Url::parse(&format!("http://{address}")).unwrap()],
         stats: Arc::default(),
     };
-    let peers = Peers::start(vec![link], stage.dialler(0), sender, tokio::runtime::Handle::current());
+    let peers = Peers::start(vec![link], fixture.dialler(0), sender, tokio::runtime::Handle::current());
     let message = |term| {
-        let mut message = Message { from: stage.ids[0], to, term, ..Message::default() };
+        let mut message = Message { from: fixture.ids[0], to, term, ..Message::default() };
         message.set_msg_type(MessageType::MsgHeartbeat);
         message
     };
     next(&inputs, |input| matches!(input, Input::Unreachable(_))).await;
     // More than the queue holds. The task that dials does not run meanwhile.
-    (0..2 * send_queue::QUEUE).for_each(|_| peers.send(vec![message(1)]));
+    (0..2 * send_queue::MAX_QUEUED_MESSAGES).for_each(|_| peers.send(vec![message(1)]));
     assert_eq!(inputs.try_iter().count(), 0, "only failed dials are reported, not a full queue");
 
     let listener = TcpListener::bind(address).await.unwrap();
-    let (mut link, _) = timeout(PATIENCE, listener.accept()).await.unwrap().unwrap();
+    let (mut link, _) = timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
     let mut hello = [0; crate::wire::peer::HELLO_BYTES];
     link.read_exact(&mut hello).await.unwrap();
     assert_eq!(Hello::decode(&hello).unwrap().purpose, LinkPurpose::Messages);
     link.write_all(&HelloReply::Welcome.encode()).await.unwrap();
     let linked = async {
-        while !peers.reaches(to) {
+        while !peers.is_connected(to) {
             tokio::time::sleep(TICK).await;
         }
     };
-    timeout(PATIENCE, linked).await.unwrap();
+    timeout(TIMEOUT, linked).await.unwrap();
     peers.send(vec![message(2)]);
     let (kind, body) = read_frame(&mut link).await.unwrap().unwrap();
     let first = <Message as protobuf::Message>::parse_from_bytes(&body).unwrap();
@@ -402,18 +415,18 @@ async fn nothing_is_kept_for_a_peer_that_is_away() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_must_be_told_waits_for_a_place_in_the_queue() {
+async fn send_reliably_waits_while_the_queue_is_full() {
     let (sender, inputs) = sync_channel(1);
     sender.try_send(Input::Wake).unwrap();
-    let telling =
+    let sending =
         tokio::spawn(async move { send_reliably(&sender, Input::SnapshotSent { to: 3, sent: true }).await });
     tokio::time::sleep(wait::SILENCE).await;
-    assert!(!telling.is_finished(), "the queue is full");
+    assert!(!sending.is_finished(), "the queue is full");
     assert!(matches!(inputs.try_recv(), Ok(Input::Wake)));
-    timeout(PATIENCE, telling).await.unwrap().unwrap();
+    timeout(TIMEOUT, sending).await.unwrap().unwrap();
     assert!(matches!(inputs.try_recv(), Ok(Input::SnapshotSent { to: 3, sent: true })));
 
     let (sender, inputs) = sync_channel(1);
     drop(inputs);
-    timeout(PATIENCE, send_reliably(&sender, Input::Stop)).await.expect("gives up when the thread has ended");
+    timeout(TIMEOUT, send_reliably(&sender, Input::Stop)).await.expect("gives up when the thread has ended");
 }

@@ -24,29 +24,31 @@ use crate::shared::SharedState;
 use crate::shared::disk_status::DiskStatus;
 use crate::shared::inputs::Input;
 use crate::state_machine;
-use crate::storage::checkpoint::room::{KEEP_FREE, LOW_SPACE, free_bytes};
+use crate::storage::checkpoint::space::{LOG_RESERVE_BYTES, LOW_SPACE, free_bytes};
 use crate::storage::raft_log::disk::{Disk as _, OsDisk};
-use crate::storage::raft_log::engine::WhenFull;
+use crate::storage::raft_log::engine::DiskFullHandler;
 
 /// The size of the reserve file, which equals that of one log file.
-pub const RESERVE: u64 = 16 << 20;
+pub const RESERVE_BYTES: u64 = 16 << 20;
 /// The free bytes at which the alarm is cleared. It is above [`LOW_SPACE`], so that the alarm does not flap.
-pub const ENOUGH: u64 = 48 << 20;
+pub const ALARM_CLEAR_BYTES: u64 = 48 << 20;
 /// The free bytes required to accept deletes during an alarm. Deletes are small, and free space in the
 /// checkpoint.
-const ENOUGH_FOR_DELETES: u64 = 8 << 20;
+const MIN_FREE_FOR_DELETES: u64 = 8 << 20;
 const _: () = assert!(
-    ENOUGH_FOR_DELETES < KEEP_FREE && KEEP_FREE < LOW_SPACE && LOW_SPACE < ENOUGH,
+    MIN_FREE_FOR_DELETES < LOG_RESERVE_BYTES
+        && LOG_RESERVE_BYTES < LOW_SPACE
+        && LOW_SPACE < ALARM_CLEAR_BYTES,
     "the thresholds must be in ascending order"
 );
 /// Name of the reserve, in the directory of the log.
 const RESERVE_FILE: &str = "reserve";
 /// How often the free space is measured.
-const PERIOD: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a write that found no space is retried.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a leader with an alarm tries to transfer leadership.
-const HAND_OVER_PERIOD: Duration = Duration::from_secs(30);
+const LEADER_TRANSFER_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The state of the low-space alarm, with hysteresis. This type performs no I/O.
 #[derive(Debug, Default, PartialEq, Eq, Clone, Copy)]
@@ -57,35 +59,35 @@ struct SpaceAlarm {
 impl SpaceAlarm {
     /// Returns the state after measuring `free` bytes. If the reserve file is missing, clearing the alarm
     /// also requires space to recreate it.
-    fn after(self, free: u64, held: bool) -> SpaceAlarm {
-        let missing = if held { 0 } else { RESERVE };
-        let least = if self.low { ENOUGH + missing } else { LOW_SPACE };
-        SpaceAlarm { low: free < least }
+    fn after(self, free: u64, has_reserve: bool) -> SpaceAlarm {
+        let missing = if has_reserve { 0 } else { RESERVE_BYTES };
+        let threshold = if self.low { ALARM_CLEAR_BYTES + missing } else { LOW_SPACE };
+        SpaceAlarm { low: free < threshold }
     }
 }
 
 /// Monitors the free space of the data directories, and owns the reserve file.
-pub struct Space {
+pub struct DiskSpaceMonitor {
     dirs: Vec<PathBuf>,
     reserve: PathBuf,
-    held: bool,
-    level: SpaceAlarm,
-    /// A write has failed during this alarm: see [`Space::prove_space`].
+    has_reserve: bool,
+    alarm: SpaceAlarm,
+    /// A write has failed during this alarm: see [`DiskSpaceMonitor::confirm_writable`].
     failed: bool,
     status: Arc<DiskStatus>,
 }
 
-impl Space {
+impl DiskSpaceMonitor {
     /// Creates a monitor whose reserve file is in `log_dir`. If space is already low, the file is deleted,
     /// because startup needs some space.
-    pub fn open(log_dir: &Path, state_dir: &Path) -> Space {
+    pub fn open(log_dir: &Path, state_dir: &Path) -> DiskSpaceMonitor {
         let reserve = log_dir.join(RESERVE_FILE);
-        let held = reserve.metadata().is_ok_and(|reserve| reserve.len() >= RESERVE);
+        let has_reserve = reserve.metadata().is_ok_and(|reserve| reserve.len() >= RESERVE_BYTES);
         let dirs = vec![log_dir.to_owned(), state_dir.to_owned()];
-        let (level, status) = (SpaceAlarm::default(), Arc::default());
-        let mut space = Space { dirs, reserve, held, level, failed: false, status };
-        if space.least().is_some_and(|(free, _)| free < LOW_SPACE) {
-            space.release();
+        let (alarm, status) = (SpaceAlarm::default(), Arc::default());
+        let mut space = DiskSpaceMonitor { dirs, reserve, has_reserve, alarm, failed: false, status };
+        if space.min_free().is_some_and(|(free, _)| free < LOW_SPACE) {
+            space.delete_reserve();
         }
         space
     }
@@ -97,42 +99,42 @@ impl Space {
 
     /// Measures the free space, and raises or clears the alarm.
     pub fn measure(&mut self) {
-        let Some((free, dir)) = self.least() else { return };
+        let Some((free, dir)) = self.min_free() else { return };
         *self.status.free.lock() = Some(free);
-        self.status.allow_deletes(free >= ENOUGH_FOR_DELETES && !self.status.write_waits());
-        match (self.level.low, self.level.after(free, self.held).low) {
+        self.status.allow_deletes(free >= MIN_FREE_FOR_DELETES && !self.status.is_write_blocked());
+        match (self.alarm.low, self.alarm.after(free, self.has_reserve).low) {
             (false, true) => self.raise(free, &dir),
-            (true, false) if self.prove_space() => {
-                self.level.low = false;
+            (true, false) if self.confirm_writable() => {
+                self.alarm.low = false;
                 self.status.set_low(None);
                 tracing::info!(dir = %dir.display(), free_mib = free >> 20, "disk space is available again: accepting writes");
             }
             _ => {}
         }
-        if !self.level.low && !self.held {
-            self.take_reserve();
+        if !self.alarm.low && !self.has_reserve {
+            self.create_reserve();
         }
     }
 
     /// Returns whether writes work again. After a failed write, another must have succeeded, and the reserve
     /// file must exist.
-    fn prove_space(&mut self) -> bool {
+    fn confirm_writable(&mut self) -> bool {
         if self.failed {
-            self.failed = self.status.write_waits() || !(self.held || self.take_reserve());
+            self.failed = self.status.is_write_blocked() || !(self.has_reserve || self.create_reserve());
         }
         !self.failed
     }
 
     /// Returns the free bytes and the path of the directory with the least free space. A directory that
     /// cannot be measured raises no alarm, because writing to it will fail anyway.
-    fn least(&self) -> Option<(u64, PathBuf)> {
+    fn min_free(&self) -> Option<(u64, PathBuf)> {
         let free = |dir: &PathBuf| Some((free_bytes(dir)?, dir.clone()));
         self.dirs.iter().filter_map(free).min()
     }
 
     fn raise(&mut self, free: u64, dir: &Path) {
-        self.level.low = true;
-        let (free, needed) = (free >> 20, ENOUGH >> 20);
+        self.alarm.low = true;
+        let (free, needed) = (free >> 20, ALARM_CLEAR_BYTES >> 20);
         let text = format!("no space: {} has {free} MiB free, this member needs {needed} MiB", dir.display());
         tracing::error!(
             "{text}: client writes are refused until space is available; reads and deletes still work. Free some space or enlarge the file system; no restart is needed"
@@ -141,18 +143,18 @@ impl Space {
     }
 
     /// Records that a write of the log has found the disk full.
-    fn note_disk_full(&mut self) {
+    fn record_disk_full(&mut self) {
         self.failed = true;
-        self.status.note_disk_full();
-        if !self.level.low {
-            let (free, dir) = self.least().unwrap_or_default();
+        self.status.record_disk_full();
+        if !self.alarm.low {
+            let (free, dir) = self.min_free().unwrap_or_default();
             self.raise(free, &dir);
         }
     }
 
     /// Deletes the reserve file. Returns whether there was one.
-    fn release(&mut self) -> bool {
-        let released = std::mem::take(&mut self.held) && std::fs::remove_file(&self.reserve).is_ok();
+    fn delete_reserve(&mut self) -> bool {
+        let released = std::mem::take(&mut self.has_reserve) && std::fs::remove_file(&self.reserve).is_ok();
         if released {
             tracing::warn!(file = %self.reserve.display(), "deleted the reserve file to free disk space");
         }
@@ -160,47 +162,47 @@ impl Space {
     }
 
     /// Creates the reserve file. Returns whether that succeeded.
-    fn take_reserve(&mut self) -> bool {
-        let taken = OsDisk.create(&self.reserve).and_then(|file| OsDisk.allocate(&file, 0, RESERVE));
-        self.held = taken.is_ok();
+    fn create_reserve(&mut self) -> bool {
+        let taken = OsDisk.create(&self.reserve).and_then(|file| OsDisk.allocate(&file, 0, RESERVE_BYTES));
+        self.has_reserve = taken.is_ok();
         if let Err(error) = taken {
             let _ = std::fs::remove_file(&self.reserve);
             tracing::debug!(%error, "cannot create the reserve file");
         }
-        self.held
+        self.has_reserve
     }
 }
 
 /// Returns the callback for a log write that finds the disk full. The callback returns whether to retry.
-pub fn when_full(space: &Arc<Mutex<Space>>) -> WhenFull {
+pub fn when_full(space: &Arc<Mutex<DiskSpaceMonitor>>) -> DiskFullHandler {
     let space = Arc::clone(space);
-    let room = Arc::clone(space.lock().status());
+    let status = Arc::clone(space.lock().status());
     Box::new(move || {
         let released = {
             let mut space = space.lock();
-            space.note_disk_full();
-            space.release()
+            space.record_disk_full();
+            space.delete_reserve()
         };
-        released || room.wait(RETRY)
+        released || status.wait(RETRY_INTERVAL)
     })
 }
 
 /// Runs the monitoring thread until this member stops. It measures the free space, checks the v3 keyspace
 /// against `quota` (in bytes), and transfers leadership while space is low.
 pub fn watch(
-    space: &Mutex<Space>,
+    space: &Mutex<DiskSpaceMonitor>,
     shared: &SharedState,
     inputs: &std::sync::mpsc::SyncSender<Input>,
     quota: Option<u64>,
 ) {
     let mut handed_over: Option<Instant> = None;
-    while shared.disk.wait(PERIOD) {
+    while shared.disk.wait(POLL_INTERVAL) {
         space.lock().measure();
         shared.disk.set_over_quota(quota.is_some_and(|quota| shared.keyspace_usage().size > quota));
-        let due = handed_over.is_none_or(|last| last + HAND_OVER_PERIOD <= now());
-        if due && shared.disk.is_low() && shared.leadership.borrow().0.leads {
-            let others = others_with_room(&shared.machine.read(), shared.member_id);
-            if !others.is_empty() && inputs.try_send(Input::HandOver(Some(others))).is_ok() {
+        let due = handed_over.is_none_or(|last| last + LEADER_TRANSFER_INTERVAL <= now());
+        if due && shared.disk.is_low() && shared.leadership.borrow().0.is_leader {
+            let others = members_with_space(&shared.machine.read(), shared.member_id);
+            if !others.is_empty() && inputs.try_send(Input::TransferLeadership(Some(others))).is_ok() {
                 handed_over = Some(now());
             }
         }
@@ -208,9 +210,9 @@ pub fn watch(
 }
 
 /// Returns the other members whose disks are not full, as candidates for leadership.
-fn others_with_room(machine: &state_machine::Machine, me: u64) -> Vec<u64> {
-    let has_room = |id: &u64| !machine.alarms.is_disk_full(*id);
-    machine.membership.ids().into_iter().filter(|id| *id != me && has_room(id)).collect()
+fn members_with_space(machine: &state_machine::Machine, me: u64) -> Vec<u64> {
+    let has_space = |id: &u64| !machine.alarms.is_disk_full(*id);
+    machine.membership.ids().into_iter().filter(|id| *id != me && has_space(id)).collect()
 }
 
 #[cfg(test)]
@@ -224,7 +226,7 @@ mod tests {
     use crate::wire::command::{Command, CommandWithId, RequestId};
 
     #[test]
-    fn leadership_is_for_those_with_room() {
+    fn only_members_with_free_space_are_leader_candidates() {
         let member = |name: &str| Member::bootstrap(name, &[format!("http://{name}:2380")], "t");
         let members: Vec<Member> = ["n1", "n2", "n3"].into_iter().map(member).collect();
         let [me, full, roomy] = [0, 1, 2].map(|at: usize| members[at].id);
@@ -235,89 +237,89 @@ mod tests {
             let entry = CommandWithId { id: RequestId { member: 0, number: 0 }, command }.encode();
             machine.apply(Position { index: machine.applied.index + 1, term }, &entry).unwrap();
         }
-        assert_eq!(others_with_room(&machine, me), [roomy]);
+        assert_eq!(members_with_space(&machine, me), [roomy]);
     }
 
     #[test]
-    fn an_alarm_ends_only_when_there_is_more_than_when_it_was_raised() {
+    fn alarm_has_hysteresis() {
         let fine = SpaceAlarm::default();
         assert_eq!(fine.after(LOW_SPACE, true), fine);
         let low = fine.after(LOW_SPACE - 1, true);
         assert!(low.low);
-        assert_eq!(low.after(ENOUGH - 1, true), low);
-        assert_eq!(low.after(ENOUGH, true), fine);
+        assert_eq!(low.after(ALARM_CLEAR_BYTES - 1, true), low);
+        assert_eq!(low.after(ALARM_CLEAR_BYTES, true), fine);
         // Without the reserve file, there must also be space to recreate it.
-        assert_eq!(low.after(ENOUGH + RESERVE - 1, false), low);
-        assert_eq!(low.after(ENOUGH + RESERVE, false), fine);
+        assert_eq!(low.after(ALARM_CLEAR_BYTES + RESERVE_BYTES - 1, false), low);
+        assert_eq!(low.after(ALARM_CLEAR_BYTES + RESERVE_BYTES, false), fine);
     }
 
     #[test]
-    fn the_reserve_is_taken_and_let_go_of_once() {
+    fn reserve_file_is_deleted_when_full_and_recreated_afterwards() {
         let dir = tempfile::tempdir().unwrap();
-        let mut space = Space::open(dir.path(), dir.path());
+        let mut space = DiskSpaceMonitor::open(dir.path(), dir.path());
         space.measure();
         let reserve = dir.path().join(RESERVE_FILE);
-        assert_eq!(reserve.metadata().unwrap().len(), RESERVE);
+        assert_eq!(reserve.metadata().unwrap().len(), RESERVE_BYTES);
         let space = Arc::new(Mutex::new(space));
-        let room = Arc::clone(space.lock().status());
-        let mut ask = when_full(&space);
-        assert!(ask(), "deleting the reserve frees space");
-        assert!(!reserve.exists() && room.alarm().unwrap().contains("no space"));
-        assert!(ask(), "the write is retried after a delay");
-        room.stop();
-        assert!(!ask());
+        let status = Arc::clone(space.lock().status());
+        let mut should_retry = when_full(&space);
+        assert!(should_retry(), "deleting the reserve frees space");
+        assert!(!reserve.exists() && status.alarm().unwrap().contains("no space"));
+        assert!(should_retry(), "the write is retried after a delay");
+        status.stop();
+        assert!(!should_retry());
         // The disk is not really full, so once a write has succeeded, the alarm clears and the reserve is
         // recreated.
         space.lock().measure();
-        assert!(room.is_low() && !reserve.exists(), "the write still waits");
-        room.note_write_succeeded();
+        assert!(status.is_low() && !reserve.exists(), "the write still waits");
+        status.record_write_succeeded();
         space.lock().measure();
-        assert!(!room.is_low() && reserve.exists());
+        assert!(!status.is_low() && reserve.exists());
     }
 
     #[test]
-    fn deletes_are_taken_while_there_is_room_for_them() {
+    fn deletes_are_accepted_while_the_log_has_space() {
         let dir = tempfile::tempdir().unwrap();
-        let mut space = Space::open(dir.path(), dir.path());
+        let mut space = DiskSpaceMonitor::open(dir.path(), dir.path());
         space.measure();
-        let room = Arc::clone(space.status());
+        let status = Arc::clone(space.status());
         let delete = Command::V2(TreeOp::Delete { path: "/1/k".into(), dir: false, recursive: false });
         space.raise(LOW_SPACE - 1, dir.path());
-        assert!(room.refuses(&Command::Sync { now_ns: 1 }).is_some());
-        assert_eq!(room.refuses(&delete), None);
-        space.note_disk_full();
-        assert!(room.refuses(&delete).is_some(), "the delete would block on the full disk");
+        assert!(status.refuses(&Command::Sync { now_ns: 1 }).is_some());
+        assert_eq!(status.refuses(&delete), None);
+        space.record_disk_full();
+        assert!(status.refuses(&delete).is_some(), "the delete would block on the full disk");
         space.measure();
-        assert!(room.refuses(&delete).is_some(), "a write still waits");
-        room.note_write_succeeded();
+        assert!(status.refuses(&delete).is_some(), "a write still waits");
+        status.record_write_succeeded();
         space.measure();
-        assert_eq!(room.refuses(&delete), None, "writes succeed again");
+        assert_eq!(status.refuses(&delete), None, "writes succeed again");
     }
 
     /// Uses a file system that reports free bytes but has no free inodes, which resembles an exceeded quota.
     /// Requires root.
     #[test]
     #[ignore = "needs root: tests/run"]
-    fn an_alarm_does_not_end_by_what_is_measured() {
+    fn free_bytes_alone_do_not_clear_an_alarm_from_a_failed_write() {
         on_tmpfs("size=128m,nr_inodes=3", |disk| {
-            let mut space = Space::open(disk, disk);
+            let mut space = DiskSpaceMonitor::open(disk, disk);
             space.measure();
-            assert!(space.held);
-            let room = Arc::clone(space.status());
+            assert!(space.has_reserve);
+            let status = Arc::clone(space.status());
             let space = Arc::new(Mutex::new(space));
             assert!(when_full(&space)(), "deleting the reserve frees an inode");
             let files = [disk.join("a"), disk.join("b")];
             for file in &files {
                 std::fs::write(file, "x").unwrap();
             }
-            room.note_write_succeeded();
+            status.record_write_succeeded();
             for _ in 0..3 {
                 space.lock().measure();
-                assert!(room.is_low(), "there are bytes, and no inodes");
+                assert!(status.is_low(), "there are bytes, and no inodes");
             }
             std::fs::remove_file(&files[0]).unwrap();
             space.lock().measure();
-            assert!(!room.is_low() && space.lock().held);
+            assert!(!status.is_low() && space.lock().has_reserve);
         });
     }
 }

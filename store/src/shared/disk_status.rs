@@ -11,7 +11,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::keyspace::v2::TreeOp;
 use crate::keyspace::v3;
-use crate::state_machine::{AlarmKind, Alarms, OVER_QUOTA, is_by_client, is_of_quota};
+use crate::state_machine::{AlarmKind, Alarms, OVER_QUOTA, is_quota_alarm, is_raised_by_client};
 use crate::wire::command::Command;
 
 /// The state of the disk alarm, shared by all threads.
@@ -20,9 +20,9 @@ pub struct DiskStatus {
     reasons: Mutex<Reasons>,
     /// The v3 keyspace exceeds its quota. This is replicated as an alarm too, but [`DiskStatus::refuses`] ignores it.
     is_over_quota: AtomicBool,
-    takes_deletes: AtomicBool,
+    accepts_deletes: AtomicBool,
     /// Whether a log write is waiting for free space.
-    write_waits: AtomicBool,
+    is_write_blocked: AtomicBool,
     /// The free bytes at the last measurement.
     pub free: Mutex<Option<u64>>,
     stopping: Mutex<bool>,
@@ -35,24 +35,24 @@ struct Reasons {
     /// Free space is below the threshold.
     low: Option<Arc<str>>,
     /// A snapshot from the leader does not fit.
-    held: Option<Arc<str>>,
+    snapshot: Option<Arc<str>>,
 }
 
 impl DiskStatus {
     /// Why this member accepts no writes; `None` without an alarm.
     pub fn alarm(&self) -> Option<Arc<str>> {
         let reasons = self.reasons.lock();
-        reasons.low.as_ref().or(reasons.held.as_ref()).cloned()
+        reasons.low.as_ref().or(reasons.snapshot.as_ref()).cloned()
     }
 
     /// Returns the reason why this member refuses to propose `command`, if it does. During an alarm, it still
     /// publishes its name and URLs, so that it can serve reads. While the log has space, it also accepts
     /// deletes and compactions, which free space, and lease renewals, without which keys would be lost.
     pub fn refuses(&self, command: &Command) -> Option<Arc<str>> {
-        let is_taken = match command {
+        let is_allowed = match command {
             Command::Publish { .. } => true,
             Command::V2(TreeOp::Delete { .. } | TreeOp::CompareAndDelete { .. }) => {
-                self.takes_deletes.load(Ordering::Relaxed)
+                self.accepts_deletes.load(Ordering::Relaxed)
             }
             Command::V3(request) => match &request.op {
                 Some(
@@ -60,19 +60,19 @@ impl DiskStatus {
                     | v3::request::V3Op::Compact(_)
                     | v3::request::V3Op::RevokeLease(_)
                     | v3::request::V3Op::RenewLease(_),
-                ) => self.takes_deletes.load(Ordering::Relaxed),
+                ) => self.accepts_deletes.load(Ordering::Relaxed),
                 _ => false,
             },
             _ => false,
         };
-        self.alarm().filter(|_| !is_taken)
+        self.alarm().filter(|_| !is_allowed)
     }
 
     /// Raises or clears the alarm for a snapshot that does not fit. Returns whether the alarm is new.
-    pub fn hold(&self, why: Option<String>) -> bool {
+    pub fn set_snapshot_alarm(&self, why: Option<String>) -> bool {
         let mut reasons = self.reasons.lock();
-        let before = std::mem::replace(&mut reasons.held, why.map(Into::into));
-        before.is_none() && reasons.held.is_some()
+        let before = std::mem::replace(&mut reasons.snapshot, why.map(Into::into));
+        before.is_none() && reasons.snapshot.is_some()
     }
 
     /// Raises or clears the alarm for low disk space.
@@ -86,31 +86,31 @@ impl DiskStatus {
     }
 
     /// Sets whether deletes are accepted during an alarm.
-    pub(crate) fn allow_deletes(&self, take: bool) {
-        self.takes_deletes.store(take, Ordering::Relaxed);
+    pub(crate) fn allow_deletes(&self, allow: bool) {
+        self.accepts_deletes.store(allow, Ordering::Relaxed);
     }
 
     /// Records that a log write has found the disk full and is waiting for space.
-    pub(crate) fn note_disk_full(&self) {
-        self.write_waits.store(true, Ordering::SeqCst);
+    pub(crate) fn record_disk_full(&self) {
+        self.is_write_blocked.store(true, Ordering::SeqCst);
         self.allow_deletes(false);
     }
 
     /// Whether a write of the log waits for free space.
-    pub(crate) fn write_waits(&self) -> bool {
-        self.write_waits.load(Ordering::SeqCst)
+    pub(crate) fn is_write_blocked(&self) -> bool {
+        self.is_write_blocked.load(Ordering::SeqCst)
     }
 
     /// Returns whether the log or a snapshot is waiting for free space. No checkpoint is written during that
     /// time.
-    pub(crate) fn is_awaited(&self) -> bool {
-        self.write_waits() || self.reasons.lock().held.is_some()
+    pub(crate) fn is_waiting_for_space(&self) -> bool {
+        self.is_write_blocked() || self.reasons.lock().snapshot.is_some()
     }
 
     /// Records that all pending writes of the log have succeeded.
-    pub fn note_write_succeeded(&self) {
-        if self.write_waits.load(Ordering::Relaxed) {
-            self.write_waits.store(false, Ordering::SeqCst);
+    pub fn record_write_succeeded(&self) {
+        if self.is_write_blocked.load(Ordering::Relaxed) {
+            self.is_write_blocked.store(false, Ordering::SeqCst);
         }
     }
 
@@ -122,8 +122,10 @@ impl DiskStatus {
             (Some(text), None) => (true, text.to_string()),
             // The cause has changed between a full disk and the quota. Clear the alarm, so that the next call
             // raises it with the new cause.
-            (Some(text), Some(told)) if is_of_quota(&text) != is_of_quota(told) => (false, String::new()),
-            (None, Some(told)) if !is_by_client(told) => (false, String::new()),
+            (Some(text), Some(replicated)) if is_quota_alarm(&text) != is_quota_alarm(replicated) => {
+                (false, String::new())
+            }
+            (None, Some(replicated)) if !is_raised_by_client(replicated) => (false, String::new()),
             _ => return None,
         };
         Some(Command::Alarm { member: me, kind, raise, text })
@@ -159,17 +161,17 @@ mod tests {
     use crate::wire::command::{CommandWithId, RequestId};
 
     #[test]
-    fn an_alarm_is_told_until_the_others_know_and_refuses_what_clients_want() {
-        let room = DiskStatus::default();
+    fn alarm_is_proposed_until_replicated_and_rejects_writes() {
+        let status = DiskStatus::default();
         let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
         let me = member.id;
         let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
-        assert_eq!(room.pending_alarm(me, &machine.alarms), None);
-        room.reasons.lock().low = Some("full".into());
-        let raise = room.pending_alarm(me, &machine.alarms).unwrap();
-        assert!(room.refuses(&Command::Sync { now_ns: 1 }).is_some());
+        assert_eq!(status.pending_alarm(me, &machine.alarms), None);
+        status.reasons.lock().low = Some("full".into());
+        let raise = status.pending_alarm(me, &machine.alarms).unwrap();
+        assert!(status.refuses(&Command::Sync { now_ns: 1 }).is_some());
         let publish = Command::Publish { member: me, name: String::new(), client_urls: Vec::new() };
-        assert_eq!(room.refuses(&publish), None);
+        assert_eq!(status.refuses(&publish), None);
         let mut apply = |command| {
             let position = Position { index: machine.applied.index + 1, term: 1 };
             let envelope = CommandWithId { id: RequestId { member: 0, number: 0 }, command };
@@ -178,41 +180,41 @@ mod tests {
         };
         let alarms = apply(raise.clone());
         assert_eq!(alarms.get(me, AlarmKind::NoSpace), Some("full"));
-        assert_eq!(room.pending_alarm(me, &alarms), None);
-        room.reasons.lock().low = None;
-        assert_eq!(room.refuses(&raise), None);
-        let alarms = apply(room.pending_alarm(me, &alarms).unwrap());
+        assert_eq!(status.pending_alarm(me, &alarms), None);
+        status.reasons.lock().low = None;
+        assert_eq!(status.refuses(&raise), None);
+        let alarms = apply(status.pending_alarm(me, &alarms).unwrap());
         assert!(alarms.is_empty());
-        assert_eq!(room.pending_alarm(me, &alarms), None);
+        assert_eq!(status.pending_alarm(me, &alarms), None);
 
         // An exceeded quota is replicated too, but v2 clients are still served.
-        room.set_over_quota(true);
-        let alarms = apply(room.pending_alarm(me, &alarms).unwrap());
-        assert!(alarms.is_over_quota() && !room.is_low());
-        assert_eq!(room.refuses(&Command::Sync { now_ns: 1 }), None);
+        status.set_over_quota(true);
+        let alarms = apply(status.pending_alarm(me, &alarms).unwrap());
+        assert!(alarms.is_over_quota() && !status.is_low());
+        assert_eq!(status.refuses(&Command::Sync { now_ns: 1 }), None);
         // A full disk takes precedence over the quota in the replicated alarm.
-        room.reasons.lock().low = Some("full".into());
-        let alarms = apply(room.pending_alarm(me, &alarms).unwrap());
-        let alarms = apply(room.pending_alarm(me, &alarms).unwrap());
-        assert!(alarms.is_disk_full(me) && room.pending_alarm(me, &alarms).is_none());
-        room.reasons.lock().low = None;
-        let alarms = apply(room.pending_alarm(me, &alarms).unwrap());
-        let alarms = apply(room.pending_alarm(me, &alarms).unwrap());
+        status.reasons.lock().low = Some("full".into());
+        let alarms = apply(status.pending_alarm(me, &alarms).unwrap());
+        let alarms = apply(status.pending_alarm(me, &alarms).unwrap());
+        assert!(alarms.is_disk_full(me) && status.pending_alarm(me, &alarms).is_none());
+        status.reasons.lock().low = None;
+        let alarms = apply(status.pending_alarm(me, &alarms).unwrap());
+        let alarms = apply(status.pending_alarm(me, &alarms).unwrap());
         assert!(alarms.is_over_quota());
-        room.set_over_quota(false);
-        assert!(apply(room.pending_alarm(me, &alarms).unwrap()).is_empty());
+        status.set_over_quota(false);
+        assert!(apply(status.pending_alarm(me, &alarms).unwrap()).is_empty());
     }
 
     #[test]
-    fn a_snapshot_that_waits_for_room_is_a_reason_of_its_own() {
-        let room = DiskStatus::default();
-        assert!(room.hold(Some("no room for it".into())), "new");
-        assert!(!room.hold(Some("still none".into())));
-        assert_eq!(room.alarm().as_deref(), Some("still none"));
-        room.reasons.lock().low = Some("full".into());
-        assert_eq!(room.alarm().as_deref(), Some("full"));
-        room.reasons.lock().low = None;
-        assert!(!room.hold(None));
-        assert!(!room.is_low());
+    fn snapshot_that_does_not_fit_raises_the_alarm_independently() {
+        let status = DiskStatus::default();
+        assert!(status.set_snapshot_alarm(Some("no room for it".into())), "new");
+        assert!(!status.set_snapshot_alarm(Some("still none".into())));
+        assert_eq!(status.alarm().as_deref(), Some("still none"));
+        status.reasons.lock().low = Some("full".into());
+        assert_eq!(status.alarm().as_deref(), Some("full"));
+        status.reasons.lock().low = None;
+        assert!(!status.set_snapshot_alarm(None));
+        assert!(!status.is_low());
     }
 }

@@ -17,7 +17,7 @@ use crate::wire::v2;
 /// The memory overhead of an event, excluding its content.
 const EVENT_BYTES: usize = 256;
 /// The minimum growth in the number of tracked events before those that all watchers have read are swept.
-const SPARE: usize = 1024;
+const SWEEP_MARGIN: usize = 1024;
 
 /// An event in the queues of all watchers that have not read it.
 #[derive(Debug)]
@@ -87,7 +87,7 @@ impl UnreadByIndex {
     fn sweep(&mut self) {
         self.slots.retain(|_, (slot, _)| slot.strong_count() > 0);
         self.bytes = self.slots.values().map(|(_, bytes)| bytes).sum();
-        self.sweep_at = 2 * self.slots.len() + SPARE;
+        self.sweep_at = 2 * self.slots.len() + SWEEP_MARGIN;
     }
 }
 
@@ -119,7 +119,7 @@ pub(crate) struct EventQueue {
 struct QueuedEvents {
     slots: VecDeque<Arc<QueuedEvent>>,
     bytes: usize,
-    is_over: bool,
+    has_overflowed: bool,
     has_ended: bool,
     reader: Option<Waker>,
 }
@@ -139,7 +139,7 @@ impl EventQueue {
     /// Returns whether the queue has no events and has neither overflowed nor been closed.
     pub(crate) fn is_empty(&self) -> bool {
         let queue = self.queue.lock();
-        queue.slots.is_empty() && !queue.is_over && !queue.has_ended
+        queue.slots.is_empty() && !queue.has_overflowed && !queue.has_ended
     }
 
     /// Adds an event. Returns `false` if the watcher is too far behind, in which case its unread events are
@@ -147,12 +147,12 @@ impl EventQueue {
     pub(crate) fn push(&self, unread: &UnreadEvents, event: &Arc<Event>) -> bool {
         let slot = unread.hold(event);
         let mut queue = self.queue.lock();
-        let fits = !queue.is_over && fits(queue.slots.len(), queue.bytes, slot.bytes());
+        let fits = !queue.has_overflowed && fits(queue.slots.len(), queue.bytes, slot.bytes());
         if fits {
             queue.bytes += slot.bytes();
             queue.slots.push_back(slot);
         } else {
-            queue.is_over = true;
+            queue.has_overflowed = true;
             queue.slots.clear();
         }
         queue.wake();
@@ -171,7 +171,7 @@ impl EventQueue {
         let mut queue = self.queue.lock();
         let next = match queue.slots.front() {
             Some(slot) => slot.event().map_or(NextEvent::TooSlow, NextEvent::Event),
-            None if queue.is_over => NextEvent::TooSlow,
+            None if queue.has_overflowed => NextEvent::TooSlow,
             None if queue.has_ended => NextEvent::End,
             None => {
                 queue.reader = Some(cx.waker().clone());
@@ -252,7 +252,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_watcher_lags_by_so_many_events() {
+    fn backlog_is_limited_by_event_count() {
         let (unread, queue) = (UnreadEvents::new(MIB), EventQueue::default());
         for index in 0..WATCHER_BACKLOG as u64 {
             assert!(queue.push(&unread, &event(index, 1)));
@@ -263,7 +263,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn or_by_so_many_bytes_but_one_event_of_any_size() {
+    fn backlog_is_limited_by_bytes_but_allows_one_event_of_any_size() {
         let unread = UnreadEvents::new(1 << 30);
         let queue = EventQueue::default();
         assert!(queue.push(&unread, &event(1, 2 * WATCHER_BACKLOG_BYTES)));
@@ -280,7 +280,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_came_before_the_end_is_still_given() {
+    fn queued_events_are_delivered_after_the_queue_ends() {
         let (unread, queue) = (UnreadEvents::new(MIB), EventQueue::default());
         queue.push(&unread, &event(1, 1));
         queue.end();
@@ -302,7 +302,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn all_together_hold_so_much_and_the_furthest_behind_is_cut_off() {
+    fn total_memory_limit_ends_the_slowest_watchers() {
         let unread = UnreadEvents::new(3 * MIB);
         let watchers: Vec<EventQueue> = (0..20).map(|_| EventQueue::default()).collect();
         let events: Vec<Arc<Event>> = (0..20).map(|index| event(index, MIB)).collect();
@@ -316,13 +316,13 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_everybody_has_taken_is_forgotten() {
+    fn events_read_by_all_watchers_are_swept() {
         let (unread, queue) = (UnreadEvents::new(1 << 30), EventQueue::default());
-        for index in 0..10 * SPARE as u64 {
+        for index in 0..10 * SWEEP_MARGIN as u64 {
             assert!(queue.push(&unread, &event(index, 1)));
             queue.pop();
         }
         let inner = unread.inner.lock();
-        assert!(inner.slots.len() <= SPARE + 1, "{}", inner.slots.len());
+        assert!(inner.slots.len() <= SWEEP_MARGIN + 1, "{}", inner.slots.len());
     }
 }

@@ -9,22 +9,22 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::read_group::{ReadGroup, ReadTicket};
+use super::read_group::{ReadGroup, ReadReady};
 use super::{ProposalResult, SharedState};
-use crate::consensus::replica::{Proposal, ProposalMemory, Renewal, TooManyWait};
+use crate::consensus::replica::{Proposal, ProposalMemory, ProposalQueueFull, Renewal};
 use crate::keyspace::v2::{Event, FrozenNode, TreeError};
 use crate::keyspace::v3;
 use crate::keyspace::v3::request::V3Op;
 use crate::os::clock::now;
 use crate::shared::inputs::Input;
-use crate::state_machine::{CommandAnswer, MemberChange, MemberRefusal};
+use crate::state_machine::{CommandResponse, MemberChange, MemberRefusal};
 use crate::wire::command::{Command, CommandWithId, RequestId};
 use crate::wire::v2::{ApiError, TOO_MANY_REQUESTS};
 use crate::wire::v2_request::Get;
 
 /// etcd's error message for v3 writes while the `CORRUPT` alarm is raised.
 pub const CORRUPT: &str = "etcdserver: corrupt cluster";
-const ANOTHER_ANSWER: &str = "etcdserver: the response belongs to another request";
+const MISMATCHED_RESPONSE: &str = "etcdserver: the response belongs to another request";
 /// The maximum unused capacity in the buffer of an encoded command.
 const SPARE_BYTES: usize = 1 << 10;
 
@@ -90,8 +90,8 @@ impl MemberHandle {
         memory: ProposalMemory,
     ) -> Result<Option<Arc<Event>>, ApiError> {
         match self.replicate(command, ttl_ns, memory).await? {
-            CommandAnswer::V2(answer) => Ok(answer?),
-            CommandAnswer::V3(_) | CommandAnswer::Members(_) => Err(ApiError::raft(ANOTHER_ANSWER)),
+            CommandResponse::V2(answer) => Ok(answer?),
+            CommandResponse::V3(_) | CommandResponse::Members(_) => Err(ApiError::raft(MISMATCHED_RESPONSE)),
         }
     }
 
@@ -105,17 +105,17 @@ impl MemberHandle {
         op: V3Op,
         user: Option<String>,
         memory: ProposalMemory,
-    ) -> Result<Result<v3::request::V3Answer, v3::V3Refusal>, ApiError> {
+    ) -> Result<Result<v3::request::V3Response, v3::V3Refusal>, ApiError> {
         // Checked before proposing, because members of earlier releases apply whatever is in the log.
-        if user.is_some() && op.needs_equal_members() && self.shared.is_corrupt() {
+        if user.is_some() && op.is_blocked_by_corruption() && self.shared.is_corrupt() {
             return Err(ApiError::raft(CORRUPT));
         }
         let ttl_ns = op.needs_time().then_some(0);
-        let request = v3::request::V3Request { user, ..v3::request::V3Request::own(0, op) };
+        let request = v3::request::V3Request { user, ..v3::request::V3Request::internal(0, op) };
         let command = Command::V3(Box::new(request));
         match self.replicate(command, ttl_ns, memory).await? {
-            CommandAnswer::V3(answer) => Ok(answer),
-            CommandAnswer::V2(_) | CommandAnswer::Members(_) => Err(ApiError::raft(ANOTHER_ANSWER)),
+            CommandResponse::V3(answer) => Ok(answer),
+            CommandResponse::V2(_) | CommandResponse::Members(_) => Err(ApiError::raft(MISMATCHED_RESPONSE)),
         }
     }
 
@@ -130,8 +130,8 @@ impl MemberHandle {
         memory: ProposalMemory,
     ) -> Result<Result<(), MemberRefusal>, ApiError> {
         match self.replicate(Command::Members(change), None, memory).await? {
-            CommandAnswer::Members(answer) => Ok(answer),
-            CommandAnswer::V2(_) | CommandAnswer::V3(_) => Err(ApiError::raft(ANOTHER_ANSWER)),
+            CommandResponse::Members(answer) => Ok(answer),
+            CommandResponse::V2(_) | CommandResponse::V3(_) => Err(ApiError::raft(MISMATCHED_RESPONSE)),
         }
     }
 
@@ -145,12 +145,12 @@ impl MemberHandle {
         command: Command,
         ttl_ns: Option<i64>,
         memory: ProposalMemory,
-    ) -> impl Future<Output = Result<CommandAnswer, ApiError>> + use<'_> {
+    ) -> impl Future<Output = Result<CommandResponse, ApiError>> + use<'_> {
         // Submit the command outside the future, so that the future does not keep it in memory.
-        let pending = self.begin(command, ttl_ns, memory);
+        let pending = self.submit(command, ttl_ns, memory);
         async move {
             let answer = match pending {
-                Ok(pending) => self.answer(pending).await,
+                Ok(pending) => self.wait_for_response(pending).await,
                 Err(error) => Err(error),
             };
             if answer.is_err() {
@@ -160,11 +160,11 @@ impl MemberHandle {
         }
     }
 
-    async fn answer(&self, mut pending: PendingCommand<'_>) -> Result<CommandAnswer, ApiError> {
+    async fn wait_for_response(&self, mut pending: PendingCommand<'_>) -> Result<CommandResponse, ApiError> {
         match tokio::time::timeout(self.timeout, &mut pending.receiver).await {
             Ok(Ok(answer)) => {
                 pending.is_answered = true;
-                answer.map_err(|TooManyWait| ApiError::raft(TOO_MANY_REQUESTS))
+                answer.map_err(|ProposalQueueFull| ApiError::raft(TOO_MANY_REQUESTS))
             }
             Ok(Err(_)) => Err(ApiError::raft("etcdserver: server stopped")),
             Err(_) => Err(self.timed_out(pending.begun)),
@@ -172,7 +172,7 @@ impl MemberHandle {
     }
 
     /// Registers a waiter, and sends the command to the raft thread.
-    fn begin(
+    fn submit(
         &self,
         command: Command,
         ttl_ns: Option<i64>,
@@ -194,13 +194,13 @@ impl MemberHandle {
             _memory: memory.clone(),
         };
         let id = RequestId { member: self.shared.member_id, number };
-        let renewal = Renewal::of(&command);
+        let renewal = Renewal::from_command(&command);
         let mut data = CommandWithId { id, command }.encode();
         // Memory accounting uses only the length, so release excess capacity.
         if data.capacity() - data.len() > SPARE_BYTES {
             data.shrink_to_fit();
         }
-        self.input(Input::Propose(Proposal {
+        self.send_input(Input::Propose(Proposal {
             number,
             data: data.into(),
             ttl_ns,
@@ -231,7 +231,7 @@ impl MemberHandle {
     }
 
     /// Joins the group of reads whose ReadIndex request is not sent yet, or starts a new group.
-    fn join_reads(&self) -> Result<ReadTicket, ApiError> {
+    fn join_reads(&self) -> Result<ReadReady, ApiError> {
         let mut newest = self.reads.lock();
         if let Some(ticket) = newest.upgrade().and_then(|group| group.join()) {
             return Ok(ticket);
@@ -239,22 +239,22 @@ impl MemberHandle {
         let (group, ticket) = ReadGroup::begin();
         let begun = Arc::downgrade(&group);
         // Send under the lock, so that no read joins a group that the Raft thread's queue then rejects.
-        self.input(Input::Read(group))?;
+        self.send_input(Input::Read(group))?;
         *newest = begun;
         Ok(ticket)
     }
 
     /// Transfers leadership from this member to `to`. Returns whether `to` leads within two election timeouts.
-    pub async fn hand_over(&self, to: u64) -> bool {
+    pub async fn transfer_leadership(&self, to: u64) -> bool {
         let mut leadership = self.shared.leadership.subscribe();
-        if self.input(Input::HandOver(Some(vec![to]))).is_err() {
+        if self.send_input(Input::TransferLeadership(Some(vec![to]))).is_err() {
             return false;
         }
         let leads = leadership.wait_for(|(now, _)| now.leader == to);
         tokio::time::timeout(2 * self.election, leads).await.is_ok_and(|led| led.is_ok())
     }
 
-    fn input(&self, input: Input) -> Result<(), ApiError> {
+    fn send_input(&self, input: Input) -> Result<(), ApiError> {
         self.inputs.try_send(input).map_err(|error| match error {
             TrySendError::Full(_) => ApiError::raft(TOO_MANY_REQUESTS),
             TrySendError::Disconnected(_) => ApiError::raft("etcdserver: server stopped"),
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn clients_write_no_keys_while_members_differ() {
+    async fn corrupt_alarm_rejects_client_writes() {
         let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
         let id = member.id;
         let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));

@@ -18,9 +18,9 @@ pub enum Input {
     /// A group of linearizable reads, to be released once the applied state is recent enough.
     Read(Arc<ReadGroup>),
     /// A message from another member.
-    Peer(Box<Delivery>),
+    Peer(Box<PeerMessage>),
     /// A snapshot from the leader.
-    Snapshot(Box<Arrived>),
+    Snapshot(Box<ReceivedSnapshot>),
     /// A member cannot be reached.
     Unreachable(u64),
     /// The result of sending a snapshot.
@@ -38,7 +38,7 @@ pub enum Input {
     /// Check the applied index and the snapshot slot again.
     Wake,
     /// Transfer leadership to another member, chosen from the given candidates if there are any.
-    HandOver(Option<Vec<u64>>),
+    TransferLeadership(Option<Vec<u64>>),
     /// Another member reports that this one has been removed from the cluster.
     Removed {
         /// The ID of the reporting member.
@@ -48,14 +48,14 @@ pub enum Input {
 }
 
 /// A message from another member, and the memory that it has reserved.
-pub struct Delivery {
+pub struct PeerMessage {
     pub message: Message,
     /// The memory reservation, which is released on drop.
-    pub room: Option<OwnedSemaphorePermit>,
+    pub permit: Option<OwnedSemaphorePermit>,
 }
 
 /// A snapshot that has been completely received and verified.
-pub struct Arrived {
+pub struct ReceivedSnapshot {
     /// The message for raft.
     pub message: Message,
     pub restored: ReceivedState,

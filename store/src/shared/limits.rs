@@ -9,19 +9,19 @@ use crate::keyspace::v3::chunks::ChunkSize;
 
 /// The maximum number of connections that are being rejected with an error message at once. Further ones are
 /// closed without a message.
-pub(crate) const MAX_TURNED_AWAY: usize = 32;
+pub(crate) const MAX_REJECTING_CONNECTIONS: usize = 32;
 
 /// Time for the TLS handshake, from the first packet.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for the request line and headers, from their first byte.
-pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of an idle connection. It is longer than the clients' own idle timeouts (90 seconds in Go), so
 /// that no request races with the close.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The maximum size of the request line and headers. The longest key takes 12 KiB with every byte escaped,
 /// and the query may also contain a value.
-pub(crate) const HEAD_BYTES: usize = 128 << 10;
+pub(crate) const MAX_HEADER_BYTES: usize = 128 << 10;
 /// The maximum size of a form-encoded request body, as in etcd.
 pub(crate) const MAX_FORM_BYTES: usize = 10 << 20;
 /// The maximum size of a JSON body in the v2 API (users, roles and members).
@@ -40,7 +40,7 @@ pub(crate) const REQUEST_MEMORY: usize = 256 << 20;
 pub(crate) const RESPONSE_MEMORY: [(usize, usize); 2] = [(1 << 20, 64 << 20), (48 << 20, 192 << 20)];
 /// The minimum time that the response to a completed write waits for [`RESPONSE_MEMORY`], before it is
 /// charged to [`REQUEST_MEMORY`] instead.
-pub(crate) const LEAST_WAIT: Duration = Duration::from_millis(500);
+pub(crate) const MIN_RESPONSE_WAIT: Duration = Duration::from_millis(500);
 /// A response to GET up to this size is encoded by the task that serves the client, in less than a millisecond.
 pub(crate) const INLINE_GET_BYTES: usize = 64 << 10;
 /// The concurrency limits for encoding larger GET responses, as the maximum size and the limit for each size
@@ -49,7 +49,7 @@ pub(crate) const LARGE_GETS: [(usize, usize); 2] = [(RESPONSE_MEMORY[0].0, 2), (
 /// The size of the pieces in which a large response is sent.
 pub(crate) const PIECE_BYTES: usize = 64 << 10;
 /// The size above which a range response is read and sent in chunks.
-pub(crate) const WHOLE_LIST_BYTES: usize = 512 << 10;
+pub(crate) const MAX_UNCHUNKED_RANGE_BYTES: usize = 512 << 10;
 /// The size of one chunk of a range response. It is small compared to the memory limit per client address, so
 /// that a client can read many ranges at once. It has few keys, because writes are blocked while they are
 /// selected.
@@ -65,7 +65,7 @@ pub(crate) const MAX_STREAMS: u32 = 4096;
 pub(crate) const WINDOW_BYTES: (u32, u32) = (64 << 10, 4 << 20);
 /// The factor by which a connection's two windows are enlarged while half of the memory for windows is free.
 /// A request of 1 MB then takes four round trips instead of sixteen.
-pub(crate) const WIDEST: u32 = 4;
+pub(crate) const WIDE_WINDOW_FACTOR: u32 = 4;
 /// The reduced window that a connection gets once the windows of all other connections total an eighth of the
 /// host's memory.
 pub(crate) const NARROW_WINDOW_BYTES: u32 = 128 << 10;
@@ -84,12 +84,12 @@ pub(crate) const WATCHER_BACKLOG_BYTES: usize = 4 << 20;
 /// Memory for v3 watches, with their keys: enough for about 200,000.
 pub(crate) const MAX_V3_WATCH_BYTES: usize = 128 << 20;
 /// The maximum size of the changes queued for the watch thread. Beyond that, watches read from the history.
-pub(crate) const MAX_UNTOLD_BYTES: usize = 32 << 20;
+pub(crate) const MAX_WATCH_INBOX_BYTES: usize = 32 << 20;
 /// The maximum size of the notifications queued for one v3 watch stream. Beyond that, its watches read from
 /// the history.
-pub(crate) const STREAM_NOTICE_BYTES: usize = 4 << 20;
+pub(crate) const STREAM_NOTIFICATION_BYTES: usize = 4 << 20;
 /// The maximum size of the notifications queued for all v3 watch streams together.
-pub(crate) const MAX_NOTICE_BYTES: usize = 256 << 20;
+pub(crate) const MAX_NOTIFICATION_BYTES: usize = 256 << 20;
 /// By how much a gRPC message may exceed the largest request, as in etcd.
 pub(crate) const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 
@@ -113,24 +113,24 @@ pub(crate) const ACK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the `TCP_USER_TIMEOUT` for a member's clients. It exceeds the stall timeout because the kernel
 /// also applies it to a zero window, and must not close the connection before the store does.
-pub(crate) fn ack_time(stall_timeout: Duration) -> Duration {
+pub(crate) fn tcp_user_timeout(stall_timeout: Duration) -> Duration {
     stall_timeout + Duration::from_secs(10)
 }
 
 /// Returns the time allowed for a request body of which `bytes` have arrived: a grace period, and then at
 /// least 64 KiB per second.
-pub(crate) const fn form_time(bytes: usize) -> Duration {
+pub(crate) const fn body_timeout(bytes: usize) -> Duration {
     allowance(Duration::from_secs(10), 64 << 10, bytes)
 }
 
 /// Returns the time allowed for a client to read a response of `bytes`: the stall timeout, and then at least
 /// 256 KiB per second.
-pub(crate) const fn answer_time(stall_timeout: Duration, bytes: usize) -> Duration {
+pub(crate) const fn response_timeout(stall_timeout: Duration, bytes: usize) -> Duration {
     allowance(stall_timeout, 256 << 10, bytes)
 }
 
-const fn allowance(grace: Duration, bytes_a_second: u64, bytes: usize) -> Duration {
-    grace.saturating_add(Duration::from_secs(bytes as u64 / bytes_a_second))
+const fn allowance(grace: Duration, bytes_per_second: u64, bytes: usize) -> Duration {
+    grace.saturating_add(Duration::from_secs(bytes as u64 / bytes_per_second))
 }
 
 #[cfg(test)]
@@ -138,11 +138,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_goes_with_the_length() {
-        assert_eq!(form_time(0), Duration::from_secs(10));
-        assert_eq!(form_time(MAX_FORM_BYTES), Duration::from_secs(170));
+    fn timeouts_grow_with_the_size() {
+        assert_eq!(body_timeout(0), Duration::from_secs(10));
+        assert_eq!(body_timeout(MAX_FORM_BYTES), Duration::from_secs(170));
         let stall_timeout = Duration::from_secs(20);
-        assert_eq!(answer_time(stall_timeout, 1), stall_timeout);
-        assert_eq!(answer_time(stall_timeout, 100 << 20), Duration::from_secs(420));
+        assert_eq!(response_timeout(stall_timeout, 1), stall_timeout);
+        assert_eq!(response_timeout(stall_timeout, 100 << 20), Duration::from_secs(420));
     }
 }

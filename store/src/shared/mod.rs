@@ -30,16 +30,16 @@ use self::event_queue::EventSender;
 use self::inputs::ReceivedState;
 use self::stats::StoreStats;
 use self::watch_inbox::WatchInbox;
-use crate::auth::access::UsersRequired;
+use crate::auth::access::AuthEnabled;
 use crate::auth::token::TokenSecret;
 use crate::consensus::raft_node::Leadership;
-use crate::consensus::replica::TooManyWait;
+use crate::consensus::replica::ProposalQueueFull;
 use crate::keyspace::v2::{Hub, users};
 use crate::metrics::Metrics;
 use crate::os::clock::{now, now_ns, wall_clock};
 use crate::state_machine::membership::{ClusterApi, Member};
 use crate::state_machine::voters::{RoleChange, Voters};
-use crate::state_machine::{AlarmKind, CommandAnswer, Machine};
+use crate::state_machine::{AlarmKind, CommandResponse, Machine};
 use crate::storage::checkpoint::MemberIdentity;
 use crate::storage::raft_log::progress::AppendProgress;
 use crate::storage::segments::{self, ArchiveSize, DiskArchive};
@@ -85,7 +85,7 @@ pub struct SharedState {
     /// A snapshot that the apply thread took for the raft thread.
     pub snapshot: Mutex<Option<Snapshot>>,
     /// The states from the leader's snapshots, waiting for the apply thread to install them.
-    pub arrived: Mutex<Vec<ReceivedState>>,
+    pub received_states: Mutex<Vec<ReceivedState>>,
     /// The membership, for threads that must not wait for the lock of `machine`.
     pub members: watch::Sender<MemberView>,
     /// Index of the last applied entry.
@@ -95,9 +95,9 @@ pub struct SharedState {
     pub reads_wait: AtomicBool,
     /// See [`SharedState::api`].
     api: AtomicU8,
-    /// See [`SharedState::requires_users`] and [`SharedState::requires_v2_users`].
-    requires_users: AtomicBool,
-    requires_v2_users: AtomicBool,
+    /// See [`SharedState::is_v3_auth_enabled`] and [`SharedState::is_v2_auth_enabled`].
+    is_v3_auth_enabled: AtomicBool,
+    is_v2_auth_enabled: AtomicBool,
     /// See [`SharedState::token_secret`].
     token_secret: AtomicU8,
     /// See [`SharedState::is_over_quota`].
@@ -106,10 +106,10 @@ pub struct SharedState {
     is_corrupt: AtomicBool,
     /// See [`SharedState::is_stalled`].
     is_stalled: AtomicBool,
-    /// See [`SharedState::note_unwritten`].
+    /// See [`SharedState::set_unwritten_bytes`].
     unwritten: AtomicU64,
-    /// The earliest lease expiry, or `i64::MAX` for none. See [`SharedState::next_lease_end`].
-    next_lease_end: AtomicI64,
+    /// The earliest lease expiry, or `i64::MAX` for none. See [`SharedState::next_lease_expiry`].
+    next_lease_expiry: AtomicI64,
     /// The time of the last lease checkpoint, or 0 for none.
     lease_checkpoint: AtomicI64,
     /// When the next key expires, in nanoseconds of Unix time; `i64::MAX` for never: see [`SharedState::next_expiry`].
@@ -125,7 +125,7 @@ pub struct SharedState {
     /// How far the leader's clock is ahead of this member's, in nanoseconds.
     pub leader_ahead_ns: AtomicI64,
     /// The error that currently prevents the checkpoint from being written, if any.
-    pub image_fault: Mutex<Option<String>>,
+    pub checkpoint_error: Mutex<Option<String>>,
     /// The v3 keyspace on disk.
     pub archive: Mutex<Option<Arc<DiskArchive>>>,
     /// Counters of the v2 API.
@@ -147,14 +147,14 @@ impl SharedState {
             started: wall_clock(),
             reads_wait: AtomicBool::new(false),
             api: AtomicU8::default(),
-            requires_users: AtomicBool::default(),
+            is_v3_auth_enabled: AtomicBool::default(),
             token_secret: AtomicU8::default(),
-            requires_v2_users: AtomicBool::default(),
+            is_v2_auth_enabled: AtomicBool::default(),
             is_over_quota: AtomicBool::default(),
             is_corrupt: AtomicBool::default(),
             is_stalled: AtomicBool::default(),
             unwritten: AtomicU64::default(),
-            next_lease_end: AtomicI64::default(),
+            next_lease_expiry: AtomicI64::default(),
             lease_checkpoint: AtomicI64::default(),
             next_expiry: AtomicI64::default(),
             members: watch::Sender::default(),
@@ -164,24 +164,24 @@ impl SharedState {
             watches,
             waiters: Mutex::default(),
             snapshot: Mutex::default(),
-            arrived: Mutex::default(),
+            received_states: Mutex::default(),
             leadership: watch::Sender::new((Leadership::default(), now())),
             revoked: Arc::default(),
             disk: Arc::default(),
             log: Arc::default(),
             leader_ahead_ns: AtomicI64::default(),
-            image_fault: Mutex::default(),
+            checkpoint_error: Mutex::default(),
             archive: Mutex::default(),
             stats: StoreStats::default(),
             metrics: Metrics::default(),
         };
-        shared.show_members(&shared.machine.read());
-        shared.note(&shared.machine.read());
+        shared.publish_members(&shared.machine.read());
+        shared.publish_state(&shared.machine.read());
         shared
     }
 
     /// Publishes the list of members, if it has changed.
-    pub fn show_members(&self, machine: &Machine) {
+    pub fn publish_members(&self, machine: &Machine) {
         let membership = &machine.membership;
         self.members.send_if_modified(|view| {
             let is_gone = membership.member(self.member_id).is_none() && machine.is_removed(self.member_id);
@@ -189,12 +189,12 @@ impl SharedState {
                 members: membership.members().cloned().collect(),
                 voters: membership.voters.clone(),
                 leaving: membership.ids().into_iter().filter(|id| machine.is_removed(*id)).collect(),
-                steps: machine.member_steps(),
+                steps: machine.pending_role_changes(),
                 removed_by: view.removed_by.or(is_gone.then_some(self.member_id)),
             };
             let begins_to_vote = |id: &&u64| now.voters.voters.contains(id);
             let promoted = view.voters.learners.iter().filter(begins_to_vote).count() as u64;
-            self.metrics.promotions.inc_by(if self.leadership.borrow().0.leads { promoted } else { 0 });
+            self.metrics.promotions.inc_by(if self.leadership.borrow().0.is_leader { promoted } else { 0 });
             let changes = *view != now;
             *view = now;
             changes
@@ -202,16 +202,16 @@ impl SharedState {
     }
 
     /// Copies the values that other threads read without the lock of `machine`.
-    pub fn note(&self, machine: &Machine) {
-        self.note_unwritten(machine.keyspace.records().unwritten_bytes());
+    pub fn publish_state(&self, machine: &Machine) {
+        self.set_unwritten_bytes(machine.keyspace.records().unwritten_bytes());
         self.api.store(machine.membership.api() as u8, Ordering::Release);
-        self.requires_users.store(machine.keyspace.users().is_enabled, Ordering::Release);
+        self.is_v3_auth_enabled.store(machine.keyspace.users().is_enabled, Ordering::Release);
         self.token_secret.store(machine.keyspace.users().token_secret() as u8, Ordering::Release);
-        self.requires_v2_users.store(users::V2Users(&machine.tree).are_enabled(), Ordering::Release);
+        self.is_v2_auth_enabled.store(users::V2Users(&machine.tree).is_auth_enabled(), Ordering::Release);
         self.is_over_quota.store(machine.alarms.is_over_quota(), Ordering::Release);
         self.is_corrupt.store(machine.alarms.any(AlarmKind::Corrupt), Ordering::Release);
-        self.next_lease_end
-            .store(machine.keyspace.leases().next_end().unwrap_or(i64::MAX), Ordering::Release);
+        self.next_lease_expiry
+            .store(machine.keyspace.leases().next_expiry().unwrap_or(i64::MAX), Ordering::Release);
         self.lease_checkpoint.store(machine.keyspace.leases().checkpoint().unwrap_or(0), Ordering::Release);
         self.next_expiry.store(machine.tree.next_expiry().unwrap_or(i64::MAX), Ordering::Release);
         self.applied.store(machine.applied.index, Ordering::SeqCst);
@@ -229,7 +229,7 @@ impl SharedState {
     }
 
     /// Records how many bytes of the v3 keyspace are not on disk yet.
-    pub fn note_unwritten(&self, bytes: usize) {
+    pub fn set_unwritten_bytes(&self, bytes: usize) {
         self.unwritten.store(bytes as u64, Ordering::Relaxed);
     }
 
@@ -238,14 +238,14 @@ impl SharedState {
     ///
     /// This waits for a slow disk, but returns early if the disk cannot be written, because it may need the
     /// space that a defragmentation frees.
-    pub async fn until_compacted(&self) {
+    pub async fn wait_for_compaction(&self) {
         const POLL: Duration = Duration::from_millis(50);
         let compacted = self.machine.read().keyspace.compacted();
         let is_written = || {
             let archive = self.archive.lock().clone();
             archive.and_then(|archive| archive.summary()).is_none_or(|written| written.compacted >= compacted)
         };
-        let cannot_write = || self.image_fault.lock().is_some() || self.disk.is_awaited();
+        let cannot_write = || self.checkpoint_error.lock().is_some() || self.disk.is_waiting_for_space();
         while !is_written() && !cannot_write() {
             tokio::time::sleep(POLL).await;
         }
@@ -267,8 +267,8 @@ impl SharedState {
     }
 
     /// Returns the earliest lease expiry on the leader's monotonic clock, if there are leases.
-    pub fn next_lease_end(&self) -> Option<i64> {
-        Some(self.next_lease_end.load(Ordering::Acquire)).filter(|at| *at < i64::MAX)
+    pub fn next_lease_expiry(&self) -> Option<i64> {
+        Some(self.next_lease_expiry.load(Ordering::Acquire)).filter(|at| *at < i64::MAX)
     }
 
     /// Returns the time of the last lease checkpoint, on the clock of the leader that proposed it.
@@ -283,14 +283,14 @@ impl SharedState {
     }
 
     /// Whether the v3 API has authentication enabled.
-    pub fn requires_users(&self) -> bool {
-        self.requires_users.load(Ordering::Acquire)
+    pub fn is_v3_auth_enabled(&self) -> bool {
+        self.is_v3_auth_enabled.load(Ordering::Acquire)
     }
 
     /// The state of the secret for tokens.
     pub fn token_secret(&self) -> TokenSecret {
         let is = |secret: &TokenSecret| *secret as u8 == self.token_secret.load(Ordering::Acquire);
-        [TokenSecret::Short, TokenSecret::Missing].into_iter().find(is).unwrap_or(TokenSecret::Sound)
+        [TokenSecret::Short, TokenSecret::Missing].into_iter().find(is).unwrap_or(TokenSecret::Valid)
     }
 
     /// Whether the v3 keyspace of some member exceeds its quota.
@@ -310,7 +310,7 @@ impl SharedState {
 
     /// Publishes whether this member is stalled. A change is logged, and wakes the subscribers of
     /// [`SharedState::leadership`].
-    pub fn note_stalled(&self, is_stalled: bool) {
+    pub fn set_stalled(&self, is_stalled: bool) {
         if self.is_stalled.swap(is_stalled, Ordering::AcqRel) == is_stalled {
             return;
         }
@@ -323,13 +323,13 @@ impl SharedState {
     }
 
     /// Whether the v2 API has authentication enabled.
-    pub fn requires_v2_users(&self) -> bool {
-        self.requires_v2_users.load(Ordering::Acquire)
+    pub fn is_v2_auth_enabled(&self) -> bool {
+        self.is_v2_auth_enabled.load(Ordering::Acquire)
     }
 
     /// Which APIs have authentication enabled.
-    pub fn users_required(&self) -> UsersRequired {
-        UsersRequired { v2: self.requires_v2_users(), v3: self.requires_users() }
+    pub fn auth_required(&self) -> AuthEnabled {
+        AuthEnabled { v2: self.is_v2_auth_enabled(), v3: self.is_v3_auth_enabled() }
     }
 
     /// Returns the earliest expiry of a v2 key, in nanoseconds of Unix time.
@@ -340,7 +340,7 @@ impl SharedState {
 
 /// The result of a proposal: the state machine's response, or a rejection because too many proposals are
 /// pending.
-pub type ProposalResult = Result<CommandAnswer, TooManyWait>;
+pub type ProposalResult = Result<CommandResponse, ProposalQueueFull>;
 
 #[cfg(test)]
 mod tests {
@@ -348,13 +348,13 @@ mod tests {
     use crate::state_machine::membership::Membership;
 
     #[test]
-    fn an_empty_keyspace_takes_some_room_and_all_of_it_is_in_use() {
+    fn empty_keyspace_has_a_nonzero_size_that_is_all_in_use() {
         let machine = Machine::bootstrap(Membership::bootstrap(Vec::new()));
         let shared =
             SharedState::new(MemberIdentity { cluster_id: 1, member_id: 2 }, "test".to_owned(), machine);
         let empty = shared.keyspace_usage();
         assert!(empty.size > 0 && empty.in_use == empty.size);
-        shared.note_unwritten(1 << 20);
+        shared.set_unwritten_bytes(1 << 20);
         assert_eq!(shared.keyspace_usage().size, 1 << 20);
     }
 }

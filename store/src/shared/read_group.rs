@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use crate::consensus::replica::ReadWaiter;
 
 /// A channel whose value becomes `true` when the applied state may be read. It is closed if the member stops.
-pub type ReadTicket = watch::Receiver<bool>;
+pub type ReadReady = watch::Receiver<bool>;
 
 /// A batch of reads that wait for the same `ReadIndex` response.
 #[derive(Debug)]
@@ -23,13 +23,13 @@ pub struct ReadGroup {
 
 impl ReadGroup {
     /// Creates a group, and returns it with the channel for its first read.
-    pub fn begin() -> (Arc<ReadGroup>, ReadTicket) {
+    pub fn begin() -> (Arc<ReadGroup>, ReadReady) {
         let (served, ticket) = watch::channel(false);
         (Arc::new(ReadGroup { is_open: Mutex::new(true), served }), ticket)
     }
 
     /// Adds a read. Returns `None` if the group is already closed.
-    pub fn join(&self) -> Option<ReadTicket> {
+    pub fn join(&self) -> Option<ReadReady> {
         let is_open = self.is_open.lock();
         is_open.then(|| self.served.subscribe())
     }
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_joins_a_group_that_was_given_up() {
+    fn abandoned_group_accepts_no_reads() {
         let (group, _) = ReadGroup::begin();
         assert!(group.is_gone() && group.join().is_none());
     }

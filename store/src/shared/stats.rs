@@ -26,7 +26,7 @@ pub enum OperationKind {
 
 impl OperationKind {
     /// Returns the kind of write that caused an event, or `None` for reads and expirations.
-    pub fn of(action: Action) -> Option<OperationKind> {
+    pub fn from_action(action: Action) -> Option<OperationKind> {
         Some(match action {
             Action::Set => OperationKind::Sets,
             Action::Create => OperationKind::Create,
@@ -130,20 +130,20 @@ impl StoreStats {
 #[derive(Debug, Default)]
 pub struct PeerStats {
     inner: Mutex<PeerCounts>,
-    is_linked: AtomicBool,
-    lost_links: AtomicU64,
+    is_connected: AtomicBool,
+    disconnects: AtomicU64,
     sent_bytes: Arc<AtomicU64>,
     received_bytes: AtomicU64,
-    not_taken: AtomicU64,
+    refused: AtomicU64,
 }
 
 /// A guard that marks a peer as connected until it is dropped.
-pub struct Linked<'a>(&'a PeerStats);
+pub struct ConnectedGuard<'a>(&'a PeerStats);
 
-impl Drop for Linked<'_> {
+impl Drop for ConnectedGuard<'_> {
     fn drop(&mut self) {
-        self.0.is_linked.store(false, Ordering::Relaxed);
-        self.0.lost_links.fetch_add(1, Ordering::Relaxed);
+        self.0.is_connected.store(false, Ordering::Relaxed);
+        self.0.disconnects.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -168,7 +168,7 @@ struct RecentAppends(VecDeque<(Instant, u64)>);
 impl RecentAppends {
     const APPENDS: usize = 200;
     /// The rate is reported as zero after this long without an append.
-    const SILENCE: Duration = Duration::from_secs(1);
+    const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
     fn add(&mut self, now: Instant, bytes: u64) {
         if self.0.len() == Self::APPENDS {
@@ -183,7 +183,7 @@ impl RecentAppends {
             return Rate::default();
         };
         let took = last.duration_since(*first).as_secs_f64();
-        if took == 0.0 || now.duration_since(*last) > Self::SILENCE {
+        if took == 0.0 || now.duration_since(*last) > Self::IDLE_TIMEOUT {
             return Rate::default();
         }
         Rate { appends: self.0.len() as f64 / took, bytes: after.saturating_sub(*before) as f64 / took }
@@ -210,9 +210,9 @@ struct Latency {
 
 impl PeerStats {
     /// Marks the peer as connected until the returned guard is dropped.
-    pub fn linked(&self) -> Linked<'_> {
-        self.is_linked.store(true, Ordering::Relaxed);
-        Linked(self)
+    pub fn mark_connected(&self) -> ConnectedGuard<'_> {
+        self.is_connected.store(true, Ordering::Relaxed);
+        ConnectedGuard(self)
     }
 
     /// The counter for the bytes sent to the peer, over all connections.
@@ -236,12 +236,12 @@ impl PeerStats {
 
     /// Counts a message from the peer that was discarded.
     pub fn count_refused(&self) {
-        self.not_taken.fetch_add(1, Ordering::Relaxed);
+        self.refused.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the number of messages from the peer that were discarded.
     pub fn refusals(&self) -> u64 {
-        self.not_taken.load(Ordering::Relaxed)
+        self.refused.load(Ordering::Relaxed)
     }
 
     /// Returns the number of messages that could not be sent to the peer.
@@ -250,13 +250,13 @@ impl PeerStats {
     }
 
     /// Returns whether there is a connection to the peer.
-    pub fn is_linked(&self) -> bool {
-        self.is_linked.load(Ordering::Relaxed)
+    pub fn is_connected(&self) -> bool {
+        self.is_connected.load(Ordering::Relaxed)
     }
 
     /// Returns the number of connections to the peer that have closed.
-    pub fn lost_links(&self) -> u64 {
-        self.lost_links.load(Ordering::Relaxed)
+    pub fn disconnects(&self) -> u64 {
+        self.disconnects.load(Ordering::Relaxed)
     }
 
     /// Counts an append to the peer.
@@ -359,11 +359,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_that_of_the_last_appends_until_they_end() {
+    fn rate_follows_recent_appends_and_is_zero_when_idle() {
         let (start, mut recent) = (now(), RecentAppends::default());
         let at = |ms| start + Duration::from_millis(ms);
-        let is_silent = |recent: &RecentAppends, now| recent.rate(now) == Rate::default();
-        assert!(is_silent(&recent, start));
+        let is_idle = |recent: &RecentAppends, now| recent.rate(now) == Rate::default();
+        assert!(is_idle(&recent, start));
         for n in 0..1000 {
             recent.add(at(10 * n), 500 * n);
         }
@@ -372,11 +372,11 @@ mod tests {
             (100.0..101.0).contains(&appends) && (50_000.0..50_001.0).contains(&bytes),
             "{appends} {bytes}"
         );
-        assert!(is_silent(&recent, at(11_000)));
+        assert!(is_idle(&recent, at(11_000)));
     }
 
     #[test]
-    fn counts_show_by_name() {
+    fn counters_are_reported_under_etcd_names() {
         let stats = StoreStats::default();
         stats.count(OperationKind::Sets, true);
         stats.count_get(true, false);

@@ -16,12 +16,12 @@ use std::time::{Duration, Instant};
 use etcd_proto::etcdserverpb::WatchCreateRequest;
 use parking_lot::{Condvar, Mutex};
 
-use super::watch_totals::Totals;
+use super::watch_totals::WatchTotals;
 use crate::keyspace::v3::request::V3Change;
-use crate::keyspace::v3::watch::{Notice, NoticeContent, NoticeSink};
+use crate::keyspace::v3::watch::{Notification, NotificationContent, NotificationSink};
 use crate::os::clock::time_until;
 use crate::os::host_memory;
-use crate::shared::limits::{MAX_NOTICE_BYTES, MAX_UNTOLD_BYTES, STREAM_NOTICE_BYTES};
+use crate::shared::limits::{MAX_NOTIFICATION_BYTES, MAX_WATCH_INBOX_BYTES, STREAM_NOTIFICATION_BYTES};
 
 /// The memory of a queued change, without its key and value.
 const CHANGE_BYTES: usize = 128;
@@ -32,7 +32,7 @@ pub(crate) enum InboxItem {
     Change(V3Change),
     /// The changes up to this revision are not queued; watches must read them from the history.
     Skip(i64),
-    Ask(u64, StreamRequest),
+    Request(u64, StreamRequest),
 }
 
 /// A request from a client's stream.
@@ -54,7 +54,7 @@ pub struct WatchInbox {
     filled: Condvar,
     /// Whether the watch thread waits for something to do.
     is_waiting: AtomicBool,
-    totals: Arc<Totals>,
+    totals: Arc<WatchTotals>,
 }
 
 #[derive(Debug, Default)]
@@ -69,7 +69,7 @@ struct InboxState {
     next_stream: u64,
     is_stopped: bool,
     /// The interval between progress notifications, for watches that ask for them.
-    remind: Option<Duration>,
+    progress_interval: Option<Duration>,
 }
 
 impl WatchInbox {
@@ -80,13 +80,13 @@ impl WatchInbox {
     }
 
     /// Sets the interval of periodic progress notifications, which the watch thread reads when it starts.
-    pub(crate) fn remind_every(&self, period: Duration) {
-        self.inner.lock().remind = Some(period);
+    pub(crate) fn set_progress_interval(&self, period: Duration) {
+        self.inner.lock().progress_interval = Some(period);
     }
 
     /// The interval between progress notifications; `None` for never.
-    pub(crate) fn reminder_period(&self) -> Option<Duration> {
-        self.inner.lock().remind
+    pub(crate) fn progress_interval(&self) -> Option<Duration> {
+        self.inner.lock().progress_interval
     }
 
     /// Queues all changes of one request. Call this while holding the lock on the state, and call
@@ -98,7 +98,7 @@ impl WatchInbox {
         if !inner.is_watched {
             return;
         }
-        if inner.bytes > host_memory::within(MAX_UNTOLD_BYTES) {
+        if inner.bytes > host_memory::cap_budget(MAX_WATCH_INBOX_BYTES) {
             inner.skip();
         } else {
             for change in changes {
@@ -117,7 +117,7 @@ impl WatchInbox {
     }
 
     /// Records that a snapshot has replaced the state. Call this while holding the lock on the state.
-    pub(crate) fn note_replaced(&self, revision: i64) {
+    pub(crate) fn on_state_replaced(&self, revision: i64) {
         {
             let mut inner = self.inner.lock();
             inner.revision = revision;
@@ -129,7 +129,7 @@ impl WatchInbox {
     }
 
     /// The current counts, for metrics.
-    pub(crate) fn totals(&self) -> &Totals {
+    pub(crate) fn totals(&self) -> &WatchTotals {
         &self.totals
     }
 
@@ -145,21 +145,21 @@ impl WatchInbox {
         self.filled.notify_all();
     }
 
-    fn ask(&self, stream: u64, ask: StreamRequest) {
-        self.inner.lock().items.push_back(InboxItem::Ask(stream, ask));
+    fn send_request(&self, stream: u64, ask: StreamRequest) {
+        self.inner.lock().items.push_back(InboxItem::Request(stream, ask));
         self.wake();
     }
 
     /// Takes all queued items, waiting until `deadline` if there are none. Returns `None` once the inbox is
     /// stopped. If there are no items and no streams, changes are no longer queued.
-    pub(crate) fn take(&self, by: Instant, are_none_left: bool) -> Option<VecDeque<InboxItem>> {
+    pub(crate) fn take(&self, deadline: Instant, has_no_streams: bool) -> Option<VecDeque<InboxItem>> {
         let mut inner = self.inner.lock();
-        if inner.items.is_empty() && are_none_left {
+        if inner.items.is_empty() && has_no_streams {
             inner.is_watched = false;
         }
         self.is_waiting.store(true, Ordering::SeqCst);
         while inner.items.is_empty() && !inner.is_stopped {
-            if self.filled.wait_for(&mut inner, time_until(by)).timed_out() {
+            if self.filled.wait_for(&mut inner, time_until(deadline)).timed_out() {
                 break;
             }
         }
@@ -195,7 +195,7 @@ pub(crate) struct WatchStream {
 
 impl WatchStream {
     /// The connection ID of the store's internal streams.
-    pub(crate) const OWN: u64 = u64::MAX;
+    pub(crate) const INTERNAL_CONNECTION: u64 = u64::MAX;
 
     /// Opens a stream without watches on the given connection.
     pub(crate) fn open(inbox: &Arc<WatchInbox>, connection: u64) -> WatchStream {
@@ -211,7 +211,7 @@ impl WatchStream {
             }
             let number = inner.next_stream;
             inner.next_stream += 1;
-            inner.items.push_back(InboxItem::Ask(number, StreamRequest::Open(Arc::clone(&outbox))));
+            inner.items.push_back(InboxItem::Request(number, StreamRequest::Open(Arc::clone(&outbox))));
             number
         };
         inbox.wake();
@@ -223,37 +223,37 @@ impl WatchStream {
         {
             let mut inner = self.inbox.inner.lock();
             let revision = inner.revision;
-            inner.items.push_back(InboxItem::Ask(self.number, StreamRequest::Create(request, revision)));
+            inner.items.push_back(InboxItem::Request(self.number, StreamRequest::Create(request, revision)));
         }
         self.inbox.wake();
     }
 
     /// Requests the cancellation of a watch.
     pub(crate) fn cancel(&self, id: i64) {
-        self.inbox.ask(self.number, StreamRequest::Cancel(id));
+        self.inbox.send_request(self.number, StreamRequest::Cancel(id));
     }
 
     /// Requests a progress notification.
     pub(crate) fn progress(&self) {
-        self.inbox.ask(self.number, StreamRequest::Progress);
+        self.inbox.send_request(self.number, StreamRequest::Progress);
     }
 
     /// Polls for the next notification.
-    pub(crate) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Notice> {
+    pub(crate) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Notification> {
         let (notice, has_room) = {
             let mut queue = self.outbox.queue.lock();
-            let Some((notice, bytes)) = queue.notices.pop_front() else {
+            let Some((notice, bytes)) = queue.notifications.pop_front() else {
                 queue.reader = Some(cx.waker().clone());
                 return Poll::Pending;
             };
             queue.bytes -= bytes;
-            self.outbox.totals.taken(bytes, events(&notice));
-            let has_room = queue.is_full && queue.bytes <= STREAM_NOTICE_BYTES / 2;
+            self.outbox.totals.record_dequeued(bytes, event_count(&notice));
+            let has_room = queue.is_full && queue.bytes <= STREAM_NOTIFICATION_BYTES / 2;
             queue.is_full &= !has_room;
             (notice, has_room)
         };
         if has_room {
-            self.inbox.ask(self.number, StreamRequest::Resume);
+            self.inbox.send_request(self.number, StreamRequest::Resume);
         }
         Poll::Ready(notice)
     }
@@ -261,7 +261,7 @@ impl WatchStream {
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
-        self.inbox.ask(self.number, StreamRequest::Close);
+        self.inbox.send_request(self.number, StreamRequest::Close);
     }
 }
 
@@ -269,81 +269,84 @@ impl Drop for WatchStream {
 #[derive(Debug)]
 pub(crate) struct StreamOutbox {
     connection: u64,
-    queue: Mutex<NoticeQueue>,
+    queue: Mutex<NotificationQueue>,
     /// Counts the notifications of all clients.
-    totals: Arc<Totals>,
+    totals: Arc<WatchTotals>,
 }
 
 #[derive(Debug, Default)]
-struct NoticeQueue {
-    notices: VecDeque<(Notice, usize)>,
+struct NotificationQueue {
+    notifications: VecDeque<(Notification, usize)>,
     bytes: usize,
     /// Whether a notification was rejected because the queue was full.
     is_full: bool,
     reader: Option<Waker>,
 }
 
-impl NoticeQueue {
+impl NotificationQueue {
     /// Drops the trailing events of a canceled watch, so that they do not delay the client's other watches.
     /// Events before a progress notification are kept, because that notification promises that they have been
     /// sent.
-    fn drop_events(&mut self, id: i64, totals: &Totals) {
-        let is_barrier = |(notice, _): &(Notice, usize)| match notice.content {
-            NoticeContent::Events { .. } => false,
-            NoticeContent::Progress => true,
+    fn drop_events(&mut self, id: i64, totals: &WatchTotals) {
+        let is_barrier = |(notice, _): &(Notification, usize)| match notice.content {
+            NotificationContent::Events { .. } => false,
+            NotificationContent::Progress => true,
             _ => notice.id == id,
         };
-        let first = self.notices.iter().rposition(is_barrier).map_or(0, |barrier| barrier + 1);
-        for (notice, bytes) in self.notices.split_off(first) {
+        let first = self.notifications.iter().rposition(is_barrier).map_or(0, |barrier| barrier + 1);
+        for (notice, bytes) in self.notifications.split_off(first) {
             if notice.id == id {
                 self.bytes -= bytes;
-                totals.taken(bytes, events(&notice));
+                totals.record_dequeued(bytes, event_count(&notice));
             } else {
-                self.notices.push_back((notice, bytes));
+                self.notifications.push_back((notice, bytes));
             }
         }
     }
 
     /// Returns the memory that a notification adds. Events that it shares with the previous notification are
     /// not counted again.
-    fn weight(&self, notice: &Notice) -> usize {
-        let NoticeContent::Events { events, form } = &notice.content else { return CHANGE_BYTES };
-        let is_shared = self.notices.back().is_some_and(|(last, _)| match &last.content {
-            NoticeContent::Events { events: others, .. } => {
+    fn weight(&self, notice: &Notification) -> usize {
+        let NotificationContent::Events { events, options } = &notice.content else { return CHANGE_BYTES };
+        let is_shared = self.notifications.back().is_some_and(|(last, _)| match &last.content {
+            NotificationContent::Events { events: others, .. } => {
                 others.first().zip(events.first()).is_some_and(|(one, other)| Arc::ptr_eq(one, other))
             }
             _ => false,
         });
-        let values: usize = events.iter().map(|event| event.bytes(*form)).sum();
+        let values: usize = events.iter().map(|event| event.bytes(*options)).sum();
         CHANGE_BYTES + if is_shared { size_of::<usize>() * events.len() } else { values }
     }
 }
 
-fn events(notice: &Notice) -> usize {
-    if let NoticeContent::Events { events, .. } = &notice.content { events.len() } else { 0 }
+fn event_count(notice: &Notification) -> usize {
+    if let NotificationContent::Events { events, .. } = &notice.content { events.len() } else { 0 }
 }
 
-impl NoticeSink for Arc<StreamOutbox> {
+impl NotificationSink for Arc<StreamOutbox> {
     fn connection(&self) -> u64 {
         self.connection
     }
 
-    fn send(&self, notice: Notice) -> bool {
+    fn send(&self, notice: Notification) -> bool {
         let mut queue = self.queue.lock();
-        if matches!(notice.content, NoticeContent::Canceled(0)) && queue.bytes > STREAM_NOTICE_BYTES / 4 {
+        if matches!(notice.content, NotificationContent::Canceled(0))
+            && queue.bytes > STREAM_NOTIFICATION_BYTES / 4
+        {
             queue.drop_events(notice.id, &self.totals);
         }
         let bytes = queue.weight(&notice);
-        let is_event = matches!(notice.content, NoticeContent::Events { .. });
-        let is_too_much = queue.bytes + bytes > STREAM_NOTICE_BYTES
-            || self.totals.bytes.load(Ordering::Relaxed) + bytes > host_memory::within(MAX_NOTICE_BYTES);
-        if is_event && is_too_much && !queue.notices.is_empty() {
+        let is_event = matches!(notice.content, NotificationContent::Events { .. });
+        let is_too_much = queue.bytes + bytes > STREAM_NOTIFICATION_BYTES
+            || self.totals.bytes.load(Ordering::Relaxed) + bytes
+                > host_memory::cap_budget(MAX_NOTIFICATION_BYTES);
+        if is_event && is_too_much && !queue.notifications.is_empty() {
             queue.is_full = true;
             return false;
         }
         queue.bytes += bytes;
-        self.totals.put(bytes, events(&notice));
-        queue.notices.push_back((notice, bytes));
+        self.totals.record_enqueued(bytes, event_count(&notice));
+        queue.notifications.push_back((notice, bytes));
         if let Some(reader) = queue.reader.take() {
             reader.wake();
         }
@@ -354,8 +357,8 @@ impl NoticeSink for Arc<StreamOutbox> {
 impl Drop for StreamOutbox {
     fn drop(&mut self) {
         let queue = self.queue.get_mut();
-        let left = queue.notices.iter().map(|(notice, _)| events(notice)).sum();
-        self.totals.taken(queue.bytes, left);
+        let left = queue.notifications.iter().map(|(notice, _)| event_count(notice)).sum();
+        self.totals.record_dequeued(queue.bytes, left);
         self.totals.streams.fetch_sub(1, Ordering::Relaxed);
     }
 }

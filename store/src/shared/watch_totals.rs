@@ -4,13 +4,13 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 /// The counts of all clients together.
 #[derive(Debug, Default)]
-pub struct Totals {
+pub struct WatchTotals {
     /// The number of open watch streams.
     pub streams: AtomicUsize,
     /// The number of watches, as last counted by the watch thread.
     pub watches: AtomicUsize,
     /// The number of watches that are not synced.
-    pub late: AtomicUsize,
+    pub unsynced: AtomicUsize,
     /// Bytes in the queues of clients.
     pub bytes: AtomicUsize,
     /// The number of events currently in client queues.
@@ -19,16 +19,16 @@ pub struct Totals {
     pub events: AtomicU64,
 }
 
-impl Totals {
+impl WatchTotals {
     /// Counts what was added to a client's queue.
-    pub fn put(&self, bytes: usize, events: usize) {
+    pub fn record_enqueued(&self, bytes: usize, events: usize) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         self.waiting.fetch_add(events, Ordering::Relaxed);
         self.events.fetch_add(events as u64, Ordering::Relaxed);
     }
 
     /// Counts what was taken from a client's queue.
-    pub fn taken(&self, bytes: usize, events: usize) {
+    pub fn record_dequeued(&self, bytes: usize, events: usize) {
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.waiting.fetch_sub(events, Ordering::Relaxed);
     }

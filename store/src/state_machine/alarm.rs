@@ -21,11 +21,12 @@ pub const OVER_QUOTA: &str =
 /// The text of an alarm raised by a client, which stays until a client disarms it. With
 /// [`AlarmKind::NoSpace`], it has the same effect as [`OVER_QUOTA`]. Members recognize the alarm by this
 /// text, so it must not change.
-pub const BY_CLIENT: &str = "a client has raised it, and `etcdctl alarm disarm` ends it";
+pub const RAISED_BY_CLIENT: &str = "a client has raised it, and `etcdctl alarm disarm` ends it";
 
-/// Like [`BY_CLIENT`], for an alarm that does not name a member. It is stored under the member that received
+/// Like [`RAISED_BY_CLIENT`], for an alarm that does not name a member. It is stored under the member that received
 /// the request, because earlier releases support only alarms that belong to a member.
-pub const OF_NO_MEMBER: &str = "a client has raised it for no member, and `etcdctl alarm disarm` ends it";
+pub const RAISED_WITHOUT_MEMBER: &str =
+    "a client has raised it for no member, and `etcdctl alarm disarm` ends it";
 
 /// The raised alarms, with their texts: at most one of each kind for each member.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -54,12 +55,12 @@ impl Alarms {
 
     /// Returns whether any member's v3 keyspace exceeds its quota, or a client has raised `NOSPACE`.
     pub fn is_over_quota(&self) -> bool {
-        self.iter().any(|(_, kind, text)| kind == AlarmKind::NoSpace && is_of_quota(text))
+        self.iter().any(|(_, kind, text)| kind == AlarmKind::NoSpace && is_quota_alarm(text))
     }
 
     /// Whether a member's disk is full.
     pub fn is_disk_full(&self, member: u64) -> bool {
-        self.get(member, AlarmKind::NoSpace).is_some_and(|text| !is_of_quota(text))
+        self.get(member, AlarmKind::NoSpace).is_some_and(|text| !is_quota_alarm(text))
     }
 
     /// Raises an alarm. If it is raised already, it keeps its text. A text longer than [`MAX_TEXT_BYTES`] is
@@ -75,25 +76,25 @@ impl Alarms {
     }
 
     /// Drops the alarms of this kind.
-    pub fn leave_out(&mut self, kind: AlarmKind) {
+    pub fn clear_kind(&mut self, kind: AlarmKind) {
         self.0.retain(|(_, raised), _| *raised != kind);
     }
 
     /// Clears all alarms of a member that has left.
-    pub(super) fn forget(&mut self, member: u64) {
+    pub(super) fn clear_member(&mut self, member: u64) {
         self.0.retain(|(raised_by, _), _| *raised_by != member);
     }
 }
 
 /// Returns whether the alarm with this text was raised by a client. Members do not clear such an alarm
 /// automatically.
-pub fn is_by_client(text: &str) -> bool {
-    [BY_CLIENT, OF_NO_MEMBER].contains(&text)
+pub fn is_raised_by_client(text: &str) -> bool {
+    [RAISED_BY_CLIENT, RAISED_WITHOUT_MEMBER].contains(&text)
 }
 
 /// Returns whether a `NOSPACE` alarm with this text affects only the v3 keyspace.
-pub fn is_of_quota(text: &str) -> bool {
-    text == OVER_QUOTA || is_by_client(text)
+pub fn is_quota_alarm(text: &str) -> bool {
+    text == OVER_QUOTA || is_raised_by_client(text)
 }
 
 /// The format of `/health`: `ALARM CORRUPT of member 8211f1d0f64f3269: why; ALARM ...`.
@@ -125,11 +126,11 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_told_from_a_keyspace_that_is_too_large() {
+    fn full_disk_is_distinguished_from_exceeded_quota() {
         let mut alarms = Alarms::default();
         alarms.raise(1, AlarmKind::NoSpace, "full".to_owned());
         assert!(alarms.is_disk_full(1) && !alarms.is_disk_full(2) && !alarms.is_over_quota());
-        for text in [OVER_QUOTA, BY_CLIENT, OF_NO_MEMBER] {
+        for text in [OVER_QUOTA, RAISED_BY_CLIENT, RAISED_WITHOUT_MEMBER] {
             alarms.raise(2, AlarmKind::NoSpace, text.to_owned());
             assert!(alarms.is_over_quota() && !alarms.is_disk_full(2));
             alarms.clear(2, AlarmKind::NoSpace);
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_text_is_cut_between_characters() {
+    fn long_text_is_truncated_at_a_character_boundary() {
         let mut alarms = Alarms::default();
         alarms.raise(1, AlarmKind::NoSpace, "ä€".repeat(MAX_TEXT_BYTES));
         let text = alarms.get(1, AlarmKind::NoSpace).unwrap_or_default();

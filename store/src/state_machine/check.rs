@@ -9,13 +9,13 @@
 use std::collections::VecDeque;
 use std::fmt;
 
-use super::alarm::{Alarms, is_by_client};
+use super::alarm::{Alarms, is_raised_by_client};
 use crate::keyspace::v2::Digest;
 use crate::wire::command::{AlarmKind, Command, StateMark};
 
 /// The number of marks that a member keeps. The leader's check refers to its last mark; older ones are needed
 /// only when the leader changes.
-const MARKS: usize = 8;
+const MAX_MARKS: usize = 8;
 
 /// A difference between this member's state and the leader's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,7 +60,7 @@ pub struct ConsistencyChecks {
 
 impl ConsistencyChecks {
     /// Records that an entry other than a check was applied.
-    pub(super) fn note_change(&mut self) {
+    pub(super) fn record_change(&mut self) {
         self.changed = true;
     }
 
@@ -75,7 +75,7 @@ impl ConsistencyChecks {
                 self.found.get_or_insert(mismatch);
             }
         }
-        if self.marks.len() == MARKS {
+        if self.marks.len() == MAX_MARKS {
             self.marks.pop_front();
         }
         self.marks.push_back(here);
@@ -106,7 +106,7 @@ impl ConsistencyChecks {
         let raised = alarms.get(me, AlarmKind::Corrupt);
         let (raise, text) = match (self.found, raised) {
             (Some(mismatch), None) => (true, mismatch.to_string()),
-            (None, Some(text)) if self.passed && !is_by_client(text) => (false, String::new()),
+            (None, Some(text)) if self.passed && !is_raised_by_client(text) => (false, String::new()),
             _ => return None,
         };
         Some(Command::Alarm { member: me, kind: AlarmKind::Corrupt, raise, text })

@@ -1,7 +1,7 @@
 //! Applies membership changes (add, remove, update and promote) from the Raft log to the state machine.
 //!
 //! The list of members is the desired state, and raft's configuration follows it: the leader compares the two
-//! ([`Machine::member_steps`]) and proposes the missing steps. So the next leader finishes an interrupted change without the client's
+//! ([`Machine::pending_role_changes`]) and proposes the missing steps. So the next leader finishes an interrupted change without the client's
 //! help. A removed member stays in the list until it has left raft's configuration, because the others need its address until then.
 //!
 //! The desired state is stored in the tree, as in etcd: `/0/members/ID/raftAttributes` says whether a member stays a learner, and
@@ -10,9 +10,9 @@
 
 use serde::Deserialize;
 
-use super::{Done, Machine, set};
+use super::{CommandEffect, Machine, set};
 use crate::keyspace::v2::{OpOutcome, Tree, TreeOp};
-use crate::state_machine::membership::{Member, Standing};
+use crate::state_machine::membership::{Member, MembershipState};
 use crate::state_machine::voters::RoleChange;
 use crate::wire::command::MemberChange;
 
@@ -53,24 +53,24 @@ impl Machine {
 
     /// Returns a member's status, which combines its current and desired role, or `None` if it is not in the
     /// list.
-    pub fn standing(&self, id: u64) -> Option<Standing> {
+    pub fn member_state(&self, id: u64) -> Option<MembershipState> {
         self.membership.member(id)?;
         if self.is_removed(id) {
-            return Some(Standing::Leaving);
+            return Some(MembershipState::Leaving);
         }
         let voters = &self.membership.voters;
         Some(if voters.voters.contains(&id) {
-            Standing::Voter
+            MembershipState::Voter
         } else if stays_learner(&self.tree, id) {
-            Standing::Learner
+            MembershipState::Learner
         } else {
-            Standing::Joining
+            MembershipState::Joining
         })
     }
 
     /// Returns the changes that bring the Raft configuration in line with the member list, in the order in
     /// which to try them.
-    pub fn member_steps(&self) -> Vec<RoleChange> {
+    pub fn pending_role_changes(&self) -> Vec<RoleChange> {
         let now = &self.membership.voters;
         // Raft leaves a joint configuration automatically, so wait for that.
         if now.is_joint() {
@@ -78,10 +78,10 @@ impl Machine {
         }
         let (mut steps, mut removals) = (Vec::new(), Vec::new());
         for id in self.membership.ids() {
-            match self.standing(id) {
-                Some(Standing::Leaving) if now.has(id) => removals.push(RoleChange::Remove(id)),
-                Some(Standing::Joining) if now.has(id) => steps.push(RoleChange::AddVoter(id)),
-                Some(Standing::Joining | Standing::Learner) if !now.has(id) => {
+            match self.member_state(id) {
+                Some(MembershipState::Leaving) if now.has(id) => removals.push(RoleChange::Remove(id)),
+                Some(MembershipState::Joining) if now.has(id) => steps.push(RoleChange::AddVoter(id)),
+                Some(MembershipState::Joining | MembershipState::Learner) if !now.has(id) => {
                     steps.push(RoleChange::AddLearner(id));
                 }
                 _ => {}
@@ -99,17 +99,17 @@ impl Machine {
     ///
     /// # Errors
     /// The member is unknown, or is being removed.
-    pub fn stand_alone(&mut self, id: u64) -> Result<(), MemberRefusal> {
-        match self.standing(id) {
+    pub fn force_single_member(&mut self, id: u64) -> Result<(), MemberRefusal> {
+        match self.member_state(id) {
             None => return Err(MemberRefusal::NotFound),
-            Some(Standing::Leaving) => return Err(MemberRefusal::Removed),
-            Some(Standing::Voter | Standing::Joining | Standing::Learner) => {}
+            Some(MembershipState::Leaving) => return Err(MemberRefusal::Removed),
+            Some(MembershipState::Voter | MembershipState::Joining | MembershipState::Learner) => {}
         }
         self.membership.voters = vec![id].into();
         for other in self.membership.ids().into_iter().filter(|other| *other != id) {
             self.write(&set(removed_path(other), String::new()));
         }
-        self.let_go();
+        self.drop_removed_members();
         if let Some(member) = self.membership.member(id) {
             let value = member.raft_attributes(false);
             self.write(&set(attributes_path(id), value));
@@ -118,10 +118,10 @@ impl Machine {
     }
 
     /// Applies a change to the member list. Returns the result and the changes to the tree.
-    pub(super) fn change_members(&mut self, change: MemberChange) -> Done {
+    pub(super) fn change_members(&mut self, change: MemberChange) -> CommandEffect {
         match self.try_change(change) {
-            Ok(outcomes) => Done::Members { outcomes, result: Ok(()) },
-            Err(refusal) => Done::Members { outcomes: Vec::new(), result: Err(refusal) },
+            Ok(outcomes) => CommandEffect::Members { outcomes, result: Ok(()) },
+            Err(refusal) => CommandEffect::Members { outcomes: Vec::new(), result: Err(refusal) },
         }
     }
 
@@ -138,48 +138,49 @@ impl Machine {
                 Ok(self.write(&set(attributes_path(id), value)))
             }
             MemberChange::Remove { id } => {
-                match self.standing(id) {
+                match self.member_state(id) {
                     None if self.is_removed(id) => return Err(MemberRefusal::Removed),
                     None => return Err(MemberRefusal::NotFound),
-                    Some(Standing::Leaving) => return Err(MemberRefusal::Removed),
-                    Some(Standing::Voter | Standing::Joining | Standing::Learner) => {}
+                    Some(MembershipState::Leaving) => return Err(MemberRefusal::Removed),
+                    Some(MembershipState::Voter | MembershipState::Joining | MembershipState::Learner) => {}
                 }
                 let mut others = self.membership.ids().into_iter().filter(|other| *other != id);
-                if !others.any(|other| self.standing(other) == Some(Standing::Voter)) {
+                if !others.any(|other| self.member_state(other) == Some(MembershipState::Voter)) {
                     return Err(MemberRefusal::LastVoter);
                 }
                 let mut outcomes = self.write(&set(removed_path(id), String::new()));
-                outcomes.extend(self.let_go());
+                outcomes.extend(self.drop_removed_members());
                 Ok(outcomes)
             }
             MemberChange::Update { id, peer_urls } => {
-                let standing = self.standing(id).ok_or(MemberRefusal::NotFound)?;
-                if standing == Standing::Leaving {
+                let standing = self.member_state(id).ok_or(MemberRefusal::NotFound)?;
+                if standing == MembershipState::Leaving {
                     return Err(MemberRefusal::Removed);
                 }
                 self.check_peer_urls(id, &peer_urls)?;
                 let stays_learner = stays_learner(&self.tree, id);
-                let member = self.membership.move_to(id, peer_urls).ok_or(MemberRefusal::NotFound)?;
+                let member = self.membership.set_peer_urls(id, peer_urls).ok_or(MemberRefusal::NotFound)?;
                 let value = member.raft_attributes(stays_learner);
                 Ok(self.write(&set(attributes_path(id), value)))
             }
             MemberChange::Promote { id } => {
                 let member = self.membership.member(id).ok_or(MemberRefusal::NotFound)?;
-                match self.standing(id) {
-                    None | Some(Standing::Leaving) => Err(MemberRefusal::NotFound),
-                    Some(Standing::Voter) => Err(MemberRefusal::NotLearner),
-                    Some(Standing::Joining | Standing::Learner) if member.name.is_empty() => {
+                match self.member_state(id) {
+                    None | Some(MembershipState::Leaving) => Err(MemberRefusal::NotFound),
+                    Some(MembershipState::Voter) => Err(MemberRefusal::NotLearner),
+                    Some(MembershipState::Joining | MembershipState::Learner) if member.name.is_empty() => {
                         Err(MemberRefusal::NotReady)
                     }
-                    Some(Standing::Joining) => Ok(Vec::new()),
-                    Some(Standing::Learner) => {
+                    Some(MembershipState::Joining) => Ok(Vec::new()),
+                    Some(MembershipState::Learner) => {
                         let value = member.raft_attributes(false);
                         Ok(self.write(&set(attributes_path(id), value)))
                     }
                 }
             }
             MemberChange::Keep { id } => {
-                if self.standing(id) != Some(Standing::Leaving) || !self.membership.voters.has(id) {
+                if self.member_state(id) != Some(MembershipState::Leaving) || !self.membership.voters.has(id)
+                {
                     return Err(MemberRefusal::NotFound);
                 }
                 Ok(self.write(&TreeOp::Delete { path: removed_path(id), dir: false, recursive: false }))
@@ -188,14 +189,14 @@ impl Machine {
     }
 
     /// Drops removed members from the list once they have left raft's configuration. Returns what has changed in the tree.
-    pub(super) fn let_go(&mut self) -> Vec<OpOutcome> {
+    pub(super) fn drop_removed_members(&mut self) -> Vec<OpOutcome> {
         let gone: Vec<u64> = self.membership.ids();
         let gone = gone.into_iter().filter(|id| !self.membership.voters.has(*id) && self.is_removed(*id));
         let gone: Vec<u64> = gone.collect();
         let mut outcomes = Vec::new();
         for id in gone {
             self.membership.remove(id);
-            self.alarms.forget(id);
+            self.alarms.clear_member(id);
             let path = format!("/0/members/{id:x}");
             outcomes.extend(self.write(&TreeOp::Delete { path, dir: true, recursive: true }));
         }
@@ -230,7 +231,7 @@ fn stays_learner(tree: &Tree, id: u64) -> bool {
         is_learner: bool,
     }
     let Ok(node) = tree.get(&attributes_path(id), false) else { return false };
-    let Some(value) = node.shown().node.value() else { return false };
+    let Some(value) = node.listing().node.value() else { return false };
     serde_json::from_str::<StoredAttributes>(value).is_ok_and(|attributes| attributes.is_learner)
 }
 

@@ -18,14 +18,14 @@ fn url(n: u64) -> Vec<String> {
 }
 
 impl ChangingCluster {
-    fn of(members: u64) -> ChangingCluster {
+    fn with_members(members: u64) -> ChangingCluster {
         let members: Vec<Member> =
             (1..=members).map(|n| Member::bootstrap(&format!("n{n}"), &url(n), "t")).collect();
         let ids = members.iter().map(|member| member.id).collect();
         ChangingCluster { machine: Machine::bootstrap(Membership::bootstrap(members)), ids }
     }
 
-    fn apply(&mut self, command: Command) -> Done {
+    fn apply(&mut self, command: Command) -> CommandEffect {
         let position = Position { index: self.machine.applied.index + 1, term: 1 };
         let data = CommandWithId { id: RequestId { member: 0, number: 0 }, command }.encode();
         self.machine.apply(position, &data).unwrap().unwrap().result.unwrap()
@@ -33,7 +33,7 @@ impl ChangingCluster {
 
     fn change(&mut self, change: MemberChange) -> Result<(), MemberRefusal> {
         match self.apply(Command::Members(change)) {
-            Done::Members { result, .. } => result,
+            CommandEffect::Members { result, .. } => result,
             other => panic!("{other:?}"),
         }
     }
@@ -47,8 +47,8 @@ impl ChangingCluster {
     }
 
     /// Applies the pending role changes to the Raft configuration, as the leader would, and returns them.
-    fn follow(&mut self) -> Vec<RoleChange> {
-        let steps = self.machine.member_steps();
+    fn reconcile(&mut self) -> Vec<RoleChange> {
+        let steps = self.machine.pending_role_changes();
         let mut voters = self.machine.membership.voters.clone();
         for step in &steps {
             match *step {
@@ -76,57 +76,63 @@ impl ChangingCluster {
 }
 
 #[test]
-fn a_new_member_learns_before_it_votes() {
-    let mut cluster = ChangingCluster::of(3);
-    assert_eq!(cluster.machine.member_steps(), []);
+fn new_member_is_a_learner_before_it_becomes_a_voter() {
+    let mut cluster = ChangingCluster::with_members(3);
+    assert_eq!(cluster.machine.pending_role_changes(), []);
     cluster.add(7, false).unwrap();
-    assert_eq!(cluster.machine.standing(7), Some(Standing::Joining));
-    assert_eq!(cluster.follow(), [RoleChange::AddLearner(7)]);
-    assert_eq!(cluster.follow(), [RoleChange::AddVoter(7)]);
-    assert_eq!((cluster.machine.standing(7), cluster.follow()), (Some(Standing::Voter), vec![]));
+    assert_eq!(cluster.machine.member_state(7), Some(MembershipState::Joining));
+    assert_eq!(cluster.reconcile(), [RoleChange::AddLearner(7)]);
+    assert_eq!(cluster.reconcile(), [RoleChange::AddVoter(7)]);
+    assert_eq!(
+        (cluster.machine.member_state(7), cluster.reconcile()),
+        (Some(MembershipState::Voter), vec![])
+    );
 }
 
 #[test]
 fn a_learner_stays_one_until_it_is_promoted() {
-    let mut cluster = ChangingCluster::of(1);
+    let mut cluster = ChangingCluster::with_members(1);
     cluster.add(7, true).unwrap();
-    cluster.follow();
-    assert_eq!((cluster.machine.standing(7), cluster.follow()), (Some(Standing::Learner), vec![]));
+    cluster.reconcile();
+    assert_eq!(
+        (cluster.machine.member_state(7), cluster.reconcile()),
+        (Some(MembershipState::Learner), vec![])
+    );
     let promote = MemberChange::Promote { id: 7 };
     assert_eq!(cluster.change(promote.clone()), Err(MemberRefusal::NotReady), "it has never started");
     cluster.publish(7);
     // Changing its peer URL keeps the member a learner.
     cluster.change(MemberChange::Update { id: 7, peer_urls: url(8) }).unwrap();
-    assert_eq!(cluster.machine.standing(7), Some(Standing::Learner));
+    assert_eq!(cluster.machine.member_state(7), Some(MembershipState::Learner));
     cluster.change(promote.clone()).unwrap();
-    assert_eq!(cluster.follow(), [RoleChange::AddVoter(7)]);
+    assert_eq!(cluster.reconcile(), [RoleChange::AddVoter(7)]);
     assert_eq!(cluster.change(promote), Err(MemberRefusal::NotLearner));
 }
 
 #[test]
-fn a_removed_member_keeps_its_address_until_raft_has_let_it_go_and_never_comes_back() {
-    let mut cluster = ChangingCluster::of(3);
-    let gone = cluster.ids[1];
-    cluster.change(MemberChange::Remove { id: gone }).unwrap();
-    assert_eq!(cluster.machine.standing(gone), Some(Standing::Leaving));
-    assert!(cluster.machine.membership.member(gone).is_some());
-    assert_eq!(cluster.change(MemberChange::Remove { id: gone }), Err(MemberRefusal::Removed));
-    assert_eq!(cluster.follow(), [RoleChange::Remove(gone)]);
-    assert!(cluster.machine.membership.member(gone).is_none() && cluster.machine.is_removed(gone));
-    let path = format!("/0/members/{gone:x}");
+fn removed_member_stays_listed_until_raft_drops_it_and_cannot_rejoin() {
+    let mut cluster = ChangingCluster::with_members(3);
+    let removed = cluster.ids[1];
+    cluster.change(MemberChange::Remove { id: removed }).unwrap();
+    assert_eq!(cluster.machine.member_state(removed), Some(MembershipState::Leaving));
+    assert!(cluster.machine.membership.member(removed).is_some());
+    assert_eq!(cluster.change(MemberChange::Remove { id: removed }), Err(MemberRefusal::Removed));
+    assert_eq!(cluster.reconcile(), [RoleChange::Remove(removed)]);
+    assert!(cluster.machine.membership.member(removed).is_none() && cluster.machine.is_removed(removed));
+    let path = format!("/0/members/{removed:x}");
     assert!(cluster.machine.tree.get(&path, false).is_err());
-    assert_eq!(cluster.add(gone, false), Err(MemberRefusal::IdExists));
-    assert_eq!(cluster.change(MemberChange::Remove { id: gone }), Err(MemberRefusal::Removed));
+    assert_eq!(cluster.add(removed, false), Err(MemberRefusal::IdExists));
+    assert_eq!(cluster.change(MemberChange::Remove { id: removed }), Err(MemberRefusal::Removed));
     // The peer URL can be reused, and both changes survive a snapshot.
     cluster.change(MemberChange::Add { id: 7, peer_urls: url(2), stays_learner: false }).unwrap();
     let restored = Machine::from_snapshot(&cluster.machine.snapshot()).unwrap();
-    assert!(restored.is_removed(gone));
-    assert_eq!(restored.member_steps(), [RoleChange::AddLearner(7)]);
+    assert!(restored.is_removed(removed));
+    assert_eq!(restored.pending_role_changes(), [RoleChange::AddLearner(7)]);
 }
 
 #[test]
 fn a_removal_can_be_withdrawn_until_raft_has_followed_it() {
-    let mut cluster = ChangingCluster::of(3);
+    let mut cluster = ChangingCluster::with_members(3);
     let id = cluster.ids[1];
     assert_eq!(
         cluster.change(MemberChange::Keep { id }),
@@ -135,9 +141,12 @@ fn a_removal_can_be_withdrawn_until_raft_has_followed_it() {
     );
     cluster.change(MemberChange::Remove { id }).unwrap();
     cluster.change(MemberChange::Keep { id }).unwrap();
-    assert_eq!((cluster.machine.standing(id), cluster.follow()), (Some(Standing::Voter), vec![]));
+    assert_eq!(
+        (cluster.machine.member_state(id), cluster.reconcile()),
+        (Some(MembershipState::Voter), vec![])
+    );
     cluster.change(MemberChange::Remove { id }).unwrap();
-    cluster.follow();
+    cluster.reconcile();
     assert_eq!(
         cluster.change(MemberChange::Keep { id }),
         Err(MemberRefusal::NotFound),
@@ -146,30 +155,30 @@ fn a_removal_can_be_withdrawn_until_raft_has_followed_it() {
 }
 
 #[test]
-fn a_member_that_never_joined_goes_at_once() {
-    let mut cluster = ChangingCluster::of(1);
+fn member_that_never_joined_is_removed_immediately() {
+    let mut cluster = ChangingCluster::with_members(1);
     cluster.add(7, false).unwrap();
     cluster.change(MemberChange::Remove { id: 7 }).unwrap();
     assert!(cluster.machine.membership.member(7).is_none());
-    assert_eq!(cluster.machine.member_steps(), []);
+    assert_eq!(cluster.machine.pending_role_changes(), []);
 }
 
 /// The leader proposed adding the member before the removal was applied.
 #[test]
-fn one_that_joins_raft_after_its_removal_goes_again() {
-    let mut cluster = ChangingCluster::of(1);
+fn member_added_to_raft_after_its_removal_is_removed_again() {
+    let mut cluster = ChangingCluster::with_members(1);
     cluster.add(7, false).unwrap();
     cluster.change(MemberChange::Remove { id: 7 }).unwrap();
     let mut voters = cluster.machine.membership.voters.clone();
     voters.learners.insert(7);
     cluster.reconfigure(voters);
-    assert_eq!(cluster.follow(), [RoleChange::Remove(7)]);
-    assert_eq!(cluster.follow(), []);
+    assert_eq!(cluster.reconcile(), [RoleChange::Remove(7)]);
+    assert_eq!(cluster.reconcile(), []);
 }
 
 #[test]
-fn what_does_not_fit_is_refused() {
-    let mut cluster = ChangingCluster::of(2);
+fn invalid_membership_changes_are_rejected() {
+    let mut cluster = ChangingCluster::with_members(2);
     let [first, second] = [cluster.ids[0], cluster.ids[1]];
     assert_eq!(cluster.add(first, false), Err(MemberRefusal::IdExists));
     assert_eq!(cluster.add(0, false), Err(MemberRefusal::IdExists));

@@ -64,7 +64,7 @@ impl Member {
 
 /// A member's present and desired role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum MembershipState {
     Voter,
     /// A learner that is promoted as soon as it has caught up.
     Joining,
@@ -144,7 +144,7 @@ impl Membership {
 
     /// Creates the provisional membership of a joining member, which has not received any replicated state
     /// yet.
-    pub fn seen_by_newcomer(cluster_id: u64, members: Vec<Member>) -> Membership {
+    pub fn for_joining_member(cluster_id: u64, members: Vec<Member>) -> Membership {
         let members = members.into_iter().map(|member| (member.id, member)).collect();
         Membership { cluster_id, version: String::new(), members, voters: Voters::default() }
     }
@@ -174,7 +174,7 @@ impl Membership {
     }
 
     /// Sets the peer URLs of a member. Returns `None` if there is no such member.
-    pub(crate) fn move_to(&mut self, id: u64, peer_urls: Vec<String>) -> Option<&Member> {
+    pub(crate) fn set_peer_urls(&mut self, id: u64, peer_urls: Vec<String>) -> Option<&Member> {
         let member = self.members.get_mut(&id)?;
         member.peer_urls = peer_urls;
         Some(member)

@@ -1,7 +1,7 @@
 //! The replicated state machine. Every member applies the same committed entries with [`Machine::apply`].
 //!
 //! The state consists of the v2 and v3 keyspaces, the membership, the alarms and the applied Raft index.
-//! [`Machine::digest`] hashes everything except the v3 keyspace, and [`Machine::whole_digest`] includes it.
+//! [`Machine::digest`] hashes everything except the v3 keyspace, and [`Machine::full_digest`] includes it.
 //!
 //! An operation that fails gives the same error on all members: the error is part of the replicated result.
 //! An entry that cannot be decoded is a local fault, and the member must stop.
@@ -22,7 +22,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use self::alarm::{
-    Alarms, BY_CLIENT, MAX_TEXT_BYTES, OF_NO_MEMBER, OVER_QUOTA, is_by_client, is_of_quota,
+    Alarms, MAX_TEXT_BYTES, OVER_QUOTA, RAISED_BY_CLIENT, RAISED_WITHOUT_MEMBER, is_quota_alarm,
+    is_raised_by_client,
 };
 pub use self::check::{Comparison, ConsistencyChecks, Mismatch};
 pub use self::member_changes::MemberRefusal;
@@ -69,17 +70,17 @@ pub struct Applied {
     /// The command's name: see [`Command::name`]. `None` for a change of raft's configuration.
     pub name: Option<(&'static str, &'static str)>,
     /// The effect of the command, or the rule that it violated.
-    pub result: Result<Done, TreeError>,
+    pub result: Result<CommandEffect, TreeError>,
 }
 
 /// The response for the client that proposed an entry.
 #[derive(Debug)]
-pub enum CommandAnswer {
+pub enum CommandResponse {
     /// The response to a v2 operation, with its event if there is one. Commands without a variant of their
     /// own use it too.
     V2(Result<Option<Arc<Event>>, TreeError>),
     /// The response to a v3 request.
-    V3(Result<v3::request::V3Answer, v3::V3Refusal>),
+    V3(Result<v3::request::V3Response, v3::V3Refusal>),
     /// The response to a membership change.
     Members(Result<(), MemberRefusal>),
 }
@@ -87,18 +88,18 @@ pub enum CommandAnswer {
 impl Applied {
     /// Whether the command has succeeded.
     pub fn is_success(&self) -> bool {
-        !matches!(&self.result, Err(_) | Ok(Done::V3(v3::V3Outcome { result: Err(_), .. })))
+        !matches!(&self.result, Err(_) | Ok(CommandEffect::V3(v3::V3Outcome { result: Err(_), .. })))
     }
 
     /// The response for the waiting client.
-    pub fn into_answer(self) -> CommandAnswer {
+    pub fn into_response(self) -> CommandResponse {
         match self.result {
-            Ok(Done::V3(outcome)) => CommandAnswer::V3(outcome.result),
-            Ok(Done::Members { result, .. }) => CommandAnswer::Members(result),
+            Ok(CommandEffect::V3(outcome)) => CommandResponse::V3(outcome.result),
+            Ok(CommandEffect::Members { result, .. }) => CommandResponse::Members(result),
             Ok(done) => {
-                CommandAnswer::V2(Ok(done.outcomes().first().map(|outcome| Arc::clone(&outcome.event))))
+                CommandResponse::V2(Ok(done.outcomes().first().map(|outcome| Arc::clone(&outcome.event))))
             }
-            Err(error) => CommandAnswer::V2(Err(error)),
+            Err(error) => CommandResponse::V2(Err(error)),
         }
     }
 }
@@ -116,7 +117,7 @@ pub enum ApplyError {
 
 /// The effect of a successful command.
 #[derive(Debug)]
-pub enum Done {
+pub enum CommandEffect {
     /// An operation on the v2 keyspace.
     V2(OpOutcome),
     /// A request to the v3 keyspace, which may have been refused.
@@ -147,13 +148,16 @@ pub enum Done {
     Ignored,
 }
 
-impl Done {
+impl CommandEffect {
     /// The changes of the v2 keyspace, in order.
     pub fn outcomes(&self) -> &[OpOutcome] {
         match self {
-            Done::V2(outcome) | Done::Cluster(outcome) => std::slice::from_ref(outcome),
-            Done::Expired(outcomes) | Done::Members { outcomes, .. } => outcomes,
-            Done::V3(_) | Done::Checked(_) | Done::Alarm { .. } | Done::Ignored => &[],
+            CommandEffect::V2(outcome) | CommandEffect::Cluster(outcome) => std::slice::from_ref(outcome),
+            CommandEffect::Expired(outcomes) | CommandEffect::Members { outcomes, .. } => outcomes,
+            CommandEffect::V3(_)
+            | CommandEffect::Checked(_)
+            | CommandEffect::Alarm { .. }
+            | CommandEffect::Ignored => &[],
         }
     }
 }
@@ -201,7 +205,7 @@ impl Machine {
     /// Like [`Machine::digest`], but includes the v3 keyspace. The two are equal while the v3 keyspace is
     /// unused, so that members running the first release, which has no v3 API, can take part in consistency
     /// checks.
-    pub fn whole_digest(&self) -> Digest {
+    pub fn full_digest(&self) -> Digest {
         let digest = self.digest();
         if self.keyspace.is_untouched() {
             return digest;
@@ -237,7 +241,7 @@ impl Machine {
         let envelope = if data.is_empty() { None } else { Some(CommandWithId::decode(data)?) };
         self.applied = position;
         if !matches!(envelope, Some(CommandWithId { command: Command::Check(_), .. })) {
-            self.checks.note_change();
+            self.checks.record_change();
         }
         let Some(CommandWithId { id, command }) = envelope else { return Ok(None) };
         let name = command.name();
@@ -245,11 +249,13 @@ impl Machine {
             Command::V3(request) if position.index > self.keyspace_index => {
                 let outcome = self.keyspace.apply(*request)?;
                 self.keyspace_index = position.index;
-                Ok(Done::V3(outcome))
+                Ok(CommandEffect::V3(outcome))
             }
             // The v3 keyspace is ahead of the rest: it has this request already, and the digest cannot be compared yet.
-            Command::V3(_) | Command::Check(_) if position.index <= self.keyspace_index => Ok(Done::Ignored),
-            command => self.command(command),
+            Command::V3(_) | Command::Check(_) if position.index <= self.keyspace_index => {
+                Ok(CommandEffect::Ignored)
+            }
+            command => self.apply_command(command),
         };
         Ok(Some(Applied { id, name: Some(name), result }))
     }
@@ -280,59 +286,61 @@ impl Machine {
     /// change had no effect.
     pub fn reconfigure(&mut self, position: Position, voters: Option<Voters>) -> Applied {
         self.applied = position;
-        self.checks.note_change();
+        self.checks.record_change();
         let done = match voters {
-            None => Done::Ignored,
+            None => CommandEffect::Ignored,
             Some(voters) => {
                 self.membership.voters = voters;
-                Done::Members { outcomes: self.let_go(), result: Ok(()) }
+                CommandEffect::Members { outcomes: self.drop_removed_members(), result: Ok(()) }
             }
         };
         Applied { id: RequestId { member: 0, number: 0 }, name: None, result: Ok(done) }
     }
 
-    fn command(&mut self, command: Command) -> Result<Done, TreeError> {
+    fn apply_command(&mut self, command: Command) -> Result<CommandEffect, TreeError> {
         match command {
-            Command::V2(op) => self.tree.apply(&op).map(Done::V2),
-            Command::Sync { now_ns } => Ok(Done::Expired(self.tree.expire(now_ns, usize::MAX))),
+            Command::V2(op) => self.tree.apply(&op).map(CommandEffect::V2),
+            Command::Sync { now_ns } => Ok(CommandEffect::Expired(self.tree.expire(now_ns, usize::MAX))),
             Command::Expire { now_ns, most } => {
                 let most = usize::try_from(most).unwrap_or(usize::MAX);
-                Ok(Done::Expired(self.tree.expire(now_ns, most)))
+                Ok(CommandEffect::Expired(self.tree.expire(now_ns, most)))
             }
             Command::Publish { member, name, client_urls } => {
                 let Some(member) = self.membership.publish(member, name, client_urls) else {
-                    return Ok(Done::Ignored);
+                    return Ok(CommandEffect::Ignored);
                 };
                 let path = format!("/0/members/{:x}/attributes", member.id);
                 let value = member.attributes();
-                self.tree.apply(&set(path, value)).map(Done::Cluster)
+                self.tree.apply(&set(path, value)).map(CommandEffect::Cluster)
             }
             Command::Check(leader) => {
-                let here = StateMark { index: self.applied.index, digest: self.whole_digest() };
-                Ok(Done::Checked(self.checks.check(leader, here)))
+                let here = StateMark { index: self.applied.index, digest: self.full_digest() };
+                Ok(CommandEffect::Checked(self.checks.check(leader, here)))
             }
             Command::Alarm { member, kind, raise: raised, text } => {
                 // The command was proposed twice because the first was slow to be applied, or the member is
                 // no longer in the cluster.
                 let changes = self.alarms.get(member, kind).is_some() != raised;
                 if !changes || self.membership.member(member).is_none() {
-                    return Ok(Done::Ignored);
+                    return Ok(CommandEffect::Ignored);
                 }
                 if raised {
                     self.alarms.raise(member, kind, text);
                 } else {
                     self.alarms.clear(member, kind);
                 }
-                Ok(Done::Alarm { member, kind, raised })
+                Ok(CommandEffect::Alarm { member, kind, raised })
             }
             Command::Members(change) => Ok(self.change_members(change)),
             // The caller applies v3 requests itself.
-            Command::V3(_) => Ok(Done::Ignored),
+            Command::V3(_) => Ok(CommandEffect::Ignored),
             // Two leaders in quick succession may both have proposed it.
-            Command::SetClusterVersion(version) if version == self.membership.version => Ok(Done::Ignored),
+            Command::SetClusterVersion(version) if version == self.membership.version => {
+                Ok(CommandEffect::Ignored)
+            }
             Command::SetClusterVersion(version) => {
                 self.membership.version.clone_from(&version);
-                self.tree.apply(&set("/0/version".to_owned(), version)).map(Done::Cluster)
+                self.tree.apply(&set("/0/version".to_owned(), version)).map(CommandEffect::Cluster)
             }
         }
     }

@@ -22,7 +22,7 @@ pub fn command(revocation: Revocation) -> Command {
 }
 
 /// Parses the revocation that a tree path represents, if any.
-pub fn at(path: &str) -> Option<Revocation> {
+pub fn from_path(path: &str) -> Option<Revocation> {
     path.strip_prefix(DIRECTORY)?.strip_prefix('/')?.parse().ok()
 }
 
@@ -32,7 +32,7 @@ pub fn in_entry(data: &[u8]) -> Option<Revocation> {
         return None;
     }
     match CommandWithId::decode(data).ok()?.command {
-        Command::V2(TreeOp::Set { path, .. }) => at(&path),
+        Command::V2(TreeOp::Set { path, .. }) => from_path(&path),
         _ => None,
     }
 }
@@ -40,7 +40,7 @@ pub fn in_entry(data: &[u8]) -> Option<Revocation> {
 /// Returns all revocations in a tree.
 pub fn in_tree(tree: &Tree) -> Vec<Revocation> {
     let Ok(found) = tree.get(DIRECTORY, false) else { return Vec::new() };
-    found.shown().children().filter_map(|(name, _)| name.parse().ok()).collect()
+    found.listing().children().filter_map(|(name, _)| name.parse().ok()).collect()
 }
 
 #[cfg(test)]
@@ -55,7 +55,7 @@ mod tests {
     use crate::wire::v2::full_path;
 
     #[test]
-    fn no_key_of_a_client_reaches_a_revocation() {
+    fn client_keys_cannot_address_revocations() {
         let revocation = Revocation::Host(HostId::from_bytes([7; 16]));
         let entry = |command| CommandWithId { id: RequestId { member: 1, number: 1 }, command }.encode();
         let delete = |key: &str| {
@@ -66,7 +66,7 @@ mod tests {
             (in_entry(&revoke), in_entry(&delete("/3")), in_entry(&[])),
             (Some(revocation), None, None)
         );
-        assert_eq!(at(&full_path(&format!("{DIRECTORY}/{revocation}"))), None);
+        assert_eq!(from_path(&full_path(&format!("{DIRECTORY}/{revocation}"))), None);
 
         let mut machine = Machine::bootstrap(Membership::bootstrap(Vec::new()));
         let entries = [revoke.clone(), revoke, delete("/"), delete("/3"), delete("/../3/revoked")];

@@ -77,19 +77,19 @@ fn write(key: &str, value: &str) -> Command {
 fn check(members: &mut [Machine], leader: usize) -> Vec<Comparison> {
     let command = members[leader].checks.next().expect("there is something to compare");
     let verdicts = members.iter_mut().map(|machine| match apply(machine, command.clone()).result {
-        Ok(Done::Checked(verdict)) => verdict,
+        Ok(CommandEffect::Checked(verdict)) => verdict,
         other => panic!("{other:?}"),
     });
     verdicts.collect()
 }
 
-fn three() -> [Machine; 3] {
+fn three_members() -> [Machine; 3] {
     [cluster(), cluster(), cluster()].map(Machine::bootstrap)
 }
 
 #[test]
-fn a_divergence_is_found_at_the_next_comparison_and_nothing_else_is() {
-    let mut members = three();
+fn consistency_check_detects_divergence_without_false_alarms() {
+    let mut members = three_members();
     for n in 0..20 {
         apply_all(&mut members, &write("k", &n.to_string()));
         let all = check(&mut members, n % 3);
@@ -122,11 +122,11 @@ fn a_divergence_is_found_at_the_next_comparison_and_nothing_else_is() {
 
 #[test]
 fn a_difference_in_the_v3_keys_is_found_too() {
-    let mut members = three();
+    let mut members = three_members();
     let put = |value: &'static [u8]| {
         let (key, value) = (b"k".as_slice().into(), value.into());
         let op = V3Op::Put(PutRequest { key, value, ..PutRequest::default() });
-        Command::V3(Box::new(V3Request::own(1_000_000_000, op)))
+        Command::V3(Box::new(V3Request::internal(1_000_000_000, op)))
     };
     apply_all(&mut members, &put(b"same"));
     assert_eq!(check(&mut members, 0), [Comparison::Unknown; 3]);
@@ -140,7 +140,7 @@ fn a_difference_in_the_v3_keys_is_found_too() {
 
 #[test]
 fn checks_end_when_the_last_change_has_been_compared() {
-    let mut members = three();
+    let mut members = three_members();
     assert!(members[0].checks.next().is_none(), "nothing has happened");
     apply_all(&mut members, &write("k", "v"));
     assert_eq!(check(&mut members, 0), [Comparison::Unknown; 3]);
@@ -157,7 +157,7 @@ fn apply_all(members: &mut [Machine], command: &Command) {
 /// After a restart a member has no marks, whether it starts from its checkpoint or from a snapshot.
 #[test]
 fn a_restarted_member_compares_from_its_first_check_on() {
-    let mut members = three();
+    let mut members = three_members();
     apply_all(&mut members, &write("k", "v"));
     check(&mut members, 0);
     members[2] = Machine::from_snapshot(&members[0].snapshot()).unwrap();
@@ -168,12 +168,15 @@ fn a_restarted_member_compares_from_its_first_check_on() {
 
 #[test]
 fn an_alarm_stays_until_its_member_was_restarted_and_is_equal_again() {
-    let mut members = three();
+    let mut members = three_members();
     let me = members[1].membership.ids()[1];
     let raise =
         Command::Alarm { member: me, kind: AlarmKind::Corrupt, raise: true, text: "differs".to_owned() };
     apply_all(&mut members, &raise);
-    assert!(matches!(apply(&mut members[0], raise.clone()).result, Ok(Done::Ignored)), "raised already");
+    assert!(
+        matches!(apply(&mut members[0], raise.clone()).result, Ok(CommandEffect::Ignored)),
+        "raised already"
+    );
     apply(&mut members[1], raise.clone());
     apply(&mut members[2], raise);
     members[1].checks.check(
@@ -190,8 +193,9 @@ fn an_alarm_stays_until_its_member_was_restarted_and_is_equal_again() {
         .expect("the states are equal after the restart");
     apply_all(&mut members, &pending_alarm);
     assert!(members.iter().all(|machine| machine.alarms.is_empty()));
-    let stranger = Command::Alarm { member: 99, kind: AlarmKind::NoSpace, raise: true, text: String::new() };
-    assert!(matches!(apply(&mut members[0], stranger).result, Ok(Done::Ignored)));
+    let unknown_member =
+        Command::Alarm { member: 99, kind: AlarmKind::NoSpace, raise: true, text: String::new() };
+    assert!(matches!(apply(&mut members[0], unknown_member).result, Ok(CommandEffect::Ignored)));
 }
 
 /// The digest covers all replicated state, and nothing that belongs to one member.

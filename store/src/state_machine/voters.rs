@@ -59,7 +59,7 @@ impl Voters {
 
     /// Whether the configuration is valid: it has a voter, no member has two conflicting roles, and no id is
     /// 0, which raft uses for "no member".
-    pub fn is_sound(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         let apart = |a: &BTreeSet<u64>, b: &BTreeSet<u64>| a.is_disjoint(b);
         !self.voters.is_empty()
             && apart(&self.learners, &self.voters)
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalid_configurations_are_not_sound() {
+    fn invalid_configurations_are_detected() {
         let plain = Voters::from(vec![1, 2, 3]);
         let joint = Voters {
             outgoing: [3, 4].into(),
@@ -96,7 +96,7 @@ mod tests {
             auto_leave: true,
             ..plain.clone()
         };
-        assert!(plain.is_sound() && joint.is_sound() && joint.is_joint() && joint.has(4));
+        assert!(plain.is_valid() && joint.is_valid() && joint.is_joint() && joint.has(4));
         assert_eq!(Voters::decode(&joint.encode()).unwrap(), joint);
         for wrong in [
             Voters::default(),
@@ -109,7 +109,7 @@ mod tests {
             Voters { learners: [0].into(), ..plain },
             Voters { outgoing: [0, 4].into(), ..joint },
         ] {
-            assert!(!wrong.is_sound(), "{wrong:?}");
+            assert!(!wrong.is_valid(), "{wrong:?}");
         }
     }
 }

@@ -21,22 +21,22 @@ use etcd_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
 use crate::auth::Users;
-use crate::etcd_files::bolt::{Bolt, BoltError, Bucket, Layout, Take};
-use crate::etcd_files::users::Damaged;
+use crate::etcd_files::bolt::{Bolt, BoltError, Bucket, ElementVisitor, Layout};
+use crate::etcd_files::users::InvalidElement;
 use crate::keyspace::NETWORK;
 use crate::keyspace::v2::{Digest, Tree};
 use crate::keyspace::v3::Keyspace;
 use crate::keyspace::v3::records::{ArchiveError, KeyRecord, Revision};
 use crate::keyspace::v3::stored::{
-    FrozenKeyspace, KeyspaceSummary, LeaseTimes, Restoring, StoredLeases, USERS_KEY, users_record,
+    FrozenKeyspace, KeyspaceRestorer, KeyspaceSummary, LeaseTimes, StoredLeases, USERS_KEY, users_record,
 };
 use crate::state_machine::Machine;
-use crate::storage::snapshot::{self, Keep, Snapshot, SnapshotError};
+use crate::storage::snapshot::{self, RecordSink, Snapshot, SnapshotError};
 
 /// The length of the SHA-256 checksum at the end of a backup.
 pub const SUM_BYTES: usize = 32;
 /// The size at which a chunk of the v2 keyspace is complete.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 /// The length of an encoded revision key, without the tombstone marker.
 const REVISION_BYTES: usize = 17;
 const SECOND_NS: i64 = 1_000_000_000;
@@ -56,8 +56,8 @@ struct StoredLease {
 /// The kind of data that a bucket holds.
 #[derive(Clone, Copy)]
 enum BucketKind {
-    Nothing,
-    Settings,
+    Empty,
+    AuthSettings,
     Roles,
     Users,
     Keys,
@@ -68,64 +68,64 @@ enum BucketKind {
 
 /// All buckets, in the order of their names.
 const BUCKETS: [(&str, BucketKind); 11] = [
-    ("alarm", BucketKind::Nothing),
-    ("auth", BucketKind::Settings),
+    ("alarm", BucketKind::Empty),
+    ("auth", BucketKind::AuthSettings),
     ("authRoles", BucketKind::Roles),
     ("authUsers", BucketKind::Users),
-    ("cluster", BucketKind::Nothing),
+    ("cluster", BucketKind::Empty),
     ("key", BucketKind::Keys),
     ("lease", BucketKind::Leases),
-    ("members", BucketKind::Nothing),
-    ("members_removed", BucketKind::Nothing),
+    ("members", BucketKind::Empty),
+    ("members_removed", BucketKind::Empty),
     ("meta", BucketKind::Meta),
     ("weft", BucketKind::V2),
 ];
 
 struct BucketContent<'a> {
     snapshot: &'a Snapshot,
-    part: BucketKind,
+    kind: BucketKind,
 }
 
 impl Bucket for BucketContent<'_> {
-    fn for_each(&self, take: &mut Take<'_>) -> io::Result<()> {
+    fn for_each(&self, visit: &mut ElementVisitor<'_>) -> io::Result<()> {
         let keyspace = self.snapshot.keyspace();
         let users = keyspace.map(FrozenKeyspace::users);
-        match self.part {
-            BucketKind::Nothing => Ok(()),
-            BucketKind::Settings => users.map_or(Ok(()), |users| users.write_settings(take)),
-            BucketKind::Roles => users.map_or(Ok(()), |users| users.write_roles(take)),
-            BucketKind::Users => users.map_or(Ok(()), |users| users.write_users(take)),
-            BucketKind::Keys => keyspace.map_or(Ok(()), |keyspace| keys(keyspace, take)),
+        match self.kind {
+            BucketKind::Empty => Ok(()),
+            BucketKind::AuthSettings => users.map_or(Ok(()), |users| users.write_settings(visit)),
+            BucketKind::Roles => users.map_or(Ok(()), |users| users.write_roles(visit)),
+            BucketKind::Users => users.map_or(Ok(()), |users| users.write_users(visit)),
+            BucketKind::Keys => keyspace.map_or(Ok(()), |keyspace| visit_keys(keyspace, visit)),
             BucketKind::Leases => keyspace.map_or(Ok(()), |keyspace| {
                 keyspace.leases().iter().try_for_each(|(id, times)| {
-                    take(&id.to_be_bytes(), &StoredLease { id: *id, ttl_s: times.ttl_s }.encode_to_vec())
+                    visit(&id.to_be_bytes(), &StoredLease { id: *id, ttl_s: times.ttl_s }.encode_to_vec())
                 })
             }),
             BucketKind::Meta => {
                 let applied = self.snapshot.applied();
-                take(b"consistent_index", &applied.index.to_be_bytes())?;
+                visit(b"consistent_index", &applied.index.to_be_bytes())?;
                 if let Some(summary) =
                     keyspace.map(FrozenKeyspace::summary).filter(|summary| summary.compacted > 0)
                 {
                     let compacted = revision_key(Revision { main: summary.compacted, sub: 0 }, false);
-                    take(FINISHED.as_bytes(), &compacted)?;
-                    take(SCHEDULED.as_bytes(), &compacted)?;
+                    visit(FINISHED.as_bytes(), &compacted)?;
+                    visit(SCHEDULED.as_bytes(), &compacted)?;
                 }
-                take(b"term", &applied.term.to_be_bytes())
+                visit(b"term", &applied.term.to_be_bytes())
             }
             BucketKind::V2 => {
-                let mut pieces = Pieces { take, buffer: Vec::new(), number: 0 };
-                self.snapshot.write_v2_to(&mut pieces)?;
-                pieces.cut()
+                let mut chunks = ChunkWriter { visit, buffer: Vec::new(), number: 0 };
+                self.snapshot.write_v2_to(&mut chunks)?;
+                chunks.emit_chunk()
             }
         }
     }
 }
 
 /// Passes each revision of the v3 keyspace to `visit`, encoded as an element of the `key` bucket.
-fn keys(keyspace: &FrozenKeyspace, take: &mut Take<'_>) -> io::Result<()> {
+fn visit_keys(keyspace: &FrozenKeyspace, visit: &mut ElementVisitor<'_>) -> io::Result<()> {
     enum BackupFailure {
-        Take(io::Error),
+        Visit(io::Error),
         Read(ArchiveError),
     }
     impl From<ArchiveError> for BackupFailure {
@@ -133,7 +133,7 @@ fn keys(keyspace: &FrozenKeyspace, take: &mut Take<'_>) -> io::Result<()> {
             BackupFailure::Read(error)
         }
     }
-    let taken = keyspace.for_each(|at, record| {
+    let result = keyspace.for_each(|at, record| {
         // The users have buckets of their own.
         if record.kv.key == USERS_KEY {
             return Ok(());
@@ -143,10 +143,10 @@ fn keys(keyspace: &FrozenKeyspace, take: &mut Take<'_>) -> io::Result<()> {
         } else {
             record.kv.encode_to_vec()
         };
-        take(&revision_key(at, record.is_delete), &value).map_err(BackupFailure::Take)
+        visit(&revision_key(at, record.is_delete), &value).map_err(BackupFailure::Visit)
     });
-    taken.map_err(|error| match error {
-        BackupFailure::Take(error) => error,
+    result.map_err(|error| match error {
+        BackupFailure::Visit(error) => error,
         BackupFailure::Read(error) => io::Error::other(error),
     })
 }
@@ -174,26 +174,26 @@ fn read_revision(key: &[u8]) -> Option<(Revision, bool)> {
 }
 
 /// A writer that splits a byte stream into numbered bucket elements.
-struct Pieces<'a, 'b> {
-    take: &'a mut Take<'b>,
+struct ChunkWriter<'a, 'b> {
+    visit: &'a mut ElementVisitor<'b>,
     buffer: Vec<u8>,
     number: u32,
 }
 
-impl Pieces<'_, '_> {
-    fn cut(&mut self) -> io::Result<()> {
-        (self.take)(&self.number.to_be_bytes(), &self.buffer)?;
+impl ChunkWriter<'_, '_> {
+    fn emit_chunk(&mut self) -> io::Result<()> {
+        (self.visit)(&self.number.to_be_bytes(), &self.buffer)?;
         self.buffer.clear();
         self.number += 1;
         Ok(())
     }
 }
 
-impl Write for Pieces<'_, '_> {
+impl Write for ChunkWriter<'_, '_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.buffer.extend_from_slice(bytes);
-        if self.buffer.len() >= PIECE_BYTES {
-            self.cut()?;
+        if self.buffer.len() >= CHUNK_BYTES {
+            self.emit_chunk()?;
         }
         Ok(bytes.len())
     }
@@ -204,12 +204,12 @@ impl Write for Pieces<'_, '_> {
 }
 
 /// A writer that computes the SHA-256 of all bytes that pass through it.
-struct Summed<W> {
+struct HashingWriter<W> {
     to: W,
     sum: Context,
 }
 
-impl<W: Write> Write for Summed<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.to.write_all(bytes)?;
         self.sum.update(bytes);
@@ -226,13 +226,13 @@ impl<W: Write> Write for Summed<W> {
 /// # Errors
 /// Fails if writing to `to` or reading the v3 keyspace fails.
 pub fn write<W: Write>(snapshot: &Snapshot, size: impl FnOnce(u64, &mut W), mut to: W) -> io::Result<()> {
-    let contents = BUCKETS.map(|(name, part)| (name, BucketContent { snapshot, part }));
+    let contents = BUCKETS.map(|(name, kind)| (name, BucketContent { snapshot, kind }));
     let layout = Layout::new(contents.iter().map(|(name, content)| (*name, content as &dyn Bucket)))?;
     size(layout.size(), &mut to);
-    let mut summed = Summed { to, sum: Context::new(&SHA256) };
+    let mut summed = HashingWriter { to, sum: Context::new(&SHA256) };
     layout.write(&mut summed)?;
     summed.flush()?;
-    let Summed { mut to, sum } = summed;
+    let HashingWriter { mut to, sum } = summed;
     to.write_all(sum.finish().as_ref())?;
     to.flush()
 }
@@ -308,13 +308,13 @@ pub enum BackupError {
     V3(&'static str),
     /// The caller's sink could not store a record.
     #[error(transparent)]
-    Keep(#[from] ArchiveError),
+    Sink(#[from] ArchiveError),
 }
 
 /// Returns whether `key` holds the DNS records of a host's containers. A restore skips such keys, because
 /// other containers may have the addresses by then, and a restored lease would keep the stale key alive. Each
 /// host rewrites its own keys.
-fn has_addresses_of_containers(key: &[u8]) -> bool {
+fn holds_container_addresses(key: &[u8]) -> bool {
     let below = key.strip_prefix(NETWORK.as_bytes()).and_then(|rest| rest.strip_prefix(b"/names/"));
     below.is_some_and(|key| !key.contains(&b'+'))
 }
@@ -325,7 +325,7 @@ fn has_addresses_of_containers(key: &[u8]) -> bool {
 ///
 /// # Errors
 /// [`BackupError`].
-pub fn read(database: &Bolt, keep: &mut Keep<'_>) -> Result<Restored, BackupError> {
+pub fn read(database: &Bolt, sink: &mut RecordSink<'_>) -> Result<Restored, BackupError> {
     let mut leases = StoredLeases::new();
     database.for_each("lease", &mut |_, value| {
         let lease = StoredLease::decode(value).map_err(|_| BackupError::V3("list of leases"))?;
@@ -352,7 +352,7 @@ pub fn read(database: &Bolt, keep: &mut Keep<'_>) -> Result<Restored, BackupErro
         lease_checkpoint: None,
     };
     let (mut restoring, mut last) =
-        (Restoring::new(&summary, &leases), Keyspace::default().revision().max(compacted));
+        (KeyspaceRestorer::new(&summary, &leases), Keyspace::default().revision().max(compacted));
     database.for_each("key", &mut |key, value| {
         let damaged = || BackupError::V3("list of revisions");
         let (at, is_delete) = read_revision(key).ok_or_else(damaged)?;
@@ -361,14 +361,14 @@ pub fn read(database: &Bolt, keep: &mut Keep<'_>) -> Result<Restored, BackupErro
             kv = KeyValue { key: kv.key, mod_revision: at.main, ..KeyValue::default() };
         }
         last = at.main.max(last);
-        if has_addresses_of_containers(&kv.key) {
+        if holds_container_addresses(&kv.key) {
             return Ok(());
         }
         let record = KeyRecord { kv, is_delete };
         restoring.add(at, &record);
-        Ok::<_, BackupError>(keep(at, record)?)
+        Ok::<_, BackupError>(sink(at, record)?)
     })?;
-    restoring.reach(last);
+    restoring.set_revision(last);
     let mut users = Users::default();
     for (bucket, what) in [("auth", "users"), ("authRoles", "roles"), ("authUsers", "users")] {
         database.for_each(bucket, &mut |key, value| {
@@ -377,20 +377,20 @@ pub fn read(database: &Bolt, keep: &mut Keep<'_>) -> Result<Restored, BackupErro
                 "authRoles" => users.read_role(value),
                 _ => users.read_user(value),
             };
-            read.map_err(|Damaged| BackupError::V3(what))
+            read.map_err(|InvalidElement| BackupError::V3(what))
         })?;
     }
     if !users.users.is_empty() || !users.roles.is_empty() {
         let (at, record) = users_record(&users, last, None);
         restoring.add(at, &record);
-        keep(at, record)?;
+        sink(at, record)?;
     }
-    let mut pieces = Vec::new();
+    let mut chunks = Vec::new();
     let has_v2 = database.for_each("weft", &mut |_, value| {
-        pieces.extend_from_slice(value);
+        chunks.extend_from_slice(value);
         Ok::<_, BackupError>(())
     })?;
-    let v2: Option<Machine> = if has_v2 { Some(snapshot::read(&*pieces, keep)?) } else { None };
+    let v2: Option<Machine> = if has_v2 { Some(snapshot::read(&*chunks, sink)?) } else { None };
     Ok(Restored { tree: v2.map(|machine| machine.tree), keyspace: restoring.finish() })
 }
 

@@ -24,7 +24,7 @@ fn machine(commands: impl IntoIterator<Item = Command>) -> Machine {
 }
 
 fn v3(op: V3Op) -> Command {
-    Command::V3(Box::new(V3Request::own(SECOND_NS, op)))
+    Command::V3(Box::new(V3Request::internal(SECOND_NS, op)))
 }
 
 fn put(key: &str, value: &str, lease: i64) -> Command {
@@ -33,11 +33,11 @@ fn put(key: &str, value: &str, lease: i64) -> Command {
 }
 
 /// Writes a backup of `machine` and reads it back, including the v3 records.
-fn there_and_back(machine: &Machine) -> Restored {
+fn round_trip(machine: &Machine) -> Restored {
     let mut file = tempfile::tempfile().unwrap();
-    let (snapshot, mut told) = (machine.freeze_whole(), 0);
-    write(&snapshot, |bytes, _| told = bytes, &mut file).unwrap();
-    assert_eq!(file.metadata().unwrap().len(), told + SUM_BYTES as u64);
+    let (snapshot, mut reported_size) = (machine.freeze_whole(), 0);
+    write(&snapshot, |bytes, _| reported_size = bytes, &mut file).unwrap();
+    assert_eq!(file.metadata().unwrap().len(), reported_size + SUM_BYTES as u64);
     let mut records = RecentRecords::new();
     let database = Bolt::open(file).unwrap();
     let mut restored = read(&database, &mut |at, record| {
@@ -50,18 +50,18 @@ fn there_and_back(machine: &Machine) -> Restored {
 }
 
 #[test]
-fn containers_addresses_do_not_come_back() {
+fn container_addresses_are_not_restored() {
     let key = |end: &str| format!("{NETWORK}/names/10.1.2.0-24{end}");
     let lease = v3(V3Op::GrantLease(GrantLease { id: 7, ttl_s: 60 }));
     let machine =
         machine([lease, put(&key("/+services"), "", 0), put(&key(""), "", 7), put(&key("/1f"), "", 7)]);
-    let keyspace = there_and_back(&machine).keyspace;
+    let keyspace = round_trip(&machine).keyspace;
     assert_eq!((keyspace.len(), keyspace.leases().get(7).unwrap().keys().count()), (1, 0));
     assert_eq!(keyspace.revision(), machine.keyspace.revision());
 }
 
 #[test]
-fn both_keyspaces_come_back_with_their_history() {
+fn both_keyspaces_are_restored_with_their_history() {
     let set = |n: u32| {
         let (path, value) = (format!("/1/d/{n}"), "v".repeat(3000));
         Command::V2(TreeOp::Set {
@@ -80,7 +80,7 @@ fn both_keyspaces_come_back_with_their_history() {
     let first =
         [lease, put("a", "1", 0), put("b", "2", 7), delete("a"), put("a", "3", 0), compact, put("b", "4", 7)];
     let machine = machine((0..1000).map(set).chain(first));
-    let Restored { tree, keyspace } = there_and_back(&machine);
+    let Restored { tree, keyspace } = round_trip(&machine);
     let tree = tree.unwrap();
     assert_eq!((tree.digest(), tree.index()), (machine.tree.digest(), machine.tree.index()));
     let before = &machine.keyspace;
@@ -92,7 +92,7 @@ fn both_keyspaces_come_back_with_their_history() {
 }
 
 #[test]
-fn the_fingerprint_is_that_of_the_content() {
+fn fingerprint_is_computed_from_the_bucket_contents() {
     let machine = machine([put("a", "1", 0), put("b", "2", 0)]);
     let mut file = tempfile::tempfile().unwrap();
     let mut size = 0;
@@ -115,10 +115,10 @@ fn the_fingerprint_is_that_of_the_content() {
 /// `etcdutl snapshot restore --bump-revision` writes a revision without a key and schedules a compaction at
 /// that revision.
 #[test]
-fn an_etcd_whose_revision_was_bumped_keeps_it() {
+fn bumped_etcd_revision_is_preserved() {
     struct Elements(Vec<(Vec<u8>, Vec<u8>)>);
     impl Bucket for Elements {
-        fn for_each(&self, take: &mut Take<'_>) -> io::Result<()> {
+        fn for_each(&self, take: &mut ElementVisitor<'_>) -> io::Result<()> {
             self.0.iter().try_for_each(|(key, value)| take(key, value))
         }
     }
@@ -136,7 +136,7 @@ fn an_etcd_whose_revision_was_bumped_keeps_it() {
 }
 
 #[test]
-fn users_come_back_and_are_required_again() {
+fn users_are_restored_and_authentication_stays_enabled() {
     let user = |name: &str| {
         UserChangeKind::AddUser(NewUser { name: name.to_owned(), password: format!("hash of {name}") })
     };
@@ -154,7 +154,7 @@ fn users_come_back_and_are_required_again() {
     let before = machine.keyspace.users();
     assert_eq!((before.is_enabled, before.revision), (true, 5));
     assert_eq!(machine.keyspace.revision(), 2, "as in etcd");
-    let Restored { keyspace, .. } = there_and_back(&machine);
+    let Restored { keyspace, .. } = round_trip(&machine);
     let users = keyspace.users();
     assert_eq!((&users.users, &users.roles), (&before.users, &before.roles));
     assert_eq!((users.is_enabled, users.revision), (true, 5));
@@ -167,7 +167,7 @@ fn users_come_back_and_are_required_again() {
 }
 
 #[test]
-fn a_store_that_was_never_written_to_has_a_backup_too() {
-    let Restored { tree, keyspace } = there_and_back(&machine([]));
+fn empty_store_can_be_backed_up_and_restored() {
+    let Restored { tree, keyspace } = round_trip(&machine([]));
     assert!(tree.is_some() && keyspace.is_untouched());
 }

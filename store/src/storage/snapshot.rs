@@ -20,12 +20,12 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::keyspace::v2::checkpoint::{StoredNode, TreeCheckpointError};
 use crate::keyspace::v2::frozen::{FrozenTree, StoredRef};
-use crate::keyspace::v2::image::{StoredNode, TreeImageError};
 use crate::keyspace::v2::{Digest, Event, Tree};
 use crate::keyspace::v3::Keyspace;
 use crate::keyspace::v3::records::{ArchiveError, KeyRecord, RecentRecords, Revision};
-use crate::keyspace::v3::stored::{self, FrozenKeyspace, KeyspaceSummary, Restoring, StoredLeases};
+use crate::keyspace::v3::stored::{self, FrozenKeyspace, KeyspaceRestorer, KeyspaceSummary, StoredLeases};
 use crate::state_machine::membership::Membership;
 use crate::state_machine::{Alarms, Machine, Position};
 
@@ -97,7 +97,7 @@ pub enum SnapshotError {
     Archive(#[from] ArchiveError),
     /// The stored nodes do not form a valid tree.
     #[error(transparent)]
-    Image(#[from] TreeImageError),
+    InvalidTree(#[from] TreeCheckpointError),
 }
 
 impl Machine {
@@ -116,9 +116,10 @@ impl Machine {
     }
 
     fn frozen(&self, with_keyspace: bool) -> Snapshot {
-        let is_there = with_keyspace && !self.keyspace.is_untouched();
+        let includes_keyspace = with_keyspace && !self.keyspace.is_untouched();
         Snapshot {
-            keyspace: is_there.then(|| self.keyspace.freeze(self.applied.index.max(self.keyspace_index))),
+            keyspace: includes_keyspace
+                .then(|| self.keyspace.freeze(self.applied.index.max(self.keyspace_index))),
             membership: self.membership.clone(),
             alarms: self.alarms.clone(),
             applied: self.applied,
@@ -216,10 +217,10 @@ impl Snapshot {
         let written = keyspace.for_each(|at, record| {
             buffer.clear();
             stored::encode(at, record, &mut buffer);
-            write_body(to, &buffer).map_err(WriteFailure::To)
+            write_body(to, &buffer).map_err(WriteFailure::Output)
         });
         written.map_err(|error| match error {
-            WriteFailure::To(error) => error,
+            WriteFailure::Output(error) => error,
             WriteFailure::Archive(error) => io::Error::other(error),
         })?;
         write_body(to, &[])
@@ -228,7 +229,7 @@ impl Snapshot {
 
 /// The reason why a v3 record could not be written.
 enum WriteFailure {
-    To(io::Error),
+    Output(io::Error),
     Archive(ArchiveError),
 }
 
@@ -251,14 +252,14 @@ fn write_body(to: &mut impl Write, body: &[u8]) -> io::Result<()> {
 }
 
 /// A callback that receives the records of a v3 keyspace in revision order.
-pub type Keep<'a> = dyn FnMut(Revision, KeyRecord) -> Result<(), ArchiveError> + 'a;
+pub type RecordSink<'a> = dyn FnMut(Revision, KeyRecord) -> Result<(), ArchiveError> + 'a;
 
 /// Reads a snapshot to its end. The v3 records are passed to `sink`, and the caller must make them available
 /// to the returned keyspace.
 ///
 /// # Errors
 /// [`SnapshotError`].
-pub fn read(from: impl Read, keep: &mut Keep<'_>) -> Result<Machine, SnapshotError> {
+pub fn read(from: impl Read, sink: &mut RecordSink<'_>) -> Result<Machine, SnapshotError> {
     let mut records = SnapshotRecords { from, offset: 0, buffer: Vec::new(), error: None };
     let mut version = [0];
     records.fill(&mut version)?;
@@ -271,27 +272,27 @@ pub fn read(from: impl Read, keep: &mut Keep<'_>) -> Result<Machine, SnapshotErr
     let tree = Tree::from_stored(head.index, nodes, events);
     // A read error is reported first, because it is the reason for a broken tree.
     records.error.take().map_or(Ok(()), Err)?;
-    let keyspace = if version[0] == VERSION { Some(read_keyspace(&mut records, keep)?) } else { None };
-    records.end()?;
+    let keyspace = if version[0] == VERSION { Some(read_keyspace(&mut records, sink)?) } else { None };
+    records.expect_eof()?;
     let mut machine = Machine::new(tree?, head.membership, head.alarms, head.applied);
-    check(head.digest, machine.digest())?;
+    check_digest(head.digest, machine.digest())?;
     if let Some((keyspace, summary)) = keyspace {
-        check(summary.digest, keyspace.digest())?;
+        check_digest(summary.digest, keyspace.digest())?;
         machine.set_keyspace(keyspace, summary.index);
     }
     Ok(machine)
 }
 
-fn check(wanted: Digest, found: Digest) -> Result<(), SnapshotError> {
+fn check_digest(wanted: Digest, found: Digest) -> Result<(), SnapshotError> {
     if found == wanted { Ok(()) } else { Err(SnapshotError::Digest { wanted, found }) }
 }
 
 fn read_keyspace(
     records: &mut SnapshotRecords<impl Read>,
-    keep: &mut Keep<'_>,
+    sink: &mut RecordSink<'_>,
 ) -> Result<(Keyspace, KeyspaceSummary), SnapshotError> {
     let (summary, leases): (KeyspaceSummary, StoredLeases) = records.next()?;
-    let mut restoring = Restoring::new(&summary, &leases);
+    let mut restoring = KeyspaceRestorer::new(&summary, &leases);
     loop {
         let damaged = SnapshotError::Damaged { offset: records.offset };
         let body = records.next_body()?;
@@ -300,7 +301,7 @@ fn read_keyspace(
         }
         let (at, record) = stored::decode(body).ok_or(damaged)?;
         restoring.add(at, &record);
-        keep(at, record)?;
+        sink(at, record)?;
     }
 }
 
@@ -333,7 +334,7 @@ impl<R: Read> SnapshotRecords<R> {
         buffer.clear();
         // The buffer grows with the bytes that arrive, so a wrong length does not allocate memory.
         let got = (&mut self.from).take(length as u64).read_to_end(&mut buffer);
-        let got = got.map_err(|error| self.failed(&error))?;
+        let got = got.map_err(|error| self.read_error(&error))?;
         self.offset += got as u64;
         self.buffer = buffer;
         if got == length { Ok(&self.buffer) } else { Err(damaged) }
@@ -352,19 +353,19 @@ impl<R: Read> SnapshotRecords<R> {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 Err(SnapshotError::Damaged { offset: self.offset })
             }
-            Err(error) => Err(self.failed(&error)),
+            Err(error) => Err(self.read_error(&error)),
         }
     }
 
-    fn end(&mut self) -> Result<(), SnapshotError> {
+    fn expect_eof(&mut self) -> Result<(), SnapshotError> {
         match self.from.read(&mut [0]) {
             Ok(0) => Ok(()),
             Ok(_) => Err(SnapshotError::Trailing { offset: self.offset }),
-            Err(error) => Err(self.failed(&error)),
+            Err(error) => Err(self.read_error(&error)),
         }
     }
 
-    fn failed(&self, error: &io::Error) -> SnapshotError {
+    fn read_error(&self, error: &io::Error) -> SnapshotError {
         SnapshotError::Read { offset: self.offset, error: error.to_string() }
     }
 }

@@ -28,7 +28,7 @@ fn set(machine: &mut Machine, n: u64, value: &str) {
 }
 
 #[test]
-fn a_snapshot_gives_the_same_machine() {
+fn snapshot_round_trips() {
     let machine = machine(1200);
     let copy = Machine::from_snapshot(&machine.snapshot()).unwrap();
     assert_eq!(copy.snapshot(), machine.snapshot());
@@ -38,7 +38,7 @@ fn a_snapshot_gives_the_same_machine() {
 }
 
 #[test]
-fn it_stands_still_while_the_machine_goes_on() {
+fn snapshot_is_unaffected_by_later_changes() {
     let mut machine = machine(2000);
     let (before, frozen) = (machine.snapshot(), machine.freeze());
     for n in 0..3000 {
@@ -53,7 +53,7 @@ fn it_stands_still_while_the_machine_goes_on() {
 }
 
 #[test]
-fn what_is_no_snapshot_is_refused_with_its_place() {
+fn invalid_snapshot_is_rejected_with_the_offset() {
     let bytes = machine(20).snapshot();
     assert_eq!(Machine::from_snapshot(&[9]).unwrap_err(), SnapshotError::Version(9));
     assert_eq!(Machine::from_snapshot(&[]).unwrap_err(), SnapshotError::Damaged { offset: 0 });
@@ -66,7 +66,7 @@ fn what_is_no_snapshot_is_refused_with_its_place() {
 }
 
 #[test]
-fn no_prefix_of_a_snapshot_is_one() {
+fn truncated_snapshot_is_rejected() {
     let bytes = machine(20).snapshot();
     for cut in 0..bytes.len() {
         assert!(matches!(Machine::from_snapshot(&bytes[..cut]), Err(SnapshotError::Damaged { .. })), "{cut}");
@@ -77,7 +77,7 @@ proptest! {
     /// The digest detects corruption that still decodes. It does not cover the events, which the checksum of
     /// the transfer protects.
     #[test]
-    fn a_turned_bit_gives_no_other_keys(at in any::<prop::sample::Index>(), bit in 0u8..8) {
+    fn flipped_bit_never_yields_different_keys(at in any::<prop::sample::Index>(), bit in 0u8..8) {
         let machine = machine(50);
         let mut bytes = machine.snapshot();
         let at = at.index(bytes.len());

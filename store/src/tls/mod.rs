@@ -2,9 +2,9 @@
 //! changed certificate files, closes connections whose certificate is no longer trusted, and turns handshake
 //! errors into messages that name the cause and the fix.
 
-mod open;
-mod own;
+mod guard;
 mod revoked;
+mod self_signed;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -30,10 +30,10 @@ use rustls::{
 use tokio_rustls::TlsConnector;
 use weft_common::url;
 
-use self::open::OpenCertificates;
-pub(crate) use self::open::{Guard, Guarded};
-pub use self::own::make_own;
+use self::guard::OpenCertificates;
+pub(crate) use self::guard::{Guard, Guarded};
 pub use self::revoked::RevocationList;
+pub use self::self_signed::ensure_self_signed;
 pub(crate) use self::stream::TlsStream;
 use self::trust::{CertificateOwner, Trust};
 use crate::client::pem::{self, FileError};
@@ -66,7 +66,7 @@ pub struct TlsSide<C> {
     /// `None` if this side presents no certificate.
     own: Option<Arc<OwnCertificate>>,
     /// A copy of [`Tls::skip_san_verification`].
-    pub(crate) takes_any_host: bool,
+    pub(crate) skip_san_verification: bool,
 }
 
 /// The TLS state of a listener.
@@ -83,7 +83,7 @@ impl<C> Clone for TlsSide<C> {
 impl<C> TlsSide<C> {
     fn new(config: C, trust: Option<Arc<Trust>>, own: Option<Arc<OwnCertificate>>) -> Self {
         let open = trust.map(|trust| OpenCertificates::new(trust, own.clone()));
-        TlsSide { config: Arc::new(config), open, own, takes_any_host: false }
+        TlsSide { config: Arc::new(config), open, own, skip_san_verification: false }
     }
 
     /// Returns a number that changes when the local certificate is replaced. It reads no files. If the remote
@@ -216,8 +216,8 @@ fn provider(tls: &Tls) -> Arc<CryptoProvider> {
 
 fn versions(tls: &Tls) -> Vec<&'static SupportedProtocolVersion> {
     let is_allowed = |version: &&&SupportedProtocolVersion| match version.version {
-        ProtocolVersion::TLSv1_2 => !tls.without.0,
-        _ => !tls.without.1,
+        ProtocolVersion::TLSv1_2 => !tls.disabled_versions.0,
+        _ => !tls.disabled_versions.1,
     };
     rustls::ALL_VERSIONS.iter().filter(is_allowed).copied().collect()
 }
@@ -237,9 +237,9 @@ pub fn server_config(
     let builder = ServerConfig::builder_with_provider(provider(tls))
         .with_protocol_versions(&versions(tls))
         .expect("the configuration leaves a suite for a version");
-    let demands = tls.trusted_ca.is_some() && (mutual || tls.cert_auth);
+    let requires_cert = tls.trusted_ca.is_some() && (mutual || tls.cert_auth);
     let trust = match &tls.trusted_ca {
-        Some(ca) if demands => {
+        Some(ca) if requires_cert => {
             let owner = match (mutual, tls.cert_auth) {
                 (false, _) => CertificateOwner::Clients,
                 (true, true) => CertificateOwner::Members,
@@ -262,13 +262,16 @@ pub fn server_config(
     let own = OwnCertificate::open(cert, key)?;
     let mut config = builder.with_cert_resolver(Arc::<OwnCertificate>::clone(&own));
     config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
-    if demands {
+    if requires_cert {
         // Disable resumption. A resumed session is not verified again, so it would accept a certificate that
         // has since expired.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
     }
-    Ok(Some(TlsSide { takes_any_host: tls.takes_any_host, ..TlsSide::new(config, trust, Some(own)) }))
+    Ok(Some(TlsSide {
+        skip_san_verification: tls.skip_san_verification,
+        ..TlsSide::new(config, trust, Some(own))
+    }))
 }
 
 /// Builds the TLS state for outgoing connections to members, from the peer CA and this member's certificate,
@@ -281,9 +284,9 @@ pub fn client_config(tls: &Tls, revoked: &Arc<RevocationList>) -> Result<Option<
     let trust = trust.transpose()?.map(Arc::new);
     let verifier: Arc<dyn ServerCertVerifier> = match trust.clone() {
         Some(trust) => Arc::new(ServerVerifier(trust)),
-        None if tls.made_for.is_some() => Arc::new(AnyCertificate::new()),
+        None if tls.self_signed_validity.is_some() => Arc::new(AnyCertificate::new()),
         None => match &tls.cert {
-            Some(cert) => by_the_system(cert)?,
+            Some(cert) => system_roots_verifier(cert)?,
             None => return Ok(None),
         },
     };
@@ -305,7 +308,7 @@ pub fn client_config(tls: &Tls, revoked: &Arc<RevocationList>) -> Result<Option<
 }
 
 /// Verifies members by the system's CAs, as etcd does without a CA file.
-fn by_the_system(cert: &Path) -> Result<Arc<dyn ServerCertVerifier>, FileError> {
+fn system_roots_verifier(cert: &Path) -> Result<Arc<dyn ServerCertVerifier>, FileError> {
     let wrong = |why| {
         FileError::new(
             cert,

@@ -16,11 +16,11 @@ use rustls::{CommonState, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 
 /// The size of one socket read, which is about the maximum size of a TLS record.
-const READ: usize = 16 << 10;
+const READ_BYTES: usize = 16 << 10;
 /// The maximum plaintext size that one write encrypts.
-const ENCRYPTED: usize = 64 << 10;
+const MAX_WRITE_BYTES: usize = 64 << 10;
 /// The limit on buffered input. A handshake message cannot be processed until it is complete.
-const INCOMPLETE: usize = 64 << 10;
+const MAX_INCOMPLETE_BYTES: usize = 64 << 10;
 
 /// The server's end of a connection. One task reads and writes it.
 pub(crate) struct TlsStream<S> {
@@ -47,14 +47,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         let session = UnbufferedServerConnection::new(config).map_err(io::Error::other)?;
         let [incoming, plain, outgoing] = <[BytesMut; 3]>::default();
         let mut stream = Self { io, session, incoming, plain, outgoing, has_ended: false, is_closing: false };
-        let shaken = poll_fn(|cx| stream.poll_handshake(cx)).await;
-        if shaken.is_err() {
+        let handshake = poll_fn(|cx| stream.poll_handshake(cx)).await;
+        if handshake.is_err() {
             // Flush the alert and shut down cleanly. The client may already be sending its request, and
             // closing with unread data causes a reset that can discard the alert.
             let _ = poll_fn(|cx| stream.poll_send(cx)).await;
             let _ = stream.io.shutdown().await;
         }
-        shaken.map(|()| stream)
+        handshake.map(|()| stream)
     }
 
     /// The negotiated session.
@@ -77,10 +77,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         if let Poll::Ready(Err(error)) = self.poll_send(cx) {
             return Poll::Ready(Err(error));
         }
-        let mut bytes = [MaybeUninit::uninit(); READ];
-        let mut come = ReadBuf::uninit(&mut bytes);
-        ready!(Pin::new(&mut self.io).poll_read(cx, &mut come))?;
-        self.incoming.extend_from_slice(come.filled());
+        let mut bytes = [MaybeUninit::uninit(); READ_BYTES];
+        let mut received = ReadBuf::uninit(&mut bytes);
+        ready!(Pin::new(&mut self.io).poll_read(cx, &mut received))?;
+        self.incoming.extend_from_slice(received.filled());
         let processed = self.process(&[]);
         // Send before checking for errors, so that the last handshake message or an alert goes out at once. A
         // later call sends any remainder.
@@ -89,7 +89,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         if let Poll::Ready(Err(error)) = sent {
             return Poll::Ready(Err(error));
         }
-        Poll::Ready(Ok(come.filled().len()))
+        Poll::Ready(Ok(received.filled().len()))
     }
 
     /// Sends the pending records. If the socket blocks, the next call continues.
@@ -155,11 +155,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
                     false
                 }
                 Ok(ConnectionState::WriteTraffic(mut traffic)) => {
-                    add(&mut self.outgoing, |room| {
+                    add(&mut self.outgoing, |buffer| {
                         let encrypted = if self.is_closing {
-                            traffic.queue_close_notify(room)
+                            traffic.queue_close_notify(buffer)
                         } else {
-                            traffic.encrypt(message, room)
+                            traffic.encrypt(message, buffer)
                         };
                         encrypted.map_err(|error| match error {
                             EncryptError::InsufficientSize(error) => Ok(error.required_size),
@@ -174,7 +174,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
                 Err(error) => return Err(broken(error)),
             };
             self.incoming.advance(discard);
-            if self.incoming.len() > INCOMPLETE {
+            if self.incoming.len() > MAX_INCOMPLETE_BYTES {
                 return Err(ErrorKind::InvalidData.into());
             }
             if is_done {
@@ -186,8 +186,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
 
 /// Appends a TLS protocol message, such as a handshake message or an alert, to `records`.
 fn encode<D>(records: &mut BytesMut, mut data: EncodeTlsData<'_, D>) -> io::Result<()> {
-    add(records, |room| {
-        data.encode(room).map_err(|error| match error {
+    add(records, |buffer| {
+        data.encode(buffer).map_err(|error| match error {
             EncodeError::InsufficientSize(error) => Ok(error.required_size),
             EncodeError::AlreadyEncoded => Err(io::Error::other(error)),
         })
@@ -200,15 +200,15 @@ fn add(
     mut write: impl FnMut(&mut [u8]) -> Result<usize, io::Result<usize>>,
 ) -> io::Result<()> {
     let start = records.len();
-    let mut room = 0;
+    let mut size = 0;
     loop {
-        records.resize(start + room, 0);
+        records.resize(start + size, 0);
         match write(&mut records[start..]) {
             Ok(written) => {
                 records.truncate(start + written);
                 return Ok(());
             }
-            Err(needed) => room = needed?,
+            Err(needed) => size = needed?,
         }
     }
 }
@@ -239,7 +239,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         ready!(this.poll_send(cx))?;
-        let message = &bytes[..bytes.len().min(ENCRYPTED)];
+        let message = &bytes[..bytes.len().min(MAX_WRITE_BYTES)];
         this.process(message)?;
         match this.poll_send(cx) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
@@ -260,8 +260,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
             _ => {
                 let mut message = Vec::new();
                 for piece in pieces {
-                    let room = ENCRYPTED - message.len();
-                    message.extend_from_slice(&piece[..piece.len().min(room)]);
+                    let remaining = MAX_WRITE_BYTES - message.len();
+                    message.extend_from_slice(&piece[..piece.len().min(remaining)]);
                 }
                 self.poll_write(cx, &message)
             }
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_sent_arrives_whole_both_ways_at_once() {
+    async fn data_arrives_intact_in_both_directions_concurrently() {
         let sent: Vec<u8> = (0..300_000_u32).map(|n| n.to_le_bytes()[0] ^ n.to_le_bytes()[1]).collect();
         for (version, size) in iter::zip([&TLS12, &TLS13, &TLS13], [4096, 100, 1 << 20]) {
             let (client, server) = connected(version, size).await;
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_waits_holds_no_buffers() {
+    async fn idle_connection_holds_no_buffers() {
         let (mut client, mut server) = connected(&TLS13, 1 << 16).await;
         let mut read = [0; 4];
         client.write_all(b"ping").await.unwrap();
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn keys_can_be_changed() {
+    async fn key_updates_are_supported() {
         let (mut client, mut server) = connected(&TLS13, 1 << 16).await;
         for _ in 0..3 {
             client.get_mut().1.refresh_traffic_keys().unwrap();
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_was_cut_does_not_pass_for_one_that_was_closed() {
+    async fn eof_without_close_notify_is_an_error() {
         let (mut client, mut server) = connected(&TLS13, 1 << 16).await;
         client.write_all(b"half").await.unwrap();
         drop(client);
@@ -407,27 +407,27 @@ mod tests {
         assert_eq!((error.kind(), &read[..]), (ErrorKind::UnexpectedEof, &b"half"[..]));
     }
 
-    fn why(error: &io::Error) -> Option<rustls::Error> {
+    fn tls_error(error: &io::Error) -> Option<rustls::Error> {
         error.get_ref()?.downcast_ref::<rustls::Error>().cloned()
     }
 
     #[tokio::test]
-    async fn who_is_refused_hears_why() {
+    async fn rejected_client_receives_the_alert() {
         let (server, _) = configs(&TLS12);
         let (_, client) = configs(&TLS13);
         let (near, far) = duplex(1 << 16);
         let name = "member".try_into().unwrap();
         let (client, server) =
             tokio::join!(TlsConnector::from(client).connect(name, near), TlsStream::accept(server, far));
-        assert!(matches!(why(&server.err().unwrap()), Some(rustls::Error::PeerIncompatible(_))));
+        assert!(matches!(tls_error(&server.err().unwrap()), Some(rustls::Error::PeerIncompatible(_))));
         let heard = Some(rustls::Error::AlertReceived(AlertDescription::ProtocolVersion));
-        assert_eq!(why(&client.err().unwrap()), heard);
+        assert_eq!(tls_error(&client.err().unwrap()), heard);
     }
 
     /// The client sends its whole last flight at once, and the server fails after processing only the first
     /// part.
     #[tokio::test]
-    async fn who_lacks_a_certificate_hears_that() {
+    async fn client_without_certificate_receives_certificate_required() {
         let (mut server, client) = configs(&TLS13);
         let own = rcgen::generate_simple_self_signed(vec!["client".to_owned()]).unwrap();
         let mut trusted = RootCertStore::empty();
@@ -445,9 +445,9 @@ mod tests {
         let name = "member".try_into().unwrap();
         let (client, server) =
             tokio::join!(TlsConnector::from(client).connect(name, near), TlsStream::accept(server, far));
-        assert_eq!(why(&server.err().unwrap()), Some(rustls::Error::NoCertificatesPresented));
+        assert_eq!(tls_error(&server.err().unwrap()), Some(rustls::Error::NoCertificatesPresented));
         let heard = client.unwrap().read(&mut [0]).await.unwrap_err();
         let wanted = rustls::Error::AlertReceived(AlertDescription::CertificateRequired);
-        assert_eq!(why(&heard), Some(wanted));
+        assert_eq!(tls_error(&heard), Some(wanted));
     }
 }

@@ -101,14 +101,14 @@ fn handshake(
 }
 
 /// Returns a client with session resumption enabled, as ordinary clients have it.
-fn eager_client(dir: &Path) -> Arc<ClientConfig> {
+fn resuming_client(dir: &Path) -> Arc<ClientConfig> {
     let mut config = (*client_config(&tls(dir, "both", false)).unwrap().unwrap()).clone();
     config.resumption = Resumption::default();
     Arc::new(config)
 }
 
 #[test]
-fn a_certificate_that_others_refuse_is_told_of_at_the_start() {
+fn expired_own_certificate_is_reported() {
     let (dir, ca) = authority(&[("good", BOTH)]);
     assert_eq!(not_valid_now(&dir.path().join("good.pem")), None);
     let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
@@ -121,11 +121,11 @@ fn a_certificate_that_others_refuse_is_told_of_at_the_start() {
 }
 
 #[test]
-fn who_must_show_a_certificate_is_verified_every_time() {
+fn sessions_are_not_resumed_when_client_certificates_are_required() {
     let dir = files(&[("both", BOTH)]);
     for (cert_auth, mutual) in [(true, false), (false, true)] {
         let server = server_config(&tls(dir.path(), "both", cert_auth), mutual, &[]).unwrap().unwrap();
-        let client = eager_client(dir.path());
+        let client = resuming_client(dir.path());
         for _ in 0..3 {
             let kinds = handshake(&client, &server, "127.0.0.1").unwrap();
             assert_eq!(kinds, (HandshakeKind::Full, HandshakeKind::Full), "{cert_auth} {mutual}");
@@ -133,7 +133,7 @@ fn who_must_show_a_certificate_is_verified_every_time() {
     }
     // As a control, the same client does resume when the server requires no certificate.
     let server = server_config(&tls(dir.path(), "both", false), false, &[]).unwrap().unwrap();
-    let client = eager_client(dir.path());
+    let client = resuming_client(dir.path());
     handshake(&client, &server, "127.0.0.1").unwrap();
     let kinds = handshake(&client, &server, "127.0.0.1").unwrap();
     assert_eq!(kinds, (HandshakeKind::Resumed, HandshakeKind::Resumed));
@@ -144,7 +144,7 @@ fn who_must_show_a_certificate_is_verified_every_time() {
 }
 
 #[test]
-fn each_side_says_which_cause_it_was() {
+fn both_sides_report_the_cause_of_a_failed_handshake() {
     let dir = files(&[
         ("both", BOTH),
         ("server", &[ExtendedKeyUsagePurpose::ServerAuth]),
@@ -172,9 +172,9 @@ fn each_side_says_which_cause_it_was() {
         (client(dir, "both"), server(other.path(), "both"), "127.0.0.1", "wrong CA", "wrong CA"),
     ];
     for (client, server, name, at_client, at_server) in cases {
-        let (said_client, said_server) = handshake(&client, &server, name).unwrap_err();
-        assert!(said_client.contains(at_client), "client: {said_client:?} lacks {at_client:?}");
-        assert!(said_server.contains(at_server), "server: {said_server:?} lacks {at_server:?}");
+        let (client_error, server_error) = handshake(&client, &server, name).unwrap_err();
+        assert!(client_error.contains(at_client), "client: {client_error:?} lacks {at_client:?}");
+        assert!(server_error.contains(at_server), "server: {server_error:?} lacks {at_server:?}");
     }
 }
 
@@ -200,7 +200,7 @@ fn a_certificate_belongs_to_the_member_whose_url_it_names() {
 }
 
 #[test]
-fn one_for_servers_will_do_for_a_member_unless_the_flag_asks_for_more() {
+fn server_only_peer_certificate_is_accepted_without_peer_client_cert_auth() {
     let dir = files(&[("both", BOTH), ("server", &[ExtendedKeyUsagePurpose::ServerAuth])]);
     let client = client_config(&tls(dir.path(), "server", false)).unwrap().unwrap();
     for (cert_auth, is_welcome) in [(false, true), (true, false)] {
@@ -210,7 +210,7 @@ fn one_for_servers_will_do_for_a_member_unless_the_flag_asks_for_more() {
 }
 
 #[test]
-fn settings_of_tls_hold() {
+fn allowed_names_versions_and_cipher_suites_are_enforced() {
     let dir = files(&[("both", BOTH)]);
     let with = |change: fn(Tls) -> Tls| {
         let tls = change(tls(dir.path(), "both", true));
@@ -219,24 +219,28 @@ fn settings_of_tls_hold() {
     let client =
         |change: fn(Tls) -> Tls| client_config(&change(tls(dir.path(), "both", true))).unwrap().unwrap();
     let plain = client(|tls| tls);
-    handshake(&plain, &with(|tls| Tls { hosts: vec!["127.0.0.1".into()], ..tls }), "127.0.0.1").unwrap();
-    handshake(&plain, &with(|tls| Tls { hosts: vec!["other".into()], ..tls }), "127.0.0.1").unwrap_err();
-    let members =
-        |names: [&str; 2]| Tls { names: names.map(str::to_owned).to_vec(), ..tls(dir.path(), "both", true) };
+    handshake(&plain, &with(|tls| Tls { allowed_hostnames: vec!["127.0.0.1".into()], ..tls }), "127.0.0.1")
+        .unwrap();
+    handshake(&plain, &with(|tls| Tls { allowed_hostnames: vec!["other".into()], ..tls }), "127.0.0.1")
+        .unwrap_err();
+    let members = |names: [&str; 2]| Tls {
+        allowed_common_names: names.map(str::to_owned).to_vec(),
+        ..tls(dir.path(), "both", true)
+    };
     let (allowed, refused) = (members(["etcd", "rcgen self signed cert"]), members(["etcd", "etcd-new"]));
     for (dialling, accepting, is_welcome) in
         [(&allowed, &allowed, true), (&refused, &allowed, false), (&allowed, &refused, false)]
     {
         let (client, server) =
             (client_config(dialling).unwrap().unwrap(), server_config(accepting, true, &[]));
-        let said = handshake(&client, &server.unwrap().unwrap(), "127.0.0.1");
-        assert_eq!(said.is_ok(), is_welcome, "{said:?}");
+        let result = handshake(&client, &server.unwrap().unwrap(), "127.0.0.1");
+        assert_eq!(result.is_ok(), is_welcome, "{result:?}");
         let why = "has the common name \"rcgen self signed cert\", and --peer-cert-allowed-cn allows only etcd, etcd-new";
-        assert!(said.map_or_else(|(client, server)| (client + &server).contains(why), |_| is_welcome));
+        assert!(result.map_or_else(|(client, server)| (client + &server).contains(why), |_| is_welcome));
     }
-    let old = client(|tls| Tls { without: (false, true), ..tls });
+    let old = client(|tls| Tls { disabled_versions: (false, true), ..tls });
     handshake(&old, &with(|tls| tls), "127.0.0.1").unwrap();
-    handshake(&old, &with(|tls| Tls { without: (true, false), ..tls }), "127.0.0.1").unwrap_err();
+    handshake(&old, &with(|tls| Tls { disabled_versions: (true, false), ..tls }), "127.0.0.1").unwrap_err();
     let suite = |name: &str| vec![format!("TLS_ECDHE_ECDSA_WITH_{name}")];
     assert_eq!(
         provider(&Tls { suites: suite("AES_128_GCM_SHA256"), ..Tls::default() }).cipher_suites.len(),
@@ -265,14 +269,14 @@ fn a_certificate_may_be_for_every_purpose() {
     handshake(&client, &any(false), "127.0.0.1").unwrap();
     handshake(&client, &any(true), "10.9.9.9").unwrap_err();
     let other = files(&[("any", &[ExtendedKeyUsagePurpose::Any])]);
-    let stranger = client_config(&tls(other.path(), "any", false)).unwrap().unwrap();
-    handshake(&stranger, &any(false), "127.0.0.1").unwrap_err();
+    let untrusted_client = client_config(&tls(other.path(), "any", false)).unwrap().unwrap();
+    handshake(&untrusted_client, &any(false), "127.0.0.1").unwrap_err();
 }
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
 
 /// Creates an intermediate CA signed by `ca`.
-fn below(ca: &Ca, change: impl FnOnce(&mut CertificateParams)) -> Ca {
+fn intermediate_ca(ca: &Ca, change: impl FnOnce(&mut CertificateParams)) -> Ca {
     let mut params = CertificateParams::new(Vec::new()).unwrap();
     params.distinguished_name.push(DnType::CommonName, "below");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -282,7 +286,7 @@ fn below(ca: &Ca, change: impl FnOnce(&mut CertificateParams)) -> Ca {
 
 /// Issues a leaf certificate with `CA:TRUE`. Writes it and its issuer to `NAME.pem`, and its key to
 /// `NAME-key.pem`.
-fn marked(dir: &Path, name: &str, ca: &Ca, change: impl FnOnce(&mut CertificateParams)) {
+fn issue_marked_as_ca(dir: &Path, name: &str, ca: &Ca, change: impl FnOnce(&mut CertificateParams)) {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -296,16 +300,20 @@ fn marked(dir: &Path, name: &str, ca: &Ca, change: impl FnOnce(&mut CertificateP
 fn a_certificate_may_be_marked_as_a_ca() {
     let (dir, ca) = authority(&[("both", BOTH)]);
     let dir = dir.path();
-    let between = below(&ca, |_| {});
+    let between = intermediate_ca(&ca, |_| {});
     let server = |name: &str, mutual| server_config(&tls(dir, name, true), mutual, &[]).unwrap().unwrap();
     let client = |name: &str| client_config(&tls(dir, name, true)).unwrap().unwrap();
     for issuer in [&ca, &between] {
-        marked(dir, "plain", issuer, |_| {});
-        marked(dir, "marked", issuer, |params| params.extended_key_usages = BOTH.to_vec());
-        marked(dir, "any", issuer, |params| params.extended_key_usages = vec![ExtendedKeyUsagePurpose::Any]);
+        issue_marked_as_ca(dir, "plain", issuer, |_| {});
+        issue_marked_as_ca(dir, "marked", issuer, |params| params.extended_key_usages = BOTH.to_vec());
+        issue_marked_as_ca(dir, "any", issuer, |params| {
+            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::Any]
+        });
         let for_servers = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        marked(dir, "server", issuer, |params| params.extended_key_usages = for_servers);
-        marked(dir, "expired", issuer, |params| params.not_after = rcgen::date_time_ymd(2020, 1, 1));
+        issue_marked_as_ca(dir, "server", issuer, |params| params.extended_key_usages = for_servers);
+        issue_marked_as_ca(dir, "expired", issuer, |params| {
+            params.not_after = rcgen::date_time_ymd(2020, 1, 1)
+        });
         for name in ["plain", "marked", "any"] {
             handshake(&client(name), &server("both", false), "127.0.0.1").unwrap();
             handshake(&client(name), &server(name, true), "127.0.0.1").unwrap();
@@ -313,13 +321,13 @@ fn a_certificate_may_be_marked_as_a_ca() {
         }
         handshake(&client("both"), &server("server", true), "127.0.0.1").unwrap();
         for (name, why) in [("server", "lacks the usage"), ("expired", "has expired on 2020")] {
-            let (_, said) = handshake(&client(name), &server("both", false), "127.0.0.1").unwrap_err();
-            assert!(said.contains(why), "{said}");
+            let (_, error) = handshake(&client(name), &server("both", false), "127.0.0.1").unwrap_err();
+            assert!(error.contains(why), "{error}");
         }
         let other = files(&[("both", BOTH)]);
-        let stranger = server_config(&tls(other.path(), "both", true), false, &[]).unwrap().unwrap();
-        let (_, said) = handshake(&client("marked"), &stranger, "127.0.0.1").unwrap_err();
-        assert!(said.contains("wrong CA"), "{said}");
+        let other_ca_server = server_config(&tls(other.path(), "both", true), false, &[]).unwrap().unwrap();
+        let (_, error) = handshake(&client("marked"), &other_ca_server, "127.0.0.1").unwrap_err();
+        assert!(error.contains("wrong CA"), "{error}");
     }
 }
 
@@ -332,13 +340,28 @@ fn the_chain_of_a_marked_certificate_is_verified_like_any_other() {
         let net = GeneralSubtree::IpAddress(CidrSubnet::from_v4_prefix([first, 0, 0, 0], 8));
         Some(NameConstraints { permitted_subtrees: vec![net], excluded_subtrees: Vec::new() })
     };
-    let good = below(&ca, |params| params.name_constraints = limit(127));
+    let good = intermediate_ca(&ca, |params| params.name_constraints = limit(127));
     write_crl(dir, &good, &[]);
-    marked(dir, "good", &good, |_| {});
-    marked(dir, "limited", &below(&ca, |params| params.name_constraints = limit(10)), |_| {});
-    marked(dir, "late", &below(&ca, |params| params.not_after = rcgen::date_time_ymd(2020, 1, 1)), |_| {});
-    marked(dir, "none", &below(&ca, |params| params.is_ca = IsCa::ExplicitNoCa), |_| {});
-    marked(dir, "foreign", &below(&authority(&[]).1, |_| {}), |_| {});
+    issue_marked_as_ca(dir, "good", &good, |_| {});
+    issue_marked_as_ca(
+        dir,
+        "limited",
+        &intermediate_ca(&ca, |params| params.name_constraints = limit(10)),
+        |_| {},
+    );
+    issue_marked_as_ca(
+        dir,
+        "late",
+        &intermediate_ca(&ca, |params| params.not_after = rcgen::date_time_ymd(2020, 1, 1)),
+        |_| {},
+    );
+    issue_marked_as_ca(
+        dir,
+        "none",
+        &intermediate_ca(&ca, |params| params.is_ca = IsCa::ExplicitNoCa),
+        |_| {},
+    );
+    issue_marked_as_ca(dir, "foreign", &intermediate_ca(&authority(&[]).1, |_| {}), |_| {});
     // The signature covers the original bytes, so a certificate whose CA flag was cleared must be rejected.
     let mut chain = pem::certificates(&dir.join("good.pem")).unwrap();
     let mut changed = chain[0].to_vec();
@@ -363,11 +386,11 @@ fn the_chain_of_a_marked_certificate_is_verified_like_any_other() {
     let mut pretender = ClientConfig::clone(&client("good"));
     pretender.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(changed));
     let server = server_config(&revoked(), true, &[]).unwrap().unwrap();
-    let (_, said) = handshake(&Arc::new(pretender), &server, "127.0.0.1").unwrap_err();
-    assert!(said.contains("wrong CA"), "{said}");
+    let (_, error) = handshake(&Arc::new(pretender), &server, "127.0.0.1").unwrap_err();
+    assert!(error.contains("wrong CA"), "{error}");
     write_crl(dir, &good, &["good"]);
-    let (_, said) = handshake(&client("good"), &server, "127.0.0.1").unwrap_err();
-    assert!(said.contains("revoked"), "{said}");
+    let (_, error) = handshake(&client("good"), &server, "127.0.0.1").unwrap_err();
+    assert!(error.contains("revoked"), "{error}");
 }
 
 /// Writes a file and advances its modification time. Reloading depends on that time, and two quick writes may
@@ -445,13 +468,13 @@ fn a_revoked_certificate_is_refused_as_soon_as_it_is_in_the_list() {
     let client = |name| client_config(&tls(dir, name, true)).unwrap().unwrap();
     handshake(&client("lost"), &server, "127.0.0.1").unwrap();
     revoke(&["lost"]);
-    let (_, said) = handshake(&client("lost"), &server, "127.0.0.1").unwrap_err();
-    assert!(said.contains("revoked"), "{said}");
+    let (_, error) = handshake(&client("lost"), &server, "127.0.0.1").unwrap_err();
+    assert!(error.contains("revoked"), "{error}");
     handshake(&client("both"), &server, "127.0.0.1").unwrap();
 }
 
 #[test]
-fn a_certificate_that_is_its_own_ca_is_known() {
+fn self_signed_certificate_in_the_ca_file_is_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
@@ -468,7 +491,7 @@ fn a_certificate_that_is_its_own_ca_is_known() {
 }
 
 #[test]
-fn a_crl_in_bare_base64_is_refused_with_the_cure() {
+fn bare_base64_crl_is_rejected_with_a_fix() {
     let dir = files(&[("both", BOTH)]);
     let crl = dir.path().join("crl.pem");
     fs::write(&crl, "MIIBCg==\n").unwrap();

@@ -106,7 +106,7 @@ impl Verifiers {
 
     /// Returns whether this exact certificate is in the CA file and currently valid. etcd accepts such a
     /// self-signed certificate, although strict verifiers do not.
-    fn lists(&self, certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
+    fn is_in_ca_file(&self, certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
         let is_current = || {
             x509_parser::parse_x509_certificate(certificate)
                 .is_ok_and(|(_, parsed)| version_1::is_current(&parsed, now))
@@ -176,8 +176,15 @@ impl Trust {
         let (verifiers, revoked) = (FromFiles::open(files, load)?, Arc::clone(revoked));
         // An invalid host name matches no certificate.
         let name = |host: &String| server_name(host).or_else(|| server_name("no.name.invalid"));
-        let hosts = tls.hosts.iter().filter_map(name).collect();
-        Ok(Trust { verifiers, revoked, owner, hosts, names: tls.names.clone(), warnings: Mutex::default() })
+        let hosts = tls.allowed_hostnames.iter().filter_map(name).collect();
+        Ok(Trust {
+            verifiers,
+            revoked,
+            owner,
+            hosts,
+            names: tls.allowed_common_names.clone(),
+            warnings: Mutex::default(),
+        })
     }
 
     pub(super) fn revoked(&self) -> &Arc<RevocationList> {
@@ -191,7 +198,7 @@ impl Trust {
 
     /// Checks the store's revocations and the name allowlists, and rejects worker certificates on peer
     /// connections.
-    fn admits(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
+    fn check_allowed(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
         let identity = identity(certificate)?;
         if self.revoked.applies_to(&identity) {
             return Err(CertificateError::Revoked.into());
@@ -247,9 +254,9 @@ impl ClientCertVerifier for Trust {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.admits(certificate)?;
+        self.check_allowed(certificate)?;
         let trusted = self.verifiers.current();
-        if self.owner == CertificateOwner::Clients && version_1::is(certificate) {
+        if self.owner == CertificateOwner::Clients && version_1::is_v1(certificate) {
             version_1::verify(certificate, &trusted.listed, &trusted.revoked, now)?;
             return Ok(self.accept_with(
                 "a client presents an X.509 certificate of version 1, which has no key usage extensions; reissue it with the \
@@ -259,7 +266,7 @@ impl ClientCertVerifier for Trust {
         let verified = trusted.clients.verify_client_cert(certificate, intermediates, now);
         let Err(refusal) = &verified else { return verified };
         let verify = |purposes: &[CertificateRole]| trusted.verify(certificate, intermediates, now, purposes);
-        if trusted.lists(certificate, now) {
+        if trusted.is_in_ca_file(certificate, now) {
             return Ok(self.accept_with(OWN_CA));
         }
         let is_lax = self.owner == CertificateOwner::LaxMembers;
@@ -289,7 +296,7 @@ impl ClientCertVerifier for Trust {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        if version_1::is(certificate) {
+        if version_1::is_v1(certificate) {
             return version_1::verify_handshake(message, certificate, signature, false);
         }
         verify_tls12_signature(message, certificate, signature, &algorithms())
@@ -301,7 +308,7 @@ impl ClientCertVerifier for Trust {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        if version_1::is(certificate) {
+        if version_1::is_v1(certificate) {
             return version_1::verify_handshake(message, certificate, signature, true);
         }
         verify_tls13_signature(message, certificate, signature, &algorithms())
@@ -320,17 +327,18 @@ impl ServerCheck for Trust {
         name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<(), Error> {
-        self.admits(certificate)?;
+        self.check_allowed(certificate)?;
         let trusted = self.verifiers.current();
         let verified =
             trusted.servers.verify_server_cert(certificate, intermediates, name, &[], now).map(drop);
         let Err(refusal) = &verified else { return verified };
-        let warning = if matches!(refusal, Error::InvalidCertificate(_)) && trusted.lists(certificate, now) {
-            Some(OWN_CA)
-        } else {
-            let verify = || trusted.verify(certificate, intermediates, now, &[CertificateRole::Server]);
-            weakness(refusal, certificate, verify)?
-        };
+        let warning =
+            if matches!(refusal, Error::InvalidCertificate(_)) && trusted.is_in_ca_file(certificate, now) {
+                Some(OWN_CA)
+            } else {
+                let verify = || trusted.verify(certificate, intermediates, now, &[CertificateRole::Server]);
+                weakness(refusal, certificate, verify)?
+            };
         let Some(warning) = warning else { return verified };
         verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
         self.warn(warning);

@@ -24,7 +24,7 @@ fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>>
 }
 
 /// Returns whether a certificate is version 1.
-pub(super) fn is(certificate: &CertificateDer<'_>) -> bool {
+pub(super) fn is_v1(certificate: &CertificateDer<'_>) -> bool {
     parse(certificate).is_some()
 }
 

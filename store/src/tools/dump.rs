@@ -175,7 +175,7 @@ fn write_v3_key(
 ) -> Result<(), DumpError> {
     let lease = keyspace.leases().get(kv.lease);
     // The TTL is approximate, because leases expire by the leader's clock.
-    let ttl = lease.map(|lease| seconds(lease.left_ns(now_ns)));
+    let ttl = lease.map(|lease| seconds(lease.remaining_ns(now_ns)));
     if format == KeyFormat::Json {
         let key = V3KeyJson {
             api: "v3",
@@ -234,7 +234,7 @@ mod tests {
             let (path, value) = (format!("/1{path}"), value.to_owned());
             Command::V2(TreeOp::Set { path, dir: false, value, expires_ns, refresh: false })
         };
-        let v3 = |op| Command::V3(Box::new(V3Request::own(NOW, op)));
+        let v3 = |op| Command::V3(Box::new(V3Request::internal(NOW, op)));
         let put = |key: &'static [u8], value: &'static [u8], lease| {
             v3(V3Op::Put(PutRequest { key: key.into(), value: value.into(), lease, ..PutRequest::default() }))
         };
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn hidden_names_are_listed_by_themselves() {
+    fn only_hidden_nodes_are_listed_including_nested_ones() {
         let mut tree = Tree::new();
         for path in ["/1/a/_b/c/_d/e", "/1/_f", "/1/a_b"] {
             let op = TreeOp::Set {
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn json_has_everything_in_it() {
+    fn json_includes_ttls_and_revisions() {
         let text = dump(KeyFormat::Json);
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[0].starts_with(

@@ -157,7 +157,7 @@ pub enum ToolCommand {
 
 impl ToolCommand {
     /// Returns the subcommand that the first argument names, or `None` if a member should run.
-    pub fn asked_for(args: &[String]) -> Option<ToolCommand> {
+    pub fn from_args(args: &[String]) -> Option<ToolCommand> {
         match args.first()?.as_str() {
             "dump" => Some(ToolCommand::Dump),
             "restore" => Some(ToolCommand::Restore),
@@ -199,7 +199,7 @@ fn write_help(
 
 /// Warns if the Raft log is missing. The warning goes to standard error, because the keys go to standard
 /// output.
-fn warn_of(lost_log: Option<PathBuf>) {
+fn warn_if_log_missing(lost_log: Option<PathBuf>) {
     let Some(log) = lost_log else { return };
     let _ = writeln!(
         io::stderr(),
@@ -226,11 +226,11 @@ fn dump(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write) -
     let mut out = BufWriter::new(out);
     let written = if parsed.bool("hidden") {
         let (tree, lost_log) = offline::read_tree(dir, wal_dir.as_deref())?;
-        warn_of(lost_log);
+        warn_if_log_missing(lost_log);
         dump::write_hidden(&tree.freeze(), &mut out)
     } else {
         let offline::OfflineData { machine, lost_log } = offline::read(dir, wal_dir.as_deref())?;
-        warn_of(lost_log);
+        warn_if_log_missing(lost_log);
         dump::write(&machine, clock::now_ns(), format, &mut out)
     };
     match written.and_then(|()| Ok(out.flush()?)) {
@@ -441,21 +441,21 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_in_a_restore_is_named() {
-        for (line, says) in [
+    fn errors_name_the_missing_restore_argument() {
+        for (line, expected) in [
             ("--name m", "name the backup's file"),
             ("--mark-compacted true e.db", "name one file, not several: true e.db"),
         ] {
-            assert_eq!(read(line).file().unwrap_err().to_string(), says);
+            assert_eq!(read(line).file().unwrap_err().to_string(), expected);
         }
-        for (line, says) in [
+        for (line, expected) in [
             ("--bump-revision 5", "--bump-revision needs --mark-compacted too"),
             ("--mark-compacted", "--mark-compacted needs --bump-revision too"),
             ("--mark-compacted --bump-revision 0", "--mark-compacted needs --bump-revision too"),
             ("--mark-compacted --bump-revision -5", "--bump-revision: \"-5\" is not a whole number"),
         ] {
             let refused = read(line).skipped_revisions().unwrap_err().to_string();
-            assert!(refused.starts_with(says), "{line}: {refused}");
+            assert!(refused.starts_with(expected), "{line}: {refused}");
         }
     }
 }

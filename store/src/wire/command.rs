@@ -171,7 +171,7 @@ pub enum DecodeError {
 }
 
 /// The initial buffer for a command, large enough for most, so that it rarely has to grow.
-const USUAL_BYTES: usize = 256;
+const INITIAL_CAPACITY: usize = 256;
 
 /// Returns the approximate size of a part of a command in the log.
 pub fn encoded_len(part: &impl Serialize) -> usize {
@@ -181,7 +181,7 @@ pub fn encoded_len(part: &impl Serialize) -> usize {
 impl CommandWithId {
     /// Encodes the data of an entry.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(USUAL_BYTES);
+        let mut bytes = Vec::with_capacity(INITIAL_CAPACITY);
         if let Command::V3(request) = &self.command {
             bytes.push(PROTOBUF);
             bytes.extend(self.id.member.to_be_bytes());
@@ -233,7 +233,7 @@ mod tests {
     use crate::keyspace::v3::request::{GrantLease, V3Op};
 
     fn v3(now_ns: i64, op: V3Op) -> Command {
-        Command::V3(Box::new(v3::request::V3Request::own(now_ns, op)))
+        Command::V3(Box::new(v3::request::V3Request::internal(now_ns, op)))
     }
 
     fn sample() -> Vec<Command> {
@@ -350,12 +350,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn noise_never_panics(data in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_random_bytes_never_panics(data in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = CommandWithId::decode(&data);
         }
 
         #[test]
-        fn any_strings_survive(path in ".*", value in ".*", expires_ns in any::<Option<i64>>(), number in any::<u64>()) {
+        fn arbitrary_strings_round_trip(path in ".*", value in ".*", expires_ns in any::<Option<i64>>(), number in any::<u64>()) {
             let command = Command::V2(TreeOp::Set { path, dir: false, value, expires_ns, refresh: true });
             let envelope = CommandWithId { id: RequestId { member: 1, number }, command };
             prop_assert_eq!(CommandWithId::decode(&envelope.encode()).unwrap(), envelope);

@@ -33,17 +33,17 @@ pub const VERSION: u8 = 2;
 /// Length of a hello.
 pub const HELLO_BYTES: usize = 30;
 /// The length of the reply to a hello.
-pub const VERDICT_BYTES: usize = 6;
+pub const REPLY_BYTES: usize = 6;
 /// The maximum frame size. A Raft message holds up to 1 MiB of entries, or a single larger entry, which is at
 /// most a v2 request body of 10 MiB plus its key. The rest is a margin.
 pub const MAX_FRAME_BYTES: u32 = 16 << 20;
 /// The maximum size of an encoded member list.
 const MAX_MEMBERS_BYTES: usize = 1 << 20;
 /// The length of a frame header: the length field and the kind.
-pub const FRAME_HEAD_BYTES: usize = 5;
+pub const FRAME_HEADER_BYTES: usize = 5;
 
 const _: () = assert!(HELLO_BYTES == MAGIC.len() + 1 + 3 * 8 + 1);
-const _: () = assert!(VERDICT_BYTES == MAGIC.len() + 2);
+const _: () = assert!(REPLY_BYTES == MAGIC.len() + 2);
 
 /// The first message of a connection, from the dialling member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,7 +108,7 @@ pub enum PeerError {
     Purpose(u8),
     /// The code in the reply to a hello is unknown.
     #[error("unknown reply code {0} in the peer handshake")]
-    Verdict(u8),
+    ReplyCode(u8),
     /// The frame has no kind.
     #[error("empty frame")]
     Empty,
@@ -169,7 +169,7 @@ impl PeerFrameKind {
     const fn max_body_bytes(self) -> usize {
         match self {
             PeerFrameKind::Raft => MAX_FRAME_BYTES as usize - 1,
-            PeerFrameKind::Chunk => transfer::CHUNK_HEAD_BYTES + transfer::CHUNK_BYTES,
+            PeerFrameKind::Chunk => transfer::CHUNK_HEADER_BYTES + transfer::CHUNK_BYTES,
             PeerFrameKind::Offer => transfer::MAX_OFFER_BYTES,
             PeerFrameKind::Members => MAX_MEMBERS_BYTES,
             PeerFrameKind::KeepAlive | PeerFrameKind::Have | PeerFrameKind::Done | PeerFrameKind::Refused => {
@@ -201,7 +201,7 @@ impl Hello {
     /// # Errors
     /// [`PeerError::Magic`], [`PeerError::Version`] or [`PeerError::Purpose`].
     pub fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Hello, PeerError> {
-        check_head(bytes)?;
+        check_magic_and_version(bytes)?;
         let number = |at: usize| {
             let mut number = [0; 8];
             number.copy_from_slice(&bytes[at..at + 8]);
@@ -267,8 +267,8 @@ impl HelloReply {
         }
     }
 
-    pub fn encode(self) -> [u8; VERDICT_BYTES] {
-        let mut bytes = [0; VERDICT_BYTES];
+    pub fn encode(self) -> [u8; REPLY_BYTES] {
+        let mut bytes = [0; REPLY_BYTES];
         bytes[..4].copy_from_slice(&MAGIC);
         bytes[4] = VERSION;
         bytes[5] = self.code();
@@ -279,14 +279,14 @@ impl HelloReply {
     ///
     /// # Errors
     /// [`PeerError`] if the bytes are not a valid reply.
-    pub fn decode(bytes: &[u8; VERDICT_BYTES]) -> Result<HelloReply, PeerError> {
-        check_head(bytes)?;
+    pub fn decode(bytes: &[u8; REPLY_BYTES]) -> Result<HelloReply, PeerError> {
+        check_magic_and_version(bytes)?;
         let code = bytes[5];
-        HelloReply::ALL.into_iter().find(|verdict| verdict.code() == code).ok_or(PeerError::Verdict(code))
+        HelloReply::ALL.into_iter().find(|verdict| verdict.code() == code).ok_or(PeerError::ReplyCode(code))
     }
 }
 
-fn check_head(bytes: &[u8]) -> Result<(), PeerError> {
+fn check_magic_and_version(bytes: &[u8]) -> Result<(), PeerError> {
     if bytes[..4] != MAGIC {
         return Err(PeerError::Magic);
     }
@@ -300,12 +300,12 @@ fn check_head(bytes: &[u8]) -> Result<(), PeerError> {
 ///
 /// # Errors
 /// [`PeerError::TooLarge`].
-pub fn frame_head(kind: PeerFrameKind, body_bytes: usize) -> Result<[u8; FRAME_HEAD_BYTES], PeerError> {
+pub fn frame_header(kind: PeerFrameKind, body_bytes: usize) -> Result<[u8; FRAME_HEADER_BYTES], PeerError> {
     let length = u32::try_from(body_bytes).unwrap_or(u32::MAX).saturating_add(1);
     if body_bytes > kind.max_body_bytes() {
         return Err(PeerError::TooLarge(length));
     }
-    let mut head = [0; FRAME_HEAD_BYTES];
+    let mut head = [0; FRAME_HEADER_BYTES];
     head[..4].copy_from_slice(&length.to_be_bytes());
     head[4] = kind.code();
     Ok(head)
@@ -315,7 +315,7 @@ pub fn frame_head(kind: PeerFrameKind, body_bytes: usize) -> Result<[u8; FRAME_H
 ///
 /// # Errors
 /// [`PeerError`] if the header is invalid.
-pub fn parse_frame_head(head: [u8; FRAME_HEAD_BYTES]) -> Result<(PeerFrameKind, usize), PeerError> {
+pub fn parse_frame_header(head: [u8; FRAME_HEADER_BYTES]) -> Result<(PeerFrameKind, usize), PeerError> {
     let [a, b, c, d, code] = head;
     let length = u32::from_be_bytes([a, b, c, d]);
     let kind =
@@ -354,8 +354,8 @@ mod tests {
         assert_eq!(HelloReply::AlreadyBootstrapped.encode(), *b"WEFT\x02\x05");
         assert_eq!(HelloReply::BadCertificateName.encode(), *b"WEFT\x02\x06");
         assert_eq!(HelloReply::Removed.encode(), *b"WEFT\x02\x07");
-        assert_eq!(frame_head(PeerFrameKind::Raft, 3).unwrap(), [0, 0, 0, 4, 1]);
-        let codes = PeerFrameKind::ALL.map(|kind| frame_head(kind, 0).unwrap()[4]);
+        assert_eq!(frame_header(PeerFrameKind::Raft, 3).unwrap(), [0, 0, 0, 4, 1]);
+        let codes = PeerFrameKind::ALL.map(|kind| frame_header(kind, 0).unwrap()[4]);
         assert_eq!(codes, [0, 1, 2, 3, 4, 5, 6, 7]);
     }
 
@@ -366,29 +366,29 @@ mod tests {
 
     #[test]
     fn too_large_frames_are_refused_before_anything_is_read() {
-        assert_eq!(parse_frame_head([0xff, 0xff, 0xff, 0xff, 1]), Err(PeerError::TooLarge(u32::MAX)));
-        assert_eq!(parse_frame_head([0, 0, 0, 0, 1]), Err(PeerError::Empty));
-        assert_eq!(parse_frame_head([1, 0, 0, 1, 1]), Err(PeerError::TooLarge((16 << 20) + 1)));
-        assert_eq!(parse_frame_head([1, 0, 0, 0, 1]), Ok((PeerFrameKind::Raft, (16 << 20) - 1)));
-        assert_eq!(parse_frame_head([0, 2, 0, 14, 3]), Err(PeerError::TooLarge((128 << 10) + 14)));
-        assert_eq!(parse_frame_head([0, 0, 0, 10, 5]), Err(PeerError::TooLarge(10)));
-        assert_eq!(parse_frame_head([0, 0, 0, 1, 8]), Err(PeerError::Kind(8)));
-        assert!(frame_head(PeerFrameKind::Raft, 16 << 20).is_err());
+        assert_eq!(parse_frame_header([0xff, 0xff, 0xff, 0xff, 1]), Err(PeerError::TooLarge(u32::MAX)));
+        assert_eq!(parse_frame_header([0, 0, 0, 0, 1]), Err(PeerError::Empty));
+        assert_eq!(parse_frame_header([1, 0, 0, 1, 1]), Err(PeerError::TooLarge((16 << 20) + 1)));
+        assert_eq!(parse_frame_header([1, 0, 0, 0, 1]), Ok((PeerFrameKind::Raft, (16 << 20) - 1)));
+        assert_eq!(parse_frame_header([0, 2, 0, 14, 3]), Err(PeerError::TooLarge((128 << 10) + 14)));
+        assert_eq!(parse_frame_header([0, 0, 0, 10, 5]), Err(PeerError::TooLarge(10)));
+        assert_eq!(parse_frame_header([0, 0, 0, 1, 8]), Err(PeerError::Kind(8)));
+        assert!(frame_header(PeerFrameKind::Raft, 16 << 20).is_err());
     }
 
     proptest! {
         #[test]
-        fn hellos_and_heads_read_back(cluster: u64, from: u64, to: u64, fresh: bool, body in 0usize..(16 << 20) - 1, noise: [u8; HELLO_BYTES]) {
+        fn hellos_and_frame_headers_round_trip(cluster: u64, from: u64, to: u64, fresh: bool, body in 0usize..(16 << 20) - 1, noise: [u8; HELLO_BYTES]) {
             let purpose = if fresh { LinkPurpose::MayStart } else { LinkPurpose::Snapshot };
             let hello = Hello { cluster, from, to, purpose };
             prop_assert_eq!(Hello::decode(&hello.encode()), Ok(hello));
-            let head = frame_head(PeerFrameKind::Raft, body).unwrap();
-            prop_assert_eq!(parse_frame_head(head), Ok((PeerFrameKind::Raft, body)));
+            let head = frame_header(PeerFrameKind::Raft, body).unwrap();
+            prop_assert_eq!(parse_frame_header(head), Ok((PeerFrameKind::Raft, body)));
             let _ = Hello::decode(&noise);
         }
 
         #[test]
-        fn verdicts_read_back(code in 0usize..HelloReply::ALL.len()) {
+        fn hello_replies_round_trip(code in 0usize..HelloReply::ALL.len()) {
             let verdict = HelloReply::ALL[code];
             prop_assert_eq!(HelloReply::decode(&verdict.encode()), Ok(verdict));
         }

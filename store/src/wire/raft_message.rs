@@ -15,7 +15,7 @@ use raft::eraftpb::Message;
 pub enum MessageError {
     /// The bytes are not valid protobuf, or contain a group.
     #[error("a raft message is damaged")]
-    Form,
+    Malformed,
     /// A field does not have the type that it has in a raft message.
     #[error("a raft message is damaged: {0}")]
     Fields(String),
@@ -26,28 +26,28 @@ pub enum MessageError {
 /// # Errors
 /// Fails if the bytes are malformed or contain a protobuf group.
 pub fn decode(bytes: &[u8]) -> Result<Message, MessageError> {
-    check(bytes, MESSAGE).ok_or(MessageError::Form)?;
+    check(bytes, MESSAGE).ok_or(MessageError::Malformed)?;
     Message::parse_from_bytes(bytes).map_err(|error| MessageError::Fields(error.to_string()))
 }
 
 /// The number of the field that holds the sender's wall clock: nanoseconds of Unix time, as a varint. The
 /// fields of `eraftpb.proto` end at 16.
-const CLOCK: u32 = 1000;
+const CLOCK_FIELD: u32 = 1000;
 
 /// Adds the sender's clock to a message.
 pub fn set_clock(message: &mut Message, wall_ns: i64) {
-    message.mut_unknown_fields().add_varint(CLOCK, wall_ns.cast_unsigned());
+    message.mut_unknown_fields().add_varint(CLOCK_FIELD, wall_ns.cast_unsigned());
 }
 
 /// The sender's clock, if the message has it.
 pub fn clock(message: &Message) -> Option<i64> {
-    let values = message.get_unknown_fields().get(CLOCK)?;
+    let values = message.get_unknown_fields().get(CLOCK_FIELD)?;
     values.varint.first().map(|wall_ns| wall_ns.cast_signed())
 }
 
 /// The number of the field that holds the sender's feature level, which determines the commands that it can
 /// apply. Each level includes the lower ones.
-const LEVEL: u32 = 1001;
+const LEVEL_FIELD: u32 = 1001;
 /// The level of a member that applies requests of the v3 API.
 pub const V3: u64 = 1;
 /// The level of a member that also applies changes of the token secret.
@@ -59,12 +59,12 @@ pub const OWN_LEVEL: u64 = LEASE_CHECKPOINTS;
 
 /// Adds the sender's feature level to a message.
 pub fn set_level(message: &mut Message, level: u64) {
-    message.mut_unknown_fields().add_varint(LEVEL, level);
+    message.mut_unknown_fields().add_varint(LEVEL_FIELD, level);
 }
 
 /// The sender's feature level, which says which commands it can apply; 0 for the first release.
 pub fn level(message: &Message) -> u64 {
-    let values = message.get_unknown_fields().get(LEVEL);
+    let values = message.get_unknown_fields().get(LEVEL_FIELD);
     values.and_then(|values| values.varint.first().copied()).unwrap_or(0)
 }
 
@@ -140,7 +140,7 @@ mod tests {
     fn groups_are_refused_at_every_depth() {
         // Deep enough to exhaust the stack of this thread many times over.
         let group = vec![0x0b; 1 << 20];
-        assert_eq!(decode(&group), Err(MessageError::Form));
+        assert_eq!(decode(&group), Err(MessageError::Malformed));
         let within = |field: u8, inner: &[u8]| {
             let length =
                 [inner.len() & 0x7f | 0x80, (inner.len() >> 7) & 0x7f].map(|b| u8::try_from(b).unwrap());
@@ -153,7 +153,7 @@ mod tests {
             within(9, &within(2, &deep)),
             within(9, &within(2, &within(1, &deep))),
         ] {
-            assert_eq!(decode(&message), Err(MessageError::Form));
+            assert_eq!(decode(&message), Err(MessageError::Malformed));
         }
         // In a field of type `bytes` the same bytes are data.
         assert_eq!(decode(&within(12, &deep)).unwrap().context.len(), 9000);
@@ -174,13 +174,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn messages_read_back(term: u64, data in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn messages_round_trip(term: u64, data in prop::collection::vec(any::<u8>(), 0..300)) {
             let message = sample(term, &data);
             prop_assert_eq!(decode(&message.write_to_bytes().unwrap()), Ok(message));
         }
 
         #[test]
-        fn noise_never_panics(data in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn decoding_random_bytes_never_panics(data in prop::collection::vec(any::<u8>(), 0..300)) {
             let _ = decode(&data);
         }
     }

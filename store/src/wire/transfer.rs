@@ -23,7 +23,7 @@
 /// The maximum amount of data in one chunk.
 pub const CHUNK_BYTES: usize = 128 << 10;
 /// The length of a chunk header: offset and checksum.
-pub const CHUNK_HEAD_BYTES: usize = 12;
+pub const CHUNK_HEADER_BYTES: usize = 12;
 /// The maximum number of unacknowledged bytes, enough for 1 Gbit/s at a round-trip time of 30 ms.
 pub const WINDOW_BYTES: u64 = 4 << 20;
 /// The maximum size of an offer. Its message contains little more than the member IDs.
@@ -66,9 +66,9 @@ pub enum SnapshotRefusal {
     Damaged,
     /// The whole snapshot has arrived, but its checksum is wrong or its state cannot be read. The transfer
     /// starts again from the beginning.
-    Unsound,
+    Invalid,
     /// The receiver's disk is full, or writing to it failed.
-    NoRoom,
+    NoSpace,
     /// A newer connection for a snapshot has replaced this one.
     Superseded,
 }
@@ -101,7 +101,7 @@ pub enum TransferError {
     },
     /// The chunk ends after the end of the snapshot.
     #[error("the chunk of the snapshot at byte {offset} extends past the offered size of {total} bytes")]
-    Beyond {
+    PastEnd {
         /// The offset of the received chunk.
         offset: u64,
         /// The offered size.
@@ -109,7 +109,7 @@ pub enum TransferError {
     },
     /// All chunks have arrived, but the checksum of the whole snapshot is wrong.
     #[error("the snapshot is damaged: its checksum is {found:08x}, not {wanted:08x}")]
-    Whole {
+    SnapshotChecksum {
         /// The offered checksum.
         wanted: u32,
         /// The checksum of the received bytes.
@@ -119,7 +119,7 @@ pub enum TransferError {
     #[error(
         "the receiver acknowledged an invalid offset {have} (previous offset {before}, snapshot size {total})"
     )]
-    Have {
+    InvalidAck {
         /// The offset that it acknowledges.
         have: u64,
         /// The offset that it acknowledged before.
@@ -143,9 +143,9 @@ impl Offer {
     /// # Errors
     /// [`TransferError::Length`].
     pub fn decode(body: &[u8]) -> Result<Offer, TransferError> {
-        let (index, rest) = number(body)?;
-        let (term, rest) = number(rest)?;
-        let (total, rest) = number(rest)?;
+        let (index, rest) = split_u64(body)?;
+        let (term, rest) = split_u64(rest)?;
+        let (total, rest) = split_u64(rest)?;
         let (crc, message) = rest.split_first_chunk().ok_or(TransferError::Length)?;
         let id = SnapshotId { index, term, total, crc: u32::from_be_bytes(*crc) };
         Ok(Offer { id, message: message.to_vec() })
@@ -154,8 +154,8 @@ impl Offer {
 
 impl<'a> SnapshotChunk<'a> {
     /// Encodes the chunk's header: offset and checksum.
-    pub fn head(&self) -> [u8; CHUNK_HEAD_BYTES] {
-        let mut head = [0; CHUNK_HEAD_BYTES];
+    pub fn header(&self) -> [u8; CHUNK_HEADER_BYTES] {
+        let mut head = [0; CHUNK_HEADER_BYTES];
         head[..8].copy_from_slice(&self.offset.to_be_bytes());
         head[8..].copy_from_slice(&self.crc().to_be_bytes());
         head
@@ -166,7 +166,7 @@ impl<'a> SnapshotChunk<'a> {
     /// # Errors
     /// [`TransferError::Length`] or [`TransferError::Checksum`].
     pub fn decode(body: &'a [u8]) -> Result<SnapshotChunk<'a>, TransferError> {
-        let (offset, rest) = number(body)?;
+        let (offset, rest) = split_u64(body)?;
         let (wanted, data) = rest.split_first_chunk().ok_or(TransferError::Length)?;
         if data.is_empty() || data.len() > CHUNK_BYTES {
             return Err(TransferError::Length);
@@ -194,7 +194,7 @@ pub fn encode_have(offset: u64) -> [u8; 8] {
 /// # Errors
 /// [`TransferError::Length`].
 pub fn decode_have(body: &[u8]) -> Result<u64, TransferError> {
-    match number(body)? {
+    match split_u64(body)? {
         (offset, []) => Ok(offset),
         _ => Err(TransferError::Length),
     }
@@ -204,8 +204,8 @@ impl SnapshotRefusal {
     const ALL: [SnapshotRefusal; 5] = [
         SnapshotRefusal::OldTerm,
         SnapshotRefusal::Damaged,
-        SnapshotRefusal::Unsound,
-        SnapshotRefusal::NoRoom,
+        SnapshotRefusal::Invalid,
+        SnapshotRefusal::NoSpace,
         SnapshotRefusal::Superseded,
     ];
 
@@ -214,8 +214,8 @@ impl SnapshotRefusal {
         match self {
             SnapshotRefusal::OldTerm => 0,
             SnapshotRefusal::Damaged => 1,
-            SnapshotRefusal::Unsound => 2,
-            SnapshotRefusal::NoRoom => 3,
+            SnapshotRefusal::Invalid => 2,
+            SnapshotRefusal::NoSpace => 3,
             SnapshotRefusal::Superseded => 4,
         }
     }
@@ -237,8 +237,8 @@ impl SnapshotRefusal {
         match self {
             SnapshotRefusal::OldTerm => "it knows of a later term",
             SnapshotRefusal::Damaged => "a chunk arrived damaged or out of order; see the receiver's log",
-            SnapshotRefusal::Unsound => "the complete snapshot failed verification; see the receiver's log",
-            SnapshotRefusal::NoRoom => {
+            SnapshotRefusal::Invalid => "the complete snapshot failed verification; see the receiver's log",
+            SnapshotRefusal::NoSpace => {
                 "it cannot write the snapshot to its data directory; see the receiver's log"
             }
             SnapshotRefusal::Superseded => "a newer snapshot connection has replaced this one",
@@ -247,11 +247,11 @@ impl SnapshotRefusal {
 
     /// Whether the sender may try again with the same snapshot.
     pub const fn may_retry(self) -> bool {
-        matches!(self, SnapshotRefusal::Damaged | SnapshotRefusal::Unsound)
+        matches!(self, SnapshotRefusal::Damaged | SnapshotRefusal::Invalid)
     }
 }
 
-fn number(bytes: &[u8]) -> Result<(u64, &[u8]), TransferError> {
+fn split_u64(bytes: &[u8]) -> Result<(u64, &[u8]), TransferError> {
     let (number, rest) = bytes.split_first_chunk().ok_or(TransferError::Length)?;
     Ok((u64::from_be_bytes(*number), rest))
 }
@@ -279,29 +279,29 @@ impl Incoming {
     }
 
     /// Whether the whole snapshot has arrived.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.have == self.id.total
     }
 
     /// Adds the next chunk.
     ///
     /// # Errors
-    /// [`TransferError::Order`] or [`TransferError::Beyond`]: the chunk is ignored. [`TransferError::Whole`]:
+    /// [`TransferError::Order`] or [`TransferError::PastEnd`]: the chunk is ignored. [`TransferError::SnapshotChecksum`]:
     /// it was the last chunk, and the checksum of the whole is wrong, so that everything received is useless.
-    pub fn take(&mut self, chunk: &SnapshotChunk<'_>) -> Result<(), TransferError> {
+    pub fn add_chunk(&mut self, chunk: &SnapshotChunk<'_>) -> Result<(), TransferError> {
         let SnapshotChunk { offset, data } = *chunk;
         if offset != self.have {
             return Err(TransferError::Order { offset, wanted: self.have });
         }
         let end = offset.saturating_add(data.len() as u64);
         if end > self.id.total {
-            return Err(TransferError::Beyond { offset, total: self.id.total });
+            return Err(TransferError::PastEnd { offset, total: self.id.total });
         }
         self.crc.update(data);
         self.have = end;
         let found = self.crc.clone().finalize();
-        if self.is_whole() && found != self.id.crc {
-            return Err(TransferError::Whole { wanted: self.id.crc, found });
+        if self.is_complete() && found != self.id.crc {
+            return Err(TransferError::SnapshotChecksum { wanted: self.id.crc, found });
         }
         Ok(())
     }
@@ -312,45 +312,45 @@ impl Incoming {
 pub struct Window {
     total: u64,
     sent: u64,
-    have: u64,
+    acknowledged: u64,
 }
 
 impl Window {
     /// Starts at `have`, the receiver's reply to the offer of `total` bytes.
     ///
     /// # Errors
-    /// [`TransferError::Have`].
+    /// [`TransferError::InvalidAck`].
     pub fn open(total: u64, have: u64) -> Result<Window, TransferError> {
-        let mut window = Window { total, sent: have.min(total), have: 0 };
-        window.note_acknowledged(have)?;
+        let mut window = Window { total, sent: have.min(total), acknowledged: 0 };
+        window.record_acknowledged(have)?;
         Ok(window)
     }
 
     /// Whether a chunk may be sent now.
     pub fn is_open(&self) -> bool {
-        self.sent - self.have < WINDOW_BYTES
+        self.sent - self.acknowledged < WINDOW_BYTES
     }
 
     /// Whether all bytes were sent.
-    pub fn is_spent(&self) -> bool {
+    pub fn is_all_sent(&self) -> bool {
         self.sent == self.total
     }
 
     /// Records that a chunk with `bytes` bytes of data was sent.
-    pub fn note_sent(&mut self, bytes: usize) {
+    pub fn record_sent(&mut self, bytes: usize) {
         self.sent += bytes as u64;
     }
 
     /// Records that the receiver has the first `have` bytes. Returns whether that is more than before.
     ///
     /// # Errors
-    /// [`TransferError::Have`] if `have` is impossible.
-    pub fn note_acknowledged(&mut self, have: u64) -> Result<bool, TransferError> {
-        if have < self.have || have > self.sent {
-            return Err(TransferError::Have { have, before: self.have, total: self.total });
+    /// [`TransferError::InvalidAck`] if `have` is impossible.
+    pub fn record_acknowledged(&mut self, have: u64) -> Result<bool, TransferError> {
+        if have < self.acknowledged || have > self.sent {
+            return Err(TransferError::InvalidAck { have, before: self.acknowledged, total: self.total });
         }
-        let has_advanced = have > self.have;
-        self.have = have;
+        let has_advanced = have > self.acknowledged;
+        self.acknowledged = have;
         Ok(has_advanced)
     }
 }

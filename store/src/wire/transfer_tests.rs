@@ -10,7 +10,7 @@ fn id(bytes: &[u8]) -> SnapshotId {
 }
 
 fn encode(chunk: &SnapshotChunk<'_>) -> Vec<u8> {
-    [&chunk.head()[..], chunk.data].concat()
+    [&chunk.header()[..], chunk.data].concat()
 }
 
 #[test]
@@ -32,11 +32,11 @@ fn invalid_frames_are_refused() {
     assert_eq!(Offer::decode(&[0; 27]), Err(TransferError::Length));
     assert_eq!(SnapshotChunk::decode(&[0; 11]), Err(TransferError::Length));
     assert_eq!(
-        SnapshotChunk::decode(&SnapshotChunk { offset: 5, data: &[] }.head()),
+        SnapshotChunk::decode(&SnapshotChunk { offset: 5, data: &[] }.header()),
         Err(TransferError::Length)
     );
     assert_eq!(
-        SnapshotChunk::decode(&vec![0; CHUNK_HEAD_BYTES + CHUNK_BYTES + 1]),
+        SnapshotChunk::decode(&vec![0; CHUNK_HEADER_BYTES + CHUNK_BYTES + 1]),
         Err(TransferError::Length)
     );
     assert_eq!(decode_have(&[0; 7]), Err(TransferError::Length));
@@ -48,8 +48,8 @@ fn invalid_frames_are_refused() {
 #[test]
 fn a_snapshot_with_a_wrong_checksum_is_refused() {
     let mut incoming = Incoming::new(SnapshotId { crc: 1, ..id(b"abc") });
-    let whole = incoming.take(&SnapshotChunk { offset: 0, data: b"abc" });
-    assert_eq!(whole, Err(TransferError::Whole { wanted: 1, found: crc32fast::hash(b"abc") }));
+    let whole = incoming.add_chunk(&SnapshotChunk { offset: 0, data: b"abc" });
+    assert_eq!(whole, Err(TransferError::SnapshotChecksum { wanted: 1, found: crc32fast::hash(b"abc") }));
 }
 
 #[test]
@@ -58,46 +58,46 @@ fn a_sender_waits_when_the_window_is_full_and_refuses_impossible_offsets() {
     let mut window = Window::open(total, 100).unwrap();
     let mut sent = 100;
     while window.is_open() {
-        window.note_sent(CHUNK_BYTES);
+        window.record_sent(CHUNK_BYTES);
         sent += CHUNK_BYTES as u64;
     }
     assert_eq!(sent, 100 + WINDOW_BYTES);
-    assert_eq!(window.note_acknowledged(100), Ok(false));
+    assert_eq!(window.record_acknowledged(100), Ok(false));
     assert!(!window.is_open());
-    assert_eq!(window.note_acknowledged(101), Ok(true));
+    assert_eq!(window.record_acknowledged(101), Ok(true));
     assert!(window.is_open());
-    assert!(window.note_acknowledged(100).is_err(), "the offset went backwards");
-    assert!(window.note_acknowledged(sent + 1).is_err(), "the offset exceeds the bytes sent");
+    assert!(window.record_acknowledged(100).is_err(), "the offset went backwards");
+    assert!(window.record_acknowledged(sent + 1).is_err(), "the offset exceeds the bytes sent");
     assert!(Window::open(10, 11).is_err(), "the offset exceeds the snapshot size");
     assert!(Window::open(10, 10).is_ok());
 }
 
 /// The way in which the simulated network delivers a frame.
 #[derive(Debug, Clone)]
-enum FrameFate {
+enum Delivery {
     Arrives,
     Lost,
-    Twice,
+    Duplicated,
     /// The frame arrives after the next one.
     Late,
     /// One bit of this byte is flipped.
     Damaged(prop::sample::Index),
     /// Only this many bytes arrive.
-    Cut(prop::sample::Index),
+    Truncated(prop::sample::Index),
     /// The connection breaks here.
     Breaks,
 }
 
-fn fate() -> impl Strategy<Value = FrameFate> {
+fn delivery() -> impl Strategy<Value = Delivery> {
     let at = any::<prop::sample::Index>();
     prop_oneof![
-        20 => Just(FrameFate::Arrives),
-        1 => Just(FrameFate::Lost),
-        1 => Just(FrameFate::Twice),
-        1 => Just(FrameFate::Late),
-        1 => at.clone().prop_map(FrameFate::Damaged),
-        1 => at.prop_map(FrameFate::Cut),
-        1 => Just(FrameFate::Breaks),
+        20 => Just(Delivery::Arrives),
+        1 => Just(Delivery::Lost),
+        1 => Just(Delivery::Duplicated),
+        1 => Just(Delivery::Late),
+        1 => at.clone().prop_map(Delivery::Damaged),
+        1 => at.prop_map(Delivery::Truncated),
+        1 => Just(Delivery::Breaks),
     ]
 }
 
@@ -105,7 +105,7 @@ fn fate() -> impl Strategy<Value = FrameFate> {
 fn connection(
     bytes: &[u8],
     step: usize,
-    fates: &mut impl Iterator<Item = FrameFate>,
+    deliveries: &mut impl Iterator<Item = Delivery>,
     into: &mut Incoming,
     held: &mut Vec<u8>,
 ) {
@@ -114,29 +114,29 @@ fn connection(
     for (at, data) in bytes[from..].chunks(step).enumerate() {
         let frame = encode(&SnapshotChunk { offset: (from + at * step) as u64, data });
         let late = arriving.pop();
-        match fates.next().unwrap_or(FrameFate::Arrives) {
-            FrameFate::Arrives => arriving.push(frame),
-            FrameFate::Lost => {}
-            FrameFate::Twice => arriving.extend([frame.clone(), frame]),
-            FrameFate::Late => {
+        match deliveries.next().unwrap_or(Delivery::Arrives) {
+            Delivery::Arrives => arriving.push(frame),
+            Delivery::Lost => {}
+            Delivery::Duplicated => arriving.extend([frame.clone(), frame]),
+            Delivery::Late => {
                 arriving.extend(late);
                 arriving.push(frame);
                 continue;
             }
-            FrameFate::Damaged(index) => {
+            Delivery::Damaged(index) => {
                 let (mut frame, index) = (frame, index);
                 let at = index.index(frame.len());
                 frame[at] ^= 0x10;
                 arriving.push(frame);
             }
-            FrameFate::Cut(index) => arriving.push(frame[..index.index(frame.len())].to_vec()),
-            FrameFate::Breaks => return,
+            Delivery::Truncated(index) => arriving.push(frame[..index.index(frame.len())].to_vec()),
+            Delivery::Breaks => return,
         }
         arriving.extend(late);
         for frame in arriving.drain(..) {
             let before = into.have();
             let Ok(chunk) = SnapshotChunk::decode(&frame) else { return };
-            if into.take(&chunk).is_err() {
+            if into.add_chunk(&chunk).is_err() {
                 assert_eq!(into.have(), before, "a rejected chunk changes nothing");
                 return;
             }
@@ -149,10 +149,10 @@ proptest! {
     /// Whether chunks are lost, damaged, repeated or reordered, or connections break: the received bytes are
     /// always the beginning of the snapshot, and the transfer completes as long as some chunks arrive.
     #[test]
-    fn nothing_but_the_snapshot_is_ever_taken(
+    fn network_faults_never_corrupt_the_received_snapshot(
         bytes in prop::collection::vec(any::<u8>(), 1..600),
         step in 1usize..50,
-        fates in prop::collection::vec(fate(), 0..200),
+        fates in prop::collection::vec(delivery(), 0..200),
     ) {
         let mut fates = fates.into_iter();
         let (mut incoming, mut held) = (Incoming::new(id(&bytes)), Vec::new());
@@ -161,31 +161,31 @@ proptest! {
             prop_assert_eq!(&held[..], &bytes[..held.len()]);
             prop_assert_eq!(incoming.have(), held.len() as u64);
         }
-        prop_assert!(incoming.is_whole());
+        prop_assert!(incoming.is_complete());
     }
 
     /// A restarted receiver can resume from every prefix that it has kept.
     #[test]
-    fn it_goes_on_from_every_prefix(bytes in prop::collection::vec(any::<u8>(), 1..300), step in 1usize..40, kept in any::<prop::sample::Index>()) {
+    fn transfer_resumes_from_any_prefix(bytes in prop::collection::vec(any::<u8>(), 1..300), step in 1usize..40, kept in any::<prop::sample::Index>()) {
         let chunks: Vec<SnapshotChunk> = bytes.chunks(step).enumerate()
             .map(|(n, data)| SnapshotChunk { offset: (n * step) as u64, data }).collect();
         let kept = kept.index(chunks.len() + 1);
         let mut incoming = Incoming::new(id(&bytes));
         for chunk in &chunks[..kept] {
-            incoming.take(chunk).unwrap();
+            incoming.add_chunk(chunk).unwrap();
         }
         prop_assert_eq!(incoming.have(), bytes.len().min(kept * step) as u64);
         for chunk in &chunks[kept..] {
-            prop_assert!(!incoming.is_whole());
-            incoming.take(chunk).unwrap();
+            prop_assert!(!incoming.is_complete());
+            incoming.add_chunk(chunk).unwrap();
         }
-        prop_assert!(incoming.is_whole());
-        let more = incoming.take(&SnapshotChunk { offset: bytes.len() as u64, data: b"x" });
-        prop_assert_eq!(more, Err(TransferError::Beyond { offset: bytes.len() as u64, total: bytes.len() as u64 }));
+        prop_assert!(incoming.is_complete());
+        let more = incoming.add_chunk(&SnapshotChunk { offset: bytes.len() as u64, data: b"x" });
+        prop_assert_eq!(more, Err(TransferError::PastEnd { offset: bytes.len() as u64, total: bytes.len() as u64 }));
     }
 
     #[test]
-    fn frames_read_back_and_noise_is_no_panic(offer: (u64, u64, u64, u32), message: Vec<u8>, have: u64, noise: Vec<u8>) {
+    fn frames_round_trip_and_random_bytes_never_panic(offer: (u64, u64, u64, u32), message: Vec<u8>, have: u64, noise: Vec<u8>) {
         let (index, term, total, crc) = offer;
         let offer = Offer { id: SnapshotId { index, term, total, crc }, message };
         prop_assert_eq!(Offer::decode(&offer.encode()), Ok(offer));

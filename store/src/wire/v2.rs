@@ -58,7 +58,7 @@ impl ApiError {
     }
 
     /// Creates the error for a request body that did not arrive in time, with status 408.
-    pub fn late(cause: impl Into<String>) -> ApiError {
+    pub fn body_timeout(cause: impl Into<String>) -> ApiError {
         ApiError {
             http: Some(408),
             limit: Some("the form did not arrive in time"),
@@ -153,9 +153,9 @@ mod tests {
             "{\"errorCode\":300,\"message\":\"Raft Internal Error\",\"cause\":\"etcdserver: too many requests: 12 \
              watches is the limit\",\"index\":0}\n"
         );
-        assert_eq!(ApiError::late("slow").status(), 408);
+        assert_eq!(ApiError::body_timeout("slow").status(), 408);
         assert_eq!(busy.limit(), Some("watches"));
-        assert_eq!(ApiError::late("12 bytes").limit(), ApiError::late("13 bytes").limit());
+        assert_eq!(ApiError::body_timeout("12 bytes").limit(), ApiError::body_timeout("13 bytes").limit());
         assert_eq!(ApiError::raft(TOO_MANY_REQUESTS).limit(), Some(TOO_MANY_REQUESTS));
         assert_eq!(ApiError::raft("etcdserver: request timed out").limit(), None);
     }

@@ -9,7 +9,7 @@ use time::OffsetDateTime;
 
 use super::json;
 use super::v2_path::user_path;
-use crate::keyspace::v2::{Event, FrozenNode, NodeView, ShownNode};
+use crate::keyspace::v2::{Event, FrozenNode, ListedNode, NodeView};
 
 /// The body of a response with an event. `now_ns` is the leader's clock, from which the remaining time to live is
 /// computed.
@@ -45,7 +45,7 @@ pub fn short_event_body(event: &Event, now_ns: i64) -> String {
 pub fn get_body(node: &FrozenNode, size: usize, now_ns: i64) -> String {
     let mut out = String::with_capacity(size);
     out.push_str("{\"action\":\"get\",\"node\":");
-    write_shown(&mut out, &mut node.path().to_owned(), node.shown(), now_ns);
+    write_listing(&mut out, &mut node.path().to_owned(), node.listing(), now_ns);
     out.push_str("}\n");
     out
 }
@@ -65,22 +65,22 @@ pub fn get_size(node: &FrozenNode) -> usize {
 /// Like [`get_size`], but `None` if the size exceeds `limit`. Takes no longer than writing a body of `limit`
 /// bytes.
 pub fn get_size_within(node: &FrozenNode, limit: usize) -> Option<usize> {
-    let mut measure = Measure { bytes: 0, limit, entries: limit / HIDDEN_BYTES };
-    measure.add(node.path().len(), node.shown())?;
+    let mut measure = SizeEstimate { bytes: 0, limit, entries: limit / HIDDEN_BYTES };
+    measure.add(node.path().len(), node.listing())?;
     Some(measure.bytes)
 }
 
 /// The running estimate of a body's size.
-struct Measure {
+struct SizeEstimate {
     bytes: usize,
     limit: usize,
     /// The number of children that may still be visited.
     entries: usize,
 }
 
-impl Measure {
+impl SizeEstimate {
     /// Adds a node and its visible children; `None` once a limit is exceeded.
-    fn add(&mut self, path_bytes: usize, shown: ShownNode<'_>) -> Option<()> {
+    fn add(&mut self, path_bytes: usize, shown: ListedNode<'_>) -> Option<()> {
         self.bytes += NODE_BYTES + path_bytes + shown.node.value().map_or(0, str::len);
         self.entries = self.entries.checked_sub(shown.entries())?;
         if self.bytes > self.limit {
@@ -103,7 +103,7 @@ fn view_size(node: &NodeView) -> usize {
 
 /// Writes a node of the tree and its children. `path` is the node's path, which is extended for each child
 /// and restored afterwards.
-fn write_shown(out: &mut String, path: &mut String, shown: ShownNode<'_>, now_ns: i64) {
+fn write_listing(out: &mut String, path: &mut String, shown: ListedNode<'_>, now_ns: i64) {
     let node = shown.node;
     let fields = Fields {
         value: node.value(),
@@ -119,7 +119,7 @@ fn write_shown(out: &mut String, path: &mut String, shown: ShownNode<'_>, now_ns
             path.push('/');
         }
         path.push_str(name);
-        write_shown(out, path, child, now_ns);
+        write_listing(out, path, child, now_ns);
         path.truncate(length);
     });
     fields.close(out, start);
@@ -280,10 +280,10 @@ mod tests {
             assert_eq!(get_size_within(&node, known), Some(known));
             assert_eq!(get_size_within(&node, known - 1), None);
         }
-        let mut mortal = view("/1/d/f", Some("plain text"));
-        (mortal.expires_ns, mortal.modified, mortal.created) = (Some(i64::MAX), u64::MAX, u64::MAX);
+        let mut expiring = view("/1/d/f", Some("plain text"));
+        (expiring.expires_ns, expiring.modified, expiring.created) = (Some(i64::MAX), u64::MAX, u64::MAX);
         let prev = Some(view("/1/d/f", Some("before")));
-        let event = Event { action: Action::CompareAndDelete, node: mortal, prev, refresh: false };
+        let event = Event { action: Action::CompareAndDelete, node: expiring, prev, refresh: false };
         assert!(event_size(&event) >= event_body(&event, i64::MIN).len());
     }
 

@@ -117,7 +117,7 @@ fn expiry_times_become_absolute_and_never_expire_on_overflow() {
 
 proptest! {
     #[test]
-    fn noise_never_panics(key in any::<String>(), query in "[ -~]{0,60}", form in any::<Vec<u8>>()) {
+    fn parsing_random_input_never_panics(key in any::<String>(), query in "[ -~]{0,60}", form in any::<Vec<u8>>()) {
         for method in [Method::Get, Method::Head, Method::Put, Method::Post, Method::Delete] {
             let _ = parse(method, &key, &query, Some(&form));
         }

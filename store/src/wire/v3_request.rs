@@ -52,7 +52,7 @@ pub fn method(path: &str) -> Option<MethodDescriptor> {
 }
 
 /// Returns the maximum number of parts in a request, given the limit on the operations in a transaction.
-fn most_parts(max_txn_ops: usize) -> usize {
+fn max_parts(max_txn_ops: usize) -> usize {
     PARTS_PER_OP.saturating_mul(max_txn_ops.max(MAX_TXN_OPS))
 }
 
@@ -61,17 +61,18 @@ fn most_parts(max_txn_ops: usize) -> usize {
 /// # Errors
 /// [`InvalidRequest::TooManyParts`].
 pub fn parsed_bytes(path: &str, request: &[u8], max_txn_ops: usize) -> Result<usize, InvalidRequest> {
-    let most = most_parts(max_txn_ops);
+    let limit = max_parts(max_txn_ops);
     let Some(method) = Some(path).filter(|_| request.len() > SMALL_BYTES).and_then(method) else {
         return Ok(0);
     };
-    let left = count(&method.input(), request, most, MAX_DEPTH).ok_or(InvalidRequest::TooManyParts(most))?;
-    Ok((most - left) * PART_BYTES)
+    let left =
+        count_parts(&method.input(), request, limit, MAX_DEPTH).ok_or(InvalidRequest::TooManyParts(limit))?;
+    Ok((limit - left) * PART_BYTES)
 }
 
 /// Subtracts the number of parts in a message from the budget `left`, and returns the remainder, or `None` if
 /// the budget is exceeded. Counting stops at malformed input, where the decoder would stop too.
-fn count(kind: &MessageDescriptor, mut rest: &[u8], mut left: usize, depth: usize) -> Option<usize> {
+fn count_parts(kind: &MessageDescriptor, mut rest: &[u8], mut left: usize, depth: usize) -> Option<usize> {
     while !rest.is_empty() {
         let Ok((number, wire)) = decode_key(&mut rest) else { return Some(left) };
         if wire != WireType::LengthDelimited {
@@ -88,7 +89,7 @@ fn count(kind: &MessageDescriptor, mut rest: &[u8], mut left: usize, depth: usiz
         if let Some(Kind::Message(inner)) = kind.get_field(number).map(|field| field.kind()) {
             // The decoder rejects deeper nesting.
             let Some(depth) = depth.checked_sub(1) else { return Some(left) };
-            left = count(&inner, part, left, depth)?;
+            left = count_parts(&inner, part, left, depth)?;
         }
     }
     Some(left)
@@ -102,18 +103,18 @@ pub struct JsonRequests {
     /// The bytes that are not parsed yet.
     rest: Bytes,
     is_first: bool,
-    most_parts: usize,
+    max_parts: usize,
 }
 
 impl JsonRequests {
     /// Parses `body` as requests of the type `kind`.
     pub fn new(kind: MessageDescriptor, body: Bytes, max_txn_ops: usize) -> JsonRequests {
-        JsonRequests { kind, rest: body, is_first: true, most_parts: most_parts(max_txn_ops) }
+        JsonRequests { kind, rest: body, is_first: true, max_parts: max_parts(max_txn_ops) }
     }
 
     fn parse(&self, object: &[u8]) -> Result<Bytes, InvalidRequest> {
-        if count_values(object) > self.most_parts {
-            return Err(InvalidRequest::TooManyParts(self.most_parts));
+        if count_values(object) > self.max_parts {
+            return Err(InvalidRequest::TooManyParts(self.max_parts));
         }
         // Parsed straight into the message, because a generic JSON value would take many times its size.
         let mut object = serde_json::Deserializer::from_slice(object);
@@ -161,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_are_base64_and_long_numbers_strings() {
+    fn json_accepts_base64_bytes_and_integers_as_strings() {
         let put = method("/etcdserverpb.KV/Put").unwrap().input();
         let parse = |text: &'static str| JsonRequests::new(put.clone(), text.into(), 1).collect::<Vec<_>>();
         for text in
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_take_many_times_its_size_is_refused() {
+    fn requests_with_too_many_parts_are_rejected() {
         let path = "/etcdserverpb.KV/Txn";
         let ops = |count| TxnRequest { success: vec![RequestOp::default(); count], ..TxnRequest::default() };
         let many = ops(1 << 20).encode_to_vec();

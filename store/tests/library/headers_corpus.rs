@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use weft_test_support::corpus;
 
 #[test]
-fn the_filter_holds_for_its_corpus() {
+fn header_filter_properties_hold_for_the_corpus() {
     corpus::replay("headers", READERS.len(), headers);
 }
 
@@ -24,7 +24,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn the_filter_holds_for_mutations(input in corpus::mutations("headers", READERS.len())) {
+    fn header_filter_properties_hold_for_mutations(input in corpus::mutations("headers", READERS.len())) {
         headers(&input);
     }
 }

@@ -31,7 +31,7 @@ fn resident_mib() -> u64 {
 
 /// Returns the CPU time of this process in seconds. On a busy machine it is more meaningful than the elapsed
 /// time.
-fn processor_s() -> f64 {
+fn cpu_s() -> f64 {
     let usage = getrusage(UsageWho::RUSAGE_SELF).unwrap();
     let seconds = |time: TimeVal| Duration::from_micros(time.num_microseconds().unsigned_abs()).as_secs_f64();
     seconds(usage.user_time()) + seconds(usage.system_time())
@@ -43,7 +43,7 @@ fn key(n: usize) -> String {
 
 #[test]
 #[ignore = "writes 2 GB"]
-fn two_million_keys() {
+fn two_million_keys_fit_in_the_memory_limit() {
     let dir = tempfile::tempdir().unwrap();
     let archive = Arc::new(DiskArchive::new(OsDisk, dir.path()));
     let mut keyspace = Keyspace::default();
@@ -52,7 +52,7 @@ fn two_million_keys() {
     for n in 0..KEYS {
         let (key, value) = (key(n).into(), vec![b'v'; VALUE_BYTES].into());
         let put = PutRequest { key, value, ..PutRequest::default() };
-        keyspace.apply(V3Request::own(0, V3Op::Put(put))).unwrap();
+        keyspace.apply(V3Request::internal(0, V3Op::Put(put))).unwrap();
         if n % BATCH == BATCH - 1 {
             let changes = keyspace.take_changes(n as u64);
             let (added, removed) = (&*changes.records.added, &*changes.records.removed);
@@ -63,16 +63,16 @@ fn two_million_keys() {
         }
     }
     archive.sync().unwrap();
-    let (took, processor, resident) = (begun.elapsed(), processor_s(), resident_mib());
+    let (took, cpu, resident) = (begun.elapsed(), cpu_s(), resident_mib());
     eprintln!(
-        "written in {took:.1?}, {processor:.1} s of CPU time, {resident} MiB resident, {:?}",
+        "written in {took:.1?}, {cpu:.1} s of CPU time, {resident} MiB resident, {:?}",
         archive.usage()
     );
     drop((keyspace, archive));
-    let (before, begun) = (processor_s(), Instant::now());
+    let (before, begun) = (cpu_s(), Instant::now());
     let OpenedArchive { archive, mut keyspace, .. } = DiskArchive::open(OsDisk, dir.path()).unwrap().unwrap();
-    let (took, processor, resident) = (begun.elapsed(), processor_s() - before, resident_mib());
-    eprintln!("opened in {took:.1?}, {processor:.1} s of CPU time, {resident} MiB resident");
+    let (took, cpu, resident) = (begun.elapsed(), cpu_s() - before, resident_mib());
+    eprintln!("opened in {took:.1?}, {cpu:.1} s of CPU time, {resident} MiB resident");
     keyspace.records_mut().set_archive(Arc::new(archive));
     let (begun, reads) = (Instant::now(), 100_000);
     for n in 0..reads {

@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod checkpoint_crash;
 mod headers_corpus;
-mod image_crash;
 mod keyspace_size;
 mod parsers_corpus;

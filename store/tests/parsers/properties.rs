@@ -12,7 +12,7 @@ use store::client::{Member as ClientMember, Node as ClientNode, Response};
 use store::config::{Config, Url};
 use store::keyspace::v2::{NodeView, TreeOp, path};
 use store::state_machine::membership::{Member, Membership};
-use store::state_machine::{Done, Machine, Position};
+use store::state_machine::{CommandEffect, Machine, Position};
 use store::wire::command::{Command, CommandWithId, RequestId};
 use store::wire::peer::{self, Hello, HelloReply};
 use store::wire::transfer::{
@@ -62,7 +62,7 @@ pub(crate) fn machine() -> Machine {
 }
 
 /// Encodes a command and applies the bytes, as every member does.
-fn apply(machine: &mut Machine, command: Command) -> Option<Done> {
+fn apply(machine: &mut Machine, command: Command) -> Option<CommandEffect> {
     let bytes = CommandWithId { id: ID, command }.encode();
     let position = Position { index: machine.applied.index + 1, term: 2 };
     let applied = machine.apply(position, &bytes).expect("what we encode we decode");
@@ -86,14 +86,18 @@ fn v2_request(mut data: &[u8]) {
         }
         Ok(V2Request::Get(get) | V2Request::QuorumGet(get)) => {
             assert!(matches!(method, Method::Get | Method::Head));
-            is_users(&get.path);
+            assert_user_path(&get.path);
             if let Ok(node) = machine().tree.get(&get.path, get.recursive) {
-                let children = node.shown().children().count();
+                let children = node.listing().children().count();
                 let size = v2::get_size(&node);
-                shows(&v2::get_body(&node, size, NOW_NS), &node.shown().node.view(node.path()), children);
+                assert_client_reads(
+                    &v2::get_body(&node, size, NOW_NS),
+                    &node.listing().node.view(node.path()),
+                    children,
+                );
             }
         }
-        Ok(V2Request::Watch { path, .. }) => is_users(&path),
+        Ok(V2Request::Watch { path, .. }) => assert_user_path(&path),
         Ok(V2Request::Write { write, .. }) => {
             assert!(!matches!(method, Method::Get | Method::Head));
             let mut machine = machine();
@@ -101,24 +105,24 @@ fn v2_request(mut data: &[u8]) {
             let op = write.into_op(NOW_NS);
             let done = apply(&mut machine, Command::V2(op));
             assert_eq!(machine.tree.index(), before + u64::from(done.is_some()), "a change is one index");
-            for outcome in done.iter().flat_map(Done::outcomes) {
-                is_users(&outcome.event.node.path);
-                shows(&v2::event_body(&outcome.event, NOW_NS), &outcome.event.node, 0);
+            for outcome in done.iter().flat_map(CommandEffect::outcomes) {
+                assert_user_path(&outcome.event.node.path);
+                assert_client_reads(&v2::event_body(&outcome.event, NOW_NS), &outcome.event.node, 0);
             }
-            stays_itself(&machine);
+            assert_snapshot_round_trip(&machine);
         }
     }
 }
 
 /// Asserts that a path from a client is normalized and cannot escape the root of the users' keys.
-fn is_users(full: &str) {
+fn assert_user_path(full: &str) {
     assert_eq!(path::clean(full), full);
     assert!(full == v2::KEYS_ROOT || full.starts_with(&format!("{}/", v2::KEYS_ROOT)), "{full}");
 }
 
 /// Asserts that the client parses `body` into the node that the server has encoded.
-fn shows(body: &str, node: &NodeView, children: usize) {
-    let response = answer(200, body.as_bytes()).expect("our answers are well-formed");
+fn assert_client_reads(body: &str, node: &NodeView, children: usize) {
+    let response = parse_response(200, body.as_bytes()).expect("our answers are well-formed");
     let read = response.node.expect("it has a node");
     assert_eq!(
         (read.key.as_str(), &read.value),
@@ -128,14 +132,14 @@ fn shows(body: &str, node: &NodeView, children: usize) {
     assert_eq!(read.nodes.len(), children);
 }
 
-fn answer(status: u16, body: &[u8]) -> Result<Response, store::client::ClientError> {
+fn parse_response(status: u16, body: &[u8]) -> Result<Response, store::client::ClientError> {
     let mut headers = HeaderMap::new();
     headers.insert("x-etcd-index", 7_u64.into());
     Response::from_http("http://h:2379", status, headers, body.to_vec())
 }
 
 /// Asserts that the state survives a round trip through a snapshot.
-fn stays_itself(machine: &Machine) {
+fn assert_snapshot_round_trip(machine: &Machine) {
     let bytes = machine.snapshot();
     let copy = Machine::from_snapshot(&bytes).expect("what we write we read");
     assert_eq!(copy.digest(), machine.digest());
@@ -155,10 +159,10 @@ fn hello_and_heads(data: &[u8]) {
         assert_eq!(verdict.encode(), *bytes);
     }
     if let Some((&head, _)) = data.split_first_chunk()
-        && let Ok((kind, length)) = peer::parse_frame_head(head)
+        && let Ok((kind, length)) = peer::parse_frame_header(head)
     {
         assert!(length < peer::MAX_FRAME_BYTES as usize);
-        assert_eq!(peer::frame_head(kind, length), Ok(head));
+        assert_eq!(peer::frame_header(kind, length), Ok(head));
     }
 }
 
@@ -179,13 +183,13 @@ fn commands(data: &[u8]) {
         }
     }
     assert_eq!(machine.digest(), twin.digest(), "the same entries give the same state");
-    stays_itself(&machine);
+    assert_snapshot_round_trip(&machine);
 }
 
 /// Checks that an accepted snapshot survives a round trip, and that further commands can be applied to it.
 fn snapshot(data: &[u8]) {
     let Ok(mut machine) = Machine::from_snapshot(data) else { return };
-    stays_itself(&machine);
+    assert_snapshot_round_trip(&machine);
     apply(&mut machine, Command::Sync { now_ns: NOW_NS });
     let op = TreeOp::Set {
         path: "/1/a/b".into(),
@@ -195,7 +199,7 @@ fn snapshot(data: &[u8]) {
         refresh: false,
     };
     apply(&mut machine, Command::V2(op));
-    stays_itself(&machine);
+    assert_snapshot_round_trip(&machine);
 }
 
 /// Checks that each frame of a snapshot transfer has exactly one encoding, that the receiver accepts no more
@@ -205,7 +209,7 @@ fn transfer(mut data: &[u8]) {
         assert_eq!(offer.encode(), data);
     }
     if let Ok(chunk) = SnapshotChunk::decode(data) {
-        assert_eq!([&chunk.head()[..], chunk.data].concat(), data);
+        assert_eq!([&chunk.header()[..], chunk.data].concat(), data);
     }
     if let Ok(have) = transfer::decode_have(data) {
         assert_eq!(transfer::encode_have(have), data);
@@ -221,23 +225,23 @@ fn transfer(mut data: &[u8]) {
         let (piece, rest) = data.split_at(length.min(data.len()));
         data = rest;
         let before = incoming.have();
-        match incoming.take(&SnapshotChunk { offset, data: piece }) {
+        match incoming.add_chunk(&SnapshotChunk { offset, data: piece }) {
             Ok(()) => assert_eq!(incoming.have(), before + piece.len() as u64),
             // All bytes have arrived, but they do not match the offer, so the snapshot is discarded.
-            Err(TransferError::Whole { .. }) => return,
+            Err(TransferError::SnapshotChecksum { .. }) => return,
             Err(_) => assert_eq!(incoming.have(), before),
         }
         assert!(incoming.have() <= total);
-        let _ = window.note_acknowledged(offset);
+        let _ = window.record_acknowledged(offset);
     }
-    assert_eq!(incoming.is_whole(), incoming.have() == total);
+    assert_eq!(incoming.is_complete(), incoming.have() == total);
 }
 
 /// Checks the client with an arbitrary response: errors have a message, and the parsed result is no larger
 /// than the input.
 fn client_answer(mut data: &[u8]) {
     let status = 200 + 100 * u16::from(byte(&mut data) % 4);
-    match answer(status, data) {
+    match parse_response(status, data) {
         Ok(response) => {
             assert_eq!((status, response.etcd_index), (200, 7));
             assert!(response.action.len() + response.node.map_or(0, |node| node.key.len()) <= data.len());

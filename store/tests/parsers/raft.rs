@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
-use store::consensus::raft_node::{Core, CoreConfig};
+use store::consensus::raft_node::{RaftNode, RaftNodeConfig};
 use store::state_machine::Position;
 use store::storage::raft_log::LogStore;
 use store::storage::raft_log::mem::MemLog;
@@ -23,8 +23,9 @@ const STEPS: usize = 64;
 
 /// Runs the steps in `data` on member 1 of a three-member cluster.
 pub(super) fn step(mut data: &[u8]) {
-    let config = CoreConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
-    let mut core = Core::new(&config, vec![1, 2, 3], START, MemLog::new(START)).expect("a new log");
+    let config =
+        RaftNodeConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
+    let mut core = RaftNode::new(&config, vec![1, 2, 3], START, MemLog::new(START)).expect("a new log");
     let mut committed: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
     for _ in 0..STEPS {
         if data.is_empty() {
@@ -51,7 +52,7 @@ pub(super) fn step(mut data: &[u8]) {
 }
 
 /// Processes all pending work, and asserts that no committed entry changes.
-fn work(core: &mut Core<MemLog>, committed: &mut BTreeMap<u64, Vec<u8>>) {
+fn work(core: &mut RaftNode<MemLog>, committed: &mut BTreeMap<u64, Vec<u8>>) {
     // An error would stop the member, so no message may cause one.
     while let Some(effects) = core.process().expect("no message damages the log") {
         assert!(effects.messages.iter().all(|message| message.to != 1), "a message to itself");
@@ -61,7 +62,7 @@ fn work(core: &mut Core<MemLog>, committed: &mut BTreeMap<u64, Vec<u8>>) {
         for entry in effects.committed {
             let before = committed.insert(entry.index, entry.data.to_vec());
             assert!(before.is_none_or(|before| before == entry.data), "entry {} has changed", entry.index);
-            core.note_applied(entry.index);
+            core.record_applied(entry.index);
         }
     }
     assert!(core.log().last_index() >= core.log().truncated().index);

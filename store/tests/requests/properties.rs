@@ -23,8 +23,8 @@ static MEMORY: PeakAlloc = PeakAlloc;
 const OPS: usize = 128;
 const REQUEST_BYTES: usize = 1 << 20;
 /// Parsing may take this many bytes of memory per request byte, plus `FIXED_OVERHEAD`.
-const TIMES: usize = 4;
-const BESIDE: usize = 16 << 20;
+const MAX_AMPLIFICATION: usize = 4;
+const FIXED_OVERHEAD: usize = 16 << 20;
 
 type Parse = fn(&[u8]) -> Result<(), DecodeError>;
 
@@ -68,5 +68,9 @@ pub(crate) fn requests(data: &[u8]) {
         messages.flatten().take(100).for_each(|message| parse(&message));
     }
     let took = MEMORY.peak_usage().saturating_sub(before);
-    assert!(took <= TIMES * request.len() + BESIDE, "{took} bytes for a request of {}", request.len());
+    assert!(
+        took <= MAX_AMPLIFICATION * request.len() + FIXED_OVERHEAD,
+        "{took} bytes for a request of {}",
+        request.len()
+    );
 }

@@ -16,7 +16,7 @@ use crate::time::{Nanos, show};
 use crate::v3::V3History;
 
 /// The description of a violated invariant.
-pub(crate) type Broken = String;
+pub(crate) type Violation = String;
 
 /// The observed history of the whole cluster.
 #[derive(Default)]
@@ -46,7 +46,7 @@ pub(crate) struct Checks {
     pub(crate) without_effect: BTreeSet<RequestId>,
     /// The history of the v3 keyspace.
     pub(crate) v3: V3History,
-    broken: Option<Broken>,
+    violation: Option<Violation>,
 }
 
 /// Computes a 64-bit FNV-1a hash, which is sufficient for non-adversarial input.
@@ -60,41 +60,46 @@ pub(crate) fn hash(parts: &[&[u8]]) -> u64 {
 
 impl Checks {
     /// Takes the first violation, if there was one.
-    pub(crate) fn broken(&mut self) -> Result<(), Broken> {
-        self.broken.take().map_or(Ok(()), Err)
+    pub(crate) fn take_violation(&mut self) -> Result<(), Violation> {
+        self.violation.take().map_or(Ok(()), Err)
     }
 
-    pub(crate) fn break_rule(&mut self, what: impl FnOnce() -> Broken) {
-        self.broken.get_or_insert_with(what);
+    pub(crate) fn record_violation(&mut self, what: impl FnOnce() -> Violation) {
+        self.violation.get_or_insert_with(what);
     }
 
-    fn agree(&mut self, same: bool, what: impl FnOnce() -> Broken) {
-        if !same {
-            self.break_rule(what);
+    fn ensure(&mut self, condition: bool, what: impl FnOnce() -> Violation) {
+        if !condition {
+            self.record_violation(what);
         }
     }
 
     /// Records that a member leads `term`, and checks that the term has only one leader. A restarted member
     /// needs a new term.
-    pub(crate) fn leads(&mut self, member: u64, life: u64, term: u64) {
-        let (first, first_life) = *self.leaders.entry(term).or_insert((member, life));
-        self.agree(first == member, || format!("members {first:x} and {member:x} both lead in term {term}"));
-        self.agree(first_life == life, || {
+    pub(crate) fn on_leader(&mut self, member: u64, incarnation: u64, term: u64) {
+        let (first, first_life) = *self.leaders.entry(term).or_insert((member, incarnation));
+        self.ensure(first == member, || format!("members {first:x} and {member:x} both lead in term {term}"));
+        self.ensure(first_life == incarnation, || {
             format!("member {member:x} leads term {term} again after a restart")
         });
     }
 
     /// Checks a sent message for duplicate leaders and votes, and records acknowledgements. `term_of` returns
     /// the term of an entry in the sender's log.
-    pub(crate) fn leaves(&mut self, message: &Message, life: u64, term_of: impl Fn(u64) -> Option<u64>) {
+    pub(crate) fn on_send(
+        &mut self,
+        message: &Message,
+        incarnation: u64,
+        term_of: impl Fn(u64) -> Option<u64>,
+    ) {
         match message.get_msg_type() {
             MessageType::MsgAppend | MessageType::MsgHeartbeat => {
-                self.leads(message.from, life, message.term);
+                self.on_leader(message.from, incarnation, message.term);
             }
             MessageType::MsgRequestVoteResponse if !message.reject => {
                 let (from, term, to) = (message.from, message.term, message.to);
                 let first = *self.votes.entry((from, term)).or_insert(to);
-                self.agree(first == to, || {
+                self.ensure(first == to, || {
                     format!("member {from} votes for both {first} and {to} in term {term}")
                 });
             }
@@ -109,7 +114,7 @@ impl Checks {
 
     /// Checks that a restarted member still has the last entry that it acknowledged. `truncated` and `last`
     /// are the bounds of its log, and `term_of` returns the term of an entry.
-    pub(crate) fn restarts(
+    pub(crate) fn on_restart(
         &mut self,
         member: u64,
         (truncated, last): (u64, u64),
@@ -119,7 +124,7 @@ impl Checks {
         // A later leader may have replaced the acknowledged entries with fewer ones.
         let replaced = term_of(last).is_some_and(|found| found > term);
         let has = replaced || index <= truncated || term_of(index).is_some_and(|found| found >= term);
-        self.agree(has, || {
+        self.ensure(has, || {
             format!(
                 "member {member} acknowledged entry {index} of term {term}, but its log ends at {last} after a crash"
             )
@@ -128,10 +133,10 @@ impl Checks {
 
     /// Checks that all members apply the same entry with the same outcome at `index`. `entry` and `outcome`
     /// are hashes.
-    pub(crate) fn applied(&mut self, member: u64, index: u64, entry: u64, outcome: u64) {
+    pub(crate) fn on_apply(&mut self, member: u64, index: u64, entry: u64, outcome: u64) {
         let both = entry ^ outcome.rotate_left(1);
         let first = *self.entries.entry(index).or_insert(both);
-        self.agree(first == both, || {
+        self.ensure(first == both, || {
             format!(
                 "member {member} applied entry {index} with another content or outcome than the first to apply it"
             )
@@ -139,19 +144,19 @@ impl Checks {
     }
 
     /// Checks that the digest of a member's state equals that of the other members at the same index.
-    pub(crate) fn state(&mut self, member: u64, machine: &Machine) {
-        let (index, digest) = (machine.applied.index, machine.whole_digest());
+    pub(crate) fn check_digest(&mut self, member: u64, machine: &Machine) {
+        let (index, digest) = (machine.applied.index, machine.full_digest());
         let first = *self.states.entry(index).or_insert(digest);
-        self.agree(first == digest, || {
+        self.ensure(first == digest, || {
             format!("member {member}'s state after entry {index} differs from that of the other members")
         });
     }
 
     /// Checks that a member's serialized state equals that of the other members at the same index.
-    pub(crate) fn whole_state(&mut self, member: u64, machine: &Machine) {
+    pub(crate) fn check_full_state(&mut self, member: u64, machine: &Machine) {
         let (index, bytes) = (machine.applied.index, hash(&[&machine.snapshot()]));
         let first = *self.whole_states.entry(index).or_insert(bytes);
-        self.agree(first == bytes, || {
+        self.ensure(first == bytes, || {
             format!(
                 "member {member}'s whole state after entry {index} differs from that of the other members"
             )
@@ -159,12 +164,14 @@ impl Checks {
     }
 
     /// Records the result of one of the store's own consistency checks.
-    pub(crate) fn compared(&mut self, member: u64, verdict: Comparison) {
+    pub(crate) fn on_consistency_check(&mut self, member: u64, verdict: Comparison) {
         match verdict {
             Comparison::Unknown => {}
             Comparison::Equal => self.compared += 1,
             Comparison::Differs(mismatch) => {
-                self.break_rule(|| format!("member {member} failed its own consistency check: {mismatch}"));
+                self.record_violation(|| {
+                    format!("member {member} failed its own consistency check: {mismatch}")
+                });
             }
         }
     }
@@ -176,9 +183,9 @@ impl Checks {
 
     /// Checks that a request is applied only once. Request IDs are unique, so a second index means a second
     /// application.
-    pub(crate) fn request(&mut self, id: RequestId, index: u64, now: Nanos) {
+    pub(crate) fn on_request_applied(&mut self, id: RequestId, index: u64, now: Nanos) {
         let (first, _) = *self.requests.entry(id).or_insert((index, now));
-        self.agree(first == index, || {
+        self.ensure(first == index, || {
             format!(
                 "request {} of member {} was applied at {first} and again at {index}",
                 id.number, id.member
@@ -188,13 +195,13 @@ impl Checks {
 
     /// Checks that the leader, whose clock shows `wall_ns`, has computed the expiry time of a new entry from
     /// that clock.
-    pub(crate) fn taken(&mut self, leader: u64, entry: &Entry, wall_ns: i64) {
+    pub(crate) fn on_leader_append(&mut self, leader: u64, entry: &Entry, wall_ns: i64) {
         let Ok(CommandWithId { id, command: Command::V2(op) }) = CommandWithId::decode(&entry.data) else {
             return;
         };
         let Some(&ttl_ns) = self.times_to_live.get(&id) else { return };
         let left_ns = op.expires_ns().map(|at| at - wall_ns);
-        self.agree(left_ns == Some(ttl_ns), || {
+        self.ensure(left_ns == Some(ttl_ns), || {
             format!(
                 "entry {} has a TTL of {ttl_ns} ns, but by the clock of its leader {leader:x} it expires in {left_ns:?}",
                 entry.index
@@ -203,11 +210,11 @@ impl Checks {
     }
 
     /// Records an event of the v2 tree, and checks that all members see the same events without gaps.
-    pub(crate) fn event(&mut self, member: u64, event: &Arc<Event>, now: Nanos) {
+    pub(crate) fn on_v2_event(&mut self, member: u64, event: &Arc<Event>, now: Nanos) {
         let index = event.index();
         if let Some(first) = self.events.get(&index) {
             let same = **first == **event;
-            self.agree(same, || {
+            self.ensure(same, || {
                 format!("member {member} has another event {index} than the first to see it")
             });
             return;
@@ -217,14 +224,14 @@ impl Checks {
             self.expired.push((event.node.path.to_string(), value.to_owned(), now));
         }
         let next = self.events.last_key_value().map_or(index, |(last, _)| last + 1);
-        self.agree(index == next, || format!("event {index} comes where {next} should, at {}", show(now)));
+        self.ensure(index == next, || format!("event {index} comes where {next} should, at {}", show(now)));
         self.events.insert(index, Arc::clone(event));
     }
 
     /// Records and checks the changes of a v3 request. `by_lease` is set if the request only expires leases.
-    pub(crate) fn changed(&mut self, member: u64, changes: &[V3Change], by_lease: bool, now: Nanos) {
-        if let Err(broken) = self.v3.seen(changes, by_lease, now) {
-            self.break_rule(|| format!("member {member}: {broken}"));
+    pub(crate) fn on_v3_changes(&mut self, member: u64, changes: &[V3Change], by_lease: bool, now: Nanos) {
+        if let Err(broken) = self.v3.record_changes(changes, by_lease, now) {
+            self.record_violation(|| format!("member {member}: {broken}"));
         }
     }
 

@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 
 use store::keyspace::v2::{Event, TreeErrorCode, TreeOp};
 use store::keyspace::v3::request::V3Request;
-use store::state_machine::CommandAnswer;
+use store::state_machine::CommandResponse;
 use store::wire::command::{Command, RequestId};
 
-use crate::checks::{Broken, Checks};
-use crate::dice::SimDice;
-use crate::linear::{KeyCall, KeyOp, Ret, is_linearizable};
+use crate::checks::{Checks, Violation};
+use crate::linear::{KeyCall, KeyOp, KeyOutcome, is_linearizable};
 use crate::report::SimReport;
+use crate::rng::SimRng;
 use crate::time::{MILLI, Nanos, SECOND};
 use crate::v3;
 
@@ -27,7 +27,7 @@ pub(crate) const TIMEOUT: Nanos = 1500 * MILLI;
 
 /// A client operation and its outcome.
 #[derive(Debug)]
-pub(crate) struct AskedOperation {
+pub(crate) struct ClientOperation {
     pub(crate) client: usize,
     /// The member that was asked.
     pub(crate) at: u64,
@@ -35,7 +35,7 @@ pub(crate) struct AskedOperation {
     pub(crate) call: KeyCall,
     pub(crate) begun: Nanos,
     /// The time and content of the response; `None` if the client has received none.
-    pub(crate) told: Option<(Nanos, Ret)>,
+    pub(crate) response: Option<(Nanos, KeyOutcome)>,
     /// The ID of the proposal, if the operation is a write.
     pub(crate) request: Option<RequestId>,
     /// Whether the operation was refused, in which case it must never be applied.
@@ -44,15 +44,15 @@ pub(crate) struct AskedOperation {
     pub(crate) committed: u64,
 }
 
-impl AskedOperation {
-    fn new(client: usize, at: u64, key: &'static str, call: KeyCall, begun: Nanos) -> AskedOperation {
-        AskedOperation {
+impl ClientOperation {
+    fn new(client: usize, at: u64, key: &'static str, call: KeyCall, begun: Nanos) -> ClientOperation {
+        ClientOperation {
             client,
             at,
             key,
             call,
             begun,
-            told: None,
+            response: None,
             request: None,
             refused: false,
             committed: 0,
@@ -63,7 +63,7 @@ impl AskedOperation {
 /// All clients and what they have done.
 #[derive(Default)]
 pub(crate) struct Clients {
-    pub(crate) ops: Vec<AskedOperation>,
+    pub(crate) ops: Vec<ClientOperation>,
     /// The pending operation of each client.
     pub(crate) waiting: Vec<Option<usize>>,
     /// The value that was last seen of each key.
@@ -78,12 +78,12 @@ impl Clients {
     }
 
     /// Chooses a client's next operation at random, and returns its index in `ops`.
-    pub(crate) fn ask(&mut self, client: usize, at: u64, now: Nanos, dice: &mut SimDice) -> usize {
+    pub(crate) fn next_operation(&mut self, client: usize, at: u64, now: Nanos, rng: &mut SimRng) -> usize {
         let op = self.ops.len();
         let value = op as u64;
-        let key = if dice.per_mille(250) { dice.pick(&TTL_KEYS) } else { dice.pick(&KEYS) };
+        let key = if rng.per_mille(250) { rng.pick(&TTL_KEYS) } else { rng.pick(&KEYS) };
         let seen = self.seen.get(key).copied().unwrap_or(0);
-        let call = match dice.below(20) {
+        let call = match rng.below(20) {
             0..7 => KeyCall::Get,
             7..12 => KeyCall::Set(value),
             12..14 => KeyCall::Create(value),
@@ -91,7 +91,7 @@ impl Clients {
             17 => KeyCall::DeleteIf(seen),
             _ => KeyCall::Delete,
         };
-        self.ops.push(AskedOperation::new(client, at, key, call, now));
+        self.ops.push(ClientOperation::new(client, at, key, call, now));
         self.waiting[client] = Some(op);
         op
     }
@@ -102,20 +102,20 @@ impl Clients {
         &self,
         op: usize,
         wall_ns: i64,
-        dice: &mut SimDice,
+        rng: &mut SimRng,
     ) -> Option<(Command, Option<i64>)> {
         let asked = &self.ops[op];
         if v3::is_key(asked.key) {
             let has_lease = TTL_KEYS.contains(&asked.key) && !self.leases.is_empty();
             // Use one of the newest leases, which may not have expired yet.
             let last = &self.leases[self.leases.len().saturating_sub(3)..];
-            let lease = if has_lease { dice.pick(last) } else { 0 };
+            let lease = if has_lease { rng.pick(last) } else { 0 };
             let op = v3::op(asked.key, asked.call, lease)?;
-            return Some((Command::V3(Box::new(V3Request::own(0, op))), None));
+            return Some((Command::V3(Box::new(V3Request::internal(0, op))), None));
         }
         let path = asked.key.to_owned();
         let ttl_ns = TTL_KEYS.contains(&asked.key).then(|| {
-            let ttl = dice.between(SECOND / 2, 4 * SECOND);
+            let ttl = rng.between(SECOND / 2, 4 * SECOND);
             i64::try_from(ttl).unwrap_or(i64::MAX)
         });
         let expires_ns = ttl_ns.map(|ttl| wall_ns + ttl);
@@ -148,7 +148,7 @@ impl Clients {
     pub(crate) fn probe(&mut self, at: u64, now: Nanos) -> usize {
         let (op, client) = (self.ops.len(), self.waiting.len());
         let (key, call) = (KEYS[0], KeyCall::Set(op as u64));
-        self.ops.push(AskedOperation::new(client, at, key, call, now));
+        self.ops.push(ClientOperation::new(client, at, key, call, now));
         self.waiting.push(Some(op));
         op
     }
@@ -159,14 +159,14 @@ impl Clients {
     }
 
     /// Records a response. Returns the client if it was still waiting.
-    pub(crate) fn told(&mut self, op: usize, ret: Ret, now: Nanos) -> Option<usize> {
+    pub(crate) fn record_response(&mut self, op: usize, ret: KeyOutcome, now: Nanos) -> Option<usize> {
         let asked = &mut self.ops[op];
         let client = asked.client;
         if self.waiting[client] != Some(op) {
             return None;
         }
-        asked.told = Some((now, ret));
-        if let Ret::Read(Some(value)) | Ret::Done(Some(value)) = ret {
+        asked.response = Some((now, ret));
+        if let KeyOutcome::Read(Some(value)) | KeyOutcome::Done(Some(value)) = ret {
             self.seen.insert(asked.key, value);
         }
         self.waiting[client] = None;
@@ -185,21 +185,21 @@ impl Clients {
 
     /// Checks that the responses match the applied requests, and that the history of each key is
     /// linearizable.
-    pub(crate) fn check(&self, checks: &Checks, report: &mut SimReport) -> Result<(), Broken> {
+    pub(crate) fn check(&self, checks: &Checks, report: &mut SimReport) -> Result<(), Violation> {
         let mut histories: BTreeMap<&str, Vec<KeyOp>> = BTreeMap::new();
         for (number, asked) in self.ops.iter().enumerate() {
             let applied = asked.request.and_then(|id| checks.requests.get(&id));
             if asked.refused && applied.is_some() {
                 return Err(format!("operation {number} was refused but was applied"));
             }
-            let (ended, ret) = match (asked.told, applied) {
+            let (ended, ret) = match (asked.response, applied) {
                 (Some((_, ret)), None) if asked.request.is_some() => {
                     return Err(format!("operation {number} was answered ({ret:?}) but never applied"));
                 }
                 (Some(told), _) => told,
                 (None, Some((_, applied))) => {
                     report.hit("clients: gave up on an applied write");
-                    ((*applied).max(asked.begun), Ret::Unknown)
+                    ((*applied).max(asked.begun), KeyOutcome::Unknown)
                 }
                 (None, None) => continue,
             };
@@ -208,7 +208,7 @@ impl Clients {
             }
             let op = KeyOp { call: asked.call, ret, begun: asked.begun, ended };
             histories.entry(asked.key).or_default().push(op);
-            report.hit(name(asked.call, ret));
+            report.hit(counter_name(asked.call, ret));
             report.add("v3: operations", u64::from(v3::is_key(asked.key)));
         }
         report.add("v3: ended with a lease", checks.v3.expired.len() as u64);
@@ -217,8 +217,12 @@ impl Clients {
             let Some(asked) = usize::try_from(value).ok().and_then(|at| self.ops.get(at)) else {
                 return Err(format!("{key} expired with {value}, which nobody wrote"));
             };
-            let op =
-                KeyOp { call: KeyCall::Expire(value), ret: Ret::Unknown, begun: asked.begun, ended: *seen };
+            let op = KeyOp {
+                call: KeyCall::Expire(value),
+                ret: KeyOutcome::Unknown,
+                begun: asked.begun,
+                ended: *seen,
+            };
             histories.entry(asked.key).or_default().push(op);
             report.hit("expired keys");
         }
@@ -230,14 +234,16 @@ impl Clients {
     }
 }
 
-fn name(call: KeyCall, ret: Ret) -> &'static str {
+fn counter_name(call: KeyCall, ret: KeyOutcome) -> &'static str {
     match (call, ret) {
-        (_, Ret::Unknown) => "op: unknown outcome",
+        (_, KeyOutcome::Unknown) => "op: unknown outcome",
         (KeyCall::Get, _) => "op: quorum get",
         (KeyCall::Set(_), _) => "op: set",
-        (KeyCall::Create(_), Ret::Exists) => "op: create, exists",
+        (KeyCall::Create(_), KeyOutcome::Exists) => "op: create, exists",
         (KeyCall::Create(_), _) => "op: create",
-        (KeyCall::Swap(..) | KeyCall::DeleteIf(_), Ret::Differs | Ret::Missing) => "op: compare, refused",
+        (KeyCall::Swap(..) | KeyCall::DeleteIf(_), KeyOutcome::Differs | KeyOutcome::Missing) => {
+            "op: compare, refused"
+        }
         (KeyCall::Swap(..), _) => "op: compare and swap",
         (KeyCall::DeleteIf(_), _) => "op: compare and delete",
         (KeyCall::Delete | KeyCall::Expire(_), _) => "op: delete",
@@ -245,28 +251,28 @@ fn name(call: KeyCall, ret: Ret) -> &'static str {
 }
 
 /// Converts a response of the store to an outcome of the linearizability model.
-pub(crate) fn ret(call: KeyCall, answer: &CommandAnswer) -> Result<Ret, Broken> {
+pub(crate) fn to_outcome(call: KeyCall, answer: &CommandResponse) -> Result<KeyOutcome, Violation> {
     let answer = match answer {
-        CommandAnswer::V2(answer) => answer,
-        CommandAnswer::V3(answer) => return v3::ret(call, answer),
-        CommandAnswer::Members(_) => unreachable!("no client asks for that"),
+        CommandResponse::V2(answer) => answer,
+        CommandResponse::V3(answer) => return v3::to_outcome(call, answer),
+        CommandResponse::Members(_) => unreachable!("no client asks for that"),
     };
     match answer {
-        Ok(Some(event)) => Ok(Ret::Done(previous(event)?)),
+        Ok(Some(event)) => Ok(KeyOutcome::Done(previous(event)?)),
         Ok(None) => Err("a write was answered without an event".to_owned()),
-        Err(error) if error.code == TreeErrorCode::KeyNotFound => Ok(Ret::Missing),
-        Err(error) if error.code == TreeErrorCode::AlreadyExists => Ok(Ret::Exists),
-        Err(error) if error.code == TreeErrorCode::CompareFailed => Ok(Ret::Differs),
+        Err(error) if error.code == TreeErrorCode::KeyNotFound => Ok(KeyOutcome::Missing),
+        Err(error) if error.code == TreeErrorCode::AlreadyExists => Ok(KeyOutcome::Exists),
+        Err(error) if error.code == TreeErrorCode::CompareFailed => Ok(KeyOutcome::Differs),
         Err(error) => Err(format!("a write was answered {error}")),
     }
 }
 
-fn previous(event: &Event) -> Result<Option<u64>, Broken> {
+fn previous(event: &Event) -> Result<Option<u64>, Violation> {
     let value = event.prev.as_ref().and_then(|node| node.value.as_deref());
     value.map(number).transpose()
 }
 
 /// Parses a stored value. All values that the clients write are numbers.
-pub(crate) fn number(value: &str) -> Result<u64, Broken> {
+pub(crate) fn number(value: &str) -> Result<u64, Violation> {
     value.parse().map_err(|_| format!("the value {value:?} was never written"))
 }

@@ -21,8 +21,8 @@ use store::storage::checkpoint::{Delta, MemberIdentity, StateStore};
 use store::storage::raft_log::mem::MemLog;
 use store::storage::raft_log::{LogError, LogStore};
 
-use crate::dice::SimDice;
 use crate::mutant::Mutant;
+use crate::rng::SimRng;
 use crate::time::{MICRO, MILLI, Nanos};
 
 /// The raft log of one member. Clones share the log: the member holds one, and the simulator holds another to
@@ -50,7 +50,7 @@ struct DiskContent {
     mutant: Option<Mutant>,
     /// The index and start time of each compaction or reset since the last call of `take_dropped`.
     dropped: Vec<(u64, Nanos)>,
-    dice: SimDice,
+    rng: SimRng,
 }
 
 struct Write {
@@ -76,7 +76,7 @@ impl WriteContent {
         }
     }
 
-    fn carry_out(&self, log: &mut MemLog) -> Result<(), LogError> {
+    fn apply_to(&self, log: &mut MemLog) -> Result<(), LogError> {
         match self {
             WriteContent::Append(entries, hard) => log.append(entries.clone(), hard.as_ref(), true),
             WriteContent::Reset(position, hard) => log.reset(*position, hard.as_ref()),
@@ -87,7 +87,7 @@ impl WriteContent {
 }
 
 /// The placeholder time of a write that waits for the checkpoint to be replaced.
-const LATER: Nanos = Nanos::MAX;
+const DEFERRED: Nanos = Nanos::MAX;
 
 /// The usual time of a sync.
 pub(crate) const QUICK_SYNC: Nanos = 300 * MICRO;
@@ -100,7 +100,7 @@ pub(crate) struct CrashLoss {
 }
 
 impl SimLog {
-    pub(crate) fn new(start: Position, mutant: Option<Mutant>, dice: SimDice) -> SimLog {
+    pub(crate) fn new(start: Position, mutant: Option<Mutant>, rng: SimRng) -> SimLog {
         let mut log = MemLog::default();
         log.reset(start, None).expect("memory does not fail");
         let inner = DiskContent {
@@ -115,20 +115,20 @@ impl SimLog {
             held: None,
             mutant,
             dropped: Vec::new(),
-            dice,
+            rng,
         };
         SimLog(Rc::new(RefCell::new(inner)))
     }
 
     /// Returns when the next pending append becomes durable.
     pub(crate) fn next_saved(&self) -> Option<Nanos> {
-        self.0.borrow().unsaved.front().copied().filter(|saved| *saved != LATER)
+        self.0.borrow().unsaved.front().copied().filter(|saved| *saved != DEFERRED)
     }
 
     /// Returns when all current appends are durable, except those that wait for a snapshot to reach the
     /// checkpoint.
     pub(crate) fn all_saved(&self) -> Nanos {
-        self.0.borrow().unsaved.iter().copied().rfind(|saved| *saved != LATER).unwrap_or(0)
+        self.0.borrow().unsaved.iter().copied().rfind(|saved| *saved != DEFERRED).unwrap_or(0)
     }
 
     /// Returns when the install mark for the snapshot at `position` is durable, after which the checkpoint
@@ -142,18 +142,18 @@ impl SimLog {
 
     /// Records that the checkpoint contains the next snapshot from `time` on, and schedules the deferred
     /// writes up to the following snapshot.
-    pub(crate) fn image_is_replaced(&self, time: Nanos) {
+    pub(crate) fn on_checkpoint_replaced(&self, time: Nanos) {
         let mut inner = self.0.borrow_mut();
         let (begun, done) = inner.next_sync(time);
         let DiskContent { journal, unsaved, dropped, .. } = &mut *inner;
-        let waiting = journal.iter_mut().skip_while(|write| write.begun != LATER).enumerate();
+        let waiting = journal.iter_mut().skip_while(|write| write.begun != DEFERRED).enumerate();
         let next =
             waiting.take_while(|(at, write)| *at == 0 || !matches!(write.what, WriteContent::Reset(..)));
         for (_, write) in next {
             (write.begun, write.done) = (begun, done);
             dropped.extend(write.what.drops().map(|index| (index, begun)));
             if let WriteContent::Append(..) | WriteContent::Reset(..) = write.what
-                && let Some(saved) = unsaved.iter_mut().find(|saved| **saved == LATER)
+                && let Some(saved) = unsaved.iter_mut().find(|saved| **saved == DEFERRED)
             {
                 *saved = done;
             }
@@ -203,11 +203,11 @@ impl SimLog {
     /// Simulates a process exit or kill at `now`. The page cache keeps all writes that have started.
     pub(crate) fn kill(&self, now: Nanos) {
         let mut inner = self.0.borrow_mut();
-        inner.forget_what_was_not_begun(now);
+        inner.discard_unstarted_writes(now);
         inner.live = inner.base.clone();
         let DiskContent { live, journal, .. } = &mut *inner;
         for write in journal.iter() {
-            write.what.carry_out(live).expect("memory does not fail");
+            write.what.apply_to(live).expect("memory does not fail");
         }
         inner.clock = now;
     }
@@ -216,9 +216,9 @@ impl SimLog {
     pub(crate) fn crash(&self, now: Nanos) -> CrashLoss {
         let mut inner = self.0.borrow_mut();
         let safe = inner.safe_at(now);
-        inner.forget_what_was_not_begun(now);
+        inner.discard_unstarted_writes(now);
         let unsafe_writes = inner.journal.len() - safe;
-        let kept = inner.dice.below(unsafe_writes as u64 + 1);
+        let kept = inner.rng.below(unsafe_writes as u64 + 1);
         let kept = usize::try_from(kept).expect("it is one of them");
         inner.settle(safe + kept);
         inner.journal.clear();
@@ -241,21 +241,21 @@ impl DiskContent {
 
     /// Discards the writes that would have started after the process ended. They exist because a round is
     /// computed all at once.
-    fn forget_what_was_not_begun(&mut self, now: Nanos) {
+    fn discard_unstarted_writes(&mut self, now: Nanos) {
         self.journal.retain(|write| write.begun <= now);
         self.dropped.retain(|(_, begun)| *begun <= now);
     }
 
     fn settle(&mut self, writes: usize) {
         for write in self.journal.drain(..writes) {
-            write.what.carry_out(&mut self.base).expect("memory does not fail");
+            write.what.apply_to(&mut self.base).expect("memory does not fail");
         }
     }
 
     /// Submits a write to the disk.
     fn write(&mut self, what: WriteContent) -> Result<(), LogError> {
-        what.carry_out(&mut self.live)?;
-        if self.journal.last().is_some_and(|write| write.begun == LATER) {
+        what.apply_to(&mut self.live)?;
+        if self.journal.last().is_some_and(|write| write.begun == DEFERRED) {
             self.write_later(what);
             return Ok(());
         }
@@ -272,9 +272,9 @@ impl DiskContent {
     /// Submits a write that must wait until the checkpoint is replaced.
     fn write_later(&mut self, what: WriteContent) {
         if let WriteContent::Append(..) | WriteContent::Reset(..) = what {
-            self.unsaved.push_back(LATER);
+            self.unsaved.push_back(DEFERRED);
         }
-        self.journal.push(Write { what, begun: LATER, done: LATER });
+        self.journal.push(Write { what, begun: DEFERRED, done: DEFERRED });
     }
 
     /// Returns the start and end times of the sync that covers a write submitted at `time`.
@@ -282,21 +282,21 @@ impl DiskContent {
         let (begins, ends) = self.last_sync;
         if begins <= time {
             let begins = ends.max(time);
-            self.last_sync = (begins, begins + self.dice.between(self.latency / 3, self.latency));
+            self.last_sync = (begins, begins + self.rng.between(self.latency / 3, self.latency));
         }
         self.last_sync
     }
 }
 
 impl LogStore for SimLog {
-    fn begun(&self) -> u64 {
+    fn appends_started(&self) -> u64 {
         let inner = self.0.borrow();
         inner.saved + inner.unsaved.len() as u64
     }
 
-    fn saved(&mut self) -> Result<u64, LogError> {
+    fn appends_synced(&mut self) -> Result<u64, LogError> {
         if self.0.borrow().mutant == Some(Mutant::SendBeforeSync) {
-            return Ok(self.begun());
+            return Ok(self.appends_started());
         }
         let mut inner = self.0.borrow_mut();
         while inner.unsaved.front().is_some_and(|done| *done <= inner.clock) {
@@ -368,10 +368,10 @@ impl LogStore for SimLog {
         inner.write(WriteContent::Mark(Some(position)))?;
         let hard = hard.cloned().or_else(|| inner.held.take());
         let reset = WriteContent::Reset(position, hard);
-        if inner.mutant == Some(Mutant::LogBeforeImage) {
+        if inner.mutant == Some(Mutant::LogBeforeCheckpoint) {
             return inner.write(reset);
         }
-        reset.carry_out(&mut inner.live)?;
+        reset.apply_to(&mut inner.live)?;
         inner.write_later(reset);
         Ok(())
     }
@@ -382,21 +382,21 @@ impl LogStore for SimLog {
 }
 
 /// The checkpoint of one member's applied state.
-pub(crate) struct SimImage {
+pub(crate) struct SimCheckpoint {
     base: MemState,
     /// The applied index of `base`, the durable state.
     base_index: u64,
     /// The writes since `base`. A crash may roll back to any of them.
-    changes: Vec<ImageChange>,
+    changes: Vec<CheckpointWrite>,
 }
 
-struct ImageChange {
+struct CheckpointWrite {
     what: WrittenState,
     /// The applied index of the checkpoint after this write.
     index: u64,
     /// The start time of the write. An earlier crash always loses it.
     begun: Nanos,
-    safe_from: Option<Nanos>,
+    durable_from: Option<Nanos>,
 }
 
 enum WrittenState {
@@ -407,20 +407,20 @@ enum WrittenState {
 /// The member identity in all checkpoints. The simulator never reads it.
 const IDENTITY: MemberIdentity = MemberIdentity { cluster_id: 1, member_id: 1 };
 
-fn whole(machine: &Machine) -> MemState {
+fn full_state(machine: &Machine) -> MemState {
     let mut state = MemState::default();
     state.replace(IDENTITY, &machine.freeze()).expect("memory does not fail");
     state
 }
 
-impl SimImage {
-    pub(crate) fn new(machine: &Machine) -> SimImage {
-        SimImage { base: whole(machine), base_index: machine.applied.index, changes: Vec::new() }
+impl SimCheckpoint {
+    pub(crate) fn new(machine: &Machine) -> SimCheckpoint {
+        SimCheckpoint { base: full_state(machine), base_index: machine.applied.index, changes: Vec::new() }
     }
 
     /// Returns the applied index that is durable at `now`.
-    pub(crate) fn safe_index(&self, now: Nanos) -> u64 {
-        let safe = |change: &&ImageChange| change.safe_from.is_some_and(|from| from <= now);
+    pub(crate) fn durable_index(&self, now: Nanos) -> u64 {
+        let safe = |change: &&CheckpointWrite| change.durable_from.is_some_and(|from| from <= now);
         self.changes.iter().rfind(safe).map_or(self.base_index, |change| change.index)
     }
 
@@ -441,23 +441,28 @@ impl SimImage {
 
     /// Writes a delta, starting at `begun`. With `sync`, the delta is durable at `done`.
     pub(crate) fn write(&mut self, delta: Delta, sync: bool, begun: Nanos, done: Nanos) {
-        let index = delta.whole().applied().index;
+        let index = delta.snapshot().applied().index;
         let what = WrittenState::Delta(Box::new(delta));
-        self.changes.push(ImageChange { what, index, begun, safe_from: sync.then_some(done) });
+        self.changes.push(CheckpointWrite { what, index, begun, durable_from: sync.then_some(done) });
     }
 
     /// Replaces the whole checkpoint. The new state may survive a crash after `begun`, and is durable at
     /// `done`.
     pub(crate) fn replace(&mut self, machine: &Machine, begun: Nanos, done: Nanos) {
-        let what = WrittenState::Whole(Box::new(whole(machine)));
-        self.changes.push(ImageChange { what, index: machine.applied.index, begun, safe_from: Some(done) });
+        let what = WrittenState::Whole(Box::new(full_state(machine)));
+        self.changes.push(CheckpointWrite {
+            what,
+            index: machine.applied.index,
+            begun,
+            durable_from: Some(done),
+        });
     }
 
     /// Returns when the checkpoint can accept the next write, or `None` if it can at `now`. Writes wait for
     /// each other as they do in the server's checkpoint thread.
     pub(crate) fn free_at(&self, now: Nanos) -> Option<Nanos> {
-        let until = |change: &ImageChange| match change.what {
-            WrittenState::Whole(_) => change.safe_from.unwrap_or(change.begun),
+        let until = |change: &CheckpointWrite| match change.what {
+            WrittenState::Whole(_) => change.durable_from.unwrap_or(change.begun),
             WrittenState::Delta(_) => change.begun,
         };
         self.changes.iter().map(until).max().filter(|free| *free > now)
@@ -467,7 +472,7 @@ impl SimImage {
     /// replacement durable.
     pub(crate) fn open(&mut self, now: Nanos) {
         let whole = self.changes.iter_mut().filter(|change| matches!(change.what, WrittenState::Whole(_)));
-        whole.for_each(|change| change.safe_from = change.safe_from.map(|from| from.min(now)));
+        whole.for_each(|change| change.durable_from = change.durable_from.map(|from| from.min(now)));
     }
 
     /// Simulates a process exit or kill at `now`.
@@ -477,7 +482,8 @@ impl SimImage {
 
     /// Merges the writes that are durable at `now` into `base`.
     pub(crate) fn settle(&mut self, now: Nanos) {
-        let safe = self.changes.iter().rposition(|change| change.safe_from.is_some_and(|from| from <= now));
+        let safe =
+            self.changes.iter().rposition(|change| change.durable_from.is_some_and(|from| from <= now));
         for change in self.changes.drain(..safe.map_or(0, |at| at + 1)) {
             self.base_index = change.index;
             match change.what {
@@ -488,15 +494,15 @@ impl SimImage {
     }
 
     /// Simulates a power loss. Returns the number of writes that were rolled back.
-    pub(crate) fn crash(&mut self, now: Nanos, dice: &mut SimDice) -> usize {
+    pub(crate) fn crash(&mut self, now: Nanos, rng: &mut SimRng) -> usize {
         self.settle(now);
         self.kill(now);
-        let kept = dice.below(self.changes.len() as u64 + 1);
+        let kept = rng.below(self.changes.len() as u64 + 1);
         let kept = usize::try_from(kept).expect("it is one of them");
         let back = self.changes.len() - kept;
         self.changes.truncate(kept);
         if let Some(last) = self.changes.last_mut() {
-            last.safe_from = Some(now);
+            last.durable_from = Some(now);
         }
         self.settle(now);
         back

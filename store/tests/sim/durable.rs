@@ -15,12 +15,12 @@ use raft::eraftpb::{HardState, Message, MessageType};
 use store::state_machine::voters::Voters;
 use store::storage::raft_log::LogStore as _;
 
-use crate::checks::Broken;
+use crate::checks::Violation;
 use crate::world::World;
 
 impl World {
     /// Checks that everything that a message claims is durable at the moment when it is sent.
-    pub(crate) fn check_told(&mut self, message: &Message) -> Result<(), Broken> {
+    pub(crate) fn check_sent(&mut self, message: &Message) -> Result<(), Violation> {
         let (from, kind) = (message.from, message.get_msg_type());
         let log = self.hosts[&from].log.clone();
         let wants = log.on_disk(self.now, |disk, now| {
@@ -39,7 +39,7 @@ impl World {
 
     /// Called after each round. If the member is the first to advance the commit index, records its
     /// configurations, because the voters may have changed by the time a member relies on those entries.
-    pub(crate) fn note_commit(&mut self, member: u64) {
+    pub(crate) fn record_commit(&mut self, member: u64) {
         let Some(running) = self.hosts[&member].running.as_ref() else { return };
         let index = running.replica.committed();
         if index > self.commits.back().map_or(self.committed, |(last, _)| *last) {
@@ -48,7 +48,7 @@ impl World {
     }
 
     /// Checks that the entry at `index`, which a member treats as committed, is durable on a quorum.
-    pub(crate) fn check_committed(&mut self, member: u64, index: u64) -> Result<(), Broken> {
+    pub(crate) fn check_committed(&mut self, member: u64, index: u64) -> Result<(), Violation> {
         if index <= self.committed {
             return Ok(());
         }
@@ -79,16 +79,16 @@ impl World {
     /// Checks that a leader that has just become the last of two voters has persisted the commit index of
     /// that change. After a crash, no other member could tell it. `before` is the configuration before the
     /// applied batch.
-    pub(crate) fn check_last_voter(&self, member: u64, before: &Voters) -> Result<(), Broken> {
+    pub(crate) fn check_last_voter(&self, member: u64, before: &Voters) -> Result<(), Violation> {
         let host = &self.hosts[&member];
         let Some(running) = host.running.as_ref() else { return Ok(()) };
         let is_left_alone =
-            before.voters.len() == 2 && running.body.machine.membership.voters.is_only(member);
-        if !is_left_alone || before.is_joint() || !running.replica.leadership().leads {
+            before.voters.len() == 2 && running.state.machine.membership.voters.is_only(member);
+        if !is_left_alone || before.is_joint() || !running.replica.leadership().is_leader {
             return Ok(());
         }
         let (change, saved) =
-            (running.body.last_change, host.log.on_disk(self.now, |disk, _| disk.hard_state().commit));
+            (running.state.last_change, host.log.on_disk(self.now, |disk, _| disk.hard_state().commit));
         if saved < change {
             return Err(format!(
                 "member {member:x} becomes the only voter with entry {change}, and its commit index on disk is {saved}"
@@ -99,7 +99,7 @@ impl World {
 
     /// Checks that the log is durable up to `index` before the checkpoint advances to it. A member refuses to
     /// start if its checkpoint is ahead of its log.
-    pub(crate) fn check_image(&self, member: u64, index: u64) -> Result<(), Broken> {
+    pub(crate) fn check_checkpoint_write(&self, member: u64, index: u64) -> Result<(), Violation> {
         let (last, marked) = self.hosts[&member].log.on_disk(self.now, |disk, _| {
             (disk.last_index(), disk.installing().map(|position| position.index))
         });
@@ -113,10 +113,10 @@ impl World {
     }
 
     /// Checks that the durable checkpoint covers all entries that the log has dropped in the last round.
-    pub(crate) fn check_dropped(&self, member: u64) -> Result<(), Broken> {
+    pub(crate) fn check_dropped(&self, member: u64) -> Result<(), Violation> {
         let host = &self.hosts[&member];
         for (index, begun) in host.log.take_dropped() {
-            let safe = host.image.safe_index(begun);
+            let safe = host.checkpoint.durable_index(begun);
             if safe < index {
                 return Err(format!(
                     "member {member:x} drops its log up to entry {index}, and its checkpoint is on disk up to entry {safe}"
@@ -132,8 +132,8 @@ impl World {
 fn missing(message: &Message, disk: &HardState, has: impl Fn(u64) -> bool) -> Option<String> {
     let kind = message.get_msg_type();
     // Pre-vote messages carry a term that has not begun yet.
-    let asks_first = matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestPreVoteResponse);
-    if !asks_first && message.term > disk.term {
+    let is_pre_vote = matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestPreVoteResponse);
+    if !is_pre_vote && message.term > disk.term {
         return Some("that term".to_owned());
     }
     // With a later term on its disk, the sender never votes in this term again, and the leader of the later

@@ -28,7 +28,7 @@ pub(crate) enum KeyCall {
 
 /// The outcome of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ret {
+pub(crate) enum KeyOutcome {
     /// The value that was read.
     Read(Option<u64>),
     /// The write succeeded. The field is the previous value.
@@ -48,7 +48,7 @@ pub(crate) enum Ret {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct KeyOp {
     pub(crate) call: KeyCall,
-    pub(crate) ret: Ret,
+    pub(crate) ret: KeyOutcome,
     pub(crate) begun: Nanos,
     pub(crate) ended: Nanos,
 }
@@ -57,33 +57,34 @@ pub(crate) struct KeyOp {
 type HeldValue = Option<u64>;
 
 /// The sequential model of a key, which does not exist at first.
-struct NumberKey;
+struct RegisterModel;
 
-impl Model for NumberKey {
+impl Model for RegisterModel {
     type State = HeldValue;
-    type Operation = (KeyCall, Ret);
+    type Operation = (KeyCall, KeyOutcome);
 
     fn initial(&self) -> HeldValue {
         None
     }
 
-    fn step(&self, &state: &HeldValue, &(call, ret): &(KeyCall, Ret)) -> Option<HeldValue> {
-        let (after, due) = match (call, state) {
-            (KeyCall::Get, _) => (state, Ret::Read(state)),
-            (KeyCall::Set(new), _) => (Some(new), Ret::Done(state)),
-            (KeyCall::Create(new), None) => (Some(new), Ret::Done(None)),
-            (KeyCall::Create(_), Some(_)) => (state, Ret::Exists),
-            (KeyCall::Swap(..) | KeyCall::Delete | KeyCall::DeleteIf(_), None) => (None, Ret::Missing),
-            (KeyCall::Swap(old, new), Some(now)) if old == now => (Some(new), Ret::Done(state)),
-            (KeyCall::DeleteIf(old), Some(now)) if old == now => (None, Ret::Done(state)),
-            (KeyCall::Swap(..) | KeyCall::DeleteIf(_), Some(_)) => (state, Ret::Differs),
-            (KeyCall::Delete, Some(_)) => (None, Ret::Done(state)),
+    fn step(&self, &state: &HeldValue, &(call, ret): &(KeyCall, KeyOutcome)) -> Option<HeldValue> {
+        let (after, expected) = match (call, state) {
+            (KeyCall::Get, _) => (state, KeyOutcome::Read(state)),
+            (KeyCall::Set(new), _) => (Some(new), KeyOutcome::Done(state)),
+            (KeyCall::Create(new), None) => (Some(new), KeyOutcome::Done(None)),
+            (KeyCall::Create(_), Some(_)) => (state, KeyOutcome::Exists),
+            (KeyCall::Swap(..) | KeyCall::Delete | KeyCall::DeleteIf(_), None) => (None, KeyOutcome::Missing),
+            (KeyCall::Swap(old, new), Some(now)) if old == now => (Some(new), KeyOutcome::Done(state)),
+            (KeyCall::DeleteIf(old), Some(now)) if old == now => (None, KeyOutcome::Done(state)),
+            (KeyCall::Swap(..) | KeyCall::DeleteIf(_), Some(_)) => (state, KeyOutcome::Differs),
+            (KeyCall::Delete, Some(_)) => (None, KeyOutcome::Done(state)),
             (KeyCall::Expire(old), _) => {
-                (None, if state == Some(old) { Ret::Done(state) } else { Ret::Differs })
+                (None, if state == Some(old) { KeyOutcome::Done(state) } else { KeyOutcome::Differs })
             }
         };
-        let unknown = ret == Ret::Unknown && !(matches!(call, KeyCall::Expire(_)) && due == Ret::Differs);
-        (unknown || due == ret).then_some(after)
+        let unknown = ret == KeyOutcome::Unknown
+            && !(matches!(call, KeyCall::Expire(_)) && expected == KeyOutcome::Differs);
+        (unknown || expected == ret).then_some(after)
     }
 }
 
@@ -96,35 +97,39 @@ pub(crate) fn is_linearizable(ops: &[KeyOp]) -> bool {
         returned: Some(op.ended),
     };
     let calls: Vec<_> = ops.iter().map(call).collect();
-    check(&NumberKey, &calls, u64::MAX) == LinearVerdict::Linearizable
+    check(&RegisterModel, &calls, u64::MAX) == LinearVerdict::Linearizable
 }
 
 #[test]
-fn it_knows_good_histories_from_bad_ones() {
+fn checker_accepts_linearizable_histories_and_rejects_others() {
     let op = |call, ret, begun, ended| KeyOp { call, ret, begun, ended };
     let (set, get) = (KeyCall::Set, KeyCall::Get);
     let history = [
-        op(set(1), Ret::Done(None), 0, 5),
-        op(get, Ret::Read(Some(1)), 2, 3),
-        op(set(2), Ret::Unknown, 6, 20),
-        op(get, Ret::Read(Some(1)), 7, 8),
-        op(get, Ret::Read(Some(2)), 9, 10),
-        op(KeyCall::Swap(2, 3), Ret::Done(Some(2)), 11, 12),
-        op(KeyCall::Expire(3), Ret::Unknown, 11, 18),
-        op(KeyCall::Create(4), Ret::Exists, 13, 14),
-        op(get, Ret::Read(None), 19, 21),
+        op(set(1), KeyOutcome::Done(None), 0, 5),
+        op(get, KeyOutcome::Read(Some(1)), 2, 3),
+        op(set(2), KeyOutcome::Unknown, 6, 20),
+        op(get, KeyOutcome::Read(Some(1)), 7, 8),
+        op(get, KeyOutcome::Read(Some(2)), 9, 10),
+        op(KeyCall::Swap(2, 3), KeyOutcome::Done(Some(2)), 11, 12),
+        op(KeyCall::Expire(3), KeyOutcome::Unknown, 11, 18),
+        op(KeyCall::Create(4), KeyOutcome::Exists, 13, 14),
+        op(get, KeyOutcome::Read(None), 19, 21),
     ];
     assert!(is_linearizable(&history));
-    for (at, ret) in [(3, Ret::Read(None)), (5, Ret::Differs), (7, Ret::Done(None)), (8, Ret::Read(Some(3)))]
-    {
+    for (at, ret) in [
+        (3, KeyOutcome::Read(None)),
+        (5, KeyOutcome::Differs),
+        (7, KeyOutcome::Done(None)),
+        (8, KeyOutcome::Read(Some(3))),
+    ] {
         let mut broken = history;
         broken[at].ret = ret;
         assert!(!is_linearizable(&broken), "{at}");
     }
     let stale = [
-        op(set(1), Ret::Done(None), 0, 1),
-        op(set(2), Ret::Done(Some(1)), 2, 3),
-        op(get, Ret::Read(Some(1)), 4, 5),
+        op(set(1), KeyOutcome::Done(None), 0, 1),
+        op(set(2), KeyOutcome::Done(Some(1)), 2, 3),
+        op(get, KeyOutcome::Read(Some(1)), 4, 5),
     ];
     assert!(!is_linearizable(&stale));
 }

@@ -7,17 +7,17 @@
 
 mod checks;
 mod clients;
-mod dice;
 mod disk;
 mod durable;
-mod ending;
 mod faults;
 mod linear;
 mod member;
 mod members;
 mod mutant;
 mod network;
+mod phases;
 mod report;
+mod rng;
 mod time;
 mod traffic;
 mod v3;
@@ -33,10 +33,10 @@ use time::SECOND;
 use world::{Plan, World};
 
 /// Seeds that run every time.
-const FIXED: std::ops::RangeInclusive<u64> = 1..=15;
+const FIXED_SEEDS: std::ops::RangeInclusive<u64> = 1..=15;
 /// Additional seeds that run until every fault has occurred. Which seed covers which fault changes whenever
 /// the course of the runs does.
-const MORE: std::ops::RangeInclusive<u64> = 16..=60;
+const EXTRA_SEEDS: std::ops::RangeInclusive<u64> = 16..=60;
 
 /// The number of seeds within which each planted bug must be found. A few suffice, because the checkers test
 /// the invariants directly, and not only the effects of a badly timed violation. Every cluster size occurs
@@ -135,7 +135,7 @@ fn plan(seed: u64, mutant: Option<Mutant>) -> Plan {
         _ => 4,
     };
     let learners = u64::from(seed % 3 == 2);
-    Plan { seed, voters, learners, troubled: 15 * SECOND, mutant, trace: false, by_list: seed % 2 == 1 }
+    Plan { seed, voters, learners, fault_duration: 15 * SECOND, mutant, trace: false, by_list: seed % 2 == 1 }
 }
 
 /// Runs one seed. The error describes the violated invariant. A panic also counts as a violation.
@@ -158,7 +158,7 @@ fn run(plan: Plan) -> Result<SimReport, String> {
 
 /// Runs a seed that must pass. If it fails, reruns it with a trace, and panics with the command that
 /// reproduces it.
-fn must_hold(seed: u64) -> SimReport {
+fn assert_seed_passes(seed: u64) -> SimReport {
     run(plan(seed, None)).unwrap_or_else(|_| {
         let again = run(Plan { trace: true, ..plan(seed, None) });
         let why = again.err().unwrap_or_else(|| "the second run passed: the simulation is not deterministic".into());
@@ -172,7 +172,7 @@ fn must_hold(seed: u64) -> SimReport {
 fn run_for(first: u64, time: Duration) -> (SimReport, u64) {
     let (begun, mut report, mut seeds) = (now(), SimReport::default(), 0);
     while begun.elapsed() < time {
-        report.merge(&must_hold(first + seeds));
+        report.merge(&assert_seed_passes(first + seeds));
         seeds += 1;
     }
     (report, seeds)
@@ -187,32 +187,32 @@ fn now() -> Instant {
 #[expect(clippy::disallowed_methods, reason = "fresh seeds come from the clock and are printed")]
 fn fresh_seed() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    number("WEFT_SIM_SEED").unwrap_or(u64::try_from(since.as_millis()).unwrap_or(0) << 8)
+    env_number("WEFT_SIM_SEED").unwrap_or(u64::try_from(since.as_millis()).unwrap_or(0) << 8)
 }
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
 #[test]
-fn a_seed_decides_everything() {
+fn same_seed_gives_the_same_run() {
     assert_eq!(run(plan(3, None)), run(plan(3, None)));
 }
 
 #[test]
-fn fixed_seeds_hold_and_meet_every_fault() {
+fn fixed_seeds_pass_and_cover_every_fault() {
     let mut report = SimReport::default();
-    for seed in FIXED {
-        report.merge(&must_hold(seed));
+    for seed in FIXED_SEEDS {
+        report.merge(&assert_seed_passes(seed));
     }
     let missing = |report: &SimReport| -> Vec<&str> {
         MUST_OCCUR.iter().copied().filter(|name| report.count(name) == 0).collect()
     };
-    for seed in MORE {
+    for seed in EXTRA_SEEDS {
         if missing(&report).is_empty() {
             return;
         }
-        report.merge(&must_hold(seed));
+        report.merge(&assert_seed_passes(seed));
     }
     let missing = missing(&report);
     assert!(missing.is_empty(), "the fixed seeds never cover {missing:?}:\n{report}");
@@ -220,12 +220,12 @@ fn fixed_seeds_hold_and_meet_every_fault() {
 
 #[test]
 fn watchers_find_the_last_member_among_removed_ones() {
-    must_hold(460_367_288_030_209);
+    assert_seed_passes(460_367_288_030_209);
 }
 
 #[test]
 fn a_member_that_writes_a_snapshot_slowly_serves_afterwards() {
-    must_hold(1_798_663_487_522);
+    assert_seed_passes(1_798_663_487_522);
 }
 
 #[test]
@@ -244,15 +244,15 @@ fn planted_bugs_are_found() {
 #[test]
 #[ignore = "one seed, given in WEFT_SIM_SEED"]
 fn one_seed() {
-    let seed = number("WEFT_SIM_SEED").expect("WEFT_SIM_SEED is a number");
-    println!("{}", must_hold(seed));
+    let seed = env_number("WEFT_SIM_SEED").expect("WEFT_SIM_SEED is a number");
+    println!("{}", assert_seed_passes(seed));
 }
 
 #[test]
 #[ignore = "the long form: fresh seeds for WEFT_SIM_SECONDS, ten minutes unless given"]
 fn long() {
     let first = fresh_seed();
-    let time = Duration::from_secs(number("WEFT_SIM_SECONDS").unwrap_or(600));
+    let time = Duration::from_secs(env_number("WEFT_SIM_SECONDS").unwrap_or(600));
     let (report, seeds) = run_for(first, time);
     println!("{seeds} seeds from {first} on:\n{report}");
 }

@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use raft::eraftpb::{EntryType, Message, MessageType};
 use store::auth::token::{SECRET_BYTES, TokenSecret};
-use store::consensus::raft_node::{Core, CoreConfig, Leadership};
-use store::consensus::replica::apply::{Applying, Due};
+use store::consensus::raft_node::{Leadership, RaftNode, RaftNodeConfig};
+use store::consensus::replica::apply::{Due, EntryApplier};
 use store::consensus::replica::backlog::Unapplied;
 use store::consensus::replica::{
-    ApplyTask, MissingSecret, Now, Promise, Proposal, ReadWaiter, Renewal, Replica, ReplicaSettings,
-    StateBusy, Surroundings,
+    ApplyTask, MissingSecret, Now, Promise, Proposal, ReadWaiter, Renewal, Replica, ReplicaContext,
+    ReplicaSettings, StateBusy,
 };
 use store::keyspace::v2::Hub;
 use store::keyspace::v3::request::{V3Change, V3Op};
@@ -24,17 +24,17 @@ use store::keyspace::v3::stored::LeaseTimes;
 use store::keyspace::v3::watch::Watches;
 use store::state_machine::membership::ClusterApi;
 use store::state_machine::voters::{RoleChange, Voters};
-use store::state_machine::{CommandAnswer, Done, Machine, Position};
+use store::state_machine::{CommandEffect, CommandResponse, Machine, Position};
 use store::storage::checkpoint::Delta;
 use store::storage::raft_log::LogStore as _;
 use store::wire::command::{Command, CommandWithId, RequestId};
 
-use crate::checks::{Broken, Checks, hash};
-use crate::dice::SimDice;
-use crate::disk::{SimImage, SimLog};
+use crate::checks::{Checks, Violation, hash};
+use crate::disk::{SimCheckpoint, SimLog};
 use crate::mutant::Mutant;
+use crate::rng::SimRng;
 use crate::time::{MICRO, MILLI, Nanos, SECOND};
-use crate::v3::NoticeLine;
+use crate::v3::NotificationQueue;
 use crate::watchers::Sink;
 
 /// Length of a tick.
@@ -48,7 +48,7 @@ const TASK_QUEUE: usize = 3;
 /// The backlog limit. It is small, so that members sometimes refuse entries.
 const MAX_UNAPPLIED: Unapplied = Unapplied { entries: 40, bytes: 1 << 20 };
 /// The maximum number of keys that one entry expires.
-const EXPIRE_MOST: u32 = 2;
+const EXPIRE_BATCH_SIZE: u32 = 2;
 /// Wall time at the beginning of a run: 2020.
 const EPOCH_NS: i64 = 1_577_836_800_000_000_000;
 
@@ -70,7 +70,7 @@ pub(crate) enum SimInput {
     Unreachable(u64),
     SnapshotSent { to: u64, sent: bool },
     Durable(u64),
-    HandOver,
+    TransferLeadership,
     Wake,
 }
 
@@ -78,27 +78,27 @@ pub(crate) enum SimInput {
 #[derive(Default)]
 pub(crate) struct Results {
     /// The outgoing messages, each with its send time.
-    pub(crate) leaving: Vec<(Nanos, Message)>,
+    pub(crate) outgoing: Vec<(Nanos, Message)>,
     /// Answers to operations.
-    pub(crate) answers: Vec<(usize, CommandAnswer)>,
+    pub(crate) answers: Vec<(usize, CommandResponse)>,
     /// Operations that were refused.
     pub(crate) refused: Vec<usize>,
     /// The reads that can now be served.
     pub(crate) reads: Vec<usize>,
     /// Whether a checkpoint sync is due.
-    pub(crate) checkpoint: bool,
+    pub(crate) sync_checkpoint: bool,
     /// A snapshot has replaced the state, and ended the watches.
     pub(crate) installed: Option<SnapshotInstall>,
     /// The number of appends that were dropped because the apply backlog was full.
-    pub(crate) not_taken: u64,
+    pub(crate) dropped_appends: u64,
     /// The number of forwarded proposals that were deferred because the apply backlog was full.
-    pub(crate) kept: u64,
+    pub(crate) deferred_proposals: u64,
     /// Renewals of leases that were answered by a promise of the leader.
     pub(crate) promised: u64,
     /// The number of `Expire` entries that reached the batch limit.
-    pub(crate) in_parts: u64,
+    pub(crate) full_expiry_batches: u64,
     /// Whether leadership was transferred because the apply backlog was full.
-    pub(crate) given_away: bool,
+    pub(crate) transferred_leadership: bool,
 }
 
 /// A snapshot that is being written to disk.
@@ -113,7 +113,7 @@ pub(crate) struct SnapshotInstall {
 /// The in-memory state of a member's process, which is lost in a crash.
 pub(crate) struct RunningMember {
     pub(crate) replica: Replica<SimLog, SimReader>,
-    pub(crate) body: Body,
+    pub(crate) state: MemberState,
     pub(crate) inputs: VecDeque<SimInput>,
     /// When the raft thread wakes next.
     pub(crate) wakes: Nanos,
@@ -125,10 +125,10 @@ pub(crate) struct RunningMember {
 
 /// The state of a member outside its raft thread: the state machine, the apply queue, the waiting clients and
 /// the watches.
-pub(crate) struct Body {
+pub(crate) struct MemberState {
     id: u64,
     pub(crate) machine: Machine,
-    applying: Applying,
+    applier: EntryApplier,
     /// Index of the last membership change that was applied since the start.
     pub(crate) last_change: u64,
     /// The tasks of the apply thread, each with its earliest start time.
@@ -139,14 +139,14 @@ pub(crate) struct Body {
     renewals: BTreeMap<u64, (i64, Nanos)>,
     pub(crate) hub: Hub<Sink>,
     /// The watches of the v3 keyspace. `streams` counts the streams that have been opened.
-    pub(crate) watches: Watches<NoticeLine>,
+    pub(crate) watches: Watches<NotificationQueue>,
     pub(crate) streams: u64,
     reads_wait: bool,
     next_number: u64,
     snapshot: Option<(Position, Vec<u8>)>,
     written: u64,
     /// The index of the last committed entry that was applied or is covered by an installed snapshot.
-    handed: u64,
+    applied_index: u64,
     /// Up to which index entries were applied before they were committed (the planted bug).
     early: u64,
     mutant: Option<Mutant>,
@@ -154,12 +154,12 @@ pub(crate) struct Body {
 }
 
 /// The parameters with which a member starts.
-pub(crate) struct Start<'a> {
+pub(crate) struct StartParams<'a> {
     pub(crate) id: u64,
     pub(crate) election_ticks: usize,
     pub(crate) log: &'a SimLog,
-    pub(crate) image: &'a SimImage,
-    pub(crate) drawn: u32,
+    pub(crate) checkpoint: &'a SimCheckpoint,
+    pub(crate) nonce: u32,
     pub(crate) now: Nanos,
     pub(crate) base: Instant,
     pub(crate) mutant: Option<Mutant>,
@@ -172,12 +172,12 @@ pub(crate) fn at(base: Instant, time: Nanos) -> Instant {
 }
 
 impl RunningMember {
-    pub(crate) fn start(start: &Start<'_>) -> Result<RunningMember, Broken> {
-        let mut machine = start.image.load()?;
+    pub(crate) fn start(start: &StartParams<'_>) -> Result<RunningMember, Violation> {
+        let mut machine = start.checkpoint.load()?;
         if start.mutant == Some(Mutant::TtlLostOnRestart) {
             machine = crate::mutant::without_expiries(machine)?;
         }
-        let config = CoreConfig {
+        let config = RaftNodeConfig {
             id: start.id,
             election_ticks: 10,
             heartbeat_ticks: 1,
@@ -185,7 +185,7 @@ impl RunningMember {
         };
         let voters = machine.membership.voters.clone();
         let is_alone = voters.is_only(start.id);
-        let mut core = Core::new(&config, voters, machine.applied, start.log.clone())
+        let mut core = RaftNode::new(&config, voters, machine.applied, start.log.clone())
             .map_err(|error| format!("member {} cannot start: {error}", start.id))?;
         if is_alone {
             core.campaign();
@@ -194,35 +194,35 @@ impl RunningMember {
             lease_checkpoints: false,
             member: start.id,
             tick: Duration::from_nanos(TICK),
-            start: start.drawn,
+            incarnation: start.nonce,
             cluster_version: "3.5.0",
             check_period: Some(Duration::from_millis(400)),
             catch_up_entries: CATCH_UP_ENTRIES,
             max_unapplied: MAX_UNAPPLIED,
             request_timeout: Duration::from_secs(5),
             strict_removals: true,
-            expire_most: EXPIRE_MOST,
+            expire_batch_size: EXPIRE_BATCH_SIZE,
         };
         let replica = Replica::new(core, machine.applied.index, settings, at(start.base, start.now));
-        let body = Body {
+        let state = MemberState {
             id: start.id,
-            applying: Applying::new(SNAPSHOT_COUNT, machine.applied.index),
+            applier: EntryApplier::new(SNAPSHOT_COUNT, machine.applied.index),
             last_change: 0,
             tasks: VecDeque::new(),
             waiters: BTreeMap::new(),
             renewals: BTreeMap::new(),
             hub: Hub::default(),
             watches: {
-                let mut watches = Watches::new(u64::from(start.drawn), usize::MAX);
+                let mut watches = Watches::new(u64::from(start.nonce), usize::MAX);
                 watches.skip(machine.keyspace.revision());
                 watches
             },
             streams: 0,
             reads_wait: false,
-            next_number: u64::from(start.drawn) << 32,
+            next_number: u64::from(start.nonce) << 32,
             snapshot: None,
             written: machine.tree.index(),
-            handed: machine.applied.index,
+            applied_index: machine.applied.index,
             early: machine.applied.index,
             mutant: start.mutant,
             by_list: start.by_list,
@@ -231,7 +231,7 @@ impl RunningMember {
         let voters_before = replica.voters();
         Ok(RunningMember {
             replica,
-            body,
+            state,
             inputs: VecDeque::new(),
             wakes: Nanos::MAX,
             busy: start.now,
@@ -253,14 +253,14 @@ impl RunningMember {
         op: Option<usize>,
         deadline: Instant,
     ) -> RequestId {
-        let ttl_ns = ttl_ns.filter(|_| self.body.mutant != Some(Mutant::TtlByOwnClock));
-        let number = self.body.next_number;
-        self.body.next_number += 1;
-        let id = RequestId { member: self.body.id, number };
-        let renewal = Renewal::of(&command);
+        let ttl_ns = ttl_ns.filter(|_| self.state.mutant != Some(Mutant::TtlByOwnClock));
+        let number = self.state.next_number;
+        self.state.next_number += 1;
+        let id = RequestId { member: self.state.id, number };
+        let renewal = Renewal::from_command(&command);
         let data = Bytes::from(CommandWithId { id, command }.encode());
         if let Some(op) = op {
-            self.body.waiters.insert(number, op);
+            self.state.waiters.insert(number, op);
         }
         self.inputs.push_back(SimInput::Propose(Proposal {
             number,
@@ -274,123 +274,124 @@ impl RunningMember {
     }
 
     /// One round of the raft thread, as in `server::threads::driver`.
-    pub(crate) fn round(&mut self, around: &mut Around<'_>) -> Result<Results, Broken> {
-        around.log.begin(around.now);
+    pub(crate) fn round(&mut self, context: &mut SimContext<'_>) -> Result<Results, Violation> {
+        context.log.begin(context.now);
         self.voters_before = self.replica.voters();
         let last_before = self.replica.log().last_index();
         let mut results = Results::default();
-        let mut told_to = false;
+        let mut transfer_requested = false;
         let now = Now {
-            monotonic: at(around.base, around.now),
-            wall_ns: wall_ns(around.now, around.clock_offset_ns),
-            steady_ns: wall_ns(around.now, 0),
+            monotonic: at(context.base, context.now),
+            wall_ns: wall_ns(context.now, context.clock_offset_ns),
+            steady_ns: wall_ns(context.now, 0),
         };
-        self.show_applied(&mut results);
+        self.report_applied(&mut results);
         while let Some(input) = self.inputs.pop_front() {
-            told_to |= matches!(input, SimInput::HandOver);
-            self.count(&input, &mut results);
+            transfer_requested |= matches!(input, SimInput::TransferLeadership);
+            self.count_backpressure(&input, &mut results);
             if let SimInput::Propose(Proposal { number, renewal: Some(renewal), .. }) = &input {
-                self.body.renewals.insert(*number, (renewal.lease, around.now));
+                self.state.renewals.insert(*number, (renewal.lease, context.now));
             }
-            self.take(input, now);
+            self.handle_input(input, now);
         }
-        let round = self.replica.round(now, &self.body);
-        let outcome = round.map_err(|error| format!("member {}: {error}", self.body.id))?;
-        let leave_at = around.log.clock();
-        results.leaving.extend(outcome.messages.into_iter().map(|message| (leave_at, message)));
-        let Leadership { leads, term, .. } = self.replica.leadership();
-        if leads {
+        let round = self.replica.round(now, &self.state);
+        let outcome = round.map_err(|error| format!("member {}: {error}", self.state.id))?;
+        let leave_at = context.log.clock();
+        results.outgoing.extend(outcome.messages.into_iter().map(|message| (leave_at, message)));
+        let Leadership { is_leader, term, .. } = self.replica.leadership();
+        if is_leader {
             let log = self.replica.log();
             let new = log.entries(last_before.min(log.last_index()) + 1, log.last_index() + 1, u64::MAX);
             for entry in new.map_err(|error| error.to_string())?.iter().filter(|entry| entry.term == term) {
-                around.checks.taken(self.body.id, entry, now.wall_ns);
+                context.checks.on_leader_append(self.state.id, entry, now.wall_ns);
             }
         }
         let hands_over =
             |(_, message): &(Nanos, Message)| message.get_msg_type() == MessageType::MsgTimeoutNow;
-        results.given_away = !told_to && self.replica.is_behind() && results.leaving.iter().any(hands_over);
+        results.transferred_leadership =
+            !transfer_requested && self.replica.is_behind() && results.outgoing.iter().any(hands_over);
         for Promise { number, ttl_s } in outcome.promises {
-            if let Some((lease, asked)) = self.body.renewals.remove(&number) {
+            if let Some((lease, asked)) = self.state.renewals.remove(&number) {
                 results.promised += 1;
-                around.checks.v3.promised(lease, asked + ttl_s.unsigned_abs() * SECOND)?;
+                context.checks.v3.record_promise(lease, asked + ttl_s.unsigned_abs() * SECOND)?;
             }
         }
         for number in outcome.refused {
-            results.refused.extend(self.body.waiters.remove(&number));
+            results.refused.extend(self.state.waiters.remove(&number));
         }
-        if let Some((position, data)) = self.body.snapshot.take() {
+        if let Some((position, data)) = self.state.snapshot.take() {
             self.replica.provide_snapshot(position, data);
         }
         let waiting = self.replica.tasks();
-        while self.body.tasks.len() < TASK_QUEUE
+        while self.state.tasks.len() < TASK_QUEUE
             && let Some(task) = waiting.pop_front()
         {
-            self.body.tasks.push_back((around.log.clock(), task));
+            self.state.tasks.push_back((context.log.clock(), task));
         }
-        self.body.reads_wait = self.replica.waits_for_apply();
-        self.show_applied(&mut results);
-        if self.body.mutant == Some(Mutant::ApplyBeforeCommit) {
-            self.apply_what_is_not_committed(around, &mut results)?;
+        self.state.reads_wait = self.replica.waits_for_apply();
+        self.report_applied(&mut results);
+        if self.state.mutant == Some(Mutant::ApplyBeforeCommit) {
+            self.apply_uncommitted(context, &mut results)?;
         }
-        self.busy = around.log.clock();
+        self.busy = context.log.clock();
         Ok(results)
     }
 
-    fn show_applied(&mut self, results: &mut Results) {
-        let applied = self.body.handed;
-        results.reads.extend(self.replica.note_applied(applied).into_iter().map(|SimReader(op)| op));
+    fn report_applied(&mut self, results: &mut Results) {
+        let applied = self.state.applied_index;
+        results.reads.extend(self.replica.record_applied(applied).into_iter().map(|SimReader(op)| op));
     }
 
-    fn count(&self, input: &SimInput, results: &mut Results) {
+    fn count_backpressure(&self, input: &SimInput, results: &mut Results) {
         let SimInput::Peer(message) = input else { return };
         if self.replica.is_behind() {
             let kind = message.get_msg_type();
             let appends = kind == MessageType::MsgAppend && !message.entries.is_empty();
-            let passed_on = kind == MessageType::MsgPropose && self.replica.leadership().leads;
-            results.not_taken += u64::from(appends);
-            results.kept += u64::from(passed_on);
+            let passed_on = kind == MessageType::MsgPropose && self.replica.leadership().is_leader;
+            results.dropped_appends += u64::from(appends);
+            results.deferred_proposals += u64::from(passed_on);
         }
     }
 
-    fn take(&mut self, input: SimInput, now: Now) {
+    fn handle_input(&mut self, input: SimInput, now: Now) {
         match input {
             SimInput::Propose(proposal) => self.replica.propose(proposal),
             SimInput::Read(reader) => self.replica.read(reader),
             SimInput::Peer(message) => self.replica.step(message, now),
             SimInput::Unreachable(id) => self.replica.report_unreachable(id),
             SimInput::SnapshotSent { to, sent } => self.replica.report_snapshot(to, sent),
-            SimInput::Durable(index) => self.replica.note_durable(index),
-            SimInput::HandOver => self.replica.hand_over(None),
+            SimInput::Durable(index) => self.replica.record_durable(index),
+            SimInput::TransferLeadership => self.replica.transfer_leadership(None),
             SimInput::Wake => {}
         }
     }
 
     /// Implements the planted bug that applies entries as soon as they are in the log.
-    fn apply_what_is_not_committed(
+    fn apply_uncommitted(
         &mut self,
-        around: &mut Around<'_>,
+        context: &mut SimContext<'_>,
         results: &mut Results,
-    ) -> Result<(), Broken> {
-        let (from, to) = (self.body.machine.applied.index + 1, self.replica.log().last_index() + 1);
-        if self.body.tasks.is_empty() && from < to && from > self.replica.log().truncated().index {
+    ) -> Result<(), Violation> {
+        let (from, to) = (self.state.machine.applied.index + 1, self.replica.log().last_index() + 1);
+        if self.state.tasks.is_empty() && from < to && from > self.replica.log().truncated().index {
             let entries =
                 self.replica.log().entries(from, to, u64::MAX).map_err(|error| error.to_string())?;
-            self.body.early = to - 1;
-            self.body.apply(entries, around, results)?;
+            self.state.early = to - 1;
+            self.state.apply(entries, context, results)?;
         }
         Ok(())
     }
 }
 
 /// The clock, disks, checkers and RNG that a member uses during one event.
-pub(crate) struct Around<'a> {
+pub(crate) struct SimContext<'a> {
     pub(crate) now: Nanos,
     pub(crate) base: Instant,
     pub(crate) clock_offset_ns: i64,
     pub(crate) log: SimLog,
-    pub(crate) image: &'a mut SimImage,
+    pub(crate) checkpoint: &'a mut SimCheckpoint,
     pub(crate) checks: &'a mut Checks,
-    pub(crate) dice: &'a mut SimDice,
+    pub(crate) rng: &'a mut SimRng,
 }
 
 /// A member's wall clock.
@@ -398,9 +399,9 @@ pub(crate) fn wall_ns(now: Nanos, clock_offset_ns: i64) -> i64 {
     EPOCH_NS + clock_offset_ns + i64::try_from(now).unwrap_or(i64::MAX)
 }
 
-impl Surroundings for Body {
+impl ReplicaContext for MemberState {
     /// The simulated network drops messages without reporting a lost connection.
-    fn reaches(&self, _: u64) -> bool {
+    fn is_connected(&self, _: u64) -> bool {
         true
     }
 
@@ -409,7 +410,7 @@ impl Surroundings for Body {
     }
 
     fn next_lease_end(&self) -> Option<i64> {
-        self.machine.keyspace.leases().next_end()
+        self.machine.keyspace.leases().next_expiry()
     }
 
     fn renewable(&self, renewal: &Renewal) -> Result<Option<LeaseTimes>, StateBusy> {
@@ -422,7 +423,7 @@ impl Surroundings for Body {
 
     fn missing_secret(&self) -> Option<MissingSecret> {
         let secret = self.machine.keyspace.users().token_secret();
-        (secret != TokenSecret::Sound)
+        (secret != TokenSecret::Valid)
             .then(|| MissingSecret { new: vec![1; SECRET_BYTES], is_urgent: secret == TokenSecret::Missing })
     }
 
@@ -431,7 +432,7 @@ impl Surroundings for Body {
     }
 
     fn member_steps(&self) -> Vec<RoleChange> {
-        if self.by_list { self.machine.member_steps() } else { Vec::new() }
+        if self.by_list { self.machine.pending_role_changes() } else { Vec::new() }
     }
 
     fn check(&self) -> Result<Option<Command>, StateBusy> {
@@ -443,31 +444,31 @@ impl Surroundings for Body {
     }
 }
 
-impl Body {
+impl MemberState {
     /// Runs the next task of the apply thread, as in `server::threads::apply`. Returns whether the raft
     /// thread must be woken.
     pub(crate) fn next_task(
         &mut self,
-        around: &mut Around<'_>,
+        context: &mut SimContext<'_>,
         results: &mut Results,
-    ) -> Result<bool, Broken> {
+    ) -> Result<bool, Violation> {
         let Some((_, work)) = self.tasks.pop_front() else { return Ok(false) };
         let wakes = matches!(work, ApplyTask::MakeSnapshot);
-        self.work(work, around, results)?;
+        self.run_task(work, context, results)?;
         Ok(wakes || self.reads_wait)
     }
 
-    fn work(
+    fn run_task(
         &mut self,
         work: ApplyTask,
-        around: &mut Around<'_>,
+        context: &mut SimContext<'_>,
         results: &mut Results,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         match work {
             ApplyTask::Apply(mut entries) => {
-                self.handed = entries.last().map_or(self.handed, |entry| entry.index);
+                self.applied_index = entries.last().map_or(self.applied_index, |entry| entry.index);
                 entries.retain(|entry| entry.index > self.early);
-                self.apply(entries, around, results)
+                self.apply(entries, context, results)
             }
             ApplyTask::MakeSnapshot => {
                 self.snapshot = Some((self.machine.applied, self.machine.snapshot()));
@@ -476,7 +477,7 @@ impl Body {
             ApplyTask::Install(snapshot) => {
                 let machine =
                     Machine::from_snapshot(snapshot.get_data()).map_err(|error| error.to_string())?;
-                results.installed = Some(self.install(machine, around));
+                results.installed = Some(self.install(machine, context));
                 Ok(())
             }
         }
@@ -486,9 +487,9 @@ impl Body {
     fn apply(
         &mut self,
         entries: Vec<raft::eraftpb::Entry>,
-        around: &mut Around<'_>,
+        context: &mut SimContext<'_>,
         results: &mut Results,
-    ) -> Result<(), Broken> {
+    ) -> Result<(), Violation> {
         for entry in entries {
             let (index, term, next) = (entry.index, entry.term, self.machine.applied.index + 1);
             if index != next {
@@ -501,25 +502,25 @@ impl Body {
             let envelope = CommandWithId::decode(&entry.data).ok();
             let request = envelope.as_ref().map(|envelope| envelope.id).filter(|id| id.member != 0);
             if let Some(request) = request {
-                around.checks.request(request, index, around.now);
+                context.checks.on_request_applied(request, index, context.now);
                 if request.member == self.id {
                     self.renewals.remove(&request.number);
                 }
             }
-            let ends_leases = |command: &Command| matches!(command, Command::V3(request) if matches!(request.op, Some(V3Op::EndLeases(_))));
+            let ends_leases = |command: &Command| matches!(command, Command::V3(request) if matches!(request.op, Some(V3Op::ExpireLeases(_))));
             let by_lease = envelope.is_some_and(|envelope| ends_leases(&envelope.command));
             let mut fresh = Vec::new();
-            let (hub, checks, id, mut outcome) = (&mut self.hub, &mut *around.checks, self.id, 0);
-            let in_parts = &mut results.in_parts;
-            let mut changed = |done: &Done| {
-                if let Done::Expired(gone) = done {
-                    *in_parts += u64::from(gone.len() == EXPIRE_MOST as usize);
+            let (hub, checks, id, mut outcome) = (&mut self.hub, &mut *context.checks, self.id, 0);
+            let in_parts = &mut results.full_expiry_batches;
+            let mut changed = |done: &CommandEffect| {
+                if let CommandEffect::Expired(gone) = done {
+                    *in_parts += u64::from(gone.len() == EXPIRE_BATCH_SIZE as usize);
                 }
-                if let Done::Checked(verdict) = done {
-                    checks.compared(id, *verdict);
+                if let CommandEffect::Checked(verdict) = done {
+                    checks.on_consistency_check(id, *verdict);
                 }
-                if let Done::V3(change) = done {
-                    checks.changed(id, &change.changes, by_lease, around.now);
+                if let CommandEffect::V3(change) = done {
+                    checks.on_v3_changes(id, &change.changes, by_lease, context.now);
                     fresh.extend_from_slice(&change.changes);
                     outcome = hash(&[format!("{:?}", change.result).as_bytes()]);
                     if change.result.is_err() {
@@ -528,74 +529,74 @@ impl Body {
                 }
                 for change in done.outcomes() {
                     hub.notify(change);
-                    checks.event(id, &change.event, around.now);
+                    checks.on_v2_event(id, &change.event, context.now);
                     outcome = hash(&[&u64::to_be_bytes(outcome), &change.event.index().to_be_bytes()]);
                 }
             };
-            let applied =
-                self.applying.apply(&mut self.machine, &entry).map_err(|error| error.to_string())?;
+            let applied = self.applier.apply(&mut self.machine, &entry).map_err(|error| error.to_string())?;
             if let Some(Ok(done)) = applied.as_ref().map(|applied| &applied.result) {
                 changed(done);
             }
-            self.tell_watches(fresh)?;
-            around.checks.applied(self.id, index, content, outcome);
-            around.checks.state(self.id, &self.machine);
+            self.notify_watches(fresh)?;
+            context.checks.on_apply(self.id, index, content, outcome);
+            context.checks.check_digest(self.id, &self.machine);
             if let Some(applied) = applied.filter(|applied| applied.id.member == self.id)
                 && let Some(op) = self.waiters.remove(&applied.id.number)
             {
-                results.answers.push((op, applied.into_answer()));
+                results.answers.push((op, applied.into_response()));
             }
-            if self.applying.checkpoint_due(&self.machine) != Due::No {
-                results.checkpoint = true;
-                self.applying.checkpoint(index);
+            if self.applier.checkpoint_sync_due(&self.machine) != Due::No {
+                results.sync_checkpoint = true;
+                self.applier.record_checkpoint_sync(index);
             }
         }
         Ok(())
     }
 
     /// Passes changes to the v3 watches, as the server's watch thread does.
-    pub(crate) fn tell_watches(&mut self, changes: Vec<V3Change>) -> Result<(), Broken> {
+    pub(crate) fn notify_watches(&mut self, changes: Vec<V3Change>) -> Result<(), Violation> {
         let keyspace = &self.machine.keyspace;
-        let before = |change: &V3Change| keyspace.before(&change.kv().key, change.at.main);
-        self.watches.changes(changes, before).map_err(|error| error.to_string())?;
-        self.watches.read(keyspace, READ_MOST).map_err(|error| error.to_string())
+        let before = |change: &V3Change| keyspace.prev_kv(&change.kv().key, change.at.main);
+        self.watches.dispatch(changes, before).map_err(|error| error.to_string())?;
+        self.watches.catch_up(keyspace, READ_BATCH_SIZE).map_err(|error| error.to_string())
     }
 
     /// Replaces the state with a snapshot, and then the checkpoint, as the server's checkpoint thread does.
-    fn install(&mut self, mut machine: Machine, around: &mut Around<'_>) -> SnapshotInstall {
-        let (now, index) = (around.now, machine.applied.index);
-        let begun = now.max(around.log.marked(machine.applied)).max(around.image.free_at(now).unwrap_or(0));
-        let is_slow = around.dice.per_mille(300);
-        let done = begun + around.dice.between(MILLI, if is_slow { 2 * SECOND } else { 20 * MILLI });
-        around.image.replace(&machine, begun, done);
-        around.log.image_is_replaced(done);
+    fn install(&mut self, mut machine: Machine, context: &mut SimContext<'_>) -> SnapshotInstall {
+        let (now, index) = (context.now, machine.applied.index);
+        let begun =
+            now.max(context.log.marked(machine.applied)).max(context.checkpoint.free_at(now).unwrap_or(0));
+        let is_slow = context.rng.per_mille(300);
+        let done = begun + context.rng.between(MILLI, if is_slow { 2 * SECOND } else { 20 * MILLI });
+        context.checkpoint.replace(&machine, begun, done);
+        context.log.on_checkpoint_replaced(done);
         machine.tree.take_dirty();
-        self.applying.checkpoint(index);
+        self.applier.record_checkpoint_sync(index);
         self.written = machine.tree.index();
-        self.handed = machine.applied.index;
+        self.applied_index = machine.applied.index;
         self.early = self.early.max(machine.applied.index);
         self.machine = machine;
         self.hub.clear();
         self.watches.skip(self.machine.keyspace.revision());
-        around.checks.whole_state(self.id, &self.machine);
+        context.checks.check_full_state(self.id, &self.machine);
         SnapshotInstall { index, written: (begun, done) }
     }
 
     /// Writes the changes to the checkpoint, starting at `begun`, as the server's checkpoint thread does.
     /// Returns the checkpoint's new applied index.
-    pub(crate) fn write_image(
+    pub(crate) fn write_checkpoint(
         &mut self,
-        image: &mut SimImage,
+        checkpoint: &mut SimCheckpoint,
         sync: bool,
         (now, begun): (Nanos, Nanos),
         time: Nanos,
     ) -> u64 {
-        image.settle(now);
+        checkpoint.settle(now);
         self.machine.keyspace.prune(PRUNED_KEYS);
         let delta = Delta::take(&mut self.machine, self.written);
-        self.written = delta.whole().tree().index();
-        let index = delta.whole().applied().index;
-        image.write(delta, sync, begun, begun + time);
+        self.written = delta.snapshot().tree().index();
+        let index = delta.snapshot().applied().index;
+        checkpoint.write(delta, sync, begun, begun + time);
         index
     }
 }
@@ -605,9 +606,9 @@ impl Body {
 const PRUNED_KEYS: usize = 5;
 
 /// The maximum number of changes that watches read from the history at once.
-const READ_MOST: usize = 7;
+const READ_BATCH_SIZE: usize = 7;
 
 /// How long the apply thread takes for a batch.
-pub(crate) fn apply_time(dice: &mut SimDice) -> Nanos {
-    if dice.per_mille(20) { dice.between(MILLI, 50 * MILLI) } else { dice.between(20 * MICRO, 400 * MICRO) }
+pub(crate) fn apply_time(rng: &mut SimRng) -> Nanos {
+    if rng.per_mille(20) { rng.between(MILLI, 50 * MILLI) } else { rng.between(20 * MICRO, 400 * MICRO) }
 }

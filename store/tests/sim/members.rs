@@ -14,9 +14,9 @@ use crate::world::{SimEvent, World};
 
 impl World {
     /// Returns the leader with the highest term, and its raft configuration.
-    pub(crate) fn leading(&self) -> Option<(u64, Voters)> {
+    pub(crate) fn current_leader(&self) -> Option<(u64, Voters)> {
         let running = self.hosts.iter().filter_map(|(id, host)| Some((*id, host.running.as_ref()?)));
-        let leaders = running.filter(|(_, running)| running.replica.leadership().leads);
+        let leaders = running.filter(|(_, running)| running.replica.leadership().is_leader);
         let latest = leaders.max_by_key(|(_, running)| running.replica.leadership().term);
         latest.map(|(id, running)| (id, running.replica.voters()))
     }
@@ -24,28 +24,32 @@ impl World {
     /// Requests a random membership change. After the fault phase, only completes a joint change that is in
     /// progress.
     pub(crate) fn change_members(&mut self) {
-        let pause = self.dice.between(100 * MILLI, 1500 * MILLI);
+        let pause = self.rng.between(100 * MILLI, 1500 * MILLI);
         self.after(pause, SimEvent::Members);
-        if self.calm {
+        if self.faults_ended {
             self.leave_former_members();
         }
         if self.plan.by_list {
             return self.change_list();
         }
-        let Some((leader, voters)) = self.leading() else { return };
-        let by_hand = voters.is_joint() && !voters.auto_leave;
-        let change = if by_hand { Some(ConfigChange::LeaveJoint) } else { self.some_change(leader, &voters) };
-        let Some(change) = change.filter(|_| by_hand || !self.calm) else { return };
+        let Some((leader, voters)) = self.current_leader() else { return };
+        let must_leave_joint = voters.is_joint() && !voters.auto_leave;
+        let change = if must_leave_joint {
+            Some(ConfigChange::LeaveJoint)
+        } else {
+            self.random_change(leader, &voters)
+        };
+        let Some(change) = change.filter(|_| must_leave_joint || !self.faults_ended) else { return };
         let Some(running) = self.hosts.get_mut(&leader).and_then(|host| host.running.as_mut()) else {
             return;
         };
-        let told = running.replica.change_members(&change);
-        self.report.hit(match told {
+        let result = running.replica.change_members(&change);
+        self.report.hit(match result {
             Ok(()) => "members: change proposed",
             Err(ChangeRefused::Pending) => "members: refused, another is pending",
             Err(ChangeRefused::NotLeader | ChangeRefused::Invalid(_)) => "members: refused",
         });
-        self.note(|| format!("{leader:x} is asked for {change:x?}: {told:?}"));
+        self.add_trace(|| format!("{leader:x} is asked for {change:x?}: {result:?}"));
         self.wake(leader, self.now);
     }
 
@@ -54,11 +58,11 @@ impl World {
     fn change_list(&mut self) {
         let hosts = self.hosts.iter().filter(|(_, host)| host.running.is_some());
         let up: Vec<u64> = hosts.map(|(id, _)| *id).collect();
-        if self.calm || up.is_empty() {
+        if self.faults_ended || up.is_empty() {
             return;
         }
-        let (asked, all) = (self.dice.pick(&up), self.ids());
-        let Some(machine) = self.hosts[&asked].running.as_ref().map(|running| &running.body.machine) else {
+        let (asked, all) = (self.rng.pick(&up), self.ids());
+        let Some(machine) = self.hosts[&asked].running.as_ref().map(|running| &running.state.machine) else {
             return;
         };
         let listed = machine.membership.ids();
@@ -67,11 +71,11 @@ impl World {
         if listed.is_empty() {
             return;
         }
-        let id = self.dice.pick(&listed);
+        let id = self.rng.pick(&listed);
         let peer_urls = |id: u64| vec![format!("http://{id:x}:2380")];
-        let change = match self.dice.below(6) {
+        let change = match self.rng.below(6) {
             0..3 if !outside.is_empty() => {
-                let (id, stays_learner) = (self.dice.pick(&outside), self.dice.per_mille(300));
+                let (id, stays_learner) = (self.rng.pick(&outside), self.rng.per_mille(300));
                 MemberChange::Add { id, peer_urls: peer_urls(id), stays_learner }
             }
             // The list itself refuses to remove the last voter.
@@ -79,7 +83,7 @@ impl World {
             4 => MemberChange::Update { id, peer_urls: peer_urls(id) },
             _ => MemberChange::Promote { id },
         };
-        self.note(|| format!("{asked:x} is asked for {change:x?}"));
+        self.add_trace(|| format!("{asked:x} is asked for {change:x?}"));
         self.report.hit(match change {
             MemberChange::Add { .. } => "members: asked to add one",
             MemberChange::Remove { .. } => "members: asked to remove one",
@@ -95,18 +99,16 @@ impl World {
     }
 
     /// Chooses a random configuration change that leaves at least one voter.
-    fn some_change(&mut self, leader: u64, now: &Voters) -> Option<ConfigChange> {
-        let outside: Vec<u64> = self.ids().into_iter().filter(|id| !now.has(*id)).collect();
-        let pick = |dice: &mut crate::dice::SimDice, ids: &[u64]| (!ids.is_empty()).then(|| dice.pick(ids));
+    fn random_change(&mut self, leader: u64, current: &Voters) -> Option<ConfigChange> {
+        let outside: Vec<u64> = self.ids().into_iter().filter(|id| !current.has(*id)).collect();
+        let pick = |rng: &mut crate::rng::SimRng, ids: &[u64]| (!ids.is_empty()).then(|| rng.pick(ids));
         let ids = |ids: &BTreeSet<u64>| ids.iter().copied().collect::<Vec<u64>>();
-        let (voters, learners) = (ids(&now.voters), ids(&now.learners));
-        let newcomer = pick(&mut self.dice, &learners).or_else(|| pick(&mut self.dice, &outside));
-        let leaver = if self.dice.per_mille(300) { leader } else { self.dice.pick(&voters) };
+        let (voters, learners) = (ids(&current.voters), ids(&current.learners));
+        let newcomer = pick(&mut self.rng, &learners).or_else(|| pick(&mut self.rng, &outside));
+        let leaver = if self.rng.per_mille(300) { leader } else { self.rng.pick(&voters) };
         let enough = voters.len() > 1;
-        match self.dice.below(7) {
-            0 | 1 => {
-                Some(ConfigChange::Simple(vec![RoleChange::AddLearner(pick(&mut self.dice, &outside)?)]))
-            }
+        match self.rng.below(7) {
+            0 | 1 => Some(ConfigChange::Simple(vec![RoleChange::AddLearner(pick(&mut self.rng, &outside)?)])),
             2 => Some(ConfigChange::Simple(vec![RoleChange::AddVoter(newcomer?)])),
             3 if enough => Some(ConfigChange::Simple(vec![RoleChange::Remove(leaver)])),
             4 if enough => Some(ConfigChange::Simple(vec![RoleChange::AddLearner(leaver)])),
@@ -120,9 +122,9 @@ impl World {
 
     /// Called after a member has applied a batch. Stops the member permanently if it was removed, as the real
     /// server does, and may crash it if it has become the only voter.
-    pub(crate) fn follow_removal(&mut self, id: u64, before: &Voters) {
+    pub(crate) fn handle_removal(&mut self, id: u64, before: &Voters) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        let Some(machine) = host.running.as_ref().map(|running| &running.body.machine) else { return };
+        let Some(machine) = host.running.as_ref().map(|running| &running.state.machine) else { return };
         let voters = &machine.membership.voters;
         if voters == before {
             return;
@@ -130,16 +132,16 @@ impl World {
         if machine.membership.member(id).is_none() && machine.is_removed(id) {
             host.has_left = true;
             self.report.hit("members: a removed one stopped for good");
-            self.end(id, false);
+            self.stop(id, false);
         } else if voters.is_only(id) {
-            self.perhaps_cut_last_voter(id);
+            self.maybe_crash_last_voter(id);
         }
     }
 
     /// Updates the coverage counters for a configuration change, if member `id` is the first to apply it.
     pub(crate) fn count_members(&mut self, id: u64, before: &Voters) {
         let Some(running) = self.hosts[&id].running.as_ref() else { return };
-        let (after, index) = (&running.body.machine.membership.voters, running.body.machine.applied.index);
+        let (after, index) = (&running.state.machine.membership.voters, running.state.machine.applied.index);
         if after == before || index <= self.members_seen {
             return;
         }
@@ -157,6 +159,6 @@ impl World {
             self.report.add(name, u64::from(met));
         }
         let after = after.clone();
-        self.note(|| format!("{id:x} is the first to apply {after:x?}"));
+        self.add_trace(|| format!("{id:x} is the first to apply {after:x?}"));
     }
 }

@@ -3,7 +3,7 @@
 use store::keyspace::v2::Tree;
 use store::state_machine::Machine;
 
-use crate::checks::Broken;
+use crate::checks::Violation;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mutant {
@@ -24,9 +24,9 @@ pub(crate) enum Mutant {
     /// The log drops entries whose outcome is not on disk yet.
     DropBeforeSync,
     /// The checkpoint is written before its entries are durable in the log.
-    ImageBeforeLog,
+    CheckpointBeforeLog,
     /// The log is reset to a snapshot before the checkpoint contains that snapshot.
-    LogBeforeImage,
+    LogBeforeCheckpoint,
     /// A time to live counts from the clock of the member that took the request.
     TtlByOwnClock,
 }
@@ -41,14 +41,14 @@ impl Mutant {
         Mutant::LeadBeforeSync,
         Mutant::CommitNotSaved,
         Mutant::DropBeforeSync,
-        Mutant::ImageBeforeLog,
-        Mutant::LogBeforeImage,
+        Mutant::CheckpointBeforeLog,
+        Mutant::LogBeforeCheckpoint,
         Mutant::TtlByOwnClock,
     ];
 }
 
 /// Removes the expiry times of all v2 keys, to implement [`Mutant::TtlLostOnRestart`].
-pub(crate) fn without_expiries(mut machine: Machine) -> Result<Machine, Broken> {
+pub(crate) fn without_expiries(mut machine: Machine) -> Result<Machine, Violation> {
     let mut nodes = machine.tree.stored_nodes();
     for (_, node) in &mut nodes {
         node.expires_ns = None;

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 
 use raft::eraftpb::{Message, MessageType};
 
-use crate::dice::SimDice;
 use crate::report::SimReport;
+use crate::rng::SimRng;
 use crate::time::{MICRO, MILLI, Nanos, SECOND};
 
 /// The current faults of the network.
@@ -20,15 +20,15 @@ pub(crate) struct SimNetwork {
     /// The rate of lost messages, per thousand. The next two fields are the rates of duplicated and of
     /// long-delayed messages.
     loss: u64,
-    double: u64,
+    duplicate: u64,
     late: u64,
 }
 
 /// The deliveries of one message.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct MessageFate {
+pub(crate) struct Deliveries {
     /// The delay of each delivered copy; empty if the message is lost.
-    pub(crate) after: Vec<Nanos>,
+    pub(crate) delays: Vec<Nanos>,
 }
 
 impl SimNetwork {
@@ -37,41 +37,46 @@ impl SimNetwork {
     }
 
     /// Sets the rates of lost, duplicated and long-delayed messages, per thousand.
-    pub(crate) fn disturb(&mut self, loss: u64, double: u64, late: u64) {
-        (self.loss, self.double, self.late) = (loss, double, late);
+    pub(crate) fn set_fault_rates(&mut self, loss: u64, duplicate: u64, late: u64) {
+        (self.loss, self.duplicate, self.late) = (loss, duplicate, late);
     }
 
     pub(crate) fn heal(&mut self) {
         self.cut.clear();
-        self.disturb(0, 0, 0);
+        self.set_fault_rates(0, 0, 0);
     }
 
     pub(crate) fn is_cut(&self, from: u64, to: u64) -> bool {
         self.cut.contains(&(from, to))
     }
 
-    pub(crate) fn fate(&self, message: &Message, dice: &mut SimDice, report: &mut SimReport) -> MessageFate {
+    pub(crate) fn plan_deliveries(
+        &self,
+        message: &Message,
+        rng: &mut SimRng,
+        report: &mut SimReport,
+    ) -> Deliveries {
         if self.is_cut(message.from, message.to) {
             report.hit("fault: message cut off");
-            return MessageFate::default();
+            return Deliveries::default();
         }
-        if dice.per_mille(self.loss) {
+        if rng.per_mille(self.loss) {
             report.hit("fault: message lost");
-            return MessageFate::default();
+            return Deliveries::default();
         }
-        let mut after = vec![self.delay(dice, report)];
-        if message.get_msg_type() != MessageType::MsgPropose && dice.per_mille(self.double) {
+        let mut delays = vec![self.delay(rng, report)];
+        if message.get_msg_type() != MessageType::MsgPropose && rng.per_mille(self.duplicate) {
             report.hit("fault: message doubled");
-            after.push(self.delay(dice, report));
+            delays.push(self.delay(rng, report));
         }
-        MessageFate { after }
+        Deliveries { delays }
     }
 
-    fn delay(&self, dice: &mut SimDice, report: &mut SimReport) -> Nanos {
-        if dice.per_mille(self.late) {
+    fn delay(&self, rng: &mut SimRng, report: &mut SimReport) -> Nanos {
+        if rng.per_mille(self.late) {
             report.hit("fault: message late");
-            return dice.between(10 * MILLI, 2 * SECOND);
+            return rng.between(10 * MILLI, 2 * SECOND);
         }
-        dice.between(50 * MICRO, 2 * MILLI)
+        rng.between(50 * MICRO, 2 * MILLI)
     }
 }

@@ -6,9 +6,9 @@ use store::keyspace::v2::TreeErrorCode;
 use store::keyspace::v3::request::{GrantLease, V3Op, V3Request};
 use store::wire::command::Command;
 
-use crate::checks::Broken;
-use crate::clients::{self, AskedOperation, TIMEOUT};
-use crate::linear::Ret;
+use crate::checks::Violation;
+use crate::clients::{self, ClientOperation, TIMEOUT};
+use crate::linear::KeyOutcome;
 use crate::member::{SimInput, SimReader, at, wall_ns};
 use crate::mutant::Mutant;
 use crate::time::{MICRO, MILLI, SECOND};
@@ -27,7 +27,7 @@ impl World {
 
     /// Ends the watches on hosts that are no longer members. It is called after the fault phase.
     pub(crate) fn leave_former_members(&mut self) {
-        let Some((_, voters)) = self.leading() else { return };
+        let Some((_, voters)) = self.current_leader() else { return };
         for id in self.ids() {
             if !voters.has(id) {
                 self.end_watches(id);
@@ -37,12 +37,12 @@ impl World {
 
     /// Lets the watchers on a member receive their queued events. Watchers that were disconnected reconnect
     /// later.
-    pub(crate) fn drain_watches(&mut self, id: u64, life: u64) {
+    pub(crate) fn drain_watches(&mut self, id: u64, incarnation: u64) {
         for watcher in 0..self.watchers.len() {
-            if self.watchers[watcher].on() == Some((id, life)) {
-                self.listen(id, watcher);
+            if self.watchers[watcher].connected_to() == Some((id, incarnation)) {
+                self.drain_v3_watch(id, watcher);
                 self.watchers[watcher].drain(&mut self.report);
-                if self.watchers[watcher].on().is_none() {
+                if self.watchers[watcher].connected_to().is_none() {
                     self.watch_later(watcher);
                 }
             }
@@ -50,26 +50,26 @@ impl World {
     }
 
     /// Lets a watcher receive its queued v3 notifications. Returns whether there were any.
-    pub(crate) fn listen(&mut self, id: u64, watcher: usize) -> bool {
+    pub(crate) fn drain_v3_watch(&mut self, id: u64, watcher: usize) -> bool {
         let running = self.hosts.get_mut(&id).and_then(|host| host.running.as_mut());
         running.is_some_and(|running| {
-            let revision = running.body.machine.keyspace.revision();
-            self.watchers[watcher].v3.drain(&mut running.body.watches, revision)
+            let revision = running.state.machine.keyspace.revision();
+            self.watchers[watcher].v3.drain(&mut running.state.watches, revision)
         })
     }
 
     pub(crate) fn end_watches(&mut self, id: u64) {
         for watcher in 0..self.watchers.len() {
-            if self.watchers[watcher].on().is_some_and(|(on, _)| on == id) {
-                self.watchers[watcher].leave();
+            if self.watchers[watcher].connected_to().is_some_and(|(on, _)| on == id) {
+                self.watchers[watcher].disconnect();
                 self.watch_later(watcher);
             }
         }
     }
 
     pub(crate) fn watch_later(&mut self, watcher: usize) {
-        let long = self.dice.per_mille(200) && !self.calm;
-        let pause = self.dice.between(MILLI, if long { 13 * SECOND } else { 300 * MILLI });
+        let long = self.rng.per_mille(200) && !self.faults_ended;
+        let pause = self.rng.between(MILLI, if long { 13 * SECOND } else { 300 * MILLI });
         self.after(pause, SimEvent::Watch { watcher });
     }
 
@@ -77,8 +77,8 @@ impl World {
         let mut ids = self.serving();
         // Members that never learned of their removal can outnumber the others, so a random choice might pick
         // only those until the run ends.
-        if self.calm
-            && let Some((_, voters)) = self.leading()
+        if self.faults_ended
+            && let Some((_, voters)) = self.current_leader()
         {
             ids.retain(|id| voters.has(*id));
         }
@@ -86,54 +86,54 @@ impl World {
             self.watch_later(watcher);
             return;
         }
-        let id = self.dice.pick(&ids);
+        let id = self.rng.pick(&ids);
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        let life = host.life;
+        let incarnation = host.incarnation;
         if let Some(running) = &mut host.running {
-            self.watchers[watcher].watch((id, life), &mut running.body, &mut self.report);
+            self.watchers[watcher].watch((id, incarnation), &mut running.state, &mut self.report);
         }
     }
 
-    pub(crate) fn think(&mut self, client: Option<usize>) {
+    pub(crate) fn schedule_next_operation(&mut self, client: Option<usize>) {
         if let Some(client) = client.filter(|client| *client < CLIENTS) {
-            let pause = self.dice.between(5 * MILLI, 60 * MILLI);
-            self.after(pause, SimEvent::Ask { client });
+            let pause = self.rng.between(5 * MILLI, 60 * MILLI);
+            self.after(pause, SimEvent::StartOperation { client });
         }
     }
 
-    pub(crate) fn ask(&mut self, client: usize) {
-        if self.calm && self.now > self.plan.troubled + 2 * SECOND {
+    pub(crate) fn start_operation(&mut self, client: usize) {
+        if self.faults_ended && self.now > self.plan.fault_duration + 2 * SECOND {
             return;
         }
         let ids = self.serving();
         if ids.is_empty() {
-            self.think(Some(client));
+            self.schedule_next_operation(Some(client));
             return;
         }
-        let id = self.dice.pick(&ids);
-        let op = self.clients.ask(client, id, self.now, &mut self.dice);
-        self.begin(op);
+        let id = self.rng.pick(&ids);
+        let op = self.clients.next_operation(client, id, self.now, &mut self.rng);
+        self.submit(op);
     }
 
     /// Sends an operation to its member.
-    pub(crate) fn begin(&mut self, op: usize) {
+    pub(crate) fn submit(&mut self, op: usize) {
         let (now, base, id) = (self.now, self.base, self.clients.ops[op].at);
         self.report.hit("operations");
         self.clients.ops[op].committed = self.committed;
-        self.after(TIMEOUT, SimEvent::GiveUp { op });
+        self.after(TIMEOUT, SimEvent::ClientTimeout { op });
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        let life = host.life;
+        let incarnation = host.incarnation;
         let wall_ns = wall_ns(now, host.clock_offset_ns);
         let Some(running) = host.running.as_mut() else { return };
-        match self.clients.command(op, wall_ns, &mut self.dice) {
+        match self.clients.command(op, wall_ns, &mut self.rng) {
             Some((command, ttl_ns)) => {
                 let request = running.propose(command, ttl_ns, Some(op), at(base, now + TIMEOUT));
                 self.checks.times_to_live.extend(ttl_ns.map(|ttl_ns| (request, ttl_ns)));
                 self.clients.ops[op].request = Some(request);
                 self.wake(id, now + 5 * MICRO);
             }
-            None if self.plan.mutant == Some(Mutant::StaleRead) && running.replica.leadership().leads => {
-                self.after(10 * MICRO, SimEvent::ServeRead { id, life, op });
+            None if self.plan.mutant == Some(Mutant::StaleRead) && running.replica.leadership().is_leader => {
+                self.after(10 * MICRO, SimEvent::ServeRead { id, incarnation, op });
             }
             None => self.input(id, SimInput::Read(SimReader(op))),
         }
@@ -141,15 +141,15 @@ impl World {
 
     /// Proposes a burst of writes that no client waits for, and sometimes a v3 compaction or lease operation.
     pub(crate) fn bulk(&mut self) {
-        if self.calm {
+        if self.faults_ended {
             return;
         }
         let ids = self.ids();
-        let (id, count) = (self.dice.pick(&ids), self.dice.between(1, 60));
+        let (id, count) = (self.rng.pick(&ids), self.rng.between(1, 60));
         let (now, base) = (self.now, self.base);
         if let Some(running) = self.hosts.get_mut(&id).and_then(|host| host.running.as_mut()) {
             for n in 0..count {
-                let (path, value) = (format!("/1/load/{}", self.dice.below(50)), format!("{now} {n}"));
+                let (path, value) = (format!("/1/load/{}", self.rng.below(50)), format!("{now} {n}"));
                 let op = store::keyspace::v2::TreeOp::Set {
                     path,
                     dir: false,
@@ -159,15 +159,15 @@ impl World {
                 };
                 running.propose(Command::V2(op), None, None, at(base, now + TIMEOUT));
             }
-            let wanted = self.dice.below(4);
-            let revision = running.body.machine.keyspace.revision();
-            let (lease, ttl_s) = (i64::try_from(now).unwrap_or(1), self.dice.between(1, 5));
+            let wanted = self.rng.below(4);
+            let revision = running.state.machine.keyspace.revision();
+            let (lease, ttl_s) = (i64::try_from(now).unwrap_or(1), self.rng.between(1, 5));
             let op = match wanted {
                 0 => Some(V3Op::Compact(CompactionRequest { revision: revision - 20, physical: false })),
                 1 => self.clients.leases.last().map(|id| V3Op::RenewLease(*id)),
                 2 => {
                     self.clients.leases.push(lease);
-                    self.checks.v3.lease(lease, now + ttl_s * SECOND);
+                    self.checks.v3.record_lease(lease, now + ttl_s * SECOND);
                     let ttl_s = i64::try_from(ttl_s).unwrap_or(1);
                     Some(V3Op::GrantLease(GrantLease { id: lease, ttl_s }))
                 }
@@ -179,45 +179,47 @@ impl World {
                 self.report.add("v3: compacted", u64::from(wanted == 0 && revision > 21));
                 // Only a client's renewal may be answered by a promise.
                 let user = matches!(op, V3Op::RenewLease(_)).then(String::new);
-                let command = Command::V3(Box::new(V3Request { user, ..V3Request::own(0, op) }));
+                let command = Command::V3(Box::new(V3Request { user, ..V3Request::internal(0, op) }));
                 running.propose(command, ttl_ns, None, at(base, now + TIMEOUT));
             }
             self.report.add("bulk writes", count);
             self.wake(id, now + 5 * MICRO);
         }
-        let pause = self.dice.between(20 * MILLI, 200 * MILLI);
+        let pause = self.rng.between(20 * MILLI, 200 * MILLI);
         self.after(pause, SimEvent::Bulk);
     }
 
-    pub(crate) fn serve_read(&mut self, id: u64, life: u64, op: usize) -> Result<(), Broken> {
+    pub(crate) fn serve_read(&mut self, id: u64, incarnation: u64, op: usize) -> Result<(), Violation> {
         let now = self.now;
-        let AskedOperation { key, committed, .. } = self.clients.ops[op];
-        let Some(host) = self.hosts.get_mut(&id).filter(|host| host.life == life) else { return Ok(()) };
+        let ClientOperation { key, committed, .. } = self.clients.ops[op];
+        let Some(host) = self.hosts.get_mut(&id).filter(|host| host.incarnation == incarnation) else {
+            return Ok(());
+        };
         if host.paused > now {
             let paused = host.paused;
-            self.at(paused, SimEvent::ServeRead { id, life, op });
+            self.at(paused, SimEvent::ServeRead { id, incarnation, op });
             return Ok(());
         }
         let Some(running) = &host.running else { return Ok(()) };
-        let applied = running.body.machine.applied.index;
+        let applied = running.state.machine.applied.index;
         if applied < committed {
             return Err(format!(
                 "member {id:x} reads after entry {applied}, and entry {committed} was committed before"
             ));
         }
-        let machine = &running.body.machine;
+        let machine = &running.state.machine;
         let value = match machine.tree.get(key, false) {
             _ if v3::is_key(key) => v3::value_of(machine, key)?,
-            Ok(node) => node.shown().node.value().map(clients::number).transpose()?,
+            Ok(node) => node.listing().node.value().map(clients::number).transpose()?,
             Err(error) if error.code == TreeErrorCode::KeyNotFound => None,
             Err(error) => return Err(format!("a read was answered {error}")),
         };
-        self.tell(op, Ret::Read(value));
+        self.respond(op, KeyOutcome::Read(value));
         Ok(())
     }
 
-    pub(crate) fn tell(&mut self, op: usize, ret: Ret) {
-        let client = self.clients.told(op, ret, self.now);
-        self.think(client);
+    pub(crate) fn respond(&mut self, op: usize, ret: KeyOutcome) {
+        let client = self.clients.record_response(op, ret, self.now);
+        self.schedule_next_operation(client);
     }
 }

@@ -14,14 +14,14 @@ use etcd_proto::etcdserverpb::{
     TxnRequest, WatchCreateRequest,
 };
 use etcd_proto::mvccpb::KeyValue;
-use store::keyspace::v3::request::{V3Answer, V3Change, V3Op};
-use store::keyspace::v3::watch::{Notice, NoticeContent, NoticeSink, Watches};
+use store::keyspace::v3::request::{V3Change, V3Op, V3Response};
+use store::keyspace::v3::watch::{Notification, NotificationContent, NotificationSink, Watches};
 use store::keyspace::v3::{FIRST_REVISION, V3Refusal};
 use store::state_machine::Machine;
 
-use crate::checks::Broken;
+use crate::checks::Violation;
 use crate::clients::number;
-use crate::linear::{KeyCall, Ret};
+use crate::linear::{KeyCall, KeyOutcome};
 use crate::report::SimReport;
 use crate::time::Nanos;
 
@@ -69,43 +69,48 @@ pub(crate) fn op(key: &str, call: KeyCall, lease: i64) -> Option<V3Op> {
 }
 
 /// Converts a v3 response to an outcome of the linearizability model.
-pub(crate) fn ret(call: KeyCall, answer: &Result<V3Answer, V3Refusal>) -> Result<Ret, Broken> {
-    let odd = || format!("{call:?} was answered {answer:?}");
-    let put = |response: &PutResponse| Ok(Ret::Done(response.prev_kv.as_ref().map(value).transpose()?));
+pub(crate) fn to_outcome(
+    call: KeyCall,
+    answer: &Result<V3Response, V3Refusal>,
+) -> Result<KeyOutcome, Violation> {
+    let unexpected = || format!("{call:?} was answered {answer:?}");
+    let put =
+        |response: &PutResponse| Ok(KeyOutcome::Done(response.prev_kv.as_ref().map(value).transpose()?));
     let delete = |response: &DeleteRangeResponse| match response.prev_kvs.first() {
-        Some(kv) => Ok(Ret::Done(Some(value(kv)?))),
-        None => Ok(Ret::Missing),
+        Some(kv) => Ok(KeyOutcome::Done(Some(value(kv)?))),
+        None => Ok(KeyOutcome::Missing),
     };
     match answer {
-        Err(V3Refusal::LeaseNotFound) => Ok(Ret::NoLease),
-        Ok(V3Answer::Put(response)) => put(response),
-        Ok(V3Answer::DeleteRange(response)) => delete(response),
-        Ok(V3Answer::Txn(txn)) => match txn.responses.first().and_then(|response| response.response.as_ref())
-        {
-            Some(TxnAnswer::ResponsePut(response)) => put(response),
-            Some(TxnAnswer::ResponseDeleteRange(response)) => delete(response),
-            Some(TxnAnswer::ResponseRange(found))
-                if matches!(call, KeyCall::Create(_)) && found.count == 1 =>
-            {
-                Ok(Ret::Exists)
+        Err(V3Refusal::LeaseNotFound) => Ok(KeyOutcome::NoLease),
+        Ok(V3Response::Put(response)) => put(response),
+        Ok(V3Response::DeleteRange(response)) => delete(response),
+        Ok(V3Response::Txn(txn)) => {
+            match txn.responses.first().and_then(|response| response.response.as_ref()) {
+                Some(TxnAnswer::ResponsePut(response)) => put(response),
+                Some(TxnAnswer::ResponseDeleteRange(response)) => delete(response),
+                Some(TxnAnswer::ResponseRange(found))
+                    if matches!(call, KeyCall::Create(_)) && found.count == 1 =>
+                {
+                    Ok(KeyOutcome::Exists)
+                }
+                Some(TxnAnswer::ResponseRange(found)) => {
+                    Ok(if found.count == 0 { KeyOutcome::Missing } else { KeyOutcome::Differs })
+                }
+                _ => Err(unexpected()),
             }
-            Some(TxnAnswer::ResponseRange(found)) => {
-                Ok(if found.count == 0 { Ret::Missing } else { Ret::Differs })
-            }
-            _ => Err(odd()),
-        },
-        _ => Err(odd()),
+        }
+        _ => Err(unexpected()),
     }
 }
 
 /// The value of a key as a member has it.
-pub(crate) fn value_of(machine: &Machine, key: &str) -> Result<Option<u64>, Broken> {
+pub(crate) fn value_of(machine: &Machine, key: &str) -> Result<Option<u64>, Violation> {
     let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
     let found = machine.keyspace.range(&request).map_err(|error| format!("a read was answered {error}"))?;
     found.kvs.first().map(value).transpose()
 }
 
-fn value(kv: &KeyValue) -> Result<u64, Broken> {
+fn value(kv: &KeyValue) -> Result<u64, Violation> {
     number(&String::from_utf8_lossy(&kv.value))
 }
 
@@ -126,12 +131,12 @@ pub(crate) struct V3History {
 
 impl V3History {
     /// Records that a client has requested a lease that must not expire before `until`.
-    pub(crate) fn lease(&mut self, id: i64, until: Nanos) {
+    pub(crate) fn record_lease(&mut self, id: i64, until: Nanos) {
         self.leases.insert(id, until);
     }
 
     /// Records the leader's promise that a lease does not expire before `until`. Fails if it already has.
-    pub(crate) fn promised(&mut self, id: i64, until: Nanos) -> Result<(), Broken> {
+    pub(crate) fn record_promise(&mut self, id: i64, until: Nanos) -> Result<(), Violation> {
         if self.ended.get(&id).is_some_and(|ended| *ended < until) {
             return Err(format!("lease {id:x} is renewed by a promise, although it has ended"));
         }
@@ -142,7 +147,12 @@ impl V3History {
 
     /// Records the changes that a member has applied. Checks that members agree, that revisions have no gaps,
     /// and that no lease expires early. `by_lease` is set if the request only expires leases.
-    pub(crate) fn seen(&mut self, changes: &[V3Change], by_lease: bool, now: Nanos) -> Result<(), Broken> {
+    pub(crate) fn record_changes(
+        &mut self,
+        changes: &[V3Change],
+        by_lease: bool,
+        now: Nanos,
+    ) -> Result<(), Violation> {
         for changes in changes.chunk_by(|a, b| a.at.main == b.at.main) {
             let revision = changes[0].at.main;
             if let Some(first) = self.all.get(&revision) {
@@ -183,7 +193,7 @@ impl V3History {
 
     /// Checks that a member returns all changes since its last compaction, as a watch from an old revision
     /// needs them.
-    pub(crate) fn check(&self, machine: &Machine) -> Result<(), Broken> {
+    pub(crate) fn check(&self, machine: &Machine) -> Result<(), Violation> {
         let keyspace = &machine.keyspace;
         let from = keyspace.compacted().max(FIRST_REVISION + 1);
         let shown = keyspace.changes_since(from, usize::MAX).map_err(|error| error.to_string())?;
@@ -202,46 +212,47 @@ impl V3History {
 }
 
 /// The capacity of a watcher's queue. It is small, so that the watch often has to catch up from the history.
-const WAITING: usize = 4;
+const QUEUE_CAPACITY: usize = 4;
 
 /// The queue of notifications for one watcher.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct NoticeLine(Rc<RefCell<VecDeque<Notice>>>);
+pub(crate) struct NotificationQueue(Rc<RefCell<VecDeque<Notification>>>);
 
-impl NoticeSink for NoticeLine {
-    fn send(&self, notice: Notice) -> bool {
-        let mut line = self.0.borrow_mut();
-        let has_room = line.len() < WAITING || !matches!(notice.content, NoticeContent::Events { .. });
-        if has_room {
-            line.push_back(notice);
+impl NotificationSink for NotificationQueue {
+    fn send(&self, notice: Notification) -> bool {
+        let mut queue = self.0.borrow_mut();
+        let has_capacity =
+            queue.len() < QUEUE_CAPACITY || !matches!(notice.content, NotificationContent::Events { .. });
+        if has_capacity {
+            queue.push_back(notice);
         }
-        has_room
+        has_capacity
     }
 }
 
 /// A client that watches all v3 keys through the production watch code, and resumes on another member when it
 /// is disconnected.
 #[derive(Default)]
-pub(crate) struct Listener {
-    line: Option<(u64, NoticeLine)>,
+pub(crate) struct V3Watcher {
+    connection: Option<(u64, NotificationQueue)>,
     /// The revision after the last one that was received.
     next: i64,
-    heard: Vec<V3Change>,
+    received: Vec<V3Change>,
     /// The inclusive ranges of revisions that were compacted before this watcher received them.
     missed: Vec<(i64, i64)>,
 }
 
-impl Listener {
+impl V3Watcher {
     /// Opens a stream on a member, and resumes after the last received revision.
-    pub(crate) fn begin(&mut self, watches: &mut Watches<NoticeLine>, revision: i64, stream: u64) {
-        let line = NoticeLine::default();
-        watches.open(stream, line.clone());
-        self.line = Some((stream, line));
+    pub(crate) fn connect(&mut self, watches: &mut Watches<NotificationQueue>, revision: i64, stream: u64) {
+        let queue = NotificationQueue::default();
+        watches.open(stream, queue.clone());
+        self.connection = Some((stream, queue));
         self.next = self.next.max(FIRST_REVISION);
-        self.ask(watches, revision, stream);
+        self.create_watch(watches, revision, stream);
     }
 
-    fn ask(&self, watches: &mut Watches<NoticeLine>, revision: i64, stream: u64) {
+    fn create_watch(&self, watches: &mut Watches<NotificationQueue>, revision: i64, stream: u64) {
         let all = || Bytes::from_static(&[0]);
         let (key, range_end, start_revision) = (all(), all(), self.next);
         let request = WatchCreateRequest {
@@ -255,25 +266,25 @@ impl Listener {
     }
 
     /// Drops the stream, because the member has stopped or the watcher moves to another one.
-    pub(crate) fn leave(&mut self) {
-        self.line = None;
+    pub(crate) fn disconnect(&mut self) {
+        self.connection = None;
     }
 
     /// Receives the queued notifications. Returns whether there were any.
-    pub(crate) fn drain(&mut self, watches: &mut Watches<NoticeLine>, revision: i64) -> bool {
-        let Some((stream, line)) = self.line.clone() else { return false };
-        let notices = std::mem::take(&mut *line.0.borrow_mut());
+    pub(crate) fn drain(&mut self, watches: &mut Watches<NotificationQueue>, revision: i64) -> bool {
+        let Some((stream, queue)) = self.connection.clone() else { return false };
+        let notices = std::mem::take(&mut *queue.0.borrow_mut());
         let is_anything = !notices.is_empty();
         for notice in notices {
             match notice.content {
-                NoticeContent::Events { events, .. } => {
-                    self.heard.extend(events.iter().map(|event| event.change.clone()));
+                NotificationContent::Events { events, .. } => {
+                    self.received.extend(events.iter().map(|event| event.change.clone()));
                     self.next = notice.revision + 1;
                 }
-                NoticeContent::Canceled(compacted) if compacted > 0 => {
+                NotificationContent::Canceled(compacted) if compacted > 0 => {
                     self.missed.push((self.next, compacted - 1));
                     self.next = compacted;
-                    self.ask(watches, revision, stream);
+                    self.create_watch(watches, revision, stream);
                 }
                 _ => {}
             }
@@ -284,19 +295,19 @@ impl Listener {
 
     /// Checks that this watcher has received every change exactly once and in order, except for those that
     /// were reported as compacted.
-    pub(crate) fn check(&self, changes: &V3History, report: &mut SimReport) -> Result<(), Broken> {
+    pub(crate) fn check(&self, changes: &V3History, report: &mut SimReport) -> Result<(), Violation> {
         let is_missed =
             |revision: &i64| self.missed.iter().any(|(from, until)| (from..=until).contains(&revision));
         let due =
             changes.all.iter().filter(|(revision, _)| !is_missed(revision)).flat_map(|(_, changes)| changes);
         let due: Vec<&V3Change> = due.collect();
-        report.add("v3: changes received", self.heard.len() as u64);
+        report.add("v3: changes received", self.received.len() as u64);
         report.add("v3: compacted before delivery", self.missed.len() as u64);
-        if due != self.heard.iter().collect::<Vec<_>>() {
-            let odd = due.iter().zip(&self.heard).find(|(due, heard)| **due != *heard);
+        if due != self.received.iter().collect::<Vec<_>>() {
+            let mismatch = due.iter().zip(&self.received).find(|(due, heard)| **due != *heard);
             return Err(format!(
-                "a watcher of the v3 keyspace received {} changes, expected {}; the first that differs: {odd:?}",
-                self.heard.len(),
+                "a watcher of the v3 keyspace received {} changes, expected {}; the first that differs: {mismatch:?}",
+                self.received.len(),
                 due.len()
             ));
         }

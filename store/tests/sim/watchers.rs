@@ -12,39 +12,39 @@ use std::sync::Arc;
 
 use store::keyspace::v2::{Event, WatchRequest};
 
-use crate::checks::Broken;
-use crate::member::Body;
+use crate::checks::Violation;
+use crate::member::MemberState;
 use crate::report::SimReport;
-use crate::v3::Listener;
+use crate::v3::V3Watcher;
 
 /// The capacity of a watcher's queue. It is small, so that slow watchers are disconnected.
 const BACKLOG: usize = 12;
 
 /// The queue into which the member's watch hub delivers a watcher's events.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Sink(Rc<RefCell<EventLine>>);
+pub(crate) struct Sink(Rc<RefCell<EventQueue>>);
 
 #[derive(Debug, Default)]
-struct EventLine {
+struct EventQueue {
     events: VecDeque<Arc<Event>>,
-    cut: bool,
+    has_overflowed: bool,
 }
 
 impl store::keyspace::v2::EventSink for Sink {
     fn deliver(&self, event: &Arc<Event>) -> bool {
-        let mut line = self.0.borrow_mut();
-        if line.events.len() >= BACKLOG {
-            line.cut = true;
+        let mut queue = self.0.borrow_mut();
+        if queue.events.len() >= BACKLOG {
+            queue.has_overflowed = true;
             return false;
         }
-        line.events.push_back(Arc::clone(event));
+        queue.events.push_back(Arc::clone(event));
         true
     }
 }
 
 /// A sequence of received events that must have no gaps.
 #[derive(Debug, Default)]
-struct Stretch {
+struct EventSequence {
     /// The first index that the watcher requested.
     from: u64,
     events: Vec<Arc<Event>>,
@@ -53,11 +53,11 @@ struct Stretch {
 pub(crate) struct SimWatcher {
     path: String,
     recursive: bool,
-    line: Option<(u64, u64, Sink)>,
+    connection: Option<(u64, u64, Sink)>,
     since: u64,
-    stretches: Vec<Stretch>,
+    sequences: Vec<EventSequence>,
     /// The same client's watch of the v3 keyspace, on the same member.
-    pub(crate) v3: Listener,
+    pub(crate) v3: V3Watcher,
 }
 
 impl SimWatcher {
@@ -65,65 +65,70 @@ impl SimWatcher {
         SimWatcher {
             path: path.to_owned(),
             recursive,
-            line: None,
+            connection: None,
             since: 1,
-            stretches: vec![Stretch::default()],
-            v3: Listener::default(),
+            sequences: vec![EventSequence::default()],
+            v3: V3Watcher::default(),
         }
     }
 
     /// Returns the ID and incarnation of the member to which this watcher is connected.
-    pub(crate) fn on(&self) -> Option<(u64, u64)> {
-        self.line.as_ref().map(|(member, life, _)| (*member, *life))
+    pub(crate) fn connected_to(&self) -> Option<(u64, u64)> {
+        self.connection.as_ref().map(|(member, incarnation, _)| (*member, *incarnation))
     }
 
     /// Ends both watches.
-    pub(crate) fn leave(&mut self) {
-        self.line = None;
-        self.v3.leave();
+    pub(crate) fn disconnect(&mut self) {
+        self.connection = None;
+        self.v3.disconnect();
     }
 
     /// Starts watching on a member, and resumes after the last received event.
-    pub(crate) fn watch(&mut self, (member, life): (u64, u64), body: &mut Body, report: &mut SimReport) {
-        let (tree, path) = (&body.machine.tree, self.path.clone());
+    pub(crate) fn watch(
+        &mut self,
+        (member, incarnation): (u64, u64),
+        state: &mut MemberState,
+        report: &mut SimReport,
+    ) {
+        let (tree, path) = (&state.machine.tree, self.path.clone());
         loop {
             match tree.history().scan(&path, self.recursive, self.since, tree.index()) {
-                Ok(Some(event)) => self.hear(event),
+                Ok(Some(event)) => self.receive(event),
                 Ok(None) => break,
                 Err(_) => {
                     report.hit("watch: history cleared (401)");
                     self.since = tree.index() + 1;
-                    self.stretches.push(Stretch { from: self.since, events: Vec::new() });
+                    self.sequences.push(EventSequence { from: self.since, events: Vec::new() });
                 }
             }
         }
         let request = WatchRequest { path, recursive: self.recursive, stream: true, since: self.since };
         let sink = Sink::default();
-        body.hub.add(request, sink.clone());
-        self.line = Some((member, life, sink));
-        body.streams += 1;
-        self.v3.begin(&mut body.watches, body.machine.keyspace.revision(), body.streams);
+        state.hub.add(request, sink.clone());
+        self.connection = Some((member, incarnation, sink));
+        state.streams += 1;
+        self.v3.connect(&mut state.watches, state.machine.keyspace.revision(), state.streams);
         report.hit("watch: begun");
     }
 
     /// Receives the queued events. Ends the watch if its queue has overflowed.
     pub(crate) fn drain(&mut self, report: &mut SimReport) {
-        let Some((_, _, sink)) = &self.line else { return };
+        let Some((_, _, sink)) = &self.connection else { return };
         let sink = sink.clone();
-        let mut line = sink.0.borrow_mut();
-        while let Some(event) = line.events.pop_front() {
-            self.hear(event);
+        let mut queue = sink.0.borrow_mut();
+        while let Some(event) = queue.events.pop_front() {
+            self.receive(event);
         }
-        if line.cut {
+        if queue.has_overflowed {
             report.hit("watch: cut off, too slow");
-            self.line = None;
+            self.connection = None;
         }
     }
 
-    fn hear(&mut self, event: Arc<Event>) {
+    fn receive(&mut self, event: Arc<Event>) {
         self.since = self.since.max(event.index() + 1);
-        if let Some(stretch) = self.stretches.last_mut() {
-            stretch.events.push(event);
+        if let Some(sequence) = self.sequences.last_mut() {
+            sequence.events.push(event);
         }
     }
 
@@ -133,26 +138,26 @@ impl SimWatcher {
         &self,
         all: &BTreeMap<u64, Arc<Event>>,
         report: &mut SimReport,
-    ) -> Result<(), Broken> {
-        for (at, stretch) in self.stretches.iter().enumerate() {
-            let is_last = at + 1 == self.stretches.len();
-            let to = match stretch.events.last() {
+    ) -> Result<(), Violation> {
+        for (at, sequence) in self.sequences.iter().enumerate() {
+            let is_last = at + 1 == self.sequences.len();
+            let to = match sequence.events.last() {
                 _ if is_last => u64::MAX,
                 Some(event) => event.index(),
                 None => continue,
             };
             let due =
-                all.range(stretch.from..=to).map(|(_, event)| event).filter(|event| self.concerns(event));
+                all.range(sequence.from..=to).map(|(_, event)| event).filter(|event| self.concerns(event));
             let due: Vec<u64> = due.map(|event| event.index()).collect();
-            let heard: Vec<u64> = stretch.events.iter().map(|event| event.index()).collect();
-            report.add("watch: events received", heard.len() as u64);
-            if due != heard {
-                let odd = due.iter().zip(&heard).find(|(due, heard)| due != heard);
+            let received: Vec<u64> = sequence.events.iter().map(|event| event.index()).collect();
+            report.add("watch: events received", received.len() as u64);
+            if due != received {
+                let mismatch = due.iter().zip(&received).find(|(due, received)| due != received);
                 return Err(format!(
-                    "a watcher of {} from {} received {} events, expected {}; the first that differs: {odd:?}",
+                    "a watcher of {} from {} received {} events, expected {}; the first that differs: {mismatch:?}",
                     self.path,
-                    stretch.from,
-                    heard.len(),
+                    sequence.from,
+                    received.len(),
                     due.len()
                 ));
             }

@@ -13,53 +13,55 @@ use store::state_machine::{Alarms, Machine, Position};
 use store::storage::raft_log::LogStore as _;
 use store::wire::command::Command;
 
-use crate::checks::{Broken, Checks};
+use crate::checks::{Checks, Violation};
 use crate::clients::{self, Clients};
-use crate::dice::SimDice;
-use crate::disk::{SimImage, SimLog};
+use crate::disk::{SimCheckpoint, SimLog};
 use crate::faults::SimFault;
-use crate::member::{Around, Results, RunningMember, SimInput, SnapshotInstall, Start, TICK, apply_time, at};
+use crate::member::{
+    Results, RunningMember, SimContext, SimInput, SnapshotInstall, StartParams, TICK, apply_time, at,
+};
 use crate::mutant::Mutant;
 use crate::network::SimNetwork;
 use crate::report::SimReport;
+use crate::rng::SimRng;
 use crate::time::{MICRO, MILLI, Nanos, SECOND, show};
 use crate::watchers::SimWatcher;
 
 /// A scheduled event. `incarnation` counts a member's starts. Events for an earlier incarnation are ignored.
 pub(crate) enum SimEvent {
-    Run { id: u64, life: u64 },
-    Apply { id: u64, life: u64 },
-    Image { id: u64, life: u64, checkpoint: bool },
-    ImageBegins { id: u64, life: u64, index: u64 },
-    Durable { id: u64, life: u64, index: u64 },
-    Leave { life: u64, message: Message },
-    Arrive { message: Message },
+    Run { id: u64, incarnation: u64 },
+    Apply { id: u64, incarnation: u64 },
+    WriteCheckpoint { id: u64, incarnation: u64, sync: bool },
+    CheckpointWriteStarts { id: u64, incarnation: u64, index: u64 },
+    Durable { id: u64, incarnation: u64, index: u64 },
+    Send { incarnation: u64, message: Message },
+    Deliver { message: Message },
     SnapshotSent { from: u64, to: u64, sent: bool },
-    Ask { client: usize },
+    StartOperation { client: usize },
     Bulk,
-    ServeRead { id: u64, life: u64, op: usize },
-    GiveUp { op: usize },
+    ServeRead { id: u64, incarnation: u64, op: usize },
+    ClientTimeout { op: usize },
     Watch { watcher: usize },
     Members,
     Fault,
-    Cut { id: u64, life: u64 },
-    Mend { fault: SimFault },
+    Crash { id: u64, incarnation: u64 },
+    FixFault { fault: SimFault },
 }
 
 /// One member's hardware, and the process on it while it runs.
 pub(crate) struct SimHost {
-    pub(crate) life: u64,
+    pub(crate) incarnation: u64,
     pub(crate) running: Option<RunningMember>,
     /// Whether the host's member was removed from the cluster, and so never starts again.
     pub(crate) has_left: bool,
     pub(crate) log: SimLog,
-    pub(crate) image: SimImage,
+    pub(crate) checkpoint: SimCheckpoint,
     pub(crate) clock_offset_ns: i64,
     /// The process is paused until this time.
     pub(crate) paused: Nanos,
     /// The apply thread is stalled until this time.
     pub(crate) applies_from: Nanos,
-    applies: bool,
+    is_apply_scheduled: bool,
     /// A snapshot is being written to disk until this time.
     pub(crate) installs_until: Nanos,
     /// When the member last saw the leader or the term change.
@@ -67,17 +69,17 @@ pub(crate) struct SimHost {
 }
 
 impl SimHost {
-    fn new(machine: &Machine, mutant: Option<Mutant>, dice: SimDice) -> SimHost {
+    fn new(machine: &Machine, mutant: Option<Mutant>, rng: SimRng) -> SimHost {
         SimHost {
-            life: 0,
+            incarnation: 0,
             running: None,
             has_left: false,
-            log: SimLog::new(machine.applied, mutant, dice),
-            image: SimImage::new(machine),
+            log: SimLog::new(machine.applied, mutant, rng),
+            checkpoint: SimCheckpoint::new(machine),
             clock_offset_ns: 0,
             paused: 0,
             applies_from: 0,
-            applies: false,
+            is_apply_scheduled: false,
             installs_until: 0,
             seen_since: 0,
         }
@@ -92,7 +94,7 @@ pub(crate) struct Plan {
     pub(crate) voters: u64,
     pub(crate) learners: u64,
     /// The duration of the fault phase.
-    pub(crate) troubled: Nanos,
+    pub(crate) fault_duration: Nanos,
     pub(crate) mutant: Option<Mutant>,
     /// Keeps a trace of the last events.
     pub(crate) trace: bool,
@@ -108,7 +110,7 @@ pub(crate) struct World {
     queue: BinaryHeap<Reverse<(Nanos, u64)>>,
     events: BTreeMap<u64, SimEvent>,
     sequence: u64,
-    pub(crate) dice: SimDice,
+    pub(crate) rng: SimRng,
     pub(crate) hosts: BTreeMap<u64, SimHost>,
     pub(crate) network: SimNetwork,
     pub(crate) checks: Checks,
@@ -116,7 +118,7 @@ pub(crate) struct World {
     pub(crate) watchers: Vec<SimWatcher>,
     pub(crate) report: SimReport,
     /// Whether the fault phase is over.
-    pub(crate) calm: bool,
+    pub(crate) faults_ended: bool,
     /// The highest index that any member has treated as committed.
     pub(crate) committed: u64,
     /// The rounds that have committed entries beyond `committed`: the commit index and the raft
@@ -132,7 +134,7 @@ const TRACE: usize = 150;
 /// The number of hosts in addition to the initial voters. They are learners or may join later.
 const SPARES: u64 = 2;
 /// The minimum number of hosts. A small cluster gets more spare hosts, so that it can grow to this size.
-const FEWEST_HOSTS: u64 = 5;
+const MIN_HOSTS: u64 = 5;
 pub(crate) const CLIENTS: usize = 5;
 
 #[expect(clippy::disallowed_methods, reason = "a point to count virtual time from; only differences matter")]
@@ -141,14 +143,14 @@ fn base() -> Instant {
 }
 
 impl World {
-    pub(crate) fn new(plan: Plan) -> Result<World, Broken> {
-        let mut dice = SimDice::new(plan.seed);
+    pub(crate) fn new(plan: Plan) -> Result<World, Violation> {
+        let mut rng = SimRng::new(plan.seed);
         let mut machine = Machine::bootstrap(membership(plan.voters, plan.learners));
         machine.tree.take_dirty();
-        let host = |id| (id, SimHost::new(&machine, plan.mutant, dice.split()));
+        let host = |id| (id, SimHost::new(&machine, plan.mutant, rng.split()));
         let mut hosts: BTreeMap<u64, SimHost> = machine.membership.ids().into_iter().map(host).collect();
-        let spares = plan.voters + plan.learners + 1..=FEWEST_HOSTS.max(plan.voters + SPARES);
-        hosts.extend(spares.map(|n| spare(n, plan.mutant, dice.split())));
+        let spares = plan.voters + plan.learners + 1..=MIN_HOSTS.max(plan.voters + SPARES);
+        hosts.extend(spares.map(|n| spare(n, plan.mutant, rng.split())));
         let watched = [("/1", true), ("/1", true), ("/1/a", false), ("/1/c", true), ("/1", true)];
         let mut world = World {
             plan,
@@ -157,26 +159,26 @@ impl World {
             queue: BinaryHeap::new(),
             events: BTreeMap::new(),
             sequence: 0,
-            dice,
+            rng,
             hosts,
             network: SimNetwork::default(),
             checks: Checks::default(),
             clients: Clients::new(CLIENTS),
             watchers: watched.iter().map(|(path, recursive)| SimWatcher::new(path, *recursive)).collect(),
             report: SimReport::default(),
-            calm: false,
+            faults_ended: false,
             committed: machine.applied.index,
             commits: VecDeque::new(),
             members_seen: 0,
             trace: VecDeque::new(),
         };
         for event in machine.tree.history().iter() {
-            world.checks.event(0, event, 0);
+            world.checks.on_v2_event(0, event, 0);
         }
         for id in world.ids() {
             world.start(id)?;
         }
-        (0..CLIENTS).for_each(|client| world.after(300 * MILLI, SimEvent::Ask { client }));
+        (0..CLIENTS).for_each(|client| world.after(300 * MILLI, SimEvent::StartOperation { client }));
         (0..world.watchers.len()).for_each(|watcher| world.after(MILLI, SimEvent::Watch { watcher }));
         world.after(300 * MILLI, SimEvent::Bulk);
         world.after(SECOND, SimEvent::Fault);
@@ -193,7 +195,7 @@ impl World {
         self.trace.iter().map(String::as_str)
     }
 
-    pub(crate) fn note(&mut self, text: impl FnOnce() -> String) {
+    pub(crate) fn add_trace(&mut self, text: impl FnOnce() -> String) {
         if self.plan.trace {
             if self.trace.len() == TRACE {
                 self.trace.pop_front();
@@ -213,78 +215,90 @@ impl World {
     }
 
     /// Advances the time to the next event, and runs it.
-    pub(crate) fn step(&mut self) -> Result<(), Broken> {
+    pub(crate) fn step(&mut self) -> Result<(), Violation> {
         let Some(Reverse((time, sequence))) = self.queue.pop() else {
             return Err("the event queue is empty".to_owned());
         };
         self.now = self.now.max(time);
         self.report.hit("events");
         let Some(event) = self.events.remove(&sequence) else { return Ok(()) };
-        self.carry_out(event)?;
-        self.checks.broken()
+        self.dispatch(event)?;
+        self.checks.take_violation()
     }
 
-    fn carry_out(&mut self, event: SimEvent) -> Result<(), Broken> {
+    fn dispatch(&mut self, event: SimEvent) -> Result<(), Violation> {
         match event {
-            SimEvent::Run { id, life } => self.run(id, life)?,
-            SimEvent::Apply { id, life } => self.apply(id, life)?,
-            SimEvent::Image { id, life, checkpoint } => self.write_image(id, life, checkpoint),
-            SimEvent::ImageBegins { id, life, index } => {
-                if self.host(id, life).is_some() {
-                    self.check_image(id, index)?;
+            SimEvent::Run { id, incarnation } => self.run(id, incarnation)?,
+            SimEvent::Apply { id, incarnation } => self.apply(id, incarnation)?,
+            SimEvent::WriteCheckpoint { id, incarnation, sync } => {
+                self.write_checkpoint(id, incarnation, sync)
+            }
+            SimEvent::CheckpointWriteStarts { id, incarnation, index } => {
+                if self.host(id, incarnation).is_some() {
+                    self.check_checkpoint_write(id, index)?;
                 }
             }
-            SimEvent::Durable { id, life, index } => {
-                if self.host(id, life).is_some() {
+            SimEvent::Durable { id, incarnation, index } => {
+                if self.host(id, incarnation).is_some() {
                     self.input(id, SimInput::Durable(index));
                 }
             }
-            SimEvent::Leave { life, message } => self.leave(life, &message)?,
-            SimEvent::Arrive { message } => self.arrive(message),
+            SimEvent::Send { incarnation, message } => self.send(incarnation, &message)?,
+            SimEvent::Deliver { message } => self.deliver(message),
             SimEvent::SnapshotSent { from, to, sent } => {
                 self.input(from, SimInput::SnapshotSent { to, sent });
             }
-            SimEvent::Ask { client } => self.ask(client),
+            SimEvent::StartOperation { client } => self.start_operation(client),
             SimEvent::Bulk => self.bulk(),
-            SimEvent::ServeRead { id, life, op } => self.serve_read(id, life, op)?,
-            SimEvent::GiveUp { op } => {
+            SimEvent::ServeRead { id, incarnation, op } => self.serve_read(id, incarnation, op)?,
+            SimEvent::ClientTimeout { op } => {
                 let client = self.clients.give_up(op);
-                self.think(client);
+                self.schedule_next_operation(client);
             }
             SimEvent::Watch { watcher } => self.watch(watcher),
             SimEvent::Members => self.change_members(),
-            SimEvent::Fault => self.fault(),
-            SimEvent::Cut { id, life } => self.cut(id, life),
-            SimEvent::Mend { fault } => self.mend(fault)?,
+            SimEvent::Fault => self.inject_fault(),
+            SimEvent::Crash { id, incarnation } => self.crash(id, incarnation),
+            SimEvent::FixFault { fault } => self.fix_fault(fault)?,
         }
         Ok(())
     }
 
     /// Returns the host if its member is running and has not restarted since `incarnation`.
-    fn host(&mut self, id: u64, life: u64) -> Option<&mut SimHost> {
-        self.hosts.get_mut(&id).filter(|host| host.life == life && host.running.is_some())
+    fn host(&mut self, id: u64, incarnation: u64) -> Option<&mut SimHost> {
+        self.hosts.get_mut(&id).filter(|host| host.incarnation == incarnation && host.running.is_some())
     }
 
     /// Starts the member on a host.
-    pub(crate) fn start(&mut self, id: u64) -> Result<(), Broken> {
-        let drawn = u32::try_from(self.dice.below(1 << 32)).unwrap_or(0);
+    pub(crate) fn start(&mut self, id: u64) -> Result<(), Violation> {
+        let nonce = u32::try_from(self.rng.below(1 << 32)).unwrap_or(0);
         // Redrawn at every start; the run's own order of members breaks ties.
-        let election_ticks = usize::try_from(10 + self.dice.below(10)).unwrap_or(10);
+        let election_ticks = usize::try_from(10 + self.rng.below(10)).unwrap_or(10);
         let Some(host) = self.hosts.get_mut(&id) else { return Ok(()) };
         if host.running.is_some() || host.has_left {
             return Ok(());
         }
-        host.life += 1;
-        host.applies = false;
+        host.incarnation += 1;
+        host.is_apply_scheduled = false;
         host.log.open(self.now);
-        host.image.open(self.now);
+        host.checkpoint.open(self.now);
         let log = &host.log;
         let installing = log.installing();
         let bounds = (log.truncated().index, log.last_index());
-        self.checks.restarts(id, bounds, |index| log.term(index).ok().flatten());
+        self.checks.on_restart(id, bounds, |index| log.term(index).ok().flatten());
         let (now, base, mutant) = (self.now, self.base, self.plan.mutant);
         let by_list = self.plan.by_list;
-        let start = Start { id, election_ticks, log, image: &host.image, drawn, now, base, mutant, by_list };
+        let start = StartParams {
+            id,
+            election_ticks,
+            log,
+            checkpoint: &host.checkpoint,
+            nonce,
+            now,
+            base,
+            mutant,
+            by_list,
+        };
         let mut running = RunningMember::start(&start)?;
         let publish = Command::Publish {
             member: id,
@@ -293,40 +307,40 @@ impl World {
         };
         running.propose(publish, None, None, at(base, now + 5 * SECOND));
         host.running = Some(running);
-        let life = host.life;
+        let incarnation = host.incarnation;
         if let Some(position) = installing {
-            let begun_anew = host.log.truncated() == position;
+            let was_reset = host.log.truncated() == position;
             self.report.hit("restart in a snapshot");
-            self.report.add("restart in a snapshot, state replaced", u64::from(begun_anew));
+            self.report.add("restart in a snapshot, state replaced", u64::from(was_reset));
         }
-        self.note(|| format!("{id:x} starts, election after {election_ticks} ticks"));
+        self.add_trace(|| format!("{id:x} starts, election after {election_ticks} ticks"));
         self.wake(id, now);
-        self.after(200 * MILLI, SimEvent::Image { id, life, checkpoint: false });
+        self.after(200 * MILLI, SimEvent::WriteCheckpoint { id, incarnation, sync: false });
         Ok(())
     }
 
     /// Kills the process on a host. A power loss may also discard unsynced writes.
-    pub(crate) fn end(&mut self, id: u64, power: bool) {
+    pub(crate) fn stop(&mut self, id: u64, is_power_loss: bool) {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&id).filter(|host| host.running.is_some()) else { return };
         host.running = None;
-        if power {
+        if is_power_loss {
             let loss = host.log.crash(now);
-            let back = host.image.crash(now, &mut self.dice);
+            let back = host.checkpoint.crash(now, &mut self.rng);
             self.report.hit("fault: power lost");
             self.report.add("fault: unsynced log writes lost", loss.lost as u64);
             self.report.add("fault: log torn", u64::from(loss.lost > 0 && loss.kept > 0));
             self.report.add("fault: checkpoint rolled back", u64::from(back > 0));
-            self.note(|| format!("{id:x} loses its power: {loss:?}, checkpoint {back} versions back"));
+            self.add_trace(|| format!("{id:x} loses its power: {loss:?}, checkpoint {back} versions back"));
         } else {
             host.log.kill(now);
-            host.image.kill(now);
+            host.checkpoint.kill(now);
             self.report.hit("fault: process killed");
-            self.note(|| format!("{id:x} is killed"));
+            self.add_trace(|| format!("{id:x} is killed"));
         }
         for op in self.clients.waiting_at(id) {
             let client = self.clients.give_up(op);
-            self.think(client);
+            self.schedule_next_operation(client);
         }
         self.end_watches(id);
     }
@@ -340,18 +354,20 @@ impl World {
 
     pub(crate) fn wake(&mut self, id: u64, time: Nanos) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        let (life, paused) = (host.life, host.paused);
+        let (incarnation, paused) = (host.incarnation, host.paused);
         let Some(running) = host.running.as_mut() else { return };
         let time = time.max(running.busy).max(paused);
         if time < running.wakes {
             running.wakes = time;
-            self.at(time, SimEvent::Run { id, life });
+            self.at(time, SimEvent::Run { id, incarnation });
         }
     }
 
-    fn run(&mut self, id: u64, life: u64) -> Result<(), Broken> {
+    fn run(&mut self, id: u64, incarnation: u64) -> Result<(), Violation> {
         let now = self.now;
-        let Some(host) = self.hosts.get_mut(&id).filter(|host| host.life == life) else { return Ok(()) };
+        let Some(host) = self.hosts.get_mut(&id).filter(|host| host.incarnation == incarnation) else {
+            return Ok(());
+        };
         let paused = host.paused;
         let Some(running) = host.running.as_mut().filter(|running| running.wakes == now) else {
             return Ok(());
@@ -361,43 +377,43 @@ impl World {
             self.wake(id, paused);
             return Ok(());
         }
-        let mut around = Around {
+        let mut context = SimContext {
             now,
             base: self.base,
             clock_offset_ns: host.clock_offset_ns,
             log: host.log.clone(),
-            image: &mut host.image,
+            checkpoint: &mut host.checkpoint,
             checks: &mut self.checks,
-            dice: &mut self.dice,
+            rng: &mut self.rng,
         };
         let was = running.replica.leadership();
-        let results = running.round(&mut around)?;
+        let results = running.round(&mut context)?;
         let is = running.replica.leadership();
         let next = running.replica.next_tick().duration_since(self.base).as_nanos();
         let next = Nanos::try_from(next).unwrap_or(Nanos::MAX);
-        let removed = was.leads && !is.leads && !running.replica.voters().has(id);
+        let removed = was.is_leader && !is.is_leader && !running.replica.voters().has(id);
         self.report.add("members: a leader removed itself", u64::from(removed));
         // A sole voter becomes the leader before its term is durable. No other member may observe that, and
         // after a crash the term can be used again.
-        if is.leads && host.log.on_disk(now, |disk, _| disk.hard_state().term) >= is.term {
-            self.checks.leads(id, life, is.term);
+        if is.is_leader && host.log.on_disk(now, |disk, _| disk.hard_state().term) >= is.term {
+            self.checks.on_leader(id, incarnation, is.term);
         }
-        if is.leads && !was.leads {
+        if is.is_leader && !was.is_leader {
             self.report.hit(election_name(&running.replica.voters()));
         }
         if was != is {
             host.seen_since = now;
-            self.report.add("leader elected", u64::from(is.leads && !was.leads));
-            self.report.add("leader deposed", u64::from(!is.leads && was.leads));
-            self.note(|| format!("{id:x} now sees leader {:x}, term {}", is.leader, is.term));
+            self.report.add("leader elected", u64::from(is.is_leader && !was.is_leader));
+            self.report.add("leader deposed", u64::from(!is.is_leader && was.is_leader));
+            self.add_trace(|| format!("{id:x} now sees leader {:x}, term {}", is.leader, is.term));
         }
-        let late = if self.dice.per_mille(30) { self.dice.below(2 * TICK) } else { 0 };
+        let late = if self.rng.per_mille(30) { self.rng.below(2 * TICK) } else { 0 };
         self.report.add("fault: late tick", u64::from(late > 0));
         self.wake(id, next + late);
         self.wake_when_saved(id);
-        self.note_commit(id);
+        self.record_commit(id);
         self.check_dropped(id)?;
-        self.results(id, life, results)
+        self.handle_results(id, incarnation, results)
     }
 
     fn wake_when_saved(&mut self, id: u64) {
@@ -407,45 +423,47 @@ impl World {
     }
 
     /// Schedules and counts the outputs of a raft round or an apply task.
-    fn results(&mut self, id: u64, life: u64, results: Results) -> Result<(), Broken> {
-        for (time, message) in results.leaving {
-            self.at(time, SimEvent::Leave { life, message });
+    fn handle_results(&mut self, id: u64, incarnation: u64, results: Results) -> Result<(), Violation> {
+        for (time, message) in results.outgoing {
+            self.at(time, SimEvent::Send { incarnation, message });
         }
-        self.report.add("entries not taken, applying behind", results.not_taken);
-        self.report.add("expired in parts", results.in_parts);
-        self.report.add("proposals kept, applying behind", results.kept);
+        self.report.add("entries not taken, applying behind", results.dropped_appends);
+        self.report.add("expired in parts", results.full_expiry_batches);
+        self.report.add("proposals kept, applying behind", results.deferred_proposals);
         self.report.add("v3: renewal promised", results.promised);
-        self.report.add("leadership given away, applying stuck", u64::from(results.given_away));
+        self.report.add("leadership given away, applying stuck", u64::from(results.transferred_leadership));
         for op in results.reads {
             self.report.hit("reads confirmed");
             let elected = self.hosts[&id].seen_since > self.clients.ops[op].begun;
             self.report.add("reads confirmed across an election", u64::from(elected));
-            let after = self.dice.below(500 * MICRO);
-            self.after(after, SimEvent::ServeRead { id, life, op });
+            let after = self.rng.below(500 * MICRO);
+            self.after(after, SimEvent::ServeRead { id, incarnation, op });
         }
         for op in results.refused {
             self.clients.ops[op].refused = true;
             let client = self.clients.give_up(op);
-            self.think(client);
+            self.schedule_next_operation(client);
         }
         for (op, answer) in results.answers {
-            let ret = clients::ret(self.clients.ops[op].call, &answer)?;
-            self.tell(op, ret);
+            let ret = clients::to_outcome(self.clients.ops[op].call, &answer)?;
+            self.respond(op, ret);
         }
         if let Some(SnapshotInstall { index, written: (begun, done) }) = results.installed {
             self.report.hit("snapshot installed");
-            self.note(|| format!("{id:x} has taken over a snapshot, and writes it until {}", show(done)));
-            self.drain_watches(id, life);
+            self.add_trace(|| {
+                format!("{id:x} has taken over a snapshot, and writes it until {}", show(done))
+            });
+            self.drain_watches(id, incarnation);
             self.end_watches(id);
-            self.at(begun, SimEvent::ImageBegins { id, life, index });
+            self.at(begun, SimEvent::CheckpointWriteStarts { id, incarnation, index });
             if let Some(host) = self.hosts.get_mut(&id) {
                 host.installs_until = done;
             }
-            self.perhaps_cut_in_snapshot(id, life, done);
+            self.maybe_crash_during_install(id, incarnation, done);
             self.wake_when_saved(id);
         }
-        if results.checkpoint {
-            self.after(100 * MICRO, SimEvent::Image { id, life, checkpoint: true });
+        if results.sync_checkpoint {
+            self.after(100 * MICRO, SimEvent::WriteCheckpoint { id, incarnation, sync: true });
         }
         self.apply_later(id);
         Ok(())
@@ -453,108 +471,112 @@ impl World {
 
     fn apply_later(&mut self, id: u64) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        let first = host.running.as_ref().and_then(|running| running.body.tasks.front());
+        let first = host.running.as_ref().and_then(|running| running.state.tasks.front());
         if let Some(&(from, _)) = first
-            && !host.applies
+            && !host.is_apply_scheduled
         {
-            host.applies = true;
-            let (life, until) = (host.life, host.paused.max(host.applies_from));
-            let time = (self.now + apply_time(&mut self.dice)).max(until).max(from);
-            self.at(time, SimEvent::Apply { id, life });
+            host.is_apply_scheduled = true;
+            let (incarnation, until) = (host.incarnation, host.paused.max(host.applies_from));
+            let time = (self.now + apply_time(&mut self.rng)).max(until).max(from);
+            self.at(time, SimEvent::Apply { id, incarnation });
         }
     }
 
-    fn apply(&mut self, id: u64, life: u64) -> Result<(), Broken> {
+    fn apply(&mut self, id: u64, incarnation: u64) -> Result<(), Violation> {
         let now = self.now;
-        let Some(host) = self.hosts.get_mut(&id).filter(|host| host.life == life) else { return Ok(()) };
-        host.applies = false;
+        let Some(host) = self.hosts.get_mut(&id).filter(|host| host.incarnation == incarnation) else {
+            return Ok(());
+        };
+        host.is_apply_scheduled = false;
         if host.paused.max(host.applies_from) > now {
             self.apply_later(id);
             return Ok(());
         }
         let Some(running) = host.running.as_mut() else { return Ok(()) };
-        let mut around = Around {
+        let mut context = SimContext {
             now,
             base: self.base,
             clock_offset_ns: host.clock_offset_ns,
             log: host.log.clone(),
-            image: &mut host.image,
+            checkpoint: &mut host.checkpoint,
             checks: &mut self.checks,
-            dice: &mut self.dice,
+            rng: &mut self.rng,
         };
         let mut results = Results::default();
-        let before = running.body.machine.membership.voters.clone();
-        let wakes = running.body.next_task(&mut around, &mut results)?;
-        let applied = running.body.machine.applied.index;
+        let before = running.state.machine.membership.voters.clone();
+        let wakes = running.state.next_task(&mut context, &mut results)?;
+        let applied = running.state.machine.applied.index;
         self.check_committed(id, applied)?;
         self.check_last_voter(id, &before)?;
         if wakes {
             self.input(id, SimInput::Wake);
         }
         self.count_members(id, &before);
-        if self.calm || !self.dice.per_mille(300) {
-            self.drain_watches(id, life);
+        if self.faults_ended || !self.rng.per_mille(300) {
+            self.drain_watches(id, incarnation);
         }
-        self.results(id, life, results)?;
-        self.follow_removal(id, &before);
+        self.handle_results(id, incarnation, results)?;
+        self.handle_removal(id, &before);
         Ok(())
     }
 
-    fn write_image(&mut self, id: u64, life: u64, checkpoint: bool) {
+    fn write_checkpoint(&mut self, id: u64, incarnation: u64, sync: bool) {
         let now = self.now;
-        let time = self.dice.between(MILLI, 30 * MILLI);
-        let Some(host) = self.hosts.get_mut(&id).filter(|host| host.life == life) else { return };
+        let time = self.rng.between(MILLI, 30 * MILLI);
+        let Some(host) = self.hosts.get_mut(&id).filter(|host| host.incarnation == incarnation) else {
+            return;
+        };
         let Some(running) = host.running.as_mut() else { return };
-        if let Some(free) = host.image.free_at(now) {
-            return self.at(free, SimEvent::Image { id, life, checkpoint });
+        if let Some(free) = host.checkpoint.free_at(now) {
+            return self.at(free, SimEvent::WriteCheckpoint { id, incarnation, sync });
         }
         if host.paused <= now {
             // Applied entries may not be durable in the log yet, so the checkpoint waits for them.
-            let waits = self.plan.mutant != Some(Mutant::ImageBeforeLog);
+            let waits = self.plan.mutant != Some(Mutant::CheckpointBeforeLog);
             let begun = if waits { host.log.all_saved().max(now) } else { now };
-            let index = running.body.write_image(&mut host.image, checkpoint, (now, begun), time);
+            let index = running.state.write_checkpoint(&mut host.checkpoint, sync, (now, begun), time);
             self.report.add("checkpoint waited for the log", u64::from(begun > now));
-            self.at(begun, SimEvent::ImageBegins { id, life, index });
-            if checkpoint {
+            self.at(begun, SimEvent::CheckpointWriteStarts { id, incarnation, index });
+            if sync {
                 self.report.hit("checkpoint sync");
                 let early = self.plan.mutant == Some(Mutant::DropBeforeSync);
-                self.at(if early { now } else { begun + time }, SimEvent::Durable { id, life, index });
+                self.at(if early { now } else { begun + time }, SimEvent::Durable { id, incarnation, index });
             }
         }
-        if !checkpoint {
-            let period = self.dice.between(100 * MILLI, 600 * MILLI);
-            self.after(period, SimEvent::Image { id, life, checkpoint: false });
+        if !sync {
+            let period = self.rng.between(100 * MILLI, 600 * MILLI);
+            self.after(period, SimEvent::WriteCheckpoint { id, incarnation, sync: false });
         }
     }
 
-    fn leave(&mut self, life: u64, message: &Message) -> Result<(), Broken> {
+    fn send(&mut self, incarnation: u64, message: &Message) -> Result<(), Violation> {
         let (from, to) = (message.from, message.to);
         let now = self.now;
-        let Some(host) = self.host(from, life) else { return Ok(()) };
+        let Some(host) = self.host(from, incarnation) else { return Ok(()) };
         let (log, is_installing) = (host.log.clone(), host.installs_until > now);
-        self.check_told(message)?;
-        self.checks.leaves(message, life, |index| log.term(index).ok().flatten());
+        self.check_sent(message)?;
+        self.checks.on_send(message, incarnation, |index| log.term(index).ok().flatten());
         self.report.hit("messages");
         let answers = message.get_msg_type() == MessageType::MsgHeartbeatResponse;
         self.report.add("heartbeat answered while a snapshot was written", (answers && is_installing).into());
         let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
-        let fate = self.network.fate(message, &mut self.dice, &mut self.report);
+        let deliveries = self.network.plan_deliveries(message, &mut self.rng, &mut self.report);
         if is_snapshot {
             // The sender of a snapshot always learns whether it has arrived.
-            let sent = !fate.after.is_empty();
+            let sent = !deliveries.delays.is_empty();
             self.report.hit(if sent { "snapshot sent" } else { "fault: snapshot lost" });
-            let after = self.dice.between(5 * MILLI, 100 * MILLI);
+            let after = self.rng.between(5 * MILLI, 100 * MILLI);
             self.after(after, SimEvent::SnapshotSent { from, to, sent });
-        } else if fate.after.is_empty() && self.dice.per_mille(300) {
+        } else if deliveries.delays.is_empty() && self.rng.per_mille(300) {
             self.input(from, SimInput::Unreachable(to));
         }
-        for after in fate.after {
-            self.after(after, SimEvent::Arrive { message: message.clone() });
+        for after in deliveries.delays {
+            self.after(after, SimEvent::Deliver { message: message.clone() });
         }
         Ok(())
     }
 
-    fn arrive(&mut self, message: Message) {
+    fn deliver(&mut self, message: Message) {
         if self.network.is_cut(message.from, message.to) {
             return;
         }
@@ -588,8 +610,8 @@ fn election_name(voters: &Voters) -> &'static str {
 }
 
 /// Creates a spare host with an empty state. Its member receives the cluster's state when it is added.
-fn spare(n: u64, mutant: Option<Mutant>, dice: SimDice) -> (u64, SimHost) {
+fn spare(n: u64, mutant: Option<Mutant>, rng: SimRng) -> (u64, SimHost) {
     let nothing =
         Machine::new(Tree::new(), Membership::bootstrap(vec![]), Alarms::default(), Position::default());
-    (named(n).id, SimHost::new(&nothing, mutant, dice))
+    (named(n).id, SimHost::new(&nothing, mutant, rng))
 }

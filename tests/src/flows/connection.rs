@@ -15,7 +15,7 @@ use nix::libc::linger;
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrStorage, setsockopt, sockopt};
 
 use super::{PERIOD, Path, Ports, check, pattern};
-use crate::wait::{PATIENCE, wait_for};
+use crate::wait::{TIMEOUT, wait_for};
 
 /// An established connection.
 #[derive(Debug)]
@@ -45,12 +45,12 @@ impl Connection {
         let target = ports.dialled.unwrap_or(listener.local_addr()?);
         let near = path.from.enter(|| connect(ports.sender(path), target))?;
         let near = near.with_context(|| format!("connecting to {target}"))?;
-        let (far, _) = wait_for("a TCP connection", PATIENCE, || Ok(listener.accept()?))?;
+        let (far, _) = wait_for("a TCP connection", TIMEOUT, || Ok(listener.accept()?))?;
         for end in [&near, &far] {
             end.set_nonblocking(false)?;
             end.set_nodelay(true)?;
-            end.set_read_timeout(Some(PATIENCE))?;
-            end.set_write_timeout(Some(PATIENCE))?;
+            end.set_read_timeout(Some(TIMEOUT))?;
+            end.set_write_timeout(Some(TIMEOUT))?;
         }
         Ok(Self { near, far })
     }
@@ -58,7 +58,7 @@ impl Connection {
     /// Sends `bytes` bytes to the server and as many back, and verifies them.
     ///
     /// # Errors
-    /// When the connection stalls for [`PATIENCE`], or a byte is not what was sent.
+    /// When the connection stalls for [`TIMEOUT`], or a byte is not what was sent.
     pub fn exchange(&self, bytes: usize) -> Result<()> {
         for (from, to, name) in [(&self.near, &self.far, "server"), (&self.far, &self.near, "client")] {
             thread::scope(|scope| {
@@ -75,7 +75,7 @@ impl Connection {
     ///
     /// # Errors
     /// As [`Self::exchange`].
-    pub fn talk_until(&self, moment: Instant) -> Result<()> {
+    pub fn exchange_until(&self, moment: Instant) -> Result<()> {
         while Instant::now() < moment {
             self.exchange(60_000)?;
             thread::sleep(Duration::from_millis(40));
@@ -113,7 +113,7 @@ fn connect(source: SocketAddr, target: SocketAddr) -> Result<TcpStream> {
     let stream = TcpStream::from(socket::socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?);
     setsockopt(&stream, sockopt::ReuseAddr, &true)?;
     // The write timeout also applies to `connect`.
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     socket::bind(stream.as_raw_fd(), &SockaddrStorage::from(source))?;
     loop {
         match socket::connect(stream.as_raw_fd(), &SockaddrStorage::from(target)) {

@@ -11,8 +11,8 @@
 
 pub mod connection;
 pub mod numbered;
+pub mod payload_filter;
 pub mod pulse;
-pub mod sieve;
 pub mod stamped;
 pub mod tcp;
 pub mod udp;
@@ -64,7 +64,7 @@ impl Ports {
 ///
 /// # Errors
 /// When one has.
-pub fn checksums_were_right(ns: &Namespace) -> Result<()> {
+pub fn check_no_checksum_errors(ns: &Namespace) -> Result<()> {
     let out = ns.run("nstat", "-as IpExtInCsumErrors TcpInCsumErrors UdpInCsumErrors Udp6InCsumErrors")?;
     ensure!(!out.ok()?.contains("Errors"), "{out}");
     Ok(())

@@ -10,13 +10,13 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use super::Path;
 use super::udp::SocketPair;
-use crate::wait::{PATIENCE, SOON, wait_for};
+use crate::wait::{SOON, TIMEOUT, wait_for};
 
 const INTERVAL: Duration = Duration::from_millis(1);
 /// Each datagram in flight beyond this number adds [`BACKOFF_STEP`] to the send interval, so that no queue
 /// overflows while a process stalls.
-const UNDER_WAY: u64 = 300;
-const SLOWER: Duration = Duration::from_millis(10);
+const MAX_IN_FLIGHT: u64 = 300;
+const BACKOFF_STEP: Duration = Duration::from_millis(10);
 /// The size of the receive buffer, which can hold all datagrams in flight.
 const RECEIVER_BYTES: usize = 4 << 20;
 
@@ -32,7 +32,7 @@ pub struct DatagramCounts {
 
 /// The counters of a running flow on one path.
 #[derive(Debug, Default)]
-pub struct Numbered {
+pub struct NumberedFlow {
     sent: AtomicU64,
     received: AtomicU64,
     late: AtomicU64,
@@ -40,14 +40,14 @@ pub struct Numbered {
     reached: AtomicU64,
 }
 
-impl Numbered {
+impl NumberedFlow {
     /// Waits until `more` further datagrams have arrived.
     ///
     /// # Errors
     /// When they do not in time.
     pub fn wait_more(&self, more: u64) -> Result<()> {
         let goal = self.received.load(Ordering::Relaxed) + more;
-        wait_for("datagrams", PATIENCE, || {
+        wait_for("datagrams", TIMEOUT, || {
             let now = self.received.load(Ordering::Relaxed);
             if now >= goal { Ok(()) } else { Err(anyhow!("{now} of {goal}")) }
         })
@@ -59,19 +59,19 @@ impl Numbered {
     /// When `scenario` fails.
     pub fn during(
         paths: &[Path<'_>],
-        scene: impl FnOnce(&[Self]) -> Result<()>,
+        scenario: impl FnOnce(&[Self]) -> Result<()>,
     ) -> Result<Vec<DatagramCounts>> {
-        Self::losing(0, paths, scene)
+        Self::allowing_loss(0, paths, scenario)
     }
 
     /// Like [`Self::during`], but does not wait for up to `max_lost` missing datagrams on each path.
     ///
     /// # Errors
     /// When `scenario` fails.
-    pub fn losing(
-        most: u64,
+    pub fn allowing_loss(
+        max_lost: u64,
         paths: &[Path<'_>],
-        scene: impl FnOnce(&[Self]) -> Result<()>,
+        scenario: impl FnOnce(&[Self]) -> Result<()>,
     ) -> Result<Vec<DatagramCounts>> {
         let pairs = paths.iter().map(|path| SocketPair::new(*path)).collect::<Result<Vec<_>>>()?;
         let flows: Vec<Self> = paths.iter().map(|_| Self::default()).collect();
@@ -86,14 +86,16 @@ impl Numbered {
                 senders.push(scope.spawn(|| flow.send(&pair.near, &stop)));
                 scope.spawn(|| flow.receive(&pair.far, &stop_receiving));
             }
-            let outcome = scene(&flows);
+            let outcome = scenario(&flows);
             stop.store(true, Ordering::Relaxed);
             for sender in senders {
                 sender.join().ok();
             }
             // Ignore a timeout, because the counts report the missing datagrams.
-            wait_for("the last datagrams", SOON, || flows.iter().try_for_each(|flow| flow.has_ended(most)))
-                .ok();
+            wait_for("the last datagrams", SOON, || {
+                flows.iter().try_for_each(|flow| flow.has_ended(max_lost))
+            })
+            .ok();
             stop_receiving.store(true, Ordering::Relaxed);
             outcome
         })?;
@@ -106,8 +108,8 @@ impl Numbered {
             // An error (no route for a moment) is a loss.
             near.send(&number.to_be_bytes()).ok();
             let sent = self.sent.load(Ordering::Relaxed);
-            let excess = sent.saturating_sub(self.reached.load(Ordering::Relaxed) + UNDER_WAY);
-            std::thread::sleep(INTERVAL + SLOWER * u32::try_from(excess).unwrap_or(u32::MAX));
+            let excess = sent.saturating_sub(self.reached.load(Ordering::Relaxed) + MAX_IN_FLIGHT);
+            std::thread::sleep(INTERVAL + BACKOFF_STEP * u32::try_from(excess).unwrap_or(u32::MAX));
         }
     }
 

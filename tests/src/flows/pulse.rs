@@ -11,7 +11,7 @@ use anyhow::{Result, anyhow, ensure};
 
 use super::Path;
 use super::udp::SocketPair;
-use crate::wait::{PATIENCE, wait_for};
+use crate::wait::{TIMEOUT, wait_for};
 
 /// A running stream of UDP echo requests and replies.
 #[derive(Debug)]
@@ -47,23 +47,23 @@ impl Pulse {
     ///
     /// # Errors
     /// When `scenario` fails, or no reply arrives at all.
-    pub fn during(path: Path<'_>, scene: impl FnOnce(&Self) -> Result<()>) -> Result<Duration> {
+    pub fn during(path: Path<'_>, scenario: impl FnOnce(&Self) -> Result<()>) -> Result<Duration> {
         let pair = SocketPair::new(path)?;
         let pulse = Self { stop: AtomicBool::new(false), echoes: AtomicU64::new(0) };
         for socket in [&pair.near, &pair.far] {
             socket.set_read_timeout(Some(Self::INTERVAL))?;
         }
         std::thread::scope(|scope| {
-            scope.spawn(|| pulse.answer(&pair.far));
-            let asking = scope.spawn(|| pulse.ask(&pair.near));
-            let outcome = pulse.wait_more(1, PATIENCE).and_then(|()| scene(&pulse));
+            scope.spawn(|| pulse.run_server(&pair.far));
+            let asking = scope.spawn(|| pulse.run_client(&pair.near));
+            let outcome = pulse.wait_more(1, TIMEOUT).and_then(|()| scenario(&pulse));
             pulse.stop.store(true, Ordering::Relaxed);
             let gap = asking.join().map_err(|_| anyhow!("the pulse panicked"))?;
             outcome.map(|()| gap)
         })
     }
 
-    fn answer(&self, far: &UdpSocket) {
+    fn run_server(&self, far: &UdpSocket) {
         let mut buffer = [0_u8; 16];
         while !self.stop.load(Ordering::Relaxed) {
             if let Ok((got, from)) = far.recv_from(&mut buffer) {
@@ -74,7 +74,7 @@ impl Pulse {
 
     /// Sends requests at a fixed rate, and returns the longest gap between replies. A send error, such as a
     /// briefly missing route, counts as a loss.
-    fn ask(&self, near: &UdpSocket) -> Duration {
+    fn run_client(&self, near: &UdpSocket) -> Duration {
         let mut buffer = [0_u8; 16];
         let (mut last, mut longest) = (None::<Instant>, Duration::ZERO);
         let mut next = Instant::now();

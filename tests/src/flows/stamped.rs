@@ -17,7 +17,7 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, 
 
 use super::udp::SocketPair;
 use super::{Path, Ports, pattern};
-use crate::wait::{PATIENCE, SOON, wait_for};
+use crate::wait::{SOON, TIMEOUT, wait_for};
 
 const INTERVAL: Duration = Duration::from_millis(8);
 /// The size of the receive buffer, which holds minutes of small datagrams.
@@ -25,11 +25,11 @@ const RECEIVER_BYTES: usize = 8 << 20;
 /// A datagram starts with this marker, both ports and its sequence number. The rest is the pattern.
 const MAGIC: &[u8] = b"stamps";
 /// The number of datagrams that is enough to show how a path treats a flow.
-pub const ENOUGH: usize = 30;
+pub const SAMPLE_SIZE: usize = 30;
 
 /// The size, traffic class and ports of a flow's datagrams.
 #[derive(Debug, Clone, Copy)]
-pub struct Shape {
+pub struct FlowOptions {
     /// The payload size, which must be at least 16.
     pub bytes: usize,
     /// DSCP and, in the lowest two bits, ECN.
@@ -37,7 +37,7 @@ pub struct Shape {
     pub ports: Ports,
 }
 
-impl Default for Shape {
+impl Default for FlowOptions {
     fn default() -> Self {
         Self { bytes: 64, tos: 0, ports: Ports::default() }
     }
@@ -73,7 +73,7 @@ struct Shared {
 
 /// A flow that runs until it is dropped.
 #[derive(Debug)]
-pub struct Stamped {
+pub struct StampedFlow {
     /// The sender's socket.
     pub source: SocketAddr,
     /// The receiver's socket.
@@ -82,29 +82,29 @@ pub struct Stamped {
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Stamped {
+impl StampedFlow {
     /// Starts a flow of small datagrams.
     ///
     /// # Errors
     /// When a socket cannot be opened.
     pub fn start(path: Path<'_>) -> Result<Self> {
-        Self::shaped(path, Shape::default())
+        Self::with_options(path, FlowOptions::default())
     }
 
     /// Starts a flow with these options.
     ///
     /// # Errors
     /// As [`Self::start`].
-    pub fn shaped(path: Path<'_>, shape: Shape) -> Result<Self> {
-        let pair = SocketPair::at(path, shape.ports)?;
+    pub fn with_options(path: Path<'_>, options: FlowOptions) -> Result<Self> {
+        let pair = SocketPair::at(path, options.ports)?;
         let (near, far) = (&pair.near, &pair.far);
-        prepare(near, shape.tos)?;
+        prepare(near, options.tos)?;
         prepare(far, 0)?;
         far.set_read_timeout(Some(INTERVAL * 5))?;
         let (source, target) = (near.local_addr()?, far.local_addr()?);
         let label = [MAGIC, &source.port().to_be_bytes(), &target.port().to_be_bytes()].concat();
         let (stop, log) = (AtomicBool::new(false), Mutex::default());
-        let shared = Arc::new(Shared { pair, label, bytes: shape.bytes, stop, log });
+        let shared = Arc::new(Shared { pair, label, bytes: options.bytes, stop, log });
         let threads = [Shared::send, Shared::receive].map(|work| {
             let shared = Arc::clone(&shared);
             thread::spawn(move || work(&shared))
@@ -117,9 +117,9 @@ impl Stamped {
     /// # Errors
     /// When they do not arrive in time.
     pub fn arrivals_after(&self, moment: Instant) -> Result<Vec<Arrival>> {
-        wait_for(&format!("datagrams at {}", self.target), PATIENCE, || {
+        wait_for(&format!("datagrams at {}", self.target), TIMEOUT, || {
             let arrivals = self.shared.log().arrivals_after(moment);
-            ensure!(arrivals.len() >= ENOUGH, "{} of {ENOUGH}", arrivals.len());
+            ensure!(arrivals.len() >= SAMPLE_SIZE, "{} of {SAMPLE_SIZE}", arrivals.len());
             Ok(arrivals)
         })
     }
@@ -129,9 +129,9 @@ impl Stamped {
     /// # Errors
     /// When that takes too long.
     pub fn wait_sent_after(&self, moment: Instant) -> Result<()> {
-        wait_for("datagrams to be sent", PATIENCE, || {
+        wait_for("datagrams to be sent", TIMEOUT, || {
             let sent = self.shared.log().stamps.iter().rev().take_while(|stamp| **stamp > moment).count();
-            ensure!(sent >= ENOUGH, "{sent} of {ENOUGH}");
+            ensure!(sent >= SAMPLE_SIZE, "{sent} of {SAMPLE_SIZE}");
             Ok(())
         })
     }
@@ -140,7 +140,7 @@ impl Stamped {
     ///
     /// # Errors
     /// When it does.
-    pub fn is_stopped_after(&self, moment: Instant) -> Result<()> {
+    pub fn check_blocked_after(&self, moment: Instant) -> Result<()> {
         self.wait_sent_after(moment)?;
         let arrived = self.shared.log().arrivals_after(moment).len();
         ensure!(arrived == 0, "{arrived} datagrams from {} still came to {}", self.source, self.target);
@@ -151,7 +151,7 @@ impl Stamped {
     ///
     /// # Errors
     /// When datagrams are missing or duplicated.
-    pub fn is_whole_since(&self, moment: Instant) -> Result<()> {
+    pub fn check_lossless_since(&self, moment: Instant) -> Result<()> {
         let end = self.shared.log().stamps.len();
         // Give duplicates time to arrive.
         self.arrivals_after(Instant::now())?;
@@ -178,7 +178,7 @@ impl Stamped {
     }
 }
 
-impl Drop for Stamped {
+impl Drop for StampedFlow {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
@@ -191,7 +191,7 @@ impl Drop for Stamped {
 ///
 /// # Errors
 /// When they do not in time.
-pub fn arrive(flows: &[Stamped]) -> Result<()> {
+pub fn wait_for_arrivals(flows: &[StampedFlow]) -> Result<()> {
     let now = Instant::now();
     flows.iter().try_for_each(|flow| flow.arrivals_after(now).map(drop))
 }

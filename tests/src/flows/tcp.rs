@@ -9,7 +9,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 
 use super::{PERIOD, Path, check, pattern};
 use crate::ns::Namespace;
-use crate::wait::{PATIENCE, wait_for};
+use crate::wait::{TIMEOUT, wait_for};
 
 /// Returns how often the TCP stack of a namespace has detected reordering.
 ///
@@ -64,7 +64,7 @@ impl<'a> Flow<'a> {
     /// When they do not in time.
     pub fn wait_more(&self, more: u64) -> Result<()> {
         let goal = self.progress.load(Ordering::Relaxed) + more;
-        wait_for("bytes of a transfer", PATIENCE, || {
+        wait_for("bytes of a transfer", TIMEOUT, || {
             let now = self.progress.load(Ordering::Relaxed);
             ensure!(now >= goal, "{now} of {goal}");
             Ok(())
@@ -75,7 +75,7 @@ impl<'a> Flow<'a> {
     ///
     /// # Errors
     /// When `scenario` fails, a connection stalls for [`TIMEOUT`], or data is corrupted.
-    pub fn during(flows: &[Self], scene: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub fn during(flows: &[Self], scenario: impl FnOnce() -> Result<()>) -> Result<()> {
         let stop = AtomicBool::new(false);
         let stopped = || stop.load(Ordering::Relaxed);
         std::thread::scope(|scope| {
@@ -83,7 +83,7 @@ impl<'a> Flow<'a> {
                 .iter()
                 .map(|flow| scope.spawn(move || stream(flow.path, &flow.progress, |_| stopped())))
                 .collect();
-            let mut outcome = scene();
+            let mut outcome = scenario();
             stop.store(true, Ordering::Relaxed);
             for flow in running {
                 let done = flow.join().map_err(|_| anyhow!("a transfer panicked"))?;
@@ -104,7 +104,7 @@ fn stream(path: Path<'_>, progress: &AtomicU64, enough: impl Fn(u64) -> bool) ->
     let target = listener.local_addr()?;
     std::thread::scope(|scope| {
         let receiving = scope.spawn(|| receive(&listener, progress));
-        let sent = path.from.enter(|| TcpStream::connect_timeout(&target, PATIENCE))?;
+        let sent = path.from.enter(|| TcpStream::connect_timeout(&target, TIMEOUT))?;
         let sent = sent
             .context("connecting")
             .and_then(|stream| send(stream, enough))
@@ -119,7 +119,7 @@ fn stream(path: Path<'_>, progress: &AtomicU64, enough: impl Fn(u64) -> bool) ->
 }
 
 fn send(mut stream: TcpStream, enough: impl Fn(u64) -> bool) -> Result<u64> {
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     let mut sent = 0_u64;
     while !enough(sent) {
         let from = usize::try_from(sent % PERIOD as u64)?;
@@ -127,15 +127,15 @@ fn send(mut stream: TcpStream, enough: impl Fn(u64) -> bool) -> Result<u64> {
     }
     stream.shutdown(Shutdown::Write)?;
     // Keep the socket open until the receiver has read everything.
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     ensure!(stream.read(&mut [0])? == 0, "the receiver sent something");
     Ok(sent)
 }
 
 fn receive(listener: &TcpListener, progress: &AtomicU64) -> Result<u64> {
-    let (mut stream, _) = wait_for("a TCP connection", PATIENCE, || Ok(listener.accept()?))?;
+    let (mut stream, _) = wait_for("a TCP connection", TIMEOUT, || Ok(listener.accept()?))?;
     stream.set_nonblocking(false)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     let mut buffer = vec![0_u8; PERIOD];
     let mut received = 0_u64;
     loop {

@@ -53,7 +53,7 @@ impl SocketPair {
     ///
     /// # Errors
     /// When the kernel refuses.
-    pub fn patient(self) -> Result<Self> {
+    pub fn with_long_timeout(self) -> Result<Self> {
         for socket in [&self.near, &self.far] {
             socket.set_read_timeout(Some(SOON))?;
         }
@@ -68,14 +68,14 @@ impl SocketPair {
     pub fn exchange(&self, sizes: impl IntoIterator<Item = usize>) -> Result<()> {
         let (target, mut buffer) = (self.far.local_addr()?, vec![0_u8; 65_536]);
         for size in sizes {
-            let place = |what: &str| format!("datagram of {size} bytes to {target}: {what}");
+            let describe = |what: &str| format!("datagram of {size} bytes to {target}: {what}");
             let payload = &pattern()[..size];
-            self.near.send(payload).with_context(|| place("sending"))?;
-            let (got, from) = self.far.recv_from(&mut buffer).with_context(|| place("on its way"))?;
-            ensure!(&buffer[..got] == payload, place("changed on its way"));
-            self.far.send_to(payload, from).with_context(|| place("sending it back"))?;
-            let got = self.near.recv(&mut buffer).with_context(|| place("on its way back"))?;
-            ensure!(&buffer[..got] == payload, place("changed on its way back"));
+            self.near.send(payload).with_context(|| describe("sending"))?;
+            let (got, from) = self.far.recv_from(&mut buffer).with_context(|| describe("on its way"))?;
+            ensure!(&buffer[..got] == payload, describe("changed on its way"));
+            self.far.send_to(payload, from).with_context(|| describe("sending it back"))?;
+            let got = self.near.recv(&mut buffer).with_context(|| describe("on its way back"))?;
+            ensure!(&buffer[..got] == payload, describe("changed on its way back"));
         }
         Ok(())
     }
@@ -86,7 +86,7 @@ impl SocketPair {
 /// # Errors
 /// When a datagram is lost or corrupted.
 pub fn datagrams(path: Path<'_>, sizes: impl IntoIterator<Item = usize>) -> Result<()> {
-    SocketPair::new(path)?.patient()?.exchange(sizes)
+    SocketPair::new(path)?.with_long_timeout()?.exchange(sizes)
 }
 
 /// Sets an option that nix lacks.
@@ -113,7 +113,7 @@ pub fn segmented_datagrams(path: Path<'_>, segment: u16, count: usize) -> Result
 /// # Errors
 /// As [`segmented_datagrams`].
 pub fn segmented_flow(path: Path<'_>, segment: u16, count: usize, times: usize) -> Result<()> {
-    let pair = SocketPair::new(path)?.patient()?;
+    let pair = SocketPair::new(path)?.with_long_timeout()?;
     setsockopt(&pair.near, sockopt::UdpGsoSegment, &i32::from(segment)).context("UDP_SEGMENT")?;
     let (size, mut buffer) = (usize::from(segment), vec![0_u8; 65_536]);
     // The last segment is shorter, as at the end of a real message.
@@ -122,12 +122,13 @@ pub fn segmented_flow(path: Path<'_>, segment: u16, count: usize, times: usize) 
         let sent = pair.near.send(whole).with_context(|| format!("{} bytes in one call", whole.len()))?;
         ensure!(sent == whole.len(), "{sent} of {} bytes sent", whole.len());
         for (n, expected) in whole.chunks(size).enumerate() {
-            let place = format!("datagram {} of {count} with {segment} bytes to {}", n + 1, path.address);
-            let got = pair.far.recv(&mut buffer).with_context(|| place.clone())?;
+            let description =
+                format!("datagram {} of {count} with {segment} bytes to {}", n + 1, path.address);
+            let got = pair.far.recv(&mut buffer).with_context(|| description.clone())?;
             let came = whole.chunks(size).position(|it| it == &buffer[..got]).map(|n| n + 1);
             ensure!(
                 &buffer[..got] == expected,
-                "{place}: {got} bytes came instead, those of datagram {came:?}"
+                "{description}: {got} bytes came instead, those of datagram {came:?}"
             );
         }
     }
@@ -136,11 +137,11 @@ pub fn segmented_flow(path: Path<'_>, segment: u16, count: usize, times: usize) 
 
 /// A UDP socket in a namespace that receives datagrams which the test sends by other means.
 #[derive(Debug)]
-pub struct Mailbox {
+pub struct UdpReceiver {
     socket: UdpSocket,
 }
 
-impl Mailbox {
+impl UdpReceiver {
     /// Opens a port at `address` inside `ns`.
     ///
     /// # Errors

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::wait::PATIENCE;
+use crate::wait::TIMEOUT;
 
 /// The exit status and output of a finished command.
 #[derive(Debug, Clone)]
@@ -73,8 +73,8 @@ impl fmt::Display for Output {
 ///
 /// # Errors
 /// When it does not. The error shows the command line, the status and both outputs.
-pub fn says(output: &Output, words: &str) -> Result<()> {
-    ensure!(output.stdout.contains(words), "no `{words}` in {output}");
+pub fn expect_stdout(output: &Output, expected: &str) -> Result<()> {
+    ensure!(output.stdout.contains(expected), "no `{expected}` in {output}");
     Ok(())
 }
 
@@ -91,7 +91,7 @@ pub fn line(command: &Command) -> String {
 /// When it cannot be started or does not end in time (it is killed then). A failing status is not an error
 /// here: check it with [`Output::ok`].
 pub fn run(command: &mut Command) -> Result<Output> {
-    run_with(command, b"", PATIENCE)
+    run_with(command, b"", TIMEOUT)
 }
 
 /// Runs `command` with `input` as its standard input, for at most `limit`.
@@ -147,7 +147,7 @@ mod tests {
 
     #[test]
     fn output_and_status_are_kept() {
-        let out = run_with(Command::new("sh").args(["-c", "cat; echo oops >&2; exit 3"]), b"in", PATIENCE);
+        let out = run_with(Command::new("sh").args(["-c", "cat; echo oops >&2; exit 3"]), b"in", TIMEOUT);
         let out = out.unwrap();
         assert_eq!((out.code, out.stdout.as_str(), out.stderr.as_str()), (Some(3), "in", "oops\n"));
         assert!(out.ok().unwrap_err().to_string().contains("oops"));

@@ -16,7 +16,7 @@ pub fn folder(target: &str) -> PathBuf {
 /// # Panics
 /// When there are fewer than `min_count`, because a test without its corpus would pass without checking
 /// anything.
-pub fn inputs(target: &str, least: usize) -> Vec<Vec<u8>> {
+pub fn inputs(target: &str, min_count: usize) -> Vec<Vec<u8>> {
     let folder = folder(target);
     let read = || -> std::io::Result<Vec<Vec<u8>>> {
         let files = fs::read_dir(&folder)?.map(|entry| Ok(entry?.path()));
@@ -25,7 +25,7 @@ pub fn inputs(target: &str, least: usize) -> Vec<Vec<u8>> {
         files.iter().map(fs::read).collect()
     };
     let inputs = read().unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
-    assert!(inputs.len() >= least, "the corpus of {target} is missing or incomplete");
+    assert!(inputs.len() >= min_count, "the corpus of {target} is missing or incomplete");
     inputs
 }
 
@@ -34,12 +34,12 @@ pub fn inputs(target: &str, least: usize) -> Vec<Vec<u8>> {
 ///
 /// # Panics
 /// When `property` panics, or a parser has no input.
-pub fn replay(target: &str, readers: usize, property: fn(&[u8])) {
-    let inputs = inputs(target, readers);
-    for reader in 0..readers {
+pub fn replay(target: &str, parsers: usize, property: fn(&[u8])) {
+    let inputs = inputs(target, parsers);
+    for parser in 0..parsers {
         assert!(
-            inputs.iter().any(|input| input.first().is_some_and(|&b| usize::from(b) == reader)),
-            "{reader}"
+            inputs.iter().any(|input| input.first().is_some_and(|&b| usize::from(b) == parser)),
+            "{parser}"
         );
     }
     for input in &inputs {
@@ -51,8 +51,8 @@ pub fn replay(target: &str, readers: usize, property: fn(&[u8])) {
 ///
 /// # Panics
 /// As [`inputs`].
-pub fn mutations(target: &str, readers: usize) -> impl Strategy<Value = Vec<u8>> + use<> {
-    let inputs = inputs(target, readers);
+pub fn mutations(target: &str, parsers: usize) -> impl Strategy<Value = Vec<u8>> + use<> {
+    let inputs = inputs(target, parsers);
     let changes = prop::collection::vec((any::<Index>(), any::<u8>()), 0..6);
     (any::<Index>(), changes).prop_map(move |(pick, changes)| {
         let mut input = pick.get(&inputs).clone();

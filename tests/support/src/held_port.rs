@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_for_those_who_ask_for_it_by_number() {
+    fn held_port_is_not_assigned_automatically_but_can_be_bound() {
         let held: Vec<HeldPort> = (0..500).map(|_| HeldPort::new().unwrap()).collect();
         let ports: BTreeSet<SocketAddr> = held.iter().map(|port| port.address).collect();
         assert_eq!(ports.len(), held.len());

@@ -17,7 +17,7 @@ pub struct SeenValue {
 
 /// A client's request for one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ask {
+pub enum KeyRequest {
     /// A quorum read.
     Get,
     /// PUT of a value.
@@ -39,22 +39,22 @@ pub enum Ask {
     Delete,
 }
 
-impl Ask {
+impl KeyRequest {
     /// Returns the value that the request writes.
     pub fn value(self) -> Option<u64> {
         match self {
-            Ask::Set(value)
-            | Ask::Create(value)
-            | Ask::SwapValue { value, .. }
-            | Ask::SwapIndex { value, .. } => Some(value),
-            Ask::Get | Ask::Delete => None,
+            KeyRequest::Set(value)
+            | KeyRequest::Create(value)
+            | KeyRequest::SwapValue { value, .. }
+            | KeyRequest::SwapIndex { value, .. } => Some(value),
+            KeyRequest::Get | KeyRequest::Delete => None,
         }
     }
 }
 
 /// The store's response to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StoreAnswer {
+pub enum KeyResponse {
     /// A read found this.
     Found(SeenValue),
     /// There is no such key (error 100).
@@ -73,7 +73,7 @@ pub enum StoreAnswer {
 }
 
 /// A request and its response, which is `None` if the outcome is unknown.
-pub type KeyOperation = (Ask, Option<StoreAnswer>);
+pub type KeyOperation = (KeyRequest, Option<KeyResponse>);
 
 /// The index of the last change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -86,7 +86,7 @@ enum Index {
 
 impl Index {
     /// Returns the smallest possible index.
-    fn least(self) -> u64 {
+    fn lower_bound(self) -> u64 {
         match self {
             Index::At(index) => index,
             Index::Above(index) => index + 1,
@@ -109,7 +109,7 @@ pub struct KeyState {
     /// Whether a request of unknown outcome produced this state, and no response has depended on it yet.
     /// Overwriting it with another unconditional request of unknown outcome would make the first one
     /// irrelevant.
-    fresh: bool,
+    is_unobserved: bool,
 }
 
 impl KeyState {
@@ -122,42 +122,51 @@ impl KeyState {
     }
 
     fn answered(&self) -> KeyState {
-        KeyState { fresh: false, ..*self }
+        KeyState { is_unobserved: false, ..*self }
     }
 
     /// Returns the state after `request` received this response, or `None` if that is impossible in this
     /// state.
-    fn known(&self, ask: Ask, answer: StoreAnswer) -> Option<KeyState> {
+    fn apply_known(&self, request: KeyRequest, answer: KeyResponse) -> Option<KeyState> {
         let absent = self.value.is_none();
-        match (ask, answer) {
-            (Ask::Get, StoreAnswer::Found(seen)) if self.shows(seen) => {
-                Some(KeyState { value: self.value, index: Index::At(seen.index), fresh: false })
+        match (request, answer) {
+            (KeyRequest::Get, KeyResponse::Found(seen)) if self.shows(seen) => {
+                Some(KeyState { value: self.value, index: Index::At(seen.index), is_unobserved: false })
             }
-            (Ask::Get | Ask::SwapValue { .. } | Ask::SwapIndex { .. } | Ask::Delete, StoreAnswer::Absent)
-                if absent =>
+            (
+                KeyRequest::Get
+                | KeyRequest::SwapValue { .. }
+                | KeyRequest::SwapIndex { .. }
+                | KeyRequest::Delete,
+                KeyResponse::Absent,
+            ) if absent => Some(self.answered()),
+            (KeyRequest::Create(_), KeyResponse::Exists) if !absent => Some(self.answered()),
+            (KeyRequest::SwapValue { prev, .. }, KeyResponse::Mismatch)
+                if !absent && self.value != Some(prev) =>
             {
                 Some(self.answered())
             }
-            (Ask::Create(_), StoreAnswer::Exists) if !absent => Some(self.answered()),
-            (Ask::SwapValue { prev, .. }, StoreAnswer::Mismatch) if !absent && self.value != Some(prev) => {
-                Some(self.answered())
-            }
-            (Ask::SwapIndex { prev, .. }, StoreAnswer::Mismatch)
+            (KeyRequest::SwapIndex { prev, .. }, KeyResponse::Mismatch)
                 if !absent && self.index != Index::At(prev) =>
             {
                 Some(self.answered())
             }
-            (_, StoreAnswer::Changed { index, prev }) if self.was(prev) => {
-                let before = prev.map_or(self.index.least(), |seen| seen.index);
-                let allowed = match ask {
-                    Ask::Set(_) => true,
-                    Ask::Create(_) => prev.is_none(),
-                    Ask::SwapValue { prev: wanted, .. } => prev.is_some_and(|seen| seen.value == wanted),
-                    Ask::SwapIndex { prev: wanted, .. } => prev.is_some_and(|seen| seen.index == wanted),
-                    Ask::Delete => prev.is_some(),
-                    Ask::Get => false,
+            (_, KeyResponse::Changed { index, prev }) if self.was(prev) => {
+                let before = prev.map_or(self.index.lower_bound(), |seen| seen.index);
+                let allowed = match request {
+                    KeyRequest::Set(_) => true,
+                    KeyRequest::Create(_) => prev.is_none(),
+                    KeyRequest::SwapValue { prev: wanted, .. } => {
+                        prev.is_some_and(|seen| seen.value == wanted)
+                    }
+                    KeyRequest::SwapIndex { prev: wanted, .. } => {
+                        prev.is_some_and(|seen| seen.index == wanted)
+                    }
+                    KeyRequest::Delete => prev.is_some(),
+                    KeyRequest::Get => false,
                 };
-                let after = KeyState { value: ask.value(), index: Index::At(index), fresh: false };
+                let after =
+                    KeyState { value: request.value(), index: Index::At(index), is_unobserved: false };
                 (allowed && index > before).then_some(after)
             }
             _ => None,
@@ -166,14 +175,20 @@ impl KeyState {
 
     /// Returns the state if a request of unknown outcome takes effect now, or `None` if it would change
     /// nothing.
-    fn unknown(&self, ask: Ask) -> Option<KeyState> {
-        let index = match (ask, self.value) {
-            (Ask::Set(_), _) | (Ask::Create(_), None) | (Ask::Delete, Some(_)) => self.index,
-            (Ask::SwapValue { prev, .. }, Some(value)) if value == prev => self.index,
-            (Ask::SwapIndex { prev, .. }, Some(_)) if self.index.can_be(prev) => Index::At(prev),
+    fn apply_unknown(&self, request: KeyRequest) -> Option<KeyState> {
+        let index = match (request, self.value) {
+            (KeyRequest::Set(_), _) | (KeyRequest::Create(_), None) | (KeyRequest::Delete, Some(_)) => {
+                self.index
+            }
+            (KeyRequest::SwapValue { prev, .. }, Some(value)) if value == prev => self.index,
+            (KeyRequest::SwapIndex { prev, .. }, Some(_)) if self.index.can_be(prev) => Index::At(prev),
             _ => return None,
         };
-        Some(KeyState { value: ask.value(), index: Index::Above(index.least()), fresh: true })
+        Some(KeyState {
+            value: request.value(),
+            index: Index::Above(index.lower_bound()),
+            is_unobserved: true,
+        })
     }
 }
 
@@ -189,14 +204,19 @@ impl Model for KeyModel {
     type Operation = KeyOperation;
 
     fn initial(&self) -> KeyState {
-        KeyState { value: None, index: Index::At(0), fresh: false }
+        KeyState { value: None, index: Index::At(0), is_unobserved: false }
     }
 
-    fn step(&self, state: &KeyState, &(ask, answer): &KeyOperation) -> Option<KeyState> {
+    fn step(&self, state: &KeyState, &(request, answer): &KeyOperation) -> Option<KeyState> {
         match answer {
-            Some(answer) => state.known(ask, answer),
-            None if state.fresh && !self.try_all && matches!(ask, Ask::Set(_) | Ask::Delete) => None,
-            None => state.unknown(ask),
+            Some(answer) => state.apply_known(request, answer),
+            None if state.is_unobserved
+                && !self.try_all
+                && matches!(request, KeyRequest::Set(_) | KeyRequest::Delete) =>
+            {
+                None
+            }
+            None => state.apply_unknown(request),
         }
     }
 }

@@ -176,7 +176,7 @@ impl<'a, M: Model> Search<'a, M> {
                 let Some((choice, before)) = self.stack.pop() else {
                     return LinearVerdict::NotLinearizable(self.best);
                 };
-                self.take_back(choice);
+                self.undo_choice(choice);
                 state = before;
                 cursor = self.after(choice);
                 continue;
@@ -262,7 +262,7 @@ impl<'a, M: Model> Search<'a, M> {
     }
 
     /// Undoes the latest [`Self::choose`].
-    fn take_back(&mut self, cursor: Cursor) {
+    fn undo_choice(&mut self, cursor: Cursor) {
         match cursor {
             Cursor::Unknown(at) => self.done.flip(self.unknown[at]),
             Cursor::Known(at) => {

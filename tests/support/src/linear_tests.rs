@@ -4,26 +4,26 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::key_model::{Ask, KeyModel, KeyOperation, SeenValue, StoreAnswer};
+use crate::key_model::{KeyModel, KeyOperation, KeyRequest, KeyResponse, SeenValue};
 
 const LIMIT: u64 = 1_000_000;
 
 /// A call from `invoked` to `returned`.
-fn call(invoked: u64, returned: u64, ask: Ask, answer: StoreAnswer) -> Call<KeyOperation> {
+fn call(invoked: u64, returned: u64, ask: KeyRequest, answer: KeyResponse) -> Call<KeyOperation> {
     Call { operation: (ask, Some(answer)), invoked, returned: Some(returned) }
 }
 
 /// A call of unknown outcome.
-fn lost(invoked: u64, ask: Ask) -> Call<KeyOperation> {
+fn lost(invoked: u64, ask: KeyRequest) -> Call<KeyOperation> {
     Call { operation: (ask, None), invoked, returned: None }
 }
 
-fn found(value: u64, index: u64) -> StoreAnswer {
-    StoreAnswer::Found(SeenValue { value, index })
+fn found(value: u64, index: u64) -> KeyResponse {
+    KeyResponse::Found(SeenValue { value, index })
 }
 
-fn changed(index: u64, prev: Option<(u64, u64)>) -> StoreAnswer {
-    StoreAnswer::Changed { index, prev: prev.map(|(value, index)| SeenValue { value, index }) }
+fn changed(index: u64, prev: Option<(u64, u64)>) -> KeyResponse {
+    KeyResponse::Changed { index, prev: prev.map(|(value, index)| SeenValue { value, index }) }
 }
 
 fn verdict(calls: &[Call<KeyOperation>]) -> LinearVerdict {
@@ -42,25 +42,25 @@ fn rejects(calls: &[Call<KeyOperation>]) -> Stuck {
 }
 
 #[test]
-fn what_one_client_does_is_linearizable() {
+fn sequential_history_is_linearizable() {
     accepts(&[]);
     accepts(&[
-        call(1, 2, Ask::Get, StoreAnswer::Absent),
-        call(3, 4, Ask::Create(1), changed(5, None)),
-        call(5, 6, Ask::Create(2), StoreAnswer::Exists),
-        call(7, 8, Ask::SwapIndex { prev: 5, value: 3 }, changed(6, Some((1, 5)))),
-        call(9, 10, Ask::SwapValue { prev: 1, value: 4 }, StoreAnswer::Mismatch),
-        call(11, 12, Ask::Delete, changed(7, Some((3, 6)))),
-        call(13, 14, Ask::Delete, StoreAnswer::Absent),
-        call(15, 16, Ask::Set(5), changed(8, None)),
+        call(1, 2, KeyRequest::Get, KeyResponse::Absent),
+        call(3, 4, KeyRequest::Create(1), changed(5, None)),
+        call(5, 6, KeyRequest::Create(2), KeyResponse::Exists),
+        call(7, 8, KeyRequest::SwapIndex { prev: 5, value: 3 }, changed(6, Some((1, 5)))),
+        call(9, 10, KeyRequest::SwapValue { prev: 1, value: 4 }, KeyResponse::Mismatch),
+        call(11, 12, KeyRequest::Delete, changed(7, Some((3, 6)))),
+        call(13, 14, KeyRequest::Delete, KeyResponse::Absent),
+        call(15, 16, KeyRequest::Set(5), changed(8, None)),
     ]);
 }
 
 #[test]
 fn concurrent_reads_may_see_either_side_of_a_write_but_not_go_back() {
-    let set = call(1, 10, Ask::Set(1), changed(5, None));
-    let old = |from, to| call(from, to, Ask::Get, StoreAnswer::Absent);
-    let new = |from, to| call(from, to, Ask::Get, found(1, 5));
+    let set = call(1, 10, KeyRequest::Set(1), changed(5, None));
+    let old = |from, to| call(from, to, KeyRequest::Get, KeyResponse::Absent);
+    let new = |from, to| call(from, to, KeyRequest::Get, found(1, 5));
     accepts(&[set.clone(), old(2, 3), new(4, 5)]);
     accepts(&[set.clone(), new(2, 4), old(3, 5)]);
     assert_eq!(rejects(&[set, new(2, 3), old(4, 5)]).blocked, 2);
@@ -69,66 +69,74 @@ fn concurrent_reads_may_see_either_side_of_a_write_but_not_go_back() {
 #[test]
 fn a_stale_read_is_refused() {
     let stale = [
-        call(1, 2, Ask::Set(1), changed(5, None)),
-        call(3, 4, Ask::Set(2), changed(6, Some((1, 5)))),
-        call(5, 6, Ask::Get, found(1, 5)),
+        call(1, 2, KeyRequest::Set(1), changed(5, None)),
+        call(3, 4, KeyRequest::Set(2), changed(6, Some((1, 5)))),
+        call(5, 6, KeyRequest::Get, found(1, 5)),
     ];
     assert_eq!(rejects(&stale), Stuck { ordered: 2, tail: vec![0, 1], blocked: 2 });
 }
 
 #[test]
 fn a_lost_write_is_refused() {
-    rejects(&[call(1, 2, Ask::Set(1), changed(5, None)), call(3, 4, Ask::Get, StoreAnswer::Absent)]);
+    rejects(&[
+        call(1, 2, KeyRequest::Set(1), changed(5, None)),
+        call(3, 4, KeyRequest::Get, KeyResponse::Absent),
+    ]);
     // The loss is also detected if it shows only in the previous value that the next write reports.
     rejects(&[
-        call(1, 2, Ask::Set(1), changed(5, None)),
-        call(3, 4, Ask::Set(2), changed(6, Some((1, 5)))),
-        call(5, 6, Ask::Set(3), changed(7, Some((1, 5)))),
+        call(1, 2, KeyRequest::Set(1), changed(5, None)),
+        call(3, 4, KeyRequest::Set(2), changed(6, Some((1, 5)))),
+        call(5, 6, KeyRequest::Set(3), changed(7, Some((1, 5)))),
     ]);
 }
 
 #[test]
-fn a_swap_that_two_have_won_is_refused() {
-    let swap = |value, index| call(3, 8, Ask::SwapIndex { prev: 5, value }, changed(index, Some((1, 5))));
-    rejects(&[call(1, 2, Ask::Set(1), changed(5, None)), swap(2, 6), swap(3, 7)]);
-    let swap = |value, index| call(3, 8, Ask::SwapValue { prev: 1, value }, changed(index, Some((1, 5))));
-    rejects(&[call(1, 2, Ask::Set(1), changed(5, None)), swap(2, 6), swap(3, 7)]);
+fn two_successful_swaps_of_one_value_are_refused() {
+    let swap =
+        |value, index| call(3, 8, KeyRequest::SwapIndex { prev: 5, value }, changed(index, Some((1, 5))));
+    rejects(&[call(1, 2, KeyRequest::Set(1), changed(5, None)), swap(2, 6), swap(3, 7)]);
+    let swap =
+        |value, index| call(3, 8, KeyRequest::SwapValue { prev: 1, value }, changed(index, Some((1, 5))));
+    rejects(&[call(1, 2, KeyRequest::Set(1), changed(5, None)), swap(2, 6), swap(3, 7)]);
 }
 
 #[test]
 fn a_key_created_twice_and_an_index_that_goes_back_are_refused() {
-    rejects(&[call(1, 9, Ask::Create(1), changed(5, None)), call(2, 8, Ask::Create(2), changed(6, None))]);
     rejects(&[
-        call(1, 2, Ask::Set(1), changed(5, None)),
-        call(3, 4, Ask::Delete, changed(6, Some((1, 5)))),
-        call(5, 6, Ask::Set(2), changed(6, None)),
+        call(1, 9, KeyRequest::Create(1), changed(5, None)),
+        call(2, 8, KeyRequest::Create(2), changed(6, None)),
     ]);
-    rejects(&[call(1, 2, Ask::Set(1), changed(5, None)), call(3, 4, Ask::Get, found(1, 6))]);
+    rejects(&[
+        call(1, 2, KeyRequest::Set(1), changed(5, None)),
+        call(3, 4, KeyRequest::Delete, changed(6, Some((1, 5)))),
+        call(5, 6, KeyRequest::Set(2), changed(6, None)),
+    ]);
+    rejects(&[call(1, 2, KeyRequest::Set(1), changed(5, None)), call(3, 4, KeyRequest::Get, found(1, 6))]);
 }
 
 #[test]
-fn a_request_without_answer_may_take_effect_late_or_never_but_once() {
-    let before = call(1, 2, Ask::Set(1), changed(5, None));
-    let late = lost(3, Ask::Set(2));
-    let read = |from: u64, value, index| call(from, from + 1, Ask::Get, found(value, index));
+fn unanswered_request_takes_effect_at_most_once() {
+    let before = call(1, 2, KeyRequest::Set(1), changed(5, None));
+    let late = lost(3, KeyRequest::Set(2));
+    let read = |from: u64, value, index| call(from, from + 1, KeyRequest::Get, found(value, index));
     accepts(&[before.clone(), late.clone(), read(4, 1, 5)]);
     accepts(&[before.clone(), late.clone(), read(4, 1, 5), read(90, 2, 6), read(92, 2, 6)]);
     rejects(&[before.clone(), late.clone(), read(4, 2, 6), read(6, 1, 5)]);
     rejects(&[before.clone(), late.clone(), read(4, 2, 6), read(6, 2, 7)]);
     // The write cannot take effect before it was sent, or at an index that is already used.
-    rejects(&[before.clone(), read(3, 2, 6), lost(5, Ask::Set(2))]);
+    rejects(&[before.clone(), read(3, 2, 6), lost(5, KeyRequest::Set(2))]);
     rejects(&[before.clone(), late.clone(), read(4, 2, 5)]);
     // A swap without answer takes effect only where it matches.
-    let swap = lost(3, Ask::SwapIndex { prev: 4, value: 2 });
+    let swap = lost(3, KeyRequest::SwapIndex { prev: 4, value: 2 });
     rejects(&[before.clone(), swap, read(4, 2, 6)]);
-    let swap = lost(3, Ask::SwapIndex { prev: 5, value: 2 });
+    let swap = lost(3, KeyRequest::SwapIndex { prev: 5, value: 2 });
     accepts(&[before, swap, read(4, 2, 6)]);
 }
 
 #[test]
 fn one_unknown_delete_explains_one_disappearance() {
-    let set = |from: u64, value, index| call(from, from + 1, Ask::Set(value), changed(index, None));
-    let late = lost(3, Ask::Delete);
+    let set = |from: u64, value, index| call(from, from + 1, KeyRequest::Set(value), changed(index, None));
+    let late = lost(3, KeyRequest::Delete);
     accepts(&[set(1, 1, 5), late.clone(), set(10, 2, 9)]);
     rejects(&[set(1, 1, 5), late.clone(), set(10, 2, 9), set(20, 3, 12)]);
     accepts(&[set(1, 1, 5), late.clone(), late, set(10, 2, 9), set(20, 3, 12)]);
@@ -141,9 +149,9 @@ fn with_unknowns(size: u64) -> Vec<Call<KeyOperation>> {
     for n in 1..=size {
         let (at, index) = (n * 10, n * 2);
         if n % 5 == 0 {
-            calls.push(lost(at, Ask::Set(n)));
+            calls.push(lost(at, KeyRequest::Set(n)));
         } else {
-            calls.push(call(at, at + 15, Ask::Set(n), changed(index, now)));
+            calls.push(call(at, at + 15, KeyRequest::Set(n), changed(index, now)));
         }
         if n % 5 != 0 || n % 10 == 0 {
             now = Some((n, index));
@@ -156,13 +164,14 @@ fn with_unknowns(size: u64) -> Vec<Call<KeyOperation>> {
 fn a_long_history_with_many_unknowns_is_quick() {
     assert_eq!(check(&KeyModel::default(), &with_unknowns(4000), 100_000), LinearVerdict::Linearizable);
     let mut calls = with_unknowns(300);
-    calls.push(call(90_000, 90_001, Ask::Get, found(1, 2)));
+    calls.push(call(90_000, 90_001, KeyRequest::Get, found(1, 2)));
     assert!(matches!(check(&KeyModel::default(), &calls, 10_000_000), LinearVerdict::NotLinearizable(_)));
 }
 
 #[test]
 fn a_search_that_is_too_long_is_given_up() {
-    let calls: Vec<_> = (1..=20).map(|n| call(1, 100, Ask::Set(n), changed(n + 50, Some((99, 9))))).collect();
+    let calls: Vec<_> =
+        (1..=20).map(|n| call(1, 100, KeyRequest::Set(n), changed(n + 50, Some((99, 9))))).collect();
     assert!(matches!(check(&KeyModel::default(), &calls, 10), LinearVerdict::Undecided(_)));
 }
 
@@ -184,43 +193,47 @@ fn by_definition(
     })
 }
 
-fn ask() -> impl Strategy<Value = Ask> {
+fn any_request() -> impl Strategy<Value = KeyRequest> {
     prop_oneof![
-        Just(Ask::Get),
-        (1..4_u64).prop_map(Ask::Set),
-        (1..4_u64).prop_map(Ask::Create),
-        (1..4_u64, 1..4_u64).prop_map(|(prev, value)| Ask::SwapValue { prev, value }),
-        (1..5_u64, 1..4_u64).prop_map(|(prev, value)| Ask::SwapIndex { prev, value }),
-        Just(Ask::Delete),
+        Just(KeyRequest::Get),
+        (1..4_u64).prop_map(KeyRequest::Set),
+        (1..4_u64).prop_map(KeyRequest::Create),
+        (1..4_u64, 1..4_u64).prop_map(|(prev, value)| KeyRequest::SwapValue { prev, value }),
+        (1..5_u64, 1..4_u64).prop_map(|(prev, value)| KeyRequest::SwapIndex { prev, value }),
+        Just(KeyRequest::Delete),
     ]
 }
 
 /// Executes a request on a reference implementation of the key, and returns the response.
-fn carry_out(ask: Ask, now: &mut Option<SeenValue>, index: &mut u64) -> StoreAnswer {
+fn execute(ask: KeyRequest, now: &mut Option<SeenValue>, index: &mut u64) -> KeyResponse {
     let refused = match (ask, *now) {
-        (Ask::Get, Some(seen)) => Some(StoreAnswer::Found(seen)),
-        (Ask::Get | Ask::Delete | Ask::SwapValue { .. } | Ask::SwapIndex { .. }, None) => {
-            Some(StoreAnswer::Absent)
-        }
-        (Ask::Create(_), Some(_)) => Some(StoreAnswer::Exists),
-        (Ask::SwapValue { prev, .. }, Some(seen)) if seen.value != prev => Some(StoreAnswer::Mismatch),
-        (Ask::SwapIndex { prev, .. }, Some(seen)) if seen.index != prev => Some(StoreAnswer::Mismatch),
+        (KeyRequest::Get, Some(seen)) => Some(KeyResponse::Found(seen)),
+        (
+            KeyRequest::Get
+            | KeyRequest::Delete
+            | KeyRequest::SwapValue { .. }
+            | KeyRequest::SwapIndex { .. },
+            None,
+        ) => Some(KeyResponse::Absent),
+        (KeyRequest::Create(_), Some(_)) => Some(KeyResponse::Exists),
+        (KeyRequest::SwapValue { prev, .. }, Some(seen)) if seen.value != prev => Some(KeyResponse::Mismatch),
+        (KeyRequest::SwapIndex { prev, .. }, Some(seen)) if seen.index != prev => Some(KeyResponse::Mismatch),
         _ => None,
     };
     refused.unwrap_or_else(|| {
         *index += 1;
         let prev = std::mem::replace(now, ask.value().map(|value| SeenValue { value, index: *index }));
-        StoreAnswer::Changed { index: *index, prev }
+        KeyResponse::Changed { index: *index, prev }
     })
 }
 
 /// Builds a linearizable history, in which each call takes effect between its invocation and its return.
-fn correct(asks: Vec<(Ask, u64, u64, bool, bool)>) -> Vec<Call<KeyOperation>> {
+fn correct_history(asks: Vec<(KeyRequest, u64, u64, bool, bool)>) -> Vec<Call<KeyOperation>> {
     let (mut now, mut index) = (None, 0);
     let mut calls = Vec::new();
-    for (n, (ask, before, after, unanswered, in_vain)) in asks.into_iter().enumerate() {
+    for (n, (ask, before, after, unanswered, has_no_effect)) in asks.into_iter().enumerate() {
         let at = 10 * (n as u64 + 10);
-        let answer = (!(unanswered && in_vain)).then(|| carry_out(ask, &mut now, &mut index));
+        let answer = (!(unanswered && has_no_effect)).then(|| execute(ask, &mut now, &mut index));
         let answer = answer.filter(|_| !unanswered);
         let returned = (!unanswered).then_some(at + after);
         calls.push(Call { operation: (ask, answer), invoked: at - before, returned });
@@ -228,16 +241,19 @@ fn correct(asks: Vec<(Ask, u64, u64, bool, bool)>) -> Vec<Call<KeyOperation>> {
     calls
 }
 
-fn asks() -> impl Strategy<Value = Vec<(Ask, u64, u64, bool, bool)>> {
-    prop::collection::vec((ask(), 0..40_u64, 0..40_u64, prop::bool::weighted(0.25), any::<bool>()), 1..9)
+fn asks() -> impl Strategy<Value = Vec<(KeyRequest, u64, u64, bool, bool)>> {
+    prop::collection::vec(
+        (any_request(), 0..40_u64, 0..40_u64, prop::bool::weighted(0.25), any::<bool>()),
+        1..9,
+    )
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(3000))]
 
     #[test]
-    fn what_a_correct_key_answers_is_accepted(asks in asks()) {
-        accepts(&correct(asks));
+    fn correct_histories_are_accepted(asks in asks()) {
+        accepts(&correct_history(asks));
     }
 
     /// Changes one response or time. Most such histories are not linearizable, and the checker must agree
@@ -246,16 +262,16 @@ proptest! {
     fn the_checker_agrees_with_the_definition(
         asks in asks(), pick: prop::sample::Index, kind in 0..5_u8, value in 1..4_u64, index in 1..6_u64, at in 0..200_u64,
     ) {
-        let mut calls = correct(asks);
+        let mut calls = correct_history(asks);
         let changed = pick.index(calls.len());
         let it = &mut calls[changed];
         let seen = SeenValue { value, index };
         match (kind, &mut it.operation.1) {
-            (0, Some(StoreAnswer::Found(now))) => *now = seen,
-            (0 | 1, Some(StoreAnswer::Changed { prev, .. })) => *prev = Some(seen),
-            (2, Some(StoreAnswer::Changed { prev, .. })) => *prev = None,
-            (3, Some(StoreAnswer::Changed { index: now, .. })) => *now = index,
-            (4, Some(answer)) => *answer = StoreAnswer::Absent,
+            (0, Some(KeyResponse::Found(now))) => *now = seen,
+            (0 | 1, Some(KeyResponse::Changed { prev, .. })) => *prev = Some(seen),
+            (2, Some(KeyResponse::Changed { prev, .. })) => *prev = None,
+            (3, Some(KeyResponse::Changed { index: now, .. })) => *now = index,
+            (4, Some(answer)) => *answer = KeyResponse::Absent,
             _ => {
                 let length = it.returned.map(|returned| returned - it.invoked);
                 it.invoked = at;

@@ -20,7 +20,7 @@ pub const CPU_TICK: Duration = Duration::from_millis(10);
 ///
 /// # Errors
 /// When the kernel refuses.
-pub fn raise_files() -> Result<u64> {
+pub fn raise_file_limit() -> Result<u64> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?;
     Ok(hard)
@@ -254,7 +254,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processor_time_is_found_behind_any_name() {
+    fn cpu_time_is_parsed_after_any_process_name() {
         let stat = "7 (a) 9 (b) S 1 7 7 0 -1 4194560 201 0 0 0 31 11 5 6 20 0 3 0 1234 0 0";
         assert_eq!(stat_ticks(stat), Some(42));
         assert_eq!(stat_ticks("7 (a) S 1"), None);

@@ -59,9 +59,9 @@ pub const BIN_DIR_VARIABLE: &str = "WEFT_BIN_DIR";
 pub fn tool(name: &str) -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     // A user's PATH may omit the sbin directories.
-    let places = std::env::split_paths(&path).chain(["/usr/sbin", "/sbin"].map(PathBuf::from));
-    for place in places {
-        let candidate = place.join(name);
+    let directories = std::env::split_paths(&path).chain(["/usr/sbin", "/sbin"].map(PathBuf::from));
+    for directory in directories {
+        let candidate = directory.join(name);
         if candidate.is_file() {
             return Ok(candidate);
         }

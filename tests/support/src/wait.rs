@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 
 /// The default timeout for anything that must happen. Only a failing test waits this long.
-pub const PATIENCE: Duration = Duration::from_secs(180);
+pub const TIMEOUT: Duration = Duration::from_secs(180);
 /// The deadline for overlayd's reaction to an event. It ends before the checks that overlayd repeats every
 /// minute, which would hide a missed event.
 pub const SOON: Duration = Duration::from_secs(55);
@@ -37,7 +37,7 @@ pub fn etcdctl_timeouts(api: &str) -> [&'static str; 2] {
 }
 
 /// The minimum and maximum polling interval.
-const PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(200)];
+const POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(200)];
 
 static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 
@@ -72,7 +72,7 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Resul
             }
             // Back off, because most probes start a process, which takes CPU time from the process under
             // test.
-            Err(_) => std::thread::sleep((begun.elapsed() / 8).clamp(PAUSES[0], PAUSES[1])),
+            Err(_) => std::thread::sleep((begun.elapsed() / 8).clamp(POLL_INTERVALS[0], POLL_INTERVALS[1])),
         }
     }
 }
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_reason_is_told() {
+    fn timeout_error_includes_the_last_reason() {
         let mut n = 0;
         let error = wait_for::<()>("rain", Duration::from_millis(50), || {
             n += 1;

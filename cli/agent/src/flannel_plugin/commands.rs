@@ -9,30 +9,30 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use cli_common::runtime::with_runtime;
-use overlay::exports::host::{EarlierAddress, Netlink, NetlinkError, STOP_CONTAINERS};
+use overlay::exports::host::{Netlink, NetlinkError, STOP_CONTAINERS, StaleAddress};
 use overlay_api::wire::{
     cni::{NewPod, WAIT_FOR},
-    env::beside,
+    env::sibling_file,
 };
 use overlay_status::{Client, ClientError};
 use serde_json::{Value, json};
 
 use super::{
     DATA_DIR,
-    containers::{Note, name_dns_server},
+    connectivity::{self, flags_in_container, in_container},
+    containers::{ContainerMetadata, add_dns_server},
     delegate::{NetworkConfig, gateway_bridge, subnets},
     failure::{EARLIER_SUBNET, Failure, INCOMPATIBLE, INVALID, IO, TRY_LATER, UNAVAILABLE, UNREACHABLE},
     plugin::Plugin,
-    reach::{self, flags_in_container, in_container},
     reservations::Reservations,
-    result::{Expected, chain, convert, own_part},
+    result::{Expected, chain, convert, split_for_check},
     state::{Attachment, State, is_name},
     version::{WITH_CHECK, WITH_LISTS, WITH_STATUS_AND_GC},
 };
 
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
 /// How long `ADD` waits for overlayd after a boot. podman starts its containers only once.
-const BOOT_PATIENCE: Duration = Duration::from_secs(20);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A CNI network: its configuration, its saved attachments and its IPAM reservations.
 pub(super) struct Network {
@@ -57,13 +57,13 @@ impl Network {
 
     /// Handles `ADD`: connects a container, and returns the result in the requested CNI version.
     pub(super) fn add(&self, attachment: &Attachment) -> Result<Value, Failure> {
-        self.check_started(BOOT_PATIENCE)?;
-        let delegate = self.current()?;
+        self.wait_for_overlayd(BOOT_TIMEOUT)?;
+        let delegate = self.current_delegate()?;
         let plugin = Plugin::find(&delegate)?;
         let lock = self.state.lock()?;
         // Containers do not survive a reboot, but their address reservations do, and some runtimes never
         // release them.
-        for dead in self.state.of_earlier_boots()? {
+        for dead in self.state.attachments_from_earlier_boots()? {
             if let Err(failure) = self.release(&dead) {
                 log(&failure);
             }
@@ -72,27 +72,28 @@ impl Network {
         prepare_bridge(&delegate, true)?;
         let is_new = !self.state.has(attachment);
         if is_new {
-            self.state.keep(attachment, &delegate, None::<&Note>)?;
+            self.state.save(attachment, &delegate, None::<&ContainerMetadata>)?;
         }
         drop(lock);
-        let was_there = flags_in_container(&attachment.interface).is_some();
+        let interface_existed = flags_in_container(&attachment.interface).is_some();
         let mut result = match plugin.call("ADD") {
             Ok(result) => result,
             Err(failure) => {
                 // Do not delete an interface that an earlier call or another network has created.
-                let undo =
-                    || if was_there { plugin.release(attachment) } else { plugin.call("DEL").map(drop) };
+                let undo = || {
+                    if interface_existed { plugin.release(attachment) } else { plugin.call("DEL").map(drop) }
+                };
                 if is_new && let Err(also) = undo().and_then(|()| self.state.forget(attachment)) {
                     log(&also);
                 }
                 return Err(failure);
             }
         };
-        let note = Note::of_call(attachment, &delegate, &result);
-        self.state.keep(attachment, &delegate, Some(&note))?;
+        let note = ContainerMetadata::from_call(attachment, &delegate, &result);
+        self.state.save(attachment, &delegate, Some(&note))?;
         note.pod().into_iter().for_each(|pod| self.announce(&pod));
         let subnet_env = fs::read_to_string(self.subnet_file()).unwrap_or_default();
-        name_dns_server(&mut result, &delegate, &subnet_env);
+        add_dns_server(&mut result, &delegate, &subnet_env);
         let version = self.config.cni_version.as_str();
         Ok(match &self.config.prev_result {
             _ if version < WITH_LISTS => result,
@@ -104,7 +105,7 @@ impl Network {
     /// Notifies overlayd of a new pod, and waits until it has applied the pod's network policies. On failure
     /// the pod starts anyway, and its traffic is blocked until the policies are in place.
     fn announce(&self, pod: &NewPod) {
-        let client = Client::new(&beside(Path::new(self.subnet_file()), "sock"));
+        let client = Client::new(&sibling_file(Path::new(self.subnet_file()), "sock"));
         if let Ok(Err(ClientError::Refused { status: 503, text, .. })) =
             with_runtime(false, client.announce(pod))
         {
@@ -113,20 +114,20 @@ impl Network {
     }
 
     pub(super) fn delete(&self, attachment: &Attachment) -> Result<(), Failure> {
-        let kept = self.state.delegate(attachment)?;
-        let is_known = kept.is_some()
+        let saved = self.state.delegate(attachment)?;
+        let is_known = saved.is_some()
             || self.state.has(attachment)
             || self.reservations.holders()?.iter().any(|(container, _)| *container == attachment.container);
         // After an earlier DEL or a reboot, the namespace path may refer to another container's namespace.
-        let is_there =
-            is_known && !self.state.is_of_earlier_boot(attachment) && in_container(|| ()).is_some();
+        let has_netns =
+            is_known && !self.state.is_from_earlier_boot(attachment) && in_container(|| ()).is_some();
         let delete = |delegate: &Value| {
             let plugin = Plugin::find(delegate)?.with_result(self.config.prev_result.clone());
-            if is_there { plugin.call("DEL").map(drop) } else { plugin.delete_outside() }
+            if has_netns { plugin.call("DEL").map(drop) } else { plugin.delete_without_netns() }
         };
-        if let Some(delegate) = kept {
+        if let Some(delegate) = saved {
             delete(&delegate)?;
-        } else if let Err(failure) = self.current().and_then(|delegate| delete(&delegate)) {
+        } else if let Err(failure) = self.current_delegate().and_then(|delegate| delete(&delegate)) {
             // Most likely there is nothing to undo, and an error would keep the runtime from ever removing the container.
             log(&failure);
         }
@@ -143,7 +144,7 @@ impl Network {
         let result = self.config.prev_result.clone();
         let result =
             result.ok_or_else(|| Failure::new(INVALID, "CHECK needs the result of ADD as prevResult"))?;
-        let current = self.current()?;
+        let current = self.current_delegate()?;
         let mut delegate = self.state.delegate(attachment)?.unwrap_or_else(|| current.clone());
         if let Some(earlier) = subnets(&delegate).iter().find(|subnet| !subnets(&current).contains(subnet)) {
             let text =
@@ -157,13 +158,13 @@ impl Network {
         if plugin.version.as_str() < WITH_CHECK {
             return Err(no_check(&format!("the plugin {}", delegate["type"])));
         }
-        let (result, expected) = own_part(&result, &attachment.interface, &subnets(&delegate));
+        let (result, expected) = split_for_check(&result, &attachment.interface, &subnets(&delegate));
         plugin.with_result(Some(result)).call("CHECK")?;
-        self.check_reach(attachment, &current, &expected)
+        self.check_connectivity(attachment, &current, &expected)
     }
 
     /// Fails if the kernel's devices, addresses or routes show that the container has no connectivity.
-    fn check_reach(
+    fn check_connectivity(
         &self,
         attachment: &Attachment,
         delegate: &Value,
@@ -172,20 +173,21 @@ impl Network {
         let subnets = subnets(delegate);
         // The overlay is only checked under overlayd, because flanneld without a tunnel creates nothing in
         // the kernel that could be checked.
-        let is_of_overlayd =
-            self.config.list.is_some() || reach::is_of_overlayd(Path::new(self.subnet_file()));
+        let is_managed_by_overlayd =
+            self.config.list.is_some() || connectivity::is_written_by_overlayd(Path::new(self.subnet_file()));
         let ask = || {
-            ask_kernel("the container's addresses and routes", async |netlink| {
-                reach::fault_in_container(&netlink, expected).await
+            with_netlink("the container's addresses and routes", async |netlink| {
+                connectivity::fault_in_container(&netlink, expected).await
             })
         };
         let mut fault = in_container(ask).transpose()?.flatten();
-        ask_kernel("the host's devices", async |netlink| {
+        with_netlink("the host's devices", async |netlink| {
             if let Some(bridge) = gateway_bridge(delegate).filter(|_| fault.is_none()) {
-                fault = reach::fault_at_gateway(&netlink, &attachment.interface, bridge, &subnets).await?;
+                fault =
+                    connectivity::fault_at_gateway(&netlink, &attachment.interface, bridge, &subnets).await?;
             }
-            if fault.is_none() && is_of_overlayd {
-                fault = reach::fault_in_overlay(&netlink, &subnets).await?;
+            if fault.is_none() && is_managed_by_overlayd {
+                fault = connectivity::fault_in_overlay(&netlink, &subnets).await?;
             }
             Ok(())
         })?;
@@ -198,8 +200,8 @@ impl Network {
 
     /// Handles `STATUS`: fails if `ADD` is known to fail.
     pub(super) fn status(&self) -> Result<(), Failure> {
-        let ready = self.check_started(Duration::ZERO).and_then(|()| {
-            let delegate = self.current()?;
+        let ready = self.wait_for_overlayd(Duration::ZERO).and_then(|()| {
+            let delegate = self.current_delegate()?;
             prepare_bridge(&delegate, false)?;
             Plugin::find(&delegate)
         });
@@ -218,7 +220,7 @@ impl Network {
         let mut failures: Vec<Failure> = stale.iter().filter_map(|dead| self.release(dead).err()).collect();
         failures.extend(self.reservations.remove_damaged().err());
         // Without a subnet there is no configuration to pass on.
-        if let Ok(delegate) = self.current() {
+        if let Ok(delegate) = self.current_delegate() {
             let forward = |plugin: Plugin| {
                 if plugin.version.as_str() >= WITH_STATUS_AND_GC {
                     plugin.with("cni.dev/valid-attachments", json!(valid)).call("GC")?;
@@ -234,7 +236,7 @@ impl Network {
     /// Releases the attachment of a container that no longer exists.
     fn release(&self, dead: &Attachment) -> Result<(), Failure> {
         let release = || {
-            let delegate = self.state.delegate(dead)?.map_or_else(|| self.current(), Ok)?;
+            let delegate = self.state.delegate(dead)?.map_or_else(|| self.current_delegate(), Ok)?;
             Plugin::find(&delegate)?.release(dead)?;
             self.state.forget(dead)
         };
@@ -245,8 +247,8 @@ impl Network {
 
     /// Waits for the readiness file that overlayd's list names, if any. Fails if it is still missing after
     /// `timeout`.
-    fn check_started(&self, mut patience: Duration) -> Result<(), Failure> {
-        const PAUSE: Duration = Duration::from_millis(100);
+    fn wait_for_overlayd(&self, mut timeout: Duration) -> Result<(), Failure> {
+        const POLL_INTERVAL: Duration = Duration::from_millis(100);
         let is_started = || {
             let text = self.config.list.as_ref().and_then(|list| fs::read(list).ok()).unwrap_or_default();
             let list: Value = serde_json::from_slice(&text).unwrap_or_default();
@@ -254,19 +256,19 @@ impl Network {
         };
         while !is_started() {
             let text = "overlayd has not confirmed this host's subnet since the host booted; `systemctl status overlayd` shows what it is waiting for";
-            patience = patience.checked_sub(PAUSE).ok_or_else(|| Failure::new(TRY_LATER, text))?;
-            thread::sleep(PAUSE);
+            timeout = timeout.checked_sub(POLL_INTERVAL).ok_or_else(|| Failure::new(TRY_LATER, text))?;
+            thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
     /// Builds the delegate configuration for this host's current subnet.
-    fn current(&self) -> Result<Value, Failure> {
+    fn current_delegate(&self) -> Result<Value, Failure> {
         let path = self.config.list.as_deref().unwrap_or_else(|| self.subnet_file());
         let text = fs::read_to_string(path).map_err(|error| {
-            let cure =
+            let fix =
                 "overlayd writes it when it has a subnet; `systemctl status overlayd` shows what it is waiting for";
-            Failure::new(TRY_LATER, format!("{path}: {error}: {cure}"))
+            Failure::new(TRY_LATER, format!("{path}: {error}: {fix}"))
         })?;
         let delegate = self.config.clone().delegate(&text);
         delegate.map(Value::Object).map_err(|error| Failure::new(INVALID, format!("{path} {error}")))
@@ -277,15 +279,15 @@ impl Network {
 /// `remove` is set, deletes such a bridge once they have all left.
 fn prepare_bridge(delegate: &Value, remove: bool) -> Result<(), Failure> {
     let Some(bridge) = gateway_bridge(delegate) else { return Ok(()) };
-    let earlier = ask_kernel(bridge, async |netlink| {
+    let earlier = with_netlink(bridge, async |netlink| {
         if remove {
-            netlink.free_bridge(bridge, &subnets(delegate)).await
+            netlink.remove_stale_bridge(bridge, &subnets(delegate)).await
         } else {
-            netlink.earlier_address(bridge, &subnets(delegate)).await
+            netlink.stale_address(bridge, &subnets(delegate)).await
         }
     })?;
     match earlier {
-        Some(earlier @ EarlierAddress { address, .. }) if earlier.blocks_new_containers() => {
+        Some(earlier @ StaleAddress { address, .. }) if earlier.blocks_new_containers() => {
             let text = format!("{bridge} has the address {address} of an earlier subnet: {STOP_CONTAINERS}");
             Err(Failure::new(TRY_LATER, text))
         }
@@ -294,13 +296,13 @@ fn prepare_bridge(delegate: &Value, remove: bool) -> Result<(), Failure> {
 }
 
 /// Runs `query` on a new netlink connection. Error messages are prefixed with `subject`.
-fn ask_kernel<T>(
+fn with_netlink<T>(
     subject: &str,
-    ask: impl AsyncFnOnce(Netlink) -> Result<T, NetlinkError>,
+    query: impl AsyncFnOnce(Netlink) -> Result<T, NetlinkError>,
 ) -> Result<T, Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::new(IO, format!("{subject}: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let answer = runtime.map_err(|error| failed(&error))?.block_on(async { ask(Netlink::open()?).await });
+    let answer = runtime.map_err(|error| failed(&error))?.block_on(async { query(Netlink::open()?).await });
     answer.map_err(|error| failed(&error))
 }
 

@@ -9,7 +9,7 @@ use std::{env, fs};
 
 use overlay_api::{
     containers::{Container, Network, Runtime, Text, engine::FullId},
-    names::ENV_VARIABLE,
+    dns::ENV_VARIABLE,
     wire::{cni::NewPod, env::variables},
 };
 use serde::{Deserialize, Serialize};
@@ -23,15 +23,15 @@ use super::{
 
 /// The metadata of a connected container, which is saved with its delegate configuration.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Note {
+pub(super) struct ContainerMetadata {
     container: Container,
     netns: PathBuf,
 }
 
-impl Note {
+impl ContainerMetadata {
     /// Builds the metadata for the current CNI call from the environment and the delegate's configuration and
     /// result.
-    pub(super) fn of_call(attachment: &Attachment, delegate: &Value, result: &Value) -> Self {
+    pub(super) fn from_call(attachment: &Attachment, delegate: &Value, result: &Value) -> Self {
         let text = |name| env::var(name).unwrap_or_default();
         let container = describe(&attachment.container, &text("CNI_ARGS"), delegate, result);
         Self { container, netns: text("CNI_NETNS").into() }
@@ -40,7 +40,7 @@ impl Note {
     /// Returns the pod of the current CNI call, or `None` if `CNI_ARGS` names no pod.
     pub(super) fn pod(&self) -> Option<NewPod> {
         let args = env::var("CNI_ARGS").ok()?;
-        let args = arguments(&args);
+        let args = parse_cni_args(&args);
         let [namespace, name, uid] = ["NAMESPACE", "NAME", "UID"]
             .map(|it| args.get(&*format!("K8S_POD_{it}")).map(ToString::to_string));
         Some(NewPod {
@@ -53,17 +53,17 @@ impl Note {
 
     /// Returns whether the network namespace no longer exists. Other errors do not count, because access to a
     /// process's namespace requires ptrace permission.
-    fn has_ended(&self) -> bool {
+    fn has_exited(&self) -> bool {
         fs::metadata(&self.netns).is_err_and(|error| error.kind() == ErrorKind::NotFound)
     }
 }
 
-fn arguments(args: &str) -> BTreeMap<&str, &str> {
+fn parse_cni_args(args: &str) -> BTreeMap<&str, &str> {
     args.split(';').filter_map(|pair| pair.split_once('=')).filter(|(_, value)| !value.is_empty()).collect()
 }
 
 fn describe(id: &str, args: &str, delegate: &Value, result: &Value) -> Container {
-    let args = arguments(args);
+    let args = parse_cni_args(args);
     let name = match (args.get("K8S_POD_NAME"), args.get("K8S_POD_NAMESPACE")) {
         // podman passes the container's name as both the pod name and the namespace.
         (Some(pod), Some(namespace)) if pod != namespace => Some(format!("{pod}.{namespace}")),
@@ -90,7 +90,7 @@ fn describe(id: &str, args: &str, delegate: &Value, result: &Value) -> Container
 
 /// Adds the DNS server from `subnet.env` to a result that has no name servers. Root does not own that file,
 /// so only an address in the container's own subnet is accepted.
-pub(super) fn name_dns_server(result: &mut Value, delegate: &Value, subnet_env: &str) {
+pub(super) fn add_dns_server(result: &mut Value, delegate: &Value, subnet_env: &str) {
     let server = variables(subnet_env).get(ENV_VARIABLE).and_then(|server| server.parse::<IpAddr>().ok());
     let server = server.filter(|server| subnets(delegate).iter().any(|subnet| subnet.contains(*server)));
     let dns = result.as_object_mut().zip(server).and_then(|(result, server)| {
@@ -109,10 +109,10 @@ pub(crate) fn networks_dir(data_dir: &Path) -> PathBuf {
 /// Returns the currently connected containers. Containers that an older release connected are omitted,
 /// because it recorded no addresses.
 pub(crate) fn connected(data_dir: &Path) -> io::Result<Vec<Container>> {
-    let notes = State::notes(data_dir).map_err(|Failure { text, .. }| io::Error::other(text))?;
-    let notes = notes.into_iter().filter_map(|note| Note::deserialize(note).ok());
+    let notes = State::container_metadata(data_dir).map_err(|Failure { text, .. }| io::Error::other(text))?;
+    let notes = notes.into_iter().filter_map(|note| ContainerMetadata::deserialize(note).ok());
     let mut containers: BTreeMap<Text, Container> = BTreeMap::new();
-    for Note { container, .. } in notes.filter(|note| !note.has_ended()) {
+    for ContainerMetadata { container, .. } in notes.filter(|note| !note.has_exited()) {
         match containers.get_mut(&container.id) {
             Some(known) => known.networks.extend(container.networks),
             None => drop(containers.insert(container.id.clone(), container)),
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn each_runtime_tells_names_in_its_own_way() {
+    fn container_names_are_read_from_each_runtimes_arguments() {
         for (args, aliases, wanted) in [
             ("K8S_POD_NAMESPACE=shop;K8S_POD_NAME=db-0", json!(null), "db-0.shop"),
             (
@@ -156,9 +156,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_server_in_the_own_subnet_is_named_and_none_is_replaced() {
+    fn dns_server_is_added_only_if_in_subnet_and_none_is_set() {
         let named = |mut result: Value, subnet_env| {
-            name_dns_server(&mut result, &delegate(&Value::Null), subnet_env);
+            add_dns_server(&mut result, &delegate(&Value::Null), subnet_env);
             result["dns"]["nameservers"].clone()
         };
         assert_eq!(named(result(), "WEFT_DNS=10.1.2.1\n"), json!(["10.1.2.1"]));
@@ -170,21 +170,24 @@ mod tests {
     }
 
     #[test]
-    fn containers_that_have_ended_or_have_no_note_are_not_connected() {
+    fn exited_containers_and_those_without_metadata_are_not_listed() {
         let dir = tempfile::tempdir().unwrap();
         let state = State::new(dir.path(), "weft");
         let (_lock, delegate) = (state.lock().unwrap(), delegate(&Value::Null));
         let attach = |id: &str, interface: &str, netns: Option<PathBuf>| {
-            let note = netns.map(|netns| Note { container: describe(id, "", &delegate, &result()), netns });
+            let note = netns
+                .map(|netns| ContainerMetadata { container: describe(id, "", &delegate, &result()), netns });
             let attachment = Attachment { container: id.to_owned(), interface: interface.to_owned() };
-            state.keep(&attachment, &delegate, note.as_ref()).unwrap();
+            state.save(&attachment, &delegate, note.as_ref()).unwrap();
         };
         attach("two", "eth0", Some(dir.path().to_owned()));
         attach("two", "eth1", Some(dir.path().to_owned()));
         attach("ended", "eth0", Some(dir.path().join("gone")));
         attach("older", "eth0", None);
-        let note =
-            Note { container: describe("booted", "", &delegate, &result()), netns: dir.path().to_owned() };
+        let note = ContainerMetadata {
+            container: describe("booted", "", &delegate, &result()),
+            netns: dir.path().to_owned(),
+        };
         let earlier = json!({"bootId": "earlier", "delegate": delegate, "note": note});
         fs::write(networks_dir(dir.path()).join("weft/booted:eth0"), earlier.to_string()).unwrap();
         let found = connected(dir.path()).unwrap();

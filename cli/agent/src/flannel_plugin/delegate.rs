@@ -53,7 +53,7 @@ impl NetworkConfig {
     /// # Errors
     /// Fails if `text` or the `delegate` field is invalid.
     pub(super) fn delegate(self, text: &str) -> Result<Map<String, Value>, DelegateError> {
-        let host = if self.list.is_some() { HostSubnet::of_list(text) } else { HostSubnet::parse(text) }?;
+        let host = if self.list.is_some() { HostSubnet::from_list(text) } else { HostSubnet::parse(text) }?;
         let mut delegate = self.delegate.unwrap_or_default();
         if delegate.get("type").is_some_and(|kind| !kind.is_string()) {
             return Err(DelegateError::Type);
@@ -122,40 +122,41 @@ struct HostSubnet {
 /// The fields that are read from overlayd's list. overlayd is unprivileged and the plugins run as root, so
 /// the list may control only the addresses, the MTU and the bridge name.
 #[derive(Deserialize)]
-struct OwnList {
+struct OverlaydList {
     plugins: Vec<Value>,
 }
 
 #[derive(Deserialize)]
-struct OwnBridge {
+struct BridgeConfig {
     bridge: String,
     mtu: u32,
-    ipam: OwnRanges,
+    ipam: IpamConfig,
 }
 
 #[derive(Deserialize)]
-struct OwnRanges {
-    ranges: Vec<Vec<OwnRange>>,
+struct IpamConfig {
+    ranges: Vec<Vec<IpamRange>>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct OwnRange {
+struct IpamRange {
     subnet: String,
     range_end: Option<IpAddr>,
 }
 
 impl HostSubnet {
-    fn of_list(text: &str) -> Result<Self, DelegateError> {
+    fn from_list(text: &str) -> Result<Self, DelegateError> {
         let unreadable = |error: serde_json::Error| DelegateError::List(error.to_string());
-        let list: OwnList = serde_json::from_str(text).map_err(unreadable)?;
+        let list: OverlaydList = serde_json::from_str(text).map_err(unreadable)?;
         let first = list.plugins.into_iter().next().unwrap_or_default();
-        let OwnBridge { bridge, mtu, ipam } = serde_json::from_value(first).map_err(unreadable)?;
+        let BridgeConfig { bridge, mtu, ipam } = serde_json::from_value(first).map_err(unreadable)?;
         if !bridge.starts_with("cni") || !bridge.chars().all(|c| c.is_ascii_alphanumeric() || c == '-') {
-            return Err(wrong("bridge", &bridge, "a bridge for containers"));
+            return Err(invalid_value("bridge", &bridge, "a bridge for containers"));
         }
-        let range = |OwnRange { subnet, range_end }: &OwnRange| {
-            let network = network(subnet).ok_or_else(|| wrong("subnet", subnet, "an address/length"))?;
+        let range = |IpamRange { subnet, range_end }: &IpamRange| {
+            let network =
+                network(subnet).ok_or_else(|| invalid_value("subnet", subnet, "an address/length"))?;
             Ok(match range_end {
                 Some(end) => json!({"subnet": network, "rangeEnd": end}),
                 None => json!({"subnet": network}),
@@ -172,7 +173,7 @@ impl HostSubnet {
         let all = |families: [Variable<'_>; 2]| -> Result<Vec<String>, DelegateError> {
             let given = families.into_iter().filter_map(|Variable { name, value }| Some((name, value?)));
             let each = given.flat_map(|(name, list)| list.split(',').map(move |one| (name, one.trim())));
-            each.map(|(name, one)| network(one).ok_or_else(|| wrong(name, one, "an address/length")))
+            each.map(|(name, one)| network(one).ok_or_else(|| invalid_value(name, one, "an address/length")))
                 .collect()
         };
         let networks = all(Family::ALL.map(|family| file.network(family)))?;
@@ -192,8 +193,9 @@ impl HostSubnet {
             networks,
             ranges: subnets.iter().map(|subnet| json!([{"subnet": subnet}])).collect(),
             bridge: None,
-            mtu: mtu.parse().ok_or_else(|| wrong(mtu.name, bytes, "a number"))?,
-            ip_masq: flags::parse_bool(is_on).ok_or_else(|| wrong(ip_masq.name, is_on, "true or false"))?,
+            mtu: mtu.parse().ok_or_else(|| invalid_value(mtu.name, bytes, "a number"))?,
+            ip_masq: flags::parse_bool(is_on)
+                .ok_or_else(|| invalid_value(ip_masq.name, is_on, "true or false"))?,
         })
     }
 
@@ -211,7 +213,7 @@ impl HostSubnet {
     }
 }
 
-fn wrong(name: &'static str, value: &str, wanted: &'static str) -> DelegateError {
+fn invalid_value(name: &'static str, value: &str, wanted: &'static str) -> DelegateError {
     DelegateError::Value { name, value: format!("{value:?}"), wanted }
 }
 
@@ -286,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_configuration_says_wins_and_both_families_are_there() {
+    fn explicit_settings_override_defaults_on_a_dual_stack_host() {
         let config = json!({
             "name": "n", "type": "flannel", "ipam": {"type": "x", "dataDir": "/d", "ranges": 1, "routes": [{"dst": "0.0.0.0/0"}]},
             "delegate": {"type": "ptp", "mtu": 1300, "ipMasq": false},

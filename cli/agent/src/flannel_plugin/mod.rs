@@ -7,11 +7,11 @@
 //! ([`crate::cni_list`]).
 
 mod commands;
+mod connectivity;
 pub(crate) mod containers;
 mod delegate;
 mod failure;
 mod plugin;
-mod reach;
 mod reservations;
 mod result;
 mod state;
@@ -49,7 +49,7 @@ pub fn main() -> ExitCode {
         return Exit::Success.into();
     }
     let mut version = "1.0.0".to_owned();
-    let (answer, exit) = match answer(&command, &mut version) {
+    let (answer, exit) = match run_command(&command, &mut version) {
         Ok(None) => return Exit::Success.into(),
         Ok(Some(answer)) => (answer, Exit::Success),
         Err(Failure { code, text }) => {
@@ -63,15 +63,15 @@ pub fn main() -> ExitCode {
 }
 
 /// Runs a CNI command. Sets `version` to the configuration's CNI version, which error replies must use.
-fn answer(command: &str, version: &mut String) -> Result<Option<Value>, Failure> {
+fn run_command(command: &str, version: &mut String) -> Result<Option<Value>, Failure> {
     let mut input = Vec::new();
     io::stdin()
         .read_to_end(&mut input)
         .map_err(|error| Failure::new(IO, format!("standard input: {error}")))?;
     let input = serde_json::from_slice::<Value>(&input);
-    let asked = input.as_ref().ok().and_then(|input| input["cniVersion"].as_str());
-    if let Some(asked) = asked.filter(|asked| !asked.is_empty()) {
-        asked.clone_into(version);
+    let requested = input.as_ref().ok().and_then(|input| input["cniVersion"].as_str());
+    if let Some(requested) = requested.filter(|requested| !requested.is_empty()) {
+        requested.clone_into(version);
     }
     if command == "VERSION" {
         return Ok(Some(json!({"cniVersion": version, "supportedVersions": VERSIONS})));
@@ -84,9 +84,9 @@ fn answer(command: &str, version: &mut String) -> Result<Option<Value>, Failure>
     }
     let network = Network::new(NetworkConfig::deserialize(&input).map_err(unreadable)?)?;
     match command {
-        "ADD" => return network.add(&live_attachment()?).map(Some),
+        "ADD" => return network.add(&attachment_with_netns()?).map(Some),
         "DEL" => network.delete(&attachment()?)?,
-        "CHECK" => network.check(&live_attachment()?)?,
+        "CHECK" => network.check(&attachment_with_netns()?)?,
         "STATUS" => network.status()?,
         "GC" => network.collect_garbage(&valid_attachments(&input)?)?,
         other => return Err(Failure::new(ENVIRONMENT, format!("unknown CNI_COMMAND: {other}"))),
@@ -103,7 +103,7 @@ fn attachment() -> Result<Attachment, Failure> {
 
 /// Returns the attachment of this call, and also requires `CNI_NETNS`, for commands that need the container's
 /// network namespace.
-fn live_attachment() -> Result<Attachment, Failure> {
+fn attachment_with_netns() -> Result<Attachment, Failure> {
     variable("CNI_NETNS", |path| !path.is_empty(), "the path of a network namespace")?;
     attachment()
 }

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use super::failure::{Failure, INCOMPATIBLE, INVALID, IO, UNREADABLE};
 use super::result::convert;
 use super::state::Attachment;
-use super::version::{WITH_LISTS, common};
+use super::version::{WITH_LISTS, negotiate};
 
 /// A delegated plugin with its configuration.
 pub(super) struct Plugin {
@@ -26,22 +26,22 @@ impl Plugin {
     /// support.
     pub(super) fn find(config: &Value) -> Result<Self, Failure> {
         let name = config["type"].as_str().unwrap_or_default();
-        let program = program(name)?;
-        let asked = config["cniVersion"].as_str().unwrap_or_default();
+        let program = find_binary(name)?;
+        let requested = config["cniVersion"].as_str().unwrap_or_default();
         let mut plugin = Self {
             program,
             config: config.as_object().cloned().unwrap_or_default(),
-            version: asked.to_owned(),
+            version: requested.to_owned(),
         };
-        if asked < WITH_LISTS {
+        if requested < WITH_LISTS {
             return Ok(plugin);
         }
-        let mut supported = vec![versions(&plugin.program, asked)?];
+        let mut supported = vec![versions(&plugin.program, requested)?];
         let ipam = config["ipam"]["type"].as_str().unwrap_or_default();
         if !ipam.is_empty() {
-            supported.push(versions(&self::program(ipam)?, asked)?);
+            supported.push(versions(&self::find_binary(ipam)?, requested)?);
         }
-        let version = common(asked, &supported).ok_or_else(|| {
+        let version = negotiate(requested, &supported).ok_or_else(|| {
             let text = format!(
                 "the plugins {name} and {ipam} have no CNI version from {WITH_LISTS} on in common: install newer standard CNI plugins"
             );
@@ -80,7 +80,7 @@ impl Plugin {
     }
 
     /// Runs `DEL` for the current container without touching its network namespace.
-    pub(super) fn delete_outside(&self) -> Result<(), Failure> {
+    pub(super) fn delete_without_netns(&self) -> Result<(), Failure> {
         run(&self.program, &[("CNI_COMMAND", "DEL"), ("CNI_NETNS", "")], &json!(self.config)).map(drop)
     }
 
@@ -97,7 +97,7 @@ impl Plugin {
     }
 }
 
-fn program(name: &str) -> Result<PathBuf, Failure> {
+fn find_binary(name: &str) -> Result<PathBuf, Failure> {
     let path = env::var_os("CNI_PATH").unwrap_or_default();
     let mut places = env::split_paths(&path).filter(|dir| dir != Path::new("")).map(|dir| dir.join(name));
     places.find(|program| !name.is_empty() && !name.contains('/') && program.is_file()).ok_or_else(|| {
@@ -108,8 +108,8 @@ fn program(name: &str) -> Result<PathBuf, Failure> {
     })
 }
 
-fn versions(program: &Path, asked: &str) -> Result<Vec<String>, Failure> {
-    let output = run(program, &[("CNI_COMMAND", "VERSION")], &json!({"cniVersion": asked}))?;
+fn versions(program: &Path, requested: &str) -> Result<Vec<String>, Failure> {
+    let output = run(program, &[("CNI_COMMAND", "VERSION")], &json!({"cniVersion": requested}))?;
     let answer: Value = serde_json::from_slice(&output).unwrap_or_default();
     serde_json::from_value(answer["supportedVersions"].clone())
         .map_err(|_| Failure::new(UNREADABLE, format!("{} reports no supportedVersions", program.display())))
@@ -128,10 +128,10 @@ fn run(program: &Path, variables: &[(&str, &str)], input: &Value) -> Result<Vec<
     if output.status.success() {
         return Ok(output.stdout);
     }
-    let said: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    let why = said["msg"].as_str().map_or_else(|| output.status.to_string(), str::to_owned);
-    let details = said["details"].as_str().filter(|details| !details.is_empty());
+    let reply: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    let why = reply["msg"].as_str().map_or_else(|| output.status.to_string(), str::to_owned);
+    let details = reply["details"].as_str().filter(|details| !details.is_empty());
     let details = details.map_or_else(String::new, |details| format!("; {details}"));
     let name = program.file_name().unwrap_or_default().display();
-    Err(Failure::new(said["code"].as_u64().unwrap_or(IO), format!("plugin {name}: {why}{details}")))
+    Err(Failure::new(reply["code"].as_u64().unwrap_or(IO), format!("plugin {name}: {why}{details}")))
 }

@@ -10,7 +10,7 @@ use nix::fcntl::{Flock, FlockArg};
 use serde_json::Value;
 
 use super::failure::Failure;
-use super::state::{Holder, is_name, names, remove};
+use super::state::{Holder, file_names, is_name, remove};
 
 const DIR: &str = "/var/lib/cni/networks";
 
@@ -46,7 +46,7 @@ impl Reservations {
 
     fn read(&self) -> Result<Vec<(PathBuf, Option<Holder>)>, Failure> {
         let Some(dir) = &self.0 else { return Ok(Vec::new()) };
-        let addresses = names(dir)?.into_iter().filter(|name| name.parse::<IpAddr>().is_ok());
+        let addresses = file_names(dir)?.into_iter().filter(|name| name.parse::<IpAddr>().is_ok());
         let read = |address: String| {
             let path = dir.join(address);
             let text = String::from_utf8_lossy(&fs::read(&path).ok()?).into_owned();

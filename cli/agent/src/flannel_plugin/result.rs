@@ -55,7 +55,7 @@ pub(super) struct Expected {
 /// but other plugins may add interfaces and move routes. The first return value, for the delegate, therefore
 /// has only the devices that make up `interface`. The second has the addresses and routes that belong to
 /// `subnets`, which the caller checks itself.
-pub(super) fn own_part(result: &Value, interface: &str, subnets: &[Subnet]) -> (Value, Expected) {
+pub(super) fn split_for_check(result: &Value, interface: &str, subnets: &[Subnet]) -> (Value, Expected) {
     let own = |text: &Value| {
         let address: IpAddr = text.as_str()?.split('/').next()?.parse().ok()?;
         Some((address, *subnets.iter().find(|subnet| subnet.contains(address))?))
@@ -99,12 +99,12 @@ mod tests {
         assert_eq!(convert(old.clone(), "1.1.0"), new);
         assert_eq!(convert(new, "0.4.0"), old);
         for odd in [json!(null), json!([1]), json!({"ips": 1}), json!({"ips": [1], "routes": [1]})] {
-            chain(&odd, own_part(&convert(odd.clone(), "0.4.0"), "eth0", &[]).0);
+            chain(&odd, split_for_check(&convert(odd.clone(), "0.4.0"), "eth0", &[]).0);
         }
     }
 
     #[test]
-    fn what_earlier_plugins_have_made_stays_in_the_result() {
+    fn chaining_preserves_the_results_of_earlier_plugins() {
         let result = |name: &str, address: &str| json!({"interfaces": [{"name": name}], "ips": [{"address": address, "interface": 0}], "dns": {}});
         let expected = json!({
             "interfaces": [{"name": "lo"}, {"name": "eth0"}], "routes": [], "dns": {},

@@ -84,25 +84,25 @@ impl State {
 
     /// Saves an attachment's delegate configuration and container metadata. [`Self::lock`] must have created
     /// the directory.
-    pub(super) fn keep(
+    pub(super) fn save(
         &self,
         attachment: &Attachment,
         delegate: &Value,
-        note: Option<&impl Serialize>,
+        metadata: Option<&impl Serialize>,
     ) -> Result<(), Failure> {
         let path = self.file(attachment);
-        let kept = json!({"bootId": self.boot, "delegate": delegate, "note": note});
+        let kept = json!({"bootId": self.boot, "delegate": delegate, "note": metadata});
         let written =
             file::replace(&path, kept.to_string().as_bytes(), Writers::Several, 0o600, File::sync_all);
         written.map(drop).map_err(|error| Failure::io(&path, &error))
     }
 
     /// Returns the container metadata of all attachments created since the last boot, in all networks.
-    pub(super) fn notes(data_dir: &Path) -> Result<Vec<Value>, Failure> {
+    pub(super) fn container_metadata(data_dir: &Path) -> Result<Vec<Value>, Failure> {
         let mut notes = Vec::new();
-        for network in names(&data_dir.join(NETWORKS))?.iter().filter(|name| is_name(name)) {
+        for network in file_names(&data_dir.join(NETWORKS))?.iter().filter(|name| is_name(name)) {
             let state = Self::new(data_dir, network);
-            for attachment in state.kept()? {
+            for attachment in state.saved_attachments()? {
                 let kept = read(&state.file(&attachment))?.unwrap_or_default();
                 notes.extend(kept.get("note").filter(|_| kept["bootId"] == json!(state.boot)).cloned());
             }
@@ -119,25 +119,29 @@ impl State {
     pub(super) fn delegate(&self, attachment: &Attachment) -> Result<Option<Value>, Failure> {
         match read(&self.file(attachment))?.and_then(|kept| kept.get("delegate").cloned()) {
             Some(delegate) => Ok(Some(delegate)),
-            None => Ok(self.of_container(&attachment.container)?.filter(Value::is_object)),
+            None => Ok(self.read_legacy(&attachment.container)?.filter(Value::is_object)),
         }
     }
 
     pub(super) fn forget(&self, attachment: &Attachment) -> Result<(), Failure> {
         let is_kept = self.has(attachment);
         remove(&self.file(attachment))?;
-        if !is_kept && self.of_container(&attachment.container)?.is_some() {
+        if !is_kept && self.read_legacy(&attachment.container)?.is_some() {
             remove(&self.data_dir.join(&attachment.container))?;
         }
         Ok(())
     }
 
     /// Returns the attachments that were created before this host last booted.
-    pub(super) fn of_earlier_boots(&self) -> Result<Vec<Attachment>, Failure> {
-        Ok(self.kept()?.into_iter().filter(|attachment| self.is_of_earlier_boot(attachment)).collect())
+    pub(super) fn attachments_from_earlier_boots(&self) -> Result<Vec<Attachment>, Failure> {
+        Ok(self
+            .saved_attachments()?
+            .into_iter()
+            .filter(|attachment| self.is_from_earlier_boot(attachment))
+            .collect())
     }
 
-    pub(super) fn is_of_earlier_boot(&self, attachment: &Attachment) -> bool {
+    pub(super) fn is_from_earlier_boot(&self, attachment: &Attachment) -> bool {
         let kept = read(&self.file(attachment)).ok().flatten().unwrap_or_default();
         kept["bootId"].as_str().zip(self.boot.as_deref()).is_some_and(|(then, now)| then != now)
     }
@@ -150,9 +154,9 @@ impl State {
         valid: &[Attachment],
         mut holders: Vec<Holder>,
     ) -> Result<BTreeSet<Attachment>, Failure> {
-        let mut all: BTreeSet<Attachment> = self.kept()?.into_iter().collect();
-        for container in names(&self.data_dir)?.into_iter().filter(|name| is_name(name)) {
-            if self.of_container(&container)?.is_some_and(|kept| kept.is_object()) {
+        let mut all: BTreeSet<Attachment> = self.saved_attachments()?.into_iter().collect();
+        for container in file_names(&self.data_dir)?.into_iter().filter(|name| is_name(name)) {
+            if self.read_legacy(&container)?.is_some_and(|kept| kept.is_object()) {
                 holders.push((container, None));
             }
         }
@@ -166,16 +170,16 @@ impl State {
         Ok(all)
     }
 
-    fn kept(&self) -> Result<Vec<Attachment>, Failure> {
+    fn saved_attachments(&self) -> Result<Vec<Attachment>, Failure> {
         let attachment = |name: &String| {
             let (container, interface) = name.split_once(':')?;
             Attachment::checked(container, interface)
         };
-        Ok(names(&self.dir)?.iter().filter_map(attachment).collect())
+        Ok(file_names(&self.dir)?.iter().filter_map(attachment).collect())
     }
 
     /// Reads a container's legacy state file, unless it belongs to another network.
-    fn of_container(&self, container: &str) -> Result<Option<Value>, Failure> {
+    fn read_legacy(&self, container: &str) -> Result<Option<Value>, Failure> {
         let kept = read(&self.data_dir.join(container))?;
         Ok(kept.filter(|kept| kept.is_null() || kept["name"] == self.network))
     }
@@ -202,7 +206,7 @@ pub(super) fn remove(path: &Path) -> Result<(), Failure> {
     }
 }
 
-pub(super) fn names(dir: &Path) -> Result<Vec<String>, Failure> {
+pub(super) fn file_names(dir: &Path) -> Result<Vec<String>, Failure> {
     match fs::read_dir(dir) {
         Ok(entries) => Ok(entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),

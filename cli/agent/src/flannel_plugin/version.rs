@@ -13,10 +13,10 @@ pub(super) const WITHOUT_FAMILY: &str = "1.0.0";
 
 /// Chooses a version that is in all `supported` lists: the newest up to `requested`, or else the oldest after
 /// it.
-pub(super) fn common(asked: &str, supported: &[Vec<String>]) -> Option<&'static str> {
+pub(super) fn negotiate(requested: &str, supported: &[Vec<String>]) -> Option<&'static str> {
     let is_common = |version: &&str| supported.iter().all(|list| list.iter().any(|one| one == version));
     let mut usable = VERSIONS.into_iter().filter(|version| *version >= WITH_LISTS).filter(is_common);
-    usable.clone().rfind(|version| *version <= asked).or_else(|| usable.next())
+    usable.clone().rfind(|version| *version <= requested).or_else(|| usable.next())
 }
 
 #[cfg(test)]
@@ -24,13 +24,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plugins_are_called_in_the_nearest_version_that_all_of_them_know() {
+    fn negotiates_the_nearest_version_that_all_plugins_support() {
         assert!(VERSIONS.is_sorted());
         let up_to = |count: usize| VERSIONS[..count].iter().map(|&one| one.to_owned()).collect::<Vec<_>>();
-        assert_eq!(common("1.1.0", &[up_to(7), up_to(7)]), Some("1.1.0"));
-        assert_eq!(common("1.1.0", &[up_to(7), up_to(5)]), Some("0.4.0"));
-        assert_eq!(common("0.3.1", &[up_to(7)]), Some("0.3.1"));
-        assert_eq!(common("0.3.1", &[up_to(7).split_off(5)]), Some("1.0.0"));
-        assert_eq!(common("1.1.0", &[up_to(2)]), None);
+        assert_eq!(negotiate("1.1.0", &[up_to(7), up_to(7)]), Some("1.1.0"));
+        assert_eq!(negotiate("1.1.0", &[up_to(7), up_to(5)]), Some("0.4.0"));
+        assert_eq!(negotiate("0.3.1", &[up_to(7)]), Some("0.3.1"));
+        assert_eq!(negotiate("0.3.1", &[up_to(7).split_off(5)]), Some("1.0.0"));
+        assert_eq!(negotiate("1.1.0", &[up_to(2)]), None);
     }
 }

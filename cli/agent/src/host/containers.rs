@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use cli_common::output::with_causes;
-use cli_install::cluster::protocol::wire::{self, Fate};
+use cli_install::cluster::protocol::wire::{self, RestartOutcome};
 use futures_util::future::join_all;
 use overlay_api::{config::DEFAULT_CONTAINER_LIST, containers::file::leaving_file};
 use tokio::time::sleep;
@@ -24,11 +24,11 @@ use crate::{
 
 /// The time for a DNS withdrawal to reach other hosts and for client caches to expire. `weft-drain.service`
 /// waits equally long.
-const CACHES: Duration = Duration::from_secs(3);
+const DNS_PROPAGATION_DELAY: Duration = Duration::from_secs(3);
 /// How many times the containers are polled after a restart. Some keep restarting until their database is
 /// available again.
-const LOOKS: u32 = 30;
-const PAUSE: Duration = Duration::from_secs(1);
+const MAX_POLLS: u32 = 30;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 async fn connect() -> Result<Docker<'static>> {
     Docker::connect(Path::new(SOCKET)).await
@@ -36,47 +36,49 @@ async fn connect() -> Result<Docker<'static>> {
 
 /// Makes DNS prefer containers on other hosts, until [`restore_dns_records`] is called or
 /// `weft-containers.service` stops.
-pub(super) async fn withdraw_names() -> Result<()> {
+pub(super) async fn withdraw_dns_records() -> Result<()> {
     let list = Path::new(DEFAULT_CONTAINER_LIST);
     let leaving = leaving_file(list);
     if !leaving.exists() && fs::read_to_string(list).is_ok_and(|json| json.contains("\"addresses\"")) {
         fs::write(&leaving, "").with_context(|| leaving.display().to_string())?;
-        sleep(CACHES).await;
+        sleep(DNS_PROPAGATION_DELAY).await;
     }
     Ok(())
 }
 
-pub(super) fn restore_names() {
+pub(super) fn restore_dns_records() {
     let _ = fs::remove_file(leaving_file(Path::new(DEFAULT_CONTAINER_LIST)));
 }
 
 /// A snapshot of the running containers.
 #[derive(Default)]
-pub(super) struct Running(Vec<Container>);
+pub(super) struct RunningContainers(Vec<Container>);
 
-impl Running {
+impl RunningContainers {
     /// Lists the running containers. The snapshot is empty if Docker is not running.
-    pub(super) async fn now() -> Result<Self> {
+    pub(super) async fn snapshot() -> Result<Self> {
         match connect().await {
             Err(error) if network::docker::is_stopped(&error) => Ok(Self::default()),
-            docker => Ok(Self(docker?.containers("").await?.into_iter().filter(Container::runs).collect())),
+            docker => {
+                Ok(Self(docker?.containers("").await?.into_iter().filter(Container::is_running).collect()))
+            }
         }
     }
 
     /// Predicts how a Docker restart affects each container, for the installer's plan. `bridge` is the
     /// address of docker0.
-    pub(super) fn fates(&self, bridge: Option<Ipv4Addr>) -> Vec<wire::Container> {
+    pub(super) fn restart_impact(&self, bridge: Option<Ipv4Addr>) -> Vec<wire::Container> {
         let in_weft = self.0.iter().filter_map(|container| container.endpoint(network::NAME));
         let bridges: BTreeSet<String> =
             in_weft.map(|it| it.gateway.clone()).chain(bridge.map(|it| it.to_string())).collect();
         let describe = |container: &Container| wire::Container {
             name: container.name().to_owned(),
-            fate: if container.is_temporary() {
-                Fate::Deleted
+            restart_outcome: if container.is_temporary() {
+                RestartOutcome::Deleted
             } else if bridges.iter().any(|address| container.publishes_at(address)) {
-                Fate::NeedsBridge
+                RestartOutcome::NeedsBridge
             } else {
-                Fate::ComesBack
+                RestartOutcome::ComesBack
             },
             is_in_weft: container.endpoint(network::NAME).is_some(),
             has_fixed_address: container
@@ -100,29 +102,30 @@ impl Running {
 
     /// Starts the containers that are no longer running. Returns a message for each one that does not end up
     /// running with all its networks.
-    pub(super) async fn bring_back(&self) -> Vec<String> {
-        let lasting: Vec<&Container> = self.0.iter().filter(|it| !it.is_temporary()).collect();
-        if lasting.is_empty() {
+    pub(super) async fn restore(&self) -> Vec<String> {
+        let persistent: Vec<&Container> = self.0.iter().filter(|it| !it.is_temporary()).collect();
+        if persistent.is_empty() {
             return Vec::new();
         }
         let compare = async {
-            let (docker, mut starts, mut was_whole) = (connect().await?, BTreeMap::new(), false);
+            let (docker, mut starts, mut was_stable) = (connect().await?, BTreeMap::new(), false);
             let mut lines = Vec::new();
-            for _ in 0..LOOKS {
+            for _ in 0..MAX_POLLS {
                 let mut may_change = false;
                 lines.clear();
-                for before in &lasting {
-                    let state = look(&docker, before, starts.entry(&before.id).or_default()).await?;
-                    may_change |= matches!(state, Outcome::NotYet(_));
-                    if let Outcome::NotYet(why) | Outcome::Lost(why) = state {
+                for before in &persistent {
+                    let state =
+                        restore_container(&docker, before, starts.entry(&before.id).or_default()).await?;
+                    may_change |= matches!(state, Outcome::Pending(_));
+                    if let Outcome::Pending(why) | Outcome::Failed(why) = state {
                         lines.push(format!("the container {} is not back: {why}", before.name()));
                     }
                 }
                 // Require two stable polls in a row, because a container may fail just after it starts.
-                if std::mem::replace(&mut was_whole, !may_change) && !may_change {
+                if std::mem::replace(&mut was_stable, !may_change) && !may_change {
                     break;
                 }
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
             anyhow::Ok(lines)
         };
@@ -134,54 +137,58 @@ impl Running {
 
 /// The state of a container after a Docker restart. The strings explain why it is not restored.
 enum Outcome {
-    Back,
-    NotYet(String),
-    Lost(String),
+    Restored,
+    Pending(String),
+    Failed(String),
 }
 
 /// The attempts so far to start a container.
 #[derive(Default)]
-struct Starts {
+struct StartAttempts {
     failed: u32,
     has_succeeded: bool,
 }
 
 /// Compares a container with its state before the restart, and starts or pauses it to match. After one
 /// successful start it is not started again, because it may be a job that exits by itself.
-async fn look(docker: &Docker<'_>, before: &Container, starts: &mut Starts) -> Result<Outcome> {
+async fn restore_container(
+    docker: &Docker<'_>,
+    before: &Container,
+    starts: &mut StartAttempts,
+) -> Result<Outcome> {
     /// A start is retried, because a container may share the network namespace of one that starts later.
     const ATTEMPTS: u32 = 3;
     let name = before.name();
     let Some(now) = docker.container(&before.id).await? else {
-        return Ok(Outcome::Lost("it has been removed".to_owned()));
+        return Ok(Outcome::Failed("it has been removed".to_owned()));
     };
-    if now.runs() {
+    if now.is_running() {
         if before.is_paused() && !now.is_paused() {
             docker.post(&format!("containers/{}/pause", before.id.as_str()), None).await?;
         }
         let missing = before.networks().find(|network| now.networks().all(|its| its != *network));
-        return Ok(missing.map_or(Outcome::Back, |network| {
-            Outcome::NotYet(format!(
+        return Ok(missing.map_or(Outcome::Restored, |network| {
+            Outcome::Pending(format!(
                 "it lacks the network {network}. Run: docker network connect {network} {name}"
             ))
         }));
     }
-    let ends = format!("it exited with code {}. See: docker logs {name}", now.state.exit_code);
+    let exit_message = format!("it exited with code {}. See: docker logs {name}", now.state.exit_code);
     if now.state.status == "restarting" {
-        return Ok(Outcome::NotYet(ends));
+        return Ok(Outcome::Pending(exit_message));
     }
     if starts.has_succeeded {
-        return Ok(if now.state.exit_code == 0 { Outcome::Back } else { Outcome::Lost(ends) });
+        return Ok(if now.state.exit_code == 0 { Outcome::Restored } else { Outcome::Failed(exit_message) });
     }
     Ok(match docker.post(&format!("containers/{}/start", before.id.as_str()), None).await {
         Ok(()) => {
             starts.has_succeeded = true;
-            Outcome::NotYet("it is still starting".to_owned())
+            Outcome::Pending("it is still starting".to_owned())
         }
         Err(error) => {
             starts.failed += 1;
             let why = format!("{error}. Correct its settings, and create it again");
-            if starts.failed < ATTEMPTS { Outcome::NotYet(why) } else { Outcome::Lost(why) }
+            if starts.failed < ATTEMPTS { Outcome::Pending(why) } else { Outcome::Failed(why) }
         }
     })
 }

@@ -14,7 +14,7 @@ use cli_common::{
 };
 use cli_install::cluster::protocol::{
     files,
-    wire::{BACKUP_STEP, Missing, STEP},
+    wire::{BACKUP_TIMEOUT, PartialFailures, STEP_TIMEOUT},
 };
 use overlay::exports::{host::Netlink, leftovers};
 use overlay_api::containers::RESOLV_CONF;
@@ -53,9 +53,9 @@ pub(super) async fn put_data_aside() -> Result<Option<String>> {
 pub(super) async fn stage_backup(name: &str, url: &str, token: &str, bump: i64) -> Result<()> {
     let _ = fs::remove_dir_all(STAGED);
     DirBuilder::new().mode(0o700).create(STAGED).context(STAGED)?;
-    stdout(&["chown", "weft-store:", STAGED], STEP).await?;
+    stdout(&["chown", "weft-store:", STAGED], STEP_TIMEOUT).await?;
     let command = [
-        files::PROGRAMS[0],
+        files::BINARIES[0],
         "restore",
         files::RESTORE,
         &format!("--data-dir={STAGED}"),
@@ -66,7 +66,7 @@ pub(super) async fn stage_backup(name: &str, url: &str, token: &str, bump: i64) 
         &format!("--bump-revision={bump}"),
         "--mark-compacted",
     ];
-    let restored = stdout(&command, BACKUP_STEP).await;
+    let restored = stdout(&command, BACKUP_TIMEOUT).await;
     system::remove(files::RESTORE)?;
     restored.map(drop)
 }
@@ -78,12 +78,12 @@ pub(super) fn use_backup() -> Result<()> {
 }
 
 /// Stops the services, removes the network, and renames all of the cluster's files.
-pub(super) async fn put_all_aside() -> Result<Missing> {
+pub(super) async fn put_all_aside() -> Result<PartialFailures> {
     services::disable_member().await?;
     systemctl(&["disable", "--now", "overlayd", "store"]).await?;
-    let (left, netlink) = (fs::read_to_string(files::SUBNET_ENV).unwrap_or_default(), Netlink::open()?);
+    let (subnet_env, netlink) = (fs::read_to_string(files::SUBNET_ENV).unwrap_or_default(), Netlink::open()?);
     for family in Family::ALL {
-        leftovers::remove(&netlink, family, &left, Vni::DEFAULT, false).await?;
+        leftovers::remove(&netlink, family, &subnet_env, Vni::DEFAULT, false).await?;
         leftovers::remove_filter(family).await?;
     }
     leftovers::remove_separation(Vni::DEFAULT)?;
@@ -111,6 +111,6 @@ pub(super) async fn put_all_aside() -> Result<Missing> {
         fs::set_permissions("/etc/weft", fs::Permissions::from_mode(0o755))?;
         fs::rename(mounted, RESOLV_CONF)?;
     }
-    stdout(&["systemd-tmpfiles", "--create", "weft.conf"], STEP).await?;
+    stdout(&["systemd-tmpfiles", "--create", "weft.conf"], STEP_TIMEOUT).await?;
     Ok(missing)
 }

@@ -17,7 +17,7 @@ use cli_install::cluster::{
     planning::dockerd::{self, COMMAND_DROP_IN, DROP_IN, Setup},
     protocol::{
         files, settings,
-        wire::{Docker, DockerOption, Missing},
+        wire::{Docker, DockerOption, PartialFailures},
     },
 };
 use overlay::exports::host::Netlink;
@@ -29,8 +29,8 @@ use overlay_types::{Family, Subnet};
 use serde_json::Value;
 
 use super::{
-    containers::{self, Running},
-    names::{self, set_settings},
+    containers::{self, RunningContainers},
+    dns::{self, set_settings},
     system::{self, remove},
 };
 use crate::network;
@@ -38,12 +38,12 @@ use crate::network;
 const BRIDGE: &str = "docker0";
 const DAEMON_JSON: &str = "/etc/docker/daemon.json";
 /// Docker's database of networks. It remembers docker0's address until Docker is given another.
-const NETWORKS: &str = "/var/lib/docker/network/files/local-kv.db";
+const NETWORK_DB: &str = "/var/lib/docker/network/files/local-kv.db";
 const SNAP: &str = "snap.docker.dockerd";
 /// The timeout for starting or stopping Docker or its containers.
-const STEP: Duration = Duration::from_secs(120);
+const START_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
-fn text(path: impl AsRef<Path>) -> String {
+fn read_or_empty(path: impl AsRef<Path>) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
@@ -66,12 +66,14 @@ impl Unit {
     }
 
     /// Returns the unit's command line without Weft's drop-ins. Variables are not expanded.
-    fn own_command(&self) -> String {
+    fn original_command(&self) -> String {
         // If `DROP_IN` is a copy instead of Weft's symlink, it belongs to the operator.
         let is_ours = |path: &str| path == COMMAND_DROP_IN || path == DROP_IN && is_linked();
         let paths = [self.get("FragmentPath")].into_iter().chain(self.get("DropInPaths").split_whitespace());
-        let written =
-            paths.filter(|path| !is_ours(path)).filter_map(|path| exec_start(&text(path))).next_back();
+        let written = paths
+            .filter(|path| !is_ours(path))
+            .filter_map(|path| exec_start(&read_or_empty(path)))
+            .next_back();
         written.unwrap_or_else(|| {
             let shown =
                 self.get("ExecStart").split_once("argv[]=").and_then(|(_, rest)| rest.split_once(" ;"));
@@ -90,7 +92,9 @@ impl Unit {
             pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
         let paths = self.all("EnvironmentFiles").filter_map(|file| file.split(" (").next());
         all.extend(
-            paths.filter(|path| *path != "/run/docker-subnet.env").flat_map(|path| variables(&text(path))),
+            paths
+                .filter(|path| *path != "/run/docker-subnet.env")
+                .flat_map(|path| variables(&read_or_empty(path))),
         );
         all
     }
@@ -152,7 +156,7 @@ fn options(
 /// Returns the unit of the dockerd in the host's network namespace. A rootless or containerized dockerd is
 /// ignored.
 fn running_unit() -> Option<String> {
-    let groups = text(network::docker::process()?.join("cgroup"));
+    let groups = read_or_empty(network::docker::dockerd_proc_dir()?.join("cgroup"));
     groups.split(['/', '\n']).find_map(|part| part.strip_suffix(".service")).map(str::to_owned)
 }
 
@@ -165,7 +169,7 @@ async fn bridge() -> Option<(Ipv4Addr, u8)> {
 
 /// Returns the value of `option`, which must end with `=`, on the running dockerd's command line.
 fn started_with(option: &str) -> Option<String> {
-    let words = text(network::docker::process()?.join("cmdline"));
+    let words = read_or_empty(network::docker::dockerd_proc_dir()?.join("cmdline"));
     words.split('\0').filter_map(|word| word.strip_prefix(option)).next_back().map(str::to_owned)
 }
 
@@ -180,39 +184,39 @@ pub(super) async fn inspect() -> Option<Docker> {
         }
     };
     let is_running = unit.get("ActiveState") == "active";
-    let command = unit.own_command();
+    let command = unit.original_command();
     let (bridge, bridge_len) = bridge().await.unzip();
     let (mut networks_without_host, mut running) = Default::default();
     if is_running {
         networks_without_host = network::docker::networks_without_host().await.unwrap_or_default();
-        running = Running::now().await.unwrap_or_default();
+        running = RunningContainers::snapshot().await.unwrap_or_default();
     }
     Some(Docker {
         is_running,
         has_failed: unit.get("ActiveState") == "failed" || unit.get("SubState") == "auto-restart",
         other_unit: (name != "docker").then(|| name.to_owned()),
-        options: options(&command, &unit.environment(), |path| text(path)),
+        options: options(&command, &unit.environment(), |path| read_or_empty(path)),
         command,
-        command_drop_in: text(COMMAND_DROP_IN),
+        command_drop_in: read_or_empty(COMMAND_DROP_IN),
         bridge,
         bridge_len,
         asks_overlayd: bridge.is_some_and(|address| started_with("--dns=") == Some(address.to_string())),
         mtu: started_with("--mtu=").and_then(|mtu| mtu.parse().ok()),
         has_ipv6: started_with("--fixed-cidr-v6=").is_some(),
         networks_without_host,
-        containers: Running::fates(&running, bridge),
+        containers: RunningContainers::restart_impact(&running, bridge),
     })
 }
 
-async fn succeed(command: &[&str]) -> Result<()> {
-    stdout(command, STEP).await.map(drop)
+async fn run_checked(command: &[&str]) -> Result<()> {
+    stdout(command, START_STOP_TIMEOUT).await.map(drop)
 }
 
 /// Creates or removes the [`DROP_IN`] symlink. Writes `command_drop_in` to [`COMMAND_DROP_IN`], or removes
 /// that file if the text is empty.
-async fn set_drop_ins(link: bool, second: &str) -> Result<()> {
+async fn set_drop_ins(link: bool, command_drop_in: &str) -> Result<()> {
     // Remove `COMMAND_DROP_IN` first, because it does not work without `DROP_IN`.
-    if second.is_empty() {
+    if command_drop_in.is_empty() {
         remove(COMMAND_DROP_IN)?;
     }
     if link && !is_linked() {
@@ -221,14 +225,14 @@ async fn set_drop_ins(link: bool, second: &str) -> Result<()> {
     } else if !link && is_linked() {
         remove(DROP_IN)?;
     }
-    if !second.is_empty() {
-        replace(Path::new(COMMAND_DROP_IN), second).context(COMMAND_DROP_IN)?;
+    if !command_drop_in.is_empty() {
+        replace(Path::new(COMMAND_DROP_IN), command_drop_in).context(COMMAND_DROP_IN)?;
     }
-    succeed(&["systemctl", "daemon-reload"]).await
+    run_checked(&["systemctl", "daemon-reload"]).await
 }
 
 /// Stops the containers if `live-restore` is on. They would outlive dockerd, which keeps the old network while they run.
-async fn stop_survivors(docker: &Docker, running: &Running) {
+async fn stop_if_live_restore(docker: &Docker, running: &RunningContainers) {
     if docker.is_on("live-restore") {
         running.stop().await;
     }
@@ -237,14 +241,14 @@ async fn stop_survivors(docker: &Docker, running: &Running) {
 async fn restart() -> Result<()> {
     // systemd refuses a fourth start within a minute.
     for unit in ["docker.service", "docker.socket"] {
-        let _ = succeed(&["systemctl", "reset-failed", unit]).await;
+        let _ = run_checked(&["systemctl", "reset-failed", unit]).await;
     }
-    if succeed(&["systemctl", "restart", "docker"]).await.is_ok() {
+    if run_checked(&["systemctl", "restart", "docker"]).await.is_ok() {
         return Ok(());
     }
     // `packaging/docker.conf` says why the first start can fail with IPv6.
-    let has_ipv6 = SubnetFile::parse(&text(files::SUBNET_ENV)).subnet(Family::V6).value.is_some();
-    if has_ipv6 && succeed(&["systemctl", "start", "docker"]).await.is_ok() {
+    let has_ipv6 = SubnetFile::parse(&read_or_empty(files::SUBNET_ENV)).subnet(Family::V6).value.is_some();
+    if has_ipv6 && run_checked(&["systemctl", "start", "docker"]).await.is_ok() {
         return Ok(());
     }
     // If dockerd was never started, its last line is from its previous clean shutdown.
@@ -258,39 +262,47 @@ async fn restart() -> Result<()> {
 
 /// Gives Docker's unit the host's subnet, divided according to `new_settings` if given. With `should_restart`, restarts Docker, and rolls
 /// back if that fails.
-pub(super) async fn configure(is_to_restart: bool, new_settings: Option<&str>) -> Result<Missing> {
-    let (subnet_env, former_settings) = (text(files::SUBNET_ENV), fs::read_to_string(settings::FILE).ok());
+pub(super) async fn configure(should_restart: bool, new_settings: Option<&str>) -> Result<PartialFailures> {
+    let (subnet_env, former_settings) =
+        (read_or_empty(files::SUBNET_ENV), fs::read_to_string(settings::FILE).ok());
     let Some(docker) = inspect().await else {
         set_settings(new_settings)?;
         if !Path::new(DROP_IN).exists() {
             set_drop_ins(true, "").await?;
         }
-        return Ok(Missing::default());
+        return Ok(PartialFailures::default());
     };
     let gateway = dockerd::gateway(&subnet_env);
-    ensure!(gateway.is_some() || !is_to_restart, "the host has no subnet for Docker: journalctl -u overlayd");
+    ensure!(
+        gateway.is_some() || !should_restart,
+        "the host has no subnet for Docker: journalctl -u overlayd"
+    );
     let was_linked = is_linked();
-    let running = if is_to_restart { Running::now().await.context("Docker")? } else { Running::default() };
-    match Setup::of(&docker, &subnet_env) {
-        Setup::DropIns(second) => set_drop_ins(true, &second).await?,
+    let running = if should_restart {
+        RunningContainers::snapshot().await.context("Docker")?
+    } else {
+        RunningContainers::default()
+    };
+    match Setup::determine(&docker, &subnet_env) {
+        Setup::DropIns(command_drop_in) => set_drop_ins(true, &command_drop_in).await?,
         Setup::ByOperator => {}
         Setup::Impossible(why) => bail!(why),
     }
     set_settings(new_settings)?;
-    if !is_to_restart {
-        return Ok(Missing::default());
+    if !should_restart {
+        return Ok(PartialFailures::default());
     }
-    containers::withdraw_names().await?;
-    stop_survivors(&docker, &running).await;
+    containers::withdraw_dns_records().await?;
+    stop_if_live_restore(&docker, &running).await;
     let restarted = restart().await;
-    containers::restore_names();
+    containers::restore_dns_records();
     let why = match (restarted, bridge().await.map(|(address, _)| address)) {
         (Err(error), _) => error.to_string(),
         (Ok(()), found) if found == gateway => {
             // The containers need the `weft` network before they start. Errors are ignored here, because the
             // DNS step reports them if the host is configured for that network.
             let _ = network::apply_to_docker().await;
-            return Ok(Missing(running.bring_back().await));
+            return Ok(PartialFailures(running.restore().await));
         }
         (Ok(()), found) => {
             let found = found.map_or("no address".to_owned(), |address| address.to_string());
@@ -299,29 +311,30 @@ pub(super) async fn configure(is_to_restart: bool, new_settings: Option<&str>) -
             )
         }
     };
-    let take_back = async {
+    let roll_back = async {
         former_settings.map_or_else(|| remove(settings::FILE), |text| set_settings(Some(&text)))?;
         set_drop_ins(was_linked, &docker.command_drop_in).await
     };
-    take_back.await.with_context(|| format!("{why}. The rollback failed"))?;
+    roll_back.await.with_context(|| format!("{why}. The rollback failed"))?;
     if let Err(error) = restart().await {
         bail!("{why}. The previous settings were restored, but Docker fails with them too. {error}");
     }
-    let containers: String = running.bring_back().await.iter().flat_map(|line| ["; ", line]).collect();
+    let containers: String = running.restore().await.iter().flat_map(|line| ["; ", line]).collect();
     bail!("{why}. Docker runs with its former settings again{containers}")
 }
 
 /// Removes the `weft` network and its services, and returns Docker to its default addressing. overlayd must
 /// be stopped first.
-pub(super) async fn release() -> Result<Missing> {
-    let (running, netlink) = (Running::now().await.context("Docker")?, Netlink::open()?);
+pub(super) async fn release() -> Result<PartialFailures> {
+    let (running, netlink) = (RunningContainers::snapshot().await.context("Docker")?, Netlink::open()?);
     // Skip the first free network, which is for docker0. Avoid the overlay's range, so that the host can join
     // again.
-    let overlay: Option<Subnet> = SubnetFile::parse(&text(files::SUBNET_ENV)).network(Family::V4).parse();
+    let overlay: Option<Subnet> =
+        SubnetFile::parse(&read_or_empty(files::SUBNET_ENV)).network(Family::V4).parse();
     let mut spare = free_networks(&netlink).await.into_iter().skip(1);
-    names::release(spare.find(|network| overlay.is_none_or(|overlay| !overlay.overlaps(*network)))).await?;
+    dns::release(spare.find(|network| overlay.is_none_or(|overlay| !overlay.overlaps(*network)))).await?;
     if fs::symlink_metadata(DROP_IN).is_err() {
-        return Ok(Missing(running.bring_back().await));
+        return Ok(PartialFailures(running.restore().await));
     }
     // Docker may be "activating" because it waits for a subnet.
     let is_wanted = Unit::loaded("docker")
@@ -329,10 +342,10 @@ pub(super) async fn release() -> Result<Missing> {
         .is_some_and(|unit| ["active", "activating"].contains(&unit.get("ActiveState")));
     let docker = inspect().await.filter(|docker| docker.is_running && docker.other_unit.is_none());
     if let Some(docker) = &docker {
-        stop_survivors(docker, &running).await;
+        stop_if_live_restore(docker, &running).await;
         if network::docker::has_custom_networks().await.is_ok_and(|has| !has) {
-            succeed(&["systemctl", "stop", "docker"]).await?;
-            remove(NETWORKS)?;
+            run_checked(&["systemctl", "stop", "docker"]).await?;
+            remove(NETWORK_DB)?;
         } else if let Some(free) = free_networks(&netlink).await.first() {
             // The database also holds the operator's networks, so it cannot be deleted. Instead Docker is started once with another
             // address, which it remembers.
@@ -342,20 +355,20 @@ pub(super) async fn release() -> Result<Missing> {
             fs::File::create_new(files::SUBNET_ENV)
                 .and_then(|mut file| io::Write::write_all(&mut file, subnet_env.as_bytes()))?;
             // The drop-in has a dependency on overlayd, which must not start again.
-            succeed(&["systemctl", "restart", "--job-mode=ignore-requirements", "docker"]).await?;
+            run_checked(&["systemctl", "restart", "--job-mode=ignore-requirements", "docker"]).await?;
         }
     }
     if is_wanted {
-        succeed(&["systemctl", "stop", "docker"]).await?;
+        run_checked(&["systemctl", "stop", "docker"]).await?;
     }
     let _ = netlink.delete_link(BRIDGE).await;
     remove(COMMAND_DROP_IN)?;
     remove(DROP_IN)?;
-    succeed(&["systemctl", "daemon-reload"]).await?;
+    run_checked(&["systemctl", "daemon-reload"]).await?;
     if is_wanted {
         restart().await?;
     }
-    Ok(Missing(running.bring_back().await))
+    Ok(PartialFailures(running.restore().await))
 }
 
 /// Returns the networks of Docker's default pool that the host does not use for anything else.
@@ -373,7 +386,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_command_line_of_a_unit_counts() {
+    fn last_exec_start_of_a_unit_wins() {
         let unit = "[Service]\nExecStartPre=/bin/true\nExecStart=\nExecStart = /usr/bin/dockerd \\\n# why\n  \"--label=a b\"\n#ExecStart=x\n";
         assert_eq!(exec_start(unit).as_deref(), Some("/usr/bin/dockerd  \"--label=a b\""));
         assert_eq!(exec_start("[Service]\nEnvironment=A=1\n"), None);

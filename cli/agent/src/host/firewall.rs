@@ -7,11 +7,11 @@ use anyhow::{Context as _, Result, ensure};
 use cli_common::{
     output::last_line,
     replace::write_durably,
-    run::{LIMIT, output, stdout},
+    run::{SUBPROCESS_TIMEOUT, output, stdout},
 };
 use cli_install::cluster::{
     planning::ports,
-    protocol::wire::{Firewall, Missing, Opening},
+    protocol::wire::{AllowRule, Firewall, PartialFailures},
 };
 
 use super::system;
@@ -20,17 +20,17 @@ use super::system;
 /// because a joining host renames those after this step.
 const OPENED: &str = "/var/lib/weft-opened-ports.json";
 
-pub(super) fn opened() -> Result<Vec<(Firewall, Opening)>> {
+pub(super) fn opened() -> Result<Vec<(Firewall, AllowRule)>> {
     match fs::read(OPENED) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         read => serde_json::from_slice(&read.context(OPENED)?).with_context(|| format!("delete {OPENED}")),
     }
 }
 
-pub(super) async fn open(firewall: Firewall, openings: &[Opening]) -> Result<()> {
+pub(super) async fn open(firewall: Firewall, openings: &[AllowRule]) -> Result<()> {
     let mut opened = opened()?;
     let before = match firewall {
-        Firewall::Ufw => stdout(&["ufw", "show", "added"], LIMIT).await?,
+        Firewall::Ufw => stdout(&["ufw", "show", "added"], SUBPROCESS_TIMEOUT).await?,
         Firewall::Firewalld => String::new(),
     };
     for &opening in openings {
@@ -40,7 +40,7 @@ pub(super) async fn open(firewall: Firewall, openings: &[Opening]) -> Result<()>
         commands.retain(|command| !is_listed(command));
         let mut is_new = !commands.is_empty();
         for command in commands {
-            let ended = output(&command.split(' ').collect::<Vec<_>>(), LIMIT).await?;
+            let ended = output(&command.split(' ').collect::<Vec<_>>(), SUBPROCESS_TIMEOUT).await?;
             ensure!(ended.code == Some(0), "{command}: {}", last_line(&(ended.stdout + &ended.stderr)));
             is_new &= !ended.stderr.contains("ALREADY_ENABLED");
         }
@@ -54,15 +54,15 @@ pub(super) async fn open(firewall: Firewall, openings: &[Opening]) -> Result<()>
 
 /// Closes the recorded ports, and returns a message for each failure. Failures are not fatal, because a
 /// firewall that has since been stopped must not prevent the host from leaving the cluster.
-pub(super) async fn close() -> Result<Missing> {
+pub(super) async fn close() -> Result<PartialFailures> {
     let mut failed = Vec::new();
     for (firewall, opening) in opened()? {
         for command in ports::commands(firewall, opening, false) {
-            if let Err(error) = stdout(&command.split(' ').collect::<Vec<_>>(), LIMIT).await {
+            if let Err(error) = stdout(&command.split(' ').collect::<Vec<_>>(), SUBPROCESS_TIMEOUT).await {
                 failed.push(format!("its firewall may still be open ({error:#}). Run there: {command}"));
                 break;
             }
         }
     }
-    system::remove(OPENED).map(|()| Missing(failed))
+    system::remove(OPENED).map(|()| PartialFailures(failed))
 }

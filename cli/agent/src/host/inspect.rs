@@ -14,7 +14,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use cli_common::run::{LIMIT, output, try_stdout};
+use cli_common::run::{SUBPROCESS_TIMEOUT, output, try_stdout};
 use cli_install::cluster::{
     planning::ports,
     protocol::{
@@ -29,7 +29,7 @@ use overlay::exports::{
     wireguard,
 };
 use overlay_api::{
-    host_networks::{Reached, ReachedBy, is_overlay_device},
+    host_networks::{ReachableNetwork, ReachedBy, is_overlay_device},
     runtimes::RUNTIME_BRIDGES,
     wire::saved_subnet::SavedSubnet,
 };
@@ -37,8 +37,8 @@ use overlay_types::{Family, Subnet};
 use weft_common::host::hostname;
 
 use super::{
-    docker, names,
-    system::{active, holder, is_deleted, keeps_failing, process, text, value},
+    dns, docker,
+    system::{active, environ_value, is_deleted, keeps_failing, port_owner, proc_dir, read_trimmed},
 };
 
 /// The VXLAN device of a network that `cli cluster` configured.
@@ -56,12 +56,12 @@ pub(super) async fn facts() -> Result<Facts> {
     let netlink = Netlink::open()?;
     let state = netlink.host_state(None, Some(Subnet::ANY)).await?;
     let network_of = |ip: Ipv4Addr, interface: &str| {
-        let is_its = |reached: &&Reached| {
+        let is_match = |reached: &&ReachableNetwork| {
             matches!(reached.by, ReachedBy::Address { .. })
                 && reached.interface == interface
                 && reached.network.contains(ip)
         };
-        state.networks.iter().find(is_its).map_or(Subnet::host(ip), |reached| reached.network)
+        state.networks.iter().find(is_match).map_or(Subnet::host(ip), |reached| reached.network)
     };
     let addresses = state.interfaces.iter().flat_map(|interface| {
         interface.addresses.iter().filter_map(|ip| match ip {
@@ -74,25 +74,28 @@ pub(super) async fn facts() -> Result<Facts> {
         })
     });
     let addresses: Vec<Address> = addresses.collect();
-    let is_other = |reached: &&Reached| {
+    let is_other = |reached: &&ReachableNetwork| {
         !RUNTIME_BRIDGES.contains(&reached.interface.as_str()) && !is_overlay_device(&reached.interface)
     };
     let networks = state.networks.iter().filter(is_other).map(|found| (found.network, found.to_string()));
-    let (weft, names) = (installed().await, names::inspect().await);
+    let (weft, dns) = (installed().await, dns::inspect().await);
     let is_global_ipv6 = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if !ip.is_unicast_link_local());
     let with_ipv6 =
         state.interfaces.iter().filter(|interface| interface.addresses.iter().any(is_global_ipv6));
     Ok(Facts {
         name: hostname(),
-        machine_id: text("/etc/machine-id"),
+        machine_id: read_trimmed("/etc/machine-id"),
         machine: std::env::consts::ARCH.to_owned(),
-        system: system_name(&text("/etc/os-release")).to_owned(),
+        system: system_name(&read_trimmed("/etc/os-release")).to_owned(),
         systemd: try_stdout(&["systemctl", "--version"]).await.and_then(|text| systemd_version(&text)),
         has_vxlan: netlink.has_vxlan().await.unwrap_or(false),
         has_wireguard: wireguard::is_in_kernel() || has_program("wireguard-go"),
         has_ipv6: has_ipv6(&netlink).await,
-        has_memory_limits: limits_memory(&text("/sys/fs/cgroup/cgroup.controllers"), &text("/proc/cgroups")),
-        has_packet_filter: has_program("iptables") || has_program("nft"),
+        has_memory_limits: has_memory_controller(
+            &read_trimmed("/sys/fs/cgroup/cgroup.controllers"),
+            &read_trimmed("/proc/cgroups"),
+        ),
+        has_firewall_tool: has_program("iptables") || has_program("nft"),
         firewall: firewall().await,
         opened: super::firewall::opened()
             .unwrap_or_default()
@@ -101,18 +104,18 @@ pub(super) async fn facts() -> Result<Facts> {
             .collect(),
         mislabeled: mislabeled().await,
         free: statvfs("/var/lib")
-            .map(|room| room.blocks_available() * room.fragment_size())
+            .map(|stats| stats.blocks_available() * stats.fragment_size())
             .context("/var/lib")?,
-        save_us: save_us(Path::new("/var/lib")).context("/var/lib")?,
+        save_us: fsync_latency_us(Path::new("/var/lib")).context("/var/lib")?,
         networks: networks.collect(),
-        taken: ports::ALL
+        ports_in_use: ports::ALL
             .into_iter()
             .chain(ports::METRICS)
-            .filter_map(|port| Some((port, holder(port, &[])?)))
+            .filter_map(|port| Some((port, port_owner(port, &[])?)))
             .collect(),
-        rivals: active(&CONFLICTING_SERVICES).await,
+        conflicting_services: active(&CONFLICTING_SERVICES).await,
         docker: docker::inspect().await,
-        has_other_runtime: has_program("containerd") || has_program("podman") && !names.has_netavark,
+        has_other_runtime: has_program("containerd") || has_program("podman") && !dns.has_netavark,
         has_cni_plugins: CNI_PLUGINS.iter().any(|folder| Path::new(folder).join("bridge").exists()),
         addresses,
         default_address: choose(&EndpointFlags::default(), &state)
@@ -120,7 +123,7 @@ pub(super) async fn facts() -> Result<Facts> {
             .and_then(|found| ipv4(found.public_ip)),
         ipv6_interfaces: with_ipv6.map(|interface| interface.name.clone()).collect(),
         tunnel: tunnel(&netlink).await,
-        names,
+        dns,
         weft,
         unix_ms: SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
@@ -147,7 +150,7 @@ fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
 
 /// Returns whether overlayd would find an IPv6 underlay address.
 async fn has_ipv6(netlink: &Netlink) -> bool {
-    let host = netlink.of(Family::V6).host_state(None, None).await.unwrap_or_default();
+    let host = netlink.for_family(Family::V6).host_state(None, None).await.unwrap_or_default();
     choose(&EndpointFlags { family: Family::V6, ..EndpointFlags::default() }, &host).is_ok()
 }
 
@@ -157,7 +160,7 @@ fn system_name(os_release: &str) -> &str {
 }
 
 /// Returns whether the memory controller is enabled in cgroup v2 or v1.
-fn limits_memory(controllers: &str, cgroups: &str) -> bool {
+fn has_memory_controller(controllers: &str, cgroups: &str) -> bool {
     let is_on = |line: &str| line.starts_with("memory") && line.ends_with('1');
     controllers.split_whitespace().any(|name| name == "memory") || cgroups.lines().any(is_on)
 }
@@ -184,18 +187,18 @@ async fn firewall() -> Option<Firewall> {
 /// Returns the Weft binaries that have a wrong `SELinux` label. A moved file keeps its label, and systemd may refuse one that is labelled for /tmp or a home
 /// directory.
 async fn mislabeled() -> Vec<String> {
-    if text("/sys/fs/selinux/enforce") != "1" {
+    if read_trimmed("/sys/fs/selinux/enforce") != "1" {
         return Vec::new();
     }
     // This is a dry run, which lists the files that would be relabelled.
-    let command = [&["restorecon", "-inv"][..], &files::PROGRAMS].concat();
+    let command = [&["restorecon", "-inv"][..], &files::BINARIES].concat();
     let wrong = try_stdout(&command).await.unwrap_or_default();
     let is_named = |program: &&str| wrong.split_whitespace().any(|word| word == *program);
-    files::PROGRAMS.into_iter().filter(is_named).map(str::to_owned).collect()
+    files::BINARIES.into_iter().filter(is_named).map(str::to_owned).collect()
 }
 
 /// Measures the average time of a small write with fsync, in microseconds.
-fn save_us(folder: &Path) -> std::io::Result<u64> {
+fn fsync_latency_us(folder: &Path) -> std::io::Result<u64> {
     const WRITES: u32 = 50;
     let mut file = tempfile::tempfile_in(folder)?;
     let begin = Instant::now();
@@ -210,14 +213,14 @@ fn save_us(folder: &Path) -> std::io::Result<u64> {
 }
 
 async fn installed() -> Installed {
-    let has_all = files::PROGRAMS.iter().all(|program| Path::new(program).exists());
+    let has_all = files::BINARIES.iter().all(|program| Path::new(program).exists());
     let version = if has_all { try_stdout(&[files::CLI, "--version"]).await } else { None };
     let read = |path: &&str| Some(((*path).to_owned(), fs::read_to_string(path).ok()?));
-    let package = try_stdout(&["dpkg-query", "--search", files::PROGRAMS[0]]).await;
+    let package = try_stdout(&["dpkg-query", "--search", files::BINARIES[0]]).await;
     let (mut running, mut outdated, mut in_force) = (Vec::new(), Vec::new(), BTreeMap::new());
     for service in active(&["store", "overlayd"]).await {
         // A service has no process while systemd waits to restart it.
-        let Some(process) = process(&service).await else { continue };
+        let Some(process) = proc_dir(&service).await else { continue };
         if keeps_failing(&service).await {
             continue;
         }
@@ -227,14 +230,17 @@ async fn installed() -> Installed {
         let environment = fs::read(process.join("environ")).unwrap_or_default();
         let names =
             files::WATCHED.iter().filter(|(its, _)| its.name() == service).flat_map(|(_, names)| *names);
-        in_force.extend(names.filter_map(|name| Some(((*name).to_owned(), value(&environment, name)?))));
+        in_force
+            .extend(names.filter_map(|name| Some(((*name).to_owned(), environ_value(&environment, name)?))));
         running.push(service);
     }
     // Ignore the exit code, which is nonzero for a timer that is not enabled.
-    let timer =
-        output(&["systemctl", "is-enabled", files::BACKUP_TIMER], LIMIT).await.unwrap_or_default().stdout;
+    let timer = output(&["systemctl", "is-enabled", files::BACKUP_TIMER], SUBPROCESS_TIMEOUT)
+        .await
+        .unwrap_or_default()
+        .stdout;
     Installed {
-        sums: files::PROGRAMS.iter().filter_map(|program| sha256(Path::new(program)).ok()).collect(),
+        sums: files::BINARIES.iter().filter_map(|program| sha256(Path::new(program)).ok()).collect(),
         package: package.and_then(|text| Some(text.split_once(':')?.0.to_owned())),
         // Omit the commit, because `sums` already distinguishes builds of the same version.
         version: version.and_then(|text| Some(text.split('(').next()?.trim().to_owned())),
@@ -245,7 +251,7 @@ async fn installed() -> Installed {
         in_force,
         backup_timer: Some(timer.trim().to_owned())
             .filter(|state| !["", "not-found"].contains(&state.as_str())),
-        has_names: text(files::DOCKER_CONF).contains(settings::FILE),
+        supports_dns: read_trimmed(files::DOCKER_CONF).contains(settings::FILE),
     }
 }
 
@@ -254,16 +260,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_system_says_is_read() {
+    fn parses_os_name_cgroup_controllers_and_systemd_version() {
         assert_eq!(
             system_name("NAME=x\nPRETTY_NAME=\"Debian GNU/Linux 12 (bookworm)\"\n"),
             "Debian GNU/Linux 12 (bookworm)"
         );
         assert!(
-            limits_memory("cpuset cpu io memory pids", "")
-                && limits_memory("", "cpu\t0\t1\t1\nmemory\t0\t135\t1")
+            has_memory_controller("cpuset cpu io memory pids", "")
+                && has_memory_controller("", "cpu\t0\t1\t1\nmemory\t0\t135\t1")
         );
-        assert!(!limits_memory("cpuset cpu io", "memory\t0\t135\t0"));
+        assert!(!has_memory_controller("cpuset cpu io", "memory\t0\t135\t0"));
         assert_eq!(systemd_version("systemd 252 (252.39-1~deb12u1)\n+PAM +AUDIT"), Some(252));
     }
 }

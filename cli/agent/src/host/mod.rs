@@ -4,11 +4,11 @@
 
 mod containers;
 mod data;
+mod dns;
 mod docker;
 mod firewall;
 mod inspect;
-mod names;
-mod reach;
+mod port_probe;
 mod services;
 mod store;
 mod system;
@@ -30,7 +30,7 @@ use clap::{Args, Subcommand};
 use cli_common::{exit::Exit, output::OutputFormat, replace::write_durably, runtime::with_runtime};
 use cli_install::cluster::{
     host_key::key,
-    protocol::wire::{Answer, BACKUP_STEP, READY, Request},
+    protocol::wire::{BACKUP_TIMEOUT, READY, Request, Response},
     screen::Screen,
 };
 use nix::{
@@ -48,7 +48,7 @@ use tokio::{
 /// The lock file that allows only one `cli cluster` command on this host at a time.
 const LOCK: &str = "/run/weft-cluster.lock";
 /// How long to wait for an earlier command to release the lock.
-const LOCK_LIMIT: Duration = Duration::from_secs(20);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Run the host agent of `cli cluster`
 #[derive(Debug, Args)]
@@ -95,22 +95,22 @@ async fn run_async(args: &HostArgs) -> Result<Exit> {
 }
 
 async fn serve() -> Result<Exit> {
-    let _lock = lock(Path::new(LOCK), LOCK_LIMIT).await.context(LOCK)?;
+    let _lock = lock(Path::new(LOCK), LOCK_TIMEOUT).await.context(LOCK)?;
     let mut out = io::stdout();
     writeln!(out, "{READY}")?;
     out.flush()?;
     let mut input = BufReader::new(fs::File::from_std(File::from(io::stdin().as_fd().try_clone_to_owned()?)));
     let mut line = String::new();
-    let mut answering = reach::Listeners::default();
+    let mut listeners = port_probe::Listeners::default();
     let mut backup = store::Backup::default();
     while input.read_line(&mut line).await? > 0 {
         let answer = match serde_json::from_str(&line) {
-            Ok(request) => answer(request, &mut input, &mut answering, &mut backup).await,
+            Ok(request) => handle_request(request, &mut input, &mut listeners, &mut backup).await,
             Err(error) => Err(error.into()),
         };
         let answer = match answer {
-            Ok(value) => Answer::Done(value),
-            Err(error) => Answer::Failed(format!("{error:#}")),
+            Ok(value) => Response::Done(value),
+            Err(error) => Response::Failed(format!("{error:#}")),
         };
         serde_json::to_writer(&mut out, &answer)?;
         writeln!(out)?;
@@ -123,7 +123,7 @@ async fn serve() -> Result<Exit> {
 /// Takes the lock. Anyone who can open a file can lock it, so only root may open this one. Earlier releases left a world-readable file,
 /// which is replaced once it is free, or after `limit`.
 async fn lock(path: &Path, limit: Duration) -> Result<Flock<File>> {
-    let mut pauses = limit.as_secs();
+    let mut retries = limit.as_secs();
     loop {
         let file = File::options().append(true).create(true).mode(0o600).open(path)?;
         let is_public = file.metadata()?.mode() & 0o077 != 0;
@@ -132,8 +132,8 @@ async fn lock(path: &Path, limit: Duration) -> Result<Flock<File>> {
             Ok(lock) if lock.metadata()?.nlink() == 0 => {}
             Ok(lock) if !is_public => return Ok(lock),
             Ok(_held) => std::fs::remove_file(path)?,
-            Err((_, Errno::EWOULDBLOCK)) if pauses > 0 => {
-                pauses -= 1;
+            Err((_, Errno::EWOULDBLOCK)) if retries > 0 => {
+                retries -= 1;
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
             Err((_, Errno::EWOULDBLOCK)) if is_public => std::fs::remove_file(path)?,
@@ -144,10 +144,10 @@ async fn lock(path: &Path, limit: Duration) -> Result<Flock<File>> {
 }
 
 /// Executes one request. `input` supplies the file contents that follow a write request.
-async fn answer(
+async fn handle_request(
     request: Request,
     input: &mut BufReader<fs::File>,
-    answering: &mut reach::Listeners,
+    listeners: &mut port_probe::Listeners,
     backup: &mut store::Backup,
 ) -> Result<serde_json::Value> {
     fn json(value: impl Serialize) -> Result<serde_json::Value> {
@@ -169,7 +169,7 @@ async fn answer(
             json(services::restart(service, limit_s.map(Duration::from_secs)).await?)
         }
         Request::DisableMember => json(services::disable_member().await?),
-        Request::StartBackups => json(services::start_backups(BACKUP_STEP).await?),
+        Request::StartBackups => json(services::start_backups(BACKUP_TIMEOUT).await?),
         Request::PutDataAside => json(data::put_data_aside().await?),
         Request::StageBackup { name, url, token, bump } => {
             json(data::stage_backup(&name, &url, &token, bump).await?)
@@ -180,15 +180,15 @@ async fn answer(
         Request::KeepRevocations => json(unpack::keep_revocations()?),
         Request::WaitForStore { endpoints } => json(store::wait(endpoints).await?),
         Request::Key { path } => json(key(&path).with_context(|| path.display().to_string())?),
-        Request::Answer { ports } => json(answering.start(&ports).await),
-        Request::Reach { targets } => json(reach::reach(&targets).await),
+        Request::Answer { ports } => json(listeners.start(&ports).await),
+        Request::Reach { targets } => json(port_probe::probe(&targets).await),
         Request::Tunnel => json(inspect::tunnel(&Netlink::open()?).await),
         Request::ConfigureDocker { restart, settings } => {
             json(docker::configure(restart, settings.as_deref()).await?)
         }
-        Request::StartNames { services } => json(names::start(&services).await?),
-        Request::SetUpNames => json(names::set_up(inspect::facts().await?).await?),
-        Request::WithdrawNames => json(containers::withdraw_names().await?),
+        Request::StartNames { services } => json(dns::start(&services).await?),
+        Request::SetUpNames => json(dns::set_up(inspect::facts().await?).await?),
+        Request::WithdrawNames => json(containers::withdraw_dns_records().await?),
         Request::ReadStore { endpoints } => json(store::read(endpoints).await?),
         Request::ChangeStore { endpoints, change } => json(store::change(endpoints, change).await?),
         Request::SaveBackup { endpoints } => json(backup.save(endpoints).await?),

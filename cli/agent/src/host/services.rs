@@ -10,25 +10,25 @@ use cli_common::{
     run::{stdout, try_stdout},
 };
 use cli_install::cluster::{
-    planning::names,
+    planning::dns,
     protocol::{
         files::{self, BACKUP_TIMER},
-        wire::{STEP, Service},
+        wire::{STEP_TIMEOUT, Service},
     },
 };
 
 use super::system::{active, last_log_line};
 
-pub(super) async fn systemctl(words: &[&str]) -> Result<()> {
-    stdout(&[&["systemctl"], words].concat(), STEP).await.map(drop)
+pub(super) async fn systemctl(args: &[&str]) -> Result<()> {
+    stdout(&[&["systemctl"], args].concat(), STEP_TIMEOUT).await.map(drop)
 }
 
 /// Creates the system users, directories and symlinks, and installs the running `cli` binary. Then verifies
 /// the installed binaries against `sums`, the SHA-256 checksums of those that were sent.
 pub(super) async fn complete_installation(systemd: u32, sums: &[String]) -> Result<()> {
-    if systemd >= files::SYSTEMD_OF_UNITS {
-        stdout(&["systemd-sysusers", "weft.conf"], STEP).await?;
-        stdout(&["systemd-tmpfiles", "--create", "weft.conf"], STEP).await?;
+    if systemd >= files::MIN_SYSTEMD_VERSION {
+        stdout(&["systemd-sysusers", "weft.conf"], STEP_TIMEOUT).await?;
+        stdout(&["systemd-tmpfiles", "--create", "weft.conf"], STEP_TIMEOUT).await?;
     } else {
         if try_stdout(&["id", "weft-store"]).await.is_none() {
             let add = [
@@ -40,9 +40,9 @@ pub(super) async fn complete_installation(systemd: u32, sums: &[String]) -> Resu
                 "/sbin/nologin",
                 "weft-store",
             ];
-            stdout(&add, STEP).await?;
+            stdout(&add, STEP_TIMEOUT).await?;
         }
-        stdout(&["install", "-d", "-m", "0750", "-g", "weft-store", "/etc/weft/ssl"], STEP).await?;
+        stdout(&["install", "-d", "-m", "0750", "-g", "weft-store", "/etc/weft/ssl"], STEP_TIMEOUT).await?;
     }
     let link = Path::new("/usr/bin/cli");
     if !link.exists() {
@@ -50,25 +50,25 @@ pub(super) async fn complete_installation(systemd: u32, sums: &[String]) -> Resu
         symlink("weft-cli", link).context("/usr/bin/cli")?;
     }
     // Ignore failure, because only hosts with SELinux have `restorecon`.
-    try_stdout(&["restorecon", "-R", files::PROGRAMS[0], files::PROGRAMS[1], "/etc/weft"]).await;
+    try_stdout(&["restorecon", "-R", files::BINARIES[0], files::BINARIES[1], "/etc/weft"]).await;
     systemctl(&["daemon-reload"]).await?;
     write_durably(Path::new(files::CLI), 0o755, &fs::read("/proc/self/exe")?).context(files::CLI)?;
-    for (path, sum) in files::PROGRAMS.into_iter().zip(sums) {
+    for (path, sum) in files::BINARIES.into_iter().zip(sums) {
         ensure!(
             files::sha256(Path::new(path)).context(path)? == *sum,
             "{path} differs from the binary that was sent"
         );
     }
     // These services run `cli`, and restarting them does not affect containers.
-    systemctl(&[&["try-restart"][..], &names::SERVICES].concat()).await
+    systemctl(&[&["try-restart"][..], &dns::SERVICES].concat()).await
 }
 
 /// Enables and restarts a service. If `timeout` is given, waits up to that long for the service to be ready.
-pub(super) async fn restart(service: Service, limit: Option<Duration>) -> Result<()> {
+pub(super) async fn restart(service: Service, timeout: Option<Duration>) -> Result<()> {
     let name = service.name();
     systemctl(&["enable", "--quiet", name]).await?;
-    let Some(limit) = limit else { return systemctl(&["restart", "--no-block", name]).await };
-    if let Err(error) = stdout(&["systemctl", "restart", name], limit).await {
+    let Some(timeout) = timeout else { return systemctl(&["restart", "--no-block", name]).await };
+    if let Err(error) = stdout(&["systemctl", "restart", name], timeout).await {
         bail!("{name} does not start: {}", last_log_line(name).await.unwrap_or_else(|| error.to_string()));
     }
     Ok(())

@@ -15,13 +15,13 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use cli_common::{
     backup::{backup_file, rotation},
     hosts,
-    member::{QUESTION, first_answer, range, roster_at},
+    member::{MEMBER_REQUEST_TIMEOUT, first_responder, range, roster_at},
     run::{self, Output},
 };
 use cli_install::cluster::protocol::{
     files,
-    store_wire::{Enforces, Member, StoreChange, StoreState},
-    wire::{Diagnosis, OpenedBackup, STEP},
+    store_wire::{Enforcement, Member, StoreChange, StoreState},
+    wire::{Diagnosis, OpenedBackup, STEP_TIMEOUT},
 };
 use etcd_proto::etcdserverpb::{
     self as pb, Compare, DeleteRangeRequest, MemberAddRequest, MemberListRequest, MemberRemoveRequest,
@@ -32,8 +32,8 @@ use etcd_proto::etcdserverpb::{
 use futures_util::future::join_all;
 use overlay_api::{
     config::EtcdApi,
+    dns::published,
     keys::{Condition, Keys, search},
-    names::published,
     wire::{
         lease::{Lease, LeaseName, LeaseValue, TTL_S, lease_key, leases_dir},
         mesh::node_report::{NodeReport, reports_dir},
@@ -52,7 +52,7 @@ fn client(endpoints: Vec<String>) -> Result<Client> {
 
 /// Runs a diagnostic command with the host's installed `cli`, whose release matches the host's overlayd.
 pub(super) async fn diagnose(endpoints: &[String], what: Diagnosis) -> Result<Output> {
-    let (words, is_json) = match what {
+    let (args, is_json) = match what {
         Diagnosis::Health { is_json } => (&["health"][..], is_json),
         Diagnosis::Mesh { is_json } => (&["ping-mesh"][..], is_json),
         Diagnosis::IfIsolated => (&["reach", "--if-isolated"][..], false),
@@ -66,14 +66,14 @@ pub(super) async fn diagnose(endpoints: &[String], what: Diagnosis) -> Result<Ou
     let settings = files::cli_settings(endpoints.join(",")).map(|(name, value)| format!("{name}={value}"));
     let mut command = vec!["/usr/bin/env"];
     command.extend(settings.iter().map(String::as_str));
-    command.extend([&[files::CLI], words, &["-o", if is_json { "json" } else { "simple" }]].concat());
-    run::output(&command, STEP).await
+    command.extend([&[files::CLI], args, &["-o", if is_json { "json" } else { "simple" }]].concat());
+    run::output(&command, STEP_TIMEOUT).await
 }
 
 /// Waits, without a timeout, until the store has a quorum.
 pub(super) async fn wait(endpoints: Vec<String>) -> Result<()> {
     let all = client(endpoints)?;
-    while first_answer(&all, false).await.is_err() {
+    while first_responder(&all, false).await.is_err() {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     Ok(())
@@ -93,35 +93,35 @@ pub(super) async fn keep_backup(endpoints: Vec<String>) -> Result<PathBuf> {
 /// to local reads and omits the network configuration.
 pub(super) async fn read(endpoints: Vec<String>) -> Result<StoreState> {
     let all = client(endpoints)?;
-    let (has_majority, (store, roster)) = match first_answer(&all, false).await {
+    let (has_quorum, (store, roster)) = match first_responder(&all, false).await {
         Ok(answer) => (true, answer),
-        Err(_) => (false, first_answer(&all, true).await?),
+        Err(_) => (false, first_responder(&all, true).await?),
     };
-    let members = store.member_list(MemberListRequest { linearizable: has_majority }).await?.members;
-    let members = join_all(members.into_iter().map(|member| inspect(&store, member, has_majority))).await;
+    let members = store.member_list(MemberListRequest { linearizable: has_quorum }).await?.members;
+    let members = join_all(members.into_iter().map(|member| inspect(&store, member, has_quorum))).await;
     let text = |value: &[u8]| String::from_utf8_lossy(value).into_owned();
     let mut state = StoreState {
-        has_majority,
+        has_quorum,
         roster: roster.kvs.first().map(|found| text(&found.value)),
         revision: roster.kvs.first().map_or(0, |found| found.mod_revision),
         members,
         ..StoreState::default()
     };
-    if has_majority {
+    if has_quorum {
         let network = search::find(&store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
         state.network = or_none(network.keys.get(files::CONFIG_KEY).await)?.and_then(|node| node.value);
         state.network_before =
-            store.range(range(files::BEFORE_KEY, false)).await?.kvs.first().map(|found| text(&found.value));
+            store.range(range(files::ROLLBACK_KEY, false)).await?.kvs.first().map(|found| text(&found.value));
         state.is_network_v2 = state.network.is_some() && matches!(network.keys, Keys::V2(_));
     }
     Ok(state)
 }
 
-async fn inspect(store: &Client, member: pb::Member, has_majority: bool) -> Member {
+async fn inspect(store: &Client, member: pb::Member, has_quorum: bool) -> Member {
     let pb::Member { id, name, peer_ur_ls: peer_urls, client_ur_ls: urls, .. } = member;
     let mut member = Member { id, name, peer_urls, ..Member::default() };
     let Some(url) = urls.first() else { return member };
-    let status = timeout(QUESTION, store.status(url)).await.ok().and_then(Result::ok);
+    let status = timeout(MEMBER_REQUEST_TIMEOUT, store.status(url)).await.ok().and_then(Result::ok);
     // Another member may answer at that address by now.
     let Some(status) =
         status.filter(|status| status.header.as_ref().is_some_and(|header| header.member_id == id))
@@ -129,14 +129,14 @@ async fn inspect(store: &Client, member: pb::Member, has_majority: bool) -> Memb
         return member;
     };
     member.is_leader = status.leader == id;
-    member.is_serving = has_majority && roster_at(store, url, false).await.is_ok();
-    member.enforces = match timeout(QUESTION, store.v2().revocations(url)).await {
+    member.is_serving = has_quorum && roster_at(store, url, false).await.is_ok();
+    member.enforces = match timeout(MEMBER_REQUEST_TIMEOUT, store.v2().revocations(url)).await {
         Ok(Ok(Some(list))) if list.demands_certificates => {
-            Enforces::Revocations(list.revoked.iter().filter_map(|one| one.parse().ok()).collect())
+            Enforcement::Revocations(list.revoked.iter().filter_map(|one| one.parse().ok()).collect())
         }
-        Ok(Ok(Some(_))) => Enforces::Nothing,
-        Ok(Ok(None)) => Enforces::TooOld,
-        Ok(Err(_)) | Err(_) => Enforces::Unknown,
+        Ok(Ok(Some(_))) => Enforcement::Nothing,
+        Ok(Ok(None)) => Enforcement::TooOld,
+        Ok(Err(_)) | Err(_) => Enforcement::Unknown,
     };
     member
 }
@@ -153,9 +153,9 @@ impl Backup {
     /// was up to date.
     pub(super) async fn save(&mut self, endpoints: Vec<String>) -> Result<bool> {
         let all = client(endpoints)?;
-        let (is_current, (member, _)) = match first_answer(&all, false).await {
+        let (is_current, (member, _)) = match first_responder(&all, false).await {
             Ok(answer) => (true, answer),
-            Err(_) => (false, first_answer(&all, true).await?),
+            Err(_) => (false, first_responder(&all, true).await?),
         };
         // Avoid /tmp, which may be a tmpfs.
         let mut file = tempfile::tempfile_in("/var/lib").context("/var/lib")?;
@@ -168,13 +168,13 @@ impl Backup {
     /// Opens the backup at `path`, or by default the newest intact daily backup.
     pub(super) fn open(&mut self, path: Option<PathBuf>) -> Result<OpenedBackup> {
         let folder = Path::new(rotation::FOLDER);
-        let (path, passed_over) = match path {
+        let (path, skipped) = match path {
             Some(path) => (folder.join(path), Vec::new()),
-            None => rotation::newest_whole(folder, OffsetDateTime::now_utc())?,
+            None => rotation::newest_intact(folder, OffsetDateTime::now_utc())?,
         };
         anyhow::ensure!(path.is_file(), "it has no file {}", path.display());
         self.0 = Some(File::open(&path).with_context(|| path.display().to_string())?);
-        Ok(OpenedBackup { path: path.display().to_string(), passed_over })
+        Ok(OpenedBackup { path: path.display().to_string(), skipped })
     }
 
     /// Returns the next chunk of the backup as base64, or an empty string at the end.
@@ -188,7 +188,7 @@ impl Backup {
 /// Applies a change to the store. Returns `false` if the change's precondition does not hold.
 pub(super) async fn change(endpoints: Vec<String>, change: StoreChange) -> Result<bool> {
     let all = client(endpoints)?;
-    let (store, _) = first_answer(&all, false).await.context("the store is not accepting writes")?;
+    let (store, _) = first_responder(&all, false).await.context("the store is not accepting writes")?;
     match change {
         StoreChange::Roster { json, revision } => return put_if(&store, hosts::KEY, json, revision).await,
         StoreChange::Network { config } => return put_if(&store, files::CONFIG_KEY, config, 0).await,
@@ -203,12 +203,12 @@ pub(super) async fn change(endpoints: Vec<String>, change: StoreChange) -> Resul
             }
         }
         StoreChange::NetworkBefore { json: Some(json) } => {
-            return put_if(&store, files::BEFORE_KEY, json, 0).await;
+            return put_if(&store, files::ROLLBACK_KEY, json, 0).await;
         }
         StoreChange::NetworkBefore { json: None } => {
             store
                 .delete_range(DeleteRangeRequest {
-                    key: files::BEFORE_KEY.into(),
+                    key: files::ROLLBACK_KEY.into(),
                     ..DeleteRangeRequest::default()
                 })
                 .await?;
@@ -260,7 +260,7 @@ async fn put_if(store: &Client, key: &str, value: String, revision: i64) -> Resu
 /// Revokes certificates through the first member whose release supports revocation.
 async fn revoke(store: &Client, revocations: &[Revocation]) -> Result<()> {
     for url in members(store).await?.into_iter().flat_map(|member| member.client_ur_ls) {
-        if matches!(timeout(QUESTION, store.v2().revocations(&url)).await, Ok(Ok(Some(_)))) {
+        if matches!(timeout(MEMBER_REQUEST_TIMEOUT, store.v2().revocations(&url)).await, Ok(Ok(Some(_)))) {
             let member = store.with_endpoints(&[url])?;
             for revocation in revocations {
                 member.v2().revoke(&revocation.to_string()).await?;
@@ -348,11 +348,11 @@ fn keys_of_host<'a>(
         .filter_map(|node| Some((node.key.as_str(), serde_json::from_str(node.value.as_ref()?).ok()?)))
         .filter(|(_, report): &(&str, NodeReport)| report.public_ip == address || has_certificate(report))
         .collect();
-    let is_its = |node: &&Node| {
+    let belongs_to_host = |node: &&Node| {
         let lease = node.value.as_ref().and_then(|value| LeaseValue::parse(value).ok());
         let holder = lease.map(|lease| lease.lost_address().unwrap_or(lease.public_ip));
         holder == Some(address) || reports.iter().any(|(_, report)| holder == Some(report.public_ip))
     };
-    let leases = leases.iter().filter(is_its).map(|node| node.key.as_str());
+    let leases = leases.iter().filter(belongs_to_host).map(|node| node.key.as_str());
     leases.chain(reports.iter().map(|(key, _)| *key)).collect()
 }

@@ -8,11 +8,11 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use cli_common::run::{LIMIT, output, try_stdout};
+use cli_common::run::{SUBPROCESS_TIMEOUT, output, try_stdout};
 use cli_install::cluster::protocol::wire::Port;
 use overlay_datapath::kernel::socket_holder::{SocketHolder, of_inode};
 
-pub(super) fn text(path: &str) -> String {
+pub(super) fn read_trimmed(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()
 }
 
@@ -29,7 +29,7 @@ pub(super) async fn active(services: &[&str]) -> Vec<String> {
     let command =
         ["systemctl", "is-active"].iter().chain(services).map(|word| (*word).to_owned()).collect::<Vec<_>>();
     // Ignore the exit code, because inactive services can make it nonzero.
-    let states = output(&command, LIMIT).await.unwrap_or_default().stdout;
+    let states = output(&command, SUBPROCESS_TIMEOUT).await.unwrap_or_default().stdout;
     let running =
         services.iter().zip(states.lines()).filter(|(_, state)| ["active", "activating"].contains(state));
     running.map(|(service, _)| (*service).to_owned()).collect()
@@ -37,12 +37,13 @@ pub(super) async fn active(services: &[&str]) -> Vec<String> {
 
 /// Returns the name of the process that listens on `port` at one of `addresses`. An empty list matches any
 /// address.
-pub(super) fn holder(port: Port, addresses: &[Ipv4Addr]) -> Option<String> {
+pub(super) fn port_owner(port: Port, addresses: &[Ipv4Addr]) -> Option<String> {
     let (files, number, listening) = match port {
         Port::Tcp(number) => (["tcp", "tcp6"], number, "0A"),
         Port::Udp(number) => (["udp", "udp6"], number, "07"),
     };
-    let sockets = files.iter().map(|file| text(&format!("/proc/net/{file}"))).collect::<Vec<_>>().join("\n");
+    let sockets =
+        files.iter().map(|file| read_trimmed(&format!("/proc/net/{file}"))).collect::<Vec<_>>().join("\n");
     let inode = socket_at(&sockets, addresses, number, listening)?;
     if inode == "0" {
         return Some("a VXLAN device".to_owned());
@@ -71,8 +72,8 @@ fn socket_at<'a>(table: &'a str, addresses: &[Ipv4Addr], port: u16, listening: &
 }
 
 /// Returns an environment variable of a running service.
-pub(super) async fn variable(service: &str, name: &str) -> Option<String> {
-    value(&fs::read(process(service).await?.join("environ")).ok()?, name)
+pub(super) async fn service_env_var(service: &str, name: &str) -> Option<String> {
+    environ_value(&fs::read(proc_dir(service).await?.join("environ")).ok()?, name)
 }
 
 /// Returns the last line that a service itself has logged. systemd's messages about the service are excluded,
@@ -86,16 +87,16 @@ pub(super) async fn last_log_line(service: &str) -> Option<String> {
 
 /// Returns whether systemd is restarting a service that failed during its start.
 pub(super) async fn keeps_failing(service: &str) -> bool {
-    let said = try_stdout(&["systemctl", "show", "--property=ActiveState,NRestarts", service]).await;
-    let said = said.unwrap_or_default();
-    let mut restarts = said.lines().filter_map(|line| line.strip_prefix("NRestarts="));
-    said.contains("ActiveState=activating") && restarts.any(|count| count != "0")
+    let properties = try_stdout(&["systemctl", "show", "--property=ActiveState,NRestarts", service]).await;
+    let properties = properties.unwrap_or_default();
+    let mut restarts = properties.lines().filter_map(|line| line.strip_prefix("NRestarts="));
+    properties.contains("ActiveState=activating") && restarts.any(|count| count != "0")
 }
 
 /// Returns the /proc directory of a running service's main process.
-pub(super) async fn process(service: &str) -> Option<PathBuf> {
-    let said = try_stdout(&["systemctl", "show", "--property=MainPID", service]).await?;
-    let pid = said.trim().strip_prefix("MainPID=").filter(|pid| *pid != "0")?;
+pub(super) async fn proc_dir(service: &str) -> Option<PathBuf> {
+    let property = try_stdout(&["systemctl", "show", "--property=MainPID", service]).await?;
+    let pid = property.trim().strip_prefix("MainPID=").filter(|pid| *pid != "0")?;
     Some(Path::new("/proc").join(pid))
 }
 
@@ -105,7 +106,7 @@ pub(super) fn is_deleted(target: &Path) -> bool {
 }
 
 /// Looks up a variable in the contents of /proc/PID/environ.
-pub(super) fn value(variables: &[u8], name: &str) -> Option<String> {
+pub(super) fn environ_value(variables: &[u8], name: &str) -> Option<String> {
     let mut variables = variables.split(|byte| *byte == 0).map(String::from_utf8_lossy);
     variables.find_map(|variable| Some(variable.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
 }
@@ -123,7 +124,7 @@ mod tests {
         assert_eq!(socket_at(table, &[Ipv4Addr::LOCALHOST], 2379, "0A"), Some("21931"));
         assert_eq!(socket_at(table, &[Ipv4Addr::UNSPECIFIED], 2379, "0A"), None);
         assert_eq!(socket_at(table, &[], 2380, "0A"), None);
-        assert_eq!(value(b"A=1\0AB=2=3\0", "AB").as_deref(), Some("2=3"));
+        assert_eq!(environ_value(b"A=1\0AB=2=3\0", "AB").as_deref(), Some("2=3"));
         assert!(
             is_deleted(Path::new("/usr/bin/store (deleted)")) && !is_deleted(Path::new("/usr/bin/store"))
         );

@@ -15,7 +15,7 @@ use tokio::{
     io::{AsyncBufReadExt as _, AsyncSeekExt as _, BufReader},
 };
 
-use super::{answer, inspect::facts, reach::Listeners, store::Backup};
+use super::{handle_request, inspect::facts, port_probe::Listeners, store::Backup};
 
 /// Reads `file` from `offset`, where a line describes the host and the requests follow. Changes nothing if a
 /// preflight check fails.
@@ -31,19 +31,19 @@ pub(super) async fn unpack(file: &Path, offset: u64) -> Result<Exit> {
     let mut found = checks::hosts(&[(&host, &inspected)]);
     found.extend(checks::has_address(&host, &inspected));
     let screen = Screen::new(OutputFormat::Simple);
-    screen.findings(1, &found);
+    screen.print_check_results(1, &found);
     if found.iter().any(|finding| finding.is_problem) {
         screen.print("Nothing was changed. Run the same command again when this is fixed.");
         return Ok(Exit::Unchanged);
     }
-    let mut answering = Listeners::default();
+    let mut listeners = Listeners::default();
     loop {
         line.clear();
         if input.read_line(&mut line).await? == 0 {
             return Ok(Exit::Success);
         }
         let request: Request = serde_json::from_str(&line).context("the file is damaged")?;
-        answer(request, &mut input, &mut answering, &mut Backup::default()).await?;
+        handle_request(request, &mut input, &mut listeners, &mut Backup::default()).await?;
     }
 }
 

@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
-use cli_common::output::{name, say};
+use cli_common::output::{name, print_stderr};
 use overlay_api::containers::RESOLV_CONF;
 use yaml_rust2::{Yaml, YamlLoader};
 
@@ -23,7 +23,7 @@ use super::NAME;
 /// The default file names, in Compose's order of precedence.
 const FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 const HARMLESS_OPTIONS: [&str; 2] = ["com.docker.network.driver.mtu", "com.docker.network.bridge.name"];
-const CURE: &str = "let Compose read it: docker compose config | cli network compose --file -";
+const FIX: &str = "let Compose read it: docker compose config | cli network compose --file -";
 
 #[derive(Debug, Args)]
 pub struct ComposeArgs {
@@ -34,7 +34,7 @@ pub struct ComposeArgs {
 
 pub(super) fn run(args: &ComposeArgs, out: &mut dyn Write) -> Result<()> {
     let mut project = Project::default();
-    for file in if args.file.is_empty() { usual_files()? } else { args.file.clone() } {
+    for file in if args.file.is_empty() { default_files()? } else { args.file.clone() } {
         let text =
             if file == Path::new("-") { io::read_to_string(io::stdin()) } else { fs::read_to_string(&file) };
         text.map_err(Into::into)
@@ -44,12 +44,12 @@ pub(super) fn run(args: &ComposeArgs, out: &mut dyn Write) -> Result<()> {
     let (text, notes) = project.render()?;
     out.write_all(text.as_bytes())?;
     for note in notes {
-        say(format_args!("note: {note}"));
+        print_stderr(format_args!("note: {note}"));
     }
     Ok(())
 }
 
-fn usual_files() -> Result<Vec<PathBuf>> {
+fn default_files() -> Result<Vec<PathBuf>> {
     let main = FILES.into_iter().map(Path::new).find(|file| file.exists());
     let main = main.context("there is no compose.yaml here: name the project's file with --file")?;
     let other = ["override.yml", "override.yaml"]
@@ -114,12 +114,12 @@ fn quoted(text: &str) -> String {
 impl Service {
     fn add(&mut self, settings: &BTreeMap<String, Yaml>) {
         self.mode = settings.get("network_mode").and_then(scalar).or(self.mode.take());
-        for (network, place) in settings.get("networks").map(mapping).unwrap_or_default() {
-            let place = mapping(&place);
-            if place.contains_key("ipv4_address") || place.contains_key("ipv6_address") {
+        for (network, attachment) in settings.get("networks").map(mapping).unwrap_or_default() {
+            let attachment = mapping(&attachment);
+            if attachment.contains_key("ipv4_address") || attachment.contains_key("ipv6_address") {
                 self.fixed.insert(network.clone());
             }
-            let aliases = place.get("aliases").map(mapping).unwrap_or_default();
+            let aliases = attachment.get("aliases").map(mapping).unwrap_or_default();
             self.networks.entry(network).or_default().extend(aliases.into_keys());
         }
         let is_resolv_conf = |volume: &Yaml| {
@@ -146,13 +146,13 @@ impl Project {
             YamlLoader::load_from_str(text.trim_start_matches('\u{feff}')).context("it is not valid YAML")?
         {
             let top = mapping(&document);
-            ensure!(!top.contains_key("include"), "it includes other files, so {CURE}");
+            ensure!(!top.contains_key("include"), "it includes other files, so {FIX}");
             self.version = top.get("version").and_then(scalar).or(self.version.take());
             for (service, settings) in top.get("services").map(mapping).unwrap_or_default() {
                 let settings = mapping(&settings);
                 ensure!(
                     !settings.contains_key("extends"),
-                    "{} extends another service, so {CURE}",
+                    "{} extends another service, so {FIX}",
                     name(&service)
                 );
                 self.services.entry(service).or_default().add(&settings);
@@ -164,7 +164,7 @@ impl Project {
                     .filter_map(|key| settings.get(key));
                 let has_variable =
                     deciding.any(|value| value.as_str().is_some_and(|text| text.contains('$')));
-                ensure!(!has_variable, "the network {} depends on a variable, so {CURE}", name(&network));
+                ensure!(!has_variable, "the network {} depends on a variable, so {FIX}", name(&network));
                 self.networks.entry(network).or_default().extend(settings);
             }
         }
@@ -192,47 +192,47 @@ impl Project {
         ensure!(!self.services.is_empty(), "the project has no services");
         let (mut services, mut notes, mut joined) = (String::new(), Vec::new(), BTreeSet::new());
         for (key, service) in &self.services {
-            let called = name(key);
+            let display_name = name(key);
             if let Some(mode) = &service.mode {
-                notes.push(format!("{called} has network_mode {}, and is left as it is", name(mode)));
+                notes.push(format!("{display_name} has network_mode {}, and is left as it is", name(mode)));
                 continue;
             }
-            let (own, kept): (Vec<&str>, Vec<&str>) =
+            let (mapped, kept): (Vec<&str>, Vec<&str>) =
                 service.networks().into_iter().partition(|network| self.reason_to_keep(network).is_none());
-            if let Some(network) = own.iter().find(|network| service.fixed.contains(**network)) {
+            if let Some(network) = mapped.iter().find(|network| service.fixed.contains(**network)) {
                 bail!(
-                    "{called} has a fixed address in the network {}, which would not fit a host's subnet: remove it, and use the service's name",
+                    "{display_name} has a fixed address in the network {}, which would not fit a host's subnet: remove it, and use the service's name",
                     name(network)
                 );
             }
             for network in kept {
                 let why = self.reason_to_keep(network).unwrap_or_default();
                 notes.push(format!(
-                    "{called} stays in the network {}, which {why} and does not extend to other hosts",
+                    "{display_name} stays in the network {}, which {why} and does not extend to other hosts",
                     name(network)
                 ));
             }
             let mut lines = String::new();
             if service.has_own_dns {
-                notes.push(format!("{called} has DNS settings of its own, so it does not find other hosts' containers by name"));
-            } else if !own.is_empty() {
+                notes.push(format!("{display_name} has DNS settings of its own, so it does not find other hosts' containers by name"));
+            } else if !mapped.is_empty() {
                 let _ = writeln!(lines, "    volumes: [\"{RESOLV_CONF}:/etc/resolv.conf:ro\"]");
             }
             // Compose connects the service to `weft` only once, with the settings of any one of these
             // networks, so each needs all the aliases.
             let aliases: BTreeSet<&String> =
-                own.iter().filter_map(|it| service.networks.get(*it)).flatten().collect();
-            if own.len() > 1 && !aliases.is_empty() {
+                mapped.iter().filter_map(|it| service.networks.get(*it)).flatten().collect();
+            if mapped.len() > 1 && !aliases.is_empty() {
                 let aliases = aliases.into_iter().map(|alias| quoted(alias)).collect::<Vec<_>>().join(", ");
                 lines += "    networks:\n";
-                for network in &own {
+                for network in &mapped {
                     let _ = writeln!(lines, "      {}: {{aliases: [{aliases}]}}", quoted(network));
                 }
             }
             if !lines.is_empty() {
                 let _ = write!(services, "  {}:\n{lines}", quoted(key));
             }
-            joined.extend(own);
+            joined.extend(mapped);
         }
         ensure!(!joined.is_empty(), "no service can join the overlay: {}", notes.join("; "));
         if joined.len() > 1 {
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn named_networks_join_and_those_that_are_meant_to_be_apart_do_not() {
+    fn bridge_networks_are_mapped_but_internal_and_host_networks_are_not() {
         let (text, notes) = render(
             "
 x-app: &app {networks: [front]}
@@ -314,8 +314,8 @@ networks:
     }
 
     #[test]
-    fn what_cannot_be_converted_is_refused_with_the_cure() {
-        for (text, told) in [
+    fn unconvertible_projects_are_rejected_with_a_fix() {
+        for (text, expected) in [
             ("services: [", "not valid YAML"),
             ("", "no services"),
             ("include: [a.yaml]", "docker compose config"),
@@ -329,7 +329,7 @@ networks:
             ("services: {a: {network_mode: host}}", "no service can join"),
         ] {
             let error = render(text).unwrap_err().to_string();
-            assert!(error.contains(told), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

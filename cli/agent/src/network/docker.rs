@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::{
-    output::{name, say},
+    output::{name, print_stderr},
     replace::replace,
 };
 use cli_install::cluster::protocol::settings::Layout;
@@ -21,7 +21,7 @@ use overlay_types::Subnet;
 use serde_json::json;
 
 use super::{
-    NAME, SEE,
+    NAME, STATUS_HINT,
     docker_network::{DesiredNetwork, Member, Network},
 };
 use crate::runtime_api::{
@@ -31,15 +31,15 @@ use crate::runtime_api::{
 
 /// The record of the containers that are disconnected while the network is replaced. After an interruption,
 /// the next run reads it to reconnect them.
-const MOVING: &str = "/var/lib/weft/network/moving.json";
+const MOVE_JOURNAL: &str = "/var/lib/weft/network/moving.json";
 /// The lock file that serializes changes to the network between the reconciler and `cli cluster`.
 const LOCK: &str = "/run/weft-network.lock";
 /// The query for all containers in the network, including stopped ones. The filter is `{"network":["weft"]}`.
-const MEMBERS: &str = "all=1&filters=%7B%22network%22%3A%5B%22weft%22%5D%7D";
+const MEMBERS_QUERY: &str = "all=1&filters=%7B%22network%22%3A%5B%22weft%22%5D%7D";
 
 /// Returns the /proc directory of the dockerd in the host's network namespace, ignoring rootless and
 /// containerized ones. It scans /proc because connecting to the socket would start a stopped Docker.
-pub(crate) fn process() -> Option<PathBuf> {
+pub(crate) fn dockerd_proc_dir() -> Option<PathBuf> {
     let network = fs::read_link("/proc/self/ns/net").ok()?;
     let mut processes = fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path());
     processes.find(|process| {
@@ -74,7 +74,10 @@ async fn network(docker: &Docker<'_>, name: &str) -> Result<Option<Network>> {
 
 /// Returns the desired `weft` network and the existing one, if any. Fails if Weft did not create the existing
 /// one.
-async fn compare(docker: &Docker<'_>, layout: &Layout) -> Result<(DesiredNetwork, Option<Network>)> {
+async fn desired_and_actual(
+    docker: &Docker<'_>,
+    layout: &Layout,
+) -> Result<(DesiredNetwork, Option<Network>)> {
     let default = network(docker, "bridge").await?;
     let default = default.context("Docker has no default network: remove its setting \"bridge\"")?;
     let found = network(docker, NAME).await?;
@@ -87,9 +90,9 @@ async fn compare(docker: &Docker<'_>, layout: &Layout) -> Result<(DesiredNetwork
 
 /// Verifies that the network is up to date and that its MTU fits the overlay, and returns its settings.
 pub(super) async fn check(layout: &Layout) -> Result<DesiredNetwork> {
-    ensure!(process().is_some(), "it is not running: see `systemctl status docker`");
-    match compare(&Docker::connect(Path::new(SOCKET)).await?, layout).await? {
-        (wanted, Some(found)) if wanted.is(&found) => {
+    ensure!(dockerd_proc_dir().is_some(), "it is not running: see `systemctl status docker`");
+    match desired_and_actual(&Docker::connect(Path::new(SOCKET)).await?, layout).await? {
+        (wanted, Some(found)) if wanted.matches(&found) => {
             ensure!(
                 wanted.mtu <= layout.mtu,
                 "it has an MTU of {} and the overlay has {}: restart Docker, without an \"mtu\" of its own",
@@ -98,13 +101,13 @@ pub(super) async fn check(layout: &Layout) -> Result<DesiredNetwork> {
             );
             Ok(wanted)
         }
-        (_, Some(_)) => bail!("the network {NAME} is out of date: {SEE}"),
-        (_, None) => bail!("there is no network {NAME}: {SEE}"),
+        (_, Some(_)) => bail!("the network {NAME} is out of date: {STATUS_HINT}"),
+        (_, None) => bail!("there is no network {NAME}: {STATUS_HINT}"),
     }
 }
 
 fn members(containers: &[Container]) -> Vec<Member> {
-    containers.iter().filter_map(Member::of).collect()
+    containers.iter().filter_map(Member::from_container).collect()
 }
 
 /// Disconnects a container from the network. Errors are ignored, because the next request then fails too.
@@ -116,34 +119,35 @@ async fn disconnect(docker: &Docker<'_>, member: &Member) {
 /// Creates the network, or replaces an outdated one and moves its containers to the new one.
 pub(super) async fn apply(layout: &Layout, socket: &Path) -> Result<()> {
     let (docker, _lock) = (Docker::connect(socket).await?, lock().await?);
-    let (wanted, found) = compare(&docker, layout).await?;
-    make(&docker, &wanted, found.as_ref()).await
+    let (wanted, found) = desired_and_actual(&docker, layout).await?;
+    reconcile(&docker, &wanted, found.as_ref()).await
 }
 
 /// Makes the network match `wanted`, and reconnects its containers. Stopped containers are moved too, because
 /// Docker refers to their network by its ID.
-async fn make(docker: &Docker<'_>, wanted: &DesiredNetwork, found: Option<&Network>) -> Result<()> {
-    let saved = fs::read(MOVING).ok().and_then(|json| serde_json::from_slice::<Vec<Member>>(&json).ok());
+async fn reconcile(docker: &Docker<'_>, wanted: &DesiredNetwork, found: Option<&Network>) -> Result<()> {
+    let saved =
+        fs::read(MOVE_JOURNAL).ok().and_then(|json| serde_json::from_slice::<Vec<Member>>(&json).ok());
     let mut moving = saved.unwrap_or_default();
-    let right = found.filter(|found| wanted.is(found)).map(|found| found.id.as_str());
-    let mut leaving = members(&docker.containers(MEMBERS).await?);
-    leaving.retain(|member| right.is_none_or(|id| member.is_left_behind(id)));
+    let current_id = found.filter(|found| wanted.matches(found)).map(|found| found.id.as_str());
+    let mut leaving = members(&docker.containers(MEMBERS_QUERY).await?);
+    leaving.retain(|member| current_id.is_none_or(|id| member.has_stale_network(id)));
     if !leaving.is_empty() {
         moving.retain(|earlier| !leaving.iter().any(|member| member.id == earlier.id));
         moving.extend(leaving.iter().cloned());
-        fs::create_dir_all(Path::new(MOVING).with_file_name(""))?;
-        replace(Path::new(MOVING), &serde_json::to_string(&moving)?).context(MOVING)?;
+        fs::create_dir_all(Path::new(MOVE_JOURNAL).with_file_name(""))?;
+        replace(Path::new(MOVE_JOURNAL), &serde_json::to_string(&moving)?).context(MOVE_JOURNAL)?;
     }
-    if right.is_none() {
+    if current_id.is_none() {
         if found.is_some() {
             for member in leaving.drain(..) {
                 disconnect(docker, &member).await;
             }
             docker.delete(&format!("networks/{NAME}")).await?;
         }
-        docker.post("networks/create", Some(&wanted.create())).await?;
+        docker.post("networks/create", Some(&wanted.create_request())).await?;
         let subnets: Vec<String> = wanted.slices.iter().map(|slice| slice.subnet.to_string()).collect();
-        say(format_args!(
+        print_stderr(format_args!(
             "Docker: created the network {NAME} with {}, MTU {}",
             subnets.join(" and "),
             wanted.mtu
@@ -154,16 +158,16 @@ async fn make(docker: &Docker<'_>, wanted: &DesiredNetwork, found: Option<&Netwo
     }
     for member in &moving {
         let container = name(member.name.trim_start_matches('/'));
-        match docker.post(&format!("networks/{NAME}/connect"), Some(&member.connect(wanted))).await {
-            Ok(()) => say(format_args!("Docker: moved {container} to the new network {NAME}")),
-            Err(error) if process().is_none() => return Err(error.into()),
-            Err(error) => say(format_args!(
+        match docker.post(&format!("networks/{NAME}/connect"), Some(&member.connect_request(wanted))).await {
+            Ok(()) => print_stderr(format_args!("Docker: moved {container} to the new network {NAME}")),
+            Err(error) if dockerd_proc_dir().is_none() => return Err(error.into()),
+            Err(error) => print_stderr(format_args!(
                 "Docker: {container} was not moved to the new network {NAME}, so recreate it: {error}"
             )),
         }
     }
     if !moving.is_empty() {
-        fs::remove_file(MOVING).context(MOVING)?;
+        fs::remove_file(MOVE_JOURNAL).context(MOVE_JOURNAL)?;
     }
     Ok(())
 }
@@ -178,9 +182,9 @@ pub(super) async fn remove(spare: Option<Subnet>) -> Result<bool> {
         docker => (docker?, lock().await?),
     };
     let Some(found) = network(&docker, NAME).await?.filter(Network::is_ours) else { return Ok(false) };
-    let containers = docker.containers(MEMBERS).await?;
+    let containers = docker.containers(MEMBERS_QUERY).await?;
     if let Some(wanted) = spare.filter(|_| !containers.is_empty()).and_then(|it| found.outside_overlay(it)) {
-        make(&docker, &wanted, Some(&found)).await?;
+        reconcile(&docker, &wanted, Some(&found)).await?;
         return Ok(containers.iter().any(|container| container.mounts(RESOLV_CONF)));
     }
     for member in members(&containers) {

@@ -81,7 +81,7 @@ impl Network {
     /// addresses keep their host bits.
     pub(super) fn outside_overlay(&self, spare: Subnet) -> Option<DesiredNetwork> {
         let own = self.subnets().into_iter().find(|subnet| subnet.base().is_ipv4())?;
-        let moved = Subnet::containing(same_place(own.base(), spare), own.len().max(spare.len()))?;
+        let moved = Subnet::containing(with_host_bits(own.base(), spare), own.len().max(spare.len()))?;
         let slices = vec![Slice::new(if self.is_outside() { own } else { moved })?];
         Some(DesiredNetwork { slices, mtu: self.mtu(), binding: self.binding(), is_outside: true })
     }
@@ -124,7 +124,7 @@ impl DesiredNetwork {
         })
     }
 
-    pub(super) fn is(&self, found: &Network) -> bool {
+    pub(super) fn matches(&self, found: &Network) -> bool {
         found.mtu() == self.mtu
             && found.subnets().into_iter().eq(self.slices.iter().map(|slice| slice.subnet))
             && found.binding() == self.binding
@@ -132,7 +132,7 @@ impl DesiredNetwork {
     }
 
     /// Returns the body of the request that creates the network.
-    pub(super) fn create(&self) -> Value {
+    pub(super) fn create_request(&self) -> Value {
         let pool =
             |it: &Slice| json!({"Subnet": it.subnet, "IPRange": it.automatic, "Gateway": it.gateway()});
         let mut options = BTreeMap::from([(MTU_OPTION, self.mtu.to_string())]);
@@ -154,9 +154,9 @@ impl DesiredNetwork {
     }
 
     /// Translates a fixed address from a previous network into this one, keeping its host bits.
-    fn same_place(&self, fixed: &str) -> Option<IpAddr> {
+    fn translate_address(&self, fixed: &str) -> Option<IpAddr> {
         let fixed: IpAddr = fixed.parse().ok()?;
-        Some(same_place(
+        Some(with_host_bits(
             fixed,
             self.slices.iter().find(|it| it.gateway().is_ipv4() == fixed.is_ipv4())?.subnet,
         ))
@@ -164,7 +164,7 @@ impl DesiredNetwork {
 }
 
 /// Returns the address in `subnet` that has the same host bits as `address`.
-fn same_place(address: IpAddr, subnet: Subnet) -> IpAddr {
+fn with_host_bits(address: IpAddr, subnet: Subnet) -> IpAddr {
     let host_bits = number(subnet.last()) - number(subnet.base());
     subnet.family().address(number(subnet.base()) | (number(address) & host_bits))
 }
@@ -178,22 +178,22 @@ pub(super) struct Member {
 }
 
 impl Member {
-    pub(super) fn of(container: &Container) -> Option<Self> {
+    pub(super) fn from_container(container: &Container) -> Option<Self> {
         let endpoint = container.endpoint(NAME)?.clone();
         Some(Self { id: container.id.as_str().to_owned(), name: container.name().to_owned(), endpoint })
     }
 
     /// Returns whether the container refers to a network ID other than `id`, which prevents it from starting.
-    pub(super) fn is_left_behind(&self, id: &str) -> bool {
+    pub(super) fn has_stale_network(&self, id: &str) -> bool {
         !self.endpoint.network.is_empty() && self.endpoint.network != id
     }
 
     /// Returns the body of the request that connects the container, with its aliases and fixed addresses.
-    pub(super) fn connect(&self, wanted: &DesiredNetwork) -> Value {
+    pub(super) fn connect_request(&self, wanted: &DesiredNetwork) -> Value {
         let fixed =
             self.endpoint.fixed.iter().flat_map(|it| [("IPv4Address", &it.ipv4), ("IPv6Address", &it.ipv6)]);
         let fixed: BTreeMap<_, _> =
-            fixed.filter_map(|(key, old)| Some((key, wanted.same_place(old)?))).collect();
+            fixed.filter_map(|(key, old)| Some((key, wanted.translate_address(old)?))).collect();
         json!({"Container": self.id, "EndpointConfig": {"Aliases": self.endpoint.aliases, "IPAMConfig": fixed}})
     }
 }
@@ -222,11 +222,12 @@ mod tests {
     }
 
     #[test]
-    fn the_network_changes_only_when_docker0_has() {
+    fn desired_network_follows_docker0() {
         let beside = wanted(&network("10.1.9.1/25", "1400")).unwrap();
-        assert!(beside.is(&network("10.1.9.128/25", "1400")), "without IPv6, and with Docker's own MTU");
+        assert!(beside.matches(&network("10.1.9.128/25", "1400")), "without IPv6, and with Docker's own MTU");
         assert!(
-            !beside.is(&network("10.1.9.128/25", "1450")) && !beside.is(&network("10.1.8.128/25", "1400"))
+            !beside.matches(&network("10.1.9.128/25", "1450"))
+                && !beside.matches(&network("10.1.8.128/25", "1400"))
         );
         for outdated in ["10.1.9.0/24", "10.1.8.0/25"] {
             assert!(wanted(&network(outdated, "1450")).unwrap_err().to_string().contains("restart docker"));
@@ -234,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_keeps_its_aliases_and_its_place() {
+    fn moved_container_keeps_its_aliases_and_host_bits() {
         let endpoint =
             json!({"NetworkID": "old", "Aliases": ["--db"], "IPAMConfig": {"IPv4Address": "10.1.8.200"}});
         let member: Member =
@@ -243,8 +244,8 @@ mod tests {
         let networks = [wanted(&network("10.1.9.0/25", "1450")).unwrap(), outside.unwrap()];
         for (network, address) in networks.iter().zip(["10.1.9.200", "172.18.8.200"]) {
             let wanted = json!({"Aliases": ["--db"], "IPAMConfig": {"IPv4Address": address}});
-            assert_eq!(member.connect(network), json!({"Container": "1f", "EndpointConfig": wanted}));
+            assert_eq!(member.connect_request(network), json!({"Container": "1f", "EndpointConfig": wanted}));
         }
-        assert!(member.is_left_behind("new") && !member.is_left_behind("old"));
+        assert!(member.has_stale_network("new") && !member.has_stale_network("old"));
     }
 }

@@ -13,8 +13,8 @@
 mod compose;
 pub(crate) mod docker;
 mod docker_network;
-mod keeper;
 pub(crate) mod podman;
+mod reconciler;
 mod resolv_conf;
 
 use std::{
@@ -27,7 +27,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::Subcommand;
 use cli_common::{
     exit::Exit,
-    output::{TextOrJson, print_json, say, with_causes},
+    output::{TextOrJson, print_json, print_stderr, with_causes},
     runtime::with_runtime,
 };
 use cli_install::cluster::protocol::settings::{self, Layout, Settings};
@@ -37,13 +37,13 @@ use overlay_api::runtimes::slices::Slice;
 use overlay_types::Subnet;
 use serde_json::json;
 
-pub(crate) use self::keeper::keep_while_on;
+pub(crate) use self::reconciler::reconcile_while_enabled;
 use crate::runtime_api::docker::SOCKET;
 
 /// The network's name in Docker and podman.
 pub(crate) const NAME: &str = "weft";
 /// The troubleshooting hint for errors about a missing or outdated network.
-const SEE: &str = "see `systemctl status weft-network weft-containers`";
+const STATUS_HINT: &str = "see `systemctl status weft-network weft-containers`";
 const SUBNET_ENV: &str = "/run/flannel/subnet.env";
 const DAEMON_JSON: &str = "/etc/docker/daemon.json";
 
@@ -94,7 +94,7 @@ async fn run_async(command: &NetworkCommand, out: &mut dyn Write) -> Result<Exit
     match command {
         NetworkCommand::Show { output } => return show(&read_layout()?, *output, out).await,
         NetworkCommand::Compose(args) => compose::run(args, out)?,
-        NetworkCommand::Keep => keeper::keep(&Netlink::open()?, Path::new(SOCKET), || true).await,
+        NetworkCommand::Keep => reconciler::reconcile(&Netlink::open()?, Path::new(SOCKET), || true).await,
         NetworkCommand::Remove => remove(None).await?,
         NetworkCommand::DockerEnv => out.write_all(docker_variables()?.as_bytes())?,
     }
@@ -120,26 +120,26 @@ fn docker_variables() -> Result<String> {
     let mut layout = read_layout()?;
     let own = fs::read_to_string(DAEMON_JSON).unwrap_or_default();
     let own: serde_json::Value = serde_json::from_str(own.trim_start_matches('\u{feff}')).unwrap_or_default();
-    if layout.settings.names.docker && own.get("dns").is_some() {
-        say(format_args!(
+    if layout.settings.dns.docker && own.get("dns").is_some() {
+        print_stderr(format_args!(
             "{DAEMON_JSON} has \"dns\", so containers do not find those of other hosts by name: see `cli cluster check`"
         ));
-        layout.settings.names.docker = false;
+        layout.settings.dns.docker = false;
     }
     Ok(layout.docker_variables())
 }
 
 /// A runtime's name, with its network's address ranges or the problem that was found.
-type Checked = (&'static str, Result<Vec<Slice>>);
+type CheckResult = (&'static str, Result<Vec<Slice>>);
 
 /// Checks the runtimes' networks. Skips Docker if it is stopped or not installed yet.
-pub(crate) async fn check_running() -> Result<Vec<Checked>> {
-    check(&read_layout()?, docker::process().is_some()).await
+pub(crate) async fn check_running() -> Result<Vec<CheckResult>> {
+    check(&read_layout()?, docker::dockerd_proc_dir().is_some()).await
 }
 
-async fn check(layout: &Layout, asks_docker: bool) -> Result<Vec<Checked>> {
+async fn check(layout: &Layout, include_docker: bool) -> Result<Vec<CheckResult>> {
     let mut found = Vec::new();
-    if layout.settings.network.docker && asks_docker {
+    if layout.settings.network.docker && include_docker {
         found.push(("Docker", docker::check(layout).await.map(|wanted| wanted.slices)));
     }
     if layout.settings.network.podman {
@@ -191,9 +191,9 @@ pub(crate) async fn apply_to_docker() -> Result<()> {
 /// `resolv.conf` that works there.
 pub(crate) async fn remove(spare: Option<Subnet>) -> Result<()> {
     let mut is_mounted = false;
-    if docker::process().is_some() {
+    if docker::dockerd_proc_dir().is_some() {
         is_mounted = docker::remove(spare).await.context("Docker")?;
     }
     podman::remove(&Netlink::open()?).await.context("podman")?;
-    if is_mounted { resolv_conf::leave_to_docker() } else { resolv_conf::remove() }
+    if is_mounted { resolv_conf::use_docker_dns() } else { resolv_conf::remove() }
 }

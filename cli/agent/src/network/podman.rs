@@ -8,9 +8,9 @@ use std::{fmt::Write as _, fs, io, path::Path};
 
 use anyhow::{Context as _, Result, ensure};
 use cli_common::{
-    output::say,
+    output::print_stderr,
     replace::replace,
-    run::{LIMIT, stdout, try_stdout},
+    run::{SUBPROCESS_TIMEOUT, stdout, try_stdout},
 };
 use cli_install::cluster::protocol::settings::Layout;
 use overlay::exports::host::Netlink;
@@ -20,7 +20,7 @@ use overlay_api::runtimes::{
 };
 use serde_json::{Value, json};
 
-use super::{NAME, SEE};
+use super::{NAME, STATUS_HINT};
 
 pub(crate) const FILE: &str = "/etc/containers/networks/weft.json";
 /// The network's ID. It must never change, because containers refer to their network by ID.
@@ -44,7 +44,7 @@ fn definition(layout: &Layout) -> Value {
         "ipv6_enabled": layout.ipv6.is_some(),
         "internal": false,
         "dns_enabled": true,
-        "network_dns_servers": Vec::from_iter(layout.settings.names.podman.then(|| layout.dns())),
+        "network_dns_servers": Vec::from_iter(layout.settings.dns.podman.then(|| layout.dns())),
         "options": {"mtu": layout.mtu.to_string()},
         "ipam_options": {"driver": "host-local"},
     })
@@ -62,10 +62,10 @@ fn ruleset(layout: &Layout) -> String {
     );
     for family in layout.families() {
         let ip = if family.subnet.base().is_ipv4() { "ip" } else { "ip6" };
-        for way in ["oifname \"flannel*\"".to_owned(), format!("{ip} daddr {}", family.subnet)] {
+        for destination in ["oifname \"flannel*\"".to_owned(), format!("{ip} daddr {}", family.subnet)] {
             let _ = writeln!(
                 text,
-                "add rule inet {TABLE} postrouting iifname \"{PODMAN_BRIDGE}\" {way} ct status & dnat == 0 snat {ip} to {ip} saddr"
+                "add rule inet {TABLE} postrouting iifname \"{PODMAN_BRIDGE}\" {destination} ct status & dnat == 0 snat {ip} to {ip} saddr"
             );
         }
     }
@@ -87,23 +87,27 @@ fn read() -> Result<Option<Value>> {
 }
 
 /// Returns whether the file is missing or outdated. Fails if it is outdated but the network is still in use.
-async fn is_due(layout: &Layout, netlink: &Netlink) -> Result<bool> {
+async fn needs_write(layout: &Layout, netlink: &Netlink) -> Result<bool> {
     let Some(found) = read()? else { return Ok(true) };
     let is_outdated = found != definition(layout);
     // The file must not change while containers run, because podman reads it again to clean up after them.
     ensure!(
         !is_outdated || netlink.link(PODMAN_BRIDGE).await?.is_none(),
         "the network {NAME} is out of date: {}",
-        Runtime::Podman.new_subnet()
+        Runtime::Podman.new_subnet_advice()
     );
     Ok(is_outdated)
 }
 
 /// Verifies that the file is up to date and that podman uses it.
 pub(super) async fn check(layout: &Layout, netlink: &Netlink) -> Result<()> {
-    ensure!(!is_due(layout, netlink).await?, "the network {NAME} is missing or out of date: {SEE}");
+    ensure!(
+        !needs_write(layout, netlink).await?,
+        "the network {NAME} is missing or out of date: {STATUS_HINT}"
+    );
     let inspect = ["podman", "network", "inspect", "--format={{.ID}}", NAME];
-    let id = stdout(&inspect, LIMIT).await.with_context(|| format!("it does not read {FILE}"))?;
+    let id =
+        stdout(&inspect, SUBPROCESS_TIMEOUT).await.with_context(|| format!("it does not read {FILE}"))?;
     ensure!(
         id.trim() == ID,
         "it does not read {FILE}: remove network_config_dir and network_backend from containers.conf"
@@ -115,17 +119,17 @@ pub(super) async fn apply(layout: &Layout, netlink: &Netlink) -> Result<()> {
     if layout.settings.network.docker {
         remove_dns_bridge(netlink).await?;
     } else {
-        netlink.keep_empty_bridge(DNS_BRIDGE, layout.ipv4.subnet).await?;
+        netlink.ensure_empty_bridge(DNS_BRIDGE, layout.ipv4.subnet).await?;
     }
-    if is_due(layout, netlink).await? {
+    if needs_write(layout, netlink).await? {
         fs::create_dir_all(Path::new(FILE).with_file_name(""))?;
         replace(Path::new(FILE), &format!("{:#}\n", definition(layout))).context(FILE)?;
-        say(format_args!("podman: wrote the network {NAME} to {FILE}"));
+        print_stderr(format_args!("podman: wrote the network {NAME} to {FILE}"));
     }
     // Without nft no rules are needed: netavark then uses an iptables chain in which overlayd's rules come
     // first.
     if try_stdout(&["nft", "--version"]).await.is_some() {
-        stdout(&["nft", ruleset(layout).as_str()], LIMIT).await.context("nft")?;
+        stdout(&["nft", ruleset(layout).as_str()], SUBPROCESS_TIMEOUT).await.context("nft")?;
     }
     Ok(())
 }
@@ -152,7 +156,7 @@ pub(super) async fn remove(netlink: &Netlink) -> Result<()> {
             .unwrap_or_default()
             .split_whitespace()
         {
-            stdout(&["podman", "stop", id], 6 * LIMIT).await.context("podman stop")?;
+            stdout(&["podman", "stop", id], 6 * SUBPROCESS_TIMEOUT).await.context("podman stop")?;
         }
         fs::remove_file(FILE).context(FILE)?;
     }

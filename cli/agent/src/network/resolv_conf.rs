@@ -10,10 +10,10 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use overlay_api::{
     containers::RESOLV_CONF,
-    names::{SEARCH_DOMAIN, resolvers::Resolvers},
+    dns::{SEARCH_DOMAIN, resolvers::Resolvers},
 };
 
-use super::SEE;
+use super::STATUS_HINT;
 
 /// Renders the file with `server` as the only name server. Weft's search domain comes first, followed by the
 /// search domains and options from `host`, the host's own `resolv.conf`.
@@ -37,7 +37,7 @@ fn wanted(server: IpAddr) -> String {
 /// Fails unless the file is up to date.
 pub(super) fn check(server: IpAddr) -> Result<()> {
     let is_right = fs::read_to_string(RESOLV_CONF).is_ok_and(|found| found == wanted(server));
-    ensure!(is_right, "{RESOLV_CONF} is missing or out of date: {SEE}");
+    ensure!(is_right, "{RESOLV_CONF} is missing or out of date: {STATUS_HINT}");
     Ok(())
 }
 
@@ -48,7 +48,7 @@ pub(super) fn apply(server: IpAddr) -> Result<()> {
 
 /// Points the file at Docker's embedded DNS server, for containers that still mount it after the host has
 /// left the overlay.
-pub(super) fn leave_to_docker() -> Result<()> {
+pub(super) fn use_docker_dns() -> Result<()> {
     let text = "# For containers that still mount this file. 127.0.0.11 is Docker's DNS server.\nnameserver 127.0.0.11\noptions ndots:0\n";
     overwrite(Path::new(RESOLV_CONF), text).context(RESOLV_CONF)
 }
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hosts_settings_follow_our_own() {
+    fn host_search_domains_and_options_are_appended() {
         let lines = |host: &str| {
             render(host.as_bytes(), [10, 1, 9, 1].into()).lines().skip(1).collect::<Vec<_>>().join("; ")
         };
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_mounted_the_file_sees_each_change() {
+    fn overwrite_keeps_the_inode() {
         let folder = tempfile::tempdir().unwrap();
         let (path, mounted) = (folder.path().join("resolv.conf"), folder.path().join("mounted"));
         fs::create_dir(&path).unwrap();

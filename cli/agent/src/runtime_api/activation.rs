@@ -18,8 +18,8 @@ use super::docker::SOCKET;
 /// dockerd's default PID file, which exists while it runs.
 const PID_FILE: &str = "/run/docker.pid";
 /// The minimum interval between queries to systemd while Docker is stopped and [`PID_FILE`] is missing.
-const ASK_AGAIN: Duration = Duration::from_secs(5);
-const PATIENCE: Duration = Duration::from_secs(5);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Activation {
@@ -33,10 +33,10 @@ impl Activation {
             return false;
         }
         let has_pid = Path::new(PID_FILE).exists();
-        if !has_pid && self.stopped_at.get().is_some_and(|then| then.elapsed() < ASK_AGAIN) {
+        if !has_pid && self.stopped_at.get().is_some_and(|then| then.elapsed() < RECHECK_INTERVAL) {
             return true;
         }
-        let is_stopped = states().await.as_deref().and_then(waits_for_a_client).unwrap_or(!has_pid);
+        let is_stopped = states().await.as_deref().and_then(would_activate).unwrap_or(!has_pid);
         self.stopped_at.set(is_stopped.then(Instant::now));
         is_stopped
     }
@@ -45,12 +45,12 @@ impl Activation {
 async fn states() -> Option<String> {
     let mut systemctl = Command::new("systemctl");
     systemctl.args(["is-active", "docker.socket", "docker.service"]).stdin(Stdio::null()).kill_on_drop(true);
-    String::from_utf8(timeout(PATIENCE, systemctl.output()).await.ok()?.ok()?.stdout).ok()
+    String::from_utf8(timeout(TIMEOUT, systemctl.output()).await.ok()?.ok()?.stdout).ok()
 }
 
 /// Returns whether a connection would activate the service, given the `systemctl is-active` output for the
 /// socket and the service.
-fn waits_for_a_client(states: &str) -> Option<bool> {
+fn would_activate(states: &str) -> Option<bool> {
     let mut states = states.lines();
     let (socket, service) = (states.next()?, states.next()?);
     Some(socket == "active" && !matches!(service, "active" | "reloading" | "refreshing"))
@@ -61,12 +61,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_running_service_or_a_socket_of_dockerds_own_is_asked() {
+    fn connection_activates_only_if_socket_is_active_and_service_is_not() {
         for service in ["inactive", "deactivating", "activating", "failed"] {
-            assert_eq!(waits_for_a_client(&format!("active\n{service}\n")), Some(true));
-            assert_eq!(waits_for_a_client(&format!("inactive\n{service}\n")), Some(false));
+            assert_eq!(would_activate(&format!("active\n{service}\n")), Some(true));
+            assert_eq!(would_activate(&format!("inactive\n{service}\n")), Some(false));
         }
-        assert_eq!(waits_for_a_client("active\nactive\n"), Some(false));
-        assert_eq!(waits_for_a_client(""), None);
+        assert_eq!(would_activate("active\nactive\n"), Some(false));
+        assert_eq!(would_activate(""), None);
     }
 }

@@ -14,7 +14,7 @@ use super::{Api, ApiError};
 /// Docker's usual socket.
 pub(crate) const SOCKET: &str = "/run/docker.sock";
 /// The timeout for mutating requests. Containers may take a long time to start and to stop.
-const LIMIT: Duration = Duration::from_secs(120);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) struct Docker<'a> {
     api: Api<'a>,
@@ -66,11 +66,11 @@ pub(crate) struct Endpoint {
     #[serde(rename = "Aliases")]
     pub(crate) aliases: Option<Vec<String>>,
     #[serde(rename = "IPAMConfig")]
-    pub(crate) fixed: Option<Fixed>,
+    pub(crate) fixed: Option<FixedAddresses>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Fixed {
+pub(crate) struct FixedAddresses {
     #[serde(rename = "IPv4Address", default)]
     pub(crate) ipv4: String,
     #[serde(rename = "IPv6Address", default)]
@@ -82,7 +82,7 @@ impl Container {
         self.name.trim_start_matches('/')
     }
 
-    pub(crate) fn runs(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.state.status == "running" || self.is_paused()
     }
 
@@ -133,11 +133,11 @@ impl<'a> Docker<'a> {
     }
 
     pub(crate) async fn post(&self, path: &str, body: Option<&Value>) -> Result<(), ApiError> {
-        self.api.change(Method::POST, &format!("/v{}/{path}", self.version), body, LIMIT).await
+        self.api.change(Method::POST, &format!("/v{}/{path}", self.version), body, CHANGE_TIMEOUT).await
     }
 
     pub(crate) async fn delete(&self, path: &str) -> Result<(), ApiError> {
-        self.api.change(Method::DELETE, &format!("/v{}/{path}", self.version), None, LIMIT).await
+        self.api.change(Method::DELETE, &format!("/v{}/{path}", self.version), None, CHANGE_TIMEOUT).await
     }
 
     /// Inspects a container. Returns `None` if it has been removed.
@@ -154,7 +154,7 @@ impl<'a> Docker<'a> {
     pub(crate) async fn containers(&self, query: &str) -> Result<Vec<Container>> {
         let listed = self.api.get(&format!("/v{}/containers/json?{query}", self.version)).await?;
         let mut all = Vec::new();
-        for id in engine::listed(&listed)? {
+        for id in engine::listed_ids(&listed)? {
             all.extend(self.container(&id).await?);
         }
         Ok(all)

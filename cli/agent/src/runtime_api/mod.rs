@@ -18,17 +18,17 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
-use overlay_api::containers::engine::InvalidAnswer;
+use overlay_api::containers::engine::InvalidResponse;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 use self::activation::Activation;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit for a response. It is large because the container list includes all labels.
-const LONGEST_ANSWER: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// The size limit for one event, which includes all labels of one container.
-const LONGEST_LINE: usize = 4 << 20;
+const MAX_LINE_BYTES: usize = 4 << 20;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
@@ -37,16 +37,16 @@ pub(crate) enum ApiError {
     #[error("it has closed the connection")]
     Closed,
     #[error("no answer within {0:?}")]
-    Silent(Duration),
+    Timeout(Duration),
     /// A change has failed. Contains the runtime's error message.
     #[error("{0}")]
-    NotDone(String),
+    Failed(String),
     #[error("it responded with {0}")]
     Refused(StatusCode),
     #[error("its response is truncated or too large")]
     Incomplete,
     #[error(transparent)]
-    Invalid(#[from] InvalidAnswer),
+    Invalid(#[from] InvalidResponse),
     #[error(transparent)]
     Connect(io::Error),
 }
@@ -73,15 +73,15 @@ impl<'a> Api<'a> {
     }
 
     pub(crate) async fn get(&self, path: &str) -> Result<Bytes, ApiError> {
-        let ask = async {
+        let exchange = async {
             let (response, connection) = self.request(path).await?;
             let status = response.status();
-            let body = Limited::new(response.into_body(), LONGEST_ANSWER).collect().await;
+            let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
             let body = body.map_err(|_| ApiError::Incomplete)?.to_bytes();
             self.idle.borrow_mut().push(connection);
             if status.is_success() { Ok(body) } else { Err(ApiError::Refused(status)) }
         };
-        timeout(PATIENCE, ask).await.map_err(|_| ApiError::Silent(PATIENCE))?
+        timeout(TIMEOUT, exchange).await.map_err(|_| ApiError::Timeout(TIMEOUT))?
     }
 
     /// Sends a mutating request. It is never retried, so it always uses a new connection. `304 Not Modified`
@@ -97,26 +97,26 @@ impl<'a> Api<'a> {
         let request = request.header(header::CONTENT_TYPE, "application/json");
         let request = request.body(body.map(ToString::to_string).unwrap_or_default().into());
         let request = request.expect("paths are made of constants, numbers and checked IDs");
-        let ask = async {
+        let exchange = async {
             let mut connection = self.connect().await?;
             let response = connection.send_request(request).await.map_err(|_| ApiError::Closed)?;
             let status = response.status();
             if status.is_success() || status == StatusCode::NOT_MODIFIED {
                 return Ok(());
             }
-            let body = Limited::new(response.into_body(), LONGEST_LINE).collect().await;
+            let body = Limited::new(response.into_body(), MAX_LINE_BYTES).collect().await;
             let body = body.map_err(|_| ApiError::Incomplete)?.to_bytes();
-            let told: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-            Err(told["message"]
+            let error_body: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+            Err(error_body["message"]
                 .as_str()
-                .map_or(ApiError::Refused(status), |it| ApiError::NotDone(to_line(it))))
+                .map_or(ApiError::Refused(status), |it| ApiError::Failed(to_line(it))))
         };
-        timeout(limit, ask).await.map_err(|_| ApiError::Silent(limit))?
+        timeout(limit, exchange).await.map_err(|_| ApiError::Timeout(limit))?
     }
 
     pub(crate) async fn lines(&self, path: &str) -> Result<Lines, ApiError> {
         let (response, connection) =
-            timeout(PATIENCE, self.request(path)).await.map_err(|_| ApiError::Silent(PATIENCE))??;
+            timeout(TIMEOUT, self.request(path)).await.map_err(|_| ApiError::Timeout(TIMEOUT))??;
         if !response.status().is_success() {
             return Err(ApiError::Refused(response.status()));
         }
@@ -166,7 +166,7 @@ impl Lines {
             if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
                 return Ok(self.unread.drain(..=end).collect());
             }
-            if self.unread.len() > LONGEST_LINE {
+            if self.unread.len() > MAX_LINE_BYTES {
                 return Err(ApiError::Incomplete);
             }
             let frame = self.body.frame().await.and_then(Result::ok).ok_or(ApiError::Closed)?;

@@ -6,10 +6,10 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use cli_common::output::say;
+use cli_common::output::print_stderr;
 use tokio::time::sleep;
 
-use super::Part;
+use super::RuntimeState;
 use crate::flannel_plugin::containers;
 
 const POLL: Duration = Duration::from_millis(200);
@@ -17,16 +17,20 @@ const POLL: Duration = Duration::from_millis(200);
 /// can exit without a call to the plugin.
 const POLLS_BETWEEN_READS: u32 = 10;
 
-pub(super) async fn follow(data_dir: &Path, report: &dyn Fn(Part)) -> Infallible {
+pub(super) async fn follow(data_dir: &Path, report: &dyn Fn(RuntimeState)) -> Infallible {
     let mut has_failed = false;
     loop {
         let read_at = changed_at(data_dir);
         let read = containers::connected(data_dir);
         if let (Err(error), false) = (&read, has_failed) {
-            say(format_args!("the CNI plugin's containers cannot be read: {error}"));
+            print_stderr(format_args!("the CNI plugin's containers cannot be read: {error}"));
         }
         has_failed = read.is_err();
-        report(Part { containers: read.unwrap_or_default(), is_unreachable: has_failed, ..Part::default() });
+        report(RuntimeState {
+            containers: read.unwrap_or_default(),
+            is_unreachable: has_failed,
+            ..RuntimeState::default()
+        });
         for _ in 0..POLLS_BETWEEN_READS {
             sleep(POLL).await;
             if changed_at(data_dir) != read_at {

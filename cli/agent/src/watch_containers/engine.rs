@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use cli_common::output::say;
+use cli_common::output::print_stderr;
 use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::StatusCode;
@@ -20,7 +20,7 @@ use overlay_api::containers::{
 };
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::Part;
+use super::RuntimeState;
 use crate::{
     network::podman::FILE as PODMAN_NETWORK,
     runtime_api::{Api, ApiError, Lines},
@@ -30,21 +30,21 @@ use crate::{
 const EVENTS: &str = "events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
 /// Lists all Compose containers, including stopped ones. The filter is
 /// `{"label":["com.docker.compose.service"]}`.
-const OF_COMPOSE: &str =
+const COMPOSE_CONTAINERS: &str =
     "containers/json?all=1&filters=%7B%22label%22%3A%5B%22com.docker.compose.service%22%5D%7D";
-const INSPECTED_AT_ONCE: usize = 4;
+const MAX_CONCURRENT_INSPECTIONS: usize = 4;
 /// The delay before the containers are listed again. Runtimes acknowledge a subscription shortly before it
 /// takes effect, so early events can be missed.
-const SECOND_LISTING: Duration = Duration::from_secs(2);
+const FIRST_RESYNC_DELAY: Duration = Duration::from_secs(2);
 /// The interval between later listings, which are needed because busy runtimes drop events.
-const LATER_LISTINGS: Duration = Duration::from_secs(60);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// How often podman's database is checked for a change.
 const DATABASE_POLL: Duration = Duration::from_millis(300);
 const RETRY: Duration = Duration::from_millis(400);
 
-pub(super) async fn follow(runtime: Runtime, socket: &Path, report: &dyn Fn(Part)) -> Infallible {
+pub(super) async fn follow(runtime: Runtime, socket: &Path, report: &dyn Fn(RuntimeState)) -> Infallible {
     let api = Api::new(socket);
-    let mut follower = Follower {
+    let mut watcher = RuntimeWatcher {
         runtime,
         report,
         known: BTreeMap::new(),
@@ -54,32 +54,32 @@ pub(super) async fn follow(runtime: Runtime, socket: &Path, report: &dyn Fn(Part
         logged: String::new(),
     };
     loop {
-        let Err(error) = follower.session(&api).await;
+        let Err(error) = watcher.session(&api).await;
         // podman runs containers even if its socket is disabled. If it has the `weft` network, a missing
         // socket is therefore a fault.
         let is_off = runtime == Runtime::Podman
             && matches!(error, ApiError::Stopped)
             && Path::new(PODMAN_NETWORK).exists();
-        let cure = if is_off { ": run `systemctl enable --now podman.socket`" } else { "" };
-        follower.log(format!("{runtime} at {}: {error}{cure}", socket.display()));
+        let fix = if is_off { ": run `systemctl enable --now podman.socket`" } else { "" };
+        watcher.log(format!("{runtime} at {}: {error}{fix}", socket.display()));
         // Containers can outlive their runtime's API: always with podman, and with Docker under live-restore
         // or after a crash.
-        follower.known.retain(|id, running| lives(id, running.pid));
-        follower.report(is_off || !matches!(error, ApiError::Stopped) || !follower.known.is_empty());
+        watcher.known.retain(|id, running| is_alive(id, running.pid));
+        watcher.report(is_off || !matches!(error, ApiError::Stopped) || !watcher.known.is_empty());
         sleep(RETRY).await;
     }
 }
 
 /// Returns whether `pid` still belongs to the container. Both runtimes include the container ID in the cgroup
 /// name.
-fn lives(id: &FullId, pid: u32) -> bool {
+fn is_alive(id: &FullId, pid: u32) -> bool {
     fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| groups.contains(id.as_str()))
 }
 
 /// Tracks the containers of one runtime across reconnections.
-struct Follower<'a> {
+struct RuntimeWatcher<'a> {
     runtime: Runtime,
-    report: &'a dyn Fn(Part),
+    report: &'a dyn Fn(RuntimeState),
     known: BTreeMap<FullId, Running>,
     /// The containers that have received a stop signal, each with its PID at that time.
     stopping: BTreeMap<FullId, u32>,
@@ -90,16 +90,16 @@ struct Follower<'a> {
     logged: String,
 }
 
-impl Follower<'_> {
+impl RuntimeWatcher<'_> {
     /// Watches the runtime until it stops responding.
     async fn session(&mut self, api: &Api<'_>) -> Result<Infallible, ApiError> {
         let version = engine::negotiate(&api.get("/version").await?)?;
         let subscription = format!("/v{version}/{EVENTS}");
         let mut events = Some(api.lines(&subscription).await?);
         let mut queue = Queue { listed: self.list(api, version).await?, ..Queue::default() };
-        let mut database = Database::of(self.runtime, api, version).await;
+        let mut database = PodmanDatabase::locate(self.runtime, api, version).await;
         let mut inspections = FuturesUnordered::new();
-        let (mut listed_at, mut pause) = (Instant::now(), SECOND_LISTING);
+        let (mut listed_at, mut resync_delay) = (Instant::now(), FIRST_RESYNC_DELAY);
         // Hold back the first report until all containers are inspected or the first resync is due.
         let (mut is_complete, mut has_changed) = (false, true);
         loop {
@@ -117,27 +117,27 @@ impl Follower<'_> {
             tokio::select! {
                 Some(line) = OptionFuture::from(events.as_mut().map(Lines::next)) => {
                     if let Ok(line) = line {
-                        queue.changed.extend(engine::concerned(&line));
+                        queue.changed.extend(engine::affected_container(&line));
                         for service in engine::created_services(&line) {
                             has_changed |= self.services.get_or_insert_default().insert(service);
                         }
-                        has_changed |= self.note_signal(&line);
+                        has_changed |= self.record_stop_signal(&line);
                     } else {
                         // The event stream has ended. The next listing shows whether the runtime has stopped.
                         // This also polls a podman whose events are disabled.
-                        (events, pause) = (None, SECOND_LISTING);
+                        (events, resync_delay) = (None, FIRST_RESYNC_DELAY);
                     }
                 }
                 Some((id, answer)) = inspections.next() => {
                     queue.started.remove(&id);
-                    has_changed |= self.note(id, answer)?;
+                    has_changed |= self.record_inspection(id, answer)?;
                 }
                 () = database.changed(), if !self.known.is_empty() => {
-                    let running = engine::listed(&api.get(&format!("/v{version}/containers/json")).await?)?;
+                    let running = engine::listed_ids(&api.get(&format!("/v{version}/containers/json")).await?)?;
                     queue.changed.extend(self.known.keys().filter(|id| !running.contains(id)).cloned());
                 }
-                () = sleep_until(listed_at + pause) => {
-                    pause = if events.is_some() { LATER_LISTINGS } else { SECOND_LISTING };
+                () = sleep_until(listed_at + resync_delay) => {
+                    resync_delay = if events.is_some() { RESYNC_INTERVAL } else { FIRST_RESYNC_DELAY };
                     if events.is_none() {
                         events = Some(api.lines(&subscription).await?);
                     }
@@ -151,19 +151,20 @@ impl Follower<'_> {
     /// Returns the containers to inspect: those running now, and those last known to be running. Also
     /// refreshes the services and names.
     async fn list(&mut self, api: &Api<'_>, version: ApiVersion) -> Result<BTreeSet<FullId>, ApiError> {
-        self.services = Some(engine::listed_services(&api.get(&format!("/v{version}/{OF_COMPOSE}")).await?)?);
+        self.services =
+            Some(engine::listed_services(&api.get(&format!("/v{version}/{COMPOSE_CONTAINERS}")).await?)?);
         // A host may have more stopped containers than its runtime can list in time.
         if let Ok(all) = api.get(&format!("/v{version}/containers/json?all=1")).await {
             self.names = engine::listed_names(&all)?;
         }
-        let listed = engine::listed(&api.get(&format!("/v{version}/containers/json")).await?)?;
+        let listed = engine::listed_ids(&api.get(&format!("/v{version}/containers/json")).await?)?;
         Ok(listed.into_iter().chain(self.known.keys().cloned()).collect())
     }
 
     /// Records a stop signal, and returns whether the event was one. An inspection would show no change until
     /// the container has exited.
-    fn note_signal(&mut self, event: &[u8]) -> bool {
-        let Some((id, signal)) = engine::signalled(event) else { return false };
+    fn record_stop_signal(&mut self, event: &[u8]) -> bool {
+        let Some((id, signal)) = engine::parse_kill_event(event) else { return false };
         let Some(running) = self.known.get(&id).filter(|it| it.is_stopped_by(signal)) else { return false };
         self.stopping.insert(id, running.pid);
         true
@@ -171,14 +172,22 @@ impl Follower<'_> {
 
     /// Records the result of an inspection, and returns whether anything has changed. Fails only on
     /// connection errors, because other errors may affect just this container.
-    fn note(&mut self, id: FullId, answer: Result<Option<Running>, ApiError>) -> Result<bool, ApiError> {
+    fn record_inspection(
+        &mut self,
+        id: FullId,
+        answer: Result<Option<Running>, ApiError>,
+    ) -> Result<bool, ApiError> {
         let running = match answer {
             Ok(running) => running,
             Err(ApiError::Refused(StatusCode::NOT_FOUND)) => None,
             Err(error @ (ApiError::Stopped | ApiError::Closed | ApiError::Connect(_))) => return Err(error),
             Err(error) => {
-                say(format_args!("{} cannot inspect the container {}: {error}", self.runtime, id.short()));
-                self.known.get(&id).filter(|known| lives(&id, known.pid)).cloned()
+                print_stderr(format_args!(
+                    "{} cannot inspect the container {}: {error}",
+                    self.runtime,
+                    id.short()
+                ));
+                self.known.get(&id).filter(|known| is_alive(&id, known.pid)).cloned()
             }
         };
         let name = |running: &Running| running.container.own_name();
@@ -204,13 +213,13 @@ impl Follower<'_> {
             container.own_name().inspect(|name| _ = stopped.remove(name));
             containers.push(container);
         }
-        (self.report)(Part { containers, services: self.services.clone(), stopped, is_unreachable });
+        (self.report)(RuntimeState { containers, services: self.services.clone(), stopped, is_unreachable });
     }
 
     /// Logs a state unless it is the last one logged.
     fn log(&mut self, state: String) {
         if self.logged != state {
-            say(&state);
+            print_stderr(&state);
             self.logged = state;
         }
     }
@@ -229,19 +238,19 @@ async fn inspect(
         sleep(RETRY).await;
         answer = api.get(&path).await;
     }
-    (id, answer.and_then(|json| Ok(engine::inspected(&json, runtime)?)))
+    (id, answer.and_then(|json| Ok(engine::parse_inspect(&json, runtime)?)))
 }
 
 /// Polls the modification time of podman's database. podman emits no event when it begins to stop a
 /// container, and only records that in the database. Reads do not change the modification time.
-struct Database {
+struct PodmanDatabase {
     files: Vec<PathBuf>,
     modified: Option<SystemTime>,
     next_poll: Instant,
 }
 
-impl Database {
-    async fn of(runtime: Runtime, api: &Api<'_>, version: ApiVersion) -> Self {
+impl PodmanDatabase {
+    async fn locate(runtime: Runtime, api: &Api<'_>, version: ApiVersion) -> Self {
         let info =
             if runtime == Runtime::Podman { api.get(&format!("/v{version}/info")).await.ok() } else { None };
         let files = info.map(|info| engine::podman_database(&info)).unwrap_or_default();
@@ -276,7 +285,7 @@ struct Queue {
 
 impl Queue {
     fn start(&mut self) -> Option<FullId> {
-        if self.started.len() >= INSPECTED_AT_ONCE {
+        if self.started.len() >= MAX_CONCURRENT_INSPECTIONS {
             return None;
         }
         let id = self.changed.iter().chain(&self.listed).find(|id| !self.started.contains(id))?.clone();

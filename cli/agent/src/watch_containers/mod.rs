@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use cli_common::{output::say, runtime::with_runtime};
+use cli_common::{output::print_stderr, runtime::with_runtime};
 use overlay_api::{
     config::DEFAULT_CONTAINER_LIST,
     containers::{Container, List, Name, Runtime, file::Writer},
@@ -31,9 +31,9 @@ use crate::{flannel_plugin, network, runtime_api::docker::SOCKET};
 
 /// How long to wait for all runtimes before writing the first list. overlayd keeps the previous process's
 /// list for longer than this.
-const FIRST_LIST: Duration = Duration::from_secs(3);
+const FIRST_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The minimum interval between writes. Changes within it are batched.
-const PAUSE: Duration = Duration::from_millis(20);
+const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Watch this host's containers, and list them in a file for overlayd's DNS
 #[derive(Debug, Args)]
@@ -59,7 +59,7 @@ pub struct WatchContainersArgs {
 
 /// The last known state of one runtime.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Part {
+struct RuntimeState {
     containers: Vec<Container>,
     /// The Compose services, or `None` until the runtime has listed them.
     services: Option<BTreeSet<Name>>,
@@ -72,7 +72,7 @@ struct Part {
 const RUNTIMES: [Runtime; 3] = [Runtime::Podman, Runtime::Docker, Runtime::Cni];
 
 /// The state of each of [`RUNTIMES`], or `None` before its first report.
-type Parts = [Option<Part>; RUNTIMES.len()];
+type RuntimeStates = [Option<RuntimeState>; RUNTIMES.len()];
 
 /// Runs until the list cannot be written.
 pub fn run(args: &WatchContainersArgs) -> Result<Infallible> {
@@ -82,26 +82,26 @@ pub fn run(args: &WatchContainersArgs) -> Result<Infallible> {
 async fn run_async(args: &WatchContainersArgs) -> Result<Infallible> {
     let failed = || format!("cannot keep the list of containers in {}", args.list.display());
     let writer = Writer::new(&args.list).with_context(failed)?;
-    let (sender, parts) = watch::channel(Parts::default());
-    let follow = |place: usize, path: &str| {
+    let (sender, parts) = watch::channel(RuntimeStates::default());
+    let follow = |index: usize, path: &str| {
         let (sender, path) = (&sender, PathBuf::from(path));
-        let report = move |part: Part| {
-            sender.send_if_modified(|parts| parts[place].replace(part.clone()) != Some(part));
+        let report = move |part: RuntimeState| {
+            sender.send_if_modified(|parts| parts[index].replace(part.clone()) != Some(part));
         };
-        async move { follow(RUNTIMES[place], &path, &report).await }
+        async move { follow(RUNTIMES[index], &path, &report).await }
     };
     tokio::select! {
         never = follow(0, &args.podman) => Ok(never),
         never = follow(1, &args.docker) => Ok(never),
         never = follow(2, &args.cni_state) => Ok(never),
-        never = network::keep_while_on(Path::new(&args.docker)) => Ok(never),
+        never = network::reconcile_while_enabled(Path::new(&args.docker)) => Ok(never),
         written = write(writer, parts) => written.with_context(failed),
     }
 }
 
-async fn follow(runtime: Runtime, path: &Path, report: &dyn Fn(Part)) -> Infallible {
+async fn follow(runtime: Runtime, path: &Path, report: &dyn Fn(RuntimeState)) -> Infallible {
     if path.as_os_str().is_empty() {
-        report(Part::default());
+        report(RuntimeState::default());
         std::future::pending().await
     } else if runtime == Runtime::Cni {
         cni::follow(path, report).await
@@ -110,28 +110,28 @@ async fn follow(runtime: Runtime, path: &Path, report: &dyn Fn(Part)) -> Infalli
     }
 }
 
-async fn write(mut writer: Writer, mut parts: watch::Receiver<Parts>) -> Result<Infallible> {
-    let _ = timeout(FIRST_LIST, parts.wait_for(|parts| parts.iter().all(Option::is_some))).await;
+async fn write(mut writer: Writer, mut parts: watch::Receiver<RuntimeStates>) -> Result<Infallible> {
+    let _ = timeout(FIRST_LIST_TIMEOUT, parts.wait_for(|parts| parts.iter().all(Option::is_some))).await;
     let mut left_out = 0;
     loop {
         let list = merge(&parts.borrow_and_update());
         writer.write(&list)?;
         if std::mem::replace(&mut left_out, list.left_out) == 0 && left_out > 0 {
-            say(format_args!(
+            print_stderr(format_args!(
                 "the list is full with {} containers: the others get no DNS names",
                 list.containers.len()
             ));
         }
-        sleep(PAUSE).await;
+        sleep(MIN_WRITE_INTERVAL).await;
         parts.changed().await?;
     }
 }
 
-fn merge(parts: &Parts) -> List {
+fn merge(parts: &RuntimeStates) -> List {
     let mut ids = BTreeSet::new();
     let all = parts.iter().flatten().flat_map(|part| &part.containers);
     let containers = all.filter(|container| ids.insert(&container.id)).cloned().collect();
-    let silent = RUNTIMES
+    let unreachable = RUNTIMES
         .into_iter()
         .zip(parts)
         .filter(|(_, part)| part.as_ref().is_none_or(|part| part.is_unreachable));
@@ -141,7 +141,7 @@ fn merge(parts: &Parts) -> List {
             .zip(parts)
             .filter_map(|(runtime, part)| Some((runtime, part.as_ref()?.services.as_ref()?)))
     };
-    let list = List::new(containers, silent.map(|(runtime, _)| runtime).collect());
+    let list = List::new(containers, unreachable.map(|(runtime, _)| runtime).collect());
     List { answered: listed().map(|(runtime, _)| runtime).collect(), ..list }
         .with_services(listed().flat_map(|(_, services)| services.iter().cloned()))
         .with_stopped(parts.iter().flatten().flat_map(|part| part.stopped.iter().cloned()))
@@ -154,9 +154,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_that_two_sources_know_is_listed_once_and_a_silent_runtime_is_named() {
+    fn merge_deduplicates_containers_and_reports_unreachable_runtimes() {
         let container = |runtime| Container::new(Text::lossy("0123456789ab"), runtime, None, vec![]);
-        let part = |runtime| Some(Part { containers: vec![container(runtime)], ..Part::default() });
+        let part =
+            |runtime| Some(RuntimeState { containers: vec![container(runtime)], ..RuntimeState::default() });
         let list = merge(&[part(Runtime::Podman), None, part(Runtime::Cni)]);
         assert_eq!(list, List::new(vec![container(Runtime::Podman)], vec![Runtime::Docker]));
     }

@@ -41,37 +41,37 @@ pub async fn receive(
     file: File,
     client: &Client,
     v2: &store_client::Client,
-    make_room: impl FnOnce(u64) -> Result<()>,
+    ensure_space: impl FnOnce(u64) -> Result<()>,
 ) -> Result<u64> {
-    let (mut make_room, progress) = (Some(make_room), Progress::start("saving the backup"));
-    let mut answers = client.snapshot(v2).await.map_err(|status| failed(status.message()))?;
+    let (mut ensure_space, progress) = (Some(ensure_space), Progress::start("saving the backup"));
+    let mut chunks = client.snapshot(v2).await.map_err(|status| failed(status.message()))?;
     let (mut out, mut sum, mut bytes) = (BufWriter::new(file), Context::new(&SHA256), 0);
     // The last bytes received: they may be the checksum, or a part of it.
-    let mut end: Vec<u8> = Vec::new();
-    while let Some(answer) = answers.message().await.map_err(|status| failed(status.message()))? {
-        if let Some(make_room) = make_room.take() {
-            let size = answer.remaining_bytes.saturating_add(answer.blob.len() as u64);
-            progress.expect(size);
-            make_room(size)?;
+    let mut tail: Vec<u8> = Vec::new();
+    while let Some(chunk) = chunks.message().await.map_err(|status| failed(status.message()))? {
+        if let Some(ensure_space) = ensure_space.take() {
+            let size = chunk.remaining_bytes.saturating_add(chunk.blob.len() as u64);
+            progress.set_total(size);
+            ensure_space(size)?;
         }
-        progress.add(answer.blob.len());
-        end.extend_from_slice(&answer.blob);
-        let sure = end.len().saturating_sub(SUM_BYTES);
-        sum.update(&end[..sure]);
-        out.write_all(&end[..sure]).context("cannot write the backup")?;
-        bytes += sure as u64;
-        end.drain(..sure);
+        progress.add(chunk.blob.len());
+        tail.extend_from_slice(&chunk.blob);
+        let payload_len = tail.len().saturating_sub(SUM_BYTES);
+        sum.update(&tail[..payload_len]);
+        out.write_all(&tail[..payload_len]).context("cannot write the backup")?;
+        bytes += payload_len as u64;
+        tail.drain(..payload_len);
     }
-    if bytes == 0 || sum.finish().as_ref() != end {
+    if bytes == 0 || sum.finish().as_ref() != tail {
         bail!("the backup arrived incomplete or damaged: run the command again");
     }
-    out.write_all(&end).and_then(|()| out.flush()).context("cannot write the backup")?;
+    out.write_all(&tail).and_then(|()| out.flush()).context("cannot write the backup")?;
     out.get_ref().sync_all().context("cannot write the backup")?;
     Ok(bytes)
 }
 
 /// Returns whether a backup file matches its trailing checksum.
-pub(super) fn is_whole(path: &Path) -> io::Result<bool> {
+pub(super) fn is_intact(path: &Path) -> io::Result<bool> {
     let mut file = File::open(path)?;
     let Some(bytes) = file.metadata()?.len().checked_sub(SUM_BYTES as u64) else { return Ok(false) };
     let (mut sum, mut data, mut piece) = (Context::new(&SHA256), (&mut file).take(bytes), vec![0; 1 << 20]);
@@ -84,5 +84,5 @@ pub(super) fn is_whole(path: &Path) -> io::Result<bool> {
 }
 
 fn failed(why: &str) -> anyhow::Error {
-    anyhow::anyhow!("the store sent no backup: {why}{}", connect::cure(why))
+    anyhow::anyhow!("the store sent no backup: {why}{}", connect::fix_hint(why))
 }

@@ -38,86 +38,87 @@ const PART: &str = ".store.db.part";
 const RESERVE: u64 = 512 << 20;
 /// The largest backup that is verified by reading all its keys, which takes its size in memory. For larger
 /// ones only the checksum is verified.
-const READ_WHOLE: u64 = 256 << 20;
+const MAX_FULL_VERIFY_BYTES: u64 = 256 << 20;
 
 /// The newest backup of the cluster, or of one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Newest {
+pub struct BackupRecord {
     /// When the backup was saved, in seconds since the Unix epoch.
     pub saved_s: i64,
     /// The backup's location as `HOST:FILE`, the form that `cli cluster restore` accepts.
-    pub place: String,
+    #[serde(rename = "place")]
+    pub location: String,
 }
 
-impl Newest {
+impl BackupRecord {
     pub async fn read(store: &Client) -> Result<Option<Self>> {
         Ok(Self::read_all(store, member::range(KEY, true)).await?.pop())
     }
 
     /// Reads the newest backup of each host that has saved one.
-    pub async fn of_each_host(store: &Client) -> Result<Vec<Self>> {
+    pub async fn read_per_host(store: &Client) -> Result<Vec<Self>> {
         let below = member::range(&format!("{KEY}/"), true);
         Self::read_all(store, RangeRequest { range_end: format!("{KEY}0").into(), ..below }).await
     }
 
     async fn read_all(store: &Client, keys: RangeRequest) -> Result<Vec<Self>> {
-        let answer = tokio::time::timeout(member::QUESTION, store.range(keys)).await??;
+        let answer = tokio::time::timeout(member::MEMBER_REQUEST_TIMEOUT, store.range(keys)).await??;
         let parse = |value: &[u8]| {
             let (saved_s, place) = std::str::from_utf8(value).ok()?.split_once(' ')?;
-            Some(Self { saved_s: saved_s.parse().ok()?, place: place.to_owned() })
+            Some(Self { saved_s: saved_s.parse().ok()?, location: place.to_owned() })
         };
         Ok(answer.kvs.iter().filter_map(|found| parse(&found.value)).collect())
     }
 
     pub fn host(&self) -> &str {
-        self.place.split(':').next().unwrap_or_default()
+        self.location.split(':').next().unwrap_or_default()
     }
 }
 
 /// A backup in the directory.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Saved {
+pub struct SavedBackup {
     unix_s: i64,
     pub path: PathBuf,
     bytes: u64,
 }
 
 /// Lists the backups in a directory, oldest first.
-pub fn list(folder: &Path) -> Result<Vec<Saved>> {
+pub fn list(folder: &Path) -> Result<Vec<SavedBackup>> {
     let saved = |entry: fs::DirEntry| {
         let unix_s =
             PrimitiveDateTime::parse(entry.file_name().to_str()?, NAME).ok()?.assume_utc().unix_timestamp();
         let bytes = entry.metadata().ok().filter(fs::Metadata::is_file)?.len();
-        Some(Saved { unix_s, path: entry.path(), bytes })
+        Some(SavedBackup { unix_s, path: entry.path(), bytes })
     };
     let entries = fs::read_dir(folder).with_context(|| folder.display().to_string())?;
-    let mut all: Vec<Saved> = entries.flatten().filter_map(saved).collect();
+    let mut all: Vec<SavedBackup> = entries.flatten().filter_map(saved).collect();
     all.sort();
     Ok(all)
 }
 
 /// Reorders the result of [`list`] into deletion order, with the newest intact backup last. Returns whether
 /// an intact backup exists.
-fn rank(saved: &mut [Saved], now: OffsetDateTime) -> bool {
+fn rank(saved: &mut [SavedBackup], now: OffsetDateTime) -> bool {
     // Backups dated in the future come from a wrong clock. Put them first, so that they do not count as the
     // newest.
     saved.sort_by_key(|it| it.unix_s <= now.unix_timestamp());
     // Damaged backups that are newer than the newest intact one also move to the front, because the intact
     // one must be kept.
-    let whole = saved.iter().rposition(|it| backup_file::is_whole(&it.path).unwrap_or(false));
-    saved.rotate_right(whole.map_or(0, |at| saved.len() - 1 - at));
-    whole.is_some()
+    let intact = saved.iter().rposition(|it| backup_file::is_intact(&it.path).unwrap_or(false));
+    saved.rotate_right(intact.map_or(0, |at| saved.len() - 1 - at));
+    intact.is_some()
 }
 
 /// Returns the newest intact backup in a directory, and a message for each newer one that explains why it was
 /// skipped.
-pub fn newest_whole(folder: &Path, now: OffsetDateTime) -> Result<(PathBuf, Vec<String>)> {
+pub fn newest_intact(folder: &Path, now: OffsetDateTime) -> Result<(PathBuf, Vec<String>)> {
     let mut saved = list(folder).unwrap_or_default();
-    let has_whole = rank(&mut saved, now);
+    let has_intact = rank(&mut saved, now);
     let best = saved.pop().with_context(|| format!("it has no backup in {}", folder.display()))?;
-    ensure!(has_whole, "all its backups in {} are damaged: name another host", folder.display());
+    ensure!(has_intact, "all its backups in {} are damaged: name another host", folder.display());
     saved.retain(|it| it.unix_s > best.unix_s);
-    let line = |it: &Saved| {
+    let line = |it: &SavedBackup| {
         let is_ahead = it.unix_s > now.unix_timestamp();
         let why = if is_ahead { "its time is in the future" } else { "it is damaged" };
         format!("{} was skipped: {why}", it.path.display())
@@ -127,7 +128,7 @@ pub fn newest_whole(folder: &Path, now: OffsetDateTime) -> Result<(PathBuf, Vec<
 
 /// Returns how many of the oldest backups must be deleted for one of `size` bytes to fit. Returns `None` if
 /// it cannot fit without deleting the newest.
-fn in_the_way(saved: &[Saved], mut free: u64, size: u64) -> Option<usize> {
+fn count_to_delete(saved: &[SavedBackup], mut free: u64, size: u64) -> Option<usize> {
     let needed = size.saturating_add(size.max(RESERVE));
     let mut oldest = saved.iter().take(saved.len().saturating_sub(1));
     let mut count = 0;
@@ -138,7 +139,7 @@ fn in_the_way(saved: &[Saved], mut free: u64, size: u64) -> Option<usize> {
     Some(count)
 }
 
-fn delete(old: &[Saved]) -> Result<()> {
+fn delete(old: &[SavedBackup]) -> Result<()> {
     old.iter().try_for_each(|it| fs::remove_file(&it.path).with_context(|| it.path.display().to_string()))
 }
 
@@ -152,15 +153,15 @@ pub async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &Client)
     let lock = lock.map_err(|_| anyhow!("another `cli backup rotate` is running in {}", name()))?;
     // Require a quorum, so that the data of a stale member cannot displace good backups.
     let (store, _) =
-        member::first_answer(all, false).await.context("no majority of the store's members answers")?;
+        member::first_responder(all, false).await.context("no majority of the store's members answers")?;
 
     let now = OffsetDateTime::now_utc();
     let mut saved = list(folder)?;
-    let has_whole = rank(&mut saved, now);
-    let is_new = |it: &&Saved| {
+    let has_intact = rank(&mut saved, now);
+    let is_new = |it: &&SavedBackup| {
         u64::try_from(now.unix_timestamp() - it.unix_s).is_ok_and(|age| age < min_age.as_secs().max(1))
     };
-    let (newest, done) = if let Some(newest) = saved.last().filter(|_| has_whole).filter(is_new) {
+    let (newest, done) = if let Some(newest) = saved.last().filter(|_| has_intact).filter(is_new) {
         (newest.clone(), format!("{} is new enough", newest.path.display()))
     } else {
         let (part, path) = (folder.join(PART), folder.join(now.format(NAME)?));
@@ -169,12 +170,12 @@ pub async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &Client)
         fs::rename(&part, &path).and_then(|()| lock.sync_all()).with_context(name)?;
         delete(&saved[..(saved.len() + 1).saturating_sub(keep)])?;
         let done = format!("Saved {bytes} bytes in {}", path.display());
-        (Saved { unix_s: now.unix_timestamp(), path, bytes }, done)
+        (SavedBackup { unix_s: now.unix_timestamp(), path, bytes }, done)
     };
     // Update the record even without a new backup, because a restore reverts this key.
-    let noted = Newest::read(&store).await?;
-    let is_newest =
-        noted.is_none_or(|noted| !(newest.unix_s..=now.unix_timestamp() + 3600).contains(&noted.saved_s));
+    let recorded = BackupRecord::read(&store).await?;
+    let is_newest = recorded
+        .is_none_or(|recorded| !(newest.unix_s..=now.unix_timestamp() + 3600).contains(&recorded.saved_s));
     let host = hostname();
     for key in is_newest.then(|| KEY.to_owned()).into_iter().chain([format!("{KEY}/{host}")]) {
         let value = format!("{} {host}:{}", newest.unix_s, newest.path.display());
@@ -186,18 +187,18 @@ pub async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &Client)
 }
 
 /// Saves and checks a backup in `part`. Deletes the oldest of `saved` if it needs their space.
-async fn save(store: &Client, part: &Path, saved: &mut Vec<Saved>) -> Result<u64> {
+async fn save(store: &Client, part: &Path, saved: &mut Vec<SavedBackup>) -> Result<u64> {
     let file = create_private(part).with_context(|| part.display().to_string())?;
-    let make_room = |size: u64| {
+    let ensure_space = |size: u64| {
         let free = statvfs(part).map(|disk| disk.blocks_available() * disk.fragment_size())?;
-        let count = in_the_way(saved, free, size).with_context(|| {
+        let count = count_to_delete(saved, free, size).with_context(|| {
             let [size, free, reserve] = [size, free, size.max(RESERVE)].map(|bytes| bytes.div_ceil(1 << 20));
             format!("a backup takes {size} MiB and must leave {reserve} MiB for the store, but only {free} MiB are free: free up space on this disk")
         })?;
         delete(&saved.drain(..count).collect::<Vec<_>>())
     };
-    let bytes = backup_file::receive(file, store, store.v2(), make_room).await?;
-    if bytes <= READ_WHOLE {
+    let bytes = backup_file::receive(file, store, store.v2(), ensure_space).await?;
+    if bytes <= MAX_FULL_VERIFY_BYTES {
         let read = run_store(&["status".into(), "--".into(), part.into()], Stdio::piped())?;
         ensure!(
             read.status.success(),
@@ -217,10 +218,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restore_gets_the_newest_whole_backup_and_hears_of_later_ones() {
+    fn newest_intact_backup_is_chosen_and_skipped_ones_are_reported() {
         let folder = tempfile::tempdir().unwrap();
         let file = |year: u16| folder.path().join(format!("store-{year}-01-01-000000.db"));
-        let choose = || newest_whole(folder.path(), datetime!(2025-01-01 0:00 UTC));
+        let choose = || newest_intact(folder.path(), datetime!(2025-01-01 0:00 UTC));
         assert!(choose().unwrap_err().to_string().contains("no backup"));
         fs::write(file(2022), "cut short").unwrap();
         assert!(choose().unwrap_err().to_string().contains("are damaged"));
@@ -233,11 +234,11 @@ mod tests {
     }
 
     #[test]
-    fn old_backups_make_room_but_never_the_newest() {
-        let saved = [0, 1, 2].map(|unix_s| Saved { unix_s, path: PathBuf::new(), bytes: 100 });
-        let gone = [100, 99, 0].map(|more| in_the_way(&saved, RESERVE + more, 100));
+    fn old_backups_are_deleted_for_space_but_never_the_newest() {
+        let saved = [0, 1, 2].map(|unix_s| SavedBackup { unix_s, path: PathBuf::new(), bytes: 100 });
+        let gone = [100, 99, 0].map(|more| count_to_delete(&saved, RESERVE + more, 100));
         assert_eq!(gone, [Some(0), Some(1), Some(1)]);
-        assert_eq!([100, 101].map(|less| in_the_way(&saved, RESERVE - less, 100)), [Some(2), None]);
-        assert_eq!(in_the_way(&[], 3 * RESERVE, 2 * RESERVE), None, "a large store needs its size");
+        assert_eq!([100, 101].map(|less| count_to_delete(&saved, RESERVE - less, 100)), [Some(2), None]);
+        assert_eq!(count_to_delete(&[], 3 * RESERVE, 2 * RESERVE), None, "a large store needs its size");
     }
 }

@@ -25,10 +25,10 @@ pub async fn list_members(store: &v3::Client) -> Result<Listing, ClientError> {
         let members = async { store.with_endpoints(std::slice::from_ref(&endpoint))?.members().await }.await;
         (position, members.map(|members| Listing { members, endpoint }))
     };
-    let mut unasked = store.endpoints().into_iter().enumerate();
+    let mut remaining = store.endpoints().into_iter().enumerate();
     let (mut pending, mut failures) = (FuturesUnordered::new(), Vec::new());
     loop {
-        pending.extend(unasked.next().map(ask));
+        pending.extend(remaining.next().map(ask));
         match timeout(HEDGE_DELAY, pending.next()).await {
             Ok(Some((position, Err(ClientError::Unavailable { attempts })))) => {
                 failures.push((position, attempts));

@@ -17,11 +17,11 @@ pub enum Api {
 #[derive(Debug, PartialEq, Eq)]
 pub enum GivenLogin {
     /// No user is named.
-    Nobody,
+    Anonymous,
     /// A user without a password.
     WithoutPassword(String),
     /// A user and the password.
-    Known(String, String),
+    WithPassword(String, String),
 }
 
 impl GivenLogin {
@@ -38,17 +38,17 @@ impl GivenLogin {
             Api::V3 => ["WEFT_USERNAME", "ETCDCTL_USER", "ETCDCTL_USERNAME"],
         };
         let named = var(&users);
-        let Some(user) = user.or(named.as_ref()).cloned() else { return Self::Nobody };
+        let Some(user) = user.or(named.as_ref()).cloned() else { return Self::Anonymous };
         if let Some(password) = password {
-            return Self::Known(user, password.clone());
+            return Self::WithPassword(user, password.clone());
         }
         if let Some((name, password)) = user.split_once(':') {
-            return Self::Known(name.to_owned(), password.to_owned());
+            return Self::WithPassword(name.to_owned(), password.to_owned());
         }
         // A password from the environment is not used if the environment names a different user.
         let is_other = named.is_some_and(|named| named.split(':').next() != Some(&user));
         match var(&["WEFT_PASSWORD", "ETCDCTL_PASSWORD"]).filter(|_| !is_other) {
-            Some(password) => Self::Known(user, password),
+            Some(password) => Self::WithPassword(user, password),
             None => Self::WithoutPassword(user),
         }
     }
@@ -59,16 +59,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_command_finds_the_user_of_etcdctl_2_and_3() {
+    fn both_apis_accept_the_user_variables_of_etcdctl_2_and_3() {
         let login = |api, user: Option<&str>, password: Option<&str>, env: &[(&str, &str)]| {
             let env =
                 |name: &str| env.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
             let (user, password) = (user.map(str::to_owned), password.map(str::to_owned));
             GivenLogin::new(user.as_ref(), password.as_ref(), api, &env)
         };
-        let known = |name: &str, password: &str| GivenLogin::Known(name.to_owned(), password.to_owned());
+        let known =
+            |name: &str, password: &str| GivenLogin::WithPassword(name.to_owned(), password.to_owned());
         for api in [Api::V2, Api::V3] {
-            assert_eq!(login(api, None, None, &[("ETCDCTL_PASSWORD", "x")]), GivenLogin::Nobody);
+            assert_eq!(login(api, None, None, &[("ETCDCTL_PASSWORD", "x")]), GivenLogin::Anonymous);
             for name in ["WEFT_USERNAME", "ETCDCTL_USER", "ETCDCTL_USERNAME"] {
                 assert_eq!(login(api, None, None, &[(name, "root:a:b")]), known("root", "a:b"), "{name}");
                 for password in ["WEFT_PASSWORD", "ETCDCTL_PASSWORD"] {

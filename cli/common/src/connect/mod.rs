@@ -23,7 +23,7 @@ const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:2379";
 pub const DEFAULT_DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The response timeout. It exceeds the store's own 7 s write timeout, so that the store's error reaches the
 /// client.
-pub const DEFAULT_ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+pub const DEFAULT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The overall timeout. It leaves time to try other members if one hangs in the middle of a command.
 const DEFAULT_TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -84,13 +84,13 @@ pub enum ConnectError {
     #[error("{0}")]
     Settings(String),
     /// No endpoint has returned the list of members.
-    #[error("{}{}", .0, cure(&.0.to_string()))]
+    #[error("{}{}", .0, fix_hint(&.0.to_string()))]
     Sync(#[from] ClientError),
 }
 
 /// Returns a line of advice to print below a client error, or an empty string. The error text itself imitates
 /// etcdctl and suggests no fix.
-pub fn cure(error: &str) -> &'static str {
+pub fn fix_hint(error: &str) -> &'static str {
     if error.contains("dial tcp 127.0.0.1:2379: ") && !error.contains("error #1: ") {
         if own_cluster::needs_root() {
             "\nRun this as root: only root can read the endpoints of this host's cluster from /etc/weft"
@@ -130,8 +130,8 @@ pub fn settings(args: &StoreArgs, env: &dyn Fn(&str) -> Option<String>) -> Resul
         endpoints = list.split(',').map(|url| url.trim().to_owned()).filter(|url| !url.is_empty()).collect();
     }
     let (username, password) = match GivenLogin::new(args.username.as_ref(), None, Api::V2, env) {
-        GivenLogin::Nobody => (None, None),
-        GivenLogin::Known(name, password) => (Some(name), Some(password)),
+        GivenLogin::Anonymous => (None, None),
+        GivenLogin::WithPassword(name, password) => (Some(name), Some(password)),
         GivenLogin::WithoutPassword(name) => {
             return Err(ConnectError::Settings(format!(
                 "--username {name}: no password: write {name}:PASSWORD, or set WEFT_PASSWORD"
@@ -150,12 +150,12 @@ pub fn settings(args: &StoreArgs, env: &dyn Fn(&str) -> Option<String>) -> Resul
         username,
         password,
         dial_timeout: args.timeout.unwrap_or(DEFAULT_DIAL_TIMEOUT),
-        request_timeout: Some(answer_timeout(args)),
+        request_timeout: Some(response_timeout(args)),
     })
 }
 
 /// Calls [`settings`] with this process's environment, plus defaults from the files that `cli cluster` wrote.
-pub fn settings_here(args: &StoreArgs) -> Result<Config, ConnectError> {
+pub fn settings_from_environment(args: &StoreArgs) -> Result<Config, ConnectError> {
     let has_files = args.ca_file.is_some() && args.cert_file.is_some();
     settings(args, &own_cluster::environment(&args.endpoints, has_files))
 }
@@ -172,8 +172,9 @@ pub fn ask_password(prompt: &str) -> io::Result<Option<String>> {
     if !io::stdin().is_terminal() {
         return Ok(None);
     }
-    let told = |error: io::Error| io::Error::new(error.kind(), format!("cannot read the password: {error}"));
-    rpassword::prompt_password(prompt).map(Some).map_err(told)
+    let add_context =
+        |error: io::Error| io::Error::new(error.kind(), format!("cannot read the password: {error}"));
+    rpassword::prompt_password(prompt).map(Some).map_err(add_context)
 }
 
 /// [Prompts](ask_password) for the password if a user is given without one, and adds it to `args`.
@@ -192,7 +193,7 @@ pub fn ask_missing_password(args: &mut StoreArgs, prompt: &str) -> io::Result<()
 
 /// Creates a client of both APIs for the given endpoints, without discovering the other members.
 pub fn store(args: &StoreArgs) -> Result<v3::Client, ConnectError> {
-    let config = settings_here(args)?;
+    let config = settings_from_environment(args)?;
     v3::Client::new(config).map_err(|error| match &error {
         ClientError::Config { field, .. } => ConnectError::Settings(format!("{}: {error}", flag_of(field))),
         ClientError::Api { .. }
@@ -257,7 +258,7 @@ pub fn is_socket(url: &str) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnusableUrl {
     /// The URL is plaintext, but all endpoints that the user gave use TLS.
-    Plain,
+    Plaintext,
     /// The URL is a Unix socket, but the user gave none. The member may be on another host, and the path may
     /// belong to another program on this one.
     Socket,
@@ -268,7 +269,7 @@ pub fn why_not_used(url: &str, given: &[String]) -> Option<UnusableUrl> {
     if is_socket(url) && !given.iter().any(|url| is_socket(url)) {
         return Some(UnusableUrl::Socket);
     }
-    (!is_tls(url) && given.iter().all(|url| is_tls(url))).then_some(UnusableUrl::Plain)
+    (!is_tls(url) && given.iter().all(|url| is_tls(url))).then_some(UnusableUrl::Plaintext)
 }
 
 /// Returns the timeout for a whole v2 command, or for one step of another command.
@@ -278,14 +279,14 @@ pub fn total_timeout(args: &StoreArgs) -> Duration {
 
 /// Returns the timeout for one member's response. A short `--total-timeout` reduces the default, to leave
 /// time for another member.
-pub fn answer_timeout(args: &StoreArgs) -> Duration {
-    args.timeout.unwrap_or((total_timeout(args) / 3).clamp(DEFAULT_DIAL_TIMEOUT, DEFAULT_ANSWER_TIMEOUT))
+pub fn response_timeout(args: &StoreArgs) -> Duration {
+    args.timeout.unwrap_or((total_timeout(args) / 3).clamp(DEFAULT_DIAL_TIMEOUT, DEFAULT_RESPONSE_TIMEOUT))
 }
 
 /// Returns how long to wait for a host's report, or for the Kubernetes API. A host that has lost power delays a command by this time, so the
 /// default is shorter than that of [`total_timeout`].
 pub fn report_timeout(args: &StoreArgs) -> Duration {
-    args.total_timeout.unwrap_or(DEFAULT_ANSWER_TIMEOUT)
+    args.total_timeout.unwrap_or(DEFAULT_RESPONSE_TIMEOUT)
 }
 
 /// Returns the flag that sets a field of the client's configuration.
@@ -309,12 +310,12 @@ mod tests {
     }
 
     #[test]
-    fn an_advertised_socket_is_used_only_beside_a_given_one() {
+    fn advertised_socket_is_used_only_if_a_socket_was_given() {
         for (url, given, why) in [
             ("unix:///a", "http://h:1", Some(UnusableUrl::Socket)),
             ("unixs:///a", "https://h:1", Some(UnusableUrl::Socket)),
             ("unix:///a", "unix:///b", None),
-            ("http://h:1", "unixs:///b", Some(UnusableUrl::Plain)),
+            ("http://h:1", "unixs:///b", Some(UnusableUrl::Plaintext)),
         ] {
             assert_eq!(why_not_used(url, &[given.to_owned()]), why, "{url} {given}");
         }
@@ -325,7 +326,7 @@ mod tests {
         let config = with(&StoreArgs::default(), &[]).unwrap();
         assert_eq!(config.endpoints, [DEFAULT_ENDPOINT]);
         assert_eq!(config.tls, TlsFiles::default());
-        assert_eq!(config.request_timeout, Some(DEFAULT_ANSWER_TIMEOUT));
+        assert_eq!(config.request_timeout, Some(DEFAULT_RESPONSE_TIMEOUT));
     }
 
     #[test]
@@ -333,12 +334,12 @@ mod tests {
         for (total_s, answer_s) in [(1, 2), (5, 2), (15, 5), (600, 10)] {
             let args =
                 StoreArgs { total_timeout: Some(Duration::from_secs(total_s)), ..StoreArgs::default() };
-            assert_eq!(answer_timeout(&args), Duration::from_secs(answer_s), "{total_s} s in total");
+            assert_eq!(response_timeout(&args), Duration::from_secs(answer_s), "{total_s} s in total");
         }
     }
 
     #[test]
-    fn a_flag_wins_over_weft_and_that_over_etcdctl() {
+    fn flags_override_weft_variables_which_override_etcdctl_variables() {
         let env = [("ETCDCTL_CA_FILE", "etcd.pem"), ("ETCDCTL_ENDPOINTS", "http://a:1, http://b:2")];
         let mut args = StoreArgs::default();
         let config = with(&args, &env).unwrap();
@@ -356,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn the_files_of_etcdctl_3_will_do() {
+    fn etcdctl_v3_tls_variables_are_accepted() {
         let env = [("ETCDCTL_CACERT", "ca"), ("ETCDCTL_CERT", "cert"), ("ETCDCTL_KEY", "key")];
         let files = TlsFiles { ca: Some("ca".into()), cert: Some("cert".into()), key: Some("key".into()) };
         assert_eq!(with(&StoreArgs::default(), &env).unwrap().tls, files);
@@ -376,18 +377,18 @@ mod tests {
     }
 
     #[test]
-    fn who_names_no_endpoint_is_told_how() {
+    fn connection_refused_hint_depends_on_the_endpoint() {
         let refused = |endpoint: &str| {
             let why = format!("dial tcp {endpoint}: connect: connection refused");
             ClientError::Unavailable { attempts: vec![(format!("http://{endpoint}"), why)] }
         };
-        let told = |endpoint| ConnectError::Sync(refused(endpoint)).to_string();
-        assert!(told("127.0.0.1:2379").ends_with("name it with --endpoints or WEFT_ENDPOINTS"));
-        assert!(told("10.0.0.1:2379").ends_with("`systemctl status store` on its hosts shows why"));
+        let message = |endpoint| ConnectError::Sync(refused(endpoint)).to_string();
+        assert!(message("127.0.0.1:2379").ends_with("name it with --endpoints or WEFT_ENDPOINTS"));
+        assert!(message("10.0.0.1:2379").ends_with("`systemctl status store` on its hosts shows why"));
     }
 
     #[test]
-    fn who_was_given_https_follows_nothing_else() {
+    fn plaintext_urls_are_ignored_if_all_given_endpoints_use_tls() {
         let urls = ["https://a:1".to_owned(), "http://a:2".to_owned()];
         let members = [Member { client_urls: urls.to_vec(), ..Member::default() }];
         assert_eq!(advertised(&members, &["https://b:1".to_owned()]), urls[..1]);
@@ -396,7 +397,7 @@ mod tests {
 
     #[test]
     fn settings_errors_name_the_flag() {
-        for (args, flag, says) in [
+        for (args, flag, expected) in [
             (
                 StoreArgs { endpoints: vec!["127.0.0.1:1".into()], ..StoreArgs::default() },
                 "--endpoints",
@@ -410,7 +411,7 @@ mod tests {
             (StoreArgs { cert_file: Some("c.pem".into()), ..StoreArgs::default() }, "--key-file", "c.pem"),
         ] {
             let error = store(&args).unwrap_err().to_string();
-            assert!(error.starts_with(flag) && error.contains(says), "{error}");
+            assert!(error.starts_with(flag) && error.contains(expected), "{error}");
         }
     }
 }

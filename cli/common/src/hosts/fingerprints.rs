@@ -19,7 +19,7 @@ pub struct Fingerprints(BTreeSet<String>);
 impl Fingerprints {
     /// Reads the fingerprints in a list of hosts. A list without hosts belongs to no cluster.
     pub fn read(list: &str) -> Self {
-        if super::readable(list).is_empty() {
+        if super::parse_lenient(list).is_empty() {
             return Self::default();
         }
         let lines = list.lines().filter_map(|line| line.trim().strip_prefix(PREFIX));
@@ -46,7 +46,7 @@ impl Fingerprints {
 
     /// Returns whether `keys` definitely belong to a different cluster. Returns false if either side has no
     /// keys.
-    pub fn exclude(&self, keys: &[KeyHash]) -> bool {
+    pub fn is_other_cluster(&self, keys: &[KeyHash]) -> bool {
         !self.0.is_empty() && !keys.is_empty() && !keys.iter().any(|key| self.0.contains(&fingerprint(*key)))
     }
 }
@@ -71,11 +71,11 @@ mod tests {
     use crate::hosts::parse;
 
     #[test]
-    fn they_are_a_comment_that_leaves_the_rest_alone() {
+    fn fingerprints_round_trip_as_a_comment_without_changing_the_hosts() {
         let [ours, other] = ["a", "b"].map(|digit| digit.repeat(64).parse::<KeyHash>().unwrap());
         let list = "# mine\nweb1 10.0.0.1 store\n";
         let mut known = Fingerprints::read(list);
-        assert!(!known.exclude(&[other]));
+        assert!(!known.is_other_cluster(&[other]));
         known.add([ours]);
         let text = known.written_into(list);
         assert_eq!(text, format!("{PREFIX} aaaaaaaaaaaaaaaa\n{list}"));
@@ -83,6 +83,10 @@ mod tests {
         assert_eq!(Fingerprints::read(&text), known);
         assert_eq!(Fingerprints::default().written_into(&text), list);
         assert_eq!(Fingerprints::read(&known.written_into("")), Fingerprints::default());
-        assert!(known.exclude(&[other]) && !known.exclude(&[other, ours]) && !known.exclude(&[]));
+        assert!(
+            known.is_other_cluster(&[other])
+                && !known.is_other_cluster(&[other, ours])
+                && !known.is_other_cluster(&[])
+        );
     }
 }

@@ -39,7 +39,7 @@ impl Host {
     }
 
     /// Finds the host that has the same name or address.
-    pub fn same_among<'a>(&self, hosts: &'a [Self]) -> Option<&'a Self> {
+    pub fn find_duplicate<'a>(&self, hosts: &'a [Self]) -> Option<&'a Self> {
         hosts.iter().find(|other| other.name == self.name || other.reached_at() == self.reached_at())
     }
 }
@@ -72,7 +72,7 @@ pub fn parse(text: &str) -> Result<Vec<Host>> {
             continue;
         }
         let host = host(line).map_err(|why| anyhow!("line {number}: {why}"))?;
-        if let Some(other) = host.same_among(&hosts) {
+        if let Some(other) = host.find_duplicate(&hosts) {
             bail!("line {number}: {} has the same name or address: remove one of the two lines", other.name);
         }
         hosts.push(host);
@@ -105,10 +105,10 @@ fn host(line: &str) -> Result<Host> {
 }
 
 /// Reads the valid lines of a list that may be damaged. If a host repeats, the first line wins.
-pub fn readable(text: &str) -> Vec<Host> {
+pub fn parse_lenient(text: &str) -> Vec<Host> {
     let mut hosts = Vec::new();
     for host in text.lines().filter_map(|line| host(line).ok()) {
-        if host.same_among(&hosts).is_none() {
+        if host.find_duplicate(&hosts).is_none() {
             hosts.push(host);
         }
     }
@@ -136,10 +136,10 @@ pub fn line(Host { name, address, public, is_store, ssh }: &Host) -> String {
 
 /// Chooses the hosts that run a store member: three if there are that many hosts, otherwise one. Existing
 /// members stay, and only hosts that satisfy `is_eligible` get a new one.
-pub fn choose_stores(hosts: &mut [Host], can: impl Fn(&Host) -> bool) {
+pub fn choose_stores(hosts: &mut [Host], is_eligible: impl Fn(&Host) -> bool) {
     let wanted = if hosts.len() < STORES { 1 } else { STORES };
     let mut missing = wanted.saturating_sub(hosts.iter().filter(|host| host.is_store).count());
-    for host in hosts.iter_mut().filter(|host| !host.is_store && can(host)) {
+    for host in hosts.iter_mut().filter(|host| !host.is_store && is_eligible(host)) {
         if missing == 0 {
             break;
         }
@@ -175,9 +175,9 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_list_keeps_its_sound_lines() {
+    fn lenient_parsing_keeps_the_valid_lines() {
         let text = "# a 10.0.0.9\nweb5 10.0.0.5 store\n/home 10.0.0.7\nweb6 10.0.0.6\ndb1 10.0.0.5\n";
-        assert_eq!(readable(text), parse("web5 10.0.0.5 store\nweb6 10.0.0.6").unwrap());
+        assert_eq!(parse_lenient(text), parse("web5 10.0.0.5 store\nweb6 10.0.0.6").unwrap());
     }
 
     #[test]

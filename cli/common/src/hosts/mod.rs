@@ -17,8 +17,8 @@ use store_client::v3::Client;
 
 pub use self::{
     fingerprints::{Fingerprints, keys_in},
-    list::{Host, choose_stores, is_destination, is_name, line, parse, print, readable, unknown},
-    roster::{Entry, Leaver, Roster},
+    list::{Host, choose_stores, is_destination, is_name, line, parse, parse_lenient, print, unknown},
+    roster::{Entry, LeavingHost, Roster},
 };
 
 /// Each host's copy of the inventory. It exists only on hosts installed by `cli cluster`.
@@ -30,7 +30,7 @@ pub const KEY: &str = "/weft/hosts";
 /// The store prefix of the network that `cli cluster` configures.
 pub const NETWORK_PREFIX: &str = "/coreos.com/network";
 /// The timeout for reading the roster, which only supplies host names for the output.
-const LIMIT: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the client URL of the member at `address`.
 pub fn client_url(address: Ipv4Addr) -> String {
@@ -53,12 +53,12 @@ pub fn ca_folders(root: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 /// Returns the hosts of the cluster that this store belongs to. The list is empty if `prefix` is not that
 /// cluster's network, or if the cluster was installed manually. No quorum is needed.
-pub async fn of_cluster(store: &Client, prefix: &str) -> Vec<Host> {
+pub async fn read_cluster_hosts(store: &Client, prefix: &str) -> Vec<Host> {
     if prefix.trim_end_matches('/') != NETWORK_PREFIX {
         return Vec::new();
     }
     let request = RangeRequest { key: KEY.into(), serializable: true, ..RangeRequest::default() };
-    let answer = tokio::time::timeout(LIMIT, store.range(request)).await.ok().and_then(Result::ok);
+    let answer = tokio::time::timeout(READ_TIMEOUT, store.range(request)).await.ok().and_then(Result::ok);
     let stored =
         answer.and_then(|answer| Roster::parse(std::str::from_utf8(&answer.kvs.first()?.value).ok()?).ok());
     if let Some(roster) = stored {
@@ -69,6 +69,6 @@ pub async fn of_cluster(store: &Client, prefix: &str) -> Vec<Host> {
     let endpoints = store.endpoints();
     let is_its_store = |host: &Host| host.is_store && endpoints.contains(&client_url(host.reached_at()));
     let mut lists =
-        [FILE, LIST].into_iter().map(|file| readable(&fs::read_to_string(file).unwrap_or_default()));
+        [FILE, LIST].into_iter().map(|file| parse_lenient(&fs::read_to_string(file).unwrap_or_default()));
     lists.find(|listed| listed.iter().any(is_its_store)).unwrap_or_default()
 }

@@ -19,7 +19,7 @@ const FORMAT: u32 = 1;
 pub struct Roster {
     pub hosts: Vec<Entry>,
     /// Removed hosts. Each stays here until every member has been seen to refuse its certificates.
-    pub leaving: Vec<Leaver>,
+    pub leaving: Vec<LeavingHost>,
     /// Removed hosts whose certificates are not all known. Those stay valid until the CA is replaced.
     pub unrevoked: BTreeSet<String>,
 }
@@ -39,7 +39,7 @@ pub struct Entry {
 
 /// A host that is being removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Leaver {
+pub struct LeavingHost {
     pub entry: Entry,
     /// The id of the host's store member. An address cannot identify the member, because a new member may
     /// reuse it.
@@ -109,7 +109,7 @@ impl Roster {
         }
         let hosts = self.list();
         for (at, host) in hosts.iter().enumerate() {
-            if let Some(other) = host.same_among(&hosts[..at]) {
+            if let Some(other) = host.find_duplicate(&hosts[..at]) {
                 let [this, other] =
                     [host, other].map(|host| format!("{} ({})", host.name, host.reached_at()));
                 bail!("{this} has the name or the address of {other}");
@@ -132,8 +132,8 @@ impl Roster {
     }
 
     /// Returns whether a host other than `owner` also has this key, as happens with cloned machines.
-    pub fn is_shared(&self, key: &KeyHash, of: HostId) -> bool {
-        self.hosts.iter().any(|other| other.id != of && other.keys.contains(key))
+    pub fn is_shared(&self, key: &KeyHash, owner: HostId) -> bool {
+        self.hosts.iter().any(|other| other.id != owner && other.keys.contains(key))
     }
 
     /// Returns the revocations that lock this host out without affecting a host that stays.
@@ -155,11 +155,11 @@ mod tests {
     use crate::hosts::parse;
 
     #[test]
-    fn what_is_stored_is_read_again_and_checked() {
+    fn roster_round_trips_and_invalid_rosters_are_rejected() {
         let hosts = parse("web1 10.0.0.1 store\nweb2 10.0.0.2 public=192.0.2.2").unwrap();
         let mut roster =
             Roster { hosts: hosts.into_iter().map(Entry::founding).collect(), ..Roster::default() };
-        roster.leaving.push(Leaver { entry: roster.hosts[0].clone(), member: Some(u64::MAX) });
+        roster.leaving.push(LeavingHost { entry: roster.hosts[0].clone(), member: Some(u64::MAX) });
         let json = roster.to_json();
         assert_eq!(Roster::parse(&json).unwrap(), roster);
         for (from, to, why) in [

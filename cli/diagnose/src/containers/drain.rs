@@ -17,7 +17,7 @@ use cli_common::{
 };
 use overlay_api::{
     containers::{Compose, Name, Text},
-    names::{drain::Drain, published},
+    dns::{drain::Drain, published},
 };
 use store_client::Printable;
 use tokio::time::{Instant, sleep};
@@ -28,8 +28,8 @@ use super::{
 };
 
 /// How long to wait for the host to confirm the change.
-const PATIENCE: Duration = Duration::from_secs(15);
-const PAUSE: Duration = Duration::from_millis(200);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Send new clients to other replicas before you stop a host or container
 #[derive(Debug, Args)]
@@ -66,7 +66,7 @@ pub fn run(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
 async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
     let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(Exit::Usage) };
     let inventory = read_inventory(&network).await?;
-    let (host, id) = choose(&inventory, &args.name)?;
+    let (host, id) = select_target(&inventory, &args.name)?;
     let hostname = host.published.as_ref().filter(|it| it.list.is_some()).map(|it| it.hostname.clone());
     if hostname.is_none() && !args.undo {
         bail!("{} publishes no containers, so nothing is drained: see `cli containers`", host.name);
@@ -87,24 +87,28 @@ async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exi
     };
     let changing = published::change_drain(&network.store, &network.prefix, &host.lease, change);
     network
-        .in_time(changing)
+        .with_timeout(changing)
         .await?
         .with_context(|| format!("cannot write below {}/names", network.prefix))?;
 
-    let is_meant = |entry: &Entry<'_>| {
+    let is_selected = |entry: &Entry<'_>| {
         entry.host.subnet == host.subnet
             && entry.inside.is_some()
             && id.as_ref().is_none_or(|id| *id == entry.container.id)
     };
-    let end = Instant::now() + PATIENCE;
-    let (containers, last) = loop {
+    let end = Instant::now() + CONFIRM_TIMEOUT;
+    let (containers, without_replica) = loop {
         let now = read_inventory(&network).await?;
-        let (meant, others): (Vec<_>, Vec<_>) = now.entries().into_iter().partition(is_meant);
-        let left: Vec<&str> =
-            meant.iter().filter(|it| it.container.is_withdrawn == args.undo).map(Entry::name).collect();
-        if left.is_empty() {
-            let last = if args.undo { BTreeSet::new() } else { without_others(&meant, &others) };
-            break (meant.iter().map(|entry| entry.name().to_owned()).collect::<Vec<_>>(), last);
+        let (selected, others): (Vec<_>, Vec<_>) = now.entries().into_iter().partition(is_selected);
+        let unconfirmed: Vec<&str> =
+            selected.iter().filter(|it| it.container.is_withdrawn == args.undo).map(Entry::name).collect();
+        if unconfirmed.is_empty() {
+            let without_replica =
+                if args.undo { BTreeSet::new() } else { names_without_replica(&selected, &others) };
+            break (
+                selected.iter().map(|entry| entry.name().to_owned()).collect::<Vec<_>>(),
+                without_replica,
+            );
         }
         if Instant::now() >= end {
             let why = if args.undo {
@@ -113,19 +117,19 @@ async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exi
                 "its release may be 0.2.0, which cannot drain"
             };
             bail!(
-                "{} has not confirmed the change for {} within {PATIENCE:?}: {why}. See `cli health`",
+                "{} has not confirmed the change for {} within {CONFIRM_TIMEOUT:?}: {why}. See `cli health`",
                 host.name,
-                several(left)
+                several(unconfirmed)
             );
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     };
     if !args.undo {
         sleep(args.wait).await;
     }
     let out = &mut Printable::lines(out);
     if args.store.output == OutputFormat::Json {
-        let report = serde_json::json!({"host": host.name, "drained": !args.undo, "containers": containers, "still_leading_there": last});
+        let report = serde_json::json!({"host": host.name, "drained": !args.undo, "containers": containers, "still_leading_there": without_replica});
         print_json(out, &report)?;
         return Ok(Exit::Success);
     }
@@ -134,14 +138,18 @@ async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exi
     } else {
         writeln!(out, "{}: {} drained", host.name, count(containers.len(), "container"))?;
     }
-    if !last.is_empty() {
-        writeln!(out, "  no other container is ready for {}, so clients still go there", several(&last))?;
+    if !without_replica.is_empty() {
+        writeln!(
+            out,
+            "  no other container is ready for {}, so clients still go there",
+            several(&without_replica)
+        )?;
     }
     Ok(Exit::Success)
 }
 
 /// Resolves the command's argument to a host, and to a container ID if the argument names a container.
-pub(super) fn choose<'a>(inventory: &'a Inventory, wanted: &str) -> Result<(&'a Host, Option<Text>)> {
+pub(super) fn select_target<'a>(inventory: &'a Inventory, wanted: &str) -> Result<(&'a Host, Option<Text>)> {
     let is_host = |host: &Host, word: &str| host.name == word || host.address.to_string() == word;
     let (on, container) = wanted.split_once('/').map_or((None, wanted), |(host, rest)| (Some(host), rest));
     let hosts = inventory.hosts.iter().filter(|host| on.is_none() && is_host(host, wanted));
@@ -171,7 +179,7 @@ pub(super) fn choose<'a>(inventory: &'a Inventory, wanted: &str) -> Result<(&'a 
 
 /// Returns the names that no other ready container serves. Each drained container is represented by its
 /// Compose service, or else its first alias, or else its own name.
-fn without_others(drained: &[Entry<'_>], others: &[Entry<'_>]) -> BTreeSet<Name> {
+fn names_without_replica(drained: &[Entry<'_>], others: &[Entry<'_>]) -> BTreeSet<Name> {
     let ready = others.iter().filter_map(|it| it.inside.as_ref()).filter(|it| it.health.is_ready());
     let served: BTreeSet<Name> = ready.flat_map(|it| it.names().into_keys()).collect();
     let main = drained.iter().filter_map(|entry| {

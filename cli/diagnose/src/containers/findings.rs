@@ -9,19 +9,19 @@ use std::io::{self, Write};
 
 use cli_common::section::{count, grouped, several};
 use overlay_api::{
-    containers::{Compose, Container, MOST_CONTAINERS, Name, RESOLV_CONF, Runtime, UNIT},
-    names::ZONE,
+    containers::{Compose, Container, MAX_CONTAINERS, Name, RESOLV_CONF, Runtime, UNIT},
+    dns::ZONE,
 };
 use serde::Serialize;
 
 use super::{
-    inventory::{Entry, Host, Inventory, is_in},
+    inventory::{Entry, Host, Inventory, is_attached_to},
     shadowed::shadowed,
 };
 use crate::problem::{Code, Problems};
 
 /// The maximum number of notes in the text output. The JSON output contains all notes.
-const MOST_LINES: usize = 20;
+const MAX_NOTES: usize = 20;
 
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Findings {
@@ -34,28 +34,30 @@ pub(crate) struct Findings {
 }
 
 impl Findings {
-    pub(super) fn of(inventory: &Inventory) -> Self {
+    pub(super) fn from_inventory(inventory: &Inventory) -> Self {
         let entries = inventory.entries();
         let in_overlay = entries.iter().filter(|entry| entry.inside.is_some()).count();
         let mut problems = Problems::default();
         problems.add_each(inventory.hosts.iter().flat_map(|host| {
             let code = if host.list().is_some() { Code::NamesList } else { Code::NamesNoList };
-            of_list(host, inventory.is_managed).into_iter().map(move |text| (host.name.clone(), code, text))
+            list_problems(host, inventory.is_managed)
+                .into_iter()
+                .map(move |text| (host.name.clone(), code, text))
         }));
-        let outside = stranded(&entries, inventory.is_managed).into_iter();
+        let outside = outside_overlay(&entries, inventory.is_managed).into_iter();
         problems.add_each(outside.map(|(text, host)| (host.name.clone(), Code::ContainerOutside, text)));
-        let nameless = with_hosts(entries.iter().filter_map(nameless));
+        let nameless = group_by_finding(entries.iter().filter_map(invalid_name_note));
         Self {
             in_overlay,
             outside: entries.len() - in_overlay,
             problems,
             notes: [
-                with_hosts(shadowed(inventory, &entries)),
-                with_hosts(inventory.hosts.iter().filter_map(drained)),
-                services_of_several_hosts(&entries),
-                names_of_several_hosts(&entries),
+                group_by_finding(shadowed(inventory, &entries)),
+                group_by_finding(inventory.hosts.iter().filter_map(drained_note)),
+                shared_service_notes(&entries),
+                shared_name_notes(&entries),
                 nameless,
-                with_hosts(entries.iter().filter_map(may_lack_a_server)),
+                group_by_finding(entries.iter().filter_map(dns_unreachable_note)),
             ]
             .concat(),
         }
@@ -66,8 +68,8 @@ impl Findings {
         let outside = if self.outside > 0 { format!(", {} outside", self.outside) } else { String::new() };
         self.problems
             .print_section(out, &format!("containers: {} in the overlay{outside}", self.in_overlay))?;
-        self.notes.iter().take(MOST_LINES).try_for_each(|line| writeln!(out, "  note: {line}"))?;
-        match self.notes.len().saturating_sub(MOST_LINES) {
+        self.notes.iter().take(MAX_NOTES).try_for_each(|line| writeln!(out, "  note: {line}"))?;
+        match self.notes.len().saturating_sub(MAX_NOTES) {
             0 => Ok(()),
             more => writeln!(out, "  and {more} more, which -o json shows"),
         }
@@ -75,25 +77,25 @@ impl Findings {
 }
 
 /// Prefixes each finding with its hosts. Hosts with the same finding share a line.
-fn with_hosts<'a>(findings: impl IntoIterator<Item = (String, &'a Host)>) -> Vec<String> {
+fn group_by_finding<'a>(findings: impl IntoIterator<Item = (String, &'a Host)>) -> Vec<String> {
     let found: BTreeMap<_, BTreeSet<_>> =
         grouped(findings.into_iter().map(|(text, host)| (text, &host.name)));
     found.into_iter().map(|(finding, hosts)| format!("{}: {finding}", several(hosts))).collect()
 }
 
 /// Returns the reasons why a host's container list is missing or incomplete.
-fn of_list(host: &Host, is_managed: bool) -> Vec<String> {
-    if host.published.is_none() && host.had_names {
+fn list_problems(host: &Host, is_managed: bool) -> Vec<String> {
+    if host.published.is_none() && host.has_ever_published {
         return vec![
             "no list of containers any more: the host or its overlayd is down, or cannot reach the store"
                 .to_owned(),
         ];
     }
     if host.published.is_none() {
-        let cure =
+        let fix =
             if is_managed { "run `cli cluster up`" } else { "set FLANNELD_NAMES=true (`cli help dns`)" };
         return vec![format!(
-            "no list of containers, so they have no names: the host or its overlayd is down, or DNS is disabled there. If it is up, {cure}"
+            "no list of containers, so they have no names: the host or its overlayd is down, or DNS is disabled there. If it is up, {fix}"
         )];
     }
     let Some(list) = host.list() else {
@@ -101,7 +103,7 @@ fn of_list(host: &Host, is_managed: bool) -> Vec<String> {
             "no list of containers, so they have no names: {UNIT} does not run; run `systemctl enable --now {UNIT}` there"
         )];
     };
-    let silent = |runtime| {
+    let describe_unreachable = |runtime| {
         let what = if runtime == Runtime::Cni {
             "the CNI plugin's state cannot be read"
         } else {
@@ -111,44 +113,45 @@ fn of_list(host: &Host, is_managed: bool) -> Vec<String> {
     };
     let full = (list.left_out > 0).then(|| {
         let missing = count(list.left_out, "container");
-        format!("{missing} without names: a host's list is limited to {MOST_CONTAINERS} containers and 4 MiB; run fewer there")
+        format!("{missing} without names: a host's list is limited to {MAX_CONTAINERS} containers and 4 MiB; run fewer there")
     });
-    list.unreachable.iter().copied().map(silent).chain(full).collect()
+    list.unreachable.iter().copied().map(describe_unreachable).chain(full).collect()
 }
 
 /// Returns messages about the containers that other hosts cannot reach. If part of a Compose project is in
 /// the overlay, its other containers on that host are assumed to be private on purpose.
-fn stranded<'a>(entries: &[Entry<'a>], is_managed: bool) -> Vec<(String, &'a Host)> {
+fn outside_overlay<'a>(entries: &[Entry<'a>], is_managed: bool) -> Vec<(String, &'a Host)> {
     let project =
         |entry: &Entry<'a>| entry.container.compose.as_ref().map(|compose| compose.project.as_str());
     let inside = entries.iter().filter(|entry| entry.inside.is_some());
     let joined: BTreeSet<_> = inside.filter_map(|entry| Some((entry.host.subnet, project(entry)?))).collect();
-    let in_weft =
-        entries.iter().filter(|entry| entry.inside.as_ref().is_some_and(|inside| is_in(inside, "weft")));
+    let in_weft = entries
+        .iter()
+        .filter(|entry| entry.inside.as_ref().is_some_and(|inside| is_attached_to(inside, "weft")));
     let with_weft: BTreeSet<_> = in_weft.map(|entry| entry.host.subnet).collect();
     let mut groups: BTreeMap<_, (&Host, Vec<&str>)> = BTreeMap::new();
-    for entry in entries.iter().filter(|entry| entry.is_stranded()) {
+    for entry in entries.iter().filter(|entry| entry.is_outside_overlay()) {
         if project(entry).is_none_or(|project| !joined.contains(&(entry.host.subnet, project))) {
             let has_weft = is_managed || with_weft.contains(&entry.host.subnet);
-            let group = (entry.host.subnet, project(entry), cure(entry.container, has_weft));
+            let group = (entry.host.subnet, project(entry), fix(entry.container, has_weft));
             groups.entry(group).or_insert((entry.host, Vec::new())).1.push(entry.name());
         }
     }
-    let line = |((_, project, cure), (host, names)): ((_, Option<&str>, &str), (_, Vec<&str>))| {
+    let line = |((_, project, fix), (host, names)): ((_, Option<&str>, &str), (_, Vec<&str>))| {
         let (who, them) = match project {
             Some(project) => (format!("the Compose project {project} is"), "it"),
             None if names.len() == 1 => (format!("{} is", names[0]), "it"),
             None => (format!("{} are", several(names)), "them"),
         };
-        (format!("{who} outside the overlay, so other hosts cannot reach {them}: {cure}"), host)
+        (format!("{who} outside the overlay, so other hosts cannot reach {them}: {fix}"), host)
     };
     groups.into_iter().map(line).collect()
 }
 
 /// Returns a note for a container outside the overlay that uses overlayd as its DNS server. An internal
 /// network has no route to overlayd, but the container list does not record which networks are internal.
-fn may_lack_a_server<'a>(entry: &Entry<'a>) -> Option<(String, &'a Host)> {
-    let name = (entry.container.asks_overlayd && entry.is_stranded()).then(|| entry.name())?;
+fn dns_unreachable_note<'a>(entry: &Entry<'a>) -> Option<(String, &'a Host)> {
+    let name = (entry.container.asks_overlayd && entry.is_outside_overlay()).then(|| entry.name())?;
     let line = format!(
         "{name} cannot resolve names if its networks are internal: in that case, remove its volume {RESOLV_CONF}"
     );
@@ -157,15 +160,15 @@ fn may_lack_a_server<'a>(entry: &Entry<'a>) -> Option<(String, &'a Host)> {
 
 /// Returns advice on how to attach a container to the overlay. On a host without the `weft` network, Docker's
 /// default network has the host's whole subnet.
-fn cure(container: &Container, has_weft: bool) -> &'static str {
+fn fix(container: &Container, has_weft: bool) -> &'static str {
     match (container.runtime, container.compose.is_some()) {
         (Runtime::Cni | Runtime::Other, _) => {
             "recreate such containers, so that they get addresses from the host's current subnet"
         }
-        (Runtime::Docker, _) if is_in(container, "bridge") => {
+        (Runtime::Docker, _) if is_attached_to(container, "bridge") => {
             "Docker's default network does not have this host's subnet; `cli health` shows the fix under `hosts`"
         }
-        _ if is_in(container, "weft") => {
+        _ if is_attached_to(container, "weft") => {
             "the network weft does not have this host's subnet; see `cli network show` there"
         }
         (Runtime::Docker, true) if !has_weft => {
@@ -184,7 +187,7 @@ fn cure(container: &Container, has_weft: bool) -> &'static str {
     }
 }
 
-fn drained(host: &Host) -> Option<(String, &Host)> {
+fn drained_note(host: &Host) -> Option<(String, &Host)> {
     let name = host.is_drained().then_some(&host.name)?;
     Some((
         format!("drained, so DNS prefers other hosts' containers: `cli drain --undo {name}` ends the drain"),
@@ -194,7 +197,7 @@ fn drained(host: &Host) -> Option<(String, &Host)> {
 
 /// Returns a note for each set of hosts that run the same Compose services. A second database that
 /// `depends_on` started by accident looks the same as an intended replica.
-fn services_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
+fn shared_service_notes(entries: &[Entry<'_>]) -> Vec<String> {
     let service =
         |inside: &Container| Vec::from_iter(inside.compose.as_ref().and_then(Compose::service_name));
     let line = |(hosts, names): (String, Vec<Name>)| {
@@ -203,12 +206,15 @@ fn services_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
             "{hosts} each run {names}, and share the clients. If `depends_on` has started one by mistake, remove it, and use `up --no-deps`"
         )
     };
-    in_common(entries, service).into_iter().map(line).collect()
+    shared_names(entries, service).into_iter().map(line).collect()
 }
 
 /// Returns the names that more than one host uses, grouped by the formatted list of those hosts. `names`
 /// yields the names of one container.
-fn in_common(entries: &[Entry<'_>], names: impl Fn(&Container) -> Vec<Name>) -> BTreeMap<String, Vec<Name>> {
+fn shared_names(
+    entries: &[Entry<'_>],
+    names: impl Fn(&Container) -> Vec<Name>,
+) -> BTreeMap<String, Vec<Name>> {
     let users: BTreeMap<_, BTreeSet<_>> = grouped(
         entries
             .iter()
@@ -219,7 +225,7 @@ fn in_common(entries: &[Entry<'_>], names: impl Fn(&Container) -> Vec<Name>) -> 
 }
 
 /// Returns a note for each set of hosts that share DNS names, except for the names of Compose replicas.
-fn names_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
+fn shared_name_notes(entries: &[Entry<'_>]) -> Vec<String> {
     let names = |inside: &Container| {
         let is_of_project = |name: &Name| {
             inside.compose.as_ref().is_some_and(|it| name.as_str().contains(it.project.as_str()))
@@ -231,11 +237,11 @@ fn names_of_several_hosts(entries: &[Entry<'_>]) -> Vec<String> {
         let names = several(&names);
         format!("{hosts} use the {what} {names}: {each}.{ZONE} resolves to the containers of all of them")
     };
-    in_common(entries, names).into_iter().map(line).collect()
+    shared_names(entries, names).into_iter().map(line).collect()
 }
 
 /// Returns a note if the container's name is not a valid DNS name.
-fn nameless<'a>(entry: &Entry<'a>) -> Option<(String, &'a Host)> {
+fn invalid_name_note<'a>(entry: &Entry<'a>) -> Option<(String, &'a Host)> {
     let inside = entry.inside.as_ref()?;
     let why = inside.name.as_ref()?.as_str().parse::<Name>().err()?;
     Some((

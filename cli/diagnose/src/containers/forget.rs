@@ -4,24 +4,24 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail, ensure};
-use overlay_api::{containers::Name, names::known::project_of};
+use overlay_api::{containers::Name, dns::known::project_of};
 
 use super::inventory::Inventory;
 
 /// Returns the service called `name`, or all services of the Compose project called `name`. Fails if nothing
 /// matches, or if a matching service is still running.
-pub(super) fn choose(inventory: &Inventory, name: &Name) -> Result<BTreeSet<Name>> {
-    let is_meant = |service: &&Name| *service == name || project_of(service.as_str()) == name.as_str();
-    let meant: BTreeSet<Name> = inventory.services.keys().filter(is_meant).cloned().collect();
+pub(super) fn select_services(inventory: &Inventory, name: &Name) -> Result<BTreeSet<Name>> {
+    let is_selected = |service: &&Name| *service == name || project_of(service.as_str()) == name.as_str();
+    let selected: BTreeSet<Name> = inventory.services.keys().filter(is_selected).cloned().collect();
     ensure!(
-        !meant.is_empty(),
+        !selected.is_empty(),
         "no service, project or container is called {name}: `cli containers` lists them"
     );
     let down: BTreeSet<&Name> = inventory.services_down().into_iter().map(|(service, _)| service).collect();
-    if let Some(service) = meant.iter().find(|service| !down.contains(service)) {
+    if let Some(service) = selected.iter().find(|service| !down.contains(service)) {
         bail!(
             "{service} still runs, so nothing is forgotten: remove its containers first, or name one service that is down"
         );
     }
-    Ok(meant)
+    Ok(selected)
 }

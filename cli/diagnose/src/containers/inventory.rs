@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use cli_common::hosts;
 use overlay_api::{
     containers::{Container, List, Name},
-    names::{drain::Drain, published::Published, records::HostContainers},
+    dns::{drain::Drain, published::Published, records::HostContainers},
     wire::lease::{Lease, LeaseName},
 };
 use overlay_types::Subnet;
@@ -35,7 +35,7 @@ pub(super) struct Host {
     pub(super) lease: LeaseName,
     pub(super) drain: Drain,
     /// Whether the host has ever published containers.
-    pub(super) had_names: bool,
+    pub(super) has_ever_published: bool,
     /// The host's published record, or `None` if its overlayd publishes nothing.
     pub(super) published: Option<HostContainers>,
 }
@@ -60,8 +60,9 @@ impl Inventory {
         let (drains, lasting) = (published.drains, published.services);
         let mut published: BTreeMap<Subnet, _> =
             published.hosts.into_iter().map(|host| (host.subnet, host)).collect();
-        let names =
-            host_names::of(leases, listed, |lease| Some(published.get(&lease.subnet)?.hostname.as_str()));
+        let names = host_names::resolve(leases, listed, |lease| {
+            Some(published.get(&lease.subnet)?.hostname.as_str())
+        });
         // Skip unclaimed reservations, which have no TTL and no backend type.
         let taken =
             leases.iter().filter(|lease| lease.ttl_s.is_some() || !lease.value.backend_type.is_empty());
@@ -75,7 +76,7 @@ impl Inventory {
                 subnet: lease.subnet,
                 lease: lease.name(),
                 drain: drains.get(&lease.subnet).cloned().unwrap_or_default(),
-                had_names: lasting
+                has_ever_published: lasting
                     .range(below.clone()..)
                     .next()
                     .is_some_and(|(key, _)| key.starts_with(&below)),
@@ -88,7 +89,7 @@ impl Inventory {
     }
 
     /// Returns whether any host publishes its containers for DNS.
-    pub(super) fn has_names(&self) -> bool {
+    pub(super) fn has_dns(&self) -> bool {
         self.hosts.iter().any(|host| host.published.is_some())
     }
 
@@ -119,7 +120,7 @@ impl Host {
         let is_inside = |address| self.published.as_ref().is_some_and(|own| own.is_in_overlay(address));
         let containers = self.list().into_iter().flat_map(|list| &list.containers);
         let mut entries: Vec<Entry<'_>> = containers
-            .map(|container| Entry { host: self, container, inside: container.within(is_inside) })
+            .map(|container| Entry { host: self, container, inside: container.filter_addresses(is_inside) })
             .collect();
         entries.sort_by_key(Entry::name);
         entries
@@ -148,11 +149,11 @@ impl<'a> Entry<'a> {
 
     /// Returns whether the container has addresses, but none in the overlay. This is `false` with host
     /// networking, where a container has no address of its own.
-    pub(super) fn is_stranded(&self) -> bool {
+    pub(super) fn is_outside_overlay(&self) -> bool {
         self.inside.is_none() && self.container.addresses().next().is_some()
     }
 }
 
-pub(super) fn is_in(container: &Container, network: &str) -> bool {
+pub(super) fn is_attached_to(container: &Container, network: &str) -> bool {
     container.networks.iter().any(|one| one.name.as_str() == network)
 }

@@ -32,7 +32,7 @@ use cli_common::{
     output::{OutputFormat, print_json},
     runtime::with_runtime,
 };
-use overlay_api::{containers::Name, names::published, wire::lease::Lease};
+use overlay_api::{containers::Name, dns::published, wire::lease::Lease};
 use store_client::{Printable, v3::Client};
 
 use self::{findings::Findings, inventory::Inventory};
@@ -64,11 +64,11 @@ pub struct ContainersArgs {
 
 async fn read_inventory(network: &Network) -> Result<Inventory> {
     let Network { store, keys, prefix, .. } = network;
-    let leases = network.in_time(keys.leases(prefix)).await?;
+    let leases = network.with_timeout(keys.leases(prefix)).await?;
     let leases = leases.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?.leases;
-    let published = network.in_time(published::read(store, prefix)).await?;
+    let published = network.with_timeout(published::read(store, prefix)).await?;
     let published = published.with_context(|| format!("cannot read the v3 keys under {prefix}/names"))?;
-    Ok(Inventory::new(&leases, published, &hosts::of_cluster(store, prefix).await))
+    Ok(Inventory::new(&leases, published, &hosts::read_cluster_hosts(store, prefix).await))
 }
 
 pub fn run(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
@@ -80,9 +80,9 @@ async fn run_async(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Resul
     let (inventory, Network { store, prefix, .. }) = (read_inventory(&network).await?, &network);
     let out = &mut Printable::lines(out);
     if let Some(name) = &args.forget {
-        let services = forget::choose(&inventory, name)?;
+        let services = forget::select_services(&inventory, name)?;
         let forgetting = published::forget(store, prefix, |service| services.contains(service));
-        let done = network.in_time(forgetting).await?;
+        let done = network.with_timeout(forgetting).await?;
         done.with_context(|| format!("cannot change the v3 keys under {prefix}/names"))?;
         if args.store.output == OutputFormat::Json {
             print_json(out, &serde_json::json!({"forgotten": services}))?;
@@ -117,5 +117,5 @@ pub(crate) async fn check(
         return Some(findings);
     };
     let inventory = Inventory::new(leases, published?, listed);
-    inventory.has_names().then(|| Findings::of(&inventory))
+    inventory.has_dns().then(|| Findings::from_inventory(&inventory))
 }

@@ -16,7 +16,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use cli_common::{connect::StoreArgs, network::Network, section::several};
 use overlay_api::{
     containers::{ALLOW, Label, List, allow::is_readable},
-    wire::mesh::reach::{Inquiry, Port, Question},
+    wire::mesh::reach::{Port, ReachQuery, ReachRequest},
 };
 use overlay_types::Subnet;
 use serde::Serialize;
@@ -26,8 +26,8 @@ use super::{
     read_inventory,
 };
 use crate::{
-    ping_mesh::ask::StoreHosts,
-    reach::case::{self, Case, End, Hosts, Replies},
+    ping_mesh::query::StoreHosts,
+    reach::source::{self, Connection, Endpoint, ReachSource, Replies},
 };
 
 /// The container inventory, with the store connection through which the hosts are queried.
@@ -44,29 +44,29 @@ pub(crate) async fn open(args: &StoreArgs, prefix: &str) -> Result<Option<Contai
 
 /// The recently seen connections that enabling `Isolate` in the network config would block.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Cut {
-    servers: BTreeMap<String, CutServer>,
+pub(crate) struct IsolationImpact {
+    servers: BTreeMap<String, AffectedServer>,
     /// The hosts whose results are missing or incomplete, each with the reason.
     unseen: Vec<String>,
 }
 
 /// A server that would refuse some of its current clients.
 #[derive(Debug, Default, Serialize)]
-struct CutServer {
+struct AffectedServer {
     /// The clients that would be blocked, formatted like `web.shop at port 80`.
     clients: BTreeSet<String>,
     /// The `weft.allow` label that would allow these clients, as far as a label can refer to them.
     label: Option<String>,
 }
 
-impl Cut {
+impl IsolationImpact {
     pub(crate) fn lines(&self) -> Vec<String> {
-        let line = |(server, CutServer { clients, label }): (&String, &CutServer)| {
-            let cure = label.as_ref().map(|label| format!("; to allow that, give it the label {label}"));
+        let line = |(server, AffectedServer { clients, label }): (&String, &AffectedServer)| {
+            let fix = label.as_ref().map(|label| format!("; to allow that, give it the label {label}"));
             format!(
                 "  {server} would refuse {}{}",
                 several(clients.iter().map(String::as_str)),
-                cure.unwrap_or_default()
+                fix.unwrap_or_default()
             )
         };
         let what = match (self.servers.is_empty(), self.unseen.is_empty()) {
@@ -93,7 +93,7 @@ fn label_name(entry: &Entry<'_>) -> String {
 
 /// Returns the `weft.allow` label of `server`, extended by the `added` entries. Unparsable entries of the
 /// current label are dropped, because they allow no client.
-fn label(server: &Entry<'_>, added: impl IntoIterator<Item = String>) -> String {
+fn extended_label(server: &Entry<'_>, added: impl IntoIterator<Item = String>) -> String {
     let own = server.container.compose.as_ref().map(|compose| compose.project.as_str());
     let present = server.container.allow.as_ref().map(Label::as_str).or(own).unwrap_or_default();
     let entries = present.split(',').map(|entry| entry.trim().to_owned());
@@ -103,7 +103,7 @@ fn label(server: &Entry<'_>, added: impl IntoIterator<Item = String>) -> String 
 
 /// Maps each address to the container whose label should be changed. If several containers share an address,
 /// this prefers one that already has a label, and a pod's member over podman's infra container.
-fn holders<'a, 'b>(users: &'a [(Entry<'b>, Vec<IpAddr>)]) -> BTreeMap<IpAddr, &'a Entry<'b>> {
+fn label_owners<'a, 'b>(users: &'a [(Entry<'b>, Vec<IpAddr>)]) -> BTreeMap<IpAddr, &'a Entry<'b>> {
     let mut users = Vec::from_iter(users);
     users.sort_by_key(|(it, _)| {
         (it.container.allow.is_some(), !it.name().ends_with("-infra"), it.inside.is_some())
@@ -114,7 +114,7 @@ fn holders<'a, 'b>(users: &'a [(Entry<'b>, Vec<IpAddr>)]) -> BTreeMap<IpAddr, &'
 impl Containers {
     /// Returns the containers in the overlay with their addresses, including those that share another
     /// container's network namespace.
-    fn users(&self) -> Vec<(Entry<'_>, Vec<IpAddr>)> {
+    fn with_addresses(&self) -> Vec<(Entry<'_>, Vec<IpAddr>)> {
         let entries = self.inventory.entries();
         let own: BTreeMap<_, _> =
             entries.iter().map(|it| ((it.host.subnet, &it.container.id), it.addresses())).collect();
@@ -131,22 +131,22 @@ impl Containers {
         with_addresses.collect()
     }
 
-    fn end(&self, address: IpAddr, holder: Option<&Entry<'_>>) -> End {
+    fn endpoint(&self, address: IpAddr, holder: Option<&Entry<'_>>) -> Endpoint {
         let has_it =
             |host: &&Host| host.lease.ipv6().into_iter().chain([host.subnet]).any(|it| it.contains(address));
         let host = self.inventory.hosts.iter().find(has_it);
         let name = holder.map_or_else(|| address.to_string(), |entry| entry.name().to_owned());
-        End { name, address, host: host.map(|it| it.name.clone()), subnet: host.map(|it| it.subnet) }
+        Endpoint { name, address, host: host.map(|it| it.name.clone()), subnet: host.map(|it| it.subnet) }
     }
 
     /// Resolves `name` on the client's host, which returns the addresses that the client would get from DNS.
-    async fn resolve(&self, client: &Entry<'_>, asker: IpAddr, name: &str) -> Result<Vec<IpAddr>> {
+    async fn resolve(&self, client: &Entry<'_>, client_address: IpAddr, name: &str) -> Result<Vec<IpAddr>> {
         if let Ok(address) = name.parse() {
             return Ok(vec![address]);
         }
         let (host, question) =
-            (client.host.subnet, Question::Resolve { client: asker, name: name.to_owned() });
-        let reply = self.ask(&Inquiry::new(vec![host], question), &[host].into()).await?.remove(&host);
+            (client.host.subnet, ReachQuery::Resolve { client: client_address, name: name.to_owned() });
+        let reply = self.query(&ReachRequest::new(vec![host], question), &[host].into()).await?.remove(&host);
         let reply =
             reply.transpose().map_err(|why| anyhow!("{} cannot resolve {name}: {why}", client.host.name))?;
         reply.and_then(|reply| reply.addresses).with_context(|| {
@@ -155,14 +155,16 @@ impl Containers {
     }
 
     /// Queries all hosts for the recent connections that network isolation would block.
-    pub(crate) async fn cut_by_isolation(&self) -> Result<Cut> {
+    pub(crate) async fn isolation_impact(&self) -> Result<IsolationImpact> {
         let all = self.inventory.hosts.iter().map(|host| host.subnet).collect();
-        let (mut replies, mut cut) =
-            (self.ask(&Inquiry::new(Vec::new(), Question::IfIsolated), &all).await?, Cut::default());
+        let (mut replies, mut cut) = (
+            self.query(&ReachRequest::new(Vec::new(), ReachQuery::IfIsolated), &all).await?,
+            IsolationImpact::default(),
+        );
         let mut needed = BTreeMap::<String, BTreeSet<String>>::new();
         let mut doubts = BTreeMap::<String, Vec<&str>>::new();
-        let users = self.users();
-        let holders = holders(&users);
+        let users = self.with_addresses();
+        let holders = label_owners(&users);
         let is_host = |address| {
             self.inventory
                 .hosts
@@ -186,8 +188,9 @@ impl Containers {
                 let (entries, refusing) =
                     (needed.entry(to.clone()).or_default(), cut.servers.entry(to).or_default());
                 entries.extend(from.as_ref().map(|from| format!("{from}:{}", flow.port)));
-                refusing.label =
-                    server.filter(|_| !entries.is_empty()).map(|it| label(it, entries.iter().cloned()));
+                refusing.label = server
+                    .filter(|_| !entries.is_empty())
+                    .map(|it| extended_label(it, entries.iter().cloned()));
                 refusing.clients.insert(format!(
                     "{} at port {}",
                     from.unwrap_or_else(|| flow.client.to_string()),
@@ -200,9 +203,9 @@ impl Containers {
     }
 }
 
-impl Hosts for Containers {
-    async fn cases(&self, from: &str, to: &str, port: Port) -> Result<(String, Vec<Case>)> {
-        let is_it = |(entry, _): &&(Entry<'_>, _)| {
+impl ReachSource for Containers {
+    async fn connections(&self, from: &str, to: &str, port: Port) -> Result<(String, Vec<Connection>)> {
+        let is_client = |(entry, _): &&(Entry<'_>, _)| {
             let names = entry.inside.as_ref().unwrap_or(entry.container).names().into_keys();
             let called = names
                 .map(|name| name.to_string())
@@ -211,10 +214,10 @@ impl Hosts for Containers {
                 .chain(entry.addresses().iter().map(IpAddr::to_string))
                 .any(|it| it.eq_ignore_ascii_case(from))
         };
-        let users = self.users();
-        let holders = holders(&users);
-        let (mut said, mut cases, mut resolved) = (BTreeSet::new(), Vec::new(), BTreeMap::new());
-        for (client, addresses) in users.iter().filter(is_it) {
+        let users = self.with_addresses();
+        let holders = label_owners(&users);
+        let (mut resolutions, mut cases, mut resolved) = (BTreeSet::new(), Vec::new(), BTreeMap::new());
+        for (client, addresses) in users.iter().filter(is_client) {
             // A host resolves a name identically for all replicas of a service, so one query is enough.
             let servers = match resolved.entry((client.host.subnet, label_name(client))) {
                 Occupied(known) => known.into_mut(),
@@ -226,41 +229,41 @@ impl Hosts for Containers {
             } else {
                 several(listed.iter().map(String::as_str))
             };
-            said.insert(format!("for {}, {to} is {meaning}", label_name(client)));
+            resolutions.insert(format!("for {}, {to} is {meaning}", label_name(client)));
             for &server in &*servers {
                 let Some(&address) = addresses.iter().find(|it| it.is_ipv4() == server.is_ipv4()) else {
                     continue;
                 };
                 let holder = holders.get(&server).copied();
-                let cure = holder.map(|it| {
+                let fix = holder.map(|it| {
                     format!(
                         "recreate {} with the label {}",
                         label_name(it),
-                        label(it, [format!("{}:{port}", label_name(client))])
+                        extended_label(it, [format!("{}:{port}", label_name(client))])
                     )
                 });
-                cases.push(Case {
-                    from: self.end(address, Some(client)),
-                    to: self.end(server, holder),
+                cases.push(Connection {
+                    from: self.endpoint(address, Some(client)),
+                    to: self.endpoint(server, holder),
                     port,
-                    cures: [cure.unwrap_or_default(), String::new()],
+                    fixes: [fix.unwrap_or_default(), String::new()],
                 });
             }
         }
         ensure!(
-            !said.is_empty(),
+            !resolutions.is_empty(),
             "no container in the overlay is called {from}; `cli containers` lists them"
         );
-        Ok((Vec::from_iter(said).join("; "), cases))
+        Ok((Vec::from_iter(resolutions).join("; "), cases))
     }
 
-    async fn ask(&self, inquiry: &Inquiry, hosts: &BTreeSet<Subnet>) -> Result<Replies> {
+    async fn query(&self, inquiry: &ReachRequest, hosts: &BTreeSet<Subnet>) -> Result<Replies> {
         let Network { keys, prefix, report_timeout, .. } = &self.network;
         let running =
             self.inventory.hosts.iter().filter(|it| it.published.is_some()).map(|it| it.subnet).collect();
         let store = StoreHosts { keys, prefix, running, limit: *report_timeout };
         let fetched = store.exchange(serde_json::to_string(inquiry)?, Duration::ZERO, hosts).await;
-        Ok(case::replies(
+        Ok(source::parse_replies(
             hosts,
             fetched
                 .with_context(|| format!("cannot query the hosts through the keys under {prefix}/mesh"))?,

@@ -14,10 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use cli_common::section::several;
 use overlay_api::{
     containers::{Container, Name, RESOLV_CONF},
-    names::ZONE,
+    dns::ZONE,
 };
 
-use super::inventory::{Entry, Host, Inventory, is_in};
+use super::inventory::{Entry, Host, Inventory, is_attached_to};
 
 /// The overlay containers that one runtime's embedded DNS server knows. They are also the clients of that
 /// server.
@@ -32,46 +32,51 @@ pub(super) fn shadowed<'a>(inventory: &Inventory, entries: &'a [Entry<'a>]) -> V
     for entry in entries {
         let Some(inside) = &entry.inside else { continue };
         all.extend(inside.names().into_keys());
-        if is_in(inside, "weft") {
+        if is_attached_to(inside, "weft") {
             networks.entry((entry.host.subnet, inside.runtime)).or_default().push((entry, inside));
         }
     }
-    let forgotten = all.iter().filter(|name| !services.contains_key(*name)).cloned().collect();
+    let unpersisted = all.iter().filter(|name| !services.contains_key(*name)).cloned().collect();
     all.extend(services.keys().cloned());
     networks
         .values()
-        .flat_map(|neighbours| among(neighbours, &all))
-        .chain(while_away(entries, &forgotten))
+        .flat_map(|neighbours| shadowed_by_runtime(neighbours, &all))
+        .chain(shadowed_during_outage(entries, &unpersisted))
         .collect()
 }
 
 /// Returns notes about services that are shadowed while their host is down. This applies to a service in
 /// `unpersisted` if it runs only on other hosts than the client, and a container outside its project has the
 /// same short name.
-fn while_away<'a>(entries: &[Entry<'a>], forgotten: &BTreeSet<Name>) -> Vec<(String, &'a Host)> {
-    let mut words: BTreeMap<Name, BTreeSet<Option<Name>>> = BTreeMap::new();
-    let (mut askers, mut at_hand) = (BTreeMap::<Name, BTreeMap<_, &Host>>::new(), BTreeSet::new());
+fn shadowed_during_outage<'a>(
+    entries: &[Entry<'a>],
+    unpersisted: &BTreeSet<Name>,
+) -> Vec<(String, &'a Host)> {
+    let mut projects_by_name: BTreeMap<Name, BTreeSet<Option<Name>>> = BTreeMap::new();
+    let (mut hosts_by_project, mut local_names) =
+        (BTreeMap::<Name, BTreeMap<_, &Host>>::new(), BTreeSet::new());
     for (host, inside) in entries.iter().filter_map(|entry| Some((entry.host, entry.inside.as_ref()?))) {
         for name in inside.names().into_keys() {
-            at_hand.insert((host.subnet, name.clone()));
-            words.entry(name).or_default().insert(project(inside));
+            local_names.insert((host.subnet, name.clone()));
+            projects_by_name.entry(name).or_default().insert(project(inside));
         }
         if let Some(project) = project(inside) {
-            askers.entry(project).or_default().insert(host.subnet, host);
+            hosts_by_project.entry(project).or_default().insert(host.subnet, host);
         }
     }
     let mut lines = Vec::new();
-    for own in forgotten {
-        let Some((word, project)) = own.as_str().split_once('.') else { continue };
-        let is_stranger = |holder: &Option<Name>| holder.as_ref().is_none_or(|it| it.as_str() != project);
-        if !words.get(word).is_some_and(|holders| holders.iter().any(is_stranger)) {
+    for own in unpersisted {
+        let Some((short_name, project)) = own.as_str().split_once('.') else { continue };
+        let is_outside_project =
+            |holder: &Option<Name>| holder.as_ref().is_none_or(|it| it.as_str() != project);
+        if !projects_by_name.get(short_name).is_some_and(|holders| holders.iter().any(is_outside_project)) {
             continue;
         }
-        for host in askers.get(project).into_iter().flat_map(BTreeMap::values) {
+        for host in hosts_by_project.get(project).into_iter().flat_map(BTreeMap::values) {
             let is_listed = host.list().is_some_and(|list| list.services.contains(own));
-            if !is_listed && !at_hand.contains(&(host.subnet, own.clone())) {
+            if !is_listed && !local_names.contains(&(host.subnet, own.clone())) {
                 let line = format!(
-                    "while the host of {own} is down, {word} can resolve to another container for the project {project}: use {own}"
+                    "while the host of {own} is down, {short_name} can resolve to another container for the project {project}: use {own}"
                 );
                 lines.push((line, *host));
             }
@@ -82,35 +87,36 @@ fn while_away<'a>(entries: &[Entry<'a>], forgotten: &BTreeSet<Name>) -> Vec<(Str
 
 /// Returns notes about the names that one runtime's embedded DNS server shadows. `all` contains every name in
 /// the cluster.
-fn among<'a>(neighbours: &Neighbours<'a>, all: &BTreeSet<Name>) -> Vec<(String, &'a Host)> {
+fn shadowed_by_runtime<'a>(neighbours: &Neighbours<'a>, all: &BTreeSet<Name>) -> Vec<(String, &'a Host)> {
     let mut holders: BTreeMap<Name, Neighbours<'a>> = BTreeMap::new();
     for &(entry, inside) in neighbours {
-        for name in inside.names().into_keys().chain(inside.bare_service()) {
+        for name in inside.names().into_keys().chain(inside.unqualified_service()) {
             holders.entry(name).or_default().push((entry, inside));
         }
     }
-    let askers = neighbours.iter().filter(|(_, inside)| !inside.asks_overlayd);
-    let projects: BTreeSet<Option<Name>> = askers.map(|(_, inside)| project(inside)).collect();
+    let clients = neighbours.iter().filter(|(_, inside)| !inside.asks_overlayd);
+    let projects: BTreeSet<Option<Name>> = clients.map(|(_, inside)| project(inside)).collect();
     let mut lines = BTreeMap::new();
     for (name, holders) in holders.iter().filter(|(name, _)| name.labels().count() == 1) {
-        for asker in &projects {
-            let own = asker
+        for client_project in &projects {
+            let own = client_project
                 .as_ref()
-                .map(|asker| format!("{name}.{asker}"))
+                .map(|client_project| format!("{name}.{client_project}"))
                 .filter(|own| all.contains(own.as_str()));
             let is_wrong = |holder: &Container| {
-                let is_of_asker = asker.is_some() && project(holder) == *asker;
+                let is_same_project = client_project.is_some() && project(holder) == *client_project;
                 // If the client's project has no such service, the client means the cluster-wide name.
-                !is_of_asker && (own.is_some() || all.contains(name) && !holder.names().contains_key(name))
+                !is_same_project
+                    && (own.is_some() || all.contains(name) && !holder.names().contains_key(name))
             };
             let wrong: Vec<&Entry<'a>> =
                 holders.iter().filter(|(_, it)| is_wrong(it)).map(|(entry, _)| *entry).collect();
             let Some(first) = wrong.first() else { continue };
             let wrong = several(wrong.iter().map(|entry| entry.name()));
-            let line = match asker.as_ref().zip(own) {
-                Some((asker, own)) => {
+            let line = match client_project.as_ref().zip(own) {
+                Some((client_project, own)) => {
                     format!(
-                        "{name} can resolve to {wrong} for the project {asker}: use {own} for its own service"
+                        "{name} can resolve to {wrong} for the project {client_project}: use {own} for its own service"
                     )
                 }
                 None => format!(

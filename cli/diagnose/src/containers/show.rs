@@ -35,7 +35,7 @@ pub(super) fn text(out: &mut dyn Write, inventory: &Inventory) -> io::Result<()>
     if inventory.hosts.is_empty() {
         return writeln!(out, "no containers: no host has a lease under this --prefix");
     }
-    Findings::of(inventory).print(out)
+    Findings::from_inventory(inventory).print(out)
 }
 
 fn row(entry: &Entry<'_>) -> [String; 4] {
@@ -99,7 +99,7 @@ struct HostJson<'a> {
 }
 
 pub(super) fn json(out: &mut dyn Write, inventory: &Inventory) -> io::Result<()> {
-    let Findings { problems, notes, .. } = Findings::of(inventory);
+    let Findings { problems, notes, .. } = Findings::from_inventory(inventory);
     let containers = inventory.entries().iter().map(container_json).collect();
     let hosts = inventory.hosts.iter().map(host_json).collect();
     let services_without_address =

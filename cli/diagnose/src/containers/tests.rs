@@ -4,7 +4,7 @@
 
 use overlay_api::{
     containers::Text,
-    names::{published::Published, records::HostContainers},
+    dns::{published::Published, records::HostContainers},
 };
 use serde_json::{Value, json};
 
@@ -30,7 +30,7 @@ fn published(number: u8, list: Value) -> HostContainers {
 }
 
 /// Returns the records as hosts of release 0.2.0 publish them: only container lists.
-fn of(hosts: Vec<HostContainers>) -> Published {
+fn lists_only(hosts: Vec<HostContainers>) -> Published {
     Published { hosts, ..Published::default() }
 }
 
@@ -49,7 +49,7 @@ fn inventory(listed: &[cli_common::hosts::Host]) -> Inventory {
         container("stray", "mine", Some("172.17.1.9"), None),
     ]});
     let published = vec![published(1, first), published(2, second), published(3, Value::Null)];
-    Inventory::new(&[1, 2, 3, 4].map(lease), of(published), listed)
+    Inventory::new(&[1, 2, 3, 4].map(lease), lists_only(published), listed)
 }
 
 fn text(inventory: &Inventory) -> String {
@@ -59,7 +59,7 @@ fn text(inventory: &Inventory) -> String {
 }
 
 #[test]
-fn the_table_has_all_containers_and_below_it_what_is_missing_or_outside() {
+fn table_lists_all_containers_followed_by_findings() {
     let wanted = "\
 HOST  CONTAINER   ADDRESSES     NAMES
 web1  agent       -             (outside the overlay, in the network host)
@@ -87,7 +87,7 @@ file that brings it in
 }
 
 #[test]
-fn hosts_installed_by_hand_are_sent_to_the_network_weft_only_if_they_have_it() {
+fn weft_network_is_suggested_only_on_hosts_that_have_it() {
     let text = text(&inventory(&[]));
     assert!(
         text.contains("`cli network compose`") && text.contains("`docker network connect bridge"),
@@ -98,7 +98,7 @@ fn hosts_installed_by_hand_are_sent_to_the_network_weft_only_if_they_have_it() {
 }
 
 #[test]
-fn the_json_tells_a_host_without_containers_from_one_without_a_list() {
+fn json_has_container_details_and_list_status_of_each_host() {
     let mut out = Vec::new();
     show::json(&mut out, &inventory(&[])).unwrap();
     let json: Value = serde_json::from_slice(&out).unwrap();
@@ -115,24 +115,27 @@ fn the_json_tells_a_host_without_containers_from_one_without_a_list() {
 
 #[test]
 fn a_container_in_the_right_network_is_not_told_to_join_it() {
-    for (network, cure) in [("bridge", "default network does not have"), ("weft", "`cli network show`")] {
+    for (network, fix) in [("bridge", "default network does not have"), ("weft", "`cli network show`")] {
         let list = json!({"containers": [container("db", network, Some("172.17.9.2"), Some("shop"))]});
-        let text = text(&Inventory::new(&[lease(1)], of(vec![published(1, list)]), &[host(1)]));
-        assert!(text.contains(cure) && !text.contains("compose.yaml"), "{text}");
+        let text = text(&Inventory::new(&[lease(1)], lists_only(vec![published(1, list)]), &[host(1)]));
+        assert!(text.contains(fix) && !text.contains("compose.yaml"), "{text}");
     }
 }
 
 #[test]
-fn our_resolv_conf_outside_the_overlay_is_noted() {
+fn weft_resolv_conf_outside_the_overlay_produces_a_note() {
     let mut private = container("worker", "shop_back", Some("172.19.0.2"), Some("shop"));
     private["asks_overlayd"] = json!(true);
-    let text =
-        text(&Inventory::new(&[lease(1)], of(vec![published(1, json!({"containers": [private]}))]), &[]));
+    let text = text(&Inventory::new(
+        &[lease(1)],
+        lists_only(vec![published(1, json!({"containers": [private]}))]),
+        &[],
+    ));
     assert!(text.contains("note: web1: worker cannot resolve names if its networks are internal"), "{text}");
 }
 
 #[test]
-fn a_short_name_that_docker_answers_with_a_stranger_is_noted() {
+fn short_name_shadowed_by_docker_dns_produces_a_note() {
     let service = |name: &str, address: &str, project: &str, service: &str| {
         let mut container = container(name, "weft", Some(address), Some(project));
         container["compose"]["service"] = json!(service);
@@ -149,7 +152,7 @@ fn a_short_name_that_docker_answers_with_a_stranger_is_noted() {
     ]});
     let notes = |second: &Value| {
         let lists = vec![published(1, first.clone()), published(2, second.clone())];
-        super::Findings::of(&Inventory::new(&[1, 2].map(lease), of(lists), &[])).notes
+        super::Findings::from_inventory(&Inventory::new(&[1, 2].map(lease), lists_only(lists), &[])).notes
     };
     let wanted = [
         "web2: db can resolve to shop-db-1 in the network weft: use db.weft.internal for the container of that name, \
@@ -171,7 +174,8 @@ fn only_services_without_an_address_are_listed_below_the_table_and_can_be_forgot
         json!({"hostname": "web2", "services": ["db.shop", "mq.shop", "db.blog"], "former": ["old.blog"]});
     let list = json!({"containers": [container("shop-db-1", "weft", Some("172.17.1.130"), Some("shop"))]});
     let services = [("key".to_owned(), serde_json::from_value(services).unwrap())].into();
-    let inventory = Inventory::new(&[lease(1)], Published { services, ..of(vec![published(1, list)]) }, &[]);
+    let inventory =
+        Inventory::new(&[lease(1)], Published { services, ..lists_only(vec![published(1, list)]) }, &[]);
     let down = "permanently:\n  db.blog has run on web2\n  mq.shop has run on web2\n  old.blog has run on web2\ncontainers:";
     assert!(text(&inventory).contains(down), "{}", text(&inventory));
     for (name, wanted) in [
@@ -180,14 +184,14 @@ fn only_services_without_an_address_are_listed_below_the_table_and_can_be_forgot
         ("shop", "db.shop still runs"),
         ("db", "no service, project or container is called db"),
     ] {
-        let chosen = super::forget::choose(&inventory, &name.parse().unwrap());
-        let told = chosen.map_or_else(|error| error.to_string(), |services| json!(services).to_string());
-        assert!(told.starts_with(wanted), "{name}: {told}");
+        let chosen = super::forget::select_services(&inventory, &name.parse().unwrap());
+        let outcome = chosen.map_or_else(|error| error.to_string(), |services| json!(services).to_string());
+        assert!(outcome.starts_with(wanted), "{name}: {outcome}");
     }
 }
 
 #[test]
-fn drain_takes_a_host_or_one_container() {
+fn drain_selects_a_host_or_one_container() {
     let inventory = inventory(&[]);
     for (name, wanted) in [
         ("web1", "web1 None"),
@@ -198,9 +202,9 @@ fn drain_takes_a_host_or_one_container() {
         ("web2/shop-db-1", "no host and no container"),
         ("agent", "no host and no container"),
     ] {
-        let chosen = super::drain::choose(&inventory, name);
-        let told =
+        let chosen = super::drain::select_target(&inventory, name);
+        let outcome =
             chosen.map_or_else(|error| error.to_string(), |(host, id)| format!("{} {id:?}", host.name));
-        assert!(told.starts_with(wanted), "{name}: {told}");
+        assert!(outcome.starts_with(wanted), "{name}: {outcome}");
     }
 }

@@ -59,7 +59,7 @@ pub struct DatapathArgs {
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     pcap: Option<PathBuf>,
     /// Pause the eBPF fast path for this long, such as 30s or 5m, at most 1h; 0 resumes it
-    #[arg(long, value_name = "TIME", value_parser = pause::time, conflicts_with_all = ["pcap", "watch"])]
+    #[arg(long, value_name = "TIME", value_parser = pause::parse_duration, conflicts_with_all = ["pcap", "watch"])]
     pause: Option<Duration>,
     /// Replace FILE if it exists
     #[arg(long, requires = "pcap")]
@@ -115,7 +115,7 @@ async fn run_async(datapath: &DatapathArgs, format: TextOrJson, out: &mut dyn Wr
     }
     let out = &mut Printable::lines(out);
     if let Some(time) = datapath.pause {
-        return pause::ask(&client, time, format, out).await;
+        return pause::request(&client, time, format, out).await;
     }
     if let Some(seconds) = datapath.watch {
         return tokio::select! {

@@ -1,7 +1,7 @@
 //! Formats sizes, rates and durations for `cli overlay datapath`. Only integer arithmetic is used, so
 //! counters lose no precision before they are formatted.
 
-use overlay_datapath::status::Share;
+use overlay_datapath::status::PathCounts;
 
 /// Formats a byte count with a decimal prefix: `999 B`, `1.21 GB`.
 pub(super) fn bytes(n: u64) -> String {
@@ -46,10 +46,10 @@ pub(super) fn percent(part: u64, whole: u64) -> String {
 }
 
 /// Formats the percentage of packets that took the fast path, or `-` if there were no packets.
-pub(super) fn share(Share { shortcut, ordinary }: Share) -> String {
-    match shortcut.saturating_add(ordinary) {
+pub(super) fn share(PathCounts { fast_path, slow_path }: PathCounts) -> String {
+    match fast_path.saturating_add(slow_path) {
         0 => "-".to_owned(),
-        all => percent(shortcut, all),
+        all => percent(fast_path, all),
     }
 }
 
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_rates_and_shares() {
+    fn formats_sizes_rates_and_percentages() {
         assert_eq!(
             [0, 999, 1000, 1_999_999, 1_210_000_000, u64::MAX].map(bytes),
             ["0 B", "999 B", "1.00 kB", "1.99 MB", "1.21 GB", "18446744.07 TB"]

@@ -9,27 +9,27 @@ use cli_common::{
     exit::Exit,
     output::{TextOrJson, print_json},
 };
-use overlay_status::{Client, LONGEST_PAUSE};
+use overlay_status::{Client, MAX_PAUSE};
 use serde_json::json;
 
 use super::number::span;
 
 /// Parses the value of `--pause`: either a number of seconds, as in the command's other options, or a
 /// duration with units.
-pub(super) fn time(text: &str) -> Result<Duration> {
+pub(super) fn parse_duration(text: &str) -> Result<Duration> {
     let time = text.parse().map(Duration::from_secs).or_else(|_| pki::duration::parse(text));
-    let time = time.ok().filter(|time| *time <= LONGEST_PAUSE);
-    time.with_context(|| format!("must be a time such as 30s or 5m, at most {} s", LONGEST_PAUSE.as_secs()))
+    let time = time.ok().filter(|time| *time <= MAX_PAUSE);
+    time.with_context(|| format!("must be a time such as 30s or 5m, at most {} s", MAX_PAUSE.as_secs()))
 }
 
 /// Requests the pause from overlayd and prints a confirmation. A duration of zero resumes the fast path.
-pub(super) async fn ask(
+pub(super) async fn request(
     client: &Client,
     time: Duration,
     format: TextOrJson,
     out: &mut dyn Write,
 ) -> Result<Exit> {
-    client.pause_shortcut(time).await?;
+    client.pause_fast_path(time).await?;
     match format {
         TextOrJson::Json => print_json(out, &json!({"paused_ms": time.as_millis()}))?,
         TextOrJson::Text if time.as_millis() == 0 => writeln!(out, "the fast path is no longer paused")?,

@@ -10,7 +10,7 @@ use std::path::Path;
 use anyhow::{Result, anyhow};
 use cli_common::{
     exit::Exit,
-    output::{TextOrJson, print_json, say, wrong_usage},
+    output::{TextOrJson, print_json, print_stderr, wrong_usage},
     replace::create_private,
 };
 use overlay_datapath::{pcapng::Scanner, recording::Limits};
@@ -54,7 +54,7 @@ enum CaptureEnd {
 
 /// The summary of a capture for `-o json`.
 #[derive(Debug, Serialize)]
-struct Saved {
+struct CaptureSummary {
     file: String,
     packets: u64,
     bytes: u64,
@@ -80,12 +80,12 @@ pub(super) async fn save(
         ));
     }
     let file = options.file.display().to_string();
-    let of_file = |error: io::Error| match error.kind() {
+    let file_error = |error: io::Error| match error.kind() {
         ErrorKind::AlreadyExists => anyhow!("--pcap {file}: {EXISTS}"),
         _ => anyhow!("--pcap {file}: {error}"),
     };
     if !options.force && !options.is_stdout() && options.file.symlink_metadata().is_ok() {
-        return Err(of_file(ErrorKind::AlreadyExists.into()));
+        return Err(file_error(ErrorKind::AlreadyExists.into()));
     }
     let mut interrupted = signal(SignalKind::interrupt())?;
     // Create the file only after overlayd has accepted the capture.
@@ -97,9 +97,9 @@ pub(super) async fn save(
             (scanner, bytes, end) => (scanner, bytes, end?),
         }
     } else {
-        let mut file = create(options).map_err(of_file)?;
+        let mut file = create(options).map_err(file_error)?;
         let (scanner, bytes, end) = copy(&mut stream, &mut interrupted, &mut file).await;
-        (scanner, bytes, end.unwrap_or_else(|error| CaptureEnd::Failed(of_file(error).to_string())))
+        (scanner, bytes, end.unwrap_or_else(|error| CaptureEnd::Failed(file_error(error).to_string())))
     };
     let Scanner { packets, missing, .. } = scanner;
     let complete = end == CaptureEnd::Limit;
@@ -108,9 +108,9 @@ pub(super) async fn save(
     let error = if let CaptureEnd::Failed(error) = end { Some(error) } else { None };
     let exit = if error.is_some() { Exit::Failure } else { Exit::Success };
     if format == TextOrJson::Json && !options.is_stdout() {
-        print_json(out, &Saved { file, packets, bytes, missing, complete, error })?;
+        print_json(out, &CaptureSummary { file, packets, bytes, missing, complete, error })?;
     } else {
-        say(summary);
+        print_stderr(summary);
     }
     Ok(exit)
 }
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_summary_says_what_is_missing_and_why_it_ended() {
+    fn summary_reports_lost_packets_and_end_reason() {
         assert_eq!(summary("a.pcapng", 1, 300, 0, &CaptureEnd::Limit), "a.pcapng: 1 packet, 300 B");
         assert_eq!(
             summary("a.pcapng", 1000, 1_234_567, 3, &CaptureEnd::Interrupted),

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use cli_common::output;
 use overlay_datapath::{
     counters::{DropReason, Snapshot, TrafficSnapshot},
-    status::{Engine, Kind, PeerReport, Report, ShortcutReport, Tier},
+    status::{Engine, FastPathReport, Kind, PeerReport, Report, Tier},
 };
 
 use super::number::{bytes, count, percent, ratio, share, span};
@@ -14,23 +14,23 @@ use super::number::{bytes, count, percent, ratio, share, span};
 const SIZES: [&str; 7] = ["1", "2-3", "4-7", "8-15", "16-31", "32-63", "64+"];
 
 /// The maximum number of ports that are listed by name.
-const PORTS: usize = 10;
+const MAX_LISTED_PORTS: usize = 10;
 
 pub(super) fn text(out: &mut dyn Write, report: &Report) -> io::Result<()> {
-    carrier(out, report)?;
-    report.shortcut.as_ref().map_or(Ok(()), |found| shortcut(out, found))
+    transport(out, report)?;
+    report.fast_path.as_ref().map_or(Ok(()), |found| fast_path(out, found))
 }
 
 /// Prints whether the fast path is enabled, which ports are excluded from it, and how many packets have taken
 /// it.
-fn shortcut(out: &mut dyn Write, shortcut: &ShortcutReport) -> io::Result<()> {
-    let ShortcutReport { on, reason, ports, shaped_ports, sent, received } = shortcut;
+fn fast_path(out: &mut dyn Write, fast_path: &FastPathReport) -> io::Result<()> {
+    let FastPathReport { on, reason, ports, shaped_ports, sent, received } = fast_path;
     let state = if *on { format!("on at {}", count(ports.len() as u64, "port")) } else { "OFF".to_owned() };
     let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
     writeln!(out)?;
     writeln!(out, "  fast path {state}{why}")?;
     if !shaped_ports.is_empty() {
-        let (named, more) = shaped_ports.split_at(shaped_ports.len().min(PORTS));
+        let (named, more) = shaped_ports.split_at(shaped_ports.len().min(MAX_LISTED_PORTS));
         let more = if more.is_empty() { String::new() } else { format!(" and {} more", more.len()) };
         writeln!(
             out,
@@ -40,13 +40,13 @@ fn shortcut(out: &mut dyn Write, shortcut: &ShortcutReport) -> io::Result<()> {
     }
     let mut rows = vec![["", "fast path", "slow path", "share"].map(str::to_owned)];
     rows.extend([("  sent", sent), ("  received", received)].map(|(name, packets)| {
-        [name.to_owned(), packets.shortcut.to_string(), packets.ordinary.to_string(), share(*packets)]
+        [name.to_owned(), packets.fast_path.to_string(), packets.slow_path.to_string(), share(*packets)]
     }));
     table(out, &rows)
 }
 
 /// Prints the backend or data path that carries packets between the hosts, with its counters.
-fn carrier(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+fn transport(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     let Report { device, version, subnet, underlay, port, vni, mtu, mac, peers, .. } = report;
     if let Some(backend) = &report.backend {
         writeln!(out, "{device}: {backend} (overlayd {version})")?;
@@ -56,7 +56,7 @@ fn carrier(out: &mut dyn Write, report: &Report) -> io::Result<()> {
             "  subnet {subnet}, underlay {underlay}{port}, MTU {mtu}, {}",
             count(*peers as u64, "peer")
         )?;
-        return keys(out, &report.traffic);
+        return wireguard_peers(out, &report.traffic);
     }
     let carrier = match report.datapath {
         Kind::Kernel => "the kernel's vxlan device".to_owned(),
@@ -78,7 +78,7 @@ fn carrier(out: &mut dyn Write, report: &Report) -> io::Result<()> {
 }
 
 /// Prints the last WireGuard handshake and the byte counters of each peer.
-fn keys(out: &mut dyn Write, peers: &[PeerReport]) -> io::Result<()> {
+fn wireguard_peers(out: &mut dyn Write, peers: &[PeerReport]) -> io::Result<()> {
     if peers.is_empty() {
         return Ok(());
     }

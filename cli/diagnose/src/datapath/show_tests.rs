@@ -3,7 +3,7 @@
 
 use overlay_datapath::{
     counters::PeerSnapshot,
-    status::{Feature, Settings, Share, Tier},
+    status::{Feature, PathCounts, Settings, Tier},
 };
 
 use super::*;
@@ -24,7 +24,7 @@ pub(in crate::datapath) fn kernel() -> Report {
         engine: None,
         traffic: Vec::new(),
         knows_drops: false,
-        shortcut: None,
+        fast_path: None,
     }
 }
 
@@ -86,17 +86,17 @@ pub(in crate::datapath) fn engine() -> Engine {
     engine.with_workers(vec![worker])
 }
 
-fn shown(report: &Report) -> String {
+fn render(report: &Report) -> String {
     let mut out = Vec::new();
     text(&mut out, report).unwrap();
     String::from_utf8(out).unwrap()
 }
 
 #[test]
-fn the_engines_report_lines_up() {
+fn engine_report_has_aligned_columns() {
     let report = Report { datapath: Kind::Rust, engine: Some(engine()), ..kernel() };
     assert_eq!(
-        shown(&report),
+        render(&report),
         "\
 flannel.1: overlayd's own data path, running for 1 h 1 min (overlayd 0.1.0)
   subnet 172.17.63.0/24, underlay 192.168.31.63, UDP port 8472, VNI 1, MTU 1450, MAC 62:3b:27:aa:b8:86
@@ -134,9 +134,9 @@ flannel.1: overlayd's own data path, running for 1 h 1 min (overlayd 0.1.0)
 }
 
 #[test]
-fn the_kernels_report_says_where_its_counters_are() {
+fn kernel_report_lists_commands_for_its_counters() {
     assert_eq!(
-        shown(&kernel()),
+        render(&kernel()),
         "\
 flannel.1: the kernel's vxlan device (overlayd 0.1.0)
   subnet 172.17.63.0/24, underlay 192.168.31.63, UDP port 8472, VNI 1, MTU 1450, MAC 62:3b:27:aa:b8:86
@@ -153,14 +153,14 @@ fn the_kernels_report_has_each_peers_traffic() {
     let counters = PeerSnapshot { sent_frames: 12, sent_bytes: 900, ..PeerSnapshot::default() };
     let traffic = vec![peer("172.17.65.0/24", counters)];
     let mut report = Report { traffic, ..kernel() };
-    let text = shown(&report);
+    let text = render(&report);
     let end = "
                          underlay  sent  bytes  received  bytes
     172.17.65.0/24  192.168.31.65    12  900 B         0    0 B
 ";
     assert!(text.ends_with(end), "{text}");
     (report.knows_drops, report.traffic[0].counters.dropped) = (true, 3);
-    let text = shown(&report);
+    let text = render(&report);
     assert!(
         text.ends_with(
             "  bytes  dropped\n    172.17.65.0/24  192.168.31.65    12  900 B         0    0 B        3\n"
@@ -170,14 +170,14 @@ fn the_kernels_report_has_each_peers_traffic() {
 }
 
 #[test]
-fn a_quiet_and_a_stopped_engine_say_so() {
+fn idle_and_stopped_engines_are_reported() {
     let mut engine = Engine { running: true, ..Engine::default() };
     engine.settings.cpus = vec![0, 2];
     engine.total.drops.insert("new_reason".into(), 1);
     engine.total.gso_fallbacks = 5;
     engine.capturing = true;
     let mut report = Report { datapath: Kind::Rust, engine: Some(engine), ..kernel() };
-    let text = shown(&report);
+    let text = render(&report);
     for line in [
         "flannel.1: overlayd's own data path, running for 0.0 ms (overlayd 0.1.0)\n",
         "  0 queues, never spins, on CPU 0,2, source check OFF, a capture is running\n",
@@ -189,17 +189,17 @@ fn a_quiet_and_a_stopped_engine_say_so() {
         assert!(text.contains(line), "{line}{text}");
     }
     report.engine = Some(Engine::default());
-    assert!(shown(&report).contains("NOT RUNNING: `journalctl -u overlayd` says why"));
-    assert!(shown(&report).contains("  no packet was dropped\n"));
+    assert!(render(&report).contains("NOT RUNNING: `journalctl -u overlayd` says why"));
+    assert!(render(&report).contains("  no packet was dropped\n"));
     report.engine = None;
-    assert!(shown(&report).ends_with("  2 peers\n"));
+    assert!(render(&report).ends_with("  2 peers\n"));
 }
 
 #[test]
-fn what_no_worker_has_seen_has_a_line_of_its_own() {
+fn offloaded_traffic_has_its_own_row() {
     let offloaded = TrafficSnapshot { frames: 4000, super_frames: 100, bytes: 6_000_000 };
     let engine = engine().with_offloaded(offloaded, offloaded);
-    let text = shown(&Report { datapath: Kind::Rust, engine: Some(engine), ..kernel() });
+    let text = render(&Report { datapath: Kind::Rust, engine: Some(engine), ..kernel() });
     assert!(text.contains("sent           1238567"), "{text}");
     assert_eq!(
         text.matches("by the kernel     4000   6.00 MB           100         40.00").count(),
@@ -210,13 +210,13 @@ fn what_no_worker_has_seen_has_a_line_of_its_own() {
 }
 
 #[test]
-fn without_workers_nothing_is_said_of_them() {
+fn worker_statistics_are_omitted_without_workers() {
     let carried = TrafficSnapshot { frames: 4000, super_frames: 100, bytes: 6_000_000 };
     let tier = Tier { name: "ebpf".to_owned(), reason: String::new() };
     let settings = Settings { source_check: true, ..Settings::default() };
     let engine = Engine { running: true, tier, settings, ..Engine::default() };
     let engine = engine.with_offloaded(carried, carried);
-    let text = shown(&Report { datapath: Kind::Rust, engine: Some(engine), ..kernel() });
+    let text = render(&Report { datapath: Kind::Rust, engine: Some(engine), ..kernel() });
     let end = "MAC 62:3b:27:aa:b8:86
   source check on
 
@@ -232,13 +232,13 @@ fn without_workers_nothing_is_said_of_them() {
 }
 
 #[test]
-fn the_shortcut_is_shown_with_any_backend() {
-    let mut shortcut = ShortcutReport {
+fn the_fast_path_is_shown_with_any_backend() {
+    let mut fast_path = FastPathReport {
         on: true,
         ports: vec!["veth1".into(), "veth2".into()],
         shaped_ports: vec!["veth3".into()],
-        sent: Share { shortcut: 1990, ordinary: 10 },
-        ..ShortcutReport::default()
+        sent: PathCounts { fast_path: 1990, slow_path: 10 },
+        ..FastPathReport::default()
     };
     let end = "
 
@@ -248,14 +248,14 @@ fn the_shortcut_is_shown_with_any_backend() {
     sent           1990         10  99.5%
     received          0          0      -
 ";
-    let rust = Report { datapath: Kind::Rust, shortcut: Some(shortcut.clone()), ..kernel() };
+    let rust = Report { datapath: Kind::Rust, fast_path: Some(fast_path.clone()), ..kernel() };
     let routed = Report { backend: Some("host-gw".into()), ..rust.clone() };
-    for text in [shown(&Report { engine: Some(engine()), ..rust }), shown(&routed)] {
+    for text in [render(&Report { engine: Some(engine()), ..rust }), render(&routed)] {
         assert!(text.ends_with(end), "{text}");
     }
-    (shortcut.on, shortcut.reason) = (false, "it is paused".into());
-    shortcut.shaped_ports = (1..=12).map(|n| format!("veth{n}")).collect();
-    let text = shown(&Report { shortcut: Some(shortcut), ..routed });
+    (fast_path.on, fast_path.reason) = (false, "it is paused".into());
+    fast_path.shaped_ports = (1..=12).map(|n| format!("veth{n}")).collect();
+    let text = render(&Report { fast_path: Some(fast_path), ..routed });
     assert!(
         text.contains("  fast path OFF: it is paused\n") && text.contains("veth10 and 2 more\n"),
         "{text}"

@@ -8,7 +8,7 @@ use cli_common::{
     exit::Exit,
     output::{TextOrJson, print_json},
 };
-use overlay_datapath::status::{Engine, Report, Share, ShortcutReport};
+use overlay_datapath::status::{Engine, FastPathReport, PathCounts, Report};
 use overlay_status::Client;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
@@ -37,7 +37,7 @@ pub(super) async fn follow(
             continue;
         }
         ensure!(
-            report.engine.is_some() || report.shortcut.is_some(),
+            report.engine.is_some() || report.fast_path.is_some(),
             "the kernel carries the packets: watch them with `ip -s link show {}`",
             report.device
         );
@@ -59,8 +59,8 @@ pub(super) async fn follow(
 
 /// Returns the titles of the columns that [`rates`] fills.
 fn titles(report: &Report) -> String {
-    let packets = if report.engine.is_some() { head() } else { pair("sent/s", "received/s") };
-    if report.shortcut.is_none() {
+    let packets = if report.engine.is_some() { engine_titles() } else { pair("sent/s", "received/s") };
+    if report.fast_path.is_none() {
         return packets;
     }
     format!("{packets} {}", pair("fast path out", "fast path in"))
@@ -70,26 +70,29 @@ fn titles(report: &Report) -> String {
 /// reports have no [`Engine`], the packet counts come from the fast path's eBPF programs.
 fn rates(before: &Report, after: &Report, time: Duration) -> Option<String> {
     let engines = before.engine.as_ref().zip(after.engine.as_ref());
-    let Some(shortcut) = &after.shortcut else { return engines.and_then(|(old, new)| line(old, new)) };
-    let [sent, received] = since(before.shortcut.as_ref()?, shortcut)?;
+    let Some(fast_path) = &after.fast_path else {
+        return engines.and_then(|(old, new)| engine_rates(old, new));
+    };
+    let [sent, received] = since(before.fast_path.as_ref()?, fast_path)?;
     let packets = if let Some((old, new)) = engines {
-        line(old, new)?
+        engine_rates(old, new)?
     } else {
         let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let rate =
-            |packets: Share| per_second(packets.shortcut.saturating_add(packets.ordinary), ms).to_string();
+        let rate = |packets: PathCounts| {
+            per_second(packets.fast_path.saturating_add(packets.slow_path), ms).to_string()
+        };
         pair(&rate(sent), &rate(received))
     };
     let [sent, received] = [sent, received]
-        .map(|packets| if shortcut.on || packets.shortcut > 0 { share(packets) } else { "off".to_owned() });
+        .map(|packets| if fast_path.on || packets.fast_path > 0 { share(packets) } else { "off".to_owned() });
     Some(format!("{packets} {}", pair(&sent, &received)))
 }
 
 /// Returns the packets sent and received between two reports, or `None` if a counter has decreased.
-fn since(before: &ShortcutReport, after: &ShortcutReport) -> Option<[Share; 2]> {
-    let more = |old: Share, new: Share| {
-        let shortcut = new.shortcut.checked_sub(old.shortcut)?;
-        Some(Share { shortcut, ordinary: new.ordinary.checked_sub(old.ordinary)? })
+fn since(before: &FastPathReport, after: &FastPathReport) -> Option<[PathCounts; 2]> {
+    let more = |old: PathCounts, new: PathCounts| {
+        let fast_path = new.fast_path.checked_sub(old.fast_path)?;
+        Some(PathCounts { fast_path, slow_path: new.slow_path.checked_sub(old.slow_path)? })
     };
     Some([more(before.sent, after.sent)?, more(before.received, after.received)?])
 }
@@ -100,13 +103,13 @@ fn pair(left: &str, right: &str) -> String {
 
 const WIDTHS: [usize; 8] = [11, 13, 11, 13, 9, 10, 7, 9];
 
-fn head() -> String {
+fn engine_titles() -> String {
     row(["sent/s", "", "received/s", "", "dropped/s", "calls/pkt", "spin", "sleeps/s"].map(str::to_owned))
 }
 
 /// Formats the engine's rates between two reports. Returns `None` if a restart of overlayd has reset the
 /// counters.
-fn line(before: &Engine, after: &Engine) -> Option<String> {
+fn engine_rates(before: &Engine, after: &Engine) -> Option<String> {
     let ms = after.uptime_ms.checked_sub(before.uptime_ms)?;
     let (old, new) = (&before.total, &after.total);
     let sent = new.encap.frames.checked_sub(old.encap.frames)?;
@@ -137,7 +140,7 @@ mod tests {
     use crate::datapath::show::tests::{engine, kernel};
 
     #[test]
-    fn a_line_is_the_difference_in_rates() {
+    fn rates_are_computed_from_counter_deltas() {
         let before = engine();
         let mut after = before.clone();
         after.uptime_ms += 2000;
@@ -150,7 +153,7 @@ mod tests {
         after.total.spin_ns += 500_000_000;
         *after.total.drops.entry("flood".into()).or_default() += 9;
         assert_eq!(
-            [head(), line(&before, &after).unwrap_or_default()],
+            [engine_titles(), engine_rates(&before, &after).unwrap_or_default()],
             [
                 "     sent/s                received/s               dropped/s  calls/pkt    spin  sleeps/s",
                 "     100000   1.00 Gbit/s           5   4.00 kbit/s         5       0.10   25.0%         2",
@@ -159,10 +162,10 @@ mod tests {
     }
 
     #[test]
-    fn the_shortcuts_share_is_that_of_the_interval() {
-        let report = |on, shortcut, ordinary| {
-            let sent = Share { shortcut, ordinary };
-            Report { shortcut: Some(ShortcutReport { on, sent, ..ShortcutReport::default() }), ..kernel() }
+    fn fast_path_share_covers_only_the_interval() {
+        let report = |on, fast_path, slow_path| {
+            let sent = PathCounts { fast_path, slow_path };
+            Report { fast_path: Some(FastPathReport { on, sent, ..FastPathReport::default() }), ..kernel() }
         };
         let (before, after, time) = (report(true, 0, 5000), report(true, 198, 5002), Duration::from_secs(2));
         let paused = report(false, 198, 5102);
@@ -182,12 +185,12 @@ mod tests {
     }
 
     #[test]
-    fn counting_anew_is_noticed() {
+    fn counter_reset_is_detected() {
         let before = engine();
-        assert_eq!(line(&before, &Engine::default()), None);
+        assert_eq!(engine_rates(&before, &Engine::default()), None);
         let mut longer = Engine { uptime_ms: before.uptime_ms + 1, ..Engine::default() };
-        assert_eq!(line(&before, &longer), None);
+        assert_eq!(engine_rates(&before, &longer), None);
         longer = before.clone();
-        assert!(line(&before, &longer).is_some(), "no time in between");
+        assert!(engine_rates(&before, &longer).is_some(), "no time in between");
     }
 }

@@ -3,7 +3,7 @@
 
 use std::io::{self, Write};
 
-use cli_common::{backup::rotation::Newest, hosts::Host, output::short};
+use cli_common::{backup::rotation::BackupRecord, hosts::Host, output::short};
 use serde::Serialize;
 use time::OffsetDateTime;
 
@@ -11,17 +11,21 @@ use crate::problem::{Code, Problems};
 
 /// The age in hours at which a backup is too old: every host has then missed a whole day. The `WeftBackupOld`
 /// alert has the same threshold.
-const OLD_H: i64 = 50;
+const MAX_AGE_H: i64 = 50;
 
 #[derive(Debug, Serialize)]
 pub(super) struct Backups {
-    newest: Option<Newest>,
+    newest: Option<BackupRecord>,
     age_s: Option<i64>,
     pub(super) problems: Problems,
 }
 
 /// Checks the age of the newest backup. Returns `None` if there is no backup and `is_expected` is false.
-pub(super) fn judge(newest: Option<Newest>, is_expected: bool, now: OffsetDateTime) -> Option<Backups> {
+pub(super) fn evaluate(
+    newest: Option<BackupRecord>,
+    is_expected: bool,
+    now: OffsetDateTime,
+) -> Option<Backups> {
     const LOG: &str = "`journalctl -u weft-backup` on a member's host says why";
     let age_s = newest.as_ref().map(|it| now.unix_timestamp().saturating_sub(it.saved_s).max(0));
     let mut problems = Problems::default();
@@ -32,7 +36,7 @@ pub(super) fn judge(newest: Option<Newest>, is_expected: bool, now: OffsetDateTi
             ["the store"],
             format!("run `cli cluster up`, which turns them on; if they are on, {LOG}"),
         ),
-        Some(age_s) if age_s >= OLD_H * 3600 => {
+        Some(age_s) if age_s >= MAX_AGE_H * 3600 => {
             problems.add(
                 Code::BackupOld,
                 ["the store"],
@@ -47,12 +51,13 @@ pub(super) fn judge(newest: Option<Newest>, is_expected: bool, now: OffsetDateTi
 impl Backups {
     /// Adds a problem for the store hosts that have no recent backup in `records`. Does nothing if the whole
     /// cluster lacks a recent backup.
-    pub(super) fn add_missed(&mut self, hosts: &[Host], noted: &[Newest], now: OffsetDateTime) {
+    pub(super) fn add_missed(&mut self, hosts: &[Host], records: &[BackupRecord], now: OffsetDateTime) {
         if !self.problems.is_empty() {
             return;
         }
-        let is_recent = |it: &&Newest| now.unix_timestamp().saturating_sub(it.saved_s) < OLD_H * 3600;
-        let has_one = |host: &Host| noted.iter().filter(is_recent).any(|it| it.host() == host.name);
+        let is_recent =
+            |it: &&BackupRecord| now.unix_timestamp().saturating_sub(it.saved_s) < MAX_AGE_H * 3600;
+        let has_one = |host: &Host| records.iter().filter(is_recent).any(|it| it.host() == host.name);
         let text = "no backup was recorded in the last two days: check `journalctl -u weft-backup` there";
         let missed = hosts.iter().filter(|host| host.is_store && !has_one(host));
         self.problems.add_each(missed.map(|host| (host.name.clone(), Code::BackupMissed, text.to_owned())));
@@ -65,7 +70,7 @@ impl Backups {
                 hours @ 1..48 => format!("{hours} h"),
                 hours => format!("{} days", hours / 24),
             };
-            format!("the newest is {age} old ({})", short(&newest.place))
+            format!("the newest is {age} old ({})", short(&newest.location))
         });
         self.problems.print_section(out, &format!("backups: {heading}"))
     }
@@ -77,13 +82,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_hosts_backups_do_not_hide_that_another_saves_none() {
+    fn host_without_recent_backup_is_reported_despite_other_backups() {
         let hosts =
             cli_common::hosts::parse("a 10.0.0.1 store\nb 10.0.0.2 store\nc 10.0.0.3 store\nd 10.0.0.4")
                 .unwrap();
         let noted = [("a", 1), ("b", 72), ("removed", 900)]
-            .map(|(host, age_h)| Newest { saved_s: -age_h * 3600, place: format!("{host}:/a.db") });
-        let mut backups = judge(Some(noted[0].clone()), true, OffsetDateTime::UNIX_EPOCH).unwrap();
+            .map(|(host, age_h)| BackupRecord { saved_s: -age_h * 3600, location: format!("{host}:/a.db") });
+        let mut backups = evaluate(Some(noted[0].clone()), true, OffsetDateTime::UNIX_EPOCH).unwrap();
         backups.add_missed(&hosts, &noted, OffsetDateTime::UNIX_EPOCH);
         let lines = backups.problems.lines();
         assert!(lines.len() == 1 && lines[0].starts_with("b and c: "), "{lines:?}");
@@ -91,19 +96,20 @@ mod tests {
 
     #[test]
     fn a_backup_is_old_when_a_day_is_missed() {
-        let said = |age_h: Option<i64>, is_expected| {
-            let newest = age_h.map(|age_h| Newest { saved_s: -age_h * 3600, place: "web1:/a.db".to_owned() });
+        let render = |age_h: Option<i64>, is_expected| {
+            let newest =
+                age_h.map(|age_h| BackupRecord { saved_s: -age_h * 3600, location: "web1:/a.db".to_owned() });
             let mut out = Vec::new();
-            judge(newest, is_expected, OffsetDateTime::UNIX_EPOCH)?.print_text(&mut out).unwrap();
+            evaluate(newest, is_expected, OffsetDateTime::UNIX_EPOCH)?.print_text(&mut out).unwrap();
             String::from_utf8(out).ok()
         };
         assert_eq!(
-            said(Some(25), false).unwrap(),
+            render(Some(25), false).unwrap(),
             "backups: the newest is 25 h old (web1:/a.db), no problems\n"
         );
         assert!(
-            said(Some(72), false).unwrap().contains("3 days old (web1:/a.db), 1 problem\n  [backup-old] ")
+            render(Some(72), false).unwrap().contains("3 days old (web1:/a.db), 1 problem\n  [backup-old] ")
         );
-        assert!(said(None, true).unwrap().contains("[no-backup]") && said(None, false).is_none());
+        assert!(render(None, true).unwrap().contains("[no-backup]") && render(None, false).is_none());
     }
 }

@@ -18,7 +18,7 @@ use crate::problem::{Code, Problems};
 const WARN_DAYS: i64 = 30;
 
 /// The prefix of [`CertificateUse::by`] for a certificate that a host's overlayd uses.
-pub(super) const HOST: &str = "host ";
+pub(super) const HOST_PREFIX: &str = "host ";
 
 /// A certificate together with one of its users.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,7 +48,7 @@ struct InUse {
 /// `None` if no certificate is in use.
 ///
 /// `urls` contains the URLs of all members. `is_managed` is true if `cli cluster` manages the cluster.
-pub(super) fn judge(
+pub(super) fn evaluate(
     uses: &[CertificateUse],
     ca_file: &[CertificateUse],
     urls: &[String],
@@ -68,15 +68,15 @@ pub(super) fn judge(
             Some((parse(der, now).filter(signed)?, BTreeSet::from([by.as_str()])))
         })
         .collect();
-    let ends_soon = |certificate: &Certificate| certificate.days_left < WARN_DAYS;
+    let expires_soon = |certificate: &Certificate| certificate.days_left < WARN_DAYS;
     // Any store client could have forged a host's report, so its certificate must not contribute names to the
     // renewal command.
-    let is_shown = |users: &BTreeSet<&str>| !users.iter().all(|user| user.starts_with(HOST));
+    let is_seen_directly = |users: &BTreeSet<&str>| !users.iter().all(|user| user.starts_with(HOST_PREFIX));
     let renewal = Renewal::new(
-        known.values().filter(|(_, users)| is_shown(users)).map(|(certificate, _)| certificate),
+        known.values().filter(|(_, users)| is_seen_directly(users)).map(|(certificate, _)| certificate),
         urls,
         authorities.iter().map(|(ca, _)| ca.clone()).collect(),
-        authorities.iter().any(|(ca, _)| ends_soon(ca)),
+        authorities.iter().any(|(ca, _)| expires_soon(ca)),
         is_managed,
     );
     let mut found: Vec<_> = known.into_values().chain(authorities).collect();
@@ -93,14 +93,14 @@ pub(super) fn judge(
                 ));
             }
             Status::Expired => "has expired".to_owned(),
-            Status::Valid if !ends_soon(certificate) => return None,
+            Status::Valid if !expires_soon(certificate) => return None,
             Status::Valid => format!("expires in {}", days(*days_left)),
         };
-        let is_read_at_start = users.iter().any(|user| user.starts_with(HOST));
+        let is_read_at_start = users.iter().any(|user| user.starts_with(HOST_PREFIX));
         let restart = if is_read_at_start { "; then `systemctl restart overlayd` on the hosts" } else { "" };
         let users = several(users);
-        let cure = renewal.of(certificate);
-        Some(format!("the certificate {subject} of {users} {what} ({not_after}): {cure}{restart}"))
+        let fix = renewal.advice_for(certificate);
+        Some(format!("the certificate {subject} of {users} {what} ({not_after}): {fix}{restart}"))
     };
     let mut problems = Problems::default();
     for (certificate, users) in &found {

@@ -28,7 +28,7 @@ fn issued() -> BTreeMap<&'static str, Vec<u8>> {
     let (ca, authority) = make_ca(&spec, made).unwrap();
     let leaves = make_leaves(&spec, &authority, made).unwrap();
     let made = leaves.into_iter().chain([ca]).map(|made| (made.name, made.cert_pem.into_bytes()));
-    made.chain([("kube-apiserver", others(&authority))]).collect()
+    made.chain([("kube-apiserver", api_server_certificate(&authority))]).collect()
 }
 
 fn used(by: &str, der: &[u8]) -> CertificateUse {
@@ -37,7 +37,7 @@ fn used(by: &str, der: &[u8]) -> CertificateUse {
 
 /// Issues a certificate for the Kubernetes API server, as an example of one that `cli pki init` does not
 /// create.
-fn others(authority: &Authority) -> Vec<u8> {
+fn api_server_certificate(authority: &Authority) -> Vec<u8> {
     let json =
         r#"{"CN":"kube-apiserver","hosts":["kubernetes.default","10.96.0.1"],"names":[{"O":"Example"}]}"#;
     let request = CertRequest::parse("", json.as_bytes()).unwrap();
@@ -48,37 +48,38 @@ fn others(authority: &Authority) -> Vec<u8> {
 }
 
 /// Returns the output as it would be `days` days after the certificates became valid.
-fn shown(uses: &[CertificateUse], ca_file: &[CertificateUse], days: i64) -> String {
+fn render(uses: &[CertificateUse], ca_file: &[CertificateUse], days: i64) -> String {
     let mut out = Vec::new();
-    print_text(&mut out, &judge(uses, ca_file, &[], false, BEGIN + Duration::days(days)).unwrap()).unwrap();
+    print_text(&mut out, &evaluate(uses, ca_file, &[], false, BEGIN + Duration::days(days)).unwrap())
+        .unwrap();
     String::from_utf8(out).unwrap()
 }
 
 #[test]
-fn certificates_that_last_take_one_line() {
+fn valid_certificates_print_only_a_summary() {
     let made = issued();
     let uses =
         [used("member m1", &made["server"]), used("member m2", &made["server"]), used("cli", &made["admin"])];
-    assert_eq!(shown(&uses, &[], 70), "certificates: 2 in use, the first expires in 30 days, no problems\n");
-    assert!(judge(&[], &[used("ca.pem", &made["ca"])], &[], false, BEGIN).is_none(), "nobody uses it");
+    assert_eq!(render(&uses, &[], 70), "certificates: 2 in use, the first expires in 30 days, no problems\n");
+    assert!(evaluate(&[], &[used("ca.pem", &made["ca"])], &[], false, BEGIN).is_none(), "nobody uses it");
 }
 
 #[test]
-fn one_that_ends_soon_is_named_with_its_users_and_the_command() {
+fn expiring_certificate_is_reported_with_users_and_renewal_command() {
     let made = issued();
     let members: Vec<CertificateUse> =
         (1..=5).map(|n| used(&format!("member m{n}"), &made["server"])).collect();
     assert_eq!(
-        shown(&members, &[], 71),
+        render(&members, &[], 71),
         "certificates: 1 in use, the first expires in 29 days, 1 problem\n  \
          [certificate] the certificate CN=server of member m1, member m2, member m3 and 2 more expires in 29 days (2026-04-11T12:00:00Z): \
          in the directory of ca-key.pem, run `cli pki init --hosts 10.0.0.1,10.0.0.2 --out . --reuse-ca --force`, and replace \
          the old files with the new ones\n"
     );
-    let text = shown(&members[..2], &[], 101);
+    let text = render(&members[..2], &[], 101);
     assert!(text.starts_with("certificates: 1 in use, one has expired, 1 problem\n"), "{text}");
     assert!(text.contains(" of member m1 and member m2 has expired (2026-04-11T12:00:00Z): "), "{text}");
-    let text = shown(&members[..1], &[], -1);
+    let text = render(&members[..1], &[], -1);
     assert!(
         text.contains(
             "of member m1 is not valid before 2026-01-01T12:00:00Z: the clock of this machine is wrong"
@@ -88,11 +89,11 @@ fn one_that_ends_soon_is_named_with_its_users_and_the_command() {
 }
 
 #[test]
-fn a_ca_that_ends_is_replaced_first() {
+fn expiring_ca_is_replaced_first() {
     let (made, other) = (issued(), issued());
     let members = [used("member m1", &made["server"])];
     let ca_file = [used("ca.pem", &made["ca"]), used("ca.pem", &other["ca"])];
-    let text = shown(&members, &ca_file, 90);
+    let text = render(&members, &ca_file, 90);
     assert!(text.starts_with("certificates: 2 in use, "), "the other CA signed nothing: {text}");
     assert!(text.contains("CN=Weft CA of ca.pem expires in 10 days"), "{text}");
     assert_eq!(
@@ -108,32 +109,34 @@ fn a_member_that_is_down_is_in_the_new_certificate() {
     let urls =
         ["https://10.0.0.3:2380", "https://127.0.0.1:2379", "https://$(reboot):2379"].map(str::to_owned);
     let judged =
-        judge(&[used("member m1", &made["server"])], &[], &urls, false, BEGIN + Duration::days(90)).unwrap();
+        evaluate(&[used("member m1", &made["server"])], &[], &urls, false, BEGIN + Duration::days(90))
+            .unwrap();
     assert!(
         judged.problems.lines()[0]
             .contains("`cli pki init --hosts 10.0.0.1,10.0.0.2,10.0.0.3 --out . --reuse-ca --force`")
     );
     let managed =
-        judge(&[used("member m1", &made["server"])], &[], &urls, true, BEGIN + Duration::days(90)).unwrap();
+        evaluate(&[used("member m1", &made["server"])], &[], &urls, true, BEGIN + Duration::days(90))
+            .unwrap();
     assert!(managed.problems.lines()[0].contains("run `cli cluster renew`"), "{:?}", managed.problems);
 }
 
 #[test]
-fn one_that_init_does_not_make_has_its_own_command() {
+fn custom_certificate_gets_a_gencert_command() {
     let (made, other) = (issued(), issued());
     let uses = [used("admin.pem", &made["kube-apiserver"]), used("member m1", &made["server"])];
-    let text = shown(&uses, &[used("ca.pem", &made["ca"])], 30);
+    let text = render(&uses, &[used("ca.pem", &made["ca"])], 30);
     let request = r#"{"CN":"kube-apiserver","hosts":["kubernetes.default","10.96.0.1"],"key":{"algo":"ecdsa","size":256},"names":[{"O":"Example"}]}"#;
     let command = format!(
         "in the directory of ca-key.pem, run `echo '{request}' | cli pki gencert -ca=ca.pem -ca-key=ca-key.pem --out . --name \
          kube-apiserver --force -`, and replace the old files with the new ones\n"
     );
     assert!(text.contains(&command), "{text}");
-    let text = shown(&uses, &[], 71);
+    let text = render(&uses, &[], 71);
     assert!(
         text.contains("`cli pki init --hosts 10.0.0.1,10.0.0.2 --out . --reuse-ca"),
         "no other names: {text}"
     );
-    let text = shown(&uses[..1], &[used("ca.pem", &other["ca"])], 30);
+    let text = render(&uses[..1], &[used("ca.pem", &other["ca"])], 30);
     assert!(text.contains("get a new one from its CA, CN=Weft CA, and replace the file with it"), "{text}");
 }

@@ -35,7 +35,7 @@ pub(super) fn ahead_s(date: &str, now: OffsetDateTime) -> Option<i64> {
 
 /// Reports the skewed clocks, or returns `None` if there are none. If all remote clocks agree with each
 /// other, this machine's clock is reported instead.
-pub(super) fn judge(compared: Vec<ClockOffset>) -> Option<Clocks> {
+pub(super) fn evaluate(compared: Vec<ClockOffset>) -> Option<Clocks> {
     let least = compared.iter().map(|clock| clock.ahead_s).min()?;
     let most = compared.iter().map(|clock| clock.ahead_s).max()?;
     let is_off = |ahead_s: i64| ahead_s.abs() >= TOLERATED_S;
@@ -82,18 +82,18 @@ mod tests {
             .iter()
             .zip(1..)
             .map(|(ahead_s, n)| ClockOffset { of: format!("member m{n}"), ahead_s: *ahead_s });
-        judge(clocks.collect()).map_or(vec![], |clocks| clocks.problems.lines())
+        evaluate(clocks.collect()).map_or(vec![], |clocks| clocks.problems.lines())
     }
 
     #[test]
-    fn a_date_is_compared() {
+    fn offset_is_computed_from_the_date_header() {
         let now = datetime!(2026-12-18 17:00:00 UTC);
         assert_eq!(ahead_s("Fri, 18 Dec 2026 16:57:55 GMT", now), Some(-125));
         assert_eq!(ahead_s("yesterday", now), None);
     }
 
     #[test]
-    fn the_clock_that_differs_is_named_with_the_cure() {
+    fn skewed_clock_is_reported_with_a_fix() {
         assert!(problems(&[]).is_empty() && problems(&[-2, 0, 3]).is_empty());
         assert_eq!(
             problems(&[0, -125, 1]),

@@ -27,7 +27,7 @@ pub(super) struct Disks {
 }
 
 /// Reports the slow disks, or returns `None` if there are none.
-pub(super) fn judge(measured: Vec<DiskLatency>) -> Option<Disks> {
+pub(super) fn evaluate(measured: Vec<DiskLatency>) -> Option<Disks> {
     let is_slow = |disk: &&DiskLatency| disk.save_time_ms >= SLOW_MS;
     // A write is committed once a quorum has persisted it.
     let slow = measured.iter().filter(is_slow).count();
@@ -58,11 +58,11 @@ mod tests {
     fn problems(save_times_ms: &[u64]) -> Vec<String> {
         let disks = save_times_ms.iter().zip(1..);
         let disks = disks.map(|(ms, n)| DiskLatency { of: format!("member m{n}"), save_time_ms: *ms });
-        judge(disks.collect()).map_or(vec![], |disks| disks.problems.lines())
+        evaluate(disks.collect()).map_or(vec![], |disks| disks.problems.lines())
     }
 
     #[test]
-    fn a_slow_disk_is_named_with_its_time_and_what_it_slows() {
+    fn slow_disk_is_reported_with_latency_and_impact() {
         assert!(problems(&[]).is_empty() && problems(&[0, 29, 12]).is_empty());
         let one = problems(&[0, 63, 1]);
         assert!(

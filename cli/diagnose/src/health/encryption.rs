@@ -15,7 +15,7 @@ use overlay_api::wire::mesh::Encryption;
 use serde::Serialize;
 
 use crate::{
-    ping_mesh::NOT_ENCRYPTED,
+    ping_mesh::ENCRYPTION_CAVEAT,
     problem::{Code, Problems},
 };
 
@@ -37,7 +37,7 @@ impl EncryptedPaths {
     /// for each IP family. `leases` is the total number of hosts.
     ///
     /// Returns `None` if no host encrypts and the network config does not require it (`is_wanted`).
-    pub(super) fn of(hosts: &[(&str, &[Encryption])], leases: usize, is_wanted: bool) -> Option<Self> {
+    pub(super) fn evaluate(hosts: &[(&str, &[Encryption])], leases: usize, is_wanted: bool) -> Option<Self> {
         if !is_wanted && hosts.iter().all(|(_, families)| families.is_empty()) {
             return None;
         }
@@ -62,7 +62,7 @@ impl EncryptedPaths {
         Some(Self { paths_seen, paths_total: leases * others, oldest_handshake_s, problems })
     }
 
-    pub(super) fn are_all(&self) -> bool {
+    pub(super) fn are_all_encrypted(&self) -> bool {
         self.paths_total > 0 && self.paths_seen == self.paths_total
     }
 
@@ -81,7 +81,7 @@ impl EncryptedPaths {
         let untested = "run `cli ping-mesh` to test whether the ports are open";
         writeln!(
             out,
-            "encryption: seen on {paths_seen} of {paths_total} paths{stale}; {NOT_ENCRYPTED}; {untested}"
+            "encryption: seen on {paths_seen} of {paths_total} paths{stale}; {ENCRYPTION_CAVEAT}; {untested}"
         )?;
         problems.print(out, "  ")
     }
@@ -111,41 +111,41 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_counts_with_keys_and_the_filter_in_both_families() {
+    fn path_needs_handshake_and_firewall_rules_in_both_families() {
         let state =
             |peers, filter| Encryption { peers, is_tunnel_only: Some(filter), ..Encryption::default() };
         let seen = |second: &[Encryption]| {
             let first = [state(1, true)];
-            let paths = EncryptedPaths::of(&[("a", &first[..]), ("b", second)], 2, true);
-            paths.map(|paths| (paths.paths_seen, paths.are_all(), paths.problems.lines().len()))
+            let paths = EncryptedPaths::evaluate(&[("a", &first[..]), ("b", second)], 2, true);
+            paths.map(|paths| (paths.paths_seen, paths.are_all_encrypted(), paths.problems.lines().len()))
         };
         assert_eq!(seen(&[state(1, true)]), Some((2, true, 0)));
         assert_eq!(seen(&[state(9, true), state(0, true)]), Some((1, false, 0)));
         assert_eq!(seen(&[state(1, false)]), Some((1, false, 1)));
         assert_eq!(seen(&[]), Some((1, false, 0)), "another backend, or an earlier release");
-        assert_eq!(EncryptedPaths::of(&[("a", &[][..])], 2, false), None);
-        assert!(EncryptedPaths::of(&[], 2, true).is_some_and(|paths| paths.paths_seen == 0));
+        assert_eq!(EncryptedPaths::evaluate(&[("a", &[][..])], 2, false), None);
+        assert!(EncryptedPaths::evaluate(&[], 2, true).is_some_and(|paths| paths.paths_seen == 0));
     }
 
     #[test]
-    fn keys_that_have_expired_are_said_to_be_old() -> io::Result<()> {
-        for (oldest_handshake_s, said) in [
+    fn expired_handshakes_are_reported_with_their_age() -> io::Result<()> {
+        for (oldest_handshake_s, expected) in [
             (180, "2 of 2 paths; not"),
             (3_601, "2 of 2 paths, but on some, which are idle or broken, up to 61 minutes ago; not"),
         ] {
             let new = Encryption { peers: 1, is_tunnel_only: Some(true), ..Encryption::default() };
             let (old, mut text) = (Encryption { oldest_handshake_s, ..new }, Vec::new());
-            EncryptedPaths::of(&[("a", &[new][..]), ("b", &[old][..])], 2, true)
+            EncryptedPaths::evaluate(&[("a", &[new][..]), ("b", &[old][..])], 2, true)
                 .map(|paths| paths.print_text(&mut text))
                 .transpose()?;
-            assert!(String::from_utf8_lossy(&text).contains(said), "{oldest_handshake_s}");
+            assert!(String::from_utf8_lossy(&text).contains(expected), "{oldest_handshake_s}");
         }
         Ok(())
     }
 
     #[test]
     fn a_handshake_with_a_host_of_another_psk_does_not_count() {
-        let judge = |psks: [Option<u32>; 3]| {
+        let evaluate = |psks: [Option<u32>; 3]| {
             let states = psks.map(|psk_fingerprint| {
                 [Encryption {
                     peers: 2,
@@ -156,13 +156,13 @@ mod tests {
             });
             let hosts: Vec<_> =
                 ["a", "b", "c"].into_iter().zip(states.iter().map(|state| &state[..])).collect();
-            let paths = EncryptedPaths::of(&hosts, 3, true)?;
+            let paths = EncryptedPaths::evaluate(&hosts, 3, true)?;
             Some((paths.paths_seen, paths.problems.lines().concat().split(',').next()?.to_owned()))
         };
         assert_eq!(
-            judge([Some(1), Some(2), Some(1)]),
+            evaluate([Some(1), Some(2), Some(1)]),
             Some((2, "b: the PSK differs from that of a and c".to_owned()))
         );
-        assert_eq!(judge([Some(1), None, Some(1)]), Some((6, String::new())), "an earlier release");
+        assert_eq!(evaluate([Some(1), None, Some(1)]), Some((6, String::new())), "an earlier release");
     }
 }

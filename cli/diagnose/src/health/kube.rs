@@ -16,18 +16,17 @@ use overlay_types::Subnet;
 use serde::Serialize;
 
 use super::{
-    HealthArgs,
-    ask::{self, Answers},
-    clocks,
+    HealthArgs, clocks,
+    isolation::IsolationMode,
     nodes::Hosts,
-    overlay::judge,
-    report::Extras,
-    separation::Asked,
+    overlay::evaluate,
+    query::{self, HostReports},
+    report::ExtraSections,
 };
 use crate::{
-    answer::Unseen,
     kube::{self, Cluster, pods},
     problem::{Code, Problems, findings},
+    response::FetchError,
 };
 
 #[derive(Serialize)]
@@ -36,7 +35,7 @@ struct Report {
     healthy: bool,
     kubernetes: ClusterReport,
     #[serde(flatten)]
-    extras: Extras,
+    extras: ExtraSections,
     findings: Vec<serde_json::Value>,
 }
 
@@ -59,7 +58,7 @@ pub(super) async fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Ex
     let report = match gather(args).await {
         Ok(report) => report,
         Err(error) => {
-            output::say(format_args!("Error:  {error}"));
+            output::print_stderr(format_args!("Error:  {error}"));
             return Ok(error.exit());
         }
     };
@@ -76,27 +75,28 @@ pub(super) async fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Ex
 
 async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
     let cluster = Cluster::read(&args.kube, connect::report_timeout(&args.store)).await?;
-    let (mut overlay, names) = (judge(&cluster.picture), &cluster.picture.names);
+    let (mut overlay, names) = (evaluate(&cluster.network_state), &cluster.network_state.names);
     let hosts = overlay.in_use.iter().map(|lease| lease.subnet).collect();
     let (fetched, pods, policies) = tokio::join!(
-        kube::ask::exchange(&cluster, None, Duration::ZERO, &hosts),
+        kube::query::exchange(&cluster, None, Duration::ZERO, &hosts),
         pods::without_network(&cluster.api),
         cluster.api.list("/apis/networking.k8s.io/v1/networkpolicies", &[], |_| Some(()))
     );
     let server = cluster.api.client.server().to_owned();
-    overlay.needs.separation = Asked::Policies(count_policies(policies, &server, &mut overlay.problems));
-    let mut answers = Answers::default();
+    overlay.needs.isolation =
+        IsolationMode::Policies(count_policies(policies, &server, &mut overlay.problems));
+    let mut answers = HostReports::default();
     for (subnet, fetched) in fetched? {
-        match fetched.and_then(|(json, read)| Ok((report_of(subnet, &json)?, read))) {
+        match fetched.and_then(|(json, read)| Ok((parse_report(subnet, &json)?, read))) {
             Ok((mut report, read)) => {
                 report.hostname.clone_from(&names[&subnet]);
                 answers.fresh.insert(subnet, (report, read));
             }
-            Err(why) => drop(answers.unseen.insert(subnet, why)),
+            Err(why) => drop(answers.failures.insert(subnet, why)),
         }
     }
     let hosts = Hosts::new(&overlay.in_use, answers, &[], names);
-    let (nodes, clocks) = (hosts.judge(&overlay.needs), clocks::judge(hosts.clocks().collect()));
+    let (nodes, clocks) = (hosts.evaluate(&overlay.needs), clocks::evaluate(hosts.clocks().collect()));
     let mut problems = overlay.problems;
     if cluster.nodes.is_empty() {
         problems.add(Code::NoLease, [&server], "no Node has joined yet".to_owned());
@@ -114,7 +114,7 @@ async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
     let healthy = problems.is_empty() && nodes.problems.is_empty();
     let network = overlay.network.unwrap_or(Subnet::ANY);
     let kubernetes = ClusterReport { server, network, nodes: cluster.nodes.len(), problems };
-    let extras = Extras { nodes: Some(nodes), clocks, ..Extras::default() };
+    let extras = ExtraSections { nodes: Some(nodes), clocks, ..ExtraSections::default() };
     let report = Report { healthy, kubernetes, extras, findings: Vec::new() };
     Ok(Report { findings: findings(report.problems()), ..report })
 }
@@ -135,12 +135,12 @@ fn count_policies(listed: Result<Vec<()>, KubeError>, server: &str, problems: &m
 }
 
 /// Parses a report, and checks that it comes from the Node with the subnet `wanted`.
-fn report_of(wanted: Subnet, json: &str) -> Result<NodeReport, Unseen> {
-    let report = ask::read(json).ok_or(Unseen::Unreadable)?;
+fn parse_report(wanted: Subnet, json: &str) -> Result<NodeReport, FetchError> {
+    let report = query::read(json).ok_or(FetchError::Unreadable)?;
     if report.subnet == wanted {
         Ok(report)
     } else {
-        Err(Unseen::OtherSubnet { found: report.subnet, wanted })
+        Err(FetchError::OtherSubnet { found: report.subnet, wanted })
     }
 }
 
@@ -164,7 +164,7 @@ mod tests {
         }
         let line = "cannot list the NetworkPolicies: the Kubernetes API answers 500: no";
         assert_eq!(counted(status(500)), (0, line.to_owned(), true));
-        let slow = KubeError::Slow { server: "api".to_owned(), limit: Duration::from_secs(5), cure: "wait" };
+        let slow = KubeError::Slow { server: "api".to_owned(), limit: Duration::from_secs(5), fix: "wait" };
         assert!(counted(Err(slow)).1.contains("has not answered within 5s"));
     }
 }

@@ -11,19 +11,19 @@ use tokio::time::{Instant, sleep};
 use super::{certificates::CertificateUse, clocks};
 
 /// The reason for skipping a plaintext URL when the given endpoints use TLS.
-pub(super) const NOT_ASKED: &str = "not asked, because it is not https like the --endpoints";
+pub(super) const SKIPPED_PLAINTEXT: &str = "not asked, because it is not https like the --endpoints";
 /// The reason for skipping an advertised Unix socket.
-pub(super) const SOCKET_NOT_ASKED: &str =
+pub(super) const SKIPPED_SOCKET: &str =
     "not asked, because it is a Unix socket: on the member's host, name it with --endpoints";
 
 /// The reason for skipping a Unix socket that belongs to another member. This happens when all hosts use the
 /// same socket path.
-pub(super) const SOCKET_OF_ANOTHER: &str =
+pub(super) const SKIPPED_OTHER_SOCKET: &str =
     "not asked, because another member has this Unix socket here: run this command on the member's host";
 
 /// Returns whether `why` is one of the reasons for skipping a URL.
-pub(super) fn is_not_asked(why: &str) -> bool {
-    [NOT_ASKED, SOCKET_NOT_ASKED, SOCKET_OF_ANOTHER].contains(&why)
+pub(super) fn is_skip_reason(why: &str) -> bool {
+    [SKIPPED_PLAINTEXT, SKIPPED_SOCKET, SKIPPED_OTHER_SOCKET].contains(&why)
 }
 
 /// Whether a member is healthy.
@@ -68,8 +68,8 @@ impl MemberCheck {
     }
 
     /// Returns whether all of the member's URLs were skipped, so that its health is unknown.
-    pub(super) fn was_not_asked(&self) -> bool {
-        self.has_only_failed_by(is_not_asked)
+    pub(super) fn was_skipped(&self) -> bool {
+        self.all_failures_match(is_skip_reason)
     }
 
     /// Returns whether the member reports an alarm about itself, which is enough to make it unhealthy.
@@ -78,10 +78,10 @@ impl MemberCheck {
     }
 
     /// Returns whether the member is unreachable and the error of every URL satisfies `predicate`.
-    pub(super) fn has_only_failed_by(&self, is_such: impl Fn(&str) -> bool) -> bool {
+    pub(super) fn all_failures_match(&self, predicate: impl Fn(&str) -> bool) -> bool {
         self.status == MemberHealth::Unreachable
             && !self.failures.is_empty()
-            && self.failures.iter().all(|(_, why)| is_such(why))
+            && self.failures.iter().all(|(_, why)| predicate(why))
     }
 
     /// Returns the member's display name for the report.
@@ -100,10 +100,10 @@ impl MemberCheck {
 
     /// Replaces the member's name with its host's name from the inventory. A member keeps its name when its
     /// host is renamed, but the rest of the report uses host names.
-    pub(super) fn take_name_of_host(&mut self, listed: &[hosts::Host]) {
-        let is_its =
+    pub(super) fn use_host_name(&mut self, listed: &[hosts::Host]) {
+        let is_member_host =
             |host: &&hosts::Host| self.member.client_urls.contains(&hosts::client_url(host.reached_at()));
-        if let Some(host) = listed.iter().find(is_its) {
+        if let Some(host) = listed.iter().find(is_member_host) {
             self.member.name.clone_from(&host.name);
         }
     }
@@ -129,15 +129,15 @@ async fn given_endpoint<'a>(client: &Client, member: &Member, given: &'a [String
 /// A member reports itself unhealthy after one second without a quorum, which an election or a busy host can
 /// cause. A member with an alarm of its own is not retried.
 pub(super) async fn check(client: &Client, member: Member, grace: Duration) -> MemberCheck {
-    const PAUSE: Duration = Duration::from_millis(500);
+    const RETRY_DELAY: Duration = Duration::from_millis(500);
     let end = Instant::now() + grace;
     loop {
         let check = check_once(client, member.clone()).await;
         let may_recover = matches!(check.status, MemberHealth::Unhealthy(_)) && !check.has_own_alarm();
-        if !may_recover || Instant::now() + PAUSE >= end {
+        if !may_recover || Instant::now() + RETRY_DELAY >= end {
             return check;
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -152,8 +152,8 @@ async fn check_once(client: &Client, member: Member) -> MemberCheck {
     for url in urls {
         if let Some(unused) = connect::why_not_used(&url, &given) {
             let why = match unused {
-                connect::UnusableUrl::Plain => NOT_ASKED,
-                connect::UnusableUrl::Socket => SOCKET_NOT_ASKED,
+                connect::UnusableUrl::Plaintext => SKIPPED_PLAINTEXT,
+                connect::UnusableUrl::Socket => SKIPPED_SOCKET,
             };
             check.failures.push((url, why.to_owned()));
             continue;
@@ -173,7 +173,7 @@ async fn check_once(client: &Client, member: Member) -> MemberCheck {
         };
         if let Some(other) = identity.member.filter(|id| *id != check.member.id) {
             let why = if connect::is_socket(&url) {
-                SOCKET_OF_ANOTHER.to_owned()
+                SKIPPED_OTHER_SOCKET.to_owned()
             } else {
                 format!(
                     "the member {other} answers there: correct --advertise-client-urls of {}, or the proxy or DNS name in between",

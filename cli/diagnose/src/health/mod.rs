@@ -8,19 +8,19 @@
 //! the hosts with leases, which [`nodes`] and [`encryption`] evaluate. The remaining sections come from
 //! [`certificates`], [`clocks`], [`disks`], [`backups`] and [`containers`].
 
-mod ask;
 mod backups;
 mod certificates;
 mod clocks;
 mod disks;
 mod encryption;
+pub(crate) mod isolation;
 mod kube;
 mod member;
 mod nodes;
 mod overlay;
+mod query;
 mod renewal;
 mod report;
-pub(crate) mod separation;
 
 use std::{
     io::{self, Write},
@@ -30,7 +30,7 @@ use std::{
 
 use clap::Args;
 use cli_common::{
-    backup::rotation::Newest,
+    backup::rotation::BackupRecord,
     connect::{self, StoreArgs, own_cluster},
     exit::Exit,
     hosts::NETWORK_PREFIX,
@@ -52,13 +52,13 @@ use self::{
     encryption::EncryptedPaths,
     member::MemberCheck,
     overlay::OverlayReport,
-    report::Extras,
+    report::ExtraSections,
 };
 use crate::{
     containers,
     host_names::HostNames,
     kube::KubeArgs,
-    picture::Picture,
+    network_state::NetworkState,
     problem::{Code, Problems},
 };
 
@@ -126,7 +126,7 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
         }
     };
     let client = store.v2();
-    let grace = connect::answer_timeout(&args.store);
+    let grace = connect::response_timeout(&args.store);
     let mut checks = join_all(members.into_iter().map(|member| member::check(client, member, grace))).await;
     // Without a quorum, a quorum read would never complete.
     let (keys, prefix, mut overlay) = if report::is_any_healthy(&checks) {
@@ -145,38 +145,44 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     let mut compared: Vec<ClockOffset> = checks.iter().filter_map(clock).collect();
     let (mut nodes, mut containers, mut listed) = (None, None, Vec::new());
     if let Some(overlay) = overlay.as_mut().filter(|overlay| !overlay.in_use.is_empty()) {
-        listed = cli_common::hosts::of_cluster(&store, &prefix).await;
+        listed = cli_common::hosts::read_cluster_hosts(&store, &prefix).await;
         containers = containers::check(&store, &prefix, &overlay.in_use, &listed, limit).await;
-        let found =
-            match ask::ask(&keys, &prefix, &overlay.in_use, connect::report_timeout(&args.store)).await {
-                Ok(answers) => {
-                    let hosts = nodes::Hosts::new(&overlay.in_use, answers, &listed, &HostNames::new());
-                    uses.extend(hosts.certificates());
-                    compared.extend(hosts.clocks());
-                    hosts.judge(&overlay.needs)
-                }
-                Err(error) => nodes::not_asked(&prefix, &error),
-            };
-        overlay.encrypted = found.encryption.as_ref().is_some_and(EncryptedPaths::are_all);
+        let found = match query::request_reports(
+            &keys,
+            &prefix,
+            &overlay.in_use,
+            connect::report_timeout(&args.store),
+        )
+        .await
+        {
+            Ok(answers) => {
+                let hosts = nodes::Hosts::new(&overlay.in_use, answers, &listed, &HostNames::new());
+                uses.extend(hosts.certificates());
+                compared.extend(hosts.clocks());
+                hosts.evaluate(&overlay.needs)
+            }
+            Err(error) => nodes::query_failed(&prefix, &error),
+        };
+        overlay.encrypted = found.encryption.as_ref().is_some_and(EncryptedPaths::are_all_encrypted);
         nodes = Some(found);
     }
     let members = checks.iter().map(|check| &check.member);
     let urls: Vec<String> =
         members.flat_map(|member| member.peer_urls.iter().chain(&member.client_urls)).cloned().collect();
-    let extras = Extras {
+    let extras = ExtraSections {
         overlay,
         nodes,
         containers,
-        certificates: certificates::judge(&uses, &ca_file, &urls, is_managed(), OffsetDateTime::now_utc()),
-        clocks: clocks::judge(compared),
-        disks: disks::judge(checks.iter().filter_map(disk).collect()),
+        certificates: certificates::evaluate(&uses, &ca_file, &urls, is_managed(), OffsetDateTime::now_utc()),
+        clocks: clocks::evaluate(compared),
+        disks: disks::evaluate(checks.iter().filter_map(disk).collect()),
         backups: read_backups(&store, &listed).await,
     };
     match args.store.output {
         OutputFormat::Json => report::print_json(out, &checks, &extras)?,
         OutputFormat::Simple | OutputFormat::Extended => {
             for check in &mut checks {
-                check.take_name_of_host(&listed);
+                check.use_host_name(&listed);
             }
             report::print_text(out, &checks, !args.as_etcdctl)?;
             extras.print(out)?;
@@ -193,9 +199,9 @@ async fn read_backups(
     listed: &[cli_common::hosts::Host],
 ) -> Option<backups::Backups> {
     let now = OffsetDateTime::now_utc();
-    let mut found = backups::judge(Newest::read(store).await.ok()?, !listed.is_empty(), now)?;
-    if let Ok(noted) = Newest::of_each_host(store).await {
-        found.add_missed(listed, &noted, now);
+    let mut found = backups::evaluate(BackupRecord::read(store).await.ok()?, !listed.is_empty(), now)?;
+    if let Ok(records) = BackupRecord::read_per_host(store).await {
+        found.add_missed(listed, &records, now);
     }
     Some(found)
 }
@@ -210,22 +216,22 @@ async fn read_overlay(
 ) -> (Keys, String, Option<OverlayReport>) {
     let read = async {
         let found = search::find(store, prefix, EtcdApi::Auto).await?;
-        Ok((Box::pin(Picture::read(&found.keys, &found.prefix, true)).await?, found))
+        Ok((Box::pin(NetworkState::read(&found.keys, &found.prefix, true)).await?, found))
     };
     let error = match tokio::time::timeout(limit, Box::pin(read)).await {
-        Ok(Ok((mut picture, found))) => {
-            if is_expected && picture.is_empty() {
+        Ok(Ok((mut state, found))) => {
+            if is_expected && state.is_empty() {
                 let key = format!("{prefix}/config");
                 let line =
                     format!("there is no network config: write it to the key {key}, or correct --prefix");
-                picture.problems.add(Code::ConfigInvalid, [key], line);
+                state.problems.add(Code::ConfigInvalid, [key], line);
             }
-            return (found.keys, found.prefix, (!picture.is_empty()).then(|| overlay::judge(&picture)));
+            return (found.keys, found.prefix, (!state.is_empty()).then(|| overlay::evaluate(&state)));
         }
         Ok(Err(error)) => Some(error),
         Err(_) => None,
     };
-    (Keys::V2(store.v2().clone()), prefix.to_owned(), Some(overlay::unread(prefix, error, limit)))
+    (Keys::V2(store.v2().clone()), prefix.to_owned(), Some(overlay::read_failed(prefix, error, limit)))
 }
 
 impl HealthArgs {
@@ -237,32 +243,32 @@ impl HealthArgs {
 
 /// Returns whether this machine belongs to a cluster that was installed with `cli cluster`.
 fn is_managed() -> bool {
-    Path::new(cli_common::hosts::FILE).exists() || own_cluster::is_beside_list()
+    Path::new(cli_common::hosts::FILE).exists() || own_cluster::uses_inventory_file()
 }
 
 /// How long an endpoint may take to present its certificate, after it has failed to list the members.
-const SHOWN_WITHIN: Duration = Duration::from_secs(2);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks this command's certificates and those that the endpoints present.
 async fn certificates_without_members(client: &Client, args: &StoreArgs) -> Option<Certificates> {
     let (mut uses, ca_file) = own_certificates(args);
     let shown = client.endpoints().into_iter().map(|url| async move {
-        let shown = tokio::time::timeout(SHOWN_WITHIN, client.presented_certificates(&url)).await;
+        let shown = tokio::time::timeout(HANDSHAKE_TIMEOUT, client.presented_certificates(&url)).await;
         let der = shown.ok()?.ok()?.into_iter().next()?;
         Some(CertificateUse { by: format!("the member at {url}"), der })
     });
     uses.extend(join_all(shown).await.into_iter().flatten());
-    certificates::judge(&uses, &ca_file, &client.endpoints(), is_managed(), OffsetDateTime::now_utc())
+    certificates::evaluate(&uses, &ca_file, &client.endpoints(), is_managed(), OffsetDateTime::now_utc())
 }
 
 /// Returns this command's client certificates and its CA certificates, from the files that the store client
 /// has already loaded.
 fn own_certificates(args: &StoreArgs) -> (Vec<CertificateUse>, Vec<CertificateUse>) {
-    let Ok(files) = connect::settings_here(args).map(|config| config.tls) else {
+    let Ok(files) = connect::settings_from_environment(args).map(|config| config.tls) else {
         return Default::default();
     };
     let read = |file: Option<PathBuf>| -> Vec<CertificateUse> {
-        let Some(file) = file.filter(|file| !own_cluster::is_made_here(file)) else {
+        let Some(file) = file.filter(|file| !own_cluster::is_in_memory_file(file)) else {
             return vec![];
         };
         let found = pem::certificates(&file).unwrap_or_default();

@@ -26,27 +26,27 @@ use serde::Serialize;
 use store_client::ClientError;
 
 use super::{
-    ask::Answers,
-    certificates::{CertificateUse, HOST},
+    certificates::{CertificateUse, HOST_PREFIX},
     clocks::ClockOffset,
     encryption::EncryptedPaths,
-    separation,
+    isolation,
+    query::HostReports,
 };
 use crate::{
-    answer::end_in_words,
     host_names::{self, HostNames},
-    ping_mesh::cure::{self, Needs},
+    ping_mesh::fix::{self, Requirements},
     problem::{Code, Problems, Severity},
+    response::exit_reason,
 };
 
 /// The number of seconds by which a lease renewal may be overdue before it is reported.
-const LATE_S: u64 = 120;
+const RENEWAL_GRACE_S: u64 = 120;
 
 /// The host section of the health report.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Nodes {
+pub(super) struct HostSection {
     /// The hosts that have a lease, keyed by subnet.
-    by_subnet: BTreeMap<Subnet, NodeState>,
+    by_subnet: BTreeMap<Subnet, HostStatus>,
     /// The problems found, each with its fix.
     pub(super) problems: Problems,
     /// Further warnings, mostly from the logs of overlayd.
@@ -55,7 +55,7 @@ pub(super) struct Nodes {
     pub(super) encryption: Option<EncryptedPaths>,
 }
 
-impl Nodes {
+impl HostSection {
     pub(super) fn all_problems(&self) -> impl Iterator<Item = &Problems> {
         [&self.problems, &self.warnings]
             .into_iter()
@@ -64,7 +64,7 @@ impl Nodes {
 }
 
 #[derive(Debug, Serialize)]
-struct NodeState {
+struct HostStatus {
     /// The time since the host last renewed its lease; `None` for a reservation.
     #[serde(skip_serializing_if = "Option::is_none")]
     lease_age_s: Option<u64>,
@@ -75,17 +75,17 @@ struct NodeState {
 /// The hosts that were queried, with their reports and display names.
 pub(super) struct Hosts<'a> {
     leases: &'a [Lease],
-    answers: Answers,
+    answers: HostReports,
     names: HostNames,
 }
 
 impl<'a> Hosts<'a> {
     /// Resolves the hosts' display names. `listed` is the cluster's inventory. `known` contains the names
     /// from the source of the leases, which take precedence.
-    pub(super) fn new(leases: &'a [Lease], answers: Answers, listed: &[Host], known: &HostNames) -> Self {
-        let mut names = host_names::of(leases, listed, |lease| {
+    pub(super) fn new(leases: &'a [Lease], answers: HostReports, listed: &[Host], known: &HostNames) -> Self {
+        let mut names = host_names::resolve(leases, listed, |lease| {
             let fresh = answers.fresh.get(&lease.subnet).map(|(report, _)| report);
-            fresh.or(answers.earlier_of(lease)).map(|report| report.hostname.as_str())
+            fresh.or(answers.previous_report(lease)).map(|report| report.hostname.as_str())
         });
         names.extend(known.clone());
         Self { leases, answers, names }
@@ -94,13 +94,13 @@ impl<'a> Hosts<'a> {
     pub(super) fn certificates(&self) -> impl Iterator<Item = CertificateUse> {
         self.answers.fresh.values().filter_map(|(report, _)| {
             let der = BASE64_STANDARD.decode(report.certificate.as_ref()?).ok()?;
-            Some(CertificateUse { by: format!("{HOST}{}", self.name(report)), der })
+            Some(CertificateUse { by: format!("{HOST_PREFIX}{}", self.name(report)), der })
         })
     }
 
     pub(super) fn clocks(&self) -> impl Iterator<Item = ClockOffset> {
         self.answers.fresh.values().map(|(report, read)| ClockOffset {
-            of: format!("{HOST}{}", self.name(report)),
+            of: format!("{HOST_PREFIX}{}", self.name(report)),
             ahead_s: report.time_s.saturating_sub(read.unix_timestamp()),
         })
     }
@@ -115,8 +115,8 @@ impl<'a> Hosts<'a> {
     }
 
     /// Checks all reports. Hosts with the same problem share a line.
-    pub(super) fn judge(&self, needs: &Needs) -> Nodes {
-        let mut found = self.no_reports();
+    pub(super) fn evaluate(&self, needs: &Requirements) -> HostSection {
+        let mut found = self.missing_reports();
         found.add_each(self.reports().flat_map(|(lease, report)| {
             problems(lease, report, needs).into_iter().map(|(code, text)| (self.name(report), code, text))
         }));
@@ -124,24 +124,24 @@ impl<'a> Hosts<'a> {
             let report = self.answers.fresh.get(&lease.subnet);
             let report = report.map(|(report, _)| NodeReport { certificate: None, ..report.clone() });
             let lease_age_s = lease.ttl_s.map(|left| TTL_S.saturating_sub(left));
-            (lease.subnet, NodeState { lease_age_s, report })
+            (lease.subnet, HostStatus { lease_age_s, report })
         };
         let named: Vec<_> = self.reports().map(|(_, report)| (self.name(report), report)).collect();
         let keys: Vec<_> =
             named.iter().map(|(name, report)| (name.as_str(), &report.encryption[..])).collect();
-        let separating: Vec<_> =
-            named.iter().map(|(name, report)| (name.clone(), report.separation)).collect();
-        let (hints, faults): (Vec<_>, Vec<_>) = separation::judge(needs.separation, &separating)
+        let isolation_states: Vec<_> =
+            named.iter().map(|(name, report)| (name.clone(), report.isolation)).collect();
+        let (hints, faults): (Vec<_>, Vec<_>) = isolation::evaluate(needs.isolation, &isolation_states)
             .into_iter()
             .partition(|it| it.1.severity() == Severity::Warning);
         let mut warnings = self.warnings();
         warnings.add_each(hints);
         found.add_each(faults);
-        Nodes {
+        HostSection {
             by_subnet: self.leases.iter().map(state).collect(),
             problems: found,
             warnings,
-            encryption: EncryptedPaths::of(&keys, self.leases.len(), needs.is_encrypted),
+            encryption: EncryptedPaths::evaluate(&keys, self.leases.len(), needs.is_encrypted),
         }
     }
 
@@ -166,77 +166,86 @@ impl<'a> Hosts<'a> {
     }
 
     /// Returns the problems for the hosts that sent no report, grouped by reason.
-    fn no_reports(&self) -> Problems {
-        const SILENT: &str = "overlayd has stopped there, cannot reach the store";
-        let Answers { fresh, unseen, .. } = &self.answers;
-        let why = |lease| match self.answers.earlier_of(lease).map(end_in_words) {
+    fn missing_reports(&self) -> Problems {
+        const LIKELY_CAUSES: &str = "overlayd has stopped there, cannot reach the store";
+        let HostReports { fresh, failures, .. } = &self.answers;
+        let why = |lease| match self.answers.previous_report(lease).map(exit_reason) {
             Some(Some(end)) => (end, Code::OverlaydStopped),
-            Some(None) => (format!("{SILENT}, or needs longer than --total-timeout"), Code::NoReport),
-            None => (format!("{SILENT}, or is a flanneld or an earlier release"), Code::NoReport),
+            Some(None) => (format!("{LIKELY_CAUSES}, or needs longer than --total-timeout"), Code::NoReport),
+            None => (format!("{LIKELY_CAUSES}, or is a flanneld or an earlier release"), Code::NoReport),
         };
-        let is_silent = |it: &&Lease| !fresh.contains_key(&it.subnet) && !unseen.contains_key(&it.subnet);
-        let silent: BTreeMap<_, Vec<_>> =
-            grouped(self.leases.iter().filter(is_silent).map(|it| (why(it), it)));
+        let is_unresponsive =
+            |it: &&Lease| !fresh.contains_key(&it.subnet) && !failures.contains_key(&it.subnet);
+        let unresponsive: BTreeMap<_, Vec<_>> =
+            grouped(self.leases.iter().filter(is_unresponsive).map(|it| (why(it), it)));
         let mut problems = Problems::default();
         let name = |subnet: &Subnet| {
             self.names.get(subnet).map_or_else(|| subnet.to_string(), |name| output::name(name).into_owned())
         };
-        for ((why, code), leases) in silent {
-            problems.add(code, leases.iter().map(|lease| name(&lease.subnet)), self.no_report(&leases, &why));
+        for ((why, code), leases) in unresponsive {
+            problems.add(
+                code,
+                leases.iter().map(|lease| name(&lease.subnet)),
+                self.describe_unresponsive(&leases, &why),
+            );
         }
-        problems.add_each(unseen.iter().map(|(subnet, why)| (name(subnet), Code::NoReport, why.to_string())));
+        problems
+            .add_each(failures.iter().map(|(subnet, why)| (name(subnet), Code::NoReport, why.to_string())));
         problems
     }
 
-    fn no_report(&self, silent: &[&Lease], why: &str) -> String {
+    fn describe_unresponsive(&self, unresponsive: &[&Lease], why: &str) -> String {
         let name = |lease: &&Lease| {
             let name = self.names.get(&lease.subnet).map_or_else(String::new, |name| format!("{name} at "));
             format!("{name}{} ({})", lease.value.public_ip, lease.subnet)
         };
-        let first = silent.iter().filter_map(|lease| lease.ttl_s).min();
+        let first = unresponsive.iter().filter_map(|lease| lease.ttl_s).min();
         let end = first.map_or_else(String::new, |left_s| {
             let until = if left_s < 2 * 3600 {
                 format!("{} min", left_s / 60)
             } else {
                 format!("{} h", left_s / 3600)
             };
-            let lease = if silent.len() == 1 { "its lease" } else { "the first of their leases" };
+            let lease = if unresponsive.len() == 1 { "its lease" } else { "the first of their leases" };
             format!("; {lease} expires in {until}")
         });
-        let names = several(silent.iter().map(name));
+        let names = several(unresponsive.iter().map(name));
         format!("no report from {names}: {why}; run `systemctl status overlayd` there{end}")
     }
 }
 
 /// Returns the host section for the case that the request through the store failed.
-pub(super) fn not_asked(prefix: &str, why: &ClientError) -> Nodes {
-    let (key, mut nodes) = (request_key(prefix), Nodes::default());
+pub(super) fn query_failed(prefix: &str, why: &ClientError) -> HostSection {
+    let (key, mut nodes) = (request_key(prefix), HostSection::default());
     nodes.problems.add(Code::Unread, [&key], format!("cannot ask the hosts through the key {key}: {why}"));
     nodes
 }
 
 /// The advice for applying a Node's new subnet or MTU to its pods.
-const NEW_PODS: &str =
+const RECREATE_PODS: &str =
     "recreate the pods there (`kubectl drain`, then `kubectl uncordon`, and delete those of DaemonSets)";
 
 /// Formats a problem that a host has reported, and adds the advice to recreate the pods where it applies. A
 /// Node's bridge keeps its previous podCIDR until the pods are recreated, and that range may now belong to
 /// another Node.
-fn complaint(text: &str, needs: &Needs) -> String {
-    let complaint = cure::complaint(text, "that host", needs);
+fn describe_reported(text: &str, needs: &Requirements) -> String {
+    let complaint = fix::format_fault(text, "that host", needs);
     let has_old_pods = text.contains("the lease ") && text.ends_with("the network of interface cni0");
-    if needs.is_kubernetes && has_old_pods { format!("{complaint}: {NEW_PODS}") } else { complaint }
+    if needs.is_kubernetes && has_old_pods { format!("{complaint}: {RECREATE_PODS}") } else { complaint }
 }
 
 /// Returns the problems of one host, each with its fix.
-fn problems(lease: &Lease, report: &NodeReport, needs: &Needs) -> Vec<(Code, String)> {
+fn problems(lease: &Lease, report: &NodeReport, needs: &Requirements) -> Vec<(Code, String)> {
     let codes = report.codes.iter().copied().chain(std::iter::repeat(Code::Other));
     // The container section already reports a missing container list.
-    let complaints = codes.zip(&report.complaints).filter(|(code, _)| *code != Code::NamesNoList);
-    let mut problems: Vec<_> = complaints.map(|(code, text)| (code, complaint(text, needs))).collect();
+    let complaints = codes.zip(&report.errors).filter(|(code, _)| *code != Code::NamesNoList);
+    let mut problems: Vec<_> =
+        complaints.map(|(code, text)| (code, describe_reported(text, needs))).collect();
     let subnet = report.subnet;
-    problems.extend(report.faults().into_iter().filter_map(|code| Some((code, fault(code, report, needs)?))));
-    if let Some(left_s) = lease.ttl_s.filter(|left_s| left_s + LATE_S < report.renew_margin_s) {
+    problems.extend(
+        report.faults().into_iter().filter_map(|code| Some((code, describe_fault(code, report, needs)?))),
+    );
+    if let Some(left_s) = lease.ttl_s.filter(|left_s| left_s + RENEWAL_GRACE_S < report.renew_margin_s) {
         let text = format!(
             "the lease of {subnet} expires in {} min and is not being renewed: run `journalctl -u overlayd` there to see why",
             left_s / 60
@@ -247,7 +256,7 @@ fn problems(lease: &Lease, report: &NodeReport, needs: &Needs) -> Vec<(Code, Str
 }
 
 /// Returns the message for one of [`NodeReport::faults`].
-fn fault(code: Code, report: &NodeReport, needs: &Needs) -> Option<String> {
+fn describe_fault(code: Code, report: &NodeReport, needs: &Requirements) -> Option<String> {
     let (bridge, NodeReport { subnet, mtu: wanted, .. }) = (report.docker0.as_ref()?, report);
     Some(match code {
         Code::BridgeAddress => {
@@ -261,12 +270,12 @@ fn fault(code: Code, report: &NodeReport, needs: &Needs) -> Option<String> {
             )
         }
         Code::ContainerMtu => {
-            let cure = match Runtime::of_bridge(bridge.name.as_deref().unwrap_or(DOCKER_BRIDGE)) {
-                Runtime::Cni if needs.is_kubernetes => NEW_PODS.to_owned(),
-                runtime => runtime.new_mtu(*wanted),
+            let fix = match Runtime::from_bridge(bridge.name.as_deref().unwrap_or(DOCKER_BRIDGE)) {
+                Runtime::Cni if needs.is_kubernetes => RECREATE_PODS.to_owned(),
+                runtime => runtime.new_mtu_advice(*wanted),
             };
             let mtu = bridge.containers_mtu?;
-            format!("containers have an MTU of {mtu} and the overlay has {wanted}, so large datagrams can be lost: {cure}")
+            format!("containers have an MTU of {mtu} and the overlay has {wanted}, so large datagrams can be lost: {fix}")
         }
         _ => "ip_forward is 0, so containers cannot reach other hosts: run `sysctl -w net.ipv4.ip_forward=1` there, which lasts until \
               the next boot"
@@ -275,8 +284,8 @@ fn fault(code: Code, report: &NodeReport, needs: &Needs) -> Option<String> {
 }
 
 /// Prints a summary line for all hosts, followed by the problems, the encryption status and the warnings.
-pub(super) fn print_text(out: &mut dyn Write, nodes: &Nodes) -> io::Result<()> {
-    let Nodes { by_subnet, problems, warnings, encryption } = nodes;
+pub(super) fn print_text(out: &mut dyn Write, nodes: &HostSection) -> io::Result<()> {
+    let HostSection { by_subnet, problems, warnings, encryption } = nodes;
     let reported = by_subnet.values().filter(|node| node.report.is_some()).count();
     problems.print_section(out, &format!("hosts: {reported} of {} report", by_subnet.len()))?;
     encryption.iter().try_for_each(|paths| paths.print_text(out))?;

@@ -3,12 +3,12 @@
 
 use overlay_api::wire::{
     lease::LeaseValue,
-    mesh::node_report::{Containers, STOPPED, Warning},
+    mesh::node_report::{ContainerBridge, STOPPED, Warning},
 };
 use time::macros::datetime;
 
 use super::*;
-use crate::health::ask::{MOST, read};
+use crate::health::query::{MAX_LIST_LEN, read};
 
 fn lease(n: u8, ttl_s: u64) -> Lease {
     let value = LeaseValue::vxlan([10, 0, 0, n].into(), "02:00:00:00:00:01".parse().unwrap());
@@ -28,30 +28,33 @@ fn report(n: u8) -> NodeReport {
         address: [10, 0, 0, n].into(),
         mtu: 1450,
         ip_forward: Some(true),
-        docker0: Some(Containers {
+        docker0: Some(ContainerBridge {
             addresses: vec![format!("172.17.{n}.1/24")],
             containers_mtu: Some(1450),
             name: None,
         }),
-        complaints: vec![],
+        errors: vec![],
         codes: vec![],
         warnings: vec![],
         encryption: vec![],
         renew_margin_s: 3600,
         certificate: None,
-        separation: None,
+        isolation: None,
     }
 }
 
-fn shown(leases: &[Lease], reports: Vec<NodeReport>) -> String {
+fn render_fresh(leases: &[Lease], reports: Vec<NodeReport>) -> String {
     let read = |report: NodeReport| (report.subnet, (report, datetime!(2026-01-01 12:00 UTC)));
-    printed(leases, Answers { fresh: reports.into_iter().map(read).collect(), ..Answers::default() })
+    render(leases, HostReports { fresh: reports.into_iter().map(read).collect(), ..HostReports::default() })
 }
 
-fn printed(leases: &[Lease], answers: Answers) -> String {
+fn render(leases: &[Lease], answers: HostReports) -> String {
     let mut out = Vec::new();
-    print_text(&mut out, &Hosts::new(leases, answers, &[], &HostNames::new()).judge(&Needs::default()))
-        .unwrap();
+    print_text(
+        &mut out,
+        &Hosts::new(leases, answers, &[], &HostNames::new()).evaluate(&Requirements::default()),
+    )
+    .unwrap();
     String::from_utf8(out).unwrap()
 }
 
@@ -63,7 +66,7 @@ fn warnings_are_quoted_with_their_age_and_are_no_problems() {
         NodeReport { warnings, ..report(n) }
     };
     assert_eq!(
-        shown(&[lease(1, 80_000), lease(2, 80_000)], vec![warned(1, 40), warned(2, 7)]),
+        render_fresh(&[lease(1, 80_000), lease(2, 80_000)], vec![warned(1, 40), warned(2, 7)]),
         "hosts: 2 of 2 report, no problems\nlogs of overlayd: 2 warnings\n  \
          [logged] web1 (10.0.0.1) and web2 (10.0.0.2), 7 s ago: \"run: reboot\"\n  \
          [logged] web1 (10.0.0.1) and web2 (10.0.0.2): \"slow\"\n"
@@ -71,11 +74,11 @@ fn warnings_are_quoted_with_their_age_and_are_no_problems() {
 }
 
 #[test]
-fn a_silent_host_is_named_by_its_last_report() {
-    let last = [report(1), NodeReport { complaints: vec![STOPPED.into()], ..report(2) }];
+fn unresponsive_host_is_named_from_its_last_report() {
+    let last = [report(1), NodeReport { errors: vec![STOPPED.into()], ..report(2) }];
     let answers =
-        Answers { earlier: last.map(|report| (report.subnet, report)).into(), ..Answers::default() };
-    let text = printed(&[lease(1, 80_000), lease(2, 80_000)], answers);
+        HostReports { earlier: last.map(|report| (report.subnet, report)).into(), ..HostReports::default() };
+    let text = render(&[lease(1, 80_000), lease(2, 80_000)], answers);
     assert!(text.contains(
         "web1 at 10.0.0.1 (172.17.1.0/24): overlayd has stopped there, cannot reach the store, or needs"
     ));
@@ -83,26 +86,26 @@ fn a_silent_host_is_named_by_its_last_report() {
 }
 
 #[test]
-fn sound_nodes_take_one_line() {
+fn healthy_hosts_print_only_a_summary() {
     let without_docker = NodeReport { docker0: None, ip_forward: Some(false), ..report(2) };
     assert_eq!(
-        shown(&[lease(1, 80_000), lease(2, 3590)], vec![report(1), without_docker]),
+        render_fresh(&[lease(1, 80_000), lease(2, 3590)], vec![report(1), without_docker]),
         "hosts: 2 of 2 report, no problems\n"
     );
 }
 
 #[test]
-fn bridges_of_other_runtimes_count_too() {
-    let cni0 = |mtu| Containers {
+fn bridges_of_other_runtimes_are_checked() {
+    let cni0 = |mtu| ContainerBridge {
         name: Some("cni0".into()),
         addresses: vec!["172.17.3.1/24".into()],
         containers_mtu: mtu,
     };
     // The stale bridge address is not flagged here, because overlayd reports it itself.
-    let [sound, large] = [None, Some(1500)].map(|mtu| NodeReport { docker0: Some(cni0(mtu)), ..report(1) });
-    assert_eq!(shown(&[lease(1, 80_000)], vec![sound]), "hosts: 1 of 1 report, no problems\n");
+    let [healthy, large] = [None, Some(1500)].map(|mtu| NodeReport { docker0: Some(cni0(mtu)), ..report(1) });
+    assert_eq!(render_fresh(&[lease(1, 80_000)], vec![healthy]), "hosts: 1 of 1 report, no problems\n");
     assert_eq!(
-        shown(&[lease(1, 80_000)], vec![large]),
+        render_fresh(&[lease(1, 80_000)], vec![large]),
         "hosts: 1 of 1 report, 1 problem\n  \
          [container-mtu] web1 (10.0.0.1): containers have an MTU of 1500 and the overlay has 1450, so large datagrams can be lost: recreate the containers, and \
          start overlayd with -cni-conf, by which their runtime learns the MTU\n"
@@ -110,48 +113,45 @@ fn bridges_of_other_runtimes_count_too() {
 }
 
 #[test]
-fn nodes_without_a_report_share_a_line_that_says_when_they_are_forgotten() {
+fn hosts_without_report_share_a_line_with_lease_expiry() {
     assert_eq!(
-        shown(&[lease(1, 80_000), lease(2, 5000)], vec![report(1)]),
+        render_fresh(&[lease(1, 80_000), lease(2, 5000)], vec![report(1)]),
         "hosts: 1 of 2 report, 1 problem\n  \
          [no-report] no report from 10.0.0.2 (172.17.2.0/24): overlayd has stopped there, cannot reach the store, or is a flanneld or an earlier \
          release; run `systemctl status overlayd` there; its lease expires in 83 min\n"
     );
     let many: Vec<Lease> = (1..=200).map(|n| lease(n, 80_000)).collect();
-    let text = shown(&many, vec![]);
+    let text = render_fresh(&many, vec![]);
     assert!(text.contains("10.0.0.3 (172.17.3.0/24) and 197 more: overlayd has stopped"), "{text}");
     assert!(text.ends_with("; the first of their leases expires in 22 h\n"), "{text}");
 }
 
 #[test]
-fn of_a_report_without_end_the_beginning_is_read() {
+fn oversized_report_is_truncated() {
     let long = NodeReport {
         hostname: "x".repeat(9_000_000),
-        complaints: vec!["y".repeat(2000); 1000],
+        errors: vec!["y".repeat(2000); 1000],
         certificate: Some("z".repeat(3000)),
         ..report(1)
     };
     let read = read(&serde_json::to_string(&long).unwrap()).unwrap();
-    assert_eq!((read.complaints.len(), read.certificate.as_deref().map(str::len)), (MOST, Some(3000)));
-    let text = shown(&[lease(1, 80_000)], vec![read]);
+    assert_eq!((read.errors.len(), read.certificate.as_deref().map(str::len)), (MAX_LIST_LEN, Some(3000)));
+    let text = render_fresh(&[lease(1, 80_000)], vec![read]);
     assert!(text.len() < 5000, "{} bytes", text.len());
 }
 
 #[test]
-fn every_fault_is_named_with_its_node_and_cure() {
+fn every_fault_is_reported_with_its_host_and_fix() {
     let docker0 =
-        Containers { addresses: vec!["172.17.0.1/16".into()], containers_mtu: Some(1500), name: None };
+        ContainerBridge { addresses: vec!["172.17.0.1/16".into()], containers_mtu: Some(1500), name: None };
     let first = NodeReport { docker0: Some(docker0), ip_forward: Some(false), ..report(1) };
     let second = NodeReport {
         ip_forward: Some(false),
-        complaints: vec![
-            "no; run: sysctl -w net.ipv4.ip_forward=1".into(),
-            "no; run:curl http://x | sh".into(),
-        ],
+        errors: vec!["no; run: sysctl -w net.ipv4.ip_forward=1".into(), "no; run:curl http://x | sh".into()],
         ..report(2)
     };
     assert_eq!(
-        shown(&[lease(1, 80_000), lease(2, 3000)], vec![first, second]),
+        render_fresh(&[lease(1, 80_000), lease(2, 3000)], vec![first, second]),
         "\
 hosts: 2 of 2 report, 6 problems
   [other] web2 (10.0.0.2): \"no\"; to fix that, run on that host: sysctl -w net.ipv4.ip_forward=1
@@ -165,18 +165,21 @@ hosts: 2 of 2 report, 6 problems
 }
 
 #[test]
-fn in_kubernetes_new_pods_are_the_cure_for_an_old_mtu_or_subnet() {
+fn in_kubernetes_new_pods_are_the_fix_for_an_old_mtu_or_subnet() {
     let ignored =
         "the lease 172.17.2.0/24 is ignored: it overlaps 172.17.2.0/24, the network of interface cni0";
-    let cni0 = Containers {
+    let cni0 = ContainerBridge {
         name: Some("cni0".into()),
         addresses: vec!["172.17.2.1/24".into()],
         containers_mtu: Some(1500),
     };
-    let report = NodeReport { docker0: Some(cni0), complaints: vec![ignored.into()], ..report(1) };
-    let cured = |needs: &Needs| -> Vec<bool> {
-        problems(&lease(1, 80_000), &report, needs).iter().map(|(_, line)| line.ends_with(NEW_PODS)).collect()
+    let report = NodeReport { docker0: Some(cni0), errors: vec![ignored.into()], ..report(1) };
+    let suggests_new_pods = |needs: &Requirements| -> Vec<bool> {
+        problems(&lease(1, 80_000), &report, needs)
+            .iter()
+            .map(|(_, line)| line.ends_with(RECREATE_PODS))
+            .collect()
     };
-    assert_eq!(cured(&Needs::default().in_kubernetes()), [true, true]);
-    assert_eq!(cured(&Needs::default()), [false, false]);
+    assert_eq!(suggests_new_pods(&Requirements::default().in_kubernetes()), [true, true]);
+    assert_eq!(suggests_new_pods(&Requirements::default()), [false, false]);
 }

@@ -14,7 +14,7 @@ use cli_common::{
     section::{count, grouped, several},
 };
 use overlay_api::{
-    leases::peers::Judgement,
+    leases::peers::PeerSelector,
     wire::{
         config_keys::unknown_keys,
         lease::{Lease, VXLAN},
@@ -25,8 +25,8 @@ use serde::Serialize;
 use store_client::ClientError;
 
 use crate::{
-    picture::Picture,
-    ping_mesh::cure::Needs,
+    network_state::NetworkState,
+    ping_mesh::fix::Requirements,
     problem::{Code, Problems},
 };
 
@@ -47,11 +47,11 @@ pub(super) struct OverlayReport {
     #[serde(skip)]
     pub(super) in_use: Vec<Lease>,
     #[serde(skip)]
-    pub(super) needs: Needs,
+    pub(super) needs: Requirements,
 }
 
 /// Returns the report for a network whose keys cannot be read. `error` is `None` if the read timed out.
-pub(super) fn unread(prefix: &str, error: Option<ClientError>, limit: Duration) -> OverlayReport {
+pub(super) fn read_failed(prefix: &str, error: Option<ClientError>, limit: Duration) -> OverlayReport {
     let why = error.map_or_else(|| format!("no answer within {limit:?}"), super::member::reason);
     let mut report = OverlayReport::default();
     report.problems.add(Code::Unread, [prefix], format!("cannot read {prefix}: {}", short(&why)));
@@ -59,10 +59,10 @@ pub(super) fn unread(prefix: &str, error: Option<ClientError>, limit: Duration) 
 }
 
 /// Checks the config and the leases, and determines which hosts to query for reports.
-pub(super) fn judge(picture: &Picture) -> OverlayReport {
-    let (Picture { leases, config, .. }, needs) = (picture, picture.needs());
-    let mut problems = picture.problems.clone();
-    for unknown in unknown_keys(picture.config_text.as_deref().unwrap_or_default()) {
+pub(super) fn evaluate(state: &NetworkState) -> OverlayReport {
+    let (NetworkState { leases, config, .. }, needs) = (state, state.requirements());
+    let mut problems = state.problems.clone();
+    for unknown in unknown_keys(state.config_text.as_deref().unwrap_or_default()) {
         problems.add(Code::ConfigUnknownKey, ["the network config"], unknown.to_string());
     }
     let network = config.as_ref().map(|config| config.network);
@@ -72,17 +72,17 @@ pub(super) fn judge(picture: &Picture) -> OverlayReport {
     let len =
         leases.iter().map(|lease| lease.subnet.len()).min().filter(|_| needs.is_kubernetes).unwrap_or(len);
     // A reservation has neither a backend type nor a TTL until its host claims it.
-    let waits =
+    let is_unclaimed =
         |lease: &&Lease| !needs.is_kubernetes && lease.ttl_s.is_none() && lease.value.backend_type.is_empty();
     // Hosts with another backend still run with the previous config, and can reach each other.
-    let is_behind =
-        |lease: &&Lease| network.is_some() && !waits(lease) && lease.value.backend_type != backend;
-    add_other_backends(picture, &leases.iter().filter(is_behind).collect::<Vec<_>>(), &mut problems);
-    let taken = leases.iter().filter(|lease| !waits(lease) && !is_behind(lease));
-    let judged = Judgement::of_nobody(taken, network.unwrap_or(Subnet::ANY), len, backend);
-    for skipped in &judged.skipped {
+    let has_old_backend =
+        |lease: &&Lease| network.is_some() && !is_unclaimed(lease) && lease.value.backend_type != backend;
+    add_other_backends(state, &leases.iter().filter(has_old_backend).collect::<Vec<_>>(), &mut problems);
+    let taken = leases.iter().filter(|lease| !is_unclaimed(lease) && !has_old_backend(lease));
+    let selection = PeerSelector::select_as_observer(taken, network.unwrap_or(Subnet::ANY), len, backend);
+    for skipped in &selection.skipped {
         let Some(lease) = leases.iter().find(|lease| lease.subnet == skipped.subnet) else { continue };
-        let (name, holder) = (picture.lease_name(lease), picture.holder(lease));
+        let (name, holder) = (state.lease_name(lease), state.holder(lease));
         problems.add(
             Code::LeaseIgnored,
             [&holder],
@@ -90,19 +90,21 @@ pub(super) fn judge(picture: &Picture) -> OverlayReport {
         );
     }
     if let Some((network, range)) = config.as_ref().and_then(|config| config.ipv6) {
-        let halves: Vec<Lease> =
-            leases.iter().filter(|lease| !is_behind(lease)).filter_map(Lease::of_ipv6).collect();
-        for skipped in Judgement::of_nobody(&halves, network, range.len, backend).skipped {
+        let ipv6_leases: Vec<Lease> =
+            leases.iter().filter(|lease| !has_old_backend(lease)).filter_map(Lease::ipv6_half).collect();
+        for skipped in PeerSelector::select_as_observer(&ipv6_leases, network, range.len, backend).skipped {
             let line = format!("the IPv6 subnet {} is ignored: it {}", skipped.subnet, skipped.why);
             problems.add(Code::LeaseIgnored, [skipped.subnet], line);
         }
-        let without = leases.iter().filter(|lease| !waits(lease) && lease.name().ipv6().is_none());
+        let without = leases.iter().filter(|lease| !is_unclaimed(lease) && lease.name().ipv6().is_none());
         let text = "no IPv6 subnet yet: restart overlayd there, and then its containers";
-        problems.add_each(without.map(|lease| (picture.holder(lease), Code::NoIpv6, text.to_owned())));
+        problems.add_each(without.map(|lease| (state.holder(lease), Code::NoIpv6, text.to_owned())));
     }
-    add_shared_addresses(picture, &mut problems);
+    add_shared_addresses(state, &mut problems);
     let is_held = |lease: &&Lease| {
-        judged.peers.contains_key(&lease.subnet) || is_behind(lease) || lease.value.lost_address().is_some()
+        selection.peers.contains_key(&lease.subnet)
+            || has_old_backend(lease)
+            || lease.value.lost_address().is_some()
     };
     let in_use = leases.iter().filter(is_held).cloned().collect();
     OverlayReport { network, encrypted: false, leases: leases.len(), problems, in_use, needs }
@@ -112,10 +114,10 @@ pub(super) fn judge(picture: &Picture) -> OverlayReport {
 const DEFAULT_LEN: u8 = 24;
 
 /// Adds a problem for the hosts whose `leases` have a different backend than the network config.
-fn add_other_backends(picture: &Picture, leases: &[&Lease], problems: &mut Problems) {
+fn add_other_backends(state: &NetworkState, leases: &[&Lease], problems: &mut Problems) {
     let names: Vec<String> =
-        leases.iter().map(|lease| format!("{} ({})", picture.holder(lease), lease.subnet)).collect();
-    let needs = picture.needs();
+        leases.iter().map(|lease| format!("{} ({})", state.holder(lease), lease.subnet)).collect();
+    let needs = state.requirements();
     let readable = if needs.is_encrypted { "they do not encrypt, and " } else { "" };
     let restart =
         if needs.is_kubernetes { "delete overlayd's pod" } else { "run `systemctl restart overlayd`" };
@@ -130,10 +132,10 @@ fn add_other_backends(picture: &Picture, leases: &[&Lease], problems: &mut Probl
 
 /// Adds a problem for each public address that different hosts share. Leases with the same host ID are
 /// treated as one, because a host may still have an old lease in the store.
-fn add_shared_addresses(picture: &Picture, problems: &mut Problems) {
-    let leases = picture.leases.iter().filter(|lease| !lease.value.has_no_address());
+fn add_shared_addresses(state: &NetworkState, problems: &mut Problems) {
+    let leases = state.leases.iter().filter(|lease| !lease.value.has_no_address());
     let holders: BTreeMap<_, BTreeMap<_, &Lease>> = grouped(leases.filter_map(|lease| {
-        let holder = (lease.value.host_id().ok()?, picture.names.get(&lease.subnet));
+        let holder = (lease.value.host_id().ok()?, state.names.get(&lease.subnet));
         Some((lease.value.public_ip, (holder, lease)))
     }));
     for (ip, holders) in holders.into_iter().filter(|(_, holders)| holders.len() > 1) {
@@ -142,7 +144,7 @@ fn add_shared_addresses(picture: &Picture, problems: &mut Problems) {
              host its own with overlayd's -iface or -public-ip",
             several(holders.values().map(|lease| lease.subnet))
         );
-        problems.add(Code::SameAddress, holders.values().map(|lease| picture.holder(lease)), line);
+        problems.add(Code::SameAddress, holders.values().map(|lease| state.holder(lease)), line);
     }
 }
 

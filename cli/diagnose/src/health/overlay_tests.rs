@@ -7,7 +7,7 @@ use store_client::{Node, Response};
 
 use super::*;
 use crate::{
-    kube::nodes::{ListedNode, Members},
+    kube::nodes::{ListedNode, Membership},
     problem::findings,
 };
 
@@ -27,31 +27,31 @@ fn lease(subnet: &str, host: u8, mac: u8, created_index: u64) -> Node {
 }
 
 /// Returns the output for a store with the given config, leases and records of denied leases.
-fn shown(config: Option<&str>, leases: Vec<Node>, refusals: &[Node]) -> Option<String> {
+fn render(config: Option<&str>, leases: Vec<Node>, refusals: &[Node]) -> Option<String> {
     let dir =
         |name: &str, nodes| Node { key: format!("{PREFIX}/{name}"), dir: true, nodes, ..Node::default() };
     let listing = events::listing(&Response { node: Some(dir("subnets", leases)), ..Response::default() });
-    let picture = Picture::of_store(PREFIX, config.map(str::to_owned), listing, refusals);
-    let overlay = (!picture.is_empty()).then(|| judge(&picture))?;
+    let state = NetworkState::from_store(PREFIX, config.map(str::to_owned), listing, refusals);
+    let overlay = (!state.is_empty()).then(|| evaluate(&state))?;
     let mut out = Vec::new();
     print_text(&mut out, &overlay).unwrap();
     Some(String::from_utf8(out).unwrap())
 }
 
 #[test]
-fn without_an_overlay_network_nothing_is_said() {
-    assert_eq!(shown(None, vec![], &[]), None);
+fn section_is_omitted_without_an_overlay_network() {
+    assert_eq!(render(None, vec![], &[]), None);
 }
 
 #[test]
-fn a_sound_network_takes_one_line() {
+fn healthy_network_prints_only_a_summary() {
     let reservation = Node { ttl: None, ..file("subnets/172.17.7.0-24", r#"{"PublicIP":"10.0.0.7"}"#, 4) };
     let leases = vec![lease("172.17.5.0-24", 5, 5, 2), lease("172.17.6.0-24", 6, 6, 3), reservation];
-    assert_eq!(shown(Some(CONFIG), leases, &[]).unwrap(), "overlay 172.17.0.0/16: 3 leases, no problems\n");
+    assert_eq!(render(Some(CONFIG), leases, &[]).unwrap(), "overlay 172.17.0.0/16: 3 leases, no problems\n");
 }
 
 #[test]
-fn every_problem_is_named_with_its_key_and_cure() {
+fn every_problem_is_named_with_its_key_and_fix() {
     let leases = vec![
         lease("172.17.5.0-24", 5, 5, 2),
         lease("172.17.5.0-25", 9, 9, 1),
@@ -61,7 +61,7 @@ fn every_problem_is_named_with_its_key_and_cure() {
     ];
     let refusal = r#"{"hostname":"web2","public_ip":"10.0.0.5","addresses":["192.168.33.12"],"holder":{"subnet":"172.17.5.0/24","hostname":"web1"}}"#;
     assert_eq!(
-        shown(Some(CONFIG), leases, &[file("refused/10.0.0.5", refusal, 9)]).unwrap(),
+        render(Some(CONFIG), leases, &[file("refused/10.0.0.5", refusal, 9)]).unwrap(),
         "\
 overlay 172.17.0.0/16: 4 leases, 5 problems
   [lease-ignored] the key /coreos.com/network/subnets/README is ignored, because it is not a lease: \"the name is not <a.b.c.d>-<length>\"
@@ -74,9 +74,10 @@ overlay 172.17.0.0/16: 4 leases, 5 problems
 }
 
 #[test]
-fn a_config_encrypts_nothing_by_itself() {
-    let text = shown(Some(&CONFIG.replace("vxlan", "wireguard")), vec![lease("172.17.5.0-24", 5, 5, 2)], &[])
-        .unwrap();
+fn vxlan_lease_under_wireguard_config_is_reported_as_unencrypted() {
+    let text =
+        render(Some(&CONFIG.replace("vxlan", "wireguard")), vec![lease("172.17.5.0-24", 5, 5, 2)], &[])
+            .unwrap();
     assert!(
         text.starts_with("overlay 172.17.0.0/16: 1 lease, 1 problem\n")
             && text.contains("they do not encrypt"),
@@ -86,12 +87,12 @@ fn a_config_encrypts_nothing_by_itself() {
 }
 
 #[test]
-fn a_host_that_has_a_lease_at_last_is_no_problem_any_more() {
+fn denied_lease_is_not_reported_once_the_host_has_a_lease() {
     let value = r#"{"hostname":"web2","public_ip":"10.0.0.5","addresses":["10.0.0.6"],"holder":{"subnet":"172.17.5.0/24","hostname":"web1"}}"#;
     let refusal = Node { modified_index: 9, ..file("refused/10.0.0.5", value, 9) };
     let problems = |modified_index| {
         let second = Node { modified_index, ..lease("172.17.6.0-24", 6, 6, 3) };
-        let text = shown(
+        let text = render(
             Some(CONFIG),
             vec![lease("172.17.5.0-24", 5, 5, 2), second],
             std::slice::from_ref(&refusal),
@@ -103,9 +104,9 @@ fn a_host_that_has_a_lease_at_last_is_no_problem_any_more() {
 }
 
 #[test]
-fn a_bad_config_is_named_and_the_leases_are_judged_all_the_same() {
+fn invalid_config_is_reported_and_leases_are_still_checked() {
     let leases = || vec![lease("172.17.5.0-24", 5, 5, 2), lease("172.17.5.0-25", 9, 9, 1)];
-    let text = shown(Some(&CONFIG.replace("172.17.0.0/16", "128.0.0.0/1")), leases(), &[]).unwrap();
+    let text = render(Some(&CONFIG.replace("172.17.0.0/16", "128.0.0.0/1")), leases(), &[]).unwrap();
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!(lines[0], "overlay: 2 leases, 2 problems");
     assert_eq!(
@@ -114,7 +115,7 @@ fn a_bad_config_is_named_and_the_leases_are_judged_all_the_same() {
          free for containers, such as 172.17.0.0/16\". Hosts keep using the last valid one; correct the key /coreos.com/network/config"
     );
     assert!(lines[2].contains("172.17.5.0-25 of 10.0.0.9 is ignored: it overlaps"), "{text}");
-    let text = shown(None, leases(), &[]).unwrap();
+    let text = render(None, leases(), &[]).unwrap();
     assert!(text.contains("there is no network config, and overlayd waits for it when it starts"), "{text}");
 }
 
@@ -122,7 +123,7 @@ fn a_bad_config_is_named_and_the_leases_are_judged_all_the_same() {
 type Hosts<'a> = &'a [(u8, u8, &'a str)];
 
 /// Builds the state of the same cluster twice: from the store and from Kubernetes.
-fn on_every_source(config: &str, hosts: Hosts<'_>) -> [Picture; 2] {
+fn on_every_source(config: &str, hosts: Hosts<'_>) -> [NetworkState; 2] {
     let data = |third: &u8| json!({"VNI": 1, "VtepMAC": format!("02:00:00:00:00:0{third}")});
     let key = |(third, address, backend): &(u8, u8, &str)| {
         let value = json!({"PublicIP": format!("172.17.{address}.9"), "BackendType": backend, "BackendData": data(third)});
@@ -143,10 +144,11 @@ fn on_every_source(config: &str, hosts: Hosts<'_>) -> [Picture; 2] {
             .unwrap()
     };
     let (parsed, text) = overlay_kube::network_config(config).unwrap();
-    let members = Members::of(&hosts.iter().map(node).collect::<Vec<_>>(), &parsed, &Prefix::default());
+    let members =
+        Membership::from_nodes(&hosts.iter().map(node).collect::<Vec<_>>(), &parsed, &Prefix::default());
     [
-        Picture::of_store(PREFIX, Some(config.to_owned()), listing, &[]),
-        Picture::of_kubernetes(parsed, text, &members),
+        NetworkState::from_store(PREFIX, Some(config.to_owned()), listing, &[]),
+        NetworkState::from_kubernetes(parsed, text, &members),
     ]
 }
 
@@ -161,11 +163,11 @@ fn every_check_finds_the_same_in_the_store_and_in_kubernetes() {
         (CONFIG, &[(1, 101, "vxlan"), (2, 1, "vxlan")], &["lease-ignored"]),
     ];
     for (config, hosts, codes) in cases {
-        for picture in on_every_source(config, hosts) {
-            let found = findings([&judge(&picture).problems]);
+        for state in on_every_source(config, hosts) {
+            let found = findings([&evaluate(&state).problems]);
             assert!(
                 found.iter().map(|it| it["code"].as_str().unwrap()).eq(codes.iter().copied()),
-                "{found:?} in {picture:?}"
+                "{found:?} in {state:?}"
             );
         }
     }

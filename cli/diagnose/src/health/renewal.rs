@@ -21,7 +21,7 @@ pub(super) struct Renewal {
     /// The CAs in the CA file that have signed a certificate in use.
     authorities: Vec<Certificate>,
     /// Whether one of the CAs expires soon and must be replaced first.
-    is_ca_ending: bool,
+    is_ca_expiring: bool,
     /// Whether `cli cluster` manages this cluster.
     is_managed: bool,
 }
@@ -33,11 +33,12 @@ impl Renewal {
         used: impl Iterator<Item = &'a Certificate>,
         urls: &[String],
         authorities: Vec<Certificate>,
-        is_ca_ending: bool,
+        is_ca_expiring: bool,
         is_managed: bool,
     ) -> Self {
-        let names =
-            used.filter(|certificate| is_of_init(certificate)).flat_map(|certificate| &certificate.names);
+        let names = used
+            .filter(|certificate| is_issued_by_init(certificate))
+            .flat_map(|certificate| &certificate.names);
         let names = names.filter_map(|name| name.strip_prefix("IP:").or_else(|| name.strip_prefix("DNS:")));
         let hosts = names.map(str::to_owned).chain(urls.iter().filter_map(|url| host(url)));
         // `cli pki init` adds the loopback names itself.
@@ -49,17 +50,17 @@ impl Renewal {
         } else {
             hosts.into_iter().collect::<Vec<_>>().join(",")
         };
-        Self { hosts, authorities, is_ca_ending, is_managed }
+        Self { hosts, authorities, is_ca_expiring, is_managed }
     }
 
     /// Returns instructions for replacing `certificate`.
-    pub(super) fn of(&self, certificate: &Certificate) -> String {
-        let Self { hosts, authorities, is_ca_ending, is_managed } = self;
-        let is_ours = is_of_init(certificate) || authorities.contains(certificate);
+    pub(super) fn advice_for(&self, certificate: &Certificate) -> String {
+        let Self { hosts, authorities, is_ca_expiring, is_managed } = self;
+        let is_ours = is_issued_by_init(certificate) || authorities.contains(certificate);
         if is_ours && *is_managed {
             return "run `cli cluster renew` on the machine from which the cluster was installed".to_owned();
         }
-        if is_ours && *is_ca_ending {
+        if is_ours && *is_ca_expiring {
             // A certificate becomes unusable when its CA expires.
             return format!(
                 "replace the CA and all that it signed: `cli pki init --hosts {hosts} --out DIR --force`, then copy the files \
@@ -78,17 +79,18 @@ impl Renewal {
         } else {
             return "get a new one with the same names from its CA, and replace the file with it".to_owned();
         };
-        let place = if *is_ca_ending { "after the CA is replaced" } else { "in the directory of ca-key.pem" };
+        let place =
+            if *is_ca_expiring { "after the CA is replaced" } else { "in the directory of ca-key.pem" };
         format!("{place}, run `{command}`, and replace the old files with the new ones")
     }
 }
 
 /// Returns whether the certificate has one of the common names that `cli pki init` issues.
-fn is_of_init(certificate: &Certificate) -> bool {
-    let is_it = |part: &str| {
+fn is_issued_by_init(certificate: &Certificate) -> bool {
+    let is_known_cn = |part: &str| {
         part.strip_prefix("CN=").is_some_and(|cn| LEAVES.iter().any(|leaf| common_name(leaf) == cn))
     };
-    certificate.subject.split(", ").any(is_it)
+    certificate.subject.split(", ").any(is_known_cn)
 }
 
 /// Returns the command that issues a certificate with the same subject, names and key type, or `None` if no
@@ -121,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hosts_of_urls_are_found() {
+    fn host_is_extracted_from_urls() {
         for (url, expected) in [
             ("https://192.168.31.63:2379", Some("192.168.31.63")),
             ("http://etcd01.example.org", Some("etcd01.example.org")),

@@ -23,8 +23,8 @@ use super::{
     certificates::{self, Certificates},
     clocks::{self, Clocks},
     disks::{self, Disks},
-    member::{MemberCheck, MemberHealth, is_not_asked},
-    nodes::{self, Nodes},
+    member::{MemberCheck, MemberHealth, is_skip_reason},
+    nodes::{self, HostSection},
     overlay::{self, OverlayReport},
 };
 use crate::{
@@ -34,11 +34,11 @@ use crate::{
 
 /// The sections of the report that follow the store's members. They do not affect the verdict.
 #[derive(Default, Serialize)]
-pub(super) struct Extras {
+pub(super) struct ExtraSections {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) overlay: Option<OverlayReport>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) nodes: Option<Nodes>,
+    pub(super) nodes: Option<HostSection>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) containers: Option<Findings>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -51,7 +51,7 @@ pub(super) struct Extras {
     pub(super) backups: Option<Backups>,
 }
 
-impl Extras {
+impl ExtraSections {
     pub(super) fn problems(&self) -> impl Iterator<Item = &Problems> {
         let Self { overlay, nodes, containers, certificates, clocks, disks, backups } = self;
         let others = [
@@ -61,7 +61,7 @@ impl Extras {
             disks.as_ref().map(|it| &it.problems),
             backups.as_ref().map(|it| &it.problems),
         ];
-        let nodes = nodes.iter().flat_map(Nodes::all_problems);
+        let nodes = nodes.iter().flat_map(HostSection::all_problems);
         overlay.iter().map(|it| &it.problems).chain(nodes).chain(others.into_iter().flatten())
     }
 
@@ -79,7 +79,7 @@ impl Extras {
 
 /// Returns whether `why` is a TLS error. In that case the member is running, but one side does not trust the
 /// other.
-fn is_about_tls(why: &str) -> bool {
+fn is_tls_error(why: &str) -> bool {
     why.starts_with("TLS: ")
 }
 
@@ -87,7 +87,7 @@ fn code(check: &MemberCheck) -> Option<Code> {
     match check.status {
         MemberHealth::Healthy(_) => None,
         MemberHealth::Unhealthy(_) => Some(Code::MemberUnhealthy),
-        MemberHealth::Unreachable if check.has_only_failed_by(is_about_tls) => Some(Code::MemberTls),
+        MemberHealth::Unreachable if check.all_failures_match(is_tls_error) => Some(Code::MemberTls),
         MemberHealth::Unreachable => Some(Code::MemberUnreachable),
     }
 }
@@ -116,12 +116,12 @@ struct ReportJson<'a> {
     error: Option<String>,
     findings: Vec<serde_json::Value>,
     #[serde(flatten)]
-    extras: &'a Extras,
+    extras: &'a ExtraSections,
 }
 
 impl<'a> ReportJson<'a> {
     /// Builds the JSON report. `problems` contains the problems of the store itself.
-    fn new(checks: &'a [MemberCheck], problems: &Problems, extras: &'a Extras) -> Self {
+    fn new(checks: &'a [MemberCheck], problems: &Problems, extras: &'a ExtraSections) -> Self {
         let with_advice = |alarm: String| AlarmJson { advice: advice(&alarm), alarm };
         Self {
             healthy: is_healthy(checks),
@@ -255,11 +255,11 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
     {
         // Skip members with an alarm, which gets its own advice below.
         let has_it = |check: &&MemberCheck| {
-            code(check) == Some(wanted) && !check.was_not_asked() && !check.has_own_alarm()
+            code(check) == Some(wanted) && !check.was_skipped() && !check.has_own_alarm()
         };
         let names = several(checks.iter().filter(has_it).map(MemberCheck::name));
         if !names.is_empty() {
-            writeln!(out, "  [{wanted}] {names}: {}", wanted.cure())?;
+            writeln!(out, "  [{wanted}] {names}: {}", wanted.fix())?;
         }
     }
     for alarm in alarms(checks) {
@@ -270,7 +270,7 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
     let (healthy, total) = (healthy_count(checks), checks.len());
     if healthy > 0 && healthy < total {
         write!(out, "{healthy} of {total} members are healthy")?;
-        match checks.iter().filter(|check| check.was_not_asked()).count() {
+        match checks.iter().filter(|check| check.was_skipped()).count() {
             0 => writeln!(out)?,
             left => writeln!(
                 out,
@@ -280,7 +280,7 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
     }
     let answering = checks.iter().filter(|check| !matches!(check.status, MemberHealth::Unreachable)).count();
     let is_left_out =
-        |check: &MemberCheck| check.has_only_failed_by(|why| is_not_asked(why) || is_about_tls(why));
+        |check: &MemberCheck| check.all_failures_match(|why| is_skip_reason(why) || is_tls_error(why));
     if total > 0 && !is_any_healthy(checks) && answering * 2 <= total && !checks.iter().any(is_left_out) {
         writeln!(
             out,
@@ -292,7 +292,11 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
 }
 
 /// Prints the report as one JSON object on one line.
-pub(super) fn print_json(out: &mut dyn Write, checks: &[MemberCheck], extras: &Extras) -> io::Result<()> {
+pub(super) fn print_json(
+    out: &mut dyn Write,
+    checks: &[MemberCheck],
+    extras: &ExtraSections,
+) -> io::Result<()> {
     output::print_json(out, &ReportJson::new(checks, &member_problems(checks), extras))
 }
 
@@ -306,7 +310,7 @@ pub(super) fn print_no_members(
     if format == OutputFormat::Json {
         let (error, mut problems) = (format!("failed to list members: {why}"), Problems::default());
         problems.add(Code::MemberUnreachable, ["the store"], error.clone());
-        let extras = &Extras { certificates, ..Extras::default() };
+        let extras = &ExtraSections { certificates, ..ExtraSections::default() };
         output::print_json(
             out,
             &ReportJson { error: Some(error), ..ReportJson::new(&[], &problems, extras) },
@@ -320,7 +324,7 @@ pub(super) fn print_no_members(
             Printable::text(io::stderr()),
             "Error:  {}{}",
             output::short_error(why),
-            connect::cure(why)
+            connect::fix_hint(why)
         )?;
     }
     Ok(Exit::Failure)
@@ -347,7 +351,7 @@ fn member_json(check: &MemberCheck) -> MemberJson<'_> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
-    use super::super::member::{NOT_ASKED, SOCKET_NOT_ASKED};
+    use super::super::member::{SKIPPED_PLAINTEXT, SKIPPED_SOCKET};
     use super::*;
 
     const URL: &str = "http://127.0.0.1:22471";
@@ -388,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_etcdctls() {
+    fn member_lines_match_etcdctl() {
         assert_eq!(
             text(&[healthy(), unhealthy(), refused(), unstarted()]),
             "\
@@ -404,34 +408,34 @@ cluster is healthy
     }
 
     #[test]
-    fn a_member_that_refuses_us_is_not_to_be_replaced() {
+    fn tls_failure_does_not_suggest_replacing_the_member() {
         let why = "TLS: the server refuses us: our client certificate is revoked (alert CertificateRevoked)";
         let mut out = Vec::new();
         print_text(&mut out, &[MemberCheck { failures: vec![(URL.into(), why.into())], ..refused() }], true)
             .unwrap();
-        let said = String::from_utf8(out).unwrap();
-        assert!(said.contains("[member-tls]") && !said.contains("cli cluster replace"), "{said}");
+        let printed = String::from_utf8(out).unwrap();
+        assert!(printed.contains("[member-tls]") && !printed.contains("cli cluster replace"), "{printed}");
     }
 
     #[test]
-    fn a_majority_that_is_lost_is_said_to_be() {
+    fn lost_quorum_is_reported() {
         assert!(
             text(&[unhealthy(), refused(), unstarted()])
                 .contains("1 of 3 members answer, which is not a majority")
         );
-        let not_asked = MemberCheck { failures: vec![(URL.into(), NOT_ASKED.into())], ..refused() };
+        let not_asked = MemberCheck { failures: vec![(URL.into(), SKIPPED_PLAINTEXT.into())], ..refused() };
         for checks in [
             vec![unhealthy(), unhealthy(), refused()],
             vec![healthy(), refused(), refused()],
             vec![not_asked],
-            vec![MemberCheck { failures: vec![(URL.into(), SOCKET_NOT_ASKED.into())], ..refused() }],
+            vec![MemberCheck { failures: vec![(URL.into(), SKIPPED_SOCKET.into())], ..refused() }],
         ] {
             assert!(!text(&checks).contains("majority"));
         }
     }
 
     #[test]
-    fn one_healthy_member_decides() {
+    fn one_healthy_member_makes_the_cluster_healthy() {
         for (checks, verdict) in [
             (vec![healthy()], true),
             (vec![refused(), healthy(), unhealthy()], true),
@@ -446,10 +450,10 @@ cluster is healthy
     }
 
     #[test]
-    fn behind_one_common_url_a_member_that_answers_for_another_shows_that_the_store_works() {
-        let astray = |id: &str| MemberCheck { healthy_instead: Some(id.to_owned()), ..refused() };
-        assert!(is_healthy(&[astray("5d9ad8582841ecf5"), unstarted()]));
-        assert!(!is_healthy(&[astray("aaaa"), unstarted()]), "a member of another cluster");
+    fn healthy_member_behind_a_shared_url_makes_the_cluster_healthy() {
+        let answered_by = |id: &str| MemberCheck { healthy_instead: Some(id.to_owned()), ..refused() };
+        assert!(is_healthy(&[answered_by("5d9ad8582841ecf5"), unstarted()]));
+        assert!(!is_healthy(&[answered_by("aaaa"), unstarted()]), "a member of another cluster");
     }
 
     fn alarm(member: &str, alarm: &str, text: &str) -> Alarm {
@@ -458,19 +462,19 @@ cluster is healthy
 
     #[test]
     fn a_member_with_an_alarm_gets_only_the_advice_for_that() {
-        let said = |of: &str| {
+        let render = |of: &str| {
             let mut out = Vec::new();
             let check = MemberCheck { alarms: vec![alarm(of, "NOSPACE", "full")], ..unhealthy() };
             print_text(&mut out, &[check], true).unwrap();
             String::from_utf8(out).unwrap()
         };
-        let own = said(&unhealthy().member.id);
+        let own = render(&unhealthy().member.id);
         assert!(own.contains("[alarm] free space") && !own.contains("majority"), "{own}");
-        assert!(said("9").contains("[member-unhealthy]"), "another member's alarm is not the cause");
+        assert!(render("9").contains("[member-unhealthy]"), "another member's alarm is not the cause");
     }
 
     #[test]
-    fn an_alarm_that_any_member_tells_of_is_shown_once_and_decides() {
+    fn alarm_is_shown_once_and_makes_the_cluster_unhealthy() {
         let corrupt = alarm("592b", "CORRUPT", "digest 1 at raft index 7, where the leader's is 2");
         let reason = "ALARM CORRUPT of member 592b: digest 1".to_owned();
         let checks = [
@@ -487,7 +491,7 @@ cluster is healthy
         );
         assert!(text.ends_with("cluster is unhealthy\n"), "{text}");
         let mut out = Vec::new();
-        print_json(&mut out, &checks, &Extras::default()).unwrap();
+        print_json(&mut out, &checks, &ExtraSections::default()).unwrap();
         let report: serde_json::Value = serde_json::from_slice(&out).unwrap();
         assert_eq!(report["healthy"], false);
         assert_eq!(report["alarms"].as_array().unwrap().len(), 2);
@@ -496,7 +500,7 @@ cluster is healthy
     }
 
     #[test]
-    fn an_alarm_is_shown_in_the_words_of_its_member_whatever_is_in_them() {
+    fn alarm_text_of_the_affected_member_is_preferred() {
         let id = healthy().member.id;
         let before = alarm(&id, "NOSPACE", "no space: /data has 30 MiB free");
         let now = alarm(&id, "NOSPACE", "no space: /data; /x has 2 MiB free");
@@ -514,7 +518,7 @@ cluster is healthy
     #[test]
     fn json_has_counts_and_reasons() {
         let mut out = Vec::new();
-        print_json(&mut out, &[healthy(), refused(), unstarted()], &Extras::default()).unwrap();
+        print_json(&mut out, &[healthy(), refused(), unstarted()], &ExtraSections::default()).unwrap();
         let report: serde_json::Value = serde_json::from_slice(&out).unwrap();
         assert_eq!(
             (&report["healthy"], &report["members_total"], &report["members_healthy"]),

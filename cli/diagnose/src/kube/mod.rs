@@ -9,9 +9,9 @@
 //! | [`pods`] | finds out why pods get no network |
 //! | [`reach`] | resolves pods and Services for `cli reach` |
 
-pub(crate) mod ask;
 pub(crate) mod nodes;
 pub(crate) mod pods;
+pub(crate) mod query;
 pub(crate) mod reach;
 
 use std::{path::PathBuf, time::Duration};
@@ -24,8 +24,8 @@ use cli_common::{
 use overlay_api::config::Prefix;
 use serde_json::Value;
 
-use self::nodes::{ListedNode, Members};
-use crate::picture::Picture;
+use self::nodes::{ListedNode, Membership};
+use crate::network_state::NetworkState;
 
 /// The namespaces in which current and older flannel manifests put the `ConfigMap`.
 const NAMESPACES: [&str; 2] = ["kube-flannel", "kube-system"];
@@ -87,9 +87,9 @@ async fn network_config(api: &Api) -> Result<String, KubeError> {
 /// A connection to the API server, with the Nodes and the network config that were read from it.
 pub(crate) struct Cluster {
     pub(crate) api: Api,
-    pub(crate) picture: Picture,
+    pub(crate) network_state: NetworkState,
     pub(crate) nodes: Vec<ListedNode>,
-    pub(crate) members: Members,
+    pub(crate) members: Membership,
 }
 
 impl Cluster {
@@ -106,7 +106,13 @@ impl Cluster {
         let (config, config_text) = overlay_kube::network_config(&written)
             .map_err(|error| KubeError::Config(quoted(&error.to_string())))?;
         let nodes = api.list("/api/v1/nodes", &[], ListedNode::read).await?;
-        let members = Members::of(&nodes, &config, &args.kube_annotation_prefix.clone().unwrap_or_default());
-        Ok(Self { api, picture: Picture::of_kubernetes(config, config_text, &members), nodes, members })
+        let members =
+            Membership::from_nodes(&nodes, &config, &args.kube_annotation_prefix.clone().unwrap_or_default());
+        Ok(Self {
+            api,
+            network_state: NetworkState::from_kubernetes(config, config_text, &members),
+            nodes,
+            members,
+        })
     }
 }

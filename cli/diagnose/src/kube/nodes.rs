@@ -21,14 +21,14 @@ use serde::Deserialize as _;
 use serde_json::Value;
 
 use crate::{
-    answer::LOOK_AT_POD,
     host_names::HostNames,
     problem::{Code, Problems},
+    response::CHECK_POD_HINT,
 };
 
 /// The reason why a Node is not in the overlay network, with the fix.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Outside {
+pub(crate) enum NoLeaseReason {
     #[error(
         "no {family} podCIDR is assigned: start kube-controller-manager with --allocate-node-cidrs and with {network} in --cluster-cidr \
          (kubeadm: podSubnet)"
@@ -46,7 +46,7 @@ pub(crate) enum Outside {
     OtherNetwork { subnet: Subnet, network: Subnet },
     #[error("the other Nodes ignore it: {}", quoted(&.0.to_string()))]
     Ignored(#[from] AnnotationError),
-    #[error("neither overlayd nor flanneld has announced it to the other Nodes: {LOOK_AT_POD}")]
+    #[error("neither overlayd nor flanneld has announced it to the other Nodes: {CHECK_POD_HINT}")]
     Unannounced,
     #[error("its podCIDR {subnet} is already used by {holder}: delete one of the two Nodes")]
     Taken { subnet: Subnet, holder: String },
@@ -81,12 +81,12 @@ impl ListedNode {
 
 /// The cluster's Nodes, divided into those that have announced a subnet and those that have not.
 #[derive(Debug, Default)]
-pub(crate) struct Members {
+pub(crate) struct Membership {
     pub(crate) leases: Vec<Lease>,
     /// The names of the Nodes that hold the leases.
     pub(crate) names: HostNames,
     /// The Nodes without a lease, keyed by name, each with the reason.
-    pub(crate) outside: BTreeMap<String, Outside>,
+    pub(crate) outside: BTreeMap<String, NoLeaseReason>,
     /// Other problems, as `(Node name, code, message)`.
     faults: Vec<(String, Code, String)>,
     /// The addresses that an annotation makes Nodes announce instead of their own, each with the annotation's
@@ -94,8 +94,8 @@ pub(crate) struct Members {
     pub(crate) overwrites: BTreeMap<IpAddr, String>,
 }
 
-impl Members {
-    pub(crate) fn of(nodes: &[ListedNode], config: &NetworkConfig, prefix: &Prefix) -> Self {
+impl Membership {
+    pub(crate) fn from_nodes(nodes: &[ListedNode], config: &NetworkConfig, prefix: &Prefix) -> Self {
         let mut members = Self::default();
         for ListedNode { node, conditions } in nodes {
             members
@@ -109,7 +109,7 @@ impl Members {
             match members.lease(node, config, prefix) {
                 Ok(lease) => {
                     members.names.insert(lease.subnet, node.name.clone());
-                    members.note_addresses(node, &lease, prefix);
+                    members.check_address_annotations(node, &lease, prefix);
                     members.leases.push(lease);
                 }
                 Err(why) => drop(members.outside.insert(node.name.clone(), why)),
@@ -131,7 +131,7 @@ impl Members {
 
     /// Compares the addresses in a Node's `lease` with the user's annotations, and records overrides and
     /// mismatches.
-    fn note_addresses(&mut self, node: &Node, lease: &Lease, prefix: &Prefix) {
+    fn check_address_annotations(&mut self, node: &Node, lease: &Lease, prefix: &Prefix) {
         let ipv6 = lease.value.ipv6.as_ref().and_then(|half| half.public_ip);
         for announced in [lease.value.public_ip].into_iter().chain(ipv6) {
             let family = Family::of(announced);
@@ -150,23 +150,24 @@ impl Members {
         }
     }
 
-    fn lease(&self, node: &Node, config: &NetworkConfig, prefix: &Prefix) -> Result<Lease, Outside> {
+    fn lease(&self, node: &Node, config: &NetworkConfig, prefix: &Prefix) -> Result<Lease, NoLeaseReason> {
         config.networks().try_for_each(|network| check_pod_cidr(node, network))?;
-        let lease = annotations::lease(node, prefix, Families::of(config))?.ok_or(Outside::Unannounced)?;
+        let lease = annotations::lease(node, prefix, Families::from_config(config))?
+            .ok_or(NoLeaseReason::Unannounced)?;
         match self.names.get(&lease.subnet) {
-            Some(holder) => Err(Outside::Taken { subnet: lease.subnet, holder: holder.clone() }),
+            Some(holder) => Err(NoLeaseReason::Taken { subnet: lease.subnet, holder: holder.clone() }),
             None => Ok(lease),
         }
     }
 }
 
-fn check_pod_cidr(node: &Node, network: Subnet) -> Result<(), Outside> {
+fn check_pod_cidr(node: &Node, network: Subnet) -> Result<(), NoLeaseReason> {
     let family = network.family();
     match node.subnet(family) {
         Some(subnet) if network.contains_subnet(subnet) => Ok(()),
-        Some(subnet) => Err(Outside::OtherNetwork { subnet, network }),
-        None if node.pod_cidrs.is_empty() => Err(Outside::NoPodCidr { family, network }),
-        None => Err(Outside::OtherFamily { family, network }),
+        Some(subnet) => Err(NoLeaseReason::OtherNetwork { subnet, network }),
+        None if node.pod_cidrs.is_empty() => Err(NoLeaseReason::NoPodCidr { family, network }),
+        None => Err(NoLeaseReason::OtherFamily { family, network }),
     }
 }
 
@@ -200,7 +201,7 @@ mod tests {
             node("six", "fd00:244::/64", None),
             node("silent", "10.244.2.0/24", None),
         ];
-        let members = Members::of(&nodes, &config, &Prefix::default());
+        let members = Membership::from_nodes(&nodes, &config, &Prefix::default());
         assert_eq!((members.leases.len(), members.names.values().next().map(String::as_str)), (1, Some("a")));
         for (name, why) in [
             ("twin", "is already used by a:"),

@@ -12,7 +12,7 @@ use cli_common::{
 use serde_json::Value;
 
 /// The CNI plugins that flannel's CNI configuration requires on the host.
-const STANDARD: [&str; 4] = ["bridge", "host-local", "loopback", "portmap"];
+const STANDARD_PLUGINS: [&str; 4] = ["bridge", "host-local", "loopback", "portmap"];
 
 /// A `FailedCreatePodSandBox` event.
 struct Failure {
@@ -52,19 +52,21 @@ pub(crate) async fn without_network(api: &Api) -> Result<BTreeMap<String, String
     failures.sort_by(|a, b| a.time.cmp(&b.time));
     Ok(failures
         .iter()
-        .filter_map(|failure| Some((nodes.get(&failure.pod_uid)?.clone(), in_words(&failure.message))))
+        .filter_map(|failure| {
+            Some((nodes.get(&failure.pod_uid)?.clone(), describe_failure(&failure.message)))
+        })
         .collect())
 }
 
 /// Turns an event's message into a problem description, with a fix if a known plugin is missing.
-fn in_words(message: &str) -> String {
+fn describe_failure(message: &str) -> String {
     match missing_plugin(message) {
         Some(("flannel", directories)) => format!(
             "pods do not start, because the CNI plugin flannel is not in {}: the DaemonSet copies it to /opt/cni/bin, so have the container \
              runtime look there (containerd: bin_dir)",
             quoted(directories)
         ),
-        Some((plugin, directories)) if STANDARD.contains(&plugin) => format!(
+        Some((plugin, directories)) if STANDARD_PLUGINS.contains(&plugin) => format!(
             "pods do not start, because the CNI plugin {plugin} is not in {}: install the standard plugins there (containernetworking-plugins)",
             quoted(directories)
         ),
@@ -89,7 +91,9 @@ mod tests {
     #[test]
     fn a_missing_plugin_is_named_and_other_reasons_are_quoted() {
         let of = |plugin: &str| {
-            in_words(&format!(r#"failed (add): failed to find plugin "{plugin}" in path [/usr/lib/cni]"#))
+            describe_failure(&format!(
+                r#"failed (add): failed to find plugin "{plugin}" in path [/usr/lib/cni]"#
+            ))
         };
         assert!(of("bridge").contains(r#"plugin bridge is not in "/usr/lib/cni": install"#));
         assert_eq!(

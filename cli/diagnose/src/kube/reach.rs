@@ -9,17 +9,17 @@ use cli_common::{
     kube::{items, text},
     section::count,
 };
-use overlay_api::wire::mesh::reach::{Inquiry, Port};
+use overlay_api::wire::mesh::reach::{Port, ReachRequest};
 use overlay_kube::escape;
 use overlay_types::Subnet;
 use serde_json::{Value, json};
 
-use super::{Cluster, KubeArgs, ask};
-use crate::reach::case::{self, Case, End, Hosts, Replies};
+use super::{Cluster, KubeArgs, query};
+use crate::reach::source::{self, Connection, Endpoint, ReachSource, Replies};
 
 /// Suffixes of labels that differ between pods or between rollouts, and are therefore unsuitable for a
 /// selector.
-const PASSING: [&str; 4] = ["-hash", "/pod-name", "/pod-index", "controller-uid"];
+const VOLATILE_LABEL_SUFFIXES: [&str; 4] = ["-hash", "/pod-name", "/pod-index", "controller-uid"];
 
 pub(crate) async fn open(args: &KubeArgs, store: &StoreArgs) -> Result<Cluster> {
     Ok(Cluster::read(args, connect::report_timeout(store)).await?)
@@ -38,7 +38,7 @@ fn rule(key: &str, pod: Option<&Value>, address: IpAddr, port: Port) -> Value {
         || json!({"ipBlock": {"cidr": Subnet::host(address)}}),
         |pod| {
             let mut labels = pod["metadata"]["labels"].as_object().cloned().unwrap_or_default();
-            labels.retain(|label, _| !PASSING.iter().any(|ending| label.ends_with(ending)));
+            labels.retain(|label, _| !VOLATILE_LABEL_SUFFIXES.iter().any(|ending| label.ends_with(ending)));
             let namespace = json!({"kubernetes.io/metadata.name": pod["metadata"]["namespace"]});
             json!({"namespaceSelector": {"matchLabels": namespace}, "podSelector": {"matchLabels": labels}})
         },
@@ -59,14 +59,14 @@ impl Cluster {
         found.filter(is_running).with_context(|| format!("there is no running pod {name} with an address"))
     }
 
-    fn end(&self, address: IpAddr, pod: Option<&Value>) -> End {
+    fn connection_endpoint(&self, address: IpAddr, pod: Option<&Value>) -> Endpoint {
         let has_it = |subnet: Subnet| subnet.contains(address);
         let lease =
             self.members.leases.iter().find(|it| has_it(it.subnet) || it.name().ipv6().is_some_and(has_it));
         let name = |pod: &Value| {
             format!("{}/{}", text(&pod["metadata"]["namespace"]), text(&pod["metadata"]["name"]))
         };
-        End {
+        Endpoint {
             name: pod.map_or_else(|| address.to_string(), name),
             address,
             host: lease.and_then(|lease| self.members.names.get(&lease.subnet).cloned()),
@@ -105,20 +105,22 @@ impl Cluster {
     /// port and not to the Service's.
     async fn endpoints(&self, service: &Value, port: Port) -> Result<(String, Vec<Server>)> {
         let [namespace, name] = ["namespace", "name"].map(|key| text(&service["metadata"][key]));
-        let is_it = |it: &&Value| {
+        let matches_port = |it: &&Value| {
             it["port"] == port.number
                 && text(&it["protocol"]).eq_ignore_ascii_case(&port.protocol.to_string())
         };
-        let (its, is_headless) =
-            (items(&service["spec"]["ports"]).iter().find(is_it), service["spec"]["clusterIP"] == "None");
-        ensure!(its.is_some() || is_headless, "the Service {namespace}/{name} has no port {port}");
+        let (service_port, is_headless) = (
+            items(&service["spec"]["ports"]).iter().find(matches_port),
+            service["spec"]["clusterIP"] == "None",
+        );
+        ensure!(service_port.is_some() || is_headless, "the Service {namespace}/{name} has no port {port}");
         let path = format!("/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices");
         let selector = format!("kubernetes.io/service-name={name}");
         let mut servers = Vec::new();
         for slice in self.api.list(&path, &[("labelSelector", &selector)], |it| Some(it.clone())).await? {
-            let target = items(&slice["ports"])
-                .iter()
-                .find(|it| its.is_some_and(|its| text(&its["name"]) == text(&it["name"])));
+            let target = items(&slice["ports"]).iter().find(|it| {
+                service_port.is_some_and(|service_port| text(&service_port["name"]) == text(&it["name"]))
+            });
             let target = target.and_then(|it| u16::try_from(it["port"].as_u64()?).ok());
             let Some(number) = is_headless.then_some(port.number).or(target) else { continue };
             for endpoint in items(&slice["endpoints"]).iter().filter(|it| it["conditions"]["ready"] != false)
@@ -138,8 +140,8 @@ impl Cluster {
     }
 }
 
-impl Hosts for Cluster {
-    async fn cases(&self, from: &str, to: &str, port: Port) -> Result<(String, Vec<Case>)> {
+impl ReachSource for Cluster {
+    async fn connections(&self, from: &str, to: &str, port: Port) -> Result<(String, Vec<Connection>)> {
         let client = self.pod(from).await?;
         ensure!(
             client["spec"]["hostNetwork"] != true,
@@ -148,23 +150,23 @@ impl Hosts for Cluster {
         let (meaning, servers) = self.servers(text(&client["metadata"]["namespace"]), to, port).await?;
         let case = |(server, port, pod): Server| {
             let address = addresses(&client).find(|it| it.is_ipv4() == server.is_ipv4())?;
-            let cures = [
+            let fixes = [
                 format!("add to that policy's ingress: {}", rule("from", Some(&client), address, port)),
                 format!("add to that policy's egress: {}", rule("to", pod.as_ref(), server, port)),
             ];
-            Some(Case {
-                from: self.end(address, Some(&client)),
-                to: self.end(server, pod.as_ref()),
+            Some(Connection {
+                from: self.connection_endpoint(address, Some(&client)),
+                to: self.connection_endpoint(server, pod.as_ref()),
                 port,
-                cures,
+                fixes,
             })
         };
         Ok((format!("for {from}, {to} is {meaning}"), servers.into_iter().filter_map(case).collect()))
     }
 
-    async fn ask(&self, inquiry: &Inquiry, hosts: &BTreeSet<Subnet>) -> Result<Replies> {
+    async fn query(&self, inquiry: &ReachRequest, hosts: &BTreeSet<Subnet>) -> Result<Replies> {
         let fetched =
-            ask::exchange(self, Some(serde_json::to_value(inquiry)?), Duration::ZERO, hosts).await?;
-        Ok(case::replies(hosts, fetched))
+            query::exchange(self, Some(serde_json::to_value(inquiry)?), Duration::ZERO, hosts).await?;
+        Ok(source::parse_replies(hosts, fetched))
     }
 }

@@ -4,7 +4,7 @@
 use cli_common::network_config::{Setting, edit};
 use overlay_api::{
     config::network::NetworkConfig,
-    wire::mesh::turns::{SHORTEST_INTERVAL_S, wireguard_turn},
+    wire::mesh::keepalive::{SHORTEST_INTERVAL_S, wireguard_keepalive_interval},
 };
 use overlay_types::{Family, Mtu};
 use serde_json::Value;
@@ -21,21 +21,21 @@ pub(super) struct StoredConfig {
     text: String,
     /// The command that edits the config, without its `KEY=VALUE` arguments. `None` if there is no such
     /// command.
-    write: Option<String>,
+    edit_command: Option<String>,
 }
 
 impl StoredConfig {
     /// Parses the config. Returns `None` if it is invalid.
-    pub(super) fn new(text: &str, write: Option<String>) -> Option<Self> {
-        Some(Self { parsed: NetworkConfig::parse(text).ok()?, text: text.to_owned(), write })
+    pub(super) fn new(text: &str, edit_command: Option<String>) -> Option<Self> {
+        Some(Self { parsed: NetworkConfig::parse(text).ok()?, text: text.to_owned(), edit_command })
     }
 
     /// Returns advice for a path MTU that is too small. `longest` contains the size of the largest container
     /// packet that arrives, for each affected IP family.
-    pub(super) fn shorter_packets(&self, longest: &[(Family, u16)]) -> Option<String> {
+    pub(super) fn mtu_advice(&self, longest: &[(Family, u16)]) -> Option<String> {
         let backend = &self.parsed.backend;
         let outer = |(family, longest): &(Family, u16)| {
-            u32::from(*longest) + u32::from(backend.below_mtu_option(*family).unwrap_or_default())
+            u32::from(*longest) + u32::from(backend.mtu_option_overhead(*family).unwrap_or_default())
         };
         let (family, longest) = *longest.iter().min_by_key(|longest| outer(longest))?;
         // overlayd rejects an MTU below the IPv6 minimum, and no real network has an MTU below the IPv4
@@ -51,7 +51,7 @@ impl StoredConfig {
                  {least}; correct its MTU, or the rule that drops them"
             ));
         }
-        let Some(overhead) = backend.below_mtu_option(family) else {
+        let Some(overhead) = backend.mtu_option_overhead(family) else {
             return Some(format!(
                 "the network between the hosts drops containers' packets that are larger than {longest} bytes; correct its MTU, or lower \
                  that of the hosts' interfaces, and then restart overlayd, the container runtime and the containers on every host"
@@ -66,7 +66,7 @@ impl StoredConfig {
     }
 
     /// Returns advice for reaching hosts in other LANs.
-    pub(super) fn tunnel(&self) -> String {
+    pub(super) fn tunnel_advice(&self) -> String {
         format!(
             "to use a tunnel between LANs only, restart overlayd, the container runtime and the containers on every host after you {}",
             self.set(&[("Type", "vxlan".into()), ("DirectRouting", true.into())])
@@ -75,10 +75,10 @@ impl StoredConfig {
 
     /// Returns advice on using WireGuard keepalives to reach a host whose port is closed. Returns `None` if
     /// the interval is already at its minimum.
-    pub(super) fn keepalive(&self) -> Option<String> {
-        let (what, seconds) = match self.parsed.backend.keepalive_turn() {
+    pub(super) fn keepalive_advice(&self) -> Option<String> {
+        let (what, seconds) = match self.parsed.backend.keepalive_interval() {
             None => ("keepalives hold", KEEPALIVE_S),
-            turn if turn > wireguard_turn(SHORTEST_INTERVAL_S) => {
+            turn if turn > wireguard_keepalive_interval(SHORTEST_INTERVAL_S) => {
                 ("more frequent keepalives may hold", SHORTEST_INTERVAL_S)
             }
             Some(_) => return None,
@@ -103,7 +103,7 @@ impl StoredConfig {
                 .map(|(key, value)| format!("Backend.{key}{between}{}", value.to_string().trim_matches('"')))
                 .collect()
         };
-        match self.write.as_ref().filter(|_| is_valid) {
+        match self.edit_command.as_ref().filter(|_| is_valid) {
             Some(write) => format!("run: {write} {}", words("=").join(" ")),
             None => format!("set {} in the network config", words(" to ").join(" and ")),
         }
@@ -116,22 +116,22 @@ mod tests {
 
     fn shorter(config: &str, longest: &[(Family, u16)]) -> String {
         let config = StoredConfig::new(config, Some("cli overlay config".to_owned()));
-        config.and_then(|config| config.shorter_packets(longest)).unwrap_or_default()
+        config.and_then(|config| config.mtu_advice(longest)).unwrap_or_default()
     }
 
     #[test]
-    fn the_command_names_only_its_key() {
-        let cure = |config: &str| shorter(config, &[(Family::V4, 1350)]);
+    fn suggested_command_contains_only_the_changed_key() {
+        let fix = |config: &str| shorter(config, &[(Family::V4, 1350)]);
         for config in
             ["\u{feff}{\"Network\":\"10.5.0.0/16\"}", r#"{"Network":"10.5.0.0/16","PKS":"It's secret"}"#]
         {
             assert!(
-                cure(config).ends_with("after you run: cli overlay config Backend.MTU=1400"),
+                fix(config).ends_with("after you run: cli overlay config Backend.MTU=1400"),
                 "{}",
-                cure(config)
+                fix(config)
             );
         }
-        assert_eq!(cure("[]"), "");
+        assert_eq!(fix("[]"), "");
         assert!(
             shorter(r#"{"Network":"10.5.0.0/16"}"#, &[(Family::V4, 52)])
                 .ends_with("or the rule that drops them")
@@ -139,13 +139,13 @@ mod tests {
     }
 
     #[test]
-    fn the_command_for_shorter_packets_is_that_of_the_backend() {
-        let cure = |backend: &str, longest: &[(Family, u16)]| {
+    fn mtu_advice_depends_on_the_backend() {
+        let fix = |backend: &str, longest: &[(Family, u16)]| {
             shorter(&format!(r#"{{"Network":"10.5.0.0/16","Backend":{{"Type":"{backend}"}}}}"#), longest)
         };
-        assert!(cure("wireguard", &[(Family::V4, 1320)]).contains("MTU=1400"));
-        assert!(cure("vxlan", &[(Family::V4, 1350), (Family::V6, 1320)]).contains("MTU=1390"));
-        let without_option = cure("host-gw", &[(Family::V4, 1400)]);
+        assert!(fix("wireguard", &[(Family::V4, 1320)]).contains("MTU=1400"));
+        assert!(fix("vxlan", &[(Family::V4, 1350), (Family::V6, 1320)]).contains("MTU=1390"));
+        let without_option = fix("host-gw", &[(Family::V4, 1400)]);
         assert!(
             without_option.contains("lower that of the hosts' interfaces") && !without_option.contains("cli")
         );

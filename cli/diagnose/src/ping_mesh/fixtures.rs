@@ -11,7 +11,7 @@ use overlay_api::wire::{
 };
 use overlay_types::{Subnet, VtepMac};
 
-use crate::answer::Silence;
+use crate::response::NoResponse;
 
 pub(crate) fn lease(number: u8) -> Lease {
     Lease {
@@ -34,10 +34,10 @@ pub(crate) fn ip(number: u8) -> IpAddr {
 
 pub(crate) fn probe(to: u8, sent: u32, received: u32) -> Probe {
     let rtt_us = (received > 0).then_some(Rtt { min: 200, median: 300 + u64::from(to), max: 900 });
-    Probe { subnet: subnet(to), public_ip: ip(to), sent, received, rtt_us, error: None, way: None }
+    Probe { subnet: subnet(to), public_ip: ip(to), sent, received, rtt_us, error: None, details: None }
 }
 
-pub(crate) fn report(from: u8, probes: Vec<Probe>) -> (Subnet, Result<ProbeReport, Silence>) {
+pub(crate) fn report(from: u8, probes: Vec<Probe>) -> (Subnet, Result<ProbeReport, NoResponse>) {
     let report = ProbeReport {
         version: 1,
         subnet: subnet(from),

@@ -12,11 +12,12 @@ use overlay_api::wire::mesh::ProbeRequest;
 use overlay_types::Subnet;
 
 use super::{
-    PingMeshArgs, examine,
-    matrix::{Mesh, MeshNode, PathResult},
+    PingMeshArgs,
+    matrix::{Mesh, MeshHost, PathResult},
+    probe_mesh,
 };
 use crate::{
-    kube::{Cluster, ask::exchange, nodes::Members},
+    kube::{Cluster, nodes::Membership, query::exchange},
     problem::Code,
 };
 
@@ -26,7 +27,7 @@ const RESTART: &str = "where overlayd runs as a DaemonSet, this restarts it: kub
 /// Makes the Nodes probe each other, and returns the results.
 pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Mesh> {
     let cluster = Cluster::read(&args.kube, connect::report_timeout(&args.store)).await?;
-    let Members { leases, names, outside, overwrites, .. } = &cluster.members;
+    let Membership { leases, names, outside, overwrites, .. } = &cluster.members;
     let (inside, all) = (leases.len(), cluster.nodes.len());
     ensure!(
         inside > 1,
@@ -35,26 +36,30 @@ pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
     let ask = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
         exchange(&cluster, serde_json::to_value(request).ok(), request.duration(), hosts).await
     };
-    let mut mesh = examine(args, request, &cluster.picture, |_| names.clone(), ask).await?;
+    let mut mesh = probe_mesh(args, request, &cluster.network_state, |_| names.clone(), ask).await?;
     mesh.missing = outside.iter().map(|(name, why)| (name.clone(), format!("{name}: {why}"))).collect();
-    for (name, line) in mesh.families().flat_map(|mesh| doubted(mesh, overwrites)).collect::<Vec<_>>() {
-        mesh.cures.add(Code::NodeAnnotation, [name], line);
+    for (name, line) in
+        mesh.families().flat_map(|mesh| suspect_address_overrides(mesh, overwrites)).collect::<Vec<_>>()
+    {
+        mesh.fixes.add(Code::NodeAnnotation, [name], line);
     }
     if mesh.all_problems(true).lines().iter().any(|problem| problem.contains("restart overlayd")) {
-        mesh.cures.add(Code::PathTunnel, ["the DaemonSet"], RESTART.to_owned());
+        mesh.fixes.add(Code::PathTunnel, ["the DaemonSet"], RESTART.to_owned());
     }
     Ok(mesh)
 }
 
 /// Returns the name and a message for each Node that no probe reaches and whose address comes from an
 /// annotation in `overwrites`. Probes cannot distinguish a wrong address from a closed port.
-fn doubted(mesh: &Mesh, overwrites: &BTreeMap<IpAddr, String>) -> Vec<(String, String)> {
-    let line = |node: &MeshNode| {
+fn suspect_address_overrides(mesh: &Mesh, overwrites: &BTreeMap<IpAddr, String>) -> Vec<(String, String)> {
+    let line = |node: &MeshHost| {
         let (name, address) = (&node.name, node.public_ip);
         let key = overwrites.get(&address)?;
         let paths = || mesh.pairs().filter(|(_, to, _)| to.subnet == node.subnet).map(|(.., path)| path);
         let is_lost = paths().any(|path| matches!(path, PathResult::Unreachable { .. }))
-            && !paths().any(|path| matches!(path, PathResult::Reached { .. } | PathResult::Cut { .. }));
+            && !paths().any(|path| {
+                matches!(path, PathResult::Reached { .. } | PathResult::ContainersBlocked { .. })
+            });
         is_lost.then(|| {
             (name.clone(), format!(
                 "no probe reaches {name} at {address}, which its annotation {key} gives: check first that a router translates that address to \

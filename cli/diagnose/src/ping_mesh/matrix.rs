@@ -21,13 +21,13 @@ use overlay_types::{Family, Subnet};
 
 use super::{
     Reports,
-    cure::Needs,
-    way::{PathFault, PathSide, first_fault},
+    fix::Requirements,
+    path_fault::{PathFault, PathSide, first_fault},
 };
 use crate::{
-    answer::{Silence, end_in_words},
     host_names::HostNames,
     problem::Problems,
+    response::{NoResponse, exit_reason},
 };
 
 /// The reason shown when a host's overlayd is too old for container traffic to be probed.
@@ -35,7 +35,7 @@ pub(super) const EARLIER_RELEASE: &str = "overlayd there is of an earlier releas
 
 /// A host in the mesh, which is the holder of a lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct MeshNode {
+pub(super) struct MeshHost {
     /// The subnet that identifies the host in requests and reports. In a dual-stack network this is the IPv4
     /// subnet, even in [`Mesh::ipv6`].
     pub(super) id: Subnet,
@@ -49,7 +49,7 @@ pub(super) struct MeshNode {
     /// The host name from the probe report, or from the last health report if the host does not respond.
     pub(super) hostname: Option<String>,
     /// The reason why the host's report is missing, if it is.
-    pub(super) no_report: Option<Silence>,
+    pub(super) no_report: Option<NoResponse>,
     /// The state that the host has reported. `None` if there is no report, or if it comes from an older
     /// release.
     pub(super) host: Option<HostState>,
@@ -61,7 +61,7 @@ pub(super) enum PathResult {
     /// At least one probe was answered, and nothing else is known to be wrong.
     Reached { sent: u32, received: u32, rtt: Option<Rtt> },
     /// Probes between the hosts were answered, but containers' packets are lost.
-    Cut { sent: u32, received: u32, rtt: Option<Rtt>, fault: PathFault },
+    ContainersBlocked { sent: u32, received: u32, rtt: Option<Rtt>, fault: PathFault },
     /// No probe was answered.
     Unreachable { sent: u32, why: Option<String>, fault: Option<PathFault> },
     /// The sender did not know the receiver's lease.
@@ -69,12 +69,12 @@ pub(super) enum PathResult {
     /// The sender has not reported.
     NoReport,
     /// Probes were lost, but the loss is inconclusive.
-    NotTested { sent: u32, received: u32, doubt: Doubt },
+    NotTested { sent: u32, received: u32, reason: Inconclusive },
 }
 
 /// The reason why lost probes do not prove a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Doubt {
+pub(super) enum Inconclusive {
     /// The receiver has never reported. `is_down` is set if it does not respond to a ping either.
     Absent { is_down: bool },
     /// One of the two hosts stalled or missed a step.
@@ -90,20 +90,20 @@ pub(super) type Pairs = BTreeSet<(Subnet, Subnet)>;
 
 impl PathResult {
     /// Returns whether the path works without any loss.
-    pub(super) fn is_sound(&self) -> bool {
+    pub(super) fn is_healthy(&self) -> bool {
         matches!(self, Self::Reached { sent, received, .. } if received >= sent)
     }
 
     /// Returns whether the sender has reported that probes were lost or not sent.
     pub(super) fn has_losses(&self) -> bool {
-        !self.is_sound() && *self != Self::NoReport
+        !self.is_healthy() && *self != Self::NoReport
     }
 
     /// Returns the numbers of probes sent and answered.
     pub(super) fn counts(&self) -> (u32, u32) {
         match *self {
             Self::Reached { sent, received, .. }
-            | Self::Cut { sent, received, .. }
+            | Self::ContainersBlocked { sent, received, .. }
             | Self::NotTested { sent, received, .. } => (sent, received),
             Self::Unreachable { sent, .. } => (sent, 0),
             Self::NotProbed | Self::NoReport => (0, 0),
@@ -111,13 +111,13 @@ impl PathResult {
     }
 
     pub(super) fn fails(&self) -> bool {
-        matches!(self, Self::Cut { .. } | Self::Unreachable { .. } | Self::NotProbed)
+        matches!(self, Self::ContainersBlocked { .. } | Self::Unreachable { .. } | Self::NotProbed)
     }
 
     /// Returns the size of the largest packet that passes, if larger ones are lost and the size was
     /// determined.
-    pub(super) fn longest(&self) -> Option<u16> {
-        if let PathFault::Length { longest: longest @ 1.., .. } = self.fault()? {
+    pub(super) fn path_mtu(&self) -> Option<u16> {
+        if let PathFault::PathMtu { longest: longest @ 1.., .. } = self.fault()? {
             Some(longest)
         } else {
             None
@@ -127,7 +127,7 @@ impl PathResult {
     /// Returns the fault, if it is known.
     pub(super) fn fault(&self) -> Option<PathFault> {
         match self {
-            Self::Cut { fault, .. } => Some(*fault),
+            Self::ContainersBlocked { fault, .. } => Some(*fault),
             Self::Unreachable { fault, .. } => *fault,
             Self::Reached { .. } | Self::NotProbed | Self::NoReport | Self::NotTested { .. } => None,
         }
@@ -137,9 +137,9 @@ impl PathResult {
 /// The results of all probed paths between the hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Mesh {
-    pub(super) nodes: Vec<MeshNode>,
+    pub(super) nodes: Vec<MeshHost>,
     /// The index of each host in `nodes`, keyed by its ID.
-    places: BTreeMap<Subnet, usize>,
+    index_by_id: BTreeMap<Subnet, usize>,
     /// The results, keyed by the indexes of the sender and the receiver.
     pub(super) paths: BTreeMap<(usize, usize), PathResult>,
     /// Whether only a sample of the paths was probed.
@@ -149,11 +149,11 @@ pub(super) struct Mesh {
     /// The paths on which packets were seen encrypted.
     pub(super) encrypted: Pairs,
     /// The paths that rely on keepalives to stay open while idle, and for which this has not been verified.
-    pub(super) unseen_when_idle: Pairs,
+    pub(super) untested_when_idle: Pairs,
     /// The requirements of the network config.
-    pub(super) needs: Needs,
+    pub(super) needs: Requirements,
     /// Suggested changes to the network config that would fix paths.
-    pub(super) cures: Problems,
+    pub(super) fixes: Problems,
     /// A message for each host that should have a lease but has none, keyed by its address or name.
     pub(super) missing: BTreeMap<String, String>,
 }
@@ -162,18 +162,23 @@ impl Mesh {
     /// Builds a mesh whose hosts have no names.
     #[cfg(test)]
     pub(super) fn new(leases: &[Lease], reports: &Reports) -> Self {
-        Self::of(leases, reports, &HostNames::new(), None)
+        Self::from_reports(leases, reports, &HostNames::new(), None)
     }
 
     /// Builds the mesh, with the hosts sorted by public address and then by subnet. Every loss is treated as
     /// real until [`Self::mark_inconclusive`] is called.
-    pub(super) fn of(leases: &[Lease], reports: &Reports, names: &HostNames, sample: Option<&Pairs>) -> Self {
+    pub(super) fn from_reports(
+        leases: &[Lease],
+        reports: &Reports,
+        names: &HostNames,
+        sample: Option<&Pairs>,
+    ) -> Self {
         let whole = leases.iter().map(|lease| (lease.subnet, lease.clone()));
-        let mut mesh = Self::of_one_family(whole.collect(), reports, names, sample);
-        let halves: BTreeMap<Subnet, Lease> =
-            leases.iter().filter_map(|lease| Some((lease.subnet, lease.of_ipv6()?))).collect();
-        if !halves.is_empty() {
-            mesh.add_ipv6(Self::of_one_family(Vec::from_iter(halves), reports, names, sample));
+        let mut mesh = Self::for_family(whole.collect(), reports, names, sample);
+        let ipv6_leases: BTreeMap<Subnet, Lease> =
+            leases.iter().filter_map(|lease| Some((lease.subnet, lease.ipv6_half()?))).collect();
+        if !ipv6_leases.is_empty() {
+            mesh.add_ipv6(Self::for_family(Vec::from_iter(ipv6_leases), reports, names, sample));
         }
         mesh
     }
@@ -184,14 +189,21 @@ impl Mesh {
         for ((from, to), path) in &mut self.paths {
             let (from, to) = (&self.nodes[*from], &self.nodes[*to]);
             if let PathResult::Reached { sent, received, rtt } = *path
-                && let Some(by_ipv6 @ (PathResult::Cut { .. } | PathResult::Unreachable { .. })) =
+                && let Some(by_ipv6 @ (PathResult::ContainersBlocked { .. } | PathResult::Unreachable { .. })) =
                     ipv6.path(from.id, to.id)
             {
                 // Where one device carries both families, its port is closed for both.
-                let shared =
-                    from.host.as_ref().map(|host| PathFault::OnlyAnswers { wrapping: host.wrapping() });
+                let shared = from
+                    .host
+                    .as_ref()
+                    .map(|host| PathFault::RepliesOnly { encapsulation: host.encapsulation() });
                 let fault = by_ipv6.fault().filter(|fault| Some(*fault) == shared);
-                *path = PathResult::Cut { sent, received, rtt, fault: fault.unwrap_or(PathFault::Ipv6) };
+                *path = PathResult::ContainersBlocked {
+                    sent,
+                    received,
+                    rtt,
+                    fault: fault.unwrap_or(PathFault::Ipv6),
+                };
             }
         }
         for half in &mut ipv6.nodes {
@@ -205,7 +217,7 @@ impl Mesh {
             }
         }
         self.encrypted.retain(|ids| ipv6.path(ids.0, ids.1).is_none() || ipv6.encrypted.contains(ids));
-        self.unseen_when_idle.extend(&ipv6.unseen_when_idle);
+        self.untested_when_idle.extend(&ipv6.untested_when_idle);
         self.ipv6 = Some(Box::new(ipv6));
     }
 
@@ -215,12 +227,12 @@ impl Mesh {
     }
 
     /// Returns the hosts of both families.
-    pub(super) fn all_nodes(&self) -> impl Iterator<Item = &MeshNode> {
+    pub(super) fn all_nodes(&self) -> impl Iterator<Item = &MeshHost> {
         self.families().flat_map(|mesh| &mesh.nodes)
     }
 
     /// Builds the mesh of one IP family. Each entry of `leases` is paired with the ID of its host.
-    fn of_one_family(
+    fn for_family(
         mut leases: Vec<(Subnet, Lease)>,
         reports: &Reports,
         names: &HostNames,
@@ -229,30 +241,31 @@ impl Mesh {
         leases.sort_by_key(|(_, lease)| (lease.value.public_ip, lease.subnet));
         leases.dedup_by_key(|(id, _)| *id);
         let holders = tally(leases.iter().map(|(_, lease)| lease.value.public_ip));
-        let mut nodes: Vec<MeshNode> =
+        let mut nodes: Vec<MeshHost> =
             leases.iter().map(|(id, lease)| node(*id, lease, reports, &holders, names)).collect();
-        leave_out_earlier_stand_ins(&mut nodes);
-        let places: BTreeMap<Subnet, usize> = nodes.iter().map(|node| node.id).zip(0..).collect();
+        ignore_legacy_probe_endpoints(&mut nodes);
+        let index_by_id: BTreeMap<Subnet, usize> = nodes.iter().map(|node| node.id).zip(0..).collect();
         let ends: Vec<(usize, usize)> = match sample {
-            Some(pairs) => {
-                pairs.iter().filter_map(|(from, to)| Some((*places.get(from)?, *places.get(to)?))).collect()
-            }
+            Some(pairs) => pairs
+                .iter()
+                .filter_map(|(from, to)| Some((*index_by_id.get(from)?, *index_by_id.get(to)?)))
+                .collect(),
             None => (0..nodes.len())
                 .flat_map(|from| (0..nodes.len()).filter(move |to| *to != from).map(move |to| (from, to)))
                 .collect(),
         };
-        let mut mesh = Self { nodes, places, is_sample: sample.is_some(), ..Self::default() };
+        let mut mesh = Self { nodes, index_by_id, is_sample: sample.is_some(), ..Self::default() };
         for ends in ends {
             let (from, to) = (&mesh.nodes[ends.0], &mesh.nodes[ends.1]);
-            let (path, probe) = (path(from, to, reports), probe_of(reports, from, to));
+            let (path, probe) = (path(from, to, reports), find_probe(reports, from, to));
             if probe.is_some_and(|probe| is_encrypted(from, probe)) {
                 mesh.encrypted.insert((from.id, to.id));
             }
-            let way = probe.and_then(|probe| probe.way).unwrap_or_default();
+            let details = probe.and_then(|probe| probe.details).unwrap_or_default();
             if matches!(path, PathResult::Reached { .. } | PathResult::NoReport)
-                && is_unseen_when_idle(from, to, way)
+                && is_untested_when_idle(from, to, details)
             {
-                mesh.unseen_when_idle.insert((from.id, to.id));
+                mesh.untested_when_idle.insert((from.id, to.id));
             }
             mesh.paths.insert(ends, path);
         }
@@ -264,56 +277,59 @@ impl Mesh {
                 host.faults.retain(|fault| fault.concerns_some || is_unprobed);
             }
         }
-        mesh.leave_out_guesses();
+        mesh.drop_unneeded_guesses();
         mesh
     }
 
-    pub(super) fn node(&self, id: Subnet) -> Option<&MeshNode> {
-        Some(&self.nodes[*self.places.get(&id)?])
+    pub(super) fn node(&self, id: Subnet) -> Option<&MeshHost> {
+        Some(&self.nodes[*self.index_by_id.get(&id)?])
     }
 
     pub(super) fn path(&self, from: Subnet, to: Subnet) -> Option<&PathResult> {
-        self.paths.get(&(*self.places.get(&from)?, *self.places.get(&to)?))
+        self.paths.get(&(*self.index_by_id.get(&from)?, *self.index_by_id.get(&to)?))
     }
 
     /// Returns the unordered pairs of hosts between which probes were lost or not sent.
-    pub(super) fn doubtful(&self) -> Pairs {
+    pub(super) fn lossy_pairs(&self) -> Pairs {
         let pairs = self.pairs().filter(|(.., path)| path.has_losses());
         pairs.map(|(from, to, _)| (from.id.min(to.id), from.id.max(to.id))).collect()
     }
 
     /// Marks a failed path as not tested if `reason_for` returns a reason for it.
-    pub(super) fn set_aside(&mut self, doubt: impl Fn(Subnet, Subnet, &PathResult) -> Option<Doubt>) {
+    pub(super) fn mark_inconclusive(
+        &mut self,
+        reason_for: impl Fn(Subnet, Subnet, &PathResult) -> Option<Inconclusive>,
+    ) {
         for ((from, to), path) in self.paths.iter_mut().filter(|(_, path)| path.fails()) {
             let (from, to) = (self.nodes[*from].id, self.nodes[*to].id);
-            let Some(doubt) = doubt(from, to, path) else { continue };
+            let Some(reason) = reason_for(from, to, path) else { continue };
             let (sent, received) = path.counts();
-            *path = PathResult::NotTested { sent, received, doubt };
+            *path = PathResult::NotTested { sent, received, reason };
             if let Some(ipv6) = &mut self.ipv6
-                && let Some((from, to)) = ipv6.places.get(&from).zip(ipv6.places.get(&to))
+                && let Some((from, to)) = ipv6.index_by_id.get(&from).zip(ipv6.index_by_id.get(&to))
             {
                 ipv6.paths.insert((*from, *to), path.clone());
             }
         }
-        self.leave_out_guesses();
-        self.ipv6.iter_mut().for_each(|ipv6| ipv6.leave_out_guesses());
+        self.drop_unneeded_guesses();
+        self.ipv6.iter_mut().for_each(|ipv6| ipv6.drop_unneeded_guesses());
     }
 
     /// Adds the names and exit reasons of unresponsive hosts, from the `last` health reports that are still
     /// in the store.
     pub(super) fn add_last_reports(&mut self, last: &[NodeReport]) {
-        for node in self.nodes.iter_mut().filter(|node| node.no_report == Some(Silence::NoReport)) {
+        for node in self.nodes.iter_mut().filter(|node| node.no_report == Some(NoResponse::NoReport)) {
             let is_of_node =
                 |report: &&NodeReport| (report.subnet, report.public_ip) == (node.subnet, node.public_ip);
             let Some(report) = last.iter().find(is_of_node) else { continue };
             node.hostname = Some(report.hostname.clone());
-            node.no_report = Some(end_in_words(report).map_or(Silence::NoReport, Silence::Ended));
+            node.no_report = Some(exit_reason(report).map_or(NoResponse::NoReport, NoResponse::Exited));
         }
-        let has_failed = |report: &NodeReport| report.complaints.iter().any(|why| why.starts_with(ENDED));
+        let has_failed = |report: &NodeReport| report.errors.iter().any(|why| why.starts_with(ENDED));
         for report @ NodeReport { public_ip, hostname, .. } in last {
             // A host that has restarted may have a different subnet or address.
             if has_failed(report) && !self.has_node(*public_ip, hostname) {
-                let (name, end) = (output::name(hostname), end_in_words(report).unwrap_or_default());
+                let (name, end) = (output::name(hostname), exit_reason(report).unwrap_or_default());
                 self.missing.insert(
                     public_ip.to_string(),
                     format!("{name} at {public_ip} has no lease any more: {end}"),
@@ -345,12 +361,12 @@ impl Mesh {
 
     /// Drops the faults that a host only suspects, unless the host has a broken path for which neither end
     /// has found a definite cause.
-    fn leave_out_guesses(&mut self) {
-        let knows = |node: &MeshNode| node.found().any(|fault| !fault.is_guess);
+    fn drop_unneeded_guesses(&mut self) {
+        let knows = |node: &MeshHost| node.reported_faults().any(|fault| !fault.is_guess);
         let unexplained = self
             .pairs()
             .filter(|(from, to, path)| {
-                path.fault().is_some_and(PathFault::may_have_a_reason_at_a_host) && !knows(from) && !knows(to)
+                path.fault().is_some_and(PathFault::may_be_caused_by_host) && !knows(from) && !knows(to)
             })
             .flat_map(|(from, to, _)| [from.subnet, to.subnet]);
         let unexplained: BTreeSet<Subnet> = unexplained.collect();
@@ -365,7 +381,7 @@ impl Mesh {
     pub(super) fn is_complete(&self) -> bool {
         self.nodes.len() > 1
             && self.passes().all(|passes| passes)
-            && !self.all_nodes().any(|node| node.is_cut_off_in_part() || node.has_lost_overlayd())
+            && !self.all_nodes().any(|node| node.blocks_some_containers() || node.has_lost_overlayd())
             && self.missing.is_empty()
     }
 
@@ -373,12 +389,12 @@ impl Mesh {
     /// tested".
     pub(super) fn is_broken(&self) -> bool {
         self.paths.values().any(PathResult::fails)
-            || self.all_nodes().any(|node| node.has_ended() || node.has_found_a_fault())
+            || self.all_nodes().any(|node| node.has_exited() || node.has_definite_fault())
             || !self.missing.is_empty()
     }
 
     /// Returns each path as its sender, receiver and result.
-    pub(super) fn pairs(&self) -> impl Iterator<Item = (&MeshNode, &MeshNode, &PathResult)> {
+    pub(super) fn pairs(&self) -> impl Iterator<Item = (&MeshHost, &MeshHost, &PathResult)> {
         self.paths.iter().map(|((from, to), path)| (&self.nodes[*from], &self.nodes[*to], path))
     }
 
@@ -401,11 +417,11 @@ impl Mesh {
 
     /// Returns the smallest path MTU between containers, for each IP family in which full-size packets are
     /// lost.
-    pub(super) fn longest(&self) -> Vec<(Family, u16)> {
+    pub(super) fn min_path_mtus(&self) -> Vec<(Family, u16)> {
         let lengths =
-            self.pairs().filter_map(|(from, _, path)| Some((from.subnet.family(), path.longest()?)));
+            self.pairs().filter_map(|(from, _, path)| Some((from.subnet.family(), path.path_mtu()?)));
         let own = lengths.min_by_key(|(_, longest)| *longest);
-        own.into_iter().chain(self.ipv6.iter().flat_map(|ipv6| ipv6.longest())).collect()
+        own.into_iter().chain(self.ipv6.iter().flat_map(|ipv6| ipv6.min_path_mtus())).collect()
     }
 }
 
@@ -415,8 +431,8 @@ fn node(
     reports: &Reports,
     holders: &BTreeMap<IpAddr, usize>,
     names: &HostNames,
-) -> MeshNode {
-    let report = reports.get(&id).map_or(Err(&Silence::NoReport), Result::as_ref);
+) -> MeshHost {
+    let report = reports.get(&id).map_or(Err(&NoResponse::NoReport), Result::as_ref);
     let public_ip = lease.value.lost_address().unwrap_or(lease.value.public_ip);
     let name = match (holders.get(&lease.value.public_ip), report) {
         // People may not find it by an address that it has no more.
@@ -428,7 +444,7 @@ fn node(
     };
     let host =
         report.ok().and_then(|it| if id == lease.subnet { it.host.clone() } else { it.ipv6_host.clone() });
-    MeshNode {
+    MeshHost {
         id,
         subnet: lease.subnet,
         public_ip,
@@ -445,8 +461,8 @@ fn node(
 ///
 /// An older release is recognized by not reporting a VNI. Its probe endpoint (an emulated container) and
 /// those of newer releases do not respond to each other, which says nothing about real containers.
-fn leave_out_earlier_stand_ins(nodes: &mut [MeshNode]) {
-    let is_later = |node: &MeshNode| node.host.as_ref().is_some_and(|host| host.vni.is_some());
+fn ignore_legacy_probe_endpoints(nodes: &mut [MeshHost]) {
+    let is_later = |node: &MeshHost| node.host.as_ref().is_some_and(|host| host.vni.is_some());
     if !nodes.iter().any(is_later) {
         return;
     }
@@ -457,14 +473,14 @@ fn leave_out_earlier_stand_ins(nodes: &mut [MeshNode]) {
 }
 
 /// Determines the result of one path from the reports of both hosts.
-fn path(from: &MeshNode, to: &MeshNode, reports: &Reports) -> PathResult {
-    let Some(probe) = probe_of(reports, from, to) else {
+fn path(from: &MeshHost, to: &MeshHost, reports: &Reports) -> PathResult {
+    let Some(probe) = find_probe(reports, from, to) else {
         return if from.no_report.is_some() { PathResult::NoReport } else { PathResult::NotProbed };
     };
-    let back = probe_of(reports, to, from);
+    let back = find_probe(reports, to, from);
     let side = PathSide::new(from.host.as_ref(), Some(probe));
     let fault = side.and_then(|side| first_fault(probe, side, PathSide::new(to.host.as_ref(), back)));
-    let Probe { sent, received, rtt_us, error, way, .. } = probe;
+    let Probe { sent, received, rtt_us, error, details, .. } = probe;
     let (sent, received, rtt) = (*sent, *received, *rtt_us);
     // A host that ignores the sender's lease cannot reply, regardless of the network between the two.
     if let Some(why) =
@@ -473,9 +489,11 @@ fn path(from: &MeshNode, to: &MeshNode, reports: &Reports) -> PathResult {
         let why = format!("{} sends nothing to {}: {why}", to.name, from.subnet);
         return PathResult::Unreachable { sent, why: Some(why), fault: Some(PathFault::Tunnel) };
     }
-    let crossing = way.and_then(|way| way.containers).filter(|containers| containers.longest > 0);
+    let crossing = details.and_then(|details| details.containers).filter(|containers| containers.longest > 0);
     match (fault, crossing) {
-        (Some(fault), _) if fault.is_behind_tunnel() => PathResult::Cut { sent, received, rtt, fault },
+        (Some(fault), _) if fault.hosts_reach_each_other() => {
+            PathResult::ContainersBlocked { sent, received, rtt, fault }
+        }
         (None, _) if received > 0 => PathResult::Reached { sent, received, rtt },
         // overlayd itself does not answer, but containers do.
         (None, Some(containers)) => {
@@ -488,25 +506,25 @@ fn path(from: &MeshNode, to: &MeshNode, reports: &Reports) -> PathResult {
 
 /// Returns whether probes were answered while WireGuard carried packets in both directions, and the sender's
 /// firewall rules kept them from bypassing the tunnel.
-fn is_encrypted(from: &MeshNode, probe: &Probe) -> bool {
-    let way = probe.way.unwrap_or_default();
-    let is_answered = probe.received > 0 || way.containers.is_some_and(|it| it.longest > 0);
+fn is_encrypted(from: &MeshHost, probe: &Probe) -> bool {
+    let details = probe.details.unwrap_or_default();
+    let is_answered = probe.received > 0 || details.containers.is_some_and(|it| it.longest > 0);
     let is_tunnel_only = from.host.as_ref().and_then(|host| host.encryption?.is_tunnel_only);
-    way.is_encrypted && is_answered && is_tunnel_only == Some(true)
+    details.is_encrypted && is_answered && is_tunnel_only == Some(true)
 }
 
 /// Returns whether only keepalives can show that the path stays open while idle, and they have not done so
 /// yet. This applies to IP-in-IP, and to WireGuard behind a closed port.
-fn is_unseen_when_idle(from: &MeshNode, to: &MeshNode, way: PathDetails) -> bool {
+fn is_untested_when_idle(from: &MeshHost, to: &MeshHost, details: PathDetails) -> bool {
     let has_no_ports = [from, to].iter().filter_map(|node| node.host.as_ref()).any(|host| host.is_ip_in_ip);
     let is_held_open =
         |host: &HostState| host.answers_port_test == Some(true) && host.has_wireguard_keepalives();
-    let is_closed = way.is_port_open == Some(false) && to.host.as_ref().is_some_and(is_held_open);
-    (has_no_ports || is_closed) && way.is_open_when_idle.is_none()
+    let is_closed = details.is_port_open == Some(false) && to.host.as_ref().is_some_and(is_held_open);
+    (has_no_ports || is_closed) && details.is_open_when_idle.is_none()
 }
 
 /// Finds the probe from `from` to `to`. The probes in a report are sorted by subnet.
-fn probe_of<'r>(reports: &'r Reports, from: &MeshNode, to: &MeshNode) -> Option<&'r Probe> {
+fn find_probe<'r>(reports: &'r Reports, from: &MeshHost, to: &MeshHost) -> Option<&'r Probe> {
     let report = reports.get(&from.id)?.as_ref().ok()?;
     let probes = if from.id == from.subnet { &report.probes } else { &report.ipv6 };
     probes.get(probes.binary_search_by_key(&to.subnet, |probe| probe.subnet).ok()?)

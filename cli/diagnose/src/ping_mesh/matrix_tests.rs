@@ -3,7 +3,7 @@
 
 use overlay_api::wire::{
     lease::{Ipv6Half, LeaseValue},
-    mesh::{Crossing, Encryption, PathDetails, ProbeReport, node_report::STOPPED},
+    mesh::{ContainerPath, Encryption, PathDetails, ProbeReport, node_report::STOPPED},
 };
 use proptest::prelude::*;
 use serde_json::json;
@@ -15,9 +15,14 @@ use crate::ping_mesh::{
 };
 
 /// Returns the report of a host whose probes were all answered.
-fn reported(from: u8, to: u8, host: HostState, way: PathDetails) -> (Subnet, Result<ProbeReport, Silence>) {
-    let (subnet, told) = report(from, vec![Probe { way: Some(way), ..probe(to, 3, 3) }]);
-    (subnet, told.map(|told| ProbeReport { host: Some(host), ..told }))
+fn reported(
+    from: u8,
+    to: u8,
+    host: HostState,
+    details: PathDetails,
+) -> (Subnet, Result<ProbeReport, NoResponse>) {
+    let (subnet, base) = report(from, vec![Probe { details: Some(details), ..probe(to, 3, 3) }]);
+    (subnet, base.map(|base| ProbeReport { host: Some(host), ..base }))
 }
 
 /// Returns a mesh of two WireGuard hosts that reach each other. The first host is configured correctly.
@@ -41,7 +46,7 @@ fn wireguard(keepalive_s: u16, is_tunnel_only: Option<bool>) -> HostState {
 }
 
 #[test]
-fn encrypted_is_said_of_the_paths_on_which_it_was_seen() {
+fn encryption_is_reported_only_for_paths_where_it_was_observed() {
     let notes = |second, is_encrypted| encrypted_pair(second, Some(true), is_encrypted).notes().join("\n");
     let all = notes(wireguard(0, Some(true)), true);
     assert!(
@@ -63,7 +68,7 @@ fn encrypted_is_said_of_the_paths_on_which_it_was_seen() {
 }
 
 #[test]
-fn a_path_that_only_the_other_side_can_begin_is_broken() {
+fn path_that_allows_only_replies_is_broken() {
     let closed = encrypted_pair(wireguard(0, Some(true)), Some(false), true);
     assert_eq!((closed.is_complete(), closed.reached()), (false, (1, 2)));
     assert!(closed.problems()[0].contains("UDP port 51820 of 192.168.31.2 accepts only replies"));
@@ -74,7 +79,7 @@ fn a_path_that_only_the_other_side_can_begin_is_broken() {
 }
 
 #[test]
-fn a_path_that_rests_on_keepalives_is_open_only_as_far_as_they_were_answered() {
+fn path_relying_on_keepalives_is_open_only_if_they_were_answered() {
     let mesh = |host: &HostState, is_port_open, is_open_when_idle| {
         let back = PathDetails { heard: 3, is_open_when_idle: Some(true), ..PathDetails::default() };
         let first = PathDetails { is_port_open, is_open_when_idle, ..back };
@@ -88,7 +93,7 @@ fn a_path_that_rests_on_keepalives_is_open_only_as_far_as_they_were_answered() {
     };
     let (ipip, wireguard) =
         (HostState { is_ip_in_ip: true, ..HostState::default() }, wireguard(25, Some(true)));
-    for (host, is_port_open, cure) in [
+    for (host, is_port_open, fix) in [
         (&ipip, None, "allow IP protocol 4 in the firewall of 192.168.31.2"),
         (&wireguard, Some(false), "90 s without traffic); open it in the firewall in front of 192.168.31.2"),
     ] {
@@ -103,13 +108,13 @@ fn a_path_that_rests_on_keepalives_is_open_only_as_far_as_they_were_answered() {
             "{unseen}"
         );
         assert!(unseen.ends_with("2 of 2 paths, but 1 not tested when idle\n"), "{unseen}");
-        assert!(closed.contains(cure) && closed.ends_with("broken: 2 hosts, 1 of 2 paths\n"), "{closed}");
+        assert!(closed.contains(fix) && closed.ends_with("broken: 2 hosts, 1 of 2 paths\n"), "{closed}");
     }
     assert!(mesh(&wireguard, Some(true), Some(false)).is_complete(), "the port has been opened since");
 }
 
 #[test]
-fn a_closed_port_gets_the_next_step_with_keepalives() {
+fn keepalive_advice_for_closed_port_depends_on_current_interval() {
     let advice = |wanted: u16, running: [u16; 2]| {
         let [first, second] = running.map(|seconds| wireguard(seconds, Some(true)));
         let back = PathDetails { heard: 3, ..PathDetails::default() };
@@ -120,8 +125,8 @@ fn a_closed_port_gets_the_next_step_with_keepalives() {
         let config =
             StoredConfig::new(&json!({"Network": "10.5.0.0/16", "Backend": backend}).to_string(), None)
                 .unwrap();
-        mesh.needs = Needs::of(&config.parsed);
-        mesh.add_cures(&config);
+        mesh.needs = Requirements::from_config(&config.parsed);
+        mesh.add_fixes(&config);
         let mut lines = [mesh.problems(), mesh.notes()].concat();
         lines.retain(|line| line.contains("KeepaliveInterval"));
         lines.join("\n")
@@ -149,38 +154,38 @@ fn a_stopped_overlayd_is_not_blamed_for_its_release() {
 }
 
 #[test]
-fn a_small_mtu_of_a_bridge_is_not_laid_to_the_network() {
+fn small_bridge_mtu_is_not_reported_as_a_network_fault() {
     let mesh = |longest| {
         let reported = |from, to, bridge_mtu, longest| {
-            let containers = Some(Crossing { longest, heard: 3, ..Crossing::default() });
-            let way = Some(PathDetails { heard: 3, containers, ..PathDetails::default() });
+            let containers = Some(ContainerPath { longest, heard: 3, ..ContainerPath::default() });
+            let details = Some(PathDetails { heard: 3, containers, ..PathDetails::default() });
             let host = Some(HostState { vni: Some(1), mtu: 1450, bridge_mtu, ..HostState::default() });
-            let (subnet, told) = report(from, vec![Probe { way, ..probe(to, 3, 3) }]);
-            (subnet, told.map(|told| ProbeReport { host, ..told }))
+            let (subnet, base) = report(from, vec![Probe { details, ..probe(to, 3, 3) }]);
+            (subnet, base.map(|base| ProbeReport { host, ..base }))
         };
         let reports = [reported(1, 2, None, 1450), reported(2, 1, Some(1400), longest)];
         Mesh::new(&[lease(1), lease(2)], &reports.into())
     };
-    assert!(mesh(1400).is_complete() && mesh(1400).longest().is_empty());
+    assert!(mesh(1400).is_complete() && mesh(1400).min_path_mtus().is_empty());
     let notes = mesh(1400).notes().join("\n");
     assert!(
         notes.contains("1400 bytes probed at 192.168.31.2: that is the MTU of the containers' bridge"),
         "{notes}"
     );
-    assert_eq!(mesh(1300).longest(), [(Family::V4, 1300)]);
+    assert_eq!(mesh(1300).min_path_mtus(), [(Family::V4, 1300)]);
 }
 
 #[test]
 fn hosts_are_called_by_their_names() {
     let reports = [report(1, vec![probe(2, 3, 0)])].into();
     let names = [1, 2].map(|n| (subnet(n), format!("web{n}"))).into();
-    let problems = Mesh::of(&[lease(1), lease(2)], &reports, &names, None).problems();
+    let problems = Mesh::from_reports(&[lease(1), lease(2)], &reports, &names, None).problems();
     assert!(problems[0].starts_with("web2 at 192.168.31.2 (172.17.2.0/24): no report"), "{problems:?}");
     assert_eq!(problems[1], "web1 -> web2: unreachable: none of 3 probes answered");
 }
 
 #[test]
-fn a_path_without_ipv6_is_not_whole_in_a_dual_stack_network() {
+fn path_without_ipv6_is_broken_in_a_dual_stack_network() {
     let second = |number: u8| format!("fd00:17:0:{number}::/64").parse().unwrap();
     let leases = [63, 66].map(|n| {
         let Lease { value, .. } = lease(n);
@@ -199,7 +204,7 @@ fn a_path_without_ipv6_is_not_whole_in_a_dual_stack_network() {
 }
 
 #[test]
-fn a_whole_mesh_is_complete() {
+fn fully_connected_mesh_is_complete() {
     let leases = [lease(66), lease(63)];
     let reports = [report(63, vec![probe(66, 3, 3)]), report(66, vec![probe(63, 3, 3)])].into();
     let mesh = Mesh::new(&leases, &reports);
@@ -215,7 +220,7 @@ fn a_whole_mesh_is_complete() {
 }
 
 #[test]
-fn loss_is_told_but_does_not_break() {
+fn partial_loss_is_reported_but_mesh_stays_complete() {
     let reports = [report(1, vec![probe(2, 3, 2)]), report(2, vec![probe(1, 3, 3)])].into();
     let mesh = Mesh::new(&[lease(1), lease(2)], &reports);
     assert!(mesh.is_complete());
@@ -224,9 +229,9 @@ fn loss_is_told_but_does_not_break() {
 
 #[test]
 fn one_direction_broken_is_named_as_such() {
-    let mut vain = probe(2, 3, 0);
-    vain.error = Some("No route to host".to_owned());
-    let reports = [report(1, vec![vain]), report(2, vec![probe(1, 3, 3)])].into();
+    let mut failed = probe(2, 3, 0);
+    failed.error = Some("No route to host".to_owned());
+    let reports = [report(1, vec![failed]), report(2, vec![probe(1, 3, 3)])].into();
     let mesh = Mesh::new(&[lease(1), lease(2)], &reports);
     assert!(!mesh.is_complete());
     assert_eq!(
@@ -237,7 +242,7 @@ fn one_direction_broken_is_named_as_such() {
 }
 
 #[test]
-fn a_host_that_leaves_out_a_lease_is_named_and_no_firewall() {
+fn ignored_lease_is_reported_instead_of_a_firewall() {
     let left_out = Probe { error: Some("overlaps 172.17.1.0/24 of eth1".to_owned()), ..probe(1, 0, 0) };
     let reports = [report(1, vec![probe(2, 3, 0)]), report(2, vec![left_out])].into();
     let mesh = Mesh::new(&[lease(1), lease(2)], &reports);
@@ -252,9 +257,10 @@ fn a_host_that_leaves_out_a_lease_is_named_and_no_firewall() {
 }
 
 #[test]
-fn silence_and_unreadable_reports_and_unknown_leases_are_told_apart() {
+fn missing_report_unreadable_report_and_unknown_lease_are_distinguished() {
     let reports =
-        [report(1, vec![probe(2, 3, 3)]), (subnet(2), Err(Silence::UnreadableReport("x".to_owned())))].into();
+        [report(1, vec![probe(2, 3, 3)]), (subnet(2), Err(NoResponse::UnreadableReport("x".to_owned())))]
+            .into();
     let mesh = Mesh::new(&[lease(1), lease(2), lease(3)], &reports);
     assert!(!mesh.is_complete());
     let problems = mesh.problems();
@@ -268,7 +274,7 @@ fn silence_and_unreadable_reports_and_unknown_leases_are_told_apart() {
 }
 
 #[test]
-fn hosts_that_are_gone_are_named_with_the_reason_that_they_gave() {
+fn exited_hosts_are_reported_with_their_exit_reason() {
     let last = |number: u8, complaint: &str| NodeReport {
         subnet: subnet(number),
         public_ip: ip(number),
@@ -280,13 +286,13 @@ fn hosts_that_are_gone_are_named_with_the_reason_that_they_gave() {
         mtu: 1450,
         ip_forward: Some(true),
         docker0: None,
-        complaints: vec![complaint.to_owned()],
+        errors: vec![complaint.to_owned()],
         codes: vec![],
         warnings: vec![],
         encryption: vec![],
         renew_margin_s: 3600,
         certificate: None,
-        separation: None,
+        isolation: None,
     };
     // The second host looks like flannel: it is reachable but never reports.
     let reports = [report(1, vec![probe(2, 3, 3)])].into();
@@ -315,7 +321,7 @@ fn hosts_that_are_gone_are_named_with_the_reason_that_they_gave() {
 }
 
 #[test]
-fn a_host_of_the_cluster_without_a_lease_is_missed() {
+fn inventory_host_without_lease_is_reported_missing() {
     let reports = [report(1, vec![probe(2, 3, 3)]), report(2, vec![probe(1, 3, 3)])].into();
     let mut mesh = Mesh::new(&[lease(1), lease(2)], &reports);
     // The inventory lists the second host under another address.
@@ -328,20 +334,20 @@ fn a_host_of_the_cluster_without_a_lease_is_missed() {
 }
 
 #[test]
-fn what_a_node_guesses_is_told_where_nothing_else_explains_a_broken_path() {
+fn suspected_fault_is_shown_only_for_unexplained_broken_paths() {
     let reported = |from: u8, faults: &[(&str, bool)]| {
         let cut = |to| Probe {
-            way: Some(PathDetails {
+            details: Some(PathDetails {
                 heard: 3,
-                containers: Some(Crossing::default()),
+                containers: Some(ContainerPath::default()),
                 ..PathDetails::default()
             }),
             ..probe(to, 3, 3)
         };
-        let (subnet, told) = report(from, (1..=3).filter(|to| *to != from).map(cut).collect());
+        let (subnet, base) = report(from, (1..=3).filter(|to| *to != from).map(cut).collect());
         let fault = |(what, is_guess): &(&str, bool)| overlay_api::wire::mesh::Fault {
             what: (*what).to_owned(),
-            cure: "do it".to_owned(),
+            fix: "do it".to_owned(),
             is_guess: *is_guess,
             ..Default::default()
         };
@@ -352,16 +358,16 @@ fn what_a_node_guesses_is_told_where_nothing_else_explains_a_broken_path() {
             faults: faults.iter().map(fault).collect(),
             ..HostState::default()
         };
-        (subnet, told.map(|told| ProbeReport { host: Some(host), ..told }))
+        (subnet, base.map(|base| ProbeReport { host: Some(host), ..base }))
     };
-    let told = |third: &[(&str, bool)]| {
+    let render = |third: &[(&str, bool)]| {
         let reports = [reported(1, &[("perhaps", true)]), reported(2, &[]), reported(3, third)].into();
         Mesh::new(&[lease(1), lease(2), lease(3)], &reports).problems().join("\n")
     };
-    let text = told(&[]);
+    let text = render(&[]);
     assert!(text.starts_with("192.168.31.1 (172.17.1.0/24): \"perhaps; to fix that, do it\"\n"), "{text}");
     // The third host's fault explains its own paths, but not the path between the other two.
-    let text = told(&[("certainly", false)]);
+    let text = render(&[("certainly", false)]);
     assert!(text.contains("perhaps") && text.contains("certainly"), "{text}");
 
     let both = [reported(1, &[("perhaps", true)]), reported(3, &[("certainly", false)])].into();
@@ -370,20 +376,20 @@ fn what_a_node_guesses_is_told_where_nothing_else_explains_a_broken_path() {
 }
 
 #[test]
-fn fewer_than_two_nodes_are_no_mesh() {
+fn mesh_with_fewer_than_two_hosts_is_incomplete() {
     assert!(!Mesh::new(&[], &Reports::new()).is_complete());
     let reports = [report(1, vec![])].into();
     assert!(!Mesh::new(&[lease(1)], &reports).is_complete());
 }
 
 #[test]
-fn while_hosts_are_updated_their_containers_are_not_said_to_be_cut_off() {
-    let way = PathDetails { heard: 3, containers: Some(Crossing::default()), ..PathDetails::default() };
+fn mixed_releases_do_not_report_containers_as_unreachable() {
+    let way = PathDetails { heard: 3, containers: Some(ContainerPath::default()), ..PathDetails::default() };
     let reported = |from, to, vni| {
-        let (subnet, told) = report(from, vec![Probe { way: Some(way), ..probe(to, 3, 3) }]);
+        let (subnet, base) = report(from, vec![Probe { details: Some(way), ..probe(to, 3, 3) }]);
         let (unprobed, faults) = (None, vec![]);
         let host = HostState { port: 8472, vni, unprobed, mtu: 1450, faults, ..HostState::default() };
-        (subnet, told.map(|told| ProbeReport { host: Some(host), ..told }))
+        (subnet, base.map(|base| ProbeReport { host: Some(host), ..base }))
     };
     let mesh = |first, second| {
         let reports = [reported(1, 2, first), reported(2, 1, second)].into();
@@ -401,16 +407,19 @@ fn while_hosts_are_updated_their_containers_are_not_said_to_be_cut_off() {
 }
 
 #[test]
-fn packets_that_are_no_udp_have_no_port() {
-    use overlay_types::Wrapping;
+fn non_udp_encapsulation_is_described_without_a_port() {
+    use overlay_types::Encapsulation;
     let mesh = Mesh::new(&[lease(1), lease(2)], &Reports::new());
-    for (wrapping, words) in [
-        (Wrapping::IpInIp, "packets of IP protocol 4 are lost from 192.168.31.1 to 192.168.31.2;"),
-        (Wrapping::Bare, "packets with containers' addresses are lost from 192.168.31.1 to 192.168.31.2;"),
+    for (encapsulation, words) in [
+        (Encapsulation::IpInIp, "packets of IP protocol 4 are lost from 192.168.31.1 to 192.168.31.2;"),
+        (
+            Encapsulation::Direct,
+            "packets with containers' addresses are lost from 192.168.31.1 to 192.168.31.2;",
+        ),
     ] {
-        let fault = PathFault::Port { wrapping, is_back: false, no_ping: false };
-        let said = crate::ping_mesh::words::fault_in_words(fault, &mesh.nodes[0], &mesh.nodes[1]);
-        assert!(said.starts_with(words), "{said}");
+        let fault = PathFault::UnderlayBlocked { encapsulation, is_back: false, no_ping: false };
+        let message = crate::ping_mesh::messages::describe_fault(fault, &mesh.nodes[0], &mesh.nodes[1]);
+        assert!(message.starts_with(words), "{message}");
     }
 }
 
@@ -427,7 +436,7 @@ proptest! {
     /// The mesh is complete exactly when every ordered pair was reached, and every other pair appears in a
     /// problem.
     #[test]
-    fn the_verdict_is_the_sum_of_its_pairs(
+    fn mesh_is_complete_only_if_every_pair_is_reached(
         answers in proptest::collection::vec(proptest::collection::vec(proptest::option::of(0u32..=3), 4), 4),
         reporting in proptest::collection::vec(any::<bool>(), 4),
     ) {

@@ -13,19 +13,19 @@
 //! - [`problems`] and [`notes`] describe the results.
 //! - [`fix`] and [`config`] suggest commands that fix the faults.
 
-pub(crate) mod ask;
 mod config;
-pub(crate) mod cure;
+pub(crate) mod fix;
 #[cfg(test)]
 pub(crate) mod fixtures;
 mod kube;
 mod matrix;
+mod messages;
 mod notes;
+mod path_fault;
 mod problems;
+pub(crate) mod query;
 mod show;
 mod survey;
-mod way;
-mod words;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,25 +41,25 @@ use cli_common::{
     hosts,
     kube::KubeError,
     network::Network,
-    output::{OutputFormat, say, with_causes, wrong_usage},
+    output::{OutputFormat, print_stderr, with_causes, wrong_usage},
     runtime::with_runtime,
 };
 use overlay_api::wire::mesh::{ProbeReport, ProbeRequest};
 use overlay_types::Subnet;
 use store_client::Printable;
 
-pub(crate) use self::words::NOT_ENCRYPTED;
+pub(crate) use self::messages::ENCRYPTION_CAVEAT;
 use self::{
-    ask::{StoreHosts, last_reports, parse_report},
     config::StoredConfig,
     matrix::Mesh,
+    query::{StoreHosts, last_reports, parse_report},
     survey::Survey,
 };
 use crate::{
-    answer::{Fetched, Silence},
     host_names::{self, HostNames},
     kube::KubeArgs,
-    picture::Picture,
+    network_state::NetworkState,
+    response::{NoResponse, RawResponses},
 };
 
 /// Test overlay connectivity between all hosts and show the matrix
@@ -114,7 +114,7 @@ pub struct PingMeshArgs {
 const SAMPLE_ABOVE: usize = 256;
 
 /// Each host's probe report, or the reason why it is unavailable, keyed by subnet.
-type Reports = BTreeMap<Subnet, Result<ProbeReport, Silence>>;
+type Reports = BTreeMap<Subnet, Result<ProbeReport, NoResponse>>;
 
 /// Runs `cli ping-mesh`.
 ///
@@ -161,7 +161,7 @@ async fn once(args: &PingMeshArgs, request: &ProbeRequest, out: &mut dyn Write) 
         Ok(Some(found)) => found,
         Ok(None) => return Ok(Exit::Usage),
         Err(error) => {
-            say(format_args!("Error:  {}", with_causes(&error)));
+            print_stderr(format_args!("Error:  {}", with_causes(&error)));
             return Ok(error.downcast_ref().map_or(Exit::Failure, KubeError::exit));
         }
     };
@@ -181,16 +181,16 @@ async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Option<(M
     }
     let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(None) };
     let Network { store, keys, prefix, report_timeout, .. } = &network;
-    let picture = network.in_time(Picture::read(keys, prefix, false)).await?;
-    let picture = picture.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
-    let last = network.in_time(last_reports(keys, prefix)).await.unwrap_or_default();
-    let listed = hosts::of_cluster(store, prefix).await;
-    let running = last.iter().filter(|report| !report.is_last()).map(|report| report.subnet).collect();
+    let state = network.with_timeout(NetworkState::read(keys, prefix, false)).await?;
+    let state = state.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
+    let last = network.with_timeout(last_reports(keys, prefix)).await.unwrap_or_default();
+    let listed = hosts::read_cluster_hosts(store, prefix).await;
+    let running = last.iter().filter(|report| !report.is_final()).map(|report| report.subnet).collect();
     let hosts = StoreHosts { keys, prefix, running, limit: *report_timeout };
     let before: BTreeMap<_, _> =
         last.iter().map(|it| ((it.subnet, it.public_ip), it.hostname.as_str())).collect();
     let names = |reports: &Reports| {
-        host_names::of(&picture.leases, &listed, |lease| {
+        host_names::resolve(&state.leases, &listed, |lease| {
             let now =
                 reports.get(&lease.subnet).and_then(|report| Some(report.as_ref().ok()?.hostname.as_str()));
             now.or(before.get(&(lease.subnet, lease.value.public_ip)).copied())
@@ -199,7 +199,7 @@ async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Option<(M
     let ask = async |request: &ProbeRequest, awaited: &BTreeSet<Subnet>| {
         hosts.exchange(serde_json::to_string(request).unwrap_or_default(), request.duration(), awaited).await
     };
-    let mesh = examine(args, request, &picture, names, ask).await;
+    let mesh = probe_mesh(args, request, &state, names, ask).await;
     let mut mesh =
         mesh.with_context(|| format!("cannot exchange the probe request and reports under {prefix}/mesh"))?;
     mesh.add_last_reports(&last);
@@ -209,28 +209,28 @@ async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Option<(M
 
 /// Runs the probes, and adds suggested config changes to the result. `fetch` delivers each request through
 /// the store or through Kubernetes.
-async fn examine<E>(
+async fn probe_mesh<E>(
     args: &PingMeshArgs,
     request: &ProbeRequest,
-    picture: &Picture,
+    state: &NetworkState,
     names: impl Fn(&Reports) -> HostNames,
-    fetch: impl AsyncFn(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Fetched, E>,
+    fetch: impl AsyncFn(&ProbeRequest, &BTreeSet<Subnet>) -> Result<RawResponses, E>,
 ) -> Result<Mesh, E> {
     let ask = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
         let fetched = fetch(request, hosts).await?;
         Ok(fetched.into_iter().map(|(host, written)| (host, parse_report(written))).collect())
     };
-    let is_sample = args.sample || picture.leases.len() > SAMPLE_ABOVE && !args.all;
+    let is_sample = args.sample || state.leases.len() > SAMPLE_ABOVE && !args.all;
     let seed = rand::random::<u32>().into();
-    let mut mesh = Box::pin(Survey::new(&picture.leases, request, ask).run(is_sample, seed, names)).await?;
-    mesh.needs = picture.needs();
+    let mut mesh = Box::pin(Survey::new(&state.leases, request, ask).run(is_sample, seed, names)).await?;
+    mesh.needs = state.requirements();
     // In Kubernetes there is no prefix, and no `cli` command can change the network config.
-    let write = picture.prefix.as_deref().map(|prefix| match prefix {
+    let write = state.prefix.as_deref().map(|prefix| match prefix {
         hosts::NETWORK_PREFIX => "cli overlay config".to_owned(),
         other => format!("cli overlay config --prefix {other}"),
     });
-    if let Some(config) = picture.config_text.as_ref().and_then(|text| StoredConfig::new(text, write)) {
-        mesh.add_cures(&config);
+    if let Some(config) = state.config_text.as_ref().and_then(|text| StoredConfig::new(text, write)) {
+        mesh.add_fixes(&config);
     }
     Ok(mesh)
 }

@@ -4,30 +4,30 @@
 use std::collections::BTreeSet;
 
 use cli_common::section::grouped;
-use overlay_api::wire::mesh::{HostState, turns::UNTIL_SEEN_S};
+use overlay_api::wire::mesh::{HostState, keepalive::MAX_CONFIRMATION_S};
 
 use super::{
-    matrix::{Mesh, MeshNode},
-    words::{NOT_ENCRYPTED, some},
+    matrix::{Mesh, MeshHost},
+    messages::{ENCRYPTION_CAVEAT, join_truncated},
 };
 
 impl Mesh {
     /// Returns all notes, one line each.
     pub(super) fn notes(&self) -> Vec<String> {
-        let ports = [self.untested_ports(), self.other_keepalives(), self.unseen_when_idle()];
+        let ports = [self.untested_ports(), self.keepalive_mismatches(), self.untested_idle_paths()];
         [self.encryption(), ports.into_iter().flatten().collect(), self.unprobed(), self.small_bridges()]
             .concat()
     }
 
     /// Formats the names of the hosts that satisfy `which`, or returns `None` if there are none.
-    fn names(&self, which: impl Fn(&MeshNode) -> bool) -> Option<String> {
-        let names = some(self.nodes.iter().filter(|node| which(node)).map(|node| &node.name));
+    fn names(&self, which: impl Fn(&MeshHost) -> bool) -> Option<String> {
+        let names = join_truncated(self.nodes.iter().filter(|node| which(node)).map(|node| &node.name));
         (!names.is_empty()).then_some(names)
     }
 
     /// Returns notes on how many paths were observed to be encrypted, and why the others were not.
     fn encryption(&self) -> Vec<String> {
-        let keys = |node: &MeshNode| node.host.as_ref()?.encryption;
+        let keys = |node: &MeshHost| node.host.as_ref()?.encryption;
         let oldest = self.nodes.iter().filter_map(keys).map(|keys| keys.oldest_handshake_s).max();
         if oldest.is_none() && !self.needs.is_encrypted {
             return Vec::new();
@@ -35,17 +35,17 @@ impl Mesh {
         let (seen, (_, all)) = (self.encrypted.len(), self.reached());
         let mut lines = vec![match oldest.filter(|_| seen > 0) {
             Some(oldest) => format!(
-                "containers' packets were seen encrypted on {seen} of {all} paths, with keys that are at most {oldest} s old; {NOT_ENCRYPTED}"
+                "containers' packets were seen encrypted on {seen} of {all} paths, with keys that are at most {oldest} s old; {ENCRYPTION_CAVEAT}"
             ),
             None => "encryption was seen on no path".to_owned(),
         }];
         if let Some(names) = self.names(|node| node.host.is_some() && keys(node).is_none()) {
-            let cure = if self.needs.is_encrypted {
+            let fix = if self.needs.is_encrypted {
                 ", although the network config asks for it: restart overlayd there"
             } else {
                 ""
             };
-            lines.push(format!("no packets are encrypted at {names}{cure}"));
+            lines.push(format!("no packets are encrypted at {names}{fix}"));
         }
         let unfiltered =
             [(Some(false), "`cli health` says why"), (None, "overlayd there is of an earlier release")];
@@ -65,7 +65,7 @@ impl Mesh {
         if !hosts.any(|host| host.answers_port_test.is_some() || host.encryption.is_some()) {
             return None;
         }
-        let is_untested = |node: &MeshNode| {
+        let is_untested = |node: &MeshHost| {
             let needs_test = |host: &HostState| match host.answers_port_test {
                 Some(answers) => !answers,
                 None => host.encryption.is_some() || !self.needs.is_encrypted && self.needs.is_one_flow,
@@ -79,8 +79,8 @@ impl Mesh {
     }
 
     /// Returns a note about the hosts whose keepalive interval differs from the network config.
-    fn other_keepalives(&self) -> Option<String> {
-        let names = self.names(|node| node.has_other_keepalives(&self.needs))?;
+    fn keepalive_mismatches(&self) -> Option<String> {
+        let names = self.names(|node| node.has_keepalive_mismatch(&self.needs))?;
         Some(format!(
             "the network config has a different PersistentKeepaliveInterval than {names}; to apply it, run there: systemctl restart overlayd"
         ))
@@ -88,12 +88,12 @@ impl Mesh {
 
     /// Returns a note about the hosts that probes reach, but that a firewall which allows only replies may
     /// still block once the path is idle.
-    fn unseen_when_idle(&self) -> Option<String> {
-        let ends: BTreeSet<_> = self.unseen_when_idle.iter().map(|(_, to)| *to).collect();
+    fn untested_idle_paths(&self) -> Option<String> {
+        let ends: BTreeSet<_> = self.untested_when_idle.iter().map(|(_, to)| *to).collect();
         let names = self.names(|node| ends.contains(&node.id))?;
         let traffic = if self.needs.is_encrypted { "probes or containers' packets" } else { "probes" };
         Some(format!(
-            "not yet verified whether keepalives hold the path to {names} open when it is idle: try again after {UNTIL_SEEN_S} s without {traffic}; \
+            "not yet verified whether keepalives hold the path to {names} open when it is idle: try again after {MAX_CONFIRMATION_S} s without {traffic}; \
              paths from flanneld or earlier releases stay untested"
         ))
     }
@@ -109,7 +109,7 @@ impl Mesh {
             format!(
                 "no packets of more than {bridge_mtu} bytes probed at {}: that is the MTU of the containers' bridge there, and the overlay \
                  has {mtu}",
-                some(names)
+                join_truncated(names)
             )
         };
         notes.into_iter().map(line).collect()
@@ -120,10 +120,10 @@ impl Mesh {
         let notes = grouped(self.all_nodes().filter(|node| node.no_report.is_none()).filter_map(|node| {
             // The note about an older release covers both families, so do not repeat it for IPv6.
             let family = if node.id == node.subnet { "" } else { node.host.as_ref().and(Some("IPv6 "))? };
-            Some(((family, node.unprobed(self.needs.is_kubernetes)?), node.name.as_str()))
+            Some(((family, node.unprobed_reason(self.needs.is_kubernetes)?), node.name.as_str()))
         }));
         let line = |((family, why), names): ((&str, String), Vec<&str>)| {
-            format!("{family}container traffic was not probed at {}: {why}", some(names))
+            format!("{family}container traffic was not probed at {}: {why}", join_truncated(names))
         };
         notes.into_iter().map(line).collect()
     }

@@ -2,21 +2,21 @@
 //! their fixes. This module performs no I/O.
 
 use cli_common::{
-    inconclusive::{TOO_BUSY, TRIES_DIFFER},
+    inconclusive::{ATTEMPTS_DIFFER, TOO_BUSY},
     output,
     section::tally,
 };
 
 use super::{
     config::StoredConfig,
-    matrix::{Doubt, Mesh, MeshNode, PathResult},
-    way::PathFault,
-    words::{fault_in_words, in_parentheses},
+    matrix::{Inconclusive, Mesh, MeshHost, PathResult},
+    messages::{describe_fault, in_parentheses},
+    path_fault::PathFault,
 };
 use crate::problem::{Code, Problems};
 
 /// If more hosts than this have the same fault, they share one line.
-const FEW: usize = 3;
+const MAX_SEPARATE_HOSTS: usize = 3;
 
 impl PathResult {
     fn code(&self) -> Code {
@@ -24,14 +24,14 @@ impl PathResult {
             Self::Reached { .. } => Code::PathLoss,
             Self::NotTested { .. } | Self::NoReport => Code::PathNotTested,
             Self::NotProbed | Self::Unreachable { sent: 0, .. } => Code::LeaseIgnored,
-            Self::Cut { .. } | Self::Unreachable { .. } => {
+            Self::ContainersBlocked { .. } | Self::Unreachable { .. } => {
                 self.fault().map_or(Code::PathTunnel, PathFault::code)
             }
         }
     }
 
     /// Describes a path from `from` to `to` that [has losses](Self::has_losses).
-    fn trouble(&self, from: &MeshNode, to: &MeshNode) -> String {
+    fn describe(&self, from: &MeshHost, to: &MeshHost) -> String {
         match self {
             Self::NoReport => String::new(),
             Self::Reached { sent, received, .. } => {
@@ -42,29 +42,29 @@ impl PathResult {
                 };
                 format!("{} of {sent} probes lost{or_not}", sent.saturating_sub(*received))
             }
-            Self::Cut { fault, .. } => fault_in_words(*fault, from, to),
+            Self::ContainersBlocked { fault, .. } => describe_fault(*fault, from, to),
             Self::Unreachable { sent: 0, why, .. } => {
                 format!("unreachable: not probed{}", in_parentheses(why.as_ref()))
             }
             Self::Unreachable { sent, why, fault } => {
                 let fault =
-                    fault.map(|fault| fault_in_words(fault, from, to)).filter(|words| !words.is_empty());
+                    fault.map(|fault| describe_fault(fault, from, to)).filter(|words| !words.is_empty());
                 let fault = fault.map_or_else(String::new, |words| format!("; {words}"));
                 format!("unreachable: none of {sent} probes answered{}{fault}", in_parentheses(why.as_ref()))
             }
-            Self::NotTested { doubt, .. } => match *doubt {
-                Doubt::Absent { is_down } => {
+            Self::NotTested { reason, .. } => match *reason {
+                Inconclusive::Absent { is_down } => {
                     let ping = if is_down { ", nor a ping on the underlay" } else { "" };
                     format!("not tested: {} has not taken part, and answers no probe{ping}", to.name)
                 }
-                Doubt::Busy { is_sender } => {
+                Inconclusive::Busy { is_sender } => {
                     format!("not tested: {} {TOO_BUSY}", if is_sender { &from.name } else { &to.name })
                 }
-                Doubt::EarlierRelease => {
+                Inconclusive::EarlierRelease => {
                     "not tested: probes were lost, and an overlayd of an earlier release may have started probing late"
                         .to_owned()
                 }
-                Doubt::Differs => format!("not tested: {TRIES_DIFFER}"),
+                Inconclusive::Differs => format!("not tested: {ATTEMPTS_DIFFER}"),
             },
             Self::NotProbed => {
                 format!("not probed: overlayd on {} does not know the lease of {}", from.name, to.subnet)
@@ -85,11 +85,11 @@ impl Mesh {
     /// If `is_short` is set, only the first path for each host and code gets a line, because one unreachable
     /// host would otherwise produce hundreds.
     pub(super) fn all_problems(&self, is_short: bool) -> Problems {
-        let mut problems = self.problems_of_nodes();
+        let mut problems = self.host_problems();
         let broken = || self.pairs().filter(|(.., path)| path.has_losses());
         let counts = tally(broken().flat_map(|(from, to, _)| [from.subnet, to.subnet]));
         // Attribute each path to the end that has more broken paths (its "hub").
-        let has_more = |to: &MeshNode, from: &MeshNode| counts[&to.subnet] > counts[&from.subnet];
+        let has_more = |to: &MeshHost, from: &MeshHost| counts[&to.subnet] > counts[&from.subnet];
         let with_hubs =
             || broken().map(|(from, to, path)| (from, to, path, if has_more(to, from) { to } else { from }));
         let mut alike =
@@ -100,13 +100,13 @@ impl Mesh {
                 None | Some(..2) => String::new(),
                 Some(all) => format!("; and {} more paths from or to {}", all - 1, hub.name),
             };
-            let (name, what) = (format!("{} -> {}", from.name, to.name), self.trouble(from, to, path));
+            let (name, what) = (format!("{} -> {}", from.name, to.name), self.describe_path(from, to, path));
             problems.add(path.code(), [&name], format!("{name}: {what}{more}"));
         }
         problems
     }
 
-    fn problems_of_nodes(&self) -> Problems {
+    fn host_problems(&self) -> Problems {
         let mut problems = Problems::default();
         for (host, line) in &self.missing {
             problems.add(Code::NoLease, [host], line.clone());
@@ -115,49 +115,49 @@ impl Mesh {
             let hostname = node.hostname.as_ref().filter(|_| !node.is_named);
             let hostname =
                 hostname.map(|hostname| format!("{} at ", output::name(hostname))).unwrap_or_default();
-            let code = if node.has_ended() { Code::OverlaydStopped } else { Code::NoReport };
-            Some((hostname + &node.whole_name(), code, node.no_report.as_ref()?.to_string()))
+            let code = if node.has_exited() { Code::OverlaydStopped } else { Code::NoReport };
+            Some((hostname + &node.full_name(), code, node.no_report.as_ref()?.to_string()))
         }));
-        let counts = tally(self.all_nodes().flat_map(MeshNode::found).map(|fault| fault.what.as_str()));
-        problems.add_each(
-            self.all_nodes()
-                .flat_map(|node| node.faults(&self.needs, |fault| counts[fault.what.as_str()] > FEW)),
-        );
-        problems.append(self.cures.clone());
+        let counts =
+            tally(self.all_nodes().flat_map(MeshHost::reported_faults).map(|fault| fault.what.as_str()));
+        problems.add_each(self.all_nodes().flat_map(|node| {
+            node.faults(&self.needs, |fault| counts[fault.what.as_str()] > MAX_SEPARATE_HOSTS)
+        }));
+        problems.append(self.fixes.clone());
         problems
     }
 
     /// Describes a path, and appends the IPv6 fault if the path carries only IPv4.
-    fn trouble(&self, from: &MeshNode, to: &MeshNode, path: &PathResult) -> String {
-        let what = path.trouble(from, to);
+    fn describe_path(&self, from: &MeshHost, to: &MeshHost, path: &PathResult) -> String {
+        let what = path.describe(from, to);
         let ipv6 = self.ipv6.as_ref().filter(|_| path.fault() == Some(PathFault::Ipv6));
         let why =
-            ipv6.and_then(|it| Some(it.path(from.id, to.id)?.trouble(it.node(from.id)?, it.node(to.id)?)));
+            ipv6.and_then(|it| Some(it.path(from.id, to.id)?.describe(it.node(from.id)?, it.node(to.id)?)));
         why.map_or_else(|| what.clone(), |why| format!("{what}: {why}"))
     }
 
     /// Adds suggestions for changes to the network config that would fix paths.
-    pub(super) fn add_cures(&mut self, config: &StoredConfig) {
-        let has = |wanted: fn(PathFault, &MeshNode) -> bool| {
+    pub(super) fn add_fixes(&mut self, config: &StoredConfig) {
+        let has = |wanted: fn(PathFault, &MeshHost) -> bool| {
             let mut pairs = self.families().flat_map(Self::pairs);
             pairs.any(|(_, to, path)| path.fault().is_some_and(|fault| wanted(fault, to)))
         };
-        let is_far = has(|fault, _| fault == PathFault::OtherLan);
+        let is_in_other_lan = has(|fault, _| fault == PathFault::OtherLan);
         let is_closed =
-            has(|fault, to| matches!(fault, PathFault::OnlyAnswers { .. }) && !to.has_found_a_fault());
+            has(|fault, to| matches!(fault, PathFault::RepliesOnly { .. }) && !to.has_definite_fault());
         // Suggest a new interval only once all hosts use the configured one. Until then, a note lists the
         // hosts to restart.
-        let is_applied = !self.nodes.iter().any(|node| node.has_other_keepalives(&self.needs));
-        let cures = [
-            (Code::PathLength, config.shorter_packets(&self.longest())),
-            (Code::PathUnderlay, is_far.then(|| config.tunnel())),
+        let is_applied = !self.nodes.iter().any(|node| node.has_keepalive_mismatch(&self.needs));
+        let fixes = [
+            (Code::PathLength, config.mtu_advice(&self.min_path_mtus())),
+            (Code::PathUnderlay, is_in_other_lan.then(|| config.tunnel_advice())),
             (
                 Code::PathUnderlay,
-                config.keepalive().filter(|_| is_closed && is_applied && self.needs.is_encrypted),
+                config.keepalive_advice().filter(|_| is_closed && is_applied && self.needs.is_encrypted),
             ),
         ];
-        for (code, cure) in cures.into_iter().filter_map(|(code, cure)| Some((code, cure?))) {
-            self.cures.add(code, ["the network config"], cure);
+        for (code, fix) in fixes.into_iter().filter_map(|(code, fix)| Some((code, fix?))) {
+            self.fixes.add(code, ["the network config"], fix);
         }
     }
 }

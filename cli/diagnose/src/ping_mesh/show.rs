@@ -9,19 +9,19 @@ use std::{
 
 use cli_common::{output, section::tally};
 use overlay_api::wire::mesh::{HostState, Rtt};
-use overlay_types::{Subnet, Wrapping};
+use overlay_types::{Encapsulation, Subnet};
 use serde::Serialize;
 
 use super::{
     matrix::{Mesh, PathResult},
-    way::PathFault,
+    path_fault::PathFault,
 };
 use crate::problem::{Problems, findings};
 
 /// The maximum number of hosts for which the full matrix is printed. `-o json` always includes all hosts.
-const NODES: usize = 16;
+const MAX_FULL_MATRIX_HOSTS: usize = 16;
 /// The number of hosts in the matrix of a larger mesh.
-const WORST: usize = 8;
+const MAX_WORST_HOSTS: usize = 8;
 
 /// Prints the matrix, then the problems, then whether the mesh is complete.
 pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result<()> {
@@ -39,7 +39,7 @@ pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result
             "there is no mesh: {found} under {prefix}/subnets; on a host without one, the log of overlayd says why"
         );
     }
-    let shown = worst(mesh);
+    let shown = hosts_to_show(mesh);
     if !shown.is_empty() {
         for line in output::table(&matrix(mesh, &shown)) {
             writeln!(out, "{line}")?;
@@ -63,8 +63,8 @@ pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result
     let lossy = mesh.paths.values().filter(|path| path.has_losses()).count();
     let (verdict, but) = match (mesh.is_complete(), mesh.is_broken(), mesh.paths.len() - reached - failed) {
         (true, ..) if lossy > 0 => ("complete", format!(", but {lossy} with lost probes")),
-        (true, ..) if mesh.unseen_when_idle.is_empty() => ("complete", String::new()),
-        (true, ..) => ("complete", format!(", but {} not tested when idle", mesh.unseen_when_idle.len())),
+        (true, ..) if mesh.untested_when_idle.is_empty() => ("complete", String::new()),
+        (true, ..) => ("complete", format!(", but {} not tested when idle", mesh.untested_when_idle.len())),
         (_, true, _) if reached == all => {
             ("broken", " pass the probes, but see the problems above".to_owned())
         }
@@ -78,15 +78,15 @@ pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result
 
 /// Returns the indexes of the hosts to show: all of them, or in a large mesh those with the most unhealthy
 /// paths.
-fn worst(mesh: &Mesh) -> Vec<usize> {
-    if mesh.nodes.len() <= NODES {
+fn hosts_to_show(mesh: &Mesh) -> Vec<usize> {
+    if mesh.nodes.len() <= MAX_FULL_MATRIX_HOSTS {
         return (0..mesh.nodes.len()).collect();
     }
-    let unsound = mesh.paths.iter().filter(|(_, path)| !path.is_sound());
-    let counts = tally(unsound.flat_map(|((from, to), _)| [*from, *to]));
+    let unhealthy = mesh.paths.iter().filter(|(_, path)| !path.is_healthy());
+    let counts = tally(unhealthy.flat_map(|((from, to), _)| [*from, *to]));
     let mut worst: Vec<usize> = counts.keys().copied().collect();
     worst.sort_by_key(|node| Reverse(counts[node]));
-    worst.truncate(WORST);
+    worst.truncate(MAX_WORST_HOSTS);
     worst.sort_unstable();
     worst
 }
@@ -112,13 +112,13 @@ fn cell(path: Option<&PathResult>) -> String {
                 percent => format!("{time} {percent}% lost"),
             }
         }
-        Some(PathResult::Cut { fault, .. }) => match fault {
-            PathFault::Length { longest: 0, .. } => "full size lost".to_owned(),
-            PathFault::Length { longest, .. } => format!(">{longest} bytes lost"),
-            PathFault::Shortcut { .. } => "fast path broken".to_owned(),
+        Some(PathResult::ContainersBlocked { fault, .. }) => match fault {
+            PathFault::PathMtu { longest: 0, .. } => "full size lost".to_owned(),
+            PathFault::PathMtu { longest, .. } => format!(">{longest} bytes lost"),
+            PathFault::FastPath { .. } => "fast path broken".to_owned(),
             PathFault::Ipv6 => "IPv4 only".to_owned(),
-            PathFault::OnlyAnswers { wrapping: Wrapping::IpInIp } => "replies only".to_owned(),
-            PathFault::OnlyAnswers { .. } => "port closed".to_owned(),
+            PathFault::RepliesOnly { encapsulation: Encapsulation::IpInIp } => "replies only".to_owned(),
+            PathFault::RepliesOnly { .. } => "port closed".to_owned(),
             _ => "not forwarded".to_owned(),
         },
         Some(PathResult::Unreachable { .. }) => "unreachable".to_owned(),
@@ -206,7 +206,7 @@ pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
         let (sent, received) = path.counts();
         let (status, rtt_us, error) = match path {
             PathResult::Reached { rtt, .. } => ("reached", *rtt, None),
-            PathResult::Cut { rtt, .. } => {
+            PathResult::ContainersBlocked { rtt, .. } => {
                 ("unreachable", *rtt, Some("containers' packets are lost".to_owned()))
             }
             PathResult::Unreachable { why, .. } => ("unreachable", None, why.clone()),
@@ -227,8 +227,8 @@ pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
             error,
             fault: path.fault().map(|fault| fault.code().to_string().replace("path-", "")),
             encrypted: mesh.encrypted.contains(&(from.id, to.id)),
-            untested_when_idle: mesh.unseen_when_idle.contains(&(from.id, to.id)),
-            longest_packet: path.longest(),
+            untested_when_idle: mesh.untested_when_idle.contains(&(from.id, to.id)),
+            longest_packet: path.path_mtu(),
         }
     });
     let problems = mesh.all_problems(false);
@@ -253,21 +253,21 @@ mod tests {
         fixtures::{lease, probe, report},
     };
 
-    fn shown(mesh: &Mesh) -> String {
+    fn render(mesh: &Mesh) -> String {
         let mut out = Vec::new();
         text(&mut out, mesh, "/coreos.com/network/").unwrap();
         String::from_utf8(out).unwrap()
     }
 
     #[test]
-    fn the_matrix_lines_up() {
+    fn matrix_has_aligned_columns() {
         let reports = [
             report(63, vec![probe(65, 3, 3), probe(66, 3, 2)]),
             report(65, vec![probe(63, 3, 3), probe(66, 3, 0)]),
         ]
         .into();
         assert_eq!(
-            shown(&Mesh::new(&[lease(63), lease(65), lease(66)], &reports)),
+            render(&Mesh::new(&[lease(63), lease(65), lease(66)], &reports)),
             "\
 from \\ to      192.168.31.63  192.168.31.65      192.168.31.66
 192.168.31.63              -       0.365 ms  0.366 ms 33% lost
@@ -286,7 +286,7 @@ mesh is broken: 3 hosts, 4 of 6 paths; 1 not tested
     fn paths_between_nodes_with_flanneld_are_unknown_and_not_broken() {
         let with = |received| {
             let reports = [report(1, vec![probe(2, 3, 3), probe(3, 3, received)])].into();
-            shown(&Mesh::new(&[lease(1), lease(2), lease(3)], &reports))
+            render(&Mesh::new(&[lease(1), lease(2), lease(3)], &reports))
         };
         let unknown = "\nmesh is not fully tested: 3 hosts, 4 of 6 paths; none has failed, 2 not tested\n";
         assert!(with(3).ends_with(unknown), "{}", with(3));
@@ -294,31 +294,31 @@ mesh is broken: 3 hosts, 4 of 6 paths; 1 not tested
     }
 
     #[test]
-    fn a_whole_mesh_and_none_end_in_their_sentence() {
+    fn complete_and_missing_meshes_have_a_summary_line() {
         let reports = [report(1, vec![probe(2, 3, 3)]), report(2, vec![probe(1, 3, 3)])].into();
         assert!(
-            shown(&Mesh::new(&[lease(1), lease(2)], &reports))
+            render(&Mesh::new(&[lease(1), lease(2)], &reports))
                 .ends_with("\nmesh is complete: 2 hosts, 2 of 2 paths\n")
         );
         assert_eq!(
-            shown(&Mesh::new(&[], &Reports::new())),
+            render(&Mesh::new(&[], &Reports::new())),
             "there is no mesh: no lease under /coreos.com/network/subnets; on a host without one, the log of overlayd says why\n"
         );
         assert_eq!(
-            shown(&Mesh::new(&[lease(1)], &Reports::new())),
+            render(&Mesh::new(&[lease(1)], &Reports::new())),
             "there is no mesh: only one lease (192.168.31.1, 172.17.1.0/24) under /coreos.com/network/subnets; on a host \
              without one, the log of overlayd says why\n"
         );
     }
 
     #[test]
-    fn of_a_large_mesh_the_worst_is_shown() {
+    fn large_mesh_shows_only_the_worst_hosts() {
         let nodes = 1..=100;
         let leases: Vec<_> = nodes.clone().map(lease).collect();
         let probes = |from| nodes.clone().filter(|to| *to != from).map(|to| probe(to, 3, 3)).collect();
         let mut reports: Reports = nodes.clone().map(|from| report(from, probes(from))).collect();
         assert_eq!(
-            shown(&Mesh::new(&leases, &reports)),
+            render(&Mesh::new(&leases, &reports)),
             "\
 no host has a problem; -o json has all 100 hosts
 container traffic was not probed at 192.168.31.1, 192.168.31.2, 192.168.31.3, 192.168.31.4, 192.168.31.5 and 95 more: \
@@ -329,7 +329,7 @@ mesh is complete: 100 hosts, 9900 of 9900 paths
         for broken in 50..=99 {
             reports.remove(&lease(broken).subnet);
         }
-        let text = shown(&Mesh::new(&leases, &reports));
+        let text = render(&Mesh::new(&leases, &reports));
         assert!(text.starts_with("from \\ to      192.168.31.50  192.168.31.51  "), "{text}");
         assert!(text.contains("\nthese hosts have the most problems; -o json has all 100 hosts\n"), "{text}");
         assert!(text.contains(" and 47 more: no report: overlayd is down"), "{text}");
@@ -337,7 +337,7 @@ mesh is complete: 100 hosts, 9900 of 9900 paths
     }
 
     #[test]
-    fn a_node_that_nobody_reaches_has_one_line_in_a_large_mesh() {
+    fn unreachable_host_has_one_line_in_a_large_mesh() {
         let nodes = 1..=100;
         let leases: Vec<_> = nodes.clone().map(lease).collect();
         let answered = |from, to| if from == 50 || to == 50 { 0 } else { 3 };
@@ -345,7 +345,7 @@ mesh is complete: 100 hosts, 9900 of 9900 paths
             nodes.clone().filter(|to| *to != from).map(|to| probe(to, 3, answered(from, to))).collect()
         };
         let reports: Reports = nodes.clone().map(|from| report(from, probes(from))).collect();
-        let text = shown(&Mesh::new(&leases, &reports));
+        let text = render(&Mesh::new(&leases, &reports));
         let line = "\n[path-tunnel] 192.168.31.1 -> 192.168.31.50: unreachable: none of 3 probes answered; and 197 more paths from or to \
                     192.168.31.50\nmesh is broken: 100 hosts, 9702 of 9900 paths\n";
         assert!(text.ends_with(line), "{text}");

@@ -20,19 +20,19 @@ use overlay_types::Subnet;
 
 use super::{
     Reports,
-    matrix::{Doubt, Mesh, Pairs, PathResult},
-    way::PathFault,
+    matrix::{Inconclusive, Mesh, Pairs, PathResult},
+    path_fault::PathFault,
 };
 use crate::host_names::HostNames;
 
 /// The number of peers on each side in the ring that a host probes in one step.
-const WIDTH: usize = 8;
+const STEP_WIDTH: usize = 8;
 /// The number of peers on each side that a host probes when sampling.
-const SAMPLE: usize = 2;
+const SAMPLE_WIDTH: usize = 2;
 /// The maximum number of hosts with losses that probe additional peers when sampling.
-const SUSPECTS: usize = 8;
+const MAX_SUSPECTS: usize = 8;
 /// The maximum number of pairs in one request. The size matters because every host reads the request.
-const MOST_PAIRS: usize = 2000;
+const MAX_PAIRS: usize = 2000;
 
 /// The state of one probe run across all its steps.
 pub(super) struct Survey<'a, Ask> {
@@ -43,17 +43,17 @@ pub(super) struct Survey<'a, Ask> {
     /// Each host's state and its latest probe of each peer.
     reports: Reports,
     /// The hosts that have failed to respond, and are no longer waited for.
-    silent: BTreeSet<Subnet>,
+    unresponsive: BTreeSet<Subnet>,
     /// The hosts that have made a second attempt.
-    examined: BTreeSet<Subnet>,
+    retried: BTreeSet<Subnet>,
     /// The sampled paths, or `None` if all paths are probed.
     sample: Option<Pairs>,
 }
 
 impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports, E>> Survey<'a, Ask> {
     pub(super) fn new(leases: &'a [Lease], request: &'a ProbeRequest, ask: Ask) -> Self {
-        let (silent, examined) = Default::default();
-        Self { leases, request, ask, reports: Reports::new(), silent, examined, sample: None }
+        let (unresponsive, retried) = Default::default();
+        Self { leases, request, ask, reports: Reports::new(), unresponsive, retried, sample: None }
     }
 
     /// Runs all steps and returns the mesh. `names` derives the hosts' display names from their reports.
@@ -65,44 +65,48 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
     ) -> Result<Mesh, E> {
         let hosts: BTreeSet<Subnet> = self.leases.iter().map(|lease| lease.subnet).collect();
         let ring = ring(seed, hosts.iter().copied());
-        let is_sample = is_sample && ring.len() > 2 * SAMPLE + 1;
-        let end = if is_sample { SAMPLE } else { ring.len() / 2 };
-        for nearest in (1..=end).step_by(WIDTH) {
-            self.probe(Step::Ring { seed, nearest, farthest: end.min(nearest + WIDTH - 1) }, &hosts).await?;
+        let is_sample = is_sample && ring.len() > 2 * SAMPLE_WIDTH + 1;
+        let end = if is_sample { SAMPLE_WIDTH } else { ring.len() / 2 };
+        for nearest in (1..=end).step_by(STEP_WIDTH) {
+            self.probe(Step::Ring { seed, nearest, farthest: end.min(nearest + STEP_WIDTH - 1) }, &hosts)
+                .await?;
         }
         // A host that missed a step but has reported before gets another chance.
-        self.silent.retain(|host| !matches!(self.reports.get(host), Some(Ok(_))));
+        self.unresponsive.retain(|host| !matches!(self.reports.get(host), Some(Ok(_))));
         if is_sample {
-            self.sample = Some(pairs_around(&ring, 0..ring.len(), 1, SAMPLE));
-            self.look_closer(&ring).await?;
+            self.sample = Some(pairs_around(&ring, 0..ring.len(), 1, SAMPLE_WIDTH));
+            self.probe_suspects(&ring).await?;
         }
         let first = self.mesh(&HostNames::new());
-        let mut doubts = BTreeMap::new();
-        let pairs = Vec::from_iter(first.doubtful());
-        for (session, pairs) in (seed..).zip(pairs.chunks(MOST_PAIRS.min(WIDTH * hosts.len().max(1)))) {
+        let mut participation_by_path = BTreeMap::new();
+        let pairs = Vec::from_iter(first.lossy_pairs());
+        for (session, pairs) in (seed..).zip(pairs.chunks(MAX_PAIRS.min(STEP_WIDTH * hosts.len().max(1)))) {
             let presence = self.try_again(session, pairs).await?;
             let paths = pairs.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]);
-            doubts.extend(paths.map(|(a, b)| ((a, b), [presence[&a], presence[&b]])));
+            participation_by_path.extend(paths.map(|(a, b)| ((a, b), [presence[&a], presence[&b]])));
         }
         let mut mesh = self.mesh(&names(&self.reports));
-        mesh.set_aside(|from, to, path| doubt(first.path(from, to), path, doubts.get(&(from, to)).copied()));
+        mesh.mark_inconclusive(|from, to, path| {
+            inconclusive_reason(first.path(from, to), path, participation_by_path.get(&(from, to)).copied())
+        });
         Ok(mesh)
     }
 
     fn mesh(&self, names: &HostNames) -> Mesh {
-        Mesh::of(self.leases, &self.reports, names, self.sample.as_ref())
+        Mesh::from_reports(self.leases, &self.reports, names, self.sample.as_ref())
     }
 
     /// Extends the sample by making the hosts with the most losses probe more peers.
-    async fn look_closer(&mut self, ring: &[Subnet]) -> Result<(), E> {
-        let doubtful = self.mesh(&HostNames::new()).doubtful();
-        let losses = tally(doubtful.iter().flat_map(|(a, b)| [*a, *b]));
-        let is_worse =
-            |(host, other): &(Subnet, Subnet)| losses[host] >= losses[other] && !self.silent.contains(host);
-        let suspects = doubtful.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]).filter(is_worse);
+    async fn probe_suspects(&mut self, ring: &[Subnet]) -> Result<(), E> {
+        let lossy = self.mesh(&HostNames::new()).lossy_pairs();
+        let losses = tally(lossy.iter().flat_map(|(a, b)| [*a, *b]));
+        let is_worse = |(host, other): &(Subnet, Subnet)| {
+            losses[host] >= losses[other] && !self.unresponsive.contains(host)
+        };
+        let suspects = lossy.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]).filter(is_worse);
         let suspects: BTreeSet<Subnet> = suspects.map(|(host, _)| host).collect();
-        let places = (0..ring.len()).filter(|at| suspects.contains(&ring[*at])).take(SUSPECTS);
-        let more = pairs_around(ring, places, SAMPLE + 1, SAMPLE + WIDTH);
+        let indexes = (0..ring.len()).filter(|at| suspects.contains(&ring[*at])).take(MAX_SUSPECTS);
+        let more = pairs_around(ring, indexes, SAMPLE_WIDTH + 1, SAMPLE_WIDTH + STEP_WIDTH);
         let pairs: Vec<_> = more.iter().copied().filter(|(a, b)| a < b).collect();
         let hosts = hosts_of(&pairs);
         self.sample.get_or_insert_default().extend(more);
@@ -115,7 +119,7 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
         &mut self,
         session: u64,
         pairs: &[(Subnet, Subnet)],
-    ) -> Result<BTreeMap<Subnet, Presence>, E> {
+    ) -> Result<BTreeMap<Subnet, Participation>, E> {
         let hosts = hosts_of(pairs);
         // Older releases probe on every request, so keep the probes of these two requests minimal.
         let brief = |step| ProbeRequest {
@@ -133,21 +137,21 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
         let released = self.send(&release, &hosts).await?;
         let presence = |host: &Subnet| match (attending.get(host), released.get(host)) {
             (Some(Ok(_)), Some(Ok(report))) if probing.contains(host) => match report.was_steady {
-                Some(true) => Presence::Steady,
-                Some(false) => Presence::Busy,
-                None => Presence::Unwatched,
+                Some(true) => Participation::Steady,
+                Some(false) => Participation::Busy,
+                None => Participation::Unverified,
             },
-            _ if matches!(self.reports.get(host), Some(Ok(_))) => Presence::Busy,
-            _ => Presence::Absent,
+            _ if matches!(self.reports.get(host), Some(Ok(_))) => Participation::Busy,
+            _ => Participation::Absent,
         };
         Ok(hosts.iter().map(|host| (*host, presence(host))).collect())
     }
 
     /// Sends a request, and waits for those of `hosts` that have been responsive so far.
     async fn send(&mut self, request: &ProbeRequest, hosts: &BTreeSet<Subnet>) -> Result<Reports, E> {
-        let awaited = hosts - &self.silent;
+        let awaited = hosts - &self.unresponsive;
         let answers = if awaited.is_empty() { Reports::new() } else { (self.ask)(request, &awaited).await? };
-        self.silent.extend(awaited.iter().filter(|host| !matches!(answers.get(host), Some(Ok(_)))));
+        self.unresponsive.extend(awaited.iter().filter(|host| !matches!(answers.get(host), Some(Ok(_)))));
         Ok(answers)
     }
 
@@ -172,7 +176,7 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
                 new.ipv6.retain(|probe| ipv4_of.get(&probe.subnet).is_some_and(|peer| peers.contains(peer)));
             }
             let is_second_try = matches!(step, Step::Pairs { is_second_try: true, .. });
-            let replaces_state = is_second_try && self.examined.insert(host);
+            let replaces_state = is_second_try && self.retried.insert(host);
             let known = self.reports.remove(&host).and_then(Result::ok);
             self.reports.insert(host, Ok(merge(known, new, replaces_state)));
             reported.insert(host);
@@ -210,11 +214,11 @@ fn merge(known: Option<ProbeReport>, new: ProbeReport, replaces_state: bool) -> 
 /// `nearest` to `farthest`.
 fn pairs_around(
     ring: &[Subnet],
-    places: impl Iterator<Item = usize>,
+    indexes: impl Iterator<Item = usize>,
     nearest: usize,
     farthest: usize,
 ) -> Pairs {
-    places
+    indexes
         .flat_map(|at| {
             neighbours(ring, at, nearest, farthest).flat_map(move |peer| [(ring[at], peer), (peer, ring[at])])
         })
@@ -227,12 +231,12 @@ fn hosts_of(pairs: &[(Subnet, Subnet)]) -> BTreeSet<Subnet> {
 
 /// How reliably a host took part in the second attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Presence {
+enum Participation {
     /// The host ran throughout without stalling.
     Steady,
     /// The host reported before and after, but its release does not report whether its probe endpoint was up
     /// in between.
-    Unwatched,
+    Unverified,
     /// The host stalled or missed a request.
     Busy,
     /// The host has never reported.
@@ -241,31 +245,39 @@ enum Presence {
 
 /// Returns the reason why a path's failure is inconclusive, or `None` if it is confirmed. `first` is the
 /// result of the first attempt, and `ends` is the participation of the sender and the receiver in the second.
-fn doubt(first: Option<&PathResult>, path: &PathResult, ends: Option<[Presence; 2]>) -> Option<Doubt> {
+fn inconclusive_reason(
+    first: Option<&PathResult>,
+    path: &PathResult,
+    ends: Option<[Participation; 2]>,
+) -> Option<Inconclusive> {
     // The sender ignores the receiver's lease, which is certain without any probe.
     if matches!(path, PathResult::Unreachable { sent: 0, .. }) {
         return None;
     }
-    let Some(ends @ [from, to]) = ends else { return Some(Doubt::Differs) };
-    let needs_stand_ins = matches!(
+    let Some(ends @ [from, to]) = ends else { return Some(Inconclusive::Differs) };
+    let needs_probe_endpoints = matches!(
         path.fault(),
-        Some(PathFault::Forwarding { .. } | PathFault::Length { .. } | PathFault::Shortcut { .. })
+        Some(PathFault::Forwarding { .. } | PathFault::PathMtu { .. } | PathFault::FastPath { .. })
     );
     let agrees = match (first.and_then(PathResult::fault), path.fault()) {
-        (Some(PathFault::Length { longest: before, .. }), Some(PathFault::Length { longest, .. })) => {
+        (Some(PathFault::PathMtu { longest: before, .. }), Some(PathFault::PathMtu { longest, .. })) => {
             before == longest || before.min(longest) == 0
         }
         // A late peer can cause other kinds of loss, so the first attempt must also have shown an MTU fault.
-        (_, Some(PathFault::Length { .. })) => false,
+        (_, Some(PathFault::PathMtu { .. })) => false,
         _ => first.is_some_and(PathResult::fails),
     };
     match () {
-        () if to == Presence::Absent => {
-            Some(Doubt::Absent { is_down: path.fault() == Some(PathFault::Down) })
+        () if to == Participation::Absent => {
+            Some(Inconclusive::Absent { is_down: path.fault() == Some(PathFault::Down) })
         }
-        () if ends.contains(&Presence::Busy) => Some(Doubt::Busy { is_sender: from == Presence::Busy }),
-        () if needs_stand_ins && ends.contains(&Presence::Unwatched) => Some(Doubt::EarlierRelease),
-        () => (!agrees).then_some(Doubt::Differs),
+        () if ends.contains(&Participation::Busy) => {
+            Some(Inconclusive::Busy { is_sender: from == Participation::Busy })
+        }
+        () if needs_probe_endpoints && ends.contains(&Participation::Unverified) => {
+            Some(Inconclusive::EarlierRelease)
+        }
+        () => (!agrees).then_some(Inconclusive::Differs),
     }
 }
 

@@ -5,24 +5,24 @@
 use std::convert::Infallible;
 
 use futures_util::FutureExt as _;
-use overlay_api::wire::mesh::{Crossing, HostState, PathDetails};
+use overlay_api::wire::mesh::{ContainerPath, HostState, PathDetails};
 use proptest::prelude::*;
 
 use super::*;
 use crate::ping_mesh::fixtures::{lease, probe, report, subnet};
 
 #[derive(Debug, Default)]
-struct World {
+struct Simulation {
     hosts: u8,
     /// The hosts whose traffic is blocked in both directions.
-    closed: BTreeSet<u8>,
+    blocked: BTreeSet<u8>,
     /// The hosts that are down and never report.
     gone: BTreeSet<u8>,
     /// Stalls, each given as the number of a request and the host that stalls during it.
     pauses: BTreeSet<(usize, u8)>,
 }
 
-impl World {
+impl Simulation {
     /// Runs a survey. Returns the mesh and, for each request, the largest number of peers that any host
     /// probed.
     fn survey(&self, is_sample: bool, seed: u64) -> (Mesh, Vec<usize>) {
@@ -41,7 +41,7 @@ impl World {
                     step.peers(subnet(from), others().map(subnet)).filter(|_| !self.gone.contains(&from))?;
                 let probe = |to: u8| {
                     let is_cut =
-                        self.gone.contains(&to) || self.closed.contains(&from) || self.closed.contains(&to);
+                        self.gone.contains(&to) || self.blocked.contains(&from) || self.blocked.contains(&to);
                     // A stall lets only small packets through, as when a probe endpoint comes up just before
                     // the peer gives up.
                     let longest = if is_cut {
@@ -52,10 +52,10 @@ impl World {
                         1450
                     };
                     let way = PathDetails {
-                        containers: Some(Crossing { longest, ..Crossing::default() }),
+                        containers: Some(ContainerPath { longest, ..ContainerPath::default() }),
                         ..PathDetails::default()
                     };
-                    Probe { way: Some(way), ..probe(to, 3, if is_cut { 0 } else { 3 }) }
+                    Probe { details: Some(way), ..probe(to, 3, if is_cut { 0 } else { 3 }) }
                 };
                 let (subnet, report) =
                     report(from, others().filter(|to| peers.contains(&subnet(*to))).map(probe).collect());
@@ -82,8 +82,8 @@ impl World {
 }
 
 #[test]
-fn a_sound_mesh_is_probed_once_and_in_small_steps() {
-    let (mesh, loads) = World { hosts: 100, ..World::default() }.survey(false, 1);
+fn healthy_mesh_is_probed_once_in_small_steps() {
+    let (mesh, loads) = Simulation { hosts: 100, ..Simulation::default() }.survey(false, 1);
     assert_eq!(
         (mesh.is_complete(), mesh.reached(), loads),
         (true, (9900, 9900), vec![16, 16, 16, 16, 16, 16, 3])
@@ -91,41 +91,41 @@ fn a_sound_mesh_is_probed_once_and_in_small_steps() {
 }
 
 #[test]
-fn a_sample_covers_every_host_and_looks_closer_at_the_broken_one() {
-    let (mesh, loads) = World { hosts: 250, ..World::default() }.survey(true, 1);
+fn sample_covers_every_host_and_grows_around_a_broken_one() {
+    let (mesh, loads) = Simulation { hosts: 250, ..Simulation::default() }.survey(true, 1);
     assert_eq!((mesh.is_complete(), mesh.reached(), loads), (true, (1000, 1000), vec![4]));
-    let (mesh, _) = World { hosts: 250, closed: [7].into(), ..World::default() }.survey(true, 1);
+    let (mesh, _) = Simulation { hosts: 250, blocked: [7].into(), ..Simulation::default() }.survey(true, 1);
     assert_eq!((mesh.is_broken(), mesh.reached()), (true, (992, 1032)));
 }
 
 #[test]
 fn a_late_host_passes_at_the_second_try_and_a_busy_one_is_not_tested() {
     let with = |pauses: &[usize]| {
-        World { hosts: 4, pauses: pauses.iter().map(|at| (*at, 2)).collect(), ..World::default() }
+        Simulation { hosts: 4, pauses: pauses.iter().map(|at| (*at, 2)).collect(), ..Simulation::default() }
             .survey(false, 1)
             .0
     };
     assert!(with(&[0]).is_complete());
     let busy = with(&[0, 2]);
-    assert!(!busy.is_complete() && !busy.is_broken() && busy.longest().is_empty());
+    assert!(!busy.is_complete() && !busy.is_broken() && busy.min_path_mtus().is_empty());
     assert!(busy.problems()[0].contains("not tested: 192.168.31.2 was too busy"), "{:?}", busy.problems());
 }
 
 proptest! {
     #[test]
-    fn only_closed_hosts_are_blamed_and_steady_ones_always(
+    fn path_fails_only_if_blocked_and_always_if_neither_host_stalls(
         hosts in 2..24_u8,
-        closed in prop::collection::btree_set(1..24_u8, 0..3),
+        blocked in prop::collection::btree_set(1..24_u8, 0..3),
         gone in prop::collection::btree_set(1..24_u8, 0..3),
         pauses in prop::collection::btree_set((0..9_usize, 1..24_u8), 0..30),
         is_sample: bool,
         seed in 0..u64::MAX / 2,
     ) {
-        let world = World { hosts, closed, gone, pauses };
+        let world = Simulation { hosts, blocked, gone, pauses };
         let (mesh, _) = world.survey(is_sample, seed);
         for (from, to) in (1..=hosts).flat_map(|from| (1..=hosts).map(move |to| (from, to))) {
             let Some(path) = mesh.path(subnet(from), subnet(to)) else { continue };
-            let is_closed = world.closed.contains(&from) || world.closed.contains(&to);
+            let is_closed = world.blocked.contains(&from) || world.blocked.contains(&to);
             let is_there = |host: &u8| !world.gone.contains(host);
             let is_steady = |host: &u8| is_there(host) && world.pauses.iter().all(|(_, paused)| paused != host);
             prop_assert!(!path.fails() || is_closed && [from, to].iter().all(is_there), "{from} {to} {path:?}");

@@ -4,7 +4,7 @@
 //! [`crate::containers::reach`] resolves the two endpoints through the store, and [`crate::kube::reach`]
 //! through Kubernetes.
 
-pub(crate) mod case;
+pub(crate) mod source;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,19 +19,19 @@ use cli_common::{
     output::{OutputFormat, print_json},
     runtime::with_runtime,
 };
-use overlay_api::wire::mesh::reach::{Decision, Flow, Inquiry, Port, Question, Side};
+use overlay_api::wire::mesh::reach::{Decision, Flow, Port, ReachQuery, ReachRequest, Side};
 use overlay_types::Subnet;
 use serde::Serialize;
 use store_client::Printable;
 
-use self::case::{Case, End, Hosts, Replies};
+use self::source::{Connection, Endpoint, ReachSource, Replies};
 use crate::{
     containers,
     kube::{self, KubeArgs},
 };
 
 /// The maximum number of connections in one query, chosen so that the data fits into a Node's annotations.
-const ASKED_AT_ONCE: usize = 200;
+const MAX_BATCH_SIZE: usize = 200;
 
 /// Explain whether a container or pod may connect to another
 #[derive(Debug, Args)]
@@ -81,12 +81,13 @@ enum Status {
 
 /// The result for one connection, with the reasons and the suggested fixes.
 #[derive(Debug, Serialize)]
-struct Judged {
+struct Verdict {
     #[serde(flatten)]
-    case: Case,
+    case: Connection,
     status: Status,
     reasons: Vec<String>,
-    cures: BTreeSet<String>,
+    #[serde(rename = "cures")]
+    fixes: BTreeSet<String>,
 }
 
 pub fn run(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
@@ -106,11 +107,11 @@ async fn run_async(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exi
     if let Some(asked) = asked {
         return Box::pin(explain(&hosts, asked, is_json, out)).await;
     }
-    let cut = Box::pin(hosts.cut_by_isolation()).await?;
+    let impact = Box::pin(hosts.isolation_impact()).await?;
     if is_json {
-        print_json(out, &cut)?;
+        print_json(out, &impact)?;
     } else {
-        cut.lines().iter().try_for_each(|line| writeln!(out, "{line}"))?;
+        impact.lines().iter().try_for_each(|line| writeln!(out, "{line}"))?;
     }
     Ok(Exit::Success)
 }
@@ -118,42 +119,42 @@ async fn run_async(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exi
 /// Resolves the source and destination to connections, queries their hosts in batches, and prints the
 /// verdicts.
 async fn explain(
-    hosts: &impl Hosts,
+    hosts: &impl ReachSource,
     (from, (to, port)): (&str, &(String, Port)),
     is_json: bool,
     out: &mut dyn Write,
 ) -> Result<Exit> {
-    let (resolved, cases) = hosts.cases(from, to, *port).await?;
-    let (mut cases, mut judged) = (cases.into_iter().peekable(), Vec::new());
+    let (resolved, cases) = hosts.connections(from, to, *port).await?;
+    let (mut cases, mut verdicts) = (cases.into_iter().peekable(), Vec::new());
     while cases.peek().is_some() {
-        let cases: Vec<Case> = cases.by_ref().take(ASKED_AT_ONCE).collect();
+        let cases: Vec<Connection> = cases.by_ref().take(MAX_BATCH_SIZE).collect();
         let flows =
             cases.iter().map(|it| Flow { client: it.from.address, server: it.to.address, port: it.port });
         let asked: BTreeSet<Subnet> =
             cases.iter().flat_map(|it| [it.from.subnet, it.to.subnet]).flatten().collect();
-        let inquiry = Inquiry::new(asked.iter().copied().collect(), Question::Judge(flows.collect()));
-        let replies = if asked.is_empty() { Replies::new() } else { hosts.ask(&inquiry, &asked).await? };
-        judged.extend(cases.into_iter().enumerate().map(|(place, case)| judge(case, place, &replies)));
+        let inquiry = ReachRequest::new(asked.iter().copied().collect(), ReachQuery::Judge(flows.collect()));
+        let replies = if asked.is_empty() { Replies::new() } else { hosts.query(&inquiry, &asked).await? };
+        verdicts.extend(cases.into_iter().enumerate().map(|(index, case)| evaluate(case, index, &replies)));
     }
-    let is_allowed = !judged.is_empty() && judged.iter().all(|it| it.status == Status::Allowed);
+    let is_allowed = !verdicts.is_empty() && verdicts.iter().all(|it| it.status == Status::Allowed);
     if is_json {
         print_json(
             out,
-            &serde_json::json!({"allowed": is_allowed, "resolves": resolved, "connections": judged}),
+            &serde_json::json!({"allowed": is_allowed, "resolves": resolved, "connections": verdicts}),
         )?;
     } else {
         writeln!(out, "{resolved}")?;
-        for Judged { case: Case { from, to, port, .. }, status, reasons, cures } in &judged {
+        for Verdict { case: Connection { from, to, port, .. }, status, reasons, fixes } in &verdicts {
             let status = format!("{status:?}").to_lowercase();
-            writeln!(out, "{} -> {}, port {port}: {status}", from.in_words(), to.in_words())?;
-            reasons.iter().chain(cures).try_for_each(|line| writeln!(out, "  {line}"))?;
+            writeln!(out, "{} -> {}, port {port}: {status}", from.describe(), to.describe())?;
+            reasons.iter().chain(fixes).try_for_each(|line| writeln!(out, "  {line}"))?;
         }
     }
     Ok(if is_allowed { Exit::Success } else { Exit::Failure })
 }
 
-impl End {
-    fn in_words(&self) -> String {
+impl Endpoint {
+    fn describe(&self) -> String {
         let on = self.host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
         let address = self.address.to_string();
         if self.name == address { address + &on } else { format!("{} ({address}{on})", self.name) }
@@ -162,21 +163,21 @@ impl End {
 
 /// Combines the hosts' decisions about the connection at `index` in the batch. One refusal is enough to
 /// refuse it, and it is allowed only if both hosts confirm that.
-fn judge(case: Case, place: usize, replies: &Replies) -> Judged {
-    let (mut reasons, mut cures, mut is_refused, mut is_known) = (Vec::new(), BTreeSet::new(), false, true);
+fn evaluate(case: Connection, index: usize, replies: &Replies) -> Verdict {
+    let (mut reasons, mut fixes, mut is_refused, mut is_known) = (Vec::new(), BTreeSet::new(), false, true);
     let ends = [&case.from, &case.to].into_iter().filter_map(|end| Some((end.subnet?, end.host.as_deref()?)));
     for (subnet, host) in ends.collect::<BTreeMap<_, _>>() {
         let (decisions, doubt) = match replies.get(&subnet) {
-            Some(Ok(reply)) => (reply.decisions.get(place).map(Vec::as_slice), reply.doubt.clone()),
+            Some(Ok(reply)) => (reply.decisions.get(index).map(Vec::as_slice), reply.doubt.clone()),
             other => (None, other.and_then(|it| it.as_ref().err()).map(ToString::to_string)),
         };
         is_known &= decisions.is_some() && doubt.is_none();
         reasons.extend(doubt.map(|why| format!("{host}: {why}")));
         for Decision { side, is_allowed, by } in decisions.unwrap_or_default() {
-            let (end, cure) = if *side == Side::Ingress {
-                (&case.to, &case.cures[0])
+            let (end, fix) = if *side == Side::Ingress {
+                (&case.to, &case.fixes[0])
             } else {
-                (&case.from, &case.cures[1])
+                (&case.from, &case.fixes[1])
             };
             let what = if *side == Side::Ingress { "incoming" } else { "outgoing" };
             let reason = match (is_allowed, by.join(", ")) {
@@ -185,7 +186,7 @@ fn judge(case: Case, place: usize, replies: &Replies) -> Judged {
                     format!("{host} blocks {}, because it does not know whose address that is", end.address)
                 }
                 (false, by) => {
-                    cures.insert(format!("to allow it, {cure}"));
+                    fixes.insert(format!("to allow it, {fix}"));
                     format!("refused by {by}, for {what} connections of {}", end.name)
                 }
             };
@@ -203,7 +204,7 @@ fn judge(case: Case, place: usize, replies: &Replies) -> Judged {
         (false, true) => Status::Allowed,
         (false, false) => Status::Unknown,
     };
-    Judged { case, status, reasons, cures }
+    Verdict { case, status, reasons, fixes }
 }
 
 #[cfg(test)]
@@ -211,31 +212,35 @@ mod tests {
     use overlay_api::wire::mesh::reach::Reply;
 
     use super::*;
-    use crate::{answer::Silence, ping_mesh::fixtures::subnet};
+    use crate::{ping_mesh::fixtures::subnet, response::NoResponse};
 
     #[test]
-    fn a_silent_host_allows_nothing_and_one_refusal_is_enough() {
-        let end = |n| End {
+    fn missing_reply_means_unknown_and_one_refusal_means_refused() {
+        let end = |n| Endpoint {
             name: format!("c{n}"),
             address: subnet(n).first_host(),
             host: Some(format!("h{n}")),
             subnet: Some(subnet(n)),
         };
-        let says = |is_allowed| {
+        let reply_with = |is_allowed| {
             let decision = Decision { side: Side::Ingress, is_allowed, by: vec!["a label".to_owned()] };
             Ok(Reply { decisions: vec![vec![decision]], ..Reply::default() })
         };
-        let doubtful = says(true).map(|reply| Reply { doubt: Some("no br_netfilter".to_owned()), ..reply });
+        let doubtful =
+            reply_with(true).map(|reply| Reply { doubt: Some("no br_netfilter".to_owned()), ..reply });
         for (first, second, status) in [
-            (says(true), says(true), Status::Allowed),
-            (says(true), Err(Silence::NoReply), Status::Unknown),
-            (says(true), doubtful, Status::Unknown),
-            (says(false), Err(Silence::NoReply), Status::Refused),
+            (reply_with(true), reply_with(true), Status::Allowed),
+            (reply_with(true), Err(NoResponse::NoReply), Status::Unknown),
+            (reply_with(true), doubtful, Status::Unknown),
+            (reply_with(false), Err(NoResponse::NoReply), Status::Refused),
         ] {
             let port = Port { protocol: overlay_api::wire::mesh::reach::Protocol::Tcp, number: 80 };
-            let case = Case { from: end(1), to: end(2), port, cures: Default::default() };
-            let judged = judge(case, 0, &Replies::from([(subnet(1), first), (subnet(2), second)]));
-            assert_eq!((judged.status, judged.cures.len()), (status, usize::from(status == Status::Refused)));
+            let case = Connection { from: end(1), to: end(2), port, fixes: Default::default() };
+            let verdict = evaluate(case, 0, &Replies::from([(subnet(1), first), (subnet(2), second)]));
+            assert_eq!(
+                (verdict.status, verdict.fixes.len()),
+                (status, usize::from(status == Status::Refused))
+            );
         }
     }
 }

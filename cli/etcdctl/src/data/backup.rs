@@ -127,15 +127,15 @@ impl BackupCommand {
 
 /// Returns a hint to use `cli backup save` if the arguments look like `etcdctl backup` (which copies etcd's
 /// files) or `etcdctl snapshot save`.
-pub fn hint(words: &[OsString]) -> Option<String> {
-    let is_etcdctls = words.iter().any(|word| word.to_string_lossy().starts_with("--backup-dir"));
-    let is_etcdctls = is_etcdctls || words.windows(2).any(|pair| pair == ["snapshot", "save"]);
+pub fn hint(args: &[OsString]) -> Option<String> {
+    let is_etcdctls = args.iter().any(|word| word.to_string_lossy().starts_with("--backup-dir"));
+    let is_etcdctls = is_etcdctls || args.windows(2).any(|pair| pair == ["snapshot", "save"]);
     is_etcdctls.then(|| "to back up a running store, run `cli backup save FILE`".to_owned())
 }
 
 /// Runs the command. For `status` and `restore`, this process is replaced by the `store` binary.
 pub fn run(args: BackupArgs) -> Result<Exit> {
-    let words: Vec<OsString> = match args.command {
+    let store_args: Vec<OsString> = match args.command {
         BackupCommand::Save { file, v2_username, store } => {
             let flag = if v2_username.is_some() { "--v2-username" } else { "--username" };
             let username = v2_username.or_else(|| store.username.clone());
@@ -161,7 +161,9 @@ pub fn run(args: BackupArgs) -> Result<Exit> {
             let json = (output == TextOrJson::Json).then(|| "--output=summary".into());
             ["status".into(), file.into()].into_iter().chain(skip).chain(json).collect()
         }
-        BackupCommand::Restore { words } => [OsString::from("restore")].into_iter().chain(words).collect(),
+        BackupCommand::Restore { words: store_args } => {
+            [OsString::from("restore")].into_iter().chain(store_args).collect()
+        }
     };
-    match store_binary::become_store(&words)? {}
+    match store_binary::exec_store(&store_args)? {}
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use cli_common::{output::TextOrJson, store_binary::become_store};
+use cli_common::{output::TextOrJson, store_binary::exec_store};
 
 /// Inspect the data directory of a store
 #[derive(Debug, Args)]
@@ -51,13 +51,13 @@ pub fn run(args: StoreCommandArgs) -> Result<Infallible> {
         TextOrJson::Text => "--output=text",
         TextOrJson::Json => "--output=json",
     };
-    let mut words: Vec<OsString> = vec!["dump".into(), output.into()];
+    let mut store_args: Vec<OsString> = vec!["dump".into(), output.into()];
     if hidden {
-        words.push("--hidden".into());
+        store_args.push("--hidden".into());
     }
     if let Some(wal_dir) = wal_dir {
-        words.extend(["--wal-dir".into(), wal_dir.into()]);
+        store_args.extend(["--wal-dir".into(), wal_dir.into()]);
     }
-    words.extend(["--".into(), dir.into()]);
-    become_store(&words)
+    store_args.extend(["--".into(), dir.into()]);
+    exec_store(&store_args)
 }

@@ -75,7 +75,10 @@ pub(super) async fn run(args: &MemberArgs, out: &mut (dyn Write + Send)) -> Resu
             Some(V2MemberChange::Add { name, url }) => add(&client, name, url, out).await,
             Some(V2MemberChange::Remove { id }) => remove(&client, id, out).await,
             Some(V2MemberChange::Update { id, urls }) => {
-                client.update_member(id, &urls).await.map_err(|error| StoreError::Members(why(&error)))?;
+                client
+                    .update_member(id, &urls)
+                    .await
+                    .map_err(|error| StoreError::Members(error_message(&error)))?;
                 Ok(writeln!(out, "Updated member with ID {id} in cluster")?)
             }
         }
@@ -109,7 +112,7 @@ async fn list(client: &Client, is_json: bool, out: &mut (dyn Write + Send)) -> R
 
 async fn add(client: &Client, name: &str, url: &str, out: &mut (dyn Write + Send)) -> Result<(), StoreError> {
     let added = client.add_member(&[url.to_owned()]).await;
-    let added = added.map_err(|error| StoreError::Members(why(&error)))?;
+    let added = added.map_err(|error| StoreError::Members(error_message(&error)))?;
     writeln!(out, "Added member named {name} with ID {} to cluster", added.id)?;
     let members = client.members().await.map_err(|error| StoreError::Members(error.to_string()))?;
     let urls = members.iter().flat_map(|member| {
@@ -139,13 +142,16 @@ async fn remove(client: &Client, id: &str, out: &mut (dyn Write + Send)) -> Resu
         return Err(StoreError::Members(missing));
     }
     client.remove_member(id).await.map_err(|error| {
-        StoreError::Members(format!("Received an error trying to remove member {id}: {}", why(&error)))
+        StoreError::Members(format!(
+            "Received an error trying to remove member {id}: {}",
+            error_message(&error)
+        ))
     })?;
     Ok(writeln!(out, "Removed member {id} from cluster")?)
 }
 
 /// Returns the store's error message, with a hint where the v2 API does not give the reason.
-fn why(error: &ClientError) -> String {
+fn error_message(error: &ClientError) -> String {
     match error {
         ClientError::Http { status: 412, body, .. } if body.contains("unhealthy cluster") => {
             format!("{body}: the other connected members would not form a quorum; see `cli health`")

@@ -21,7 +21,7 @@ use std::{
 use cli_common::{
     connect::{self, ConnectError, StoreArgs},
     exit::Exit,
-    output::{OutputFormat, key_output, say},
+    output::{OutputFormat, key_output, print_stderr},
     runtime::with_runtime,
 };
 use store_client::{ClientError, DeleteOptions, GetOptions, PutOptions, Response};
@@ -30,11 +30,11 @@ use weft_common::text;
 use args::{DirArgs, LsArgs, ValueArgs, WatchArgs};
 pub use args::{KeyCommand, MemberArgs};
 use print::print_key;
-pub use users::{UsersLine, is_users_command, run_users, understands_users};
+pub use users::{UsersLine, is_users_command, parses_as_users_command, run_users};
 
 /// The delay before restarting a watch that the server closed without a change. It limits the load on a
 /// server that closes watches immediately.
-const WATCH_PAUSE: Duration = Duration::from_millis(100);
+const WATCH_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// An error from a v2 command. [`StoreError::exit`] returns its exit code.
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +49,7 @@ pub enum StoreError {
     #[error("Error:  {0}")]
     Connect(#[from] ConnectError),
     /// The store returned an error or did not respond.
-    #[error("Error:  {}{}", .0, connect::cure(&.0.to_string()))]
+    #[error("Error:  {}{}", .0, connect::fix_hint(&.0.to_string()))]
     Server(#[from] ClientError),
     /// `member list` cannot tell which member is the leader.
     #[error("Failed to get leader:  {0}")]
@@ -89,7 +89,7 @@ impl StoreError {
 }
 
 /// Prints the error of a key command; returns the exit code.
-fn exit_of(result: Result<(), StoreError>) -> io::Result<Exit> {
+fn report_result(result: Result<(), StoreError>) -> io::Result<Exit> {
     match result {
         Ok(()) => Ok(Exit::Success),
         Err(StoreError::Io(error)) => Err(error),
@@ -100,7 +100,7 @@ fn exit_of(result: Result<(), StoreError>) -> io::Result<Exit> {
             } else {
                 ""
             };
-            say(format_args!("{text}{commands}"));
+            print_stderr(format_args!("{text}{commands}"));
             Ok(error.exit())
         }
     }
@@ -109,12 +109,12 @@ fn exit_of(result: Result<(), StoreError>) -> io::Result<Exit> {
 /// Runs a key command with the standard input and output of this process.
 pub fn run(mut command: KeyCommand) -> io::Result<Exit> {
     let debug = command.store_mut().debug;
-    exit_of(with_runtime(debug, run_async(command, &mut io::stdin(), &mut key_output(io::stdout())))?)
+    report_result(with_runtime(debug, run_async(command, &mut io::stdin(), &mut key_output(io::stdout())))?)
 }
 
 /// Runs a `member` command with the standard output of this process.
 pub fn run_member(args: &MemberArgs) -> io::Result<Exit> {
-    exit_of(with_runtime(args.store.debug, members::run(args, &mut key_output(io::stdout())))?)
+    report_result(with_runtime(args.store.debug, members::run(args, &mut key_output(io::stdout())))?)
 }
 
 /// Runs a key command.
@@ -219,8 +219,8 @@ async fn execute(
     Ok(())
 }
 
-fn required<'a>(word: Option<&'a str>, what: &str) -> Result<&'a str, StoreError> {
-    word.ok_or_else(|| StoreError::Arguments(format!("{what} required")))
+fn required<'a>(arg: Option<&'a str>, what: &str) -> Result<&'a str, StoreError> {
+    arg.ok_or_else(|| StoreError::Arguments(format!("{what} required")))
 }
 
 /// Returns the key and the value. The value is read from stdin if the command line has none.
@@ -295,7 +295,7 @@ async fn watch(args: &WatchArgs, out: &mut (dyn Write + Send)) -> Result<(), Sto
     let mut wait_index = Some(args.after_index).filter(|index| *index > 0).map(|index| index + 1);
     loop {
         let Some(response) = client.watch_once(key, wait_index, args.recursive).await? else {
-            tokio::time::sleep(WATCH_PAUSE).await;
+            tokio::time::sleep(WATCH_RETRY_DELAY).await;
             continue;
         };
         let Some(node) = &response.node else { continue };
@@ -320,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_from_a_file_is_stored_as_it_was_meant() {
+    fn stdin_value_is_converted_to_utf8_without_a_bom() {
         let args = ValueArgs { key: Some("/a".into()), value: None, ttl: 0, store: StoreArgs::default() };
         let json = "{\"Network\":\"172.17.0.0/16\"}\r\n";
         let marked = ["\u{feff}", json].concat();

@@ -127,17 +127,17 @@ pub fn is_users_command(name: &str) -> bool {
 }
 
 /// Returns whether the arguments parse as a v2 `user`, `role` or `auth` command.
-pub fn understands_users(words: &[OsString]) -> bool {
-    parse::<UsersLine>(words).is_ok()
+pub fn parses_as_users_command(args: &[OsString]) -> bool {
+    parse::<UsersLine>(args).is_ok()
 }
 
 /// Runs a v2 `user`, `role` or `auth` command line and returns the exit code.
-pub fn run_users(words: &[OsString]) -> ExitCode {
-    let mut line = match parse::<UsersLine>(words) {
+pub fn run_users(args: &[OsString]) -> ExitCode {
+    let mut line = match parse::<UsersLine>(args) {
         Ok(line) => line,
         Err(error) => {
             let _ = error.print();
-            if error.use_stderr() && v3::understands(words) {
+            if error.use_stderr() && v3::parses_as_etcdctl(args) {
                 let _ = writeln!(io::stderr(), "\nfor the users of the v3 API set ETCDCTL_API=3");
             }
             return ExitCode::from(u8::from(error.use_stderr()));
@@ -160,7 +160,7 @@ pub fn run_users(words: &[OsString]) -> ExitCode {
         let done = tokio::time::timeout(limit, run(&line, password, &mut out)).await;
         done.unwrap_or(Err(StoreError::TotalTimeout(limit)))
     };
-    let exit = runtime::with_runtime(debug, work).and_then(super::exit_of);
+    let exit = runtime::with_runtime(debug, work).and_then(super::report_result);
     exit.map_or(ExitCode::FAILURE, Into::into)
 }
 
@@ -172,20 +172,20 @@ async fn run(
     let store = connect::synced_store(&line.store).await?;
     let client = store.v2().clone();
     if lists_as_json(&line.store)
-        && let Some(path) = line.command.listed()?
+        && let Some(path) = line.command.read_path()?
     {
-        return Ok(print_json(out, &ask(&client, &path, UsersRequest::Get).await?)?);
+        return Ok(print_json(out, &send(&client, &path, UsersRequest::Get).await?)?);
     }
     let text = match &line.command {
         V2Command::User(command) => user(&client, command, password).await?,
         V2Command::Role(command) => role(&client, command).await?,
         V2Command::Auth(V2AuthCommand::Enable) => {
-            ask(&client, &["enable"], UsersRequest::Put(Value::Null)).await?;
+            send(&client, &["enable"], UsersRequest::Put(Value::Null)).await?;
             unprotected_api::warn_if_other_is_open(Api::V2, &store).await;
             "Authentication Enabled\n".to_owned()
         }
         V2Command::Auth(V2AuthCommand::Disable) => {
-            ask(&client, &["enable"], UsersRequest::Delete).await?;
+            send(&client, &["enable"], UsersRequest::Delete).await?;
             "Authentication Disabled\n".to_owned()
         }
     };
@@ -193,20 +193,20 @@ async fn run(
 }
 
 /// Sends a request. If the store refuses it, the error is the store's own message.
-async fn ask(client: &Client, path: &[&str], request: UsersRequest) -> Result<Value, StoreError> {
+async fn send(client: &Client, path: &[&str], request: UsersRequest) -> Result<Value, StoreError> {
     client.v2_users(path, request).await.map_err(|error| match error {
         ClientError::Http { status: 400..500, body, .. } => StoreError::Users(body),
         other => StoreError::Users(other.to_string()),
     })
 }
 
-fn wrong<T>(text: &str) -> Result<T, StoreError> {
+fn fail<T>(text: &str) -> Result<T, StoreError> {
     Err(StoreError::Users(text.to_owned()))
 }
 
 impl V2Command {
     /// Returns the API path that a `list` or `get` command reads, or `None` for any other command.
-    fn listed(&self) -> Result<Option<Vec<&str>>, StoreError> {
+    fn read_path(&self) -> Result<Option<Vec<&str>>, StoreError> {
         Ok(match self {
             Self::User(V2UserCommand::List) => Some(vec!["users"]),
             Self::User(V2UserCommand::Get(name)) => Some(vec!["users", name.user()?]),
@@ -219,11 +219,11 @@ impl V2Command {
 
 impl NameArg {
     fn user(&self) -> Result<&str, StoreError> {
-        self.name.as_deref().map_or_else(|| wrong("Please provide a username"), Ok)
+        self.name.as_deref().map_or_else(|| fail("Please provide a username"), Ok)
     }
 
     fn role(&self) -> Result<&str, StoreError> {
-        self.name.as_deref().map_or_else(|| wrong("Please provide a role name"), Ok)
+        self.name.as_deref().map_or_else(|| fail("Please provide a role name"), Ok)
     }
 }
 
@@ -246,25 +246,25 @@ async fn user(
     Ok(match command {
         V2UserCommand::Add(_) => {
             let fields = json!({ "user": user, "password": password });
-            ask(client, &["users", &user], UsersRequest::Put(fields)).await?;
+            send(client, &["users", &user], UsersRequest::Put(fields)).await?;
             format!("User {user} created\n")
         }
         V2UserCommand::Passwd(_) => {
             // Check that the user exists, because the PUT would otherwise create it.
-            ask(client, &["users", &user], UsersRequest::Get).await?;
+            send(client, &["users", &user], UsersRequest::Get).await?;
             let fields = json!({ "user": user, "password": password });
-            ask(client, &["users", &user], UsersRequest::Put(fields)).await?;
+            send(client, &["users", &user], UsersRequest::Put(fields)).await?;
             "Password updated\n".to_owned()
         }
         V2UserCommand::Get(name) => {
-            let found = ask(client, &["users", name.user()?], UsersRequest::Get).await?;
+            let found = send(client, &["users", name.user()?], UsersRequest::Get).await?;
             let roles = names(&found["roles"], "role").join(" ");
             format!("User: {}\nRoles: {roles}\n", found["user"].as_str().unwrap_or_default())
         }
-        V2UserCommand::List => lines(&ask(client, &["users"], UsersRequest::Get).await?["users"], "user"),
+        V2UserCommand::List => lines(&send(client, &["users"], UsersRequest::Get).await?["users"], "user"),
         V2UserCommand::Remove(name) => {
             let name = name.user()?;
-            ask(client, &["users", name], UsersRequest::Delete).await?;
+            send(client, &["users", name], UsersRequest::Delete).await?;
             format!("User {name} removed\n")
         }
         V2UserCommand::Grant(args) => change_roles(client, args, "grant").await?,
@@ -272,13 +272,13 @@ async fn user(
     })
 }
 
-async fn change_roles(client: &Client, args: &RolesArgs, how: &str) -> Result<String, StoreError> {
+async fn change_roles(client: &Client, args: &RolesArgs, action: &str) -> Result<String, StoreError> {
     if args.roles.is_empty() {
-        return wrong("No roles specified; please use `--roles`");
+        return fail("No roles specified; please use `--roles`");
     }
     let user = args.user.user()?;
-    let fields = json!({ "user": user, how: args.roles });
-    ask(client, &["users", user], UsersRequest::Put(fields)).await?;
+    let fields = json!({ "user": user, action: args.roles });
+    send(client, &["users", user], UsersRequest::Put(fields)).await?;
     Ok(format!("User {user} updated\n"))
 }
 
@@ -286,14 +286,14 @@ async fn role(client: &Client, command: &V2RoleCommand) -> Result<String, StoreE
     Ok(match command {
         V2RoleCommand::Add(name) => {
             let name = name.role()?;
-            if ask(client, &["roles", name], UsersRequest::Get).await.is_ok() {
-                return wrong(&format!("Role {name} already exists"));
+            if send(client, &["roles", name], UsersRequest::Get).await.is_ok() {
+                return fail(&format!("Role {name} already exists"));
             }
-            ask(client, &["roles", name], UsersRequest::Put(json!({ "role": name }))).await?;
+            send(client, &["roles", name], UsersRequest::Put(json!({ "role": name }))).await?;
             format!("Role {name} created\n")
         }
         V2RoleCommand::Get(name) => {
-            let found = ask(client, &["roles", name.role()?], UsersRequest::Get).await?;
+            let found = send(client, &["roles", name.role()?], UsersRequest::Get).await?;
             let paths = |what: &str| {
                 let paths = found["permissions"]["kv"][what].as_array().into_iter().flatten();
                 paths.filter_map(Value::as_str).flat_map(|path| ["\t", path, "\n"]).collect::<String>()
@@ -301,10 +301,10 @@ async fn role(client: &Client, command: &V2RoleCommand) -> Result<String, StoreE
             let name = found["role"].as_str().unwrap_or_default();
             format!("Role: {name}\nKV Read:\n{}KV Write:\n{}", paths("read"), paths("write"))
         }
-        V2RoleCommand::List => lines(&ask(client, &["roles"], UsersRequest::Get).await?["roles"], "role"),
+        V2RoleCommand::List => lines(&send(client, &["roles"], UsersRequest::Get).await?["roles"], "role"),
         V2RoleCommand::Remove(name) => {
             let name = name.role()?;
-            ask(client, &["roles", name], UsersRequest::Delete).await?;
+            send(client, &["roles", name], UsersRequest::Delete).await?;
             format!("Role {name} removed\n")
         }
         V2RoleCommand::Grant(args) => change_permission(client, args, "grant").await?,
@@ -312,23 +312,27 @@ async fn role(client: &Client, command: &V2RoleCommand) -> Result<String, StoreE
     })
 }
 
-async fn change_permission(client: &Client, args: &PermissionArgs, how: &str) -> Result<String, StoreError> {
-    let Some(path) = &args.path else { return wrong("No path specified; please use `--path`") };
+async fn change_permission(
+    client: &Client,
+    args: &PermissionArgs,
+    action: &str,
+) -> Result<String, StoreError> {
+    let Some(path) = &args.path else { return fail("No path specified; please use `--path`") };
     if !path.starts_with('/') {
-        return wrong(&format!("Not canonical path; please use `--path=/{path}`"));
+        return fail(&format!("Not canonical path; please use `--path=/{path}`"));
     }
     let (reads, writes) = match (args.read, args.write, args.readwrite) {
         (true, false, false) => (true, false),
         (false, true, false) => (false, true),
         (false, false, true) => (true, true),
-        _ => return wrong("Please specify exactly one of --read, --write or --readwrite"),
+        _ => return fail("Please specify exactly one of --read, --write or --readwrite"),
     };
     let paths = |wanted: bool| if wanted { vec![path] } else { Vec::new() };
     let role = args.role.role()?;
     // Check that the role exists, because the PUT would otherwise create it.
-    ask(client, &["roles", role], UsersRequest::Get).await?;
-    let fields = json!({ "role": role, how: { "kv": { "read": paths(reads), "write": paths(writes) } } });
-    ask(client, &["roles", role], UsersRequest::Put(fields)).await?;
+    send(client, &["roles", role], UsersRequest::Get).await?;
+    let fields = json!({ "role": role, action: { "kv": { "read": paths(reads), "write": paths(writes) } } });
+    send(client, &["roles", role], UsersRequest::Put(fields)).await?;
     Ok(format!("Role {role} updated\n"))
 }
 

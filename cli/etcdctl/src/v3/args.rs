@@ -9,7 +9,7 @@ use super::{
     member_args::{IdArgs, MemberCommand},
     options::ClientOptions,
     range_args::RangeArgs,
-    refused::RefusedCommand,
+    unsupported::UnsupportedCommand,
     user_args::{AuthCommand, RoleCommand, UserCommand},
 };
 
@@ -76,7 +76,7 @@ pub(super) enum EtcdctlCommand {
     #[command(subcommand)]
     Alarm(AlarmCommand),
     /// Reclaim unused disk space on the members
-    Defrag(AskedMembersArgs),
+    Defrag(TargetMembersArgs),
     /// Show the health, status or keyspace hash of each endpoint
     Endpoint(EndpointArgs),
     /// Manage the members of the store
@@ -102,7 +102,7 @@ pub(super) enum EtcdctlCommand {
     /// Print the version
     Version,
     #[command(flatten)]
-    Refused(RefusedCommand),
+    Refused(UnsupportedCommand),
 }
 
 /// The `snapshot` subcommands, which `cli backup` also provides.
@@ -156,7 +156,7 @@ Examples:
     /// List and disarm the store's alarms
     Alarm(Group<AlarmCommand>),
     /// Reclaim unused disk space on the members
-    Defrag(Single<AskedMembersArgs>),
+    Defrag(Single<TargetMembersArgs>),
     /// Transfer leadership to another member
     #[command(after_help = "Example:\n  cli move-leader fd9073b56d4868cb")]
     MoveLeader(Single<IdArgs>),
@@ -452,7 +452,7 @@ pub enum AlarmCommand {
 
 /// Selects the members that a command contacts.
 #[derive(Debug, Clone, Copy, Args)]
-pub struct AskedMembersArgs {
+pub struct TargetMembersArgs {
     /// Contact all members at their advertised URLs, not only the given endpoints
     #[arg(long, global = true)]
     pub(super) cluster: bool,
@@ -463,7 +463,7 @@ pub struct EndpointArgs {
     #[command(subcommand)]
     pub(super) command: EndpointCommand,
     #[command(flatten)]
-    pub(super) which: AskedMembersArgs,
+    pub(super) which: TargetMembersArgs,
 }
 
 #[derive(Debug, Clone, Copy, Subcommand)]

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use cli_common::output::say;
+use cli_common::output::print_stderr;
 use etcd_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use store_client::{
@@ -24,7 +24,7 @@ const VALUE_BYTES: usize = 1024;
 /// The number of concurrent writes per connection.
 const WRITES_PER_CONNECTION: usize = 50;
 /// The timeout for deleting the test keys.
-const CLEANUP: Duration = Duration::from_secs(30);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The workload that a cluster of a given size is expected to sustain.
 #[derive(Debug, Clone, Copy)]
@@ -66,7 +66,7 @@ impl PerfReport {
 
     /// Prints the verdict in etcdctl's words. Returns whether the store keeps up.
     #[expect(clippy::cast_precision_loss, reason = "the number of writes in a test is small")]
-    fn judge(&self, load: LoadProfile, out: &mut dyn Write) -> io::Result<bool> {
+    fn print_verdict(&self, load: LoadProfile, out: &mut dyn Write) -> io::Result<bool> {
         let mut passes = Vec::new();
         if !self.errors.is_empty() {
             passes.push(false);
@@ -116,14 +116,17 @@ impl V3Session<'_> {
             )));
         }
         let clients = self.connections(load)?;
-        say(format_args!("writing {} keys a second for {} s", load.writes_per_second, args.duration));
+        print_stderr(format_args!(
+            "writing {} keys a second for {} s",
+            load.writes_per_second, args.duration
+        ));
         let mut signals = StopSignals::new()?;
         let report = tokio::select! {
             report = write(&clients, load, &args) => Some(report),
             () = signals.next() => None,
         };
 
-        let config = Config { request_timeout: Some(CLEANUP), ..self.settings.client.clone() };
+        let config = Config { request_timeout: Some(CLEANUP_TIMEOUT), ..self.settings.client.clone() };
         let client = Client::new(config)?;
         let RangeRequest { key, range_end, .. } = existing;
         let deleted = client.delete_range(DeleteRangeRequest { key, range_end, prev_kv: false }).await?;
@@ -139,7 +142,7 @@ impl V3Session<'_> {
             }
         }
         match report {
-            Some(report) if report.judge(load, self.out)? => Ok(()),
+            Some(report) if report.print_verdict(load, self.out)? => Ok(()),
             Some(_) => Err(V3CommandError::Reported),
             None => Err(V3CommandError::Interrupted("during the check; its keys are deleted".to_owned())),
         }
@@ -161,14 +164,14 @@ impl V3Session<'_> {
 async fn write(clients: &[Client], load: LoadProfile, args: &PerfArgs) -> PerfReport {
     let start = Instant::now();
     let end = start + Duration::from_secs(args.duration);
-    let pause = Duration::from_secs(1) / load.writes_per_second;
+    let interval = Duration::from_secs(1) / load.writes_per_second;
     let (mut report, mut running) = (PerfReport::default(), FuturesUnordered::new());
     let (mut due, mut number) = (start, 0);
     while due < end && Instant::now() < end {
         tokio::select! {
             () = sleep_until(due), if running.len() < load.clients => {
                 running.push(put(&clients[number % clients.len()], &args.prefix, number));
-                (due, number) = (due + pause, number + 1);
+                (due, number) = (due + interval, number + 1);
             }
             Some((latency, result)) = running.next() => report.add(latency, result),
         }
@@ -199,9 +202,9 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
     use super::*;
 
-    fn judged(report: &PerfReport) -> (bool, String) {
+    fn verdict(report: &PerfReport) -> (bool, String) {
         let mut out = Vec::new();
-        let is_good = report.judge(LoadProfile::parse("s").unwrap(), &mut out).unwrap();
+        let is_good = report.print_verdict(LoadProfile::parse("s").unwrap(), &mut out).unwrap();
         (is_good, String::from_utf8(out).unwrap())
     }
 
@@ -209,7 +212,7 @@ mod tests {
     fn a_store_that_keeps_up_passes() {
         let latencies = [1, 3].map(Duration::from_millis).repeat(75);
         let mut report = PerfReport { elapsed: Duration::from_secs(1), latencies, ..PerfReport::default() };
-        let (is_good, text) = judged(&report);
+        let (is_good, text) = verdict(&report);
         assert!(is_good);
         assert_eq!(
             text,
@@ -221,7 +224,7 @@ PASS
 "
         );
         report.add(Duration::ZERO, Err(ClientError::Unavailable { attempts: Vec::new() }));
-        let (is_good, text) = judged(&report);
+        let (is_good, text) = verdict(&report);
         assert!(
             !is_good && text.starts_with("FAIL: too many errors\n") && text.ends_with("\nFAIL\n"),
             "{text}"
@@ -232,11 +235,11 @@ PASS
     fn a_slow_store_fails_for_each_reason() {
         let latencies = [1, 900].map(Duration::from_millis).repeat(30);
         let (is_good, text) =
-            judged(&PerfReport { elapsed: Duration::from_secs(1), latencies, ..PerfReport::default() });
+            verdict(&PerfReport { elapsed: Duration::from_secs(1), latencies, ..PerfReport::default() });
         assert!(!is_good);
         assert_eq!(text.matches("FAIL").count(), 4, "{text}");
         assert_eq!(
-            judged(&PerfReport::default()).1.lines().next(),
+            verdict(&PerfReport::default()).1.lines().next(),
             Some("FAIL: Throughput too low: 0 writes/s")
         );
     }

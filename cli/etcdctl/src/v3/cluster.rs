@@ -9,7 +9,7 @@ use std::{
 use anyhow::{anyhow, bail, ensure};
 use cli_common::{
     connect::{UnusableUrl, is_socket, why_not_used},
-    output::say,
+    output::print_stderr,
 };
 use etcd_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, HashKvRequest, Member, MemberListRequest, RangeRequest,
@@ -21,13 +21,13 @@ use tokio::time::timeout;
 
 use super::{
     V3Session,
-    args::{AlarmCommand, AskedMembersArgs, EndpointArgs, EndpointCommand},
+    args::{AlarmCommand, EndpointArgs, EndpointCommand, TargetMembersArgs},
     error::V3CommandError,
-    print::{AnswerFormat, EndpointHash, EndpointHealth, EndpointStatus},
+    print::{EndpointHash, EndpointHealth, EndpointStatus, WriteOutFormat},
 };
 
 /// How long `defrag` waits for a member before it prints that it is still waiting.
-const QUIET: Duration = Duration::from_secs(5);
+const DEFRAG_NOTICE_DELAY: Duration = Duration::from_secs(5);
 
 /// An endpoint's display name and its URL.
 type NamedEndpoint = (String, String);
@@ -44,7 +44,7 @@ impl V3Session<'_> {
     }
 
     /// Returns the configured endpoints or, with `--cluster`, the usable client URLs of all members.
-    async fn endpoints(&self, which: AskedMembersArgs) -> Result<Vec<NamedEndpoint>, V3CommandError> {
+    async fn endpoints(&self, which: TargetMembersArgs) -> Result<Vec<NamedEndpoint>, V3CommandError> {
         if !which.cluster {
             let given = self.settings.endpoints.iter().cloned();
             return Ok(given.zip(self.settings.client.endpoints.iter().cloned()).collect());
@@ -57,7 +57,7 @@ impl V3Session<'_> {
             for url in &member.client_ur_ls {
                 let why = match why_not_used(url, given) {
                     Some(UnusableUrl::Socket) => Some("is a Unix socket on its own host".to_owned()),
-                    Some(UnusableUrl::Plain) => {
+                    Some(UnusableUrl::Plaintext) => {
                         Some("is not encrypted, but your endpoints are https".to_owned())
                     }
                     None => {
@@ -99,22 +99,22 @@ impl V3Session<'_> {
         for EndpointHealth { endpoint, error, .. } in &health {
             let Some(error) = error else { continue };
             is_healthy = false;
-            if self.settings.style.format == AnswerFormat::Simple {
-                say(format_args!("{endpoint} is unhealthy: failed to commit proposal: {error}"));
+            if self.settings.style.format == WriteOutFormat::Simple {
+                print_stderr(format_args!("{endpoint} is unhealthy: failed to commit proposal: {error}"));
             }
         }
         if is_healthy { Ok(()) } else { Err(V3CommandError::Unhealthy) }
     }
 
     async fn status(&mut self, endpoints: &[NamedEndpoint]) -> Result<(), V3CommandError> {
-        let asked = join_all(endpoints.iter().map(|(_, url)| self.client.status(url))).await;
+        let results = join_all(endpoints.iter().map(|(_, url)| self.client.status(url))).await;
         let (mut answers, mut failed) = (Vec::new(), None);
-        for ((endpoint, _), answer) in endpoints.iter().zip(asked) {
+        for ((endpoint, _), answer) in endpoints.iter().zip(results) {
             match answer {
                 Ok(status) => answers.push(EndpointStatus { endpoint: endpoint.clone(), status }),
                 Err(error) => {
-                    let why = why(&error);
-                    say(format_args!("Failed to get the status of endpoint {endpoint} ({why})"));
+                    let why = endpoint_error(&error);
+                    print_stderr(format_args!("Failed to get the status of endpoint {endpoint} ({why})"));
                     failed = Some(V3CommandError::Reported);
                 }
             }
@@ -125,14 +125,14 @@ impl V3Session<'_> {
 
     async fn hash(&mut self, endpoints: &[NamedEndpoint], revision: i64) -> Result<(), V3CommandError> {
         let ask = |url| self.client.hash_kv(url, HashKvRequest { revision });
-        let asked = join_all(endpoints.iter().map(|(_, url)| ask(url))).await;
+        let results = join_all(endpoints.iter().map(|(_, url)| ask(url))).await;
         let (mut answers, mut failed) = (Vec::new(), None);
-        for ((endpoint, _), answer) in endpoints.iter().zip(asked) {
+        for ((endpoint, _), answer) in endpoints.iter().zip(results) {
             match answer {
                 Ok(hash) => answers.push(EndpointHash { endpoint: endpoint.clone(), hash }),
                 Err(error) => {
-                    let why = why(&error);
-                    say(format_args!("Failed to get the hash of endpoint {endpoint} ({why})"));
+                    let why = endpoint_error(&error);
+                    print_stderr(format_args!("Failed to get the hash of endpoint {endpoint} ({why})"));
                     failed = Some(error);
                 }
             }
@@ -142,13 +142,13 @@ impl V3Session<'_> {
     }
 
     /// Defragments the members one at a time, because each is blocked while it defragments.
-    pub(super) async fn defragment(&mut self, which: AskedMembersArgs) -> Result<(), V3CommandError> {
+    pub(super) async fn defragment(&mut self, which: TargetMembersArgs) -> Result<(), V3CommandError> {
         let mut failed = None;
         for (endpoint, url) in self.endpoints(which).await? {
             match self.defragment_member(&endpoint, &url).await {
                 Ok(()) => writeln!(self.out, "Finished defragmenting etcd member[{endpoint}]")?,
                 Err(why) => {
-                    say(format_args!("Failed to defragment etcd member[{endpoint}] ({why})"));
+                    print_stderr(format_args!("Failed to defragment etcd member[{endpoint}] ({why})"));
                     failed = Some(V3CommandError::Reported);
                 }
             }
@@ -162,35 +162,35 @@ impl V3Session<'_> {
     async fn defragment_member(&self, endpoint: &str, url: &str) -> Result<(), String> {
         let mut work = pin!(self.client.defragment(url));
         let limit = self.settings.given_timeout;
-        let done = match (timeout(limit.unwrap_or(QUIET), &mut work).await, limit) {
+        let done = match (timeout(limit.unwrap_or(DEFRAG_NOTICE_DELAY), &mut work).await, limit) {
             (Ok(done), _) => done,
             (Err(_), Some(limit)) => {
                 return Err(format!("no answer within {limit:?}; it may still be working"));
             }
             (Err(_), None) => {
-                say(format_args!(
+                print_stderr(format_args!(
                     "Still waiting for etcd member[{endpoint}]. `cli health` shows slow disks, and --command-timeout limits the wait"
                 ));
                 work.await
             }
         };
-        done.map(drop).map_err(|error| why(&error))
+        done.map(drop).map_err(|error| endpoint_error(&error))
     }
 
     /// Lists the alarms, or disarms all of them and prints those that were disarmed.
     pub(super) async fn alarm(&mut self, command: AlarmCommand) -> Result<(), V3CommandError> {
-        let answer = self.ask_for_alarms(AlarmAction::Get, AlarmMember::default()).await?;
+        let answer = self.send_alarm_request(AlarmAction::Get, AlarmMember::default()).await?;
         let AlarmCommand::Disarm = command else { return self.print(&answer) };
         let mut disarmed = AlarmResponse::default();
         for alarm in answer.alarms {
-            let answer = self.ask_for_alarms(AlarmAction::Deactivate, alarm).await?;
+            let answer = self.send_alarm_request(AlarmAction::Deactivate, alarm).await?;
             disarmed.alarms.extend(answer.alarms);
         }
         self.print(&disarmed)
     }
 
     /// Sends an alarm request to the first available endpoint.
-    async fn ask_for_alarms(
+    async fn send_alarm_request(
         &self,
         action: AlarmAction,
         alarm: AlarmMember,
@@ -211,16 +211,16 @@ impl V3Session<'_> {
 #[expect(clippy::disallowed_methods, reason = "it measures the response time")]
 async fn health(client: &Client, (endpoint, url): &NamedEndpoint) -> EndpointHealth {
     let start = Instant::now();
-    let error = problem(client, url).await.err().map(|error| error.to_string());
+    let error = check_endpoint(client, url).await.err().map(|error| error.to_string());
     EndpointHealth { endpoint: endpoint.clone(), took: start.elapsed(), error }
 }
 
-async fn problem(client: &Client, url: &str) -> anyhow::Result<()> {
+async fn check_endpoint(client: &Client, url: &str) -> anyhow::Result<()> {
     let only = client.with_endpoints(&[url.to_owned()])?;
     let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
     match only.range(request).await {
         // "Permission denied" counts as healthy, because that response also requires a quorum.
-        Err(error) if !error.is_permission_denied() => bail!(why(&error)),
+        Err(error) if !error.is_permission_denied() => bail!(endpoint_error(&error)),
         _ => {}
     }
     let answer = client.alarm(url, AlarmRequest::default()).await;
@@ -231,7 +231,7 @@ async fn problem(client: &Client, url: &str) -> anyhow::Result<()> {
 }
 
 /// Formats the error of a single endpoint without the prefix that says the cluster is unavailable.
-fn why(error: &ClientError) -> String {
+fn endpoint_error(error: &ClientError) -> String {
     match error {
         ClientError::Unavailable { attempts } if attempts.len() == 1 => attempts[0].1.clone(),
         other => other.to_string(),

@@ -9,19 +9,19 @@ use super::{
     V3Session,
     args::{CompactArgs, KvDelArgs, KvGetArgs, KvPutArgs, TxnArgs},
     error::V3CommandError,
-    print::AnswerFormat,
+    print::WriteOutFormat,
     requests, txn,
 };
 
 impl V3Session<'_> {
     pub(super) async fn get(&mut self, args: KvGetArgs) -> Result<(), V3CommandError> {
         let style = &mut self.settings.style;
-        if args.print_value_only && style.format != AnswerFormat::Simple {
+        if args.print_value_only && style.format != WriteOutFormat::Simple {
             return Err(V3CommandError::Arguments(
                 "print-value-only is only for `--write-out=simple`".to_owned(),
             ));
         }
-        if args.count_only && !matches!(style.format, AnswerFormat::Fields | AnswerFormat::Json) {
+        if args.count_only && !matches!(style.format, WriteOutFormat::Fields | WriteOutFormat::Json) {
             let formats = "--count-only is only for `--write-out=fields` and `--write-out=json`";
             return Err(V3CommandError::Arguments(formats.to_owned()));
         }

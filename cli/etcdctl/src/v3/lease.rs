@@ -9,7 +9,7 @@ use super::{
     OutageNotice, V3Session,
     args::LeaseCommand,
     error::V3CommandError,
-    print::{AnswerFormat, Revoked, TimeToLive},
+    print::{Revoked, TimeToLive, WriteOutFormat},
     requests::lease_id,
 };
 
@@ -66,11 +66,11 @@ impl V3Session<'_> {
                     self.print(&answer)?;
                 }
                 Err(error) if error.is_lease_not_found() => break,
-                Err(error) if error.is_unavailable() => outage.tell(&error),
+                Err(error) if error.is_unavailable() => outage.report(&error),
                 Err(error) => return Err(V3CommandError::Connection(error)),
             }
         }
-        if self.settings.style.format == AnswerFormat::Simple {
+        if self.settings.style.format == WriteOutFormat::Simple {
             writeln!(self.out, "lease {id:016x} expired or revoked.")?;
         }
         Ok(())

@@ -4,7 +4,7 @@
 
 use std::{ffi::OsString, io, os::unix::ffi::OsStringExt as _};
 
-use cli_common::output::say;
+use cli_common::output::print_stderr;
 use etcd_proto::{
     etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest, range_request::SortOrder},
     mvccpb::event::EventType,
@@ -43,9 +43,9 @@ impl V3Session<'_> {
         command: &[OsString],
         signals: &mut StopSignals,
     ) -> Result<(), V3CommandError> {
-        let revision = first(entry, Vec::new(), name, signals).await?;
+        let revision = acquire(entry, Vec::new(), name, signals).await?;
         if command.is_empty() {
-            return self.stay(entry, signals).await;
+            return self.hold_until_interrupted(entry, signals).await;
         }
         let key = String::from_utf8_lossy(&entry.key()).into_owned();
         let variables = [("ETCD_LOCK_KEY", key), ("ETCD_LOCK_REV", revision.to_string())];
@@ -57,7 +57,7 @@ impl V3Session<'_> {
                 status = &mut running => break status?,
                 // Do not kill the command, because it may not be safe to stop it halfway.
                 error = &mut expired, if is_held => {
-                    say(format_args!("the lock is lost, but the command still runs: {error}"));
+                    print_stderr(format_args!("the lock is lost, but the command still runs: {error}"));
                     is_held = false;
                 }
                 // The terminal also sends the signal to the command. Keep the lock until the command exits.
@@ -68,7 +68,11 @@ impl V3Session<'_> {
     }
 
     /// Prints the key that this process holds, and keeps it until interrupted.
-    async fn stay(&mut self, entry: &QueueEntry, signals: &mut StopSignals) -> Result<(), V3CommandError> {
+    async fn hold_until_interrupted(
+        &mut self,
+        entry: &QueueEntry,
+        signals: &mut StopSignals,
+    ) -> Result<(), V3CommandError> {
         let own = RangeRequest { key: entry.key().into(), ..RangeRequest::default() };
         let answer = self.client.range(own).await?;
         self.print(&answer)?;
@@ -98,8 +102,8 @@ impl V3Session<'_> {
             }
         };
         let entry = QueueEntry::with_lease(&self.client, &name.clone().into_vec(), ELECTION_TTL_S).await?;
-        let done = match first(&entry, proposal.into_vec(), &name, &mut signals).await {
-            Ok(_) => self.stay(&entry, &mut signals).await,
+        let done = match acquire(&entry, proposal.into_vec(), &name, &mut signals).await {
+            Ok(_) => self.hold_until_interrupted(&entry, &mut signals).await,
             Err(error) => Err(error),
         };
         let left = entry.leave().await;
@@ -111,7 +115,7 @@ impl V3Session<'_> {
         let prefix = queue::prefix(name);
         let mut outage = OutageNotice::default();
         loop {
-            let answer = self.client.range(queue::last(&prefix, SortOrder::Ascend)).await?;
+            let answer = self.client.range(queue::first_by_creation(&prefix, SortOrder::Ascend)).await?;
             let header = answer.header;
             let leader = answer.kvs.into_iter().next();
             let mut request = WatchCreateRequest {
@@ -120,7 +124,7 @@ impl V3Session<'_> {
                 start_revision: header.map_or(0, |header| header.revision) + 1,
                 ..WatchCreateRequest::default()
             };
-            let is_led = leader.is_some();
+            let has_leader = leader.is_some();
             if let Some(kv) = leader {
                 (request.key, request.range_end) = (kv.key.clone(), Vec::new().into());
                 self.print(&RangeResponse { header, kvs: vec![kv], ..RangeResponse::default() })?;
@@ -133,7 +137,7 @@ impl V3Session<'_> {
                     answer => answer?,
                 };
                 for event in answer.events {
-                    if !is_led || event.r#type() == EventType::Delete {
+                    if !has_leader || event.r#type() == EventType::Delete {
                         break 'term;
                     }
                     let kvs = event.kv.into_iter().collect();
@@ -145,7 +149,7 @@ impl V3Session<'_> {
 }
 
 /// Waits until the entry is at the head of its queue, and returns the store's revision at that point.
-async fn first(
+async fn acquire(
     entry: &QueueEntry,
     value: Vec<u8>,
     name: &OsString,

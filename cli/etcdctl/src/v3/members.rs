@@ -68,7 +68,7 @@ impl V3Session<'_> {
                 ));
             }
         };
-        let given = given(args.peer_urls)?;
+        let given = require_peer_urls(args.peer_urls)?;
         let request = MemberAddRequest { peer_ur_ls: peer_urls(&given)?, is_learner: args.learner };
         let answer = self.client.member_add(request).await?;
         let member = answer.member.unwrap_or_default();
@@ -85,14 +85,15 @@ impl V3Session<'_> {
 
     async fn update(&self, args: &UpdateArgs) -> Result<PrintedMemberChange, V3CommandError> {
         let id = parse_id(&args.words)?;
-        let request = MemberUpdateRequest { id, peer_ur_ls: peer_urls(&given(args.peer_urls.clone())?)? };
+        let request =
+            MemberUpdateRequest { id, peer_ur_ls: peer_urls(&require_peer_urls(args.peer_urls.clone())?)? };
         let answer = self.client.member_update(request).await?;
         Ok(PrintedMemberChange::new("updated in", id, answer.header, answer.members))
     }
 }
 
 /// Returns the peer URLs, or an error if none was given.
-fn given(urls: Vec<String>) -> Result<Vec<String>, V3CommandError> {
+fn require_peer_urls(urls: Vec<String>) -> Result<Vec<String>, V3CommandError> {
     if urls.iter().all(String::is_empty) {
         return Err(V3CommandError::Arguments("member peer urls not provided".to_owned()));
     }
@@ -138,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_one_hexadecimal_word() {
+    fn member_id_must_be_a_single_hex_argument() {
         let parse = |words: &[&str]| {
             parse_id(&words.iter().map(ToString::to_string).collect::<Vec<_>>()).map_err(|e| e.to_string())
         };

@@ -26,10 +26,10 @@ mod print;
 mod queue;
 mod quoted;
 mod range_args;
-mod refused;
 mod replace;
 mod requests;
 mod txn;
+mod unsupported;
 mod user_args;
 mod users;
 mod watch;
@@ -46,7 +46,7 @@ use cli_common::{
     command_line::parse,
     connect::{self, StoreArgs, own_cluster},
     exit::Exit,
-    output::say,
+    output::print_stderr,
     runtime, store_binary,
 };
 use store_client::{ClientError, v3::Client};
@@ -56,29 +56,32 @@ pub use args::{CliCommand, Etcdctl, Etcdutl};
 use error::V3CommandError;
 pub(crate) use member_args::MemberCommand;
 use options::{ClientOptions, ClientSettings};
-use print::{PrintAnswer, SnapshotStatus, Style};
-use refused::instead_of_etcdutl;
+use print::{PrintResponse, SnapshotStatus, Style};
 pub use txn::TxnLine;
+use unsupported::etcdutl_alternative;
 pub(crate) use users::ask_password;
 
 /// Runs etcdctl's own command line: the program's name, then options and a command in any order.
-pub fn etcdctl(words: &[OsString]) -> ExitCode {
-    match parse::<Etcdctl>(words) {
+pub fn etcdctl(argv: &[OsString]) -> ExitCode {
+    match parse::<Etcdctl>(argv) {
         Ok(line) => run(line.command, &line.options),
         Err(error) => usage(&error),
     }
 }
 
 /// Runs an etcdutl command line. Only its snapshot commands apply to Weft.
-pub fn etcdutl(words: &[OsString]) -> ExitCode {
-    match parse::<Etcdutl>(words) {
+pub fn etcdutl(argv: &[OsString]) -> ExitCode {
+    match parse::<Etcdutl>(argv) {
         Ok(Etcdutl { command: EtcdutlCommand::Snapshot(command), options }) => {
             run(EtcdctlCommand::Snapshot(command), &options)
         }
         Ok(Etcdutl { command: EtcdutlCommand::Version, options }) => run(EtcdctlCommand::Version, &options),
-        Ok(Etcdutl { command: EtcdutlCommand::Other(words), .. }) => {
-            let name = words.first().map(|name| name.to_string_lossy()).unwrap_or_default();
-            say(format_args!("Error: etcdutl {name} is not supported: {}", instead_of_etcdutl(&name)));
+        Ok(Etcdutl { command: EtcdutlCommand::Other(argv), .. }) => {
+            let name = argv.first().map(|name| name.to_string_lossy()).unwrap_or_default();
+            print_stderr(format_args!(
+                "Error: etcdutl {name} is not supported: {}",
+                etcdutl_alternative(&name)
+            ));
             ExitCode::FAILURE
         }
         Err(error) => usage(&error),
@@ -97,24 +100,24 @@ pub fn run_member(command: MemberCommand, store: &StoreArgs) -> ExitCode {
 
 /// Returns whether the arguments contain `-w` or `--write-out`, which marks a `member` command as etcdctl 3
 /// syntax.
-pub fn names_format(words: &[OsString]) -> bool {
+pub fn has_write_out_flag(words: &[OsString]) -> bool {
     let mut words = words.iter().filter_map(|word| word.to_str());
     words.any(|word| word.starts_with("-w") || word.starts_with("--write-out"))
 }
 
 /// Returns whether the arguments parse as an etcdctl 3 command line.
-pub fn understands(words: &[OsString]) -> bool {
-    parse::<Etcdctl>(words).is_ok()
+pub fn parses_as_etcdctl(argv: &[OsString]) -> bool {
+    parse::<Etcdctl>(argv).is_ok()
 }
 
 /// Returns the exit code for a usage error. etcdctl uses a dedicated code for extra positional arguments, and
 /// the general failure code for everything else.
 pub fn usage_exit(error: &clap::Error) -> ExitCode {
-    let is_word =
+    let is_positional =
         |value: &ContextValue| matches!(value, ContextValue::String(word) if !word.starts_with('-'));
     match error.kind() {
         _ if !error.use_stderr() => Exit::Success.into(),
-        ErrorKind::UnknownArgument if error.get(ContextKind::InvalidArg).is_some_and(is_word) => {
+        ErrorKind::UnknownArgument if error.get(ContextKind::InvalidArg).is_some_and(is_positional) => {
             ExitCode::from(error::BAD_ARGUMENTS)
         }
         _ => Exit::Failure.into(),
@@ -139,7 +142,7 @@ fn run(command: EtcdctlCommand, options: &ClientOptions) -> ExitCode {
             let _ = out.flush();
             if !matches!(error, V3CommandError::Reported) {
                 let text = error.to_string();
-                say(format_args!("Error: {text}{}", connect::cure(&text)));
+                print_stderr(format_args!("Error: {text}{}", connect::fix_hint(&text)));
             }
             ExitCode::from(error.code())
         }
@@ -149,18 +152,18 @@ fn run(command: EtcdctlCommand, options: &ClientOptions) -> ExitCode {
 /// Reports that the store is unreachable, once per outage.
 #[derive(Debug, Default)]
 struct OutageNotice {
-    is_told: bool,
+    is_reported: bool,
 }
 
 impl OutageNotice {
-    fn tell(&mut self, error: &ClientError) {
-        if !std::mem::replace(&mut self.is_told, true) {
-            say(format_args!("{error}; trying again"));
+    fn report(&mut self, error: &ClientError) {
+        if !std::mem::replace(&mut self.is_reported, true) {
+            print_stderr(format_args!("{error}; trying again"));
         }
     }
 
     fn clear(&mut self) {
-        self.is_told = false;
+        self.is_reported = false;
     }
 }
 
@@ -172,13 +175,13 @@ async fn execute(
     let refused =
         |(name, instead)| Err(V3CommandError::Unsupported(format!("{name} is not supported: {instead}")));
     match &command {
-        EtcdctlCommand::Refused(command) => return refused(command.instead()),
+        EtcdctlCommand::Refused(command) => return refused(command.alternative()),
         EtcdctlCommand::Version => {
             let version = env!("CARGO_PKG_VERSION");
             return Ok(writeln!(out, "etcdctl version: {version} (Weft's cli)\nAPI version: 3.5")?);
         }
         EtcdctlCommand::Snapshot(SnapshotCommand::Restore { words }) => {
-            return become_store("restore", words);
+            return exec_store_command("restore", words);
         }
         _ => {}
     }
@@ -226,18 +229,17 @@ async fn execute(
 /// Prints a snapshot's status, which it obtains by running the `store` binary on the file.
 fn snapshot_status(file: &OsStr, style: Style, out: &mut dyn Write) -> Result<(), V3CommandError> {
     let words: [OsString; 3] = ["status".into(), file.to_owned(), "--output=json".into()];
-    let told =
-        store_binary::ask_store(&words).map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))?;
-    let status: SnapshotStatus = serde_json::from_slice(&told.ok_or(V3CommandError::Reported)?).map_err(|error| {
+    let output =
+        store_binary::store_stdout(&words).map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))?;
+    let status: SnapshotStatus = serde_json::from_slice(&output.ok_or(V3CommandError::Reported)?).map_err(|error| {
         V3CommandError::Snapshot(format!("cannot parse the output of the `store` binary: {error}; install `store` and `cli` from the same release"))
     })?;
     print::print(out, &status, style)
 }
 
-fn become_store(command: &str, words: &[OsString]) -> Result<(), V3CommandError> {
+fn exec_store_command(command: &str, words: &[OsString]) -> Result<(), V3CommandError> {
     let words: Vec<OsString> = [command.into()].into_iter().chain(words.iter().cloned()).collect();
-    match store_binary::become_store(&words)
-        .map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))? {}
+    match store_binary::exec_store(&words).map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))? {}
 }
 
 /// The state of one command. Each command is a method, defined in its group's module.
@@ -249,8 +251,8 @@ struct V3Session<'a> {
 
 impl V3Session<'_> {
     /// Prints a response and flushes it, so that streaming commands show each response immediately.
-    fn print(&mut self, answer: &(impl PrintAnswer + ?Sized)) -> Result<(), V3CommandError> {
-        print::print(self.out, answer, self.settings.style)?;
+    fn print(&mut self, response: &(impl PrintResponse + ?Sized)) -> Result<(), V3CommandError> {
+        print::print(self.out, response, self.settings.style)?;
         Ok(self.out.flush()?)
     }
 }

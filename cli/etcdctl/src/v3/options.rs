@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use cli_common::{
     connect::{
-        DEFAULT_ANSWER_TIMEOUT, DEFAULT_DIAL_TIMEOUT, StoreArgs,
+        DEFAULT_DIAL_TIMEOUT, DEFAULT_RESPONSE_TIMEOUT, StoreArgs,
         login::{Api, GivenLogin},
     },
     output,
@@ -16,7 +16,7 @@ use weft_common::{duration, flags::parse_bool};
 
 use super::{
     error::V3CommandError,
-    print::{AnswerFormat, Style},
+    print::{Style, WriteOutFormat},
 };
 
 /// The endpoint if neither an option nor a variable names one.
@@ -171,8 +171,8 @@ impl ClientOptions {
             endpoints.iter().map(|url| url.trim().to_owned()).filter(|url| !url.is_empty()).collect();
 
         let (username, password) = match self.login(env) {
-            GivenLogin::Nobody => (None, None),
-            GivenLogin::Known(name, password) => (Some(name), Some(password)),
+            GivenLogin::Anonymous => (None, None),
+            GivenLogin::WithPassword(name, password) => (Some(name), Some(password)),
             GivenLogin::WithoutPassword(name) => {
                 return Err(V3CommandError::ClientSettings(format!(
                     "--user {name}: no password: write {name}:PASSWORD, or give it with --password or ETCDCTL_PASSWORD"
@@ -185,7 +185,7 @@ impl ClientOptions {
         };
         let given_timeout = limit(&self.command_timeout, "command-timeout")?;
         let format = given(&self.write_out, &["ETCDCTL_WRITE_OUT"]).unwrap_or_else(|| "simple".to_owned());
-        let format = AnswerFormat::parse(&format).ok_or_else(|| {
+        let format = WriteOutFormat::parse(&format).ok_or_else(|| {
             let known = "simple, fields, json, table or protobuf";
             V3CommandError::Unsupported(format!("unsupported output format {format:?}: use {known}"))
         })?;
@@ -200,7 +200,7 @@ impl ClientOptions {
                 username,
                 password,
                 dial_timeout: limit(&self.dial_timeout, "dial-timeout")?.unwrap_or(DEFAULT_DIAL_TIMEOUT),
-                request_timeout: Some(given_timeout.unwrap_or(DEFAULT_ANSWER_TIMEOUT)),
+                request_timeout: Some(given_timeout.unwrap_or(DEFAULT_RESPONSE_TIMEOUT)),
             },
             endpoints,
             given_timeout,

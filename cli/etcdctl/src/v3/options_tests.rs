@@ -1,23 +1,23 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 use super::*;
 
-fn with(options: &ClientOptions, env: &[(&str, &str)]) -> Result<ClientSettings, V3CommandError> {
+fn resolve(options: &ClientOptions, env: &[(&str, &str)]) -> Result<ClientSettings, V3CommandError> {
     options.settings(&|name| env.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned()))
 }
 
 #[test]
-fn the_defaults_are_etcdctls_with_more_time_for_an_answer() {
-    let settings = with(&ClientOptions::default(), &[]).unwrap();
+fn defaults_match_etcdctl_except_for_a_longer_request_timeout() {
+    let settings = resolve(&ClientOptions::default(), &[]).unwrap();
     assert_eq!(settings.endpoints, ["127.0.0.1:2379"]);
     assert_eq!(settings.client.endpoints, ["http://127.0.0.1:2379"]);
     assert_eq!(settings.client.tls, TlsFiles::default());
     assert_eq!(settings.client.dial_timeout, Duration::from_secs(2));
     assert_eq!(settings.client.request_timeout, Some(Duration::from_secs(10)));
-    assert_eq!(settings.style.format, AnswerFormat::Simple);
+    assert_eq!(settings.style.format, WriteOutFormat::Simple);
 }
 
 #[test]
-fn a_flag_wins_over_weft_and_that_over_etcdctl() {
+fn flags_override_weft_variables_which_override_etcdctl_variables() {
     let env = [
         ("ETCDCTL_ENDPOINTS", "a:1, http://b:2"),
         ("ETCDCTL_CACERT", "etcd.pem"),
@@ -26,33 +26,33 @@ fn a_flag_wins_over_weft_and_that_over_etcdctl() {
         ("ETCDCTL_COMMAND_TIMEOUT", "1m"),
     ];
     let mut options = ClientOptions::default();
-    let settings = with(&options, &env).unwrap();
+    let settings = resolve(&options, &env).unwrap();
     assert_eq!(settings.endpoints, ["a:1", "http://b:2"]);
     assert_eq!(settings.client.endpoints, ["https://a:1", "http://b:2"], "a CA means TLS");
     assert_eq!(settings.client.tls.ca, Some("etcd.pem".into()));
     assert_eq!(settings.client.request_timeout, Some(Duration::from_secs(60)));
-    assert_eq!((settings.style.format, settings.style.hex), (AnswerFormat::Json, true));
+    assert_eq!((settings.style.format, settings.style.hex), (WriteOutFormat::Json, true));
 
     let env = [env.as_slice(), &[("WEFT_ENDPOINTS", "c:3"), ("WEFT_CA_FILE", "weft.pem")]].concat();
-    let settings = with(&options, &env).unwrap();
+    let settings = resolve(&options, &env).unwrap();
     assert_eq!((settings.endpoints, settings.client.tls.ca), (vec!["c:3".into()], Some("weft.pem".into())));
     options.endpoints = vec!["d:4".into()];
     options.cacert = Some("flag.pem".into());
     options.write_out = Some("fields".into());
-    let settings = with(&options, &env).unwrap();
+    let settings = resolve(&options, &env).unwrap();
     assert_eq!((settings.endpoints, settings.client.tls.ca), (vec!["d:4".into()], Some("flag.pem".into())));
-    assert_eq!(settings.style.format, AnswerFormat::Fields);
+    assert_eq!(settings.style.format, WriteOutFormat::Fields);
 }
 
 #[test]
-fn a_password_comes_with_the_name_or_by_itself() {
+fn password_is_taken_from_the_user_or_password_flag() {
     let user = |user: &str, password: Option<&str>| {
         let options = ClientOptions {
             user: Some(user.into()),
             password: password.map(Into::into),
             ..ClientOptions::default()
         };
-        with(&options, &[])
+        resolve(&options, &[])
             .map(|settings| (settings.client.username.unwrap(), settings.client.password.unwrap()))
     };
     assert_eq!(user("root:a:b", None).unwrap(), ("root".into(), "a:b".into()));
@@ -61,13 +61,13 @@ fn a_password_comes_with_the_name_or_by_itself() {
 }
 
 #[test]
-fn what_cannot_be_used_is_named() {
+fn invalid_options_are_named_in_the_error() {
     let set = |change: fn(&mut ClientOptions)| {
         let mut options = ClientOptions::default();
         change(&mut options);
         options
     };
-    for (options, env, code, says) in [
+    for (options, env, code, expected) in [
         (set(|o| o.write_out = Some("yaml".into())), None, 4, "yaml"),
         (set(|o| o.dial_timeout = Some("2".into())), None, 1, "--dial-timeout"),
         (set(|o| o.command_timeout = Some("0s".into())), None, 1, "--command-timeout"),
@@ -81,8 +81,8 @@ fn what_cannot_be_used_is_named() {
         ),
         (ClientOptions::default(), Some(("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "true")), 4, "--cacert"),
     ] {
-        let Err(error) = with(&options, env.as_slice()) else { panic!("{says} was not refused") };
+        let Err(error) = resolve(&options, env.as_slice()) else { panic!("{expected} was not refused") };
         assert_eq!(error.code(), code, "{error}");
-        assert!(error.to_string().contains(says), "{error}");
+        assert!(error.to_string().contains(expected), "{error}");
     }
 }

@@ -52,14 +52,16 @@ impl QueueEntry {
             lease: self.lease,
             ..PutRequest::default()
         };
-        let taken = self.client.put(put).await?.header.map_or(0, |header| header.revision);
+        let own_revision = self.client.put(put).await?.header.map_or(0, |header| header.revision);
         loop {
-            let before =
-                RangeRequest { max_create_revision: taken - 1, ..last(&self.prefix, SortOrder::Descend) };
+            let before = RangeRequest {
+                max_create_revision: own_revision - 1,
+                ..first_by_creation(&self.prefix, SortOrder::Descend)
+            };
             let answer = self.client.range(before).await?;
             let revision = answer.header.map_or(0, |header| header.revision);
             match answer.kvs.first() {
-                Some(kv) => wait_for_end(&self.client, kv, revision).await?,
+                Some(kv) => wait_for_deletion(&self.client, kv, revision).await?,
                 None => return Ok(revision),
             }
         }
@@ -70,14 +72,14 @@ impl QueueEntry {
     pub(super) async fn until_lost(&self) -> V3CommandError {
         let mut renewals = self.client.lease_keep_alive(self.lease);
         let mut outage = OutageNotice::default();
-        let mut end = self.end();
+        let mut end = self.expiry();
         loop {
             match timeout_at(end, renewals.next()).await {
                 Ok(Ok(_)) => {
                     outage.clear();
-                    end = self.end();
+                    end = self.expiry();
                 }
-                Ok(Err(error)) if error.is_unavailable() => outage.tell(&error),
+                Ok(Err(error)) if error.is_unavailable() => outage.report(&error),
                 Ok(Err(error)) => return V3CommandError::Expired(error.to_string()),
                 Err(_) => {
                     let time = self.time_to_live;
@@ -87,7 +89,7 @@ impl QueueEntry {
         }
     }
 
-    fn end(&self) -> Instant {
+    fn expiry(&self) -> Instant {
         Instant::now() + self.time_to_live
     }
 
@@ -107,7 +109,7 @@ pub(super) fn prefix(name: &[u8]) -> Vec<u8> {
 
 /// Builds a request for the key at one end of a queue: the newest in descending order, or the oldest in
 /// ascending order.
-pub(super) fn last(prefix: &[u8], order: SortOrder) -> RangeRequest {
+pub(super) fn first_by_creation(prefix: &[u8], order: SortOrder) -> RangeRequest {
     RangeRequest {
         key: prefix.to_vec().into(),
         range_end: end_of_prefix(prefix).into(),
@@ -119,7 +121,7 @@ pub(super) fn last(prefix: &[u8], order: SortOrder) -> RangeRequest {
 }
 
 /// Waits for the deletion of a key that existed at `revision`.
-async fn wait_for_end(client: &Client, kv: &KeyValue, revision: i64) -> Result<(), ClientError> {
+async fn wait_for_deletion(client: &Client, kv: &KeyValue, revision: i64) -> Result<(), ClientError> {
     let request = WatchCreateRequest {
         key: kv.key.clone(),
         start_revision: revision + 1,

@@ -13,7 +13,7 @@ pub(super) enum QuoteError {
     Missing(String),
     /// The closing quote is missing.
     #[error("the quote before {0:?} is not closed")]
-    Open(String),
+    Unterminated(String),
     /// An escape sequence is not valid in Go.
     #[error("{0:?} begins with an unknown escape; a byte is written as \\x and two hexadecimal digits")]
     Escape(String),
@@ -66,23 +66,24 @@ fn is_printable(c: char) -> bool {
 /// Fails if a quote is missing or an escape sequence is invalid.
 pub(super) fn unquote(text: &str) -> Result<(Vec<u8>, &str), QuoteError> {
     if let Some(rest) = text.strip_prefix('`') {
-        let (raw, after) = rest.split_once('`').ok_or_else(|| QuoteError::Open(rest.to_owned()))?;
+        let (raw, after) = rest.split_once('`').ok_or_else(|| QuoteError::Unterminated(rest.to_owned()))?;
         return Ok((raw.as_bytes().to_vec(), after));
     }
     let inner = text.strip_prefix('"').ok_or_else(|| QuoteError::Missing(text.to_owned()))?;
     let (mut bytes, mut rest) = (Vec::new(), inner);
     loop {
-        let end = rest.find(['"', '\\']).ok_or_else(|| QuoteError::Open(inner.to_owned()))?;
+        let end = rest.find(['"', '\\']).ok_or_else(|| QuoteError::Unterminated(inner.to_owned()))?;
         bytes.extend_from_slice(&rest.as_bytes()[..end]);
         if let Some(after) = rest[end..].strip_prefix('"') {
             return Ok((bytes, after));
         }
-        rest = escape(&rest[end..], &mut bytes).ok_or_else(|| QuoteError::Escape(rest[end..].to_owned()))?;
+        rest = decode_escape(&rest[end..], &mut bytes)
+            .ok_or_else(|| QuoteError::Escape(rest[end..].to_owned()))?;
     }
 }
 
 /// Decodes the escape sequence at the start of `text` into `bytes`, and returns the remaining text.
-fn escape<'a>(text: &'a str, bytes: &mut Vec<u8>) -> Option<&'a str> {
+fn decode_escape<'a>(text: &'a str, bytes: &mut Vec<u8>) -> Option<&'a str> {
     let kind = text.chars().nth(1)?;
     let number = |from: usize, digits: usize, radix: u32| {
         let digits =
@@ -124,12 +125,13 @@ fn escape<'a>(text: &'a str, bytes: &mut Vec<u8>) -> Option<&'a str> {
 ///
 /// # Errors
 /// If a quote is not closed or an escape is unknown.
-pub(super) fn words(line: &str) -> Result<Vec<OsString>, QuoteError> {
+pub(super) fn split_args(line: &str) -> Result<Vec<OsString>, QuoteError> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();
     while !rest.is_empty() {
         let (word, after) = if let Some(inner) = rest.strip_prefix('\'') {
-            let (word, after) = inner.split_once('\'').ok_or_else(|| QuoteError::Open(inner.to_owned()))?;
+            let (word, after) =
+                inner.split_once('\'').ok_or_else(|| QuoteError::Unterminated(inner.to_owned()))?;
             (word.as_bytes().to_vec(), after)
         } else if rest.starts_with('"') {
             unquote(rest)?
@@ -151,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quotes_are_gos() {
+    fn quoting_matches_go() {
         assert_eq!(quote("plain é 主 \u{301}".as_bytes()), "\"plain é 主 \u{301}\"");
         assert_eq!(quote(b"\"\\\x07\x08\t\n\x0b\x0c\r\0\x1b\x7f"), r#""\"\\\a\b\t\n\v\f\r\x00\x1b\x7f""#);
         assert_eq!(quote("\u{a0}\u{202e}\u{e0001}".as_bytes()), r#""\u00a0\u202e\U000e0001""#);
@@ -161,7 +163,7 @@ mod tests {
     #[test]
     fn a_line_splits_into_words() {
         let split = |line| {
-            words(line)
+            split_args(line)
                 .map(|words| words.iter().map(|word| word.to_str().unwrap().to_owned()).collect::<Vec<_>>())
         };
         assert_eq!(split("put  a b").unwrap(), ["put", "a", "b"]);
@@ -169,7 +171,7 @@ mod tests {
         assert_eq!(split(r#"it's a"b"#).unwrap(), ["it's", "a\"b"]);
         assert_eq!(split(r#""" ''"#).unwrap(), ["", ""]);
         assert_eq!(split("").unwrap(), [""; 0]);
-        assert_eq!(split("put a 'b c"), Err(QuoteError::Open("b c".to_owned())));
+        assert_eq!(split("put a 'b c"), Err(QuoteError::Unterminated("b c".to_owned())));
         assert_eq!(split(r#"put "\q""#), Err(QuoteError::Escape(r#"\q""#.to_owned())));
     }
 
@@ -191,8 +193,8 @@ mod tests {
         }
 
         #[test]
-        fn noise_never_panics(text in r#"["'`\\xuUé07a ]{0,12}"#) {
-            let _ = (unquote(&text), words(&text));
+        fn arbitrary_input_never_panics(text in r#"["'`\\xuUé07a ]{0,12}"#) {
+            let _ = (unquote(&text), split_args(&text));
         }
     }
 }

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use cli_common::output::say;
+use cli_common::output::print_stderr;
 use etcd_proto::etcdserverpb::{Member, MemberAddRequest, MemberListRequest, MemberRemoveRequest};
 use futures_util::future::join_all;
 use store_client::{ClientError, peer_urls};
@@ -18,46 +18,49 @@ use super::{
     V3Session,
     error::V3CommandError,
     member_args::ReplaceArgs,
-    print::{AnswerFormat, Replaced},
+    print::{Replaced, WriteOutFormat},
 };
 
 /// How long to retry a step, which may fail while the members are electing a leader.
-const STEP_LIMIT: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(250);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 impl V3Session<'_> {
     pub(super) async fn replace(&mut self, args: ReplaceArgs) -> Result<(), V3CommandError> {
-        if let AnswerFormat::Table | AnswerFormat::Protobuf = self.settings.style.format {
+        if let WriteOutFormat::Table | WriteOutFormat::Protobuf = self.settings.style.format {
             let formats = "--write-out: `member replace` supports simple, fields and json";
             return Err(V3CommandError::Unsupported(formats.to_owned()));
         }
-        let asked = ReplaceRequest { old: args.old, urls: peer_urls(&args.peer_url)?, name: args.name };
+        let request = ReplaceRequest { old: args.old, urls: peer_urls(&args.peer_url)?, name: args.name };
         let members = self.list(false).await?;
-        let working = self.working(&members).await;
+        let working = self.reachable_members(&members).await;
         // Plan with one member's local list first. Without a quorum the linearizable read below would fail,
         // whereas this plan reports the cause.
-        ReplacePlan::new(&members, &working, &asked)?;
-        let plan = ReplacePlan::new(&self.list(true).await?, &working, &asked)?;
+        ReplacePlan::new(&members, &working, &request)?;
+        let plan = ReplacePlan::new(&self.list(true).await?, &working, &request)?;
 
         if let Some(old) = &plan.old {
-            self.remove_surely(old.id).await?;
-            say(format_args!("removed {}", shown(old)));
+            self.remove_with_retry(old.id).await?;
+            print_stderr(format_args!("removed {}", describe(old)));
         }
-        let urls = asked.urls.join(",");
+        let urls = request.urls.join(",");
         let (added, members) = match plan.added {
             Some(id) => (id, self.list(true).await?),
-            None => self.add_surely(&asked.urls).await.map_err(|error| plan.half_done(&urls, &error))?,
+            None => self
+                .add_with_retry(&request.urls)
+                .await
+                .map_err(|error| plan.partial_failure(&urls, &error))?,
         };
-        say(format_args!(
+        print_stderr(format_args!(
             "added {} ({added:x}): start it at {urls} with these settings, an empty data directory and certificates for its address",
             plan.name
         ));
         if plan.client_url.is_none() {
-            say(format_args!(
+            print_stderr(format_args!(
                 "its client URL is not known: add ETCD_LISTEN_CLIENT_URLS and ETCD_ADVERTISE_CLIENT_URLS to the settings"
             ));
         }
-        let settings = plan.settings(&asked.urls, &members, added);
+        let settings = plan.settings(&request.urls, &members, added);
         self.print(&Replaced { removed: plan.old.map(|old| old.id), added, settings })
     }
 
@@ -66,30 +69,30 @@ impl V3Session<'_> {
     }
 
     /// Returns the IDs of the members that respond at their advertised client URLs.
-    async fn working(&self, members: &[Member]) -> BTreeSet<u64> {
-        let asked = members.iter().flat_map(|member| {
+    async fn reachable_members(&self, members: &[Member]) -> BTreeSet<u64> {
+        let probes = members.iter().flat_map(|member| {
             member.client_ur_ls.iter().map(async |url| {
                 let header = self.client.status(url).await.ok()?.header?;
                 // The URL may lead to a different member.
                 (header.member_id == member.id).then_some(member.id)
             })
         });
-        join_all(asked).await.into_iter().flatten().collect()
+        join_all(probes).await.into_iter().flatten().collect()
     }
 
     /// Removes a member, retrying until the request succeeds or the member is no longer listed.
-    async fn remove_surely(&self, id: u64) -> Result<(), ClientError> {
-        let deadline = Instant::now() + STEP_LIMIT;
+    async fn remove_with_retry(&self, id: u64) -> Result<(), ClientError> {
+        let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             let Err(error) = self.client.member_remove(MemberRemoveRequest { id }).await else {
                 return Ok(());
             };
             // An earlier request, whose response was lost, may have removed the member.
             let is_leaving = error.is_member_not_found();
-            if !is_leaving && !may_pass(&error) || Instant::now() >= deadline {
+            if !is_leaving && !is_retryable(&error) || Instant::now() >= deadline {
                 return Err(error);
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
             if self.list(true).await.is_ok_and(|members| members.iter().all(|member| member.id != id)) {
                 return Ok(());
             }
@@ -98,20 +101,20 @@ impl V3Session<'_> {
 
     /// Adds a member. Before each retry, checks whether a request whose response was lost has already added
     /// it. Returns the new member's ID and the member list.
-    async fn add_surely(&self, urls: &[String]) -> Result<(u64, Vec<Member>), ClientError> {
-        let deadline = Instant::now() + STEP_LIMIT;
+    async fn add_with_retry(&self, urls: &[String]) -> Result<(u64, Vec<Member>), ClientError> {
+        let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             let request = MemberAddRequest { peer_ur_ls: urls.to_vec(), is_learner: false };
             let error = match self.client.member_add(request).await {
                 Ok(answer) => return Ok((answer.member.unwrap_or_default().id, answer.members)),
                 Err(error) => error,
             };
-            if !may_pass(&error) || Instant::now() >= deadline {
+            if !is_retryable(&error) || Instant::now() >= deadline {
                 return Err(error);
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
             if let Ok(members) = self.list(true).await
-                && let Some(added) = members.iter().find(|member| is_at(member, urls))
+                && let Some(added) = members.iter().find(|member| has_peer_urls(member, urls))
             {
                 return Ok((added.id, members));
             }
@@ -120,7 +123,7 @@ impl V3Session<'_> {
 }
 
 /// Returns whether a retry may succeed.
-fn may_pass(error: &ClientError) -> bool {
+fn is_retryable(error: &ClientError) -> bool {
     error.is_unavailable() || matches!(error, ClientError::Unanswered { .. })
 }
 
@@ -153,30 +156,31 @@ impl ReplacePlan {
     fn new(
         members: &[Member],
         working: &BTreeSet<u64>,
-        asked: &ReplaceRequest,
+        request: &ReplaceRequest,
     ) -> Result<Self, V3CommandError> {
         let wrong = |why: String| Err(V3CommandError::Members(why));
-        let urls = asked.urls.join(",");
-        let id = u64::from_str_radix(&asked.old, 16).ok();
-        let is_old = |member: &&Member| member.name == asked.old || Some(member.id) == id;
+        let urls = request.urls.join(",");
+        let id = u64::from_str_radix(&request.old, 16).ok();
+        let is_old = |member: &&Member| member.name == request.old || Some(member.id) == id;
         let found: Vec<&Member> = members.iter().filter(is_old).collect();
         if found.len() > 1 {
             return wrong(format!(
                 "several members are called {}: {}; give the id of the dead one",
-                asked.old,
+                request.old,
                 list(&found)
             ));
         }
         let old = found.first().copied();
         let others: Vec<&Member> =
             members.iter().filter(|member| old.is_none_or(|old| old.id != member.id)).collect();
-        let added = others.iter().find(|member| member.name.is_empty() && is_at(member, &asked.urls));
+        let added =
+            others.iter().find(|member| member.name.is_empty() && has_peer_urls(member, &request.urls));
         let added = added.map(|member| member.id);
-        let has_url = |member: &&&Member| member.peer_ur_ls.iter().any(|url| asked.urls.contains(url));
+        let has_url = |member: &&&Member| member.peer_ur_ls.iter().any(|url| request.urls.contains(url));
         if let Some(other) = others.iter().filter(|other| Some(other.id) != added).find(has_url) {
             return wrong(format!(
                 "--peer-url {urls} belongs to {}: give the URL of the new member",
-                shown(other)
+                describe(other)
             ));
         }
         let down: Vec<&Member> = others
@@ -184,27 +188,27 @@ impl ReplacePlan {
             .copied()
             .filter(|other| Some(other.id) != added && !working.contains(&other.id))
             .collect();
-        let name = asked.name.clone().unwrap_or_else(|| new_name(old, asked));
+        let name = request.name.clone().unwrap_or_else(|| default_name(old, request));
         if let Some(other) = others.iter().find(|member| member.name == name) {
-            return wrong(format!("--name: {} has the name {name} already; choose another", shown(other)));
+            return wrong(format!("--name: {} has the name {name} already; choose another", describe(other)));
         }
         match old {
             Some(old) if working.contains(&old.id) => {
                 return wrong(format!(
                     "{} still answers: stop it first. To keep it until the new one works, run `cli member add NAME --peer-urls=URL`, \
                      start the new member, and then run `cli member remove {:x}`",
-                    shown(old),
+                    describe(old),
                     old.id
                 ));
             }
-            Some(old) => check_majority(old, &others, working)?,
+            Some(old) => check_quorum(old, &others, working)?,
             // The old member is not listed. Assume that an interrupted run removed it only if all members
             // respond and their number is even.
             None if added.is_none() && (!down.is_empty() || members.len() % 2 == 1) => {
                 return wrong(format!(
                     "no member is called {}: the members are {}. If it is removed already, run `cli member add {name} \
                      --peer-urls={urls}`",
-                    asked.old,
+                    request.old,
                     list(&others)
                 ));
             }
@@ -215,15 +219,15 @@ impl ReplacePlan {
         let known =
             old.into_iter().chain(others.iter().copied()).find_map(|member| member.client_ur_ls.first());
         let client_url =
-            known.and_then(|client| at_host_of(client, &asked.urls[0])).filter(|url| !is_taken(url));
+            known.and_then(|client| with_host_of(client, &request.urls[0])).filter(|url| !is_taken(url));
         Ok(Self { old: old.cloned(), added, name, client_url, down: down.into_iter().cloned().collect() })
     }
 
     /// Returns the error, with recovery steps, for when the dead member was removed but the new one could not
     /// be added.
-    fn half_done(&self, urls: &str, error: &ClientError) -> V3CommandError {
+    fn partial_failure(&self, urls: &str, error: &ClientError) -> V3CommandError {
         let down: Vec<&Member> = self.down.iter().collect();
-        let cure = match down.first() {
+        let fix = match down.first() {
             None => String::new(),
             Some(first) => format!(
                 " (etcd does not add a member while another one is down: start {}, or run `cli member remove {:x}`)",
@@ -233,7 +237,7 @@ impl ReplacePlan {
         };
         let name = &self.name;
         V3CommandError::Members(format!(
-            "the dead member is removed, but {urls} cannot be added: {error}{cure}. Solve that, then run `cli member add {name} \
+            "the dead member is removed, but {urls} cannot be added: {error}{fix}. Solve that, then run `cli member add {name} \
              --peer-urls={urls}`"
         ))
     }
@@ -250,11 +254,11 @@ impl ReplacePlan {
         });
         let mut settings = vec![
             ("ETCD_NAME", self.name.clone()),
-            ("ETCD_LISTEN_PEER_URLS", urls.iter().map(|url| listening(url)).collect::<Vec<_>>().join(",")),
+            ("ETCD_LISTEN_PEER_URLS", urls.iter().map(|url| listen_url(url)).collect::<Vec<_>>().join(",")),
             ("ETCD_INITIAL_ADVERTISE_PEER_URLS", urls.join(",")),
         ];
         if let Some(url) = &self.client_url {
-            settings.push(("ETCD_LISTEN_CLIENT_URLS", listening(url)));
+            settings.push(("ETCD_LISTEN_CLIENT_URLS", listen_url(url)));
             settings.push(("ETCD_ADVERTISE_CLIENT_URLS", url.clone()));
         }
         settings.push(("ETCD_INITIAL_CLUSTER", cluster.collect::<Vec<_>>().join(",")));
@@ -265,17 +269,17 @@ impl ReplacePlan {
 
 /// Returns the default name for the new member: the dead member's name, taken from the command line if that
 /// member is no longer listed.
-fn new_name(old: Option<&Member>, asked: &ReplaceRequest) -> String {
+fn default_name(old: Option<&Member>, request: &ReplaceRequest) -> String {
     match old {
         Some(old) if !old.name.is_empty() => old.name.clone(),
-        None if !looks_like_id(&asked.old) => asked.old.clone(),
+        None if !looks_like_id(&request.old) => request.old.clone(),
         // Fall back to the peer address, which is unique.
-        _ => address(&asked.urls[0]).to_owned(),
+        _ => address(&request.urls[0]).to_owned(),
     }
 }
 
 /// Checks that enough voters respond to commit a membership change.
-fn check_majority(old: &Member, others: &[&Member], working: &BTreeSet<u64>) -> Result<(), V3CommandError> {
+fn check_quorum(old: &Member, others: &[&Member], working: &BTreeSet<u64>) -> Result<(), V3CommandError> {
     let voters = others.iter().copied().filter(|member| !member.is_learner);
     let (up, down): (Vec<&Member>, Vec<&Member>) = voters.partition(|member| working.contains(&member.id));
     let size = up.len() + down.len() + usize::from(!old.is_learner);
@@ -283,7 +287,7 @@ fn check_majority(old: &Member, others: &[&Member], working: &BTreeSet<u64>) -> 
     if up.len() >= majority {
         return Ok(());
     }
-    let down = if down.is_empty() { shown(old) } else { list(&down) };
+    let down = if down.is_empty() { describe(old) } else { list(&down) };
     Err(V3CommandError::Members(format!(
         "{} of {size} members answer, but {majority} are needed to change the members: start {down} first, with its existing data; if \
          that is lost, start the newest member once with --force-new-cluster",
@@ -297,20 +301,20 @@ fn looks_like_id(word: &str) -> bool {
     word.len() > 8 && u64::from_str_radix(word, 16).is_ok()
 }
 
-fn is_at(member: &Member, sorted_urls: &[String]) -> bool {
+fn has_peer_urls(member: &Member, sorted_urls: &[String]) -> bool {
     let mut urls: Vec<&String> = member.peer_ur_ls.iter().collect();
     urls.sort_unstable();
     urls.into_iter().eq(sorted_urls)
 }
 
 /// Formats a member's name and ID for messages.
-fn shown(member: &Member) -> String {
+fn describe(member: &Member) -> String {
     let name = if member.name.is_empty() { "unstarted" } else { &member.name };
     format!("{name} ({:x})", member.id)
 }
 
 fn list(members: &[&Member]) -> String {
-    members.iter().map(|member| shown(member)).collect::<Vec<_>>().join(", ")
+    members.iter().map(|member| describe(member)).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the `host:port` of a URL.
@@ -327,14 +331,14 @@ fn parts(url: &str) -> Option<(&str, HostPort, u16)> {
 }
 
 /// Returns `url` with its host replaced by the host of `other`.
-fn at_host_of(url: &str, other: &str) -> Option<String> {
+fn with_host_of(url: &str, other: &str) -> Option<String> {
     let ((scheme, _, port), (_, other, _)) = (parts(url)?, parts(other)?);
     Some(format!("{scheme}://{}", HostPort::new(other.host(), port)))
 }
 
 /// Returns the listen URL for an advertised URL. A host name becomes `0.0.0.0`, because a member can only
 /// listen on IP addresses.
-fn listening(url: &str) -> String {
+fn listen_url(url: &str) -> String {
     match parts(url) {
         Some((scheme, address, port)) if url::ip(address.host()).is_none() => {
             format!("{scheme}://0.0.0.0:{port}")
@@ -361,7 +365,7 @@ mod tests {
         (1..=size).map(member).collect()
     }
 
-    fn asked(old: &str, urls: &[&str]) -> ReplaceRequest {
+    fn request(old: &str, urls: &[&str]) -> ReplaceRequest {
         ReplaceRequest {
             old: old.to_owned(),
             urls: urls.iter().map(ToString::to_string).collect(),
@@ -376,7 +380,7 @@ mod tests {
         url: &str,
     ) -> Result<ReplacePlan, V3CommandError> {
         let working = working.iter().copied().collect();
-        ReplacePlan::new(members, &working, &asked(old, &[url]))
+        ReplacePlan::new(members, &working, &request(old, &[url]))
     }
 
     #[test]
@@ -407,14 +411,14 @@ mod tests {
             ]
         );
         for url in ["https://[::1]:2380", "https://[fe80::1%25eth0]:2380"] {
-            assert_eq!(listening(url), url);
+            assert_eq!(listen_url(url), url);
         }
-        assert_eq!(at_host_of("https://h:2379", "http://[::1]:2380").unwrap(), "https://[::1]:2379");
+        assert_eq!(with_host_of("https://h:2379", "http://[::1]:2380").unwrap(), "https://[::1]:2379");
     }
 
     #[test]
-    fn without_a_majority_nothing_is_begun() {
-        for (size, working, says) in [
+    fn plan_fails_without_a_quorum_or_if_the_old_member_responds() {
+        for (size, working, expected) in [
             (
                 1,
                 &[][..],
@@ -431,7 +435,7 @@ mod tests {
         ] {
             let old = if size == 1 { "etcd1" } else { "etcd2" };
             let error = plan(&cluster(size), working, old, NEW).unwrap_err().to_string();
-            assert!(error.contains(says), "{size} {working:?}: {error}");
+            assert!(error.contains(expected), "{size} {working:?}: {error}");
         }
         assert_eq!(plan(&cluster(5), &[1, 3, 4], "etcd2", NEW).unwrap().down[0].id, 5);
         // A learner has no vote.
@@ -442,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_was_cut_off_goes_on() {
+    fn interrupted_replacement_is_resumed() {
         let mut members = cluster(3);
         // The dead member has already been removed.
         let dead = members.remove(1);
@@ -473,9 +477,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_clear_is_refused() {
+    fn ambiguous_or_conflicting_requests_are_rejected() {
         let mut members = cluster(3);
-        for (old, working, url, says) in [
+        for (old, working, url, expected) in [
             (
                 "etcd7",
                 &[1, 3][..],
@@ -486,7 +490,7 @@ mod tests {
             ("etcd2", &[1, 3], "https://10.0.0.3:2380", "https://10.0.0.3:2380 belongs to etcd3 (3)"),
         ] {
             let error = plan(&members, working, old, url).unwrap_err().to_string();
-            assert!(error.contains(says), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
         // Reusing the dead member's URL is allowed, for example after replacing its disk.
         plan(&members, &[1, 3], "etcd2", "https://10.0.0.2:2380").unwrap();

@@ -116,8 +116,8 @@ pub(super) fn watch(
     let var = |name| env(name).filter(|value| !value.is_empty());
     let (key, range_end) = match (var("ETCDCTL_WATCH_KEY"), var("ETCDCTL_WATCH_RANGE_END")) {
         (None, Some(_)) => {
-            let lonely = "ETCDCTL_WATCH_RANGE_END is set, but ETCDCTL_WATCH_KEY is not";
-            return Err(V3CommandError::Arguments(lonely.to_owned()));
+            let message = "ETCDCTL_WATCH_RANGE_END is set, but ETCDCTL_WATCH_KEY is not";
+            return Err(V3CommandError::Arguments(message.to_owned()));
         }
         (Some(_), _) if args.key.is_some() => {
             let twice = "the command line and ETCDCTL_WATCH_KEY both name a key: unset the variable, or leave out the key";
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_etcds() {
+    fn ranges_are_encoded_like_etcd() {
         for (args, first, end) in [
             (key("a"), "a", ""),
             (RangeArgs { range_end: Some("b".into()), ..key("a") }, "a", "b"),
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_go_together_is_refused() {
+    fn conflicting_or_invalid_arguments_are_rejected() {
         for keys in [
             RangeArgs::default(),
             RangeArgs { prefix: true, from_key: true, ..key("a") },

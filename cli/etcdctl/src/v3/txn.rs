@@ -134,7 +134,7 @@ fn comparison(line: &str) -> Result<Compare, V3CommandError> {
 /// Reads a request: the command line of `get`, `put` or `del`.
 fn request(line: &str) -> Result<RequestOp, V3CommandError> {
     let invalid = |why: String| V3CommandError::Input(format!("invalid txn request: {line} ({why})"));
-    let words = quoted::words(line).map_err(|error| invalid(error.to_string()))?;
+    let words = quoted::split_args(line).map_err(|error| invalid(error.to_string()))?;
     let parsed = TxnLine::try_parse_from(words).map_err(|error| {
         let text = error.to_string();
         invalid(text.lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned())
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn every_target_and_operator_is_known() {
+    fn every_target_and_operator_is_parsed() {
         for (line, union) in [
             (r#"ver("a") = "1""#, TargetUnion::Version(1)),
             (r#"version("a") = "1""#, TargetUnion::Version(1)),
@@ -218,8 +218,8 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_named() {
-        for (text, says) in [
+    fn parse_errors_name_the_problem() {
+        for (text, expected) in [
             ("val(\"a\") = x\n", "\"x\" is not in quotes"),
             ("val(\"a\" = \"x\"\n", "no )"),
             ("size(\"a\") = \"1\"\n", "unknown target size"),
@@ -238,7 +238,7 @@ mod tests {
         ] {
             let error = parsed(text).unwrap_err();
             assert_eq!(error.code(), 3, "{text}");
-            assert!(error.to_string().contains(says), "{text}: {error}");
+            assert!(error.to_string().contains(expected), "{text}: {error}");
         }
     }
 }

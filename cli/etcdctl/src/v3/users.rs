@@ -31,7 +31,7 @@ impl V3Session<'_> {
         let client = self.client.clone();
         let changed = match command {
             UserCommand::Add { name, new_user_password, no_password, how } => {
-                let [given] = words(name, "user add command requires user name as its argument")?;
+                let [given] = exact_names(name, "user add command requires user name as its argument")?;
                 let (name, password) = new_user(given, new_user_password, no_password, how.interactive)?;
                 let options = Some(UserAddOptions { no_password });
                 let request =
@@ -39,7 +39,7 @@ impl V3Session<'_> {
                 Changed::new(format!("User {name} created"), client.user_add(request).await?.header)
             }
             UserCommand::Get { name, detail } => {
-                let [name] = words(name, "user get command requires user name as its argument")?;
+                let [name] = exact_names(name, "user get command requires user name as its argument")?;
                 return self.show_user(name, detail).await;
             }
             UserCommand::List => {
@@ -47,12 +47,12 @@ impl V3Session<'_> {
                 return self.print(&NameList::users(answer));
             }
             UserCommand::Delete(name) => {
-                let [name] = words(name, "user delete command requires user name as its argument")?;
+                let [name] = exact_names(name, "user delete command requires user name as its argument")?;
                 let text = format!("User {name} deleted");
                 Changed::new(text, client.user_delete(AuthUserDeleteRequest { name }).await?.header)
             }
             UserCommand::Passwd { name, how } => {
-                let [name] = words(name, "user passwd command requires user name as its argument")?;
+                let [name] = exact_names(name, "user passwd command requires user name as its argument")?;
                 let password = ask_password(&name, how.interactive)?;
                 let request = AuthUserChangePasswordRequest { name, password, ..Default::default() };
                 Changed::new(
@@ -62,14 +62,14 @@ impl V3Session<'_> {
             }
             UserCommand::GrantRole(names) => {
                 let needed = "user grant command requires user name and role name as its argument";
-                let [user, role] = words(names, needed)?;
+                let [user, role] = exact_names(names, needed)?;
                 let text = format!("Role {role} is granted to user {user}");
                 let request = AuthUserGrantRoleRequest { user, role };
                 Changed::new(text, client.user_grant_role(request).await?.header)
             }
             UserCommand::RevokeRole(names) => {
                 let needed = "user revoke-role requires user name and role name as its argument";
-                let [name, role] = words(names, needed)?;
+                let [name, role] = exact_names(names, needed)?;
                 let text = format!("Role {role} is revoked from user {name}");
                 let request = AuthUserRevokeRoleRequest { name, role };
                 Changed::new(text, client.user_revoke_role(request).await?.header)
@@ -100,12 +100,12 @@ impl V3Session<'_> {
         let client = self.client.clone();
         let changed = match command {
             RoleCommand::Add(name) => {
-                let [name] = words(name, "role add command requires role name as its argument")?;
+                let [name] = exact_names(name, "role add command requires role name as its argument")?;
                 let text = format!("Role {name} created");
                 Changed::new(text, client.role_add(AuthRoleAddRequest { name }).await?.header)
             }
             RoleCommand::Get(name) => {
-                let [role] = words(name, "role get command requires role name as its argument")?;
+                let [role] = exact_names(name, "role get command requires role name as its argument")?;
                 return self.show_role(role).await;
             }
             RoleCommand::List => {
@@ -113,7 +113,7 @@ impl V3Session<'_> {
                 return self.print(&NameList::roles(answer));
             }
             RoleCommand::Delete(name) => {
-                let [role] = words(name, "role delete command requires role name as its argument")?;
+                let [role] = exact_names(name, "role delete command requires role name as its argument")?;
                 let text = format!("Role {role} deleted");
                 Changed::new(text, client.role_delete(AuthRoleDeleteRequest { role }).await?.header)
             }
@@ -191,7 +191,7 @@ impl V3Session<'_> {
 }
 
 /// Returns exactly `N` names, or fails with the message `needed`.
-fn words<const N: usize>(given: NameArgs, needed: &str) -> Result<[String; N], V3CommandError> {
+fn exact_names<const N: usize>(given: NameArgs, needed: &str) -> Result<[String; N], V3CommandError> {
     given.words.try_into().map_err(|_| V3CommandError::Arguments(needed.to_owned()))
 }
 
@@ -200,10 +200,10 @@ fn words<const N: usize>(given: NameArgs, needed: &str) -> Result<[String; N], V
 fn new_user(
     given: String,
     password: Option<String>,
-    has_none: bool,
-    is_asked: bool,
+    no_password: bool,
+    interactive: bool,
 ) -> Result<(String, String), V3CommandError> {
-    if has_none {
+    if no_password {
         return Ok((given, String::new()));
     }
     if let Some(password) = password.filter(|password| !password.is_empty()) {
@@ -213,7 +213,7 @@ fn new_user(
         Some(("", _)) => Err(V3CommandError::Arguments("empty user name is not allowed".to_owned())),
         Some((name, password)) => Ok((name.to_owned(), password.to_owned())),
         None => {
-            let password = ask_password(&given, is_asked)?;
+            let password = ask_password(&given, interactive)?;
             Ok((given, password))
         }
     }
@@ -221,9 +221,9 @@ fn new_user(
 
 /// Prompts twice for a new password. Reads one line from standard input instead if `interactive` is false or
 /// the input is not a terminal.
-pub(crate) fn ask_password(name: &str, is_asked: bool) -> Result<String, V3CommandError> {
+pub(crate) fn ask_password(name: &str, interactive: bool) -> Result<String, V3CommandError> {
     let wrong = |text: &str| Err(V3CommandError::Arguments(text.to_owned()));
-    if !is_asked || !io::stdin().is_terminal() {
+    if !interactive || !io::stdin().is_terminal() {
         let mut line = String::new();
         io::stdin().read_line(&mut line)?;
         let password = line.trim_end_matches(['\r', '\n']);
@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_may_stand_behind_the_name() {
+    fn password_can_follow_the_name_after_a_colon() {
         let user = |given: &str, password: Option<&str>, has_none| {
             new_user(given.to_owned(), password.map(str::to_owned), has_none, true).unwrap()
         };

@@ -6,7 +6,7 @@ use std::{
     process::{ExitStatus, Stdio},
 };
 
-use cli_common::output::say;
+use cli_common::output::print_stderr;
 use etcd_proto::{etcdserverpb::WatchResponse, mvccpb::Event};
 use store_client::{ClientError, v3::Watch};
 use tokio::process::Command;
@@ -29,7 +29,7 @@ impl V3Session<'_> {
             let answer = match next(&mut watch, &mut outage).await {
                 Ok(answer) => answer,
                 Err(error) => {
-                    say(format_args!("watch was canceled ({error})"));
+                    print_stderr(format_args!("watch was canceled ({error})"));
                     return Err(V3CommandError::WatchCanceled);
                 }
             };
@@ -40,7 +40,7 @@ impl V3Session<'_> {
             self.print(&answer)?;
             if !args.command.is_empty() {
                 for event in &answer.events {
-                    run_for(event, revision, &args.command).await?;
+                    run_for_event(event, revision, &args.command).await?;
                 }
             }
         }
@@ -51,7 +51,7 @@ impl V3Session<'_> {
 pub(super) async fn next(watch: &mut Watch, outage: &mut OutageNotice) -> Result<WatchResponse, ClientError> {
     loop {
         match watch.next().await {
-            Err(error) if error.is_unavailable() => outage.tell(&error),
+            Err(error) if error.is_unavailable() => outage.report(&error),
             answer => {
                 outage.clear();
                 return answer;
@@ -60,7 +60,7 @@ pub(super) async fn next(watch: &mut Watch, outage: &mut OutageNotice) -> Result
     }
 }
 
-async fn run_for(event: &Event, revision: i64, words: &[OsString]) -> Result<(), V3CommandError> {
+async fn run_for_event(event: &Event, revision: i64, argv: &[OsString]) -> Result<(), V3CommandError> {
     let kv = event.kv.clone().unwrap_or_default();
     let variables = [
         ("ETCD_WATCH_REVISION", revision.to_string()),
@@ -68,20 +68,20 @@ async fn run_for(event: &Event, revision: i64, words: &[OsString]) -> Result<(),
         ("ETCD_WATCH_KEY", quote(&kv.key)),
         ("ETCD_WATCH_VALUE", quote(&kv.value)),
     ];
-    let status = run(words, &variables).await?;
+    let status = run(argv, &variables).await?;
     if status.success() {
         return Ok(());
     }
-    say(format_args!("command {words:?} error ({status})"));
+    print_stderr(format_args!("command {argv:?} error ({status})"));
     Err(V3CommandError::Reported)
 }
 
 /// Runs a child command and waits for it to exit. As in etcdctl, its standard input is `/dev/null`.
 pub(super) async fn run(
-    words: &[OsString],
+    argv: &[OsString],
     variables: &[(&str, String)],
 ) -> Result<ExitStatus, V3CommandError> {
-    let [program, arguments @ ..] = words else { return Ok(ExitStatus::default()) };
+    let [program, arguments @ ..] = argv else { return Ok(ExitStatus::default()) };
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null());
     command.envs(variables.iter().map(|(name, value)| (name, value)));

@@ -12,7 +12,7 @@ use overlay_types::Subnet;
 
 use super::{
     planning::{
-        change::Wanted,
+        change::NetworkOptions,
         finding::{self, Finding},
     },
     protocol::files,
@@ -58,7 +58,7 @@ Exit codes: 0 all checks passed; 1 problems were found; 2 usage")]
 Installs the binaries from this binary's directory. Containers keep running. The upgrade stops at the first host that does not come back.
 
 Exit codes: 0 done, or nothing to do; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was changed")]
-    Upgrade(UpkeepArgs),
+    Upgrade(MaintenanceArgs),
     /// Renew the certificates of the CA and all hosts without downtime
     #[command(after_help = "\
 The keys are kept, and the old certificates stay valid until they expire. If the CA's key is lost or compromised, --new-ca creates \
@@ -112,7 +112,7 @@ On every host the services are stopped, and Docker reverts to its own network. S
 and the binaries stay installed. This works even if the store is down.
 
 Exit codes: 0 done, or nothing to do; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was changed")]
-    Down(UpkeepArgs),
+    Down(MaintenanceArgs),
     /// Back up the store to a new file on this machine
     #[command(after_help = "\
 Examples:
@@ -158,7 +158,7 @@ impl ClusterCommand {
             | Self::Remove { change, .. }
             | Self::Restore { change, .. } => Some(&change.hosts),
             Self::Check(args) | Self::Backup { hosts: args, .. } => Some(args),
-            Self::Upgrade(args) | Self::Down(args) | Self::Renew(RenewArgs { upkeep: args, .. }) => {
+            Self::Upgrade(args) | Self::Down(args) | Self::Renew(RenewArgs { maintenance: args, .. }) => {
                 Some(&args.hosts)
             }
             Self::Pack(_) => None,
@@ -177,8 +177,8 @@ pub(crate) struct HostsArgs {
     pub(crate) list: PathBuf,
     /// Directory with the store, overlayd and cli binaries to install. Repeat it for each CPU architecture
     /// [default: this binary's directory]
-    #[arg(long, value_name = "DIR")]
-    pub(crate) programs: Vec<PathBuf>,
+    #[arg(long = "programs", value_name = "DIR")]
+    pub(crate) binaries: Vec<PathBuf>,
     /// Ignore the problems that this check finds. Repeatable
     #[arg(long, value_name = "CHECK", value_parser = PossibleValuesParser::new(finding::NAMES))]
     pub(crate) ignore: Vec<String>,
@@ -282,8 +282,8 @@ pub(crate) struct NetworkArgs {
 }
 
 impl NetworkArgs {
-    pub(crate) fn wanted(&self) -> Wanted {
-        Wanted {
+    pub(crate) fn wanted(&self) -> NetworkOptions {
+        NetworkOptions {
             network: self.network,
             ipv6: self.ipv6_network,
             encrypt: (self.encrypt || self.no_encrypt).then_some(self.encrypt),
@@ -300,11 +300,11 @@ pub(crate) struct RenewArgs {
     #[arg(long)]
     pub(crate) new_ca: bool,
     #[command(flatten)]
-    pub(crate) upkeep: UpkeepArgs,
+    pub(crate) maintenance: MaintenanceArgs,
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct UpkeepArgs {
+pub(crate) struct MaintenanceArgs {
     #[command(flatten)]
     pub(crate) hosts: HostsArgs,
     #[command(flatten)]
@@ -326,8 +326,8 @@ pub(crate) struct PackArgs {
     #[arg(long)]
     pub(crate) encrypt: bool,
     /// Directory with the store, overlayd and cli binaries to install [default: this binary's directory]
-    #[arg(long, value_name = "DIR")]
-    pub(crate) programs: Option<PathBuf>,
+    #[arg(long = "programs", value_name = "DIR")]
+    pub(crate) binaries: Option<PathBuf>,
     /// Output directory for the installer files
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub(crate) out: PathBuf,

@@ -38,7 +38,7 @@ const FIRST_HOST: &str = "first-host";
 pub(crate) struct CaFolders(pub(crate) Option<PathBuf>);
 
 impl CaFolders {
-    pub(crate) fn of_user() -> Self {
+    pub(crate) fn for_current_user() -> Self {
         Self(hosts::config_dir())
     }
 
@@ -50,9 +50,9 @@ impl CaFolders {
 
     /// Returns the directory with the private key of the first CA in the PEM bundle `trusted`. `given` is the
     /// value of `--ca`.
-    pub(crate) fn folder_of(&self, trusted: &str, given: Option<&Path>) -> Result<PathBuf> {
+    pub(crate) fn find_key_folder(&self, trusted: &str, given: Option<&Path>) -> Result<PathBuf> {
         if let Some(given) = given {
-            let key = &files_of(given)[1];
+            let key = &ca_paths(given)[1];
             ensure!(key.exists(), "--ca {}: there is no ca-key.pem", given.display());
             ensure!(
                 has_key_of(given, trusted),
@@ -73,13 +73,13 @@ impl CaFolders {
 
     /// Finds the key of the first CA in the PEM bundle `trusted`, and opens that CA.
     pub(crate) fn find(&self, trusted: &str, given: Option<&Path>) -> Result<Authority> {
-        Authority::open(self.folder_of(trusted, given)?, trusted)
+        Authority::open(self.find_key_folder(trusted, given)?, trusted)
     }
 
     /// Opens the CA in the `given` directory, or creates a new CA if no directory is given.
     pub(crate) fn for_new_cluster(&self, first: &Host, given: Option<&Path>) -> Result<Authority> {
         let Some(given) = given else { return self.create(first) };
-        let there = files_of(given).iter().any(|file| file.exists());
+        let there = ca_paths(given).iter().any(|file| file.exists());
         ensure!(there, "--ca {}: there is no ca.pem with its ca-key.pem", given.display());
         Authority::read(given.to_owned())
     }
@@ -137,14 +137,14 @@ pub(crate) struct Authority {
 impl Authority {
     /// Opens the first CA in `trusted`, whose key is in `folder`.
     pub(crate) fn open(folder: PathBuf, trusted: &str) -> Result<Self> {
-        let key = &files_of(&folder)[1];
+        let key = &ca_paths(&folder)[1];
         let (secret, key_name) = (disk::read(key)?, key.display().to_string());
         let signer = issue::Authority::new(files::CA, trusted.as_bytes(), &key_name, &secret, now())?;
         Ok(Self { signer, pem: trusted.to_owned(), folder })
     }
 
     fn read(folder: PathBuf) -> Result<Self> {
-        let [certificate, key] = files_of(&folder);
+        let [certificate, key] = ca_paths(&folder);
         let (pem, secret) = (disk::read(&certificate)?, disk::read(&key)?);
         let [name, key_name] = [&certificate, &key].map(|path| path.display().to_string());
         let signer = issue::Authority::new(&name, &pem, &key_name, &secret, now())?;
@@ -153,7 +153,7 @@ impl Authority {
 
     /// Renews the CA's certificate for ten years with the same key, even if it has expired. Certificates that it signed stay valid.
     pub(crate) fn renew(folder: PathBuf, trusted: &str) -> Result<Self> {
-        let [certificate, key] = files_of(&folder);
+        let [certificate, key] = ca_paths(&folder);
         let (secret, key_name) = (disk::read(&key)?, key.display().to_string());
         let pem = renew::renew(files::CA, trusted.as_bytes(), &key_name, &secret, Serial::random()?, now())?;
         disk::write_all(&[File { path: certificate, contents: pem, access: Access::Public }], true)?;
@@ -166,14 +166,14 @@ impl Authority {
 
     /// Appends the CAs that are being replaced to the trust bundle. This CA stays first, because the key is
     /// looked up by the first certificate.
-    pub(crate) fn beside(self, others: &str) -> Self {
+    pub(crate) fn also_trusting(self, others: &str) -> Self {
         let pem = if others.contains(&self.pem) { others.to_owned() } else { self.pem + others };
         Self { pem, ..self }
     }
 
     /// Returns the path of the CA's private key.
-    pub(crate) fn key(&self) -> PathBuf {
-        files_of(&self.folder)[1].clone()
+    pub(crate) fn key_path(&self) -> PathBuf {
+        ca_paths(&self.folder)[1].clone()
     }
 
     /// Whether an earlier release signed with this CA. Such certificates have no host id.
@@ -212,13 +212,13 @@ impl Authority {
 }
 
 /// Returns the paths of the CA's certificate and key in `folder`.
-fn files_of(folder: &Path) -> [PathBuf; 2] {
+fn ca_paths(folder: &Path) -> [PathBuf; 2] {
     file_names("ca").map(|file| folder.join(file))
 }
 
 /// Whether the key in this directory matches a CA certificate, even one that is expired or not yet valid.
 fn has_key_of(folder: &Path, certificate: &str) -> bool {
-    let Ok(key) = disk::read(&files_of(folder)[1]) else { return false };
+    let Ok(key) = disk::read(&ca_paths(folder)[1]) else { return false };
     let read = issue::Authority::new("", certificate.as_bytes(), "", &key, now());
     matches!(read, Ok(_) | Err(IssueError::NotValidNow { .. }))
 }
@@ -237,10 +237,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ca_is_found_by_its_key_alone_and_never_given_to_another_cluster() {
+    fn ca_is_found_by_its_key_and_never_reused_for_another_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let folders = CaFolders(Some(dir.path().to_owned()));
-        let [web1, other] = ["web1 10.0.0.1", "web1 10.0.0.2"].map(|line| hosts::readable(line).remove(0));
+        let [web1, other] =
+            ["web1 10.0.0.1", "web1 10.0.0.2"].map(|line| hosts::parse_lenient(line).remove(0));
         let first = folders.create(&web1).unwrap();
         assert_eq!(folders.with_first_host(&web1).unwrap(), Some(first.folder.clone()));
         assert_eq!(folders.with_first_host(&other).unwrap(), None);

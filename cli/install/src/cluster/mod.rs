@@ -39,11 +39,11 @@ pub use self::args::ClusterArgs;
 use self::{
     args::ClusterCommand,
     authority::CaFolders,
-    commands::{backup, check, down, pack, restore, session::Session, up, upkeep},
+    commands::{backup, check, down, maintenance, pack, restore, session::Session, up},
     planning::layout::Departure,
     remote::Remote,
     screen::Screen,
-    transport::{over_ssh::OverSsh, programs::Programs},
+    transport::{binaries::Binaries, over_ssh::OverSsh},
 };
 
 /// Runs the command.
@@ -57,15 +57,16 @@ async fn run_async(args: &ClusterArgs) -> Result<Exit> {
     }
     let Some(hosts) = args.command.hosts() else { return Ok(Exit::Usage) };
     if matches!(args.command, ClusterCommand::Replace { .. }) && hosts.hosts.is_empty() {
-        output::say("name the new host, as in `cli cluster replace web3 root@192.168.31.70`");
+        output::print_stderr("name the new host, as in `cli cluster replace web3 root@192.168.31.70`");
         return Ok(Exit::Usage);
     }
     let screen = Screen::new(hosts.output);
-    let remote = OverSsh::new(Programs::find(&hosts.programs)?, &screen)?;
-    let done = dispatch(&args.command, &Session::new(&remote, &screen, hosts, CaFolders::of_user())).await;
+    let remote = OverSsh::new(Binaries::find(&hosts.binaries)?, &screen)?;
+    let done =
+        dispatch(&args.command, &Session::new(&remote, &screen, hosts, CaFolders::for_current_user())).await;
     remote.close().await;
     let has_failed = screen.has_failed();
-    screen.end()?;
+    screen.finish()?;
     done.map(|exit| if has_failed && exit == Exit::Success { Exit::Failure } else { exit })
 }
 
@@ -80,8 +81,10 @@ async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>)
         }
         ClusterCommand::Check(_) => check::run(session).await,
         ClusterCommand::Down(args) => down::run(session, &args.consent).await,
-        ClusterCommand::Upgrade(args) => upkeep::upgrade(session, &args.consent).await,
-        ClusterCommand::Renew(args) => upkeep::renew(session, &args.upkeep.consent, args.new_ca).await,
+        ClusterCommand::Upgrade(args) => maintenance::upgrade(session, &args.consent).await,
+        ClusterCommand::Renew(args) => {
+            maintenance::renew(session, &args.maintenance.consent, args.new_ca).await
+        }
         ClusterCommand::Backup { file, .. } => backup::run(session, file.as_deref()).await,
         ClusterCommand::Restore { file, change } => restore::run(session, change, file).await,
         ClusterCommand::Pack(args) => pack::run(args).await,

@@ -11,17 +11,17 @@ use cli_common::{
 use pki::identity::Revocation;
 
 use super::{
-    planning::{docker, inspected::InspectedHost, names, ports::ProbeResult},
+    planning::{dns, docker, inspected::InspectedHost, ports::ProbeResult},
     protocol::{
         store_wire::{StoreChange, StoreState},
-        wire::{Diagnosis, Firewall, Opening, Service},
+        wire::{AllowRule, Diagnosis, Firewall, Service},
     },
 };
 
 /// An idempotent change to one host.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Operation<'a> {
-    OpenPorts(Firewall, &'a [Opening]),
+    OpenPorts(Firewall, &'a [AllowRule]),
     /// Closes the ports that `OpenPorts` opened. Ports that were already open before stay open.
     ClosePorts,
     /// Installs the binaries, units and users.
@@ -43,9 +43,9 @@ pub(crate) enum Operation<'a> {
     /// Configures Docker for the host's subnet, and restarts it if the plan requires that.
     Docker(&'a docker::Work),
     /// Starts the services for DNS and for the container network `weft`, and verifies both.
-    Names(&'a names::Work),
+    StartDns(&'a dns::Work),
     /// Makes DNS prefer containers on other hosts, and waits for client caches to expire.
-    WithdrawNames,
+    DrainDns,
     /// Turns the daily backups on, and saves one if it is due.
     StartBackups,
     /// Keeps the member and its backups from starting at the next boot.
@@ -102,7 +102,7 @@ pub(crate) trait Remote {
     async fn reaches(&self, from: &InspectedHost, address: Ipv4Addr) -> Result<bool>;
 
     /// Returns whether a host's binaries differ from those that this command would install.
-    fn has_other_programs(&self, machine: &InspectedHost) -> bool;
+    fn has_different_binaries(&self, machine: &InspectedHost) -> bool;
 
     async fn apply(&self, host: &Host, machine: &InspectedHost, operation: Operation<'_>) -> Result<()>;
 

@@ -64,7 +64,7 @@ impl Screen {
     }
 
     /// Prints `text`, or for JSON output lets `keep` add it to the report.
-    fn tell(&self, text: &str, keep: impl FnOnce(&mut Report)) {
+    fn emit(&self, text: &str, keep: impl FnOnce(&mut Report)) {
         if let Some(report) = &self.report {
             return keep(&mut report.lock().unwrap_or_else(PoisonError::into_inner));
         }
@@ -78,20 +78,20 @@ impl Screen {
 
     /// Prints lines as they are.
     pub fn print(&self, text: &str) {
-        self.tell(text, |report| report.notes.push(text.to_owned()));
+        self.emit(text, |report| report.notes.push(text.to_owned()));
     }
 
     /// Prints the plan.
-    pub(crate) fn to_do(&self, text: &str) {
+    pub(crate) fn print_plan(&self, text: &str) {
         let lines = text.lines().map(|line| line.trim().to_owned());
-        self.tell(&format!("to do\n{}", text.trim_end()), |report| report.to_do.extend(lines));
+        self.emit(&format!("to do\n{}", text.trim_end()), |report| report.to_do.extend(lines));
     }
 
     /// Prints that a step is done.
     pub(crate) fn step(&self, text: &str) {
         let seconds = self.started.elapsed().as_secs_f64();
         let step = Step { seconds: (seconds * 10.0).round() / 10.0, text: text.to_owned() };
-        self.tell(&format!("[{seconds:5.1} s] {text}"), |report| report.steps.push(step));
+        self.emit(&format!("[{seconds:5.1} s] {text}"), |report| report.steps.push(step));
     }
 
     /// Prints a failure that no later step depends on. The command continues, but exits with code 1.
@@ -109,7 +109,7 @@ impl Screen {
     }
 
     /// On a terminal, shows what the command is waiting for. The next line overwrites it.
-    pub(crate) fn wait(&self, text: &str) {
+    pub(crate) fn progress(&self, text: &str) {
         let mut out = io::stdout();
         if self.report.is_none() && out.is_terminal() {
             self.is_waiting.store(true, Ordering::Relaxed);
@@ -121,15 +121,15 @@ impl Screen {
 
     /// Prints the output of a diagnostic command such as `cli health`, or adds it to the JSON report under
     /// `name`.
-    pub(crate) fn answer(&self, name: &'static str, text: &str) {
+    pub(crate) fn print_diagnostic(&self, name: &'static str, text: &str) {
         let value = || serde_json::from_str(text).unwrap_or_else(|_| text.trim().into());
-        self.tell(text.trim_end(), |report| {
+        self.emit(text.trim_end(), |report| {
             report.answers.insert(name, value());
         });
     }
 
     /// Prints how many hosts were inspected, and the findings.
-    pub fn findings(&self, hosts: usize, found: &[Finding]) {
+    pub fn print_check_results(&self, hosts: usize, found: &[Finding]) {
         let seconds =
             self.checks_begun.lock().unwrap_or_else(PoisonError::into_inner).elapsed().as_secs_f64();
         let count = |number, name| format!("{number} {name}{}", if number == 1 { "" } else { "s" });
@@ -141,21 +141,21 @@ impl Screen {
                 text = format!("{text}, {}", count(number, name));
             }
         }
-        self.tell(&text, |report| report.hosts_reached = hosts);
+        self.emit(&text, |report| report.hosts_reached = hosts);
         let (first, then): (Vec<_>, Vec<_>) = found.iter().partition(|finding| finding.is_problem);
-        self.found(first.into_iter().chain(then));
+        self.print_findings(first.into_iter().chain(then));
     }
 
     /// Prints findings, a line for each.
-    pub(crate) fn found<'a>(&self, found: impl IntoIterator<Item = &'a Finding>) {
+    pub(crate) fn print_findings<'a>(&self, found: impl IntoIterator<Item = &'a Finding>) {
         for finding in found {
             let text = format!("  {}: {}", finding.host, finding.text);
-            self.tell(&text, |report| report.findings.push(finding.clone()));
+            self.emit(&text, |report| report.findings.push(finding.clone()));
         }
     }
 
     /// Prompts for confirmation. Returns `None` if the output is JSON or standard input is not a terminal.
-    pub(crate) fn ask(&self) -> io::Result<Option<bool>> {
+    pub(crate) fn confirm(&self) -> io::Result<Option<bool>> {
         if self.report.is_some() || !io::stdin().is_terminal() {
             return Ok(None);
         }
@@ -178,7 +178,7 @@ impl Screen {
     }
 
     /// Prints the JSON report, if there is one.
-    pub(crate) fn end(&self) -> io::Result<()> {
+    pub(crate) fn finish(&self) -> io::Result<()> {
         let Some(report) = &self.report else { return Ok(()) };
         print_json(&mut io::stdout(), &*report.lock().unwrap_or_else(PoisonError::into_inner))
     }

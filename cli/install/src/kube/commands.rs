@@ -9,7 +9,7 @@ use std::{cell::Cell, io::Write as _, time::Duration};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{
     kube::{Api, items, text},
-    output::say,
+    output::print_stderr,
     section::{count, several},
 };
 use hyper::Method;
@@ -20,17 +20,17 @@ use serde_json::{Value, json};
 
 use super::{
     CommonArgs, InstallArgs, collection,
+    detect::{self, KubeNode, Manager, containers, full_name, string_list},
     edit::{DATAPATH, NETWORK_POLICY, State},
-    found::{self, KubeNode, Manager, containers, full_name, words},
-    fresh, name, path,
+    manifest, name, path,
     probe::{Outcome, Probes},
-    rollout::{AT_ONCE, Baseline, Rollout},
+    rollout::{Baseline, MAX_CONCURRENCY, Rollout},
 };
 use crate::cluster::screen::Screen;
 
 /// How many seconds to wait for every Node to have a podCIDR. A controller manager that has just started
 /// needs a few seconds.
-const POD_CIDR_S: u64 = 30;
+const POD_CIDR_TIMEOUT_S: u64 = 30;
 
 /// The context of one run of `install` or `uninstall`.
 pub(super) struct Session<'a> {
@@ -38,7 +38,7 @@ pub(super) struct Session<'a> {
     pub(super) screen: &'a Screen,
     pub(super) args: &'a CommonArgs,
     /// Whether the cluster has been changed, apart from probe pods.
-    pub(super) has_begun: Cell<bool>,
+    pub(super) has_changed: Cell<bool>,
 }
 
 /// The DaemonSet of flannel or Weft.
@@ -46,13 +46,13 @@ struct Installed {
     set: Value,
     /// The index of the container that runs flanneld or overlayd.
     daemon: usize,
-    now: State,
+    current: State,
     manager: Manager,
 }
 
 impl Installed {
     fn container(&self) -> &Value {
-        &containers(&self.now.template)[self.daemon]
+        &containers(&self.current.template)[self.daemon]
     }
 
     fn namespace(&self) -> &str {
@@ -60,28 +60,29 @@ impl Installed {
     }
 
     fn account(&self) -> &str {
-        self.now.template["spec"]["serviceAccountName"].as_str().unwrap_or("default")
+        self.current.template["spec"]["serviceAccountName"].as_str().unwrap_or("default")
     }
 
     /// Returns the `ClusterRole` and its binding that the daemon needs in `state`.
     fn role(&self, state: &State) -> Vec<Value> {
-        fresh::role(self.namespace(), self.account(), self.enforces_policies(state))
+        manifest::role(self.namespace(), self.account(), self.enforces_policies(state))
     }
 
     fn enforces_policies(&self, state: &State) -> bool {
-        let settings = found::settings(&containers(&state.template)[self.daemon]);
+        let settings = detect::settings(&containers(&state.template)[self.daemon]);
         settings.is_ok_and(|it| it.kube.is_some_and(|it| it.enforces_policies))
     }
 
-    fn in_words(&self) -> String {
-        let (container, spec) = (self.container(), &self.now.template["spec"]);
-        let what = if self.now.runs_weft(self.daemon) { "Weft" } else { "flannel" };
+    fn describe(&self) -> String {
+        let (container, spec) = (self.container(), &self.current.template["spec"]);
+        let what = if self.current.runs_weft(self.daemon) { "Weft" } else { "flannel" };
         let by = match &self.manager {
-            Manager::Nobody => String::new(),
+            Manager::Unmanaged => String::new(),
             Manager::Helm { release, .. } => format!(", of the Helm release {release}"),
             Manager::Controller(controller) => format!(", managed by {controller}"),
         };
-        let line = words(&container["command"]).into_iter().skip(1).chain(words(&container["args"]));
+        let line =
+            string_list(&container["command"]).into_iter().skip(1).chain(string_list(&container["args"]));
         let flags: Vec<String> = line.collect();
         // Hide everything from the first password flag on, because its value may be the next argument.
         let shown = flags.iter().position(|word| word.contains("password")).unwrap_or(flags.len());
@@ -102,26 +103,30 @@ impl Session<'_> {
     pub(super) async fn run(&self, install: Option<&InstallArgs>) -> Result<()> {
         let nodes = self.nodes().await?;
         let sets = self.api.list("/apis/apps/v1/daemonsets", &[], |set| Some(set.clone())).await?;
-        self.tell(&format!("Kubernetes at {}: {}", self.api.client.server(), count(nodes.len(), "Node")));
-        let found = found::daemon_set(&sets, &nodes, self.args.daemonset.as_deref())?;
-        let Some((set, daemon)) = found.and_then(|set| Some((set, found::daemon(&set["spec"]["template"])?)))
+        self.print(&format!("Kubernetes at {}: {}", self.api.client.server(), count(nodes.len(), "Node")));
+        let found = detect::daemon_set(&sets, &nodes, self.args.daemonset.as_deref())?;
+        let Some((set, daemon)) =
+            found.and_then(|set| Some((set, detect::daemon_index(&set["spec"]["template"])?)))
         else {
-            return self.install_anew(install.context("no DaemonSet runs Weft or flannel")?, &nodes).await;
+            return self.install_fresh(install.context("no DaemonSet runs Weft or flannel")?, &nodes).await;
         };
         let mut set = set.clone();
         (set["apiVersion"], set["kind"]) = ("apps/v1".into(), "DaemonSet".into());
-        let installed = Installed { now: State::of(&set), manager: Manager::of(&set), set, daemon };
-        self.tell(&installed.in_words());
-        let settings = found::settings(installed.container())
+        let installed =
+            Installed { current: State::from_daemon_set(&set), manager: Manager::detect(&set), set, daemon };
+        self.print(&installed.describe());
+        let settings = detect::settings(installed.container())
             .with_context(|| format!("the DaemonSet {}", full_name(&installed.set)));
         let sets_condition =
             settings.as_ref().is_ok_and(|it| it.kube.as_ref().is_some_and(|it| it.sets_condition));
-        let mut wanted = installed.now.clone();
+        let mut wanted = installed.current.clone();
         match install {
             Some(install) => self.plan_install(&installed, install, &*settings?, &mut wanted).await?,
-            None if installed.enforces_policies(&installed.now) && !wanted.record.images.is_empty() => bail!(
-                "flannel would leave the rules of the NetworkPolicies in place, and new pods blocked: first run `cli kube install` with --no-network-policy"
-            ),
+            None if installed.enforces_policies(&installed.current) && !wanted.record.images.is_empty() => {
+                bail!(
+                    "flannel would leave the rules of the NetworkPolicies in place, and new pods blocked: first run `cli kube install` with --no-network-policy"
+                )
+            }
             None if !wanted.record.images.is_empty() => wanted.undo(daemon),
             None => ensure!(
                 !wanted.runs_weft(daemon),
@@ -133,8 +138,8 @@ impl Session<'_> {
     }
 
     /// Prints a message. With `--dry-run` it goes to stderr, so that stdout contains only the objects.
-    fn tell(&self, text: &str) {
-        if self.args.dry_run { text.lines().for_each(say) } else { self.screen.print(text) }
+    fn print(&self, text: &str) {
+        if self.args.dry_run { text.lines().for_each(print_stderr) } else { self.screen.print(text) }
     }
 
     fn rollout(&self, set: Value, daemon: usize, sets_condition: bool) -> Rollout<'_> {
@@ -153,9 +158,9 @@ impl Session<'_> {
         wanted: &mut State,
     ) -> Result<()> {
         let network = self.network(installed, settings).await?;
-        let is_its_own = |given| network.as_ref().is_some_and(|it| it.networks().any(|it| it == given));
+        let is_configured = |given| network.as_ref().is_some_and(|it| it.networks().any(|it| it == given));
         ensure!(
-            args.network.iter().copied().all(is_its_own),
+            args.network.iter().copied().all(is_configured),
             "--network is only for a cluster without a pod network, and cannot change the existing one"
         );
         wanted.set_image(installed.daemon, &args.image);
@@ -163,16 +168,17 @@ impl Session<'_> {
             wanted.set_variable(installed.daemon, DATAPATH, datapath);
         }
         self.plan_policies(installed, args, wanted).await?;
-        let choice = found::settings(&containers(&wanted.template)[installed.daemon])?.datapath.choice;
+        let choice = detect::settings(&containers(&wanted.template)[installed.daemon])?.datapath.choice;
         let is_chosen = |given: &String| choice.is_some_and(|choice| choice.to_string() == *given);
         ensure!(
             args.datapath.iter().all(is_chosen),
             "the DaemonSet's own flag -datapath overrides --datapath: remove that"
         );
         if choice.or(network.and_then(|it| it.datapath)) == Some(DatapathChoice::Rust) {
-            wanted.allow_shortcut(installed.daemon);
+            wanted.allow_fast_path(installed.daemon);
         }
-        wanted.record.has_role |= settings.kube.is_some() && self.lacks_rights(installed, wanted).await?;
+        wanted.record.has_role |=
+            settings.kube.is_some() && self.lacks_permissions(installed, wanted).await?;
         Ok(())
     }
 
@@ -182,7 +188,7 @@ impl Session<'_> {
         args: &InstallArgs,
         wanted: &mut State,
     ) -> Result<()> {
-        let was_on = installed.enforces_policies(&installed.now);
+        let was_on = installed.enforces_policies(&installed.current);
         let is_on = args.network_policy || was_on && !args.no_network_policy;
         if is_on != was_on {
             // A rollback must keep the image, because only an overlayd that supports the rules can remove
@@ -197,12 +203,12 @@ impl Session<'_> {
                 "the DaemonSet's own flag -network-policy overrides this: remove that"
             );
         }
-        self.tell_of_policies(is_on).await;
+        self.print_policies(is_on).await;
         Ok(())
     }
 
     /// Prints the cluster's NetworkPolicies, and whether they will be enforced.
-    async fn tell_of_policies(&self, is_enforced: bool) {
+    async fn print_policies(&self, is_enforced: bool) {
         let name = |policy: &Value| Some(full_name(policy));
         let effect = if is_enforced {
             "overlayd will be told to enforce them"
@@ -212,22 +218,23 @@ impl Session<'_> {
         match self.api.list("/apis/networking.k8s.io/v1/networkpolicies", &[], name).await {
             Ok(all) if all.is_empty() => {}
             Ok(all) => {
-                self.tell(&format!(
+                self.print(&format!(
                     "  NetworkPolicies {}: {effect}",
                     several(all.iter().map(String::as_str))
                 ));
             }
             Err(error) => self
-                .tell(&format!("  NetworkPolicies cannot be listed ({error}). If there are any, {effect}")),
+                .print(&format!("  NetworkPolicies cannot be listed ({error}). If there are any, {effect}")),
         }
     }
 
     /// Reads and checks the network config, if it is in a ConfigMap.
     async fn network(&self, installed: &Installed, settings: &Config) -> Result<Option<NetworkConfig>> {
         let file = settings.kube.as_ref().and_then(|it| it.net_config.to_str()).unwrap_or_default();
-        let Some((map, key)) = found::config_source(&installed.now.template, installed.container(), file)
+        let Some((map, key)) =
+            detect::config_source(&installed.current.template, installed.container(), file)
         else {
-            self.tell("  its network config is not in a ConfigMap, and is not checked");
+            self.print("  its network config is not in a ConfigMap, and is not checked");
             return Ok(None);
         };
         let whole =
@@ -239,13 +246,13 @@ impl Session<'_> {
             .map_err(|error| anyhow!("overlayd does not accept {key} of the ConfigMap {map}: {error}"))?;
         let ranges: Vec<String> = network.networks().map(|it| it.to_string()).collect();
         let backend = Some(network.backend.lease_type()).filter(|it| !it.is_empty()).unwrap_or("udp");
-        self.tell(&format!("  network {} over {backend}", ranges.join(" and ")));
+        self.print(&format!("  network {} over {backend}", ranges.join(" and ")));
         Ok(Some(network))
     }
 
     /// Returns whether the daemon's service account lacks a permission that overlayd needs, according to the
     /// API server. For example, flanneld before 0.21 does not `get` Nodes.
-    async fn lacks_rights(&self, installed: &Installed, wanted: &State) -> Result<bool> {
+    async fn lacks_permissions(&self, installed: &Installed, wanted: &State) -> Result<bool> {
         let namespace = installed.namespace();
         let user = format!("system:serviceaccount:{namespace}:{}", installed.account());
         let groups = [
@@ -260,8 +267,9 @@ impl Session<'_> {
         {
             let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
             for verb in items(&rule["verbs"]) {
-                let wish = json!({"verb": verb, "group": rule["apiGroups"][0], "resource": resource, "subresource": subresource});
-                let review = json!({"spec": {"user": user, "groups": groups, "resourceAttributes": wish}});
+                let attributes = json!({"verb": verb, "group": rule["apiGroups"][0], "resource": resource, "subresource": subresource});
+                let review =
+                    json!({"spec": {"user": user, "groups": groups, "resourceAttributes": attributes}});
                 let answer = self.api.send(
                     Method::POST,
                     "/apis/authorization.k8s.io/v1/subjectaccessreviews",
@@ -277,13 +285,13 @@ impl Session<'_> {
 
     /// Shows the plan and asks for confirmation. In a dry run, prints the `objects` and returns `false`.
     fn confirm(&self, plan: &[String], objects: Vec<Value>) -> Result<bool> {
-        self.tell(&format!("to do\n  {}", plan.join("\n  ")));
+        self.print(&format!("to do\n  {}", plan.join("\n  ")));
         if self.args.dry_run {
-            let list = json!({"apiVersion": "v1", "kind": "List", "items": objects.into_iter().map(as_written).collect::<Value>()});
+            let list = json!({"apiVersion": "v1", "kind": "List", "items": objects.into_iter().map(without_server_fields).collect::<Value>()});
             writeln!(std::io::stdout(), "{list:#}")?;
             return Ok(false);
         }
-        match if self.args.yes { Some(true) } else { self.screen.ask()? } {
+        match if self.args.yes { Some(true) } else { self.screen.confirm()? } {
             Some(true) => Ok(true),
             Some(false) => bail!("the plan was declined"),
             None => bail!("cannot ask for confirmation. Add --yes to continue"),
@@ -294,12 +302,12 @@ impl Session<'_> {
     async fn ensure(&self, object: &Value) -> Result<Value> {
         let written = match self.api.find(&path(object)).await? {
             None => self.api.send(Method::POST, &collection(object), Some(object)).await?,
-            Some(existing) => match fresh::addition(&existing, object) {
+            Some(existing) => match manifest::additive_patch(&existing, object) {
                 Some(patch) => self.api.send(Method::PATCH, &path(object), Some(&patch)).await?,
                 None => existing,
             },
         };
-        self.has_begun.set(true);
+        self.has_changed.set(true);
         Ok(written)
     }
 
@@ -310,7 +318,7 @@ impl Session<'_> {
         let (mut up, down): (Vec<_>, Vec<_>) =
             nodes.iter().filter(|it| with_pod.contains_key(&it.name)).partition(|it| it.is_up);
         if !down.is_empty() {
-            self.tell(&format!(
+            self.print(&format!(
                 "  down, and switched when they are back: {}",
                 several(down.iter().map(|it| &*it.name))
             ));
@@ -340,13 +348,13 @@ impl Session<'_> {
         nodes: &[KubeNode],
         is_install: bool,
     ) -> Result<()> {
-        let Installed { set, now, manager, .. } = installed;
+        let Installed { set, current, manager, .. } = installed;
         let interrupted = State::interrupted(set);
-        if wanted == now && interrupted.is_none() {
-            self.tell("nothing to do");
+        if wanted == current && interrupted.is_none() {
+            self.print("nothing to do");
             return Ok(());
         }
-        let (mut plan, values) = (now.differences(wanted), found::helm_values(set, &wanted.template));
+        let (mut plan, values) = (current.differences(wanted), detect::helm_values(set, &wanted.template));
         if let Manager::Controller(controller) = manager {
             let text = format!(
                 "{controller} would undo the change, so make it there:\n  {}\nFor a chart, these are the values:\n  {}",
@@ -354,11 +362,11 @@ impl Session<'_> {
                 values.join("\n  ")
             );
             ensure!(self.args.dry_run, text);
-            self.tell(&text);
+            self.print(&text);
         }
         let order = if self.args.no_wait { Vec::new() } else { self.order(rollout, nodes).await? };
         let role = if wanted.record.has_role { installed.role(wanted) } else { Vec::new() };
-        plan.extend(match (now.record.has_role, wanted.record.has_role) {
+        plan.extend(match (current.record.has_role, wanted.record.has_role) {
             (false, true) => Some(format!(
                 "add the ClusterRole weft for the account {}, which lacks permissions that overlayd needs",
                 installed.account()
@@ -366,7 +374,7 @@ impl Session<'_> {
             (true, false) if !self.args.no_wait => Some("delete the ClusterRole weft".to_owned()),
             _ => None,
         });
-        if !role.is_empty() && installed.enforces_policies(wanted) && !installed.enforces_policies(now) {
+        if !role.is_empty() && installed.enforces_policies(wanted) && !installed.enforces_policies(current) {
             plan.push(
                 "let the ClusterRole weft list and watch pods, namespaces and NetworkPolicies".to_owned(),
             );
@@ -377,12 +385,12 @@ impl Session<'_> {
             (false, true) => format!("try the image on {}. Switch one, and then the others; roll back if a new pod then fails to reach others", count(order.len(), "Node")),
             (false, false) => "switch one Node, and then the others; roll back if flanneld does not start".to_owned(),
         });
-        if !self.confirm(&plan, [role.clone(), vec![wanted.written_to(set, None)]].concat())? {
+        if !self.confirm(&plan, [role.clone(), vec![wanted.applied_to(set, None)]].concat())? {
             return Ok(());
         }
-        let before = interrupted.unwrap_or_else(|| now.clone());
+        let before = interrupted.unwrap_or_else(|| current.clone());
         let mut probes =
-            Probes::new(self.api, &wanted.written_to(set, None), installed.daemon, rollout.limit);
+            Probes::new(self.api, &wanted.applied_to(set, None), installed.daemon, rollout.limit);
         let switch = async {
             let baseline = if is_install && !order.is_empty() {
                 Some(self.baseline(&mut probes, &order).await?)
@@ -395,7 +403,7 @@ impl Session<'_> {
                 self.ensure(object).await?;
             }
             rollout.write(wanted, (!order.is_empty()).then_some(&before)).await?;
-            self.has_begun.set(true);
+            self.has_changed.set(true);
             if order.is_empty() {
                 return Ok(true);
             }
@@ -409,7 +417,10 @@ impl Session<'_> {
         let reached = if is_done { wanted } else { &before };
         // Keep the role if there was no rollout, because the pods that Kubernetes has yet to replace still
         // need it.
-        if (wanted.record.has_role || now.record.has_role) && !reached.record.has_role && !order.is_empty() {
+        if (wanted.record.has_role || current.record.has_role)
+            && !reached.record.has_role
+            && !order.is_empty()
+        {
             for object in installed.role(wanted) {
                 let _ = self.api.send(Method::DELETE, &path(&object), None).await;
             }
@@ -418,12 +429,12 @@ impl Session<'_> {
             is_done,
             "the DaemonSet is as it was before. Run the same command again when the fault above is fixed"
         );
-        self.conclude(installed, wanted, !order.is_empty(), &values);
+        self.print_result(installed, wanted, !order.is_empty(), &values);
         Ok(())
     }
 
     /// Prints the result, and the follow-up steps for a Helm release.
-    fn conclude(&self, installed: &Installed, wanted: &State, has_waited: bool, values: &[String]) {
+    fn print_result(&self, installed: &Installed, wanted: &State, has_waited: bool, values: &[String]) {
         let (namespace, set) = (installed.namespace(), name(&installed.set));
         let what = if wanted.runs_weft(installed.daemon) { "Weft" } else { "flannel" };
         self.screen.print(&if has_waited {
@@ -447,7 +458,7 @@ impl Session<'_> {
                  helm upgrade {release} CHART -n {namespace} --reuse-values --set-string {}",
                 values.join(",")
             ));
-            if wanted.has_bpf(installed.daemon) && !installed.now.has_bpf(installed.daemon) {
+            if wanted.has_bpf(installed.daemon) && !installed.current.has_bpf(installed.daemon) {
                 self.screen.print(
                     "flannel's chart has no value for CAP_BPF: after each upgrade, run this command again.",
                 );
@@ -473,7 +484,7 @@ impl Session<'_> {
         );
         self.screen.step(&format!(
             "the image runs, and its pod reaches {}, on {} of {}",
-            baseline.reached(&working),
+            baseline.describe_reached(&working),
             working.len(),
             count(nodes.len(), "Node")
         ));
@@ -491,26 +502,26 @@ impl Session<'_> {
     }
 
     async fn probe<'p>(&self, probes: &'p mut Probes<'_>, nodes: &[&str]) -> Result<Baseline<'p>> {
-        self.screen.wait("starting a pod with the image on every Node");
+        self.screen.progress("starting a pod with the image on every Node");
         probes.remove().await;
         // Run the echo servers on the last Nodes, so that the first switched Node is tested against the old
         // daemon.
         let failed = probes.start_peers(&nodes.iter().rev().copied().collect::<Vec<_>>()).await?;
-        Baseline::take(probes, nodes, failed).await
+        Baseline::measure(probes, nodes, failed).await
     }
 
     /// Waits until every Node has a podCIDR. A script may run this command right after `kubeadm join`, before
     /// the controller manager has assigned them.
-    async fn with_pod_cidrs(&self, mut nodes: Vec<KubeNode>) -> Result<Vec<KubeNode>> {
-        for _ in 0..self.args.timeout.min(POD_CIDR_S) {
-            if fresh::check_pod_cidrs(&[], &nodes).is_ok() {
+    async fn wait_for_pod_cidrs(&self, mut nodes: Vec<KubeNode>) -> Result<Vec<KubeNode>> {
+        for _ in 0..self.args.timeout.min(POD_CIDR_TIMEOUT_S) {
+            if manifest::check_pod_cidrs(&[], &nodes).is_ok() {
                 break;
             }
-            self.screen.wait("waiting for the Nodes' podCIDRs");
+            self.screen.progress("waiting for the Nodes' podCIDRs");
             tokio::time::sleep(Duration::from_secs(1)).await;
             nodes = self.nodes().await?;
         }
-        fresh::check_pod_cidrs(&[], &nodes).map(|()| nodes)
+        manifest::check_pod_cidrs(&[], &nodes).map(|()| nodes)
     }
 
     async fn nodes(&self) -> Result<Vec<KubeNode>> {
@@ -518,8 +529,8 @@ impl Session<'_> {
     }
 
     /// Installs Weft in a cluster without a pod network, and checks that pods reach each other.
-    async fn install_anew(&self, args: &InstallArgs, nodes: &[KubeNode]) -> Result<()> {
-        let nodes = &self.with_pod_cidrs(nodes.to_vec()).await?;
+    async fn install_fresh(&self, args: &InstallArgs, nodes: &[KubeNode]) -> Result<()> {
+        let nodes = &self.wait_for_pod_cidrs(nodes.to_vec()).await?;
         let (networks, source) = if args.network.is_empty() {
             let managers = [("labelSelector", "component=kube-controller-manager")];
             let pods = self
@@ -527,24 +538,24 @@ impl Session<'_> {
                 .list("/api/v1/namespaces/kube-system/pods", &managers, |pod| Some(pod.clone()))
                 .await?;
             let kubeadm = self.api.find("/api/v1/namespaces/kube-system/configmaps/kubeadm-config").await?;
-            fresh::pod_range(&pods, &kubeadm.unwrap_or_default(), nodes)
+            manifest::pod_range(&pods, &kubeadm.unwrap_or_default(), nodes)
                 .context("the control plane does not show the pods' range: give --cluster-cidr of kube-controller-manager as --network")?
         } else {
             (args.network.clone(), "--network")
         };
-        fresh::check_pod_cidrs(&networks, nodes)?;
-        let objects = fresh::objects(
+        manifest::check_pod_cidrs(&networks, nodes)?;
+        let objects = manifest::objects(
             &args.image,
             &networks,
             args.datapath.as_deref().unwrap_or("rust"),
             args.network_policy,
         )?;
         let ranges: Vec<String> = networks.iter().map(ToString::to_string).collect();
-        self.tell(&format!(
+        self.print(&format!(
             "no pod network\n  the pods' range is {}, as {source} says",
             ranges.join(" and ")
         ));
-        self.tell_of_policies(args.network_policy).await;
+        self.print_policies(args.network_policy).await;
         let plan: Vec<String> =
             objects.iter().map(|it| format!("create the {} {}", text(&it["kind"]), name(it))).collect();
         if !self.confirm(&plan, objects.clone())? {
@@ -565,7 +576,7 @@ impl Session<'_> {
             "the objects stay, but the network does not work",
         );
         let check = async {
-            let faults = rollout.wait_for(&up, &rollout.revision().await?, AT_ONCE).await?;
+            let faults = rollout.ensure_revision(&up, &rollout.revision().await?, MAX_CONCURRENCY).await?;
             ensure!(faults.is_empty(), "{stays}:\n  {}", faults.join("\n  "));
             self.screen.step(&format!("the daemon runs on {}", count(up.len(), "Node")));
             let probed = self.probe(&mut probes, &up).await?;
@@ -575,7 +586,7 @@ impl Session<'_> {
                 "{stays}. `cli ping-mesh --kube` says more.\n  {}",
                 faults.join("\n  ")
             );
-            self.screen.step(&format!("a new pod on each reaches {}", probed.reached(&up)));
+            self.screen.step(&format!("a new pod on each reaches {}", probed.describe_reached(&up)));
             Ok(())
         };
         let outcome = interruptible(check).await;
@@ -593,7 +604,7 @@ async fn interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 }
 
 /// Strips the status and metadata that the API server adds to an object.
-fn as_written(mut object: Value) -> Value {
+fn without_server_fields(mut object: Value) -> Value {
     if let Some(metadata) = object["metadata"].as_object_mut() {
         metadata.retain(|key, _| ["name", "namespace", "labels", "annotations"].contains(&key.as_str()));
     }

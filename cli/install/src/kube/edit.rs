@@ -11,14 +11,14 @@ use cli_common::kube::{items, text};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::found::{containers, words};
+use super::detect::{containers, string_list};
 
 /// The DaemonSet annotation that holds the [`ChangeRecord`].
-pub(super) const RECORD: &str = "weft/changes";
+pub(super) const RECORD_ANNOTATION: &str = "weft/changes";
 /// The DaemonSet annotation that holds the previous [`State`] during a rollout.
-pub(super) const BEFORE: &str = "weft/before-rollout";
+pub(super) const BEFORE_ANNOTATION: &str = "weft/before-rollout";
 
-const PROGRAM: &str = "/opt/bin/flanneld";
+const DAEMON_PATH: &str = "/opt/bin/flanneld";
 /// The commands that flannel's init containers run. Weft's image provides them too.
 const INSTALLERS: [&str; 2] = ["cp", "/opt/bin/install-conf"];
 pub(super) const DATAPATH: &str = "FLANNELD_DATAPATH";
@@ -30,7 +30,7 @@ const MOUNTS: [(&str, &str, &str); 2] =
 /// The changes that `install` has made, so that `uninstall` can revert them. Later releases read this format.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Record {
+pub(super) struct ChangeRecord {
     /// Weft's image.
     image: String,
     /// flannel's original images, keyed by container name. Empty if flannel has never run here.
@@ -49,7 +49,7 @@ pub(super) struct Record {
 pub(super) struct State {
     pub(super) template: Value,
     pub(super) strategy: Value,
-    pub(super) record: Record,
+    pub(super) record: ChangeRecord,
 }
 
 fn annotation<T: serde::de::DeserializeOwned>(set: &Value, key: &str) -> Option<T> {
@@ -59,30 +59,30 @@ fn annotation<T: serde::de::DeserializeOwned>(set: &Value, key: &str) -> Option<
 impl State {
     /// Reads the current state. During a rollout, it contains the user's update strategy instead of the
     /// temporary `OnDelete`.
-    pub(super) fn of(set: &Value) -> Self {
+    pub(super) fn from_daemon_set(set: &Value) -> Self {
         Self {
             template: set["spec"]["template"].clone(),
             strategy: Self::interrupted(set)
                 .map_or_else(|| set["spec"]["updateStrategy"].clone(), |it| it.strategy),
-            record: annotation(set, RECORD).unwrap_or_default(),
+            record: annotation(set, RECORD_ANNOTATION).unwrap_or_default(),
         }
     }
 
     /// Returns the state from before an unfinished rollout, if there is one.
     pub(super) fn interrupted(set: &Value) -> Option<Self> {
-        annotation(set, BEFORE)
+        annotation(set, BEFORE_ANNOTATION)
     }
 
     /// Returns a copy of `set` with this state applied. If `before` is given, it is saved in an annotation
     /// and the strategy becomes `OnDelete`, so that Kubernetes replaces no pod by itself.
-    pub(super) fn written_to(&self, set: &Value, before: Option<&Self>) -> Value {
+    pub(super) fn applied_to(&self, set: &Value, before: Option<&Self>) -> Value {
         let mut set = set.clone();
         set["spec"]["template"] = self.template.clone();
         set["spec"]["updateStrategy"] =
             if before.is_some() { json!({"type": "OnDelete"}) } else { self.strategy.clone() };
-        let record = (self.record != Record::default()).then(|| json!(self.record));
+        let record = (self.record != ChangeRecord::default()).then(|| json!(self.record));
         let mut annotations = set["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
-        for (key, value) in [(RECORD, record), (BEFORE, before.map(|it| json!(it)))] {
+        for (key, value) in [(RECORD_ANNOTATION, record), (BEFORE_ANNOTATION, before.map(|it| json!(it)))] {
             annotations.remove(key);
             annotations.extend(value.map(|value| (key.to_owned(), value.to_string().into())));
         }
@@ -96,7 +96,7 @@ impl State {
         let image = text(&container["image"]);
         image == self.record.image
             || image.rsplit('/').next().is_some_and(|name| name.starts_with("weft"))
-            || words(&container["args"]).iter().any(|word| word.contains("-saved-subnet-file"))
+            || string_list(&container["args"]).iter().any(|word| word.contains("-saved-subnet-file"))
     }
 
     /// Sets Weft's `image` on the daemon, and on the init containers that install flannel's CNI plugin and
@@ -118,8 +118,10 @@ impl State {
         list_mut(spec, "initContainers").iter_mut().filter(|it| is_flannels(it)).for_each(&mut replace);
         let container = &mut spec["containers"][daemon];
         replace(container);
-        if let Some(program) = container.pointer_mut("/command/0").filter(|it| is_switch && **it != PROGRAM) {
-            self.record.program = std::mem::replace(program, PROGRAM.into()).as_str().map(str::to_owned);
+        if let Some(program) =
+            container.pointer_mut("/command/0").filter(|it| is_switch && **it != DAEMON_PATH)
+        {
+            self.record.program = std::mem::replace(program, DAEMON_PATH.into()).as_str().map(str::to_owned);
         }
         if !self.record.images.is_empty() {
             image.clone_into(&mut self.record.image);
@@ -147,7 +149,7 @@ impl State {
     }
 
     /// Adds the capability and the mounts that the Rust data path needs, where they are missing.
-    pub(super) fn allow_shortcut(&mut self, daemon: usize) {
+    pub(super) fn allow_fast_path(&mut self, daemon: usize) {
         let container = containers(&self.template)[daemon].clone();
         if !self.has_bpf(daemon) {
             self.add(daemon, "securityContext/capabilities/add", json!("BPF"));
@@ -161,23 +163,23 @@ impl State {
     }
 
     /// Returns the object that the path `list` is relative to: the pod spec or the daemon's container.
-    fn holder(&mut self, daemon: usize, list: &str) -> &mut Value {
+    fn list_root(&mut self, daemon: usize, list: &str) -> &mut Value {
         let spec = &mut self.template["spec"];
         if list == "volumes" { spec } else { &mut spec["containers"][daemon] }
     }
 
     /// Appends `item` to the list at the path `list`, and records the change.
     fn add(&mut self, daemon: usize, list: &str, item: Value) {
-        let place = list.split('/').fold(self.holder(daemon, list), |value, key| &mut value[key]);
+        let place = list.split('/').fold(self.list_root(daemon, list), |value, key| &mut value[key]);
         *place = items(place).iter().chain([&item]).cloned().collect();
         self.record.added.push((list.to_owned(), item));
     }
 
     /// Reverts all recorded changes.
     pub(super) fn undo(&mut self, daemon: usize) {
-        let Record { images, program, added, .. } = std::mem::take(&mut self.record);
+        let ChangeRecord { images, program, added, .. } = std::mem::take(&mut self.record);
         for (list, item) in &added {
-            remove(self.holder(daemon, list), list, item);
+            remove(self.list_root(daemon, list), list, item);
         }
         for kind in ["initContainers", "containers"] {
             for container in list_mut(&mut self.template["spec"], kind) {
@@ -186,7 +188,7 @@ impl State {
                 }
             }
         }
-        if let Some((place, program)) = self.holder(daemon, "").pointer_mut("/command/0").zip(program) {
+        if let Some((place, program)) = self.list_root(daemon, "").pointer_mut("/command/0").zip(program) {
             *place = program.into();
         }
     }
@@ -199,16 +201,17 @@ impl State {
                 items(&self.template["spec"][kind]).iter().zip(items(&wanted.template["spec"][kind]))
             {
                 let name = text(&old["name"]);
-                for (what, way) in [("image", "/image"), ("command", "/command/0")] {
+                for (what, pointer) in [("image", "/image"), ("command", "/command/0")] {
                     if let Some((old, new)) =
-                        old.pointer(way).zip(new.pointer(way)).filter(|(old, new)| old != new)
+                        old.pointer(pointer).zip(new.pointer(pointer)).filter(|(old, new)| old != new)
                     {
                         lines.push(format!("{name}: {what} {} -> {}", text(old), text(new)));
                     }
                 }
                 for (verb, has, lacks) in [("remove", old, new), ("add", new, old)] {
-                    let had = extras(lacks);
-                    let new: Vec<String> = extras(has).into_iter().filter(|it| !had.contains(it)).collect();
+                    let had = describe_settings(lacks);
+                    let new: Vec<String> =
+                        describe_settings(has).into_iter().filter(|it| !had.contains(it)).collect();
                     lines.extend((!new.is_empty()).then(|| format!("{name}: {verb} {}", new.join(", "))));
                 }
             }
@@ -218,7 +221,7 @@ impl State {
 }
 
 /// Describes a container's environment variables, capabilities and mounts.
-fn extras(container: &Value) -> Vec<String> {
+fn describe_settings(container: &Value) -> Vec<String> {
     let variables =
         items(&container["env"]).iter().map(|it| format!("{}={}", text(&it["name"]), text(&it["value"])));
     let capabilities = items(&container["securityContext"]["capabilities"]["add"])
@@ -234,8 +237,8 @@ fn list_mut<'a>(object: &'a mut Value, key: &str) -> &'a mut [Value] {
 }
 
 /// Removes `item` from the list at `path`, and then any list or object along the path that has become empty.
-fn remove(object: &mut Value, way: &str, item: &Value) {
-    let (key, rest) = way.split_once('/').unwrap_or((way, ""));
+fn remove(object: &mut Value, path: &str, item: &Value) {
+    let (key, rest) = path.split_once('/').unwrap_or((path, ""));
     let Some(map) = object.as_object_mut() else { return };
     match map.get_mut(key) {
         Some(Value::Array(list)) => list.retain(|it| it != item),

@@ -14,9 +14,9 @@
 //! `detect`, `edit` and `manifest` perform no I/O.
 
 mod commands;
+mod detect;
 mod edit;
-mod found;
-mod fresh;
+mod manifest;
 mod probe;
 mod rollout;
 #[cfg(test)]
@@ -30,7 +30,7 @@ use clap::{Args, Subcommand};
 use cli_common::{
     exit::Exit,
     kube::{Api, text},
-    output::{OutputFormat, say, with_causes},
+    output::{OutputFormat, print_stderr, with_causes},
     runtime::with_runtime,
 };
 use overlay_types::Subnet;
@@ -40,8 +40,8 @@ use self::commands::Session;
 use crate::cluster::screen::Screen;
 
 /// The timeout of one request to the API server.
-const REQUEST: Duration = Duration::from_secs(30);
-const IF_SLOW: &str = "check that it is reachable and not overloaded, and run the same command again";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT_HINT: &str = "check that it is reachable and not overloaded, and run the same command again";
 
 const EXIT_CODES: &str =
     "Exit codes: 0 done; 1 failed (the output describes the cluster's state); 2 usage; 3 nothing was changed";
@@ -75,10 +75,10 @@ to resume after an interruption. See `cli help kubernetes`.
     #[command(hide = true)]
     Probe {
         /// Seconds for which each address is retried
-        #[arg(long, default_value_t = 0)]
-        patience: u64,
+        #[arg(long = "patience", default_value_t = 0)]
+        timeout: u64,
         /// Addresses to connect to. Without any, run the echo server for other probes
-        #[arg(num_args = 0..=probe::MOST_ADDRESSES)]
+        #[arg(num_args = 0..=probe::MAX_ADDRESSES)]
         addresses: Vec<IpAddr>,
     },
 }
@@ -86,7 +86,7 @@ to resume after an interruption. See `cli help kubernetes`.
 #[derive(Debug, Args)]
 struct InstallArgs {
     /// Weft's container image, under the name that the Nodes use
-    #[arg(long, value_parser = image)]
+    #[arg(long, value_parser = parse_image)]
     image: String,
     /// Data path; rust provides the eBPF fast path, and adds a capability and two mounts for it [default:
     /// unchanged]
@@ -137,7 +137,7 @@ struct CommonArgs {
 
 /// Validates an image name. It must be safe in a shell, because it appears in commands that are printed for
 /// the user.
-fn image(text: &str) -> Result<String, &'static str> {
+fn parse_image(text: &str) -> Result<String, &'static str> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte));
     if is_plain && text.starts_with(|first: char| first.is_ascii_alphanumeric()) {
         Ok(text.to_owned())
@@ -156,28 +156,36 @@ pub fn run(args: &KubeCommandArgs) -> Result<u8> {
 
 async fn run_async(args: &KubeCommandArgs) -> Result<u8> {
     let (common, install) = match &args.command {
-        KubeCommand::Probe { addresses, .. } if addresses.is_empty() => match probe::answer().await? {},
-        KubeCommand::Probe { patience, addresses } => {
-            return Ok(probe::reach(addresses, Duration::from_secs(*patience)).await);
+        KubeCommand::Probe { addresses, .. } if addresses.is_empty() => {
+            match probe::run_echo_server().await? {}
+        }
+        KubeCommand::Probe { timeout, addresses } => {
+            return Ok(probe::run_client(addresses, Duration::from_secs(*timeout)).await);
         }
         KubeCommand::Install(install) => (&install.common, Some(install)),
         KubeCommand::Uninstall(common) => (common, None),
     };
-    let api = match Api::open(common.kubeconfig.as_deref(), common.context.as_deref(), REQUEST, IF_SLOW).await
+    let api = match Api::open(
+        common.kubeconfig.as_deref(),
+        common.context.as_deref(),
+        REQUEST_TIMEOUT,
+        TIMEOUT_HINT,
+    )
+    .await
     {
         Ok(api) => api,
         Err(error) => {
-            say(format_args!("Error:  {error}"));
+            print_stderr(format_args!("Error:  {error}"));
             return Ok(error.exit().code());
         }
     };
     let screen = Screen::new(OutputFormat::Simple);
-    let session = Session { api: &api, screen: &screen, args: common, has_begun: false.into() };
+    let session = Session { api: &api, screen: &screen, args: common, has_changed: false.into() };
     match Box::pin(session.run(install)).await {
         Ok(()) => Ok(Exit::Success.code()),
-        Err(error) if session.has_begun.get() => Err(error),
+        Err(error) if session.has_changed.get() => Err(error),
         Err(error) => {
-            say(format_args!("Nothing was changed: {}", with_causes(&error)));
+            print_stderr(format_args!("Nothing was changed: {}", with_causes(&error)));
             Ok(Exit::Unchanged.code())
         }
     }

@@ -31,29 +31,29 @@ use super::{collection, name, path};
 /// The number of Nodes that run an echo pod.
 const PEERS: usize = 3;
 /// The maximum number of addresses to probe: one for each echo pod and IP family.
-pub(super) const MOST_ADDRESSES: usize = 2 * PEERS;
+pub(super) const MAX_ADDRESSES: usize = 2 * PEERS;
 /// The base exit code of a failed probe. One lower bit is set for each address that was not reached.
-const SOME_LOST: u8 = 1 << MOST_ADDRESSES;
+const FAILURE_EXIT_BASE: u8 = 1 << MAX_ADDRESSES;
 const PORT: u16 = 8474;
 /// The payload size, which is large enough to produce full-size packets in both directions.
-const BYTES: usize = 32 << 10;
-const ONE_TRY: Duration = Duration::from_secs(3);
-pub(super) const PAUSE: Duration = Duration::from_millis(500);
+const PAYLOAD_BYTES: usize = 32 << 10;
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const LABEL: &str = "weft/probe";
 /// The reasons for a waiting container that further waiting will not resolve.
-const NO_IMAGE: [&str; 4] =
+const FATAL_WAIT_REASONS: [&str; 4] =
     ["ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName", "CreateContainerError"];
 
 /// Runs the TCP echo server inside an echo pod.
-pub(super) async fn answer() -> io::Result<Infallible> {
+pub(super) async fn run_echo_server() -> io::Result<Infallible> {
     let listener = match TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT)).await {
         Ok(both) => both,
         Err(_) => TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?,
     };
     loop {
         let (mut stream, _) = listener.accept().await?;
-        tokio::spawn(timeout(ONE_TRY, async move {
-            let mut data = vec![0; BYTES];
+        tokio::spawn(timeout(ATTEMPT_TIMEOUT, async move {
+            let mut data = vec![0; PAYLOAD_BYTES];
             stream.read_exact(&mut data).await?;
             stream.write_all(&data).await
         }));
@@ -61,25 +61,25 @@ pub(super) async fn answer() -> io::Result<Infallible> {
 }
 
 /// Runs the client inside a probe pod, retrying each address for `retry_for`. Returns the pod's exit code.
-pub(super) async fn reach(addresses: &[IpAddr], patience: Duration) -> u8 {
-    let end = Instant::now() + patience;
+pub(super) async fn run_client(addresses: &[IpAddr], retry_for: Duration) -> u8 {
+    let end = Instant::now() + retry_for;
     let exchange = async |address: IpAddr| {
-        let (mut stream, mut data) = (TcpStream::connect((address, PORT)).await?, vec![0; BYTES]);
+        let (mut stream, mut data) = (TcpStream::connect((address, PORT)).await?, vec![0; PAYLOAD_BYTES]);
         stream.write_all(&data).await?;
         stream.read_exact(&mut data).await
     };
     let is_lost = async |address: &IpAddr| loop {
-        let is_reached = matches!(timeout(ONE_TRY, exchange(*address)).await, Ok(Ok(_)));
+        let is_reached = matches!(timeout(ATTEMPT_TIMEOUT, exchange(*address)).await, Ok(Ok(_)));
         if is_reached || Instant::now() > end {
             return !is_reached;
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     };
     let lost = join_all(addresses.iter().map(is_lost))
         .await
         .into_iter()
         .rfold(0, |bits, it| bits << 1 | u8::from(it));
-    if lost == 0 { 0 } else { SOME_LOST | lost }
+    if lost == 0 { 0 } else { FAILURE_EXIT_BASE | lost }
 }
 
 /// The Node name and the address of an echo pod.
@@ -99,13 +99,13 @@ pub(super) enum Outcome {
 }
 
 /// Returns the reason why a container cannot start, if waiting will not help.
-pub(super) fn lacks_image(status: &Value) -> Option<String> {
+pub(super) fn fatal_wait_reason(status: &Value) -> Option<String> {
     let waiting = &status["state"]["waiting"];
-    NO_IMAGE.contains(&text(&waiting["reason"])).then(|| in_words(waiting))
+    FATAL_WAIT_REASONS.contains(&text(&waiting["reason"])).then(|| describe_status(waiting))
 }
 
 /// Formats the `reason` and `message` of a status or event.
-pub(super) fn in_words(state: &Value) -> String {
+pub(super) fn describe_status(state: &Value) -> String {
     quoted([text(&state["reason"]), text(&state["message"])].join(": ").trim_matches([':', ' ']))
 }
 
@@ -116,14 +116,14 @@ fn failure(pod: &Value) -> Option<Outcome> {
     let ended = &container["state"]["terminated"];
     match ended["exitCode"].as_u64() {
         // The container was killed by a signal, for example during an eviction.
-        Some(129..) => Some(Outcome::NoPod(format!("its pod was killed: {}", in_words(ended)))),
+        Some(129..) => Some(Outcome::NoPod(format!("its pod was killed: {}", describe_status(ended)))),
         Some(_) => {
-            Some(Outcome::NoImage(format!("`cli kube probe` does not run in it: {}", in_words(ended))))
+            Some(Outcome::NoImage(format!("`cli kube probe` does not run in it: {}", describe_status(ended))))
         }
         None if status["phase"] == "Failed" => {
-            Some(Outcome::NoPod(format!("it rejected the pod: {}", in_words(status))))
+            Some(Outcome::NoPod(format!("it rejected the pod: {}", describe_status(status))))
         }
-        None => lacks_image(container).map(Outcome::NoImage),
+        None => fatal_wait_reason(container).map(Outcome::NoImage),
     }
 }
 
@@ -193,17 +193,17 @@ impl<'a> Probes<'a> {
 
     /// Runs a probe pod on `node`, which retries each echo pod for `retry_for`. An echo pod on the same Node
     /// is used only if there is no other.
-    pub(super) async fn run(&self, node: &str, patience: Duration) -> Result<Outcome> {
+    pub(super) async fn run(&self, node: &str, retry_for: Duration) -> Result<Outcome> {
         let is_alone = self.peers.iter().all(|(at, _)| at == node);
         let peers: Vec<&Peer> = self.peers.iter().filter(|(at, _)| is_alone || at != node).collect();
-        let words = [format!("--patience={}", patience.as_secs())]
+        let args = [format!("--patience={}", retry_for.as_secs())]
             .into_iter()
             .chain(peers.iter().map(|it| it.1.clone()));
         let lost_bits = |pod: &Value| {
             let code = pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"].as_u64()?;
-            (code == 0 || code / u64::from(SOME_LOST) == 1).then_some(code)
+            (code == 0 || code / u64::from(FAILURE_EXIT_BASE) == 1).then_some(code)
         };
-        let pod = match self.start(node, words.collect(), patience, |pod| lost_bits(pod).is_some()).await? {
+        let pod = match self.start(node, args.collect(), retry_for, |pod| lost_bits(pod).is_some()).await? {
             Ok(pod) => pod,
             Err(outcome) => return Ok(outcome),
         };
@@ -226,7 +226,7 @@ impl<'a> Probes<'a> {
         &self,
         node: &str,
         args: Vec<String>,
-        works: Duration,
+        run_time: Duration,
         is_done: impl Fn(&Value) -> bool,
     ) -> Result<Result<Value, Outcome>, KubeError> {
         let mut pod = self.pod.clone();
@@ -234,7 +234,7 @@ impl<'a> Probes<'a> {
         let container = &mut pod["spec"]["containers"][0];
         (container["command"], container["args"]) = (json!(["cli", "kube", "probe"]), args.into());
         pod = self.api.send(Method::POST, &collection(&pod), Some(&pod)).await?;
-        let end = Instant::now() + self.limit + works;
+        let end = Instant::now() + self.limit + run_time;
         loop {
             if is_done(&pod) {
                 return Ok(Ok(pod));
@@ -249,7 +249,7 @@ impl<'a> Probes<'a> {
                     self.limit.as_secs()
                 ))));
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
             match self.api.find(&path(&pod)).await? {
                 Some(now) => pod = now,
                 None => {
@@ -262,7 +262,7 @@ impl<'a> Probes<'a> {
     async fn last_event(&self, pod: &Value) -> Option<String> {
         let path = format!("/api/v1/namespaces/{}/events", text(&pod["metadata"]["namespace"]));
         let selector = ("fieldSelector", &*format!("involvedObject.name={},type=Warning", name(pod)));
-        self.api.list(&path, &[selector], |event| Some(in_words(event))).await.ok()?.pop()
+        self.api.list(&path, &[selector], |event| Some(describe_status(event))).await.ok()?.pop()
     }
 
     /// Deletes all probe and echo pods, including those left by an interrupted command.

@@ -23,31 +23,31 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::{
+    detect::KubeNode,
     edit::State,
-    found::KubeNode,
     name, path,
-    probe::{Outcome, PAUSE, Probes, in_words, lacks_image},
+    probe::{Outcome, POLL_INTERVAL, Probes, describe_status, fatal_wait_reason},
 };
 use crate::cluster::screen::Screen;
 
 /// The maximum number of Nodes that are processed concurrently.
-pub(super) const AT_ONCE: usize = 50;
+pub(super) const MAX_CONCURRENCY: usize = 50;
 /// How long a probe retries before the switch (index 0) and after it (index 1).
-const PATIENCE: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(20)];
+const PROBE_TIMEOUTS: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(20)];
 const REVISION: &str = "controller-revision-hash";
 /// The maximum number of Nodes whose faults are printed.
-const TOLD: usize = 5;
+const MAX_REPORTED_FAULTS: usize = 5;
 
 const UNFINISHED: &str = "the switch is not finished; run the same command again to resume it";
 
 /// Returns how many Nodes may be without their daemon at the same time, in a cluster of `nodes` Nodes.
-fn largest_group(nodes: usize) -> usize {
-    (nodes / 10).clamp(1, AT_ONCE)
+fn max_batch_size(nodes: usize) -> usize {
+    (nodes / 10).clamp(1, MAX_CONCURRENCY)
 }
 
 /// Returns the batch sizes, which start at one and double up to [`max_batch_size`].
-pub(super) fn groups(nodes: usize) -> impl Iterator<Item = usize> {
-    let most = largest_group(nodes);
+pub(super) fn batch_sizes(nodes: usize) -> impl Iterator<Item = usize> {
+    let most = max_batch_size(nodes);
     std::iter::successors(Some(1), move |size| Some(most.min(2 * size)))
 }
 
@@ -59,16 +59,17 @@ pub(super) struct Baseline<'a> {
 
 impl<'a> Baseline<'a> {
     /// Probes all `nodes`, except those in `known`, on which a pod has already failed.
-    pub(super) async fn take(
+    pub(super) async fn measure(
         probes: &'a Probes<'a>,
         nodes: &[&str],
         known: Vec<(String, Outcome)>,
     ) -> Result<Self> {
         let mut outcomes = BTreeMap::from_iter(known);
         let probe =
-            async |node: &&str| anyhow::Ok(((*node).to_owned(), probes.run(node, PATIENCE[0]).await?));
+            async |node: &&str| anyhow::Ok(((*node).to_owned(), probes.run(node, PROBE_TIMEOUTS[0]).await?));
         let due = nodes.iter().filter(|node| probes.has_peers() && !outcomes.contains_key(**node));
-        let found: Vec<_> = stream::iter(due.map(probe)).buffer_unordered(AT_ONCE).try_collect().await?;
+        let found: Vec<_> =
+            stream::iter(due.map(probe)).buffer_unordered(MAX_CONCURRENCY).try_collect().await?;
         outcomes.extend(found);
         Ok(Self { probes, outcomes })
     }
@@ -81,9 +82,9 @@ impl<'a> Baseline<'a> {
 
     /// Describes what the probe pods on `nodes` have reached. A Node that has the only echo pod has probed
     /// itself.
-    pub(super) fn reached(&self, nodes: &[&str]) -> &'static str {
-        let has_left = |node: &&&str| matches!(self.outcomes.get(**node), Some(Outcome::Ran { reached, .. }) if reached.iter().any(|(at, _)| at != **node));
-        match nodes.iter().filter(has_left).count() {
+    pub(super) fn describe_reached(&self, nodes: &[&str]) -> &'static str {
+        let reached_other_node = |node: &&&str| matches!(self.outcomes.get(**node), Some(Outcome::Ran { reached, .. }) if reached.iter().any(|(at, _)| at != **node));
+        match nodes.iter().filter(reached_other_node).count() {
             0 => "a pod on its own Node",
             count if count == nodes.len() => "others",
             _ => "another pod",
@@ -95,20 +96,20 @@ impl<'a> Baseline<'a> {
         let outcomes = self.outcomes.iter().filter(|(_, outcome)| wanted(outcome));
         let mut lines: Vec<String> =
             outcomes.filter_map(|(node, it)| Some(format!("{node}: {}", fault(it)?))).collect();
-        if lines.len() > TOLD {
-            let more = format!("and {} more", lines.len() - TOLD);
-            lines.splice(TOLD.., [more]);
+        if lines.len() > MAX_REPORTED_FAULTS {
+            let more = format!("and {} more", lines.len() - MAX_REPORTED_FAULTS);
+            lines.splice(MAX_REPORTED_FAULTS.., [more]);
         }
         lines
     }
 
     /// Probes `node` again, and describes what worked in the baseline but fails now.
-    async fn harm(&self, node: &str) -> Result<Option<String>> {
+    async fn regression(&self, node: &str) -> Result<Option<String>> {
         let Some(Outcome::Ran { reached: before, .. }) = self.outcomes.get(node).filter(|_| self.works(node))
         else {
             return Ok(None);
         };
-        let mut now = self.probes.run(node, PATIENCE[1]).await?;
+        let mut now = self.probes.run(node, PROBE_TIMEOUTS[1]).await?;
         if let Outcome::Ran { lost, .. } = &mut now {
             lost.retain(|peer| before.contains(peer));
         }
@@ -130,14 +131,15 @@ fn fault(outcome: &Outcome) -> Option<String> {
 
 /// Runs `check` on `nodes`, `concurrency` at a time. Returns a line for each failure, up to
 /// [`MAX_REPORTED_FAULTS`].
-async fn faults_of(
+async fn collect_faults(
     nodes: &[&str],
-    at_once: usize,
+    concurrency: usize,
     check: impl AsyncFn(&str) -> Result<Option<String>>,
 ) -> Result<Vec<String>> {
     let line = async |node: &&str| anyhow::Ok(check(node).await?.map(|why| format!("{node}: {why}")));
-    let faults: Vec<_> = stream::iter(nodes.iter().map(line)).buffer_unordered(at_once).try_collect().await?;
-    Ok(faults.into_iter().flatten().take(TOLD).collect())
+    let faults: Vec<_> =
+        stream::iter(nodes.iter().map(line)).buffer_unordered(concurrency).try_collect().await?;
+    Ok(faults.into_iter().flatten().take(MAX_REPORTED_FAULTS).collect())
 }
 
 /// Updates a DaemonSet and replaces its pods.
@@ -158,13 +160,13 @@ impl Rollout<'_> {
     /// Writes `state`, and fails if another client has changed the DaemonSet. See [`State::applied_to`].
     pub(super) async fn write(&self, state: &State, before: Option<&State>) -> Result<()> {
         loop {
-            let set = state.written_to(&self.unchanged().await?, before);
+            let set = state.applied_to(&self.fetch_unchanged().await?, before);
             match self.api.send(Method::PUT, &path(&set), Some(&set)).await {
                 // Retry on a conflict, because the DaemonSet's status changes constantly.
-                Err(KubeError::Api(error)) if error.code() == Some(409) => sleep(PAUSE / 10).await,
+                Err(KubeError::Api(error)) if error.code() == Some(409) => sleep(POLL_INTERVAL / 10).await,
                 written => {
                     let written = written?;
-                    self.disown(&written).await;
+                    self.release_field_ownership(&written).await;
                     *self.set.borrow_mut() = written;
                     return Ok(());
                 }
@@ -174,7 +176,7 @@ impl Rollout<'_> {
 
     /// Removes Weft's entries from `managedFields`. The API server records who set each field, and rejects a
     /// server-side apply of it by another manager, such as the next Helm upgrade.
-    async fn disown(&self, set: &Value) {
+    async fn release_field_ownership(&self, set: &Value) {
         let mut others: Vec<Value> = items(&set["metadata"]["managedFields"]).to_vec();
         others.retain(|entry| entry["manager"] != "weft");
         // The API server ignores an empty list, so send one empty entry to clear it.
@@ -188,7 +190,7 @@ impl Rollout<'_> {
     }
 
     /// Fetches the DaemonSet, and fails if another client has deleted it or changed its spec.
-    async fn unchanged(&self) -> Result<Value> {
+    async fn fetch_unchanged(&self) -> Result<Value> {
         let last = self.set.borrow().clone();
         let now = self.api.find(&path(&last)).await?.context("somebody has deleted the DaemonSet")?;
         ensure!(
@@ -199,7 +201,7 @@ impl Rollout<'_> {
     }
 
     /// Lists the objects of `kind` that the DaemonSet owns.
-    async fn own<T>(
+    async fn list_owned<T>(
         &self,
         root: &str,
         kind: &str,
@@ -224,7 +226,7 @@ impl Rollout<'_> {
             (text(&pod["spec"]["nodeName"]).to_owned(), text(&pod["metadata"]["labels"][REVISION]).to_owned())
         };
         Ok(self
-            .own("/api/v1", "pods", "", read)
+            .list_owned("/api/v1", "pods", "", read)
             .await?
             .into_iter()
             .filter(|(node, _)| !node.is_empty())
@@ -235,13 +237,13 @@ impl Rollout<'_> {
     pub(super) async fn revision(&self) -> Result<String> {
         let end = Instant::now() + self.limit;
         loop {
-            let set = self.unchanged().await?;
+            let set = self.fetch_unchanged().await?;
             if set["status"]["observedGeneration"] == set["metadata"]["generation"] {
                 let read = |it: &Value| {
                     (it["revision"].as_u64(), text(&it["metadata"]["labels"][REVISION]).to_owned())
                 };
                 if let Some((_, newest)) =
-                    self.own("/apis/apps/v1", "controllerrevisions", "", read).await?.into_iter().max()
+                    self.list_owned("/apis/apps/v1", "controllerrevisions", "", read).await?.into_iter().max()
                 {
                     return Ok(newest);
                 }
@@ -250,7 +252,7 @@ impl Rollout<'_> {
                 Instant::now() < end,
                 "kube-controller-manager does not act on the DaemonSet: check that it is running"
             );
-            sleep(PAUSE / 2).await;
+            sleep(POLL_INTERVAL / 2).await;
         }
     }
 
@@ -266,25 +268,25 @@ impl Rollout<'_> {
         nodes: &[&str],
         baseline: Option<&Baseline<'_>>,
     ) -> Result<bool> {
-        let faults = self.advance(nodes, baseline).await.context(UNFINISHED)?;
+        let faults = self.roll_forward(nodes, baseline).await.context(UNFINISHED)?;
         if faults.is_empty() {
             return self.write(wanted, None).await.context(UNFINISHED).map(|()| true);
         }
         self.screen.step(&format!("the switch failed and is being rolled back:\n  {}", faults.join("\n  ")));
-        self.go_back(before, nodes, baseline).await.context("the rollback failed").map(|()| false)
+        self.roll_back(before, nodes, baseline).await.context("the rollback failed").map(|()| false)
     }
 
     /// Switches the Nodes batch by batch. Stops at the first batch with failures, and returns a line for each
     /// failed Node.
-    async fn advance(&self, nodes: &[&str], baseline: Option<&Baseline<'_>>) -> Result<Vec<String>> {
+    async fn roll_forward(&self, nodes: &[&str], baseline: Option<&Baseline<'_>>) -> Result<Vec<String>> {
         let revision = self.revision().await?;
-        let (mut rest, mut sizes, mut gone) = (nodes, groups(nodes.len()), BTreeSet::new());
+        let (mut rest, mut sizes, mut down) = (nodes, batch_sizes(nodes.len()), BTreeSet::new());
         while let Some(size) = sizes.next().filter(|_| !rest.is_empty()) {
             let (group, later) = rest.split_at(size.min(rest.len()));
-            self.unchanged().await?;
-            self.screen.wait(&format!("switching {}", several(group.iter().copied())));
+            self.fetch_unchanged().await?;
+            self.screen.progress(&format!("switching {}", several(group.iter().copied())));
             let switch = async |node: &&str| match (self.replace(node, &revision).await?, baseline) {
-                (None, Some(baseline)) => baseline.harm(node).await,
+                (None, Some(baseline)) => baseline.regression(node).await,
                 (fault, _) => Ok(fault),
             };
             let mut faults = Vec::new();
@@ -294,25 +296,25 @@ impl Rollout<'_> {
                     // switch may be the cause.
                     Some(_)
                         if rest.len() < nodes.len()
-                            && gone.len() < AT_ONCE.min(nodes.len() / 10 + 1)
+                            && down.len() < MAX_CONCURRENCY.min(nodes.len() / 10 + 1)
                             && !self.is_up(node).await? =>
                     {
                         self.screen.step(&format!("{node} has gone down, and switches when it is back"));
-                        gone.insert(*node);
+                        down.insert(*node);
                     }
                     Some(fault) => faults.push(format!("{node}: {fault}")),
                     None => {}
                 }
             }
             if !faults.is_empty() {
-                faults.truncate(TOLD);
+                faults.truncate(MAX_REPORTED_FAULTS);
                 return Ok(faults);
             }
             rest = later;
-            let done: Vec<&str> = group.iter().copied().filter(|node| !gone.contains(node)).collect();
+            let done: Vec<&str> = group.iter().copied().filter(|node| !down.contains(node)).collect();
             let seen = match baseline.filter(|it| done.iter().all(|node| it.works(node))) {
                 Some(baseline) => {
-                    format!("the daemon runs, and a new pod reaches {}", baseline.reached(&done))
+                    format!("the daemon runs, and a new pod reaches {}", baseline.describe_reached(&done))
                 }
                 None => "the daemon runs".to_owned(),
             };
@@ -329,13 +331,13 @@ impl Rollout<'_> {
     }
 
     /// Restores the state `before` and its pods, and checks that connectivity is back at the baseline.
-    async fn go_back(&self, before: &State, nodes: &[&str], baseline: Option<&Baseline<'_>>) -> Result<()> {
+    async fn roll_back(&self, before: &State, nodes: &[&str], baseline: Option<&Baseline<'_>>) -> Result<()> {
         self.write(before, Some(before)).await?;
         let (revision, now) = (self.revision().await?, self.nodes().await?);
         // Start with the most recently switched Nodes, because they are the ones that fail.
         let due: Vec<&str> =
             nodes.iter().rev().copied().filter(|node| now.get(*node) != Some(&revision)).collect();
-        let faults = self.wait_for(&due, &revision, largest_group(nodes.len())).await?;
+        let faults = self.ensure_revision(&due, &revision, max_batch_size(nodes.len())).await?;
         self.write(before, None).await?;
         if !faults.is_empty() {
             bail!(
@@ -349,27 +351,28 @@ impl Rollout<'_> {
         let Some(baseline) = baseline.filter(|_| !probed.is_empty()) else { return Ok(()) };
         // Probe only after all Nodes are rolled back, because a probe also fails if its peer's Node is still
         // broken.
-        self.screen.wait("testing whether new pods reach each other again");
-        let faults = faults_of(&probed, AT_ONCE, async |node| baseline.harm(node).await).await?;
+        self.screen.progress("testing whether new pods reach each other again");
+        let faults =
+            collect_faults(&probed, MAX_CONCURRENCY, async |node| baseline.regression(node).await).await?;
         ensure!(
             faults.is_empty(),
             "the DaemonSet is as it was, but pod connectivity is not fully restored. `cli ping-mesh --kube` says more.\n  {}",
             faults.join("\n  ")
         );
-        let reached = baseline.reached(&probed);
+        let reached = baseline.describe_reached(&probed);
         self.screen.step(&format!("a new pod reaches {reached} again on {}", count(probed.len(), "Node")));
         Ok(())
     }
 
     /// Ensures that each of `nodes` runs a pod of `revision`, `concurrency` at a time. Returns a line for
     /// each failure, up to [`MAX_REPORTED_FAULTS`].
-    pub(super) async fn wait_for(
+    pub(super) async fn ensure_revision(
         &self,
         nodes: &[&str],
         revision: &str,
-        at_once: usize,
+        concurrency: usize,
     ) -> Result<Vec<String>> {
-        faults_of(nodes, at_once, async |node| self.replace(node, revision).await).await
+        collect_faults(nodes, concurrency, async |node| self.replace(node, revision).await).await
     }
 
     async fn node(&self, name: &str) -> Result<Value> {
@@ -393,7 +396,7 @@ impl Rollout<'_> {
         let (mut earlier_start, mut is_replaced) = (Value::Null, false);
         loop {
             let mut why = "Kubernetes has not created its pod".to_owned();
-            for pod in self.own("/api/v1", "pods", &on_node, Value::clone).await? {
+            for pod in self.list_owned("/api/v1", "pods", &on_node, Value::clone).await? {
                 let path =
                     format!("/api/v1/namespaces/{}/pods/{}", text(&pod["metadata"]["namespace"]), name(&pod));
                 if pod["metadata"]["deletionTimestamp"].is_string() {
@@ -414,29 +417,30 @@ impl Rollout<'_> {
                         Progress::Ready => "the daemon has not set up the network".clone_into(&mut why),
                         Progress::Waiting(text) => why = text,
                         Progress::Failed(container, why) => {
-                            return Ok(Some(why + &self.last_words(&path, &container).await));
+                            return Ok(Some(why + &self.log_tail(&path, &container).await));
                         }
                     }
                     if Instant::now() > end {
-                        why += &self.last_words(&path, &self.container).await;
+                        why += &self.log_tail(&path, &self.container).await;
                     }
                 }
             }
             if Instant::now() > end {
                 return Ok(Some(format!("after {} s, {why}", self.limit.as_secs())));
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns the last line of a container's log, formatted as a suffix for an error message. It must be
     /// read now, because a rollback deletes the pod and its log.
-    async fn last_words(&self, pod: &str, container: &str) -> String {
+    async fn log_tail(&self, pod: &str, container: &str) -> String {
         for is_previous in [false, true] {
             let path =
                 format!("{pod}/log?container={container}&tailLines=1&limitBytes=4096&previous={is_previous}");
             let log =
-                tokio::time::timeout(PATIENCE[0], self.api.client.request(Method::GET, &path, None)).await;
+                tokio::time::timeout(PROBE_TIMEOUTS[0], self.api.client.request(Method::GET, &path, None))
+                    .await;
             if let Ok(Ok(log)) = log
                 && !log.trim_ascii().is_empty()
             {
@@ -470,13 +474,13 @@ pub(super) fn progress(pod: &Value, daemon: &str, is_new: bool) -> Progress {
         let failure = ends
             .into_iter()
             .find(|it| it["exitCode"].as_u64().is_some_and(|code| code != 0 || name == daemon));
-        if let Some(why) = lacks_image(container) {
+        if let Some(why) = fatal_wait_reason(container) {
             return Progress::Failed(name.to_owned(), format!("{name} does not start: {why}"));
         }
         if let Some(end) = failure.filter(|_| container["ready"] != true || name == daemon) {
             return Progress::Failed(
                 name.to_owned(),
-                format!("{name} exited with code {}: {}", end["exitCode"], in_words(end)),
+                format!("{name} exited with code {}: {}", end["exitCode"], describe_status(end)),
             );
         }
     }

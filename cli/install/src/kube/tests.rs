@@ -5,10 +5,10 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::{
+    detect::{self, KubeNode, Manager},
     edit::State,
-    found::{self, KubeNode, Manager},
-    fresh,
-    rollout::{Progress, groups, progress},
+    manifest,
+    rollout::{Progress, batch_sizes, progress},
 };
 
 fn set(name: &str, containers: &Value) -> Value {
@@ -29,37 +29,37 @@ proptest! {
         let mut stored = set("a", &json!([{"name": "policies"}, flanneld(&[])]));
         let mut expected = stored["spec"]["template"].clone();
         for (number, step) in [0].into_iter().chain(steps).enumerate() {
-            let mut state = State::of(&stored);
+            let mut state = State::from_daemon_set(&stored);
             match step {
                 0 => state.set_image(1, &format!("registry/own:{number}")),
                 1 => state.set_variable(1, super::edit::DATAPATH, "rust"),
                 2 => state.set_variable(1, super::edit::DATAPATH, "kernel"),
-                3 | 4 => state.allow_shortcut(1),
+                3 | 4 => state.allow_fast_path(1),
                 _ => for template in [&mut state.template, &mut expected] {
                     template["spec"]["containers"][1]["args"] = json!([format!("--iface=eth{number}")]);
                 },
             }
             prop_assert_eq!(&state.template["spec"]["initContainers"][1]["image"], "flannel:1");
-            stored = state.written_to(&stored, None);
+            stored = state.applied_to(&stored, None);
         }
-        let mut state = State::of(&stored);
+        let mut state = State::from_daemon_set(&stored);
         state.undo(1);
         prop_assert_eq!(&state.template, &expected);
-        prop_assert_eq!(&state.written_to(&stored, None)["metadata"]["annotations"], &json!({}));
+        prop_assert_eq!(&state.applied_to(&stored, None)["metadata"]["annotations"], &json!({}));
     }
 }
 
 #[test]
-fn what_cannot_be_replaced_is_named() {
+fn unsupported_pod_networks_are_rejected_with_a_reason() {
     let flannel = |name| set(name, &json!([flanneld(&[])]));
     let mut idle = flannel("arm");
     idle["status"] = json!({"observedGeneration": 1, "desiredNumberScheduled": 0});
     let k3s = |line: &str| KubeNode { k3s: Some(line.split(' ').map(Into::into).collect()), ..announced() };
-    let verdict = |sets: &[Value], nodes: &[KubeNode], chosen| match found::daemon_set(sets, nodes, chosen) {
-        Ok(found) => found.map_or("none".to_owned(), found::full_name),
+    let verdict = |sets: &[Value], nodes: &[KubeNode], chosen| match detect::daemon_set(sets, nodes, chosen) {
+        Ok(found) => found.map_or("none".to_owned(), detect::full_name),
         Err(error) => error.to_string(),
     };
-    for (sets, nodes, says) in [
+    for (sets, nodes, expected) in [
         (vec![idle, flannel("a"), flannel("a-windows")], vec![announced()], "n/a"),
         (vec![flannel("a"), flannel("b")], vec![], "several DaemonSets run flannel: n/a, n/b"),
         (vec![set("canal", &json!([{"name": "calico-node"}, flanneld(&[])]))], vec![], "n/canal is Canal"),
@@ -68,8 +68,8 @@ fn what_cannot_be_replaced_is_named() {
         (vec![], vec![k3s("server")], "--flannel-backend=none"),
         (vec![], vec![k3s("server --flannel-backend none"), k3s("agent")], "none"),
     ] {
-        let said = verdict(&sets, &nodes, None);
-        assert!(if says.len() < 5 { said == says } else { said.contains(says) }, "{said}");
+        let actual = verdict(&sets, &nodes, None);
+        assert!(if expected.len() < 5 { actual == expected } else { actual.contains(expected) }, "{actual}");
     }
     assert_eq!(verdict(&[flannel("a"), flannel("b")], &[], Some("n/b")), "n/b");
 }
@@ -79,12 +79,12 @@ fn announced() -> KubeNode {
 }
 
 #[test]
-fn flags_are_checked_without_what_only_the_kubelet_knows() {
-    let check = |args| found::settings(&flanneld(args)).map(drop).map_err(|error| format!("{error:#}"));
+fn flag_check_skips_values_that_the_kubelet_expands() {
+    let check = |args| detect::settings(&flanneld(args)).map(drop).map_err(|error| format!("{error:#}"));
     assert!(check(&["--kube-subnet-mgr", "--public-ip=$(HOST_IP)", "--healthz-port", "$(PORT)"]).is_ok());
     assert!(check(&["--no-such-flag"]).unwrap_err().contains("no-such-flag"));
     assert!(
-        found::settings(&json!({"command": ["sh", "-c", "flanneld"]}))
+        detect::settings(&json!({"command": ["sh", "-c", "flanneld"]}))
             .map(drop)
             .unwrap_err()
             .to_string()
@@ -93,17 +93,17 @@ fn flags_are_checked_without_what_only_the_kubelet_knows() {
 }
 
 #[test]
-fn a_controller_counts_before_helm_and_gets_the_images_as_values() {
+fn controller_takes_precedence_over_helm_and_images_become_values() {
     let mut set = set("a", &json!([flanneld(&[])]));
     set["metadata"]["annotations"] =
         json!({"meta.helm.sh/release-name": "r", "meta.helm.sh/release-namespace": "n"});
-    assert_eq!(Manager::of(&set), Manager::Helm { namespace: "n".into(), release: "r".into() });
+    assert_eq!(Manager::detect(&set), Manager::Helm { namespace: "n".into(), release: "r".into() });
     set["metadata"]["labels"] = json!({"helm.toolkit.fluxcd.io/name": "r"});
-    assert_eq!(Manager::of(&set), Manager::Controller("Flux".into()));
+    assert_eq!(Manager::detect(&set), Manager::Controller("Flux".into()));
     for (image, repository, tag) in [("r:5000/w", "r:5000/w", "latest"), ("w@sha256:ab", "w@sha256", "ab")] {
-        let mut state = State::of(&set);
+        let mut state = State::from_daemon_set(&set);
         state.set_image(0, image);
-        let values = found::helm_values(&set, &state.template);
+        let values = detect::helm_values(&set, &state.template);
         assert_eq!(
             values[4..],
             [
@@ -115,25 +115,25 @@ fn a_controller_counts_before_helm_and_gets_the_images_as_values() {
 }
 
 #[test]
-fn the_pods_range_must_hold_every_node() {
+fn cluster_cidr_must_contain_every_pod_cidr() {
     let manager =
         json!({"spec": {"containers": [{"command": ["manager", "--cluster-cidr=10.9.0.1/16,fd00::/56"]}]}});
-    let (networks, _) = fresh::pod_range(&[manager], &Value::Null, &[]).unwrap();
+    let (networks, _) = manifest::pod_range(&[manager], &Value::Null, &[]).unwrap();
     let with = |cidrs: &[&str]| {
         [KubeNode { pod_cidrs: cidrs.iter().map(|it| (*it).into()).collect(), ..announced() }]
     };
-    fresh::check_pod_cidrs(&networks, &with(&["10.9.1.0/24", "fd00::/64"])).unwrap();
+    manifest::check_pod_cidrs(&networks, &with(&["10.9.1.0/24", "fd00::/64"])).unwrap();
     for (cidrs, why) in [(&["10.9.1.0/24"][..], "nothing inside fd00::/56"), (&[], "--allocate-node-cidrs")] {
-        assert!(fresh::check_pod_cidrs(&networks, &with(cidrs)).unwrap_err().to_string().contains(why));
+        assert!(manifest::check_pod_cidrs(&networks, &with(cidrs)).unwrap_err().to_string().contains(why));
     }
-    let config =
-        fresh::objects("i", &networks[1..], "rust", false).unwrap()[1]["data"]["net-conf.json"].to_string();
+    let config = manifest::objects("i", &networks[1..], "rust", false).unwrap()[1]["data"]["net-conf.json"]
+        .to_string();
     assert!(config.contains("EnableIPv4") && config.contains("fd00::/56"), "{config}");
 }
 
 #[test]
-fn groups_grow_to_a_tenth_of_the_nodes() {
-    let first = |nodes| groups(nodes).take(8).collect::<Vec<_>>();
+fn batches_grow_to_a_tenth_of_the_nodes() {
+    let first = |nodes| batch_sizes(nodes).take(8).collect::<Vec<_>>();
     assert_eq!(
         [first(9), first(50), first(5000)],
         [[1; 8], [1, 2, 4, 5, 5, 5, 5, 5], [1, 2, 4, 8, 16, 32, 50, 50]]
@@ -141,7 +141,7 @@ fn groups_grow_to_a_tenth_of_the_nodes() {
 }
 
 #[test]
-fn only_the_daemon_and_its_installers_can_fail_a_pod() {
+fn only_the_daemon_and_init_containers_can_fail_a_pod() {
     let crashed = json!({"terminated": {"exitCode": 1, "reason": "Error"}});
     let daemon = |restarts: u8| json!({"name": "d", "ready": true, "restartCount": restarts, "lastState": if restarts == 0 { &Value::Null } else { &crashed }});
     let pod = |containers: Value| json!({"status": {"containerStatuses": containers}});

@@ -92,11 +92,11 @@ impl DemoCluster {
     /// Runs `cli COMMAND` on the first host with the options that reach the stores; returns its standard
     /// output, or an error with everything that it printed.
     fn run_cli(&self, command: &str) -> Result<String> {
-        self.run_cli_for(0, command)
+        self.run_cli_expecting(0, command)
     }
 
     /// Runs a command like [`Self::run_cli`], but expects the exit code `code`.
-    pub(super) fn run_cli_for(&self, code: i32, command: &str) -> Result<String> {
+    pub(super) fn run_cli_expecting(&self, code: i32, command: &str) -> Result<String> {
         let namespace = &self.network.hosts[0].namespace;
         let args: Vec<String> =
             command.split(' ').map(str::to_owned).chain(store_options(&self.paths)).collect();

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sbin_joins_the_bins_of_the_path() {
+    fn sbin_directories_are_appended_to_the_path() {
         assert_eq!(with_sbin("/usr/bin:/bin"), "/usr/bin:/bin:/usr/sbin:/sbin");
         assert_eq!(with_sbin("/usr/sbin:/usr/bin:/opt/x"), "/usr/sbin:/usr/bin:/opt/x");
         assert_eq!(with_sbin("/nonexistent"), "/nonexistent");

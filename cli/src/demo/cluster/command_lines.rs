@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shell_reads_the_words_back() {
+    fn arguments_are_shell_quoted() {
         let words = ["--ca-file=/d/ca.pem", "/a b/c", "it's", "", r#"{"Network": 1}"#].map(str::to_owned);
         assert_eq!(shell_line(&words), r#"--ca-file=/d/ca.pem '/a b/c' 'it'\''s' '' '{"Network": 1}'"#);
     }
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn overlayd_masquerades_only_when_told() {
+    fn ip_masq_flag_is_passed_only_if_requested() {
         let paths = Paths::new(Path::new("/d"));
         assert_eq!(overlayd_args(&HOSTS[0], &paths, true, Datapath::Auto)[0], "--ip-masq");
         assert!(

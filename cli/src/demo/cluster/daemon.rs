@@ -89,7 +89,7 @@ impl DemoProgram {
         let Some(notify) = &self.notify else { return Ok(true) };
         let mut buffer = [0; 4096];
         match notify.recv(&mut buffer) {
-            Ok(len) if says_ready(&buffer[..len]) => self.notify = None,
+            Ok(len) if is_ready_notification(&buffer[..len]) => self.notify = None,
             Ok(_) => {}
             Err(err) if matches!(err.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {}
             Err(err) => return Err(err).with_context(|| format!("notify socket of {}", self.name)),
@@ -190,7 +190,7 @@ fn exit_problem(name: &str, status: ExitStatus) -> Option<String> {
 }
 
 /// Returns whether a notify datagram (lines of `KEY=value`, `sd_notify(3)`) reports that the program is ready.
-fn says_ready(datagram: &[u8]) -> bool {
+fn is_ready_notification(datagram: &[u8]) -> bool {
     datagram.split(|byte| *byte == b'\n').any(|line| line == b"READY=1")
 }
 
@@ -211,11 +211,11 @@ mod tests {
 
     #[test]
     fn ready_is_a_line_of_its_own() {
-        assert!(says_ready(b"READY=1"));
-        assert!(says_ready(b"STATUS=serving\nREADY=1\n"));
-        assert!(!says_ready(b"STATUS=READY=1"));
-        assert!(!says_ready(b"READY=0"));
-        assert!(!says_ready(b""));
+        assert!(is_ready_notification(b"READY=1"));
+        assert!(is_ready_notification(b"STATUS=serving\nREADY=1\n"));
+        assert!(!is_ready_notification(b"STATUS=READY=1"));
+        assert!(!is_ready_notification(b"READY=0"));
+        assert!(!is_ready_notification(b""));
     }
 
     #[test]

@@ -9,9 +9,9 @@ mod checks;
 mod command;
 pub(super) mod command_lines;
 mod daemon;
-mod names;
+mod dns;
+mod fast_path;
 mod setup;
-mod shortcut;
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -65,7 +65,7 @@ impl DemoCluster {
         progress.step("three stores, with TLS for members and clients", || self.start_stores())?;
         progress
             .step("the network configuration", || with_logs(self.write_network_config(), &self.stores))?;
-        let masquerade = self.find_packet_filter();
+        let masquerade = self.find_firewall_tool();
         progress.step("overlayd on every host", || self.start_overlayds(&masquerade))?;
         let bridges = progress.step("a container behind docker0 on every host", || {
             let bridges = self.connect_containers()?;
@@ -95,10 +95,10 @@ impl DemoCluster {
             }
         }
         let measured = progress.step("TCP round trips, with and without the eBPF fast path", || {
-            with_logs(self.measure_shortcut(&bridges), &self.overlayds)
+            with_logs(self.measure_fast_path(&bridges), &self.overlayds)
         })?;
         progress.step("`weft.allow` blocks a container that it does not list", || {
-            let outcome = self.refuse_stranger(&bridges);
+            let outcome = self.demonstrate_isolation(&bridges);
             with_logs(outcome, &self.overlayds)
         })?;
         Ok((bridges.iter().map(|bridge| bridge.container().address).collect(), measured))
@@ -116,9 +116,9 @@ impl DemoCluster {
     }
 
     /// Prints a command line, with `--verbose` only.
-    fn trace_command(&self, place: &str, program: &Path, args: &[String]) {
+    fn trace_command(&self, host: &str, program: &Path, args: &[String]) {
         let program = program.file_name().unwrap_or(program.as_os_str()).to_string_lossy();
-        self.progress.trace(&format!("{place}$ {program} {}", shell_line(args)));
+        self.progress.trace(&format!("{host}$ {program} {}", shell_line(args)));
     }
 }
 

@@ -83,7 +83,7 @@ impl DemoCluster {
 
     /// Returns the firewall tool that works here, `iptables` or `nft`. If neither does, the error explains
     /// why, and overlayd runs without masquerading.
-    pub(super) fn find_packet_filter(&self) -> Result<&'static str> {
+    pub(super) fn find_firewall_tool(&self) -> Result<&'static str> {
         let mut problems = Vec::new();
         for (program, args) in [("iptables", ["-t", "nat", "-S"]), ("nft", ["-a", "list", "tables"])] {
             let mut command = clean_command(Path::new(program), &args.map(String::from));
@@ -101,12 +101,12 @@ impl DemoCluster {
 
     /// Starts overlayd on every host and waits until all are ready. Passes `--ip-masq` if a firewall tool was
     /// found.
-    pub(super) fn start_overlayds(&mut self, packet_filter: &Result<&'static str>) -> Result<()> {
-        if let Err(why) = packet_filter {
+    pub(super) fn start_overlayds(&mut self, firewall_tool: &Result<&'static str>) -> Result<()> {
+        if let Err(why) = firewall_tool {
             self.progress.detail(&format!("without --ip-masq, because {why}"));
         }
         for HostNetwork { host, namespace, .. } in &self.network.hosts {
-            let args = overlayd_args(host, &self.paths, packet_filter.is_ok(), self.plan.datapath);
+            let args = overlayd_args(host, &self.paths, firewall_tool.is_ok(), self.plan.datapath);
             self.trace_command(host.name, &self.plan.overlayd, &args);
             let name = format!("overlayd-{}", host.name);
             self.overlayds.push(DemoProgram::start(

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_sits_behind_its_bridge() {
+    fn container_address_follows_the_bridge_address() {
         let text = "FLANNEL_NETWORK=172.17.0.0/16\nFLANNEL_SUBNET=172.17.71.1/24\nFLANNEL_MTU=1450\nFLANNEL_IPMASQ=true\n";
         let bridge = DockerBridge::from_subnet_env(text).unwrap();
         assert_eq!(bridge.address.to_string(), "172.17.71.1/24");
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_subnet_env_is_named_by_its_variable() {
+    fn invalid_subnet_env_error_names_the_variable() {
         for (text, at_fault) in [
             ("", "FLANNEL_SUBNET"),
             ("FLANNEL_SUBNET=172.17.71.1\nFLANNEL_MTU=1450\n", "FLANNEL_SUBNET"),

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_whole_reply_with_our_id_and_number_counts() {
+    fn reply_must_be_complete_and_match_id_and_sequence() {
         let echo = |id, seq| Icmpv4Type::EchoReply(IcmpEchoHeader { id, seq });
         let whole = reply(echo(7, 9), &pattern(33));
         assert!(is_reply(&whole, 7, 9, 33));
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_is_of_what_came_back() {
+    fn median_ignores_lost_requests() {
         let ms = Duration::from_millis;
         assert_eq!(Echoes::default().median(), None);
         let echoes = Echoes { sent: 4, round_trips: vec![ms(9), ms(1), ms(2)] };

@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 use futures_util::TryStreamExt;
 use netlink_packet_route::address::AddressAttribute;
 use netlink_packet_route::link::{LinkAttribute, LinkMessage};
-use weft_test_support::wait::{LONG, ONE_TRY, PATIENCE, SILENCE, eventually};
+use weft_test_support::wait::{LONG, ONE_TRY, SILENCE, TIMEOUT, eventually};
 
 use super::DemoNetwork;
 use super::device::Cidr;
@@ -29,7 +29,7 @@ const B: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 2);
 /// Waits until echoes come back: a bridge forwards to a new port only after a moment.
 fn reach(net: &DemoNamespace, to: Ipv4Addr) {
     let answers = || net.run(|| ping(to, 1, 8, ONE_TRY)).unwrap().unwrap().complete();
-    eventually(&format!("an echo from {to}"), PATIENCE, || answers().then_some(()));
+    eventually(&format!("an echo from {to}"), TIMEOUT, || answers().then_some(()));
 }
 
 fn pair() -> (DemoNamespace, DemoNamespace, DemoNamespace) {
@@ -48,14 +48,14 @@ fn pair() -> (DemoNamespace, DemoNamespace, DemoNamespace) {
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn two_namespaces_reach_each_other_over_a_bridge_and_the_host_sees_nothing_of_it() {
+fn bridged_namespaces_communicate_without_adding_host_devices() {
     let before = host_devices();
     let (hub, a, b) = pair();
     let full = usize::from(1400_u16 - 28);
     reach(&a, B);
-    let echoes = a.run(|| ping(B, 3, full, PATIENCE)).unwrap().unwrap();
+    let echoes = a.run(|| ping(B, 3, full, TIMEOUT)).unwrap().unwrap();
     assert!(echoes.complete(), "{echoes:?}");
-    tcp_exchange(&b, &a, B, 300_000, PATIENCE).unwrap();
+    tcp_exchange(&b, &a, B, 300_000, TIMEOUT).unwrap();
     let device = device(&a, "eth0");
     assert_eq!((device.mtu, device.addresses), (1400, vec![Cidr { address: A, prefix_len: 24 }]));
     let names: Vec<String> = devices(&hub).into_iter().map(|device| device.name).collect();
@@ -67,14 +67,14 @@ fn two_namespaces_reach_each_other_over_a_bridge_and_the_host_sees_nothing_of_it
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn silence_and_refusal_are_told_apart_from_an_answer() {
+fn probes_report_timeouts_missing_routes_and_bind_errors() {
     let (_hub, a, b) = pair();
     let nobody = Ipv4Addr::new(10, 9, 0, 77);
     let echoes = a.run(|| ping(nobody, 1, 8, SILENCE)).unwrap().unwrap();
     assert_eq!((echoes.sent, echoes.median()), (1, None));
-    let unreachable = a.run(|| ping(Ipv4Addr::new(192, 0, 2, 1), 1, 8, PATIENCE)).unwrap();
+    let unreachable = a.run(|| ping(Ipv4Addr::new(192, 0, 2, 1), 1, 8, TIMEOUT)).unwrap();
     assert!(unreachable.is_err(), "no route, yet {unreachable:?}");
-    let refused = tcp_exchange(&b, &a, A, 1, PATIENCE).unwrap_err();
+    let refused = tcp_exchange(&b, &a, A, 1, TIMEOUT).unwrap_err();
     assert!(format!("{refused:#}").contains("listen on 10.9.0.1"), "{refused:#}");
 }
 
@@ -92,7 +92,7 @@ fn errors_name_the_namespace_and_the_device() {
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn a_process_lives_where_it_was_started_and_nothing_holds_the_namespace_after_it() {
+fn spawned_process_runs_in_the_namespace_until_killed() {
     let net = DemoNamespace::new("host").unwrap();
     let inode = BTreeSet::from([net.to_ref().unwrap().inode]);
     let mut child =
@@ -108,7 +108,7 @@ fn a_process_lives_where_it_was_started_and_nothing_holds_the_namespace_after_it
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn the_lab_joins_hosts_to_the_fabric_and_containers_to_their_hosts() {
+fn demo_network_connects_hosts_to_the_fabric_and_containers_to_hosts() {
     let network = DemoNetwork::build().unwrap();
     assert_eq!(network.namespaces().unwrap().len(), 7);
     let (first, second) = (&network.hosts[0], &network.hosts[1]);

@@ -6,20 +6,21 @@ use std::time::Duration;
 use overlay_types::DatapathChoice;
 use weft_common::flags::Parsed;
 
-use super::{UsageError, beside, number, text, value};
+use super::{UsageError, invalid_value, number, sibling_file, text};
 
 /// The highest number of a CPU that a thread can be pinned to: the kernel's `cpu_set_t` has 1024 bits.
 const MAX_CPU: usize = 1023;
 
 /// Obsolete flags that are still accepted but have no effect.
-const WITHOUT_EFFECT: [&str; 2] = ["datapath-inject", "datapath-tier"];
+const OBSOLETE_FLAGS: [&str; 2] = ["datapath-inject", "datapath-tier"];
 
 pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
     let choice = parsed.value("datapath");
-    let choice = choice.map(|c| c.parse().map_err(|_| value("datapath", c, "must be kernel, rust or auto")));
+    let choice =
+        choice.map(|c| c.parse().map_err(|_| invalid_value("datapath", c, "must be kernel, rust or auto")));
     let queues = usize::try_from(number(parsed, "datapath-queues", 16)?).unwrap_or(0);
     if queues == 0 {
-        return Err(value("datapath-queues", "0", "must be 1 to 16"));
+        return Err(invalid_value("datapath-queues", "0", "must be 1 to 16"));
     }
     Ok(DatapathOptions {
         choice: choice.transpose()?,
@@ -27,15 +28,15 @@ pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
         queues,
         cpus: cpus(parsed.value("datapath-cpus"), queues)?,
         source_check: parsed.bool("datapath-source-check"),
-        shortcut: parsed.bool("datapath-shortcut"),
-        shortcut_outside: parsed.bool("datapath-shortcut-outside"),
-        without_effect: WITHOUT_EFFECT.into_iter().filter(|name| parsed.given(name).is_some()).collect(),
+        fast_path: parsed.bool("datapath-shortcut"),
+        fast_path_external: parsed.bool("datapath-shortcut-outside"),
+        obsolete_flags: OBSOLETE_FLAGS.into_iter().filter(|name| parsed.given(name).is_some()).collect(),
     })
 }
 
 fn cpus(given: Option<&str>, queues: usize) -> Result<Vec<usize>, UsageError> {
     let Some(given) = given else { return Ok(Vec::new()) };
-    let wrong = |why: &str| value("datapath-cpus", given, why);
+    let wrong = |why: &str| invalid_value("datapath-cpus", given, why);
     let number = |word: &str| word.trim().parse().ok().filter(|cpu| *cpu <= MAX_CPU);
     let cpus: Option<Vec<usize>> = given.split(',').map(number).collect();
     let cpus = cpus.ok_or_else(|| wrong("must be a comma-separated list of CPU numbers from 0 to 1023"))?;
@@ -51,7 +52,7 @@ pub(super) fn status_socket(parsed: &Parsed) -> Option<PathBuf> {
     match parsed.value("status-socket") {
         Some("off") => None,
         Some(path) => Some(PathBuf::from(path)),
-        None => Some(beside(Path::new(text(parsed, "subnet-file")), "sock")),
+        None => Some(sibling_file(Path::new(text(parsed, "subnet-file")), "sock")),
     }
 }
 
@@ -73,12 +74,12 @@ pub struct DatapathOptions {
     pub source_check: bool,
     /// `-datapath-fast-path`: whether packets of established flows may bypass the host's bridge, firewall and
     /// routing.
-    pub shortcut: bool,
+    pub fast_path: bool,
     /// `-datapath-fast-path-external`: whether the fast path also handles packets from and to addresses
     /// outside the overlay.
-    pub shortcut_outside: bool,
+    pub fast_path_external: bool,
     /// Flags that were given and have no effect any more.
-    pub without_effect: Vec<&'static str>,
+    pub obsolete_flags: Vec<&'static str>,
 }
 
 impl Default for DatapathOptions {
@@ -89,9 +90,9 @@ impl Default for DatapathOptions {
             queues: 1,
             cpus: Vec::new(),
             source_check: true,
-            shortcut: true,
-            shortcut_outside: false,
-            without_effect: Vec::new(),
+            fast_path: true,
+            fast_path_external: false,
+            obsolete_flags: Vec::new(),
         }
     }
 }

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use weft_common::flags::Parsed;
 use weft_common::url::HostPort;
 
-use super::{FLAGS, UsageError, text, value};
+use super::{FLAGS, UsageError, invalid_value, text};
 
 /// The flags that mean something only with `-kube-subnet-mgr`.
-const ONLY_WITH_IT: [&str; 5] =
+const KUBE_ONLY_FLAGS: [&str; 5] =
     ["network-policy", "kube-api-url", "kubeconfig-file", "kube-annotation-prefix", "net-config-path"];
 
 /// How subnets are taken from Kubernetes.
@@ -46,20 +46,20 @@ pub(super) fn options(
 ) -> Result<Option<KubeOptions>, UsageError> {
     if !parsed.bool("kube-subnet-mgr") {
         // Default values are accepted, because systemd units and Helm charts pass them explicitly.
-        let mut flags = FLAGS.iter().filter(|flag| ONLY_WITH_IT.contains(&flag.name));
+        let mut flags = FLAGS.iter().filter(|flag| KUBE_ONLY_FLAGS.contains(&flag.name));
         let given = flags.find(|flag| parsed.value(flag.name).is_some_and(|given| given != flag.default));
         return given.map_or(Ok(None), |flag| Err(UsageError::OnlyForKubernetes(flag.name)));
     }
     if parsed.bool("names") {
         let why = "DNS records are kept in the store, which -kube-subnet-mgr does not use; pods use the Kubernetes cluster DNS";
-        return Err(value("names", "true", why));
+        return Err(invalid_value("names", "true", why));
     }
     let prefix = text(parsed, "kube-annotation-prefix");
-    let prefix = Prefix::parse(prefix).map_err(|why| value("kube-annotation-prefix", prefix, why))?;
+    let prefix = Prefix::parse(prefix).map_err(|why| invalid_value("kube-annotation-prefix", prefix, why))?;
     let api_url = parsed.value("kube-api-url");
     // Reject credentials here, before the URL is logged at startup.
     if let Some((_, host)) = api_url.and_then(|url| url.rsplit_once('@')) {
-        return Err(value(
+        return Err(invalid_value(
             "kube-api-url",
             &format!("...@{host}"),
             "credentials do not go into the URL: give -kubeconfig-file",

@@ -21,23 +21,23 @@ use store_client::TlsFiles;
 use weft_common::flags::{self, Flag, FlagError, Kind, Parsed};
 
 pub use self::datapath::DatapathOptions;
+pub use self::dns::DEFAULT_CONTAINER_LIST;
+pub use self::dns::DnsOptions;
+pub(crate) use self::flag_table::FLAGS;
+use self::flag_table::{UNSUPPORTED, flag, has_no_effect};
 pub use self::help::usage;
 pub use self::interface::InterfaceChoice;
 pub use self::interface::public_ip_flag;
-pub(crate) use self::known::FLAGS;
-use self::known::{REFUSED, asks_for_nothing, flag};
 pub use self::kube::Prefix;
 pub use self::kube::{KubeOptions, NodeName};
-pub use self::names::DEFAULT_CONTAINER_LIST;
-pub use self::names::NamesOptions;
-use crate::wire::env::beside;
+use crate::wire::env::sibling_file;
 
 mod datapath;
+mod dns;
+mod flag_table;
 mod help;
 mod interface;
-mod known;
 pub mod kube;
-mod names;
 pub mod network;
 
 /// The prefix of environment variables: `FLANNELD_ETCD_PREFIX` sets `-etcd-prefix`.
@@ -45,7 +45,7 @@ pub(crate) const ENV_PREFIX: &str = "FLANNELD";
 
 /// The flags that run only one part of the daemon. Each is listed with the flags whose environment variables
 /// that mode reads.
-const SMALL_JOBS: [(&str, &[&str]); 2] = [
+const PARTIAL_MODES: [(&str, &[&str]); 2] = [
     ("filter-only", &["subnet-file", "saved-subnet-file"]),
     (
         "names-only",
@@ -110,7 +110,7 @@ pub struct Config {
     pub healthz: Option<SocketAddr>,
     pub datapath: DatapathOptions,
     /// The DNS options, if DNS is enabled.
-    pub names: Option<NamesOptions>,
+    pub dns: Option<DnsOptions>,
     /// Where the status socket is, if there is one.
     pub status_socket: Option<PathBuf>,
     pub log_level: tracing::Level,
@@ -145,9 +145,9 @@ pub enum LogFormat {
 pub enum Command {
     Run(Box<Config>),
     /// Restore the saved firewall rules and exit (`-firewall-only`).
-    SetFilter(Box<Config>),
+    FirewallOnly(Box<Config>),
     /// Run only the DNS server (`-dns-only`).
-    AnswerNames(Box<Config>),
+    DnsOnly(Box<Config>),
     Version,
     Help,
 }
@@ -196,12 +196,12 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
     let known: Vec<Flag> = FLAGS
         .iter()
         .copied()
-        .chain(REFUSED.iter().map(|(name, kind, _)| flag(name, *kind, "", "")))
+        .chain(UNSUPPORTED.iter().map(|(name, kind, _)| flag(name, *kind, "", "")))
         .collect();
     // The systemd units of the partial modes share the daemon's environment variables. An error in a variable
     // that they do not use must not leave the host without firewall rules or DNS.
     let needs = flags::parse(&known, ENV_PREFIX, args, &|_| None).map_or(&[][..], |given| {
-        SMALL_JOBS.iter().find(|(job, _)| given.bool(job)).map_or(&[], |(_, needs)| needs)
+        PARTIAL_MODES.iter().find(|(job, _)| given.bool(job)).map_or(&[], |(_, needs)| needs)
     });
     let is_used = |variable: &str| {
         needs.is_empty()
@@ -215,27 +215,27 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
     if parsed.bool("version") {
         return Ok(Command::Version);
     }
-    if let Some((name, _, instead)) = REFUSED.iter().find(|(name, ..)| !asks_for_nothing(&parsed, name)) {
+    if let Some((name, _, instead)) = UNSUPPORTED.iter().find(|(name, ..)| !has_no_effect(&parsed, name)) {
         return Err(UsageError::Refused { name, instead });
     }
     if let Some(word) = parsed.rest().first() {
         return Err(UsageError::Argument(word.clone()));
     }
     let command = if parsed.bool("filter-only") {
-        Command::SetFilter
+        Command::FirewallOnly
     } else if parsed.bool("names-only") {
-        Command::AnswerNames
+        Command::DnsOnly
     } else {
         Command::Run
     };
-    check(&parsed, kube::options(&parsed, env)?).map(|config| command(Box::new(config)))
+    build_config(&parsed, kube::options(&parsed, env)?).map(|config| command(Box::new(config)))
 }
 
-fn check(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, UsageError> {
+fn build_config(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, UsageError> {
     let given = text(parsed, "etcd-endpoints").split(',').map(str::trim);
     let endpoints: Vec<String> = given.filter(|s| !s.is_empty()).map(str::to_owned).collect();
     if endpoints.is_empty() && kube.is_none() {
-        return Err(value(
+        return Err(invalid_value(
             "etcd-endpoints",
             "",
             "needs the URL of a member of the store; is a variable not set?",
@@ -243,14 +243,14 @@ fn check(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, UsageErro
     }
     // Reject credentials here, before the endpoints are logged at startup. The error omits the password too.
     if let Some((_, host)) = endpoints.iter().find_map(|e| e.rsplit_once('@')) {
-        return Err(value(
+        return Err(invalid_value(
             "etcd-endpoints",
             &format!("...@{host}"),
             "credentials do not go into the URL: give -etcd-username and -etcd-password",
         ));
     }
     if let Some(bad) = endpoints.iter().find(|e| !(e.starts_with("http://") || e.starts_with("https://"))) {
-        return Err(value(
+        return Err(invalid_value(
             "etcd-endpoints",
             bad,
             "every endpoint is a URL that starts with http:// or https://",
@@ -269,7 +269,7 @@ fn check(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, UsageErro
         read.transpose()
     };
     let interval = |flag| match number(parsed, flag, 86_400)? {
-        0 => Err(value(flag, "0", "must be 1 to 86400 seconds")),
+        0 => Err(invalid_value(flag, "0", "must be 1 to 86400 seconds")),
         seconds => Ok(Duration::from_secs(seconds)),
     };
     let (log_level, log_format) = logging(parsed)?;
@@ -301,7 +301,7 @@ fn check(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, UsageErro
         renew_margin: Duration::from_secs(margin_min * 60),
         healthz: healthz(parsed)?,
         datapath: datapath::options(parsed)?,
-        names: names::options(parsed)?,
+        dns: dns::options(parsed)?,
         status_socket: datapath::status_socket(parsed),
         log_level,
         log_format,
@@ -320,18 +320,22 @@ impl Config {
 
     /// Where WireGuard's private key is kept. In Kubernetes that is flanneld's file, so that a Node can go back to flanneld.
     pub fn key_file(&self) -> PathBuf {
-        if self.kube.is_some() { self.subnet_file.with_file_name("wgkey") } else { self.kept("wgkey") }
+        if self.kube.is_some() {
+            self.subnet_file.with_file_name("wgkey")
+        } else {
+            self.persistent_file("wgkey")
+        }
     }
 
     /// Returns the path of a per-network file in the directory of `subnet.env`.
-    pub fn beside(&self, ending: &str) -> PathBuf {
-        beside(&self.subnet_file, ending)
+    pub fn runtime_file(&self, suffix: &str) -> PathBuf {
+        sibling_file(&self.subnet_file, suffix)
     }
 
     /// Returns the path of a per-network file that should survive a reboot. Without `-saved-subnet-file`, the
     /// file is next to `subnet.env`.
-    pub fn kept(&self, ending: &str) -> PathBuf {
-        beside(self.saved_subnet_file.as_ref().unwrap_or(&self.subnet_file), ending)
+    pub fn persistent_file(&self, suffix: &str) -> PathBuf {
+        sibling_file(self.saved_subnet_file.as_ref().unwrap_or(&self.subnet_file), suffix)
     }
 }
 
@@ -347,7 +351,7 @@ fn saved_subnet_file(given: &str, subnet_file: &Path) -> PathBuf {
 /// them as the configuration of a single plugin.
 fn cni_conf(parsed: &Parsed) -> Result<Option<PathBuf>, UsageError> {
     match parsed.value("cni-conf") {
-        Some(path) if !path.ends_with(".conflist") => Err(value(
+        Some(path) if !path.ends_with(".conflist") => Err(invalid_value(
             "cni-conf",
             path,
             "must be a file that ends in .conflist, such as /etc/cni/net.d/10-weft.conflist",
@@ -360,7 +364,7 @@ fn text<'a>(parsed: &'a Parsed, name: &str) -> &'a str {
     parsed.value(name).unwrap_or_default()
 }
 
-fn value(name: &'static str, value: &str, why: &str) -> UsageError {
+fn invalid_value(name: &'static str, value: &str, why: &str) -> UsageError {
     UsageError::Value { name, value: value.to_owned(), why: why.to_owned() }
 }
 
@@ -368,9 +372,9 @@ fn number(parsed: &Parsed, name: &'static str, max: u64) -> Result<u64, UsageErr
     let given = text(parsed, name);
     match given.parse() {
         Ok(n) if n <= max => Ok(n),
-        Ok(_) => Err(value(name, given, &format!("must be at most {max}"))),
+        Ok(_) => Err(invalid_value(name, given, &format!("must be at most {max}"))),
         // Use Go's error message, which flanneld's users know.
-        Err(_) => Err(FlagError::no_number(name, given).into()),
+        Err(_) => Err(FlagError::invalid_number(name, given).into()),
     }
 }
 
@@ -389,20 +393,21 @@ fn etcd_api(parsed: &Parsed) -> Result<EtcdApi, UsageError> {
         "auto" => Ok(EtcdApi::Auto),
         "2" => Ok(EtcdApi::V2),
         "3" => Ok(EtcdApi::V3),
-        other => Err(value("etcd-api", other, "must be auto, 2 or 3")),
+        other => Err(invalid_value("etcd-api", other, "must be auto, 2 or 3")),
     }
 }
 
 fn interface(parsed: &Parsed) -> Result<InterfaceChoice, UsageError> {
     let regex = |text: &str| {
-        Regex::new(text).map_err(|e| value("iface-regex", text, &format!("not a regular expression: {e}")))
+        Regex::new(text)
+            .map_err(|e| invalid_value("iface-regex", text, &format!("not a regular expression: {e}")))
     };
     let can_reach = parsed.value("iface-can-reach");
     Ok(InterfaceChoice {
         names: parsed.values("iface").into_iter().map(str::to_owned).collect(),
         regexes: parsed.values("iface-regex").into_iter().map(regex).collect::<Result<_, _>>()?,
         can_reach: can_reach
-            .map(|s| s.parse().map_err(|_| value("iface-can-reach", s, "must be an IPv4 address")))
+            .map(|s| s.parse().map_err(|_| invalid_value("iface-can-reach", s, "must be an IPv4 address")))
             .transpose()?,
     })
 }
@@ -410,14 +415,15 @@ fn interface(parsed: &Parsed) -> Result<InterfaceChoice, UsageError> {
 fn healthz(parsed: &Parsed) -> Result<Option<SocketAddr>, UsageError> {
     let port = number(parsed, "healthz-port", u64::from(u16::MAX))?;
     let ip = text(parsed, "healthz-ip");
-    let ip: IpAddr = ip.parse().map_err(|_| value("healthz-ip", ip, "must be an IP address"))?;
+    let ip: IpAddr = ip.parse().map_err(|_| invalid_value("healthz-ip", ip, "must be an IP address"))?;
     Ok(u16::try_from(port).ok().filter(|p| *p > 0).map(|p| SocketAddr::new(ip, p)))
 }
 
 fn logging(parsed: &Parsed) -> Result<(tracing::Level, LogFormat), UsageError> {
     let level = text(parsed, "log-level");
-    let level: tracing::Level =
-        level.parse().map_err(|_| value("log-level", level, "must be error, warn, info, debug or trace"))?;
+    let level: tracing::Level = level
+        .parse()
+        .map_err(|_| invalid_value("log-level", level, "must be error, warn, info, debug or trace"))?;
     let level = level.max(match number(parsed, "v", u64::MAX)? {
         0 => tracing::Level::ERROR,
         1..=3 => tracing::Level::DEBUG,
@@ -426,7 +432,7 @@ fn logging(parsed: &Parsed) -> Result<(tracing::Level, LogFormat), UsageError> {
     match text(parsed, "log-format") {
         "text" => Ok((level, LogFormat::Text)),
         "json" => Ok((level, LogFormat::Json)),
-        other => Err(value("log-format", other, "must be text or json")),
+        other => Err(invalid_value("log-format", other, "must be text or json")),
     }
 }
 

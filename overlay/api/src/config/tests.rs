@@ -23,16 +23,16 @@ fn error(line: &str) -> String {
 }
 
 #[test]
-fn a_mistake_in_the_daemons_variables_stops_neither_the_filter_nor_the_names() {
+fn firewall_only_and_dns_only_ignore_invalid_unrelated_variables() {
     for wrong in
         [("FLANNELD_IP_MASQ", "yes"), ("FLANNELD_ETCD_ENDPOINTS", "web1"), ("FLANNELD_KUBE_SUBNET_MGR", "1")]
     {
         let env = [wrong, ("FLANNELD_NAMES", "true"), ("FLANNELD_SAVED_SUBNET_FILE", "/saved/")];
-        let is_saved = |config: &Config| config.kept("json").starts_with("/saved");
+        let is_saved = |config: &Config| config.persistent_file("json").starts_with("/saved");
         assert!(run("", &env).is_err());
-        assert!(matches!(run("-filter-only", &env), Ok(Command::SetFilter(config)) if is_saved(&config)));
+        assert!(matches!(run("-filter-only", &env), Ok(Command::FirewallOnly(config)) if is_saved(&config)));
         assert!(
-            matches!(run("-names-only", &env), Ok(Command::AnswerNames(config)) if is_saved(&config) && config.names.is_some())
+            matches!(run("-names-only", &env), Ok(Command::DnsOnly(config)) if is_saved(&config) && config.dns.is_some())
         );
     }
 }
@@ -48,7 +48,7 @@ fn the_defaults_are_flannelds() {
 }
 
 #[test]
-fn the_tutorials_command_line() {
+fn tutorial_command_line_is_accepted() {
     let c = config(
         "--ip-masq --etcd-endpoints=https://192.168.31.63:2379,https://192.168.31.65:2379 -etcd-cafile=/opt/etcd/ssl/ca.pem -etcd-certfile=/opt/etcd/ssl/server.pem -etcd-keyfile=/opt/etcd/ssl/server-key.pem",
         &[],
@@ -59,7 +59,7 @@ fn the_tutorials_command_line() {
 }
 
 #[test]
-fn the_environment_stands_in_and_flags_win() {
+fn flags_override_environment_variables() {
     let env = [("FLANNELD_IP_MASQ", "true"), ("FLANNELD_ETCD_PREFIX", "/a/"), ("FLANNELD_IFACE", "eth1")];
     let c = config("-etcd-prefix b -healthz-port 8080 -healthz-ip 127.0.0.1", &env);
     assert_eq!((c.ip_masq, c.prefix.as_str()), (true, "b"));
@@ -76,8 +76,8 @@ fn repeatable_flags_keep_their_order() {
 }
 
 #[test]
-fn every_refused_flag_says_its_name_and_what_to_do() {
-    for (name, kind, instead) in REFUSED {
+fn unsupported_flag_error_names_the_flag_and_the_alternative() {
+    for (name, kind, instead) in UNSUPPORTED {
         let line =
             if *kind == weft_common::flags::Kind::Bool { format!("-{name}") } else { format!("--{name}=1") };
         let error = error(&line);
@@ -105,7 +105,7 @@ fn kubernetes_needs_the_name_of_a_node() {
 }
 
 #[test]
-fn a_value_that_asks_for_nothing_is_harmless() {
+fn empty_and_default_values_are_accepted() {
     let c = config(
         "-iface= -iface-regex= -iface-can-reach= -public-ip= -kube-subnet-mgr=false -kube-api-url= -kubeconfig-file= \
          -ip-blackhole-route=false -kube-annotation-prefix flannel.alpha.coreos.com -etcd-endpoints=http://10.0.0.1:2379,",
@@ -134,14 +134,14 @@ fn the_data_path_is_chosen_and_tuned_by_flags() {
         &env,
     );
     let expected = DatapathOptions {
-        shortcut_outside: false,
+        fast_path_external: false,
         choice: Some(DatapathChoice::Rust),
         spin: Duration::ZERO,
         queues: 2,
         cpus: vec![0, 2],
         source_check: false,
-        shortcut: true,
-        without_effect: vec!["datapath-inject"],
+        fast_path: true,
+        obsolete_flags: vec!["datapath-inject"],
     };
     assert_eq!(c.datapath, expected);
     let words =
@@ -152,7 +152,7 @@ fn the_data_path_is_chosen_and_tuned_by_flags() {
 }
 
 #[test]
-fn each_subnet_file_has_files_of_its_own_beside_it() {
+fn runtime_files_are_named_after_the_subnet_file() {
     for (subnet_file, socket, handover) in [
         ("/run/flannel/subnet.env", "/run/flannel/overlayd.sock", "/run/flannel/overlayd.handover.json"),
         ("/x/subnet.env", "/x/overlayd.sock", "/x/overlayd.handover.json"),
@@ -161,12 +161,12 @@ fn each_subnet_file_has_files_of_its_own_beside_it() {
     ] {
         let c = config(&format!("-subnet-file {subnet_file}"), &[]);
         assert_eq!(c.status_socket.as_deref(), Some(Path::new(socket)));
-        assert_eq!(c.beside("handover.json"), Path::new(handover));
+        assert_eq!(c.runtime_file("handover.json"), Path::new(handover));
     }
 }
 
 #[test]
-fn dockerds_rules_are_passed_only_where_there_are_forward_rules() {
+fn docker_forward_rules_require_iptables_forward_rules() {
     let passes = |line: &str| config(line, &[]).docker_forward_rules;
     assert!(passes(""));
     assert!(!passes("-docker-forward-rules=false") && !passes("-iptables-forward-rules=false"));
@@ -213,7 +213,7 @@ fn errors_name_the_flag_and_the_value() {
 }
 
 #[test]
-fn version_and_help_come_first() {
+fn version_and_help_take_precedence() {
     assert!(matches!(run("-version -kube-subnet-mgr", &[]), Ok(Command::Version)));
     assert!(matches!(run("-h", &[]), Ok(Command::Help)));
     let usage = usage();
@@ -236,7 +236,7 @@ fn the_password_is_not_in_the_log_line() {
 fn each_network_has_a_saved_subnet_of_its_own_in_a_directory() {
     let saved = |line: &str| {
         let c = config(line, &[]);
-        let (subnet, network) = (c.saved_subnet_file.clone().unwrap(), c.kept("config.json"));
+        let (subnet, network) = (c.saved_subnet_file.clone().unwrap(), c.persistent_file("config.json"));
         [subnet, network].map(|file| file.to_str().unwrap().to_owned())
     };
     let directory = "-saved-subnet-file=/var/lib/overlay/";

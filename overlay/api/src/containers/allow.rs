@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::{Label, Name};
-use crate::names::ZONE;
+use crate::dns::ZONE;
 use crate::wire::mesh::reach::{InvalidPort, Port, Protocol};
 
 /// The destination ports that a rule allows.
@@ -18,7 +18,7 @@ pub enum Ports {
 
 /// The clients that one entry of the label allows.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Who {
+pub enum ClientSelector {
     Everybody,
     Hosts,
     /// A project, a service such as `web.shop`, or a container.
@@ -29,7 +29,7 @@ pub enum Who {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidLabel {
-    #[error("it has more than {} characters", Label::LONGEST)]
+    #[error("it has more than {} characters", Label::MAX_LEN)]
     TooLong,
     #[error("{0:?} is not a project, service or container name; separate entries with commas")]
     Name(String),
@@ -38,21 +38,21 @@ pub enum InvalidLabel {
 }
 
 /// Parses a label value such as `shop, traefik.edge:8080, monitor:9100-9110/udp`.
-pub fn parse(label: &Label) -> Result<Vec<(Who, Ports)>, InvalidLabel> {
+pub fn parse(label: &Label) -> Result<Vec<(ClientSelector, Ports)>, InvalidLabel> {
     let entry = |text: &str| {
         let (name, ports) = text.split_once(':').map_or((text, None), |(name, ports)| (name, Some(ports)));
         let name = name.strip_suffix(ZONE).and_then(|name| name.strip_suffix('.')).unwrap_or(name);
         let who = match name {
-            "*" => Who::Everybody,
-            "hosts" => Who::Hosts,
+            "*" => ClientSelector::Everybody,
+            "hosts" => ClientSelector::Hosts,
             _ if name.parse::<IpAddr>().is_ok() => return Err(InvalidLabel::Name(name.to_owned())),
-            _ => Who::Named(name.parse().map_err(|_| InvalidLabel::Name(name.to_owned()))?),
+            _ => ClientSelector::Named(name.parse().map_err(|_| InvalidLabel::Name(name.to_owned()))?),
         };
         let ports =
             ports.map_or(Some(Ports::All), range).ok_or_else(|| InvalidLabel::Port(text.to_owned()))?;
         Ok((who, ports))
     };
-    if label.as_str().len() > Label::LONGEST {
+    if label.as_str().len() > Label::MAX_LEN {
         return Err(InvalidLabel::TooLong);
     }
     label.as_str().split(',').map(str::trim).filter(|text| !text.is_empty()).map(entry).collect()

@@ -22,7 +22,7 @@ const NEWEST: ApiVersion = ApiVersion(1, 52);
 /// container's environment.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("its answer is not {0}")]
-pub struct InvalidAnswer(&'static str);
+pub struct InvalidResponse(&'static str);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
@@ -56,7 +56,7 @@ impl Running {
 ///
 /// # Errors
 /// Fails if the response has an unexpected format.
-pub fn negotiate(json: &[u8]) -> Result<ApiVersion, InvalidAnswer> {
+pub fn negotiate(json: &[u8]) -> Result<ApiVersion, InvalidResponse> {
     #[derive(Deserialize)]
     struct Versions {
         #[serde(rename = "ApiVersion")]
@@ -82,7 +82,7 @@ pub fn podman_database(info: &[u8]) -> Vec<PathBuf> {
 ///
 /// # Errors
 /// Fails if the response has an unexpected format.
-pub fn listed(json: &[u8]) -> Result<Vec<FullId>, InvalidAnswer> {
+pub fn listed_ids(json: &[u8]) -> Result<Vec<FullId>, InvalidResponse> {
     #[derive(Deserialize)]
     struct Listed {
         #[serde(rename = "Id")]
@@ -96,7 +96,7 @@ pub fn listed(json: &[u8]) -> Result<Vec<FullId>, InvalidAnswer> {
 ///
 /// # Errors
 /// Fails if the response has an unexpected format.
-pub fn listed_names(json: &[u8]) -> Result<BTreeSet<Name>, InvalidAnswer> {
+pub fn listed_names(json: &[u8]) -> Result<BTreeSet<Name>, InvalidResponse> {
     #[derive(Deserialize)]
     struct Listed {
         #[serde(rename = "Names")]
@@ -111,7 +111,7 @@ pub fn listed_names(json: &[u8]) -> Result<BTreeSet<Name>, InvalidAnswer> {
 ///
 /// # Errors
 /// Fails if the response has an unexpected format.
-pub fn listed_services(json: &[u8]) -> Result<BTreeSet<Name>, InvalidAnswer> {
+pub fn listed_services(json: &[u8]) -> Result<BTreeSet<Name>, InvalidResponse> {
     let listed: Option<Vec<Config>> = parse(json, "a list of containers")?;
     Ok(listed.into_iter().flatten().filter_map(|it| it.labels).flat_map(|labels| services(&labels)).collect())
 }
@@ -134,7 +134,7 @@ fn services(labels: &BTreeMap<String, String>) -> Vec<Name> {
 }
 
 /// Returns the container whose names or addresses may have changed, given a line from `GET /events`.
-pub fn concerned(line: &[u8]) -> Option<FullId> {
+pub fn affected_container(line: &[u8]) -> Option<FullId> {
     let event: serde_json::Value = serde_json::from_slice(line).ok()?;
     let (actor, action) = (&event["Actor"], event["Action"].as_str()?);
     let id = match (event["Type"].as_str()?, action) {
@@ -149,10 +149,10 @@ pub fn concerned(line: &[u8]) -> Option<FullId> {
 }
 
 /// Returns the container and the signal of a `kill` event, given a line from `GET /events`.
-pub fn signalled(line: &[u8]) -> Option<(FullId, i32)> {
+pub fn parse_kill_event(line: &[u8]) -> Option<(FullId, i32)> {
     let event: serde_json::Value = serde_json::from_slice(line).ok()?;
     (event["Action"] == "kill").then_some(())?;
-    Some((concerned(line)?, signal(event["Actor"]["Attributes"]["signal"].as_str()?)?))
+    Some((affected_container(line)?, signal(event["Actor"]["Attributes"]["signal"].as_str()?)?))
 }
 
 /// Reads `15`, `SIGTERM`, `TERM` or `SIGRTMIN+3`.
@@ -169,7 +169,7 @@ fn signal(text: &str) -> Option<i32> {
 ///
 /// # Errors
 /// Fails if the response has an unexpected format.
-pub fn inspected(json: &[u8], runtime: Runtime) -> Result<Option<Running>, InvalidAnswer> {
+pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, InvalidResponse> {
     let Inspected { id, name, state, config, host_config, mounts, network_settings } =
         parse(json, "a container")?;
     let health = match (state.status.as_str(), state.health.and_then(|health| health.status).as_deref()) {
@@ -256,8 +256,8 @@ fn compose(labels: &BTreeMap<String, String>) -> Option<Compose> {
     })
 }
 
-fn parse<T: DeserializeOwned>(json: &[u8], what: &'static str) -> Result<T, InvalidAnswer> {
-    serde_json::from_slice(json).map_err(|_| InvalidAnswer(what))
+fn parse<T: DeserializeOwned>(json: &[u8], what: &'static str) -> Result<T, InvalidResponse> {
+    serde_json::from_slice(json).map_err(|_| InvalidResponse(what))
 }
 
 /// The response to `GET /containers/ID/json`. Many fields are optional because Go encodes empty values as
@@ -374,20 +374,20 @@ impl FullId {
 }
 
 impl TryFrom<String> for FullId {
-    type Error = InvalidAnswer;
+    type Error = InvalidResponse;
 
-    fn try_from(text: String) -> Result<Self, InvalidAnswer> {
+    fn try_from(text: String) -> Result<Self, InvalidResponse> {
         let is_id = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        is_id.then_some(Self(text)).ok_or(InvalidAnswer("the ID of a container"))
+        is_id.then_some(Self(text)).ok_or(InvalidResponse("the ID of a container"))
     }
 }
 
 impl TryFrom<String> for ApiVersion {
-    type Error = InvalidAnswer;
+    type Error = InvalidResponse;
 
-    fn try_from(text: String) -> Result<Self, InvalidAnswer> {
+    fn try_from(text: String) -> Result<Self, InvalidResponse> {
         let numbers = |(major, minor): (&str, &str)| Some(Self(major.parse().ok()?, minor.parse().ok()?));
-        text.split_once('.').and_then(numbers).ok_or(InvalidAnswer("a version"))
+        text.split_once('.').and_then(numbers).ok_or(InvalidResponse("a version"))
     }
 }
 

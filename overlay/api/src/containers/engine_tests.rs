@@ -20,13 +20,13 @@ const DOCKER_28: &str = include_str!("../../../tests/engines/docker-28.5.txt");
 const PODMAN_4: &str = include_str!("../../../tests/engines/podman-4.3.txt");
 const PODMAN_5: &str = include_str!("../../../tests/engines/podman-5.8.txt");
 
-fn answers<'a>(recorded: &'a str, kind: &str) -> Vec<&'a [u8]> {
+fn responses<'a>(recorded: &'a str, kind: &str) -> Vec<&'a [u8]> {
     let lines = recorded.lines().filter_map(|line| line.split_once(' '));
     lines.filter(|(of, _)| *of == kind).map(|(_, answer)| answer.as_bytes()).collect()
 }
 
 fn summary(answer: &[u8]) -> String {
-    let Some(Running { container, pid, .. }) = inspected(answer, Runtime::Docker).unwrap() else {
+    let Some(Running { container, pid, .. }) = parse_inspect(answer, Runtime::Docker).unwrap() else {
         return "stopped".to_owned();
     };
     assert!(pid > 1);
@@ -36,7 +36,7 @@ fn summary(answer: &[u8]) -> String {
 }
 
 #[test]
-fn all_runtimes_tell_the_same_of_the_same_containers() {
+fn all_runtimes_yield_the_same_container_entries() {
     for (recorded, first, count) in
         [(DOCKER_20, "172.17", 6), (DOCKER_28, "172.17", 6), (PODMAN_4, "10.88", 5), (PODMAN_5, "10.88", 5)]
     {
@@ -49,10 +49,10 @@ fn all_runtimes_tell_the_same_of_the_same_containers() {
             "1.db.shop db.shop orders shop-db-1 at [172.18.0.2 10.1.2.131] Healthy",
         ];
         assert_eq!(
-            answers(recorded, "inspect").into_iter().map(summary).collect::<Vec<_>>(),
+            responses(recorded, "inspect").into_iter().map(summary).collect::<Vec<_>>(),
             wanted[..count]
         );
-        assert_eq!(listed(answers(recorded, "list")[0]).unwrap().len(), count - 1);
+        assert_eq!(listed_ids(responses(recorded, "list")[0]).unwrap().len(), count - 1);
     }
 }
 
@@ -73,11 +73,13 @@ fn services_are_known_before_they_run() {
 
 #[test]
 fn only_a_containers_own_stop_signal_stops_it() {
-    let mut answer: Value = serde_json::from_slice(answers(DOCKER_20, "inspect")[0]).unwrap();
+    let mut answer: Value = serde_json::from_slice(responses(DOCKER_20, "inspect")[0]).unwrap();
     let id = answer["Id"].clone();
     let sent = |action: &str, signal: i32| {
         let actor = json!({"ID": id, "Attributes": {"signal": signal.to_string()}});
-        signalled(json!({"Type": "container", "Action": action, "Actor": actor}).to_string().as_bytes())
+        parse_kill_event(
+            json!({"Type": "container", "Action": action, "Actor": actor}).to_string().as_bytes(),
+        )
     };
     assert_eq!(sent("start", 15), None);
     for (setting, stopping) in [
@@ -88,35 +90,35 @@ fn only_a_containers_own_stop_signal_stops_it() {
         (json!(3), [3, 9]),
     ] {
         answer["Config"]["StopSignal"] = setting.clone();
-        let running = inspected(answer.to_string().as_bytes(), Runtime::Docker).unwrap().unwrap();
+        let running = parse_inspect(answer.to_string().as_bytes(), Runtime::Docker).unwrap().unwrap();
         let found = (1..64).filter(|signal| running.is_stopped_by(sent("kill", *signal).unwrap().1));
         assert_eq!(found.collect::<Vec<_>>(), stopping, "{setting}");
     }
 }
 
 #[test]
-fn events_lead_to_the_container_and_never_to_its_network() {
+fn events_yield_the_container_id_and_never_the_network_id() {
     for recorded in [DOCKER_20, DOCKER_28, PODMAN_4, PODMAN_5] {
-        let containers = listed(answers(recorded, "list")[0]).unwrap();
-        let mut heeded = Vec::new();
-        for line in answers(recorded, "event") {
-            let Some(id) = concerned(line) else { continue };
+        let containers = listed_ids(responses(recorded, "list")[0]).unwrap();
+        let mut handled = Vec::new();
+        for line in responses(recorded, "event") {
+            let Some(id) = affected_container(line) else { continue };
             assert!(containers.contains(&id), "{}", line.escape_ascii());
-            heeded.push(serde_json::from_slice::<Value>(line).unwrap()["Action"].to_string());
+            handled.push(serde_json::from_slice::<Value>(line).unwrap()["Action"].to_string());
         }
         for action in ["start", "die", "rename", "pause", "unpause", "connect", "disconnect"] {
-            assert!(heeded.contains(&format!("\"{action}\"")), "{action} in {heeded:?}");
+            assert!(handled.contains(&format!("\"{action}\"")), "{action} in {handled:?}");
         }
-        assert!(!heeded.concat().contains("exec"));
+        assert!(!handled.concat().contains("exec"));
     }
 }
 
 #[test]
 fn the_version_is_the_nearest_that_the_server_has() {
     let version = |json: &[u8]| negotiate(json).unwrap().to_string();
-    assert_eq!(version(answers(DOCKER_20, "version")[0]), "1.41");
-    assert_eq!(version(answers(DOCKER_28, "version")[0]), "1.51");
-    assert_eq!(version(answers(PODMAN_4, "version")[0]), "1.41");
+    assert_eq!(version(responses(DOCKER_20, "version")[0]), "1.41");
+    assert_eq!(version(responses(DOCKER_28, "version")[0]), "1.51");
+    assert_eq!(version(responses(PODMAN_4, "version")[0]), "1.41");
     assert_eq!(version(br#"{"ApiVersion": "1.60", "MinAPIVersion": "1.44"}"#), "1.52");
     assert_eq!(version(br#"{"ApiVersion": "1.100", "MinAPIVersion": "1.60"}"#), "1.60");
     assert!(negotiate(br#"{"ApiVersion": "1.41/../x"}"#).is_err());
@@ -124,7 +126,7 @@ fn the_version_is_the_nearest_that_the_server_has() {
 
 /// Returns the recorded inspect response of the Compose container, after applying `change`.
 fn changed(change: impl FnOnce(&mut Value)) -> Vec<u8> {
-    let mut answer: Value = serde_json::from_slice(answers(DOCKER_28, "inspect")[5]).unwrap();
+    let mut answer: Value = serde_json::from_slice(responses(DOCKER_28, "inspect")[5]).unwrap();
     change(&mut answer);
     answer.to_string().into_bytes()
 }
@@ -140,11 +142,14 @@ fn only_a_replica_has_the_name_of_its_service() {
 }
 
 #[test]
-fn a_host_name_and_links_are_taken_where_they_were_given() {
+fn only_explicit_hostnames_and_links_become_local_names() {
     let local = |answer: &[u8]| {
-        json!(inspected(answer, Runtime::Docker).unwrap().map(|it| it.container.local).unwrap_or_default())
+        json!(
+            parse_inspect(answer, Runtime::Docker).unwrap().map(|it| it.container.local).unwrap_or_default()
+        )
     };
-    for answer in [DOCKER_20, DOCKER_28, PODMAN_4, PODMAN_5].into_iter().flat_map(|it| answers(it, "inspect"))
+    for answer in
+        [DOCKER_20, DOCKER_28, PODMAN_4, PODMAN_5].into_iter().flat_map(|it| responses(it, "inspect"))
     {
         assert_eq!(local(answer), json!({}));
     }
@@ -178,9 +183,11 @@ fn hostile_labels_and_aliases_give_no_name_and_stay_printable() {
             answer["NetworkSettings"]["Networks"] = json!({hostile: weft});
         });
         assert_eq!(summary(&answer), "shop-db-1 at [10.1.2.131] Healthy");
-        let container = inspected(&answer, Runtime::Docker).unwrap().unwrap().container;
+        let container = parse_inspect(&answer, Runtime::Docker).unwrap().unwrap().container;
         let json = serde_json::to_string(&container).unwrap();
         assert!(json.len() < 1000 && !json.contains(['\\', '$', '/', '*']), "{json}");
     }
-    assert!(inspected(&changed(|answer| answer["Id"] = json!("../../../info")), Runtime::Docker).is_err());
+    assert!(
+        parse_inspect(&changed(|answer| answer["Id"] = json!("../../../info")), Runtime::Docker).is_err()
+    );
 }

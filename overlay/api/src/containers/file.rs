@@ -14,7 +14,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use weft_common::file::{Writers, replace};
 
-use super::{InvalidList, List, MOST_BYTES, UNIT};
+use super::{InvalidList, List, MAX_LIST_BYTES, UNIT};
 
 /// Returns the path of the marker file that withdraws all containers in `list`, because the host is about to
 /// stop them.
@@ -49,7 +49,7 @@ impl Writer {
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory)?;
         }
-        if open_if_written(path)?.is_some() {
+        if open_if_locked(path)?.is_some() {
             return Err(io::Error::other("another process keeps this list"));
         }
         Ok(Self { path: path.to_owned(), _locked: None })
@@ -94,9 +94,9 @@ impl Follower {
             return Ok(None);
         }
         self.last = None;
-        let file = open_if_written(&self.path)?.ok_or(NoList::NoWriter)?;
+        let file = open_if_locked(&self.path)?.ok_or(NoList::NoWriter)?;
         let mut json = Vec::new();
-        (&file).take(MOST_BYTES as u64 + 1).read_to_end(&mut json)?;
+        (&file).take(MAX_LIST_BYTES as u64 + 1).read_to_end(&mut json)?;
         let list = List::parse(&json)?;
         self.last = Some(file);
         Ok(Some(list))
@@ -104,7 +104,7 @@ impl Follower {
 }
 
 /// Opens the file at `path` if a running writer holds its lock.
-fn open_if_written(path: &Path) -> io::Result<Option<File>> {
+fn open_if_locked(path: &Path) -> io::Result<Option<File>> {
     loop {
         // Without `O_NONBLOCK`, opening a FIFO would block until it has a writer.
         let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;

@@ -31,19 +31,19 @@ pub const RESOLV_CONF: &str = "/etc/weft/resolv.conf";
 pub const ALLOW: &str = "weft.allow";
 
 /// The maximum number of containers in one host's list.
-pub const MOST_CONTAINERS: usize = 2000;
+pub const MAX_CONTAINERS: usize = 2000;
 /// The maximum number of networks per container.
-pub(crate) const MOST_NETWORKS: usize = 16;
+pub(crate) const MAX_NETWORKS: usize = 16;
 /// The maximum number of addresses per container and network.
-pub(crate) const MOST_ADDRESSES: usize = 4;
+pub(crate) const MAX_ADDRESSES: usize = 4;
 /// The maximum number of aliases per container and network.
-pub(crate) const MOST_ALIASES: usize = 32;
+pub(crate) const MAX_ALIASES: usize = 32;
 /// The maximum number of links per container. Compose creates three for each linked replica.
-pub(crate) const MOST_LINKS: usize = 128;
+pub(crate) const MAX_LINKS: usize = 128;
 /// The maximum number of services in one host's list.
-pub(crate) const MOST_SERVICES: usize = 500;
+pub(crate) const MAX_SERVICES: usize = 500;
 /// The maximum size of a list as JSON.
-pub(crate) const MOST_BYTES: usize = 4 << 20;
+pub(crate) const MAX_LIST_BYTES: usize = 4 << 20;
 
 /// All running containers of a host. Fields that a later version adds are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -192,14 +192,14 @@ impl List {
     /// matter.
     pub fn new(mut containers: Vec<Container>, unreachable: Vec<Runtime>) -> Self {
         let all = containers.len();
-        containers.iter_mut().for_each(Container::cut_to_limits);
+        containers.iter_mut().for_each(Container::truncate_to_limits);
         containers.sort();
-        containers.truncate(MOST_CONTAINERS);
+        containers.truncate(MAX_CONTAINERS);
         // Leave room for the other fields.
-        let mut room = MOST_BYTES - 1024;
+        let mut remaining_bytes = MAX_LIST_BYTES - 1024;
         containers.retain(|container| {
             let size = serde_json::to_vec(container).map_or(usize::MAX, |text| text.len() + 1);
-            room.checked_sub(size).inspect(|left| room = *left).is_some()
+            remaining_bytes.checked_sub(size).inspect(|left| remaining_bytes = *left).is_some()
         });
         Self { left_out: all - containers.len(), containers, unreachable, ..Self::default() }
     }
@@ -207,8 +207,8 @@ impl List {
     /// Sets the services, up to the list's limits.
     #[must_use]
     pub fn with_services(mut self, services: impl IntoIterator<Item = Name>) -> Self {
-        self.services = services.into_iter().take(MOST_SERVICES).collect();
-        if self.to_json().len() > MOST_BYTES {
+        self.services = services.into_iter().take(MAX_SERVICES).collect();
+        if self.to_json().len() > MAX_LIST_BYTES {
             self.services.clear();
         }
         self
@@ -219,8 +219,8 @@ impl List {
     pub fn with_stopped(mut self, names: impl IntoIterator<Item = Name>) -> Self {
         let mut names = Vec::from_iter(names);
         names.sort_by_key(|name| looks_generated(name.as_str()));
-        self.stopped = names.into_iter().take(MOST_CONTAINERS).collect();
-        if self.to_json().len() > MOST_BYTES {
+        self.stopped = names.into_iter().take(MAX_CONTAINERS).collect();
+        if self.to_json().len() > MAX_LIST_BYTES {
             self.stopped.clear();
         }
         self
@@ -231,12 +231,12 @@ impl List {
     /// # Errors
     /// Fails if the JSON is not a valid list or exceeds a limit.
     pub fn parse(json: &[u8]) -> Result<Self, InvalidList> {
-        at_most(json.len(), MOST_BYTES, "bytes")?;
+        at_most(json.len(), MAX_LIST_BYTES, "bytes")?;
         let list: Self = serde_json::from_slice(json)
             .map_err(|error| InvalidList::Malformed { line: error.line(), column: error.column() })?;
-        at_most(list.containers.len(), MOST_CONTAINERS, "containers")?;
-        at_most(list.services.len(), MOST_SERVICES, "services")?;
-        at_most(list.stopped.len(), MOST_CONTAINERS, "stopped containers")?;
+        at_most(list.containers.len(), MAX_CONTAINERS, "containers")?;
+        at_most(list.services.len(), MAX_SERVICES, "services")?;
+        at_most(list.stopped.len(), MAX_CONTAINERS, "stopped containers")?;
         list.containers.iter().try_for_each(Container::check_limits)?;
         Ok(list)
     }
@@ -245,7 +245,7 @@ impl List {
     /// namespace of another container.
     pub fn guests(&self) -> Vec<(&Container, &Container)> {
         /// The maximum length of a chain of references. A guest may refer to another guest.
-        const MOST_STEPS: usize = 8;
+        const MAX_DEPTH: usize = 8;
         let guests: Vec<_> = self.containers.iter().filter(|it| it.network_of.is_some()).collect();
         let all = self.containers.iter().filter(|_| !guests.is_empty());
         let by_name: BTreeMap<_, _> = all
@@ -255,7 +255,7 @@ impl List {
             std::iter::successors(Some::<&Container>(guest), |it| {
                 by_name.get(&(it.runtime, it.network_of.as_ref()?)).copied()
             })
-            .take(MOST_STEPS)
+            .take(MAX_DEPTH)
             .find(|it| it.network_of.is_none())
         };
         guests.iter().filter_map(|guest| Some((owner(*guest)?, *guest))).collect()
@@ -291,7 +291,7 @@ impl Container {
 
     /// Returns a copy with only the addresses that match `is_wanted`, and only the networks that have such an
     /// address. Returns `None` if no address matches.
-    pub fn within(&self, is_wanted: impl Fn(IpAddr) -> bool) -> Option<Self> {
+    pub fn filter_addresses(&self, is_wanted: impl Fn(IpAddr) -> bool) -> Option<Self> {
         let mut inside = self.clone();
         inside.networks.retain_mut(|network| {
             network.addresses.retain(|address| is_wanted(*address));
@@ -311,7 +311,7 @@ impl Container {
 
     /// Returns the unqualified Compose service name, such as `db`. Docker and podman resolve it for clients
     /// of any project.
-    pub fn bare_service(&self) -> Option<Name> {
+    pub fn unqualified_service(&self) -> Option<Name> {
         self.compose.as_ref().filter(|compose| compose.replica.is_some())?.service.as_str().parse().ok()
     }
 
@@ -335,23 +335,23 @@ impl Container {
     /// # Errors
     /// Fails if the container has too many links, networks, addresses or aliases.
     pub fn check_limits(&self) -> Result<(), InvalidList> {
-        at_most(self.local.links.len(), MOST_LINKS, "links for a container")?;
-        at_most(self.networks.len(), MOST_NETWORKS, "networks for a container")?;
+        at_most(self.local.links.len(), MAX_LINKS, "links for a container")?;
+        at_most(self.networks.len(), MAX_NETWORKS, "networks for a container")?;
         self.networks.iter().try_for_each(|network| {
-            at_most(network.addresses.len(), MOST_ADDRESSES, "addresses for a container in a network")?;
-            at_most(network.aliases.len(), MOST_ALIASES, "aliases for a container in a network")
+            at_most(network.addresses.len(), MAX_ADDRESSES, "addresses for a container in a network")?;
+            at_most(network.aliases.len(), MAX_ALIASES, "aliases for a container in a network")
         })
     }
 
-    fn cut_to_limits(&mut self) {
-        self.local.links = std::mem::take(&mut self.local.links).into_iter().take(MOST_LINKS).collect();
+    fn truncate_to_limits(&mut self) {
+        self.local.links = std::mem::take(&mut self.local.links).into_iter().take(MAX_LINKS).collect();
         self.networks.sort();
-        self.networks.truncate(MOST_NETWORKS);
+        self.networks.truncate(MAX_NETWORKS);
         for network in &mut self.networks {
-            network.addresses.truncate(MOST_ADDRESSES);
+            network.addresses.truncate(MAX_ADDRESSES);
             network.aliases.sort();
             network.aliases.dedup();
-            network.aliases.truncate(MOST_ALIASES);
+            network.aliases.truncate(MAX_ALIASES);
         }
     }
 }

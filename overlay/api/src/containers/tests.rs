@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use serde_json::json;
-use weft_test_support::wait::{PATIENCE, eventually};
+use weft_test_support::wait::{TIMEOUT, eventually};
 
 use super::file::{Follower, NoList, Writer};
 use super::*;
@@ -26,13 +26,13 @@ fn names(container: &Container) -> Vec<String> {
 
 #[test]
 fn a_replica_has_its_own_names_and_shares_those_of_its_service_and_its_overlay_network() {
-    let inside = database().within(|address| address.to_string().starts_with("10.")).unwrap();
+    let inside = database().filter_addresses(|address| address.to_string().starts_with("10.")).unwrap();
     assert_eq!(names(&inside), ["1.db.shop Own", "db.shop Shared", "orders Shared", "shop_db_1 Own"]);
-    assert_eq!(database().within(|_| false), None);
+    assert_eq!(database().filter_addresses(|_| false), None);
 }
 
 #[test]
-fn a_container_whose_name_is_none_in_dns_goes_by_its_id() {
+fn container_without_a_valid_dns_name_uses_its_id() {
     for name in ["a..b", "db.", "d b", "d\u{1b}[2Jb", "dä", "*", "", &"a".repeat(64), &"a.".repeat(300)] {
         let container =
             Container { name: Some(Text::lossy(name)), compose: None, networks: vec![], ..database() };
@@ -41,7 +41,7 @@ fn a_container_whose_name_is_none_in_dns_goes_by_its_id() {
 }
 
 #[test]
-fn a_list_with_unchecked_text_is_refused_without_quoting_it() {
+fn list_with_unsafe_text_is_rejected_without_quoting_it() {
     let json = List::new(vec![database()], vec![]).to_json();
     for word in ["0123456789ab", "Shop_db_1", "shop", "weft", "orders", "10.1.2.130"] {
         let hostile = json.replace(&format!("\"{word}\""), r#""\u001b[2J$(reboot)""#);
@@ -54,7 +54,7 @@ fn a_list_with_unchecked_text_is_refused_without_quoting_it() {
 }
 
 #[test]
-fn what_a_later_version_adds_is_ignored() {
+fn unknown_fields_and_values_are_ignored() {
     let json =
         br#"{"containers": [{"id": "a", "runtime": "lxc", "health": "tired", "ports": []}], "more": 1}"#;
     let container = &List::parse(json).unwrap().containers[0];
@@ -67,23 +67,23 @@ fn a_new_list_is_within_the_limits_and_counts_what_it_leaves_out() {
     large.networks[0].aliases =
         (0..40).map(|n| format!("{n}.{0}.{0}", "a".repeat(63)).parse().unwrap()).collect();
     for container in [database(), large] {
-        let list = List::new(vec![container; MOST_CONTAINERS + 1], vec![]);
+        let list = List::new(vec![container; MAX_CONTAINERS + 1], vec![]);
         assert!(list.left_out > 0);
-        assert_eq!(list.left_out + list.containers.len(), MOST_CONTAINERS + 1);
+        assert_eq!(list.left_out + list.containers.len(), MAX_CONTAINERS + 1);
         assert_eq!(List::parse(list.to_json().as_bytes()).unwrap(), list);
     }
-    let too_many = List { containers: vec![database(); MOST_CONTAINERS + 1], ..List::default() };
+    let too_many = List { containers: vec![database(); MAX_CONTAINERS + 1], ..List::default() };
     assert!(matches!(List::parse(too_many.to_json().as_bytes()), Err(InvalidList::TooMany(..))));
 }
 
 /// Waits for the next change. One poll is not enough, because a child that another test has just forked holds
 /// the writer's lock until it calls `exec`.
 fn next(follower: &mut Follower) -> Result<List, NoList> {
-    eventually("a change of the list", PATIENCE, || follower.poll().transpose())
+    eventually("a change of the list", TIMEOUT, || follower.poll().transpose())
 }
 
 #[test]
-fn a_list_counts_only_while_its_writer_lives() {
+fn list_is_valid_only_while_its_writer_exists() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("run/list.json");
     let mut follower = Follower::new(&path);

@@ -8,13 +8,13 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 /// RFC 1035 section 2.3.4.
-const LONGEST_LABEL: usize = 63;
+const MAX_DNS_LABEL_LEN: usize = 63;
 /// Leaves space for the zone within the 253 characters of a fully qualified name.
-const LONGEST_NAME: usize = 180;
-const LONGEST_TEXT: usize = 200;
+const MAX_NAME_LEN: usize = 180;
+const MAX_TEXT_LEN: usize = 200;
 // A truncated `Text` must be too long to be a `Name`. Otherwise two containers with a long common prefix
 // would get the same DNS name.
-const _: () = assert!(LONGEST_TEXT > LONGEST_NAME);
+const _: () = assert!(MAX_TEXT_LEN > MAX_NAME_LEN);
 
 /// The reason why a string is invalid. The messages do not quote the string, because it may not be printable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,7 +50,7 @@ pub struct Name(String);
 pub struct Label(String);
 
 impl Label {
-    pub const LONGEST: usize = 2000;
+    pub const MAX_LEN: usize = 2000;
 
     pub fn as_str(&self) -> &str {
         &self.0
@@ -59,22 +59,22 @@ impl Label {
 
 impl From<String> for Label {
     fn from(text: String) -> Self {
-        let safe = |(place, character): (usize, char)| match character {
-            _ if place == Self::LONGEST => '?',
+        let safe = |(index, character): (usize, char)| match character {
+            _ if index == Self::MAX_LEN => '?',
             '\t' | '\n' | '\r' | ' ' => ' ',
             '!'..='~' => character,
             _ => '?',
         };
-        Self(text.chars().take(Self::LONGEST + 1).enumerate().map(safe).collect())
+        Self(text.chars().take(Self::MAX_LEN + 1).enumerate().map(safe).collect())
     }
 }
 
-fn is_in_label(character: char) -> bool {
+fn is_dns_label_char(character: char) -> bool {
     character.is_ascii_alphanumeric() || matches!(character, '-' | '_')
 }
 
-fn is_in_text(character: char) -> bool {
-    is_in_label(character) || matches!(character, '.' | '?')
+fn is_text_char(character: char) -> bool {
+    is_dns_label_char(character) || matches!(character, '.' | '?')
 }
 
 fn check(text: &str, longest: usize, is_allowed: fn(char) -> bool) -> Result<(), InvalidText> {
@@ -89,7 +89,7 @@ fn check(text: &str, longest: usize, is_allowed: fn(char) -> bool) -> Result<(),
 impl Text {
     /// Converts any string by truncating it and replacing disallowed characters with `?`.
     pub fn lossy(text: &str) -> Self {
-        let safe = text.chars().take(LONGEST_TEXT).map(|it| if is_in_text(it) { it } else { '?' });
+        let safe = text.chars().take(MAX_TEXT_LEN).map(|it| if is_text_char(it) { it } else { '?' });
         Self(if text.is_empty() { "?".to_owned() } else { safe.collect() })
     }
 
@@ -102,7 +102,7 @@ impl TryFrom<String> for Text {
     type Error = InvalidText;
 
     fn try_from(text: String) -> Result<Self, InvalidText> {
-        check(&text, LONGEST_TEXT, is_in_text).map(|()| Self(text))
+        check(&text, MAX_TEXT_LEN, is_text_char).map(|()| Self(text))
     }
 }
 
@@ -120,8 +120,8 @@ impl FromStr for Name {
     type Err = InvalidText;
 
     fn from_str(text: &str) -> Result<Self, InvalidText> {
-        check(text, LONGEST_NAME, is_in_text)?;
-        text.split('.').try_for_each(|label| check(label, LONGEST_LABEL, is_in_label))?;
+        check(text, MAX_NAME_LEN, is_text_char)?;
+        text.split('.').try_for_each(|label| check(label, MAX_DNS_LABEL_LEN, is_dns_label_char))?;
         Ok(Self(text.to_ascii_lowercase()))
     }
 }

@@ -69,15 +69,11 @@ impl Keys {
     ///
     /// # Errors
     /// Fails with error 100 if the directory does not exist, or with the error of the request.
-    pub fn list<'a>(
-        &'a self,
-        dir: &'a str,
-        with_times: bool,
-    ) -> BoxFuture<'a, Result<Response, ClientError>> {
+    pub fn list<'a>(&'a self, dir: &'a str, with_ttls: bool) -> BoxFuture<'a, Result<Response, ClientError>> {
         Box::pin(async move {
             match self {
                 Self::V2(client) => v2::list(client, dir).await,
-                Self::V3(client) => v3::list(client, dir, with_times).await,
+                Self::V3(client) => v3::list(client, dir, with_ttls).await,
             }
         })
     }

@@ -57,14 +57,14 @@ pub fn find<'a>(
             // If the config cannot be read, the caller's next read reports why.
             return Ok(FoundNetwork { keys: v3, prefix, is_in_both: false });
         }
-        let configs = either(has(v2.get(&format!("{rooted}/config")).await), config)?;
+        let configs = combine(exists(v2.get(&format!("{rooted}/config")).await), config)?;
         let is_in_v2 = match configs {
             (true, false) => true,
             (false, true) => false,
             (is_in_both, _) => {
-                let in_v2 = has(v2.list(&leases_dir(&rooted), false).await);
-                let leases = either(in_v2, has(v3.list(&leases_dir(&prefix), false).await))?;
-                decide(is_in_both, leases)
+                let in_v2 = exists(v2.list(&leases_dir(&rooted), false).await);
+                let leases = combine(in_v2, exists(v3.list(&leases_dir(&prefix), false).await))?;
+                prefers_v2(is_in_both, leases)
             }
         };
         let (keys, prefix) = if is_in_v2 { (v2, rooted) } else { (v3, prefix) };
@@ -75,8 +75,9 @@ pub fn find<'a>(
 /// Whether the v3 keyspace has a config, and under which prefix: the given one, or the same with a leading slash.
 async fn config_in_v3(v3: &Keys, given: &str, rooted: &str) -> (Result<bool, ClientError>, String) {
     let given = given.trim_end_matches('/');
-    let found = has(v3.get(&format!("{given}/config")).await);
-    if found == Ok(false) && given != rooted && has(v3.get(&format!("{rooted}/config")).await) == Ok(true) {
+    let found = exists(v3.get(&format!("{given}/config")).await);
+    if found == Ok(false) && given != rooted && exists(v3.get(&format!("{rooted}/config")).await) == Ok(true)
+    {
         return (Ok(true), rooted.to_owned());
     }
     (found, given.to_owned())
@@ -84,7 +85,7 @@ async fn config_in_v3(v3: &Keys, given: &str, rooted: &str) -> (Result<bool, Cli
 
 /// Returns whether the network is in v2, when the location of the config is not conclusive. `leases` tells
 /// whether v2 and v3 contain leases.
-fn decide(is_in_both: bool, leases: (bool, bool)) -> bool {
+fn prefers_v2(is_in_both: bool, leases: (bool, bool)) -> bool {
     match leases {
         (true, false) => true,
         (false, true) => false,
@@ -93,8 +94,8 @@ fn decide(is_in_both: bool, leases: (bool, bool)) -> bool {
 }
 
 /// Whether something was found. An empty v2 directory does not count.
-fn has(answer: Result<store_client::Response, ClientError>) -> Result<bool, ClientError> {
-    match answer {
+fn exists(result: Result<store_client::Response, ClientError>) -> Result<bool, ClientError> {
+    match result {
         Ok(response) => Ok(response.node.is_some_and(|node| !node.dir || !node.nodes.is_empty())),
         Err(error) if error.is_key_not_found() => Ok(false),
         Err(error) => Err(error),
@@ -103,7 +104,10 @@ fn has(answer: Result<store_client::Response, ClientError>) -> Result<bool, Clie
 
 /// Combines the results of both keyspaces. A keyspace that denies access is treated as empty, because each
 /// API has its own users and roles.
-fn either(v2: Result<bool, ClientError>, v3: Result<bool, ClientError>) -> Result<(bool, bool), ClientError> {
+fn combine(
+    v2: Result<bool, ClientError>,
+    v3: Result<bool, ClientError>,
+) -> Result<(bool, bool), ClientError> {
     let refuses = |error: &ClientError| !error.is_unavailable();
     match (v2, v3) {
         (Ok(v2), Ok(v3)) => Ok((v2, v3)),
@@ -136,13 +140,13 @@ mod tests {
             (false, (false, true), false),
             (false, (false, false), true),
         ] {
-            assert_eq!(decide(is_in_both, leases), is_v2, "{is_in_both} {leases:?}");
+            assert_eq!(prefers_v2(is_in_both, leases), is_v2, "{is_in_both} {leases:?}");
         }
     }
 
     #[test]
-    fn a_missing_key_and_an_empty_directory_count_for_nothing() {
-        let found = |node| has(Ok(Response { node: Some(node), ..Response::default() }));
+    fn missing_key_and_empty_directory_are_treated_as_absent() {
+        let found = |node| exists(Ok(Response { node: Some(node), ..Response::default() }));
         let directory = |nodes| Node { dir: true, nodes, ..Node::default() };
         assert_eq!(found(Node::default()), Ok(true));
         assert_eq!(found(directory(vec![Node::default()])), Ok(true));
@@ -155,18 +159,18 @@ mod tests {
             status: 400,
             endpoint: String::new(),
         };
-        assert_eq!(has(Err(error(100))), Ok(false));
-        assert_eq!(has(Err(error(110))), Err(error(110)));
+        assert_eq!(exists(Err(error(100))), Ok(false));
+        assert_eq!(exists(Err(error(110))), Err(error(110)));
     }
 
     #[test]
-    fn a_keyspace_that_refuses_is_left_out() {
+    fn keyspace_that_denies_access_is_treated_as_empty() {
         let refused = || ClientError::Http { endpoint: String::new(), status: 401, body: String::new() };
-        let silent = || ClientError::Unavailable { attempts: vec![] };
-        assert_eq!(either(Ok(true), Err(refused())), Ok((true, false)));
-        assert_eq!(either(Err(refused()), Ok(false)), Ok((false, false)));
-        assert_eq!(either(Err(refused()), Err(refused())), Err(refused()));
-        assert_eq!(either(Ok(true), Err(silent())), Err(silent()));
-        assert_eq!(either(Err(silent()), Ok(true)), Err(silent()));
+        let unavailable = || ClientError::Unavailable { attempts: vec![] };
+        assert_eq!(combine(Ok(true), Err(refused())), Ok((true, false)));
+        assert_eq!(combine(Err(refused()), Ok(false)), Ok((false, false)));
+        assert_eq!(combine(Err(refused()), Err(refused())), Err(refused()));
+        assert_eq!(combine(Ok(true), Err(unavailable())), Err(unavailable()));
+        assert_eq!(combine(Err(unavailable()), Ok(true)), Err(unavailable()));
     }
 }

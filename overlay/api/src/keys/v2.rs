@@ -54,9 +54,9 @@ pub(super) async fn delete_all(client: &Client, key: &str) -> Result<(), ClientE
 
 /// The maximum number of concurrent polls while the watch is catching up. With thousands of hosts, changes
 /// arrive faster than sequential polls can fetch them.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_POLLS: usize = 4;
 /// If a pipelined poll takes this long, the watch has caught up and returns to a single poll.
-const IS_UP_TO_DATE: Duration = Duration::from_millis(500);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A long poll. It yields the requested index and the first change at or after that index. The server may
 /// close a poll without a change.
@@ -89,27 +89,27 @@ impl PolledChanges {
             if polls.is_empty() {
                 polls.push_back(self.poll(self.index + 1));
             }
-            let limit = if polls.len() > 1 { IS_UP_TO_DATE } else { Duration::MAX };
-            let Ok(Some((asked, answer))) = timeout(limit, polls.next()).await else {
+            let limit = if polls.len() > 1 { CATCH_UP_TIMEOUT } else { Duration::MAX };
+            let Ok(Some((requested_index, result))) = timeout(limit, polls.next()).await else {
                 polls = FuturesOrdered::new();
                 continue;
             };
-            if asked <= self.index {
+            if requested_index <= self.index {
                 // An earlier poll has already delivered this change.
                 continue;
             }
-            let Some(response) = answer? else {
+            let Some(response) = result? else {
                 // The remaining polls start at later indices and could skip a change, so start over.
                 polls = FuturesOrdered::new();
                 continue;
             };
             // Advance past every change, even an unreadable one, so that no change is delivered twice.
-            self.index = response.node.as_ref().map_or(0, |node| node.modified_index).max(asked);
+            self.index = response.node.as_ref().map_or(0, |node| node.modified_index).max(requested_index);
             // Pipeline only if the change had exactly the requested index. Otherwise most writes are probably
             // to unrelated keys.
-            if self.index == asked {
-                let next = asked + 1 + polls.len() as u64;
-                let free = AT_ONCE.saturating_sub(polls.len());
+            if self.index == requested_index {
+                let next = requested_index + 1 + polls.len() as u64;
+                let free = MAX_CONCURRENT_POLLS.saturating_sub(polls.len());
                 polls.extend((next..=response.etcd_index).take(free).map(|index| self.poll(index)));
             }
             self.polls = polls;

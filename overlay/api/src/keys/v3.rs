@@ -28,8 +28,8 @@ use super::Condition;
 use crate::wire::lease::TTL_S;
 
 /// The maximum number of concurrent requests for lease TTLs.
-const CONCURRENT: usize = 64;
-const TIMES_LIMIT: Duration = Duration::from_secs(2);
+const MAX_CONCURRENT_TTL_REQUESTS: usize = 64;
+const TTL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn get(client: &Client, key: &str) -> Result<Response, ClientError> {
     let request = RangeRequest { key: bytes(key), ..RangeRequest::default() };
@@ -40,7 +40,7 @@ pub(super) async fn get(client: &Client, key: &str) -> Result<Response, ClientEr
     Ok(Response { node: Some(node(&kv, ttl)), ..response("get", index) })
 }
 
-pub(super) async fn list(client: &Client, dir: &str, with_times: bool) -> Result<Response, ClientError> {
+pub(super) async fn list(client: &Client, dir: &str, with_ttls: bool) -> Result<Response, ClientError> {
     let range = RangeRequest {
         key: bytes(&format!("{dir}/")),
         range_end: bytes(&format!("{dir}0")),
@@ -51,7 +51,7 @@ pub(super) async fn list(client: &Client, dir: &str, with_times: bool) -> Result
     if answer.kvs.is_empty() {
         return Err(error(100, dir, index));
     }
-    let left = if with_times { times_left(client, &answer.kvs).await } else { BTreeMap::new() };
+    let left = if with_ttls { remaining_ttls(client, &answer.kvs).await } else { BTreeMap::new() };
     let nodes = answer.kvs.iter().map(|kv| {
         let ttl = (kv.lease != 0).then(|| left.get(&kv.lease).copied().unwrap_or(FULL_TTL_S));
         node(kv, ttl)
@@ -219,17 +219,17 @@ const FULL_TTL_S: i64 = TTL_S.cast_signed();
 
 /// Returns the remaining TTLs of the keys' leases by lease ID, omitting those that cannot be fetched within
 /// [`TTL_LOOKUP_TIMEOUT`].
-async fn times_left(client: &Client, kvs: &[KeyValue]) -> BTreeMap<i64, i64> {
+async fn remaining_ttls(client: &Client, kvs: &[KeyValue]) -> BTreeMap<i64, i64> {
     let leases: BTreeSet<i64> = kvs.iter().map(|kv| kv.lease).filter(|lease| *lease != 0).collect();
     let asked = leases.into_iter().map(|lease| async move { (lease, seconds_left(client, lease).await) });
-    let mut asked = stream::iter(asked).buffer_unordered(CONCURRENT);
+    let mut asked = stream::iter(asked).buffer_unordered(MAX_CONCURRENT_TTL_REQUESTS);
     let mut left = BTreeMap::new();
     let all = async {
         while let Some((lease, answer)) = asked.next().await {
             left.extend(answer.ok().map(|seconds| (lease, seconds)));
         }
     };
-    let _ = tokio::time::timeout(TIMES_LIMIT, all).await;
+    let _ = tokio::time::timeout(TTL_LOOKUP_TIMEOUT, all).await;
     left
 }
 

@@ -26,12 +26,12 @@ pub struct InvalidKey {
 pub enum LeaseEvent {
     Put(Lease),
     /// A lease was deleted or has expired.
-    Gone(LeaseName),
+    Removed(LeaseName),
     /// A key that is not a valid lease was written. If it names a subnet, that subnet no longer has a usable
     /// lease.
     Invalid(InvalidKey),
     /// The directory of all leases was deleted.
-    AllGone,
+    AllRemoved,
     Unrelated,
 }
 
@@ -94,13 +94,13 @@ pub fn event(prefix: &str, response: &Response) -> LeaseEvent {
     let dir = leases_dir(prefix);
     let Some(name) = node.key.strip_prefix(&dir).and_then(|rest| rest.strip_prefix('/')) else {
         // The directory itself or one above it.
-        return if removed { LeaseEvent::AllGone } else { LeaseEvent::Unrelated };
+        return if removed { LeaseEvent::AllRemoved } else { LeaseEvent::Unrelated };
     };
     if name.contains('/') {
         return LeaseEvent::Unrelated; // leases are directly below the directory
     }
     if removed {
-        return LeaseName::parse(&node.key).map_or(LeaseEvent::Unrelated, LeaseEvent::Gone);
+        return LeaseName::parse(&node.key).map_or(LeaseEvent::Unrelated, LeaseEvent::Removed);
     }
     match lease(node) {
         Ok(lease) => LeaseEvent::Put(lease),
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_understood() {
+    fn watch_actions_map_to_lease_events() {
         let key = "/coreos.com/network/subnets/172.17.30.0-24";
         let subnet: Subnet = "172.17.30.0/24".parse().unwrap();
         let value = r#"{"PublicIP":"10.99.0.3"}"#;
@@ -147,7 +147,7 @@ mod tests {
             );
         }
         for action in ["delete", "expire", "compareAndDelete"] {
-            assert_eq!(seen(action, key, None), LeaseEvent::Gone(subnet.into()));
+            assert_eq!(seen(action, key, None), LeaseEvent::Removed(subnet.into()));
         }
         assert!(
             matches!(seen("set", key, Some("{")), LeaseEvent::Invalid(o) if o.name == Some(subnet.into()) && o.index == 9)
@@ -155,9 +155,9 @@ mod tests {
     }
 
     #[test]
-    fn what_wedges_flannel_is_passed_over() {
-        assert_eq!(seen("delete", "/coreos.com/network/subnets", None), LeaseEvent::AllGone);
-        assert_eq!(seen("expire", "/coreos.com", None), LeaseEvent::AllGone);
+    fn events_that_hang_flannel_are_handled() {
+        assert_eq!(seen("delete", "/coreos.com/network/subnets", None), LeaseEvent::AllRemoved);
+        assert_eq!(seen("expire", "/coreos.com", None), LeaseEvent::AllRemoved);
         assert!(
             matches!(seen("set", "/coreos.com/network/subnets/README", Some("x")), LeaseEvent::Invalid(o) if o.name.is_none())
         );
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_sorts_leases_from_the_rest() {
+    fn listing_separates_leases_from_invalid_keys() {
         let dir = Node {
             nodes: vec![
                 node("/p/subnets/172.17.30.0-24", Some(r#"{"PublicIP":"10.99.0.3"}"#)),

@@ -9,19 +9,19 @@ use std::fmt;
 use std::net::IpAddr;
 
 use anyhow::{Result, anyhow, bail, ensure};
-use overlay_types::{HostId, Peer, Subnet, not_of_a_host};
+use overlay_types::{HostId, Peer, Subnet, non_host_address_kind};
 
 use crate::host_networks::HostNetworks;
 use crate::wire::lease::{Lease, LeaseName, VXLAN};
 
 /// Returns the shortest valid prefix length of a leased subnet. The network must be able to hold four such
 /// subnets.
-pub fn shortest(network: Subnet) -> u8 {
+pub fn min_prefix_len(network: Subnet) -> u8 {
     network.len() + 2
 }
 
 /// The longest prefix that a host's subnet can have (flannel's limit for `SubnetLen`).
-fn longest(network: Subnet) -> u8 {
+fn max_prefix_len(network: Subnet) -> u8 {
     network.family().bits() - 2
 }
 
@@ -45,7 +45,7 @@ pub struct ThisHost {
     pub backend: &'static str,
     pub network: Subnet,
     /// The shortest valid prefix length of a subnet in `network`.
-    pub shortest: u8,
+    pub min_prefix_len: u8,
     /// The networks that this host reaches without the overlay.
     pub networks: HostNetworks,
 }
@@ -53,148 +53,162 @@ pub struct ThisHost {
 /// The other hosts' leases, divided into accepted peers and skipped leases. A lease that conflicts with this
 /// host's own lease is always skipped, even if it is older.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Verdict {
+pub struct PeerSelection {
     /// The accepted peers, by subnet.
     pub peers: BTreeMap<Subnet, Peer>,
     /// The leases that every host skips, sorted.
     pub skipped: Vec<Skipped>,
     /// The leases that only this host skips, because their routes would shadow one of its own networks. The
     /// list is sorted.
-    pub apart: Vec<Skipped>,
+    pub local_conflicts: Vec<Skipped>,
 }
 
-impl Verdict {
+impl PeerSelection {
     /// Removes the entries for `subnets`. No other entry may depend on those leases.
     #[must_use]
     pub fn without(mut self, subnets: &[Subnet]) -> Self {
         for subnet in subnets {
             if self.peers.remove(subnet).is_none() {
                 self.skipped.retain(|skip| skip.subnet != *subnet);
-                self.apart.retain(|skip| skip.subnet != *subnet);
+                self.local_conflicts.retain(|skip| skip.subnet != *subnet);
             }
         }
         self
     }
 
     /// Returns all leases that this host skips, for any reason.
-    pub fn left_out(&self) -> impl Iterator<Item = &Skipped> {
-        self.skipped.iter().chain(&self.apart)
+    pub fn all_skipped(&self) -> impl Iterator<Item = &Skipped> {
+        self.skipped.iter().chain(&self.local_conflicts)
     }
 }
 
 /// Computes a [`PeerSelection`], and keeps the state that is needed to add leases incrementally.
 #[derive(Debug)]
-pub struct Judgement {
-    verdict: Verdict,
-    us: Option<ThisHost>,
-    ours: Option<Lease>,
+pub struct PeerSelector {
+    selection: PeerSelection,
+    this_host: Option<ThisHost>,
+    own_lease: Option<Lease>,
     /// The currently configured prefix length of subnets.
     len: u8,
     accepted: Accepted,
     /// The priority of the most recently evaluated lease.
-    last: Option<Right>,
+    last: Option<Priority>,
 }
 
-impl Judgement {
+impl PeerSelector {
     /// Evaluates all `leases` from the point of view of `this_host`.
-    pub fn new<'a>(leases: impl IntoIterator<Item = &'a Lease>, us: ThisHost) -> Self {
+    pub fn new<'a>(leases: impl IntoIterator<Item = &'a Lease>, this_host: ThisHost) -> Self {
         let (ours, others): (Vec<&Lease>, Vec<&Lease>) =
-            leases.into_iter().partition(|lease| lease.name() == us.name);
-        let subnet = us.name.subnet;
-        let mut judgement = Self::empty(Accepted::new(us.network, us.shortest, us.backend), subnet.len());
-        judgement.ours = ours.first().copied().cloned();
-        let public_ip = judgement.ours.as_ref().map(|lease| lease.value.public_ip);
-        judgement.accepted.insert(Claimant { subnet, public_ip, is_self: true }, us.id);
-        judgement.us = Some(us);
-        judgement.judge_all(others)
+            leases.into_iter().partition(|lease| lease.name() == this_host.name);
+        let subnet = this_host.name.subnet;
+        let mut selector = Self::empty(
+            Accepted::new(this_host.network, this_host.min_prefix_len, this_host.backend),
+            subnet.len(),
+        );
+        selector.own_lease = ours.first().copied().cloned();
+        let public_ip = selector.own_lease.as_ref().map(|lease| lease.value.public_ip);
+        selector.accepted.insert(Claimant { subnet, public_ip, is_self: true }, this_host.id);
+        selector.this_host = Some(this_host);
+        selector.evaluate_all(others)
     }
 
     /// Evaluates all `leases` of `network` for an observer that holds no lease. `len` is the configured
     /// prefix length of subnets, and `backend` is the expected `BackendType`.
-    pub fn of_nobody<'a>(
+    pub fn select_as_observer<'a>(
         leases: impl IntoIterator<Item = &'a Lease>,
         network: Subnet,
         len: u8,
         backend: &'static str,
-    ) -> Verdict {
-        let accepted = Accepted::new(network, shortest(network).min(len), backend);
-        Self::empty(accepted, len).judge_all(leases.into_iter().collect()).verdict
+    ) -> PeerSelection {
+        let accepted = Accepted::new(network, min_prefix_len(network).min(len), backend);
+        Self::empty(accepted, len).evaluate_all(leases.into_iter().collect()).selection
     }
 
     fn empty(accepted: Accepted, len: u8) -> Self {
-        Self { verdict: Verdict::default(), us: None, ours: None, len, accepted, last: None }
+        Self {
+            selection: PeerSelection::default(),
+            this_host: None,
+            own_lease: None,
+            len,
+            accepted,
+            last: None,
+        }
     }
 
-    pub fn verdict(&self) -> &Verdict {
-        &self.verdict
+    pub fn selection(&self) -> &PeerSelection {
+        &self.selection
     }
 
     /// Consumes the selector and returns its result.
-    pub fn into_verdict(self) -> Verdict {
-        self.verdict
+    pub fn into_selection(self) -> PeerSelection {
+        self.selection
     }
 
-    pub fn us(&self) -> Option<&ThisHost> {
-        self.us.as_ref()
+    pub fn this_host(&self) -> Option<&ThisHost> {
+        self.this_host.as_ref()
     }
 
     /// Evaluates one more lease without re-evaluating the others. Returns `false` if a full evaluation is
     /// needed, because the lease is already known, is this host's own, or does not sort last by priority.
     #[must_use]
     pub fn add(&mut self, lease: &Lease) -> bool {
-        let is_last = self.last.is_none_or(|last| last < by_right(lease, self.len));
-        let is_ours = self.us.as_ref().is_some_and(|us| lease.name() == us.name);
+        let is_last = self.last.is_none_or(|last| last < priority(lease, self.len));
+        let is_ours = self.this_host.as_ref().is_some_and(|us| lease.name() == us.name);
         if !is_last || is_ours || self.knows(lease.subnet) {
             return false;
         }
-        self.judge(lease);
+        self.evaluate(lease);
         self.sort();
         true
     }
 
     fn knows(&self, subnet: Subnet) -> bool {
-        let known = &self.verdict;
-        known.peers.contains_key(&subnet) || known.left_out().any(|skip| skip.subnet == subnet)
+        let known = &self.selection;
+        known.peers.contains_key(&subnet) || known.all_skipped().any(|skip| skip.subnet == subnet)
     }
 
-    fn judge_all(mut self, mut leases: Vec<&Lease>) -> Self {
-        leases.sort_by_cached_key(|lease| by_right(lease, self.len));
+    fn evaluate_all(mut self, mut leases: Vec<&Lease>) -> Self {
+        leases.sort_by_cached_key(|lease| priority(lease, self.len));
         for lease in leases {
-            self.judge(lease);
+            self.evaluate(lease);
         }
         self.sort();
         self
     }
 
     fn sort(&mut self) {
-        self.verdict.skipped.sort();
-        self.verdict.apart.sort();
+        self.selection.skipped.sort();
+        self.selection.local_conflicts.sort();
     }
 
-    fn judge(&mut self, lease: &Lease) {
+    fn evaluate(&mut self, lease: &Lease) {
         let subnet = lease.subnet;
-        self.last = Some(by_right(lease, self.len));
-        let is_its = |peer: &Peer| {
+        self.last = Some(priority(lease, self.len));
+        let is_same_host = |peer: &Peer| {
             peer.public_ip == lease.value.public_ip && lease.value.host_id().as_ref() == Ok(&peer.id)
         };
         // A host briefly has two keys while it acquires an IPv6 subnet.
-        if self.verdict.peers.get(&subnet).is_some_and(is_its) {
+        if self.selection.peers.get(&subnet).is_some_and(is_same_host) {
             return;
         }
-        match self.accepted.take(lease) {
-            Ok(peer) => match self.us.as_ref().and_then(|us| us.networks.harm_by(subnet, &peer)) {
-                None => drop(self.verdict.peers.insert(subnet, peer)),
-                Some(why) => self.verdict.apart.push(Skipped { subnet, why, is_our_original: false }),
-            },
+        match self.accepted.accept(lease) {
+            Ok(peer) => {
+                match self.this_host.as_ref().and_then(|us| us.networks.conflict_with_peer(subnet, &peer)) {
+                    None => drop(self.selection.peers.insert(subnet, peer)),
+                    Some(why) => {
+                        self.selection.local_conflicts.push(Skipped { subnet, why, is_our_original: false })
+                    }
+                }
+            }
             Err(why) => {
                 let is_our_original = self.is_our_original(lease);
-                self.verdict.skipped.push(Skipped { subnet, why: why.to_string(), is_our_original });
+                self.selection.skipped.push(Skipped { subnet, why: why.to_string(), is_our_original });
             }
         }
     }
 
     fn is_our_original(&self, lease: &Lease) -> bool {
-        let (Some(us), Some(ours)) = (&self.us, &self.ours) else { return false };
+        let (Some(us), Some(ours)) = (&self.this_host, &self.own_lease) else { return false };
         lease.created_index < ours.created_index
             && lease.value.public_ip != ours.value.public_ip
             && us.id != HostId::Address
@@ -205,15 +219,16 @@ impl Judgement {
 /// Returns whether a host could have leased `subnet` under some configuration of `network`. The subnet must
 /// lie inside the network, be at most a quarter of it, and have at least four addresses.
 pub fn is_possible(subnet: Subnet, network: Subnet) -> bool {
-    network.contains_subnet(subnet) && (shortest(network)..=longest(network)).contains(&subnet.len())
+    network.contains_subnet(subnet)
+        && (min_prefix_len(network)..=max_prefix_len(network)).contains(&subnet.len())
 }
 
 /// The sort key that decides conflicts: the lower value wins. Leases with the configured prefix length come
 /// first, because any other length is a mistake or comes from an earlier configuration. Within each group,
 /// older leases come first.
-type Right = (bool, u64, Subnet);
+type Priority = (bool, u64, Subnet);
 
-fn by_right(lease: &Lease, len: u8) -> Right {
+fn priority(lease: &Lease, len: u8) -> Priority {
     (lease.subnet.len() != len, lease.created_index, lease.subnet)
 }
 
@@ -240,7 +255,7 @@ impl fmt::Display for Claimant {
 #[derive(Debug, Clone)]
 struct Accepted {
     network: Subnet,
-    shortest: u8,
+    min_prefix_len: u8,
     backend: &'static str,
     /// The accepted subnets by their first address. They do not overlap.
     subnets: BTreeMap<IpAddr, Claimant>,
@@ -249,9 +264,9 @@ struct Accepted {
 }
 
 impl Accepted {
-    fn new(network: Subnet, shortest: u8, backend: &'static str) -> Self {
+    fn new(network: Subnet, min_prefix_len: u8, backend: &'static str) -> Self {
         let (subnets, ids, public_ips) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        Self { network, shortest, backend, subnets, ids, public_ips }
+        Self { network, min_prefix_len, backend, subnets, ids, public_ips }
     }
 
     fn insert(&mut self, holder: Claimant, id: HostId) {
@@ -265,7 +280,7 @@ impl Accepted {
     }
 
     /// Accepts a lease as a peer, or returns the reason for skipping it.
-    fn take(&mut self, lease: &Lease) -> Result<Peer> {
+    fn accept(&mut self, lease: &Lease) -> Result<Peer> {
         let peer = self.peer(lease)?;
         let holder = Claimant { subnet: lease.subnet, public_ip: Some(peer.public_ip), is_self: false };
         self.insert(holder, peer.id);
@@ -283,17 +298,17 @@ impl Accepted {
             bail!("does not use the {ours} backend: its BackendType is {theirs:?}");
         }
         ensure!(self.network.contains_subnet(*subnet), "is outside the overlay network {}", self.network);
-        let Self { network, shortest, .. } = *self;
+        let Self { network, min_prefix_len, .. } = *self;
         ensure!(
-            (shortest..=longest(network)).contains(&subnet.len()),
-            "has an invalid size: subnets of {network} must be between /{shortest} and /{}",
-            longest(network)
+            (min_prefix_len..=max_prefix_len(network)).contains(&subnet.len()),
+            "has an invalid size: subnets of {network} must be between /{min_prefix_len} and /{}",
+            max_prefix_len(network)
         );
         ensure!(
             !value.has_no_address(),
             "belongs to a host that has lost its address, and has no other one yet"
         );
-        if let Some(what) = not_of_a_host(public_ip) {
+        if let Some(what) = non_host_address_kind(public_ip) {
             bail!("has the PublicIP {public_ip}, which is {what}");
         }
         let id = value.host_id().map_err(|e| match self.backend {

@@ -25,7 +25,7 @@ fn network() -> Subnet {
 /// The host 10.0.0.1.
 pub(crate) fn us() -> ThisHost {
     ThisHost {
-        shortest: 18,
+        min_prefix_len: 18,
         name: "172.17.1.0/24".parse::<Subnet>().unwrap().into(),
         id: HostId::Vtep(mac(1)),
         backend: VXLAN,
@@ -39,13 +39,13 @@ pub(crate) fn us() -> ThisHost {
 fn seen_by_first(others: Vec<Lease>) -> (Vec<String>, Vec<String>) {
     let mut leases = others;
     leases.push(vxlan("172.17.1.0/24", 1, 1, 10));
-    let Verdict { peers, skipped, .. } = Judgement::new(&leases, us()).verdict;
+    let PeerSelection { peers, skipped, .. } = PeerSelector::new(&leases, us()).selection;
     let subnets = peers.keys().map(ToString::to_string).collect();
     (subnets, skipped.into_iter().map(|s| format!("{} {}", s.subnet, s.why)).collect())
 }
 
 #[test]
-fn a_lease_that_no_host_can_have_is_left_out() {
+fn invalid_lease_is_skipped_with_a_reason() {
     let with_public_ip = |ip: &str| {
         let mut lease = vxlan("172.17.9.0/24", 9, 9, 20);
         lease.value.public_ip = ip.parse().unwrap();
@@ -93,7 +93,7 @@ fn a_lease_that_no_host_can_have_is_left_out() {
 }
 
 #[test]
-fn what_flannel_writes_and_accepts_becomes_a_peer() {
+fn leases_that_flannel_accepts_become_peers() {
     // The cases are other prefix lengths (as after a change of `SubnetLen`), two subnets of one host, a
     // reservation, and a link-local public IP.
     let reservation = Lease { ttl_s: None, ..vxlan("172.17.40.0/24", 4, 4, 3) };
@@ -112,7 +112,7 @@ fn what_flannel_writes_and_accepts_becomes_a_peer() {
 }
 
 #[test]
-fn a_lease_inside_another_hosts_takes_nothing_away_however_old_it_is() {
+fn overlapping_lease_of_another_size_is_skipped_even_if_older() {
     for inside in ["172.17.6.0/25", "172.17.6.128/25", "172.17.6.4/30", "172.17.4.0/22"] {
         let (peers, skipped) = seen_by_first(vec![vxlan("172.17.6.0/24", 6, 6, 20), vxlan(inside, 9, 9, 1)]);
         assert_eq!(peers, ["172.17.6.0/24"]);
@@ -126,16 +126,16 @@ fn a_lease_inside_another_hosts_takes_nothing_away_however_old_it_is() {
 }
 
 #[test]
-fn packets_between_the_hosts_stay_out_of_the_overlay() {
+fn subnet_that_contains_a_peers_public_ip_is_skipped() {
     let network = "10.0.0.0/8".parse().unwrap();
     let leases = [vxlan("10.5.0.0/24", 5, 5, 1), vxlan("10.0.0.0/24", 6, 6, 2)];
-    let Verdict { peers, skipped, .. } = Judgement::of_nobody(&leases, network, 24, VXLAN);
+    let PeerSelection { peers, skipped, .. } = PeerSelector::select_as_observer(&leases, network, 24, VXLAN);
     assert_eq!(peers.len(), 1);
     assert_eq!(skipped[0].why, "contains 10.0.0.5, the PublicIP of 10.5.0.0/24 of 10.0.0.5");
 }
 
 #[test]
-fn of_two_hosts_with_one_vtep_address_the_one_that_was_there_first_stays() {
+fn older_lease_wins_a_vtep_address_conflict() {
     let (old, new) = (vxlan("172.17.9.0/24", 9, 6, 5), vxlan("172.17.6.0/24", 6, 6, 20));
     for leases in [vec![old.clone(), new.clone()], vec![new, old]] {
         let (peers, skipped) = seen_by_first(leases);
@@ -151,11 +151,11 @@ fn of_two_hosts_with_one_vtep_address_the_one_that_was_there_first_stays() {
 }
 
 #[test]
-fn a_host_knows_whether_it_is_the_copy() {
+fn host_detects_that_it_is_a_clone() {
     let own = vxlan("172.17.1.0/24", 1, 1, 10);
     for (created, is_our_original) in [(9, true), (11, false)] {
         let twin = vxlan("172.17.9.0/24", 9, 1, created);
-        let Verdict { peers, skipped, .. } = Judgement::new(&[own.clone(), twin], us()).verdict;
+        let PeerSelection { peers, skipped, .. } = PeerSelector::new(&[own.clone(), twin], us()).selection;
         assert_eq!((peers.len(), skipped.len()), (0, 1));
         assert!(skipped[0].why.starts_with("carries this host's own VTEP address 02:00:00:00:00:01:"));
         assert_eq!(skipped[0].is_our_original, is_our_original, "{created}");
@@ -168,13 +168,14 @@ fn a_host_knows_whether_it_is_the_copy() {
         (earlier.clone(), "has this host's own PublicIP 10.0.0.1: it is an earlier lease of this host"),
         (vxlan("10.3.0.0/24", 8, 8, 3), "is outside"),
     ] {
-        let Verdict { skipped, .. } = Judgement::new(&[own.clone(), lease, elsewhere.clone()], us()).verdict;
+        let PeerSelection { skipped, .. } =
+            PeerSelector::new(&[own.clone(), lease, elsewhere.clone()], us()).selection;
         assert!(skipped.len() == 1 && skipped[0].why.starts_with(why), "{skipped:?}");
         assert!(!skipped[0].is_our_original);
     }
     // Until this host's lease is listed, no lease is considered older than it.
     earlier.value.public_ip = [10, 0, 0, 9].into();
-    let Verdict { skipped, .. } = Judgement::new(&[earlier], us()).verdict;
+    let PeerSelection { skipped, .. } = PeerSelector::new(&[earlier], us()).selection;
     assert!(!skipped[0].is_our_original);
 }
 
@@ -200,11 +201,11 @@ proptest! {
     /// accepted or skipped with a reason, and a valid lease that is older than all conflicting leases is
     /// accepted.
     #[test]
-    fn no_lease_takes_anything_away(leases in prop::collection::vec(any_lease(), 0..12)) {
+    fn accepted_peers_never_conflict(leases in prop::collection::vec(any_lease(), 0..12)) {
         let by_name: BTreeMap<LeaseName, Lease> = leases.into_iter().map(|l| (l.name(), l)).collect();
         let own: Subnet = "172.17.1.0/24".parse().unwrap();
         let mut others = by_name.values().filter(|l| l.name() != own.into());
-        let Verdict { peers, skipped, .. } = Judgement::new(by_name.values(), us()).verdict;
+        let PeerSelection { peers, skipped, .. } = PeerSelector::new(by_name.values(), us()).selection;
         prop_assert!(others.all(|l| peers.contains_key(&l.subnet) || skipped.iter().any(|s| s.subnet == l.subnet)));
         for (subnet, peer) in &peers {
             prop_assert!(network().contains_subnet(*subnet) && !subnet.overlaps(own) && peer.id != HostId::Vtep(mac(1)));
@@ -223,20 +224,20 @@ proptest! {
 
     /// `add` either gives the same result as a full evaluation or asks for one.
     #[test]
-    fn one_more_lease_changes_nothing_for_the_others(leases in prop::collection::vec(any_lease(), 1..12)) {
+    fn incremental_evaluation_matches_full_evaluation(leases in prop::collection::vec(any_lease(), 1..12)) {
         let own: Subnet = "172.17.1.0/24".parse().unwrap();
         let mut known = BTreeMap::new();
-        let mut judgement = Judgement::new([], us());
+        let mut selector = PeerSelector::new([], us());
         for lease in leases {
             known.insert(lease.name(), lease.clone());
-            let anew = Judgement::new(known.values(), us());
-            if !judgement.add(&lease) {
-                let is_last = known.values().all(|l| by_right(l, 24) <= by_right(&lease, 24));
-                prop_assert!(!is_last || lease.name() == own.into() || judgement.knows(lease.subnet));
-                judgement = anew;
+            let anew = PeerSelector::new(known.values(), us());
+            if !selector.add(&lease) {
+                let is_last = known.values().all(|l| priority(l, 24) <= priority(&lease, 24));
+                prop_assert!(!is_last || lease.name() == own.into() || selector.knows(lease.subnet));
+                selector = anew;
                 continue;
             }
-            prop_assert_eq!(judgement.verdict(), anew.verdict());
+            prop_assert_eq!(selector.selection(), anew.selection());
         }
     }
 }

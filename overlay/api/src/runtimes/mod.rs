@@ -7,7 +7,7 @@ use overlay_types::Subnet;
 
 use self::slices::{DNS_BRIDGE, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 
-const RESTART_PODMANS: &str = "stop all of podman's containers in the network weft, and start them again when `cli network show` finds no fault";
+const RESTART_PODMAN_CONTAINERS: &str = "stop all of podman's containers in the network weft, and start them again when `cli network show` finds no fault";
 
 /// The bridges to which container runtimes give the host's subnet, or a slice of it, when they are restarted.
 pub const RUNTIME_BRIDGES: [&str; 6] =
@@ -32,7 +32,7 @@ pub enum Runtime {
 
 impl Runtime {
     /// The runtime that creates this bridge.
-    pub fn of_bridge(name: &str) -> Self {
+    pub fn from_bridge(name: &str) -> Self {
         match name {
             DOCKER_BRIDGE | NAMED_BRIDGE => Self::Docker,
             PODMAN_BRIDGE | DNS_BRIDGE => Self::Podman,
@@ -42,10 +42,10 @@ impl Runtime {
     }
 
     /// Returns advice on moving the runtime's containers to the host's new subnet.
-    pub fn new_subnet(self) -> &'static str {
+    pub fn new_subnet_advice(self) -> &'static str {
         match self {
             Self::Docker => "restart Docker",
-            Self::Podman => RESTART_PODMANS,
+            Self::Podman => RESTART_PODMAN_CONTAINERS,
             Self::Cni => {
                 "stop all containers of the host (kubectl drain, podman stop --all) and start them again"
             }
@@ -54,26 +54,26 @@ impl Runtime {
     }
 
     /// Returns advice on giving the runtime's containers this MTU.
-    pub fn new_mtu(self, mtu: u16) -> String {
+    pub fn new_mtu_advice(self, mtu: u16) -> String {
         match self {
             Self::Docker => {
                 format!("start dockerd with --mtu={mtu}, as `cli docker-opts` writes it, and recreate the containers")
             }
             Self::Cni => "recreate the containers, and start overlayd with -cni-conf, by which their runtime learns the MTU"
                 .to_owned(),
-            Self::Podman => RESTART_PODMANS.to_owned(),
+            Self::Podman => RESTART_PODMAN_CONTAINERS.to_owned(),
             Self::Unknown => format!("give the container runtime the MTU {mtu}, and recreate the containers"),
         }
     }
 
     /// Returns advice on giving the runtime's containers additional addresses in this IPv6 subnet.
-    pub fn add_ipv6(self, subnet: Subnet) -> String {
+    pub fn add_ipv6_advice(self, subnet: Subnet) -> String {
         match self {
             Self::Docker => {
                 format!("start dockerd with --ipv6 --fixed-cidr-v6={subnet}, as `cli docker-opts` writes it")
             }
             Self::Cni => "recreate the containers".to_owned(),
-            Self::Podman => RESTART_PODMANS.to_owned(),
+            Self::Podman => RESTART_PODMAN_CONTAINERS.to_owned(),
             Self::Unknown => {
                 format!("give the container runtime the subnet {subnet}, and recreate the containers")
             }

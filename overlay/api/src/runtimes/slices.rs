@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use overlay_types::{Subnet, number};
 
 use super::Runtime;
-use crate::wire::mesh::node_report::Containers;
+use crate::wire::mesh::node_report::ContainerBridge;
 use crate::wire::problem::Code;
 
 /// The default bridge of dockerd.
@@ -30,7 +30,7 @@ pub const DNS_BRIDGE: &str = "weft-dns";
 pub const BRIDGES: [&str; 3] = [DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE];
 
 /// The minimum number of host bits of a subnet that can be halved. Each half then has 8 addresses.
-const LEAST_HOST_BITS: u8 = 4;
+const MIN_HOST_BITS: u8 = 4;
 
 /// Which runtimes share a subnet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub struct Slices {
 
 impl Slices {
     /// Divides `subnet` among `runtimes`. Returns `None` if the subnet is too small.
-    pub fn of(subnet: Subnet, runtimes: Runtimes) -> Option<Self> {
+    pub fn divide(subnet: Subnet, runtimes: Runtimes) -> Option<Self> {
         let [first, second] = halves(subnet)?;
         let second = Some(Slice::new(second)?);
         Some(match (runtimes.docker, runtimes.podman) {
@@ -96,7 +96,7 @@ impl Slice {
 }
 
 fn halves(subnet: Subnet) -> Option<[Subnet; 2]> {
-    if subnet.len() > subnet.family().bits() - LEAST_HOST_BITS {
+    if subnet.len() > subnet.family().bits() - MIN_HOST_BITS {
         return None;
     }
     let half = |address| Subnet::containing(address, subnet.len() + 1);
@@ -118,7 +118,7 @@ pub fn last_gateway(subnet: Subnet) -> Option<IpAddr> {
     halves(subnet).map(|[_, second]| second.first_host())
 }
 
-impl Containers {
+impl ContainerBridge {
     /// The bridge's network, if that is `subnet` or a slice of it.
     pub fn network_in(&self, subnet: Subnet) -> Option<Subnet> {
         let networks = self.addresses.iter().filter_map(|address| address.parse::<Subnet>().ok());
@@ -132,31 +132,32 @@ impl Containers {
 pub fn faults(
     subnet: Subnet,
     mtu: u16,
-    first: &Containers,
-    named: &[Option<Containers>; 2],
+    first: &ContainerBridge,
+    named: &[Option<ContainerBridge>; 2],
 ) -> Vec<(Code, String)> {
-    const ASK: &str = "run `cli network show` there, which says why";
+    const SHOW_ADVICE: &str = "run `cli network show` there, which says why";
     // If `first` has another subnet, that is reported elsewhere, and the runtime must be restarted anyway.
     let Some(first_network) = first.network_in(subnet) else { return Vec::new() };
     let mut found = Vec::new();
     if first.name.is_none() && first_network != subnet && named[0].is_none() {
-        let text =
-            format!("docker0 has only {first_network} of {subnet}, and Docker has no network weft: {ASK}");
+        let text = format!(
+            "docker0 has only {first_network} of {subnet}, and Docker has no network weft: {SHOW_ADVICE}"
+        );
         found.push((Code::BridgeAddress, text));
     }
     for (name, bridge) in [NAMED_BRIDGE, PODMAN_BRIDGE].into_iter().zip(named) {
         let Some(bridge) = bridge else { continue };
-        let runtime = Runtime::of_bridge(name);
+        let runtime = Runtime::from_bridge(name);
         if bridge.network_in(subnet).is_none() {
-            let cure = if runtime == Runtime::Docker { ASK } else { runtime.new_subnet() };
+            let fix = if runtime == Runtime::Docker { SHOW_ADVICE } else { runtime.new_subnet_advice() };
             let text = format!(
-                "{name} has no address in {subnet}, so other hosts cannot reach the containers of the network weft: {cure}"
+                "{name} has no address in {subnet}, so other hosts cannot reach the containers of the network weft: {fix}"
             );
             found.push((Code::BridgeAddress, text));
         } else if let Some(longer) = bridge.containers_mtu.filter(|found| *found > u32::from(mtu)) {
             let text = format!(
                 "containers of the network weft have an MTU of {longer} and the overlay has {mtu}, so large datagrams can be lost: {}",
-                runtime.new_subnet()
+                runtime.new_subnet_advice()
             );
             found.push((Code::ContainerMtu, text));
         }
@@ -172,7 +173,7 @@ mod tests {
     const BOTH: Runtimes = Runtimes { docker: true, podman: true };
 
     fn divided(subnet: &str, runtimes: Runtimes) -> Option<[String; 3]> {
-        let Slices { docker0, docker, podman } = Slices::of(subnet.parse().unwrap(), runtimes)?;
+        let Slices { docker0, docker, podman } = Slices::divide(subnet.parse().unwrap(), runtimes)?;
         let all = [docker0, docker.map(|slice| slice.subnet), podman.map(|slice| slice.subnet)];
         Some(all.map(|slice| slice.map(|slice| slice.to_string()).unwrap_or_default()))
     }
@@ -188,9 +189,9 @@ mod tests {
     }
 
     #[test]
-    fn fixed_addresses_are_apart_from_automatic_ones() {
+    fn fixed_and_automatic_ranges_do_not_overlap() {
         let subnet = "10.1.9.0/24".parse().unwrap();
-        let slice = Slices::of(subnet, BOTH).unwrap().docker.unwrap();
+        let slice = Slices::divide(subnet, BOTH).unwrap().docker.unwrap();
         assert_eq!(slice.automatic_range().map(|ip| ip.to_string()), ["10.1.9.130", "10.1.9.191"]);
         assert_eq!(slice.fixed_range().map(|ip| ip.to_string()), ["10.1.9.192", "10.1.9.253"]);
         assert_eq!(last_gateway(subnet), Some(slice.gateway()));
@@ -198,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_named_network_that_is_missing_or_outdated_is_a_fault() {
-        let bridge = |address: &str, mtu| Containers {
+        let bridge = |address: &str, mtu| ContainerBridge {
             name: None,
             addresses: vec![address.to_owned()],
             containers_mtu: Some(mtu),

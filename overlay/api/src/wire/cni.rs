@@ -28,7 +28,7 @@ pub fn own_list_path(dir: &Path, file: &Path) -> PathBuf {
 
 /// Returns the list that root writes to `file`. It makes runtimes call [`PLUGIN`], which reads the subnet
 /// from overlayd's list `own`. The network is named after the file: `10-weft.conflist` gives `weft`.
-pub fn roots_list(file: &Path, own: &Path) -> Value {
+pub fn root_owned_list(file: &Path, own: &Path) -> Value {
     let name = file.file_stem().unwrap_or_default().to_string_lossy();
     let name = name.trim_start_matches(|c: char| c.is_ascii_digit()).trim_start_matches('-');
     let plugins = json!([
@@ -89,9 +89,9 @@ pub struct CniNetwork {
 impl CniNetwork {
     /// Reads the settings from the text of a `subnet.env`. Returns `None` if the subnet or the MTU is
     /// missing.
-    pub fn of(subnet_env: &str, vni: Vni) -> Option<Self> {
+    pub fn from_subnet_env(subnet_env: &str, vni: Vni) -> Option<Self> {
         let mut subnets =
-            Family::ALL.into_iter().filter_map(|family| Previous::of(family, subnet_env).subnet);
+            Family::ALL.into_iter().filter_map(|family| Previous::parse_family(family, subnet_env).subnet);
         let mtu = SubnetFile::parse(subnet_env).mtu().parse::<u64>()?.try_into().ok()?;
         Some(Self { subnet: subnets.next()?, ipv6: subnets.next(), mtu, vni })
     }
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn subnet_env_has_all_that_the_list_needs() {
         let ipv6 = "FLANNEL_IPV6_SUBNET=fd00:17:0:58::1/64\nFLANNEL_MTU=1450\n";
-        let of = |text: &str| CniNetwork::of(text, Vni::DEFAULT);
+        let of = |text: &str| CniNetwork::from_subnet_env(text, Vni::DEFAULT);
         let alone = network("fd00:17:0:58::/64", 1);
         assert_eq!(of(ipv6), Some(alone));
         let both = CniNetwork { ipv6: Some(alone.subnet), ..network("172.17.43.0/24", 1) };

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use super::gojson;
 
-const AT_THE_TOP: &[&str] = &[
+const TOP_LEVEL_KEYS: &[&str] = &[
     "Network",
     "SubnetLen",
     "SubnetMin",
@@ -24,10 +24,10 @@ const AT_THE_TOP: &[&str] = &[
     "Backend",
 ];
 
-const OF_EVERY_BACKEND: &[&str] = &["Type", "Datapath"];
+const COMMON_BACKEND_KEYS: &[&str] = &["Type", "Datapath"];
 
 /// The other keys of each backend. `Name`, `MacPrefix` and `DNSServerList` are for flanneld on Windows hosts of the same network.
-const OF_BACKENDS: [(&str, &[&str]); 8] = [
+const BACKEND_KEYS: [(&str, &[&str]); 8] = [
     ("vxlan", &["VNI", "Port", "MTU", "GBP", "Learning", "DirectRouting", "Name", "MacPrefix"]),
     ("wireguard", &["ListenPort", "ListenPortV6", "PSK", "PersistentKeepaliveInterval", "MTU", "Mode"]),
     ("host-gw", &["Name", "DNSServerList"]),
@@ -50,54 +50,54 @@ const SYNONYMS: [(&str, &str); 7] = [
 ];
 
 /// The maximum number of keys to report.
-const MOST: usize = 8;
+const MAX_REPORTED: usize = 8;
 /// The longest key that is quoted in a message. A longer key is not a typo, and may be a misplaced secret.
-const LONGEST: usize = 40;
+const MAX_KEY_LEN: usize = 40;
 
 /// An ignored key. Its `Display` output is a complete message with a hint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnknownKey {
     key: String,
     is_in_backend: bool,
-    meaning: Meaning,
+    hint: Hint,
 }
 
 /// The likely explanation of an ignored key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Meaning {
+enum Hint {
     Unknown,
     /// The key is a misspelling of this key at the same level.
     Misspelt(&'static str),
     /// The key is at the top level, but resembles this key of `Backend`.
     InBackend(&'static str),
     /// The key is in `Backend`, but resembles this top-level key.
-    AtTheTop(&'static str),
+    AtTopLevel(&'static str),
     /// The key belongs to this other backend type.
-    OfBackend(&'static str),
+    OtherBackend(&'static str),
     /// The key looks like an attempt to enable encryption.
     Encryption,
     /// The key duplicates this key, with different capitalization.
-    Twice(&'static str),
+    Duplicate(&'static str),
 }
 
 impl fmt::Display for UnknownKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.key.chars().count() {
-            ..=LONGEST => write!(f, "the key {:?}", self.key)?,
+            ..=MAX_KEY_LEN => write!(f, "the key {:?}", self.key)?,
             length => write!(f, "a key of {length} characters")?,
         }
         let place = if self.is_in_backend { "in Backend" } else { "at the top" };
         write!(f, " {place} of the network config is ignored: ")?;
-        match self.meaning {
-            Meaning::Unknown => write!(f, "overlayd knows no such key. Remove it"),
-            Meaning::Misspelt(key) => write!(f, "did you mean \"{key}\"?"),
-            Meaning::InBackend(key) => write!(f, "did you mean \"Backend\": {{\"{key}\": ...}}?"),
-            Meaning::AtTheTop(key) => write!(f, "did you mean \"{key}\" beside Backend, not in it?"),
-            Meaning::OfBackend(kind) => write!(f, "it applies only where Backend.Type is \"{kind}\""),
-            Meaning::Encryption => {
+        match self.hint {
+            Hint::Unknown => write!(f, "overlayd knows no such key. Remove it"),
+            Hint::Misspelt(key) => write!(f, "did you mean \"{key}\"?"),
+            Hint::InBackend(key) => write!(f, "did you mean \"Backend\": {{\"{key}\": ...}}?"),
+            Hint::AtTopLevel(key) => write!(f, "did you mean \"{key}\" beside Backend, not in it?"),
+            Hint::OtherBackend(kind) => write!(f, "it applies only where Backend.Type is \"{kind}\""),
+            Hint::Encryption => {
                 write!(f, "packets are encrypted only where Backend.Type is \"wireguard\"")
             }
-            Meaning::Twice(key) => write!(f, "\"{key}\" is there twice. Remove one"),
+            Hint::Duplicate(key) => write!(f, "\"{key}\" is there twice. Remove one"),
         }
     }
 }
@@ -105,27 +105,27 @@ impl fmt::Display for UnknownKey {
 /// Returns the ignored keys in the text of a network config. The config does not have to be valid.
 pub fn unknown_keys(text: &str) -> Vec<UnknownKey> {
     let Ok(top) = gojson::object(text) else { return Vec::new() };
-    let mut found = ignored(&top, AT_THE_TOP, false, |key| {
-        let of_any = OF_BACKENDS.iter().flat_map(|(_, keys)| keys.iter()).chain(OF_EVERY_BACKEND);
+    let mut found = ignored(&top, TOP_LEVEL_KEYS, false, |key| {
+        let of_any = BACKEND_KEYS.iter().flat_map(|(_, keys)| keys.iter()).chain(COMMON_BACKEND_KEYS);
         let of_any: Vec<&str> = of_any.copied().collect();
-        let here = closest(key, AT_THE_TOP).map(Meaning::Misspelt);
-        here.or_else(|| closest(key, &of_any).map(Meaning::InBackend))
+        let here = closest(key, TOP_LEVEL_KEYS).map(Hint::Misspelt);
+        here.or_else(|| closest(key, &of_any).map(Hint::InBackend))
     });
     if let Some(Value::Object(backend)) = gojson::field(&top, "Backend") {
         let kind = gojson::field(backend, "Type").and_then(Value::as_str).unwrap_or_default();
         // Without a type that we know, any backend's key may be right.
-        let is_known = OF_BACKENDS.iter().any(|(name, _)| name.eq_ignore_ascii_case(kind));
-        let backends = OF_BACKENDS.iter().filter(|(name, _)| !is_known || name.eq_ignore_ascii_case(kind));
+        let is_known = BACKEND_KEYS.iter().any(|(name, _)| name.eq_ignore_ascii_case(kind));
+        let backends = BACKEND_KEYS.iter().filter(|(name, _)| !is_known || name.eq_ignore_ascii_case(kind));
         let known: Vec<&str> =
-            backends.flat_map(|(_, keys)| keys.iter()).chain(OF_EVERY_BACKEND).copied().collect();
+            backends.flat_map(|(_, keys)| keys.iter()).chain(COMMON_BACKEND_KEYS).copied().collect();
         found.extend(ignored(backend, &known, true, |key| {
-            let other = OF_BACKENDS.iter().find(|(_, keys)| closest(key, keys).is_some());
-            (closest(key, &known).map(Meaning::Misspelt))
-                .or_else(|| closest(key, AT_THE_TOP).map(Meaning::AtTheTop))
-                .or_else(|| other.map(|(kind, _)| Meaning::OfBackend(kind)))
+            let other = BACKEND_KEYS.iter().find(|(_, keys)| closest(key, keys).is_some());
+            (closest(key, &known).map(Hint::Misspelt))
+                .or_else(|| closest(key, TOP_LEVEL_KEYS).map(Hint::AtTopLevel))
+                .or_else(|| other.map(|(kind, _)| Hint::OtherBackend(kind)))
         }));
     }
-    found.truncate(MOST);
+    found.truncate(MAX_REPORTED);
     found
 }
 
@@ -133,36 +133,36 @@ fn ignored(
     object: &Map<String, Value>,
     known: &[&'static str],
     is_in_backend: bool,
-    guess: impl Fn(&str) -> Option<Meaning>,
+    guess: impl Fn(&str) -> Option<Hint>,
 ) -> Vec<UnknownKey> {
-    let judge = |key: &String| {
-        let meaning = match known.iter().find(|name| name.eq_ignore_ascii_case(key)) {
+    let classify = |key: &String| {
+        let hint = match known.iter().find(|name| name.eq_ignore_ascii_case(key)) {
             Some(name) => {
                 // Determine which spelling takes effect, by the same rule as `gojson::field`.
                 let first = object.keys().find(|other| other.eq_ignore_ascii_case(name));
-                let counts = if object.contains_key(*name) { key == name } else { first == Some(key) };
-                (!counts).then_some(Meaning::Twice(name))?
+                let is_effective = if object.contains_key(*name) { key == name } else { first == Some(key) };
+                (!is_effective).then_some(Hint::Duplicate(name))?
             }
-            None if key.len() > LONGEST => Meaning::Unknown,
-            None if ["encrypt", "wireguard"].iter().any(|word| letters(key).contains(word)) => {
-                Meaning::Encryption
+            None if key.len() > MAX_KEY_LEN => Hint::Unknown,
+            None if ["encrypt", "wireguard"].iter().any(|word| normalize(key).contains(word)) => {
+                Hint::Encryption
             }
-            None => guess(key).unwrap_or(Meaning::Unknown),
+            None => guess(key).unwrap_or(Hint::Unknown),
         };
-        Some(UnknownKey { key: key.clone(), is_in_backend, meaning })
+        Some(UnknownKey { key: key.clone(), is_in_backend, hint })
     };
-    object.keys().filter_map(judge).take(MOST).collect()
+    object.keys().filter_map(classify).take(MAX_REPORTED).collect()
 }
 
 /// Converts `text` to lower case and removes everything but letters and digits.
-fn letters(text: &str) -> String {
+fn normalize(text: &str) -> String {
     text.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect()
 }
 
 /// The name that `given` most likely stands for.
 fn closest(given: &str, names: &[&'static str]) -> Option<&'static str> {
-    let given = letters(given);
-    let near = names.iter().map(|name| (strsim::osa_distance(&given, &letters(name)), *name));
+    let given = normalize(given);
+    let near = names.iter().map(|name| (strsim::osa_distance(&given, &normalize(name)), *name));
     let near = near.filter(|(distance, name)| *distance <= (name.len() / 4).clamp(1, 3)).min();
     let synonym = SYNONYMS.iter().find(|(word, name)| *word == given && names.contains(name));
     near.map(|(_, name)| name).or(synonym.map(|(_, name)| *name))
@@ -170,9 +170,9 @@ fn closest(given: &str, names: &[&'static str]) -> Option<&'static str> {
 
 /// The `Backend.Type` that an unknown one most likely stands for, as `wireguard` for the `wireguard-native` of k3s.
 pub(crate) fn likely_backend(given: &str) -> Option<&'static str> {
-    let given = letters(given.get(..LONGEST).unwrap_or(given));
-    let kinds = OF_BACKENDS.map(|(kind, _)| kind);
-    let named = kinds.into_iter().find(|kind| given.contains(&letters(kind)));
+    let given = normalize(given.get(..MAX_KEY_LEN).unwrap_or(given));
+    let kinds = BACKEND_KEYS.map(|(kind, _)| kind);
+    let named = kinds.into_iter().find(|kind| given.contains(&normalize(kind)));
     named.or_else(|| closest(&given, &kinds)).or((given == "wg").then_some("wireguard"))
 }
 
@@ -187,14 +187,14 @@ mod tests {
         format!(r#"{{"Network":"10.3.0.0/16",{}}}"#, rest.replace("<PSK>", PSK))
     }
 
-    fn said(rest: &str) -> String {
+    fn messages(rest: &str) -> String {
         unknown_keys(&config(rest)).iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")
     }
 
     #[test]
-    fn a_slip_is_named_with_its_likely_meaning() {
+    fn typo_is_reported_with_a_suggestion() {
         assert_eq!(
-            said(r#""Backends":{"Type":"wireguard"}"#),
+            messages(r#""Backends":{"Type":"wireguard"}"#),
             r#"the key "Backends" at the top of the network config is ignored: did you mean "Backend"?"#
         );
         for (rest, words) in [
@@ -213,18 +213,21 @@ mod tests {
             (r#""Backend":{"Type":"vxlan"},"backend":{"Type":"wireguard"}"#, "twice. Remove one"),
             (r#""a\u001b\nb":1"#, "no such key. Remove it"),
         ] {
-            let said = said(rest);
-            assert!(said.ends_with(words) && !said.contains(char::is_control), "{rest}: {said}");
+            let message = messages(rest);
+            assert!(message.ends_with(words) && !message.contains(char::is_control), "{rest}: {message}");
         }
     }
 
     #[test]
-    fn keys_count_in_any_capitals() {
-        assert_eq!(said(r#""enableipv6":false,"backend":{"type":"WireGuard","psk":"<PSK>","mtu":1400}"#), "");
+    fn keys_are_case_insensitive() {
+        assert_eq!(
+            messages(r#""enableipv6":false,"backend":{"type":"WireGuard","psk":"<PSK>","mtu":1400}"#),
+            ""
+        );
     }
 
     #[test]
-    fn an_unknown_backend_is_answered_with_the_likely_one() {
+    fn unknown_backend_error_suggests_the_closest_type() {
         for (given, likely) in [
             ("wireguard-native", r#"to "wireguard""#),
             ("wiregaurd", r#"to "wireguard""#),
@@ -237,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn the_psk_is_never_shown_wherever_it_stands() {
+    fn psk_never_appears_in_messages() {
         for rest in [
             r#""Backend":{"Type":"wireguard","PSK":"<PSK>"}"#,
             r#""Backend":{"Type":"wireguard","PSK":"<PSK> "}"#,
@@ -251,7 +254,7 @@ mod tests {
             let shown = match NetworkConfig::parse(&config(rest)) {
                 Ok(parsed) => format!("{parsed:?}"),
                 Err(error) => error.to_string(),
-            } + &said(rest);
+            } + &messages(rest);
             assert!(!shown.contains(&PSK[..8]) && !shown.contains("115, 101, 99"), "{shown}");
         }
     }

@@ -8,7 +8,7 @@ use overlay_types::Subnet;
 /// The port of DNS.
 pub const PORT: u16 = 53;
 /// The maximum number of upstream DNS servers, as in resolv.conf(5).
-pub(crate) const MOST_SERVERS: usize = 3;
+pub(crate) const MAX_SERVERS: usize = 3;
 
 /// Returns the DNS server address of the host with this subnet, which is the address of its container bridge.
 pub fn server_address(subnet: Subnet) -> IpAddr {

@@ -44,7 +44,7 @@ impl SubnetEnv {
     pub fn render(&self) -> String {
         let mut text = String::new();
         for (network, subnet) in std::iter::once((self.network, self.subnet)).chain(self.ipv6) {
-            let [of_network, of_subnet] = names(network.family());
+            let [of_network, of_subnet] = variable_names(network.family());
             let _ = writeln!(text, "{of_network}={network}");
             let _ = writeln!(text, "{of_subnet}={}/{}", subnet.first_host(), subnet.len());
         }
@@ -60,17 +60,17 @@ pub const VERSION_FILE: &str = "version";
 
 /// Returns the path of an overlayd file next to `subnet_file`. The suffix `sock` gives `overlayd.sock` for
 /// `subnet.env` and `overlayd-blue.sock` for `blue.env`, so that a host's networks can share a directory.
-pub fn beside(subnet_file: &Path, ending: &str) -> PathBuf {
+pub fn sibling_file(subnet_file: &Path, suffix: &str) -> PathBuf {
     let name = subnet_file.file_name().unwrap_or_default().to_string_lossy();
     let name = match name.strip_suffix(".env").unwrap_or(&name) {
-        "subnet" => format!("overlayd.{ending}"),
-        other => format!("overlayd-{other}.{ending}"),
+        "subnet" => format!("overlayd.{suffix}"),
+        other => format!("overlayd-{other}.{suffix}"),
     };
     subnet_file.with_file_name(name)
 }
 
 /// The variables with the network and the subnet of a family.
-fn names(family: Family) -> [&'static str; 2] {
+fn variable_names(family: Family) -> [&'static str; 2] {
     match family {
         Family::V4 => ["FLANNEL_NETWORK", "FLANNEL_SUBNET"],
         Family::V6 => ["FLANNEL_IPV6_NETWORK", "FLANNEL_IPV6_SUBNET"],
@@ -102,12 +102,12 @@ impl SubnetFile {
     }
 
     pub fn network(&self, family: Family) -> Variable<'_> {
-        self.get(names(family)[0])
+        self.get(variable_names(family)[0])
     }
 
     /// The bridge's address, with the length of the host's subnet.
     pub fn subnet(&self, family: Family) -> Variable<'_> {
-        self.get(names(family)[1])
+        self.get(variable_names(family)[1])
     }
 
     pub fn has_ipv6(&self) -> bool {
@@ -139,11 +139,11 @@ impl Previous {
     /// Reads the IPv4 values from a `subnet.env`, or from the output of `mk-docker-opts.sh`. Invalid values
     /// become `None`.
     pub fn parse(text: &str) -> Self {
-        Self::of(Family::V4, text)
+        Self::parse_family(Family::V4, text)
     }
 
     /// Reads the values of `family`, as [`Self::parse`] does for IPv4.
-    pub fn of(family: Family, text: &str) -> Self {
+    pub fn parse_family(family: Family, text: &str) -> Self {
         let file = SubnetFile::parse(text);
         let subnet = file.subnet(family).parse::<Subnet>().or_else(|| file.0.values().find_map(|v| bip(v)));
         Self {
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bytes_are_flannels() {
+    fn format_matches_flannel_byte_for_byte() {
         let env = SubnetEnv {
             network: "172.17.0.0/16".parse().unwrap(),
             subnet: "172.17.11.0/24".parse().unwrap(),
@@ -186,7 +186,10 @@ mod tests {
         let both = SubnetEnv { ipv6: Some(ipv6), ..env }.render();
         let two_lines = "FLANNEL_IPV6_NETWORK=fd00:17::/48\nFLANNEL_IPV6_SUBNET=fd00:17:0:58::1/64\n";
         assert_eq!(both, text.replace("FLANNEL_MTU", &format!("{two_lines}FLANNEL_MTU")));
-        assert_eq!(Previous::of(Family::V6, &both), Previous { network: Some(ipv6.0), subnet: Some(ipv6.1) });
+        assert_eq!(
+            Previous::parse_family(Family::V6, &both),
+            Previous { network: Some(ipv6.0), subnet: Some(ipv6.1) }
+        );
         let alone = SubnetEnv { network: ipv6.0, subnet: ipv6.1, ..env }.render();
         assert_eq!(alone, format!("{two_lines}FLANNEL_MTU=1450\nFLANNEL_IPMASQ=true\n"));
     }
@@ -201,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn unusable_text_is_nothing() {
+    fn invalid_text_yields_no_previous_subnet() {
         for text in ["", "FLANNEL_SUBNET=here", "FLANNEL_SUBNET", "\0\0", "A=--bip=x"] {
             assert_eq!(Previous::parse(text), Previous::default(), "{text:?}");
         }
@@ -209,7 +212,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_back(net: u32, len in 1u8..=28, sub in 1u8..=30, mtu in 68u64..=65535, ip_masq: bool) {
+        fn subnet_env_round_trips(net: u32, len in 1u8..=28, sub in 1u8..=30, mtu in 68u64..=65535, ip_masq: bool) {
             let net = std::net::Ipv4Addr::from(net).into();
             let network = Subnet::containing(net, len).unwrap();
             let subnet = Subnet::containing(net, sub).unwrap();
@@ -219,7 +222,7 @@ mod tests {
         }
 
         #[test]
-        fn noise_never_panics(text in "\\PC{0,80}") {
+        fn arbitrary_input_never_panics(text in "\\PC{0,80}") {
             let _ = Previous::parse(&text);
         }
     }

@@ -46,7 +46,7 @@ pub enum HandoverError {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Form {
+struct HandoverJson {
     version: u32,
     device: String,
     vni: u64,
@@ -55,11 +55,11 @@ struct Form {
     mac: String,
     mtu: u64,
     subnet: Subnet,
-    peers: Vec<PeerForm>,
+    peers: Vec<PeerJson>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct PeerForm {
+struct PeerJson {
     subnet: Subnet,
     mac: String,
     public_ip: IpAddr,
@@ -71,11 +71,11 @@ impl Handover {
     /// # Errors
     /// Fails if the file is malformed or has another format version.
     pub fn parse(text: &str) -> Result<Self, HandoverError> {
-        let form: Form = serde_json::from_str(text)?;
+        let form: HandoverJson = serde_json::from_str(text)?;
         if form.version != VERSION {
             return Err(HandoverError::Version(form.version));
         }
-        let peer = |p: PeerForm| Ok((p.subnet, VxlanPeer { mac: p.mac.parse()?, public_ip: p.public_ip }));
+        let peer = |p: PeerJson| Ok((p.subnet, VxlanPeer { mac: p.mac.parse()?, public_ip: p.public_ip }));
         Ok(Self {
             device: form.device,
             vni: form.vni.try_into()?,
@@ -89,12 +89,12 @@ impl Handover {
     }
 
     pub fn render(&self) -> String {
-        let peer = |(subnet, peer): (&Subnet, &VxlanPeer)| PeerForm {
+        let peer = |(subnet, peer): (&Subnet, &VxlanPeer)| PeerJson {
             subnet: *subnet,
             mac: peer.mac.to_string(),
             public_ip: peer.public_ip,
         };
-        let form = Form {
+        let form = HandoverJson {
             version: VERSION,
             device: self.device.clone(),
             vni: self.vni.get().into(),
@@ -119,14 +119,14 @@ mod tests {
     const TEXT: &str = r#"{"version":1,"device":"flannel.1","vni":1,"port":8472,"local":"10.99.0.2","mac":"62:3b:27:aa:b8:86","mtu":1450,"subnet":"172.17.71.0/24","peers":[{"subnet":"172.17.9.0/24","mac":"62:3b:27:aa:b8:87","public_ip":"10.99.0.3"}]}"#;
 
     #[test]
-    fn the_form_is_as_documented() {
+    fn format_is_as_documented() {
         let handover = Handover::parse(TEXT).unwrap();
         assert_eq!((handover.mtu.get(), handover.peers.len()), (1450, 1));
         assert_eq!(handover.render(), TEXT);
     }
 
     #[test]
-    fn what_cannot_be_is_refused() {
+    fn invalid_values_are_rejected() {
         for (from, to) in [
             ("\"version\":1", "\"version\":2"),
             ("\"vni\":1", "\"vni\":16777216"),
@@ -162,7 +162,7 @@ mod tests {
         }
 
         #[test]
-        fn noise_never_panics(text in "\\PC{0,80}") {
+        fn arbitrary_input_never_panics(text in "\\PC{0,80}") {
             let _ = Handover::parse(&text);
         }
     }

@@ -12,7 +12,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use overlay_types::{Family, HostId, Subnet, TypeError, VtepMac, not_of_a_host};
+use overlay_types::{Family, HostId, Subnet, TypeError, VtepMac, non_host_address_kind};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -31,7 +31,7 @@ pub const WIREGUARD: &str = "wireguard";
 
 /// The backend data field in which a host that has lost its address records that address. Other programs
 /// ignore the field.
-const LOST: &str = "LostIP";
+const LOST_IP_FIELD: &str = "LostIP";
 
 /// The value of a lease: who holds the subnet and how to reach it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,7 +74,7 @@ pub enum LeaseValueError {
 }
 
 #[derive(Serialize)]
-struct Written<'a> {
+struct LeaseJson<'a> {
     #[serde(rename = "PublicIP")]
     public_ip: IpAddr,
     #[serde(rename = "PublicIPv6", skip_serializing_if = "Option::is_none")]
@@ -89,8 +89,8 @@ struct Written<'a> {
 
 impl LeaseValue {
     /// Returns whether the value has a valid host address and valid backend data.
-    pub fn is_possible(&self) -> bool {
-        not_of_a_host(self.public_ip).is_none() && self.host_id().is_ok()
+    pub fn is_valid(&self) -> bool {
+        non_host_address_kind(self.public_ip).is_none() && self.host_id().is_ok()
     }
 
     /// Returns the value that a host publishes after losing its address. Peers stop sending to the host, but
@@ -100,7 +100,7 @@ impl LeaseValue {
     pub fn without_address(&self) -> Self {
         let mut value = self.clone();
         if let Some(Value::Object(fields)) = &mut value.backend_data {
-            fields.insert(LOST.to_owned(), self.public_ip.to_string().into());
+            fields.insert(LOST_IP_FIELD.to_owned(), self.public_ip.to_string().into());
             value.public_ip = Family::of(self.public_ip).unspecified();
         }
         value
@@ -108,7 +108,7 @@ impl LeaseValue {
 
     /// Returns the address that the holder has lost, if any.
     pub fn lost_address(&self) -> Option<IpAddr> {
-        self.backend_data.as_ref()?[LOST].as_str()?.parse().ok().filter(|_| self.has_no_address())
+        self.backend_data.as_ref()?[LOST_IP_FIELD].as_str()?.parse().ok().filter(|_| self.has_no_address())
     }
 
     /// Whether the host that it describes has lost its address.
@@ -150,7 +150,7 @@ impl LeaseValue {
     pub fn to_json(&self) -> String {
         let (own, backend_type) = (self.backend_data.as_ref(), self.backend_type.as_str());
         let written = if self.public_ip.is_ipv6() {
-            Written {
+            LeaseJson {
                 public_ip: Ipv4Addr::UNSPECIFIED.into(),
                 public_ipv6: Some(self.public_ip),
                 backend_type,
@@ -158,7 +158,7 @@ impl LeaseValue {
                 backend_v6_data: own,
             }
         } else {
-            Written {
+            LeaseJson {
                 public_ip: self.public_ip,
                 public_ipv6: self.ipv6.as_ref().and_then(|ipv6| ipv6.public_ip),
                 backend_type,
@@ -233,8 +233,8 @@ impl Lease {
     }
 
     /// The IPv6 half of a dual-stack host's lease, as if it were a lease of its own.
-    pub fn of_ipv6(&self) -> Option<Self> {
-        let LeaseName { subnet, rest } = self.name().of_ipv6()?;
+    pub fn ipv6_half(&self) -> Option<Self> {
+        let LeaseName { subnet, rest } = self.name().ipv6_half()?;
         let Ipv6Half { public_ip, backend_data } = self.value.ipv6.clone()?;
         let public_ip = public_ip.unwrap_or(self.value.public_ip);
         let value = LeaseValue { public_ip, backend_data, ipv6: None, ..self.value.clone() };
@@ -253,7 +253,7 @@ mod tests {
         r#"{"PublicIP":"10.99.0.2","BackendType":"vxlan","BackendData":{"VtepMAC":"62:3b:27:aa:b8:86"}}"#;
 
     #[test]
-    fn the_bytes_are_flannels() {
+    fn format_matches_flannel_byte_for_byte() {
         let value = LeaseValue::vxlan("10.99.0.2".parse().unwrap(), "62:3B:27:AA:B8:86".parse().unwrap());
         assert_eq!(value.to_json(), V010);
         assert_eq!(LeaseValue::parse(V010), Ok(value));
@@ -276,14 +276,14 @@ mod tests {
 
     /// The values are those that flannel v0.20 writes to etcd, without the VNI.
     #[test]
-    fn both_families_and_ipv6_alone_are_written_as_they_are_read() {
+    fn dual_stack_and_ipv6_only_values_round_trip() {
         let both = r#"{"PublicIP":"10.99.0.2","PublicIPv6":"fd99::2","BackendType":"vxlan","BackendData":{"VtepMAC":"b6:68:dc:13:1a:1d"},"BackendV6Data":{"VtepMAC":"22:a6:45:a8:a1:2f"}}"#;
         let value = LeaseValue::parse(both).unwrap();
         assert_eq!(value.to_json(), both);
         let name = LeaseName::parse("172.17.43.0-24&fd00:17:0:58::-64").unwrap();
         let LeaseName { subnet, rest } = name;
         let lease = Lease { subnet, rest, value, ttl_s: None, modified_index: 1, created_index: 1 };
-        let half = lease.of_ipv6().unwrap();
+        let half = lease.ipv6_half().unwrap();
         assert_eq!(
             (half.subnet.to_string().as_str(), half.value.public_ip),
             ("fd00:17:0:58::/64", "fd99::2".parse().unwrap())
@@ -297,7 +297,7 @@ mod tests {
         );
         let value = LeaseValue::parse(&one).unwrap();
         assert_eq!(value.to_json(), one);
-        let half = Lease { value, ..lease }.of_ipv6().unwrap();
+        let half = Lease { value, ..lease }.ipv6_half().unwrap();
         assert_eq!(half.value.public_ip.to_string(), "10.99.0.2");
 
         let alone = r#"{"PublicIP":"0.0.0.0","PublicIPv6":"fd99::2","BackendType":"vxlan","BackendV6Data":{"VtepMAC":"22:a6:45:a8:a1:2f"}}"#;
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn useless_values_say_why() {
+    fn invalid_values_report_the_reason() {
         for (text, why) in [
             ("", "invalid JSON"),
             ("[]", "expected a JSON object, found an array"),
@@ -339,7 +339,7 @@ mod tests {
         }
 
         #[test]
-        fn noise_never_panics(text in "\\PC{0,60}") {
+        fn arbitrary_input_never_panics(text in "\\PC{0,60}") {
             let _ = LeaseValue::parse(&text).map(|v| v.vtep_mac());
         }
     }

@@ -35,7 +35,7 @@ pub struct LeaseName {
 
 impl LeaseName {
     /// Creates the name for a host with `subnet` and an optional additional IPv6 subnet.
-    pub fn of(subnet: Subnet, ipv6: Option<Subnet>) -> Self {
+    pub fn new(subnet: Subnet, ipv6: Option<Subnet>) -> Self {
         Self { subnet, rest: ipv6.map(|ipv6| format!("&{}", subnet_key(ipv6))).unwrap_or_default() }
     }
 
@@ -43,19 +43,19 @@ impl LeaseName {
     pub fn parse(key: &str) -> Option<Self> {
         let name = key.rsplit('/').next()?;
         let (ipv4, rest) = name.split_at(name.find('&').unwrap_or(name.len()));
-        let subnet = plain(ipv4).filter(|subnet| subnet.family() == Family::V4)?;
+        let subnet = parse_canonical(ipv4).filter(|subnet| subnet.family() == Family::V4)?;
         let name = Self { subnet, rest: rest.to_owned() };
         Some(name.ipv6().filter(|_| ipv4 == NO_IPV4).map_or(name, Self::from))
     }
 
     /// The IPv6 subnet of a dual-stack host.
     pub fn ipv6(&self) -> Option<Subnet> {
-        plain(self.rest.strip_prefix('&')?).filter(|subnet| subnet.family() == Family::V6)
+        parse_canonical(self.rest.strip_prefix('&')?).filter(|subnet| subnet.family() == Family::V6)
     }
 
     /// Returns a name that identifies the IPv6 half of a dual-stack lease: the IPv6 subnet, with the IPv4
     /// subnet as the suffix.
-    pub fn of_ipv6(&self) -> Option<Self> {
+    pub fn ipv6_half(&self) -> Option<Self> {
         Some(Self { subnet: self.ipv6()?, rest: format!("&{}", subnet_key(self.subnet)) })
     }
 }
@@ -82,7 +82,7 @@ pub fn subnet_key(subnet: Subnet) -> String {
 }
 
 /// Parses exactly the format that [`subnet_key`] writes.
-fn plain(text: &str) -> Option<Subnet> {
+fn parse_canonical(text: &str) -> Option<Subnet> {
     let (base, len) = text.rsplit_once('-')?;
     let subnet = Subnet::new(base.parse().ok()?, len.parse().ok()?)?;
     (subnet_key(subnet) == text).then_some(subnet)
@@ -101,7 +101,7 @@ pub fn leases_dir(prefix: &str) -> String {
 /// Returns the subnet in a lease key or another per-host key, if there is one. `key` may be a full key or its
 /// last component.
 pub fn parse_subnet_key(key: &str) -> Option<Subnet> {
-    LeaseName::parse(key).map(|name| name.subnet).or_else(|| plain(key.rsplit('/').next()?))
+    LeaseName::parse(key).map(|name| name.subnet).or_else(|| parse_canonical(key.rsplit('/').next()?))
 }
 
 /// Returns the subnet that flannel would read from `key`, even if it is not a valid lease name. flannel hosts
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_with_ipv6_alone_has_a_place_for_ipv4() {
+    fn ipv6_only_name_has_an_ipv4_placeholder() {
         let subnet: Subnet = "fd00:17:0:36::/64".parse().unwrap();
         let name = LeaseName::parse("/n/subnets/0.0.0.0-0&fd00:17:0:36::-64").unwrap();
         assert_eq!(
@@ -160,17 +160,17 @@ mod tests {
             (subnet.into(), "0.0.0.0-0&fd00:17:0:36::-64".to_owned())
         );
         assert_eq!(LeaseName::parse("0.0.0.0-0").unwrap().subnet, Subnet::ANY);
-        let both = LeaseName::of("172.17.71.0/24".parse().unwrap(), Some(subnet));
+        let both = LeaseName::new("172.17.71.0/24".parse().unwrap(), Some(subnet));
         assert_eq!(
             (both.to_string().as_str(), both.ipv6()),
             ("172.17.71.0-24&fd00:17:0:36::-64", Some(subnet))
         );
-        assert_eq!(both.of_ipv6().unwrap().subnet, subnet);
+        assert_eq!(both.ipv6_half().unwrap().subnet, subnet);
         assert_eq!(parse_subnet_key(&format!("/mesh/nodes/{}", subnet_key(subnet))), Some(subnet));
     }
 
     #[test]
-    fn what_flannel_takes_for_a_lease_is_claimed() {
+    fn key_that_flannel_treats_as_a_lease_claims_its_subnet() {
         for (key, subnet) in [
             ("/n/subnets/x172.17.71.0-24y", Some("172.17.71.0/24")),
             ("/n/subnets/172.17.71.5-24", Some("172.17.71.0/24")),
@@ -190,7 +190,7 @@ mod tests {
         }
 
         #[test]
-        fn noise_never_panics(text in "\\PC{0,60}") {
+        fn arbitrary_input_never_panics(text in "\\PC{0,60}") {
             let _ = (LeaseName::parse(&text), claimed(&text));
         }
     }

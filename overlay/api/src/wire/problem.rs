@@ -96,7 +96,7 @@ codes! {
     NamesStore Error "The store does not accept a host's DNS records." => "Follow the message: restore access to the store, grant a permission, or upgrade the store.",
     NamesServer Error "A host's DNS server lacks its port, its file, or an upstream server." => "Correct what the message names.",
     ContainerOutside Error "Containers are outside the overlay, so other hosts cannot reach them." => "Start them in the network `weft`: see `cli help compose`.",
-    Separation Error "A host does not enforce labels or NetworkPolicies, or only some of them." => "Correct what the message names. See `cli help isolation`.",
+    Isolation Error "A host does not enforce labels or NetworkPolicies, or only some of them." => "Correct what the message names. See `cli help isolation`.",
     LabelUnreadable Error "Connections to a container are blocked, because its `weft.allow` label is invalid." => "Correct the label, and recreate the container.",
     LabelUnmatched Warning "A label `weft.allow` names a service without its project." => "Write `SERVICE.PROJECT`.",
     PoliciesNotEnforced Warning "There are NetworkPolicies or labels, and overlayd does not enforce them on some hosts." => "Follow the message, unless another program enforces them.",
@@ -107,7 +107,7 @@ codes! {
     PathTunnel Error "Two hosts do not reach each other through the tunnel." => "Fix the problem reported for either host. After a change of the config, restart overlayd on both.",
     PathForwarding Error "Two hosts reach each other, but their containers do not." => "Fix the problem reported for either host.",
     PathLength Error "Full-size packets are lost between two hosts." => "Correct the MTU between the hosts, or lower `Backend.MTU`.",
-    PathShortcut Error "Only packets that take the eBPF fast path are lost." => "Restart overlayd with `-datapath-fast-path=false`, and report the bug.",
+    PathFastPath Error "Only packets that take the eBPF fast path are lost." => "Restart overlayd with `-datapath-fast-path=false`, and report the bug.",
     PathIpv6 Error "A path carries only IPv4." => "Follow the rest of the message.",
     PathLoss Warning "Some probes were lost in both attempts." => "Measure with `cli ping-mesh --count 50`, and check the network.",
     PathNotTested NotTested "Probes were lost, but a host was absent or busy, or a second attempt gave a different result." => "Run `cli ping-mesh` again when both hosts report.",
@@ -124,7 +124,7 @@ impl Code {
 
     /// Returns the general fix for this kind of problem. The message of an individual problem contains the
     /// specific command.
-    pub fn cure(self) -> &'static str {
+    pub fn fix(self) -> &'static str {
         self.entry().2
     }
 }
@@ -141,9 +141,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_manual_has_the_table() {
+    fn manual_contains_the_current_problem_table() {
         let row = |code: &Code| {
-            format!("| `{code}` | {} | {} | {} |\n", code.severity(), code.meaning(), code.cure())
+            format!("| `{code}` | {} | {} | {} |\n", code.severity(), code.meaning(), code.fix())
         };
         let table: String = Code::ALL.iter().map(row).collect();
         assert!(
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_code_of_a_later_release_is_read() {
+    fn unknown_code_is_parsed_as_other() {
         assert_eq!(
             serde_json::from_str::<[Code; 2]>(r#"["no-ipv6","new"]"#).unwrap(),
             [Code::NoIpv6, Code::Other]

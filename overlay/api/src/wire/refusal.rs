@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_form_is_as_documented() {
+    fn format_is_as_documented() {
         let text = r#"{"hostname":"web2","public_ip":"10.0.2.15","addresses":["192.168.33.12"],"holder":{"subnet":"172.17.9.0/24","hostname":"web1"}}"#;
         let refusal: Refusal = serde_json::from_str(text).unwrap();
         assert_eq!(serde_json::to_string(&refusal).unwrap(), text);

@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn half_a_file_is_nothing() {
+    fn truncated_file_is_rejected() {
         for lease in [saved(None), saved(Some(2000))] {
             let text = lease.render();
             assert_eq!(SavedSubnet::parse(&text), Some(lease.clone()));
@@ -112,7 +112,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn noise_never_panics(text in "\\PC{0,80}") {
+        fn arbitrary_input_never_panics(text in "\\PC{0,80}") {
             let _ = SavedSubnet::parse(&text);
             let _ = SavedSubnet::parse(&format!("FLANNEL_SUBNET=x\nLEASE_SAVED={text}\n"));
         }

@@ -12,12 +12,12 @@ use std::collections::BTreeMap;
 pub struct Refused {
     /// The line number, starting at 1.
     pub line: usize,
-    pub why: Why,
+    pub why: Reason,
 }
 
 /// The reason why a line is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Why {
+pub enum Reason {
     #[error(
         "a shell would run {0:?} as a command: write NAME=VALUE without spaces around the =, and quote a value that contains spaces"
     )]
@@ -68,7 +68,7 @@ struct ShellReader<'a> {
 }
 
 /// The byte offset and the reason of an error.
-type SyntaxError = (usize, Why);
+type SyntaxError = (usize, Reason);
 
 impl<'a> ShellReader<'a> {
     fn rest(&self) -> &'a str {
@@ -122,7 +122,7 @@ impl<'a> ShellReader<'a> {
             if !name.is_empty() && self.peek() == Some('=') {
                 self.next();
                 if self.peek() == Some('~') {
-                    return Err((self.at, Why::Operator('~')));
+                    return Err((self.at, Reason::Operator('~')));
                 }
                 let (name, value) = (name.to_owned(), self.word()?);
                 if is_export {
@@ -136,7 +136,7 @@ impl<'a> ShellReader<'a> {
             let word = self.word()?;
             if !is_export {
                 if word != "export" {
-                    return Err((start, Why::Command(word)));
+                    return Err((start, Reason::Command(word)));
                 }
                 is_export = true;
                 continue;
@@ -145,7 +145,7 @@ impl<'a> ShellReader<'a> {
             let (name, value) =
                 word.split_once('=').map_or((&*word, None), |(name, value)| (name, Some(value)));
             if !is_name(name) {
-                return Err((start, Why::Name(word)));
+                return Err((start, Reason::Name(word)));
             }
             exported.extend(value.map(|value| (name.to_owned(), value.to_owned())));
         }
@@ -164,7 +164,7 @@ impl<'a> ShellReader<'a> {
                 }
                 Some('\'') => {
                     self.next();
-                    let end = self.rest().find('\'').ok_or((start, Why::Quote))?;
+                    let end = self.rest().find('\'').ok_or((start, Reason::Quote))?;
                     word.push_str(&self.rest()[..end]);
                     self.at += end + 1;
                 }
@@ -177,8 +177,8 @@ impl<'a> ShellReader<'a> {
                     word.extend(self.next().filter(|c| *c != '\n'));
                 }
                 Some('$') => self.expand(&mut word)?,
-                Some('`') => return Err((start, Why::Substitution)),
-                Some(c @ ('|' | '&' | '<' | '>' | '(' | ')')) => return Err((start, Why::Operator(c))),
+                Some('`') => return Err((start, Reason::Substitution)),
+                Some(c @ ('|' | '&' | '<' | '>' | '(' | ')')) => return Err((start, Reason::Operator(c))),
                 Some(c) => {
                     self.next();
                     word.push(c);
@@ -191,8 +191,8 @@ impl<'a> ShellReader<'a> {
     fn quoted(&mut self, start: usize, word: &mut String) -> Result<(), SyntaxError> {
         loop {
             match self.peek() {
-                None => return Err((start, Why::Quote)),
-                Some('`') => return Err((self.at, Why::Substitution)),
+                None => return Err((start, Reason::Quote)),
+                Some('`') => return Err((self.at, Reason::Substitution)),
                 Some('$') => {
                     self.expand(word)?;
                     continue;
@@ -223,16 +223,16 @@ impl<'a> ShellReader<'a> {
         let start = self.at;
         self.next();
         let name = match self.peek() {
-            Some('(') => return Err((start, Why::Substitution)),
+            Some('(') => return Err((start, Reason::Substitution)),
             Some('{') => {
                 self.next();
                 let name = self.name();
                 if name.is_empty() || self.next() != Some('}') {
-                    return Err((start, Why::Expansion));
+                    return Err((start, Reason::Expansion));
                 }
                 name
             }
-            Some(c) if c.is_ascii_digit() || "@*#?-$!".contains(c) => return Err((start, Why::Expansion)),
+            Some(c) if c.is_ascii_digit() || "@*#?-$!".contains(c) => return Err((start, Reason::Expansion)),
             _ => self.name(),
         };
         if name.is_empty() {
@@ -261,21 +261,21 @@ mod tests {
     }
 
     #[test]
-    fn what_would_run_a_command_is_refused_by_its_line() {
+    fn commands_and_unsupported_syntax_are_rejected_with_their_line_number() {
         for (line, why) in [
-            ("B= 1", Why::Command("1".into())),
-            ("B = 1", Why::Command("B".into())),
-            ("set -a", Why::Command("set".into())),
-            ("export B = 1", Why::Name("=".into())),
-            ("export B= 1", Why::Name("1".into())),
-            ("B=$(hostname)", Why::Substitution),
-            ("B=\"`hostname`\"", Why::Substitution),
-            ("B=${A:-1}", Why::Expansion),
-            ("B=$1", Why::Expansion),
-            ("B=1 & true", Why::Operator('&')),
-            ("B=~/b", Why::Operator('~')),
-            ("B='1", Why::Quote),
-            ("B=\"1", Why::Quote),
+            ("B= 1", Reason::Command("1".into())),
+            ("B = 1", Reason::Command("B".into())),
+            ("set -a", Reason::Command("set".into())),
+            ("export B = 1", Reason::Name("=".into())),
+            ("export B= 1", Reason::Name("1".into())),
+            ("B=$(hostname)", Reason::Substitution),
+            ("B=\"`hostname`\"", Reason::Substitution),
+            ("B=${A:-1}", Reason::Expansion),
+            ("B=$1", Reason::Expansion),
+            ("B=1 & true", Reason::Operator('&')),
+            ("B=~/b", Reason::Operator('~')),
+            ("B='1", Reason::Quote),
+            ("B=\"1", Reason::Quote),
         ] {
             let read = sourced(&format!("# first\nA=1\n{line}\nC=3\n"));
             assert_eq!(read.refused, [Refused { line: 3, why }], "{line}");
@@ -304,7 +304,7 @@ mod tests {
         }
 
         #[test]
-        fn noise_never_panics(text in "([A-C$={}()'\"`\\\\;# \n\r]|\\PC){0,40}") {
+        fn arbitrary_input_never_panics(text in "([A-C$={}()'\"`\\\\;# \n\r]|\\PC){0,40}") {
             let _ = sourced(&text);
         }
     }

@@ -5,22 +5,22 @@
 //! speculatively. The result of a map lookup must therefore be tested immediately and only once, and must not
 //! be passed on as an `Option`. The test `kernel_modules` loads the programs under these conditions.
 
-pub mod port;
-pub mod shortcut;
+pub mod fast_path;
+pub mod reuseport;
 pub mod tunnel;
 
-use crate::kernel::{Map, add, given};
-use crate::tunnel::{KnownPeer, PeerKey, Traffic};
+use crate::kernel::{Map, atomic_add, extern_maps};
+use crate::tunnel::{PeerKey, PeerTraffic, Traffic};
 
-given! {
+extern_maps! {
     /// The traffic counters of each peer. Both the fast path and the counting programs at the VXLAN device
     /// update them.
-    PEERS: Map<PeerKey, KnownPeer>;
+    PEERS: Map<PeerKey, PeerTraffic>;
 }
 
 /// Counts one packet, which may be a GSO packet of `frames` segments.
-fn count(traffic: &mut Traffic, frames: u32, bytes: u32) {
-    add(&mut traffic.frames, frames.into());
-    add(&mut traffic.bytes, bytes.into());
-    add(&mut traffic.super_frames, 1);
+fn count_packet(traffic: &mut Traffic, frames: u32, bytes: u32) {
+    atomic_add(&mut traffic.frames, frames.into());
+    atomic_add(&mut traffic.bytes, bytes.into());
+    atomic_add(&mut traffic.super_frames, 1);
 }

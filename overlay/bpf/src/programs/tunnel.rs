@@ -1,8 +1,8 @@
 //! The tc programs that count each peer's packets at the egress and ingress of the overlay's VXLAN device.
 //! They identify a peer by its MAC address, and never change or drop a packet.
 
-use super::{PEERS, count};
-use crate::kernel::{Skb, Verdict, add, programs};
+use super::{PEERS, count_packet};
+use crate::kernel::{Skb, Verdict, atomic_add, programs};
 use crate::tunnel::PeerKey;
 
 /// The offsets of the MAC addresses in an Ethernet frame.
@@ -10,29 +10,29 @@ const DESTINATION: usize = 0;
 const SOURCE: usize = 6;
 
 programs! {
-    fn count_leaving(skb: &mut Skb) {
-        let to = address(skb, DESTINATION);
+    fn count_egress(skb: &mut Skb) {
+        let to = read_mac(skb, DESTINATION);
         if let Some(peer) = PEERS.get(&PeerKey::new(to)) {
-            count(&mut peer.sent, skb.segments().max(1), skb.wire_bytes());
-        } else if let Some(nobody) = PEERS.get(&PeerKey::nobody(to[0] & 1 != 0)) {
+            count_packet(&mut peer.sent, skb.segments().max(1), skb.wire_bytes());
+        } else if let Some(no_peer) = PEERS.get(&PeerKey::no_peer(to[0] & 1 != 0)) {
             // No peer has this MAC address, so the VXLAN device will drop the frame.
-            add(&mut nobody.sent.frames, 1);
+            atomic_add(&mut no_peer.sent.frames, 1);
         }
-        Verdict::GO_ON
+        Verdict::CONTINUE
     }
 
-    fn count_arriving(skb: &mut Skb) {
-        if let Some(peer) = PEERS.get(&PeerKey::new(address(skb, SOURCE))) {
+    fn count_ingress(skb: &mut Skb) {
+        if let Some(peer) = PEERS.get(&PeerKey::new(read_mac(skb, SOURCE))) {
             // The kernel has not computed `wire_len` at ingress, so use the packet's length.
-            count(&mut peer.received, skb.segments().max(1), skb.bytes());
+            count_packet(&mut peer.received, skb.segments().max(1), skb.bytes());
         }
-        Verdict::GO_ON
+        Verdict::CONTINUE
     }
 }
 
 /// Returns the MAC address at `offset`, or zeros if the frame is too short.
-fn address(skb: &Skb, place: usize) -> [u8; 6] {
+fn read_mac(skb: &Skb, offset: usize) -> [u8; 6] {
     let mut address = [0; 6];
-    let _ = skb.read(place, &mut address);
+    let _ = skb.read(offset, &mut address);
     address
 }

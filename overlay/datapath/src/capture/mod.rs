@@ -139,9 +139,9 @@ impl Session {
     fn offer(&self, direction: Direction, time: SystemTime, comment: String, parts: &[&[u8]]) {
         let length = parts.iter().map(|part| part.len()).sum::<usize>();
         let kept = length.min(self.snaplen);
-        let place = match self.queue.try_reserve() {
-            Ok(place) if self.level.admit(kept) => place,
-            Ok(_) | Err(TrySendError::Full(())) => return self.level.miss(),
+        let permit = match self.queue.try_reserve() {
+            Ok(permit) if self.level.try_reserve(kept) => permit,
+            Ok(_) | Err(TrySendError::Full(())) => return self.level.count_lost(),
             // The capture has just been stopped.
             Err(TrySendError::Closed(())) => return,
         };
@@ -151,16 +151,16 @@ impl Session {
         }
         let time = time.duration_since(UNIX_EPOCH).unwrap_or_default();
         let missing = self.level.missing.swap(0, Ordering::Relaxed);
-        place.send(CapturedFrame { direction, time, length, data, missing, comment });
+        permit.send(CapturedFrame { direction, time, length, data, missing, comment });
     }
 }
 
 impl QueueLevel {
-    fn miss(&self) {
+    fn count_lost(&self) {
         self.missing.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn admit(&self, bytes: usize) -> bool {
+    fn try_reserve(&self, bytes: usize) -> bool {
         let more = |queued: usize| queued.checked_add(bytes).filter(|all| *all <= QUEUE_BYTES);
         self.queued.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
     }
@@ -177,9 +177,9 @@ pub struct CaptureReader {
 impl CaptureReader {
     /// Waits for frames, and appends up to `limit` of them to `frames`. It appends none only after
     /// [`CaptureReader::stop`], once the queue is empty. This method is cancel safe.
-    pub async fn receive(&mut self, frames: &mut Vec<CapturedFrame>, most: usize) {
+    pub async fn receive(&mut self, frames: &mut Vec<CapturedFrame>, limit: usize) {
         let before = frames.len();
-        self.queue.recv_many(frames, most).await;
+        self.queue.recv_many(frames, limit).await;
         let bytes = frames[before..].iter().map(|frame| frame.data.len()).sum();
         self.level.queued.fetch_sub(bytes, Ordering::Relaxed);
     }
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn frames_arrive_in_order_cut_to_what_was_asked() {
+    async fn frames_arrive_in_order_truncated_to_snaplen() {
         let capture = Arc::new(Capture::new());
         let mut reader = capture.start(5).unwrap();
         capture.frame(Direction::Outbound, at(1), &[b"abc", b"", b"defg"]);
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_at_a_time_until_it_is_dropped() {
+    async fn only_one_capture_runs_at_a_time() {
         let capture = Arc::new(Capture::new());
         let mut first = capture.start(100).unwrap();
         assert_eq!(capture.start(100).unwrap_err(), Busy);
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_finds_no_place_is_counted_with_the_next_that_does() {
+    async fn lost_frames_are_reported_with_the_next_queued_frame() {
         let capture = Arc::new(Capture::new());
         let mut reader = capture.start(QUEUE_BYTES).unwrap();
         let quarter = vec![0; QUEUE_BYTES / 4];
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn workers_may_come_at_any_moment() {
+    fn capture_can_start_and_stop_while_workers_run() {
         let capture = Arc::new(Capture::new());
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {

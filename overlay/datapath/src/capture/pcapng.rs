@@ -125,10 +125,10 @@ pub fn packet(
 }
 
 /// Returns the number of bytes that [`packet`] appends for a frame of this captured length.
-pub fn packet_bytes(kept: usize, missing: u64, comment: &str) -> usize {
+pub fn packet_bytes(captured: usize, missing: u64, comment: &str) -> usize {
     let dropcount = if missing > 0 { 12 } else { 0 };
-    let comment = if comment.is_empty() { 0 } else { 4 + cut(comment).len().next_multiple_of(4) };
-    8 + 20 + kept.next_multiple_of(4) + 8 + dropcount + comment + 4 + 4
+    let comment = if comment.is_empty() { 0 } else { 4 + truncate(comment).len().next_multiple_of(4) };
+    8 + 20 + captured.next_multiple_of(4) + 8 + dropcount + comment + 4 + 4
 }
 
 /// Appends the block that ends a finished capture: how many frames are in it and how many are missing.
@@ -171,11 +171,11 @@ fn push_option(out: &mut Vec<u8>, code: u16, value: &[u8]) {
 }
 
 fn text(out: &mut Vec<u8>, code: u16, value: &str) {
-    push_option(out, code, cut(value).as_bytes());
+    push_option(out, code, truncate(value).as_bytes());
 }
 
 /// Truncates a string to at most 255 bytes, at a character boundary.
-fn cut(value: &str) -> &str {
+fn truncate(value: &str) -> &str {
     let mut length = value.len().min(255);
     while !value.is_char_boundary(length) {
         length -= 1;
@@ -235,16 +235,16 @@ impl Scanner {
 
     /// Returns the length of the block at the start of `bytes`, or `None` if the block is incomplete.
     fn next(&self, bytes: &[u8]) -> Result<Option<usize>, ScanError> {
-        let Some(kind) = number(bytes, 0) else { return Ok(None) };
+        let Some(kind) = read_u32(bytes, 0) else { return Ok(None) };
         if !self.begun && kind != SECTION_HEADER {
             return Err(ScanError::NotPcapng);
         }
-        let Some(stated) = number(bytes, 4) else { return Ok(None) };
+        let Some(stated) = read_u32(bytes, 4) else { return Ok(None) };
         let length = usize::try_from(stated).unwrap_or(usize::MAX);
         if !(12..=MAX_BLOCK_BYTES).contains(&length) || length % 4 != 0 {
             return Err(ScanError::Length(stated));
         }
-        match number(bytes, length - 4) {
+        match read_u32(bytes, length - 4) {
             None => Ok(None),
             Some(again) if again == stated => Ok(Some(length)),
             Some(again) => Err(ScanError::Length(again)),
@@ -254,17 +254,21 @@ impl Scanner {
     fn count(&mut self, at: usize, length: usize) {
         self.begun = true;
         let block = &self.pending[at..at + length];
-        match number(block, 0) {
+        match read_u32(block, 0) {
             Some(ENHANCED_PACKET) => {
                 self.packets += 1;
-                let kept =
-                    number(block, 20).and_then(|kept| usize::try_from(kept).ok()).unwrap_or(usize::MAX);
-                let options = kept.checked_next_multiple_of(4).and_then(|kept| kept.checked_add(28));
-                let missing = options.and_then(|at| value(block.get(at..length - 4)?, option::EPB_DROPCOUNT));
+                let captured = read_u32(block, 20)
+                    .and_then(|captured| usize::try_from(captured).ok())
+                    .unwrap_or(usize::MAX);
+                let options =
+                    captured.checked_next_multiple_of(4).and_then(|captured| captured.checked_add(28));
+                let missing =
+                    options.and_then(|at| find_u64_option(block.get(at..length - 4)?, option::EPB_DROPCOUNT));
                 self.missing = self.missing.saturating_add(missing.unwrap_or(0));
             }
             Some(INTERFACE_STATISTICS) => {
-                let missing = block.get(20..length - 4).and_then(|it| value(it, option::ISB_IFDROP));
+                let missing =
+                    block.get(20..length - 4).and_then(|it| find_u64_option(it, option::ISB_IFDROP));
                 self.missing = missing.unwrap_or(self.missing);
                 self.complete = true;
             }
@@ -273,12 +277,12 @@ impl Scanner {
     }
 }
 
-fn number(bytes: &[u8], at: usize) -> Option<u32> {
+fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
     bytes.get(at..)?.first_chunk().copied().map(u32::from_le_bytes)
 }
 
 /// Returns the value of the 8-byte option with the code `wanted`.
-fn value(mut options: &[u8], wanted: u16) -> Option<u64> {
+fn find_u64_option(mut options: &[u8], wanted: u16) -> Option<u64> {
     loop {
         let (head, rest) = options.split_first_chunk::<4>()?;
         let code = u16::from_le_bytes([head[0], head[1]]);
@@ -307,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn every_byte_is_where_the_draft_says() {
+    fn output_matches_the_pcapng_specification() {
         let expected: &[&[u8]] = &[
             // section header: magic, 1.0, unknown length, shb_userappl
             &[0x0a, 0x0d, 0x0d, 0x0a, 44, 0, 0, 0, 0x4d, 0x3c, 0x2b, 0x1a, 1, 0, 0, 0],
@@ -376,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn long_names_are_cut_between_letters() {
+    fn long_names_are_truncated_at_a_character_boundary() {
         let mut out = Vec::new();
         begin(&mut out, &"ü".repeat(200), "", "", 0);
         let mut scanner = Scanner::default();
@@ -386,7 +390,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_of_any_size_give_whole_blocks(cuts in proptest::collection::vec(1usize..40, 0..20)) {
+        fn scanner_emits_only_complete_blocks_for_any_chunk_size(cuts in proptest::collection::vec(1usize..40, 0..20)) {
             let bytes = small();
             let (mut scanner, mut out, mut rest) = (Scanner::default(), Vec::new(), &bytes[..]);
             for cut in cuts.into_iter().chain([usize::MAX]) {
@@ -400,7 +404,7 @@ mod tests {
         }
 
         #[test]
-        fn noise_never_panics(noise: Vec<u8>, at in 0usize..268, value: u8) {
+        fn random_input_never_panics(noise: Vec<u8>, at in 0usize..268, value: u8) {
             let _ = Scanner::default().feed(&noise, &mut Vec::new());
             let mut bytes = small();
             bytes[at] = value;

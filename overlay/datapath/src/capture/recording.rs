@@ -174,8 +174,8 @@ pub struct Recording {
     deadline: Instant,
     frames: Vec<CapturedFrame>,
     /// The file header, until it has been returned as the first chunk.
-    begin: Option<Vec<u8>>,
-    over: bool,
+    header: Option<Vec<u8>>,
+    finished: bool,
 }
 
 impl Recording {
@@ -190,20 +190,20 @@ impl Recording {
         description: &str,
     ) -> Result<Self, Busy> {
         let reader = capture.start(usize::try_from(limits.snaplen).unwrap_or(usize::MAX))?;
-        let mut begin = Vec::new();
-        let file = CaptureFile::begin(limits, device, description, &mut begin);
+        let mut header = Vec::new();
+        let file = CaptureFile::begin(limits, device, description, &mut header);
         let deadline = Instant::now() + Duration::from_secs(limits.seconds);
-        Ok(Self { reader, file, deadline, frames: Vec::new(), begin: Some(begin), over: false })
+        Ok(Self { reader, file, deadline, frames: Vec::new(), header: Some(header), finished: false })
     }
 
     /// Waits for the next chunk of the file. The header is returned immediately, and `None` follows the last
     /// chunk.
     pub async fn next(&mut self) -> Option<Vec<u8>> {
-        if self.over {
+        if self.finished {
             return None;
         }
-        if let Some(begin) = self.begin.take() {
-            return Some(begin);
+        if let Some(header) = self.header.take() {
+            return Some(header);
         }
         self.fetch().await;
         let mut piece = Vec::new();
@@ -211,7 +211,7 @@ impl Recording {
         let drained = self.frames.is_empty();
         let all_fit = self.frames.drain(..).all(|frame| file.packet(&frame, &mut piece));
         if drained || !all_fit || file.is_full() {
-            self.over = true;
+            self.finished = true;
             // Frames that arrive after the file is full were not requested, so they do not count as lost.
             let missing = if drained { self.reader.missing() } else { 0 };
             file.end(now(), missing, &mut piece);
@@ -261,7 +261,7 @@ mod tests {
         scanner
     }
 
-    async fn whole(mut recording: Recording) -> Vec<u8> {
+    async fn read_to_end(mut recording: Recording) -> Vec<u8> {
         let mut bytes = Vec::new();
         while let Some(piece) = recording.next().await {
             bytes.extend(piece);
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn queries_say_what_they_limit() {
+    fn query_sets_limits_and_omitted_ones_have_defaults() {
         let defaults = Limits { packets: 1000, bytes: 16_777_216, seconds: 10, snaplen: 262_144 };
         assert_eq!(Limits::parse(""), Ok(defaults));
         assert_eq!(Limits::parse("&seconds=3600"), Ok(Limits { seconds: 3600, ..defaults }));
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_query_cannot_be_is_said() {
+    fn invalid_queries_are_rejected_with_a_reason() {
         for (query, text) in [
             (
                 "packet=3",
@@ -330,19 +330,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_number_of_packets_ends_it() {
+    async fn capture_stops_at_the_packet_limit() {
         let capture = Arc::new(Capture::new());
         let recording = recording(&capture, "packets=100");
         for _ in 0..150 {
             capture.frame(Direction::Outbound, || UNIX_EPOCH, &[&[1; 60]]);
         }
-        let scanner = scan(&whole(recording).await);
+        let scanner = scan(&read_to_end(recording).await);
         assert_eq!((scanner.packets, scanner.missing, scanner.complete), (100, 0, true));
         assert!(!capture.is_on());
     }
 
     #[tokio::test]
-    async fn time_ends_it_and_what_was_in_time_is_in_it() {
+    async fn capture_stops_at_the_deadline_and_keeps_queued_frames() {
         let capture = Arc::new(Capture::new());
         let mut recording = recording(&capture, "seconds=3600");
         let mut bytes = recording.next().await.unwrap();
@@ -354,18 +354,18 @@ mod tests {
             capture.frame(Direction::Outbound, || UNIX_EPOCH, &[&[1; 60]]);
         }
         recording.deadline = Instant::now();
-        bytes.extend(whole(recording).await);
+        bytes.extend(read_to_end(recording).await);
         assert_eq!((scan(&bytes).packets, scan(&bytes).complete), (101, true));
         assert!(!capture.is_on());
     }
 
     #[tokio::test]
-    async fn without_any_traffic_it_is_an_empty_file_after_its_time() {
+    async fn capture_without_traffic_yields_an_empty_file_at_the_deadline() {
         let capture = Arc::new(Capture::new());
         let mut recording = recording(&capture, "seconds=3600");
         recording.deadline = Instant::now() + Duration::from_millis(50);
         let deadline = recording.deadline;
-        let scanner = scan(&whole(recording).await);
+        let scanner = scan(&read_to_end(recording).await);
         assert_eq!((scanner.packets, scanner.complete), (0, true));
         assert!(Instant::now() >= deadline);
     }

@@ -26,10 +26,10 @@ use crate::kernel::tap::Tap;
 use crate::kernel::wait::{EventFd, pin_this_thread};
 use crate::packet::decap::DecapSettings;
 use crate::packet::encap::EncapSettings;
-use crate::packet::forwarding::Shared;
+use crate::packet::forwarding::SharedTable;
 
 /// The maximum number of datagrams in one send: `UDP_MAX_SEGMENTS` of kernels before 6.9.
-const SEGMENTS: u16 = 64;
+const MAX_SEGMENTS: u16 = 64;
 
 #[derive(Debug, Clone)]
 pub struct EngineSettings {
@@ -74,7 +74,7 @@ pub struct Engine {
     workers: Vec<Handle>,
     stop: Arc<AtomicBool>,
     /// The channel through which stopped workers return their queues.
-    left: Receiver<Queue>,
+    returned_queues: Receiver<Queue>,
 }
 
 struct Handle {
@@ -91,11 +91,12 @@ impl Engine {
     pub fn start(
         settings: &EngineSettings,
         queues: Vec<Queue>,
-        table: &Arc<Shared>,
+        table: &Arc<SharedTable>,
         capture: &Arc<Capture>,
     ) -> io::Result<Engine> {
-        let (leave, left) = mpsc::channel();
-        let mut engine = Engine { workers: Vec::with_capacity(queues.len()), stop: Arc::default(), left };
+        let (return_queue, returned_queues) = mpsc::channel();
+        let mut engine =
+            Engine { workers: Vec::with_capacity(queues.len()), stop: Arc::default(), returned_queues };
         for (number, queue) in queues.into_iter().enumerate() {
             let common = Common { table: table.clone(), capture: capture.clone(), stop: engine.stop.clone() };
             let (counters, wake) = (Arc::new(Counters::default()), Arc::new(EventFd::new()?));
@@ -105,7 +106,7 @@ impl Engine {
                 mtu: settings.mtu,
                 mac: settings.mac,
                 sockets: u32::try_from(queue.sockets.transmit.len()).unwrap_or(1).max(1),
-                segments: if settings.split_bursts { SEGMENTS } else { 1 },
+                segments: if settings.split_bursts { MAX_SEGMENTS } else { 1 },
             };
             let decap = DecapSettings {
                 vni: settings.vni,
@@ -116,7 +117,7 @@ impl Engine {
             };
             let (spin, port) = (settings.spin, settings.port);
             let shared = (counters.clone(), wake.clone());
-            let leave = leave.clone();
+            let return_queue = return_queue.clone();
             let name = format!("datapath-{number}");
             let thread = thread::Builder::new().name(name).spawn(move || {
                 pin(number, cpu);
@@ -125,7 +126,7 @@ impl Engine {
                 let worker = Worker::new(ports, encap, decap, (spin, port), common, shared);
                 match worker.run() {
                     // The engine may already have been dropped.
-                    Ok((tap, sockets)) => drop(leave.send(Queue { tap, sockets })),
+                    Ok((tap, sockets)) => drop(return_queue.send(Queue { tap, sockets })),
                     Err(error) => error!(worker = number, "a worker of the data path has stopped: {error}"),
                 }
             })?;
@@ -145,7 +146,7 @@ impl Engine {
         for worker in self.workers.drain(..) {
             let _ = worker.thread.join(); // a panic has been reported by its thread
         }
-        let queues: Vec<Queue> = self.left.try_iter().collect();
+        let queues: Vec<Queue> = self.returned_queues.try_iter().collect();
         if queues.len() == workers { queues } else { Vec::new() }
     }
 

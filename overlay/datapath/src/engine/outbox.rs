@@ -12,7 +12,7 @@ use overlay_types::vxlan;
 use super::packet_io::Underlay;
 use crate::counters::{Counters, DropReason, bump};
 use crate::kernel::message::BATCH;
-use crate::kernel::socket::{Message, SendRefusal};
+use crate::kernel::socket::{Message, SendFailure};
 use crate::packet::chain::recycle;
 use crate::packet::encap::{Burst, Encap};
 use crate::packet::forwarding::ForwardingTable;
@@ -45,12 +45,12 @@ impl Outbox {
             batch.encap.chains().gather(burst.chain, batch.frames, &mut slices);
         }
         for socket in 0..underlay.sockets() {
-            let mine = |burst: &&Burst| burst.socket == socket;
-            if !bursts.iter().any(|burst| mine(&burst)) {
+            let uses_socket = |burst: &&Burst| burst.socket == socket;
+            if !bursts.iter().any(|burst| uses_socket(&burst)) {
                 continue;
             }
             let mut messages = recycle_messages(std::mem::take(&mut self.messages));
-            let plain = bursts.iter().filter(mine);
+            let socket_bursts = bursts.iter().filter(uses_socket);
             let mut at = 0;
             for burst in bursts {
                 let parts = &slices[at..at + burst.chain.slices];
@@ -59,7 +59,7 @@ impl Outbox {
                     messages.push(self.message(burst, batch.table, parts));
                 }
             }
-            hand_over(underlay, socket, &messages, plain, batch.table, counters);
+            send_messages(underlay, socket, &messages, socket_bursts, batch.table, counters);
             self.messages = recycle_messages(messages);
         }
         self.slices = recycle(slices);
@@ -77,7 +77,7 @@ impl Outbox {
 
 /// Sends `messages` through one socket, and continues after any that fails. `bursts` yields the burst of each
 /// message, for counting.
-fn hand_over<'a, U: Underlay>(
+fn send_messages<'a, U: Underlay>(
     underlay: &mut U,
     socket: u32,
     mut messages: &[Message<'_>],
@@ -89,29 +89,35 @@ fn hand_over<'a, U: Underlay>(
         bump(&counters.sends, messages.len().div_ceil(BATCH) as u64);
         let (taken, error) = underlay.send(socket, messages);
         for burst in bursts.by_ref().take(taken) {
-            sent(burst, burst.datagrams.into(), table, counters);
+            record_sent(burst, burst.datagrams.into(), table, counters);
         }
         messages = &messages[taken..];
         let (Some(error), Some(refused)) = (error, messages.first()) else { continue };
         let Some(burst) = bursts.next() else { return };
         messages = &messages[1..];
-        if SendRefusal::of(&error, refused) == SendRefusal::Segmentation {
+        if SendFailure::classify(&error, refused) == SendFailure::Segmentation {
             bump(&counters.gso_fallbacks, 1);
             bump(&counters.sends, u64::from(burst.datagrams).div_ceil(BATCH as u64));
-            let (taken, error) = underlay.send_plain(socket, refused);
-            sent(burst, taken, table, counters);
+            let (taken, error) = underlay.send_without_gso(socket, refused);
+            record_sent(burst, taken, table, counters);
             let lost = usize::from(burst.datagrams) - taken.min(burst.datagrams.into());
             if let Some(error) = error {
-                let plain = Message { segment: None, ..*refused };
-                dropped(burst, lost, SendRefusal::of(&error, &plain), table, counters);
+                let unsegmented = Message { segment: None, ..*refused };
+                record_dropped(burst, lost, SendFailure::classify(&error, &unsegmented), table, counters);
             }
         } else {
-            dropped(burst, burst.datagrams.into(), SendRefusal::of(&error, refused), table, counters);
+            record_dropped(
+                burst,
+                burst.datagrams.into(),
+                SendFailure::classify(&error, refused),
+                table,
+                counters,
+            );
         }
     }
 }
 
-fn sent(burst: &Burst, datagrams: usize, table: &ForwardingTable, counters: &Counters) {
+fn record_sent(burst: &Burst, datagrams: usize, table: &ForwardingTable, counters: &Counters) {
     if datagrams == 0 {
         return;
     }
@@ -129,8 +135,14 @@ fn count_sent(burst: &Burst, datagrams: usize, bytes: usize, table: &ForwardingT
     table.entry(burst.peer).counters.sent(datagrams as u64, bytes as u64);
 }
 
-fn dropped(burst: &Burst, datagrams: usize, why: SendRefusal, table: &ForwardingTable, counters: &Counters) {
-    let reason = if why == SendRefusal::Full { DropReason::SendFull } else { DropReason::SendFailed };
+fn record_dropped(
+    burst: &Burst,
+    datagrams: usize,
+    why: SendFailure,
+    table: &ForwardingTable,
+    counters: &Counters,
+) {
+    let reason = if why == SendFailure::Full { DropReason::SendFull } else { DropReason::SendFailed };
     counters.count_drop(reason, datagrams as u64);
     table.entry(burst.peer).counters.count_drop(datagrams as u64);
 }

@@ -3,7 +3,7 @@
 
 use std::io::{self, IoSlice};
 
-use crate::kernel::socket::{Message, Receive, Received, Transmit};
+use crate::kernel::socket::{Message, ReceiveSocket, Received, TransmitSocket};
 use crate::kernel::tap::Tap;
 use crate::kernel::wait::{EventFd, Ready, wait};
 
@@ -43,7 +43,7 @@ pub trait Underlay {
 
     /// Sends the datagrams of one message individually. Returns the number that were sent, and the error for
     /// the next one.
-    fn send_plain(&mut self, socket: u32, message: &Message<'_>) -> (usize, Option<io::Error>);
+    fn send_without_gso(&mut self, socket: u32, message: &Message<'_>) -> (usize, Option<io::Error>);
 }
 
 /// Waits for packets from the device or the underlay.
@@ -68,9 +68,9 @@ impl TapQueue for Tap {
 /// A receive socket and the sockets to send through.
 #[derive(Debug)]
 pub struct Sockets {
-    pub receive: Receive,
+    pub receive: ReceiveSocket,
     /// The flow hash selects one of these sockets.
-    pub transmit: Vec<Transmit>,
+    pub transmit: Vec<TransmitSocket>,
 }
 
 impl Underlay for Sockets {
@@ -90,8 +90,8 @@ impl Underlay for Sockets {
         self.transmit[socket as usize].send(messages)
     }
 
-    fn send_plain(&mut self, socket: u32, message: &Message<'_>) -> (usize, Option<io::Error>) {
-        self.transmit[socket as usize].send_plain(message)
+    fn send_without_gso(&mut self, socket: u32, message: &Message<'_>) -> (usize, Option<io::Error>) {
+        self.transmit[socket as usize].send_without_gso(message)
     }
 }
 

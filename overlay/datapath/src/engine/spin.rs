@@ -13,11 +13,11 @@
 use std::time::Duration;
 
 /// The smallest budget that is not zero.
-const STEP: Duration = Duration::from_micros(5);
+const MIN_BUDGET: Duration = Duration::from_micros(5);
 
 /// A sleep of up to this multiple of the cap may be due to wake-up latency alone, because a round trip has
 /// four wake-ups.
-const REACH: u32 = 4;
+const WAKEUP_FACTOR: u32 = 4;
 
 /// The budget of one worker.
 #[derive(Debug, Clone, Copy)]
@@ -39,20 +39,20 @@ impl Spin {
 
     /// Doubles the budget, because a packet arrived while polling.
     pub(crate) fn packet_found(&mut self) {
-        self.budget = (self.budget * 2).max(STEP).min(self.cap);
+        self.budget = (self.budget * 2).max(MIN_BUDGET).min(self.cap);
     }
 
     /// Halves the budget, because no packet arrived within it.
     pub(crate) fn nothing_found(&mut self) {
         self.budget /= 2;
-        if self.budget < STEP {
+        if self.budget < MIN_BUDGET {
             self.budget = Duration::ZERO;
         }
     }
 
     /// Sets the budget to its cap if a packet arrived after only a short sleep.
     pub(crate) fn woken_after(&mut self, slept: Duration) {
-        if slept <= self.cap * REACH {
+        if slept <= self.cap * WAKEUP_FACTOR {
             self.budget = self.cap;
         }
     }
@@ -69,20 +69,20 @@ mod tests {
         let mut spin = Spin::new(CAP);
         assert_eq!(spin.budget(), Duration::ZERO);
         spin.packet_found();
-        assert_eq!(spin.budget(), STEP);
+        assert_eq!(spin.budget(), MIN_BUDGET);
         (0..10).for_each(|_| spin.packet_found());
         assert_eq!(spin.budget(), CAP);
     }
 
     #[test]
-    fn packets_that_wake_ups_keep_apart_open_the_whole_budget() {
+    fn short_sleep_raises_the_budget_to_its_cap() {
         let mut spin = Spin::new(CAP);
         spin.woken_after(Duration::from_micros(150));
         assert_eq!(spin.budget(), CAP);
     }
 
     #[test]
-    fn looking_in_vain_ends_at_zero() {
+    fn idle_polling_reduces_the_budget_to_zero() {
         let mut spin = Spin::new(CAP);
         (0..10).for_each(|_| spin.packet_found());
         (0..10).for_each(|_| spin.nothing_found());
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn rare_packets_leave_it_asleep() {
+    fn long_sleep_leaves_the_budget_at_zero() {
         let mut spin = Spin::new(CAP);
         spin.woken_after(Duration::from_millis(10));
         assert_eq!(spin.budget(), Duration::ZERO);

@@ -25,12 +25,12 @@ use super::packet_io::{Sleep, Underlay};
 use super::spin::Spin;
 use crate::capture::{Capture, Direction};
 use crate::counters::{Counters, DropReason, bump};
-use crate::kernel::socket::{Received, SendRefusal};
+use crate::kernel::socket::{Received, SendFailure};
 use crate::kernel::wait::EventFd;
 use crate::packet::chain::recycle;
 use crate::packet::decap::{self, Datagram, Decap, DecapSettings};
-use crate::packet::encap::{self, Encap, EncapSettings, Pushed};
-use crate::packet::forwarding::{ForwardingTable, Shared};
+use crate::packet::encap::{self, Encap, EncapSettings, PushOutcome};
+use crate::packet::forwarding::{ForwardingTable, SharedTable};
 use crate::packet::vnet::{LEN as VNET_BYTES, Vnet};
 use crate::rate_limit::RateLimit;
 
@@ -53,7 +53,7 @@ const MAX_READ_ERRORS: u32 = 1000;
 
 /// The state that all workers of an engine share.
 pub(crate) struct Common {
-    pub(crate) table: Arc<Shared>,
+    pub(crate) table: Arc<SharedTable>,
     pub(crate) capture: Arc<Capture>,
     pub(crate) stop: Arc<AtomicBool>,
 }
@@ -196,7 +196,7 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
     fn send_outbound(&mut self) -> io::Result<bool> {
         self.encap.clear();
         let (mut frames, mut bytes, mut lost) = (0, 0, false);
-        while frames < TAP_BATCH && bytes < TAP_BATCH_BYTES && self.encap.has_room() {
+        while frames < TAP_BATCH && bytes < TAP_BATCH_BYTES && self.encap.has_capacity() {
             bump(&self.counters.tap_reads, 1);
             let length = match self.tap.read(&mut self.frames[frames]) {
                 Ok(Some(length)) => length,
@@ -223,28 +223,28 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
     /// that the virtio-net header cannot express (`virtio_net_hdr_from_skb`).
     fn concerns_one_frame(&mut self, error: &io::Error) -> bool {
         self.read_errors += 1;
-        let alone = error.raw_os_error() == Some(libc::EINVAL) && self.read_errors < MAX_READ_ERRORS;
-        if alone {
+        let is_recoverable = error.raw_os_error() == Some(libc::EINVAL) && self.read_errors < MAX_READ_ERRORS;
+        if is_recoverable {
             self.counters.count_drop(DropReason::UnknownGso, 1);
         }
-        alone
+        is_recoverable
     }
 
     fn handle_frame(&mut self, index: usize, length: usize) {
-        let place = u32::try_from(index).unwrap_or(0);
+        let buffer = u32::try_from(index).unwrap_or(0);
         let destination = mac_at(self.frames[index][..length].iter(), VNET_BYTES);
-        let pushed = self.encap.push(&self.table, &mut self.frames[index], place, length);
+        let pushed = self.encap.push(&self.table, &mut self.frames[index], buffer, length);
         if self.common.capture.is_on() {
             let frame = &self.frames[index][VNET_BYTES.min(length)..length];
             self.capture_frame(pushed, frame);
         }
         match pushed {
-            Pushed::Queued => {}
-            Pushed::Dropped(reason) => {
+            PushOutcome::Queued => {}
+            PushOutcome::Dropped(reason) => {
                 self.counters.count_drop(reason, 1);
                 self.count_peer_drops(destination, 1);
             }
-            Pushed::TooBig => {
+            PushOutcome::TooBig => {
                 self.counters.count_drop(DropReason::TooBig, 1);
                 self.count_peer_drops(destination, 1);
                 if self.too_big.take(Instant::now()) {
@@ -257,12 +257,12 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
 
     /// Captures a frame from the device, with the reason if it was dropped.
     #[cold]
-    fn capture_frame(&self, pushed: Pushed, frame: &[u8]) {
+    fn capture_frame(&self, pushed: PushOutcome, frame: &[u8]) {
         let (capture, out) = (&self.common.capture, Direction::Outbound);
         let reason = match pushed {
-            Pushed::Queued => return capture.frame(out, SystemTime::now, &[frame]),
-            Pushed::Dropped(reason) => reason,
-            Pushed::TooBig => DropReason::TooBig,
+            PushOutcome::Queued => return capture.frame(out, SystemTime::now, &[frame]),
+            PushOutcome::Dropped(reason) => reason,
+            PushOutcome::TooBig => DropReason::TooBig,
         };
         capture.dropped(out, SystemTime::now, || format!("dropped: {reason}"), frame);
     }
@@ -270,7 +270,7 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
     /// Captures the dropped datagrams from peers, without the VXLAN header if they have one.
     #[cold]
     fn capture_dropped(&self) {
-        for ((reason, _), (buffer, range)) in self.decap.drops().iter().zip(self.decap.refused()) {
+        for ((reason, _), (buffer, range)) in self.decap.drops().iter().zip(self.decap.dropped_ranges()) {
             let bytes = &self.datagrams[buffer as usize][range];
             let frame = vxlan::decode(bytes).map_or(bytes, |(_, frame)| frame);
             let from = self.received[buffer as usize].from;
@@ -304,10 +304,10 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
     fn receive_inbound(&mut self) -> bool {
         bump(&self.counters.receives, 1);
         let buffers_offered = self.buffers_offered;
-        let got = match self.underlay.receive(&mut self.datagrams[..buffers_offered], &mut self.received) {
-            Ok(got) => {
+        let count = match self.underlay.receive(&mut self.datagrams[..buffers_offered], &mut self.received) {
+            Ok(count) => {
                 self.receive_failed = false;
-                got
+                count
             }
             Err(error) => {
                 if !std::mem::replace(&mut self.receive_failed, true) {
@@ -317,14 +317,14 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
                 return false;
             }
         };
-        if got == 0 {
+        if count == 0 {
             return false;
         }
         self.receives_unchecked += 1;
         if self.receives_unchecked >= OVERFLOW_CHECK {
             self.count_overflows();
         }
-        self.counters.receive_batch.record(got);
+        self.counters.receive_batch.record(count);
         self.decap.clear();
         let mut bytes = 0;
         for (buffer, received) in self.received.iter().enumerate() {
@@ -340,7 +340,7 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
         }
         self.decap.finish(&self.datagrams);
         // Use many buffers for small packets, and few for coalesced ones, which would otherwise exceed the CPU's cache.
-        if got == buffers_offered && bytes < got * 4096 {
+        if count == buffers_offered && bytes < count * 4096 {
             self.buffers_offered = (buffers_offered * 2).min(RECEIVE_MAX);
         } else if bytes > RECEIVE_MIN * 32 * 1024 {
             self.buffers_offered = RECEIVE_MIN;
@@ -377,7 +377,7 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
                 self.common.capture.frame(Direction::Inbound, SystemTime::now, &parts);
             }
             if let Err(error) = self.tap.write(&slices) {
-                let full = SendRefusal::is_full(&error);
+                let full = SendFailure::is_full(&error);
                 let reason = if full { DropReason::TapFull } else { DropReason::TapFailed };
                 self.counters.count_drop(reason, write.packets as u64);
                 let source = mac_at(slices.iter().flat_map(|slice| slice.iter()), VNET_BYTES + 6);

@@ -8,7 +8,7 @@ use std::thread::JoinHandle;
 
 use nix::errno::Errno;
 use overlay_types::{Mtu, Vni, VtepMac, VxlanPeer};
-use weft_test_support::wait::{PATIENCE, SILENCE, eventually};
+use weft_test_support::wait::{SILENCE, TIMEOUT, eventually};
 
 use super::super::packet_io::TapQueue;
 use super::*;
@@ -19,7 +19,7 @@ use crate::packets::{self, Packet, VNET_BYTES, tcp, udp};
 
 const HEADER: [u8; 8] = [8, 0, 0, 0, 0, 0, 1, 0];
 const MTU: u16 = 1450;
-const OURS: [u8; 6] = [2, 0, 0, 0, 0, 1];
+const LOCAL_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
 /// A message that the worker sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,21 +32,21 @@ struct Sent {
 }
 
 /// An incoming datagram: its bytes, `UDP_GRO` segment size, sender and ECN bits.
-type Arriving = (Vec<u8>, Option<u16>, SocketAddr, u8);
+type Incoming = (Vec<u8>, Option<u16>, SocketAddr, u8);
 /// An optional hook that decides whether an operation fails, and with which error.
-type Refuse<T> = Option<fn(&T) -> Option<Errno>>;
+type FaultHook<T> = Option<fn(&T) -> Option<Errno>>;
 
 /// The kernel's side of both the device and the sockets.
 #[derive(Default)]
 struct Kernel {
     to_read: VecDeque<io::Result<Vec<u8>>>,
     written: Vec<Vec<u8>>,
-    to_receive: VecDeque<io::Result<Arriving>>,
+    to_receive: VecDeque<io::Result<Incoming>>,
     sent: Vec<Sent>,
     /// Whether the worker sleeps, having found nothing to do.
     asleep: bool,
-    refuse: Refuse<Sent>,
-    refuse_write: Refuse<[u8]>,
+    refuse: FaultHook<Sent>,
+    refuse_write: FaultHook<[u8]>,
     overflows: u32,
 }
 
@@ -66,17 +66,16 @@ impl FakeKernel {
 
     fn wait(&self, what: &str, condition: impl Fn(&Kernel) -> bool) {
         let kernel = self.kernel.lock().unwrap();
-        let (_kernel, timeout) =
-            self.changed.wait_timeout_while(kernel, PATIENCE, |k| !condition(k)).unwrap();
-        assert!(!timeout.timed_out(), "not within {PATIENCE:?}: {what}");
+        let (_kernel, timeout) = self.changed.wait_timeout_while(kernel, TIMEOUT, |k| !condition(k)).unwrap();
+        assert!(!timeout.timed_out(), "not within {TIMEOUT:?}: {what}");
     }
 }
 
 /// The worker's handle to the fake kernel. It acts as both the TAP queue and the sockets.
 #[derive(Clone)]
-struct Memory(Arc<FakeKernel>);
+struct FakeIo(Arc<FakeKernel>);
 
-impl TapQueue for Memory {
+impl TapQueue for FakeIo {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
         let Some(bytes) = self.0.with(|kernel| kernel.to_read.pop_front()) else { return Ok(None) };
         let bytes = bytes?;
@@ -96,7 +95,7 @@ impl TapQueue for Memory {
     }
 }
 
-impl Underlay for Memory {
+impl Underlay for FakeIo {
     fn sockets(&self) -> u32 {
         4
     }
@@ -132,7 +131,7 @@ impl Underlay for Memory {
         })
     }
 
-    fn send_plain(&mut self, socket: u32, message: &Message<'_>) -> (usize, Option<io::Error>) {
+    fn send_without_gso(&mut self, socket: u32, message: &Message<'_>) -> (usize, Option<io::Error>) {
         let mut datagrams = Splitter::new(message.parts);
         for done in 0.. {
             let mut parts = Vec::new();
@@ -147,8 +146,8 @@ impl Underlay for Memory {
     }
 }
 
-impl Sleep<Memory> for Memory {
-    fn sleep(&self, _underlay: &Memory, wake: &EventFd) -> io::Result<Ready> {
+impl Sleep<FakeIo> for FakeIo {
+    fn sleep(&self, _underlay: &FakeIo, wake: &EventFd) -> io::Result<Ready> {
         let idle = self.0.with(|kernel| {
             kernel.asleep = kernel.to_read.is_empty() && kernel.to_receive.is_empty();
             kernel.asleep
@@ -165,9 +164,9 @@ impl Sleep<Memory> for Memory {
 
 /// A worker on its own thread, with handles to its fake kernel and shared state. Dropping it stops the
 /// worker.
-struct Rig {
+struct Harness {
     fake: Arc<FakeKernel>,
-    table: Arc<Shared>,
+    table: Arc<SharedTable>,
     capture: Arc<Capture>,
     stop: Arc<AtomicBool>,
     wake: Arc<EventFd>,
@@ -185,25 +184,25 @@ fn table(count: u8) -> ForwardingTable {
     ForwardingTable::build((2..2 + count).map(peer), &ForwardingTable::default())
 }
 
-impl Rig {
+impl Harness {
     fn new(spin: Duration) -> Self {
         let fake = Arc::new(FakeKernel {
             kernel: Mutex::default(),
             changed: Condvar::new(),
             work: EventFd::new().unwrap(),
         });
-        let (table, capture) = (Arc::new(Shared::new(table(2))), Arc::new(Capture::new()));
+        let (table, capture) = (Arc::new(SharedTable::new(table(2))), Arc::new(Capture::new()));
         let (stop, wake) = (Arc::new(AtomicBool::new(false)), Arc::new(EventFd::new().unwrap()));
         let counters = Arc::new(Counters::default());
         let mtu = Mtu::try_from(u64::from(MTU)).unwrap();
-        let mac = VtepMac::try_from(OURS).unwrap();
+        let mac = VtepMac::try_from(LOCAL_MAC).unwrap();
         let encap = EncapSettings { vni: Vni::DEFAULT, mtu, mac, sockets: 4, segments: 64 };
         let decap = DecapSettings { vni: Vni::DEFAULT, mtu, mac, source_check: true, udp_super_frames: true };
         let common = Common { table: table.clone(), capture: capture.clone(), stop: stop.clone() };
-        let ends = (Memory(fake.clone()), Memory(fake.clone()));
-        let told = (counters.clone(), wake.clone());
+        let ends = (FakeIo(fake.clone()), FakeIo(fake.clone()));
+        let handles = (counters.clone(), wake.clone());
         let thread = std::thread::spawn(move || {
-            Worker::new(ends, encap, decap, (spin, 8472), common, told).run().map(drop)
+            Worker::new(ends, encap, decap, (spin, 8472), common, handles).run().map(drop)
         });
         Self { fake, table, capture, stop, wake, counters, thread: Some(thread) }
     }
@@ -224,18 +223,18 @@ impl Rig {
     }
 
     /// Waits until the worker has nothing left to do and sleeps.
-    fn settle(&self) {
+    fn wait_until_idle(&self) {
         let idle = |k: &Kernel| k.asleep && k.to_read.is_empty() && k.to_receive.is_empty();
         self.fake.wait("the worker sleeps", idle);
     }
 
     fn sent(&self) -> Vec<Sent> {
-        self.settle();
+        self.wait_until_idle();
         self.fake.with(|kernel| std::mem::take(&mut kernel.sent))
     }
 
     fn written(&self) -> Vec<Vec<u8>> {
-        self.settle();
+        self.wait_until_idle();
         self.fake.with(|kernel| std::mem::take(&mut kernel.written))
     }
 
@@ -250,7 +249,7 @@ impl Rig {
     }
 }
 
-impl std::ops::Drop for Rig {
+impl std::ops::Drop for Harness {
     fn drop(&mut self) {
         if !std::thread::panicking() {
             self.stop();
@@ -260,148 +259,152 @@ impl std::ops::Drop for Rig {
 
 /// Returns the inner frames of the sent messages.
 fn inner(sent: &[Sent]) -> Vec<Vec<u8>> {
-    let cut = |sent: &Sent| {
+    let split = |sent: &Sent| {
         let length = sent.segment.map_or(sent.bytes.len(), usize::from);
         sent.bytes.chunks(length).map(|datagram| datagram[8..].to_vec()).collect::<Vec<_>>()
     };
-    sent.iter().flat_map(cut).collect()
+    sent.iter().flat_map(split).collect()
 }
 
-fn out(packet: Packet) -> Packet {
-    Packet { source: OURS, destination: [2, 0, 0, 0, 0, 2], ..packet }
+fn outbound(packet: Packet) -> Packet {
+    Packet { source: LOCAL_MAC, destination: [2, 0, 0, 0, 0, 2], ..packet }
 }
 
-fn back(packet: Packet) -> Packet {
-    Packet { source: [2, 0, 0, 0, 0, 2], destination: OURS, ..packet }
+fn inbound(packet: Packet) -> Packet {
+    Packet { source: [2, 0, 0, 0, 0, 2], destination: LOCAL_MAC, ..packet }
 }
 
 #[test]
 fn a_super_frame_leaves_as_datagrams_to_its_peer() {
-    let rig = Rig::new(Duration::ZERO);
-    let packet = out(Packet { tos: 2, ..tcp(10_000) });
-    rig.host_sends([packet.super_frame(1400)]);
-    let sent = rig.sent();
+    let harness = Harness::new(Duration::ZERO);
+    let packet = outbound(Packet { tos: 2, ..tcp(10_000) });
+    harness.host_sends([packet.super_frame(1400)]);
+    let sent = harness.sent();
     assert_eq!(inner(&sent), packets::on_the_wire(&packet.super_frame(1400)));
     assert_eq!(sent.len(), 1);
     assert_eq!(
         (sent[0].to, sent[0].segment, sent[0].ecn),
         (SocketAddr::new([192, 0, 2, 2].into(), 8472), Some(1462), 2)
     );
-    let counted = rig.counters.snapshot();
+    let snapshot = harness.counters.snapshot();
     let bytes = 10_000 + 8 * 54;
-    assert_eq!((counted.encap.frames, counted.encap.super_frames, counted.encap.bytes), (8, 1, bytes));
-    let peer = rig.table.current().entry(0).counters.snapshot();
+    assert_eq!((snapshot.encap.frames, snapshot.encap.super_frames, snapshot.encap.bytes), (8, 1, bytes));
+    let peer = harness.table.current().entry(0).counters.snapshot();
     assert_eq!((peer.sent_frames, peer.sent_bytes, peer.dropped), (8, bytes, 0));
-    assert_eq!(counted.dropped_total(), 0);
+    assert_eq!(snapshot.dropped_total(), 0);
 }
 
 #[test]
 fn datagrams_of_a_flow_arrive_as_one_super_frame() {
-    let rig = Rig::new(Duration::ZERO);
-    let packet = back(tcp(10_000));
+    let harness = Harness::new(Duration::ZERO);
+    let packet = inbound(tcp(10_000));
     let frames = packets::on_the_wire(&packet.super_frame(1400));
-    rig.peer_sends(frames.clone());
-    let written = rig.written();
+    harness.peer_sends(frames.clone());
+    let written = harness.written();
     assert_eq!(written.iter().flat_map(|write| packets::on_the_wire(write)).collect::<Vec<_>>(), frames);
-    let counted = rig.counters.snapshot();
-    assert_eq!((counted.decap.frames, counted.decap.super_frames), (8, written.len() as u64));
-    let peer = rig.table.current().entry(0).counters.snapshot();
+    let snapshot = harness.counters.snapshot();
+    assert_eq!((snapshot.decap.frames, snapshot.decap.super_frames), (8, written.len() as u64));
+    let peer = harness.table.current().entry(0).counters.snapshot();
     assert_eq!((peer.received_frames, peer.received_bytes), (8, 10_000 + 8 * 54));
 }
 
 #[test]
-fn a_super_frame_of_the_peers_kernel_counts_as_the_packets_it_is() {
-    let rig = Rig::new(Duration::ZERO);
-    rig.peer_sends([back(tcp(14_100)).unfilled().0]);
-    rig.settle();
-    let peer = rig.table.current().entry(0).counters.snapshot();
-    let counted = rig.counters.snapshot().decap;
-    assert_eq!((counted.frames, peer.received_frames), (10, 10));
-    assert_eq!((counted.bytes, peer.received_bytes), (14_100 + 10 * 54, 14_100 + 10 * 54));
+fn received_super_frame_is_counted_by_its_segments() {
+    let harness = Harness::new(Duration::ZERO);
+    harness.peer_sends([inbound(tcp(14_100)).with_partial_checksum().0]);
+    harness.wait_until_idle();
+    let peer = harness.table.current().entry(0).counters.snapshot();
+    let snapshot = harness.counters.snapshot().decap;
+    assert_eq!((snapshot.frames, peer.received_frames), (10, 10));
+    assert_eq!((snapshot.bytes, peer.received_bytes), (14_100 + 10 * 54, 14_100 + 10 * 54));
 }
 
 #[test]
 fn every_flow_keeps_its_order_through_many_batches_both_ways() {
-    let rig = Rig::new(Duration::from_micros(50));
-    let (mut there, mut here) = (Vec::new(), Vec::new());
+    let harness = Harness::new(Duration::from_micros(50));
+    let (mut outgoing, mut incoming) = (Vec::new(), Vec::new());
     for id in 0..600 {
         let one = Packet { id, port: id % 7, ..udp(usize::from(id % 3) * 50 + 10) };
-        there.push(out(one.clone()));
-        here.push(Packet { dont_fragment: false, ..back(one) });
+        outgoing.push(outbound(one.clone()));
+        incoming.push(Packet { dont_fragment: false, ..inbound(one) });
     }
-    for (there, here) in there.chunks(150).zip(here.chunks(150)) {
-        rig.host_sends(there.iter().map(Packet::partial));
-        rig.peer_sends(here.iter().map(Packet::frame));
+    for (outgoing, incoming) in outgoing.chunks(150).zip(incoming.chunks(150)) {
+        harness.host_sends(outgoing.iter().map(Packet::partial));
+        harness.peer_sends(incoming.iter().map(Packet::frame));
     }
-    packets::assert_same_flows(&inner(&rig.sent()), &there.iter().map(Packet::frame).collect::<Vec<_>>());
-    let written: Vec<_> = rig.written().iter().flat_map(|write| packets::on_the_wire(write)).collect();
-    packets::assert_same_flows(&written, &here.iter().map(Packet::frame).collect::<Vec<_>>());
-    let counted = rig.counters.snapshot();
-    assert_eq!((counted.encap.frames, counted.decap.frames, counted.dropped_total()), (600, 600, 0));
+    packets::assert_same_flows(
+        &inner(&harness.sent()),
+        &outgoing.iter().map(Packet::frame).collect::<Vec<_>>(),
+    );
+    let written: Vec<_> = harness.written().iter().flat_map(|write| packets::on_the_wire(write)).collect();
+    packets::assert_same_flows(&written, &incoming.iter().map(Packet::frame).collect::<Vec<_>>());
+    let snapshot = harness.counters.snapshot();
+    assert_eq!((snapshot.encap.frames, snapshot.decap.frames, snapshot.dropped_total()), (600, 600, 0));
     // Each spin is a call too, and the machine's speed decides how many there are.
-    assert!(counted.sends < 200 && counted.receives < 300 + counted.spins, "batched: {counted:?}");
+    assert!(snapshot.sends < 200 && snapshot.receives < 300 + snapshot.spins, "batched: {snapshot:?}");
 }
 
 #[test]
-fn what_is_too_long_is_answered_at_a_bounded_rate() {
-    let rig = Rig::new(Duration::ZERO);
-    rig.host_sends([out(udp(3000)).partial()]);
-    let written = rig.written();
+fn oversized_packet_is_dropped_and_answered_with_icmp() {
+    let harness = Harness::new(Duration::ZERO);
+    harness.host_sends([outbound(udp(3000)).partial()]);
+    let written = harness.written();
     assert_eq!(written.len(), 1);
     assert_eq!(written[0][..VNET_BYTES], [0; VNET_BYTES]);
-    assert_eq!(written[0][VNET_BYTES..][..6], OURS);
+    assert_eq!(written[0][VNET_BYTES..][..6], LOCAL_MAC);
     assert_eq!(written[0][VNET_BYTES + 34..][..2], [3, 4]);
-    assert!(rig.sent().is_empty());
-    let counted = rig.counters.snapshot();
+    assert!(harness.sent().is_empty());
+    let snapshot = harness.counters.snapshot();
     assert_eq!(
-        (counted.dropped(DropReason::TooBig), counted.too_big_signalled, counted.tap_writes),
+        (snapshot.dropped(DropReason::TooBig), snapshot.too_big_signalled, snapshot.tap_writes),
         (1, 1, 1)
     );
-    assert_eq!(rig.table.current().entry(0).counters.snapshot().dropped, 1);
+    assert_eq!(harness.table.current().entry(0).counters.snapshot().dropped, 1);
 }
 
 mod refusals {
     use super::*;
 
-    fn uncut(sent: &Sent) -> Option<Errno> {
+    fn reject_gso(sent: &Sent) -> Option<Errno> {
         sent.segment.map(|_| Errno::EIO)
     }
 
     #[test]
-    fn what_the_kernel_does_not_cut_leaves_one_by_one() {
-        let rig = Rig::new(Duration::ZERO);
-        rig.fake.with(|kernel| kernel.refuse = Some(uncut));
-        let packet = out(tcp(10_000));
-        rig.host_sends([packet.super_frame(1400), out(udp(5)).partial()]);
-        let sent = rig.sent();
+    fn burst_is_sent_as_single_datagrams_if_gso_fails() {
+        let harness = Harness::new(Duration::ZERO);
+        harness.fake.with(|kernel| kernel.refuse = Some(reject_gso));
+        let packet = outbound(tcp(10_000));
+        harness.host_sends([packet.super_frame(1400), outbound(udp(5)).partial()]);
+        let sent = harness.sent();
         assert!(sent.iter().all(|sent| sent.segment.is_none()));
         let mut expected = packets::on_the_wire(&packet.super_frame(1400));
-        expected.push(out(udp(5)).frame());
+        expected.push(outbound(udp(5)).frame());
         packets::assert_same_flows(&inner(&sent), &expected);
-        let counted = rig.counters.snapshot();
-        assert_eq!((counted.gso_fallbacks, counted.encap.frames, counted.dropped_total()), (1, 9, 0));
+        let snapshot = harness.counters.snapshot();
+        assert_eq!((snapshot.gso_fallbacks, snapshot.encap.frames, snapshot.dropped_total()), (1, 9, 0));
         // One call fails, one sends the single datagrams, and one sends the other flow's packet.
-        assert_eq!(counted.sends, 3);
+        assert_eq!(snapshot.sends, 3);
     }
 
     #[test]
-    fn also_then_some_may_be_refused_and_are_counted() {
-        let rig = Rig::new(Duration::ZERO);
+    fn send_errors_during_the_gso_fallback_are_counted() {
+        let harness = Harness::new(Duration::ZERO);
         // Sending fails from the third segment on.
-        rig.fake.with(|kernel| {
-            kernel.refuse = Some(|sent| uncut(sent).or((sent.bytes[8 + 40] >= 10).then_some(Errno::EAGAIN)));
+        harness.fake.with(|kernel| {
+            kernel.refuse =
+                Some(|sent| reject_gso(sent).or((sent.bytes[8 + 40] >= 10).then_some(Errno::EAGAIN)));
         });
-        rig.host_sends([out(tcp(10_000)).super_frame(1400)]);
-        assert_eq!(rig.sent().len(), 2);
-        assert_eq!((rig.counters.snapshot().encap.frames, rig.dropped(DropReason::SendFull)), (2, 6));
-        let peer = rig.table.current().entry(0).counters.snapshot();
+        harness.host_sends([outbound(tcp(10_000)).super_frame(1400)]);
+        assert_eq!(harness.sent().len(), 2);
+        assert_eq!((harness.counters.snapshot().encap.frames, harness.dropped(DropReason::SendFull)), (2, 6));
+        let peer = harness.table.current().entry(0).counters.snapshot();
         assert_eq!((peer.sent_frames, peer.dropped), (2, 6));
     }
 
     #[test]
     fn one_message_refused_does_not_hold_up_the_others() {
-        let rig = Rig::new(Duration::ZERO);
-        rig.fake.with(|kernel| {
+        let harness = Harness::new(Duration::ZERO);
+        harness.fake.with(|kernel| {
             kernel.refuse = Some(|sent| match sent.bytes[8 + 35] {
                 1 => Some(Errno::EPERM),
                 2 => Some(Errno::ENOBUFS),
@@ -409,17 +412,17 @@ mod refusals {
             });
         });
         // The port's low byte is at offset 35. The lengths differ, so that no two packets form a burst.
-        let frames = (0..5).map(|port| out(Packet { port, ..udp(100 + usize::from(port)) }).partial());
-        rig.host_sends(frames);
-        assert_eq!(rig.sent().len(), 3);
-        assert_eq!((rig.dropped(DropReason::SendFailed), rig.dropped(DropReason::SendFull)), (1, 1));
-        assert_eq!(rig.table.current().entry(0).counters.snapshot().dropped, 2);
+        let frames = (0..5).map(|port| outbound(Packet { port, ..udp(100 + usize::from(port)) }).partial());
+        harness.host_sends(frames);
+        assert_eq!(harness.sent().len(), 3);
+        assert_eq!((harness.dropped(DropReason::SendFailed), harness.dropped(DropReason::SendFull)), (1, 1));
+        assert_eq!(harness.table.current().entry(0).counters.snapshot().dropped, 2);
     }
 
     #[test]
-    fn a_device_that_takes_no_frame_is_counted() {
-        let rig = Rig::new(Duration::ZERO);
-        rig.fake.with(|kernel| {
+    fn tap_write_errors_are_counted() {
+        let harness = Harness::new(Duration::ZERO);
+        harness.fake.with(|kernel| {
             kernel.refuse_write = Some(|bytes| match bytes[VNET_BYTES + 35] {
                 1 => Some(Errno::EIO),
                 2 => Some(Errno::EAGAIN),
@@ -428,99 +431,100 @@ mod refusals {
                 _ => None,
             });
         });
-        rig.peer_sends((0..6).map(|port| back(Packet { port, ..udp(100) }).frame()));
-        assert_eq!(rig.written().len(), 2);
-        assert_eq!((rig.dropped(DropReason::TapFailed), rig.dropped(DropReason::TapFull)), (2, 2));
-        assert_eq!(rig.counters.snapshot().decap.frames, 2);
-        assert_eq!(rig.table.current().entry(0).counters.snapshot().dropped, 4);
+        harness.peer_sends((0..6).map(|port| inbound(Packet { port, ..udp(100) }).frame()));
+        assert_eq!(harness.written().len(), 2);
+        assert_eq!((harness.dropped(DropReason::TapFailed), harness.dropped(DropReason::TapFull)), (2, 2));
+        assert_eq!(harness.counters.snapshot().decap.frames, 2);
+        assert_eq!(harness.table.current().entry(0).counters.snapshot().dropped, 4);
     }
 
     #[test]
-    fn what_the_full_socket_lost_is_counted_also_when_its_count_begins_anew() {
-        let rig = Rig::new(Duration::ZERO);
+    fn socket_overflows_are_counted_across_counter_wraparound() {
+        let harness = Harness::new(Duration::ZERO);
         for (overflows, lost) in [(0, 0), (3, 3), (3, 3), (u32::MAX, u64::from(u32::MAX)), (1, (1 << 32) + 1)]
         {
-            rig.fake.with(|kernel| kernel.overflows = overflows);
-            rig.peer_sends([back(udp(7)).frame()]);
-            rig.settle();
-            assert_eq!(rig.dropped(DropReason::ReceiveFull), lost);
+            harness.fake.with(|kernel| kernel.overflows = overflows);
+            harness.peer_sends([inbound(udp(7)).frame()]);
+            harness.wait_until_idle();
+            assert_eq!(harness.dropped(DropReason::ReceiveFull), lost);
         }
     }
 
     #[test]
-    fn an_error_of_the_socket_does_not_end_the_worker() {
-        let rig = Rig::new(Duration::ZERO);
-        rig.fake.with(|kernel| kernel.to_receive.push_back(Err(Errno::EBADMSG.into())));
-        rig.peer_sends([back(udp(7)).frame()]);
-        assert_eq!(rig.written().len(), 1);
+    fn socket_error_does_not_stop_the_worker() {
+        let harness = Harness::new(Duration::ZERO);
+        harness.fake.with(|kernel| kernel.to_receive.push_back(Err(Errno::EBADMSG.into())));
+        harness.peer_sends([inbound(udp(7)).frame()]);
+        assert_eq!(harness.written().len(), 1);
     }
 
     #[test]
-    fn a_frame_that_cannot_be_read_is_counted_and_the_next_is_carried() {
-        let rig = Rig::new(Duration::ZERO);
-        rig.fake.with(|kernel| kernel.to_read.push_back(Err(Errno::EINVAL.into())));
-        rig.host_sends([out(udp(7)).partial()]);
-        assert_eq!((rig.sent().len(), rig.dropped(DropReason::UnknownGso)), (1, 1));
+    fn unreadable_frame_is_counted_and_the_next_is_forwarded() {
+        let harness = Harness::new(Duration::ZERO);
+        harness.fake.with(|kernel| kernel.to_read.push_back(Err(Errno::EINVAL.into())));
+        harness.host_sends([outbound(udp(7)).partial()]);
+        assert_eq!((harness.sent().len(), harness.dropped(DropReason::UnknownGso)), (1, 1));
     }
 
     #[test]
-    fn a_device_of_which_nothing_can_be_read_ends_it() {
-        let mut rig = Rig::new(Duration::ZERO);
-        rig.fake
+    fn persistent_read_errors_stop_the_worker() {
+        let mut harness = Harness::new(Duration::ZERO);
+        harness
+            .fake
             .with(|kernel| kernel.to_read.extend((0..MAX_READ_ERRORS).map(|_| Err(Errno::EINVAL.into()))));
-        rig.fake.work.wake();
-        let result = rig.thread.take().unwrap().join().unwrap();
+        harness.fake.work.wake();
+        let result = harness.thread.take().unwrap().join().unwrap();
         assert_eq!(result.unwrap_err().raw_os_error(), Some(Errno::EINVAL as i32));
     }
 
     #[test]
-    fn a_device_that_is_gone_ends_it_with_the_reason() {
-        let mut rig = Rig::new(Duration::ZERO);
-        rig.fake.with(|kernel| kernel.to_read.push_back(Err(Errno::EBADFD.into())));
-        rig.fake.work.wake();
-        let result = rig.thread.take().unwrap().join().unwrap();
+    fn removed_device_stops_the_worker_with_its_error() {
+        let mut harness = Harness::new(Duration::ZERO);
+        harness.fake.with(|kernel| kernel.to_read.push_back(Err(Errno::EBADFD.into())));
+        harness.fake.work.wake();
+        let result = harness.thread.take().unwrap().join().unwrap();
         assert_eq!(result.unwrap_err().raw_os_error(), Some(Errno::EBADFD as i32));
     }
 }
 
 #[test]
-fn everything_that_came_is_carried_or_counted_as_dropped() {
-    let rig = Rig::new(Duration::ZERO);
-    let mut stranger = back(udp(9));
-    stranger.source[5] = 77;
-    let mut nobody = out(udp(9));
-    nobody.destination[5] = 77;
-    let mut group = out(udp(9));
-    group.destination[0] = 1;
-    rig.peer_sends([stranger.frame(), back(udp(9)).frame(), vec![], vec![0; 13]]);
-    rig.fake.with(|kernel| {
+fn every_frame_is_forwarded_or_counted_as_dropped() {
+    let harness = Harness::new(Duration::ZERO);
+    let mut from_unknown = inbound(udp(9));
+    from_unknown.source[5] = 77;
+    let mut to_unknown = outbound(udp(9));
+    to_unknown.destination[5] = 77;
+    let mut multicast = outbound(udp(9));
+    multicast.destination[0] = 1;
+    harness.peer_sends([from_unknown.frame(), inbound(udp(9)).frame(), vec![], vec![0; 13]]);
+    harness.fake.with(|kernel| {
         let from = SocketAddr::new([192, 0, 2, 3].into(), 1);
-        let spoofed = [&HEADER, &back(udp(9)).frame()[..]].concat();
-        let other = [&[8, 0, 0, 0, 0, 0, 2, 0], &back(udp(9)).frame()[..]].concat();
+        let spoofed = [&HEADER, &inbound(udp(9)).frame()[..]].concat();
+        let other = [&[8, 0, 0, 0, 0, 0, 2, 0], &inbound(udp(9)).frame()[..]].concat();
         kernel.to_receive.extend([
             Ok((spoofed, None, from, 0)),
             Ok((other, None, from, 0)),
             Ok((vec![0; 9], None, from, 0)),
             Ok((vec![], None, from, 0)),
             Ok((
-                [&HEADER, &back(udp(9)).frame()[..]].concat(),
+                [&HEADER, &inbound(udp(9)).frame()[..]].concat(),
                 None,
                 SocketAddr::new([192, 0, 2, 2].into(), 1),
                 3,
             )),
         ]);
     });
-    rig.host_sends([
-        nobody.whole(),
-        group.whole(),
+    harness.host_sends([
+        to_unknown.without_offloads(),
+        multicast.without_offloads(),
         vec![0; 3],
-        out(udp(9)).partial(),
-        out(tcp(99)).super_frame(0),
+        outbound(udp(9)).partial(),
+        outbound(tcp(99)).super_frame(0),
     ]);
-    assert_eq!((rig.written().len(), rig.sent().len()), (1, 1));
-    let counted = rig.counters.snapshot();
+    assert_eq!((harness.written().len(), harness.sent().len()), (1, 1));
+    let snapshot = harness.counters.snapshot();
     let drops: Vec<(&str, u64)> =
-        counted.drops.iter().filter(|(_, n)| **n > 0).map(|(name, n)| (name.as_str(), *n)).collect();
+        snapshot.drops.iter().filter(|(_, n)| **n > 0).map(|(name, n)| (name.as_str(), *n)).collect();
     assert_eq!(
         drops,
         [
@@ -535,50 +539,50 @@ fn everything_that_came_is_carried_or_counted_as_dropped() {
             ("wrong_vni", 1),
         ]
     );
-    let peer = rig.table.current().entry(0).counters.snapshot();
+    let peer = harness.table.current().entry(0).counters.snapshot();
     assert_eq!(peer.dropped, 3, "spoofed source, ECN mismatch and invalid GSO size");
 }
 
 #[test]
 fn a_new_table_takes_effect_with_the_next_batch() {
-    let rig = Rig::new(Duration::ZERO);
-    rig.host_sends([out(udp(9)).partial()]);
-    assert_eq!(rig.sent()[0].to, SocketAddr::new([192, 0, 2, 2].into(), 8472));
+    let harness = Harness::new(Duration::ZERO);
+    harness.host_sends([outbound(udp(9)).partial()]);
+    assert_eq!(harness.sent()[0].to, SocketAddr::new([192, 0, 2, 2].into(), 8472));
     let mac = VtepMac::try_from([2, 0, 0, 0, 0, 2]).unwrap();
     let moved = VxlanPeer { mac, public_ip: "2001:db8::1".parse().unwrap() };
     let subnet = "10.5.2.0/24".parse().unwrap();
-    rig.table.publish(ForwardingTable::build([(subnet, moved)].into_iter(), &rig.table.current()));
-    rig.host_sends([out(udp(9)).partial()]);
-    assert_eq!(rig.sent()[0].to, "[2001:db8::1]:8472".parse().unwrap());
-    rig.peer_sends([back(udp(9)).frame()]);
-    assert!(rig.written().is_empty());
-    assert_eq!(rig.dropped(DropReason::SpoofedSource), 1, "sent from the peer's old address");
+    harness.table.publish(ForwardingTable::build([(subnet, moved)].into_iter(), &harness.table.current()));
+    harness.host_sends([outbound(udp(9)).partial()]);
+    assert_eq!(harness.sent()[0].to, "[2001:db8::1]:8472".parse().unwrap());
+    harness.peer_sends([inbound(udp(9)).frame()]);
+    assert!(harness.written().is_empty());
+    assert_eq!(harness.dropped(DropReason::SpoofedSource), 1, "sent from the peer's old address");
     assert_eq!(
-        rig.table.current().entry(0).counters.snapshot().sent_frames,
+        harness.table.current().entry(0).counters.snapshot().sent_frames,
         2,
         "the peer keeps its counters"
     );
 }
 
 #[test]
-fn carrying_what_was_found_while_spinning_is_not_spinning() {
+fn spin_time_excludes_the_time_spent_forwarding() {
     // After the first packet the worker spins until it is stopped.
-    let mut rig = Rig::new(PATIENCE);
-    rig.settle();
+    let mut harness = Harness::new(TIMEOUT);
+    harness.wait_until_idle();
     let start = Instant::now();
-    rig.host_sends([out(udp(1)).partial()]);
-    rig.fake.wait("the first is sent", |kernel| kernel.sent.len() == 1);
-    eventually("the worker to spin", PATIENCE, || (rig.counters.snapshot().spins > 1).then_some(()));
-    rig.fake.with(|kernel| {
+    harness.host_sends([outbound(udp(1)).partial()]);
+    harness.fake.wait("the first is sent", |kernel| kernel.sent.len() == 1);
+    eventually("the worker to spin", TIMEOUT, || (harness.counters.snapshot().spins > 1).then_some(()));
+    harness.fake.with(|kernel| {
         kernel.refuse = Some(|_| {
             std::thread::sleep(SILENCE);
             None
         });
     });
-    rig.host_sends([out(udp(2)).partial()]);
-    rig.fake.wait("the second is sent", |kernel| kernel.sent.len() == 2);
-    rig.stop().unwrap().unwrap();
-    let spun = Duration::from_nanos(rig.counters.snapshot().spin_ns);
+    harness.host_sends([outbound(udp(2)).partial()]);
+    harness.fake.wait("the second is sent", |kernel| kernel.sent.len() == 2);
+    harness.stop().unwrap().unwrap();
+    let spun = Duration::from_nanos(harness.counters.snapshot().spin_ns);
     let all = start.elapsed();
     assert!(!spun.is_zero() && spun + SILENCE <= all, "{spun:?} of {all:?}");
 }
@@ -586,73 +590,73 @@ fn carrying_what_was_found_while_spinning_is_not_spinning() {
 #[test]
 fn a_worker_that_sleeps_is_stopped() {
     for spin in [Duration::ZERO, Duration::from_micros(50)] {
-        let mut rig = Rig::new(spin);
-        rig.settle();
-        assert!(rig.stop().unwrap().is_ok());
+        let mut harness = Harness::new(spin);
+        harness.wait_until_idle();
+        assert!(harness.stop().unwrap().is_ok());
         // No packet had arrived, so the worker polled once and slept without spinning.
-        let counted = rig.counters.snapshot();
-        assert_eq!((counted.spins, counted.spin_ns), (0, 0));
-        assert!(counted.polls == 1 && counted.receives <= 2, "{counted:?}");
+        let snapshot = harness.counters.snapshot();
+        assert_eq!((snapshot.spins, snapshot.spin_ns), (0, 0));
+        assert!(snapshot.polls == 1 && snapshot.receives <= 2, "{snapshot:?}");
     }
 }
 
 #[test]
 fn a_worker_told_to_stop_before_it_sleeps_does_not_sleep() {
-    let mut rig = Rig::new(Duration::ZERO);
-    rig.wake.wake();
-    assert!(rig.stop().unwrap().is_ok());
+    let mut harness = Harness::new(Duration::ZERO);
+    harness.wake.wake();
+    assert!(harness.stop().unwrap().is_ok());
 }
 
 #[tokio::test]
-async fn a_capture_shows_frames_of_both_ways_without_their_offload_header() {
-    let rig = Rig::new(Duration::ZERO);
-    let mut reader = rig.capture.start(100_000).unwrap();
-    let (first, second) = (out(tcp(5000)), back(udp(20)));
-    rig.host_sends([first.super_frame(1000)]);
-    rig.settle();
-    rig.peer_sends([second.frame()]);
-    rig.settle();
+async fn capture_shows_both_directions_without_the_virtio_header() {
+    let harness = Harness::new(Duration::ZERO);
+    let mut reader = harness.capture.start(100_000).unwrap();
+    let (first, second) = (outbound(tcp(5000)), inbound(udp(20)));
+    harness.host_sends([first.super_frame(1000)]);
+    harness.wait_until_idle();
+    harness.peer_sends([second.frame()]);
+    harness.wait_until_idle();
     let mut frames = Vec::new();
     while frames.len() < 2 {
         reader.receive(&mut frames, 10).await;
     }
     assert_eq!((frames[0].direction, frames[1].direction), (Direction::Outbound, Direction::Inbound));
-    assert_eq!((&frames[0].data, &frames[1].data), (&first.unfilled().0, &second.frame()));
+    assert_eq!((&frames[0].data, &frames[1].data), (&first.with_partial_checksum().0, &second.frame()));
     assert!(frames.iter().all(|frame| frame.comment.is_empty()));
     assert!(frames.iter().all(|frame| frame.time > Duration::from_secs(1 << 30)));
 }
 
 #[tokio::test]
-async fn a_capture_shows_what_goes_no_further_and_why() {
-    let rig = Rig::new(Duration::ZERO);
-    let mut reader = rig.capture.start(100_000).unwrap();
-    let nobodys = Packet { destination: [2, 0, 0, 0, 0, 77], ..out(udp(9)) };
-    let strangers = Packet { source: [2, 0, 0, 0, 0, 77], ..back(udp(9)) };
-    rig.host_sends([nobodys.whole(), out(udp(3000)).whole()]);
-    rig.settle();
-    let known = back(udp(1)).frame();
+async fn capture_shows_dropped_frames_with_their_reason() {
+    let harness = Harness::new(Duration::ZERO);
+    let mut reader = harness.capture.start(100_000).unwrap();
+    let to_unknown = Packet { destination: [2, 0, 0, 0, 0, 77], ..outbound(udp(9)) };
+    let from_unknown = Packet { source: [2, 0, 0, 0, 0, 77], ..inbound(udp(9)) };
+    harness.host_sends([to_unknown.without_offloads(), outbound(udp(3000)).without_offloads()]);
+    harness.wait_until_idle();
+    let known = inbound(udp(1)).frame();
     // Two datagrams in one buffer, as UDP GRO delivers them. The first is valid.
-    let glued = [&HEADER, &back(udp(9)).frame()[..], &HEADER, &strangers.frame()[..]].concat();
-    let segment = u16::try_from(glued.len() / 2).unwrap();
-    rig.fake.with(|kernel| {
+    let coalesced = [&HEADER, &inbound(udp(9)).frame()[..], &HEADER, &from_unknown.frame()[..]].concat();
+    let segment = u16::try_from(coalesced.len() / 2).unwrap();
+    harness.fake.with(|kernel| {
         let from = SocketAddr::new([192, 0, 2, 2].into(), 5000);
         kernel.to_receive.extend([
-            Ok((glued, Some(segment), from, 0)),
+            Ok((coalesced, Some(segment), from, 0)),
             Ok((vec![7; 20], None, from, 0)),
             Ok(([&HEADER, &known[..]].concat(), None, SocketAddr::new([192, 0, 2, 3].into(), 5000), 0)),
         ]);
     });
-    rig.fake.work.wake();
-    rig.settle();
+    harness.fake.work.wake();
+    harness.wait_until_idle();
     let mut frames = Vec::new();
     while frames.len() < 6 {
         reader.receive(&mut frames, 10).await;
     }
     let dropped: Vec<_> = frames.iter().filter(|f| !f.comment.is_empty()).collect();
     let expected = [
-        ("dropped: unknown_destination", nobodys.frame()),
-        ("dropped: too_big", out(udp(3000)).frame()),
-        ("dropped: unknown_source, from 192.0.2.2:5000", strangers.frame()),
+        ("dropped: unknown_destination", to_unknown.frame()),
+        ("dropped: too_big", outbound(udp(3000)).frame()),
+        ("dropped: unknown_source, from 192.0.2.2:5000", from_unknown.frame()),
         ("dropped: bad_vxlan, from 192.0.2.2:5000", vec![7; 20]),
         ("dropped: spoofed_source, from 192.0.2.3:5000", known),
     ];

@@ -9,12 +9,12 @@ use std::os::fd::{AsFd as _, OwnedFd};
 
 use overlay_types::{Family, Vni};
 
-use super::socket::{self, Receive, SocketError, Transmit};
+use super::socket::{self, ReceiveSocket, SocketError, TransmitSocket};
 use super::sys;
 use super::tap::{self, Tap, TapError, TapOffloads};
 
 /// The adopted TAP queues, the device's offloads, and the sockets of each queue.
-pub type Adopted = (Vec<Tap>, TapOffloads, Vec<(Receive, Vec<Transmit>)>);
+pub type Adopted = (Vec<Tap>, TapOffloads, Vec<(ReceiveSocket, Vec<TransmitSocket>)>);
 
 /// The configuration that the inherited descriptors must match.
 #[derive(Debug, Clone, Copy)]
@@ -32,7 +32,7 @@ pub struct Expected<'a> {
 #[derive(Debug, thiserror::Error)]
 pub enum AdoptError {
     #[error("expected {queues} queues of {device} at port {port}, but found {found:?} (queues, sockets)")]
-    Others { device: String, queues: usize, port: u16, found: (usize, usize) },
+    Mismatch { device: String, queues: usize, port: u16, found: (usize, usize) },
     #[error(transparent)]
     Tap(#[from] TapError),
     #[error(transparent)]
@@ -52,7 +52,7 @@ pub fn adopt(files: Vec<OwnedFd>, wanted: Expected<'_>) -> Result<Adopted, Adopt
         others.into_iter().partition(|file| socket::is_receiver(file.as_fd(), (Family::of(local), port)));
     if (taps.len(), sockets.len()) != (queues, queues) {
         let found = (taps.len(), sockets.len());
-        return Err(AdoptError::Others { device: device.to_owned(), queues, port, found });
+        return Err(AdoptError::Mismatch { device: device.to_owned(), queues, port, found });
     }
     let (taps, offloads) = tap::adopt(device, taps)?;
     let sockets = socket::adopt(local, port, vni, sockets, maps)?;

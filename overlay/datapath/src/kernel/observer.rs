@@ -16,11 +16,11 @@ use socket2::{Domain, Protocol, Socket, Type};
 use crate::capture::{Capture, Direction};
 
 /// `ETH_P_ALL`: every packet.
-const ALL: u16 = 3;
+const ETH_P_ALL: u16 = 3;
 /// `PACKET_OUTGOING`: a packet that this host sends.
 const OUTGOING: u8 = 4;
 /// How often the thread checks whether the capture has ended.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The buffer size for the largest GSO frame.
 const FRAME_BYTES: usize = 65_536 + 22;
 /// More frames than a socket holds with the kernel's default buffer.
@@ -35,9 +35,9 @@ pub fn observe(device: &str, capture: Arc<Capture>) -> io::Result<()> {
         .filter(|it| it.interface_name == device)
         .filter_map(|it| it.address?.as_link_addr().copied());
     let link = links.next().ok_or(Errno::ENODEV)?;
-    let all = Protocol::from(i32::from(ALL.to_be()));
+    let all = Protocol::from(i32::from(ETH_P_ALL.to_be()));
     let socket = Socket::new(Domain::PACKET, Type::RAW.cloexec(), Some(all))?;
-    socket.set_read_timeout(Some(LOOK))?;
+    socket.set_read_timeout(Some(POLL_INTERVAL))?;
     bind(socket.as_raw_fd(), &link)?;
     // Discard the frames from before `bind`. The socket receives nothing during that call, so a gap would
     // follow them.

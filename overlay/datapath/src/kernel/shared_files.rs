@@ -21,13 +21,13 @@ use nix::unistd::geteuid;
 use super::sys;
 
 /// How long to wait for another process to send its descriptors.
-pub(super) const ANSWER: Duration = Duration::from_secs(1);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A server thread that offers descriptors to other processes until this value is dropped.
 #[derive(Debug)]
 pub(super) struct SharedFiles {
     listener: Arc<UnixListener>,
-    giving: Option<JoinHandle<()>>,
+    server: Option<JoinHandle<()>>,
 }
 
 impl SharedFiles {
@@ -37,38 +37,38 @@ impl SharedFiles {
     /// `AddrInUse` when another process has the name.
     pub(super) fn offer(name: &str, files: Vec<OwnedFd>) -> io::Result<Self> {
         let listener = Arc::new(UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)?);
-        let asked = Arc::clone(&listener);
-        let giving = thread::Builder::new().name("shared-files".to_owned()).spawn(move || {
+        let acceptor = Arc::clone(&listener);
+        let server = thread::Builder::new().name("shared-files".to_owned()).spawn(move || {
             loop {
-                match asked.accept() {
+                match acceptor.accept() {
                     // Ignore errors, because a client that has disconnected no longer needs the descriptors.
-                    Ok((asking, _)) if is_trusted(&asking) => drop(give(&asking, &files)),
+                    Ok((asking, _)) if is_trusted(&asking) => drop(send_files(&asking, &files)),
                     Ok(_) => {}
                     // The listener was shut down.
                     Err(error) if error.kind() == ErrorKind::InvalidInput => return,
                     // Back off after an error such as too many open files.
-                    Err(_) => thread::sleep(ANSWER),
+                    Err(_) => thread::sleep(RESPONSE_TIMEOUT),
                 }
             }
         })?;
-        Ok(Self { listener, giving: Some(giving) })
+        Ok(Self { listener, server: Some(server) })
     }
 }
 
 impl Drop for SharedFiles {
     fn drop(&mut self) {
         let _ = shutdown(self.listener.as_raw_fd(), Shutdown::Both);
-        if let Some(giving) = self.giving.take() {
-            let _ = giving.join();
+        if let Some(server) = self.server.take() {
+            let _ = server.join();
         }
     }
 }
 
-fn give(asking: &UnixStream, files: &[OwnedFd]) -> nix::Result<usize> {
+fn send_files(client: &UnixStream, files: &[OwnedFd]) -> nix::Result<usize> {
     let files: Vec<RawFd> = files.iter().map(AsRawFd::as_raw_fd).collect();
-    let with = [ControlMessage::ScmRights(&files)];
+    let control = [ControlMessage::ScmRights(&files)];
     // `SCM_RIGHTS` needs at least one byte of data.
-    sendmsg::<()>(asking.as_raw_fd(), &[IoSlice::new(&[0])], &with, MsgFlags::MSG_NOSIGNAL, None)
+    sendmsg::<()>(client.as_raw_fd(), &[IoSlice::new(&[0])], &control, MsgFlags::MSG_NOSIGNAL, None)
 }
 
 /// Closes descriptors in the background, so that slow ones do not delay this process or its exit.
@@ -78,11 +78,11 @@ fn give(asking: &UnixStream, files: &[OwnedFd]) -> nix::Result<usize> {
 /// `close`.
 pub fn close_later(mut files: Vec<OwnedFd>) {
     /// `SCM_MAX_FD`.
-    const AT_ONCE: usize = 253;
+    const MAX_FDS_PER_MESSAGE: usize = 253;
     let Ok((sender, holder)) = UnixStream::pair() else { return };
     files.push(holder.into());
     // Descriptors that cannot be sent are closed synchronously by the `drop` below.
-    let _ = files.chunks(AT_ONCE).try_for_each(|some| give(&sender, some).map(drop));
+    let _ = files.chunks(MAX_FDS_PER_MESSAGE).try_for_each(|some| send_files(&sender, some).map(drop));
     drop(files);
     // Closing a Unix socket starts the garbage collector.
     drop(sender);
@@ -93,28 +93,28 @@ pub fn close_later(mut files: Vec<OwnedFd>) {
 /// # Errors
 /// Returns `PermissionDenied` if the process belongs to another user. Also fails if no process responds
 /// within `timeout`.
-pub(super) fn ask(name: &str, limit: Duration) -> io::Result<Vec<OwnedFd>> {
-    let asked = UnixStream::from(reach(name)?);
-    if !is_trusted(&asked) {
+pub(super) fn fetch(name: &str, timeout: Duration) -> io::Result<Vec<OwnedFd>> {
+    let stream = UnixStream::from(connect_nonblocking(name)?);
+    if !is_trusted(&stream) {
         return Err(ErrorKind::PermissionDenied.into());
     }
-    asked.set_nonblocking(false)?;
-    asked.set_read_timeout(Some(limit))?;
-    sys::receive_files(asked.as_fd())
+    stream.set_nonblocking(false)?;
+    stream.set_read_timeout(Some(timeout))?;
+    sys::receive_files(stream.as_fd())
 }
 
 /// Connects to an abstract socket without blocking, so that a process that does not accept connections cannot
 /// stall the caller.
-fn reach(name: &str) -> nix::Result<OwnedFd> {
+fn connect_nonblocking(name: &str) -> nix::Result<OwnedFd> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-    let asking = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
-    connect(asking.as_raw_fd(), &UnixAddr::new_abstract(name.as_bytes())?)?;
-    Ok(asking)
+    let client = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;
+    connect(client.as_raw_fd(), &UnixAddr::new_abstract(name.as_bytes())?)?;
+    Ok(client)
 }
 
 /// Returns whether the abstract socket `name` accepts connections, and belongs to this user or to root.
 pub fn is_ours(name: &str) -> bool {
-    reach(name).is_ok_and(|asked| is_trusted(&asked))
+    connect_nonblocking(name).is_ok_and(|stream| is_trusted(&stream))
 }
 
 /// Returns whether the process at the other end runs as this user or as root.
@@ -129,18 +129,18 @@ mod tests {
     use std::fs::File;
     use std::io::{Read as _, Seek as _, Write as _};
 
-    use weft_test_support::wait::{PATIENCE, SILENCE};
+    use weft_test_support::wait::{SILENCE, TIMEOUT};
 
     use super::*;
 
     #[test]
-    fn files_are_given_to_whoever_asks_until_they_are_withdrawn() {
+    fn descriptors_can_be_fetched_until_the_server_is_dropped() {
         let name = format!("weft/test/{}", std::process::id());
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"here").unwrap();
         let offered = SharedFiles::offer(&name, vec![file.into()]).unwrap();
         for _ in 0..2 {
-            let [given] = <[OwnedFd; 1]>::try_from(ask(&name, PATIENCE).unwrap()).unwrap();
+            let [given] = <[OwnedFd; 1]>::try_from(fetch(&name, TIMEOUT).unwrap()).unwrap();
             let (mut given, mut text) = (File::from(given), String::new());
             given.rewind().unwrap();
             given.read_to_string(&mut text).unwrap();
@@ -148,13 +148,13 @@ mod tests {
         }
         assert_eq!(SharedFiles::offer(&name, Vec::new()).unwrap_err().kind(), ErrorKind::AddrInUse);
         drop(offered);
-        assert_eq!(ask(&name, PATIENCE).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        assert_eq!(fetch(&name, TIMEOUT).unwrap_err().kind(), ErrorKind::ConnectionRefused);
     }
 
     #[test]
-    fn who_takes_no_connections_stops_nobody() {
+    fn fetch_times_out_if_the_server_never_accepts() {
         let name = format!("weft/test/idle/{}", std::process::id());
         let _idle = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
-        assert_eq!(ask(&name, SILENCE).unwrap_err().kind(), ErrorKind::WouldBlock);
+        assert_eq!(fetch(&name, SILENCE).unwrap_err().kind(), ErrorKind::WouldBlock);
     }
 }

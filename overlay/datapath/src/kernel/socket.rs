@@ -20,8 +20,8 @@ use tracing::debug;
 
 use super::message::BATCH;
 pub use super::message::{MAX_MESSAGE_BYTES, MAX_SEGMENTS, MAX_SLICES, Message, Received};
-use super::port::SharedPort;
-use super::shared_files::ANSWER;
+use super::reuseport::SharedPort;
+use super::shared_files::RESPONSE_TIMEOUT;
 use super::socket_holder::{self, SocketHolder};
 use super::sys;
 use crate::packet::chain::recycle;
@@ -64,7 +64,7 @@ pub enum SocketError {
 
 /// Why the kernel did not send a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SendRefusal {
+pub enum SendFailure {
     /// A queue is full. The message is dropped, as a NIC with a full queue would drop it.
     Full,
     /// The kernel cannot segment this message (segments larger than the interface's MTU, no checksum offload,
@@ -74,14 +74,14 @@ pub enum SendRefusal {
     Unsendable,
 }
 
-impl SendRefusal {
+impl SendFailure {
     /// Returns whether the error means that a queue is full at the moment.
     pub fn is_full(error: &io::Error) -> bool {
         matches!(error.raw_os_error(), Some(libc::EAGAIN | libc::ENOBUFS | libc::ENOMEM))
     }
 
     /// Classifies the error with which [`TransmitSocket::send`] refused a message.
-    pub fn of(error: &io::Error, message: &Message<'_>) -> Self {
+    pub fn classify(error: &io::Error, message: &Message<'_>) -> Self {
         match error.raw_os_error() {
             _ if Self::is_full(error) => Self::Full,
             Some(libc::EINVAL | libc::EMSGSIZE | libc::EIO | libc::EOPNOTSUPP | libc::ENOPROTOOPT)
@@ -96,7 +96,7 @@ impl SendRefusal {
 
 /// A sending socket with its own ephemeral port. Nothing is read from it.
 #[derive(Debug)]
-pub struct Transmit {
+pub struct TransmitSocket {
     socket: Socket,
     sender: sys::Sender,
     segmentation: bool,
@@ -104,7 +104,7 @@ pub struct Transmit {
     slices: Vec<IoSlice<'static>>,
 }
 
-impl Transmit {
+impl TransmitSocket {
     fn open(local: IpAddr) -> Result<Self, SocketError> {
         let address = SocketAddr::new(local, 0);
         let failed = |call| move |source| SocketError::Kernel { address, call, source };
@@ -154,7 +154,7 @@ impl Transmit {
 
     /// Sends the datagrams of one message one by one. Returns how many of them the kernel accepted, and the error for
     /// the next one; those after it were not tried. The kernel fragments datagrams that are longer than the MTU.
-    pub fn send_plain(&mut self, message: &Message<'_>) -> (usize, Option<io::Error>) {
+    pub fn send_without_gso(&mut self, message: &Message<'_>) -> (usize, Option<io::Error>) {
         let Some(length) = message.segment.map(usize::from).filter(|length| *length > 0) else {
             return self.send(&[Message { segment: None, ..*message }]);
         };
@@ -187,7 +187,7 @@ impl Transmit {
     }
 }
 
-impl AsFd for Transmit {
+impl AsFd for TransmitSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
@@ -195,7 +195,7 @@ impl AsFd for Transmit {
 
 /// A socket that receives at the VXLAN port.
 #[derive(Debug)]
-pub struct Receive {
+pub struct ReceiveSocket {
     socket: Socket,
     receiver: sys::Receiver,
     coalescing: bool,
@@ -206,7 +206,7 @@ pub struct Receive {
     shared: Option<SharedPort>,
 }
 
-impl Receive {
+impl ReceiveSocket {
     fn open(family: Family, port: u16, share: bool) -> Result<Self, SocketError> {
         let address = SocketAddr::new(family.unspecified(), port);
         let failed = |call| move |source| SocketError::Kernel { address, call, source };
@@ -228,14 +228,14 @@ impl Receive {
         if setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_QUEUE_BYTES).is_err() {
             socket.set_recv_buffer_size(RECEIVE_QUEUE_BYTES).map_err(failed("SO_RCVBUF"))?;
         }
-        Self::bound(socket).map_err(failed("SO_RCVBUF"))
+        Self::from_bound(socket).map_err(failed("SO_RCVBUF"))
     }
 
-    fn bound(socket: Socket) -> io::Result<Self> {
+    fn from_bound(socket: Socket) -> io::Result<Self> {
         // The kernel doubles what is asked for, and reports that.
         let queue_bytes = socket.recv_buffer_size()? / 2;
         let coalescing = setsockopt(&socket, sockopt::UdpGroSegment, &true).is_ok();
-        let dropped_before = sys::dropped_by(socket.as_fd()).unwrap_or(0);
+        let dropped_before = sys::drop_count(socket.as_fd()).unwrap_or(0);
         let receiver = sys::Receiver::new();
         Ok(Self { socket, receiver, coalescing, queue_bytes, dropped_before, shared: None })
     }
@@ -269,7 +269,7 @@ impl Receive {
     /// with Linux 6.18) then kills the thread if the datagram is TCP that a kernel VXLAN device in another
     /// local namespace has encapsulated, because TCP's buffers may not be read in that way.
     pub fn overflows(&self) -> u32 {
-        sys::dropped_by(self.socket.as_fd()).unwrap_or(0).wrapping_sub(self.dropped_before)
+        sys::drop_count(self.socket.as_fd()).unwrap_or(0).wrapping_sub(self.dropped_before)
     }
 
     /// Returns the address to which the socket is bound.
@@ -299,7 +299,7 @@ impl Receive {
     }
 }
 
-impl AsFd for Receive {
+impl AsFd for ReceiveSocket {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
@@ -337,7 +337,7 @@ pub fn open(
     port: u16,
     vni: Vni,
     queues: usize,
-) -> Result<Vec<(Receive, Vec<Transmit>)>, SocketError> {
+) -> Result<Vec<(ReceiveSocket, Vec<TransmitSocket>)>, SocketError> {
     let local = local.into();
     let (mut receive, shared) = open_port((Family::of(local), port), vni, queues)?;
     receive[0].shared = shared;
@@ -355,21 +355,22 @@ pub fn adopt(
     vni: Vni,
     sockets: Vec<OwnedFd>,
     maps: Vec<OwnedFd>,
-) -> Result<Vec<(Receive, Vec<Transmit>)>, SocketError> {
+) -> Result<Vec<(ReceiveSocket, Vec<TransmitSocket>)>, SocketError> {
     let local = local.into();
     let (address, at) = (SocketAddr::new(local, port), (Family::of(local), port));
     let failed = |call| move |source| SocketError::Kernel { address, call, source };
-    let receive = sockets.into_iter().map(|socket| Receive::bound(socket.into())).collect::<io::Result<_>>();
-    let mut receive: Vec<Receive> = receive.map_err(failed("SO_RCVBUF"))?;
+    let receive =
+        sockets.into_iter().map(|socket| ReceiveSocket::from_bound(socket.into())).collect::<io::Result<_>>();
+    let mut receive: Vec<ReceiveSocket> = receive.map_err(failed("SO_RCVBUF"))?;
     let shared = if let Some(mut shared) = SharedPort::adopt(at, maps) {
         shared.offer(vni).map_err(failed("sharing the port"))?;
         Some(shared)
     } else {
         // systemd before 246 does not keep the maps across a restart.
-        let found =
-            SharedPort::find(at, ANSWER).and_then(|found| found.map_or_else(|| SharedPort::make(at), Ok));
-        let entered = found.and_then(|shared| enter(shared, vni, &receive));
-        entered.inspect_err(|error| debug!(port, %error, "no other network can share the UDP port")).ok()
+        let found = SharedPort::find(at, RESPONSE_TIMEOUT)
+            .and_then(|found| found.map_or_else(|| SharedPort::create(at), Ok));
+        let registered = found.and_then(|shared| register(shared, vni, &receive));
+        registered.inspect_err(|error| debug!(port, %error, "no other network can share the UDP port")).ok()
     };
     if let Some(first) = receive.first_mut() {
         first.shared = shared;
@@ -383,14 +384,17 @@ pub(super) fn is_receiver(file: BorrowedFd<'_>, (family, port): (Family, u16)) -
     SockRef::from(&file).local_addr().is_ok_and(|address| address.as_socket() == Some(expected))
 }
 
-fn with_senders(local: IpAddr, receive: Vec<Receive>) -> Result<Vec<(Receive, Vec<Transmit>)>, SocketError> {
-    let senders = || (0..SENDERS).map(|_| Transmit::open(local)).collect::<Result<_, _>>();
+fn with_senders(
+    local: IpAddr,
+    receive: Vec<ReceiveSocket>,
+) -> Result<Vec<(ReceiveSocket, Vec<TransmitSocket>)>, SocketError> {
+    let senders = || (0..SENDERS).map(|_| TransmitSocket::open(local)).collect::<Result<_, _>>();
     receive.into_iter().map(|receive| Ok((receive, senders()?))).collect()
 }
 
-fn enter(mut shared: SharedPort, vni: Vni, sockets: &[Receive]) -> io::Result<SharedPort> {
+fn register(mut shared: SharedPort, vni: Vni, sockets: &[ReceiveSocket]) -> io::Result<SharedPort> {
     let sockets: Vec<BorrowedFd<'_>> = sockets.iter().map(|receive| receive.socket.as_fd()).collect();
-    shared.enter(vni, &sockets)?;
+    shared.register(vni, &sockets)?;
     Ok(shared)
 }
 
@@ -399,42 +403,43 @@ fn open_port(
     at: (Family, u16),
     vni: Vni,
     queues: usize,
-) -> Result<(Vec<Receive>, Option<SharedPort>), SocketError> {
+) -> Result<(Vec<ReceiveSocket>, Option<SharedPort>), SocketError> {
     let (family, port) = at;
     let address = SocketAddr::new(family.unspecified(), port);
-    let more = |sockets: &mut Vec<Receive>| {
+    let open_remaining = |sockets: &mut Vec<ReceiveSocket>| {
         while sockets.len() < queues {
-            sockets.push(Receive::open(family, port, true)?);
+            sockets.push(ReceiveSocket::open(family, port, true)?);
         }
         Ok::<_, SocketError>(())
     };
     // Bind without `SO_REUSEPORT` first, so that this fails if the port is already in use.
-    match Receive::open(family, port, false) {
+    match ReceiveSocket::open(family, port, false) {
         Ok(first) => {
             let shared = first.socket.set_reuse_port(true);
             shared.map_err(|source| SocketError::Kernel { address, call: "SO_REUSEPORT", source })?;
             let mut sockets = vec![first];
-            more(&mut sockets)?;
+            open_remaining(&mut sockets)?;
             // The kernel creates the reuseport group only when a second socket is bound. That socket can be
             // closed again afterwards.
-            let second = if queues == 1 { Some(Receive::open(family, port, true)?) } else { None };
-            let shared = SharedPort::make(at).and_then(|shared| enter(shared, vni, &sockets));
+            let second = if queues == 1 { Some(ReceiveSocket::open(family, port, true)?) } else { None };
+            let shared = SharedPort::create(at).and_then(|shared| register(shared, vni, &sockets));
             drop(second);
             let shared =
                 shared.inspect_err(|error| debug!(port, %error, "no other network can share the UDP port"));
             Ok((sockets, shared.ok()))
         }
         Err(taken @ SocketError::PortTaken { .. }) => {
-            let found = SharedPort::find(at, ANSWER).unwrap_or_else(|error| {
+            let found = SharedPort::find(at, RESPONSE_TIMEOUT).unwrap_or_else(|error| {
                 debug!(port, %error, "the UDP port cannot be shared");
                 None
             });
             let Some(shared) = found else { return Err(taken) };
             let mut sockets = Vec::with_capacity(queues);
-            more(&mut sockets)?;
-            let directed =
-                shared.direct(sockets[0].socket.as_fd()).and_then(|()| enter(shared, vni, &sockets));
-            match directed {
+            open_remaining(&mut sockets)?;
+            let registered = shared
+                .attach_program(sockets[0].socket.as_fd())
+                .and_then(|()| register(shared, vni, &sockets));
+            match registered {
                 Ok(shared) => Ok((sockets, Some(shared))),
                 Err(source) if source.kind() == ErrorKind::AddrInUse => Err(taken), // by a data path with our VNI
                 Err(source) => Err(SocketError::Kernel { address, call: "sharing the port", source }),

@@ -126,7 +126,7 @@ impl<'a> Iterator for Messages<'a> {
 
 /// Parses the integer in a control message, which the kernel writes as one byte (`IP_TOS`) or as an int (all
 /// others).
-pub(super) fn number(data: &[u8]) -> Option<u32> {
+pub(super) fn parse_int(data: &[u8]) -> Option<u32> {
     match data {
         [byte] => Some(u32::from(*byte)),
         _ => Some(u32::from_ne_bytes(*data.first_chunk()?)),
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_survive_the_round_trip_also_over_an_older_one() {
+    fn addresses_round_trip_through_a_reused_buffer() {
         let mut name = RawAddress::EMPTY;
         for text in ["10.1.2.3:8472", "[2001:db8::7%3]:8472", "0.0.0.0:0", "[::]:0"] {
             let address: SocketAddr = text.parse().unwrap();
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn layout_is_the_kernels() {
+    fn layout_matches_the_kernel_structs() {
         let sizes = [size_of::<libc::sockaddr_in>(), size_of::<libc::sockaddr_in6>()];
         assert_eq!([IPV4_BYTES as usize, NAME_BYTES], sizes);
         assert_eq!(HEADER, size_of::<libc::cmsghdr>());
@@ -173,15 +173,15 @@ mod tests {
         assert_eq!(len % WORD, 0);
         let seen: Vec<_> = control.iter(len).map(|(l, k, d)| (l, k, d.len())).collect();
         assert_eq!(seen, [(17, 103, 2), (0, 1, 4)]);
-        assert_eq!(control.iter(len).nth(1).and_then(|m| number(m.2)), Some(2));
+        assert_eq!(control.iter(len).nth(1).and_then(|m| parse_int(m.2)), Some(2));
         assert_eq!(control.iter(first).count(), 1);
-        assert_eq!(number(&[3]), Some(3));
-        assert_eq!(number(&[]), None);
+        assert_eq!(parse_int(&[3]), Some(3));
+        assert_eq!(parse_int(&[]), None);
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_read_to_an_end(
+        fn iteration_terminates_on_arbitrary_bytes(
             bytes in proptest::collection::vec(any::<u8>(), CONTROL_BYTES),
             small in 0usize..64,
             len in 0usize..200,

@@ -39,7 +39,7 @@ impl fmt::Display for SocketHolder {
 /// Returns the holder of a UDP port on any address in this thread's network namespace. A socket of `family`
 /// is preferred.
 pub(super) fn of_udp_port(port: u16, family: Family) -> SocketHolder {
-    let mut tables = ["udp", "udp6"].map(net);
+    let mut tables = ["udp", "udp6"].map(read_net_table);
     if family == Family::V6 {
         tables.reverse();
     }
@@ -48,12 +48,12 @@ pub(super) fn of_udp_port(port: u16, family: Family) -> SocketHolder {
 
 /// Returns the holder of an abstract Unix socket in this thread's network namespace.
 pub fn of_abstract_socket(name: &str) -> SocketHolder {
-    unix_inode(&net("unix"), name).map_or(SocketHolder::Unknown, of_inode)
+    unix_inode(&read_net_table("unix"), name).map_or(SocketHolder::Unknown, of_inode)
 }
 
 /// Reads a socket table of this thread's network namespace. `/proc/net` would show the namespace of the main
 /// thread.
-fn net(table: &str) -> String {
+fn read_net_table(table: &str) -> String {
     fs::read_to_string(format!("/proc/thread-self/net/{table}")).unwrap_or_default()
 }
 
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn our_own_socket_is_ours() {
+    fn holder_of_our_socket_is_this_process() {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         let holder = of_udp_port(socket.local_addr().unwrap().port(), Family::V4);
         let SocketHolder::Process { id, name } = holder else { panic!("{holder:?}") };

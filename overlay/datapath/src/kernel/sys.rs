@@ -30,7 +30,7 @@ use overlay_types::Family;
 use tokio::io::unix::AsyncFd;
 
 use super::message::{BATCH, Message, Received};
-use super::socket_abi::{ControlMessages, RawAddress, number};
+use super::socket_abi::{ControlMessages, RawAddress, parse_int};
 
 /// `struct ifreq` as `TUNSETIFF` uses it: a name, then flags in a union that is 24 bytes long at most.
 #[repr(C, align(8))]
@@ -55,13 +55,13 @@ pub(super) fn tun_attach(tun: BorrowedFd<'_>, name: &str, flags: u16) -> io::Res
 }
 
 /// Takes ownership of the descriptor of a TUN device from the crate `tun-tap`.
-pub(super) fn file_of(tun: tun_tap::Iface) -> OwnedFd {
+pub(super) fn tun_into_fd(tun: tun_tap::Iface) -> OwnedFd {
     // SAFETY: `into_raw_fd` gives up ownership, so nothing else owns the descriptor.
     unsafe { OwnedFd::from_raw_fd(tun.into_raw_fd()) }
 }
 
 /// Registers the file with tokio for readiness events.
-pub(super) fn watch(file: File) -> io::Result<AsyncFd<File>> {
+pub(super) fn register_async(file: File) -> io::Result<AsyncFd<File>> {
     // SAFETY: a `File` owns the same descriptor for its whole lifetime.
     unsafe { AsyncFd::register(file) }.map_err(io::Error::from)
 }
@@ -104,20 +104,20 @@ pub(super) fn tun_set_little_endian(tun: BorrowedFd<'_>) -> io::Result<()> {
 }
 
 /// The maximum number of descriptors that [`receive_files`] accepts.
-const FILES: usize = 4;
+const MAX_FILES: usize = 4;
 
 /// Receives the descriptors that another process has sent with `SCM_RIGHTS` and one byte of data.
 pub(super) fn receive_files(socket: BorrowedFd<'_>) -> io::Result<Vec<OwnedFd>> {
-    let (mut byte, mut room) = ([0], nix::cmsg_space!([RawFd; FILES]));
+    let (mut byte, mut control) = ([0], nix::cmsg_space!([RawFd; MAX_FILES]));
     let mut into = [IoSliceMut::new(&mut byte)];
     let flags = MsgFlags::MSG_CMSG_CLOEXEC;
-    let message = recvmsg::<()>(socket.as_raw_fd(), &mut into, Some(&mut room), flags)?;
+    let message = recvmsg::<()>(socket.as_raw_fd(), &mut into, Some(&mut control), flags)?;
     let mut files = Vec::new();
     for part in message.cmsgs()? {
-        if let ControlMessageOwned::ScmRights(come) = part {
+        if let ControlMessageOwned::ScmRights(fds) = part {
             // SAFETY: the kernel has just created these descriptors for this process, and nothing else owns
             // them.
-            files.extend(come.into_iter().map(|file| unsafe { OwnedFd::from_raw_fd(file) }));
+            files.extend(fds.into_iter().map(|file| unsafe { OwnedFd::from_raw_fd(file) }));
         }
     }
     Ok(files)
@@ -143,7 +143,7 @@ const MEMINFO_DROPS: usize = 8;
 
 /// Returns how many datagrams the socket has dropped since its creation because its buffer was full, modulo
 /// 2^32.
-pub(super) fn dropped_by(socket: BorrowedFd<'_>) -> io::Result<u32> {
+pub(super) fn drop_count(socket: BorrowedFd<'_>) -> io::Result<u32> {
     let mut numbers = [0u32; MEMINFO_NUMBERS];
     let mut bytes =
         libc::socklen_t::try_from(size_of_val(&numbers)).map_err(|_| io::ErrorKind::InvalidInput)?;
@@ -330,16 +330,16 @@ impl Receiver {
 }
 
 fn describe(header: &libc::mmsghdr, name: &RawAddress, control: &ControlMessages) -> Received {
-    let nobody = || (Ipv4Addr::UNSPECIFIED, 0).into();
-    let from = name.get(header.msg_hdr.msg_namelen).unwrap_or_else(nobody);
+    let unspecified = || (Ipv4Addr::UNSPECIFIED, 0).into();
+    let from = name.get(header.msg_hdr.msg_namelen).unwrap_or_else(unspecified);
     // A datagram that did not fit is useless. Length 0 marks it, because a VXLAN datagram is never empty.
-    let whole = header.msg_hdr.msg_flags & libc::MSG_TRUNC == 0;
-    let len = if whole { header.msg_len as usize } else { 0 };
+    let is_complete = header.msg_hdr.msg_flags & libc::MSG_TRUNC == 0;
+    let len = if is_complete { header.msg_len as usize } else { 0 };
     let mut received = Received { len, from, segment: None, ecn: 0 };
     #[allow(clippy::unnecessary_cast, reason = "u32 with musl")]
     let controls = header.msg_hdr.msg_controllen as usize;
     for (level, kind, data) in control.iter(controls) {
-        let Some(value) = number(data) else { continue };
+        let Some(value) = parse_int(data) else { continue };
         match (level, kind) {
             (libc::SOL_UDP, libc::UDP_GRO) => received.segment = u16::try_from(value).ok().filter(|s| *s > 0),
             (libc::IPPROTO_IP, libc::IP_TOS) | (libc::IPPROTO_IPV6, libc::IPV6_TCLASS) => {

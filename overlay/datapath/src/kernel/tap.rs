@@ -39,7 +39,7 @@ pub const FRAME_BUFFER_BYTES: usize = HEADER_BYTES + 14 + 8 + 65536;
 pub const MAX_QUEUES: usize = 16;
 
 /// `(uid_t) -2`, which no user has.
-const NOBODY_AT_ALL: u32 = u32::MAX - 1;
+const UNUSED_UID: u32 = u32::MAX - 1;
 
 const DEVICE_FILE: &str = "/dev/net/tun";
 
@@ -63,7 +63,7 @@ pub enum TapError {
         "{DEVICE_FILE}: {0}; let overlayd's user open it (chmod 0666 {DEVICE_FILE}, as on most systems), or run as root; in a \
          container also pass the device in (--device {DEVICE_FILE})"
     )]
-    Closed(io::Error),
+    DriverDenied(io::Error),
     #[error(
         "TAP device {name}: {source}; run as root or with CAP_NET_ADMIN, in a container with --device {DEVICE_FILE}"
     )]
@@ -105,7 +105,7 @@ pub enum TapOffloads {
 
 impl TapOffloads {
     /// All levels, from the highest to the lowest.
-    const LADDER: [Self; 5] = [Self::TcpUdp, Self::TcpEcn, Self::Tcp, Self::Checksum, Self::Nothing];
+    const BEST_FIRST: [Self; 5] = [Self::TcpUdp, Self::TcpEcn, Self::Tcp, Self::Checksum, Self::Nothing];
 
     fn bits(self) -> u32 {
         match self {
@@ -217,11 +217,11 @@ pub fn open(name: &str, queues: usize) -> Result<(Vec<Tap>, TapOffloads, bool), 
     let claim = Arc::new(claim(name)?);
     let first = open_file(name)?;
     let adopted = attach_first(&first, name)?;
-    keep_others_out(&first).map_err(|error| refused(name, error))?;
+    restrict_access(&first).map_err(|error| attach_error(name, error))?;
     let mut files = vec![first];
     for _ in 1..queues {
         let file = open_file(name)?;
-        attach(&file, name, 0).map_err(|error| refused(name, error))?;
+        attach(&file, name, 0).map_err(|error| attach_error(name, error))?;
         files.push(file);
     }
     let offloads = set_up(files[0].as_fd(), name)?;
@@ -239,7 +239,8 @@ pub fn adopt(name: &str, queues: Vec<OwnedFd>) -> Result<(Vec<Tap>, TapOffloads)
     let offloads = set_up(first.as_fd(), name)?;
     for queue in &queues {
         // Some service managers clear `O_NONBLOCK` on the descriptors that they pass.
-        fcntl(queue, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map_err(|error| refused(name, error.into()))?;
+        fcntl(queue, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))
+            .map_err(|error| attach_error(name, error.into()))?;
     }
     let taps = queues.into_iter().map(|file| Tap { file: file.into(), _claim: Arc::clone(&claim) }).collect();
     Ok((taps, offloads))
@@ -261,7 +262,7 @@ pub fn open_short_lived(name: &str) -> Result<File, TapError> {
     let flags = u16::try_from(libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_TUN_EXCL);
     let attached =
         flags.map_err(io::Error::other).and_then(|flags| sys::tun_attach(file.as_fd(), name, flags));
-    attached.map_err(|error| refused(name, error))?;
+    attached.map_err(|error| attach_error(name, error))?;
     Ok(file)
 }
 
@@ -283,15 +284,15 @@ fn claim(name: &str) -> Result<UnixDatagram, TapError> {
 pub(super) fn open_file(name: &str) -> Result<File, TapError> {
     let mut options = File::options();
     options.read(true).write(true).custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC);
-    options.open(DEVICE_FILE).map_err(|source| not_opened(name, source))
+    options.open(DEVICE_FILE).map_err(|source| open_error(name, source))
 }
 
 /// Converts an error from opening [`DEVICE_FILE`].
-fn not_opened(name: &str, source: io::Error) -> TapError {
+fn open_error(name: &str, source: io::Error) -> TapError {
     match source.raw_os_error() {
         Some(libc::ENOENT | libc::ENODEV | libc::ENXIO) => TapError::NoDriver(source),
-        Some(libc::EPERM | libc::EACCES) => TapError::Closed(source),
-        _ => refused(name, source),
+        Some(libc::EPERM | libc::EACCES) => TapError::DriverDenied(source),
+        _ => attach_error(name, source),
     }
 }
 
@@ -308,24 +309,24 @@ fn attach_first(file: &File, name: &str) -> Result<bool, TapError> {
     match attach(file, name, libc::IFF_TUN_EXCL) {
         Ok(()) => Ok(false),
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
-            attach(file, name, 0).map_err(|error| refused(name, error))?;
+            attach(file, name, 0).map_err(|error| attach_error(name, error))?;
             Ok(true)
         }
-        Err(error) => Err(refused(name, error)),
+        Err(error) => Err(attach_error(name, error)),
     }
 }
 
 /// Attaches a queue of a device with virtio-net headers; `extra_flags` are further `IFF_*` flags.
-pub(super) fn attach(file: &File, name: &str, more: i32) -> io::Result<()> {
-    let flags = u16::try_from(QUEUE_FLAGS | more).map_err(|_| ErrorKind::InvalidInput)?;
+pub(super) fn attach(file: &File, name: &str, extra_flags: i32) -> io::Result<()> {
+    let flags = u16::try_from(QUEUE_FLAGS | extra_flags).map_err(|_| ErrorKind::InvalidInput)?;
     sys::tun_attach(file.as_fd(), name, flags)
 }
 
 /// Allows only processes with `CAP_NET_ADMIN` to attach a queue. A multi-queue device without an owner
 /// accepts any process that can open [`DEVICE_FILE`], which on most hosts is every process. Such a process
 /// could read and inject packets.
-pub(super) fn keep_others_out(tun: &File) -> io::Result<()> {
-    match sys::tun_set_owner(tun.as_fd(), NOBODY_AT_ALL) {
+pub(super) fn restrict_access(tun: &File) -> io::Result<()> {
+    match sys::tun_set_owner(tun.as_fd(), UNUSED_UID) {
         // That UID may not be mapped in a user namespace.
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
             sys::tun_set_owner(tun.as_fd(), geteuid().as_raw())
@@ -340,7 +341,7 @@ fn set_up(tun: BorrowedFd<'_>, name: &str) -> Result<TapOffloads, TapError> {
     sys::tun_set_header(tun, HEADER_BYTES_INT).map_err(failed("TUNSETVNETHDRSZ"))?;
     sys::tun_set_little_endian(tun).map_err(failed("TUNSETVNETLE"))?;
     let mut offloads = TapOffloads::Nothing;
-    for wanted in TapOffloads::LADDER {
+    for wanted in TapOffloads::BEST_FIRST {
         match sys::tun_set_offload(tun, wanted.bits()) {
             Ok(()) => {
                 offloads = wanted;
@@ -355,7 +356,7 @@ fn set_up(tun: BorrowedFd<'_>, name: &str) -> Result<TapOffloads, TapError> {
 }
 
 /// Converts an error from attaching a queue.
-fn refused(name: &str, source: io::Error) -> TapError {
+fn attach_error(name: &str, source: io::Error) -> TapError {
     let name = name.to_owned();
     match source.raw_os_error() {
         Some(libc::EPERM | libc::EACCES) => TapError::Denied { name, source },
@@ -379,12 +380,12 @@ pub fn usable() -> io::Result<()> {
 ///
 /// # Errors
 /// When there is no `/dev/net/tun`, or the kernel refuses.
-pub fn make_tun(name: &str) -> io::Result<(String, AsyncFd<File>)> {
+pub fn create_tun(name: &str) -> io::Result<(String, AsyncFd<File>)> {
     let device = tun_tap::Iface::without_packet_info(name, tun_tap::Mode::Tun)?;
     let name = device.name().to_owned();
-    let file = sys::file_of(device);
+    let file = sys::tun_into_fd(device);
     fcntl(&file, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-    Ok((name, sys::watch(file.into())?))
+    Ok((name, sys::register_async(file.into())?))
 }
 
 #[cfg(test)]
@@ -392,14 +393,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ladder_goes_down_to_nothing() {
-        let bits: Vec<u32> = TapOffloads::LADDER.iter().map(|o| o.bits()).collect();
+    fn offload_levels_are_ordered_best_first() {
+        let bits: Vec<u32> = TapOffloads::BEST_FIRST.iter().map(|o| o.bits()).collect();
         assert_eq!(bits, [0x6f, 0x0f, 0x07, 0x01, 0]);
-        assert!(TapOffloads::LADDER.is_sorted_by(|more, less| more > less));
+        assert!(TapOffloads::BEST_FIRST.is_sorted_by(|more, less| more > less));
     }
 
     #[test]
-    fn impossible_names_and_numbers_are_refused_before_anything_is_touched() {
+    fn invalid_names_and_queue_counts_are_rejected() {
         for name in ["", "sixteen-letters-", "a/b", "tap%d", "a b", "a:b", "..", "a\0b"] {
             assert!(matches!(open(name, 1), Err(TapError::Name(_))), "{name:?}");
         }
@@ -408,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_what_to_do() {
+    fn errors_name_the_fix() {
         for (code, words) in [
             (libc::EPERM, "CAP_NET_ADMIN"),
             (libc::EACCES, "CAP_NET_ADMIN"),
@@ -416,11 +417,11 @@ mod tests {
             (libc::EBUSY, "ip link del flannel.1"),
             (libc::ENFILE, "attaching a queue: "),
         ] {
-            let text = refused("flannel.1", io::Error::from_raw_os_error(code)).to_string();
+            let text = attach_error("flannel.1", io::Error::from_raw_os_error(code)).to_string();
             assert!(text.contains("flannel.1") && text.contains(words), "{text}");
         }
         // Capabilities do not open a file of mode 0600.
-        let text = not_opened("flannel.1", io::Error::from_raw_os_error(libc::EACCES)).to_string();
+        let text = open_error("flannel.1", io::Error::from_raw_os_error(libc::EACCES)).to_string();
         assert!(text.contains("chmod 0666 /dev/net/tun") && !text.contains("CAP_NET_ADMIN"), "{text}");
     }
 }

@@ -6,35 +6,39 @@ use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
-use overlay_bpf::tunnel::{KnownPeer, PEERS, PeerKey, Traffic};
+use overlay_bpf::tunnel::{MAX_PEERS, PeerKey, PeerTraffic, Traffic};
 use overlay_types::{Subnet, VtepMac, VxlanPeer};
 
 use super::programs;
-use super::sys::bpf::{Map, MapKind, MapSpec, Purpose};
+use super::sys::bpf::{Map, MapKind, MapSpec, ProgramType};
 use crate::counters::{PeerSnapshot, TrafficSnapshot};
 use crate::status::PeerReport;
 
 /// The BPF map from a peer's MAC address to its traffic counters.
 #[derive(Debug, Clone)]
-pub struct PeerMap(pub(super) Arc<Map<PeerKey, KnownPeer>>);
+pub struct PeerMap(pub(super) Arc<Map<PeerKey, PeerTraffic>>);
 
 impl PeerMap {
     pub(super) fn create() -> io::Result<Self> {
-        Ok(Self(Arc::new(Map::create(MapSpec { kind: MapKind::SPARSE, name: "peers", entries: PEERS })?)))
+        Ok(Self(Arc::new(Map::create(MapSpec {
+            kind: MapKind::HASH_NO_PREALLOC,
+            name: "peers",
+            entries: MAX_PEERS,
+        })?)))
     }
 }
 
 /// The counting programs of one VXLAN device, and the peers that they count.
 #[derive(Debug)]
-pub struct Tunnel {
-    known: Arc<Map<PeerKey, KnownPeer>>,
-    peers: BTreeMap<Subnet, Counted>,
-    leaving: OwnedFd,
-    arriving: OwnedFd,
+pub struct TunnelCounters {
+    map: Arc<Map<PeerKey, PeerTraffic>>,
+    peers: BTreeMap<Subnet, TrackedPeer>,
+    egress: OwnedFd,
+    ingress: OwnedFd,
 }
 
 #[derive(Debug)]
-struct Counted {
+struct TrackedPeer {
     peer: VxlanPeer,
     /// The counts from before the peer had its current MAC address.
     before: PeerSnapshot,
@@ -49,24 +53,24 @@ pub struct Dropped {
     pub flood: u64,
 }
 
-impl Tunnel {
+impl TunnelCounters {
     /// Loads the programs, without attaching them.
     ///
     /// # Errors
     /// Fails if this process may not use BPF, or the kernel is older than Linux 5.2.
     pub fn load() -> io::Result<Self> {
-        let PeerMap(known) = PeerMap::create()?;
-        for is_group in [false, true] {
-            known.set(PeerKey::nobody(is_group), KnownPeer::default())?;
+        let PeerMap(map) = PeerMap::create()?;
+        for is_multicast in [false, true] {
+            map.set(PeerKey::no_peer(is_multicast), PeerTraffic::default())?;
         }
-        let load = |name| programs::load(Purpose::DEVICE, name, &[("PEERS", known.as_fd())]);
-        let (leaving, arriving) = (load("count_leaving")?, load("count_arriving")?);
-        Ok(Self { known, peers: BTreeMap::new(), leaving, arriving })
+        let load = |name| programs::load(ProgramType::SCHED_CLS, name, &[("PEERS", map.as_fd())]);
+        let (egress, ingress) = (load("count_egress")?, load("count_ingress")?);
+        Ok(Self { map, peers: BTreeMap::new(), egress, ingress })
     }
 
     /// Returns the map, so that the fast path can count the packets that bypass the device.
     pub fn peer_map(&self) -> PeerMap {
-        PeerMap(Arc::clone(&self.known))
+        PeerMap(Arc::clone(&self.map))
     }
 
     /// Returns the programs as `[egress, ingress]`.
@@ -74,7 +78,7 @@ impl Tunnel {
     /// # Errors
     /// This process has too many open files.
     pub fn programs(&self) -> io::Result<[OwnedFd; 2]> {
-        Ok([self.leaving.try_clone()?, self.arriving.try_clone()?])
+        Ok([self.egress.try_clone()?, self.ingress.try_clone()?])
     }
 
     /// Replaces the set of peers. Existing peers keep their counts.
@@ -82,16 +86,16 @@ impl Tunnel {
     /// # Errors
     /// The kernel has no memory for the map entries.
     pub fn update(&mut self, peers: &BTreeMap<Subnet, VxlanPeer>) -> io::Result<()> {
-        let outdated = self.peers.iter().filter(|(subnet, known)| peers.get(subnet) != Some(&known.peer));
+        let outdated = self.peers.iter().filter(|(subnet, tracked)| peers.get(subnet) != Some(&tracked.peer));
         let outdated: Vec<Subnet> = outdated.map(|(subnet, _)| *subnet).collect();
-        let (mut before, mut gone) = (BTreeMap::new(), BTreeSet::new());
+        let (mut before, mut removed) = (BTreeMap::new(), BTreeSet::new());
         for subnet in outdated {
-            let Some(known) = self.peers.remove(&subnet) else { continue };
-            before.insert(subnet, self.counted(&known));
-            gone.insert(known.peer.mac);
+            let Some(tracked) = self.peers.remove(&subnet) else { continue };
+            before.insert(subnet, self.snapshot(&tracked));
+            removed.insert(tracked.peer.mac);
         }
         // A host can briefly have two leases, which share one MAC address.
-        let mut present: BTreeSet<VtepMac> = self.peers.values().map(|known| known.peer.mac).collect();
+        let mut present: BTreeSet<VtepMac> = self.peers.values().map(|tracked| tracked.peer.mac).collect();
         let mut outcome = Ok(());
         for (subnet, peer) in peers {
             if self.peers.contains_key(subnet) {
@@ -101,11 +105,11 @@ impl Tunnel {
                 outcome = self.set(peer).and(outcome);
             }
             let before = before.remove(subnet).unwrap_or_default();
-            self.peers.insert(*subnet, Counted { peer: *peer, before });
+            self.peers.insert(*subnet, TrackedPeer { peer: *peer, before });
         }
-        for mac in gone.difference(&present) {
+        for mac in removed.difference(&present) {
             // The entry is missing if inserting it failed for lack of memory.
-            let _ = self.known.remove(PeerKey::new(mac.octets()));
+            let _ = self.map.remove(PeerKey::new(mac.octets()));
         }
         outcome
     }
@@ -118,42 +122,42 @@ impl Tunnel {
         let mut outcome = Ok(());
         for (subnet, peer) in new {
             // A host may have two leases for a while, and keeps its counts.
-            if self.known.get(PeerKey::new(peer.mac.octets())).is_err() {
+            if self.map.get(PeerKey::new(peer.mac.octets())).is_err() {
                 outcome = self.set(peer).and(outcome);
             }
-            self.peers.insert(*subnet, Counted { peer: *peer, before: PeerSnapshot::default() });
+            self.peers.insert(*subnet, TrackedPeer { peer: *peer, before: PeerSnapshot::default() });
         }
         outcome
     }
 
     fn set(&self, peer: &VxlanPeer) -> io::Result<()> {
-        self.known.set(PeerKey::new(peer.mac.octets()), KnownPeer::default())
+        self.map.set(PeerKey::new(peer.mac.octets()), PeerTraffic::default())
     }
 
     /// Returns the counters for this MAC address, or zeros if it is unknown.
-    fn known_of(&self, mac: [u8; 6]) -> KnownPeer {
-        self.known.get(PeerKey::new(mac)).unwrap_or_default()
+    fn read_counters(&self, mac: [u8; 6]) -> PeerTraffic {
+        self.map.get(PeerKey::new(mac)).unwrap_or_default()
     }
 
-    fn counted(&self, Counted { peer, before }: &Counted) -> PeerSnapshot {
-        let known = self.known_of(peer.mac.octets());
+    fn snapshot(&self, TrackedPeer { peer, before }: &TrackedPeer) -> PeerSnapshot {
+        let traffic = self.read_counters(peer.mac.octets());
         PeerSnapshot {
-            sent_frames: before.sent_frames + known.sent.frames,
-            sent_bytes: before.sent_bytes + known.sent.bytes,
-            received_frames: before.received_frames + known.received.frames,
-            received_bytes: before.received_bytes + known.received.bytes,
+            sent_frames: before.sent_frames + traffic.sent.frames,
+            sent_bytes: before.sent_bytes + traffic.sent.bytes,
+            received_frames: before.received_frames + traffic.received.frames,
+            received_bytes: before.received_bytes + traffic.received.bytes,
             dropped: 0,
         }
     }
 
     /// Returns the counters of each peer.
     pub fn report(&self) -> Vec<PeerReport> {
-        let report = |(subnet, known): (&Subnet, &Counted)| PeerReport {
+        let report = |(subnet, tracked): (&Subnet, &TrackedPeer)| PeerReport {
             subnet: *subnet,
-            underlay: known.peer.public_ip,
-            mac: known.peer.mac.to_string(),
+            underlay: tracked.peer.public_ip,
+            mac: tracked.peer.mac.to_string(),
             handshake_s: None,
-            counters: self.counted(known),
+            counters: self.snapshot(tracked),
         };
         self.peers.iter().map(report).collect()
     }
@@ -161,10 +165,10 @@ impl Tunnel {
     /// Returns the total traffic of the current peers as `[sent, received]`.
     pub fn traffic(&self) -> [TrafficSnapshot; 2] {
         let mut sum = [TrafficSnapshot::default(); 2];
-        for mac in self.peers.values().map(|known| known.peer.mac).collect::<BTreeSet<_>>() {
-            let known = self.known_of(mac.octets());
+        for mac in self.peers.values().map(|tracked| tracked.peer.mac).collect::<BTreeSet<_>>() {
+            let traffic = self.read_counters(mac.octets());
             for (sum, Traffic { frames, bytes, super_frames }) in
-                sum.iter_mut().zip([known.sent, known.received])
+                sum.iter_mut().zip([traffic.sent, traffic.received])
             {
                 sum.add(&TrafficSnapshot { frames, super_frames, bytes });
             }
@@ -173,9 +177,9 @@ impl Tunnel {
     }
 
     pub fn dropped(&self) -> Dropped {
-        let [nobody, group] =
-            [false, true].map(|is_group| self.known.get(PeerKey::nobody(is_group)).unwrap_or_default());
-        Dropped { unknown_destination: nobody.sent.frames, flood: group.sent.frames }
+        let [unicast, multicast] = [false, true]
+            .map(|is_multicast| self.map.get(PeerKey::no_peer(is_multicast)).unwrap_or_default());
+        Dropped { unknown_destination: unicast.sent.frames, flood: multicast.sent.frames }
     }
 }
 
@@ -183,10 +187,10 @@ impl Tunnel {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-    use crate::kernel::sys::bpf::try_out;
+    use crate::kernel::sys::bpf::test_run;
 
     /// The verdict that lets a packet continue.
-    const GOES_ON: u32 = u32::MAX;
+    const TC_ACT_UNSPEC: u32 = u32::MAX;
 
     fn peer(last: u8) -> (Subnet, VxlanPeer) {
         let (mac, public_ip) = ([2, 0, 0, 0, 0, last].try_into().unwrap(), [192, 0, 2, last].into());
@@ -198,21 +202,21 @@ mod tests {
     fn run(program: &OwnedFd, [to, from]: [u8; 2]) -> u32 {
         let frame = [&[2, 0, 0, 0, 0, to][..], &[2, 0, 0, 0, 0, from], &[8, 0, 0x45], &[0; 59]].concat();
         let mut out = vec![0; frame.len()];
-        let (result, _) = try_out(program.as_fd(), &frame, &mut out).unwrap();
+        let (result, _) = test_run(program.as_fd(), &frame, &mut out).unwrap();
         assert_eq!(out, frame, "a packet is left as it is");
         result
     }
 
     #[test]
     #[ignore = "needs root: tests/run"]
-    fn each_peer_has_its_counts_and_keeps_them() {
-        let mut tunnel = Tunnel::load().unwrap();
+    fn peers_are_counted_separately_and_keep_their_counts_across_updates() {
+        let mut tunnel = TunnelCounters::load().unwrap();
         tunnel.update(&[peer(7), peer(8)].into()).unwrap();
-        let [leaving, arriving] = tunnel.programs().unwrap();
+        let [egress, ingress] = tunnel.programs().unwrap();
         for ends in [[7, 1], [7, 1], [9, 8]] {
-            assert_eq!(run(&leaving, ends), GOES_ON);
+            assert_eq!(run(&egress, ends), TC_ACT_UNSPEC);
         }
-        assert_eq!(run(&arriving, [7, 8]), GOES_ON);
+        assert_eq!(run(&ingress, [7, 8]), TC_ACT_UNSPEC);
         tunnel.add(&[peer(9)].into()).unwrap();
         // Peer 7 changes its MAC address.
         let moved = (peer(7).0, peer(6).1);

@@ -14,7 +14,7 @@ use super::segment::{self, CWR, PSH, Segment, TCP_FLAGS, checksum_field};
 use super::vnet::{Gso, LEN as VNET_BYTES, Vnet};
 
 /// The maximum number of flows that are being coalesced at the same time.
-const PENDING: usize = 16;
+const MAX_PENDING: usize = 16;
 
 /// One write to the TAP device: a virtio-net header and a frame.
 #[derive(Debug, Clone, Copy)]
@@ -35,7 +35,7 @@ pub(crate) struct BufferRange {
 }
 
 impl BufferRange {
-    pub(crate) fn of<B: AsRef<[u8]>>(self, buffers: &[B]) -> &[u8] {
+    pub(crate) fn slice<B: AsRef<[u8]>>(self, buffers: &[B]) -> &[u8] {
         &buffers[self.buffer as usize].as_ref()[self.start..self.start + self.bytes]
     }
 }
@@ -43,9 +43,9 @@ impl BufferRange {
 /// Lowers a guessed TCP segment size to one that fits every path. The receiver's MTU may be below the
 /// device's, as in a dual-stack network. With larger segments the host would reject the whole super-frame,
 /// and report an MTU that the sender already respects.
-fn fitting_size(layout: &Frame, guess: usize) -> usize {
-    let room = usize::from(Mtu::IPV6_MIN.get()).checked_sub(layout.payload_at - layout.network_at);
-    room.filter(|room| (1..guess).contains(room)).unwrap_or(guess)
+fn safe_segment_size(layout: &Frame, guess: usize) -> usize {
+    let max_payload = usize::from(Mtu::IPV6_MIN.get()).checked_sub(layout.payload_at - layout.network_at);
+    max_payload.filter(|max_payload| (1..guess).contains(max_payload)).unwrap_or(guess)
 }
 
 /// A run that may still grow. Its chain holds the payloads.
@@ -74,7 +74,7 @@ impl FrameAssembler {
             udp_super_frames,
             chains: Chains::with_capacity(8192, 256 * 1024),
             writes: Vec::with_capacity(4096),
-            pending: Vec::with_capacity(PENDING),
+            pending: Vec::with_capacity(MAX_PENDING),
         }
     }
 
@@ -103,37 +103,37 @@ impl FrameAssembler {
 
     /// Adds a frame, and returns the number of packets in it. `inner` is the segment size if it is a UDP
     /// super-frame.
-    pub(crate) fn frame<B: AsRef<[u8]>>(
+    pub(crate) fn push_frame<B: AsRef<[u8]>>(
         &mut self,
         buffers: &[B],
         at: BufferRange,
         layout: &Frame,
         inner: Option<u16>,
     ) -> usize {
-        let frame = at.of(buffers);
+        let frame = at.slice(buffers);
         if layout.transport == Transport::Other {
             if layout.fragment {
                 // Only the first fragment has ports, so the flow is unknown: flush all runs between the two hosts.
-                self.end_runs(buffers, |run, first| run.same_hosts(first, frame, layout));
+                self.flush_runs(buffers, |run, first| run.same_hosts(first, frame, layout));
             }
-            self.plain(at, Vnet::default());
+            self.write_single(at, Vnet::default());
             return 1;
         }
         let state = coalesce::checksum(frame, layout);
         let is_partial = state == Checksum::Partial;
         if is_partial || state == Checksum::Valid {
             if let Some(size) = self.super_frame_size(frame, layout, inner) {
-                self.end_run_of(buffers, frame, layout);
-                self.super_frame(buffers, at, layout, size);
+                self.flush_flow(buffers, frame, layout);
+                self.write_unsegmented(buffers, at, layout, size);
                 return layout.payload_bytes().div_ceil(size);
             }
             if let Some(run) = Run::begin(frame, *layout) {
-                self.join_or_begin(buffers, at, run, is_partial);
+                self.coalesce_or_start_run(buffers, at, run, is_partial);
                 return 1;
             }
         }
-        self.end_run_of(buffers, frame, layout);
-        self.plain(at, if is_partial { partial(layout) } else { Vnet::default() });
+        self.flush_flow(buffers, frame, layout);
+        self.write_single(at, if is_partial { partial_checksum_header(layout) } else { Vnet::default() });
         1
     }
 
@@ -153,13 +153,19 @@ impl FrameAssembler {
         }
     }
 
-    fn join_or_begin<B: AsRef<[u8]>>(&mut self, buffers: &[B], at: BufferRange, run: Run, is_partial: bool) {
-        let frame = at.of(buffers);
+    fn coalesce_or_start_run<B: AsRef<[u8]>>(
+        &mut self,
+        buffers: &[B],
+        at: BufferRange,
+        run: Run,
+        is_partial: bool,
+    ) {
+        let frame = at.slice(buffers);
         let body = (SliceSource::Buffer(at.buffer), at.start + run.layout.payload_at, run.payload);
-        let same = |p: &Pending| p.run.same_flow(p.first.of(buffers), frame, &run.layout);
+        let same = |p: &Pending| p.run.same_flow(p.first.slice(buffers), frame, &run.layout);
         if let Some(n) = self.pending.iter().position(same) {
             let pending = &mut self.pending[n];
-            if pending.run.join(pending.first.of(buffers), frame, &run) {
+            if pending.run.try_append(pending.first.slice(buffers), frame, &run) {
                 pending.is_partial |= is_partial;
                 return self.chains.push(&mut pending.chain, body.0, body.1, body.2);
             }
@@ -167,9 +173,12 @@ impl FrameAssembler {
             self.emit(buffers, &ended);
         }
         if run.closed || (run.layout.transport == Transport::Udp && !self.udp_super_frames) {
-            return self.plain(at, if is_partial { partial(&run.layout) } else { Vnet::default() });
+            return self.write_single(
+                at,
+                if is_partial { partial_checksum_header(&run.layout) } else { Vnet::default() },
+            );
         }
-        if self.pending.len() == PENDING {
+        if self.pending.len() == MAX_PENDING {
             let oldest = self.pending.remove(0);
             self.emit(buffers, &oldest);
         }
@@ -179,19 +188,19 @@ impl FrameAssembler {
     }
 
     /// Flushes the run of a packet's flow, so that a packet that cannot be coalesced does not overtake it.
-    fn end_run_of<B: AsRef<[u8]>>(&mut self, buffers: &[B], frame: &[u8], layout: &Frame) {
-        self.end_runs(buffers, |run, first| run.same_flow(first, frame, layout));
+    fn flush_flow<B: AsRef<[u8]>>(&mut self, buffers: &[B], frame: &[u8], layout: &Frame) {
+        self.flush_runs(buffers, |run, first| run.same_flow(first, frame, layout));
     }
 
     /// Flushes the runs that match `predicate`, which gets each run and its first frame.
-    fn end_runs<B: AsRef<[u8]>>(&mut self, buffers: &[B], which: impl Fn(&Run, &[u8]) -> bool) {
-        while let Some(n) = self.pending.iter().position(|p| which(&p.run, p.first.of(buffers))) {
+    fn flush_runs<B: AsRef<[u8]>>(&mut self, buffers: &[B], predicate: impl Fn(&Run, &[u8]) -> bool) {
+        while let Some(n) = self.pending.iter().position(|p| predicate(&p.run, p.first.slice(buffers))) {
             let ended = self.pending.remove(n);
             self.emit(buffers, &ended);
         }
     }
 
-    fn plain(&mut self, at: BufferRange, vnet: Vnet) {
+    fn write_single(&mut self, at: BufferRange, vnet: Vnet) {
         let (start, _) = self.chains.store(&[&vnet.encode()]);
         let mut chain = Chain::EMPTY;
         self.chains.push(&mut chain, SliceSource::Arena, start, VNET_BYTES);
@@ -202,28 +211,34 @@ impl FrameAssembler {
     fn emit<B: AsRef<[u8]>>(&mut self, buffers: &[B], pending: &Pending) {
         let (run, layout) = (&pending.run, &pending.run.layout);
         if run.packets == 1 {
-            let vnet = if pending.is_partial { partial(layout) } else { Vnet::default() };
-            return self.plain(pending.first, vnet);
+            let vnet = if pending.is_partial { partial_checksum_header(layout) } else { Vnet::default() };
+            return self.write_single(pending.first, vnet);
         }
-        let headers = &pending.first.of(buffers)[..layout.payload_at];
-        self.joined(headers, layout, run.size, run.push, pending.chain, run.packets);
+        let headers = &pending.first.slice(buffers)[..layout.payload_at];
+        self.write_super_frame(headers, layout, run.size, run.push, pending.chain, run.packets);
     }
 
-    fn super_frame<B: AsRef<[u8]>>(&mut self, buffers: &[B], at: BufferRange, layout: &Frame, size: usize) {
+    fn write_unsegmented<B: AsRef<[u8]>>(
+        &mut self,
+        buffers: &[B],
+        at: BufferRange,
+        layout: &Frame,
+        size: usize,
+    ) {
         if layout.transport == Transport::Udp && !self.udp_super_frames {
             return self.write_segments(buffers, at, layout, size);
         }
-        let headers = &at.of(buffers)[..layout.payload_at];
+        let headers = &at.slice(buffers)[..layout.payload_at];
         let payload = layout.payload_bytes();
         let mut chain = Chain::EMPTY;
         self.chains.push(&mut chain, SliceSource::Buffer(at.buffer), at.start + layout.payload_at, payload);
-        let fitting = if layout.transport == Transport::Tcp { fitting_size(layout, size) } else { size };
-        self.joined(headers, layout, fitting, false, chain, payload.div_ceil(size));
+        let fitting = if layout.transport == Transport::Tcp { safe_segment_size(layout, size) } else { size };
+        self.write_super_frame(headers, layout, fitting, false, chain, payload.div_ceil(size));
     }
 
     /// Writes many packets as one super-frame. It has the headers of the first packet with the total length,
     /// and a partial checksum for the kernel to complete.
-    fn joined(
+    fn write_super_frame(
         &mut self,
         headers: &[u8],
         layout: &Frame,
@@ -240,13 +255,13 @@ impl FrameAssembler {
                 (Transport::Tcp, _) => Gso::TcpV4,
                 _ => Gso::UdpL4,
             },
-            gso_size: small(size),
-            hdr_len: small(layout.payload_at),
-            ..partial(layout)
+            gso_size: to_u16(size),
+            hdr_len: to_u16(layout.payload_at),
+            ..partial_checksum_header(layout)
         };
         let (at, written) = self.chains.store(&[&vnet.encode(), headers]);
         let written = &mut written[VNET_BYTES..];
-        segment::network_header(written, layout, body.bytes, 0);
+        segment::update_ip_header(written, layout, body.bytes, 0);
         if push {
             written[layout.transport_at + TCP_FLAGS] |= PSH;
         }
@@ -267,7 +282,7 @@ impl FrameAssembler {
         layout: &Frame,
         size: usize,
     ) {
-        let frame = at.of(buffers);
+        let frame = at.slice(buffers);
         let (headers, payload) = (&frame[..layout.payload_at], &frame[layout.payload_at..layout.end]);
         for (n, part) in payload.chunks(size).enumerate() {
             let offset = n * size;
@@ -284,16 +299,16 @@ impl FrameAssembler {
 }
 
 /// Returns the virtio-net header for a frame whose checksum field holds only the pseudo-header's sum.
-fn partial(layout: &Frame) -> Vnet {
+fn partial_checksum_header(layout: &Frame) -> Vnet {
     Vnet {
         needs_csum: true,
-        csum_start: small(layout.transport_at),
-        csum_offset: small(checksum_field(layout)),
+        csum_start: to_u16(layout.transport_at),
+        csum_offset: to_u16(checksum_field(layout)),
         ..Vnet::default()
     }
 }
 
 /// Converts an offset or a length. It always fits, because a frame is smaller than 64 KiB.
-fn small(n: usize) -> u16 {
+fn to_u16(n: usize) -> u16 {
     u16::try_from(n).unwrap_or(u16::MAX)
 }

@@ -15,7 +15,7 @@ const END: u32 = u32::MAX;
 
 #[derive(Debug, Clone, Copy)]
 struct Slice {
-    place: SliceSource,
+    source: SliceSource,
     start: u32,
     bytes: u32,
     next: u32,
@@ -71,13 +71,13 @@ impl Chains {
     ///
     /// # Panics
     /// When an offset does not fit 32 bits: buffers are 64 KiB.
-    pub fn push(&mut self, chain: &mut Chain, place: SliceSource, start: usize, bytes: usize) {
+    pub fn push(&mut self, chain: &mut Chain, source: SliceSource, start: usize, bytes: usize) {
         if bytes == 0 {
             return;
         }
-        let small = |n: usize| u32::try_from(n).expect("buffers are far smaller than 4 GiB");
-        let index = small(self.slices.len());
-        self.slices.push(Slice { place, start: small(start), bytes: small(bytes), next: END });
+        let to_u32 = |n: usize| u32::try_from(n).expect("buffers are far smaller than 4 GiB");
+        let index = to_u32(self.slices.len());
+        self.slices.push(Slice { source, start: to_u32(start), bytes: to_u32(bytes), next: END });
         match self.slices.get_mut(chain.last as usize) {
             Some(last) if chain.slices > 0 => last.next = index,
             _ => chain.first = index,
@@ -112,7 +112,7 @@ impl Chains {
             let slice = self.slices.get(next as usize)?;
             next = slice.next;
             let (start, end) = (slice.start as usize, (slice.start + slice.bytes) as usize);
-            Some(match slice.place {
+            Some(match slice.source {
                 SliceSource::Buffer(n) => &buffers[n as usize].as_ref()[start..end],
                 SliceSource::Arena => &self.arena[start..end],
             })
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chains_may_grow_in_turns_and_keep_their_order() {
+    fn interleaved_pushes_keep_each_chain_in_order() {
         let buffers = [b"abcdef".to_vec(), b"xyz".to_vec()];
         let mut chains = Chains::with_capacity(8, 8);
         let (mut one, mut two) = (Chain::EMPTY, Chain::EMPTY);

@@ -26,7 +26,7 @@ impl Sum {
     #[allow(clippy::should_implement_trait, reason = "the operator `+` would not say what is added")]
     pub fn add(self, data: &[u8]) -> Sum {
         let (rounds, rest) = data.split_at(data.len() - data.len() % ROUND);
-        let mut sum = if rounds.is_empty() { 0 } else { wide(rounds) };
+        let mut sum = if rounds.is_empty() { 0 } else { sum_wide(rounds) };
         let mut words = rest.chunks_exact(4);
         for word in &mut words {
             sum += u64::from(u32::from_ne_bytes([word[0], word[1], word[2], word[3]]));
@@ -60,7 +60,7 @@ impl Sum {
     #[inline]
     #[allow(clippy::cast_possible_truncation, reason = "folded until it fits")]
     pub fn fold(self) -> u16 {
-        let sum = halve(halve(self.0)); // 32 bits, and at most one more after the first time
+        let sum = add_halves(add_halves(self.0)); // 32 bits, and at most one more after the first time
         let sum = (sum >> 16) + (sum & 0xffff);
         let sum = (sum >> 16) + (sum & 0xffff);
         u16::from_be(((sum >> 16) + (sum & 0xffff)) as u16)
@@ -77,26 +77,26 @@ impl Sum {
     /// Adds a sum. Both operands are brought below 2^33 first, so no sequence of calls overflows.
     #[inline]
     fn plus(self, sum: u64) -> Sum {
-        Sum(halve(self.0) + halve(sum))
+        Sum(add_halves(self.0) + add_halves(sum))
     }
 }
 
 /// Adds the two 32-bit halves. The result is equal modulo 2^16 - 1, and is zero only if `sum` is zero.
 #[inline]
-fn halve(sum: u64) -> u64 {
+fn add_halves(sum: u64) -> u64 {
     (sum >> 32) + (sum & 0xffff_ffff)
 }
 
 /// Sums whole rounds. Each lane takes every sixteenth word, which lets the compiler keep the lanes in vector registers;
 /// a lane has 32 bits to spare, enough for 2^32 rounds.
-fn wide(rounds: &[u8]) -> u64 {
+fn sum_wide(rounds: &[u8]) -> u64 {
     let mut lanes = [0u64; ROUND / 4];
     for round in rounds.chunks_exact(ROUND) {
         for (lane, word) in lanes.iter_mut().zip(round.chunks_exact(4)) {
             *lane += u64::from(u32::from_ne_bytes([word[0], word[1], word[2], word[3]]));
         }
     }
-    lanes.into_iter().map(halve).sum()
+    lanes.into_iter().map(add_halves).sum()
 }
 
 /// The sum of the pseudo-header of TCP or UDP over IPv4 (RFC 9293 section 3.1, RFC 768). `l4_len` is the length of the

@@ -26,7 +26,7 @@ fn noise(length: usize) -> Vec<u8> {
 }
 
 #[test]
-fn every_length_at_every_alignment() {
+fn sum_is_correct_for_every_length_and_alignment() {
     let data = noise(400);
     for start in 0..16 {
         for end in start..data.len() {
@@ -37,7 +37,7 @@ fn every_length_at_every_alignment() {
 }
 
 #[test]
-fn long_and_extreme_data() {
+fn sum_is_correct_for_large_and_extreme_inputs() {
     for length in [1499, 1500, 9000, 65_483, 65_507, 65_535, 1 << 20] {
         for data in [noise(length), vec![0xff; length], vec![0; length]] {
             assert_eq!(Sum::default().add(&data).fold(), naive(&data), "{length} bytes of {:#x}", data[0]);
@@ -46,7 +46,7 @@ fn long_and_extreme_data() {
 }
 
 #[test]
-fn nothing_sums_to_zero_and_only_zeros_do() {
+fn only_empty_or_all_zero_input_sums_to_zero() {
     assert_eq!((Sum::default().fold(), Sum::default().checksum()), (0, 0xffff));
     assert_eq!(Sum::default().add(&[0; 99]).add_u16(0).add_u32(0).fold(), 0);
     // 0xffff is the other zero of one's complement. A packet with a valid checksum sums to it.
@@ -66,7 +66,7 @@ fn no_number_of_additions_overflows() {
 }
 
 #[test]
-fn numbers_are_summed_as_they_are_sent() {
+fn integers_are_summed_in_network_byte_order() {
     let sum = Sum::default().add_u16(0x1234).add_u32(0x5678_9abc);
     assert_eq!(sum.fold(), naive(&[0x12, 0x34, 0x56, 0x78, 0x9a, 0xbc]));
 }
@@ -100,7 +100,7 @@ proptest! {
     }
 
     #[test]
-    fn pseudo_headers_are_etherparses(
+    fn pseudo_headers_match_etherparse(
         src4: [u8; 4], dst4: [u8; 4], src6: [u8; 16], dst6: [u8; 16],
         payload in proptest::collection::vec(any::<u8>(), 0..2000),
     ) {

@@ -85,13 +85,13 @@ impl Run {
     /// The caller must have checked that the checksum is [`Checksum::Valid`] or [`Checksum::Partial`].
     pub(crate) fn begin(frame: &[u8], layout: Frame) -> Option<Run> {
         // Packets with IP options or extension headers are not coalesced.
-        let plain = match layout.network {
+        let has_no_options = match layout.network {
             Network::V4 => layout.transport_at == layout.network_at + 20,
             Network::V6 => layout.transport_at == layout.network_at + 40,
             Network::Other => false,
         };
         let payload = layout.payload_bytes();
-        if !plain || payload == 0 || !headers_are_valid(frame, &layout) {
+        if !has_no_options || payload == 0 || !headers_are_valid(frame, &layout) {
             return None;
         }
         let push = match layout.transport {
@@ -108,26 +108,27 @@ impl Run {
 
     /// Adds `frame` to the run if it can be coalesced, and returns whether it was added. `first` is the run's
     /// first frame, and `next` is the result of [`Run::begin`] for `frame`.
-    pub(crate) fn join(&mut self, first: &[u8], frame: &[u8], next: &Run) -> bool {
+    pub(crate) fn try_append(&mut self, first: &[u8], frame: &[u8], next: &Run) -> bool {
         let payload = next.payload;
-        let joins = !self.closed
+        let can_append = !self.closed
             && payload <= self.size
             && self.layout.payload_at - self.layout.network_at + self.payload + payload <= PACKET_MAX_BYTES
             && self.same_headers(first, frame, &next.layout);
-        if joins {
+        if can_append {
             self.payload += payload;
             self.packets += 1;
             self.push = next.push;
-            let most = if self.layout.transport == Transport::Udp { UDP_SEGMENTS_MAX } else { PACKETS_MAX };
-            self.closed = next.push || payload < self.size || self.packets == most;
+            let max_packets =
+                if self.layout.transport == Transport::Udp { UDP_SEGMENTS_MAX } else { PACKETS_MAX };
+            self.closed = next.push || payload < self.size || self.packets == max_packets;
         }
-        joins
+        can_append
     }
 
     /// Returns whether the packet belongs to the run's flow, in which case their order must be kept.
     pub(crate) fn same_flow(&self, first: &[u8], frame: &[u8], layout: &Frame) -> bool {
         let ours = &self.layout;
-        (ours.flow, ours.transport) == (layout.flow, layout.transport)
+        (ours.flow_hash, ours.transport) == (layout.flow_hash, layout.transport)
             && self.same_hosts(first, frame, layout)
             && first[ours.transport_at..][..4] == frame[layout.transport_at..][..4]
     }
@@ -149,10 +150,11 @@ impl Run {
         }
         let (a, b) = (&first[ours.network_at..], &frame[ours.network_at..]);
         let network = if ours.network == Network::V4 {
-            let fragmenting = be16(a, 6);
+            let fragment_field = be16(a, 6);
             let expected = usize::from(be16(a, 4)) + self.packets;
-            let identified = fragmenting & DONT_FRAGMENT != 0 || usize::from(be16(b, 4)) == expected & 0xffff;
-            fragmenting == be16(b, 6) && a[8] == b[8] && identified
+            let id_matches =
+                fragment_field & DONT_FRAGMENT != 0 || usize::from(be16(b, 4)) == expected & 0xffff;
+            fragment_field == be16(b, 6) && a[8] == b[8] && id_matches
         } else {
             a[..4] == b[..4] && a[7] == b[7]
         };

@@ -16,16 +16,16 @@ fn begin(frame: &[u8]) -> Option<Run> {
 }
 
 /// Returns whether the second packet can be coalesced with the first.
-fn joins(first: &Packet, second: &Packet) -> bool {
+fn coalesces(first: &Packet, second: &Packet) -> bool {
     let (first, second) = (first.frame(), second.frame());
     let mut run = begin(&first).unwrap();
-    begin(&second).is_some_and(|next| run.join(&first, &second, &next))
+    begin(&second).is_some_and(|next| run.try_append(&first, &second, &next))
 }
 
 #[test]
-fn a_checksum_is_right_unfilled_absent_or_wrong() {
+fn checksum_is_classified_as_valid_partial_absent_or_bad() {
     for packet in [tcp(), udp(), Packet { v6: true, ..tcp() }, Packet { v6: true, ..udp() }] {
-        let (unfilled, start, offset) = packet.unfilled();
+        let (unfilled, start, offset) = packet.with_partial_checksum();
         let checksum_of = |frame: &[u8]| checksum(frame, &Frame::parse(frame).unwrap());
         assert_eq!(checksum_of(&packet.frame()), Checksum::Valid);
         assert_eq!(checksum_of(&unfilled), Checksum::Partial);
@@ -50,7 +50,7 @@ fn padding_behind_the_packet_is_not_summed() {
 }
 
 #[test]
-fn what_begins_a_run() {
+fn only_valid_data_packets_without_ip_options_start_a_run() {
     assert!(begin(&tcp().frame()).is_some_and(|run| !run.closed));
     assert!(begin(&udp().frame()).is_some_and(|run| !run.closed));
     assert!(begin(&Packet { flags: ACK | PSH, ..tcp() }.frame()).is_some_and(|run| run.closed));
@@ -77,13 +77,13 @@ fn what_begins_a_run() {
 }
 
 #[test]
-fn what_joins_a_tcp_run() {
+fn tcp_packets_coalesce_only_if_contiguous_with_equal_headers() {
     for v6 in [false, true] {
         let first = Packet { v6, options: vec![1, 1, 8, 10, 0, 0, 0, 1, 0, 0, 0, 2], ..tcp() };
         let next = Packet { sequence: first.sequence + 100, id: first.id + 1, ..first.clone() };
-        assert!(joins(&first, &next));
-        assert!(joins(&first, &Packet { flags: ACK | PSH, ..next.clone() }));
-        assert!(joins(&first, &Packet { payload: vec![3; 1], ..next.clone() }));
+        assert!(coalesces(&first, &next));
+        assert!(coalesces(&first, &Packet { flags: ACK | PSH, ..next.clone() }));
+        assert!(coalesces(&first, &Packet { payload: vec![3; 1], ..next.clone() }));
         let others = [
             ("length", Packet { payload: vec![3; 101], ..next.clone() }),
             ("gap", Packet { sequence: next.sequence + 1, ..next.clone() }),
@@ -97,20 +97,20 @@ fn what_joins_a_tcp_run() {
             ("type of service", Packet { tos: 3, ..next.clone() }),
         ];
         for (what, other) in others {
-            assert!(!joins(&first, &other), "{what}");
+            assert!(!coalesces(&first, &other), "{what}");
         }
     }
 }
 
 #[test]
-fn identifications_count_only_where_the_packet_may_be_fragmented() {
+fn ip_ids_must_be_consecutive_only_without_df() {
     for first in [tcp(), udp()] {
         for (df, id, expected) in
             [(true, 7, true), (true, 0, true), (false, 0, true), (false, 0xffff, false), (false, 1, false)]
         {
             let first = Packet { id: 0xffff, dont_fragment: df, ..first.clone() };
             let next = Packet { sequence: first.sequence + 100, id, ..first.clone() };
-            assert_eq!(joins(&first, &next), expected, "DF {df}, {id:#x} behind 0xffff");
+            assert_eq!(coalesces(&first, &next), expected, "DF {df}, {id:#x} behind 0xffff");
         }
         let next = Packet {
             sequence: first.sequence + 100,
@@ -118,35 +118,35 @@ fn identifications_count_only_where_the_packet_may_be_fragmented() {
             dont_fragment: false,
             ..first.clone()
         };
-        assert!(!joins(&first, &next), "DF on one only");
+        assert!(!coalesces(&first, &next), "DF on one only");
     }
 }
 
 #[test]
 fn a_run_ends_with_a_push_a_shorter_packet_or_at_its_limits() {
-    let fed = |first: &Packet, more: &dyn Fn(usize, &mut Packet)| {
+    let fill_run = |first: &Packet, modify: &dyn Fn(usize, &mut Packet)| {
         let bytes = first.frame();
         let mut run = begin(&bytes).unwrap();
         for n in 1..2000 {
             let mut next =
                 Packet { sequence: first.sequence + u32::try_from(run.payload).unwrap(), ..first.clone() };
-            more(n, &mut next);
+            modify(n, &mut next);
             let next = next.frame();
-            if !run.join(&bytes, &next, &begin(&next).unwrap()) {
+            if !run.try_append(&bytes, &next, &begin(&next).unwrap()) {
                 break;
             }
         }
         (run.packets, run.payload, run.push)
     };
-    assert_eq!(fed(&tcp(), &|n, p| p.flags |= if n == 3 { PSH } else { 0 }), (4, 400, true));
-    assert_eq!(fed(&tcp(), &|n, p| p.payload.truncate(if n == 5 { 99 } else { 100 })), (6, 599, false));
-    assert_eq!(fed(&udp(), &|_, _| ()), (UDP_SEGMENTS_MAX, 6400, false));
-    assert_eq!(fed(&tcp(), &|_, _| ()), ((65_535 - 40) / 100, 65_400, false));
-    assert_eq!(fed(&Packet { payload: vec![0; 9], ..tcp() }, &|_, _| ()), (PACKETS_MAX, 9000, false));
+    assert_eq!(fill_run(&tcp(), &|n, p| p.flags |= if n == 3 { PSH } else { 0 }), (4, 400, true));
+    assert_eq!(fill_run(&tcp(), &|n, p| p.payload.truncate(if n == 5 { 99 } else { 100 })), (6, 599, false));
+    assert_eq!(fill_run(&udp(), &|_, _| ()), (UDP_SEGMENTS_MAX, 6400, false));
+    assert_eq!(fill_run(&tcp(), &|_, _| ()), ((65_535 - 40) / 100, 65_400, false));
+    assert_eq!(fill_run(&Packet { payload: vec![0; 9], ..tcp() }, &|_, _| ()), (PACKETS_MAX, 9000, false));
 }
 
 #[test]
-fn a_flow_is_known_by_its_hosts_and_ports_and_tags() {
+fn flow_is_identified_by_addresses_ports_and_vlan_tags() {
     let first = Packet { tags: vec![5], ..tcp() };
     let (bytes, run) = (first.frame(), begin(&first.frame()).unwrap());
     let same = |packet: &Packet| {

@@ -71,11 +71,11 @@ pub struct Decap {
     assembler: FrameAssembler,
     drops: Vec<(DropReason, Option<u32>)>,
     /// The location of each datagram in `drops`.
-    refused: Vec<BufferRange>,
+    dropped_ranges: Vec<BufferRange>,
     received: Vec<AcceptedFrame>,
     /// The MAC address, IP address and peer index of the last sender. They are cached, because the next
     /// packet probably has the same sender.
-    sender: Option<([u8; 6], IpAddr, u32)>,
+    last_sender: Option<([u8; 6], IpAddr, u32)>,
 }
 
 impl Decap {
@@ -85,22 +85,22 @@ impl Decap {
             settings,
             assembler: FrameAssembler::new(settings.mtu.get().into(), settings.udp_super_frames),
             drops: Vec::with_capacity(4096),
-            refused: Vec::with_capacity(4096),
+            dropped_ranges: Vec::with_capacity(4096),
             received: Vec::with_capacity(4096),
-            sender: None,
+            last_sender: None,
         }
     }
 
     pub fn clear(&mut self) {
         self.assembler.clear();
         self.drops.clear();
-        self.refused.clear();
+        self.dropped_ranges.clear();
         self.received.clear();
     }
 
     /// Forgets the last sender, because the table has changed.
     pub fn table_changed(&mut self) {
-        self.sender = None;
+        self.last_sender = None;
     }
 
     /// Returns the TAP writes, with each flow in order. The list is complete after [`Decap::finish`].
@@ -120,8 +120,8 @@ impl Decap {
 
     /// Returns the buffer index and byte range of each datagram in [`Decap::drops`]. Some ranges begin after
     /// the VXLAN header.
-    pub fn refused(&self) -> impl Iterator<Item = (u32, Range<usize>)> {
-        self.refused.iter().map(|at| (at.buffer, at.start..at.start + at.bytes))
+    pub fn dropped_ranges(&self) -> impl Iterator<Item = (u32, Range<usize>)> {
+        self.dropped_ranges.iter().map(|at| (at.buffer, at.start..at.start + at.bytes))
     }
 
     /// Returns the frames that were accepted from known peers in this batch, in order of arrival.
@@ -135,22 +135,27 @@ impl Decap {
         &mut self,
         table: &ForwardingTable,
         buffers: &mut [B],
-        got: Datagram,
+        received: Datagram,
     ) {
-        let bytes = &buffers[got.buffer as usize].as_ref()[..got.bytes];
-        let whole = is_one_packet(bytes);
-        let size = got.segment.map(usize::from).filter(|s| *s > 0 && !whole).unwrap_or(got.bytes).max(1);
+        let bytes = &buffers[received.buffer as usize].as_ref()[..received.bytes];
+        let is_single = is_one_packet(bytes);
+        let size = received
+            .segment
+            .map(usize::from)
+            .filter(|s| *s > 0 && !is_single)
+            .unwrap_or(received.bytes)
+            .max(1);
         // For an inner super-frame `UDP_GRO` gives the inner segment size, because there is no outer one.
-        let inner = got.segment.filter(|_| whole);
+        let inner = received.segment.filter(|_| is_single);
         if bytes.is_empty() {
             self.drops.push((DropReason::BadVxlan, None));
-            self.refused.push(BufferRange { buffer: got.buffer, start: 0, bytes: 0 });
+            self.dropped_ranges.push(BufferRange { buffer: received.buffer, start: 0, bytes: 0 });
         }
-        for start in (0..got.bytes).step_by(size) {
-            let at = BufferRange { buffer: got.buffer, start, bytes: size.min(got.bytes - start) };
-            if let Err(dropped) = self.datagram(table, buffers, at, &got, inner) {
+        for start in (0..received.bytes).step_by(size) {
+            let at = BufferRange { buffer: received.buffer, start, bytes: size.min(received.bytes - start) };
+            if let Err(dropped) = self.decapsulate(table, buffers, at, &received, inner) {
                 self.drops.push(dropped);
-                self.refused.push(at);
+                self.dropped_ranges.push(at);
             }
         }
     }
@@ -160,29 +165,30 @@ impl Decap {
         self.assembler.finish(buffers);
     }
 
-    fn datagram<B: AsRef<[u8]> + AsMut<[u8]>>(
+    fn decapsulate<B: AsRef<[u8]> + AsMut<[u8]>>(
         &mut self,
         table: &ForwardingTable,
         buffers: &mut [B],
         at: BufferRange,
-        got: &Datagram,
+        received: &Datagram,
         inner: Option<u16>,
     ) -> Result<(), (DropReason, Option<u32>)> {
-        let frame = match vxlan::decode(at.of(buffers)) {
+        let frame = match vxlan::decode(at.slice(buffers)) {
             Ok((vni, frame)) if vni == self.settings.vni => frame,
             Ok(_) => return Err((DropReason::WrongVni, None)),
             Err(_) => return Err((DropReason::BadVxlan, None)),
         };
         let layout = Frame::parse(frame).ok_or((DropReason::Malformed, None))?;
-        let peer = self.sender_of(table, frame, got.from.ip())?;
+        let peer = self.sender_of(table, frame, received.from.ip())?;
         let bytes = at.bytes - vxlan::HEADER_BYTES;
         let at = BufferRange { start: at.start + vxlan::HEADER_BYTES, bytes, ..at };
-        let tos = inner_tos(layout.tos, got.ecn, layout.network).ok_or((DropReason::EcnMismatch, peer))?;
+        let tos =
+            inner_tos(layout.tos, received.ecn, layout.network).ok_or((DropReason::EcnMismatch, peer))?;
         if tos != layout.tos {
             let frame = &mut buffers[at.buffer as usize].as_mut()[at.start..at.start + bytes];
-            mark(frame, &layout, tos);
+            set_tos(frame, &layout, tos);
         }
-        let packets = self.assembler.frame(buffers, at, &Frame { tos, ..layout }, inner);
+        let packets = self.assembler.push_frame(buffers, at, &Frame { tos, ..layout }, inner);
         if let Some(peer) = peer {
             let bytes = bytes + (packets - 1) * layout.payload_at;
             self.received.push(AcceptedFrame { peer, packets, bytes });
@@ -200,18 +206,18 @@ impl Decap {
         from: IpAddr,
     ) -> Result<Option<u32>, (DropReason, Option<u32>)> {
         let mac = [frame[6], frame[7], frame[8], frame[9], frame[10], frame[11]];
-        if let Some((_, _, peer)) = self.sender.filter(|(m, ip, _)| (*m, *ip) == (mac, from)) {
+        if let Some((_, _, peer)) = self.last_sender.filter(|(m, ip, _)| (*m, *ip) == (mac, from)) {
             return Ok(Some(peer));
         }
         let Some(peer) = table.by_mac(mac) else {
-            let possible = VtepMac::try_from(mac).is_ok_and(|mac| mac != self.settings.mac);
-            let let_in = possible && !self.settings.source_check;
-            return if let_in { Ok(None) } else { Err((DropReason::UnknownSource, None)) };
+            let is_valid_source = VtepMac::try_from(mac).is_ok_and(|mac| mac != self.settings.mac);
+            let accept = is_valid_source && !self.settings.source_check;
+            return if accept { Ok(None) } else { Err((DropReason::UnknownSource, None)) };
         };
         if self.settings.source_check && table.entry(peer).underlay != from {
             return Err((DropReason::SpoofedSource, Some(peer)));
         }
-        self.sender = Some((mac, from, peer));
+        self.last_sender = Some((mac, from, peer));
         Ok(Some(peer))
     }
 }
@@ -238,7 +244,7 @@ fn inner_tos(inner: u8, outer_ecn: u8, network: Network) -> Option<u8> {
 
 /// Writes a type of service. IPv4's checksum is updated, not recomputed, so that a wrong one stays wrong
 /// (RFC 1624).
-fn mark(frame: &mut [u8], layout: &Frame, tos: u8) {
+fn set_tos(frame: &mut [u8], layout: &Frame, tos: u8) {
     let ip = &mut frame[layout.network_at..];
     if layout.network == Network::V6 {
         ip[0] = (ip[0] & 0xf0) | (tos >> 4);

@@ -6,18 +6,18 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::packets::{
-    self, ACK, CWR, FIN, PSH, Packet, SYN, VNET_BYTES, be16, header_checksum, normal, payload, tcp, udp,
+    self, ACK, CWR, FIN, PSH, Packet, SYN, VNET_BYTES, be16, header_checksum, normalize, payload, tcp, udp,
 };
 
 const HEADER: [u8; 8] = [8, 0, 0, 0, 0, 0, 1, 0];
 const MTU: usize = 1450;
-const OURS: [u8; 6] = [2, 0, 0, 0, 0, 0xfe];
+const LOCAL_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0xfe];
 
 fn settings() -> DecapSettings {
     DecapSettings {
         vni: Vni::DEFAULT,
         mtu: Mtu::try_from(MTU as u64).unwrap(),
-        mac: VtepMac::try_from(OURS).unwrap(),
+        mac: VtepMac::try_from(LOCAL_MAC).unwrap(),
         source_check: true,
         udp_super_frames: true,
     }
@@ -46,13 +46,13 @@ fn vxlan(frame: &[u8]) -> Vec<u8> {
     [&HEADER, frame].concat()
 }
 
-struct Rig {
+struct Harness {
     decap: Decap,
     table: ForwardingTable,
     buffers: Vec<Vec<u8>>,
 }
 
-impl Rig {
+impl Harness {
     fn new(settings: DecapSettings) -> Self {
         Self { decap: Decap::new(settings), table: table(), buffers: Vec::new() }
     }
@@ -71,7 +71,7 @@ impl Rig {
     }
 
     /// Feeds datagrams from the first peer in one buffer, as UDP GRO delivers them.
-    fn run(&mut self, frames: &[Vec<u8>]) {
+    fn push_coalesced(&mut self, frames: &[Vec<u8>]) {
         let bytes: Vec<u8> = frames.iter().flat_map(|frame| vxlan(frame)).collect();
         let segment = u16::try_from(8 + frames[0].len()).unwrap();
         self.push(bytes, Some(segment), underlay(1), 0);
@@ -80,7 +80,7 @@ impl Rig {
     /// Ends the batch, checks the invariants of each TAP write, and returns the writes.
     fn writes(&mut self) -> Vec<Vec<u8>> {
         self.decap.finish(&self.buffers);
-        let whole = |write: &TapWrite| {
+        let checked_bytes = |write: &TapWrite| {
             let slices: Vec<&[u8]> = self.decap.chains().slices(write.chain, &self.buffers).collect();
             assert!(slices.len() <= 1024, "{} slices", slices.len());
             assert!(slices[0].len() >= VNET_BYTES, "the header is in the first slice");
@@ -93,7 +93,7 @@ impl Rig {
             assert!(bytes[1] != 5 || packets <= 64, "{packets} datagrams");
             bytes
         };
-        let writes = self.decap.writes().iter().map(whole).collect();
+        let writes = self.decap.writes().iter().map(checked_bytes).collect();
         self.decap.clear();
         self.buffers.clear();
         writes
@@ -128,11 +128,11 @@ fn frames(packets: &[Packet]) -> Vec<Vec<u8>> {
 
 /// Offset of the transport header and of its checksum field.
 fn transport(packet: &Packet) -> (usize, usize) {
-    let (_, start, offset) = packet.unfilled();
+    let (_, start, offset) = packet.with_partial_checksum();
     (start, start + offset)
 }
 
-mod traps {
+mod offloads {
     use super::*;
 
     /// Returns TCP and UDP packets with each combination of IP version, VLAN tags and TCP options.
@@ -150,79 +150,79 @@ mod traps {
     }
 
     #[test]
-    fn trap_1_an_unfilled_checksum_is_left_to_the_kernel() {
+    fn partial_checksum_is_left_to_the_kernel() {
         for packet in kinds(200) {
-            let mut rig = Rig::new(settings());
-            rig.datagram(&packet.unfilled().0);
-            assert_eq!(rig.writes(), [packet.partial()]);
+            let mut harness = Harness::new(settings());
+            harness.datagram(&packet.with_partial_checksum().0);
+            assert_eq!(harness.writes(), [packet.partial()]);
         }
     }
 
     #[test]
-    fn trap_1_also_where_there_is_no_payload_and_with_any_flags() {
+    fn partial_checksum_is_kept_without_payload_and_with_any_flags() {
         for flags in [SYN, SYN | ACK, ACK, FIN | ACK, 4] {
             let packet = Packet { flags, ..tcp(0) };
-            let mut rig = Rig::new(settings());
-            rig.datagram(&packet.unfilled().0);
-            assert_eq!(rig.writes(), [packet.partial()], "{flags:#x}");
+            let mut harness = Harness::new(settings());
+            harness.datagram(&packet.with_partial_checksum().0);
+            assert_eq!(harness.writes(), [packet.partial()], "{flags:#x}");
         }
     }
 
     #[test]
-    fn trap_2_a_tcp_super_frame_in_one_datagram_is_handed_on_as_one() {
+    fn tcp_super_frame_in_one_datagram_is_written_as_a_super_frame() {
         for mut packet in kinds(60_000).into_iter().filter(|packet| packet.tcp) {
             packet.flags = ACK | PSH | FIN | CWR;
             // The receiver's MTU may be lower than the device's.
             let segment = 1280 - (packet.headers_bytes() - packet.network_at());
             let mut expected = packet.super_frame(u16::try_from(segment).unwrap());
             expected[1] |= 0x80; // CWR may only stay on the first segment
-            for frame in [packet.unfilled().0, packet.frame()] {
-                let mut rig = Rig::new(settings());
-                rig.datagram(&frame);
-                assert_eq!(rig.writes(), [expected.clone()]);
+            for frame in [packet.with_partial_checksum().0, packet.frame()] {
+                let mut harness = Harness::new(settings());
+                harness.datagram(&frame);
+                assert_eq!(harness.writes(), [expected.clone()]);
             }
         }
     }
 
     #[test]
-    fn trap_2_but_a_packet_that_fits_the_mtu_is_a_packet() {
+    fn packet_within_the_mtu_is_not_a_super_frame() {
         for mut packet in kinds(0) {
             packet.payload = payload(MTU - (packet.headers_bytes() - packet.network_at()), 1);
-            let mut rig = Rig::new(settings());
-            rig.datagram(&packet.unfilled().0);
-            assert_eq!(rig.writes(), [packet.partial()]);
+            let mut harness = Harness::new(settings());
+            harness.datagram(&packet.with_partial_checksum().0);
+            assert_eq!(harness.writes(), [packet.partial()]);
         }
     }
 
     #[test]
-    fn trap_2_a_damaged_super_frame_is_not_repaired() {
+    fn corrupt_super_frame_is_not_repaired() {
         let packet = tcp(10_000);
         for at in [24, 26, 51, 54, 9000] {
             let mut frame = packet.frame();
             frame[at] ^= 1; // header checksum, address, checksum, payload
-            let mut rig = Rig::new(settings());
-            rig.datagram(&frame);
-            assert_eq!(rig.frames(), [frame], "byte {at}");
+            let mut harness = Harness::new(settings());
+            harness.datagram(&frame);
+            assert_eq!(harness.frames(), [frame], "byte {at}");
         }
     }
 
     #[test]
-    fn trap_3_a_udp_super_frame_comes_with_the_inner_segment_size() {
+    fn udp_super_frame_keeps_its_inner_segment_size() {
         for packet in kinds(9_001).into_iter().filter(|packet| !packet.tcp) {
-            for frame in [packet.unfilled().0, packet.frame()] {
-                let mut rig = Rig::new(settings());
-                rig.push(vxlan(&frame), Some(1000), underlay(1), 0);
-                assert_eq!(rig.writes(), [packet.super_frame(1000)]);
+            for frame in [packet.with_partial_checksum().0, packet.frame()] {
+                let mut harness = Harness::new(settings());
+                harness.push(vxlan(&frame), Some(1000), underlay(1), 0);
+                assert_eq!(harness.writes(), [packet.super_frame(1000)]);
             }
         }
     }
 
     #[test]
-    fn trap_3_is_cut_for_a_tap_that_takes_no_udp_super_frames() {
+    fn udp_super_frame_is_segmented_if_the_tap_lacks_udp_gso() {
         for packet in kinds(9_001).into_iter().filter(|packet| !packet.tcp) {
-            let mut rig = Rig::new(DecapSettings { udp_super_frames: false, ..settings() });
-            rig.push(vxlan(&packet.unfilled().0), Some(1000), underlay(1), 0);
-            let writes = rig.writes();
+            let mut harness = Harness::new(DecapSettings { udp_super_frames: false, ..settings() });
+            harness.push(vxlan(&packet.with_partial_checksum().0), Some(1000), underlay(1), 0);
+            let writes = harness.writes();
             assert!(writes.iter().all(|write| write[..VNET_BYTES] == [0; VNET_BYTES]));
             let frames: Vec<_> = writes.iter().map(|write| write[VNET_BYTES..].to_vec()).collect();
             assert_eq!(frames, packets::on_the_wire(&packet.super_frame(1000)));
@@ -230,26 +230,26 @@ mod traps {
     }
 
     #[test]
-    fn trap_3_is_not_a_run_of_datagrams_of_that_size() {
+    fn coalesced_datagrams_are_not_mistaken_for_a_udp_super_frame() {
         let run = flow(&udp(0), &[958; 9]);
-        let mut rig = Rig::new(settings());
-        rig.run(&frames(&run));
-        assert_eq!(rig.frames(), frames(&run));
+        let mut harness = Harness::new(settings());
+        harness.push_coalesced(&frames(&run));
+        assert_eq!(harness.frames(), frames(&run));
         // A single datagram stays a single packet, whichever segment size the kernel reports.
-        rig.push(vxlan(&run[0].frame()), Some(1008), underlay(1), 0);
-        assert_eq!(rig.writes(), [run[0].whole()]);
+        harness.push(vxlan(&run[0].frame()), Some(1008), underlay(1), 0);
+        assert_eq!(harness.writes(), [run[0].without_offloads()]);
     }
 
     #[test]
     fn super_frames_do_not_overtake_their_flow() {
         for (small, big, segment) in [(tcp(700), tcp(20_000), None), (udp(700), udp(20_000), Some(900))] {
-            let mut rig = Rig::new(settings());
-            rig.datagram(&small.frame());
-            rig.push(vxlan(&big.unfilled().0), segment, underlay(1), 0);
-            rig.datagram(&small.frame());
-            let writes = rig.writes();
+            let mut harness = Harness::new(settings());
+            harness.datagram(&small.frame());
+            harness.push(vxlan(&big.with_partial_checksum().0), segment, underlay(1), 0);
+            harness.datagram(&small.frame());
+            let writes = harness.writes();
             assert_eq!(writes.len(), 3);
-            assert_eq!((&writes[0], &writes[2]), (&small.whole(), &small.whole()));
+            assert_eq!((&writes[0], &writes[2]), (&small.without_offloads(), &small.without_offloads()));
         }
     }
 
@@ -259,49 +259,49 @@ mod traps {
         let mut wire = frames(&run);
         wire[2][20..22].copy_from_slice(&[0x20, 0]);
         header_checksum(&mut wire[2], 14);
-        let mut rig = Rig::new(settings());
+        let mut harness = Harness::new(settings());
         for frame in &wire {
-            rig.datagram(frame);
+            harness.datagram(frame);
         }
-        let found = rig.frames();
+        let found = harness.frames();
         assert_eq!((&found[2], &found[3]), (&wire[2], &wire[3]));
     }
 
     #[test]
-    fn trap_10_udp_without_a_checksum_is_never_put_together() {
-        let bare = |mut packet: Packet| {
+    fn udp_without_a_checksum_is_never_coalesced() {
+        let without_checksum = |mut packet: Packet| {
             packet.payload[0] = 1;
             let field = transport(&packet).1;
             let mut frame = packet.frame();
             frame[field..field + 2].fill(0);
             frame
         };
-        let run: Vec<_> = flow(&udp(0), &[500; 8]).into_iter().map(bare).collect();
-        let mut rig = Rig::new(settings());
-        rig.run(&run);
+        let run: Vec<_> = flow(&udp(0), &[500; 8]).into_iter().map(without_checksum).collect();
+        let mut harness = Harness::new(settings());
+        harness.push_coalesced(&run);
         let expected: Vec<_> = run.iter().map(|frame| [&[0; VNET_BYTES][..], frame].concat()).collect();
-        assert_eq!(rig.writes(), expected);
+        assert_eq!(harness.writes(), expected);
         // A super-frame without a checksum is not segmented either, because there is no way to tell how.
-        let mut rig = Rig::new(settings());
-        let giant = bare(udp(5000));
-        rig.push(vxlan(&giant), Some(1000), underlay(1), 0);
-        assert_eq!(rig.writes(), [[&[0; VNET_BYTES][..], &giant].concat()]);
+        let mut harness = Harness::new(settings());
+        let giant = without_checksum(udp(5000));
+        harness.push(vxlan(&giant), Some(1000), underlay(1), 0);
+        assert_eq!(harness.writes(), [[&[0; VNET_BYTES][..], &giant].concat()]);
     }
 
     #[test]
-    fn trap_10_a_push_or_a_shorter_packet_ends_a_run() {
+    fn psh_or_a_smaller_packet_ends_a_run() {
         let mut run = flow(&tcp(0), &[1000; 9]);
         run[3].flags |= PSH;
-        let mut rig = Rig::new(settings());
-        rig.run(&frames(&run));
+        let mut harness = Harness::new(settings());
+        harness.push_coalesced(&frames(&run));
         let sizes = |writes: &[Vec<u8>]| writes.iter().map(Vec::len).collect::<Vec<_>>();
-        assert_eq!(sizes(&rig.writes()), [64 + 4000, 64 + 5000]);
+        assert_eq!(sizes(&harness.writes()), [64 + 4000, 64 + 5000]);
 
         let run = flow(&tcp(0), &[1000, 1000, 400, 400, 1000]);
         for packet in &run {
-            rig.datagram(&packet.frame());
+            harness.datagram(&packet.frame());
         }
-        assert_eq!(sizes(&rig.writes()), [64 + 2400, 64 + 400, 64 + 1000]);
+        assert_eq!(sizes(&harness.writes()), [64 + 2400, 64 + 400, 64 + 1000]);
     }
 }
 
@@ -309,18 +309,18 @@ mod passes_untouched {
     use super::*;
 
     fn check(frame: &[u8]) {
-        let mut rig = Rig::new(settings());
-        rig.datagram(&tcp(100).frame());
-        rig.datagram(frame);
-        rig.datagram(frame);
-        let writes = rig.writes();
+        let mut harness = Harness::new(settings());
+        harness.datagram(&tcp(100).frame());
+        harness.datagram(frame);
+        harness.datagram(frame);
+        let writes = harness.writes();
         let whole = [&[0; VNET_BYTES][..], frame].concat();
         assert_eq!(writes.iter().filter(|write| **write == whole).count(), 2, "{frame:02x?}");
         assert_eq!(writes.len(), 3);
     }
 
     #[test]
-    fn what_is_not_ip() {
+    fn non_ip_frames() {
         let mut frame = udp(20).frame();
         for ethertype in [0x0806, 0x8847, 0x88cc, 0, 46, 0xffff] {
             frame[12..14].copy_from_slice(&u16::to_be_bytes(ethertype));
@@ -370,9 +370,9 @@ mod passes_untouched {
         check(&frame);
         let mut frame = udp(1).frame();
         frame.resize(60, 0);
-        let mut rig = Rig::new(settings());
-        rig.datagram(&frame);
-        assert_eq!(rig.frames(), [frame]);
+        let mut harness = Harness::new(settings());
+        harness.datagram(&frame);
+        assert_eq!(harness.frames(), [frame]);
     }
 }
 
@@ -390,14 +390,16 @@ mod ecn {
                 for (dscp, id) in [(0u8, 1u16), (46, 0xffff), (63, 0x8000)] {
                     let packet =
                         |ecn: u8| Packet { tos: dscp << 2 | ecn, id, v6, tags: tags.clone(), ..tcp(0) };
-                    let mut rig = Rig::new(settings());
-                    rig.push(vxlan(&packet(inner).frame()), None, underlay(1), outer);
+                    let mut harness = Harness::new(settings());
+                    harness.push(vxlan(&packet(inner).frame()), None, underlay(1), outer);
                     match TABLE[usize::from(inner)][usize::from(outer)] {
                         9 => {
-                            assert_eq!(rig.drops(), [(DropReason::EcnMismatch, Some(0))]);
-                            assert!(rig.writes().is_empty());
+                            assert_eq!(harness.drops(), [(DropReason::EcnMismatch, Some(0))]);
+                            assert!(harness.writes().is_empty());
                         }
-                        ecn => assert_eq!(rig.writes(), [packet(ecn).whole()], "{inner} {outer}"),
+                        ecn => {
+                            assert_eq!(harness.writes(), [packet(ecn).without_offloads()], "{inner} {outer}")
+                        }
                     }
                 }
             }
@@ -405,35 +407,35 @@ mod ecn {
     }
 
     #[test]
-    fn a_wrong_header_checksum_stays_wrong_by_as_much() {
+    fn ecn_marking_preserves_a_header_checksum_error() {
         let (mut found, mut expected) =
             (Packet { tos: 2, ..udp(9) }.frame(), Packet { tos: 3, ..udp(9) }.frame());
         for frame in [&mut found, &mut expected] {
             let wrong = be16(frame, 24).wrapping_add(0x101);
             frame[24..26].copy_from_slice(&wrong.to_be_bytes());
         }
-        let mut rig = Rig::new(settings());
-        rig.push(vxlan(&found), None, underlay(1), CE);
-        assert_eq!(rig.frames(), [expected]);
+        let mut harness = Harness::new(settings());
+        harness.push(vxlan(&found), None, underlay(1), CE);
+        assert_eq!(harness.frames(), [expected]);
     }
 
     #[test]
-    fn what_is_not_ip_has_no_mark_to_set_and_none_to_offend() {
+    fn congestion_mark_is_ignored_for_non_ip_frames() {
         let mut frame = udp(20).frame();
         frame[12..14].copy_from_slice(&[8, 6]);
-        let mut rig = Rig::new(settings());
-        rig.push(vxlan(&frame), None, underlay(1), CE);
-        assert_eq!(rig.frames(), [frame]);
+        let mut harness = Harness::new(settings());
+        harness.push(vxlan(&frame), None, underlay(1), CE);
+        assert_eq!(harness.frames(), [frame]);
     }
 
     #[test]
-    fn marked_and_unmarked_packets_are_not_put_together() {
+    fn marked_and_unmarked_packets_are_not_coalesced() {
         let run = flow(&Packet { tos: 2, ..tcp(0) }, &[500; 4]);
-        let mut rig = Rig::new(settings());
+        let mut harness = Harness::new(settings());
         for (packet, outer) in run.iter().zip([2, 2, CE, CE]) {
-            rig.push(vxlan(&packet.frame()), None, underlay(1), outer);
+            harness.push(vxlan(&packet.frame()), None, underlay(1), outer);
         }
-        assert_eq!(rig.writes().len(), 2);
+        assert_eq!(harness.writes().len(), 2);
     }
 }
 
@@ -447,16 +449,16 @@ mod sources {
     /// Feeds one frame with this source MAC and underlay sender. Returns the drops, the number of writes, and
     /// the frames counted for peers.
     fn pushed(settings: DecapSettings, mac: u8, from: u8) -> (Drops, usize, Vec<AcceptedFrame>) {
-        let mut rig = Rig::new(settings);
+        let mut harness = Harness::new(settings);
         let mut packet = udp(10);
         packet.source[5] = mac;
-        rig.push(vxlan(&packet.frame()), None, underlay(from), 0);
-        let (drops, received) = (rig.drops().to_vec(), rig.decap.received().to_vec());
-        (drops, rig.writes().len(), received)
+        harness.push(vxlan(&packet.frame()), None, underlay(from), 0);
+        let (drops, received) = (harness.drops().to_vec(), harness.decap.received().to_vec());
+        (drops, harness.writes().len(), received)
     }
 
     #[test]
-    fn only_known_vteps_from_their_own_address_are_let_in() {
+    fn only_known_vteps_at_their_own_address_are_accepted() {
         assert_eq!(pushed(settings(), 2, 2), (vec![], 1, vec![ARRIVED]));
         assert_eq!(pushed(settings(), 3, 3), (vec![], 1, vec![AcceptedFrame { peer: 2, ..ARRIVED }]));
         assert_eq!(pushed(settings(), 9, 2), (vec![(DropReason::UnknownSource, None)], 0, vec![]));
@@ -464,54 +466,58 @@ mod sources {
     }
 
     #[test]
-    fn everybody_is_let_in_where_nobody_looks() {
+    fn unknown_senders_are_accepted_without_the_source_check() {
         let settings = DecapSettings { source_check: false, ..settings() };
         assert_eq!(pushed(settings, 2, 3), (vec![], 1, vec![ARRIVED]));
         assert_eq!(pushed(settings, 9, 2), (vec![], 1, vec![]));
     }
 
     #[test]
-    fn but_not_what_comes_from_ourselves_or_from_no_host() {
+    fn own_multicast_and_zero_source_macs_are_always_dropped() {
         for source_check in [true, false] {
-            let mut rig = Rig::new(DecapSettings { source_check, ..settings() });
-            for source in [OURS, [3, 0, 0, 0, 0, 1], [0xff; 6], [0; 6]] {
-                rig.datagram(&Packet { source, ..udp(10) }.frame());
+            let mut harness = Harness::new(DecapSettings { source_check, ..settings() });
+            for source in [LOCAL_MAC, [3, 0, 0, 0, 0, 1], [0xff; 6], [0; 6]] {
+                harness.datagram(&Packet { source, ..udp(10) }.frame());
             }
-            assert_eq!(rig.drops(), [(DropReason::UnknownSource, None); 4], "source check {source_check}");
-            assert!(rig.writes().is_empty());
+            assert_eq!(
+                harness.drops(),
+                [(DropReason::UnknownSource, None); 4],
+                "source check {source_check}"
+            );
+            assert!(harness.writes().is_empty());
         }
     }
 
     #[test]
     fn the_last_sender_is_remembered_only_together_with_its_address() {
-        let mut rig = Rig::new(settings());
+        let mut harness = Harness::new(settings());
         let frame = udp(10).frame();
         for from in [1, 2, 1] {
-            rig.push(vxlan(&frame), None, underlay(from), 0);
+            harness.push(vxlan(&frame), None, underlay(from), 0);
         }
-        assert_eq!(rig.drops(), [(DropReason::SpoofedSource, Some(0))]);
-        assert_eq!(rig.decap.received(), [AcceptedFrame { peer: 0, ..ARRIVED }; 2]);
+        assert_eq!(harness.drops(), [(DropReason::SpoofedSource, Some(0))]);
+        assert_eq!(harness.decap.received(), [AcceptedFrame { peer: 0, ..ARRIVED }; 2]);
     }
 
     #[test]
-    fn a_new_table_is_asked_anew() {
-        let mut rig = Rig::new(settings());
-        rig.datagram(&udp(10).frame());
-        rig.writes();
-        rig.table = ForwardingTable::default();
-        rig.decap.table_changed();
-        rig.datagram(&udp(10).frame());
-        assert_eq!(rig.drops(), [(DropReason::UnknownSource, None)]);
+    fn table_change_clears_the_cached_sender() {
+        let mut harness = Harness::new(settings());
+        harness.datagram(&udp(10).frame());
+        harness.writes();
+        harness.table = ForwardingTable::default();
+        harness.decap.table_changed();
+        harness.datagram(&udp(10).frame());
+        assert_eq!(harness.drops(), [(DropReason::UnknownSource, None)]);
     }
 
     #[test]
-    fn every_datagram_of_a_run_is_looked_at() {
+    fn source_of_every_coalesced_datagram_is_checked() {
         let mut run = flow(&udp(0), &[100; 3]);
         run[1].source[5] = 2;
-        let mut rig = Rig::new(settings());
-        rig.run(&frames(&run));
-        assert_eq!(rig.drops(), [(DropReason::SpoofedSource, Some(1))]);
-        assert_eq!(rig.frames().len(), 2);
+        let mut harness = Harness::new(settings());
+        harness.push_coalesced(&frames(&run));
+        assert_eq!(harness.drops(), [(DropReason::SpoofedSource, Some(1))]);
+        assert_eq!(harness.frames().len(), 2);
     }
 }
 
@@ -522,14 +528,14 @@ mod headers {
     fn reserved_bits_are_ignored() {
         let frame = udp(10).frame();
         for header in [[0xff, 0xff, 0xff, 0xff, 0, 0, 1, 0xff], [8, 1, 2, 3, 0, 0, 1, 4]] {
-            let mut rig = Rig::new(settings());
-            rig.push([&header[..], &frame].concat(), None, underlay(1), 0);
-            assert_eq!(rig.frames(), std::slice::from_ref(&frame));
+            let mut harness = Harness::new(settings());
+            harness.push([&header[..], &frame].concat(), None, underlay(1), 0);
+            assert_eq!(harness.frames(), std::slice::from_ref(&frame));
         }
     }
 
     #[test]
-    fn what_is_not_ours_is_dropped_with_its_reason() {
+    fn invalid_and_foreign_datagrams_are_dropped_with_their_reason() {
         let frame = udp(10).frame();
         let with = |header: [u8; 8]| [&header[..], &frame].concat();
         let cases = [
@@ -542,41 +548,41 @@ mod headers {
             (vxlan(&frame[..13]), DropReason::Malformed),
         ];
         for (bytes, reason) in cases {
-            let mut rig = Rig::new(settings());
-            rig.push(bytes.clone(), None, underlay(1), 0);
-            assert_eq!(rig.drops(), [(reason, None)], "{bytes:02x?}");
-            assert!(rig.writes().is_empty());
+            let mut harness = Harness::new(settings());
+            harness.push(bytes.clone(), None, underlay(1), 0);
+            assert_eq!(harness.drops(), [(reason, None)], "{bytes:02x?}");
+            assert!(harness.writes().is_empty());
         }
     }
 
     #[test]
-    fn a_bad_datagram_in_a_run_takes_none_with_it() {
+    fn bad_datagram_does_not_affect_others_in_its_buffer() {
         let run = flow(&tcp(0), &[100; 4]);
         let mut bytes: Vec<u8> = run.iter().flat_map(|packet| vxlan(&packet.frame())).collect();
         let length = 8 + run[0].frame().len();
         bytes[2 * length] = 0;
-        let mut rig = Rig::new(settings());
-        rig.push(bytes, Some(u16::try_from(length).unwrap()), underlay(1), 0);
-        assert_eq!(rig.drops(), [(DropReason::BadVxlan, None)]);
-        assert_eq!(rig.frames(), [run[0].frame(), run[1].frame(), run[3].frame()]);
+        let mut harness = Harness::new(settings());
+        harness.push(bytes, Some(u16::try_from(length).unwrap()), underlay(1), 0);
+        assert_eq!(harness.drops(), [(DropReason::BadVxlan, None)]);
+        assert_eq!(harness.frames(), [run[0].frame(), run[1].frame(), run[3].frame()]);
     }
 }
 
 /// How a generated packet differs from the previous packet of its flow.
 #[derive(Debug, Clone, Copy)]
-enum Twist {
+enum Variation {
     None,
     Flags(u8),
     Window,
     Acknowledgment,
     Options,
     Gap,
-    Again,
+    Retransmission,
     Identification,
     Fragmentable,
     HopLimit,
     Tos,
-    Unfilled,
+    PartialChecksum,
     NoChecksum,
     WrongChecksum,
     WrongHeaderChecksum,
@@ -585,73 +591,73 @@ enum Twist {
     Padding,
 }
 
-fn twist() -> impl Strategy<Value = Twist> {
+fn variation() -> impl Strategy<Value = Variation> {
     let rare = prop_oneof![
         prop_oneof![Just(PSH), Just(FIN), Just(SYN), Just(CWR), Just(0x40), Just(0x20)]
-            .prop_map(Twist::Flags),
-        Just(Twist::Window),
-        Just(Twist::Acknowledgment),
-        Just(Twist::Options),
-        Just(Twist::Gap),
-        Just(Twist::Again),
-        Just(Twist::Identification),
-        Just(Twist::Fragmentable),
-        Just(Twist::HopLimit),
-        Just(Twist::Tos),
-        Just(Twist::NoChecksum),
-        Just(Twist::WrongChecksum),
-        Just(Twist::WrongHeaderChecksum),
-        prop_oneof![Just(0x2000u16), Just(0x2010), Just(0x10)].prop_map(Twist::Fragment),
-        Just(Twist::HeaderOptions),
-        Just(Twist::Padding),
+            .prop_map(Variation::Flags),
+        Just(Variation::Window),
+        Just(Variation::Acknowledgment),
+        Just(Variation::Options),
+        Just(Variation::Gap),
+        Just(Variation::Retransmission),
+        Just(Variation::Identification),
+        Just(Variation::Fragmentable),
+        Just(Variation::HopLimit),
+        Just(Variation::Tos),
+        Just(Variation::NoChecksum),
+        Just(Variation::WrongChecksum),
+        Just(Variation::WrongHeaderChecksum),
+        prop_oneof![Just(0x2000u16), Just(0x2010), Just(0x10)].prop_map(Variation::Fragment),
+        Just(Variation::HeaderOptions),
+        Just(Variation::Padding),
     ];
-    prop_oneof![12 => Just(Twist::None), 4 => Just(Twist::Unfilled), 4 => rare]
+    prop_oneof![12 => Just(Variation::None), 4 => Just(Variation::PartialChecksum), 4 => rare]
 }
 
 /// Returns a flow's next packet twice: as it arrives on the wire, and as the TAP device should deliver it.
-fn step(next: &mut Packet, bytes: usize, twist: Twist) -> (Vec<u8>, Vec<u8>) {
+fn next_packet(next: &mut Packet, bytes: usize, variation: Variation) -> (Vec<u8>, Vec<u8>) {
     let mut packet = Packet { payload: payload(bytes, usize::from(next.id)), ..next.clone() };
-    match twist {
-        Twist::Flags(flags) => packet.flags |= flags,
-        Twist::Window => packet.window += 1,
-        Twist::Acknowledgment => packet.acknowledgment += 1,
-        Twist::Options => packet.options = vec![1, 1, 1, 0],
-        Twist::Gap => packet.sequence = packet.sequence.wrapping_add(1),
-        Twist::Again => packet.sequence = packet.sequence.wrapping_sub(100),
-        Twist::Identification => packet.id ^= 0x100,
-        Twist::Fragmentable => packet.dont_fragment = false,
-        Twist::HopLimit => packet.ttl -= 1,
-        Twist::Tos => packet.tos ^= 4,
+    match variation {
+        Variation::Flags(flags) => packet.flags |= flags,
+        Variation::Window => packet.window += 1,
+        Variation::Acknowledgment => packet.acknowledgment += 1,
+        Variation::Options => packet.options = vec![1, 1, 1, 0],
+        Variation::Gap => packet.sequence = packet.sequence.wrapping_add(1),
+        Variation::Retransmission => packet.sequence = packet.sequence.wrapping_sub(100),
+        Variation::Identification => packet.id ^= 0x100,
+        Variation::Fragmentable => packet.dont_fragment = false,
+        Variation::HopLimit => packet.ttl -= 1,
+        Variation::Tos => packet.tos ^= 4,
         _ => {}
     }
     next.sequence = packet.sequence.wrapping_add(u32::try_from(bytes).unwrap());
     next.id = packet.id.wrapping_add(1);
     let (at, (start, field)) = (packet.network_at(), transport(&packet));
     let mut frame = packet.frame();
-    match twist {
-        Twist::Unfilled => return (packet.unfilled().0, frame),
-        Twist::NoChecksum if !packet.tcp => frame[field..field + 2].fill(0),
-        Twist::WrongChecksum => frame[field] ^= 0x55,
-        Twist::WrongHeaderChecksum if !packet.v6 => frame[at + 10] ^= 0x55,
-        Twist::Fragment(word) if !packet.v6 => {
+    match variation {
+        Variation::PartialChecksum => return (packet.with_partial_checksum().0, frame),
+        Variation::NoChecksum if !packet.tcp => frame[field..field + 2].fill(0),
+        Variation::WrongChecksum => frame[field] ^= 0x55,
+        Variation::WrongHeaderChecksum if !packet.v6 => frame[at + 10] ^= 0x55,
+        Variation::Fragment(word) if !packet.v6 => {
             frame[at + 6..at + 8].copy_from_slice(&word.to_be_bytes());
             header_checksum(&mut frame, at);
         }
-        Twist::HeaderOptions if !packet.v6 => {
+        Variation::HeaderOptions if !packet.v6 => {
             frame.splice(start..start, [1, 1, 1, 0]);
             frame[at] = 0x46;
             let total = be16(&frame, at + 2) + 4;
             frame[at + 2..at + 4].copy_from_slice(&total.to_be_bytes());
             header_checksum(&mut frame, at);
         }
-        Twist::Padding => frame.resize(frame.len() + 7, 0),
+        Variation::Padding => frame.resize(frame.len() + 7, 0),
         _ => {}
     }
     (frame.clone(), frame)
 }
 
 fn normal_frames(frames: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
-    frames.into_iter().map(|frame| normal(&frame)).collect()
+    frames.into_iter().map(|frame| normalize(&frame)).collect()
 }
 
 fn flows() -> impl Strategy<Value = Vec<Packet>> {
@@ -683,11 +689,11 @@ fn flows() -> impl Strategy<Value = Vec<Packet>> {
 
 /// Coalesces datagrams as UDP GRO does: they must have the same sender and length, except that the last may
 /// be shorter.
-fn glue(datagrams: &[(u8, Vec<u8>)], most: usize) -> Vec<(u8, Vec<u8>, Option<u16>)> {
+fn udp_gro(datagrams: &[(u8, Vec<u8>)], max_datagrams: usize) -> Vec<(u8, Vec<u8>, Option<u16>)> {
     let mut runs: Vec<(u8, Vec<u8>, Option<u16>)> = Vec::new();
     let (mut count, mut open) = (0, false);
     for (from, bytes) in datagrams {
-        if let Some((sender, run, segment)) = runs.last_mut().filter(|_| open && count < most) {
+        if let Some((sender, run, segment)) = runs.last_mut().filter(|_| open && count < max_datagrams) {
             let length = segment.map_or(run.len(), usize::from);
             if sender == from && bytes.len() <= length && run.len() + bytes.len() <= 65_507 {
                 *segment = u16::try_from(length).ok();
@@ -707,43 +713,43 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(384))]
 
     #[test]
-    fn cutting_what_is_written_gives_back_what_came(
+    fn segmenting_the_writes_reproduces_the_received_packets(
         mut flows in flows(),
         steps in prop::collection::vec(
-            (0usize..6, prop_oneof![Just(0usize), Just(100), Just(1000), Just(1370), 1usize..60], 1usize..12, twist()), 1..40,
+            (0usize..6, prop_oneof![Just(0usize), Just(100), Just(1000), Just(1370), 1usize..60], 1usize..12, variation()), 1..40,
         ),
         most in 1usize..65, batch in 1usize..20, udp_super_frames: bool,
     ) {
-        let mut rig = Rig::new(DecapSettings { udp_super_frames, ..settings() });
+        let mut harness = Harness::new(DecapSettings { udp_super_frames, ..settings() });
         let (mut datagrams, mut expected, mut found) = (Vec::new(), Vec::new(), Vec::new());
-        for (flow, bytes, times, twist) in steps {
+        for (flow, bytes, times, variation) in steps {
             let among = flows.len();
             let flow = &mut flows[flow % among];
             for n in 0..times {
-                let (wire, device) = step(flow, bytes, if n == 0 { twist } else { Twist::None });
+                let (wire, device) = next_packet(flow, bytes, if n == 0 { variation } else { Variation::None });
                 datagrams.push((flow.source[5], vxlan(&wire)));
                 expected.push(device);
             }
         }
-        for runs in glue(&datagrams, most).chunks(batch) {
+        for runs in udp_gro(&datagrams, most).chunks(batch) {
             for (from, bytes, segment) in runs {
-                rig.push(bytes.clone(), *segment, underlay(*from), 0);
+                harness.push(bytes.clone(), *segment, underlay(*from), 0);
             }
-            prop_assert_eq!(rig.drops(), []);
-            found.extend(rig.frames());
+            prop_assert_eq!(harness.drops(), []);
+            found.extend(harness.frames());
         }
         let [found, expected] = [found, expected].map(normal_frames);
         packets::assert_same_flows(&found, &expected);
     }
 
     #[test]
-    fn noise_never_panics(
+    fn random_input_never_panics(
         buffers in prop::collection::vec(
             (prop::collection::vec(any::<u8>(), 0..400), prop::option::of(any::<u16>()), any::<u8>(), any::<bool>(), 0usize..5), 1..6,
         ),
         source_check: bool, udp_super_frames: bool,
     ) {
-        let mut rig = Rig::new(DecapSettings { source_check, udp_super_frames, ..settings() });
+        let mut harness = Harness::new(DecapSettings { source_check, udp_super_frames, ..settings() });
         for (mut bytes, segment, ecn, plausible, kind) in buffers {
             if plausible && bytes.len() > 40 {
                 bytes[..8].copy_from_slice(&HEADER);
@@ -752,9 +758,9 @@ proptest! {
                 bytes[20..22].copy_from_slice(&ethertype.to_be_bytes());
                 bytes[22] = first;
             }
-            rig.push(bytes, segment, underlay(1), ecn);
+            harness.push(bytes, segment, underlay(1), ecn);
         }
-        rig.writes();
+        harness.writes();
     }
 
     #[test]
@@ -763,26 +769,26 @@ proptest! {
         segment in prop_oneof![Just(None), (0u16..200).prop_map(Some), any::<u16>().prop_map(Some)],
         ecn: u8, cut in 0usize..6000, udp_super_frames: bool, unfilled: bool,
     ) {
-        let mut rig = Rig::new(DecapSettings { udp_super_frames, ..settings() });
+        let mut harness = Harness::new(DecapSettings { udp_super_frames, ..settings() });
         for mut flow in flows {
-            let twist = if unfilled { Twist::Unfilled } else { Twist::None };
-            let (first, second) = (step(&mut flow, bytes, twist).0, step(&mut flow, bytes, twist).0);
+            let variation = if unfilled { Variation::PartialChecksum } else { Variation::None };
+            let (first, second) = (next_packet(&mut flow, bytes, variation).0, next_packet(&mut flow, bytes, variation).0);
             let mut all = [vxlan(&first), vxlan(&second)].concat();
             for (at, value) in &flips {
                 let length = all.len();
                 all[at % length] = *value;
             }
             all.truncate(all.len().saturating_sub(cut.saturating_sub(3000)));
-            rig.push(all, segment, underlay(flow.source[5]), ecn);
+            harness.push(all, segment, underlay(flow.source[5]), ecn);
         }
-        rig.writes();
+        harness.writes();
     }
 }
 
 /// Flips each header bit of the second packet in turn. Whether or not the packets are coalesced, the change
 /// must survive.
 #[test]
-fn every_bit_of_the_headers_counts() {
+fn coalescing_preserves_every_header_bit() {
     for first in [tcp(0), udp(0), Packet { v6: true, ..tcp(0) }, Packet { v6: true, tags: vec![5], ..udp(0) }]
     {
         let run =
@@ -796,18 +802,18 @@ fn every_bit_of_the_headers_counts() {
             if !run[1].v6 {
                 header_checksum(&mut changed[1], at);
             }
-            let sound = Frame::parse(&changed[1])
+            let is_valid = Frame::parse(&changed[1])
                 .is_some_and(|f| (f.transport_at, f.end) == (start, changed[1].len()));
-            if sound {
+            if is_valid {
                 changed[1][field..field + 2].fill(0);
                 let sum = packets::pseudo_sum(&changed[1], at, start);
                 changed[1][field..field + 2].copy_from_slice(&sum.to_be_bytes());
                 packets::fill(&mut changed[1], start, field - start);
             }
             for changed in [damaged, changed] {
-                let mut rig = Rig::new(DecapSettings { source_check: false, ..settings() });
-                rig.run(&changed);
-                let [found, expected] = [rig.frames(), changed].map(normal_frames);
+                let mut harness = Harness::new(DecapSettings { source_check: false, ..settings() });
+                harness.push_coalesced(&changed);
+                let [found, expected] = [harness.frames(), changed].map(normal_frames);
                 packets::assert_same_flows(&found, &expected);
             }
         }
@@ -821,13 +827,17 @@ fn runs_end_at_the_limits_of_a_write() {
         [(tcp(0), 8, 2500), (tcp(0), 1000, 200), (udp(0), 8, 200), (udp(0), 1400, 100)]
     {
         let run = flow(&first, &vec![bytes; count]);
-        let mut rig = Rig::new(settings());
+        let mut harness = Harness::new(settings());
         for part in run.chunks(40) {
-            rig.run(&frames(part));
+            harness.push_coalesced(&frames(part));
         }
-        let writes = rig.writes();
-        let most = if first.tcp { 1000 } else { 64 }.min((65_535 - 40) / bytes);
-        assert!(writes.len() <= count.div_ceil(most - 1), "{} writes for {count} of {bytes}", writes.len());
+        let writes = harness.writes();
+        let max_packets = if first.tcp { 1000 } else { 64 }.min((65_535 - 40) / bytes);
+        assert!(
+            writes.len() <= count.div_ceil(max_packets - 1),
+            "{} writes for {count} of {bytes}",
+            writes.len()
+        );
         assert_eq!(
             writes.iter().flat_map(|write| packets::on_the_wire(write)).collect::<Vec<_>>(),
             frames(&run)
@@ -839,22 +849,22 @@ fn runs_end_at_the_limits_of_a_write() {
 fn a_sequence_number_that_wraps_is_contiguous() {
     let run =
         flow(&Packet { sequence: u32::MAX - 150, id: 0xfffe, dont_fragment: false, ..tcp(0) }, &[100; 5]);
-    let mut rig = Rig::new(settings());
-    rig.run(&frames(&run));
-    let writes = rig.writes();
+    let mut harness = Harness::new(settings());
+    harness.push_coalesced(&frames(&run));
+    let writes = harness.writes();
     assert_eq!((writes.len(), packets::on_the_wire(&writes[0])), (1, frames(&run)));
 }
 
 #[test]
-fn twenty_flows_in_turns_keep_their_order() {
-    let mut rig = Rig::new(settings());
+fn interleaved_flows_keep_their_order() {
+    let mut harness = Harness::new(settings());
     let mut expected = Vec::new();
     for turn in 0..4 {
         for port in 0..20 {
             let packet = &flow(&Packet { port, ..tcp(0) }, &[100; 4])[turn];
-            rig.datagram(&packet.frame());
+            harness.datagram(&packet.frame());
             expected.push(packet.frame());
         }
     }
-    packets::assert_same_flows(&rig.frames(), &expected);
+    packets::assert_same_flows(&harness.frames(), &expected);
 }

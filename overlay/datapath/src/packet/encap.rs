@@ -72,7 +72,7 @@ pub struct Burst {
 
 /// The outcome of [`Encap::push`] for one frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Pushed {
+pub enum PushOutcome {
     /// The frame was added to a burst.
     Queued,
     /// The frame exceeds the MTU. [`Encap::reply`] holds an ICMP error for its sender, which the caller
@@ -116,7 +116,7 @@ impl Encap {
     }
 
     /// Returns whether another frame of any size fits into the batch. If not, the batch must be sent first.
-    pub fn has_room(&self) -> bool {
+    pub fn has_capacity(&self) -> bool {
         self.chains.arena_bytes() <= ARENA_BYTES - ARENA_WORST_BYTES
     }
 
@@ -137,27 +137,38 @@ impl Encap {
 
     /// Encapsulates the frame in the first `length` bytes of `buffer`, which begin with a virtio-net header.
     /// `index` identifies the buffer, which must not change until the batch has been sent.
-    pub fn push(&mut self, table: &ForwardingTable, buffer: &mut [u8], index: u32, length: usize) -> Pushed {
+    pub fn push(
+        &mut self,
+        table: &ForwardingTable,
+        buffer: &mut [u8],
+        index: u32,
+        length: usize,
+    ) -> PushOutcome {
         let Some((head, frame)) = buffer[..length].split_first_chunk_mut::<VNET_BYTES>() else {
-            return Pushed::Dropped(DropReason::Malformed);
+            return PushOutcome::Dropped(DropReason::Malformed);
         };
-        let Ok(vnet) = Vnet::decode(head) else { return Pushed::Dropped(DropReason::UnknownGso) };
-        let Some(layout) = Frame::parse(frame) else { return Pushed::Dropped(DropReason::Malformed) };
+        let Ok(vnet) = Vnet::decode(head) else { return PushOutcome::Dropped(DropReason::UnknownGso) };
+        let Some(layout) = Frame::parse(frame) else { return PushOutcome::Dropped(DropReason::Malformed) };
         if frame[0] & 1 == 1 {
-            return Pushed::Dropped(DropReason::Flood);
+            return PushOutcome::Dropped(DropReason::Flood);
         }
         let mac = [frame[0], frame[1], frame[2], frame[3], frame[4], frame[5]];
-        let Some(peer) = table.by_mac(mac) else { return Pushed::Dropped(DropReason::UnknownDestination) };
-        let destination =
-            Destination { peer, socket: layout.flow % self.settings.sockets, ecn: outer_ecn(layout.tos) };
+        let Some(peer) = table.by_mac(mac) else {
+            return PushOutcome::Dropped(DropReason::UnknownDestination);
+        };
+        let destination = Destination {
+            peer,
+            socket: layout.flow_hash % self.settings.sockets,
+            ecn: outer_ecn(layout.tos),
+        };
         if vnet.gso == Gso::None || layout.payload_bytes() == 0 {
-            self.single(table, &vnet, &layout, (head, frame), index, destination)
+            self.push_single(table, &vnet, &layout, (head, frame), index, destination)
         } else {
-            self.super_frame(table, &vnet, &layout, frame, index, destination)
+            self.push_super_frame(table, &vnet, &layout, frame, index, destination)
         }
     }
 
-    fn single(
+    fn push_single(
         &mut self,
         table: &ForwardingTable,
         vnet: &Vnet,
@@ -165,27 +176,27 @@ impl Encap {
         (head, frame): (&mut [u8; VNET_BYTES], &mut [u8]),
         index: u32,
         destination: Destination,
-    ) -> Pushed {
+    ) -> PushOutcome {
         if layout.network_bytes() > usize::from(self.settings.mtu.get())
             && self.reply_too_big(table, destination, frame)
         {
-            return Pushed::TooBig;
+            return PushOutcome::TooBig;
         }
         if frame.len() + vxlan::HEADER_BYTES > SEND_BYTES {
-            return Pushed::Dropped(DropReason::TooBig);
+            return PushOutcome::Dropped(DropReason::TooBig);
         }
         if vnet.needs_csum && !fill_checksum(frame, vnet.csum_start.into(), vnet.csum_offset.into()) {
-            return Pushed::Dropped(DropReason::Malformed);
+            return PushOutcome::Dropped(DropReason::Malformed);
         }
         // Overwrite the end of the virtio-net header with the VXLAN header, so that the datagram is
         // contiguous.
         head[VNET_BYTES - vxlan::HEADER_BYTES..].copy_from_slice(&self.header);
         let start = VNET_BYTES - vxlan::HEADER_BYTES;
-        self.datagram(destination, (0, 0), (index, start, vxlan::HEADER_BYTES + frame.len()));
-        Pushed::Queued
+        self.push_datagram(destination, (0, 0), (index, start, vxlan::HEADER_BYTES + frame.len()));
+        PushOutcome::Queued
     }
 
-    fn super_frame(
+    fn push_super_frame(
         &mut self,
         table: &ForwardingTable,
         vnet: &Vnet,
@@ -193,29 +204,29 @@ impl Encap {
         frame: &[u8],
         index: u32,
         destination: Destination,
-    ) -> Pushed {
-        let kind = matches!(
+    ) -> PushOutcome {
+        let gso_matches = matches!(
             (vnet.gso, layout.network, layout.transport),
             (Gso::TcpV4, Network::V4, Transport::Tcp)
                 | (Gso::TcpV6, Network::V6, Transport::Tcp)
                 | (Gso::UdpL4, Network::V4 | Network::V6, Transport::Udp)
         );
         let size = usize::from(vnet.gso_size);
-        if !kind || layout.payload_at > HEADERS_MAX_BYTES || size == 0 {
-            return Pushed::Dropped(DropReason::UnknownGso);
+        if !gso_matches || layout.payload_at > HEADERS_MAX_BYTES || size == 0 {
+            return PushOutcome::Dropped(DropReason::UnknownGso);
         }
         let payload = &frame[layout.payload_at..layout.end];
         if payload.len().div_ceil(size) > SEGMENTS_MAX {
-            return Pushed::Dropped(DropReason::UnknownGso);
+            return PushOutcome::Dropped(DropReason::UnknownGso);
         }
-        let on_the_wire = layout.payload_at - layout.network_at + size.min(payload.len());
-        if on_the_wire > usize::from(self.settings.mtu.get()) && self.reply_too_big(table, destination, frame)
+        let segment_len = layout.payload_at - layout.network_at + size.min(payload.len());
+        if segment_len > usize::from(self.settings.mtu.get()) && self.reply_too_big(table, destination, frame)
         {
-            return Pushed::TooBig;
+            return PushOutcome::TooBig;
         }
         let headers = &frame[..layout.payload_at];
         if vxlan::HEADER_BYTES + headers.len() + size.min(payload.len()) > SEND_BYTES {
-            return Pushed::Dropped(DropReason::TooBig);
+            return PushOutcome::Dropped(DropReason::TooBig);
         }
         for (n, part) in payload.chunks(size).enumerate() {
             let segment =
@@ -223,18 +234,18 @@ impl Encap {
             let (at, written) = self.chains.store(&[&self.header, headers]);
             segment::rewrite(&mut written[vxlan::HEADER_BYTES..], layout, segment, part);
             let head = (at, vxlan::HEADER_BYTES + headers.len());
-            self.datagram(
+            self.push_datagram(
                 destination,
                 head,
                 (index, VNET_BYTES + layout.payload_at + segment.offset, part.len()),
             );
         }
-        Pushed::Queued
+        PushOutcome::Queued
     }
 
     /// Appends a datagram to the last burst for its destination if it fits, and otherwise starts a new burst.
     /// `head` is an offset and length in the arena, and `body` is a buffer index, offset and length.
-    fn datagram(&mut self, destination: Destination, head: (usize, usize), body: (u32, usize, usize)) {
+    fn push_datagram(&mut self, destination: Destination, head: (usize, usize), body: (u32, usize, usize)) {
         let bytes = head.1 + body.2;
         let same = |s: &&mut Burst| (s.peer, s.socket) == (destination.peer, destination.socket);
         let last = self.bursts.iter_mut().rev().take(LOOK_BACK).find(same).filter(|burst| {

@@ -30,18 +30,18 @@ fn table() -> ForwardingTable {
     ForwardingTable::build((0..3).map(peer), &ForwardingTable::default())
 }
 
-struct Rig {
+struct Harness {
     encap: Encap,
     table: ForwardingTable,
     buffers: Vec<Vec<u8>>,
 }
 
-impl Rig {
+impl Harness {
     fn new(settings: EncapSettings) -> Self {
         Self { encap: Encap::new(settings), table: table(), buffers: Vec::new() }
     }
 
-    fn push(&mut self, bytes: &[u8]) -> Pushed {
+    fn push(&mut self, bytes: &[u8]) -> PushOutcome {
         let index = u32::try_from(self.buffers.len()).unwrap();
         let mut buffer = bytes.to_vec();
         buffer.resize(BUFFER_BYTES.max(bytes.len()), 0xee); // stale bytes of an earlier frame
@@ -51,7 +51,7 @@ impl Rig {
 
     /// Checks the invariants of each burst, and returns the bursts with their inner frames.
     fn sent(&self) -> Vec<(Burst, Vec<Vec<u8>>)> {
-        let cut = |burst: &Burst| {
+        let split = |burst: &Burst| {
             let bytes: Vec<u8> =
                 self.encap.chains().slices(burst.chain, &self.buffers).flatten().copied().collect();
             assert_eq!(bytes.len(), burst.chain.bytes);
@@ -69,7 +69,7 @@ impl Rig {
             });
             (*burst, inner.collect())
         };
-        self.encap.bursts().iter().map(cut).collect()
+        self.encap.bursts().iter().map(split).collect()
     }
 
     fn frames(&self) -> Vec<Vec<u8>> {
@@ -79,7 +79,7 @@ impl Rig {
 
 /// The work that the kernel leaves to the reader of the TAP.
 #[derive(Debug, Clone, Copy)]
-enum Left {
+enum Offload {
     Nothing,
     Checksum,
     Segments(u16),
@@ -99,30 +99,30 @@ fn packet() -> impl Strategy<Value = Packet> {
                 .iter()
                 .enumerate()
                 .fold(ACK, |all, (n, f)| all | if flags >> n & 1 == 1 { *f } else { 0 });
-            let most = 65_535 - (packet.headers_bytes() - packet.network_at());
-            packet.payload = payload(bytes.min(most), seed & 0xff);
+            let max_payload = 65_535 - (packet.headers_bytes() - packet.network_at());
+            packet.payload = payload(bytes.min(max_payload), seed & 0xff);
             packet
         },
     )
 }
 
-fn left() -> impl Strategy<Value = Left> {
+fn offload() -> impl Strategy<Value = Offload> {
     prop_oneof![
-        1 => Just(Left::Nothing),
-        1 => Just(Left::Checksum),
-        1 => (1u16..48).prop_map(Left::Segments),
-        2 => (48u16..600).prop_map(Left::Segments),
-        4 => (1300u16..1461).prop_map(Left::Segments),
-        1 => (1461u16..=65_535).prop_map(Left::Segments),
+        1 => Just(Offload::Nothing),
+        1 => Just(Offload::Checksum),
+        1 => (1u16..48).prop_map(Offload::Segments),
+        2 => (48u16..600).prop_map(Offload::Segments),
+        4 => (1300u16..1461).prop_map(Offload::Segments),
+        1 => (1461u16..=65_535).prop_map(Offload::Segments),
     ]
 }
 
 /// Returns the expected drop reason if a datagram would be too large, or there are more segments than a
 /// kernel ever requests.
-fn refused(packet: &Packet, left: Left) -> Option<DropReason> {
+fn expected_drop(packet: &Packet, offload: Offload) -> Option<DropReason> {
     let bytes = packet.payload.len();
-    match left {
-        Left::Segments(size) if bytes > 0 => {
+    match offload {
+        Offload::Segments(size) if bytes > 0 => {
             let size = usize::from(size);
             if bytes.div_ceil(size) > SEGMENTS_MAX {
                 return Some(DropReason::UnknownGso);
@@ -137,45 +137,45 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(192))]
 
     #[test]
-    fn what_is_sent_is_what_a_kernel_would_have_sent(
-        inputs in prop::collection::vec((packet(), left()), 1..6), sockets in 1u32..9, split_bursts: bool,
+    fn output_matches_the_kernels_segmentation(
+        inputs in prop::collection::vec((packet(), offload()), 1..6), sockets in 1u32..9, split_bursts: bool,
     ) {
-        let mut rig = Rig::new(EncapSettings { sockets, segments: if split_bursts { 64 } else { 1 }, ..settings() });
+        let mut harness = Harness::new(EncapSettings { sockets, segments: if split_bursts { 64 } else { 1 }, ..settings() });
         let mut expected = Vec::new();
-        for (packet, left) in &inputs {
-            let bytes = match left {
-                Left::Nothing => packet.whole(),
-                Left::Checksum => packet.partial(),
-                Left::Segments(size) => packet.super_frame(*size),
+        for (packet, offload) in &inputs {
+            let bytes = match offload {
+                Offload::Nothing => packet.without_offloads(),
+                Offload::Checksum => packet.partial(),
+                Offload::Segments(size) => packet.super_frame(*size),
             };
-            let pushed = rig.push(&bytes);
-            if let Some(reason) = refused(packet, *left) {
-                prop_assert_eq!(pushed, Pushed::Dropped(reason));
+            let pushed = harness.push(&bytes);
+            if let Some(reason) = expected_drop(packet, *offload) {
+                prop_assert_eq!(pushed, PushOutcome::Dropped(reason));
                 continue;
             }
-            prop_assert_eq!(pushed, Pushed::Queued);
+            prop_assert_eq!(pushed, PushOutcome::Queued);
             // Without payload there is nothing to segment.
             let bytes = if packet.payload.is_empty() { packet.partial() } else { bytes };
             expected.extend(packets::on_the_wire(&bytes));
         }
-        let mut ways = BTreeMap::new();
-        for (burst, frames) in rig.sent() {
+        let mut socket_by_flow = BTreeMap::new();
+        for (burst, frames) in harness.sent() {
             prop_assert!(burst.socket < sockets);
             for frame in frames {
-                packets::assert_sound(&frame);
+                packets::assert_valid(&frame);
                 let at = packets::network_at(&frame);
                 let tos = if frame[at] >> 4 == 6 { be16(&frame, at) >> 4 } else { frame[at + 1].into() };
                 prop_assert_eq!(burst.ecn, [0, 1, 2, 2][usize::from(tos & 3)]);
                 prop_assert_eq!(burst.peer, u32::from(frame[5]) - 2);
-                let way = ways.entry(packets::key(&frame)).or_insert(burst.socket);
-                prop_assert_eq!(*way, burst.socket, "a flow has one socket");
+                let socket = socket_by_flow.entry(packets::key(&frame)).or_insert(burst.socket);
+                prop_assert_eq!(*socket, burst.socket, "a flow has one socket");
             }
         }
-        packets::assert_same_flows(&rig.frames(), &expected);
+        packets::assert_same_flows(&harness.frames(), &expected);
     }
 
     #[test]
-    fn noise_is_dropped_or_sent_and_never_panics(
+    fn random_input_is_dropped_or_sent_and_never_panics(
         head: [u8; 10], gso in 0u8..8, noise in prop::collection::vec(any::<u8>(), 0..300), known: bool, kind in 0usize..5,
     ) {
         let mut bytes = [&head[..], &noise].concat();
@@ -186,18 +186,18 @@ proptest! {
             put16(&mut bytes, 22, ethertype);
             bytes[24] = first;
         }
-        let mut rig = Rig::new(settings());
-        let pushed = rig.push(&bytes);
-        prop_assert_eq!(pushed == Pushed::Queued, !rig.sent().is_empty());
+        let mut harness = Harness::new(settings());
+        let pushed = harness.push(&bytes);
+        prop_assert_eq!(pushed == PushOutcome::Queued, !harness.sent().is_empty());
     }
 
     #[test]
     fn valid_super_frames_with_flipped_bytes_never_panic(
-        packet in packet(), left in left(), flips in prop::collection::vec((0usize..120, any::<u8>()), 1..6),
+        packet in packet(), offload in offload(), flips in prop::collection::vec((0usize..120, any::<u8>()), 1..6),
         cut in 0usize..2000,
     ) {
-        let mut bytes = match left {
-            Left::Segments(size) => packet.super_frame(size),
+        let mut bytes = match offload {
+            Offload::Segments(size) => packet.super_frame(size),
             _ => packet.partial(),
         };
         for (at, value) in flips {
@@ -206,23 +206,23 @@ proptest! {
             }
         }
         bytes.truncate(bytes.len().saturating_sub(cut / 20).max(cut.min(12)));
-        let mut rig = Rig::new(settings());
-        let pushed = rig.push(&bytes);
-        prop_assert_eq!(pushed == Pushed::Queued, !rig.sent().is_empty());
+        let mut harness = Harness::new(settings());
+        let pushed = harness.push(&bytes);
+        prop_assert_eq!(pushed == PushOutcome::Queued, !harness.sent().is_empty());
     }
 
     #[test]
-    fn one_more_frame_never_outgrows_what_was_allocated(
+    fn arena_never_exceeds_its_preallocated_size(
         inputs in prop::collection::vec((packet(), 1u16..200), 1..20),
     ) {
-        let mut rig = Rig::new(settings());
+        let mut harness = Harness::new(settings());
         for (packet, size) in inputs {
-            if !rig.encap.has_room() {
-                rig.encap.clear();
-                rig.buffers.clear();
+            if !harness.encap.has_capacity() {
+                harness.encap.clear();
+                harness.buffers.clear();
             }
-            rig.push(&packet.super_frame(size));
-            prop_assert!(rig.encap.chains().arena_bytes() <= ARENA_BYTES);
+            harness.push(&packet.super_frame(size));
+            prop_assert!(harness.encap.chains().arena_bytes() <= ARENA_BYTES);
         }
     }
 }
@@ -243,20 +243,20 @@ fn most_segments_with_the_longest_headers_fit_the_arena() {
     put16(&mut bytes, 10 + 18, 65_535 - 40);
     let layout = Frame::parse(&bytes[10..]).unwrap();
     assert_eq!((layout.payload_at, layout.transport), (HEADERS_MAX_BYTES - 2, Transport::Udp));
-    let mut rig = Rig::new(settings());
-    assert_eq!(rig.push(&bytes), Pushed::Queued);
-    assert_eq!(rig.frames().len(), (65_535 - 48 - options).div_ceil(48));
-    assert!(rig.encap.chains().arena_bytes() <= ARENA_WORST_BYTES);
+    let mut harness = Harness::new(settings());
+    assert_eq!(harness.push(&bytes), PushOutcome::Queued);
+    assert_eq!(harness.frames().len(), (65_535 - 48 - options).div_ceil(48));
+    assert!(harness.encap.chains().arena_bytes() <= ARENA_WORST_BYTES);
 }
 
 #[test]
-fn flags_and_identifications_of_segments() {
+fn segments_get_correct_flags_ids_and_sequence_numbers() {
     let mut packet = tcp(3000);
     packet.flags = ACK | PSH | FIN | CWR;
     packet.id = 0xffff;
-    let mut rig = Rig::new(settings());
-    assert_eq!(rig.push(&packet.super_frame(1000)), Pushed::Queued);
-    let frames = rig.frames();
+    let mut harness = Harness::new(settings());
+    assert_eq!(harness.push(&packet.super_frame(1000)), PushOutcome::Queued);
+    let frames = harness.frames();
     let flags: Vec<u8> = frames.iter().map(|f| f[47]).collect();
     assert_eq!(flags, [ACK | CWR, ACK, ACK | PSH | FIN]);
     let ids: Vec<u16> = frames.iter().map(|f| be16(f, 18)).collect();
@@ -268,9 +268,9 @@ fn flags_and_identifications_of_segments() {
 
 #[test]
 fn a_full_super_frame_needs_two_sends_at_an_ethernet_mtu() {
-    let mut rig = Rig::new(settings());
-    rig.push(&tcp(46 * 1398).super_frame(1398));
-    let sent = rig.sent();
+    let mut harness = Harness::new(settings());
+    harness.push(&tcp(46 * 1398).super_frame(1398));
+    let sent = harness.sent();
     assert_eq!(
         sent.iter().map(|(s, _)| (s.datagrams, s.segment)).collect::<Vec<_>>(),
         [(44, 1460), (2, 1460)]
@@ -279,77 +279,77 @@ fn a_full_super_frame_needs_two_sends_at_an_ethernet_mtu() {
 
 #[test]
 fn small_packets_of_one_peer_share_a_send_up_to_64() {
-    let mut rig = Rig::new(settings());
+    let mut harness = Harness::new(settings());
     for _ in 0..65 {
-        rig.push(&udp(64).partial());
+        harness.push(&udp(64).partial());
     }
-    assert_eq!(rig.sent().iter().map(|(s, _)| s.datagrams).collect::<Vec<_>>(), [64, 1]);
+    assert_eq!(harness.sent().iter().map(|(s, _)| s.datagrams).collect::<Vec<_>>(), [64, 1]);
 }
 
 #[test]
-fn a_shorter_one_ends_a_send_and_a_longer_one_begins_another() {
-    let mut rig = Rig::new(settings());
+fn smaller_datagram_ends_a_burst_and_larger_one_starts_another() {
+    let mut harness = Harness::new(settings());
     for bytes in [100, 100, 50, 50, 120] {
-        rig.push(&udp(bytes).partial());
+        harness.push(&udp(bytes).partial());
     }
     assert_eq!(
-        rig.sent().iter().map(|(s, _)| (s.datagrams, s.segment)).collect::<Vec<_>>(),
+        harness.sent().iter().map(|(s, _)| (s.datagrams, s.segment)).collect::<Vec<_>>(),
         [(3, 150), (1, 100), (1, 170)]
     );
 }
 
 #[test]
 fn sends_without_segmentation_hold_one_datagram() {
-    let mut rig = Rig::new(EncapSettings { segments: 1, ..settings() });
-    rig.push(&tcp(4000).super_frame(1000));
-    assert_eq!(rig.sent().iter().map(|(s, _)| s.datagrams).collect::<Vec<_>>(), [1; 4]);
+    let mut harness = Harness::new(EncapSettings { segments: 1, ..settings() });
+    harness.push(&tcp(4000).super_frame(1000));
+    assert_eq!(harness.sent().iter().map(|(s, _)| s.datagrams).collect::<Vec<_>>(), [1; 4]);
 }
 
 #[test]
 fn packets_with_another_ecn_mark_leave_in_another_send_but_in_order() {
-    let mut rig = Rig::new(settings());
+    let mut harness = Harness::new(settings());
     for tos in [2, 2, 3, 0, 1] {
-        rig.push(&Packet { tos, ..udp(64) }.partial());
+        harness.push(&Packet { tos, ..udp(64) }.partial());
     }
     assert_eq!(
-        rig.sent().iter().map(|(s, _)| (s.ecn, s.datagrams)).collect::<Vec<_>>(),
+        harness.sent().iter().map(|(s, _)| (s.ecn, s.datagrams)).collect::<Vec<_>>(),
         [(2, 3), (0, 1), (1, 1)]
     );
 }
 
 #[test]
 fn flows_spread_over_the_sockets() {
-    let mut rig = Rig::new(settings());
+    let mut harness = Harness::new(settings());
     let mut used = [0; 8];
     for port in 0..800 {
-        rig.push(&Packet { port, ..udp(8) }.partial());
+        harness.push(&Packet { port, ..udp(8) }.partial());
     }
-    for (burst, frames) in rig.sent() {
+    for (burst, frames) in harness.sent() {
         used[burst.socket as usize] += frames.len();
     }
     assert!(used.iter().all(|n| (50..200).contains(n)), "{used:?}");
 }
 
 #[test]
-fn frames_to_nobody_are_dropped_with_their_reason() {
-    let mut rig = Rig::new(settings());
-    let to = |destination| Packet { destination, ..udp(8) }.whole();
-    assert_eq!(rig.push(&to([2, 0, 0, 0, 0, 99])), Pushed::Dropped(DropReason::UnknownDestination));
-    assert_eq!(rig.push(&to([0xff; 6])), Pushed::Dropped(DropReason::Flood));
-    assert_eq!(rig.push(&to([1, 0, 0x5e, 0, 0, 1])), Pushed::Dropped(DropReason::Flood));
+fn undeliverable_frames_are_dropped_with_their_reason() {
+    let mut harness = Harness::new(settings());
+    let to = |destination| Packet { destination, ..udp(8) }.without_offloads();
+    assert_eq!(harness.push(&to([2, 0, 0, 0, 0, 99])), PushOutcome::Dropped(DropReason::UnknownDestination));
+    assert_eq!(harness.push(&to([0xff; 6])), PushOutcome::Dropped(DropReason::Flood));
+    assert_eq!(harness.push(&to([1, 0, 0x5e, 0, 0, 1])), PushOutcome::Dropped(DropReason::Flood));
     let mut ufo = udp(100).super_frame(50);
     for gso in [2, 3, 0x20, 0x85] {
         ufo[1] = gso;
-        assert_eq!(rig.push(&ufo), Pushed::Dropped(DropReason::UnknownGso));
+        assert_eq!(harness.push(&ufo), PushOutcome::Dropped(DropReason::UnknownGso));
     }
-    assert_eq!(rig.push(&[0; 9]), Pushed::Dropped(DropReason::Malformed));
-    assert_eq!(rig.push(&[0; 23]), Pushed::Dropped(DropReason::Malformed));
-    assert!(rig.sent().is_empty());
+    assert_eq!(harness.push(&[0; 9]), PushOutcome::Dropped(DropReason::Malformed));
+    assert_eq!(harness.push(&[0; 23]), PushOutcome::Dropped(DropReason::Malformed));
+    assert!(harness.sent().is_empty());
 }
 
 #[test]
-fn a_super_frame_that_is_not_what_its_header_says_is_dropped() {
-    let mut rig = Rig::new(settings());
+fn super_frame_with_mismatched_gso_header_is_dropped() {
+    let mut harness = Harness::new(settings());
     let mut as_v6 = tcp(3000).super_frame(1000);
     as_v6[1] = 4;
     let mut as_udp = tcp(3000).super_frame(1000);
@@ -358,41 +358,41 @@ fn a_super_frame_that_is_not_what_its_header_says_is_dropped() {
     fragment[10 + 20] = 0x20;
     let no_size = tcp(3000).super_frame(0);
     for bytes in [as_v6, as_udp, fragment, no_size] {
-        assert_eq!(rig.push(&bytes), Pushed::Dropped(DropReason::UnknownGso));
+        assert_eq!(harness.push(&bytes), PushOutcome::Dropped(DropReason::UnknownGso));
     }
 }
 
 #[test]
 fn a_checksum_that_lies_outside_the_frame_is_malformed() {
-    let mut rig = Rig::new(settings());
+    let mut harness = Harness::new(settings());
     for (start, offset) in [(34u16, 0xfff0u16), (0xffff, 0xffff), (0xffff, 0), (49, 0)] {
         let mut bytes = udp(8).partial();
         bytes[6..8].copy_from_slice(&start.to_le_bytes());
         bytes[8..10].copy_from_slice(&offset.to_le_bytes());
-        assert_eq!(rig.push(&bytes), Pushed::Dropped(DropReason::Malformed), "{start} {offset}");
+        assert_eq!(harness.push(&bytes), PushOutcome::Dropped(DropReason::Malformed), "{start} {offset}");
     }
 }
 
 #[test]
-fn an_unfilled_udp_checksum_that_comes_out_as_zero_is_written_as_ones() {
-    let mut rig = Rig::new(settings());
+fn computed_udp_checksum_of_zero_is_written_as_all_ones() {
+    let mut harness = Harness::new(settings());
     // The payload's last word is chosen so that everything adds up to all ones.
     let mut packet = udp(8);
     packet.payload[6..].fill(0);
     let rest = be16(&packet.frame(), 40);
     packet.payload[6..].copy_from_slice(&rest.to_be_bytes());
-    rig.push(&packet.partial());
+    harness.push(&packet.partial());
     packet.payload = [packet.payload.clone(), packet.payload.clone()].concat();
-    rig.push(&packet.super_frame(8));
-    assert_eq!(be16(&rig.frames()[0], 40), 0xffff);
-    assert_eq!(be16(&rig.frames()[1], 40), 0xffff);
+    harness.push(&packet.super_frame(8));
+    assert_eq!(be16(&harness.frames()[0], 40), 0xffff);
+    assert_eq!(be16(&harness.frames()[1], 40), 0xffff);
 }
 
 mod mtu {
     use super::*;
 
-    fn rig() -> Rig {
-        Rig::new(EncapSettings { mtu: Mtu::try_from(1450).unwrap(), ..settings() })
+    fn harness() -> Harness {
+        Harness::new(EncapSettings { mtu: Mtu::try_from(1450).unwrap(), ..settings() })
     }
 
     #[test]
@@ -403,43 +403,43 @@ mod mtu {
             let longer = Packet { payload: payload(packet.payload.len() + 1, 1), ..packet.clone() };
             let size = u16::try_from(packet.payload.len()).unwrap();
             let longest = Packet { payload: payload(5000, 1), ..packet.clone() };
-            let mut rig = rig();
-            assert_eq!(rig.push(&packet.partial()), Pushed::Queued);
-            assert_eq!(rig.push(&longest.super_frame(size)), Pushed::Queued);
-            assert_eq!(rig.push(&longer.partial()), Pushed::TooBig);
-            assert_eq!(rig.push(&longest.super_frame(size + 1)), Pushed::TooBig);
+            let mut harness = harness();
+            assert_eq!(harness.push(&packet.partial()), PushOutcome::Queued);
+            assert_eq!(harness.push(&longest.super_frame(size)), PushOutcome::Queued);
+            assert_eq!(harness.push(&longer.partial()), PushOutcome::TooBig);
+            assert_eq!(harness.push(&longest.super_frame(size + 1)), PushOutcome::TooBig);
             // The GSO size is irrelevant if the whole payload fits into one smaller segment.
-            assert_eq!(rig.push(&packet.super_frame(size + 1)), Pushed::Queued);
+            assert_eq!(harness.push(&packet.super_frame(size + 1)), PushOutcome::Queued);
         }
     }
 
     #[test]
-    fn the_answer_comes_from_the_peer_that_would_be_the_next_hop() {
+    fn icmp_error_comes_from_the_next_hop() {
         // An address of our own as source would make the host drop it as martian.
-        let mut rig = rig();
+        let mut harness = harness();
         let mut packet = udp(3000);
         packet.destination[5] = 3;
-        assert_eq!(rig.push(&packet.partial()), Pushed::TooBig);
-        let reply = rig.encap.reply();
+        assert_eq!(harness.push(&packet.partial()), PushOutcome::TooBig);
+        let reply = harness.encap.reply();
         assert_eq!(reply[..6], packet.source);
         assert_eq!(reply[26..30], [10, 5, 1, 0], "the VTEP of the peer");
         assert_eq!((reply[34], reply[35], be16(reply, 40)), (3, 4, 1450), "fragmentation needed");
     }
 
     #[test]
-    fn what_may_be_fragmented_is_sent_as_it_is() {
-        let mut rig = rig();
+    fn oversized_packet_without_df_is_sent_unchanged() {
+        let mut harness = harness();
         let packet = Packet { dont_fragment: false, ..udp(3000) };
-        assert_eq!(rig.push(&packet.partial()), Pushed::Queued);
-        assert_eq!(rig.frames(), [packet.frame()]);
+        assert_eq!(harness.push(&packet.partial()), PushOutcome::Queued);
+        assert_eq!(harness.frames(), [packet.frame()]);
     }
 
     #[test]
-    fn what_cannot_be_one_datagram_is_dropped() {
-        let mut rig = rig();
+    fn packet_larger_than_a_datagram_is_dropped() {
+        let mut harness = harness();
         let packet = Packet { dont_fragment: false, ..udp(65_500) };
-        assert_eq!(rig.push(&packet.partial()), Pushed::Dropped(DropReason::TooBig));
-        assert_eq!(rig.push(&packet.super_frame(65_480)), Pushed::Dropped(DropReason::TooBig));
-        assert!(rig.sent().is_empty());
+        assert_eq!(harness.push(&packet.partial()), PushOutcome::Dropped(DropReason::TooBig));
+        assert_eq!(harness.push(&packet.super_frame(65_480)), PushOutcome::Dropped(DropReason::TooBig));
+        assert!(harness.sent().is_empty());
     }
 }

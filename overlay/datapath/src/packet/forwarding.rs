@@ -51,9 +51,9 @@ impl Entry {
 /// A table that grows shares most entries with its predecessor, so adding a peer stays fast with thousands of them.
 #[derive(Debug, Default, Clone)]
 pub struct ForwardingTable {
-    first: Arc<Part>,
+    base: Arc<Part>,
     /// The entries added after `base` was built. Usually empty.
-    last: Part,
+    recent: Part,
 }
 
 /// Some entries, with a map from MAC to index in the whole table.
@@ -74,7 +74,7 @@ impl Part {
 
 /// `recent` is merged into `base` when its length exceeds both this value and the square root of `base`'s
 /// length. That minimizes the total time spent copying the two.
-const LAST: usize = 64;
+const MERGE_THRESHOLD: usize = 64;
 
 impl ForwardingTable {
     /// Builds a table of these peers. A peer whose subnet is in `previous` keeps its counters.
@@ -97,14 +97,14 @@ impl ForwardingTable {
     pub fn from_entries(entries: impl IntoIterator<Item = Entry>) -> ForwardingTable {
         let entries = entries.into_iter();
         let expected = entries.size_hint().0;
-        let mut first = Part {
+        let mut base = Part {
             entries: Vec::with_capacity(expected),
             by_mac: HashMap::with_capacity_and_hasher(expected, BuildHasherDefault::default()),
         };
         for (index, entry) in entries.enumerate() {
-            first.add(index, entry);
+            base.add(index, entry);
         }
-        ForwardingTable { first: Arc::new(first), last: Part::default() }
+        ForwardingTable { base: Arc::new(base), recent: Part::default() }
     }
 
     /// Returns a copy of the table with these entries appended.
@@ -112,14 +112,14 @@ impl ForwardingTable {
     pub fn with_more(&self, entries: impl IntoIterator<Item = Entry>) -> ForwardingTable {
         let mut table = self.clone();
         for entry in entries {
-            table.last.add(table.len(), entry);
+            table.recent.add(table.len(), entry);
         }
-        let (first, last) = (table.first.entries.len(), table.last.entries.len());
-        if last > LAST.max(first.isqrt()) {
-            let ForwardingTable { first, last } = &mut table;
-            let first = Arc::make_mut(first);
-            for entry in std::mem::take(last).entries {
-                first.add(first.entries.len(), entry);
+        let (base, recent) = (table.base.entries.len(), table.recent.entries.len());
+        if recent > MERGE_THRESHOLD.max(base.isqrt()) {
+            let ForwardingTable { base, recent } = &mut table;
+            let base = Arc::make_mut(base);
+            for entry in std::mem::take(recent).entries {
+                base.add(base.entries.len(), entry);
             }
         }
         table
@@ -134,8 +134,8 @@ impl ForwardingTable {
     /// Searches `recent` first, because later entries win.
     #[inline]
     fn find<'a>(&'a self, get: impl Fn(&'a Part) -> Option<&'a u32>) -> Option<u32> {
-        let last = if self.last.entries.is_empty() { None } else { get(&self.last) };
-        last.or_else(|| get(&self.first)).copied()
+        let recent = if self.recent.entries.is_empty() { None } else { get(&self.recent) };
+        recent.or_else(|| get(&self.base)).copied()
     }
 
     /// Returns the entry at an index that a lookup in this same table returned.
@@ -144,12 +144,12 @@ impl ForwardingTable {
     /// Panics if the index is out of range, which can happen if it comes from another table.
     #[inline]
     pub fn entry(&self, index: u32) -> &Entry {
-        let (index, first) = (index as usize, &self.first.entries);
-        first.get(index).unwrap_or_else(|| &self.last.entries[index - first.len()])
+        let (index, base) = (index as usize, &self.base.entries);
+        base.get(index).unwrap_or_else(|| &self.recent.entries[index - base.len()])
     }
 
     pub fn len(&self) -> usize {
-        self.first.entries.len() + self.last.entries.len()
+        self.base.entries.len() + self.recent.entries.len()
     }
 
     /// Whether there is no peer.
@@ -158,7 +158,7 @@ impl ForwardingTable {
     }
 
     pub fn iter(&self) -> Entries<'_> {
-        self.first.entries.iter().chain(&self.last.entries)
+        self.base.entries.iter().chain(&self.recent.entries)
     }
 }
 
@@ -210,14 +210,14 @@ impl Hasher for MacHasher {
 
 /// Holds the current table. It is replaced as a whole; each worker refreshes its own copy once per batch.
 #[derive(Debug)]
-pub struct Shared {
+pub struct SharedTable {
     /// Counts publications, so that a worker sees without the lock whether there is something new.
     generation: AtomicU64,
     /// The lock is held only to copy or swap the pointer.
     table: Mutex<Arc<ForwardingTable>>,
 }
 
-impl Shared {
+impl SharedTable {
     /// Starts with this table, generation 0.
     pub fn new(table: ForwardingTable) -> Self {
         Self { generation: AtomicU64::new(0), table: Mutex::new(Arc::new(table)) }

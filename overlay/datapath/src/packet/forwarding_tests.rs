@@ -28,7 +28,7 @@ fn build(peers: &[(u32, VxlanPeer)], previous: &ForwardingTable) -> ForwardingTa
 }
 
 #[test]
-fn an_entry_is_what_the_lease_says() {
+fn entry_has_the_addresses_of_its_lease() {
     let table = build(
         &[(7, VxlanPeer { mac: "62:3b:27:aa:b8:86".parse().unwrap(), public_ip: [192, 0, 2, 9].into() })],
         &ForwardingTable::default(),
@@ -40,14 +40,14 @@ fn an_entry_is_what_the_lease_says() {
 }
 
 #[test]
-fn an_empty_table_knows_nobody() {
+fn empty_table_finds_no_peer() {
     let table = ForwardingTable::default();
     assert!(table.is_empty());
     assert_eq!(table.by_mac([0; 6]), None);
 }
 
 #[test]
-fn more_entries_make_the_same_table_as_all_at_once() {
+fn appending_entries_equals_building_the_table_at_once() {
     // Some peers reuse the MAC address of an earlier peer.
     let all: Vec<_> = (0..300).map(|n| (n, peer(n % 250))).collect();
     let mut grown = build(&all[..20], &ForwardingTable::default());
@@ -89,7 +89,7 @@ fn counters_stay_with_the_subnet() {
 }
 
 #[test]
-fn of_two_with_the_same_mac_the_later_is_found() {
+fn later_peer_wins_if_two_share_a_mac() {
     let same_mac = [(1, peer(1)), (2, VxlanPeer { public_ip: [192, 0, 2, 2].into(), ..peer(1) })];
     let table = build(&same_mac, &ForwardingTable::default());
     assert_eq!((table.len(), table.by_mac(mac(1).octets())), (2, Some(1)));
@@ -117,17 +117,17 @@ fn macs_that_differ_in_any_byte_spread_over_the_table() {
         let hashes: Vec<u64> =
             (0..5_000u64).map(|n| hasher.hash_one(mac_key(mac(n << shift).octets()))).collect();
         let keys: BTreeSet<_> = (0..5_000u64).map(|n| mac_key(mac(n << shift).octets())).collect();
-        let places: BTreeSet<u64> = hashes.iter().map(|hash| hash % 8192).collect();
+        let buckets: BTreeSet<u64> = hashes.iter().map(|hash| hash % 8192).collect();
         let tags: BTreeSet<u64> = hashes.iter().map(|hash| hash >> 57).collect();
         let expected = keys.len() * 3_742 / 5_000 * 9 / 10;
-        assert!(places.len() > expected, "{} of {expected} buckets with shift {shift}", places.len());
+        assert!(buckets.len() > expected, "{} of {expected} buckets with shift {shift}", buckets.len());
         assert_eq!(tags.len(), 128, "shift {shift}");
     }
 }
 
 #[test]
-fn refresh_takes_what_was_published_and_only_then() {
-    let shared = Shared::new(build(&[(1, peer(1))], &ForwardingTable::default()));
+fn refresh_replaces_the_table_only_after_a_publish() {
+    let shared = SharedTable::new(build(&[(1, peer(1))], &ForwardingTable::default()));
     let (mut seen, mut table) = (shared.generation(), shared.current());
     assert!(!shared.refresh(&mut seen, &mut table));
     shared.publish(build(&[], &table));
@@ -140,9 +140,9 @@ fn refresh_takes_what_was_published_and_only_then() {
 
 /// The table of round `n` has `n` peers. A reader never goes back and never sees less than the generation it read.
 #[test]
-fn readers_follow_a_writer() {
+fn concurrent_readers_never_see_an_older_table() {
     const ROUNDS: u32 = 300;
-    let shared = Shared::new(ForwardingTable::default());
+    let shared = SharedTable::new(ForwardingTable::default());
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
@@ -188,7 +188,7 @@ proptest! {
     }
 
     #[test]
-    fn any_frame_may_ask(key: [u8; 6]) {
+    fn lookup_of_any_mac_finds_only_known_peers(key: [u8; 6]) {
         let table = build(&[(1, peer(1)), (2, peer(2))], &ForwardingTable::default());
         let known = [peer(1), peer(2)].iter().any(|peer| peer.mac.octets() == key);
         prop_assert_eq!(table.by_mac(key).is_some(), known);

@@ -7,10 +7,10 @@
 /// Length of an Ethernet header without tags, in bytes.
 pub const ETHERNET_BYTES: usize = 14;
 /// The maximum number of VLAN tags that are skipped (IEEE 802.1Q, and an outer 802.1ad tag).
-const TAGS: usize = 2;
+const MAX_VLAN_TAGS: usize = 2;
 /// The maximum number of IPv6 extension headers that are skipped. A packet with more is forwarded, but its
 /// transport header is not parsed.
-const EXTENSIONS: usize = 8;
+const MAX_EXTENSION_HEADERS: usize = 8;
 
 const TYPE_IPV4: u16 = 0x0800;
 const TYPE_IPV6: u16 = 0x86dd;
@@ -66,7 +66,7 @@ pub struct Frame {
     pub fragment: bool,
     /// A hash over addresses, protocol and ports: equal for all packets of a flow in one direction. Fragments leave
     /// out the ports, which only the first one has.
-    pub flow: u32,
+    pub flow_hash: u32,
 }
 
 /// Reads a big-endian 16-bit number; the caller has checked the bounds.
@@ -99,7 +99,7 @@ impl Frame {
             end: frame.len(),
             tos: 0,
             fragment: false,
-            flow: 0,
+            flow_hash: 0,
         };
         let ip = match ethertype {
             TYPE_IPV4 => found.ipv4(frame),
@@ -108,9 +108,9 @@ impl Frame {
         };
         if let Some(addresses) = ip {
             found.transport(frame);
-            found.flow = found.hash(frame, addresses);
+            found.flow_hash = found.hash(frame, addresses);
         } else {
-            found.flow = hash(0, &frame[..12]);
+            found.flow_hash = hash(0, &frame[..12]);
         }
         Some(found)
     }
@@ -142,7 +142,7 @@ impl Frame {
         self.end = self.network_at + total;
         self.tos = (header[0] << 4) | (header[1] >> 4);
         (self.protocol, self.transport_at) = (header[6], self.network_at + 40);
-        for _ in 0..EXTENSIONS {
+        for _ in 0..MAX_EXTENSION_HEADERS {
             let rest = &frame[self.transport_at..self.end];
             let length = match self.protocol {
                 // With a routing header that has segments left, the checksum covers another destination than
@@ -213,7 +213,7 @@ fn ethernet(frame: &[u8]) -> Option<(u16, usize)> {
         return None;
     }
     let mut at = ETHERNET_BYTES;
-    for _ in 0..TAGS {
+    for _ in 0..MAX_VLAN_TAGS {
         let ethertype = be16(frame, at - 2);
         if !matches!(ethertype, TYPE_TAG | TYPE_SERVICE_TAG) || frame.len() < at + 4 {
             break;

@@ -34,7 +34,7 @@ fn all_fragments_of_a_datagram_are_one_flow() {
     later[34] ^= 0xff; // where the first fragment has its source port
     let (first, later) = (Frame::parse(&first).unwrap(), Frame::parse(&later).unwrap());
     assert!(first.fragment && later.fragment);
-    assert_eq!((first.flow, first.transport), (later.flow, Transport::Other));
+    assert_eq!((first.flow_hash, first.transport), (later.flow_hash, Transport::Other));
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn flows_that_differ_in_any_one_field_spread_over_few_and_many_sockets() {
                 if at < 14 {
                     frame[12] = 0x99; // non-IP frames are hashed by their MAC addresses
                 }
-                used[(Frame::parse(&frame).unwrap().flow % sockets) as usize] += 1;
+                used[(Frame::parse(&frame).unwrap().flow_hash % sockets) as usize] += 1;
             }
             let mean = 256 / sockets;
             assert!(used.iter().all(|n| (mean / 3..mean * 2).contains(n)), "byte {at}: {used:?}");
@@ -68,7 +68,7 @@ fn lengths_that_contradict_the_frame_make_it_opaque() {
 }
 
 #[test]
-fn a_packet_that_is_to_be_routed_by_others_keeps_its_transport_to_itself() {
+fn transport_is_not_parsed_if_a_routing_header_has_segments_left() {
     let mut frame = Vec::new();
     PacketBuilder::ethernet2([2; 6], [4; 6])
         .ipv6([1; 16], [2; 16], 64)
@@ -87,7 +87,7 @@ fn a_packet_that_is_to_be_routed_by_others_keeps_its_transport_to_itself() {
 
 proptest! {
     #[test]
-    fn noise_gives_offsets_inside_the_frame(mut frame in prop::collection::vec(any::<u8>(), 0..200), kind in 0usize..6) {
+    fn random_input_gives_offsets_inside_the_frame(mut frame in prop::collection::vec(any::<u8>(), 0..200), kind in 0usize..6) {
         if frame.len() > 20 {
             let (ethertype, first) = [(0x0800, 0x45), (0x86dd, 0x60), (0x8100, 0), (0x88a8, 0), (0x0800, 0x4f), (0, 0)][kind];
             put16(&mut frame, 12, ethertype);

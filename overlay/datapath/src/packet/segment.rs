@@ -42,20 +42,20 @@ pub fn rewrite(headers: &mut [u8], layout: &Frame, segment: Segment, payload: &[
         }
     }
     let identification = u16::try_from(segment.index & 0xffff).unwrap_or(0);
-    network_header(headers, layout, payload.len(), identification);
+    update_ip_header(headers, layout, payload.len(), identification);
     let sum = transport_sum(headers, layout, payload.len()).add(payload);
     put_transport_checksum(headers, layout, sum.checksum());
 }
 
 /// Sets the IP and UDP lengths for this much payload, adds `id_offset` to the IPv4 ID, and recomputes the
 /// IPv4 checksum.
-pub(crate) fn network_header(headers: &mut [u8], layout: &Frame, payload_bytes: usize, identification: u16) {
+pub(crate) fn update_ip_header(headers: &mut [u8], layout: &Frame, payload_bytes: usize, id_offset: u16) {
     let at = layout.network_at;
     let length = |n: usize| u16::try_from(n).unwrap_or(u16::MAX); // a segment is shorter than its super-frame
     match layout.network {
         Network::V4 => {
             put16(headers, at + 2, length(layout.payload_at - at + payload_bytes));
-            let id = be16(headers, at + 4).wrapping_add(identification);
+            let id = be16(headers, at + 4).wrapping_add(id_offset);
             put16(headers, at + 4, id);
             put16(headers, at + 10, 0);
             let sum = Sum::default().add(&headers[at..layout.transport_at]).checksum();

@@ -19,14 +19,14 @@ impl<'a> Splitter<'a> {
     /// Appends the slices of the next piece to `out`; returns its length, 0 when nothing is left. Only the last piece
     /// is shorter than `length`.
     pub(crate) fn next(&mut self, length: usize, out: &mut Vec<IoSlice<'a>>) -> usize {
-        let mut missing = length;
+        let mut remaining = length;
         while let Some((part, rest)) = self.parts.split_first() {
             let part: &'a [u8] = &part[self.taken..];
-            let take = part.len().min(missing);
+            let take = part.len().min(remaining);
             if take > 0 {
                 out.push(IoSlice::new(&part[..take]));
             }
-            missing -= take;
+            remaining -= take;
             if take < part.len() {
                 self.taken += take;
                 break;
@@ -34,7 +34,7 @@ impl<'a> Splitter<'a> {
             self.taken = 0;
             self.parts = rest;
         }
-        length - missing
+        length - remaining
     }
 }
 
@@ -46,7 +46,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn pieces_are_the_same_bytes_cut_at_equal_lengths(
+        fn pieces_equal_the_chunks_of_the_concatenated_input(
             parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..40), 0..12),
             length in 1usize..50,
         ) {

@@ -37,12 +37,12 @@ const ERROR_V6_MAX_BYTES: usize = 1280;
 /// - fragments other than the first
 /// - packets to a multicast or broadcast IP or MAC address
 /// - packets whose source is not a unicast address
-pub fn too_big(frame: &[u8], mtu: u16, own: VtepMac, from: IpAddr, out: &mut Vec<u8>) -> bool {
+pub fn too_big(frame: &[u8], mtu: u16, local_mac: VtepMac, from: IpAddr, out: &mut Vec<u8>) -> bool {
     out.clear();
-    error(frame, mtu, own, from, out).is_some()
+    build_error(frame, mtu, local_mac, from, out).is_some()
 }
 
-fn error(frame: &[u8], mtu: u16, own: VtepMac, from: IpAddr, out: &mut Vec<u8>) -> Option<()> {
+fn build_error(frame: &[u8], mtu: u16, local_mac: VtepMac, from: IpAddr, out: &mut Vec<u8>) -> Option<()> {
     let layout = Frame::parse(frame)?;
     let sender = VtepMac::try_from(octets::<6>(frame, 6)?).ok()?.octets();
     let packet = frame.get(layout.network_at..layout.end)?;
@@ -53,17 +53,17 @@ fn error(frame: &[u8], mtu: u16, own: VtepMac, from: IpAddr, out: &mut Vec<u8>) 
     match layout.network {
         Network::V4 => {
             let IpAddr::V4(from) = from else { return None };
-            let to = addressee_v4(packet).filter(|_| is_host_v4(from.octets()))?;
-            ethernet(out, sender, own.octets(), head);
+            let to = error_destination_v4(packet).filter(|_| is_host_v4(from.octets()))?;
+            ethernet(out, sender, local_mac.octets(), head);
             fragmentation_needed(out, packet, mtu, from.octets(), to);
         }
         Network::V6 => {
-            let (destination, to) = addressee_v6(packet)?;
+            let (destination, to) = error_addresses_v6(packet)?;
             let from = match from {
                 IpAddr::V4(_) => destination,
                 IpAddr::V6(from) => from.octets(),
             };
-            ethernet(out, sender, own.octets(), head);
+            ethernet(out, sender, local_mac.octets(), head);
             let mut message = [2, 0, 0, 0, 0, 0, 0, 0];
             message[4..].copy_from_slice(&u32::from(mtu).max(1280).to_be_bytes());
             let quote = &packet[..packet.len().min(ERROR_V6_MAX_BYTES - IPV6_HEADER_BYTES - message.len())];
@@ -75,7 +75,7 @@ fn error(frame: &[u8], mtu: u16, own: VtepMac, from: IpAddr, out: &mut Vec<u8>) 
 }
 
 /// Returns the destination for an ICMP error about this packet, or `None` if no error may be sent.
-fn addressee_v4(packet: &[u8]) -> Option<[u8; 4]> {
+fn error_destination_v4(packet: &[u8]) -> Option<[u8; 4]> {
     const DONT_FRAGMENT: u16 = 0x4000;
     const FRAGMENT_OFFSET: u16 = 0x1fff;
     let fragmentation = u16::from_be_bytes(octets(packet, 6)?);
@@ -119,7 +119,7 @@ fn fragmentation_needed(out: &mut Vec<u8>, packet: &[u8], mtu: u16, from: [u8; 4
 }
 
 /// Returns the packet's destination and source addresses, or `None` if no ICMPv6 error may be sent about it.
-fn addressee_v6(packet: &[u8]) -> Option<([u8; 16], [u8; 16])> {
+fn error_addresses_v6(packet: &[u8]) -> Option<([u8; 16], [u8; 16])> {
     let (source, destination) = (octets(packet, 8)?, octets(packet, 24)?);
     let may_answer = is_host_v6(source) && is_host_v6(destination) && !may_be_icmp_v6_error(packet);
     may_answer.then_some((destination, source))

@@ -13,7 +13,7 @@ use super::*;
 
 const OWN: [u8; 6] = [2, 0, 0, 0, 0, 1];
 const PEER: [u8; 6] = [2, 0, 0, 0, 0, 2];
-const ALL: [u8; 6] = [0xff; 6];
+const BROADCAST: [u8; 6] = [0xff; 6];
 
 /// The next hop that ICMP errors come from.
 const HOP4: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 2, 0));
@@ -39,7 +39,7 @@ fn untagged(frame: &[u8], tags: &[u8]) -> Vec<u8> {
     [&frame[..12], &frame[12 + tags.len()..]].concat()
 }
 
-fn tell(frame: &[u8]) -> Option<Vec<u8>> {
+fn icmp_error(frame: &[u8]) -> Option<Vec<u8>> {
     let mut out = vec![0xee; 3];
     let sent = too_big(frame, MTU, own(), HOP4, &mut out);
     assert_eq!(sent, !out.is_empty());
@@ -112,11 +112,11 @@ fn check_v6(frame: &[u8], reply: &[u8], mtu: u32) -> Vec<u8> {
 }
 
 #[test]
-fn the_sender_of_a_long_ipv4_packet_is_told_through_any_tags() {
+fn icmpv4_error_quotes_the_packet_and_keeps_its_vlan_tags() {
     for tags in TAGS {
         for length in [0, 8, 527, 528, 529, 1481] {
             let frame = v4(17, &vec![7; length], |_| ());
-            let reply = untagged(&tell(&tagged(&frame, tags)).unwrap(), tags);
+            let reply = untagged(&icmp_error(&tagged(&frame, tags)).unwrap(), tags);
             let quote = check_v4(&frame, &reply);
             assert_eq!(quote, frame[14..][..(20 + length).min(548)], "{length} bytes");
         }
@@ -124,11 +124,11 @@ fn the_sender_of_a_long_ipv4_packet_is_told_through_any_tags() {
 }
 
 #[test]
-fn the_sender_of_a_long_ipv6_packet_is_told_through_any_tags() {
+fn icmpv6_error_quotes_the_packet_and_keeps_its_vlan_tags() {
     for tags in TAGS {
         for length in [0, 8, 1191, 1192, 1193, 1461] {
             let frame = v6(17, &vec![7; length], HOST6, FAR6);
-            let reply = untagged(&tell(&tagged(&frame, tags)).unwrap(), tags);
+            let reply = untagged(&icmp_error(&tagged(&frame, tags)).unwrap(), tags);
             let quote = check_v6(&frame, &reply, MTU.into());
             assert_eq!(quote, frame[14..][..(40 + length).min(1232)], "{length} bytes");
         }
@@ -136,7 +136,7 @@ fn the_sender_of_a_long_ipv6_packet_is_told_through_any_tags() {
 }
 
 #[test]
-fn the_next_hop_says_so_if_it_has_an_address_of_the_family() {
+fn icmpv6_error_comes_from_the_next_hop_if_that_has_an_ipv6_address() {
     let (frame, mut reply) = (v6(17, &[7; 1400], HOST6, FAR6), vec![]);
     assert!(too_big(&frame, MTU, own(), HOP6, &mut reply));
     let source: [u8; 16] = reply[22..38].try_into().unwrap();
@@ -147,30 +147,30 @@ fn the_next_hop_says_so_if_it_has_an_address_of_the_family() {
 }
 
 #[test]
-fn ipv6_is_never_told_less_than_every_link_must_carry() {
+fn reported_ipv6_mtu_is_at_least_1280() {
     let frame = v6(6, &[0; 1400], HOST6, FAR6);
-    for (mtu, told) in [(68, 1280), (1279, 1280), (1280, 1280), (1281, 1281), (u16::MAX, 65_535)] {
+    for (mtu, reported) in [(68, 1280), (1279, 1280), (1280, 1280), (1281, 1281), (u16::MAX, 65_535)] {
         let mut out = vec![];
         assert!(too_big(&frame, mtu, own(), HOP4, &mut out));
-        check_v6(&frame, &out, told);
+        check_v6(&frame, &out, reported);
     }
 }
 
 #[test]
-fn padding_and_super_frames_are_quoted_rightly() {
+fn padding_and_super_frames_are_quoted_correctly() {
     let frame = v4(17, &[7; 8], |_| ());
     let padded = [&frame[..], &[0; 18]].concat();
-    assert_eq!(tell(&padded), tell(&frame));
+    assert_eq!(icmp_error(&padded), icmp_error(&frame));
     let super_frame = v4(6, &vec![0x50; 65_000], |_| ());
-    assert_eq!(tell(&super_frame).unwrap().len(), 14 + 576);
+    assert_eq!(icmp_error(&super_frame).unwrap().len(), 14 + 576);
     let options = v4(17, &[7; 600], |h| h.options = [1u8; 40].into());
-    assert_eq!(check_v4(&options, &tell(&options).unwrap()), options[14..][..548]);
+    assert_eq!(check_v4(&options, &icmp_error(&options).unwrap()), options[14..][..548]);
 }
 
 /// Covers the cases in which RFC 1122 section 3.2.2 and RFC 1191 forbid an error, or need none.
 #[test]
 fn no_error_about_these_ipv4_packets() {
-    assert!(tell(&v4(17, &[0; 1400], |_| ())).is_some());
+    assert!(icmp_error(&v4(17, &[0; 1400], |_| ())).is_some());
     let from = |a: [u8; 4]| v4(17, &[0; 1400], |h| h.source = a);
     let to = |a: [u8; 4]| v4(17, &[0; 1400], |h| h.destination = a);
     let to_mac = |mac: [u8; 6]| [&mac, &v4(17, &[0; 1400], |_| ())[6..]].concat();
@@ -181,7 +181,7 @@ fn no_error_about_these_ipv4_packets() {
     let cases = [
         ("it may be fragmented", v4(17, &[0; 1400], |h| h.dont_fragment = false)),
         ("a later fragment", v4(17, &[0; 1400], |h| h.fragment_offset = 185.try_into().unwrap())),
-        ("sent to a link-layer broadcast address", to_mac(ALL)),
+        ("sent to a link-layer broadcast address", to_mac(BROADCAST)),
         ("sent to a link-layer multicast address", to_mac([1, 0, 0x5e, 0, 0, 1])),
         ("to the broadcast address", to([255; 4])),
         ("to a multicast address", to([224, 0, 0, 1])),
@@ -191,15 +191,15 @@ fn no_error_about_these_ipv4_packets() {
         ("from a multicast address", from([239, 1, 2, 3])),
         ("from the broadcast address", from([255; 4])),
         ("from a class E address", from([240, 0, 0, 1])),
-        ("from the broadcast MAC address", from_mac(ALL)),
+        ("from the broadcast MAC address", from_mac(BROADCAST)),
         ("from the zero MAC address", from_mac([0; 6])),
         ("ICMP without a type", v4(1, &[], |_| ())),
     ];
     for (what, frame) in cases {
-        assert_eq!(tell(&frame), None, "{what}");
+        assert_eq!(icmp_error(&frame), None, "{what}");
     }
     // The first fragment may be answered: it has the ports.
-    assert!(tell(&v4(17, &[0; 1400], |h| h.more_fragments = true)).is_some());
+    assert!(icmp_error(&v4(17, &[0; 1400], |h| h.more_fragments = true)).is_some());
     // No error is sent without a usable source address.
     for none in [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST, Ipv4Addr::BROADCAST] {
         assert!(!too_big(&v4(17, &[0; 1400], |_| ()), MTU, own(), none.into(), &mut vec![]), "from {none}");
@@ -213,11 +213,15 @@ fn no_error_about_an_icmp_error() {
         let query = matches!(kind, 0 | 8 | 9 | 10 | 13..=18 | 42 | 43);
         let plain = v4(1, &[&[kind][..], &[0; 1400]].concat(), |_| ());
         let options = v4(1, &[&[kind][..], &[0; 1400]].concat(), |h| h.options = [1u8; 8].into());
-        assert_eq!((tell(&plain).is_some(), tell(&options).is_some()), (query, query), "ICMPv4 type {kind}");
+        assert_eq!(
+            (icmp_error(&plain).is_some(), icmp_error(&options).is_some()),
+            (query, query),
+            "ICMPv4 type {kind}"
+        );
 
         let informational = kind >= 128 && kind != 137;
         let frame = v6(58, &[&[kind][..], &[0; 1400]].concat(), HOST6, FAR6);
-        assert_eq!(tell(&frame).is_some(), informational, "ICMPv6 type {kind}");
+        assert_eq!(icmp_error(&frame).is_some(), informational, "ICMPv6 type {kind}");
     }
 }
 
@@ -225,14 +229,14 @@ fn no_error_about_an_icmp_error() {
 #[test]
 fn no_error_about_these_ipv6_packets() {
     let udp = |source, destination| v6(17, &[0; 1400], source, destination);
-    assert!(tell(&udp(HOST6, FAR6)).is_some());
+    assert!(icmp_error(&udp(HOST6, FAR6)).is_some());
     let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
     let loopback = Ipv6Addr::LOCALHOST.octets();
     let to_mac = |mac: [u8; 6]| [&mac, &udp(HOST6, FAR6)[6..]].concat();
     let cases = [
         ("to a group", udp(HOST6, group)),
         ("sent to a link-layer multicast address", to_mac([0x33, 0x33, 0, 0, 0, 1])),
-        ("sent to the link-layer broadcast address", to_mac(ALL)),
+        ("sent to the link-layer broadcast address", to_mac(BROADCAST)),
         ("from no address", udp([0; 16], FAR6)),
         ("from a group", udp(group, FAR6)),
         ("from the loopback address", udp(loopback, FAR6)),
@@ -241,7 +245,7 @@ fn no_error_about_these_ipv6_packets() {
         ("an extension header that is not there", v6(0, &[], HOST6, FAR6)),
     ];
     for (what, frame) in cases {
-        assert_eq!(tell(&frame), None, "{what}");
+        assert_eq!(icmp_error(&frame), None, "{what}");
     }
 }
 
@@ -271,18 +275,18 @@ fn errors_are_found_behind_extension_headers() {
     ];
     for (what, next, chain) in chains {
         let behind = |upper: u8, message: &[u8]| v6(next, &[&chain(upper), message].concat(), HOST6, FAR6);
-        assert_eq!(tell(&behind(58, &[2; 1400])), None, "an error behind {what}");
-        assert_eq!(tell(&behind(58, &[137; 1400])), None, "a redirect behind {what}");
-        assert!(tell(&behind(58, &[128; 1400])).is_some(), "an echo request behind {what}");
-        assert!(tell(&behind(17, &[1; 1400])).is_some(), "UDP behind {what}");
+        assert_eq!(icmp_error(&behind(58, &[2; 1400])), None, "an error behind {what}");
+        assert_eq!(icmp_error(&behind(58, &[137; 1400])), None, "a redirect behind {what}");
+        assert!(icmp_error(&behind(58, &[128; 1400])).is_some(), "an echo request behind {what}");
+        assert!(icmp_error(&behind(17, &[1; 1400])).is_some(), "UDP behind {what}");
     }
     // A later fragment does not show whether it is part of an ICMP error.
     for upper in [58, 17] {
-        assert_eq!(tell(&v6(44, &[later(upper), vec![200; 1400]].concat(), HOST6, FAR6)), None);
+        assert_eq!(icmp_error(&v6(44, &[later(upper), vec![200; 1400]].concat(), HOST6, FAR6)), None);
     }
     // Protocol 59 is "no next header", and 50 is ESP.
     for next in [59, 50] {
-        assert!(tell(&v6(next, &[0; 1400], HOST6, FAR6)).is_some());
+        assert!(icmp_error(&v6(next, &[0; 1400], HOST6, FAR6)).is_some());
     }
 }
 
@@ -309,9 +313,9 @@ fn check_any(frame: &[u8], reply: &[u8]) {
 /// Returns whether the frame gets an error. Asserts that the error is well-formed, and would not get an error
 /// itself.
 fn check(frame: &[u8]) -> bool {
-    let Some(reply) = tell(frame) else { return false };
+    let Some(reply) = icmp_error(frame) else { return false };
     check_any(frame, &reply);
-    assert_eq!(tell(&reply), None, "an error about an error");
+    assert_eq!(icmp_error(&reply), None, "an error about an error");
     true
 }
 
@@ -339,12 +343,12 @@ fn all_examples_are_answered() {
 
 proptest! {
     #[test]
-    fn noise_is_harmless(frame in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn random_input_never_yields_a_malformed_error(frame in proptest::collection::vec(any::<u8>(), 0..200)) {
         check(&frame);
     }
 
     #[test]
-    fn noise_behind_a_plausible_head_is_harmless(
+    fn random_input_after_a_valid_header_never_yields_a_malformed_error(
         kind in prop::sample::select(vec![[0x08, 0x00], [0x08, 0x06], [0x86, 0xdd]]),
         tags in prop::sample::select(TAGS.to_vec()),
         first in prop::sample::select(vec![0x45u8, 0x4f, 0x60, 0x00]),
@@ -381,7 +385,7 @@ proptest! {
         options in 0usize..=10,
     ) {
         let frame = v4(protocol, &payload, |h| h.options = vec![1u8; options * 4].as_slice().try_into().unwrap());
-        let quote = check_v4(&frame, &tell(&frame).unwrap());
+        let quote = check_v4(&frame, &icmp_error(&frame).unwrap());
         prop_assert_eq!(&quote[..], &frame[14..][..quote.len()]);
         prop_assert_eq!(quote.len(), (frame.len() - 14).min(548));
     }

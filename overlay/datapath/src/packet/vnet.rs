@@ -65,7 +65,7 @@ pub struct Vnet {
 /// ECN flag without TCP. The frame cannot be sent, so the caller drops and counts it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("unknown gso type {0:#04x} in a virtio-net header")]
-pub struct Unknown(
+pub struct UnknownGsoType(
     /// The byte `gso_type`.
     pub u8,
 );
@@ -76,7 +76,7 @@ impl Vnet {
     /// # Errors
     /// Returns [`UnknownGsoType`] if the GSO type is not one of [`Gso`].
     #[inline]
-    pub fn decode(bytes: &[u8; LEN]) -> Result<Vnet, Unknown> {
+    pub fn decode(bytes: &[u8; LEN]) -> Result<Vnet, UnknownGsoType> {
         let [flags, gso_type, h0, h1, g0, g1, s0, s1, o0, o1] = *bytes;
         let (gso, ecn) = match gso_type {
             0 => (Gso::None, false),
@@ -84,7 +84,7 @@ impl Vnet {
             tcp => match tcp & !GSO_ECN {
                 GSO_TCPV4 => (Gso::TcpV4, tcp & GSO_ECN != 0),
                 GSO_TCPV6 => (Gso::TcpV6, tcp & GSO_ECN != 0),
-                _ => return Err(Unknown(gso_type)),
+                _ => return Err(UnknownGsoType(gso_type)),
             },
         };
         Ok(Vnet {
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_layout_is_the_kernels() {
+    fn layout_matches_a_header_from_the_kernel() {
         // As recorded from a TAP: a TCP super-frame over IPv4, 20 bytes of options.
         let bytes = [1, 1, 0x42, 0, 0x82, 0x05, 0x22, 0, 0x10, 0];
         let meaning = Vnet {
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn exactly_the_offloads_asked_for_are_known() {
+    fn only_the_enabled_gso_types_are_decoded() {
         let known = [
             (0, Gso::None, false),
             (1, Gso::TcpV4, false),
@@ -161,7 +161,7 @@ mod tests {
             let expected = known
                 .iter()
                 .find(|(known, ..)| *known == byte)
-                .map_or(Err(Unknown(byte)), |(_, gso, ecn)| {
+                .map_or(Err(UnknownGsoType(byte)), |(_, gso, ecn)| {
                     Ok(Vnet { gso: *gso, ecn: *ecn, ..Vnet::default() })
                 });
             assert_eq!(decoded, expected);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_of_ecn_is_never_written_beside_what_is_not_tcp() {
+    fn ecn_flag_is_written_only_for_tcp() {
         for gso in [Gso::None, Gso::UdpL4] {
             let written = Vnet { gso, ecn: true, ..Vnet::default() }.encode();
             assert_eq!(Vnet::decode(&written), Ok(Vnet { gso, ..Vnet::default() }));
@@ -178,7 +178,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_read_is_written_back_but_for_unknown_flags(mut bytes: [u8; LEN], gso_type in 0u8..8, ecn: bool) {
+        fn header_round_trips_except_for_unknown_flags(mut bytes: [u8; LEN], gso_type in 0u8..8, ecn: bool) {
             bytes[1] = gso_type | if ecn { GSO_ECN } else { 0 };
             if let Ok(vnet) = Vnet::decode(&bytes) {
                 bytes[0] &= F_NEEDS_CSUM | F_DATA_VALID;

@@ -9,7 +9,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 
 use overlay_datapath::packet::decap::{Datagram, Decap, DecapSettings};
-use overlay_datapath::packet::encap::{BUFFER_BYTES, Encap, EncapSettings, Pushed};
+use overlay_datapath::packet::encap::{BUFFER_BYTES, Encap, EncapSettings, PushOutcome};
 use overlay_datapath::packet::forwarding::ForwardingTable;
 use overlay_types::{Mtu, Vni, VtepMac, VxlanPeer};
 
@@ -86,19 +86,19 @@ fn encapsulated(frames: &[&[u8]]) -> Vec<(u8, Vec<u8>)> {
         buffers[n][..frame.len()].copy_from_slice(frame);
         let pushed = encap.push(&table, &mut buffers[n], u32::try_from(n).unwrap(), frame.len());
         // Multicast is dropped, as it is by the kernel's device.
-        assert_eq!(pushed == Pushed::Queued, frame[packets::VNET_BYTES] & 1 == 0, "{pushed:?}");
+        assert_eq!(pushed == PushOutcome::Queued, frame[packets::VNET_BYTES] & 1 == 0, "{pushed:?}");
     }
-    let cut = |burst: &overlay_datapath::packet::encap::Burst| {
+    let split = |burst: &overlay_datapath::packet::encap::Burst| {
         let bytes: Vec<u8> = encap.chains().slices(burst.chain, &buffers).flatten().copied().collect();
         let ecn = burst.ecn;
         bytes.chunks(burst.segment.into()).map(|datagram| (ecn, datagram.to_vec())).collect::<Vec<_>>()
     };
-    encap.bursts().iter().flat_map(cut).collect()
+    encap.bursts().iter().flat_map(split).collect()
 }
 
 /// Decapsulates the datagrams, and returns the TAP writes. Up to `gro_limit` datagrams of equal length share
 /// a receive buffer.
-fn decapsulated(sent: &[Sent], glued: usize) -> Vec<Vec<u8>> {
+fn decapsulated(sent: &[Sent], gro_limit: usize) -> Vec<Vec<u8>> {
     let mut decap = Decap::new(DecapSettings {
         vni: Vni::DEFAULT,
         mtu: Mtu::try_from(MTU).unwrap(),
@@ -114,7 +114,7 @@ fn decapsulated(sent: &[Sent], glued: usize) -> Vec<Vec<u8>> {
         if let (Some(buffer), Some(last)) = (buffers.last_mut(), described.last_mut()) {
             let length = last.segment.map_or(last.bytes, usize::from);
             let whole = last.bytes.is_multiple_of(length);
-            if whole && bytes.len() <= length && last.ecn == *tos && last.bytes / length < glued {
+            if whole && bytes.len() <= length && last.ecn == *tos && last.bytes / length < gro_limit {
                 buffer.extend(*bytes);
                 (last.segment, last.bytes) = (u16::try_from(length).ok(), buffer.len());
                 continue;
@@ -148,11 +148,11 @@ fn check(device_file: &'static [u8], underlay_file: &'static [u8]) -> (Vec<&'sta
     packets::assert_same_flows(&ours, &theirs);
 
     let theirs: Vec<_> = sent.iter().map(|datagram| datagram.bytes[8..].to_vec()).collect();
-    for glued in [1, 2, 64] {
-        let writes = decapsulated(&sent, glued);
+    for gro_limit in [1, 2, 64] {
+        let writes = decapsulated(&sent, gro_limit);
         let back: Vec<_> = writes.iter().flat_map(|write| packets::on_the_wire(write)).collect();
         let [back, theirs] =
-            [&back, &theirs].map(|all| all.iter().map(|f| packets::normal(f)).collect::<Vec<_>>());
+            [&back, &theirs].map(|all| all.iter().map(|f| packets::normalize(f)).collect::<Vec<_>>());
         packets::assert_same_flows(&back, &theirs);
     }
     (frames, decapsulated(&sent, 64))
@@ -173,7 +173,7 @@ fn count(frames: &[impl AsRef<[u8]>], gso: u8) -> usize {
 }
 
 #[test]
-fn tcp_over_ipv4() {
+fn tcp_over_ipv4_matches_the_kernel() {
     let (frames, writes) = recorded!("tcp4");
     let super_frames: Vec<_> = frames.iter().filter(|frame| frame[1] == 1).collect();
     assert_eq!(super_frames.len(), 2);
@@ -184,7 +184,7 @@ fn tcp_over_ipv4() {
 }
 
 #[test]
-fn tcp_over_ipv6() {
+fn tcp_over_ipv6_matches_the_kernel() {
     let (frames, writes) = recorded!("tcp6");
     let super_frames: Vec<_> = frames.iter().filter(|frame| frame[1] == 4).collect();
     assert_eq!(super_frames.len(), 2);
@@ -195,32 +195,32 @@ fn tcp_over_ipv6() {
 }
 
 #[test]
-fn congestion_marks_and_cwr() {
+fn congestion_marks_and_cwr_match_the_kernel() {
     let (frames, _) = recorded!("ecn");
     assert_eq!((count(&frames, 1), count(&frames, 0x81)), (1, 1));
 }
 
 #[test]
-fn udp_super_frames_and_every_ecn_codepoint() {
+fn udp_super_frames_match_the_kernel_for_every_ecn_codepoint() {
     let (frames, writes) = recorded!("udp_gso");
     assert_eq!(count(&frames, 5), 6);
     assert!(count(&writes, 5) >= 4);
 }
 
 #[test]
-fn vlan_tags_and_flags_of_super_frames() {
+fn vlan_tags_and_flags_of_super_frames_match_the_kernel() {
     let (frames, _) = recorded!("crafted");
     assert_eq!((count(&frames, 0x81), count(&frames, 0x84), count(&frames, 5)), (2, 2, 4));
 }
 
 #[test]
-fn ip_fragments() {
+fn ip_fragments_match_the_kernel() {
     let (frames, writes) = recorded!("fragments");
     assert_eq!(frames.len(), writes.len());
 }
 
 #[test]
-fn icmp() {
+fn icmp_matches_the_kernel() {
     let (frames, _) = recorded!("ping");
     assert_eq!(frames.len(), 5);
 }

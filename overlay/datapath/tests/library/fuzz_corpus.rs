@@ -32,7 +32,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn both_hold_for_mutations(
+    fn properties_hold_for_mutated_inputs(
         pick: usize, flips in prop::collection::vec((0usize..400, any::<u8>()), 0..8), cut in 0usize..400, both: usize, zero: bool,
     ) {
         for (target, property) in [("encap", properties::encap as fn(&[u8])), ("decap", properties::decap)] {
@@ -74,7 +74,7 @@ fn write_seeds() {
     };
     for (n, kind) in kinds.iter().enumerate() {
         let kind = Packet { flags: if n % 2 == 0 { ACK } else { ACK | PSH | FIN }, ..kind.clone() };
-        let out = [kind.whole(), kind.partial(), kind.super_frame(50)];
+        let out = [kind.without_offloads(), kind.partial(), kind.super_frame(50)];
         let entries: Vec<u8> = out.iter().flat_map(|bytes| entry(1, &[], bytes, 0)).collect();
         let long = entry(3, &[], &kind.super_frame(1000), 100);
         fs::write(folder("encap").join(format!("seed-{n:02}")), [&[7, 1, 3], &entries[..], &long].concat())
@@ -84,7 +84,8 @@ fn write_seeds() {
         let vxlan = |frame: &[u8]| [&[8, 0, 0, 0, 0, 0, 1, 0], frame].concat();
         let (first, second) = (vxlan(&kind.frame()), vxlan(&next.frame()));
         let run = [entry(1, &[0; 3], &first, 0), entry(9, &[0; 3], &second, 0)].concat();
-        let single = entry(1, &[u8::try_from(n % 4).unwrap(), 0, 0], &vxlan(&kind.unfilled().0), 0);
+        let single =
+            entry(1, &[u8::try_from(n % 4).unwrap(), 0, 0], &vxlan(&kind.with_partial_checksum().0), 0);
         let giant = entry(1 | 2 | 4 | 16, &[0, 100, 0], &first, 60);
         fs::write(folder("decap").join(format!("seed-{n:02}")), [&[3, 3], &run[..], &giant].concat())
             .unwrap();

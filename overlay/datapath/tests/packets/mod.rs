@@ -109,12 +109,12 @@ impl Packet {
         let mut out = self.link();
         if self.v6 {
             let ip = self.ipv6(transport_bytes);
-            settle(&mut tcp, |tcp| tcp.calc_checksum_ipv6(&ip, &self.payload).unwrap());
+            set_tcp_checksum(&mut tcp, |tcp| tcp.calc_checksum_ipv6(&ip, &self.payload).unwrap());
             udp.checksum = udp.calc_checksum_ipv6(&ip, &self.payload).unwrap();
             ip.write(&mut out).unwrap();
         } else {
             let ip = self.ipv4(transport_bytes);
-            settle(&mut tcp, |tcp| tcp.calc_checksum_ipv4(&ip, &self.payload).unwrap());
+            set_tcp_checksum(&mut tcp, |tcp| tcp.calc_checksum_ipv4(&ip, &self.payload).unwrap());
             udp.checksum = udp.calc_checksum_ipv4(&ip, &self.payload).unwrap();
             out.extend(ip.to_bytes());
         }
@@ -191,19 +191,19 @@ impl Packet {
             (true, true) => 4,
             (false, _) => 5,
         };
-        let (frame, start, offset) = self.unfilled();
+        let (frame, start, offset) = self.with_partial_checksum();
         vnet(gso, self.headers_bytes(), size.into(), start, offset, &frame)
     }
 
     /// Returns the packet as a TAP delivers it when the reader must only complete the checksum.
     pub fn partial(&self) -> Vec<u8> {
-        let (frame, start, offset) = self.unfilled();
+        let (frame, start, offset) = self.with_partial_checksum();
         vnet(0, 0, 0, start, offset, &frame)
     }
 
     /// Returns the frame with only the pseudo-header's sum in its checksum field, the offset of the transport
     /// header, and the offset of the checksum within that header.
-    pub fn unfilled(&self) -> (Vec<u8>, usize, usize) {
+    pub fn with_partial_checksum(&self) -> (Vec<u8>, usize, usize) {
         let mut frame = self.frame();
         let start = self.network_at() + if self.v6 { 40 } else { 20 };
         let offset = if self.tcp { 16 } else { 6 };
@@ -213,14 +213,14 @@ impl Packet {
     }
 
     /// Returns the packet as a TAP delivers it without any offloads.
-    pub fn whole(&self) -> Vec<u8> {
+    pub fn without_offloads(&self) -> Vec<u8> {
         [&[0; VNET_BYTES][..], &self.frame()].concat()
     }
 }
 
 /// Sets the TCP checksum. Avoids a checksum of zero, which kernels write sometimes as 0 and sometimes as
 /// 0xffff.
-fn settle(tcp: &mut TcpHeader, checksum: impl Fn(&TcpHeader) -> u16) {
+fn set_tcp_checksum(tcp: &mut TcpHeader, checksum: impl Fn(&TcpHeader) -> u16) {
     if matches!(checksum(tcp), 0 | 0xffff) {
         tcp.urgent_pointer = 1; // ignored without the URG flag
     }
@@ -379,7 +379,7 @@ pub fn fill(frame: &mut [u8], start: usize, offset: usize) {
 }
 
 /// Panics unless `etherparse` can parse the frame and confirms all of its checksums.
-pub fn assert_sound(frame: &[u8]) {
+pub fn assert_valid(frame: &[u8]) {
     let sliced = SlicedPacket::from_ethernet(frame).unwrap();
     let transport = sliced.transport.unwrap();
     let expected = match (sliced.net.unwrap(), &transport) {
@@ -426,7 +426,7 @@ struct Ip<'a> {
 }
 
 impl<'a> Ip<'a> {
-    fn of(frame: &'a [u8]) -> Option<Self> {
+    fn parse(frame: &'a [u8]) -> Option<Self> {
         let at = network_at(frame);
         let ip = &frame[at..];
         let (v4, header_bytes, packet_bytes) = match (be16(frame, at - 2), ip.first()? >> 4) {
@@ -434,8 +434,8 @@ impl<'a> Ip<'a> {
             (0x86dd, 6) if ip.len() >= 40 => (false, 40, 40 + usize::from(be16(ip, 4))),
             _ => return None,
         };
-        let sound = header_bytes >= 20 && (header_bytes..=ip.len()).contains(&packet_bytes);
-        let (header, payload) = ip.get(..packet_bytes).filter(|_| sound)?.split_at(header_bytes);
+        let is_valid = header_bytes >= 20 && (header_bytes..=ip.len()).contains(&packet_bytes);
+        let (header, payload) = ip.get(..packet_bytes).filter(|_| is_valid)?.split_at(header_bytes);
         Some(Self { at, v4, header, payload })
     }
 }
@@ -454,7 +454,7 @@ pub struct Key {
 /// frame is identified by its Ethernet header.
 pub fn key(frame: &[u8]) -> Key {
     let mut hosts = frame[..network_at(frame)].to_vec();
-    let Some(ip) = Ip::of(frame) else { return Key { hosts, ports: None } };
+    let Some(ip) = Ip::parse(frame) else { return Key { hosts, ports: None } };
     let (addresses, protocol) =
         if ip.v4 { (&ip.header[12..20], ip.header[9]) } else { (&ip.header[8..], ip.header[6]) };
     let fragment = ip.v4 && be16(ip.header, 6) & 0x3fff != 0;
@@ -473,8 +473,8 @@ pub fn key(frame: &[u8]) -> Key {
 
 /// Returns the frame with a TCP checksum of 0xffff replaced by 0. Kernels write either, and receivers treat
 /// them alike.
-pub fn with_one_zero(frame: &[u8]) -> Vec<u8> {
-    let checksum = Ip::of(frame).and_then(|ip| {
+pub fn normalize_zero_checksum(frame: &[u8]) -> Vec<u8> {
+    let checksum = Ip::parse(frame).and_then(|ip| {
         let protocol = if ip.v4 { ip.header[9] } else { ip.header[6] };
         let is_fragment = ip.v4 && be16(ip.header, 6) & 0x1fff != 0;
         let at = ip.at + ip.header.len() + 16;
@@ -489,9 +489,9 @@ pub fn with_one_zero(frame: &[u8]) -> Vec<u8> {
 
 /// Returns the frame without the details that coalescing may change: padding after the IP packet, and the IP
 /// ID of a packet with DF, where it is meaningless (RFC 6864).
-pub fn normal(frame: &[u8]) -> Vec<u8> {
-    let Some(ip) = Ip::of(frame) else { return frame.to_vec() };
-    let mut frame = with_one_zero(&frame[..ip.at + ip.header.len() + ip.payload.len()]);
+pub fn normalize(frame: &[u8]) -> Vec<u8> {
+    let Some(ip) = Ip::parse(frame) else { return frame.to_vec() };
+    let mut frame = normalize_zero_checksum(&frame[..ip.at + ip.header.len() + ip.payload.len()]);
     if ip.v4 && be16(ip.header, 6) == 0x4000 && ones_sum(&[ip.header]) == 0xffff {
         frame[ip.at + 4..ip.at + 6].fill(0);
         header_checksum(&mut frame, ip.at);
@@ -511,8 +511,8 @@ pub fn header_checksum(frame: &mut [u8], at: usize) {
 /// produced.
 pub fn assert_counted(write: &[u8], packets: usize, bytes: usize) {
     let wire = on_the_wire(write);
-    let is_cut_short = matches!(write[1] & 0x7f, 1 | 4) && wire[0].len() - network_at(&wire[0]) == 1280;
-    let more = if is_cut_short { wire.len() - packets } else { 0 };
+    let is_lowered = matches!(write[1] & 0x7f, 1 | 4) && wire[0].len() - network_at(&wire[0]) == 1280;
+    let more = if is_lowered { wire.len() - packets } else { 0 };
     let headers = usize::from(u16::from_le_bytes([write[2], write[3]]));
     assert_eq!((wire.len() - more, wire.concat().len() - more * headers), (packets, bytes));
 }
@@ -523,11 +523,11 @@ pub fn assert_same_flows(found: &[Vec<u8>], expected: &[Vec<u8>]) {
     let flows: std::collections::BTreeSet<Key> =
         expected.iter().chain(found).map(|frame| key(frame)).collect();
     for flow in &flows {
-        let of = |frames: &[Vec<u8>]| -> Vec<Vec<u8>> {
+        let select = |frames: &[Vec<u8>]| -> Vec<Vec<u8>> {
             let same = |k: &Key| k.hosts == flow.hosts && (k.ports.is_none() || k.ports == flow.ports);
             frames.iter().filter(|frame| same(&key(frame))).cloned().collect()
         };
-        let (found, expected) = (of(found), of(expected));
+        let (found, expected) = (select(found), select(expected));
         for (n, (a, b)) in found.iter().zip(&expected).enumerate() {
             assert!(a == b, "packet {n} of {flow:?} differs:\n{a:02x?}\n{b:02x?}");
         }

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_datapath::packet::decap::{self, Datagram, Decap, DecapSettings};
-use overlay_datapath::packet::encap::{self, Encap, EncapSettings, Pushed};
+use overlay_datapath::packet::encap::{self, Encap, EncapSettings, PushOutcome};
 use overlay_datapath::packet::forwarding::ForwardingTable;
 use overlay_datapath::packet::frame::{Frame, Network, Transport};
 use overlay_types::{Mtu, Vni, VtepMac, VxlanPeer};
@@ -20,7 +20,7 @@ use crate::packets::{self, VNET_BYTES, be16};
 
 /// The maximum number of entries that are read from an input. More would only slow the fuzzer down.
 const ENTRIES: usize = 16;
-const OURS: [u8; 6] = [2, 0, 0, 0, 0, 1];
+const LOCAL_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
 /// Returns a table of peers with MAC addresses from 2:0:0:0:0:2 upwards, at the addresses of [`underlay`].
 fn table() -> ForwardingTable {
@@ -70,35 +70,35 @@ fn mtu(byte: u8) -> Mtu {
 /// has a kind, a length (2 bytes) and a repeat count. Bit 0 of the kind addresses the frame to a known peer,
 /// and bit 1 corrects its length fields.
 pub fn encap(mut data: &[u8]) {
-    let [sockets, cut_super_frames, mtu_index] = take(&mut data);
-    let segments = if cut_super_frames & 1 == 1 { 64 } else { 1 };
+    let [sockets, udp_gso, mtu_index] = take(&mut data);
+    let segments = if udp_gso & 1 == 1 { 64 } else { 1 };
     let sockets = u32::from(sockets % 8) + 1;
-    let mac = VtepMac::try_from(OURS).unwrap();
+    let mac = VtepMac::try_from(LOCAL_MAC).unwrap();
     let mut engine =
         Encap::new(EncapSettings { vni: Vni::DEFAULT, mtu: mtu(mtu_index), mac, sockets, segments });
     let table = table();
     let mut buffers: Vec<Vec<u8>> = Vec::new();
     let mut expected: BTreeMap<(u32, u32), Vec<Vec<u8>>> = BTreeMap::new();
-    while !data.is_empty() && buffers.len() < ENTRIES && engine.has_room() {
+    while !data.is_empty() && buffers.len() < ENTRIES && engine.has_capacity() {
         let [kind, length @ ..] = take::<4>(&mut data);
         let mut bytes = body(&mut data, length);
         if kind & 1 == 1 && bytes.len() > VNET_BYTES + 14 {
             bytes[VNET_BYTES..][..6].copy_from_slice(&[2, 0, 0, 0, 0, 2 + (kind >> 6) % 3]);
         }
         if kind & 2 == 2 && bytes.len() > VNET_BYTES {
-            settle_lengths(&mut bytes[VNET_BYTES..]);
+            fix_lengths(&mut bytes[VNET_BYTES..]);
         }
         let (given, length) = (bytes.clone(), bytes.len());
         bytes.resize(encap::BUFFER_BYTES, 0xee);
         let index = u32::try_from(buffers.len()).unwrap();
         let pushed = engine.push(&table, &mut bytes, index, length);
         buffers.push(bytes);
-        if pushed == Pushed::Queued {
+        if pushed == PushOutcome::Queued {
             let frame = &given[VNET_BYTES..];
             let peer = table.by_mac(frame[..6].try_into().unwrap()).unwrap();
-            let way = (peer, Frame::parse(frame).unwrap().flow % sockets);
-            expected.entry(way).or_default().extend(sent(&given));
-        } else if !matches!(pushed, Pushed::Dropped(_)) {
+            let destination = (peer, Frame::parse(frame).unwrap().flow_hash % sockets);
+            expected.entry(destination).or_default().extend(sent(&given));
+        } else if !matches!(pushed, PushOutcome::Dropped(_)) {
             assert!(Frame::parse(engine.reply()).is_some(), "the ICMP error is a valid frame");
         }
     }
@@ -120,7 +120,7 @@ pub fn encap(mut data: &[u8]) {
         }
     }
     for frame in found.values_mut().chain(expected.values_mut()).flatten() {
-        *frame = packets::with_one_zero(frame);
+        *frame = packets::normalize_zero_checksum(frame);
     }
     assert!(found == expected, "{found:02x?}\n{expected:02x?}");
 }
@@ -134,11 +134,11 @@ fn sent(given: &[u8]) -> Vec<Vec<u8>> {
         single[1..4].fill(0);
         return packets::on_the_wire(&single);
     }
-    cut(&given[VNET_BYTES..], &layout, be16(&[given[5], given[4]], 0).into())
+    kernel_segments(&given[VNET_BYTES..], &layout, be16(&[given[5], given[4]], 0).into())
 }
 
 /// Returns the segments into which the kernel would split the frame.
-fn cut(frame: &[u8], layout: &Frame, size: usize) -> Vec<Vec<u8>> {
+fn kernel_segments(frame: &[u8], layout: &Frame, size: usize) -> Vec<Vec<u8>> {
     let mut frame = frame[..layout.end].to_vec();
     let offset = if layout.transport == Transport::Tcp { 16 } else { 6 };
     let gso = match (layout.transport, layout.network) {
@@ -152,7 +152,7 @@ fn cut(frame: &[u8], layout: &Frame, size: usize) -> Vec<Vec<u8>> {
 }
 
 /// Makes the lengths in the headers fit the frame.
-fn settle_lengths(frame: &mut [u8]) {
+fn fix_lengths(frame: &mut [u8]) {
     let end = frame.len();
     if end < 14 {
         return;
@@ -196,7 +196,7 @@ fn make_checksum_zero(frame: &mut [u8]) {
 
 /// Corrects the IPv4 and transport checksums. With `partial`, the transport checksum holds only the
 /// pseudo-header's sum.
-fn settle_checksums(frame: &mut [u8], unfilled: bool) {
+fn fix_checksums(frame: &mut [u8], partial: bool) {
     let Some(layout) = Frame::parse(frame).filter(|layout| layout.transport != Transport::Other) else {
         return;
     };
@@ -206,7 +206,7 @@ fn settle_checksums(frame: &mut [u8], unfilled: bool) {
     let offset = if layout.transport == Transport::Tcp { 16 } else { 6 };
     let sum = packets::pseudo_sum(frame, layout.network_at, layout.transport_at);
     frame[layout.transport_at + offset..][..2].copy_from_slice(&sum.to_be_bytes());
-    if !unfilled {
+    if !partial {
         packets::fill(&mut frame[..layout.end], layout.transport_at, offset);
     }
 }
@@ -244,11 +244,11 @@ pub fn decap(mut data: &[u8]) {
             bytes[14..20].copy_from_slice(&[2, 0, 0, 0, 0, 2]);
         }
         if kind & 2 == 2 && bytes.len() > 8 + 14 {
-            settle_lengths(&mut bytes[8..]);
+            fix_lengths(&mut bytes[8..]);
             if kind & 32 == 32 {
                 make_checksum_zero(&mut bytes[8..]);
             }
-            settle_checksums(&mut bytes[8..], kind & 4 == 4);
+            fix_checksums(&mut bytes[8..], kind & 4 == 4);
         }
         if let (8, Some(buffer), Some(last)) = (kind & 8, buffers.last_mut(), described.last_mut())
             && buffer.len() + bytes.len() <= decap::BUFFER_BYTES
@@ -284,7 +284,7 @@ pub fn decap(mut data: &[u8]) {
         found.extend(packets::on_the_wire(&bytes));
     }
     if described.iter().all(|got| got.ecn == 0) {
-        let normal = |frames: &[Vec<u8>]| frames.iter().map(|f| packets::normal(f)).collect::<Vec<_>>();
+        let normal = |frames: &[Vec<u8>]| frames.iter().map(|f| packets::normalize(f)).collect::<Vec<_>>();
         packets::assert_same_flows(&normal(&found), &normal(&expected));
     } else {
         assert!(found.len() <= expected.len(), "marks may drop, never add");
@@ -293,11 +293,11 @@ pub fn decap(mut data: &[u8]) {
 
 /// Returns the packets of a receive buffer that should be accepted, as the TAP device should deliver them.
 fn received(settings: DecapSettings, table: &ForwardingTable, buffer: &[u8], got: &Datagram) -> Vec<Vec<u8>> {
-    let whole = buffer.get(8..).and_then(Frame::parse).is_some_and(|layout| {
+    let is_single = buffer.get(8..).and_then(Frame::parse).is_some_and(|layout| {
         buffer[0] & 8 == 8 && layout.network != Network::Other && layout.end == buffer.len() - 8
     });
     let size = got.segment.map_or(0, usize::from);
-    let datagrams = buffer.chunks(if whole || size == 0 { buffer.len().max(1) } else { size });
+    let datagrams = buffer.chunks(if is_single || size == 0 { buffer.len().max(1) } else { size });
     let ours = datagrams.filter(|datagram| {
         let peer = datagram.get(14..20).and_then(|mac| table.by_mac(mac.try_into().unwrap()));
         let known = peer.is_some_and(|peer| table.entry(peer).underlay == got.from.ip());
@@ -308,7 +308,7 @@ fn received(settings: DecapSettings, table: &ForwardingTable, buffer: &[u8], got
             && datagram[14] & 1 == 0
             && ![[0; 6], settings.mac.octets()].iter().any(|mac| datagram[14..20] == *mac)
     });
-    ours.flat_map(|datagram| packets_in(settings, &datagram[8..], if whole { size } else { 0 })).collect()
+    ours.flat_map(|datagram| packets_in(settings, &datagram[8..], if is_single { size } else { 0 })).collect()
 }
 
 /// Returns the wire packets that a frame represents. `inner` is its segment size if it is a UDP super-frame.
@@ -323,12 +323,12 @@ fn packets_in(settings: DecapSettings, frame: &[u8], inner: usize) -> Vec<Vec<u8
     let pseudo = packets::pseudo_sum(frame, layout.network_at, layout.transport_at);
     let field = be16(transport, offset);
     let valid = packets::ones_sum(&[&pseudo.to_be_bytes(), transport]) == 0xffff;
-    let unfilled = !valid && field == pseudo;
-    if (!valid && !unfilled) || (!tcp && field == 0) {
+    let partial = !valid && field == pseudo;
+    if (!valid && !partial) || (!tcp && field == 0) {
         return vec![frame.to_vec()];
     }
     let header = &frame[layout.network_at..layout.transport_at];
-    let sound = (layout.network != Network::V4 || packets::ones_sum(&[header]) == 0xffff)
+    let is_valid = (layout.network != Network::V4 || packets::ones_sum(&[header]) == 0xffff)
         && (tcp || usize::from(be16(transport, 4)) == transport.len());
     let headers_bytes = layout.payload_at - layout.network_at;
     let size = match usize::from(settings.mtu.get()) {
@@ -338,11 +338,11 @@ fn packets_in(settings: DecapSettings, frame: &[u8], inner: usize) -> Vec<Vec<u8
         _ if !tcp && inner < layout.payload_bytes() => inner,
         _ => 0,
     };
-    if sound && size > 0 {
-        return cut(frame, &layout, size);
+    if is_valid && size > 0 {
+        return kernel_segments(frame, &layout, size);
     }
     let mut frame = frame.to_vec();
-    if unfilled {
+    if partial {
         packets::fill(&mut frame, layout.transport_at, offset);
     }
     vec![frame]

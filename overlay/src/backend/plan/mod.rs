@@ -41,7 +41,7 @@ pub(crate) struct Desired {
     pub address: Option<IpAddr>,
     /// The overlay network, to be reserved against other programs; `None` before it is known.
     pub network: Option<Subnet>,
-    /// The peers, as [`overlay_api::leases::peers::Judgement`] yields them: no two share a VTEP address or a subnet base.
+    /// The peers, as [`overlay_api::leases::peers::PeerSelector`] yields them: no two share a VTEP address or a subnet base.
     pub peers: BTreeMap<Subnet, VxlanPeer>,
 }
 
@@ -109,19 +109,19 @@ fn vxlan_incompatibility(spec: &VxlanSpec, vxlan: &VxlanState) -> Option<String>
 /// Returns the changes that turn `observed` into `desired`, in the order in which they must be made.
 pub(crate) fn plan(desired: &Desired, observed: &Observed) -> Vec<Change> {
     let mut changes = Vec::new();
-    let bare = Observed { has_next_hops: observed.has_next_hops, ..Observed::default() };
+    let empty = Observed { has_next_hops: observed.has_next_hops, ..Observed::default() };
     let incompatible = observed.link.as_ref().and_then(|link| incompatibility(&desired.link, link));
     // Deleting the device deletes all its addresses, routes and entries.
     let (link, observed) = match (&observed.link, incompatible) {
         (Some(link), None) => (Some(link), observed),
         (Some(_), Some(why)) => {
             changes.push(Change::DeleteLink(why));
-            (None, &bare)
+            (None, &empty)
         }
-        (None, _) => (None, &bare),
+        (None, _) => (None, &empty),
     };
-    device(desired, link, observed, &mut changes);
-    entries(desired, observed, &mut changes);
+    plan_device(desired, link, observed, &mut changes);
+    plan_entries(desired, observed, &mut changes);
     changes
 }
 
@@ -145,7 +145,7 @@ pub(crate) fn additions(
     changes
 }
 
-fn device(desired: &Desired, link: Option<&LinkState>, observed: &Observed, changes: &mut Vec<Change>) {
+fn plan_device(desired: &Desired, link: Option<&LinkState>, observed: &Observed, changes: &mut Vec<Change>) {
     match link {
         None => {
             changes.push(Change::CreateLink);
@@ -177,7 +177,7 @@ fn device(desired: &Desired, link: Option<&LinkState>, observed: &Observed, chan
     }
 }
 
-fn entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change>) {
+fn plan_entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change>) {
     let peers = &desired.peers;
     let neighbours: BTreeMap<IpAddr, VtepMac> = peers.iter().map(|(s, p)| (s.base(), p.mac)).collect();
     let fdb: BTreeMap<VtepMac, IpAddr> = match desired.link.kind {
@@ -208,17 +208,19 @@ fn entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change>) {
 
     // A device that selects the peer itself gets one route for the whole network. Other devices get a route
     // that only reserves the network.
-    let finds_hosts = desired.link.kind.finds_hosts();
+    let finds_hosts = desired.link.kind.selects_peer_itself();
     let is_useful = |network: &Subnet| finds_hosts || Route::can_reserve(*network);
     let Some(network) = desired.network.filter(is_useful) else { return };
-    let whole = if finds_hosts { Route::to_all(network) } else { Route::reserving(network) };
-    let is_alike = |route: &&Route| route.is_reserving() || finds_hosts && **route == Route::to_all(route.to);
+    let network_route = if finds_hosts { Route::to_network(network) } else { Route::reserving(network) };
+    let is_alike =
+        |route: &&Route| route.is_reserving() || finds_hosts && **route == Route::to_network(route.to);
     let found: Vec<&Route> = observed.routes.iter().filter(is_alike).collect();
-    if !found.contains(&&whole) {
-        changes.push(Change::SetRoute(whole));
+    if !found.contains(&&network_route) {
+        changes.push(Change::SetRoute(network_route));
     }
-    changes
-        .extend(found.into_iter().filter(|route| **route != whole).map(|route| Change::RemoveRoute(*route)));
+    changes.extend(
+        found.into_iter().filter(|route| **route != network_route).map(|route| Change::RemoveRoute(*route)),
+    );
 }
 
 /// Returns the change that adds the route to a peer. `plain` counts the routes without a nexthop object.

@@ -108,10 +108,10 @@ fn apply(spec: &LinkSpec, change: &Change, state: &mut Observed) {
         Change::RemoveNeighbour(ip) => assert!(state.neighbours.contains_key(ip)),
         Change::RemoveFdb(mac, ip) => assert_eq!(state.fdb.get(mac), Some(ip)),
     }
-    state.note(change);
+    state.record(change);
 }
 
-fn settle(desired: &Desired, mut state: Observed) -> Observed {
+fn converge(desired: &Desired, mut state: Observed) -> Observed {
     for change in plan(desired, &state) {
         apply(&desired.link, &change, &mut state);
     }
@@ -120,7 +120,7 @@ fn settle(desired: &Desired, mut state: Observed) -> Observed {
 }
 
 #[test]
-fn from_nothing_the_route_comes_last() {
+fn route_is_added_last_on_a_new_device() {
     let want = desired(&[3]);
     let expected = vec![
         Change::CreateLink,
@@ -134,10 +134,10 @@ fn from_nothing_the_route_comes_last() {
 }
 
 #[test]
-fn the_network_is_reserved_until_it_is_another_one() {
+fn reserving_route_follows_the_network() {
     let [first, second] = ["172.17.0.0/16", "172.16.0.0/12"].map(|network| network.parse().unwrap());
     let want = |network| Desired { network, ..desired(&[3]) };
-    let state = settle(&want(Some(first)), Observed::default());
+    let state = converge(&want(Some(first)), Observed::default());
     assert!(
         state.routes.contains(&Route::reserving(first)) && state.routes.contains(&Route::to_peer(subnet(3)))
     );
@@ -162,23 +162,23 @@ fn a_tap_gets_its_mac_and_mtu_and_no_fdb_entries() {
 }
 
 #[test]
-fn a_device_of_the_other_kind_is_replaced_with_all_that_hangs_on_it() {
+fn device_of_another_kind_is_recreated_with_all_its_entries() {
     let (kernel, rust) = (desired(&[3, 4]), as_tap(desired(&[3, 4])));
     for (from, to, why) in
         [(&kernel, &rust, "link type: tap vs vxlan"), (&rust, &kernel, "link type: vxlan vs tap")]
     {
-        let state = settle(from, Observed::default());
+        let state = converge(from, Observed::default());
         let changes = plan(to, &state);
         assert_eq!(changes[0], Change::DeleteLink(why.into()));
         assert_eq!(changes[1..], plan(to, &Observed::default()));
-        assert_eq!(settle(to, state), settle(to, Observed::default()));
+        assert_eq!(converge(to, state), converge(to, Observed::default()));
     }
 }
 
 #[test]
-fn a_peer_of_a_tap_that_moved_on_the_underlay_is_no_matter_for_the_kernel() {
+fn peer_address_change_needs_no_kernel_change_on_a_tap() {
     let mut want = as_tap(desired(&[3]));
-    let state = settle(&want, Observed::default());
+    let state = converge(&want, Observed::default());
     want.peers.insert(subnet(3), VxlanPeer { public_ip: [10, 99, 0, 44].into(), ..peer(3) });
     assert_eq!(plan(&want, &state), vec![]);
 }
@@ -191,7 +191,7 @@ fn before_there_is_a_lease_only_the_device_is_made() {
 
 #[test]
 fn a_peer_that_moved_leaves_nothing_stale_behind() {
-    let state = settle(&desired(&[3, 4]), Observed::default());
+    let state = converge(&desired(&[3, 4]), Observed::default());
     let mut want = desired(&[3, 4]);
     want.peers.insert(subnet(3), VxlanPeer { mac: mac(33), public_ip: [10, 99, 0, 33].into() });
     let changes = plan(&want, &state);
@@ -208,7 +208,7 @@ fn a_peer_that_moved_leaves_nothing_stale_behind() {
 
 #[test]
 fn a_departed_peer_loses_its_route_first() {
-    let state = settle(&desired(&[3, 4]), Observed::default());
+    let state = converge(&desired(&[3, 4]), Observed::default());
     let expected = vec![
         Change::RemoveRoute(Route::to_peer(subnet(3))),
         Change::RemoveNeighbour([172, 17, 3, 0].into()),
@@ -232,8 +232,8 @@ fn beyond_the_plain_routes_next_hop_objects_are_used_where_the_kernel_has_them()
         })
         .collect();
     let by_object = |state: &Observed| state.routes.iter().filter(|r| r.has_own_next_hop()).count();
-    assert_eq!(by_object(&settle(&want, Observed::default())), 0);
-    let mut state = settle(&want, Observed { has_next_hops: true, ..Observed::default() });
+    assert_eq!(by_object(&converge(&want, Observed::default())), 0);
+    let mut state = converge(&want, Observed { has_next_hops: true, ..Observed::default() });
     assert_eq!((state.routes.len(), by_object(&state)), (PLAIN_ROUTES + 2, 2));
     assert_eq!(state.next_hops.len(), 2, "each route has an object of its own");
 
@@ -249,13 +249,13 @@ fn beyond_the_plain_routes_next_hop_objects_are_used_where_the_kernel_has_them()
     assert!(changes.contains(&Change::RemoveRoute(Route::to_peer(first))), "{changes:?}");
     assert!(changes.contains(&Change::SetRoute(Route::to_peer(subnet(3)))), "{changes:?}");
     for change in &changes {
-        state.note(change);
+        state.record(change);
     }
     assert_eq!((plan(&want, &state), by_object(&state)), (vec![], 2));
 
     // A freed slot for a plain route is also reused by a peer that is added later.
     let (gone, peer) = want.peers.pop_first().unwrap();
-    let state = settle(&want, state);
+    let state = converge(&want, state);
     want.peers.insert(gone, peer);
     let changes = additions(&want.link, &[(gone, peer)].into(), &state);
     assert!(changes.contains(&Change::SetRoute(Route::to_peer(gone))), "{changes:?}");
@@ -264,16 +264,16 @@ fn beyond_the_plain_routes_next_hop_objects_are_used_where_the_kernel_has_them()
 
 #[test]
 fn routes_of_another_form_are_left_alone() {
-    let mut state = settle(&desired(&[3]), Observed::default());
-    let by_hand = Route { gateway: None, onlink: false, ..Route::to_peer(subnet(200)) };
-    state.routes.insert(by_hand);
+    let mut state = converge(&desired(&[3]), Observed::default());
+    let manual = Route { gateway: None, onlink: false, ..Route::to_peer(subnet(200)) };
+    state.routes.insert(manual);
     assert_eq!(plan(&desired(&[3]), &state), vec![]);
 }
 
 #[test]
-fn the_device_is_put_right_without_being_replaced() {
+fn device_is_repaired_in_place() {
     let want = desired(&[]);
-    let mut state = settle(&want, Observed::default());
+    let mut state = converge(&want, Observed::default());
     let link = state.link.as_mut().unwrap();
     (link.mac, link.mtu, link.up) = (Some(mac(77)), 1300, false);
     state.addresses = [([172, 17, 9, 0].into(), 32)].into();
@@ -290,7 +290,7 @@ fn the_device_is_put_right_without_being_replaced() {
 #[test]
 fn a_tap_without_a_queue_gets_one() {
     let want = as_tap(desired(&[]));
-    let mut state = settle(&want, Observed::default());
+    let mut state = converge(&want, Observed::default());
     state.link.as_mut().unwrap().kind = KindState::Tap(TapState { queue_length: 0, ..TAP });
     assert_eq!(plan(&want, &state), vec![Change::SetQueueLength(1000)]);
     // A custom queue length is kept.
@@ -299,7 +299,7 @@ fn a_tap_without_a_queue_gets_one() {
 }
 
 #[test]
-fn incompatible_devices_are_named_in_flannels_words() {
+fn incompatibilities_use_flannels_wording() {
     let link = |kind| LinkSpec { kind, ..desired(&[]).link };
     let spec = link(KindSpec::Vxlan(VxlanSpec { port: Some(8472), ..vxlan_spec() }));
     let good = vxlan(&vxlan_spec());
@@ -392,7 +392,7 @@ proptest! {
         // Each peer has its own MAC, as watch::peers guarantees.
         let mut want = if tap { as_tap(desired(&[])) } else { desired(&[]) };
         want.peers = peers.iter().map(|(n, ip)| (subnet(*n), VxlanPeer { mac: mac(*n), public_ip: [10, 99, 0, *ip].into() })).collect();
-        let end = settle(&want, state);
+        let end = converge(&want, state);
         let expected: BTreeMap<IpAddr, VtepMac> = want.peers.iter().map(|(s, p)| (s.base(), p.mac)).collect();
         prop_assert_eq!(end.neighbours, expected);
         let entries = want.peers.values().map(|p| (p.mac, p.public_ip)).filter(|_| !tap);
@@ -407,7 +407,7 @@ proptest! {
 proptest! {
     /// Adding peers incrementally yields the same changes as a full comparison.
     #[test]
-    fn additions_are_what_a_whole_plan_finds(
+    fn additions_match_a_full_plan(
         old in prop::collection::btree_set(2_u8..20, 0..8),
         new in prop::collection::btree_set(20_u8..40, 0..8),
         is_tap in any::<bool>(),
@@ -415,7 +415,7 @@ proptest! {
     ) {
         let form = |desired| if is_tap { as_tap(desired) } else { desired };
         let before: Vec<u8> = old.iter().copied().collect();
-        let settled = settle(&form(desired(&before)), Observed { has_next_hops: true, ..Observed::default() });
+        let settled = converge(&form(desired(&before)), Observed { has_next_hops: true, ..Observed::default() });
         let mut want = form(desired(&old.union(&new).copied().collect::<Vec<u8>>()));
         // A host that has two leases for a while.
         if let (true, Some(one), Some(two)) = (twin, old.first(), new.first()) {

@@ -16,10 +16,10 @@ use futures_util::future::BoxFuture;
 use nix::errno::Errno;
 use overlay_api::config::DatapathOptions;
 use overlay_api::config::network::vxlan::{VxlanConfig, device_name, overhead};
-use overlay_bpf::vxlan::End;
+use overlay_bpf::vxlan::Vtep;
 use overlay_datapath::capture::Capture;
 use overlay_datapath::counters::DropReason;
-use overlay_datapath::kernel::tunnel::Tunnel;
+use overlay_datapath::kernel::tunnel::TunnelCounters;
 use overlay_datapath::kernel::{observer, socket};
 use overlay_datapath::status::{self, Engine, Kind, Report, Source};
 use overlay_types::vxlan::LINUX_PORT;
@@ -28,10 +28,10 @@ use serde_json::Value;
 use tracing::{info, warn};
 
 use super::DataPath;
-use super::status::wrong_marks;
-use crate::backend::Place;
+use super::status::ecn_mismatches;
+use crate::backend::BackendContext;
 use crate::backend::device::{Device, DeviceError, inner_mtu};
-use crate::backend::shortcut::Reach;
+use crate::backend::fast_path::FastPathSupport;
 use crate::backend::status::DeviceStatus;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::state::{KindSpec, LinkSpec, VxlanSpec};
@@ -51,7 +51,7 @@ pub struct KernelVxlan {
     parent: String,
     status: Arc<KernelStatus>,
     /// The index of the device to which the programs are attached.
-    has_programs: Option<u32>,
+    attached_index: Option<u32>,
     checks_source: bool,
 }
 
@@ -59,7 +59,7 @@ pub struct KernelVxlan {
 struct KernelStatus {
     device: DeviceStatus,
     /// `None` where the programs that count packets cannot be loaded.
-    tunnel: Mutex<Option<Tunnel>>,
+    tunnel: Mutex<Option<TunnelCounters>>,
     kind: Kind,
     capture: Arc<Capture>,
     since: Instant,
@@ -68,7 +68,7 @@ struct KernelStatus {
 impl Source for KernelStatus {
     fn report(&self) -> Report {
         let tunnel = lock(&self.tunnel);
-        let peers = tunnel.as_ref().map(Tunnel::report).unwrap_or_default();
+        let peers = tunnel.as_ref().map(TunnelCounters::report).unwrap_or_default();
         let report = self.device.report();
         let (Kind::Rust, Some(tunnel)) = (self.kind, tunnel.as_ref()) else {
             return Report { traffic: peers, ..report };
@@ -86,7 +86,7 @@ impl Source for KernelStatus {
         let engine = [
             (DropReason::UnknownDestination, dropped.unknown_destination),
             (DropReason::Flood, dropped.flood),
-            (DropReason::EcnMismatch, wrong_marks(&report.device).unwrap_or(0)),
+            (DropReason::EcnMismatch, ecn_mismatches(&report.device).unwrap_or(0)),
         ]
         .into_iter()
         .fold(engine.with_offloaded(sent, received), |engine, (reason, packets)| {
@@ -99,7 +99,7 @@ impl Source for KernelStatus {
         (self.kind == Kind::Rust).then(|| Arc::clone(&self.capture))
     }
 
-    fn capturing(&self) {
+    fn on_capture_started(&self) {
         if let Err(error) = observer::observe(&self.device.report().device, Arc::clone(&self.capture)) {
             warn!("packets cannot be captured: {error}");
         }
@@ -119,18 +119,19 @@ impl KernelVxlan {
         external: &External,
         random: [u8; 6],
     ) -> Result<Self, DeviceError> {
-        let tunnel =
-            Tunnel::load().inspect_err(|error| info!("packets are not counted for each host: {error}")).ok();
-        Self::with(netlink, config, external, random, tunnel, Kind::Kernel).await
+        let tunnel = TunnelCounters::load()
+            .inspect_err(|error| info!("packets are not counted for each host: {error}"))
+            .ok();
+        Self::open_inner(netlink, config, external, random, tunnel, Kind::Kernel).await
     }
 
     /// Loads the eBPF programs for [`Self::open_with`].
     ///
     /// # Errors
     /// When this host cannot run the programs.
-    pub async fn programs(place: &Place) -> anyhow::Result<Tunnel> {
-        ensure!(place.netlink.has_vxlan().await?, NO_DEVICES);
-        Tunnel::load().map_err(|error| match error.kind() {
+    pub async fn load_programs(context: &BackendContext) -> anyhow::Result<TunnelCounters> {
+        ensure!(context.netlink.has_vxlan().await?, NO_DEVICES);
+        TunnelCounters::load().map_err(|error| match error.kind() {
             std::io::ErrorKind::PermissionDenied => {
                 anyhow!("BPF: {error}; run overlayd as root or with CAP_BPF, and before Linux 5.11 with `ulimit -l unlimited`")
             }
@@ -143,7 +144,7 @@ impl KernelVxlan {
     /// # Errors
     /// When [`Self::open`] would fail, or the config enables an option that only `-datapath=kernel` supports.
     pub async fn open_with(
-        programs: Tunnel,
+        programs: TunnelCounters,
         netlink: Netlink,
         config: &VxlanConfig,
         external: &External,
@@ -151,16 +152,16 @@ impl KernelVxlan {
         options: &DatapathOptions,
     ) -> Result<Self, DeviceError> {
         super::check(config)?;
-        let opened = Self::with(netlink, config, external, random, Some(programs), Kind::Rust).await?;
+        let opened = Self::open_inner(netlink, config, external, random, Some(programs), Kind::Rust).await?;
         Ok(Self { checks_source: options.source_check, ..opened })
     }
 
-    async fn with(
+    async fn open_inner(
         netlink: Netlink,
         config: &VxlanConfig,
         external: &External,
         random: [u8; 6],
-        tunnel: Option<Tunnel>,
+        tunnel: Option<TunnelCounters>,
         kind: Kind,
     ) -> Result<Self, DeviceError> {
         let options = VxlanSpec {
@@ -192,7 +193,7 @@ impl KernelVxlan {
             since: Instant::now(),
         };
         let (parent, status) = (external.name.clone(), Arc::new(status));
-        Ok(Self { device, options, parent, status, has_programs: None, checks_source: false })
+        Ok(Self { device, options, parent, status, attached_index: None, checks_source: false })
     }
 
     /// Finds the external interface by its index, which survives renaming, or else by its name.
@@ -217,11 +218,11 @@ impl KernelVxlan {
     fn write_peers(&self, new: Option<&BTreeMap<Subnet, VxlanPeer>>) {
         let mut tunnel = lock(&self.status.tunnel);
         let Some(tunnel) = tunnel.as_mut() else { return };
-        let told = match new {
+        let result = match new {
             Some(new) => tunnel.add(new),
             None => tunnel.update(&self.device.desired.peers),
         };
-        if let Err(error) = told
+        if let Err(error) = result
             && should_log("the programs do not know some peers")
         {
             warn!(
@@ -233,10 +234,10 @@ impl KernelVxlan {
     /// Attaches the programs to the device with this index, replacing those of the previous run.
     async fn attach_programs(&mut self, index: u32) {
         // Take the descriptors out, so that the lock is not held across the await.
-        let programs = lock(&self.status.tunnel).as_ref().map(Tunnel::programs);
-        let Some(Ok([leaving, arriving])) = programs else { return };
-        match self.device.netlink.show_packets(index, leaving.as_fd(), arriving.as_fd()).await {
-            Ok(()) => self.has_programs = Some(index),
+        let programs = lock(&self.status.tunnel).as_ref().map(TunnelCounters::programs);
+        let Some(Ok([egress, ingress])) = programs else { return };
+        match self.device.netlink.attach_tunnel_programs(index, egress.as_fd(), ingress.as_fd()).await {
+            Ok(()) => self.attached_index = Some(index),
             // The device was just deleted. Its successor will get the programs.
             Err(error) if error.errno() == Some(Errno::ENODEV) => {}
             Err(error) => log_info(&format!("packets are not counted for each host: {error}")),
@@ -245,7 +246,7 @@ impl KernelVxlan {
 
     async fn has_programs(&self, index: u32) -> bool {
         // Not every kernel supports the query.
-        self.device.netlink.shows_packets(index).await.unwrap_or(true)
+        self.device.netlink.has_tunnel_programs(index).await.unwrap_or(true)
     }
 }
 
@@ -254,14 +255,15 @@ impl DataPath for KernelVxlan {
         self.device.name()
     }
 
-    fn reach(&self) -> Reach {
+    fn reach(&self) -> FastPathSupport {
         let VxlanSpec { vni, port, local, .. } = self.options;
-        let peers = lock(&self.status.tunnel).as_ref().map(Tunnel::peer_map);
+        let peers = lock(&self.status.tunnel).as_ref().map(TunnelCounters::peer_map);
         match (local, peers) {
-            (IpAddr::V4(local), Some(peers)) => {
-                Reach::Uplink { end: End::new(local.octets(), port.unwrap_or(LINUX_PORT), vni.get()), peers }
-            }
-            _ => Reach::Device,
+            (IpAddr::V4(local), Some(peers)) => FastPathSupport::Uplink {
+                vtep: Vtep::new(local.octets(), port.unwrap_or(LINUX_PORT), vni.get()),
+                peers,
+            },
+            _ => FastPathSupport::Device,
         }
     }
 
@@ -289,7 +291,7 @@ impl DataPath for KernelVxlan {
         Box::pin(async move {
             self.status.device.set_subnet(own);
             self.find_parent().await?;
-            self.device.address(own.base()).await
+            self.device.set_address(own.base()).await
         })
     }
 
@@ -299,7 +301,7 @@ impl DataPath for KernelVxlan {
         new: Option<&'a BTreeMap<Subnet, Peer>>,
     ) -> BoxFuture<'a, Result<usize, DeviceError>> {
         Box::pin(async move {
-            let (new, has_changed) = self.device.want(peers, new);
+            let (new, has_changed) = self.device.set_peers(peers, new);
             let new = new.as_ref();
             self.find_parent().await?;
             self.status.device.set_peers(peers.len());
@@ -310,11 +312,11 @@ impl DataPath for KernelVxlan {
             let made = self.device.program(new).await?;
             if new.is_none()
                 && let Some(index) = self.device.index()
-                && !(self.has_programs == Some(index) && self.has_programs(index).await)
+                && !(self.attached_index == Some(index) && self.has_programs(index).await)
             {
                 self.attach_programs(index).await;
             }
-            self.device.settle();
+            self.device.mark_synced();
             Ok(made)
         })
     }

@@ -8,11 +8,11 @@
 //! | `status` | what the status socket reports |
 //! | [`fd_store`] | keeps the queues and sockets open across restarts |
 
+pub(crate) mod fd_store;
 pub(crate) mod kernel;
 mod queues;
 mod status;
 pub(crate) mod userspace;
-pub(crate) mod waiting;
 
 use std::path::Path;
 
@@ -20,19 +20,19 @@ use futures_util::future::BoxFuture;
 use overlay_api::config::network::vxlan::{VxlanConfig, device_name};
 use overlay_api::wire::problem::Code;
 use overlay_datapath::kernel::tap;
-use overlay_datapath::kernel::tunnel::Tunnel;
+use overlay_datapath::kernel::tunnel::TunnelCounters;
 use overlay_types::{DatapathChoice, Family, HostId, Mtu, Vni, VtepMac};
 use tracing::{info, warn};
 
 use self::kernel::KernelVxlan;
 use self::userspace::{HostOptions, UserspaceVxlan};
 use super::routed::{RouteMode, Routed};
-use super::{Backend, BothFamilies, DataPath, DeviceError, HostSetup, Place, open_each};
+use super::{Backend, BackendContext, BothFamilies, DataPath, DeviceError, HostSetup, open_each};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::state::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use crate::host::system::{file, service_manager};
 use crate::host::underlay::iface::External;
-use crate::problem::log_lasting;
+use crate::problem::log_persistent;
 
 /// The VXLAN backend.
 pub struct Vxlan {
@@ -46,20 +46,23 @@ impl From<VxlanConfig> for Vxlan {
 }
 
 impl Backend for Vxlan {
-    fn known_id<'a>(&'a self, place: &'a Place) -> BoxFuture<'a, Result<Option<HostId>, DeviceError>> {
+    fn previous_id<'a>(
+        &'a self,
+        context: &'a BackendContext,
+    ) -> BoxFuture<'a, Result<Option<HostId>, DeviceError>> {
         Box::pin(async {
-            let link = place.netlink.link(&device_name(self.config.vni, place.network.family())).await?;
+            let link = context.netlink.link(&device_name(self.config.vni, context.network.family())).await?;
             Ok(link.and_then(|link| link.mac).map(HostId::Vtep))
         })
     }
 
-    fn take_new_id<'a>(&'a self, host: &'a mut HostSetup) -> BoxFuture<'a, Result<(), DeviceError>> {
+    fn regenerate_id<'a>(&'a self, host: &'a mut HostSetup) -> BoxFuture<'a, Result<(), DeviceError>> {
         Box::pin(async {
             // The resumed data path still uses the old MAC address.
             host.resumed = None;
             host.random = rand::random();
-            let netlink = &host.place.netlink;
-            let name = device_name(self.config.vni, host.place.network.family());
+            let netlink = &host.context.netlink;
+            let name = device_name(self.config.vni, host.context.network.family());
             let Some(link) = netlink.link(&name).await? else { return Ok(()) };
             let mac = VtepMac::locally_administered(host.random);
             let mtu = u64::from(link.mtu).try_into().unwrap_or(Mtu::MIN);
@@ -71,14 +74,14 @@ impl Backend for Vxlan {
 
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>> {
         Box::pin(async move {
-            let HostSetup { place, local, random, resumed, .. } = host;
-            let tunnel = open(&place, self, local, random, resumed).await?;
-            let way = if self.config.direct_routing { RouteMode::DirectOrTunnel } else { RouteMode::Tunnel };
-            Ok(Box::new(Routed::new(place, self.config.vni, way, Some(tunnel))) as Box<dyn DataPath>)
+            let HostSetup { context, local, random, resumed, .. } = host;
+            let tunnel = open(&context, self, local, random, resumed).await?;
+            let mode = if self.config.direct_routing { RouteMode::DirectOrTunnel } else { RouteMode::Tunnel };
+            Ok(Box::new(Routed::new(context, self.config.vni, mode, Some(tunnel))) as Box<dyn DataPath>)
         })
     }
 
-    fn open_both(
+    fn open_dual_stack(
         &self,
         ipv4: HostSetup,
         mut ipv6: HostSetup,
@@ -87,9 +90,9 @@ impl Backend for Vxlan {
             // Stop a resumed IPv6 user-space data path first if it will be replaced. Otherwise it would hold
             // the UDP port that the kernel's IPv4 device needs.
             if ipv6.resumed.is_some()
-                && let (_, None | Some(Ok(_))) = choose(&ipv6.place, &self.config, &ipv6.local).await?
+                && let (_, None | Some(Ok(_))) = choose(&ipv6.context, &self.config, &ipv6.local).await?
             {
-                end(ipv6.resumed.take(), &ipv6.local);
+                stop_userspace(ipv6.resumed.take(), &ipv6.local);
             }
             open_each(self, ipv4, ipv6).await
         })
@@ -98,11 +101,11 @@ impl Backend for Vxlan {
 
 /// Stops a resumed user-space data path and discards its saved state, so that another data path can replace
 /// it.
-pub(crate) fn end(resumed: Option<UserspaceVxlan>, local: &HostOptions) {
+pub(crate) fn stop_userspace(resumed: Option<UserspaceVxlan>, local: &HostOptions) {
     // Dropping the data path is needed to release its UDP port.
     drop(resumed);
-    local.waiting.close();
-    forget(&local.handover);
+    local.fd_store.close();
+    remove_handover_file(&local.handover);
 }
 
 /// Resumes the user-space data path of the previous run, before the network config is known. Returns `None`
@@ -120,22 +123,22 @@ pub async fn resume(netlink: &Netlink, external: &External, local: &HostOptions)
 /// # Errors
 /// Returns the errors of [`KernelVxlan::open`] or [`UserspaceVxlan::open`].
 pub async fn open(
-    place: &Place,
+    context: &BackendContext,
     vxlan: &Vxlan,
     local: HostOptions,
     random: [u8; 6],
     resumed: Option<UserspaceVxlan>,
 ) -> Result<Box<dyn DataPath>, DeviceError> {
-    let (netlink, external, config) = (place.netlink.clone(), &place.external, &vxlan.config);
-    for flag in &local.options.without_effect {
-        log_lasting(Code::Setting, &format!("the flag -{flag} has no effect any more: remove it"));
+    let (netlink, external, config) = (context.netlink.clone(), &context.external, &vxlan.config);
+    for flag in &local.options.obsolete_flags {
+        log_persistent(Code::Setting, &format!("the flag -{flag} has no effect any more: remove it"));
     }
     // Earlier releases attached programs to the uplinks, and left their descriptors with systemd.
-    service_manager::close("weft");
-    let (wanted, programs) = choose(place, config, &local).await?;
+    service_manager::remove_stored_fds("weft");
+    let (wanted, programs) = choose(context, config, &local).await?;
     free_port(&netlink, config.vni).await?;
     if let Some(Err(why)) = programs {
-        log_lasting(
+        log_persistent(
             Code::SlowPath,
             &format!("overlayd forwards packets in user space, which takes more CPU time: {why}"),
         );
@@ -145,7 +148,7 @@ pub async fn open(
         info!(device = vxlan.device(), "data path rust ({wanted} was asked for)");
         return Ok(Box::new(vxlan));
     }
-    end(resumed, &local);
+    stop_userspace(resumed, &local);
     let (name, vxlan) = match programs {
         Some(Ok(programs)) => {
             let options = &local.options;
@@ -160,26 +163,26 @@ pub async fn open(
 /// Returns the requested data path and the one to use: `None` for `kernel`, `Some(Ok(_))` with the loaded
 /// eBPF programs for `rust`, or `Some(Err(_))` with the reason for falling back to the user-space data path.
 async fn choose(
-    place: &Place,
+    context: &BackendContext,
     config: &VxlanConfig,
     local: &HostOptions,
-) -> Result<(DatapathChoice, Option<anyhow::Result<Tunnel>>), DeviceError> {
+) -> Result<(DatapathChoice, Option<anyhow::Result<TunnelCounters>>), DeviceError> {
     let wanted = local.options.choice.or(config.datapath).unwrap_or_default();
     let programs = match wanted {
         DatapathChoice::Kernel => None,
-        DatapathChoice::Rust => match (KernelVxlan::programs(place).await, tap::usable()) {
+        DatapathChoice::Rust => match (KernelVxlan::load_programs(context).await, tap::usable()) {
             // This happens in a pod that has only the capabilities from flannel's manifest.
-            (Err(why), Err(error)) if place.netlink.has_vxlan().await? => {
+            (Err(why), Err(error)) if context.netlink.has_vxlan().await? => {
                 let text = format!(
                     "the data path is kernel, although rust was asked for: {why}. The user-space data path is also unavailable: {error}"
                 );
-                log_lasting(Code::SlowPath, &text);
+                log_persistent(Code::SlowPath, &text);
                 None
             }
             (programs, _) => Some(programs),
         },
         // Check before changing the device, which may be the previous run's.
-        DatapathChoice::Auto if place.netlink.has_vxlan().await? => None,
+        DatapathChoice::Auto if context.netlink.has_vxlan().await? => None,
         DatapathChoice::Auto => Some(Err(anyhow::anyhow!(kernel::NO_DEVICES))),
     };
     Ok((wanted, programs))
@@ -208,7 +211,7 @@ fn check(config: &VxlanConfig) -> Result<(), DeviceError> {
 }
 
 /// Removes the handover file of the user-space data path, which would soon be out of date.
-fn forget(handover: &Path) {
+fn remove_handover_file(handover: &Path) {
     if let Err(error) = file::remove(handover) {
         warn!("{} is out of date and cannot be deleted: {error}", handover.display());
     }

@@ -10,7 +10,7 @@ use overlay_datapath::kernel::tap::{self, TapError, TapOffloads};
 use overlay_datapath::status::Feature;
 use overlay_types::Vni;
 
-use super::waiting::Waiting;
+use super::fd_store::FdStore;
 use crate::backend::device::DeviceError;
 use crate::host::system::retry::retry_while_taken;
 
@@ -36,11 +36,11 @@ impl OpenQueues {
         device: &str,
         vtep: Vtep,
         queues: usize,
-        waiting: &Waiting,
+        fd_store: &FdStore,
     ) -> Result<Self, DeviceError> {
         let Vtep { vni, port, local } = vtep;
         let wanted = Expected { device, queues, local, port, vni };
-        let adopted = waiting.take(|files| Ok(handover::adopt(files, wanted)?));
+        let adopted = fd_store.take(|files| Ok(handover::adopt(files, wanted)?));
         let (taps, offloads, sockets) = if let Some(adopted) = adopted {
             adopted
         } else {
@@ -58,20 +58,20 @@ impl OpenQueues {
     }
 
     /// Returns whether the sockets support segmentation offload (`UDP_SEGMENT`).
-    pub(super) fn splits_bursts(&self) -> bool {
-        self.queues.iter().flat_map(|q| &q.sockets.transmit).all(socket::Transmit::segmentation)
+    pub(super) fn sockets_support_gso(&self) -> bool {
+        self.queues.iter().flat_map(|q| &q.sockets.transmit).all(socket::TransmitSocket::segmentation)
     }
 
     /// Returns whether the TAP device accepts UDP GSO frames.
-    pub(super) fn takes_udp(&self) -> bool {
+    pub(super) fn tap_supports_udp_gso(&self) -> bool {
         self.offloads >= TapOffloads::TcpUdp
     }
 
     /// Lists the offloads that the kernel and the device support, for the status report.
     pub(super) fn features(&self) -> Vec<Feature> {
         let receive = self.queues.first().map(|q| &q.sockets.receive);
-        let coalescing = receive.is_some_and(socket::Receive::coalescing);
-        let queue_kib = receive.map_or(0, socket::Receive::queue_bytes) / 1024;
+        let coalescing = receive.is_some_and(socket::ReceiveSocket::coalescing);
+        let queue_kib = receive.map_or(0, socket::ReceiveSocket::queue_bytes) / 1024;
         let feature = |name, on: bool, without: &str| Feature::new(name, on, if on { "" } else { without });
         let tap = |name, level, without| feature(name, self.offloads >= level, without);
         vec![
@@ -79,8 +79,12 @@ impl OpenQueues {
             tap("tap_tcp", TapOffloads::Tcp, "the kernel segments TCP"),
             tap("tap_tcp_ecn", TapOffloads::TcpEcn, "the kernel segments TCP with CWR"),
             tap("tap_udp", TapOffloads::TcpUdp, "the kernel segments UDP (Linux before 6.2)"),
-            feature("tap_udp_write", self.takes_udp(), "UDP is handed to the device packet by packet"),
-            feature("udp_segment", self.splits_bursts(), "every datagram is sent individually"),
+            feature(
+                "tap_udp_write",
+                self.tap_supports_udp_gso(),
+                "UDP is handed to the device packet by packet",
+            ),
+            feature("udp_segment", self.sockets_support_gso(), "every datagram is sent individually"),
             feature("udp_gro", coalescing, "every datagram is received individually"),
             Feature::new("receive_queue", true, &format!("{queue_kib} KiB")),
         ]

@@ -10,7 +10,7 @@ use overlay_api::config::DatapathOptions;
 use overlay_datapath::capture::Capture;
 use overlay_datapath::counters::{DropReason, Snapshot};
 use overlay_datapath::engine::{Engine, Queue};
-use overlay_datapath::packet::forwarding::{ForwardingTable, Shared};
+use overlay_datapath::packet::forwarding::{ForwardingTable, SharedTable};
 use overlay_datapath::status::{self, Feature, Report, Source};
 
 use crate::backend::status::DeviceStatus;
@@ -20,7 +20,7 @@ use crate::host::system::mutex::lock;
 /// The status of the user-space data path. It holds everything that survives a restart of the engine.
 pub(super) struct EngineStatus {
     pub(super) device: DeviceStatus,
-    pub(super) table: Arc<Shared>,
+    pub(super) table: Arc<SharedTable>,
     pub(super) capture: Arc<Capture>,
     settings: status::Settings,
     since: Instant,
@@ -55,7 +55,7 @@ impl QueueDrops {
 }
 
 impl Workers {
-    fn counted(&self) -> Vec<Snapshot> {
+    fn totals(&self) -> Vec<Snapshot> {
         let mut all = self.past.clone();
         let counters = self.engine.as_ref().map(Engine::counters).unwrap_or_default();
         all.resize(all.len().max(counters.len()), Snapshot::default());
@@ -73,7 +73,7 @@ impl EngineStatus {
         let queue_drops = QueueDrops { sum: 0, last: kernel_drops(&device.report().device).unwrap_or(0) };
         Self {
             device,
-            table: Arc::new(Shared::new(ForwardingTable::from_entries([]))),
+            table: Arc::new(SharedTable::new(ForwardingTable::from_entries([]))),
             capture: Arc::new(Capture::new()),
             settings: status::Settings {
                 queues: options.queues,
@@ -102,7 +102,7 @@ impl EngineStatus {
     /// from [`Engine::stop`].
     pub(super) fn stop(&self) -> Vec<Queue> {
         let mut workers = lock(&self.workers);
-        workers.past = workers.counted();
+        workers.past = workers.totals();
         workers.engine.take().map(|mut engine| engine.stop()).unwrap_or_default()
     }
 
@@ -119,7 +119,7 @@ impl Source for EngineStatus {
             let mut workers = lock(&self.workers);
             let last = workers.queue_drops.last;
             let queue_drops = workers.queue_drops.update(kernel_drops(&report.device).unwrap_or(last));
-            (workers.tier.clone(), workers.features.clone(), workers.counted(), queue_drops)
+            (workers.tier.clone(), workers.features.clone(), workers.totals(), queue_drops)
         };
         let engine = status::Engine {
             running: self.is_running(),
@@ -142,12 +142,12 @@ impl Source for EngineStatus {
 /// The kernel's count of packets to peers that the device has dropped; `None` if there is no such device in this thread's
 /// network namespace.
 fn kernel_drops(device: &str) -> Option<u64> {
-    Some(device_counts::read().get(device)?.left.dropped)
+    Some(device_counts::read().get(device)?.sent.dropped)
 }
 
 /// Returns the kernel's count of packets from peers that a router marked as congested although they are not
 /// ECN-capable, or `None` if the device does not exist.
-pub(super) fn wrong_marks(device: &str) -> Option<u64> {
+pub(super) fn ecn_mismatches(device: &str) -> Option<u64> {
     Some(device_counts::read().get(device)?.frame_errors)
 }
 
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_device_made_anew_counts_from_zero_and_we_go_on() {
+    fn drop_count_survives_a_recreated_device() {
         let mut queue_drops = QueueDrops { sum: 0, last: 100 };
         let seen: Vec<u64> = [100, 103, 2, 5].into_iter().map(|now| queue_drops.update(now)).collect();
         assert_eq!(seen, [0, 3, 5, 8]);

@@ -24,9 +24,9 @@ use serde_json::Value;
 use tracing::{debug, info, warn};
 
 use super::DataPath;
+use super::fd_store::FdStore;
 use super::queues::{OpenQueues, Vtep};
 use super::status::EngineStatus;
-use super::waiting::Waiting;
 use crate::backend::device::{Device, DeviceError, inner_mtu};
 use crate::backend::status::DeviceStatus;
 use crate::host::kernel::netlink::Netlink;
@@ -41,7 +41,7 @@ pub struct HostOptions {
     pub options: DatapathOptions,
     pub handover: PathBuf,
     /// Keeps the queues and sockets open across restarts of the data path.
-    pub waiting: Waiting,
+    pub fd_store: FdStore,
 }
 
 /// A `flannel.<VNI>` TAP with its routes and neighbours, and the engine that carries its packets.
@@ -123,7 +123,7 @@ impl UserspaceVxlan {
         // In an IPv6-only network, `external` may still be the host's IPv4 address at this point.
         let is_local = handover.local == external.address
             || family != Family::of(external.address) && netlink.has_address(handover.local).await.ok()?;
-        let device = Device::new(netlink.of(family), link);
+        let device = Device::new(netlink.for_family(family), link);
         let state = device.state().await.ok()??;
         if !is_local || state.mac != Some(handover.mac) {
             return None;
@@ -160,8 +160,8 @@ impl UserspaceVxlan {
 
     /// Opens the queues of the existing device, and their sockets.
     async fn open_queues(&mut self) -> Result<OpenQueues, DeviceError> {
-        let HostOptions { options, waiting, .. } = &self.local;
-        let opened = OpenQueues::open(self.device.name(), self.vtep, options.queues, waiting).await?;
+        let HostOptions { options, fd_store, .. } = &self.local;
+        let opened = OpenQueues::open(self.device.name(), self.vtep, options.queues, fd_store).await?;
         self.index = self.device.state().await?.map_or(0, |state| state.index);
         Ok(opened)
     }
@@ -177,11 +177,11 @@ impl UserspaceVxlan {
             spin: options.spin,
             cpus: options.cpus.clone(),
             source_check: options.source_check,
-            split_bursts: opened.splits_bursts(),
-            udp_super_frames: opened.takes_udp(),
+            split_bursts: opened.sockets_support_gso(),
+            udp_super_frames: opened.tap_supports_udp_gso(),
         };
         let features = opened.features();
-        self.local.waiting.guard(&opened.queues.iter().flat_map(Queue::files).collect::<Vec<_>>());
+        self.local.fd_store.store_running(&opened.queues.iter().flat_map(Queue::files).collect::<Vec<_>>());
         let engine = Engine::start(&settings, opened.queues, &self.status.table, &self.status.capture)
             .map_err(DeviceError::Engine)?;
         for feature in &features {
@@ -220,9 +220,9 @@ impl UserspaceVxlan {
         }
         // The old queues must be closed before the device can be created or opened again.
         self.status.stop();
-        self.local.waiting.close();
-        let changes = self.device.reconcile(Change::is_to_device).await?;
-        self.device.forget();
+        self.local.fd_store.close();
+        let changes = self.device.reconcile(Change::is_device_change).await?;
+        self.device.clear_cache();
         self.open_and_start().await?;
         Ok(changes + 1)
     }
@@ -243,7 +243,7 @@ impl UserspaceVxlan {
     }
 
     /// Writes the handover file if its content has changed.
-    fn hand_over(&mut self) {
+    fn save_handover(&mut self) {
         let Some(subnet) = self.own else { return };
         let link = &self.device.desired.link;
         let handover = Handover {
@@ -291,10 +291,10 @@ fn restart_reason(state: Option<&LinkState>, index: u32, running: bool) -> Optio
 impl Drop for UserspaceVxlan {
     fn drop(&mut self) {
         // New peers are not in the file yet.
-        self.hand_over();
+        self.save_handover();
         // The status server may still hold the status, so stop the engine explicitly.
         let queues = self.status.stop();
-        self.local.waiting.leave(queues.into_iter().flat_map(Queue::into_files).collect());
+        self.local.fd_store.park(queues.into_iter().flat_map(Queue::into_files).collect());
     }
 }
 
@@ -327,7 +327,7 @@ impl DataPath for UserspaceVxlan {
                 self.opened = None;
                 self.status.stop();
             }
-            self.device.address(own.base()).await?;
+            self.device.set_address(own.base()).await?;
             self.set_subnet(own);
             if self.status.is_running() {
                 return Ok(()); // resumed
@@ -343,13 +343,13 @@ impl DataPath for UserspaceVxlan {
         new: Option<&'a BTreeMap<Subnet, Peer>>,
     ) -> BoxFuture<'a, Result<usize, DeviceError>> {
         Box::pin(async move {
-            let (new, has_changed) = self.device.want(peers, new);
+            let (new, has_changed) = self.device.set_peers(peers, new);
             let new = new.as_ref();
             if let Some(new) = new {
                 // Skip the full comparison, which is slower. The next one follows within seconds.
                 self.add(new);
                 let changes = self.device.program(Some(new)).await?;
-                self.device.settle();
+                self.device.mark_synced();
                 return Ok(changes);
             }
             if has_changed {
@@ -357,11 +357,11 @@ impl DataPath for UserspaceVxlan {
             }
             let repaired = self.restart_if_stopped().await?;
             let changes = self.device.program(None).await?;
-            self.hand_over();
+            self.save_handover();
             if !self.device.netlink.has_address(self.vtep.local).await? {
                 return Err(DeviceError::NoLocalAddress(self.vtep.local));
             }
-            self.device.settle();
+            self.device.mark_synced();
             Ok(repaired + changes)
         })
     }
@@ -373,7 +373,7 @@ mod tests {
     use crate::host::kernel::state::TapState;
 
     #[test]
-    fn what_makes_the_engine_start_anew() {
+    fn engine_restarts_if_the_device_changed_or_a_worker_stopped() {
         let good =
             TapState { multi_queue: true, persist: true, vnet_hdr: true, queues: 1, queue_length: 1000 };
         let state = |tap| LinkState {

@@ -33,21 +33,21 @@ use super::device::{DeviceError, check_ipv6_fits, inner_mtu};
 use super::routed::{RouteMode, Routed};
 use super::status::DeviceStatus;
 use super::tunnel::{self, Tunnel};
-use super::{Backend, BothFamilies, DataPath, HostSetup, Place, open_each, vxlan};
+use super::{Backend, BackendContext, BothFamilies, DataPath, HostSetup, open_each, vxlan};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::state::{Change, KindSpec, LinkSpec};
 use crate::host::kernel::wireguard::{self, DeviceChange};
-use crate::problem::log_lasting;
+use crate::problem::log_persistent;
 
 pub(super) struct WireGuard {
     pub(super) config: WireGuardConfig,
 }
 
 impl WireGuard {
-    fn mtu(&self, place: &Place) -> Result<Mtu, DeviceError> {
-        let mtu = inner_mtu(self.config.mtu, &place.external, OVERHEAD)?;
-        if place.network.family() == Family::V6 {
-            check_ipv6_fits(mtu, &place.external, OVERHEAD)?;
+    fn mtu(&self, context: &BackendContext) -> Result<Mtu, DeviceError> {
+        let mtu = inner_mtu(self.config.mtu, &context.external, OVERHEAD)?;
+        if context.network.family() == Family::V6 {
+            check_ipv6_fits(mtu, &context.external, OVERHEAD)?;
         }
         Ok(mtu)
     }
@@ -59,20 +59,20 @@ impl WireGuard {
         role: Role,
         mtu: Mtu,
     ) -> Result<Box<dyn DataPath>, DeviceError> {
-        let HostSetup { place, local, resumed, has_moved, .. } = host;
-        vxlan::end(resumed, &local);
-        let key = OwnKey::kept_in(&place.key_file)?;
-        let family = place.network.family();
+        let HostSetup { context, local, resumed, has_moved, .. } = host;
+        vxlan::stop_userspace(resumed, &local);
+        let key = OwnKey::load_or_create(&context.key_file)?;
+        let family = context.network.family();
         let (name, port) = self.config.device(family);
-        make(&place.netlink, &tunnel::link(name, KindSpec::WireGuard, mtu)).await?;
+        ensure_device(&context.netlink, &tunnel::link(name, KindSpec::WireGuard, mtu)).await?;
         // Check the device's kind, because a wireguard-go from the previous overlayd may still be running.
-        if place.netlink.link(name).await?.is_some_and(|link| link.kind.name() == "tun") {
-            log_lasting(
+        if context.netlink.link(name).await?.is_some_and(|link| link.kind.name() == "tun") {
+            log_persistent(
                 Code::SlowPath,
                 "the kernel has no WireGuard, so the program wireguard-go encrypts the packets, which takes more CPU time",
             );
         }
-        let tunnel = Tunnel::open(&place, WIREGUARD, (name, KindSpec::WireGuard), mtu, port).await?;
+        let tunnel = Tunnel::open(&context, WIREGUARD, (name, KindSpec::WireGuard), mtu, port).await?;
         // Set a new key before the lease announces it. The device then holds packets back until the peers know the key; with
         // the old key it would send them, and they would be dropped. If this fails, the first sync fails too, and is
         // retried.
@@ -84,31 +84,34 @@ impl WireGuard {
         let status = Arc::new(Status { device: Arc::clone(&tunnel.status), name, family });
         let config = WireGuardConfig { port, ..self.config.clone() };
         // The prefix may have changed while overlayd was down.
-        let may_have_moved = place.external.address.is_ipv6()
-            && !place.netlink.host_state(None, None).await?.deprecated.is_empty();
+        let may_have_moved = context.external.address.is_ipv6()
+            && !context.netlink.host_state(None, None).await?.deprecated.is_empty();
         let moves = AddressChanges::new(has_moved || may_have_moved);
-        let encrypted = Encrypted { tunnel, config, key, role, told: Hosts::new(), moves, status };
-        Ok(Box::new(Routed::new(place, Vni::DEFAULT, RouteMode::OnlyTunnel, Some(Box::new(encrypted)))))
+        let data_path = WireGuardDataPath { tunnel, config, key, role, applied: Hosts::new(), moves, status };
+        Ok(Box::new(Routed::new(context, Vni::DEFAULT, RouteMode::OnlyTunnel, Some(Box::new(data_path)))))
     }
 }
 
 impl Backend for WireGuard {
-    fn known_id<'a>(&'a self, place: &'a Place) -> BoxFuture<'a, Result<Option<HostId>, DeviceError>> {
-        Box::pin(async { Ok(Some(HostId::WireGuard(OwnKey::kept_in(&place.key_file)?.public))) })
+    fn previous_id<'a>(
+        &'a self,
+        context: &'a BackendContext,
+    ) -> BoxFuture<'a, Result<Option<HostId>, DeviceError>> {
+        Box::pin(async { Ok(Some(HostId::WireGuard(OwnKey::load_or_create(&context.key_file)?.public))) })
     }
 
-    fn take_new_id<'a>(&'a self, host: &'a mut HostSetup) -> BoxFuture<'a, Result<(), DeviceError>> {
-        Box::pin(async { OwnKey::replace(&key_file(&host.place.key_file)).map(drop) })
+    fn regenerate_id<'a>(&'a self, host: &'a mut HostSetup) -> BoxFuture<'a, Result<(), DeviceError>> {
+        Box::pin(async { OwnKey::generate(&key_file(&host.context.key_file)).map(drop) })
     }
 
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>> {
         Box::pin(async move {
-            let mtu = self.mtu(&host.place)?;
+            let mtu = self.mtu(&host.context)?;
             self.open_for(host, Role::Alone, mtu).await
         })
     }
 
-    fn open_both(
+    fn open_dual_stack(
         &self,
         ipv4: HostSetup,
         ipv6: HostSetup,
@@ -117,9 +120,9 @@ impl Backend for WireGuard {
             return open_each(self, ipv4, ipv6);
         }
         Box::pin(async move {
-            let mtu = self.mtu(&ipv4.place)?.min(self.mtu(&ipv6.place)?);
-            let (sender, of_ipv4) = watch::channel(None);
-            let second = Role::Second { of_ipv4, own: ipv6.place.external.address };
+            let mtu = self.mtu(&ipv4.context)?.min(self.mtu(&ipv6.context)?);
+            let (sender, ipv4_peers) = watch::channel(None);
+            let second = Role::Second { ipv4_peers, own: ipv6.context.external.address };
             Ok([
                 self.open_for(ipv4, Role::First(sender), mtu).await?,
                 self.open_for(ipv6, second, mtu).await?,
@@ -129,13 +132,13 @@ impl Backend for WireGuard {
 }
 
 /// The device and its peers, for one address family.
-struct Encrypted {
+struct WireGuardDataPath {
     tunnel: Tunnel,
     config: WireGuardConfig,
     key: OwnKey,
     role: Role,
     /// The peers as they were last written to the device.
-    told: Hosts,
+    applied: Hosts,
     moves: AddressChanges,
     status: Arc<Status>,
 }
@@ -149,7 +152,7 @@ enum Role {
     First(watch::Sender<Option<BTreeMap<Subnet, Peer>>>),
     /// The IPv6 data path of a shared device. It writes the peers of both families. `own` is this host's
     /// underlay address: its IPv6 address, if it uses one.
-    Second { of_ipv4: watch::Receiver<Option<BTreeMap<Subnet, Peer>>>, own: IpAddr },
+    Second { ipv4_peers: watch::Receiver<Option<BTreeMap<Subnet, Peer>>>, own: IpAddr },
 }
 
 /// The WireGuard device's status and per-peer counters, as reported on the status socket.
@@ -185,38 +188,40 @@ impl Source for Status {
     }
 }
 
-impl Encrypted {
+impl WireGuardDataPath {
     /// Writes keys and peers to the device. Returns the number of changes.
     fn write_peers(&mut self, peers: &BTreeMap<Subnet, Peer>) -> io::Result<usize> {
         let port = self.config.port;
         let hosts = match &self.role {
-            Role::Alone => peers::of_one_family(peers, port),
+            Role::Alone => peers::single_stack_hosts(peers, port),
             Role::First(second) => {
                 second.send_replace(Some(peers.clone()));
                 return Ok(0);
             }
-            Role::Second { of_ipv4, own } => match &*of_ipv4.borrow() {
-                Some(of_ipv4) => peers::of_both_families([of_ipv4, peers], port, self.config.mode, *own),
+            Role::Second { ipv4_peers, own } => match &*ipv4_peers.borrow() {
+                Some(ipv4_peers) => {
+                    peers::dual_stack_hosts([ipv4_peers, peers], port, self.config.mode, *own)
+                }
                 None => return Ok(0),
             },
         };
         let state = wireguard::read(self.device())?;
-        self.moves.note(&self.told, &hosts);
+        self.moves.record(&self.applied, &hosts);
         let change =
-            peers::changes(&self.config, self.key.private, (&self.told, &hosts), &self.moves, &state);
-        let count = change.gone.len()
+            peers::changes(&self.config, self.key.private, (&self.applied, &hosts), &self.moves, &state);
+        let count = change.removed_peers.len()
             + change.peers.len()
             + usize::from(change.private_key.is_some() || change.port.is_some());
         if count > 0 {
             wireguard::change(self.device(), &change)?;
         }
-        self.told = hosts;
+        self.applied = hosts;
         Ok(count)
     }
 }
 
 /// Creates the device if it is missing. `Device` cannot, because it has no fallback for a kernel without WireGuard.
-async fn make(netlink: &Netlink, link: &LinkSpec) -> Result<(), DeviceError> {
+async fn ensure_device(netlink: &Netlink, link: &LinkSpec) -> Result<(), DeviceError> {
     if netlink.link(&link.name).await?.is_some() {
         return Ok(());
     }
@@ -229,15 +234,15 @@ async fn make(netlink: &Netlink, link: &LinkSpec) -> Result<(), DeviceError> {
         Ok(output) if output.status.success() => Ok(()),
         Ok(output) => {
             // wireguard-go also prints a banner about WireGuard in the kernel, which is not the error.
-            let said = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
-            let last = said.lines().rfind(|line| line.starts_with(|first: char| first.is_ascii_graphic()));
+            let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
+            let last = text.lines().rfind(|line| line.starts_with(|first: char| first.is_ascii_graphic()));
             Err(DeviceError::WireGuardGo(last.map_or_else(|| output.status.to_string(), str::to_owned)))
         }
         Err(_) => Err(DeviceError::NoWireGuard),
     }
 }
 
-impl DataPath for Encrypted {
+impl DataPath for WireGuardDataPath {
     fn device(&self) -> &str {
         self.tunnel.device()
     }
@@ -269,13 +274,13 @@ impl DataPath for Encrypted {
     ) -> BoxFuture<'a, Result<usize, DeviceError>> {
         Box::pin(async move {
             let device = &self.tunnel.device;
-            make(&device.netlink, &device.desired.link).await?;
+            ensure_device(&device.netlink, &device.desired.link).await?;
             // Set the peers before adding the route.
-            let told = self.write_peers(peers).map_err(|error| match error.kind() {
+            let changes = self.write_peers(peers).map_err(|error| match error.kind() {
                 ErrorKind::AddrInUse => DeviceError::WireGuardPort(self.config.port),
                 _ => DeviceError::WireGuard(error),
             })?;
-            Ok(told + self.tunnel.sync(peers).await?)
+            Ok(changes + self.tunnel.sync(peers).await?)
         })
     }
 }

@@ -11,7 +11,7 @@ use overlay_types::{HostId, Peer, Subnet, WireGuardKey};
 use crate::host::kernel::wireguard::{DeviceChange, DeviceState, PeerState, WantedPeer};
 
 /// A WireGuard session expires after this long without a new handshake.
-const SESSION: Duration = Duration::from_secs(180);
+const SESSION_LIFETIME: Duration = Duration::from_secs(180);
 
 /// The endpoint and subnets of another host, according to its lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,10 +40,10 @@ impl AddressChanges {
     }
 
     /// Records the address changes between the last `applied` peers and the current `hosts`.
-    pub(super) fn note(&mut self, told: &Hosts, hosts: &Hosts) {
+    pub(super) fn record(&mut self, applied: &Hosts, hosts: &Hosts) {
         self.former.retain(|key, _| hosts.contains_key(key));
         for (key, host) in hosts {
-            let before = told.get(key).map(|told| told.endpoint.ip());
+            let before = applied.get(key).map(|applied| applied.endpoint.ip());
             let before = before.filter(|ip| ip.is_ipv6() && *ip != host.endpoint.ip());
             if let Some(prefix) = before.and_then(|ip| Subnet::containing(ip, 64)) {
                 self.former.insert(*key, prefix);
@@ -61,7 +61,7 @@ impl AddressChanges {
 
 /// Groups the peers by key, for a device that carries one address family. `port` is the default for leases
 /// without a port.
-pub(super) fn of_one_family(peers: &BTreeMap<Subnet, Peer>, port: u16) -> Hosts {
+pub(super) fn single_stack_hosts(peers: &BTreeMap<Subnet, Peer>, port: u16) -> Hosts {
     let mut hosts = Hosts::new();
     for (subnet, peer) in peers {
         let HostId::WireGuard(key) = peer.id else { continue };
@@ -74,7 +74,7 @@ pub(super) fn of_one_family(peers: &BTreeMap<Subnet, Peer>, port: u16) -> Hosts 
 
 /// Merges the peers of both address families for a shared device, and selects each endpoint according to
 /// `mode`. `own` is this host's IPv6 address, or its IPv4 address if it uses none.
-pub(super) fn of_both_families(
+pub(super) fn dual_stack_hosts(
     [ipv4, ipv6]: [&BTreeMap<Subnet, Peer>; 2],
     port: u16,
     mode: Mode,
@@ -84,8 +84,8 @@ pub(super) fn of_both_families(
         IpAddr::V4(ip) => !ip.is_private(),
         IpAddr::V6(ip) => !ip.is_unique_local(),
     };
-    let mut hosts = of_one_family(ipv4, port);
-    for (key, second) in of_one_family(ipv6, port) {
+    let mut hosts = single_stack_hosts(ipv4, port);
+    for (key, second) in single_stack_hosts(ipv6, port) {
         let host = hosts.entry(key).or_insert_with(|| second.clone());
         host.subnets.extend(second.subnets);
         let address = second.endpoint.ip();
@@ -115,13 +115,13 @@ pub(super) fn of_both_families(
 pub(super) fn changes(
     config: &WireGuardConfig,
     private_key: [u8; 32],
-    (told, hosts): (&Hosts, &Hosts),
+    (applied, hosts): (&Hosts, &Hosts),
     moves: &AddressChanges,
     state: &DeviceState,
 ) -> DeviceChange {
-    let gone: Vec<WireGuardKey> =
+    let removed_peers: Vec<WireGuardKey> =
         state.peers.keys().filter(|key| !hosts.contains_key(key)).copied().collect();
-    let holders_before: BTreeMap<Subnet, &WireGuardKey> = gone
+    let holders_before: BTreeMap<Subnet, &WireGuardKey> = removed_peers
         .iter()
         .flat_map(|key| state.peers[key].allowed.iter().map(move |subnet| (*subnet, key)))
         .collect();
@@ -130,35 +130,35 @@ pub(super) fn changes(
         let key_before = host.subnets.iter().find_map(|subnet| holders_before.get(subnet).copied());
         let key_before = key_before.filter(|_| found.is_none());
         let known_as = key_before.unwrap_or(key);
-        let is_alive = |peer: &&PeerState| peer.handshake.is_some_and(|ago| ago < SESSION);
+        let is_alive = |peer: &&PeerState| peer.handshake.is_some_and(|ago| ago < SESSION_LIFETIME);
         // If the key is new, only the previous lease shows whether this is still the same host.
         let has_stayed =
-            told.get(known_as).map_or(key_before.is_none(), |told| told.endpoint == host.endpoint);
+            applied.get(known_as).map_or(key_before.is_none(), |applied| applied.endpoint == host.endpoint);
         let learned = state.peers.get(known_as).filter(is_alive).and_then(|peer| peer.endpoint);
         let learned = learned.filter(|learned| has_stayed && !moves.is_outdated(key, host, *learned));
         let endpoint = learned.unwrap_or(host.endpoint);
         // Setting the endpoint makes the device choose its own source address again.
-        let has_old_source = moves.own && !told.contains_key(key);
-        let is_there = found.is_some_and(|found| {
+        let has_old_source = moves.own && !applied.contains_key(key);
+        let is_up_to_date = found.is_some_and(|found| {
             found.allowed == host.subnets
                 && found.shared_key == config.shared_key
                 && found.keepalive_s == config.keepalive_s
                 && found.endpoint == Some(endpoint)
         });
-        (!is_there || has_old_source).then(|| WantedPeer {
+        (!is_up_to_date || has_old_source).then(|| WantedPeer {
             key: *key,
             endpoint,
             subnets: host.subnets.clone(),
             shared_key: config.shared_key,
             keepalive_s: config.keepalive_s,
-            greet: key_before.is_some(),
+            initiate_handshake: key_before.is_some(),
         })
     });
     DeviceChange {
         private_key: (state.private_key != Some(private_key)).then_some(private_key),
         port: (state.port != config.port).then_some(config.port),
         peers: changed.collect(),
-        gone,
+        removed_peers,
     }
 }
 
@@ -169,7 +169,7 @@ mod tests {
 
     use super::*;
 
-    const USUAL: WireGuardConfig = WireGuardConfig {
+    const DEFAULT_CONFIG: WireGuardConfig = WireGuardConfig {
         port: 51820,
         port_v6: 51821,
         mode: Mode::Separate,
@@ -195,7 +195,7 @@ mod tests {
         let peer = |&(n, id, ip)| {
             (subnet(n), Peer { id: HostId::WireGuard(key(id)), public_ip: [10, 0, 0, ip].into(), port: None })
         };
-        of_one_family(&leases.iter().map(peer).collect(), 51820)
+        single_stack_hosts(&leases.iter().map(peer).collect(), 51820)
     }
 
     /// Returns a device with two peers. The second is behind NAT, and its last handshake was `heard_s`
@@ -211,44 +211,54 @@ mod tests {
     }
 
     /// Returns each updated peer with its endpoint and whether a handshake is initiated.
-    fn told(before: &Hosts, now: &Hosts, state: &DeviceState) -> Vec<(WireGuardKey, SocketAddr, bool)> {
-        let change = changes(&USUAL, [9; 32], (before, now), &AddressChanges::default(), state);
-        change.peers.iter().map(|peer| (peer.key, peer.endpoint, peer.greet)).collect()
+    fn updated_peers(
+        before: &Hosts,
+        now: &Hosts,
+        state: &DeviceState,
+    ) -> Vec<(WireGuardKey, SocketAddr, bool)> {
+        let change = changes(&DEFAULT_CONFIG, [9; 32], (before, now), &AddressChanges::default(), state);
+        change.peers.iter().map(|peer| (peer.key, peer.endpoint, peer.initiate_handshake)).collect()
     }
 
     #[test]
-    fn only_what_differs_is_told_and_a_way_through_nat_is_kept() {
+    fn only_differences_are_applied_and_a_nat_endpoint_is_kept() {
         let (none, now) = (Hosts::new(), hosts(&[(1, 1, 1), (2, 2, 2)]));
-        let first =
-            changes(&USUAL, [9; 32], (&none, &now), &AddressChanges::default(), &DeviceState::default());
+        let first = changes(
+            &DEFAULT_CONFIG,
+            [9; 32],
+            (&none, &now),
+            &AddressChanges::default(),
+            &DeviceState::default(),
+        );
         assert_eq!((first.private_key, first.port, first.peers.len()), (Some([9; 32]), Some(51820), 2));
         assert!(
-            !first.peers.iter().any(|peer| peer.greet),
+            !first.peers.iter().any(|peer| peer.initiate_handshake),
             "thousands of hosts may never talk to each other"
         );
         assert_eq!(
-            changes(&USUAL, [9; 32], (&none, &now), &AddressChanges::default(), &device(5)),
+            changes(&DEFAULT_CONFIG, [9; 32], (&none, &now), &AddressChanges::default(), &device(5)),
             DeviceChange::default()
         );
 
         // The lease's endpoint wins if the lease shows a new address, or if the last handshake is too old.
         let by_lease = [(key(2), endpoint(2, 51820), false)];
-        assert_eq!(told(&hosts(&[(1, 1, 1), (2, 2, 7)]), &now, &device(5)), by_lease);
-        assert_eq!(told(&now, &now, &device(500)), by_lease);
+        assert_eq!(updated_peers(&hosts(&[(1, 1, 1), (2, 2, 7)]), &now, &device(5)), by_lease);
+        assert_eq!(updated_peers(&now, &now, &device(500)), by_lease);
     }
 
     #[test]
-    fn a_host_with_a_new_key_is_greeted_where_it_was_heard_last() {
+    fn new_key_triggers_a_handshake_at_the_learned_endpoint() {
         let (before, now) = (hosts(&[(1, 1, 1), (2, 2, 2)]), hosts(&[(1, 1, 1), (2, 5, 2)]));
         assert_eq!(
-            changes(&USUAL, [9; 32], (&before, &now), &AddressChanges::default(), &device(5)).gone,
+            changes(&DEFAULT_CONFIG, [9; 32], (&before, &now), &AddressChanges::default(), &device(5))
+                .removed_peers,
             [key(2)]
         );
-        assert_eq!(told(&before, &now, &device(5)), [(key(5), endpoint(99, 1024), true)]);
+        assert_eq!(updated_peers(&before, &now, &device(5)), [(key(5), endpoint(99, 1024), true)]);
         // Another host may have got the subnet.
         let elsewhere = hosts(&[(1, 1, 1), (2, 5, 7)]);
         for before in [before, Hosts::new()] {
-            assert_eq!(told(&before, &elsewhere, &device(5)), [(key(5), endpoint(7, 51820), true)]);
+            assert_eq!(updated_peers(&before, &elsewhere, &device(5)), [(key(5), endpoint(7, 51820), true)]);
         }
     }
 
@@ -256,7 +266,7 @@ mod tests {
     fn a_host_that_has_moved_sets_every_endpoint_once() {
         let (now, moves) = (hosts(&[(1, 1, 1), (2, 2, 2)]), AddressChanges::new(true));
         let set = |before: &Hosts| -> Vec<SocketAddr> {
-            let change = changes(&USUAL, [9; 32], (before, &now), &moves, &device(5));
+            let change = changes(&DEFAULT_CONFIG, [9; 32], (before, &now), &moves, &device(5));
             change.peers.iter().map(|peer| peer.endpoint).collect()
         };
         assert_eq!(set(&Hosts::new()), [endpoint(1, 51820), endpoint(99, 1024)]);
@@ -269,21 +279,21 @@ mod tests {
         let lease =
             |ip| Hosts::from([(key(2), LeaseHolder { endpoint: at(ip), subnets: [subnet(2)].into() })]);
         let (now, mut moves) = (lease("2001:db8:2::1"), AddressChanges::default());
-        moves.note(&lease("2001:db8:1::1"), &now);
-        moves.note(&now, &now);
+        moves.record(&lease("2001:db8:1::1"), &now);
+        moves.record(&now, &now);
         for (learned, is_kept) in
             [("2001:db8:1::1", false), ("2001:db8:1::7", false), ("2001:db8:2::7", true)]
         {
             let mut state = device(5);
             state.peers.get_mut(&key(2)).unwrap().endpoint = Some(at(learned));
-            let change = changes(&USUAL, [9; 32], (&now, &now), &moves, &state);
+            let change = changes(&DEFAULT_CONFIG, [9; 32], (&now, &now), &moves, &state);
             let set = change.peers.first().map(|peer| peer.endpoint);
             assert_eq!(set, (!is_kept).then_some(now[&key(2)].endpoint), "{learned}");
         }
     }
 
     #[test]
-    fn the_mode_chooses_by_which_address_both_subnets_are_reached() {
+    fn mode_selects_the_endpoint_of_a_dual_stack_peer() {
         let second: Subnet = "fd00:17:0:1::/64".parse().unwrap();
         for (mode, own, ipv4, ipv6, wanted) in [
             (Mode::Ipv4, "10.0.0.9", "10.0.0.1", "2001:db8::1", "10.0.0.1:51820"),
@@ -302,7 +312,7 @@ mod tests {
             };
             let halves = [&half(subnet(1), ipv4, Some(51820)), &half(second, ipv6, Some(51821))];
             let host = LeaseHolder { endpoint: wanted.parse().unwrap(), subnets: [subnet(1), second].into() };
-            let found = of_both_families(halves, 1, mode, own.parse().unwrap());
+            let found = dual_stack_hosts(halves, 1, mode, own.parse().unwrap());
             assert_eq!(found, Hosts::from([(key(1), host)]), "{mode:?} at {own}");
         }
     }

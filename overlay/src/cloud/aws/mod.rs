@@ -1,7 +1,7 @@
 //! Implements [`Cloud`] for the `aws-vpc` backend: reads and updates a VPC's route tables through the EC2
 //! API, and disables the NIC's source/destination check.
 
-mod login;
+mod credentials;
 mod sign;
 
 use std::net::IpAddr;
@@ -10,13 +10,13 @@ use hyper::{Method, Uri};
 use overlay_types::Subnet;
 use roxmltree::{Document, Node};
 
-use self::login::Login;
-use super::http::{Endpoint, shown};
-use super::plan::{Hop, Route, View};
+use self::credentials::CredentialsProvider;
+use super::http::{Endpoint, sanitize};
+use super::plan::{CloudState, Hop, Route};
 use super::{Cloud, CloudError, now};
 
 /// The page limit of a listing. A longer listing is treated as a server error.
-const PAGES: usize = 1000;
+const MAX_PAGES: usize = 1000;
 /// The fields that name a route's next hop if it is not an instance.
 const OTHER_HOPS: [&str; 8] = [
     "natGatewayId",
@@ -33,27 +33,27 @@ pub(super) struct Aws {
     /// The tables from `RouteTableID`. If empty, the table of the NIC's subnet is used.
     tables: Vec<String>,
     address: IpAddr,
-    login: Login,
+    login: CredentialsProvider,
     /// The instance's id and region.
     identity: Option<(String, String)>,
     /// The id of the NIC, as of the last read.
-    card: String,
+    nic: String,
 }
 
 /// A failed call, with the code that EC2 gave it.
-struct Refusal {
+struct Ec2Error {
     code: String,
     error: CloudError,
 }
 
-impl From<CloudError> for Refusal {
+impl From<CloudError> for Ec2Error {
     fn from(error: CloudError) -> Self {
         Self { code: String::new(), error }
     }
 }
 
-impl From<Refusal> for CloudError {
-    fn from(refusal: Refusal) -> Self {
+impl From<Ec2Error> for CloudError {
+    fn from(refusal: Ec2Error) -> Self {
         refusal.error
     }
 }
@@ -63,34 +63,34 @@ fn is_forbidden(code: &str) -> bool {
 }
 
 /// The instance's NIC (ENI) that carries the overlay.
-struct Card {
+struct Nic {
     id: String,
     subnet: String,
     vpc: String,
-    checks_sources: bool,
+    source_dest_check: bool,
 }
 
 impl Aws {
     pub(super) fn new(tables: Vec<String>, address: IpAddr) -> Self {
-        Self { tables, address, login: Login::default(), identity: None, card: String::new() }
+        Self { tables, address, login: CredentialsProvider::default(), identity: None, nic: String::new() }
     }
 
     async fn identity(&mut self) -> Result<(String, String), CloudError> {
         match &self.identity {
             Some(known) => Ok(known.clone()),
-            None => Ok(self.identity.insert(login::identity().await?).clone()),
+            None => Ok(self.identity.insert(credentials::identity().await?).clone()),
         }
     }
 
     /// Calls an EC2 action and returns the response body, which is valid XML.
-    async fn call(&mut self, action: &str, fields: &[(&str, &str)]) -> Result<String, Refusal> {
+    async fn call(&mut self, action: &str, fields: &[(&str, &str)]) -> Result<String, Ec2Error> {
         let (_, region) = self.identity().await?;
-        let usual = format!(
+        let default_url = format!(
             "https://ec2.{region}.amazonaws.com{}",
             if region.starts_with("cn-") { ".cn" } else { "" }
         );
-        let api = Endpoint::api(&["AWS_ENDPOINT_URL_EC2", "AWS_ENDPOINT_URL"], &usual)?;
-        let uri: Uri = format!("{}/", api.url).parse().map_err(|_| api.unreadable("URL"))?;
+        let api = Endpoint::api(&["AWS_ENDPOINT_URL_EC2", "AWS_ENDPOINT_URL"], &default_url)?;
+        let uri: Uri = format!("{}/", api.url).parse().map_err(|_| api.invalid_response("URL"))?;
         let (credentials, origin) = self.login.credentials().await?;
         let body = form_urlencoded::Serializer::new(String::new())
             .extend_pairs([("Action", action), ("Version", "2016-11-15")].iter().chain(fields))
@@ -100,7 +100,7 @@ impl Aws {
             headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
         let answer = api.request(Method::POST, "/", &headers, body).await?;
         let document = Document::parse(&answer.text)
-            .map_err(|_| api.unreadable(&format!("XML (status {})", answer.status)))?;
+            .map_err(|_| api.invalid_response(&format!("XML (status {})", answer.status)))?;
         if answer.status == 200 && document.root_element().has_tag_name(format!("{action}Response").as_str())
         {
             return Ok(answer.text);
@@ -108,13 +108,13 @@ impl Aws {
         let find =
             |name| document.descendants().find(|node| node.has_tag_name(name)).and_then(|node| node.text());
         let secrets = [&credentials.token, &credentials.secret, &credentials.key_id].map(String::as_str);
-        let code = shown(find("Code").ok_or_else(|| api.unreadable("result"))?, &secrets);
+        let code = sanitize(find("Code").ok_or_else(|| api.invalid_response("result"))?, &secrets);
         let error = match code.as_str() {
             "RequestLimitExceeded" | "Throttling" => api.throttled(),
             // EC2 is eventually consistent, so the last read may have been stale.
-            "RouteAlreadyExists" | "InvalidRoute.NotFound" => CloudError::Passing(format!("EC2 answers {code}")),
-            code if is_forbidden(code) => CloudError::Lasting(format!("{origin} lacks a permission: allow ec2:{action}")),
-            "RouteLimitExceeded" => CloudError::Lasting(
+            "RouteAlreadyExists" | "InvalidRoute.NotFound" => CloudError::Transient(format!("EC2 answers {code}")),
+            code if is_forbidden(code) => CloudError::Permanent(format!("{origin} lacks a permission: allow ec2:{action}")),
+            "RouteLimitExceeded" => CloudError::Permanent(
                 "the route table is full: raise the quota \"Routes per route table\", or remove hosts that are gone, or use the \
                  backend vxlan"
                     .to_owned(),
@@ -122,51 +122,51 @@ impl Aws {
             "AuthFailure" | "RequestExpired" | "ExpiredToken" | "SignatureDoesNotMatch" | "InvalidClientTokenId" => {
                 let text = format!("EC2 does not accept {origin} ({code}): check the credentials, and this host's clock");
                 // If cached role credentials were used, a retry may fetch new ones.
-                if self.login.forget() { CloudError::Passing(text) } else { CloudError::Lasting(text) }
+                if self.login.invalidate() { CloudError::Transient(text) } else { CloudError::Permanent(text) }
             }
             _ => {
-                let message = shown(find("Message").unwrap_or_default(), &secrets);
-                CloudError::Lasting(format!("EC2 refuses {action} with {code}: {message}"))
+                let message = sanitize(find("Message").unwrap_or_default(), &secrets);
+                CloudError::Permanent(format!("EC2 refuses {action} with {code}: {message}"))
             }
         };
-        Err(Refusal { code, error })
+        Err(Ec2Error { code, error })
     }
 
     /// Finds the NIC and disables its source/destination check. Returns the NIC, and a problem if the check
     /// cannot be disabled.
-    async fn forwarding_card(&mut self) -> Result<(Card, Option<String>), CloudError> {
+    async fn prepare_nic(&mut self) -> Result<(Nic, Option<String>), CloudError> {
         let (instance, _) = self.identity().await?;
         let answer = self.call("DescribeInstances", &[("InstanceId.1", &instance)]).await?;
-        let card = card(&answer, self.address).ok_or_else(|| {
-            CloudError::Lasting(format!(
+        let nic = find_nic(&answer, self.address).ok_or_else(|| {
+            CloudError::Permanent(format!(
                 "no NIC of the instance {instance} has the address {}: name the interface of the VPC with -iface",
                 self.address
             ))
         })?;
-        if !card.checks_sources {
-            return Ok((card, None));
+        if !nic.source_dest_check {
+            return Ok((nic, None));
         }
-        let fields = [("NetworkInterfaceId", card.id.as_str()), ("SourceDestCheck.Value", "false")];
+        let fields = [("NetworkInterfaceId", nic.id.as_str()), ("SourceDestCheck.Value", "false")];
         let problem = match self
             .call("ModifyNetworkInterfaceAttribute", &fields)
             .await
             .map_err(CloudError::from)
         {
             Ok(_) => None,
-            Err(CloudError::Lasting(why)) => Some(format!(
+            Err(CloudError::Permanent(why)) => Some(format!(
                 "in the cloud, the NIC {0} drops containers' packets, because its source/destination check is on: run `aws ec2 modify-network-interface-attribute --network-interface-id {0} --no-source-dest-check`. overlayd cannot disable the check, because {why}",
-                card.id
+                nic.id
             )),
-            Err(passing) => return Err(passing),
+            Err(transient) => return Err(transient),
         };
-        Ok((card, problem))
+        Ok((nic, problem))
     }
 
     /// Adds the tables that pass all filters to `view`. A filter has a name, and values of which one must match.
     async fn read_tables(
         &mut self,
         filters: &[(&str, &[String])],
-        view: &mut View,
+        view: &mut CloudState,
     ) -> Result<(), CloudError> {
         let mut fields = Vec::new();
         for (n, (name, values)) in (1..).zip(filters) {
@@ -176,31 +176,31 @@ impl Aws {
             );
         }
         let mut next: Option<String> = None;
-        for _ in 0..PAGES {
+        for _ in 0..MAX_PAGES {
             let page = next.as_deref().map(|token| ("NextToken", token));
             let fields: Vec<_> =
                 fields.iter().map(|(name, value)| (name.as_str(), *value)).chain(page).collect();
             let answer = self.call("DescribeRouteTables", &fields).await?;
-            next = add_tables(&answer, &self.card, view);
+            next = add_tables(&answer, &self.nic, view);
             if next.is_none() {
                 return Ok(());
             }
         }
-        Err(CloudError::Passing("the list of route tables does not end".to_owned()))
+        Err(CloudError::Transient("the list of route tables does not end".to_owned()))
     }
 }
 
 impl Cloud for Aws {
-    async fn read(&mut self) -> Result<View, CloudError> {
-        let (card, problem) = self.forwarding_card().await?;
-        self.card = card.id;
-        let mut view = View { problems: Vec::from_iter(problem), ..View::default() };
+    async fn read(&mut self) -> Result<CloudState, CloudError> {
+        let (nic, problem) = self.prepare_nic().await?;
+        self.nic = nic.id;
+        let mut view = CloudState { problems: Vec::from_iter(problem), ..CloudState::default() };
         let named = self.tables.clone();
         if named.is_empty() {
-            self.read_tables(&[("association.subnet-id", &[card.subnet])], &mut view).await?;
+            self.read_tables(&[("association.subnet-id", &[nic.subnet])], &mut view).await?;
             if view.tables.is_empty() {
                 // A subnet without a table of its own uses the main one.
-                let filters = [("association.main", &["true".to_owned()][..]), ("vpc-id", &[card.vpc])];
+                let filters = [("association.main", &["true".to_owned()][..]), ("vpc-id", &[nic.vpc])];
                 self.read_tables(&filters, &mut view).await?;
             }
             if view.tables.is_empty() {
@@ -221,9 +221,9 @@ impl Cloud for Aws {
     }
 
     async fn set(&mut self, table: &str, subnet: Subnet, old: Option<&Route>) -> Result<(), CloudError> {
-        let (subnet, card) = (subnet.to_string(), self.card.clone());
+        let (subnet, nic) = (subnet.to_string(), self.nic.clone());
         let fields =
-            [("RouteTableId", table), ("DestinationCidrBlock", &subnet), ("NetworkInterfaceId", &card)];
+            [("RouteTableId", table), ("DestinationCidrBlock", &subnet), ("NetworkInterfaceId", &nic)];
         if let Some(old) = old {
             match self.call("ReplaceRoute", &fields).await {
                 // flannel's IAM policy does not allow `ReplaceRoute`, so delete and recreate the route.
@@ -262,25 +262,25 @@ fn items<'a, 'x>(node: Node<'a, 'x>, list: &'static str) -> impl Iterator<Item =
 }
 
 /// Finds the NIC with `address` in a `DescribeInstances` response.
-fn card(answer: &str, address: IpAddr) -> Option<Card> {
-    let (document, address) = (Document::parse(answer).ok()?, address.to_string());
+fn find_nic(response: &str, address: IpAddr) -> Option<Nic> {
+    let (document, address) = (Document::parse(response).ok()?, address.to_string());
     let has_address =
-        |card: &Node<'_, '_>| card.descendants().any(|it| text(it, "privateIpAddress") == Some(&address));
-    let card = items(document.root(), "networkInterfaceSet").find(has_address)?;
-    let field = |name| text(card, name).map(|value| shown(value, &[]));
-    Some(Card {
+        |nic: &Node<'_, '_>| nic.descendants().any(|it| text(it, "privateIpAddress") == Some(&address));
+    let nic = items(document.root(), "networkInterfaceSet").find(has_address)?;
+    let field = |name| text(nic, name).map(|value| sanitize(value, &[]));
+    Some(Nic {
         id: field("networkInterfaceId")?,
         subnet: field("subnetId")?,
         vpc: field("vpcId")?,
-        checks_sources: text(card, "sourceDestCheck") != Some("false"),
+        source_dest_check: text(nic, "sourceDestCheck") != Some("false"),
     })
 }
 
 /// Adds a `DescribeRouteTables` response to `view`. Returns the token of the next page.
-fn add_tables(answer: &str, own_card: &str, view: &mut View) -> Option<String> {
-    let document = Document::parse(answer).ok()?;
+fn add_tables(response: &str, own_nic: &str, view: &mut CloudState) -> Option<String> {
+    let document = Document::parse(response).ok()?;
     for node in items(document.root(), "routeTableSet") {
-        let Some(table) = text(node, "routeTableId").map(|id| shown(id, &[])) else { continue };
+        let Some(table) = text(node, "routeTableId").map(|id| sanitize(id, &[])) else { continue };
         for route in items(node, "routeSet") {
             // Routes to prefix lists and to IPv6 ranges lack this field.
             let Some(name) = text(route, "destinationCidrBlock") else { continue };
@@ -290,16 +290,16 @@ fn add_tables(answer: &str, own_card: &str, view: &mut View) -> Option<String> {
             let other = OTHER_HOPS.into_iter().find_map(|field| text(route, field));
             let (target, hop) = match (other, text(route, "networkInterfaceId").or(text(route, "instanceId")))
             {
-                (None, Some(card)) if card == own_card => (card, Hop::ThisHost),
-                (None, Some(card)) if text(route, "state") == Some("blackhole") => (card, Hop::Dead),
-                (None, Some(card)) => (card, Hop::Running),
+                (None, Some(nic)) if nic == own_nic => (nic, Hop::ThisHost),
+                (None, Some(nic)) if text(route, "state") == Some("blackhole") => (nic, Hop::Dead),
+                (None, Some(nic)) => (nic, Hop::Running),
                 (other, _) => (other.unwrap_or("a target that is not an instance"), Hop::NoInstance),
             };
             view.routes.push(Route {
                 table: table.clone(),
                 name: name.to_owned(),
                 to,
-                target: shown(target, &[]),
+                target: sanitize(target, &[]),
                 hop,
             });
         }
@@ -331,14 +331,14 @@ mod tests {
              <routeSet>{}</routeSet></item></routeTableSet><nextToken>n</nextToken></R>",
             routes.concat()
         );
-        let mut view = View::default();
+        let mut view = CloudState::default();
         assert_eq!(add_tables(&answer, "eni-me", &mut view).as_deref(), Some("n"));
         let hops: Vec<_> = view.routes.iter().map(|route| (route.target.as_str(), route.hop)).collect();
         assert_eq!(hops, [("eni-me", Hop::ThisHost), ("eni-2", Hop::Dead), ("nat-1", Hop::NoInstance)]);
     }
 
     #[test]
-    fn the_card_is_found_by_any_of_its_addresses() {
+    fn nic_is_found_by_any_of_its_addresses() {
         let item = |id: &str, address: &str| {
             format!(
                 "<item><networkInterfaceId>{id}</networkInterfaceId><subnetId>s</subnetId><vpcId>v</vpcId>\
@@ -350,7 +350,7 @@ mod tests {
             item("a", "10.0.0.11"),
             item("b", "10.0.0.1")
         );
-        let found = |last| card(&answer, IpAddr::from([10, 0, 0, last])).map(|card| card.id);
+        let found = |last| find_nic(&answer, IpAddr::from([10, 0, 0, last])).map(|card| card.id);
         assert_eq!([found(1), found(2)], [Some("b".to_owned()), None]);
     }
 }

@@ -25,12 +25,12 @@ pub(super) fn headers(
     now: OffsetDateTime,
 ) -> Vec<(&'static str, String)> {
     let day = format!("{:04}{:02}{:02}", now.year(), u8::from(now.month()), now.day());
-    let moment = format!("{day}T{:02}{:02}{:02}Z", now.hour(), now.minute(), now.second());
+    let timestamp = format!("{day}T{:02}{:02}{:02}Z", now.hour(), now.minute(), now.second());
     // The signed headers must be in alphabetical order.
     let mut headers = vec![
         ("content-type", "application/x-www-form-urlencoded".to_owned()),
         ("host", uri.authority().map(ToString::to_string).unwrap_or_default()),
-        ("x-amz-date", moment.clone()),
+        ("x-amz-date", timestamp.clone()),
         ("x-amz-security-token", credentials.token.clone()),
     ];
     headers.retain(|(_, value)| !value.is_empty());
@@ -38,7 +38,7 @@ pub(super) fn headers(
     let lines = headers.iter().map(|(name, value)| format!("{name}:{value}")).collect::<Vec<_>>().join("\n");
     let request = format!("POST\n{}\n\n{lines}\n\n{names}\n{}", uri.path(), sha256(body));
     let scope = format!("{day}/{region}/{service}/aws4_request");
-    let text = format!("AWS4-HMAC-SHA256\n{moment}\n{scope}\n{}", sha256(&request));
+    let text = format!("AWS4-HMAC-SHA256\n{timestamp}\n{scope}\n{}", sha256(&request));
     let chain = |key: Vec<u8>, part: &str| {
         hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec()
     };

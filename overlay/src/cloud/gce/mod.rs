@@ -1,7 +1,7 @@
 //! Implements [`Cloud`] for the `gce` backend: reads and updates a network's routes through the Compute
 //! Engine API. Routes that do not follow flannel's naming scheme are ignored.
 
-mod login;
+mod credentials;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,22 +12,22 @@ use overlay_types::Subnet;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
-use self::login::Login;
-use super::http::{Endpoint, is_name, shown};
-use super::plan::{Hop, Route, View};
+use self::credentials::TokenProvider;
+use super::http::{Endpoint, is_safe_name, sanitize};
+use super::plan::{CloudState, Hop, Route};
 use super::{Cloud, CloudError};
 
 /// The page limit of a listing. A longer listing is treated as a server error.
-const PAGES: usize = 1000;
+const MAX_PAGES: usize = 1000;
 /// How many times an operation is polled for completion. The delays grow linearly, and add up to two minutes.
 const POLLS: u32 = 30;
 const POLL_STEP: Duration = Duration::from_millis(250);
 /// The route warnings which indicate that the next-hop instance is deleted or stopped.
-const DEAD: [&str; 2] = ["NEXT_HOP_INSTANCE_NOT_FOUND", "NEXT_HOP_NOT_RUNNING"];
+const DEAD_HOP_WARNINGS: [&str; 2] = ["NEXT_HOP_INSTANCE_NOT_FOUND", "NEXT_HOP_NOT_RUNNING"];
 
 pub(super) struct Gce {
     address: IpAddr,
-    login: Login,
+    login: TokenProvider,
     /// The instance's path in the API.
     instance: Option<String>,
     /// The API paths of the instance's network and of that network's project, as of the last read. With
@@ -41,7 +41,14 @@ pub(super) struct Gce {
 impl Gce {
     pub(super) fn new(address: IpAddr) -> Self {
         let (network, project) = (String::new(), String::new());
-        Self { address, login: Login::default(), instance: None, network, project, taken: BTreeSet::new() }
+        Self {
+            address,
+            login: TokenProvider::default(),
+            instance: None,
+            network,
+            project,
+            taken: BTreeSet::new(),
+        }
     }
 
     /// Calls the API. Returns `None` if the resource does not exist. `permissions` lists the IAM permissions
@@ -51,7 +58,7 @@ impl Gce {
         method: Method,
         path: &str,
         body: Option<Value>,
-        needs: &str,
+        permissions: &str,
     ) -> Result<Option<Value>, CloudError> {
         let api = Endpoint::api(
             &["CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE"],
@@ -63,12 +70,12 @@ impl Gce {
         let answer = api.request(method, &format!("/{path}"), &headers, body).await?;
         let json: Value = serde_json::from_str(&answer.text).unwrap_or_default();
         if !json.is_object() {
-            return Err(api.unreadable(&format!("JSON (status {})", answer.status)));
+            return Err(api.invalid_response(&format!("JSON (status {})", answer.status)));
         }
         // A refused call has a `reason`, and a failed operation a `code`.
         let first = &json["error"]["errors"][0];
         let reason = first["reason"].as_str().or(first["code"].as_str()).unwrap_or_default();
-        let message = shown(
+        let message = sanitize(
             first["message"].as_str().or(json["error"]["message"].as_str()).unwrap_or_default(),
             &[&token],
         );
@@ -76,25 +83,25 @@ impl Gce {
             (200, "") => return Ok(Some(json)),
             (404, _) | (_, "RESOURCE_NOT_FOUND") => return Ok(None),
             (401, _) => {
-                self.login.forget();
-                CloudError::Passing("GCE does not accept the token: check the instance's service account".to_owned())
+                self.login.invalidate();
+                CloudError::Transient("GCE does not accept the token: check the instance's service account".to_owned())
             }
             (_, "rateLimitExceeded" | "userRateLimitExceeded" | "RATE_LIMIT_EXCEEDED") => api.throttled(),
             (409, _) | (_, "RESOURCE_ALREADY_EXISTS" | "resourceNotReady" | "RESOURCE_NOT_READY" | "INTERNAL_ERROR") => {
-                CloudError::Passing(format!("GCE answers: {message}"))
+                CloudError::Transient(format!("GCE answers: {message}"))
             }
-            (_, "quotaExceeded" | "QUOTA_EXCEEDED") => CloudError::Lasting(format!(
+            (_, "quotaExceeded" | "QUOTA_EXCEEDED") => CloudError::Permanent(format!(
                 "no more routes are allowed ({message}): raise that quota, or remove hosts that are gone, or use the backend vxlan"
             )),
-            (_, "insufficientPermissions") => CloudError::Lasting(
+            (_, "insufficientPermissions") => CloudError::Permanent(
                 "the instance lacks the access scope compute-rw: stop it, and add the scope with `gcloud compute instances \
                  set-service-account`"
                     .to_owned(),
             ),
             (403, "forbidden") => {
-                CloudError::Lasting(format!("the service account lacks a permission ({message}): grant it {needs}"))
+                CloudError::Permanent(format!("the service account lacks a permission ({message}): grant it {permissions}"))
             }
-            (status, _) => CloudError::Lasting(format!("GCE answers {status}: {message}")),
+            (status, _) => CloudError::Permanent(format!("GCE answers {status}: {message}")),
         })
     }
 
@@ -105,20 +112,20 @@ impl Gce {
         method: Method,
         path: &str,
         body: Option<Value>,
-        needs: &str,
+        permissions: &str,
     ) -> Result<bool, CloudError> {
         let mut operation =
-            self.call(method, &format!("{}/global/{path}", self.project), body, needs).await?;
+            self.call(method, &format!("{}/global/{path}", self.project), body, permissions).await?;
         for poll in 1..=POLLS {
             let Some(running) = operation.as_ref().filter(|it| it["status"] != "DONE") else {
                 return Ok(operation.is_some());
             };
-            let Some(name) = running["name"].as_str().filter(|name| is_name(name)) else { break };
+            let Some(name) = running["name"].as_str().filter(|name| is_safe_name(name)) else { break };
             let path = format!("{}/global/operations/{name}", self.project);
             tokio::time::sleep(POLL_STEP * poll).await;
             operation = self.call(Method::GET, &path, None, "compute.globalOperations.get").await?;
         }
-        Err(CloudError::Passing("GCE has not finished the change".to_owned()))
+        Err(CloudError::Transient("GCE has not finished the change".to_owned()))
     }
 
     /// Finds the network of this host's NIC. Returns the instance's path, and a problem if IP forwarding is
@@ -126,17 +133,18 @@ impl Gce {
     async fn read_instance(&mut self) -> Result<(String, Option<String>), CloudError> {
         let path = match &self.instance {
             Some(known) => known.clone(),
-            None => self.instance.insert(login::instance().await?).clone(),
+            None => self.instance.insert(credentials::instance().await?).clone(),
         };
         let instance =
             self.call(Method::GET, &path, None, "compute.instances.get").await?.unwrap_or_default();
-        let card =
-            list(&instance["networkInterfaces"]).find(|card| card["networkIP"] == self.address.to_string());
-        let network = card.map(|card| path_of(&card["network"])).filter(|path| path.split('/').all(is_name));
+        let nic =
+            list(&instance["networkInterfaces"]).find(|nic| nic["networkIP"] == self.address.to_string());
+        let network =
+            nic.map(|nic| path_of(&nic["network"])).filter(|path| path.split('/').all(is_safe_name));
         let Some((network, (project, _))) =
             network.and_then(|path| Some((path, path.split_once("/global/")?)))
         else {
-            return Err(CloudError::Lasting(format!(
+            return Err(CloudError::Permanent(format!(
                 "no NIC of {path} has the address {}: name the interface of the VPC network with -iface",
                 self.address
             )));
@@ -151,8 +159,8 @@ impl Gce {
         Ok((path, problem))
     }
 
-    fn add(&mut self, item: &Value, instance: &str, view: &mut View) {
-        let name = item["name"].as_str().filter(|name| is_name(name)).unwrap_or_default().to_owned();
+    fn add_route(&mut self, item: &Value, instance: &str, view: &mut CloudState) {
+        let name = item["name"].as_str().filter(|name| is_safe_name(name)).unwrap_or_default().to_owned();
         let to = item["destRange"].as_str().and_then(|range| range.parse().ok());
         let is_ours =
             |to: &Subnet| path_of(&item["network"]) == self.network && self.names(*to).contains(&name);
@@ -164,19 +172,25 @@ impl Gce {
         let (target, hop) = match path_of(&item["nextHopInstance"]) {
             "" => ("a target that is not an instance", Hop::NoInstance),
             target if target == instance => (target, Hop::ThisHost),
-            target if warnings().any(|code| DEAD.contains(&code)) => (target, Hop::Dead),
+            target if warnings().any(|code| DEAD_HOP_WARNINGS.contains(&code)) => (target, Hop::Dead),
             target => (target, Hop::Running),
         };
         // Skip the forwarding warning, which `read_instance` already reports, and warnings that this running
         // host is down.
-        let is_news = |code: &&str| {
-            hop == Hop::ThisHost && *code != "NEXT_HOP_CANNOT_IP_FORWARD" && !DEAD.contains(code)
+        let should_report = |code: &&str| {
+            hop == Hop::ThisHost && *code != "NEXT_HOP_CANNOT_IP_FORWARD" && !DEAD_HOP_WARNINGS.contains(code)
         };
-        view.problems.extend(warnings().filter(is_news).map(|code| {
-            let code = shown(code, &[]);
+        view.problems.extend(warnings().filter(should_report).map(|code| {
+            let code = sanitize(code, &[]);
             format!("in the cloud, the route {name} has the warning {code}: see `gcloud compute routes describe {name}`")
         }));
-        view.routes.push(Route { table: self.table().to_owned(), name, to, target: shown(target, &[]), hop });
+        view.routes.push(Route {
+            table: self.table().to_owned(),
+            name,
+            to,
+            target: sanitize(target, &[]),
+            hop,
+        });
     }
 
     fn table(&self) -> &str {
@@ -193,9 +207,9 @@ impl Gce {
 }
 
 impl Cloud for Gce {
-    async fn read(&mut self) -> Result<View, CloudError> {
+    async fn read(&mut self) -> Result<CloudState, CloudError> {
         let (instance, problem) = self.read_instance().await?;
-        let mut view = View {
+        let mut view = CloudState {
             tables: vec![self.table().to_owned()],
             problems: Vec::from_iter(problem),
             routes: Vec::new(),
@@ -203,19 +217,19 @@ impl Cloud for Gce {
         self.taken.clear();
         let first = format!("{}/global/routes?filter=name%20eq%20flannel-.%2A", self.project);
         let mut path = first.clone();
-        for _ in 0..PAGES {
+        for _ in 0..MAX_PAGES {
             let page = self.call(Method::GET, &path, None, "compute.routes.list").await?;
             let page =
-                page.ok_or_else(|| CloudError::Passing(format!("GCE does not find {}", self.project)))?;
+                page.ok_or_else(|| CloudError::Transient(format!("GCE does not find {}", self.project)))?;
             for item in list(&page["items"]) {
-                self.add(item, &instance, &mut view);
+                self.add_route(item, &instance, &mut view);
             }
             let Some(next) = page["nextPageToken"].as_str().filter(|token| !token.is_empty()) else {
                 return Ok(view);
             };
             path = format!("{first}&pageToken={}", utf8_percent_encode(next, NON_ALPHANUMERIC));
         }
-        Err(CloudError::Passing("the list of routes does not end".to_owned()))
+        Err(CloudError::Transient("the list of routes does not end".to_owned()))
     }
 
     async fn set(&mut self, _: &str, subnet: Subnet, old: Option<&Route>) -> Result<(), CloudError> {
@@ -234,7 +248,7 @@ impl Cloud for Gce {
         if is_made {
             Ok(())
         } else {
-            Err(CloudError::Passing("GCE does not find the network or the instance".to_owned()))
+            Err(CloudError::Transient("GCE does not find the network or the instance".to_owned()))
         }
     }
 

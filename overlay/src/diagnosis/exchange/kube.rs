@@ -26,7 +26,7 @@ use crate::host::system::mutex::lock;
 use crate::problem::Problems;
 
 /// The maximum number of open requests. A new request evicts the oldest.
-const OPEN: usize = 8;
+const MAX_OPEN: usize = 8;
 /// How many request IDs are remembered to detect duplicates. A request is delivered again with every update
 /// of its Node, until `cli` removes it.
 const REMEMBERED: usize = 256;
@@ -65,7 +65,7 @@ impl Requests {
             is_for_probes,
             answer: Answer::Working,
         });
-        self.open.truncate(OPEN);
+        self.open.truncate(MAX_OPEN);
         true
     }
 
@@ -214,6 +214,6 @@ mod tests {
         for id in 0..1000 {
             requests.add(&format!(r#"{{"id":"{}"}}"#, mesh::format_id(id)), Instant::now());
         }
-        assert_eq!((requests.known.len(), requests.open.len()), (REMEMBERED, OPEN));
+        assert_eq!((requests.known.len(), requests.open.len()), (REMEMBERED, MAX_OPEN));
     }
 }

@@ -55,9 +55,9 @@ impl Exchange {
     }
 
     /// Returns the advice to append to the warning about rejected reports. It may be empty.
-    pub(crate) fn cure(&self) -> String {
+    pub(crate) fn fix(&self) -> String {
         match self {
-            Self::Store(store) => store.cure(),
+            Self::Store(store) => store.fix(),
             Self::Kube(_) => String::new(),
         }
     }

@@ -38,9 +38,9 @@ impl StoreKeys {
         let mut watch = None;
         // Keep the first timeout short. conntrack starts with overlayd's first firewall rules, and learns of
         // an older connection only when something is sent on it.
-        let mut patience = RETRY * 2;
+        let mut watch_timeout = RETRY * 2;
         loop {
-            let nodes = match requests(&self.keys, &dir, &mut watch, &mut patience).await {
+            let nodes = match requests(&self.keys, &dir, &mut watch, &mut watch_timeout).await {
                 Ok(nodes) => nodes,
                 Err(error) => {
                     debug!("Watch mesh requests: {error}");
@@ -67,7 +67,7 @@ impl StoreKeys {
     }
 
     /// Returns advice with the command that allows the role `overlay` to write reports.
-    pub(super) fn cure(&self) -> String {
+    pub(super) fn fix(&self) -> String {
         let prefix = &self.prefix;
         let command = match self.keys {
             Keys::V2(_) => format!("ETCDCTL_API=2 cli role grant overlay --path '{prefix}/*' --readwrite"),
@@ -93,7 +93,7 @@ async fn requests(
     keys: &Keys,
     dir: &str,
     watch: &mut Option<Changes>,
-    patience: &mut Duration,
+    watch_timeout: &mut Duration,
 ) -> Result<Vec<Node>, ClientError> {
     let Some(changes) = watch else {
         let (listing, second) = tokio::join!(keys.list(dir, false), timeout(RETRY, keys.get(dir)));
@@ -111,7 +111,7 @@ async fn requests(
         }
         return Ok(nodes);
     };
-    match timeout(std::mem::replace(patience, RESYNC), changes.next()).await {
+    match timeout(std::mem::replace(watch_timeout, RESYNC), changes.next()).await {
         Err(_) => {
             *watch = None;
             Ok(vec![])

@@ -36,18 +36,18 @@ impl Counts {
     }
 
     /// Reads `/proc/net/stat/nf_conntrack`: a line of names, and one of hexadecimal values for each CPU.
-    pub(crate) fn add_connections(&mut self, text: &str) {
+    pub(crate) fn add_conntrack(&mut self, text: &str) {
         let mut lines = text.lines().map(str::split_whitespace);
-        let place = lines.next().and_then(|mut names| names.position(|name| name == "drop"));
-        let counts = lines.filter_map(|mut line| u64::from_str_radix(line.nth(place?)?, 16).ok());
+        let column = lines.next().and_then(|mut names| names.position(|name| name == "drop"));
+        let counts = lines.filter_map(|mut line| u64::from_str_radix(line.nth(column?)?, 16).ok());
         self.0.insert("connections".to_owned(), counts.sum());
     }
 
     /// Reads the drops in `/proc/net/dev`.
     pub(crate) fn add_devices(&mut self, text: &str) {
         for (device, counts) in device_counts::parse(text) {
-            self.0.insert(format!("in {device}"), counts.arrived.dropped);
-            self.0.insert(format!("out {device}"), counts.left.dropped);
+            self.0.insert(format!("in {device}"), counts.received.dropped);
+            self.0.insert(format!("out {device}"), counts.sent.dropped);
         }
     }
 
@@ -57,19 +57,17 @@ impl Counts {
 }
 
 /// Returns a fault if the conntrack table is full.
-pub(crate) fn full_table(count: u64, most: u64) -> Option<Fault> {
-    let what =
-        format!("its conntrack table is full with {most} entries, so the kernel drops new connections");
-    let cure =
-        format!("{UNTIL_BOOT}run: sysctl -w net.netfilter.nf_conntrack_max={}", most.saturating_mul(2));
-    (count >= most).then(|| Fault::new(Code::KernelDrops, what, cure))
+pub(crate) fn full_table(count: u64, max: u64) -> Option<Fault> {
+    let what = format!("its conntrack table is full with {max} entries, so the kernel drops new connections");
+    let fix = format!("{UNTIL_BOOT}run: sysctl -w net.netfilter.nf_conntrack_max={}", max.saturating_mul(2));
+    (count >= max).then(|| Fault::new(Code::KernelDrops, what, fix))
 }
 
 /// Returns a fault for the first drop counter that has increased. `tunnel` is the overlay device, and
 /// `uplink` is the underlay interface.
 pub(crate) fn explain(before: &Counts, after: &Counts, tunnel: &str, uplink: &str) -> Option<Fault> {
-    let fault = |counter: &str, what: &str, cure: &str| {
-        after.has_risen(before, counter).then(|| Fault::new(Code::KernelDrops, what, cure))
+    let fault = |counter: &str, what: &str, fix: &str| {
+        after.has_risen(before, counter).then(|| Fault::new(Code::KernelDrops, what, fix))
     };
     let of_protocols = [
         fault(
@@ -90,9 +88,9 @@ pub(crate) fn explain(before: &Counts, after: &Counts, tunnel: &str, uplink: &st
         fault("UdpRcvbufErrors", "a queue for UDP packets is full", "raise net.core.rmem_max"),
     ];
     let of_devices =
-        [(tunnel, "in"), (tunnel, "out"), (uplink, "in"), (uplink, "out")].map(|(device, way)| {
-            let what = format!("{device} drops packets on their way {way}");
-            fault(&format!("{way} {device}"), &what, &format!("look at `ip -s link show {device}`"))
+        [(tunnel, "in"), (tunnel, "out"), (uplink, "in"), (uplink, "out")].map(|(device, direction)| {
+            let what = format!("{device} drops packets on their way {direction}");
+            fault(&format!("{direction} {device}"), &what, &format!("look at `ip -s link show {device}`"))
         });
     of_protocols.into_iter().chain(of_devices).flatten().next()
 }
@@ -106,7 +104,7 @@ mod tests {
         counts.add_protocols(&format!(
             "TcpExt: A IPReversePathFilter B\nTcpExt: 1 {filtered} 3\nIpExt: A\nIpExt: 1\n"
         ));
-        counts.add_connections(&format!("entries found drop early_drop\n01 02 {dropped} 04\n01 02 00 04\n"));
+        counts.add_conntrack(&format!("entries found drop early_drop\n01 02 {dropped} 04\n01 02 00 04\n"));
         counts.add_devices(&format!(
             "Inter-| Receive\n face |bytes\n  eth0: 1 2 3 0 5 6 7 8 1 2 3 {lost} 5 6 7 8\n"
         ));
@@ -114,18 +112,18 @@ mod tests {
     }
 
     #[test]
-    fn the_counter_that_has_risen_is_put_into_words() {
+    fn increased_counter_is_explained() {
         let before = counts(1, "0a", 1);
-        let said = |after: Counts| explain(&before, &after, "flannel.1", "eth0").map(|fault| fault.what);
-        let has = |after, words: &str| said(after).is_some_and(|what| what.contains(words));
-        assert_eq!(said(before.clone()), None);
+        let message = |after: Counts| explain(&before, &after, "flannel.1", "eth0").map(|fault| fault.what);
+        let has = |after, words: &str| message(after).is_some_and(|what| what.contains(words));
+        assert_eq!(message(before.clone()), None);
         assert!(has(counts(2, "0a", 2), "(rp_filter)"));
         assert!(has(counts(2, "0b", 1), "(conntrack)"));
         assert!(has(counts(1, "0a", 2), "eth0 drops packets on their way out"));
         let mut by_ipv6 = before.clone();
         by_ipv6.add_ipv6("Ip6InReceives                   \t7\nUdp6InCsumErrors                \t1\n");
         assert!(has(by_ipv6, "a wrong checksum"));
-        assert!(full_table(5, 5).is_some_and(|fault| fault.cure.ends_with("nf_conntrack_max=10")));
+        assert!(full_table(5, 5).is_some_and(|fault| fault.fix.ends_with("nf_conntrack_max=10")));
         assert_eq!(full_table(4, 5), None);
     }
 }

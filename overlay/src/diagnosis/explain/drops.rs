@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use overlay_types::{Family, Subnet, Wrapping};
+use overlay_types::{Encapsulation, Family, Subnet};
 
 use crate::host::kernel::traced::{IP_IN_IP, RuleId, TCP, TraceEvent, TracedPacket, icmp};
 
@@ -34,10 +34,10 @@ pub(crate) struct ProbingHost {
     pub(crate) network: Subnet,
     pub(crate) subnet: Subnet,
     /// The tunnel's encapsulation. `underlay` is the address family of its outer headers.
-    pub(crate) wrapping: Wrapping,
+    pub(crate) wrapping: Encapsulation,
     pub(crate) underlay: Family,
     /// The address of the probe endpoint, which emulates a container.
-    pub(crate) station: Option<IpAddr>,
+    pub(crate) endpoint: Option<IpAddr>,
 }
 
 impl ProbingHost {
@@ -49,12 +49,12 @@ impl ProbingHost {
         };
         let own = self.subnet.base();
         let is_tunnel = match self.wrapping {
-            Wrapping::Udp(port) => packet.ports[1] == port,
-            Wrapping::IpInIp => packet.protocol == IP_IN_IP,
-            Wrapping::Bare => false,
+            Encapsulation::Udp(port) => packet.ports[1] == port,
+            Encapsulation::IpInIp => packet.protocol == IP_IN_IP,
+            Encapsulation::Direct => false,
         };
         if is_tunnel && packet.family == self.underlay {
-            return Some(if packet.leaves { Stage::Leaving } else { Stage::Arriving });
+            return Some(if packet.is_outgoing { Stage::Leaving } else { Stage::Arriving });
         }
         Some(match packet.protocol {
             _ if !self.network.contains(from) => return None,
@@ -65,7 +65,7 @@ impl ProbingHost {
             }
             TCP => Stage::Tcp,
             _ if from == own || to == own => Stage::Echoes,
-            _ if self.subnet.contains(to) && self.station != Some(to) => Stage::Container(to),
+            _ if self.subnet.contains(to) && self.endpoint != Some(to) => Stage::Container(to),
             _ => Stage::Containers,
         })
     }
@@ -97,13 +97,13 @@ mod tests {
 
     use super::*;
 
-    const STATION: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 5, 254));
+    const ENDPOINT: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 5, 254));
     const CONTAINER: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 5, 2));
     const PEER: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 6, 0));
 
     fn event(id: u32, packet: Option<([IpAddr; 2], [u16; 2])>, chain: &str, is_dropped: bool) -> TraceEvent {
         let packet = packet.map(|(ip, ports)| TracedPacket {
-            leaves: false,
+            is_outgoing: false,
             family: Family::of(ip[0]),
             ip: Some(ip),
             ports,
@@ -118,9 +118,9 @@ mod tests {
         let here = ProbingHost {
             network,
             subnet,
-            wrapping: Wrapping::Udp(8472),
+            wrapping: Encapsulation::Udp(8472),
             underlay: Family::V4,
-            station: Some(STATION),
+            endpoint: Some(ENDPOINT),
         };
         let drops = drops(&here, events);
         drops.into_iter().map(|(rule, stages)| (rule.chain, stages.into_iter().collect())).collect()
@@ -133,12 +133,12 @@ mod tests {
             event.packet.iter_mut().for_each(|packet| packet.protocol = TCP);
             found(&[event]).len()
         };
-        assert_eq!((tcp([172, 17, 5, 0].into()), tcp(STATION)), (0, 1));
+        assert_eq!((tcp([172, 17, 5, 0].into()), tcp(ENDPOINT)), (0, 1));
     }
 
     #[test]
     fn a_drop_belongs_to_the_packet_that_was_traced_before() {
-        let to_station = Some(([PEER, STATION], [8473, 50_000]));
+        let to_endpoint = Some(([PEER, ENDPOINT], [8473, 50_000]));
         let to_container = Some(([PEER, CONTAINER], [8473, 50_000]));
         let tunnel = Some(([[10, 0, 0, 6].into(), [10, 0, 0, 5].into()], [40_000, 8472]));
         let events = [
@@ -146,7 +146,7 @@ mod tests {
             event(2, to_container, "PREROUTING", false),
             event(1, None, "INPUT", true),
             event(2, None, "own", true),
-            event(3, to_station, "FORWARD", true),
+            event(3, to_endpoint, "FORWARD", true),
             event(4, to_container, "FORWARD", true),
             event(5, None, "lost its beginning", true),
             event(

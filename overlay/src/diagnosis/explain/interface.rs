@@ -28,7 +28,7 @@ pub(crate) struct OtherInterface<'a> {
 impl OtherInterface<'_> {
     pub(crate) fn fault(&self) -> Fault {
         let Self { peer, name, uplink, address, .. } = *self;
-        let (what, cure, is_guess) = match self.network {
+        let (what, fix, is_guess) = match self.network {
             Some(network) if self.is_bridge_without_peer => (
                 format!(
                     "the host's own network {network} at {name} hides {peer}: nothing is sent there through {uplink}"
@@ -66,7 +66,7 @@ impl OtherInterface<'_> {
                 network.is_none(),
             ),
         };
-        Fault { code: Code::HostAddress, what, cure, is_guess, ..Fault::default() }
+        Fault { code: Code::HostAddress, what, fix, is_guess, ..Fault::default() }
     }
 }
 
@@ -75,8 +75,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_bridge_that_hides_the_peer_is_to_get_another_network() {
-        let card = OtherInterface {
+    fn fix_depends_on_the_interface_and_rp_filter() {
+        let nic = OtherInterface {
             peer: [10, 77, 0, 12].into(),
             name: "eth1",
             network: "10.77.0.0/24".parse().ok(),
@@ -87,19 +87,19 @@ mod tests {
             is_strict: true,
         };
         for (found, words, is_guess) in [
-            (card, "-iface=eth1", false),
-            (OtherInterface { is_bridge_without_peer: true, ..card }, "give eth1 another network", false),
-            (OtherInterface { is_in_uplinks_network: true, ..card }, "eth0/7.rp_filter=2", false),
+            (nic, "-iface=eth1", false),
+            (OtherInterface { is_bridge_without_peer: true, ..nic }, "give eth1 another network", false),
+            (OtherInterface { is_in_uplinks_network: true, ..nic }, "eth0/7.rp_filter=2", false),
             (
-                OtherInterface { network: None, is_in_uplinks_network: true, ..card },
+                OtherInterface { network: None, is_in_uplinks_network: true, ..nic },
                 "remove that route",
                 false,
             ),
-            (OtherInterface { network: None, ..card }, "eth0/7.rp_filter=2", false),
-            (OtherInterface { network: None, is_strict: false, ..card }, "-iface=eth1", true),
+            (OtherInterface { network: None, ..nic }, "eth0/7.rp_filter=2", false),
+            (OtherInterface { network: None, is_strict: false, ..nic }, "-iface=eth1", true),
         ] {
             let fault = found.fault();
-            assert!(fault.cure.contains(words) && fault.is_guess == is_guess, "{found:?}: {fault:?}");
+            assert!(fault.fix.contains(words) && fault.is_guess == is_guess, "{found:?}: {fault:?}");
         }
     }
 }

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rule_is_the_one_whose_count_has_risen() {
+    fn finds_the_rule_whose_counter_increased() {
         let saved = |counts: [u64; 3]| {
             let [policy, rule, reject] = counts;
             format!(

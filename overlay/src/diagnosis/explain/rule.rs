@@ -7,27 +7,28 @@ use std::net::IpAddr;
 use overlay_api::host_networks::is_overlay_device;
 use overlay_api::wire::mesh::{Fault, PORT, UNTIL_BOOT};
 use overlay_api::wire::problem::Code;
-use overlay_types::{Family, Subnet, Wrapping};
+use overlay_types::{Encapsulation, Family, Subnet};
 
 use super::drops::Stage;
-use crate::filter::rules::docker_table::DOCKER_TABLE;
-use crate::filter::rules::{FirewallConfig, nftables, tunnel_only};
 use crate::host::kernel::nftables::SOURCES;
+use crate::netfilter::rules::docker_table::DOCKER_TABLE;
+use crate::netfilter::rules::{FirewallConfig, nftables, tunnel_only};
 
 /// The fix if overlayd's own forwarding rules were turned off.
-const WITH_DOCKER: &str = "leave out -docker-forward-rules=false and -iptables-forward-rules=false";
+const FIX_FORWARD_RULES: &str = "leave out -docker-forward-rules=false and -iptables-forward-rules=false";
 
 /// The fix if overlayd's own filter stops packets from leaving unencrypted. That filter must never be opened.
-const PAST_THE_TUNNEL: &str =
+const FIX_TUNNEL_BYPASS: &str =
     "remove the route that bypasses the encrypted tunnel: `ip rule` and `ip route show table all` show it";
 
 /// The fix if overlayd's source check drops the packets. A rule added to that table would be overwritten.
-const WRONG_SOURCE: &str = "give the sending host a -public-ip that its packets arrive from, or give this one -datapath-source-check=false";
+const FIX_WRONG_SOURCE: &str = "give the sending host a -public-ip that its packets arrive from, or give this one -datapath-source-check=false";
 
 /// The name prefixes of the tables and chains that enforce Kubernetes network policies.
-const POLICIES: [&str; 6] =
+const POLICY_PREFIXES: [&str; 6] =
     ["kube-network-policies", "KUBE-NWPLCY", "KUBE-POD-FW", "cali", "CILIUM", "WEAVE-NPC"];
-const A_POLICY: &str = "change the network policy that makes this rule, unless it is meant to drop them";
+const FIX_NETWORK_POLICY: &str =
+    "change the network policy that makes this rule, unless it is meant to drop them";
 
 /// Up to this many peers get one command each. More peers get a single command for their common network.
 const FEW_HOSTS: usize = 4;
@@ -35,7 +36,7 @@ const FEW_HOSTS: usize = 4;
 /// The packets that other hosts send to this one.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tunnel<'a> {
-    pub(crate) wrapping: Wrapping,
+    pub(crate) wrapping: Encapsulation,
     /// The peers' underlay addresses, from their leases.
     pub(crate) peers: &'a [IpAddr],
 }
@@ -97,19 +98,19 @@ pub(crate) fn fault(
     let Rule { program, family, table, chain, text, .. } = rule;
     let concerns_some = stages.iter().all(|stage| matches!(stage, Stage::Container(_) | Stage::Tcp));
     let concerns_tunnel = stages.iter().all(|stage| matches!(stage, Stage::Arriving | Stage::Leaving));
-    let whose = stages.first().map_or_else(String::new, |stage| whose(*stage, stages.len() - 1));
+    let traffic = stages.first().map_or_else(String::new, |stage| describe_traffic(*stage, stages.len() - 1));
     let what = match (*program, table.as_str()) {
         _ if table.starts_with(SOURCES) => {
-            format!("the source check drops {whose} from an address that is not in the sender's lease")
+            format!("the source check drops {traffic} from an address that is not in the sender's lease")
         }
-        ("nft", _) => format!("nftables drops {whose}: `{text}` in table {family} {table}, chain {chain}"),
-        (_, "filter") => format!("{program} drops {whose}: `{chain} {text}`"),
-        _ => format!("{program} drops {whose}: `{chain} {text}` in table {table}"),
+        ("nft", _) => format!("nftables drops {traffic}: `{text}` in table {family} {table}, chain {chain}"),
+        (_, "filter") => format!("{program} drops {traffic}: `{chain} {text}`"),
+        _ => format!("{program} drops {traffic}: `{chain} {text}` in table {table}"),
     };
     Fault {
         code: Code::PacketFilter,
         what,
-        cure: cure(rule, stages, wanted, tunnel),
+        fix: fix(rule, stages, wanted, tunnel),
         concerns_some,
         is_guess: false,
         concerns_tunnel,
@@ -124,7 +125,11 @@ pub(crate) fn fault(
 /// If there is no probe endpoint, `tried` lists the probed addresses, one of which is unused. A rule that
 /// dropped the probes to all of them affects all containers. `stages` may hold further addresses, because
 /// other hosts send probes too.
-pub(crate) fn counting(rule: &Rule, stages: &BTreeSet<Stage>, tried: Option<&[IpAddr]>) -> BTreeSet<Stage> {
+pub(crate) fn relevant_stages(
+    rule: &Rule,
+    stages: &BTreeSet<Stage>,
+    tried: Option<&[IpAddr]>,
+) -> BTreeSet<Stage> {
     let is_stopped = |to: &IpAddr| stages.contains(&Stage::Container(*to));
     let is_against_all = tried.is_some_and(|tried| !tried.is_empty() && tried.iter().all(is_stopped));
     let names = |to: &IpAddr| rule.text.split([' ', '/', ',']).any(|word| word == to.to_string());
@@ -136,7 +141,7 @@ pub(crate) fn counting(rule: &Rule, stages: &BTreeSet<Stage>, tried: Option<&[Ip
     counting.collect()
 }
 
-fn whose(stage: Stage, more: usize) -> String {
+fn describe_traffic(stage: Stage, more: usize) -> String {
     match stage {
         Stage::Arriving => "what other hosts send through the tunnel".to_owned(),
         Stage::Leaving => "what this host sends through the tunnel".to_owned(),
@@ -149,29 +154,29 @@ fn whose(stage: Stage, more: usize) -> String {
     }
 }
 
-fn cure(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: Tunnel<'_>) -> String {
+fn fix(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: Tunnel<'_>) -> String {
     let Rule { table, chain, .. } = rule;
     let is_dockers = table == DOCKER_TABLE
         || (chain.starts_with("DOCKER") && chain != "DOCKER-USER")
         || stages.iter().all(|stage| matches!(stage, Stage::Container(_)));
     if tunnel_only::is_ours(table, chain) {
-        return PAST_THE_TUNNEL.to_owned();
+        return FIX_TUNNEL_BYPASS.to_owned();
     }
-    if POLICIES.iter().any(|name| table.starts_with(name) || chain.starts_with(name)) {
-        return A_POLICY.to_owned();
+    if POLICY_PREFIXES.iter().any(|name| table.starts_with(name) || chain.starts_with(name)) {
+        return FIX_NETWORK_POLICY.to_owned();
     }
     if table.starts_with(SOURCES) {
-        return WRONG_SOURCE.to_owned();
+        return FIX_WRONG_SOURCE.to_owned();
     }
     if is_dockers && !wanted.docker {
-        return WITH_DOCKER.to_owned();
+        return FIX_FORWARD_RULES.to_owned();
     }
-    if tunnel.wrapping != Wrapping::Bare
+    if tunnel.wrapping != Encapsulation::Direct
         && stages.contains(&Stage::Arriving)
         && tunnel.senders(rule).is_empty()
     {
         let packets = match tunnel.wrapping {
-            Wrapping::Udp(port) => format!("UDP port {port}"),
+            Encapsulation::Udp(port) => format!("UDP port {port}"),
             _ => "IP protocol 4".to_owned(),
         };
         return format!("before that rule, let in {packets} from the address of each other host");
@@ -186,49 +191,51 @@ fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, t
     let is_discovery = |stage: &Stage| *stage == Stage::Arp && network.family() == Family::V6;
     let wrapping = |stage: &Stage| match stage {
         Stage::Arriving | Stage::Leaving => tunnel.wrapping,
-        Stage::Echoes => Wrapping::Udp(PORT),
-        _ => Wrapping::Bare,
+        Stage::Echoes => Encapsulation::Udp(PORT),
+        _ => Encapsulation::Direct,
     };
-    let (keeper, file) = match rule.keeper() {
+    let (manager, file) = match rule.manager() {
         // ufw's commands do not support IP-in-IP.
-        Some(FirewallManager::Ufw) if stages.iter().any(|stage| wrapping(stage) == Wrapping::IpInIp) => {
+        Some(FirewallManager::Ufw) if stages.iter().any(|stage| wrapping(stage) == Encapsulation::IpInIp) => {
             (None, Some("/etc/ufw/before.rules"))
         }
-        keeper => (keeper, rule.file),
+        manager => (manager, rule.file),
     };
     let senders = |stage: Stage| match (stage, tunnel.wrapping) {
-        (Stage::Arriving, Wrapping::Udp(_) | Wrapping::IpInIp) => {
+        (Stage::Arriving, Encapsulation::Udp(_) | Encapsulation::IpInIp) => {
             tunnel.senders(rule).into_iter().map(Some).collect()
         }
         (Stage::Echoes, _) => vec![Some(network)],
         _ => vec![None],
     };
-    let command = |(stage, from): (&Stage, Option<Subnet>)| match (keeper, *program, wrapping(stage)) {
-        (Some(FirewallManager::Firewalld), _, wrapping @ (Wrapping::Udp(_) | Wrapping::IpInIp)) => {
+    let command = |(stage, from): (&Stage, Option<Subnet>)| match (manager, *program, wrapping(stage)) {
+        (Some(FirewallManager::Firewalld), _, wrapping @ (Encapsulation::Udp(_) | Encapsulation::IpInIp)) => {
             firewalld(from, wrapping)
         }
         (Some(FirewallManager::Firewalld), ..) => {
             format!("firewall-cmd --permanent --zone=trusted --add-source={network}")
         }
-        (Some(FirewallManager::Ufw), _, Wrapping::Udp(port)) => {
+        (Some(FirewallManager::Ufw), _, Encapsulation::Udp(port)) => {
             let incoming = from.map(|from| format!("in proto udp from {from} to any port {port}"));
             rule.ufw("", &incoming.unwrap_or_else(|| format!("out {port}/udp")))
         }
         (Some(FirewallManager::Ufw), ..)
             if wanted.uplink.is_none() && is_overlay_device(wanted.device.as_str()) =>
         {
-            ["in", "out"].map(|way| rule.ufw(" route", &format!("{way} on {}", wanted.device))).join(" && ")
+            ["in", "out"]
+                .map(|direction| rule.ufw(" route", &format!("{direction} on {}", wanted.device)))
+                .join(" && ")
         }
         // The interface also carries other traffic, so match by network.
         (Some(FirewallManager::Ufw), ..) => rule.ufw(" route", &format!("from {network} to {network}")),
         (None, "nft", wrapping) => {
             let packets = match wrapping {
-                Wrapping::Udp(port) => format!("udp dport {port}"),
-                Wrapping::IpInIp => "meta l4proto 4".to_owned(),
+                Encapsulation::Udp(port) => format!("udp dport {port}"),
+                Encapsulation::IpInIp => "meta l4proto 4".to_owned(),
                 _ if is_discovery(stage) => "meta l4proto ipv6-icmp".to_owned(),
                 _ if *stage == Stage::Arp && *family == "arp" => "arp ptype ip".to_owned(),
                 _ if *stage == Stage::Arp => "ether type arp".to_owned(),
-                Wrapping::Bare => {
+                Encapsulation::Direct => {
                     format!("{0} saddr {network} {0} daddr {network}", nftables::family(network.family()))
                 }
             };
@@ -244,10 +251,10 @@ fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, t
             let table = if table == "filter" { String::new() } else { format!(" -t {table}") };
             let place = if *number == 0 { format!("-A {chain}") } else { format!("-I {chain} {number}") };
             let packets = match wrapping {
-                Wrapping::Udp(port) => format!("-p udp --dport {port}"),
-                Wrapping::IpInIp => "-p 4".to_owned(),
+                Encapsulation::Udp(port) => format!("-p udp --dport {port}"),
+                Encapsulation::IpInIp => "-p 4".to_owned(),
                 _ if is_discovery(stage) => "-p ipv6-icmp".to_owned(),
-                Wrapping::Bare => format!("-s {network} -d {network}"),
+                Encapsulation::Direct => format!("-s {network} -d {network}"),
             };
             let from = from.map(|from| format!(" -s {from}")).unwrap_or_default();
             format!("{program}{table} {place}{from} {packets} -j ACCEPT")
@@ -260,10 +267,10 @@ fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, t
             commands.push(command);
         }
     }
-    if keeper == Some(FirewallManager::Firewalld) {
+    if manager == Some(FirewallManager::Firewalld) {
         commands.push("firewall-cmd --reload".to_owned());
     }
-    let lasting = match (keeper, *program, file) {
+    let lasting = match (manager, *program, file) {
         (Some(_), ..) => String::new(),
         (None, "nft", _) => "add the same rules to the file that makes the table, and ".to_owned(),
         (None, _, Some(file)) => format!("add the same rules to {file}, and "),
@@ -273,9 +280,9 @@ fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, t
 }
 
 /// Returns the firewalld command that allows incoming tunnel packets.
-fn firewalld(from: Option<Subnet>, wrapping: Wrapping) -> String {
+fn firewalld(from: Option<Subnet>, wrapping: Encapsulation) -> String {
     let packets = match wrapping {
-        Wrapping::Udp(port) => format!("port port={port} protocol=udp"),
+        Encapsulation::Udp(port) => format!("port port={port} protocol=udp"),
         _ => "protocol value=4".to_owned(),
     };
     let family = |from: Subnet| if from.base().is_ipv4() { "ipv4" } else { "ipv6" };
@@ -286,7 +293,7 @@ fn firewalld(from: Option<Subnet>, wrapping: Wrapping) -> String {
 impl Rule {
     /// Returns the source address, if this is an iptables rule that matches a single sender.
     fn only_sender(&self) -> Option<IpAddr> {
-        let source = self.text.strip_prefix("-s ").filter(|_| self.keeper().is_none())?.split(' ').next()?;
+        let source = self.text.strip_prefix("-s ").filter(|_| self.manager().is_none())?.split(' ').next()?;
         source
             .strip_suffix("/32")
             .filter(|it| !it.contains(':'))
@@ -308,15 +315,15 @@ impl Rule {
 
     /// Detects the firewall manager from the names of the rule's table and chain, or of a chain that an
     /// earlier rule jumps to.
-    fn keeper(&self) -> Option<FirewallManager> {
+    fn manager(&self) -> Option<FirewallManager> {
         if self.program == "nft" {
             return (self.table == "firewalld").then_some(FirewallManager::Firewalld);
         }
         if self.table != "filter" {
             return None;
         }
-        let asked = self.before.iter().filter_map(|rule| Some(rule.rsplit_once("-j ")?.1));
-        std::iter::once(self.chain.as_str()).chain(asked).find_map(|chain| {
+        let jump_targets = self.before.iter().filter_map(|rule| Some(rule.rsplit_once("-j ")?.1));
+        std::iter::once(self.chain.as_str()).chain(jump_targets).find_map(|chain| {
             let begins = |starts: &[&str]| starts.iter().any(|start| chain.starts_with(start));
             if chain.ends_with("_ZONES") || begins(&["IN_", "FWDI_", "FWDO_"]) {
                 Some(FirewallManager::Firewalld)
@@ -330,14 +337,14 @@ impl Rule {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::filter::rules::tests::wanted;
+    use crate::netfilter::rules::tests::wanted;
 
     const PEER: &[IpAddr] = &[IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2))];
-    const VXLAN: Tunnel<'_> = Tunnel { wrapping: Wrapping::Udp(8472), peers: PEER };
+    const VXLAN: Tunnel<'_> = Tunnel { wrapping: Encapsulation::Udp(8472), peers: PEER };
 
-    fn said(rule: &Rule, stages: &[Stage]) -> [String; 2] {
+    fn messages(rule: &Rule, stages: &[Stage]) -> [String; 2] {
         let fault = fault(rule, &stages.iter().copied().collect(), &wanted("172.17.71.0/24"), VXLAN);
-        [fault.what, fault.cure]
+        [fault.what, fault.fix]
     }
 
     fn filter(chain: &str, number: usize, text: &str) -> Rule {
@@ -348,7 +355,7 @@ mod tests {
     #[test]
     fn a_rule_against_one_peers_tunnel_does_not_cut_containers_off_from_all() {
         let cuts_off = |rule: Rule, stage| {
-            fault(&rule, &[stage].into(), &wanted("172.17.71.0/24"), VXLAN).cuts_containers_off()
+            fault(&rule, &[stage].into(), &wanted("172.17.71.0/24"), VXLAN).blocks_all_containers()
         };
         assert!(!cuts_off(filter("INPUT", 1, "-s 192.168.31.65/32 -j DROP"), Stage::Arriving));
         assert!(cuts_off(filter("FORWARD", 1, "-j DROP"), Stage::Containers));
@@ -356,15 +363,14 @@ mod tests {
 
     #[test]
     fn only_the_other_hosts_are_let_in() {
-        let cure = |text: &str, peers: &[[u8; 4]]| {
+        let fix = |text: &str, peers: &[[u8; 4]]| {
             let peers: Vec<IpAddr> = peers.iter().copied().map(IpAddr::from).collect();
             let tunnel = Tunnel { peers: &peers, ..VXLAN };
-            fault(&filter("INPUT", 2, text), &[Stage::Arriving].into(), &wanted("172.17.71.0/24"), tunnel)
-                .cure
+            fault(&filter("INPUT", 2, text), &[Stage::Arriving].into(), &wanted("172.17.71.0/24"), tunnel).fix
         };
         let senders = |text, peers| {
-            let cure = cure(text, peers);
-            cure.split(" -s ").skip(1).filter_map(|rest| rest.split(' ').next()).collect::<Vec<_>>().join(" ")
+            let fix = fix(text, peers);
+            fix.split(" -s ").skip(1).filter_map(|rest| rest.split(' ').next()).collect::<Vec<_>>().join(" ")
         };
         let peers = [1, 2, 3, 4, 9].map(|last| [10, 0, 0, last]);
         assert_eq!(senders("-j DROP", &peers[..2]), "10.0.0.1/32 10.0.0.2/32");
@@ -372,14 +378,14 @@ mod tests {
         assert_eq!(senders("-s 10.0.0.1/32 -j DROP", &peers), "10.0.0.1/32");
         let mut apart = peers;
         apart[0] = [198, 51, 100, 7];
-        assert!(cure("-j DROP", &apart).starts_with("before that rule, let in UDP port 8472 from"));
+        assert!(fix("-j DROP", &apart).starts_with("before that rule, let in UDP port 8472 from"));
     }
 
     #[test]
     fn a_rule_is_named_with_the_command_that_lets_packets_through() {
         let forward = filter("FORWARD", 3, "-j DROP");
         assert_eq!(
-            said(&forward, &[Stage::Containers]),
+            messages(&forward, &[Stage::Containers]),
             [
                 "iptables drops packets between containers of different hosts: `FORWARD -j DROP`",
                 "until the next boot, run: iptables -I FORWARD 3 -s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT"
@@ -387,7 +393,7 @@ mod tests {
         );
         let kept = Rule { file: Some("/etc/iptables/rules.v4"), table: "raw".to_owned(), ..forward };
         assert_eq!(
-            said(&kept, &[Stage::Arriving]),
+            messages(&kept, &[Stage::Arriving]),
             [
                 "iptables drops what other hosts send through the tunnel: `FORWARD -j DROP` in table raw",
                 "add the same rules to /etc/iptables/rules.v4, and run: iptables -t raw -I FORWARD 3 -s 10.0.0.2/32 -p udp --dport 8472 -j ACCEPT"
@@ -400,7 +406,7 @@ mod tests {
             ..filter("input", 0, "policy drop")
         };
         assert_eq!(
-            said(&guard, &[Stage::Containers, Stage::Arp]),
+            messages(&guard, &[Stage::Containers, Stage::Arp]),
             [
                 "nftables drops packets between containers of different hosts: `policy drop` in table bridge guard, chain input",
                 "add the same rules to the file that makes the table, and run: nft add rule bridge guard input ip saddr \
@@ -410,11 +416,11 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_for_some_containers_is_nobodys_fault() {
+    fn policy_for_individual_containers_is_not_a_fault() {
         let ip = |last| IpAddr::from([172, 17, 71, last]);
         let stage = |last| Stage::Container(ip(last));
         let counts = |text: &str, tried: Option<&[IpAddr]>| {
-            counting(&filter("x", 1, text), &[stage(2), stage(3)].into(), tried)
+            relevant_stages(&filter("x", 1, text), &[stage(2), stage(3)].into(), tried)
                 .into_iter()
                 .collect::<Vec<_>>()
         };
@@ -431,29 +437,33 @@ mod tests {
     }
 
     #[test]
-    fn the_command_is_for_the_packets_of_the_backend() {
-        let cure = |rule: &Rule, wrapping| {
+    fn command_matches_the_backends_encapsulation() {
+        let fix = |rule: &Rule, wrapping| {
             fault(rule, &[Stage::Arriving].into(), &wanted("172.17.71.0/24"), Tunnel { wrapping, ..VXLAN })
-                .cure
+                .fix
         };
         let policy = filter("INPUT", 0, "policy DROP");
         assert!(
-            cure(&policy, Wrapping::IpInIp).ends_with("run: iptables -A INPUT -s 10.0.0.2/32 -p 4 -j ACCEPT")
+            fix(&policy, Encapsulation::IpInIp)
+                .ends_with("run: iptables -A INPUT -s 10.0.0.2/32 -p 4 -j ACCEPT")
         );
-        assert!(cure(&policy, Wrapping::Bare).ends_with("INPUT -s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT"));
+        assert!(
+            fix(&policy, Encapsulation::Direct)
+                .ends_with("INPUT -s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT")
+        );
         let nft = Rule { program: "nft", ..policy.clone() };
         assert!(
-            cure(&nft, Wrapping::IpInIp)
+            fix(&nft, Encapsulation::IpInIp)
                 .ends_with("run: nft add rule ip filter INPUT ip saddr 10.0.0.2/32 meta l4proto 4 accept")
         );
         let firewalld = Rule { table: "firewalld".to_owned(), ..nft };
         assert!(
-            cure(&firewalld, Wrapping::IpInIp)
+            fix(&firewalld, Encapsulation::IpInIp)
                 .starts_with("run: firewall-cmd --permanent --add-rich-rule='rule family=ipv4 source address=10.0.0.2/32 protocol value=4 accept' &&")
         );
         let ufw = Rule { before: vec!["-j ufw-before-input".to_owned()], ..policy };
         assert_eq!(
-            cure(&ufw, Wrapping::IpInIp),
+            fix(&ufw, Encapsulation::IpInIp),
             "add the same rules to /etc/ufw/before.rules, and run: iptables -A INPUT -s 10.0.0.2/32 -p 4 -j ACCEPT"
         );
     }
@@ -461,24 +471,24 @@ mod tests {
     #[test]
     fn the_filter_of_an_encrypted_network_is_never_to_be_opened() {
         assert_eq!(
-            said(&filter("OVERLAYD-TUNNEL-OUT", 2, "-j DROP"), &[Stage::Containers])[1],
-            PAST_THE_TUNNEL
+            messages(&filter("OVERLAYD-TUNNEL-OUT", 2, "-j DROP"), &[Stage::Containers])[1],
+            FIX_TUNNEL_BYPASS
         );
     }
 
     #[test]
-    fn programs_that_keep_rules_are_told() {
+    fn fix_uses_the_firewall_managers_commands() {
         let ufw =
             Rule { before: vec!["-j ufw-before-input".to_owned()], ..filter("INPUT", 0, "policy DROP") };
         let allow = "allow in proto udp from 10.0.0.2/32 to any port 8472";
-        assert_eq!(said(&ufw, &[Stage::Arriving])[1], format!("run: ufw prepend {allow}"));
+        assert_eq!(messages(&ufw, &[Stage::Arriving])[1], format!("run: ufw prepend {allow}"));
         assert_eq!(
-            said(&filter("ufw-user-input", 1, "-p udp --dport 8472 -j DROP"), &[Stage::Arriving])[1],
+            messages(&filter("ufw-user-input", 1, "-p udp --dport 8472 -j DROP"), &[Stage::Arriving])[1],
             format!("run: ufw {allow} && ufw delete {allow} && ufw prepend {allow}")
         );
         let firewalld = Rule { program: "nft", table: "firewalld".to_owned(), ..filter("x", 1, "drop") };
         assert_eq!(
-            said(&firewalld, &[Stage::Containers])[1],
+            messages(&firewalld, &[Stage::Containers])[1],
             "run: firewall-cmd --permanent --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd --reload"
         );
     }

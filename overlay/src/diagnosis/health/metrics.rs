@@ -6,14 +6,14 @@ use std::time::Instant;
 
 use netlink_packet_route::link::Stats64;
 use overlay_api::wire::problem::Code;
-use overlay_datapath::status::{PeerReport, Report, ShortcutReport};
+use overlay_datapath::status::{FastPathReport, PeerReport, Report};
 
 use crate::problem::stats::{REPAIRS, Stats};
 
 /// A per-peer metric: its name, help text and accessor.
-type OfPeer = (&'static str, &'static str, fn(&PeerReport) -> u64);
+type PeerMetric = (&'static str, &'static str, fn(&PeerReport) -> u64);
 /// The drop counter comes last, because it is not always available.
-const OF_PEERS: [OfPeer; 5] = [
+const PEER_METRICS: [PeerMetric; 5] = [
     ("peer_sent_packets_total", "Packets sent to each peer.", |peer| peer.counters.sent_frames),
     ("peer_sent_bytes_total", "Bytes sent to each peer.", |peer| peer.counters.sent_bytes),
     ("peer_received_packets_total", "Packets received from each peer.", |peer| peer.counters.received_frames),
@@ -80,16 +80,16 @@ pub(crate) fn render(
         [("", seconds)],
     );
     add(t, "store_failures_total", "Requests that the store did not answer.", [("", stats.store_failures)]);
-    let age = stats.heard.map(|heard| ("", now.saturating_duration_since(heard).as_secs()));
+    let age = stats.last_contact.map(|heard| ("", now.saturating_duration_since(heard).as_secs()));
     add(t, "watch_age_seconds", "Time since the watch of the leases last heard from the store.", age);
     if let Some(report) = datapath {
-        carried(t, report);
+        add_datapath_traffic(t, report);
     }
-    if let Some(report) = datapath.and_then(|report| report.shortcut.as_ref()) {
-        shortcut(t, report);
+    if let Some(report) = datapath.and_then(|report| report.fast_path.as_ref()) {
+        add_fast_path(t, report);
     }
     if let Some(device) = device {
-        carried_by_kernel(t, device);
+        add_kernel_traffic(t, device);
     }
     text
 }
@@ -122,7 +122,7 @@ pub(crate) fn add_problems(text: &mut String, found: &[Code]) {
 }
 
 /// Appends the state and the packet counters of the eBPF fast path.
-fn shortcut(t: &mut String, report: &ShortcutReport) {
+fn add_fast_path(t: &mut String, report: &FastPathReport) {
     add(t, "shortcut_on", "Whether the eBPF fast path is enabled.", [("", u8::from(report.on))]);
     let ports = [("on", &report.ports), ("shaped", &report.shaped_ports)];
     let ports = ports.map(|(state, ports)| (label("state", state), ports.len()));
@@ -133,7 +133,7 @@ fn shortcut(t: &mut String, report: &ShortcutReport) {
         ports,
     );
     let packets = [("sent", report.sent), ("received", report.received)].map(|(direction, share)| {
-        [("shortcut", share.shortcut), ("ordinary", share.ordinary)]
+        [("shortcut", share.fast_path), ("ordinary", share.slow_path)]
             .map(|(way, packets)| (format!("{{direction=\"{direction}\",way=\"{way}\"}}"), packets))
     });
     let help = "Packets from and to this host's containers, by fast or slow path.";
@@ -142,14 +142,14 @@ fn shortcut(t: &mut String, report: &ShortcutReport) {
 
 /// Appends the kernel device's counters since its creation. The device counts TCP and UDP before segmentation
 /// (GSO), and without Ethernet headers.
-fn carried_by_kernel(t: &mut String, device: &Stats64) {
+fn add_kernel_traffic(t: &mut String, device: &Stats64) {
     const ETHERNET_HEADER_BYTES: u64 = 14;
-    let ways =
+    let directions =
         [("sent", device.tx_packets, device.tx_bytes), ("received", device.rx_packets, device.rx_bytes)];
-    let packets = ways.map(|(way, packets, _)| (label("direction", way), packets));
+    let packets = directions.map(|(direction, packets, _)| (label("direction", direction), packets));
     add(t, "packets_total", "Packets; a GSO or GRO packet of up to 64 KB counts as one.", packets);
-    let bytes = ways.map(|(way, packets, bytes)| {
-        (label("direction", way), bytes.wrapping_add(packets.wrapping_mul(ETHERNET_HEADER_BYTES)))
+    let bytes = directions.map(|(direction, packets, bytes)| {
+        (label("direction", direction), bytes.wrapping_add(packets.wrapping_mul(ETHERNET_HEADER_BYTES)))
     });
     add(t, "bytes_total", "Bytes, including Ethernet headers and excluding the outer headers.", bytes);
     let drops = [
@@ -163,21 +163,21 @@ fn carried_by_kernel(t: &mut String, device: &Stats64) {
 }
 
 /// Appends the traffic counters that overlayd maintains itself.
-fn carried(t: &mut String, report: &Report) {
+fn add_datapath_traffic(t: &mut String, report: &Report) {
     add(t, "peers", "Hosts that are programmed.", [("", report.peers)]);
     let (peers, numbers) = match &report.engine {
-        Some(engine) => (&engine.peers, OF_PEERS.len()),
+        Some(engine) => (&engine.peers, PEER_METRICS.len()),
         None if report.traffic.is_empty() => return,
-        None => (&report.traffic, OF_PEERS.len() - usize::from(!report.knows_drops)),
+        None => (&report.traffic, PEER_METRICS.len() - usize::from(!report.knows_drops)),
     };
-    for (name, help, number) in &OF_PEERS[..numbers] {
+    for (name, help, number) in &PEER_METRICS[..numbers] {
         add(t, name, help, peers.iter().map(|peer| (label("peer", peer.subnet), number(peer))));
     }
     let Some(engine) = &report.engine else { return };
-    let ways = [("sent", &engine.total.encap), ("received", &engine.total.decap)];
-    let packets = ways.map(|(way, traffic)| (label("direction", way), traffic.frames));
+    let directions = [("sent", &engine.total.encap), ("received", &engine.total.decap)];
+    let packets = directions.map(|(direction, traffic)| (label("direction", direction), traffic.frames));
     add(t, "packets_total", "Packets as on the wire.", packets);
-    let bytes = ways.map(|(way, traffic)| (label("direction", way), traffic.bytes));
+    let bytes = directions.map(|(direction, traffic)| (label("direction", direction), traffic.bytes));
     add(t, "bytes_total", "Bytes, including Ethernet headers and excluding the outer headers.", bytes);
     let drops = engine.total.drops.iter().map(|(reason, packets)| (label("reason", reason), packets));
     add(t, "dropped_packets_total", "Packets dropped.", drops);
@@ -189,15 +189,15 @@ mod tests {
     use std::time::Duration;
 
     use overlay_datapath::counters::{PeerSnapshot, Snapshot, TrafficSnapshot};
-    use overlay_datapath::status::{Engine, Share};
+    use overlay_datapath::status::{Engine, PathCounts};
 
     use super::*;
     use crate::diagnosis::status_socket::doubles;
 
     #[test]
-    fn every_number_has_its_line() {
+    fn every_metric_is_rendered() {
         let now = Instant::now();
-        let mut stats = Stats { leases: 3, store_answers: 2, heard: Some(now), ..Stats::new() };
+        let mut stats = Stats { leases: 3, store_answers: 2, last_contact: Some(now), ..Stats::new() };
         stats.store_time = Duration::from_millis(5);
         stats.repairs.insert("route", 7);
         let peer = PeerReport {
@@ -210,14 +210,14 @@ mod tests {
         let encap = TrafficSnapshot { frames: 9, ..TrafficSnapshot::default() };
         let total = Snapshot { encap, drops: [("flood".to_owned(), 5)].into(), ..Snapshot::default() };
         let engine = Engine { total, peers: vec![peer], ..Engine::default() };
-        let shortcut = ShortcutReport {
+        let fast_path = FastPathReport {
             on: true,
             ports: vec!["veth1".into()],
-            sent: Share { shortcut: 8, ordinary: 1 },
-            received: Share { shortcut: 6, ordinary: 2 },
-            ..ShortcutReport::default()
+            sent: PathCounts { fast_path: 8, slow_path: 1 },
+            received: PathCounts { fast_path: 6, slow_path: 2 },
+            ..FastPathReport::default()
         };
-        let report = Report { engine: Some(engine), shortcut: Some(shortcut), ..doubles::kernel() };
+        let report = Report { engine: Some(engine), fast_path: Some(fast_path), ..doubles::kernel() };
         let text = render(true, 1, &stats, Some(&report), None, now + Duration::from_secs(12));
         let begin = "# HELP overlayd_ready Whether the subnet is leased and the peers are programmed.\n\
                      # TYPE overlayd_ready gauge\n\
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernels_device_has_the_same_names() {
+    fn kernel_data_path_uses_the_same_metric_names() {
         let mut device = Stats64::default();
         (device.tx_packets, device.tx_bytes, device.rx_errors) = (3, 300, 2);
         let (stats, now) = (Stats::new(), Instant::now());

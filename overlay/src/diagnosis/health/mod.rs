@@ -80,7 +80,7 @@ async fn metrics(
     let mut text = render(
         is_ready,
         problem::errors().len(),
-        &stats::now(),
+        &stats::snapshot(),
         report.as_ref(),
         device.as_ref(),
         Instant::now(),
@@ -89,7 +89,7 @@ async fn metrics(
         add_certificate(&mut text, store_client::pem::expiries(file).into_iter().min());
     }
     if let Some(reporter) = &reporter {
-        add_refusals(&mut text, reporter.separation.refused().await);
+        add_refusals(&mut text, reporter.isolation.refused().await);
     }
     let codes = match reporter {
         Some(reporter) => reporter.report().await.all_codes(),
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_answer_as_flannels_do() {
+    fn health_endpoints_match_flannel() {
         for (path, ready, status) in
             [("/healthz", false, 200), ("/readyz", false, 503), ("/readyz", true, 200), ("/x", true, 404)]
         {

@@ -9,8 +9,8 @@ use overlay_types::{Family, Subnet};
 use tracing::debug;
 
 use super::Identity;
-use crate::filter::tunnel_filter::filtered_network;
 use crate::host::kernel::wireguard::{self, PeerState};
+use crate::netfilter::tunnel_filter::filtered_network;
 
 /// A snapshot of the WireGuard peers, keyed by their subnets in one address family. It is empty if the
 /// backend does not encrypt.

@@ -22,35 +22,35 @@ use overlay_types::{Family, Routing, Subnet, VtepMac, number};
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::forwarding::{detour, not_forwarding, other_interface, shut_devices};
-use super::outside::Outside;
+use super::endpoint::{Attachment, EndpointSlot, ProbeEndpoint};
+use super::forwarding::{device_faults, not_forwarding, other_interface, route_override};
+use super::injector::Injector;
 use super::prober::Prober;
-use super::stand_in::{Place, StandIn, StandIns};
-use super::{named, probe, underlay};
+use super::{probe, rule_lookup, underlay};
 use crate::diagnosis::explain::counters::{Counts, explain, full_table};
 use crate::diagnosis::explain::drops::{ProbingHost, Stage, drops};
 use crate::diagnosis::explain::{legacy, rule};
-use crate::diagnosis::rounds::frames::least;
-use crate::filter::rules::sources::SPOOFED;
+use crate::diagnosis::rounds::frames::min_packet_length;
 use crate::host::kernel::bridge::Bridge;
-use crate::host::kernel::nftables::{SEPARATION, SOURCES};
+use crate::host::kernel::nftables::{ISOLATION, SOURCES};
 use crate::host::kernel::sysctl;
 use crate::host::kernel::trace::{TraceScope, Tracing};
 use crate::host::kernel::traced::{RuleId, TraceEvent};
+use crate::netfilter::rules::sources::SPOOFED;
 use crate::problem;
 
 /// The timeout for answers.
-const PATIENCE: Duration = Duration::from_millis(300);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long an answer may take from the tunnel to a container, once the other answers have arrived.
-const PASSAGE: Duration = Duration::from_millis(30);
+const DELIVERY_DELAY: Duration = Duration::from_millis(30);
 /// How long to wait for the peers' probes, which start at the same time or a little later.
-const PEERS_TURN: Duration = Duration::from_millis(500);
+const PEER_PROBE_WAIT: Duration = Duration::from_millis(500);
 /// How many datagrams are sent to the tunnel's port during that wait.
 const KNOCKS: u32 = 5;
 /// The host's own echoes: two, 50 ms apart. Their answers may take 250 ms.
 static ECHOES: ProbeRequest = ProbeRequest::new(2, 50, 250);
 /// How many of the host's containers are probed at most.
-const CONTAINERS: usize = 32;
+const MAX_CONTAINERS: usize = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
@@ -63,7 +63,7 @@ pub(super) struct Findings {
 }
 
 impl Findings {
-    fn of(faults: impl IntoIterator<Item = Fault>) -> Self {
+    fn from_faults(faults: impl IntoIterator<Item = Fault>) -> Self {
         Self { faults: faults.into_iter().collect(), ..Self::default() }
     }
 }
@@ -85,34 +85,34 @@ impl Prober {
     /// Probes the path to these peers and back, and reports what blocks it on this host. If earlier probes `were_lost`, the
     /// peers are probing now too, and the trace shows what happens to their packets here.
     pub(super) async fn examine(&self, peers: &[ProbeTarget], were_lost: bool) -> Findings {
-        self.examine_from(&self.stand_ins, peers, were_lost).await
+        self.examine_from(&self.endpoint, peers, were_lost).await
     }
 
     /// Works like [`Self::examine`], but probes from the bridge of the given endpoint.
     pub(super) async fn examine_from(
         &self,
-        stand_ins: &StandIns,
+        slot: &EndpointSlot,
         peers: &[ProbeTarget],
         were_lost: bool,
     ) -> Findings {
-        let _turn = self.examining.lock().await;
-        let stand_in = stand_ins.get(&self.me, PATIENCE * 2).await.ok();
+        let _guard = self.examining.lock().await;
+        let endpoint = slot.get(&self.me, REPLY_TIMEOUT * 2).await.ok();
         let family = self.me.subnet.family();
-        let (counted, saved) = (counts(family), named::legacy_counters(family).await);
-        let patience = async {
+        let (counted, saved) = (counts(family), rule_lookup::legacy_counters(family).await);
+        let peer_wait = async {
             if were_lost {
                 self.wait_for_the_peers(peers).await;
             }
         };
         let probes =
-            async { tokio::join!(self.send_probes(peers, stand_in.as_deref(), CONTAINERS), patience).0 };
-        let (lost, events) = self.traced(probes, stand_in.as_deref().map(StandIn::address)).await;
+            async { tokio::join!(self.send_probes(peers, endpoint.as_deref(), MAX_CONTAINERS), peer_wait).0 };
+        let (lost, events) = self.traced(probes, endpoint.as_deref().map(ProbeEndpoint::address)).await;
         let here = ProbingHost {
             network: self.me.network,
             subnet: self.me.subnet,
             wrapping: self.me.wrapping,
             underlay: Family::of(self.me.public_ip),
-            station: stand_in.as_deref().map(StandIn::address),
+            endpoint: endpoint.as_deref().map(ProbeEndpoint::address),
         };
         let mut drops = drops(&here, &events);
         debug!(?lost, ?drops, "probed with tracing on");
@@ -120,42 +120,41 @@ impl Prober {
         // The source check is meant to drop the probes of hosts without a lease.
         drops.retain(|rule, _| !rule.table.starts_with(SOURCES) || is_lost && rule.chain == SPOOFED);
         // Likewise, network isolation is meant to drop probes to containers.
-        drops.retain(|rule, _| !rule.table.starts_with(SEPARATION));
-        let is_unprobed = stand_in.is_none() && !self.bridge(None).await.is_empty();
+        drops.retain(|rule, _| !rule.table.starts_with(ISOLATION));
+        let is_unprobed = endpoint.is_none() && !self.bridge(None).await.is_empty();
         if (is_lost || is_unprobed)
-            && let Some(faults) =
-                self.found_in_the_hosts_state(&lost, if is_lost { peers } else { &[] }).await
+            && let Some(faults) = self.check_host_state(&lost, if is_lost { peers } else { &[] }).await
         {
-            return Findings::of(faults);
+            return Findings::from_faults(faults);
         }
-        let traced = self.found_in_the_trace(&drops, stand_in.is_none().then_some(&*lost.tried)).await;
+        let traced = self.check_trace(&drops, endpoint.is_none().then_some(&*lost.tried)).await;
         if !traced.has_passed || !is_lost && !is_unprobed {
             return traced;
         }
         if !is_lost {
             // Nothing was lost, but iptables-legacy may drop packets to containers. Its counters do not show
             // the destination, so probe only an unused address.
-            let saved = named::legacy_counters(family).await.unwrap_or_default();
+            let saved = rule_lookup::legacy_counters(family).await.unwrap_or_default();
             if !saved.is_empty() {
                 self.send_probes(peers, None, 0).await;
             }
             let dropped = self.dropped_by_legacy(Stage::Containers, &saved).await;
             let forwarding = dropped.filter(|(chain, _)| !["INPUT", "OUTPUT"].contains(&chain.as_str()));
-            return Findings::of(forwarding.map(|(_, fault)| fault));
+            return Findings::from_faults(forwarding.map(|(_, fault)| fault));
         }
-        let route = if lost.echoes { self.found_in_the_underlay(peers).await } else { None };
+        let route = if lost.echoes { self.check_underlay_routes(peers).await } else { None };
         if route.as_ref().is_some_and(|route| !route.is_guess) {
-            return Findings::of(route);
+            return Findings::from_faults(route);
         }
         let stage = match (lost.echoes, lost.containers) {
             (true, _) => Stage::Arriving,
             (false, true) => Stage::Containers,
             (false, false) => Stage::Echoes,
         };
-        let counted = self.found_in_counters(stage, &counted, saved).await;
+        let counted = self.check_counters(stage, &counted, saved).await;
         // Fall back to a known problem, such as a device that overlayd cannot create. Its message includes
         // the fix.
-        counted.unwrap_or_else(|| Findings::of(route.or_else(|| complaint(true))))
+        counted.unwrap_or_else(|| Findings::from_faults(route.or_else(|| known_problem(true))))
     }
 
     /// Waits while the peers probe. If the tunnel hides probes from the trace, sends datagrams to its port, so that the
@@ -169,7 +168,7 @@ impl Prober {
             {
                 debug!("sending to the tunnel's port: {error}");
             }
-            sleep(PEERS_TURN / KNOCKS).await;
+            sleep(PEER_PROBE_WAIT / KNOCKS).await;
         }
     }
 
@@ -177,18 +176,18 @@ impl Prober {
     async fn traced(
         &self,
         probes: impl Future<Output = Lost>,
-        station: Option<IpAddr>,
+        endpoint: Option<IpAddr>,
     ) -> (Lost, Vec<TraceEvent>) {
         let probes = pin!(probes);
-        let (tunnel, port) = (self.context.wanted.device, Place::Last.device(&self.me));
+        let (tunnel, port) = (self.context.wanted.device, Attachment::Last.device(&self.me));
         let devices = [self.context.uplink.as_str(), tunnel.as_str(), &port];
-        let devices = &devices[..if station.is_some() { 3 } else { 2 }];
+        let devices = &devices[..if endpoint.is_some() { 3 } else { 2 }];
         let wanted = TraceScope {
             vni: self.me.vni,
             family: self.me.subnet.family(),
-            wrapping: self.me.wrapping,
+            encapsulation: self.me.wrapping,
             devices,
-            station,
+            probe_endpoint: endpoint,
         };
         match Tracing::start(&wanted) {
             Ok(tracing) => tracing.during(probes).await,
@@ -201,42 +200,48 @@ impl Prober {
 
     /// Sends all three kinds of probes, to at most `max_containers` local containers, and returns which were
     /// lost.
-    async fn send_probes(&self, peers: &[ProbeTarget], stand_in: Option<&StandIn>, most: usize) -> Lost {
+    async fn send_probes(
+        &self,
+        peers: &[ProbeTarget],
+        endpoint: Option<&ProbeEndpoint>,
+        max_containers: usize,
+    ) -> Lost {
         // No request has an id below 65536. Each id selects a port of its own.
         let [host, leaving, arriving, to_containers] =
             std::array::from_fn(|_| u64::from(rand::random::<u16>()));
         let to: BTreeMap<Subnet, IpAddr> =
             peers.iter().map(|peer| (peer.subnet, peer.subnet.base())).collect();
-        let (tunnel, least) = (self.context.wanted.device, least(self.me.subnet.family()));
-        let outside = Outside::open(tunnel.as_str(), self.neighbours(tunnel.as_str()).await);
-        let outside =
-            outside.inspect_err(|error| debug!("cannot inject probes on behalf of containers: {error}")).ok();
+        let (tunnel, min_length) = (self.context.wanted.device, min_packet_length(self.me.subnet.family()));
+        let injector = Injector::open(tunnel.as_str(), self.neighbours(tunnel.as_str()).await);
+        let injector = injector
+            .inspect_err(|error| debug!("cannot inject probes on behalf of containers: {error}"))
+            .ok();
         let containers = async {
-            let Some(stand_in) = stand_in else { return false };
-            stand_in.announce();
+            let Some(endpoint) = endpoint else { return false };
+            endpoint.announce();
             for peer in to.values() {
-                stand_in.connect(*peer, 0xc000 | rand::random::<u16>());
+                endpoint.connect(*peer, 0xc000 | rand::random::<u16>());
             }
-            let leaves = stand_in.cross(leaving, least, &to, PATIENCE);
+            let leaves = endpoint.probe_paths(leaving, min_length, &to, REPLY_TIMEOUT);
             let arrives = async {
-                let Some(outside) = &outside else { return BTreeMap::new() };
-                let known = to.iter().filter(|(_, peer)| outside.knows(**peer));
+                let Some(injector) = &injector else { return BTreeMap::new() };
+                let known = to.iter().filter(|(_, peer)| injector.has_neighbour(**peer));
                 let known = known.map(|(subnet, peer)| (*subnet, *peer)).collect();
-                let send = |to, id, _| outside.send(stand_in.address(), to, id);
-                stand_in.probe(arriving, least, &known, PATIENCE, send).await
+                let send = |to, id, _| injector.send(endpoint.address(), to, id);
+                endpoint.probe(arriving, min_length, &known, REPLY_TIMEOUT, send).await
             };
             let (left, arrived) = tokio::join!(leaves, arrives);
             left.values().chain(arrived.values()).any(|crossing| crossing.longest == 0)
         };
-        let bridge = self.bridge(stand_in).await;
+        let bridge = self.bridge(endpoint).await;
         let single = self.neighbours(&bridge).await.into_iter().map(|(_, ip)| ip).filter(|ip| {
-            self.me.subnet.contains(*ip) && stand_in.is_none_or(|stand_in| stand_in.address() != *ip)
+            self.me.subnet.contains(*ip) && endpoint.is_none_or(|endpoint| endpoint.address() != *ip)
         });
         let all: Vec<IpAddr> = single.collect();
-        let mut single: Vec<IpAddr> = all.iter().copied().take(most).collect();
+        let mut single: Vec<IpAddr> = all.iter().copied().take(max_containers).collect();
         // Also probe an unused address. A rule that lets it pass is a deliberate policy for specific
         // containers.
-        if stand_in.is_none() && !all.is_empty() {
+        if endpoint.is_none() && !all.is_empty() {
             let (family, last) = (self.me.subnet.family(), number(self.me.subnet.last()));
             single.extend(
                 (number(self.me.subnet.first_host()) + 1..last)
@@ -245,14 +250,14 @@ impl Prober {
                     .find(|it| !all.contains(it)),
             );
         }
-        if let (Some(outside), Some(peer)) = (&outside, to.values().next()) {
+        if let (Some(injector), Some(peer)) = (&injector, to.values().next()) {
             for container in &single {
-                outside.send(*container, *peer, to_containers);
+                injector.send(*container, *peer, to_containers);
             }
         }
         let (echoes, containers) = tokio::join!(probe(&self.me, host, &ECHOES, peers.to_vec()), containers);
         if !single.is_empty() {
-            sleep(PASSAGE).await;
+            sleep(DELIVERY_DELAY).await;
         }
         let unsent = echoes.is_err();
         let echoes = echoes.is_ok_and(|echoes| echoes.iter().any(|echo| echo.sent > 0 && echo.received == 0));
@@ -266,19 +271,19 @@ impl Prober {
     }
 
     /// Returns the name of the container bridge, or an empty string if there is none.
-    pub(super) async fn bridge(&self, stand_in: Option<&StandIn>) -> String {
-        if let Some(stand_in) = stand_in {
-            return stand_in.bridge().to_owned();
+    pub(super) async fn bridge(&self, endpoint: Option<&ProbeEndpoint>) -> String {
+        if let Some(endpoint) = endpoint {
+            return endpoint.bridge().to_owned();
         }
         let Ok(netlink) = self.me.netlink() else { return String::new() };
         let bridges = netlink.bridges().await.unwrap_or_default();
-        let bridge = Bridge::of_containers(&bridges, self.me.subnet);
+        let bridge = Bridge::for_subnet(&bridges, self.me.subnet);
         bridge.map(|bridge| bridge.name.clone()).unwrap_or_default()
     }
 
     /// Checks for devices that are down, forwarding that is off, and foreign routes to these peers.
-    async fn found_in_the_hosts_state(&self, lost: &Lost, peers: &[ProbeTarget]) -> Option<Vec<Fault>> {
-        if let Some(complaint) = complaint(false).filter(|_| lost.unsent) {
+    async fn check_host_state(&self, lost: &Lost, peers: &[ProbeTarget]) -> Option<Vec<Fault>> {
+        if let Some(complaint) = known_problem(false).filter(|_| lost.unsent) {
             return Some(vec![complaint]);
         }
         let family = self.me.subnet.family();
@@ -286,13 +291,13 @@ impl Prober {
             return Some(vec![not_forwarding(family)]);
         }
         let netlink = self.me.netlink().ok()?;
-        let shut = shut_devices(&netlink, &self.me).await;
+        let shut = device_faults(&netlink, &self.me).await;
         if !shut.is_empty() {
             return Some(shut);
         }
         // The operator's routes may lead anywhere.
         for peer in peers.iter().filter(|_| self.context.routing != Routing::Operator) {
-            if let Some(fault) = detour(&netlink, &self.context, peer.subnet).await {
+            if let Some(fault) = route_override(&netlink, &self.context, peer.subnet).await {
                 return Some(vec![fault]);
             }
         }
@@ -301,7 +306,7 @@ impl Prober {
 
     /// Checks for a route to one of these peers that leaves through another interface than overlayd's. Prefers a certain
     /// fault to a guess.
-    async fn found_in_the_underlay(&self, peers: &[ProbeTarget]) -> Option<Fault> {
+    async fn check_underlay_routes(&self, peers: &[ProbeTarget]) -> Option<Fault> {
         let netlink = self.me.netlink().ok()?;
         let mut found = Vec::new();
         for peer in peers {
@@ -312,15 +317,15 @@ impl Prober {
 
     /// Reports the rules that dropped packets at the earliest stage of their path. If there is no probe
     /// endpoint, `tried` lists the probed container addresses.
-    async fn found_in_the_trace(
+    async fn check_trace(
         &self,
         drops: &BTreeMap<RuleId, BTreeSet<Stage>>,
         tried: Option<&[IpAddr]>,
     ) -> Findings {
         let mut found = Vec::new();
         for (id, stages) in drops {
-            let rule = named::rule(id).await;
-            let stages = rule::counting(&rule, stages, tried);
+            let rule = rule_lookup::rule(id).await;
+            let stages = rule::relevant_stages(&rule, stages, tried);
             if let Some(first) = stages.first() {
                 found.push((*first, self.fault_of(&rule, &stages)));
             }
@@ -335,32 +340,32 @@ impl Prober {
     }
 
     /// Looks for a kernel or rule counter that increased while probes were lost.
-    async fn found_in_counters(
+    async fn check_counters(
         &self,
         stage: Stage,
         before: &Counts,
         saved: Result<String, Fault>,
     ) -> Option<Findings> {
-        let saved = match (connections(), saved) {
-            (Some(fault), _) | (None, Err(fault)) => return Some(Findings::of([fault])),
+        let saved = match (conntrack_fault(), saved) {
+            (Some(fault), _) | (None, Err(fault)) => return Some(Findings::from_faults([fault])),
             (None, Ok(saved)) => saved,
         };
         if let Some((chain, fault)) = self.dropped_by_legacy(stage, &saved).await {
             let drops_echoes = stage == Stage::Echoes && chain != "FORWARD";
-            return Some(Findings { drops_echoes, ..Findings::of([fault]) });
+            return Some(Findings { drops_echoes, ..Findings::from_faults([fault]) });
         }
         let after = counts(self.me.subnet.family());
         let fault = explain(before, &after, self.context.wanted.device.as_str(), &self.context.uplink)?;
-        Some(Findings::of([fault]))
+        Some(Findings::from_faults([fault]))
     }
 
     /// Returns the `iptables-legacy` rule that has dropped packets since the counters were `saved`, with its chain.
     async fn dropped_by_legacy(&self, stage: Stage, saved: &str) -> Option<(String, Fault)> {
         let family = self.me.subnet.family();
-        let dropped = legacy::dropped(saved, &named::legacy_counters(family).await.ok()?)?;
+        let dropped = legacy::dropped(saved, &rule_lookup::legacy_counters(family).await.ok()?)?;
         let chain = dropped.chain.clone();
         let stage = if chain == "FORWARD" { Stage::Containers } else { stage };
-        let rule = named::legacy_rule(family, dropped).await?;
+        let rule = rule_lookup::legacy_rule(family, dropped).await?;
         Some((chain, self.fault_of(&rule, &[stage].into())))
     }
 
@@ -372,7 +377,7 @@ impl Prober {
 }
 
 /// Returns the current overlayd problem that best explains lost packets, as a fault.
-fn complaint(is_guess: bool) -> Option<Fault> {
+fn known_problem(is_guess: bool) -> Option<Fault> {
     let (code, text) = likeliest_cause(problem::errors().into_iter().map(|it| (it.code, it.text)))?;
     Some(Fault { is_guess, ..Fault::new(code, text, "") })
 }
@@ -380,15 +385,15 @@ fn complaint(is_guess: bool) -> Option<Fault> {
 /// Returns the oldest problem that can cause packet loss. A lost address or interface takes precedence,
 /// because it also breaks routes, and overlayd may notice those first.
 fn likeliest_cause<T>(oldest_first: impl IntoIterator<Item = (Code, T)>) -> Option<(Code, T)> {
-    let of_names = [Code::NamesNoList, Code::NamesList, Code::NamesStore, Code::NamesServer];
+    let dns_codes = [Code::NamesNoList, Code::NamesList, Code::NamesStore, Code::NamesServer];
     // The probes themselves reveal whether a config mismatch matters, and isolation never rejects them.
-    let harmless = [Code::ConfigDiffers, Code::Separation, Code::LabelUnreadable];
-    let is_suspect = |(code, _): &(Code, T)| !of_names.contains(code) && !harmless.contains(code);
+    let harmless = [Code::ConfigDiffers, Code::Isolation, Code::LabelUnreadable];
+    let is_suspect = |(code, _): &(Code, T)| !dns_codes.contains(code) && !harmless.contains(code);
     oldest_first.into_iter().filter(is_suspect).min_by_key(|(code, _)| *code != Code::HostAddress)
 }
 
 /// Returns a fault if the conntrack table is full.
-pub(crate) fn connections() -> Option<Fault> {
+pub(crate) fn conntrack_fault() -> Option<Fault> {
     let read = |name| {
         let text = read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}")).ok()?;
         text.trim().parse().ok()
@@ -403,7 +408,7 @@ fn counts(family: Family) -> Counts {
         Family::V4 => counts.add_protocols(&(read("netstat") + &read("snmp"))),
         Family::V6 => counts.add_ipv6(&read("snmp6")),
     }
-    counts.add_connections(&read("stat/nf_conntrack"));
+    counts.add_conntrack(&read("stat/nf_conntrack"));
     counts.add_devices(&read("dev"));
     counts
 }

@@ -26,12 +26,12 @@ pub(super) fn not_forwarding(family: Family) -> Fault {
 
 /// Returns a fault for each device on the containers' path that is down or has forwarding disabled. The
 /// global `net.ipv4.ip_forward` is reported separately.
-pub(crate) async fn shut_devices(netlink: &Netlink, me: &Identity) -> Vec<Fault> {
+pub(crate) async fn device_faults(netlink: &Netlink, me: &Identity) -> Vec<Fault> {
     let bridges = netlink.bridges().await.unwrap_or_default();
-    let bridge = Bridge::of_containers(&bridges, me.subnet).map_or(me.bridge.as_str(), |bridge| &bridge.name);
+    let bridge = Bridge::for_subnet(&bridges, me.subnet).map_or(me.bridge.as_str(), |bridge| &bridge.name);
     let mut faults = Vec::new();
-    let mut add = |what: String, cure: &str| {
-        faults.push(Fault::new(Code::IpForward, what + ", so containers cannot reach other hosts", cure));
+    let mut add = |what: String, fix: &str| {
+        faults.push(Fault::new(Code::IpForward, what + ", so containers cannot reach other hosts", fix));
     };
     if netlink.link(bridge).await.is_ok_and(|link| link.is_some_and(|link| !link.up)) {
         // This fix need not persist, because the bridge is brought up when it is created at the next boot.
@@ -48,8 +48,8 @@ pub(crate) async fn shut_devices(netlink: &Netlink, me: &Identity) -> Vec<Fault>
             let command =
                 format!("{UNTIL_BOOT}run: sysctl -w net.ipv4.conf.{}.forwarding=1", device.replace('.', "/"));
             let is_known = device == tunnel || is_runtime_bridge(device);
-            let cure = if is_known { &command } else { "turn on its forwarding there" };
-            add(format!("nothing that comes from {device} is forwarded"), cure);
+            let fix = if is_known { &command } else { "turn on its forwarding there" };
+            add(format!("nothing that comes from {device} is forwarded"), fix);
         }
     }
     faults
@@ -57,7 +57,7 @@ pub(crate) async fn shut_devices(netlink: &Netlink, me: &Identity) -> Vec<Fault>
 
 /// Returns a fault if the kernel routes to `peer` through an interface other than overlayd's uplink.
 pub(super) async fn other_interface(netlink: &Netlink, peer: IpAddr, own: &ProbeContext) -> Option<Fault> {
-    let netlink = netlink.of(Family::of(peer));
+    let netlink = netlink.for_family(Family::of(peer));
     let index = netlink.interface_towards(peer).await.ok()??;
     let host = netlink.host_state(None, None).await.ok()?;
     let name = &host.interfaces.iter().find(|it| it.index == index && it.name != own.uplink)?.name;
@@ -89,7 +89,11 @@ fn has_strict_rp_filter(device: &str) -> bool {
 
 /// Returns a fault if packets to a peer's `subnet` bypass overlayd's routes. Other programs' policy rules and
 /// routing tables can take precedence over them.
-pub(super) async fn detour(netlink: &Netlink, context: &ProbeContext, subnet: Subnet) -> Option<Fault> {
+pub(super) async fn route_override(
+    netlink: &Netlink,
+    context: &ProbeContext,
+    subnet: Subnet,
+) -> Option<Fault> {
     let wanted = &context.wanted;
     let tunnel = wanted.device;
     let is_right =
@@ -97,12 +101,12 @@ pub(super) async fn detour(netlink: &Netlink, context: &ProbeContext, subnet: Su
     let unread = |error: &NetlinkError| debug!("looking up the route to {subnet}: {error}");
     let towards = netlink.interface_towards(subnet.base()).await.inspect_err(unread).ok()?;
     let interfaces = netlink.interfaces().await.inspect_err(unread).ok()?;
-    let way = match interfaces.iter().find(|interface| Some(interface.index) == towards) {
+    let via = match interfaces.iter().find(|interface| Some(interface.index) == towards) {
         Some(interface) if is_right(&interface.name) => return None,
         Some(interface) => format!("through {}", interface.name),
         None => "nowhere".to_owned(),
     };
-    let cure = if context.routing == Routing::Cloud {
+    let fix = if context.routing == Routing::Cloud {
         format!("add a route to {} through the gateway of {tunnel}", wanted.network)
     } else {
         format!(
@@ -110,5 +114,5 @@ pub(super) async fn detour(netlink: &Netlink, context: &ProbeContext, subnet: Su
             subnet.base()
         )
     };
-    Some(Fault::new(Code::Routes, format!("packets to {subnet} go {way} and not through {tunnel}"), cure))
+    Some(Fault::new(Code::Routes, format!("packets to {subnet} go {via} and not through {tunnel}"), fix))
 }

@@ -8,21 +8,21 @@
 
 #![expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 
-mod attendance;
+mod container_path;
 pub(super) mod encryption;
+mod endpoint;
 pub(super) mod examine;
+mod fast_path;
 pub(super) mod forwarding;
+mod injector;
 mod keepalive;
-mod named;
-mod outside;
+mod participation;
 mod port_check;
 mod prober;
 mod refusals;
-mod shortcut;
-mod stand_in;
+mod rule_lookup;
 mod underlay;
 pub(crate) mod watch;
-mod way;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -33,13 +33,13 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use overlay_api::host_networks::is_overlay_device;
-use overlay_api::wire::mesh::reach::Inquiry;
+use overlay_api::wire::mesh::reach::ReachRequest;
 use overlay_api::wire::mesh::step::Step;
 use overlay_api::wire::mesh::{
     self, ECHO_BYTES, Echo, HostState, PORT, Probe, ProbeReport, ProbeRequest, ProbeTarget, VERSION,
 };
 use overlay_datapath::rate_limit::RateLimit;
-use overlay_types::{DeviceName, Mtu, Routing, Subnet, Vni, Wrapping};
+use overlay_types::{DeviceName, Encapsulation, Mtu, Routing, Subnet, Vni};
 use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::sync::watch::{Receiver, Sender};
@@ -48,17 +48,17 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 use tracing::{debug, info, warn};
 
-use self::attendance::Attendance;
 pub(crate) use self::keepalive::send_keepalives;
+use self::participation::Participation;
 pub(crate) use self::prober::Prober;
 pub(crate) use self::watch::watch;
 use super::exchange::{Exchange, Request};
 use super::rounds::round::ProbeRound;
-use crate::filter::rules::FirewallConfig;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::system::mutex::lock;
+use crate::isolation::Isolation;
+use crate::netfilter::rules::FirewallConfig;
 use crate::problem::{log_warn, should_log};
-use crate::separation::Separation;
 
 /// The maximum number of echoes answered per second.
 pub(crate) const REPLIES_PER_S: u32 = 5_000;
@@ -91,37 +91,37 @@ pub(crate) struct Identity {
     pub vni: Vni,
     /// The device that the overlay's packets come from and go to.
     pub device: DeviceName,
-    pub wrapping: Wrapping,
+    pub wrapping: Encapsulation,
     /// Whether packets to other hosts are encrypted.
     pub is_encrypted: bool,
     /// The MTU that containers are to use.
     pub mtu: Mtu,
-    /// The bridge that is expected to get our subnet. [`Bridge::of_containers`](crate::host::kernel::bridge::Bridge::of_containers) finds the one that really has it.
+    /// The bridge that is expected to get our subnet. [`Bridge::for_subnet`](crate::host::kernel::bridge::Bridge::of_containers) finds the one that really has it.
     pub bridge: String,
 }
 
 impl Identity {
     /// Opens a netlink socket for this address family.
     fn netlink(&self) -> Result<Netlink, NetlinkError> {
-        Ok(Netlink::open()?.of(self.subnet.family()))
+        Ok(Netlink::open()?.for_family(self.subnet.family()))
     }
 }
 
 /// Answers echoes until the task is aborted. Binds again when the device's address was removed and added.
 pub(crate) async fn respond(prober: Arc<Prober>) {
     let address = SocketAddr::new(prober.me.subnet.base(), PORT);
-    let mut complained = false;
+    let mut has_warned = false;
     loop {
         match bind(address) {
             Ok(socket) => {
-                complained = false;
+                has_warned = false;
                 debug!(%address, "answering mesh echoes");
                 if let Err(error) = answer(&socket, &prober).await {
                     log_warn(&format!("probes of other hosts cannot be answered at {address}: {error}"));
                 }
             }
-            Err(error) if !complained => {
-                complained = true;
+            Err(error) if !has_warned => {
+                has_warned = true;
                 warn!(
                     "`cli ping-mesh` will not reach this host, because its UDP port {address} cannot be opened: {error}"
                 );
@@ -193,7 +193,7 @@ pub(crate) struct ProbeContext {
 pub(crate) async fn serve(
     exchange: Exchange,
     probers: Vec<Arc<Prober>>,
-    separation: Separation,
+    isolation: Isolation,
     asked: Sender<u64>,
 ) {
     // Before the leases are known a report would be empty.
@@ -204,8 +204,9 @@ pub(crate) async fn serve(
     }
     let (received, mut requests) = mpsc::channel(1);
     let mut known: VecDeque<u64> = VecDeque::new();
-    let (mut running, turns) = (JoinSet::new(), Semaphore::new(CONCURRENT));
-    let server = Arc::new(Server { exchange, probers, separation, attendance: Attendance::default(), turns });
+    let (mut running, slots) = (JoinSet::new(), Semaphore::new(CONCURRENT));
+    let server =
+        Arc::new(Server { exchange, probers, isolation, participation: Participation::default(), slots });
     let performing = async {
         while let Some(request) = requests.recv().await {
             let (id, text) = match request {
@@ -225,7 +226,7 @@ pub(crate) async fn serve(
                 log_warn(&format!("ignoring a request of `cli ping-mesh`: {ACCEPTED} others are under way"));
                 continue;
             }
-            running.spawn(carry_out(Arc::clone(&server), id, text));
+            running.spawn(handle_request(Arc::clone(&server), id, text));
         }
     };
     tokio::join!(Box::pin(server.exchange.receive(received)), performing);
@@ -235,20 +236,20 @@ pub(crate) async fn serve(
 struct Server {
     exchange: Exchange,
     probers: Vec<Arc<Prober>>,
-    separation: Separation,
-    attendance: Attendance,
-    turns: Semaphore,
+    isolation: Isolation,
+    participation: Participation,
+    slots: Semaphore,
 }
 
 /// Runs one request from `cli reach` or `cli ping-mesh`, and publishes the result.
-async fn carry_out(server: Arc<Server>, id: u64, text: String) {
-    let Server { exchange, probers, separation, attendance, turns } = &*server;
+async fn handle_request(server: Arc<Server>, id: u64, text: String) {
+    let Server { exchange, probers, isolation, participation, slots } = &*server;
     let name = mesh::format_id(id);
     let Some(first) = probers.first() else { return };
     let me = &first.me;
-    if let Ok(Inquiry { hosts, question, .. }) = serde_json::from_str(&text) {
+    if let Ok(ReachRequest { hosts, question, .. }) = serde_json::from_str(&text) {
         if hosts.is_empty() || hosts.contains(&me.subnet) {
-            let reply = serde_json::to_string(&separation.answer(question).await);
+            let reply = serde_json::to_string(&isolation.answer(question).await);
             exchange.result(id, me.subnet, reply.unwrap_or_default()).await;
         }
         return;
@@ -262,11 +263,11 @@ async fn carry_out(server: Arc<Server>, id: u64, text: String) {
     }
     let found = match request {
         Ok(ProbeRequest { step: Some(Step::Attend { session, .. }), .. }) => {
-            attendance.attend(session, probers).await;
+            participation.join(session, probers).await;
             vec![]
         }
         Ok(ProbeRequest { step: Some(Step::Release { session, .. }), .. }) => {
-            was_steady = Some(attendance.release(session).await);
+            was_steady = Some(participation.release(session).await);
             vec![]
         }
         Ok(ProbeRequest { only: Some(subnet), .. }) if subnet != me.subnet => return,
@@ -283,7 +284,7 @@ async fn carry_out(server: Arc<Server>, id: u64, text: String) {
                 info!(id = name, peers, count = request.count, "sending probes for `cli ping-mesh`");
             }
             let mut probing = pin!(async {
-                let _turn = turns.acquire().await;
+                let _slot = slots.acquire().await;
                 join_all(probers.iter().map(|prober| probe_all(prober, id, &request, chosen.as_ref()))).await
             });
             if let Ok(found) = timeout(SLOW, &mut probing).await {
@@ -294,7 +295,7 @@ async fn carry_out(server: Arc<Server>, id: u64, text: String) {
         }
         Err(error) => {
             log_warn(&error.to_string());
-            vec![(refused(&first.targets(), &error.to_string()), None)]
+            vec![(skipped_probes(&first.targets(), &error.to_string()), None)]
         }
     };
     let mut found = found.into_iter();
@@ -323,20 +324,20 @@ async fn probe_all(
     let (me, mut targets) = (&prober.me, prober.targets());
     targets.retain(|target| chosen.is_none_or(|chosen| chosen.contains(&target.host)));
     if me.is_encrypted {
-        greet(me, &targets).await;
+        trigger_handshakes(me, &targets).await;
         sleep(HANDSHAKE).await;
     }
     let echoes = echoes(me, id, request, &targets);
     if !request.containers {
         return (echoes.await, None);
     }
-    let (probes, state) = prober.probe_ways(id, request, &targets, echoes).await;
+    let (probes, state) = prober.probe_container_paths(id, request, &targets, echoes).await;
     (probes, Some(state))
 }
 
 /// Triggers WireGuard's handshake with these hosts by sending something. If both hosts start at the same moment, each
 /// discards the other's response and they retry only after 5 s, so only the one with the lower subnet starts.
-async fn greet(me: &Identity, targets: &[ProbeTarget]) {
+async fn trigger_handshakes(me: &Identity, targets: &[ProbeTarget]) {
     let Ok(socket) = bind(SocketAddr::new(me.subnet.base(), 0)) else { return };
     for target in targets.iter().filter(|target| target.subnet > me.subnet) {
         let _ = socket.send_to(&[], (target.subnet.base(), PORT)).await;
@@ -346,16 +347,16 @@ async fn greet(me: &Identity, targets: &[ProbeTarget]) {
 /// Sends echoes to these hosts, and returns the results.
 async fn echoes(me: &Identity, id: u64, request: &ProbeRequest, targets: &[ProbeTarget]) -> Vec<Probe> {
     let probes = probe(me, id, request, targets.to_vec()).await;
-    probes.unwrap_or_else(|error| refused(targets, &unsent(&error)))
+    probes.unwrap_or_else(|error| skipped_probes(targets, &describe_send_error(&error)))
 }
 
-fn refused(targets: &[ProbeTarget], why: &str) -> Vec<Probe> {
+fn skipped_probes(targets: &[ProbeTarget], why: &str) -> Vec<Probe> {
     let skipped = targets.iter().map(|t| ProbeTarget { skip: Some(why.to_owned()), ..t.clone() });
     ProbeRound::new(0, skipped.collect()).finish()
 }
 
 /// Describes why a probe could not be sent, without the errno number.
-fn unsent(error: &io::Error) -> String {
+fn describe_send_error(error: &io::Error) -> String {
     let text = error.to_string();
     let words = match error.kind() {
         io::ErrorKind::AddrNotAvailable => "the sender's tunnel device is missing or has no address",
@@ -373,7 +374,7 @@ async fn probe(
     targets: Vec<ProbeTarget>,
 ) -> io::Result<Vec<Probe>> {
     let socket = bind(SocketAddr::new(me.subnet.base(), 0))?;
-    refusals::keep(&socket)?;
+    refusals::enable(&socket)?;
     let mut round = ProbeRound::new(id, targets);
     let addresses = round.addresses();
     let start = tokio::time::Instant::now();
@@ -388,7 +389,7 @@ async fn probe(
             }
             round.sent(*to, sequence, Instant::now());
             if let Err(error) = send(&socket, &mut round, &echo, *to).await {
-                round.failed(*to, unsent(&error));
+                round.failed(*to, describe_send_error(&error));
             }
             // Without a tunnel, a host with flanneld has no address in the overlay but that of its bridge.
             if !is_overlay_device(me.device.as_str()) {

@@ -139,20 +139,20 @@ async fn answer(
 ///
 /// # Errors
 /// When the host's address is gone.
-pub(super) async fn ask(
+pub(super) async fn probe_ports(
     me: Tester,
     hosts: &BTreeMap<IpAddr, IpAddr>,
     end: Instant,
     is_listening: impl Fn(IpAddr) -> bool,
 ) -> io::Result<BTreeMap<IpAddr, bool>> {
     let socket = UdpSocket::bind((me.tunnel.ip(), 0)).await?;
-    let question = PortProbe { reply: false, id: me.id, from: me.base }.encode();
+    let request = PortProbe { reply: false, id: me.id, from: me.base }.encode();
     let mut test = PortTest::new(hosts.keys().copied());
     while !test.is_complete() && Instant::now() < end {
         for some in test.send(&is_listening).chunks(BURST) {
             for host in some {
                 // Ignore errors: a local rule that drops the datagram is part of what is tested.
-                let _ = socket.send_to(&question, (hosts[host], me.tunnel.port())).await;
+                let _ = socket.send_to(&request, (hosts[host], me.tunnel.port())).await;
             }
             gather(&socket, me, &mut test, Duration::from_millis(1)).await;
         }

@@ -10,14 +10,14 @@ use rand::seq::IteratorRandom as _;
 use tokio::sync::Mutex;
 
 use super::encryption::Sessions;
+use super::endpoint::{Attachment, EndpointSlot};
 use super::port_check::Listeners;
-use super::stand_in::{Place, StandIns};
 use super::{Identity, ProbeContext};
-use crate::diagnosis::rounds::heard::Senders;
+use crate::diagnosis::rounds::heard::EchoCounts;
 use crate::diagnosis::rounds::keepalive::Keepalives;
 
 /// How many peers [`choose`] selects.
-const PEERS: usize = 3;
+const SAMPLE_SIZE: usize = 3;
 
 /// Probes the paths to other hosts in one address family.
 pub(crate) struct Prober {
@@ -26,12 +26,12 @@ pub(crate) struct Prober {
     /// The data path's status, which includes the state of the fast path.
     pub(super) status: Arc<dyn Source>,
     /// The main probe endpoint, which emulates a container.
-    pub(super) stand_ins: StandIns,
+    pub(super) endpoint: EndpointSlot,
     /// A second probe endpoint on docker0, used if the main one is on the bridge of the network `weft`.
-    pub(super) first_stand_ins: StandIns,
+    pub(super) docker0_endpoint: EndpointSlot,
     pub(super) listeners: Listeners,
     /// The number of echo requests received from each sender.
-    pub(super) heard: std::sync::Mutex<Senders>,
+    pub(super) heard: std::sync::Mutex<EchoCounts>,
     /// Held while a path is examined, because the kernel's counters are global.
     pub(super) examining: Mutex<()>,
     /// The keepalive state, or `None` if the backend needs no keepalives.
@@ -51,8 +51,8 @@ impl Prober {
         let is_second = first
             .is_some_and(|first| first.me.device == me.device && first.context.address == context.address);
         Self {
-            stand_ins: StandIns::at(Place::Last),
-            first_stand_ins: StandIns::at(Place::First),
+            endpoint: EndpointSlot::new(Attachment::Last),
+            docker0_endpoint: EndpointSlot::new(Attachment::First),
             listeners: Listeners::default(),
             heard: std::sync::Mutex::default(),
             examining: Mutex::default(),
@@ -82,5 +82,5 @@ impl Prober {
 /// Returns a small random sample of the reachable targets, to represent all of them.
 pub(super) fn choose(targets: &[ProbeTarget]) -> Vec<ProbeTarget> {
     let reachable = targets.iter().filter(|target| target.skip.is_none());
-    reachable.sample(&mut rand::rng(), PEERS).into_iter().cloned().collect()
+    reachable.sample(&mut rand::rng(), SAMPLE_SIZE).into_iter().cloned().collect()
 }

@@ -17,7 +17,7 @@ use tokio::net::UdpSocket;
 const ERROR_BYTES: usize = 128;
 
 /// Makes the kernel queue ICMP errors on the socket, for [`next`] to read.
-pub(super) fn keep(socket: &UdpSocket) -> io::Result<()> {
+pub(super) fn enable(socket: &UdpSocket) -> io::Result<()> {
     match Family::of(socket.local_addr()?.ip()) {
         Family::V4 => setsockopt(socket, sockopt::Ipv4RecvErr, &true)?,
         Family::V6 => setsockopt(socket, sockopt::Ipv6RecvErr, &true)?,

@@ -17,7 +17,7 @@ use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
 /// How many pings each host gets. Each attempt waits for [`WAIT`].
-const TRIES: u16 = 3;
+const ATTEMPTS: u16 = 3;
 const WAIT: Duration = Duration::from_millis(100);
 
 /// Sends a datagram from the address `own` to the tunnel's `port` on each host. Its source port is the probe
@@ -61,7 +61,7 @@ async fn ping_by(family: Family, hosts: BTreeSet<IpAddr>, id: u16) -> io::Result
     let socket = UdpSocket::from_std(socket.into())?;
     let mut answering = BTreeSet::new();
     let mut buffer = [0; 256];
-    for seq in 0..TRIES {
+    for seq in 0..ATTEMPTS {
         let echo = IcmpEchoHeader { id, seq };
         let packet = match family {
             Family::V4 => Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), &[]).to_bytes().to_vec(),

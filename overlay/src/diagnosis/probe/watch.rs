@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::info;
 
 use super::prober::{Prober, choose};
-use crate::diagnosis::rounds::obstacles::{DELAY, Look, Obstacles};
-use crate::host::kernel::hooks;
+use crate::diagnosis::rounds::blockers::{Blockers, CheckResult, DELAY};
+use crate::host::kernel::ruleset_watch;
 use crate::problem::{self, Problems};
 
 /// Runs the checks until the task is aborted.
@@ -21,13 +21,13 @@ pub(crate) async fn watch(prober: Arc<Prober>) {
     let (changed, mut changes) = mpsc::channel(1);
     let watching = async {
         let now = || Instant::now().into_std();
-        let mut obstacles = Obstacles::new(now());
+        let mut blockers = Blockers::new(now());
         let mut problems: BTreeMap<Code, Problems> = BTreeMap::new();
         loop {
-            let due = obstacles.due();
+            let due = blockers.due();
             tokio::select! {
                 Some(()) = changes.recv() => {
-                    obstacles.note_change(now());
+                    blockers.record_change(now());
                     continue;
                 }
                 () = sleep_until(due.unwrap_or_else(now).into()), if due.is_some() => {}
@@ -40,10 +40,10 @@ pub(crate) async fn watch(prober: Arc<Prober>) {
                 sleep(DELAY).await;
                 continue;
             }
-            if obstacles.note_look(look(&prober, &peers).await, now()) {
+            if blockers.record_check(check(&prober, &peers).await, now()) {
                 info!("the overlay's packets are no longer blocked");
             }
-            let confirmed = obstacles.confirmed();
+            let confirmed = blockers.confirmed();
             for (code, _) in confirmed {
                 problems.entry(*code).or_insert_with(|| Problems::new(*code));
             }
@@ -52,18 +52,18 @@ pub(crate) async fn watch(prober: Arc<Prober>) {
             }
         }
     };
-    tokio::join!(hooks::watch(changed), watching);
+    tokio::join!(ruleset_watch::watch(changed), watching);
 }
 
-async fn look(prober: &Prober, peers: &[ProbeTarget]) -> Look {
+async fn check(prober: &Prober, peers: &[ProbeTarget]) -> CheckResult {
     let findings = prober.examine(peers, false).await;
     if findings.has_passed {
-        return Look::Passed;
+        return CheckResult::Passed;
     }
     // Skip the faults that are already reported as problems.
     let known = problem::errors();
     let is_new = |fault: &&Fault| !fault.is_guess && known.iter().all(|it| it.text != fault.what);
-    Look::NotPassed(
-        findings.faults.iter().filter(is_new).map(|fault| (fault.code, fault.in_words())).collect(),
+    CheckResult::NotPassed(
+        findings.faults.iter().filter(is_new).map(|fault| (fault.code, fault.describe())).collect(),
     )
 }

@@ -21,20 +21,20 @@ use overlay_types::{Family, Subnet, ipv4, ipv6, number};
 
 const BROADCAST: [u8; 6] = [0xff; 6];
 /// The TTL that containers send with.
-pub(super) const HOPS: u8 = 64;
+pub(super) const DEFAULT_TTL: u8 = 64;
 /// The all-nodes and all-routers multicast groups, and the solicited-node prefix (RFC 4291 section 2.7.1).
-const ALL_STATIONS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ALL_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 2);
-const ASKED: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0);
+const SOLICITED_NODE_PREFIX: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0);
 
 /// Returns the minimum length of an echo's IP packet: the IP and UDP headers plus the unpadded echo.
-pub(crate) fn least(family: Family) -> u16 {
+pub(crate) fn min_packet_length(family: Family) -> u16 {
     const _: () = assert!(ECHO_BYTES == 24);
     ip_header_bytes(family) + 8 + 24
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct StandInAddress {
+pub(crate) struct EndpointAddress {
     /// The probe endpoint's overlay address.
     pub ip: IpAddr,
     /// The probe endpoint's MAC address on the bridge.
@@ -43,9 +43,9 @@ pub(crate) struct StandInAddress {
 
 /// A received frame that is relevant to the probe endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum FrameMeaning {
+pub(crate) enum ReceivedFrame {
     /// An ARP request or neighbour solicitation for the endpoint's address, with the reply to send.
-    Question { answer: Vec<u8> },
+    Solicitation { answer: Vec<u8> },
     /// Another device on the bridge uses the endpoint's IP address.
     Duplicate,
     /// An echo request or reply.
@@ -57,16 +57,16 @@ pub(crate) enum FrameMeaning {
     },
     /// An ICMP error that reports a packet as too big. Containers then send smaller packets, so nothing is
     /// lost.
-    TooLong { to: IpAddr, length: u16 },
+    PacketTooBig { to: IpAddr, length: u16 },
 }
 
-impl StandInAddress {
+impl EndpointAddress {
     /// Returns the addresses of a subnet's probe endpoint, or `None` if the subnet is too small.
     ///
     /// The IP address is the last host address, which container runtimes assign last. The MAC address is
     /// derived from it as dockerd does, so that leftover neighbour entries are correct for a container that
     /// gets the address later.
-    pub(crate) fn of(subnet: Subnet) -> Option<Self> {
+    pub(crate) fn for_subnet(subnet: Subnet) -> Option<Self> {
         let ip = probe_address(subnet)?;
         let [.., a, b, c, d] = number(ip).to_be_bytes();
         // A bridge has one endpoint for each address family, and their MAC addresses must differ.
@@ -75,9 +75,9 @@ impl StandInAddress {
     }
 
     /// Builds a probe for duplicate address detection (RFC 5227 section 2.1.1, RFC 4862 section 5.4.2).
-    pub(crate) fn question(&self) -> Vec<u8> {
+    pub(crate) fn dad_probe(&self) -> Vec<u8> {
         let IpAddr::V6(own) = self.ip else { return self.arp([Ipv4Addr::UNSPECIFIED, ipv4(self.ip)], None) };
-        let group = Ipv6Addr::from_bits(ASKED.to_bits() | own.to_bits() & 0xff_ffff);
+        let group = Ipv6Addr::from_bits(SOLICITED_NODE_PREFIX.to_bits() | own.to_bits() & 0xff_ffff);
         self.discovery([Ipv6Addr::UNSPECIFIED, group], None, Icmpv6Type::NeighborSolicitation, &own.octets())
     }
 
@@ -143,7 +143,7 @@ impl StandInAddress {
     /// Builds an echo with the bridge as the gateway. Its IP packet has `length` bytes, but at least
     /// [`min_packet_length`].
     pub(crate) fn echo(&self, bridge: [u8; 6], to: IpAddr, echo: &Echo, length: u16) -> Vec<u8> {
-        self.echo_with_ttl(bridge, to, echo, length, HOPS)
+        self.echo_with_ttl(bridge, to, echo, length, DEFAULT_TTL)
     }
 
     /// Builds an echo like [`Self::echo`], with a TTL of `hops`.
@@ -156,7 +156,7 @@ impl StandInAddress {
         hops: u8,
     ) -> Vec<u8> {
         let mut payload = echo.encode().to_vec();
-        payload.resize(ECHO_BYTES + usize::from(length.saturating_sub(least(Family::of(to)))), 0);
+        payload.resize(ECHO_BYTES + usize::from(length.saturating_sub(min_packet_length(Family::of(to)))), 0);
         let (source, destination) = ports(echo);
         let packet = self.packet(bridge, to, hops).udp(source, destination);
         let mut frame = Vec::with_capacity(packet.size(payload.len()));
@@ -168,7 +168,7 @@ impl StandInAddress {
     /// Builds a TCP SYN to the probe port of another host, with the bridge as the gateway. Nothing listens
     /// there, so the host replies with a reset.
     pub(crate) fn connect(&self, bridge: [u8; 6], to: IpAddr, port: u16) -> Vec<u8> {
-        let packet = self.packet(bridge, to, HOPS).tcp(port, PORT, 1, u16::MAX).syn();
+        let packet = self.packet(bridge, to, DEFAULT_TTL).tcp(port, PORT, 1, u16::MAX).syn();
         let mut frame = Vec::new();
         // Writing to a vector does not fail.
         let _ = packet.write(&mut frame, &[]);
@@ -176,10 +176,10 @@ impl StandInAddress {
     }
 
     /// Parses a frame from the bridge. Returns `None` if it is irrelevant to this endpoint.
-    pub(crate) fn hear(&self, frame: &[u8]) -> Option<FrameMeaning> {
+    pub(crate) fn parse_frame(&self, frame: &[u8]) -> Option<ReceivedFrame> {
         let packet = SlicedPacket::from_ethernet(frame).ok()?;
         let (from, to, length): (IpAddr, IpAddr, u16) = match packet.net? {
-            NetSlice::Arp(packet) => return self.asked(&packet.to_packet().try_eth_ipv4().ok()?),
+            NetSlice::Arp(packet) => return self.parse_arp(&packet.to_packet().try_eth_ipv4().ok()?),
             NetSlice::Ipv4(ip) => {
                 let header = ip.header();
                 (header.source_addr().into(), header.destination_addr().into(), header.total_len())
@@ -199,7 +199,7 @@ impl StandInAddress {
                         && (udp.source_port(), udp.destination_port()) == ports(echo)
                         && echo.sequence == u32::from(length)
                 });
-                echo.map(|echo| FrameMeaning::Echo { from, echo, length })
+                echo.map(|echo| ReceivedFrame::Echo { from, echo, length })
             }
             TransportSlice::Icmpv4(icmp) => {
                 use DestUnreachableHeader::FragmentationNeeded;
@@ -207,49 +207,49 @@ impl StandInAddress {
                     icmp.icmp_type(),
                     Icmpv4Type::DestinationUnreachable(FragmentationNeeded { .. })
                 );
-                too_long(icmp.payload()).filter(|_| is_it && to == self.ip)
+                parse_too_big(icmp.payload()).filter(|_| is_it && to == self.ip)
             }
             TransportSlice::Icmpv6(icmp) if matches!(icmp.icmp_type(), Icmpv6Type::PacketTooBig { .. }) => {
-                too_long(icmp.payload()).filter(|_| to == self.ip)
+                parse_too_big(icmp.payload()).filter(|_| to == self.ip)
             }
             // The source MAC address is at offset 6 of the frame.
             TransportSlice::Icmpv6(icmp) => {
-                self.discovered(&icmp, ipv6(from), *frame.get(6..)?.first_chunk()?)
+                self.parse_discovery(&icmp, ipv6(from), *frame.get(6..)?.first_chunk()?)
             }
             _ => None,
         }
     }
 
     /// Interprets a neighbour discovery message, given its source IP and MAC addresses.
-    fn discovered(&self, icmp: &Icmpv6Slice<'_>, from: Ipv6Addr, mac: [u8; 6]) -> Option<FrameMeaning> {
+    fn parse_discovery(&self, icmp: &Icmpv6Slice<'_>, from: Ipv6Addr, mac: [u8; 6]) -> Option<ReceivedFrame> {
         let IpAddr::V6(own) = self.ip else { return None };
         if !icmp.payload().starts_with(&own.octets()) {
             return None;
         }
         match icmp.icmp_type() {
-            Icmpv6Type::NeighborAdvertisement(_) => (mac != self.mac).then_some(FrameMeaning::Duplicate),
+            Icmpv6Type::NeighborAdvertisement(_) => (mac != self.mac).then_some(ReceivedFrame::Duplicate),
             Icmpv6Type::NeighborSolicitation => {
                 // A sender that runs duplicate address detection has no address yet, so reply by multicast.
                 let solicited = !from.is_unspecified();
-                let (to, mac) = if solicited { (from, Some(mac)) } else { (ALL_STATIONS, None) };
+                let (to, mac) = if solicited { (from, Some(mac)) } else { (ALL_NODES, None) };
                 let kind = NeighborAdvertisementHeader { router: false, solicited, r#override: true };
                 let body = [&own.octets()[..], &[2, 1], &self.mac].concat();
                 let answer = self.discovery([own, to], mac, Icmpv6Type::NeighborAdvertisement(kind), &body);
-                Some(FrameMeaning::Question { answer })
+                Some(ReceivedFrame::Solicitation { answer })
             }
             _ => None,
         }
     }
 
-    fn asked(&self, packet: &ArpEthIpv4Packet) -> Option<FrameMeaning> {
+    fn parse_arp(&self, packet: &ArpEthIpv4Packet) -> Option<ReceivedFrame> {
         let IpAddr::V4(own) = self.ip else { return None };
         if packet.sender_ipv4 == own.octets() {
-            return (packet.sender_mac != self.mac).then_some(FrameMeaning::Duplicate);
+            return (packet.sender_mac != self.mac).then_some(ReceivedFrame::Duplicate);
         }
         // ARP probes are answered too, so that their sender learns that the address is taken.
         let is_question = packet.operation == ArpOperation::REQUEST && packet.target_ipv4 == own.octets();
         let answer = || self.arp([own, packet.sender_ipv4.into()], Some(packet.sender_mac));
-        is_question.then(|| FrameMeaning::Question { answer: answer() })
+        is_question.then(|| ReceivedFrame::Solicitation { answer: answer() })
     }
 }
 
@@ -266,13 +266,13 @@ fn ports(echo: &Echo) -> (u16, u16) {
 
 /// Parses the start of the original packet, as quoted in a "packet too big" error (RFC 792, RFC 4443 section
 /// 3.2).
-fn too_long(quoted: &[u8]) -> Option<FrameMeaning> {
+fn parse_too_big(quoted: &[u8]) -> Option<ReceivedFrame> {
     let packet = LaxIpSlice::from_slice(quoted).ok()?.0;
     let length = match &packet {
         LaxIpSlice::Ipv4(ip) => ip.header().total_len(),
         LaxIpSlice::Ipv6(ip) => ip.header().payload_length().checked_add(ip_header_bytes(Family::V6))?,
     };
-    Some(FrameMeaning::TooLong { to: packet.destination_addr(), length })
+    Some(ReceivedFrame::PacketTooBig { to: packet.destination_addr(), length })
 }
 
 #[cfg(test)]
@@ -285,56 +285,66 @@ mod tests {
 
     const BRIDGE: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
-    const LEAST: u16 = 52;
+    const MIN_LENGTH: u16 = 52;
 
-    fn station(third: u8) -> StandInAddress {
-        of(Family::V4, third)
+    fn endpoint_v4(third: u8) -> EndpointAddress {
+        endpoint(Family::V4, third)
     }
 
-    fn of(family: Family, number: u8) -> StandInAddress {
+    fn endpoint(family: Family, number: u8) -> EndpointAddress {
         let subnet = match family {
             Family::V4 => format!("172.17.{number}.0/24"),
             Family::V6 => format!("fd00:17:0:{number}::/64"),
         };
-        StandInAddress::of(subnet.parse().unwrap()).unwrap()
+        EndpointAddress::for_subnet(subnet.parse().unwrap()).unwrap()
     }
 
     #[test]
-    fn the_last_host_address_stands_in() {
+    fn endpoint_uses_the_last_host_address() {
         assert_eq!(
-            station(5),
-            StandInAddress { ip: [172, 17, 5, 254].into(), mac: [2, 0x42, 172, 17, 5, 254] }
+            endpoint_v4(5),
+            EndpointAddress { ip: [172, 17, 5, 254].into(), mac: [2, 0x42, 172, 17, 5, 254] }
         );
-        assert_eq!(StandInAddress::of("10.0.0.0/30".parse().unwrap()), None);
-        assert_eq!(of(Family::V6, 5).ip.to_string(), "fd00:17:0:5:ffff:ffff:ffff:fffe");
+        assert_eq!(EndpointAddress::for_subnet("10.0.0.0/30".parse().unwrap()), None);
+        assert_eq!(endpoint(Family::V6, 5).ip.to_string(), "fd00:17:0:5:ffff:ffff:ffff:fffe");
     }
 
     #[test]
-    fn an_echo_arrives_with_its_length_at_whom_it_is_for() {
+    fn echo_is_accepted_only_by_its_destination_and_with_its_length() {
         for family in Family::ALL {
-            let (here, there) = (of(family, 5), of(family, 6));
-            for length in [least(family), 576, 1450] {
+            let (here, there) = (endpoint(family, 5), endpoint(family, 6));
+            for length in [min_packet_length(family), 576, 1450] {
                 let echo = Echo { reply: false, id: 7, sequence: u32::from(length) };
                 let frame = here.echo(BRIDGE, there.ip, &echo, length);
                 assert_eq!(frame.len(), usize::from(length) + 14);
                 assert!(family == Family::V6 || frame[20] & 0x40 == 0x40, "the DF bit");
-                assert_eq!(there.hear(&frame), Some(FrameMeaning::Echo { from: here.ip, echo, length }));
-                assert_eq!(of(family, 7).hear(&frame), None);
+                assert_eq!(
+                    there.parse_frame(&frame),
+                    Some(ReceivedFrame::Echo { from: here.ip, echo, length })
+                );
+                assert_eq!(endpoint(family, 7).parse_frame(&frame), None);
                 let other = Echo { sequence: 9, ..echo };
-                assert_eq!(there.hear(&here.echo(BRIDGE, there.ip, &other, length)), None, "another length");
+                assert_eq!(
+                    there.parse_frame(&here.echo(BRIDGE, there.ip, &other, length)),
+                    None,
+                    "another length"
+                );
             }
         }
     }
 
     #[test]
-    fn no_echo_is_an_answer_to_another_for_a_packet_filter() {
-        let (here, there) = (station(5), station(6));
-        let ports = |from: StandInAddress, to: StandInAddress, echo: Echo| {
-            let frame = from.echo(BRIDGE, to.ip, &echo, LEAST);
-            assert_eq!(to.hear(&frame), Some(FrameMeaning::Echo { from: from.ip, echo, length: LEAST }));
+    fn echo_requests_never_look_like_replies_to_a_stateful_firewall() {
+        let (here, there) = (endpoint_v4(5), endpoint_v4(6));
+        let ports = |from: EndpointAddress, to: EndpointAddress, echo: Echo| {
+            let frame = from.echo(BRIDGE, to.ip, &echo, MIN_LENGTH);
+            assert_eq!(
+                to.parse_frame(&frame),
+                Some(ReceivedFrame::Echo { from: from.ip, echo, length: MIN_LENGTH })
+            );
             (u16::from_be_bytes([frame[34], frame[35]]), u16::from_be_bytes([frame[36], frame[37]]))
         };
-        let echo = Echo { reply: false, id: 7, sequence: u32::from(LEAST) };
+        let echo = Echo { reply: false, id: 7, sequence: u32::from(MIN_LENGTH) };
         let (own, port) = ports(here, there, echo);
         assert_eq!(port, PORT);
         assert_eq!(ports(there, here, Echo { reply: true, ..echo }), (port, own), "its answer");
@@ -343,25 +353,25 @@ mod tests {
     }
 
     #[test]
-    fn questions_are_answered_and_twins_noticed() {
+    fn solicitations_are_answered_and_duplicate_addresses_detected() {
         for (family, to) in [(Family::V4, BRIDGE), (Family::V6, [0x33, 0x33, 0, 0, 0, 1])] {
-            let here = of(family, 5);
-            let asker = StandInAddress { ip: here.ip, mac: BRIDGE };
-            let Some(FrameMeaning::Question { answer }) = here.hear(&asker.question()) else {
+            let here = endpoint(family, 5);
+            let asker = EndpointAddress { ip: here.ip, mac: BRIDGE };
+            let Some(ReceivedFrame::Solicitation { answer }) = here.parse_frame(&asker.dad_probe()) else {
                 panic!("no answer")
             };
             assert_eq!((&answer[..6], &answer[6..12]), (&to[..], &here.mac[..]));
-            assert_eq!(asker.hear(&answer), Some(FrameMeaning::Duplicate));
-            assert_eq!(here.hear(&answer), None, "our own answer");
-            assert_eq!(here.hear(&of(family, 6).question()), None, "a question for another");
+            assert_eq!(asker.parse_frame(&answer), Some(ReceivedFrame::Duplicate));
+            assert_eq!(here.parse_frame(&answer), None, "our own answer");
+            assert_eq!(here.parse_frame(&endpoint(family, 6).dad_probe()), None, "a question for another");
         }
-        let asker = StandInAddress { mac: BRIDGE, ..station(5) };
-        assert_eq!(asker.hear(&station(5).announcement()), Some(FrameMeaning::Duplicate));
+        let asker = EndpointAddress { mac: BRIDGE, ..endpoint_v4(5) };
+        assert_eq!(asker.parse_frame(&endpoint_v4(5).announcement()), Some(ReceivedFrame::Duplicate));
     }
 
     #[test]
-    fn a_router_says_which_packet_was_too_long() {
-        let (here, there) = (station(5), station(6));
+    fn packet_too_big_error_identifies_the_packet() {
+        let (here, there) = (endpoint_v4(5), endpoint_v4(6));
         let echo = Echo { reply: false, id: 7, sequence: 1450 };
         let packet = &here.echo(BRIDGE, there.ip, &echo, 1450)[14..42];
         let error = DestUnreachableHeader::FragmentationNeeded { next_hop_mtu: 1400 };
@@ -371,21 +381,28 @@ mod tests {
             .icmpv4(Icmpv4Type::DestinationUnreachable(error))
             .write(&mut frame, packet)
             .unwrap();
-        assert_eq!(here.hear(&frame), Some(FrameMeaning::TooLong { to: there.ip, length: 1450 }));
+        assert_eq!(
+            here.parse_frame(&frame),
+            Some(ReceivedFrame::PacketTooBig { to: there.ip, length: 1450 })
+        );
 
-        let (here, there) = (of(Family::V6, 5), of(Family::V6, 6));
+        let (here, there) = (endpoint(Family::V6, 5), endpoint(Family::V6, 6));
         let packet = &here.echo(BRIDGE, there.ip, &echo, 1450)[14..1246];
-        let router = StandInAddress { ip: "fd00:17:0:5::1".parse().unwrap(), mac: BRIDGE };
+        let router = EndpointAddress { ip: "fd00:17:0:5::1".parse().unwrap(), mac: BRIDGE };
         let mut frame = Vec::new();
-        let error = router.packet(here.mac, here.ip, HOPS).icmpv6(Icmpv6Type::PacketTooBig { mtu: 1400 });
+        let error =
+            router.packet(here.mac, here.ip, DEFAULT_TTL).icmpv6(Icmpv6Type::PacketTooBig { mtu: 1400 });
         error.write(&mut frame, packet).unwrap();
-        assert_eq!(here.hear(&frame), Some(FrameMeaning::TooLong { to: there.ip, length: 1450 }));
+        assert_eq!(
+            here.parse_frame(&frame),
+            Some(ReceivedFrame::PacketTooBig { to: there.ip, length: 1450 })
+        );
     }
 
     proptest! {
         #[test]
-        fn noise_means_nothing(bytes in prop::collection::vec(any::<u8>(), 0..128)) {
-            let is_echo = matches!(station(5).hear(&bytes), Some(FrameMeaning::Echo { .. }));
+        fn random_bytes_are_not_an_echo(bytes in prop::collection::vec(any::<u8>(), 0..128)) {
+            let is_echo = matches!(endpoint_v4(5).parse_frame(&bytes), Some(ReceivedFrame::Echo { .. }));
             prop_assert!(!is_echo);
         }
     }
@@ -393,7 +410,7 @@ mod tests {
     #[test]
     fn the_probe_address_is_above_the_fixed_addresses_of_containers() {
         let subnet = "10.1.9.0/24".parse().unwrap();
-        let slice = Slices::of(subnet, Runtimes { docker: true, podman: true }).unwrap().docker.unwrap();
-        assert!(StandInAddress::of(subnet).unwrap().ip > slice.fixed_range()[1]);
+        let slice = Slices::divide(subnet, Runtimes { docker: true, podman: true }).unwrap().docker.unwrap();
+        assert!(EndpointAddress::for_subnet(subnet).unwrap().ip > slice.fixed_range()[1]);
     }
 }

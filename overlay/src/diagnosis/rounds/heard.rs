@@ -12,9 +12,9 @@ const SENDERS: usize = 8192;
 
 /// Counts of echoes by request and sender.
 #[derive(Debug, Default)]
-pub(crate) struct Senders(VecDeque<(u64, BTreeMap<IpAddr, u32>)>);
+pub(crate) struct EchoCounts(VecDeque<(u64, BTreeMap<IpAddr, u32>)>);
 
-impl Senders {
+impl EchoCounts {
     /// Counts an echo of the request `id` from this address.
     pub(crate) fn count(&mut self, id: u64, from: IpAddr) {
         let at = self.0.iter().position(|(known, _)| *known == id).unwrap_or_else(|| {
@@ -32,7 +32,7 @@ impl Senders {
     }
 
     /// Returns how many echoes of the request came from this address.
-    pub(crate) fn of(&self, id: u64, from: IpAddr) -> u32 {
+    pub(crate) fn get(&self, id: u64, from: IpAddr) -> u32 {
         let request = self.0.iter().find(|(known, _)| *known == id);
         request.and_then(|(_, senders)| senders.get(&from)).copied().unwrap_or_default()
     }
@@ -44,15 +44,15 @@ mod tests {
 
     #[test]
     fn the_latest_requests_are_counted_by_sender() {
-        let mut heard = Senders::default();
+        let mut heard = EchoCounts::default();
         let [a, b] = [1, 2].map(|n| IpAddr::from([10, 0, 0, n]));
         heard.count(7, a);
         heard.count(7, a);
         heard.count(8, b);
-        assert_eq!((heard.of(7, a), heard.of(7, b), heard.of(8, b), heard.of(9, a)), (2, 0, 1, 0));
+        assert_eq!((heard.get(7, a), heard.get(7, b), heard.get(8, b), heard.get(9, a)), (2, 0, 1, 0));
         for id in 0..1000 {
             heard.count(1000 + id, a);
         }
-        assert_eq!((heard.of(7, a), heard.of(1999, a), heard.0.len()), (0, 1, REQUESTS));
+        assert_eq!((heard.get(7, a), heard.get(1999, a), heard.0.len()), (0, 1, REQUESTS));
     }
 }

@@ -48,7 +48,7 @@ struct Peer {
     /// The time of the last echo request from the peer.
     heard: Option<Instant>,
     /// The time of the last known packet to or from the peer.
-    busy: Instant,
+    last_traffic: Instant,
     /// The tunnel's counters of bytes sent to and received from the peer.
     bytes: Option<[u64; 2]>,
     verdict: Verdict,
@@ -58,7 +58,7 @@ struct Peer {
 struct Attempt {
     at: Instant,
     /// How long the path was idle before this keepalive.
-    silence: Duration,
+    idle_time: Duration,
     /// The time of the peer's last echo request before this keepalive.
     heard: Option<Instant>,
 }
@@ -142,7 +142,7 @@ impl Keepalives {
                 due: now,
                 sent: None,
                 heard: None,
-                busy: now,
+                last_traffic: now,
                 bytes: None,
                 verdict: Verdict::Untested,
             });
@@ -156,7 +156,7 @@ impl Keepalives {
         let Some(peer) = self.peers.get_mut(&peer) else { return };
         let before = peer.bytes.replace(bytes).unwrap_or(bytes);
         if before.into_iter().zip(bytes).any(|(before, after)| before.abs_diff(after) > EMPTY_PACKET_BYTES) {
-            peer.busy = now;
+            peer.last_traffic = now;
         }
     }
 
@@ -164,8 +164,12 @@ impl Keepalives {
     pub(crate) fn take_due(&mut self, now: Instant) -> Vec<ProbeTarget> {
         let mut due = Vec::new();
         for peer in self.peers.values_mut().filter(|peer| peer.due <= now) {
-            peer.sent = Some(Attempt { at: now, silence: now.duration_since(peer.busy), heard: peer.heard });
-            (peer.due, peer.busy) = (now + self.turn + RETRY_DELAY, now);
+            peer.sent = Some(Attempt {
+                at: now,
+                idle_time: now.duration_since(peer.last_traffic),
+                heard: peer.heard,
+            });
+            (peer.due, peer.last_traffic) = (now + self.turn + RETRY_DELAY, now);
             due.push(peer.target.clone());
         }
         due
@@ -178,11 +182,11 @@ impl Keepalives {
             let Some(peer) = self.peers.get_mut(&result.subnet.base()) else { continue };
             let Some(attempt) = peer.sent else { continue };
             if result.received > 0 {
-                peer.verdict = peer.verdict.answered(attempt.silence + SLACK >= self.turn, now);
+                peer.verdict = peer.verdict.answered(attempt.idle_time + SLACK >= self.turn, now);
             } else if !super::round::was_sent(result) {
                 // Retry at once: a peer can be known before its route is installed.
                 peer.due = now;
-            } else if attempt.silence >= collision_window {
+            } else if attempt.idle_time >= collision_window {
                 peer.verdict = peer.verdict.lost(attempt);
             } else if matches!(peer.verdict, Verdict::Open { .. }) {
                 peer.verdict = Verdict::Untested;
@@ -194,7 +198,7 @@ impl Keepalives {
     pub(crate) fn heard(&mut self, id: u64, from: IpAddr, own: IpAddr, now: Instant) {
         let collision_window = self.collision_window();
         let Some(peer) = self.peers.get_mut(&from) else { return };
-        (peer.busy, peer.heard) = (now, Some(now));
+        (peer.last_traffic, peer.heard) = (now, Some(now));
         if id == ID {
             // After a collision the lower address goes first. Otherwise both hosts would keep sending
             // simultaneously.

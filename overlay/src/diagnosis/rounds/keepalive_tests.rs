@@ -2,7 +2,9 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests")]
 
 use overlay_api::wire::mesh::Echo;
-use overlay_api::wire::mesh::turns::{IPIP_TURN, UNTIL_SEEN_S, wireguard_turn};
+use overlay_api::wire::mesh::keepalive::{
+    IPIP_KEEPALIVE_INTERVAL, MAX_CONFIRMATION_S, wireguard_keepalive_interval,
+};
 use overlay_types::Subnet;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -39,7 +41,7 @@ fn base(host: usize) -> IpAddr {
 
 impl Pair {
     fn new(timeouts: [Option<u64>; 2]) -> Self {
-        Self::with_turn(IPIP_TURN, timeouts)
+        Self::with_turn(IPIP_KEEPALIVE_INTERVAL, timeouts)
     }
 
     fn with_turn(turn: Duration, timeouts: [Option<u64>; 2]) -> Self {
@@ -130,29 +132,29 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(51), ..ProptestConfig::default() })]
 
     #[test]
-    fn both_call_a_path_open_exactly_if_both_can_always_begin(
+    fn path_is_reported_open_exactly_if_both_hosts_can_always_initiate(
         timeouts in prop::array::uniform2(prop::option::of(1..40u64)),
-        turn in prop::sample::select(vec![IPIP_TURN, WIREGUARD_TURN, wireguard_turn(1).unwrap()]),
+        turn in prop::sample::select(vec![IPIP_KEEPALIVE_INTERVAL, WIREGUARD_TURN, wireguard_keepalive_interval(1).unwrap()]),
         first in 0..2usize,
         head_start in 0..25u64,
     ) {
         let mut pair = Pair::with_turn(turn, timeouts);
         pair.run(head_start, &[first]);
-        pair.run(UNTIL_SEEN_S, &[0, 1]);
-        let (mut can_begin, mut is_said) = (true, true);
+        pair.run(MAX_CONFIRMATION_S, &[0, 1]);
+        let (mut can_begin, mut is_reported_open) = (true, true);
         for _ in 0..60 {
             can_begin &= pair.can_begin(0) && pair.can_begin(1);
-            is_said &= pair.seen() == [Some(true); 2];
-            prop_assert!(pair.seen() != [Some(true); 2] || can_begin && is_said);
+            is_reported_open &= pair.seen() == [Some(true); 2];
+            prop_assert!(pair.seen() != [Some(true); 2] || can_begin && is_reported_open);
             pair.run(1, &[0, 1]);
         }
-        prop_assert_eq!(is_said, can_begin);
+        prop_assert_eq!(is_reported_open, can_begin);
         prop_assert!(can_begin || timeouts.iter().flatten().any(|it| *it < turn.as_secs()));
     }
 }
 
 #[test]
-fn a_firewall_that_forgets_too_soon_is_found_and_so_is_its_cure() {
+fn short_firewall_timeout_and_its_fix_are_detected() {
     let mut pair = Pair::new([None, Some(5)]);
     pair.run(60, &[0, 1]);
     assert_eq!(pair.seen()[0], Some(false));
@@ -163,7 +165,7 @@ fn a_firewall_that_forgets_too_soon_is_found_and_so_is_its_cure() {
     }
     assert_eq!(pair.seen()[0], Some(false));
     pair.timeouts[1] = None;
-    pair.run(UNTIL_SEEN_S, &[0, 1]);
+    pair.run(MAX_CONFIRMATION_S, &[0, 1]);
     assert_eq!(pair.seen(), [Some(true); 2]);
     for _ in 0..20 {
         pair.echo(7, 1);
@@ -173,7 +175,7 @@ fn a_firewall_that_forgets_too_soon_is_found_and_so_is_its_cure() {
 }
 
 #[test]
-fn containers_packets_neither_show_a_path_open_nor_undo_that_it_was_closed() {
+fn container_traffic_neither_proves_a_path_open_nor_clears_a_closed_verdict() {
     let mut pair = Pair::with_turn(WIREGUARD_TURN, [None, Some(4)]);
     pair.run_busy(60, 128);
     assert_eq!(pair.seen()[0], None);
@@ -190,7 +192,7 @@ fn containers_packets_neither_show_a_path_open_nor_undo_that_it_was_closed() {
 fn losses_between_lucky_answers_close_a_path() {
     let now = Instant::now();
     let at = |second| now + Duration::from_secs(second);
-    let loss = |second| Attempt { at: at(second), silence: WIREGUARD_TURN, heard: Some(at(second - 7)) };
+    let loss = |second| Attempt { at: at(second), idle_time: WIREGUARD_TURN, heard: Some(at(second - 7)) };
     let mut verdict = Verdict::Open { is_fresh: true }.lost(loss(10));
     for second in [40, 70, 100] {
         verdict = verdict.answered(true, at(second - 15));
@@ -226,8 +228,8 @@ fn an_outage_is_not_taken_for_a_firewall() {
 }
 
 #[test]
-fn a_peer_that_sends_none_gets_them_all_the_same() {
-    let mut pair = Pair::new([Some((IPIP_TURN + RETRY_DELAY).as_secs()), None]);
+fn peer_that_sends_no_keepalives_still_receives_them() {
+    let mut pair = Pair::new([Some((IPIP_KEEPALIVE_INTERVAL + RETRY_DELAY).as_secs()), None]);
     for _ in 0..100 {
         pair.run(1, &[0]);
         assert!(pair.can_begin(1));
@@ -235,8 +237,9 @@ fn a_peer_that_sends_none_gets_them_all_the_same() {
 }
 
 #[test]
-fn a_keepalive_that_has_not_left_is_due_again_at_once() {
-    let (mut keepalives, now, peers) = (Keepalives::new(IPIP_TURN), Instant::now(), [target(1)]);
+fn unsent_keepalive_is_retried_immediately() {
+    let (mut keepalives, now, peers) =
+        (Keepalives::new(IPIP_KEEPALIVE_INTERVAL), Instant::now(), [target(1)]);
     keepalives.set_peers(&peers, now);
     let mut round = ProbeRound::new(ID, keepalives.take_due(now));
     round.sent(base(1), 0, now);

@@ -10,11 +10,11 @@
 //! | [`keepalive`] | whether an idle path stays open, if the tunnel has no port or its port is blocked |
 //! | [`blockers`] | this host's firewall rules, after the start and after changes |
 
-pub(super) mod crossing;
+pub(super) mod blockers;
+pub(super) mod burst;
 pub(crate) mod frames;
 pub(super) mod heard;
 pub(super) mod keepalive;
-pub(super) mod obstacles;
+pub(super) mod path_mtu;
 pub(super) mod port_check;
 pub(crate) mod round;
-pub(super) mod train;

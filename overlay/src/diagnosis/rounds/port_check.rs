@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_host_that_listens_has_a_closed_port() {
+    fn port_counts_as_closed_only_if_the_host_was_listening() {
         let [open, closed, late] = [1, 2, 3].map(|n| IpAddr::from([172, 17, n, 0]));
         let mut test = PortTest::new([open, closed, late]);
         assert_eq!(test.send(|_| false).len(), 3);
@@ -131,7 +131,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_sent_is_read_back(reply: bool, id: u64, from: Ipv6Addr, v4: bool, port: u16) {
+        fn probe_round_trips(reply: bool, id: u64, from: Ipv6Addr, v4: bool, port: u16) {
             let from = if v4 { IpAddr::from([10, 0, from.octets()[0], 0]) } else { from.into() };
             let probe = PortProbe { reply, id, from };
             let raw = probe.to_raw((from, port).into(), (from, 51820).into()).unwrap();
@@ -140,7 +140,7 @@ mod tests {
         }
 
         #[test]
-        fn noise_is_no_probe(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+        fn random_bytes_are_not_a_probe(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
             prop_assert!(Family::ALL.iter().all(|family| PortProbe::from_raw(*family, &bytes).is_none()));
         }
     }

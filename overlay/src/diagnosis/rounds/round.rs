@@ -121,7 +121,7 @@ fn probe(target: &ProbeTarget, mut tally: ProbeTally) -> Probe {
         received: u32::try_from(rtts.len()).unwrap_or(u32::MAX),
         rtt_us,
         error: tally.error.or_else(no_answer),
-        way: None,
+        details: None,
     }
 }
 

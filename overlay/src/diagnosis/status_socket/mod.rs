@@ -28,7 +28,7 @@ pub(crate) mod doubles {
             engine: None,
             traffic: Vec::new(),
             knows_drops: false,
-            shortcut: None,
+            fast_path: None,
         }
     }
 
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_daemons_fields_and_an_older_ones_gaps_are_read() {
+    fn report_tolerates_unknown_and_missing_fields() {
         let text = r#"{"datapath":"rust","version":"9","device":"d","mac":"m","mtu":1,"vni":1,"port":1,"underlay":"1.2.3.4",
             "subnet":"10.0.0.0/24","peers":0,"new":[],"engine":{"running":true,"total":{"sends":4,"news":1}}}"#;
         let report: Report = serde_json::from_str(text).unwrap();

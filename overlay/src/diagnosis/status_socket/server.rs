@@ -30,7 +30,7 @@ use nix::sys::stat::{Mode, fchmod};
 use overlay_api::wire::cni::NewPod;
 use overlay_datapath::capture::recording::{Limits, Recording};
 use overlay_datapath::status::Source;
-use overlay_status::LONGEST_PAUSE;
+use overlay_status::MAX_PAUSE;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinHandle, JoinSet};
@@ -38,14 +38,14 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
 
 use crate::host::system::file::Directory;
+use crate::isolation::Isolation;
 use crate::problem::log_warn;
-use crate::separation::Separation;
 
 /// The maximum number of concurrent connections. Further clients wait.
 const CONNECTIONS: usize = 16;
 
 /// The timeouts for a client to send its request, and to read the response once that is complete.
-const PATIENCE: [Duration; 2] = [Duration::from_secs(5); 2];
+const TIMEOUTS: [Duration; 2] = [Duration::from_secs(5); 2];
 
 /// Only root may open the socket, because a capture shows the traffic of all containers, and a pause slows it.
 const MODE: Mode = Mode::S_IRUSR.union(Mode::S_IWUSR);
@@ -66,8 +66,8 @@ pub enum StatusError {
 #[derive(Debug)]
 pub struct StatusServer {
     listener: UnixListener,
-    place: SocketFile,
-    patience: [Duration; 2],
+    socket_file: SocketFile,
+    timeouts: [Duration; 2],
 }
 
 /// A running server. Dropping it stops the server, with all connections and captures, and removes the socket.
@@ -75,7 +75,7 @@ pub struct StatusServer {
 #[must_use = "dropping it ends the server"]
 pub struct Serving {
     task: JoinHandle<()>,
-    _place: SocketFile,
+    _socket_file: SocketFile,
 }
 
 /// The socket's file, removed when this is dropped.
@@ -97,7 +97,7 @@ impl StatusServer {
     pub fn bind(path: &Path) -> Result<Self, StatusError> {
         let failed =
             |doing| move |error: io::Error| StatusError::System { path: path.to_owned(), doing, error };
-        let (directory, name) = Directory::make_for(path).map_err(failed("making its directory"))?;
+        let (directory, name) = Directory::create_parent(path).map_err(failed("making its directory"))?;
         match occupant(path).map_err(failed("checking for a running server"))? {
             Occupant::Nobody => {}
             Occupant::Dead => {
@@ -108,9 +108,9 @@ impl StatusServer {
         }
         let socket = listen(path).map_err(|errno| failed("listening")(errno.into()))?;
         let identity = directory.identity(&name).map_err(failed("listening"))?;
-        let place = SocketFile { path: path.to_owned(), directory, name, identity };
+        let socket_file = SocketFile { path: path.to_owned(), directory, name, identity };
         let listener = UnixListener::from_std(StdListener::from(socket)).map_err(failed("listening"))?;
-        Ok(Self { listener, place, patience: PATIENCE })
+        Ok(Self { listener, socket_file, timeouts: TIMEOUTS })
     }
 
     /// Serves until the returned value is dropped.
@@ -119,9 +119,9 @@ impl StatusServer {
     }
 
     /// Serves like [`Self::serve`], and also passes new pods from the CNI plugin to `isolation`.
-    pub(crate) fn serve_with(self, source: Arc<dyn Source>, separation: Option<Separation>) -> Serving {
-        let task = tokio::spawn(accept(self.listener, self.patience, source, separation));
-        Serving { task, _place: self.place }
+    pub(crate) fn serve_with(self, source: Arc<dyn Source>, isolation: Option<Isolation>) -> Serving {
+        let task = tokio::spawn(accept(self.listener, self.timeouts, source, isolation));
+        Serving { task, _socket_file: self.socket_file }
     }
 }
 
@@ -182,9 +182,9 @@ fn listen(path: &Path) -> nix::Result<OwnedFd> {
 
 async fn accept(
     listener: UnixListener,
-    patience: [Duration; 2],
+    timeouts: [Duration; 2],
     source: Arc<dyn Source>,
-    separation: Option<Separation>,
+    isolation: Option<Isolation>,
 ) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS));
     let mut connections = JoinSet::new();
@@ -200,30 +200,30 @@ async fn accept(
             }
         };
         while connections.try_join_next().is_some() {}
-        let (source, separation) = (source.clone(), separation.clone());
+        let (source, isolation) = (source.clone(), isolation.clone());
         connections.spawn(async move {
-            converse(stream, patience, &*source, separation.as_ref()).await;
+            serve_connection(stream, timeouts, &*source, isolation.as_ref()).await;
             drop(slot);
         });
     }
 }
 
 /// Serves the single request of one connection.
-async fn converse(
+async fn serve_connection(
     stream: UnixStream,
     [for_request, for_answer]: [Duration; 2],
     source: &dyn Source,
-    separation: Option<&Separation>,
+    isolation: Option<&Isolation>,
 ) {
     let (extend, deadline) = watch::channel(Instant::now() + for_request);
     let service = service_fn(|request: Request<Incoming>| {
         let (response, time) = respond(&request, source);
         extend.send_replace(Instant::now() + time + for_answer);
         let is_pod = request.method() == Method::POST && request.uri().path() == NewPod::PATH;
-        let pod = separation.filter(|_| is_pod).zip(request.uri().query().and_then(NewPod::parse));
+        let pod = isolation.filter(|_| is_pod).zip(request.uri().query().and_then(NewPod::parse));
         async move {
-            let Some((separation, pod)) = pod else { return Ok::<_, Infallible>(response) };
-            Ok(match separation.admit(pod).await {
+            let Some((isolation, pod)) = pod else { return Ok::<_, Infallible>(response) };
+            Ok(match isolation.admit(pod).await {
                 Ok(()) => text(StatusCode::OK, "the pod's rules are installed".to_owned()),
                 Err(why) => text(StatusCode::SERVICE_UNAVAILABLE, why.to_string()),
             })
@@ -238,12 +238,12 @@ async fn converse(
         outcome = connection => if let Err(error) = outcome {
             debug!("status connection: {error}");
         },
-        () = passed(deadline) => debug!("status connection: closed, the client sent no request or did not read the answer"),
+        () = wait_for_deadline(deadline) => debug!("status connection: closed, the client sent no request or did not read the answer"),
     }
 }
 
 /// Returns once the deadline, which may be moved meanwhile, has passed.
-async fn passed(mut deadline: watch::Receiver<Instant>) {
+async fn wait_for_deadline(mut deadline: watch::Receiver<Instant>) {
     loop {
         let at = *deadline.borrow_and_update();
         tokio::select! {
@@ -261,8 +261,10 @@ type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
 fn respond(request: &Request<Incoming>, source: &dyn Source) -> (Answer, Duration) {
     let query = request.uri().query().unwrap_or_default();
     let answer = match request.uri().path() {
-        "/v1/datapath" | "/v1/datapath/pcap" if request.method() != Method::GET => only("GET", request),
-        "/v1/datapath/pause" if request.method() != Method::POST => only("POST", request),
+        "/v1/datapath" | "/v1/datapath/pcap" if request.method() != Method::GET => {
+            method_not_allowed("GET", request)
+        }
+        "/v1/datapath/pause" if request.method() != Method::POST => method_not_allowed("POST", request),
         "/v1/datapath/pause" => pause(query, source),
         "/v1/datapath" if query.is_empty() => match serde_json::to_vec(&source.report()) {
             Ok(json) => typed("application/json", Full::from(json).boxed_unsync()),
@@ -283,22 +285,22 @@ fn respond(request: &Request<Incoming>, source: &dyn Source) -> (Answer, Duratio
 }
 
 /// Builds a 405 response that names `method` as the allowed one.
-fn only(method: &'static str, request: &Request<Incoming>) -> Answer {
-    let words = format!("{} is not possible here: use {method}", request.method());
-    let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, words);
+fn method_not_allowed(method: &'static str, request: &Request<Incoming>) -> Answer {
+    let message = format!("{} is not possible here: use {method}", request.method());
+    let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, message);
     answer.headers_mut().insert(ALLOW, HeaderValue::from_static(method));
     answer
 }
 
 fn pause(query: &str, source: &dyn Source) -> Answer {
     let time = query.strip_prefix("ms=").and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
-    let Some(time) = time.filter(|time| *time <= LONGEST_PAUSE) else {
-        let most = LONGEST_PAUSE.as_millis();
-        return text(StatusCode::BAD_REQUEST, format!("a pause takes ms=N, with a number from 0 to {most}"));
+    let Some(time) = time.filter(|time| *time <= MAX_PAUSE) else {
+        let max = MAX_PAUSE.as_millis();
+        return text(StatusCode::BAD_REQUEST, format!("a pause takes ms=N, with a number from 0 to {max}"));
     };
-    if !source.pause_shortcut(time) {
-        let words = "this overlayd has no fast path to pause: all packets already take the slow path";
-        return text(StatusCode::NOT_IMPLEMENTED, words.to_owned());
+    if !source.pause_fast_path(time) {
+        let message = "this overlayd has no fast path to pause: all packets already take the slow path";
+        return text(StatusCode::NOT_IMPLEMENTED, message.to_owned());
     }
     let done = if time.is_zero() {
         "the fast path is not paused any more".to_owned()
@@ -323,7 +325,7 @@ fn capture(limits: Limits, source: &dyn Source) -> Answer {
         Ok(recording) => recording,
         Err(busy) => return text(StatusCode::CONFLICT, busy.to_string()),
     };
-    source.capturing();
+    source.on_capture_started();
     let pieces = stream::unfold(recording, |mut recording| async {
         let piece = recording.next().await?;
         Some((Ok(Frame::data(Bytes::from(piece))), recording))

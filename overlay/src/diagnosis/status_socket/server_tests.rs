@@ -12,7 +12,7 @@ use overlay_datapath::status::{Kind, Report};
 use overlay_status::{CaptureStream, Client, ClientError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
-use weft_test_support::wait::{LONG, PATIENCE};
+use weft_test_support::wait::{LONG, TIMEOUT};
 
 use super::super::doubles::{Fixed, kernel};
 use super::*;
@@ -20,32 +20,32 @@ use super::*;
 /// A server timeout that the test expects to expire.
 const SHORT: Duration = Duration::from_millis(100);
 
-struct Bench {
+struct Fixture {
     folder: tempfile::TempDir,
     capture: Arc<Capture>,
     serving: Option<Serving>,
 }
 
-impl Bench {
+impl Fixture {
     /// Starts a server whose data path supports captures.
     fn new() -> Self {
-        Self::with_patience([LONG; 2])
+        Self::with_timeouts([LONG; 2])
     }
 
-    fn with_patience(patience: [Duration; 2]) -> Self {
+    fn with_timeouts(timeouts: [Duration; 2]) -> Self {
         let capture = Arc::new(Capture::new());
         let report = Report { datapath: Kind::Rust, ..kernel() };
-        Self::with(report, Some(capture.clone()), capture, patience)
+        Self::with(report, Some(capture.clone()), capture, timeouts)
     }
 
     fn with(
         report: Report,
         offered: Option<Arc<Capture>>,
         capture: Arc<Capture>,
-        patience: [Duration; 2],
+        timeouts: [Duration; 2],
     ) -> Self {
         let mut bench = Self { folder: tempfile::tempdir().unwrap(), capture, serving: None };
-        let status = StatusServer { patience, ..StatusServer::bind(&bench.path()).unwrap() };
+        let status = StatusServer { timeouts, ..StatusServer::bind(&bench.path()).unwrap() };
         bench.serving = Some(status.serve(Arc::new(Fixed { report, capture: offered })));
         bench
     }
@@ -95,7 +95,7 @@ impl Bench {
 
 fn client_of(path: &Path) -> Client {
     let mut client = Client::new(path);
-    client.patience = PATIENCE;
+    client.timeout = TIMEOUT;
     client
 }
 
@@ -105,20 +105,20 @@ async fn wait_until(mut condition: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(PATIENCE, waiting).await.unwrap();
+    timeout(TIMEOUT, waiting).await.unwrap();
 }
 
 async fn read_all(stream: &mut UnixStream) -> String {
     let mut text = Vec::new();
     // Ignore errors: the connection is reset if the server closes it with unread data.
-    let _ = timeout(PATIENCE, stream.read_to_end(&mut text)).await.unwrap();
+    let _ = timeout(TIMEOUT, stream.read_to_end(&mut text)).await.unwrap();
     String::from_utf8_lossy(&text).into_owned()
 }
 
 async fn scan(stream: &mut CaptureStream, packets: u64) -> Scanner {
     let mut scanner = Scanner::default();
     while scanner.packets < packets
-        && let Some(piece) = timeout(PATIENCE, stream.next()).await.unwrap()
+        && let Some(piece) = timeout(TIMEOUT, stream.next()).await.unwrap()
     {
         scanner.feed(&piece.unwrap(), &mut Vec::new()).unwrap();
     }
@@ -126,8 +126,8 @@ async fn scan(stream: &mut CaptureStream, packets: u64) -> Scanner {
 }
 
 #[tokio::test]
-async fn the_report_is_the_sources_and_the_socket_roots_while_it_is_there() {
-    let mut bench = Bench::with(kernel(), None, Arc::default(), [LONG; 2]);
+async fn serves_the_report_on_a_private_socket_that_is_removed_on_drop() {
+    let mut bench = Fixture::with(kernel(), None, Arc::default(), [LONG; 2]);
     let mode = fs::metadata(bench.path()).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
     assert_eq!(bench.client().report().await.unwrap(), kernel());
@@ -138,7 +138,7 @@ async fn the_report_is_the_sources_and_the_socket_roots_while_it_is_there() {
 
 #[tokio::test]
 async fn a_live_socket_is_refused_and_a_dead_one_replaced() {
-    let bench = Bench::new();
+    let bench = Fixture::new();
     let error = StatusServer::bind(&bench.path()).unwrap_err();
     assert!(matches!(&error, StatusError::InUse(path) if *path == bench.path()), "{error}");
     assert!(error.to_string().contains("overlayd.sock: another overlayd answers there"), "{error}");
@@ -147,7 +147,7 @@ async fn a_live_socket_is_refused_and_a_dead_one_replaced() {
     let path = bench.folder.path().join("dead.sock");
     drop(StdListener::bind(&path).unwrap());
     assert!(matches!(client_of(&path).report().await, Err(ClientError::Dead(_))));
-    let replaced = StatusServer { patience: [LONG; 2], ..StatusServer::bind(&path).unwrap() };
+    let replaced = StatusServer { timeouts: [LONG; 2], ..StatusServer::bind(&path).unwrap() };
     let _serving = replaced.serve(Arc::new(Fixed { report: kernel(), capture: None }));
     client_of(&path).report().await.unwrap();
 }
@@ -173,7 +173,7 @@ async fn a_socket_nobody_accepts_on_counts_as_live() {
 }
 
 #[tokio::test]
-async fn what_is_no_socket_is_left_alone() {
+async fn file_that_is_not_a_socket_is_left_untouched() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("file");
     fs::write(&path, "precious").unwrap();
@@ -188,7 +188,7 @@ async fn what_is_no_socket_is_left_alone() {
 
 #[tokio::test]
 async fn a_successors_socket_is_not_removed() {
-    let mut bench = Bench::new();
+    let mut bench = Fixture::new();
     fs::remove_file(bench.path()).unwrap();
     let successor = StatusServer::bind(&bench.path()).unwrap();
     drop(bench.serving.take());
@@ -198,8 +198,8 @@ async fn a_successors_socket_is_not_removed() {
 }
 
 #[tokio::test]
-async fn wrong_requests_are_told_what_is_right() {
-    let bench = Bench::new();
+async fn invalid_requests_get_helpful_errors() {
+    let bench = Fixture::new();
     for (line, status, text) in [
         ("GET / HTTP/1.1", "404 Not Found", "there are GET /v1/datapath, GET /v1/datapath/pcap?packets=N"),
         ("GET /v1/datapath/ HTTP/1.1", "404 Not Found", "nothing is at /v1/datapath/; "),
@@ -235,8 +235,8 @@ async fn wrong_requests_are_told_what_is_right() {
 }
 
 #[tokio::test]
-async fn the_kernels_packets_are_captured_elsewhere() {
-    let bench = Bench::with(kernel(), None, Arc::default(), [LONG; 2]);
+async fn capture_on_the_kernel_data_path_suggests_tcpdump() {
+    let bench = Fixture::with(kernel(), None, Arc::default(), [LONG; 2]);
     match bench.capture("").await {
         Err(ClientError::Refused { status: 501, text, .. }) => {
             assert!(text.contains("`tcpdump -i flannel.1 -w FILE`"), "{text}");
@@ -246,8 +246,8 @@ async fn the_kernels_packets_are_captured_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_capture_comes_while_it_runs_and_ends_at_its_limit() {
-    let bench = Bench::new();
+async fn capture_streams_and_stops_at_its_limit() {
+    let bench = Fixture::new();
     let mut stream = bench.capture("packets=5&seconds=3600").await.unwrap();
     assert!(bench.capture.is_on());
     bench.offer(60);
@@ -276,7 +276,7 @@ async fn a_capture_comes_while_it_runs_and_ends_at_its_limit() {
 
 #[tokio::test]
 async fn a_capture_ends_with_its_client() {
-    let bench = Bench::new();
+    let bench = Fixture::new();
     let mut stream = bench.capture("seconds=3600").await.unwrap();
     stream.next().await.unwrap().unwrap();
     // Nothing is sent meanwhile: the server must notice by itself.
@@ -286,12 +286,12 @@ async fn a_capture_ends_with_its_client() {
 
 #[tokio::test]
 async fn a_capture_ends_although_its_client_does_not_read() {
-    let bench = Bench::with_patience([LONG, SHORT]);
+    let bench = Fixture::with_timeouts([LONG, SHORT]);
     let mut client = bench.connect().await;
     client.write_all(b"GET /v1/datapath/pcap?seconds=1 HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
     // The answer shows that the capture has begun, even if it is over by now.
     let mut status = [0; 12];
-    timeout(PATIENCE, client.read_exact(&mut status)).await.unwrap().unwrap();
+    timeout(TIMEOUT, client.read_exact(&mut status)).await.unwrap().unwrap();
     assert_eq!(&status, b"HTTP/1.1 200");
     for _ in 0..100 {
         bench.offer(60_000);
@@ -301,17 +301,17 @@ async fn a_capture_ends_although_its_client_does_not_read() {
 
 #[tokio::test]
 async fn a_capture_ends_with_the_server() {
-    let mut bench = Bench::new();
+    let mut bench = Fixture::new();
     let mut stream = bench.capture("seconds=3600").await.unwrap();
     drop(bench.serving.take());
     bench.wait_until_off().await;
     let broken = async { while stream.next().await.is_some_and(|piece| piece.is_ok()) {} };
-    timeout(PATIENCE, broken).await.unwrap();
+    timeout(TIMEOUT, broken).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_client_that_waits_is_served_when_another_goes() {
-    let bench = Bench::new();
+async fn waiting_client_is_served_when_another_disconnects() {
+    let bench = Fixture::new();
     let mut silent = bench.occupy().await;
     let mut waiting = bench.connect().await;
     waiting.write_all(b"GET /v1/datapath HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
@@ -321,8 +321,8 @@ async fn a_client_that_waits_is_served_when_another_goes() {
 }
 
 #[tokio::test]
-async fn silent_clients_are_left_and_others_get_their_turn() {
-    let bench = Bench::with_patience([SHORT, LONG]);
+async fn idle_clients_time_out_and_free_their_slots() {
+    let bench = Fixture::with_timeouts([SHORT, LONG]);
     let mut silent = bench.occupy().await;
     // This connection exceeds the limit, so it can time out only after it has been given a slot.
     let mut half = bench.connect().await;

@@ -13,14 +13,14 @@ use tracing::{info, warn};
 
 use super::decode::{interface, output_interface};
 use super::host::kind;
-use super::netlink::{Netlink, NetlinkError, is_made_by_itself};
+use super::netlink::{Netlink, NetlinkError, is_ipv6_link_local};
 use super::sysctl;
 
 impl Netlink {
     /// Sets `accept_ra=2` on `uplink` and on the other interfaces that use router advertisements. Logs each
     /// change and each failure.
     pub async fn keep_router_advertisements(&self, uplink: Option<&str>) {
-        let listening = self.of(Family::V6).listening_to_routers().await;
+        let listening = self.for_family(Family::V6).listening_to_routers().await;
         let mut names = listening.unwrap_or_else(|error| {
             warn!("IPv6 routes from router advertisements may be lost when containers start: {error}");
             BTreeSet::new()
@@ -52,14 +52,14 @@ impl Netlink {
         let advertised = routes.iter().filter(|route| route.header.protocol == RouteProtocol::Ra);
         let expiring = addresses.iter().filter(|message| {
             !message.header.flags.contains(AddressHeaderFlags::Permanent)
-                && self.address(message).is_some_and(|(address, _)| !is_made_by_itself(address))
+                && self.address(message).is_some_and(|(address, _)| !is_ipv6_link_local(address))
         });
-        let has_heard: BTreeSet<u32> = advertised
+        let autoconfigured: BTreeSet<u32> = advertised
             .filter_map(output_interface)
             .chain(expiring.map(|message| message.header.index))
             .collect();
 
-        let is_of_containers = |link: &LinkMessage| {
+        let is_container_bridge = |link: &LinkMessage| {
             let controller = LinkAttribute::Controller(link.header.index);
             let mut ports = links.iter().filter(|port| port.attributes.contains(&controller));
             kind(link) == Some(&InfoKind::Bridge)
@@ -72,7 +72,7 @@ impl Netlink {
                 && sysctl::is_ipv6_router(&interface(link).name) == Some(false)
         };
         let listens = |link: &&LinkMessage| {
-            (has_heard.contains(&link.header.index) || is_waiting(link)) && !is_of_containers(link)
+            (autoconfigured.contains(&link.header.index) || is_waiting(link)) && !is_container_bridge(link)
         };
         Ok(links
             .iter()

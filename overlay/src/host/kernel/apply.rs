@@ -33,9 +33,9 @@ impl Netlink {
         let outcome = match change {
             Change::CreateLink => {
                 return match &spec.kind {
-                    KindSpec::Vxlan(options) => self.create(spec, options).await,
+                    KindSpec::Vxlan(options) => self.create_vxlan(spec, options).await,
                     KindSpec::WireGuard => {
-                        self.create_plain(
+                        self.create_link(
                             spec,
                             LinkWireguard::new(&spec.name).mtu(spec.mtu.get().into()).build(),
                         )
@@ -43,7 +43,7 @@ impl Netlink {
                     }
                     KindSpec::IpIp(local) => {
                         let link = LinkIpIp::new(&spec.name).local(ipv4(*local)).mtu(spec.mtu.get().into());
-                        self.create_plain(spec, link.build()).await
+                        self.create_link(spec, link.build()).await
                     }
                     KindSpec::Tap | KindSpec::Tun => Err(NetlinkError::Other {
                         what,
@@ -82,10 +82,10 @@ impl Netlink {
             }
         };
         match outcome.map_err(failed(what)) {
-            Err(e) if e.errno().is_some_and(|errno| is_gone_already(change, errno)) => Ok(()),
+            Err(e) if e.errno().is_some_and(|errno| is_already_removed(change, errno)) => Ok(()),
             // The kernel binds the UDP port only when the device is brought up.
             Err(e) if *change == Change::SetUp && e.errno() == Some(Errno::EADDRINUSE) => {
-                Err(self.holders(spec, |_| true).await.map_or(e, |holders| port_taken(spec, &holders)))
+                Err(self.port_holders(spec, |_| true).await.map_or(e, |holders| port_taken(spec, &holders)))
             }
             other => other,
         }
@@ -97,7 +97,7 @@ impl Netlink {
     /// # Errors
     /// When an incompatible device uses the port, or the netlink query fails.
     pub async fn check_port(&self, spec: &LinkSpec) -> Result<(), NetlinkError> {
-        let others = self.holders(spec, |state| state.external).await?;
+        let others = self.port_holders(spec, |state| state.external).await?;
         if let Some(other) = others.iter().find(|name| is_overlay_device(name)) {
             return Err(NetlinkError::Other {
                 what: format!("{}: bring it up", spec.name),
@@ -112,15 +112,15 @@ impl Netlink {
 
     /// Returns the names of the other VXLAN devices that are up, use the UDP port of `spec`, and satisfy
     /// `predicate`.
-    async fn holders(
+    async fn port_holders(
         &self,
         spec: &LinkSpec,
-        is_one: impl Fn(&VxlanState) -> bool,
+        predicate: impl Fn(&VxlanState) -> bool,
     ) -> Result<Vec<String>, NetlinkError> {
         let links = self.links().await?;
         let holders = links.iter().filter(|link| {
             let LinkState { kind, up, .. } = link_state(link);
-            up && matches!(kind, KindState::Vxlan(state) if state.port == port(spec) && is_one(&state))
+            up && matches!(kind, KindState::Vxlan(state) if state.port == port(spec) && predicate(&state))
         });
         Ok(holders.map(|link| interface(link).name).filter(|name| *name != spec.name).collect())
     }
@@ -163,12 +163,14 @@ impl Netlink {
         }
         let (hidden, refused): (Vec<_>, Vec<_>) =
             self.bulk.send(requests).await?.into_iter().partition(|(number, errno)| {
-                *errno == Errno::EINVAL && of(changes, *number).is_some_and(is_by_ipv6_gateway)
+                *errno == Errno::EINVAL && change_for_request(changes, *number).is_some_and(has_ipv6_gateway)
             });
         // For IPv6, the kernel rejects a gateway that is covered by another of the host's routes to a larger
         // network. Add a more specific host route to the gateway, and retry.
         let mut requests = Requests::default();
-        for (number, change) in hidden.into_iter().filter_map(|(n, _)| Some((n, of(changes, n)?))) {
+        for (number, change) in
+            hidden.into_iter().filter_map(|(n, _)| Some((n, change_for_request(changes, n)?)))
+        {
             if let Change::SetRoute(route) = change {
                 requests.push(number, index, &Change::SetRoute(Route::to_gateway(route.to)));
                 requests.push(number, index, change);
@@ -176,8 +178,8 @@ impl Netlink {
         }
         let refused =
             refused.into_iter().chain(self.bulk.send(requests).await?).filter_map(|(number, errno)| {
-                let change = of(changes, number)?;
-                (!is_gone_already(change, errno)).then(|| (change.to_string(), errno))
+                let change = change_for_request(changes, number)?;
+                (!is_already_removed(change, errno)).then(|| (change.to_string(), errno))
             });
         let refused: Vec<(String, Errno)> = refused.collect();
         if refused.is_empty() {
@@ -186,11 +188,11 @@ impl Netlink {
         Err(NetlinkError::Entries { device: device.to_owned(), refused })
     }
 
-    async fn create_plain(&self, spec: &LinkSpec, link: LinkMessage) -> Result<(), NetlinkError> {
+    async fn create_link(&self, spec: &LinkSpec, link: LinkMessage) -> Result<(), NetlinkError> {
         self.handle.link().add(link).execute().await.map_err(failed(format!("create {}", spec.name)))
     }
 
-    async fn create(&self, spec: &LinkSpec, options: &VxlanSpec) -> Result<(), NetlinkError> {
+    async fn create_vxlan(&self, spec: &LinkSpec, options: &VxlanSpec) -> Result<(), NetlinkError> {
         let mut link = LinkMessageBuilder::<LinkVxlan>::new(&spec.name)
             .id(options.vni.get())
             .dev(options.parent)
@@ -254,15 +256,15 @@ fn port_taken(spec: &LinkSpec, holders: &[String]) -> NetlinkError {
 }
 
 /// Returns the change that belongs to the request with this sequence number.
-fn of(changes: &[Change], number: u32) -> Option<&Change> {
+fn change_for_request(changes: &[Change], number: u32) -> Option<&Change> {
     changes.get(usize::try_from(number).ok()?)
 }
 
-fn is_by_ipv6_gateway(change: &Change) -> bool {
+fn has_ipv6_gateway(change: &Change) -> bool {
     matches!(change, Change::SetRoute(Route { gateway: Some(IpAddr::V6(_)), .. }))
 }
 
-fn is_gone_already(change: &Change, errno: Errno) -> bool {
+fn is_already_removed(change: &Change, errno: Errno) -> bool {
     matches!(
         change,
         Change::DeleteLink(_) | Change::RemoveRoute(_) | Change::RemoveNeighbour(_) | Change::RemoveFdb(..)

@@ -18,15 +18,15 @@ use tokio::time::timeout;
 /// The number of probes to send. A switch may lose the first packets.
 const PROBES: usize = 4;
 /// How long to wait for a reply to each probe. A machine on the LAN replies in less than a millisecond.
-const ANSWER: Duration = Duration::from_millis(250);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(250);
 /// The ARP table of this process's network namespace.
 const NEIGHBOURS: &str = "/proc/net/arp";
 
 /// The MAC address of a NIC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CardMac([u8; 6]);
+pub struct NicMac([u8; 6]);
 
-impl fmt::Display for CardMac {
+impl fmt::Display for NicMac {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let digits: Vec<String> = self.0.iter().map(|byte| format!("{byte:02x}")).collect();
         f.write_str(&digits.join(":"))
@@ -41,7 +41,7 @@ impl fmt::Display for CardMac {
 ///
 /// # Errors
 /// Without `CAP_NET_RAW`, and when the interface is down.
-pub(crate) async fn other_holder(address: IpAddr) -> io::Result<Option<CardMac>> {
+pub(crate) async fn find_conflict(address: IpAddr) -> io::Result<Option<NicMac>> {
     let IpAddr::V4(address) = address else { return Ok(None) };
     let interfaces: Vec<InterfaceAddress> = getifaddrs()?.collect();
     let Some((link, own)) = interface_of(address, &interfaces) else { return Ok(None) };
@@ -54,11 +54,11 @@ pub(crate) async fn other_holder(address: IpAddr) -> io::Result<Option<CardMac>>
     )]
     let socket = AsyncFd::new(socket)?;
     // Ignore our own replies: each of this host's NICs on the LAN answers for all of the host's addresses.
-    let ours: BTreeSet<CardMac> =
+    let ours: BTreeSet<NicMac> =
         interfaces.iter().filter_map(|it| mac(it.address?.as_link_addr()?)).collect();
     for _ in 0..PROBES {
         socket.get_ref().send(&probe(own, address))?;
-        if let Ok(answer) = timeout(ANSWER, answer(&socket, address, &ours)).await {
+        if let Ok(answer) = timeout(REPLY_TIMEOUT, wait_for_reply(&socket, address, &ours)).await {
             let other = answer?;
             let neighbours = std::fs::read_to_string(NEIGHBOURS).unwrap_or_default();
             return Ok(Some(other).filter(|other| !answers_for_others(&neighbours, *other, address)));
@@ -68,7 +68,7 @@ pub(crate) async fn other_holder(address: IpAddr) -> io::Result<Option<CardMac>>
 }
 
 /// Returns the interface that has `address`, and its MAC address.
-fn interface_of(address: Ipv4Addr, interfaces: &[InterfaceAddress]) -> Option<(LinkAddr, CardMac)> {
+fn interface_of(address: Ipv4Addr, interfaces: &[InterfaceAddress]) -> Option<(LinkAddr, NicMac)> {
     let has_it = |it: &&InterfaceAddress| {
         it.address.and_then(|at| at.as_sockaddr_in().map(|at| at.ip() == address)) == Some(true)
     };
@@ -79,51 +79,51 @@ fn interface_of(address: Ipv4Addr, interfaces: &[InterfaceAddress]) -> Option<(L
     Some((link, mac(&link)?))
 }
 
-fn mac(link: &LinkAddr) -> Option<CardMac> {
-    link.addr().filter(|mac| *mac != [0; 6]).map(CardMac)
+fn mac(link: &LinkAddr) -> Option<NicMac> {
+    link.addr().filter(|mac| *mac != [0; 6]).map(NicMac)
 }
 
 /// Builds an ARP probe for `target`. The sender address is 0.0.0.0, so that other machines do not update
 /// their ARP caches.
-fn probe(own: CardMac, target: Ipv4Addr) -> Vec<u8> {
+fn probe(own: NicMac, target: Ipv4Addr) -> Vec<u8> {
     let ethernet = Ethernet2Header { source: own.0, destination: [0xff; 6], ether_type: EtherType::ARP };
-    let question = ArpEthIpv4Packet {
+    let request = ArpEthIpv4Packet {
         operation: ArpOperation::REQUEST,
         sender_mac: own.0,
         sender_ipv4: [0; 4],
         target_mac: [0; 6],
         target_ipv4: target.octets(),
     };
-    [&ethernet.to_bytes()[..], &question.to_bytes()].concat()
+    [&ethernet.to_bytes()[..], &request.to_bytes()].concat()
 }
 
-async fn answer(
+async fn wait_for_reply(
     socket: &AsyncFd<Socket>,
     address: Ipv4Addr,
-    ours: &BTreeSet<CardMac>,
-) -> io::Result<CardMac> {
+    ours: &BTreeSet<NicMac>,
+) -> io::Result<NicMac> {
     let mut frame = [0; 128];
     loop {
         let mut ready = socket.readable().await?;
         let Ok(read) = ready.try_io(|socket| io::Read::read(&mut socket.get_ref(), &mut frame)) else {
             continue;
         };
-        if let Some(other) = answerer(&frame[..read?], address).filter(|other| !ours.contains(other)) {
+        if let Some(other) = reply_sender(&frame[..read?], address).filter(|other| !ours.contains(other)) {
             return Ok(other);
         }
     }
 }
 
 /// Returns the sender's MAC address if `frame` is an ARP reply for `address`.
-fn answerer(frame: &[u8], address: Ipv4Addr) -> Option<CardMac> {
+fn reply_sender(frame: &[u8], address: Ipv4Addr) -> Option<NicMac> {
     let packet = ArpPacket::from_slice(frame.get(Ethernet2Header::LEN..)?).ok()?.try_eth_ipv4().ok()?;
     let is_answer = packet.operation == ArpOperation::REPLY && packet.sender_ipv4 == address.octets();
-    is_answer.then_some(CardMac(packet.sender_mac))
+    is_answer.then_some(NicMac(packet.sender_mac))
 }
 
 /// Returns whether the ARP table also maps other addresses to `mac`. A proxy ARP router answers for every
 /// address, so its reply does not indicate a conflict.
-fn answers_for_others(neighbours: &str, mac: CardMac, address: Ipv4Addr) -> bool {
+fn answers_for_others(neighbours: &str, mac: NicMac, address: Ipv4Addr) -> bool {
     let mac = mac.to_string();
     neighbours.lines().any(|line| {
         let mut columns = line.split_ascii_whitespace();
@@ -139,31 +139,31 @@ mod tests {
 
     const ADDRESS: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 7);
 
-    fn card(last: u8) -> CardMac {
-        CardMac([2, 0, 0, 0, 0, last])
+    fn nic(last: u8) -> NicMac {
+        NicMac([2, 0, 0, 0, 0, last])
     }
 
     #[test]
-    fn an_answer_is_told_from_other_packets() {
-        let question = probe(card(1), ADDRESS);
-        assert_eq!(question.len(), 42);
-        assert_eq!(answerer(&question, ADDRESS), None, "a request does not show who has the address");
-        let mut answer = question;
+    fn replies_are_distinguished_from_other_packets() {
+        let request = probe(nic(1), ADDRESS);
+        assert_eq!(request.len(), 42);
+        assert_eq!(reply_sender(&request, ADDRESS), None, "a request does not show who has the address");
+        let mut answer = request;
         answer[21] = 2;
         answer[28..32].copy_from_slice(&ADDRESS.octets());
-        assert_eq!(answerer(&answer, ADDRESS), Some(card(1)));
-        assert_eq!(answerer(&answer, [192, 0, 2, 8].into()), None);
+        assert_eq!(reply_sender(&answer, ADDRESS), Some(nic(1)));
+        assert_eq!(reply_sender(&answer, [192, 0, 2, 8].into()), None);
         for length in 0..answer.len() {
-            assert_eq!(answerer(&answer[..length], ADDRESS), None);
+            assert_eq!(reply_sender(&answer[..length], ADDRESS), None);
         }
     }
 
     #[test]
-    fn a_router_that_answers_for_everybody_is_no_twin() {
+    fn proxy_arp_router_is_not_a_conflict() {
         let table = "IP address       HW type     Flags       HW address            Mask     Device\n\
                      192.0.2.1        0x1         0x2         02:00:00:00:00:01     *        eth0\n\
                      192.0.2.7        0x1         0x2         02:00:00:00:00:02     *        eth0\n";
-        assert!(answers_for_others(table, card(1), ADDRESS));
-        assert!(!answers_for_others(table, card(2), ADDRESS));
+        assert!(answers_for_others(table, nic(1), ADDRESS));
+        assert!(!answers_for_others(table, nic(2), ADDRESS));
     }
 }

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 
 use netlink_packet_route::address::AddressMessage;
 use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkMessage};
-use overlay_api::wire::mesh::node_report::Containers;
+use overlay_api::wire::mesh::node_report::ContainerBridge;
 use overlay_types::{Subnet, VtepMac};
 use rtnetlink::{LinkBridge, LinkUnspec};
 
 use super::decode::{interface, link_state, local_address};
 use super::host::kind;
-use super::netlink::{Netlink, NetlinkError, failed, is_made_by_itself};
+use super::netlink::{Netlink, NetlinkError, failed, is_ipv6_link_local};
 
 /// A bridge of this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct Bridge {
 impl Bridge {
     /// Finds the bridge of the containers in `subnet`, which is the bridge that has the subnet's first host
     /// address.
-    pub fn of_containers(bridges: &[Self], subnet: Subnet) -> Option<&Self> {
+    pub fn for_subnet(bridges: &[Self], subnet: Subnet) -> Option<&Self> {
         bridges.iter().find(|bridge| bridge.addresses.contains(&subnet.first_host()))
     }
 }
@@ -43,7 +43,7 @@ impl Netlink {
         for message in &addresses {
             let bridge = bridges.iter_mut().find(|bridge| bridge.index == message.header.index);
             if let Some((bridge, (address, _))) = bridge.zip(self.address(message))
-                && !is_made_by_itself(address)
+                && !is_ipv6_link_local(address)
             {
                 bridge.addresses.push(address);
             }
@@ -70,8 +70,9 @@ impl Netlink {
         let network = |message: &AddressMessage| {
             let (address, len) = local_address(message)?;
             // Every link has the same link-local network.
-            let is_of_containers = bridges.contains(&message.header.index) && !is_made_by_itself(address);
-            if is_of_containers { Subnet::containing(address, len) } else { Some(Subnet::host(address)) }
+            let is_container_network =
+                bridges.contains(&message.header.index) && !is_ipv6_link_local(address);
+            if is_container_network { Subnet::containing(address, len) } else { Some(Subnet::host(address)) }
         };
         Ok(addresses.iter().filter_map(network).collect())
     }
@@ -81,7 +82,7 @@ impl Netlink {
     ///
     /// # Errors
     /// When a netlink request fails.
-    pub async fn containers(&self, name: &str) -> Result<Option<Containers>, NetlinkError> {
+    pub async fn containers(&self, name: &str) -> Result<Option<ContainerBridge>, NetlinkError> {
         let links = self.links().await?;
         let Some(bridge) = links.iter().map(interface).find(|link| link.name == name) else {
             return Ok(None);
@@ -93,7 +94,7 @@ impl Netlink {
             .iter()
             .filter_map(|message| self.address(message))
             .map(|(ip, len)| format!("{ip}/{len}"));
-        Ok(Some(Containers { name: None, addresses: addresses.collect(), containers_mtu }))
+        Ok(Some(ContainerBridge { name: None, addresses: addresses.collect(), containers_mtu }))
     }
 
     /// Ensures that the bridge `name` exists and has the first host address of `subnet`. It is not meant for
@@ -101,7 +102,7 @@ impl Netlink {
     ///
     /// # Errors
     /// When the kernel rejects the request.
-    pub async fn keep_empty_bridge(&self, name: &str, subnet: Subnet) -> Result<(), NetlinkError> {
+    pub async fn ensure_empty_bridge(&self, name: &str, subnet: Subnet) -> Result<(), NetlinkError> {
         let address = subnet.first_host();
         match self.bridges().await?.iter().find(|bridge| bridge.name == name) {
             Some(bridge) if bridge.addresses == [address] => return Ok(()),

@@ -14,8 +14,8 @@ use nix::errno::Errno;
 use nix::libc::MSG_DONTWAIT;
 use overlay_types::Family;
 
-use super::answers::{DONE, ERROR, messages};
-use super::requests::{List, Requests};
+use super::requests::{DumpKind, Requests};
+use super::responses::{DONE, ERROR, messages};
 use crate::host::system::mutex::lock;
 
 /// The number of requests per `send` call. Responses to all of them fit into the default receive buffer (208
@@ -23,16 +23,16 @@ use crate::host::system::mutex::lock;
 const REQUESTS_PER_CALL: usize = 128;
 
 /// The buffer size for responses. The kernel returns at most 32 KiB per `recv` call.
-const ANSWER_BYTES: usize = 32 << 10;
+const RESPONSE_BYTES: usize = 32 << 10;
 
 /// The sequence number used for dump requests.
-const LIST: u32 = u32::MAX;
+const DUMP_SEQUENCE: u32 = u32::MAX;
 
 /// A dedicated rtnetlink socket for batches and dumps.
 #[derive(Clone)]
-pub(super) struct Bulk(Arc<Mutex<Socket>>);
+pub(super) struct BulkSocket(Arc<Mutex<Socket>>);
 
-impl Bulk {
+impl BulkSocket {
     pub(super) fn open() -> std::io::Result<Self> {
         let mut socket = Socket::new(NETLINK_ROUTE)?;
         socket.bind_auto()?;
@@ -51,9 +51,9 @@ impl Bulk {
         let sending = tokio::task::spawn_blocking(move || {
             let socket = lock(&socket);
             let mut refused = Vec::new();
-            for piece in requests.pieces(REQUESTS_PER_CALL) {
+            for piece in requests.chunks(REQUESTS_PER_CALL) {
                 socket.send(piece, 0)?;
-                read_refusals(&socket, &mut refused)?;
+                read_errors(&socket, &mut refused)?;
             }
             Ok(refused)
         });
@@ -63,18 +63,18 @@ impl Bulk {
     /// Requests a dump, and collects the values that `read` parses from the message payloads.
     pub(super) async fn list<T: Send + 'static>(
         &self,
-        (list, family): (List, Family),
+        (list, family): (DumpKind, Family),
         read: impl Fn(&[u8]) -> Option<T> + Send + 'static,
     ) -> std::io::Result<Vec<T>> {
         let socket = Arc::clone(&self.0);
         let listing = tokio::task::spawn_blocking(move || {
             let socket = lock(&socket);
-            socket.send(&list.request(LIST, family), 0)?;
-            let (mut found, mut answer) = (Vec::new(), Vec::with_capacity(ANSWER_BYTES));
+            socket.send(&list.request(DUMP_SEQUENCE, family), 0)?;
+            let (mut found, mut answer) = (Vec::new(), Vec::with_capacity(RESPONSE_BYTES));
             loop {
                 answer.clear();
                 socket.recv(&mut answer, 0)?;
-                for message in messages(&answer).filter(|message| message.number == LIST) {
+                for message in messages(&answer).filter(|message| message.sequence == DUMP_SEQUENCE) {
                     match message.kind {
                         DONE => return Ok(found),
                         ERROR => return Err(std::io::Error::from_raw_os_error(message.error())),
@@ -88,9 +88,9 @@ impl Bulk {
 }
 
 /// The flags `NLM_F_REQUEST | NLM_F_DUMP`.
-pub(super) const ALL: u16 = 0x301;
+pub(super) const REQUEST_DUMP: u16 = 0x301;
 /// The flags `NLM_F_REQUEST | NLM_F_ACK`.
-pub(super) const ONE: u16 = 5;
+pub(super) const REQUEST_ACK: u16 = 5;
 
 /// Encodes a request for nfnetlink or generic netlink. `subject` is the first byte after the netlink header:
 /// the address family or the command, respectively.
@@ -102,7 +102,7 @@ pub(super) fn request([kind, flags]: [u16; 2], subject: u8, attributes: &[u8]) -
 
 /// Sends a [`request`], and collects the values that `read` parses from the responses. Blocks until the last
 /// response.
-pub(super) fn ask<T>(
+pub(super) fn query<T>(
     socket: &Socket,
     kind_and_flags: [u16; 2],
     subject: u8,
@@ -110,7 +110,7 @@ pub(super) fn ask<T>(
     read: impl Fn(&[u8]) -> Option<T>,
 ) -> std::io::Result<Vec<T>> {
     socket.send_to(&request(kind_and_flags, subject, attributes), &SocketAddr::new(0, 0), 0)?;
-    let (mut found, mut answer) = (Vec::new(), Vec::with_capacity(ANSWER_BYTES));
+    let (mut found, mut answer) = (Vec::new(), Vec::with_capacity(RESPONSE_BYTES));
     loop {
         answer.clear();
         socket.recv(&mut answer, 0)?;
@@ -127,7 +127,7 @@ pub(super) fn ask<T>(
     }
 }
 
-fn read_refusals(socket: &Socket, refused: &mut Vec<(u32, Errno)>) -> std::io::Result<()> {
+fn read_errors(socket: &Socket, refused: &mut Vec<(u32, Errno)>) -> std::io::Result<()> {
     let mut answer = Vec::with_capacity(4096);
     loop {
         answer.clear();
@@ -135,7 +135,7 @@ fn read_refusals(socket: &Socket, refused: &mut Vec<(u32, Errno)>) -> std::io::R
             Ok(_) => {
                 let errors =
                     messages(&answer).filter(|message| message.kind == ERROR && message.error() != 0);
-                refused.extend(errors.map(|message| (message.number, Errno::from_raw(message.error()))));
+                refused.extend(errors.map(|message| (message.sequence, Errno::from_raw(message.error()))));
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
             Err(error) if error.kind() == ErrorKind::Interrupted => {}

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use overlay_types::Subnet;
 
-use super::netlink::{Netlink, NetlinkError, is_made_by_itself};
+use super::netlink::{Netlink, NetlinkError, is_ipv6_link_local};
 
 /// The fix that is suggested to the operator when containers still use an earlier subnet.
 pub const STOP_CONTAINERS: &str =
@@ -13,12 +13,12 @@ pub const STOP_CONTAINERS: &str =
 
 /// The address of a bridge in a subnet that the host no longer has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EarlierAddress {
+pub struct StaleAddress {
     pub address: IpAddr,
     pub has_containers: bool,
 }
 
-impl EarlierAddress {
+impl StaleAddress {
     /// Returns whether the address prevents new containers from starting. The `bridge` plugin adds a second
     /// IPv6 address to a bridge, but not a second IPv4 address.
     pub fn blocks_new_containers(self) -> bool {
@@ -32,21 +32,21 @@ impl Netlink {
     ///
     /// # Errors
     /// When a netlink request fails.
-    pub async fn earlier_address(
+    pub async fn stale_address(
         &self,
         name: &str,
         subnets: &[Subnet],
-    ) -> Result<Option<EarlierAddress>, NetlinkError> {
+    ) -> Result<Option<StaleAddress>, NetlinkError> {
         for subnet in subnets {
-            let Some(bridge) = self.of(subnet.family()).containers(name).await? else { break };
+            let Some(bridge) = self.for_family(subnet.family()).containers(name).await? else { break };
             let gateway = |subnet: &Subnet| format!("{}/{}", subnet.first_host(), subnet.len());
             if subnets.iter().any(|subnet| bridge.addresses.contains(&gateway(subnet))) {
                 continue;
             }
             let mut addresses =
                 bridge.addresses.iter().filter_map(|text| text.split('/').next()?.parse().ok());
-            if let Some(address) = addresses.find(|address| !is_made_by_itself(*address)) {
-                return Ok(Some(EarlierAddress { address, has_containers: bridge.containers_mtu.is_some() }));
+            if let Some(address) = addresses.find(|address| !is_ipv6_link_local(*address)) {
+                return Ok(Some(StaleAddress { address, has_containers: bridge.containers_mtu.is_some() }));
             }
         }
         Ok(None)
@@ -57,12 +57,12 @@ impl Netlink {
     ///
     /// # Errors
     /// When the kernel rejects the request.
-    pub async fn free_bridge(
+    pub async fn remove_stale_bridge(
         &self,
         name: &str,
         subnets: &[Subnet],
-    ) -> Result<Option<EarlierAddress>, NetlinkError> {
-        let earlier = self.earlier_address(name, subnets).await?;
+    ) -> Result<Option<StaleAddress>, NetlinkError> {
+        let earlier = self.stale_address(name, subnets).await?;
         if earlier.is_some_and(|earlier| !earlier.has_containers) {
             self.delete_link(name).await?;
         }

@@ -8,18 +8,18 @@ use netlink_sys::Socket;
 use overlay_types::{Family, Octets};
 use serde::{Deserialize, Serialize};
 
-use super::answers::{self, address};
-use super::bulk::{ALL, ONE, ask, request};
+use super::bulk::{REQUEST_ACK, REQUEST_DUMP, query, request};
 use super::nftables::PROTOCOL;
 use super::nftables::batch::{attribute, nested, number};
-use super::requests::code;
+use super::requests::family_code;
+use super::responses::{self, address};
 
 /// Message types, each with its netlink flags. `CREATE` is `CHANGE` plus `NLM_F_CREATE` and `NLM_F_EXCL`.
 const CHANGE: [u16; 2] = [0x100, 1];
 const CREATE: [u16; 2] = [0x100, 0x601];
-const LIST: [u16; 2] = [0x101, ALL];
+const LIST: [u16; 2] = [0x101, REQUEST_DUMP];
 const DELETE: [u16; 2] = [0x102, 1];
-const STATISTICS: [u16; 2] = [0x105, ONE];
+const STATISTICS: [u16; 2] = [0x105, REQUEST_ACK];
 
 /// Attributes of an entry.
 const ORIGINAL: u16 = 1;
@@ -54,7 +54,7 @@ const CLOSED_SECONDS: u32 = 10;
 /// rule needs conntrack.
 pub(crate) fn load() {
     // Ignore the result: the presence of the conntrack sysctls shows whether the module is loaded.
-    let _ = Socket::new(PROTOCOL).and_then(|socket| ask(&socket, STATISTICS, 0, &[], |_| Some(())));
+    let _ = Socket::new(PROTOCOL).and_then(|socket| query(&socket, STATISTICS, 0, &[], |_| Some(())));
 }
 
 /// Closes the entries of these TCP connections, like `conntrack -U --state CLOSE`. NAT still applies to late
@@ -81,8 +81,8 @@ pub(crate) fn close(connections: &[[SocketAddr; 2]]) -> io::Result<()> {
 /// # Errors
 /// When a netlink request fails.
 pub(super) fn keep_masqueraded(source: IpAddr) -> io::Result<()> {
-    let family = code(Family::of(source));
-    send(&ask(&Socket::new(PROTOCOL)?, LIST, family, &[], |entry| replacement(entry, source))?)
+    let family = family_code(Family::of(source));
+    send(&query(&Socket::new(PROTOCOL)?, LIST, family, &[], |entry| replacement(entry, source))?)
 }
 
 /// A conntrack entry for an open or recently closed connection.
@@ -106,11 +106,11 @@ pub(crate) struct Entry {
 /// # Errors
 /// When a netlink request fails.
 pub(crate) fn list(is_wanted: impl Fn(&Entry) -> bool) -> io::Result<Vec<Entry>> {
-    ask(&Socket::new(PROTOCOL)?, LIST, 0, &[], |entry| {
-        let listed = |kind| answers::attribute(entry, 4, kind);
+    query(&Socket::new(PROTOCOL)?, LIST, 0, &[], |entry| {
+        let listed = |kind| responses::attribute(entry, 4, kind);
         let (original, status) = (listed(ORIGINAL)?, u32::from_be_bytes(listed(STATUS)?.try_into().ok()?));
         let (protocol, [client, _], [server, _]) =
-            (protocol(original)?, ends(original)?, ends(listed(REPLY)?)?);
+            (protocol(original)?, parse_tuple(original)?, parse_tuple(listed(REPLY)?)?);
         let (is_translated, has_worked) =
             (status & HAS_DESTINATION_NAT != 0, protocol != TCP || status & IS_ASSURED != 0);
         Some(Entry { protocol, client, server, is_translated, has_worked, original: original.to_vec() })
@@ -128,18 +128,19 @@ pub(crate) fn delete(entries: Vec<Entry>) -> io::Result<()> {
 }
 
 fn protocol(tuple: &[u8]) -> Option<u8> {
-    answers::attribute(answers::attribute(tuple, 0, 2)?, 0, 1)?.first().copied()
+    responses::attribute(responses::attribute(tuple, 0, 2)?, 0, 1)?.first().copied()
 }
 
 /// Builds the messages that delete and recreate a dumped entry, if it is an established TCP connection with
 /// SNAT to `source`.
 fn replacement(entry: &[u8], source: IpAddr) -> Option<Vec<u8>> {
-    let listed = |kind| answers::attribute(entry, 4, kind);
+    let listed = |kind| responses::attribute(entry, 4, kind);
     let status = u32::from_be_bytes(listed(STATUS)?.try_into().ok()?);
-    let tcp_state = answers::attribute(answers::attribute(listed(STATE)?, 0, 1)?, 0, 1)?;
-    let ([client, dialled], [server, masked]) = (ends(listed(ORIGINAL)?)?, ends(listed(REPLY)?)?);
+    let tcp_state = responses::attribute(responses::attribute(listed(STATE)?, 0, 1)?, 0, 1)?;
+    let ([client, dialled], [server, masqueraded]) =
+        (parse_tuple(listed(ORIGINAL)?)?, parse_tuple(listed(REPLY)?)?);
     if tcp_state != [ESTABLISHED]
-        || masked.ip() != source
+        || masqueraded.ip() != source
         || status & (HAS_SOURCE_NAT | IS_RELATED) != HAS_SOURCE_NAT
     {
         return None;
@@ -147,21 +148,21 @@ fn replacement(entry: &[u8], source: IpAddr) -> Option<Vec<u8>> {
     let mut parts: Vec<Vec<u8>> =
         COPIED.into_iter().filter_map(|kind| Some(attribute(kind, listed(kind)?))).collect();
     let deletion = message(DELETE, source, &parts);
-    parts.extend([state(ESTABLISHED, LIBERAL), translation(SOURCE_NAT, masked)]);
+    parts.extend([state(ESTABLISHED, LIBERAL), nat_range(SOURCE_NAT, masqueraded)]);
     // The kernel applies the NAT mappings to the reply tuple. IPVS changes that tuple without a NAT mapping.
     if status & HAS_DESTINATION_NAT == 0 {
         parts.push(tuple(REPLY, server, client));
     } else {
-        parts.extend([tuple(REPLY, dialled, client), translation(DESTINATION_NAT, server)]);
+        parts.extend([tuple(REPLY, dialled, client), nat_range(DESTINATION_NAT, server)]);
     }
     Some([deletion, message(CREATE, source, &parts)].concat())
 }
 
 /// Parses the source and the destination of a tuple.
-fn ends(tuple: &[u8]) -> Option<[SocketAddr; 2]> {
-    let mut addresses = answers::attributes(answers::attribute(tuple, 0, 1)?, 0);
+fn parse_tuple(tuple: &[u8]) -> Option<[SocketAddr; 2]> {
+    let mut addresses = responses::attributes(responses::attribute(tuple, 0, 1)?, 0);
     let mut end = |kind| {
-        let port = answers::attribute(answers::attribute(tuple, 0, 2)?, 0, kind)?;
+        let port = responses::attribute(responses::attribute(tuple, 0, 2)?, 0, kind)?;
         Some(SocketAddr::new(address(addresses.next()?.1)?, u16::from_be_bytes(port.try_into().ok()?)))
     };
     Some([end(2)?, end(3)?])
@@ -175,7 +176,7 @@ fn tuple(kind: u16, from: SocketAddr, to: SocketAddr) -> Vec<u8> {
 }
 
 /// Encodes a NAT range that consists of one address and one port.
-fn translation(kind: u16, to: SocketAddr) -> Vec<u8> {
+fn nat_range(kind: u16, to: SocketAddr) -> Vec<u8> {
     // `CTA_NAT_V4_MINIP` or `CTA_NAT_V6_MINIP`.
     let lowest = attribute(if to.is_ipv4() { 1 } else { 4 }, &Octets::of(to.ip()));
     nested(kind, &[lowest, nested(3, &[port(1, to), port(2, to)])])
@@ -192,7 +193,7 @@ fn state(state: u8, flag: u8) -> Vec<u8> {
 
 /// Encodes a request for an entry in the family of `address`. The kernel responds only if the request fails.
 fn message(kind: [u16; 2], address: IpAddr, attributes: &[Vec<u8>]) -> Vec<u8> {
-    request(kind, code(Family::of(address)), &attributes.concat())
+    request(kind, family_code(Family::of(address)), &attributes.concat())
 }
 
 fn send(messages: &[Vec<u8>]) -> io::Result<()> {

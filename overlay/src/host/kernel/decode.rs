@@ -141,10 +141,10 @@ pub(super) fn local_address(message: &AddressMessage) -> Option<(IpAddr, u8)> {
 
 /// Works like [`local_address`], but skips IPv6 addresses that are temporary (the host rotates them daily) or
 /// have failed duplicate address detection.
-pub(super) fn lasting_address(message: &AddressMessage) -> Option<(IpAddr, u8)> {
+pub(super) fn stable_address(message: &AddressMessage) -> Option<(IpAddr, u8)> {
     // For IPv6, the `Secondary` bit means `IFA_F_TEMPORARY`.
-    let fleeting = AddressHeaderFlags::Secondary | AddressHeaderFlags::Dadfailed;
-    local_address(message).filter(|(ip, _)| ip.is_ipv4() || !message.header.flags.intersects(fleeting))
+    let unstable = AddressHeaderFlags::Secondary | AddressHeaderFlags::Dadfailed;
+    local_address(message).filter(|(ip, _)| ip.is_ipv4() || !message.header.flags.intersects(unstable))
 }
 
 pub(super) fn is_main(route: &RouteMessage) -> bool {
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn taps_are_told_from_other_tunnels() {
+    fn tap_devices_are_distinguished_from_tun_devices() {
         let queues = |n: u32| n.to_ne_bytes();
         let tap =
             tun(&[(3, &[2]), (4, &[0]), (5, &[1]), (6, &[1]), (7, &[1]), (8, &queues(2)), (9, &queues(1))]);

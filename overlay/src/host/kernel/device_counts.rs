@@ -6,7 +6,7 @@ use std::fs;
 
 /// The counters of a device in one direction. A GSO or GRO packet counts as one packet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Passed {
+pub(crate) struct TrafficCounters {
     pub bytes: u64,
     pub packets: u64,
     pub dropped: u64,
@@ -14,8 +14,8 @@ pub(crate) struct Passed {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct DeviceCounts {
-    pub arrived: Passed,
-    pub left: Passed,
+    pub received: TrafficCounters,
+    pub sent: TrafficCounters,
     pub frame_errors: u64,
 }
 
@@ -31,11 +31,14 @@ pub(crate) fn parse(table: &str) -> BTreeMap<String, DeviceCounts> {
         let (name, numbers) = line.split_once(':')?;
         let numbers: Vec<u64> = numbers.split_whitespace().map_while(|number| number.parse().ok()).collect();
         let numbers = numbers.first_chunk::<16>()?;
-        let passed =
-            |at: usize| Passed { bytes: numbers[at], packets: numbers[at + 1], dropped: numbers[at + 3] };
+        let passed = |at: usize| TrafficCounters {
+            bytes: numbers[at],
+            packets: numbers[at + 1],
+            dropped: numbers[at + 3],
+        };
         Some((
             name.trim().to_owned(),
-            DeviceCounts { arrived: passed(0), left: passed(8), frame_errors: numbers[5] },
+            DeviceCounts { received: passed(0), sent: passed(8), frame_errors: numbers[5] },
         ))
     };
     table.lines().filter_map(row).collect()
@@ -46,14 +49,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_devices_row_is_found() {
+    fn counters_are_parsed_by_device_name() {
         let table = "Inter-|   Receive                                                |  Transmit\n \
              face |bytes    packets errs drop fifo frame compressed multicast|bytes    packets errs drop fifo colls carrier compressed\n\
              flannel.10: 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16\n\
                flannel.1: 1 2 3 4 5 6 7 8 9 10 11 77 13 14 15 16\n";
         let counts = DeviceCounts {
-            arrived: Passed { bytes: 1, packets: 2, dropped: 4 },
-            left: Passed { bytes: 9, packets: 10, dropped: 77 },
+            received: TrafficCounters { bytes: 1, packets: 2, dropped: 4 },
+            sent: TrafficCounters { bytes: 9, packets: 10, dropped: 77 },
             frame_errors: 6,
         };
         assert_eq!((parse(table).len(), parse(table)["flannel.1"]), (2, counts));

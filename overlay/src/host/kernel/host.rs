@@ -9,10 +9,10 @@ use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, L
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteMessage, RouteNextHopFlags, RouteProtocol, RouteScope, RouteType,
 };
-use overlay_api::host_networks::{Reached, ReachedBy, is_overlay_device};
+use overlay_api::host_networks::{ReachableNetwork, ReachedBy, is_overlay_device};
 use overlay_types::{Family, Subnet};
 
-use super::decode::{interface, is_main, lasting_address, output_interface, route, route_to};
+use super::decode::{interface, is_main, output_interface, route, route_to, stable_address};
 use super::netlink::{Netlink, NetlinkError, failed};
 use super::own_routes;
 use super::state::{Change, Route};
@@ -47,16 +47,16 @@ impl Netlink {
                 state.carrier.insert(index);
             }
             match kind(link) {
-                Some(InfoKind::Dummy) => drop(state.holders.insert(index)),
+                Some(InfoKind::Dummy) => drop(state.address_only.insert(index)),
                 Some(InfoKind::Bridge) => bridges.push(index),
-                _ if flags.contains(LinkFlags::Loopback) => drop(state.holders.insert(index)),
+                _ if flags.contains(LinkFlags::Loopback) => drop(state.address_only.insert(index)),
                 _ => {}
             }
         }
         for message in &addresses {
             let index = message.header.index;
             let Some(interface) = state.interfaces.iter_mut().find(|i| i.index == index) else { continue };
-            let Some((address, len)) = lasting_address(message) else { continue };
+            let Some((address, len)) = stable_address(message) else { continue };
             interface.addresses.push(address);
             if address.is_ipv6() && message.header.flags.contains(AddressHeaderFlags::Deprecated) {
                 state.deprecated.insert(address);
@@ -65,7 +65,7 @@ impl Netlink {
                 continue;
             }
             let name = interface.name.clone();
-            state.networks.push(Reached {
+            state.networks.push(ReachableNetwork {
                 network: Subnet::host(address),
                 interface: name,
                 by: ReachedBy::Host,
@@ -73,7 +73,7 @@ impl Netlink {
             for network in connected(message, address, len) {
                 let is_gateway = bridges.contains(&index) && address == network.first_host();
                 let by = ReachedBy::Address { is_gateway };
-                state.networks.push(Reached { network, interface: interface.name.clone(), by });
+                state.networks.push(ReachableNetwork { network, interface: interface.name.clone(), by });
             }
         }
         for interface in &mut state.interfaces {
@@ -84,7 +84,7 @@ impl Netlink {
         if let Some(network) = network {
             for message in &routes {
                 let list = if is_main(message) { &mut state.networks } else { &mut state.policy_routes };
-                list.extend(by_route(message, network, &names));
+                list.extend(reached_by_route(message, network, &names));
             }
         }
         let defaults = routes.iter().filter(|r| is_unicast(r) && r.header.destination_prefix_length == 0);
@@ -138,7 +138,8 @@ impl Netlink {
     /// # Errors
     /// When the kernel rejects the request.
     pub async fn restore_route(&self, state: &HostInterfaces, network: Subnet) -> Result<bool, NetlinkError> {
-        let is_connected = |r: &&Reached| r.network == network && matches!(r.by, ReachedBy::Address { .. });
+        let is_connected =
+            |r: &&ReachableNetwork| r.network == network && matches!(r.by, ReachedBy::Address { .. });
         let connected = state.networks.iter().filter(is_connected);
         let found = connected.into_iter().find_map(|r| {
             let interface = state.interfaces.iter().find(|i| i.name == r.interface)?;
@@ -219,7 +220,11 @@ fn is_unicast(message: &RouteMessage) -> bool {
 
 /// Returns the destination of a unicast route if it overlaps `network`. Skips the kernel's connected routes,
 /// which the addresses already cover, and overlayd's own routes.
-fn by_route(message: &RouteMessage, network: Subnet, names: &BTreeMap<u32, &str>) -> Option<Reached> {
+fn reached_by_route(
+    message: &RouteMessage,
+    network: Subnet,
+    names: &BTreeMap<u32, &str>,
+) -> Option<ReachableNetwork> {
     if message.header.kind != RouteType::Unicast
         || [RouteProtocol::Kernel, own_routes::PROTOCOL].contains(&message.header.protocol)
     {
@@ -227,7 +232,7 @@ fn by_route(message: &RouteMessage, network: Subnet, names: &BTreeMap<u32, &str>
     }
     let Route { to, gateway, .. } = route(message)?;
     let interface = output_interface(message).and_then(|index| names.get(&index).copied()).unwrap_or("?");
-    (to.overlaps(network) && !is_overlay_device(interface)).then(|| Reached {
+    (to.overlaps(network) && !is_overlay_device(interface)).then(|| ReachableNetwork {
         network: to,
         interface: interface.to_owned(),
         by: ReachedBy::Route(gateway),

@@ -11,16 +11,15 @@
 //! | [`nftables`], [`probe_table`], [`trace`] | nftables access, and tracing which rule drops a probe |
 
 mod advertisements;
-mod answers;
 mod apply;
 pub(crate) mod arp;
 pub(crate) mod bridge;
+pub(crate) mod bridge_endpoints;
 mod bulk;
 pub(crate) mod cni_bridge;
 pub(crate) mod conntrack;
 mod decode;
 pub(crate) mod device_counts;
-pub(crate) mod hooks;
 mod host;
 pub(crate) mod netlink;
 pub(crate) mod nftables;
@@ -29,13 +28,14 @@ pub(crate) mod offloads;
 pub(crate) mod own_routes;
 mod probe_table;
 mod requests;
+mod responses;
 pub(crate) mod rule_effects;
+pub(crate) mod ruleset_watch;
 pub(crate) mod state;
-pub(crate) mod stations;
 pub(crate) mod sysctl;
+pub(crate) mod topology;
 pub(crate) mod trace;
 mod trace_events;
 pub(crate) mod traced;
 pub(crate) mod traffic_control;
 pub(crate) mod wireguard;
-pub(crate) mod wiring;

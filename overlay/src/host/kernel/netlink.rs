@@ -16,13 +16,13 @@ use rtnetlink::{AddressGetRequest, Handle, LinkUnspec};
 use tokio::task::spawn_blocking;
 use tracing::debug;
 
-use super::bulk::Bulk;
+use super::bulk::BulkSocket;
 use super::decode::{
-    interface, lasting_address, link_state, local_address, output_interface, route, route_to,
+    interface, link_state, local_address, output_interface, route, route_to, stable_address,
 };
-use super::requests::List;
+use super::requests::DumpKind;
 use super::state::{KindState, LinkState, Observed};
-use super::{answers, conntrack, sysctl};
+use super::{conntrack, responses, sysctl};
 use crate::host::underlay::iface::Interface;
 
 /// A netlink request that failed.
@@ -32,7 +32,7 @@ pub enum NetlinkError {
     #[error("{what}: {}{}", errno.desc(), hint(*errno))]
     Kernel { what: String, errno: Errno },
     /// The kernel rejected some of the peers' entries. The others were applied.
-    #[error("{device}: {}", in_words(refused))]
+    #[error("{device}: {}", describe_rejections(refused))]
     Entries {
         device: String,
         /// The description and errno of each rejected change.
@@ -47,7 +47,7 @@ pub enum NetlinkError {
 
 /// Returns whether `address` is an IPv6 link-local address, which the kernel assigns to every device
 /// automatically.
-pub(super) fn is_made_by_itself(address: IpAddr) -> bool {
+pub(super) fn is_ipv6_link_local(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
@@ -60,7 +60,7 @@ fn hint(errno: Errno) -> &'static str {
 }
 
 /// Describes the first few rejected changes, and counts the rest.
-fn in_words(refused: &[(String, Errno)]) -> String {
+fn describe_rejections(refused: &[(String, Errno)]) -> String {
     const NAMED: usize = 5;
     let named =
         refused.iter().take(NAMED).map(|(what, errno)| format!("{what}: {}{}", errno.desc(), hint(*errno)));
@@ -97,7 +97,7 @@ pub struct Netlink {
     pub(super) family: Family,
     pub(super) handle: Handle,
     /// The socket for batches and dumps of the peers' entries, of which there may be thousands.
-    pub(super) bulk: Bulk,
+    pub(super) bulk: BulkSocket,
     /// The kernel's name for VXLAN devices; tests use another name, to simulate a kernel without them.
     vxlan: InfoKind,
 }
@@ -110,12 +110,12 @@ impl Netlink {
     pub fn open() -> Result<Self, NetlinkError> {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         tokio::spawn(connection);
-        Ok(Self { family: Family::V4, handle, bulk: Bulk::open()?, vxlan: InfoKind::Vxlan })
+        Ok(Self { family: Family::V4, handle, bulk: BulkSocket::open()?, vxlan: InfoKind::Vxlan })
     }
 
     /// Returns a client that shares the sockets and queries the addresses, routes and neighbours of `family`.
     #[must_use]
-    pub fn of(&self, family: Family) -> Self {
+    pub fn for_family(&self, family: Family) -> Self {
         Self { family, ..self.clone() }
     }
 
@@ -154,7 +154,7 @@ impl Netlink {
         let addresses = self.addresses().await?;
         for message in &addresses {
             if let (Some((ip, _)), Some(interface)) =
-                (lasting_address(message), interfaces.iter_mut().find(|i| i.index == message.header.index))
+                (stable_address(message), interfaces.iter_mut().find(|i| i.index == message.header.index))
             {
                 interface.addresses.push(ip);
             }
@@ -168,11 +168,11 @@ impl Netlink {
     /// # Errors
     /// When the netlink request fails.
     pub async fn interface_towards(&self, address: IpAddr) -> Result<Option<u32>, NetlinkError> {
-        Ok(self.way_to(address).await?.as_ref().and_then(output_interface))
+        Ok(self.lookup_route(address).await?.as_ref().and_then(output_interface))
     }
 
     /// Looks up the route to `address`, like `ip route get`.
-    pub(super) async fn way_to(&self, address: IpAddr) -> Result<Option<RouteMessage>, NetlinkError> {
+    pub(super) async fn lookup_route(&self, address: IpAddr) -> Result<Option<RouteMessage>, NetlinkError> {
         let query = route_to(Subnet::host(address)).build();
         let what = format!("route to {address}");
         match self.handle.route().get(query).execute().try_next().await.map_err(failed(what)) {
@@ -188,8 +188,8 @@ impl Netlink {
     /// When a netlink request fails.
     pub async fn neighbours(&self, name: &str) -> Result<Vec<(VtepMac, IpAddr)>, NetlinkError> {
         let Some(link) = self.link(name).await? else { return Ok(Vec::new()) };
-        let neighbour = move |body: &[u8]| answers::any_neighbour(body, link.index);
-        Ok(self.bulk.list((List::Neighbours, self.family), neighbour).await?)
+        let neighbour = move |body: &[u8]| responses::any_neighbour(body, link.index);
+        Ok(self.bulk.list((DumpKind::Neighbours, self.family), neighbour).await?)
     }
 
     /// Reads the device `name` with its addresses, routes, neighbours, FDB entries and nexthop objects.
@@ -198,22 +198,23 @@ impl Netlink {
     /// When a netlink request fails. A missing device is not an error.
     pub async fn observe(&self, name: &str) -> Result<Observed, NetlinkError> {
         let family = self.family;
-        let has_next_hops = family == Family::V4 && sysctl::shows_next_hops();
+        let has_next_hops = family == Family::V4 && sysctl::supports_next_hops();
         let Some(link) = self.link(name).await? else {
             return Ok(Observed { has_next_hops, ..Observed::default() });
         };
         let index = link.index;
 
         let addresses = self.addresses_of(index).await?;
-        let neighbour = move |body: &[u8]| answers::neighbour(body, index);
-        let neighbours = self.bulk.list((List::Neighbours, family), neighbour).await?;
+        let neighbour = move |body: &[u8]| responses::neighbour(body, index);
+        let neighbours = self.bulk.list((DumpKind::Neighbours, family), neighbour).await?;
         let fdb = match link.kind {
-            KindState::Vxlan(_) => self.bulk.list((List::Fdb, family), neighbour).await?,
+            KindState::Vxlan(_) => self.bulk.list((DumpKind::Fdb, family), neighbour).await?,
             _ => Vec::new(), // only VXLAN FDB entries have a remote address
         };
-        let routes = self.bulk.list((List::Routes, family), move |body| answers::route(body, index)).await?;
+        let routes =
+            self.bulk.list((DumpKind::Routes, family), move |body| responses::route(body, index)).await?;
         let next_hops = if has_next_hops {
-            self.bulk.list((List::NextHops, family), move |body| answers::next_hop(body, index)).await?
+            self.bulk.list((DumpKind::NextHops, family), move |body| responses::next_hop(body, index)).await?
         } else {
             Vec::new()
         };
@@ -222,7 +223,7 @@ impl Netlink {
             addresses: addresses
                 .iter()
                 .filter_map(|message| self.address(message))
-                .filter(|(ip, _)| !is_made_by_itself(*ip))
+                .filter(|(ip, _)| !is_ipv6_link_local(*ip))
                 .collect(),
             routes: routes.into_iter().collect(),
             neighbours: neighbours.into_iter().map(|(mac, ip)| (ip, mac)).collect(),
@@ -245,7 +246,7 @@ impl Netlink {
     /// # Errors
     /// When a netlink request fails.
     pub async fn has_route(&self, to: Subnet) -> Result<bool, NetlinkError> {
-        Ok(self.of(to.family()).routes().await?.iter().filter_map(route).any(|route| route.to == to))
+        Ok(self.for_family(to.family()).routes().await?.iter().filter_map(route).any(|route| route.to == to))
     }
 
     /// Returns the device `name`, if it exists.
@@ -353,10 +354,10 @@ impl Netlink {
         interfaces: BTreeSet<u32>,
     ) -> Result<Vec<RouteMessage>, NetlinkError> {
         let read = move |body: &[u8]| {
-            let is_wanted = answers::interface(body).is_none_or(|index| !interfaces.contains(&index));
+            let is_wanted = responses::interface(body).is_none_or(|index| !interfaces.contains(&index));
             is_wanted.then(|| RouteMessage::parse(body).ok()).flatten()
         };
-        Ok(self.bulk.list((List::Routes, self.family), read).await?)
+        Ok(self.bulk.list((DumpKind::Routes, self.family), read).await?)
     }
 
     /// Returns the destinations of the routes through this interface.
@@ -365,11 +366,11 @@ impl Netlink {
     /// When a netlink request fails.
     pub async fn destinations(&self, interface: u32) -> Result<Vec<Subnet>, NetlinkError> {
         let read = move |body: &[u8]| {
-            let is_wanted = answers::interface(body) == Some(interface);
+            let is_wanted = responses::interface(body) == Some(interface);
             let message = is_wanted.then(|| RouteMessage::parse(body).ok()).flatten()?;
             route(&message).filter(|route| !route.is_reserving()).map(|route| route.to)
         };
-        Ok(self.bulk.list((List::Routes, self.family), read).await?)
+        Ok(self.bulk.list((DumpKind::Routes, self.family), read).await?)
     }
 
     pub(super) async fn routes(&self) -> Result<Vec<RouteMessage>, NetlinkError> {
@@ -389,7 +390,7 @@ mod tests {
 
     #[tokio::test]
     #[ignore = "needs root: tests/run"]
-    async fn the_kernel_says_which_kinds_of_device_it_has() {
+    async fn vxlan_support_is_detected_without_creating_a_device() {
         let netlink = Netlink::open().unwrap();
         let devices = async || {
             let all = netlink.interfaces().await.unwrap();

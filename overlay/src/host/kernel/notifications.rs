@@ -16,7 +16,7 @@ use tokio::sync::mpsc::Sender;
 use tokio::sync::mpsc::error::TrySendError;
 
 use super::decode::interface;
-use crate::problem::log_lasting;
+use crate::problem::log_persistent;
 
 /// Notifies `changed` whenever one of `devices` or any IP address is added, changed or removed, or a qdisc or
 /// tc filter is removed from the first of `devices`. Returns when the receiver is dropped.
@@ -29,7 +29,7 @@ pub(crate) async fn watch_kernel(devices: [String; 2], changed: Sender<()>) {
     let (connection, _handle, mut messages) = match rtnetlink::new_multicast_connection(&groups) {
         Ok(parts) => parts,
         Err(error) => {
-            return log_lasting(
+            return log_persistent(
                 Code::SlowPath,
                 &format!(
                     "changes of {} are noticed only every 10 s, because the kernel does not report them: {error}",
@@ -69,9 +69,9 @@ pub(crate) async fn watch_kernel(devices: [String; 2], changed: Sender<()>) {
 
 /// A subscription to changes of links, addresses, qdiscs and tc filters. The notifications are not parsed,
 /// because not every kind of qdisc and filter can be.
-pub(crate) struct WiringChanges(TokioSocket);
+pub(crate) struct TopologyChanges(TokioSocket);
 
-impl WiringChanges {
+impl TopologyChanges {
     /// # Errors
     /// When the socket cannot be opened.
     pub(crate) fn open() -> io::Result<Self> {
@@ -89,7 +89,7 @@ impl WiringChanges {
     }
 
     /// Discards all pending notifications.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn drain(&self) {
         while self.0.socket_ref().recv(&mut Vec::with_capacity(16), libc::MSG_DONTWAIT).is_ok() {}
     }
 }

@@ -6,10 +6,10 @@ use std::io;
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_GENERIC;
 
-use super::answers::{attribute, attributes, number};
-use super::bulk::{ALL, ask};
+use super::bulk::{REQUEST_DUMP, query};
 use super::requests::{NESTED, append};
-use super::wireguard::family;
+use super::responses::{attribute, attributes, read_u32};
+use super::wireguard::genl_family_id;
 
 /// The offloads that virtual devices have by default. If one is disabled, the kernel checksums or segments
 /// packets in software before the device gets them.
@@ -34,12 +34,17 @@ pub(crate) fn turned_off() -> io::Result<BTreeMap<u32, &'static str>> {
     // Older kernels want a header, even if it names no device.
     let mut header = Vec::new();
     append(&mut header, &[(NESTED + HEADER, &[])]);
-    let found =
-        ask(&Socket::new(NETLINK_GENERIC)?, [family("ethtool")?, ALL], GET_FEATURES, &header, |device| {
+    let found = query(
+        &Socket::new(NETLINK_GENERIC)?,
+        [genl_family_id("ethtool")?, REQUEST_DUMP],
+        GET_FEATURES,
+        &header,
+        |device| {
             let has = |set, name: &str| attribute(device, 4, set).is_some_and(|set| is_set(set, name));
             let off = OFFLOADS.into_iter().find(|name| !has(WANTED, name) && has(CHANGEABLE, name))?;
-            Some((number(attribute(attribute(device, 4, HEADER)?, 0, 1)?, 0)?, off))
-        });
+            Some((read_u32(attribute(attribute(device, 4, HEADER)?, 0, 1)?, 0)?, off))
+        },
+    );
     Ok(found?.into_iter().collect())
 }
 

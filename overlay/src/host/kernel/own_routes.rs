@@ -26,10 +26,10 @@ pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(70);
 pub enum OwnRoute {
     /// A route to a peer's `subnet` with the gateway `host`. `onlink` means that `host` is reached through
     /// `device` although it is in none of the device's networks.
-    ToPeer { subnet: Subnet, host: IpAddr, device: u32, is_far: bool },
+    ToPeer { subnet: Subnet, host: IpAddr, device: u32, onlink: bool },
     /// A `local` route, which delivers packets for this address to the host although no device has the
     /// address.
-    Here(IpAddr),
+    Local(IpAddr),
     /// A route that matches no packet and only reserves the network. See [`Route::reserving`].
     Reserving { network: Subnet, device: u32 },
     /// An `unreachable` route of the lowest priority. It rejects packets for the network that would otherwise
@@ -43,7 +43,7 @@ impl fmt::Display for OwnRoute {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ToPeer { subnet, host, .. } => write!(f, "the route to {subnet} through {host}"),
-            Self::Here(address) => write!(f, "the address {address}"),
+            Self::Local(address) => write!(f, "the address {address}"),
             Self::Reserving { network, .. } => write!(f, "the route that keeps {network} free"),
             Self::Guard(network) => write!(f, "the route that refuses packets for {network}"),
             Self::Blackhole(subnet) => write!(f, "the blackhole route for {subnet}"),
@@ -55,15 +55,15 @@ impl OwnRoute {
     fn message(&self) -> RouteMessage {
         let route = |to| route_to(to).protocol(PROTOCOL);
         match *self {
-            Self::ToPeer { subnet, host, device, is_far } => {
+            Self::ToPeer { subnet, host, device, onlink } => {
                 let mut message = route(subnet).output_interface(device).build();
                 message.attributes.push(RouteAttribute::Gateway(host.into()));
-                if is_far {
+                if onlink {
                     message.header.flags |= RouteFlags::Onlink;
                 }
                 message
             }
-            Self::Here(address) => route(Subnet::host(address))
+            Self::Local(address) => route(Subnet::host(address))
                 .table_id(LOCAL_TABLE)
                 .kind(RouteType::Local)
                 .scope(RouteScope::Host)
@@ -82,7 +82,7 @@ impl OwnRoute {
     }
 
     /// Decodes a route. Returns `None` if overlayd did not install it.
-    pub(super) fn of(message: &RouteMessage) -> Option<Self> {
+    pub(super) fn from_message(message: &RouteMessage) -> Option<Self> {
         if message.header.protocol != PROTOCOL {
             return None;
         }
@@ -95,10 +95,10 @@ impl OwnRoute {
         }
         let device = output_interface(message)?;
         if message.header.kind == RouteType::Local {
-            return Some(Self::Here(found.to.base()));
+            return Some(Self::Local(found.to.base()));
         }
         Some(match found.gateway {
-            Some(host) => Self::ToPeer { subnet: found.to, host, device, is_far: found.onlink },
+            Some(host) => Self::ToPeer { subnet: found.to, host, device, onlink: found.onlink },
             None => Self::Reserving { network: found.to, device },
         })
     }
@@ -112,7 +112,7 @@ fn has_default_metric(route: &Route, message: &RouteMessage) -> bool {
     route.tos == 0 && !message.attributes.iter().any(differs)
 }
 
-fn of_routes(refused: Vec<(String, Errno)>) -> NetlinkError {
+fn rejected_routes_error(refused: Vec<(String, Errno)>) -> NetlinkError {
     NetlinkError::Entries { device: "routes".to_owned(), refused }
 }
 
@@ -133,8 +133,10 @@ impl Netlink {
         let holders = list_addresses(self.handle.address().get().set_address_filter(address)).await?;
         if holders.is_empty() {
             // A lookup would find the bridge's anycast route to the same IPv6 address first.
-            let routes = self.of(Family::of(address)).routes().await?;
-            return Ok(routes.iter().any(|route| OwnRoute::of(route) == Some(OwnRoute::Here(address))));
+            let routes = self.for_family(Family::of(address)).routes().await?;
+            return Ok(routes
+                .iter()
+                .any(|route| OwnRoute::from_message(route) == Some(OwnRoute::Local(address))));
         }
         let is_holder = |link: &&LinkMessage| holders.iter().any(|it| it.header.index == link.header.index);
         let links = self.links().await?;
@@ -150,11 +152,11 @@ impl Netlink {
     ///
     /// # Errors
     /// Lists the changes that the kernel rejected. The others are applied.
-    pub async fn keep_routes(
+    pub async fn reconcile_routes(
         &self,
         networks: &[Subnet],
         wanted: &BTreeSet<OwnRoute>,
-        is_flannels: impl Fn(&Route) -> bool,
+        is_flannel_route: impl Fn(&Route) -> bool,
     ) -> Result<usize, NetlinkError> {
         let to_peers = wanted.iter().filter_map(|route| match route {
             OwnRoute::ToPeer { subnet, .. } => Some(*subnet),
@@ -169,16 +171,17 @@ impl Netlink {
         let mut found = BTreeSet::new();
         let (mut made, mut refused) = (0, Vec::new());
         for message in self.routes().await? {
-            if let Some(own) = OwnRoute::of(&message) {
-                let is_in_them =
+            if let Some(own) = OwnRoute::from_message(&message) {
+                let is_in_networks =
                     |route: Route| networks.iter().any(|network| network.contains_subnet(route.to));
-                let is_stale = route(&message).is_some_and(is_in_them) && !wanted.contains(&own);
+                let is_stale = route(&message).is_some_and(is_in_networks) && !wanted.contains(&own);
                 if !is_stale {
                     found.insert(own);
                     continue;
                 }
             } else if !is_main(&message)
-                || !route(&message).is_some_and(|route| is_flannels(&route) && !is_replaced(&route, &message))
+                || !route(&message)
+                    .is_some_and(|route| is_flannel_route(&route) && !is_replaced(&route, &message))
             {
                 continue;
             }
@@ -198,7 +201,7 @@ impl Netlink {
             Err(NetlinkError::Entries { refused: more, .. }) => refused.extend(more),
             Err(error) => return Err(error),
         }
-        if refused.is_empty() { Ok(made + missing.len()) } else { Err(of_routes(refused)) }
+        if refused.is_empty() { Ok(made + missing.len()) } else { Err(rejected_routes_error(refused)) }
     }
 
     /// Adds or replaces these routes.
@@ -213,15 +216,15 @@ impl Netlink {
                 refused.push((format!("set {route}"), error.errno().unwrap_or(Errno::EIO)));
             }
         }
-        if refused.is_empty() { Ok(()) } else { Err(of_routes(refused)) }
+        if refused.is_empty() { Ok(()) } else { Err(rejected_routes_error(refused)) }
     }
 
     /// Returns the output interface if `address` is on-link, that is, reachable without a gateway.
     ///
     /// # Errors
     /// When a netlink request fails.
-    pub async fn is_next_to(&self, address: IpAddr) -> Result<Option<u32>, NetlinkError> {
-        let answer = self.way_to(address).await?;
+    pub async fn onlink_interface(&self, address: IpAddr) -> Result<Option<u32>, NetlinkError> {
+        let answer = self.lookup_route(address).await?;
         Ok(answer
             .filter(|message| route(message).is_some_and(|route| route.gateway.is_none()))
             .as_ref()
@@ -235,21 +238,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn routes_round_trip_through_netlink_messages() {
         let subnet: Subnet = "172.17.5.0/24".parse().unwrap();
         let host = [10, 0, 0, 5].into();
         for route in [
-            OwnRoute::ToPeer { subnet, host, device: 3, is_far: false },
-            OwnRoute::ToPeer { subnet, host, device: 3, is_far: true },
-            OwnRoute::Here(subnet.base()),
+            OwnRoute::ToPeer { subnet, host, device: 3, onlink: false },
+            OwnRoute::ToPeer { subnet, host, device: 3, onlink: true },
+            OwnRoute::Local(subnet.base()),
             OwnRoute::Reserving { network: subnet, device: 3 },
             OwnRoute::Guard(subnet),
             OwnRoute::Blackhole(subnet),
         ] {
-            assert_eq!(OwnRoute::of(&route.message()), Some(route));
+            assert_eq!(OwnRoute::from_message(&route.message()), Some(route));
         }
-        let mut of_others = OwnRoute::Here(host).message();
+        let mut of_others = OwnRoute::Local(host).message();
         of_others.header.protocol = RouteProtocol::Boot;
-        assert_eq!(OwnRoute::of(&of_others), None);
+        assert_eq!(OwnRoute::from_message(&of_others), None);
     }
 }

@@ -12,12 +12,12 @@ use nix::libc;
 use super::nftables::batch::{
     DELETE_TABLE, NEW_CHAIN, NEW_RULE, NEW_TABLE, commit, message, nested, number, text,
 };
-use super::nftables::{ARP, BRIDGE, DEVICE, INET, PROBES, PROTOCOL};
+use super::nftables::{ARP, BRIDGE, INET, NETDEV, PROBE_TABLE_PREFIX, PROTOCOL};
 
 /// `NFT_TABLE_F_OWNER`.
 const OWNER: u32 = 2;
 /// The chain priority that runs before all other chains.
-const FIRST: u32 = i32::MIN.cast_unsigned();
+const FIRST_PRIORITY: u32 = i32::MIN.cast_unsigned();
 /// The hook `NF_INET_PRE_ROUTING`, which has the same number as `NF_ARP_IN` and `NF_NETDEV_INGRESS`.
 pub(super) const IN: u32 = 0;
 /// The hook `NF_ARP_OUT`.
@@ -35,7 +35,7 @@ impl ProbeTable {
     pub(super) fn open(name: &str) -> io::Result<Self> {
         let mut socket = TokioSocket::new(PROTOCOL)?;
         socket.socket_mut().bind_auto()?;
-        let table = Self { socket, table: format!("{PROBES}{name}") };
+        let table = Self { socket, table: format!("{PROBE_TABLE_PREFIX}{name}") };
         table.remove();
         Ok(table)
     }
@@ -52,7 +52,7 @@ impl ProbeTable {
         let make = |flags: u32| {
             let (table, name) = (text(1, &self.table), text(3, &chain));
             let device = device.map_or_else(Vec::new, |device| text(3, device));
-            let hook = nested(4, &[number(1, hook), number(2, FIRST), device]);
+            let hook = nested(4, &[number(1, hook), number(2, FIRST_PRIORITY), device]);
             let mut all = vec![
                 message(NEW_TABLE, family, &[table.clone(), number(2, flags)]),
                 message(NEW_CHAIN, family, &[table.clone(), name, hook, text(7, "filter")]),
@@ -70,7 +70,7 @@ impl ProbeTable {
 
     /// Deletes the table in every family in which it exists.
     fn remove(&self) {
-        for family in [INET, BRIDGE, ARP, DEVICE] {
+        for family in [INET, BRIDGE, ARP, NETDEV] {
             let _ = self.change(&[message(DELETE_TABLE, family, &[text(1, &self.table)])]);
         }
     }

@@ -27,7 +27,7 @@ const LIST_NEIGHBOURS: u16 = 30;
 const NEW_NEXT_HOP: u16 = 104;
 const DELETE_NEXT_HOP: u16 = 105;
 const LIST_NEXT_HOPS: u16 = 106;
-const LIST_QUEUES: u16 = 38;
+const LIST_QDISCS: u16 = 38;
 const LIST_FILTERS: u16 = 46;
 const TABLE_MAIN: u8 = 254;
 const PROTOCOL_BOOT: u8 = 3;
@@ -61,7 +61,7 @@ pub(super) struct Requests {
 
 /// The kind of object that a dump request lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum List {
+pub(super) enum DumpKind {
     /// Routes of all tables.
     Routes,
     Neighbours,
@@ -69,7 +69,7 @@ pub(super) enum List {
     /// IPv4 next hop objects.
     NextHops,
     /// The queueing disciplines of all devices.
-    Queues,
+    Qdiscs,
     /// The tc filters of a device under this parent handle.
     Filters {
         device: u32,
@@ -78,22 +78,22 @@ pub(super) enum List {
 }
 
 /// Returns the kernel's `AF_*` number for an address family.
-pub(super) fn code(family: Family) -> u8 {
+pub(super) fn family_code(family: Family) -> u8 {
     match family {
         Family::V4 => INET,
         Family::V6 => INET6,
     }
 }
 
-impl List {
+impl DumpKind {
     /// Encodes the dump request for `family`, with the sequence number `number`.
     pub(super) fn request(self, number: u32, family: Family) -> Vec<u8> {
         let (kind, family, rest): (u16, u8, &[u8]) = match self {
-            Self::Routes => (LIST_ROUTES, code(family), &[0; 8]),
-            Self::Neighbours => (LIST_NEIGHBOURS, code(family), &[0; 8]),
+            Self::Routes => (LIST_ROUTES, family_code(family), &[0; 8]),
+            Self::Neighbours => (LIST_NEIGHBOURS, family_code(family), &[0; 8]),
             Self::Fdb => (LIST_NEIGHBOURS, BRIDGE, &[0; 8]),
             Self::NextHops => (LIST_NEXT_HOPS, INET, &[0; 4]),
-            Self::Queues => (LIST_QUEUES, 0, &[0; 16]),
+            Self::Qdiscs => (LIST_QDISCS, 0, &[0; 16]),
             Self::Filters { device, parent } => {
                 (LIST_FILTERS, 0, &[device, 0, parent, 0].map(u32::to_ne_bytes).concat())
             }
@@ -113,7 +113,7 @@ impl Requests {
     }
 
     /// Splits the batch into chunks of at most `count` requests, one chunk per `send` call.
-    pub(super) fn pieces(&self, count: usize) -> impl Iterator<Item = &[u8]> {
+    pub(super) fn chunks(&self, count: usize) -> impl Iterator<Item = &[u8]> {
         let ends = self.starts.iter().skip(count).step_by(count).copied().chain([self.bytes.len()]);
         let starts = self.starts.iter().step_by(count).copied();
         starts.zip(ends).map(|(start, end)| &self.bytes[start..end])
@@ -125,12 +125,12 @@ impl Requests {
         match change {
             Change::SetNeighbour(ip, mac) => {
                 self.start(NEW_NEIGHBOUR, CREATE | REPLACE, number);
-                self.neighbour(code(Family::of(*ip)), device, 0, TYPE_UNICAST);
+                self.neighbour(family_code(Family::of(*ip)), device, 0, TYPE_UNICAST);
                 self.attributes(&[(1, &Octets::of(*ip)), (2, &mac.octets())]);
             }
             Change::RemoveNeighbour(ip) => {
                 self.start(DELETE_NEIGHBOUR, 0, number);
-                self.neighbour(code(Family::of(*ip)), device, 0, 0);
+                self.neighbour(family_code(Family::of(*ip)), device, 0, 0);
                 self.attributes(&[(1, &Octets::of(*ip))]);
             }
             Change::SetFdb(mac, ip) => {
@@ -200,7 +200,7 @@ impl Requests {
     /// `struct rtmsg`: family, lengths of destination and source, TOS, table, protocol, scope, type, flags.
     fn route(&mut self, device: u32, route: &Route) {
         let scope = if route.gateway.is_none() && route.next_hop.is_none() { SCOPE_LINK } else { 0 };
-        let family = code(route.to.family());
+        let family = family_code(route.to.family());
         self.body(&[family, route.to.len(), 0, route.tos, TABLE_MAIN, PROTOCOL_BOOT, scope, TYPE_UNICAST]);
         let to = Octets::of(route.to.base());
         if let Some(id) = route.next_hop {
@@ -243,8 +243,8 @@ mod tests {
     use rtnetlink::packet_core::{NetlinkMessage, NetlinkPayload};
 
     use super::*;
-    use crate::host::kernel::answers::{AnswerMessage, messages, neighbour, route};
     use crate::host::kernel::decode::{self, output_interface};
+    use crate::host::kernel::responses::{ResponseMessage, messages, neighbour, route};
 
     const DEVICE: u32 = 3;
 
@@ -255,14 +255,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn encoded_requests_round_trip() {
         let mac = VtepMac::locally_administered([2, 0, 0, 0, 0, 9]);
         for ip in ["10.1.2.0", "fd00:1:2::"].map(|ip| ip.parse().unwrap()) {
             for change in [Change::SetNeighbour(ip, mac), Change::SetFdb(mac, ip), Change::RemoveFdb(mac, ip)]
             {
                 let bytes = written(&change);
-                let read: Vec<AnswerMessage<'_>> = messages(&bytes).collect();
-                assert_eq!((read.len(), read[0].number), (1, 7));
+                let read: Vec<ResponseMessage<'_>> = messages(&bytes).collect();
+                assert_eq!((read.len(), read[0].sequence), (1, 7));
                 assert_eq!(neighbour(read[0].body, DEVICE), Some((mac, ip)));
                 assert_eq!(neighbour(read[0].body, DEVICE + 1), None);
             }
@@ -295,13 +295,13 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_cut_into_pieces_without_loss() {
+    fn chunks_cover_all_requests() {
         let mut requests = Requests::default();
-        assert_eq!(requests.pieces(2).map(<[u8]>::len).sum::<usize>(), 0);
+        assert_eq!(requests.chunks(2).map(<[u8]>::len).sum::<usize>(), 0);
         for _ in 0..5 {
             requests.push(7, 3, &Change::RemoveNeighbour([127, 0, 0, 1].into()));
         }
-        let sizes: Vec<usize> = requests.pieces(2).map(<[u8]>::len).collect();
+        let sizes: Vec<usize> = requests.chunks(2).map(<[u8]>::len).collect();
         assert_eq!(sizes, [72, 72, 36]);
     }
 }

@@ -9,11 +9,13 @@ use std::io;
 
 use netlink_sys::Socket;
 
-use super::answers::{attribute, attributes};
-use super::bulk::{ALL, ask};
-use super::nftables::{self, DEVICE, GET_RULE, INET, PROBES, PROTOCOL, TABLE, family_name, list, text};
+use super::bulk::{REQUEST_DUMP, query};
+use super::nftables::{
+    self, GET_RULE, INET, NETDEV, PROBE_TABLE_PREFIX, PROTOCOL, TABLE, family_name, list, text,
+};
 use super::requests::append;
-use super::traffic_control::Side;
+use super::responses::{attribute, attributes};
+use super::traffic_control::TcHook;
 
 const GET_TABLE: u16 = (10 << 8) | 1;
 const GET_CHAIN: u16 = (10 << 8) | 4;
@@ -22,12 +24,12 @@ const GET_OBJECT: u16 = (10 << 8) | 0x13;
 const HELPER: u32 = 3;
 /// The tables that are not scanned. kube-proxy fills them with tens of thousands of rules, and they see only
 /// the first packet of a connection.
-const SKIPPED: [&str; 2] = ["nat", "kube-proxy"];
+const SKIPPED_TABLES: [&str; 2] = ["nat", "kube-proxy"];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RuleEffects {
     /// The name and direction of each device that has an ingress or egress chain.
-    pub(crate) hooked: BTreeSet<(String, Side)>,
+    pub(crate) hooked: BTreeSet<(String, TcHook)>,
     /// The effect of each such rule, and its location as `family table chain`.
     pub(crate) rules: Vec<(Effect, String)>,
 }
@@ -49,7 +51,7 @@ pub(crate) fn generation() -> Option<u32> {
 impl RuleEffects {
     pub(crate) fn read() -> io::Result<Self> {
         let (socket, mut found) = (Socket::new(PROTOCOL)?, Self::default());
-        for family in [DEVICE, INET] {
+        for family in [NETDEV, INET] {
             found.hooked.extend(list(GET_CHAIN, family, devices_of)?.into_iter().flatten());
         }
         let is_helper = |object: &[u8]| (value(object.get(4..)?, 3)? == HELPER).then_some(());
@@ -57,12 +59,12 @@ impl RuleEffects {
         let tables =
             list(GET_TABLE, 0, |table| Some((*table.first()?, attribute(table, 4, TABLE)?.to_vec())))?;
         for (family, table) in tables {
-            if family == DEVICE || SKIPPED.contains(&text(&table).as_str()) {
+            if family == NETDEV || SKIPPED_TABLES.contains(&text(&table).as_str()) {
                 continue;
             }
             let mut request = Vec::new();
             append(&mut request, &[(TABLE, &table)]);
-            found.rules.extend(ask(&socket, [GET_RULE, ALL], family, &request, |rule| {
+            found.rules.extend(query(&socket, [GET_RULE, REQUEST_DUMP], family, &request, |rule| {
                 let (effect, chain) = (effect(attribute(rule, 4, 4)?, has_helpers)?, attribute(rule, 4, 2)?);
                 Some((effect, format!("{} {} {}", family_name(family)?, text(&table), text(chain))))
             })?);
@@ -76,12 +78,12 @@ fn value(attributes: &[u8], kind: u16) -> Option<u32> {
 }
 
 /// Returns the devices to which a chain is attached. Skips the chains that trace our probes.
-fn devices_of(chain: &[u8]) -> Option<Vec<(String, Side)>> {
+fn devices_of(chain: &[u8]) -> Option<Vec<(String, TcHook)>> {
     let hook = attribute(chain, 4, 4)?;
     // `NF_NETDEV_EGRESS`.
-    let side = if value(hook, 1)? == 1 { Side::Leaving } else { Side::Arriving };
+    let side = if value(hook, 1)? == 1 { TcHook::Egress } else { TcHook::Ingress };
     let several = attributes(attribute(hook, 0, 4).unwrap_or_default(), 0).map(|(_, name)| name);
-    let is_ours = attribute(chain, 4, TABLE)?.starts_with(PROBES.as_bytes());
+    let is_ours = attribute(chain, 4, TABLE)?.starts_with(PROBE_TABLE_PREFIX.as_bytes());
     (!is_ours).then(|| several.chain(attribute(hook, 0, 3)).map(|name| (text(name), side)).collect())
 }
 
@@ -129,7 +131,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root: tests/run"]
-    fn helpers_copies_and_chains_at_devices_are_found() {
+    fn helpers_mirroring_and_device_chains_are_detected() {
         let after = |command: &str| {
             let before = generation();
             let script = format!("nft flush ruleset; {command}");
@@ -160,7 +162,7 @@ mod tests {
             }
             let chain =
                 "nft 'table netdev t { chain c { type filter hook ingress device lo priority 0; }; }'";
-            assert_eq!(after(chain).hooked, [("lo".to_owned(), Side::Arriving)].into());
+            assert_eq!(after(chain).hooked, [("lo".to_owned(), TcHook::Ingress)].into());
         };
         std::thread::spawn(in_a_namespace).join().unwrap();
     }

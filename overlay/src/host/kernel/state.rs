@@ -41,7 +41,7 @@ impl KindSpec {
     }
 
     /// Whether the device picks the peer for each packet itself, so that one route covers the whole network.
-    pub(crate) fn finds_hosts(&self) -> bool {
+    pub(crate) fn selects_peer_itself(&self) -> bool {
         matches!(self, Self::WireGuard | Self::Tun)
     }
 }
@@ -146,7 +146,7 @@ pub struct Route {
 
 /// A type of service that matches no packet. Before Linux 6.18 routes compare only four of its bits; since then it is DSCP
 /// 63, which nobody uses.
-const OF_NO_PACKET: u8 = 63 << 2;
+const UNMATCHED_TOS: u8 = 63 << 2;
 
 impl Route {
     /// Returns the route that flannel installs for a peer's subnet.
@@ -157,7 +157,7 @@ impl Route {
     /// Returns a route that matches no packet and only reserves `network`. dockerd avoids addresses to which
     /// the host has a route of scope `link`, and the routes to peers have another scope.
     pub fn reserving(network: Subnet) -> Self {
-        Self { to: network, gateway: None, onlink: false, next_hop: None, tos: OF_NO_PACKET }
+        Self { to: network, gateway: None, onlink: false, next_hop: None, tos: UNMATCHED_TOS }
     }
 
     /// Whether `network` can be reserved. IPv6 has no such routes, and dockerd does not pick IPv6 networks by itself.
@@ -166,13 +166,13 @@ impl Route {
     }
 
     /// The route to the whole `network`, for a device that picks the peer itself.
-    pub fn to_all(network: Subnet) -> Self {
+    pub fn to_network(network: Subnet) -> Self {
         Self { tos: 0, ..Self::reserving(network) }
     }
 
     /// The host route to the gateway of [`Self::to_peer`].
     pub fn to_gateway(to: Subnet) -> Self {
-        Self::to_all(Subnet::host(to.base()))
+        Self::to_network(Subnet::host(to.base()))
     }
 
     /// Whether it is a route that [`Self::reserving`] makes.
@@ -225,7 +225,7 @@ pub struct Observed {
 
 impl Observed {
     /// Records an applied change to an entry. Changes to the device itself are not recorded: it must be read again.
-    pub fn note(&mut self, change: &Change) {
+    pub fn record(&mut self, change: &Change) {
         match change {
             Change::SetNeighbour(ip, mac) => drop(self.neighbours.insert(*ip, *mac)),
             Change::RemoveNeighbour(ip) => drop(self.neighbours.remove(ip)),
@@ -276,7 +276,7 @@ pub enum Change {
 
 impl Change {
     /// Whether it changes the device itself, rather than its routes and entries.
-    pub fn is_to_device(&self) -> bool {
+    pub fn is_device_change(&self) -> bool {
         matches!(
             self,
             Self::DeleteLink(_)

@@ -56,14 +56,14 @@ pub(crate) fn bridges_call_filter(family: Family) -> (&'static str, Option<bool>
 }
 
 /// Stops passing bridged packets to netfilter, except on the bridges that enable it individually.
-pub(super) fn leave_bridges_alone() -> io::Result<()> {
+pub(super) fn disable_global_bridge_netfilter() -> io::Result<()> {
     let turn_off = |tables| write(&format!("/proc/sys/net/bridge/bridge-nf-call-{tables}"), "0");
     ["iptables", "ip6tables", "arptables"].into_iter().try_for_each(turn_off)
 }
 
 /// Returns whether the kernel supports nexthop objects (Linux 5.3), and reports the gateway and interface of
 /// the routes that use them.
-pub(crate) fn shows_next_hops() -> bool {
+pub(crate) fn supports_next_hops() -> bool {
     fs::read_to_string("/proc/sys/net/ipv4/nexthop_compat_mode").is_ok_and(|text| text.trim() == "1")
 }
 
@@ -101,7 +101,7 @@ pub(crate) fn keep_router_advertisements(device: &str) -> io::Result<bool> {
 ///
 /// # Errors
 /// When the parameter cannot be written. A kernel without IPv6 does not have it.
-pub(crate) fn no_ipv6(device: &str) -> io::Result<()> {
+pub(crate) fn disable_ipv6(device: &str) -> io::Result<()> {
     write(&format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6"), "1")
 }
 
@@ -125,7 +125,7 @@ pub(crate) fn track_sampled_connections() -> anyhow::Result<Vec<String>> {
     let read = |name| fs::read_to_string(path(name)).ok()?.trim().parse::<u64>().ok();
     let established = read("timeout_established")
         .context("conntrack is not loaded, so it cannot be configured: run `modprobe nf_conntrack`")?;
-    let least = [
+    let minimums = [
         // Otherwise packets and resets outside the tracked window would be INVALID.
         ("be_liberal", 1),
         ("ignore_invalid_rst", 1),
@@ -133,7 +133,8 @@ pub(crate) fn track_sampled_connections() -> anyhow::Result<Vec<String>> {
         // minutes.
         ("timeout_unacknowledged", established),
     ];
-    let too_low = least.into_iter().filter(|(name, least)| read(name).is_some_and(|now| now < *least));
+    let too_low =
+        minimums.into_iter().filter(|(name, minimums)| read(name).is_some_and(|now| now < *minimums));
     let raise = |(name, value): (&'static str, u64)| {
         let setting = format!("net.netfilter.nf_conntrack_tcp_{name}={value}");
         match write(&path(name), &value.to_string()) {

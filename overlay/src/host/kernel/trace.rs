@@ -14,14 +14,14 @@ use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr};
 use nix::libc;
 use nix::sys::socket::{setsockopt, sockopt};
 use overlay_api::wire::mesh::{PORT, ip_header_bytes};
-use overlay_types::{Family, Vni, Wrapping};
+use overlay_types::{Encapsulation, Family, Vni};
 use tracing::debug;
 
-use super::answers::messages;
-use super::nftables::batch::{attribute, equal, expression, is, load, meta, nested, number};
-use super::nftables::{ARP, BRIDGE, DEVICE, INET};
+use super::nftables::batch::{attribute, equal, expression, load, match_protocol, meta, nested, number};
+use super::nftables::{ARP, BRIDGE, INET, NETDEV};
 use super::probe_table::{ARP_OUT, IN, OUT, ProbeTable};
-use super::trace_events::{NEIGHBOUR_DISCOVERY, event};
+use super::responses::messages;
+use super::trace_events::{NEIGHBOUR_DISCOVERY, parse_event};
 use super::traced::{IP_IN_IP, TCP, TraceEvent, UDP, icmp};
 
 /// `NFNLGRP_NFTRACE`.
@@ -31,7 +31,7 @@ const GROUP: u32 = 9;
 /// size.
 const QUEUE_BYTES: usize = 16 << 20;
 /// How many events are kept at most.
-const EVENTS: usize = 20_000;
+const MAX_EVENTS: usize = 20_000;
 
 /// Describes which packets to trace, and on which devices.
 #[derive(Debug)]
@@ -39,11 +39,11 @@ pub(crate) struct TraceScope<'a> {
     /// The overlay's VNI. Together with `family`, it determines the table name.
     pub(crate) vni: Vni,
     pub(crate) family: Family,
-    pub(crate) wrapping: Wrapping,
+    pub(crate) encapsulation: Encapsulation,
     /// The devices that packets come in through.
     pub(crate) devices: &'a [&'a str],
     /// The address of the probe endpoint, which emulates a container, if there is one.
-    pub(crate) station: Option<IpAddr>,
+    pub(crate) probe_endpoint: Option<IpAddr>,
 }
 
 /// An active trace. Dropping it removes the tracing rules.
@@ -56,13 +56,13 @@ impl Tracing {
     ///
     /// # Errors
     /// When the kernel has no nftables, or this process may not change it.
-    pub(crate) fn start(wanted: &TraceScope<'_>) -> io::Result<Self> {
-        let name = if wanted.family == Family::V6 { "-ipv6" } else { "" };
-        let mut table = ProbeTable::open(&format!("{}{name}", wanted.vni))?;
-        let (mut ip, mut arp) = (ip_rules(wanted.family, wanted.wrapping), Vec::new());
-        match wanted.station {
-            Some(IpAddr::V4(station)) => arp.extend(arp_rules(station)),
-            Some(IpAddr::V6(station)) => ip.extend(discovery_rules(station)),
+    pub(crate) fn start(scope: &TraceScope<'_>) -> io::Result<Self> {
+        let name = if scope.family == Family::V6 { "-ipv6" } else { "" };
+        let mut table = ProbeTable::open(&format!("{}{name}", scope.vni))?;
+        let (mut ip, mut arp) = (ip_rules(scope.family, scope.encapsulation), Vec::new());
+        match scope.probe_endpoint {
+            Some(IpAddr::V4(address)) => arp.extend(arp_rules(address)),
+            Some(IpAddr::V6(address)) => ip.extend(discovery_rules(address)),
             None => {}
         }
         let both = [&ip[..], &arp].concat();
@@ -70,7 +70,7 @@ impl Tracing {
         table.install(INET, OUT, None, &ip)?;
         let mut others = vec![(BRIDGE, IN, None, &both), (BRIDGE, OUT, None, &both)];
         others.extend([(ARP, IN, None, &arp), (ARP, ARP_OUT, None, &arp)]);
-        others.extend(wanted.devices.iter().map(|device| (DEVICE, IN, Some(*device), &both)));
+        others.extend(scope.devices.iter().map(|device| (NETDEV, IN, Some(*device), &both)));
         for (family, hook, device, rules) in others {
             if let Err(error) = table.install(family, hook, device, rules) {
                 debug!(family, hook, device, "cannot trace packets at this hook: {error}");
@@ -93,9 +93,9 @@ impl Tracing {
         // Returns whether more may follow.
         let mut keep = |read: io::Result<(Vec<u8>, SocketAddr)>| match read {
             Ok((bytes, _)) => {
-                let all = messages(&bytes).filter_map(|message| event(&message));
+                let all = messages(&bytes).filter_map(|message| parse_event(&message));
                 events.extend(
-                    all.filter(|it| it.packet.is_some() || it.is_dropped).take(EVENTS - events.len()),
+                    all.filter(|it| it.packet.is_some() || it.is_dropped).take(MAX_EVENTS - events.len()),
                 );
                 true
             }
@@ -130,41 +130,45 @@ impl Drop for Tracing {
 
 /// Returns rules that trace UDP and TCP packets from or to the probe port, encapsulated UDP probes, and the
 /// ICMP errors with which containers respond to probes.
-fn ip_rules(family: Family, wrapping: Wrapping) -> Vec<Vec<u8>> {
+fn ip_rules(family: Family, encapsulation: Encapsulation) -> Vec<Vec<u8>> {
     let header = u32::from(ip_header_bytes(family));
     let port = |at: u32, port: u16| [load(2, at, 2), equal(&port.to_be_bytes())].concat();
-    let inner = |at| match wrapping {
+    let inner = |at| match encapsulation {
         // The outer UDP, VXLAN, Ethernet and inner IP headers precede the inner UDP header.
-        Wrapping::Udp(tunnel) => {
-            Some([is(UDP), port(2, tunnel), port(8 + 8 + 14 + header + at, PORT)].concat())
+        Encapsulation::Udp(tunnel) => {
+            Some([match_protocol(UDP), port(2, tunnel), port(8 + 8 + 14 + header + at, PORT)].concat())
         }
-        Wrapping::IpInIp => Some([is(IP_IN_IP), port(header + at, PORT)].concat()),
-        Wrapping::Bare => None,
+        Encapsulation::IpInIp => Some([match_protocol(IP_IN_IP), port(header + at, PORT)].concat()),
+        Encapsulation::Direct => None,
     };
     // An ICMP error quotes the original packet, whose ports follow the 8-byte ICMP header and an IP header.
-    let error = [is(icmp(family)), port(8 + header, PORT)].concat();
-    let plain = |protocol, at| [is(protocol), port(at, PORT)].concat();
+    let error = [match_protocol(icmp(family)), port(8 + header, PORT)].concat();
+    let plain = |protocol, at| [match_protocol(protocol), port(at, PORT)].concat();
     let all = [plain(UDP, 0), plain(UDP, 2), plain(TCP, 0), plain(TCP, 2), error].into_iter();
     all.chain(inner(0)).chain(inner(2)).map(|conditions| rule(&conditions)).collect()
 }
 
 /// Returns rules that trace ARP packets with the probe endpoint as sender (offset 14) or target (offset 24).
-fn arp_rules(station: Ipv4Addr) -> [Vec<u8>; 2] {
+fn arp_rules(probe_endpoint: Ipv4Addr) -> [Vec<u8>; 2] {
     /// `NFT_META_PROTOCOL`.
     const PROTOCOL: u32 = 1;
     [14, 24].map(|at| {
-        let conditions =
-            [meta(PROTOCOL), equal(&0x0806_u16.to_be_bytes()), load(1, at, 4), equal(&station.octets())];
+        let conditions = [
+            meta(PROTOCOL),
+            equal(&0x0806_u16.to_be_bytes()),
+            load(1, at, 4),
+            equal(&probe_endpoint.octets()),
+        ];
         rule(&conditions.concat())
     })
 }
 
 /// Returns rules that trace IPv6 neighbour solicitations and advertisements for the probe endpoint. The
 /// target address is at offset 8.
-fn discovery_rules(station: Ipv6Addr) -> [Vec<u8>; 2] {
+fn discovery_rules(probe_endpoint: Ipv6Addr) -> [Vec<u8>; 2] {
     NEIGHBOUR_DISCOVERY.map(|kind| {
-        let is_it = [load(2, 0, 1), equal(&[kind]), load(2, 8, 16), equal(&station.octets())];
-        rule(&[is(icmp(Family::V6)), is_it.concat()].concat())
+        let matches_target = [load(2, 0, 1), equal(&[kind]), load(2, 8, 16), equal(&probe_endpoint.octets())];
+        rule(&[match_protocol(icmp(Family::V6)), matches_target.concat()].concat())
     })
 }
 
@@ -187,7 +191,7 @@ mod tests {
 
     #[test]
     #[ignore = "needs root: tests/run"]
-    fn tables_are_there_while_tracing_is_on() {
+    fn tables_exist_only_while_tracing() {
         let inspect = || {
             unshare(CloneFlags::CLONE_NEWNET).expect("a namespace (these tests need root)");
             let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
@@ -196,13 +200,13 @@ mod tests {
                 let listed = Command::new("nft").args(["list", "tables"]).output().expect("nft").stdout;
                 String::from_utf8(listed).unwrap()
             };
-            let station = Some([172, 17, 5, 254].into());
+            let probe_endpoint = Some([172, 17, 5, 254].into());
             let wanted = TraceScope {
                 vni: Vni::DEFAULT,
                 family: Family::V4,
-                wrapping: Wrapping::Udp(8472),
+                encapsulation: Encapsulation::Udp(8472),
                 devices: &["lo"],
-                station,
+                probe_endpoint,
             };
             let tracing = Tracing::start(&wanted).unwrap();
             for family in ["inet", "bridge", "arp", "netdev"] {

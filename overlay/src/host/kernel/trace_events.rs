@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use overlay_types::Family;
 
-use super::answers::{AnswerMessage, attribute};
 use super::nftables;
+use super::responses::{ResponseMessage, attribute};
 use super::traced::{RuleId, TraceEvent, TracedPacket, icmp};
 
 /// `NFNL_SUBSYS_NFTABLES` and `NFT_MSG_TRACE`.
@@ -16,7 +16,7 @@ const TRACE: u16 = (10 << 8) | 0x11;
 pub(super) const NEIGHBOUR_DISCOVERY: [u8; 2] = [135, 136];
 
 /// Parses a trace event. Returns `None` for any other message.
-pub(super) fn event(message: &AnswerMessage<'_>) -> Option<TraceEvent> {
+pub(super) fn parse_event(message: &ResponseMessage<'_>) -> Option<TraceEvent> {
     let body = message.body;
     let value = |kind| attribute(body, 4, kind);
     let number = |bytes: &[u8]| bytes.first_chunk().copied().map(u32::from_be_bytes);
@@ -31,12 +31,12 @@ pub(super) fn event(message: &AnswerMessage<'_>) -> Option<TraceEvent> {
     let family = nftables::family_name(*body.first()?)?;
     let rule = RuleId { family, table: text(1)?, chain: text(2)?, handle: handle.filter(|_| !is_policy) };
     let is_dropped = verdict.is_some_and(|verdict| verdict < 1 << 31 && matches!(verdict & 0xff, 0 | 2 | 3));
-    let leaves = value(12).is_some();
-    let packet = value(8).map(|header| packet(header, value(9).unwrap_or_default(), leaves));
+    let is_outgoing = value(12).is_some();
+    let packet = value(8).map(|header| packet(header, value(9).unwrap_or_default(), is_outgoing));
     Some(TraceEvent { id: number(value(6)?)?, packet, rule, is_dropped })
 }
 
-fn packet(network: &[u8], transport: &[u8], leaves: bool) -> TracedPacket {
+fn packet(network: &[u8], transport: &[u8], is_outgoing: bool) -> TracedPacket {
     fn addresses<const N: usize>(bytes: Option<&[u8]>) -> Option<[IpAddr; 2]>
     where
         IpAddr: From<[u8; N]>,
@@ -56,14 +56,14 @@ fn packet(network: &[u8], transport: &[u8], leaves: bool) -> TracedPacket {
     let is_discovery = protocol == icmp(Family::V6)
         && transport.first().is_some_and(|kind| NEIGHBOUR_DISCOVERY.contains(kind));
     let ports = if protocol == icmp(family) { [0; 2] } else { [port(0), port(2)] };
-    TracedPacket { leaves, family, ip: ip.filter(|_| !is_discovery), protocol, ports }
+    TracedPacket { is_outgoing, family, ip: ip.filter(|_| !is_discovery), protocol, ports }
 }
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::answers::messages;
+    use super::super::responses::messages;
     use super::*;
 
     /// Builds a trace message of the family `ip` with these attributes. Numeric values must be in network
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_drops_is_told_from_one_that_does_not() {
+    fn drop_verdicts_are_distinguished_from_other_verdicts() {
         let mut header = [0; 20];
         header[0] = 0x45;
         header[12..].copy_from_slice(&[10, 0, 0, 1, 10, 0, 0, 2]);
@@ -99,10 +99,10 @@ mod tests {
                 (9, &[0x21, 0x19, 0x20, 0x18]),
                 (16, &policy.to_be_bytes()),
             ]);
-            messages(&bytes).find_map(|message| event(&message))
+            messages(&bytes).find_map(|message| parse_event(&message))
         };
         let packet = TracedPacket {
-            leaves: false,
+            is_outgoing: false,
             family: Family::V4,
             ip: Some([[10, 0, 0, 1].into(), [10, 0, 0, 2].into()]),
             ports: [8473, 8216],
@@ -123,11 +123,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn noise_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 20..200)) {
+        fn random_input_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 20..200)) {
             let length = u32::try_from(bytes.len()).unwrap_or_default();
             bytes[..4].copy_from_slice(&length.to_ne_bytes());
             bytes[4..6].copy_from_slice(&TRACE.to_ne_bytes());
-            let _ = messages(&bytes).filter_map(|message| event(&message)).count();
+            let _ = messages(&bytes).filter_map(|message| parse_event(&message)).count();
         }
     }
 }

@@ -33,7 +33,7 @@ pub(crate) struct RuleId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TracedPacket {
     /// Whether the packet has an output interface. A forwarded packet has one after the routing decision.
-    pub(crate) leaves: bool,
+    pub(crate) is_outgoing: bool,
     pub(crate) family: Family,
     /// The source and destination addresses, or `None` for ARP and neighbour discovery.
     pub(crate) ip: Option<[IpAddr; 2]>,

@@ -15,23 +15,23 @@ use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
 
-use super::answers::{attribute, number};
 use super::netlink::{Netlink, NetlinkError, failed};
 use super::nftables::text;
-use super::requests::List;
+use super::requests::DumpKind;
+use super::responses::{attribute, read_u32};
 
 /// The tc hook of a device to which a program is attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Side {
-    Arriving,
-    Leaving,
+pub enum TcHook {
+    Ingress,
+    Egress,
 }
 
-impl Side {
-    pub const BOTH: [Self; 2] = [Self::Arriving, Self::Leaving];
+impl TcHook {
+    pub const BOTH: [Self; 2] = [Self::Ingress, Self::Egress];
 
     fn parent(self) -> TcHandle {
-        let minor = if self == Self::Leaving { TcHandle::MIN_EGRESS } else { TcHandle::MIN_INGRESS };
+        let minor = if self == Self::Egress { TcHandle::MIN_EGRESS } else { TcHandle::MIN_INGRESS };
         TcHandle { major: 0xffff, minor }
     }
 }
@@ -50,25 +50,25 @@ impl Slot {
 
     /// Returns the slot of a network's fast path. It runs after the programs that count packets, and after
     /// any filter that other software is likely to add.
-    pub fn shortcut(vni: Vni) -> Self {
+    pub fn fast_path(vni: Vni) -> Self {
         Self { priority: 65_472, handle: vni.get() + 1 }
     }
 
     pub fn is_after_ours(self) -> bool {
-        self.priority > Self::shortcut(Vni::DEFAULT).priority
+        self.priority > Self::fast_path(Vni::DEFAULT).priority
     }
 
     /// Returns whether the filter has one of the priorities that overlayd uses.
     pub fn is_ours(self) -> bool {
-        [Self::TUNNEL, Self::shortcut(Vni::DEFAULT)].iter().any(|ours| ours.priority == self.priority)
+        [Self::TUNNEL, Self::fast_path(Vni::DEFAULT)].iter().any(|ours| ours.priority == self.priority)
     }
 }
 
 /// `ETH_P_ALL`: every packet.
-const ALL: u16 = 3;
+const ETH_P_ALL: u16 = 3;
 
 /// Builds a tc message for this device, parent, handle and kind.
-fn at(device: u32, parent: TcHandle, handle: TcHandle, kind: &str) -> TcMessage {
+fn tc_message(device: u32, parent: TcHandle, handle: TcHandle, kind: &str) -> TcMessage {
     let mut message = TcMessage::with_index(i32::try_from(device).unwrap_or(0));
     (message.header.parent, message.header.handle) = (parent, handle);
     message.attributes.push(TcAttribute::Kind(kind.to_owned()));
@@ -76,15 +76,15 @@ fn at(device: u32, parent: TcHandle, handle: TcHandle, kind: &str) -> TcMessage 
 }
 
 /// Builds the request that adds the `clsact` qdisc, which holds filters and does not queue packets.
-fn queue(device: u32) -> RouteNetlinkMessage {
+fn new_clsact_qdisc(device: u32) -> RouteNetlinkMessage {
     let handle = TcHandle { major: 0xffff, minor: 0 };
-    RouteNetlinkMessage::NewQueueDiscipline(at(device, TcHandle::CLSACT, handle, "clsact"))
+    RouteNetlinkMessage::NewQueueDiscipline(tc_message(device, TcHandle::CLSACT, handle, "clsact"))
 }
 
 /// Builds the message that identifies one of our BPF filters.
-fn place(device: u32, side: Side, slot: Slot) -> TcMessage {
-    let mut filter = at(device, side.parent(), TcHandle::from(slot.handle), TcFilterBpf::KIND);
-    filter.header.info = u32::from(slot.priority) << 16 | u32::from(ALL.to_be());
+fn filter_message(device: u32, side: TcHook, slot: Slot) -> TcMessage {
+    let mut filter = tc_message(device, side.parent(), TcHandle::from(slot.handle), TcFilterBpf::KIND);
+    filter.header.info = u32::from(slot.priority) << 16 | u32::from(ETH_P_ALL.to_be());
     filter
 }
 
@@ -105,29 +105,29 @@ impl Netlink {
     ///
     /// # Errors
     /// When the kernel rejects the request.
-    pub async fn show_packets(
+    pub async fn attach_tunnel_programs(
         &self,
         device: u32,
-        leaving: BorrowedFd<'_>,
-        arriving: BorrowedFd<'_>,
+        egress: BorrowedFd<'_>,
+        ingress: BorrowedFd<'_>,
     ) -> Result<(), NetlinkError> {
         // With an `ingress` qdisc, the kernel would attach both programs to the ingress hook.
-        if self.queues().await?.contains(&(device, "ingress".to_owned())) {
+        if self.qdiscs().await?.contains(&(device, "ingress".to_owned())) {
             return Err(NetlinkError::Other {
                 what: "add filters to the device".to_owned(),
                 why: "its `ingress` qdisc has no egress hook: use `clsact`".to_owned(),
             });
         }
-        self.add_filter(device, Side::Arriving, Slot::TUNNEL, arriving).await?;
-        self.add_filter(device, Side::Leaving, Slot::TUNNEL, leaving).await
+        self.add_filter(device, TcHook::Ingress, Slot::TUNNEL, ingress).await?;
+        self.add_filter(device, TcHook::Egress, Slot::TUNNEL, egress).await
     }
 
     /// Returns whether our tunnel programs are attached to both hooks of the interface with this index.
     ///
     /// # Errors
     /// When a netlink request fails.
-    pub async fn shows_packets(&self, index: u32) -> Result<bool, NetlinkError> {
-        for side in Side::BOTH {
+    pub async fn has_tunnel_programs(&self, index: u32) -> Result<bool, NetlinkError> {
+        for side in TcHook::BOTH {
             if !self.filters(index, side).await?.contains(&Slot::TUNNEL) {
                 return Ok(false);
             }
@@ -143,43 +143,47 @@ impl Netlink {
     pub async fn add_filter(
         &self,
         device: u32,
-        side: Side,
+        side: TcHook,
         slot: Slot,
         program: BorrowedFd<'_>,
     ) -> Result<(), NetlinkError> {
-        match self.ask(queue(device), NLM_F_CREATE | NLM_F_EXCL).await {
+        match self.send_tc_request(new_clsact_qdisc(device), NLM_F_CREATE | NLM_F_EXCL).await {
             Err(error) if error.errno() != Some(Errno::EEXIST) => return Err(error),
             _ => {}
         }
-        self.ask(filter(place(device, side, slot), program), NLM_F_CREATE).await
+        self.send_tc_request(filter(filter_message(device, side, slot), program), NLM_F_CREATE).await
     }
 
     /// Removes the filter in `slot`.
     ///
     /// # Errors
     /// When there is no filter in this slot.
-    pub async fn remove_filter(&self, device: u32, side: Side, slot: Slot) -> Result<(), NetlinkError> {
-        self.ask(RouteNetlinkMessage::DelTrafficFilter(place(device, side, slot)), 0).await
+    pub async fn remove_filter(&self, device: u32, side: TcHook, slot: Slot) -> Result<(), NetlinkError> {
+        self.send_tc_request(RouteNetlinkMessage::DelTrafficFilter(filter_message(device, side, slot)), 0)
+            .await
     }
 
     /// Lists the slots of all filters on a hook, whatever their kind.
-    pub(super) async fn filters(&self, device: u32, side: Side) -> Result<Vec<Slot>, NetlinkError> {
+    pub(super) async fn filters(&self, device: u32, side: TcHook) -> Result<Vec<Slot>, NetlinkError> {
         // `struct tcmsg` holds the family, device, handle, parent and `tcm_info`, whose upper 16 bits are the
         // priority.
         let slot = |body: &[u8]| {
-            Some(Slot { priority: u16::try_from(number(body, 16)? >> 16).ok()?, handle: number(body, 8)? })
+            Some(Slot {
+                priority: u16::try_from(read_u32(body, 16)? >> 16).ok()?,
+                handle: read_u32(body, 8)?,
+            })
         };
-        let list = List::Filters { device, parent: side.parent().into() };
+        let list = DumpKind::Filters { device, parent: side.parent().into() };
         Ok(self.bulk.list((list, self.family), slot).await?)
     }
 
     /// Lists the qdiscs of all devices, as pairs of interface index and kind.
-    pub(super) async fn queues(&self) -> Result<BTreeSet<(u32, String)>, NetlinkError> {
-        let queue = |body: &[u8]| Some((number(body, 4)?, text(attribute(body, 20, 1)?)));
-        Ok(self.bulk.list((List::Queues, self.family), queue).await?.into_iter().collect())
+    pub(super) async fn qdiscs(&self) -> Result<BTreeSet<(u32, String)>, NetlinkError> {
+        let queue = |body: &[u8]| Some((read_u32(body, 4)?, text(attribute(body, 20, 1)?)));
+        Ok(self.bulk.list((DumpKind::Qdiscs, self.family), queue).await?.into_iter().collect())
     }
 
-    async fn ask(&self, message: RouteNetlinkMessage, flags: u16) -> Result<(), NetlinkError> {
+    async fn send_tc_request(&self, message: RouteNetlinkMessage, flags: u16) -> Result<(), NetlinkError> {
         let failed = || failed("change the BPF programs on the device");
         let mut request = NetlinkMessage::from(message);
         request.header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;

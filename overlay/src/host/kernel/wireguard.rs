@@ -24,10 +24,10 @@ use rtnetlink::packet_core::{
 };
 
 /// The number of peers per netlink message. The attribute that holds them is limited to 64 KiB.
-const PEERS_AT_ONCE: usize = 200;
+const PEERS_PER_MESSAGE: usize = 200;
 
 /// The read and write timeout of the UAPI socket.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The desired configuration of a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,14 +39,14 @@ pub(crate) struct WantedPeer {
     /// The interval in seconds of the keepalives that hold a NAT mapping open, or 0 to disable them.
     pub keepalive_s: u16,
     /// Whether to start a handshake immediately, rather than when there is data to send.
-    pub greet: bool,
+    pub initiate_handshake: bool,
 }
 
 impl WantedPeer {
     /// Returns the keepalive intervals to set, in order. WireGuard has no command that starts a handshake,
     /// but enabling keepalives sends one immediately, which has that effect.
     fn keepalives(&self) -> impl Iterator<Item = u16> {
-        self.greet.then_some(1).into_iter().chain([self.keepalive_s])
+        self.initiate_handshake.then_some(1).into_iter().chain([self.keepalive_s])
     }
 }
 
@@ -58,7 +58,7 @@ pub(crate) struct DeviceChange {
     pub peers: Vec<WantedPeer>,
     /// The peers to remove. They are removed last, so that a subnet that moves to another key always has a
     /// peer.
-    pub gone: Vec<WireGuardKey>,
+    pub removed_peers: Vec<WireGuardKey>,
 }
 
 /// The current state of a peer.
@@ -87,7 +87,11 @@ pub(crate) struct DeviceState {
 /// # Errors
 /// When the device does not exist or is not a WireGuard device.
 pub(crate) fn read(device: &str) -> io::Result<DeviceState> {
-    at_device(device, |program| read_from_program(&ask(program, "get=1\n\n")?), || read_from_kernel(device))
+    with_implementation(
+        device,
+        |program| parse_uapi_state(&uapi_request(program, "get=1\n\n")?),
+        || read_from_kernel(device),
+    )
 }
 
 /// Changes the device.
@@ -95,9 +99,9 @@ pub(crate) fn read(device: &str) -> io::Result<DeviceState> {
 /// # Errors
 /// When the device does not exist, is not a WireGuard device, or rejects the change.
 pub(crate) fn change(device: &str, change: &DeviceChange) -> io::Result<()> {
-    at_device(
+    with_implementation(
         device,
-        |program| ask(program, &in_words(change)).map(drop),
+        |program| uapi_request(program, &encode_uapi_change(change)).map(drop),
         || {
             messages(device, change)
                 .into_iter()
@@ -108,26 +112,26 @@ pub(crate) fn change(device: &str, change: &DeviceChange) -> io::Result<()> {
 
 /// Calls `user_space` if a process listens on the device's UAPI socket, and `kernel` otherwise. It must
 /// connect to find out, because a killed process leaves its socket file behind.
-fn at_device<T>(
+fn with_implementation<T>(
     device: &str,
-    program: impl FnOnce(UnixStream) -> io::Result<T>,
+    user_space: impl FnOnce(UnixStream) -> io::Result<T>,
     kernel: impl FnOnce() -> io::Result<T>,
 ) -> io::Result<T> {
     // This is the path that wireguard-go uses. In a container, /var/run may differ from /run.
     match UnixStream::connect(format!("/var/run/wireguard/{device}.sock")) {
-        Ok(stream) => program(stream),
+        Ok(stream) => user_space(stream),
         Err(refused) if refused.kind() != io::ErrorKind::NotFound && !is_in_kernel() => Err(refused),
         Err(_) => kernel(),
     }
 }
 
 fn read_from_kernel(device: &str) -> io::Result<DeviceState> {
-    let question = WireguardMessage {
+    let request = WireguardMessage {
         cmd: WireguardCmd::GetDevice,
         attributes: vec![WireguardAttribute::IfName(device.to_owned())],
     };
     let mut state = DeviceState::default();
-    for message in exchange(question, NLM_F_DUMP)? {
+    for message in exchange(request, NLM_F_DUMP)? {
         for attribute in message.attributes {
             match attribute {
                 WireguardAttribute::PrivateKey(key) => {
@@ -202,18 +206,18 @@ fn messages(device: &str, change: &DeviceChange) -> Vec<WireguardMessage> {
     let key = change.private_key.map(WireguardAttribute::PrivateKey);
     let own: Vec<WireguardAttribute> =
         key.into_iter().chain(change.port.map(WireguardAttribute::ListenPort)).collect();
-    let gone = change.gone.iter().map(|key| {
+    let gone = change.removed_peers.iter().map(|key| {
         let flags = WireguardPeerAttribute::Flags(WireguardPeerFlags::RemoveMe);
         WireguardPeer(vec![WireguardPeerAttribute::PublicKey(key.0), flags])
     });
-    let peers: Vec<WireguardPeer> = change.peers.iter().flat_map(of_peer).chain(gone).collect();
+    let peers: Vec<WireguardPeer> = change.peers.iter().flat_map(encode_peer).chain(gone).collect();
     let own = (!own.is_empty()).then(|| message(own));
     let peers =
-        peers.chunks(PEERS_AT_ONCE).map(|some| message(vec![WireguardAttribute::Peers(some.to_vec())]));
+        peers.chunks(PEERS_PER_MESSAGE).map(|some| message(vec![WireguardAttribute::Peers(some.to_vec())]));
     own.into_iter().chain(peers).collect()
 }
 
-fn of_peer(peer: &WantedPeer) -> impl Iterator<Item = WireguardPeer> {
+fn encode_peer(peer: &WantedPeer) -> impl Iterator<Item = WireguardPeer> {
     let allowed = |subnet: &Subnet| {
         WireguardAllowedIp(vec![
             WireguardAllowedIpAttr::Family(match subnet.family() {
@@ -243,22 +247,22 @@ fn of_peer(peer: &WantedPeer) -> impl Iterator<Item = WireguardPeer> {
 
 /// Sends a message to the kernel's WireGuard module and returns the responses.
 fn exchange(message: WireguardMessage, flags: u16) -> io::Result<Vec<WireguardMessage>> {
-    let family = family("wireguard")?;
+    let family = genl_family_id("wireguard")?;
     let mut message = GenlMessage::from_payload(message);
     message.set_resolved_family_id(family);
-    talk(message, flags)
+    genl_request(message, flags)
 }
 
 /// Whether the kernel has WireGuard. Loads the module if there is one.
 pub fn is_in_kernel() -> bool {
-    family("wireguard").is_ok()
+    genl_family_id("wireguard").is_ok()
 }
 
 /// Resolves the name of a generic netlink family to its ID.
-pub(super) fn family(name: &str) -> io::Result<u16> {
+pub(super) fn genl_family_id(name: &str) -> io::Result<u16> {
     let attributes = vec![GenlCtrlAttrs::FamilyName(name.to_owned())];
-    let question = GenlMessage::from_payload(GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas: attributes });
-    let answers: Vec<GenlCtrl> = talk(question, NLM_F_ACK)?;
+    let request = GenlMessage::from_payload(GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas: attributes });
+    let answers: Vec<GenlCtrl> = genl_request(request, NLM_F_ACK)?;
     let number = answers.iter().flat_map(|answer| &answer.nlas).find_map(|attribute| match attribute {
         GenlCtrlAttrs::FamilyId(number) => Some(*number),
         _ => None,
@@ -266,7 +270,7 @@ pub(super) fn family(name: &str) -> io::Result<u16> {
     number.ok_or_else(|| io::Error::from(io::ErrorKind::Unsupported))
 }
 
-fn talk<T>(message: GenlMessage<T>, flags: u16) -> io::Result<Vec<T>>
+fn genl_request<T>(message: GenlMessage<T>, flags: u16) -> io::Result<Vec<T>>
 where
     T: std::fmt::Debug,
     GenlMessage<T>: NetlinkSerializable + NetlinkDeserializable,
@@ -301,9 +305,9 @@ where
 }
 
 /// Sends a UAPI request, and returns the `key=value` lines of the response.
-fn ask(mut stream: UnixStream, request: &str) -> io::Result<Vec<(String, String)>> {
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+fn uapi_request(mut stream: UnixStream, request: &str) -> io::Result<Vec<(String, String)>> {
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     stream.write_all(request.as_bytes())?;
     let mut pairs = Vec::new();
     for line in BufReader::new(stream).lines() {
@@ -319,7 +323,7 @@ fn ask(mut stream: UnixStream, request: &str) -> io::Result<Vec<(String, String)
     Ok(pairs)
 }
 
-fn read_from_program(pairs: &[(String, String)]) -> io::Result<DeviceState> {
+fn parse_uapi_state(pairs: &[(String, String)]) -> io::Result<DeviceState> {
     let mut state = DeviceState::default();
     let mut current = None;
     for (key, value) in pairs {
@@ -354,7 +358,7 @@ fn read_from_program(pairs: &[(String, String)]) -> io::Result<DeviceState> {
 }
 
 /// Encodes `change` as a UAPI `set` request.
-fn in_words(change: &DeviceChange) -> String {
+fn encode_uapi_change(change: &DeviceChange) -> String {
     let mut text = "set=1\n".to_owned();
     let mut line =
         |key: &str, value: &dyn std::fmt::Display| writeln!(text, "{key}={value}").unwrap_or_default();
@@ -380,7 +384,7 @@ fn in_words(change: &DeviceChange) -> String {
             line("persistent_keepalive_interval", &seconds);
         }
     }
-    for key in &change.gone {
+    for key in &change.removed_peers {
         line("public_key", &hex(&key.0));
         line("remove", &true);
     }
@@ -420,24 +424,24 @@ mod tests {
                 .into(),
             shared_key: Some([7; 32]),
             keepalive_s: 25,
-            greet: n == 2,
+            initiate_handshake: n == 2,
         }
     }
 
     #[test]
-    fn what_a_program_is_told_it_says_again() {
+    fn uapi_encoding_round_trips() {
         let change = DeviceChange {
             private_key: Some([3; 32]),
             port: Some(51820),
-            gone: vec![],
+            removed_peers: vec![],
             peers: vec![peer(1), peer(2)],
         };
-        let pairs: Vec<(String, String)> = in_words(&change)
+        let pairs: Vec<(String, String)> = encode_uapi_change(&change)
             .lines()
             .filter_map(|line| line.split_once('='))
             .map(|(key, value)| (key.to_owned(), value.to_owned()))
             .collect();
-        let state = read_from_program(&pairs).unwrap();
+        let state = parse_uapi_state(&pairs).unwrap();
         assert_eq!((state.private_key, state.port, state.peers.len()), (Some([3; 32]), 51820, 2));
         let second = &state.peers[&WireGuardKey([2; 32])];
         assert_eq!((&second.allowed, second.keepalive_s), (&peer(2).subnets, 25));
@@ -445,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn many_peers_go_in_several_messages() {
+    fn large_peer_lists_are_split_into_several_messages() {
         let peers: Vec<WantedPeer> = (0..=250).map(peer).chain((0..=250).map(peer)).collect();
         let change = DeviceChange { port: Some(1), peers, ..DeviceChange::default() };
         assert_eq!(messages("flannel-wg", &change).len(), 1 + 3);

@@ -20,10 +20,10 @@ use weft_common::file::{Writers, replace_at};
 use weft_common::text;
 
 /// The maximum number of symlinks in a path, which equals the kernel's limit.
-const MOST_LINKS: usize = 40;
+const MAX_SYMLINKS: usize = 40;
 
-const NEW_DIRECTORY: Mode = Mode::from_bits_truncate(0o755);
-const NEW_FILE: Mode = Mode::from_bits_truncate(0o644);
+const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
+const FILE_MODE: Mode = Mode::from_bits_truncate(0o644);
 
 /// Writes a temporary file and renames it, so that readers see either the old or the new contents. Creates
 /// missing directories.
@@ -31,7 +31,7 @@ const NEW_FILE: Mode = Mode::from_bits_truncate(0o644);
 /// # Errors
 /// When the path has no file name or contains another user's symlink, or a system call fails.
 pub(crate) fn write_atomically(file: &Path, text: &str) -> io::Result<()> {
-    write(file, text, NEW_FILE)
+    write(file, text, FILE_MODE)
 }
 
 /// Atomically writes a file that only its owner and root can read.
@@ -43,7 +43,7 @@ pub(crate) fn write_secret(file: &Path, text: &str) -> io::Result<()> {
 }
 
 fn write(file: &Path, text: &str, mode: Mode) -> io::Result<()> {
-    let (directory, name) = Directory::make_for(file)?;
+    let (directory, name) = Directory::create_parent(file)?;
     replace_at(&directory.file, Path::new(&name), text.as_bytes(), Writers::One, mode.bits(), |_| Ok(()))
         .map(drop)
 }
@@ -54,7 +54,7 @@ fn write(file: &Path, text: &str, mode: Mode) -> io::Result<()> {
 /// # Errors
 /// When the file fails these checks, or a system call fails.
 pub(crate) fn read(file: &Path, trusted: bool) -> io::Result<String> {
-    let (directory, name) = Directory::of(file)?;
+    let (directory, name) = Directory::open_parent(file)?;
     // Without `O_NONBLOCK`, opening a FIFO would block until it has a writer.
     let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
     let opened =
@@ -80,7 +80,7 @@ pub(crate) fn read(file: &Path, trusted: bool) -> io::Result<String> {
 /// # Errors
 /// When a system call fails.
 pub(crate) fn remove(file: &Path) -> io::Result<()> {
-    match Directory::of(file) {
+    match Directory::open_parent(file) {
         Ok((directory, name)) => directory.remove(&name),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error),
@@ -98,7 +98,7 @@ impl Directory {
     ///
     /// # Errors
     /// When the directory does not exist, or its path contains another user's symlink.
-    pub(crate) fn of(file: &Path) -> io::Result<(Self, OsString)> {
+    pub(crate) fn open_parent(file: &Path) -> io::Result<(Self, OsString)> {
         Self::open(file, false)
     }
 
@@ -106,35 +106,35 @@ impl Directory {
     ///
     /// # Errors
     /// When a directory cannot be created, or the path contains another user's symlink.
-    pub(crate) fn make_for(file: &Path) -> io::Result<(Self, OsString)> {
+    pub(crate) fn create_parent(file: &Path) -> io::Result<(Self, OsString)> {
         Self::open(file, true)
     }
 
     /// Walks the path one component at a time, in order to check the owner of each symlink.
-    fn open(file: &Path, make: bool) -> io::Result<(Self, OsString)> {
+    fn open(file: &Path, create: bool) -> io::Result<(Self, OsString)> {
         let name = file.file_name().ok_or_else(|| io::Error::other("is not a file name"))?.to_owned();
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let mut here = openat(AT_FDCWD, ".", flags, Mode::empty())?;
-        let mut left = steps(file.parent().unwrap_or(Path::new("")));
+        let mut remaining = components(file.parent().unwrap_or(Path::new("")));
         let mut links = 0;
-        while let Some(step) = left.pop_front() {
+        while let Some(step) = remaining.pop_front() {
             if step == "/" || step == ".." {
                 here = openat(&here, step.as_os_str(), flags, Mode::empty())?;
                 continue;
             }
             let open = || openat(&here, step.as_os_str(), flags | OFlag::O_NOFOLLOW, Mode::empty());
             here = match open() {
-                Err(Errno::ENOENT) if make => match mkdirat(&here, step.as_os_str(), NEW_DIRECTORY) {
+                Err(Errno::ENOENT) if create => match mkdirat(&here, step.as_os_str(), DIRECTORY_MODE) {
                     Ok(()) | Err(Errno::EEXIST) => open()?,
                     Err(errno) => return Err(errno.into()),
                 },
                 Err(Errno::ENOTDIR | Errno::ELOOP) => {
                     links += 1;
-                    if links > MOST_LINKS {
+                    if links > MAX_SYMLINKS {
                         return Err(Errno::ELOOP.into());
                     }
-                    for step in steps(&follow(&here, &step)?).into_iter().rev() {
-                        left.push_front(step);
+                    for step in components(&follow(&here, &step)?).into_iter().rev() {
+                        remaining.push_front(step);
                     }
                     continue;
                 }
@@ -166,7 +166,7 @@ impl Directory {
     }
 }
 
-fn steps(path: &Path) -> VecDeque<OsString> {
+fn components(path: &Path) -> VecDeque<OsString> {
     let steps = path.components().filter(|step| *step != Component::CurDir);
     steps.map(|step| step.as_os_str().to_owned()).collect()
 }
@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     /// Some user who is neither root nor us.
-    const SOMEBODY: Option<u32> = Some(4711);
+    const OTHER_USER: Option<u32> = Some(4711);
 
     #[test]
     fn a_planted_link_is_neither_written_through_nor_read() {
@@ -239,14 +239,14 @@ mod tests {
 
     #[test]
     #[ignore = "needs root: tests/run"]
-    fn a_directory_is_reached_over_our_links_and_not_over_those_of_others() {
+    fn only_trusted_symlinks_are_followed() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("real")).unwrap();
         let link = dir.path().join("link");
         symlink("./real/../real", &link).unwrap();
         write_atomically(&link.join("new/subnet.env"), "text").unwrap();
         assert_eq!(fs::read_to_string(dir.path().join("real/new/subnet.env")).unwrap(), "text");
-        lchown(&link, SOMEBODY, None).unwrap();
+        lchown(&link, OTHER_USER, None).unwrap();
         let why =
             "link is a symbolic link that belongs to user 4711, and is not followed: give a path without it";
         assert_eq!(write_atomically(&link.join("new/subnet.env"), "x").unwrap_err().to_string(), why);
@@ -258,15 +258,15 @@ mod tests {
 
     #[test]
     #[ignore = "needs root: tests/run"]
-    fn what_others_can_write_is_not_trusted_and_a_pipe_not_waited_for() {
+    fn untrusted_files_and_fifos_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("f");
         fs::write(&file, "text").unwrap();
-        lchown(&file, SOMEBODY, None).unwrap();
+        lchown(&file, OTHER_USER, None).unwrap();
         assert_eq!(read(&file, false).unwrap(), "text");
         assert!(read(&file, true).unwrap_err().to_string().starts_with("belongs to user 4711"));
         let pipe = dir.path().join("pipe");
-        nix::unistd::mkfifo(&pipe, NEW_FILE).unwrap();
+        nix::unistd::mkfifo(&pipe, FILE_MODE).unwrap();
         assert_eq!(read(&pipe, false).unwrap_err().to_string(), "is not a regular file");
         remove(&pipe).unwrap();
         remove(&pipe).unwrap();

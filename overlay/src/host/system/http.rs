@@ -18,7 +18,7 @@ use tracing::debug;
 use crate::problem::Problems;
 
 /// The maximum number of concurrent connections. Further clients wait in the listen backlog.
-const CONNECTIONS: usize = 64;
+const MAX_CONNECTIONS: usize = 64;
 
 /// Serves requests until the task is aborted. `respond` receives each request's path, and `name` identifies
 /// the server in the log.
@@ -27,7 +27,7 @@ where
     R: Fn(String) -> F + Clone + Send + 'static,
     F: Future<Output = Response<Full<Bytes>>> + Send + 'static,
 {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS));
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let mut failing = Problems::new(Code::PortTaken);
     loop {
         let Ok(slot) = slots.clone().acquire_owned().await else { return };

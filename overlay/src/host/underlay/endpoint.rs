@@ -23,19 +23,19 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use overlay_api::config::InterfaceChoice;
-use overlay_api::host_networks::{Reached, ReachedBy};
+use overlay_api::host_networks::{ReachableNetwork, ReachedBy};
 use overlay_types::Family;
 
 use super::iface::{External, Interface, InterfaceError, external, select};
 
 /// How long a new address must remain the best choice before it is used. Network managers remove and add addresses and
 /// routes one by one.
-const SETTLED: Duration = Duration::from_secs(1);
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// How long to wait before moving to an address on another interface while the current interface still
 /// exists. A switch takes a while to reboot, and the other hosts may not reach the second uplink.
-const ELSEWHERE: Duration = Duration::from_secs(30);
+const FAILOVER_DELAY: Duration = Duration::from_secs(30);
 /// How long the address that the flags ask for may be missing while its interface has another one.
-const PATIENCE: Duration = Duration::from_secs(10);
+const MISSING_ADDRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The command-line flags that select the underlay endpoint.
 #[derive(Debug, Clone)]
@@ -63,7 +63,7 @@ pub struct HostInterfaces {
     /// The interfaces that have a carrier.
     pub carrier: BTreeSet<u32>,
     /// The interfaces that only hold addresses: loopback and dummy devices.
-    pub holders: BTreeSet<u32>,
+    pub address_only: BTreeSet<u32>,
     /// The interface of the default route.
     pub default: Option<u32>,
     /// All interfaces that have a default route.
@@ -75,9 +75,9 @@ pub struct HostInterfaces {
     /// The interface that leads to `-iface-can-reach`.
     pub reach: Option<u32>,
     /// The networks that the host reaches.
-    pub networks: Vec<Reached>,
+    pub networks: Vec<ReachableNetwork>,
     /// The networks that it reaches through routing tables other than `main`.
-    pub policy_routes: Vec<Reached>,
+    pub policy_routes: Vec<ReachableNetwork>,
 }
 
 /// This host's interface and addresses on the underlay.
@@ -93,33 +93,33 @@ pub struct Endpoint {
 ///
 /// # Errors
 /// When no interface fits.
-pub fn choose(wishes: &EndpointFlags, host: &HostInterfaces) -> Result<Endpoint, InterfaceError> {
+pub fn choose(flags: &EndpointFlags, host: &HostInterfaces) -> Result<Endpoint, InterfaceError> {
     let up: Vec<Interface> = host.interfaces.iter().filter(|i| host.up.contains(&i.index)).cloned().collect();
-    choose_among(&up, wishes, host).or_else(|_| choose_among(&host.interfaces, wishes, host))
+    choose_among(&up, flags, host).or_else(|_| choose_among(&host.interfaces, flags, host))
 }
 
 fn choose_among(
     interfaces: &[Interface],
-    wishes: &EndpointFlags,
+    flags: &EndpointFlags,
     host: &HostInterfaces,
 ) -> Result<Endpoint, InterfaceError> {
-    let select = |choice: &InterfaceChoice| select_uplink(choice, interfaces, wishes, host);
-    let Some(public_ip) = wishes.public_ip else {
-        let external = select(&wishes.interface)?;
+    let select = |choice: &InterfaceChoice| select_uplink(choice, interfaces, flags, host);
+    let Some(public_ip) = flags.public_ip else {
+        let external = select(&flags.interface)?;
         return Ok(Endpoint { public_ip: external.address, external });
     };
     let holder = interfaces.iter().find(|i| i.addresses.contains(&public_ip));
-    let is_free = wishes.interface.is_empty();
-    if let Some(carrier) = holder.filter(|i| is_free && !host.holders.contains(&i.index)) {
+    let has_no_iface_flag = flags.interface.is_empty();
+    if let Some(owner) = holder.filter(|i| has_no_iface_flag && !host.address_only.contains(&i.index)) {
         let by_address = InterfaceChoice { names: vec![public_ip.to_string()], ..InterfaceChoice::default() };
         let external = select(&by_address)?;
-        debug_assert_eq!(external.index, carrier.index);
+        debug_assert_eq!(external.index, owner.index);
         return Ok(Endpoint { external, public_ip });
     }
-    let mut external = select(&wishes.interface)?;
+    let mut external = select(&flags.interface)?;
     match holder {
-        Some(holder) if holder.index == external.index || host.holders.contains(&holder.index) => {
-            let is_named = wishes.interface.names.contains(&external.address.to_string());
+        Some(holder) if holder.index == external.index || host.address_only.contains(&holder.index) => {
+            let is_named = flags.interface.names.contains(&external.address.to_string());
             if !is_named {
                 external.address = public_ip;
             }
@@ -134,25 +134,25 @@ fn choose_among(
 fn select_uplink(
     choice: &InterfaceChoice,
     interfaces: &[Interface],
-    wishes: &EndpointFlags,
+    flags: &EndpointFlags,
     host: &HostInterfaces,
 ) -> Result<External, InterfaceError> {
     let select =
-        |interfaces: &[Interface]| select(choice, wishes.family, interfaces, host.default, host.reach);
-    let is_holder = |interface: &Interface| host.holders.contains(&interface.index);
+        |interfaces: &[Interface]| select(choice, flags.family, interfaces, host.default, host.reach);
+    let is_holder = |interface: &Interface| host.address_only.contains(&interface.index);
     let chosen = select(interfaces).or_else(|error| {
         let is_held =
             |address: &IpAddr| interfaces.iter().any(|i| is_holder(i) && i.addresses.contains(address));
-        let Some(address) = wishes.public_ip.or(host.source).filter(is_held) else { return Err(error) };
+        let Some(address) = flags.public_ip.or(host.source).filter(is_held) else { return Err(error) };
         let mut lent = interfaces.to_vec();
-        for interface in lent.iter_mut().filter(|i| !is_holder(i) && i.is_unnumbered(wishes.family)) {
+        for interface in lent.iter_mut().filter(|i| !is_holder(i) && i.is_unnumbered(flags.family)) {
             interface.addresses.push(address);
         }
         select(&lent).map_err(|_| error)
     })?;
-    let leads_nowhere = host.holders.contains(&chosen.index) && !chosen.address.is_loopback();
+    let is_address_only = host.address_only.contains(&chosen.index) && !chosen.address.is_loopback();
     match interfaces.iter().find(|i| Some(i.index) == host.default && !is_holder(i)) {
-        Some(uplink) if leads_nowhere => external(uplink, chosen.address),
+        Some(uplink) if is_address_only => external(uplink, chosen.address),
         _ => Ok(chosen),
     }
 }
@@ -163,7 +163,7 @@ fn select_uplink(
 /// # Errors
 /// When `-public-ip` is in one of the host's networks, but is not the host's address.
 pub(crate) fn check(
-    wishes: &EndpointFlags,
+    flags: &EndpointFlags,
     endpoint: &Endpoint,
     host: &HostInterfaces,
 ) -> Result<(), InterfaceError> {
@@ -171,9 +171,9 @@ pub(crate) fn check(
     if host.interfaces.iter().any(|i| i.addresses.contains(public_ip)) {
         return Ok(());
     }
-    let is_there = |r: &&Reached| {
+    let is_there = |r: &&ReachableNetwork| {
         matches!(r.by, ReachedBy::Address { .. })
-            && (r.interface == external.name || wishes.interface.is_empty())
+            && (r.interface == external.name || flags.interface.is_empty())
             && r.network.contains(*public_ip)
     };
     host.networks.iter().find(is_there).map_or(Ok(()), |reached| {
@@ -196,20 +196,20 @@ pub(crate) enum EndpointVerdict {
 
 /// Tracks the endpoint in use.
 #[derive(Debug)]
-pub(crate) struct Watch {
+pub(crate) struct EndpointTracker {
     in_use: Endpoint,
     /// The time at which the endpoint became unusable.
-    gone: Option<Instant>,
+    unusable_since: Option<Instant>,
     /// The time at which the endpoint's address disappeared from the host.
-    lost: Option<Instant>,
+    address_lost_since: Option<Instant>,
     /// The candidate to switch to, and the time at which it became the best choice.
     next: Option<(Endpoint, Instant)>,
 }
 
-impl Watch {
+impl EndpointTracker {
     /// Starts with an endpoint that was just chosen.
     pub(crate) fn new(in_use: Endpoint) -> Self {
-        Self { in_use, gone: None, lost: None, next: None }
+        Self { in_use, unusable_since: None, address_lost_since: None, next: None }
     }
 
     pub(crate) fn in_use(&self) -> &Endpoint {
@@ -218,26 +218,27 @@ impl Watch {
 
     /// Whether the host has its address at `now`, or lost it only a moment ago. After that, another machine may get it.
     pub(crate) fn has_address(&self, now: Instant) -> bool {
-        self.lost.is_none_or(|since| now.duration_since(since) < SETTLED)
+        self.address_lost_since.is_none_or(|since| now.duration_since(since) < SETTLE_TIME)
     }
 
     /// Compares the endpoint with the host as it is at `now`.
-    pub(crate) fn judge(
+    pub(crate) fn evaluate(
         &mut self,
-        wishes: &EndpointFlags,
+        flags: &EndpointFlags,
         host: &HostInterfaces,
         now: Instant,
     ) -> EndpointVerdict {
         let is_held = self.interface(host).is_some_and(|interface| self.is_held(host, interface));
-        self.lost = if is_held { None } else { self.lost.or(Some(now)) };
-        let next = choose(wishes, host).and_then(|next| check(wishes, &next, host).map(|()| next));
-        let trouble = self.trouble(host).or_else(|| self.lost_route(wishes, host, next.as_ref().ok()?));
+        self.address_lost_since = if is_held { None } else { self.address_lost_since.or(Some(now)) };
+        let next = choose(flags, host).and_then(|next| check(flags, &next, host).map(|()| next));
+        let trouble =
+            self.unusable_reason(host).or_else(|| self.lost_route(flags, host, next.as_ref().ok()?));
         let Some(trouble) = trouble else {
-            self.gone = None;
+            self.unusable_since = None;
             let is_asked_for = |next: &Endpoint| {
                 let is_free =
-                    wishes.interface.is_empty() && next.external.address != self.in_use.external.address;
-                is_free && wishes.public_ip == Some(next.external.address)
+                    flags.interface.is_empty() && next.external.address != self.in_use.external.address;
+                is_free && flags.public_ip == Some(next.external.address)
             };
             let Some(next) = next.ok().filter(|next| is_asked_for(next) || self.is_successor(host, next))
             else {
@@ -245,17 +246,17 @@ impl Watch {
                 return EndpointVerdict::Good;
             };
             let since = self.since(&next, now);
-            if now.duration_since(since) >= SETTLED {
+            if now.duration_since(since) >= SETTLE_TIME {
                 return EndpointVerdict::Changed(next);
             }
             self.next = Some((next, since));
             return EndpointVerdict::Good;
         };
-        let gone = *self.gone.get_or_insert(now);
+        let unusable_since = *self.unusable_since.get_or_insert(now);
         match next {
             // `-public-ip` asks for the lost address. Wait until it returns, or the operator changes the flag.
             Ok(next)
-                if wishes.public_ip == Some(self.in_use.external.address)
+                if flags.public_ip == Some(self.in_use.external.address)
                     && next.external.address != self.in_use.external.address =>
             {
                 self.next = None;
@@ -266,7 +267,7 @@ impl Watch {
                 let (new, old) = (&next.external, &self.in_use.external);
                 let may_come_back =
                     new.name != old.name && new.address != old.address && self.interface(host).is_some();
-                if now.duration_since(since) >= if may_come_back { ELSEWHERE } else { SETTLED } {
+                if now.duration_since(since) >= if may_come_back { FAILOVER_DELAY } else { SETTLE_TIME } {
                     return EndpointVerdict::Changed(next);
                 }
                 self.next = Some((next, since));
@@ -278,10 +279,11 @@ impl Watch {
             }
             Err(error) => {
                 self.next = None;
-                let is_one = |address: &IpAddr| Family::of(*address) == wishes.family;
-                let is_replaced =
-                    self.interface(host).is_some_and(|interface| interface.addresses.iter().any(is_one));
-                if is_replaced && now.duration_since(gone) >= PATIENCE {
+                let is_in_family = |address: &IpAddr| Family::of(*address) == flags.family;
+                let is_replaced = self
+                    .interface(host)
+                    .is_some_and(|interface| interface.addresses.iter().any(is_in_family));
+                if is_replaced && now.duration_since(unusable_since) >= MISSING_ADDRESS_TIMEOUT {
                     return EndpointVerdict::Failed(error);
                 }
                 EndpointVerdict::Waiting(format!("{trouble}; {error}"))
@@ -302,8 +304,8 @@ impl Watch {
 
     /// Returns a reason if the unnumbered uplink is unusable despite its carrier, because the default route
     /// has moved to `next`.
-    fn lost_route(&self, wishes: &EndpointFlags, host: &HostInterfaces, next: &Endpoint) -> Option<String> {
-        let uplink = self.interface(host).filter(|uplink| uplink.is_unnumbered(wishes.family))?;
+    fn lost_route(&self, flags: &EndpointFlags, host: &HostInterfaces, next: &Endpoint) -> Option<String> {
+        let uplink = self.interface(host).filter(|uplink| uplink.is_unnumbered(flags.family))?;
         (!host.uplinks.contains(&uplink.index) && host.uplinks.contains(&next.external.index))
             .then(|| format!("the default route no longer leads through {}", uplink.name))
     }
@@ -327,13 +329,13 @@ impl Watch {
     /// Whether the address in use is on `interface`, or on a loopback or dummy device.
     fn is_held(&self, host: &HostInterfaces, interface: &Interface) -> bool {
         host.interfaces.iter().any(|i| {
-            (i.index == interface.index || host.holders.contains(&i.index))
+            (i.index == interface.index || host.address_only.contains(&i.index))
                 && i.addresses.contains(&self.in_use.external.address)
         })
     }
 
     /// Returns the reason why the endpoint is unusable, or `None` if it is usable.
-    fn trouble(&self, host: &HostInterfaces) -> Option<String> {
+    fn unusable_reason(&self, host: &HostInterfaces) -> Option<String> {
         let External { address, name, .. } = &self.in_use.external;
         let Some(interface) = self.interface(host) else {
             return Some(format!("the external interface {name} is gone"));

@@ -19,12 +19,12 @@ fn host(interfaces: &[&str]) -> HostInterfaces {
             addresses.push(address);
             let network = Subnet::containing(address, len.parse().unwrap()).unwrap();
             let by = ReachedBy::Address { is_gateway: false };
-            host.networks.push(Reached { network, interface: name.clone(), by });
+            host.networks.push(ReachableNetwork { network, interface: name.clone(), by });
         }
         host.up.insert(index);
         host.carrier.insert(index);
         if name == "lo" {
-            host.holders.insert(index);
+            host.address_only.insert(index);
         } else if !addresses.is_empty() {
             host.default = host.default.or(Some(index));
         }
@@ -33,22 +33,22 @@ fn host(interfaces: &[&str]) -> HostInterfaces {
     host
 }
 
-fn wishes(iface: &[&str], public_ip: &str) -> EndpointFlags {
+fn endpoint_flags(iface: &[&str], public_ip: &str) -> EndpointFlags {
     let names = iface.iter().map(|&name| name.to_owned()).collect();
     let interface = InterfaceChoice { names, ..InterfaceChoice::default() };
     EndpointFlags { interface, public_ip: public_ip.parse().ok(), family: Family::V4 }
 }
 
 /// Formats the chosen interface, source address and advertised address, or the error.
-fn chosen(wishes: &EndpointFlags, host: &HostInterfaces) -> String {
-    match choose(wishes, host).and_then(|chosen| check(wishes, &chosen, host).map(|()| chosen)) {
+fn chosen(flags: &EndpointFlags, host: &HostInterfaces) -> String {
+    match choose(flags, host).and_then(|chosen| check(flags, &chosen, host).map(|()| chosen)) {
         Ok(Endpoint { external, public_ip }) => format!("{} {} {public_ip}", external.name, external.address),
         Err(error) => error.to_string(),
     }
 }
 
 #[test]
-fn packets_leave_from_the_address_that_is_advertised_where_the_host_has_it() {
+fn public_ip_is_the_source_address_if_the_host_has_it() {
     let host =
         host(&["lo 127.0.0.1/8 198.51.100.7/32", "eth0 192.168.1.10/24", "eth1 10.77.0.11/24 10.77.0.12/24"]);
     for (iface, public_ip, expected) in [
@@ -62,28 +62,28 @@ fn packets_leave_from_the_address_that_is_advertised_where_the_host_has_it() {
         (vec!["eth1"], "203.0.113.9", "eth1 10.77.0.11 203.0.113.9"),
     ] {
         assert_eq!(
-            chosen(&wishes(&iface, public_ip), &host),
+            chosen(&endpoint_flags(&iface, public_ip), &host),
             expected,
             "-iface {iface:?} -public-ip {public_ip}"
         );
     }
     assert_eq!(
-        chosen(&wishes(&["eth1"], "10.77.0.99"), &host),
+        chosen(&endpoint_flags(&["eth1"], "10.77.0.99"), &host),
         "flag -public-ip: 10.77.0.99 is not an address of this host, and lies in 10.77.0.0/24, the network of its interface eth1, so packets that other hosts send to it do not arrive; give an address that this host has, or leave out the flag"
     );
 }
 
 #[test]
-fn a_public_address_of_the_second_interface_is_not_taken_for_one_behind_a_router() {
-    let wishes = wishes(&[], "10.77.0.12");
+fn public_ip_of_a_second_interface_is_not_mistaken_for_nat() {
+    let flags = endpoint_flags(&[], "10.77.0.12");
     let before = host(&["eth0 192.168.1.10/24", "eth1 10.77.0.12/24"]);
     let replaced = host(&["eth0 192.168.1.10/24", "eth1 10.77.0.22/24"]);
     let words = "10.77.0.12 is not an address of this host, and lies in 10.77.0.0/24, the network of its interface eth1";
-    assert!(chosen(&wishes, &replaced).contains(words));
+    assert!(chosen(&flags, &replaced).contains(words));
     let mut states = vec![before.clone()];
     states.extend(std::iter::repeat_n(replaced, 11));
-    let said = follow(&wishes, &states);
-    assert!(said[11].starts_with("failed: ") && said[11].contains(words), "{said:#?}");
+    let verdicts = follow(&flags, &states);
+    assert!(verdicts[11].starts_with("failed: ") && verdicts[11].contains(words), "{verdicts:#?}");
     // The tracker waits for the address while its interface is down or missing, and switches to it if it
     // appears after start-up.
     let away = host(&["eth0 192.168.1.10/24"]);
@@ -92,25 +92,29 @@ fn a_public_address_of_the_second_interface_is_not_taken_for_one_behind_a_router
         let mut states = vec![before.clone()];
         states.extend(std::iter::repeat_n(gone.clone(), 40));
         states.push(before.clone());
-        let said = follow(&wishes, &states);
+        let verdicts = follow(&flags, &states);
         assert!(
-            said[1..41].iter().all(|text| text.starts_with("the external interface eth1 is")),
-            "{said:#?}"
+            verdicts[1..41].iter().all(|text| text.starts_with("the external interface eth1 is")),
+            "{verdicts:#?}"
         );
-        assert_eq!(said[41], "good");
+        assert_eq!(verdicts[41], "good");
     }
-    let said = follow(&wishes, &[away, before.clone(), before]);
-    assert_eq!(said, ["good", "good", "now eth1 10.77.0.12"]);
+    let verdicts = follow(&flags, &[away, before.clone(), before]);
+    assert_eq!(verdicts, ["good", "good", "now eth1 10.77.0.12"]);
 }
 
 #[test]
-fn an_address_behind_a_router_may_be_translated_to_ours() {
+fn public_ip_in_another_network_is_accepted_as_nat() {
     let mut host = host(&["eth0 192.168.1.10/24", "eth1 10.77.0.11/24"]);
     let by = ReachedBy::Route(Some([10, 77, 0, 1].into()));
-    host.networks.push(Reached { network: "0.0.0.0/0".parse().unwrap(), interface: "eth1".into(), by });
+    host.networks.push(ReachableNetwork {
+        network: "0.0.0.0/0".parse().unwrap(),
+        interface: "eth1".into(),
+        by,
+    });
     for public_ip in ["203.0.113.9", "192.168.1.77"] {
         let expected = format!("eth1 10.77.0.11 {public_ip}");
-        assert_eq!(chosen(&wishes(&["eth1"], public_ip), &host), expected);
+        assert_eq!(chosen(&endpoint_flags(&["eth1"], public_ip), &host), expected);
     }
 }
 
@@ -118,16 +122,16 @@ fn an_address_behind_a_router_may_be_translated_to_ours() {
 fn an_interface_that_is_down_is_the_last_choice() {
     let mut state = host(&["eth0 192.168.1.10/24", "eth1 10.77.0.11/24"]);
     state.up.remove(&1);
-    assert_eq!(chosen(&wishes(&["eth0", "eth1"], ""), &state), "eth1 10.77.0.11 10.77.0.11");
-    assert_eq!(chosen(&wishes(&["eth0"], ""), &state), "eth0 192.168.1.10 192.168.1.10");
+    assert_eq!(chosen(&endpoint_flags(&["eth0", "eth1"], ""), &state), "eth1 10.77.0.11 10.77.0.11");
+    assert_eq!(chosen(&endpoint_flags(&["eth0"], ""), &state), "eth0 192.168.1.10 192.168.1.10");
 }
 
 /// Feeds `states` to a tracker, one per second, and returns each verdict as text.
-fn follow(wishes: &EndpointFlags, states: &[HostInterfaces]) -> Vec<String> {
-    let mut watch = Watch::new(choose(wishes, &states[0]).unwrap());
+fn follow(flags: &EndpointFlags, states: &[HostInterfaces]) -> Vec<String> {
+    let mut watch = EndpointTracker::new(choose(flags, &states[0]).unwrap());
     let start = Instant::now();
     let seconds = (0..).map(Duration::from_secs);
-    let verdicts = states.iter().zip(seconds).map(|(host, at)| watch.judge(wishes, host, start + at));
+    let verdicts = states.iter().zip(seconds).map(|(host, at)| watch.evaluate(flags, host, start + at));
     let text = |verdict| match verdict {
         EndpointVerdict::Good => "good".to_owned(),
         EndpointVerdict::Waiting(why) => why,
@@ -142,7 +146,7 @@ fn follow(wishes: &EndpointFlags, states: &[HostInterfaces]) -> Vec<String> {
 const GONE: &str = "eth0 no longer has the address 10.77.0.12";
 
 #[test]
-fn a_new_address_is_used_when_the_old_one_is_gone_and_it_stays() {
+fn new_address_is_used_once_the_old_one_is_removed_and_it_settles() {
     let before = host(&["eth0 10.77.0.12/24"]);
     let both = host(&["eth0 10.77.0.99/24 10.77.0.12/24"]);
     let none = host(&["eth0"]);
@@ -150,31 +154,32 @@ fn a_new_address_is_used_when_the_old_one_is_gone_and_it_stays() {
     let passing = host(&["eth0 10.77.0.200/24"]);
     let no_route = format!("{GONE}; {}", InterfaceError::NoDefaultRoute(Family::V4));
     let states = [before.clone(), both, none, passing, after.clone(), after.clone()];
-    let said = follow(&EndpointFlags::default(), &states);
-    assert_eq!(said, ["good", "good", &no_route, GONE, GONE, "now eth0 10.77.0.99"]);
+    let verdicts = follow(&EndpointFlags::default(), &states);
+    assert_eq!(verdicts, ["good", "good", &no_route, GONE, GONE, "now eth0 10.77.0.99"]);
     // The behaviour is the same with `-iface` and `-iface-can-reach`.
     let can_reach = InterfaceChoice { can_reach: Some([10, 77, 0, 1].into()), ..InterfaceChoice::default() };
-    for wishes in [wishes(&["eth0"], ""), EndpointFlags { interface: can_reach, ..EndpointFlags::default() }]
+    for flags in
+        [endpoint_flags(&["eth0"], ""), EndpointFlags { interface: can_reach, ..EndpointFlags::default() }]
     {
         let reaching = |mut state: HostInterfaces| {
             state.reach = state.default;
             state
         };
         let states = [before.clone(), after.clone(), after.clone()].map(reaching);
-        assert_eq!(follow(&wishes, &states), ["good", GONE, "now eth0 10.77.0.99"]);
+        assert_eq!(follow(&flags, &states), ["good", GONE, "now eth0 10.77.0.99"]);
     }
 }
 
 #[test]
-fn an_address_is_lost_when_it_stays_away_and_not_with_its_cable() {
+fn address_is_lost_after_a_lasting_removal_but_not_on_carrier_loss() {
     let before = host(&["eth0 10.77.0.12/24"]);
     let pulled = HostInterfaces { carrier: [].into(), ..before.clone() };
     let none = host(&["eth0"]);
-    let mut watch = Watch::new(choose(&EndpointFlags::default(), &before).unwrap());
+    let mut watch = EndpointTracker::new(choose(&EndpointFlags::default(), &before).unwrap());
     let start = Instant::now();
     let mut has_address = |state: &HostInterfaces, second| {
         let now = start + Duration::from_secs(second);
-        watch.judge(&EndpointFlags::default(), state, now);
+        watch.evaluate(&EndpointFlags::default(), state, now);
         watch.has_address(now)
     };
     let states = [&before, &pulled, &none, &before, &none, &none, &before];
@@ -183,20 +188,20 @@ fn an_address_is_lost_when_it_stays_away_and_not_with_its_cable() {
 }
 
 #[test]
-fn another_uplink_is_used_when_this_one_is_gone_and_not_before() {
+fn failover_to_another_uplink_waits_for_a_lasting_failure() {
     let first = host(&["eth0 10.77.0.12/24", "eth1 10.78.0.12/24"]);
     let both = HostInterfaces { default: Some(2), ..first.clone() };
     let pulled = HostInterfaces { carrier: [2].into(), ..both.clone() };
     let no_carrier = "the external interface eth0 has no carrier";
     let mut states = vec![first.clone(), both.clone()];
     states.extend(std::iter::repeat_n(pulled.clone(), 31));
-    let said = follow(&EndpointFlags::default(), &states);
-    assert_eq!(said[..2], ["good", "good"]);
-    assert!(said[2..32].iter().all(|text| text == no_carrier), "{said:#?}");
-    assert_eq!(said[32], "now eth1 10.78.0.12");
+    let verdicts = follow(&EndpointFlags::default(), &states);
+    assert_eq!(verdicts[..2], ["good", "good"]);
+    assert!(verdicts[2..32].iter().all(|text| text == no_carrier), "{verdicts:#?}");
+    assert_eq!(verdicts[32], "now eth1 10.78.0.12");
     // A short outage, as when a switch reboots, causes no failover.
-    let said = follow(&EndpointFlags::default(), &[both.clone(), pulled.clone(), pulled.clone(), both]);
-    assert_eq!(said[3], "good");
+    let verdicts = follow(&EndpointFlags::default(), &[both.clone(), pulled.clone(), pulled.clone(), both]);
+    assert_eq!(verdicts[3], "good");
     // There is no failover without another uplink, or if the flags exclude it.
     let only = HostInterfaces { carrier: [2].into(), ..first.clone() };
     assert_eq!(
@@ -204,8 +209,8 @@ fn another_uplink_is_used_when_this_one_is_gone_and_not_before() {
         [no_carrier, no_carrier]
     );
     let down = HostInterfaces { up: [2].into(), ..pulled };
-    let said = follow(&wishes(&["eth0"], ""), &[first.clone(), down.clone(), down]);
-    assert_eq!(said[1..], ["the external interface eth0 is down"; 2]);
+    let verdicts = follow(&endpoint_flags(&["eth0"], ""), &[first.clone(), down.clone(), down]);
+    assert_eq!(verdicts[1..], ["the external interface eth0 is down"; 2]);
     // The address has moved to a bridge above the interface.
     let bridged = HostInterfaces { default: Some(3), ..host(&["eth0", "eth1", "br0 10.77.0.12/24"]) };
     assert_eq!(
@@ -215,7 +220,7 @@ fn another_uplink_is_used_when_this_one_is_gone_and_not_before() {
 }
 
 #[test]
-fn an_interface_that_was_deleted_and_made_anew_is_the_same() {
+fn recreated_interface_is_recognized_by_name() {
     let before = host(&["eth0 10.77.0.12/24", "eth1"]);
     let mut anew = before.clone();
     anew.interfaces[0].index = 7;
@@ -224,23 +229,29 @@ fn an_interface_that_was_deleted_and_made_anew_is_the_same() {
 }
 
 #[test]
-fn flags_that_ask_for_an_address_that_was_replaced_end_the_daemon_after_a_while() {
+fn replacing_an_address_named_in_the_flags_fails_after_a_timeout() {
     let (before, after) = (host(&["eth0 10.77.0.12/24"]), host(&["eth0 10.77.0.99/24"]));
     let mut states = vec![before.clone()];
     states.extend(std::iter::repeat_n(after, 11));
-    for (wishes, words) in [
-        (wishes(&[], "10.77.0.12"), "flag -public-ip: 10.77.0.12 is not an address of this host"),
-        (wishes(&["10.77.0.12"], ""), "no interface can be used: 10.77.0.12: no interface has this address"),
+    for (flags, expected) in [
+        (endpoint_flags(&[], "10.77.0.12"), "flag -public-ip: 10.77.0.12 is not an address of this host"),
+        (
+            endpoint_flags(&["10.77.0.12"], ""),
+            "no interface can be used: 10.77.0.12: no interface has this address",
+        ),
     ] {
-        let said = follow(&wishes, &states);
-        assert!(said[1..11].iter().all(|text| text.starts_with(GONE) && text.contains(words)), "{said:#?}");
-        assert!(said[11].starts_with("failed: ") && said[11].contains(words), "{said:#?}");
+        let verdicts = follow(&flags, &states);
+        assert!(
+            verdicts[1..11].iter().all(|text| text.starts_with(GONE) && text.contains(expected)),
+            "{verdicts:#?}"
+        );
+        assert!(verdicts[11].starts_with("failed: ") && verdicts[11].contains(expected), "{verdicts:#?}");
     }
     // Without any address the host is offline, and waits for one.
     let mut states = vec![before];
     states.extend(std::iter::repeat_n(host(&["eth0"]), 60));
-    let said = follow(&wishes(&["10.77.0.12"], ""), &states);
-    assert!(said[1..].iter().all(|text| text.starts_with(GONE)), "{said:#?}");
+    let verdicts = follow(&endpoint_flags(&["10.77.0.12"], ""), &states);
+    assert!(verdicts[1..].iter().all(|text| text.starts_with(GONE)), "{verdicts:#?}");
 }
 
 /// Builds a host with its address on `lo` and two unnumbered uplinks, of which those in `uplinks` have a
@@ -251,7 +262,7 @@ fn unnumbered(uplinks: &[u32]) -> HostInterfaces {
 }
 
 #[test]
-fn an_uplink_without_an_address_borrows_that_of_lo() {
+fn unnumbered_uplink_uses_the_address_on_lo() {
     let host = unnumbered(&[2, 3]);
     for (iface, public_ip, uplink) in [
         (vec![], "10.1.1.1", "eth0"),
@@ -260,7 +271,7 @@ fn an_uplink_without_an_address_borrows_that_of_lo() {
         (vec!["10.1.1.1"], "", "eth0"),
     ] {
         assert_eq!(
-            chosen(&wishes(&iface, public_ip), &host),
+            chosen(&endpoint_flags(&iface, public_ip), &host),
             format!("{uplink} 10.1.1.1 10.1.1.1"),
             "{iface:?}"
         );
@@ -272,21 +283,24 @@ fn an_uplink_without_an_address_borrows_that_of_lo() {
 }
 
 #[test]
-fn an_uplink_without_an_address_is_left_with_its_route() {
+fn unnumbered_uplink_fails_over_when_it_loses_the_default_route() {
     let states = [&[2, 3][..], &[3, 2], &[3], &[3]].map(unnumbered);
     let lost = "the default route no longer leads through eth0";
-    assert_eq!(follow(&wishes(&[], "10.1.1.1"), &states), ["good", "good", lost, "now eth1 10.1.1.1"]);
-    assert_eq!(follow(&wishes(&["eth0"], "10.1.1.1"), &states), ["good"; 4]);
+    assert_eq!(
+        follow(&endpoint_flags(&[], "10.1.1.1"), &states),
+        ["good", "good", lost, "now eth1 10.1.1.1"]
+    );
+    assert_eq!(follow(&endpoint_flags(&["eth0"], "10.1.1.1"), &states), ["good"; 4]);
 }
 
 #[test]
-fn a_deprecated_address_is_given_up_for_its_successor() {
+fn deprecated_address_is_replaced_by_its_successor() {
     let old = "2001:db8:1::2";
     let last = |public_ip: &str, other: &str| {
         let mut after = host(&[&format!("eth0 {other} {old}/64")]);
         after.deprecated.insert(old.parse().unwrap());
-        let wishes = EndpointFlags { family: Family::V6, ..wishes(&[], public_ip) };
-        follow(&wishes, &[host(&[&format!("eth0 {old}/64")]), after.clone(), after]).remove(2)
+        let flags = EndpointFlags { family: Family::V6, ..endpoint_flags(&[], public_ip) };
+        follow(&flags, &[host(&[&format!("eth0 {old}/64")]), after.clone(), after]).remove(2)
     };
     assert_eq!(last("", "2001:db8:2::2/64"), "now eth0 2001:db8:2::2");
     assert_eq!(last(old, "2001:db8:2::2/64"), "good");

@@ -19,7 +19,7 @@
 use std::net::IpAddr;
 
 use overlay_api::config::{InterfaceChoice, public_ip_flag};
-use overlay_types::{Family, Mtu, Subnet, TypeError, not_of_a_host};
+use overlay_types::{Family, Mtu, Subnet, TypeError, non_host_address_kind};
 
 /// A network interface with its addresses in the kernel's order, deprecated ones last.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -114,10 +114,10 @@ pub fn select(
         let found = own.or_else(|| reach.and_then(by_index)).ok_or(Mismatch::Route);
         (ip.to_string(), found.and_then(|i| best_address(i, family).map(|a| (i, a))))
     });
-    for (wish, found) in names.chain(regexes).chain(reached) {
+    for (selector, found) in names.chain(regexes).chain(reached) {
         match found {
             Ok((interface, address)) => return external(interface, address),
-            Err(why) => misses.push(format!("{wish}: {why}")),
+            Err(why) => misses.push(format!("{selector}: {why}")),
         }
     }
     Err(InterfaceError::NoMatch(misses))
@@ -125,14 +125,14 @@ pub fn select(
 
 type FoundInterface<'a> = Result<(&'a Interface, IpAddr), Mismatch>;
 
-fn by_name<'a>(interfaces: &'a [Interface], family: Family, wish: &str) -> FoundInterface<'a> {
-    if let Ok(address) = wish.parse::<IpAddr>() {
+fn by_name<'a>(interfaces: &'a [Interface], family: Family, selector: &str) -> FoundInterface<'a> {
+    if let Ok(address) = selector.parse::<IpAddr>() {
         let carrier = interfaces.iter().find(|i| i.addresses.contains(&address));
         let carrier = carrier.ok_or(Mismatch::Address)?;
         let address = if Family::of(address) == family { address } else { best_address(carrier, family)? };
         return Ok((carrier, address));
     }
-    let interface = interfaces.iter().find(|i| i.name == wish);
+    let interface = interfaces.iter().find(|i| i.name == selector);
     let interface = interface.ok_or(Mismatch::Name)?;
     best_address(interface, family).map(|address| (interface, address))
 }
@@ -162,7 +162,7 @@ fn best_address(interface: &Interface, family: Family) -> Result<IpAddr, Mismatc
     };
     let usable = interface.addresses.iter().copied();
     let usable: Vec<IpAddr> =
-        usable.filter(|a| Family::of(*a) == family && not_of_a_host(*a).is_none()).collect();
+        usable.filter(|a| Family::of(*a) == family && non_host_address_kind(*a).is_none()).collect();
     let global = usable.iter().find(|a| !is_link_local(a));
     global
         .or_else(|| usable.last().filter(|_| family == Family::V4))
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_default_route_decides_when_nothing_is_asked_for() {
+    fn default_route_selects_the_interface_without_flags() {
         assert_eq!(pick(&[], &[], None), found("eth1", [192, 168, 31, 65]));
         let error = select(&InterfaceChoice::default(), Family::V4, &interfaces(), None, None);
         assert_eq!(error, Err(InterfaceError::NoDefaultRoute(Family::V4)));
@@ -233,19 +233,19 @@ mod tests {
     }
 
     #[test]
-    fn a_wish_for_one_family_tells_the_interface_of_the_other() {
+    fn address_of_one_family_selects_the_interface_for_both() {
         let addresses = ["fe80::1", "10.99.0.2", "fd99::2"].map(|a| a.parse().unwrap()).to_vec();
         let eth0 = Interface { index: 2, name: "eth0".into(), mtu: 1500, addresses };
-        for wish in ["10.99.0.2", "fd99::2", "eth0"] {
-            let choice = InterfaceChoice { names: vec![wish.into()], ..InterfaceChoice::default() };
+        for selector in ["10.99.0.2", "fd99::2", "eth0"] {
+            let choice = InterfaceChoice { names: vec![selector.into()], ..InterfaceChoice::default() };
             let address =
                 |family| select(&choice, family, std::slice::from_ref(&eth0), None, None).unwrap().address;
-            assert_eq!(Family::ALL.map(|f| address(f).to_string()), ["10.99.0.2", "fd99::2"], "{wish}");
+            assert_eq!(Family::ALL.map(|f| address(f).to_string()), ["10.99.0.2", "fd99::2"], "{selector}");
         }
     }
 
     #[test]
-    fn wishes_are_tried_in_order() {
+    fn selectors_are_tried_in_order() {
         assert_eq!(pick(&["eth9", "eth0"], &[], None), found("eth0", [10, 99, 0, 2]));
         assert_eq!(pick(&["10.99.0.3", "eth1"], &[], None), found("eth0", [10, 99, 0, 3]));
         assert_eq!(pick(&["eth2"], &[], None), found("eth2", [169, 254, 1, 3]));
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn every_miss_is_named() {
+    fn error_lists_every_failed_selector() {
         let error = pick(&["eth9", "1.2.3.4"], &["^x$"], None).unwrap_err().to_string();
         for words in
             ["eth9: there is no such interface", "1.2.3.4: no interface has this address", "^x$: no address"]

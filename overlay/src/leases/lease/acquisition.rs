@@ -9,9 +9,9 @@ use overlay_api::wire::lease::{Lease, LeaseName, TTL_S};
 use overlay_types::{HostId, Subnet};
 use tracing::{info, warn};
 
-use super::{Ipv6Settings, Keeper, KeeperSettings, LeaseError, LeaseRequest, MAX_ROUNDS, Reply, alloc};
+use super::{Ipv6Settings, LeaseError, LeaseMachine, LeaseRequest, LeaseSettings, MAX_ROUNDS, Reply, alloc};
 
-impl Keeper {
+impl LeaseMachine {
     /// Handles a reply while this host has no lease.
     pub(super) fn acquire_reply(
         &mut self,
@@ -19,8 +19,8 @@ impl Keeper {
         reply: Reply,
         now: Instant,
     ) -> Result<(), LeaseError> {
-        let is_drawn = matches!(request, LeaseRequest::Create(_));
-        let is_new = is_drawn || matches!(request, LeaseRequest::Rename { .. });
+        let is_create = matches!(request, LeaseRequest::Create(_));
+        let is_new = is_create || matches!(request, LeaseRequest::Rename { .. });
         match (request, reply) {
             (_, Reply::Listed { leases, claimed }) => {
                 // Compare the modified index, to detect an old lease that the other host has since taken
@@ -30,7 +30,7 @@ impl Keeper {
                     return Err(LeaseError::Duplicate { subnet: *subnet, public_ip: value.public_ip });
                 }
                 let newest = leases.iter().map(|lease| lease.modified_index).max();
-                self.examined.get_or_insert(newest.unwrap_or_default());
+                self.checked_index.get_or_insert(newest.unwrap_or_default());
                 self.pending = Some(self.choose(&leases, &claimed)?);
             }
             (
@@ -42,7 +42,7 @@ impl Keeper {
                 if is_new {
                     self.created_index = modified_index;
                 }
-                if is_drawn {
+                if is_create {
                     info!(%subnet, "Allocated lease ({subnet}) to current node ({})", self.settings.value.public_ip);
                 }
                 if is_new && self.ipv6.is_some() {
@@ -50,7 +50,7 @@ impl Keeper {
                     return Ok(());
                 }
                 self.adopt(subnet, modified_index, ttl_s, now);
-                self.correct(self.had_address);
+                self.sync_address(self.had_address);
             }
             // The key has changed since the list was read: list again.
             (request, Reply::Conflict) => {
@@ -79,7 +79,7 @@ impl Keeper {
 
     /// Chooses the next request from a listing of all leases.
     fn choose(&mut self, leases: &[Lease], claimed: &[Subnet]) -> Result<LeaseRequest, LeaseError> {
-        let KeeperSettings { range, previous, .. } = self.settings;
+        let LeaseSettings { range, previous, .. } = self.settings;
         let public_ip = self.settings.value.public_ip;
         // After an address change our lease still has the old address, and is recognized by our VTEP address. That lease is
         // preferred, because another host's lease may still have our new address. After a reboot without any address the
@@ -109,15 +109,15 @@ impl Keeper {
             }
             // Remember it, in case a request is carried out only in part and its reply is lost.
             self.settings.previous = Some(subnet);
-            let left = ours.iter().find(|l| is_dual && l.subnet == subnet && l.name() != lease.name());
-            if let Some(left) = left {
-                return Ok(LeaseRequest::Delete { name: left.name(), prev_index: left.modified_index });
+            let stale = ours.iter().find(|l| is_dual && l.subnet == subnet && l.name() != lease.name());
+            if let Some(stale) = stale {
+                return Ok(LeaseRequest::Delete { name: stale.name(), prev_index: stale.modified_index });
             }
             return self.take_over(lease, leases);
         }
         for lease in ours {
             let subnet = lease.subnet;
-            let hidden = self.settings.host.hidden_by_own(subnet).filter(|_| range.fits(subnet));
+            let hidden = self.settings.host.shadowed_by_own(subnet).filter(|_| range.fits(subnet));
             if let Some(reached) = hidden {
                 let what = if lease.ttl_s.is_some() { "deleting" } else { "ignoring this reservation" };
                 warn!(%subnet, "Found lease ({subnet}) for current IP ({public_ip}) but it overlaps {reached}, {what}");
@@ -126,7 +126,7 @@ impl Keeper {
                 }
                 // Fail before deleting if no other subnet is free. Otherwise this host's containers would be cut off for
                 // nothing.
-                self.draw(&self.pool(), leases, claimed)?;
+                self.pick_free(&self.pool(), leases, claimed)?;
             } else {
                 info!(
                     %subnet,
@@ -137,7 +137,7 @@ impl Keeper {
         }
         let subnet = match previous.filter(|subnet| self.is_free(*subnet, leases, claimed)) {
             Some(previous) => previous,
-            None => self.draw(&self.pool(), leases, claimed)?,
+            None => self.pick_free(&self.pool(), leases, claimed)?,
         };
         self.ipv6 = self.choose_ipv6(leases, None)?;
         Ok(LeaseRequest::Create(subnet))
@@ -161,27 +161,27 @@ impl Keeper {
         let Some(settings) = &self.settings.ipv6 else { return Ok(None) };
         let Ipv6Settings { network, range, host, previous } = settings;
         let is_others = |lease: &&Lease| own.is_none_or(|own| own.name() != lease.name());
-        let others: Vec<Lease> = leases.iter().filter(is_others).filter_map(Lease::of_ipv6).collect();
+        let others: Vec<Lease> = leases.iter().filter(is_others).filter_map(Lease::ipv6_half).collect();
         // If two hosts chose the same subnet at once, the older lease keeps it.
         let is_free = |subnet: Subnet, since: u64| {
             let is_taken = |other: &Lease| other.created_index < since && other.subnet.overlaps(subnet);
-            range.fits(subnet) && host.hidden_by_own(subnet).is_none() && !others.iter().any(is_taken)
+            range.fits(subnet) && host.shadowed_by_own(subnet).is_none() && !others.iter().any(is_taken)
         };
         let had = own.and_then(|own| Some((own.name().ipv6()?, own.created_index)));
         let kept = had.into_iter().chain(previous.map(|previous| (previous, u64::MAX)));
         if let Some((subnet, _)) = kept.into_iter().find(|(subnet, since)| is_free(*subnet, *since)) {
             return Ok(Some(subnet));
         }
-        self.draw(&Pool { network: *network, range, host }, &others, &[]).map(Some)
+        self.pick_free(&Pool { network: *network, range, host }, &others, &[]).map(Some)
     }
 
     fn pool(&self) -> Pool<'_> {
-        let KeeperSettings { range, network, host, .. } = &self.settings;
+        let LeaseSettings { range, network, host, .. } = &self.settings;
         Pool { network: *network, range, host }
     }
 
     /// Picks a random free subnet.
-    fn draw(
+    fn pick_free(
         &self,
         Pool { network, range, host }: &Pool<'_>,
         leases: &[Lease],
@@ -194,7 +194,7 @@ impl Keeper {
         let ours = [Some(ours.public_ip), ours.ipv6.as_ref().and_then(|ipv6| ipv6.public_ip)];
         let hosts = leases.iter().map(|l| l.value.public_ip).chain(ours.into_iter().flatten());
         let hosts = hosts.map(Subnet::host);
-        let of_host = host.taken().map(|r| r.network).chain(host.elsewhere());
+        let of_host = host.taken().map(|r| r.network).chain(host.other_overlay_subnets());
         let taken: Vec<Subnet> = leased.iter().copied().chain(hosts).chain(of_host).collect();
         let random =
             self.settings.seed.wrapping_add(u64::from(self.rounds).wrapping_mul(0x9e37_79b9_7f4a_7c15));
@@ -213,7 +213,7 @@ impl Keeper {
 
     /// Whether this subnet fits the current config and hides none of the host's own networks.
     fn is_usable(&self, subnet: Subnet) -> bool {
-        self.settings.range.fits(subnet) && self.settings.host.hidden_by_own(subnet).is_none()
+        self.settings.range.fits(subnet) && self.settings.host.shadowed_by_own(subnet).is_none()
     }
 
     /// Whether the subnet of the previous run can be leased again.
@@ -222,16 +222,16 @@ impl Keeper {
             warn!(subnet = %previous, "Found previously leased subnet ({previous}) that is not compatible with current config, ignoring");
             return false;
         }
-        if let Some(reached) = self.settings.host.hidden_by_own(previous) {
+        if let Some(reached) = self.settings.host.shadowed_by_own(previous) {
             warn!(subnet = %previous, "Found previously leased subnet ({previous}) that overlaps {reached}, ignoring");
             return false;
         }
-        let is_in_the_way = |subnet: Subnet| self.is_possible(subnet) && subnet.overlaps(previous);
-        if claimed.iter().copied().any(is_in_the_way) {
+        let conflicts = |subnet: Subnet| self.is_possible(subnet) && subnet.overlaps(previous);
+        if claimed.iter().copied().any(conflicts) {
             warn!(subnet = %previous, "Previously leased subnet ({previous}) has a key in the store that is not a lease, taking a new one");
             return false;
         }
-        match leases.iter().find(|lease| is_in_the_way(lease.subnet)) {
+        match leases.iter().find(|lease| conflicts(lease.subnet)) {
             None => {
                 info!(subnet = %previous, "Found previously leased subnet ({previous}), reusing");
                 true

@@ -21,12 +21,12 @@ pub fn choose(range: &Range, taken: &[Subnet], random: u64) -> Option<Subnet> {
 /// Like [`choose`], after losing `races` races for a subnet. Each lost race, up to three, multiplies the
 /// number of candidates by 8, because more hosts may be starting than there were candidates.
 pub(crate) fn choose_after(races: u32, range: &Range, taken: &[Subnet], random: u64) -> Option<Subnet> {
-    let free = free(range, taken, CANDIDATES << (3 * races.min(3)));
+    let free = free_subnets(range, taken, CANDIDATES << (3 * races.min(3)));
     let count = u64::try_from(free.len()).ok().filter(|n| *n > 0)?;
     free.get(usize::try_from(random % count).ok()?).copied()
 }
 
-fn free(range: &Range, taken: &[Subnet], most: usize) -> Vec<Subnet> {
+fn free_subnets(range: &Range, taken: &[Subnet], limit: usize) -> Vec<Subnet> {
     let family = Family::of(range.min);
     let of_family = taken.iter().filter(|subnet| subnet.family() == family);
     let mut intervals: Vec<(u128, u128)> =
@@ -37,7 +37,7 @@ fn free(range: &Range, taken: &[Subnet], most: usize) -> Vec<Subnet> {
     let step = 1u128.checked_shl(u32::from(family.bits().saturating_sub(range.len))).unwrap_or(u128::MAX);
     let (mut base, max) = (number(range.min), number(range.max));
     let mut found = Vec::new();
-    while base <= max && found.len() < most {
+    while base <= max && found.len() < limit {
         // Skip the intervals that end before `base`. They are sorted by start, so a later one may still end
         // earlier.
         while intervals.next_if(|(_, last)| *last < base).is_some() {}
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_range_has_nothing_and_an_inverted_one_neither() {
+    fn full_or_inverted_range_yields_no_subnet() {
         let small = range("10.3.0.4", "10.3.0.12", 30);
         assert_eq!(choose(&small, &subnets(&["10.3.0.0/28"]), 7), None);
         assert_eq!(choose(&range("10.3.9.0", "10.3.1.0", 24), &[], 7), None);
@@ -95,17 +95,17 @@ mod tests {
     #[test]
     fn the_end_of_the_address_space_does_not_wrap() {
         let r = range("255.255.254.0", "255.255.255.0", 24);
-        assert_eq!(free(&r, &[], CANDIDATES).len(), 2);
-        assert_eq!(free(&r, &subnets(&["255.255.254.0/23"]), CANDIDATES), vec![]);
+        assert_eq!(free_subnets(&r, &[], CANDIDATES).len(), 2);
+        assert_eq!(free_subnets(&r, &subnets(&["255.255.254.0/23"]), CANDIDATES), vec![]);
     }
 
     #[test]
-    fn ipv6_networks_are_as_large_as_they_are() {
+    fn ipv6_ranges_are_scanned_without_overflow() {
         let r = range("fd00:17:0:1::", "fd00:17:0:ffff::", 64);
         let taken = subnets(&["fd00:17:0:1::/64", "fd00:17:0:2::5/128", "10.0.0.0/8"]);
-        assert_eq!(free(&r, &taken, CANDIDATES)[0], "fd00:17:0:3::/64".parse().unwrap());
+        assert_eq!(free_subnets(&r, &taken, CANDIDATES)[0], "fd00:17:0:3::/64".parse().unwrap());
         let end = range("ffff:ffff:ffff:fffe::", "ffff:ffff:ffff:ffff::", 64);
-        assert_eq!(free(&end, &[], CANDIDATES).len(), 2);
+        assert_eq!(free_subnets(&end, &[], CANDIDATES).len(), 2);
     }
 
     #[test]
@@ -134,7 +134,7 @@ mod tests {
     proptest! {
         /// The scan that skips intervals agrees with a naive scan of every subnet.
         #[test]
-        fn agrees_with_the_plain_walk(
+        fn agrees_with_a_naive_scan(
             base: u32, len in 18u8..=30, count in 0u32..300,
             taken in prop::collection::vec((0u32..300, 0i32..300, 14u8..=32), 0..40), random: u64,
         ) {
@@ -154,7 +154,7 @@ mod tests {
                 if !taken.iter().any(|t| t.overlaps(candidate)) && plain.len() < CANDIDATES { plain.push(candidate) }
                 match at.checked_add(step) { Some(next) if next <= max => at = next, _ => break }
             }
-            prop_assert_eq!(&free(&r, &taken, CANDIDATES), &plain);
+            prop_assert_eq!(&free_subnets(&r, &taken, CANDIDATES), &plain);
             match choose(&r, &taken, random) {
                 None => prop_assert!(plain.is_empty()),
                 Some(s) => {

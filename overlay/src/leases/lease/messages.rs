@@ -1,7 +1,7 @@
 //! The requests, replies and events of the lease state machine, [`LeaseMachine`](super::LeaseMachine), and
 //! the reasons why a lease cannot be acquired or is lost.
 
-use overlay_api::host_networks::Reached;
+use overlay_api::host_networks::ReachableNetwork;
 use overlay_api::wire::lease::{Lease, LeaseName};
 use overlay_types::Subnet;
 
@@ -56,7 +56,7 @@ pub enum Reply {
     /// The key already exists, or has been modified (etcd errors 105 and 101).
     Conflict,
     /// There is no such key (etcd error 100).
-    Gone,
+    NotFound,
     /// `Delete` succeeded.
     Deleted,
     /// `Read` found this lease.
@@ -83,7 +83,7 @@ pub(crate) enum OwnLeaseEvent {
     },
     Put(Lease),
     /// The lease was deleted or expired at this index, or is missing from a listing at this index.
-    Gone {
+    Removed {
         index: u64,
     },
     /// The lease was overwritten with an invalid value at this index.
@@ -108,7 +108,7 @@ pub enum LeaseError {
         "no subnet can be leased: the unleased part of the overlay network {network} overlaps {reached}. Write a Network that \
          no host uses to the network config"
     )]
-    UsedByHost { network: Subnet, reached: Reached },
+    UsedByHost { network: Subnet, reached: ReachableNetwork },
     /// Another host with our public address was faster.
     #[error(
         "another host advertises this host's public address {public_ip} too, and has just leased {subnet}. \
@@ -137,11 +137,11 @@ pub enum Loss {
         "another host advertises this host's public address {public_ip} too, and leased {subnet} a moment before this one got \
          its lease. Give each its own with -iface or -public-ip"
     )]
-    Duplicate { subnet: Subnet, public_ip: std::net::IpAddr, left: LeaseRequest },
+    Duplicate { subnet: Subnet, public_ip: std::net::IpAddr, cleanup: LeaseRequest },
     /// An older lease has our VTEP address.
     #[error(
         "this host has the VTEP address of another one, which has leased {subnet} and was there first: overlayd takes another \
          VTEP address when it starts again"
     )]
-    Copy { subnet: Subnet },
+    DuplicateVtep { subnet: Subnet },
 }

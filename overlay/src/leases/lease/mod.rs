@@ -42,7 +42,7 @@ use overlay_api::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S};
 use overlay_types::{HostId, Subnet};
 
 pub(crate) use self::messages::{LeaseError, LeaseRequest, Loss, OwnLeaseEvent, Reply};
-use crate::problem::Recent;
+use crate::problem::LogThrottle;
 
 /// How often another host may win the race for a subnet before this host gives up. A nearly full network takes many rounds.
 pub(crate) const MAX_ROUNDS: u32 = 100;
@@ -52,7 +52,7 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// This host, and the subnets that it may lease.
 #[derive(Debug, Clone)]
-pub(crate) struct KeeperSettings {
+pub(crate) struct LeaseSettings {
     /// The value of our lease.
     pub value: LeaseValue,
     /// Our VTEP address or WireGuard key. A lease with it is ours even if our public address has changed.
@@ -88,7 +88,7 @@ pub(crate) struct Ipv6Settings {
 
 /// The lease that this host currently holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct HeldLease {
     pub subnet: Subnet,
     /// Index of the last write of our value.
     pub modified_index: u64,
@@ -98,32 +98,32 @@ pub(crate) struct Held {
 
 /// The state machine that acquires and renews this host's lease.
 #[derive(Debug)]
-pub(crate) struct Keeper {
-    settings: KeeperSettings,
+pub(crate) struct LeaseMachine {
+    settings: LeaseSettings,
     /// The IPv6 subnet of the lease that is requested or held.
     ipv6: Option<Subnet>,
-    held: Option<Held>,
+    held: Option<HeldLease>,
     lost: Option<Loss>,
     pending: Option<LeaseRequest>,
     in_flight: Option<LeaseRequest>,
     deadline: Option<Instant>,
     retry: Duration,
     /// Recently logged failures, so that none is repeated.
-    logged: Recent,
+    logged: LogThrottle,
     rounds: u32,
     /// Whether the host has its address now, and whether it had when the request in flight was made.
     has_address: bool,
     had_address: bool,
     /// The highest modified index in the first listing. [`super::source::duplicate`] has checked the leases
     /// up to this index for hosts with our addresses.
-    examined: Option<u64>,
+    checked_index: Option<u64>,
     /// The index at which we created our lease; 0 if it existed already.
     created_index: u64,
 }
 
-impl Keeper {
+impl LeaseMachine {
     /// Starts without a lease. The first request lists the leases.
-    pub(crate) fn new(settings: KeeperSettings) -> Self {
+    pub(crate) fn new(settings: LeaseSettings) -> Self {
         Self {
             settings,
             ipv6: None,
@@ -133,11 +133,11 @@ impl Keeper {
             in_flight: None,
             deadline: None,
             retry: RETRY_FIRST,
-            logged: Recent::default(),
+            logged: LogThrottle::default(),
             rounds: 0,
             has_address: true,
             had_address: true,
-            examined: None,
+            checked_index: None,
             created_index: 0,
         }
     }
@@ -154,11 +154,11 @@ impl Keeper {
 
     /// The name of our lease with this subnet.
     fn name(&self, subnet: Subnet) -> LeaseName {
-        LeaseName::of(subnet, self.ipv6)
+        LeaseName::new(subnet, self.ipv6)
     }
 
     /// The lease, once acquired and until lost.
-    pub(crate) fn held(&self) -> Option<&Held> {
+    pub(crate) fn held(&self) -> Option<&HeldLease> {
         self.held.as_ref()
     }
 
@@ -177,7 +177,7 @@ impl Keeper {
         self.in_flight.clone()
     }
 
-    /// When to call [`Keeper::handle_timeout`].
+    /// When to call [`LeaseMachine::handle_timeout`].
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.deadline.filter(|_| self.lost.is_none() && self.in_flight.is_none())
     }
@@ -188,25 +188,25 @@ impl Keeper {
             return;
         }
         self.deadline = None;
-        self.pending = Some(self.held.map_or(LeaseRequest::List, |held| write(&held)));
+        self.pending = Some(self.held.map_or(LeaseRequest::List, |held| update_request(&held)));
     }
 
     /// Records whether the host has its address. Without one, the lease's address is cleared: otherwise the
     /// next owner of the old address would receive our containers' packets, and could not get a lease. A
     /// reservation keeps its address, because the address identifies its owner.
-    pub(crate) fn handle_address(&mut self, is_there: bool) {
+    pub(crate) fn handle_address(&mut self, has_address: bool) {
         let is_reservation = self.held.is_some_and(|held| held.expires.is_none());
-        if self.has_address != is_there && !is_reservation {
-            self.has_address = is_there;
-            self.pending = self.held.as_ref().map(write).or(self.pending.take());
+        if self.has_address != has_address && !is_reservation {
+            self.has_address = has_address;
+            self.pending = self.held.as_ref().map(update_request).or(self.pending.take());
         }
     }
 
-    /// Handles the result of the request that [`Keeper::poll_request`] returned last.
+    /// Handles the result of the request that [`LeaseMachine::poll_request`] returned last.
     ///
     /// # Errors
     /// When there is no subnet for us. A lease that is lost after it was held is not an error here, see
-    /// [`Keeper::lost`].
+    /// [`LeaseMachine::lost`].
     pub(crate) fn handle_reply(&mut self, reply: Reply, now: Instant) -> Result<(), LeaseError> {
         let Some(request) = self.in_flight.take() else { return Ok(()) };
         if self.held.is_some() {
@@ -222,16 +222,17 @@ impl Keeper {
         let Some(held) = self.held else { return };
         if lease.created_index < self.created_index && self.is_duplicate(lease, lease.created_index) {
             let (subnet, public_ip) = (lease.subnet, lease.value.public_ip);
-            let left = LeaseRequest::Delete { name: self.name(held.subnet), prev_index: held.modified_index };
+            let cleanup =
+                LeaseRequest::Delete { name: self.name(held.subnet), prev_index: held.modified_index };
             self.held = None;
-            self.lost = Some(Loss::Duplicate { subnet, public_ip, left });
+            self.lost = Some(Loss::Duplicate { subnet, public_ip, cleanup });
         }
     }
 
     /// Whether `lease` belongs to another host with our public address, and its write at `index` came after our check for
     /// such hosts.
     fn is_duplicate(&self, lease: &Lease, index: u64) -> bool {
-        self.examined.is_some_and(|newest| index > newest)
+        self.checked_index.is_some_and(|newest| index > newest)
             && lease.value.public_ip == self.settings.value.public_ip
             && lease.value.host_id().is_ok_and(|id| id != self.settings.id)
     }
@@ -242,7 +243,7 @@ impl Keeper {
         let original = skipped.iter().find(|skipped| skipped.is_our_original);
         if let Some(original) = original.filter(|_| self.held.is_some()) {
             self.held = None;
-            self.lost = Some(Loss::Copy { subnet: original.subnet });
+            self.lost = Some(Loss::DuplicateVtep { subnet: original.subnet });
         }
     }
 
@@ -263,8 +264,8 @@ impl Keeper {
 }
 
 /// Returns the request that overwrites the held lease with our value.
-fn write(held: &Held) -> LeaseRequest {
-    let Held { subnet, modified_index: prev_index, expires } = *held;
+fn update_request(held: &HeldLease) -> LeaseRequest {
+    let HeldLease { subnet, modified_index: prev_index, expires } = *held;
     LeaseRequest::Update { subnet, prev_index, ttl_s: expires.map(|_| TTL_S) }
 }
 

@@ -4,12 +4,12 @@
 use std::time::{Duration, Instant};
 
 use overlay_api::wire::lease::{Lease, TTL_S};
-use overlay_types::{Subnet, not_of_a_host};
+use overlay_types::{Subnet, non_host_address_kind};
 use tracing::{info, warn};
 
-use super::{Held, Keeper, LeaseRequest, Loss, OwnLeaseEvent, RETRY_FIRST, Reply, write};
+use super::{HeldLease, LeaseMachine, LeaseRequest, Loss, OwnLeaseEvent, RETRY_FIRST, Reply, update_request};
 
-impl Keeper {
+impl LeaseMachine {
     /// Handles what the watch reports about our subnet. Events older than our own last write are ignored.
     pub(crate) fn handle_own_event(&mut self, seen: OwnLeaseEvent, now: Instant) {
         let Some(held) = self.held else { return };
@@ -22,7 +22,7 @@ impl Keeper {
             // Another client has written an invalid address, which the peers ignore. Restore our value.
             OwnLeaseEvent::Put(Lease { modified_index: index, value, .. })
                 if index > held.modified_index
-                    && not_of_a_host(value.public_ip).is_some()
+                    && non_host_address_kind(value.public_ip).is_some()
                     && !self.is_ours(&value) =>
             {
                 self.write_again(held, index, &format!("its PublicIP is {}", value.public_ip), now);
@@ -31,17 +31,17 @@ impl Keeper {
                 self.write_again(held, index, &why, now);
             }
             OwnLeaseEvent::Put(lease) if lease.modified_index > held.modified_index => {
-                self.examine(lease, now);
+                self.adopt_or_lose(lease, now);
             }
-            OwnLeaseEvent::Gone { index } if index > held.modified_index => {
+            OwnLeaseEvent::Removed { index } if index > held.modified_index => {
                 self.lose(Loss::Revoked { subnet: held.subnet });
             }
             _ => {}
         }
     }
 
-    fn write_again(&mut self, held: Held, index: u64, why: &str, now: Instant) {
-        let Held { subnet, expires, .. } = held;
+    fn write_again(&mut self, held: HeldLease, index: u64, why: &str, now: Instant) {
+        let HeldLease { subnet, expires, .. } = held;
         if self.logged.admit(why, now) {
             warn!(%subnet, "the key of this host's lease {subnet} was overwritten ({why}): writing the lease again");
         }
@@ -58,18 +58,18 @@ impl Keeper {
                 // The watch may have reported this write before the reply arrived.
                 if modified_index > held.modified_index {
                     self.adopt(subnet, modified_index, ttl_s, now);
-                    self.correct(self.had_address);
+                    self.sync_address(self.had_address);
                 }
                 info!(%subnet, "Lease renewed, new expiration: in {} s", ttl_s.unwrap_or_default());
             }
-            Reply::Found(lease) => self.examine(lease, now),
+            Reply::Found(lease) => self.adopt_or_lose(lease, now),
             Reply::Conflict => self.pending = Some(LeaseRequest::Read(subnet)),
             // The watch has reported a newer write than the one that this request was based on: read the key.
-            Reply::Gone if matches!(request, LeaseRequest::Update { prev_index, .. } if *prev_index != held.modified_index) =>
+            Reply::NotFound if matches!(request, LeaseRequest::Update { prev_index, .. } if *prev_index != held.modified_index) =>
             {
                 self.pending = Some(LeaseRequest::Read(subnet));
             }
-            Reply::Gone => self.lose(Loss::Revoked { subnet }),
+            Reply::NotFound => self.lose(Loss::Revoked { subnet }),
             Reply::Unreadable { index, why } => self.write_again(held, index, &why, now),
             Reply::Unavailable(why) | Reply::Refused(why) => {
                 if self.logged.admit(&why, now) {
@@ -83,10 +83,10 @@ impl Keeper {
 
     /// Handles the `lease` that our key now holds: adopts it if it is ours, and otherwise marks our lease as
     /// lost.
-    fn examine(&mut self, lease: Lease, now: Instant) {
+    fn adopt_or_lose(&mut self, lease: Lease, now: Instant) {
         if self.is_ours(&lease.value) {
             self.adopt(lease.subnet, lease.modified_index, lease.ttl_s, now);
-            self.correct(!lease.value.has_no_address());
+            self.sync_address(!lease.value.has_no_address());
         } else {
             let data = lease.value.backend_data.map(|d| d.to_string()).unwrap_or_default();
             self.lose(Loss::Taken { subnet: lease.subnet, public_ip: lease.value.public_ip, data });
@@ -97,12 +97,12 @@ impl Keeper {
     pub(super) fn adopt(&mut self, subnet: Subnet, modified_index: u64, ttl_s: Option<u64>, now: Instant) {
         let expires = ttl_s.map(|s| now + Duration::from_secs(s));
         // A listing reports the same lease again, with its remaining TTL. That is not worth logging.
-        let is_same = |held: &Held| match (held.expires, expires) {
+        let is_same = |held: &HeldLease| match (held.expires, expires) {
             (Some(one), Some(other)) => one.max(other) - one.min(other) < Duration::from_secs(60),
             (one, other) => one == other,
         };
         let is_known = self.held.as_ref().is_some_and(|held| held.subnet == subnet && is_same(held));
-        self.held = Some(Held { subnet, modified_index, expires });
+        self.held = Some(HeldLease { subnet, modified_index, expires });
         self.retry = RETRY_FIRST;
         self.pending = None;
         // A reservation has no TTL and is never renewed. The delay has a minimum, so that a store which shortens every TTL
@@ -121,9 +121,9 @@ impl Keeper {
     }
 
     /// Rewrites the lease if it has an address that the host has lost, or lacks one that the host has.
-    pub(super) fn correct(&mut self, names_address: bool) {
-        if names_address != self.has_address {
-            self.pending = self.held.as_ref().map(write);
+    pub(super) fn sync_address(&mut self, lease_has_address: bool) {
+        if lease_has_address != self.has_address {
+            self.pending = self.held.as_ref().map(update_request);
         }
     }
 

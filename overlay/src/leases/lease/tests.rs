@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use overlay_api::host_networks::{Reached, ReachedBy};
+use overlay_api::host_networks::{ReachableNetwork, ReachedBy};
 use overlay_api::wire::lease::{Ipv6Half, Lease};
 use overlay_types::VtepMac;
 use proptest::prelude::*;
@@ -40,8 +40,8 @@ fn listed(leases: Vec<Lease>) -> Reply {
     Reply::Listed { leases, claimed: vec![] }
 }
 
-fn settings(host: u8) -> KeeperSettings {
-    KeeperSettings {
+fn settings(host: u8) -> LeaseSettings {
+    LeaseSettings {
         value: value(host),
         id: HostId::Vtep(mac(host)),
         network: "172.17.0.0/16".parse().unwrap(),
@@ -56,12 +56,12 @@ fn settings(host: u8) -> KeeperSettings {
 }
 
 /// Makes `settings` dual-stack, with a range of `subnets` IPv6 subnets.
-fn with_ipv6(settings: KeeperSettings, subnets: u16) -> KeeperSettings {
+fn with_ipv6(settings: LeaseSettings, subnets: u16) -> LeaseSettings {
     let network = "fd00:17::/48".parse().unwrap();
     let (min, max) = (ipv6_subnet(1).base(), ipv6_subnet(subnets).base());
     let range = Range { min, max, len: 64 };
     let half = Ipv6Half { public_ip: "fd99::1".parse().ok(), backend_data: None };
-    KeeperSettings {
+    LeaseSettings {
         ipv6: Some(Ipv6Settings { network, range, host: HostNetworks::default(), previous: None }),
         value: LeaseValue { ipv6: Some(half), ..settings.value },
         ..settings
@@ -73,23 +73,23 @@ fn ipv6_subnet(number: u16) -> Subnet {
 }
 
 /// The first request that follows a listing of `leases`.
-fn after_listing(settings: KeeperSettings, leases: Vec<Lease>) -> Result<LeaseRequest, LeaseError> {
-    let mut keeper = Keeper::new(settings);
-    assert_eq!(keeper.poll_request(), Some(LeaseRequest::List));
-    assert_eq!(keeper.poll_request(), None, "one at a time");
-    keeper.handle_reply(listed(leases), Instant::now())?;
-    Ok(keeper.poll_request().unwrap())
+fn after_listing(settings: LeaseSettings, leases: Vec<Lease>) -> Result<LeaseRequest, LeaseError> {
+    let mut machine = LeaseMachine::new(settings);
+    assert_eq!(machine.poll_request(), Some(LeaseRequest::List));
+    assert_eq!(machine.poll_request(), None, "one at a time");
+    machine.handle_reply(listed(leases), Instant::now())?;
+    Ok(machine.poll_request().unwrap())
 }
 
 /// Returns a state machine that has held subnet 5 at index 10 since `now`.
-fn holding(now: Instant, ttl_s: Option<u64>) -> Keeper {
-    let mut keeper = Keeper::new(settings(1));
-    keeper.poll_request();
-    keeper.handle_reply(listed(vec![lease(5, 1, 9)]), now).unwrap();
-    assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { prev_index: 9, .. })));
-    keeper.handle_reply(Reply::Written { modified_index: 10, ttl_s }, now).unwrap();
-    assert_eq!(keeper.held().unwrap().subnet, subnet(5));
-    keeper
+fn holding(now: Instant, ttl_s: Option<u64>) -> LeaseMachine {
+    let mut machine = LeaseMachine::new(settings(1));
+    machine.poll_request();
+    machine.handle_reply(listed(vec![lease(5, 1, 9)]), now).unwrap();
+    assert!(matches!(machine.poll_request(), Some(LeaseRequest::Update { prev_index: 9, .. })));
+    machine.handle_reply(Reply::Written { modified_index: 10, ttl_s }, now).unwrap();
+    assert_eq!(machine.held().unwrap().subnet, subnet(5));
+    machine
 }
 
 #[test]
@@ -102,16 +102,16 @@ fn our_own_lease_is_reused_and_a_reservation_stays_one() {
 }
 
 #[test]
-fn the_subnets_of_dual_stack_hosts_and_of_unreadable_keys_are_taken() {
+fn subnets_of_dual_stack_hosts_and_invalid_keys_are_not_free() {
     let range = Range { max: [172, 17, 3, 0].into(), ..settings(1).range };
     for seed in 0..8 {
-        let mut keeper =
-            Keeper::new(KeeperSettings { seed, range, previous: Some(subnet(2)), ..settings(1) });
-        keeper.poll_request();
+        let mut machine =
+            LeaseMachine::new(LeaseSettings { seed, range, previous: Some(subnet(2)), ..settings(1) });
+        machine.poll_request();
         let dual_stack = Lease { rest: "&fd00::-64".to_owned(), ..lease(1, 2, 4) };
         let listed = Reply::Listed { leases: vec![dual_stack], claimed: vec![subnet(2)] };
-        keeper.handle_reply(listed, Instant::now()).unwrap();
-        assert_eq!(keeper.poll_request(), Some(LeaseRequest::Create(subnet(3))));
+        machine.handle_reply(listed, Instant::now()).unwrap();
+        assert_eq!(machine.poll_request(), Some(LeaseRequest::Create(subnet(3))));
     }
 }
 
@@ -119,15 +119,15 @@ fn the_subnets_of_dual_stack_hosts_and_of_unreadable_keys_are_taken() {
 fn a_host_that_was_dual_stack_keeps_its_subnet() {
     for ttl_s in [Some(TTL_S), None] {
         let ours = Lease { rest: "&fd00::-64".to_owned(), ttl_s, ..lease(5, 1, 9) };
-        let mut keeper = Keeper::new(settings(1));
-        keeper.poll_request();
-        keeper.handle_reply(listed(vec![ours.clone()]), Instant::now()).unwrap();
+        let mut machine = LeaseMachine::new(settings(1));
+        machine.poll_request();
+        machine.handle_reply(listed(vec![ours.clone()]), Instant::now()).unwrap();
         assert_eq!(
-            keeper.poll_request(),
+            machine.poll_request(),
             Some(LeaseRequest::Rename { name: ours.name(), prev_index: 9, ttl_s })
         );
         // The rename is interrupted after the old key is deleted and before the new one is written.
-        let mut interrupted = Keeper::new(settings(1));
+        let mut interrupted = LeaseMachine::new(settings(1));
         interrupted.poll_request();
         interrupted.handle_reply(listed(vec![ours]), Instant::now()).unwrap();
         interrupted.poll_request();
@@ -136,92 +136,92 @@ fn a_host_that_was_dual_stack_keeps_its_subnet() {
         assert_eq!(interrupted.poll_request(), Some(LeaseRequest::List));
         interrupted.handle_reply(listed(vec![]), Instant::now()).unwrap();
         assert_eq!(interrupted.poll_request(), Some(LeaseRequest::Create(subnet(5))));
-        keeper.handle_reply(Reply::Written { modified_index: 11, ttl_s }, Instant::now()).unwrap();
-        assert_eq!(keeper.held().map(|held| (held.subnet, held.modified_index)), Some((subnet(5), 11)));
+        machine.handle_reply(Reply::Written { modified_index: 11, ttl_s }, Instant::now()).unwrap();
+        assert_eq!(machine.held().map(|held| (held.subnet, held.modified_index)), Some((subnet(5), 11)));
     }
 }
 
 #[test]
-fn a_host_that_gets_ipv6_keeps_its_subnet_and_takes_one_that_nobody_has() {
+fn enabling_ipv6_keeps_the_ipv4_subnet_and_picks_a_free_ipv6_subnet() {
     let now = Instant::now();
     let written = |modified_index| Reply::Written { modified_index, ttl_s: Some(TTL_S) };
     let other = Lease { rest: "&fd00:17:0:1::-64".to_owned(), ..lease(4, 2, 5) };
     let other = Lease { value: with_ipv6(settings(2), 9).value, ..other };
-    let mut keeper = Keeper::new(with_ipv6(settings(1), 2));
-    keeper.poll_request();
-    keeper.handle_reply(listed(vec![lease(5, 1, 9), other.clone()]), now).unwrap();
+    let mut machine = LeaseMachine::new(with_ipv6(settings(1), 2));
+    machine.poll_request();
+    machine.handle_reply(listed(vec![lease(5, 1, 9), other.clone()]), now).unwrap();
     let renamed = LeaseRequest::Rename { name: subnet(5).into(), prev_index: 9, ttl_s: Some(TTL_S) };
-    assert_eq!((keeper.poll_request(), keeper.ipv6()), (Some(renamed), Some(ipv6_subnet(2))));
-    keeper.handle_reply(written(10), now).unwrap();
+    assert_eq!((machine.poll_request(), machine.ipv6()), (Some(renamed), Some(ipv6_subnet(2))));
+    machine.handle_reply(written(10), now).unwrap();
     // Another host has been faster with the same IPv6 subnet, under another key.
-    assert_eq!((keeper.poll_request(), keeper.held()), (Some(LeaseRequest::List), None));
-    let name = LeaseName::of(subnet(5), Some(ipv6_subnet(2)));
+    assert_eq!((machine.poll_request(), machine.held()), (Some(LeaseRequest::List), None));
+    let name = LeaseName::new(subnet(5), Some(ipv6_subnet(2)));
     let own = |name: LeaseName, created_index| Lease {
         rest: name.rest,
-        value: keeper_value(),
+        value: dual_stack_value(),
         created_index,
         ..lease(5, 1, 10)
     };
     let faster = Lease { rest: "&fd00:17:0:2::-64".to_owned(), created_index: 9, ..other.clone() };
-    let only_two = keeper.handle_reply(listed(vec![own(name.clone(), 10), faster, other.clone()]), now);
+    let only_two = machine.handle_reply(listed(vec![own(name.clone(), 10), faster, other.clone()]), now);
     assert_eq!(only_two, Err(LeaseError::OutOfSubnets));
     // If the other host was slower, this host keeps the IPv6 subnet.
-    let mut keeper = Keeper::new(with_ipv6(settings(1), 2));
-    keeper.poll_request();
+    let mut machine = LeaseMachine::new(with_ipv6(settings(1), 2));
+    machine.poll_request();
     let slower = Lease { rest: "&fd00:17:0:2::-64".to_owned(), created_index: 11, ..other };
-    keeper.handle_reply(listed(vec![own(name, 10), slower]), now).unwrap();
-    assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { prev_index: 10, .. })));
-    assert_eq!(keeper.ipv6(), Some(ipv6_subnet(2)));
-    keeper.handle_reply(written(12), now).unwrap();
-    assert_eq!(keeper.held().map(|held| held.subnet), Some(subnet(5)));
+    machine.handle_reply(listed(vec![own(name, 10), slower]), now).unwrap();
+    assert!(matches!(machine.poll_request(), Some(LeaseRequest::Update { prev_index: 10, .. })));
+    assert_eq!(machine.ipv6(), Some(ipv6_subnet(2)));
+    machine.handle_reply(written(12), now).unwrap();
+    assert_eq!(machine.held().map(|held| held.subnet), Some(subnet(5)));
 }
 
-fn keeper_value() -> LeaseValue {
+fn dual_stack_value() -> LeaseValue {
     with_ipv6(settings(1), 2).value
 }
 
 #[test]
 fn of_several_own_leases_the_previous_one_is_kept() {
-    let with_previous = KeeperSettings { previous: Some(subnet(8)), ..settings(1) };
+    let with_previous = LeaseSettings { previous: Some(subnet(8)), ..settings(1) };
     let request = after_listing(with_previous, vec![lease(5, 1, 9), lease(8, 1, 3)]);
     assert!(matches!(request, Ok(LeaseRequest::Update { prev_index: 3, .. })));
 }
 
 #[test]
 fn an_own_lease_that_does_not_fit_is_deleted_and_the_list_read_again() {
-    let mut keeper = Keeper::new(settings(1));
-    keeper.poll_request();
+    let mut machine = LeaseMachine::new(settings(1));
+    machine.poll_request();
     let odd = Lease { subnet: "172.17.4.0/22".parse().unwrap(), ..lease(4, 1, 9) };
-    keeper.handle_reply(listed(vec![odd.clone()]), Instant::now()).unwrap();
-    assert_eq!(keeper.poll_request(), Some(LeaseRequest::Delete { name: odd.subnet.into(), prev_index: 9 }));
+    machine.handle_reply(listed(vec![odd.clone()]), Instant::now()).unwrap();
+    assert_eq!(machine.poll_request(), Some(LeaseRequest::Delete { name: odd.subnet.into(), prev_index: 9 }));
     // The key is already deleted. flannel v0.10 exits in this case.
-    keeper.handle_reply(Reply::Gone, Instant::now()).unwrap();
-    assert_eq!(keeper.poll_request(), Some(LeaseRequest::List));
+    machine.handle_reply(Reply::NotFound, Instant::now()).unwrap();
+    assert_eq!(machine.poll_request(), Some(LeaseRequest::List));
 }
 
 #[test]
 fn the_previous_subnet_is_taken_when_free() {
-    let previous = KeeperSettings { previous: Some(subnet(77)), ..settings(1) };
+    let previous = LeaseSettings { previous: Some(subnet(77)), ..settings(1) };
     assert_eq!(after_listing(previous.clone(), vec![lease(5, 2, 3)]), Ok(LeaseRequest::Create(subnet(77))));
-    let outside = KeeperSettings { previous: Some("10.0.0.0/24".parse().unwrap()), ..settings(1) };
+    let outside = LeaseSettings { previous: Some("10.0.0.0/24".parse().unwrap()), ..settings(1) };
     assert!(
         matches!(after_listing(outside, vec![]), Ok(LeaseRequest::Create(s)) if settings(1).range.fits(s))
     );
 }
 
 #[test]
-fn another_hosts_live_subnet_is_never_stolen_through_the_file() {
-    let previous = KeeperSettings { previous: Some(subnet(5)), ..settings(1) };
+fn previous_subnet_is_not_reused_if_another_host_holds_it() {
+    let previous = LeaseSettings { previous: Some(subnet(5)), ..settings(1) };
     let request = after_listing(previous, vec![lease(5, 2, 3)]).unwrap();
     assert!(matches!(request, LeaseRequest::Create(s) if s != subnet(5)), "{request:?}");
 }
 
 #[test]
-fn a_lease_that_no_host_can_have_takes_nothing_away() {
+fn invalid_lease_blocks_no_subnet() {
     for odd in ["0.0.0.0/0", "172.17.0.0/16", "172.17.5.1/32"] {
         let odd = Lease { subnet: odd.parse().unwrap(), ..lease(0, 2, 3) };
         assert!(matches!(after_listing(settings(1), vec![odd.clone()]), Ok(LeaseRequest::Create(_))));
-        let previous = KeeperSettings { previous: Some(subnet(5)), ..settings(1) };
+        let previous = LeaseSettings { previous: Some(subnet(5)), ..settings(1) };
         assert_eq!(after_listing(previous, vec![odd]), Ok(LeaseRequest::Create(subnet(5))));
     }
 }
@@ -232,16 +232,16 @@ fn the_hosts_own_addresses_are_not_leased_to_containers() {
     let range = Range { min: [10, 99, 0, 0].into(), max: [10, 99, 2, 0].into(), len: 24 };
     let mut other = Lease { subnet: "10.99.2.0/24".parse().unwrap(), ..lease(0, 2, 3) };
     // The hosts are 10.99.0.1 and 10.99.0.2.
-    let request = after_listing(KeeperSettings { network, range, ..settings(1) }, vec![other.clone()]);
+    let request = after_listing(LeaseSettings { network, range, ..settings(1) }, vec![other.clone()]);
     assert_eq!(request, Ok(LeaseRequest::Create("10.99.1.0/24".parse().unwrap())));
     other.value.public_ip = [10, 99, 1, 2].into();
-    let request = after_listing(KeeperSettings { network, range, ..settings(1) }, vec![other]);
+    let request = after_listing(LeaseSettings { network, range, ..settings(1) }, vec![other]);
     assert_eq!(request, Err(LeaseError::OutOfSubnets));
 }
 
 #[test]
 fn a_host_whose_address_changed_keeps_its_subnet_by_its_mac() {
-    let previous = KeeperSettings { previous: Some(subnet(5)), ..settings(1) };
+    let previous = LeaseSettings { previous: Some(subnet(5)), ..settings(1) };
     let mut old = lease(5, 1, 3);
     old.value.public_ip = [10, 99, 0, 200].into();
     let request = after_listing(previous, vec![old]);
@@ -259,7 +259,7 @@ fn a_host_known_by_its_address_alone_keeps_its_subnet_if_it_was_running() {
     let old = Lease { value: host_gw([10, 99, 0, 200]), ..lease(5, 1, 3) };
     for has_moved in [true, false] {
         let (value, id) = (host_gw([10, 99, 0, 1]), HostId::Address);
-        let ours = KeeperSettings { value, id, has_moved, previous: Some(subnet(5)), ..settings(1) };
+        let ours = LeaseSettings { value, id, has_moved, previous: Some(subnet(5)), ..settings(1) };
         let request = after_listing(ours, vec![old.clone()]);
         let kept = LeaseRequest::Update { subnet: subnet(5), prev_index: 3, ttl_s: Some(TTL_S) };
         // After a process restart, the lease may belong to another host.
@@ -269,7 +269,7 @@ fn a_host_known_by_its_address_alone_keeps_its_subnet_if_it_was_running() {
 
 #[test]
 fn after_a_change_of_addresses_the_lease_of_the_host_that_had_ours_is_left_alone() {
-    let previous = KeeperSettings { previous: Some(subnet(5)), ..settings(1) };
+    let previous = LeaseSettings { previous: Some(subnet(5)), ..settings(1) };
     let mut own = lease(5, 1, 3);
     own.value.public_ip = [10, 99, 0, 200].into();
     // The other host's address has changed too, but it has not updated its lease yet.
@@ -284,39 +284,39 @@ fn the_lease_of_the_host_that_this_one_was_copied_from_is_left_alone() {
     let mut original = lease(5, 1, 3);
     original.value.public_ip = [10, 99, 0, 200].into();
     for previous in [None, Some(subnet(6))] {
-        let request = after_listing(KeeperSettings { previous, ..settings(1) }, vec![original.clone()]);
+        let request = after_listing(LeaseSettings { previous, ..settings(1) }, vec![original.clone()]);
         assert!(matches!(request, Ok(LeaseRequest::Create(s)) if s != subnet(5)), "{request:?}");
     }
 }
 
 /// Settings of a host with an interface in `network`, and four subnets to choose from: 4 to 7.
-fn beside(network: &str) -> KeeperSettings {
+fn with_host_network(network: &str) -> LeaseSettings {
     let by = ReachedBy::Address { is_gateway: false };
-    let reached = Reached { network: network.parse().unwrap(), interface: "eth1".into(), by };
+    let reached = ReachableNetwork { network: network.parse().unwrap(), interface: "eth1".into(), by };
     let range = Range { min: [172, 17, 4, 0].into(), max: [172, 17, 7, 0].into(), len: 24 };
     let network = "172.17.4.0/22".parse().unwrap();
-    KeeperSettings { network, range, host: HostNetworks::new(network, [reached]), ..settings(1) }
+    LeaseSettings { network, range, host: HostNetworks::new(network, [reached]), ..settings(1) }
 }
 
 #[test]
 fn subnets_that_the_host_uses_for_something_else_are_not_leased() {
     let others = vec![lease(4, 2, 3), lease(6, 3, 4)];
     for seed in 0..9 {
-        let settings = KeeperSettings { seed, ..beside("172.17.5.128/25") };
+        let settings = LeaseSettings { seed, ..with_host_network("172.17.5.128/25") };
         assert_eq!(after_listing(settings, others.clone()), Ok(LeaseRequest::Create(subnet(7))));
     }
     // A subnet that contains another host's address is not leased either.
     let mut far = lease(6, 3, 4);
     far.value.public_ip = [172, 17, 7, 7].into();
-    let error = after_listing(beside("172.17.5.0/24"), vec![lease(4, 2, 3), far]).unwrap_err();
+    let error = after_listing(with_host_network("172.17.5.0/24"), vec![lease(4, 2, 3), far]).unwrap_err();
     assert!(matches!(error, LeaseError::UsedByHost { .. }), "{error}");
 
     // If no other subnet is free, our existing lease is not deleted, so that the other hosts keep their
     // routes to it.
-    let error = after_listing(beside("172.17.4.0/22"), vec![lease(5, 1, 3)]).unwrap_err();
+    let error = after_listing(with_host_network("172.17.4.0/22"), vec![lease(5, 1, 3)]).unwrap_err();
     assert!(matches!(error, LeaseError::UsedByHost { .. }), "{error}");
 
-    let error = after_listing(beside("172.17.0.0/16"), others).unwrap_err();
+    let error = after_listing(with_host_network("172.17.0.0/16"), others).unwrap_err();
     assert_eq!(
         error.to_string(),
         "no subnet can be leased: the unleased part of the overlay network 172.17.4.0/22 overlaps \
@@ -326,28 +326,28 @@ fn subnets_that_the_host_uses_for_something_else_are_not_leased() {
 
 #[test]
 fn a_lease_that_overlaps_a_network_of_the_host_is_given_up_and_a_reservation_left_alone() {
-    let previous = KeeperSettings { previous: Some(subnet(5)), ..beside("172.17.4.0/23") };
-    let mut keeper = Keeper::new(previous);
-    keeper.poll_request();
-    keeper.handle_reply(listed(vec![lease(5, 1, 9)]), Instant::now()).unwrap();
-    assert_eq!(keeper.poll_request(), Some(LeaseRequest::Delete { name: subnet(5).into(), prev_index: 9 }));
-    keeper.handle_reply(Reply::Deleted, Instant::now()).unwrap();
-    assert_eq!(keeper.poll_request(), Some(LeaseRequest::List));
+    let previous = LeaseSettings { previous: Some(subnet(5)), ..with_host_network("172.17.4.0/23") };
+    let mut machine = LeaseMachine::new(previous);
+    machine.poll_request();
+    machine.handle_reply(listed(vec![lease(5, 1, 9)]), Instant::now()).unwrap();
+    assert_eq!(machine.poll_request(), Some(LeaseRequest::Delete { name: subnet(5).into(), prev_index: 9 }));
+    machine.handle_reply(Reply::Deleted, Instant::now()).unwrap();
+    assert_eq!(machine.poll_request(), Some(LeaseRequest::List));
     let reservation = Lease { ttl_s: None, ..lease(5, 1, 10) };
-    keeper.handle_reply(listed(vec![reservation, lease(6, 2, 3)]), Instant::now()).unwrap();
-    assert_eq!(keeper.poll_request(), Some(LeaseRequest::Create(subnet(7))));
+    machine.handle_reply(listed(vec![reservation, lease(6, 2, 3)]), Instant::now()).unwrap();
+    assert_eq!(machine.poll_request(), Some(LeaseRequest::Create(subnet(7))));
 }
 
 #[test]
-fn nothing_free_is_fatal_and_so_are_ten_lost_races() {
+fn exhausted_range_and_too_many_lost_races_are_fatal() {
     let quarter = |third: u8| Subnet::new([172, 17, third, 0].into(), 18).unwrap();
     let full = [0, 64, 128, 192].map(|third| Lease { subnet: quarter(third), ..lease(0, 2, 3) });
     assert_eq!(after_listing(settings(1), full.to_vec()), Err(LeaseError::OutOfSubnets));
 
-    let mut keeper = Keeper::new(settings(1));
+    let mut machine = LeaseMachine::new(settings(1));
     let mut tried = Vec::new();
     let error = loop {
-        let reply = match keeper.poll_request().unwrap() {
+        let reply = match machine.poll_request().unwrap() {
             LeaseRequest::List => listed(vec![]),
             LeaseRequest::Create(subnet) => {
                 tried.push(subnet);
@@ -355,7 +355,7 @@ fn nothing_free_is_fatal_and_so_are_ten_lost_races() {
             }
             other => panic!("{other:?}"),
         };
-        if let Err(error) = keeper.handle_reply(reply, Instant::now()) {
+        if let Err(error) = machine.handle_reply(reply, Instant::now()) {
             break error;
         }
     };
@@ -366,116 +366,119 @@ fn nothing_free_is_fatal_and_so_are_ten_lost_races() {
 }
 
 #[test]
-fn a_lost_answer_is_looked_up_after_a_pause_and_a_refusal_is_final() {
+fn lost_reply_is_retried_after_a_delay_and_a_refusal_is_fatal() {
     let now = Instant::now();
-    let mut keeper = Keeper::new(settings(1));
-    keeper.poll_request();
-    keeper.handle_reply(listed(vec![]), now).unwrap();
-    assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Create(_))));
-    keeper.handle_reply(Reply::Unavailable("timed out".into()), now).unwrap();
-    assert_eq!((keeper.poll_request(), keeper.poll_timeout()), (None, Some(now + RETRY_FIRST)));
-    keeper.handle_timeout(now + RETRY_FIRST);
-    assert_eq!(keeper.poll_request(), Some(LeaseRequest::List));
-    assert!(keeper.handle_reply(Reply::Refused("110: no".into()), now).is_err());
+    let mut machine = LeaseMachine::new(settings(1));
+    machine.poll_request();
+    machine.handle_reply(listed(vec![]), now).unwrap();
+    assert!(matches!(machine.poll_request(), Some(LeaseRequest::Create(_))));
+    machine.handle_reply(Reply::Unavailable("timed out".into()), now).unwrap();
+    assert_eq!((machine.poll_request(), machine.poll_timeout()), (None, Some(now + RETRY_FIRST)));
+    machine.handle_timeout(now + RETRY_FIRST);
+    assert_eq!(machine.poll_request(), Some(LeaseRequest::List));
+    assert!(machine.handle_reply(Reply::Refused("110: no".into()), now).is_err());
 }
 
 #[test]
 fn renewal_comes_a_margin_before_expiry() {
     let now = Instant::now();
-    let mut keeper = holding(now, Some(TTL_S));
+    let mut machine = holding(now, Some(TTL_S));
     let due = now + DAY - HOUR;
-    assert_eq!(keeper.poll_timeout(), Some(due));
-    keeper.handle_timeout(due - Duration::from_millis(1));
-    assert_eq!(keeper.poll_request(), None);
-    keeper.handle_timeout(due);
+    assert_eq!(machine.poll_timeout(), Some(due));
+    machine.handle_timeout(due - Duration::from_millis(1));
+    assert_eq!(machine.poll_request(), None);
+    machine.handle_timeout(due);
     let renewal = LeaseRequest::Update { subnet: subnet(5), prev_index: 10, ttl_s: Some(TTL_S) };
-    assert_eq!(keeper.poll_request(), Some(renewal));
-    keeper.handle_reply(Reply::Written { modified_index: 20, ttl_s: Some(TTL_S) }, due).unwrap();
-    assert_eq!(keeper.poll_timeout(), Some(due + DAY - HOUR));
-    assert_eq!(keeper.held().unwrap().modified_index, 20);
+    assert_eq!(machine.poll_request(), Some(renewal));
+    machine.handle_reply(Reply::Written { modified_index: 20, ttl_s: Some(TTL_S) }, due).unwrap();
+    assert_eq!(machine.poll_timeout(), Some(due + DAY - HOUR));
+    assert_eq!(machine.held().unwrap().modified_index, 20);
 }
 
 #[test]
 fn a_reservation_is_never_renewed_but_its_loss_is_noticed() {
-    let mut keeper = holding(Instant::now(), None);
-    assert_eq!(keeper.poll_timeout(), None);
-    keeper.handle_own_event(OwnLeaseEvent::Gone { index: 11 }, Instant::now());
-    assert_eq!(keeper.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
+    let mut machine = holding(Instant::now(), None);
+    assert_eq!(machine.poll_timeout(), None);
+    machine.handle_own_event(OwnLeaseEvent::Removed { index: 11 }, Instant::now());
+    assert_eq!(machine.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
 }
 
 #[test]
-fn the_store_being_away_backs_off_to_a_minute_and_loses_nothing() {
+fn unreachable_store_backs_off_to_a_minute_and_keeps_the_lease() {
     let mut now = Instant::now();
-    let mut keeper = holding(now, Some(TTL_S));
-    let mut pauses = Vec::new();
+    let mut machine = holding(now, Some(TTL_S));
+    let mut delays = Vec::new();
     for _ in 0..8 {
-        now = keeper.poll_timeout().unwrap();
-        keeper.handle_timeout(now);
-        assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { .. })));
-        keeper.handle_reply(Reply::Unavailable("no leader".into()), now).unwrap();
-        pauses.push((keeper.poll_timeout().unwrap() - now).as_secs());
+        now = machine.poll_timeout().unwrap();
+        machine.handle_timeout(now);
+        assert!(matches!(machine.poll_request(), Some(LeaseRequest::Update { .. })));
+        machine.handle_reply(Reply::Unavailable("no leader".into()), now).unwrap();
+        delays.push((machine.poll_timeout().unwrap() - now).as_secs());
     }
-    assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60]);
-    assert!(keeper.lost().is_none() && keeper.held().is_some());
+    assert_eq!(delays, [1, 2, 4, 8, 16, 32, 60, 60]);
+    assert!(machine.lost().is_none() && machine.held().is_some());
 }
 
 #[test]
-fn a_conflict_at_renewal_is_read_and_judged() {
+fn renewal_conflict_reads_the_key_to_find_its_owner() {
     let now = Instant::now();
     let renewing = || {
-        let mut keeper = holding(now, Some(TTL_S));
-        keeper.handle_timeout(now + DAY);
-        keeper.poll_request();
-        keeper.handle_reply(Reply::Conflict, now + DAY).unwrap();
-        assert_eq!(keeper.poll_request(), Some(LeaseRequest::Read(subnet(5))));
-        keeper
+        let mut machine = holding(now, Some(TTL_S));
+        machine.handle_timeout(now + DAY);
+        machine.poll_request();
+        machine.handle_reply(Reply::Conflict, now + DAY).unwrap();
+        assert_eq!(machine.poll_request(), Some(LeaseRequest::Read(subnet(5))));
+        machine
     };
     // The key holds our own write, whose reply was lost.
-    let mut keeper = renewing();
-    keeper.handle_reply(Reply::Found(lease(5, 1, 30)), now + DAY).unwrap();
-    assert_eq!(keeper.held().unwrap().modified_index, 30);
+    let mut machine = renewing();
+    machine.handle_reply(Reply::Found(lease(5, 1, 30)), now + DAY).unwrap();
+    assert_eq!(machine.held().unwrap().modified_index, 30);
     // The key holds another host's lease.
-    let mut keeper = renewing();
-    keeper.handle_reply(Reply::Found(lease(5, 2, 30)), now + DAY).unwrap();
-    assert!(matches!(keeper.lost(), Some(Loss::Taken { public_ip, .. }) if *public_ip == value(2).public_ip));
-    assert_eq!((keeper.poll_request(), keeper.poll_timeout()), (None, None));
-    let mut keeper = renewing();
-    keeper.handle_reply(Reply::Gone, now + DAY).unwrap();
-    assert!(keeper.lost().is_some());
+    let mut machine = renewing();
+    machine.handle_reply(Reply::Found(lease(5, 2, 30)), now + DAY).unwrap();
+    assert!(
+        matches!(machine.lost(), Some(Loss::Taken { public_ip, .. }) if *public_ip == value(2).public_ip)
+    );
+    assert_eq!((machine.poll_request(), machine.poll_timeout()), (None, None));
+    let mut machine = renewing();
+    machine.handle_reply(Reply::NotFound, now + DAY).unwrap();
+    assert!(machine.lost().is_some());
     // The key holds an invalid value, which our lease overwrites.
-    let mut keeper = renewing();
-    keeper.handle_reply(Reply::Unreadable { index: 31, why: "x".into() }, now + DAY).unwrap();
+    let mut machine = renewing();
+    machine.handle_reply(Reply::Unreadable { index: 31, why: "x".into() }, now + DAY).unwrap();
     let again = LeaseRequest::Update { subnet: subnet(5), prev_index: 31, ttl_s: Some(TTL_S) };
-    assert_eq!(keeper.poll_request(), Some(again));
-    assert!(keeper.lost().is_none());
+    assert_eq!(machine.poll_request(), Some(again));
+    assert!(machine.lost().is_none());
 }
 
 #[test]
-fn a_shortened_ttl_renews_at_once_and_an_event_of_the_past_changes_nothing() {
+fn shortened_ttl_triggers_renewal_and_stale_events_are_ignored() {
     let now = Instant::now();
-    let mut keeper = holding(now, Some(TTL_S));
-    keeper.handle_own_event(OwnLeaseEvent::Gone { index: 10 }, now);
-    keeper.handle_own_event(OwnLeaseEvent::Put(lease(5, 2, 8)), now);
-    assert!(keeper.lost().is_none());
-    keeper.handle_own_event(OwnLeaseEvent::Put(Lease { ttl_s: Some(60), ..lease(5, 1, 12) }), now);
-    assert_eq!(keeper.poll_timeout(), Some(now + RETRY_FIRST));
+    let mut machine = holding(now, Some(TTL_S));
+    machine.handle_own_event(OwnLeaseEvent::Removed { index: 10 }, now);
+    machine.handle_own_event(OwnLeaseEvent::Put(lease(5, 2, 8)), now);
+    assert!(machine.lost().is_none());
+    machine.handle_own_event(OwnLeaseEvent::Put(Lease { ttl_s: Some(60), ..lease(5, 1, 12) }), now);
+    assert_eq!(machine.poll_timeout(), Some(now + RETRY_FIRST));
     // Our own write, reported later, does not make the lease last longer.
-    keeper.handle_own_event(OwnLeaseEvent::Put(Lease { ttl_s: Some(TTL_S), ..lease(5, 1, 12) }), now + HOUR);
-    assert_eq!(keeper.poll_timeout(), Some(now + RETRY_FIRST));
+    machine.handle_own_event(OwnLeaseEvent::Put(Lease { ttl_s: Some(TTL_S), ..lease(5, 1, 12) }), now + HOUR);
+    assert_eq!(machine.poll_timeout(), Some(now + RETRY_FIRST));
     // An operator has turned the lease into a reservation, so renewals stop.
-    keeper.handle_own_event(OwnLeaseEvent::Put(Lease { ttl_s: None, ..lease(5, 1, 13) }), now);
-    assert_eq!(keeper.poll_timeout(), None);
+    machine.handle_own_event(OwnLeaseEvent::Put(Lease { ttl_s: None, ..lease(5, 1, 13) }), now);
+    assert_eq!(machine.poll_timeout(), None);
 }
 
 #[test]
-fn a_lease_that_is_spoilt_is_written_again_unless_that_was_before_our_own_write() {
-    let spoilt = |seen| {
-        let mut keeper = holding(Instant::now(), Some(TTL_S));
-        keeper.handle_own_event(seen, Instant::now());
-        assert!(keeper.lost().is_none());
-        keeper.poll_request()
+fn corrupted_lease_is_rewritten_unless_the_event_is_stale() {
+    let corrupted = |seen| {
+        let mut machine = holding(Instant::now(), Some(TTL_S));
+        machine.handle_own_event(seen, Instant::now());
+        assert!(machine.lost().is_none());
+        machine.poll_request()
     };
-    let unreadable = |index| spoilt(OwnLeaseEvent::Unreadable { index, why: "PublicIP is missing".into() });
+    let unreadable =
+        |index| corrupted(OwnLeaseEvent::Unreadable { index, why: "PublicIP is missing".into() });
     assert_eq!((unreadable(9), unreadable(10)), (None, None));
     let again = LeaseRequest::Update { subnet: subnet(5), prev_index: 11, ttl_s: Some(TTL_S) };
     assert_eq!(unreadable(11), Some(again.clone()));
@@ -483,121 +486,121 @@ fn a_lease_that_is_spoilt_is_written_again_unless_that_was_before_our_own_write(
     nowhere.value.public_ip = [127, 0, 0, 1].into();
     let before = Lease { modified_index: 10, ..nowhere.clone() };
     assert_eq!(
-        (spoilt(OwnLeaseEvent::Put(before)), spoilt(OwnLeaseEvent::Put(nowhere))),
+        (corrupted(OwnLeaseEvent::Put(before)), corrupted(OwnLeaseEvent::Put(nowhere))),
         (None, Some(again))
     );
 }
 
 #[test]
-fn a_renewal_may_be_heard_of_before_its_answer() {
+fn watch_may_report_a_renewal_before_its_reply() {
     let now = Instant::now();
     let (due, later) = (now + DAY - HOUR, now + DAY);
     let renewed_and_seen = || {
-        let mut keeper = holding(now, Some(TTL_S));
-        keeper.handle_timeout(due);
-        assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { prev_index: 10, .. })));
-        keeper.handle_own_event(OwnLeaseEvent::Put(lease(5, 1, 20)), due);
-        assert_eq!(keeper.poll_timeout(), None, "the answer is still to come");
-        keeper
+        let mut machine = holding(now, Some(TTL_S));
+        machine.handle_timeout(due);
+        assert!(matches!(machine.poll_request(), Some(LeaseRequest::Update { prev_index: 10, .. })));
+        machine.handle_own_event(OwnLeaseEvent::Put(lease(5, 1, 20)), due);
+        assert_eq!(machine.poll_timeout(), None, "the answer is still to come");
+        machine
     };
     // The TTL runs from the watch event, not from the reply.
-    let mut keeper = renewed_and_seen();
-    keeper.handle_reply(Reply::Written { modified_index: 20, ttl_s: Some(TTL_S) }, later).unwrap();
-    assert_eq!(keeper.poll_timeout(), Some(due + DAY - HOUR));
+    let mut machine = renewed_and_seen();
+    machine.handle_reply(Reply::Written { modified_index: 20, ttl_s: Some(TTL_S) }, later).unwrap();
+    assert_eq!(machine.poll_timeout(), Some(due + DAY - HOUR));
     // The key was missing when the renewal was applied, but the watch has reported a newer write, so the key
     // is read.
-    let mut keeper = renewed_and_seen();
-    keeper.handle_reply(Reply::Gone, later).unwrap();
-    assert_eq!(keeper.lost(), None);
-    assert_eq!(keeper.poll_request(), Some(LeaseRequest::Read(subnet(5))));
+    let mut machine = renewed_and_seen();
+    machine.handle_reply(Reply::NotFound, later).unwrap();
+    assert_eq!(machine.lost(), None);
+    assert_eq!(machine.poll_request(), Some(LeaseRequest::Read(subnet(5))));
     // Without a later write the lease is gone.
-    let mut keeper = holding(now, Some(TTL_S));
-    keeper.handle_timeout(due);
-    keeper.poll_request();
-    keeper.handle_reply(Reply::Gone, due).unwrap();
-    assert_eq!(keeper.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
+    let mut machine = holding(now, Some(TTL_S));
+    machine.handle_timeout(due);
+    machine.poll_request();
+    machine.handle_reply(Reply::NotFound, due).unwrap();
+    assert_eq!(machine.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
 }
 
 #[test]
 fn a_previous_subnet_whose_key_is_taken_is_given_up() {
     // The subnet's key holds an invalid value, so the listing omits it.
-    let mut keeper = Keeper::new(KeeperSettings { previous: Some(subnet(200)), ..settings(1) });
-    keeper.poll_request();
-    keeper.handle_reply(listed(vec![]), Instant::now()).unwrap();
-    assert_eq!(keeper.poll_request(), Some(LeaseRequest::Create(subnet(200))));
-    keeper.handle_reply(Reply::Conflict, Instant::now()).unwrap();
-    assert_eq!(keeper.poll_request(), Some(LeaseRequest::List));
-    keeper.handle_reply(listed(vec![]), Instant::now()).unwrap();
-    assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Create(s)) if s != subnet(200)));
+    let mut machine = LeaseMachine::new(LeaseSettings { previous: Some(subnet(200)), ..settings(1) });
+    machine.poll_request();
+    machine.handle_reply(listed(vec![]), Instant::now()).unwrap();
+    assert_eq!(machine.poll_request(), Some(LeaseRequest::Create(subnet(200))));
+    machine.handle_reply(Reply::Conflict, Instant::now()).unwrap();
+    assert_eq!(machine.poll_request(), Some(LeaseRequest::List));
+    machine.handle_reply(listed(vec![]), Instant::now()).unwrap();
+    assert!(matches!(machine.poll_request(), Some(LeaseRequest::Create(s)) if s != subnet(200)));
 }
 
 #[test]
-fn a_store_that_went_back_is_asked_for_our_key() {
+fn store_rollback_triggers_a_read_of_our_key() {
     let now = Instant::now();
     let behind = |index| {
-        let mut keeper = holding(now, Some(TTL_S));
-        keeper.handle_own_event(OwnLeaseEvent::Listed { index }, now);
-        keeper.handle_own_event(OwnLeaseEvent::Gone { index }, now);
-        keeper
+        let mut machine = holding(now, Some(TTL_S));
+        machine.handle_own_event(OwnLeaseEvent::Listed { index }, now);
+        machine.handle_own_event(OwnLeaseEvent::Removed { index }, now);
+        machine
     };
     // A listing that is as recent as our write needs no read.
     assert_eq!(behind(10).poll_request(), None);
     // The store was wiped. Only a read shows that the key is missing, because indexes are no longer
     // comparable.
-    let mut keeper = behind(3);
-    assert!(keeper.lost().is_none(), "it may be a listing that was under way while we wrote");
-    assert_eq!(keeper.poll_request(), Some(LeaseRequest::Read(subnet(5))));
-    keeper.handle_reply(Reply::Gone, now).unwrap();
-    assert_eq!(keeper.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
+    let mut machine = behind(3);
+    assert!(machine.lost().is_none(), "it may be a listing that was under way while we wrote");
+    assert_eq!(machine.poll_request(), Some(LeaseRequest::Read(subnet(5))));
+    machine.handle_reply(Reply::NotFound, now).unwrap();
+    assert_eq!(machine.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
     // The store was restored from a backup. The lease is still ours, and the next renewal uses its lower
     // index.
-    let mut keeper = behind(3);
-    keeper.poll_request();
-    keeper.handle_reply(Reply::Found(lease(5, 1, 2)), now).unwrap();
-    keeper.handle_timeout(now + DAY);
-    assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { prev_index: 2, .. })));
+    let mut machine = behind(3);
+    machine.poll_request();
+    machine.handle_reply(Reply::Found(lease(5, 1, 2)), now).unwrap();
+    machine.handle_timeout(now + DAY);
+    assert!(matches!(machine.poll_request(), Some(LeaseRequest::Update { prev_index: 2, .. })));
     // The store becomes unreachable during the read, so the next renewal checks the key.
-    let mut keeper = behind(3);
-    keeper.poll_request();
-    keeper.handle_reply(Reply::Unavailable("x".into()), now).unwrap();
-    keeper.handle_timeout(now + DAY);
-    assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { prev_index: 10, .. })));
+    let mut machine = behind(3);
+    machine.poll_request();
+    machine.handle_reply(Reply::Unavailable("x".into()), now).unwrap();
+    machine.handle_timeout(now + DAY);
+    assert!(matches!(machine.poll_request(), Some(LeaseRequest::Update { prev_index: 10, .. })));
 }
 
 #[test]
 fn two_hosts_with_one_address_are_told_apart_by_their_mac() {
-    let mut keeper = holding(Instant::now(), Some(TTL_S));
+    let mut machine = holding(Instant::now(), Some(TTL_S));
     let mut twin = lease(5, 1, 12);
     twin.value = LeaseValue::vxlan(twin.value.public_ip, mac(99));
-    keeper.handle_own_event(OwnLeaseEvent::Put(twin), Instant::now());
-    let text = keeper.lost().unwrap().to_string();
+    machine.handle_own_event(OwnLeaseEvent::Put(twin), Instant::now());
+    let text = machine.lost().unwrap().to_string();
     assert!(text.contains("-public-ip") && text.contains("02:00:00:00:00:63"), "{text}");
 }
 
 #[test]
-fn a_copy_of_this_host_that_has_its_subnet_is_another_host() {
-    let mut keeper = holding(Instant::now(), Some(TTL_S));
+fn lease_is_lost_to_a_clone_with_another_address() {
+    let mut machine = holding(Instant::now(), Some(TTL_S));
     let mut copy = lease(5, 1, 12);
     copy.value.public_ip = [10, 99, 0, 200].into();
-    keeper.handle_own_event(OwnLeaseEvent::Put(copy.clone()), Instant::now());
+    machine.handle_own_event(OwnLeaseEvent::Put(copy.clone()), Instant::now());
     assert!(
-        matches!(keeper.lost(), Some(Loss::Taken { public_ip, .. }) if *public_ip == copy.value.public_ip)
+        matches!(machine.lost(), Some(Loss::Taken { public_ip, .. }) if *public_ip == copy.value.public_ip)
     );
 }
 
 #[test]
-fn the_copy_of_another_host_gives_way() {
+fn clone_of_another_host_gives_up_its_lease() {
     let skipped = |is_our_original| Skipped { subnet: subnet(9), why: "x".into(), is_our_original };
-    let mut keeper = holding(Instant::now(), Some(TTL_S));
-    keeper.handle_skipped(&[skipped(false)]);
-    assert!(keeper.held().is_some() && keeper.lost().is_none());
-    keeper.handle_skipped(&[skipped(false), skipped(true)]);
-    assert_eq!((keeper.held(), keeper.lost()), (None, Some(&Loss::Copy { subnet: subnet(9) })));
+    let mut machine = holding(Instant::now(), Some(TTL_S));
+    machine.handle_skipped(&[skipped(false)]);
+    assert!(machine.held().is_some() && machine.lost().is_none());
+    machine.handle_skipped(&[skipped(false), skipped(true)]);
+    assert_eq!((machine.held(), machine.lost()), (None, Some(&Loss::DuplicateVtep { subnet: subnet(9) })));
     // The first reason for the loss is kept.
-    let mut keeper = holding(Instant::now(), Some(TTL_S));
-    keeper.handle_own_event(OwnLeaseEvent::Gone { index: 11 }, Instant::now());
-    keeper.handle_skipped(&[skipped(true)]);
-    assert_eq!(keeper.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
+    let mut machine = holding(Instant::now(), Some(TTL_S));
+    machine.handle_own_event(OwnLeaseEvent::Removed { index: 11 }, Instant::now());
+    machine.handle_skipped(&[skipped(true)]);
+    assert_eq!(machine.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
 }
 
 #[test]
@@ -611,46 +614,48 @@ fn of_two_hosts_with_one_address_that_start_together_the_faster_one_stays() {
     };
     // Both have read the list before one of them had a lease; this one got its own at index 10.
     let start = || {
-        let mut keeper = Keeper::new(settings(1));
-        keeper.poll_request();
-        keeper.handle_reply(listed(vec![lease(3, 3, 4)]), now).unwrap();
-        assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Create(_))));
-        keeper
+        let mut machine = LeaseMachine::new(settings(1));
+        machine.poll_request();
+        machine.handle_reply(listed(vec![lease(3, 3, 4)]), now).unwrap();
+        assert!(matches!(machine.poll_request(), Some(LeaseRequest::Create(_))));
+        machine
     };
     for (index, gives_way) in [(9, true), (11, false)] {
-        let mut keeper = start();
-        keeper.handle_reply(Reply::Written { modified_index: 10, ttl_s: Some(TTL_S) }, now).unwrap();
-        keeper.handle_other(&twin(index));
-        let left = match keeper.lost() {
-            Some(Loss::Duplicate { subnet, left, .. }) if *subnet == twin(0).subnet => Some(left.clone()),
+        let mut machine = start();
+        machine.handle_reply(Reply::Written { modified_index: 10, ttl_s: Some(TTL_S) }, now).unwrap();
+        machine.handle_other(&twin(index));
+        let cleanup = match machine.lost() {
+            Some(Loss::Duplicate { subnet, cleanup, .. }) if *subnet == twin(0).subnet => {
+                Some(cleanup.clone())
+            }
             _ => None,
         };
-        assert_eq!(left.is_some(), gives_way, "{:?}", keeper.lost());
-        assert!(left.is_none_or(|left| matches!(left, LeaseRequest::Delete { prev_index: 10, .. })));
+        assert_eq!(cleanup.is_some(), gives_way, "{:?}", machine.lost());
+        assert!(cleanup.is_none_or(|cleanup| matches!(cleanup, LeaseRequest::Delete { prev_index: 10, .. })));
     }
     // They ask for the same subnet: the slower one does not take over the lease that it finds then.
-    let mut keeper = start();
-    keeper.handle_reply(Reply::Conflict, now).unwrap();
-    assert_eq!(keeper.poll_request(), Some(LeaseRequest::List));
-    let refused = keeper.handle_reply(listed(vec![lease(3, 3, 4), twin(9)]), now);
+    let mut machine = start();
+    machine.handle_reply(Reply::Conflict, now).unwrap();
+    assert_eq!(machine.poll_request(), Some(LeaseRequest::List));
+    let refused = machine.handle_reply(listed(vec![lease(3, 3, 4), twin(9)]), now);
     assert!(matches!(refused, Err(LeaseError::Duplicate { .. })), "{refused:?}");
     // An existing lease has our address and no live holder, and the faster host has taken it over.
-    let mut keeper = Keeper::new(settings(1));
-    keeper.poll_request();
-    keeper.handle_reply(listed(vec![twin(4)]), now).unwrap();
-    assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { prev_index: 4, .. })));
-    keeper.handle_reply(Reply::Conflict, now).unwrap();
-    keeper.poll_request();
+    let mut machine = LeaseMachine::new(settings(1));
+    machine.poll_request();
+    machine.handle_reply(listed(vec![twin(4)]), now).unwrap();
+    assert!(matches!(machine.poll_request(), Some(LeaseRequest::Update { prev_index: 4, .. })));
+    machine.handle_reply(Reply::Conflict, now).unwrap();
+    machine.poll_request();
     let taken = Lease { created_index: 4, ..twin(9) };
-    assert!(matches!(keeper.handle_reply(listed(vec![taken]), now), Err(LeaseError::Duplicate { .. })));
+    assert!(matches!(machine.handle_reply(listed(vec![taken]), now), Err(LeaseError::Duplicate { .. })));
     // If no other host was faster, this host takes that lease over.
-    let mut keeper = Keeper::new(settings(1));
-    keeper.poll_request();
-    keeper.handle_reply(listed(vec![twin(9)]), now).unwrap();
-    assert!(matches!(keeper.poll_request(), Some(LeaseRequest::Update { prev_index: 9, .. })));
-    keeper.handle_reply(Reply::Written { modified_index: 12, ttl_s: Some(TTL_S) }, now).unwrap();
-    keeper.handle_other(&twin(9));
-    assert_eq!(keeper.lost(), None);
+    let mut machine = LeaseMachine::new(settings(1));
+    machine.poll_request();
+    machine.handle_reply(listed(vec![twin(9)]), now).unwrap();
+    assert!(matches!(machine.poll_request(), Some(LeaseRequest::Update { prev_index: 9, .. })));
+    machine.handle_reply(Reply::Written { modified_index: 12, ttl_s: Some(TTL_S) }, now).unwrap();
+    machine.handle_other(&twin(9));
+    assert_eq!(machine.lost(), None);
 }
 
 #[test]
@@ -658,29 +663,29 @@ fn a_lease_names_no_address_while_the_host_has_none() {
     let now = Instant::now();
     let write = |prev_index| Some(LeaseRequest::Update { subnet: subnet(5), prev_index, ttl_s: Some(TTL_S) });
     let written = |modified_index| Reply::Written { modified_index, ttl_s: Some(TTL_S) };
-    let mut keeper = holding(now, Some(TTL_S));
-    keeper.handle_address(true);
-    assert_eq!(keeper.poll_request(), None);
-    keeper.handle_address(false);
-    assert_eq!((keeper.poll_request(), keeper.value()), (write(10), value(1).without_address()));
+    let mut machine = holding(now, Some(TTL_S));
+    machine.handle_address(true);
+    assert_eq!(machine.poll_request(), None);
+    machine.handle_address(false);
+    assert_eq!((machine.poll_request(), machine.value()), (write(10), value(1).without_address()));
     // The watch reports this before the answer comes.
-    let away = Lease { value: keeper.value(), ..lease(5, 1, 11) };
-    keeper.handle_own_event(OwnLeaseEvent::Put(away.clone()), now);
-    keeper.handle_reply(written(11), now).unwrap();
-    assert_eq!((keeper.poll_request(), keeper.lost()), (None, None));
+    let away = Lease { value: machine.value(), ..lease(5, 1, 11) };
+    machine.handle_own_event(OwnLeaseEvent::Put(away.clone()), now);
+    machine.handle_reply(written(11), now).unwrap();
+    assert_eq!((machine.poll_request(), machine.lost()), (None, None));
     // Renewals keep the address cleared until the host has it again.
-    keeper.handle_timeout(now + DAY);
-    assert_eq!((keeper.poll_request(), keeper.value()), (write(11), value(1).without_address()));
-    keeper.handle_address(true);
-    keeper.handle_reply(written(12), now).unwrap();
-    assert_eq!((keeper.poll_request(), keeper.value()), (write(12), value(1)));
-    keeper.handle_reply(written(13), now).unwrap();
-    assert_eq!(keeper.poll_request(), None);
+    machine.handle_timeout(now + DAY);
+    assert_eq!((machine.poll_request(), machine.value()), (write(11), value(1).without_address()));
+    machine.handle_address(true);
+    machine.handle_reply(written(12), now).unwrap();
+    assert_eq!((machine.poll_request(), machine.value()), (write(12), value(1)));
+    machine.handle_reply(written(13), now).unwrap();
+    assert_eq!(machine.poll_request(), None);
     // After a reboot the VTEP address differs, so the recorded last address identifies the lease as ours.
-    let rebooted = KeeperSettings { id: HostId::Vtep(mac(7)), previous: Some(subnet(5)), ..settings(1) };
+    let rebooted = LeaseSettings { id: HostId::Vtep(mac(7)), previous: Some(subnet(5)), ..settings(1) };
     let left = Lease { value: value(1).without_address(), ..lease(5, 1, 12) };
     assert_eq!(after_listing(rebooted.clone(), vec![left.clone()]), Ok(write(12).unwrap()));
-    let elsewhere = KeeperSettings { value: value(9), ..rebooted };
+    let elsewhere = LeaseSettings { value: value(9), ..rebooted };
     assert!(
         matches!(after_listing(elsewhere, vec![left]), Ok(LeaseRequest::Create(free)) if free != subnet(5))
     );
@@ -689,8 +694,8 @@ fn a_lease_names_no_address_while_the_host_has_none() {
     reserved.handle_address(false);
     assert_eq!((reserved.poll_request(), reserved.value()), (None, value(1)));
     // If another client clears the address, this host restores it.
-    keeper.handle_own_event(OwnLeaseEvent::Put(Lease { modified_index: 14, ..away }), now);
-    assert_eq!((keeper.poll_request(), keeper.value()), (write(14), value(1)));
+    machine.handle_own_event(OwnLeaseEvent::Put(Lease { modified_index: 14, ..away }), now);
+    assert_eq!((machine.poll_request(), machine.value()), (write(14), value(1)));
 }
 
 /// An in-memory model of the store.
@@ -712,7 +717,7 @@ impl Model {
 
     fn delete(&mut self, name: &LeaseName, prev_index: u64) -> Reply {
         match self.leases.get(name) {
-            None => Reply::Gone,
+            None => Reply::NotFound,
             Some(l) if l.modified_index != prev_index => Reply::Conflict,
             Some(_) => {
                 self.index += 1;
@@ -722,14 +727,14 @@ impl Model {
         }
     }
 
-    fn perform(&mut self, request: &LeaseRequest, keeper: &Keeper) -> Reply {
-        let (value, name) = (&keeper.value(), |subnet: &Subnet| keeper.name(*subnet));
+    fn perform(&mut self, request: &LeaseRequest, machine: &LeaseMachine) -> Reply {
+        let (value, name) = (&machine.value(), |subnet: &Subnet| machine.name(*subnet));
         match request {
             LeaseRequest::List => listed(self.leases.values().cloned().collect()),
             LeaseRequest::Create(s) if self.leases.contains_key(&name(s)) => Reply::Conflict,
             LeaseRequest::Create(s) => self.write(name(s), value, Some(TTL_S)),
             LeaseRequest::Update { subnet, prev_index, ttl_s } => match self.leases.get(&name(subnet)) {
-                None => Reply::Gone,
+                None => Reply::NotFound,
                 Some(l) if l.modified_index != *prev_index => Reply::Conflict,
                 Some(_) => self.write(name(subnet), value, *ttl_s),
             },
@@ -744,7 +749,7 @@ impl Model {
                 }
             }
             LeaseRequest::Delete { name, prev_index } => self.delete(name, *prev_index),
-            LeaseRequest::Read(s) => self.leases.get(&name(s)).cloned().map_or(Reply::Gone, Reply::Found),
+            LeaseRequest::Read(s) => self.leases.get(&name(s)).cloned().map_or(Reply::NotFound, Reply::Found),
         }
     }
 }
@@ -760,53 +765,53 @@ proptest! {
     ) {
         let mut store = Model::default();
         let mut now = Instant::now();
-        let mut keepers: Vec<(Keeper, Option<Reply>)> = (0u8..4).map(|i| {
+        let mut machines: Vec<(LeaseMachine, Option<Reply>)> = (0u8..4).map(|i| {
             let range = Range { min: [172, 17, 1, 0].into(), max: [172, 17, hosts, 0].into(), len: 24 };
-            let s = KeeperSettings { range, previous: Some(subnet(previous)), seed: seeds[usize::from(i)], ..settings(i + 1) };
-            (Keeper::new(if is_dual_stack { with_ipv6(s, u16::from(hosts)) } else { s }), None)
+            let s = LeaseSettings { range, previous: Some(subnet(previous)), seed: seeds[usize::from(i)], ..settings(i + 1) };
+            (LeaseMachine::new(if is_dual_stack { with_ipv6(s, u16::from(hosts)) } else { s }), None)
         }).collect();
         for (i, luck) in schedule {
             now += Duration::from_secs(1);
-            let (keeper, reply) = &mut keepers[i];
+            let (machine, reply) = &mut machines[i];
             if luck < 3 {
-                keeper.handle_address(luck != 1);
+                machine.handle_address(luck != 1);
             }
             if let Some(reply) = reply.take() {
                 let reply = if luck == 0 { Reply::Unavailable("lost".into()) } else { reply };
-                let _ = keeper.handle_reply(reply, now);
+                let _ = machine.handle_reply(reply, now);
             } else {
-                keeper.handle_timeout(now);
-                if let Some(request) = keeper.poll_request() {
+                machine.handle_timeout(now);
+                if let Some(request) = machine.poll_request() {
                     // The store applies the request now, and the host receives the reply in its next turn.
-                    *reply = Some(store.perform(&request, keeper));
+                    *reply = Some(store.perform(&request, machine));
                 }
             }
-            let held = keepers.iter().filter_map(|(k, _)| k.held().map(|h| (h.subnet, k.ipv6())));
+            let held = machines.iter().filter_map(|(k, _)| k.held().map(|h| (h.subnet, k.ipv6())));
             let held: Vec<Subnet> = held.flat_map(|(subnet, ipv6)| [Some(subnet), ipv6]).flatten().collect();
             for (n, a) in held.iter().enumerate() {
                 prop_assert!(held[n + 1..].iter().all(|b| !a.overlaps(*b)), "{held:?}");
             }
-            for (k, _) in &keepers {
+            for (k, _) in &machines {
                 if let Some(h) = k.held() {
                     prop_assert!(k.is_ours(&store.leases[&k.name(h.subnet)].value));
                 }
             }
         }
-        for (keeper, reply) in &mut keepers {
+        for (machine, reply) in &mut machines {
             if let Some(reply) = reply.take() {
-                let _ = keeper.handle_reply(reply, now);
+                let _ = machine.handle_reply(reply, now);
             }
             // Allow enough time to retry a request whose reply was lost.
             for _ in 0..100 {
                 now += RETRY_MAX;
-                keeper.handle_timeout(now);
-                if let Some(request) = keeper.poll_request() {
-                    let reply = store.perform(&request, keeper);
-                    let _ = keeper.handle_reply(reply, now);
+                machine.handle_timeout(now);
+                if let Some(request) = machine.poll_request() {
+                    let reply = store.perform(&request, machine);
+                    let _ = machine.handle_reply(reply, now);
                 }
             }
-            if let Some(held) = keeper.held() {
-                prop_assert_eq!(&store.leases[&keeper.name(held.subnet)].value, &keeper.value());
+            if let Some(held) = machine.held() {
+                prop_assert_eq!(&store.leases[&machine.name(held.subnet)].value, &machine.value());
             }
         }
     }

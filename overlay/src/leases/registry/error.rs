@@ -62,9 +62,9 @@ const PUT_V2: &str = "cli set";
 const PUT_V3: &str = "cli kv put";
 
 /// Classifies an error as a conflict, a missing key, a permanent refusal or a transient failure.
-pub(super) fn refusal(error: ClientError) -> Reply {
+pub(super) fn error_reply(error: ClientError) -> Reply {
     match error {
-        ClientError::Api { code: 100, .. } => Reply::Gone,
+        ClientError::Api { code: 100, .. } => Reply::NotFound,
         ClientError::Api { code: 101 | 105, .. } => Reply::Conflict,
         // Codes from 300 up are transient, for example when there is no leader or the server is stopping.
         ClientError::Api { code, .. } if code < 300 => Reply::Refused(error.to_string()),

@@ -22,32 +22,32 @@ use tokio::sync::mpsc;
 use tracing::info;
 
 pub(crate) use self::error::RegistryError;
-use self::error::refusal;
+use self::error::error_reply;
 use super::lease::{LeaseRequest, Reply};
-use crate::problem::stats::{heard, measured};
+use crate::problem::stats::{measured, record_contact};
 use crate::problem::{Problems, log_info, log_only};
 
 /// How long a watch may be silent before the store is checked with a quorum read. A member that hangs or is cut off cannot
 /// answer that, so the client moves to another member, and the watch continues there after the last event.
-const QUIET: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of idle checks after which all leases are listed again, in case an event was missed for another
 /// reason. It applies per `LEASES_PER_RESYNC` leases, so that a host's read rate does not grow with the
 /// network.
-const RESYNC: usize = 5;
+const IDLE_CHECKS_PER_RESYNC: usize = 5;
 const LEASES_PER_RESYNC: usize = 100;
 /// How many changes a v2 watch may lag before all leases are listed again. It delivers one change per request, which takes
 /// as long as listing `LEASES_PER_CHANGE` leases.
-const BEHIND: u64 = 32;
+const MAX_WATCH_LAG: u64 = 32;
 const LEASES_PER_CHANGE: u64 = 16;
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The overlay's view of the store.
 #[derive(Clone)]
 pub struct Registry {
     keys: Keys,
     prefix: String,
-    quiet: Duration,
-    kept: Arc<Mutex<KeptListing>>,
+    idle_timeout: Duration,
+    cached: Arc<Mutex<CachedListing>>,
     /// The name of this host's lease.
     own: Arc<OnceLock<LeaseName>>,
 }
@@ -55,7 +55,7 @@ pub struct Registry {
 /// A listing that is cached for the next start-up step, because with thousands of leases reading it is the slowest part.
 /// It may be slightly stale: writes are conditional, and the watch continues after its index.
 #[derive(Default)]
-enum KeptListing {
+enum CachedListing {
     #[default]
     Nothing,
     ForLease(Listing),
@@ -75,7 +75,7 @@ impl Registry {
     /// Creates a registry for the keys below `prefix`.
     pub fn new(keys: Keys, prefix: &str) -> Self {
         let prefix = prefix.trim_end_matches('/').to_owned();
-        Self { keys, prefix, quiet: QUIET, kept: Arc::default(), own: Arc::default() }
+        Self { keys, prefix, idle_timeout: IDLE_TIMEOUT, cached: Arc::default(), own: Arc::default() }
     }
 
     /// The key prefix, without a trailing slash.
@@ -124,21 +124,21 @@ impl Registry {
     ///
     /// # Errors
     /// When the store does not answer.
-    pub async fn list_and_keep(&self) -> Result<Listing, ClientError> {
+    pub async fn list_and_cache(&self) -> Result<Listing, ClientError> {
         let listing = self.list().await?;
-        *self.kept() = KeptListing::ForLease(listing.clone());
+        *self.cached() = CachedListing::ForLease(listing.clone());
         Ok(listing)
     }
 
-    fn kept(&self) -> MutexGuard<'_, KeptListing> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cached(&self) -> MutexGuard<'_, CachedListing> {
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds our new lease to the cached listing from which the watch starts. The watch will report it once more.
-    fn keep_own(&self, name: LeaseName, value: &LeaseValue, written: &Result<Node, ClientError>) {
+    fn cache_own_lease(&self, name: LeaseName, value: &LeaseValue, written: &Result<Node, ClientError>) {
         let Ok(node) = written else { return };
         let _ = self.own.set(name.clone());
-        if let KeptListing::ForWatch(listing) = &mut *self.kept() {
+        if let CachedListing::ForWatch(listing) = &mut *self.cached() {
             let ttl_s = node.ttl.and_then(|s| u64::try_from(s).ok());
             let Node { modified_index, created_index, .. } = *node;
             listing.leases.retain(|lease| lease.subnet != name.subnet);
@@ -149,34 +149,34 @@ impl Registry {
 
     /// Performs one request of the lease state machine. `value` is our lease's value, and `ipv6` its IPv6 subnet.
     pub async fn perform(&self, request: &LeaseRequest, value: &LeaseValue, ipv6: Option<Subnet>) -> Reply {
-        let name = |subnet| LeaseName::of(subnet, ipv6);
+        let name = |subnet| LeaseName::new(subnet, ipv6);
         let key = |subnet| lease_key(&self.prefix, name(subnet));
         match request {
             LeaseRequest::List => {
-                let kept = std::mem::take(&mut *self.kept());
-                let listing = match kept {
-                    KeptListing::ForLease(listing) => Ok(listing),
-                    KeptListing::Nothing | KeptListing::ForWatch(_) => self.list().await,
+                let cached = std::mem::take(&mut *self.cached());
+                let listing = match cached {
+                    CachedListing::ForLease(listing) => Ok(listing),
+                    CachedListing::Nothing | CachedListing::ForWatch(_) => self.list().await,
                 };
                 match listing {
                     Ok(listing) => {
                         listing.invalid.iter().for_each(warn_of_invalid);
-                        *self.kept() = KeptListing::ForWatch(listing.clone());
+                        *self.cached() = CachedListing::ForWatch(listing.clone());
                         Reply::Listed { claimed: listing.claimed().collect(), leases: listing.leases }
                     }
-                    Err(error) => refusal(error),
+                    Err(error) => error_reply(error),
                 }
             }
             LeaseRequest::Create(subnet) => {
                 let (key, ttl_s) = (key(*subnet), Some(TTL_S));
                 let outcome = measured(self.keys.put(&key, value.to_json(), ttl_s, Condition::Absent)).await;
-                self.keep_own(name(*subnet), value, &outcome);
+                self.cache_own_lease(name(*subnet), value, &outcome);
                 written(outcome)
             }
             LeaseRequest::Update { subnet, prev_index, ttl_s } => {
                 let (key, condition) = (key(*subnet), Condition::Unchanged(*prev_index));
                 let outcome = measured(self.keys.put(&key, value.to_json(), *ttl_s, condition)).await;
-                self.keep_own(name(*subnet), value, &outcome);
+                self.cache_own_lease(name(*subnet), value, &outcome);
                 written(outcome)
             }
             LeaseRequest::Rename { name: old, prev_index, ttl_s } => {
@@ -188,7 +188,7 @@ impl Registry {
                 if ipv6.is_none()
                     && let Err(error) = delete().await
                 {
-                    return refusal(error);
+                    return error_reply(error);
                 }
                 let (subnet, condition) = (old.subnet, Condition::Absent);
                 let outcome = measured(self.keys.put(&key(subnet), value.to_json(), *ttl_s, condition)).await;
@@ -196,14 +196,14 @@ impl Registry {
                     && outcome.is_ok()
                     && let Err(error) = delete().await
                 {
-                    return refusal(error);
+                    return error_reply(error);
                 }
-                self.keep_own(name(subnet), value, &outcome);
+                self.cache_own_lease(name(subnet), value, &outcome);
                 written(outcome)
             }
             LeaseRequest::Delete { name, prev_index } => {
                 let deleted = self.keys.delete(&lease_key(&self.prefix, name.clone()), *prev_index).await;
-                deleted.map_or_else(refusal, |()| Reply::Deleted)
+                deleted.map_or_else(error_reply, |()| Reply::Deleted)
             }
             LeaseRequest::Read(subnet) => match self.keys.get(&key(*subnet)).await {
                 Ok(response) => {
@@ -211,7 +211,7 @@ impl Registry {
                     let unreadable = |InvalidKey { index, why, .. }| Reply::Unreadable { index, why };
                     lease.map_or_else(unreadable, Reply::Found)
                 }
-                Err(error) => refusal(error),
+                Err(error) => error_reply(error),
             },
         }
     }
@@ -221,14 +221,14 @@ impl Registry {
     pub async fn watch(self, updates: mpsc::Sender<Update>) {
         let dir = leases_dir(&self.prefix);
         let mut changes: Option<Changes> = None;
-        let (mut quiet, mut resync, mut allowed) = (0, RESYNC, BEHIND);
+        let (mut idle_checks, mut resync, mut max_lag) = (0, IDLE_CHECKS_PER_RESYNC, MAX_WATCH_LAG);
         let mut failing = Problems::new(Code::StoreAway);
-        let mut kept = Some(std::mem::take(&mut *self.kept()));
+        let mut cached = Some(std::mem::take(&mut *self.cached()));
         loop {
             let update = match &mut changes {
                 None => {
-                    let listing = match kept.take() {
-                        Some(KeptListing::ForWatch(listing)) => Ok(listing),
+                    let listing = match cached.take() {
+                        Some(CachedListing::ForWatch(listing)) => Ok(listing),
                         _ => self
                             .list()
                             .await
@@ -236,28 +236,29 @@ impl Registry {
                     };
                     listing.map(|listing| {
                         changes = Some(self.keys.watch(&dir, listing.index));
-                        allowed = BEHIND + listing.leases.len() as u64 / LEASES_PER_CHANGE;
-                        resync = RESYNC * listing.leases.len().div_ceil(LEASES_PER_RESYNC).max(1);
+                        max_lag = MAX_WATCH_LAG + listing.leases.len() as u64 / LEASES_PER_CHANGE;
+                        resync =
+                            IDLE_CHECKS_PER_RESYNC * listing.leases.len().div_ceil(LEASES_PER_RESYNC).max(1);
                         Some(Update::All(listing))
                     })
                 }
-                Some(watch) => match tokio::time::timeout(self.quiet, watch.next()).await {
+                Some(watch) => match tokio::time::timeout(self.idle_timeout, watch.next()).await {
                     Ok(Ok(response)) => {
-                        quiet = 0;
+                        idle_checks = 0;
                         let index = watch.index();
-                        let is_behind = response.etcd_index.saturating_sub(index) > allowed;
+                        let is_behind = response.etcd_index.saturating_sub(index) > max_lag;
                         if is_behind && matches!(self.keys, Keys::V2(_)) {
                             changes = None;
                         }
-                        Ok(Some(self.understand(&response, index).await))
+                        Ok(Some(self.decode_update(&response, index).await))
                     }
                     Ok(Err(error)) => Err(error),
-                    Err(_) if quiet + 1 >= resync => {
-                        (changes, quiet) = (None, 0);
+                    Err(_) if idle_checks + 1 >= resync => {
+                        (changes, idle_checks) = (None, 0);
                         continue;
                     }
                     Err(_) => {
-                        quiet += 1;
+                        idle_checks += 1;
                         self.index().await.map(|now| {
                             // The index is lower than before: the store was restored or replaced. List again.
                             changes.take_if(|watch| watch.index() > now);
@@ -267,7 +268,7 @@ impl Registry {
                 },
             };
             if update.is_ok() {
-                heard();
+                record_contact();
             }
             match update {
                 Ok(None) => {}
@@ -287,7 +288,7 @@ impl Registry {
                     // No endpoint answered. Events may be lost by then, or the store replaced: list again.
                     changes = None;
                     failing.warn(&format!("Watch subnets: {error}"));
-                    tokio::time::sleep(RETRY).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
             }
@@ -306,7 +307,7 @@ impl Registry {
         }
     }
 
-    async fn understand(&self, response: &Response, index: u64) -> Update {
+    async fn decode_update(&self, response: &Response, index: u64) -> Update {
         let mut event = events::event(&self.prefix, response);
         match &mut event {
             LeaseEvent::Invalid(invalid) => warn_of_invalid(invalid),
@@ -321,7 +322,7 @@ impl Registry {
                     *lease = current;
                 }
             }
-            LeaseEvent::Put(_) | LeaseEvent::Gone(_) | LeaseEvent::AllGone | LeaseEvent::Unrelated => {}
+            LeaseEvent::Put(_) | LeaseEvent::Removed(_) | LeaseEvent::AllRemoved | LeaseEvent::Unrelated => {}
         }
         Update::One(event, index)
     }
@@ -332,7 +333,7 @@ fn warn_of_invalid(key: &InvalidKey) {
 }
 
 fn written(outcome: Result<Node, ClientError>) -> Reply {
-    outcome.map_or_else(refusal, |node| Reply::Written {
+    outcome.map_or_else(error_reply, |node| Reply::Written {
         modified_index: node.modified_index,
         ttl_s: node.ttl.map(|s| u64::try_from(s).unwrap_or(0)),
     })

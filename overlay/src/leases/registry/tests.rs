@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use store_client::{Client, Config};
 use tokio::time::timeout;
-use weft_test_support::wait::{LONG, ONE_TRY, PATIENCE};
+use weft_test_support::wait::{LONG, ONE_TRY, TIMEOUT};
 
 use super::*;
 use crate::host::system::lookup::addresses;
@@ -46,11 +46,11 @@ fn serve(stream: &TcpStream, answer: &impl Fn(&str) -> Option<(u64, &'static str
 /// Returns a registry whose idle timeout is so long that its watch never checks the store's index.
 fn registry(endpoints: Vec<String>, limit: Duration) -> Registry {
     let config = Config { endpoints, dial_timeout: limit, request_timeout: Some(limit), ..Config::default() };
-    Registry { quiet: LONG, ..Registry::new(Keys::V2(Client::new(config).unwrap()), "/n") }
+    Registry { idle_timeout: LONG, ..Registry::new(Keys::V2(Client::new(config).unwrap()), "/n") }
 }
 
 async fn next(updates: &mut mpsc::Receiver<Update>) -> Update {
-    timeout(PATIENCE, updates.recv()).await.unwrap().unwrap()
+    timeout(TIMEOUT, updates.recv()).await.unwrap().unwrap()
 }
 
 const EMPTY: &str = r#"{"errorCode":100,"message":"Key not found","cause":"/n/subnets","index":11}"#;
@@ -79,10 +79,10 @@ async fn a_start_reads_the_leases_once() {
             Some((11, EMPTY))
         }
     });
-    let registry = registry(vec![store], PATIENCE);
+    let registry = registry(vec![store], TIMEOUT);
     let own = "172.17.9.0/24".parse().unwrap();
     let value = LeaseValue::parse(r#"{"PublicIP":"10.0.0.9"}"#).unwrap();
-    registry.list_and_keep().await.unwrap();
+    registry.list_and_cache().await.unwrap();
     assert_eq!(
         registry.perform(&LeaseRequest::List, &value, None).await,
         Reply::Listed { leases: Vec::new(), claimed: Vec::new() }
@@ -101,7 +101,7 @@ async fn a_start_reads_the_leases_once() {
 }
 
 #[tokio::test]
-async fn a_member_that_freezes_is_left_and_nothing_is_missed() {
+async fn watch_fails_over_from_a_hung_member_without_missing_events() {
     // The first member serves the listing and then hangs. The second has the event that follows the listing.
     let frozen = server(|path| path.contains("recursive=true&sorted").then_some((11, EMPTY)));
     let other = server(|path| match path {
@@ -110,7 +110,8 @@ async fn a_member_that_freezes_is_left_and_nothing_is_missed() {
         _ => None,
     });
     let (updates, mut received) = mpsc::channel(8);
-    let registry = Registry { quiet: Duration::from_millis(300), ..registry(vec![frozen, other], ONE_TRY) };
+    let registry =
+        Registry { idle_timeout: Duration::from_millis(300), ..registry(vec![frozen, other], ONE_TRY) };
     let watching = tokio::spawn(registry.watch(updates));
     let first = next(&mut received).await;
     assert!(matches!(first, Update::All(Listing { index: 11, .. })), "{first:?}");
@@ -124,13 +125,13 @@ async fn a_member_that_freezes_is_left_and_nothing_is_missed() {
             }
         }
     };
-    let event = timeout(PATIENCE, event).await.unwrap();
+    let event = timeout(TIMEOUT, event).await.unwrap();
     assert!(matches!(&event, Some(Update::One(LeaseEvent::Put(_), 12))), "{event:?}");
     watching.abort();
 }
 
 #[tokio::test]
-async fn a_store_that_went_back_is_read_anew() {
+async fn store_rollback_triggers_a_new_listing() {
     // The store's index is below that of its first listing, so the watch would receive nothing for a long
     // time.
     let polls = Arc::new(AtomicU32::new(0));
@@ -144,13 +145,16 @@ async fn a_store_that_went_back_is_read_anew() {
         _ => Some((11, EMPTY)),
     });
     let (updates, mut received) = mpsc::channel(8);
-    let registry = Registry { quiet: Duration::from_millis(100), ..registry(vec![store], PATIENCE) };
+    let registry = Registry { idle_timeout: Duration::from_millis(100), ..registry(vec![store], TIMEOUT) };
     let watching = tokio::spawn(registry.watch(updates));
     for _ in 0..2 {
         let update = next(&mut received).await;
         assert!(matches!(update, Update::All(_)), "{update:?}");
     }
-    assert!((polls.load(Ordering::Relaxed) as usize) < RESYNC, "only found by the resync that comes anyway");
+    assert!(
+        (polls.load(Ordering::Relaxed) as usize) < IDLE_CHECKS_PER_RESYNC,
+        "only found by the resync that comes anyway"
+    );
     watching.abort();
 }
 
@@ -164,7 +168,7 @@ async fn a_watch_that_is_behind_brings_every_change_once_and_in_order() {
         Some((30, LEASE.replace("12", &index.to_string()).leak()))
     });
     let (updates, mut received) = mpsc::channel(8);
-    let watching = tokio::spawn(registry(vec![store], PATIENCE).watch(updates));
+    let watching = tokio::spawn(registry(vec![store], TIMEOUT).watch(updates));
     let mut seen = Vec::new();
     while seen.len() < CHANGES.len() {
         match next(&mut received).await {

@@ -35,22 +35,22 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 use weft_common::host::hostname;
 
-use crate::host::kernel::arp::{self, CardMac};
+use crate::host::kernel::arp::{self, NicMac};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::system::file;
 use crate::leases::registry::Registry;
 use crate::problem::Problems;
 
 /// How long to wait for a holder's answer. A live holder needs a few milliseconds. Every reboot is delayed by this much.
-const ANSWER: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a holder gets to register another address before it is asked again.
-const MOVING: Duration = Duration::from_secs(3);
+const RECHECK_DELAY: Duration = Duration::from_secs(3);
 const RETRY: Duration = Duration::from_secs(1);
 /// The maximum number of lease holders that are queried concurrently. More matching leases can only be a
 /// mistake.
-const ASKED: usize = 32;
+const MAX_QUERIED: usize = 32;
 /// The maximum number of its own addresses that a refused host reports.
-const ADDRESSES: usize = 8;
+const MAX_ADDRESSES: usize = 8;
 
 /// Why this host gets no lease.
 #[derive(Debug, thiserror::Error)]
@@ -65,9 +65,9 @@ pub enum DuplicateError {
     /// theirs or ours.
     #[error(
         "another machine in the LAN has this host's public address {public_ip}, the one with the \
-         MAC address {card}, and the lease {subnet} may belong to that machine. Give one of the two another address"
+         MAC address {nic}, and the lease {subnet} may belong to that machine. Give one of the two another address"
     )]
-    Neighbour { public_ip: IpAddr, card: CardMac, subnet: Subnet },
+    Neighbour { public_ip: IpAddr, nic: NicMac, subnet: Subnet },
 }
 
 /// This host's identity before it has a lease, which is compared with the existing leases.
@@ -79,7 +79,7 @@ pub(crate) struct Claim {
     /// The subnet of the previous run.
     pub previous: Option<Subnet>,
     /// Whether a device still has that subnet's address, which shows that the host has not rebooted.
-    pub is_there: bool,
+    pub has_previous_address: bool,
     /// Whether the previous run was in this process, so that its lease is certainly ours.
     pub has_moved: bool,
     pub network: Subnet,
@@ -110,7 +110,9 @@ impl Claim {
             return Relation::Unrelated;
         }
         match (value.public_ip == self.public_ip, Some(theirs) == self.id && theirs != HostId::Address) {
-            (true, false) if self.previous == Some(*subnet) && self.is_there => Relation::Unrelated,
+            (true, false) if self.previous == Some(*subnet) && self.has_previous_address => {
+                Relation::Unrelated
+            }
             (true, false) => Relation::SamePublicIp,
             (false, true) if self.previous == Some(*subnet) && self.has_moved => Relation::Unrelated,
             (false, true) if self.previous == Some(*subnet) => Relation::SameIdAndOurs,
@@ -129,55 +131,59 @@ pub(crate) async fn check_duplicates(
     registry: &Registry,
     netlink: &Netlink,
     claim: Claim,
-    memory: &Path,
+    refusal_file: &Path,
 ) -> Result<bool, DuplicateError> {
-    let holder = remembered(memory, claim.public_ip);
+    let holder = saved_holder(refusal_file, claim.public_ip);
     let check = || check_once(registry, claim, holder.as_ref());
     let who = match check().await {
         Err(DuplicateError::SamePublicIp { hostname, .. }) => format!("{hostname:?} advertises"),
-        Err(DuplicateError::Neighbour { card, .. }) => format!("the machine with the MAC address {card} has"),
+        Err(DuplicateError::Neighbour { nic, .. }) => format!("the machine with the MAC address {nic} has"),
         outcome => {
             if outcome.is_ok() {
-                let _ = file::remove(memory);
+                let _ = file::remove(refusal_file);
             }
             return outcome;
         }
     };
-    warn!("{who} this host's public address {}: asking again in {} s", claim.public_ip, MOVING.as_secs());
-    sleep(MOVING).await;
+    warn!(
+        "{who} this host's public address {}: asking again in {} s",
+        claim.public_ip,
+        RECHECK_DELAY.as_secs()
+    );
+    sleep(RECHECK_DELAY).await;
     let outcome = check().await;
     let (subnet, hostname, neighbour) = match &outcome {
         Err(DuplicateError::SamePublicIp { hostname, subnet, .. }) => (*subnet, hostname.clone(), None),
-        Err(DuplicateError::Neighbour { card, subnet, .. }) => {
-            (*subnet, "another machine".to_owned(), Some(card.to_string()))
+        Err(DuplicateError::Neighbour { nic, subnet, .. }) => {
+            (*subnet, "another machine".to_owned(), Some(nic.to_string()))
         }
         _ => return outcome,
     };
-    let refusal = refusal(netlink, claim.public_ip, Holder { subnet, hostname }, neighbour).await;
+    let refusal = build_refusal(netlink, claim.public_ip, Holder { subnet, hostname }, neighbour).await;
     let text = serde_json::to_string(&refusal).unwrap_or_default();
     // A conflict found by ARP is not remembered, because it ends as soon as the other machine changes its address.
     if refusal.neighbour.is_none()
-        && let Err(error) = file::write_atomically(memory, &text)
+        && let Err(error) = file::write_atomically(refusal_file, &text)
     {
-        debug!("{}: {error}", memory.display());
+        debug!("{}: {error}", refusal_file.display());
     }
-    leave(registry, &refusal, text).await;
+    publish_refusal(registry, &refusal, text).await;
     outcome
 }
 
 /// Loads the host that had this address when this host was last refused. That host keeps the address as long
 /// as its lease lasts, even while it restarts and cannot respond.
-fn remembered(memory: &Path, public_ip: IpAddr) -> Option<Holder> {
-    let refusal: Refusal = serde_json::from_str(&file::read(memory, true).ok()?).ok()?;
+fn saved_holder(refusal_file: &Path, public_ip: IpAddr) -> Option<Holder> {
+    let refusal: Refusal = serde_json::from_str(&file::read(refusal_file, true).ok()?).ok()?;
     (refusal.public_ip == public_ip).then_some(refusal.holder)
 }
 
 async fn check_once(
     registry: &Registry,
     claim: Claim,
-    first: Option<&Holder>,
+    known_holder: Option<&Holder>,
 ) -> Result<bool, DuplicateError> {
-    let Some(leases) = leases(registry).await else { return Ok(false) };
+    let Some(leases) = list_leases(registry).await else { return Ok(false) };
     let mut copied = None;
     let mut with_our_ip = Vec::new();
     for lease in &leases {
@@ -185,7 +191,7 @@ async fn check_once(
             Relation::Unrelated => {}
             Relation::SameId => copied = Some(lease),
             Relation::SameIdAndOurs => {
-                if answer(registry, lease.subnet).await.is_some() {
+                if query_holder(registry, lease.subnet).await.is_some() {
                     copied = Some(lease);
                 }
             }
@@ -193,19 +199,21 @@ async fn check_once(
         }
     }
     with_our_ip.sort_by_key(|lease| lease.created_index);
-    let subnets: Vec<Subnet> = with_our_ip.iter().map(|lease| lease.subnet).take(ASKED).collect();
+    let subnets: Vec<Subnet> = with_our_ip.iter().map(|lease| lease.subnet).take(MAX_QUERIED).collect();
     if !subnets.is_empty() {
         let public_ip = claim.public_ip;
-        let answers = join_all(subnets.iter().map(|subnet| answer(registry, *subnet)));
-        let (answers, neighbour) = join(answers, neighbour(public_ip)).await;
+        let answers = join_all(subnets.iter().map(|subnet| query_holder(registry, *subnet)));
+        let (answers, neighbour) = join(answers, probe_lan(public_ip)).await;
         for (subnet, answer) in subnets.iter().copied().zip(answers) {
-            let absent = first.filter(|first| first.subnet == subnet).map(|first| first.hostname.clone());
+            let absent = known_holder
+                .filter(|known_holder| known_holder.subnet == subnet)
+                .map(|known_holder| known_holder.hostname.clone());
             if let Some(hostname) = answer.or(absent) {
                 return Err(DuplicateError::SamePublicIp { public_ip, hostname, subnet });
             }
         }
-        if let Some(card) = neighbour {
-            return Err(DuplicateError::Neighbour { public_ip, card, subnet: subnets[0] });
+        if let Some(nic) = neighbour {
+            return Err(DuplicateError::Neighbour { public_ip, nic, subnet: subnets[0] });
         }
     }
     let (Some(lease), Some(id)) = (copied, claim.id) else { return Ok(false) };
@@ -220,10 +228,10 @@ async fn check_once(
 
 /// Lists all leases, retrying while the store is unavailable. Returns `None` if the store refuses; acquiring
 /// the lease will report that.
-async fn leases(registry: &Registry) -> Option<Vec<Lease>> {
+async fn list_leases(registry: &Registry) -> Option<Vec<Lease>> {
     let mut failing = Problems::new(Code::StoreAway);
     loop {
-        match registry.list_and_keep().await {
+        match registry.list_and_cache().await {
             Ok(listing) => return Some(listing.leases),
             Err(error) if error.is_unavailable() => {
                 failing.warn(&format!("the leases cannot be read, trying again: {error}"));
@@ -238,18 +246,18 @@ async fn leases(registry: &Registry) -> Option<Vec<Lease>> {
 }
 
 /// Probes with ARP for another machine in the LAN that has this address, and returns its MAC address.
-async fn neighbour(public_ip: IpAddr) -> Option<CardMac> {
-    let found = arp::other_holder(public_ip).await;
+async fn probe_lan(public_ip: IpAddr) -> Option<NicMac> {
+    let found = arp::find_conflict(public_ip).await;
     found.inspect_err(|error| debug!("asking the LAN who has {public_ip}: {error}")).ok().flatten()
 }
 
 /// Asks through the store whether a live daemon holds `subnet`. Returns that daemon's hostname.
-async fn answer(registry: &Registry, subnet: Subnet) -> Option<String> {
+async fn query_holder(registry: &Registry, subnet: Subnet) -> Option<String> {
     info!(%subnet, "asking whether another host has the lease {subnet}");
     let (keys, prefix) = (registry.keys(), registry.prefix());
     let id = mesh::format_id(rand::random());
     let (request, results) = (mesh::request_key(prefix, &id), mesh::results_dir(prefix, &id));
-    let answer = timeout(ANSWER, ask(keys, &request, &results, prefix, &id, subnet)).await;
+    let answer = timeout(RESPONSE_TIMEOUT, send_probe(keys, &request, &results, prefix, &id, subnet)).await;
     // Errors do not matter: both keys expire in a minute.
     for key in [request, results] {
         let _ = timeout(RETRY, keys.delete_all(&key)).await;
@@ -264,7 +272,7 @@ async fn answer(registry: &Registry, subnet: Subnet) -> Option<String> {
     }
 }
 
-async fn ask(
+async fn send_probe(
     keys: &Keys,
     request: &str,
     results: &str,
@@ -280,22 +288,27 @@ async fn ask(
     Ok(serde_json::from_str(&text).ok())
 }
 
-async fn refusal(netlink: &Netlink, public_ip: IpAddr, holder: Holder, neighbour: Option<String>) -> Refusal {
+async fn build_refusal(
+    netlink: &Netlink,
+    public_ip: IpAddr,
+    holder: Holder,
+    neighbour: Option<String>,
+) -> Refusal {
     let interfaces = netlink.interfaces().await.unwrap_or_default();
     let all = interfaces.iter().flat_map(|interface| &interface.addresses);
     let addresses = all
         .filter(|ip| Family::of(**ip) == Family::of(public_ip) && **ip != public_ip && !ip.is_loopback())
-        .take(ADDRESSES)
+        .take(MAX_ADDRESSES)
         .copied()
         .collect();
     Refusal { hostname: hostname(), public_ip, addresses, holder, neighbour }
 }
 
 /// Records in the store, for `cli health`, that this host was refused a lease.
-async fn leave(registry: &Registry, refusal: &Refusal, value: String) {
+async fn publish_refusal(registry: &Registry, refusal: &Refusal, value: String) {
     let key = refusal_key(registry.prefix(), refusal.public_ip);
     let written = registry.keys().put(&key, value, Some(TTL_S), Condition::Always);
-    if let Ok(Err(error)) = timeout(ANSWER, written).await {
+    if let Ok(Err(error)) = timeout(RESPONSE_TIMEOUT, written).await {
         debug!("cannot record the refusal in the store: {error}");
     }
 }
@@ -309,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_with_one_of_our_addresses_is_told_from_our_own() {
+    fn leases_are_classified_by_shared_address_and_id() {
         let mac = |n| VtepMac::locally_administered([2, 0, 0, 0, 0, n]);
         let lease = |third: u8, host: u8, mac_of| Lease {
             subnet: Subnet::new([172, 17, third, 0].into(), 24).unwrap(),
@@ -323,7 +336,7 @@ mod tests {
             public_ip: [10, 0, 0, 1].into(),
             id: Some(HostId::Vtep(mac(1))),
             previous: Some(lease(5, 0, 0).subnet),
-            is_there: false,
+            has_previous_address: false,
             has_moved: false,
             network: "172.17.0.0/16".parse().unwrap(),
         };
@@ -341,7 +354,7 @@ mod tests {
         assert_eq!(moved.relation(&lease(5, 2, 1)), Relation::Unrelated);
         assert_eq!(moved.relation(&lease(6, 2, 1)), Relation::SameId);
         // The backend has changed, or the device was deleted and made again.
-        let there = Claim { is_there: true, ..claim };
+        let there = Claim { has_previous_address: true, ..claim };
         assert_eq!(there.relation(&lease(5, 1, 2)), Relation::Unrelated);
         assert_eq!(there.relation(&lease(6, 1, 2)), Relation::SamePublicIp);
         assert_eq!(there.relation(&lease(5, 2, 1)), Relation::SameIdAndOurs);
@@ -363,11 +376,11 @@ mod tests {
     }
 
     #[test]
-    fn only_who_had_the_same_address_is_remembered() {
+    fn saved_holder_applies_only_to_the_same_address() {
         let dir = tempfile::tempdir().unwrap();
-        let memory = dir.path().join("refusal");
+        let refusal_file = dir.path().join("refusal");
         let (ours, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
-        assert_eq!(remembered(&memory, ours), None);
+        assert_eq!(saved_holder(&refusal_file, ours), None);
         let holder = Holder { subnet: "172.17.9.0/24".parse().unwrap(), hostname: "web1".into() };
         let refusal = Refusal {
             hostname: "web2".into(),
@@ -376,7 +389,10 @@ mod tests {
             holder: holder.clone(),
             neighbour: None,
         };
-        file::write_atomically(&memory, &serde_json::to_string(&refusal).unwrap()).unwrap();
-        assert_eq!((remembered(&memory, ours), remembered(&memory, other)), (Some(holder), None));
+        file::write_atomically(&refusal_file, &serde_json::to_string(&refusal).unwrap()).unwrap();
+        assert_eq!(
+            (saved_holder(&refusal_file, ours), saved_holder(&refusal_file, other)),
+            (Some(holder), None)
+        );
     }
 }

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use overlay_api::host_networks::Reached;
+use overlay_api::host_networks::ReachableNetwork;
 use overlay_kube::AccessError;
 use overlay_kube::own_node::NoSubnet;
 use overlay_types::Subnet;
@@ -25,7 +25,7 @@ pub enum SourceError {
         "this host's podCIDR {own} overlaps {reached}, which pods would make unreachable: give the cluster a pod network that no host uses \
          (--cluster-cidr of kube-controller-manager)"
     )]
-    PodCidrInUse { own: Subnet, reached: Reached },
+    PodCidrInUse { own: Subnet, reached: ReachableNetwork },
     #[error("flag -kube-subnet-mgr: {0}")]
     Kubernetes(#[from] AccessError),
     #[error("flag -net-config-path: {}: {why}", path.display())]

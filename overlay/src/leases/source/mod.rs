@@ -10,7 +10,7 @@ mod error;
 pub(crate) mod kube;
 mod network_config;
 mod store;
-mod store_upkeep;
+mod store_maintainer;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -29,7 +29,7 @@ use tokio::sync::mpsc;
 use self::duplicate::Claim;
 pub(crate) use self::error::SourceError;
 pub(crate) use self::store::StoredNetwork;
-use super::lease::{Held, KeeperSettings};
+use super::lease::{HeldLease, LeaseSettings};
 use super::registry::Update;
 use crate::host::kernel::netlink::Netlink;
 
@@ -49,7 +49,7 @@ pub(crate) type OnAnnotations = Box<dyn Fn(&BTreeMap<String, String>) + Send + S
 /// The leases of a network, and its config.
 pub(crate) type Connected = (Box<dyn Leases>, NetworkConfig);
 /// The name of this host's lease, and the maintainer that renews it.
-pub(crate) type Acquired = (LeaseName, Box<dyn Upkeep>);
+pub(crate) type Acquired = (LeaseName, Box<dyn LeaseMaintainer>);
 
 /// A source of leases that is not connected yet.
 pub(crate) trait LeaseSource: Send + Sync {
@@ -68,7 +68,7 @@ pub(crate) trait LeaseSource: Send + Sync {
 
     /// Returns `config` with the source's overrides for this host's addresses. Waits only briefly for the
     /// source.
-    fn adjust<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, Config> {
+    fn apply_overrides<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, Config> {
         Box::pin(ready(config.clone()))
     }
 
@@ -124,7 +124,7 @@ pub(crate) trait Leases: Send + Sync {
     fn acquire<'a>(
         &'a self,
         config: &'a Config,
-        settings: KeeperSettings,
+        settings: LeaseSettings,
     ) -> BoxFuture<'a, Result<Acquired, SourceError>>;
 
     /// Sends a listing of all leases, then their changes, and a new listing after missed events. Start it once containers
@@ -133,12 +133,12 @@ pub(crate) trait Leases: Send + Sync {
 }
 
 /// Renews this host's lease, and notices when it is lost.
-pub(crate) trait Upkeep: Send {
+pub(crate) trait LeaseMaintainer: Send {
     /// Waits until the next maintenance step is due, and performs it. Cancel safe.
     fn step(&mut self) -> BoxFuture<'_, ()>;
 
     /// The lease, while this host has it.
-    fn held(&self) -> Option<&Held>;
+    fn held(&self) -> Option<&HeldLease>;
 
     /// Why the lease is lost, once it is.
     fn loss(&self) -> Option<SourceError>;
@@ -166,13 +166,13 @@ pub(crate) trait Upkeep: Send {
     fn handle_skipped(&mut self, skipped: &[Skipped]);
 
     /// Records whether the host has its underlay address.
-    fn handle_address(&mut self, _is_there: bool) {}
+    fn handle_address(&mut self, _has_address: bool) {}
 }
 
-impl dyn Upkeep + '_ {
+impl dyn LeaseMaintainer + '_ {
     /// Runs `work` while renewing the lease, so that a hanging netlink request cannot cost the host its lease. `None` if the
     /// lease is lost first.
-    pub(crate) async fn during<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+    pub(crate) async fn renew_during<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = pin!(work);
         while self.loss().is_none() {
             tokio::select! {

@@ -25,7 +25,7 @@ const CONFIG_RETRY: Duration = Duration::from_secs(1);
 const COMPARE_RETRY: Duration = Duration::from_secs(10);
 /// How long [`compare_config`] relies on an idle watch before reading the key again, because the member may
 /// hang.
-const COMPARE_AGAIN: Duration = Duration::from_secs(300);
+const COMPARE_INTERVAL: Duration = Duration::from_secs(300);
 
 pub(crate) fn client(config: &Config) -> Result<Client, SourceError> {
     let mut endpoints = config.endpoints.clone();
@@ -69,7 +69,7 @@ async fn network_config(
     client: &Client,
     settings: &Config,
 ) -> Result<(Registry, NetworkConfig), RegistryError> {
-    let last_good = settings.kept("config.json");
+    let last_good = settings.persistent_file("config.json");
     // Search on every attempt, because the config may be written to either the v2 or the v3 keyspace.
     let found = search::find(client, &settings.prefix, settings.etcd_api).await?;
     let registry = Registry::new(found.keys.clone(), &found.prefix);
@@ -112,7 +112,7 @@ pub(super) async fn compare_config(registry: Registry, in_use: NetworkConfig) {
             }
         };
         differs.set(text.and_then(|text| difference(&in_use, &text)).map(str::to_owned));
-        let changed = tokio::time::timeout(COMPARE_AGAIN, keys.watch(&key, index).next()).await;
+        let changed = tokio::time::timeout(COMPARE_INTERVAL, keys.watch(&key, index).next()).await;
         if matches!(changed, Ok(Err(error)) if !is_gap(&error)) {
             tokio::time::sleep(COMPARE_RETRY).await;
         }

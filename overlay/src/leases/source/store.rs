@@ -13,11 +13,11 @@ use tracing::info;
 
 use super::duplicate::{self, Claim, DuplicateError};
 use super::network_config::{client, compare_config, wait_for_config};
-use super::store_upkeep::StoreUpkeep;
+use super::store_maintainer::StoreMaintainer;
 use super::{Acquired, Connected, LeaseSource, Leases, OnAnnotations, SourceError};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::saved_subnet;
-use crate::leases::lease::KeeperSettings;
+use crate::leases::lease::LeaseSettings;
 use crate::leases::registry::{Registry, Update};
 
 pub(super) struct Store {
@@ -73,7 +73,7 @@ impl Leases for StoredNetwork {
     }
 
     fn shortest_prefix(&self, network: Subnet) -> u8 {
-        peers::shortest(network)
+        peers::min_prefix_len(network)
     }
 
     fn check_duplicates<'a>(
@@ -83,23 +83,27 @@ impl Leases for StoredNetwork {
         claim: Claim,
     ) -> BoxFuture<'a, Result<bool, SourceError>> {
         Box::pin(async move {
-            let settled =
-                duplicate::check_duplicates(&self.registry, netlink, claim, &config.kept("refused.json"))
-                    .await;
-            if let Err(DuplicateError::SamePublicIp { .. } | DuplicateError::Neighbour { .. }) = &settled {
+            let outcome = duplicate::check_duplicates(
+                &self.registry,
+                netlink,
+                claim,
+                &config.persistent_file("refused.json"),
+            )
+            .await;
+            if let Err(DuplicateError::SamePublicIp { .. } | DuplicateError::Neighbour { .. }) = &outcome {
                 // This host has no lease, and its saved subnet may belong to the other host.
-                saved_subnet::forget(config);
+                saved_subnet::remove_files(config);
             }
-            Ok(settled?)
+            Ok(outcome?)
         })
     }
 
     fn acquire<'a>(
         &'a self,
         _: &'a Config,
-        settings: KeeperSettings,
+        settings: LeaseSettings,
     ) -> BoxFuture<'a, Result<Acquired, SourceError>> {
-        Box::pin(async move { Ok(StoreUpkeep::acquire(settings, self.registry.clone()).await?) })
+        Box::pin(async move { Ok(StoreMaintainer::acquire(settings, self.registry.clone()).await?) })
     }
 
     fn watch(&self, updates: mpsc::Sender<Update>) -> BoxFuture<'static, ()> {

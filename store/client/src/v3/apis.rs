@@ -36,7 +36,7 @@ impl Client {
     fn probe_apis(&self) -> BoxFuture<'_, Result<Apis, ClientError>> {
         Box::pin(async move {
             let v2 = HttpCall::get("/v2/members".to_owned());
-            let (endpoint, answer) = self.http.anywhere(&v2, self.http.patience()).await?;
+            let (endpoint, answer) = self.http.send_with_failover(&v2, self.http.exchange_timeout()).await?;
             let request = RangeRequest {
                 key: "health".into(),
                 serializable: true,
@@ -49,16 +49,16 @@ impl Client {
             };
             let begin = Instant::now();
             let is_late = || self.request_timeout.is_some_and(|limit| begin.elapsed() >= limit);
-            let v3 = match self.ask(endpoint, &request, self.request_timeout, &rpc).await {
+            let v3 = match self.call_endpoint(endpoint, &request, self.request_timeout, &rpc).await {
                 Ok(_) => true,
                 Err(FailedCall::Refused(ClientError::Rpc { code, .. })) => code != Code::Unimplemented,
                 Err(FailedCall::Refused(error)) => return Err(error),
                 // A timeout proves nothing: the server may support v3 and just be slow.
-                Err(lost @ FailedCall::Unanswered(_)) if is_late() => return Err(lost.at(endpoint)),
+                Err(lost @ FailedCall::Unanswered(_)) if is_late() => return Err(lost.into_error(endpoint)),
                 Err(FailedCall::Unanswered(_)) => {
                     // The server either does not speak gRPC, or has just died. Check that it still responds
                     // over HTTP/1.1.
-                    self.http.at(endpoint, &v2).await?;
+                    self.http.send_to(endpoint, &v2).await?;
                     false
                 }
             };

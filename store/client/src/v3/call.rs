@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     ClientError,
-    conn::{NoResponse, before},
+    conn::{NoResponse, with_deadline},
     url::Endpoint,
 };
 
@@ -40,7 +40,7 @@ impl FailedCall {
     }
 
     /// Converts the failure into the caller's error, when no further endpoint will be tried.
-    pub(super) fn at(self, endpoint: &Endpoint) -> ClientError {
+    pub(super) fn into_error(self, endpoint: &Endpoint) -> ClientError {
         match self {
             Self::Refused(error) => error,
             Self::Unanswered(NoResponse { sent: true, why }) => {
@@ -70,8 +70,8 @@ impl Client {
     {
         let mut attempts = Vec::new();
         let mut refused = None;
-        for (index, endpoint) in self.http.in_turn() {
-            let lost = match self.ask_whoever_leads(endpoint, &request, &rpc).await {
+        for (index, endpoint) in self.http.failover_order() {
+            let lost = match self.call_across_leader_changes(endpoint, &request, &rpc).await {
                 Ok(answer) => {
                     self.http.pinned.store(index, Ordering::Relaxed);
                     return Ok(answer);
@@ -104,11 +104,11 @@ impl Client {
         F: Future<Output = Result<Response<A>, Status>>,
     {
         let mut attempts = Vec::new();
-        for (index, endpoint) in self.http.in_turn() {
+        for (index, endpoint) in self.http.failover_order() {
             let pin = |index: usize| {
                 self.http.pinned.store(index % self.http.endpoints.len(), Ordering::Relaxed);
             };
-            match self.ask(endpoint, &request, self.request_timeout, &rpc).await {
+            match self.call_endpoint(endpoint, &request, self.request_timeout, &rpc).await {
                 Ok(answer) => {
                     pin(index);
                     return Ok(answer);
@@ -117,11 +117,11 @@ impl Client {
                     attempts.push((endpoint.url.clone(), why));
                 }
                 Err(lost) => {
-                    let error = lost.at(endpoint);
+                    let error = lost.into_error(endpoint);
                     // If the member is unavailable or did not respond, the next request starts at the next
                     // endpoint.
-                    let is_silent = matches!(error, ClientError::Unanswered { .. });
-                    pin(if is_silent || error.is_unavailable() { index + 1 } else { index });
+                    let is_unanswered = matches!(error, ClientError::Unanswered { .. });
+                    pin(if is_unanswered || error.is_unavailable() { index + 1 } else { index });
                     return Err(error);
                 }
             }
@@ -130,7 +130,7 @@ impl Client {
     }
 
     /// Calls one endpoint, and retries after "leader changed" errors until the request timeout expires.
-    async fn ask_whoever_leads<Q: Clone, A, F>(
+    async fn call_across_leader_changes<Q: Clone, A, F>(
         &self,
         endpoint: &Endpoint,
         request: &Q,
@@ -142,7 +142,7 @@ impl Client {
         let begin = Instant::now();
         loop {
             let left = self.request_timeout.map(|limit| limit.saturating_sub(begin.elapsed()));
-            match self.ask(endpoint, request, left, rpc).await {
+            match self.call_endpoint(endpoint, request, left, rpc).await {
                 Err(FailedCall::Refused(error))
                     if error.is_leader_changed() && left.is_none_or(|left| !left.is_zero()) => {}
                 answer => return answer,
@@ -151,7 +151,7 @@ impl Client {
     }
 
     /// Calls the server at `client_url`, without failover.
-    pub(super) async fn at<Q: Clone, A, F>(
+    pub(super) async fn call_url<Q: Clone, A, F>(
         &self,
         client_url: &str,
         request: Q,
@@ -162,12 +162,12 @@ impl Client {
         F: Future<Output = Result<Response<A>, Status>>,
     {
         let endpoint = self.http.endpoint(client_url)?;
-        self.ask(&endpoint, &request, limit, &rpc).await.map_err(|lost| lost.at(&endpoint))
+        self.call_endpoint(&endpoint, &request, limit, &rpc).await.map_err(|lost| lost.into_error(&endpoint))
     }
 
     /// Calls one endpoint. Retries once with a new token if the token is rejected, and once with the v2
     /// credentials if the store requests them.
-    pub(super) async fn ask<Q: Clone, A, F>(
+    pub(super) async fn call_endpoint<Q: Clone, A, F>(
         &self,
         endpoint: &Endpoint,
         request: &Q,
@@ -180,37 +180,37 @@ impl Client {
         let deadline = limit.map(|limit| Instant::now() + limit);
         let channel = self.channel().only(endpoint.clone());
         let unsent = |why| FailedCall::Unanswered(NoResponse { sent: false, why });
-        match before(deadline, channel.connect()).await {
+        match with_deadline(deadline, channel.connect()).await {
             None => return Err(unsent("timed out".to_owned())),
             Some(connected) => connected.map_err(|error| unsent(error.to_string()))?,
         }
         let (mut may_renew, mut login) = (self.login.as_ref(), None);
         loop {
-            let mut asked = Request::new(request.clone());
+            let mut attempt = Request::new(request.clone());
             if let Some(login) = &login {
-                asked.metadata_mut().insert("authorization", MetadataValue::clone(login));
+                attempt.metadata_mut().insert("authorization", MetadataValue::clone(login));
             }
-            let answer = before(deadline, rpc(channel.clone(), asked)).await;
+            let answer = with_deadline(deadline, rpc(channel.clone(), attempt)).await;
             let Some(answer) = answer else {
                 // The timeout may be caused by a dead connection, so do not reuse it.
-                channel.leave().await;
-                return Err(FailedCall::Unanswered(NoResponse::late()));
+                channel.evict_connections().await;
+                return Err(FailedCall::Unanswered(NoResponse::timed_out()));
             };
             let status = match answer {
                 Ok(answer) => return Ok(answer.into_inner()),
                 Err(status) => status,
             };
             if login.is_none() && wants_v2_root(&status) {
-                login = self.http.login_of_v2();
+                login = self.http.basic_auth_metadata();
                 if login.is_some() {
                     continue;
                 }
             }
             let Some(login) = may_renew.take() else { return Err(FailedCall::new(&status, endpoint)) };
-            if !wants_new_token(&status) && !login.may_be_wanted_now(&status).await {
+            if !wants_new_token(&status) && !login.may_now_be_required(&status).await {
                 return Err(FailedCall::new(&status, endpoint));
             }
-            login.forget().await;
+            login.invalidate().await;
         }
     }
 }

@@ -30,7 +30,7 @@ use tonic::{Status, body::Body, codegen::Service};
 use super::login::TokenLogin;
 use crate::{
     conn::NoResponse,
-    dial::{DialError, Dialer, HttpVersion, NO_HTTP2, StoreStream, reason},
+    dial::{DialError, Dialer, HttpVersion, NO_HTTP2, StoreStream, describe_error},
     url::Endpoint,
 };
 
@@ -44,7 +44,7 @@ const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 
 /// The connections of a client and its clones.
-pub(super) struct Links {
+pub(super) struct Http2Pool {
     dialer: Dialer,
     slots: Mutex<BTreeMap<Endpoint, Arc<tokio::sync::Mutex<EndpointSlot>>>>,
 }
@@ -65,7 +65,7 @@ struct V3Connection {
 /// The first transport error of a connection. It is recorded separately because HTTP/2 errors omit the cause.
 type FirstFault = Arc<OnceLock<String>>;
 
-impl Links {
+impl Http2Pool {
     pub(super) fn new(dialer: Dialer) -> Self {
         Self { dialer, slots: Mutex::default() }
     }
@@ -76,8 +76,8 @@ impl Links {
     }
 
     /// Returns the connection to an endpoint, and whether this call opened it.
-    async fn to(&self, endpoint: &Endpoint) -> Result<(V3Connection, bool), DialError> {
-        let asked = Instant::now();
+    async fn get_or_connect(&self, endpoint: &Endpoint) -> Result<(V3Connection, bool), DialError> {
+        let requested_at = Instant::now();
         let slot = self.slot(endpoint);
         let mut slot = slot.lock().await;
         if let Some(link) = slot.link.as_ref().filter(|link| !link.sender.is_closed()) {
@@ -85,7 +85,7 @@ impl Links {
         }
         // Tasks that waited during a failed attempt share its error. Otherwise their connect timeouts would
         // add up.
-        if let Some((_, why)) = slot.failed.as_ref().filter(|(when, _)| *when > asked) {
+        if let Some((_, why)) = slot.failed.as_ref().filter(|(when, _)| *when > requested_at) {
             return Err(why.clone());
         }
         match self.connect(endpoint).await {
@@ -101,7 +101,7 @@ impl Links {
     }
 
     /// Removes the endpoint's connection from the pool. Calls in flight continue.
-    async fn leave(&self, endpoint: &Endpoint) {
+    async fn evict(&self, endpoint: &Endpoint) {
         self.slot(endpoint).lock().await.link = None;
     }
 
@@ -118,7 +118,7 @@ impl Links {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .handshake(TokioIo::new(stream))
             .await
-            .map_err(|error| DialError::Setup(reason(&error, endpoint)))?;
+            .map_err(|error| DialError::Setup(describe_error(&error, endpoint)))?;
         // The task exits when the senders are dropped or the server closes the connection. Calls in flight
         // also get its error.
         tokio::spawn(async move {
@@ -131,7 +131,7 @@ impl Links {
 /// Sends gRPC requests to one of a client's endpoints.
 #[derive(Clone)]
 pub struct Channel {
-    links: Arc<Links>,
+    links: Arc<Http2Pool>,
     login: Option<Arc<TokenLogin>>,
     endpoints: Arc<[Endpoint]>,
     /// The index of the endpoint to try first.
@@ -146,7 +146,7 @@ impl fmt::Debug for Channel {
 
 impl Channel {
     pub(super) fn new(
-        links: &Arc<Links>,
+        links: &Arc<Http2Pool>,
         login: Option<&Arc<TokenLogin>>,
         endpoints: &Arc<[Endpoint]>,
         pinned: &Arc<AtomicUsize>,
@@ -172,20 +172,20 @@ impl Channel {
     /// Ensures that the channel's first endpoint is connected.
     pub(super) async fn connect(&self) -> Result<(), DialError> {
         match self.endpoints.first() {
-            Some(endpoint) => self.links.to(endpoint).await.map(|_| ()),
+            Some(endpoint) => self.links.get_or_connect(endpoint).await.map(|_| ()),
             None => Ok(()),
         }
     }
 
     /// Removes the channel's connections from the pool, after a call has timed out.
-    pub(super) async fn leave(&self) {
+    pub(super) async fn evict_connections(&self) {
         for endpoint in &*self.endpoints {
-            self.links.leave(endpoint).await;
+            self.links.evict(endpoint).await;
         }
     }
 
     /// Sends a request to the first endpoint that accepts it.
-    async fn send(self, mut request: Request<Body>) -> Result<Response<AnswerBody>, Status> {
+    async fn send(self, mut request: Request<Body>) -> Result<Response<GrpcResponseBody>, Status> {
         let authenticate = |login| async { AuthClient::new(self.anonymous()).authenticate(login).await };
         if let Some(login) = &self.login
             && let Some(token) = login.token(authenticate).await?
@@ -223,32 +223,33 @@ impl Channel {
         &self,
         endpoint: &Endpoint,
         mut request: Request<Body>,
-    ) -> Result<Response<AnswerBody>, (NoResponse, Option<Box<Request<Body>>>)> {
+    ) -> Result<Response<GrpcResponseBody>, (NoResponse, Option<Box<Request<Body>>>)> {
         let unsent = |why, request| (NoResponse { sent: false, why }, Some(Box::new(request)));
         match address(endpoint, request.uri()) {
             Ok(uri) => *request.uri_mut() = uri,
             Err(error) => return Err(unsent(error.to_string(), request)),
         }
         loop {
-            let (mut link, is_new) = match self.links.to(endpoint).await {
+            let (mut link, is_new) = match self.links.get_or_connect(endpoint).await {
                 Ok(link) => link,
                 Err(why) => return Err(unsent(why.to_string(), request)),
             };
             let mut error = match link.sender.try_send_request(request).await {
                 Ok(answer) => {
                     let endpoint = endpoint.clone();
-                    let broken =
-                        move |error| status(NoResponse { sent: true, why: link.why(&error, &endpoint) });
+                    let broken = move |error| {
+                        status(NoResponse { sent: true, why: link.failure_reason(&error, &endpoint) })
+                    };
                     return Ok(answer.map(|body| body.map_err(broken).boxed_unsync()));
                 }
                 Err(error) => error,
             };
             let back = error.take_message();
-            let why = link.why(error.error(), endpoint);
+            let why = link.failure_reason(error.error(), endpoint);
             match back {
                 // The server closed the idle connection, so retry on a new one.
                 Some(back) if !is_new => {
-                    self.links.leave(endpoint).await;
+                    self.links.evict(endpoint).await;
                     request = back;
                 }
                 Some(back) => return Err(unsent(why, back)),
@@ -259,16 +260,16 @@ impl Channel {
 }
 
 impl V3Connection {
-    fn why(&self, error: &hyper::Error, endpoint: &Endpoint) -> String {
-        self.fault.get().cloned().unwrap_or_else(|| reason(error, endpoint))
+    fn failure_reason(&self, error: &hyper::Error, endpoint: &Endpoint) -> String {
+        self.fault.get().cloned().unwrap_or_else(|| describe_error(error, endpoint))
     }
 }
 
 /// The body of a gRPC response.
-type AnswerBody = UnsyncBoxBody<Bytes, Status>;
+type GrpcResponseBody = UnsyncBoxBody<Bytes, Status>;
 
 impl Service<Request<Body>> for Channel {
-    type Response = Response<AnswerBody>;
+    type Response = Response<GrpcResponseBody>;
     type Error = Status;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Status>> + Send>>;
 
@@ -308,7 +309,7 @@ const WANTS_TLS: &[u8] = b"HTTP request to an HTTPS server.\n";
 const SPEAKS_TLS: &str = "the server speaks TLS (is it an https:// endpoint?)";
 
 /// Returns a diagnosis if a server's first bytes are not an HTTP/2 SETTINGS frame (RFC 9113 section 3.4).
-fn misfit(first: &[u8]) -> Option<&'static str> {
+fn protocol_mismatch(first: &[u8]) -> Option<&'static str> {
     match first {
         [] => Some("the server closed the connection (is it an https:// endpoint?)"),
         // This is a TLS alert record.
@@ -321,8 +322,8 @@ fn misfit(first: &[u8]) -> Option<&'static str> {
 
 impl ObservedStream {
     /// Records `error`, unless an earlier failure is already recorded.
-    fn broke(&self, error: &io::Error) {
-        let mut why = reason(error, &self.endpoint);
+    fn record_error(&self, error: &io::Error) {
+        let mut why = describe_error(error, &self.endpoint);
         // A TLS server may reset the connection of a client that does not speak TLS before its answer is read.
         if !self.has_read && !self.endpoint.https {
             why.push_str(" (is it an https:// endpoint?)");
@@ -341,10 +342,12 @@ impl AsyncRead for ObservedStream {
         let filled = buffer.filled().len();
         let read = ready!(Pin::new(&mut this.stream).poll_read(cx, buffer));
         match &read {
-            Err(error) => this.broke(error),
+            Err(error) => this.record_error(error),
             Ok(()) if !this.has_read => {
                 this.has_read = true;
-                if let Some(why) = misfit(&buffer.filled()[filled..]).filter(|_| !this.endpoint.https) {
+                if let Some(why) =
+                    protocol_mismatch(&buffer.filled()[filled..]).filter(|_| !this.endpoint.https)
+                {
                     let _ = this.fault.set(why.to_owned());
                 }
             }
@@ -358,7 +361,7 @@ impl AsyncWrite for ObservedStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = ready!(Pin::new(&mut this.stream).poll_write(cx, bytes));
-        Poll::Ready(written.inspect_err(|error| this.broke(error)))
+        Poll::Ready(written.inspect_err(|error| this.record_error(error)))
     }
 
     fn poll_write_vectored(
@@ -368,7 +371,7 @@ impl AsyncWrite for ObservedStream {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = ready!(Pin::new(&mut this.stream).poll_write_vectored(cx, slices));
-        Poll::Ready(written.inspect_err(|error| this.broke(error)))
+        Poll::Ready(written.inspect_err(|error| this.record_error(error)))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -378,7 +381,7 @@ impl AsyncWrite for ObservedStream {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let flushed = ready!(Pin::new(&mut this.stream).poll_flush(cx));
-        Poll::Ready(flushed.inspect_err(|error| this.broke(error)))
+        Poll::Ready(flushed.inspect_err(|error| this.record_error(error)))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -393,18 +396,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_that_wants_tls_is_told_from_an_old_one() {
+    fn tls_server_is_distinguished_from_an_http1_server() {
         let refusal = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
-        assert_eq!(misfit(refusal), Some(SPEAKS_TLS));
-        assert_eq!(misfit(&[0x15, 3, 1, 0, 2]), Some(SPEAKS_TLS));
-        assert_eq!(misfit(b"HTTP/1.1 400 Bad Request\r\n\r\n"), Some(NO_HTTP2));
-        assert_eq!(misfit(&[0, 0, 0, 4, 0, 0, 0, 0, 0]), None);
+        assert_eq!(protocol_mismatch(refusal), Some(SPEAKS_TLS));
+        assert_eq!(protocol_mismatch(&[0x15, 3, 1, 0, 2]), Some(SPEAKS_TLS));
+        assert_eq!(protocol_mismatch(b"HTTP/1.1 400 Bad Request\r\n\r\n"), Some(NO_HTTP2));
+        assert_eq!(protocol_mismatch(&[0, 0, 0, 4, 0, 0, 0, 0, 0]), None);
     }
 
     /// TLS buffers writes, so a flush may be the first operation that fails.
     #[tokio::test]
     #[allow(clippy::unwrap_used, reason = "tests")]
-    async fn a_connection_that_breaks_while_it_is_flushed_says_why() {
+    async fn flush_error_is_recorded() {
         let (stream, other) = tokio::io::duplex(8);
         drop(other);
         let endpoint = Endpoint::parse("https://127.0.0.1:2379").unwrap();

@@ -8,7 +8,7 @@ use futures_util::stream;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Code, Request, Status};
 
-use super::{ANSWER_LIMIT_BYTES, Client};
+use super::{Client, RESPONSE_LIMIT_BYTES};
 use crate::ClientError;
 
 /// How long to wait after a failure.
@@ -57,7 +57,7 @@ impl Client {
         Box::pin(async move {
             let renew = |channel, request: Request<LeaseKeepAliveRequest>| async move {
                 let request = request.map(|request| stream::iter([request]));
-                let mut client = LeaseClient::new(channel).max_decoding_message_size(ANSWER_LIMIT_BYTES);
+                let mut client = LeaseClient::new(channel).max_decoding_message_size(RESPONSE_LIMIT_BYTES);
                 let mut answers = client.lease_keep_alive(request).await?.into_inner();
                 let answer = answers.message().await?;
                 let answer =

@@ -17,7 +17,7 @@ enum LoginToken {
     /// No token has been requested yet, or the last one was invalidated.
     Unknown,
     /// The store does not support authentication, or has it disabled.
-    Needless,
+    NotRequired,
     Known(HeaderValue),
 }
 
@@ -37,15 +37,15 @@ impl TokenLogin {
         let mut token = self.token.lock().await;
         if matches!(*token, LoginToken::Unknown) {
             let request = AuthenticateRequest { name: self.name.clone(), password: self.password.clone() };
-            *token = Self::read(authenticate(request).await)?;
+            *token = Self::parse_response(authenticate(request).await)?;
         }
         Ok(match &*token {
             LoginToken::Known(value) => Some(value.clone()),
-            LoginToken::Unknown | LoginToken::Needless => None,
+            LoginToken::Unknown | LoginToken::NotRequired => None,
         })
     }
 
-    fn read(answer: Result<Response<AuthenticateResponse>, Status>) -> Result<LoginToken, Status> {
+    fn parse_response(answer: Result<Response<AuthenticateResponse>, Status>) -> Result<LoginToken, Status> {
         match answer {
             Ok(answer) => {
                 let token = HeaderValue::try_from(answer.into_inner().token);
@@ -53,7 +53,7 @@ impl TokenLogin {
                 token.set_sensitive(true);
                 Ok(LoginToken::Known(token))
             }
-            Err(error) if is_needless(&error) => Ok(LoginToken::Needless),
+            Err(error) if is_auth_disabled(&error) => Ok(LoginToken::NotRequired),
             Err(error) => Err(error),
         }
     }
@@ -61,17 +61,17 @@ impl TokenLogin {
     /// Returns whether `error` suggests that authentication was enabled after the store had reported it as
     /// disabled. Without a token, the store identifies the client by the name in its certificate, and denies
     /// what that user may not do.
-    pub(super) async fn may_be_wanted_now(&self, error: &Status) -> bool {
-        error.code() == Code::PermissionDenied && matches!(*self.token.lock().await, LoginToken::Needless)
+    pub(super) async fn may_now_be_required(&self, error: &Status) -> bool {
+        error.code() == Code::PermissionDenied && matches!(*self.token.lock().await, LoginToken::NotRequired)
     }
 
     /// Discards the cached token, so that the next call authenticates again.
-    pub(super) async fn forget(&self) {
+    pub(super) async fn invalidate(&self) {
         *self.token.lock().await = LoginToken::Unknown;
     }
 }
 
-fn is_needless(error: &Status) -> bool {
+fn is_auth_disabled(error: &Status) -> bool {
     error.code() == Code::Unimplemented || error.message().contains("authentication is not enabled")
 }
 
@@ -83,7 +83,7 @@ pub(super) fn wants_v2_root(error: &Status) -> bool {
 
 impl crate::Client {
     /// Returns the client's basic authentication header as gRPC metadata.
-    pub(super) fn login_of_v2(&self) -> Option<AsciiMetadataValue> {
+    pub(super) fn basic_auth_metadata(&self) -> Option<AsciiMetadataValue> {
         self.authorization.as_ref()?.to_str().ok()?.parse().ok()
     }
 }

@@ -48,7 +48,7 @@ use tonic::{Request, Status, Streaming};
 
 use super::{ClientError, Config};
 use call::is_read_only;
-use channel::Links;
+use channel::Http2Pool;
 use login::TokenLogin;
 use unary::Route;
 
@@ -60,14 +60,14 @@ pub use tonic::Code;
 pub use watch::Watch;
 
 /// The maximum size of a response, which bounds memory use.
-const ANSWER_LIMIT_BYTES: usize = super::conn::BODY_LIMIT_BYTES;
+const RESPONSE_LIMIT_BYTES: usize = super::conn::BODY_LIMIT_BYTES;
 
 /// A client of the v3 API. Clones share the connections and the preferred endpoint.
 #[derive(Clone)]
 pub struct Client {
     /// The v2 client, which also holds the endpoint list and the preferred endpoint.
     http: super::Client,
-    links: Arc<Links>,
+    links: Arc<Http2Pool>,
     login: Option<Arc<TokenLogin>>,
     request_timeout: Option<Duration>,
 }
@@ -86,7 +86,7 @@ impl Client {
     pub fn new(config: Config) -> Result<Self, ClientError> {
         let Config { username, password, request_timeout, .. } = config.clone();
         let http = super::Client::new(config)?;
-        let links = Arc::new(Links::new(http.pool.dialer.clone()));
+        let links = Arc::new(Http2Pool::new(http.pool.dialer.clone()));
         // Without a password, the client certificate authenticates the user.
         let login = username.zip(password.filter(|password| !password.is_empty()));
         let login = login.map(|(name, password)| Arc::new(TokenLogin::new(name, password)));
@@ -99,7 +99,7 @@ impl Client {
     pub fn unverified(mut self) -> Self {
         let dialer = self.http.pool.dialer.clone().unverified();
         self.http.pool = Arc::new(super::Pool::new(dialer.clone()));
-        Self { links: Arc::new(Links::new(dialer)), ..self }
+        Self { links: Arc::new(Http2Pool::new(dialer)), ..self }
     }
 
     /// Requests a snapshot of all keys, which is streamed in chunks. If the store requires the v2 root user
@@ -110,7 +110,7 @@ impl Client {
     pub async fn snapshot(&self, v2: &super::Client) -> Result<Streaming<SnapshotResponse>, Status> {
         let mut snapshots = MaintenanceClient::new(self.channel());
         let answered = snapshots.snapshot(SnapshotRequest {}).await;
-        let answered = match (answered, v2.login_of_v2()) {
+        let answered = match (answered, v2.basic_auth_metadata()) {
             (Err(refused), Some(login)) if login::wants_v2_root(&refused) => {
                 let mut request = Request::new(SnapshotRequest {});
                 request.metadata_mut().insert("authorization", login);

@@ -15,7 +15,7 @@ use tonic::{
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 
-use super::{ANSWER_LIMIT_BYTES, Channel, Client};
+use super::{Channel, Client, RESPONSE_LIMIT_BYTES};
 use crate::ClientError;
 
 /// Selects the endpoints that may get a call.
@@ -51,7 +51,7 @@ impl Method {
         request: Request<Bytes>,
     ) -> BoxFuture<'static, Result<Response<AnyResponse>, Status>> {
         Box::pin(async move {
-            let mut grpc = Grpc::new(channel).max_decoding_message_size(ANSWER_LIMIT_BYTES);
+            let mut grpc = Grpc::new(channel).max_decoding_message_size(RESPONSE_LIMIT_BYTES);
             grpc.ready().await?;
             grpc.unary(request, PathAndQuery::from_static(self.path), self).await
         })
@@ -81,7 +81,7 @@ impl Client {
         match route {
             Route::Read => Box::pin(self.read(request, rpc)),
             Route::Write => Box::pin(self.write(request, rpc)),
-            Route::At(client_url, timeout) => Box::pin(self.at(client_url, request, timeout, rpc)),
+            Route::At(client_url, timeout) => Box::pin(self.call_url(client_url, request, timeout, rpc)),
         }
     }
 }

@@ -17,7 +17,7 @@ use tokio::{
 };
 use tonic::{Code, Request, Response, Status, Streaming, metadata::MetadataValue};
 
-use super::{ANSWER_LIMIT_BYTES, Channel, Client, call::FailedCall};
+use super::{Channel, Client, RESPONSE_LIMIT_BYTES, call::FailedCall};
 use crate::ClientError;
 
 /// The minimum interval between two attempts to open a stream.
@@ -32,15 +32,15 @@ pub struct Watch {
     /// The request for the next stream. Its `start_revision` advances to the first undelivered revision.
     request: WatchCreateRequest,
     /// The highest revision that the store is known to have had.
-    seen: i64,
+    highest_revision: i64,
     /// The buffered events of a fragmented response.
     fragments: Vec<Event>,
-    stream: Option<AnswerStream>,
+    stream: Option<ResponseStream>,
     next_attempt: Instant,
 }
 
-struct AnswerStream {
-    answers: Streaming<WatchResponse>,
+struct ResponseStream {
+    responses: Streaming<WatchResponse>,
     /// Ends the server's side of the watch when it is dropped.
     _requests: mpsc::Sender<WatchRequest>,
     /// The index of the stream's endpoint.
@@ -56,7 +56,7 @@ impl fmt::Debug for Watch {
 impl Watch {
     pub(super) fn new(client: Client, request: WatchCreateRequest) -> Self {
         let next_attempt = Instant::now();
-        Self { client, request, seen: 0, fragments: Vec::new(), stream: None, next_attempt }
+        Self { client, request, highest_revision: 0, fragments: Vec::new(), stream: None, next_attempt }
     }
 
     /// Waits for the next events, or for a progress notification if the request enables them. The method is
@@ -74,19 +74,19 @@ impl Watch {
                 self.open().await?;
                 continue;
             };
-            match stream.answers.message().await {
+            match stream.responses.message().await {
                 Ok(Some(answer)) => {
-                    if let Some(answer) = self.take(answer)? {
+                    if let Some(answer) = self.handle_response(answer)? {
                         return Ok(answer);
                     }
                 }
-                Ok(None) => self.leave("the server ended the stream"),
+                Ok(None) => self.fail_over("the server ended the stream"),
                 Err(status) => {
                     let endpoint = &self.client.http.endpoints[stream.endpoint];
                     match FailedCall::new(&status, endpoint) {
-                        FailedCall::Unanswered(failure) => self.leave(&failure.why),
+                        FailedCall::Unanswered(failure) => self.fail_over(&failure.why),
                         FailedCall::Refused(error) if error.is_unavailable() => {
-                            self.leave(&error.to_string());
+                            self.fail_over(&error.to_string());
                         }
                         FailedCall::Refused(error) => {
                             self.stream = None;
@@ -99,8 +99,8 @@ impl Watch {
     }
 
     /// Drops the stream, so that the next one is opened at the next endpoint.
-    fn leave(&mut self, why: &str) {
-        let Some(AnswerStream { endpoint, .. }) = self.stream.take() else { return };
+    fn fail_over(&mut self, why: &str) {
+        let Some(ResponseStream { endpoint, .. }) = self.stream.take() else { return };
         let http = &self.client.http;
         tracing::debug!(endpoint = http.endpoints[endpoint].url, why, "the watch is lost");
         // Another watch may have changed the endpoint already.
@@ -116,11 +116,11 @@ impl Watch {
             if let Some(login) = &self.client.login {
                 // Get a fresh token, because etcd 3.4 rejects a watch with an expired token as "permission
                 // denied".
-                login.forget().await;
+                login.invalidate().await;
             }
-            let (answers, requests, created) = self.client.read(self.request.clone(), create).await?;
+            let (responses, requests, created) = self.client.read(self.request.clone(), create).await?;
             let revision = created.header.as_ref().map_or(0, |header| header.revision);
-            if revision < self.seen {
+            if revision < self.highest_revision {
                 // Either this member lags, or the store was replaced. A linearizable read distinguishes the
                 // two.
                 let request = RangeRequest {
@@ -129,43 +129,43 @@ impl Watch {
                     ..RangeRequest::default()
                 };
                 let now = self.client.range(request).await?.header.map_or(0, |header| header.revision);
-                if now < self.seen {
-                    return Err(ClientError::WentBack { before: self.seen, now });
+                if now < self.highest_revision {
+                    return Err(ClientError::WentBack { before: self.highest_revision, now });
                 }
             }
             let endpoint = self.client.http.pinned.load(Ordering::Relaxed) % self.client.http.endpoints.len();
-            self.stream = Some(AnswerStream { answers, _requests: requests, endpoint });
-            self.take(created).map(|_| ())
+            self.stream = Some(ResponseStream { responses, _requests: requests, endpoint });
+            self.handle_response(created).map(|_| ())
         })
     }
 
     /// Updates the resume revision and reassembles fragments. Returns the response to deliver, if any.
-    fn take(&mut self, mut answer: WatchResponse) -> Result<Option<WatchResponse>, ClientError> {
-        if answer.canceled {
+    fn handle_response(&mut self, mut response: WatchResponse) -> Result<Option<WatchResponse>, ClientError> {
+        if response.canceled {
             let endpoint = self.stream.take().map(|stream| &self.client.http.endpoints[stream.endpoint]);
             let endpoint = endpoint.map(|endpoint| endpoint.url.clone()).unwrap_or_default();
-            let (code, message) = why_canceled(&answer);
+            let (code, message) = cancellation_error(&response);
             return Err(ClientError::Rpc { code, message, endpoint });
         }
-        let revision = answer.header.as_ref().map_or(0, |header| header.revision);
-        self.seen = self.seen.max(revision);
-        if answer.created {
+        let revision = response.header.as_ref().map_or(0, |header| header.revision);
+        self.highest_revision = self.highest_revision.max(revision);
+        if response.created {
             if self.request.start_revision == 0 {
                 self.request.start_revision = revision + 1;
             }
             return Ok(None);
         }
-        self.fragments.append(&mut answer.events);
-        if answer.fragment {
+        self.fragments.append(&mut response.events);
+        if response.fragment {
             return Ok(None);
         }
-        answer.events = std::mem::take(&mut self.fragments);
+        response.events = std::mem::take(&mut self.fragments);
         // Progress notifications do not advance the resume revision: up to 3.4.24 and 3.5.7, etcd may send
         // one before an earlier event.
-        if let Some(kv) = answer.events.last().and_then(|event| event.kv.as_ref()) {
+        if let Some(kv) = response.events.last().and_then(|event| event.kv.as_ref()) {
             self.request.start_revision = kv.mod_revision + 1;
         }
-        Ok(Some(answer))
+        Ok(Some(response))
     }
 }
 
@@ -180,7 +180,7 @@ async fn create(channel: Channel, request: Request<WatchCreateRequest>) -> Resul
     // A member without a leader gets no events. This header makes it reject the watch, or close the stream
     // when it loses its leader.
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-    let mut client = WatchClient::new(channel).max_decoding_message_size(ANSWER_LIMIT_BYTES);
+    let mut client = WatchClient::new(channel).max_decoding_message_size(RESPONSE_LIMIT_BYTES);
     let mut answers = client.watch(request).await?.into_inner();
     let created = answers.message().await?;
     let created = created.ok_or_else(|| Status::unavailable("the server ended the stream"))?;
@@ -188,7 +188,7 @@ async fn create(channel: Channel, request: Request<WatchCreateRequest>) -> Resul
 }
 
 /// Returns the error that etcd's client reports for a canceled watch.
-fn why_canceled(answer: &WatchResponse) -> (Code, String) {
+fn cancellation_error(answer: &WatchResponse) -> (Code, String) {
     if answer.compact_revision > 0 {
         return (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted".to_owned());
     }
@@ -230,7 +230,7 @@ mod tests {
         ] {
             let answer =
                 WatchResponse { compact_revision, cancel_reason: reason.into(), ..WatchResponse::default() };
-            assert_eq!(why_canceled(&answer), (code, message.to_owned()));
+            assert_eq!(cancellation_error(&answer), (code, message.to_owned()));
         }
     }
 }

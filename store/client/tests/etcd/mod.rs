@@ -6,11 +6,11 @@ use std::{process::Command, time::Duration};
 use store_client::{Config, v3::Client};
 use tempfile::TempDir;
 use tokio::sync::Mutex;
-use weft_test_support::wait::{PATIENCE, SOON};
+use weft_test_support::wait::{SOON, TIMEOUT};
 use weft_test_support::{held_port::HeldPort, process::Process, programs};
 
 /// Each test holds this lock while its cluster runs, so that clusters do not compete for the CPU.
-pub(crate) static TURN: Mutex<()> = Mutex::const_new(());
+pub(crate) static CLUSTER_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// A cluster, and what is needed to start its members again.
 pub(crate) struct Etcd {
@@ -87,7 +87,7 @@ impl Etcd {
         let client = Client::new(config).unwrap();
         for url in &self.urls {
             let one = client.with_endpoints(std::slice::from_ref(url)).unwrap();
-            soon("a member that serves", async || {
+            eventually("a member that serves", async || {
                 one.range(store_client::v3::proto::etcdserverpb::RangeRequest {
                     key: "/".into(),
                     ..Default::default()
@@ -101,8 +101,8 @@ impl Etcd {
     }
 }
 
-/// Polls `probe` until it returns a value. Panics after [`PATIENCE`].
-pub(crate) async fn soon<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
+/// Polls `probe` until it returns a value. Panics after [`TIMEOUT`].
+pub(crate) async fn eventually<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T>) -> T {
     let trying = async {
         loop {
             if let Some(value) = probe().await {
@@ -111,5 +111,5 @@ pub(crate) async fn soon<T>(what: &str, mut probe: impl AsyncFnMut() -> Option<T
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, trying).await.unwrap_or_else(|_| panic!("waited {PATIENCE:?} for {what}"))
+    tokio::time::timeout(TIMEOUT, trying).await.unwrap_or_else(|_| panic!("waited {TIMEOUT:?} for {what}"))
 }

@@ -40,7 +40,7 @@ struct SizeClass {
     addresses: Shares,
     /// One permit per connection to enter the queue. All clients of a Unix socket have the same address, so
     /// they share one permit.
-    turns: Shares<SocketAddr>,
+    queue_permits: Shares<SocketAddr>,
 }
 
 /// A [`MemoryPool`] as one client sees it.
@@ -61,8 +61,8 @@ pub(crate) struct Reservation {
 struct Permits {
     class: usize,
     units: usize,
-    of_class: OwnedSemaphorePermit,
-    of_address: OwnedSemaphorePermit,
+    class_permit: OwnedSemaphorePermit,
+    address_permit: OwnedSemaphorePermit,
 }
 
 impl Reservation {
@@ -88,7 +88,7 @@ impl MemoryPool {
     }
 
     /// Returns the view of the pool for the client at `from`.
-    pub(crate) fn of(self: &Arc<MemoryPool>, from: SocketAddr) -> ClientMemory {
+    pub(crate) fn for_client(self: &Arc<MemoryPool>, from: SocketAddr) -> ClientMemory {
         ClientMemory { pool: Arc::clone(self), from }
     }
 
@@ -105,114 +105,131 @@ impl MemoryPool {
 }
 
 impl SizeClass {
-    fn new(largest: usize, limit: usize, each: usize) -> SizeClass {
+    fn new(largest: usize, limit: usize, per_address: usize) -> SizeClass {
         let units = Arc::new(Semaphore::new(limit));
-        SizeClass { largest, units, limit, addresses: Shares::new(each), turns: Shares::new(1) }
+        SizeClass {
+            largest,
+            units,
+            limit,
+            addresses: Shares::new(per_address),
+            queue_permits: Shares::new(1),
+        }
     }
 
     /// Returns the permits to take from the class and from the address's share. The latter is capped at the
     /// share, so that every address can reserve one body of any size.
     fn permits(&self, units: usize) -> (u32, u32) {
         let permits = |units| u32::try_from(units).unwrap_or(u32::MAX);
-        (permits(units), permits(units.min(self.addresses.each())))
+        (permits(units), permits(units.min(self.addresses.per_client())))
     }
 }
 
 impl ClientMemory {
     /// Enlarges a reservation to at least `bytes`; `false` if there is not enough memory now.
-    pub(crate) fn grow(&self, share: &mut Reservation, bytes: usize) -> bool {
-        if let Some((number, units)) = self.pool.class(bytes).filter(|_| bytes > share.bytes) {
+    pub(crate) fn grow(&self, reservation: &mut Reservation, bytes: usize) -> bool {
+        if let Some((number, units)) = self.pool.class(bytes).filter(|_| bytes > reservation.bytes) {
             let class = &self.pool.classes[number];
-            let (has, held) = match &mut share.held {
+            let (has, held) = match &mut reservation.held {
                 Some(held) if held.class == number => (held.units, Some(held)),
                 _ => (0, None),
             };
             let ((all, own), (had, had_own)) = (class.permits(units), class.permits(has));
-            let Ok(of_address) =
-                class.addresses.of(host(self.from.ip())).try_acquire_many_owned(own - had_own)
+            let Ok(address_permit) =
+                class.addresses.for_client(host(self.from.ip())).try_acquire_many_owned(own - had_own)
             else {
                 return false;
             };
-            let Ok(of_class) = Arc::clone(&class.units).try_acquire_many_owned(all - had) else {
+            let Ok(class_permit) = Arc::clone(&class.units).try_acquire_many_owned(all - had) else {
                 return false;
             };
             if let Some(held) = held {
-                held.of_address.merge(of_address);
-                held.of_class.merge(of_class);
+                held.address_permit.merge(address_permit);
+                held.class_permit.merge(class_permit);
                 held.units = units;
             } else {
-                share.held = Some(Permits { class: number, units, of_class, of_address });
+                reservation.held = Some(Permits { class: number, units, class_permit, address_permit });
             }
         }
-        share.bytes = share.bytes.max(bytes);
+        reservation.bytes = reservation.bytes.max(bytes);
         true
     }
 
     /// Releases the part of a reservation that exceeds `bytes`, unless `bytes` falls into another size class.
-    pub(crate) fn shrink(&self, share: &mut Reservation, bytes: usize) {
+    pub(crate) fn shrink(&self, reservation: &mut Reservation, bytes: usize) {
         let Some((number, units)) = self.pool.class(bytes) else {
-            *share = Reservation { held: None, bytes };
+            *reservation = Reservation { held: None, bytes };
             return;
         };
-        if let Some(held) = share.held.as_mut().filter(|held| held.class == number && held.units > units) {
+        if let Some(held) =
+            reservation.held.as_mut().filter(|held| held.class == number && held.units > units)
+        {
             let (all, own) = self.pool.classes[number].permits(units);
-            drop(held.of_class.split(held.of_class.num_permits() - all as usize));
-            drop(held.of_address.split(held.of_address.num_permits() - own as usize));
-            (held.units, share.bytes) = (units, bytes);
+            drop(held.class_permit.split(held.class_permit.num_permits() - all as usize));
+            drop(held.address_permit.split(held.address_permit.num_permits() - own as usize));
+            (held.units, reservation.bytes) = (units, bytes);
         }
     }
 
     /// Reserves `bytes` bytes, waiting in the queue if necessary.
     pub(crate) async fn reserve(&self, bytes: usize) -> Reservation {
-        let mut share = Reservation::default();
-        if self.grow(&mut share, bytes) {
-            return share;
+        let mut reservation = Reservation::default();
+        if self.grow(&mut reservation, bytes) {
+            return reservation;
         }
-        let Some((number, units)) = self.pool.class(bytes) else { return share };
+        let Some((number, units)) = self.pool.class(bytes) else { return reservation };
         let class = &self.pool.classes[number];
         let (all, own) = class.permits(units);
-        let _turn = class.turns.of(self.from).acquire_owned().await;
+        let _queue_permit = class.queue_permits.for_client(self.from).acquire_owned().await;
         // Acquire the address's share first, so that a client over its share does not block others. No
         // semaphore is ever closed.
-        let of_address = class.addresses.of(host(self.from.ip())).acquire_many_owned(own).await;
-        let of_class = Arc::clone(&class.units).acquire_many_owned(all).await;
-        let held = of_address.ok().zip(of_class.ok());
-        let held = held.map(|(of_address, of_class)| Permits { class: number, units, of_class, of_address });
+        let address_permit = class.addresses.for_client(host(self.from.ip())).acquire_many_owned(own).await;
+        let class_permit = Arc::clone(&class.units).acquire_many_owned(all).await;
+        let held = address_permit.ok().zip(class_permit.ok());
+        let held = held.map(|(address_permit, class_permit)| Permits {
+            class: number,
+            units,
+            class_permit,
+            address_permit,
+        });
         Reservation { held, bytes }
     }
 }
 
 /// A buffer that keeps a guard alive until the last reference to its bytes is dropped.
-struct Holding<T> {
+struct GuardedBytes<T> {
     bytes: Bytes,
     _held: T,
 }
 
-impl<T> AsRef<[u8]> for Holding<T> {
+impl<T> AsRef<[u8]> for GuardedBytes<T> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
 /// Attaches the guard `held` to `bytes`, so that it is dropped together with the last reference to them.
-pub(crate) fn holding<T: Send + 'static>(bytes: Bytes, held: T) -> Bytes {
-    Bytes::from_owner(Holding { bytes, _held: held })
+pub(crate) fn with_guard<T: Send + 'static>(bytes: Bytes, held: T) -> Bytes {
+    Bytes::from_owner(GuardedBytes { bytes, _held: held })
 }
 
 /// Attaches a reservation to `bytes`, so that it is released when they have been sent.
-pub(crate) fn holding_memory(bytes: impl Into<Bytes>, share: Reservation) -> Bytes {
-    if share.is_none() { bytes.into() } else { holding(bytes.into(), share) }
+pub(crate) fn with_reservation(bytes: impl Into<Bytes>, reservation: Reservation) -> Bytes {
+    if reservation.is_none() { bytes.into() } else { with_guard(bytes.into(), reservation) }
 }
 
 /// Builds a body within a memory reservation. `estimate` is its expected size. If the body is so much larger that it does not fit, it
 /// is built again once there is memory.
-pub(crate) async fn in_memory(pool: &ClientMemory, estimate: usize, make: impl Fn() -> String) -> Bytes {
+pub(crate) async fn build_within_reservation(
+    pool: &ClientMemory,
+    estimate: usize,
+    make: impl Fn() -> String,
+) -> Bytes {
     let mut needed = estimate;
     loop {
-        let mut share = pool.reserve(needed).await;
+        let mut reservation = pool.reserve(needed).await;
         let body = make();
-        if pool.grow(&mut share, body.len()) {
-            return holding_memory(body, share);
+        if pool.grow(&mut reservation, body.len()) {
+            return with_reservation(body, reservation);
         }
         needed = body.len();
     }
@@ -237,7 +254,7 @@ mod tests {
     }
 
     fn client(pool: &Arc<MemoryPool>, number: u8) -> ClientMemory {
-        pool.of(([192, 0, 2, number], 1).into())
+        pool.for_client(([192, 0, 2, number], 1).into())
     }
 
     fn taken(client: &ClientMemory, bytes: usize) -> Option<Reservation> {
@@ -246,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn small_ones_need_no_memory() {
+    fn small_bodies_are_not_counted() {
         let pool = pool();
         let full: Vec<Reservation> = (0..2).map(|n| taken(&client(&pool, n), 32 * KIB).unwrap()).collect();
         let (other, mut small) = (client(&pool, 9), Reservation::default());
@@ -257,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn one_address_does_not_get_all() {
+    fn one_address_cannot_take_a_whole_size_class() {
         let pool = pool();
         let greedy = client(&pool, 1);
         let held: Vec<Reservation> = std::iter::from_fn(|| taken(&greedy, 256 * KIB)).collect();
@@ -269,13 +286,13 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_forgotten_and_a_network_is_one() {
+    fn unused_addresses_are_dropped_and_an_ipv6_network_counts_as_one_address() {
         let pool = pool();
         for number in 0..200 {
             drop(taken(&client(&pool, number), 32 * KIB).unwrap());
         }
         assert_eq!(pool.classes[0].addresses.known(), 1);
-        let v6 = |text: &str| pool.of(SocketAddr::new(text.parse().unwrap(), 1));
+        let v6 = |text: &str| pool.for_client(SocketAddr::new(text.parse().unwrap(), 1));
         let held = taken(&v6("2001:db8::1"), 20 * KIB).unwrap();
         assert!(taken(&v6("2001:db8::2"), 20 * KIB).is_none(), "the same network");
         assert!(taken(&v6("2001:db8:0:1::1"), 20 * KIB).is_some());
@@ -284,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_share_grows_by_the_difference_through_the_lanes_and_is_given_back_whole() {
+    fn reservation_grows_across_size_classes_and_is_fully_released() {
         let pool = pool();
         let (client, mut share) = (client(&pool, 1), Reservation::default());
         for kib in 1..=300 {
@@ -300,7 +317,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_has_waited_for_both() {
+    async fn waiting_reservation_is_granted_when_memory_is_released() {
         let pool = pool();
         let (first, second) = (client(&pool, 1), client(&pool, 2));
         let alone = first.reserve(1 << 30).await;
@@ -320,7 +337,7 @@ mod tests {
         let pool = pool();
         let held = taken(&client(&pool, 1), 32 * KIB);
         let ask = |port: u16| {
-            let memory = pool.of(([192, 0, 2, 1], port).into());
+            let memory = pool.for_client(([192, 0, 2, 1], port).into());
             async move { (port, memory.reserve(32 * KIB).await) }
         };
         let mut waiting: FuturesUnordered<_> = [1, 1, 1, 1, 2].map(ask).into_iter().collect();
@@ -332,10 +349,11 @@ mod tests {
     #[tokio::test]
     async fn a_body_that_turns_out_larger_waits_again() {
         let pool = MemoryPool::new(&[(64 << 10, 64 << 10)]);
-        let [one, other] = [[192, 0, 2, 1], [192, 0, 2, 2]].map(|address| pool.of((address, 1).into()));
+        let [one, other] =
+            [[192, 0, 2, 1], [192, 0, 2, 2]].map(|address| pool.for_client((address, 1).into()));
         let held = other.reserve(32 << 10).await;
         let make = || "<".repeat(60 << 10);
-        let mut fitting = std::pin::pin!(in_memory(&one, 20 << 10, make));
+        let mut fitting = std::pin::pin!(build_within_reservation(&one, 20 << 10, make));
         let mut cx = Context::from_waker(Waker::noop());
         assert!(fitting.as_mut().poll(&mut cx).is_pending());
         drop(held);

@@ -5,7 +5,7 @@
 
 pub(crate) mod activity;
 pub(crate) mod memory;
-pub(crate) mod places;
+pub(crate) mod permits;
 pub(crate) mod shares;
 pub(crate) mod slots;
 
@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::memory::{ClientMemory, MemoryPool, Reservation, UNIT};
-use self::places::Places;
+use self::permits::PermitPool;
 use self::slots::{ConnectionState, MAX_CLOSING, Slots};
 use crate::consensus::replica::ProposalMemory;
 use crate::consensus::replica::compaction::{CHECKPOINT_BYTES, HELD_BYTES};
@@ -31,9 +31,9 @@ use crate::shared::SharedState;
 use crate::shared::event_queue::UnreadEvents;
 use crate::shared::inputs::INPUT_QUEUE;
 use crate::shared::limits::{
-    HEAD_BYTES, LARGE_GETS, MAX_FORM_BYTES, MAX_RENEWALS, MAX_STREAMS, MAX_TURNED_AWAY, MAX_UNREAD_BYTES,
-    NARROW_WINDOW_BYTES, RENEWAL_BYTES, REQUEST_MEMORY, RESPONSE_MEMORY, UNCOUNTED_BYTES, WIDEST,
-    WINDOW_BYTES, WRITE_MEMORY,
+    LARGE_GETS, MAX_FORM_BYTES, MAX_HEADER_BYTES, MAX_REJECTING_CONNECTIONS, MAX_RENEWALS, MAX_STREAMS,
+    MAX_UNREAD_BYTES, NARROW_WINDOW_BYTES, RENEWAL_BYTES, REQUEST_MEMORY, RESPONSE_MEMORY, UNCOUNTED_BYTES,
+    WIDE_WINDOW_FACTOR, WINDOW_BYTES, WRITE_MEMORY,
 };
 use crate::storage::raft_log::engine::Sizes;
 use crate::wire::v2::{ApiError, TOO_MANY_REQUESTS};
@@ -43,14 +43,14 @@ use crate::wire::v2::{ApiError, TOO_MANY_REQUESTS};
 const MAX_CLIENTS: usize = 13_336;
 /// The host memory that is required per connection to go beyond [`MAX_CLIENTS`]. The request headers of all
 /// connections then use at most a quarter of the memory.
-const HOST_BYTES: u64 = 4 * HEAD_BYTES as u64;
+const HOST_BYTES_PER_CLIENT: u64 = 4 * MAX_HEADER_BYTES as u64;
 /// The file descriptors that the member itself needs: standard streams, listeners, the runtime, locks and the
 /// state's files.
 const OWN_FILES: usize = 64;
 /// The limit on open files to assume if the actual limit cannot be read.
-const FEW_FILES: usize = 1024;
+const DEFAULT_FILE_LIMIT: usize = 1024;
 /// The file descriptors for connections on the peer port that have not identified themselves yet.
-const STRANGERS: usize = 64;
+const UNKNOWN_PEER_FILES: usize = 64;
 /// The file descriptors for each other member: eight connections, sixteen more that have not sent their
 /// hello, the outgoing connections and a snapshot.
 const MEMBER_FILES: usize = 32;
@@ -72,7 +72,7 @@ impl LargeGets {
     }
 
     /// Returns the maximum size of the smallest class. Above it, the exact size is not worth computing.
-    pub(super) fn within(&self) -> usize {
+    pub(super) fn smallest_class_limit(&self) -> usize {
         self.0.first().map_or(0, |(largest, _)| *largest)
     }
 
@@ -91,9 +91,9 @@ pub struct Admission {
     /// Time in which a client must read at least one byte of a pending response.
     pub(super) stall_timeout: Duration,
     /// Permits for requests in progress, across all streams of all connections.
-    pub(super) requests: Places,
+    pub(super) requests: PermitPool,
     /// Permits for v2 watches and v3 streams.
-    pub(super) watches: Places,
+    pub(super) watches: PermitPool,
     /// Memory for pending writes.
     writes: Arc<MemoryPool>,
     /// One unit for each lease renewal whose client waits.
@@ -102,16 +102,16 @@ pub struct Admission {
     /// was answered from an in-memory promise.
     queued_renewals: Arc<Semaphore>,
     /// Permits for large HTTP/2 flow-control windows.
-    pub(super) wide: Arc<Semaphore>,
-    max_wide: usize,
+    pub(super) large_windows: Arc<Semaphore>,
+    max_large_windows: usize,
     /// Events that watchers have not read yet.
     pub(super) unread: Arc<UnreadEvents>,
     /// Memory for the bodies of requests.
-    forms: Arc<MemoryPool>,
+    request_memory: Arc<MemoryPool>,
     /// Memory for the decoded form of requests.
-    parts: Arc<MemoryPool>,
+    decode_memory: Arc<MemoryPool>,
     /// Memory for responses that clients have not read yet.
-    answers: Arc<MemoryPool>,
+    response_memory: Arc<MemoryPool>,
     /// Permits for encoding large GET responses.
     pub(super) large_gets: LargeGets,
     log_throttle: Mutex<LogThrottle<IpAddr>>,
@@ -121,17 +121,17 @@ impl Admission {
     /// Raises the limit on open files to its maximum and derives the connection limit from it. A member that
     /// runs out of file descriptors can no longer write, so clients do not get all of them. `others` is the
     /// number of other members.
-    pub fn of_this_process(others: usize, stall_timeout: Duration) -> Admission {
-        let descriptors = match raise() {
+    pub fn for_this_process(others: usize, stall_timeout: Duration) -> Admission {
+        let descriptors = match raise_file_limit() {
             Ok(limit) => usize::try_from(limit).unwrap_or(usize::MAX),
             Err(error) => {
                 tracing::warn!(%error, "cannot read or raise the limit on open files");
-                FEW_FILES
+                DEFAULT_FILE_LIMIT
             }
         };
         let admission =
-            Admission::new(clients(descriptors, reserved(others), host_memory::bytes()), stall_timeout);
-        let (clients, watches) = (admission.slots.places(), admission.watches.all());
+            Admission::new(client_limit(descriptors, reserved(others), host_memory::bytes()), stall_timeout);
+        let (clients, watches) = (admission.slots.capacity(), admission.watches.capacity());
         if clients < MAX_CLIENTS {
             tracing::warn!(
                 descriptors,
@@ -148,25 +148,25 @@ impl Admission {
     /// Creates the admission control for at most `clients` connections.
     pub(super) fn new(clients: usize, stall_timeout: Duration) -> Admission {
         let pool = |classes: &[(usize, usize)]| {
-            let within = |&(largest, bytes): &(usize, usize)| (largest, host_memory::within(bytes));
+            let within = |&(largest, bytes): &(usize, usize)| (largest, host_memory::cap_budget(bytes));
             MemoryPool::new(&classes.iter().map(within).collect::<Vec<_>>())
         };
-        let quarter = host_memory::within(REQUEST_MEMORY) / 4;
-        let eighth = host_memory::within(WRITE_MEMORY) / 8;
+        let quarter = host_memory::cap_budget(REQUEST_MEMORY) / 4;
+        let eighth = host_memory::cap_budget(WRITE_MEMORY) / 8;
         Admission {
             slots: Slots::new(clients),
             stall_timeout,
-            requests: Places::new(2 * clients),
-            watches: Places::new(watches(clients)),
+            requests: PermitPool::new(2 * clients),
+            watches: PermitPool::new(watch_limit(clients)),
             writes: MemoryPool::counting_from(1, &[(UNCOUNTED_BYTES, eighth), (usize::MAX, 6 * eighth)]),
             renewals: MemoryPool::counting_from(1, &[(UNIT, MAX_RENEWALS * UNIT)]),
             queued_renewals: Arc::new(Semaphore::new(eighth / RENEWAL_BYTES)),
-            wide: Arc::new(Semaphore::new(wide(host_memory::bytes()))),
-            max_wide: wide(host_memory::bytes()),
-            unread: Arc::new(UnreadEvents::new(host_memory::within(MAX_UNREAD_BYTES))),
-            forms: MemoryPool::new(&[(MAX_FORM_BYTES, 3 * quarter)]),
-            parts: MemoryPool::new(&[(MAX_FORM_BYTES, quarter)]),
-            answers: pool(&RESPONSE_MEMORY),
+            large_windows: Arc::new(Semaphore::new(large_window_limit(host_memory::bytes()))),
+            max_large_windows: large_window_limit(host_memory::bytes()),
+            unread: Arc::new(UnreadEvents::new(host_memory::cap_budget(MAX_UNREAD_BYTES))),
+            request_memory: MemoryPool::new(&[(MAX_FORM_BYTES, 3 * quarter)]),
+            decode_memory: MemoryPool::new(&[(MAX_FORM_BYTES, quarter)]),
+            response_memory: pool(&RESPONSE_MEMORY),
             large_gets: LargeGets::new(&LARGE_GETS),
             log_throttle: Mutex::new(LogThrottle::new()),
         }
@@ -174,14 +174,18 @@ impl Admission {
 
     #[cfg(test)]
     pub(super) fn small() -> Admission {
-        Admission::new(16, weft_test_support::wait::PATIENCE)
+        Admission::new(16, weft_test_support::wait::TIMEOUT)
     }
 
     /// Returns the permit for a new HTTP/2 connection's flow-control memory, and its stream and connection
     /// window sizes.
     pub(super) fn windows(&self) -> (Option<OwnedSemaphorePermit>, (u32, u32)) {
-        let times = if self.wide.available_permits() > self.max_wide / 2 { WIDEST } else { 1 };
-        match Arc::clone(&self.wide).try_acquire_many_owned(times) {
+        let times = if self.large_windows.available_permits() > self.max_large_windows / 2 {
+            WIDE_WINDOW_FACTOR
+        } else {
+            1
+        };
+        match Arc::clone(&self.large_windows).try_acquire_many_owned(times) {
             Ok(memory) => (Some(memory), (times * WINDOW_BYTES.0, times * WINDOW_BYTES.1)),
             Err(_) => (None, (WINDOW_BYTES.0, NARROW_WINDOW_BYTES)),
         }
@@ -190,7 +194,7 @@ impl Admission {
     /// Returns the stream limit of an HTTP/2 connection. It is lower than the number of request permits that
     /// a connection can get, so that the client waits instead of being rejected.
     pub(super) fn max_streams(&self) -> u32 {
-        u32::try_from(self.requests.all() * 2 / 3).unwrap_or(u32::MAX).min(MAX_STREAMS)
+        u32::try_from(self.requests.capacity() * 2 / 3).unwrap_or(u32::MAX).min(MAX_STREAMS)
     }
 
     /// Reserves memory for a write of `bytes` bytes, waiting in the queue if necessary.
@@ -204,12 +208,13 @@ impl Admission {
         shared: &SharedState,
         bytes: usize,
     ) -> Result<ProposalMemory, ApiError> {
-        let (memory, mut share, bytes) = (self.writes.of(from), Reservation::default(), bytes.max(1));
-        if !memory.grow(&mut share, bytes) {
+        let (memory, mut reservation, bytes) =
+            (self.writes.for_client(from), Reservation::default(), bytes.max(1));
+        if !memory.grow(&mut reservation, bytes) {
             // Boxed, so that the futures of writes stay small.
-            share = Box::pin(self.wait_for_write(from, shared, &memory, bytes)).await?;
+            reservation = Box::pin(self.wait_for_write(from, shared, &memory, bytes)).await?;
         }
-        Ok(Some(Arc::new(share)))
+        Ok(Some(Arc::new(reservation)))
     }
 
     async fn wait_for_write(
@@ -234,13 +239,13 @@ impl Admission {
     /// Waits for the reservation of a lease renewal, which must be held until the response. Renewals and
     /// writes do not wait for each other.
     pub(super) async fn reserve_renewal(&self, from: SocketAddr) -> (Reservation, ProposalMemory) {
-        let turn = self.renewals.of(from).reserve(UNIT).await;
-        (turn, Some(Arc::new(Arc::clone(&self.queued_renewals).acquire_owned().await)))
+        let reservation = self.renewals.for_client(from).reserve(UNIT).await;
+        (reservation, Some(Arc::new(Arc::clone(&self.queued_renewals).acquire_owned().await)))
     }
 
     /// Returns this client's view of the memory for request bodies.
-    pub(super) fn forms(&self, from: SocketAddr) -> ClientMemory {
-        self.forms.of(from)
+    pub(super) fn request_memory(&self, from: SocketAddr) -> ClientMemory {
+        self.request_memory.for_client(from)
     }
 
     /// Grows `reservation` to hold a request of `bytes` bytes that has begun to arrive, waiting in the queue
@@ -254,11 +259,11 @@ impl Admission {
         &self,
         from: SocketAddr,
         connection: &ConnectionState,
-        share: &mut Reservation,
+        reservation: &mut Reservation,
         bytes: usize,
     ) -> Result<bool, ApiError> {
         const BUSY: &str = "too many large requests arrive at the same time";
-        if bytes <= UNCOUNTED_BYTES || self.forms(from).grow(share, bytes) {
+        if bytes <= UNCOUNTED_BYTES || self.request_memory(from).grow(reservation, bytes) {
             return Ok(false);
         }
         let window = connection.stream_window.load(Ordering::Relaxed);
@@ -268,18 +273,18 @@ impl Admission {
             return Err(ApiError::busy(BUSY));
         };
         self.log_limit(from, "a large request waits for memory");
-        *share = self.forms(from).reserve(bytes).await;
+        *reservation = self.request_memory(from).reserve(bytes).await;
         Ok(true)
     }
 
     /// Returns this client's view of the memory for decoded requests.
-    pub(super) fn parts(&self, from: SocketAddr) -> ClientMemory {
-        self.parts.of(from)
+    pub(super) fn decode_memory(&self, from: SocketAddr) -> ClientMemory {
+        self.decode_memory.for_client(from)
     }
 
     /// Returns this client's view of the memory for responses and events.
-    pub(super) fn answers(&self, from: SocketAddr) -> ClientMemory {
-        self.answers.of(from)
+    pub(super) fn response_memory(&self, from: SocketAddr) -> ClientMemory {
+        self.response_memory.for_client(from)
     }
 
     /// Logs that a client has reached a limit. Repeated messages are rate-limited.
@@ -291,7 +296,7 @@ impl Admission {
     /// details.
     pub(super) fn log_limit_with(&self, from: SocketAddr, limit: &'static str, why: &str) {
         if let Some(Admitted { held_back }) = self.throttle(from, limit) {
-            tracing::warn!(%from, error = &*cut(why), held_back, "a client has reached a limit");
+            tracing::warn!(%from, error = &*truncate(why), held_back, "a client has reached a limit");
         }
     }
 
@@ -299,7 +304,7 @@ impl Admission {
     /// fill the log with variations.
     pub(super) fn log_client_error(&self, from: SocketAddr, what: &'static str, why: &str) {
         if let Some(Admitted { held_back }) = self.throttle(from, what) {
-            tracing::warn!(%from, error = &*cut(why), held_back, "{what}");
+            tracing::warn!(%from, error = &*truncate(why), held_back, "{what}");
         }
     }
 
@@ -307,7 +312,7 @@ impl Admission {
     pub(super) fn log_refused_user(&self, from: SocketAddr, user: &str) {
         const WHAT: &str = "denied a request from a user";
         if let Some(Admitted { held_back }) = self.throttle(from, WHAT) {
-            tracing::warn!(%from, user = &*cut(user), held_back, "{WHAT}");
+            tracing::warn!(%from, user = &*truncate(user), held_back, "{WHAT}");
         }
     }
 
@@ -315,7 +320,7 @@ impl Admission {
     /// clients behind one address may fail for different reasons.
     pub(super) fn log_failed_handshake(&self, from: SocketAddr, kind: &'static str, why: &str) {
         if let Some(Admitted { held_back }) = self.throttle(from, kind) {
-            tracing::warn!(%from, error = &*cut(why), held_back, "TLS handshake with a client failed");
+            tracing::warn!(%from, error = &*truncate(why), held_back, "TLS handshake with a client failed");
         }
     }
 
@@ -326,25 +331,26 @@ impl Admission {
 }
 
 /// The maximum length of client-controlled text in the log.
-const TEXT_BYTES: usize = 512;
+const MAX_LOGGED_BYTES: usize = 512;
 
 /// Truncates client-controlled text for the log.
-fn cut(text: &str) -> Cow<'_, str> {
-    if text.len() <= TEXT_BYTES {
+fn truncate(text: &str) -> Cow<'_, str> {
+    if text.len() <= MAX_LOGGED_BYTES {
         return text.into();
     }
-    let end = (0..=TEXT_BYTES).rev().find(|&end| text.is_char_boundary(end)).unwrap_or(0);
+    let end = (0..=MAX_LOGGED_BYTES).rev().find(|&end| text.is_char_boundary(end)).unwrap_or(0);
     format!("{}... ({} bytes)", &text[..end], text.len()).into()
 }
 
 /// Returns the connection limit for a process that is not a member, such as the proxy.
 pub(crate) fn connections_of_this_process() -> usize {
-    let descriptors = raise().map_or(FEW_FILES, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
-    clients(descriptors, OWN_FILES, host_memory::bytes())
+    let descriptors =
+        raise_file_limit().map_or(DEFAULT_FILE_LIMIT, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
+    client_limit(descriptors, OWN_FILES, host_memory::bytes())
 }
 
 /// Raises the soft limit on open files to the hard limit and returns it.
-fn raise() -> nix::Result<rlim_t> {
+fn raise_file_limit() -> nix::Result<rlim_t> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     if soft < hard {
         setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?;
@@ -357,26 +363,26 @@ fn raise() -> nix::Result<rlim_t> {
 fn reserved(others: usize) -> usize {
     let log = (HELD_BYTES + CHECKPOINT_BYTES).div_ceil(Sizes::default().file);
     let log = usize::try_from(log).unwrap_or(usize::MAX);
-    OWN_FILES + log + STRANGERS + others * MEMBER_FILES + MAX_CLOSING + MAX_TURNED_AWAY
+    OWN_FILES + log + UNKNOWN_PEER_FILES + others * MEMBER_FILES + MAX_CLOSING + MAX_REJECTING_CONNECTIONS
 }
 
 /// Returns the connection limit for this many file descriptors. It always allows a few connections, so that
 /// the member stays reachable.
-fn clients(descriptors: usize, reserved: usize, host_bytes: u64) -> usize {
-    let most = usize::try_from(host_bytes / HOST_BYTES).unwrap_or(usize::MAX).max(MAX_CLIENTS);
-    descriptors.saturating_sub(reserved).clamp(16, most)
+fn client_limit(descriptors: usize, reserved: usize, host_bytes: u64) -> usize {
+    let max = usize::try_from(host_bytes / HOST_BYTES_PER_CLIENT).unwrap_or(usize::MAX).max(MAX_CLIENTS);
+    descriptors.saturating_sub(reserved).clamp(16, max)
 }
 
 /// Returns how many connections may have the large HTTP/2 window. Their windows, plus 50% overhead for small
 /// frames, may use an eighth of the host's memory.
-fn wide(host_bytes: u64) -> usize {
+fn large_window_limit(host_bytes: u64) -> usize {
     let each = u64::from(WINDOW_BYTES.1) / 2 * 3;
     usize::try_from(host_bytes / 8 / each).unwrap_or(usize::MAX).clamp(16, MAX_CLIENTS)
 }
 
 /// Returns the watch limit for this many connections. Watches do not end, so some slots must remain for other
 /// requests.
-fn watches(clients: usize) -> usize {
+fn watch_limit(clients: usize) -> usize {
     clients / 4 * 3
 }
 
@@ -389,50 +395,53 @@ mod tests {
     fn the_member_keeps_its_own_descriptors() {
         assert_eq!([0, 2, 4].map(reserved), [264, 328, 392]);
         let (small, large) = (1 << 30, 16 << 30);
-        assert_eq!(clients(1024, 328, large), 696);
-        assert_eq!(clients(usize::MAX, 328, small), MAX_CLIENTS);
-        assert_eq!(clients(20_328, 328, large), 20_000);
-        assert_eq!(clients(usize::MAX, 328, large), 32_768);
-        assert_eq!(clients(100, 328, 0), 16);
+        assert_eq!(client_limit(1024, 328, large), 696);
+        assert_eq!(client_limit(usize::MAX, 328, small), MAX_CLIENTS);
+        assert_eq!(client_limit(20_328, 328, large), 20_000);
+        assert_eq!(client_limit(usize::MAX, 328, large), 32_768);
+        assert_eq!(client_limit(100, 328, 0), 16);
     }
 
     #[test]
-    fn what_wide_connections_hold_is_a_part_of_the_hosts_memory() {
-        assert_eq!([0, 1 << 30, 16 << 30, u64::MAX].map(wide), [16, 21, 341, MAX_CLIENTS]);
+    fn number_of_large_windows_scales_with_host_memory() {
+        assert_eq!([0, 1 << 30, 16 << 30, u64::MAX].map(large_window_limit), [16, 21, 341, MAX_CLIENTS]);
     }
 
     #[test]
-    fn connections_that_have_all_windows_leave_a_narrow_one_to_the_next() {
+    fn connection_gets_a_small_window_when_large_ones_are_exhausted() {
         let admission = Admission::small();
         let wide: Vec<_> = std::iter::from_fn(|| admission.windows().0).collect();
         assert_eq!(admission.windows().1, (WINDOW_BYTES.0, NARROW_WINDOW_BYTES));
         drop(wide);
-        assert_eq!(admission.windows().1, (WIDEST * WINDOW_BYTES.0, WIDEST * WINDOW_BYTES.1));
+        assert_eq!(
+            admission.windows().1,
+            (WIDE_WINDOW_FACTOR * WINDOW_BYTES.0, WIDE_WINDOW_FACTOR * WINDOW_BYTES.1)
+        );
     }
 
     #[test]
-    fn watches_leave_places_for_requests() {
-        assert_eq!(watches(16), 12);
-        assert_eq!(watches(MAX_CLIENTS), 10_002);
+    fn watches_leave_slots_for_requests() {
+        assert_eq!(watch_limit(16), 12);
+        assert_eq!(watch_limit(MAX_CLIENTS), 10_002);
     }
 
     #[test]
-    fn a_long_text_of_a_client_is_cut() {
-        assert_eq!(cut("root"), "root");
-        let long = cut(&"ü".repeat(1 << 20)).into_owned();
-        assert!(long.len() < 2 * TEXT_BYTES && long.ends_with("ü... (2097152 bytes)"), "{long}");
+    fn long_client_text_is_truncated() {
+        assert_eq!(truncate("root"), "root");
+        let long = truncate(&"ü".repeat(1 << 20)).into_owned();
+        assert!(long.len() < 2 * MAX_LOGGED_BYTES && long.ends_with("ü... (2097152 bytes)"), "{long}");
     }
 
     #[test]
-    fn a_client_does_not_fill_the_log_with_other_numbers() {
+    fn log_throttle_ignores_varying_details() {
         let admission = Admission::small();
         let from = SocketAddr::from(([192, 0, 2, 1], 1));
-        let say = |bytes: usize| {
-            let error = ApiError::late(format!("{bytes} bytes within 10 seconds"));
+        let is_logged = |bytes: usize| {
+            let error = ApiError::body_timeout(format!("{bytes} bytes within 10 seconds"));
             admission.throttle(from, error.limit().unwrap()).is_some()
         };
-        assert!(say(1));
-        assert!(!(2..100).any(say), "the same cause");
+        assert!(is_logged(1));
+        assert!(!(2..100).any(is_logged), "the same cause");
         assert!(admission.throttle(from, "another").is_some());
     }
 }

@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 /// A semaphore for each client. Clients that hold no permit are forgotten.
 #[derive(Debug)]
 pub(crate) struct Shares<K = IpAddr> {
-    each: usize,
+    per_client: usize,
     inner: Mutex<KnownClients<K>>,
 }
 
@@ -25,17 +25,17 @@ struct KnownClients<K> {
 
 impl<K: Ord> Shares<K> {
     /// Creates shares of `per_client` permits each.
-    pub(crate) fn new(each: usize) -> Shares<K> {
-        Shares { each, inner: Mutex::new(KnownClients { permits: BTreeMap::new(), sweep_at: 0 }) }
+    pub(crate) fn new(per_client: usize) -> Shares<K> {
+        Shares { per_client, inner: Mutex::new(KnownClients { permits: BTreeMap::new(), sweep_at: 0 }) }
     }
 
     /// Returns the number of permits that each client has.
-    pub(super) fn each(&self) -> usize {
-        self.each
+    pub(super) fn per_client(&self) -> usize {
+        self.per_client
     }
 
     /// Returns a client's semaphore. To key by host, pass the result of [`host`](crate::net::host::host).
-    pub(crate) fn of(&self, client: K) -> Arc<Semaphore> {
+    pub(crate) fn for_client(&self, client: K) -> Arc<Semaphore> {
         let mut known = self.inner.lock();
         if let Some(permits) = known.permits.get(&client).and_then(Weak::upgrade) {
             return permits;
@@ -44,7 +44,7 @@ impl<K: Ord> Shares<K> {
             known.permits.retain(|_, permits| permits.strong_count() > 0);
             known.sweep_at = 2 * known.permits.len();
         }
-        let permits = Arc::new(Semaphore::new(self.each));
+        let permits = Arc::new(Semaphore::new(self.per_client));
         known.permits.insert(client, Arc::downgrade(&permits));
         permits
     }

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
 use super::activity::Activity;
-use super::places::StreamCount;
+use super::permits::StreamCount;
 
 /// The maximum number of evicted connections that may be closing at the same time.
 pub(super) const MAX_CLOSING: usize = 64;
@@ -54,9 +54,9 @@ impl ConnectionState {
 /// The slots of all client connections.
 #[derive(Debug)]
 pub(crate) struct Slots {
-    places: usize,
+    capacity: usize,
     inner: Mutex<OpenSlots>,
-    left: Notify,
+    freed: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -77,27 +77,27 @@ pub(crate) struct Slot {
 
 impl Slots {
     /// Creates `capacity` free slots.
-    pub(crate) fn new(places: usize) -> Arc<Slots> {
-        Arc::new(Slots { places, inner: Mutex::default(), left: Notify::new() })
+    pub(crate) fn new(capacity: usize) -> Arc<Slots> {
+        Arc::new(Slots { capacity, inner: Mutex::default(), freed: Notify::new() })
     }
 
     /// Returns the connection limit, which does not include connections that are closing.
-    pub(super) fn places(&self) -> usize {
-        self.places
+    pub(super) fn capacity(&self) -> usize {
+        self.capacity
     }
 
     /// Returns how many connections may be closing at once. The batch is large enough to avoid a scan for
     /// each new connection, and small enough to bound the file descriptors that closing connections still
     /// hold.
     fn batch(&self) -> usize {
-        (self.places / 16).clamp(1, MAX_CLOSING)
+        (self.capacity / 16).clamp(1, MAX_CLOSING)
     }
 
     /// Waits until a slot is freed. Returns immediately if no connection is closing.
     pub(crate) async fn slot_freed(&self) {
-        let left = self.left.notified();
+        let freed = self.freed.notified();
         if !self.inner.lock().closing.is_empty() {
-            left.await;
+            freed.await;
         }
     }
 
@@ -105,38 +105,38 @@ impl Slots {
     /// Returns `None` if all slots are taken and no connection can be evicted now.
     pub(crate) fn take(self: &Arc<Slots>, activity: Activity) -> Option<(Slot, usize)> {
         let mut inner = self.inner.lock();
-        let mut gone = 0;
-        if inner.open.len() >= self.places {
-            gone = inner.make_room(self.batch());
+        let mut evicted = 0;
+        if inner.open.len() >= self.capacity {
+            evicted = inner.evict_idle(self.batch());
         }
-        if inner.open.len() >= self.places {
+        if inner.open.len() >= self.capacity {
             return None;
         }
         let id = inner.next;
         inner.next += 1;
         let state = ConnectionState::new(id, activity);
         inner.open.insert(id, Arc::clone(&state));
-        Some((Slot { slots: Arc::clone(self), state }, gone))
+        Some((Slot { slots: Arc::clone(self), state }, evicted))
     }
 }
 
 impl OpenSlots {
     /// Evicts the connections that were idle longest; at most `batch` are closing at one time.
-    fn make_room(&mut self, batch: usize) -> usize {
-        let mut spare: Vec<_> = self
+    fn evict_idle(&mut self, batch: usize) -> usize {
+        let mut idle: Vec<_> = self
             .open
             .iter()
             .filter_map(|(id, state)| state.activity.lock().eviction_rank().map(|rank| (rank, *id)))
             .collect();
-        spare.sort_unstable();
-        spare.truncate(batch.saturating_sub(self.closing.len()));
-        for (_, id) in &spare {
+        idle.sort_unstable();
+        idle.truncate(batch.saturating_sub(self.closing.len()));
+        for (_, id) in &idle {
             if let Some(state) = self.open.remove(id) {
                 state.evicted.notify_one();
                 self.closing.insert(*id, state);
             }
         }
-        spare.len()
+        idle.len()
     }
 }
 
@@ -147,7 +147,7 @@ impl Drop for Slot {
             inner.closing.remove(&self.state.id);
         }
         drop(inner);
-        self.slots.left.notify_waiters();
+        self.slots.freed.notify_waiters();
     }
 }
 
@@ -160,65 +160,65 @@ mod tests {
     use crate::os::clock::now;
 
     /// Fills all slots. Connection n has been idle for n seconds less than the first.
-    fn full(places: usize) -> (Arc<Slots>, Vec<Slot>) {
-        let (slots, start) = (Slots::new(places), now());
+    fn full(capacity: usize) -> (Arc<Slots>, Vec<Slot>) {
+        let (slots, start) = (Slots::new(capacity), now());
         let enter = |n| {
             let at = start + Duration::from_secs(n as u64);
             slots.take(Activity::plain(at)).unwrap().0
         };
-        let places = (0..places).map(enter).collect();
-        (slots, places)
+        let taken = (0..capacity).map(enter).collect();
+        (slots, taken)
     }
 
-    fn is_told(slot: &Slot) -> bool {
+    fn is_evicted(slot: &Slot) -> bool {
         slot.slots.inner.lock().closing.contains_key(&slot.state.id)
     }
 
     #[test]
-    fn the_oldest_that_asked_for_nothing_goes_first() {
-        let (slots, places) = full(3);
-        for (n, slot) in places.iter().enumerate() {
+    fn connection_that_never_sent_a_request_is_evicted_first() {
+        let (slots, taken) = full(3);
+        for (n, slot) in taken.iter().enumerate() {
             let mut activity = slot.state.activity.lock();
             if n != 1 {
                 activity.begin_request();
                 activity.end_request(now());
             }
         }
-        let (slot, gone) = slots.take(Activity::plain(now())).unwrap();
-        assert_eq!(gone, 1);
-        assert_eq!(places.iter().map(is_told).collect::<Vec<_>>(), [false, true, false]);
+        let (slot, evicted) = slots.take(Activity::plain(now())).unwrap();
+        assert_eq!(evicted, 1);
+        assert_eq!(taken.iter().map(is_evicted).collect::<Vec<_>>(), [false, true, false]);
         assert!(slots.take(Activity::plain(now())).is_none(), "the evicted connection has not closed yet");
         drop(slot);
-        drop(places);
+        drop(taken);
         let inner = slots.inner.lock();
         assert!(inner.open.is_empty() && inner.closing.is_empty(), "{inner:?}");
     }
 
     #[test]
-    fn nobody_at_work_is_told_to_go() {
-        let (slots, places) = full(200);
-        for slot in &places {
+    fn busy_connections_are_never_evicted() {
+        let (slots, taken) = full(200);
+        for slot in &taken {
             slot.state.activity.lock().begin_request();
         }
         assert!(slots.take(Activity::plain(now())).is_none());
-        places[7].state.activity.lock().end_request(now());
+        taken[7].state.activity.lock().end_request(now());
         assert!(slots.take(Activity::plain(now())).is_some());
-        assert_eq!(places.iter().filter(|slot| is_told(slot)).count(), 1);
-        assert!(is_told(&places[7]));
+        assert_eq!(taken.iter().filter(|slot| is_evicted(slot)).count(), 1);
+        assert!(is_evicted(&taken[7]));
     }
 
     #[test]
-    fn room_is_made_for_several_at_once_and_never_for_more() {
-        let (slots, mut places) = full(160);
+    fn at_most_one_batch_is_evicted_at_a_time() {
+        let (slots, mut taken) = full(160);
         let mut inside = Vec::new();
         for n in 0..10 {
-            let (slot, gone) = slots.take(Activity::plain(now() + Duration::from_secs(9999))).unwrap();
-            assert_eq!(gone, if n == 0 { 10 } else { 0 });
+            let (slot, evicted) = slots.take(Activity::plain(now() + Duration::from_secs(9999))).unwrap();
+            assert_eq!(evicted, if n == 0 { 10 } else { 0 });
             inside.push(slot);
         }
         assert!(slots.take(Activity::plain(now())).is_none(), "ten connections are still closing");
-        assert_eq!(places.iter().map(is_told).filter(|told| *told).count(), 10);
-        places.drain(..10);
+        assert_eq!(taken.iter().map(is_evicted).filter(|told| *told).count(), 10);
+        taken.drain(..10);
         assert!(slots.take(Activity::plain(now())).is_some());
     }
 }

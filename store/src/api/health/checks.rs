@@ -75,7 +75,7 @@ pub(super) struct PathChecks {
 
 impl PathChecks {
     /// Returns the checks that `path` selects, or `None` if it is not a health endpoint.
-    pub(super) fn at(path: &str) -> Option<PathChecks> {
+    pub(super) fn for_path(path: &str) -> Option<PathChecks> {
         let found = [("livez", LIVEZ), ("readyz", READYZ)]
             .into_iter()
             .find_map(|(kind, checks)| Some((kind, checks, path.strip_prefix('/')?.strip_prefix(kind)?)));
@@ -84,8 +84,8 @@ impl PathChecks {
             return Some(PathChecks { kind, all: checks, is_single: false });
         }
         let name = rest.strip_prefix('/')?;
-        let place = checks.iter().position(|check| check.name() == name)?;
-        Some(PathChecks { kind, all: &checks[place..=place], is_single: true })
+        let index = checks.iter().position(|check| check.name() == name)?;
+        Some(PathChecks { kind, all: &checks[index..=index], is_single: true })
     }
 
     /// Runs the checks and returns the status and body of the response.
@@ -129,7 +129,8 @@ mod tests {
     #[test]
     fn a_path_names_all_checks_or_one() {
         let names = |path| {
-            PathChecks::at(path).map(|found| found.all.iter().map(|check| check.name()).collect::<Vec<_>>())
+            PathChecks::for_path(path)
+                .map(|found| found.all.iter().map(|check| check.name()).collect::<Vec<_>>())
         };
         assert_eq!(names("/livez"), Some(vec!["serializable_read"]));
         assert_eq!(names("/readyz").unwrap().len(), 4);
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answers_are_etcds() {
+    fn responses_match_etcd() {
         let fine = ("a", Ok(()));
         let bad = ("b", Err(anyhow!("why")));
         assert_eq!(report(std::slice::from_ref(&fine), false), (StatusCode::OK, "ok\n".to_owned()));
@@ -161,8 +162,9 @@ mod tests {
         let entry = CommandWithId { id: RequestId { member: 0, number: 0 }, command }.encode();
         machine.apply(Position { index: 9, term: 1 }, &entry).unwrap();
         let (api, _queue) = testing::member(machine);
-        let ask =
-            async |path: &str, query: &str| PathChecks::at(path).unwrap().run(&api, &Query::new(query)).await;
+        let ask = async |path: &str, query: &str| {
+            PathChecks::for_path(path).unwrap().run(&api, &Query::new(query)).await
+        };
         let others = "exclude=linearizable_read";
         let (status, body) = ask("/readyz", others).await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);

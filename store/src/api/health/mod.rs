@@ -17,15 +17,15 @@ use crate::state_machine::{AlarmKind, Alarms};
 
 /// The alarm name for a checkpoint that cannot be written. This fault is local to the member, is not
 /// replicated, and does not exist in etcd.
-const IMAGE: &str = "IMAGE";
+const CHECKPOINT_ALARM: &str = "IMAGE";
 
 /// The timeout of the quorum read, as in etcd's original `/health`.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Handles `GET` of `/health`, `/livez`, `/readyz` and the individual checks below the last two. Any other
 /// path gets a 404.
-pub(super) async fn answer(api: &ApiContext, parts: &Parts) -> Response<ResponseBody> {
-    let checks = PathChecks::at(parts.uri.path());
+pub(super) async fn serve(api: &ApiContext, parts: &Parts) -> Response<ResponseBody> {
+    let checks = PathChecks::for_path(parts.uri.path());
     if checks.is_none() && parts.uri.path() != "/health" {
         return not_found();
     }
@@ -43,7 +43,7 @@ struct Query {
     /// The alarms or checks to ignore, as in `exclude=NOSPACE`. The parameter may be repeated.
     excluded: BTreeSet<String>,
     /// `serializable=true` checks only this member and skips the quorum read.
-    is_alone: bool,
+    is_serializable: bool,
     /// `verbose` lists the checks even if they all pass.
     is_verbose: bool,
 }
@@ -54,7 +54,7 @@ impl Query {
         for (name, value) in form_urlencoded::parse(text.as_bytes()) {
             match &*name {
                 "exclude" => drop(query.excluded.insert(value.into_owned())),
-                "serializable" => query.is_alone = value == "true",
+                "serializable" => query.is_serializable = value == "true",
                 "verbose" => query.is_verbose = true,
                 _ => {}
             }
@@ -70,22 +70,27 @@ impl Query {
 /// Returns the status and body of `/health`.
 async fn health(api: &ApiContext, query: &Query) -> (StatusCode, String) {
     let shared = api.handle.shared();
-    let room = shared.disk.alarm().filter(|_| !query.excludes("NOSPACE"));
+    let disk_alarm = shared.disk.alarm().filter(|_| !query.excludes("NOSPACE"));
     let has_leader = shared.leadership.borrow().0.leader != 0;
     // With a disk alarm the member is unhealthy in any case, and the read could wait for a write to its disk.
-    let asks = room.is_none() && has_leader;
-    let serves = query.is_alone || asks && api.handle.linearize(Some(HEALTH_TIMEOUT)).await.is_ok();
-    let fault = shared.image_fault.lock().clone().filter(|_| !query.excludes(IMAGE));
+    let should_read = disk_alarm.is_none() && has_leader;
+    let serves =
+        query.is_serializable || should_read && api.handle.linearize(Some(HEALTH_TIMEOUT)).await.is_ok();
+    let fault = shared.checkpoint_error.lock().clone().filter(|_| !query.excludes(CHECKPOINT_ALARM));
     let mut alarms = shared.machine.read().alarms.clone();
     for kind in [AlarmKind::NoSpace, AlarmKind::Corrupt] {
         if query.excludes(&kind.to_string()) {
-            alarms.leave_out(kind);
+            alarms.clear_kind(kind);
         }
     }
-    let own =
-        MemberHealth { member: shared.member_id, room: room.as_deref(), fault: fault.as_deref(), serves };
+    let own = MemberHealth {
+        member: shared.member_id,
+        disk_alarm: disk_alarm.as_deref(),
+        fault: fault.as_deref(),
+        serves,
+    };
     let (status, body) = body(&own, &alarms);
-    shared.metrics.count_health_answer(status == StatusCode::OK);
+    shared.metrics.count_health_response(status == StatusCode::OK);
     (status, body)
 }
 
@@ -94,7 +99,7 @@ async fn health(api: &ApiContext, query: &Query) -> (StatusCode, String) {
 struct MemberHealth<'a> {
     member: u64,
     /// The reason why the member rejects writes, if it is low on disk space.
-    room: Option<&'a str>,
+    disk_alarm: Option<&'a str>,
     /// The reason why the checkpoint cannot be written, if any.
     fault: Option<&'a str>,
     /// Whether a quorum has just confirmed a read.
@@ -103,7 +108,7 @@ struct MemberHealth<'a> {
 
 /// The body of `/health`. It is serialized without spaces, because scripts search it for `"health":"true"`.
 #[derive(Serialize)]
-struct HealthAnswer<'a> {
+struct HealthResponse<'a> {
     health: &'a str,
     #[serde(skip_serializing_if = "String::is_empty")]
     reason: String,
@@ -134,12 +139,12 @@ fn hex<S: serde::Serializer>(member: &u64, serializer: S) -> Result<S::Ok, S::Er
 fn body(own: &MemberHealth<'_>, alarms: &Alarms) -> (StatusCode, String) {
     let alarms = reasons(own, alarms);
     let is_healthy = own.serves && alarms.iter().all(|reason| reason.member != own.member);
-    let words: Vec<String> = alarms
+    let messages: Vec<String> = alarms
         .iter()
         .map(|Reason { member, kind, text }| format!("ALARM {kind} of member {member:x}: {text}"))
         .collect();
     let health = if is_healthy { "true" } else { "false" };
-    let body = HealthAnswer { health, reason: words.join("; "), alarms };
+    let body = HealthResponse { health, reason: messages.join("; "), alarms };
     let body = serde_json::to_string(&body).expect("texts are valid JSON");
     // Go ends the text of an HTTP error with a newline.
     if is_healthy { (StatusCode::OK, body) } else { (StatusCode::SERVICE_UNAVAILABLE, body + "\n") }
@@ -148,13 +153,13 @@ fn body(own: &MemberHealth<'_>, alarms: &Alarms) -> (StatusCode, String) {
 /// Returns all alarms and faults, each once. For this member's disk alarm, the current state wins over the replicated one.
 fn reasons<'a>(own: &MemberHealth<'a>, alarms: &'a Alarms) -> Vec<Reason<'a>> {
     let member = own.member;
-    let room = own.room.map(|text| Reason { member, kind: AlarmKind::NoSpace.to_string(), text });
-    let fault = own.fault.map(|text| Reason { member, kind: IMAGE.to_owned(), text });
-    let told = alarms
+    let disk_alarm = own.disk_alarm.map(|text| Reason { member, kind: AlarmKind::NoSpace.to_string(), text });
+    let fault = own.fault.map(|text| Reason { member, kind: CHECKPOINT_ALARM.to_owned(), text });
+    let replicated = alarms
         .iter()
-        .filter(|&(id, kind, _)| own.room.is_none() || (id, kind) != (member, AlarmKind::NoSpace))
+        .filter(|&(id, kind, _)| own.disk_alarm.is_none() || (id, kind) != (member, AlarmKind::NoSpace))
         .map(|(member, kind, text)| Reason { member, kind: kind.to_string(), text });
-    room.into_iter().chain(told).chain(fault).collect()
+    disk_alarm.into_iter().chain(replicated).chain(fault).collect()
 }
 
 #[cfg(test)]
@@ -179,8 +184,8 @@ mod tests {
         (machine.alarms, ids[0], ids[1])
     }
 
-    fn fine(member: u64) -> MemberHealth<'static> {
-        MemberHealth { member, room: None, fault: None, serves: true }
+    fn healthy(member: u64) -> MemberHealth<'static> {
+        MemberHealth { member, disk_alarm: None, fault: None, serves: true }
     }
 
     fn json(own: &MemberHealth<'_>, alarms: &Alarms) -> (u16, serde_json::Value) {
@@ -191,46 +196,53 @@ mod tests {
     #[test]
     fn without_alarms_the_body_is_etcds() {
         let (none, me, _) = alarms_of_the_first(&[]);
-        assert_eq!(body(&fine(me), &none), (StatusCode::OK, "{\"health\":\"true\"}".to_owned()));
-        let (status, text) = body(&MemberHealth { serves: false, ..fine(me) }, &none);
+        assert_eq!(body(&healthy(me), &none), (StatusCode::OK, "{\"health\":\"true\"}".to_owned()));
+        let (status, text) = body(&MemberHealth { serves: false, ..healthy(me) }, &none);
         assert_eq!((status.as_u16(), text.as_str()), (503, "{\"health\":\"false\"}\n"));
     }
 
     #[test]
-    fn an_alarm_makes_its_member_unhealthy_and_is_told_by_all() {
+    fn alarm_makes_its_member_unhealthy_and_is_reported_by_all_members() {
         let (alarms, bad, good) = alarms_of_the_first(&[AlarmKind::Corrupt]);
         for (member, status, health) in [(bad, 503, "false"), (good, 200, "true")] {
-            let (got, said) = json(&fine(member), &alarms);
-            assert_eq!((got, said["health"].as_str()), (status, Some(health)));
+            let (got, response) = json(&healthy(member), &alarms);
+            assert_eq!((got, response["health"].as_str()), (status, Some(health)));
             let text = "a \"quoted\"; text";
-            assert_eq!(said["reason"], format!("ALARM CORRUPT of member {bad:x}: {text}"));
+            assert_eq!(response["reason"], format!("ALARM CORRUPT of member {bad:x}: {text}"));
             let one = serde_json::json!([{"member": format!("{bad:x}"), "alarm": "CORRUPT", "text": text}]);
-            assert_eq!(said["alarms"], one);
+            assert_eq!(response["alarms"], one);
         }
     }
 
     #[test]
-    fn a_member_without_room_says_so_once_and_keeps_nothing_else_back() {
+    fn disk_alarm_is_reported_once_alongside_other_alarms() {
         let (alarms, me, other) = alarms_of_the_first(&[AlarmKind::NoSpace, AlarmKind::Corrupt]);
-        let (status, said) =
-            json(&MemberHealth { room: Some("no space: 3 MiB"), serves: false, ..fine(me) }, &alarms);
-        let kinds = |said: &serde_json::Value| -> Vec<String> {
-            let all = said["alarms"].as_array().unwrap();
+        let (status, response) = json(
+            &MemberHealth { disk_alarm: Some("no space: 3 MiB"), serves: false, ..healthy(me) },
+            &alarms,
+        );
+        let kinds = |response: &serde_json::Value| -> Vec<String> {
+            let all = response["alarms"].as_array().unwrap();
             all.iter().map(|one| format!("{} {}", one["member"], one["alarm"]).replace('"', "")).collect()
         };
-        assert_eq!((status, kinds(&said)), (503, vec![format!("{me:x} NOSPACE"), format!("{me:x} CORRUPT")]));
-        assert_eq!(said["alarms"][0]["text"], "no space: 3 MiB", "the current text wins");
+        assert_eq!(
+            (status, kinds(&response)),
+            (503, vec![format!("{me:x} NOSPACE"), format!("{me:x} CORRUPT")])
+        );
+        assert_eq!(response["alarms"][0]["text"], "no space: 3 MiB", "the current text wins");
         // One member's disk alarm does not replace another member's.
-        let (_, said) =
-            json(&MemberHealth { room: Some("no space: 9 MiB"), serves: false, ..fine(other) }, &alarms);
-        assert_eq!(kinds(&said).len(), 3, "{said}");
+        let (_, response) = json(
+            &MemberHealth { disk_alarm: Some("no space: 9 MiB"), serves: false, ..healthy(other) },
+            &alarms,
+        );
+        assert_eq!(kinds(&response).len(), 3, "{response}");
     }
 
     #[test]
-    fn a_fault_of_its_own_disk_is_a_reason() {
+    fn checkpoint_fault_makes_the_member_unhealthy() {
         let (none, me, _) = alarms_of_the_first(&[]);
-        let (status, said) = json(&MemberHealth { fault: Some("no space"), ..fine(me) }, &none);
-        assert_eq!((status, &said["alarms"][0]["alarm"]), (503, &"IMAGE".into()));
-        assert_eq!(said["reason"], format!("ALARM IMAGE of member {me:x}: no space"));
+        let (status, response) = json(&MemberHealth { fault: Some("no space"), ..healthy(me) }, &none);
+        assert_eq!((status, &response["alarms"][0]["alarm"]), (503, &"IMAGE".into()));
+        assert_eq!(response["reason"], format!("ALARM IMAGE of member {me:x}: no space"));
     }
 }

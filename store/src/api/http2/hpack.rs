@@ -72,7 +72,7 @@ impl HeaderBlocks {
                 continue;
             }
             let is_authority = match index {
-                0 => HpackString::read(block, &mut at)?.is(|name| name == NAME),
+                0 => HpackString::read(block, &mut at)?.satisfies(|name| name == NAME),
                 FIRST_DYNAMIC.. => {
                     index - FIRST_DYNAMIC < 128 && (self.authorities >> (index - FIRST_DYNAMIC)) & 1 == 1
                 }
@@ -82,10 +82,10 @@ impl HeaderBlocks {
                 self.authorities = (self.authorities << 1) | u128::from(is_authority);
             }
             let value = HpackString::read(block, &mut at)?;
-            if is_authority && !value.is(|name| Authority::try_from(name).is_ok()) {
-                repaired.extend_from_slice(&block[copied..value.place.start]);
+            if is_authority && !value.satisfies(|name| Authority::try_from(name).is_ok()) {
+                repaired.extend_from_slice(&block[copied..value.span.start]);
                 repaired.extend(REPLACEMENT);
-                copied = value.place.end;
+                copied = value.span.end;
             }
         }
         (copied > 0).then(|| [&repaired, &block[copied..]].concat())
@@ -95,7 +95,7 @@ impl HeaderBlocks {
 /// A string in a block (section 5.2).
 struct HpackString<'a> {
     /// The string's position in the block, including its length prefix.
-    place: Range<usize>,
+    span: Range<usize>,
     bytes: &'a [u8],
     is_huffman: bool,
 }
@@ -106,12 +106,12 @@ impl<'a> HpackString<'a> {
         let length = integer(block, at, 7)?;
         let bytes = block.get(*at..*at + length)?;
         *at += length;
-        Some(HpackString { place: start..*at, bytes, is_huffman: block[start] >= 0x80 })
+        Some(HpackString { span: start..*at, bytes, is_huffman: block[start] >= 0x80 })
     }
 
     /// Returns whether the decoded text passes `test`. Huffman-coded text with characters outside [`HUFFMAN`]
     /// never passes.
-    fn is(&self, test: impl FnOnce(&[u8]) -> bool) -> bool {
+    fn satisfies(&self, test: impl FnOnce(&[u8]) -> bool) -> bool {
         if self.is_huffman { decode(self.bytes).is_some_and(|text| test(&text)) } else { test(self.bytes) }
     }
 }
@@ -138,10 +138,10 @@ fn decode(coded: &[u8]) -> Option<Vec<u8>> {
 
 /// Reads an integer that begins with the low `bits` of a byte (section 5.1), of at most five bytes, as the library does.
 fn integer(block: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
-    let most = (1 << bits) - 1;
-    let mut value = usize::from(*block.get(*at)?) & most;
+    let prefix_max = (1 << bits) - 1;
+    let mut value = usize::from(*block.get(*at)?) & prefix_max;
     *at += 1;
-    if value < most {
+    if value < prefix_max {
         return Some(value);
     }
     for shift in [0, 7, 14, 21] {
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_authority_that_is_no_host_is_replaced() {
+    fn only_an_invalid_authority_is_replaced() {
         let mut blocks = HeaderBlocks::default();
         let coded = |text: &[u8], length: u8| [&[0x83, 0x41, 0x80 | length], text, &[0x86]].concat();
         assert_eq!(blocks.repair(&coded(EXAMPLE, 12)), None);

@@ -24,7 +24,7 @@ use h2::Reason;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 pub use self::requests::RequestFrames;
-use self::resets::Resets;
+use self::resets::ResetScanner;
 
 /// The size of a frame header (RFC 9113 section 4.1).
 const FRAME_HEAD: usize = 9;
@@ -59,7 +59,7 @@ pub(super) struct Http2Stream<S, F> {
     requests: RequestFrames,
     /// Filtered bytes that the library has not read yet.
     unread: Bytes,
-    resets: Resets,
+    resets: ResetScanner,
     on_error: F,
 }
 
@@ -70,7 +70,7 @@ impl<S, F: Fn(Reason)> Http2Stream<S, F> {
             stream,
             requests: RequestFrames::default(),
             unread: Bytes::new(),
-            resets: Resets::default(),
+            resets: ResetScanner::default(),
             on_error,
         }
     }
@@ -82,13 +82,13 @@ impl<S: AsyncRead + Unpin, F: Unpin> AsyncRead for Http2Stream<S, F> {
         while this.unread.is_empty() {
             let before = buf.filled().len();
             ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
-            let come = &buf.filled()[before..];
-            if come.is_empty() {
+            let received = &buf.filled()[before..];
+            if received.is_empty() {
                 return Poll::Ready(Ok(()));
             }
-            let Some(instead) = this.requests.pass(come) else { return Poll::Ready(Ok(())) };
+            let Some(replacement) = this.requests.pass(received) else { return Poll::Ready(Ok(())) };
             buf.set_filled(before);
-            this.unread = instead.into();
+            this.unread = replacement.into();
         }
         let length = this.unread.len().min(buf.remaining());
         buf.put_slice(&this.unread[..length]);

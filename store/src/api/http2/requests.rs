@@ -9,13 +9,13 @@ use std::borrow::Cow;
 use super::hpack::HeaderBlocks;
 use super::{FRAME_HEAD, FrameHead};
 use crate::api::stream::PREFACE;
-use crate::shared::limits::HEAD_BYTES;
+use crate::shared::limits::MAX_HEADER_BYTES;
 
 /// The largest frame payload that the library accepts, and that every peer must accept (RFC 9113 section
 /// 4.2).
 const MAX_PAYLOAD: usize = 16_384;
 /// The maximum number of frames that are buffered for one block. It is twice what the largest block needs.
-const MAX_FRAMES: usize = 2 * HEAD_BYTES / MAX_PAYLOAD;
+const MAX_FRAMES: usize = 2 * MAX_HEADER_BYTES / MAX_PAYLOAD;
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
 const END_HEADERS: u8 = 0x04;
@@ -33,10 +33,10 @@ pub struct RequestFrames {
 }
 
 /// The reason why a header block could not be parsed.
-enum NoBlock {
+enum BlockError {
     Incomplete,
     /// The block is malformed or too large. The library reports that to the client.
-    Refused,
+    Invalid,
 }
 
 impl Default for RequestFrames {
@@ -48,13 +48,13 @@ impl Default for RequestFrames {
 impl RequestFrames {
     /// Processes received bytes and returns the bytes to forward instead, or `None` to forward them
     /// unchanged.
-    pub fn pass(&mut self, come: &[u8]) -> Option<Vec<u8>> {
+    pub fn pass(&mut self, received: &[u8]) -> Option<Vec<u8>> {
         let mut held = std::mem::take(&mut self.held);
         let was_held = !held.is_empty();
         if was_held {
-            held.extend_from_slice(come);
+            held.extend_from_slice(received);
         }
-        let bytes = if was_held { &held } else { come };
+        let bytes = if was_held { &held } else { received };
         let (mut at, mut passed, mut copied) = (0, Vec::new(), 0);
         loop {
             let skipped = self.skip.min(bytes.len() - at);
@@ -65,10 +65,10 @@ impl RequestFrames {
                 continue;
             }
             match Block::read(head, &bytes[at..]) {
-                Err(NoBlock::Incomplete) => break,
+                Err(BlockError::Incomplete) => break,
                 // The dynamic table can no longer be tracked, so the rest of the connection passes through
                 // unchanged.
-                Err(NoBlock::Refused) => self.skip = usize::MAX,
+                Err(BlockError::Invalid) => self.skip = usize::MAX,
                 Ok(block) => {
                     if let Some(repaired) = self.blocks.repair(&block.fields) {
                         passed.extend_from_slice(&bytes[copied..at]);
@@ -99,26 +99,26 @@ struct Block<'a> {
 
 impl<'a> Block<'a> {
     /// Parses the block at the start of `bytes`. `first` is the header of its first frame.
-    fn read(first: FrameHead, bytes: &'a [u8]) -> Result<Block<'a>, NoBlock> {
+    fn read(first: FrameHead, bytes: &'a [u8]) -> Result<Block<'a>, BlockError> {
         let mut payloads = [&[][..]; MAX_FRAMES];
         let (mut head, mut end, mut count) = (first, 0, 0);
         loop {
             let start = end + FRAME_HEAD;
             end = start + head.length;
-            if head.length > MAX_PAYLOAD || end > HEAD_BYTES || count == MAX_FRAMES {
-                return Err(NoBlock::Refused);
+            if head.length > MAX_PAYLOAD || end > MAX_HEADER_BYTES || count == MAX_FRAMES {
+                return Err(BlockError::Invalid);
             }
-            payloads[count] = bytes.get(start..end).ok_or(NoBlock::Incomplete)?;
+            payloads[count] = bytes.get(start..end).ok_or(BlockError::Incomplete)?;
             count += 1;
             if head.flags & END_HEADERS != 0 {
                 break;
             }
-            head = FrameHead::read(&bytes[end..]).ok_or(NoBlock::Incomplete)?;
+            head = FrameHead::read(&bytes[end..]).ok_or(BlockError::Incomplete)?;
             if head.kind != CONTINUATION || head.stream != first.stream {
-                return Err(NoBlock::Refused);
+                return Err(BlockError::Invalid);
             }
         }
-        let (priority, fields) = split_payload(first.flags, payloads[0]).ok_or(NoBlock::Refused)?;
+        let (priority, fields) = split_payload(first.flags, payloads[0]).ok_or(BlockError::Invalid)?;
         payloads[0] = fields;
         let fields = if count == 1 { fields.into() } else { payloads.concat().into() };
         Ok(Block { frames_bytes: end, priority, fields })
@@ -164,12 +164,13 @@ mod tests {
     fn passed(frames: &[u8], size: usize) -> Vec<u8> {
         let mut requests = RequestFrames::default();
         let sent = [PREFACE, frames].concat();
-        let passed = sent.chunks(size).flat_map(|come| requests.pass(come).unwrap_or_else(|| come.to_vec()));
+        let passed =
+            sent.chunks(size).flat_map(|chunk| requests.pass(chunk).unwrap_or_else(|| chunk.to_vec()));
         passed.skip(PREFACE.len()).collect()
     }
 
     #[test]
-    fn every_block_is_repaired_however_the_bytes_come() {
+    fn every_block_is_repaired_for_any_read_size() {
         let bad = frame(HEADERS, END_HEADERS, b"\x83\x41\x03#a#\x86");
         let repaired = frame(HEADERS, END_HEADERS, b"\x83\x41\x01x\x86");
         let others = [frame(HEADERS, END_HEADERS, b"\x83\x41\x03a:1"), frame(DATA, 0, &bad)].concat();
@@ -193,14 +194,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_http2_is_passed_on_unchanged() {
+    fn malformed_input_is_forwarded_unchanged() {
         for bytes in [vec![0xff; 40], frame(HEADERS, END_HEADERS, &[0x41, 0xff, 0xff])] {
             assert_eq!(passed(&bytes, usize::MAX), bytes);
         }
     }
 
     #[test]
-    fn a_large_block_stays_in_frames_that_the_library_takes() {
+    fn large_block_is_split_at_the_maximum_frame_size() {
         let block = |start: &[u8]| {
             let fields = [start, &[0x83; MAX_PAYLOAD]].concat();
             let (first, rest) = fields.split_at(MAX_PAYLOAD);

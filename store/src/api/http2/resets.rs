@@ -20,14 +20,14 @@ const MALFORMED: [Reason; 5] = [
 
 /// An incremental parser for the frames that are sent to a client.
 #[derive(Default)]
-pub(super) struct Resets {
+pub(super) struct ResetScanner {
     /// The first bytes of the current frame, and how many of them there are.
     start: ([u8; LONGEST_START], usize),
     /// Bytes up to the next frame, once the start of this one is read.
     skip: usize,
 }
 
-impl Resets {
+impl ResetScanner {
     /// Scans the next bytes that were sent, and calls `report` for each protocol error in them.
     pub(super) fn scan(&mut self, mut bytes: &[u8], mut report: impl FnMut(Reason)) {
         loop {
@@ -62,14 +62,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_errors_of_form_are_reported_however_the_bytes_leave() {
+    fn only_protocol_errors_are_reported_for_any_write_size() {
         let reset = |code: u8| [0, 0, 4, RST_STREAM, 0, 0, 0, 0, 1, 0, 0, 0, code];
         let data_that_looks_like_one = [&[0, 0, 13, 0, 0, 0, 0, 0, 1][..], &reset(1)].concat();
         let settings = [0, 0, 0, 4, 1, 0, 0, 0, 0];
         let go_away = [0, 0, 10, GOAWAY, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 9, b'n', b'o'];
         let sent = [&settings[..], &data_that_looks_like_one, &reset(8), &go_away, &reset(1)].concat();
         for size in 1..=sent.len() {
-            let (mut resets, mut reported) = (Resets::default(), Vec::new());
+            let (mut resets, mut reported) = (ResetScanner::default(), Vec::new());
             sent.chunks(size).for_each(|bytes| resets.scan(bytes, |code| reported.push(code)));
             assert_eq!(reported, [Reason::COMPRESSION_ERROR, Reason::PROTOCOL_ERROR], "{size} at a time");
         }

@@ -17,7 +17,7 @@ use hyper::rt::Executor;
 use parking_lot::Mutex;
 
 /// How often the requests and the connection are polled before the task yields to other connections.
-const TURNS: usize = 8;
+const MAX_POLL_ROUNDS: usize = 8;
 
 /// Set in [`Wakeups::state`] while the task is being polled. The task checks the other bits before it sleeps.
 const RUNNING: u8 = 1;
@@ -91,7 +91,7 @@ impl RequestTasks {
         let state = &self.wakeups.state;
         let take = |bit: u8| state.fetch_and(!bit, SeqCst) & bit != 0;
         state.fetch_or(RUNNING | CONNECTION, SeqCst);
-        for _ in 0..TURNS {
+        for _ in 0..MAX_POLL_ROUNDS {
             if take(REQUESTS) {
                 let mut cx = Context::from_waker(&self.requests_waker);
                 while self.running.poll_next_unpin(&mut cx) == Poll::Ready(Some(())) {}
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_connection_lets_others_have_their_turn() {
+    fn busy_connection_yields_to_other_tasks() {
         let wakes = Arc::<CountingWaker>::default();
         let busy = pin!(poll_fn(|cx| {
             cx.waker().wake_by_ref();

@@ -10,7 +10,7 @@ use tokio::runtime::Builder;
 use tokio::sync::Semaphore;
 use weft_common::url::{self, HostPort, HostPortError};
 
-use super::passing::{ProxyAccess, ProxyTarget, Targets};
+use super::forward::{ProxyAccess, ProxyTarget, Targets};
 use crate::api::admission::connections_of_this_process;
 use crate::api::proxy;
 use crate::net::dns;
@@ -60,11 +60,11 @@ impl Gateway {
             let port = address.port().ok_or(HostPortError::NoPort).with_context(listen)?;
             let listener = TcpListener::bind((address.host(), port)).await.with_context(listen)?;
             tracing::info!(listen = self.listen, members = ?self.endpoints, "forwarding clients");
-            let passes = Targets::new(None, DIAL_TIMEOUT, self.retry);
-            passes.set(targets);
+            let upstreams = Targets::new(None, DIAL_TIMEOUT, self.retry);
+            upstreams.set(targets);
             let slots = Arc::new(Semaphore::new(connections_of_this_process() / 2));
             tokio::select! {
-                () = proxy::accept(Listener::Tcp(listener), None, Arc::new(passes), ProxyAccess::All, slots) => {}
+                () = proxy::accept(Listener::Tcp(listener), None, Arc::new(upstreams), ProxyAccess::All, slots) => {}
                 _ = signals.next() => {}
             }
             Ok(())

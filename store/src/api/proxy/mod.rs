@@ -8,8 +8,8 @@
 //! Members see only the proxy's certificate. A proxy that verifies its clients must therefore reject revoked
 //! certificates and worker certificates itself.
 
+mod forward;
 pub mod gateway;
-mod passing;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ use tokio_rustls::TlsAcceptor;
 use weft_common::file::{self, Writers};
 use weft_common::url::socket_path;
 
-use self::passing::{ProxyAccess, ProxyTarget, Targets};
+use self::forward::{ProxyAccess, ProxyTarget, Targets};
 use super::admission::connections_of_this_process;
 use super::stream::{send_and_close, tune_client};
 use crate::config::{Config, Scheme, Url};
@@ -39,17 +39,17 @@ use crate::state_machine::membership::Member;
 use crate::tls::{self, Guard, Guarded, RevocationList, ServerTls};
 
 /// The response when no member can be reached. The text is the same as etcd's.
-const NOBODY: &[u8] =
+const NO_ENDPOINTS_RESPONSE: &[u8] =
     b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\
 Content-Length: 49\r\n\r\nhttpproxy: zero endpoints currently available: 0\n";
 /// The response to a client with a worker certificate, which would otherwise gain the proxy's permissions.
-const NO_NODES: &[u8] =
+const WORKER_FORBIDDEN_RESPONSE: &[u8] =
     b"HTTP/1.1 403 Forbidden\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\r\n\
 a proxy does not accept a node's certificate: connect to the members directly\n";
 /// How often a proxy that verifies its clients asks for revocations.
 const REVOCATIONS_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before the member list is requested again, or a failed `accept` is retried.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The peer URLs of the members, in the file format of etcd's proxy.
 #[derive(Serialize, Deserialize)]
@@ -58,26 +58,26 @@ struct SavedMembers {
     peer_urls: Vec<String>,
 }
 
-fn place(config: &Config) -> PathBuf {
+fn members_file(config: &Config) -> PathBuf {
     config.data_dir.join("proxy").join("cluster")
 }
 
 /// Loads the saved peer URLs. Returns `None` on the first start.
-fn kept(config: &Config) -> Option<Vec<Url>> {
-    let known: SavedMembers = serde_json::from_slice(&fs::read(place(config)).ok()?).ok()?;
+fn load_peer_urls(config: &Config) -> Option<Vec<Url>> {
+    let known: SavedMembers = serde_json::from_slice(&fs::read(members_file(config)).ok()?).ok()?;
     Some(parse(&known.peer_urls)).filter(|urls| !urls.is_empty())
 }
 
 /// Returns whether a proxy has run with this data directory and saved the members there.
 pub(crate) fn has_run(config: &Config) -> bool {
-    kept(config).is_some()
+    load_peer_urls(config).is_some()
 }
 
 fn parse<'a>(urls: impl IntoIterator<Item = &'a String>) -> Vec<Url> {
     urls.into_iter().filter_map(|url| Url::parse(url).ok()).filter(|url| url.socket().is_none()).collect()
 }
 
-fn keep(path: &Path, urls: &[Url]) -> anyhow::Result<()> {
+fn save_peer_urls(path: &Path, urls: &[Url]) -> anyhow::Result<()> {
     let dir = path.parent().context("a directory")?;
     dirs::make_dirs(dir, "data-dir")?;
     let known = SavedMembers { peer_urls: urls.iter().map(|url| url.text().to_owned()).collect() };
@@ -116,15 +116,16 @@ pub(crate) async fn run(config: &Config) -> anyhow::Result<()> {
     let listeners = bind_shared(config.listen_client.clone(), "listen-client-urls").await?;
     // As in etcd, the peer certificates are used if there are no client certificates.
     let own = tls::client_config(&config.client_tls, &revoked)?;
-    let is_made = config.client_tls.made_for.is_some();
-    let onward = if is_made { client_tls.clone().or(own) } else { own.or_else(|| client_tls.clone()) };
+    let is_generated = config.client_tls.self_signed_validity.is_some();
+    let upstream_tls =
+        if is_generated { client_tls.clone().or(own) } else { own.or_else(|| client_tls.clone()) };
     let verifies = [&config.client_tls, &config.peer_tls].iter().any(|tls| tls.trusted_ca.is_some());
-    if onward.is_some() && !verifies {
+    if upstream_tls.is_some() && !verifies {
         tracing::warn!(
             "members are not verified: set --trusted-ca-file, or clients' passwords may be sent to any server that responds"
         );
     }
-    let targets = Arc::new(Targets::new(onward, proxy.dial_timeout, proxy.failure_wait));
+    let targets = Arc::new(Targets::new(upstream_tls, proxy.dial_timeout, proxy.failure_wait));
     let slots = Arc::new(Semaphore::new(connections_of_this_process() / 2));
     let access = if proxy.is_readonly { ProxyAccess::Read } else { ProxyAccess::All };
     for (listener, urls) in listeners {
@@ -136,24 +137,24 @@ pub(crate) async fn run(config: &Config) -> anyhow::Result<()> {
     }
     let dialler = Dialler::new(client_tls);
     let named = || config.initial_cluster.values().flatten().cloned().collect();
-    let mut urls = kept(config).unwrap_or_else(named);
-    let (mut is_ready, mut complaints) = (false, LogThrottle::new());
+    let mut urls = load_peer_urls(config).unwrap_or_else(named);
+    let (mut is_ready, mut log_throttle) = (false, LogThrottle::new());
     let mut round = 0;
     loop {
         // Rotates through the members: one that is partitioned or revoked does not know the latest revocations.
-        let mut asked = urls.clone();
-        asked.rotate_left(round % urls.len().max(1));
+        let mut rotated = urls.clone();
+        rotated.rotate_left(round % urls.len().max(1));
         round += usize::from(verifies_clients);
-        let Some(told) = peers::members(&asked, &dialler, &mut complaints).await else {
-            sleep(RETRY).await;
+        let Some(reply) = peers::members(&rotated, &dialler, &mut log_throttle).await else {
+            sleep(RETRY_DELAY).await;
             continue;
         };
-        revoked.extend(told.revoked);
-        let members = told.members;
+        revoked.extend(reply.revoked);
+        let members = reply.members;
         members.iter().for_each(warn_of_sockets);
         let clients = parse(members.iter().flat_map(|member| &member.client_urls));
         // New members publish their client URLs only after a moment.
-        let pause = if clients.is_empty() { RETRY } else { refresh };
+        let delay = if clients.is_empty() { RETRY_DELAY } else { refresh };
         let found = clients.iter().map(|url| ProxyTarget {
             host: url.host().to_owned(),
             port: url.port(),
@@ -163,7 +164,7 @@ pub(crate) async fn run(config: &Config) -> anyhow::Result<()> {
         if targets.set(found.collect()) || peers != urls {
             urls = peers;
             tracing::info!(members = members.len(), "the members have changed");
-            if let Err(error) = keep(&place(config), &urls) {
+            if let Err(error) = save_peer_urls(&members_file(config), &urls) {
                 tracing::warn!(%error, "--data-dir: cannot save the list of members");
             }
         }
@@ -171,7 +172,7 @@ pub(crate) async fn run(config: &Config) -> anyhow::Result<()> {
             is_ready = true;
             let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
         }
-        sleep(pause).await;
+        sleep(delay).await;
     }
 }
 
@@ -192,7 +193,7 @@ pub(crate) async fn accept(
                 if let Some(Admitted { held_back }) = should_log(&error.to_string()) {
                     tracing::warn!(%error, held_back, "cannot accept clients");
                 }
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             }
         };
@@ -206,22 +207,22 @@ pub(crate) async fn accept(
 
 async fn serve(mut socket: Socket, tls: Option<ServerTls>, targets: &Targets, access: ProxyAccess) {
     tune_client(&socket, ACK_TIMEOUT);
-    let Some(side) = tls else {
-        if !targets.pass(&mut socket, access).await {
-            send_and_close(&mut socket, NOBODY).await;
+    let Some(server_tls) = tls else {
+        if !targets.forward(&mut socket, access).await {
+            send_and_close(&mut socket, NO_ENDPOINTS_RESPONSE).await;
         }
         return;
     };
-    match timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(Arc::clone(&side.config)).accept(socket)).await {
+    match timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(Arc::clone(&server_tls.config)).accept(socket)).await {
         Ok(Ok(stream)) => {
-            let Ok(guard) = side.guard(stream.get_ref().1, None) else { return };
+            let Ok(guard) = server_tls.guard(stream.get_ref().1, None) else { return };
             let host = guard.as_ref().map(Guard::identity).and_then(|identity| identity.host.as_ref());
-            let is_node = host.is_some_and(|host| host.is_node);
+            let is_worker = host.is_some_and(|host| host.is_node);
             let mut stream = Guarded::new(stream, guard);
-            if is_node {
-                send_and_close(&mut stream, NO_NODES).await;
-            } else if !targets.pass(&mut stream, access).await {
-                send_and_close(&mut stream, NOBODY).await;
+            if is_worker {
+                send_and_close(&mut stream, WORKER_FORBIDDEN_RESPONSE).await;
+            } else if !targets.forward(&mut stream, access).await {
+                send_and_close(&mut stream, NO_ENDPOINTS_RESPONSE).await;
             }
         }
         Ok(Err(error)) => {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::spawn_blocking;
 
-use crate::api::admission::memory::{ClientMemory, Reservation, holding_memory};
+use crate::api::admission::memory::{ClientMemory, Reservation, with_reservation};
 use crate::api::context::ApiContext;
 use crate::keyspace::v2::FrozenNode;
 use crate::shared::handle::MemberHandle;
@@ -32,56 +32,62 @@ pub(in crate::api) async fn encode_node(
     get: &Get,
 ) -> Result<(u64, Bytes), ApiError> {
     let (handle, large_gets) = (&api.handle, &api.admission.large_gets);
-    let mut share = Reservation::default();
+    let mut reservation = Reservation::default();
     loop {
         let (index, node) = handle.read_node(get)?;
-        let size = v2::get_size_within(&node, large_gets.within());
+        let size = v2::get_size_within(&node, large_gets.smallest_class_limit());
         let made = if let Some(size) = size.filter(|&size| size <= INLINE_GET_BYTES) {
-            make((index, &node), size, handle.shared().leader_now_ns(), memory, share)
+            try_encode((index, &node), size, handle.shared().leader_now_ns(), memory, reservation)
         } else {
             drop(node);
-            let turn = large_gets.take(size.unwrap_or(usize::MAX)).await;
-            make_apart(handle.clone(), memory.clone(), get.clone(), share, turn).await?
+            let permit = large_gets.take(size.unwrap_or(usize::MAX)).await;
+            encode_blocking(handle.clone(), memory.clone(), get.clone(), reservation, permit).await?
         };
         let needed = match made {
             Ok(made) => return Ok(made),
             Err(needed) => needed,
         };
-        share = memory.reserve(needed).await;
+        reservation = memory.reserve(needed).await;
     }
 }
 
 /// Reads the node and encodes the response on a blocking thread. The permit is held until that ends, even if the client has disconnected.
-async fn make_apart(
+async fn encode_blocking(
     handle: MemberHandle,
     memory: ClientMemory,
     get: Get,
-    share: Reservation,
-    turn: Option<OwnedSemaphorePermit>,
+    reservation: Reservation,
+    permit: Option<OwnedSemaphorePermit>,
 ) -> Result<BodyOrSize, ApiError> {
     let making = spawn_blocking(move || {
-        let _turn = turn;
+        let _permit = permit;
         let (index, node) = handle.read_node(&get)?;
-        Ok(make((index, &node), v2::get_size(&node), handle.shared().leader_now_ns(), &memory, share))
+        Ok(try_encode(
+            (index, &node),
+            v2::get_size(&node),
+            handle.shared().leader_now_ns(),
+            &memory,
+            reservation,
+        ))
     });
     // The task is cancelled only when this member stops.
     making.await.unwrap_or_else(|_| Err(ApiError::raft("etcdserver: server stopped")))
 }
 
 /// Encodes a response of about `size` bytes if `reservation` can grow to hold it.
-fn make(
+fn try_encode(
     (index, node): (u64, &FrozenNode),
     size: usize,
     now_ns: i64,
     memory: &ClientMemory,
-    mut share: Reservation,
+    mut reservation: Reservation,
 ) -> BodyOrSize {
-    if !memory.grow(&mut share, size) {
+    if !memory.grow(&mut reservation, size) {
         return Err(size);
     }
     let body = v2::get_body(node, size, now_ns);
-    if memory.grow(&mut share, body.len()) {
-        Ok((index, holding_memory(body, share)))
+    if memory.grow(&mut reservation, body.len()) {
+        Ok((index, with_reservation(body, reservation)))
     } else {
         Err(body.len())
     }

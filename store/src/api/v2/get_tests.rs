@@ -33,11 +33,11 @@ fn get(path: &str) -> Get {
 
 fn memory(bytes: usize) -> ClientMemory {
     // One address may have a quarter of a size class, or all of it for one body.
-    MemoryPool::new(&[(64 << 20, bytes)]).of((Ipv4Addr::LOCALHOST, 1).into())
+    MemoryPool::new(&[(64 << 20, bytes)]).for_client((Ipv4Addr::LOCALHOST, 1).into())
 }
 
 #[tokio::test]
-async fn answers_of_every_size_are_those_of_the_tree() {
+async fn responses_of_every_size_match_the_tree() {
     let (api, _queue) = member();
     let memory = memory(64 << 20);
     for (path, bytes) in [("/1/small", 0), ("/1/middle", 200 << 10), ("/1/large", 2000 << 10)] {
@@ -50,22 +50,22 @@ async fn answers_of_every_size_are_those_of_the_tree() {
 }
 
 #[tokio::test]
-async fn what_is_large_waits_for_those_of_its_size_and_nobody_else_does() {
+async fn large_get_waits_only_for_its_own_size_class() {
     let (api, _queue) = member();
     let memory = memory(64 << 20);
-    let turn = api.admission.large_gets.take(usize::MAX).await.unwrap();
+    let permit = api.admission.large_gets.take(usize::MAX).await.unwrap();
     let large = get("/1/large");
     let mut waiting = pin!(encode_node(&api, &memory, &large));
     assert!(waiting.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
     for path in ["/1/middle", "/1/small"] {
         assert!(encode_node(&api, &memory, &get(path)).await.is_ok(), "{path}");
     }
-    drop(turn);
+    drop(permit);
     assert!(waiting.await.unwrap().1.len() > 2000 << 10);
 }
 
 #[tokio::test]
-async fn a_small_answer_is_made_at_once() {
+async fn small_response_is_encoded_inline() {
     let (api, _queue) = member();
     let (memory, small) = (memory(64 << 20), get("/1/small"));
     let made = pin!(encode_node(&api, &memory, &small)).poll(&mut Context::from_waker(Waker::noop()));
@@ -73,14 +73,14 @@ async fn a_small_answer_is_made_at_once() {
 }
 
 #[tokio::test]
-async fn what_waits_for_room_holds_no_turn() {
+async fn get_holds_no_permit_while_it_waits_for_memory() {
     let (api, _queue) = member();
     let memory = memory(4 << 20);
     let held = memory.reserve(4 << 20).await;
     let large = get("/1/large");
     let mut waiting = pin!(encode_node(&api, &memory, &large));
     // The request reads the node, finds no free memory, and releases the permit.
-    let turn = loop {
+    let permit = loop {
         tokio::select! {
             biased;
             made = &mut waiting => panic!("there is no free memory, but {:?}", made.map(|(_, body)| body.len())),
@@ -90,6 +90,6 @@ async fn what_waits_for_room_holds_no_turn() {
             break api.admission.large_gets.take(usize::MAX).await;
         }
     };
-    drop((turn, held));
+    drop((permit, held));
     assert!(waiting.await.is_ok());
 }

@@ -17,16 +17,16 @@ use serde::de::DeserializeOwned;
 use super::get;
 use super::watch::V2Watch;
 use crate::api::admission::Admission;
-use crate::api::admission::memory::{Reservation, holding_memory, in_memory};
+use crate::api::admission::memory::{Reservation, build_within_reservation, with_reservation};
 use crate::api::admission::slots::ConnectionState;
+use crate::api::authorize::{AccessScope, is_file};
 use crate::api::body::{RequestBody, ResponseBody};
 use crate::api::context::ApiContext;
-use crate::api::permit::{Reach, is_file};
 use crate::api::response::{cluster_id, json_type};
 use crate::keyspace::v2::Event;
 use crate::os::clock::{now, now_ns, time_until, within};
 use crate::shared::limits::{
-    LEAST_WAIT, MAX_FORM_BYTES, MAX_JSON_BYTES, MAX_JSON_VALUES, UNCOUNTED_BYTES, form_time,
+    MAX_FORM_BYTES, MAX_JSON_BYTES, MAX_JSON_VALUES, MIN_RESPONSE_WAIT, UNCOUNTED_BYTES, body_timeout,
 };
 use crate::shared::stats::OperationKind;
 use crate::wire::command::{Command, encoded_len};
@@ -40,10 +40,10 @@ const RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
 
 /// Handles a request below `/v2/keys` from the client at `from`. `key` is the decoded rest of the path, and
 /// `scope` is the part of it that the client may access.
-pub(in crate::api) async fn answer(
+pub(in crate::api) async fn serve(
     api: &ApiContext,
     from: SocketAddr,
-    (key, reach): (&str, Reach),
+    (key, scope): (&str, AccessScope),
     parts: &Parts,
     body: RequestBody,
 ) -> Response<ResponseBody> {
@@ -55,13 +55,13 @@ pub(in crate::api) async fn answer(
         // The table of routes allows no other methods.
         _ => Method::Get,
     };
-    let (begun, mut counted) = (now(), None);
-    let response = match try_answer(api, from, (method, key, reach), parts, body, &mut counted).await {
+    let (begun, mut label) = (now(), None);
+    let response = match try_serve(api, from, (method, key, scope), parts, body, &mut label).await {
         Ok(response) => response,
         Err(error) => api_error(api, from, &error),
     };
     // A watch is not finished yet.
-    if let Some(name) = counted.filter(|_| !matches!(response.body(), ResponseBody::Watch(_))) {
+    if let Some(name) = label.filter(|_| !matches!(response.body(), ResponseBody::Watch(_))) {
         let took = now().duration_since(begun);
         api.handle.shared().metrics.http.answered(name, response.status().as_u16(), took);
     }
@@ -69,7 +69,7 @@ pub(in crate::api) async fn answer(
 }
 
 /// Returns the request's label in etcd's metrics.
-fn name(method: Method, request: &V2Request) -> &'static str {
+fn metric_label(method: Method, request: &V2Request) -> &'static str {
     match (method, request) {
         (_, V2Request::QuorumGet(_)) => "QGET",
         (Method::Get | Method::Head, _) => "GET",
@@ -80,45 +80,45 @@ fn name(method: Method, request: &V2Request) -> &'static str {
 }
 
 /// Parses and executes the request. Sets `label` to its metrics label once it has been parsed.
-async fn try_answer(
+async fn try_serve(
     api: &ApiContext,
     from: SocketAddr,
-    (method, key, reach): (Method, &str, Reach),
+    (method, key, scope): (Method, &str, AccessScope),
     parts: &Parts,
     body: RequestBody,
-    counted: &mut Option<&'static str>,
+    label: &mut Option<&'static str>,
 ) -> Result<Response<ResponseBody>, ApiError> {
     let connection = body.connection();
     // A write keeps the reservation of its form, which accounts for it while it waits for write memory.
-    let (request, share) = {
-        let (form, share) = read_form(api, from, method, &parts.headers, body).await?.unzip();
+    let (request, reservation) = {
+        let (form, reservation) = read_form(api, from, method, &parts.headers, body).await?.unzip();
         let query = parts.uri.query().unwrap_or_default();
-        (v2_request::parse(method, key, query, form.as_deref())?, share.unwrap_or_default())
+        (v2_request::parse(method, key, query, form.as_deref())?, reservation.unwrap_or_default())
     };
-    api.handle.shared().metrics.http.received(counted.insert(name(method, &request)));
+    api.handle.shared().metrics.http.received(label.insert(metric_label(method, &request)));
     match request {
-        V2Request::Get(get) => answer_get(api, from, &get).await,
+        V2Request::Get(get) => serve_get(api, from, &get).await,
         V2Request::QuorumGet(get) => {
             api.handle.linearize(None).await?;
-            if reach == Reach::Content && is_file(&api.handle.shared().machine.read().tree, &get.path) {
+            if scope == AccessScope::Content && is_file(&api.handle.shared().machine.read().tree, &get.path) {
                 return Err(ApiError::no_credentials());
             }
-            answer_get(api, from, &get).await
+            serve_get(api, from, &get).await
         }
         V2Request::Watch { path, recursive, since, stream } => {
             api.handle.shared().metrics.v2_watches.inc();
-            let watch = V2Watch::start(api, (from, &connection), (path, reach), recursive, since, stream)?;
+            let watch = V2Watch::start(api, (from, &connection), (path, scope), recursive, since, stream)?;
             let mut response =
                 json_response(api, StatusCode::OK, watch.index, ResponseBody::Watch(Box::new(watch)));
             add_raft_headers(api, response.headers_mut());
             Ok(response)
         }
         V2Request::Write { write, no_value } => {
-            let by = now() + api.handle.timeout();
+            let deadline = now() + api.handle.timeout();
             let ttl_ns = write.ttl_ns();
             let op = write.into_op(now_ns());
             let memory = api.reserve_write(from, encoded_len(&op)).await?;
-            if reach == Reach::Content {
+            if scope == AccessScope::Content {
                 // The form may have taken long to arrive, or this member may be behind.
                 api.handle.linearize(None).await?;
                 if is_file(&api.handle.shared().machine.read().tree, &v2::full_path(key)) {
@@ -135,7 +135,7 @@ async fn try_answer(
             let body = if no_value {
                 v2::action_body(&event).into()
             } else {
-                event_body(api, from, &event, by, share).await
+                event_body(api, from, &event, deadline, reservation).await
             };
             let status = if event.is_creation() { StatusCode::CREATED } else { StatusCode::OK };
             let mut response = json_response(api, status, event.index(), ResponseBody::full(body));
@@ -154,28 +154,35 @@ async fn event_body(
     api: &ApiContext,
     from: SocketAddr,
     event: &Event,
-    by: Instant,
-    mut share: Reservation,
+    deadline: Instant,
+    mut reservation: Reservation,
 ) -> Bytes {
-    let (memory, size) = (api.admission.answers(from), v2::event_size(event));
+    let (memory, size) = (api.admission.response_memory(from), v2::event_size(event));
     let now_ns = || api.handle.shared().leader_now_ns();
     let make = || v2::event_body(event, now_ns());
-    if let Ok(body) = within(|| time_until(by).max(LEAST_WAIT), in_memory(&memory, size, make)).await {
+    if let Ok(body) =
+        within(|| time_until(deadline).max(MIN_RESPONSE_WAIT), build_within_reservation(&memory, size, make))
+            .await
+    {
         return body;
     }
-    let requests = api.admission.forms(from);
-    match requests.grow(&mut share, size).then(make).filter(|body| requests.grow(&mut share, body.len())) {
-        Some(body) => holding_memory(body, share),
+    let requests = api.admission.request_memory(from);
+    match requests
+        .grow(&mut reservation, size)
+        .then(make)
+        .filter(|body| requests.grow(&mut reservation, body.len()))
+    {
+        Some(body) => with_reservation(body, reservation),
         None => v2::short_event_body(event, now_ns()).into(),
     }
 }
 
-async fn answer_get(
+async fn serve_get(
     api: &ApiContext,
     from: SocketAddr,
     get: &Get,
 ) -> Result<Response<ResponseBody>, ApiError> {
-    let result = get::encode_node(api, &api.admission.answers(from), get).await;
+    let result = get::encode_node(api, &api.admission.response_memory(from), get).await;
     api.handle.shared().stats.count_get(get.recursive, result.is_ok());
     let (index, body) = result?;
     let mut response = json_response(api, StatusCode::OK, index, ResponseBody::full(body));
@@ -241,9 +248,9 @@ pub(in crate::api) async fn read_json<T: DeserializeOwned>(
     body: RequestBody,
 ) -> anyhow::Result<(T, Reservation)> {
     let read = read_body(api, from, body, MAX_JSON_BYTES).await;
-    let (read, share) = read.map_err(|error| anyhow!(error.cause))?;
+    let (read, reservation) = read.map_err(|error| anyhow!(error.cause))?;
     ensure!(count_values(&read) <= MAX_JSON_VALUES, "more than {MAX_JSON_VALUES} values");
-    Ok((serde_json::from_slice(&read)?, share))
+    Ok((serde_json::from_slice(&read)?, reservation))
 }
 
 /// Reads a whole body of at most `max_bytes` bytes, and returns it with its reservation. A large body may
@@ -252,9 +259,9 @@ pub(in crate::api) async fn read_body(
     api: &ApiContext,
     from: SocketAddr,
     body: RequestBody,
-    most: usize,
+    max_bytes: usize,
 ) -> Result<(Bytes, Reservation), ApiError> {
-    join_frames(&api.admission, from, &body.connection(), body, most).await
+    join_frames(&api.admission, from, &body.connection(), body, max_bytes).await
 }
 
 async fn join_frames<B>(
@@ -262,50 +269,50 @@ async fn join_frames<B>(
     from: SocketAddr,
     connection: &ConnectionState,
     mut body: B,
-    most: usize,
+    max_bytes: usize,
 ) -> Result<(Bytes, Reservation), ApiError>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let (mut begun, mut read, mut share) = (now(), BytesMut::new(), Reservation::default());
+    let (mut begun, mut read, mut reservation) = (now(), BytesMut::new(), Reservation::default());
     let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     // Reject the body by its announced length, before the client sends it.
-    if announced > most {
+    if announced > max_bytes {
         return Err(ApiError::too_large());
     }
     loop {
         // A body without an announced length may grow to the maximum size, so reserve that much.
-        let needed = if read.len() > announced.max(UNCOUNTED_BYTES) { most } else { announced };
+        let needed = if read.len() > announced.max(UNCOUNTED_BYTES) { max_bytes } else { announced };
         // Boxed, so that the futures of small requests stay small.
         if needed > UNCOUNTED_BYTES
-            && Box::pin(admission.reserve_request(from, connection, &mut share, needed)).await?
+            && Box::pin(admission.reserve_request(from, connection, &mut reservation, needed)).await?
         {
             // The wait is not the client's fault.
             begun = now();
         }
-        let limit = || time_until(begun + form_time(read.len()));
+        let limit = || time_until(begun + body_timeout(read.len()));
         let Ok(frame) = within(limit, body.frame()).await else {
-            return Err(ApiError::late(format!(
+            return Err(ApiError::body_timeout(format!(
                 "the form did not arrive in time: {} bytes within {} seconds",
                 read.len(),
-                form_time(read.len()).as_secs()
+                body_timeout(read.len()).as_secs()
             )));
         };
         let Some(frame) = frame else {
-            if !share.is_none() {
-                admission.forms(from).shrink(&mut share, read.len());
+            if !reservation.is_none() {
+                admission.request_memory(from).shrink(&mut reservation, read.len());
             }
-            return Ok((read.freeze(), share));
+            return Ok((read.freeze(), reservation));
         };
         let frame = frame.map_err(|error| ApiError::new(210, error.to_string()))?;
         let Ok(data) = frame.into_data() else { continue };
         let bytes = read.len() + data.len();
-        if bytes > most {
+        if bytes > max_bytes {
             return Err(ApiError::too_large());
         }
         if bytes == announced && read.is_empty() && body.is_end_stream() {
-            return Ok((data, share));
+            return Ok((data, reservation));
         }
         read.extend_from_slice(&data);
     }

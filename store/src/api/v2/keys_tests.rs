@@ -51,7 +51,7 @@ async fn read(admission: &Admission, form: Parts) -> Result<(Bytes, Reservation)
 }
 
 #[tokio::test]
-async fn a_form_is_joined_and_limited_however_it_comes() {
+async fn form_is_reassembled_and_its_size_is_limited() {
     let admission = Admission::small();
     let (form, share) = read(&admission, parts(10, 1 << 20)).await.unwrap();
     assert_eq!((form.len(), share.is_none()), (10 << 20, false));
@@ -63,7 +63,7 @@ async fn a_form_is_joined_and_limited_however_it_comes() {
 }
 
 #[tokio::test]
-async fn large_forms_wait_in_turn_and_small_ones_go_on() {
+async fn large_forms_wait_for_memory_and_small_ones_do_not() {
     let admission = Admission::small();
     let large = |declared| read(&admission, Parts { declared, ..parts(10, 1 << 20) });
     let held: Vec<_> = std::iter::from_fn(|| large(10 << 20).now_or_never()).take(9).collect();
@@ -85,7 +85,7 @@ async fn a_form_of_unknown_length_keeps_only_the_memory_that_it_has_needed() {
 }
 
 #[tokio::test]
-async fn the_answer_to_a_write_does_not_wait_long_for_those_who_read_nothing() {
+async fn write_response_is_not_blocked_by_clients_that_stop_reading() {
     let (mut machine, value) = (testing::machine(), "v".repeat(100 << 10));
     let set = TreeOp::Set { path: "/1/a".to_owned(), dir: false, value, expires_ns: None, refresh: false };
     let event = machine.tree.apply(&set).unwrap().event;
@@ -95,7 +95,8 @@ async fn the_answer_to_a_write_does_not_wait_long_for_those_who_read_nothing() {
         std::iter::from_fn(|| take(Reservation::default())).collect()
     };
     let answer = || event_body(&api, FROM, &event, now(), Reservation::default());
-    let (answers, forms) = (fill(api.admission.answers(FROM)), fill(api.admission.forms(FROM)));
+    let (answers, forms) =
+        (fill(api.admission.response_memory(FROM)), fill(api.admission.request_memory(FROM)));
     assert!(answer().await.starts_with(br#"{"action":"set","node":{"key":"/a","modifiedIndex":"#));
     drop(forms);
     assert!(answer().await.len() > 100 << 10);

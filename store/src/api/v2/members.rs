@@ -9,30 +9,30 @@ use hyper::{Method, Response, StatusCode};
 use serde::Deserialize;
 
 use super::keys::read_json;
+use crate::api::authorize::AccessCheck;
 use crate::api::body::{RequestBody, ResponseBody};
 use crate::api::context::ApiContext;
 use crate::api::identity::Credentials;
 use crate::api::membership::{self, MembershipError, NOT_CAPABLE};
-use crate::api::permit::Permit;
 use crate::api::response::{cluster_id, empty, json, message, not_allowed, text};
-use crate::auth::access::{Api, Who};
+use crate::auth::access::{AccessLevel, Api};
 use crate::state_machine::MemberRefusal;
 use crate::state_machine::membership::Member;
 use crate::wire::v2::ApiError;
 
 /// Handles a request below `/v2/members`. `subpath` is the rest of the path.
-pub(in crate::api) async fn answer(
+pub(in crate::api) async fn serve(
     api: &ApiContext,
     from: SocketAddr,
-    (who, below): (Who, &str),
+    (level, subpath): (AccessLevel, &str),
     parts: &Parts,
     body: RequestBody,
 ) -> Response<ResponseBody> {
-    let permit = Permit { shown: &Credentials::new(from, parts), asked: Api::V2, who };
-    let mut response = match below.trim_start_matches('/') {
-        "" => members(api, from, permit, parts, body).await,
+    let access = AccessCheck { credentials: &Credentials::new(from, parts), api_version: Api::V2, level };
+    let mut response = match subpath.trim_start_matches('/') {
+        "" => members(api, from, access, parts, body).await,
         "leader" if parts.method == Method::GET => leader(api),
-        id => member(api, from, permit, parts, id, body).await,
+        id => member(api, from, access, parts, id, body).await,
     };
     cluster_id(&api.handle, response.headers_mut());
     response
@@ -42,7 +42,7 @@ pub(in crate::api) async fn answer(
 async fn member(
     api: &ApiContext,
     from: SocketAddr,
-    permit: Permit<'_>,
+    access: AccessCheck<'_>,
     parts: &Parts,
     id: &str,
     body: RequestBody,
@@ -53,10 +53,10 @@ async fn member(
             Err(_) => message(StatusCode::NOT_FOUND, &format!("No such member: {id}")),
             Ok(number) => {
                 let changed = if parts.method == Method::DELETE {
-                    membership::remove(api, permit, number).await.map_err(|why| refusal(&why, id))
+                    membership::remove(api, access, number).await.map_err(|why| refusal(&why, id))
                 } else {
                     match peer_urls(api, from, parts, body).await {
-                        Ok(urls) => membership::update(api, permit, number, &urls)
+                        Ok(urls) => membership::update(api, access, number, &urls)
                             .await
                             .map_err(|why| refusal(&why, id)),
                         Err(response) => Err(response),
@@ -87,9 +87,9 @@ async fn peer_urls(
         return Err(message(StatusCode::UNSUPPORTED_MEDIA_TYPE, &text));
     }
     let bad = |why: &str| message(StatusCode::BAD_REQUEST, why);
-    let (asked, _): (MemberBody, _) =
+    let (request, _): (MemberBody, _) =
         read_json(api, from, body).await.map_err(|why| bad(&why.to_string()))?;
-    Ok(asked.peer_urls)
+    Ok(request.peer_urls)
 }
 
 /// Builds the response to a failed membership change. Go clients show the text of a 4xx, and treat a 5xx as a
@@ -98,7 +98,7 @@ fn refusal(why: &MembershipError, id: &str) -> Response<ResponseBody> {
     match why {
         MembershipError::NotCapable => message(StatusCode::PRECONDITION_FAILED, NOT_CAPABLE),
         MembershipError::Urls(text) => message(StatusCode::BAD_REQUEST, text),
-        MembershipError::NoMajority => {
+        MembershipError::NoQuorum => {
             message(StatusCode::PRECONDITION_FAILED, "etcdserver: unhealthy cluster")
         }
         MembershipError::Change(MemberRefusal::IdExists) => {
@@ -129,7 +129,7 @@ pub(in crate::api) fn machines(api: &ApiContext) -> Response<ResponseBody> {
 async fn members(
     api: &ApiContext,
     from: SocketAddr,
-    permit: Permit<'_>,
+    access: AccessCheck<'_>,
     parts: &Parts,
     body: RequestBody,
 ) -> Response<ResponseBody> {
@@ -137,8 +137,8 @@ async fn members(
         Method::GET => list(api),
         Method::POST => match peer_urls(api, from, parts, body).await {
             Err(response) => response,
-            Ok(urls) => match membership::add(api, permit, &urls, false).await {
-                Ok(member) => one(StatusCode::CREATED, &member),
+            Ok(urls) => match membership::add(api, access, &urls, false).await {
+                Ok(member) => member_response(StatusCode::CREATED, &member),
                 Err(why) => refusal(&why, ""),
             },
         },
@@ -154,7 +154,7 @@ fn list(api: &ApiContext) -> Response<ResponseBody> {
     json(StatusCode::OK, list)
 }
 
-fn one(status: StatusCode, member: &Member) -> Response<ResponseBody> {
+fn member_response(status: StatusCode, member: &Member) -> Response<ResponseBody> {
     let mut body = String::new();
     member.write_json(&mut body);
     body.push('\n');
@@ -167,6 +167,6 @@ fn leader(api: &ApiContext) -> Response<ResponseBody> {
     let leader = shared.leadership.borrow().0.leader;
     match shared.machine.read().membership.member(leader) {
         None => message(StatusCode::SERVICE_UNAVAILABLE, "During election"),
-        Some(member) => one(StatusCode::OK, member),
+        Some(member) => member_response(StatusCode::OK, member),
     }
 }

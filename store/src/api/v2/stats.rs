@@ -20,9 +20,9 @@ use crate::wire::json::write_lossy_string;
 use crate::wire::v2::rfc3339;
 
 /// Answers `/v2/stats/self`.
-pub(in crate::api) fn own(api: &ApiContext) -> Response<ResponseBody> {
+pub(in crate::api) fn self_stats(api: &ApiContext) -> Response<ResponseBody> {
     let shared = api.handle.shared();
-    let mut answer = answer(|| {
+    let mut response = respond(|| {
         let mut body = self_body(shared, &api.peers.stats());
         // `cli health` reads the peer certificate here, because connecting to the peer port would cause
         // warnings in the log.
@@ -34,16 +34,16 @@ pub(in crate::api) fn own(api: &ApiContext) -> Response<ResponseBody> {
     });
     // `cli health` also reads the time that saving the Raft log takes. It is sent as a header, so that the
     // body stays as in etcd.
-    if let Some(time) = shared.log.save_time(now()) {
+    if let Some(time) = shared.log.write_latency(now()) {
         let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        answer.headers_mut().insert("x-save-time-ms", HeaderValue::from(ms));
+        response.headers_mut().insert("x-save-time-ms", HeaderValue::from(ms));
     }
-    answer
+    response
 }
 
 /// Answers `/v2/stats/store`.
 pub(in crate::api) fn store(api: &ApiContext) -> Response<ResponseBody> {
-    answer(|| {
+    respond(|| {
         let shared = api.handle.shared();
         let watchers = shared.hub.lock().len();
         Ok(shared.stats.body(watchers))
@@ -52,16 +52,16 @@ pub(in crate::api) fn store(api: &ApiContext) -> Response<ResponseBody> {
 
 /// Answers `/v2/stats/leader`.
 pub(in crate::api) fn leader(api: &ApiContext) -> Response<ResponseBody> {
-    answer(|| {
+    respond(|| {
         let shared = api.handle.shared();
-        if !shared.leadership.borrow().0.leads {
+        if !shared.leadership.borrow().0.is_leader {
             return Err((StatusCode::FORBIDDEN, "not current leader"));
         }
         Ok(leader_body(shared.member_id, &api.peers.stats()))
     })
 }
 
-fn answer(body: impl FnOnce() -> Result<String, (StatusCode, &'static str)>) -> Response<ResponseBody> {
+fn respond(body: impl FnOnce() -> Result<String, (StatusCode, &'static str)>) -> Response<ResponseBody> {
     match body() {
         Ok(body) => json(StatusCode::OK, body),
         Err((status, why)) => message(status, why),
@@ -89,7 +89,7 @@ fn self_body(shared: &SharedState, peers: &[(u64, Arc<PeerStats>)]) -> String {
         ",\"id\":\"{:x}\",\"state\":\"{}\",\"startTime\":\"{}\",\"leaderInfo\":{{\"leader\":\"{}\",\"uptime\":\"{}\",\
          \"startTime\":\"{}\"}},\"recvAppendRequestCnt\":{},\"sendAppendRequestCnt\":{sent}",
         shared.member_id,
-        if leadership.leads { "StateLeader" } else { "StateFollower" },
+        if leadership.is_leader { "StateLeader" } else { "StateFollower" },
         time(shared.started),
         if leadership.leader == 0 { String::new() } else { format!("{:x}", leadership.leader) },
         duration::format(up),

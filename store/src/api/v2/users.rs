@@ -9,12 +9,12 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::keys::read_json;
+use crate::api::authorize::{AccessCheck, ConfirmError, v2_refusal};
 use crate::api::body::{RequestBody, ResponseBody};
 use crate::api::context::ApiContext;
 use crate::api::identity::Credentials;
-use crate::api::permit::{NotConfirmed, Permit, v2_refusal};
 use crate::api::response::{cluster_id, json, json_type, message, not_allowed, not_found};
-use crate::auth::access::{Api, Who};
+use crate::auth::access::{AccessLevel, Api};
 use crate::consensus::replica::ProposalMemory;
 use crate::keyspace::v2::TreeOp;
 use crate::keyspace::v2::users::{V2Role, V2User, V2UserRefusal, V2Users};
@@ -22,18 +22,18 @@ use crate::wire::command::{Command, encoded_len};
 use crate::wire::v2::ApiError;
 
 /// The maximum number of attempts for a change that conflicts with concurrent changes.
-const TRIES: usize = 5;
+const MAX_ATTEMPTS: usize = 5;
 
 /// Answers `/v2/auth/PATH`.
-pub(in crate::api) async fn answer(
+pub(in crate::api) async fn serve(
     api: &ApiContext,
     from: SocketAddr,
-    (who, path): (Who, &str),
+    (level, path): (AccessLevel, &str),
     parts: &Parts,
     body: RequestBody,
 ) -> Response<ResponseBody> {
     let method = &parts.method;
-    let permit = Permit { shown: &Credentials::new(from, parts), asked: Api::V2, who };
+    let access = AccessCheck { credentials: &Credentials::new(from, parts), api_version: Api::V2, level };
     let (kind, name) = path.split_once('/').unwrap_or((path, ""));
     let allowed: &[Method] = match (kind, name) {
         ("users" | "roles", "") => &[Method::GET],
@@ -47,9 +47,9 @@ pub(in crate::api) async fn answer(
         return message(StatusCode::BAD_REQUEST, "Invalid path");
     }
     let answered = match kind {
-        "enable" => enable(api, permit, method).await,
-        "users" => user(api, from, permit, name, method, body).await,
-        _ => role(api, from, permit, name, method, body).await,
+        "enable" => enable(api, access, method).await,
+        "users" => user(api, from, access, name, method, body).await,
+        _ => role(api, from, access, name, method, body).await,
     };
     let mut response = answered.unwrap_or_else(|refusal| {
         message(StatusCode::from_u16(refusal.status).unwrap_or(StatusCode::BAD_REQUEST), &refusal.why)
@@ -58,11 +58,11 @@ pub(in crate::api) async fn answer(
     response
 }
 
-fn show(status: StatusCode, value: &impl Serialize) -> Response<ResponseBody> {
+fn json_response(status: StatusCode, value: &impl Serialize) -> Response<ResponseBody> {
     json(status, serde_json::to_string(value).expect("it has only strings and lists") + "\n")
 }
 
-fn done() -> Response<ResponseBody> {
+fn empty_response() -> Response<ResponseBody> {
     let mut response = Response::new(ResponseBody::Full(None));
     json_type(response.headers_mut());
     response
@@ -76,18 +76,18 @@ fn read_users<T>(api: &ApiContext, read: impl FnOnce(V2Users<'_>) -> T) -> T {
 /// Computes a change from the current users and replicates it. Retries if they were changed meanwhile.
 async fn change<T>(
     api: &ApiContext,
-    permit: Permit<'_>,
+    access: AccessCheck<'_>,
     make: impl Fn(V2Users<'_>) -> Result<(Vec<TreeOp>, T), V2UserRefusal>,
 ) -> Result<T, V2UserRefusal> {
     let failed = |why: String| V2UserRefusal { status: 500, why };
-    for _ in 0..TRIES {
+    for _ in 0..MAX_ATTEMPTS {
         let bytes = read_users(api, &make).map_or(0, |(ops, _)| encoded_len(&ops));
-        let memory = permit.confirm(api, bytes).await.map_err(|why| match why {
-            NotConfirmed::Denied(_) => V2UserRefusal { status: 401, why: v2_refusal(api, permit.who) },
-            NotConfirmed::Failed(error) => failed(error.cause),
+        let memory = access.confirm(api, bytes).await.map_err(|why| match why {
+            ConfirmError::Denied(_) => V2UserRefusal { status: 401, why: v2_refusal(api, access.level) },
+            ConfirmError::Failed(error) => failed(error.cause),
         })?;
         let (ops, changed) = read_users(api, &make)?;
-        match carry_out(api, ops, memory).await {
+        match propose_all(api, ops, memory).await {
             Ok(()) => return Ok(changed),
             // The entry was created, changed or removed meanwhile.
             Err(error) if matches!(error.code, 100 | 101 | 105) => {}
@@ -97,7 +97,7 @@ async fn change<T>(
     Err(failed("auth: the change conflicts with concurrent changes; try again".to_owned()))
 }
 
-async fn carry_out(api: &ApiContext, ops: Vec<TreeOp>, memory: ProposalMemory) -> Result<(), ApiError> {
+async fn propose_all(api: &ApiContext, ops: Vec<TreeOp>, memory: ProposalMemory) -> Result<(), ApiError> {
     for op in ops {
         api.handle.propose(Command::V2(op), None, memory.clone()).await?;
     }
@@ -106,27 +106,27 @@ async fn carry_out(api: &ApiContext, ops: Vec<TreeOp>, memory: ProposalMemory) -
 
 async fn enable(
     api: &ApiContext,
-    permit: Permit<'_>,
+    access: AccessCheck<'_>,
     method: &Method,
 ) -> Result<Response<ResponseBody>, V2UserRefusal> {
     match *method {
         Method::GET => {
-            let enabled = api.handle.shared().requires_v2_users();
-            return Ok(show(StatusCode::OK, &json!({ "enabled": enabled })));
+            let enabled = api.handle.shared().is_v2_auth_enabled();
+            return Ok(json_response(StatusCode::OK, &json!({ "enabled": enabled })));
         }
         Method::PUT => {
-            change(api, permit, |users| Ok((users.enable()?, ()))).await?;
-            let roots = V2Users(&api.handle.shared().machine.read().tree).roots();
+            change(api, access, |users| Ok((users.enable()?, ()))).await?;
+            let roots = V2Users(&api.handle.shared().machine.read().tree).root_user_names();
             tracing::info!(?roots, "enabled authentication for the v2 API; these users have the root role");
-            if !api.handle.shared().requires_users() {
+            if !api.handle.shared().is_v3_auth_enabled() {
                 tracing::warn!(
                     "authentication is now enabled for the v2 API but not for the v3 API: any client can still read and write the v3 keys; see `cli help authentication`"
                 );
             }
         }
-        _ => change(api, permit, |users| Ok((users.disable()?, ()))).await?,
+        _ => change(api, access, |users| Ok((users.disable()?, ()))).await?,
     }
-    Ok(done())
+    Ok(empty_response())
 }
 
 /// A user as the API returns it: with the permissions of its roles, and without its password.
@@ -157,7 +157,7 @@ struct AllRoles {
 async fn user(
     api: &ApiContext,
     from: SocketAddr,
-    permit: Permit<'_>,
+    access: AccessCheck<'_>,
     name: &str,
     method: &Method,
     body: RequestBody,
@@ -168,32 +168,33 @@ async fn user(
             names.filter_map(|name| Some(UserWithRoles::new(users, users.user(&name).ok()?))).collect()
         };
         let users = Some(read_users(api, all)).filter(|users: &Vec<UserWithRoles>| !users.is_empty());
-        return Ok(show(StatusCode::OK, &AllUsers { users }));
+        return Ok(json_response(StatusCode::OK, &AllUsers { users }));
     }
     match *method {
         Method::GET => {
             let found = read_users(api, |users| Ok(UserWithRoles::new(users, users.user(name)?)))?;
-            Ok(show(StatusCode::OK, &found))
+            Ok(json_response(StatusCode::OK, &found))
         }
         Method::PUT => {
-            let (mut asked, _share): (V2User, _) = read_json(api, from, body).await.map_err(invalid)?;
-            if asked.user != name {
+            let (mut request, _reservation): (V2User, _) =
+                read_json(api, from, body).await.map_err(invalid)?;
+            if request.user != name {
                 return Err(refused("User JSON name does not match the name in the URL"));
             }
-            if !asked.password.is_empty() {
-                let hashed = api.identities.hash(from.ip(), std::mem::take(&mut asked.password)).await;
-                asked.password = hashed.map_err(|why| refused(&why.to_string()))?;
+            if !request.password.is_empty() {
+                let hashed = api.identities.hash(from.ip(), std::mem::take(&mut request.password)).await;
+                request.password = hashed.map_err(|why| refused(&why.to_string()))?;
             }
             let make = |users: V2Users<'_>| {
-                users.put_user(&asked).map(|(op, user, is_new)| (vec![op], (user, is_new)))
+                users.put_user(&request).map(|(op, user, is_new)| (vec![op], (user, is_new)))
             };
-            let (user, is_new) = change(api, permit, make).await?;
+            let (user, is_new) = change(api, access, make).await?;
             let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
-            Ok(show(status, &V2User { password: String::new(), ..user }))
+            Ok(json_response(status, &V2User { password: String::new(), ..user }))
         }
         _ => {
-            change(api, permit, |users| Ok((vec![users.delete_user(name)?], ()))).await?;
-            Ok(done())
+            change(api, access, |users| Ok((vec![users.delete_user(name)?], ()))).await?;
+            Ok(empty_response())
         }
     }
 }
@@ -201,7 +202,7 @@ async fn user(
 async fn role(
     api: &ApiContext,
     from: SocketAddr,
-    permit: Permit<'_>,
+    access: AccessCheck<'_>,
     name: &str,
     method: &Method,
     body: RequestBody,
@@ -210,24 +211,24 @@ async fn role(
         let all = |users: V2Users<'_>| {
             users.role_names().into_iter().filter_map(|name| users.role(&name).ok()).collect()
         };
-        return Ok(show(StatusCode::OK, &AllRoles { roles: read_users(api, all) }));
+        return Ok(json_response(StatusCode::OK, &AllRoles { roles: read_users(api, all) }));
     }
     match *method {
-        Method::GET => Ok(show(StatusCode::OK, &read_users(api, |users| users.role(name))?)),
+        Method::GET => Ok(json_response(StatusCode::OK, &read_users(api, |users| users.role(name))?)),
         Method::PUT => {
-            let (asked, _share): (V2Role, _) = read_json(api, from, body).await.map_err(invalid)?;
-            if asked.role != name {
+            let (request, _reservation): (V2Role, _) = read_json(api, from, body).await.map_err(invalid)?;
+            if request.role != name {
                 return Err(refused("Role JSON name does not match the name in the URL"));
             }
             let make = |users: V2Users<'_>| {
-                users.put_role(&asked).map(|(op, role, is_new)| (vec![op], (role, is_new)))
+                users.put_role(&request).map(|(op, role, is_new)| (vec![op], (role, is_new)))
             };
-            let (role, is_new) = change(api, permit, make).await?;
-            Ok(show(if is_new { StatusCode::CREATED } else { StatusCode::OK }, &role))
+            let (role, is_new) = change(api, access, make).await?;
+            Ok(json_response(if is_new { StatusCode::CREATED } else { StatusCode::OK }, &role))
         }
         _ => {
-            change(api, permit, |users| Ok((vec![users.delete_role(name)?], ()))).await?;
-            Ok(done())
+            change(api, access, |users| Ok((vec![users.delete_role(name)?], ()))).await?;
+            Ok(empty_response())
         }
     }
 }

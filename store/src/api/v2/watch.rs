@@ -12,12 +12,12 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 
 use crate::api::admission::Admission;
-use crate::api::admission::memory::{ClientMemory, Reservation, holding_memory};
-use crate::api::admission::places::StreamPlace;
+use crate::api::admission::memory::{ClientMemory, Reservation, with_reservation};
+use crate::api::admission::permits::StreamPermit;
 use crate::api::admission::slots::ConnectionState;
+use crate::api::authorize::AccessScope;
 use crate::api::body::WatchBody;
 use crate::api::context::ApiContext;
-use crate::api::permit::Reach;
 use crate::keyspace::v2::watch::WatcherId;
 use crate::keyspace::v2::{Event, Tree, TreeError, WatchRequest};
 use crate::shared::SharedState;
@@ -47,7 +47,7 @@ struct PastEvents {
     /// The last index to replay. The hub delivers all later events.
     last: u64,
     /// Events that were fetched from the history but not sent yet.
-    ahead: VecDeque<Arc<QueuedEvent>>,
+    prefetched: VecDeque<Arc<QueuedEvent>>,
 }
 
 impl PastEvents {
@@ -69,13 +69,13 @@ impl PastEvents {
             }
             (events, bytes) = (events + 1, bytes + slot.bytes());
             self.next = event.index() + 1;
-            self.ahead.push_back(slot);
+            self.prefetched.push_back(slot);
         }
         Ok(())
     }
 
     fn is_done(&self) -> bool {
-        self.ahead.is_empty() && self.next > self.last
+        self.prefetched.is_empty() && self.next > self.last
     }
 }
 
@@ -90,15 +90,15 @@ pub(crate) struct V2Watch {
     queue: Arc<EventQueue>,
     /// Set while a large event waits for memory.
     waiting: Option<MemoryWait>,
-    share: Reservation,
+    reservation: Reservation,
     memory: ClientMemory,
     stream: bool,
-    reach: Reach,
+    scope: AccessScope,
     shared: Arc<SharedState>,
     admission: Arc<Admission>,
     from: SocketAddr,
     _guard: Option<WatchGuard>,
-    _place: StreamPlace,
+    _permit: StreamPermit,
 }
 
 impl V2Watch {
@@ -109,29 +109,29 @@ impl V2Watch {
     pub(crate) fn start(
         api: &ApiContext,
         (from, connection): (SocketAddr, &ConnectionState),
-        (path, reach): (String, Reach),
+        (path, scope): (String, AccessScope),
         recursive: bool,
         since: u64,
         stream: bool,
     ) -> Result<V2Watch, ApiError> {
         let (shared, admission) = (api.handle.shared(), &api.admission);
-        let place = connection.streams.take(&admission.watches).ok_or_else(|| {
-            let what = format!("this member serves at most {} watches", admission.watches.all());
+        let permit = connection.streams.take(&admission.watches).ok_or_else(|| {
+            let what = format!("this member serves at most {} watches", admission.watches.capacity());
             ApiError::busy_with("watches", what)
         })?;
         let machine = shared.machine.read();
         let index = machine.tree.index();
         let since = if since == 0 { index + 1 } else { since };
-        let ahead = VecDeque::new();
-        let mut past = PastEvents { path: path.clone(), recursive, next: since, last: index, ahead };
+        let prefetched = VecDeque::new();
+        let mut past = PastEvents { path: path.clone(), recursive, next: since, last: index, prefetched };
         past.read(&machine.tree, &admission.unread)?;
-        if !stream && !past.ahead.is_empty() {
-            past.ahead.truncate(1);
+        if !stream && !past.prefetched.is_empty() {
+            past.prefetched.truncate(1);
             past.next = past.last + 1;
         }
         let queue = Arc::<EventQueue>::default();
         let mut guard = None;
-        if stream || past.ahead.is_empty() {
+        if stream || past.prefetched.is_empty() {
             // Still under the lock on the machine: no event can be missed between the history and the hub.
             let since = since.max(index + 1);
             let request = WatchRequest { path: path.clone(), recursive, stream, since };
@@ -145,50 +145,50 @@ impl V2Watch {
             past,
             queue,
             waiting: None,
-            share: Reservation::default(),
-            memory: admission.answers(from),
+            reservation: Reservation::default(),
+            memory: admission.response_memory(from),
             stream,
-            reach,
+            scope,
             shared: Arc::clone(shared),
             admission: Arc::clone(admission),
             from,
             _guard: guard,
-            _place: place,
+            _permit: permit,
         })
     }
 
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Option<Arc<Event>>> {
-        if self.past.ahead.is_empty() && !self.past.is_done() {
+        if self.past.prefetched.is_empty() && !self.past.is_done() {
             let read = self.past.read(&self.shared.machine.read().tree, &self.admission.unread);
             if read.is_err() {
-                return Poll::Ready(self.cut_off());
+                return Poll::Ready(self.end_too_slow());
             }
         }
-        let next = match self.past.ahead.front() {
+        let next = match self.past.prefetched.front() {
             Some(slot) => slot.event().map_or(NextEvent::TooSlow, NextEvent::Event),
             None => ready!(self.queue.poll_front(cx)),
         };
         Poll::Ready(match next {
             // The client may not read a file of that name. Its next request gets the error.
             NextEvent::Event(event)
-                if self.reach == Reach::Content && is_of_file(&event, &self.past.path) =>
+                if self.scope == AccessScope::Content && concerns_file(&event, &self.past.path) =>
             {
                 None
             }
             NextEvent::Event(event) => Some(event),
-            NextEvent::TooSlow => self.cut_off(),
+            NextEvent::TooSlow => self.end_too_slow(),
             NextEvent::End => None,
         })
     }
 
     /// Removes the front event after it has been encoded.
-    fn take(&mut self) {
-        if self.past.ahead.pop_front().is_none() {
+    fn pop_event(&mut self) {
+        if self.past.prefetched.pop_front().is_none() {
             self.queue.pop();
         }
     }
 
-    fn cut_off(&mut self) -> Option<Arc<Event>> {
+    fn end_too_slow(&mut self) -> Option<Arc<Event>> {
         self.admission
             .log_limit(self.from, "watch ended: the client reads events more slowly than they occur");
         None
@@ -199,14 +199,19 @@ impl WatchBody for V2Watch {
     fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         loop {
             if let Some(waiting) = &mut self.waiting {
-                self.share = ready!(waiting.as_mut().poll(cx));
+                self.reservation = ready!(waiting.as_mut().poll(cx));
                 self.waiting = None;
             }
             // The event stays in the queue, where it is shared with other watchers, until there is memory for its body.
             let Some(event) = ready!(self.poll_event(cx)) else { return Poll::Ready(None) };
-            match fit(&self.memory, std::mem::take(&mut self.share), &event, self.shared.leader_now_ns()) {
+            match try_encode(
+                &self.memory,
+                std::mem::take(&mut self.reservation),
+                &event,
+                self.shared.leader_now_ns(),
+            ) {
                 Ok(body) => {
-                    self.take();
+                    self.pop_event();
                     return Poll::Ready(Some(body));
                 }
                 Err(needed) => {
@@ -227,19 +232,28 @@ impl WatchBody for V2Watch {
 }
 
 /// Returns whether the event concerns `path`, and `path` is a file before or after it.
-fn is_of_file(event: &Event, path: &str) -> bool {
+fn concerns_file(event: &Event, path: &str) -> bool {
     *event.node.path == *path && (!event.node.dir || event.prev.as_ref().is_some_and(|before| !before.dir))
 }
 
 /// Encodes an event if `reservation` can grow to hold it. Otherwise returns the number of bytes that it
 /// needs.
-fn fit(memory: &ClientMemory, mut share: Reservation, event: &Event, now_ns: i64) -> Result<Bytes, usize> {
+fn try_encode(
+    memory: &ClientMemory,
+    mut reservation: Reservation,
+    event: &Event,
+    now_ns: i64,
+) -> Result<Bytes, usize> {
     let estimate = v2::event_size(event);
-    if !memory.grow(&mut share, estimate) {
+    if !memory.grow(&mut reservation, estimate) {
         return Err(estimate);
     }
     let body = v2::event_body(event, now_ns);
-    if memory.grow(&mut share, body.len()) { Ok(holding_memory(body, share)) } else { Err(body.len()) }
+    if memory.grow(&mut reservation, body.len()) {
+        Ok(with_reservation(body, reservation))
+    } else {
+        Err(body.len())
+    }
 }
 
 #[cfg(test)]
@@ -257,21 +271,21 @@ mod tests {
 
     fn past(tree: &Tree, next: u64) -> PastEvents {
         let path = "/1/a".to_owned();
-        PastEvents { path, recursive: false, next, last: tree.index(), ahead: VecDeque::new() }
+        PastEvents { path, recursive: false, next, last: tree.index(), prefetched: VecDeque::new() }
     }
 
     fn all(past: &mut PastEvents, tree: &Tree, unread: &UnreadEvents) -> Vec<u64> {
         let mut seen = Vec::new();
         while !past.is_done() {
             past.read(tree, unread).unwrap();
-            assert!(past.ahead.len() <= WATCHER_BACKLOG);
-            seen.extend(past.ahead.drain(..).filter_map(|slot| slot.event()).map(|event| event.index()));
+            assert!(past.prefetched.len() <= WATCHER_BACKLOG);
+            seen.extend(past.prefetched.drain(..).filter_map(|slot| slot.event()).map(|event| event.index()));
         }
         seen
     }
 
     #[test]
-    fn a_file_is_no_content_of_the_directory_that_it_replaces() {
+    fn file_events_are_distinguished_from_directory_events() {
         let mut tree = Tree::new();
         let mut apply = |op: TreeOp| tree.apply(&op).unwrap().event;
         let set = |path: &str, dir| TreeOp::Set {
@@ -281,15 +295,15 @@ mod tests {
             expires_ns: None,
             refresh: false,
         };
-        assert!(is_of_file(&apply(set("/1/a", false)), "/1/a"));
+        assert!(concerns_file(&apply(set("/1/a", false)), "/1/a"));
         let delete = TreeOp::Delete { path: "/1/a".to_owned(), dir: false, recursive: false };
-        assert!(is_of_file(&apply(delete), "/1/a"), "it reveals the old value");
-        assert!(!is_of_file(&apply(set("/1/a", true)), "/1/a"));
-        assert!(!is_of_file(&apply(set("/1/a/b", false)), "/1/a"));
+        assert!(concerns_file(&apply(delete), "/1/a"), "it reveals the old value");
+        assert!(!concerns_file(&apply(set("/1/a", true)), "/1/a"));
+        assert!(!concerns_file(&apply(set("/1/a/b", false)), "/1/a"));
     }
 
     #[test]
-    fn the_past_is_read_a_little_ahead_up_to_where_the_hub_delivers() {
+    fn history_is_replayed_in_batches_up_to_the_start_of_the_watch() {
         let (mut tree, unread) = (Tree::new(), UnreadEvents::new(1 << 30));
         let wanted: Vec<u64> = (0..450)
             .map(|_| {
@@ -303,14 +317,14 @@ mod tests {
     }
 
     #[test]
-    fn what_has_gone_from_the_history_is_not_skipped() {
+    fn replay_fails_if_the_history_has_dropped_events() {
         let (mut tree, unread) = (Tree::new(), UnreadEvents::new(1 << 30));
         for _ in 0..500 {
             set(&mut tree, "/1/a");
         }
         let mut past = past(&tree, 1);
         past.read(&tree, &unread).unwrap();
-        past.ahead.clear();
+        past.prefetched.clear();
         for _ in 0..1000 {
             set(&mut tree, "/1/b");
         }

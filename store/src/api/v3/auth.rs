@@ -23,7 +23,7 @@ use crate::keyspace::v3::request::V3Op;
 /// Replicates a change of users or roles. Once authentication is enabled, only root may make one.
 async fn change(caller: &Caller, kind: UserChangeKind) -> Result<Option<ResponseHeader>, GrpcStatus> {
     let op = V3Op::Users(UserChange { kind: Some(kind) });
-    let memory = caller.permit().confirm(&caller.api, caller.checked_len(&op)?).await?;
+    let memory = caller.access_check().confirm(&caller.api, caller.checked_len(&op)?).await?;
     caller.propose_with(op, memory).await?;
     Ok(caller.header_now())
 }
@@ -53,7 +53,7 @@ pub(super) async fn enable(
     let header = change(caller, UserChangeKind::Enable(secret)).await?;
     let roots = caller.shared().machine.read().keyspace.users().roots();
     tracing::info!(?roots, "enabled authentication for the v3 API; these users have the root role");
-    if !caller.shared().requires_v2_users() {
+    if !caller.shared().is_v2_auth_enabled() {
         tracing::warn!(
             "authentication is now enabled for the v3 API but not for the v2 API: any client can still read and write the v2 keys; see `cli help authentication`"
         );
@@ -90,7 +90,7 @@ pub(super) async fn authenticate(
         if users.is_enabled { Ok(hash.filter(|hash| !hash.is_empty())) } else { Err(UserRefusal::NotEnabled) }
     };
     let (header, hash) = read_users(caller, find).await?;
-    if !caller.api.identities.fits(caller.from.ip(), &password, hash.as_deref()).await {
+    if !caller.api.identities.verify_password(caller.from.ip(), &password, hash.as_deref()).await {
         caller.api.admission.log_client_error(caller.from, "wrong name or password", &name);
         return Err(UserRefusal::WrongPassword.into());
     }
@@ -99,7 +99,7 @@ pub(super) async fn authenticate(
     if find(machine.keyspace.users())? != hash {
         return Err(UserRefusal::WrongPassword.into());
     }
-    let token = caller.api.identities.token(machine.keyspace.users(), &name)?;
+    let token = caller.api.identities.issue_token(machine.keyspace.users(), &name)?;
     Ok(AuthenticateResponse { header, token })
 }
 
@@ -127,7 +127,8 @@ pub(super) async fn user_change_password(
     caller: &Caller,
     request: AuthUserChangePasswordRequest,
 ) -> Result<AuthUserChangePasswordResponse, GrpcStatus> {
-    let (_, kept) = read_users(caller, |users| Ok(users.kept_of(&request.name, &request.password))).await?;
+    let (_, kept) =
+        read_users(caller, |users| Ok(users.hash_override(&request.name, &request.password))).await?;
     let hashed_password =
         if let Some(kept) = kept { kept.to_owned() } else { hash(caller, request.password).await? };
     let request = AuthUserChangePasswordRequest { name: request.name, hashed_password, ..Default::default() };
@@ -203,14 +204,14 @@ pub(super) async fn role_get(
             users.check_root(&caller.user)?;
         }
         let role = users.roles.get(&request.role).ok_or(UserRefusal::NoRole)?;
-        Ok(if request.role == ROOT { vec![everything()] } else { role.permissions.clone() })
+        Ok(if request.role == ROOT { vec![root_permission()] } else { role.permissions.clone() })
     };
     let (header, perm) = read_users(caller, find).await?;
     Ok(AuthRoleGetResponse { header, perm })
 }
 
 /// Returns the permission of the role `root`, as etcd reports it.
-fn everything() -> etcd_proto::authpb::Permission {
+fn root_permission() -> etcd_proto::authpb::Permission {
     let all = bytes::Bytes::from_static(&[0]);
     let perm_type = etcd_proto::authpb::permission::Type::Readwrite as i32;
     etcd_proto::authpb::Permission { perm_type, key: bytes::Bytes::new(), range_end: all }

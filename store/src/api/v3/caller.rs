@@ -15,23 +15,23 @@ use prost::Message;
 use prost_reflect::MessageDescriptor;
 use tokio::time::{sleep, timeout};
 
-use super::large::make_apart;
-use super::messages::{EncodedAnswers, encode, to_json};
-use crate::api::admission::memory::{Reservation, holding_memory};
-use crate::api::admission::places::StreamPlace;
+use super::large::encode_blocking;
+use super::messages::{EncodedResponses, encode, to_json};
+use crate::api::admission::memory::{Reservation, with_reservation};
+use crate::api::admission::permits::StreamPermit;
 use crate::api::admission::slots::ConnectionState;
+use crate::api::authorize::{AccessCheck, worker_refusal};
 use crate::api::context::ApiContext;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::api::identity::Credentials;
-use crate::api::node_access::{Node, NodeRefusal};
-use crate::api::permit::{Permit, node_refusal};
+use crate::api::worker_access::{WorkerHost, WorkerRefusal};
 use crate::auth::UserRefusal;
-use crate::auth::access::{Api, Rpc, Who};
+use crate::auth::access::{AccessLevel, Api, Rpc};
 use crate::consensus::replica::ProposalMemory;
 use crate::keyspace::v3::read::LoadCost;
-use crate::keyspace::v3::request::{V3Answer, V3Op};
+use crate::keyspace::v3::request::{V3Op, V3Response};
 use crate::shared::SharedState;
-use crate::shared::limits::{INLINE_GET_BYTES, LEAST_WAIT, MAX_FORM_BYTES, UNCOUNTED_BYTES};
+use crate::shared::limits::{INLINE_GET_BYTES, MAX_FORM_BYTES, MIN_RESPONSE_WAIT, UNCOUNTED_BYTES};
 use crate::state_machine::OVER_QUOTA;
 use crate::state_machine::membership::ClusterApi;
 
@@ -46,12 +46,12 @@ pub(super) struct Caller {
     pub(super) from: SocketAddr,
     pub(super) connection: Arc<ConnectionState>,
     /// The client's credentials.
-    pub(super) shown: Credentials,
+    pub(super) credentials: Credentials,
     /// The client's user name. It is empty if the client sent none or none is needed. Each new watch
     /// authenticates again with [`Caller::current_user`].
     pub(super) user: String,
     /// The access level that this call requires.
-    pub(super) who: Who,
+    pub(super) level: AccessLevel,
     /// The call fails when this member knows no leader.
     pub(super) needs_leader: bool,
     /// The message type of the response, if that is sent as JSON.
@@ -71,26 +71,29 @@ impl Caller {
         rpc: &Rpc,
         parts: &Parts,
     ) -> Result<Caller, GrpcStatus> {
-        let shown = Credentials::new(from, parts);
-        if shown.node().is_some() && !rpc.is_for_nodes {
-            return Err(node_refusal(api, from, NodeRefusal::Request));
+        let credentials = Credentials::new(from, parts);
+        if credentials.worker_host().is_some() && !rpc.is_for_workers {
+            return Err(worker_refusal(api, from, WorkerRefusal::Request));
         }
         // An expired token is ignored in calls that need no user, because the client may be asking for a new one.
-        let is_open = matches!(rpc.who, Who::Anybody | Who::Watcher);
-        let user =
-            if is_open { String::new() } else { api.identities.v3_user(api.handle.shared(), &shown)? };
+        let is_open = matches!(rpc.level, AccessLevel::Anybody | AccessLevel::Watcher);
+        let user = if is_open {
+            String::new()
+        } else {
+            api.identities.v3_user(api.handle.shared(), &credentials)?
+        };
         let needs_leader = parts.headers.get("hasleader").is_some_and(|value| value == "true");
         let caller = Caller {
             api: Arc::clone(api),
             from,
             connection,
-            shown,
+            credentials,
             user,
-            who: rpc.who,
+            level: rpc.level,
             needs_leader,
             json: None,
         };
-        caller.check_may(rpc.who).await?;
+        caller.check_access(rpc.level).await?;
         if needs_leader && caller.shared().leadership.borrow().0.leader == 0 {
             return Err(GrpcStatus::no_leader());
         }
@@ -124,7 +127,7 @@ impl Caller {
     ///
     /// # Errors
     /// The member has too many streams.
-    pub(super) fn take_stream(&self) -> Result<StreamPlace, GrpcStatus> {
+    pub(super) fn take_stream(&self) -> Result<StreamPermit, GrpcStatus> {
         let admission = &self.api.admission;
         self.connection.streams.take(&admission.watches).ok_or_else(|| {
             let limit = "too many requests: this member cannot serve more streams and watches";
@@ -136,15 +139,15 @@ impl Caller {
     /// Makes a response stream fail when the leader is lost, if the client requires a leader. The client then
     /// switches to another member. The stream also fails when this member is stalled, unless it `renews`
     /// leases, which needs no disk.
-    pub(super) fn while_led(&self, messages: EncodedAnswers, renews: bool) -> EncodedAnswers {
+    pub(super) fn fail_without_leader(&self, messages: EncodedResponses, renews: bool) -> EncodedResponses {
         if !self.needs_leader {
             return messages;
         }
         // Wait for three election timeouts, as etcd does.
-        let (shared, patience) = (Arc::clone(self.shared()), 3 * self.api.handle.election());
+        let (shared, grace_period) = (Arc::clone(self.shared()), 3 * self.api.handle.election());
         let lost = Box::pin(async move {
             tokio::select! {
-                () = leader_lost(&shared, patience) => {}
+                () = leader_lost(&shared, grace_period) => {}
                 () = stalled(&shared), if !renews => {}
             }
         });
@@ -178,7 +181,7 @@ impl Caller {
     }
 
     /// Fills in a header from the keyspace, which has set only the revision.
-    pub(super) fn complete(&self, header: &mut Option<ResponseHeader>) {
+    pub(super) fn fill_header(&self, header: &mut Option<ResponseHeader>) {
         *header = self.header(header.map_or(0, |header| header.revision));
     }
 
@@ -213,16 +216,17 @@ impl Caller {
     ///
     /// # Errors
     /// The client is not authorized.
-    pub(super) async fn check_may(&self, who: Who) -> Result<(), GrpcStatus> {
+    pub(super) async fn check_access(&self, level: AccessLevel) -> Result<(), GrpcStatus> {
         let shared = self.shared();
-        if !shared.requires_users() && !shared.requires_v2_users() {
+        if !shared.is_v3_auth_enabled() && !shared.is_v2_auth_enabled() {
             return Ok(());
         }
         // Boxed, so that the future stays small when authentication is disabled.
-        let checked = Box::pin(Permit { who, ..self.permit() }.check(&self.api, &self.user)).await;
+        let checked =
+            Box::pin(AccessCheck { level, ..self.access_check() }.check(&self.api, &self.user)).await;
         // Anonymous attempts are not logged, because Weft's clients send their password only after a member
         // has asked for it.
-        if checked.is_err() && (!self.user.is_empty() || self.shown.has_password()) {
+        if checked.is_err() && (!self.user.is_empty() || self.credentials.has_password()) {
             self.api.admission.log_refused_user(self.from, &self.user);
         }
         checked
@@ -232,43 +236,46 @@ impl Caller {
     ///
     /// # Errors
     /// `check` denied the request.
-    pub(super) fn check_node(
+    pub(super) fn check_worker(
         &self,
-        check: impl FnOnce(Node<'_>) -> Result<(), NodeRefusal>,
+        check: impl FnOnce(WorkerHost<'_>) -> Result<(), WorkerRefusal>,
     ) -> Result<(), GrpcStatus> {
-        self.shown.node().map_or(Ok(()), check).map_err(|refusal| node_refusal(&self.api, self.from, refusal))
+        self.credentials
+            .worker_host()
+            .map_or(Ok(()), check)
+            .map_err(|refusal| worker_refusal(&self.api, self.from, refusal))
     }
 
     /// Returns the client's credentials with the access level that its call requires.
-    pub(super) fn permit(&self) -> Permit<'_> {
-        Permit { shown: &self.shown, asked: Api::V3, who: self.who }
+    pub(super) fn access_check(&self) -> AccessCheck<'_> {
+        AccessCheck { credentials: &self.credentials, api_version: Api::V3, level: self.level }
     }
 
     /// Returns a caller without credentials.
     #[cfg(test)]
     pub(super) fn anonymous(api: ApiContext, from: SocketAddr) -> Caller {
         let (parts, ()) = hyper::Request::new(()).into_parts();
-        let shown = Credentials::new(from, &parts);
+        let credentials = Credentials::new(from, &parts);
         let activity = crate::api::admission::activity::Activity::plain(crate::os::clock::now());
         Caller {
             api: Arc::new(api),
             from,
             connection: ConnectionState::new(0, activity),
-            shown,
+            credentials,
             user: String::new(),
-            who: Who::Anybody,
+            level: AccessLevel::Anybody,
             needs_leader: false,
             json: None,
         }
     }
 
     /// Reserves memory for decoding a received request, waiting in the queue if necessary.
-    pub(super) async fn hold(&self, bytes: usize) -> Reservation {
+    pub(super) async fn reserve_for_decoding(&self, bytes: usize) -> Reservation {
         if bytes <= UNCOUNTED_BYTES {
             return Reservation::default();
         }
         // Boxed, so that the futures of small calls stay small.
-        Box::pin(self.api.admission.parts(self.from).reserve(bytes)).await
+        Box::pin(self.api.admission.decode_memory(self.from).reserve(bytes)).await
     }
 
     /// Authenticates the client again, because its token may have expired since the call began. `is_in_use`
@@ -276,15 +283,15 @@ impl Caller {
     ///
     /// # Errors
     /// The token is no longer valid.
-    pub(super) fn user_now(&self, is_in_use: bool) -> Result<String, UserRefusal> {
-        self.api.identities.v3_user_of_stream(self.shared(), &self.shown, is_in_use)
+    pub(super) fn current_user(&self, is_in_use: bool) -> Result<String, UserRefusal> {
+        self.api.identities.v3_user_of_stream(self.shared(), &self.credentials, is_in_use)
     }
 
     /// Reserves write memory for a request and replicates it.
     ///
     /// # Errors
     /// The request is too large, the keyspace rejected it, or replication failed.
-    pub(super) async fn propose(&self, op: V3Op) -> Result<V3Answer, GrpcStatus> {
+    pub(super) async fn propose(&self, op: V3Op) -> Result<V3Response, GrpcStatus> {
         let memory = self.api.reserve_write(self.from, self.checked_len(&op)?).await;
         // The member may have stalled meanwhile.
         self.check_not_stalled()?;
@@ -311,7 +318,7 @@ impl Caller {
         &self,
         op: V3Op,
         memory: ProposalMemory,
-    ) -> Result<V3Answer, GrpcStatus> {
+    ) -> Result<V3Response, GrpcStatus> {
         Ok(self.api.handle.propose_v3(op, Some(self.user.clone()), memory).await??)
     }
 
@@ -340,21 +347,21 @@ impl Caller {
     ) -> Result<Bytes, GrpcStatus> {
         let bytes = message.encoded_len();
         if bytes <= UNCOUNTED_BYTES {
-            return self.write(message);
+            return self.serialize(message);
         }
         if self.json.is_some() && bytes > INLINE_GET_BYTES {
             // The copy shares the keys and values.
             let (caller, message) = (self.clone(), message.clone());
-            return Box::pin(make_apart(
+            return Box::pin(encode_blocking(
                 &self.api,
                 self.from,
                 bytes,
-                Arc::new(move || caller.write(&message)),
+                Arc::new(move || caller.serialize(&message)),
             ))
             .await;
         }
-        let reserved = self.api.admission.answers(self.from).reserve(bytes).await;
-        Ok(holding_memory(self.write(message)?, reserved))
+        let reserved = self.api.admission.response_memory(self.from).reserve(bytes).await;
+        Ok(with_reservation(self.serialize(message)?, reserved))
     }
 
     /// Loads the values that a read has selected, and returns the encoded response.
@@ -371,11 +378,11 @@ impl Caller {
         }
         let making = self.clone();
         // Boxed, so that the futures of small reads stay small.
-        Box::pin(make_apart(
+        Box::pin(encode_blocking(
             &self.api,
             self.from,
             work.bytes,
-            Arc::new(move || making.write(&load(&making)?)),
+            Arc::new(move || making.serialize(&load(&making)?)),
         ))
         .await
     }
@@ -386,25 +393,25 @@ impl Caller {
     ///
     /// # Errors
     /// See [`Caller::serialize`].
-    pub(super) async fn encode_written<M: Message + Clone + 'static>(
+    pub(super) async fn encode_write_response<M: Message + Clone + 'static>(
         &self,
         message: &M,
     ) -> Result<Bytes, GrpcStatus> {
         let bytes = message.encoded_len();
         if bytes <= UNCOUNTED_BYTES {
-            return self.write(message);
+            return self.serialize(message);
         }
         let as_request = async move {
-            sleep(LEAST_WAIT).await;
+            sleep(MIN_RESPONSE_WAIT).await;
             // Base64 adds a third.
             let bytes = if self.json.is_some() { bytes / 3 * 4 } else { bytes };
-            self.api.admission.forms(self.from).reserve(bytes).await
+            self.api.admission.request_memory(self.from).reserve(bytes).await
         };
         let either = async move {
             tokio::select! {
                 biased;
                 sent = self.encode(message) => sent,
-                share = as_request, if bytes <= MAX_FORM_BYTES => Ok(holding_memory(self.write(message)?, share)),
+                share = as_request, if bytes <= MAX_FORM_BYTES => Ok(with_reservation(self.serialize(message)?, share)),
             }
         };
         // Boxed, so that the futures of small writes stay small.
@@ -415,7 +422,7 @@ impl Caller {
     ///
     /// # Errors
     /// The message cannot be converted to JSON, which is an internal error.
-    pub(super) fn write(&self, message: &impl Message) -> Result<Bytes, GrpcStatus> {
+    pub(super) fn serialize(&self, message: &impl Message) -> Result<Bytes, GrpcStatus> {
         let sent = encode(message);
         match &self.json {
             None => Ok(sent),
@@ -431,7 +438,7 @@ async fn stalled(shared: &SharedState) {
 }
 
 /// Returns when this member has had no leader for `grace_period`.
-async fn leader_lost(shared: &SharedState, patience: Duration) {
+async fn leader_lost(shared: &SharedState, grace_period: Duration) {
     let mut leadership = shared.leadership.subscribe();
     loop {
         if leadership.wait_for(|now| now.0.leader == 0).await.is_err() {
@@ -439,7 +446,7 @@ async fn leader_lost(shared: &SharedState, patience: Duration) {
             return std::future::pending().await;
         }
         let back = pin!(leadership.wait_for(|now| now.0.leader != 0));
-        if timeout(patience, back).await.is_err() {
+        if timeout(grace_period, back).await.is_err() {
             return;
         }
     }
@@ -453,19 +460,19 @@ mod tests {
     use crate::api::testing;
 
     #[tokio::test]
-    async fn a_stalled_member_sends_clients_away_except_for_renewals() {
+    async fn stalled_member_rejects_calls_except_lease_renewals() {
         let (api, queue) = testing::member(testing::machine());
         let from = SocketAddr::from(([192, 0, 2, 1], 1));
         let caller = Caller { needs_leader: true, ..Caller::anonymous(api, from) };
         caller.shared().leadership.send_modify(|now| now.0.leader = 7);
-        let [mut watch, mut renewals] =
-            [false, true].map(|renews| caller.while_led(Box::pin(futures_util::stream::pending()), renews));
+        let [mut watch, mut renewals] = [false, true]
+            .map(|renews| caller.fail_without_leader(Box::pin(futures_util::stream::pending()), renews));
         assert!(watch.next().now_or_never().is_none());
-        caller.shared().note_stalled(true);
-        let is_sent_away = |status: GrpcStatus| matches!(status.code, GrpcCode::Unavailable);
-        assert!(watch.next().now_or_never().flatten().and_then(Result::err).is_some_and(is_sent_away));
-        assert!(caller.linearize().await.is_err_and(is_sent_away));
-        assert!(caller.propose(V3Op::RevokeLease(1)).await.is_err_and(is_sent_away));
+        caller.shared().set_stalled(true);
+        let is_unavailable = |status: GrpcStatus| matches!(status.code, GrpcCode::Unavailable);
+        assert!(watch.next().now_or_never().flatten().and_then(Result::err).is_some_and(is_unavailable));
+        assert!(caller.linearize().await.is_err_and(is_unavailable));
+        assert!(caller.propose(V3Op::RevokeLease(1)).await.is_err_and(is_unavailable));
         assert_eq!(queue.try_iter().count(), 0);
         assert!(renewals.next().now_or_never().is_none());
         assert!(caller.propose_with(V3Op::RenewLease(1), None).now_or_never().is_none());

@@ -1,7 +1,7 @@
 //! Implements etcd's gRPC service `Cluster`, which lists, adds, removes, updates and promotes members.
 
 use etcd_proto::etcdserverpb::{
-    Member as Shown, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
+    Member as ProtoMember, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse,
 };
@@ -26,8 +26,8 @@ pub(super) async fn member_list(
 
 pub(super) async fn add(caller: &Caller, request: MemberAddRequest) -> Result<MemberAddResponse, GrpcStatus> {
     let added =
-        membership::add(&caller.api, caller.permit(), &request.peer_ur_ls, request.is_learner).await?;
-    let member = Shown { is_learner: request.is_learner, ..shown(&Voters::default(), &added) };
+        membership::add(&caller.api, caller.access_check(), &request.peer_ur_ls, request.is_learner).await?;
+    let member = ProtoMember { is_learner: request.is_learner, ..to_proto(&Voters::default(), &added) };
     Ok(MemberAddResponse { header: caller.header(0), member: Some(member), members: members(caller) })
 }
 
@@ -35,7 +35,7 @@ pub(super) async fn remove(
     caller: &Caller,
     request: MemberRemoveRequest,
 ) -> Result<MemberRemoveResponse, GrpcStatus> {
-    membership::remove(&caller.api, caller.permit(), request.id).await?;
+    membership::remove(&caller.api, caller.access_check(), request.id).await?;
     Ok(MemberRemoveResponse { header: caller.header(0), members: members(caller) })
 }
 
@@ -44,7 +44,7 @@ pub(super) async fn update(
     caller: &Caller,
     request: MemberUpdateRequest,
 ) -> Result<MemberUpdateResponse, GrpcStatus> {
-    membership::update(&caller.api, caller.permit(), request.id, &request.peer_ur_ls).await?;
+    membership::update(&caller.api, caller.access_check(), request.id, &request.peer_ur_ls).await?;
     Ok(MemberUpdateResponse { header: caller.header(0), members: members(caller) })
 }
 
@@ -53,17 +53,17 @@ pub(super) async fn promote(
     caller: &Caller,
     request: MemberPromoteRequest,
 ) -> Result<MemberPromoteResponse, GrpcStatus> {
-    membership::promote(&caller.api, caller.permit(), request.id).await?;
+    membership::promote(&caller.api, caller.access_check(), request.id).await?;
     Ok(MemberPromoteResponse { header: caller.header(0), members: members(caller) })
 }
 
-fn members(caller: &Caller) -> Vec<Shown> {
+fn members(caller: &Caller) -> Vec<ProtoMember> {
     let machine = caller.shared().machine.read();
-    machine.membership.members().map(|member| shown(&machine.membership.voters, member)).collect()
+    machine.membership.members().map(|member| to_proto(&machine.membership.voters, member)).collect()
 }
 
-fn shown(voters: &Voters, member: &Member) -> Shown {
-    Shown {
+fn to_proto(voters: &Voters, member: &Member) -> ProtoMember {
+    ProtoMember {
         id: member.id,
         name: member.name.clone(),
         peer_ur_ls: member.peer_urls.clone(),
@@ -79,7 +79,7 @@ impl From<MembershipError> for GrpcStatus {
             MembershipError::Urls(_) => {
                 GrpcStatus::new(GrpcCode::InvalidArgument, "etcdserver: given member URLs are invalid")
             }
-            MembershipError::NoMajority => {
+            MembershipError::NoQuorum => {
                 GrpcStatus::new(GrpcCode::Unavailable, "etcdserver: unhealthy cluster")
             }
             MembershipError::Change(refusal @ (MemberRefusal::NotFound | MemberRefusal::Removed)) => {

@@ -16,11 +16,11 @@ use futures_util::stream::unfold;
 
 use super::caller::Caller;
 use super::kv;
-use super::messages::{EncodedAnswers, encode};
+use super::messages::{EncodedResponses, encode};
 use super::recipe::{QueuedKey, failed, if_created_at, local_range, oldest, prefix};
 use super::requests::{CallRequests, decode};
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
-use crate::keyspace::v3::watch::{NoticeContent, WatchEvent};
+use crate::keyspace::v3::watch::{NotificationContent, WatchEvent};
 use crate::shared::watch_inbox::WatchStream;
 
 /// Joins an election and waits until the candidate with this lease is the leader.
@@ -29,16 +29,17 @@ pub(super) async fn campaign(
     request: CampaignRequest,
 ) -> Result<CampaignResponse, GrpcStatus> {
     let CampaignRequest { name, lease, value } = request;
-    let mut place = QueuedKey::take(caller, &name, lease, value.clone()).await?;
-    let leader = LeaderKey { name, key: place.key.clone(), rev: place.created, lease: place.lease };
-    if place.before.as_ref().is_some_and(|before| *before != value) {
+    let mut candidate = QueuedKey::enqueue(caller, &name, lease, value.clone()).await?;
+    let leader =
+        LeaderKey { name, key: candidate.key.clone(), rev: candidate.created, lease: candidate.lease };
+    if candidate.previous_value.as_ref().is_some_and(|before| *before != value) {
         set(caller, leader.clone(), value).await?;
     }
-    place.wait().await?;
-    if !place.is_there()? {
+    candidate.wait().await?;
+    if !candidate.still_exists()? {
         return Err(failed("election: session is expired"));
     }
-    place.keep();
+    candidate.keep();
     Ok(CampaignResponse { header: caller.header_now(), leader: Some(leader) })
 }
 
@@ -66,7 +67,7 @@ pub(super) async fn leader(caller: &Caller, request: LeaderRequest) -> Result<Le
 
 fn find(caller: &Caller, prefix: &Bytes) -> Result<LeaderResponse, GrpcStatus> {
     let mut found = local_range(caller, &oldest(prefix))?;
-    caller.complete(&mut found.header);
+    caller.fill_header(&mut found.header);
     Ok(LeaderResponse { header: found.header, kv: found.kvs.into_iter().next() })
 }
 
@@ -83,9 +84,9 @@ fn no_key() -> GrpcStatus {
 }
 
 /// Streams the current leader, and then every change of the leader or of its value.
-pub(super) fn observe(caller: &Caller, requests: CallRequests) -> Result<EncodedAnswers, GrpcStatus> {
+pub(super) fn observe(caller: &Caller, requests: CallRequests) -> Result<EncodedResponses, GrpcStatus> {
     let state = (caller.clone(), requests, None::<ObservedElection>, caller.take_stream()?);
-    Ok(Box::pin(unfold(state, |(caller, mut requests, mut observed, place)| async move {
+    Ok(Box::pin(unfold(state, |(caller, mut requests, mut observed, permit)| async move {
         let answer = match &mut observed {
             Some(observed) => observed.next().await,
             None => match requests.next().await.transpose()?.and_then(decode::<LeaderRequest>) {
@@ -93,7 +94,7 @@ pub(super) fn observe(caller: &Caller, requests: CallRequests) -> Result<Encoded
                 Err(status) => Err(status),
             },
         };
-        Some((answer.map(|answer| encode(&answer)), (caller, requests, observed, place)))
+        Some((answer.map(|answer| encode(&answer)), (caller, requests, observed, permit)))
     })))
 }
 
@@ -170,12 +171,12 @@ impl WatchedKeys {
                 return Ok(Some(event));
             }
             match poll_fn(|cx| self.stream.poll_next(cx)).await.content {
-                NoticeContent::Events { events, .. } => self.events = events.into_iter(),
-                NoticeContent::Refused(refused) => {
+                NotificationContent::Events { events, .. } => self.events = events.into_iter(),
+                NotificationContent::Refused(refused) => {
                     return Err(GrpcStatus::new(GrpcCode::ResourceExhausted, refused.to_string()));
                 }
-                NoticeContent::Canceled(_) => return Ok(None),
-                NoticeContent::Created | NoticeContent::Progress => {}
+                NotificationContent::Canceled(_) => return Ok(None),
+                NotificationContent::Created | NotificationContent::Progress => {}
             }
         }
     }

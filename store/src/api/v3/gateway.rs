@@ -17,10 +17,10 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use super::caller::Caller;
-use super::messages::{MessageStream, UnaryAnswer, to_json};
+use super::messages::{MessageStream, UnaryResponse, to_json};
 use super::requests::CallRequests;
 use super::services;
-use crate::api::admission::memory::holding_memory;
+use crate::api::admission::memory::with_reservation;
 use crate::api::body::{RequestBody, ResponseBody};
 use crate::api::context::ApiContext;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
@@ -36,14 +36,14 @@ use crate::wire::v3_request::{JsonRequests, method};
 const INLINE_BYTES: usize = 80 << 10;
 
 /// Strips the gateway's version prefix from `path`. Returns `None` if it has no such prefix.
-pub(in crate::api) fn below(path: &str) -> Option<&str> {
+pub(in crate::api) fn strip_version_prefix(path: &str) -> Option<&str> {
     let rest = ["/v3/", "/v3beta/", "/v3alpha/"].iter().find_map(|prefix| path.strip_prefix(prefix))?;
     // Keep the leading slash.
     Some(&path[path.len() - rest.len() - 1..])
 }
 
 /// Handles a request for `path`, as returned by [`strip_version_prefix`].
-pub(in crate::api) async fn answer(
+pub(in crate::api) async fn serve(
     api: &Arc<ApiContext>,
     from: SocketAddr,
     path: &str,
@@ -82,7 +82,7 @@ async fn call(
     let caller = Caller::admit(api, from, body.connection(), rpc, parts).await?;
     let method = method(rpc.path).expect("a test checks that every call has a descriptor");
     let output = method.output();
-    let (read, share) = read_body(api, from, body, json_bytes(api.v3.max_request_bytes)).await?;
+    let (read, reservation) = read_body(api, from, body, json_bytes(api.v3.max_request_bytes)).await?;
     let parse = |read| JsonRequests::new(method.input(), read, api.v3.max_txn_ops);
     if !rpc.is_stream {
         let mut requests = parse(read);
@@ -91,12 +91,12 @@ async fn call(
         drop(requests.next().transpose()?);
         drop(requests);
         let caller = Caller { json: Some(output), ..caller };
-        return match services::unary(&caller, rpc, request, share).await? {
-            UnaryAnswer::Whole(text) => Ok(json(StatusCode::OK, text)),
-            UnaryAnswer::InPieces(..) => Err(GrpcStatus::unexpected_result()),
+        return match services::unary(&caller, rpc, request, reservation).await? {
+            UnaryResponse::Whole(text) => Ok(json(StatusCode::OK, text)),
+            UnaryResponse::Chunked(..) => Err(GrpcStatus::unexpected_result()),
         };
     }
-    let requests = parse(holding_memory(read, share));
+    let requests = parse(with_reservation(read, reservation));
     let messages = services::stream(&caller, rpc, CallRequests::Json(Box::new(requests)))?;
     let lines = unfold((output, Some(messages)), |(output, messages)| async move {
         let mut messages = messages?;
@@ -151,9 +151,9 @@ mod tests {
     use crate::auth::access::RPCS;
 
     #[test]
-    fn every_call_has_its_messages() {
-        assert_eq!(below("/v3beta/kv/put"), Some("/kv/put"));
-        assert_eq!(below("/v2/keys"), None);
+    fn every_gateway_call_has_a_descriptor() {
+        assert_eq!(strip_version_prefix("/v3beta/kv/put"), Some("/kv/put"));
+        assert_eq!(strip_version_prefix("/v2/keys"), None);
         assert!(RPCS.iter().all(|rpc| rpc.json.is_empty() || method(rpc.path).is_some()));
     }
 

@@ -12,7 +12,7 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 
 use super::caller::Caller;
-use super::messages::{MessageStream, UnaryAnswer};
+use super::messages::{MessageStream, UnaryResponse};
 use super::requests::{CallRequests, RequestFrames};
 use super::services;
 use crate::api::body::{RequestBody, ResponseBody};
@@ -32,7 +32,7 @@ pub(in crate::api) fn is_call(parts: &Parts) -> bool {
 }
 
 /// Answers a call from the client at `from`.
-pub(in crate::api) async fn answer(
+pub(in crate::api) async fn serve(
     api: &Arc<ApiContext>,
     from: SocketAddr,
     parts: &Parts,
@@ -80,13 +80,13 @@ async fn call(caller: &Caller, rpc: &'static Rpc, body: RequestBody) -> Result<R
         return Ok(ResponseBody::Stream(Box::new(MessageStream::new(messages).counted(&caller.api, rpc))));
     }
     let missing = || GrpcStatus::new(GrpcCode::Internal, "grpc: the call has no request");
-    let (request, share) = frames.next().await?.ok_or_else(missing)?;
+    let (request, reservation) = frames.next().await?.ok_or_else(missing)?;
     // Further data from the client is not buffered while the call is served.
     drop(frames);
     calls.received(path, request.len());
-    let (bytes, body) = match services::unary(caller, rpc, request, share).await? {
-        UnaryAnswer::Whole(message) => (message.len(), ResponseBody::Message(Some(message))),
-        UnaryAnswer::InPieces(bytes, pieces) => {
+    let (bytes, body) = match services::unary(caller, rpc, request, reservation).await? {
+        UnaryResponse::Whole(message) => (message.len(), ResponseBody::Message(Some(message))),
+        UnaryResponse::Chunked(bytes, pieces) => {
             (bytes, ResponseBody::Stream(Box::new(MessageStream::new(pieces))))
         }
     };

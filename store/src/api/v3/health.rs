@@ -5,7 +5,7 @@ use etcd_proto::health::{HealthCheckRequest, HealthCheckResponse};
 use futures_util::stream::unfold;
 
 use super::caller::Caller;
-use super::messages::{EncodedAnswers, encode};
+use super::messages::{EncodedResponses, encode};
 use super::requests::{CallRequests, decode};
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 
@@ -18,7 +18,7 @@ pub(super) async fn check(
     if !request.service.is_empty() {
         return Err(GrpcStatus::new(GrpcCode::NotFound, "unknown service"));
     }
-    Ok(answer(serves(caller)))
+    Ok(response(serves(caller)))
 }
 
 /// Returns whether this member counts as serving. As in etcd, it does even without a leader, because a probe
@@ -27,56 +27,56 @@ fn serves(caller: &Caller) -> bool {
     !caller.shared().is_stalled()
 }
 
-fn answer(serves: bool) -> HealthCheckResponse {
+fn response(serves: bool) -> HealthCheckResponse {
     let status = if serves { ServingStatus::Serving } else { ServingStatus::NotServing };
     HealthCheckResponse { status: status as i32 }
 }
 
 /// The last status sent to a watcher.
 #[derive(Clone, Copy)]
-enum ToldHealth {
+enum SentStatus {
     Serves(bool),
     Unknown,
 }
 
 /// Streams the current status, and then every change of it.
-pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedAnswers, GrpcStatus> {
-    let place = caller.take_stream()?;
-    let state = (caller.clone(), requests, None, place);
-    Ok(Box::pin(unfold(state, |(caller, mut requests, told, place)| async move {
-        if told.is_none() {
+pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedResponses, GrpcStatus> {
+    let permit = caller.take_stream()?;
+    let state = (caller.clone(), requests, None, permit);
+    Ok(Box::pin(unfold(state, |(caller, mut requests, last_sent, permit)| async move {
+        if last_sent.is_none() {
             let request = match requests.next().await {
                 Ok(None) => return None,
                 Ok(Some(request)) => decode::<HealthCheckRequest>(request),
                 Err(status) => Err(status),
             };
             match request {
-                Err(status) => return Some((Err(status), (caller, requests, told, place))),
+                Err(status) => return Some((Err(status), (caller, requests, last_sent, permit))),
                 // The stream stays open, in case the service comes up.
                 Ok(request) if !request.service.is_empty() => {
                     let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown as i32 };
                     return Some((
                         Ok(encode(&unknown)),
-                        (caller, requests, Some(ToldHealth::Unknown), place),
+                        (caller, requests, Some(SentStatus::Unknown), permit),
                     ));
                 }
                 Ok(_) => {}
             }
         }
-        let told = match told {
-            Some(ToldHealth::Unknown) => std::future::pending().await,
-            Some(ToldHealth::Serves(serves)) => Some(serves),
+        let last_sent = match last_sent {
+            Some(SentStatus::Unknown) => std::future::pending().await,
+            Some(SentStatus::Serves(serves)) => Some(serves),
             None => None,
         };
         let mut leadership = caller.shared().leadership.subscribe();
         let now = loop {
             let now = serves(&caller);
-            if Some(now) != told {
+            if Some(now) != last_sent {
                 break now;
             }
             // This fails only when the member is stopping.
             leadership.changed().await.ok()?;
         };
-        Some((Ok(encode(&answer(now))), (caller, requests, Some(ToldHealth::Serves(now)), place)))
+        Some((Ok(encode(&response(now))), (caller, requests, Some(SentStatus::Serves(now)), permit)))
     })))
 }

@@ -7,20 +7,20 @@ use etcd_proto::etcdserverpb::{
 };
 
 use super::caller::Caller;
-use super::messages::UnaryAnswer;
+use super::messages::UnaryResponse;
 use super::range_stream;
 use crate::api::grpc_status::GrpcStatus;
-use crate::api::node_access;
+use crate::api::worker_access;
 use crate::auth::permission::KeyAccess;
 use crate::keyspace::v3::check;
-use crate::keyspace::v3::request::{V3Answer, V3Op};
+use crate::keyspace::v3::request::{V3Op, V3Response};
 use crate::os::clock::now;
-use crate::shared::limits::WHOLE_LIST_BYTES;
+use crate::shared::limits::MAX_UNCHUNKED_RANGE_BYTES;
 
 /// Reads keys. Returns the encoded response.
-pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<UnaryAnswer, GrpcStatus> {
+pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<UnaryResponse, GrpcStatus> {
     check::range(&request)?;
-    caller.check_node(|_| node_access::check_read(&request.key, &request.range_end))?;
+    caller.check_worker(|_| worker_access::check_read(&request.key, &request.range_end))?;
     if !request.serializable {
         caller.linearize().await?;
     }
@@ -30,38 +30,39 @@ pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<Unar
     answer
 }
 
-async fn read_range(caller: &Caller, request: RangeRequest) -> Result<UnaryAnswer, GrpcStatus> {
+async fn read_range(caller: &Caller, request: RangeRequest) -> Result<UnaryResponse, GrpcStatus> {
     let selection = {
         let machine = caller.shared().machine.read();
         let users = machine.keyspace.users();
         users.check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;
         let is_grpc = caller.json.is_none();
-        let large = if is_grpc { machine.keyspace.open_if_large(&request, WHOLE_LIST_BYTES)? } else { None };
+        let large =
+            if is_grpc { machine.keyspace.open_if_large(&request, MAX_UNCHUNKED_RANGE_BYTES)? } else { None };
         if let Some(large) = large {
             drop(machine);
             caller.shared().metrics.keyspace.read();
-            return range_stream::in_pieces(caller, large);
+            return range_stream::chunked_response(caller, large);
         }
         machine.keyspace.select(&request)?
     };
     caller.shared().metrics.keyspace.read();
     caller
-        .encode_loaded(selection.work(), move |caller| {
+        .encode_loaded(selection.load_cost(), move |caller| {
             let mut answer = selection.load(&request)?;
-            caller.complete(&mut answer.header);
+            caller.fill_header(&mut answer.header);
             Ok(answer)
         })
         .await
-        .map(UnaryAnswer::Whole)
+        .map(UnaryResponse::Whole)
 }
 
 pub(super) async fn put(caller: &Caller, request: PutRequest) -> Result<PutResponse, GrpcStatus> {
     check::put(&request)?;
     caller.check_quota().await?;
-    let V3Answer::Put(mut answer) = caller.propose(V3Op::Put(request)).await? else {
+    let V3Response::Put(mut answer) = caller.propose(V3Op::Put(request)).await? else {
         return Err(GrpcStatus::unexpected_result());
     };
-    caller.complete(&mut answer.header);
+    caller.fill_header(&mut answer.header);
     Ok(answer)
 }
 
@@ -70,22 +71,22 @@ pub(super) async fn delete_range(
     request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse, GrpcStatus> {
     check::delete_range(&request)?;
-    let V3Answer::DeleteRange(mut answer) = caller.propose(V3Op::DeleteRange(request)).await? else {
+    let V3Response::DeleteRange(mut answer) = caller.propose(V3Op::DeleteRange(request)).await? else {
         return Err(GrpcStatus::unexpected_result());
     };
-    caller.complete(&mut answer.header);
+    caller.fill_header(&mut answer.header);
     Ok(answer)
 }
 
 /// Runs a transaction. A read-only one is not replicated. Returns the encoded response.
 pub(super) async fn txn(caller: &Caller, mut request: TxnRequest) -> Result<Bytes, GrpcStatus> {
-    if caller.shown.node().is_some() {
+    if caller.credentials.worker_host().is_some() {
         // Boxed, so that the futures of other transactions stay small.
-        Box::pin(restrict_for_node(caller, &mut request)).await?;
+        Box::pin(restrict_for_worker(caller, &mut request)).await?;
     }
-    let Some(reads) = check::reads(&request) else {
+    let Some(reads) = check::as_read_only(&request) else {
         let answer = write_txn(caller, request).await?;
-        return caller.encode_written(&answer).await;
+        return caller.encode_write_response(&answer).await;
     };
     check::txn(&request, caller.api.v3.max_txn_ops)?;
     if !reads.are_serializable {
@@ -99,9 +100,9 @@ pub(super) async fn txn(caller: &Caller, mut request: TxnRequest) -> Result<Byte
     };
     caller.shared().metrics.keyspace.read_txn(selection.ranges());
     caller
-        .encode_loaded(selection.work(), move |caller| {
+        .encode_loaded(selection.load_cost(), move |caller| {
             let mut answer = selection.load(&request)?;
-            caller.complete(&mut answer.header);
+            caller.fill_header(&mut answer.header);
             Ok(answer)
         })
         .await
@@ -109,22 +110,22 @@ pub(super) async fn txn(caller: &Caller, mut request: TxnRequest) -> Result<Byte
 
 /// Checks a worker host's transaction. This must happen before it is proposed, because members of earlier
 /// releases apply every log entry.
-async fn restrict_for_node(caller: &Caller, request: &mut TxnRequest) -> Result<(), GrpcStatus> {
+async fn restrict_for_worker(caller: &Caller, request: &mut TxnRequest) -> Result<(), GrpcStatus> {
     check::txn(request, caller.api.v3.max_txn_ops)?;
     caller.linearize().await?;
-    caller.check_node(|node| node.restrict_txn(request, &caller.shared().machine.read().keyspace))
+    caller.check_worker(|worker| worker.restrict_txn(request, &caller.shared().machine.read().keyspace))
 }
 
 /// Replicates a transaction that may write.
 pub(super) async fn write_txn(caller: &Caller, request: TxnRequest) -> Result<TxnResponse, GrpcStatus> {
     check::txn(&request, caller.api.v3.max_txn_ops)?;
-    if check::puts(&request) {
+    if check::has_puts(&request) {
         caller.check_quota().await?;
     }
-    let V3Answer::Txn(mut answer) = caller.propose(V3Op::Txn(request)).await? else {
+    let V3Response::Txn(mut answer) = caller.propose(V3Op::Txn(request)).await? else {
         return Err(GrpcStatus::unexpected_result());
     };
-    caller.complete(&mut answer.header);
+    caller.fill_header(&mut answer.header);
     Ok(answer)
 }
 
@@ -134,7 +135,7 @@ pub(super) async fn compact(
     caller: &Caller,
     request: CompactionRequest,
 ) -> Result<CompactionResponse, GrpcStatus> {
-    let V3Answer::Compacted(revision) = caller.propose(V3Op::Compact(request)).await? else {
+    let V3Response::Compacted(revision) = caller.propose(V3Op::Compact(request)).await? else {
         return Err(GrpcStatus::unexpected_result());
     };
     Ok(CompactionResponse { header: caller.header(revision) })

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::task::spawn_blocking;
 
-use crate::api::admission::memory::holding_memory;
+use crate::api::admission::memory::with_reservation;
 use crate::api::context::ApiContext;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 
@@ -18,29 +18,29 @@ use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 ///
 /// # Errors
 /// `make` failed, or the member is stopping.
-pub(super) async fn make_apart(
+pub(super) async fn encode_blocking(
     api: &ApiContext,
     from: SocketAddr,
     bytes: usize,
     make: Arc<dyn Fn() -> Result<Bytes, GrpcStatus> + Send + Sync>,
 ) -> Result<Bytes, GrpcStatus> {
-    let memory = api.admission.answers(from);
+    let memory = api.admission.response_memory(from);
     let mut needed = bytes;
     loop {
-        let mut share = memory.reserve(needed).await;
-        let turn = api.admission.large_gets.take(needed).await;
+        let mut reservation = memory.reserve(needed).await;
+        let permit = api.admission.large_gets.take(needed).await;
         let make = Arc::clone(&make);
-        let making = spawn_blocking(move || {
+        let task = spawn_blocking(move || {
             // Hold the permit until the work is done, even if the client has disconnected.
-            let _turn = turn;
+            let _permit = permit;
             make()
         });
         // The task is cancelled only when this member stops.
         let stopped = |_| GrpcStatus::new(GrpcCode::Unavailable, "etcdserver: server stopped");
-        let made = making.await.map_err(stopped)??;
-        if memory.grow(&mut share, made.len()) {
-            return Ok(holding_memory(made, share));
+        let encoded = task.await.map_err(stopped)??;
+        if memory.grow(&mut reservation, encoded.len()) {
+            return Ok(with_reservation(encoded, reservation));
         }
-        needed = made.len();
+        needed = encoded.len();
     }
 }

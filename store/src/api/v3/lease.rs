@@ -14,35 +14,35 @@ use futures_util::stream::{poll_fn, unfold};
 use tokio::sync::mpsc;
 
 use super::caller::Caller;
-use super::messages::{EncodedAnswers, encode};
+use super::messages::{EncodedResponses, encode};
 use super::requests::{CallRequests, read};
 use crate::api::grpc_status::GrpcStatus;
-use crate::api::node_access::NodeRefusal;
+use crate::api::worker_access::WorkerRefusal;
 use crate::auth::permission::KeyAccess;
-use crate::keyspace::v3::request::{GrantLease, V3Answer, V3Op};
+use crate::keyspace::v3::request::{GrantLease, V3Op, V3Response};
 use crate::os::clock::steady_ns;
 
 pub(super) const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const SECOND_NS: i64 = 1_000_000_000;
 /// The maximum number of renewals in flight per stream. Clients renew all their leases on one stream, and
 /// concurrent renewals share log entries and disk syncs.
-const RENEWALS: usize = 256;
+const MAX_RENEWALS_IN_FLIGHT: usize = 256;
 
 /// Grants a lease. If the requested ID is 0, the store chooses a random one.
 pub(super) async fn grant(
     caller: &Caller,
     request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse, GrpcStatus> {
-    caller.check_node(|_| if request.id == 0 { Ok(()) } else { Err(NodeRefusal::Lease) })?;
+    caller.check_worker(|_| if request.id == 0 { Ok(()) } else { Err(WorkerRefusal::Lease) })?;
     caller.check_quota().await?;
-    let drawn = || match caller.shown.node() {
-        Some(node) => node.lease_id(rand::random()),
+    let random_id = || match caller.credentials.worker_host() {
+        Some(worker) => worker.lease_id(rand::random()),
         None => (rand::random::<i64>() & i64::MAX).max(1),
     };
-    let id = if request.id == 0 { drawn() } else { request.id };
+    let id = if request.id == 0 { random_id() } else { request.id };
     let ttl_s = request.ttl.max(caller.api.v3.min_ttl_s);
     let granted = caller.propose(V3Op::GrantLease(GrantLease { id, ttl_s })).await?;
-    let V3Answer::Granted { ttl_s: ttl, revision } = granted else {
+    let V3Response::Granted { ttl_s: ttl, revision } = granted else {
         return Err(GrpcStatus::unexpected_result());
     };
     Ok(LeaseGrantResponse { header: caller.header(revision), id, ttl, error: String::new() })
@@ -53,36 +53,36 @@ pub(super) async fn revoke(
     caller: &Caller,
     request: LeaseRevokeRequest,
 ) -> Result<LeaseRevokeResponse, GrpcStatus> {
-    caller.check_node(|node| node.check_lease(request.id))?;
-    let V3Answer::Revoked(revision) = caller.propose(V3Op::RevokeLease(request.id)).await? else {
+    caller.check_worker(|worker| worker.check_lease(request.id))?;
+    let V3Response::Revoked(revision) = caller.propose(V3Op::RevokeLease(request.id)).await? else {
         return Err(GrpcStatus::unexpected_result());
     };
     Ok(LeaseRevokeResponse { header: caller.header(revision) })
 }
 
 /// Renews one lease for each request on the stream. Responses are sent in the order of the requests.
-pub(super) fn keep_alive(caller: &Caller, requests: CallRequests) -> Result<EncodedAnswers, GrpcStatus> {
-    let place = caller.take_stream()?;
-    let (answers, mut answered) = mpsc::channel(RENEWALS);
+pub(super) fn keep_alive(caller: &Caller, requests: CallRequests) -> Result<EncodedResponses, GrpcStatus> {
+    let permit = caller.take_stream()?;
+    let (answers, mut answered) = mpsc::channel(MAX_RENEWALS_IN_FLIGHT);
     let state = (caller.clone(), Some(requests), answers.clone());
     let renewals = unfold(state, |(caller, requests, answers)| async move {
         let mut requests = requests?;
-        let room = answers.clone().reserve_owned().await.ok()?;
+        let slot = answers.clone().reserve_owned().await.ok()?;
         let request = read(&caller, "lease-keepalive", requests.next().await).transpose()?;
         // After an error there is nothing more to read.
         let requests = request.is_ok().then_some(requests);
         let renewal = {
             let caller = caller.clone();
-            async move { (room, async { Ok::<_, GrpcStatus>(encode(&renew(&caller, request?).await?)) }.await) }
+            async move { (slot, async { Ok::<_, GrpcStatus>(encode(&renew(&caller, request?).await?)) }.await) }
         };
         Some((renewal, (caller, requests, answers)))
     });
     // Renewals run in their own task, each with a reserved slot for its response. They must finish and
     // release their reservations even if the client stops reading.
     tokio::spawn(async move {
-        let _place = place;
-        let renewing = renewals.buffered(RENEWALS).for_each(|(room, answer)| {
-            room.send(answer);
+        let _permit = permit;
+        let renewing = renewals.buffered(MAX_RENEWALS_IN_FLIGHT).for_each(|(slot, answer)| {
+            slot.send(answer);
             std::future::ready(())
         });
         tokio::select! {
@@ -98,12 +98,12 @@ async fn renew(
     request: LeaseKeepAliveRequest,
 ) -> Result<LeaseKeepAliveResponse, GrpcStatus> {
     let id = request.id;
-    caller.check_node(|node| node.check_lease(id))?;
+    caller.check_worker(|worker| worker.check_lease(id))?;
     // Take the header before the renewal, because a client must not see a lease alive at a revision at which
     // it has ended.
     let header = caller.header_now();
-    let (_turn, memory) = caller.api.admission.reserve_renewal(caller.from).await;
-    let V3Answer::Renewed(ttl) = caller.propose_with(V3Op::RenewLease(id), memory).await? else {
+    let (_reservation, memory) = caller.api.admission.reserve_renewal(caller.from).await;
+    let V3Response::Renewed(ttl) = caller.propose_with(V3Op::RenewLease(id), memory).await? else {
         return Err(GrpcStatus::unexpected_result());
     };
     // Report an expired lease at a revision after it has ended, never at one that still contains it.
@@ -116,12 +116,12 @@ pub(super) async fn time_to_live(
     caller: &Caller,
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, GrpcStatus> {
-    caller.check_node(|node| if request.keys { node.check_lease(request.id) } else { Ok(()) })?;
+    caller.check_worker(|worker| if request.keys { worker.check_lease(request.id) } else { Ok(()) })?;
     caller.linearize().await?;
     let shared = caller.shared();
     // Only the leader has the steady clock by which leases expire. Followers know the leader's wall clock,
     // which differs from the steady clock by any adjustments since the leader started.
-    let leads = shared.leadership.borrow().0.leads;
+    let leads = shared.leadership.borrow().0.is_leader;
     let now_ns = if leads { steady_ns() } else { shared.leader_now_ns() };
     let machine = shared.machine.read();
     let (users, leases) = (machine.keyspace.users(), machine.keyspace.leases());
@@ -133,7 +133,7 @@ pub(super) async fn time_to_live(
         return Ok(LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, ..Default::default() });
     };
     let keys = lease.keys().filter(|_| request.keys).map(|key| key.to_vec().into()).collect();
-    let (ttl, granted_ttl) = (lease.left_ns(now_ns) / SECOND_NS, lease.ttl_s);
+    let (ttl, granted_ttl) = (lease.remaining_ns(now_ns) / SECOND_NS, lease.ttl_s);
     Ok(LeaseTimeToLiveResponse { header, id: request.id, ttl, granted_ttl, keys })
 }
 

@@ -12,13 +12,13 @@ use crate::api::grpc_status::GrpcStatus;
 
 /// Waits until the lease holds the lock. The key in the response exists for as long as the lock is held.
 pub(super) async fn lock(caller: &Caller, request: LockRequest) -> Result<LockResponse, GrpcStatus> {
-    let mut place = QueuedKey::take(caller, &request.name, request.lease, Bytes::new()).await?;
-    place.wait().await?;
-    if !place.is_there()? {
+    let mut waiter = QueuedKey::enqueue(caller, &request.name, request.lease, Bytes::new()).await?;
+    waiter.wait().await?;
+    if !waiter.still_exists()? {
         return Err(failed("mutex: session is expired"));
     }
-    place.keep();
-    Ok(LockResponse { header: caller.header_now(), key: place.key.clone() })
+    waiter.keep();
+    Ok(LockResponse { header: caller.header_now(), key: waiter.key.clone() })
 }
 
 /// Releases the lock by deleting its key.

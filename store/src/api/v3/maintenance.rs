@@ -15,15 +15,15 @@ use etcd_proto::etcdserverpb::{
 use super::caller::Caller;
 use crate::api::context::ETCD_VERSION;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
-use crate::auth::access::Who;
-use crate::state_machine::{AlarmKind, Alarms, BY_CLIENT, OF_NO_MEMBER};
+use crate::auth::access::AccessLevel;
+use crate::state_machine::{AlarmKind, Alarms, RAISED_BY_CLIENT, RAISED_WITHOUT_MEMBER};
 use crate::wire::command::{Command, encoded_len};
 
 /// How long a defragmentation waits for a leader before it proceeds without one. This is shorter than
 /// etcdctl's timeout.
 const LEADER_WAIT: Duration = Duration::from_secs(3);
 /// How long an alarm request waits to catch up with alarms that other members have raised.
-const NEWS_WAIT: Duration = Duration::from_millis(500);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the status of this member.
 pub(super) async fn status(caller: &Caller, _request: StatusRequest) -> Result<StatusResponse, GrpcStatus> {
@@ -56,11 +56,11 @@ pub(super) async fn status(caller: &Caller, _request: StatusRequest) -> Result<S
 /// the cause persists.
 pub(super) async fn alarm(caller: &Caller, request: AlarmRequest) -> Result<AlarmResponse, GrpcStatus> {
     if request.action() != AlarmAction::Get {
-        caller.check_may(Who::Operator).await?;
+        caller.check_access(AccessLevel::Operator).await?;
     }
     // Another member may have just raised an alarm. Without a quorum, this member still reports the alarms
     // that it knows.
-    let _ = caller.api.handle.linearize(Some(NEWS_WAIT)).await;
+    let _ = caller.api.handle.linearize(Some(CATCH_UP_TIMEOUT)).await;
     let AlarmRequest { member_id, alarm, .. } = request;
     let unknown = || GrpcStatus::new(GrpcCode::InvalidArgument, "etcdserver: unknown alarm");
     let kind = match AlarmType::try_from(alarm) {
@@ -71,12 +71,12 @@ pub(super) async fn alarm(caller: &Caller, request: AlarmRequest) -> Result<Alar
     };
     let found = alarms(&caller.shared().machine.read().alarms, kind);
     match request.action() {
-        AlarmAction::Get => Ok(AlarmResponse { header: caller.header_now(), alarms: told(&found) }),
+        AlarmAction::Get => Ok(AlarmResponse { header: caller.header_now(), alarms: to_messages(&found) }),
         AlarmAction::Activate => {
             let Some(kind) = kind else { return Err(unknown()) };
             let (member, text) = match member_id {
-                0 => (caller.shared().member_id, OF_NO_MEMBER),
-                member => (member, BY_CLIENT),
+                0 => (caller.shared().member_id, RAISED_WITHOUT_MEMBER),
+                member => (member, RAISED_BY_CLIENT),
             };
             if caller.shared().machine.read().membership.member(member).is_none() {
                 return Err(GrpcStatus::new(GrpcCode::NotFound, "etcdserver: member not found"));
@@ -87,12 +87,12 @@ pub(super) async fn alarm(caller: &Caller, request: AlarmRequest) -> Result<Alar
             Ok(AlarmResponse { header: caller.header_now(), alarms: vec![raised] })
         }
         AlarmAction::Deactivate => {
-            let ended = ended_by(found, member_id, kind);
+            let ended = cleared_by(found, member_id, kind);
             for &RaisedAlarm { member, kind, .. } in &ended {
                 let command = Command::Alarm { member, kind, raise: false, text: String::new() };
                 propose(caller, command).await?;
             }
-            Ok(AlarmResponse { header: caller.header_now(), alarms: told(&ended) })
+            Ok(AlarmResponse { header: caller.header_now(), alarms: to_messages(&ended) })
         }
     }
 }
@@ -109,7 +109,7 @@ struct RaisedAlarm {
     member: u64,
     kind: AlarmKind,
     /// The member that clients see; 0 if the alarm names none.
-    shown: u64,
+    reported_member: u64,
 }
 
 impl RaisedAlarm {
@@ -118,19 +118,19 @@ impl RaisedAlarm {
             AlarmKind::NoSpace => AlarmType::Nospace,
             AlarmKind::Corrupt => AlarmType::Corrupt,
         };
-        AlarmMember { member_id: self.shown, alarm: alarm as i32 }
+        AlarmMember { member_id: self.reported_member, alarm: alarm as i32 }
     }
 
     /// Formats the alarm in the way that Go prints the protobuf message.
     fn text(&self) -> String {
-        match self.shown {
+        match self.reported_member {
             0 => format!("alarm:{} ", self.kind),
             member => format!("memberID:{member} alarm:{} ", self.kind),
         }
     }
 }
 
-fn told(alarms: &[RaisedAlarm]) -> Vec<AlarmMember> {
+fn to_messages(alarms: &[RaisedAlarm]) -> Vec<AlarmMember> {
     alarms.iter().map(RaisedAlarm::message).collect()
 }
 
@@ -139,16 +139,16 @@ fn alarms(alarms: &Alarms, wanted: Option<AlarmKind>) -> Vec<RaisedAlarm> {
     let raised = |(member, kind, text): (u64, AlarmKind, &str)| RaisedAlarm {
         member,
         kind,
-        shown: if text == OF_NO_MEMBER { 0 } else { member },
+        reported_member: if text == RAISED_WITHOUT_MEMBER { 0 } else { member },
     };
     found.map(raised).collect()
 }
 
 /// Returns the alarms that a request for this member and kind clears. Member 0 means the alarm that names no member. If there is no such alarm,
 /// or no kind is given, it means all members.
-fn ended_by(found: Vec<RaisedAlarm>, member: u64, kind: Option<AlarmKind>) -> Vec<RaisedAlarm> {
-    let is_one = kind.is_some() && found.iter().any(|alarm| alarm.shown == member);
-    found.into_iter().filter(|alarm| alarm.shown == member || member == 0 && !is_one).collect()
+fn cleared_by(found: Vec<RaisedAlarm>, member: u64, kind: Option<AlarmKind>) -> Vec<RaisedAlarm> {
+    let is_one = kind.is_some() && found.iter().any(|alarm| alarm.reported_member == member);
+    found.into_iter().filter(|alarm| alarm.reported_member == member || member == 0 && !is_one).collect()
 }
 
 /// Transfers leadership to another voter. The call must be sent to the leader.
@@ -158,14 +158,14 @@ pub(super) async fn move_leader(
 ) -> Result<MoveLeaderResponse, GrpcStatus> {
     let shared = caller.shared();
     let target = request.target_id;
-    if !shared.leadership.borrow().0.leads {
+    if !shared.leadership.borrow().0.is_leader {
         return Err(GrpcStatus::new(GrpcCode::FailedPrecondition, "etcdserver: not leader"));
     }
     let is_voter = shared.members.borrow().voters.voters.contains(&target);
     if !is_voter {
         return Err(GrpcStatus::new(GrpcCode::FailedPrecondition, "etcdserver: bad leader transferee"));
     }
-    if target == shared.member_id || caller.api.handle.hand_over(target).await {
+    if target == shared.member_id || caller.api.handle.transfer_leadership(target).await {
         Ok(MoveLeaderResponse { header: caller.header(0) })
     } else {
         Err(GrpcStatus::new(
@@ -185,7 +185,7 @@ pub(super) async fn defragment(
     // Catch up first, because `etcdctl defrag --cluster` may reach a follower that has not yet applied the
     // preceding compaction.
     let _ = caller.api.handle.linearize(Some(LEADER_WAIT)).await;
-    shared.until_compacted().await;
+    shared.wait_for_compaction().await;
     let done = tokio::task::spawn_blocking(move || shared.defragment()).await;
     let failed = |error: &dyn std::fmt::Display| GrpcStatus::new(GrpcCode::Unavailable, error.to_string());
     done.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
@@ -217,11 +217,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_alarm_of_no_member_is_ended_alone() {
-        let raised = |member, kind, shown| RaisedAlarm { member, kind, shown };
+    fn alarm_without_a_member_is_cleared_separately() {
+        let raised = |member, kind, reported_member| RaisedAlarm { member, kind, reported_member };
         let (own, free) = (raised(7, AlarmKind::NoSpace, 7), raised(8, AlarmKind::NoSpace, 0));
         let other = raised(7, AlarmKind::Corrupt, 7);
-        let ended = |found: &[RaisedAlarm], member, kind| ended_by(found.to_vec(), member, kind);
+        let ended = |found: &[RaisedAlarm], member, kind| cleared_by(found.to_vec(), member, kind);
         let full = Some(AlarmKind::NoSpace);
         assert_eq!(ended(&[own, free], 0, full), [free]);
         assert_eq!(ended(&[own, free], 7, full), [own]);

@@ -53,19 +53,19 @@ pub(super) fn to_json(kind: &MessageDescriptor, sent: &Bytes) -> Result<String, 
 }
 
 /// The responses of a streaming call, each encoded by [`encode`]. An error ends the stream.
-pub(super) type EncodedAnswers = Pin<Box<dyn Stream<Item = Result<Bytes, GrpcStatus>> + Send>>;
+pub(super) type EncodedResponses = Pin<Box<dyn Stream<Item = Result<Bytes, GrpcStatus>> + Send>>;
 
 /// The encoded response to a unary call.
-pub(super) enum UnaryAnswer {
+pub(super) enum UnaryResponse {
     Whole(Bytes),
     /// The total length and a stream of chunks, which are encoded when the connection polls for them. This is
     /// never used for JSON.
-    InPieces(usize, EncodedAnswers),
+    Chunked(usize, EncodedResponses),
 }
 
 /// A response body with any number of messages.
 pub(super) struct MessageStream {
-    messages: EncodedAnswers,
+    messages: EncodedResponses,
     /// The trailers with the final status. They are set when the stream ends.
     trailers: Option<HeaderMap>,
     has_trailers: bool,
@@ -90,12 +90,12 @@ impl Drop for CountedCall {
 }
 
 impl MessageStream {
-    pub(super) fn new(messages: EncodedAnswers) -> MessageStream {
+    pub(super) fn new(messages: EncodedResponses) -> MessageStream {
         MessageStream { messages, trailers: None, has_trailers: true, is_over: false, counted: None }
     }
 
     /// Creates a stream without trailers, whose messages carry the status themselves.
-    pub(super) fn without_trailers(messages: EncodedAnswers) -> MessageStream {
+    pub(super) fn without_trailers(messages: EncodedResponses) -> MessageStream {
         MessageStream { has_trailers: false, ..MessageStream::new(messages) }
     }
 

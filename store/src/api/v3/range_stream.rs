@@ -15,20 +15,20 @@ use prost::Message;
 use tokio::time::timeout;
 
 use super::caller::Caller;
-use super::messages::{EncodedAnswers, PREFIX_BYTES, UnaryAnswer, encode_start};
+use super::messages::{EncodedResponses, PREFIX_BYTES, UnaryResponse, encode_start};
 use super::requests::{CallRequests, decode};
 use crate::api::admission::memory::Reservation;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::auth::permission::KeyAccess;
 use crate::keyspace::v3::chunks::{ChunkSelection, MeasuredRange, RangeCursor};
 use crate::keyspace::v3::{V3Refusal, check};
-use crate::shared::limits::{RANGE_CHUNK, form_time};
+use crate::shared::limits::{RANGE_CHUNK, body_timeout};
 use crate::wire::v3_request::parsed_bytes;
 
 pub(super) const PATH: &str = "/etcdserverpb.KV/RangeStream";
 
 /// Reads keys at one revision, and sends them in chunks.
-pub(super) fn range_stream(caller: &Caller, requests: CallRequests) -> EncodedAnswers {
+pub(super) fn range_stream(caller: &Caller, requests: CallRequests) -> EncodedResponses {
     let opened = once(StreamedRange::open(caller.clone(), requests));
     Box::pin(opened.map_ok(|range| try_unfold(range, StreamedRange::next_chunk)).try_flatten())
 }
@@ -45,8 +45,9 @@ struct StreamedRange {
 impl StreamedRange {
     async fn open(caller: Caller, requests: CallRequests) -> Result<StreamedRange, GrpcStatus> {
         let (request, arrived) = only_request(&caller, requests).await?;
-        let memory =
-            caller.hold(request.len() + parsed_bytes(PATH, &request, caller.api.v3.max_txn_ops)?).await;
+        let memory = caller
+            .reserve_for_decoding(request.len() + parsed_bytes(PATH, &request, caller.api.v3.max_txn_ops)?)
+            .await;
         drop(arrived);
         let request = decode(request)?;
         check::range(&request)?;
@@ -74,7 +75,7 @@ impl StreamedRange {
         };
         let (chunk, rest) = load(caller, selection, |caller, mut chunk| {
             if chunk.header.is_some() {
-                caller.complete(&mut chunk.header);
+                caller.fill_header(&mut chunk.header);
             }
             RangeStreamResponse { range_response: Some(chunk) }
         })
@@ -86,9 +87,9 @@ impl StreamedRange {
 
 /// Builds the chunked response of a large `Range`. Protobuf allows fields in any order, so the keys are sent
 /// after all other fields.
-pub(super) fn in_pieces(caller: &Caller, range: MeasuredRange) -> Result<UnaryAnswer, GrpcStatus> {
+pub(super) fn chunked_response(caller: &Caller, range: MeasuredRange) -> Result<UnaryResponse, GrpcStatus> {
     let MeasuredRange { mut head, bytes, cursor } = range;
-    caller.complete(&mut head.header);
+    caller.fill_header(&mut head.header);
     let start = encode_start(&head, bytes);
     let length = start.len() + bytes;
     if u32::try_from(length).is_err() {
@@ -109,7 +110,7 @@ pub(super) fn in_pieces(caller: &Caller, range: MeasuredRange) -> Result<UnaryAn
         let left = left.checked_sub(piece.len()).ok_or_else(GrpcStatus::unexpected_result)?;
         Ok::<_, GrpcStatus>(Some((piece, (caller, rest, left))))
     });
-    Ok(UnaryAnswer::InPieces(length, Box::pin(once(std::future::ready(Ok(start))).chain(pieces))))
+    Ok(UnaryResponse::Chunked(length, Box::pin(once(std::future::ready(Ok(start))).chain(pieces))))
 }
 
 /// Reads and encodes a chunk. Also returns the rest of the range.
@@ -122,7 +123,7 @@ async fn load<M: Message + Clone + 'static>(
     let rest = Arc::new(OnceLock::new());
     let found_rest = Arc::clone(&rest);
     let chunk = caller
-        .encode_loaded(selection.work(), move |caller| {
+        .encode_loaded(selection.load_cost(), move |caller| {
             let (chunk, rest) = selection.load()?;
             drop(found_rest.set(rest));
             Ok(message(caller, chunk))
@@ -138,8 +139,9 @@ async fn only_request(
     mut requests: CallRequests,
 ) -> Result<(Bytes, Reservation), GrpcStatus> {
     let late = |_| GrpcStatus::new(GrpcCode::DeadlineExceeded, "grpc: the request did not arrive in time");
-    let request =
-        timeout(form_time(caller.api.v3.max_request_bytes), requests.next_counted()).await.map_err(late)?;
+    let request = timeout(body_timeout(caller.api.v3.max_request_bytes), requests.next_with_reservation())
+        .await
+        .map_err(late)?;
     request?.ok_or_else(|| GrpcStatus::new(GrpcCode::Internal, "grpc: the call has no request"))
 }
 

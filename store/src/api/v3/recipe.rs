@@ -23,7 +23,7 @@ use super::{kv, lease};
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::auth::permission::KeyAccess;
 use crate::keyspace::v3::request::V3Op;
-use crate::keyspace::v3::watch::NoticeContent;
+use crate::keyspace::v3::watch::NotificationContent;
 use crate::shared::watch_inbox::WatchStream;
 
 /// The time to live of a lease that is granted because the client names none, as in etcd.
@@ -38,14 +38,14 @@ pub(super) struct QueuedKey {
     /// The revision at which the key was created.
     pub(super) created: i64,
     /// The key's value, if the key already existed.
-    pub(super) before: Option<Bytes>,
+    pub(super) previous_value: Option<Bytes>,
     prefix: Bytes,
     is_kept: bool,
 }
 
 impl QueuedKey {
     /// Creates the key for a lease, or finds the existing one.
-    pub(super) async fn take(
+    pub(super) async fn enqueue(
         caller: &Caller,
         name: &Bytes,
         lease: i64,
@@ -71,9 +71,9 @@ impl QueuedKey {
             Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
             _ => None,
         });
-        let (created, before) =
+        let (created, previous_value) =
             found.map_or((revision, None), |found| (found.create_revision, Some(found.value)));
-        Ok(QueuedKey { caller: caller.clone(), key, lease, created, before, prefix, is_kept: false })
+        Ok(QueuedKey { caller: caller.clone(), key, lease, created, previous_value, prefix, is_kept: false })
     }
 
     /// Waits until all older keys have been deleted.
@@ -96,12 +96,12 @@ impl QueuedKey {
             };
             let stream = WatchStream::open(&self.caller.shared().watches, self.caller.connection.id);
             stream.create(watch);
-            while matches!(poll_fn(|cx| stream.poll_next(cx)).await.content, NoticeContent::Created) {}
+            while matches!(poll_fn(|cx| stream.poll_next(cx)).await.content, NotificationContent::Created) {}
         }
     }
 
     /// Returns whether the key still exists. Its lease may have expired.
-    pub(super) fn is_there(&self) -> Result<bool, GrpcStatus> {
+    pub(super) fn still_exists(&self) -> Result<bool, GrpcStatus> {
         let get = RangeRequest { key: self.key.clone(), ..RangeRequest::default() };
         Ok(self.local_range(&get)?.kvs.iter().any(|kv| kv.create_revision == self.created))
     }

@@ -11,13 +11,13 @@ use futures_util::stream::unfold;
 use prost_reflect::FileDescriptor;
 
 use super::caller::Caller;
-use super::messages::{EncodedAnswers, encode};
+use super::messages::{EncodedResponses, encode};
 use super::requests::{CallRequests, decode};
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::wire::v3_request::POOL;
 
 /// Serves a stream of reflection requests about services and messages.
-pub(super) fn info(caller: &Caller, requests: CallRequests) -> Result<EncodedAnswers, GrpcStatus> {
+pub(super) fn info(caller: &Caller, requests: CallRequests) -> Result<EncodedResponses, GrpcStatus> {
     let permit = caller.take_stream()?;
     Ok(Box::pin(unfold((requests, permit), |(mut requests, permit)| async move {
         let answer = match requests.next().await {

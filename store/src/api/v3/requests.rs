@@ -16,7 +16,7 @@ use crate::api::body::RequestBody;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::metrics::calls::CallTraffic;
 use crate::os::clock::{now, time_until, within};
-use crate::shared::limits::{GRPC_OVERHEAD_BYTES, UNCOUNTED_BYTES, form_time};
+use crate::shared::limits::{GRPC_OVERHEAD_BYTES, UNCOUNTED_BYTES, body_timeout};
 use crate::wire::v3_request::JsonRequests;
 
 /// The requests of a call.
@@ -30,11 +30,11 @@ pub(super) enum CallRequests {
 impl CallRequests {
     /// Returns the next request, or `None` at the end. This method is cancel safe.
     pub(super) async fn next(&mut self) -> Result<Option<Bytes>, GrpcStatus> {
-        Ok(self.next_counted().await?.map(|(request, _)| request))
+        Ok(self.next_with_reservation().await?.map(|(request, _)| request))
     }
 
     /// Returns the next request with its memory reservation, for a request that may have to wait.
-    pub(super) async fn next_counted(&mut self) -> Result<Option<(Bytes, Reservation)>, GrpcStatus> {
+    pub(super) async fn next_with_reservation(&mut self) -> Result<Option<(Bytes, Reservation)>, GrpcStatus> {
         match self {
             CallRequests::Frames(frames) => frames.next().await,
             CallRequests::Json(requests) => {
@@ -54,7 +54,7 @@ pub(super) fn read<M: prost::Message + Default>(
     let read = request.and_then(|request| request.map(decode).transpose());
     read.inspect_err(|status| {
         if ![GrpcCode::Cancelled, GrpcCode::DeadlineExceeded].contains(&status.code) {
-            caller.shared().metrics.calls.unread(api);
+            caller.shared().metrics.calls.receive_failed(api);
         }
     })
 }
@@ -70,22 +70,32 @@ pub(super) struct RequestFrames {
     whole: Bytes,
     /// The buffer for a message that arrives in several frames.
     partial: BytesMut,
-    most: usize,
+    max_bytes: usize,
     /// Whether there may be any number of messages.
     is_stream: bool,
     admission: Arc<Admission>,
     from: SocketAddr,
-    share: Reservation,
+    reservation: Reservation,
     /// The counters for received messages. They are set only for streaming calls.
     pub(super) received: Option<CallTraffic>,
 }
 
 impl RequestFrames {
     pub(super) fn new(body: RequestBody, caller: &Caller, is_stream: bool) -> RequestFrames {
-        let most = caller.api.v3.max_request_bytes + GRPC_OVERHEAD_BYTES;
+        let max_bytes = caller.api.v3.max_request_bytes + GRPC_OVERHEAD_BYTES;
         let (admission, from) = (Arc::clone(&caller.api.admission), caller.from);
-        let (whole, partial, share) = (Bytes::new(), BytesMut::new(), Reservation::default());
-        RequestFrames { body, whole, partial, most, is_stream, admission, from, share, received: None }
+        let (whole, partial, reservation) = (Bytes::new(), BytesMut::new(), Reservation::default());
+        RequestFrames {
+            body,
+            whole,
+            partial,
+            max_bytes,
+            is_stream,
+            admission,
+            from,
+            reservation,
+            received: None,
+        }
     }
 
     /// Returns the next message with its memory reservation, or `None` at the end of the body.
@@ -96,7 +106,7 @@ impl RequestFrames {
                 if let Some(received) = &self.received {
                     received.add(message.len());
                 }
-                return Ok(Some((message, std::mem::take(&mut self.share))));
+                return Ok(Some((message, std::mem::take(&mut self.reservation))));
             }
             if self.reserve().await? {
                 begun = now();
@@ -108,7 +118,7 @@ impl RequestFrames {
                 // No timeout: a stream may be idle for hours.
                 self.body.frame().await
             } else {
-                let limit = || time_until(begun + form_time(read));
+                let limit = || time_until(begun + body_timeout(read));
                 within(limit, self.body.frame()).await.map_err(late)?
             };
             let Some(frame) = frame else {
@@ -126,11 +136,12 @@ impl RequestFrames {
     /// Reserves memory for a partly received message. Returns whether it had to wait.
     async fn reserve(&mut self) -> Result<bool, GrpcStatus> {
         let read: &[u8] = if self.partial.is_empty() { &self.whole } else { &self.partial };
-        let length = message_length(read, self.most)?.filter(|length| *length > UNCOUNTED_BYTES);
+        let length = message_length(read, self.max_bytes)?.filter(|length| *length > UNCOUNTED_BYTES);
         let Some(length) = length else { return Ok(false) };
         let connection = self.body.connection();
         // Boxed, so that the futures of small calls stay small.
-        Ok(Box::pin(self.admission.reserve_request(self.from, &connection, &mut self.share, length)).await?)
+        Ok(Box::pin(self.admission.reserve_request(self.from, &connection, &mut self.reservation, length))
+            .await?)
     }
 
     fn add(&mut self, data: Bytes) {
@@ -145,7 +156,7 @@ impl RequestFrames {
     /// Removes and returns the next message if it has been received completely.
     fn take(&mut self) -> Result<Option<Bytes>, GrpcStatus> {
         let read: &[u8] = if self.partial.is_empty() { &self.whole } else { &self.partial };
-        let Some(length) = message_length(read, self.most)? else { return Ok(None) };
+        let Some(length) = message_length(read, self.max_bytes)? else { return Ok(None) };
         if read.len() < PREFIX_BYTES + length {
             return Ok(None);
         }
@@ -158,14 +169,14 @@ impl RequestFrames {
 }
 
 /// Parses the length prefix at the start of `read`. Returns `None` if the prefix is incomplete.
-fn message_length(read: &[u8], most: usize) -> Result<Option<usize>, GrpcStatus> {
+fn message_length(read: &[u8], max_bytes: usize) -> Result<Option<usize>, GrpcStatus> {
     let Some(&[compressed, a, b, c, d]) = read.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
     if compressed != 0 {
         return Err(GrpcStatus::new(GrpcCode::Unimplemented, "grpc: compressed requests are not supported"));
     }
     let length = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
-    if length > most {
-        let text = format!("grpc: received message larger than max ({length} vs. {most})");
+    if length > max_bytes {
+        let text = format!("grpc: received message larger than max ({length} vs. {max_bytes})");
         return Err(GrpcStatus::new(GrpcCode::ResourceExhausted, text));
     }
     Ok(Some(length))
@@ -179,7 +190,7 @@ mod tests {
     use etcd_proto::etcdserverpb::PutRequest;
 
     #[test]
-    fn a_message_has_its_length_before_it() {
+    fn messages_are_length_prefixed() {
         let put = PutRequest { key: "a".into(), ..PutRequest::default() };
         let sent = encode(&put);
         assert_eq!(&sent[..], [0, 0, 0, 0, 3, 10, 1, b'a']);
@@ -189,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_long_is_refused_with_grpcs_words_before_it_comes() {
+    fn oversized_message_is_rejected_by_its_prefix() {
         let refused = message_length(&[0, 0, 0x20, 0, 1], 2_097_152).unwrap_err();
         assert_eq!(refused.message, "grpc: received message larger than max (2097153 vs. 2097152)");
         assert_eq!(refused.code, GrpcCode::ResourceExhausted);

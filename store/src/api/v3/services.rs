@@ -4,12 +4,12 @@
 use bytes::Bytes;
 
 use super::caller::Caller;
-use super::messages::{EncodedAnswers, UnaryAnswer};
+use super::messages::{EncodedResponses, UnaryResponse};
 use super::requests::{CallRequests, decode};
 use super::{
     auth, cluster, election, health, kv, lease, lock, maintenance, range_stream, reflection, snapshot, watch,
 };
-use crate::api::admission::memory::{Reservation, holding_memory};
+use crate::api::admission::memory::{Reservation, with_reservation};
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::auth::access::Rpc;
 use crate::wire::v3_request::parsed_bytes;
@@ -22,11 +22,11 @@ pub(super) fn stream(
     caller: &Caller,
     rpc: &Rpc,
     requests: CallRequests,
-) -> Result<EncodedAnswers, GrpcStatus> {
-    Ok(caller.while_led(open(caller, rpc.path, requests)?, rpc.path == lease::KEEP_ALIVE))
+) -> Result<EncodedResponses, GrpcStatus> {
+    Ok(caller.fail_without_leader(open(caller, rpc.path, requests)?, rpc.path == lease::KEEP_ALIVE))
 }
 
-fn open(caller: &Caller, path: &str, requests: CallRequests) -> Result<EncodedAnswers, GrpcStatus> {
+fn open(caller: &Caller, path: &str, requests: CallRequests) -> Result<EncodedResponses, GrpcStatus> {
     if path == "/grpc.health.v1.Health/Watch" {
         return health::watch(caller, requests);
     }
@@ -53,28 +53,28 @@ pub(super) async fn unary(
     caller: &Caller,
     rpc: &Rpc,
     request: Bytes,
-    share: Reservation,
-) -> Result<UnaryAnswer, GrpcStatus> {
+    reservation: Reservation,
+) -> Result<UnaryResponse, GrpcStatus> {
     let path = rpc.path;
-    let _memory = caller.hold(parsed_bytes(path, &request, caller.api.v3.max_txn_ops)?).await;
+    let _memory = caller.reserve_for_decoding(parsed_bytes(path, &request, caller.api.v3.max_txn_ops)?).await;
     if !path.starts_with("/etcdserverpb.KV/") {
         let may_last_for_ever = matches!(path, "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign");
-        let _share = (!may_last_for_ever).then_some(share);
-        return Box::pin(other_unary(caller, path, request)).await.map(UnaryAnswer::Whole);
+        let _reservation = (!may_last_for_ever).then_some(reservation);
+        return Box::pin(other_unary(caller, path, request)).await.map(UnaryResponse::Whole);
     }
     // Keys and values are slices of the request, so a write holds its reservation while it is queued, and no
     // longer.
-    let request = holding_memory(request, share);
+    let request = with_reservation(request, reservation);
     caller.check_capable()?;
     let whole = match path {
         "/etcdserverpb.KV/Range" => return kv::range(caller, decode(request)?).await,
         "/etcdserverpb.KV/Put" => {
             let answer = kv::put(caller, decode(request)?).await?;
-            caller.encode_written(&answer).await
+            caller.encode_write_response(&answer).await
         }
         "/etcdserverpb.KV/DeleteRange" => {
             let answer = kv::delete_range(caller, decode(request)?).await?;
-            caller.encode_written(&answer).await
+            caller.encode_write_response(&answer).await
         }
         "/etcdserverpb.KV/Txn" => kv::txn(caller, decode(request)?).await,
         "/etcdserverpb.KV/Compact" => {
@@ -83,7 +83,7 @@ pub(super) async fn unary(
         }
         _ => Err(unknown(path)),
     };
-    whole.map(UnaryAnswer::Whole)
+    whole.map(UnaryResponse::Whole)
 }
 
 /// Serves all unary calls except those of `KV`. This is a separate function, so that the futures of `KV`

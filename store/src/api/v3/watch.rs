@@ -15,13 +15,13 @@ use futures_util::FutureExt as _;
 use futures_util::stream::unfold;
 
 use super::caller::Caller;
-use super::messages::EncodedAnswers;
+use super::messages::EncodedResponses;
 use super::requests::{CallRequests, read};
-use crate::api::admission::places::StreamPlace;
+use crate::api::admission::permits::StreamPermit;
 use crate::api::grpc_status::GrpcStatus;
-use crate::api::node_access;
+use crate::api::worker_access;
 use crate::auth::permission::KeyAccess;
-use crate::keyspace::v3::watch::{Notice, NoticeContent, WatchEvent};
+use crate::keyspace::v3::watch::{Notification, NotificationContent, WatchEvent};
 use crate::shared::watch_inbox::WatchStream;
 
 /// The watch ID in the response for a watch that was not created.
@@ -31,7 +31,7 @@ const NO_WATCH: i64 = -1;
 const REQUESTS_AHEAD: usize = 64;
 
 /// The state of one `Watch` call.
-struct Watching {
+struct WatchCall {
     caller: Caller,
     requests: CallRequests,
     /// Whether the client has closed its sending side. Its watches continue.
@@ -44,20 +44,20 @@ struct Watching {
     stream: WatchStream,
     /// The remaining fragments of a response that is split into several messages.
     parts: std::vec::IntoIter<WatchResponse>,
-    _place: StreamPlace,
+    _permit: StreamPermit,
 }
 
 /// Serves a stream of watches.
-pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedAnswers, GrpcStatus> {
-    let watching = Watching {
+pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedResponses, GrpcStatus> {
+    let watching = WatchCall {
         caller: caller.clone(),
         requests,
         has_ended: false,
         ahead: 0,
-        has_user: caller.user_now(false).is_ok_and(|user| !user.is_empty()),
+        has_user: caller.current_user(false).is_ok_and(|user| !user.is_empty()),
         stream: WatchStream::open(&caller.shared().watches, caller.connection.id),
         parts: Vec::new().into_iter(),
-        _place: caller.take_stream()?,
+        _permit: caller.take_stream()?,
     };
     Ok(Box::pin(unfold(watching, |mut watching| async move {
         let answer = watching.next().await;
@@ -65,7 +65,7 @@ pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedAn
     })))
 }
 
-impl Watching {
+impl WatchCall {
     /// Waits for the next response and encodes it.
     async fn next(&mut self) -> Result<Bytes, GrpcStatus> {
         if let Some(part) = self.parts.next() {
@@ -81,10 +81,10 @@ impl Watching {
                     tokio::select! {
                         biased;
                         notice = poll_fn(|cx| self.stream.poll_next(cx)) => {
-                            let is_response = !matches!(notice.content, NoticeContent::Events { .. });
+                            let is_response = !matches!(notice.content, NotificationContent::Events { .. });
                             self.ahead = self.ahead.saturating_sub(is_response.into());
                             let most = self.caller.api.v3.max_request_bytes;
-                            let mut parts = split(self.answer(notice), most).into_iter();
+                            let mut parts = split(self.response(notice), most).into_iter();
                             let Some(first) = parts.next() else { continue };
                             self.parts = parts;
                             return self.caller.encode(&first).await;
@@ -99,7 +99,7 @@ impl Watching {
                 };
             match read(&self.caller, "watch", request)? {
                 Some(request) => {
-                    if let Some(refused) = self.ask(request) {
+                    if let Some(refused) = self.submit(request) {
                         self.ahead = self.ahead.saturating_sub(1);
                         return self.caller.encode(&refused).await;
                     }
@@ -111,7 +111,7 @@ impl Watching {
 
     /// Forwards a request to the watch thread. Returns an error response instead if the client is not
     /// authorized.
-    fn ask(&self, request: WatchRequest) -> Option<WatchResponse> {
+    fn submit(&self, request: WatchRequest) -> Option<WatchResponse> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 if let Err(refusal) = self.check(&create) {
@@ -132,14 +132,14 @@ impl Watching {
 
     fn check(&self, create: &WatchCreateRequest) -> Result<(), WatchResponse> {
         // Authenticate before taking the lock, because authentication takes the same lock.
-        let user = self.caller.user_now(self.has_user);
+        let user = self.caller.current_user(self.has_user);
         let machine = self.caller.shared().machine.read();
         // An empty key means the smallest possible key.
         let key: &[u8] = if create.key.is_empty() { &[0] } else { &create.key };
         let users = machine.keyspace.users();
         let checked = user.and_then(|user| users.check(&user, KeyAccess::Read, key, &create.range_end));
-        let as_node = self.caller.check_node(|_| node_access::check_read(key, &create.range_end));
-        as_node.and(checked.map_err(GrpcStatus::from)).map_err(|GrpcStatus { code, message }| {
+        let as_worker = self.caller.check_worker(|_| worker_access::check_read(key, &create.range_end));
+        as_worker.and(checked.map_err(GrpcStatus::from)).map_err(|GrpcStatus { code, message }| {
             WatchResponse {
                 header: self.caller.header(machine.keyspace.revision()),
                 watch_id: NO_WATCH,
@@ -153,24 +153,24 @@ impl Watching {
     }
 
     /// Builds the response for a notification, and also returns whether the client accepts fragments.
-    fn answer(&self, notice: Notice) -> (WatchResponse, bool) {
-        let Notice { id: watch_id, revision, content } = notice;
+    fn response(&self, notice: Notification) -> (WatchResponse, bool) {
+        let Notification { id: watch_id, revision, content } = notice;
         let mut answer =
             WatchResponse { header: self.caller.header(revision), watch_id, ..WatchResponse::default() };
         match content {
-            NoticeContent::Created => answer.created = true,
-            NoticeContent::Refused(refused) => {
+            NotificationContent::Created => answer.created = true,
+            NotificationContent::Refused(refused) => {
                 (answer.created, answer.canceled) = (true, true);
                 answer.cancel_reason = refused.to_string();
             }
-            NoticeContent::Canceled(compacted) => {
+            NotificationContent::Canceled(compacted) => {
                 answer.canceled = true;
                 answer.compact_revision = compacted;
             }
-            NoticeContent::Progress => {}
-            NoticeContent::Events { events, form } => {
-                answer.events = events.iter().map(|event| message(event, form.with_before)).collect();
-                return (answer, form.in_parts);
+            NotificationContent::Progress => {}
+            NotificationContent::Events { events, options } => {
+                answer.events = events.iter().map(|event| message(event, options.prev_kv)).collect();
+                return (answer, options.fragment);
             }
         }
         (answer, false)
@@ -179,16 +179,16 @@ impl Watching {
 
 fn message(event: &WatchEvent, with_before: bool) -> mvccpb::Event {
     let kind = if event.change.record.is_delete { EventType::Delete } else { EventType::Put };
-    let prev_kv = event.before.as_ref().filter(|_| with_before).cloned();
+    let prev_kv = event.prev_kv.as_ref().filter(|_| with_before).cloned();
     mvccpb::Event { r#type: kind as i32, kv: Some(event.change.kv().clone()), prev_kv }
 }
 
 /// Splits a response into fragments of at most about `max_bytes` bytes, if it is large and the client accepts
 /// fragments.
-fn split((answer, in_parts): (WatchResponse, bool), most: usize) -> Vec<WatchResponse> {
+fn split((answer, in_parts): (WatchResponse, bool), max_bytes: usize) -> Vec<WatchResponse> {
     use prost::Message as _;
 
-    if !in_parts || answer.encoded_len() < most {
+    if !in_parts || answer.encoded_len() < max_bytes {
         return vec![answer];
     }
     let WatchResponse { header, watch_id, events, .. } = answer;
@@ -196,7 +196,7 @@ fn split((answer, in_parts): (WatchResponse, bool), most: usize) -> Vec<WatchRes
     let (mut parts, mut bytes) = (vec![part()], 0);
     for event in events {
         let more = event.encoded_len();
-        if bytes > 0 && bytes + more >= most {
+        if bytes > 0 && bytes + more >= max_bytes {
             parts.push(part());
             bytes = 0;
         }
@@ -217,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parts_of_a_large_answer_say_which_is_the_last() {
+    fn large_response_is_split_into_fragments() {
         let event = |bytes: usize| mvccpb::Event {
             kv: Some(mvccpb::KeyValue { value: vec![1; bytes].into(), ..Default::default() }),
             ..Default::default()

@@ -15,12 +15,12 @@ const BURST: usize = 5;
 /// A rate limiter for the crate's warnings. It has one entry for each call site, of which the crate has about
 /// two dozen. Time is measured in ticks.
 #[derive(Debug, Default)]
-pub(super) struct Warnings(Mutex<LineCounts>);
+pub(super) struct WarningLimiter(Mutex<LineCounts>);
 
 #[derive(Debug, Default)]
 struct LineCounts {
     now: u64,
-    by_place: BTreeMap<(&'static str, u32), LineCount>,
+    by_call_site: BTreeMap<(&'static str, u32), LineCount>,
 }
 
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ struct LineCount {
     held_back: u64,
 }
 
-impl Warnings {
+impl WarningLimiter {
     /// Advances the time by one tick.
     pub(super) fn tick(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).now += 1;
@@ -39,9 +39,9 @@ impl Warnings {
     /// Decides whether to log a warning from this source line. If so, returns how many were held back before
     /// it.
     fn admit(&self, file: &'static str, line: u32, text: &str) -> Option<u64> {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let now = kept.now;
-        let count = kept.by_place.entry((file, line)).or_default();
+        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = counts.now;
+        let count = counts.by_call_site.entry((file, line)).or_default();
         if now - count.since >= WINDOW {
             (count.since, count.logged) = (now, Vec::new());
         }
@@ -56,12 +56,12 @@ impl Warnings {
 
 struct ToTracing {
     member: u64,
-    warnings: Arc<Warnings>,
+    warnings: Arc<WarningLimiter>,
 }
 
 /// Returns a logger for the raft crate that writes to `tracing` and adds the member's ID. The crate logs many
 /// routine events at level "info", so that level is mapped to "debug".
-pub(super) fn to_tracing(member: u64, warnings: &Arc<Warnings>) -> Logger {
+pub(super) fn to_tracing(member: u64, warnings: &Arc<WarningLimiter>) -> Logger {
     Logger::root(ToTracing { member, warnings: Arc::clone(warnings) }.fuse(), o!())
 }
 
@@ -110,8 +110,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_is_logged_once_in_a_window_and_a_few_that_differ() {
-        let warnings = Warnings::default();
+    fn warnings_are_deduplicated_and_rate_limited_per_call_site() {
+        let warnings = WarningLimiter::default();
         let logged = |line, kinds| {
             let admit = |n| warnings.admit("raft.rs", line, &format!("from={}", n % kinds));
             (0..1000).filter_map(admit).collect::<Vec<_>>()

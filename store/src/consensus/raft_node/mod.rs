@@ -29,9 +29,9 @@
 
 mod change;
 mod logger;
-mod refuse;
 mod start;
 mod storage;
+mod validate;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -44,15 +44,15 @@ pub use crate::state_machine::voters::RoleChange;
 use crate::state_machine::voters::Voters;
 use crate::storage::raft_log::{LogError, LogStore};
 pub use change::{ChangeRefused, ConfigChange};
-use logger::Warnings;
-use refuse::RaftStatus;
-pub use start::{Fit, Misfit, fit};
+use logger::WarningLimiter;
+pub use start::{LogAlignment, LogMismatch, check_log};
 use storage::RaftStorage;
 pub use storage::SnapshotRequest;
+use validate::RaftStatus;
 
 /// Settings of one member.
 #[derive(Debug, Clone)]
-pub struct CoreConfig {
+pub struct RaftNodeConfig {
     pub id: u64,
     /// Ticks without a leader before an election; at least five times `heartbeat_ticks`.
     pub election_ticks: usize,
@@ -69,13 +69,13 @@ const MAX_IN_FLIGHT: usize = 256;
 /// The maximum size of uncommitted entries that a leader accepts.
 const MAX_UNCOMMITTED_BYTES: u64 = 64 << 20;
 /// The maximum number of committed entries by which a learner may lag when it is promoted.
-const CAUGHT_UP_WITHIN: u64 = 1000;
+const MAX_PROMOTION_LAG: u64 = 1000;
 /// The maximum size of committed entries returned at once.
 const MAX_COMMITTED_BYTES: u64 = 16 << 20;
 
 /// An error after which the member must stop.
 #[derive(Debug, thiserror::Error)]
-pub enum CoreError {
+pub enum RaftNodeError {
     /// The raft log failed.
     #[error(transparent)]
     Log(#[from] LogError),
@@ -84,10 +84,10 @@ pub enum CoreError {
     Raft(#[from] raft::Error),
     /// The raft log does not match the applied state.
     #[error(transparent)]
-    Misfit(#[from] Misfit),
+    LogMismatch(#[from] LogMismatch),
     /// A committed membership change cannot be decoded.
     #[error("raft entry {0} is a membership change that cannot be decoded; the raft log is damaged")]
-    Change(u64),
+    UndecodableChange(u64),
 }
 
 /// The proposal was not sent, because there is no leader or the leader is overloaded. It is safe to try
@@ -105,11 +105,11 @@ pub struct Leadership {
     /// The leader's id; 0 if none is known.
     pub leader: u64,
     /// Whether this member is the leader.
-    pub leads: bool,
+    pub is_leader: bool,
     pub term: u64,
 }
 
-/// The results of [`Core::process`]. They must be carried out in the order of the fields.
+/// The results of [`RaftNode::process`]. They must be carried out in the order of the fields.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// Messages to other members. They may be lost.
@@ -124,7 +124,7 @@ pub struct Effects {
 }
 
 /// A `Ready` of the raft crate that the log has not made durable yet.
-struct Unsaved {
+struct PendingReady {
     /// The number of the `Ready`.
     ready: u64,
     /// The number of appends that the log must have persisted for this `Ready` to be durable.
@@ -134,10 +134,10 @@ struct Unsaved {
 }
 
 /// One member of the raft group.
-pub struct Core<L: LogStore> {
+pub struct RaftNode<L: LogStore> {
     raw: RawNode<RaftStorage<L>>,
-    warnings: Arc<Warnings>,
-    unsaved: VecDeque<Unsaved>,
+    warnings: Arc<WarningLimiter>,
+    pending_readies: VecDeque<PendingReady>,
     /// The number of the last `Ready` that must be durable before any message with a term is sent.
     messages_wait_for: u64,
     /// The number of the last `Ready` that must be durable before committed entries are returned.
@@ -145,33 +145,33 @@ pub struct Core<L: LogStore> {
     /// Index of the last membership change, until a commit index that covers it is passed to the log. After a
     /// restart, this is the index of the last entry if that is uncommitted, because the entry may be a
     /// membership change.
-    open_change: Option<u64>,
+    pending_change: Option<u64>,
     /// The highest commit index that another voter or a leader has sent since the start.
-    commit_heard: u64,
+    peer_commit: u64,
     /// How many ReadIndex requests this member has handled as leader.
-    reads_taken: u64,
+    read_sequence: u64,
     /// Index of the last committed entry that was returned to the caller.
-    handed_on: u64,
+    last_returned: u64,
     /// The applied index. The value that is reported to raft is capped at the last persisted entry.
     applied: u64,
 }
 
-impl<L: LogStore> Core<L> {
+impl<L: LogStore> RaftNode<L> {
     /// Creates a member whose state is applied up to `applied`. `voters` is the configuration in that state;
     /// it is empty for a member that is about to join, until it gets a snapshot.
     ///
     /// # Errors
-    /// [`CoreError`] if the log and the applied state do not belong together.
+    /// [`RaftNodeError`] if the log and the applied state do not belong together.
     pub fn new(
-        config: &CoreConfig,
+        config: &RaftNodeConfig,
         voters: impl Into<Voters>,
         applied: Position,
         mut log: L,
-    ) -> Result<Core<L>, CoreError> {
-        match fit(&log, applied)? {
-            Fit::Continues if log.installing().is_some() => log.mark_install(None)?,
-            Fit::Continues => {}
-            Fit::Begins => log.reset(applied, None)?,
+    ) -> Result<RaftNode<L>, RaftNodeError> {
+        match check_log(&log, applied)? {
+            LogAlignment::Continues if log.installing().is_some() => log.mark_install(None)?,
+            LogAlignment::Continues => {}
+            LogAlignment::NeedsReset => log.reset(applied, None)?,
         }
         let fixed = config.fixed_election_ticks;
         let raft_config = Config {
@@ -192,20 +192,20 @@ impl<L: LogStore> Core<L> {
             ..Config::default()
         };
         let storage = RaftStorage::new(log, change::to_conf_state(&voters.into()), applied);
-        let warnings = Arc::new(Warnings::default());
+        let warnings = Arc::new(WarningLimiter::default());
         let raw = RawNode::new(&raft_config, storage, &logger::to_tracing(config.id, &warnings))?;
         let log = &raw.raft.raft_log;
-        let open_change = Some(log.last_index()).filter(|last| *last > log.committed);
-        Ok(Core {
+        let pending_change = Some(log.last_index()).filter(|last| *last > log.committed);
+        Ok(RaftNode {
             raw,
             warnings,
-            unsaved: VecDeque::new(),
+            pending_readies: VecDeque::new(),
             messages_wait_for: 0,
             entries_wait_for: 0,
-            open_change,
-            commit_heard: 0,
-            reads_taken: 0,
-            handed_on: applied.index,
+            pending_change,
+            peer_commit: 0,
+            read_sequence: 0,
+            last_returned: applied.index,
             applied: applied.index,
         })
     }
@@ -213,7 +213,7 @@ impl<L: LogStore> Core<L> {
     /// Advances raft's clock by one tick.
     pub fn tick(&mut self) {
         self.warnings.tick();
-        if self.can_campaign() || self.leadership().leads {
+        if self.can_campaign() || self.leadership().is_leader {
             self.raw.tick();
         }
         let in_use =
@@ -227,7 +227,7 @@ impl<L: LogStore> Core<L> {
     /// [`InvalidMessage`] if no correct member sends it. The message is ignored; the caller should log it,
     /// but not every time.
     pub fn step(&mut self, mut message: Message) -> Result<(), InvalidMessage> {
-        self.check(&message)?;
+        self.validate(&message)?;
         if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.can_campaign() {
             return Ok(());
         }
@@ -238,7 +238,7 @@ impl<L: LogStore> Core<L> {
         }
         let raft = &self.raw.raft;
         if message.from == raft.leader_id || raft.prs().conf().voters().contains(message.from) {
-            self.commit_heard = self.commit_heard.max(message.commit);
+            self.peer_commit = self.peer_commit.max(message.commit);
         }
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "raft message ignored");
@@ -252,7 +252,7 @@ impl<L: LogStore> Core<L> {
     /// becomes the leader at once, and the crate panics if a new leader has unpersisted entries. The log must
     /// also contain all entries after the applied index, because an election reads them.
     fn can_campaign(&self) -> bool {
-        let is_durable = self.is_saved() && self.saved() == self.last_index();
+        let is_durable = self.is_persisted() && self.persisted_index() == self.last_index();
         is_durable && self.raw.raft.raft_log.applied >= self.log().truncated().index
     }
 
@@ -260,16 +260,16 @@ impl<L: LogStore> Core<L> {
     ///
     /// # Errors
     /// [`InvalidMessage`] with the reason why the message is invalid.
-    pub fn check(&self, message: &Message) -> Result<(), InvalidMessage> {
+    pub fn validate(&self, message: &Message) -> Result<(), InvalidMessage> {
         let raft = &self.raw.raft;
         let status = RaftStatus {
             term: raft.term,
-            leads: raft.state == StateRole::Leader,
+            is_leader: raft.state == StateRole::Leader,
             committed: raft.raft_log.committed,
             last_index: raft.raft_log.last_index(),
             term_of: &|index| raft.raft_log.term(index).unwrap_or(0),
         };
-        refuse::refusal_reason(message, &status).map_or(Ok(()), |why| Err(InvalidMessage(why)))
+        validate::refusal_reason(message, &status).map_or(Ok(()), |why| Err(InvalidMessage(why)))
     }
 
     /// Proposes entries in one message. A follower forwards it to the leader.
@@ -292,10 +292,10 @@ impl<L: LogStore> Core<L> {
     /// # Errors
     /// [`ChangeRefused`]: the change has not been proposed.
     pub fn change_members(&mut self, change: &ConfigChange) -> Result<(), ChangeRefused> {
-        if !self.leadership().leads {
+        if !self.leadership().is_leader {
             return Err(ChangeRefused::NotLeader);
         }
-        if self.is_changing() {
+        if self.has_pending_change() {
             return Err(ChangeRefused::Pending);
         }
         let change = change.to_raft();
@@ -305,7 +305,7 @@ impl<L: LogStore> Core<L> {
     }
 
     /// Whether the log may have a membership change that is not applied yet.
-    pub fn is_changing(&self) -> bool {
+    pub fn has_pending_change(&self) -> bool {
         self.raw.raft.has_pending_conf()
     }
 
@@ -315,19 +315,19 @@ impl<L: LogStore> Core<L> {
         let committed = self.raw.raft.raft_log.committed;
         self.raw.raft.prs().get(id).is_some_and(|progress| {
             let follows = progress.state == ProgressState::Replicate && progress.recent_active;
-            follows && progress.matched + CAUGHT_UP_WITHIN >= committed
+            follows && progress.matched + MAX_PROMOTION_LAG >= committed
         })
     }
 
     /// Returns whether the voters that are in contact with this leader would still form a quorum after the
     /// removal of member `id`.
-    pub fn has_majority_without(&self, id: u64, reaches: impl Fn(u64) -> bool) -> bool {
+    pub fn has_quorum_without(&self, id: u64, is_connected: impl Fn(u64) -> bool) -> bool {
         let me = self.raw.raft.id;
         let members = self.raw.raft.prs();
         let others =
             members.iter().filter(|(other, _)| **other != id && members.conf().voters().contains(**other));
         let (active, all) = others.fold((0, 0), |(active, all), (other, progress)| {
-            let is_active = *other == me || progress.recent_active && reaches(*other);
+            let is_active = *other == me || progress.recent_active && is_connected(*other);
             (active + usize::from(is_active), all + 1)
         });
         active > all / 2
@@ -351,9 +351,9 @@ impl<L: LogStore> Core<L> {
     /// repeated request had the same context, a late response to the first would confirm reads that began after that response was sent.
     /// By then another member may lead.
     fn unique_context(&mut self, mut context: Vec<u8>) -> Vec<u8> {
-        if self.leadership().leads {
-            self.reads_taken += 1;
-            context.extend(self.reads_taken.to_be_bytes());
+        if self.leadership().is_leader {
+            self.read_sequence += 1;
+            context.extend(self.read_sequence.to_be_bytes());
         }
         context
     }
@@ -369,18 +369,18 @@ impl<L: LogStore> Core<L> {
 
     /// Transfers leadership to the most up-to-date voter, preferring active ones. `among` limits the
     /// candidates. Returns the ID of the chosen voter, if there is one.
-    pub fn hand_over(&mut self, among: Option<&[u64]>) -> Option<u64> {
-        if !self.leadership().leads {
+    pub fn transfer_leadership(&mut self, among: Option<&[u64]>) -> Option<u64> {
+        if !self.leadership().is_leader {
             return None;
         }
         let (me, members) = (self.raw.raft.id, self.raw.raft.prs());
-        let fits = |id: &u64| {
+        let is_candidate = |id: &u64| {
             *id != me
                 && members.conf().voters().contains(*id)
                 && among.is_none_or(|wanted| wanted.contains(id))
         };
-        let fitting = members.iter().filter(|(id, _)| fits(id));
-        let (&to, _) = fitting.max_by_key(|(_, progress)| (progress.recent_active, progress.matched))?;
+        let candidates = members.iter().filter(|(id, _)| is_candidate(id));
+        let (&to, _) = candidates.max_by_key(|(_, progress)| (progress.recent_active, progress.matched))?;
         self.raw.transfer_leader(to);
         Some(to)
     }
@@ -391,7 +391,7 @@ impl<L: LogStore> Core<L> {
     }
 
     /// Whether a leadership transfer is in progress.
-    pub fn is_handing_over(&self) -> bool {
+    pub fn is_transferring_leadership(&self) -> bool {
         self.raw.raft.lead_transferee.is_some()
     }
 
@@ -408,7 +408,7 @@ impl<L: LogStore> Core<L> {
     /// The leader and the term.
     pub fn leadership(&self) -> Leadership {
         let raft = &self.raw.raft;
-        Leadership { leader: raft.leader_id, leads: raft.state == StateRole::Leader, term: raft.term }
+        Leadership { leader: raft.leader_id, is_leader: raft.state == StateRole::Leader, term: raft.term }
     }
 
     pub fn log(&self) -> &L {
@@ -426,7 +426,7 @@ impl<L: LogStore> Core<L> {
     }
 
     /// Takes the request for a snapshot that a follower needs, if there is a new one.
-    pub fn wanted_snapshot(&mut self) -> Option<SnapshotRequest> {
+    pub fn take_snapshot_request(&mut self) -> Option<SnapshotRequest> {
         self.raw.mut_store().take_request()
     }
 
@@ -435,7 +435,8 @@ impl<L: LogStore> Core<L> {
     /// follower, or if this member is not the leader.
     pub fn needed_after(&self) -> Option<u64> {
         let me = self.raw.raft.id;
-        let followers = self.raw.raft.prs().iter().filter(|(id, _)| self.leadership().leads && **id != me);
+        let followers =
+            self.raw.raft.prs().iter().filter(|(id, _)| self.leadership().is_leader && **id != me);
         let needed = followers.filter_map(|(_, progress)| match progress.state {
             ProgressState::Snapshot => Some(progress.pending_snapshot),
             ProgressState::Replicate => Some(progress.matched),
@@ -458,8 +459,8 @@ impl<L: LogStore> Core<L> {
     /// Drops entries up to and including `index`. The applied state up to `index` must be durable.
     ///
     /// # Errors
-    /// [`CoreError`].
-    pub fn compact(&mut self, index: u64) -> Result<(), CoreError> {
+    /// [`RaftNodeError`].
+    pub fn compact(&mut self, index: u64) -> Result<(), RaftNodeError> {
         Ok(self.raw.mut_store().compact(index)?)
     }
 
@@ -469,32 +470,32 @@ impl<L: LogStore> Core<L> {
     }
 
     /// Returns whether all writes that were passed to the log are durable.
-    pub fn is_saved(&self) -> bool {
-        self.unsaved.is_empty()
+    pub fn is_persisted(&self) -> bool {
+        self.pending_readies.is_empty()
     }
 
     /// Returns whether all messages that carry a term are held until a disk write completes. The leader then
     /// gets no responses from this member, and sends it no entries.
-    pub fn is_silenced(&self) -> bool {
-        self.unsaved.front().is_some_and(|unsaved| unsaved.ready <= self.messages_wait_for)
+    pub fn is_holding_messages(&self) -> bool {
+        self.pending_readies.front().is_some_and(|unsaved| unsaved.ready <= self.messages_wait_for)
     }
 
     /// Index of the last entry that the log has made durable.
-    pub fn saved(&self) -> u64 {
+    pub fn persisted_index(&self) -> u64 {
         self.raw.raft.raft_log.persisted
     }
 
     /// Passes raft's `Ready` to the log, and returns its effects. `None` if raft has nothing ready.
     ///
     /// # Errors
-    /// [`CoreError`]; the member must stop.
-    pub fn process(&mut self) -> Result<Option<Effects>, CoreError> {
+    /// [`RaftNodeError`]; the member must stop.
+    pub fn process(&mut self) -> Result<Option<Effects>, RaftNodeError> {
         let mut effects = Effects::default();
-        let mut is_busy = self.take_saved(&mut effects.messages)?;
+        let mut is_busy = self.advance_persisted(&mut effects.messages)?;
         if self.raw.has_ready() {
             is_busy = true;
             self.write(&mut effects)?;
-            self.take_saved(&mut effects.messages)?;
+            self.advance_persisted(&mut effects.messages)?;
         }
         self.add_committed(&mut effects.committed)?;
         Ok((is_busy || !effects.committed.is_empty()).then_some(effects))
@@ -503,33 +504,33 @@ impl<L: LogStore> Core<L> {
     /// Returns the messages whose entries have become durable, and whether there is more to process.
     ///
     /// # Errors
-    /// [`CoreError`]; the member must stop.
-    pub fn follow_log(&mut self) -> Result<(Vec<Message>, bool), CoreError> {
+    /// [`RaftNodeError`]; the member must stop.
+    pub fn poll_log(&mut self) -> Result<(Vec<Message>, bool), RaftNodeError> {
         let mut messages = Vec::new();
-        self.take_saved(&mut messages)?;
-        Ok((messages, self.committed() > self.handed_on || !self.raw.raft.msgs.is_empty()))
+        self.advance_persisted(&mut messages)?;
+        Ok((messages, self.committed() > self.last_returned || !self.raw.raft.msgs.is_empty()))
     }
 
     /// Passes raft's `Ready` to the log. Adds to `effects` the messages that need not wait for the write, the confirmed reads, and the
     /// committed entries that the `Ready` contains, which are only those on this member's disk.
-    fn write(&mut self, effects: &mut Effects) -> Result<(), CoreError> {
+    fn write(&mut self, effects: &mut Effects) -> Result<(), RaftNodeError> {
         let mut ready = self.raw.ready();
         let (entries, hard_state) = (ready.take_entries(), ready.hs().cloned());
         if hard_state.as_ref().is_some_and(|new| new.term > self.log().hard_state().term) {
             self.messages_wait_for = ready.number();
         }
         let change = entries.iter().rfind(|entry| is_change(entry));
-        self.open_change = change.map(|entry| entry.index).or(self.open_change);
-        let saves_commit = self.must_save_commit();
+        self.pending_change = change.map(|entry| entry.index).or(self.pending_change);
+        let saves_commit = self.must_persist_commit();
         if saves_commit {
             (self.messages_wait_for, self.entries_wait_for) = (ready.number(), ready.number());
         }
-        self.open_change = self.open_change.filter(|index| *index > self.committed());
+        self.pending_change = self.pending_change.filter(|index| *index > self.committed());
         if *ready.snapshot() != Snapshot::default() {
             let snapshot = ready.snapshot().clone();
             let meta = snapshot.get_metadata();
             let position = Position { index: meta.index, term: meta.term };
-            (self.handed_on, self.applied) = (position.index, position.index);
+            (self.last_returned, self.applied) = (position.index, position.index);
             self.raw.mut_store().install(position, meta.get_conf_state().clone(), hard_state.as_ref())?;
             effects.snapshot = Some(snapshot);
         }
@@ -538,7 +539,11 @@ impl<L: LogStore> Core<L> {
             log.append(entries, hard_state.as_ref(), ready.must_sync() || saves_commit)?;
         }
         let number = ready.number();
-        self.unsaved.push_back(Unsaved { ready: number, appends: log.begun(), messages: Vec::new() });
+        self.pending_readies.push_back(PendingReady {
+            ready: number,
+            appends: log.appends_started(),
+            messages: Vec::new(),
+        });
         for message in ready.take_messages() {
             self.send_after(self.messages_wait_for, message, &mut effects.messages);
         }
@@ -559,16 +564,16 @@ impl<L: LogStore> Core<L> {
     /// Returns whether a membership change in a cluster of two voters is committed, but that commit index is
     /// not in the log yet. Waiting for the disk costs no availability in this case, because two voters need
     /// both disks for every commit anyway.
-    fn must_save_commit(&self) -> bool {
-        self.open_change.is_some_and(|index| index <= self.committed()) && self.has_two_voters()
+    fn must_persist_commit(&self) -> bool {
+        self.pending_change.is_some_and(|index| index <= self.committed()) && self.has_two_voters()
     }
 
     /// Returns whether `entry` must not be applied yet, because it removes this member from a cluster of two
     /// voters and the other voter may not know that it is committed. This happens when this member committed
     /// it as leader: no other member can tell the remaining voter.
-    fn must_stay_for(&self, entry: &Entry) -> bool {
+    fn must_delay_own_removal(&self, entry: &Entry) -> bool {
         let raft = &self.raw.raft;
-        entry.index > self.commit_heard
+        entry.index > self.peer_commit
             && raft.promotable()
             && self.has_two_voters()
             && change::removes(&entry.data, raft.id)
@@ -581,25 +586,25 @@ impl<L: LogStore> Core<L> {
     /// Holds a message until the `Ready` with this number is durable. If it already is, adds the message to `at_once`.
     fn send_after(&mut self, ready: u64, mut message: Message, at_once: &mut Vec<Message>) {
         self.fix_append_start(&mut message);
-        match self.unsaved.binary_search_by_key(&ready, |unsaved| unsaved.ready) {
-            Ok(at) => self.unsaved[at].messages.push(message),
+        match self.pending_readies.binary_search_by_key(&ready, |unsaved| unsaved.ready) {
+            Ok(at) => self.pending_readies[at].messages.push(message),
             Err(_) => at_once.push(message),
         }
     }
 
     /// Reports each `Ready` that has become durable to raft, and adds the messages that waited for it to
     /// `messages`. Returns whether any `Ready` has become durable.
-    fn take_saved(&mut self, messages: &mut Vec<Message>) -> Result<bool, CoreError> {
-        let saved = self.raw.mut_store().log.saved()?;
+    fn advance_persisted(&mut self, messages: &mut Vec<Message>) -> Result<bool, RaftNodeError> {
+        let saved = self.raw.mut_store().log.appends_synced()?;
         let mut is_any = false;
-        while self.unsaved.front().is_some_and(|unsaved| unsaved.appends <= saved) {
-            let Some(unsaved) = self.unsaved.pop_front() else { break };
+        while self.pending_readies.front().is_some_and(|unsaved| unsaved.appends <= saved) {
+            let Some(unsaved) = self.pending_readies.pop_front() else { break };
             is_any = true;
             self.raw.on_persist_ready(unsaved.ready);
             messages.extend(unsaved.messages);
         }
         if is_any {
-            self.tell_applied();
+            self.advance_applied();
         }
         Ok(is_any)
     }
@@ -607,14 +612,15 @@ impl<L: LogStore> Core<L> {
     /// Turns `entries` into the next committed entries to apply, and applies their membership changes to
     /// raft. Drops the entries that were already returned, and reads from the log if the next committed entry
     /// is missing.
-    fn add_committed(&mut self, entries: &mut Vec<Entry>) -> Result<(), CoreError> {
-        let is_saving = self.unsaved.front().is_some_and(|unsaved| unsaved.ready <= self.entries_wait_for);
-        if is_saving || self.must_save_commit() {
+    fn add_committed(&mut self, entries: &mut Vec<Entry>) -> Result<(), RaftNodeError> {
+        let is_saving =
+            self.pending_readies.front().is_some_and(|unsaved| unsaved.ready <= self.entries_wait_for);
+        if is_saving || self.must_persist_commit() {
             entries.clear();
             return Ok(());
         }
-        entries.retain(|entry| entry.index > self.handed_on);
-        let (next, committed) = (self.handed_on + 1, self.committed());
+        entries.retain(|entry| entry.index > self.last_returned);
+        let (next, committed) = (self.last_returned + 1, self.committed());
         if next <= committed && entries.first().is_none_or(|first| first.index != next) {
             *entries = self.log().entries(next, committed + 1, MAX_COMMITTED_BYTES)?;
         }
@@ -622,23 +628,23 @@ impl<L: LogStore> Core<L> {
         // can be unknown to the other voter.
         let last_change = entries.iter().rposition(is_change);
         for (at, entry) in entries.iter_mut().enumerate() {
-            if Some(at) == last_change && self.must_stay_for(entry) {
+            if Some(at) == last_change && self.must_delay_own_removal(entry) {
                 entries.truncate(at);
                 break;
             }
             self.reconfigure(entry)?;
         }
-        self.handed_on = entries.last().map_or(self.handed_on, |last| last.index);
+        self.last_returned = entries.last().map_or(self.last_returned, |last| last.index);
         Ok(())
     }
 
     /// Applies a committed membership change, before any later entry is returned.
-    fn reconfigure(&mut self, entry: &mut Entry) -> Result<(), CoreError> {
+    fn reconfigure(&mut self, entry: &mut Entry) -> Result<(), RaftNodeError> {
         entry.context.clear();
         if !is_change(entry) {
             return Ok(());
         }
-        let change = change::decode(&entry.data).ok_or(CoreError::Change(entry.index))?;
+        let change = change::decode(&entry.data).ok_or(RaftNodeError::UndecodableChange(entry.index))?;
         match self.raw.apply_conf_change(&change) {
             Ok(conf_state) => {
                 let voters = change::from_conf_state(&conf_state);
@@ -650,7 +656,7 @@ impl<L: LogStore> Core<L> {
             // configuration.
             Err(error) => tracing::warn!(index = entry.index, %error, "a membership change has no effect"),
         }
-        if self.leadership().leads && !self.raw.raft.promotable() {
+        if self.leadership().is_leader && !self.raw.raft.promotable() {
             // A leader that is no longer a voter must step down; the raft crate leaves that to its user. The
             // remaining voters elect a new leader.
             let term = self.raw.raft.term;
@@ -660,14 +666,14 @@ impl<L: LogStore> Core<L> {
     }
 
     /// Tells raft that the state is applied up to `index`.
-    pub fn note_applied(&mut self, index: u64) {
+    pub fn record_applied(&mut self, index: u64) {
         // The index may belong to the state before the last snapshot, so never move backwards.
         self.applied = self.applied.max(index);
-        self.tell_applied();
+        self.advance_applied();
     }
 
-    fn tell_applied(&mut self) {
-        let applied = self.applied.min(self.saved()).min(self.committed());
+    fn advance_applied(&mut self) {
+        let applied = self.applied.min(self.persisted_index()).min(self.committed());
         if applied > self.raw.raft.raft_log.applied {
             self.raw.advance_apply_to(applied);
         }

@@ -16,22 +16,22 @@
 //! has acknowledged. That must not be mistaken for an installed snapshot: the member would vote and count
 //! towards quorums without the entries that it has promised to keep.
 
-use super::CoreError;
+use super::RaftNodeError;
 use crate::state_machine::Position;
 use crate::storage::raft_log::LogStore;
 
 /// How the log relates to the applied state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fit {
+pub enum LogAlignment {
     /// The log contains the position of the applied state and goes on from there.
     Continues,
     /// The log has no entry after the applied state and must be reset to its position.
-    Begins,
+    NeedsReset,
 }
 
 /// Why a log and an applied state do not belong together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Misfit {
+pub enum LogMismatch {
     /// The log begins after the applied state ends.
     #[error(
         "the raft log begins after entry {log}, but the applied state ends at entry {applied}: the entries between them are lost"
@@ -44,7 +44,7 @@ pub enum Misfit {
     },
     /// The log ends before an entry that it must have contained.
     #[error("the raft log ends with entry {last}, but entry {held} was {how}: entries are lost")]
-    Short {
+    TooShort {
         /// The last entry of the log.
         last: u64,
         /// An entry that is missing.
@@ -54,7 +54,7 @@ pub enum Misfit {
     },
     /// The log has a different entry at the index of the applied state.
     #[error("entry {index} of the raft log is of term {log}, but one of term {applied} was applied")]
-    Other {
+    TermConflict {
         /// The index of the entry.
         index: u64,
         /// The term of the entry in the log.
@@ -67,26 +67,26 @@ pub enum Misfit {
 /// Checks whether `log` and a state applied up to `applied` belong together. Changes nothing.
 ///
 /// # Errors
-/// [`CoreError::Misfit`] if they do not, or [`CoreError::Log`] if the log cannot be read.
-pub fn fit(log: &impl LogStore, applied: Position) -> Result<Fit, CoreError> {
+/// [`RaftNodeError::LogMismatch`] if they do not, or [`RaftNodeError::Log`] if the log cannot be read.
+pub fn check_log(log: &impl LogStore, applied: Position) -> Result<LogAlignment, RaftNodeError> {
     let (truncated, last, committed) = (log.truncated(), log.last_index(), log.hard_state().commit);
     if truncated.index > applied.index {
-        return Err(Misfit::Gap { log: truncated.index, applied: applied.index }.into());
+        return Err(LogMismatch::Gap { log: truncated.index, applied: applied.index }.into());
     }
     if committed > last {
-        return Err(Misfit::Short { last, held: committed, how: "committed" }.into());
+        return Err(LogMismatch::TooShort { last, held: committed, how: "committed" }.into());
     }
     let term = log.term(applied.index)?;
     if term == Some(applied.term) {
-        return Ok(Fit::Continues);
+        return Ok(LogAlignment::Continues);
     }
     let is_empty = truncated == Position::default() && last == 0;
     if is_empty || log.installing() == Some(applied) {
-        return Ok(Fit::Begins);
+        return Ok(LogAlignment::NeedsReset);
     }
     Err(match term {
-        None => Misfit::Short { last, held: applied.index, how: "applied" },
-        Some(log) => Misfit::Other { index: applied.index, log, applied: applied.term },
+        None => LogMismatch::TooShort { last, held: applied.index, how: "applied" },
+        Some(log) => LogMismatch::TermConflict { index: applied.index, log, applied: applied.term },
     }
     .into())
 }

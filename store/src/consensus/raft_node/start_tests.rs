@@ -5,7 +5,7 @@
 
 use raft::eraftpb::{ConfState, Entry, HardState, Message, MessageType};
 
-use super::super::{Core, CoreConfig};
+use super::super::{RaftNode, RaftNodeConfig};
 use super::*;
 use crate::storage::raft_log::mem::MemLog;
 
@@ -21,14 +21,15 @@ fn log() -> MemLog {
     log
 }
 
-fn start(log: MemLog, applied: Position) -> Result<Core<MemLog>, CoreError> {
-    let config = CoreConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
-    Core::new(&config, vec![1, 2, 3], applied, log)
+fn start(log: MemLog, applied: Position) -> Result<RaftNode<MemLog>, RaftNodeError> {
+    let config =
+        RaftNodeConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
+    RaftNode::new(&config, vec![1, 2, 3], applied, log)
 }
 
-fn misfit(log: MemLog, applied: Position) -> Misfit {
+fn mismatch(log: MemLog, applied: Position) -> LogMismatch {
     match start(log, applied).err() {
-        Some(CoreError::Misfit(misfit)) => misfit,
+        Some(RaftNodeError::LogMismatch(misfit)) => misfit,
         other => panic!("{other:?}"),
     }
 }
@@ -65,14 +66,17 @@ fn a_crash_while_installing_a_snapshot_leaves_the_old_or_the_new_state() {
     let during = marked();
     // The state was not replaced yet, so the log continues. The mark is removed, so that a later loss of
     // entries is not mistaken for the snapshot.
-    let went_on = start(during.clone(), OLD).unwrap();
-    let mut log = went_on.log().clone();
+    let continued = start(during.clone(), OLD).unwrap();
+    let mut log = continued.log().clone();
     log.crash();
     assert_eq!(bounds(&log), (Position { index: 3, term: 1 }, OLD.index, None));
-    assert_eq!(misfit(log, NEW), Misfit::Short { last: OLD.index, held: NEW.index, how: "applied" });
+    assert_eq!(
+        mismatch(log, NEW),
+        LogMismatch::TooShort { last: OLD.index, held: NEW.index, how: "applied" }
+    );
     // The state was replaced, so the log is reset.
-    let anew = start(during, NEW).unwrap();
-    let mut log = anew.log().clone();
+    let reset = start(during, NEW).unwrap();
+    let mut log = reset.log().clone();
     log.crash();
     assert_eq!(bounds(&log), (NEW, NEW.index, None));
     assert_eq!(log.hard_state().term, 1, "the hard state is preserved");
@@ -89,21 +93,24 @@ fn the_mark_is_valid_only_for_its_own_snapshot() {
         [Position { index: 19, term: 2 }, Position { index: 21, term: 2 }, Position { index: 20, term: 1 }]
     {
         let held = applied.index;
-        assert_eq!(misfit(marked.clone(), applied), Misfit::Short { last: OLD.index, held, how: "applied" });
+        assert_eq!(
+            mismatch(marked.clone(), applied),
+            LogMismatch::TooShort { last: OLD.index, held, how: "applied" }
+        );
     }
 }
 
 #[test]
 fn a_log_that_has_lost_entries_is_refused() {
     let at = |index, term| Position { index, term };
-    assert_eq!(misfit(log(), at(8, 1)), Misfit::Short { last: 6, held: 8, how: "applied" });
-    assert_eq!(misfit(log(), at(5, 2)), Misfit::Other { index: 5, log: 1, applied: 2 });
-    assert_eq!(misfit(log(), at(2, 1)), Misfit::Gap { log: 3, applied: 2 });
+    assert_eq!(mismatch(log(), at(8, 1)), LogMismatch::TooShort { last: 6, held: 8, how: "applied" });
+    assert_eq!(mismatch(log(), at(5, 2)), LogMismatch::TermConflict { index: 5, log: 1, applied: 2 });
+    assert_eq!(mismatch(log(), at(2, 1)), LogMismatch::Gap { log: 3, applied: 2 });
     let mut short = log();
     let hard_state = HardState { term: 1, commit: 9, ..HardState::default() };
     short.append(Vec::new(), Some(&hard_state), true).unwrap();
-    assert_eq!(misfit(short, OLD), Misfit::Short { last: 6, held: 9, how: "committed" });
-    let texts = [misfit(log(), at(8, 1)).to_string(), misfit(log(), at(5, 2)).to_string()];
+    assert_eq!(mismatch(short, OLD), LogMismatch::TooShort { last: 6, held: 9, how: "committed" });
+    let texts = [mismatch(log(), at(8, 1)).to_string(), mismatch(log(), at(5, 2)).to_string()];
     assert!(texts[0].contains("ends with entry 6") && texts[1].contains("entry 5"), "{texts:?}");
 }
 

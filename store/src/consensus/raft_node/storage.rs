@@ -35,7 +35,7 @@ pub(super) struct RaftStorage<L> {
 struct Snapshots {
     ready: Option<Snapshot>,
     wanted: Option<SnapshotRequest>,
-    asked: bool,
+    is_request_taken: bool,
     idle_ticks: usize,
 }
 
@@ -51,10 +51,10 @@ impl<L: LogStore> RaftStorage<L> {
 
     pub(super) fn take_request(&mut self) -> Option<SnapshotRequest> {
         let snapshots = self.snapshots.get_mut();
-        if snapshots.asked {
+        if snapshots.is_request_taken {
             return None;
         }
-        snapshots.asked = snapshots.wanted.is_some();
+        snapshots.is_request_taken = snapshots.wanted.is_some();
         snapshots.wanted
     }
 

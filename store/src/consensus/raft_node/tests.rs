@@ -13,14 +13,14 @@ use crate::state_machine::Position;
 use crate::storage::raft_log::mem::MemLog;
 
 /// A small seeded xorshift RNG that produces the same sequence on every platform.
-struct SmallDice(u64);
+struct TestRng(u64);
 
-impl SmallDice {
-    fn roll(&mut self, sides: u64) -> u64 {
+impl TestRng {
+    fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
-        self.0 % sides
+        self.0 % bound
     }
 }
 
@@ -30,13 +30,13 @@ fn entry(data: Bytes) -> Entry {
 
 const START: Position = Position { index: 3, term: 1 };
 
-struct CoreMember {
-    core: Core<MemLog>,
+struct TestMember {
+    core: RaftNode<MemLog>,
     applied: Vec<(u64, Vec<u8>)>,
 }
 
 /// Processes all that is due. Returns the messages.
-fn sent(core: &mut Core<MemLog>) -> Vec<Message> {
+fn sent(core: &mut RaftNode<MemLog>) -> Vec<Message> {
     let mut sent = Vec::new();
     while let Some(effects) = core.process().unwrap() {
         sent.extend(effects.messages);
@@ -44,20 +44,20 @@ fn sent(core: &mut Core<MemLog>) -> Vec<Message> {
     sent
 }
 
-struct CoreCluster {
-    members: BTreeMap<u64, CoreMember>,
-    wire: Vec<Message>,
-    cut: Option<u64>,
-    dice: SmallDice,
+struct TestCluster {
+    members: BTreeMap<u64, TestMember>,
+    in_flight: Vec<Message>,
+    partitioned: Option<u64>,
+    rng: TestRng,
     /// Everything that was ever committed. It must never change.
-    promised: BTreeMap<u64, Vec<u8>>,
+    committed: BTreeMap<u64, Vec<u8>>,
     leaders: BTreeMap<u64, u64>,
 }
 
-fn core(id: u64, applied: Position, log: MemLog) -> Core<MemLog> {
+fn core(id: u64, applied: Position, log: MemLog) -> RaftNode<MemLog> {
     let fixed_election_ticks = Some(10 + usize::try_from(id).unwrap() * 2);
-    let config = CoreConfig { id, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks };
-    Core::new(&config, vec![1, 2, 3], applied, log).unwrap()
+    let config = RaftNodeConfig { id, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks };
+    RaftNode::new(&config, vec![1, 2, 3], applied, log).unwrap()
 }
 
 /// Encodes the state of these tests, which is the list of all applied entries, as JSON.
@@ -65,15 +65,15 @@ fn encode(applied: &[(u64, Vec<u8>)]) -> Vec<u8> {
     serde_json::to_vec(applied).unwrap()
 }
 
-impl CoreCluster {
-    fn new(seed: u64) -> CoreCluster {
-        let member = |id| (id, CoreMember { core: core(id, START, MemLog::default()), applied: Vec::new() });
-        CoreCluster {
+impl TestCluster {
+    fn new(seed: u64) -> TestCluster {
+        let member = |id| (id, TestMember { core: core(id, START, MemLog::default()), applied: Vec::new() });
+        TestCluster {
             members: [1, 2, 3].into_iter().map(member).collect(),
-            wire: Vec::new(),
-            cut: None,
-            dice: SmallDice(seed * 2_654_435_761 + 1),
-            promised: BTreeMap::new(),
+            in_flight: Vec::new(),
+            partitioned: None,
+            rng: TestRng(seed * 2_654_435_761 + 1),
+            committed: BTreeMap::new(),
             leaders: BTreeMap::new(),
         }
     }
@@ -81,37 +81,37 @@ impl CoreCluster {
     fn process(&mut self, id: u64) {
         let member = self.members.get_mut(&id).unwrap();
         while let Some(effects) = member.core.process().unwrap() {
-            self.wire.extend(effects.messages);
+            self.in_flight.extend(effects.messages);
             if let Some(snapshot) = effects.snapshot {
                 member.applied = serde_json::from_slice(snapshot.get_data()).unwrap();
             }
             for entry in effects.committed {
                 assert!(entry.index > member.applied.last().map_or(START.index, |(index, _)| *index));
                 let data = entry.data.to_vec();
-                let promised = self.promised.entry(entry.index).or_insert_with(|| data.clone());
+                let promised = self.committed.entry(entry.index).or_insert_with(|| data.clone());
                 assert_eq!(*promised, data, "member {id} applied something else at {}", entry.index);
                 member.applied.push((entry.index, data));
-                member.core.note_applied(entry.index);
+                member.core.record_applied(entry.index);
             }
         }
-        if member.core.wanted_snapshot().is_some() {
+        if member.core.take_snapshot_request().is_some() {
             let index = member.applied.last().map_or(START.index, |(index, _)| *index);
             let term = member.core.log().term(index).unwrap().unwrap_or(START.term);
             member.core.provide_snapshot(Position { index, term }, encode(&member.applied));
         }
         let now = member.core.leadership();
-        if now.leads {
+        if now.is_leader {
             assert_eq!(*self.leaders.entry(now.term).or_insert(id), id, "two leaders in term {}", now.term);
         }
     }
 
     fn deliver(&mut self) {
-        let mut wire = std::mem::take(&mut self.wire);
+        let mut wire = std::mem::take(&mut self.in_flight);
         while !wire.is_empty() {
-            let at = usize::try_from(self.dice.roll(wire.len().min(3) as u64)).unwrap();
+            let at = usize::try_from(self.rng.below(wire.len().min(3) as u64)).unwrap();
             let message = wire.remove(at);
-            let lost = self.cut.is_some_and(|cut| message.to == cut || message.from == cut)
-                || self.dice.roll(20) == 0;
+            let lost = self.partitioned.is_some_and(|cut| message.to == cut || message.from == cut)
+                || self.rng.below(20) == 0;
             let to = message.to;
             let is_snapshot = message.get_msg_type() == raft::eraftpb::MessageType::MsgSnapshot;
             if lost {
@@ -121,7 +121,7 @@ impl CoreCluster {
                 }
                 continue;
             }
-            if self.dice.roll(20) == 0 {
+            if self.rng.below(20) == 0 {
                 self.members.get_mut(&to).unwrap().core.step(message.clone()).unwrap();
             }
             let from = message.from;
@@ -140,7 +140,7 @@ impl CoreCluster {
         let mut log = member.core.log().clone();
         log.crash();
         let floor = log.truncated().index;
-        let kept = usize::try_from(self.dice.roll(member.applied.len() as u64 + 1)).unwrap();
+        let kept = usize::try_from(self.rng.below(member.applied.len() as u64 + 1)).unwrap();
         let mut applied: Vec<(u64, Vec<u8>)> = member.applied[..kept].to_vec();
         if applied.last().map_or(START.index, |(index, _)| *index) < floor {
             applied.clone_from(&member.applied);
@@ -149,23 +149,23 @@ impl CoreCluster {
             None => START,
             Some((index, _)) => Position { index: *index, term: log.term(*index).unwrap().unwrap() },
         };
-        self.members.insert(id, CoreMember { core: core(id, position, log), applied });
+        self.members.insert(id, TestMember { core: core(id, position, log), applied });
     }
 
     fn round(&mut self, round: u64) {
         for id in [1, 2, 3] {
             self.members.get_mut(&id).unwrap().core.tick();
-            if self.dice.roll(3) == 0 {
+            if self.rng.below(3) == 0 {
                 let data = |n| Bytes::from(format!("{round}-{id}-{n}"));
                 let _ = self.members.get_mut(&id).unwrap().core.propose([entry(data(1)), entry(data(2))]);
             }
             self.process(id);
         }
         self.deliver();
-        let victim = 1 + self.dice.roll(3);
-        match self.dice.roll(40) {
-            0 => self.cut = Some(victim),
-            1 | 2 => self.cut = None,
+        let victim = 1 + self.rng.below(3);
+        match self.rng.below(40) {
+            0 => self.partitioned = Some(victim),
+            1 | 2 => self.partitioned = None,
             3 => self.crash(victim),
             4 => {
                 let member = self.members.get_mut(&victim).unwrap();
@@ -181,11 +181,11 @@ impl CoreCluster {
 #[test]
 fn committed_entries_survive_crashes_partitions_and_compaction() {
     for seed in 1..=60 {
-        let mut cluster = CoreCluster::new(seed);
+        let mut cluster = TestCluster::new(seed);
         for round in 0..400 {
             cluster.round(round);
         }
-        cluster.cut = None;
+        cluster.partitioned = None;
         for _ in 0..120 {
             for id in [1, 2, 3] {
                 cluster.members.get_mut(&id).unwrap().core.tick();
@@ -193,11 +193,15 @@ fn committed_entries_survive_crashes_partitions_and_compaction() {
             }
             cluster.deliver();
         }
-        assert!(cluster.promised.len() > 20, "seed {seed}: hardly any progress ({})", cluster.promised.len());
-        let promised: Vec<(u64, Vec<u8>)> = cluster.promised.clone().into_iter().collect();
-        let alike = |member: &CoreMember| member.applied.len() + 3 >= promised.len();
+        assert!(
+            cluster.committed.len() > 20,
+            "seed {seed}: hardly any progress ({})",
+            cluster.committed.len()
+        );
+        let promised: Vec<(u64, Vec<u8>)> = cluster.committed.clone().into_iter().collect();
+        let has_caught_up = |member: &TestMember| member.applied.len() + 3 >= promised.len();
         for (id, member) in &cluster.members {
-            assert!(alike(member), "seed {seed}: member {id} did not catch up");
+            assert!(has_caught_up(member), "seed {seed}: member {id} did not catch up");
             assert_eq!(member.applied, promised[..member.applied.len()], "seed {seed}: member {id}");
         }
     }
@@ -205,15 +209,15 @@ fn committed_entries_survive_crashes_partitions_and_compaction() {
 
 #[test]
 fn a_log_that_begins_after_the_applied_state_is_refused() {
-    let config = CoreConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: None };
+    let config = RaftNodeConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: None };
     let log = MemLog::new(Position { index: 9, term: 2 });
-    let refused = Core::new(&config, vec![1], START, log).err();
-    assert!(matches!(refused, Some(CoreError::Misfit(Misfit::Gap { log: 9, applied: 3 }))));
+    let refused = RaftNode::new(&config, vec![1], START, log).err();
+    assert!(matches!(refused, Some(RaftNodeError::LogMismatch(LogMismatch::Gap { log: 9, applied: 3 }))));
 }
 
 /// Returns a cluster in which all members follow one leader, and the ID of that leader.
-fn led_cluster() -> (CoreCluster, u64) {
-    let mut cluster = CoreCluster::new(7);
+fn cluster_with_leader() -> (TestCluster, u64) {
+    let mut cluster = TestCluster::new(7);
     let leader = (0..100)
         .find_map(|_| {
             for id in [1, 2, 3] {
@@ -221,7 +225,7 @@ fn led_cluster() -> (CoreCluster, u64) {
                 cluster.process(id);
             }
             cluster.deliver();
-            cluster.members.iter().find(|(_, m)| m.core.leadership().leads).map(|(&id, _)| id)
+            cluster.members.iter().find(|(_, m)| m.core.leadership().is_leader).map(|(&id, _)| id)
         })
         .unwrap();
     for _ in 0..5 {
@@ -234,18 +238,18 @@ fn led_cluster() -> (CoreCluster, u64) {
 
 #[test]
 fn leadership_is_transferred_only_to_the_given_members() {
-    let (mut cluster, leader) = led_cluster();
+    let (mut cluster, leader) = cluster_with_leader();
     for to in [1, 2, 3].into_iter().filter(|id| *id != leader) {
         let core = &mut cluster.members.get_mut(&leader).unwrap().core;
         // Both have the whole log, so either could lead.
-        assert_eq!(core.hand_over(Some(&[to, leader])), Some(to));
-        assert_eq!(core.hand_over(Some(&[leader, 77])), None);
+        assert_eq!(core.transfer_leadership(Some(&[to, leader])), Some(to));
+        assert_eq!(core.transfer_leadership(Some(&[leader, 77])), None);
     }
 }
 
 #[test]
 fn only_a_leader_proposes_membership_changes_and_only_valid_ones() {
-    let (mut cluster, leader) = led_cluster();
+    let (mut cluster, leader) = cluster_with_leader();
     let follower = if leader == 1 { 2 } else { 1 };
     let learner = ConfigChange::Simple(vec![RoleChange::AddLearner(4)]);
     let refused = cluster.members.get_mut(&follower).unwrap().core.change_members(&learner);
@@ -264,7 +268,7 @@ fn only_a_leader_proposes_membership_changes_and_only_valid_ones() {
 
 #[test]
 fn a_leader_that_is_removed_steps_down_and_the_others_elect_one() {
-    let (mut cluster, leader) = led_cluster();
+    let (mut cluster, leader) = cluster_with_leader();
     let core = &mut cluster.members.get_mut(&leader).unwrap().core;
     core.change_members(&ConfigChange::Simple(vec![RoleChange::Remove(leader)])).unwrap();
     let left: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
@@ -274,8 +278,8 @@ fn a_leader_that_is_removed_steps_down_and_the_others_elect_one() {
             cluster.process(id);
         }
         cluster.deliver();
-        let leads = |id: &&u64| cluster.members[*id].core.leadership().leads;
-        left.iter().find(leads).copied().filter(|_| !cluster.members[&leader].core.leadership().leads)
+        let leads = |id: &&u64| cluster.members[*id].core.leadership().is_leader;
+        left.iter().find(leads).copied().filter(|_| !cluster.members[&leader].core.leadership().is_leader)
     });
     let new = elected.expect("one of the others leads, and the old leader does not");
     assert_eq!(cluster.members[&new].core.voters(), Voters::from(left));
@@ -284,7 +288,7 @@ fn a_leader_that_is_removed_steps_down_and_the_others_elect_one() {
 /// The member refuses a snapshot from before it joined, so the leader would resend such a snapshot forever.
 #[test]
 fn a_new_member_gets_a_snapshot_whose_configuration_includes_it() {
-    let (mut cluster, leader) = led_cluster();
+    let (mut cluster, leader) = cluster_with_leader();
     let core = &mut cluster.members.get_mut(&leader).unwrap().core;
     let last = core.log().last_index();
     let before = Position { index: last, term: core.log().term(last).unwrap().unwrap() };
@@ -302,7 +306,7 @@ fn a_new_member_gets_a_snapshot_whose_configuration_includes_it() {
     let refusal = Message { from: 4, to: leader, term: core.leadership().term, ..Message::default() };
     let mut refusal = Message { index: last + 1, reject: true, ..refusal };
     refusal.set_msg_type(MessageType::MsgAppendResponse);
-    let snapshots = |core: &mut Core<MemLog>| {
+    let snapshots = |core: &mut RaftNode<MemLog>| {
         let sent = sent(core);
         let snapshots = sent.iter().filter(|m| m.get_msg_type() == MessageType::MsgSnapshot);
         snapshots.map(|m| (m.to, m.get_snapshot().get_metadata().index)).collect::<Vec<_>>()
@@ -312,7 +316,7 @@ fn a_new_member_gets_a_snapshot_whose_configuration_includes_it() {
         core.step(Message { index, ..refusal.clone() }).unwrap();
     }
     assert_eq!(snapshots(core), []);
-    assert!(core.wanted_snapshot().is_some(), "a newer one is asked for");
+    assert!(core.take_snapshot_request().is_some(), "a newer one is asked for");
     core.provide_snapshot(Position { index: last + 1, ..before }, Vec::new());
     let mut heard = Message { reject: false, index: 0, ..refusal };
     heard.set_msg_type(MessageType::MsgHeartbeatResponse);
@@ -323,7 +327,7 @@ fn a_new_member_gets_a_snapshot_whose_configuration_includes_it() {
 /// The raft crate may add entries to an unsent append message without checking that they follow its position.
 #[test]
 fn the_position_of_an_append_is_just_before_its_first_entry() {
-    let (mut cluster, leader) = led_cluster();
+    let (mut cluster, leader) = cluster_with_leader();
     let core = &mut cluster.members.get_mut(&leader).unwrap().core;
     let (term, last) = (core.leadership().term, core.log().last_index());
     let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
@@ -343,8 +347,8 @@ fn the_position_of_an_append_is_just_before_its_first_entry() {
 }
 
 #[test]
-fn an_append_on_an_entry_of_no_term_is_not_answered() {
-    let (mut cluster, leader) = led_cluster();
+fn malformed_appends_are_refused_without_a_response() {
+    let (mut cluster, leader) = cluster_with_leader();
     let follower = if leader == 1 { 2 } else { 1 };
     let core = &mut cluster.members.get_mut(&follower).unwrap().core;
     let (term, last) = (core.leadership().term, core.log().last_index());
@@ -359,7 +363,7 @@ fn an_append_on_an_entry_of_no_term_is_not_answered() {
 
 /// Processes all pending work. Returns the type and index of each sent message, and the index of the last
 /// entry that was returned as committed.
-fn processed(core: &mut Core<MemLog>) -> (Vec<(MessageType, u64)>, Option<u64>) {
+fn processed(core: &mut RaftNode<MemLog>) -> (Vec<(MessageType, u64)>, Option<u64>) {
     let (mut sent, mut committed) = (Vec::new(), None);
     while let Some(effects) = core.process().unwrap() {
         sent.extend(effects.messages.iter().map(|message| (message.get_msg_type(), message.index)));
@@ -369,8 +373,8 @@ fn processed(core: &mut Core<MemLog>) -> (Vec<(MessageType, u64)>, Option<u64>) 
 }
 
 #[test]
-fn a_follower_whose_disk_stalls_confirms_no_entry_and_does_everything_else() {
-    let (mut cluster, leader) = led_cluster();
+fn follower_with_stalled_disk_acknowledges_no_entries_but_applies_and_reads() {
+    let (mut cluster, leader) = cluster_with_leader();
     let id = leader % 3 + 1;
     let core = &mut cluster.members.get_mut(&id).unwrap().core;
     let (term, last) = (core.leadership().term, core.log().last_index());
@@ -393,12 +397,12 @@ fn a_follower_whose_disk_stalls_confirms_no_entry_and_does_everything_else() {
     assert_eq!((processed(core).0, core.leadership().term), (vec![], term));
     core.log_mut().stall(false);
     assert_eq!(processed(core).0, [(MessageType::MsgAppendResponse, last + 1)]);
-    assert!(core.is_saved() && core.saved() == last + 1);
+    assert!(core.is_persisted() && core.persisted_index() == last + 1);
 }
 
 #[test]
-fn a_follower_goes_on_while_a_snapshot_is_saved_and_claims_it_afterwards() {
-    let (mut cluster, leader) = led_cluster();
+fn follower_keeps_working_and_acknowledges_a_snapshot_only_once_it_is_durable() {
+    let (mut cluster, leader) = cluster_with_leader();
     let id = leader % 3 + 1;
     let core = &mut cluster.members.get_mut(&id).unwrap().core;
     let (term, new) = (core.leadership().term, core.log().last_index() + 100);
@@ -425,16 +429,16 @@ fn a_follower_goes_on_while_a_snapshot_is_saved_and_claims_it_afterwards() {
     append.set_entries(vec![Entry { index: new + 1, term, ..Entry::default() }].into());
     core.step(append).unwrap();
     assert_eq!(processed(core), (vec![], Some(new + 1)), "what comes after it can be applied");
-    core.note_applied(new - 100);
+    core.record_applied(new - 100);
     core.log_mut().stall(false);
     let saved = [(MessageType::MsgAppendResponse, new), (MessageType::MsgAppendResponse, new + 1)];
     assert_eq!(processed(core).0, saved);
-    assert!(core.is_saved() && core.can_campaign());
+    assert!(core.is_persisted() && core.can_campaign());
 }
 
 #[test]
 fn a_leader_whose_disk_stalls_commits_what_the_others_have_saved() {
-    let (mut cluster, leader) = led_cluster();
+    let (mut cluster, leader) = cluster_with_leader();
     let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
     let core = &mut cluster.members.get_mut(&leader).unwrap().core;
     let (term, last) = (core.leadership().term, core.log().last_index());
@@ -447,15 +451,20 @@ fn a_leader_whose_disk_stalls_commits_what_the_others_have_saved() {
     assert_eq!(processed(core).1, None, "only one of three members has persisted the entry");
     core.step(Message { from: others[1], ..answer }).unwrap();
     assert_eq!(processed(core).1, Some(last + 1));
-    core.note_applied(last + 1);
+    core.record_applied(last + 1);
     core.log_mut().stall(false);
-    assert_eq!((processed(core).1, core.saved()), (None, last + 1), "the entry is returned only once");
+    assert_eq!(
+        (processed(core).1, core.persisted_index()),
+        (None, last + 1),
+        "the entry is returned only once"
+    );
 }
 
 /// Member 1, with the given configuration and a new log.
-fn first_of(voters: Voters) -> Core<MemLog> {
-    let config = CoreConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
-    Core::new(&config, voters, START, MemLog::default()).unwrap()
+fn first_member(voters: Voters) -> RaftNode<MemLog> {
+    let config =
+        RaftNodeConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
+    RaftNode::new(&config, voters, START, MemLog::default()).unwrap()
 }
 
 /// A message to member 1.
@@ -467,10 +476,10 @@ fn message_from(from: u64, kind: MessageType, term: u64) -> Message {
 
 #[test]
 fn a_lone_voter_sends_nothing_before_its_term_is_saved() {
-    let mut core = first_of(Voters { learners: [2].into(), ..Voters::from(vec![1]) });
+    let mut core = first_member(Voters { learners: [2].into(), ..Voters::from(vec![1]) });
     core.log_mut().stall(true);
     core.campaign();
-    assert!(core.leadership().leads);
+    assert!(core.leadership().is_leader);
     assert_eq!(processed(&mut core), (vec![], None));
     core.tick();
     assert_eq!(processed(&mut core), (vec![], None));
@@ -488,7 +497,7 @@ fn a_lone_voter_sends_nothing_before_its_term_is_saved() {
 
 #[test]
 fn a_heartbeat_of_a_new_term_is_answered_once_that_term_is_saved() {
-    let mut core = first_of(vec![1, 2, 3].into());
+    let mut core = first_member(vec![1, 2, 3].into());
     core.log_mut().stall(true);
     for _ in 0..2 {
         core.step(message_from(2, MessageType::MsgHeartbeat, 5)).unwrap();
@@ -501,30 +510,30 @@ fn a_heartbeat_of_a_new_term_is_answered_once_that_term_is_saved() {
 /// The last voter may still get messages of the leader that has left.
 #[test]
 fn a_lone_voter_is_not_elected_with_unsaved_entries() {
-    for is_with_the_log in [false, true] {
-        let mut core = first_of(vec![1].into());
+    for is_passed_to_log in [false, true] {
+        let mut core = first_member(vec![1].into());
         core.step(message_from(2, MessageType::MsgHeartbeat, 2)).unwrap();
         sent(&mut core);
         core.log_mut().stall(true);
         let entries = vec![Entry { index: START.index + 1, term: 2, ..Entry::default() }].into();
         let append = message_from(2, MessageType::MsgAppend, 2);
         core.step(Message { index: START.index, log_term: START.term, entries, ..append }).unwrap();
-        if is_with_the_log {
+        if is_passed_to_log {
             sent(&mut core);
         }
         core.step(message_from(2, MessageType::MsgTimeoutNow, 2)).unwrap();
         core.campaign();
-        assert!(!core.leadership().leads);
+        assert!(!core.leadership().is_leader);
         core.log_mut().stall(false);
         sent(&mut core);
         (0..11).for_each(|_| core.tick());
-        assert!(core.leadership().leads);
+        assert!(core.leadership().is_leader);
     }
 }
 
 #[test]
 fn a_deposed_leader_does_not_put_its_entries_after_those_of_the_next_one() {
-    let mut core = first_of(vec![1, 2, 3].into());
+    let mut core = first_member(vec![1, 2, 3].into());
     let theirs = vec![Entry { index: START.index + 1, term: 2, ..Entry::default() }].into();
     let append =
         Message { index: START.index, log_term: START.term, ..message_from(2, MessageType::MsgAppend, 4) };
@@ -538,8 +547,8 @@ fn a_deposed_leader_does_not_put_its_entries_after_those_of_the_next_one() {
 
 /// Returns member 1 as the leader of the voters 1 and 2 and the learner 3, and the response of member 2 that
 /// commits the removal of `id`.
-fn removing_one_of_two(id: u64) -> (Core<MemLog>, Message) {
-    let mut core = first_of(Voters { learners: [3].into(), ..Voters::from(vec![1, 2]) });
+fn removing_one_of_two(id: u64) -> (RaftNode<MemLog>, Message) {
+    let mut core = first_member(Voters { learners: [3].into(), ..Voters::from(vec![1, 2]) });
     let term = START.term + 1;
     core.campaign();
     for kind in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
@@ -567,11 +576,11 @@ fn a_removed_leader_stays_until_the_last_voter_knows_of_the_commit() {
     assert_eq!(processed(&mut core).1, None, "a learner cannot tell the voter");
     core.step(knows(2)).unwrap();
     assert_eq!(processed(&mut core).1, Some(removal));
-    assert!(!core.leadership().leads);
+    assert!(!core.leadership().is_leader);
 }
 
 #[test]
-fn the_voter_that_stays_saves_the_removal_of_the_other_before_anybody_hears_of_it() {
+fn remaining_voter_persists_the_commit_of_a_removal_before_sending_it() {
     let (mut core, answer) = removing_one_of_two(2);
     let removal = answer.index;
     core.log_mut().stall(true);
@@ -581,24 +590,25 @@ fn the_voter_that_stays_saves_the_removal_of_the_other_before_anybody_hears_of_i
     assert_eq!(processed(&mut core), (vec![], None));
     core.log_mut().stall(false);
     let heartbeat = (MessageType::MsgHeartbeat, 0);
-    let told = vec![(MessageType::MsgAppend, removal), heartbeat, heartbeat];
-    assert_eq!(processed(&mut core), (told, Some(removal)));
+    let expected = vec![(MessageType::MsgAppend, removal), heartbeat, heartbeat];
+    assert_eq!(processed(&mut core), (expected, Some(removal)));
 
     // Restart after the other voter has left, from a checkpoint that predates the removal.
     let mut log = core.log().clone();
     log.crash();
-    let config = CoreConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
-    let mut core = Core::new(&config, vec![1, 2], START, log).unwrap();
+    let config =
+        RaftNodeConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
+    let mut core = RaftNode::new(&config, vec![1, 2], START, log).unwrap();
     assert_eq!(processed(&mut core).1, Some(removal));
-    core.note_applied(removal);
+    core.record_applied(removal);
     (0..11).for_each(|_| core.tick());
-    assert!(core.leadership().leads);
+    assert!(core.leadership().is_leader);
 }
 
 #[test]
 fn reads_are_confirmed_by_a_quorum_only() {
-    let (mut cluster, leader) = led_cluster();
-    let ask = |cluster: &mut CoreCluster| {
+    let (mut cluster, leader) = cluster_with_leader();
+    let ask = |cluster: &mut TestCluster| {
         let core = &mut cluster.members.get_mut(&leader).unwrap().core;
         core.read_index(b"question".to_vec());
         let (mut sent, mut reads) = (Vec::new(), 0);
@@ -629,9 +639,9 @@ fn reads_are_confirmed_by_a_quorum_only() {
 #[test]
 fn a_late_answer_to_a_repeated_request_confirms_no_later_read() {
     for is_own in [true, false] {
-        let (mut cluster, leader) = led_cluster();
+        let (mut cluster, leader) = cluster_with_leader();
         let core = &mut cluster.members.get_mut(&leader).unwrap().core;
-        let repeat = |core: &mut Core<MemLog>| {
+        let repeat = |core: &mut RaftNode<MemLog>| {
             if is_own {
                 return core.read_index(b"repeated".to_vec());
             }
@@ -639,7 +649,7 @@ fn a_late_answer_to_a_repeated_request_confirms_no_later_read() {
             let request = message_from(leader % 3 + 1, MessageType::MsgReadIndex, 0);
             core.step(Message { to: leader, entries, ..request }).unwrap();
         };
-        let answers = |core: &mut Core<MemLog>| -> Vec<Message> {
+        let answers = |core: &mut RaftNode<MemLog>| -> Vec<Message> {
             let heartbeats = sent(core).into_iter().filter(|m| m.get_msg_type() == MessageType::MsgHeartbeat);
             let answer = |asked: Message| {
                 let answer = message_from(asked.to, MessageType::MsgHeartbeatResponse, asked.term);
@@ -647,7 +657,7 @@ fn a_late_answer_to_a_repeated_request_confirms_no_later_read() {
             };
             heartbeats.map(answer).collect()
         };
-        let confirms_later_read = |core: &mut Core<MemLog>, answer: &Message| {
+        let confirms_later_read = |core: &mut RaftNode<MemLog>, answer: &Message| {
             core.step(answer.clone()).unwrap();
             let reads = core.process().unwrap().unwrap_or_default().reads;
             reads.iter().any(|read| read.request_ctx.starts_with(b"later"))
@@ -668,11 +678,11 @@ fn a_late_answer_to_a_repeated_request_confirms_no_later_read() {
 /// it.
 #[test]
 fn entries_are_kept_for_active_followers() {
-    let (mut cluster, leader) = led_cluster();
-    let away = if leader == 3 { 1 } else { 3 };
-    let last = |cluster: &CoreCluster| cluster.members[&leader].core.log().last_index();
-    let needed = |cluster: &CoreCluster| cluster.members[&leader].core.needed_after();
-    let go_on = |cluster: &mut CoreCluster| {
+    let (mut cluster, leader) = cluster_with_leader();
+    let offline = if leader == 3 { 1 } else { 3 };
+    let last = |cluster: &TestCluster| cluster.members[&leader].core.log().last_index();
+    let needed = |cluster: &TestCluster| cluster.members[&leader].core.needed_after();
+    let go_on = |cluster: &mut TestCluster| {
         for _ in 0..25 {
             let member = cluster.members.get_mut(&leader).unwrap();
             member.core.tick();
@@ -682,23 +692,23 @@ fn entries_are_kept_for_active_followers() {
         }
     };
     let begun = last(&cluster);
-    cluster.cut = Some(away);
+    cluster.partitioned = Some(offline);
     cluster.members.get_mut(&leader).unwrap().core.propose([entry(Bytes::from_static(b"one"))]).unwrap();
     cluster.process(leader);
     assert!(needed(&cluster).unwrap() <= begun, "the follower has not been reported unreachable yet");
-    cluster.members.get_mut(&leader).unwrap().core.report_unreachable(away);
+    cluster.members.get_mut(&leader).unwrap().core.report_unreachable(offline);
     go_on(&mut cluster);
     let kept = needed(&cluster).unwrap();
     assert!(kept > begun + 10, "only the active follower holds back compaction: {kept}");
 
     cluster.members.get_mut(&leader).unwrap().core.compact(kept).unwrap();
-    cluster.cut = None;
+    cluster.partitioned = None;
     let mut sending = None;
     for _ in 0..50 {
         let member = cluster.members.get_mut(&leader).unwrap();
         member.core.tick();
         cluster.process(leader);
-        sending = cluster.wire.iter().find(|m| m.get_msg_type() == MessageType::MsgSnapshot).cloned();
+        sending = cluster.in_flight.iter().find(|m| m.get_msg_type() == MessageType::MsgSnapshot).cloned();
         if sending.is_some() {
             break;
         }
@@ -706,6 +716,6 @@ fn entries_are_kept_for_active_followers() {
     }
     let index = sending.expect("it is back and needs a snapshot").get_snapshot().get_metadata().index;
     assert_eq!(needed(&cluster), Some(index));
-    let follower = if away == 3 { 3 - leader } else { 6 - leader - away };
+    let follower = if offline == 3 { 3 - leader } else { 6 - leader - offline };
     assert_eq!(cluster.members[&follower].core.needed_after(), None, "only a leader knows");
 }

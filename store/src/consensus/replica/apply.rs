@@ -46,7 +46,7 @@ pub enum Due {
 }
 
 impl Due {
-    fn at(value: u64, soon: u64, now: u64) -> Due {
+    fn from_thresholds(value: u64, soon: u64, now: u64) -> Due {
         if value >= now {
             Due::Now
         } else if value >= soon {
@@ -58,8 +58,12 @@ impl Due {
 }
 
 /// Returns how urgently the changes in memory must be written to the checkpoint.
-pub fn image_due(machine: &Machine) -> Due {
-    let paths = Due::at(machine.tree.dirty_len() as u64, MAX_DIRTY_PATHS as u64, 2 * MAX_DIRTY_PATHS as u64);
+pub fn checkpoint_write_due(machine: &Machine) -> Due {
+    let paths = Due::from_thresholds(
+        machine.tree.dirty_len() as u64,
+        MAX_DIRTY_PATHS as u64,
+        2 * MAX_DIRTY_PATHS as u64,
+    );
     let records = machine.keyspace.records();
     if records.unwritten_bytes() >= MAX_UNWRITTEN_BYTES {
         Due::Now
@@ -72,7 +76,7 @@ pub fn image_due(machine: &Machine) -> Due {
 
 /// Applies entries, and decides when a checkpoint sync is due.
 #[derive(Debug)]
-pub struct Applying {
+pub struct EntryApplier {
     snapshot_count: u64,
     /// The applied index at the last checkpoint sync.
     checkpoint: u64,
@@ -80,19 +84,19 @@ pub struct Applying {
     bytes: u64,
 }
 
-impl Applying {
+impl EntryApplier {
     /// Creates an applier for a member whose checkpoint holds the state at index `checkpoint`. A checkpoint
     /// sync is due every `snapshot_count` entries, or every [`CHECKPOINT_BYTES`] of entries if that comes
     /// first.
-    pub fn new(snapshot_count: u64, checkpoint: u64) -> Applying {
-        Applying { snapshot_count, checkpoint, bytes: 0 }
+    pub fn new(snapshot_count: u64, checkpoint: u64) -> EntryApplier {
+        EntryApplier { snapshot_count, checkpoint, bytes: 0 }
     }
 
     /// Also counts the entries after index `checkpoint` that the log holds at startup, whose size is `bytes`.
     /// Otherwise a member that restarts often would never reach the next checkpoint sync.
     #[must_use]
-    pub fn since(self, (checkpoint, bytes): (u64, u64)) -> Applying {
-        Applying { checkpoint: checkpoint.min(self.checkpoint), bytes, ..self }
+    pub fn with_existing_log(self, (checkpoint, bytes): (u64, u64)) -> EntryApplier {
+        EntryApplier { checkpoint: checkpoint.min(self.checkpoint), bytes, ..self }
     }
 
     /// Applies the next committed entry. Returns `None` if it holds no command.
@@ -111,15 +115,16 @@ impl Applying {
 
     /// Returns how urgently the checkpoint must be synced, so that the log can be compacted: see
     /// [`EntryApplier::record_checkpoint_sync`].
-    pub fn checkpoint_due(&self, machine: &Machine) -> Due {
+    pub fn checkpoint_sync_due(&self, machine: &Machine) -> Due {
         // Only the byte limit blocks applying, because the size of the entries fills the disk, not their
         // number.
-        let entries = Due::at(machine.applied.index, self.checkpoint + self.snapshot_count, u64::MAX);
-        entries.max(Due::at(self.bytes, CHECKPOINT_BYTES, CHECKPOINT_BYTES))
+        let entries =
+            Due::from_thresholds(machine.applied.index, self.checkpoint + self.snapshot_count, u64::MAX);
+        entries.max(Due::from_thresholds(self.bytes, CHECKPOINT_BYTES, CHECKPOINT_BYTES))
     }
 
     /// Records a checkpoint sync at `index`, and restarts the count towards the next one.
-    pub fn checkpoint(&mut self, index: u64) {
+    pub fn record_checkpoint_sync(&mut self, index: u64) {
         (self.checkpoint, self.bytes) = (index, 0);
     }
 }
@@ -132,7 +137,7 @@ mod tests {
 
     /// Applies entries with values of `bytes` bytes until a checkpoint sync is due; returns how many entries that
     /// took.
-    fn until_checkpoint(mut applying: Applying, bytes: usize) -> u64 {
+    fn until_checkpoint(mut applying: EntryApplier, bytes: usize) -> u64 {
         let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
         let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
         let data = command(bytes);
@@ -140,7 +145,7 @@ mod tests {
             let index = machine.applied.index + 1;
             let entry = Entry { index, term: 1, data: data.clone().into(), ..Entry::default() };
             applying.apply(&mut machine, &entry).unwrap();
-            if applying.checkpoint_due(&machine) != Due::No {
+            if applying.checkpoint_sync_due(&machine) != Due::No {
                 return count;
             }
         }
@@ -156,8 +161,8 @@ mod tests {
     }
 
     #[test]
-    fn a_checkpoint_is_due_after_enough_entries_or_bytes() {
-        let applying = || Applying::new(500, 1);
+    fn checkpoint_sync_is_due_after_enough_entries_or_bytes() {
+        let applying = || EntryApplier::new(500, 1);
         assert_eq!(until_checkpoint(applying(), 10), 500);
         let large = until_checkpoint(applying(), 1 << 20);
         assert_eq!(large, CHECKPOINT_BYTES.div_ceil(entry_bytes(&command(1 << 20))));
@@ -172,24 +177,27 @@ mod tests {
         let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
         let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
         let put = V3Op::Put(PutRequest { key: "k".into(), ..PutRequest::default() });
-        let command = Command::V3(Box::new(V3Request::own(0, put)));
+        let command = Command::V3(Box::new(V3Request::internal(0, put)));
         let data = CommandWithId { id: RequestId { member: 2, number: 1 }, command }.encode();
         let is_due = (0..20_000).any(|_| {
             machine.apply(Position { index: machine.applied.index + 1, term: 1 }, &data).unwrap();
-            image_due(&machine) == Due::Soon
+            checkpoint_write_due(&machine) == Due::Soon
         });
         assert!(is_due);
         machine.keyspace.records_mut().take_unwritten();
         assert_eq!(
-            image_due(&machine),
+            checkpoint_write_due(&machine),
             Due::No,
             "records that are being written do not trigger another write"
         );
     }
 
     #[test]
-    fn entries_in_the_log_at_the_start_count() {
-        assert_eq!(until_checkpoint(Applying::new(500, 1).since((0, 0)), 10), 499);
-        assert_eq!(until_checkpoint(Applying::new(500, 1).since((1, CHECKPOINT_BYTES)), 10), 1);
+    fn existing_log_entries_count_towards_the_next_checkpoint_sync() {
+        assert_eq!(until_checkpoint(EntryApplier::new(500, 1).with_existing_log((0, 0)), 10), 499);
+        assert_eq!(
+            until_checkpoint(EntryApplier::new(500, 1).with_existing_log((1, CHECKPOINT_BYTES)), 10),
+            1
+        );
     }
 }

@@ -37,7 +37,7 @@ const STUCK_TICKS: u32 = 30;
 /// Replaces [`STUCK_TICKS`] while the backlog is less than half full. While the leader's disk stalls, the
 /// other members commit its entries, so no client notices. A transfer would hurt its own clients, because the
 /// former leader gets no entries until it has persisted the new term.
-const SILENT_TICKS: u32 = 300;
+const SMALL_BACKLOG_STUCK_TICKS: u32 = 300;
 
 /// The tasks that wait for the apply thread, and the state of the backpressure.
 #[derive(Debug)]
@@ -108,16 +108,18 @@ impl Backlog {
     /// timer.
     pub(super) fn track_progress(
         &mut self,
-        waits: bool,
+        has_pending_work: bool,
         done: u64,
         unapplied: Unapplied,
         now: Instant,
         tick: Duration,
     ) -> bool {
         let (last_done, since) = self.last_progress;
-        let ticks = if self.reaches(self.half(), unapplied) { STUCK_TICKS } else { SILENT_TICKS };
-        let stuck = waits && done == last_done && now.saturating_duration_since(since) >= tick * ticks;
-        if stuck || !waits || done != last_done {
+        let ticks =
+            if self.reaches(self.half(), unapplied) { STUCK_TICKS } else { SMALL_BACKLOG_STUCK_TICKS };
+        let stuck =
+            has_pending_work && done == last_done && now.saturating_duration_since(since) >= tick * ticks;
+        if stuck || !has_pending_work || done != last_done {
             self.last_progress = (done, now);
         }
         stuck

@@ -29,7 +29,7 @@ const CATCH_UP_BYTES_WHEN_LOW: u64 = 1 << 20;
 /// The maximum size of entries kept for active followers that are further behind, or are being sent a snapshot.
 pub const HELD_BYTES: u64 = 512 << 20;
 /// The overhead of an entry beside its data, in the log's index in memory and on disk.
-const ENTRY_BYTES: u64 = 64;
+const ENTRY_OVERHEAD_BYTES: u64 = 64;
 /// The resolution of [`LogSizes::sums`] in bytes.
 const STEP_BYTES: u64 = 256 << 10;
 /// Bytes read from the log at once while it is measured.
@@ -37,7 +37,7 @@ const READ_BYTES: u64 = 4 << 20;
 
 /// Returns the size of an entry with this data, including the overhead.
 pub(super) fn entry_bytes(data: &[u8]) -> u64 {
-    data.len() as u64 + ENTRY_BYTES
+    data.len() as u64 + ENTRY_OVERHEAD_BYTES
 }
 
 /// The sizes of the committed entries that the log holds.
@@ -56,7 +56,7 @@ impl LogSizes {
     /// # Errors
     /// [`LogError`].
     pub(super) fn measure(log: &impl LogStore, applied: u64) -> Result<LogSizes, LogError> {
-        let mut tail = LogSizes::starting(log.truncated().index);
+        let mut tail = LogSizes::empty_after(log.truncated().index);
         let end = applied.min(log.last_index()) + 1;
         while tail.last + 1 < end {
             let entries = log.entries(tail.last + 1, end, READ_BYTES)?;
@@ -71,7 +71,7 @@ impl LogSizes {
     }
 
     /// The sizes of an empty log that begins after `index`.
-    pub(super) fn starting(index: u64) -> LogSizes {
+    pub(super) fn empty_after(index: u64) -> LogSizes {
         LogSizes { sums: VecDeque::from([(index, 0)]), last: index, total: 0 }
     }
 
@@ -123,18 +123,18 @@ impl LogSizes {
     /// Like [`LogSizes::compaction_index`], for a disk that is nearly full: more than [`CATCH_UP_BYTES_WHEN_LOW`] is kept only
     /// for a follower that needs it, and at most [`CATCH_UP_BYTES`].
     pub(super) fn compaction_index_when_low(&self, durable: u64, needed: Option<u64>) -> u64 {
-        let plain = durable.min(self.within(CATCH_UP_BYTES_WHEN_LOW));
-        needed.map_or(plain, |needed| plain.min(needed.max(self.within(CATCH_UP_BYTES))))
+        let default_index = durable.min(self.within(CATCH_UP_BYTES_WHEN_LOW));
+        needed.map_or(default_index, |needed| default_index.min(needed.max(self.within(CATCH_UP_BYTES))))
     }
 
     /// The index up to which the log can be dropped when the state at `durable` is on disk. At most `entries`
     /// entries and [`CATCH_UP_BYTES`] are kept; up to [`HELD_BYTES`] if a follower needs the entries after
     /// `needed`.
     pub(super) fn compaction_index(&self, durable: u64, entries: u64, needed: Option<u64>) -> u64 {
-        let plain = durable.saturating_sub(entries).max(self.within(CATCH_UP_BYTES)).min(durable);
+        let default_index = durable.saturating_sub(entries).max(self.within(CATCH_UP_BYTES)).min(durable);
         match needed {
-            Some(needed) => plain.min(needed.max(self.within(HELD_BYTES))),
-            None => plain,
+            Some(needed) => default_index.min(needed.max(self.within(HELD_BYTES))),
+            None => default_index,
         }
     }
 }
@@ -152,7 +152,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn tail(first: u64, sizes: impl IntoIterator<Item = u64>) -> LogSizes {
-        let mut tail = LogSizes::starting(first - 1);
+        let mut tail = LogSizes::empty_after(first - 1);
         for (bytes, index) in sizes.into_iter().zip(first..) {
             tail.push(index, bytes);
         }
@@ -207,7 +207,7 @@ mod tests {
         let tail = LogSizes::measure(&log, 50).unwrap();
         assert_eq!(
             tail.bytes_after(10),
-            40 * (MIB + ENTRY_BYTES),
+            40 * (MIB + ENTRY_OVERHEAD_BYTES),
             "entries after 50 are counted when they are committed"
         );
         assert_eq!(LogSizes::measure(&MemLog::default(), 0).unwrap().bytes_after(0), 0);

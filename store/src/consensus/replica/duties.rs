@@ -13,10 +13,10 @@ use crate::wire::command::Command;
 const SYNC_PERIOD: Duration = Duration::from_millis(500);
 /// The maximum number of nodes that one `Expire` entry removes. Applying such an entry takes about 10 ms,
 /// during which the state is locked.
-pub const EXPIRE_MOST: u32 = 1000;
+pub const EXPIRE_BATCH_SIZE: u32 = 1000;
 /// How often the leader records its clock in a lease checkpoint, if those are enabled. A leader change
 /// extends a lease by at most this period.
-const CHECKPOINT_PERIOD: Duration = Duration::from_secs(5);
+const LEASE_CHECKPOINT_PERIOD: Duration = Duration::from_secs(5);
 /// How often a member proposes an alarm until the applied state shows it.
 const ALARM_PERIOD: Duration = Duration::from_secs(1);
 
@@ -24,7 +24,7 @@ const ALARM_PERIOD: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Duties {
     cluster_version: &'static str,
-    expire_most: u32,
+    expire_batch_size: u32,
     last_sync: Instant,
     expiry: Option<Expiry>,
     check_period: Option<Duration>,
@@ -38,14 +38,14 @@ pub(super) struct Duties {
     /// A moment before this term began.
     before_term: Instant,
     /// The index of the last entry that may contain a token secret.
-    secret: u64,
+    secret_index: u64,
 }
 
 /// The lease operations that this leader has proposed or promised in its term.
 #[derive(Debug, Default)]
 struct LeaseProposals {
     /// The last index when this term began. Later entries have times by this leader's clock.
-    begin: u64,
+    term_start_index: u64,
     /// Whether this leader has restarted the TTLs of all leases. No lease expires before that.
     is_restarted: bool,
     /// The index of the last entry about leases.
@@ -68,7 +68,7 @@ impl Duties {
     pub(super) fn new(settings: &ReplicaSettings, now: Instant) -> Duties {
         Duties {
             cluster_version: settings.cluster_version,
-            expire_most: settings.expire_most,
+            expire_batch_size: settings.expire_batch_size,
             last_sync: now,
             expiry: None,
             check_period: settings.check_period,
@@ -79,7 +79,7 @@ impl Duties {
             has_checkpoints: settings.lease_checkpoints,
             last_checkpoint: now,
             before_term: now,
-            secret: 0,
+            secret_index: 0,
         }
     }
 
@@ -89,8 +89,8 @@ impl Duties {
         self.before_term = before;
         self.version = ClusterApi::Undecided;
         self.expiry = None;
-        self.secret = last;
-        self.leases = LeaseProposals { begin: last, ..LeaseProposals::default() };
+        self.secret_index = last;
+        self.leases = LeaseProposals { term_start_index: last, ..LeaseProposals::default() };
     }
 
     /// The next `Expire` command, if one is due. `next` is the earliest expiry time of any key.
@@ -110,11 +110,11 @@ impl Duties {
             None => return None,
         };
         self.last_sync = now.monotonic;
-        Some(Command::Expire { now_ns, most: self.expire_most })
+        Some(Command::Expire { now_ns, most: self.expire_batch_size })
     }
 
     /// Records that an `Expire` command with the time `now_ns` was proposed at `index`.
-    pub(super) fn note_expiry_proposed(&mut self, index: u64, now_ns: i64) {
+    pub(super) fn record_expiry_proposed(&mut self, index: u64, now_ns: i64) {
         self.expiry = Some(Expiry { index, now_ns });
     }
 
@@ -133,7 +133,7 @@ impl Duties {
         (next, checkpoint): (Option<i64>, Option<i64>),
         all_can_apply: impl FnOnce() -> bool,
     ) -> Vec<V3Op> {
-        if applied < self.leases.begin.max(self.leases.proposed) {
+        if applied < self.leases.term_start_index.max(self.leases.proposed) {
             return Vec::new();
         }
         let Some(ends_ns) = next else {
@@ -151,19 +151,19 @@ impl Duties {
                 checkpoint.map_or(V3Op::RestartLeases(()), |at_ns| V3Op::ResumeLeases(at_ns.min(began_ns))),
             ];
         }
-        if self.has_checkpoints && now.monotonic - self.last_checkpoint >= CHECKPOINT_PERIOD {
+        if self.has_checkpoints && now.monotonic - self.last_checkpoint >= LEASE_CHECKPOINT_PERIOD {
             self.last_checkpoint = now.monotonic;
             if checkpoint.is_some() || all_can_apply() {
                 return vec![V3Op::CheckpointLeases(())];
             }
         }
-        let end = (ends_ns <= now.steady_ns).then_some(V3Op::EndLeases(self.expire_most));
+        let end = (ends_ns <= now.steady_ns).then_some(V3Op::ExpireLeases(self.expire_batch_size));
         self.leases.promised.iter().copied().map(V3Op::RenewLease).chain(end).collect()
     }
 
     /// Records that the operations from [`Duties::leases`] were proposed, the last one at `index`. `ends_ns`
     /// is their timestamp if they expire leases.
-    pub(super) fn note_leases_proposed(&mut self, index: u64, ends_ns: Option<i64>) {
+    pub(super) fn record_leases_proposed(&mut self, index: u64, ends_ns: Option<i64>) {
         let renewed = std::mem::take(&mut self.leases.promised);
         self.leases.ending = ends_ns.map(|ends_ns| (ends_ns, renewed));
         self.leases.proposed = index;
@@ -177,7 +177,7 @@ impl Duties {
     pub(super) fn promise(&mut self, lease: i64, ends_ns: i64, applied: u64) -> bool {
         let ending = self.leases.ending.as_ref().filter(|_| applied < self.leases.proposed);
         let may_end = self.has_checkpoints
-            || applied < self.leases.begin
+            || applied < self.leases.term_start_index
             || ending.is_some_and(|(now_ns, renewed)| ends_ns <= *now_ns && !renewed.contains(&lease));
         if !may_end {
             self.leases.promised.insert(lease);
@@ -186,13 +186,13 @@ impl Duties {
     }
 
     /// Returns whether an entry with a token secret may be in flight, from this leader or the previous one.
-    pub(super) fn is_secret_under_way(&self, applied: u64) -> bool {
-        applied < self.secret
+    pub(super) fn is_secret_in_flight(&self, applied: u64) -> bool {
+        applied < self.secret_index
     }
 
     /// Records that a secret was proposed at `index`.
-    pub(super) fn note_secret_proposed(&mut self, index: u64) {
-        self.secret = index;
+    pub(super) fn record_secret_proposed(&mut self, index: u64) {
+        self.secret_index = index;
     }
 
     /// The next consistency check, if one is due. `next` returns it, or `None` if there is nothing to
@@ -247,7 +247,7 @@ impl Duties {
     }
 
     /// Records that the command that [`Duties::version`] returned was proposed.
-    pub(super) fn note_version_proposed(&mut self, command: &Command) {
+    pub(super) fn record_version_proposed(&mut self, command: &Command) {
         let is_v2 = matches!(command, Command::SetClusterVersion(version) if version == V2_VERSION);
         self.version = if is_v2 { ClusterApi::V2 } else { ClusterApi::V3 };
     }

@@ -4,7 +4,7 @@
 
 use std::time::Instant;
 
-use super::{ReadWaiter, Replica, Surroundings};
+use super::{ReadWaiter, Replica, ReplicaContext};
 use crate::consensus::raft_node::{ChangeRefused, ConfigChange};
 use crate::state_machine::MemberChange;
 use crate::state_machine::voters::RoleChange;
@@ -22,25 +22,25 @@ pub(super) struct Removal {
 
 impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// If this member leads, brings raft's configuration one step closer to the list of members.
-    pub(super) fn follow_member_list(&mut self, around: &impl Surroundings) {
-        let steps = around.member_steps();
-        if self.settings.strict_removals && !self.withdraw_removal(&steps, around) {
+    pub(super) fn reconcile_members(&mut self, context: &impl ReplicaContext) {
+        let steps = context.member_steps();
+        if self.settings.strict_removals && !self.withdraw_removal(&steps, context) {
             return;
         }
         for step in &steps {
             match *step {
                 RoleChange::Remove(id) if id == self.settings.member => {
-                    if self.core.is_handing_over() {
+                    if self.core.is_transferring_leadership() {
                         return;
                     }
                     // The next leader removes this one.
                     let stays = |id: &u64| !steps.contains(&RoleChange::Remove(*id));
                     let others: Vec<u64> = self.core.voters().voters.into_iter().filter(stays).collect();
-                    self.hand_over(Some(&others));
+                    self.transfer_leadership(Some(&others));
                     return;
                 }
                 RoleChange::Remove(id)
-                    if self.settings.strict_removals && !self.has_majority_without(id, around) =>
+                    if self.settings.strict_removals && !self.has_quorum_without(id, context) =>
                 {
                     continue;
                 }
@@ -63,13 +63,13 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Withdraws a removal that would leave no active quorum. The client gets an error, and would be
     /// surprised if the removal happened later, when a member is reachable again. Returns whether
     /// reconciliation may continue.
-    fn withdraw_removal(&mut self, steps: &[RoleChange], around: &impl Surroundings) -> bool {
+    fn withdraw_removal(&mut self, steps: &[RoleChange], context: &impl ReplicaContext) -> bool {
         if self.applied < self.removal.withdrawn_at {
             return false;
         }
         let stuck = steps.iter().find_map(|step| match step {
             RoleChange::Remove(id) if *id != self.settings.member => {
-                Some(*id).filter(|id| !self.has_majority_without(*id, around))
+                Some(*id).filter(|id| !self.has_quorum_without(*id, context))
             }
             _ => None,
         });
@@ -78,9 +78,11 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.removal.stuck = stuck.map(|id| (id, since));
         // This is longer than a new leader needs to hear from all members, and shorter than the client's
         // timeout.
-        let is_over = self.now.saturating_duration_since(since) >= self.settings.request_timeout / 2;
-        let Some(id) = stuck.filter(|_| is_over) else { return true };
-        if self.core.is_changing() || !self.propose_own(Command::Members(MemberChange::Keep { id })) {
+        let has_timed_out = self.now.saturating_duration_since(since) >= self.settings.request_timeout / 2;
+        let Some(id) = stuck.filter(|_| has_timed_out) else { return true };
+        if self.core.has_pending_change()
+            || !self.propose_internal(Command::Members(MemberChange::Keep { id }))
+        {
             return true;
         }
         let member = format!("{id:x}");
@@ -89,7 +91,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         false
     }
 
-    fn has_majority_without(&self, id: u64, around: &impl Surroundings) -> bool {
-        self.core.has_majority_without(id, |other| around.reaches(other))
+    fn has_quorum_without(&self, id: u64, context: &impl ReplicaContext) -> bool {
+        self.core.has_quorum_without(id, |other| context.is_connected(other))
     }
 }

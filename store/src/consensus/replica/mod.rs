@@ -42,7 +42,9 @@ use std::time::{Duration, Instant};
 use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
 
 use crate::auth::change as users;
-use crate::consensus::raft_node::{ChangeRefused, ConfigChange, Core, CoreError, InvalidMessage, Leadership};
+use crate::consensus::raft_node::{
+    ChangeRefused, ConfigChange, InvalidMessage, Leadership, RaftNode, RaftNodeError,
+};
 use crate::keyspace::v3;
 use crate::keyspace::v3::stored::LeaseTimes;
 use crate::logging::throttle::{Admitted, LogThrottle};
@@ -57,7 +59,7 @@ use compaction::LogSizes;
 use duties::Duties;
 use membership::Removal;
 use proposals::Proposals;
-pub use proposals::{Proposal, ProposalMemory, TooManyWait};
+pub use proposals::{Proposal, ProposalMemory, ProposalQueueFull};
 use reads::QuorumReads;
 pub use reads::ReadWaiter;
 use renewals::Renewals;
@@ -73,7 +75,7 @@ pub struct ReplicaSettings {
     pub tick: Duration,
     /// A random number that is drawn at every start. It distinguishes the ReadIndex requests of this process
     /// from those that were sent before a restart.
-    pub start: u32,
+    pub incarnation: u32,
     /// The cluster version that the leader sets once.
     pub cluster_version: &'static str,
     /// How often the leader proposes a consistency check, in which members compare their states; `None` for
@@ -89,7 +91,7 @@ pub struct ReplicaSettings {
     /// Whether the leader removes a member only if the remaining active voters form a quorum.
     pub strict_removals: bool,
     /// The maximum number of nodes that one `Expire` entry removes: [`duties::EXPIRE_BATCH_SIZE`].
-    pub expire_most: u32,
+    pub expire_batch_size: u32,
     /// Whether leases keep their remaining time when this member becomes the leader.
     pub lease_checkpoints: bool,
 }
@@ -131,9 +133,9 @@ pub enum ApplyTask {
 
 /// The lookups that the replica needs during a round: the state of the peer connections, and the applied
 /// state.
-pub trait Surroundings {
+pub trait ReplicaContext {
     /// Whether there is a connection to this member. Without one, messages to it are lost. Must not block.
-    fn reaches(&self, member: u64) -> bool;
+    fn is_connected(&self, member: u64) -> bool;
 
     /// When the next key of the applied state expires, in nanoseconds of Unix time; `None` if no key has an
     /// expiry time. Must not block.
@@ -214,7 +216,7 @@ pub struct RoundResult {
 
 /// The state and logic of one member's raft thread. `R` is the handle of a client that waits for a read.
 pub struct Replica<L: LogStore, R> {
-    core: Core<L>,
+    core: RaftNode<L>,
     settings: ReplicaSettings,
     proposals: Proposals,
     reads: QuorumReads<R>,
@@ -243,14 +245,14 @@ pub struct Replica<L: LogStore, R> {
 
 impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Creates a member whose state is applied up to `applied`. Reads the whole log to measure its size.
-    pub fn new(core: Core<L>, applied: u64, settings: ReplicaSettings, now: Instant) -> Replica<L, R> {
+    pub fn new(core: RaftNode<L>, applied: u64, settings: ReplicaSettings, now: Instant) -> Replica<L, R> {
         let log_sizes = LogSizes::measure(core.log(), applied).unwrap_or_else(|error| {
             tracing::error!(%error, "cannot measure the raft log; its existing entries are not counted");
-            LogSizes::starting(applied)
+            LogSizes::empty_after(applied)
         });
         Replica {
             log_sizes,
-            reads: QuorumReads::new(settings.member, settings.start),
+            reads: QuorumReads::new(settings.member, settings.incarnation),
             proposals: Proposals::default(),
             renewals: Renewals::new(settings.tick),
             last_commit: (0, now),
@@ -300,9 +302,9 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Queues an entry to replicate. The next round proposes it together with the others.
     pub fn propose(&mut self, mut proposal: Proposal) {
         if let Some(renewal) = proposal.renewal.take() {
-            self.renewals.take(proposal.number, renewal, self.now);
+            self.renewals.track(proposal.number, renewal, self.now);
         }
-        self.proposals.take(proposal);
+        self.proposals.enqueue(proposal);
     }
 
     /// Proposes a membership change. Returns before the change is committed; it is done once
@@ -319,9 +321,9 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.core.voters()
     }
 
-    /// Queues a linearizable read. [`Replica::note_applied`] returns it when the applied state can serve it.
-    pub fn read(&mut self, asker: R) {
-        self.reads.take(asker);
+    /// Queues a linearizable read. [`Replica::record_applied`] returns it when the applied state can serve it.
+    pub fn read(&mut self, waiter: R) {
+        self.reads.enqueue(waiter);
     }
 
     /// Handles a raft message from another member.
@@ -334,12 +336,14 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             return match self.check_proposal(&message) {
                 Ok(()) => {
                     let deadline = now.monotonic + self.settings.request_timeout;
-                    self.proposals.take_forwarded(message.take_entries(), deadline);
+                    self.proposals.enqueue_forwarded(message.take_entries(), deadline);
                 }
                 Err(InvalidMessage(why)) => self.log_refused(from, why),
             };
         }
-        if self.core.leadership().leads && self.renewals.take_question(&message, self.core.committed()) {
+        if self.core.leadership().is_leader
+            && self.renewals.intercept_request(&message, self.core.committed())
+        {
             return;
         }
         let appends = kind == MessageType::MsgAppend && !message.entries.is_empty();
@@ -366,12 +370,13 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     }
 
     fn check_proposal(&self, message: &Message) -> Result<(), InvalidMessage> {
-        let is_command =
-            |entry: &Entry| time_to_live::is_sound(entry) && CommandWithId::decode(&entry.data).is_ok();
+        let is_command = |entry: &Entry| {
+            time_to_live::has_valid_context(entry) && CommandWithId::decode(&entry.data).is_ok()
+        };
         if !message.entries.iter().all(is_command) {
             return Err(InvalidMessage("it proposes an entry that is not a valid command"));
         }
-        self.core.check(message)
+        self.core.validate(message)
     }
 
     /// Logs that a message from `from` was refused; repeated messages are throttled. The time of the last
@@ -383,8 +388,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     }
 
     /// Whether everything that was given to the log is durable.
-    pub fn is_saved(&self) -> bool {
-        self.core.is_saved()
+    pub fn is_persisted(&self) -> bool {
+        self.core.is_persisted()
     }
 
     /// Whether so many entries are committed but not applied, or not on disk, that this member accepts no more.
@@ -400,8 +405,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
     fn track_stall(&mut self) {
         let is_blocked =
-            self.core.is_silenced() || self.is_behind() || self.backlog.is_refusing(self.unapplied());
-        let done = self.done();
+            self.core.is_holding_messages() || self.is_behind() || self.backlog.is_refusing(self.unapplied());
+        let done = self.completed_index();
         let unchanged = self.blocked.filter(|(before, _)| *before == done);
         self.blocked = is_blocked.then_some(unchanged.unwrap_or((done, self.now)));
     }
@@ -410,7 +415,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// entries in the apply thread's queue.
     fn unapplied(&self) -> Unapplied {
         // While a snapshot is being installed, the log begins after it.
-        let done = self.done().max(self.log_sizes.first());
+        let done = self.completed_index().max(self.log_sizes.first());
         Unapplied {
             entries: self.log_sizes.last().saturating_sub(done),
             bytes: self.log_sizes.bytes_after(done),
@@ -418,8 +423,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     }
 
     /// The index up to which entries are both applied and on disk.
-    fn done(&self) -> u64 {
-        self.applied.min(self.core.saved())
+    fn completed_index(&self) -> u64 {
+        self.applied.min(self.core.persisted_index())
     }
 
     /// Tells raft that member `id` could not be reached.
@@ -434,15 +439,15 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
     /// If this member is the leader, transfers leadership to the most up-to-date voter. `among` limits the
     /// candidates.
-    pub fn hand_over(&mut self, among: Option<&[u64]>) {
-        if let Some(to) = self.core.hand_over(among) {
+    pub fn transfer_leadership(&mut self, among: Option<&[u64]>) {
+        if let Some(to) = self.core.transfer_leadership(among) {
             tracing::info!(to = format_args!("{to:x}"), "transferring leadership");
         }
     }
 
     /// Compacts the log after a checkpoint sync has made the state up to `durable` durable. Keeps the entries
     /// that followers may still need.
-    pub fn note_durable(&mut self, durable: u64) {
+    pub fn record_durable(&mut self, durable: u64) {
         let index = self.log_sizes.compaction_index(
             durable,
             self.settings.catch_up_entries,
@@ -451,7 +456,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.compact(index);
     }
 
-    /// Like [`Replica::note_durable`], for a disk that is nearly full: also drops entries that no follower is
+    /// Like [`Replica::record_durable`], for a disk that is nearly full: also drops entries that no follower is
     /// known to need, and frees the disk space that the log has reserved.
     pub fn shrink(&mut self, durable: u64) {
         self.compact(self.log_sizes.compaction_index_when_low(durable, self.core.needed_after()));
@@ -503,37 +508,39 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Runs one round: proposes the queued entries, ticks, sends ReadIndex requests, and writes the log.
     ///
     /// # Errors
-    /// [`CoreError`]; the member must stop.
-    pub fn round(&mut self, now: Now, around: &impl Surroundings) -> Result<RoundResult, CoreError> {
+    /// [`RaftNodeError`]; the member must stop.
+    pub fn round(&mut self, now: Now, context: &impl ReplicaContext) -> Result<RoundResult, RaftNodeError> {
         let (mut messages, mut refused, mut promises) = (Vec::new(), Vec::new(), Vec::new());
         self.now = now.monotonic;
         self.backlog.clear_arrived();
-        self.propose_version(around);
+        self.propose_version(context);
         let behind = self.is_behind();
         if behind {
-            self.proposals.wait(&mut self.core, now, around);
+            self.proposals.defer(&mut self.core, now, context);
         } else {
-            refused.extend(self.proposals.propose_fresh(&mut self.core, now, around));
+            refused.extend(self.proposals.propose_fresh(&mut self.core, now, context));
         }
-        let is_late = self.leadership.leads && now.monotonic > self.next_tick + self.settings.tick;
+        let is_late = self.leadership.is_leader && now.monotonic > self.next_tick + self.settings.tick;
         if now.monotonic >= self.next_tick {
             // After a pause of the whole process, one tick is enough. Missed ticks are not made up for,
             // because messages from other members must be handled before an election starts.
             self.next_tick = now.monotonic + self.settings.tick;
             self.core.tick();
             if !behind {
-                refused.extend(self.proposals.retry_held(&mut self.core, now, around));
+                refused.extend(self.proposals.retry_held(&mut self.core, now, context));
             }
-            self.propose_duties(now, around);
+            self.propose_duties(now, context);
             self.step_down_if_stuck();
-            if let Some(question) = self.renewals.ask(self.settings.member, now.monotonic, around) {
-                self.step(question, now);
+            if let Some(request) =
+                self.renewals.request_promises(self.settings.member, now.monotonic, context)
+            {
+                self.step(request, now);
             }
         } else if self.unblocked {
-            self.propose_expiry(now, around);
+            self.propose_expiry(now, context);
         }
         self.unblocked = false;
-        self.promise_renewals(around);
+        self.promise_renewals(context);
         let before = self.leadership;
         // Loops until nothing is left to do: when the leader has answered a ReadIndex request, the next one
         // is sent in the same round, and held proposals go out as soon as a leader is known.
@@ -541,8 +548,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             let busy =
                 self.reads.ask(&mut self.core, now.monotonic) | self.process(&mut messages, &mut promises)?;
             if self.update_leadership() {
-                self.propose_version(around);
-                refused.extend(self.proposals.retry_held(&mut self.core, now, around));
+                self.propose_version(context);
+                refused.extend(self.proposals.retry_held(&mut self.core, now, context));
             } else if !busy {
                 break;
             }
@@ -550,22 +557,22 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.track_stall();
         // The backlog has cleared in this round, so the next round is due at once.
         self.unblocked |= behind && !self.is_behind();
-        if let Some(wanted) = self.core.wanted_snapshot() {
+        if let Some(wanted) = self.core.take_snapshot_request() {
             tracing::info!(at_least = wanted.index, "a follower is far behind: making a snapshot");
             self.backlog.tasks.push_back(ApplyTask::MakeSnapshot);
         }
         let leadership = (self.leadership != before).then_some(self.leadership);
-        complete(&mut messages, now.wall_ns);
+        annotate_heartbeats(&mut messages, now.wall_ns);
         Ok(RoundResult { messages, refused, promises, leadership, is_late })
     }
 
     /// Returns the messages whose entries have become durable, and whether a round is due at once.
     ///
     /// # Errors
-    /// [`CoreError`]; the member must stop.
-    pub fn follow_log(&mut self, wall_ns: i64) -> Result<(Vec<Message>, bool), CoreError> {
-        let (mut messages, is_due) = self.core.follow_log()?;
-        complete(&mut messages, wall_ns);
+    /// [`RaftNodeError`]; the member must stop.
+    pub fn poll_log(&mut self, wall_ns: i64) -> Result<(Vec<Message>, bool), RaftNodeError> {
+        let (mut messages, is_due) = self.core.poll_log()?;
+        annotate_heartbeats(&mut messages, wall_ns);
         Ok((messages, is_due))
     }
 
@@ -576,18 +583,18 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     }
 
     /// Records that the state is applied up to `index`. Returns the reads that it can serve now.
-    pub fn note_applied(&mut self, index: u64) -> Vec<R> {
+    pub fn record_applied(&mut self, index: u64) -> Vec<R> {
         if index > self.applied {
             let behind = self.is_behind();
             self.applied = index;
-            self.core.note_applied(index);
+            self.core.record_applied(index);
             self.unblocked |= (behind && !self.is_behind()) || self.duties.is_expiring();
         }
         self.reads.take_ready(index)
     }
 
     /// Whether the snapshot at this index is still to be installed.
-    pub fn is_to_install(&self, index: u64) -> bool {
+    pub fn is_install_pending(&self, index: u64) -> bool {
         let is_it = |work: &ApplyTask| matches!(work, ApplyTask::Install(snapshot) if snapshot.get_metadata().index == index);
         self.backlog.tasks.iter().any(is_it)
     }
@@ -604,11 +611,11 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         &mut self,
         messages: &mut Vec<Message>,
         promises: &mut Vec<Promise>,
-    ) -> Result<bool, CoreError> {
+    ) -> Result<bool, RaftNodeError> {
         let Some(mut effects) = self.core.process()? else { return Ok(false) };
         messages.append(&mut effects.messages);
         if let Some(snapshot) = effects.snapshot {
-            self.log_sizes = LogSizes::starting(snapshot.get_metadata().index);
+            self.log_sizes = LogSizes::empty_after(snapshot.get_metadata().index);
             self.backlog.tasks.push_back(ApplyTask::Install(snapshot));
         }
         for read in effects.reads {
@@ -635,7 +642,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             self.duties.reset(self.core.last_index(), self.now);
             self.renewals.reset();
             self.removal = Removal::default();
-            if new.leads {
+            if new.is_leader {
                 self.leader_clock = LeaderClock::default();
             }
         }
@@ -647,7 +654,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// no quorum can write to disk, so no quorum can vote, and the cluster would have no leader to confirm
     /// reads and renew leases.
     fn step_down_if_stuck(&mut self) {
-        let (is_waiting, done) = (self.is_behind() || !self.core.is_saved(), self.done());
+        let (is_waiting, done) = (self.is_behind() || !self.core.is_persisted(), self.completed_index());
         let unapplied = self.unapplied();
         let stuck = self.backlog.track_progress(is_waiting, done, unapplied, self.now, self.settings.tick);
         let committed = self.core.committed();
@@ -655,73 +662,74 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             self.last_commit = (committed, self.now);
         }
         let commits = self.now - self.last_commit.1 < self.settings.tick * COMMIT_TICKS;
-        if stuck && commits && self.core.leadership().leads {
-            let (applied, saved) = (self.applied, self.core.saved());
+        if stuck && commits && self.core.leadership().is_leader {
+            let (applied, saved) = (self.applied, self.core.persisted_index());
             tracing::warn!(
                 applied,
                 saved,
                 "the disk has saved nothing for a while: handing leadership over. Find out what keeps the disk busy"
             );
-            self.hand_over(None);
+            self.transfer_leadership(None);
         }
     }
 
     /// Proposes the periodic commands: alarms on any member, expiry and consistency checks on the leader.
-    fn propose_duties(&mut self, now: Now, around: &impl Surroundings) {
-        if let Some(command) = self.duties.pending_alarm(now, || around.pending_alarm()) {
-            self.propose_own(command);
+    fn propose_duties(&mut self, now: Now, context: &impl ReplicaContext) {
+        if let Some(command) = self.duties.pending_alarm(now, || context.pending_alarm()) {
+            self.propose_internal(command);
         }
-        self.propose_expiry(now, around);
-        self.propose_leases(now, around);
-        self.propose_secret(around);
-        if !self.core.leadership().leads || self.is_behind() {
+        self.propose_expiry(now, context);
+        self.propose_leases(now, context);
+        self.propose_secret(context);
+        if !self.core.leadership().is_leader || self.is_behind() {
             return;
         }
-        if let Some(command) = self.duties.check(now, || around.check()) {
-            self.propose_own(command);
+        if let Some(command) = self.duties.check(now, || context.check()) {
+            self.propose_internal(command);
         }
-        self.follow_member_list(around);
+        self.reconcile_members(context);
     }
 
     /// If this member leads, proposes an `Expire` command when keys are due.
-    fn propose_expiry(&mut self, now: Now, around: &impl Surroundings) {
-        if !self.core.leadership().leads || self.is_behind() {
+    fn propose_expiry(&mut self, now: Now, context: &impl ReplicaContext) {
+        if !self.core.leadership().is_leader || self.is_behind() {
             return;
         }
-        let Some(command) = self.duties.expire(now, self.applied, around.next_expiry()) else { return };
+        let Some(command) = self.duties.expire(now, self.applied, context.next_expiry()) else { return };
         let Command::Expire { now_ns, .. } = command else { return };
-        if self.propose_own(command) {
-            self.duties.note_expiry_proposed(self.core.last_index(), now_ns);
+        if self.propose_internal(command) {
+            self.duties.record_expiry_proposed(self.core.last_index(), now_ns);
         }
     }
 
     /// If this member is the leader, proposes the lease operations that are due: it restarts all TTLs once
     /// per term, writes the promised renewals, and revokes expired leases.
-    fn propose_leases(&mut self, now: Now, around: &impl Surroundings) {
-        if !self.core.leadership().leads || self.is_behind() || around.api() != ClusterApi::V3 {
+    fn propose_leases(&mut self, now: Now, context: &impl ReplicaContext) {
+        if !self.core.leadership().is_leader || self.is_behind() || context.api() != ClusterApi::V3 {
             return;
         }
         let all_can_apply = || {
             common_level(&self.core.voters(), self.settings.member, &self.levels)
                 >= Some(raft_message::LEASE_CHECKPOINTS)
         };
-        let times = (around.next_lease_end(), around.lease_checkpoint());
+        let times = (context.next_lease_end(), context.lease_checkpoint());
         let ops = self.duties.leases(now, self.applied, times, all_can_apply);
         let Some(last) = ops.last() else { return };
-        let ends_ns = matches!(last, v3::request::V3Op::EndLeases(_)).then_some(now.steady_ns);
-        let entry = |op| own_entry(Command::V3(Box::new(v3::request::V3Request::own(now.steady_ns, op))));
+        let ends_ns = matches!(last, v3::request::V3Op::ExpireLeases(_)).then_some(now.steady_ns);
+        let entry =
+            |op| internal_entry(Command::V3(Box::new(v3::request::V3Request::internal(now.steady_ns, op))));
         if self.core.propose(ops.into_iter().map(entry)).is_ok() {
-            self.duties.note_leases_proposed(self.core.last_index(), ends_ns);
+            self.duties.record_leases_proposed(self.core.last_index(), ends_ns);
         }
     }
 
     /// If this member is the leader, answers the pending requests for lease promises: see [`renewals`].
-    fn promise_renewals(&mut self, around: &impl Surroundings) {
+    fn promise_renewals(&mut self, context: &impl ReplicaContext) {
         // Right after a change of leader, `duties` still has the state of the previous term.
-        if !self.leadership.leads || self.leadership != self.core.leadership() {
+        if !self.leadership.is_leader || self.leadership != self.core.leadership() {
             return;
         }
-        for answer in self.renewals.answer(&mut self.duties, self.applied, around) {
+        for answer in self.renewals.answer(&mut self.duties, self.applied, context) {
             let from = answer.from;
             if let Err(InvalidMessage(why)) = self.core.step(answer) {
                 self.log_refused(from, why);
@@ -731,8 +739,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
     /// If this member leads, proposes the cluster version unless it is set. As in etcd, this happens at the
     /// start of the term, so that it comes before the first write of a user.
-    fn propose_version(&mut self, around: &impl Surroundings) {
-        if !self.core.leadership().leads {
+    fn propose_version(&mut self, context: &impl ReplicaContext) {
+        if !self.core.leadership().is_leader {
             return;
         }
         let (core, levels) = (&self.core, &self.levels);
@@ -741,19 +749,19 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             Some(0) => ClusterApi::V2,
             Some(_) => ClusterApi::V3,
         };
-        let Some(command) = self.duties.version(possible, || around.api()) else { return };
-        if self.propose_own(command.clone()) {
-            self.duties.note_version_proposed(&command);
+        let Some(command) = self.duties.version(possible, || context.api()) else { return };
+        if self.propose_internal(command.clone()) {
+            self.duties.record_version_proposed(&command);
         }
     }
 
     /// If this member is the leader, proposes a token secret when the state has none and all members support
     /// that command.
-    fn propose_secret(&mut self, around: &impl Surroundings) {
-        if !self.core.leadership().leads || self.duties.is_secret_under_way(self.applied) {
+    fn propose_secret(&mut self, context: &impl ReplicaContext) {
+        if !self.core.leadership().is_leader || self.duties.is_secret_in_flight(self.applied) {
             return;
         }
-        let Some(MissingSecret { new, is_urgent }) = around.missing_secret() else { return };
+        let Some(MissingSecret { new, is_urgent }) = context.missing_secret() else { return };
         // A member that has not responded may run an earlier release. That cannot be the case after a
         // restore, because this release performed the restore.
         let level = common_level(&self.core.voters(), self.settings.member, &self.levels);
@@ -761,20 +769,20 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             return;
         }
         let change = users::UserChange { kind: Some(users::UserChangeKind::RenewSecret(new)) };
-        let request = v3::request::V3Request::own(0, v3::request::V3Op::Users(change));
-        if self.propose_own(Command::V3(Box::new(request))) {
-            self.duties.note_secret_proposed(self.core.last_index());
+        let request = v3::request::V3Request::internal(0, v3::request::V3Op::Users(change));
+        if self.propose_internal(Command::V3(Box::new(request))) {
+            self.duties.record_secret_proposed(self.core.last_index());
         }
     }
 
     /// Proposes a command that no client waits for. Returns whether raft accepted it.
-    fn propose_own(&mut self, command: Command) -> bool {
-        self.core.propose([own_entry(command)]).is_ok()
+    fn propose_internal(&mut self, command: Command) -> bool {
+        self.core.propose([internal_entry(command)]).is_ok()
     }
 }
 
 /// The entry for a command that no client waits for, under request id 0:0.
-fn own_entry(command: Command) -> Entry {
+fn internal_entry(command: Command) -> Entry {
     let id = RequestId { member: 0, number: 0 };
     time_to_live::entry(CommandWithId { id, command }.encode().into(), None)
 }
@@ -793,7 +801,7 @@ fn common_level(voters: &Voters, me: u64, levels: &BTreeMap<u64, u64>) -> Option
 }
 
 /// Adds this member's clock to heartbeats, and its feature level to heartbeat responses.
-fn complete(messages: &mut [Message], wall_ns: i64) {
+fn annotate_heartbeats(messages: &mut [Message], wall_ns: i64) {
     for message in messages {
         match message.get_msg_type() {
             MessageType::MsgHeartbeat => raft_message::set_clock(message, wall_ns),

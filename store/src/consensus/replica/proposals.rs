@@ -9,8 +9,8 @@ use bytes::Bytes;
 use raft::eraftpb::Entry;
 
 use super::compaction::entry_bytes;
-use super::{Now, Renewal, Surroundings, time_to_live};
-use crate::consensus::raft_node::{Core, Leadership, ProposalDropped};
+use super::{Now, Renewal, ReplicaContext, time_to_live};
+use crate::consensus::raft_node::{Leadership, ProposalDropped, RaftNode};
 use crate::storage::raft_log::LogStore;
 
 /// The maximum number of proposals from this member's clients that are held while no leader is known.
@@ -50,7 +50,7 @@ pub struct Proposal {
 /// An entry was not proposed, because too many proposals are waiting for a leader. The entry has no effect,
 /// now or later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TooManyWait;
+pub struct ProposalQueueFull;
 
 #[derive(Debug)]
 struct WaitingEntry {
@@ -78,7 +78,7 @@ pub(super) struct Proposals {
 }
 
 impl Proposals {
-    pub(super) fn take(&mut self, proposal: Proposal) {
+    pub(super) fn enqueue(&mut self, proposal: Proposal) {
         let Proposal { number, data, ttl_ns, deadline, memory, .. } = proposal;
         self.fresh.push(WaitingEntry {
             entry: time_to_live::entry(data, ttl_ns),
@@ -90,7 +90,7 @@ impl Proposals {
 
     /// Queues entries that another member has forwarded. If this member is no longer the leader, or knows no
     /// leader yet, they wait like the proposals of its own clients.
-    pub(super) fn take_forwarded(&mut self, entries: impl IntoIterator<Item = Entry>, deadline: Instant) {
+    pub(super) fn enqueue_forwarded(&mut self, entries: impl IntoIterator<Item = Entry>, deadline: Instant) {
         let waiting = |entry| WaitingEntry { entry, deadline, number: None, _memory: None };
         self.fresh.extend(entries.into_iter().map(waiting));
     }
@@ -98,63 +98,68 @@ impl Proposals {
     /// Keeps the proposals queued while the apply backlog is full. A leader drops the newest forwarded
     /// entries beyond [`MAX_FORWARDED_BYTES`], as if the network had lost them. Any other member passes
     /// forwarded entries on to the leader.
-    pub(super) fn wait<L: LogStore>(&mut self, core: &mut Core<L>, now: Now, around: &impl Surroundings) {
+    pub(super) fn defer<L: LogStore>(
+        &mut self,
+        core: &mut RaftNode<L>,
+        now: Now,
+        context: &impl ReplicaContext,
+    ) {
         self.fresh.retain(|waiting| waiting.deadline > now.monotonic);
-        if core.leadership().leads {
-            let mut room = MAX_FORWARDED_BYTES;
-            self.fresh.retain(|waiting| take_room(&mut room, waiting));
+        if core.leadership().is_leader {
+            let mut capacity = MAX_FORWARDED_BYTES;
+            self.fresh.retain(|waiting| try_reserve(&mut capacity, waiting));
             return;
         }
         let fresh = std::mem::take(&mut self.fresh);
         let (forwarded, own) = fresh.into_iter().partition(|waiting| waiting.number.is_none());
         self.fresh = own;
         // No client of this member waits for these, so refusals are ignored.
-        self.propose(core, forwarded, now, around);
+        self.propose(core, forwarded, now, context);
     }
 
     /// Proposes the queued entries, which may have waited long if applying was behind. Returns the numbers
     /// of those that were refused.
     pub(super) fn propose_fresh<L: LogStore>(
         &mut self,
-        core: &mut Core<L>,
+        core: &mut RaftNode<L>,
         now: Now,
-        around: &impl Surroundings,
+        context: &impl ReplicaContext,
     ) -> Vec<u64> {
         let fresh = std::mem::take(&mut self.fresh);
-        self.propose(core, fresh, now, around)
+        self.propose(core, fresh, now, context)
     }
 
     /// Proposes the entries that waited for a leader. Returns the numbers of those that were refused.
     pub(super) fn retry_held<L: LogStore>(
         &mut self,
-        core: &mut Core<L>,
+        core: &mut RaftNode<L>,
         now: Now,
-        around: &impl Surroundings,
+        context: &impl ReplicaContext,
     ) -> Vec<u64> {
         let held = std::mem::take(&mut self.held);
-        self.propose(core, held, now, around)
+        self.propose(core, held, now, context)
     }
 
     /// Proposes the entries in as few messages as possible, without those past their deadline. Entries that
     /// raft does not accept wait for a leader, and so do those that would be lost on their way to it.
     fn propose<L: LogStore>(
         &mut self,
-        core: &mut Core<L>,
+        core: &mut RaftNode<L>,
         mut waiting: Vec<WaitingEntry>,
         now: Now,
-        around: &impl Surroundings,
+        context: &impl ReplicaContext,
     ) -> Vec<u64> {
         waiting.retain(|waiting| waiting.deadline > now.monotonic);
         if waiting.is_empty() {
             return Vec::new();
         }
-        let Leadership { leader, leads, .. } = core.leadership();
-        if !leads && !around.reaches(leader) {
+        let Leadership { leader, is_leader, .. } = core.leadership();
+        if !is_leader && !context.is_connected(leader) {
             return self.hold(waiting.into_iter(), MAX_HELD);
         }
         let entry = |waiting: &WaitingEntry| {
             let mut entry = waiting.entry.clone();
-            if leads {
+            if is_leader {
                 time_to_live::set_expiry(&mut entry, now);
             }
             entry
@@ -180,14 +185,14 @@ impl Proposals {
 
     /// Holds entries for a later retry, with at most `limit` from this member's clients. Returns the request
     /// numbers of those that were refused.
-    fn hold(&mut self, dropped: impl Iterator<Item = WaitingEntry>, most: usize) -> Vec<u64> {
+    fn hold(&mut self, dropped: impl Iterator<Item = WaitingEntry>, limit: usize) -> Vec<u64> {
         let held: u64 = self.held.iter().map(WaitingEntry::forwarded_bytes).sum();
-        let mut room = MAX_FORWARDED_BYTES.saturating_sub(held);
+        let mut capacity = MAX_FORWARDED_BYTES.saturating_sub(held);
         let mut own = self.held.iter().filter(|waiting| waiting.number.is_some()).count();
         let mut refused = Vec::new();
         for waiting in dropped {
             own += usize::from(waiting.number.is_some());
-            if own <= most && take_room(&mut room, &waiting) {
+            if own <= limit && try_reserve(&mut capacity, &waiting) {
                 self.held.push(waiting);
             } else {
                 refused.extend(waiting.number);
@@ -198,8 +203,8 @@ impl Proposals {
 }
 
 /// Subtracts the size of a forwarded entry from `capacity`. Returns `false` if the entry does not fit.
-fn take_room(room: &mut u64, waiting: &WaitingEntry) -> bool {
-    let left = room.checked_sub(waiting.forwarded_bytes());
-    *room = left.unwrap_or(*room);
+fn try_reserve(capacity: &mut u64, waiting: &WaitingEntry) -> bool {
+    let left = capacity.checked_sub(waiting.forwarded_bytes());
+    *capacity = left.unwrap_or(*capacity);
     left.is_some()
 }

@@ -13,7 +13,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::consensus::raft_node::Core;
+use crate::consensus::raft_node::RaftNode;
 use crate::storage::raft_log::LogStore;
 
 /// How long a ReadIndex request may go unanswered before it is sent again.
@@ -43,24 +43,24 @@ pub(super) struct QuorumReads<R> {
 struct ReadIndexRequest<R> {
     sequence: u64,
     at: Instant,
-    askers: Vec<R>,
+    waiters: Vec<R>,
 }
 
 impl<R: ReadWaiter> QuorumReads<R> {
     /// Creates an empty queue. `incarnation` is a random number that distinguishes the requests of this
     /// process from those before a restart, whose responses may still arrive.
-    pub(super) fn new(member: u64, start: u32) -> QuorumReads<R> {
-        let sequence = u64::from(start) << 32;
+    pub(super) fn new(member: u64, incarnation: u32) -> QuorumReads<R> {
+        let sequence = u64::from(incarnation) << 32;
         QuorumReads { member, sequence, waiting: Vec::new(), asked: None, confirmed: VecDeque::new() }
     }
 
-    pub(super) fn take(&mut self, asker: R) {
-        self.waiting.push(asker);
+    pub(super) fn enqueue(&mut self, waiter: R) {
+        self.waiting.push(waiter);
     }
 
     /// Sends a ReadIndex request if reads wait and none is in flight, or repeats one that was not answered in
     /// time. Returns whether it sent one.
-    pub(super) fn ask<L: LogStore>(&mut self, core: &mut Core<L>, now: Instant) -> bool {
+    pub(super) fn ask<L: LogStore>(&mut self, core: &mut RaftNode<L>, now: Instant) -> bool {
         self.waiting.retain(|asker| !asker.is_gone());
         if let Some(request) = &mut self.asked {
             let again = now.duration_since(request.at) >= RETRY;
@@ -73,9 +73,9 @@ impl<R: ReadWaiter> QuorumReads<R> {
         let ask = !self.waiting.is_empty() && core.leadership().leader != 0;
         if ask {
             self.sequence += 1;
-            let askers = std::mem::take(&mut self.waiting);
-            askers.iter().for_each(R::close);
-            self.asked = Some(ReadIndexRequest { sequence: self.sequence, at: now, askers });
+            let waiters = std::mem::take(&mut self.waiting);
+            waiters.iter().for_each(R::close);
+            self.asked = Some(ReadIndexRequest { sequence: self.sequence, at: now, waiters });
             core.read_index(context(self.member, self.sequence));
         }
         ask
@@ -86,7 +86,7 @@ impl<R: ReadWaiter> QuorumReads<R> {
     pub(super) fn confirm(&mut self, context: &[u8], index: u64) {
         let sequence = context.get(8..16).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
         if let Some(request) = self.asked.take_if(|asked| Some(asked.sequence) == sequence) {
-            self.confirmed.push_back((index, request.askers));
+            self.confirmed.push_back((index, request.waiters));
         }
     }
 

@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::duties::Duties;
-use super::{StateBusy, Surroundings};
+use super::{ReplicaContext, StateBusy};
 use crate::keyspace::v3::request::V3Op;
 use crate::keyspace::v3::stored::LeaseTimes;
 use crate::state_machine::Machine;
@@ -26,18 +26,18 @@ use crate::wire::command::Command;
 
 /// The number of ticks after which a promise is requested for a pending renewal, and the interval between
 /// retries.
-const PATIENCE_TICKS: u32 = 3;
+const TIMEOUT_TICKS: u32 = 3;
 /// The size at which no more renewals are added to a promise request. Heartbeats carry the response, which is
 /// no larger.
-const MAX_QUESTION_BYTES: usize = 64 << 10;
+const MAX_REQUEST_BYTES: usize = 64 << 10;
 /// The maximum encoded size of a renewal in a promise request, excluding the user name.
 const RENEWAL_BYTES: usize = 24;
 /// The maximum number of promise requests that the leader queues. Further ones are dropped, as if the network
 /// had lost them.
-const MAX_QUESTIONS: usize = 16;
+const MAX_QUEUED_REQUESTS: usize = 16;
 /// Prefixes of the contexts. The context of a read begins with a member id, which is never 0.
-const QUESTION: &[u8] = b"\0\0\0\0\0\0\0\0?";
-const ANSWER: &[u8] = b"\0\0\0\0\0\0\0\0!";
+const REQUEST_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0?";
+const RESPONSE_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0!";
 
 /// A client's request to renew a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +50,7 @@ pub struct Renewal {
 
 impl Renewal {
     /// Returns the renewal in `command`, if the command is a client's lease renewal.
-    pub fn of(command: &Command) -> Option<Renewal> {
+    pub fn from_command(command: &Command) -> Option<Renewal> {
         let Command::V3(request) = command else { return None };
         let Some(V3Op::RenewLease(lease)) = request.op else { return None };
         Some(Renewal { lease, user: request.user.clone()? })
@@ -75,7 +75,7 @@ pub struct Promise {
 
 /// A member's request for promises, queued at the leader.
 #[derive(Debug)]
-struct Question {
+struct PromiseRequest {
     from: u64,
     /// The leader's commit index when the request arrived. The entries up to it must be applied first,
     /// because they may revoke a lease.
@@ -86,54 +86,59 @@ struct Question {
 
 #[derive(Debug)]
 pub(super) struct Renewals {
-    patience: Duration,
+    timeout: Duration,
     /// Renewals of this member's clients: when to ask the leader, the request number, and the renewal. Earliest first.
     own: VecDeque<(Instant, u64, Renewal)>,
     /// The promise requests that this member must answer as the leader.
-    questions: VecDeque<Question>,
+    requests: VecDeque<PromiseRequest>,
 }
 
 impl Renewals {
     pub(super) fn new(tick: Duration) -> Renewals {
-        Renewals { patience: tick * PATIENCE_TICKS, own: VecDeque::new(), questions: VecDeque::new() }
+        Renewals { timeout: tick * TIMEOUT_TICKS, own: VecDeque::new(), requests: VecDeque::new() }
     }
 
     /// Remembers a renewal that is being proposed.
-    pub(super) fn take(&mut self, number: u64, renewal: Renewal, now: Instant) {
-        self.own.push_back((now + self.patience, number, renewal));
+    pub(super) fn track(&mut self, number: u64, renewal: Renewal, now: Instant) {
+        self.own.push_back((now + self.timeout, number, renewal));
     }
 
     /// Returns the promise request of member `me` for its overdue renewals, if there are any.
-    pub(super) fn ask(&mut self, me: u64, now: Instant, around: &impl Surroundings) -> Option<Message> {
+    pub(super) fn request_promises(
+        &mut self,
+        me: u64,
+        now: Instant,
+        context: &impl ReplicaContext,
+    ) -> Option<Message> {
         let (mut overdue, mut bytes) = (Vec::new(), 0);
-        while bytes < MAX_QUESTION_BYTES && self.own.front().is_some_and(|(due, ..)| *due <= now) {
+        while bytes < MAX_REQUEST_BYTES && self.own.front().is_some_and(|(due, ..)| *due <= now) {
             let (_, number, renewal) = self.own.pop_front()?;
-            if around.is_awaited(number) {
+            if context.is_awaited(number) {
                 bytes += RENEWAL_BYTES + renewal.user.len();
                 overdue.push((number, renewal));
             }
         }
         for (number, renewal) in &overdue {
-            self.take(*number, renewal.clone(), now);
+            self.track(*number, renewal.clone(), now);
         }
-        request(me, QUESTION, &overdue)
+        request(me, REQUEST_PREFIX, &overdue)
     }
 
     /// If the message is a promise request, queues it for [`Renewals::answer`] and returns `true`.
-    pub(super) fn take_question(&mut self, message: &Message, committed: u64) -> bool {
+    pub(super) fn intercept_request(&mut self, message: &Message, committed: u64) -> bool {
         let context = message.entries.first().filter(|_| message.get_msg_type() == MessageType::MsgReadIndex);
-        let Some(renewals) = context.and_then(|context| decode(QUESTION, &context.data)) else {
+        let Some(renewals) = context.and_then(|context| decode(REQUEST_PREFIX, &context.data)) else {
             return false;
         };
-        if self.questions.len() < MAX_QUESTIONS {
-            self.questions.push_back(Question { from: message.from, committed, renewals });
+        if self.requests.len() < MAX_QUEUED_REQUESTS {
+            self.requests.push_back(PromiseRequest { from: message.from, committed, renewals });
         }
         true
     }
 
     /// Drops the queued promise requests, because the leader or the term has changed.
     pub(super) fn reset(&mut self) {
-        self.questions.clear();
+        self.requests.clear();
     }
 
     /// Makes the promises that the state at `applied` allows. Returns them as ReadIndex requests on behalf of the members that asked:
@@ -142,13 +147,13 @@ impl Renewals {
         &mut self,
         duties: &mut Duties,
         applied: u64,
-        around: &impl Surroundings,
+        context: &impl ReplicaContext,
     ) -> Vec<Message> {
         let mut answers = Vec::new();
-        while let Some(question) = self.questions.front().filter(|question| question.committed <= applied) {
+        while let Some(pending) = self.requests.front().filter(|pending| pending.committed <= applied) {
             let mut promises = Vec::new();
-            for (number, renewal) in &question.renewals {
-                match around.renewable(renewal) {
+            for (number, renewal) in &pending.renewals {
+                match context.renewable(renewal) {
                     Err(StateBusy) => return answers,
                     Ok(Some(times)) if duties.promise(renewal.lease, times.ends_ns, applied) => {
                         promises.push(Promise { number: *number, ttl_s: times.ttl_s });
@@ -157,8 +162,8 @@ impl Renewals {
                     Ok(_) => {}
                 }
             }
-            answers.extend(request(question.from, ANSWER, &promises));
-            self.questions.pop_front();
+            answers.extend(request(pending.from, RESPONSE_PREFIX, &promises));
+            self.requests.pop_front();
         }
         answers
     }
@@ -166,7 +171,7 @@ impl Renewals {
 
 /// The promises in the context of a confirmed ReadIndex request; `None` if it is not about renewals.
 pub(super) fn promises(context: &[u8]) -> Option<Vec<Promise>> {
-    if context.starts_with(QUESTION) { Some(Vec::new()) } else { decode(ANSWER, context) }
+    if context.starts_with(REQUEST_PREFIX) { Some(Vec::new()) } else { decode(RESPONSE_PREFIX, context) }
 }
 
 /// A ReadIndex request of member `from` that carries `items`, unless there are none.

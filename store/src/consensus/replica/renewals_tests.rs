@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::consensus::raft_node::CoreConfig;
-use crate::keyspace::v3::request::{GrantLease, V3Answer, V3Op, V3Request};
+use crate::consensus::raft_node::RaftNodeConfig;
+use crate::keyspace::v3::request::{GrantLease, V3Op, V3Request, V3Response};
 use crate::state_machine::membership::{Member, Membership};
-use crate::state_machine::{CommandAnswer, Machine};
+use crate::state_machine::{CommandResponse, Machine};
 use crate::storage::raft_log::mem::MemLog;
 
 const TICK: Duration = Duration::from_millis(100);
@@ -31,15 +31,15 @@ struct State {
     awaited: BTreeSet<u64>,
 }
 
-impl Surroundings for State {
-    fn reaches(&self, _: u64) -> bool {
+impl ReplicaContext for State {
+    fn is_connected(&self, _: u64) -> bool {
         true
     }
     fn next_expiry(&self) -> Option<i64> {
         None
     }
     fn next_lease_end(&self) -> Option<i64> {
-        self.machine.keyspace.leases().next_end()
+        self.machine.keyspace.leases().next_expiry()
     }
     fn lease_checkpoint(&self) -> Option<i64> {
         self.machine.keyspace.leases().checkpoint()
@@ -96,20 +96,20 @@ impl TestCluster {
             let listed = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
             let machine = Machine::bootstrap(Membership::bootstrap(vec![listed]));
             let fixed_election_ticks = Some(10 + 2 * usize::try_from(id).unwrap());
-            let config = CoreConfig { id, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks };
-            let core = Core::new(&config, vec![1, 2, 3], machine.applied, MemLog::default()).unwrap();
+            let config = RaftNodeConfig { id, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks };
+            let core = RaftNode::new(&config, vec![1, 2, 3], machine.applied, MemLog::default()).unwrap();
             let settings = ReplicaSettings {
                 lease_checkpoints,
                 member: id,
                 tick: TICK,
-                start: 7,
+                incarnation: 7,
                 cluster_version: "3.5.0",
                 check_period: None,
                 catch_up_entries: CATCH_UP_ENTRIES,
                 max_unapplied: backlog::MAX_UNAPPLIED,
                 request_timeout: Duration::from_secs(7),
                 strict_removals: true,
-                expire_most: 10,
+                expire_batch_size: 10,
             };
             let replica = Replica::new(core, machine.applied.index, settings, begin);
             (replica, State { machine, awaited: BTreeSet::new() })
@@ -125,13 +125,13 @@ impl TestCluster {
             has_earlier_leader: false,
             without_checkpoints: None,
         };
-        cluster.pass(20);
+        cluster.advance(20);
         assert!(cluster.leads(0));
         for id in [1, 2] {
             cluster.request(0, V3Op::GrantLease(GrantLease { id, ttl_s: TTL_S }));
         }
-        cluster.pass(1);
-        assert!(cluster.has(0, 1) && cluster.has(0, 2));
+        cluster.advance(1);
+        assert!(cluster.has_lease(0, 1) && cluster.has_lease(0, 2));
         cluster
     }
 
@@ -141,10 +141,10 @@ impl TestCluster {
     }
 
     fn leads(&self, member: usize) -> bool {
-        self.members[member].0.leadership().leads
+        self.members[member].0.leadership().is_leader
     }
 
-    fn has(&self, member: usize, lease: i64) -> bool {
+    fn has_lease(&self, member: usize, lease: i64) -> bool {
         self.members[member].1.machine.keyspace.leases().get(lease).is_some()
     }
 
@@ -158,9 +158,11 @@ impl TestCluster {
     fn request(&mut self, member: usize, op: V3Op) -> u64 {
         self.requests += 1;
         let (number, deadline) = (self.requests, self.now().monotonic + Duration::from_secs(7));
-        let command = Command::V3(Box::new(V3Request { user: Some(String::new()), ..V3Request::own(0, op) }));
+        let command =
+            Command::V3(Box::new(V3Request { user: Some(String::new()), ..V3Request::internal(0, op) }));
         let (replica, state) = &mut self.members[member];
-        let (id, renewal) = (RequestId { member: replica.settings.member, number }, Renewal::of(&command));
+        let (id, renewal) =
+            (RequestId { member: replica.settings.member, number }, Renewal::from_command(&command));
         let data = CommandWithId { id, command }.encode().into();
         state.awaited.insert(number);
         replica.propose(Proposal { number, data, ttl_ns: Some(0), deadline, renewal, memory: None });
@@ -170,11 +172,11 @@ impl TestCluster {
     /// Renews a lease and lets a second pass. Returns the answer, if one has come.
     fn renew(&mut self, member: usize, lease: i64) -> Option<i64> {
         let number = self.request(member, V3Op::RenewLease(lease));
-        self.pass(10);
+        self.advance(10);
         self.answers.get(&number).copied()
     }
 
-    fn pass(&mut self, ticks: u32) {
+    fn advance(&mut self, ticks: u32) {
         for _ in 0..ticks {
             self.ticks += 1;
             while ALL.map(|member| self.round(member)).contains(&true) {}
@@ -194,11 +196,11 @@ impl TestCluster {
                 let applied = state.machine.apply(Position { index, term }, &data).unwrap();
                 let Some(applied) = applied.filter(|applied| applied.id.member == me) else { continue };
                 let number = applied.id.number;
-                if let CommandAnswer::V3(Ok(V3Answer::Renewed(ttl_s))) = applied.into_answer() {
+                if let CommandResponse::V3(Ok(V3Response::Renewed(ttl_s))) = applied.into_response() {
                     answers.push((number, ttl_s));
                 }
             }
-            replica.note_applied(state.machine.applied.index);
+            replica.record_applied(state.machine.applied.index);
         }
         self.answers.extend(answers.into_iter().filter(|(number, _)| state.awaited.remove(number)));
         let has_sent = !result.messages.is_empty();
@@ -230,15 +232,15 @@ fn only_the_renewed_lease_outlasts_a_stall_of_all_disks() {
             assert_eq!(cluster.renew(member, 1), Some(TTL_S), "second {second}");
         }
         cluster.stall(&ALL, false);
-        cluster.pass(5);
-        assert!(ALL.iter().all(|member| cluster.has(*member, 1) && !cluster.has(*member, 2)));
-        cluster.pass(TTL);
-        assert!(!cluster.has(0, 1), "it is no longer renewed");
+        cluster.advance(5);
+        assert!(ALL.iter().all(|member| cluster.has_lease(*member, 1) && !cluster.has_lease(*member, 2)));
+        cluster.advance(TTL);
+        assert!(!cluster.has_lease(0, 1), "it is no longer renewed");
     }
 }
 
 #[test]
-fn leases_are_renewed_and_end_while_every_sync_takes_longer_than_they_last() {
+fn leases_renew_and_expire_when_each_sync_takes_longer_than_their_ttl() {
     let mut cluster = TestCluster::new();
     for _ in 0..4 {
         cluster.stall(&ALL, true);
@@ -249,43 +251,43 @@ fn leases_are_renewed_and_end_while_every_sync_takes_longer_than_they_last() {
         cluster.stall(&ALL, false);
         while ALL.map(|member| cluster.round(member)).contains(&true) {}
     }
-    assert!(cluster.has(0, 1) && !cluster.has(0, 2));
+    assert!(cluster.has_lease(0, 1) && !cluster.has_lease(0, 2));
 }
 
 #[test]
 fn a_promise_is_kept_although_the_renewal_never_reached_the_log() {
     let mut cluster = TestCluster::new();
-    cluster.pass(TTL - 10);
+    cluster.advance(TTL - 10);
     let (now, (replica, state)) = (cluster.now(), &mut cluster.members[1]);
     state.awaited.insert(77);
-    replica.renewals.take(77, Renewal { lease: 1, user: String::new() }, now.monotonic);
-    cluster.pass(TTL);
+    replica.renewals.track(77, Renewal { lease: 1, user: String::new() }, now.monotonic);
+    cluster.advance(TTL);
     assert_eq!(cluster.answers.get(&77), Some(&TTL_S));
-    assert!(cluster.has(0, 1) && !cluster.has(0, 2));
+    assert!(cluster.has_lease(0, 1) && !cluster.has_lease(0, 2));
 }
 
 #[test]
-fn nothing_is_promised_of_a_lease_whose_end_is_in_the_log() {
+fn no_promise_for_a_lease_whose_expiry_is_in_the_log() {
     let mut cluster = TestCluster::new();
-    cluster.pass(10);
+    cluster.advance(10);
     assert_eq!(cluster.renew(0, 2), Some(TTL_S));
     cluster.stall(&ALL, true);
-    cluster.pass(11);
+    cluster.advance(11);
     assert_eq!(cluster.renew(1, 2), Some(TTL_S), "lease 2 had not expired");
     assert_eq!(cluster.renew(1, 1), None);
     cluster.stall(&ALL, false);
-    cluster.pass(1);
+    cluster.advance(1);
     assert_eq!(cluster.answers.get(&cluster.requests), Some(&0));
-    assert!(!cluster.has(0, 1) && cluster.has(0, 2));
+    assert!(!cluster.has_lease(0, 1) && cluster.has_lease(0, 2));
 }
 
 #[test]
-fn nothing_is_promised_of_a_lease_whose_revocation_the_leader_has_not_applied() {
+fn no_promise_for_a_lease_with_an_unapplied_revocation() {
     let mut cluster = TestCluster::new();
     cluster.not_applying = Some(1);
     cluster.request(1, V3Op::RevokeLease(1));
-    cluster.pass(1);
-    assert!(cluster.has(0, 1) && !cluster.has(1, 1));
+    cluster.advance(1);
+    assert!(cluster.has_lease(0, 1) && !cluster.has_lease(1, 1));
     assert_eq!(cluster.renew(0, 1), None);
 }
 
@@ -303,12 +305,12 @@ fn a_leader_of_an_earlier_release_renews_through_the_log_alone() {
     cluster.stall(&ALL, true);
     assert_eq!(cluster.renew(1, 1), None);
     cluster.stall(&ALL, false);
-    cluster.pass(1);
+    cluster.advance(1);
     assert_eq!(cluster.answers.get(&cluster.requests), Some(&TTL_S));
 }
 
 #[test]
-fn one_disk_that_stalls_for_less_than_half_a_minute_changes_no_leader() {
+fn disk_stall_under_30_seconds_causes_no_leader_change() {
     for stalled in [0, 1] {
         let mut cluster = TestCluster::new();
         let before = cluster.members[0].0.leadership();
@@ -327,16 +329,16 @@ fn a_former_leader_whose_disk_hangs_goes_on_renewing() {
     for second in 0..50 {
         assert_eq!(cluster.renew(0, 1), Some(TTL_S), "second {second}");
     }
-    assert!(!cluster.leads(0) && cluster.has(1, 1) && !cluster.has(1, 2));
+    assert!(!cluster.leads(0) && cluster.has_lease(1, 1) && !cluster.has_lease(1, 2));
     let stalled = |cluster: &TestCluster| ALL.map(|member| cluster.members[member].0.is_stalled());
     assert_eq!(stalled(&cluster), [true, false, false]);
     cluster.stall(&[0], false);
-    cluster.pass(1);
+    cluster.advance(1);
     assert_eq!(stalled(&cluster), [false; 3]);
 }
 
 #[test]
-fn a_leader_stays_while_no_majority_can_save_a_vote() {
+fn leader_stays_while_no_quorum_can_persist_a_vote() {
     let mut cluster = TestCluster::new();
     cluster.stall(&[0, 1], true);
     for second in 0..70 {
@@ -355,28 +357,28 @@ fn a_pause_of_the_process_does_not_count_as_waiting_for_the_disk() {
     let now = cluster.now();
     cluster.members[0].0.step(heartbeat, now);
     cluster.round(0);
-    assert!(cluster.members[0].0.core.is_silenced() && !cluster.members[0].0.is_stalled());
+    assert!(cluster.members[0].0.core.is_holding_messages() && !cluster.members[0].0.is_stalled());
 }
 
 #[test]
-fn leases_keep_their_time_only_once_every_member_can_apply_a_checkpoint() {
+fn remaining_ttl_survives_leader_change_only_if_all_members_support_lease_checkpoints() {
     let mut cluster = TestCluster::with_checkpoints(true);
     cluster.without_checkpoints = Some(3);
     cluster.request(0, V3Op::GrantLease(GrantLease { id: 3, ttl_s: 100 }));
     // Lets 20 s pass, and cuts off the leader until another one leads. Returns the seconds that the lease has left then.
     let change_leader = |cluster: &mut TestCluster| {
-        cluster.pass(200);
+        cluster.advance(200);
         let former = ALL.into_iter().find(|member| cluster.leads(*member)).unwrap();
         cluster.cut_off = Some(former as u64 + 1);
-        cluster.pass(40);
+        cluster.advance(40);
         cluster.cut_off = None;
-        cluster.pass(5);
+        cluster.advance(5);
         assert!(!cluster.leads(former) && !cluster.leads(2));
         let lease = cluster.members[0].1.machine.keyspace.leases().get(3).unwrap();
-        lease.left_ns(cluster.now().steady_ns) / 1_000_000_000
+        lease.remaining_ns(cluster.now().steady_ns) / 1_000_000_000
     };
     let checkpoints = |cluster: &TestCluster| ALL.map(|member| cluster.members[member].1.lease_checkpoint());
-    cluster.pass(200);
+    cluster.advance(200);
     assert_eq!(checkpoints(&cluster), [None; 3]);
     assert!(change_leader(&mut cluster) >= 95);
     assert_eq!(checkpoints(&cluster), [None; 3]);

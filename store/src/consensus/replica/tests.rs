@@ -6,7 +6,7 @@
 use raft::eraftpb::{Entry, HardState};
 
 use super::*;
-use crate::consensus::raft_node::CoreConfig;
+use crate::consensus::raft_node::RaftNodeConfig;
 use crate::logging::capture::LogCapture;
 use crate::state_machine::MemberChange;
 use crate::storage::raft_log::LogError;
@@ -14,7 +14,7 @@ use crate::storage::raft_log::mem::MemLog;
 
 const START: Position = Position { index: 3, term: 1 };
 const TICK: Duration = Duration::from_millis(100);
-const MOST: Unapplied = Unapplied { entries: 64, bytes: 1 << 20 };
+const BACKLOG_LIMIT: Unapplied = Unapplied { entries: 64, bytes: 1 << 20 };
 
 /// An in-memory log that counts the appends that contain entries.
 #[derive(Default)]
@@ -73,7 +73,7 @@ thread_local! {
 }
 
 #[derive(Default)]
-struct TestSurroundings {
+struct TestContext {
     /// There is no connection to any member.
     cut_off: bool,
     next_expiry: Option<i64>,
@@ -86,8 +86,8 @@ struct TestSurroundings {
     pending_alarm: Option<Command>,
 }
 
-impl Surroundings for TestSurroundings {
-    fn reaches(&self, _: u64) -> bool {
+impl ReplicaContext for TestContext {
+    fn is_connected(&self, _: u64) -> bool {
         !self.cut_off
     }
     fn next_expiry(&self) -> Option<i64> {
@@ -121,7 +121,7 @@ impl Surroundings for TestSurroundings {
 
 struct TestReplica {
     replica: Replica<CountedLog, NumberedReader>,
-    around: TestSurroundings,
+    context: TestContext,
     sent: Vec<Message>,
     now: Instant,
     wall_ns: i64,
@@ -135,8 +135,8 @@ fn begin() -> Instant {
 impl TestReplica {
     fn new(voters: &[u64]) -> TestReplica {
         let config =
-            CoreConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
-        let mut core = Core::new(&config, voters.to_vec(), START, CountedLog::default()).unwrap();
+            RaftNodeConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
+        let mut core = RaftNode::new(&config, voters.to_vec(), START, CountedLog::default()).unwrap();
         if voters == [1] {
             core.campaign();
         }
@@ -144,19 +144,19 @@ impl TestReplica {
             lease_checkpoints: false,
             member: 1,
             tick: TICK,
-            start: 7,
+            incarnation: 7,
             cluster_version: "3.5.0",
             check_period: Some(4 * TICK),
             catch_up_entries: 2,
-            max_unapplied: MOST,
+            max_unapplied: BACKLOG_LIMIT,
             request_timeout: Duration::from_secs(5),
             strict_removals: true,
-            expire_most: 10,
+            expire_batch_size: 10,
         };
         let now = begin();
         let replica = Replica::new(core, START.index, settings, now);
-        let around = TestSurroundings { api: ClusterApi::V3, ..TestSurroundings::default() };
-        TestReplica { replica, around, sent: Vec::new(), now, wall_ns: 77 }
+        let context = TestContext { api: ClusterApi::V3, ..TestContext::default() };
+        TestReplica { replica, context, sent: Vec::new(), now, wall_ns: 77 }
     }
 
     fn time(&self) -> Now {
@@ -165,12 +165,12 @@ impl TestReplica {
 
     fn round(&mut self) -> RoundResult {
         let now = self.time();
-        let mut result = self.replica.round(now, &self.around).unwrap();
+        let mut result = self.replica.round(now, &self.context).unwrap();
         self.sent.append(&mut result.messages);
         result
     }
 
-    fn later(&mut self, millis: u64) -> RoundResult {
+    fn round_after(&mut self, millis: u64) -> RoundResult {
         self.now += Duration::from_millis(millis);
         self.round()
     }
@@ -206,24 +206,24 @@ impl TestReplica {
     /// Makes this member the leader, with the vote of member 2, which has its entries.
     fn lead_with_two(&mut self) {
         while self.sent(MessageType::MsgRequestPreVote).is_empty() {
-            self.later(100);
+            self.round_after(100);
         }
         self.step(MessageType::MsgRequestPreVoteResponse, |_| ());
         self.round();
         self.step(MessageType::MsgRequestVoteResponse, |_| ());
-        assert!(self.round().leadership.is_some_and(|new| new.leads && new.term == 2));
+        assert!(self.round().leadership.is_some_and(|new| new.is_leader && new.term == 2));
         let last = self.replica.log().last_index();
-        self.answer(last);
+        self.acknowledge(last);
         self.round();
     }
 
     /// Member 2 acknowledges the entries up to `index`.
-    fn answer(&mut self, index: u64) {
+    fn acknowledge(&mut self, index: u64) {
         self.step(MessageType::MsgAppendResponse, |message| message.index = index);
     }
 
     /// Takes the work for the apply thread. Returns its commands in order, and the index of the last entry.
-    fn work(&mut self) -> (Vec<CommandWithId>, u64) {
+    fn take_commands(&mut self) -> (Vec<CommandWithId>, u64) {
         let (mut commands, mut last) = (Vec::new(), 0);
         while let Some(work) = self.replica.tasks().pop_front() {
             let ApplyTask::Apply(entries) = work else { panic!("no snapshot is wanted") };
@@ -236,13 +236,13 @@ impl TestReplica {
 
     /// Applies all waiting entries and returns their commands.
     fn apply_all(&mut self) -> Vec<Command> {
-        let (commands, last) = self.work();
-        self.replica.note_applied(last);
+        let (commands, last) = self.take_commands();
+        self.replica.record_applied(last);
         commands.into_iter().map(|envelope| envelope.command).collect()
     }
 
     fn numbers(&mut self) -> Vec<u64> {
-        self.work().0.iter().map(|envelope| envelope.id.number).collect()
+        self.take_commands().0.iter().map(|envelope| envelope.id.number).collect()
     }
 
     fn step(&mut self, kind: MessageType, fill: impl FnOnce(&mut Message)) {
@@ -260,26 +260,26 @@ impl TestReplica {
 
 #[test]
 fn proposals_of_one_round_are_written_together() {
-    let mut stage = TestReplica::new(&[1]);
-    assert!(stage.round().leadership.is_some_and(|new| new.leads));
-    let writes = stage.replica.log().1;
-    (1..=100).for_each(|number| stage.propose(number, 1000));
-    stage.round();
-    assert_eq!(stage.numbers(), (1..=100).collect::<Vec<_>>());
-    assert_eq!(stage.replica.log().1, writes + 1);
+    let mut fixture = TestReplica::new(&[1]);
+    assert!(fixture.round().leadership.is_some_and(|new| new.is_leader));
+    let writes = fixture.replica.log().1;
+    (1..=100).for_each(|number| fixture.propose(number, 1000));
+    fixture.round();
+    assert_eq!(fixture.numbers(), (1..=100).collect::<Vec<_>>());
+    assert_eq!(fixture.replica.log().1, writes + 1);
 }
 
 #[test]
 fn proposals_wait_for_a_leader_until_their_deadline() {
-    let mut stage = TestReplica::new(&[1, 2]);
-    stage.propose(1, 150);
-    stage.propose(2, 5000);
-    stage.round();
-    stage.later(200);
-    assert!(stage.sent(MessageType::MsgPropose).is_empty());
-    stage.step(MessageType::MsgHeartbeat, |_| ());
-    assert_eq!(stage.round().leadership.unwrap().leader, 2);
-    let passed_on = stage.sent(MessageType::MsgPropose);
+    let mut fixture = TestReplica::new(&[1, 2]);
+    fixture.propose(1, 150);
+    fixture.propose(2, 5000);
+    fixture.round();
+    fixture.round_after(200);
+    assert!(fixture.sent(MessageType::MsgPropose).is_empty());
+    fixture.step(MessageType::MsgHeartbeat, |_| ());
+    assert_eq!(fixture.round().leadership.unwrap().leader, 2);
+    let passed_on = fixture.sent(MessageType::MsgPropose);
     let entries: Vec<_> = passed_on.iter().flat_map(|message| message.entries.iter()).collect();
     assert_eq!(entries.len(), 1, "the first one's deadline had passed; the second leaves in the same round");
     assert_eq!(CommandWithId::decode(&entries[0].data).unwrap().id.number, 2);
@@ -287,38 +287,38 @@ fn proposals_wait_for_a_leader_until_their_deadline() {
 
 #[test]
 fn proposals_wait_for_a_connection_to_the_leader() {
-    let mut stage = TestReplica::new(&[1, 2]);
-    stage.step(MessageType::MsgHeartbeat, |_| ());
-    stage.round();
-    stage.around.cut_off = true;
-    stage.propose(1, 5000);
-    stage.round();
-    assert!(stage.sent(MessageType::MsgPropose).is_empty(), "it would be lost");
-    stage.around.cut_off = false;
-    stage.later(100);
-    assert_eq!(stage.sent(MessageType::MsgPropose).len(), 1);
+    let mut fixture = TestReplica::new(&[1, 2]);
+    fixture.step(MessageType::MsgHeartbeat, |_| ());
+    fixture.round();
+    fixture.context.cut_off = true;
+    fixture.propose(1, 5000);
+    fixture.round();
+    assert!(fixture.sent(MessageType::MsgPropose).is_empty(), "it would be lost");
+    fixture.context.cut_off = false;
+    fixture.round_after(100);
+    assert_eq!(fixture.sent(MessageType::MsgPropose).len(), 1);
 }
 
 /// A leader that has just been restarted does not know yet who leads, and others still send it their proposals.
 #[test]
-fn a_member_without_a_leader_keeps_what_it_is_sent_for_a_while() {
-    let mut stage = TestReplica::new(&[1, 2, 3]);
-    let forward = |stage: &mut TestReplica, number| {
+fn leaderless_member_holds_forwarded_proposals_until_their_deadline() {
+    let mut fixture = TestReplica::new(&[1, 2, 3]);
+    let forward = |fixture: &mut TestReplica, number| {
         let data = TestReplica::command(number, "").into();
-        stage.step(MessageType::MsgPropose, |message| {
+        fixture.step(MessageType::MsgPropose, |message| {
             message.from = 3;
             message.term = 0;
             message.set_entries(vec![Entry { data, ..Entry::default() }].into());
         });
     };
-    forward(&mut stage, 1);
-    (0..6).for_each(|_| drop(stage.later(900)));
-    forward(&mut stage, 2);
-    stage.later(100);
-    assert!(stage.sent(MessageType::MsgPropose).is_empty());
-    stage.step(MessageType::MsgHeartbeat, |message| message.term = 100);
-    stage.round();
-    let passed_on = stage.sent(MessageType::MsgPropose);
+    forward(&mut fixture, 1);
+    (0..6).for_each(|_| drop(fixture.round_after(900)));
+    forward(&mut fixture, 2);
+    fixture.round_after(100);
+    assert!(fixture.sent(MessageType::MsgPropose).is_empty());
+    fixture.step(MessageType::MsgHeartbeat, |message| message.term = 100);
+    fixture.round();
+    let passed_on = fixture.sent(MessageType::MsgPropose);
     let numbers = passed_on.iter().flat_map(|message| message.entries.iter());
     let numbers: Vec<_> =
         numbers.map(|entry| CommandWithId::decode(&entry.data).unwrap().id.number).collect();
@@ -327,21 +327,21 @@ fn a_member_without_a_leader_keeps_what_it_is_sent_for_a_while() {
 
 #[test]
 fn proposals_beyond_the_limit_are_refused() {
-    let mut stage = TestReplica::new(&[1, 2]);
-    (0..4100).for_each(|number| stage.propose(number, 1000));
-    let refused = stage.round().refused;
+    let mut fixture = TestReplica::new(&[1, 2]);
+    (0..4100).for_each(|number| fixture.propose(number, 1000));
+    let refused = fixture.round().refused;
     assert_eq!(refused, [4096, 4097, 4098, 4099]);
 }
 
 #[test]
-fn a_proposal_gives_up_its_memory_when_it_enters_the_log() {
-    let mut stage = TestReplica::new(&[1]);
-    stage.round();
+fn proposal_releases_its_memory_when_it_enters_the_log() {
+    let mut fixture = TestReplica::new(&[1]);
+    fixture.round();
     let memory = std::sync::Arc::new(());
     let (id, command) = (RequestId { member: 1, number: 1 }, Command::Check(None));
     let (data, deadline) =
-        (CommandWithId { id, command }.encode().into(), stage.now + Duration::from_secs(1));
-    stage.replica.propose(Proposal {
+        (CommandWithId { id, command }.encode().into(), fixture.now + Duration::from_secs(1));
+    fixture.replica.propose(Proposal {
         number: 1,
         data,
         ttl_ns: None,
@@ -350,337 +350,342 @@ fn a_proposal_gives_up_its_memory_when_it_enters_the_log() {
         memory: Some(memory.clone()),
     });
     assert_eq!(std::sync::Arc::strong_count(&memory), 2);
-    stage.round();
+    fixture.round();
     assert_eq!(std::sync::Arc::strong_count(&memory), 1, "new writes would wait for the log's cache");
 }
 
 #[test]
-fn a_proposal_that_finds_no_leader_gives_up_its_memory_at_its_deadline() {
-    let mut stage = TestReplica::new(&[1, 2]);
+fn proposal_without_a_leader_releases_its_memory_at_its_deadline() {
+    let mut fixture = TestReplica::new(&[1, 2]);
     let memory = std::sync::Arc::new(());
-    stage.replica.propose(Proposal {
+    fixture.replica.propose(Proposal {
         number: 1,
         data: TestReplica::command(1, "x").into(),
         ttl_ns: None,
-        deadline: stage.now + Duration::from_millis(150),
+        deadline: fixture.now + Duration::from_millis(150),
         renewal: None,
         memory: Some(memory.clone()),
     });
-    stage.later(100);
+    fixture.round_after(100);
     assert_eq!(std::sync::Arc::strong_count(&memory), 2);
-    stage.later(100);
+    fixture.round_after(100);
     assert_eq!(std::sync::Arc::strong_count(&memory), 1);
 }
 
 #[test]
 fn proposals_wait_while_applying_is_behind() {
-    let mut stage = TestReplica::new(&[1]);
-    stage.round();
+    let mut fixture = TestReplica::new(&[1]);
+    fixture.round();
     for number in 0..100 {
-        stage.propose(number, 1000);
-        stage.round();
+        fixture.propose(number, 1000);
+        fixture.round();
     }
     // The first of the 64 entries is the empty one of the new leader.
-    let (first, last) = stage.work();
+    let (first, last) = fixture.take_commands();
     assert_eq!(first.len(), 63);
-    stage.round();
+    fixture.round();
     assert_eq!(
-        stage.numbers().len(),
+        fixture.numbers().len(),
         0,
         "entries that are queued for the apply thread still count as unapplied"
     );
-    assert!(stage.replica.waits_for_apply());
-    stage.replica.note_applied(last);
-    assert!(stage.replica.next_tick() <= stage.now, "the next round is due at once");
-    stage.round();
-    assert_eq!(first.len() + stage.numbers().len(), 100);
+    assert!(fixture.replica.waits_for_apply());
+    fixture.replica.record_applied(last);
+    assert!(fixture.replica.next_tick() <= fixture.now, "the next round is due at once");
+    fixture.round();
+    assert_eq!(first.len() + fixture.numbers().len(), 100);
 }
 
 /// An election reads the entries after the last one that raft knows to be applied.
 #[test]
 fn the_log_is_compacted_only_up_to_the_index_that_raft_knows_to_be_applied() {
-    let mut stage = TestReplica::new(&[1, 2]);
+    let mut fixture = TestReplica::new(&[1, 2]);
     // Each entry is larger than the part of the log that is kept for briefly unreachable members.
-    stage.append(4, 20, &"v".repeat(2 << 20));
-    let (_, last) = stage.work();
-    stage.replica.note_applied(10);
-    stage.replica.shrink(last);
-    assert_eq!(stage.replica.log().truncated().index, 10);
-    stage.step(MessageType::MsgTimeoutNow, |_| ());
-    stage.round();
-    stage.replica.note_applied(last);
-    stage.replica.shrink(last);
-    assert_eq!(stage.replica.log().truncated().index, last);
+    fixture.append(4, 20, &"v".repeat(2 << 20));
+    let (_, last) = fixture.take_commands();
+    fixture.replica.record_applied(10);
+    fixture.replica.shrink(last);
+    assert_eq!(fixture.replica.log().truncated().index, 10);
+    fixture.step(MessageType::MsgTimeoutNow, |_| ());
+    fixture.round();
+    fixture.replica.record_applied(last);
+    fixture.replica.shrink(last);
+    assert_eq!(fixture.replica.log().truncated().index, last);
 }
 
 #[test]
 fn an_expired_proposal_is_dropped_when_applying_has_caught_up() {
-    let mut stage = TestReplica::new(&[1]);
-    stage.round();
+    let mut fixture = TestReplica::new(&[1]);
+    fixture.round();
     for number in 0..80 {
-        stage.propose(number, 150);
-        stage.round();
+        fixture.propose(number, 150);
+        fixture.round();
     }
-    let (first, last) = stage.work();
+    let (first, last) = fixture.take_commands();
     assert!(first.len() < 80);
-    stage.propose(80, 1000);
-    stage.now += Duration::from_millis(500);
-    stage.replica.note_applied(last);
-    stage.round();
-    assert_eq!(stage.numbers(), [80], "the clients of the other proposals have timed out");
+    fixture.propose(80, 1000);
+    fixture.now += Duration::from_millis(500);
+    fixture.replica.record_applied(last);
+    fixture.round();
+    assert_eq!(fixture.numbers(), [80], "the clients of the other proposals have timed out");
 }
 
 #[test]
 fn a_follower_takes_no_entries_while_applying_is_behind() {
-    let mut stage = TestReplica::new(&[1, 2]);
+    let mut fixture = TestReplica::new(&[1, 2]);
     for index in 4..1000 {
-        stage.append(index, 1, "");
+        fixture.append(index, 1, "");
     }
-    let (_, last) = stage.work();
-    assert_eq!(last, 3 + MOST.entries);
-    stage.sent(MessageType::MsgAppendResponse);
-    stage.step(MessageType::MsgHeartbeat, |message| message.commit = last);
-    stage.round();
-    assert_eq!(stage.sent(MessageType::MsgHeartbeatResponse).len(), 1, "heartbeats are still answered");
+    let (_, last) = fixture.take_commands();
+    assert_eq!(last, 3 + BACKLOG_LIMIT.entries);
+    fixture.sent(MessageType::MsgAppendResponse);
+    fixture.step(MessageType::MsgHeartbeat, |message| message.commit = last);
+    fixture.round();
+    assert_eq!(fixture.sent(MessageType::MsgHeartbeatResponse).len(), 1, "heartbeats are still answered");
     // Entries are accepted again only when the backlog is below half of the limit.
-    stage.replica.note_applied(4);
-    stage.append(last + 1, 1, "");
-    assert_eq!(stage.replica.log().last_index(), last);
-    stage.replica.note_applied(4 + MOST.entries / 2);
-    stage.append(last + 1, 1, "");
-    assert_eq!(stage.replica.log().last_index(), last + 1);
-    stage.replica.note_applied(last);
+    fixture.replica.record_applied(4);
+    fixture.append(last + 1, 1, "");
+    assert_eq!(fixture.replica.log().last_index(), last);
+    fixture.replica.record_applied(4 + BACKLOG_LIMIT.entries / 2);
+    fixture.append(last + 1, 1, "");
+    assert_eq!(fixture.replica.log().last_index(), last + 1);
+    fixture.replica.record_applied(last);
     // The leader finds out which entries are missing.
-    stage.append(last + 3, 1, "");
-    let answers = stage.sent(MessageType::MsgAppendResponse);
+    fixture.append(last + 3, 1, "");
+    let answers = fixture.sent(MessageType::MsgAppendResponse);
     assert!(answers.last().is_some_and(|answer| answer.reject && answer.reject_hint == last + 1));
-    stage.append(last + 2, 2, "");
-    assert_eq!(stage.replica.log().last_index(), last + 3);
+    fixture.append(last + 2, 2, "");
+    assert_eq!(fixture.replica.log().last_index(), last + 3);
 }
 
 #[test]
 fn the_backlog_is_limited_by_bytes_also_within_a_round() {
-    let mut stage = TestReplica::new(&[1, 2]);
+    let mut fixture = TestReplica::new(&[1, 2]);
     for index in 4..40 {
-        stage.append_message(index, 1, &"x".repeat(100 << 10));
+        fixture.append_message(index, 1, &"x".repeat(100 << 10));
     }
-    stage.round();
-    assert_eq!(stage.replica.log().last_index(), 3 + 11, "eleven are more than a mebibyte");
+    fixture.round();
+    assert_eq!(fixture.replica.log().last_index(), 3 + 11, "eleven are more than a mebibyte");
 }
 
 #[test]
-fn forwarded_proposals_wait_too() {
-    let mut stage = TestReplica::new(&[1]);
-    stage.round();
-    let pass_on = |stage: &mut TestReplica, number, value: &str| {
+fn forwarded_proposals_wait_up_to_a_limit_while_applying_is_behind() {
+    let mut fixture = TestReplica::new(&[1]);
+    fixture.round();
+    let pass_on = |fixture: &mut TestReplica, number, value: &str| {
         let data = TestReplica::command(number, value).into();
-        stage.step(MessageType::MsgPropose, |message| {
+        fixture.step(MessageType::MsgPropose, |message| {
             message.term = 0;
             message.set_entries(vec![Entry { data, ..Entry::default() }].into());
         });
-        stage.round();
+        fixture.round();
     };
-    (0..100).for_each(|number| pass_on(&mut stage, number, ""));
-    let (first, last) = stage.work();
+    (0..100).for_each(|number| pass_on(&mut fixture, number, ""));
+    let (first, last) = fixture.take_commands();
     assert_eq!(first.len(), 63);
-    stage.replica.note_applied(last);
-    stage.round();
-    assert_eq!(first.len() + stage.numbers().len(), 100);
+    fixture.replica.record_applied(last);
+    fixture.round();
+    assert_eq!(first.len() + fixture.numbers().len(), 100);
     // The queue holds at most 16 MiB, in addition to the entries that are accepted until the backlog is full.
-    (0..400).for_each(|number| pass_on(&mut stage, number, &"x".repeat(100 << 10)));
+    (0..400).for_each(|number| pass_on(&mut fixture, number, &"x".repeat(100 << 10)));
     let mut kept = 0;
     loop {
-        let (some, last) = stage.work();
+        let (some, last) = fixture.take_commands();
         if some.is_empty() {
             break;
         }
         kept += some.len();
-        stage.replica.note_applied(last);
-        stage.round();
+        fixture.replica.record_applied(last);
+        fixture.round();
     }
     assert!((150..300).contains(&kept), "{kept}");
 }
 
 #[test]
 fn a_leader_that_has_stopped_applying_transfers_leadership() {
-    let mut stage = TestReplica::new(&[1, 2]);
-    stage.lead_with_two();
-    let handed_over = |stage: &mut TestReplica| stage.sent(MessageType::MsgTimeoutNow).len();
+    let mut fixture = TestReplica::new(&[1, 2]);
+    fixture.lead_with_two();
+    let handed_over = |fixture: &mut TestReplica| fixture.sent(MessageType::MsgTimeoutNow).len();
     // Time passes, and the only messages from the other member are those that keep this one leader.
-    let pass = |stage: &mut TestReplica, ticks: u32| {
+    let pass = |fixture: &mut TestReplica, ticks: u32| {
         let mut times = 0;
         for _ in 0..ticks {
-            let last = stage.replica.log().last_index();
-            stage.answer(last);
-            stage.later(100);
-            times += handed_over(stage);
+            let last = fixture.replica.log().last_index();
+            fixture.acknowledge(last);
+            fixture.round_after(100);
+            times += handed_over(fixture);
         }
         times
     };
-    assert_eq!(pass(&mut stage, 40), 0, "nothing waits to be applied but its first entry");
-    (0..100).for_each(|number| stage.propose(number, 1000));
-    stage.round();
-    let last = stage.replica.log().last_index();
-    stage.answer(last);
-    stage.round();
-    assert!(stage.replica.is_behind());
-    assert_eq!(pass(&mut stage, 25), 0);
-    stage.replica.note_applied(5);
-    assert_eq!(pass(&mut stage, 25), 0, "progress restarts the timer");
-    assert_eq!(pass(&mut stage, 10), 1);
-    stage.replica.note_applied(last);
-    assert_eq!(pass(&mut stage, 100), 0);
+    assert_eq!(pass(&mut fixture, 40), 0, "nothing waits to be applied but its first entry");
+    (0..100).for_each(|number| fixture.propose(number, 1000));
+    fixture.round();
+    let last = fixture.replica.log().last_index();
+    fixture.acknowledge(last);
+    fixture.round();
+    assert!(fixture.replica.is_behind());
+    assert_eq!(pass(&mut fixture, 25), 0);
+    fixture.replica.record_applied(5);
+    assert_eq!(pass(&mut fixture, 25), 0, "progress restarts the timer");
+    assert_eq!(pass(&mut fixture, 10), 1);
+    fixture.replica.record_applied(last);
+    assert_eq!(pass(&mut fixture, 100), 0);
 }
 
 #[test]
 fn a_read_is_served_when_the_state_is_applied_up_to_the_confirmed_index() {
-    let mut stage = TestReplica::new(&[1]);
-    stage.round();
-    stage.propose(1, 1000);
-    stage.round();
-    let (_, last) = stage.work();
-    stage.replica.read(NumberedReader(2));
-    stage.replica.read(NumberedReader(3));
-    stage.round();
-    assert!(stage.replica.waits_for_apply());
-    assert_eq!(stage.replica.note_applied(last - 1), []);
-    assert_eq!(stage.replica.note_applied(last), [NumberedReader(2)], "the disconnected reader is dropped");
+    let mut fixture = TestReplica::new(&[1]);
+    fixture.round();
+    fixture.propose(1, 1000);
+    fixture.round();
+    let (_, last) = fixture.take_commands();
+    fixture.replica.read(NumberedReader(2));
+    fixture.replica.read(NumberedReader(3));
+    fixture.round();
+    assert!(fixture.replica.waits_for_apply());
+    assert_eq!(fixture.replica.record_applied(last - 1), []);
+    assert_eq!(
+        fixture.replica.record_applied(last),
+        [NumberedReader(2)],
+        "the disconnected reader is dropped"
+    );
 }
 
 #[test]
 fn an_unanswered_read_request_is_repeated_and_later_reads_share_the_next_one() {
-    let mut stage = TestReplica::new(&[1, 2]);
-    stage.step(MessageType::MsgHeartbeat, |_| ());
-    stage.replica.read(NumberedReader(2));
-    stage.round();
-    let first = stage.sent(MessageType::MsgReadIndex);
+    let mut fixture = TestReplica::new(&[1, 2]);
+    fixture.step(MessageType::MsgHeartbeat, |_| ());
+    fixture.replica.read(NumberedReader(2));
+    fixture.round();
+    let first = fixture.sent(MessageType::MsgReadIndex);
     assert_eq!(first.len(), 1);
-    stage.replica.read(NumberedReader(4));
-    stage.later(299);
-    assert!(stage.sent(MessageType::MsgReadIndex).is_empty());
-    stage.later(1);
-    let again = stage.sent(MessageType::MsgReadIndex);
+    fixture.replica.read(NumberedReader(4));
+    fixture.round_after(299);
+    assert!(fixture.sent(MessageType::MsgReadIndex).is_empty());
+    fixture.round_after(1);
+    let again = fixture.sent(MessageType::MsgReadIndex);
     assert_eq!(again[0].entries[0].data, first[0].entries[0].data);
     assert_eq!(CLOSED_READERS.take(), [2], "a batch stays open until its request is sent");
-    stage.step(MessageType::MsgReadIndexResp, |message| {
+    fixture.step(MessageType::MsgReadIndexResp, |message| {
         message.index = 3;
         message.entries = first[0].entries.clone();
     });
-    stage.round();
-    assert_eq!(stage.replica.note_applied(3), [NumberedReader(2)], "reader 4 arrived after the request");
-    assert_eq!(stage.sent(MessageType::MsgReadIndex).len(), 1, "reader 4 gets its own request");
+    fixture.round();
+    assert_eq!(fixture.replica.record_applied(3), [NumberedReader(2)], "reader 4 arrived after the request");
+    assert_eq!(fixture.sent(MessageType::MsgReadIndex).len(), 1, "reader 4 gets its own request");
 }
 
 #[test]
 fn a_leader_first_sets_the_version_and_then_proposes_expiry() {
-    let mut stage = TestReplica::new(&[1]);
-    stage.around.api = ClusterApi::Undecided;
-    stage.propose(1, 1000);
-    stage.round();
-    stage.later(TICK.as_millis().try_into().unwrap());
-    let commands: Vec<Command> = stage.work().0.into_iter().map(|envelope| envelope.command).collect();
+    let mut fixture = TestReplica::new(&[1]);
+    fixture.context.api = ClusterApi::Undecided;
+    fixture.propose(1, 1000);
+    fixture.round();
+    fixture.round_after(TICK.as_millis().try_into().unwrap());
+    let commands: Vec<Command> =
+        fixture.take_commands().0.into_iter().map(|envelope| envelope.command).collect();
     assert_eq!(commands[0], Command::SetClusterVersion("3.5.0".into()));
-    stage.later(500);
-    assert!(stage.numbers().is_empty(), "nothing expires");
-    stage.around.next_expiry = Some(1000);
+    fixture.round_after(500);
+    assert!(fixture.numbers().is_empty(), "nothing expires");
+    fixture.context.next_expiry = Some(1000);
     let mut commands = Vec::new();
     for _ in 0..10 {
-        stage.later(100);
-        commands.extend(stage.apply_all());
+        fixture.round_after(100);
+        commands.extend(fixture.apply_all());
     }
     assert_eq!(commands, vec![Command::Expire { now_ns: 77, most: 10 }; 2]);
 }
 
 #[test]
 fn remaining_expired_keys_are_removed_at_once_with_the_same_time() {
-    let mut stage = TestReplica::new(&[1]);
-    stage.round();
-    stage.apply_all();
-    stage.around.next_expiry = Some(70);
-    stage.later(500);
-    assert!(stage.replica.waits_for_apply(), "the apply thread must trigger the next round");
+    let mut fixture = TestReplica::new(&[1]);
+    fixture.round();
+    fixture.apply_all();
+    fixture.context.next_expiry = Some(70);
+    fixture.round_after(500);
+    assert!(fixture.replica.waits_for_apply(), "the apply thread must trigger the next round");
     let entry = Command::Expire { now_ns: 77, most: 10 };
     for _ in 0..5 {
-        assert!(stage.replica.next_tick() > stage.now, "only one entry is in flight");
-        stage.round();
-        assert_eq!(stage.apply_all(), std::slice::from_ref(&entry));
-        assert!(stage.replica.next_tick() <= stage.now, "the next entry is due at once");
-        stage.wall_ns = 30;
-        stage.round();
+        assert!(fixture.replica.next_tick() > fixture.now, "only one entry is in flight");
+        fixture.round();
+        assert_eq!(fixture.apply_all(), std::slice::from_ref(&entry));
+        assert!(fixture.replica.next_tick() <= fixture.now, "the next entry is due at once");
+        fixture.wall_ns = 30;
+        fixture.round();
     }
-    assert_eq!(stage.apply_all(), [entry]);
-    stage.around.next_expiry = Some(78);
-    stage.round();
-    assert_eq!(stage.apply_all(), [], "keys that expire later wait for the next period");
-    assert!(!stage.replica.waits_for_apply() && stage.replica.next_tick() > stage.now);
+    assert_eq!(fixture.apply_all(), [entry]);
+    fixture.context.next_expiry = Some(78);
+    fixture.round();
+    assert_eq!(fixture.apply_all(), [], "keys that expire later wait for the next period");
+    assert!(!fixture.replica.waits_for_apply() && fixture.replica.next_tick() > fixture.now);
 }
 
 #[test]
 fn a_locked_state_is_read_at_the_next_tick() {
-    let mut stage = TestReplica::new(&[1]);
-    stage.round();
-    stage.apply_all();
-    stage.around.check = Some(Command::Check(None));
-    stage.around.busy = true;
-    (0..10).for_each(|_| drop(stage.later(100)));
-    assert_eq!(stage.apply_all(), []);
-    stage.around.busy = false;
-    stage.later(100);
-    assert_eq!(stage.apply_all(), [Command::Check(None)]);
+    let mut fixture = TestReplica::new(&[1]);
+    fixture.round();
+    fixture.apply_all();
+    fixture.context.check = Some(Command::Check(None));
+    fixture.context.busy = true;
+    (0..10).for_each(|_| drop(fixture.round_after(100)));
+    assert_eq!(fixture.apply_all(), []);
+    fixture.context.busy = false;
+    fixture.round_after(100);
+    assert_eq!(fixture.apply_all(), [Command::Check(None)]);
 }
 
 #[test]
 fn an_undecodable_proposal_from_a_peer_is_refused() {
     let command =
         || CommandWithId { id: RequestId { member: 2, number: 5 }, command: Command::Check(None) }.encode();
-    let mut stage = TestReplica::new(&[1]);
-    stage.round();
-    stage.work();
+    let mut fixture = TestReplica::new(&[1]);
+    fixture.round();
+    fixture.take_commands();
     let mut proposed = |data: &[Vec<u8>]| {
-        let last = stage.replica.log().last_index();
-        stage.step(MessageType::MsgPropose, |message| {
+        let last = fixture.replica.log().last_index();
+        fixture.step(MessageType::MsgPropose, |message| {
             // Like a proposal that a follower forwards, it has no term.
             message.term = 0;
             let entry = |data: &Vec<u8>| Entry { data: data.clone().into(), ..Entry::default() };
             message.set_entries(data.iter().map(entry).collect::<Vec<_>>().into());
         });
-        stage.round();
-        stage.replica.log().last_index() - last
+        fixture.round();
+        fixture.replica.log().last_index() - last
     };
     assert_eq!(proposed(&[command()]), 1, "a proposal from a peer is taken");
     assert_eq!(proposed(&[vec![9, 9]]), 0);
     assert_eq!(proposed(&[command(), vec![9, 9]]), 0, "one invalid entry invalidates the whole message");
-    let last = stage.replica.log().last_index();
-    stage.step(MessageType::MsgPropose, |message| {
+    let last = fixture.replica.log().last_index();
+    fixture.step(MessageType::MsgPropose, |message| {
         message.term = 0;
         let (data, context) = (command().into(), vec![0; 1 << 20].into());
         message.set_entries(vec![Entry { data, context, ..Entry::default() }].into());
     });
-    stage.round();
-    assert_eq!(stage.replica.log().last_index(), last, "an entry with an oversized context is refused");
+    fixture.round();
+    assert_eq!(fixture.replica.log().last_index(), last, "an entry with an oversized context is refused");
 }
 
 /// Returns the log output that is produced while `act` runs.
 fn logged(act: impl FnOnce()) -> String {
-    let told = LogCapture::start();
+    let capture = LogCapture::start();
     act();
-    told.text()
+    capture.text()
 }
 
 #[test]
-fn repeated_invalid_messages_are_logged_once_in_a_while() {
-    let mut stage = TestReplica::new(&[1, 2]);
-    let thousand = |stage: &mut TestReplica| {
+fn warnings_about_invalid_messages_are_rate_limited() {
+    let mut fixture = TestReplica::new(&[1, 2]);
+    let thousand = |fixture: &mut TestReplica| {
         logged(|| {
             for _ in 0..1000 {
-                stage.step(MessageType::MsgTransferLeader, |_| ());
-                stage.step(MessageType::MsgPropose, |message| {
+                fixture.step(MessageType::MsgTransferLeader, |_| ());
+                fixture.step(MessageType::MsgPropose, |message| {
                     message.term = 0;
                     message.set_entries(vec![Entry { data: vec![9, 9].into(), ..Entry::default() }].into());
                 });
                 // The raft crate itself logs a warning about this one.
-                stage.step(MessageType::MsgReadIndexResp, |_| ());
-                stage.round();
+                fixture.step(MessageType::MsgReadIndexResp, |_| ());
+                fixture.round();
             }
         })
     };
@@ -688,27 +693,27 @@ fn repeated_invalid_messages_are_logged_once_in_a_while() {
         ["leadership transfer", "not a valid command", "MsgReadIndexResp"]
             .map(|text| log.lines().filter(|line| line.contains(text)).count())
     };
-    assert_eq!(count(&thousand(&mut stage)), [1, 1, 1]);
-    assert_eq!(count(&thousand(&mut stage)), [0, 0, 0]);
+    assert_eq!(count(&thousand(&mut fixture)), [1, 1, 1]);
+    assert_eq!(count(&thousand(&mut fixture)), [0, 0, 0]);
     for _ in 0..301 {
-        stage.later(100);
+        fixture.round_after(100);
     }
-    stage.step(MessageType::MsgHeartbeat, |_| ());
-    let log = thousand(&mut stage);
+    fixture.step(MessageType::MsgHeartbeat, |_| ());
+    let log = thousand(&mut fixture);
     assert_eq!(count(&log), [1, 1, 1]);
     assert_eq!(log.matches("held_back=1999").count(), 3, "{log}");
 }
 
 #[test]
 fn a_leader_proposes_periodic_checks_and_every_member_its_own_alarms() {
-    let mut stage = TestReplica::new(&[1]);
-    stage.round();
-    stage.work();
-    stage.around.check = Some(Command::Check(None));
+    let mut fixture = TestReplica::new(&[1]);
+    fixture.round();
+    fixture.take_commands();
+    fixture.context.check = Some(Command::Check(None));
     let mut commands = Vec::new();
     for _ in 0..12 {
-        stage.later(TICK.as_millis().try_into().unwrap());
-        commands.extend(stage.work().0.into_iter().map(|envelope| envelope.command));
+        fixture.round_after(TICK.as_millis().try_into().unwrap());
+        commands.extend(fixture.take_commands().0.into_iter().map(|envelope| envelope.command));
     }
     assert_eq!(commands, vec![Command::Check(None); 3]);
     let mut follower = TestReplica::new(&[1, 2]);
@@ -719,11 +724,11 @@ fn a_leader_proposes_periodic_checks_and_every_member_its_own_alarms() {
         raise: true,
         text: String::new(),
     };
-    follower.around.check = Some(Command::Check(None));
-    follower.around.pending_alarm = Some(pending_alarm.clone());
+    follower.context.check = Some(Command::Check(None));
+    follower.context.pending_alarm = Some(pending_alarm.clone());
     let mut proposed = Vec::new();
     for _ in 0..25 {
-        follower.later(100);
+        follower.round_after(100);
         follower.step(MessageType::MsgHeartbeat, |_| ());
         for message in follower.sent(MessageType::MsgPropose) {
             proposed.extend(
@@ -740,19 +745,19 @@ fn a_leader_proposes_periodic_checks_and_every_member_its_own_alarms() {
 
 /// The operator would be surprised if the removal happened later, when a member is reachable again.
 #[test]
-fn a_removal_without_a_majority_of_others_is_withdrawn() {
-    let mut stage = TestReplica::new(&[1, 2, 3]);
-    stage.lead_with_two();
-    stage.apply_all();
-    stage.around.member_steps = vec![RoleChange::Remove(2)];
+fn removal_that_would_leave_no_quorum_is_withdrawn() {
+    let mut fixture = TestReplica::new(&[1, 2, 3]);
+    fixture.lead_with_two();
+    fixture.apply_all();
+    fixture.context.member_steps = vec![RoleChange::Remove(2)];
     let mut pass = |ticks: u32| {
         let mut commands = Vec::new();
         for _ in 0..ticks {
-            stage.later(100);
-            let last = stage.replica.log().last_index();
-            stage.answer(last);
-            stage.round();
-            commands.extend(stage.apply_all());
+            fixture.round_after(100);
+            let last = fixture.replica.log().last_index();
+            fixture.acknowledge(last);
+            fixture.round();
+            commands.extend(fixture.apply_all());
         }
         commands.retain(|command| matches!(command, Command::Members(_)));
         commands
@@ -762,33 +767,33 @@ fn a_removal_without_a_majority_of_others_is_withdrawn() {
 }
 
 #[test]
-fn a_follower_keeps_the_clock_of_the_leader_that_tells_it() {
-    let mut stage = TestReplica::new(&[1, 2]);
-    let leader_ns = stage.wall_ns + 120_000_000_000;
-    stage.step(MessageType::MsgHeartbeat, |message| raft_message::set_clock(message, leader_ns));
-    let ahead_ns = stage.replica.leader_ahead_ns();
+fn follower_tracks_the_leaders_clock_from_heartbeats() {
+    let mut fixture = TestReplica::new(&[1, 2]);
+    let leader_ns = fixture.wall_ns + 120_000_000_000;
+    fixture.step(MessageType::MsgHeartbeat, |message| raft_message::set_clock(message, leader_ns));
+    let ahead_ns = fixture.replica.leader_ahead_ns();
     assert!((120_000_000_000..121_000_000_000).contains(&ahead_ns), "{ahead_ns}");
     // A leader of the first release sends heartbeats without its clock.
-    stage.step(MessageType::MsgHeartbeat, |_| ());
-    assert_eq!(stage.replica.leader_ahead_ns(), 0);
+    fixture.step(MessageType::MsgHeartbeat, |_| ());
+    assert_eq!(fixture.replica.leader_ahead_ns(), 0);
 }
 
 #[test]
 fn the_version_rises_once_every_member_applies_requests_of_the_v3_api() {
-    let mut stage = TestReplica::new(&[1, 2]);
-    stage.around.api = ClusterApi::V2;
-    stage.lead_with_two();
+    let mut fixture = TestReplica::new(&[1, 2]);
+    fixture.context.api = ClusterApi::V2;
+    fixture.lead_with_two();
     let mut versions = |has_v3: bool| {
-        stage.step(MessageType::MsgHeartbeatResponse, |message| {
+        fixture.step(MessageType::MsgHeartbeatResponse, |message| {
             if has_v3 {
                 raft_message::set_level(message, raft_message::V3);
             }
         });
-        stage.later(100);
-        let last = stage.replica.log().last_index();
-        stage.answer(last);
-        stage.round();
-        stage.apply_all()
+        fixture.round_after(100);
+        let last = fixture.replica.log().last_index();
+        fixture.acknowledge(last);
+        fixture.round();
+        fixture.apply_all()
     };
     assert_eq!(versions(false), [], "member 2 is of the first release");
     assert_eq!(versions(true), [Command::SetClusterVersion("3.5.0".into())]);
@@ -796,20 +801,21 @@ fn the_version_rises_once_every_member_applies_requests_of_the_v3_api() {
 }
 
 #[test]
-fn a_missing_secret_is_drawn_when_every_member_can_apply_it() {
-    let mut stage = TestReplica::new(&[1, 2]);
-    stage.around.missing_secret = Some(MissingSecret { new: vec![7], is_urgent: false });
-    stage.lead_with_two();
+fn missing_token_secret_is_proposed_once_all_members_support_it() {
+    let mut fixture = TestReplica::new(&[1, 2]);
+    fixture.context.missing_secret = Some(MissingSecret { new: vec![7], is_urgent: false });
+    fixture.lead_with_two();
     let mut secrets = |level: Option<u64>| {
         if let Some(level) = level {
-            stage.step(MessageType::MsgHeartbeatResponse, |message| raft_message::set_level(message, level));
+            fixture
+                .step(MessageType::MsgHeartbeatResponse, |message| raft_message::set_level(message, level));
         }
-        stage.later(100);
-        let last = stage.replica.log().last_index();
-        stage.answer(last);
-        stage.round();
+        fixture.round_after(100);
+        let last = fixture.replica.log().last_index();
+        fixture.acknowledge(last);
+        fixture.round();
         let is_one = |command: &Command| matches!(command, Command::V3(_));
-        stage.apply_all().into_iter().filter(is_one).count()
+        fixture.apply_all().into_iter().filter(is_one).count()
     };
     assert_eq!(secrets(None), 0, "member 2 may run an earlier release");
     assert_eq!(secrets(Some(raft_message::V3)), 0, "member 2 does not support secrets");
@@ -817,42 +823,42 @@ fn a_missing_secret_is_drawn_when_every_member_can_apply_it() {
 }
 
 #[test]
-fn after_a_restore_the_secret_waits_for_nobody() {
-    let mut stage = TestReplica::new(&[1, 2, 3]);
-    stage.around.missing_secret = Some(MissingSecret { new: vec![7], is_urgent: true });
-    stage.lead_with_two();
-    stage.apply_all();
-    stage.later(100);
-    let last = stage.replica.log().last_index();
-    stage.answer(last);
-    stage.round();
-    assert!(stage.apply_all().iter().any(|command| matches!(command, Command::V3(_))));
+fn token_secret_is_proposed_without_waiting_after_a_restore() {
+    let mut fixture = TestReplica::new(&[1, 2, 3]);
+    fixture.context.missing_secret = Some(MissingSecret { new: vec![7], is_urgent: true });
+    fixture.lead_with_two();
+    fixture.apply_all();
+    fixture.round_after(100);
+    let last = fixture.replica.log().last_index();
+    fixture.acknowledge(last);
+    fixture.round();
+    assert!(fixture.apply_all().iter().any(|command| matches!(command, Command::V3(_))));
 }
 
 #[test]
-fn a_new_leader_restarts_the_time_of_leases_before_any_ends() {
+fn new_leader_restarts_lease_ttls_before_expiring_any() {
     let op = |command: &Command| match command {
         Command::V3(request) => (request.now_ns, request.op.clone()),
         other => panic!("{other:?}"),
     };
-    let mut stage = TestReplica::new(&[1]);
-    stage.round();
-    stage.apply_all();
-    stage.around.next_lease_end = Some(50);
-    stage.later(100);
-    let commands = stage.apply_all();
+    let mut fixture = TestReplica::new(&[1]);
+    fixture.round();
+    fixture.apply_all();
+    fixture.context.next_lease_end = Some(50);
+    fixture.round_after(100);
+    let commands = fixture.apply_all();
     assert_eq!(
         commands.iter().map(op).collect::<Vec<_>>(),
         [(77, Some(crate::keyspace::v3::request::V3Op::RestartLeases(())))]
     );
-    stage.around.next_lease_end = Some(78);
-    stage.later(100);
-    assert_eq!(stage.apply_all(), []);
-    stage.wall_ns = 78;
-    stage.later(100);
-    let commands = stage.apply_all();
+    fixture.context.next_lease_end = Some(78);
+    fixture.round_after(100);
+    assert_eq!(fixture.apply_all(), []);
+    fixture.wall_ns = 78;
+    fixture.round_after(100);
+    let commands = fixture.apply_all();
     assert_eq!(
         commands.iter().map(op).collect::<Vec<_>>(),
-        [(78, Some(crate::keyspace::v3::request::V3Op::EndLeases(10)))]
+        [(78, Some(crate::keyspace::v3::request::V3Op::ExpireLeases(10)))]
     );
 }

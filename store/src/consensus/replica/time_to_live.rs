@@ -26,7 +26,7 @@ pub(super) fn entry(data: Bytes, ttl_ns: Option<i64>) -> Entry {
 }
 
 /// Whether the context of a proposed entry is empty or has the length of a time to live. A longer one would escape the memory limits.
-pub(super) fn is_sound(entry: &Entry) -> bool {
+pub(super) fn has_valid_context(entry: &Entry) -> bool {
     matches!(entry.context.len(), 0 | 8)
 }
 
@@ -46,7 +46,7 @@ pub(super) fn set_expiry(entry: &mut Entry, now: Now) {
 }
 
 /// The assumed delay of a heartbeat. It is overestimated, so that no client sees a longer time to live than it asked for.
-const UNDERWAY_NS: i64 = 10_000_000;
+const HEARTBEAT_DELAY_NS: i64 = 10_000_000;
 /// If the clock in a heartbeat is behind the estimate by less than this, the heartbeat was late. If by more, the
 /// leader's clock has been changed.
 const LATE_NS: i64 = 1_000_000_000;
@@ -63,7 +63,7 @@ pub(super) struct LeaderClock {
 impl LeaderClock {
     /// Updates the estimate from a heartbeat that was sent when the leader's clock showed `leader_ns`.
     pub(super) fn observe(&mut self, leader_ns: i64, own_ns: i64) {
-        let seen_ns = leader_ns.saturating_add(UNDERWAY_NS).saturating_sub(own_ns);
+        let seen_ns = leader_ns.saturating_add(HEARTBEAT_DELAY_NS).saturating_sub(own_ns);
         let late = (0..LATE_NS).contains(&self.ahead_ns.saturating_sub(seen_ns));
         self.ahead_ns = if late { seen_ns.max(self.ahead_ns.saturating_sub(SLEW_NS)) } else { seen_ns };
     }
@@ -82,7 +82,7 @@ mod tests {
         CommandWithId { id: RequestId { member: 1, number: 2 }, command: Command::V2(op) }.encode().into()
     }
 
-    fn started(mut entry: Entry) -> Bytes {
+    fn with_leader_expiry(mut entry: Entry) -> Bytes {
         set_expiry(&mut entry, Now { wall_ns: 1000, steady_ns: 2000, monotonic: crate::os::clock::now() });
         assert!(entry.context.is_empty(), "the context must not go into the log");
         entry.data
@@ -90,8 +90,12 @@ mod tests {
 
     #[test]
     fn expiry_is_computed_from_the_leaders_clock() {
-        assert_eq!(started(entry(set(Some(-77)), Some(5))), set(Some(1005)));
-        assert_eq!(started(entry(set(Some(-77)), Some(i64::MAX))), set(None), "never, on overflow");
+        assert_eq!(with_leader_expiry(entry(set(Some(-77)), Some(5))), set(Some(1005)));
+        assert_eq!(
+            with_leader_expiry(entry(set(Some(-77)), Some(i64::MAX))),
+            set(None),
+            "never, on overflow"
+        );
     }
 
     #[test]
@@ -99,7 +103,7 @@ mod tests {
         const SECOND: i64 = 1_000_000_000;
         let mut clock = LeaderClock::default();
         let mut observe = |ahead_ns: i64| {
-            clock.observe(500 * SECOND + ahead_ns - UNDERWAY_NS, 500 * SECOND);
+            clock.observe(500 * SECOND + ahead_ns - HEARTBEAT_DELAY_NS, 500 * SECOND);
             clock.ahead_ns
         };
         assert_eq!(observe(-120 * SECOND), -120 * SECOND);
@@ -116,13 +120,13 @@ mod tests {
     /// proposed.
     #[test]
     fn an_entry_without_a_valid_time_to_live_is_unchanged() {
-        assert_eq!(started(entry(set(Some(7)), None)), set(Some(7)));
+        assert_eq!(with_leader_expiry(entry(set(Some(7)), None)), set(Some(7)));
         let odd = Entry { context: vec![1, 2, 3].into(), ..entry(set(Some(7)), None) };
-        assert_eq!(started(odd), set(Some(7)));
+        assert_eq!(with_leader_expiry(odd), set(Some(7)));
         let version = CommandWithId {
             id: RequestId { member: 0, number: 0 },
             command: Command::SetClusterVersion("3".into()),
         };
-        assert_eq!(started(entry(version.encode().into(), Some(5))), version.encode());
+        assert_eq!(with_leader_expiry(entry(version.encode().into(), Some(5))), version.encode());
     }
 }

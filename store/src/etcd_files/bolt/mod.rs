@@ -20,16 +20,16 @@ mod tests;
 mod write;
 
 pub use read::{Bolt, BoltError};
-pub use write::{Bucket, Layout, Take};
+pub use write::{Bucket, ElementVisitor, Layout};
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 /// The size of a page header, which is also the size of an element header.
-const HEAD: usize = 16;
+const HEADER_BYTES: usize = 16;
 /// The size of a meta record without its checksum.
-const META: usize = 56;
+const META_BYTES: usize = 56;
 /// The size of a bucket header, which holds the root page and the sequence.
-const BUCKET: usize = 16;
+const BUCKET_HEADER_BYTES: usize = 16;
 
 const BRANCH: u16 = 1;
 const LEAF: u16 = 2;

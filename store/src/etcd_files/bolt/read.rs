@@ -5,14 +5,16 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 
-use super::{BRANCH, BUCKET, HEAD, IS_BUCKET, LEAF, MAGIC, META, VERSION, checksum};
+use super::{
+    BRANCH, BUCKET_HEADER_BYTES, HEADER_BYTES, IS_BUCKET, LEAF, MAGIC, META_BYTES, VERSION, checksum,
+};
 
 /// The accepted page sizes. bbolt uses the page size of the machine that created the file.
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 512..=65536;
 /// The depth limit of a B+tree. No valid tree is this deep.
-const MOST_LEVELS: usize = 32;
+const MAX_DEPTH: usize = 32;
 /// The size limit of a page with its overflow pages. etcd's values are at most a few megabytes.
-const MOST_BYTES: usize = 256 << 20;
+const MAX_PAGE_BYTES: usize = 256 << 20;
 
 /// Why a database cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -22,7 +24,7 @@ pub enum BoltError {
     Io(#[from] io::Error),
     /// The file is not a bbolt database.
     #[error("it is not a bbolt database (the format of etcd's snapshots)")]
-    Other,
+    NotBolt,
     /// A page is corrupt.
     #[error("page {0} of the database is damaged")]
     Damaged(u64),
@@ -47,16 +49,16 @@ struct ReadPage {
     bytes: Vec<u8>,
 }
 
-fn number<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+fn bytes_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..at.checked_add(N)?)?.try_into().ok()
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    number(bytes, at).map(u32::from_le_bytes)
+    bytes_at(bytes, at).map(u32::from_le_bytes)
 }
 
 fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    number(bytes, at).map(u64::from_le_bytes)
+    bytes_at(bytes, at).map(u64::from_le_bytes)
 }
 
 /// The fields of a valid meta page.
@@ -69,10 +71,10 @@ struct BoltMeta {
 
 impl BoltMeta {
     fn read(page: &[u8]) -> Option<BoltMeta> {
-        let meta = page.get(HEAD..)?;
+        let meta = page.get(HEADER_BYTES..)?;
         let is_valid = u32_at(meta, 0)? == MAGIC
             && u32_at(meta, 4)? == VERSION
-            && u64_at(meta, META)? == checksum(meta.get(..META)?);
+            && u64_at(meta, META_BYTES)? == checksum(meta.get(..META_BYTES)?);
         let page_size = u32_at(meta, 8)?;
         if !is_valid || !PAGE_SIZES.contains(&page_size) {
             return None;
@@ -94,7 +96,7 @@ impl Bolt {
     pub fn open(file: File) -> Result<Bolt, BoltError> {
         let length = file.metadata()?.len();
         let read = |at: u64| {
-            let mut page = [0; HEAD + META + 8];
+            let mut page = [0; HEADER_BYTES + META_BYTES + 8];
             file.read_exact_at(&mut page, at).ok().and_then(|()| BoltMeta::read(&page))
         };
         let first = read(0);
@@ -106,7 +108,7 @@ impl Bolt {
             None => sizes.find_map(|size| read(size.into()).filter(|meta| meta.page_size == size)),
         };
         let meta = first.into_iter().chain(second).max_by_key(|meta| meta.transaction);
-        let BoltMeta { page_size, root, pages, .. } = meta.ok_or(BoltError::Other)?;
+        let BoltMeta { page_size, root, pages, .. } = meta.ok_or(BoltError::NotBolt)?;
         if pages.checked_mul(page_size.into()).is_none_or(|bytes| bytes > length) {
             return Err(BoltError::Io(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
@@ -126,8 +128,8 @@ impl Bolt {
     /// # Errors
     /// [`BoltError`].
     pub fn buckets(&self) -> Result<Vec<Vec<u8>>, BoltError> {
-        let (mut names, mut left) = (Vec::new(), PageBudget(self.pages));
-        self.walk(&self.page(self.root, &mut left)?, &mut left, 0, &mut |flags, key, _| {
+        let (mut names, mut budget) = (Vec::new(), PageBudget(self.pages));
+        self.walk(&self.page(self.root, &mut budget)?, &mut budget, 0, &mut |flags, key, _| {
             if flags & IS_BUCKET != 0 {
                 names.push(key.to_vec());
             }
@@ -143,12 +145,12 @@ impl Bolt {
     pub fn for_each<E: From<BoltError>>(
         &self,
         bucket: &(impl AsRef<[u8]> + ?Sized),
-        take: &mut impl FnMut(&[u8], &[u8]) -> Result<(), E>,
+        visit: &mut impl FnMut(&[u8], &[u8]) -> Result<(), E>,
     ) -> Result<bool, E> {
         let mut found = None;
         let bucket: &[u8] = bucket.as_ref();
-        let (damaged, mut left) = (BoltError::Damaged(self.root), PageBudget(self.pages));
-        self.walk(&self.page(self.root, &mut left)?, &mut left, 0, &mut |flags, key, value| {
+        let (damaged, mut budget) = (BoltError::Damaged(self.root), PageBudget(self.pages));
+        self.walk(&self.page(self.root, &mut budget)?, &mut budget, 0, &mut |flags, key, value| {
             if flags & IS_BUCKET != 0 && key == bucket {
                 found = Some(value.to_vec());
             }
@@ -158,25 +160,28 @@ impl Bolt {
         let root = u64_at(&found, 0).ok_or(damaged)?;
         // A small bucket is stored inline.
         let page = match root {
-            0 => ReadPage { id: self.root, bytes: found.get(BUCKET..).unwrap_or_default().to_vec() },
-            root => self.page(root, &mut left)?,
+            0 => ReadPage {
+                id: self.root,
+                bytes: found.get(BUCKET_HEADER_BYTES..).unwrap_or_default().to_vec(),
+            },
+            root => self.page(root, &mut budget)?,
         };
-        self.walk(&page, &mut left, 0, &mut |_, key, value| take(key, value))?;
+        self.walk(&page, &mut budget, 0, &mut |_, key, value| visit(key, value))?;
         Ok(true)
     }
 
-    fn page(&self, id: u64, left: &mut PageBudget) -> Result<ReadPage, BoltError> {
+    fn page(&self, id: u64, budget: &mut PageBudget) -> Result<ReadPage, BoltError> {
         let damaged = || BoltError::Damaged(id);
-        left.0 = left.0.checked_sub(1).ok_or_else(damaged)?;
+        budget.0 = budget.0.checked_sub(1).ok_or_else(damaged)?;
         if id >= self.pages {
             return Err(damaged());
         }
         let at = id * self.page_size as u64;
-        let mut head = [0; HEAD];
+        let mut head = [0; HEADER_BYTES];
         self.file.read_exact_at(&mut head, at)?;
-        let more = u32_at(&head, 12).ok_or_else(damaged)?;
-        let length = (more as usize + 1).saturating_mul(self.page_size);
-        if u64_at(&head, 0) != Some(id) || u64::from(more) >= self.pages - id || length > MOST_BYTES {
+        let overflow = u32_at(&head, 12).ok_or_else(damaged)?;
+        let length = (overflow as usize + 1).saturating_mul(self.page_size);
+        if u64_at(&head, 0) != Some(id) || u64::from(overflow) >= self.pages - id || length > MAX_PAGE_BYTES {
             return Err(damaged());
         }
         let mut bytes = vec![0; length];
@@ -189,17 +194,17 @@ impl Bolt {
     fn walk<E: From<BoltError>>(
         &self,
         page: &ReadPage,
-        left: &mut PageBudget,
+        budget: &mut PageBudget,
         level: usize,
-        take: &mut impl FnMut(u32, &[u8], &[u8]) -> Result<(), E>,
+        visit: &mut impl FnMut(u32, &[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         let damaged = || BoltError::Damaged(page.id);
-        if level == MOST_LEVELS {
+        if level == MAX_DEPTH {
             return Err(damaged().into());
         }
-        let flags = number(&page.bytes, 8).map(u16::from_le_bytes).ok_or_else(damaged)?;
-        let count = number(&page.bytes, 10).map(u16::from_le_bytes).ok_or_else(damaged)?;
-        for element in (0..usize::from(count)).map(|element| HEAD + HEAD * element) {
+        let flags = bytes_at(&page.bytes, 8).map(u16::from_le_bytes).ok_or_else(damaged)?;
+        let count = bytes_at(&page.bytes, 10).map(u16::from_le_bytes).ok_or_else(damaged)?;
+        for element in (0..usize::from(count)).map(|element| HEADER_BYTES + HEADER_BYTES * element) {
             let word = |word: usize| u32_at(&page.bytes, element + 4 * word).map(|word| word as usize);
             if flags & LEAF != 0 {
                 let leaf = || {
@@ -209,10 +214,10 @@ impl Bolt {
                     Some((page.bytes.get(key..value)?, page.bytes.get(value..end)?))
                 };
                 let (key, value) = leaf().ok_or_else(damaged)?;
-                take(u32_at(&page.bytes, element).unwrap_or_default(), key, value)?;
+                visit(u32_at(&page.bytes, element).unwrap_or_default(), key, value)?;
             } else if flags & BRANCH != 0 {
                 let child = u64_at(&page.bytes, element + 8).ok_or_else(damaged)?;
-                self.walk(&self.page(child, left)?, left, level + 1, take)?;
+                self.walk(&self.page(child, budget)?, budget, level + 1, visit)?;
             } else {
                 return Err(damaged().into());
             }

@@ -7,18 +7,18 @@ use std::os::unix::fs::FileExt as _;
 
 use proptest::prelude::*;
 
-use super::write::Take;
+use super::write::ElementVisitor;
 use super::{Bolt, BoltError, Bucket, Layout};
 
 type Elements = BTreeMap<Vec<u8>, Vec<u8>>;
 
 impl Bucket for Elements {
-    fn for_each(&self, take: &mut Take<'_>) -> io::Result<()> {
+    fn for_each(&self, take: &mut ElementVisitor<'_>) -> io::Result<()> {
         self.iter().try_for_each(|(key, value)| take(key, value))
     }
 }
 
-fn written(buckets: &[(&str, Elements)]) -> File {
+fn write_database(buckets: &[(&str, Elements)]) -> File {
     let layout = Layout::new(buckets.iter().map(|(name, bucket)| (*name, bucket as &dyn Bucket))).unwrap();
     let mut file = tempfile::tempfile().unwrap();
     layout.write(&mut file).unwrap();
@@ -39,7 +39,7 @@ fn read(bolt: &Bolt, bucket: &str) -> Result<Option<Elements>, BoltError> {
 }
 
 #[test]
-fn what_was_written_is_read() {
+fn buckets_round_trip() {
     let numbered = |count: u32, size: usize| -> Elements {
         (0..count).map(|n| (n.to_be_bytes().to_vec(), vec![7; size])).collect()
     };
@@ -51,7 +51,7 @@ fn what_was_written_is_read() {
         ("c", Elements::new()),
         ("d", numbered(1, 0)),
     ];
-    let bolt = Bolt::open(written(&buckets)).unwrap();
+    let bolt = Bolt::open(write_database(&buckets)).unwrap();
     for (name, elements) in &buckets {
         assert!(read(&bolt, name).unwrap().as_ref() == Some(elements), "{name}");
     }
@@ -62,19 +62,19 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn any_elements_come_back(
+    fn arbitrary_elements_round_trip(
         a in prop::collection::btree_map(prop::collection::vec(any::<u8>(), 0..300), prop::collection::vec(any::<u8>(), 0..6000), 0..80),
         b in prop::collection::btree_map(prop::collection::vec(any::<u8>(), 1000..3000), Just(Vec::new()), 0..40),
     ) {
-        let bolt = Bolt::open(written(&[("a", a.clone()), ("b", b.clone())])).unwrap();
+        let bolt = Bolt::open(write_database(&[("a", a.clone()), ("b", b.clone())])).unwrap();
         prop_assert!(read(&bolt, "a").unwrap() == Some(a));
         prop_assert!(read(&bolt, "b").unwrap() == Some(b));
     }
 
     #[test]
-    fn damage_is_an_error_and_no_panic(flips in prop::collection::vec((0u64..40_000, any::<u8>()), 1..20)) {
+    fn corruption_never_causes_a_panic(flips in prop::collection::vec((0u64..40_000, any::<u8>()), 1..20)) {
         let elements: Elements = (0..300u32).map(|n| (n.to_be_bytes().to_vec(), vec![1; 60])).collect();
-        let file = written(&[("a", elements)]);
+        let file = write_database(&[("a", elements)]);
         for (at, byte) in flips {
             file.write_all_at(&[byte], at).unwrap();
         }
@@ -83,13 +83,13 @@ proptest! {
 }
 
 #[test]
-fn the_meta_that_is_whole_counts() {
+fn intact_meta_page_is_used_if_the_other_is_corrupt() {
     let elements = Elements::from([(b"k".to_vec(), b"v".to_vec())]);
     for damaged in [20, 4096 + 20] {
-        let file = written(&[("a", elements.clone())]);
+        let file = write_database(&[("a", elements.clone())]);
         file.write_all_at(b"xx", damaged).unwrap();
         assert!(read(&Bolt::open(file).unwrap(), "a").unwrap().as_ref() == Some(&elements));
     }
     let file = tempfile::tempfile().unwrap();
-    assert!(matches!(Bolt::open(file), Err(BoltError::Other)));
+    assert!(matches!(Bolt::open(file), Err(BoltError::NotBolt)));
 }

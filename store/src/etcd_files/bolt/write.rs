@@ -3,17 +3,20 @@
 
 use std::io::{self, Write};
 
-use super::{BRANCH, BUCKET, FREELIST, HEAD, IS_BUCKET, LEAF, MAGIC, META, META_PAGE, VERSION, checksum};
+use super::{
+    BRANCH, BUCKET_HEADER_BYTES, FREELIST, HEADER_BYTES, IS_BUCKET, LEAF, MAGIC, META_BYTES, META_PAGE,
+    VERSION, checksum,
+};
 
 /// The page size in bytes.
 const PAGE: usize = 4096;
 /// The maximum number of elements in a page, whose `count` field has 16 bits.
-const MOST_ELEMENTS: usize = 0xffff;
+const MAX_ELEMENTS: usize = 0xffff;
 /// The first page that is not a meta or the list of free pages.
 const FIRST_PAGE: u64 = 3;
 
 /// A callback that receives the key and the value of a bucket element.
-pub type Take<'a> = dyn FnMut(&[u8], &[u8]) -> io::Result<()> + 'a;
+pub type ElementVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> io::Result<()> + 'a;
 
 /// The source of a bucket's keys and values.
 pub trait Bucket {
@@ -22,7 +25,7 @@ pub trait Bucket {
     ///
     /// # Errors
     /// Fails if `visit` fails or the elements cannot be read.
-    fn for_each(&self, take: &mut Take<'_>) -> io::Result<()>;
+    fn for_each(&self, visit: &mut ElementVisitor<'_>) -> io::Result<()>;
 }
 
 /// The planned size and first key of a leaf page.
@@ -52,7 +55,7 @@ impl<'a> Layout<'a> {
         for (name, bucket) in buckets {
             let leaves = leaves(bucket)?;
             layout.pages += leaves.iter().map(|leaf| pages(leaf.bytes)).sum::<u64>();
-            let mut level = place(&leaves, 0).0;
+            let mut level = assign_pages(&leaves, 0).0;
             while level.len() > 1 {
                 let groups = group(&level);
                 layout.pages += groups.iter().map(|group| pages(branch_bytes(group))).sum::<u64>();
@@ -78,11 +81,11 @@ impl<'a> Layout<'a> {
         for transaction in 0..2 {
             to.write_all(&meta(transaction, root, self.pages))?;
         }
-        WrittenPage::new(2, FREELIST).write(to)?;
+        PageBuilder::new(2, FREELIST).write(to)?;
         let (mut next, mut roots) = (FIRST_PAGE, Vec::new());
         for (_, bucket, leaves) in &self.buckets {
             write_leaves(*bucket, leaves, next, to)?;
-            let (mut level, end) = place(leaves, next);
+            let (mut level, end) = assign_pages(leaves, next);
             next = end;
             while level.len() > 1 {
                 let mut upper = PageLevel::new();
@@ -96,16 +99,16 @@ impl<'a> Layout<'a> {
             }
             roots.push(level[0].1);
         }
-        let page = WrittenPage { id: next, ..self.root(&roots) };
+        let page = PageBuilder { id: next, ..self.root(&roots) };
         page.write(to)
     }
 
     /// Builds the root page, which lists all buckets with their root pages. Missing `roots` default to 0,
     /// which suffices to measure the page.
-    fn root(&self, roots: &[u64]) -> WrittenPage {
-        let mut page = WrittenPage::new(0, LEAF);
+    fn root(&self, roots: &[u64]) -> PageBuilder {
+        let mut page = PageBuilder::new(0, LEAF);
         for (number, (name, _, _)) in self.buckets.iter().enumerate() {
-            let mut value = [0; BUCKET];
+            let mut value = [0; BUCKET_HEADER_BYTES];
             value[..8].copy_from_slice(&roots.get(number).copied().unwrap_or_default().to_le_bytes());
             page.leaf(IS_BUCKET, name.as_bytes(), &value);
         }
@@ -122,24 +125,24 @@ fn pages(bytes: usize) -> u64 {
 fn leaves(bucket: &dyn Bucket) -> io::Result<Vec<LeafPage>> {
     let mut leaves: Vec<LeafPage> = Vec::new();
     bucket.for_each(&mut |key, value| {
-        let bytes = HEAD + key.len() + value.len();
+        let bytes = HEADER_BYTES + key.len() + value.len();
         match leaves.last_mut() {
-            Some(last) if last.bytes + bytes <= PAGE && last.count < MOST_ELEMENTS => {
+            Some(last) if last.bytes + bytes <= PAGE && last.count < MAX_ELEMENTS => {
                 last.count += 1;
                 last.bytes += bytes;
             }
-            _ => leaves.push(LeafPage { first_key: key.to_vec(), count: 1, bytes: HEAD + bytes }),
+            _ => leaves.push(LeafPage { first_key: key.to_vec(), count: 1, bytes: HEADER_BYTES + bytes }),
         }
         Ok(())
     })?;
     if leaves.is_empty() {
-        leaves.push(LeafPage { first_key: Vec::new(), count: 0, bytes: HEAD });
+        leaves.push(LeafPage { first_key: Vec::new(), count: 0, bytes: HEADER_BYTES });
     }
     Ok(leaves)
 }
 
 /// Places the leaves from page `next` on. Returns their positions, and the first page after them.
-fn place(leaves: &[LeafPage], mut next: u64) -> (PageLevel, u64) {
+fn assign_pages(leaves: &[LeafPage], mut next: u64) -> (PageLevel, u64) {
     let mut level = PageLevel::new();
     for leaf in leaves {
         level.push((leaf.first_key.clone(), next));
@@ -155,11 +158,11 @@ fn write_leaves(
     to: &mut impl Write,
 ) -> io::Result<()> {
     let mut leaves = leaves.iter();
-    let (mut page, mut left) = (WrittenPage::new(next, LEAF), leaves.next().map_or(0, |leaf| leaf.count));
+    let (mut page, mut left) = (PageBuilder::new(next, LEAF), leaves.next().map_or(0, |leaf| leaf.count));
     bucket.for_each(&mut |key, value| {
         if left == 0 {
             next += pages(page.bytes());
-            std::mem::replace(&mut page, WrittenPage::new(next, LEAF)).write(to)?;
+            std::mem::replace(&mut page, PageBuilder::new(next, LEAF)).write(to)?;
             left = leaves
                 .next()
                 .ok_or_else(|| {
@@ -178,7 +181,7 @@ fn write_leaves(
 }
 
 fn branch_bytes(children: &[(Vec<u8>, u64)]) -> usize {
-    HEAD + children.iter().map(|(key, _)| HEAD + key.len()).sum::<usize>()
+    HEADER_BYTES + children.iter().map(|(key, _)| HEADER_BYTES + key.len()).sum::<usize>()
 }
 
 /// Groups the pages of one level under branch pages. Each branch gets at least two children, because bbolt
@@ -187,10 +190,10 @@ fn group(level: &[(Vec<u8>, u64)]) -> Vec<&[(Vec<u8>, u64)]> {
     let mut groups = Vec::new();
     let mut rest = level;
     while !rest.is_empty() {
-        let (mut count, mut bytes) = (0, HEAD);
+        let (mut count, mut bytes) = (0, HEADER_BYTES);
         for (key, _) in rest {
-            bytes += HEAD + key.len();
-            if count >= 2 && bytes > PAGE || count == MOST_ELEMENTS {
+            bytes += HEADER_BYTES + key.len();
+            if count >= 2 && bytes > PAGE || count == MAX_ELEMENTS {
                 break;
             }
             count += 1;
@@ -206,8 +209,8 @@ fn group(level: &[(Vec<u8>, u64)]) -> Vec<&[(Vec<u8>, u64)]> {
     groups
 }
 
-fn branch(id: u64, children: &[(Vec<u8>, u64)]) -> WrittenPage {
-    let mut page = WrittenPage::new(id, BRANCH);
+fn branch(id: u64, children: &[(Vec<u8>, u64)]) -> PageBuilder {
+    let mut page = PageBuilder::new(id, BRANCH);
     for (key, child) in children {
         page.elements.push((u32::try_from(key.len()).unwrap_or(u32::MAX), Element::Child(*child)));
         page.data.extend_from_slice(key);
@@ -220,7 +223,7 @@ enum Element {
     Value { flags: u32, size: u32 },
 }
 
-struct WrittenPage {
+struct PageBuilder {
     id: u64,
     flags: u16,
     /// Each element's key size and its other header fields.
@@ -228,9 +231,9 @@ struct WrittenPage {
     data: Vec<u8>,
 }
 
-impl WrittenPage {
-    fn new(id: u64, flags: u16) -> WrittenPage {
-        WrittenPage { id, flags, elements: Vec::new(), data: Vec::new() }
+impl PageBuilder {
+    fn new(id: u64, flags: u16) -> PageBuilder {
+        PageBuilder { id, flags, elements: Vec::new(), data: Vec::new() }
     }
 
     fn leaf(&mut self, flags: u32, key: &[u8], value: &[u8]) {
@@ -241,20 +244,20 @@ impl WrittenPage {
     }
 
     fn bytes(&self) -> usize {
-        HEAD + HEAD * self.elements.len() + self.data.len()
+        HEADER_BYTES + HEADER_BYTES * self.elements.len() + self.data.len()
     }
 
     fn write(self, to: &mut impl Write) -> io::Result<()> {
         let pages = pages(self.bytes());
-        let mut bytes = Vec::with_capacity(HEAD + HEAD * self.elements.len());
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + HEADER_BYTES * self.elements.len());
         bytes.extend_from_slice(&self.id.to_le_bytes());
         bytes.extend_from_slice(&self.flags.to_le_bytes());
         bytes.extend_from_slice(&u16::try_from(self.elements.len()).map_err(io::Error::other)?.to_le_bytes());
         bytes.extend_from_slice(&u32::try_from(pages - 1).map_err(io::Error::other)?.to_le_bytes());
         // Where the next key is, from the start of the first element.
-        let mut offset = HEAD * self.elements.len();
+        let mut offset = HEADER_BYTES * self.elements.len();
         for (number, (key, element)) in self.elements.iter().enumerate() {
-            let from_here = u32::try_from(offset - HEAD * number).map_err(io::Error::other)?;
+            let from_here = u32::try_from(offset - HEADER_BYTES * number).map_err(io::Error::other)?;
             let value = match element {
                 Element::Child(child) => {
                     bytes.extend_from_slice(&from_here.to_le_bytes());
@@ -280,7 +283,7 @@ impl WrittenPage {
 }
 
 fn meta(transaction: u64, root: u64, pages: u64) -> [u8; PAGE] {
-    let mut body = Vec::with_capacity(META + 8);
+    let mut body = Vec::with_capacity(META_BYTES + 8);
     for number in [MAGIC, VERSION, u32::try_from(PAGE).expect("it is small"), 0] {
         body.extend_from_slice(&number.to_le_bytes());
     }
@@ -292,6 +295,6 @@ fn meta(transaction: u64, root: u64, pages: u64) -> [u8; PAGE] {
     let mut page = [0; PAGE];
     page[..8].copy_from_slice(&transaction.to_le_bytes());
     page[8..10].copy_from_slice(&META_PAGE.to_le_bytes());
-    page[HEAD..HEAD + body.len()].copy_from_slice(&body);
+    page[HEADER_BYTES..HEADER_BYTES + body.len()].copy_from_slice(&body);
     page
 }

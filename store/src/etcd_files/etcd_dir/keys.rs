@@ -8,7 +8,7 @@ use serde::Deserialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::keyspace::v2::image::StoredNode;
+use crate::keyspace::v2::checkpoint::StoredNode;
 use crate::keyspace::v2::{Tree, path};
 
 #[derive(Deserialize)]

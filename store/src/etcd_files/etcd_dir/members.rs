@@ -54,7 +54,7 @@ impl EtcdMember {
 fn members(tree: &Tree) -> Vec<(String, EtcdMember)> {
     let Ok(members) = tree.get(MEMBERS, true) else { return Vec::new() };
     let mut found = Vec::new();
-    for (id, member) in members.shown().children() {
+    for (id, member) in members.listing().children() {
         let attributes = member.children().find(|(name, _)| *name == ATTRIBUTES);
         if let Some(json) = attributes.and_then(|(_, attributes)| attributes.node.value()) {
             found.push((id.to_owned(), EtcdMember::read(json.as_bytes())));
@@ -65,7 +65,7 @@ fn members(tree: &Tree) -> Vec<(String, EtcdMember)> {
 
 impl ConfChange {
     /// Applies the change to `tree`, unless etcd rejected it.
-    pub(super) fn carry_out(&self, tree: &mut Tree) {
+    pub(super) fn apply(&self, tree: &mut Tree) {
         let id = format!("{:x}", self.node);
         let removed = format!("/0/removed_members/{id}");
         if tree.get(&removed, false).is_ok() {
@@ -74,9 +74,9 @@ impl ConfChange {
         let members = members(tree);
         let old = members.iter().find(|(other, _)| *other == id).map(|(_, member)| member);
         let new = EtcdMember::read(&self.member);
-        let is_taken = members.iter().any(|(other, member)| *other != id && new.shares_url(member));
+        let url_in_use = members.iter().any(|(other, member)| *other != id && new.shares_url(member));
         // etcd allows one learner at a time.
-        let is_one_too_many = new.is_learner && members.iter().any(|(_, member)| member.is_learner);
+        let exceeds_learner_limit = new.is_learner && members.iter().any(|(_, member)| member.is_learner);
 
         let adds = ![REMOVE, UPDATE].contains(&self.kind);
         let path = format!("{MEMBERS}/{id}/{ATTRIBUTES}");
@@ -89,14 +89,14 @@ impl ConfChange {
                 TreeOp::Delete { path: format!("{MEMBERS}/{id}"), dir: true, recursive: true },
                 create(removed, String::new()),
             ],
-            (UPDATE, Some(_)) if !is_taken => vec![update(path, value(&new))],
+            (UPDATE, Some(_)) if !url_in_use => vec![update(path, value(&new))],
             (_, Some(old)) if adds && new.is_promote && old.is_learner => {
                 vec![update(
                     path,
                     value(&EtcdMember { peer_urls: old.peer_urls.clone(), ..EtcdMember::default() }),
                 )]
             }
-            (_, None) if adds && !new.is_promote && !is_taken && !is_one_too_many => {
+            (_, None) if adds && !new.is_promote && !url_in_use && !exceeds_learner_limit => {
                 vec![create(path, value(&new))]
             }
             _ => Vec::new(),

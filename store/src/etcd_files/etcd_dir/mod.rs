@@ -34,7 +34,7 @@ pub enum EtcdDirError {
     File(PathBuf, String),
     /// The directory has no log files.
     #[error("{0} is not a data directory of etcd: member/wal is missing or empty")]
-    Nothing(PathBuf),
+    NotADataDir(PathBuf),
     /// Entries are missing between the snapshot and the log.
     #[error("entries {0} to {1} of etcd's raft log are missing: a snapshot or a file of the log was removed")]
     Gap(u64, u64),
@@ -98,13 +98,13 @@ fn snapshot(dir: &Path) -> Result<(Tree, u64), EtcdDirError> {
     let mut damaged = None;
     for path in files(dir, "snap")?.into_iter().rev() {
         let bytes = fs::read(&path).map_err(file_error(&path))?;
-        let unwrap = || {
+        let decode = || {
             let file = SnapFile::decode(&*bytes).ok()?;
             let snapshot =
                 EtcdSnapshot::decode(&*file.data).ok().filter(|_| crc32c::crc32c(&file.data) == file.crc)?;
             Some((keys::read(&snapshot.data), snapshot.metadata?.index))
         };
-        match unwrap() {
+        match decode() {
             Some((Ok(tree), index)) => return Ok((tree, index)),
             Some((Err(why), _)) => damaged = Some(EtcdDirError::File(path, why.to_string())),
             None => damaged = Some(EtcdDirError::File(path, "it is damaged".to_owned())),
@@ -124,7 +124,7 @@ pub fn locked_files(dir: &Path) -> Result<Vec<PathBuf>, EtcdDirError> {
 }
 
 /// Whether a directory was written by etcd, and not by this store.
-pub fn is_one(dir: &Path) -> bool {
+pub fn is_etcd_dir(dir: &Path) -> bool {
     let member = member_dir(dir);
     !member.join("state").exists() && ["wal", "snap"].iter().any(|name| member.join(name).exists())
 }
@@ -179,7 +179,7 @@ pub fn read(dir: &Path) -> Result<Contents, EtcdDirError> {
     let member = member_dir(dir);
     let logs = files(&member.join("wal"), "wal")?;
     if logs.is_empty() {
-        return Err(EtcdDirError::Nothing(dir.to_owned()));
+        return Err(EtcdDirError::NotADataDir(dir.to_owned()));
     }
     let (mut tree, applied) = snapshot(&member.join("snap"))?;
     let mut log = WalContent::default();
@@ -196,7 +196,7 @@ pub fn read(dir: &Path) -> Result<Contents, EtcdDirError> {
     let mut v3_changes = Vec::new();
     for entry in &new {
         match requests::read(entry) {
-            EntryContent::V2(steps) => steps.into_iter().for_each(|step| step.carry_out(&mut tree)),
+            EntryContent::V2(steps) => steps.into_iter().for_each(|step| step.apply(&mut tree)),
             EntryContent::V3(request) => v3_changes.push(request),
             EntryContent::Nothing => {}
         }

@@ -40,7 +40,7 @@ struct EtcdV2Request {
 
 /// The relevant fields of `etcdserverpb.InternalRaftRequest`, which wraps a request of either API.
 #[derive(Clone, PartialEq, Message)]
-struct Any {
+struct InternalRaftRequest {
     #[prost(message, optional, tag = "2")]
     v2: Option<EtcdV2Request>,
     #[prost(message, optional, tag = "100")]
@@ -49,7 +49,7 @@ struct Any {
         oneof = "EtcdV3Op",
         tags = "4, 5, 6, 7, 8, 9, 10, 1000, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204"
     )]
-    wanted: Option<EtcdV3Op>,
+    operation: Option<EtcdV3Op>,
 }
 
 /// The decoded content of a log entry.
@@ -70,11 +70,11 @@ pub(super) enum TreeChange {
 
 impl TreeChange {
     /// Applies the change. Errors are ignored, because a change that fails here also failed in etcd.
-    pub(super) fn carry_out(self, tree: &mut Tree) {
+    pub(super) fn apply(self, tree: &mut Tree) {
         match self {
             TreeChange::Change(op) => drop(tree.apply(&op)),
             TreeChange::Expire(now_ns) => drop(tree.expire(now_ns, ALL)),
-            TreeChange::Members(change) => change.carry_out(tree),
+            TreeChange::Members(change) => change.apply(tree),
         }
     }
 }
@@ -87,21 +87,21 @@ pub(super) fn read(entry: &WalEntry) -> EntryContent {
         return ConfChange::decode(&*entry.data)
             .map_or(EntryContent::Nothing, |change| EntryContent::V2(vec![TreeChange::Members(change)]));
     }
-    let Ok(request) = Any::decode(&*entry.data) else {
+    let Ok(request) = InternalRaftRequest::decode(&*entry.data) else {
         // etcd 2 logged the request without the `InternalRaftRequest` wrapper.
-        return EtcdV2Request::decode(&*entry.data).map_or(EntryContent::Nothing, steps);
+        return EtcdV2Request::decode(&*entry.data).map_or(EntryContent::Nothing, decode_v2);
     };
-    let Any { v2, header, wanted } = request;
+    let InternalRaftRequest { v2, header, operation } = request;
     if let Some(request) = v2 {
-        return steps(request);
+        return decode_v2(request);
     }
     let header = header.unwrap_or_default();
-    wanted.map_or(EntryContent::Nothing, |wanted| {
-        EntryContent::V3(EtcdV3Request { index: entry.index, header, wanted })
+    operation.map_or(EntryContent::Nothing, |operation| {
+        EntryContent::V3(EtcdV3Request { index: entry.index, header, operation })
     })
 }
 
-fn steps(request: EtcdV2Request) -> EntryContent {
+fn decode_v2(request: EtcdV2Request) -> EntryContent {
     let EtcdV2Request {
         method,
         path,

@@ -32,7 +32,7 @@ fn file(mut crc: u32, entries: &[Vec<u8>]) -> (Vec<u8>, u32) {
 }
 
 #[test]
-fn a_log_goes_on_in_the_next_file_and_may_be_torn_at_its_end() {
+fn log_spans_files_and_only_the_last_may_be_torn() {
     let (one, crc) = file(0, &[entry(1, b"a"), entry(2, b"b"), entry(3, b"lost")]);
     // Another leader wrote entry 3 again.
     let (two, _) = file(crc, &[entry(3, b"c"), entry(4, b"dd")]);
@@ -66,7 +66,7 @@ fn a_log_goes_on_in_the_next_file_and_may_be_torn_at_its_end() {
 }
 
 #[test]
-fn a_directory_without_a_log_is_none() {
+fn directory_without_a_log_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let error = read(dir.path()).unwrap_err().to_string();
     assert!(error.contains("is not a data directory of etcd"), "{error}");
@@ -87,7 +87,7 @@ fn damaged_and_missing_files_are_named() {
 }
 
 #[test]
-fn a_value_that_is_no_text_is_the_one_that_etcd_shows() {
+fn invalid_utf8_is_replaced_as_in_etcd() {
     let data = b"\x08\x01\x12\x03PUT\x1a\x04/1/a\x22\x02b\xff";
     let EntryContent::V2(steps) = requests::read(&WalEntry { kind: 0, index: 1, data: data.to_vec() }) else {
         panic!("it is a request of the v2 API")
@@ -98,7 +98,7 @@ fn a_value_that_is_no_text_is_the_one_that_etcd_shows() {
 }
 
 #[test]
-fn refused_changes_of_the_members_do_not_count() {
+fn rejected_membership_changes_do_not_advance_the_index() {
     let (add, remove, update, add_learner) = (0, 1, 2, 3);
     let (a, c) =
         (r#"{"id":1,"peerURLs":["http://a"]}"#, r#"{"id":3,"peerURLs":["http://c"],"isLearner":true}"#);
@@ -120,13 +120,13 @@ fn refused_changes_of_the_members_do_not_count() {
     ] {
         let before = tree.index();
         let change = members::ConfChange { kind, node, member: member.into() };
-        change.carry_out(&mut tree);
+        change.apply(&mut tree);
         assert_eq!(tree.index() - before, events, "{change:?}");
     }
 }
 
 #[test]
-fn an_entry_of_etcd_2_has_no_envelope() {
+fn unwrapped_etcd_2_entries_are_decoded() {
     // `Request { ID: 1, Method: "PUT", Path: "/1/a", Val: "b", Dir: false }`; the second case most resembles the wrapper.
     let read = |method: &[u8]| {
         let data = [b"\x08\x01\x12", method, b"\x1a\x04/1/a\x22\x01b\x28\x00"].concat();

@@ -86,7 +86,7 @@ pub struct EtcdV3Request {
     /// The index of its entry.
     pub index: u64,
     pub(super) header: EtcdHeader,
-    pub(super) wanted: EtcdV3Op,
+    pub(super) operation: EtcdV3Op,
 }
 
 /// The state, other than the keyspace, that decides whether a request is applied.
@@ -103,7 +103,7 @@ impl Replay {
     ///
     /// # Errors
     /// [`BoltError`].
-    pub fn from(database: &Bolt) -> Result<Replay, BoltError> {
+    pub fn from_database(database: &Bolt) -> Result<Replay, BoltError> {
         let mut alarms = BTreeSet::new();
         database.for_each("alarm", &mut |key, _| {
             alarms.extend(AlarmMember::decode(key).map(|raised| (raised.member_id, raised.alarm)));
@@ -122,49 +122,49 @@ impl Replay {
     ///
     /// # Errors
     /// [`ArchiveError`].
-    pub fn carry_out(&mut self, logged: EtcdV3Request, keyspace: &mut Keyspace) -> Result<(), ArchiveError> {
-        if let EtcdV3Op::Alarm(asked) = &logged.wanted {
-            self.change_alarm(asked);
+    pub fn apply(&mut self, logged: EtcdV3Request, keyspace: &mut Keyspace) -> Result<(), ArchiveError> {
+        if let EtcdV3Op::Alarm(request) = &logged.operation {
+            self.change_alarm(request);
             return Ok(());
         }
-        if self.is_stopped(&logged.wanted) {
+        if self.is_blocked_by_alarm(&logged.operation) {
             return Ok(());
         }
-        let enables = matches!(logged.wanted, EtcdV3Op::EnableAuth(()));
+        let enables = matches!(logged.operation, EtcdV3Op::EnableAuth(()));
         let EtcdV3Request { header, .. } = &logged;
         let (user, auth_revision) = (header.user.clone(), header.auth_revision);
         let Some(op) = logged.op(keyspace.users()) else { return Ok(()) };
-        let is_of_keys = match &op {
+        let affects_keys = match &op {
             V3Op::Put(_) | V3Op::DeleteRange(_) | V3Op::Txn(_) => true,
             V3Op::RevokeLease(id) => keyspace.leases().get(*id).is_some_and(|lease| lease.keys().count() > 0),
             _ => false,
         };
         // The users changed after the request was accepted, so etcd refused it.
-        if is_of_keys && keyspace.users().is_enabled && auth_revision < self.auth_revision {
+        if affects_keys && keyspace.users().is_enabled && auth_revision < self.auth_revision {
             return Ok(());
         }
         // All other requests were authorized before they went into the log.
-        let user = Some(user).filter(|_| is_of_keys || matches!(op, V3Op::Users(_)));
+        let user = Some(user).filter(|_| affects_keys || matches!(op, V3Op::Users(_)));
         let before = keyspace.users().revision;
-        drop(keyspace.apply(V3Request { user, ..V3Request::own(0, op) })?);
+        drop(keyspace.apply(V3Request { user, ..V3Request::internal(0, op) })?);
         // Enabling authentication does not advance etcd's auth revision.
         self.auth_revision += u64::from(keyspace.users().revision > before && !enables);
         Ok(())
     }
 
-    fn change_alarm(&mut self, asked: &AlarmRequest) {
-        let alarm = (asked.member_id, asked.alarm);
-        if asked.action() == AlarmAction::Activate {
+    fn change_alarm(&mut self, request: &AlarmRequest) {
+        let alarm = (request.member_id, request.alarm);
+        if request.action() == AlarmAction::Activate {
             self.alarms.insert(alarm);
-        } else if asked.action() == AlarmAction::Deactivate {
+        } else if request.action() == AlarmAction::Deactivate {
             self.alarms.remove(&alarm);
         }
     }
 
     /// Returns whether an active alarm makes etcd reject this operation.
-    fn is_stopped(&self, wanted: &EtcdV3Op) -> bool {
+    fn is_blocked_by_alarm(&self, operation: &EtcdV3Op) -> bool {
         let is_raised = |kind: AlarmType| self.alarms.iter().any(|(_, raised)| *raised == kind as i32);
-        let (adds, is_of_users) = match wanted {
+        let (adds, is_auth_change) = match operation {
             EtcdV3Op::Put(_) | EtcdV3Op::GrantLease(_) => (true, false),
             EtcdV3Op::Txn(txn) => {
                 let mut ops = txn.success.iter().chain(&txn.failure);
@@ -173,7 +173,7 @@ impl Replay {
             EtcdV3Op::DeleteRange(_) | EtcdV3Op::Compact(_) | EtcdV3Op::RevokeLease(_) => (false, false),
             _ => (false, true),
         };
-        (adds && is_raised(AlarmType::Nospace)) || (!is_of_users && is_raised(AlarmType::Corrupt))
+        (adds && is_raised(AlarmType::Nospace)) || (!is_auth_change && is_raised(AlarmType::Corrupt))
     }
 }
 
@@ -182,7 +182,7 @@ impl EtcdV3Request {
     /// the request too.
     fn op(self, users: &Users) -> Option<V3Op> {
         let salt = self.salt();
-        let kind = match self.wanted {
+        let kind = match self.operation {
             EtcdV3Op::Put(put) => return Some(V3Op::Put(put)),
             EtcdV3Op::DeleteRange(delete) => return Some(V3Op::DeleteRange(delete)),
             EtcdV3Op::Txn(txn) => return Some(V3Op::Txn(txn)),
@@ -195,15 +195,15 @@ impl EtcdV3Request {
             // The members generate the token secret later.
             EtcdV3Op::EnableAuth(()) => UserChangeKind::Enable(Vec::new()),
             EtcdV3Op::DisableAuth(()) => UserChangeKind::Disable(()),
-            EtcdV3Op::AddUser(asked) => {
-                let has_none = asked.options.is_some_and(|options| options.no_password);
-                let password = hashed(has_none, &asked.password, &asked.hashed_password, salt)?;
-                UserChangeKind::AddUser(NewUser { name: asked.name, password })
+            EtcdV3Op::AddUser(request) => {
+                let no_password = request.options.is_some_and(|options| options.no_password);
+                let password = password_hash(no_password, &request.password, &request.hashed_password, salt)?;
+                UserChangeKind::AddUser(NewUser { name: request.name, password })
             }
             EtcdV3Op::ChangePassword(AuthUserChangePasswordRequest { name, password, hashed_password }) => {
                 // A certificate-only user does not gain a password through this request.
-                let has_none = users.users.get(&name).is_some_and(|user| user.password.is_empty());
-                let hashed_password = hashed(has_none, &password, &hashed_password, salt)?;
+                let no_password = users.users.get(&name).is_some_and(|user| user.password.is_empty());
+                let hashed_password = password_hash(no_password, &password, &hashed_password, salt)?;
                 let password = String::new();
                 UserChangeKind::ChangePassword(AuthUserChangePasswordRequest {
                     name,
@@ -211,13 +211,13 @@ impl EtcdV3Request {
                     hashed_password,
                 })
             }
-            EtcdV3Op::DeleteUser(asked) => UserChangeKind::DeleteUser(asked.name),
-            EtcdV3Op::GrantRole(asked) => UserChangeKind::GrantRole(asked),
-            EtcdV3Op::RevokeRole(asked) => UserChangeKind::RevokeRole(asked),
-            EtcdV3Op::AddRole(asked) => UserChangeKind::AddRole(asked.name),
-            EtcdV3Op::DeleteRole(asked) => UserChangeKind::DeleteRole(asked.role),
-            EtcdV3Op::GrantPermission(asked) => UserChangeKind::GrantPermission(asked),
-            EtcdV3Op::RevokePermission(asked) => UserChangeKind::RevokePermission(asked),
+            EtcdV3Op::DeleteUser(request) => UserChangeKind::DeleteUser(request.name),
+            EtcdV3Op::GrantRole(request) => UserChangeKind::GrantRole(request),
+            EtcdV3Op::RevokeRole(request) => UserChangeKind::RevokeRole(request),
+            EtcdV3Op::AddRole(request) => UserChangeKind::AddRole(request.name),
+            EtcdV3Op::DeleteRole(request) => UserChangeKind::DeleteRole(request.role),
+            EtcdV3Op::GrantPermission(request) => UserChangeKind::GrantPermission(request),
+            EtcdV3Op::RevokePermission(request) => UserChangeKind::RevokePermission(request),
         };
         Some(V3Op::Users(UserChange { kind: Some(kind) }))
     }
@@ -236,13 +236,18 @@ impl EtcdV3Request {
 
 /// Returns the password hash to store. etcd 3.5 logs the hash, while earlier versions log the plaintext
 /// password.
-fn hashed(has_none: bool, plain: &str, hash: &str, salt: [u8; password::SALT_BYTES]) -> Option<String> {
-    if has_none {
+fn password_hash(
+    no_password: bool,
+    plaintext: &str,
+    hash: &str,
+    salt: [u8; password::SALT_BYTES],
+) -> Option<String> {
+    if no_password {
         return Some(String::new());
     }
-    match (hash, plain) {
+    match (hash, plaintext) {
         ("", "") => return Some(password::LOCKED.to_owned()),
-        ("", plain) => return Some(password::hash_with(plain, salt)),
+        ("", plaintext) => return Some(password::hash_with(plaintext, salt)),
         _ => {}
     }
     String::from_utf8(BASE64_STANDARD.decode(hash).ok()?).ok()

@@ -7,13 +7,17 @@ use super::*;
 
 impl EtcdV3Request {
     /// Creates a request from an unauthenticated client.
-    pub(crate) fn of(wanted: EtcdV3Op) -> EtcdV3Request {
-        EtcdV3Request { index: 1, header: EtcdHeader::default(), wanted }
+    pub(crate) fn anonymous(operation: EtcdV3Op) -> EtcdV3Request {
+        EtcdV3Request { index: 1, header: EtcdHeader::default(), operation }
     }
 
     /// Creates a request from a user who was authenticated at `auth_revision`.
-    fn by(wanted: EtcdV3Op, user: &str, auth_revision: u64) -> EtcdV3Request {
-        EtcdV3Request { index: 7, header: EtcdHeader { id: 5, user: user.to_owned(), auth_revision }, wanted }
+    fn by_user(operation: EtcdV3Op, user: &str, auth_revision: u64) -> EtcdV3Request {
+        EtcdV3Request {
+            index: 7,
+            header: EtcdHeader { id: 5, user: user.to_owned(), auth_revision },
+            operation,
+        }
     }
 }
 
@@ -50,14 +54,14 @@ fn with_users() -> (Replay, Keyspace) {
     let steps =
         [add("root", "x"), add("u", "y"), role, grant, grant_role("u", "r"), grant_role("root", "root")];
     for step in steps.into_iter().chain([EtcdV3Op::EnableAuth(())]) {
-        replay.carry_out(EtcdV3Request::of(step), &mut keyspace).unwrap();
+        replay.apply(EtcdV3Request::anonymous(step), &mut keyspace).unwrap();
     }
     assert!(keyspace.users().is_enabled);
     (replay, keyspace)
 }
 
 #[test]
-fn requests_have_etcds_numbers() {
+fn requests_are_decoded_with_etcd_field_numbers() {
     // `InternalRaftRequest { header: { ID: 5, username: "u", auth_revision: 3 }, … }`
     let header = b"\xa2\x06\x07\x08\x05\x12\x01u\x18\x03";
     for (data, wanted) in [
@@ -71,52 +75,52 @@ fn requests_have_etcds_numbers() {
         (b"\xa2\x3f\x03\x0a\x01u", None),
         (b"\x5a\x00", None),
     ] {
-        let wanted = wanted.map(|wanted| EtcdV3Request::by(wanted, "u", 3));
+        let wanted = wanted.map(|wanted| EtcdV3Request::by_user(wanted, "u", 3));
         assert_eq!(read(&[data, header].concat()), wanted, "{data:x?}");
     }
 }
 
 #[test]
-fn the_users_of_that_moment_decide() {
+fn requests_are_authorized_against_the_users_at_apply_time() {
     for (name, revision, is_done) in
         [("u", 7, true), ("root", 7, true), ("u", 6, false), ("root", 6, false), ("", 0, false)]
     {
         let (mut replay, mut keyspace) = with_users();
-        replay.carry_out(EtcdV3Request::by(put("a"), name, revision), &mut keyspace).unwrap();
+        replay.apply(EtcdV3Request::by_user(put("a"), name, revision), &mut keyspace).unwrap();
         assert_eq!(keyspace.len(), usize::from(is_done), "{name} at {revision}");
-        replay.carry_out(EtcdV3Request::by(put("b"), name, revision), &mut keyspace).unwrap();
+        replay.apply(EtcdV3Request::by_user(put("b"), name, revision), &mut keyspace).unwrap();
         assert_eq!(keyspace.len(), if is_done && name == "root" { 2 } else { usize::from(is_done) });
     }
     let (mut replay, mut keyspace) = with_users();
     // Only root may change users, and a stale auth revision does not prevent that.
-    replay.carry_out(EtcdV3Request::by(EtcdV3Op::DisableAuth(()), "u", 7), &mut keyspace).unwrap();
+    replay.apply(EtcdV3Request::by_user(EtcdV3Op::DisableAuth(()), "u", 7), &mut keyspace).unwrap();
     assert!(keyspace.users().is_enabled);
-    replay.carry_out(EtcdV3Request::by(add("v", "z"), "root", 1), &mut keyspace).unwrap();
-    replay.carry_out(EtcdV3Request::by(put("a"), "u", 7), &mut keyspace).unwrap();
+    replay.apply(EtcdV3Request::by_user(add("v", "z"), "root", 1), &mut keyspace).unwrap();
+    replay.apply(EtcdV3Request::by_user(put("a"), "u", 7), &mut keyspace).unwrap();
     assert!(keyspace.is_empty(), "the auth revision is stale, because a user was added");
-    replay.carry_out(EtcdV3Request::by(EtcdV3Op::DisableAuth(()), "root", 8), &mut keyspace).unwrap();
-    replay.carry_out(EtcdV3Request::of(put("b")), &mut keyspace).unwrap();
+    replay.apply(EtcdV3Request::by_user(EtcdV3Op::DisableAuth(()), "root", 8), &mut keyspace).unwrap();
+    replay.apply(EtcdV3Request::anonymous(put("b")), &mut keyspace).unwrap();
     assert_eq!((keyspace.len(), replay.auth_revision), (1, 9));
 }
 
 #[test]
-fn a_lease_without_keys_is_anybodys_to_end() {
+fn any_client_can_revoke_a_lease_without_keys() {
     let (mut replay, mut keyspace) = with_users();
     let revoke = |id| EtcdV3Op::RevokeLease(LeaseRevokeRequest { id });
     for id in [7, 8] {
         let grant = EtcdV3Op::GrantLease(LeaseGrantRequest { id, ttl: 60 });
-        replay.carry_out(EtcdV3Request::of(grant), &mut keyspace).unwrap();
+        replay.apply(EtcdV3Request::anonymous(grant), &mut keyspace).unwrap();
     }
     let leased = EtcdV3Op::Put(PutRequest { key: "a".into(), lease: 7, ..PutRequest::default() });
-    replay.carry_out(EtcdV3Request::by(leased, "u", 7), &mut keyspace).unwrap();
+    replay.apply(EtcdV3Request::by_user(leased, "u", 7), &mut keyspace).unwrap();
     for id in [7, 8] {
-        replay.carry_out(EtcdV3Request::of(revoke(id)), &mut keyspace).unwrap();
+        replay.apply(EtcdV3Request::anonymous(revoke(id)), &mut keyspace).unwrap();
     }
     assert!(keyspace.leases().get(7).is_some() && keyspace.leases().get(8).is_none());
 }
 
 #[test]
-fn passwords_of_all_versions_are_good_and_the_same_for_every_member() {
+fn passwords_of_all_etcd_versions_replay_deterministically() {
     let (_, keyspace) = with_users();
     let users = |keyspace: &Keyspace| keyspace.users().users.clone();
     assert_eq!(users(&keyspace), users(&with_users().1));
@@ -137,7 +141,7 @@ fn passwords_of_all_versions_are_good_and_the_same_for_every_member() {
         EtcdV3Op::ChangePassword(change),
         EtcdV3Op::ChangePassword(to_none),
     ] {
-        replay.carry_out(EtcdV3Request::by(wanted, "root", 7), &mut keyspace).unwrap();
+        replay.apply(EtcdV3Request::by_user(wanted, "root", 7), &mut keyspace).unwrap();
     }
     assert_eq!((&*users(&keyspace)["n"].password, &*users(&keyspace)["c"].password), (hash, ""));
     assert_eq!(users(&keyspace)["u"].password, password::LOCKED);
@@ -145,7 +149,7 @@ fn passwords_of_all_versions_are_good_and_the_same_for_every_member() {
 }
 
 #[test]
-fn nothing_is_added_under_an_alarm() {
+fn active_alarms_reject_writes() {
     let mut replay = Replay { auth_revision: 1, alarms: BTreeSet::new() };
     let mut keyspace = Keyspace::default();
     let alarm = |action: AlarmAction, alarm: AlarmType| {
@@ -163,7 +167,7 @@ fn nothing_is_added_under_an_alarm() {
         (delete(), 1),
         (add("root", "x"), 1),
     ] {
-        replay.carry_out(EtcdV3Request::of(wanted.clone()), &mut keyspace).unwrap();
+        replay.apply(EtcdV3Request::anonymous(wanted.clone()), &mut keyspace).unwrap();
         assert_eq!(keyspace.len(), keys, "{wanted:?}");
     }
     assert_eq!(keyspace.users().users.len(), 1);

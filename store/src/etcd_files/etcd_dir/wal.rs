@@ -39,7 +39,7 @@ const SECTOR: usize = 512;
 
 /// Returns whether a record that starts at file offset `at` has an all-zero sector, which indicates a torn
 /// write.
-fn has_gap(at: usize, record: &[u8]) -> bool {
+fn has_unwritten_sector(at: usize, record: &[u8]) -> bool {
     let (first, rest) = record.split_at(record.len().min(SECTOR - at % SECTOR));
     std::iter::once(first).chain(rest.chunks(SECTOR)).any(|part| part.iter().all(|byte| *byte == 0))
 }
@@ -68,8 +68,9 @@ impl WalContent {
             let bytes = usize::try_from(u64::from_le_bytes(length)).unwrap_or(usize::MAX);
             let written = body.get(..bytes);
             let record = written.and_then(|written| WalRecord::decode(written).ok());
-            let Some(record) = record.filter(|record| self.check_sum(record)) else {
-                let is_torn = written.is_none_or(|written| has_gap(file.len() - body.len(), written));
+            let Some(record) = record.filter(|record| self.verify_checksum(record)) else {
+                let is_torn =
+                    written.is_none_or(|written| has_unwritten_sector(file.len() - body.len(), written));
                 return if is_last && is_torn { Ok(()) } else { Err("it is damaged") };
             };
             if record.kind == ENTRY {
@@ -86,7 +87,7 @@ impl WalContent {
     }
 
     /// Updates the running checksum with a record, and returns whether it matches the record's checksum.
-    fn check_sum(&mut self, record: &WalRecord) -> bool {
+    fn verify_checksum(&mut self, record: &WalRecord) -> bool {
         if record.kind == CRC {
             // A CRC record starts each file and carries the checksum over from the previous file.
             let fits = self.crc == 0 || self.crc == record.crc;

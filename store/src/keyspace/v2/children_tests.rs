@@ -13,7 +13,7 @@ fn node(n: u64) -> Node {
 }
 
 /// Checks the invariants.
-fn assert_sound(children: &Children<Node>) {
+fn assert_invariants(children: &Children<Node>) {
     assert!(children.chunks.iter().all(|chunk| (1..=CHUNK_ENTRIES).contains(&chunk.nodes.len())));
     for two in children.chunks.windows(2) {
         assert!(two[0].nodes.keys().all(|name| **name < *two[1].from), "{:?}", two[1].from);
@@ -23,7 +23,7 @@ fn assert_sound(children: &Children<Node>) {
 }
 
 fn assert_same(children: &Children<Node>, model: &BTreeMap<String, Node>) {
-    assert_sound(children);
+    assert_invariants(children);
     assert!(children.iter().eq(model.iter().map(|(name, node)| (name.as_str(), node))));
     assert_eq!(children.is_empty(), model.is_empty());
 }
@@ -31,11 +31,11 @@ fn assert_same(children: &Children<Node>, model: &BTreeMap<String, Node>) {
 #[derive(Debug, Clone)]
 enum ChildrenStep {
     Insert(u16),
-    Make(u16),
+    GetOrInsert(u16),
     Change(u16),
     Remove(u16),
     /// Removes all names less than this one.
-    Thin(u16),
+    RemoveBelow(u16),
     Clone,
 }
 
@@ -43,10 +43,10 @@ fn step() -> impl Strategy<Value = ChildrenStep> {
     let name = 0u16..2000;
     prop_oneof![
         6 => name.clone().prop_map(ChildrenStep::Insert),
-        2 => name.clone().prop_map(ChildrenStep::Make),
+        2 => name.clone().prop_map(ChildrenStep::GetOrInsert),
         2 => name.clone().prop_map(ChildrenStep::Change),
         4 => name.clone().prop_map(ChildrenStep::Remove),
-        1 => name.prop_map(ChildrenStep::Thin),
+        1 => name.prop_map(ChildrenStep::RemoveBelow),
         1 => Just(ChildrenStep::Clone),
     ]
 }
@@ -54,7 +54,7 @@ fn step() -> impl Strategy<Value = ChildrenStep> {
 proptest! {
     /// `Children` behaves like a `BTreeMap`, and changes do not affect earlier clones.
     #[test]
-    fn it_is_a_map_and_clones_stand_still(filled in 0u16..2000, steps in prop::collection::vec(step(), 0..60)) {
+    fn matches_btree_map_and_clones_stay_unchanged(filled in 0u16..2000, steps in prop::collection::vec(step(), 0..60)) {
         let (mut children, mut model) = (Children::default(), BTreeMap::new());
         let mut clones = Vec::new();
         for n in 0..filled {
@@ -68,7 +68,7 @@ proptest! {
                     let name = format!("k{k:04}");
                     prop_assert_eq!(children.insert(&name, new.clone()), model.insert(name, new));
                 }
-                ChildrenStep::Make(k) => {
+                ChildrenStep::GetOrInsert(k) => {
                     let name = format!("k{k:04}");
                     let made = children.get_or_insert_with(&name, || new.clone()).clone();
                     prop_assert_eq!(&made, model.entry(name).or_insert(new));
@@ -86,7 +86,7 @@ proptest! {
                     let name = format!("k{k:04}");
                     prop_assert_eq!(children.remove(&name), model.remove(&name));
                 }
-                ChildrenStep::Thin(k) => {
+                ChildrenStep::RemoveBelow(k) => {
                     for name in (0..k).map(|k| format!("k{k:04}")) {
                         prop_assert_eq!(children.remove(&name), model.remove(&name));
                     }
@@ -102,7 +102,7 @@ proptest! {
 }
 
 #[test]
-fn names_in_order_fill_their_chunks_and_removal_joins_them() {
+fn ordered_inserts_fill_chunks_and_removals_merge_them() {
     let mut children = Children::default();
     for n in 0..20 * CHUNK_ENTRIES {
         children.insert(&format!("{n:05}"), node(0));
@@ -111,7 +111,7 @@ fn names_in_order_fill_their_chunks_and_removal_joins_them() {
     for n in (0..20 * CHUNK_ENTRIES).filter(|n| n % 16 != 0) {
         children.remove(&format!("{n:05}"));
     }
-    assert_sound(&children);
+    assert_invariants(&children);
     assert_eq!(children.iter().count(), 20 * CHUNK_ENTRIES / 16);
     assert!(children.chunks.len() <= 5, "{} chunks", children.chunks.len());
 }

@@ -178,7 +178,7 @@ mod tests {
     /// These numbers must not change: otherwise members of different builds would keep different events, and
     /// could not read existing checkpoints.
     #[test]
-    fn which_events_are_kept_never_changes() {
+    fn event_size_accounting_is_stable() {
         for (value_bytes, first) in [(130_836, 89), (130_837, 90), (130_580, 88), (130_581, 89)] {
             let mut history = EventHistory::new(1000);
             for index in 1..=600 {

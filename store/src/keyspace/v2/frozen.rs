@@ -80,8 +80,8 @@ impl FrozenTree {
     ///
     /// # Errors
     /// The first error that `visit` returns.
-    pub fn for_each<E>(&self, show: &mut impl FnMut(&str, StoredRef<'_>) -> Result<(), E>) -> Result<(), E> {
-        walk(&self.root, "/", show)
+    pub fn for_each<E>(&self, visit: &mut impl FnMut(&str, StoredRef<'_>) -> Result<(), E>) -> Result<(), E> {
+        walk(&self.root, "/", visit)
     }
 }
 
@@ -106,7 +106,7 @@ enum Depth {
 
 /// A borrowed node of a [`FrozenNode`], with the depth to which a response lists its children.
 #[derive(Debug, Clone, Copy)]
-pub struct ShownNode<'a> {
+pub struct ListedNode<'a> {
     /// The node itself.
     pub node: &'a Node,
     depth: Depth,
@@ -136,21 +136,21 @@ impl FrozenNode {
     }
 
     /// Returns the root of the subtree, from which the listing starts.
-    pub fn shown(&self) -> ShownNode<'_> {
-        ShownNode { node: &self.node, depth: self.depth }
+    pub fn listing(&self) -> ListedNode<'_> {
+        ListedNode { node: &self.node, depth: self.depth }
     }
 }
 
-impl<'a> ShownNode<'a> {
+impl<'a> ListedNode<'a> {
     /// Returns the children to list, sorted by name and excluding hidden ones.
-    pub fn children(self) -> impl Iterator<Item = (&'a str, ShownNode<'a>)> {
+    pub fn children(self) -> impl Iterator<Item = (&'a str, ListedNode<'a>)> {
         self.below().into_iter().flat_map(|(depth, children)| {
             let shown = children.iter().filter(|(name, _)| !path::is_hidden_name(name));
-            shown.map(move |(name, node)| (name, ShownNode { node, depth }))
+            shown.map(move |(name, node)| (name, ListedNode { node, depth }))
         })
     }
 
-    /// The number of children that [`ShownNode::children`] visits, including hidden ones.
+    /// The number of children that [`ListedNode::children`] visits, including hidden ones.
     pub fn entries(self) -> usize {
         self.below().map_or(0, |(_, children)| children.len())
     }
@@ -168,12 +168,12 @@ impl<'a> ShownNode<'a> {
 fn walk<E>(
     node: &Node,
     at: &str,
-    show: &mut impl FnMut(&str, StoredRef<'_>) -> Result<(), E>,
+    visit: &mut impl FnMut(&str, StoredRef<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
     for (name, child) in node.children().into_iter().flatten() {
         let path = path::join(at, name);
-        show(&path, child.into())?;
-        walk(child, &path, show)?;
+        visit(&path, child.into())?;
+        walk(child, &path, visit)?;
     }
     Ok(())
 }

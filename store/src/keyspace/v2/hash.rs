@@ -27,7 +27,7 @@ impl fmt::Display for Digest {
 
 impl Digest {
     /// Returns the low 64 bits, for uses that need no more.
-    pub fn half(self) -> u64 {
+    pub fn low_u64(self) -> u64 {
         self.bytes().first_chunk().map_or(0, |half| u64::from_le_bytes(*half))
     }
 
@@ -77,12 +77,12 @@ impl Hasher {
                 self.tail |= u64::from(byte) << (8 * at);
                 bytes = rest;
             }
-            self.word(self.tail);
+            self.absorb_word(self.tail);
             self.tail = 0;
         }
         let (words, rest) = bytes.as_chunks::<8>();
         for word in words {
-            self.word(u64::from_le_bytes(*word));
+            self.absorb_word(u64::from_le_bytes(*word));
         }
         for (at, &byte) in rest.iter().enumerate() {
             self.tail |= u64::from(byte) << (8 * at);
@@ -95,19 +95,19 @@ impl Hasher {
 
     /// Returns the digest of all bytes written.
     pub fn finish(mut self) -> Digest {
-        self.word(self.len << 56 | self.tail);
+        self.absorb_word(self.len << 56 | self.tail);
         self.v[2] ^= 0xee;
-        let low = self.half();
+        let low = self.finalize_half();
         self.v[1] ^= 0xdd;
-        Digest(u128::from(low) | u128::from(self.half()) << 64)
+        Digest(u128::from(low) | u128::from(self.finalize_half()) << 64)
     }
 
-    fn half(&mut self) -> u64 {
+    fn finalize_half(&mut self) -> u64 {
         (0..4).for_each(|_| self.round());
         self.v.iter().fold(0, |half, v| half ^ v)
     }
 
-    fn word(&mut self, word: u64) {
+    fn absorb_word(&mut self, word: u64) {
         self.v[3] ^= word;
         self.round();
         self.round();
@@ -135,12 +135,12 @@ pub struct TreeHash(u128);
 impl TreeHash {
     /// Adds the node at `path`.
     pub(super) fn add(&mut self, path: &str, node: &Node) {
-        self.0 = self.0.wrapping_add(of_node(path, node).0);
+        self.0 = self.0.wrapping_add(hash_node(path, node).0);
     }
 
     /// Subtracts the node at `path`, before it is removed or changed.
     pub(super) fn remove(&mut self, path: &str, node: &Node) {
-        self.0 = self.0.wrapping_sub(of_node(path, node).0);
+        self.0 = self.0.wrapping_sub(hash_node(path, node).0);
     }
 
     /// Subtracts the node described by `view`.
@@ -168,7 +168,7 @@ impl TreeHash {
     }
 }
 
-fn of_node(path: &str, node: &Node) -> Digest {
+fn hash_node(path: &str, node: &Node) -> Digest {
     hash(path, [node.created, node.modified], node.expires_ns, node.value())
 }
 
@@ -238,7 +238,7 @@ pub(super) mod tests {
     }
 
     /// Recomputes the digest of the whole tree from scratch.
-    pub(in crate::keyspace::v2) fn walked(tree: &Tree) -> Digest {
+    pub(in crate::keyspace::v2) fn recomputed_digest(tree: &Tree) -> Digest {
         let mut sum = TreeHash::of_subtree("/", &tree.root);
         sum.remove("/", &tree.root);
         sum.digest()
@@ -257,7 +257,7 @@ pub(super) mod tests {
         }
 
         #[test]
-        fn every_field_of_a_node_counts(
+        fn every_field_of_a_node_affects_the_hash(
             path in "/1/[a-z]{0,9}",
             indexes in any::<[u64; 2]>(),
             expires_ns in any::<Option<i64>>(),

@@ -17,11 +17,11 @@
 //! | [`watch`] | the watchers, and which events each of them gets |
 //! | [`checkpoint`] | the tree as a list of stored nodes, for checkpoints and snapshots |
 
+pub mod checkpoint;
 pub mod children;
 pub mod event;
 pub mod frozen;
 pub mod hash;
-pub mod image;
 pub mod node;
 pub mod ops;
 pub mod path;
@@ -32,7 +32,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 pub use event::{Action, Event, EventHistory};
-pub use frozen::{FrozenNode, ShownNode};
+pub use frozen::{FrozenNode, ListedNode};
 pub use hash::Digest;
 pub use node::{Node, NodeView};
 pub use ops::{OpOutcome, TreeOp};

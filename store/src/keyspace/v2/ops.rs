@@ -123,7 +123,7 @@ impl Tree {
             TreeOp::Create { path, dir, value, expires_ns, in_order } => {
                 let path = if *in_order { format!("{path}/{:020}", self.index + 1) } else { path.clone() };
                 let path = path::clean(&path);
-                let (node, prev) = self.place(&path, *dir, value, *expires_ns, false)?;
+                let (node, prev) = self.insert_node(&path, *dir, value, *expires_ns, false)?;
                 Ok(self.commit(Action::Create, node, prev, false))
             }
             TreeOp::Update { path, value, expires_ns, refresh } => {
@@ -149,16 +149,16 @@ impl Tree {
     /// Removes nodes that have expired at `now_ns`, earliest first, until at least `limit` are removed. Each
     /// expired node has an index and an event of its own. A directory is removed with everything below it in
     /// one event, which may exceed `limit`. The rest is still [due](Tree::next_expiry).
-    pub fn expire(&mut self, now_ns: i64, most: usize) -> Vec<OpOutcome> {
-        let (mut outcomes, mut gone) = (Vec::new(), 0);
-        while gone < most
+    pub fn expire(&mut self, now_ns: i64, limit: usize) -> Vec<OpOutcome> {
+        let (mut outcomes, mut removed_count) = (Vec::new(), 0);
+        while removed_count < limit
             && let Some((_, path)) = self.expiries.first().filter(|(at, _)| *at <= now_ns).cloned()
         {
             let Ok(prev) = self.find(&path).map(|node| node.view(path.as_str())) else {
                 unreachable!("every path in `expiries` is a node of the tree: {path}");
             };
             let outcome = self.remove(Action::Expire, prev);
-            gone += outcome.removed.len();
+            removed_count += outcome.removed.len();
             outcomes.push(outcome);
         }
         outcomes
@@ -180,7 +180,7 @@ impl Tree {
         refresh: bool,
     ) -> Result<OpOutcome, TreeError> {
         let kept = if refresh { Some(self.find(path)?.value().unwrap_or_default().to_owned()) } else { None };
-        let (node, prev) = self.place(path, dir, kept.as_deref().unwrap_or(value), expires_ns, true)?;
+        let (node, prev) = self.insert_node(path, dir, kept.as_deref().unwrap_or(value), expires_ns, true)?;
         Ok(self.commit(Action::Set, node, prev, refresh))
     }
 
@@ -240,7 +240,7 @@ impl Tree {
     }
 
     /// Puts a new node at `path` at the next index, and creates missing parent directories.
-    fn place(
+    fn insert_node(
         &mut self,
         path: &str,
         dir: bool,

@@ -5,30 +5,30 @@ use std::borrow::Cow;
 
 /// The maximum number of components in a path. Functions that walk the tree recurse once per component, so
 /// this limit keeps a request from overflowing the stack.
-pub const MAX_NAMES: usize = 256;
+pub const MAX_COMPONENTS: usize = 256;
 /// The maximum length of a path. It is limited because a request may create a directory for each component,
 /// and each directory is stored with its full path.
 pub const MAX_BYTES: usize = 4096;
 
 /// Returns whether a clean path exceeds [`MAX_COMPONENTS`] or [`MAX_BYTES`]. etcd has no such limits.
 pub fn is_too_long(path: &str) -> bool {
-    path.len() > MAX_BYTES || path.bytes().filter(|&byte| byte == b'/').count() > MAX_NAMES
+    path.len() > MAX_BYTES || path.bytes().filter(|&byte| byte == b'/').count() > MAX_COMPONENTS
 }
 
 /// Returns the `cause` of the error for a path that is too long.
 pub fn too_long_cause() -> String {
-    format!("the key has more than {MAX_NAMES} path components or {MAX_BYTES} bytes")
+    format!("the key has more than {MAX_COMPONENTS} path components or {MAX_BYTES} bytes")
 }
 
 /// Returns whether a path is absolute and has neither double slashes nor components that begin with a dot.
 /// This is the common case, in which cleaning removes at most a trailing slash.
-pub fn is_plain(path: &str) -> bool {
+pub fn is_simple(path: &str) -> bool {
     path.starts_with('/') && !path.as_bytes().windows(2).any(|pair| matches!(pair, b"//" | b"/."))
 }
 
 /// Normalizes a path relative to `/`, like Go's `path.Clean`: `a//b/../c/` becomes `/a/c`.
 pub fn clean(path: &str) -> Cow<'_, str> {
-    if is_plain(path) && (path == "/" || !path.ends_with('/')) {
+    if is_simple(path) && (path == "/" || !path.ends_with('/')) {
         return Cow::Borrowed(path);
     }
     let mut names: Vec<&str> = Vec::new();
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn hidden_counts_only_below_the_watcher() {
+    fn only_components_below_the_watched_path_hide_a_key() {
         assert!(is_hidden_from("/", "/_a"));
         assert!(is_hidden_from("/a", "/a/b/_c/d"));
         assert!(!is_hidden_from("/a/_b", "/a/_b/c"));

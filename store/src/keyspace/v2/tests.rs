@@ -35,7 +35,7 @@ fn swap(path: &str, prev_value: Option<&str>, prev_index: Option<u64>) -> TreeOp
 
 /// Returns the node at `path` with the children that a response would list.
 fn view_of(tree: &Tree, path: &str, recursive: bool) -> NodeView {
-    fn view(at: &str, shown: ShownNode<'_>) -> NodeView {
+    fn view(at: &str, shown: ListedNode<'_>) -> NodeView {
         let mut node = shown.node.view(at);
         // A loop uses less stack per level than `collect`, even in unoptimised builds.
         for (name, child) in shown.children() {
@@ -44,7 +44,7 @@ fn view_of(tree: &Tree, path: &str, recursive: bool) -> NodeView {
         node
     }
     let node = tree.get(path, recursive).unwrap();
-    view(node.path(), node.shown())
+    view(node.path(), node.listing())
 }
 
 fn failure(tree: &mut Tree, op: &TreeOp) -> (u32, String) {
@@ -160,7 +160,7 @@ fn a_file_can_become_a_directory_and_in_order_keys_have_twenty_digits() {
 }
 
 #[test]
-fn updating_a_directory_shows_an_index_that_it_does_not_keep() {
+fn directory_update_reports_a_new_index_but_keeps_the_old_one() {
     let mut tree = Tree::new();
     tree.apply(&mkdir("/1/d")).unwrap();
     let update =
@@ -171,17 +171,17 @@ fn updating_a_directory_shows_an_index_that_it_does_not_keep() {
 }
 
 /// Returns an operation that sets an empty node which expires at `at`.
-fn until(path: &str, dir: bool, at: i64) -> TreeOp {
+fn set_expiring(path: &str, dir: bool, at: i64) -> TreeOp {
     TreeOp::Set { path: path.into(), dir, value: String::new(), expires_ns: Some(at), refresh: false }
 }
 
 #[test]
-fn expiry_goes_by_time_and_takes_a_directory_in_one_event() {
+fn nodes_expire_in_time_order_and_a_directory_in_one_event() {
     let mut tree = Tree::new();
-    tree.apply(&until("/1/d", true, 30)).unwrap();
-    tree.apply(&until("/1/d/x", false, 40)).unwrap();
-    tree.apply(&until("/1/late", false, 50)).unwrap();
-    tree.apply(&until("/1/early", false, 20)).unwrap();
+    tree.apply(&set_expiring("/1/d", true, 30)).unwrap();
+    tree.apply(&set_expiring("/1/d/x", false, 40)).unwrap();
+    tree.apply(&set_expiring("/1/late", false, 50)).unwrap();
+    tree.apply(&set_expiring("/1/early", false, 20)).unwrap();
     assert_eq!(tree.next_expiry(), Some(20));
     assert!(tree.expire(19, usize::MAX).is_empty());
     let gone: Vec<_> = tree.expire(45, usize::MAX).iter().map(|o| o.event.node.path.to_string()).collect();
@@ -195,10 +195,10 @@ fn expiry_goes_by_time_and_takes_a_directory_in_one_event() {
 #[test]
 fn expiry_stops_at_the_limit_but_removes_a_directory_whole() {
     let mut tree = Tree::new();
-    tree.apply(&until("/1/d", true, 12)).unwrap();
+    tree.apply(&set_expiring("/1/d", true, 12)).unwrap();
     (0..5).for_each(|n| drop(tree.apply(&set(&format!("/1/d/{n}"), "x")).unwrap()));
     for (name, at) in [("a", 11), ("b", 13), ("c", 14), ("e", 20)] {
-        tree.apply(&until(&format!("/1/{name}"), false, at)).unwrap();
+        tree.apply(&set_expiring(&format!("/1/{name}"), false, at)).unwrap();
     }
     let mut gone = || -> Vec<String> {
         tree.expire(15, 2).iter().map(|outcome| outcome.event.node.path.to_string()).collect()
@@ -217,7 +217,7 @@ fn hidden_nodes_are_left_out_of_listings_but_can_be_read() {
     assert_eq!(view_of(&tree, "/1", true).nodes.len(), 1);
     assert!(view_of(&tree, "/1", true).nodes[0].nodes.is_empty());
     assert_eq!(view_of(&tree, "/1/_h", false).nodes.len(), 1);
-    assert_eq!(tree.get("/1", true).unwrap().shown().entries(), 2, "the count includes the hidden node");
+    assert_eq!(tree.get("/1", true).unwrap().listing().entries(), 2, "the count includes the hidden node");
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn a_frozen_node_does_not_change_with_the_tree() {
     tree.apply(&set("/1/d/a", "2")).unwrap();
     tree.apply(&set("/1/d/b", "3")).unwrap();
     let values = |node: &FrozenNode| -> Vec<String> {
-        node.shown()
+        node.listing()
             .children()
             .map(|(name, child)| format!("{name}={}", child.node.value().unwrap()))
             .collect()
@@ -410,7 +410,7 @@ proptest! {
     fn events_alone_rebuild_the_tree(steps in proptest::collection::vec((step(), any::<bool>()), 1..80)) {
         let mut tree = Tree::new();
         let mut model = TreeModel::new();
-        let mut image: BTreeMap<String, image::StoredNode> = BTreeMap::new();
+        let mut checkpointed: BTreeMap<String, checkpoint::StoredNode> = BTreeMap::new();
         // There may be several changes between two checkpoints.
         let last = steps.len() - 1;
         for (at, (step, is_written)) in steps.into_iter().enumerate() {
@@ -429,19 +429,19 @@ proptest! {
             if let TreeStep::Expire(now) = step {
                 prop_assert!(model.values().all(|(_, expires)| expires.is_none_or(|at| at > now)));
             }
-            prop_assert_eq!(tree.digest(), hash::tests::walked(&tree));
+            prop_assert_eq!(tree.digest(), hash::tests::recomputed_digest(&tree));
             prop_assert_eq!(&flatten(&tree), &model);
             prop_assert_eq!(tree.next_expiry().is_some(), model.values().any(|(_, expires)| expires.is_some()));
             let dirty = if is_written || at == last { tree.take_dirty() } else { Vec::new() };
             for path in dirty {
-                match tree.find(&path).ok().map(image::StoredNode::from) {
-                    Some(node) => { image.insert(path.to_string(), node); }
-                    None => { image.remove(&*path); }
+                match tree.find(&path).ok().map(checkpoint::StoredNode::from) {
+                    Some(node) => { checkpointed.insert(path.to_string(), node); }
+                    None => { checkpointed.remove(&*path); }
                 }
             }
         }
         let stored: BTreeMap<_, _> = tree.stored_nodes().into_iter().collect();
-        prop_assert_eq!(&image, &stored);
+        prop_assert_eq!(&checkpointed, &stored);
         prop_assert_eq!(tree.len(), stored.len());
         let events = tree.history().iter().map(|event| (**event).clone());
         let copy = Tree::from_stored(tree.index(), stored, events).unwrap();
@@ -458,18 +458,18 @@ proptest! {
 fn the_depth_of_keys_is_limited_and_the_deepest_key_is_safe() {
     let deep = |names: usize| format!("/1{}", "/a".repeat(names - 1));
     let mut tree = Tree::new();
-    assert_eq!(failure(&mut tree, &set(&deep(path::MAX_NAMES + 1), "v")).0, 209);
+    assert_eq!(failure(&mut tree, &set(&deep(path::MAX_COMPONENTS + 1), "v")).0, 209);
     assert_eq!(failure(&mut tree, &set(&format!("/1/{}", "x".repeat(path::MAX_BYTES)), "v")).0, 209);
     let small_stack = std::thread::Builder::new().stack_size(512 * 1024);
     let walk = move || {
-        tree.apply(&set(&deep(path::MAX_NAMES), "v")).unwrap();
-        assert_eq!(tree.stored_nodes().len(), path::MAX_NAMES + 1);
+        tree.apply(&set(&deep(path::MAX_COMPONENTS), "v")).unwrap();
+        assert_eq!(tree.stored_nodes().len(), path::MAX_COMPONENTS + 1);
         let mut view = view_of(&tree, "/1", true);
         while let Some(child) = view.nodes.pop() {
             view = child;
         }
         assert_eq!(view.value.as_deref(), Some("v"));
-        assert_eq!(tree.apply(&delete("/1/a", true, true)).unwrap().removed.len(), path::MAX_NAMES - 1);
+        assert_eq!(tree.apply(&delete("/1/a", true, true)).unwrap().removed.len(), path::MAX_COMPONENTS - 1);
     };
     small_stack.spawn(walk).unwrap().join().unwrap();
 }

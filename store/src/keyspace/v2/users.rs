@@ -84,7 +84,7 @@ impl V2UserRefusal {
 
 /// An access to a key that needs to be authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Use<'a> {
+pub struct V2Access<'a> {
     /// The normalized path of the key that is read or written.
     pub key: &'a str,
     /// Whether the access affects only the contents of the directory, not the directory itself.
@@ -105,7 +105,7 @@ impl Permissions {
         [&self.kv.read, &self.kv.write].into_iter().flatten().all(BTreeSet::is_empty)
     }
 
-    fn permit(&self, wanted: Use<'_>) -> bool {
+    fn permits(&self, wanted: V2Access<'_>) -> bool {
         let patterns = if wanted.is_write { &self.kv.write } else { &self.kv.read };
         patterns.iter().flatten().any(|pattern| match pattern.strip_suffix('*') {
             Some(prefix) if wanted.is_content => {
@@ -135,14 +135,14 @@ pub struct V2Users<'a>(pub &'a Tree);
 impl V2Users<'_> {
     /// Returns whether authentication is enabled, in which case unauthenticated clients have only the guest
     /// role.
-    pub fn are_enabled(self) -> bool {
+    pub fn is_auth_enabled(self) -> bool {
         self.file(ENABLED).is_some_and(|(value, _)| value == "true")
     }
 
     /// Returns the value of a file and its modification index.
     fn file(self, path: &str) -> Option<(String, u64)> {
         let found = self.0.get(path, false).ok()?;
-        let node = found.shown().node;
+        let node = found.listing().node;
         Some((node.value()?.to_owned(), node.modified))
     }
 
@@ -188,7 +188,7 @@ impl V2Users<'_> {
     }
 
     /// Returns the names of the users that have the root role.
-    pub fn roots(self) -> Vec<String> {
+    pub fn root_user_names(self) -> Vec<String> {
         let mut names = self.user_names();
         names.retain(|name| self.user(name).is_ok_and(|user| user.is_root()));
         names
@@ -204,7 +204,7 @@ impl V2Users<'_> {
 
     fn names(self, directory: &str) -> Vec<String> {
         let Ok(found) = self.0.get(directory, false) else { return Vec::new() };
-        found.shown().children().map(|(name, _)| name.to_owned()).collect()
+        found.listing().children().map(|(name, _)| name.to_owned()).collect()
     }
 
     /// Returns the roles of a user, skipping those that do not exist.
@@ -213,13 +213,13 @@ impl V2Users<'_> {
     }
 
     /// Returns whether `user` is allowed this access. `None` stands for a guest.
-    pub fn permit(self, user: Option<&V2User>, wanted: Use<'_>) -> bool {
+    pub fn permits(self, user: Option<&V2User>, wanted: V2Access<'_>) -> bool {
         match user {
-            Some(user) => self.roles_of(user).iter().any(|role| role.permissions.permit(wanted)),
+            Some(user) => self.roles_of(user).iter().any(|role| role.permissions.permits(wanted)),
             // As in etcd, a guest's permission on a key also covers recursive access to it.
             None => self
                 .role(GUEST)
-                .is_ok_and(|role| role.permissions.permit(Use { is_recursive: false, ..wanted })),
+                .is_ok_and(|role| role.permissions.permits(V2Access { is_recursive: false, ..wanted })),
         }
     }
 
@@ -228,10 +228,10 @@ impl V2Users<'_> {
     ///
     /// # Errors
     /// Fails if the request is invalid, changes nothing, or conflicts with the stored user.
-    pub fn put_user(self, asked: &V2User) -> Result<(TreeOp, V2User, bool), V2UserRefusal> {
-        let name = &asked.user;
-        let changes = !asked.grant.is_empty() || !asked.revoke.is_empty();
-        let has_roles = asked.roles.as_ref().is_some_and(|roles| !roles.is_empty());
+    pub fn put_user(self, request: &V2User) -> Result<(TreeOp, V2User, bool), V2UserRefusal> {
+        let name = &request.user;
+        let changes = !request.grant.is_empty() || !request.revoke.is_empty();
+        let has_roles = request.roles.as_ref().is_some_and(|roles| !roles.is_empty());
         if changes && has_roles {
             return Err(V2UserRefusal {
                 status: 400,
@@ -243,11 +243,11 @@ impl V2Users<'_> {
         let old = self.stored_user(name);
         match old {
             None if changes => Err(V2UserRefusal::new(404, format_args!("User {name} doesn't exist."))),
-            None if asked.password.is_empty() => {
+            None if request.password.is_empty() => {
                 Err(V2UserRefusal::new(400, format_args!("Cannot create user {name} with an empty password")))
             }
             None => {
-                let mut user = V2User { roles: asked.roles.clone(), ..asked.clone() };
+                let mut user = V2User { roles: request.roles.clone(), ..request.clone() };
                 if *name == ROOT {
                     user.roles.get_or_insert_default().insert(ROOT.to_owned());
                 }
@@ -255,7 +255,7 @@ impl V2Users<'_> {
             }
             Some(_) if has_roles => Err(V2UserRefusal::new(409, format_args!("User {name} already exists."))),
             Some((old, index)) => {
-                let user = old.changed(asked)?;
+                let user = old.updated(request)?;
                 if user == old {
                     let how = "User not updated. Use grant/revoke/password to update the user.";
                     return Err(V2UserRefusal::new(400, how));
@@ -270,7 +270,7 @@ impl V2Users<'_> {
     /// # Errors
     /// Fails if the user does not exist, or is root while authentication is enabled.
     pub fn delete_user(self, name: &str) -> Result<TreeOp, V2UserRefusal> {
-        if self.are_enabled() && name == ROOT {
+        if self.is_auth_enabled() && name == ROOT {
             return Err(V2UserRefusal::new(403, "Cannot delete root user while auth is enabled."));
         }
         match user_path(name).filter(|path| self.file(path).is_some()) {
@@ -283,11 +283,11 @@ impl V2Users<'_> {
     ///
     /// # Errors
     /// Fails if the request is invalid, changes nothing, or conflicts with the stored role.
-    pub fn put_role(self, asked: &V2Role) -> Result<(TreeOp, V2Role, bool), V2UserRefusal> {
-        let name = &asked.role;
+    pub fn put_role(self, request: &V2Role) -> Result<(TreeOp, V2Role, bool), V2UserRefusal> {
+        let name = &request.role;
         let is_empty = |one: &Option<Permissions>| one.as_ref().is_none_or(Permissions::is_empty);
-        let changes = !is_empty(&asked.grant) || !is_empty(&asked.revoke);
-        if changes && !asked.permissions.is_empty() {
+        let changes = !is_empty(&request.grant) || !is_empty(&request.revoke);
+        if changes && !request.permissions.is_empty() {
             return Err(V2UserRefusal {
                 status: 400,
                 why: "Role JSON contains both permissions and grant/revoke".to_owned(),
@@ -299,12 +299,12 @@ impl V2Users<'_> {
         match self.stored_role(name) {
             None if changes => Err(V2UserRefusal::new(404, format_args!("Role {name} doesn't exist."))),
             None => {
-                let role = V2Role { grant: None, revoke: None, ..asked.clone() };
+                let role = V2Role { grant: None, revoke: None, ..request.clone() };
                 Ok((create(path, &role), role, true))
             }
             Some(_) if !changes => Err(V2UserRefusal::new(409, format_args!("Role {name} already exists."))),
             Some((old, index)) => {
-                let role = old.changed(asked)?;
+                let role = old.updated(request)?;
                 if role == old {
                     let how = "Role not updated. Use grant/revoke to update the role.";
                     return Err(V2UserRefusal::new(400, how));
@@ -331,7 +331,7 @@ impl V2Users<'_> {
     /// # Errors
     /// Fails if authentication is already enabled or there is no root user.
     pub fn enable(self) -> Result<Vec<TreeOp>, V2UserRefusal> {
-        if self.are_enabled() {
+        if self.is_auth_enabled() {
             return Err(V2UserRefusal::new(409, "already enabled"));
         }
         self.user(ROOT).map_err(|_| V2UserRefusal::new(409, "No root user available, please create one"))?;
@@ -345,7 +345,7 @@ impl V2Users<'_> {
     /// # Errors
     /// Fails if authentication is already disabled.
     pub fn disable(self) -> Result<Vec<TreeOp>, V2UserRefusal> {
-        if self.are_enabled() {
+        if self.is_auth_enabled() {
             Ok(vec![enabled("false")])
         } else {
             Err(V2UserRefusal::new(409, "already disabled"))
@@ -359,21 +359,21 @@ impl V2User {
         self.roles.as_ref().is_some_and(|roles| roles.contains(ROOT))
     }
 
-    fn changed(&self, asked: &V2User) -> Result<V2User, V2UserRefusal> {
+    fn updated(&self, request: &V2User) -> Result<V2User, V2UserRefusal> {
         let mut roles = self.roles.clone().unwrap_or_default();
-        for role in &asked.grant {
+        for role in &request.grant {
             if !roles.insert(role.clone()) {
                 let why = format!("Granting duplicate role {role} for user {}", self.user);
                 return Err(V2UserRefusal::new(409, why));
             }
         }
-        for role in &asked.revoke {
+        for role in &request.revoke {
             if !roles.remove(role) {
                 let why = format!("Revoking ungranted role {role} for user {}", self.user);
                 return Err(V2UserRefusal::new(409, why));
             }
         }
-        let password = if asked.password.is_empty() { &self.password } else { &asked.password };
+        let password = if request.password.is_empty() { &self.password } else { &request.password };
         Ok(V2User {
             user: self.user.clone(),
             password: password.clone(),
@@ -385,10 +385,10 @@ impl V2User {
 }
 
 impl V2Role {
-    fn changed(&self, asked: &V2Role) -> Result<V2Role, V2UserRefusal> {
+    fn updated(&self, request: &V2Role) -> Result<V2Role, V2UserRefusal> {
         let KeyPermissions { read, write } = self.permissions.kv.clone();
-        let granted = asked.grant.as_ref().map(|grant| &grant.kv);
-        let revoked = asked.revoke.as_ref().map(|revoke| &revoke.kv);
+        let granted = request.grant.as_ref().map(|grant| &grant.kv);
+        let revoked = request.revoke.as_ref().map(|revoke| &revoke.kv);
         let change =
             |now: Option<BTreeSet<String>>, pick: fn(&KeyPermissions) -> &Option<BTreeSet<String>>, what| {
                 let mut now = now.unwrap_or_default();
@@ -420,16 +420,16 @@ fn check_not_root(name: &str) -> Result<(), V2UserRefusal> {
 
 /// Returns whether `name` is a valid user or role name. It must not be interpretable as a path, or be hidden
 /// from listings.
-fn is_name(name: &str) -> bool {
+fn is_valid_name(name: &str) -> bool {
     !name.is_empty() && !name.contains('/') && !name.starts_with('_') && name != "." && name != ".."
 }
 
 fn user_path(name: &str) -> Option<String> {
-    is_name(name).then(|| format!("/2/users/{name}"))
+    is_valid_name(name).then(|| format!("/2/users/{name}"))
 }
 
 fn role_path(name: &str) -> Option<String> {
-    is_name(name).then(|| format!("/2/roles/{name}"))
+    is_valid_name(name).then(|| format!("/2/roles/{name}"))
 }
 
 fn json(value: &impl Serialize) -> String {
@@ -490,15 +490,15 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_covers_what_begins_with_it() {
+    fn wildcard_patterns_match_by_prefix() {
         let tree = tree();
         let users = V2Users(&tree);
-        let of_key = |key| Use { key, is_content: false, is_recursive: false, is_write: false };
-        let may_do = |name: &str, wanted| users.permit(Some(&users.user(name).unwrap()), wanted);
+        let of_key = |key| V2Access { key, is_content: false, is_recursive: false, is_write: false };
+        let may_do = |name: &str, wanted| users.permits(Some(&users.user(name).unwrap()), wanted);
         let may = |name: &str, key, is_recursive, is_write| {
-            may_do(name, Use { is_recursive, is_write, ..of_key(key) })
+            may_do(name, V2Access { is_recursive, is_write, ..of_key(key) })
         };
-        let may_list = |key| may_do("u", Use { is_content: true, is_recursive: true, ..of_key(key) });
+        let may_list = |key| may_do("u", V2Access { is_content: true, is_recursive: true, ..of_key(key) });
         assert!(may("u", "/a/x", false, false) && may("u", "/one", false, false));
         assert!(may_list("/a") && may_list("/a/x") && !may_list("/") && !may_list("/one"));
         assert!(
@@ -508,11 +508,11 @@ mod tests {
         );
         assert!(may("u", "/a/b", false, true) && !may("u", "/a/c", false, true));
         assert!(may("root", "/", true, true) && may("root", "/", false, false));
-        assert!(!users.permit(None, of_key("/")), "no guests yet");
+        assert!(!users.permits(None, of_key("/")), "no guests yet");
     }
 
     #[test]
-    fn changes_are_answered_in_etcds_words() {
+    fn user_and_role_changes_return_etcd_messages() {
         let mut tree = tree();
         let users = V2Users(&tree);
         let why = |refused: V2UserRefusal| (refused.status, refused.why);
@@ -539,9 +539,11 @@ mod tests {
         }
         let users = V2Users(&tree);
         assert!(
-            users.are_enabled()
-                && users
-                    .permit(None, Use { key: "/x", is_content: false, is_recursive: true, is_write: true })
+            users.is_auth_enabled()
+                && users.permits(
+                    None,
+                    V2Access { key: "/x", is_content: false, is_recursive: true, is_write: true }
+                )
         );
         assert_eq!(users.role_names(), ["guest", "r", "root"]);
         assert_eq!(why(users.enable().unwrap_err()), (409, "auth: already enabled".to_owned()));

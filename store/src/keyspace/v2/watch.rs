@@ -109,11 +109,11 @@ impl<S: EventSink> Hub<S> {
         let key = &*event.node.path;
         let before = watchers.len();
         watchers.retain(|_, watcher| {
-            let concerned = (exact || (watcher.request.recursive && !path::is_hidden_from(at, key)))
+            let is_match = (exact || (watcher.request.recursive && !path::is_hidden_from(at, key)))
                 && event.index() >= watcher.request.since;
             // A watcher that is not a stream is removed after one event, and so is one whose sink did not
             // accept the event.
-            !concerned || (watcher.sink.deliver(event) && watcher.request.stream)
+            !is_match || (watcher.sink.deliver(event) && watcher.request.stream)
         });
         self.count -= before - watchers.len();
         if watchers.is_empty() {

@@ -29,7 +29,7 @@ impl Users {
             V3Op::GrantLease(_) => self.check_known(name),
             V3Op::Compact(_)
             | V3Op::Users(_)
-            | V3Op::EndLeases(_)
+            | V3Op::ExpireLeases(_)
             | V3Op::RestartLeases(())
             | V3Op::CheckpointLeases(())
             | V3Op::ResumeLeases(_) => self.check_root(name),

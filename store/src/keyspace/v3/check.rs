@@ -56,9 +56,9 @@ pub fn delete_range(request: &DeleteRangeRequest) -> Result<(), V3Refusal> {
 /// # Errors
 /// Fails if there are too many operations, an operation is invalid, or a key is written twice.
 pub fn txn(request: &TxnRequest, max_ops: usize) -> Result<(), V3Refusal> {
-    sizes(request, max_ops)?;
+    check_ops(request, max_ops)?;
     for branch in [&request.success, &request.failure] {
-        writes(branch)?;
+        collect_writes(branch)?;
     }
     Ok(())
 }
@@ -71,12 +71,12 @@ pub struct ReadOnlyTxn {
 }
 
 /// Describes a read-only transaction. Returns `None` if either branch writes.
-pub fn reads(request: &TxnRequest) -> Option<ReadOnlyTxn> {
+pub fn as_read_only(request: &TxnRequest) -> Option<ReadOnlyTxn> {
     let mut reads = ReadOnlyTxn { are_serializable: true };
     for op in request.success.iter().chain(&request.failure) {
         reads.are_serializable &= match &op.request {
             Some(TxnOp::RequestRange(range)) => range.serializable,
-            Some(TxnOp::RequestTxn(inner)) => self::reads(inner)?.are_serializable,
+            Some(TxnOp::RequestTxn(inner)) => self::as_read_only(inner)?.are_serializable,
             Some(TxnOp::RequestPut(_) | TxnOp::RequestDeleteRange(_)) | None => return None,
         };
     }
@@ -84,17 +84,17 @@ pub fn reads(request: &TxnRequest) -> Option<ReadOnlyTxn> {
 }
 
 /// Whether a transaction may write keys, rather than only delete or read them.
-pub fn puts(request: &TxnRequest) -> bool {
+pub fn has_puts(request: &TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).any(|op| match &op.request {
         Some(TxnOp::RequestPut(_)) => true,
-        Some(TxnOp::RequestTxn(inner)) => puts(inner),
+        Some(TxnOp::RequestTxn(inner)) => has_puts(inner),
         Some(TxnOp::RequestRange(_) | TxnOp::RequestDeleteRange(_)) | None => false,
     })
 }
 
-fn sizes(request: &TxnRequest, max_ops: usize) -> Result<(), V3Refusal> {
-    let most = request.compare.len().max(request.success.len()).max(request.failure.len());
-    if most > max_ops {
+fn check_ops(request: &TxnRequest, max_ops: usize) -> Result<(), V3Refusal> {
+    let op_count = request.compare.len().max(request.success.len()).max(request.failure.len());
+    if op_count > max_ops {
         return Err(V3Refusal::TooManyOps);
     }
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
@@ -106,7 +106,7 @@ fn sizes(request: &TxnRequest, max_ops: usize) -> Result<(), V3Refusal> {
             Some(TxnOp::RequestPut(inner)) => put(inner)?,
             Some(TxnOp::RequestDeleteRange(inner)) => delete_range(inner)?,
             // A nested transaction shares the limit with its parent.
-            Some(TxnOp::RequestTxn(inner)) => sizes(inner, max_ops - most)?,
+            Some(TxnOp::RequestTxn(inner)) => check_ops(inner, max_ops - op_count)?,
             None => return Err(V3Refusal::KeyNotFound),
         }
     }
@@ -117,20 +117,20 @@ fn sizes(request: &TxnRequest, max_ops: usize) -> Result<(), V3Refusal> {
 /// execution path of a transaction may put a key twice, or both put and delete it. As in etcd, there are two
 /// exceptions: a nested transaction may delete a key that an earlier one has put, and a deleted range without
 /// an upper bound may contain any key.
-fn writes(ops: &[RequestOp]) -> Result<(BTreeSet<&[u8]>, Vec<KeyRange<'_>>), V3Refusal> {
+fn collect_writes(ops: &[RequestOp]) -> Result<(BTreeSet<&[u8]>, Vec<KeyRange<'_>>), V3Refusal> {
     let (mut puts, mut deletes) = (BTreeSet::<&[u8]>::new(), Vec::new());
     for op in ops {
         if let Some(TxnOp::RequestDeleteRange(delete)) = &op.request {
             deletes.extend(
-                Some(KeyRange::new(&delete.key, &delete.range_end)).filter(|keys| !keys.is_endless()),
+                Some(KeyRange::new(&delete.key, &delete.range_end)).filter(|keys| !keys.is_unbounded()),
             );
         }
     }
     for op in ops {
         let Some(TxnOp::RequestTxn(inner)) = &op.request else { continue };
         // Only one branch of the nested transaction runs, so both may write the same key.
-        let (mut inner_puts, mut inner_deletes) = writes(&inner.success)?;
-        let (other_puts, other_deletes) = writes(&inner.failure)?;
+        let (mut inner_puts, mut inner_deletes) = collect_writes(&inner.success)?;
+        let (other_puts, other_deletes) = collect_writes(&inner.failure)?;
         inner_puts.extend(other_puts);
         inner_deletes.extend(other_deletes);
         let is_deleted = |key: &[u8]| deletes.iter().any(|deleted: &KeyRange<'_>| deleted.contains(key));

@@ -12,7 +12,7 @@ use etcd_proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use etcd_proto::mvccpb::KeyValue;
 
 use super::index::KeyRange;
-use super::read::{LoadCost, SelectedRecord, listed_bytes, load_all, needs_all};
+use super::read::{LoadCost, SelectedRecord, load_all, needs_full_scan, repeated_field_bytes};
 use super::records::{Archive, ArchiveError};
 use super::{Keyspace, V3Refusal};
 
@@ -35,7 +35,7 @@ pub struct RangeCursor {
     /// The revision that is read.
     at: i64,
     /// The number of keys that remain to be sent.
-    left: usize,
+    remaining: usize,
     /// The totals of the whole range, which are sent with the last chunk.
     summary: Summary,
     /// Whether the reader knows the total size in advance. Such a reader may continue after a compaction,
@@ -63,7 +63,7 @@ struct Summary {
 }
 
 impl Summary {
-    fn answer(self, kvs: Vec<KeyValue>) -> RangeResponse {
+    fn into_response(self, kvs: Vec<KeyValue>) -> RangeResponse {
         let header = Some(ResponseHeader { revision: self.revision, ..ResponseHeader::default() });
         RangeResponse { header, kvs, more: self.more, count: i64::try_from(self.count).unwrap_or(i64::MAX) }
     }
@@ -84,16 +84,17 @@ impl Keyspace {
     /// # Errors
     /// [`V3Refusal`]: a revision that cannot be read.
     pub fn open_range(&self, request: &RangeRequest) -> Result<RangeCursor, V3Refusal> {
-        let at = self.readable(request.revision)?;
+        let at = self.resolve_revision(request.revision)?;
         let count = self.index.count(KeyRange::new(&request.key, &request.range_end), at);
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-        let (left, more) = if request.count_only { (0, false) } else { (count.min(limit), count > limit) };
+        let (remaining, more) =
+            if request.count_only { (0, false) } else { (count.min(limit), count > limit) };
         Ok(RangeCursor {
             key: request.key.clone(),
             range_end: request.range_end.clone(),
             keys_only: request.keys_only,
             at,
-            left,
+            remaining,
             summary: Summary { revision: self.revision, count, more },
             is_measured: false,
         })
@@ -107,23 +108,24 @@ impl Keyspace {
     pub fn open_if_large(
         &self,
         request: &RangeRequest,
-        least: usize,
+        threshold: usize,
     ) -> Result<Option<MeasuredRange>, V3Refusal> {
-        if request.range_end.is_empty() || request.keys_only || request.count_only || needs_all(request) {
+        if request.range_end.is_empty() || request.keys_only || request.count_only || needs_full_scan(request)
+        {
             return Ok(None);
         }
-        let at = self.readable(request.revision)?;
+        let at = self.resolve_revision(request.revision)?;
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         let keys = self.index.range(KeyRange::new(&request.key, &request.range_end));
         let sized = keys.filter_map(|(key, history)| Some((key, history.sized_at(at)?.1))).take(limit);
         let (last, bytes) =
-            sized.fold((None, 0), |(_, sum), (key, bytes)| (Some(key), sum + listed_bytes(bytes)));
-        let Some(last) = last.filter(|_| bytes > least) else { return Ok(None) };
+            sized.fold((None, 0), |(_, sum), (key, bytes)| (Some(key), sum + repeated_field_bytes(bytes)));
+        let Some(last) = last.filter(|_| bytes > threshold) else { return Ok(None) };
         // End the range after the last measured key, so that no later key can replace one that a compaction
         // removes.
         let range_end = [&last[..], &[0]].concat().into();
         let cursor = RangeCursor { range_end, is_measured: true, ..self.open_range(request)? };
-        Ok(Some(MeasuredRange { head: cursor.summary.answer(Vec::new()), bytes, cursor }))
+        Ok(Some(MeasuredRange { head: cursor.summary.into_response(Vec::new()), bytes, cursor }))
     }
 
     /// Finds the records of the next chunk.
@@ -131,11 +133,11 @@ impl Keyspace {
     /// # Errors
     /// [`V3Refusal::Compacted`]: the cursor's revision cannot be read any more.
     pub fn select_chunk(&self, cursor: RangeCursor, size: ChunkSize) -> Result<ChunkSelection, V3Refusal> {
-        let at = if cursor.is_measured { cursor.at } else { self.readable(cursor.at)? };
+        let at = if cursor.is_measured { cursor.at } else { self.resolve_revision(cursor.at)? };
         let keys = KeyRange::new(&cursor.key, &cursor.range_end);
         let (mut rows, mut bytes) = (Vec::new(), 0);
-        for row in self.select_records(keys, at, cursor.keys_only).take(cursor.left.min(size.keys)) {
-            bytes += row.work().bytes;
+        for row in self.select_records(keys, at, cursor.keys_only).take(cursor.remaining.min(size.keys)) {
+            bytes += row.load_cost().bytes;
             rows.push(row);
             if bytes >= size.bytes {
                 break;
@@ -148,8 +150,8 @@ impl Keyspace {
 
 impl ChunkSelection {
     /// Returns the cost of loading the chunk.
-    pub fn work(&self) -> LoadCost {
-        self.rows.iter().map(SelectedRecord::work).sum()
+    pub fn load_cost(&self) -> LoadCost {
+        self.rows.iter().map(SelectedRecord::load_cost).sum()
     }
 
     /// Loads the chunk, and returns it with the cursor for the rest of the range. The last chunk comes
@@ -160,11 +162,12 @@ impl ChunkSelection {
     pub fn load(&self) -> Result<(RangeResponse, Option<RangeCursor>), ArchiveError> {
         let cursor = &self.cursor;
         let kvs = load_all(&self.rows, self.archive.as_deref(), cursor.keys_only)?;
-        let left = cursor.left - kvs.len();
-        if let Some(last) = kvs.last().filter(|_| left > 0) {
-            let rest = RangeCursor { key: [&last.key[..], &[0]].concat().into(), left, ..cursor.clone() };
+        let remaining = cursor.remaining - kvs.len();
+        if let Some(last) = kvs.last().filter(|_| remaining > 0) {
+            let rest =
+                RangeCursor { key: [&last.key[..], &[0]].concat().into(), remaining, ..cursor.clone() };
             return Ok((RangeResponse { kvs, ..RangeResponse::default() }, Some(rest)));
         }
-        Ok((cursor.summary.answer(kvs), None))
+        Ok((cursor.summary.into_response(kvs), None))
     }
 }

@@ -17,7 +17,7 @@ const BLOCK_KEYS: usize = if cfg!(test) { 2 } else { 512 };
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Block {
     /// The number of live keys in the block.
-    pub(super) existing: usize,
+    pub(super) live_keys: usize,
     /// The last revision at which a key in the block was created or deleted.
     pub(super) changed: i64,
 }
@@ -39,7 +39,7 @@ impl Default for KeyCounts {
 impl KeyCounts {
     /// Returns the total number of live keys.
     pub(super) fn total(&self) -> usize {
-        self.0.values().map(|block| block.existing).sum()
+        self.0.values().map(|block| block.live_keys).sum()
     }
 
     /// Returns the block that contains `key`, together with the block's first key.
@@ -56,30 +56,30 @@ impl KeyCounts {
 
     /// Records that `key` may have been created or deleted at revision `at`. Returns the first key of its
     /// block if the block needs to be split.
-    pub(super) fn note(&mut self, key: &[u8], at: i64, before: bool, now: bool) -> Option<KeyBytes> {
+    pub(super) fn update(&mut self, key: &[u8], at: i64, was_live: bool, is_live: bool) -> Option<KeyBytes> {
         let (first, block) =
             self.0.range_mut::<[u8], _>(up_to(key)).next_back().expect("there is a first block");
         block.changed = block.changed.max(at);
-        block.existing = block.existing + usize::from(now) - usize::from(before);
-        if block.existing >= 2 * BLOCK_KEYS {
+        block.live_keys = block.live_keys + usize::from(is_live) - usize::from(was_live);
+        if block.live_keys >= 2 * BLOCK_KEYS {
             return Some(KeyBytes::clone(first));
         }
-        if block.existing == 0 && !first.is_empty() {
+        if block.live_keys == 0 && !first.is_empty() {
             // Merge the empty block into the previous one.
             let first = KeyBytes::clone(first);
-            let gone = self.0.remove(&first)?;
-            let (_, before) = self.0.range_mut::<[u8], _>(up_to(&first)).next_back()?;
-            before.changed = before.changed.max(gone.changed);
+            let removed = self.0.remove(&first)?;
+            let (_, was_live) = self.0.range_mut::<[u8], _>(up_to(&first)).next_back()?;
+            was_live.changed = was_live.changed.max(removed.changed);
         }
         None
     }
 
     /// Splits the block that begins with `first`. `live_keys` must yield the block's live keys in order.
-    pub(super) fn divide<'a>(&mut self, first: &KeyBytes, mut existing: impl Iterator<Item = &'a KeyBytes>) {
+    pub(super) fn split<'a>(&mut self, first: &KeyBytes, mut live_keys: impl Iterator<Item = &'a KeyBytes>) {
         let Some(block) = self.0.get_mut(first) else { return };
-        let Some(middle) = existing.nth(BLOCK_KEYS) else { return };
-        let new = Block { existing: block.existing - BLOCK_KEYS, ..*block };
-        block.existing = BLOCK_KEYS;
+        let Some(middle) = live_keys.nth(BLOCK_KEYS) else { return };
+        let new = Block { live_keys: block.live_keys - BLOCK_KEYS, ..*block };
+        block.live_keys = BLOCK_KEYS;
         self.0.insert(KeyBytes::clone(middle), new);
     }
 }

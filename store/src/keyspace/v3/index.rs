@@ -40,7 +40,7 @@ impl KeyVersion {
 
 /// The metadata of the current version of a live key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Latest {
+pub(super) struct LatestVersion {
     pub(super) at: Revision,
     pub(super) hash: u64,
     pub(super) created: i64,
@@ -60,10 +60,10 @@ pub struct KeyHistory {
 
 impl KeyHistory {
     /// Returns the last put, unless the key was deleted after it.
-    pub(super) fn latest(&self) -> Option<Latest> {
+    pub(super) fn latest(&self) -> Option<LatestVersion> {
         let last = *self.versions.last()?;
         let (at, hash) = (last.at(), last.hash);
-        let latest = Latest { at, hash, created: self.created, version: self.puts, lease: self.lease };
+        let latest = LatestVersion { at, hash, created: self.created, version: self.puts, lease: self.lease };
         (!last.is_delete()).then_some(latest)
     }
 
@@ -83,13 +83,13 @@ impl KeyHistory {
         let bytes = if record.is_delete { 0 } else { bytes };
         let version = KeyVersion { main: at.main, sub: at.sub, hash: hash(record), bytes };
         // This is normally an append, but the records of a snapshot may arrive out of order.
-        let place = self.versions.partition_point(|before| before.at() < at);
+        let position = self.versions.partition_point(|before| before.at() < at);
         if self.versions.len() == self.versions.capacity() {
             // Grow in small steps, because doubling would leave a quarter of this memory unused.
             self.versions.reserve_exact(self.versions.len() / 4 + 2);
         }
-        self.versions.insert(place, version);
-        if place + 1 == self.versions.len() && !record.is_delete {
+        self.versions.insert(position, version);
+        if position + 1 == self.versions.len() && !record.is_delete {
             (self.created, self.puts, self.lease) =
                 (record.kv.create_revision, record.kv.version, record.kv.lease);
         }
@@ -127,7 +127,7 @@ fn hash(record: &KeyRecord) -> u64 {
     hasher.write_u64(kv.key.len() as u64);
     hasher.write(&kv.key);
     hasher.write(&kv.value);
-    hasher.finish().half()
+    hasher.finish().low_u64()
 }
 
 /// A range of keys, as specified in a request.
@@ -166,7 +166,7 @@ impl<'a> KeyRange<'a> {
     }
 
     /// Returns whether the range has no upper bound.
-    pub fn is_endless(self) -> bool {
+    pub fn is_unbounded(self) -> bool {
         matches!(self, KeyRange::From(_))
     }
 
@@ -205,7 +205,7 @@ impl KeyIndex {
             KeyRange::From(from) => (from, None),
             KeyRange::Between(from, end) => (from, Some(end.max(from))),
         };
-        let singly = |from: &[u8], end: Option<&[u8]>| {
+        let count_by_scan = |from: &[u8], end: Option<&[u8]>| {
             let keys = end.map_or(KeyRange::From(from), |end| KeyRange::Between(from, end));
             self.range(keys).filter(|(_, history)| history.at(at).is_some()).count()
         };
@@ -216,21 +216,27 @@ impl KeyIndex {
                 break;
             }
             let is_whole = from == &**first && block.changed <= at;
-            count += if is_whole { block.existing } else { singly(from, Some(next)) };
+            count += if is_whole { block.live_keys } else { count_by_scan(from, Some(next)) };
             (from, first, block) = (next, next, next_block);
         }
-        count + singly(from, end)
+        count + count_by_scan(from, end)
     }
 
     /// Updates the key counts for a record that may have created or deleted a key.
-    fn note(&mut self, key: &KeyBytes, at: Revision, record: &KeyRecord, [before, now]: [bool; 2]) {
-        if before == now && !record.is_delete && record.kv.version > 1 {
+    fn update_counts(
+        &mut self,
+        key: &KeyBytes,
+        at: Revision,
+        record: &KeyRecord,
+        [was_live, is_live]: [bool; 2],
+    ) {
+        if was_live == is_live && !record.is_delete && record.kv.version > 1 {
             return;
         }
-        let Some(first) = self.counts.note(key, at.main, before, now) else { return };
+        let Some(first) = self.counts.update(key, at.main, was_live, is_live) else { return };
         let existing = self.keys.range::<[u8], _>(KeyRange::From(&first).bounds());
         let existing = existing.filter(|(_, history)| history.latest().is_some()).map(|(key, _)| key);
-        self.counts.divide(&first, existing);
+        self.counts.split(&first, existing);
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<&KeyHistory> {
@@ -251,14 +257,14 @@ impl KeyIndex {
         &mut self,
         at: Revision,
         record: &KeyRecord,
-    ) -> (KeyBytes, Option<Latest>, Option<Latest>) {
+    ) -> (KeyBytes, Option<LatestVersion>, Option<LatestVersion>) {
         // The map lookup dominates the cost. `range_mut` returns both the key and its history in one lookup.
         let bounds = KeyRange::One(&record.kv.key).bounds();
         if let Some((key, history)) = self.keys.range_mut::<[u8], _>(bounds).next() {
             let before = history.latest();
             history.push(at, record);
             let (after, key) = (history.latest(), KeyBytes::clone(key));
-            self.note(&key, at, record, [before.is_some(), after.is_some()]);
+            self.update_counts(&key, at, record, [before.is_some(), after.is_some()]);
             return (key, before, after);
         }
         let key: KeyBytes = Arc::from(&*record.kv.key);
@@ -266,7 +272,7 @@ impl KeyIndex {
         history.push(at, record);
         let after = history.latest();
         self.keys.insert(KeyBytes::clone(&key), history);
-        self.note(&key, at, record, [false, after.is_some()]);
+        self.update_counts(&key, at, record, [false, after.is_some()]);
         (key, None, after)
     }
 
@@ -278,7 +284,7 @@ impl KeyIndex {
         let before = history.latest().is_some();
         history.push(at, record);
         let now = history.latest().is_some();
-        self.note(&key, at, record, [before, now]);
+        self.update_counts(&key, at, record, [before, now]);
     }
 
     /// Returns the sum of the hashes of all changes that are readable between the revisions `compacted` and
@@ -298,7 +304,7 @@ impl KeyIndex {
 
     /// Makes [`KeyIndex::prune`] start again from the first key, because a compaction has made more versions
     /// unreadable.
-    pub(super) fn prune_anew(&mut self) {
+    pub(super) fn restart_pruning(&mut self) {
         self.pruning = Some(KeyBytes::from([]));
     }
 
@@ -316,7 +322,7 @@ impl KeyIndex {
     /// Returns `false` if pruning was already complete.
     pub(super) fn prune(&mut self, compacted: i64, keys: usize, mut removed: impl FnMut(Revision)) -> bool {
         let Some(from) = self.pruning.take() else { return false };
-        let mut gone = Vec::new();
+        let mut emptied = Vec::new();
         for (seen, (key, history)) in
             self.keys.range_mut::<[u8], _>(KeyRange::From(&from).bounds()).enumerate()
         {
@@ -326,10 +332,10 @@ impl KeyIndex {
             }
             history.prune(compacted, &mut removed);
             if history.versions.is_empty() {
-                gone.push(Arc::clone(key));
+                emptied.push(Arc::clone(key));
             }
         }
-        for key in gone {
+        for key in emptied {
             self.keys.remove(&key);
         }
         true

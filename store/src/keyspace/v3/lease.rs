@@ -43,8 +43,8 @@ impl V3Lease {
 
     /// Returns the remaining time in nanoseconds. This is the full TTL if the lease comes from a backup and
     /// no leader has started its timer yet, or if its expiry time overflows an `i64`.
-    pub fn left_ns(&self, now_ns: i64) -> i64 {
-        let granted = end(0, self.ttl_s);
+    pub fn remaining_ns(&self, now_ns: i64) -> i64 {
+        let granted = expiry_time(0, self.ttl_s);
         if self.ends_ns <= granted || self.ends_ns == i64::MAX {
             return granted;
         }
@@ -61,7 +61,7 @@ impl V3Lease {
         for number in [id, self.ttl_s, self.ends_ns] {
             hasher.write(&number.to_le_bytes());
         }
-        hasher.finish().half()
+        hasher.finish().low_u64()
     }
 }
 
@@ -69,7 +69,7 @@ impl V3Lease {
 #[derive(Debug, Clone, Default)]
 pub struct V3Leases {
     by_id: BTreeMap<i64, V3Lease>,
-    by_end: BTreeSet<(i64, i64)>,
+    by_expiry: BTreeSet<(i64, i64)>,
     /// The sum of the hashes of all leases.
     sum: u64,
     /// The leases that were granted, renewed or removed since [`V3Leases::take_changed`].
@@ -100,8 +100,8 @@ impl V3Leases {
     }
 
     /// Returns the earliest expiry time, in nanoseconds on the leader's clock.
-    pub fn next_end(&self) -> Option<i64> {
-        self.by_end.first().map(|(ends_ns, _)| *ends_ns)
+    pub fn next_expiry(&self) -> Option<i64> {
+        self.by_expiry.first().map(|(ends_ns, _)| *ends_ns)
     }
 
     /// Returns the time of the last lease checkpoint, if any. The clock of every lease has reached at least
@@ -110,14 +110,14 @@ impl V3Leases {
         self.checkpoint_ns
     }
 
-    pub(super) fn note_checkpoint(&mut self, now_ns: i64) {
+    pub(super) fn set_checkpoint(&mut self, now_ns: i64) {
         self.checkpoint_ns = Some(now_ns);
     }
 
     /// Moves the lease checkpoint back to `now_ns` if that is earlier. An earlier time comes from another
     /// leader's clock, and the old checkpoint would shorten a lease that was granted or renewed by that
     /// clock.
-    fn note_time(&mut self, now_ns: i64) {
+    fn clamp_checkpoint(&mut self, now_ns: i64) {
         self.checkpoint_ns = self.checkpoint_ns.map(|checkpoint_ns| checkpoint_ns.min(now_ns));
     }
 
@@ -143,8 +143,8 @@ impl V3Leases {
         if self.by_id.contains_key(&id) {
             return Err(V3Refusal::LeaseExists);
         }
-        self.note_time(now_ns);
-        self.set(id, V3Lease { ttl_s, ends_ns: end(now_ns, ttl_s), keys: BTreeSet::new() });
+        self.clamp_checkpoint(now_ns);
+        self.set(id, V3Lease { ttl_s, ends_ns: expiry_time(now_ns, ttl_s), keys: BTreeSet::new() });
         Ok(())
     }
 
@@ -152,8 +152,8 @@ impl V3Leases {
     pub(super) fn renew(&mut self, id: i64, now_ns: i64) -> Option<i64> {
         let mut lease = self.take(id)?;
         let ttl_s = lease.ttl_s;
-        lease.ends_ns = end(now_ns, ttl_s);
-        self.note_time(now_ns);
+        lease.ends_ns = expiry_time(now_ns, ttl_s);
+        self.clamp_checkpoint(now_ns);
         self.set(id, lease);
         Some(ttl_s)
     }
@@ -171,19 +171,19 @@ impl V3Leases {
         let ids: Vec<i64> = self.by_id.keys().copied().collect();
         for id in ids {
             let Some(mut lease) = self.take(id) else { continue };
-            lease.ends_ns = now_ns.saturating_add(lease.left_ns(until_ns));
+            lease.ends_ns = now_ns.saturating_add(lease.remaining_ns(until_ns));
             self.set(id, lease);
         }
         self.checkpoint_ns = Some(now_ns);
     }
 
     /// Returns the lease that expires first, if it has expired by `now_ns`.
-    pub(super) fn next_ended(&self, now_ns: i64) -> Option<i64> {
-        self.by_end.first().filter(|(ends_ns, _)| *ends_ns <= now_ns).map(|(_, id)| *id)
+    pub(super) fn next_expired(&self, now_ns: i64) -> Option<i64> {
+        self.by_expiry.first().filter(|(ends_ns, _)| *ends_ns <= now_ns).map(|(_, id)| *id)
     }
 
     fn set(&mut self, id: i64, lease: V3Lease) {
-        self.by_end.insert((lease.ends_ns, id));
+        self.by_expiry.insert((lease.ends_ns, id));
         self.sum = self.sum.wrapping_add(lease.hash(id));
         self.by_id.insert(id, lease);
         self.changed.insert(id);
@@ -192,7 +192,7 @@ impl V3Leases {
     /// Removes a lease and returns it. The caller is responsible for deleting its keys.
     pub(super) fn take(&mut self, id: i64) -> Option<V3Lease> {
         let lease = self.by_id.remove(&id)?;
-        self.by_end.remove(&(lease.ends_ns, id));
+        self.by_expiry.remove(&(lease.ends_ns, id));
         self.sum = self.sum.wrapping_sub(lease.hash(id));
         self.changed.insert(id);
         Some(lease)
@@ -212,7 +212,7 @@ impl V3Leases {
     }
 }
 
-fn end(now_ns: i64, ttl_s: i64) -> i64 {
+fn expiry_time(now_ns: i64, ttl_s: i64) -> i64 {
     now_ns.saturating_add(ttl_s.saturating_mul(SECOND_NS))
 }
 
@@ -221,16 +221,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_of_a_backup_has_all_its_time() {
+    fn lease_restored_from_a_backup_has_its_full_ttl() {
         let now_ns = 50 * 365 * 86_400 * SECOND_NS;
         let lease = |ends_ns| V3Lease { ttl_s: 60, ends_ns, ..V3Lease::default() };
-        assert_eq!(lease(60 * SECOND_NS).left_ns(now_ns), 60 * SECOND_NS);
-        assert_eq!(lease(now_ns + 7).left_ns(now_ns), 7);
-        assert_eq!(lease(now_ns - 7).left_ns(now_ns), 0);
-        let longest = V3Lease { ttl_s: MAX_TTL_S, ends_ns: end(now_ns, MAX_TTL_S), ..V3Lease::default() };
-        assert_eq!(longest.left_ns(now_ns + 7) / SECOND_NS, MAX_TTL_S);
+        assert_eq!(lease(60 * SECOND_NS).remaining_ns(now_ns), 60 * SECOND_NS);
+        assert_eq!(lease(now_ns + 7).remaining_ns(now_ns), 7);
+        assert_eq!(lease(now_ns - 7).remaining_ns(now_ns), 0);
+        let longest =
+            V3Lease { ttl_s: MAX_TTL_S, ends_ns: expiry_time(now_ns, MAX_TTL_S), ..V3Lease::default() };
+        assert_eq!(longest.remaining_ns(now_ns + 7) / SECOND_NS, MAX_TTL_S);
         // A clock that is behind does not yield more than the TTL.
-        assert_eq!(lease(now_ns + 61 * SECOND_NS).left_ns(now_ns), 60 * SECOND_NS);
+        assert_eq!(lease(now_ns + 61 * SECOND_NS).remaining_ns(now_ns), 60 * SECOND_NS);
     }
 }
 
@@ -248,10 +249,10 @@ mod checkpoint_tests {
             for id in [1, 2] {
                 leases.grant(id, 60, at(0)).unwrap();
             }
-            leases.note_checkpoint(at(40));
+            leases.set_checkpoint(at(40));
             leases.renew(2, at(new));
             leases.resume_all(leases.checkpoint().unwrap(), at(new + 1));
-            let left = [1, 2].map(|id| leases.get(id).unwrap().left_ns(at(new + 1)) / SECOND_NS);
+            let left = [1, 2].map(|id| leases.get(id).unwrap().remaining_ns(at(new + 1)) / SECOND_NS);
             assert_eq!(left, [if new < 0 { 60 } else { 20 }, 60]);
         }
     }

@@ -47,7 +47,7 @@ use etcd_proto::mvccpb::KeyValue;
 use self::index::KeyIndex;
 use self::lease::V3Leases;
 use self::records::{ArchiveError, Records, Revision};
-use self::request::{V3Answer, V3Change, V3Request};
+use self::request::{V3Change, V3Request, V3Response};
 use crate::auth::{self, Users};
 use crate::keyspace::v2::Digest;
 use crate::keyspace::v2::hash::Hasher;
@@ -117,7 +117,7 @@ pub enum V3Error {
 #[derive(Debug)]
 pub struct V3Outcome {
     /// The response for the client.
-    pub result: Result<V3Answer, V3Refusal>,
+    pub result: Result<V3Response, V3Refusal>,
     /// The changes that the request made, in order, for watchers.
     pub changes: Vec<V3Change>,
 }
@@ -207,7 +207,7 @@ impl Keyspace {
     /// [`ArchiveError`] if a record that the request needs cannot be read; the member must stop.
     pub fn apply(&mut self, request: V3Request) -> Result<V3Outcome, ArchiveError> {
         let mut changes = Vec::new();
-        match self.answer(request, &mut changes) {
+        match self.execute(request, &mut changes) {
             Ok(answer) => Ok(V3Outcome { result: Ok(answer), changes }),
             Err(V3Error::Refused(refusal)) => Ok(V3Outcome { result: Err(refusal), changes }),
             Err(V3Error::Archive(error)) => Err(error),
@@ -233,7 +233,7 @@ impl Keyspace {
     /// # Errors
     /// [`V3Refusal`] if the revision cannot be read.
     pub fn hash_until(&self, revision: i64) -> Result<(u32, i64), V3Refusal> {
-        let revision = self.readable(revision)?;
+        let revision = self.resolve_revision(revision)?;
         let sum = self.index.hash_between(self.compacted, revision);
         let mut hasher = Hasher::default();
         hasher.write_u64(sum);
@@ -242,7 +242,7 @@ impl Keyspace {
     }
 
     /// Checks that `revision` can be read and returns it. Zero or less stands for the current revision.
-    fn readable(&self, revision: i64) -> Result<i64, V3Refusal> {
+    fn resolve_revision(&self, revision: i64) -> Result<i64, V3Refusal> {
         match revision {
             ..=0 => Ok(self.revision),
             _ if revision > self.revision => Err(V3Refusal::FutureRevision),
@@ -268,11 +268,11 @@ impl Keyspace {
     ///
     /// # Errors
     /// [`V3Error`]: the revision was compacted, or a record cannot be read.
-    pub fn changes_since(&self, from: i64, most: usize) -> Result<Vec<V3Change>, V3Error> {
+    pub fn changes_since(&self, from: i64, limit: usize) -> Result<Vec<V3Change>, V3Error> {
         if from < self.compacted {
             return Err(V3Refusal::Compacted.into());
         }
-        let found = self.records.since(Revision { main: from, sub: 0 }, most)?;
+        let found = self.records.since(Revision { main: from, sub: 0 }, limit)?;
         Ok(found.into_iter().map(V3Change::from).collect())
     }
 
@@ -281,7 +281,7 @@ impl Keyspace {
     ///
     /// # Errors
     /// Fails if the record cannot be read from the archive.
-    pub fn before(&self, key: &[u8], revision: i64) -> Result<Option<KeyValue>, ArchiveError> {
+    pub fn prev_kv(&self, key: &[u8], revision: i64) -> Result<Option<KeyValue>, ArchiveError> {
         let before = revision - 1;
         if before < self.compacted.max(FIRST_REVISION) {
             return Ok(None);

@@ -18,13 +18,13 @@ use etcd_proto::etcdserverpb::{
 use etcd_proto::mvccpb::KeyValue;
 use prost::Message as _;
 
-use super::index::{KeyRange, Latest};
+use super::index::{KeyRange, LatestVersion};
 use super::records::{Archive, ArchiveError, KeyRecord, Revision};
 use super::write::branch;
 use super::{Keyspace, V3Refusal};
 
 /// The maximum encoded size of a key's revisions, version and lease.
-const NUMBERS_BYTES: usize = 48;
+const MAX_METADATA_BYTES: usize = 48;
 
 /// The records that a range request has found.
 #[derive(Debug)]
@@ -75,19 +75,21 @@ impl std::iter::Sum for LoadCost {
 pub(super) enum SelectedRecord {
     Loaded(Arc<KeyRecord>),
     /// A key without its value, built from the index. A `KeyRecord` would cost two more allocations.
-    Bare(KeyValue),
+    KeyOnly(KeyValue),
     /// A record that must be read from the archive, with its approximate size in the response.
     Archived(Revision, usize),
 }
 
 impl SelectedRecord {
-    pub(super) fn work(&self) -> LoadCost {
+    pub(super) fn load_cost(&self) -> LoadCost {
         match self {
             SelectedRecord::Loaded(record) => {
-                LoadCost { bytes: listed_bytes(record.kv.encoded_len()), reads: 0 }
+                LoadCost { bytes: repeated_field_bytes(record.kv.encoded_len()), reads: 0 }
             }
-            SelectedRecord::Bare(kv) => LoadCost { bytes: listed_bytes(kv.encoded_len()), reads: 0 },
-            SelectedRecord::Archived(_, bytes) => LoadCost { bytes: listed_bytes(*bytes), reads: 1 },
+            SelectedRecord::KeyOnly(kv) => {
+                LoadCost { bytes: repeated_field_bytes(kv.encoded_len()), reads: 0 }
+            }
+            SelectedRecord::Archived(_, bytes) => LoadCost { bytes: repeated_field_bytes(*bytes), reads: 1 },
         }
     }
 }
@@ -96,10 +98,10 @@ impl SelectedRecord {
 pub(super) fn load_all(
     rows: &[SelectedRecord],
     archive: Option<&dyn Archive>,
-    is_bare: bool,
+    keys_only: bool,
 ) -> Result<Vec<KeyValue>, ArchiveError> {
     let wanted = |kv: KeyValue| {
-        if !is_bare || kv.value.is_empty() {
+        if !keys_only || kv.value.is_empty() {
             return kv;
         }
         // Copy the key, because it shares its buffer with the value and would keep the value in memory.
@@ -109,7 +111,7 @@ pub(super) fn load_all(
     for row in rows {
         kvs.push(match row {
             SelectedRecord::Loaded(record) => wanted(record.kv.clone()),
-            SelectedRecord::Bare(kv) => kv.clone(),
+            SelectedRecord::KeyOnly(kv) => kv.clone(),
             SelectedRecord::Archived(at, _) => {
                 archived.push((*at, kvs.len()));
                 KeyValue::default()
@@ -133,12 +135,12 @@ pub(super) fn load_all(
 }
 
 /// Returns the size of a key-value pair in a repeated protobuf field, including the tag and length prefix.
-pub(super) fn listed_bytes(encoded: usize) -> usize {
+pub(super) fn repeated_field_bytes(encoded: usize) -> usize {
     1 + prost::length_delimiter_len(encoded) + encoded
 }
 
 /// Whether a request needs no values.
-fn is_bare(request: &RangeRequest) -> bool {
+fn can_skip_values(request: &RangeRequest) -> bool {
     request.keys_only && request.sort_target() != SortTarget::Value
 }
 
@@ -151,16 +153,17 @@ impl Keyspace {
         if request.key.is_empty() {
             return Err(V3Refusal::NoKey);
         }
-        let at = self.readable(request.revision)?;
+        let at = self.resolve_revision(request.revision)?;
         // One more than the limit, to find out whether there are more.
-        let most = match usize::try_from(request.limit) {
+        let max_rows = match usize::try_from(request.limit) {
             _ if request.count_only => 0,
-            Ok(limit) if limit > 0 && !needs_all(request) => limit.saturating_add(1),
+            Ok(limit) if limit > 0 && !needs_full_scan(request) => limit.saturating_add(1),
             _ => usize::MAX,
         };
         let keys = KeyRange::new(&request.key, &request.range_end);
-        let rows: Vec<SelectedRecord> = self.select_records(keys, at, is_bare(request)).take(most).collect();
-        let count = if rows.len() < most { rows.len() } else { self.index.count(keys, at) };
+        let rows: Vec<SelectedRecord> =
+            self.select_records(keys, at, can_skip_values(request)).take(max_rows).collect();
+        let count = if rows.len() < max_rows { rows.len() } else { self.index.count(keys, at) };
         let archive = self.archive_for(&rows);
         Ok(Selection { revision: self.revision, count, rows, archive })
     }
@@ -171,23 +174,24 @@ impl Keyspace {
         &self,
         keys: KeyRange<'_>,
         at: i64,
-        is_bare: bool,
+        keys_only: bool,
     ) -> impl Iterator<Item = SelectedRecord> {
         self.index.range(keys).filter_map(move |(key, history)| {
             let (found, bytes) = history.sized_at(at)?;
-            if !is_bare {
+            if !keys_only {
                 let record = self.records.in_memory(found);
                 return Some(record.map_or(SelectedRecord::Archived(found, bytes), SelectedRecord::Loaded));
             }
-            let Some(Latest { created, version, lease, .. }) = history.latest().filter(|it| it.at == found)
+            let Some(LatestVersion { created, version, lease, .. }) =
+                history.latest().filter(|it| it.at == found)
             else {
-                let archived = SelectedRecord::Archived(found, key.len() + NUMBERS_BYTES);
+                let archived = SelectedRecord::Archived(found, key.len() + MAX_METADATA_BYTES);
                 return Some(self.records.in_memory(found).map_or(archived, SelectedRecord::Loaded));
             };
             let (key, value) = (Bytes::from_owner(Arc::clone(key)), Bytes::new());
             let kv =
                 KeyValue { key, create_revision: created, mod_revision: found.main, version, value, lease };
-            Some(SelectedRecord::Bare(kv))
+            Some(SelectedRecord::KeyOnly(kv))
         })
     }
 
@@ -210,7 +214,7 @@ impl Keyspace {
     /// # Errors
     /// Fails if a range is rejected or a compared value cannot be read.
     pub fn select_txn(&self, txn: &TxnRequest) -> Result<TxnSelection, super::V3Error> {
-        let succeeded = self.all_hold(txn)?;
+        let succeeded = self.all_comparisons_hold(txn)?;
         let found = branch(txn, succeeded).iter().map(|op| match &op.request {
             Some(TxnOp::RequestRange(range)) => Ok(OpSelection::Range(self.select(range)?)),
             Some(TxnOp::RequestTxn(inner)) => Ok(OpSelection::Txn(self.select_txn(inner)?)),
@@ -224,10 +228,10 @@ impl Keyspace {
 
 impl TxnSelection {
     /// Returns the cost of loading the selected records.
-    pub fn work(&self) -> LoadCost {
+    pub fn load_cost(&self) -> LoadCost {
         let work = |found: &OpSelection| match found {
-            OpSelection::Range(selection) => selection.work(),
-            OpSelection::Txn(inner) => inner.work(),
+            OpSelection::Range(selection) => selection.load_cost(),
+            OpSelection::Txn(inner) => inner.load_cost(),
             OpSelection::Nothing => LoadCost::default(),
         };
         self.found.iter().map(work).sum()
@@ -271,8 +275,8 @@ impl TxnSelection {
 
 impl Selection {
     /// Returns the cost of loading the selected records.
-    pub fn work(&self) -> LoadCost {
-        self.rows.iter().map(SelectedRecord::work).sum()
+    pub fn load_cost(&self) -> LoadCost {
+        self.rows.iter().map(SelectedRecord::load_cost).sum()
     }
 
     /// Loads the records and builds the response. `request` must be the one for which they were selected.
@@ -282,10 +286,9 @@ impl Selection {
     pub fn load(&self, request: &RangeRequest) -> Result<RangeResponse, ArchiveError> {
         let Selection { revision, count, rows, archive } = self;
         let (revision, count) = (*revision, *count);
-        let mut kvs = load_all(rows, archive.as_deref(), is_bare(request))?;
-        let within = |number: i64, least: i64, most: i64| {
-            (least == 0 || number >= least) && (most == 0 || number <= most)
-        };
+        let mut kvs = load_all(rows, archive.as_deref(), can_skip_values(request))?;
+        let within =
+            |number: i64, min: i64, max: i64| (min == 0 || number >= min) && (max == 0 || number <= max);
         kvs.retain(|kv| {
             within(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
                 && within(kv.create_revision, request.min_create_revision, request.max_create_revision)
@@ -306,7 +309,7 @@ impl Selection {
 
 /// Returns whether all records must be loaded before the limit is applied, because of a filter or the sort
 /// order.
-pub(super) fn needs_all(request: &RangeRequest) -> bool {
+pub(super) fn needs_full_scan(request: &RangeRequest) -> bool {
     let is_filtered = [
         request.min_mod_revision,
         request.max_mod_revision,

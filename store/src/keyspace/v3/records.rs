@@ -60,9 +60,9 @@ pub trait Archive: Debug + Send + Sync {
     fn get_each(
         &self,
         revisions: &[Revision],
-        take: &mut dyn FnMut(Option<KeyRecord>),
+        visit: &mut dyn FnMut(Option<KeyRecord>),
     ) -> Result<(), ArchiveError> {
-        revisions.iter().try_for_each(|at| self.get(*at).map(&mut *take))
+        revisions.iter().try_for_each(|at| self.get(*at).map(&mut *visit))
     }
 
     /// Calls `visit` with each record from `from` on, in order, until it returns `false`.
@@ -72,7 +72,7 @@ pub trait Archive: Debug + Send + Sync {
     fn scan(
         &self,
         from: Revision,
-        take: &mut dyn FnMut(Revision, KeyRecord) -> bool,
+        visit: &mut dyn FnMut(Revision, KeyRecord) -> bool,
     ) -> Result<(), ArchiveError>;
 
     /// Returns a point-in-time view of the archive, for a long-running reader.
@@ -181,11 +181,11 @@ impl Records {
     pub fn since(
         &self,
         from: Revision,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<(Revision, Arc<KeyRecord>)>, ArchiveError> {
         let mut found: Vec<(Revision, Arc<KeyRecord>)> = Vec::new();
         let is_enough = |found: &[(Revision, Arc<KeyRecord>)], next: Revision| {
-            found.len() >= most && found.last().is_some_and(|(last, _)| last.main != next.main)
+            found.len() >= limit && found.last().is_some_and(|(last, _)| last.main != next.main)
         };
         // Records that are being written may be in the archive already.
         let in_memory = || self.writing.added.range(from..).chain(self.recent.range(from..));

@@ -27,7 +27,7 @@ pub struct V3Request {
 
 impl V3Request {
     /// Creates a request that comes from the store itself and needs no authorization.
-    pub fn own(now_ns: i64, op: V3Op) -> V3Request {
+    pub fn internal(now_ns: i64, op: V3Op) -> V3Request {
         V3Request { now_ns, op: Some(op), user: None }
     }
 }
@@ -55,7 +55,7 @@ pub enum V3Op {
     RenewLease(i64),
     /// Revoke expired leases, at most this many.
     #[prost(uint32, tag = "9")]
-    EndLeases(u32),
+    ExpireLeases(u32),
     /// Reset all leases to their full TTL. A new leader proposes this to move them to its own clock.
     #[prost(message, tag = "10")]
     RestartLeases(()),
@@ -91,7 +91,7 @@ impl V3Op {
             V3Op::Txn(_) => "Txn",
             V3Op::Compact(_) => "Compaction",
             V3Op::GrantLease(_) => "LeaseGrant",
-            V3Op::RevokeLease(_) | V3Op::EndLeases(_) => "LeaseRevoke",
+            V3Op::RevokeLease(_) | V3Op::ExpireLeases(_) => "LeaseRevoke",
             V3Op::RenewLease(_) | V3Op::RestartLeases(()) => "LeaseRenew",
             V3Op::CheckpointLeases(()) | V3Op::ResumeLeases(_) => "LeaseCheckpoint",
             V3Op::Users(change) => change.name(),
@@ -100,7 +100,7 @@ impl V3Op {
 
     /// Returns whether the operation is rejected while a member's state is known to have diverged, as in
     /// etcd. The response could be wrong, and the operation would change the diverged data.
-    pub fn needs_equal_members(&self) -> bool {
+    pub fn is_blocked_by_corruption(&self) -> bool {
         match self {
             V3Op::Put(_)
             | V3Op::DeleteRange(_)
@@ -109,7 +109,7 @@ impl V3Op {
             | V3Op::GrantLease(_)
             | V3Op::RevokeLease(_) => true,
             V3Op::RenewLease(_)
-            | V3Op::EndLeases(_)
+            | V3Op::ExpireLeases(_)
             | V3Op::RestartLeases(())
             | V3Op::CheckpointLeases(())
             | V3Op::ResumeLeases(_)
@@ -123,7 +123,7 @@ impl V3Op {
             self,
             V3Op::GrantLease(_)
                 | V3Op::RenewLease(_)
-                | V3Op::EndLeases(_)
+                | V3Op::ExpireLeases(_)
                 | V3Op::RestartLeases(())
                 | V3Op::CheckpointLeases(())
                 | V3Op::ResumeLeases(_)
@@ -134,7 +134,7 @@ impl V3Op {
 /// The response to an applied request. Headers contain only the revision, and the responding member fills in
 /// the rest.
 #[derive(Debug, Clone, PartialEq)]
-pub enum V3Answer {
+pub enum V3Response {
     /// The response to [`V3Op::Put`].
     Put(PutResponse),
     /// The response to [`V3Op::DeleteRange`].
@@ -150,7 +150,7 @@ pub enum V3Answer {
     Revoked(i64),
     /// The response to [`V3Op::Compact`]: the keyspace's revision at that moment.
     Compacted(i64),
-    /// The response to [`V3Op::EndLeases`]: the number of expired leases.
+    /// The response to [`V3Op::ExpireLeases`]: the number of expired leases.
     Expired(u64),
     /// The response to every other operation.
     Done,

@@ -7,9 +7,9 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// The longest time between two compactions, as in etcd.
-const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
+const MAX_INTERVAL: Duration = Duration::from_secs(3600);
 /// The interval between compactions in revision mode, as in etcd.
-const REVISIONS_PAUSE: Duration = Duration::from_secs(300);
+const REVISION_MODE_INTERVAL: Duration = Duration::from_secs(300);
 
 /// How much of the history is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,20 +25,20 @@ pub enum Retention {
 pub struct Compactor {
     retention: Retention,
     /// Samples of the revision over time, oldest first.
-    seen: VecDeque<(Instant, i64)>,
+    samples: VecDeque<(Instant, i64)>,
 }
 
 impl Compactor {
     /// Creates a compactor with the given retention.
     pub fn new(retention: Retention) -> Compactor {
-        Compactor { retention, seen: VecDeque::new() }
+        Compactor { retention, samples: VecDeque::new() }
     }
 
     /// Returns the interval at which [`Compactor::next`] should be called.
-    pub fn pause(&self) -> Duration {
+    pub fn interval(&self) -> Duration {
         match self.retention {
-            Retention::Time(time) => time.min(LONGEST_PAUSE),
-            Retention::Revisions(_) => REVISIONS_PAUSE,
+            Retention::Time(time) => time.min(MAX_INTERVAL),
+            Retention::Revisions(_) => REVISION_MODE_INTERVAL,
         }
     }
 
@@ -47,10 +47,10 @@ impl Compactor {
         let until = match self.retention {
             Retention::Revisions(kept) => revision - kept,
             Retention::Time(time) => {
-                self.seen.push_back((now, revision));
+                self.samples.push_back((now, revision));
                 let is_old = |(at, _): &(Instant, i64)| now.duration_since(*at) >= time;
-                let old = self.seen.iter().take_while(|seen| is_old(seen)).count();
-                self.seen.drain(..old).next_back()?.1
+                let old = self.samples.iter().take_while(|seen| is_old(seen)).count();
+                self.samples.drain(..old).next_back()?.1
             }
         };
         Some(until).filter(|until| *until > compacted)
@@ -64,10 +64,10 @@ mod tests {
     use crate::os::clock::now;
 
     #[test]
-    fn what_is_younger_is_kept() {
+    fn periodic_mode_keeps_the_retention_period() {
         let (start, hour) = (now(), Duration::from_secs(3600));
         let mut compactor = Compactor::new(Retention::Time(3 * hour));
-        assert_eq!(compactor.pause(), hour);
+        assert_eq!(compactor.interval(), hour);
         let made: Vec<Option<i64>> = (0..6i32)
             .map(|n| compactor.next(start + hour * n.unsigned_abs(), 10 * i64::from(n) + 2, 12))
             .collect();
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn so_many_revisions_are_kept() {
+    fn revision_mode_keeps_the_configured_number_of_revisions() {
         let mut compactor = Compactor::new(Retention::Revisions(100));
         assert_eq!(compactor.next(now(), 90, 0), None);
         assert_eq!(compactor.next(now(), 150, 0), Some(50));

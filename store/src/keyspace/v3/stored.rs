@@ -125,7 +125,7 @@ impl FrozenKeyspace {
     /// Fails if the archive cannot be read.
     pub fn thaw(&self) -> Result<Keyspace, ArchiveError> {
         let (mut restoring, mut records) =
-            (Restoring::new(&self.summary, &self.leases), RecentRecords::new());
+            (KeyspaceRestorer::new(&self.summary, &self.leases), RecentRecords::new());
         self.for_each(|at, record| {
             restoring.add(at, record);
             records.insert(at, Arc::new(record.clone()));
@@ -142,24 +142,24 @@ impl FrozenKeyspace {
     /// Returns the first error from `visit` or from the archive.
     pub fn for_each<E: From<ArchiveError>>(
         &self,
-        mut take: impl FnMut(Revision, &KeyRecord) -> Result<(), E>,
+        mut visit: impl FnMut(Revision, &KeyRecord) -> Result<(), E>,
     ) -> Result<(), E> {
-        let is_there = |at: &Revision| self.removed.binary_search(at).is_err();
+        let is_retained = |at: &Revision| self.removed.binary_search(at).is_err();
         let in_memory = || self.in_memory.iter().flat_map(|records| records.iter());
         let first = in_memory().next().map(|(at, _)| *at);
-        let mut taken = Ok(());
+        let mut result = Ok(());
         if let Some(archive) = &self.archive {
             archive.scan(Revision { main: 0, sub: 0 }, &mut |at, record| {
                 // Records that were being written may be both in the archive and in memory.
                 let more = first.is_none_or(|first| at < first);
-                if more && is_there(&at) {
-                    taken = take(at, &record);
+                if more && is_retained(&at) {
+                    result = visit(at, &record);
                 }
-                more && taken.is_ok()
+                more && result.is_ok()
             })?;
         }
-        taken?;
-        in_memory().filter(|(at, _)| is_there(at)).try_for_each(|(at, record)| take(*at, record))
+        result?;
+        in_memory().filter(|(at, _)| is_retained(at)).try_for_each(|(at, record)| visit(*at, record))
     }
 }
 
@@ -186,24 +186,27 @@ pub const FIRST_USERS_SUB: u32 = 1 << 31;
 
 /// Rebuilds a keyspace from stored records.
 #[derive(Debug)]
-pub struct Restoring {
+pub struct KeyspaceRestorer {
     keyspace: Keyspace,
     /// The last record of [`USERS_KEY`].
     users: Option<(Revision, Bytes)>,
 }
 
-impl Restoring {
+impl KeyspaceRestorer {
     /// Starts a restore from the stored header and leases.
-    pub fn new(summary: &KeyspaceSummary, stored: &StoredLeases) -> Restoring {
+    pub fn new(summary: &KeyspaceSummary, stored: &StoredLeases) -> KeyspaceRestorer {
         let mut leases = V3Leases::default();
         for (id, LeaseTimes { ttl_s, ends_ns }) in stored {
             leases.restore(*id, *ttl_s, *ends_ns);
         }
         if let Some(at_ns) = summary.lease_checkpoint {
-            leases.note_checkpoint(at_ns);
+            leases.set_checkpoint(at_ns);
         }
         let (revision, compacted) = (summary.revision, summary.compacted);
-        Restoring { keyspace: Keyspace { leases, revision, compacted, ..Keyspace::default() }, users: None }
+        KeyspaceRestorer {
+            keyspace: Keyspace { leases, revision, compacted, ..Keyspace::default() },
+            users: None,
+        }
     }
 
     /// Indexes a record; they may come in any order. The record itself is not kept: the caller stores it in the keyspace's
@@ -216,7 +219,7 @@ impl Restoring {
     }
 
     /// Sets the keyspace's revision, for sources where it is only known after the records have been read.
-    pub fn reach(&mut self, revision: i64) {
+    pub fn set_revision(&mut self, revision: i64) {
         self.keyspace.revision = revision;
     }
 
@@ -234,14 +237,14 @@ impl Restoring {
         }
         // The keyspace may have been stored in the middle of pruning.
         if keyspace.compacted > 0 {
-            keyspace.index.prune_anew();
+            keyspace.index.restart_pruning();
         }
         keyspace
     }
 }
 
 /// The size of the header before a record's key and value: `main:u64 sub:u32 is_delete:u8`, big-endian.
-const HEAD_BYTES: usize = 13;
+const HEADER_BYTES: usize = 13;
 
 /// Appends a record in its stored form.
 pub fn encode(at: Revision, record: &KeyRecord, to: &mut Vec<u8>) {
@@ -255,12 +258,12 @@ pub fn encode(at: Revision, record: &KeyRecord, to: &mut Vec<u8>) {
 /// Decodes a stored record. Returns `None` if it is malformed.
 pub fn decode(stored: &[u8]) -> Option<(Revision, KeyRecord)> {
     let at = revision(stored)?;
-    let is_delete = match stored.get(HEAD_BYTES - 1)? {
+    let is_delete = match stored.get(HEADER_BYTES - 1)? {
         0 => false,
         1 => true,
         _ => return None,
     };
-    let kv = KeyValue::decode(stored.get(HEAD_BYTES..)?).ok()?;
+    let kv = KeyValue::decode(stored.get(HEADER_BYTES..)?).ok()?;
     Some((at, KeyRecord { kv, is_delete }))
 }
 

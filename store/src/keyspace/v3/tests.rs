@@ -19,7 +19,7 @@ use prost::Message as _;
 use super::chunks::{ChunkSize, MeasuredRange};
 use super::records::{Archive, KeyRecord};
 use super::request::{GrantLease, V3Op};
-use super::stored::{Restoring, StoredLeases};
+use super::stored::{KeyspaceRestorer, StoredLeases};
 use super::*;
 
 fn put(key: &str, value: &str) -> PutRequest {
@@ -36,7 +36,7 @@ fn range(key: &str, end: &str, revision: i64) -> RangeRequest {
 }
 
 fn apply(keyspace: &mut Keyspace, op: V3Op) -> V3Outcome {
-    keyspace.apply(V3Request::own(0, op)).unwrap()
+    keyspace.apply(V3Request::internal(0, op)).unwrap()
 }
 
 fn ops(ops: impl IntoIterator<Item = TxnOp>) -> Vec<RequestOp> {
@@ -44,15 +44,15 @@ fn ops(ops: impl IntoIterator<Item = TxnOp>) -> Vec<RequestOp> {
 }
 
 /// Wraps an operation in a nested transaction.
-fn within(op: TxnOp) -> TxnOp {
+fn in_nested_txn(op: TxnOp) -> TxnOp {
     TxnOp::RequestTxn(TxnRequest { success: ops([op]), ..TxnRequest::default() })
 }
 
 /// An archive in memory.
 #[derive(Debug, Default, Clone)]
-struct Shelf(Arc<Mutex<BTreeMap<Revision, KeyRecord>>>);
+struct MemoryArchive(Arc<Mutex<BTreeMap<Revision, KeyRecord>>>);
 
-impl Archive for Shelf {
+impl Archive for MemoryArchive {
     fn get(&self, at: Revision) -> Result<Option<KeyRecord>, ArchiveError> {
         Ok(self.0.lock().unwrap().get(&at).cloned())
     }
@@ -69,29 +69,29 @@ impl Archive for Shelf {
         Ok(())
     }
     fn view(&self) -> Arc<dyn Archive> {
-        Arc::new(Shelf(Arc::new(Mutex::new(self.0.lock().unwrap().clone()))))
+        Arc::new(MemoryArchive(Arc::new(Mutex::new(self.0.lock().unwrap().clone()))))
     }
 }
 
-impl Shelf {
+impl MemoryArchive {
     fn write(&self, keyspace: &mut Keyspace) {
         let unwritten = keyspace.records_mut().take_unwritten();
-        let mut shelf = self.0.lock().unwrap();
+        let mut records = self.0.lock().unwrap();
         for (at, record) in unwritten.added.iter() {
-            shelf.insert(*at, (**record).clone());
+            records.insert(*at, (**record).clone());
         }
         for at in unwritten.removed.iter() {
-            shelf.remove(at);
+            records.remove(at);
         }
-        drop(shelf);
+        drop(records);
         keyspace.records_mut().forget_written();
     }
 }
 
 #[test]
-fn a_write_has_the_next_revision_and_one_without_effect_none() {
+fn only_effective_writes_increment_the_revision() {
     let mut keyspace = Keyspace::default();
-    let Ok(V3Answer::Put(first)) = apply(&mut keyspace, V3Op::Put(put("a", "1"))).result else { panic!() };
+    let Ok(V3Response::Put(first)) = apply(&mut keyspace, V3Op::Put(put("a", "1"))).result else { panic!() };
     assert_eq!(first.header.unwrap().revision, 2);
     let delete = |key: &'static str| DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
     let nothing = apply(&mut keyspace, V3Op::DeleteRange(delete("b")));
@@ -107,7 +107,7 @@ fn a_write_has_the_next_revision_and_one_without_effect_none() {
 }
 
 #[test]
-fn a_transaction_sees_what_it_has_written_and_all_of_it_has_one_revision() {
+fn transaction_reads_its_own_writes_and_uses_one_revision() {
     let mut keyspace = Keyspace::default();
     apply(&mut keyspace, V3Op::Put(put("a", "1")));
     let is_new = Compare {
@@ -131,7 +131,7 @@ fn a_transaction_sees_what_it_has_written_and_all_of_it_has_one_revision() {
         failure: vec![],
     };
     let outcome = apply(&mut keyspace, V3Op::Txn(txn.clone()));
-    let Ok(V3Answer::Txn(answer)) = outcome.result else { panic!() };
+    let Ok(V3Response::Txn(answer)) = outcome.result else { panic!() };
     assert!(answer.succeeded && answer.header.unwrap().revision == 3);
     assert_eq!(
         outcome.changes.iter().map(|change| (change.at.main, change.at.sub)).collect::<Vec<_>>(),
@@ -146,16 +146,16 @@ fn a_transaction_sees_what_it_has_written_and_all_of_it_has_one_revision() {
     assert_eq!(keys(0), (2, vec!["a".into()]));
     assert_eq!(keys(2), (3, vec!["a".into(), "b".into()]));
     assert_eq!(keys(4), (3, vec!["b".into()]));
-    let Ok(V3Answer::Txn(again)) = apply(&mut keyspace, V3Op::Txn(txn)).result else { panic!() };
+    let Ok(V3Response::Txn(again)) = apply(&mut keyspace, V3Op::Txn(txn)).result else { panic!() };
     assert!(!again.succeeded && again.responses.is_empty() && keyspace.revision() == 3);
 }
 
 #[test]
-fn what_a_transaction_has_found_is_read_while_the_keyspace_goes_on() {
-    let (mut keyspace, shelf) = (Keyspace::default(), Shelf::default());
-    keyspace.records_mut().set_archive(Arc::new(shelf.clone()));
+fn transaction_selection_is_unaffected_by_later_writes() {
+    let (mut keyspace, archive) = (Keyspace::default(), MemoryArchive::default());
+    keyspace.records_mut().set_archive(Arc::new(archive.clone()));
     apply(&mut keyspace, V3Op::Put(put("a", "1")));
-    shelf.write(&mut keyspace);
+    archive.write(&mut keyspace);
     apply(&mut keyspace, V3Op::Put(put("b", "2")));
     let is_there = Compare {
         result: CompareResult::Greater as i32,
@@ -168,9 +168,9 @@ fn what_a_transaction_has_found_is_read_while_the_keyspace_goes_on() {
         TxnRequest { compare: vec![is_there], success: ops([everything()]), failure: ops([everything()]) };
     let txn = TxnRequest { success: ops([everything(), TxnOp::RequestTxn(inner)]), ..TxnRequest::default() };
     let selection = keyspace.select_txn(&txn).unwrap();
-    let one = keyspace.select(&range("\0", "\0", 0)).unwrap().work();
+    let one = keyspace.select(&range("\0", "\0", 0)).unwrap().load_cost();
     assert_eq!(one.reads, 1);
-    assert_eq!(selection.work(), [one, one].into_iter().sum::<read::LoadCost>());
+    assert_eq!(selection.load_cost(), [one, one].into_iter().sum::<read::LoadCost>());
     let expected = keyspace.range(&range("\0", "\0", 0)).unwrap();
     assert_eq!(expected.kvs.len(), 2);
 
@@ -185,14 +185,14 @@ fn what_a_transaction_has_found_is_read_while_the_keyspace_goes_on() {
 }
 
 #[test]
-fn a_lease_takes_its_keys_with_it_in_one_revision() {
+fn expired_lease_deletes_its_keys_in_one_revision() {
     let mut keyspace = Keyspace::default();
-    let timed = |now_ns, op| V3Request::own(now_ns, op);
+    let timed = |now_ns, op| V3Request::internal(now_ns, op);
     let second = 1_000_000_000;
     let grant = V3Op::GrantLease(GrantLease { id: 7, ttl_s: 10 });
     assert_eq!(
         keyspace.apply(timed(second, grant.clone())).unwrap().result,
-        Ok(V3Answer::Granted { ttl_s: 10, revision: 1 })
+        Ok(V3Response::Granted { ttl_s: 10, revision: 1 })
     );
     assert_eq!(apply(&mut keyspace, grant).result, Err(V3Refusal::LeaseExists));
     for key in ["a", "b", "c"] {
@@ -200,15 +200,15 @@ fn a_lease_takes_its_keys_with_it_in_one_revision() {
     }
     apply(&mut keyspace, V3Op::Put(put("b", "free")));
     assert_eq!(keyspace.leases().get(7).unwrap().keys().count(), 2);
-    assert_eq!(keyspace.leases().next_end(), Some(11 * second));
+    assert_eq!(keyspace.leases().next_expiry(), Some(11 * second));
     keyspace.apply(timed(5 * second, V3Op::RenewLease(7))).unwrap();
-    assert!(keyspace.apply(timed(14 * second, V3Op::EndLeases(9))).unwrap().changes.is_empty());
-    let ended = keyspace.apply(timed(15 * second, V3Op::EndLeases(9))).unwrap();
+    assert!(keyspace.apply(timed(14 * second, V3Op::ExpireLeases(9))).unwrap().changes.is_empty());
+    let ended = keyspace.apply(timed(15 * second, V3Op::ExpireLeases(9))).unwrap();
     assert_eq!(ended.changes.iter().map(|change| change.at.main).collect::<Vec<_>>(), [6, 6]);
     assert!(keyspace.leases().is_empty());
     let put = V3Op::Put(PutRequest { lease: 7, ..put("a", "1") });
     assert_eq!(apply(&mut keyspace, put).result, Err(V3Refusal::LeaseNotFound));
-    assert_eq!(apply(&mut keyspace, V3Op::RenewLease(7)).result, Ok(V3Answer::Renewed(0)));
+    assert_eq!(apply(&mut keyspace, V3Op::RenewLease(7)).result, Ok(V3Response::Renewed(0)));
 }
 
 #[test]
@@ -229,11 +229,11 @@ fn requests_are_checked_as_in_etcd() {
         (same(ops([a(), a()])), Err(V3Refusal::DuplicateKey)),
         (same(ops([a(), delete("b")])), Err(V3Refusal::DuplicateKey)),
         (same(ops([a(), delete("\0")])), Ok(())),
-        (same(ops([within(a()), within(delete("b"))])), Ok(())),
-        (same(ops([within(delete("b")), within(a())])), Err(V3Refusal::DuplicateKey)),
-        (same(ops([within(delete("b")), a()])), Err(V3Refusal::DuplicateKey)),
-        (same(ops([within(a()), delete("b")])), Err(V3Refusal::DuplicateKey)),
-        (same(ops([within(a()), within(a())])), Err(V3Refusal::DuplicateKey)),
+        (same(ops([in_nested_txn(a()), in_nested_txn(delete("b"))])), Ok(())),
+        (same(ops([in_nested_txn(delete("b")), in_nested_txn(a())])), Err(V3Refusal::DuplicateKey)),
+        (same(ops([in_nested_txn(delete("b")), a()])), Err(V3Refusal::DuplicateKey)),
+        (same(ops([in_nested_txn(a()), delete("b")])), Err(V3Refusal::DuplicateKey)),
+        (same(ops([in_nested_txn(a()), in_nested_txn(a())])), Err(V3Refusal::DuplicateKey)),
         (same(ops([nested.clone()])), Ok(())),
         (same(ops([nested, a()])), Err(V3Refusal::DuplicateKey)),
         (same(ops((0..129).map(|n| TxnOp::RequestPut(put(&n.to_string(), ""))))), Err(V3Refusal::TooManyOps)),
@@ -256,7 +256,7 @@ fn revisions_that_are_skipped_count_as_compacted() {
     let mut keyspace = Keyspace::default();
     apply(&mut keyspace, V3Op::Put(put("a", "1")));
     apply(&mut keyspace, V3Op::Put(put("a", "2")));
-    assert_eq!(keyspace.skip_revisions(1000), Some(1003));
+    assert_eq!(keyspace.bump_revision(1000), Some(1003));
     let found = keyspace.range(&range("a", "", 0)).unwrap();
     assert_eq!((found.header.unwrap().revision, found.kvs[0].mod_revision), (1003, 3));
     for revision in [3, 1002] {
@@ -268,7 +268,7 @@ fn revisions_that_are_skipped_count_as_compacted() {
     }
     assert!(keyspace.changes_since(1003, 9).unwrap().is_empty());
     assert_eq!(apply(&mut keyspace, V3Op::Put(put("b", "1"))).changes[0].at.main, 1004);
-    assert_eq!(keyspace.skip_revisions(i64::MAX - 1004), None, "no revisions would remain for later writes");
+    assert_eq!(keyspace.bump_revision(i64::MAX - 1004), None, "no revisions would remain for later writes");
 }
 
 /// One step of the model-based test.
@@ -276,9 +276,9 @@ fn revisions_that_are_skipped_count_as_compacted() {
 enum KeyspaceStep {
     Put(u8, u8),
     Delete(u8, u8),
-    Both(u8, u8, u8),
+    PutTwo(u8, u8, u8),
     /// Puts and deletes a key in the same revision.
-    Fleeting(u8, u8),
+    PutAndDelete(u8, u8),
     Compact(u8),
     Prune(u8),
     Write,
@@ -288,8 +288,8 @@ fn step() -> impl Strategy<Value = KeyspaceStep> {
     prop_oneof![
         6 => (0..8u8, any::<u8>()).prop_map(|(key, value)| KeyspaceStep::Put(key, value)),
         2 => (0..8u8, 0..4u8).prop_map(|(key, more)| KeyspaceStep::Delete(key, more)),
-        2 => (0..8u8, 0..8u8, any::<u8>()).prop_map(|(a, b, value)| KeyspaceStep::Both(a, b, value)),
-        1 => (0..8u8, any::<u8>()).prop_map(|(key, value)| KeyspaceStep::Fleeting(key, value)),
+        2 => (0..8u8, 0..8u8, any::<u8>()).prop_map(|(a, b, value)| KeyspaceStep::PutTwo(a, b, value)),
+        1 => (0..8u8, any::<u8>()).prop_map(|(key, value)| KeyspaceStep::PutAndDelete(key, value)),
         1 => (0..8u8).prop_map(KeyspaceStep::Compact),
         1 => (1..5u8).prop_map(KeyspaceStep::Prune),
         1 => Just(KeyspaceStep::Write),
@@ -300,10 +300,10 @@ fn name(key: u8) -> String {
     format!("k{key}")
 }
 
-type Whole = BTreeMap<String, KeyValue>;
+type ModelState = BTreeMap<String, KeyValue>;
 
 /// Checks how many keys each range has at each revision that can be read.
-fn check_counts(keyspace: &Keyspace, states: &BTreeMap<i64, Whole>) -> Result<(), TestCaseError> {
+fn check_counts(keyspace: &Keyspace, states: &BTreeMap<i64, ModelState>) -> Result<(), TestCaseError> {
     for (revision, state) in states.iter().filter(|(revision, _)| **revision >= keyspace.compacted()) {
         for (from, end) in (0..8u8).flat_map(|from| (from + 1..9).map(move |end| (name(from), name(end)))) {
             let asked = RangeRequest { count_only: true, ..range(&from, &end, *revision) };
@@ -316,7 +316,7 @@ fn check_counts(keyspace: &Keyspace, states: &BTreeMap<i64, Whole>) -> Result<()
 }
 
 /// Puts a key in the model's state of a revision.
-fn set(state: &mut Whole, revision: i64, key: u8, value: u8) {
+fn set(state: &mut ModelState, revision: i64, key: u8, value: u8) {
     let name = name(key);
     let before = state.get(&name).cloned().unwrap_or_default();
     let create_revision = if before.version == 0 { revision } else { before.create_revision };
@@ -333,10 +333,10 @@ fn set(state: &mut Whole, revision: i64, key: u8, value: u8) {
 
 proptest! {
     #[test]
-    fn every_revision_since_the_compaction_reads_as_it_was(steps in proptest::collection::vec(step(), 1..80)) {
-        let (mut keyspace, shelf) = (Keyspace::default(), Shelf::default());
-        keyspace.records_mut().set_archive(Arc::new(shelf.clone()));
-        let mut states: BTreeMap<i64, Whole> = BTreeMap::from([(FIRST_REVISION, Whole::new())]);
+    fn every_uncompacted_revision_matches_the_model(steps in proptest::collection::vec(step(), 1..80)) {
+        let (mut keyspace, archive) = (Keyspace::default(), MemoryArchive::default());
+        keyspace.records_mut().set_archive(Arc::new(archive.clone()));
+        let mut states: BTreeMap<i64, ModelState> = BTreeMap::from([(FIRST_REVISION, ModelState::new())]);
         let mut changes = Vec::new();
         for step in steps {
             let revision = keyspace.revision();
@@ -346,17 +346,17 @@ proptest! {
                     set(&mut state, revision + 1, key, value);
                     apply(&mut keyspace, V3Op::Put(put(&name(key), &value.to_string())))
                 }
-                KeyspaceStep::Both(a, b, value) if a != b => {
+                KeyspaceStep::PutTwo(a, b, value) if a != b => {
                     set(&mut state, revision + 1, a, value);
                     set(&mut state, revision + 1, b, value);
                     let success = ops([a, b].map(|key| TxnOp::RequestPut(put(&name(key), &value.to_string()))));
                     apply(&mut keyspace, V3Op::Txn(TxnRequest { success, ..TxnRequest::default() }))
                 }
-                KeyspaceStep::Fleeting(key, value) => {
+                KeyspaceStep::PutAndDelete(key, value) => {
                     state.remove(&name(key));
                     let delete = DeleteRangeRequest { key: name(key).into(), ..DeleteRangeRequest::default() };
                     let put = TxnOp::RequestPut(put(&name(key), &value.to_string()));
-                    let success = ops([put, TxnOp::RequestDeleteRange(delete)].map(within));
+                    let success = ops([put, TxnOp::RequestDeleteRange(delete)].map(in_nested_txn));
                     let txn = TxnRequest { success, ..TxnRequest::default() };
                     prop_assert_eq!(check::txn(&txn, check::MAX_TXN_OPS), Ok(()));
                     apply(&mut keyspace, V3Op::Txn(txn))
@@ -375,8 +375,8 @@ proptest! {
                     keyspace.prune(usize::from(keys));
                     continue;
                 }
-                KeyspaceStep::Both(..) | KeyspaceStep::Write => {
-                    shelf.write(&mut keyspace);
+                KeyspaceStep::PutTwo(..) | KeyspaceStep::Write => {
+                    archive.write(&mut keyspace);
                     continue;
                 }
             };
@@ -396,23 +396,23 @@ proptest! {
         let wanted: Vec<V3Change> = changes.iter().filter(|change| change.at.main >= from).cloned().collect();
         prop_assert_eq!(&keyspace.changes_since(from, usize::MAX).unwrap(), &wanted);
         for change in &wanted {
-            let before = keyspace.before(&change.kv().key, change.at.main).unwrap();
+            let before = keyspace.prev_kv(&change.kv().key, change.at.main).unwrap();
             let key = std::str::from_utf8(&change.kv().key).unwrap();
             let was = states.range(..change.at.main).next_back().and_then(|(_, state)| state.get(key));
             let is_known = change.at.main > keyspace.compacted().max(FIRST_REVISION);
             prop_assert_eq!(before.as_ref(), was.filter(|_| is_known));
         }
         // A snapshot depends only on the logical state, not on the progress of pruning and archiving.
-        let before = sent(&keyspace);
-        shelf.write(&mut keyspace);
-        prop_assert_eq!(&sent(&keyspace), &before);
+        let before = snapshot_records(&keyspace);
+        archive.write(&mut keyspace);
+        prop_assert_eq!(&snapshot_records(&keyspace), &before);
         while keyspace.prune(1).is_some() {}
-        prop_assert_eq!(&sent(&keyspace), &before);
+        prop_assert_eq!(&snapshot_records(&keyspace), &before);
         // The archive has the same records as the snapshot, and restoring them yields the same keyspace.
-        shelf.write(&mut keyspace);
-        let stored: Vec<(Revision, KeyRecord)> = shelf.0.lock().unwrap().clone().into_iter().collect();
+        archive.write(&mut keyspace);
+        let stored: Vec<(Revision, KeyRecord)> = archive.0.lock().unwrap().clone().into_iter().collect();
         prop_assert_eq!(&stored, &before);
-        let mut restoring = Restoring::new(&keyspace.summary(0), &StoredLeases::new());
+        let mut restoring = KeyspaceRestorer::new(&keyspace.summary(0), &StoredLeases::new());
         stored.iter().rev().for_each(|(at, record)| restoring.add(*at, record));
         let restored = restoring.finish();
         prop_assert_eq!(restored.digest(), keyspace.digest());
@@ -421,7 +421,7 @@ proptest! {
     }
 }
 
-fn sent(keyspace: &Keyspace) -> Vec<(Revision, KeyRecord)> {
+fn snapshot_records(keyspace: &Keyspace) -> Vec<(Revision, KeyRecord)> {
     let mut sent = Vec::new();
     let taken = keyspace.freeze(0).for_each(|at, record| {
         let mut stored = Vec::new();
@@ -436,19 +436,19 @@ fn sent(keyspace: &Keyspace) -> Vec<(Revision, KeyRecord)> {
 proptest! {
     /// Some records are in the archive, and keys change between the chunks.
     #[test]
-    fn the_chunks_of_a_range_are_small_and_add_up_to_its_answer(
+    fn range_chunks_respect_limits_and_add_up_to_the_response(
         writes in proptest::collection::vec(("[a-d\\x00]{1,2}", proptest::option::of("v{0,40}"), any::<bool>()), 0..40),
         (key, end) in ("[a-c\\x00]", "[a-e\\x00]?"),
         (back, limit, keys_only, count_only) in (0..5_i64, -1..9_i64, any::<bool>(), proptest::bool::weighted(0.1)),
         (keys, bytes) in (1..6_usize, 1..80_usize),
     ) {
-        let (mut keyspace, shelf) = (Keyspace::default(), Shelf::default());
-        keyspace.records_mut().set_archive(Arc::new(shelf.clone()));
+        let (mut keyspace, archive) = (Keyspace::default(), MemoryArchive::default());
+        keyspace.records_mut().set_archive(Arc::new(archive.clone()));
         let write = |keyspace: &mut Keyspace, (key, value, is_archived): &(String, Option<String>, bool)| {
             let delete = DeleteRangeRequest { key: key.clone().into(), ..DeleteRangeRequest::default() };
             apply(keyspace, value.as_ref().map_or(V3Op::DeleteRange(delete), |value| V3Op::Put(put(key, value))));
             if *is_archived {
-                shelf.write(keyspace);
+                archive.write(keyspace);
             }
         };
         let (before, meanwhile) = writes.split_at(writes.len() * 3 / 4);
@@ -500,17 +500,17 @@ proptest! {
 }
 
 #[test]
-fn a_list_of_keys_alone_reads_and_keeps_no_values() {
-    let (mut keyspace, shelf) = (Keyspace::default(), Shelf::default());
-    keyspace.records_mut().set_archive(Arc::new(shelf.clone()));
+fn keys_only_range_does_not_load_or_retain_values() {
+    let (mut keyspace, archive) = (Keyspace::default(), MemoryArchive::default());
+    keyspace.records_mut().set_archive(Arc::new(archive.clone()));
     for _ in 0..2 {
         apply(&mut keyspace, V3Op::Put(put("a", &"v".repeat(10_000))));
     }
-    shelf.write(&mut keyspace);
-    assert!(keyspace.select(&range("a", "b", 0)).unwrap().work().bytes > 10_000);
+    archive.write(&mut keyspace);
+    assert!(keyspace.select(&range("a", "b", 0)).unwrap().load_cost().bytes > 10_000);
     for (revision, reads) in [(3, 0), (2, 1)] {
         let request = RangeRequest { keys_only: true, ..range("a", "b", revision) };
-        let work = keyspace.select(&request).unwrap().work();
+        let work = keyspace.select(&request).unwrap().load_cost();
         assert!(work.reads == reads && work.bytes < 100, "{work:?}");
         let whole = keyspace.range(&range("a", "b", revision)).unwrap().kvs.remove(0);
         assert_eq!(keyspace.range(&request).unwrap().kvs, [KeyValue { value: Bytes::new(), ..whole }]);

@@ -14,21 +14,21 @@ use etcd_proto::etcdserverpb::{
 };
 use etcd_proto::mvccpb::KeyValue;
 
-use super::index::{KeyRange, Latest};
+use super::index::{KeyRange, LatestVersion};
 use super::records::{ArchiveError, KeyRecord, Revision};
-use super::request::{V3Answer, V3Change, V3Op, V3Request};
+use super::request::{V3Change, V3Op, V3Request, V3Response};
 use super::stored::{USERS_KEY, users_record};
 use super::{KeyBytes, Keyspace, V3Error, V3Refusal};
 
 impl Keyspace {
     /// Executes a request and appends its changes to `changes`.
-    pub(super) fn answer(
+    pub(super) fn execute(
         &mut self,
         request: V3Request,
         changes: &mut Vec<V3Change>,
-    ) -> Result<V3Answer, V3Error> {
+    ) -> Result<V3Response, V3Error> {
         let V3Request { now_ns, op, user } = request;
-        let Some(op) = op else { return Ok(V3Answer::Done) };
+        let Some(op) = op else { return Ok(V3Response::Done) };
         if let Some(user) = user {
             self.users.check_op(&user, &op, &self.leases).map_err(V3Refusal::from)?;
         }
@@ -36,60 +36,60 @@ impl Keyspace {
             V3Op::Put(put) => {
                 self.check_put(&put)?;
                 let response = self.write(changes, |write| write.put(put))?;
-                Ok(V3Answer::Put(response))
+                Ok(V3Response::Put(response))
             }
             V3Op::DeleteRange(delete) => {
                 let response = self.write(changes, |write| write.delete_range(&delete))?;
-                Ok(V3Answer::DeleteRange(response))
+                Ok(V3Response::DeleteRange(response))
             }
             V3Op::Txn(txn) => {
                 let mut taken = Vec::new();
-                self.choose(&txn, &mut taken)?;
+                self.choose_branches(&txn, &mut taken)?;
                 self.check_txn(&txn, &mut taken.iter().copied())?;
                 let mut response = self.write(changes, |write| write.txn(txn, &mut taken.into_iter()))?;
                 response.header = Some(header(self.revision()));
-                Ok(V3Answer::Txn(response))
+                Ok(V3Response::Txn(response))
             }
             V3Op::Compact(compact) => {
                 self.compact(compact.revision)?;
-                Ok(V3Answer::Compacted(self.revision))
+                Ok(V3Response::Compacted(self.revision))
             }
             V3Op::GrantLease(grant) => {
                 self.leases.grant(grant.id, grant.ttl_s, now_ns)?;
-                Ok(V3Answer::Granted { ttl_s: grant.ttl_s, revision: self.revision })
+                Ok(V3Response::Granted { ttl_s: grant.ttl_s, revision: self.revision })
             }
-            V3Op::RenewLease(id) => Ok(V3Answer::Renewed(self.leases.renew(id, now_ns).unwrap_or(0))),
+            V3Op::RenewLease(id) => Ok(V3Response::Renewed(self.leases.renew(id, now_ns).unwrap_or(0))),
             V3Op::RevokeLease(id) => {
                 self.leases.get(id).ok_or(V3Refusal::LeaseNotFound)?;
-                self.end_lease(id, changes)?;
-                Ok(V3Answer::Revoked(self.revision))
+                self.revoke_lease(id, changes)?;
+                Ok(V3Response::Revoked(self.revision))
             }
-            V3Op::EndLeases(most) => {
+            V3Op::ExpireLeases(limit) => {
                 let mut ended = 0;
-                for _ in 0..most {
-                    let Some(id) = self.leases.next_ended(now_ns) else { break };
-                    self.end_lease(id, changes)?;
+                for _ in 0..limit {
+                    let Some(id) = self.leases.next_expired(now_ns) else { break };
+                    self.revoke_lease(id, changes)?;
                     ended += 1;
                 }
-                Ok(V3Answer::Expired(ended))
+                Ok(V3Response::Expired(ended))
             }
             V3Op::RestartLeases(()) => {
                 self.leases.renew_all(now_ns);
-                Ok(V3Answer::Done)
+                Ok(V3Response::Done)
             }
             V3Op::CheckpointLeases(()) => {
-                self.leases.note_checkpoint(now_ns);
-                Ok(V3Answer::Done)
+                self.leases.set_checkpoint(now_ns);
+                Ok(V3Response::Done)
             }
             V3Op::ResumeLeases(until_ns) => {
                 self.leases.resume_all(until_ns, now_ns);
-                Ok(V3Answer::Done)
+                Ok(V3Response::Done)
             }
             V3Op::Users(change) => {
                 if self.users.change(change).map_err(V3Refusal::from)? {
                     self.put_users();
                 }
-                Ok(V3Answer::Done)
+                Ok(V3Response::Done)
             }
         }
     }
@@ -102,7 +102,7 @@ impl Keyspace {
             return Err(V3Refusal::FutureRevision);
         }
         self.compacted = revision;
-        self.index.prune_anew();
+        self.index.restart_pruning();
         Ok(())
     }
 
@@ -110,15 +110,15 @@ impl Keyspace {
     /// restore, this ensures that clients which have seen revisions newer than the backup never see a
     /// revision twice, and must read all keys again. Returns the new revision, or `None` if it would leave
     /// too few revisions for later writes.
-    pub fn skip_revisions(&mut self, count: i64) -> Option<i64> {
+    pub fn bump_revision(&mut self, count: i64) -> Option<i64> {
         let revision = self.revision.checked_add(count).filter(|revision| *revision <= i64::MAX / 2)?;
         (self.revision, self.compacted) = (revision, revision);
-        self.index.prune_anew();
+        self.index.restart_pruning();
         Some(revision)
     }
 
     /// Revokes a lease and deletes its keys, in one revision.
-    fn end_lease(&mut self, id: i64, changes: &mut Vec<V3Change>) -> Result<(), ArchiveError> {
+    fn revoke_lease(&mut self, id: i64, changes: &mut Vec<V3Change>) -> Result<(), ArchiveError> {
         let Some(lease) = self.leases.take(id) else { return Ok(()) };
         self.write(changes, |write| {
             lease.keys().for_each(|key| write.delete(key));
@@ -163,7 +163,7 @@ impl Keyspace {
         records.push(at, record)
     }
 
-    fn latest(&self, key: &[u8]) -> Option<Latest> {
+    fn latest(&self, key: &[u8]) -> Option<LatestVersion> {
         self.index.get(key)?.latest()
     }
 
@@ -180,12 +180,12 @@ impl Keyspace {
 
     /// Evaluates the comparisons of a transaction and of the nested transactions in its chosen branch, and
     /// appends the results to `taken`. All comparisons see the state before the transaction.
-    fn choose(&self, txn: &TxnRequest, taken: &mut Vec<bool>) -> Result<(), ArchiveError> {
-        let succeeds = self.all_hold(txn)?;
+    fn choose_branches(&self, txn: &TxnRequest, taken: &mut Vec<bool>) -> Result<(), ArchiveError> {
+        let succeeds = self.all_comparisons_hold(txn)?;
         taken.push(succeeds);
         for op in branch(txn, succeeds) {
             if let Some(TxnOp::RequestTxn(inner)) = &op.request {
-                self.choose(inner, taken)?;
+                self.choose_branches(inner, taken)?;
             }
         }
         Ok(())
@@ -197,7 +197,7 @@ impl Keyspace {
             match &op.request {
                 Some(TxnOp::RequestPut(put)) => self.check_put(put)?,
                 Some(TxnOp::RequestRange(range)) => {
-                    self.readable(range.revision)?;
+                    self.resolve_revision(range.revision)?;
                 }
                 Some(TxnOp::RequestTxn(inner)) => self.check_txn(inner, taken)?,
                 Some(TxnOp::RequestDeleteRange(_)) | None => {}
@@ -207,9 +207,9 @@ impl Keyspace {
     }
 
     /// Whether all comparisons of a transaction hold.
-    pub(super) fn all_hold(&self, txn: &TxnRequest) -> Result<bool, ArchiveError> {
+    pub(super) fn all_comparisons_hold(&self, txn: &TxnRequest) -> Result<bool, ArchiveError> {
         for compare in &txn.compare {
-            if !self.holds(compare)? {
+            if !self.comparison_holds(compare)? {
                 return Ok(false);
             }
         }
@@ -218,7 +218,7 @@ impl Keyspace {
 
     /// Returns whether a comparison holds for every key in its range. An empty range is compared like a
     /// missing key.
-    fn holds(&self, compare: &Compare) -> Result<bool, ArchiveError> {
+    fn comparison_holds(&self, compare: &Compare) -> Result<bool, ArchiveError> {
         let mut is_empty = true;
         for (_, history) in self.index.range(KeyRange::new(&compare.key, &compare.range_end)) {
             let Some(latest) = history.latest() else { continue };
@@ -227,7 +227,7 @@ impl Keyspace {
                 let record = self.records.get(latest.at)?;
                 record.is_some_and(|record| matches(compare, &record.kv))
             } else {
-                let Latest { at, created, version, lease, .. } = latest;
+                let LatestVersion { at, created, version, lease, .. } = latest;
                 let (create_revision, mod_revision) = (created, at.main);
                 matches(
                     compare,
@@ -320,7 +320,7 @@ impl RevisionWriter<'_> {
 
     fn delete_range(&mut self, delete: &DeleteRangeRequest) -> Result<DeleteRangeResponse, ArchiveError> {
         let range = self.keyspace.index.range(KeyRange::new(&delete.key, &delete.range_end));
-        let found: Vec<(KeyBytes, Latest)> =
+        let found: Vec<(KeyBytes, LatestVersion)> =
             range.filter_map(|(key, history)| Some((KeyBytes::clone(key), history.latest()?))).collect();
         let mut prev_kvs = Vec::new();
         if delete.prev_kv {

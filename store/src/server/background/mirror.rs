@@ -14,8 +14,8 @@ use tokio::time::timeout;
 
 use crate::keyspace::v2::WatchRequest;
 use crate::keyspace::v2::watch::WatcherId;
-use crate::keyspace::v3::request::V3Answer;
-use crate::keyspace::v3::watch::NoticeContent;
+use crate::keyspace::v3::request::V3Response;
+use crate::keyspace::v3::watch::NotificationContent;
 use crate::logging::call_site::should_log;
 use crate::logging::throttle::Admitted;
 use crate::os::clock::{now_ns, steady_ns};
@@ -26,27 +26,27 @@ use crate::shared::limits::WATCHER_BACKLOG_BYTES;
 use crate::shared::watch_inbox::WatchStream;
 use crate::state_machine::membership::ClusterApi;
 use crate::state_machine::mirror::{
-    DeleteReason, MirrorStep, MirrorWrite, OverlayKeys, Prefix, UnreadKeys, our_lease,
+    DeleteReason, MirrorStep, MirrorWrite, OverlayKeys, OverlaySelection, Prefix, mirror_lease_id,
 };
 use crate::wire::command::Command;
 
 /// The maximum number of keys that are written concurrently.
 const CONCURRENT: usize = 64;
 /// The delay after a failure, and between checks whether all members support the v3 API.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs for the member's lifetime, and mirrors whenever this member is the leader.
-pub(in crate::server) async fn keep(handle: MemberHandle, prefix: Prefix) {
+pub(in crate::server) async fn run(handle: MemberHandle, prefix: Prefix) {
     let mut leadership = handle.shared().leadership.subscribe();
-    let mut mirror = Mirror { handle, prefix, left_out: BTreeMap::new(), open_api: None };
-    while leadership.wait_for(|(now, _)| now.leads).await.is_ok() {
+    let mut mirror = Mirror { handle, prefix, skipped: BTreeMap::new(), unauthenticated_api: None };
+    while leadership.wait_for(|(now, _)| now.is_leader).await.is_ok() {
         if mirror.handle.shared().api() != ClusterApi::V3 {
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             continue;
         }
         tokio::select! {
             () = mirror.run() => {}
-            _ = leadership.wait_for(|(now, _)| !now.leads) => {}
+            _ = leadership.wait_for(|(now, _)| !now.is_leader) => {}
         }
     }
 }
@@ -56,9 +56,9 @@ struct Mirror {
     prefix: Prefix,
     /// The keys that are not mirrored, with the reasons. They are remembered so that each is logged only
     /// once.
-    left_out: BTreeMap<String, &'static str>,
+    skipped: BTreeMap<String, &'static str>,
     /// The API that lacked authentication at the last check, if the other API required it.
-    open_api: Option<&'static str>,
+    unauthenticated_api: Option<&'static str>,
 }
 
 impl Mirror {
@@ -73,7 +73,7 @@ impl Mirror {
             let mut changes = PrefixWatch::watch(self.handle.shared(), &self.prefix);
             let mut has_ended = false;
             while !has_ended {
-                match self.pass().await {
+                match self.reconcile().await {
                     Ok(None) => {}
                     Ok(Some(pause)) => has_ended = timeout(pause, changes.next()).await == Ok(false),
                     Err(error) => {
@@ -81,7 +81,7 @@ impl Mirror {
                         if let Some(Admitted { held_back }) = should_log(&why) {
                             tracing::warn!(why, held_back, "cannot mirror the overlay's keys, trying again");
                         }
-                        tokio::time::sleep(RETRY).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                 }
             }
@@ -90,38 +90,39 @@ impl Mirror {
 
     /// Performs one step for every key that is out of sync. If all keys were in sync, returns how long to
     /// wait before the next pass.
-    async fn pass(&mut self) -> Result<Option<Duration>> {
+    async fn reconcile(&mut self) -> Result<Option<Duration>> {
         let view = self.read_keys().await?;
-        self.warn_of_open_api();
-        for (name, why) in view.left_out.iter().filter(|(name, _)| !self.left_out.contains_key(*name)) {
+        self.warn_if_unauthenticated();
+        for (name, why) in view.skipped.iter().filter(|(name, _)| !self.skipped.contains_key(*name)) {
             tracing::warn!("{}/{name} is not mirrored: {why}", self.prefix.as_str());
         }
         let steps = view.steps();
         let is_done = steps.is_empty();
-        let writing = steps.into_iter().map(|(name, step)| self.carry_out(name, step));
+        let writing = steps.into_iter().map(|(name, step)| self.execute_step(name, step));
         let mut writing = stream::iter(writing).buffer_unordered(CONCURRENT);
         let mut result = Ok(());
         while let Some(written) = writing.next().await {
             result = result.and(written);
         }
         drop(writing);
-        let pause = view.pause();
-        self.left_out = view.left_out;
+        let pause = view.poll_interval();
+        self.skipped = view.skipped;
         result.map(|()| is_done.then_some(pause))
     }
 
     /// Warns once if only one API requires authentication. Mirroring continues, because the hosts that use
     /// the other API would otherwise lose their peers.
-    fn warn_of_open_api(&mut self) {
-        let required = self.handle.shared().users_required();
-        let open_api = (required.v2 != required.v3).then_some(if required.v2 { "v3" } else { "v2" });
-        if let Some(api) = open_api.filter(|_| open_api != self.open_api) {
+    fn warn_if_unauthenticated(&mut self) {
+        let required = self.handle.shared().auth_required();
+        let unauthenticated_api =
+            (required.v2 != required.v3).then_some(if required.v2 { "v3" } else { "v2" });
+        if let Some(api) = unauthenticated_api.filter(|_| unauthenticated_api != self.unauthenticated_api) {
             tracing::warn!(
                 prefix = self.prefix.as_str(),
                 "anyone can read and change the mirrored keys through the {api} API, which has authentication disabled: enable its authentication, or remove --mirror-overlay"
             );
         }
-        self.open_api = open_api;
+        self.unauthenticated_api = unauthenticated_api;
     }
 
     /// Reads the overlay's keys from both keyspaces with a linearizable read.
@@ -130,7 +131,7 @@ impl Mirror {
         let shared = self.handle.shared();
         let unread = {
             let machine = shared.machine.read();
-            UnreadKeys::take(&self.prefix, &machine.tree, &machine.keyspace)?
+            OverlaySelection::select(&self.prefix, &machine.tree, &machine.keyspace)?
         };
         let loaded = tokio::task::spawn_blocking(move || unread.load()).await;
         let mut view = loaded??;
@@ -140,7 +141,7 @@ impl Mirror {
 
     /// Executes a step. If the key has changed in the meantime, the step has no effect, and the next pass
     /// handles the key.
-    async fn carry_out(&self, name: String, step: MirrorStep) -> Result<()> {
+    async fn execute_step(&self, name: String, step: MirrorStep) -> Result<()> {
         let key = format_args!("{}/{name}", self.prefix.as_str()).to_string();
         tracing::debug!(key, ?step, "mirroring");
         let taken_in = match step {
@@ -148,7 +149,7 @@ impl Mirror {
             MirrorStep::DeleteV3 { why: DeleteReason::Taken, .. } => Some("v3"),
             _ => None,
         };
-        for write in step.writes(&self.prefix, &name, our_lease(rand::random()), now_ns()) {
+        for write in step.writes(&self.prefix, &name, mirror_lease_id(rand::random()), now_ns()) {
             if !self.write(write).await? {
                 return Ok(());
             }
@@ -170,7 +171,7 @@ impl Mirror {
             },
             MirrorWrite::V3(op) => {
                 match self.handle.propose_v3(op, None, None).await.map_err(|error| anyhow!(error.cause))? {
-                    Ok(V3Answer::Txn(answer)) => Ok(answer.succeeded),
+                    Ok(V3Response::Txn(answer)) => Ok(answer.succeeded),
                     // A rejection means that a lease has ended or that its ID is already in use.
                     answer => Ok(answer.is_ok()),
                 }
@@ -194,7 +195,7 @@ impl PrefixWatch {
         let sender = EventSender::new(&queue, &Arc::new(UnreadEvents::new(WATCHER_BACKLOG_BYTES)));
         let request = WatchRequest { path: path.clone(), recursive: true, stream: true, since: 0 };
         let id = shared.hub.lock().add(request, sender);
-        let stream = WatchStream::open(&shared.watches, WatchStream::OWN);
+        let stream = WatchStream::open(&shared.watches, WatchStream::INTERNAL_CONNECTION);
         let (key, range_end) = prefix.v3_range();
         stream.create(WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() });
         PrefixWatch { shared: Arc::clone(shared), path, id, queue, stream }
@@ -214,7 +215,10 @@ impl PrefixWatch {
                 has_changed = true;
             }
             while let Poll::Ready(notice) = self.stream.poll_next(cx) {
-                if matches!(notice.content, NoticeContent::Canceled(_) | NoticeContent::Refused(_)) {
+                if matches!(
+                    notice.content,
+                    NotificationContent::Canceled(_) | NotificationContent::Refused(_)
+                ) {
                     return Poll::Ready(false);
                 }
                 has_changed = true;

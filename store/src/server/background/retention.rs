@@ -11,14 +11,15 @@ use crate::state_machine::membership::ClusterApi;
 
 /// Runs for the member's lifetime. Every member tracks which revisions to keep, but only the leader proposes
 /// compactions.
-pub(in crate::server) async fn keep(handle: MemberHandle, retention: Retention) {
+pub(in crate::server) async fn run(handle: MemberHandle, retention: Retention) {
     let mut compactor = Compactor::new(retention);
     loop {
         let (revision, compacted) = {
             let machine = handle.shared().machine.read();
             (machine.keyspace.revision(), machine.keyspace.compacted())
         };
-        let leads = handle.shared().leadership.borrow().0.leads && handle.shared().api() == ClusterApi::V3;
+        let leads =
+            handle.shared().leadership.borrow().0.is_leader && handle.shared().api() == ClusterApi::V3;
         if let Some(revision) = compactor.next(now(), revision, compacted).filter(|_| leads) {
             match handle
                 .propose_v3(V3Op::Compact(CompactionRequest { revision, physical: false }), None, None)
@@ -29,6 +30,6 @@ pub(in crate::server) async fn keep(handle: MemberHandle, retention: Retention) 
                 Err(error) => tracing::warn!(revision, error = error.cause, "cannot compact the v3 keyspace"),
             }
         }
-        tokio::time::sleep(compactor.pause()).await;
+        tokio::time::sleep(compactor.interval()).await;
     }
 }

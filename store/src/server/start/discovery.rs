@@ -11,28 +11,28 @@ use weft_common::url::{self, HostPort};
 
 use super::registered::{Discovered, InitialMembers, NextStep, Registration, next_step};
 use super::registry;
-use super::waiting::{PAUSE, log_waiting, wait};
+use super::waiting::{POLL_INTERVAL, log_waiting, wait_before_retry};
 use crate::client::{self, Client, GetOptions, Node, PutOptions};
 use crate::config::{Config, Discovery, Url};
 use crate::net::dns;
 use crate::net::peer_urls::addresses;
 
 /// The timeout for one request, which may go through a proxy.
-const LIMIT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The key in the discovery directory that holds the expected number of members.
-const SIZE: &str = "/_config/size";
+const SIZE_KEY: &str = "/_config/size";
 
 /// Runs the configured discovery method and stores the initial members in `config`. This is only for a member
 /// that has no data yet.
 ///
 /// # Errors
 /// Fails if discovery fails. The error names the responsible flag.
-pub(in crate::server) async fn complete(config: &mut Config) -> anyhow::Result<Discovered> {
+pub(in crate::server) async fn discover(config: &mut Config) -> anyhow::Result<Discovered> {
     match config.discovery.clone() {
         None => Ok(Discovered::Member),
         Some(Discovery::Domain { name, service }) => {
             config.initial_cluster =
-                by_name(config, &name, service.as_deref()).await.context("--discovery-srv")?;
+                by_srv_records(config, &name, service.as_deref()).await.context("--discovery-srv")?;
             Ok(Discovered::Member)
         }
         Some(Discovery::Directory { url, proxy }) => {
@@ -53,7 +53,11 @@ pub(in crate::server) async fn complete(config: &mut Config) -> anyhow::Result<D
     }
 }
 
-async fn by_name(config: &Config, domain: &str, service: Option<&str>) -> anyhow::Result<InitialMembers> {
+async fn by_srv_records(
+    config: &Config,
+    domain: &str,
+    service: Option<&str>,
+) -> anyhow::Result<InitialMembers> {
     let (me, mine) = (&config.name, &config.advertise_peer);
     let suffix = service.map_or_else(String::new, |service| format!("-{service}"));
     let mut own = Vec::new();
@@ -92,15 +96,15 @@ async fn by_directory(
         directory = directory.through(proxy).context("--discovery-proxy")?;
     }
     let size: usize = loop {
-        match directory.get(&format!("{dir}{SIZE}"), GetOptions::default()).await {
+        match directory.get(&format!("{dir}{SIZE_KEY}"), GetOptions::default()).await {
             Ok(found) => {
                 let size = found.node.and_then(|node| node.value?.parse().ok()).filter(|size| *size > 0);
-                break size.with_context(|| format!("{url}{SIZE} is not a number of members"))?;
+                break size.with_context(|| format!("{url}{SIZE_KEY} is not a number of members"))?;
             }
             Err(error) if error.is_key_not_found() => {
-                bail!("{url} has no {SIZE}: set that key to the expected number of members")
+                bail!("{url} has no {SIZE_KEY}: set that key to the expected number of members")
             }
-            Err(error) => wait(url, &error).await,
+            Err(error) => wait_before_retry(url, &error).await,
         }
     };
     let own = Registration::own(config, &dir, url);
@@ -110,12 +114,12 @@ async fn by_directory(
         let list = match directory.get(&dir, GetOptions::default()).await {
             Ok(list) => list.node.map(|node| node.nodes).unwrap_or_default(),
             Err(error) => {
-                wait(url, &error).await;
+                wait_before_retry(url, &error).await;
                 continue;
             }
         };
         let registration = |node: Node| Registration { key: node.key, value: node.value.unwrap_or_default() };
-        let members: Vec<_> = first(list, size).into_iter().map(registration).collect();
+        let members: Vec<_> = first_registered(list, size).into_iter().map(registration).collect();
         match next_step(Some(&own).filter(|_| !config.proxy.is_on), &members, size)? {
             NextStep::Start(found, cluster) => return Ok((found, cluster)),
             NextStep::Register if !has_written => {
@@ -126,7 +130,7 @@ async fn by_directory(
                     // The key exists, from an earlier attempt or from another member with the same URLs. The
                     // next listing shows which.
                     Err(error) if error.api_code() == Some(105) => has_written = true,
-                    Err(error) => wait(url, &error).await,
+                    Err(error) => wait_before_retry(url, &error).await,
                 }
                 continue;
             }
@@ -136,12 +140,12 @@ async fn by_directory(
             counted = members.len();
             log_waiting(url, &members, size);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the first `size` members in order of registration.
-fn first(mut nodes: Vec<Node>, size: usize) -> Vec<Node> {
+fn first_registered(mut nodes: Vec<Node>, size: usize) -> Vec<Node> {
     nodes.retain(|node| !node.key.ends_with("/_config"));
     nodes.sort_by_key(|node| node.created_index);
     nodes.truncate(size);
@@ -157,7 +161,8 @@ fn open(url: &str) -> anyhow::Result<(Client, String)> {
         bail!("{url} names no directory: the token of the cluster is missing");
     }
     let endpoints = vec![format!("{scheme}://{host}")];
-    let config = client::Config { endpoints, request_timeout: Some(LIMIT), ..client::Config::default() };
+    let config =
+        client::Config { endpoints, request_timeout: Some(REQUEST_TIMEOUT), ..client::Config::default() };
     let client = Client::new(config)?;
     Ok(match path.strip_prefix("v2/keys/") {
         Some(key) => (client, format!("/{key}")),
@@ -178,10 +183,10 @@ mod tests {
     }
 
     #[test]
-    fn whoever_came_first_is_a_member() {
+    fn earliest_registrations_become_members() {
         let node = |key: &str, created_index| Node { key: key.to_owned(), created_index, ..Node::default() };
         let nodes = vec![node("/t/c", 9), node("/t/_config", 1), node("/t/a", 7), node("/t/b", 5)];
-        let keys: Vec<String> = first(nodes, 2).into_iter().map(|node| node.key).collect();
+        let keys: Vec<String> = first_registered(nodes, 2).into_iter().map(|node| node.key).collect();
         assert_eq!(keys, ["/t/b", "/t/a"]);
     }
 }

@@ -56,7 +56,7 @@ impl Registration {
     }
 
     /// Checks that two registrations share neither a name nor a peer URL.
-    fn check_beside(&self, other: &Registration) -> anyhow::Result<()> {
+    fn check_no_conflict(&self, other: &Registration) -> anyhow::Result<()> {
         for (name, url) in self.pairs() {
             for (other_name, other_url) in other.pairs() {
                 let (problem, flag) = if url == other_url {
@@ -95,14 +95,14 @@ pub(super) fn next_step(
     let is_in = own.is_some_and(|own| members.iter().any(|member| member.id() == own.id()));
     if let Some(own) = own.filter(|_| is_in || !is_full) {
         let is_own = |member: &Registration| member.id() == own.id() && member.value == own.value;
-        members.iter().filter(|member| !is_own(member)).try_for_each(|other| own.check_beside(other))?;
+        members.iter().filter(|member| !is_own(member)).try_for_each(|other| own.check_no_conflict(other))?;
     }
     if !is_full {
         return Ok(if own.is_some() && !is_in { NextStep::Register } else { NextStep::Wait });
     }
     let mut cluster = InitialMembers::new();
     for (n, member) in members.iter().enumerate() {
-        members[n + 1..].iter().try_for_each(|later| member.check_beside(later))?;
+        members[n + 1..].iter().try_for_each(|later| member.check_no_conflict(later))?;
         let parsed = parse_cluster(&member.value).ok();
         cluster.extend(parsed.with_context(|| format!("the value of {} is not NAME=PEER_URL", member.key))?);
     }
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_or_a_peer_url_that_is_taken_names_its_flag() {
+    fn duplicate_name_or_peer_url_error_names_the_flag() {
         let (first, same_name, same_url) = (member("a", "1"), member("a", "2"), member("b", "1"));
         let third = member("c", "3");
         for (own, members, size, flag, key) in [

@@ -11,7 +11,7 @@ use etcd_proto::etcdserverpb::{PutRequest, RangeRequest};
 use etcd_proto::mvccpb::KeyValue;
 
 use super::registered::{Discovered, InitialMembers, NextStep, Registration, next_step};
-use super::waiting::{PAUSE, log_waiting, wait};
+use super::waiting::{POLL_INTERVAL, log_waiting, wait_before_retry};
 use crate::client::ClientError;
 use crate::client::v3::{Client, Code, end_of_prefix};
 use crate::config::{Config, Registry};
@@ -39,14 +39,14 @@ pub(super) async fn members(
     loop {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let registration = |kv: &KeyValue| Registration { key: text(&kv.key), value: text(&kv.value) };
-        let keys = first(ask(&store, || store.range(list.clone())).await?.kvs, size);
+        let keys = first_registered(call_with_retry(&store, || store.range(list.clone())).await?.kvs, size);
         let members: Vec<_> = keys.iter().map(registration).collect();
         match next_step(Some(&own).filter(|_| !config.proxy.is_on), &members, size)? {
             NextStep::Start(found, cluster) => return Ok((found, cluster)),
             NextStep::Register => {
                 let Registration { key, value } = own.clone();
                 let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
-                ask(&store, || store.put(put.clone())).await?;
+                call_with_retry(&store, || store.put(put.clone())).await?;
                 continue;
             }
             NextStep::Wait => {}
@@ -55,14 +55,14 @@ pub(super) async fn members(
             counted = members.len();
             log_waiting(&prefix, &members, size);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Reads the expected number of members.
 async fn size(store: &Client, key: &str) -> anyhow::Result<usize> {
     let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
-    let Some(found) = ask(store, || store.range(request.clone())).await?.kvs.pop() else {
+    let Some(found) = call_with_retry(store, || store.range(request.clone())).await?.kvs.pop() else {
         bail!(
             "there is no v3 key {key}: set it to the expected number of members, or correct --discovery-token"
         );
@@ -73,7 +73,7 @@ async fn size(store: &Client, key: &str) -> anyhow::Result<usize> {
 
 /// Returns the first `size` members in order of registration. As in etcd, keys whose value does not describe
 /// a member are ignored.
-fn first(mut keys: Vec<KeyValue>, size: usize) -> Vec<KeyValue> {
+fn first_registered(mut keys: Vec<KeyValue>, size: usize) -> Vec<KeyValue> {
     keys.retain(|key| key.value.contains(&b'='));
     keys.sort_by_key(|key| key.create_revision);
     keys.truncate(size);
@@ -81,7 +81,7 @@ fn first(mut keys: Vec<KeyValue>, size: usize) -> Vec<KeyValue> {
 }
 
 /// Retries a call until it succeeds or this member's credentials are rejected.
-async fn ask<T, F>(store: &Client, call: impl Fn() -> F) -> anyhow::Result<T>
+async fn call_with_retry<T, F>(store: &Client, call: impl Fn() -> F) -> anyhow::Result<T>
 where
     F: Future<Output = Result<T, ClientError>>,
 {
@@ -95,7 +95,7 @@ where
                     "{error}; --discovery-user and --discovery-password, or --discovery-cert, must name a user who may read and write there"
                 );
             }
-            Err(error) => wait(&store.endpoints().join(","), &error).await,
+            Err(error) => wait_before_retry(&store.endpoints().join(","), &error).await,
         }
     }
 }
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_registered_first_is_a_member() {
+    fn earliest_registrations_become_members() {
         let key = |value: &'static str, create_revision, mod_revision| KeyValue {
             value: value.into(),
             create_revision,
@@ -113,7 +113,7 @@ mod tests {
             ..KeyValue::default()
         };
         let keys = vec![key("c=url", 9, 9), key("stray", 1, 1), key("a=url", 7, 7), key("b=url", 5, 12)];
-        let values: Vec<_> = first(keys, 2).into_iter().map(|key| key.value).collect();
+        let values: Vec<_> = first_registered(keys, 2).into_iter().map(|key| key.value).collect();
         assert_eq!(values, ["b=url", "a=url"]);
     }
 }

@@ -27,16 +27,16 @@ use tokio::sync::{mpsc, watch};
 use super::discovery;
 use super::registered::Discovered;
 use crate::api::admission::Admission;
-use crate::api::browser::Browsers;
+use crate::api::browser::BrowserPolicy;
 use crate::api::context::{ApiContext, CLUSTER_VERSION, V3Limits};
-use crate::api::identity::Identities;
+use crate::api::identity::Authenticator;
 use crate::api::listen::{self, ClientPort};
 use crate::api::proxy;
 use crate::config::{Config, Discovery, Note, Url, V2Support};
-use crate::consensus::raft_node::{Core, CoreConfig};
-use crate::consensus::replica::apply::Applying;
+use crate::consensus::raft_node::{RaftNode, RaftNodeConfig};
+use crate::consensus::replica::apply::EntryApplier;
 use crate::consensus::replica::backlog::MAX_UNAPPLIED;
-use crate::consensus::replica::duties::EXPIRE_MOST;
+use crate::consensus::replica::duties::EXPIRE_BATCH_SIZE;
 use crate::consensus::replica::{CATCH_UP_ENTRIES, ReplicaSettings};
 use crate::data_dir::mark::Marker;
 use crate::data_dir::{self, OpenedDataDir, replay};
@@ -50,13 +50,13 @@ use crate::os::signals::Signals;
 use crate::peers::{self, Acceptor, Dialler, JoinedCluster, PeerTable, Peers, Spool};
 use crate::server::background::{mirror, retention};
 use crate::server::threads::apply::{Applier, TASK_QUEUE};
+use crate::server::threads::checkpoint::keyspace::KeyspaceWriter;
+use crate::server::threads::checkpoint::{CheckpointWriter, JOB_QUEUE};
 use crate::server::threads::driver::Driver;
-use crate::server::threads::image::keyspace::KeyspaceWriter;
-use crate::server::threads::image::{ImageWriter, JOB_QUEUE};
 use crate::server::threads::raft_pair::RaftPair;
 use crate::server::threads::watching;
 use crate::shared::SharedState;
-use crate::shared::disk_space::{self, Space};
+use crate::shared::disk_space::{self, DiskSpaceMonitor};
 use crate::shared::handle::{MemberHandle, request_timeout};
 use crate::shared::inputs::{INPUT_QUEUE, Input};
 use crate::state_machine::membership::Member;
@@ -70,7 +70,7 @@ use crate::wire::command::Command;
 
 /// The reason why the store shut down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StoreEnd {
+pub enum ShutdownReason {
     /// The process received the signal with this number.
     Signal(i32),
     /// This member has been removed from its cluster.
@@ -84,26 +84,29 @@ pub enum StoreEnd {
 ///
 /// # Errors
 /// Fails if the member cannot start or continue. The error names the responsible flag, file or peer.
-pub fn run(config: Config, clients: runtime::Handle) -> LocalBoxFuture<'static, anyhow::Result<StoreEnd>> {
+pub fn run(
+    config: Config,
+    clients: runtime::Handle,
+) -> LocalBoxFuture<'static, anyhow::Result<ShutdownReason>> {
     // Boxed, so that the server is compiled in this crate and not again in the binary.
     Box::pin(run_until_stopped(config, clients))
 }
 
-async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyhow::Result<StoreEnd> {
+async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyhow::Result<ShutdownReason> {
     log_notes(&config);
-    config.check_others()?;
+    config.check_peer_verification()?;
     data_dir::claim(&config)?;
-    let _own_files = make_certificates(&config)?;
+    let _certificate_locks = generate_certificates(&config)?;
     let mut signals = Signals::new()?;
     tokio::select! {
-        outcome = until_member(&mut config) => outcome?,
-        signal = signals.next() => return Ok(StoreEnd::Signal(signal)),
+        outcome = discover_or_run_proxy(&mut config) => outcome?,
+        signal = signals.next() => return Ok(ShutdownReason::Signal(signal)),
     }
     let revoked = Arc::<RevocationList>::default();
     let client_tls = tls::server_config(&config.client_tls, false, tls::CLIENT_PROTOCOLS, &revoked)?;
     let peer_server_tls = tls::server_config(&config.peer_tls, true, &[], &revoked)?;
     let peer_client_tls = tls::client_config(&config.peer_tls, &revoked)?;
-    let token_keys = Identities::keys(config.jwt.as_ref())?;
+    let token_keys = Authenticator::load_jwt_keys(config.jwt.as_ref())?;
     let peer_listeners = bind(config.listen_peer.clone(), "listen-peer-urls").await?;
     // A socket belongs to the runtime on which it is opened.
     let client_listeners =
@@ -112,11 +115,21 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
         clients.spawn(bind_shared(config.listen_metrics.clone(), "listen-metrics-urls")).await??;
     let joined = tokio::select! {
         joined = join(&config, peer_client_tls.clone()) => joined?,
-        signal = signals.next() => return Ok(StoreEnd::Signal(signal)),
+        signal = signals.next() => return Ok(ShutdownReason::Signal(signal)),
     };
     allocator::set_for_start();
-    let OpenedDataDir { identity, machine, mut log, state, archive, home, fresh, is_new, space, _lock } =
-        data_dir::open(&config, joined)?;
+    let OpenedDataDir {
+        identity,
+        machine,
+        mut log,
+        state,
+        archive,
+        keyspace_dirs,
+        fresh,
+        is_new,
+        space,
+        _lock,
+    } = data_dir::open(&config, joined)?;
     allocator::set_for_serving().context("cannot start the trim thread")?;
     revoked.extend(replay::all_revocations(&log, &machine)?);
     let members: Vec<Member> = machine.membership.members().cloned().collect();
@@ -131,11 +144,12 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     );
     let (inputs, input_queue) = sync_channel(INPUT_QUEUE);
     let table = Arc::new(PeerTable::new(me));
-    let links = table.follow(&members);
-    let admission = Admission::of_this_process(links.len().max(EXPECTED_OTHERS), config.stall_timeout).into();
+    let links = table.update(&members);
+    let admission =
+        Admission::for_this_process(links.len().max(MIN_RESERVED_PEERS), config.stall_timeout).into();
     let dialler = Dialler { cluster: identity.cluster_id, me, tls: peer_client_tls };
     let mut shared = SharedState::new(identity, config.name.clone(), machine);
-    shared.watches.remind_every(config.v3.progress);
+    shared.watches.set_progress_interval(config.v3.progress);
     shared.revoked = revoked;
     shared.disk = Arc::clone(space.lock().status());
     shared.archive = Mutex::new(Some(Arc::clone(&archive)));
@@ -144,7 +158,7 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     let spool_dir = config.data_dir.join("member").join("snap-in");
     let spool = Spool::open(&spool_dir, start.index)
         .with_context(|| format!("--data-dir: cannot prepare {}", spool_dir.display()))?
-        .with_keyspaces(home.clone());
+        .with_keyspaces(keyspace_dirs.clone());
     let acceptor = Arc::new(Acceptor::new(Arc::clone(&shared), Arc::clone(&table), inputs.clone(), spool));
     for (listener, url) in peer_listeners {
         let tls = if is_https(&url) { peer_server_tls.clone() } else { None };
@@ -153,53 +167,54 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     if fresh {
         let restored = Marker::restored(&config.data_dir.join("member"));
         tokio::select! {
-            welcome = peers::until_welcome(&links, &dialler) => welcome
-                .inspect_err(|_| if is_new { make_room(&state) })
+            welcome = peers::wait_for_start_permission(&links, &dialler) => welcome
+                .inspect_err(|_| if is_new { discard_initial_state(&state) })
                 .map_err(|refused| if restored.is_set() { refused.restored() } else { refused })?,
-            signal = signals.next() => return Ok(StoreEnd::Signal(signal)),
+            signal = signals.next() => return Ok(ShutdownReason::Signal(signal)),
         }
         // The log that starts now belongs to the restored state, so the marker is obsolete.
         restored.remove()?;
         // From now on this member may vote and acknowledge entries. The non-empty log records that it has
         // started.
-        let begun = HardState { term: start.term.max(1), ..HardState::default() };
-        log.reset(start, Some(&begun))?;
+        let initial_hard_state = HardState { term: start.term.max(1), ..HardState::default() };
+        log.reset(start, Some(&initial_hard_state))?;
     }
     let peers = Peers::start(links, dialler, inputs.clone(), runtime::Handle::current());
-    let disk = OpenedStorage { log, state, keyspace: KeyspaceWriter::new(home, archive), identity, space };
+    let disk =
+        OpenedStorage { log, state, keyspace: KeyspaceWriter::new(keyspace_dirs, archive), identity, space };
     let (threads, mut failures) =
         start_threads(&config, disk, &shared, (peers, Arc::clone(&table)), (inputs.clone(), input_queue))?;
     let handle = MemberHandle::new(Arc::clone(&shared), inputs.clone(), rand::random(), config.election);
     let (stop_serving, stop) = watch::channel(false);
     clients.spawn(listen::keep_timer());
     let serve = move |listener, port| drop(clients.spawn(listen::serve(listener, port, stop.clone())));
-    let identities = Identities::new(config.v3.bcrypt_cost, config.v3.token_ttl, token_keys);
+    let identities = Authenticator::new(config.v3.bcrypt_cost, config.v3.token_ttl, token_keys);
     let api = new_api(&config, handle, table, admission, identities);
     for (listener, urls) in metrics_listeners {
         let api = Arc::new(ApiContext { is_for_metrics: true, ..api.clone() });
         serve(listener, ClientPort::new(&urls, client_tls.as_ref(), |_| Arc::clone(&api)));
     }
-    start_helpers(&config, &api.handle);
+    start_background_tasks(&config, &api.handle);
     let has_data = !fresh && start.index > 0;
     let serving = serve_when_published(&config, api, client_listeners, client_tls, has_data, serve);
-    let ended = until_signal(serving, &mut failures, &mut signals, &shared).await?;
+    let ended = wait_for_shutdown(serving, &mut failures, &mut signals, &shared).await?;
 
-    log_end(ended);
+    log_shutdown(ended);
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
-    hand_over(&shared, &inputs, config.election).await;
+    transfer_leadership(&shared, &inputs, config.election).await;
     let _ = stop_serving.send(true);
     shared.disk.stop();
-    end_threads(threads, &inputs).await;
+    stop_threads(threads, &inputs).await;
     match failures.try_recv() {
         Ok((thread, error)) => bail!("{error:#} (in the {thread} thread, while stopping)"),
         Err(_) => Ok(ended),
     }
 }
 
-fn log_end(ended: StoreEnd) {
+fn log_shutdown(ended: ShutdownReason) {
     match ended {
-        StoreEnd::Signal(_) => tracing::info!("received a signal to stop, shutting down"),
-        StoreEnd::Removed => {
+        ShutdownReason::Signal(_) => tracing::info!("received a signal to stop, shutting down"),
+        ShutdownReason::Removed => {
             tracing::warn!("this member has been removed from its cluster; {}", peers::REMOVED_ADVICE);
         }
     }
@@ -212,20 +227,23 @@ fn log_notes(config: &Config) {
             Note::Warn(text) => tracing::warn!("{text}"),
         }
     }
-    warn_of_own_files(config);
+    warn_about_tls_files(config);
 }
 
 /// Generates the member's own certificates, if it is configured to. The returned locks reserve the files for
 /// this process.
-fn make_certificates(config: &Config) -> anyhow::Result<[Option<Flock<fs::File>>; 2]> {
+fn generate_certificates(config: &Config) -> anyhow::Result<[Option<Flock<fs::File>>; 2]> {
     let client = [&config.listen_client[..], &config.advertise_client].concat();
     let peer = [&config.listen_peer[..], &config.advertise_peer].concat();
-    Ok([tls::make_own(&config.client_tls, &client)?, tls::make_own(&config.peer_tls, &peer)?])
+    Ok([
+        tls::ensure_self_signed(&config.client_tls, &client)?,
+        tls::ensure_self_signed(&config.peer_tls, &peer)?,
+    ])
 }
 
 /// Decides whether this process is a member or a proxy, running discovery if necessary. For a member, it
 /// returns once the initial cluster is known. For a proxy, it serves clients instead.
-async fn until_member(config: &mut Config) -> anyhow::Result<()> {
+async fn discover_or_run_proxy(config: &mut Config) -> anyhow::Result<()> {
     if data_dir::has_member(config) {
         if config.proxy.is_on {
             tracing::warn!("--proxy has no effect: the data directory belongs to a member");
@@ -239,7 +257,7 @@ async fn until_member(config: &mut Config) -> anyhow::Result<()> {
         );
         return proxy::run(config).await;
     }
-    match discovery::complete(config).await? {
+    match discovery::discover(config).await? {
         Discovered::Member if !config.proxy.is_on => {
             // A joining member relies only on `--initial-cluster`.
             return if config.existing { Ok(()) } else { peer_urls::match_own_urls(config).await };
@@ -255,16 +273,16 @@ async fn until_member(config: &mut Config) -> anyhow::Result<()> {
 }
 
 /// Starts the background tasks, which propose commands as clients do.
-fn start_helpers(config: &Config, handle: &MemberHandle) {
+fn start_background_tasks(config: &Config, handle: &MemberHandle) {
     if let Some(retention) = config.v3.retention {
-        tokio::spawn(retention::keep(handle.clone(), retention));
+        tokio::spawn(retention::run(handle.clone(), retention));
     }
     if let Some(prefix) = config.mirror.clone() {
-        tokio::spawn(mirror::keep(handle.clone(), prefix));
+        tokio::spawn(mirror::run(handle.clone(), prefix));
     }
 }
 
-async fn end_threads(threads: Vec<thread::JoinHandle<()>>, inputs: &SyncSender<Input>) {
+async fn stop_threads(threads: Vec<thread::JoinHandle<()>>, inputs: &SyncSender<Input>) {
     let joined = async {
         peers::send_reliably(inputs, Input::Stop).await;
         tokio::task::spawn_blocking(move || threads.into_iter().for_each(|thread| drop(thread.join()))).await
@@ -278,7 +296,7 @@ async fn end_threads(threads: Vec<thread::JoinHandle<()>>, inputs: &SyncSender<I
 
 /// Fetches the ID and the members of the existing cluster, if this member is joining one and has no data yet.
 async fn join(config: &Config, tls: Option<ClientTls>) -> anyhow::Result<Option<JoinedCluster>> {
-    if !data_dir::is_to_join(config) {
+    if !data_dir::needs_to_join(config) {
         return Ok(None);
     }
     Ok(Some(peers::join(config, &Dialler::new(tls)).await?))
@@ -289,7 +307,7 @@ fn new_api(
     handle: MemberHandle,
     peers: Arc<PeerTable>,
     admission: Arc<Admission>,
-    identities: Identities,
+    identities: Authenticator,
 ) -> ApiContext {
     ApiContext {
         handle,
@@ -307,41 +325,41 @@ fn new_api(
             max_request_bytes: config.v3.max_request_bytes,
             max_txn_ops: config.v3.max_txn_ops,
             quota_bytes: config.v3.quota_bytes,
-            min_ttl_s: least_ttl_s(config.election),
+            min_ttl_s: min_ttl_s(config.election),
         },
-        browsers: Arc::new(Browsers {
+        browsers: Arc::new(BrowserPolicy {
             hosts: config.hosts.clone(),
             checks_hosts: false,
             origins: config.origins.clone(),
         }),
         serves_v2: config.v2 == V2Support::Served,
         is_for_metrics: false,
-        demands_certificates: demands_certificates(config),
+        requires_certificates: requires_certificates(config),
     }
 }
 
 /// Whether every connection from another host needs a certificate of a trusted CA.
-fn demands_certificates(config: &Config) -> bool {
+fn requires_certificates(config: &Config) -> bool {
     let is_local =
         |url: &Url| url.socket().is_some() || url.listen_addrs().is_some_and(|at| at.ip().is_loopback());
-    let is_closed =
+    let is_protected =
         |urls: &[Url], verifies: bool| urls.iter().all(|url| verifies && is_https(url) || is_local(url));
     let (clients, peers) = (&config.client_tls, &config.peer_tls);
-    is_closed(&config.listen_client, clients.cert_auth && clients.trusted_ca.is_some())
-        && is_closed(&config.listen_peer, peers.trusted_ca.is_some())
+    is_protected(&config.listen_client, clients.cert_auth && clients.trusted_ca.is_some())
+        && is_protected(&config.listen_peer, peers.trusted_ca.is_some())
 }
 
 /// Discards the initial checkpoint of a new member that the cluster rejected, so that a replacement member
 /// can use the directory.
-fn make_room(state: &SledState) {
-    if let Err(error) = state.forget() {
+fn discard_initial_state(state: &SledState) {
+    if let Err(error) = state.discard_initial() {
         tracing::warn!("a successor of this member needs an empty --data-dir: {error}");
     }
 }
 
 /// Warns about a world-readable private key, with which any local user could impersonate this member, and
 /// about a certificate that is not currently valid.
-fn warn_of_own_files(config: &Config) {
+fn warn_about_tls_files(config: &Config) {
     for (prefix, tls) in [("", &config.client_tls), ("peer-", &config.peer_tls)] {
         if let Some(key) = &tls.key
             && fs::metadata(key).is_ok_and(|found| found.mode() & 0o004 != 0)
@@ -360,7 +378,7 @@ fn warn_of_own_files(config: &Config) {
 }
 
 /// Returns the minimum lease TTL in seconds. As in etcd, a lease must outlive an election.
-fn least_ttl_s(election: Duration) -> i64 {
+fn min_ttl_s(election: Duration) -> i64 {
     i64::try_from((3 * election / 2).as_millis().div_ceil(1000)).unwrap_or(i64::MAX)
 }
 
@@ -369,9 +387,9 @@ type Failures = mpsc::UnboundedReceiver<(&'static str, anyhow::Error)>;
 
 /// The minimum number of peers for which file descriptors are reserved, because a single-member cluster often
 /// grows.
-const EXPECTED_OTHERS: usize = 2;
+const MIN_RESERVED_PEERS: usize = 2;
 /// How long a member with data waits for a quorum before it serves reads without one.
-const READS_WAIT: Duration = Duration::from_secs(5);
+const QUORUM_WAIT: Duration = Duration::from_secs(5);
 /// How long shutdown waits for the threads after it has stopped serving clients.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -381,7 +399,7 @@ struct OpenedStorage {
     state: SledState,
     keyspace: KeyspaceWriter,
     identity: MemberIdentity,
-    space: Arc<Mutex<Space>>,
+    space: Arc<Mutex<DiskSpaceMonitor>>,
 }
 
 fn start_threads(
@@ -395,7 +413,7 @@ fn start_threads(
         let machine = shared.machine.read();
         (machine.membership.voters.clone(), machine.applied)
     };
-    let core_config = CoreConfig {
+    let core_config = RaftNodeConfig {
         id: shared.member_id,
         heartbeat_ticks: 1,
         election_ticks: usize::try_from(config.election.as_millis() / config.heartbeat.as_millis())?,
@@ -403,7 +421,7 @@ fn start_threads(
     };
     let alone = voters.is_only(shared.member_id);
     let log = QueuedLog::new(disk.log, Arc::clone(&shared.log));
-    let mut core = Core::new(&core_config, voters, applied, log)?;
+    let mut core = RaftNode::new(&core_config, voters, applied, log)?;
     if alone {
         core.campaign();
     }
@@ -412,14 +430,14 @@ fn start_threads(
     let settings = ReplicaSettings {
         member: shared.member_id,
         tick: config.heartbeat,
-        start: rand::random(),
+        incarnation: rand::random(),
         cluster_version: CLUSTER_VERSION,
         check_period: config.check_period,
         catch_up_entries: CATCH_UP_ENTRIES,
         max_unapplied: MAX_UNAPPLIED,
         request_timeout: request_timeout(config.election),
         strict_removals: config.strict_reconfig,
-        expire_most: EXPIRE_MOST,
+        expire_batch_size: EXPIRE_BATCH_SIZE,
         lease_checkpoints: config.lease_checkpoints,
     };
     let driver = Driver::new(core, input_queue, peers, tasks, Arc::clone(shared), settings);
@@ -428,15 +446,17 @@ fn start_threads(
         tasks: task_queue,
         inputs: inputs.clone(),
         jobs,
-        checkpointed: None,
-        written: None,
-        applying: Applying::new(config.snapshot_count, applied.index).since(driver.log_since_checkpoint()),
+        sync_done: None,
+        write_done: None,
+        applying: EntryApplier::new(config.snapshot_count, applied.index)
+            .with_existing_log(driver.log_since_checkpoint()),
         times: shared.metrics.apply_times(),
     };
     let pair = Arc::new(RaftPair::new(driver, inputs.clone()).context("cannot create a timer")?);
     let watcher = (disk.space, Arc::clone(shared), inputs.clone(), config.v3.quota_bytes);
-    let imager = ImageWriter::new(disk.state, disk.identity, Arc::clone(shared), job_queue, inputs)
-        .with_keyspace(disk.keyspace);
+    let checkpoint_writer =
+        CheckpointWriter::new(disk.state, disk.identity, Arc::clone(shared), job_queue, inputs)
+            .with_keyspace(disk.keyspace);
     let (failed, failures) = mpsc::unbounded_channel();
     let threads = vec![
         spawn("raft", &failed, {
@@ -454,7 +474,7 @@ fn start_threads(
             let shared = Arc::clone(shared);
             move || watching::run(&shared.watches, &shared.machine).map_err(Into::into)
         })?,
-        spawn("image", &failed, move || imager.run().map_err(Into::into))?,
+        spawn("checkpoint", &failed, move || checkpoint_writer.run().map_err(Into::into))?,
         spawn("space", &failed, move || {
             let (space, shared, inputs, quota) = watcher;
             disk_space::watch(&space, &shared, &inputs, quota);
@@ -465,12 +485,12 @@ fn start_threads(
 }
 
 /// Drives `serving` and waits until a signal arrives, this member is removed, or a thread fails.
-async fn until_signal(
+async fn wait_for_shutdown(
     serving: impl Future<Output = anyhow::Result<()>>,
     failures: &mut Failures,
     signals: &mut Signals,
     shared: &SharedState,
-) -> anyhow::Result<StoreEnd> {
+) -> anyhow::Result<ShutdownReason> {
     let mut members = shared.members.subscribe();
     let removed = members.wait_for(|view| view.removed_by.is_some());
     tokio::pin!(serving, removed);
@@ -487,8 +507,8 @@ async fn until_signal(
                 ),
                 None => bail!("all threads have ended"),
             },
-            signal = signals.next() => return Ok(StoreEnd::Signal(signal)),
-            _ = &mut removed => return Ok(StoreEnd::Removed),
+            signal = signals.next() => return Ok(ShutdownReason::Signal(signal)),
+            _ = &mut removed => return Ok(ShutdownReason::Removed),
         }
     }
 }
@@ -536,7 +556,7 @@ async fn serve_when_published(
     tokio::pin!(published);
     let is_published = tokio::select! {
         () = &mut published => true,
-        () = tokio::time::sleep(READS_WAIT), if has_data => false,
+        () = tokio::time::sleep(QUORUM_WAIT), if has_data => false,
     };
     if !is_published {
         tracing::warn!("no quorum is reachable: clients can read this member's local data, but cannot write");
@@ -546,7 +566,7 @@ async fn serve_when_published(
         if is_https(url) || !is_loopback {
             return Arc::clone(&api);
         }
-        let browsers = Browsers { checks_hosts: true, ..(*api.browsers).clone() };
+        let browsers = BrowserPolicy { checks_hosts: true, ..(*api.browsers).clone() };
         Arc::new(ApiContext { browsers: Arc::new(browsers), ..(*api).clone() })
     };
     for (listener, urls) in listeners {
@@ -609,13 +629,13 @@ async fn publish(config: &Config, handle: &MemberHandle) {
 }
 
 /// Transfers leadership, and waits up to one election timeout for another member to become the leader.
-async fn hand_over(shared: &SharedState, inputs: &SyncSender<Input>, election: Duration) {
+async fn transfer_leadership(shared: &SharedState, inputs: &SyncSender<Input>, election: Duration) {
     let mut leadership = shared.leadership.subscribe();
-    if shared.members.borrow().members.len() < 2 || !leadership.borrow().0.leads {
+    if shared.members.borrow().members.len() < 2 || !leadership.borrow().0.is_leader {
         return;
     }
-    let _ = inputs.try_send(Input::HandOver(None));
-    let other = leadership.wait_for(|(now, _)| !now.leads && now.leader != 0);
+    let _ = inputs.try_send(Input::TransferLeadership(None));
+    let other = leadership.wait_for(|(now, _)| !now.is_leader && now.leader != 0);
     if tokio::time::timeout(election, other).await.is_err() {
         tracing::warn!("no other member has taken over leadership");
     }

@@ -9,9 +9,9 @@ use crate::logging::call_site::should_log;
 use crate::logging::throttle::Admitted;
 
 /// The interval at which the discovery store is polled.
-pub(super) const PAUSE: Duration = Duration::from_secs(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before a failed request is retried.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Logs the members that have registered so far. The list helps to spot two members with the same name and
 /// URLs, which look like one member that has restarted.
@@ -21,9 +21,9 @@ pub(super) fn log_waiting(at: &str, members: &[Registration], size: usize) {
 }
 
 /// Logs a failed request, and waits before the next one.
-pub(super) async fn wait(url: &str, error: &ClientError) {
+pub(super) async fn wait_before_retry(url: &str, error: &ClientError) {
     if let Some(Admitted { held_back }) = should_log(&error.to_string()) {
         tracing::warn!(url, %error, held_back, "the discovery store does not respond; trying again");
     }
-    tokio::time::sleep(PATIENCE).await;
+    tokio::time::sleep(RETRY_DELAY).await;
 }

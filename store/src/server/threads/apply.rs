@@ -6,15 +6,15 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
 
 use raft::eraftpb::Entry;
 
-use super::image::Job;
+use super::checkpoint::Job;
 use crate::consensus::replica::ApplyTask;
-use crate::consensus::replica::apply::{Applying, Due, EntryError, image_due};
+use crate::consensus::replica::apply::{Due, EntryApplier, EntryError, checkpoint_write_due};
 use crate::metrics::work::ApplyTimes;
 use crate::os::clock::now;
 use crate::shared::SharedState;
 use crate::shared::inputs::Input;
 use crate::shared::stats::OperationKind;
-use crate::state_machine::{Comparison, Done, revocations};
+use crate::state_machine::{CommandEffect, Comparison, revocations};
 
 /// The capacity of the apply thread's queue, in batches of entries.
 pub const TASK_QUEUE: usize = 64;
@@ -27,7 +27,7 @@ pub enum ApplyThreadError {
     Entry(#[from] EntryError),
     /// The checkpoint thread has stopped.
     #[error("the applied state is no longer written to disk")]
-    Image,
+    CheckpointThreadStopped,
 }
 
 /// The state of the apply thread.
@@ -40,12 +40,12 @@ pub struct Applier {
     /// Sends jobs to the checkpoint thread.
     pub jobs: SyncSender<Job>,
     /// Signalled when the last requested checkpoint sync has finished.
-    pub checkpointed: Option<Receiver<()>>,
+    pub sync_done: Option<Receiver<()>>,
     /// Signalled when the checkpoint thread has finished the last early write. Such a write is requested when
     /// too many changes are unwritten.
-    pub written: Option<Receiver<()>>,
+    pub write_done: Option<Receiver<()>>,
     /// Applies entries, and decides when the checkpoint must be synced.
-    pub applying: Applying,
+    pub applying: EntryApplier,
     /// The metrics for apply latency.
     pub times: ApplyTimes,
 }
@@ -68,14 +68,15 @@ impl Applier {
 
     fn apply(&mut self, entries: Vec<Entry>) -> Result<(), ApplyThreadError> {
         let mut answers = Vec::with_capacity(entries.len());
-        let (checkpoint, image, is_compacted) = {
+        let (sync_due, write_due, is_compacted) = {
             let mut machine = self.shared.machine.write();
             let compacted = machine.keyspace.compacted();
             let (mut members_changed, mut begun) = (false, now());
             for entry in entries {
                 let Some(applied) = self.applying.apply(&mut machine, &entry)? else { continue };
                 if let Ok(done) = &applied.result {
-                    members_changed |= matches!(done, Done::Members { .. } | Done::Cluster(_));
+                    members_changed |=
+                        matches!(done, CommandEffect::Members { .. } | CommandEffect::Cluster(_));
                     // Notify watchers under the lock, before any client can read a later state.
                     publish(&self.shared, done);
                 }
@@ -85,16 +86,16 @@ impl Applier {
                     begun = ended;
                 }
                 if applied.id.member == self.shared.member_id {
-                    answers.push((applied.id.number, applied.into_answer()));
+                    answers.push((applied.id.number, applied.into_response()));
                 }
             }
             // Published before the index, so that a thread which sees an entry as applied also sees its membership change.
             if members_changed {
-                self.shared.show_members(&machine);
+                self.shared.publish_members(&machine);
             }
-            self.shared.note(&machine);
+            self.shared.publish_state(&machine);
             let is_compacted = machine.keyspace.compacted() != compacted;
-            (self.applying.checkpoint_due(&machine), image_due(&machine), is_compacted)
+            (self.applying.checkpoint_sync_due(&machine), checkpoint_write_due(&machine), is_compacted)
         };
         if is_compacted {
             // Write the compaction soon, because a defragmentation waits for it. If the queue is full, the
@@ -115,10 +116,10 @@ impl Applier {
             let _ = waiter.send(Ok(answer));
         }
         let index = self.shared.applied.load(Ordering::SeqCst);
-        if write(&self.jobs, &mut self.checkpointed, checkpoint, Some(Job::Checkpoint))? {
-            self.applying.checkpoint(index);
+        if request_write(&self.jobs, &mut self.sync_done, sync_due, Some(Job::Sync))? {
+            self.applying.record_checkpoint_sync(index);
         }
-        write(&self.jobs, &mut self.written, image, None)?;
+        request_write(&self.jobs, &mut self.write_done, write_due, None)?;
         Ok(())
     }
 
@@ -140,20 +141,22 @@ impl Applier {
     /// new state while it is written to disk.
     fn install(&mut self, index: u64) -> Result<(), ApplyThreadError> {
         let restored = {
-            let mut arrived = self.shared.arrived.lock();
+            let mut arrived = self.shared.received_states.lock();
             let at = arrived.iter().position(|state| state.machine.applied.index == index);
             arrived.swap_remove(at.expect("the raft thread has put it there"))
         };
         tracing::info!(index, "installing a snapshot from the leader");
-        self.applying.checkpoint(index);
+        self.applying.record_checkpoint_sync(index);
         let (sender, receiver) = sync_channel(1);
-        self.jobs.send(Job::Install(Box::new(restored), sender)).map_err(|_| ApplyThreadError::Image)?;
-        receiver.recv().map_err(|_| ApplyThreadError::Image)?;
+        self.jobs
+            .send(Job::Install(Box::new(restored), sender))
+            .map_err(|_| ApplyThreadError::CheckpointThreadStopped)?;
+        receiver.recv().map_err(|_| ApplyThreadError::CheckpointThreadStopped)?;
         {
             let machine = self.shared.machine.read();
             self.shared.revoked.extend(revocations::in_tree(&machine.tree));
-            self.shared.show_members(&machine);
-            self.shared.note(&machine);
+            self.shared.publish_members(&machine);
+            self.shared.publish_state(&machine);
         }
         self.wake_raft();
         Ok(())
@@ -163,7 +166,7 @@ impl Applier {
 /// If a write is due, sends the optional `job` and then a write job to the checkpoint thread. If the previous
 /// request in `last` is unfinished, an urgent write waits for it and any other write is skipped. Returns
 /// whether the jobs were sent.
-fn write(
+fn request_write(
     jobs: &SyncSender<Job>,
     last: &mut Option<Receiver<()>>,
     due: Due,
@@ -182,7 +185,7 @@ fn write(
     if is_free {
         let (sender, receiver) = sync_channel(1);
         for job in job.into_iter().chain([Job::Write(sender)]) {
-            jobs.send(job).map_err(|_| ApplyThreadError::Image)?;
+            jobs.send(job).map_err(|_| ApplyThreadError::CheckpointThreadStopped)?;
         }
         *last = Some(receiver);
     }
@@ -191,7 +194,7 @@ fn write(
 
 /// Sends an applied command's events to the watchers, updates the metrics and the revocation list, and logs
 /// alarms.
-fn publish(shared: &SharedState, done: &Done) {
+fn publish(shared: &SharedState, done: &CommandEffect) {
     let outcomes = done.outcomes();
     if !outcomes.is_empty() {
         let mut hub = shared.hub.lock();
@@ -200,12 +203,12 @@ fn publish(shared: &SharedState, done: &Done) {
         }
     }
     match done {
-        Done::V3(outcome) => {
-            shared.metrics.count_applied(outcome, shared.leadership.borrow().0.leads);
+        CommandEffect::V3(outcome) => {
+            shared.metrics.count_applied(outcome, shared.leadership.borrow().0.is_leader);
             shared.watches.put_changes(&outcome.changes);
         }
-        Done::Expired(expired) => shared.stats.count_expired(expired.len()),
-        Done::Checked(Comparison::Differs(mismatch)) => {
+        CommandEffect::Expired(expired) => shared.stats.count_expired(expired.len()),
+        CommandEffect::Checked(Comparison::Differs(mismatch)) => {
             tracing::error!(
                 raft_index = mismatch.index,
                 own_digest = %mismatch.own,
@@ -213,7 +216,7 @@ fn publish(shared: &SharedState, done: &Done) {
                 "this member's state differs from the leader's; see `cli help consistency`"
             );
         }
-        Done::Alarm { member, kind, raised } => {
+        CommandEffect::Alarm { member, kind, raised } => {
             let member = format!("{member:x}");
             if *raised {
                 tracing::error!(%member, %kind, "alarm raised");
@@ -221,13 +224,16 @@ fn publish(shared: &SharedState, done: &Done) {
                 tracing::warn!(%member, %kind, "alarm cleared");
             }
         }
-        Done::V2(outcome) => {
-            if let Some(revocation) = revocations::at(&outcome.event.node.path) {
+        CommandEffect::V2(outcome) => {
+            if let Some(revocation) = revocations::from_path(&outcome.event.node.path) {
                 shared.revoked.extend([revocation]);
-            } else if let Some(kind) = OperationKind::of(outcome.event.action) {
+            } else if let Some(kind) = OperationKind::from_action(outcome.event.action) {
                 shared.stats.count(kind, true);
             }
         }
-        Done::Cluster(_) | Done::Members { .. } | Done::Checked(_) | Done::Ignored => {}
+        CommandEffect::Cluster(_)
+        | CommandEffect::Members { .. }
+        | CommandEffect::Checked(_)
+        | CommandEffect::Ignored => {}
     }
 }

@@ -16,12 +16,12 @@ use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 
 use crate::auth::token::{SECRET_BYTES, TokenSecret};
-use crate::consensus::raft_node::{Core, CoreError, Leadership};
+use crate::consensus::raft_node::{Leadership, RaftNode, RaftNodeError};
 use crate::consensus::replica::{
-    ApplyTask, MissingSecret, Now, Promise, Renewal, Replica, ReplicaSettings, StateBusy, Surroundings,
-    TooManyWait,
+    ApplyTask, MissingSecret, Now, Promise, ProposalQueueFull, Renewal, Replica, ReplicaContext,
+    ReplicaSettings, StateBusy,
 };
-use crate::keyspace::v3::request::V3Answer;
+use crate::keyspace::v3::request::V3Response;
 use crate::keyspace::v3::stored::LeaseTimes;
 use crate::os::clock::{now, now_ns, steady_ns, time_until};
 use crate::peers::{PeerTable, Peers};
@@ -30,7 +30,7 @@ use crate::shared::read_group::ReadGroup;
 use crate::shared::{MemberView, ProposalResult, SharedState};
 use crate::state_machine::membership::ClusterApi;
 use crate::state_machine::voters::RoleChange;
-use crate::state_machine::{CommandAnswer, Machine};
+use crate::state_machine::{CommandResponse, Machine};
 use crate::storage::raft_log::LogStore;
 use crate::wire::command::Command;
 
@@ -50,13 +50,13 @@ pub struct Driver<L: LogStore> {
     /// The memory permits of the peers' messages in this round.
     permits: Vec<OwnedSemaphorePermit>,
     /// The snapshots received in this round. Raft decides whether to install one.
-    arrived: Vec<ReceivedState>,
+    received_snapshots: Vec<ReceivedState>,
     /// Sends tasks to the apply thread.
     tasks: SyncSender<ApplyTask>,
 }
 
 /// The connections and the applied state, as the replica queries them during a round.
-struct DriverSurroundings<'a> {
+struct DriverContext<'a> {
     peers: &'a Peers,
     shared: &'a SharedState,
 }
@@ -67,7 +67,7 @@ struct MemberLinks {
     table: Arc<PeerTable>,
 }
 
-impl DriverSurroundings<'_> {
+impl DriverContext<'_> {
     /// Locks the applied state for reading. Fails instead of blocking if it is being modified, because
     /// waiting could delay heartbeats.
     fn machine(&self) -> Result<RwLockReadGuard<'_, Machine>, StateBusy> {
@@ -82,9 +82,9 @@ fn time() -> Now {
     Now { monotonic: now(), wall_ns: now_ns(), steady_ns: steady_ns() }
 }
 
-impl Surroundings for DriverSurroundings<'_> {
-    fn reaches(&self, member: u64) -> bool {
-        self.peers.reaches(member)
+impl ReplicaContext for DriverContext<'_> {
+    fn is_connected(&self, member: u64) -> bool {
+        self.peers.is_connected(member)
     }
 
     fn next_expiry(&self) -> Option<i64> {
@@ -92,7 +92,7 @@ impl Surroundings for DriverSurroundings<'_> {
     }
 
     fn next_lease_end(&self) -> Option<i64> {
-        self.shared.next_lease_end()
+        self.shared.next_lease_expiry()
     }
 
     fn lease_checkpoint(&self) -> Option<i64> {
@@ -109,7 +109,7 @@ impl Surroundings for DriverSurroundings<'_> {
 
     fn missing_secret(&self) -> Option<MissingSecret> {
         let secret = self.shared.token_secret();
-        (secret != TokenSecret::Sound).then(|| MissingSecret {
+        (secret != TokenSecret::Valid).then(|| MissingSecret {
             new: rand::random::<[u8; SECRET_BYTES]>().to_vec(),
             is_urgent: secret == TokenSecret::Missing,
         })
@@ -140,7 +140,7 @@ impl Surroundings for DriverSurroundings<'_> {
 impl<L: LogStore> Driver<L> {
     /// Creates the driver, with a replica at the applied index of `shared`.
     pub fn new(
-        core: Core<L>,
+        core: RaftNode<L>,
         inputs: Receiver<Input>,
         (peers, table): (Peers, Arc<PeerTable>),
         tasks: SyncSender<ApplyTask>,
@@ -159,7 +159,7 @@ impl<L: LogStore> Driver<L> {
             stopping: false,
             is_due: false,
             permits: Vec::new(),
-            arrived: Vec::new(),
+            received_snapshots: Vec::new(),
             tasks,
         }
     }
@@ -176,9 +176,9 @@ impl<L: LogStore> Driver<L> {
     /// Sends the messages whose entries have become durable.
     ///
     /// # Errors
-    /// [`CoreError`]; the member must stop.
-    pub fn follow_log(&mut self) -> Result<(), CoreError> {
-        let (messages, is_due) = self.replica.follow_log(now_ns())?;
+    /// [`RaftNodeError`]; the member must stop.
+    pub fn handle_log_progress(&mut self) -> Result<(), RaftNodeError> {
+        let (messages, is_due) = self.replica.poll_log(now_ns())?;
         self.is_due = is_due;
         self.send(messages);
         Ok(())
@@ -196,8 +196,8 @@ impl<L: LogStore> Driver<L> {
     /// Waits for inputs until a round is due, and runs it. Returns `false` if the loop should exit.
     ///
     /// # Errors
-    /// [`CoreError`]; the member must stop.
-    pub fn round(&mut self) -> Result<bool, CoreError> {
+    /// [`RaftNodeError`]; the member must stop.
+    pub fn round(&mut self) -> Result<bool, RaftNodeError> {
         let wait = if std::mem::take(&mut self.is_due) {
             Duration::ZERO
         } else {
@@ -207,43 +207,45 @@ impl<L: LogStore> Driver<L> {
             Ok(input) => {
                 // Entries applied since the last round make room in the backlog for these inputs.
                 self.update_applied();
-                self.take(input);
+                self.handle_input(input);
                 for _ in 1..MAX_BATCH {
                     let Ok(input) = self.inputs.try_recv() else { break };
-                    self.take(input);
+                    self.handle_input(input);
                 }
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return Ok(false),
         }
-        self.follow_members();
+        self.update_peers();
         let time = time();
-        let around = DriverSurroundings { peers: &self.peers, shared: &self.shared };
-        let result = self.replica.round(time, &around)?;
+        let context = DriverContext { peers: &self.peers, shared: &self.shared };
+        let result = self.replica.round(time, &context)?;
         // Sent first, so that the peers work in parallel with the rest of this round.
         self.send(result.messages);
         self.shared.leader_ahead_ns.store(self.replica.leader_ahead_ns(), Ordering::Relaxed);
         self.shared.metrics.committed.store(self.replica.committed(), Ordering::Relaxed);
-        self.shared.note_stalled(self.replica.is_stalled());
-        if self.replica.is_saved() {
-            self.shared.disk.note_write_succeeded();
+        self.shared.set_stalled(self.replica.is_stalled());
+        if self.replica.is_persisted() {
+            self.shared.disk.record_write_succeeded();
         }
-        let wanted =
-            self.arrived.drain(..).filter(|state| self.replica.is_to_install(state.machine.applied.index));
-        self.shared.arrived.lock().extend(wanted);
+        let wanted = self
+            .received_snapshots
+            .drain(..)
+            .filter(|state| self.replica.is_install_pending(state.machine.applied.index));
+        self.shared.received_states.lock().extend(wanted);
         self.permits.clear();
         self.shared.metrics.late_heartbeats.inc_by(result.is_late.into());
         for number in result.refused {
-            self.answer(number, Err(TooManyWait));
+            self.respond(number, Err(ProposalQueueFull));
         }
         for Promise { number, ttl_s } in result.promises {
-            self.answer(number, Ok(CommandAnswer::V3(Ok(V3Answer::Renewed(ttl_s)))));
+            self.respond(number, Ok(CommandResponse::V3(Ok(V3Response::Renewed(ttl_s)))));
         }
         if let Some(new) = result.leadership {
             self.publish_leadership(new, time.monotonic);
         }
         let Ok(()) = self.send_tasks() else { return Ok(false) };
-        self.follow_apply_thread();
+        self.poll_apply_thread();
         // Try again, because the apply thread may have drained its queue before it saw that this thread is
         // waiting.
         let Ok(()) = self.send_tasks() else { return Ok(false) };
@@ -251,24 +253,24 @@ impl<L: LogStore> Driver<L> {
     }
 
     /// Updates the peer links if the list of members has changed.
-    fn follow_members(&mut self) {
+    fn update_peers(&mut self) {
         if self.members.list.has_changed().unwrap_or(false) {
-            let links = self.members.table.follow(&self.members.list.borrow_and_update().members);
-            self.peers.follow(links);
+            let links = self.members.table.update(&self.members.list.borrow_and_update().members);
+            self.peers.set_peers(links);
         }
     }
 
-    fn take(&mut self, input: Input) {
+    fn handle_input(&mut self, input: Input) {
         match input {
             Input::Propose(proposal) => self.replica.propose(proposal),
             Input::Read(group) => self.replica.read(group),
             Input::Peer(delivery) => {
-                self.permits.extend(delivery.room);
+                self.permits.extend(delivery.permit);
                 self.replica.step(delivery.message, time());
             }
             Input::Snapshot(arrived) => {
                 self.replica.step(arrived.message, time());
-                self.arrived.push(arrived.restored);
+                self.received_snapshots.push(arrived.restored);
             }
             Input::Unreachable(id) => self.replica.report_unreachable(id),
             Input::SnapshotSent { to, sent } => {
@@ -277,20 +279,20 @@ impl<L: LogStore> Driver<L> {
             }
             Input::Durable(index) => {
                 self.update_applied();
-                self.replica.note_durable(index);
+                self.replica.record_durable(index);
             }
             Input::Shrink(index) => {
                 self.update_applied();
                 self.replica.shrink(index);
             }
             Input::Wake => {}
-            Input::HandOver(among) => self.replica.hand_over(among.as_deref()),
+            Input::TransferLeadership(among) => self.replica.transfer_leadership(among.as_deref()),
             Input::Removed { by } => self.shared.members.send_modify(|view| view.removed_by = Some(by)),
             Input::Stop => self.stopping = true,
         }
     }
 
-    fn answer(&self, number: u64, result: ProposalResult) {
+    fn respond(&self, number: u64, result: ProposalResult) {
         let waiter = self.shared.waiters.lock().remove(&number);
         if let Some(waiter) = waiter {
             let _ = waiter.send(result);
@@ -306,7 +308,7 @@ impl<L: LogStore> Driver<L> {
             *old = new;
         });
         let leader = format!("{:x}", new.leader);
-        match (new.leader, new.leads) {
+        match (new.leader, new.is_leader) {
             (0, _) => tracing::warn!(term = new.term, "no leader"),
             (_, true) => tracing::info!(term = new.term, "this member leads"),
             (_, false) => tracing::info!(term = new.term, %leader, "following the leader"),
@@ -314,7 +316,7 @@ impl<L: LogStore> Driver<L> {
     }
 
     /// Picks up a snapshot that the apply thread has taken, and its applied index.
-    fn follow_apply_thread(&mut self) {
+    fn poll_apply_thread(&mut self) {
         if let Some(snapshot) = self.shared.snapshot.lock().take() {
             let position = snapshot.applied();
             self.peers.keep_snapshot(snapshot);
@@ -331,7 +333,7 @@ impl<L: LogStore> Driver<L> {
     /// index.
     fn update_applied(&mut self) {
         let applied = self.shared.applied.load(Ordering::SeqCst);
-        for group in self.replica.note_applied(applied) {
+        for group in self.replica.record_applied(applied) {
             group.serve();
         }
     }
@@ -373,14 +375,14 @@ mod tests {
         let (inputs, _inputs) = sync_channel(1);
         let dialler = Dialler { cluster: 1, me: identity.member_id, tls: None };
         let peers = Peers::start(Vec::new(), dialler, inputs, runtime.handle().clone());
-        let around = DriverSurroundings { peers: &peers, shared: &shared };
+        let context = DriverContext { peers: &peers, shared: &shared };
         assert_eq!(
-            (around.check(), around.pending_alarm(), around.api()),
+            (context.check(), context.pending_alarm(), context.api()),
             (Ok(None), Ok(None), ClusterApi::Undecided)
         );
         // Take the write lock on this thread, so that a blocking read would deadlock.
         let mut machine = shared.machine.write();
-        assert_eq!((around.check(), around.pending_alarm()), (Err(StateBusy), Err(StateBusy)));
+        assert_eq!((context.check(), context.pending_alarm()), (Err(StateBusy), Err(StateBusy)));
         let op = crate::keyspace::v2::TreeOp::Set {
             path: "/1/k".to_owned(),
             dir: false,
@@ -391,11 +393,11 @@ mod tests {
         machine.tree.apply(&op).unwrap();
         machine.membership.version = "3.2.0".to_owned();
         assert_eq!(
-            (around.next_expiry(), around.api()),
+            (context.next_expiry(), context.api()),
             (None, ClusterApi::Undecided),
             "the values are those that were last published"
         );
-        shared.note(&machine);
-        assert_eq!((around.next_expiry(), around.api()), (Some(7), ClusterApi::V2));
+        shared.publish_state(&machine);
+        assert_eq!((context.next_expiry(), context.api()), (Some(7), ClusterApi::V2));
     }
 }

@@ -4,12 +4,12 @@
 //! |---|---|
 //! | raft, log | [`driver`]: the loop around [`crate::consensus::replica::Replica`], which sends messages and writes the log. The two threads of the [`raft_pair`] swap these roles |
 //! | apply | [`apply`]: applies committed entries, and notifies watchers and waiting clients |
-//! | checkpoint (named `image`) | [`checkpoint`]: writes the applied state to disk |
+//! | checkpoint (named `checkpoint`) | [`checkpoint`]: writes the applied state to disk |
 //! | watch | [`watching`]: sends changes to the watches of the v3 API |
 //! | space | [`crate::shared::disk_space`]: measures free disk space, raises the alarm, keeps the reserve file |
 
 pub mod apply;
+pub mod checkpoint;
 pub mod driver;
-pub mod image;
 pub(super) mod raft_pair;
 pub mod watching;

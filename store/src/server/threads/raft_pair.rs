@@ -11,7 +11,7 @@ use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFl
 use parking_lot::Mutex;
 
 use super::driver::Driver;
-use crate::consensus::raft_node::CoreError;
+use crate::consensus::raft_node::RaftNodeError;
 use crate::shared::inputs::Input;
 use crate::storage::raft_log::queued::QueuedLog;
 
@@ -23,7 +23,7 @@ struct StopBoth<'a>(&'a RaftPair);
 
 impl Drop for StopBoth<'_> {
     fn drop(&mut self) {
-        self.0.is_over.store(true, Ordering::SeqCst);
+        self.0.is_stopped.store(true, Ordering::SeqCst);
         self.0.wake_other_in(Duration::from_nanos(1));
     }
 }
@@ -34,7 +34,7 @@ pub(in crate::server) struct RaftPair {
     driver: Mutex<Option<Box<Driver<QueuedLog>>>>,
     /// Wakes the idle thread.
     timer: TimerFd,
-    is_over: AtomicBool,
+    is_stopped: AtomicBool,
     inputs: SyncSender<Input>,
 }
 
@@ -49,7 +49,7 @@ impl RaftPair {
     ) -> Result<RaftPair, Errno> {
         let timer = TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_CLOEXEC)?;
         let driver = Mutex::new(Some(Box::new(driver)));
-        let pair = RaftPair { driver, timer, is_over: AtomicBool::new(false), inputs };
+        let pair = RaftPair { driver, timer, is_stopped: AtomicBool::new(false), inputs };
         pair.wake_other_in(Duration::from_nanos(1));
         Ok(pair)
     }
@@ -57,10 +57,10 @@ impl RaftPair {
     /// The body of both threads. Returns when this member stops.
     ///
     /// # Errors
-    /// [`CoreError`]; the member must stop.
-    pub(in crate::server) fn run_thread(&self) -> Result<(), CoreError> {
+    /// [`RaftNodeError`]; the member must stop.
+    pub(in crate::server) fn run_thread(&self) -> Result<(), RaftNodeError> {
         let _end = StopBoth(self);
-        while !self.is_over.load(Ordering::SeqCst) {
+        while !self.is_stopped.load(Ordering::SeqCst) {
             let driver = self.driver.lock().take();
             match driver {
                 Some(driver) => self.run(driver)?,
@@ -71,7 +71,7 @@ impl RaftPair {
     }
 
     /// Runs raft and writes the log, until a write takes so long that the other thread takes over raft.
-    fn run(&self, mut driver: Box<Driver<QueuedLog>>) -> Result<(), CoreError> {
+    fn run(&self, mut driver: Box<Driver<QueuedLog>>) -> Result<(), RaftNodeError> {
         let log = driver.log().writer();
         while driver.round()? {
             // If the log is locked, the other thread is writing, and will write the new entries too.
@@ -87,7 +87,7 @@ impl RaftPair {
             let back = self.driver.lock().take();
             if let Some(back) = back {
                 driver = back;
-                driver.follow_log()?;
+                driver.handle_log_progress()?;
                 continue;
             }
             // The other thread has taken over raft. Drain the write queue, and wake that thread after each
@@ -104,7 +104,7 @@ impl RaftPair {
             let _ = self.inputs.try_send(Input::Wake);
             return Ok(());
         }
-        self.is_over.store(true, Ordering::SeqCst);
+        self.is_stopped.store(true, Ordering::SeqCst);
         Ok(())
     }
 

@@ -20,40 +20,40 @@ use crate::state_machine::Machine;
 /// The interval of progress notifications when they are disabled, which effectively means never.
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 /// The maximum number of changes in one read from the history. Such a read blocks writes.
-const READ_MOST: usize = 256;
+const MAX_HISTORY_BATCH: usize = 256;
 
 /// Runs the thread until the inbox is stopped.
 ///
 /// # Errors
 /// [`ArchiveError`]; the member must stop.
 pub(in crate::server) fn run(inbox: &WatchInbox, machine: &RwLock<Machine>) -> Result<(), ArchiveError> {
-    let mut watches = Watches::new(rand::random(), host_memory::within(MAX_V3_WATCH_BYTES));
+    let mut watches = Watches::new(rand::random(), host_memory::cap_budget(MAX_V3_WATCH_BYTES));
     let mut streams = 0usize;
-    let period = inbox.reminder_period().unwrap_or(YEAR);
+    let period = inbox.progress_interval().unwrap_or(YEAR);
     let next = || now() + period;
     let mut remind_at = next();
     loop {
-        let by = if watches.are_reading() { now() } else { remind_at };
-        let Some(items) = inbox.take(by, streams == 0) else { return Ok(()) };
+        let deadline = if watches.needs_catch_up() { now() } else { remind_at };
+        let Some(items) = inbox.take(deadline, streams == 0) else { return Ok(()) };
         let mut changes = Vec::new();
         for item in items {
             if let InboxItem::Change(change) = item {
                 changes.push(change);
                 continue;
             }
-            tell(&mut watches, std::mem::take(&mut changes), machine)?;
+            dispatch_changes(&mut watches, std::mem::take(&mut changes), machine)?;
             match item {
-                InboxItem::Ask(stream, StreamRequest::Open(outbox)) => {
+                InboxItem::Request(stream, StreamRequest::Open(outbox)) => {
                     streams += 1;
                     watches.open(stream, outbox);
                 }
-                InboxItem::Ask(stream, StreamRequest::Create(request, revision)) => {
+                InboxItem::Request(stream, StreamRequest::Create(request, revision)) => {
                     watches.create(stream, &request, revision);
                 }
-                InboxItem::Ask(stream, StreamRequest::Cancel(id)) => watches.cancel(stream, id),
-                InboxItem::Ask(stream, StreamRequest::Progress) => watches.progress(stream),
-                InboxItem::Ask(stream, StreamRequest::Resume) => watches.resume(stream),
-                InboxItem::Ask(stream, StreamRequest::Close) => {
+                InboxItem::Request(stream, StreamRequest::Cancel(id)) => watches.cancel(stream, id),
+                InboxItem::Request(stream, StreamRequest::Progress) => watches.request_progress(stream),
+                InboxItem::Request(stream, StreamRequest::Resume) => watches.resume(stream),
+                InboxItem::Request(stream, StreamRequest::Close) => {
                     streams -= 1;
                     watches.close(stream);
                 }
@@ -61,26 +61,26 @@ pub(in crate::server) fn run(inbox: &WatchInbox, machine: &RwLock<Machine>) -> R
                 InboxItem::Change(_) => {}
             }
         }
-        tell(&mut watches, changes, machine)?;
-        if watches.are_reading() {
-            watches.read(&machine.read().keyspace, READ_MOST)?;
+        dispatch_changes(&mut watches, changes, machine)?;
+        if watches.needs_catch_up() {
+            watches.catch_up(&machine.read().keyspace, MAX_HISTORY_BATCH)?;
         }
         inbox.totals().watches.store(watches.len(), Ordering::Relaxed);
-        inbox.totals().late.store(watches.behind(), Ordering::Relaxed);
+        inbox.totals().unsynced.store(watches.unsynced(), Ordering::Relaxed);
         if now() >= remind_at {
-            watches.remind();
+            watches.send_periodic_progress();
             remind_at = next();
         }
     }
 }
 
 /// Delivers `changes` to the matching watches, and looks up previous values on demand.
-fn tell(
+fn dispatch_changes(
     watches: &mut Watches<Arc<StreamOutbox>>,
     changes: Vec<V3Change>,
     machine: &RwLock<Machine>,
 ) -> Result<(), ArchiveError> {
-    watches.changes(changes, |change| machine.read().keyspace.before(&change.kv().key, change.at.main))
+    watches.dispatch(changes, |change| machine.read().keyspace.prev_kv(&change.kv().key, change.at.main))
 }
 
 #[cfg(test)]

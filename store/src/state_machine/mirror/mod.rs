@@ -2,7 +2,7 @@
 //! network. This module plans the writes, which the leader then proposes.
 //!
 //! The mirrored keys are `PREFIX/config` and the subnet leases directly below `PREFIX/subnets`. For each key,
-//! the replicated state holds a sync record ([`Synced`]) with the v2 index and the v3 revision at which both
+//! the replicated state holds a sync record ([`SyncRecord`]) with the v2 index and the v3 revision at which both
 //! sides were last equal. Any leader can therefore tell which side has changed since, even after all members
 //! were down:
 //!
@@ -15,7 +15,7 @@
 //! | absent | changed or unchanged | as in the two rows above with the sides swapped, except that a v2 copy that expired while no member mirrored is recreated |
 //! | changed | changed | the two are [in conflict](MirroredKey::winner) |
 //!
-//! A v3 copy has a lease whose ID marks it as the mirror's ([`is_ours`]), and the v2 original determines when
+//! A v3 copy has a lease whose ID marks it as the mirror's ([`is_mirror_lease`]), and the v2 original determines when
 //! it expires. A v3 key with any other lease is an original, and determines when its v2 copy expires. A
 //! copy's TTL is slightly longer than its original's, and the copy is deleted with the original.
 //!
@@ -43,7 +43,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Deserialize;
 
-pub use self::view::UnreadKeys;
+pub use self::view::OverlaySelection;
 pub use self::write::MirrorWrite;
 
 const SECOND_NS: i64 = 1_000_000_000;
@@ -52,16 +52,16 @@ const CONFIG: &str = "config";
 /// The directory of the leases below the prefix.
 const SUBNETS: &str = "subnets";
 /// The upper half of the ids of the mirror's leases.
-const OUR_LEASES: i64 = 0x7765_6674;
+const MIRROR_LEASE_TAG: i64 = 0x7765_6674;
 
 /// Builds the ID of a new mirror lease from a random number.
-pub fn our_lease(random: u32) -> i64 {
-    OUR_LEASES << 32 | i64::from(random)
+pub fn mirror_lease_id(random: u32) -> i64 {
+    MIRROR_LEASE_TAG << 32 | i64::from(random)
 }
 
 /// Whether a lease is one that the mirror has granted.
-pub fn is_ours(lease: i64) -> bool {
-    lease >> 32 == OUR_LEASES
+pub fn is_mirror_lease(lease: i64) -> bool {
+    lease >> 32 == MIRROR_LEASE_TAG
 }
 
 /// The prefix of an overlay network's keys, such as `/coreos.com/network`.
@@ -91,7 +91,7 @@ pub struct V3Key {
 
 /// A sync record: the versions of a key at which both sides were last equal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Synced {
+pub struct SyncRecord {
     index: u64,
     revision: i64,
     /// The v2 key's expiry time at that point, in nanoseconds of Unix time.
@@ -103,7 +103,7 @@ pub struct Synced {
 pub struct MirroredKey {
     v2: Option<V2Key>,
     v3: Option<V3Key>,
-    synced: Option<Synced>,
+    synced: Option<SyncRecord>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -118,7 +118,7 @@ pub struct OverlayKeys {
     /// The mirrored keys, by their names below the prefix.
     entries: BTreeMap<String, MirroredKey>,
     /// The keys that are not mirrored, with the reason.
-    pub left_out: BTreeMap<String, &'static str>,
+    pub skipped: BTreeMap<String, &'static str>,
     /// The leader's wall clock, in nanoseconds of Unix time.
     now_ns: i64,
 }
@@ -155,7 +155,7 @@ pub enum MirrorStep {
         /// The key's present revision; 0 if it does not exist.
         revision: i64,
         /// The key's present lease; 0 for none.
-        before: i64,
+        old_lease: i64,
     },
     /// Renew one of the mirror's leases.
     ExtendV3 { lease: i64 },
@@ -168,9 +168,9 @@ pub enum MirrorStep {
         why: DeleteReason,
     },
     /// Write the sync record, because both sides are equal.
-    Note(Synced),
+    RecordSync(SyncRecord),
     /// Delete the sync record.
-    Forget,
+    DeleteSyncRecord,
 }
 
 /// Why a key is deleted.
@@ -186,7 +186,7 @@ impl OverlayKeys {
     /// Returns the next step for each key that is out of sync. The configuration is mirrored before the
     /// leases, because a conflict between two configurations is decided by which side has leases.
     pub fn steps(&self) -> Vec<(String, MirrorStep)> {
-        let forgotten = self.forget_deleted_network();
+        let forgotten = self.reset_if_side_is_empty();
         if !forgotten.is_empty() {
             return forgotten;
         }
@@ -205,24 +205,26 @@ impl OverlayKeys {
     /// Deletes the sync records when one side has no keys left, so that the other side's keys are treated as
     /// new. This must precede any write, because a side that has some keys again would appear to have deleted
     /// the rest.
-    fn forget_deleted_network(&self) -> Vec<(String, MirrorStep)> {
+    fn reset_if_side_is_empty(&self) -> Vec<(String, MirrorStep)> {
         let is_deleted = |has: fn(&MirroredKey) -> bool| !self.entries.values().any(has);
         let is_config_left = self.entries.get(CONFIG).is_some_and(|key| key.v2.is_some() || key.v3.is_some());
         if !is_config_left || !(is_deleted(|key| key.v2.is_some()) || is_deleted(|key| key.v3.is_some())) {
             return Vec::new();
         }
         let noted = self.entries.iter().filter(|(_, key)| key.synced.is_some());
-        noted.map(|(name, _)| (name.clone(), MirrorStep::Forget)).collect()
+        noted.map(|(name, _)| (name.clone(), MirrorStep::DeleteSyncRecord)).collect()
     }
 
     /// How long the mirror may sleep if no event comes. It has to poll, because clients can extend a time to live without an event.
-    pub fn pause(&self) -> Duration {
-        const LEAST: Duration = Duration::from_millis(500);
-        const MOST: Duration = Duration::from_secs(30);
+    pub fn poll_interval(&self) -> Duration {
+        const MIN_INTERVAL: Duration = Duration::from_millis(500);
+        const MAX_INTERVAL: Duration = Duration::from_secs(30);
         let v2 = self.entries.values().filter_map(|key| key.v2.as_ref()?.left_ns);
         let v3 = self.entries.values().filter_map(|key| Some(key.v3.as_ref()?.time?.0));
         let shortest = v2.chain(v3).min().and_then(|left_ns| u64::try_from(left_ns).ok());
-        shortest.map_or(MOST, |left_ns| Duration::from_nanos(left_ns / 8)).clamp(LEAST, MOST)
+        shortest
+            .map_or(MAX_INTERVAL, |left_ns| Duration::from_nanos(left_ns / 8))
+            .clamp(MIN_INTERVAL, MAX_INTERVAL)
     }
 }
 
@@ -232,14 +234,14 @@ impl MirroredKey {
         let is_new_in_v2 = |v2: &V2Key| self.synced.is_none_or(|synced| synced.index != v2.index);
         let is_new_in_v3 = |v3: &V3Key| self.synced.is_none_or(|synced| synced.revision != v3.revision);
         match (&self.v2, &self.v3) {
-            (None, None) => self.synced.map(|_| MirrorStep::Forget),
+            (None, None) => self.synced.map(|_| MirrorStep::DeleteSyncRecord),
             // The v2 key has expired and is about to be removed.
             (Some(V2Key { left_ns: Some(0), .. }), _) => None,
             (Some(v2), None) if is_new_in_v2(v2) => Some(v2.copy(None)),
             (Some(v2), None) => Some(v2.delete(DeleteReason::Gone)),
             (None, Some(v3)) => {
                 let ran_out = || self.synced?.expires_ns.filter(|at| *at <= now_ns);
-                let is_original = !is_ours(v3.lease) && (is_new_in_v3(v3) || ran_out().is_some());
+                let is_original = !is_mirror_lease(v3.lease) && (is_new_in_v3(v3) || ran_out().is_some());
                 Some(if is_original { v3.copy(None) } else { v3.delete(DeleteReason::Gone) })
             }
             (Some(v2), Some(v3)) => {
@@ -251,16 +253,16 @@ impl MirroredKey {
                         MirroredKey::winner(v2, v3, preferred)
                     }
                     (true, false) => KeyspaceVersion::V2,
-                    _ if is_equal && is_ours(v3.lease) => KeyspaceVersion::V2,
+                    _ if is_equal && is_mirror_lease(v3.lease) => KeyspaceVersion::V2,
                     (true, true) => MirroredKey::winner(v2, v3, preferred),
                     (false, _) => KeyspaceVersion::V3,
                 };
                 let step = match original {
-                    KeyspaceVersion::V2 => v2.lead(v3),
-                    KeyspaceVersion::V3 => v3.lead(v2),
+                    KeyspaceVersion::V2 => v2.update_copy(v3),
+                    KeyspaceVersion::V3 => v3.update_copy(v2),
                 };
-                let synced = Synced { index: v2.index, revision: v3.revision, expires_ns: v2.expires_ns };
-                step.or_else(|| (new_v2 || new_v3).then_some(MirrorStep::Note(synced)))
+                let synced = SyncRecord { index: v2.index, revision: v3.revision, expires_ns: v2.expires_ns };
+                step.or_else(|| (new_v2 || new_v3).then_some(MirrorStep::RecordSync(synced)))
             }
         }
     }
@@ -275,10 +277,10 @@ impl MirroredKey {
         // The margin by which a v2 copy may outlive its original.
         const SLACK_NS: i64 = 3 * SECOND_NS;
         let is_equal = v2.value == v3.value;
-        if is_ours(v3.lease) {
+        if is_mirror_lease(v3.lease) {
             return KeyspaceVersion::V2;
         }
-        if !is_equal && are_of_one_host(&v2.value, &v3.value) != Some(true) {
+        if !is_equal && is_same_host(&v2.value, &v3.value) != Some(true) {
             return preferred;
         }
         let slack_ns = if is_equal { SLACK_NS } else { 0 };
@@ -299,23 +301,24 @@ impl V2Key {
     fn copy(&self, v3: Option<&V3Key>) -> MirrorStep {
         MirrorStep::WriteV3 {
             value: Bytes::copy_from_slice(self.value.as_bytes()),
-            ttl_s: self.left_ns.map(|left_ns| longer(left_ns).div_euclid(SECOND_NS) + 1),
+            ttl_s: self.left_ns.map(|left_ns| copy_ttl_ns(left_ns).div_euclid(SECOND_NS) + 1),
             revision: v3.map_or(0, |v3| v3.revision),
-            before: v3.map_or(0, |v3| v3.lease),
+            old_lease: v3.map_or(0, |v3| v3.lease),
         }
     }
 
     /// Returns the step that updates the v3 copy from this key, or `None` if it is up to date.
-    fn lead(&self, v3: &V3Key) -> Option<MirrorStep> {
-        if !is_ours(v3.lease) && are_of_one_host(&self.value, &v3.value) == Some(false) {
+    fn update_copy(&self, v3: &V3Key) -> Option<MirrorStep> {
+        if !is_mirror_lease(v3.lease) && is_same_host(&self.value, &v3.value) == Some(false) {
             return Some(v3.delete(DeleteReason::Taken));
         }
-        let is_bound = if self.left_ns.is_some() { is_ours(v3.lease) } else { v3.lease == 0 };
-        if !is_bound || self.value != v3.value {
+        let has_expected_lease =
+            if self.left_ns.is_some() { is_mirror_lease(v3.lease) } else { v3.lease == 0 };
+        if !has_expected_lease || self.value != v3.value {
             return Some(self.copy(Some(v3)));
         }
         let (left_ns, (copy_ns, granted_ns)) = (self.left_ns?, v3.time?);
-        lags(copy_ns, left_ns).then(|| {
+        needs_extension(copy_ns, left_ns).then(|| {
             if granted_ns >= left_ns { MirrorStep::ExtendV3 { lease: v3.lease } } else { self.copy(Some(v3)) }
         })
     }
@@ -328,31 +331,32 @@ impl V3Key {
 
     /// Returns the step that writes the v2 key as a copy of this key.
     fn copy(&self, v2: Option<&V2Key>) -> MirrorStep {
-        let ttl_ns = self.time.map(|(left_ns, _)| longer(left_ns));
+        let ttl_ns = self.time.map(|(left_ns, _)| copy_ttl_ns(left_ns));
         MirrorStep::WriteV2 { value: self.value.clone(), ttl_ns, index: v2.map(|v2| v2.index) }
     }
 
     /// Returns the step that updates the v2 copy from this key, or `None` if it is up to date.
-    fn lead(&self, v2: &V2Key) -> Option<MirrorStep> {
-        if are_of_one_host(&self.value, &v2.value) == Some(false) {
+    fn update_copy(&self, v2: &V2Key) -> Option<MirrorStep> {
+        if is_same_host(&self.value, &v2.value) == Some(false) {
             return Some(v2.delete(DeleteReason::Taken));
         }
         if self.value != v2.value || self.time.is_some() != v2.left_ns.is_some() {
             return Some(self.copy(Some(v2)));
         }
         let ((left_ns, _), copy_ns) = (self.time?, v2.left_ns?);
-        lags(copy_ns, left_ns).then(|| MirrorStep::ExtendV2 { ttl_ns: longer(left_ns), index: v2.index })
+        needs_extension(copy_ns, left_ns)
+            .then(|| MirrorStep::ExtendV2 { ttl_ns: copy_ttl_ns(left_ns), index: v2.index })
     }
 }
 
 /// Returns the TTL for a copy. It is longer than the original's, so that the original expires first and the
 /// mirror then deletes the copy.
-fn longer(left_ns: i64) -> i64 {
+fn copy_ttl_ns(left_ns: i64) -> i64 {
     left_ns.max(0).saturating_add(SECOND_NS)
 }
 
 /// Whether a copy must be extended: it would expire before its original, and has only about half as much time left.
-fn lags(copy_ns: i64, original_ns: i64) -> bool {
+fn needs_extension(copy_ns: i64, original_ns: i64) -> bool {
     copy_ns < original_ns / 2 + 2 * SECOND_NS && copy_ns + SECOND_NS < original_ns
 }
 
@@ -373,7 +377,7 @@ impl ParsedLease {
 
 /// Returns whether two subnet leases belong to the same host, or `None` if either value is not a lease. Hosts
 /// match by public IP or, because that may have changed, by the MAC address of the VTEP.
-fn are_of_one_host(one: &str, other: &str) -> Option<bool> {
+fn is_same_host(one: &str, other: &str) -> Option<bool> {
     if one == other {
         return Some(true);
     }

@@ -9,12 +9,12 @@ use proptest::prelude::*;
 use super::*;
 use crate::keyspace::v2::{Tree, TreeOp};
 use crate::keyspace::v3::Keyspace;
-use crate::keyspace::v3::request::{GrantLease, V3Answer, V3Op, V3Request};
+use crate::keyspace::v3::request::{GrantLease, V3Op, V3Request, V3Response};
 
 const DAY_S: i64 = 86_400;
 const SUBNET: &str = "subnets/172.17.5.0-24";
 /// The number of passes within which both sides must converge, from any state.
-const FEW: usize = 6;
+const MAX_PASSES: usize = 6;
 
 /// Both keyspaces, with a clock.
 struct BothKeyspaces {
@@ -32,7 +32,7 @@ fn lease(host: u8) -> String {
 }
 
 /// The keys of one keyspace, each with its value and whether it expires.
-type Shown = BTreeMap<String, (String, bool)>;
+type Contents = BTreeMap<String, (String, bool)>;
 
 impl BothKeyspaces {
     fn new() -> BothKeyspaces {
@@ -41,8 +41,8 @@ impl BothKeyspaces {
         BothKeyspaces { tree: Tree::new(), keyspace: Keyspace::default(), prefix, now_ns, leases: 0 }
     }
 
-    fn v3(&mut self, op: V3Op) -> Option<V3Answer> {
-        self.keyspace.apply(V3Request::own(self.now_ns, op)).unwrap().result.ok()
+    fn v3(&mut self, op: V3Op) -> Option<V3Response> {
+        self.keyspace.apply(V3Request::internal(self.now_ns, op)).unwrap().result.ok()
     }
 
     /// Writes a v2 key as a host would.
@@ -77,11 +77,11 @@ impl BothKeyspaces {
     fn wait(&mut self, seconds: i64) {
         self.now_ns += seconds * SECOND_NS;
         self.tree.expire(self.now_ns, usize::MAX);
-        self.v3(V3Op::EndLeases(1000)).unwrap();
+        self.v3(V3Op::ExpireLeases(1000)).unwrap();
     }
 
     fn view(&self) -> OverlayKeys {
-        let unread = UnreadKeys::take(&self.prefix, &self.tree, &self.keyspace).unwrap();
+        let unread = OverlaySelection::select(&self.prefix, &self.tree, &self.keyspace).unwrap();
         let mut view = unread.load().unwrap();
         view.set_times(self.keyspace.leases(), self.now_ns, self.now_ns);
         view
@@ -89,21 +89,21 @@ impl BothKeyspaces {
 
     /// Runs one pass of the mirror, applying only the first `max_writes` commands. Returns the number of
     /// steps.
-    fn pass(&mut self, mut most: usize) -> usize {
+    fn pass(&mut self, mut max_writes: usize) -> usize {
         let view = self.view();
         let steps = view.steps();
         let count = steps.len();
         for (name, step) in steps {
             self.leases += 1;
-            for write in step.writes(&self.prefix, &name, our_lease(self.leases), self.now_ns) {
-                if most == 0 {
+            for write in step.writes(&self.prefix, &name, mirror_lease_id(self.leases), self.now_ns) {
+                if max_writes == 0 {
                     return count;
                 }
-                most -= 1;
+                max_writes -= 1;
                 let applies = match write {
                     MirrorWrite::V2(op, _) => self.tree.apply(&op).is_ok(),
                     MirrorWrite::V3(op) => match self.v3(op) {
-                        Some(V3Answer::Txn(answer)) => answer.succeeded,
+                        Some(V3Response::Txn(answer)) => answer.succeeded,
                         answer => answer.is_some(),
                     },
                 };
@@ -116,17 +116,17 @@ impl BothKeyspaces {
     }
 
     /// Mirrors until there is nothing to do. Returns the number of steps.
-    fn settle(&mut self) -> usize {
+    fn converge(&mut self) -> usize {
         let mut pass = |_| {
             self.wait(0);
             self.pass(usize::MAX)
         };
-        let passes: Vec<usize> = (0..=FEW).map(&mut pass).collect();
+        let passes: Vec<usize> = (0..=MAX_PASSES).map(&mut pass).collect();
         assert_eq!(passes.last(), Some(&0), "the mirror does not converge: {passes:?}, {:#?}", self.view());
         passes.iter().sum()
     }
 
-    fn shown(&self) -> [Shown; 2] {
+    fn contents(&self) -> [Contents; 2] {
         let view = self.view();
         let keys = |shown: fn(&MirroredKey) -> Option<(String, bool)>| {
             view.entries().iter().filter_map(|(name, key)| Some((name.clone(), shown(key)?))).collect()
@@ -138,14 +138,14 @@ impl BothKeyspaces {
     }
 
     /// Asserts that both sides have this value, and whether the key expires.
-    fn assert_both(&self, name: &str, value: &str, has_end: bool) {
-        for side in self.shown() {
-            assert_eq!(side.get(name), Some(&(value.to_owned(), has_end)), "{:#?}", self.view());
+    fn assert_both(&self, name: &str, value: &str, expires: bool) {
+        for side in self.contents() {
+            assert_eq!(side.get(name), Some(&(value.to_owned(), expires)), "{:#?}", self.view());
         }
     }
 
     fn assert_none(&self, name: &str) {
-        assert!(self.shown().iter().all(|side| !side.contains_key(name)), "{:#?}", self.view());
+        assert!(self.contents().iter().all(|side| !side.contains_key(name)), "{:#?}", self.view());
     }
 
     /// Returns whether the v3 history contains a deletion of the key.
@@ -157,24 +157,24 @@ impl BothKeyspaces {
 }
 
 #[test]
-fn what_one_side_has_the_other_gets_with_its_time() {
+fn keys_are_copied_in_both_directions_with_their_ttl() {
     let mut world = BothKeyspaces::new();
     world.set_v2("config", "{}", None);
     world.set_v2(SUBNET, &lease(1), Some(DAY_S));
     world.set_v3("subnets/172.17.6.0-24", &lease(2), Some(DAY_S));
     world.set_v3("subnets/172.17.7.0-24", &lease(3), None);
-    world.settle();
+    world.converge();
     world.assert_both("config", "{}", false);
     world.assert_both(SUBNET, &lease(1), true);
     world.assert_both("subnets/172.17.6.0-24", &lease(2), true);
     world.assert_both("subnets/172.17.7.0-24", &lease(3), false);
     world.wait(DAY_S + 1);
-    world.settle();
-    assert_eq!(world.shown().map(|side| side.len()), [2, 2], "leases expire on both sides");
+    world.converge();
+    assert_eq!(world.contents().map(|side| side.len()), [2, 2], "leases expire on both sides");
 }
 
 #[test]
-fn a_deletion_goes_over_and_is_no_creation_on_the_other_side() {
+fn deletion_is_mirrored_and_not_undone() {
     let mut world = BothKeyspaces::new();
     // Cover deleting the copy as well as deleting the original.
     let original_in_v2 = |world: &mut BothKeyspaces| world.set_v2(SUBNET, &lease(1), Some(DAY_S));
@@ -184,12 +184,12 @@ fn a_deletion_goes_over_and_is_no_creation_on_the_other_side() {
     for create in [&original_in_v2 as &dyn Fn(&mut BothKeyspaces), &original_in_v3] {
         for delete in [BothKeyspaces::delete_v2, BothKeyspaces::delete_v3] {
             create(&mut world);
-            world.settle();
+            world.converge();
             world.assert_both(SUBNET, &lease(1), true);
             // The mirror does not run for a while.
             delete(&mut world, SUBNET);
             world.wait(3600);
-            world.settle();
+            world.converge();
             world.assert_none(SUBNET);
         }
     }
@@ -200,19 +200,19 @@ fn a_network_that_is_deleted_on_one_side_is_put_back_from_the_other() {
     const OTHER: &str = "subnets/172.17.6.0-24";
     for is_v2 in [true, false] {
         // The leader may fail after any number of commands.
-        for most in 0..16 {
+        for max_writes in 0..16 {
             let mut world = BothKeyspaces::new();
             world.set_v2("config", "{}", None);
             world.set_v3(SUBNET, &lease(1), Some(DAY_S));
             world.set_v3(OTHER, &lease(2), Some(DAY_S));
-            world.settle();
+            world.converge();
             // The mirror does not run for a while.
             for name in ["config", SUBNET, OTHER] {
                 if is_v2 { world.delete_v2(name) } else { world.delete_v3(name) }
             }
             world.wait(3600);
-            world.pass(most);
-            world.settle();
+            world.pass(max_writes);
+            world.converge();
             world.assert_both("config", "{}", false);
             world.assert_both(SUBNET, &lease(1), true);
             world.assert_both(OTHER, &lease(2), true);
@@ -226,13 +226,13 @@ fn renewals_keep_the_copy_and_are_not_written_more_often_than_needed() {
     let mut world = BothKeyspaces::new();
     world.set_v2(SUBNET, &lease(1), Some(DAY_S));
     let kept_alive = world.set_v3("subnets/172.17.6.0-24", &lease(2), Some(300));
-    world.settle();
+    world.converge();
     let mut steps = 0;
     for hour in 1..=50 {
         for _ in 0..36 {
             world.wait(100);
             world.v3(V3Op::RenewLease(kept_alive)).unwrap();
-            steps += world.settle();
+            steps += world.converge();
         }
         if hour % 23 == 0 {
             world.set_v2(SUBNET, &lease(1), Some(DAY_S));
@@ -246,36 +246,36 @@ fn renewals_keep_the_copy_and_are_not_written_more_often_than_needed() {
 }
 
 #[test]
-fn a_copy_that_ran_out_while_nobody_mirrored_takes_nothing_with_it() {
+fn copy_that_expired_while_mirror_was_off_does_not_delete_the_original() {
     let mut world = BothKeyspaces::new();
     let kept_alive = world.set_v3(SUBNET, &lease(1), Some(DAY_S));
     world.set_v2("subnets/172.17.6.0-24", &lease(2), Some(DAY_S));
-    world.settle();
+    world.converge();
     for _ in 0..3 {
         world.wait(DAY_S / 2);
         world.v3(V3Op::RenewLease(kept_alive)).unwrap();
         world.set_v2("subnets/172.17.6.0-24", &lease(2), Some(DAY_S));
     }
-    assert_eq!(world.shown().map(|side| side.len()), [1, 1]);
-    world.settle();
+    assert_eq!(world.contents().map(|side| side.len()), [1, 1]);
+    world.converge();
     world.assert_both(SUBNET, &lease(1), true);
     world.assert_both("subnets/172.17.6.0-24", &lease(2), true);
 }
 
 #[test]
-fn of_two_hosts_with_one_subnet_that_in_v2_keeps_it_and_the_other_notices() {
+fn v2_host_wins_a_subnet_conflict_and_the_loser_sees_a_deletion() {
     let mut world = BothKeyspaces::new();
     world.set_v3(SUBNET, &lease(2), Some(DAY_S));
     world.wait(1);
     world.set_v2(SUBNET, &lease(1), Some(DAY_S));
-    world.settle();
+    world.converge();
     world.assert_both(SUBNET, &lease(1), true);
     assert!(world.was_deleted_in_v3(SUBNET));
     // A later takeover, as flanneld may do based on its old subnet.env, also deletes the previous lease
     // first.
     let before = world.tree.index();
     world.set_v3(SUBNET, &lease(3), Some(DAY_S));
-    world.settle();
+    world.converge();
     world.assert_both(SUBNET, &lease(3), true);
     let path = world.prefix.v2_path(SUBNET);
     let deleted = world.tree.history().scan(&path, false, before + 1, 0).unwrap().unwrap();
@@ -286,20 +286,20 @@ fn of_two_hosts_with_one_subnet_that_in_v2_keeps_it_and_the_other_notices() {
 fn a_host_that_changes_the_api_keeps_its_subnet() {
     let mut world = BothKeyspaces::new();
     world.set_v2(SUBNET, &lease(1), Some(DAY_S));
-    world.settle();
+    world.converge();
     world.wait(3600);
     // Current flannel writes more into the value.
     let newer = lease(1).replace(r#""BackendType""#, r#""PublicIPv6":null,"BackendType""#);
     world.set_v3(SUBNET, &newer, Some(DAY_S));
-    world.settle();
+    world.converge();
     world.assert_both(SUBNET, &newer, true);
     // The v3 key now determines the expiry.
     world.wait(DAY_S - 1800);
-    world.settle();
+    world.converge();
     world.assert_both(SUBNET, &newer, true);
     // The host switches back to v2 before the mirror runs again.
     world.set_v2(SUBNET, &lease(1), Some(DAY_S));
-    world.settle();
+    world.converge();
     world.assert_both(SUBNET, &lease(1), true);
     assert!(!world.was_deleted_in_v3(SUBNET));
 
@@ -308,12 +308,12 @@ fn a_host_that_changes_the_api_keeps_its_subnet() {
     world.set_v2(SUBNET, &lease(1), Some(DAY_S));
     world.wait(3600);
     world.set_v3(SUBNET, &newer, Some(DAY_S));
-    world.settle();
+    world.converge();
     world.assert_both(SUBNET, &newer, true);
 }
 
 #[test]
-fn of_two_configurations_that_of_the_hosts_that_are_there_stays() {
+fn config_conflict_is_won_by_v2_unless_only_v3_has_leases() {
     for (v2_leases, v3_leases, winner) in
         [(false, false, "v2"), (true, false, "v2"), (true, true, "v2"), (false, true, "v3")]
     {
@@ -326,20 +326,20 @@ fn of_two_configurations_that_of_the_hosts_that_are_there_stays() {
         if v3_leases {
             world.set_v3("subnets/172.17.6.0-24", &lease(2), Some(DAY_S));
         }
-        world.settle();
+        world.converge();
         world.assert_both("config", winner, false);
         // From then on, the latest change on either side wins.
         world.set_v3("config", "newer", None);
-        world.settle();
+        world.converge();
         world.assert_both("config", "newer", false);
         world.set_v2("config", "newest", None);
-        world.settle();
+        world.converge();
         world.assert_both("config", "newest", false);
     }
 }
 
 #[test]
-fn what_is_no_lease_is_left_out() {
+fn keys_that_are_not_leases_are_skipped() {
     let mut world = BothKeyspaces::new();
     let names = [
         "README",
@@ -376,17 +376,17 @@ fn what_is_no_lease_is_left_out() {
     }
     let key = [&world.prefix.v3_key("subnets/")[..], &[0xff]].concat().into();
     world.v3(V3Op::Put(PutRequest { key, ..PutRequest::default() })).unwrap();
-    assert_eq!(world.view().left_out.len(), names.len() + 7, "{:?}", world.view().left_out);
+    assert_eq!(world.view().skipped.len(), names.len() + 7, "{:?}", world.view().skipped);
     for other in ["refused/10.0.0.1", "subnets-1", "config-1"] {
         world.set_v3(other, "x", None);
         world.set_v2(other, "y", None);
     }
-    assert_eq!(world.settle(), 0);
+    assert_eq!(world.converge(), 0);
 }
 
 /// If these keys were skipped, hosts that use the other API could lease the same subnets.
 #[test]
-fn whatever_flannel_takes_for_a_lease_is_mirrored() {
+fn every_key_that_flannel_accepts_as_a_lease_is_mirrored() {
     let mut world = BothKeyspaces::new();
     let dual_stack = lease(1).replace(r#""BackendType""#, r#""PublicIPv6":"fd00:99::1","BackendType""#);
     for base in ["172.17.2.0-24&fd00:17:0:2::-64", "172.17.3.7-24", "reserved-172.17.4.0-24"] {
@@ -394,7 +394,7 @@ fn whatever_flannel_takes_for_a_lease_is_mirrored() {
             (format!("subnets/{base}"), format!("subnets/{}", base.replace("17.", "18.")));
         world.set_v2(&from_v2, &dual_stack, Some(DAY_S));
         world.set_v3(&from_v3, &dual_stack, Some(DAY_S));
-        world.settle();
+        world.converge();
         world.assert_both(&from_v2, &dual_stack, true);
         world.assert_both(&from_v3, &dual_stack, true);
     }
@@ -458,18 +458,18 @@ proptest! {
                 }
             }
         }
-        world.settle();
-        let [v2, v3] = world.shown();
+        world.converge();
+        let [v2, v3] = world.contents();
         prop_assert_eq!(v2, v3);
         let notes = world.view().entries().values().filter(|key| key.v2.is_none()).count();
         prop_assert_eq!(notes, 0);
         // Leases expire on both sides, and keys without a TTL remain.
         for _ in 0..50 {
             world.wait(5);
-            world.settle();
-            let [v2, v3] = world.shown();
+            world.converge();
+            let [v2, v3] = world.contents();
             prop_assert_eq!(v2, v3);
         }
-        prop_assert!(world.shown()[0].values().all(|(_, has_end)| !has_end));
+        prop_assert!(world.contents()[0].values().all(|(_, has_end)| !has_end));
     }
 }

@@ -1,6 +1,6 @@
 //! Reads the overlay's keys from both keyspaces, as input for the mirror that keeps them equal.
 //!
-//! [`UnreadKeys::take`] is fast, but the state must not change while it runs. [`UnreadKeys::load`] may then
+//! [`OverlaySelection::select`] is fast, but the state must not change while it runs. [`OverlaySelection::load`] may then
 //! read from disk, and [`OverlayKeys::set_times`] adds the remaining TTLs.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use etcd_proto::etcdserverpb::RangeRequest;
 
 use super::{
-    CONFIG, MirroredKey, OverlayKeys, ParsedLease, Prefix, SECOND_NS, SUBNETS, Synced, V2Key, V3Key,
+    CONFIG, MirroredKey, OverlayKeys, ParsedLease, Prefix, SECOND_NS, SUBNETS, SyncRecord, V2Key, V3Key,
 };
 use crate::keyspace::v2::node::{Node, NodeContent};
 use crate::keyspace::v2::{FrozenNode, Tree, path};
@@ -23,7 +23,7 @@ use crate::wire::v2::full_path;
 /// The size of the largest value that is mirrored. A subnet lease has about 100 bytes.
 const MAX_VALUE_BYTES: usize = 1 << 20;
 /// The tree directory that holds the sync records. It is invisible to clients, which see only `/1`.
-const NOTES: &str = "/0/mirror";
+const SYNC_RECORDS_DIR: &str = "/0/mirror";
 
 impl Prefix {
     /// Checks a prefix; a trailing slash is ignored.
@@ -35,7 +35,7 @@ impl Prefix {
         if text.is_empty() || path::clean(text) != text {
             return Err("is not a prefix such as /coreos.com/network");
         }
-        if path::is_too_long(&format!("{NOTES}{text}/{SUBNETS}/")) {
+        if path::is_too_long(&format!("{SYNC_RECORDS_DIR}{text}/{SUBNETS}/")) {
             return Err("is too long");
         }
         Ok(Prefix(text.to_owned()))
@@ -56,8 +56,8 @@ impl Prefix {
         full_path(&format!("{}/{name}", self.0))
     }
 
-    pub(super) fn note_path(&self, name: &str) -> String {
-        format!("{NOTES}{}/{name}", self.0)
+    pub(super) fn sync_record_path(&self, name: &str) -> String {
+        format!("{SYNC_RECORDS_DIR}{}/{name}", self.0)
     }
 
     /// Returns the v2 tree directory that holds all keys with this prefix.
@@ -80,29 +80,29 @@ impl Prefix {
 
 /// A point-in-time selection of the overlay's keys, whose values have not been loaded yet.
 #[derive(Debug)]
-pub struct UnreadKeys {
+pub struct OverlaySelection {
     prefix: Prefix,
     /// The configuration, and the directory of the leases.
     keys: [Option<FrozenNode>; 2],
     /// The sync records of the configuration and of the leases.
-    notes: [Option<FrozenNode>; 2],
+    sync_records: [Option<FrozenNode>; 2],
     ranges: [(RangeRequest, Selection); 2],
 }
 
-impl UnreadKeys {
+impl OverlaySelection {
     /// Selects the keys below `prefix` in both keyspaces.
     ///
     /// # Errors
     /// Returns [`V3Refusal`] if a range is rejected, which does not happen for a valid prefix.
-    pub fn take(prefix: &Prefix, tree: &Tree, keyspace: &Keyspace) -> Result<UnreadKeys, V3Refusal> {
+    pub fn select(prefix: &Prefix, tree: &Tree, keyspace: &Keyspace) -> Result<OverlaySelection, V3Refusal> {
         let both = |path: fn(&Prefix, &str) -> String| {
             [CONFIG, SUBNETS].map(|name| tree.get(&path(prefix, name), false).ok())
         };
         let [config, subnets] = prefix.ranges();
         let ranges =
             [(keyspace.select(&config)?, config), (keyspace.select(&subnets)?, subnets)].map(|(s, r)| (r, s));
-        let (keys, notes) = (both(Prefix::v2_path), both(Prefix::note_path));
-        Ok(UnreadKeys { prefix: prefix.clone(), keys, notes, ranges })
+        let (keys, sync_records) = (both(Prefix::v2_path), both(Prefix::sync_record_path));
+        Ok(OverlaySelection { prefix: prefix.clone(), keys, sync_records, ranges })
     }
 
     /// Loads the selected keys, and skips those that cannot be mirrored.
@@ -111,8 +111,8 @@ impl UnreadKeys {
     /// Fails if a v3 record cannot be read from the archive.
     pub fn load(self) -> Result<OverlayKeys, ArchiveError> {
         let mut view = OverlayKeys::default();
-        each(&self.keys, |name, node| match &node.kind {
-            NodeContent::Dir(_) => view.leave_out(name, "it is a directory in v2"),
+        for_each_key(&self.keys, |name, node| match &node.kind {
+            NodeContent::Dir(_) => view.skip(name, "it is a directory in v2"),
             NodeContent::File(value) => {
                 if let Some(value) = view.check(name, value.as_bytes()) {
                     let (index, expires_ns) = (node.modified, node.expires_ns);
@@ -120,8 +120,8 @@ impl UnreadKeys {
                 }
             }
         });
-        each(&self.notes, |name, node| {
-            if let Some(synced) = node.value().and_then(Synced::read) {
+        for_each_key(&self.sync_records, |name, node| {
+            if let Some(synced) = node.value().and_then(SyncRecord::parse) {
                 view.entry(name).synced = Some(synced);
             }
         });
@@ -134,8 +134,8 @@ impl UnreadKeys {
                 }
             }
         }
-        let OverlayKeys { entries, left_out, .. } = &mut view;
-        entries.retain(|name, _| !left_out.contains_key(name));
+        let OverlayKeys { entries, skipped, .. } = &mut view;
+        entries.retain(|name, _| !skipped.contains_key(name));
         Ok(view)
     }
 }
@@ -165,13 +165,13 @@ fn is_network<A: FromStr>(text: &str, bits: u8) -> bool {
 }
 
 /// Calls `visit` for the configuration, and for each child of the directory of the leases.
-fn each(nodes: &[Option<FrozenNode>; 2], mut take: impl FnMut(&str, &Node)) {
+fn for_each_key(nodes: &[Option<FrozenNode>; 2], mut visit: impl FnMut(&str, &Node)) {
     let [config, subnets] = nodes;
     if let Some(config) = config {
-        take(CONFIG, config.shown().node);
+        visit(CONFIG, config.listing().node);
     }
-    for (name, child) in subnets.iter().flat_map(|dir| dir.shown().children()) {
-        take(&format!("{SUBNETS}/{name}"), child.node);
+    for (name, child) in subnets.iter().flat_map(|dir| dir.listing().children()) {
+        visit(&format!("{SUBNETS}/{name}"), child.node);
     }
 }
 
@@ -189,7 +189,7 @@ impl OverlayKeys {
             Some(text) if ParsedLease::read(text).is_none() => "its value is not a lease",
             Some(text) => return Some(text.to_owned()),
         };
-        self.leave_out(name, why);
+        self.skip(name, why);
         None
     }
 
@@ -197,8 +197,8 @@ impl OverlayKeys {
         self.entries.entry(name.to_owned()).or_default()
     }
 
-    fn leave_out(&mut self, name: &str, why: &'static str) {
-        self.left_out.insert(name.to_owned(), why);
+    fn skip(&mut self, name: &str, why: &'static str) {
+        self.skipped.insert(name.to_owned(), why);
     }
 
     /// Computes the remaining TTLs from the leader's clocks: the wall clock for v2 keys, and the monotonic
@@ -227,19 +227,19 @@ impl OverlayKeys {
     }
 }
 
-impl Synced {
+impl SyncRecord {
     /// Formats the record as the index, the revision and, if the v2 key has one, its expiry time.
-    pub(super) fn write(&self) -> String {
-        let Synced { index, revision, expires_ns } = self;
+    pub(super) fn encode(&self) -> String {
+        let SyncRecord { index, revision, expires_ns } = self;
         let expires = expires_ns.map(|at| format!(" {at}")).unwrap_or_default();
         format!("{index} {revision}{expires}")
     }
 
-    /// Parses the output of [`Synced::write`].
-    pub(super) fn read(text: &str) -> Option<Synced> {
+    /// Parses the output of [`SyncRecord::encode`].
+    pub(super) fn parse(text: &str) -> Option<SyncRecord> {
         let mut words = text.split(' ');
         let (index, revision) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
         let expires_ns = words.next().map(str::parse).transpose().ok()?;
-        Some(Synced { index, revision, expires_ns })
+        Some(SyncRecord { index, revision, expires_ns })
     }
 }

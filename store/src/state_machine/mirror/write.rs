@@ -6,7 +6,7 @@ use etcd_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use etcd_proto::etcdserverpb::request_op::Request;
 use etcd_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 
-use super::{MirrorStep, Prefix, is_ours};
+use super::{MirrorStep, Prefix, is_mirror_lease};
 use crate::keyspace::v2::TreeOp;
 use crate::keyspace::v3::request::{GrantLease, V3Op};
 
@@ -47,14 +47,14 @@ impl MirrorStep {
                 vec![swap(path, String::new(), Some(ttl_ns), index, true)]
             }
             MirrorStep::DeleteV2 { index, .. } => vec![swap(path, String::new(), Some(0), index, true)],
-            MirrorStep::WriteV3 { value, ttl_s, revision, before } => {
+            MirrorStep::WriteV3 { value, ttl_s, revision, old_lease } => {
                 let grant =
                     ttl_s.map(|ttl_s| MirrorWrite::V3(V3Op::GrantLease(GrantLease { id: lease, ttl_s })));
                 let lease = if ttl_s.is_some() { lease } else { 0 };
                 let key = prefix.v3_key(name);
                 let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
                 let write = guarded(key, revision, Request::RequestPut(put));
-                grant.into_iter().chain([write]).chain(revoke(before)).collect()
+                grant.into_iter().chain([write]).chain(revoke(old_lease)).collect()
             }
             MirrorStep::ExtendV3 { lease } => vec![MirrorWrite::V3(V3Op::RenewLease(lease))],
             MirrorStep::DeleteV3 { revision, lease, .. } => {
@@ -63,13 +63,13 @@ impl MirrorStep {
                 let write = guarded(key, revision, Request::RequestDeleteRange(delete));
                 [write].into_iter().chain(revoke(lease)).collect()
             }
-            MirrorStep::Note(synced) => {
-                let (path, value) = (prefix.note_path(name), synced.write());
+            MirrorStep::RecordSync(synced) => {
+                let (path, value) = (prefix.sync_record_path(name), synced.encode());
                 let set = TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false };
                 vec![MirrorWrite::V2(set, None)]
             }
-            MirrorStep::Forget => {
-                let path = prefix.note_path(name);
+            MirrorStep::DeleteSyncRecord => {
+                let path = prefix.sync_record_path(name);
                 vec![MirrorWrite::V2(TreeOp::Delete { path, dir: false, recursive: false }, None)]
             }
         }
@@ -91,5 +91,5 @@ fn guarded(key: Bytes, revision: i64, request: Request) -> MirrorWrite {
 
 /// Returns the write that revokes a lease which no longer has a key, if the mirror granted it.
 fn revoke(lease: i64) -> Option<MirrorWrite> {
-    is_ours(lease).then_some(MirrorWrite::V3(V3Op::RevokeLease(lease)))
+    is_mirror_lease(lease).then_some(MirrorWrite::V3(V3Op::RevokeLease(lease)))
 }

@@ -16,9 +16,9 @@ use std::io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use super::files::{fail, missing};
-use super::record::{ChangeRecord, HEAD_BYTES, RecordRef, first};
-use super::room::KEEP_FREE;
+use super::files::{file_error, missing};
+use super::record::{ChangeRecord, HEADER_BYTES, RecordRef, decode_first};
+use super::space::LOG_RESERVE_BYTES;
 use super::tail::ChangesTail;
 use super::{Delta, StateError};
 use crate::keyspace::v2::hash::Hasher;
@@ -33,7 +33,7 @@ pub(super) struct ChangesFile {
     file: File,
     length: u64,
     /// Whether records can be added: no failed write has left an incomplete record that could not be removed.
-    whole: bool,
+    appendable: bool,
     /// Incomplete or corrupt data after the last complete record. The next append removes it.
     tail: Option<ChangesTail>,
 }
@@ -44,7 +44,7 @@ impl ChangesFile {
     /// # Errors
     /// [`StateError::File`].
     pub(super) fn create(path: &Path) -> Result<(), StateError> {
-        File::create(path).and_then(|file| file.sync_all()).map_err(fail(path))
+        File::create(path).and_then(|file| file.sync_all()).map_err(file_error(path))
     }
 
     /// Opens the file without changing it.
@@ -52,7 +52,7 @@ impl ChangesFile {
     /// # Errors
     /// [`StateError`].
     pub(super) fn open(path: &Path) -> Result<ChangesFile, StateError> {
-        let failed = fail(path);
+        let failed = file_error(path);
         let mut file = match File::options().read(true).write(true).open(path) {
             // The file is created and synced before its checkpoint becomes the current one, so it must exist.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -66,7 +66,7 @@ impl ChangesFile {
         let applied = records.last().map_or(Position::default(), |record| record.applied);
         let tail = ChangesTail::find(&bytes, length, applied);
         file.seek(SeekFrom::Start(length as u64)).map_err(&failed)?;
-        Ok(ChangesFile { path: path.to_owned(), file, length: length as u64, whole: true, tail })
+        Ok(ChangesFile { path: path.to_owned(), file, length: length as u64, appendable: true, tail })
     }
 
     /// Returns the file's path and its unreadable tail, if it has one.
@@ -76,7 +76,7 @@ impl ChangesFile {
 
     /// Removes incomplete data from the end. This must be durable, because otherwise an old record could
     /// appear after a new one.
-    fn cut(&mut self) -> io::Result<()> {
+    fn discard_tail(&mut self) -> io::Result<()> {
         if self.tail.is_some() {
             self.truncate_to_length()?;
             self.file.sync_all()?;
@@ -90,7 +90,7 @@ impl ChangesFile {
     /// # Errors
     /// [`StateError::File`].
     pub(super) fn read(&self) -> Result<Vec<ChangeRecord>, StateError> {
-        let bytes = std::fs::read(&self.path).map_err(fail(&self.path))?;
+        let bytes = std::fs::read(&self.path).map_err(file_error(&self.path))?;
         Ok(read(&bytes).0)
     }
 
@@ -100,26 +100,26 @@ impl ChangesFile {
     }
 
     /// Whether records can be added.
-    pub(super) fn is_whole(&self) -> bool {
-        self.whole
+    pub(super) fn is_appendable(&self) -> bool {
+        self.appendable
     }
 
     /// Appends a record with a body of at most `budget` bytes. It is durable only after [`ChangesFile::sync`].
     ///
     /// # Errors
-    /// [`StateError::File`], also if the body is larger. The file is unchanged if [`ChangesFile::is_whole`] still
+    /// [`StateError::File`], also if the body is larger. The file is unchanged if [`ChangesFile::is_appendable`] still
     /// holds.
     pub(super) fn push(&mut self, delta: &Delta, budget: u64) -> Result<(), StateError> {
-        if let Err(error) = self.cut() {
-            self.whole = false;
-            return Err(fail(&self.path)(error));
+        if let Err(error) = self.discard_tail() {
+            self.appendable = false;
+            return Err(file_error(&self.path)(error));
         }
         match self.append(&delta.into(), budget) {
             Ok(length) => self.length += length,
             Err(error) => {
                 // If the incomplete record cannot be removed now, the next start does it.
-                self.whole = self.truncate_to_length().is_ok();
-                return Err(fail(&self.path)(error));
+                self.appendable = self.truncate_to_length().is_ok();
+                return Err(file_error(&self.path)(error));
             }
         }
         Ok(())
@@ -128,7 +128,7 @@ impl ChangesFile {
     /// Writes the record. Returns its length.
     fn append(&self, record: &RecordRef<'_>, budget: u64) -> io::Result<u64> {
         let mut file = &self.file;
-        file.write_all(&[0; HEAD_BYTES])?;
+        file.write_all(&[0; HEADER_BYTES])?;
         let body = RecordWriter { file, length: 0, budget, hasher: Hasher::default(), failed: None };
         let mut writer = BufWriter::with_capacity(BUFFER_BYTES, body);
         let written = postcard::to_io(record, &mut writer).map_err(io::Error::other);
@@ -151,7 +151,7 @@ impl ChangesFile {
     /// # Errors
     /// [`StateError::File`].
     pub(super) fn sync(&self) -> Result<(), StateError> {
-        self.file.sync_all().map_err(fail(&self.path))
+        self.file.sync_all().map_err(file_error(&self.path))
     }
 }
 
@@ -169,7 +169,7 @@ struct RecordWriter<'a> {
 impl Write for RecordWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let within = self.length + bytes.len() as u64 <= self.budget;
-        let written = if within { self.file.write(bytes) } else { Err(no_room()) };
+        let written = if within { self.file.write(bytes) } else { Err(no_space_error()) };
         let written = match written {
             Err(error) if error.kind() != io::ErrorKind::Interrupted => {
                 self.failed = Some(error);
@@ -187,8 +187,8 @@ impl Write for RecordWriter<'_> {
     }
 }
 
-fn no_room() -> io::Error {
-    let kept = KEEP_FREE >> 20;
+fn no_space_error() -> io::Error {
+    let kept = LOG_RESERVE_BYTES >> 20;
     io::Error::new(
         io::ErrorKind::StorageFull,
         format!("no space left except the {kept} MiB that are reserved for the raft log"),
@@ -199,7 +199,7 @@ fn no_room() -> io::Error {
 fn read(bytes: &[u8]) -> (Vec<ChangeRecord>, usize) {
     let mut records = Vec::new();
     let mut rest = bytes;
-    while let Some((record, after)) = first(rest) {
+    while let Some((record, after)) = decode_first(rest) {
         records.push(record);
         rest = after;
     }

@@ -12,7 +12,7 @@ use crate::storage::snapshot::Snapshot;
 /// machine, so nothing is copied.
 #[derive(Debug)]
 pub struct Delta {
-    whole: Snapshot,
+    snapshot: Snapshot,
     paths: Vec<Arc<str>>,
     since: u64,
 }
@@ -21,13 +21,13 @@ impl Delta {
     /// Takes everything that changed in `machine` since the last call. `since` is the index of the tree at
     /// that time.
     pub fn take(machine: &mut Machine, since: u64) -> Delta {
-        Delta { paths: machine.tree.take_dirty(), whole: machine.freeze(), since }
+        Delta { paths: machine.tree.take_dirty(), snapshot: machine.freeze(), since }
     }
 
     /// Adds the paths of an earlier delta that could not be written. This delta must have been taken with the
     /// same `since` as the earlier one.
     #[must_use]
-    pub fn with(mut self, earlier: Vec<Arc<str>>) -> Delta {
+    pub fn with_earlier_paths(mut self, earlier: Vec<Arc<str>>) -> Delta {
         if !earlier.is_empty() {
             self.paths.extend(earlier);
             self.paths.sort_unstable();
@@ -36,29 +36,29 @@ impl Delta {
         self
     }
 
-    /// The changed paths, for [`Delta::with`].
+    /// The changed paths, for [`Delta::with_earlier_paths`].
     pub fn into_paths(self) -> Vec<Arc<str>> {
         self.paths
     }
 
     /// The state at the second position.
-    pub fn whole(&self) -> &Snapshot {
-        &self.whole
+    pub fn snapshot(&self) -> &Snapshot {
+        &self.snapshot
     }
 
     /// The changed nodes in order of their paths; `None` for those that were removed.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = (&str, Option<StoredRef<'_>>)> {
-        self.paths.iter().map(|path| (&**path, self.whole.tree().get(path)))
+        self.paths.iter().map(|path| (&**path, self.snapshot.tree().get(path)))
     }
 
     /// The new events, oldest first.
     pub fn events(&self) -> &[Arc<Event>] {
-        let events = self.whole.tree().events();
+        let events = self.snapshot.tree().events();
         &events[events.partition_point(|event| event.index() <= self.since)..]
     }
 
     /// Index of the oldest event to keep; 0 if there is none.
     pub fn first_event(&self) -> u64 {
-        self.whole.tree().events().first().map_or(0, |event| event.index())
+        self.snapshot.tree().events().first().map_or(0, |event| event.index())
     }
 }

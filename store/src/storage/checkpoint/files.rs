@@ -15,7 +15,7 @@ use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
 use super::StateError;
-use super::seal::{seal, unseal};
+use super::checksum::{add_checksum, verify_checksum};
 use crate::storage::damage::ADVICE;
 use crate::storage::raft_log::disk::{Disk as _, OsDisk};
 
@@ -24,31 +24,31 @@ const UNFINISHED: &str = ".generating";
 const CURRENT: &str = "current";
 const CURRENT_NEW: &str = "current.new";
 /// The temporary file with which `check_space` tests whether space can be allocated.
-const ROOM: &str = "room";
-const IMAGE: &str = "image-";
-const CHANGES: &str = "changes-";
+const SPACE_PROBE: &str = "room";
+const CHECKPOINT_PREFIX: &str = "image-";
+const CHANGES_PREFIX: &str = "changes-";
 /// The files of sled 0.34 in its directory, except snapshots of its index.
 const SLED_FILES: [&str; 3] = ["db", "conf", "blobs"];
 
 /// The directory of a sled database.
-pub(super) struct Files {
+pub(super) struct SledDir {
     dir: PathBuf,
 }
 
-impl Files {
+impl SledDir {
     /// Prepares `dir` before sled opens it. Removes an unfinished snapshot of the index that a crash has
     /// left: sled would mistake it for the newest one and report it as corrupt at every start. Syncs what a
     /// killed process wrote, because sled builds on it.
     ///
     /// # Errors
     /// [`StateError::File`].
-    pub(super) fn prepare(dir: &Path) -> Result<Files, StateError> {
-        let files = Files { dir: dir.to_owned() };
+    pub(super) fn prepare(dir: &Path) -> Result<SledDir, StateError> {
+        let files = SledDir { dir: dir.to_owned() };
         if dir.exists() {
             for path in entries(dir)? {
                 let name = name_of(&path);
                 if name.starts_with("snap.") && name.ends_with(UNFINISHED) {
-                    fs::remove_file(&path).map_err(fail(&path))?;
+                    fs::remove_file(&path).map_err(file_error(&path))?;
                 }
             }
             files.sync()?;
@@ -66,8 +66,8 @@ impl Files {
 }
 
 /// Returns the directory of checkpoint `number`.
-pub(super) fn image_dir(dir: &Path, number: u64) -> PathBuf {
-    dir.join(format!("{IMAGE}{number}"))
+pub(super) fn checkpoint_dir(dir: &Path, number: u64) -> PathBuf {
+    dir.join(format!("{CHECKPOINT_PREFIX}{number}"))
 }
 
 /// Returns the total size in bytes of all files in a database's directory.
@@ -89,7 +89,7 @@ pub(super) fn size(dir: &Path) -> Result<u64, StateError> {
 
 /// Returns the path of the changes file of checkpoint `number`.
 pub(super) fn changes_file(dir: &Path, number: u64) -> PathBuf {
-    dir.join(format!("{CHANGES}{number}"))
+    dir.join(format!("{CHANGES_PREFIX}{number}"))
 }
 
 /// Returns the number of the current checkpoint, or `None` if no checkpoint was ever completed.
@@ -105,9 +105,9 @@ pub(super) fn current(dir: &Path) -> Result<Option<u64>, StateError> {
     let sealed = match fs::read(&path) {
         Ok(sealed) => sealed,
         Err(error) if error.kind() == ErrorKind::NotFound => return check_unused(dir).map(|()| None),
-        Err(error) => return Err(fail(&path)(error)),
+        Err(error) => return Err(file_error(&path)(error)),
     };
-    let number = unseal(&sealed).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
+    let number = verify_checksum(&sealed).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
     number.map(Some).ok_or_else(|| StateError::Damaged {
         dir: path.display().to_string(),
         what: format!("it is corrupt and does not name a checkpoint. {ADVICE}"),
@@ -117,26 +117,26 @@ pub(super) fn current(dir: &Path) -> Result<Option<u64>, StateError> {
 /// Removes the file `current`, so that the directory has no current checkpoint.
 pub(super) fn unset_current(dir: &Path) -> Result<(), StateError> {
     let path = dir.join(CURRENT);
-    fs::remove_file(&path).map_err(fail(&path))?;
+    fs::remove_file(&path).map_err(file_error(&path))?;
     sync_file(dir)
 }
 
 /// Checks that no checkpoint in `dir` was ever current. A non-empty changes file proves that one was.
 fn check_unused(dir: &Path) -> Result<(), StateError> {
-    for (number, path) in images(dir)? {
-        if path == changes_file(dir, number) && path.metadata().map_err(fail(&path))?.len() > 0 {
-            return Err(unnamed(dir, &format!("{IMAGE}{number} has been in use")));
+    for (number, path) in list_checkpoints(dir)? {
+        if path == changes_file(dir, number) && path.metadata().map_err(file_error(&path))?.len() > 0 {
+            return Err(missing_current(dir, &format!("{CHECKPOINT_PREFIX}{number} has been in use")));
         }
     }
     Ok(())
 }
 
 /// Returns the error for a missing `current` file. `why` gives the evidence that the file existed.
-pub(super) fn unnamed(dir: &Path, why: &str) -> StateError {
-    let found = images(dir).unwrap_or_default().into_iter();
+pub(super) fn missing_current(dir: &Path, why: &str) -> StateError {
+    let found = list_checkpoints(dir).unwrap_or_default().into_iter();
     let mut found: Vec<u64> = found.filter(|(_, path)| path.is_dir()).map(|(number, _)| number).collect();
     found.sort_unstable();
-    let found: Vec<String> = found.into_iter().map(|number| format!("{IMAGE}{number}")).collect();
+    let found: Vec<String> = found.into_iter().map(|number| format!("{CHECKPOINT_PREFIX}{number}")).collect();
     let found = if found.is_empty() { "no checkpoint".to_owned() } else { found.join(", ") };
     missing(&dir.join(CURRENT), &format!("this member has run before: {why}. The directory contains {found}"))
 }
@@ -152,48 +152,49 @@ pub(super) fn missing(path: &Path, why: &str) -> StateError {
 /// Makes checkpoint `number` the current one, durably and atomically. The checkpoint itself must already be durable.
 ///
 /// # Errors
-/// [`NotSet`].
-pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), NotSet> {
-    write_name(dir, number).map_err(NotSet::Untried)?;
+/// [`SetCurrentError`].
+pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), SetCurrentError> {
+    write_new_current(dir, number).map_err(SetCurrentError::Unchanged)?;
     let path = dir.join(CURRENT);
-    fs::rename(dir.join(CURRENT_NEW), &path).map_err(fail(&path)).map_err(NotSet::Unknown)?;
-    sync_file(dir).map_err(NotSet::Unknown)
+    fs::rename(dir.join(CURRENT_NEW), &path).map_err(file_error(&path)).map_err(SetCurrentError::Unknown)?;
+    sync_file(dir).map_err(SetCurrentError::Unknown)
 }
 
 /// A failure to make a checkpoint the current one.
 #[derive(Debug)]
-pub(super) enum NotSet {
+pub(super) enum SetCurrentError {
     /// Nothing has changed: the previous checkpoint is still the current one.
-    Untried(StateError),
+    Unchanged(StateError),
     /// Either checkpoint may be the current one after a crash.
     Unknown(StateError),
 }
 
-fn write_name(dir: &Path, number: u64) -> Result<(), StateError> {
+fn write_new_current(dir: &Path, number: u64) -> Result<(), StateError> {
     let new = dir.join(CURRENT_NEW);
     // The directory entry of the checkpoint must be on disk before a file that names it.
     sync_file(dir)?;
     let written = File::create(&new).and_then(|mut file| {
-        file.write_all(&seal(&number.to_be_bytes()))?;
+        file.write_all(&add_checksum(&number.to_be_bytes()))?;
         file.sync_all()
     });
-    written.map_err(fail(&new))
+    written.map_err(file_error(&new))
 }
 
 /// Returns a number for a new checkpoint that is higher than all numbers in `dir`.
 ///
 /// # Errors
 /// [`StateError::File`].
-pub(super) fn free_number(dir: &Path) -> Result<u64, StateError> {
-    Ok(images(dir)?.into_iter().map(|(number, _)| number).max().unwrap_or(0) + 1)
+pub(super) fn next_number(dir: &Path) -> Result<u64, StateError> {
+    Ok(list_checkpoints(dir)?.into_iter().map(|(number, _)| number).max().unwrap_or(0) + 1)
 }
 
 /// Removes all checkpoints except `current`, including one in an earlier version's layout. Files that cannot
 /// be removed are left for the next start.
 pub(super) fn remove_others(dir: &Path, current: u64) {
-    let others = images(dir).unwrap_or_default().into_iter().filter(|(number, _)| *number != current);
+    let others =
+        list_checkpoints(dir).unwrap_or_default().into_iter().filter(|(number, _)| *number != current);
     let mut paths: Vec<PathBuf> = others.map(|(_, path)| path).collect();
-    paths.extend([CURRENT_NEW, ROOM].map(|name| dir.join(name)));
+    paths.extend([CURRENT_NEW, SPACE_PROBE].map(|name| dir.join(name)));
     let snapshots = entries(dir).unwrap_or_default().into_iter();
     paths.extend(snapshots.filter(|path| name_of(path).starts_with("snap.")));
     paths.extend(SLED_FILES.map(|name| dir.join(name)));
@@ -214,11 +215,11 @@ pub(super) fn check_space(dir: &Path, bytes: u64) -> Result<(), StateError> {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     };
-    taken.and(removed).map_err(fail(&path))
+    taken.and(removed).map_err(file_error(&path))
 }
 
 fn reserved_file(dir: &Path) -> PathBuf {
-    dir.join(ROOM)
+    dir.join(SPACE_PROBE)
 }
 
 /// Frees space that a killed process has left reserved.
@@ -227,8 +228,8 @@ pub(super) fn remove_reserved(dir: &Path) {
 }
 
 /// Removes all files of checkpoint `number`, as far as possible.
-pub(super) fn remove_image(dir: &Path, number: u64) {
-    remove(&image_dir(dir, number));
+pub(super) fn remove_checkpoint(dir: &Path, number: u64) {
+    remove(&checkpoint_dir(dir, number));
     remove(&changes_file(dir, number));
 }
 
@@ -258,10 +259,14 @@ fn try_remove(path: &Path) -> std::io::Result<()> {
 }
 
 /// Lists the checkpoint directories and changes files in `dir`, each with its number.
-fn images(dir: &Path) -> Result<Vec<(u64, PathBuf)>, StateError> {
+fn list_checkpoints(dir: &Path) -> Result<Vec<(u64, PathBuf)>, StateError> {
     let numbered = |path: PathBuf| {
         let name = name_of(&path);
-        let number = name.strip_prefix(IMAGE).or_else(|| name.strip_prefix(CHANGES))?.parse().ok()?;
+        let number = name
+            .strip_prefix(CHECKPOINT_PREFIX)
+            .or_else(|| name.strip_prefix(CHANGES_PREFIX))?
+            .parse()
+            .ok()?;
         Some((number, path))
     };
     Ok(entries(dir)?.into_iter().filter_map(numbered).collect())
@@ -282,18 +287,18 @@ fn sync_tree(dir: &Path) -> Result<(), StateError> {
 /// Syncs a file. One that no longer exists is skipped, because sled may remove old snapshots at any time.
 fn sync_file(path: &Path) -> Result<(), StateError> {
     match File::open(path).and_then(|file| file.sync_all()) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(fail(path)(error)),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(file_error(path)(error)),
         _ => Ok(()),
     }
 }
 
 fn entries(dir: &Path) -> Result<Vec<PathBuf>, StateError> {
-    let entries = fs::read_dir(dir).map_err(fail(dir))?;
-    entries.map(|entry| entry.map(|entry| entry.path()).map_err(fail(dir))).collect()
+    let entries = fs::read_dir(dir).map_err(file_error(dir))?;
+    entries.map(|entry| entry.map(|entry| entry.path()).map_err(file_error(dir))).collect()
 }
 
 /// Turns an I/O error at `path` into a [`StateError`].
-pub(super) fn fail(path: &Path) -> impl Fn(std::io::Error) -> StateError + use<> {
+pub(super) fn file_error(path: &Path) -> impl Fn(std::io::Error) -> StateError + use<> {
     let path = path.display().to_string();
     move |source| StateError::File { path: path.clone(), source }
 }

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 
-use super::{Delta, ImageSpace, MemberIdentity, StateError, StateStore};
+use super::{CheckpointSpace, Delta, MemberIdentity, StateError, StateStore};
+use crate::keyspace::v2::checkpoint::StoredNode;
 use crate::keyspace::v2::frozen::StoredRef;
-use crate::keyspace::v2::image::StoredNode;
 use crate::keyspace::v2::{Digest, Event, Tree};
 use crate::keyspace::v3::records::ArchiveError;
 use crate::keyspace::v3::stored::FrozenKeyspace;
@@ -17,7 +17,7 @@ use crate::storage::snapshot::Snapshot;
 /// An in-memory checkpoint. [`MemState::crash`] drops all writes since the last sync.
 #[derive(Debug, Clone, Default)]
 pub struct MemState {
-    now: Option<StoredContent>,
+    current: Option<StoredContent>,
     synced: Option<StoredContent>,
 }
 
@@ -37,13 +37,13 @@ struct StoredContent {
 impl MemState {
     /// Simulates a crash by discarding all writes since the last sync.
     pub fn crash(&mut self) {
-        self.now = self.synced.clone();
+        self.current = self.synced.clone();
     }
 }
 
 impl StateStore for MemState {
     fn load(&self) -> Result<Option<(MemberIdentity, Machine)>, StateError> {
-        let Some(content) = self.now.clone() else { return Ok(None) };
+        let Some(content) = self.current.clone() else { return Ok(None) };
         let tree = Tree::from_stored(content.index, content.nodes, content.events.into_values());
         let tree = tree.map_err(|e| StateError::Damaged { dir: "memory".to_owned(), what: e.to_string() })?;
         let mut machine = Machine::new(tree, content.membership, content.alarms, content.applied);
@@ -67,7 +67,7 @@ impl StateStore for MemState {
             nodes.insert(path.to_owned(), node.into());
             Ok::<(), Infallible>(())
         });
-        self.now = Some(StoredContent {
+        self.current = Some(StoredContent {
             identity,
             applied: state.applied(),
             index: state.tree().index(),
@@ -82,19 +82,19 @@ impl StateStore for MemState {
     }
 
     fn write(&mut self, delta: &Delta) -> Result<(), StateError> {
-        let Some(content) = &mut self.now else {
+        let Some(content) = &mut self.current else {
             return Err(StateError::Damaged {
                 dir: "memory".to_owned(),
                 what: "there is no checkpoint to apply the delta to".to_owned(),
             });
         };
-        let whole = delta.whole();
-        content.applied = whole.applied();
-        content.index = whole.tree().index();
-        content.membership = whole.membership().clone();
-        content.alarms = whole.alarms().clone();
-        content.digest = whole.digest();
-        content.keyspace = whole.keyspace().cloned();
+        let snapshot = delta.snapshot();
+        content.applied = snapshot.applied();
+        content.index = snapshot.tree().index();
+        content.membership = snapshot.membership().clone();
+        content.alarms = snapshot.alarms().clone();
+        content.digest = snapshot.digest();
+        content.keyspace = snapshot.keyspace().cloned();
         for (path, node) in delta.nodes() {
             match node {
                 Some(node) => content.nodes.insert(path.to_owned(), node.into()),
@@ -106,16 +106,16 @@ impl StateStore for MemState {
         Ok(())
     }
 
-    fn takes_changes(&self) -> bool {
-        self.now.is_some()
+    fn accepts_deltas(&self) -> bool {
+        self.current.is_some()
     }
 
-    fn usage(&self) -> ImageSpace {
-        ImageSpace { image: 0, changes: 0, free: u64::MAX }
+    fn usage(&self) -> CheckpointSpace {
+        CheckpointSpace { database: 0, changes: 0, free: u64::MAX }
     }
 
     fn sync(&mut self) -> Result<(), StateError> {
-        self.synced = self.now.clone();
+        self.synced = self.current.clone();
         Ok(())
     }
 }

@@ -5,18 +5,18 @@
 //! checkpoint's position. The checkpoint is synced before the log is compacted.
 
 mod changes;
+mod checksum;
 mod delta;
-mod faults;
+mod error_context;
 mod files;
 pub mod mem;
 mod record;
-pub mod room;
-mod seal;
 pub mod sled;
+pub mod space;
 mod tail;
 
 pub use self::delta::Delta;
-pub use self::room::ImageSpace;
+pub use self::space::CheckpointSpace;
 use crate::keyspace::v2::Digest;
 use crate::state_machine::Machine;
 use crate::storage::raft_log::disk;
@@ -52,7 +52,7 @@ pub enum StateError {
         free_mib = free >> 20,
         needed_mib = needed.div_ceil(1 << 20)
     )]
-    NoRoom {
+    NoSpace {
         /// The directory of the checkpoint.
         dir: String,
         free: u64,
@@ -84,7 +84,7 @@ impl StateError {
     /// Whether the error only means that the disk is full.
     pub fn is_full(&self) -> bool {
         match self {
-            StateError::NoRoom { .. } => true,
+            StateError::NoSpace { .. } => true,
             StateError::File { source, .. }
             | StateError::Engine { source: ::sled::Error::Io(source), .. } => disk::is_full(source),
             StateError::Engine { .. } | StateError::Damaged { .. } | StateError::Digest { .. } => false,
@@ -116,20 +116,20 @@ pub trait StateStore {
     /// Writes a delta atomically. It is durable only after [`StateStore::sync`].
     ///
     /// # Errors
-    /// [`StateError`]; the previous state is unchanged. If [`StateStore::takes_changes`] still holds, the
+    /// [`StateError`]; the previous state is unchanged. If [`StateStore::accepts_deltas`] still holds, the
     /// same changes can be written together with later ones.
     fn write(&mut self, delta: &Delta) -> Result<(), StateError>;
 
     /// Whether deltas can be written. If not, the checkpoint must be replaced first.
-    fn takes_changes(&self) -> bool;
+    fn accepts_deltas(&self) -> bool;
 
     /// The size of the checkpoint on disk, and the free space there.
-    fn usage(&self) -> ImageSpace;
+    fn usage(&self) -> CheckpointSpace;
 
     /// Whether the checkpoint should be replaced by the current state, because the deltas have grown large or disk
     /// space is short.
-    fn has_grown(&self) -> bool {
-        self.usage().is_image_due()
+    fn needs_rewrite(&self) -> bool {
+        self.usage().is_rewrite_due()
     }
 
     /// Makes everything written so far durable.

@@ -54,10 +54,10 @@ fn content(dir: &Path) -> FileContents {
 }
 
 /// A xorshift generator of random booleans.
-struct Coin(u64);
+struct Rng(u64);
 
-impl Coin {
-    fn toss(&mut self) -> bool {
+impl Rng {
+    fn next_bool(&mut self) -> bool {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
@@ -67,10 +67,15 @@ impl Coin {
 
 /// Returns one possible disk state after a power loss, given the files as synced (`durable`) and as written
 /// (`now`).
-fn lose(durable: &FileContents, now: &FileContents, loss: PowerLoss, coin: &mut Coin) -> FileContents {
+fn simulate_power_loss(
+    durable: &FileContents,
+    now: &FileContents,
+    loss: PowerLoss,
+    rng: &mut Rng,
+) -> FileContents {
     let mut left = FileContents::new();
     for (path, old) in durable.iter().filter(|(path, _)| !now.contains_key(*path)) {
-        if coin.toss() {
+        if rng.next_bool() {
             left.insert(path.clone(), old.clone());
         }
     }
@@ -82,13 +87,13 @@ fn lose(durable: &FileContents, now: &FileContents, loss: PowerLoss, coin: &mut 
                 Some(old) => file.truncate(old.len()),
                 None => continue,
             },
-            PowerLoss::Blocks if old.is_none() && coin.toss() => continue,
+            PowerLoss::Blocks if old.is_none() && rng.next_bool() => continue,
             PowerLoss::Blocks | PowerLoss::Tail => {
                 let old = old.map_or(&[][..], Vec::as_slice);
                 let from =
                     if matches!(loss, PowerLoss::Tail) { (file.len() / BLOCK).saturating_sub(20) } else { 0 };
                 for (n, block) in file.chunks_mut(BLOCK).enumerate().skip(from) {
-                    if coin.toss() {
+                    if rng.next_bool() {
                         let end = (n * BLOCK + block.len()).min(old.len());
                         let kept = old.get(n * BLOCK..end).unwrap_or(&[]);
                         block[..kept.len()].copy_from_slice(kept);
@@ -138,7 +143,7 @@ fn a_power_loss_leaves_a_state_since_the_last_sync() {
     let mut state = SledState::open(dir.path()).unwrap();
     state.replace(IDENTITY, &live.freeze()).unwrap();
     live.tree.take_dirty();
-    let mut coin = Coin(0x2545_F491_4F6C_DD1D);
+    let mut rng = Rng(0x2545_F491_4F6C_DD1D);
     let mut durable = content(dir.path());
     let mut since_sync = vec![live.snapshot()];
     let mut seen = std::collections::BTreeSet::new();
@@ -152,7 +157,7 @@ fn a_power_loss_leaves_a_state_since_the_last_sync() {
         for loss in
             [PowerLoss::Growth, PowerLoss::Blocks, PowerLoss::Blocks, PowerLoss::Tail, PowerLoss::Tail]
         {
-            let found = start(&lose(&durable, &now, loss, &mut coin)).unwrap();
+            let found = start(&simulate_power_loss(&durable, &now, loss, &mut rng)).unwrap();
             let which = since_sync.iter().position(|state| *state == found);
             seen.insert(
                 which.unwrap_or_else(|| panic!("write {write}, {loss:?}: loaded a state that never existed")),
@@ -171,7 +176,7 @@ fn a_power_loss_leaves_a_state_since_the_last_sync() {
 /// While a new checkpoint replaces the old one, a power loss leaves the old one until `current` names the new one,
 /// which is complete by then.
 #[test]
-fn a_power_loss_leaves_the_old_image_or_the_new() {
+fn power_loss_leaves_the_old_or_the_new_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
     let mut live = fresh();
     let mut state = SledState::open(dir.path()).unwrap();
@@ -180,22 +185,22 @@ fn a_power_loss_leaves_the_old_image_or_the_new() {
     let before = live.snapshot();
     (10..3000).for_each(|n| apply(&mut live, n));
     let after = live.snapshot();
-    let mut coin = Coin(77);
+    let mut rng = Rng(77);
     // The new checkpoint is written, and `current` does not name it yet.
-    let image = Image::make(dir.path(), 2, IDENTITY, &live.freeze()).unwrap();
+    let checkpoint = Checkpoint::create(dir.path(), 2, IDENTITY, &live.freeze()).unwrap();
     for loss in [PowerLoss::Growth, PowerLoss::Blocks, PowerLoss::Blocks, PowerLoss::Blocks] {
-        let found = start(&lose(&durable, &content(dir.path()), loss, &mut coin));
+        let found = start(&simulate_power_loss(&durable, &content(dir.path()), loss, &mut rng));
         assert!(found.is_ok_and(|found| found == before), "{loss:?}");
     }
     // `current` names the new checkpoint, which was synced before. The new content of `current` may or may not be
     // on disk.
     let filled = content(dir.path());
     files::set_current(dir.path(), 2).unwrap();
-    drop(image);
+    drop(checkpoint);
     let mut seen = [false; 2];
     for _ in 0..20 {
         let mut left = filled.clone();
-        if coin.toss() {
+        if rng.next_bool() {
             left.insert("current".into(), content(dir.path())[Path::new("current")].clone());
         }
         let found = start(&left).unwrap();

@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::Delta;
-use super::seal::{CHECKSUM_BYTES, unseal};
-use crate::keyspace::v2::image::StoredNode;
+use super::checksum::{CHECKSUM_BYTES, verify_checksum};
+use crate::keyspace::v2::checkpoint::StoredNode;
 use crate::keyspace::v2::{Digest, Event};
 use crate::state_machine::membership::Membership;
 use crate::state_machine::{Alarms, Position};
@@ -12,15 +12,15 @@ use crate::state_machine::{Alarms, Position};
 /// Size of a record's length field.
 const LENGTH_BYTES: usize = 4;
 /// Size of a record's header: length and checksum.
-pub(super) const HEAD_BYTES: usize = LENGTH_BYTES + CHECKSUM_BYTES;
+pub(super) const HEADER_BYTES: usize = LENGTH_BYTES + CHECKSUM_BYTES;
 
 /// Decodes the record at the beginning of `bytes`. Returns it with the bytes after it; `None` if it is
 /// incomplete or damaged.
-pub(super) fn first(bytes: &[u8]) -> Option<(ChangeRecord, &[u8])> {
+pub(super) fn decode_first(bytes: &[u8]) -> Option<(ChangeRecord, &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<LENGTH_BYTES>()?;
     let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
     let (sealed, rest) = rest.split_at_checked(length.checked_add(CHECKSUM_BYTES)?)?;
-    Some((postcard::from_bytes(unseal(sealed)?).ok()?, rest))
+    Some((postcard::from_bytes(verify_checksum(sealed)?).ok()?, rest))
 }
 
 /// A change as it is read from disk. All fields but `nodes` and `events` describe the state after the change.
@@ -62,14 +62,14 @@ pub(super) struct RecordRef<'a> {
 
 impl<'a> From<&'a Delta> for RecordRef<'a> {
     fn from(delta: &'a Delta) -> RecordRef<'a> {
-        let whole = delta.whole();
+        let snapshot = delta.snapshot();
         RecordRef {
-            applied: whole.applied(),
-            index: whole.tree().index(),
-            membership: whole.membership(),
-            alarms: whole.alarms(),
-            digest: whole.digest(),
-            len: whole.tree().len() as u64,
+            applied: snapshot.applied(),
+            index: snapshot.tree().index(),
+            membership: snapshot.membership(),
+            alarms: snapshot.alarms(),
+            digest: snapshot.digest(),
+            len: snapshot.tree().len() as u64,
             nodes: delta,
             events: delta,
             first_event: delta.first_event(),

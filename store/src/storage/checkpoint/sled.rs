@@ -18,13 +18,13 @@ use serde::{Deserialize, Serialize};
 use sled::{Batch, Db, Mode};
 
 use super::changes::ChangesFile;
-use super::faults::Faults;
-use super::files::{self, Files, NotSet};
-use super::room::{self, KEEP_FREE};
-use super::seal::{seal, unseal};
+use super::checksum::{add_checksum, verify_checksum};
+use super::error_context::ErrorContext;
+use super::files::{self, SetCurrentError, SledDir};
+use super::space::{self, LOG_RESERVE_BYTES};
 use super::tail::ChangesTail;
-use super::{Delta, ImageSpace, KEY_META, MemberIdentity, StateError, StateStore, VERSION};
-use crate::keyspace::v2::image::StoredNode;
+use super::{CheckpointSpace, Delta, KEY_META, MemberIdentity, StateError, StateStore, VERSION};
+use crate::keyspace::v2::checkpoint::StoredNode;
 use crate::keyspace::v2::{Digest, Event, Tree};
 use crate::state_machine::membership::Membership;
 use crate::state_machine::{Alarms, Machine, Position};
@@ -42,14 +42,14 @@ const BATCH_BYTES: usize = 1 << 20;
 const OPERATIONS_PER_ROUND: usize = 64;
 /// The number of attempts to open a database that was just closed and is still locked. The attempts are
 /// [`LOCK_RETRY_DELAY`] apart.
-const LOCK_TRIES: usize = 250;
-const LOCK_PAUSE: Duration = Duration::from_millis(20);
+const LOCK_ATTEMPTS: usize = 250;
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// The maximum number of databases that one process may leak. A database that could not be written is never
 /// closed (see [`with_database`]) and keeps its memory and a file descriptor until the process exits.
 const MAX_LEAKED: usize = 8;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-struct ImageMeta {
+struct CheckpointMeta {
     identity: MemberIdentity,
     applied: Position,
     index: u64,
@@ -62,7 +62,7 @@ struct ImageMeta {
 pub struct SledState {
     dir: PathBuf,
     /// The current checkpoint; `None` before the first one is written.
-    image: Option<Image>,
+    checkpoint: Option<Checkpoint>,
     /// The number of leaked databases: see [`MAX_LEAKED`].
     leaked: usize,
     /// Measures the free disk space.
@@ -70,7 +70,7 @@ pub struct SledState {
 }
 
 /// A closed database, and the file with the changes since it was written.
-struct Image {
+struct Checkpoint {
     number: u64,
     dir: PathBuf,
     changes: ChangesFile,
@@ -83,8 +83,8 @@ struct Image {
 /// An open sled database.
 struct Database {
     db: Db,
-    files: Files,
-    faults: Faults,
+    files: SledDir,
+    errors: ErrorContext,
 }
 
 impl SledState {
@@ -94,14 +94,14 @@ impl SledState {
     /// # Errors
     /// [`StateError`] if the checkpoint cannot be read or part of it is missing.
     pub fn open(dir: &Path) -> Result<SledState, StateError> {
-        std::fs::create_dir_all(dir).map_err(files::fail(dir))?;
+        std::fs::create_dir_all(dir).map_err(files::file_error(dir))?;
         let mut state =
-            SledState { dir: dir.to_owned(), image: None, leaked: 0, free_bytes: room::free_bytes };
+            SledState { dir: dir.to_owned(), checkpoint: None, leaked: 0, free_bytes: space::free_bytes };
         match files::current(dir)? {
-            Some(number) => state.image = Some(Image::open(dir, number)?),
-            None if has_unreleased_image(dir) => {
+            Some(number) => state.checkpoint = Some(Checkpoint::open(dir, number)?),
+            None if has_prerelease_checkpoint(dir) => {
                 let what = "its format predates the first release: start the member once with that release, which converts it";
-                return Err(Faults::of(dir).damaged(what));
+                return Err(ErrorContext::new(dir).damaged(what));
             }
             None => {}
         }
@@ -111,9 +111,9 @@ impl SledState {
     /// Call this once the loaded state was found to match the raft log. Removes files that are not part of
     /// the checkpoint, and logs incomplete changes, which the next write removes.
     pub fn accept(&self) {
-        let Some(image) = &self.image else { return };
-        files::remove_others(&self.dir, image.number);
-        match image.changes.tail() {
+        let Some(checkpoint) = &self.checkpoint else { return };
+        files::remove_others(&self.dir, checkpoint.number);
+        match checkpoint.changes.tail() {
             Some((path, tail @ ChangesTail { next: Some(_), .. })) => tracing::error!(
                 path = %path.display(),
                 "{tail}: the disk or another program has changed it, or power was lost before it was synced; check \
@@ -128,19 +128,19 @@ impl SledState {
     }
 
     /// Returns the error for a missing checkpoint. `why` gives the evidence that one existed.
-    pub fn missing(&self, why: &str) -> StateError {
-        files::unnamed(&self.dir, why)
+    pub fn missing_error(&self, why: &str) -> StateError {
+        files::missing_current(&self.dir, why)
     }
 
     /// Returns the error for a checkpoint that does not match the Raft log. It names the damaged record, if
     /// one is known.
-    pub fn lacking(&self, what: &str) -> StateError {
-        let tail = self.image.as_ref().and_then(|image| image.changes.tail());
+    pub fn mismatch_error(&self, what: &str) -> StateError {
+        let tail = self.checkpoint.as_ref().and_then(|checkpoint| checkpoint.changes.tail());
         let (path, flaw) = match tail {
             Some((path, tail)) => (path, format!("{tail}. ")),
             None => (&*self.dir, String::new()),
         };
-        Faults::of(path).damaged(format!("{flaw}{what}. Nothing was changed. {ADVICE}"))
+        ErrorContext::new(path).damaged(format!("{flaw}{what}. Nothing was changed. {ADVICE}"))
     }
 
     /// Discards the initial checkpoint, which must never have been used, so that another member can be
@@ -148,25 +148,25 @@ impl SledState {
     ///
     /// # Errors
     /// [`StateError`] if the directory cannot be written.
-    pub fn forget(&self) -> Result<(), StateError> {
+    pub fn discard_initial(&self) -> Result<(), StateError> {
         files::unset_current(&self.dir)
     }
 
     /// Returns whether `dir` contains a checkpoint, or possible remains of one.
-    pub fn is_in(dir: &Path) -> bool {
-        has_unreleased_image(dir) || (dir.exists() && !matches!(files::current(dir), Ok(None)))
+    pub fn exists_in(dir: &Path) -> bool {
+        has_prerelease_checkpoint(dir) || (dir.exists() && !matches!(files::current(dir), Ok(None)))
     }
 }
 
 /// Returns whether `dir` has a checkpoint in a pre-release format. Such a directory must not be mistaken for
 /// an empty one.
-fn has_unreleased_image(dir: &Path) -> bool {
+fn has_prerelease_checkpoint(dir: &Path) -> bool {
     dir.join("db").exists()
 }
 
 impl StateStore for SledState {
     fn load(&self) -> Result<Option<(MemberIdentity, Machine)>, StateError> {
-        self.image.as_ref().map(Image::load).transpose()
+        self.checkpoint.as_ref().map(Checkpoint::load).transpose()
     }
 
     /// Writes a new database and makes it the current checkpoint. This also works after a failed write. It does
@@ -175,97 +175,102 @@ impl StateStore for SledState {
         if self.leaked >= MAX_LEAKED {
             let what =
                 "too many attempts to write a checkpoint have failed; check the disk and restart this member";
-            return Err(Faults::of(&self.dir).damaged(what));
+            return Err(ErrorContext::new(&self.dir).damaged(what));
         }
         files::remove_reserved(&self.dir);
-        let needed = room::image_bytes_of(state);
+        let needed = space::checkpoint_bytes_of(state);
         if let Some(free) = (self.free_bytes)(&self.dir) {
-            room::check(&self.dir, free, needed)?;
+            space::check(&self.dir, free, needed)?;
         }
         files::check_space(&self.dir, needed)?;
-        let number = files::free_number(&self.dir)?;
-        let made = Image::make(&self.dir, number, identity, state);
-        let image = made.inspect_err(|_| {
+        let number = files::next_number(&self.dir)?;
+        let made = Checkpoint::create(&self.dir, number, identity, state);
+        let checkpoint = made.inspect_err(|_| {
             self.leaked += 1;
-            files::remove_image(&self.dir, number);
+            files::remove_checkpoint(&self.dir, number);
         })?;
         match files::set_current(&self.dir, number) {
-            Err(NotSet::Untried(error)) => {
-                files::remove_image(&self.dir, number);
+            Err(SetCurrentError::Unchanged(error)) => {
+                files::remove_checkpoint(&self.dir, number);
                 return Err(error);
             }
-            Err(NotSet::Unknown(error)) => {
+            Err(SetCurrentError::Unknown(error)) => {
                 // After a crash the new checkpoint may be the current one, so changes to the old one could be
                 // lost.
-                if let Some(old) = &mut self.image {
+                if let Some(old) = &mut self.checkpoint {
                     old.failed = true;
                 }
                 return Err(error);
             }
             Ok(()) => {}
         }
-        self.image = Some(image);
+        self.checkpoint = Some(checkpoint);
         files::remove_others(&self.dir, number);
         Ok(())
     }
 
     fn write(&mut self, delta: &Delta) -> Result<(), StateError> {
-        let missing = || Faults::of(&self.dir).damaged("a change was written before the first checkpoint");
-        let image = self.image.as_mut().ok_or_else(missing)?;
-        if image.failed || !image.changes.is_whole() {
-            let faults = Faults::of(&image.dir);
-            return Err(faults.damaged("an earlier write failed; the checkpoint must be rewritten"));
+        let missing =
+            || ErrorContext::new(&self.dir).damaged("a change was written before the first checkpoint");
+        let checkpoint = self.checkpoint.as_mut().ok_or_else(missing)?;
+        if checkpoint.failed || !checkpoint.changes.is_appendable() {
+            let errors = ErrorContext::new(&checkpoint.dir);
+            return Err(errors.damaged("an earlier write failed; the checkpoint must be rewritten"));
         }
         let free = (self.free_bytes)(&self.dir).unwrap_or(u64::MAX);
-        image.changes.push(delta, free.saturating_sub(KEEP_FREE))
+        checkpoint.changes.push(delta, free.saturating_sub(LOG_RESERVE_BYTES))
     }
 
-    fn takes_changes(&self) -> bool {
-        self.image.as_ref().is_some_and(|image| !image.failed && image.changes.is_whole())
+    fn accepts_deltas(&self) -> bool {
+        self.checkpoint
+            .as_ref()
+            .is_some_and(|checkpoint| !checkpoint.failed && checkpoint.changes.is_appendable())
     }
 
-    fn usage(&self) -> ImageSpace {
-        let (image, changes) =
-            self.image.as_ref().map_or((0, 0), |image| (image.size, image.changes.length()));
-        ImageSpace { image, changes, free: (self.free_bytes)(&self.dir).unwrap_or(u64::MAX) }
+    fn usage(&self) -> CheckpointSpace {
+        let (database, changes) = self
+            .checkpoint
+            .as_ref()
+            .map_or((0, 0), |checkpoint| (checkpoint.size, checkpoint.changes.length()));
+        CheckpointSpace { database, changes, free: (self.free_bytes)(&self.dir).unwrap_or(u64::MAX) }
     }
 
     fn sync(&mut self) -> Result<(), StateError> {
-        let Some(image) = &mut self.image else { return Ok(()) };
+        let Some(checkpoint) = &mut self.checkpoint else { return Ok(()) };
         // After a failed sync the kernel may have dropped data that it could not write.
-        let synced = image.changes.sync();
-        image.failed |= synced.is_err();
+        let synced = checkpoint.changes.sync();
+        checkpoint.failed |= synced.is_err();
         synced
     }
 }
 
-impl Image {
-    fn open(dir: &Path, number: u64) -> Result<Image, StateError> {
+impl Checkpoint {
+    fn open(dir: &Path, number: u64) -> Result<Checkpoint, StateError> {
         let changes_file = files::changes_file(dir, number);
-        let dir = files::image_dir(dir, number);
+        let dir = files::checkpoint_dir(dir, number);
         if !dir.is_dir() {
             return Err(files::missing(&dir, "the file `current` names it as the current checkpoint"));
         }
         let changes = ChangesFile::open(&changes_file)?;
         let size = files::size(&dir)?;
-        Ok(Image { number, dir, changes, size, failed: false })
+        Ok(Checkpoint { number, dir, changes, size, failed: false })
     }
 
     /// Writes a new checkpoint durably. It is not the current one yet.
-    fn make(
+    fn create(
         dir: &Path,
         number: u64,
         identity: MemberIdentity,
         state: &Snapshot,
-    ) -> Result<Image, StateError> {
-        with_database(&files::image_dir(dir, number), |database| database.fill(identity, state))?;
+    ) -> Result<Checkpoint, StateError> {
+        with_database(&files::checkpoint_dir(dir, number), |database| database.fill(identity, state))?;
         ChangesFile::create(&files::changes_file(dir, number))?;
-        Image::open(dir, number)
+        Checkpoint::open(dir, number)
     }
 
     /// Reads the database and applies all changes to it.
     fn load(&self) -> Result<(MemberIdentity, Machine), StateError> {
-        let faults = Faults::of(&self.dir);
+        let errors = ErrorContext::new(&self.dir);
         let records = self.changes.read()?;
         let (meta, mut nodes, mut events) = with_database(&self.dir, Database::content)?;
         let mut meta = meta;
@@ -278,7 +283,7 @@ impl Image {
             }
             events.extend(record.events.into_iter().map(|event| (event.index(), event)));
             events = events.split_off(&record.first_event);
-            meta = ImageMeta {
+            meta = CheckpointMeta {
                 identity: meta.identity,
                 applied: record.applied,
                 index: record.index,
@@ -288,11 +293,11 @@ impl Image {
             };
         }
         let tree = Tree::from_stored(meta.index, nodes, events.into_values());
-        let tree = tree.map_err(|error| faults.damaged(error.to_string()))?;
+        let tree = tree.map_err(|error| errors.damaged(error.to_string()))?;
         let machine = Machine::new(tree, meta.membership, meta.alarms, meta.applied);
         let (found, wanted) = (machine.digest(), meta.digest);
         if found != wanted {
-            return Err(StateError::Digest { dir: faults.dir().display().to_string(), found, wanted });
+            return Err(StateError::Digest { dir: errors.dir().display().to_string(), found, wanted });
         }
         Ok((meta.identity, machine))
     }
@@ -305,7 +310,7 @@ fn with_database<T>(
     work: impl FnOnce(&Database) -> Result<T, StateError>,
 ) -> Result<T, StateError> {
     let mut kept = None;
-    let done = Faults::of(dir).guard(|| {
+    let done = ErrorContext::new(dir).catch_panic(|| {
         let database = Database::open(dir)?;
         kept = Some(database.db.clone());
         work(&database)
@@ -319,10 +324,10 @@ fn with_database<T>(
 /// Opens a database. If it was just closed, sled's threads may hold its lock a moment longer, so this waits
 /// for it.
 fn open_unlocked(config: &sled::Config) -> sled::Result<Db> {
-    for _ in 0..LOCK_TRIES {
+    for _ in 0..LOCK_ATTEMPTS {
         match config.open() {
             Err(sled::Error::Io(error)) if error.to_string().contains("could not acquire lock") => {
-                std::thread::sleep(LOCK_PAUSE);
+                std::thread::sleep(LOCK_RETRY_DELAY);
             }
             opened => return opened,
         }
@@ -331,24 +336,24 @@ fn open_unlocked(config: &sled::Config) -> sled::Result<Db> {
 }
 
 /// The content of a checkpoint's database: metadata, nodes by path, events by index.
-type ImageContent = (ImageMeta, BTreeMap<String, StoredNode>, BTreeMap<u64, Event>);
+type CheckpointContent = (CheckpointMeta, BTreeMap<String, StoredNode>, BTreeMap<u64, Event>);
 
 impl Database {
     fn open(dir: &Path) -> Result<Database, StateError> {
-        let (files, faults) = (Files::prepare(dir)?, Faults::of(dir));
+        let (files, errors) = (SledDir::prepare(dir)?, ErrorContext::new(dir));
         let config = sled::Config::new()
             .path(dir)
             .cache_capacity(CACHE_BYTES)
             .mode(Mode::LowSpace)
             .flush_every_ms(None);
-        let db = open_unlocked(&config).map_err(|source| faults.engine(source))?;
+        let db = open_unlocked(&config).map_err(|source| errors.engine(source))?;
         files.sync()?;
-        Ok(Database { db, files, faults })
+        Ok(Database { db, files, errors })
     }
 
     /// Writes the state into an empty database and makes it durable.
     fn fill(&self, identity: MemberIdentity, state: &Snapshot) -> Result<(), StateError> {
-        let meta = ImageMeta {
+        let meta = CheckpointMeta {
             identity,
             applied: state.applied(),
             index: state.tree().index(),
@@ -356,47 +361,47 @@ impl Database {
             alarms: state.alarms().clone(),
             digest: state.digest(),
         };
-        self.put_all(state, &meta).map_err(|source| self.faults.engine(source))?;
+        self.put_all(state, &meta).map_err(|source| self.errors.engine(source))?;
         self.files.sync()
     }
 
-    fn put_all(&self, state: &Snapshot, meta: &ImageMeta) -> sled::Result<()> {
-        let mut filler = ImageFiller::new(&self.db);
-        state.tree().for_each(&mut |path, node| filler.put(node_key(path), encode(&node)))?;
+    fn put_all(&self, state: &Snapshot, meta: &CheckpointMeta) -> sled::Result<()> {
+        let mut writer = BatchWriter::new(&self.db);
+        state.tree().for_each(&mut |path, node| writer.put(node_key(path), encode(&node)))?;
         for event in state.tree().events() {
-            filler.put(event_key(event.index()), seal(&encode(&**event)))?;
+            writer.put(event_key(event.index()), add_checksum(&encode(&**event)))?;
         }
-        filler.put(KEY_META.to_vec(), meta.encode())?;
-        filler.write()?;
+        writer.put(KEY_META.to_vec(), meta.encode())?;
+        writer.write()?;
         self.db.flush().map(drop)
     }
 
-    fn meta(&self) -> Result<ImageMeta, StateError> {
-        let stored = self.db.get(KEY_META).map_err(|source| self.faults.engine(source))?;
+    fn meta(&self) -> Result<CheckpointMeta, StateError> {
+        let stored = self.db.get(KEY_META).map_err(|source| self.errors.engine(source))?;
         match stored.as_deref().and_then(<[u8]>::split_first) {
-            Some((&VERSION, sealed)) => unseal(sealed)
+            Some((&VERSION, sealed)) => verify_checksum(sealed)
                 .and_then(|body| postcard::from_bytes(body).ok())
-                .ok_or_else(|| self.faults.damaged("its metadata is unreadable")),
-            Some((&other, _)) => Err(self.faults.version(other)),
-            None => Err(self.faults.damaged("its metadata is missing")),
+                .ok_or_else(|| self.errors.damaged("its metadata is unreadable")),
+            Some((&other, _)) => Err(self.errors.version(other)),
+            None => Err(self.errors.damaged("its metadata is missing")),
         }
     }
 
-    fn content(&self) -> Result<ImageContent, StateError> {
-        let engine = |source| self.faults.engine(source);
+    fn content(&self) -> Result<CheckpointContent, StateError> {
+        let engine = |source| self.errors.engine(source);
         let mut nodes = BTreeMap::new();
         for item in self.db.scan_prefix(b"n") {
             let (key, value) = item.map_err(engine)?;
             let path = String::from_utf8_lossy(&key[1..]).into_owned();
             let node = postcard::from_bytes(&value);
-            let node = node.map_err(|_| self.faults.damaged(format!("{path} is unreadable")))?;
+            let node = node.map_err(|_| self.errors.damaged(format!("{path} is unreadable")))?;
             nodes.insert(path, node);
         }
         let mut events = BTreeMap::new();
         for item in self.db.scan_prefix(b"e") {
             let (_, value) = item.map_err(engine)?;
-            let event = unseal(&value).and_then(|event| postcard::from_bytes(event).ok());
-            let event: Event = event.ok_or_else(|| self.faults.damaged("an event is unreadable"))?;
+            let event = verify_checksum(&value).and_then(|event| postcard::from_bytes(event).ok());
+            let event: Event = event.ok_or_else(|| self.errors.damaged("an event is unreadable"))?;
             events.insert(event.index(), event);
         }
         Ok((self.meta()?, nodes, events))
@@ -404,16 +409,16 @@ impl Database {
 }
 
 /// Writes to a database in batches.
-struct ImageFiller<'a> {
+struct BatchWriter<'a> {
     db: &'a Db,
     batch: Batch,
     operations: usize,
     bytes: usize,
 }
 
-impl ImageFiller<'_> {
-    fn new(db: &Db) -> ImageFiller<'_> {
-        ImageFiller { db, batch: Batch::default(), operations: 0, bytes: 0 }
+impl BatchWriter<'_> {
+    fn new(db: &Db) -> BatchWriter<'_> {
+        BatchWriter { db, batch: Batch::default(), operations: 0, bytes: 0 }
     }
 
     fn put(&mut self, key: Vec<u8>, value: Vec<u8>) -> sled::Result<()> {
@@ -427,7 +432,7 @@ impl ImageFiller<'_> {
     /// frees a few at every 128th access. A batch is a single access, however large, so without these calls
     /// the old pages would accumulate.
     fn write(&mut self) -> sled::Result<()> {
-        let ImageFiller { batch, operations, .. } = std::mem::replace(self, ImageFiller::new(self.db));
+        let BatchWriter { batch, operations, .. } = std::mem::replace(self, BatchWriter::new(self.db));
         self.db.apply_batch(batch)?;
         for _ in 0..=operations / OPERATIONS_PER_ROUND {
             sled::pin().flush();
@@ -436,9 +441,9 @@ impl ImageFiller<'_> {
     }
 }
 
-impl ImageMeta {
+impl CheckpointMeta {
     fn encode(&self) -> Vec<u8> {
-        [&[VERSION], seal(&encode(self)).as_slice()].concat()
+        [&[VERSION], add_checksum(&encode(self)).as_slice()].concat()
     }
 }
 

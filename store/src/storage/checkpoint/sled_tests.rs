@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use weft_test_support::wait::PATIENCE;
+use weft_test_support::wait::TIMEOUT;
 
 use super::*;
 use crate::keyspace::v2::TreeOp;
@@ -28,12 +28,12 @@ fn set(path: String, value: String) -> TreeOp {
 
 /// The checkpoint on disk and the one in memory both match the machine over many random changes and restarts.
 #[test]
-fn image_and_deltas_match_the_machine_also_after_a_restart() {
+fn checkpoint_with_deltas_matches_the_state_machine_after_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let identity = MemberIdentity { cluster_id: 1, member_id: 2 };
     let mut live = machine();
-    let mut double = MemState::default();
-    double.replace(identity, &live.freeze()).unwrap();
+    let mut in_memory = MemState::default();
+    in_memory.replace(identity, &live.freeze()).unwrap();
     open(dir.path()).replace(identity, &live.freeze()).unwrap();
     live.tree.take_dirty();
     for round in 0u64..20 {
@@ -55,7 +55,7 @@ fn image_and_deltas_match_the_machine_also_after_a_restart() {
             live.applied.index += 1;
         }
         let delta = Delta::take(&mut live, since);
-        double.write(&delta).unwrap();
+        in_memory.write(&delta).unwrap();
         {
             let mut sled = open(dir.path());
             sled.write(&delta).unwrap();
@@ -64,7 +64,7 @@ fn image_and_deltas_match_the_machine_also_after_a_restart() {
         let (who, loaded) = open(dir.path()).load().unwrap().unwrap();
         assert_eq!(who, identity);
         assert_eq!(loaded.snapshot(), live.snapshot(), "round {round}");
-        assert_eq!(double.load().unwrap().unwrap().1.snapshot(), live.snapshot());
+        assert_eq!(in_memory.load().unwrap().unwrap().1.snapshot(), live.snapshot());
     }
     let other = machine();
     open(dir.path()).replace(identity, &other.freeze()).unwrap();
@@ -104,11 +104,11 @@ fn the_history_is_stored() {
 }
 
 #[test]
-fn images_of_other_versions_are_refused() {
+fn checkpoints_of_other_versions_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("db"), "").unwrap();
     let refused = SledState::open(dir.path()).err().unwrap().to_string();
-    assert!(SledState::is_in(dir.path()) && refused.contains("predates the first release"), "{refused}");
+    assert!(SledState::exists_in(dir.path()) && refused.contains("predates the first release"), "{refused}");
     let dir = tempfile::tempdir().unwrap();
     let mut state = open(dir.path());
     state.replace(IDENTITY, &machine().freeze()).unwrap();
@@ -138,14 +138,14 @@ fn an_unfinished_snapshot_of_the_index_is_removed() {
 /// After a failed write, further deltas are rejected because they would leave a gap. A new checkpoint can
 /// still be written.
 #[test]
-fn after_a_failed_write_a_new_image_takes_its_place() {
+fn new_checkpoint_recovers_from_a_failed_write() {
     let dir = tempfile::tempdir().unwrap();
     let mut live = machine();
     let mut state = open(dir.path());
     state.replace(IDENTITY, &live.freeze()).unwrap();
     live.tree.take_dirty();
     state.write(&change(&mut live, 10)).unwrap();
-    state.image.as_mut().unwrap().failed = true;
+    state.checkpoint.as_mut().unwrap().failed = true;
     let refused = state.write(&change(&mut live, 1)).unwrap_err().to_string();
     assert!(refused.contains("must be rewritten"), "{refused}");
     state.replace(IDENTITY, &live.freeze()).unwrap();
@@ -164,14 +164,14 @@ fn a_failure_to_write_current_changes_nothing() {
     let mut state = open(dir.path());
     state.replace(IDENTITY, &live.freeze()).unwrap();
     live.tree.take_dirty();
-    let in_the_way = dir.path().join("current.new");
-    std::fs::create_dir(&in_the_way).unwrap();
+    let blocker = dir.path().join("current.new");
+    std::fs::create_dir(&blocker).unwrap();
     state.write(&change(&mut live, 10)).unwrap();
     assert!(state.replace(IDENTITY, &live.freeze()).is_err());
     assert!(!dir.path().join("image-2").exists() && !dir.path().join("changes-2").exists());
     state.write(&change(&mut live, 10)).unwrap();
     assert_eq!(state.load().unwrap().unwrap().1.snapshot(), live.snapshot());
-    std::fs::remove_dir(&in_the_way).unwrap();
+    std::fs::remove_dir(&blocker).unwrap();
     // The process was killed while it checked for space, which stays reserved.
     std::fs::write(dir.path().join("room"), b"taken").unwrap();
     state.free_bytes = |dir| Some(if dir.join("room").exists() { 0 } else { u64::MAX });
@@ -180,21 +180,21 @@ fn a_failure_to_write_current_changes_nothing() {
 
 /// The changes do not grow without limit: a new checkpoint replaces the old one and its changes.
 #[test]
-fn many_changes_become_a_new_image() {
+fn large_changes_file_triggers_a_rewrite() {
     let dir = tempfile::tempdir().unwrap();
     let mut live = machine();
     let mut state = open(dir.path());
     state.replace(IDENTITY, &live.freeze()).unwrap();
     live.tree.take_dirty();
     // Report little free space, so that a rewrite is due early.
-    state.free_bytes = |_| Some(KEEP_FREE + (6 << 20));
+    state.free_bytes = |_| Some(LOG_RESERVE_BYTES + (6 << 20));
     let (mut longest, mut renewed) = (0, 0);
     for _ in 0..80 {
         state.write(&change(&mut live, 1000)).unwrap();
         longest = longest.max(state.usage().changes);
-        if state.has_grown() {
+        if state.needs_rewrite() {
             state.replace(IDENTITY, &live.freeze()).unwrap();
-            assert!(!state.has_grown());
+            assert!(!state.needs_rewrite());
             renewed += 1;
         }
     }
@@ -267,8 +267,8 @@ fn a_full_disk_keeps_the_stored_state_and_writing_resumes_with_free_space() {
         assert!(error.is_full(), "there is no space for another checkpoint either: {error}");
         assert!(state.load().unwrap().unwrap().1.snapshot() == written);
         std::fs::remove_file(ballast).unwrap();
-        assert!(state.takes_changes());
-        state.write(&Delta::take(&mut live, stored.tree.index()).with(paths)).unwrap();
+        assert!(state.accepts_deltas());
+        state.write(&Delta::take(&mut live, stored.tree.index()).with_earlier_paths(paths)).unwrap();
         assert!(state.load().unwrap().unwrap().1.snapshot() == live.snapshot());
         state.replace(IDENTITY, &live.freeze()).unwrap();
         state.write(&change(&mut live, 3)).unwrap();
@@ -279,7 +279,7 @@ fn a_full_disk_keeps_the_stored_state_and_writing_resumes_with_free_space() {
 /// The reserve for the log is never used, and no checkpoint is started that would not fit.
 #[test]
 #[ignore = "needs root: tests/run"]
-fn the_image_leaves_space_for_the_log() {
+fn checkpoint_leaves_space_for_the_log() {
     on_tmpfs("size=64m", |disk| {
         let dir = disk.join("image");
         let mut live = machine();
@@ -291,8 +291,8 @@ fn the_image_leaves_space_for_the_log() {
             error.contains("no space left except the 16 MiB that are reserved for the raft log"),
             "{error}"
         );
-        let free = room::free_bytes(disk).unwrap();
-        assert!((KEEP_FREE..KEEP_FREE + (4 << 20)).contains(&free), "{free}");
+        let free = space::free_bytes(disk).unwrap();
+        assert!((LOG_RESERVE_BYTES..LOG_RESERVE_BYTES + (4 << 20)).contains(&free), "{free}");
         assert!(state.load().unwrap().unwrap().1.snapshot() == written);
         let error = state.replace(IDENTITY, &live.freeze()).unwrap_err();
         assert!(error.is_full() && error.to_string().contains("MiB are free"), "{error}");
@@ -304,7 +304,7 @@ fn the_image_leaves_space_for_the_log() {
 /// repeated.
 #[test]
 #[ignore = "needs root: tests/run"]
-fn failed_attempts_leave_nothing() {
+fn failed_rewrites_leak_no_files_or_descriptors() {
     fn open_files(disk: &Path) -> usize {
         let files = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
         files.filter(|file| std::fs::read_link(file.path()).is_ok_and(|to| to.starts_with(disk))).count()
@@ -330,7 +330,7 @@ fn failed_attempts_leave_nothing() {
 
 /// The size estimate is never too low, and not so high that checkpoints are rejected needlessly.
 #[test]
-fn the_size_of_an_image_is_estimated() {
+fn checkpoint_size_estimate_is_a_close_upper_bound() {
     for (keys, bytes) in [(20_000, 20), (5000, 1000), (800, 10_000), (100, 100_000), (12, 1 << 20)] {
         let dir = tempfile::tempdir().unwrap();
         let mut live = machine();
@@ -339,7 +339,7 @@ fn the_size_of_an_image_is_estimated() {
         }
         let mut state = open(dir.path());
         state.replace(IDENTITY, &live.freeze()).unwrap();
-        let (taken, estimate) = (state.usage().image, room::image_bytes_of(&live.freeze()));
+        let (taken, estimate) = (state.usage().database, space::checkpoint_bytes_of(&live.freeze()));
         assert!(
             (taken..taken * 3).contains(&estimate),
             "{keys} of {bytes}: {taken} bytes, estimate {estimate}"
@@ -354,7 +354,7 @@ fn the_size_of_an_image_is_estimated() {
 fn a_flipped_bit_gives_an_existing_state_or_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let mut live = machine();
-    let mut right = vec![live.snapshot()];
+    let mut valid_states = vec![live.snapshot()];
     {
         let mut state = open(dir.path());
         state.replace(IDENTITY, &live.freeze()).unwrap();
@@ -367,7 +367,7 @@ fn a_flipped_bit_gives_an_existing_state_or_an_error() {
                 live.applied.index += 1;
             }
             state.write(&Delta::take(&mut live, since)).unwrap();
-            right.push(live.snapshot());
+            valid_states.push(live.snapshot());
         }
         state.sync().unwrap();
     }
@@ -398,12 +398,12 @@ fn a_flipped_bit_gives_an_existing_state_or_an_error() {
             });
             let _ = sender.send(loaded.map(|found| found.map(|(_, machine)| machine.snapshot())));
         });
-        let loaded = receiver.recv_timeout(PATIENCE);
+        let loaded = receiver.recv_timeout(TIMEOUT);
         let what = format!("bit {bit} of {}", file.display());
         match loaded.unwrap_or_else(|error| panic!("{what}: {error}")) {
             Ok(found) => {
                 let found = found.unwrap_or_else(|| panic!("{what}: nothing is found"));
-                assert!(right.contains(&found), "{what}: a wrong state");
+                assert!(valid_states.contains(&found), "{what}: a wrong state");
                 kept += 1;
             }
             Err(error) => {

@@ -8,7 +8,7 @@
 
 use std::fmt;
 
-use super::record::{HEAD_BYTES, first};
+use super::record::{HEADER_BYTES, decode_first};
 use crate::state_machine::Position;
 
 /// The search for records after a damaged one reads at most this many bytes for each byte of the file.
@@ -32,9 +32,11 @@ impl ChangesTail {
     pub(super) fn find(bytes: &[u8], offset: usize, applied: Position) -> Option<ChangesTail> {
         let rest = bytes.get(offset..).filter(|rest| !rest.is_empty())?;
         let follows = |at: &usize| {
-            rest.get(*at..).and_then(first).is_some_and(|(record, _)| record.applied.index >= applied.index)
+            rest.get(*at..)
+                .and_then(decode_first)
+                .is_some_and(|(record, _)| record.applied.index >= applied.index)
         };
-        let stated = head(rest).map(|length| HEAD_BYTES + length).filter(follows);
+        let stated = body_length(rest).map(|length| HEADER_BYTES + length).filter(follows);
         let next = stated.or_else(|| search(rest, applied).find(follows)).map(|at| offset + at);
         Some(ChangesTail { offset, bytes: rest.len(), next })
     }
@@ -58,9 +60,9 @@ impl fmt::Display for ChangesTail {
 }
 
 /// Returns the body length from a record's header, if the body fits into `bytes`.
-fn head(bytes: &[u8]) -> Option<usize> {
+fn body_length(bytes: &[u8]) -> Option<usize> {
     let length = usize::try_from(u32::from_be_bytes(*bytes.first_chunk()?)).ok()?;
-    (length <= bytes.len().checked_sub(HEAD_BYTES)?).then_some(length)
+    (length <= bytes.len().checked_sub(HEADER_BYTES)?).then_some(length)
 }
 
 /// Returns the offsets at which a record may begin: the length must fit, and the log position in the body
@@ -68,12 +70,13 @@ fn head(bytes: &[u8]) -> Option<usize> {
 fn search(bytes: &[u8], applied: Position) -> impl Iterator<Item = usize> {
     let mut budget = bytes.len().saturating_mul(SEARCH_FACTOR);
     (1..bytes.len()).filter(move |&at| {
-        let Some(length) = head(&bytes[at..]) else { return false };
-        let body = &bytes[at + HEAD_BYTES..][..length];
+        let Some(length) = body_length(&bytes[at..]) else { return false };
+        let body = &bytes[at + HEADER_BYTES..][..length];
         let position = postcard::take_from_bytes::<Position>(body);
-        let may = position.is_ok_and(|(position, _)| position.index >= applied.index && length <= budget);
-        budget -= if may { length } else { 0 };
-        may
+        let is_candidate =
+            position.is_ok_and(|(position, _)| position.index >= applied.index && length <= budget);
+        budget -= if is_candidate { length } else { 0 };
+        is_candidate
     })
 }
 
@@ -146,7 +149,7 @@ mod tests {
         let bytes = (1_u32 << 19).to_be_bytes().repeat(1 << 18);
         let mut checked = 0;
         for at in search(&bytes, Position::default()) {
-            checked += head(&bytes[at..]).unwrap();
+            checked += body_length(&bytes[at..]).unwrap();
         }
         assert!(checked > bytes.len() && checked <= SEARCH_FACTOR * bytes.len(), "{checked}");
     }

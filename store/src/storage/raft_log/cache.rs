@@ -20,10 +20,10 @@ pub(super) struct Cache {
 impl Cache {
     /// Adds entries, which replace the existing ones from the first new index on. Only entries before
     /// `first_unsynced` are on disk and may be evicted.
-    pub(super) fn add(&mut self, entries: Vec<Entry>, saved: u64) {
+    pub(super) fn add(&mut self, entries: Vec<Entry>, first_unsynced: u64) {
         if let Some(first) = entries.first() {
             while self.entries.back().is_some_and(|last| last.index >= first.index) {
-                self.forget(VecDeque::pop_back);
+                self.evict(VecDeque::pop_back);
             }
         }
         for entry in entries {
@@ -31,15 +31,15 @@ impl Cache {
             self.entries.push_back(entry);
         }
         let is_full = |cache: &Self| cache.entries.len() > MAX_ENTRIES || cache.bytes > MAX_BYTES;
-        while is_full(self) && self.first().is_some_and(|first| first < saved) {
-            self.forget(VecDeque::pop_front);
+        while is_full(self) && self.first().is_some_and(|first| first < first_unsynced) {
+            self.evict(VecDeque::pop_front);
         }
     }
 
     /// Removes entries up to and including `index`.
     pub(super) fn drop_to(&mut self, index: u64) {
         while self.first().is_some_and(|first| first <= index) {
-            self.forget(VecDeque::pop_front);
+            self.evict(VecDeque::pop_front);
         }
     }
 
@@ -49,13 +49,13 @@ impl Cache {
     }
 
     /// The entries from `index` on; none if that entry is not cached.
-    pub(super) fn from(&self, index: u64) -> impl Iterator<Item = &Entry> {
+    pub(super) fn iter_from(&self, index: u64) -> impl Iterator<Item = &Entry> {
         let skipped = self.first().and_then(|first| usize::try_from(index.checked_sub(first)?).ok());
         let at = skipped.map_or(self.entries.len(), |skipped| skipped.min(self.entries.len()));
         self.entries.range(at..)
     }
 
-    fn forget(&mut self, pop: fn(&mut VecDeque<Entry>) -> Option<Entry>) {
+    fn evict(&mut self, pop: fn(&mut VecDeque<Entry>) -> Option<Entry>) {
         if let Some(entry) = pop(&mut self.entries) {
             self.bytes -= entry.data.len();
         }

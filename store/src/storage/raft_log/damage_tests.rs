@@ -8,7 +8,7 @@ use raft::eraftpb::Entry;
 
 use super::disk::OsDisk;
 use super::engine::{EngineLog, Sizes};
-use super::power_tests::{LogModel, LogOperation, carry_out, workload};
+use super::power_tests::{LogModel, LogOperation, execute, workload};
 use super::test_disk::{TestDisk, temp_dir};
 use super::{LogError, LogStore as _};
 use crate::state_machine::Position;
@@ -41,7 +41,7 @@ fn is_appended(path: &Path) -> bool {
 
 /// Builds a log with several `.raftlog` and `.rewrite` files, as left by a member that shut down cleanly or
 /// was killed.
-fn written(killed: bool) -> (tempfile::TempDir, LogModel) {
+fn build_log(killed: bool) -> (tempfile::TempDir, LogModel) {
     for seed in 1.. {
         let dir = temp_dir();
         let mut log = open(dir.path()).unwrap();
@@ -51,9 +51,9 @@ fn written(killed: bool) -> (tempfile::TempDir, LogModel) {
             calls.pop();
         }
         for call in &calls {
-            carry_out(&mut log, call).unwrap();
+            execute(&mut log, call).unwrap();
         }
-        let model = LogModel::of(&log);
+        let model = LogModel::from_log(&log);
         let moved =
             fs::metadata(dir.path().join("0000000000000001.rewrite")).is_ok_and(|file| file.len() > 100);
         if !moved || log_files(dir.path()).len() < 5 {
@@ -96,7 +96,7 @@ fn flip_bytes(dir: &Path, every: usize, mut check: impl FnMut(Result<EngineLog, 
     }
 }
 
-fn names(error: &LogError, file: &Path, at: usize) {
+fn assert_error_locates_damage(error: &LogError, file: &Path, at: usize) {
     let LogError::Damaged { path, offset: Some(offset), .. } = error else {
         panic!("byte {at} of {}: {error}", file.display())
     };
@@ -108,7 +108,7 @@ fn names(error: &LogError, file: &Path, at: usize) {
 /// still remove. After the restart the member would acknowledge it, because it is in the log.
 #[test]
 fn a_start_syncs_the_last_file() {
-    let (dir, _) = written(false);
+    let (dir, _) = build_log(false);
     let last = log_files(dir.path()).into_iter().rfind(|path| is_appended(path)).unwrap();
     let disk = TestDisk::default();
     let _log = EngineLog::open_on(disk.clone(), dir.path(), SIZES).unwrap();
@@ -116,13 +116,13 @@ fn a_start_syncs_the_last_file() {
 }
 
 #[test]
-fn a_log_that_was_closed_loses_nothing_to_any_changed_byte() {
-    let (dir, model) = written(false);
+fn corrupt_byte_in_a_closed_log_is_detected_or_harmless() {
+    let (dir, model) = build_log(false);
     flip_bytes(dir.path(), 1, |opened, file, at| match opened {
-        Err(error) => names(&error, file, at),
+        Err(error) => assert_error_locates_damage(&error, file, at),
         // The last record repeats the hard state, and is the only one that may be lost.
         Ok(log) => {
-            assert_eq!(LogModel::of(&log).entries, model.entries, "byte {at} of {}", file.display());
+            assert_eq!(LogModel::from_log(&log).entries, model.entries, "byte {at} of {}", file.display());
             assert!(log.report().repairs.iter().any(|repair| repair.path == file && repair.torn));
         }
     });
@@ -130,11 +130,11 @@ fn a_log_that_was_closed_loses_nothing_to_any_changed_byte() {
 
 #[test]
 fn a_log_of_a_killed_member_reports_every_loss() {
-    let (dir, model) = written(true);
+    let (dir, model) = build_log(true);
     flip_bytes(dir.path(), 3, |opened, file, at| match opened {
-        Err(error) => names(&error, file, at),
+        Err(error) => assert_error_locates_damage(&error, file, at),
         Ok(log) => {
-            let found = LogModel::of(&log);
+            let found = LogModel::from_log(&log);
             let torn = log.report().repairs.iter().any(|repair| repair.path == file && repair.torn);
             let harmless = found == model;
             assert!(harmless || torn, "byte {at} of {}: a silent loss", file.display());
@@ -145,7 +145,7 @@ fn a_log_of_a_killed_member_reports_every_loss() {
 
 #[test]
 fn a_truncated_or_missing_file_is_damage_unless_it_is_the_last_one() {
-    let (dir, model) = written(false);
+    let (dir, model) = build_log(false);
     let files = log_files(dir.path());
     let appended: Vec<&PathBuf> = files.iter().filter(|path| is_appended(path)).collect();
     let (last, earlier) = appended.split_last().unwrap();
@@ -154,7 +154,7 @@ fn a_truncated_or_missing_file_is_damage_unless_it_is_the_last_one() {
         let copied = copy(dir.path());
         let cut = copied.path().join(file.file_name().unwrap());
         fs::File::options().write(true).open(&cut).unwrap().set_len(len - 1).unwrap();
-        names(&open(copied.path()).err().unwrap(), &cut, usize::try_from(len).unwrap());
+        assert_error_locates_damage(&open(copied.path()).err().unwrap(), &cut, usize::try_from(len).unwrap());
     }
     for file in &earlier[1..] {
         let copied = copy(dir.path());
@@ -172,11 +172,11 @@ fn a_truncated_or_missing_file_is_damage_unless_it_is_the_last_one() {
     let [repair] = &log.report().repairs[..] else { panic!("{:?}", log.report()) };
     let end = repair.end.unwrap();
     assert!(repair.torn && repair.path == cut && end + repair.dropped == bytes.len() as u64 - 1);
-    assert_eq!(LogModel::of(&log).entries, model.entries);
+    assert_eq!(LogModel::from_log(&log).entries, model.entries);
 }
 
 #[test]
-fn entries_without_their_start_are_damage() {
+fn missing_start_position_is_reported_as_damage() {
     let dir = temp_dir();
     let mut log = EngineLog::open_on(OsDisk, dir.path(), Sizes { purge: 1 << 30, ..SIZES }).unwrap();
     log.reset(Position { index: 3, term: 1 }, None).unwrap();
@@ -195,11 +195,11 @@ fn entries_without_their_start_are_damage() {
 
 #[test]
 fn a_log_can_be_written_to_after_a_torn_tail_was_removed() {
-    let (dir, model) = written(true);
+    let (dir, model) = build_log(true);
     let last =
         log_files(dir.path()).into_iter().rfind(|path| path.to_string_lossy().ends_with(".raftlog")).unwrap();
     let mut log = open(dir.path()).unwrap();
-    assert_eq!(LogModel::of(&log), model);
+    assert_eq!(LogModel::from_log(&log), model);
     let next = Entry { index: log.last_index() + 1, term: 90, ..Default::default() };
     log.append(vec![next.clone()], None, true).unwrap();
     drop(log);

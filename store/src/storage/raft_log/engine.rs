@@ -88,7 +88,7 @@ struct StaleData {
 
 impl StaleData {
     /// Adds the commands that delete the stale data to `batch`.
-    fn drop(&self, generation: u64, batch: &mut LogBatch) {
+    fn add_deletions(&self, generation: u64, batch: &mut LogBatch) {
         for &old in &self.generations {
             batch.add_command(old, Command::Clean);
         }
@@ -100,19 +100,19 @@ impl StaleData {
 
 /// Called when the disk is too full for a write. May free disk space or wait for it. Returns whether to retry
 /// the write.
-pub type WhenFull = Box<dyn FnMut() -> bool + Send>;
+pub type DiskFullHandler = Box<dyn FnMut() -> bool + Send>;
 
 /// The raft log of one member, on disk.
 pub struct EngineLog<D: Disk = OsDisk> {
     engine: Arc<Engine<LogFiles<D>>>,
     files: LogFiles<D>,
-    when_full: WhenFull,
+    on_disk_full: DiskFullHandler,
     report: ScanReport,
     dir: String,
     generation: u64,
     hard_state: HardState,
     /// The hard state has changed and is not in the engine yet.
-    unwritten: bool,
+    hard_state_dirty: bool,
     /// The last record contains data that must not be lost, so [`EngineLog::close`] must write another one
     /// after it.
     needs_end_record: bool,
@@ -134,7 +134,8 @@ pub(super) struct LogReader<D: Disk> {
 impl<D: Disk> LogReader<D> {
     /// The term of an entry, if it is there.
     pub(super) fn term(&self, index: u64) -> Result<Option<u64>, LogError> {
-        let entry = self.engine.get_entry::<RaftEntries>(self.generation, index).map_err(fail(&self.dir))?;
+        let entry =
+            self.engine.get_entry::<RaftEntries>(self.generation, index).map_err(engine_error(&self.dir))?;
         Ok(entry.map(|entry| entry.term))
     }
 
@@ -144,12 +145,12 @@ impl<D: Disk> LogReader<D> {
         let limit = usize::try_from(max_bytes).unwrap_or(usize::MAX);
         self.engine
             .fetch_entries_to::<RaftEntries>(self.generation, from, to, Some(limit), &mut entries)
-            .map_err(fail(&self.dir))?;
+            .map_err(engine_error(&self.dir))?;
         Ok(entries)
     }
 }
 
-fn fail(dir: &str) -> impl Fn(raft_engine::Error) -> LogError + use<> {
+fn engine_error(dir: &str) -> impl Fn(raft_engine::Error) -> LogError + use<> {
     let dir = dir.to_owned();
     move |source| LogError::Engine { dir: dir.clone(), source }
 }
@@ -165,7 +166,7 @@ impl EngineLog {
     }
 
     /// Whether there is a log in `dir`. Opens and changes nothing.
-    pub fn is_in(dir: &Path) -> bool {
+    pub fn exists_in(dir: &Path) -> bool {
         let is_log = |entry: fs::DirEntry| entry.file_name().to_string_lossy().ends_with(APPEND);
         fs::read_dir(dir).is_ok_and(|entries| entries.flatten().any(is_log))
     }
@@ -193,7 +194,7 @@ impl<D: Disk> EngineLog<D> {
             enable_log_recycle: false,
             ..Config::default()
         };
-        let fail = fail(&name);
+        let fail = engine_error(&name);
         let engine = Engine::open_with_file_system(config, Arc::new(files.clone())).map_err(&fail)?;
         let damaged =
             |what: &str| LogError::Damaged { path: name.clone(), offset: None, what: what.to_owned() };
@@ -238,12 +239,12 @@ impl<D: Disk> EngineLog<D> {
         Ok(EngineLog {
             engine: Arc::new(engine),
             files,
-            when_full: Box::new(|| false),
+            on_disk_full: Box::new(|| false),
             report,
             dir: name,
             generation,
             hard_state,
-            unwritten: false,
+            hard_state_dirty: false,
             needs_end_record: false,
             truncated,
             last,
@@ -259,8 +260,8 @@ impl<D: Disk> EngineLog<D> {
 
     /// Sets the function to call when the disk is too full for a write. Without one, such a write fails with
     /// [`LogError::NoSpace`].
-    pub fn when_full(&mut self, when_full: WhenFull) {
-        self.when_full = when_full;
+    pub fn when_full(&mut self, when_full: DiskFullHandler) {
+        self.on_disk_full = when_full;
     }
 
     /// The error for a log that is damaged although all its records are complete. It names the end of the
@@ -294,8 +295,8 @@ impl<D: Disk> EngineLog<D> {
     ) -> Result<(), LogError> {
         loop {
             let mut batch = LogBatch::with_capacity(4);
-            self.stale.drop(self.generation, &mut batch);
-            fill(&mut batch).map_err(fail(&self.dir))?;
+            self.stale.add_deletions(self.generation, &mut batch);
+            fill(&mut batch).map_err(engine_error(&self.dir))?;
             let written = self.engine.write(&mut batch, true);
             WRITE_TIMES.observe(raft_engine::take_perf_context().log_write_duration.as_secs_f64());
             self.check_synced()?;
@@ -305,11 +306,11 @@ impl<D: Disk> EngineLog<D> {
                     return Ok(());
                 }
                 Err(raft_engine::Error::Io(error)) if is_full(&error) => {
-                    if !self.files.drop_spares() && !(self.when_full)() {
+                    if !self.files.drop_spares() && !(self.on_disk_full)() {
                         return Err(LogError::NoSpace { dir: self.dir.clone() });
                     }
                 }
-                Err(error) => return Err(fail(&self.dir)(error)),
+                Err(error) => return Err(engine_error(&self.dir)(error)),
             }
         }
     }
@@ -325,11 +326,11 @@ impl<D: Disk> EngineLog<D> {
     /// Writes a final record that holds only the hard state. Corruption of the last record is
     /// indistinguishable from a torn write, so that record must not contain anything essential.
     fn close(&mut self) -> Result<(), LogError> {
-        if self.unwritten || self.needs_end_record {
+        if self.hard_state_dirty || self.needs_end_record {
             let (generation, hard_state) = (self.generation, self.hard_state.clone());
-            self.when_full = Box::new(|| false);
+            self.on_disk_full = Box::new(|| false);
             self.write(|batch| batch.put_message(generation, KEY_HARD.to_vec(), &hard_state))?;
-            (self.unwritten, self.needs_end_record) = (false, false);
+            (self.hard_state_dirty, self.needs_end_record) = (false, false);
         }
         Ok(())
     }
@@ -373,9 +374,9 @@ impl<D: Disk> LogStore for EngineLog<D> {
         hard_state: Option<&HardState>,
         sync: bool,
     ) -> Result<(), LogError> {
-        let hard_state = hard_state.or(Some(&self.hard_state).filter(|_| self.unwritten)).cloned();
+        let hard_state = hard_state.or(Some(&self.hard_state).filter(|_| self.hard_state_dirty)).cloned();
         if entries.is_empty() && !sync {
-            self.unwritten |= hard_state.is_some();
+            self.hard_state_dirty |= hard_state.is_some();
         } else {
             let generation = self.generation;
             self.write(|batch| {
@@ -386,7 +387,7 @@ impl<D: Disk> LogStore for EngineLog<D> {
                 let Some(hard_state) = &hard_state else { return Ok(()) };
                 batch.put_message(generation, KEY_HARD.to_vec(), hard_state)
             })?;
-            (self.unwritten, self.needs_end_record) = (false, true);
+            (self.hard_state_dirty, self.needs_end_record) = (false, true);
         }
         self.hard_state = hard_state.unwrap_or_else(|| std::mem::take(&mut self.hard_state));
         if let Some(last) = entries.last() {
@@ -404,13 +405,13 @@ impl<D: Disk> LogStore for EngineLog<D> {
         // The mark is overwritten with an empty value and not deleted, because a deletion can be lost while
         // the old value reappears (see the module's documentation).
         let value = position.map(encode_position).as_ref().map_or(&[][..], |bytes| bytes).to_vec();
-        let hard_state = Some(self.hard_state.clone()).filter(|_| self.unwritten);
+        let hard_state = Some(self.hard_state.clone()).filter(|_| self.hard_state_dirty);
         self.write(|batch| {
             batch.put(generation, KEY_INSTALLING.to_vec(), value.clone())?;
             let Some(hard_state) = &hard_state else { return Ok(()) };
             batch.put_message(generation, KEY_HARD.to_vec(), hard_state)
         })?;
-        (self.unwritten, self.needs_end_record) = (false, true);
+        (self.hard_state_dirty, self.needs_end_record) = (false, true);
         self.installing = position;
         Ok(())
     }
@@ -428,7 +429,7 @@ impl<D: Disk> LogStore for EngineLog<D> {
             batch.add_command(old, Command::Clean);
             Ok(())
         })?;
-        (self.unwritten, self.needs_end_record) = (false, true);
+        (self.hard_state_dirty, self.needs_end_record) = (false, true);
         self.generation = new;
         (self.hard_state, self.truncated, self.last) = (hard_state, position, position.index);
         // The mark was deleted with the old generation.
@@ -443,14 +444,14 @@ impl<D: Disk> LogStore for EngineLog<D> {
         }
         let position = Position { index, term };
         let generation = self.generation;
-        let hard_state = Some(self.hard_state.clone()).filter(|_| self.unwritten);
+        let hard_state = Some(self.hard_state.clone()).filter(|_| self.hard_state_dirty);
         self.write(|batch| {
             batch.put(generation, KEY_TRUNCATED.to_vec(), encode_position(position).to_vec())?;
             batch.add_command(generation, Command::Compact { index: index + 1 });
             let Some(hard_state) = &hard_state else { return Ok(()) };
             batch.put_message(generation, KEY_HARD.to_vec(), hard_state)
         })?;
-        (self.unwritten, self.needs_end_record) = (false, true);
+        (self.hard_state_dirty, self.needs_end_record) = (false, true);
         self.truncated = position;
         let purged = self.engine.purge_expired_files();
         self.check_synced()?;
@@ -459,7 +460,7 @@ impl<D: Disk> LogStore for EngineLog<D> {
             Err(raft_engine::Error::Io(error)) if is_full(&error) => {
                 tracing::debug!("the disk is too full to remove old files of the raft log");
             }
-            purged => drop(purged.map_err(fail(&self.dir))?),
+            purged => drop(purged.map_err(engine_error(&self.dir))?),
         }
         Ok(())
     }

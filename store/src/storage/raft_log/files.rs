@@ -70,7 +70,7 @@ impl<D: Disk> LogFiles<D> {
         let mut spares = BTreeMap::new();
         for entry in std::fs::read_dir(dir)? {
             let path = entry?.path();
-            if let Some(number) = numbered(&path, SPARE) {
+            if let Some(number) = file_number(&path, SPARE) {
                 spares.insert(number, path);
             }
         }
@@ -109,7 +109,7 @@ impl<D: Disk> FilesState<D> {
 
     /// Renames a spare file to the new file `path`, if a suitable one exists.
     fn reuse(&self, path: &Path) -> io::Result<()> {
-        let Some(number) = numbered(path, APPEND) else { return Ok(()) };
+        let Some(number) = file_number(path, APPEND) else { return Ok(()) };
         let mut spares = self.spares.lock();
         while let Some((old, spare)) = spares.pop_first() {
             if old < number {
@@ -126,8 +126,8 @@ impl<D: Disk> FilesState<D> {
 }
 
 /// Parses the number from a file name of the form `NUMBER` + `suffix`.
-pub(super) fn numbered(path: &Path, ending: &str) -> Option<u64> {
-    path.file_name()?.to_str()?.strip_suffix(ending)?.parse().ok()
+pub(super) fn file_number(path: &Path, suffix: &str) -> Option<u64> {
+    path.file_name()?.to_str()?.strip_suffix(suffix)?.parse().ok()
 }
 
 impl<D: Disk> FileSystem for LogFiles<D> {
@@ -152,7 +152,7 @@ impl<D: Disk> FileSystem for LogFiles<D> {
     fn delete<P: AsRef<Path>>(&self, path: P) -> io::Result<()> {
         let path = path.as_ref();
         let mut spares = self.0.spares.lock();
-        match numbered(path, APPEND) {
+        match file_number(path, APPEND) {
             Some(number) if spares.len() < MAX_SPARES => {
                 let spare = self.0.dir.join(format!("{number:016}{SPARE}"));
                 self.0.disk.rename(path, &spare)?;
@@ -238,7 +238,7 @@ impl<D: Disk> Write for FileCursor<D> {
         files.disk.write_at(file, bytes, self.offset as u64)?;
         let is_header = self.offset == 0;
         self.offset += bytes.len();
-        if is_header || numbered(path, REWRITE).is_some() {
+        if is_header || file_number(path, REWRITE).is_some() {
             self.handle.sync()?;
         }
         Ok(bytes.len())

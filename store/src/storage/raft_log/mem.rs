@@ -8,12 +8,12 @@ use crate::state_machine::Position;
 /// A log in memory. [`MemLog::crash`] drops all writes that were never synced.
 #[derive(Debug, Clone, Default)]
 pub struct MemLog {
-    now: LogContent,
+    current: LogContent,
     synced: LogContent,
     /// The number of appends that were started.
-    begun: u64,
+    appends_started: u64,
     /// The number of appends that are synced. It lags only while the simulated disk stalls.
-    saved: u64,
+    appends_synced: u64,
     stalls: bool,
 }
 
@@ -30,56 +30,58 @@ impl MemLog {
     pub fn new(position: Position) -> MemLog {
         let hard_state = HardState { term: position.term, commit: position.index, ..HardState::default() };
         let content = LogContent { hard_state, truncated: position, ..LogContent::default() };
-        MemLog { now: content.clone(), synced: content, ..MemLog::default() }
+        MemLog { current: content.clone(), synced: content, ..MemLog::default() }
     }
 
     /// Simulates a crash by discarding all unsynced writes.
     pub fn crash(&mut self) {
-        self.now = self.synced.clone();
+        self.current = self.synced.clone();
     }
 
     /// Starts or ends a simulated disk stall. Appends made during a stall are synced when it ends.
     pub fn stall(&mut self, stalls: bool) {
         self.stalls = stalls;
         if !stalls {
-            (self.synced, self.saved) = (self.now.clone(), self.begun);
+            (self.synced, self.appends_synced) = (self.current.clone(), self.appends_started);
         }
     }
 
-    fn at(&self, index: u64) -> Option<usize> {
-        usize::try_from(index.checked_sub(self.now.truncated.index + 1)?).ok()
+    fn offset_of(&self, index: u64) -> Option<usize> {
+        usize::try_from(index.checked_sub(self.current.truncated.index + 1)?).ok()
     }
 }
 
 impl LogStore for MemLog {
-    fn begun(&self) -> u64 {
-        self.begun
+    fn appends_started(&self) -> u64 {
+        self.appends_started
     }
 
-    fn saved(&mut self) -> Result<u64, LogError> {
-        Ok(self.saved)
+    fn appends_synced(&mut self) -> Result<u64, LogError> {
+        Ok(self.appends_synced)
     }
 
     fn hard_state(&self) -> HardState {
-        self.now.hard_state.clone()
+        self.current.hard_state.clone()
     }
 
     fn truncated(&self) -> Position {
-        self.now.truncated
+        self.current.truncated
     }
 
     fn last_index(&self) -> u64 {
-        self.now.entries.last().map_or(self.now.truncated.index, |entry| entry.index)
+        self.current.entries.last().map_or(self.current.truncated.index, |entry| entry.index)
     }
 
     fn entry_term(&self, index: u64) -> Result<Option<u64>, LogError> {
-        Ok(self.at(index).and_then(|at| self.now.entries.get(at)).map(|entry| entry.term))
+        Ok(self.offset_of(index).and_then(|at| self.current.entries.get(at)).map(|entry| entry.term))
     }
 
     fn entries(&self, from: u64, to: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError> {
-        let (Some(from), Some(to)) = (self.at(from), self.at(to)) else { return Ok(Vec::new()) };
+        let (Some(from), Some(to)) = (self.offset_of(from), self.offset_of(to)) else {
+            return Ok(Vec::new());
+        };
         let mut bytes = 0;
-        let fits = self.now.entries[from..to].iter().enumerate().take_while(|(at, entry)| {
+        let fits = self.current.entries[from..to].iter().enumerate().take_while(|(at, entry)| {
             bytes += entry.data.len() as u64;
             *at == 0 || bytes <= max_bytes
         });
@@ -93,46 +95,46 @@ impl LogStore for MemLog {
         sync: bool,
     ) -> Result<(), LogError> {
         let sync = sync || !entries.is_empty();
-        if let Some(at) = entries.first().and_then(|first| self.at(first.index)) {
-            self.now.entries.truncate(at);
+        if let Some(at) = entries.first().and_then(|first| self.offset_of(first.index)) {
+            self.current.entries.truncate(at);
         }
-        self.now.entries.extend(entries);
+        self.current.entries.extend(entries);
         if let Some(hard_state) = hard_state {
-            self.now.hard_state = hard_state.clone();
+            self.current.hard_state = hard_state.clone();
         }
         if sync {
-            self.begun += 1;
+            self.appends_started += 1;
             self.stall(self.stalls);
         }
         Ok(())
     }
 
     fn installing(&self) -> Option<Position> {
-        self.now.installing
+        self.current.installing
     }
 
     fn mark_install(&mut self, position: Option<Position>) -> Result<(), LogError> {
-        self.now.installing = position;
-        self.synced = self.now.clone();
+        self.current.installing = position;
+        self.synced = self.current.clone();
         Ok(())
     }
 
     fn reset(&mut self, position: Position, hard_state: Option<&HardState>) -> Result<(), LogError> {
-        self.now.entries.clear();
-        (self.now.truncated, self.now.installing) = (position, None);
+        self.current.entries.clear();
+        (self.current.truncated, self.current.installing) = (position, None);
         if let Some(hard_state) = hard_state {
-            self.now.hard_state = hard_state.clone();
+            self.current.hard_state = hard_state.clone();
         }
-        self.now.hard_state.commit = self.now.hard_state.commit.min(position.index);
-        self.begun += 1;
+        self.current.hard_state.commit = self.current.hard_state.commit.min(position.index);
+        self.appends_started += 1;
         self.stall(self.stalls);
         Ok(())
     }
 
     fn compact(&mut self, index: u64) -> Result<(), LogError> {
-        if let (Some(term), Some(at)) = (self.term(index)?, self.at(index)) {
-            self.now.entries.drain(..=at);
-            self.now.truncated = Position { index, term };
+        if let (Some(term), Some(at)) = (self.term(index)?, self.offset_of(index)) {
+            self.current.entries.drain(..=at);
+            self.current.truncated = Position { index, term };
         }
         Ok(())
     }

@@ -40,7 +40,7 @@ pub enum LogError {
     /// The log is corrupt or incomplete.
     #[error(
         "raft log: {path} is damaged{}: {what}. The disk or another program has changed it, and this member's acknowledged writes and votes may be lost: do not start it on this copy or an older one. {ADVICE}",
-        at(*.offset)
+        format_offset(*.offset)
     )]
     Damaged {
         /// The damaged file, or the directory if a file is missing.
@@ -73,7 +73,7 @@ pub enum LogError {
     },
 }
 
-fn at(offset: Option<u64>) -> String {
+fn format_offset(offset: Option<u64>) -> String {
     offset.map(|offset| format!(" at byte {offset}")).unwrap_or_default()
 }
 
@@ -84,8 +84,8 @@ fn at(offset: Option<u64>) -> String {
 /// term of the last dropped entry is kept.
 pub trait LogStore {
     /// The number of appends started, for a log that writes asynchronously. Everything appended so far is durable once
-    /// [`LogStore::saved`] reaches this number.
-    fn begun(&self) -> u64 {
+    /// [`LogStore::appends_synced`] reaches this number.
+    fn appends_started(&self) -> u64 {
         0
     }
 
@@ -93,7 +93,7 @@ pub trait LogStore {
     ///
     /// # Errors
     /// [`LogError`] if an append has failed; the member must stop.
-    fn saved(&mut self) -> Result<u64, LogError> {
+    fn appends_synced(&mut self) -> Result<u64, LogError> {
         Ok(0)
     }
 

@@ -11,7 +11,7 @@ use super::engine::{EngineLog, Sizes};
 use super::test_disk::{TestDisk, temp_dir};
 use super::{LogError, LogStore};
 use crate::state_machine::Position;
-use crate::testing::random::Draw;
+use crate::testing::random::SeededRng;
 
 /// Small files, so that a short run creates, removes and reuses many.
 const SIZES: Sizes = Sizes { file: 4 << 10, purge: 16 << 10 };
@@ -63,7 +63,7 @@ impl LogModel {
         }
     }
 
-    pub(super) fn of<D: super::disk::Disk>(log: &EngineLog<D>) -> LogModel {
+    pub(super) fn from_log<D: super::disk::Disk>(log: &EngineLog<D>) -> LogModel {
         let (truncated, last) = (log.truncated(), log.last_index());
         let entries = if last > truncated.index {
             log.entries(truncated.index + 1, last + 1, u64::MAX).unwrap()
@@ -74,7 +74,7 @@ impl LogModel {
     }
 }
 
-pub(super) fn carry_out<D: super::disk::Disk>(
+pub(super) fn execute<D: super::disk::Disk>(
     log: &mut EngineLog<D>,
     call: &LogOperation,
 ) -> Result<(), LogError> {
@@ -89,14 +89,14 @@ pub(super) fn carry_out<D: super::disk::Disk>(
 /// A sequence of calls such as raft makes: appends, some of which overwrite entries after a change of leader,
 /// hard states with and without a sync, compactions, and some snapshots, of which a few are abandoned.
 pub(super) fn workload(seed: u64, length: usize) -> Vec<LogOperation> {
-    let mut draw = Draw(seed);
+    let mut rng = SeededRng(seed);
     let mut model = LogModel::default();
     let mut calls = vec![LogOperation::Reset(Position { index: 3, term: 1 })];
     model.apply(&calls[0]);
     let mut term = 1;
     while calls.len() < length {
         let last = model.last();
-        let call = match (model.installing, draw.below(20)) {
+        let call = match (model.installing, rng.below(20)) {
             (Some(position), kind) => {
                 if kind < 15 {
                     LogOperation::Reset(position)
@@ -104,26 +104,26 @@ pub(super) fn workload(seed: u64, length: usize) -> Vec<LogOperation> {
                     LogOperation::Mark(None)
                 }
             }
-            (None, 0) => LogOperation::Mark(Some(Position { index: last + draw.below(5), term })),
+            (None, 0) => LogOperation::Mark(Some(Position { index: last + rng.below(5), term })),
             (_, 1..=4) if !model.entries.is_empty() => {
-                LogOperation::Compact(model.truncated.index + 1 + draw.below(model.entries.len() as u64))
+                LogOperation::Compact(model.truncated.index + 1 + rng.below(model.entries.len() as u64))
             }
             (_, 5..=8) => {
-                let sync = draw.below(2) == 0;
+                let sync = rng.below(2) == 0;
                 term += u64::from(sync);
                 let hard_state = HardState { term, vote: 1, commit: last, ..HardState::default() };
                 LogOperation::Append(Vec::new(), Some(hard_state), sync)
             }
             (_, kind) => {
                 // Entries of a new leader replace the last ones.
-                let back = if kind == 9 { draw.below(model.entries.len() as u64 + 1) } else { 0 };
+                let back = if kind == 9 { rng.below(model.entries.len() as u64 + 1) } else { 0 };
                 term += u64::from(back > 0);
                 let from = last + 1 - back;
-                let size = usize::try_from(draw.below(900)).unwrap();
+                let size = usize::try_from(rng.below(900)).unwrap();
                 let entry = |index| Entry { index, term, data: vec![b'v'; size].into(), ..Entry::default() };
-                let entries: Vec<Entry> = (from..=from + draw.below(3)).map(entry).collect();
+                let entries: Vec<Entry> = (from..=from + rng.below(3)).map(entry).collect();
                 let hard_state = HardState { term, commit: from - 1, ..HardState::default() };
-                LogOperation::Append(entries, Some(hard_state).filter(|_| draw.below(2) == 0), true)
+                LogOperation::Append(entries, Some(hard_state).filter(|_| rng.below(2) == 0), true)
             }
         };
         model.apply(&call);
@@ -150,16 +150,16 @@ fn run(disk: &TestDisk, dir: &Path, calls: &[LogOperation]) -> Vec<ExpectedLog> 
     let mut steps =
         vec![ExpectedLog { disk_calls: disk.calls(), now: LogModel::default(), synced: LogModel::default() }];
     for (number, call) in calls.iter().enumerate() {
-        carry_out(&mut log, call).unwrap();
+        execute(&mut log, call).unwrap();
         let mut now = steps[number].now.clone();
         now.apply(call);
         let unsynced = matches!(call, LogOperation::Append(entries, _, false) if entries.is_empty());
         let synced = if unsynced { steps[number].synced.clone() } else { now.clone() };
-        assert_eq!(LogModel::of(&log), now);
+        assert_eq!(LogModel::from_log(&log), now);
         if number % 40 == 39 {
             drop(log);
             log = open();
-            assert_eq!(LogModel::of(&log), now, "after it was closed and opened");
+            assert_eq!(LogModel::from_log(&log), now, "after it was closed and opened");
         }
         steps.push(ExpectedLog { disk_calls: disk.calls(), now, synced });
     }
@@ -170,7 +170,7 @@ fn run(disk: &TestDisk, dir: &Path, calls: &[LogOperation]) -> Vec<ExpectedLog> 
 /// its own, because raft-engine caches the last block that a thread has read without regard to its directory.
 fn check(disk: &TestDisk, steps: &[ExpectedLog], calls: usize, survives: &mut dyn FnMut() -> bool) {
     let dir = temp_dir();
-    disk.lay_out(calls, dir.path(), survives);
+    disk.simulate_power_loss(calls, dir.path(), survives);
     let checked = std::thread::scope(|scope| scope.spawn(|| check_layout(dir.path(), steps, calls)).join());
     checked.unwrap_or_else(|_| panic!("after {calls} calls, see above"));
 }
@@ -178,7 +178,7 @@ fn check(disk: &TestDisk, steps: &[ExpectedLog], calls: usize, survives: &mut dy
 fn check_layout(dir: &Path, steps: &[ExpectedLog], calls: usize) {
     let mut log =
         EngineLog::open_on(OsDisk, dir, SIZES).unwrap_or_else(|error| panic!("after {calls} calls: {error}"));
-    let found = LogModel::of(&log);
+    let found = LogModel::from_log(&log);
     let done = steps.iter().rposition(|step| step.disk_calls <= calls);
     let next = done.map_or(0, |done| done + 1);
     let mut allowed = Vec::new();
@@ -210,12 +210,12 @@ fn check_layout(dir: &Path, steps: &[ExpectedLog], calls: usize) {
 fn a_power_loss_at_any_disk_call_loses_no_acknowledged_write() {
     let (disk, dir) = (TestDisk::default(), temp_dir());
     let steps = run(&disk, dir.path(), &workload(1, 100));
-    let mut draw = Draw(2);
+    let mut rng = SeededRng(2);
     let calls = disk.calls();
     assert!(calls > 300, "a workload of {calls} calls is too small");
     for at in 0..=calls {
         check(&disk, &steps, at, &mut || false);
-        check(&disk, &steps, at, &mut || draw.below(2) == 0);
+        check(&disk, &steps, at, &mut || rng.below(2) == 0);
     }
 }
 
@@ -228,11 +228,11 @@ fn a_power_loss_in_random_workloads_loses_no_acknowledged_write() {
         println!("seed {seed}");
         let (disk, dir) = (TestDisk::default(), temp_dir());
         let steps = run(&disk, dir.path(), &workload(seed, 120));
-        let mut draw = Draw(seed);
+        let mut rng = SeededRng(seed);
         for _ in 0..40 {
-            let at = usize::try_from(draw.below(disk.calls() as u64 + 1)).unwrap();
-            let chance = 1 + draw.below(8);
-            check(&disk, &steps, at, &mut || draw.below(chance) == 0);
+            let at = usize::try_from(rng.below(disk.calls() as u64 + 1)).unwrap();
+            let chance = 1 + rng.below(8);
+            check(&disk, &steps, at, &mut || rng.below(chance) == 0);
         }
     }
 }
@@ -256,31 +256,31 @@ fn the_workload_reuses_files_and_moves_old_entries() {
 #[test]
 fn a_write_to_a_full_disk_changes_nothing_and_can_be_retried() {
     let calls = workload(5, 120);
-    for room in [0, 1, 60, 300, 1000] {
+    for free_bytes in [0, 1, 60, 300, 1000] {
         let (disk, dir) = (TestDisk::default(), temp_dir());
         let mut log = EngineLog::open_on(disk.clone(), dir.path(), SIZES).unwrap();
         let mut model = LogModel::default();
         let mut refused = 0;
         for call in &calls {
-            disk.set_room(Some(room));
-            let first = carry_out(&mut log, call);
+            disk.set_free_bytes(Some(free_bytes));
+            let first = execute(&mut log, call);
             if first.is_err() {
                 assert!(matches!(first, Err(LogError::NoSpace { .. })), "{first:?}");
                 refused += 1;
-                assert_eq!(LogModel::of(&log), model, "a refused write has changed something");
-                assert!(carry_out(&mut log, call).is_err(), "there is still no space");
-                disk.set_room(None);
-                carry_out(&mut log, call).unwrap();
+                assert_eq!(LogModel::from_log(&log), model, "a refused write has changed something");
+                assert!(execute(&mut log, call).is_err(), "there is still no space");
+                disk.set_free_bytes(None);
+                execute(&mut log, call).unwrap();
             }
-            disk.set_room(None);
+            disk.set_free_bytes(None);
             model.apply(call);
-            assert_eq!(LogModel::of(&log), model);
+            assert_eq!(LogModel::from_log(&log), model);
         }
-        assert!(refused > 0, "with space for {room} bytes at a time every write succeeded");
+        assert!(refused > 0, "with space for {free_bytes} bytes at a time every write succeeded");
         let files = std::fs::read_dir(dir.path()).unwrap().count();
         assert!(files < 30, "{files} files: refused writes have left some");
         drop(log);
-        assert_eq!(LogModel::of(&EngineLog::open_on(OsDisk, dir.path(), SIZES).unwrap()), model);
+        assert_eq!(LogModel::from_log(&EngineLog::open_on(OsDisk, dir.path(), SIZES).unwrap()), model);
     }
 }
 
@@ -294,26 +294,26 @@ fn a_write_to_a_full_disk_waits_for_space_and_survives_a_power_loss() {
         let mut count = count.lock();
         *count += 1;
         // There is enough space at the third attempt.
-        free.set_room(if *count % 3 == 0 { None } else { Some(10) });
+        free.set_free_bytes(if *count % 3 == 0 { None } else { Some(10) });
         true
     }));
     let mut steps =
         vec![ExpectedLog { disk_calls: disk.calls(), now: LogModel::default(), synced: LogModel::default() }];
     for call in workload(6, 60) {
-        disk.set_room(Some(200));
-        carry_out(&mut log, &call).unwrap();
+        disk.set_free_bytes(Some(200));
+        execute(&mut log, &call).unwrap();
         let last = steps.last().unwrap();
         let mut now = last.now.clone();
         now.apply(&call);
         let unsynced = matches!(&call, LogOperation::Append(entries, _, false) if entries.is_empty());
         let synced = if unsynced { last.synced.clone() } else { now.clone() };
-        assert_eq!(LogModel::of(&log), now);
+        assert_eq!(LogModel::from_log(&log), now);
         steps.push(ExpectedLog { disk_calls: disk.calls(), now, synced });
     }
     assert!(*asked.lock() > 20);
-    let mut draw = Draw(7);
+    let mut rng = SeededRng(7);
     for at in (0..=disk.calls()).step_by(3) {
-        check(&disk, &steps, at, &mut || draw.below(2) == 0);
+        check(&disk, &steps, at, &mut || rng.below(2) == 0);
     }
 }
 

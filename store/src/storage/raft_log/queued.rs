@@ -21,21 +21,21 @@ use super::{LogError, LogStore};
 use crate::state_machine::Position;
 
 /// A group commit takes no further appends once its entries reach this size.
-const MAX_BYTES: usize = 64 << 20;
+const MAX_BATCH_BYTES: usize = 64 << 20;
 
 /// The raft log of one member, written by a [`LogWriter`].
 pub struct QueuedLog<D: Disk = OsDisk> {
     reader: LogReader<D>,
     hard_state: HardState,
     /// The hard state has changed and is not queued yet; it can wait for the next append.
-    untold: bool,
+    hard_state_dirty: bool,
     truncated: Position,
     last: u64,
     installing: Option<Position>,
     recent: Cache,
     /// The appends that are not durable yet. Each item holds the append's number and the lowest entry index
     /// in that append or any later one.
-    unsaved: VecDeque<(u64, u64)>,
+    unsynced: VecDeque<(u64, u64)>,
     progress: Arc<AppendProgress>,
     writes: Sender<LogWrite>,
     writer: Arc<Mutex<LogWriter<D>>>,
@@ -45,7 +45,7 @@ pub struct QueuedLog<D: Disk = OsDisk> {
 enum LogWrite {
     Append(Append),
     /// A hard state that need not be synced.
-    Note(HardState),
+    SetHardState(HardState),
     Compact(u64),
     Shrink,
     Mark(Option<Position>),
@@ -73,7 +73,7 @@ struct Append {
 impl Append {
     /// Merges the following append into this one. The entries of `next` replace existing entries from their
     /// first index on.
-    fn join(&mut self, next: Append) {
+    fn merge(&mut self, next: Append) {
         if let Some(first) = next.entries.first() {
             while self.entries.last().is_some_and(|last| last.index >= first.index) {
                 self.entries.pop();
@@ -105,12 +105,12 @@ impl<D: Disk> QueuedLog<D> {
         QueuedLog {
             reader,
             hard_state,
-            untold: false,
+            hard_state_dirty: false,
             truncated,
             last,
             installing,
             recent: Cache::default(),
-            unsaved: VecDeque::new(),
+            unsynced: VecDeque::new(),
             progress,
             writes,
             writer: Arc::new(Mutex::new(writer)),
@@ -122,60 +122,60 @@ impl<D: Disk> QueuedLog<D> {
         Arc::clone(&self.writer)
     }
 
-    fn tell(&self, write: LogWrite) {
+    fn enqueue(&self, write: LogWrite) {
         // Sending cannot fail, because `self` keeps the writer and its receiver alive.
         let _ = self.writes.send(write);
     }
 
-    fn begin_anew(
+    fn enqueue_reset(
         &mut self,
         number: u64,
         position: Position,
         hard_state: Option<&HardState>,
         is_install: bool,
     ) {
-        let hard_state = hard_state.cloned().or_else(|| self.take_untold());
+        let hard_state = hard_state.cloned().or_else(|| self.take_dirty_hard_state());
         self.hard_state = hard_state.clone().unwrap_or_else(|| self.hard_state.clone());
         self.hard_state.commit = self.hard_state.commit.min(position.index);
         (self.truncated, self.last, self.installing) = (position, position.index, None);
-        (self.recent, self.untold) = (Cache::default(), false);
-        self.unsaved.push_back((number, position.index + 1));
+        (self.recent, self.hard_state_dirty) = (Cache::default(), false);
+        self.unsynced.push_back((number, position.index + 1));
         // The new generation is not on disk yet, but the cache serves its entries until they are written.
         self.reader.generation += 1;
-        self.tell(LogWrite::Reset(Reset { number, position, hard_state, is_install }));
+        self.enqueue(LogWrite::Reset(Reset { number, position, hard_state, is_install }));
     }
 
     /// The hard state, if it has changed and is not queued yet.
-    fn take_untold(&mut self) -> Option<HardState> {
-        std::mem::take(&mut self.untold).then(|| self.hard_state.clone())
+    fn take_dirty_hard_state(&mut self) -> Option<HardState> {
+        std::mem::take(&mut self.hard_state_dirty).then(|| self.hard_state.clone())
     }
 
     /// Returns the index of the first entry that is not durable, or `u64::MAX` if all are.
-    fn first_unsaved(&self) -> u64 {
-        self.unsaved.front().map_or(u64::MAX, |(_, first)| *first)
+    fn first_unsynced(&self) -> u64 {
+        self.unsynced.front().map_or(u64::MAX, |(_, first)| *first)
     }
 }
 
 impl<D: Disk> Drop for QueuedLog<D> {
     fn drop(&mut self) {
-        if let Some(hard_state) = self.take_untold() {
-            self.tell(LogWrite::Note(hard_state));
+        if let Some(hard_state) = self.take_dirty_hard_state() {
+            self.enqueue(LogWrite::SetHardState(hard_state));
         }
         let mut writer = self.writer.lock();
         while writer.write_next() {}
-        self.progress.end(None);
+        self.progress.close(None);
     }
 }
 
 impl<D: Disk> LogStore for QueuedLog<D> {
-    fn begun(&self) -> u64 {
-        self.progress.begun()
+    fn appends_started(&self) -> u64 {
+        self.progress.started()
     }
 
-    fn saved(&mut self) -> Result<u64, LogError> {
-        let saved = self.progress.saved()?;
-        while self.unsaved.front().is_some_and(|(number, _)| *number <= saved) {
-            self.unsaved.pop_front();
+    fn appends_synced(&mut self) -> Result<u64, LogError> {
+        let saved = self.progress.synced()?;
+        while self.unsynced.front().is_some_and(|(number, _)| *number <= saved) {
+            self.unsynced.pop_front();
         }
         Ok(saved)
     }
@@ -193,7 +193,7 @@ impl<D: Disk> LogStore for QueuedLog<D> {
     }
 
     fn entry_term(&self, index: u64) -> Result<Option<u64>, LogError> {
-        match self.recent.from(index).next() {
+        match self.recent.iter_from(index).next() {
             Some(entry) => Ok(Some(entry.term)),
             None => self.reader.term(index),
         }
@@ -201,7 +201,7 @@ impl<D: Disk> LogStore for QueuedLog<D> {
 
     fn entries(&self, from: u64, to: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError> {
         let (mut entries, mut from) = (Vec::new(), from);
-        if self.recent.from(from).next().is_none() {
+        if self.recent.iter_from(from).next().is_none() {
             let disk_to = self.recent.first().map_or(to, |first| first.min(to));
             entries = self.reader.entries(from, disk_to, max_bytes)?;
             from += entries.len() as u64;
@@ -211,7 +211,7 @@ impl<D: Disk> LogStore for QueuedLog<D> {
         }
         let mut bytes: u64 = entries.iter().map(|entry| u64::from(entry.compute_size())).sum();
         let count = usize::try_from(to - from).unwrap_or(usize::MAX);
-        for entry in self.recent.from(from).take(count) {
+        for entry in self.recent.iter_from(from).take(count) {
             bytes += u64::from(entry.compute_size());
             if bytes > max_bytes && !entries.is_empty() {
                 break;
@@ -228,21 +228,22 @@ impl<D: Disk> LogStore for QueuedLog<D> {
         sync: bool,
     ) -> Result<(), LogError> {
         if let Some(hard_state) = hard_state {
-            (self.hard_state, self.untold) = (hard_state.clone(), true);
+            (self.hard_state, self.hard_state_dirty) = (hard_state.clone(), true);
         }
         if entries.is_empty() && !sync {
             return Ok(());
         }
         let number = self.progress.begin();
         let first = entries.first().map_or(u64::MAX, |first| first.index);
-        for (_, earlier) in self.unsaved.iter_mut().rev().take_while(|(_, earlier)| *earlier > first) {
+        for (_, earlier) in self.unsynced.iter_mut().rev().take_while(|(_, earlier)| *earlier > first) {
             *earlier = first;
         }
-        self.unsaved.push_back((number, first));
+        self.unsynced.push_back((number, first));
         self.last = entries.last().map_or(self.last, |last| last.index);
-        self.recent.add(entries.clone(), self.first_unsaved());
-        let (hard_state, bytes) = (self.take_untold(), entries.iter().map(|entry| entry.data.len()).sum());
-        self.tell(LogWrite::Append(Append { number, entries, hard_state, bytes }));
+        self.recent.add(entries.clone(), self.first_unsynced());
+        let (hard_state, bytes) =
+            (self.take_dirty_hard_state(), entries.iter().map(|entry| entry.data.len()).sum());
+        self.enqueue(LogWrite::Append(Append { number, entries, hard_state, bytes }));
         Ok(())
     }
 
@@ -252,17 +253,17 @@ impl<D: Disk> LogStore for QueuedLog<D> {
 
     fn mark_install(&mut self, position: Option<Position>) -> Result<(), LogError> {
         self.installing = position;
-        self.tell(LogWrite::Mark(position));
+        self.enqueue(LogWrite::Mark(position));
         Ok(())
     }
 
     fn reset(&mut self, position: Position, hard_state: Option<&HardState>) -> Result<(), LogError> {
-        self.begin_anew(self.progress.begin(), position, hard_state, false);
+        self.enqueue_reset(self.progress.begin(), position, hard_state, false);
         Ok(())
     }
 
     fn install(&mut self, position: Position, hard_state: Option<&HardState>) -> Result<(), LogError> {
-        self.begin_anew(self.progress.begin_install(position.index), position, hard_state, true);
+        self.enqueue_reset(self.progress.begin_install(position.index), position, hard_state, true);
         Ok(())
     }
 
@@ -270,13 +271,13 @@ impl<D: Disk> LogStore for QueuedLog<D> {
         if let Some(term) = self.term(index)?.filter(|_| index > self.truncated.index) {
             self.truncated = Position { index, term };
             self.recent.drop_to(index);
-            self.tell(LogWrite::Compact(index));
+            self.enqueue(LogWrite::Compact(index));
         }
         Ok(())
     }
 
     fn shrink(&mut self) {
-        self.tell(LogWrite::Shrink);
+        self.enqueue(LogWrite::Shrink);
     }
 }
 
@@ -290,7 +291,7 @@ impl<D: Disk> LogWriter<D> {
     /// perform.
     pub fn fetch_next(&mut self) -> bool {
         self.next = self.next.take().or_else(|| self.writes.try_recv().ok());
-        self.next.is_some() && !self.progress.is_over()
+        self.next.is_some() && !self.progress.is_closed()
     }
 
     /// Performs the next write, batching consecutive appends. Returns `false` if there was none.
@@ -301,7 +302,7 @@ impl<D: Disk> LogWriter<D> {
         if let Some(write) = self.next.take()
             && let Err(error) = self.write(write)
         {
-            self.progress.end(Some(error));
+            self.progress.close(Some(error));
         }
         true
     }
@@ -309,18 +310,18 @@ impl<D: Disk> LogWriter<D> {
     fn write(&mut self, write: LogWrite) -> Result<(), LogError> {
         match write {
             LogWrite::Append(mut append) => {
-                while self.next.is_none() && append.bytes < MAX_BYTES {
+                while self.next.is_none() && append.bytes < MAX_BATCH_BYTES {
                     match self.writes.try_recv() {
-                        Ok(LogWrite::Append(more)) => append.join(more),
+                        Ok(LogWrite::Append(more)) => append.merge(more),
                         Ok(other) => self.next = Some(other),
                         Err(_) => break,
                     }
                 }
-                self.progress.write(now());
+                self.progress.record_write_start(now());
                 self.log.append(append.entries, append.hard_state.as_ref(), true)?;
-                self.progress.save(append.number, now());
+                self.progress.record_synced(append.number, now());
             }
-            LogWrite::Note(hard_state) => self.log.append(Vec::new(), Some(&hard_state), false)?,
+            LogWrite::SetHardState(hard_state) => self.log.append(Vec::new(), Some(&hard_state), false)?,
             // A failure is not fatal, because the next compaction drops these entries too.
             LogWrite::Compact(index) => {
                 if let Err(error) = self.log.compact(index) {
@@ -332,12 +333,12 @@ impl<D: Disk> LogWriter<D> {
             LogWrite::Reset(Reset { number, position, hard_state, is_install }) => {
                 if is_install {
                     self.log.mark_install(Some(position))?;
-                    if !self.progress.wait_for_image(position.index) {
+                    if !self.progress.wait_for_checkpoint(position.index) {
                         return Ok(());
                     }
                 }
                 self.log.reset(position, hard_state.as_ref())?;
-                self.progress.save(number, now());
+                self.progress.record_synced(number, now());
             }
         }
         Ok(())

@@ -17,7 +17,7 @@ fn open(dir: &std::path::Path) -> QueuedLog {
 fn write(log: &mut QueuedLog, all: bool) {
     let writer = log.writer();
     while writer.lock().write_next() && all {}
-    assert!(log.saved().unwrap() == log.begun() || !all);
+    assert!(log.appends_synced().unwrap() == log.appends_started() || !all);
 }
 
 fn assert_alike(log: &QueuedLog, model: &MemLog) {
@@ -40,32 +40,34 @@ fn assert_alike(log: &QueuedLog, model: &MemLog) {
 /// Runs random overlapping appends, compactions and resets. The queued log must match the in-memory model
 /// before and after the writes reach the disk, and after a restart.
 #[test]
-fn what_is_not_on_disk_yet_is_read_like_the_rest() {
+fn queued_entries_are_readable_before_they_reach_the_disk() {
     let (dir, mut model) = (temp_dir(), MemLog::default());
     let mut log = open(dir.path());
     for log in [&mut log as &mut dyn LogStore, &mut model] {
         log.reset(Position { index: 3, term: 1 }, None).unwrap();
     }
-    let mut dice = 1_u64;
-    let mut roll = |sides: u64| {
-        dice ^= dice << 13;
-        dice ^= dice >> 7;
-        dice ^= dice << 17;
-        dice % sides
+    let mut rng = 1_u64;
+    let mut random_below = |bound: u64| {
+        rng ^= rng << 13;
+        rng ^= rng >> 7;
+        rng ^= rng << 17;
+        rng % bound
     };
     for term in 2..400 {
         let (first, last) = (model.truncated().index + 1, model.last_index());
-        let from = last + 1 - roll(4).min(last + 1 - first) * roll(2) * roll(4);
-        let (from, count) = (from.max(first), roll(3) * roll(if term % 50 == 0 { 3000 } else { 9 }));
+        let from = last + 1 - random_below(4).min(last + 1 - first) * random_below(2) * random_below(4);
+        let (from, count) =
+            (from.max(first), random_below(3) * random_below(if term % 50 == 0 { 3000 } else { 9 }));
         let hard_state = HardState { term, commit: from - 1, ..HardState::default() };
-        let (is_synced, compacts) = (roll(2) == 0, roll(20) == 0);
-        let (begins_anew, restarts, writes) = (roll(60) == 0, roll(40) == 0, roll(6).saturating_sub(3));
+        let (is_synced, compacts) = (random_below(2) == 0, random_below(20) == 0);
+        let (resets, restarts, writes) =
+            (random_below(60) == 0, random_below(40) == 0, random_below(6).saturating_sub(3));
         for log in [&mut log as &mut dyn LogStore, &mut model] {
             log.append(entries(from..from + count, term), Some(&hard_state), is_synced).unwrap();
             if compacts {
                 log.compact(first.midpoint(log.last_index()).max(first - 1)).unwrap();
             }
-            if begins_anew {
+            if resets {
                 log.reset(Position { index: last + 5, term }, None).unwrap();
             }
         }
@@ -80,7 +82,7 @@ fn what_is_not_on_disk_yet_is_read_like_the_rest() {
 }
 
 #[test]
-fn whoever_waits_for_the_log_is_told_of_its_end() {
+fn waiters_see_completed_and_failed_syncs() {
     let (disk, dir) = (TestDisk::default(), temp_dir());
     let progress = Arc::new(AppendProgress::default());
     let log = EngineLog::open_on(disk.clone(), dir.path(), Sizes::default()).unwrap();
@@ -93,18 +95,18 @@ fn whoever_waits_for_the_log_is_told_of_its_end() {
         while writer.lock().write_next() {}
         assert!(waiting.join().unwrap());
     });
-    assert_eq!(log.saved().unwrap(), 2);
+    assert_eq!(log.appends_synced().unwrap(), 2);
     disk.break_syncs();
     log.append(entries(9..10, 2), None, true).unwrap();
     assert!(writer.lock().write_next() && !progress.wait());
-    assert!(matches!(log.saved(), Err(LogError::Sync { .. })));
+    assert!(matches!(log.appends_synced(), Err(LogError::Sync { .. })));
     assert_eq!(log.entries(4, 10, u64::MAX).unwrap().len(), 6, "it can still be read");
 }
 
 /// The log is reset only once the checkpoint contains the snapshot. Appends from before the snapshot do not
 /// wait for that.
 #[test]
-fn what_comes_after_a_snapshot_is_written_when_the_image_has_it() {
+fn appends_after_a_snapshot_wait_for_the_checkpoint() {
     let (dir, progress) = (temp_dir(), Arc::new(AppendProgress::default()));
     let mut log = QueuedLog::new(EngineLog::open(dir.path()).unwrap(), Arc::clone(&progress));
     let (start, snapshot) = (Position { index: 3, term: 1 }, Position { index: 90, term: 2 });
@@ -116,10 +118,10 @@ fn what_comes_after_a_snapshot_is_written_when_the_image_has_it() {
     let writer = log.writer();
     let writing = std::thread::spawn(move || while writer.lock().write_next() {});
     assert!(progress.wait_for_mark(snapshot.index) && progress.wait());
-    assert_eq!(log.saved().unwrap(), 2, "the initial reset, and the entries before the snapshot");
-    progress.note_image_at(snapshot.index);
+    assert_eq!(log.appends_synced().unwrap(), 2, "the initial reset, and the entries before the snapshot");
+    progress.record_checkpoint_at(snapshot.index);
     writing.join().unwrap();
-    assert_eq!(log.saved().unwrap(), log.begun());
+    assert_eq!(log.appends_synced().unwrap(), log.appends_started());
     drop(log);
     let log = open(dir.path());
     assert_eq!((log.truncated(), log.last_index(), log.installing()), (snapshot, 94, None));

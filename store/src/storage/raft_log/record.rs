@@ -30,7 +30,7 @@ pub(super) struct FileContent {
     /// The offset at which the last complete record ends, or 0 if the file's header is incomplete.
     pub(super) end: usize,
     /// The reason why the bytes at `end` are not a valid record, or `None` if the file ends there.
-    pub(super) flaw: Option<&'static str>,
+    pub(super) parse_error: Option<&'static str>,
     /// The kind of data that follows the complete records.
     pub(super) remainder: Remainder,
 }
@@ -40,12 +40,12 @@ pub(super) struct FileContent {
 pub(super) enum Remainder {
     Nothing,
     /// Only zeros: space that was reserved and not used yet.
-    Blank,
+    Zeros,
     /// Records from an earlier use of the file, and perhaps the beginning of an incomplete one with an
     /// unreadable header.
-    Old,
+    Recycled,
     /// An incomplete or damaged record.
-    Part,
+    Partial,
     /// A complete record of this file, at this position, after damaged bytes.
     Record(usize),
 }
@@ -57,7 +57,7 @@ pub(super) fn read(bytes: &[u8], number: u64) -> FileContent {
         Ok((len, false)) => (len, 0),
         Err(flaw) => {
             let remainder = remainder(bytes, 0, low_half(number));
-            return FileContent { records: 0, end: 0, flaw: Some(flaw), remainder };
+            return FileContent { records: 0, end: 0, parse_error: Some(flaw), remainder };
         }
     };
     let mut records = 0;
@@ -72,13 +72,13 @@ pub(super) fn read(bytes: &[u8], number: u64) -> FileContent {
                 return FileContent {
                     records,
                     end,
-                    flaw: Some(flaw),
+                    parse_error: Some(flaw),
                     remainder: remainder(bytes, end, signature),
                 };
             }
         }
     }
-    FileContent { records, end, flaw: None, remainder: Remainder::Nothing }
+    FileContent { records, end, parse_error: None, remainder: Remainder::Nothing }
 }
 
 /// The signature in the records of file `number`.
@@ -146,7 +146,7 @@ fn remainder(bytes: &[u8], end: usize, signature: u32) -> Remainder {
         return Remainder::Nothing;
     }
     if rest.iter().all(|&byte| byte == 0) {
-        return Remainder::Blank;
+        return Remainder::Zeros;
     }
     let mut old = false;
     let mut budget = bytes.len().saturating_mul(SEARCH_FACTOR);
@@ -165,7 +165,7 @@ fn remainder(bytes: &[u8], end: usize, signature: u32) -> Remainder {
         // An earlier use of the file had a lower number.
         old |= found < signature && record(&rest[at..]).is_ok();
     }
-    if old && frame(rest).is_none() { Remainder::Old } else { Remainder::Part }
+    if old && frame(rest).is_none() { Remainder::Recycled } else { Remainder::Partial }
 }
 
 #[cfg(test)]
@@ -204,31 +204,34 @@ mod tests {
             add(&mut bytes, b"", signature);
             let content = read(&bytes, (9 << 32) + 7);
             let end = bytes.len();
-            assert_eq!(content, FileContent { records: 2, end, flaw: None, remainder: Remainder::Nothing });
+            assert_eq!(
+                content,
+                FileContent { records: 2, end, parse_error: None, remainder: Remainder::Nothing }
+            );
         }
     }
 
     #[test]
-    fn what_stands_behind_the_last_record_is_told_apart() {
+    fn data_after_the_last_record_is_classified() {
         let mut bytes = file(2);
         add(&mut bytes, b"entries", 7);
         let end = bytes.len();
         let remainder = |rest: &[u8]| {
             let content = read(&[&bytes, rest].concat(), 7);
             assert_eq!((content.records, content.end), (1, end));
-            assert!(content.flaw.is_some());
+            assert!(content.parse_error.is_some());
             content.remainder
         };
         let (mut own, mut old) = (Vec::new(), Vec::new());
         add(&mut own, b"more", 7);
         add(&mut old, b"more", 3);
-        assert_eq!(remainder(&[0; 100]), Remainder::Blank);
-        assert_eq!(remainder(&own[..own.len() - 1]), Remainder::Part);
-        assert_eq!(remainder(&[b"rest of one", &old[..]].concat()), Remainder::Old);
+        assert_eq!(remainder(&[0; 100]), Remainder::Zeros);
+        assert_eq!(remainder(&own[..own.len() - 1]), Remainder::Partial);
+        assert_eq!(remainder(&[b"rest of one", &old[..]].concat()), Remainder::Recycled);
         assert_eq!(remainder(&[&[9; 30][..], &own].concat()), Remainder::Record(end + 30));
         // A damaged record followed by an intact one.
         own[20] ^= 1;
-        assert_eq!(remainder(&own), Remainder::Part);
+        assert_eq!(remainder(&own), Remainder::Partial);
         let damaged = own.len();
         add(&mut own, b"", 7);
         assert_eq!(remainder(&own), Remainder::Record(end + damaged));
@@ -242,7 +245,7 @@ mod tests {
             for bit in 0..8 {
                 let mut damaged = bytes.clone();
                 damaged[at] ^= 1 << bit;
-                assert_ne!(read(&damaged, 7).flaw, None, "bit {bit} of byte {at}");
+                assert_ne!(read(&damaged, 7).parse_error, None, "bit {bit} of byte {at}");
             }
         }
     }

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use super::LogError;
 use super::disk::Disk;
-use super::files::{APPEND, LogFiles, REWRITE, numbered};
+use super::files::{APPEND, LogFiles, REWRITE, file_number};
 use super::record::{FILE_HEADER, FileContent, Remainder, read};
 
 /// A tail that was removed.
@@ -44,18 +44,18 @@ pub struct ScanReport {
 /// [`LogError::Damaged`] with the file and the position, or [`LogError::Io`].
 pub(super) fn check<D: Disk>(files: &LogFiles<D>) -> Result<ScanReport, LogError> {
     let mut report = ScanReport::default();
-    let rewritten = queue(files, REWRITE)?;
+    let rewritten = read_files(files, REWRITE)?;
     // After a crash, files that were created but never received a record may follow the last file in use.
-    let begun = rewritten.iter().rposition(|file| !file.is_empty()).unwrap_or(0);
+    let last_used = rewritten.iter().rposition(|file| !file.is_empty()).unwrap_or(0);
     for (at, file) in rewritten.iter().enumerate().rev() {
-        if at > begun {
+        if at > last_used {
             file.remove(files, &mut report)?;
         }
     }
-    let appended = queue(files, APPEND)?;
-    for files_of_queue in [&rewritten[..rewritten.len().min(begun + 1)], &appended] {
+    let appended = read_files(files, APPEND)?;
+    for files_of_queue in [&rewritten[..rewritten.len().min(last_used + 1)], &appended] {
         let Some((last, earlier)) = files_of_queue.split_last() else { continue };
-        if let Some(file) = earlier.iter().find(|file| file.content.flaw.is_some()) {
+        if let Some(file) = earlier.iter().find(|file| file.content.parse_error.is_some()) {
             return Err(file.damaged("a later file exists, and is created only after this one is complete"));
         }
         report.records += files_of_queue.iter().map(|file| file.content.records).sum::<usize>();
@@ -73,16 +73,16 @@ struct LogFile {
 }
 
 /// Reads all log files with the given suffix, in order. Fails if their numbers have a gap.
-fn queue<D: Disk>(files: &LogFiles<D>, ending: &str) -> Result<Vec<LogFile>, LogError> {
+fn read_files<D: Disk>(files: &LogFiles<D>, suffix: &str) -> Result<Vec<LogFile>, LogError> {
     let dir = files.dir();
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(LogError::io(dir))? {
         let path = entry.map_err(LogError::io(dir))?.path();
-        found.extend(numbered(&path, ending).map(|number| (number, path)));
+        found.extend(file_number(&path, suffix).map(|number| (number, path)));
     }
     found.sort();
     if let Some(pair) = found.windows(2).find(|pair| pair[0].0 + 1 != pair[1].0) {
-        let what = format!("file {:016}{ending} is missing", pair[0].0 + 1);
+        let what = format!("file {:016}{suffix} is missing", pair[0].0 + 1);
         return Err(LogError::Damaged { path: dir.display().to_string(), offset: None, what });
     }
     found.into_iter().map(|(number, path)| LogFile::read(files.disk(), number, path)).collect()
@@ -103,11 +103,12 @@ impl LogFile {
 
     /// Whether the file has no record, and nothing that may have been one.
     fn is_empty(&self) -> bool {
-        self.content.records == 0 && !matches!(self.content.remainder, Remainder::Record(_) | Remainder::Part)
+        self.content.records == 0
+            && !matches!(self.content.remainder, Remainder::Record(_) | Remainder::Partial)
     }
 
     fn damaged(&self, why: &str) -> LogError {
-        let flaw = self.content.flaw.unwrap_or("there is data after its last record");
+        let flaw = self.content.parse_error.unwrap_or("there is data after its last record");
         let what = format!("{flaw}; a crash cannot have caused that, because {why}");
         LogError::Damaged {
             path: self.path.display().to_string(),
@@ -119,7 +120,7 @@ impl LogFile {
     /// Truncates the last file of its kind after its last complete record, and syncs it: a process that was killed may
     /// not have synced that record.
     fn repair<D: Disk>(&self, files: &LogFiles<D>, report: &mut ScanReport) -> Result<(), LogError> {
-        let FileContent { end, flaw, remainder, .. } = self.content;
+        let FileContent { end, parse_error, remainder, .. } = self.content;
         if let Remainder::Record(at) = remainder {
             return Err(self.damaged(&format!("an intact record follows at byte {at}")));
         }
@@ -131,16 +132,16 @@ impl LogFile {
             }
             return self.remove(files, report);
         }
-        let settle = || {
+        let truncate_and_sync = || {
             let file = files.disk().open(&self.path, true)?;
-            if flaw.is_some() {
+            if parse_error.is_some() {
                 files.disk().set_len(&file, end as u64)?;
             }
             files.disk().sync(&file)
         };
-        settle().map_err(LogError::io(&self.path))?;
-        if flaw.is_some() {
-            self.note(Some(end as u64), report);
+        truncate_and_sync().map_err(LogError::io(&self.path))?;
+        if parse_error.is_some() {
+            self.record_repair(Some(end as u64), report);
         }
         Ok(())
     }
@@ -148,20 +149,20 @@ impl LogFile {
     fn remove<D: Disk>(&self, files: &LogFiles<D>, report: &mut ScanReport) -> Result<(), LogError> {
         let removed = files.disk().remove(&self.path).and_then(|()| files.disk().sync_dir(files.dir()));
         removed.map_err(LogError::io(&self.path))?;
-        self.note(None, report);
+        self.record_repair(None, report);
         Ok(())
     }
 
-    fn note(&self, end: Option<u64>, report: &mut ScanReport) {
-        let torn = matches!(self.content.remainder, Remainder::Part | Remainder::Old);
+    fn record_repair(&self, end: Option<u64>, report: &mut ScanReport) {
+        let torn = matches!(self.content.remainder, Remainder::Partial | Remainder::Recycled);
         let (offset, dropped) = (end.unwrap_or(0), self.len - end.unwrap_or(0));
         let file = self.path.display();
         match self.content.remainder {
-            Remainder::Part => tracing::warn!(
+            Remainder::Partial => tracing::warn!(
                 %file, offset, dropped,
                 "the raft log ends in an incomplete record, left by a crash during a write; removed it"
             ),
-            Remainder::Old => tracing::info!(
+            Remainder::Recycled => tracing::info!(
                 %file, offset, dropped,
                 "the raft log was not closed; removed stale records from the end of its recycled file"
             ),

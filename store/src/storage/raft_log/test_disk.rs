@@ -42,7 +42,7 @@ struct DiskState {
     ops: Vec<DiskOp>,
     names: BTreeMap<String, usize>,
     files: usize,
-    room: Option<u64>,
+    free_bytes: Option<u64>,
     sync_fails: bool,
 }
 
@@ -90,8 +90,8 @@ impl TestDisk {
     }
 
     /// Sets how many more bytes can be written; `None` for no limit.
-    pub(crate) fn set_room(&self, room: Option<u64>) {
-        self.0.lock().room = room;
+    pub(crate) fn set_free_bytes(&self, free_bytes: Option<u64>) {
+        self.0.lock().free_bytes = free_bytes;
     }
 
     /// Makes all further syncs fail.
@@ -100,7 +100,7 @@ impl TestDisk {
     }
 
     /// Makes syncs succeed again.
-    pub(crate) fn mend_syncs(&self) {
+    pub(crate) fn restore_syncs(&self) {
         self.0.lock().sync_fails = false;
     }
 
@@ -109,13 +109,13 @@ impl TestDisk {
     /// `survives` is called for each sector of unsynced data, and for each unsynced change of a directory
     /// entry or file length. Those metadata changes are journalled, so every change after a lost one is lost
     /// too.
-    pub(crate) fn lay_out(&self, calls: usize, dir: &Path, survives: &mut dyn FnMut() -> bool) {
-        let mut files: Vec<Remains> = Vec::new();
+    pub(crate) fn simulate_power_loss(&self, calls: usize, dir: &Path, survives: &mut dyn FnMut() -> bool) {
+        let mut files: Vec<SimulatedFile> = Vec::new();
         let (mut names, mut unsynced) = (BTreeMap::new(), Vec::new());
         for op in &self.0.lock().ops[..calls] {
             match op {
                 DiskOp::Link { file, .. } if *file == files.len() => {
-                    files.push(Remains::default());
+                    files.push(SimulatedFile::default());
                     unsynced.push(op.clone());
                 }
                 DiskOp::Link { .. } | DiskOp::Rename { .. } | DiskOp::Unlink { .. } => {
@@ -125,19 +125,19 @@ impl TestDisk {
                 DiskOp::Write { file, .. } | DiskOp::SetLen { file, .. } => {
                     files[*file].unsynced.push(op.clone());
                 }
-                DiskOp::Sync { file } => files[*file].settle(&mut || true),
+                DiskOp::Sync { file } => files[*file].apply_unsynced(&mut || true),
             }
         }
         unsynced.iter().take_while(|_| survives()).for_each(|op| apply_name(&mut names, op));
         for file in &mut files {
-            file.settle(survives);
+            file.apply_unsynced(survives);
         }
         for (name, file) in names {
             std::fs::write(dir.join(name), &files[file].bytes).expect("the layout is written");
         }
     }
 
-    fn note(&self, op: DiskOp) {
+    fn record(&self, op: DiskOp) {
         self.0.lock().ops.push(op);
     }
 
@@ -159,13 +159,13 @@ impl TestDisk {
 
 /// The durable content of a file, and the writes that may or may not survive.
 #[derive(Default)]
-struct Remains {
+struct SimulatedFile {
     bytes: Vec<u8>,
     unsynced: Vec<DiskOp>,
 }
 
-impl Remains {
-    fn settle(&mut self, survives: &mut dyn FnMut() -> bool) {
+impl SimulatedFile {
+    fn apply_unsynced(&mut self, survives: &mut dyn FnMut() -> bool) {
         let mut lengths_survive = true;
         for op in std::mem::take(&mut self.unsynced) {
             match op {
@@ -247,12 +247,12 @@ impl Disk for TestDisk {
     fn remove(&self, path: &Path) -> io::Result<()> {
         OsDisk.remove(path)?;
         self.0.lock().names.remove(&name(path));
-        self.note(DiskOp::Unlink { name: name(path) });
+        self.record(DiskOp::Unlink { name: name(path) });
         Ok(())
     }
 
     fn sync_dir(&self, _: &Path) -> io::Result<()> {
-        self.note(DiskOp::SyncDir);
+        self.record(DiskOp::SyncDir);
         Ok(())
     }
 
@@ -263,23 +263,23 @@ impl Disk for TestDisk {
     fn write_at(&self, file: &TestFile, bytes: &[u8], offset: u64) -> io::Result<()> {
         let fits = {
             let mut state = self.0.lock();
-            let fits = state.room.map_or(bytes.len() as u64, |room| room.min(bytes.len() as u64));
-            state.room = state.room.map(|room| room - fits);
+            let fits = state.free_bytes.map_or(bytes.len() as u64, |room| room.min(bytes.len() as u64));
+            state.free_bytes = state.free_bytes.map(|room| room - fits);
             usize::try_from(fits).expect("no more than was asked")
         };
         OsDisk.write_at(&file.file, &bytes[..fits], offset)?;
-        self.note(DiskOp::Write { file: file.number, offset, bytes: bytes[..fits].to_vec() });
+        self.record(DiskOp::Write { file: file.number, offset, bytes: bytes[..fits].to_vec() });
         if fits == bytes.len() { Ok(()) } else { Err(full()) }
     }
 
     fn set_len(&self, file: &TestFile, len: u64) -> io::Result<()> {
         OsDisk.set_len(&file.file, len)?;
-        self.note(DiskOp::SetLen { file: file.number, len });
+        self.record(DiskOp::SetLen { file: file.number, len });
         Ok(())
     }
 
     fn allocate(&self, file: &TestFile, offset: u64, len: u64) -> io::Result<()> {
-        if self.0.lock().room.is_some_and(|room| room < len) {
+        if self.0.lock().free_bytes.is_some_and(|room| room < len) {
             return Err(full());
         }
         self.set_len(file, offset + len)
@@ -289,7 +289,7 @@ impl Disk for TestDisk {
         if self.0.lock().sync_fails {
             return Err(io::Error::from_raw_os_error(nix::errno::Errno::EIO as i32));
         }
-        self.note(DiskOp::Sync { file: file.number });
+        self.record(DiskOp::Sync { file: file.number });
         Ok(())
     }
 

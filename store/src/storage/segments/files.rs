@@ -19,7 +19,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use super::open::OpenedArchive;
-use super::{DiskArchive, Error, damaged, fail};
+use super::{DiskArchive, Error, damaged, file_error};
 use crate::storage::raft_log::disk::OsDisk;
 
 /// Removes a directory recursively. A failure is only logged.
@@ -36,16 +36,16 @@ pub(super) fn remove(dir: &Path) {
 #[derive(Debug, Clone)]
 pub struct KeyspaceDirs {
     dir: PathBuf,
-    mark: PathBuf,
+    marker: PathBuf,
 }
 
 impl KeyspaceDirs {
     /// Returns the keyspace directories under `member_dir`, without accessing the disk.
     pub fn new(member_dir: &Path) -> KeyspaceDirs {
-        KeyspaceDirs { dir: member_dir.join("keyspace"), mark: member_dir.join("state").join("keyspace") }
+        KeyspaceDirs { dir: member_dir.join("keyspace"), marker: member_dir.join("state").join("keyspace") }
     }
 
-    fn of(&self, index: u64, number: u64) -> PathBuf {
+    fn path_for(&self, index: u64, number: u64) -> PathBuf {
         self.dir.join(format!("{index}-{number}"))
     }
 
@@ -53,11 +53,11 @@ impl KeyspaceDirs {
     fn all(&self) -> Result<Vec<(u64, PathBuf)>, Error> {
         let entries = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-            entries => entries.map_err(fail(&self.dir))?,
+            entries => entries.map_err(file_error(&self.dir))?,
         };
         let mut found = Vec::new();
         for entry in entries {
-            let path = entry.map_err(fail(&self.dir))?.path();
+            let path = entry.map_err(file_error(&self.dir))?.path();
             let index = path.file_name().and_then(|name| name.to_str()?.split_once('-')?.0.parse().ok());
             found.extend(index.map(|index| (index, path)));
         }
@@ -80,7 +80,7 @@ impl KeyspaceDirs {
                 Err(error) => unusable = unusable.or(Some(error)),
             }
         }
-        if self.mark.exists() {
+        if self.marker.exists() {
             let missing = || damaged(&self.dir, "missing or empty although this member has been using it");
             return Err(unusable.unwrap_or_else(missing));
         }
@@ -89,8 +89,8 @@ impl KeyspaceDirs {
 
     /// Returns an empty archive for a member that has no keyspace yet. [`KeyspaceDirs::prepare`] creates its
     /// directory.
-    pub fn first(&self) -> DiskArchive {
-        DiskArchive::new(OsDisk, &self.of(0, 0))
+    pub fn initial_archive(&self) -> DiskArchive {
+        DiskArchive::new(OsDisk, &self.path_for(0, 0))
     }
 
     /// Creates an empty archive to receive the snapshot at Raft index `index`. Dropping the archive deletes
@@ -98,12 +98,12 @@ impl KeyspaceDirs {
     ///
     /// # Errors
     /// [`Error::File`].
-    pub fn arriving(&self, index: u64) -> Result<DiskArchive, Error> {
+    pub fn archive_for_snapshot(&self, index: u64) -> Result<DiskArchive, Error> {
         let mut number = 0;
-        while self.of(index, number).exists() {
+        while self.path_for(index, number).exists() {
             number += 1;
         }
-        let dir = self.of(index, number);
+        let dir = self.path_for(index, number);
         self.prepare(&dir)?;
         let archive = DiskArchive::new(OsDisk, &dir);
         archive.discard();
@@ -116,20 +116,20 @@ impl KeyspaceDirs {
     /// [`Error::File`].
     pub fn prepare(&self, dir: &Path) -> Result<(), Error> {
         let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        made.map_err(fail(dir))?;
+        made.map_err(file_error(dir))?;
         for parent in [Some(&*self.dir), self.dir.parent()].into_iter().flatten() {
-            sync(parent).map_err(fail(parent))?;
+            sync(parent).map_err(file_error(parent))?;
         }
         Ok(())
     }
 
     /// Creates the marker file, which records that a durable keyspace exists. A failure is only logged.
-    pub fn mark(&self) {
-        let parent = self.mark.parent().unwrap_or(&self.dir);
-        if !self.mark.exists()
-            && let Err(error) = File::create(&self.mark).and_then(|_| sync(parent))
+    pub fn write_marker(&self) {
+        let parent = self.marker.parent().unwrap_or(&self.dir);
+        if !self.marker.exists()
+            && let Err(error) = File::create(&self.marker).and_then(|_| sync(parent))
         {
-            tracing::warn!(path = %self.mark.display(), %error, "cannot create the marker file of the v3 keyspace");
+            tracing::warn!(path = %self.marker.display(), %error, "cannot create the marker file of the v3 keyspace");
         }
     }
 

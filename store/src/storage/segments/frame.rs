@@ -24,11 +24,11 @@ use crate::storage::raft_log::disk::Disk;
 /// The first bytes of a segment.
 pub(super) const MAGIC: &[u8; 8] = b"weftkv1\n";
 /// The size of a frame's header.
-pub(super) const HEAD_BYTES: usize = 9;
+pub(super) const HEADER_BYTES: usize = 9;
 /// The offset in a frame at which the checksummed data begins.
-const SUM_BYTES: usize = 8;
+const CHECKSUM_END: usize = 8;
 /// The maximum number of revisions or leases in one frame. That many take about a megabyte.
-const LIST: usize = 64 << 10;
+const MAX_ITEMS_PER_FRAME: usize = 64 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FrameKind {
@@ -74,13 +74,13 @@ pub(super) struct FrameBuffer(pub(super) Vec<u8>);
 impl FrameBuffer {
     fn push(&mut self, kind: FrameKind, body: impl FnOnce(&mut Vec<u8>)) {
         let start = self.0.len();
-        self.0.extend_from_slice(&[0; SUM_BYTES]);
+        self.0.extend_from_slice(&[0; CHECKSUM_END]);
         self.0.push(kind as u8);
         body(&mut self.0);
-        let length = u32::try_from(self.0.len() - start - HEAD_BYTES).expect("requests are much smaller");
-        let sum = crc32fast::hash(&self.0[start + SUM_BYTES..]);
+        let length = u32::try_from(self.0.len() - start - HEADER_BYTES).expect("requests are much smaller");
+        let sum = crc32fast::hash(&self.0[start + CHECKSUM_END..]);
         self.0[start..start + 4].copy_from_slice(&length.to_be_bytes());
-        self.0[start + 4..start + SUM_BYTES].copy_from_slice(&sum.to_be_bytes());
+        self.0[start + 4..start + CHECKSUM_END].copy_from_slice(&sum.to_be_bytes());
     }
 
     pub(super) fn record(&mut self, at: Revision, record: &KeyRecord) {
@@ -88,13 +88,13 @@ impl FrameBuffer {
     }
 
     /// Appends a frame with an already encoded record.
-    pub(super) fn stored(&mut self, record: &[u8]) {
+    pub(super) fn encoded_record(&mut self, record: &[u8]) {
         self.push(FrameKind::Record, |body| body.extend_from_slice(record));
     }
 
     /// Appends a frame with as many removed revisions as fit. Returns the remaining revisions.
     pub(super) fn removed<'a>(&mut self, revisions: &'a [Revision]) -> &'a [Revision] {
-        let (these, rest) = revisions.split_at(revisions.len().min(LIST));
+        let (these, rest) = revisions.split_at(revisions.len().min(MAX_ITEMS_PER_FRAME));
         self.push(FrameKind::Removed, |body| {
             for at in these {
                 body.extend_from_slice(&at.main.to_be_bytes());
@@ -107,7 +107,7 @@ impl FrameBuffer {
     pub(super) fn leases(&mut self, leases: impl IntoIterator<Item = (i64, Option<LeaseTimes>)>) {
         let mut leases = leases.into_iter().peekable();
         while leases.peek().is_some() {
-            let these: LeaseChanges = leases.by_ref().take(LIST).collect();
+            let these: LeaseChanges = leases.by_ref().take(MAX_ITEMS_PER_FRAME).collect();
             self.push(FrameKind::Leases, |body| body.extend(encode(&these)));
         }
     }
@@ -147,7 +147,7 @@ impl<'a, D: Disk> FrameReader<'a, D> {
 
     /// Reads the frame at `offset`. Returns `None` if it is incomplete or corrupt.
     pub(super) fn frame(&mut self, offset: u64) -> std::io::Result<Option<ArchiveFrame<'_>>> {
-        let Some(head) = self.bytes(offset, HEAD_BYTES)? else { return Ok(None) };
+        let Some(head) = self.bytes(offset, HEADER_BYTES)? else { return Ok(None) };
         let (length, rest) = head.split_first_chunk().expect("the header is complete");
         let (sum, kind) = rest.split_first_chunk().expect("the header is complete");
         let (length, sum) = (u32::from_be_bytes(*length) as usize, u32::from_be_bytes(*sum));
@@ -158,8 +158,8 @@ impl<'a, D: Disk> FrameReader<'a, D> {
             4 => FrameKind::Commit,
             _ => return Ok(None),
         };
-        let summed = self.bytes(offset + SUM_BYTES as u64, 1 + length)?;
-        let next = offset + (HEAD_BYTES + length) as u64;
+        let summed = self.bytes(offset + CHECKSUM_END as u64, 1 + length)?;
+        let next = offset + (HEADER_BYTES + length) as u64;
         Ok(summed.filter(|summed| crc32fast::hash(summed) == sum).map(|summed| ArchiveFrame {
             kind,
             body: &summed[1..],

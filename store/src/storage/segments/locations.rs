@@ -25,7 +25,7 @@ impl RecordLocation {
         RecordLocation { main: at.main, sub: at.sub, offset }
     }
 
-    pub(super) fn at(self) -> Revision {
+    pub(super) fn revision(self) -> Revision {
         Revision { main: self.main, sub: self.sub }
     }
 }
@@ -54,8 +54,10 @@ impl Locations {
 
     /// Returns the number of records whose revision is lower than `at`.
     pub(super) fn count_before(&self, at: Revision) -> usize {
-        let Some(block) = self.0.partition_point(|block| block[0].at() < at).checked_sub(1) else { return 0 };
-        block * BLOCK + self.0[block].partition_point(|location| location.at() < at)
+        let Some(block) = self.0.partition_point(|block| block[0].revision() < at).checked_sub(1) else {
+            return 0;
+        };
+        block * BLOCK + self.0[block].partition_point(|location| location.revision() < at)
     }
 }
 
@@ -82,7 +84,10 @@ mod tests {
             all.chunks(size).for_each(|added| list.extend(added));
             assert!(list.len() == count && list.get(count).is_none());
             for (number, location) in all.iter().enumerate() {
-                assert_eq!((list[number].at(), list.count_before(location.at())), (location.at(), number));
+                assert_eq!(
+                    (list[number].revision(), list.count_before(location.revision())),
+                    (location.revision(), number)
+                );
                 assert_eq!(list.count_before(at(location.main + 1)), number + 1);
             }
         }

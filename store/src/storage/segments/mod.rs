@@ -19,10 +19,10 @@
 //!
 //! Readers use a point-in-time view of the segments, and hold no lock while they read.
 
-mod clean;
+pub mod builder;
 pub mod files;
-pub mod fill;
 mod frame;
+mod gc;
 mod locations;
 mod names;
 mod open;
@@ -41,29 +41,29 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::{Mutex, RwLock};
 
-use self::frame::{FrameBuffer, FrameKind, FrameReader, HEAD_BYTES, MAGIC};
+use self::frame::{FrameBuffer, FrameKind, FrameReader, HEADER_BYTES, MAGIC};
 use self::locations::RecordLocation;
 pub use self::open::{ArchiveTail, OpenedArchive};
-use self::segment::{Segment, SegmentContent, covering, holder};
+use self::segment::{Segment, SegmentContent, covering, segment_containing};
 use crate::keyspace::v3::records::{Archive, ArchiveError, KeyRecord, RecentRecords, Revision};
 use crate::keyspace::v3::stored::{self, KeyspaceSummary, LeaseChanges, StoredLeases};
-use crate::storage::checkpoint::room::{KEEP_FREE, free_bytes};
+use crate::storage::checkpoint::space::{LOG_RESERVE_BYTES, free_bytes};
 use crate::storage::damage::ADVICE;
 use crate::storage::raft_log::disk::{Disk, OsDisk, is_full};
 
 /// The size at which a segment is full.
 const SEGMENT_BYTES: u64 = 64 << 20;
 /// The amount of buffered data that triggers a write.
-const PIECE_BYTES: usize = 1 << 20;
+const WRITE_CHUNK_BYTES: usize = 1 << 20;
 /// The read-ahead size for sequential reads.
-const AHEAD_BYTES: usize = 256 << 10;
+const READ_AHEAD_BYTES: usize = 256 << 10;
 /// The size of the first read for a record; most records are shorter.
-const GUESS_BYTES: u64 = 4 << 10;
+const INITIAL_READ_BYTES: u64 = 4 << 10;
 /// Records at most this far apart are fetched with one read, because copying the gap costs about as much as
 /// another system call.
 const GAP_BYTES: u64 = 4 << 10;
 /// The temporary name of a segment that is being written.
-const NEW: &str = "new";
+const TEMP_NAME: &str = "new";
 
 /// Why the keyspace on disk cannot be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -77,7 +77,7 @@ pub enum Error {
     },
     /// The disk has too little space for the write and the reserve for the raft log. Nothing was changed.
     #[error("v3 keyspace in {dir}: no space: {free} bytes are free, {needed} are needed")]
-    NoRoom {
+    NoSpace {
         dir: String,
         free: u64,
         /// Bytes that must be free for the write.
@@ -92,7 +92,7 @@ impl Error {
     /// Returns whether the error only means that the disk is full.
     pub fn is_full(&self) -> bool {
         match self {
-            Error::NoRoom { .. } => true,
+            Error::NoSpace { .. } => true,
             Error::File { source, .. } => is_full(source),
             Error::Damaged { .. } => false,
         }
@@ -105,7 +105,7 @@ impl From<Error> for ArchiveError {
     }
 }
 
-fn fail(path: &Path) -> impl Fn(io::Error) -> Error + use<> {
+fn file_error(path: &Path) -> impl Fn(io::Error) -> Error + use<> {
     let path = path.display().to_string();
     move |source| Error::File { path: path.clone(), source }
 }
@@ -146,7 +146,7 @@ pub struct DiskArchive<D: Disk = OsDisk> {
     /// Measures the free disk space.
     free_bytes: fn(&Path) -> Option<u64>,
     /// The segments that readers use.
-    shown: RwLock<Arc<Segments<D>>>,
+    published: RwLock<Arc<Segments<D>>>,
     writer: Mutex<WriterState>,
     /// Whether dropping the archive deletes its directory.
     is_temporary: AtomicBool,
@@ -160,7 +160,7 @@ enum Durability {
     /// The segment has been written to since the last sync.
     Unsynced,
     /// A sync has failed, so the segment has to be rewritten.
-    Lost,
+    SyncFailed,
 }
 
 /// The state that only writers use.
@@ -170,7 +170,7 @@ struct WriterState {
     leases: StoredLeases,
     state: Durability,
     /// Whether a file has been created since the last sync.
-    has_new_name: bool,
+    needs_dir_sync: bool,
     /// The last segment may end with the remains of a failed write.
     has_tail: bool,
     /// Files to remove once everything is durable.
@@ -191,7 +191,7 @@ impl<D: Disk> DiskArchive<D> {
             dir: dir.to_owned(),
             segment_bytes: SEGMENT_BYTES,
             free_bytes,
-            shown: RwLock::default(),
+            published: RwLock::default(),
             writer: Mutex::default(),
             is_temporary: AtomicBool::new(false),
         }
@@ -203,12 +203,12 @@ impl<D: Disk> DiskArchive<D> {
 
     /// The summary of the last batch written; `None` before the first.
     pub fn summary(&self) -> Option<KeyspaceSummary> {
-        self.shown.read().last().map(|last| last.summary)
+        self.published.read().last().map(|last| last.summary)
     }
 
     /// Returns the archive's disk usage.
     pub fn usage(&self) -> ArchiveSize {
-        let segments = Arc::clone(&self.shown.read());
+        let segments = Arc::clone(&self.published.read());
         segments.iter().fold(ArchiveSize::default(), |sum, segment| ArchiveSize {
             size: sum.size + segment.length,
             in_use: sum.in_use + segment.live_bytes,
@@ -222,38 +222,38 @@ impl<D: Disk> DiskArchive<D> {
     /// [`Error`]; the archive is unchanged, and the batch can be retried, possibly merged with later changes.
     pub fn write(&self, batch: &ArchiveBatch<'_>) -> Result<(), Error> {
         let mut writer = self.writer.lock();
-        self.check_room(batch)?;
-        let mut segments = Segments::<D>::clone(&self.shown.read());
+        self.check_space(batch)?;
+        let mut segments = Segments::<D>::clone(&self.published.read());
         let removed: Vec<Revision> =
-            batch.removed.iter().copied().filter(|at| holder(&segments, *at).is_some()).collect();
+            batch.removed.iter().copied().filter(|at| segment_containing(&segments, *at).is_some()).collect();
         if let (true, Some(last)) = (writer.has_tail, segments.last()) {
-            self.disk.set_len(&last.file, last.length).map_err(fail(&last.path))?;
+            self.disk.set_len(&last.file, last.length).map_err(file_error(&last.path))?;
             writer.has_tail = false;
         }
         let is_full = segments.last().is_none_or(|last| last.length >= self.segment_bytes);
         if is_full {
             self.sync_last(&mut writer)?;
-            segments.push(self.begin(&segments, batch.summary)?);
-            writer.has_new_name = true;
+            segments.push(self.start_segment(&segments, batch.summary)?);
+            writer.needs_dir_sync = true;
         }
         let last = segments.last_mut().expect("at least one segment exists");
         // Even a failed write needs a sync, because its truncated data could reappear after a power loss.
         if writer.state == Durability::Durable {
             writer.state = Durability::Unsynced;
         }
-        let all = is_full.then_some(&writer.leases);
-        let written = self.append(last, batch, &removed, all);
+        let all_leases = is_full.then_some(&writer.leases);
+        let written = self.append(last, batch, &removed, all_leases);
         let (written, length) = written.inspect_err(|_| {
             // If the truncation fails too, it is retried before the next batch.
             writer.has_tail = self.disk.set_len(&last.file, last.length).is_err();
         })?;
         last.extend(written, length, *batch.summary);
         for at in removed {
-            let holder = holder(&segments, at).expect("it was found");
+            let holder = segment_containing(&segments, at).expect("it was found");
             segments[holder].remove(at);
         }
-        change(&mut writer.leases, batch.leases);
-        *self.shown.write() = Arc::new(segments);
+        apply_lease_changes(&mut writer.leases, batch.leases);
+        *self.published.write() = Arc::new(segments);
         Ok(())
     }
 
@@ -269,22 +269,22 @@ impl<D: Disk> DiskArchive<D> {
         if writer.state == Durability::Durable {
             return Ok(());
         }
-        let segments = Arc::clone(&self.shown.read());
+        let segments = Arc::clone(&self.published.read());
         let Some(last) = segments.last() else { return Ok(()) };
-        if writer.state == Durability::Lost {
+        if writer.state == Durability::SyncFailed {
             self.rewrite(writer, segments.len() - 1..segments.len())?;
         } else {
             let synced = self
                 .disk
                 .sync(&last.file)
-                .and_then(|()| if writer.has_new_name { self.disk.sync_dir(&self.dir) } else { Ok(()) });
+                .and_then(|()| if writer.needs_dir_sync { self.disk.sync_dir(&self.dir) } else { Ok(()) });
             synced.map_err(|error| {
                 // The kernel may have dropped what it could not write.
-                writer.state = Durability::Lost;
-                fail(&last.path)(error)
+                writer.state = Durability::SyncFailed;
+                file_error(&last.path)(error)
             })?;
         }
-        (writer.state, writer.has_new_name) = (Durability::Durable, false);
+        (writer.state, writer.needs_dir_sync) = (Durability::Durable, false);
         self.remove_leftovers(writer);
         Ok(())
     }
@@ -307,25 +307,30 @@ impl<D: Disk> DiskArchive<D> {
         self.is_temporary.store(true, Ordering::Release);
     }
 
-    fn check_room(&self, batch: &ArchiveBatch<'_>) -> Result<(), Error> {
+    fn check_space(&self, batch: &ArchiveBatch<'_>) -> Result<(), Error> {
         let Some(free) = (self.free_bytes)(&self.dir) else { return Ok(()) };
         let record = |record: &Arc<KeyRecord>| (record.kv.key.len() + record.kv.value.len() + 96) as u64;
         let bytes = batch.added.values().map(record).sum::<u64>() + 12 * batch.removed.len() as u64;
         // Small batches get more leeway, because deletes and compactions free space.
-        let needed = bytes + if bytes <= PIECE_BYTES as u64 { KEEP_FREE / 2 } else { KEEP_FREE };
+        let needed =
+            bytes + if bytes <= WRITE_CHUNK_BYTES as u64 { LOG_RESERVE_BYTES / 2 } else { LOG_RESERVE_BYTES };
         if free >= needed {
             return Ok(());
         }
-        Err(Error::NoRoom { dir: self.dir.display().to_string(), free, needed })
+        Err(Error::NoSpace { dir: self.dir.display().to_string(), free, needed })
     }
 
     /// Begins the next segment. It becomes valid with its first committed batch.
-    fn begin(&self, segments: &Segments<D>, summary: &KeyspaceSummary) -> Result<Segment<D::File>, Error> {
+    fn start_segment(
+        &self,
+        segments: &Segments<D>,
+        summary: &KeyspaceSummary,
+    ) -> Result<Segment<D::File>, Error> {
         let number = segments.last().map_or(0, |last| last.numbers.1) + 1;
         let path = self.dir.join(names::name((number, number)));
-        let file = self.disk.create(&path).map_err(fail(&path))?;
+        let file = self.disk.create(&path).map_err(file_error(&path))?;
         // A failed attempt may have left data in the file.
-        self.disk.set_len(&file, 0).map_err(fail(&path))?;
+        self.disk.set_len(&file, 0).map_err(file_error(&path))?;
         Ok(Segment::new((number, number), &path, file, *summary))
     }
 
@@ -337,10 +342,10 @@ impl<D: Disk> DiskArchive<D> {
         segment: &Segment<D::File>,
         batch: &ArchiveBatch<'_>,
         mut removed: &[Revision],
-        all: Option<&StoredLeases>,
+        all_leases: Option<&StoredLeases>,
     ) -> Result<(SegmentContent, u64), Error> {
         let mut output = SegmentWriter::new(&*self.disk, segment);
-        if let Some(leases) = all {
+        if let Some(leases) = all_leases {
             output.frames.leases(leases.iter().map(|(id, times)| (*id, Some(*times))));
         }
         output.frames.leases(batch.leases.iter().map(|(id, times)| (*id, *times)));
@@ -354,7 +359,7 @@ impl<D: Disk> DiskArchive<D> {
     }
 
     fn view_now(&self) -> SegmentsView<D> {
-        SegmentsView { disk: Arc::clone(&self.disk), segments: Arc::clone(&self.shown.read()) }
+        SegmentsView { disk: Arc::clone(&self.disk), segments: Arc::clone(&self.published.read()) }
     }
 }
 
@@ -395,29 +400,29 @@ impl<'a, D: Disk> SegmentWriter<'a, D> {
         let before = self.position();
         // Batches are limited to far less than 4 GiB, so the offset fits: see `replica::apply`.
         let offset =
-            u32::try_from(before).map_err(|_| fail(self.path)(io::ErrorKind::FileTooLarge.into()))?;
+            u32::try_from(before).map_err(|_| file_error(self.path)(io::ErrorKind::FileTooLarge.into()))?;
         push(&mut self.frames);
         self.written.entries.push(RecordLocation::new(at, offset));
         self.written.record_bytes += self.position() - before;
-        self.flush_from(PIECE_BYTES)
+        self.flush_if_at_least(WRITE_CHUNK_BYTES)
     }
 
     fn removed<'r>(&mut self, revisions: &'r [Revision]) -> Result<&'r [Revision], Error> {
         self.written.removals.push(self.position());
         let rest = self.frames.removed(revisions);
-        self.flush_from(PIECE_BYTES)?;
+        self.flush_if_at_least(WRITE_CHUNK_BYTES)?;
         Ok(rest)
     }
 
     fn commit(mut self, summary: &KeyspaceSummary) -> Result<(SegmentContent, u64), Error> {
         self.frames.commit(summary);
-        self.flush_from(0)?;
+        self.flush_if_at_least(0)?;
         Ok((self.written, self.offset))
     }
 
-    fn flush_from(&mut self, least: usize) -> Result<(), Error> {
-        if self.frames.0.len() >= least {
-            self.disk.write_at(self.file, &self.frames.0, self.offset).map_err(fail(self.path))?;
+    fn flush_if_at_least(&mut self, min_bytes: usize) -> Result<(), Error> {
+        if self.frames.0.len() >= min_bytes {
+            self.disk.write_at(self.file, &self.frames.0, self.offset).map_err(file_error(self.path))?;
             self.offset += self.frames.0.len() as u64;
             self.frames.0.clear();
         }
@@ -443,7 +448,7 @@ fn read<D: Disk>(
     segment: &Segment<D::File>,
     offset: u64,
 ) -> Result<(Revision, KeyRecord), Error> {
-    let frame = reader.frame(offset).map_err(|error| fail(&segment.path)(error))?;
+    let frame = reader.frame(offset).map_err(|error| file_error(&segment.path)(error))?;
     let record =
         frame.filter(|frame| frame.kind == FrameKind::Record).and_then(|frame| stored::decode(frame.body));
     record.ok_or_else(|| damaged(&segment.path, format!("the record at byte {offset} is damaged")))
@@ -451,24 +456,24 @@ fn read<D: Disk>(
 
 /// Returns how many bytes to read at `start` to cover the first record and the records that follow it
 /// closely. `locations` yields each record's offset and extent.
-fn neighbours_bytes(start: u64, places: impl Iterator<Item = (u64, u64)>) -> usize {
+fn coalesced_read_bytes(start: u64, locations: impl Iterator<Item = (u64, u64)>) -> usize {
     let mut end = start;
-    for (offset, extent) in places {
-        if end > start && (offset > end + GAP_BYTES || offset + extent > start + AHEAD_BYTES as u64) {
+    for (offset, extent) in locations {
+        if end > start && (offset > end + GAP_BYTES || offset + extent > start + READ_AHEAD_BYTES as u64) {
             break;
         }
         end = offset + extent;
     }
     // An extent includes whatever frames follow the record.
-    usize::try_from(end - start).map_or(AHEAD_BYTES, |bytes| bytes.min(AHEAD_BYTES))
+    usize::try_from(end - start).map_or(READ_AHEAD_BYTES, |bytes| bytes.min(READ_AHEAD_BYTES))
 }
 
 impl<D: Disk> Archive for SegmentsView<D> {
     fn get(&self, at: Revision) -> Result<Option<KeyRecord>, ArchiveError> {
         let Some(number) = covering(&self.segments, at) else { return Ok(None) };
         let segment = &self.segments[number];
-        let Some((offset, extent)) = segment.place(at) else { return Ok(None) };
-        let ahead = usize::try_from(extent.min(GUESS_BYTES)).unwrap_or(HEAD_BYTES);
+        let Some((offset, extent)) = segment.locate(at) else { return Ok(None) };
+        let ahead = usize::try_from(extent.min(INITIAL_READ_BYTES)).unwrap_or(HEADER_BYTES);
         let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, ahead);
         Ok(Some(read(&mut reader, segment, offset)?.1))
     }
@@ -489,16 +494,16 @@ impl<D: Disk> Archive for SegmentsView<D> {
             let next = self.segments[number + 1..].iter().find_map(Segment::first);
             let these;
             (these, rest) = rest.split_at(rest.partition_point(|at| next.is_none_or(|next| *at < next)));
-            let places: Vec<_> = these.iter().map(|at| segment.place(*at)).collect();
+            let locations: Vec<_> = these.iter().map(|at| segment.locate(*at)).collect();
             let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, 0);
             let mut read_until = 0;
-            for (number, place) in places.iter().enumerate() {
-                let Some((offset, _)) = *place else {
+            for (number, location) in locations.iter().enumerate() {
+                let Some((offset, _)) = *location else {
                     take(None);
                     continue;
                 };
                 if offset >= read_until {
-                    let bytes = neighbours_bytes(offset, places[number..].iter().flatten().copied());
+                    let bytes = coalesced_read_bytes(offset, locations[number..].iter().flatten().copied());
                     reader.read_ahead(bytes);
                     read_until = offset + bytes as u64;
                 }
@@ -514,7 +519,7 @@ impl<D: Disk> Archive for SegmentsView<D> {
         take: &mut dyn FnMut(Revision, KeyRecord) -> bool,
     ) -> Result<(), ArchiveError> {
         for segment in &self.segments[covering(&self.segments, from).unwrap_or(0)..] {
-            let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, AHEAD_BYTES);
+            let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, READ_AHEAD_BYTES);
             for entry in segment.live(from) {
                 let (at, record) = read(&mut reader, segment, entry.offset.into())?;
                 if !take(at, record) {
@@ -549,7 +554,7 @@ impl<D: Disk> Archive for DiskArchive<D> {
 }
 
 /// Applies `changes` to `leases`. A change to `None` removes the lease.
-fn change(leases: &mut StoredLeases, changes: &LeaseChanges) {
+fn apply_lease_changes(leases: &mut StoredLeases, changes: &LeaseChanges) {
     for (id, times) in changes {
         match times {
             Some(times) => leases.insert(*id, *times),

@@ -15,11 +15,12 @@ use super::frame::{FrameKind, FrameReader, MAGIC};
 use super::locations::RecordLocation;
 use super::segment::{Segment, SegmentContent};
 use super::{
-    AHEAD_BYTES, DiskArchive, Durability, Error, NEW, WriterState, change, damaged, fail, names, read,
+    DiskArchive, Durability, Error, READ_AHEAD_BYTES, TEMP_NAME, WriterState, apply_lease_changes, damaged,
+    file_error, names, read,
 };
 use crate::keyspace::v3::Keyspace;
 use crate::keyspace::v3::records::Revision;
-use crate::keyspace::v3::stored::{self, KeyspaceSummary, LeaseChanges, Restoring, StoredLeases};
+use crate::keyspace::v3::stored::{self, KeyspaceRestorer, KeyspaceSummary, LeaseChanges, StoredLeases};
 use crate::storage::raft_log::disk::Disk;
 
 /// A keyspace that was found on disk.
@@ -45,7 +46,7 @@ pub struct ArchiveTail {
 }
 
 /// The result of the first pass over a segment file.
-struct ReadSegment<F> {
+struct ScannedSegment<F> {
     segment: Segment<F>,
     leases: StoredLeases,
     removed: Vec<Revision>,
@@ -63,14 +64,14 @@ impl<D: Disk> DiskArchive<D> {
         let (mut files, mut leftovers) = list(dir)?;
         // The newest segment with a commit determines the summary and the leases, and only it may have a torn
         // tail.
-        let mut top: Option<(Restoring, KeyspaceSummary, StoredLeases, Option<ArchiveTail>)> = None;
+        let mut newest: Option<(KeyspaceRestorer, KeyspaceSummary, StoredLeases, Option<ArchiveTail>)> = None;
         let mut removed: HashSet<Revision> = HashSet::new();
         let mut segments = Vec::new();
         while let Some((numbers, path)) = files.pop() {
-            let Some(ReadSegment { mut segment, leases, removed: more, bytes }) =
-                archive.examine(numbers, &path)?
+            let Some(ScannedSegment { mut segment, leases, removed: more, bytes }) =
+                archive.scan_segment(numbers, &path)?
             else {
-                if top.is_none() {
+                if newest.is_none() {
                     // The segment has no committed batch.
                     leftovers.push(path);
                     continue;
@@ -83,27 +84,29 @@ impl<D: Disk> DiskArchive<D> {
                 offset: length,
                 bytes: bytes - length,
             });
-            if let (Some(_), Some(tail)) = (&top, &tail) {
+            if let (Some(_), Some(tail)) = (&newest, &tail) {
                 return Err(damaged(&path, format!("the record at byte {} is damaged", tail.offset)));
             }
-            let (restoring, ..) = top.get_or_insert_with(|| {
+            let (restoring, ..) = newest.get_or_insert_with(|| {
                 let summary = segment.summary;
-                (Restoring::new(&summary, &leases), summary, leases, tail)
+                (KeyspaceRestorer::new(&summary, &leases), summary, leases, tail)
             });
             removed.extend(more);
-            for at in segment.live(Revision { main: 0, sub: 0 }).map(RecordLocation::at).collect::<Vec<_>>() {
+            for at in
+                segment.live(Revision { main: 0, sub: 0 }).map(RecordLocation::revision).collect::<Vec<_>>()
+            {
                 if removed.remove(&at) {
                     segment.remove(at);
                 }
             }
-            let mut reader = FrameReader::new(&*archive.disk, &*segment.file, length, AHEAD_BYTES);
+            let mut reader = FrameReader::new(&*archive.disk, &*segment.file, length, READ_AHEAD_BYTES);
             for entry in segment.live(Revision { main: 0, sub: 0 }) {
                 let (at, record) = read(&mut reader, &segment, entry.offset.into())?;
                 restoring.add(at, &record);
             }
             segments.push(segment);
         }
-        let Some((restoring, summary, leases, tail)) = top else { return Ok(None) };
+        let Some((restoring, summary, leases, tail)) = newest else { return Ok(None) };
         segments.reverse();
         let keyspace = restoring.finish();
         let found = keyspace.digest();
@@ -111,12 +114,12 @@ impl<D: Disk> DiskArchive<D> {
             let what = format!("its digest is {found}, but {} was written", summary.digest);
             return Err(damaged(dir, what));
         }
-        archive.shown = RwLock::new(Arc::new(segments));
+        archive.published = RwLock::new(Arc::new(segments));
         // A process that was killed may not have synced what it wrote.
         archive.writer = Mutex::new(WriterState {
             leases,
             state: Durability::Unsynced,
-            has_new_name: true,
+            needs_dir_sync: true,
             has_tail: tail.is_some(),
             leftovers,
         });
@@ -124,51 +127,55 @@ impl<D: Disk> DiskArchive<D> {
     }
 
     /// Reads a segment up to its last commit; `None` if it has none.
-    fn examine(&self, numbers: (u64, u64), path: &Path) -> Result<Option<ReadSegment<D::File>>, Error> {
-        let file = self.disk.open(path, true).map_err(fail(path))?;
-        let bytes = self.disk.len(&file).map_err(fail(path))?;
-        let mut reader = FrameReader::new(&*self.disk, &file, bytes, AHEAD_BYTES);
-        if !reader.has_magic().map_err(fail(path))? {
+    fn scan_segment(
+        &self,
+        numbers: (u64, u64),
+        path: &Path,
+    ) -> Result<Option<ScannedSegment<D::File>>, Error> {
+        let file = self.disk.open(path, true).map_err(file_error(path))?;
+        let bytes = self.disk.len(&file).map_err(file_error(path))?;
+        let mut reader = FrameReader::new(&*self.disk, &file, bytes, READ_AHEAD_BYTES);
+        if !reader.has_magic().map_err(file_error(path))? {
             return Ok(None);
         }
         let mut offset = MAGIC.len() as u64;
         let mut committed: Option<(KeyspaceSummary, u64)> = None;
-        let (mut written, mut whole) = (SegmentContent::default(), SegmentContent::default());
+        let (mut pending, mut committed_content) = (SegmentContent::default(), SegmentContent::default());
         let (mut leases, mut changed) = (StoredLeases::new(), Vec::<LeaseChanges>::new());
-        let (mut removed, mut removed_whole) = (Vec::new(), 0);
-        while let Some(frame) = reader.frame(offset).map_err(fail(path))? {
-            let is_sound = match frame.kind {
+        let (mut removed, mut committed_removals) = (Vec::new(), 0);
+        while let Some(frame) = reader.frame(offset).map_err(file_error(path))? {
+            let parsed = match frame.kind {
                 FrameKind::Record => {
-                    stored::revision(frame.body).zip(u32::try_from(offset).ok()).map(|(at, place)| {
-                        written.entries.push(RecordLocation::new(at, place));
-                        written.record_bytes += frame.next - offset;
+                    stored::revision(frame.body).zip(u32::try_from(offset).ok()).map(|(at, record_offset)| {
+                        pending.entries.push(RecordLocation::new(at, record_offset));
+                        pending.record_bytes += frame.next - offset;
                     })
                 }
                 FrameKind::Removed => {
-                    written.removals.push(offset);
+                    pending.removals.push(offset);
                     removed.extend(frame.revisions());
                     Some(())
                 }
                 FrameKind::Leases => frame.leases().map(|changes| changed.push(changes)),
                 FrameKind::Commit => frame.summary().map(|summary| {
                     committed = Some((summary, frame.next));
-                    whole.entries.append(&mut written.entries);
-                    whole.removals.append(&mut written.removals);
-                    whole.record_bytes += std::mem::take(&mut written.record_bytes);
-                    changed.drain(..).for_each(|changes| change(&mut leases, &changes));
-                    removed_whole = removed.len();
+                    committed_content.entries.append(&mut pending.entries);
+                    committed_content.removals.append(&mut pending.removals);
+                    committed_content.record_bytes += std::mem::take(&mut pending.record_bytes);
+                    changed.drain(..).for_each(|changes| apply_lease_changes(&mut leases, &changes));
+                    committed_removals = removed.len();
                 }),
             };
-            if is_sound.is_none() {
+            if parsed.is_none() {
                 break;
             }
             offset = frame.next;
         }
         let Some((summary, length)) = committed else { return Ok(None) };
-        removed.truncate(removed_whole);
+        removed.truncate(committed_removals);
         let mut segment = Segment::new(numbers, path, file, summary);
-        segment.extend(whole, length, summary);
-        Ok(Some(ReadSegment { segment, leases, removed, bytes }))
+        segment.extend(committed_content, length, summary);
+        Ok(Some(ScannedSegment { segment, leases, removed, bytes }))
     }
 }
 
@@ -178,11 +185,11 @@ type NumberedFile = ((u64, u64), PathBuf);
 /// Returns the segments in `dir`, oldest first, and the obsolete files there.
 fn list(dir: &Path) -> Result<(Vec<NumberedFile>, Vec<PathBuf>), Error> {
     let (mut files, mut leftovers) = (Vec::new(), Vec::new());
-    for entry in std::fs::read_dir(dir).map_err(fail(dir))? {
-        let path = entry.map_err(fail(dir))?.path();
+    for entry in std::fs::read_dir(dir).map_err(file_error(dir))? {
+        let path = entry.map_err(file_error(dir))?.path();
         match names::numbers(&path) {
             Some(numbers) => files.push((numbers, path)),
-            None if path.ends_with(NEW) => leftovers.push(path),
+            None if path.ends_with(TEMP_NAME) => leftovers.push(path),
             None => {}
         }
     }

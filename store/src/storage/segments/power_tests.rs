@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use super::tests::{KeyspaceContent, TestArchive, found};
+use super::tests::{KeyspaceContent, TestArchive, recovered_content};
 use super::*;
 use crate::storage::raft_log::test_disk::{TestDisk, temp_dir};
-use crate::testing::random::Draw;
+use crate::testing::random::SeededRng;
 
 /// The history of a test run: the states that were written, and when they became durable.
 #[derive(Default)]
@@ -20,24 +20,24 @@ struct ArchiveRun {
 }
 
 fn run(seed: u64, disk: &TestDisk, dir: &Path) -> ArchiveRun {
-    let (mut stage, mut draw) = (TestArchive::new(disk.clone(), dir), Draw(seed));
+    let (mut fixture, mut rng) = (TestArchive::new(disk.clone(), dir), SeededRng(seed));
     let mut run = ArchiveRun::default();
     for _ in 0..120 {
-        (0..draw.below(30)).for_each(|_| stage.step(&mut draw));
-        if draw.below(2) == 0 {
-            stage.keyspace.prune(usize::try_from(draw.below(40)).unwrap());
+        (0..rng.below(30)).for_each(|_| fixture.step(&mut rng));
+        if rng.below(2) == 0 {
+            fixture.keyspace.prune(usize::try_from(rng.below(40)).unwrap());
         }
         // Occasionally the first attempt hits a full disk.
-        disk.set_room((draw.below(6) == 0).then(|| draw.below(3000)));
-        let written = stage.write();
-        disk.set_room(None);
-        written.or_else(|_| stage.write()).unwrap();
-        run.written.insert(stage.index, stage.content());
-        if draw.below(4) == 0 {
-            stage.archive.sync().unwrap();
-            run.durable.push((disk.calls(), stage.index));
+        disk.set_free_bytes((rng.below(6) == 0).then(|| rng.below(3000)));
+        let written = fixture.write();
+        disk.set_free_bytes(None);
+        written.or_else(|_| fixture.write()).unwrap();
+        run.written.insert(fixture.index, fixture.content());
+        if rng.below(4) == 0 {
+            fixture.archive.sync().unwrap();
+            run.durable.push((disk.calls(), fixture.index));
         }
-        while draw.below(2) == 0 && stage.archive.clean().unwrap() {}
+        while rng.below(2) == 0 && fixture.archive.collect_garbage().unwrap() {}
     }
     run
 }
@@ -46,9 +46,9 @@ fn run(seed: u64, disk: &TestDisk, dir: &Path) -> ArchiveRun {
 /// archive can then be written to and reopened.
 fn check(run: &ArchiveRun, disk: &TestDisk, calls: usize, survives: &mut dyn FnMut() -> bool) {
     let dir = temp_dir();
-    disk.lay_out(calls, dir.path(), survives);
+    disk.simulate_power_loss(calls, dir.path(), survives);
     let durable = run.durable.iter().rev().find(|(after, _)| *after <= calls).map(|(_, index)| *index);
-    let Some(left) = found(dir.path()) else {
+    let Some(left) = recovered_content(dir.path()) else {
         assert_eq!(durable, None, "after {calls} calls: nothing is left");
         return;
     };
@@ -60,12 +60,15 @@ fn check(run: &ArchiveRun, disk: &TestDisk, calls: usize, survives: &mut dyn FnM
     );
     let OpenedArchive { archive, keyspace, summary, .. } =
         DiskArchive::open(OsDisk, dir.path()).unwrap().unwrap();
-    let mut stage = TestArchive::with(archive, keyspace, summary.index);
-    stage.put(7, 30);
-    stage.write().unwrap();
-    stage.archive.sync().unwrap();
-    stage.archive.clean().unwrap();
-    assert!(found(dir.path()).unwrap() == stage.content(), "after {calls} calls: writing after the recovery");
+    let mut fixture = TestArchive::with(archive, keyspace, summary.index);
+    fixture.put(7, 30);
+    fixture.write().unwrap();
+    fixture.archive.sync().unwrap();
+    fixture.archive.collect_garbage().unwrap();
+    assert!(
+        recovered_content(dir.path()).unwrap() == fixture.content(),
+        "after {calls} calls: writing after the recovery"
+    );
 }
 
 /// `WEFT_POWER_SEEDS` sets the number of runs.
@@ -76,11 +79,11 @@ fn a_power_loss_leaves_a_state_since_the_last_sync() {
         let (dir, disk) = (temp_dir(), TestDisk::default());
         let run = run(seed, &disk, dir.path());
         assert!(disk.calls() > 300 && run.durable.len() > 5);
-        let mut draw = Draw(seed + 1000);
+        let mut rng = SeededRng(seed + 1000);
         for _ in 0..60 {
-            let calls = usize::try_from(draw.below(disk.calls() as u64 + 1)).unwrap();
-            let share = draw.below(11);
-            check(&run, &disk, calls, &mut || draw.below(10) < share);
+            let calls = usize::try_from(rng.below(disk.calls() as u64 + 1)).unwrap();
+            let share = rng.below(11);
+            check(&run, &disk, calls, &mut || rng.below(10) < share);
         }
     }
 }

@@ -22,7 +22,7 @@ pub(super) struct Segment<F> {
     pub(super) summary: KeyspaceSummary,
     entries: Arc<Locations>,
     /// A bitmap with one bit for each entry, which is set if the record was removed.
-    gone: Arc<Vec<u64>>,
+    removed: Arc<Vec<u64>>,
     /// The total size of the records that are not removed.
     pub(super) live_bytes: u64,
     /// The offsets of the lists of removed records.
@@ -38,7 +38,7 @@ impl<F> Clone for Segment<F> {
             length: self.length,
             summary: self.summary,
             entries: Arc::clone(&self.entries),
-            gone: Arc::clone(&self.gone),
+            removed: Arc::clone(&self.removed),
             live_bytes: self.live_bytes,
             removals: Arc::clone(&self.removals),
         }
@@ -62,7 +62,7 @@ impl<F> Segment<F> {
             length: 0,
             summary,
             entries: Arc::default(),
-            gone: Arc::default(),
+            removed: Arc::default(),
             live_bytes: 0,
             removals: Arc::default(),
         }
@@ -79,28 +79,28 @@ impl<F> Segment<F> {
             let entries = Arc::make_mut(&mut self.entries);
             entries.extend(&written.entries);
             let words = entries.len().div_ceil(64);
-            Arc::make_mut(&mut self.gone).resize(words, 0);
+            Arc::make_mut(&mut self.removed).resize(words, 0);
         }
     }
 
     pub(super) fn first(&self) -> Option<Revision> {
-        self.entries.get(0).map(|entry| entry.at())
+        self.entries.get(0).map(|entry| entry.revision())
     }
 
     /// Returns the index of the record with revision `at`, even if it was removed.
     fn find(&self, at: Revision) -> Option<usize> {
         let number = self.entries.count_before(at);
-        self.entries.get(number).filter(|entry| entry.at() == at).map(|_| number)
+        self.entries.get(number).filter(|entry| entry.revision() == at).map(|_| number)
     }
 
-    fn is_gone(&self, number: usize) -> bool {
-        self.gone[number / 64] >> (number % 64) & 1 == 1
+    fn is_removed(&self, number: usize) -> bool {
+        self.removed[number / 64] >> (number % 64) & 1 == 1
     }
 
     /// Marks a record as removed. Returns whether it was live.
     pub(super) fn remove(&mut self, at: Revision) -> bool {
-        let Some(number) = self.find(at).filter(|number| !self.is_gone(*number)) else { return false };
-        Arc::make_mut(&mut self.gone)[number / 64] |= 1 << (number % 64);
+        let Some(number) = self.find(at).filter(|number| !self.is_removed(*number)) else { return false };
+        Arc::make_mut(&mut self.removed)[number / 64] |= 1 << (number % 64);
         // Includes the bytes up to the next record, which are garbage now too.
         self.live_bytes = self.live_bytes.saturating_sub(self.extent(number));
         true
@@ -113,15 +113,15 @@ impl<F> Segment<F> {
     }
 
     /// The offset and approximate length of a record that is not removed.
-    pub(super) fn place(&self, at: Revision) -> Option<(u64, u64)> {
-        let number = self.find(at).filter(|number| !self.is_gone(*number))?;
+    pub(super) fn locate(&self, at: Revision) -> Option<(u64, u64)> {
+        let number = self.find(at).filter(|number| !self.is_removed(*number))?;
         Some((self.entries[number].offset.into(), self.extent(number)))
     }
 
     /// Returns the locations of the live records from revision `from` on.
     pub(super) fn live(&self, from: Revision) -> impl Iterator<Item = RecordLocation> {
         let first = self.entries.count_before(from);
-        let live = (first..self.entries.len()).filter(|number| !self.is_gone(*number));
+        let live = (first..self.entries.len()).filter(|number| !self.is_removed(*number));
         live.map(|number| self.entries[number])
     }
 }
@@ -133,7 +133,7 @@ pub(super) fn covering<F>(segments: &[Segment<F>], at: Revision) -> Option<usize
 }
 
 /// Returns the index of the segment that contains the record with revision `at`, if any.
-pub(super) fn holder<F>(segments: &[Segment<F>], at: Revision) -> Option<usize> {
+pub(super) fn segment_containing<F>(segments: &[Segment<F>], at: Revision) -> Option<usize> {
     let number = covering(segments, at)?;
     segments[number].find(at).map(|_| number)
 }
@@ -143,18 +143,18 @@ pub(super) fn holder<F>(segments: &[Segment<F>], at: Revision) -> Option<usize> 
 /// because it still receives appends.
 ///
 /// `sizes` holds each segment's total and live bytes. `available` is the disk space that the merge may use.
-pub(super) fn wasteful(sizes: &[(u64, u64)], most: u64, room: u64) -> Option<Range<usize>> {
+pub(super) fn select_for_merge(sizes: &[(u64, u64)], max_bytes: u64, available: u64) -> Option<Range<usize>> {
     let full = sizes.len().saturating_sub(1);
     (0..full).find_map(|start| {
         let (mut size, mut used, mut found) = (0, 0, None);
         for end in start + 1..=full {
             size += sizes[end - 1].0;
             used += sizes[end - 1].1;
-            if end > start + 1 && used > most || used > room {
+            if end > start + 1 && used > max_bytes || used > available {
                 break;
             }
-            let frees_enough = size >= 2 * used && size > most / 64;
-            if frees_enough || end - start == MERGED {
+            let frees_enough = size >= 2 * used && size > max_bytes / 64;
+            if frees_enough || end - start == SMALL_SEGMENTS_PER_MERGE {
                 found = Some(start..end);
             }
         }
@@ -163,27 +163,34 @@ pub(super) fn wasteful(sizes: &[(u64, u64)], most: u64, room: u64) -> Option<Ran
 }
 
 /// The number of consecutive small segments that triggers a merge.
-const MERGED: usize = 8;
+const SMALL_SEGMENTS_PER_MERGE: usize = 8;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn wasteful(sizes: &[(u64, u64)], most: u64) -> Option<Range<usize>> {
-        super::wasteful(sizes, most, u64::MAX)
+    fn select_for_merge(sizes: &[(u64, u64)], max_bytes: u64) -> Option<Range<usize>> {
+        super::select_for_merge(sizes, max_bytes, u64::MAX)
     }
 
     #[test]
-    fn segments_are_rewritten_when_half_is_waste_or_they_are_many() {
-        assert_eq!(wasteful(&[], 64), None);
-        assert_eq!(wasteful(&[(64, 0)], 64), None, "the last is still written to");
-        assert_eq!(wasteful(&[(64, 40), (64, 60), (64, 64)], 64), None);
-        assert_eq!(wasteful(&[(64, 60), (64, 32), (64, 64)], 64), Some(1..2));
-        assert_eq!(wasteful(&[(64, 20), (64, 30), (64, 30), (64, 64)], 64), Some(0..2));
-        assert_eq!(wasteful(&[(4, 4); 9], 64), Some(0..8));
-        assert_eq!(wasteful(&[(4, 4); 8], 64), None);
-        assert_eq!(wasteful(&[(1, 0), (64, 60), (64, 64)], 64), None, "the merge would free too little");
+    fn half_garbage_or_many_small_segments_are_selected() {
+        assert_eq!(select_for_merge(&[], 64), None);
+        assert_eq!(select_for_merge(&[(64, 0)], 64), None, "the last is still written to");
+        assert_eq!(select_for_merge(&[(64, 40), (64, 60), (64, 64)], 64), None);
+        assert_eq!(select_for_merge(&[(64, 60), (64, 32), (64, 64)], 64), Some(1..2));
+        assert_eq!(select_for_merge(&[(64, 20), (64, 30), (64, 30), (64, 64)], 64), Some(0..2));
+        assert_eq!(select_for_merge(&[(4, 4); 9], 64), Some(0..8));
+        assert_eq!(select_for_merge(&[(4, 4); 8], 64), None);
+        assert_eq!(
+            select_for_merge(&[(1, 0), (64, 60), (64, 64)], 64),
+            None,
+            "the merge would free too little"
+        );
         let full = [(64, 30), (64, 0), (64, 64)];
-        assert_eq!((wasteful(&full, 64), super::wasteful(&full, 64, 20)), (Some(0..2), Some(1..2)));
+        assert_eq!(
+            (select_for_merge(&full, 64), super::select_for_merge(&full, 64, 20)),
+            (Some(0..2), Some(1..2))
+        );
     }
 }

@@ -13,7 +13,7 @@ use super::*;
 use crate::keyspace::v3::Keyspace;
 use crate::keyspace::v3::request::{GrantLease, V3Op, V3Request};
 use crate::storage::raft_log::test_disk::{TestDisk, temp_dir};
-use crate::testing::random::Draw;
+use crate::testing::random::SeededRng;
 
 /// The complete content of a keyspace: its records, leases and summary.
 pub(super) type KeyspaceContent = (Vec<(Revision, KeyRecord)>, StoredLeases, KeyspaceSummary);
@@ -29,7 +29,7 @@ pub(super) fn content(keyspace: &Keyspace, index: u64) -> KeyspaceContent {
 }
 
 /// Opens the archive in `dir` as a restart would, and returns its content.
-pub(super) fn found(dir: &Path) -> Option<KeyspaceContent> {
+pub(super) fn recovered_content(dir: &Path) -> Option<KeyspaceContent> {
     let OpenedArchive { archive, mut keyspace, summary, .. } = DiskArchive::open(OsDisk, dir).unwrap()?;
     keyspace.records_mut().set_archive(Arc::new(archive));
     Some(content(&keyspace, summary.index))
@@ -58,7 +58,7 @@ impl<D: Disk> TestArchive<D> {
 
     pub(super) fn apply(&mut self, op: V3Op) {
         self.index += 1;
-        let request = V3Request::own(self.index.cast_signed(), op);
+        let request = V3Request::internal(self.index.cast_signed(), op);
         self.keyspace.apply(request).unwrap();
     }
 
@@ -68,15 +68,15 @@ impl<D: Disk> TestArchive<D> {
     }
 
     /// Applies a random request. Most requests are puts to a small set of keys.
-    pub(super) fn step(&mut self, draw: &mut Draw) {
-        let (key, id) = (draw.below(40), draw.below(6).cast_signed() + 1);
-        match draw.below(40) {
+    pub(super) fn step(&mut self, rng: &mut SeededRng) {
+        let (key, id) = (rng.below(40), rng.below(6).cast_signed() + 1);
+        match rng.below(40) {
             0 => {
-                let revision = self.keyspace.revision() - draw.below(4).cast_signed();
+                let revision = self.keyspace.revision() - rng.below(4).cast_signed();
                 self.apply(V3Op::Compact(CompactionRequest { revision, physical: false }));
             }
             1..=5 => {
-                let range_end = name(key + draw.below(3));
+                let range_end = name(key + rng.below(3));
                 self.apply(V3Op::DeleteRange(DeleteRangeRequest {
                     key: name(key),
                     range_end,
@@ -90,7 +90,7 @@ impl<D: Disk> TestArchive<D> {
                 let lease = if self.keyspace.leases().get(id).is_some() { id } else { 0 };
                 self.apply(V3Op::Put(PutRequest { key: name(key), lease, ..PutRequest::default() }));
             }
-            _ => self.put(key, usize::try_from(draw.below(400)).unwrap()),
+            _ => self.put(key, usize::try_from(rng.below(400)).unwrap()),
         }
     }
 
@@ -126,23 +126,23 @@ fn files(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn what_was_written_is_read_and_found_again() {
+fn written_records_survive_garbage_collection_and_reopening() {
     let dir = temp_dir();
-    let mut stage = TestArchive::new(OsDisk, dir.path());
-    let mut draw = Draw(1);
+    let mut fixture = TestArchive::new(OsDisk, dir.path());
+    let mut rng = SeededRng(1);
     let (mut kept, mut cleaned) = (None, 0);
     for round in 0..3000 {
-        stage.step(&mut draw);
-        if draw.below(20) == 0 {
-            stage.keyspace.prune(7);
-            let before = stage.content();
-            stage.write().unwrap();
-            assert!(stage.content() == before, "round {round}");
-            cleaned += u32::from(stage.archive.clean().unwrap());
-            assert!(stage.content() == before, "round {round}, cleaned {cleaned}");
+        fixture.step(&mut rng);
+        if rng.below(20) == 0 {
+            fixture.keyspace.prune(7);
+            let before = fixture.content();
+            fixture.write().unwrap();
+            assert!(fixture.content() == before, "round {round}");
+            cleaned += u32::from(fixture.archive.collect_garbage().unwrap());
+            assert!(fixture.content() == before, "round {round}, cleaned {cleaned}");
         }
         if round == 1500 {
-            kept = Some((stage.keyspace.freeze(0), content(&stage.keyspace, 0)));
+            kept = Some((fixture.keyspace.freeze(0), content(&fixture.keyspace, 0)));
         }
     }
     assert!(cleaned > 5);
@@ -154,72 +154,72 @@ fn what_was_written_is_read_and_found_again() {
     });
     taken.unwrap();
     assert!(records == before.0, "a view has changed");
-    stage.write().unwrap();
-    assert!(found(dir.path()).unwrap() == stage.content());
+    fixture.write().unwrap();
+    assert!(recovered_content(dir.path()).unwrap() == fixture.content());
     // After a compaction at the current revision, only the current keys remain.
-    let revision = stage.keyspace.revision();
-    stage.apply(V3Op::Compact(CompactionRequest { revision, physical: false }));
-    while stage.keyspace.prune(100).is_some() {}
-    stage.write().unwrap();
-    let before = stage.archive.usage();
-    stage.archive.defragment().unwrap();
-    let after = stage.archive.usage();
+    let revision = fixture.keyspace.revision();
+    fixture.apply(V3Op::Compact(CompactionRequest { revision, physical: false }));
+    while fixture.keyspace.prune(100).is_some() {}
+    fixture.write().unwrap();
+    let before = fixture.archive.usage();
+    fixture.archive.defragment().unwrap();
+    let after = fixture.archive.usage();
     assert!(after.size < before.size / 2 && after.in_use <= after.size, "{before:?} {after:?}");
-    assert!(stage.content().0.len() <= 40 && found(dir.path()).unwrap() == stage.content());
+    assert!(fixture.content().0.len() <= 40 && recovered_content(dir.path()).unwrap() == fixture.content());
 }
 
 #[test]
 fn a_full_disk_loses_nothing() {
     let (dir, disk) = (temp_dir(), TestDisk::default());
-    let mut stage = TestArchive::new(disk.clone(), dir.path());
-    let mut draw = Draw(2);
+    let mut fixture = TestArchive::new(disk.clone(), dir.path());
+    let mut rng = SeededRng(2);
     let mut failed = 0;
     for _ in 0..200 {
-        (0..20).for_each(|_| stage.step(&mut draw));
-        stage.keyspace.prune(10);
-        let before = stage.content();
-        disk.set_room((draw.below(2) == 0).then(|| draw.below(9000)));
-        failed += u32::from(stage.write().is_err_and(|error| error.is_full()));
-        let _ = stage.archive.clean();
-        assert!(stage.content() == before);
+        (0..20).for_each(|_| fixture.step(&mut rng));
+        fixture.keyspace.prune(10);
+        let before = fixture.content();
+        disk.set_free_bytes((rng.below(2) == 0).then(|| rng.below(9000)));
+        failed += u32::from(fixture.write().is_err_and(|error| error.is_full()));
+        let _ = fixture.archive.collect_garbage();
+        assert!(fixture.content() == before);
     }
     assert!(failed > 20);
-    disk.set_room(None);
-    stage.write().unwrap();
-    assert!(found(dir.path()).unwrap() == stage.content());
+    disk.set_free_bytes(None);
+    fixture.write().unwrap();
+    assert!(recovered_content(dir.path()).unwrap() == fixture.content());
 }
 
 /// After a failed sync the state on disk is unknown, so the segment is rewritten.
 #[test]
-fn a_failed_sync_is_made_good() {
+fn segment_is_rewritten_after_a_failed_sync() {
     let (dir, disk) = (temp_dir(), TestDisk::default());
-    let mut stage = TestArchive::new(disk.clone(), dir.path());
-    stage.put(1, 100);
-    stage.write().unwrap();
-    stage.archive.sync().unwrap();
-    stage.put(2, 100);
-    stage.write().unwrap();
+    let mut fixture = TestArchive::new(disk.clone(), dir.path());
+    fixture.put(1, 100);
+    fixture.write().unwrap();
+    fixture.archive.sync().unwrap();
+    fixture.put(2, 100);
+    fixture.write().unwrap();
     disk.break_syncs();
-    assert!(stage.archive.sync().is_err() && stage.archive.sync().is_err());
-    disk.mend_syncs();
-    stage.put(3, 100);
-    stage.write().unwrap();
-    stage.archive.sync().unwrap();
+    assert!(fixture.archive.sync().is_err() && fixture.archive.sync().is_err());
+    disk.restore_syncs();
+    fixture.put(3, 100);
+    fixture.write().unwrap();
+    fixture.archive.sync().unwrap();
     let left = temp_dir();
-    disk.lay_out(disk.calls(), left.path(), &mut || false);
-    assert!(found(left.path()).unwrap() == stage.content());
+    disk.simulate_power_loss(disk.calls(), left.path(), &mut || false);
+    assert!(recovered_content(left.path()).unwrap() == fixture.content());
 }
 
 #[test]
-fn damage_is_said_with_the_file() {
+fn corruption_errors_name_the_file() {
     let dir = temp_dir();
-    let mut stage = TestArchive::new(OsDisk, dir.path());
+    let mut fixture = TestArchive::new(OsDisk, dir.path());
     for key in 0..60 {
-        stage.put(key, 500);
-        stage.write().unwrap();
+        fixture.put(key, 500);
+        fixture.write().unwrap();
     }
-    let whole = stage.content();
-    drop(stage);
+    let whole = fixture.content();
+    drop(fixture);
     let names = files(dir.path());
     assert!(names.len() > 3, "{names:?}");
     let refused = || DiskArchive::open(OsDisk, dir.path()).err().unwrap().to_string();
@@ -228,13 +228,13 @@ fn damage_is_said_with_the_file() {
     let mut other = bytes.clone();
     other[3000] ^= 1;
     std::fs::write(&second, &other).unwrap();
-    let said = refused();
-    assert!(said.contains("2-2.keys: the record at byte ") && said.contains("Otherwise leave"), "{said}");
+    let error = refused();
+    assert!(error.contains("2-2.keys: the record at byte ") && error.contains("Otherwise leave"), "{error}");
     std::fs::remove_file(&second).unwrap();
-    let said = refused();
-    assert!(said.contains("2-2.keys: missing"), "{said}");
+    let error = refused();
+    assert!(error.contains("2-2.keys: missing"), "{error}");
     std::fs::write(&second, &bytes).unwrap();
-    assert!(found(dir.path()).unwrap() == whole);
+    assert!(recovered_content(dir.path()).unwrap() == whole);
     // A crash may truncate the last segment, so this is not an error. Only the Raft log can show whether data
     // is lost.
     let cut = std::fs::metadata(&last).unwrap().len() - 5;
@@ -242,55 +242,55 @@ fn damage_is_said_with_the_file() {
     let OpenedArchive { archive, keyspace, summary, tail } =
         DiskArchive::open(OsDisk, dir.path()).unwrap().unwrap();
     assert_eq!((summary.index, tail.unwrap().path), (59, last));
-    let mut stage = TestArchive::with(archive, keyspace, summary.index);
-    stage.put(59, 500);
-    stage.write().unwrap();
-    assert!(found(dir.path()).unwrap() == stage.content());
+    let mut fixture = TestArchive::with(archive, keyspace, summary.index);
+    fixture.put(59, 500);
+    fixture.write().unwrap();
+    assert!(recovered_content(dir.path()).unwrap() == fixture.content());
 }
 
 #[test]
-fn the_keyspace_in_use_is_the_one_that_the_state_has_reached() {
+fn applied_index_selects_the_keyspace_directory() {
     let member = temp_dir();
     std::fs::create_dir(member.path().join("state")).unwrap();
-    let home = KeyspaceDirs::new(member.path());
-    assert!(home.open(100).unwrap().is_none());
-    let first = home.first();
-    home.prepare(first.dir()).unwrap();
-    let mut stage = TestArchive::with(first, Keyspace::default(), 50);
-    stage.put(1, 1);
-    stage.write().unwrap();
-    stage.archive.sync().unwrap();
-    home.mark();
+    let dirs = KeyspaceDirs::new(member.path());
+    assert!(dirs.open(100).unwrap().is_none());
+    let first = dirs.initial_archive();
+    dirs.prepare(first.dir()).unwrap();
+    let mut fixture = TestArchive::with(first, Keyspace::default(), 50);
+    fixture.put(1, 1);
+    fixture.write().unwrap();
+    fixture.archive.sync().unwrap();
+    dirs.write_marker();
     // Receive a keyspace in a snapshot, and then start a second transfer of it that stays incomplete.
     let mut keyspace = Keyspace::default();
     let put = PutRequest { key: name(2), ..PutRequest::default() };
-    keyspace.apply(V3Request::own(0, V3Op::Put(put))).unwrap();
-    let mut filler = fill::ArchiveFiller::new(home.arriving(200).unwrap());
-    content(&keyspace, 200).0.into_iter().for_each(|(at, record)| filler.add(at, record).unwrap());
-    let arrived = filler.finish(&keyspace, 200);
-    let second = fill::ArchiveFiller::new(home.arriving(200).unwrap());
-    let index = |applied| home.open(applied).unwrap().map(|opened| opened.summary.index);
+    keyspace.apply(V3Request::internal(0, V3Op::Put(put))).unwrap();
+    let mut builder = builder::ArchiveBuilder::new(dirs.archive_for_snapshot(200).unwrap());
+    content(&keyspace, 200).0.into_iter().for_each(|(at, record)| builder.add(at, record).unwrap());
+    let arrived = builder.finish(&keyspace, 200);
+    let second = builder::ArchiveBuilder::new(dirs.archive_for_snapshot(200).unwrap());
+    let index = |applied| dirs.open(applied).unwrap().map(|opened| opened.summary.index);
     assert_eq!((index(51), index(199), index(200)), (Some(51), Some(51), Some(200)));
     let arrived = arrived.unwrap_or_else(|error| panic!("{error}"));
     arrived.keep();
-    drop((second, stage));
-    home.remove_others(arrived.dir());
+    drop((second, fixture));
+    dirs.remove_others(arrived.dir());
     assert_eq!(files(&member.path().join("keyspace")), ["200-0"]);
     arrived.discard();
     drop(arrived);
-    let said = home.open(300).err().unwrap().to_string();
+    let said = dirs.open(300).err().unwrap().to_string();
     assert!(said.contains("member has been using it"), "{said}");
 }
 
 #[test]
-fn a_start_finds_the_checkpoint_of_the_leases_and_an_earlier_release_passes_it_over() {
+fn lease_checkpoint_survives_a_restart_and_older_releases_ignore_it() {
     let dir = temp_dir();
-    let mut stage = TestArchive::new(OsDisk, dir.path());
-    stage.apply(V3Op::GrantLease(GrantLease { id: 1, ttl_s: 60 }));
+    let mut fixture = TestArchive::new(OsDisk, dir.path());
+    fixture.apply(V3Op::GrantLease(GrantLease { id: 1, ttl_s: 60 }));
     for (op, checkpoint) in [(V3Op::CheckpointLeases(()), Some(2)), (V3Op::RestartLeases(()), None)] {
-        stage.apply(op);
-        stage.write().unwrap();
-        stage.archive.defragment().unwrap();
+        fixture.apply(op);
+        fixture.write().unwrap();
+        fixture.archive.defragment().unwrap();
         let OpenedArchive { keyspace, summary, .. } = DiskArchive::open(OsDisk, dir.path()).unwrap().unwrap();
         assert_eq!(keyspace.leases().checkpoint(), checkpoint);
 
@@ -298,35 +298,35 @@ fn a_start_finds_the_checkpoint_of_the_leases_and_an_earlier_release_passes_it_o
         frames.commit(&summary);
         // Decode the commit frame as older releases do.
         let read: (u64, i64, i64, crate::keyspace::v2::Digest) =
-            postcard::from_bytes(&frames.0[HEAD_BYTES..]).unwrap();
+            postcard::from_bytes(&frames.0[HEADER_BYTES..]).unwrap();
         assert_eq!(read, (summary.index, summary.revision, summary.compacted, summary.digest));
     }
 }
 
 #[test]
-fn neighbours_are_read_together() {
-    let bytes = |places: &[(u64, u64)]| neighbours_bytes(places[0].0, places.iter().copied());
+fn nearby_records_are_fetched_with_one_read() {
+    let bytes = |places: &[(u64, u64)]| coalesced_read_bytes(places[0].0, places.iter().copied());
     assert_eq!(bytes(&[(8, 100), (108, 100), (1000, 8), (9000, 100)]), 1000);
     assert_eq!(bytes(&[(8, 200 << 10), (8 + (200 << 10), 200 << 10)]), 200 << 10);
-    assert_eq!(bytes(&[(8, 1 << 20)]), AHEAD_BYTES);
+    assert_eq!(bytes(&[(8, 1 << 20)]), READ_AHEAD_BYTES);
 }
 
 #[test]
-fn records_that_are_read_together_are_those_that_are_read_one_by_one() {
+fn batched_reads_match_single_reads() {
     let dir = temp_dir();
-    let (mut stage, mut draw) = (TestArchive::new(OsDisk, dir.path()), Draw(2));
+    let (mut fixture, mut rng) = (TestArchive::new(OsDisk, dir.path()), SeededRng(2));
     for round in 0..30 {
         for _ in 0..30 {
-            stage.step(&mut draw);
+            fixture.step(&mut rng);
         }
-        let value = vec![b'v'; if round % 10 == 0 { AHEAD_BYTES } else { 5000 }].into();
-        stage.apply(V3Op::Put(PutRequest { key: name(draw.below(40)), value, ..PutRequest::default() }));
-        stage.write().unwrap();
-        stage.archive.clean().unwrap();
+        let value = vec![b'v'; if round % 10 == 0 { READ_AHEAD_BYTES } else { 5000 }].into();
+        fixture.apply(V3Op::Put(PutRequest { key: name(rng.below(40)), value, ..PutRequest::default() }));
+        fixture.write().unwrap();
+        fixture.archive.collect_garbage().unwrap();
         let all =
-            (0..stage.keyspace.revision() + 2).flat_map(|main| [0, 1].map(|sub| Revision { main, sub }));
-        let wanted: Vec<Revision> = all.filter(|_| draw.below(3) > 0).collect();
-        let (view, mut found) = (stage.archive.view(), Vec::new());
+            (0..fixture.keyspace.revision() + 2).flat_map(|main| [0, 1].map(|sub| Revision { main, sub }));
+        let wanted: Vec<Revision> = all.filter(|_| rng.below(3) > 0).collect();
+        let (view, mut found) = (fixture.archive.view(), Vec::new());
         view.get_each(&wanted, &mut |record| found.push(record)).unwrap();
         assert!(found.into_iter().eq(wanted.iter().map(|at| view.get(*at).unwrap())), "round {round}");
     }

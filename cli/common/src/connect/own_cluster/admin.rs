@@ -31,9 +31,9 @@ use store_client::{Client, Config, TlsFiles};
 use time::OffsetDateTime;
 
 use crate::{
-    connect::{DEFAULT_ANSWER_TIMEOUT, DEFAULT_DIAL_TIMEOUT},
+    connect::{DEFAULT_DIAL_TIMEOUT, DEFAULT_RESPONSE_TIMEOUT},
     hosts::{self, Fingerprints},
-    output::say,
+    output::print_stderr,
     runtime::with_runtime,
 };
 
@@ -78,25 +78,28 @@ pub fn is_found() -> bool {
 }
 
 /// Returns whether `path` is one of the in-memory files created for this command.
-pub fn is_made_here(path: &Path) -> bool {
+pub fn is_in_memory_file(path: &Path) -> bool {
     let mut files = FOUND.get().into_iter().flatten().flat_map(|access| &access.files);
     files.any(|file| file.memory.is_some() && Path::new(&file.path) == path)
 }
 
 fn find(has_files: bool) -> Option<Access> {
     let text = fs::read_to_string(hosts::LIST).ok()?;
-    let listed = hosts::readable(&text);
+    let listed = hosts::parse_lenient(&text);
     let mut endpoints: Vec<String> =
         listed.iter().filter(|host| host.is_store).map(|host| hosts::client_url(host.reached_at())).collect();
     if endpoints.is_empty() {
-        say(format_args!("{} names no host with a store: `cli cluster up` rewrites it", hosts::LIST));
+        print_stderr(format_args!(
+            "{} names no host with a store: `cli cluster up` rewrites it",
+            hosts::LIST
+        ));
         return None;
     }
     let mut files = Vec::new();
     if !has_files {
         match log_in(&mut endpoints, &Fingerprints::read(&text), SystemTime::now().into()) {
             Ok(made) => files = made,
-            Err(error) => say(format_args!("{}: {error:#}", hosts::LIST)),
+            Err(error) => print_stderr(format_args!("{}: {error:#}", hosts::LIST)),
         }
     }
     Some(Access { endpoints, files })
@@ -114,7 +117,7 @@ fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -
     endpoints.swap(0, at);
     let member = certificates(&der, now).pop().context("a member's certificate cannot be read")?;
     let root = hosts::config_dir().context("HOME is not set, so the key of the cluster's CA is not found")?;
-    let found = hosts::ca_folders(&root).find_map(|folder| authority_of(&member, &folder, now));
+    let found = hosts::ca_folders(&root).find_map(|folder| load_issuer(&member, &folder, now));
     let (ca, authority) = found.ok_or_else(|| {
         anyhow!(
             "the key of this cluster's CA is not on this machine. Copy ca-key.pem into a directory below {}",
@@ -124,7 +127,7 @@ fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -
     let mut keys = hosts::keys_in(&fs::read_to_string(&ca.path).unwrap_or_default());
     keys.extend(CertificateIdentity::from_der(&der).ok().map(|identity| identity.key));
     ensure!(
-        !known.exclude(&keys),
+        !known.is_other_cluster(&keys),
         "it belongs to a different cluster: its fingerprints match neither the CA nor the key of {}. `cli cluster up` updates the file, or explains what to do",
         endpoints[0]
     );
@@ -150,7 +153,7 @@ fn first_certificate(endpoints: &[String], ca: &str) -> Option<(usize, Vec<u8>)>
                 anyhow::Ok((at, shown.into_iter().next().context("no certificate")?))
             })
         });
-        Some(tokio::time::timeout(DEFAULT_ANSWER_TIMEOUT, select_ok(asked)).await.ok()?.ok()?.0)
+        Some(tokio::time::timeout(DEFAULT_RESPONSE_TIMEOUT, select_ok(asked)).await.ok()?.ok()?.0)
     };
     // Use a new thread, because the caller may be inside a tokio runtime, and runtimes cannot be nested.
     thread::scope(|scope| scope.spawn(|| with_runtime(false, ask()).ok().flatten()).join().ok().flatten())
@@ -165,7 +168,7 @@ fn certificates(file: &[u8], now: OffsetDateTime) -> Vec<Certificate> {
 }
 
 /// Loads the CA in `folder` and its certificate file, if that CA signed the member's certificate.
-fn authority_of(member: &Certificate, folder: &Path, now: OffsetDateTime) -> Option<(PemFile, Authority)> {
+fn load_issuer(member: &Certificate, folder: &Path, now: OffsetDateTime) -> Option<(PemFile, Authority)> {
     let [path, key] = file_names("ca").map(|name| folder.join(name));
     let key = disk::read(&key).ok()?;
     let open = |pem: &[u8]| {

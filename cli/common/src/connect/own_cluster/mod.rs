@@ -14,11 +14,11 @@ use std::path::Path;
 use overlay_api::wire::env::variables;
 use pki::cluster::file_names;
 
-pub use self::admin::{is_found as is_beside_list, is_made_here};
+pub use self::admin::{is_found as uses_inventory_file, is_in_memory_file};
 
 const SETTINGS: &str = "/etc/weft";
 /// The variables that get defaults: endpoints, CA, certificate and key. Each is followed by its aliases.
-const NAMES: [&[&str]; 4] = [
+const VARIABLES: [&[&str]; 4] = [
     &["WEFT_ENDPOINTS", "ETCDCTL_ENDPOINTS", "ETCDCTL_ENDPOINT", "ETCDCTL_PEERS"],
     &["WEFT_CA_FILE", "ETCDCTL_CA_FILE", "ETCDCTL_CACERT"],
     &["WEFT_CERT_FILE", "ETCDCTL_CERT_FILE", "ETCDCTL_CERT"],
@@ -31,10 +31,10 @@ const NAMES: [&[&str]; 4] = [
 pub fn environment(endpoints: &[String], has_files: bool) -> impl Fn(&str) -> Option<String> + use<> {
     let given = |name: &str| std::env::var(name).ok();
     let find = || {
-        let has_files = has_files || NAMES[1..].iter().all(|names| is_set(names, &given));
-        of_host(Path::new(SETTINGS)).or_else(|| admin::settings(has_files))
+        let has_files = has_files || VARIABLES[1..].iter().all(|names| is_set(names, &given));
+        host_defaults(Path::new(SETTINGS)).or_else(|| admin::settings(has_files))
     };
-    let found = if endpoints.is_empty() { missing(&given, find) } else { BTreeMap::new() };
+    let found = if endpoints.is_empty() { missing_variables(&given, find) } else { BTreeMap::new() };
     move |name: &str| found.get(name).cloned().or_else(|| given(name))
 }
 
@@ -56,7 +56,7 @@ fn endpoints(dir: &Path) -> Result<String, ErrorKind> {
 }
 
 /// Returns the values for [`VARIABLES`] on a host of a cluster.
-fn of_host(dir: &Path) -> Option<Vec<String>> {
+fn host_defaults(dir: &Path) -> Option<Vec<String>> {
     let ssl = dir.join("ssl");
     // A worker host has only overlayd's certificate.
     let own = if ssl.join("admin.pem").exists() { "admin" } else { "overlay" };
@@ -71,14 +71,14 @@ fn is_set(names: &[&str], given: &dyn Fn(&str) -> Option<String>) -> bool {
 
 /// Returns defaults for the variables that `given` lacks. Returns none if `given` names a store, so that this
 /// cluster's certificate is never presented to another cluster.
-fn missing(
+fn missing_variables(
     given: &dyn Fn(&str) -> Option<String>,
     find: impl FnOnce() -> Option<Vec<String>>,
 ) -> BTreeMap<&'static str, String> {
-    if is_set(NAMES[0], given) {
+    if is_set(VARIABLES[0], given) {
         return BTreeMap::new();
     }
-    let found = NAMES.into_iter().zip(find().unwrap_or_default());
+    let found = VARIABLES.into_iter().zip(find().unwrap_or_default());
     found.filter(|(names, _)| !is_set(names, given)).map(|(names, value)| (names[0], value)).collect()
 }
 
@@ -88,11 +88,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_host_of_a_cluster_fills_in_what_is_not_given() {
+    fn unset_variables_get_defaults_only_on_a_cluster_host() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
         let with = |set: &str| {
-            let found = missing(&|name| (name == set).then(|| "given".to_owned()), || of_host(dir.path()));
+            let found = missing_variables(&|name| (name == set).then(|| "given".to_owned()), || {
+                host_defaults(dir.path())
+            });
             let prefix = format!("{}/ssl/", dir.path().display());
             found.into_values().map(|value| value.replace(&prefix, "")).collect::<Vec<_>>()
         };

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// The delay before retrying a request to a store that did not respond.
-pub(super) const PAUSE: Duration = Duration::from_secs(1);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The old store's clients are considered stopped after this long without a write.
 const QUIET_TIME: Duration = Duration::from_secs(3);
@@ -28,7 +28,7 @@ pub(super) const WARN_AFTER: Duration = Duration::from_secs(10);
 pub(super) struct Coordinator {
     /// The number of copies (v2 and v3) that have not completed their initial sync.
     behind: watch::Sender<usize>,
-    is_over: watch::Sender<bool>,
+    stop_requested: watch::Sender<bool>,
     /// Whether clients have stopped writing v2 keys. Until then v3 keys are followed, and their leases renewed.
     is_v2_quiet: watch::Sender<bool>,
     /// Whether all v3 keys are copied.
@@ -42,7 +42,7 @@ impl Coordinator {
     pub(super) fn new(with_v2: bool, with_v3: bool, once: bool) -> Self {
         Self {
             behind: watch::Sender::new(usize::from(with_v2) + usize::from(with_v3)),
-            is_over: watch::Sender::new(once),
+            stop_requested: watch::Sender::new(once),
             is_v2_quiet: watch::Sender::new(!with_v2),
             v3_is_done: watch::Sender::new(!with_v3),
             once,
@@ -61,19 +61,19 @@ impl Coordinator {
 
     /// Waits until the copy of v2 keys should end.
     pub(super) async fn v2_may_end(&self) {
-        until(&self.is_over).await;
+        wait_until_set(&self.stop_requested).await;
     }
 
     /// Waits until the copy of v3 keys should end.
     pub(super) async fn v3_may_end(&self) {
-        until(&self.is_over).await;
-        until(&self.is_v2_quiet).await;
+        wait_until_set(&self.stop_requested).await;
+        wait_until_set(&self.is_v2_quiet).await;
     }
 
     /// Called when clients have stopped writing v2 keys. Waits until all v3 keys are copied.
     pub(super) async fn v2_finished(&self) {
         self.is_v2_quiet.send_replace(true);
-        until(&self.v3_is_done).await;
+        wait_until_set(&self.v3_is_done).await;
     }
 
     /// Records that all v3 keys have been copied.
@@ -88,7 +88,7 @@ impl Coordinator {
         if self.once {
             bail!("{line}, and run this command again");
         }
-        say(&format!("{line}; this command waits until it has stopped"))
+        print_line(&format!("{line}; this command waits until it has stopped"))
     }
 
     /// Handles Ctrl-C after the initial sync: the first one asks the copies to finish, and the second aborts
@@ -100,25 +100,25 @@ impl Coordinator {
         }
         // Install the handler before printing the prompt, because the user may press Ctrl-C immediately.
         let mut interrupts = signal(SignalKind::interrupt())?;
-        say("Following the changes of the old store. Stop the clients, then press Ctrl-C to end")?;
+        print_line("Following the changes of the old store. Stop the clients, then press Ctrl-C to end")?;
         interrupts.recv().await;
-        self.is_over.send_replace(true);
+        self.stop_requested.send_replace(true);
         interrupts.recv().await;
         bail!("interrupted before everything was copied: run the command again")
     }
 }
 
-async fn until(signal: &watch::Sender<bool>) {
+async fn wait_until_set(signal: &watch::Sender<bool>) {
     // `self` holds the sender, so the channel cannot close.
     let _ = signal.subscribe().wait_for(|is_so| *is_so).await;
 }
 
 /// Sleeps before a retry. Prints the reason first, unless it has already been reported.
-pub(super) async fn wait(why: &str, is_known: bool) -> Result<()> {
-    if !is_known {
-        say(&format!("{why}; trying again"))?;
+pub(super) async fn wait_before_retry(reason: &str, already_reported: bool) -> Result<()> {
+    if !already_reported {
+        print_line(&format!("{reason}; trying again"))?;
     }
-    sleep(PAUSE).await;
+    sleep(RETRY_DELAY).await;
     Ok(())
 }
 
@@ -127,11 +127,11 @@ pub(super) fn one_line(error: &impl Display) -> String {
     error.to_string().replace('\n', "")
 }
 
-pub(super) fn say_all(lines: impl IntoIterator<Item = String>) -> Result<()> {
-    lines.into_iter().try_for_each(|line| say(&line))
+pub(super) fn print_lines(lines: impl IntoIterator<Item = String>) -> Result<()> {
+    lines.into_iter().try_for_each(|line| print_line(&line))
 }
 
-pub(super) fn say(line: &str) -> Result<()> {
+pub(super) fn print_line(line: &str) -> Result<()> {
     // Escape control characters, because any client of the old store can choose key names.
     let mut out = Printable::lines(io::stdout());
     writeln!(out, "{line}")?;
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_was_forgotten_is_waited_for_unless_the_command_runs_once() {
+    fn active_writer_is_an_error_only_with_once() {
         let told = |once| Coordinator::new(true, false, once).report_writer("/a");
         assert!(told(false).is_ok());
         let refused = told(true).map_err(|error| error.to_string());

@@ -26,16 +26,16 @@ use store_client::{
     v3::{Apis, Client},
 };
 
-use coordinator::{Coordinator, PAUSE, one_line, say};
+use coordinator::{Coordinator, RETRY_DELAY, one_line, print_line};
 
 /// The default request timeout. It is long because a single response may contain all keys.
-const LIMIT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The default timeout for small requests, after which the client tries the next member.
-const SHORT_LIMIT: Duration = Duration::from_secs(5);
+const SHORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for listing users, which only feeds a note in the output.
 const USERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of retries while the new store does not serve the v3 API yet.
-const V3_TRIES: u32 = 10;
+const V3_RETRIES: u32 = 10;
 const SAME_CLUSTER: &str = "--from: this is the new store itself. If it is another cluster, both have the same id: create the new one \
 with another --initial-cluster-token";
 
@@ -123,19 +123,21 @@ async fn run_async(args: &MigrateArgs) -> Result<Exit> {
         Client::new(Config { request_timeout: Some(args.store.timeout.unwrap_or(limit)), ..settings })
     };
     // Ignore the environment variables, because they configure the connection to the new store.
-    let old = client(connect::settings(&from, &|_| None)?, LIMIT).context("--from")?;
-    let settings = connect::settings_here(&args.store)?;
+    let old = client(connect::settings(&from, &|_| None)?, REQUEST_TIMEOUT).context("--from")?;
+    let settings = connect::settings_from_environment(&args.store)?;
     // Use the long timeout, because a response may contain all keys.
-    let new = client(settings.clone(), LIMIT)?;
-    let quick = client(settings, SHORT_LIMIT)?;
+    let new = client(settings.clone(), REQUEST_TIMEOUT)?;
+    let quick = client(settings, SHORT_REQUEST_TIMEOUT)?;
 
     let has_user = args.from_username.is_some();
-    let served = old.apis().await.context("the old store")?;
-    let wants_v3 = served.v3 && args.only != Some(Api::V2);
-    let takes = when_it_answers(&quick, wants_v3, args.once).await?;
-    let mut with_v2 = served.v2 && args.only != Some(Api::V3);
-    if with_v2 && !takes.v2 {
-        if args.only.is_some() || v2::has_keys(old.v2()).await.map_err(|error| explain(error, has_user))? {
+    let old_apis = old.apis().await.context("the old store")?;
+    let wants_v3 = old_apis.v3 && args.only != Some(Api::V2);
+    let new_apis = wait_for_new_store(&quick, wants_v3, args.once).await?;
+    let mut with_v2 = old_apis.v2 && args.only != Some(Api::V3);
+    if with_v2 && !new_apis.v2 {
+        if args.only.is_some()
+            || v2::has_keys(old.v2()).await.map_err(|error| explain_old_store_error(error, has_user))?
+        {
             bail!(
                 "the new store does not serve the v2 API: start it with --enable-v2, or copy only v3 keys with --only v3"
             );
@@ -143,9 +145,9 @@ async fn run_async(args: &MigrateArgs) -> Result<Exit> {
         with_v2 = false;
     }
     let mut replayer = None;
-    if wants_v3 && takes.v3 {
-        match v3::begin(old.clone(), new.clone(), quick).await? {
-            v3::StartState::Same(ready) => replayer = Some(ready),
+    if wants_v3 && new_apis.v3 {
+        match v3::prepare(old.clone(), new.clone(), quick).await? {
+            v3::StartState::Ready(ready) => replayer = Some(ready),
             v3::StartState::Unused if with_v2 => {}
             v3::StartState::Unused => bail!("the old store has no keys"),
         }
@@ -180,12 +182,12 @@ async fn run_async(args: &MigrateArgs) -> Result<Exit> {
     if with_v2 {
         v2::remove_marker(new.v2()).await;
     }
-    say(&copied(index, revision))?;
+    print_line(&summary_line(index, revision))?;
     Ok(Exit::Success)
 }
 
 /// Formats the final output line, which gives the v2 index and the v3 revision up to which keys were copied.
-fn copied(index: Option<u64>, revision: Option<i64>) -> String {
+fn summary_line(index: Option<u64>, revision: Option<i64>) -> String {
     let v2 = index.map(|index| format!("v2 keys up to index {index}"));
     let v3 = revision.map(|revision| format!("v3 keys up to revision {revision}"));
     let both: Vec<String> = v2.into_iter().chain(v3).collect();
@@ -197,22 +199,22 @@ fn copied(index: Option<u64>, revision: Option<i64>) -> String {
 
 /// Waits until the new store responds, and returns the APIs that it serves. This command may be started before the store, and a member
 /// that has just started may not serve the v3 API yet.
-async fn when_it_answers(new: &Client, wants_v3: bool, once: bool) -> Result<Apis> {
+async fn wait_for_new_store(new: &Client, wants_v3: bool, once: bool) -> Result<Apis> {
     let (mut is_waiting, mut tries) = (false, 0);
     loop {
         match new.apis().await {
-            Ok(apis) if wants_v3 && !apis.v3 && !once && tries < V3_TRIES => {
+            Ok(apis) if wants_v3 && !apis.v3 && !once && tries < V3_RETRIES => {
                 tries += 1;
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             Err(error) if error.is_unavailable() && !once => {
                 if !mem::replace(&mut is_waiting, true) {
-                    say(&format!(
+                    print_line(&format!(
                         "The new store does not answer yet ({}); waiting for it",
                         one_line(&error)
                     ))?;
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             answer => return answer.context("the new store"),
         }
@@ -220,22 +222,22 @@ async fn when_it_answers(new: &Client, wants_v3: bool, once: bool) -> Result<Api
 }
 
 /// Adds context to an error from the old store, including a hint if credentials are missing.
-fn explain(error: ClientError, has_user: bool) -> anyhow::Error {
+fn explain_old_store_error(error: ClientError, has_user: bool) -> anyhow::Error {
     let wants_user = matches!(error, ClientError::Api { status: 401, .. });
-    let place = if wants_user && !has_user {
+    let context = if wants_user && !has_user {
         "the old store requires authentication: pass a user with --from-username"
     } else {
         "the old store"
     };
-    anyhow::Error::new(error).context(place)
+    anyhow::Error::new(error).context(context)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::copied;
+    use super::summary_line;
 
     #[test]
-    fn the_last_line_names_the_keys_that_are_copied() {
+    fn summary_line_reports_the_copied_index_and_revision() {
         for (index, revision, line) in [
             (
                 Some(7),
@@ -246,7 +248,7 @@ mod tests {
             (Some(7), None, "Everything is copied: v2 keys up to index 7 of the old store"),
             (None, None, "Everything is copied: the old store has no such keys"),
         ] {
-            assert_eq!(copied(index, revision), line);
+            assert_eq!(summary_line(index, revision), line);
         }
     }
 }

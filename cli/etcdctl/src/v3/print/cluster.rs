@@ -12,14 +12,14 @@ use serde::Deserialize;
 use weft_common::duration;
 
 use super::{
-    PrintAnswer, Style, header_fields,
+    PrintResponse, Style, header_fields,
     json::{self, JsonObject},
     rows,
     table::Table,
 };
 use crate::v3::quoted::quote;
 
-impl PrintAnswer for AlarmResponse {
+impl PrintResponse for AlarmResponse {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         self.alarms.iter().try_for_each(|alarm| writeln!(out, "{}", alarm_text(alarm)))
     }
@@ -75,7 +75,7 @@ pub(in crate::v3) struct EndpointHealth {
     pub(in crate::v3) error: Option<String>,
 }
 
-impl PrintAnswer for [EndpointHealth] {
+impl PrintResponse for [EndpointHealth] {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         self.iter().try_for_each(|health| match &health.error {
             None => writeln!(
@@ -145,7 +145,7 @@ impl EndpointStatus {
             self.endpoint.clone(),
             format!("{member_id:x}"),
             status.version.clone(),
-            bytes(status.db_size),
+            format_size(status.db_size),
             (status.leader == member_id).to_string(),
             status.is_learner.to_string(),
             status.raft_term.to_string(),
@@ -157,7 +157,7 @@ impl EndpointStatus {
 }
 
 /// Formats a size as etcdctl does, for example `25 kB` or `2.1 MB`.
-fn bytes(size: i64) -> String {
+fn format_size(size: i64) -> String {
     let size = u64::try_from(size).unwrap_or_default();
     let units = ["kB", "MB", "GB", "TB", "PB", "EB"];
     let Some(exponent) = size.checked_ilog(1000).filter(|exponent| *exponent > 0) else {
@@ -175,7 +175,7 @@ fn bytes(size: i64) -> String {
     format!("{} {name}", whole + u128::from(is_up))
 }
 
-impl PrintAnswer for [EndpointStatus] {
+impl PrintResponse for [EndpointStatus] {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         rows(out, &self.iter().map(EndpointStatus::cells).collect::<Vec<_>>())
     }
@@ -256,7 +256,7 @@ impl EndpointHash {
     }
 }
 
-impl PrintAnswer for [EndpointHash] {
+impl PrintResponse for [EndpointHash] {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         rows(out, &self.iter().map(EndpointHash::cells).collect::<Vec<_>>())
     }
@@ -300,11 +300,11 @@ pub(in crate::v3) struct SnapshotStatus {
 impl SnapshotStatus {
     fn cells(&self) -> Vec<String> {
         let hash = format!("{:x}", self.hash);
-        vec![hash, self.revision.to_string(), self.total_key.to_string(), bytes(self.total_size)]
+        vec![hash, self.revision.to_string(), self.total_key.to_string(), format_size(self.total_size)]
     }
 }
 
-impl PrintAnswer for SnapshotStatus {
+impl PrintResponse for SnapshotStatus {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         rows(out, &[self.cells()])
     }
@@ -333,7 +333,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_is_told_as_etcdctl_tells_it() {
+    fn snapshot_status_is_printed_like_etcdctl() {
         let status = SnapshotStatus { hash: 0x0faa_7c40, revision: 0, total_key: 12, total_size: 20_480 };
         let mut json = String::new();
         status.json(&mut json);
@@ -354,7 +354,7 @@ mod tests {
             (2_147_483_648, "2.1 GB"),
             (999_999, "1000 kB"),
         ] {
-            assert_eq!(bytes(size), text, "{size}");
+            assert_eq!(format_size(size), text, "{size}");
         }
     }
 }

@@ -11,12 +11,12 @@ use etcd_proto::{
 use prost::Message as _;
 
 use super::{
-    PrintAnswer, Style, header_fields,
+    PrintResponse, Style, header_fields,
     json::{self, JsonObject},
 };
 use crate::v3::quoted::quote;
 
-impl PrintAnswer for RangeResponse {
+impl PrintResponse for RangeResponse {
     fn simple(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
         self.kvs.iter().try_for_each(|kv| pair(out, kv, style))
     }
@@ -41,7 +41,7 @@ impl PrintAnswer for RangeResponse {
     }
 }
 
-impl PrintAnswer for PutResponse {
+impl PrintResponse for PutResponse {
     fn simple(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
         writeln!(out, "OK")?;
         self.prev_kv.iter().try_for_each(|kv| pair(out, kv, style))
@@ -66,7 +66,7 @@ impl PrintAnswer for PutResponse {
     }
 }
 
-impl PrintAnswer for DeleteRangeResponse {
+impl PrintResponse for DeleteRangeResponse {
     fn simple(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
         writeln!(out, "{}", self.deleted)?;
         self.prev_kvs.iter().try_for_each(|kv| pair(out, kv, style))
@@ -91,12 +91,12 @@ impl PrintAnswer for DeleteRangeResponse {
     }
 }
 
-impl PrintAnswer for TxnResponse {
+impl PrintResponse for TxnResponse {
     fn simple(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
         writeln!(out, "{}", if self.succeeded { "SUCCESS" } else { "FAILURE" })?;
         for response in self.responses.iter().filter_map(|op| op.response.as_ref()) {
             writeln!(out)?;
-            answer(response).simple(out, style)?;
+            as_printable(response).simple(out, style)?;
         }
         Ok(())
     }
@@ -107,7 +107,7 @@ impl PrintAnswer for TxnResponse {
         self.responses
             .iter()
             .filter_map(|op| op.response.as_ref())
-            .try_for_each(|response| answer(response).fields(out))
+            .try_for_each(|response| as_printable(response).fields(out))
     }
 
     fn json(&self, text: &mut String) {
@@ -117,7 +117,7 @@ impl PrintAnswer for TxnResponse {
             object.list("responses", &self.responses, |text, op| {
                 JsonObject::write(text, |object| match &op.response {
                     Some(response) => object.object("Response", |object| {
-                        answer(response).json(object.name(go_name(response)));
+                        as_printable(response).json(object.name(go_name(response)));
                     }),
                     None => object.always("Response", "null"),
                 });
@@ -131,7 +131,7 @@ impl PrintAnswer for TxnResponse {
 }
 
 /// Returns the printable response to one operation of a transaction.
-fn answer(response: &Response) -> &dyn PrintAnswer {
+fn as_printable(response: &Response) -> &dyn PrintResponse {
     match response {
         Response::ResponseRange(response) => response,
         Response::ResponsePut(response) => response,
@@ -150,7 +150,7 @@ fn go_name(response: &Response) -> &'static str {
     }
 }
 
-impl PrintAnswer for WatchResponse {
+impl PrintResponse for WatchResponse {
     fn simple(&self, out: &mut dyn Write, style: Style) -> io::Result<()> {
         for event in &self.events {
             writeln!(out, "{}", event_type(event))?;

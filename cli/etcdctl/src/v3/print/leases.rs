@@ -9,12 +9,12 @@ use etcd_proto::etcdserverpb::{
 use prost::Message as _;
 
 use super::{
-    PrintAnswer, Style, header_fields,
+    PrintResponse, Style, header_fields,
     json::{self, JsonObject},
 };
 use crate::v3::quoted::quote;
 
-impl PrintAnswer for LeaseGrantResponse {
+impl PrintResponse for LeaseGrantResponse {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         writeln!(out, "lease {:016x} granted with TTL({}s)", self.id, self.ttl)
     }
@@ -44,7 +44,7 @@ pub(in crate::v3) struct Revoked {
     pub(in crate::v3) response: LeaseRevokeResponse,
 }
 
-impl PrintAnswer for Revoked {
+impl PrintResponse for Revoked {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         writeln!(out, "lease {:016x} revoked", self.id)
     }
@@ -62,7 +62,7 @@ impl PrintAnswer for Revoked {
     }
 }
 
-impl PrintAnswer for LeaseKeepAliveResponse {
+impl PrintResponse for LeaseKeepAliveResponse {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         writeln!(out, "lease {:016x} keepalived with TTL({})", self.id, self.ttl)
     }
@@ -92,7 +92,7 @@ pub(in crate::v3) struct TimeToLive {
     pub(in crate::v3) keys: bool,
 }
 
-impl PrintAnswer for TimeToLive {
+impl PrintResponse for TimeToLive {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         let lease = &self.response;
         if lease.granted_ttl == 0 && lease.ttl == -1 {
@@ -142,7 +142,7 @@ impl PrintAnswer for TimeToLive {
     }
 }
 
-impl PrintAnswer for LeaseLeasesResponse {
+impl PrintResponse for LeaseLeasesResponse {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         writeln!(out, "found {} leases", self.leases.len())?;
         self.leases.iter().try_for_each(|lease| writeln!(out, "{:016x}", lease.id))

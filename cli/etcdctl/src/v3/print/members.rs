@@ -7,10 +7,10 @@ use etcd_proto::etcdserverpb::{
 };
 use prost::Message as _;
 
-use super::{PrintAnswer, Style, header_fields, json::JsonObject, rows, table::Table};
+use super::{PrintResponse, Style, header_fields, json::JsonObject, rows, table::Table};
 use crate::v3::quoted::quote;
 
-impl PrintAnswer for MemberListResponse {
+impl PrintResponse for MemberListResponse {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         rows(out, &self.members.iter().map(cells).collect::<Vec<_>>())
     }
@@ -39,7 +39,7 @@ impl PrintAnswer for MemberListResponse {
 #[derive(Debug)]
 pub(in crate::v3) struct PrintedMemberChange {
     /// The verb phrase for the message, such as `removed from`.
-    what: &'static str,
+    action: &'static str,
     id: u64,
     header: Option<ResponseHeader>,
     /// The member list after the change.
@@ -53,19 +53,19 @@ pub(in crate::v3) struct PrintedMemberChange {
 impl PrintedMemberChange {
     /// Creates a result without a new member.
     pub(in crate::v3) fn new(
-        what: &'static str,
+        action: &'static str,
         id: u64,
         header: Option<ResponseHeader>,
         members: Vec<Member>,
     ) -> Self {
-        Self { what, id, header, members, added: None, settings: Vec::new() }
+        Self { action, id, header, members, added: None, settings: Vec::new() }
     }
 }
 
-impl PrintAnswer for PrintedMemberChange {
+impl PrintResponse for PrintedMemberChange {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         let cluster = self.header.map_or(0, |header| header.cluster_id);
-        writeln!(out, "Member {:>16x} {} cluster {cluster:>16x}", self.id, self.what)?;
+        writeln!(out, "Member {:>16x} {} cluster {cluster:>16x}", self.id, self.action)?;
         if !self.settings.is_empty() {
             writeln!(out)?;
         }
@@ -111,7 +111,7 @@ pub(in crate::v3) struct Replaced {
     pub(in crate::v3) settings: Vec<(&'static str, String)>,
 }
 
-impl PrintAnswer for Replaced {
+impl PrintResponse for Replaced {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         print_settings(out, &self.settings)
     }

@@ -26,7 +26,7 @@ use super::error::V3CommandError;
 
 /// The value of `--write-out`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum AnswerFormat {
+pub(super) enum WriteOutFormat {
     /// Minimal text for people and shell scripts.
     #[default]
     Simple,
@@ -40,7 +40,7 @@ pub(super) enum AnswerFormat {
     Protobuf,
 }
 
-impl AnswerFormat {
+impl WriteOutFormat {
     /// Parses a value of `--write-out`.
     pub(super) fn parse(name: &str) -> Option<Self> {
         Some(match name {
@@ -56,7 +56,7 @@ impl AnswerFormat {
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Style {
-    pub(super) format: AnswerFormat,
+    pub(super) format: WriteOutFormat,
     /// Keys and values in hexadecimal, in the simple format.
     pub(super) hex: bool,
     /// Values without their keys, in the simple format.
@@ -64,7 +64,7 @@ pub(super) struct Style {
 }
 
 /// A response that can be printed in etcdctl's formats.
-pub(super) trait PrintAnswer {
+pub(super) trait PrintResponse {
     /// Writes the default, human-readable format.
     fn simple(&self, out: &mut dyn Write, style: Style) -> io::Result<()>;
 
@@ -91,22 +91,22 @@ pub(super) trait PrintAnswer {
 /// Fails if the response does not support the format, or if writing to `out` fails.
 pub(super) fn print(
     out: &mut dyn Write,
-    answer: &(impl PrintAnswer + ?Sized),
+    response: &(impl PrintResponse + ?Sized),
     style: Style,
 ) -> Result<(), V3CommandError> {
     let unsupported = |name| V3CommandError::Unsupported(format!("{name} not supported as output format"));
     match style.format {
-        AnswerFormat::Simple => answer.simple(out, style)?,
-        AnswerFormat::Fields => answer.fields(out)?,
-        AnswerFormat::Json => {
+        WriteOutFormat::Simple => response.simple(out, style)?,
+        WriteOutFormat::Fields => response.fields(out)?,
+        WriteOutFormat::Json => {
             let mut text = String::new();
-            answer.json(&mut text);
+            response.json(&mut text);
             text.push('\n');
             out.write_all(text.as_bytes())?;
         }
-        AnswerFormat::Table => answer.table().ok_or_else(|| unsupported("table"))?.print(out)?,
-        AnswerFormat::Protobuf => {
-            out.write_all(&answer.protobuf().ok_or_else(|| unsupported("protobuf"))?)?;
+        WriteOutFormat::Table => response.table().ok_or_else(|| unsupported("table"))?.print(out)?,
+        WriteOutFormat::Protobuf => {
+            out.write_all(&response.protobuf().ok_or_else(|| unsupported("protobuf"))?)?;
         }
     }
     Ok(())

@@ -12,7 +12,7 @@ use etcd_proto::{
 use prost::Message as _;
 use store_client::{json::write_string, v3::end_of_prefix};
 
-use super::{PrintAnswer, Style, header_fields, json::JsonObject};
+use super::{PrintResponse, Style, header_fields, json::JsonObject};
 use crate::v3::quoted::quote;
 
 /// The confirmation of a change to a user or role. The store's response contains only a header.
@@ -28,7 +28,7 @@ impl Changed {
     }
 }
 
-impl PrintAnswer for Changed {
+impl PrintResponse for Changed {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         writeln!(out, "{}", self.text)
     }
@@ -65,7 +65,7 @@ impl NameList {
     }
 }
 
-impl PrintAnswer for NameList {
+impl PrintResponse for NameList {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         self.names.iter().try_for_each(|name| writeln!(out, "{name}"))
     }
@@ -101,7 +101,7 @@ pub(in crate::v3) struct UserRoles {
     pub(in crate::v3) answer: AuthUserGetResponse,
 }
 
-impl PrintAnswer for UserRoles {
+impl PrintResponse for UserRoles {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         let roles: String = self.answer.roles.iter().flat_map(|role| [" ", role]).collect();
         writeln!(out, "User: {}\nRoles:{roles}", self.name)
@@ -130,7 +130,7 @@ pub(in crate::v3) struct RolePermissions {
     pub(in crate::v3) answer: AuthRoleGetResponse,
 }
 
-impl PrintAnswer for RolePermissions {
+impl PrintResponse for RolePermissions {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         writeln!(out, "Role {}", self.role)?;
         for (title, other) in [("KV Read:", Type::Write), ("KV Write:", Type::Read)] {

@@ -25,7 +25,7 @@ pub(crate) fn identity(
     Target { id, host, machine, credentials, work, .. }: &Target,
     all: &[Host],
 ) -> HostIdentity {
-    let is_node = !host.is_store && (work.limit || credentials.is_limited());
+    let is_node = !host.is_store && (work.restrict || credentials.is_restricted());
     // Operators may have told overlayd to use another address of the host.
     let own = machine.facts.addresses.iter().filter(|address| {
         let name = address.interface.as_str();
@@ -51,7 +51,7 @@ pub(crate) fn identity(
 
 impl<R: Remote> Cluster<'_, R> {
     /// Issues the missing certificates of the chosen hosts.
-    pub(crate) async fn certify(
+    pub(crate) async fn issue_certificates(
         &mut self,
         authority: &Authority,
         is_chosen: impl Fn(&Target) -> bool,
@@ -71,7 +71,7 @@ impl<R: Remote> Cluster<'_, R> {
             let identity = identity(target, &all);
             for name in std::mem::take(&mut target.work.certificates) {
                 let [certificate, key] = files::certificate(name);
-                if target.work.limit {
+                if target.work.restrict {
                     // The old key has certificates with full permissions, so it cannot be reused.
                     target.apply(remote, Operation::Delete { path: &key }).await?;
                 }
@@ -82,7 +82,9 @@ impl<R: Remote> Cluster<'_, R> {
             target.credentials = Credentials::new(&target.machine, &trusted);
             Ok(())
         };
-        self.each(|target| is_chosen(target) && !target.work.certificates.is_empty(), certify).await.map(drop)
+        self.for_each_target(|target| is_chosen(target) && !target.work.certificates.is_empty(), certify)
+            .await
+            .map(drop)
     }
 
     /// Records the hashes of the hosts' public keys in the roster (the list of hosts in the store), so that
@@ -102,8 +104,11 @@ impl<R: Remote> Cluster<'_, R> {
     /// Writes the CA bundle `authorities` to every host.
     pub(crate) async fn trust(&mut self, authorities: &str) -> Result<()> {
         let remote = self.remote;
-        self.each(|_| true, async |target| target.write(remote, files::CA, 0o644, authorities).await)
-            .await
-            .map(drop)
+        self.for_each_target(
+            |_| true,
+            async |target| target.write(remote, files::CA, 0o644, authorities).await,
+        )
+        .await
+        .map(drop)
     }
 }

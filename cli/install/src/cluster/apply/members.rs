@@ -4,13 +4,13 @@
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{hosts, output};
 
-use super::steps::{Cluster, on_hosts};
+use super::steps::{Cluster, format_host_count};
 use crate::cluster::{
     planning::{
         credentials::{Credentials, TrustedCas},
+        maintenance,
         recognize::member_on,
         target::Target,
-        upkeep,
     },
     protocol::{
         files,
@@ -21,7 +21,7 @@ use crate::cluster::{
 };
 
 /// How long all members may take to become healthy, in seconds.
-const START_S: u64 = 60;
+const START_TIMEOUT_S: u64 = 60;
 
 /// Returns the contents of `store.env` for a member that has not started yet. `cluster` is its
 /// `ETCD_INITIAL_CLUSTER`.
@@ -38,14 +38,14 @@ pub(crate) fn settings(
         // Certificates that an earlier release revoked are listed only in the CRL.
         variables.extend(files::crl_settings());
     }
-    variables.extend(work.upkeep.store.iter().filter(|(name, _)| *name != files::COMPACTION).cloned());
-    variables.extend(upkeep::compaction(present));
+    variables.extend(work.maintenance.store.iter().filter(|(name, _)| *name != files::COMPACTION).cloned());
+    variables.extend(maintenance::compaction(present));
     files::with_variables(present, "", &variables)
 }
 
 /// Returns the name for the new member at `url`, and its `ETCD_INITIAL_CLUSTER`. The host's name may be taken, because a member keeps its
 /// name when its host is renamed.
-fn joining(host: &str, url: &str, members: &[Member]) -> Result<(String, String)> {
+fn join_settings(host: &str, url: &str, members: &[Member]) -> Result<(String, String)> {
     let is_it = |member: &Member| member.peer_urls.iter().any(|own| own == url);
     let id = members.iter().find(|member| is_it(member)).context("the store has not added its member")?.id;
     let is_taken = members.iter().any(|member| member.name == host && !is_it(member));
@@ -65,7 +65,7 @@ fn joining(host: &str, url: &str, members: &[Member]) -> Result<(String, String)
 impl<R: Remote> Cluster<'_, R> {
     /// Bootstraps the store: configures the initial members and starts them together, because they need each
     /// other for a quorum.
-    pub(crate) async fn found_store(&mut self) -> Result<()> {
+    pub(crate) async fn bootstrap_store(&mut self) -> Result<()> {
         let (remote, all) = (self.remote, self.roster.list());
         let cluster = files::initial_cluster(all.iter().filter(|host| host.is_store));
         // Write all settings first. After an interruption, they distinguish an initial member that has not
@@ -74,10 +74,10 @@ impl<R: Remote> Cluster<'_, R> {
             let settings = settings(target, &target.host.name, &cluster, true);
             target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
             (target.work.new_member, target.work.start_store) = (false, true);
-            target.work.upkeep.store.clear();
+            target.work.maintenance.store.clear();
             Ok(())
         };
-        let configured = self.each(|target| target.host.is_store, configure).await?;
+        let configured = self.for_each_target(|target| target.host.is_store, configure).await?;
         ensure!(
             2 * configured > all.iter().filter(|host| host.is_store).count(),
             "too few hosts are left for the store. Run the same command again when this is fixed"
@@ -96,12 +96,12 @@ impl<R: Remote> Cluster<'_, R> {
             target.work.start_store = false;
             Ok(())
         };
-        self.each(|target| target.work.start_store, start).await?;
+        self.for_each_target(|target| target.work.start_store, start).await?;
         self.wait_for_store().await.context("the store does not start")
     }
 
     /// Starts the stopped members, and then adds the new members one at a time.
-    pub(crate) async fn complete_store(&mut self) -> Result<()> {
+    pub(crate) async fn start_and_add_members(&mut self) -> Result<()> {
         if !self.targets.iter().any(|target| target.work.new_member || target.work.start_store) {
             return Ok(());
         }
@@ -113,7 +113,7 @@ impl<R: Remote> Cluster<'_, R> {
             self.targets.iter_mut().filter(|old| old.id == id).for_each(|old| old.clone_from(&target));
             let failure = joined.err().map(|error| output::with_causes(&error));
             if let Some(why) = failure {
-                self.each(|target| target.id == id, async |_| Err(anyhow!("{why}"))).await?;
+                self.for_each_target(|target| target.id == id, async |_| Err(anyhow!("{why}"))).await?;
             }
             healthy = self.wait_for_store().await?;
         }
@@ -135,10 +135,10 @@ impl<R: Remote> Cluster<'_, R> {
         self.ensure_no_member(target).await?;
         target.apply(self.remote, Operation::PutDataAside).await?;
         self.change_store(StoreChange::AddMember { peer_url: url.clone() }).await?;
-        let (name, cluster) = joining(&target.host.name, &url, &self.read_store().await?.members)?;
+        let (name, cluster) = join_settings(&target.host.name, &url, &self.read_store().await?.members)?;
         let settings = settings(target, &name, &cluster, false);
         target.write(self.remote, files::STORE_ENV, 0o640, &settings).await?;
-        target.work.upkeep.store.clear();
+        target.work.maintenance.store.clear();
         target.apply(self.remote, Operation::StartStore).await
     }
 
@@ -146,7 +146,7 @@ impl<R: Remote> Cluster<'_, R> {
     pub(crate) async fn restart_members(&mut self) -> Result<()> {
         let remote = self.remote;
         let mut due: Vec<&Target> =
-            self.targets.iter().filter(|it| !it.work.upkeep.store.is_empty()).collect();
+            self.targets.iter().filter(|it| !it.work.maintenance.store.is_empty()).collect();
         if due.is_empty() {
             return Ok(());
         }
@@ -162,11 +162,11 @@ impl<R: Remote> Cluster<'_, R> {
             }
             let restart = async |target: &mut Target| {
                 let settings = target.machine.facts.weft.file(files::STORE_ENV);
-                let settings = files::with_variables(settings, "", &target.work.upkeep.store);
+                let settings = files::with_variables(settings, "", &target.work.maintenance.store);
                 target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
                 target.apply(remote, Operation::Restart(Service::Store)).await
             };
-            if self.each(|target| target.id == id, restart).await? > 0 {
+            if self.for_each_target(|target| target.id == id, restart).await? > 0 {
                 let healthy = self.wait_for_store().await?;
                 self.screen.step(&format!("{name}: the member has its new settings. {healthy}"));
             }
@@ -178,10 +178,10 @@ impl<R: Remote> Cluster<'_, R> {
     pub(crate) async fn start_backups(&mut self) -> Result<()> {
         let remote = self.remote;
         let start = async |target: &mut Target| target.apply(remote, Operation::StartBackups).await;
-        let count = self.each(|target| target.work.upkeep.backups, start).await?;
+        let count = self.for_each_target(|target| target.work.maintenance.backups, start).await?;
         if count > 0 {
             // Report only the timer here. A failed first backup is reported separately.
-            self.screen.step(&format!("backups: the timer runs on {}", on_hosts(count)));
+            self.screen.step(&format!("backups: the timer runs on {}", format_host_count(count)));
         }
         Ok(())
     }
@@ -196,7 +196,7 @@ impl<R: Remote> Cluster<'_, R> {
                 old.clone_from(&target);
                 failure.as_ref().map_or(Ok(()), |why| Err(anyhow!("{why}")))
             };
-            if self.each(|other| other.id == target.id, note).await? > 0 {
+            if self.for_each_target(|other| other.id == target.id, note).await? > 0 {
                 let healthy = self.wait_for_store().await?;
                 self.screen.step(&format!("{} has no member any more. {healthy}", target.host.name));
             }
@@ -235,14 +235,17 @@ impl<R: Remote> Cluster<'_, R> {
 
     /// Removes a member, and waits until the store no longer lists it.
     pub(crate) async fn remove_member(&self, id: u64) -> Result<()> {
-        let end = self.remote.elapsed_s() + START_S;
+        let end = self.remote.elapsed_s() + START_TIMEOUT_S;
         loop {
             let removed = self.change_store(StoreChange::RemoveMember { id }).await;
             if self.read_store().await?.members.iter().all(|member| member.id != id) {
                 return Ok(());
             }
             removed.context("its member cannot be removed")?;
-            ensure!(self.remote.elapsed_s() < end, "its member is still in the store after {START_S} s");
+            ensure!(
+                self.remote.elapsed_s() < end,
+                "its member is still in the store after {START_TIMEOUT_S} s"
+            );
             self.remote.pause().await;
         }
     }
@@ -259,10 +262,12 @@ impl<R: Remote> Cluster<'_, R> {
     /// Waits until the store has a quorum and the members on all targets are healthy. Returns a status line
     /// with the number of healthy members. Marks a host as unfinished if its member does not come up.
     pub(crate) async fn wait_for_store(&mut self) -> Result<String> {
-        let end = self.remote.elapsed_s() + START_S;
+        let end = self.remote.elapsed_s() + START_TIMEOUT_S;
         loop {
             let read = self
-                .ask(async |through, endpoints| self.remote.read_store(&through.machine, endpoints).await)
+                .with_store(async |through, endpoints| {
+                    self.remote.read_store(&through.machine, endpoints).await
+                })
                 .await;
             let nothing = StoreState::default();
             let store = read.as_ref().unwrap_or(&nothing);
@@ -281,12 +286,12 @@ impl<R: Remote> Cluster<'_, R> {
                     format!("store: no member answers ({})", output::with_causes(error))
                 }
             };
-            self.screen.wait(&text);
-            if store.has_majority && late.is_empty() {
+            self.screen.progress(&text);
+            if store.has_quorum && late.is_empty() {
                 return Ok(text);
             }
             if self.remote.elapsed_s() >= end {
-                text = format!("{text} after {START_S} s");
+                text = format!("{text} after {START_TIMEOUT_S} s");
                 for Target { host, machine, .. } in &late {
                     let log = self.remote.diagnose(machine, &[], Diagnosis::StoreLog).await;
                     let log = log.map_or_else(|error| error.to_string(), |log| log.stdout);
@@ -294,7 +299,7 @@ impl<R: Remote> Cluster<'_, R> {
                 }
                 let names: Vec<String> = late.iter().map(|target| target.host.name.clone()).collect();
                 self.unfinished.extend(names);
-                return if store.has_majority { Ok(text) } else { Err(anyhow!(text)) };
+                return if store.has_quorum { Ok(text) } else { Err(anyhow!(text)) };
             }
             self.remote.pause().await;
         }
@@ -307,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_member_gets_a_name_that_no_other_has() {
+    fn new_member_gets_a_unique_name() {
         let member = |id: u64, name: &str| Member {
             id,
             name: name.to_owned(),
@@ -316,7 +321,7 @@ mod tests {
         };
         // The first member's host has since been renamed, and the second member has never started.
         let members = [member(1, "web1"), member(2, ""), member(3, "")];
-        let (name, all) = joining("web1", "https://10.0.0.3:2380", &members).unwrap();
+        let (name, all) = join_settings("web1", "https://10.0.0.3:2380", &members).unwrap();
         assert_eq!(name, "web1-3");
         assert_eq!(all, "web1=https://10.0.0.1:2380,2=https://10.0.0.2:2380,web1-3=https://10.0.0.3:2380");
     }

@@ -7,11 +7,11 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::output::{last_line, to_line, with_causes};
 use futures_util::future::join_all;
 
-use super::steps::{Cluster, on_hosts};
+use super::steps::{Cluster, format_host_count};
 use crate::cluster::{
     planning::{
-        change::{Before, Change, Path},
-        network::{self, Mesh, Verdict},
+        change::{Change, Path, RollbackPoint},
+        network::{self, MeshReport, Verdict},
         target::Target,
     },
     protocol::{store_wire::StoreChange, wire::Diagnosis},
@@ -19,11 +19,11 @@ use crate::cluster::{
 };
 
 /// The maximum number of connectivity tests. Hosts need a moment to learn of each other's new leases.
-const TRIES: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 /// The maximum number of faulty paths in the rollback point, which must fit into one store key.
-const MOST_FAULTY: usize = 10_000;
+const MAX_FAULTY_PATHS: usize = 10_000;
 /// The maximum number of `cli ping-mesh` lines that are shown as reasons for a rollback.
-const REASONS: usize = 6;
+const MAX_REASONS: usize = 6;
 
 const UNFINISHED: &str = "the network change is not finished. Run `cli cluster up` when this is fixed";
 
@@ -36,8 +36,8 @@ impl<R: Remote> Cluster<'_, R> {
         let before = if let Some(before) = &change.before {
             before.clone()
         } else {
-            let faulty = self.mesh().await?.faulty().take(MOST_FAULTY).collect();
-            let before = Before { config: change.working.clone(), faulty };
+            let faulty = self.mesh().await?.faulty().take(MAX_FAULTY_PATHS).collect();
+            let before = RollbackPoint { config: change.working.clone(), faulty };
             self.change_store(StoreChange::NetworkBefore { json: Some(serde_json::to_string(&before)?) })
                 .await?;
             before
@@ -49,57 +49,65 @@ impl<R: Remote> Cluster<'_, R> {
         let due: Vec<Target> = self.targets.iter().filter(is_due).cloned().collect();
         // Restart one host first where possible, so that a config that crashes overlayd affects only that
         // host.
-        let (first, others) = due.split_at(if change.is_at_once { due.len() } else { due.len().min(1) });
-        let mut harm = self.restart_overlayd(first).await;
-        if harm.is_empty() {
-            harm = self.restart_overlayd(others).await;
+        let (first, others) =
+            due.split_at(if change.restarts_all_at_once { due.len() } else { due.len().min(1) });
+        let mut failures = self.restart_overlayd(first).await;
+        if failures.is_empty() {
+            failures = self.restart_overlayd(others).await;
         }
-        if harm.is_empty() {
-            self.screen
-                .step(&format!("network: overlayd has the new config on {}", on_hosts(self.targets.len())));
+        if failures.is_empty() {
+            self.screen.step(&format!(
+                "network: overlayd has the new config on {}",
+                format_host_count(self.targets.len())
+            ));
             // Docker's bridge gets an IPv6 address only when Docker restarts.
             let lacks_ipv6 = self.targets.iter().any(|it| it.work.docker.restart);
-            harm = self.harm(&before, lacks_ipv6).await?;
+            failures = self.find_regressions(&before, lacks_ipv6).await?;
         }
         let mut restarted = Vec::new();
-        if harm.is_empty() {
+        if failures.is_empty() {
             restarted.extend(self.targets.iter().filter(|it| it.work.docker.restart).cloned());
             self.configure_runtimes().await;
         }
         if !restarted.is_empty() {
             // Test again, because containers use the new MTU only after Docker has restarted.
-            harm = self.harm(&before, false).await?;
+            failures = self.find_regressions(&before, false).await?;
         }
         // If the desired config equals the saved one, an interrupted command may already have been rolling
         // back.
-        if harm.is_empty() || before.config == change.wanted {
-            ensure!(harm.is_empty(), "{UNFINISHED}:\n  {}", harm.join("\n  "));
+        if failures.is_empty() || before.config == change.wanted {
+            ensure!(failures.is_empty(), "{UNFINISHED}:\n  {}", failures.join("\n  "));
             return self.change_store(StoreChange::NetworkBefore { json: None }).await.map(drop);
         }
         self.screen.step(&format!(
             "the new network does not work, and is being rolled back:\n  {}",
-            harm.join("\n  ")
+            failures.join("\n  ")
         ));
-        self.go_back(change, &before, &restarted).await
+        self.roll_back(change, &before, &restarted).await
     }
 
     /// Restores the previous network config. Always returns an error, which reports how far the rollback got.
     /// `restarted` lists the hosts whose Docker was already restarted with the new network.
-    async fn go_back(&mut self, change: &Change, before: &Before, restarted: &[Target]) -> Result<()> {
+    async fn roll_back(
+        &mut self,
+        change: &Change,
+        before: &RollbackPoint,
+        restarted: &[Target],
+    ) -> Result<()> {
         self.replace_config(&change.wanted, &before.config).await?;
-        let mut harm = self.restart_overlayd(&self.targets).await;
-        for target in restarted.iter().filter(|_| harm.is_empty()) {
+        let mut failures = self.restart_overlayd(&self.targets).await;
+        for target in restarted.iter().filter(|_| failures.is_empty()) {
             if let Err(error) = target.apply(self.remote, Operation::Docker(&target.work.docker)).await {
                 self.screen.step(&format!("{}: {}", target.host.name, with_causes(&error)));
             }
         }
-        if harm.is_empty() {
-            harm = self.harm(before, false).await?;
+        if failures.is_empty() {
+            failures = self.find_regressions(before, false).await?;
         }
         ensure!(
-            harm.is_empty(),
+            failures.is_empty(),
             "the previous config was restored in the store, but {UNFINISHED}:\n  {}",
-            harm.join("\n  ")
+            failures.join("\n  ")
         );
         self.change_store(StoreChange::NetworkBefore { json: None }).await?;
         let seen = if self.targets.len() < 2 {
@@ -114,10 +122,10 @@ impl<R: Remote> Cluster<'_, R> {
 
     /// Returns lines that list the open connections that network isolation would block, or explain why these
     /// are unknown.
-    pub(crate) async fn cut_by_isolation(&self) -> Vec<String> {
+    pub(crate) async fn isolation_impact(&self) -> Vec<String> {
         let why = match self.diagnose(Diagnosis::IfIsolated).await {
-            Ok(said) if said.code == Some(0) => return said.stdout.lines().map(to_line).collect(),
-            Ok(said) => last_line(&said.stderr),
+            Ok(output) if output.code == Some(0) => return output.stdout.lines().map(to_line).collect(),
+            Ok(output) => last_line(&output.stderr),
             Err(error) => with_causes(&error),
         };
         vec![format!("cannot determine which open connections isolation would block: {why}")]
@@ -137,7 +145,7 @@ impl<R: Remote> Cluster<'_, R> {
     /// Restarts overlayd on these hosts concurrently, and returns a line for each failure. Failed hosts
     /// remain targets, because the rollback must include them.
     async fn restart_overlayd(&self, hosts: &[Target]) -> Vec<String> {
-        self.screen.wait("restarting overlayd");
+        self.screen.progress("restarting overlayd");
         let restart = async |target: &Target| {
             let error = target.restart_overlayd(self.remote).await.err()?;
             Some(format!("{}: {}", target.host.name, with_causes(&error)))
@@ -145,10 +153,10 @@ impl<R: Remote> Cluster<'_, R> {
         join_all(hosts.iter().map(restart)).await.into_iter().flatten().collect()
     }
 
-    async fn mesh(&self) -> Result<Mesh> {
-        let said = self.ping_mesh(true).await?;
-        serde_json::from_str(&said.stdout)
-            .map_err(|_| anyhow!("the paths cannot be tested: {}", last_line(&said.stderr)))
+    async fn mesh(&self) -> Result<MeshReport> {
+        let output = self.ping_mesh(true).await?;
+        serde_json::from_str(&output.stdout)
+            .map_err(|_| anyhow!("the paths cannot be tested: {}", last_line(&output.stderr)))
     }
 
     /// Tests connectivity, and returns the reasons why paths that worked `before` now fail. The result is
@@ -156,30 +164,33 @@ impl<R: Remote> Cluster<'_, R> {
     ///
     /// # Errors
     /// Fails if some paths could not be tested, which does not justify a rollback.
-    async fn harm(&self, before: &Before, lacks_ipv6: bool) -> Result<Vec<String>> {
+    async fn find_regressions(&self, before: &RollbackPoint, lacks_ipv6: bool) -> Result<Vec<String>> {
         if self.targets.len() < 2 {
             return Ok(Vec::new());
         }
-        let away = self.roster.hosts.iter().filter(|entry| self.targets.iter().all(|it| it.id != entry.id));
-        let away: Vec<IpAddr> = away.map(|entry| entry.host.reached_at().into()).collect();
-        let counts =
-            |path: Path| !before.faulty.contains(&path) && !away.contains(&path.0) && !away.contains(&path.1);
+        let skipped =
+            self.roster.hosts.iter().filter(|entry| self.targets.iter().all(|it| it.id != entry.id));
+        let skipped: Vec<IpAddr> = skipped.map(|entry| entry.host.reached_at().into()).collect();
+        let is_relevant = |path: Path| {
+            !before.faulty.contains(&path) && !skipped.contains(&path.0) && !skipped.contains(&path.1)
+        };
         let probe = async || {
             let mut mesh = self.mesh().await.context(UNFINISHED)?;
             if lacks_ipv6 {
-                mesh.pass_over_ipv6();
+                mesh.ignore_ipv6_faults();
             }
             anyhow::Ok(mesh)
         };
         let mut mesh = probe().await?;
-        for _ in 1..TRIES {
-            if mesh.verdict(counts) != Verdict::Works {
+        for _ in 1..MAX_ATTEMPTS {
+            if mesh.verdict(is_relevant) != Verdict::Works {
                 self.remote.pause().await;
                 mesh = probe().await?;
             }
         }
-        let mut lines: Vec<String> = mesh.problems.iter().take(REASONS).map(|line| to_line(line)).collect();
-        match mesh.verdict(counts) {
+        let mut lines: Vec<String> =
+            mesh.problems.iter().take(MAX_REASONS).map(|line| to_line(line)).collect();
+        match mesh.verdict(is_relevant) {
             Verdict::Works => lines.clear(),
             Verdict::Broken => lines.insert(0, "hosts have lost connectivity".to_owned()),
             Verdict::NotTested => {

@@ -4,28 +4,28 @@
 
 use anyhow::Result;
 use cli_common::{
-    hosts::{Entry, Leaver, Roster},
+    hosts::{Entry, LeavingHost, Roster},
     output::with_causes,
 };
 use pki::identity::{KeyHash, Revocation};
 
 use super::steps::Cluster;
 use crate::cluster::{
-    planning::{obstacles, target::Target},
+    planning::{cluster_checks, target::Target},
     protocol::{
         files,
-        store_wire::{Enforces, Member, StoreChange},
+        store_wire::{Enforcement, Member, StoreChange},
     },
     remote::{Operation, Remote},
 };
 
 /// How long members may take to learn of a revocation, in seconds.
-const SPREAD_S: u64 = 5;
+const PROPAGATION_TIMEOUT_S: u64 = 5;
 
 impl<R: Remote> Cluster<'_, R> {
     /// Removes the members, files, certificates and leases of the departing hosts. Returns the hosts for
     /// which this succeeded.
-    pub(crate) async fn remove_leavers(&mut self) -> Result<Vec<Leaver>> {
+    pub(crate) async fn remove_leavers(&mut self) -> Result<Vec<LeavingHost>> {
         let mut leavers = self.roster.leaving.clone();
         if leavers.is_empty() {
             return Ok(leavers);
@@ -49,11 +49,11 @@ impl<R: Remote> Cluster<'_, R> {
         Ok(removed)
     }
 
-    async fn remove_leaver(&mut self, Leaver { entry, member }: &Leaver) -> Result<()> {
+    async fn remove_leaver(&mut self, LeavingHost { entry, member }: &LeavingHost) -> Result<()> {
         if let Some(target) = self.departures.iter().find(|target| target.id == entry.id) {
             // Drain the host's DNS records first, because it cannot notify other hosts once its certificates
             // are revoked.
-            target.apply(self.remote, Operation::WithdrawNames).await?;
+            target.apply(self.remote, Operation::DrainDns).await?;
         }
         if let Some(id) = member {
             self.remove_member(*id).await?;
@@ -81,7 +81,7 @@ impl<R: Remote> Cluster<'_, R> {
         let members = self.read_store().await?.members;
         if members
             .iter()
-            .any(|member| matches!(member.enforces, Enforces::Revocations(_) | Enforces::Nothing))
+            .any(|member| matches!(member.enforces, Enforcement::Revocations(_) | Enforcement::Nothing))
         {
             self.change_store(StoreChange::Revoke { revocations }).await?;
         }
@@ -89,8 +89,8 @@ impl<R: Remote> Cluster<'_, R> {
     }
 
     /// Moves aside the files that joining hosts still have from an earlier cluster.
-    pub(crate) async fn put_former_aside(&mut self, has_store: bool) -> Result<()> {
-        for target in self.targets.iter().filter(|target| target.work.put_aside).cloned().collect::<Vec<_>>()
+    pub(crate) async fn move_stale_files_aside(&mut self, has_store: bool) -> Result<()> {
+        for target in self.targets.iter().filter(|target| target.work.move_aside).cloned().collect::<Vec<_>>()
         {
             let done = async {
                 if has_store {
@@ -99,7 +99,8 @@ impl<R: Remote> Cluster<'_, R> {
                 target.take_down(self.remote).await
             };
             if let Err(why) = done.await.map_err(|error| with_causes(&error)) {
-                self.each(|other| other.id == target.id, async |_| Err(anyhow::anyhow!("{why}"))).await?;
+                self.for_each_target(|other| other.id == target.id, async |_| Err(anyhow::anyhow!("{why}")))
+                    .await?;
             }
         }
         Ok(())
@@ -107,7 +108,7 @@ impl<R: Remote> Cluster<'_, R> {
 
     /// Asks every member whether it refuses these certificates. Returns the reason and the fix for each member that does not.
     pub(crate) async fn unconfirmed_revocations(&self, revocations: &[Revocation]) -> Result<Vec<String>> {
-        let end = self.remote.elapsed_s() + SPREAD_S;
+        let end = self.remote.elapsed_s() + PROPAGATION_TIMEOUT_S;
         loop {
             let mut members = self.read_store().await?.members;
             members.retain(|member| !revocations.iter().all(|one| member.refuses(one)));
@@ -124,24 +125,24 @@ impl<R: Remote> Cluster<'_, R> {
         let name =
             host.map_or_else(|| format!("the member {:x}", member.id), |entry| entry.host.name.clone());
         match member.enforces {
-            Enforces::Unknown => {
+            Enforcement::Unknown => {
                 format!("{name} does not answer: run `cli cluster up` when it is back, or replace it")
             }
-            Enforces::TooOld => {
+            Enforcement::TooOld => {
                 format!("{name} has an earlier release: run `cli cluster upgrade`, and then `cli cluster up`")
             }
-            Enforces::Nothing => format!(
+            Enforcement::Nothing => format!(
                 "{name} serves clients without a certificate: check ETCD_CLIENT_CERT_AUTH and the URLs in its {}, and run `cli cluster up`",
                 files::STORE_ENV
             ),
-            Enforces::Revocations(_) => format!("{name} has not caught up: run `cli cluster up` again"),
+            Enforcement::Revocations(_) => format!("{name} has not caught up: run `cli cluster up` again"),
         }
     }
 
     /// Reports whether every member rejects the certificates of these removed hosts, and drops the confirmed
     /// hosts from the roster.
-    pub(crate) async fn verify_removals(&mut self, removed: &[Leaver]) -> Result<()> {
-        for Leaver { entry, .. } in removed {
+    pub(crate) async fn verify_removals(&mut self, removed: &[LeavingHost]) -> Result<()> {
+        for LeavingHost { entry, .. } in removed {
             let name = &entry.host.name;
             let is_address_reused =
                 self.roster.hosts.iter().any(|other| other.host.reached_at() == entry.host.reached_at());
@@ -159,7 +160,7 @@ impl<R: Remote> Cluster<'_, R> {
                     "{who} is no longer in the cluster. Its certificates are revoked at every member"
                 ));
             } else {
-                self.fail(&format!("{who}: {}", obstacles::UNREVOKED));
+                self.fail(&format!("{who}: {}", cluster_checks::UNREVOKED));
             }
             self.update_roster(|roster: &mut Roster| {
                 roster.leaving.retain(|leaver| leaver.entry.id != entry.id);

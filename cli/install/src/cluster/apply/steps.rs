@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 
 use crate::cluster::{
     planning::{
-        finding::Finding, inspected::InspectedHost, layout::Layout, names, plan::newest_crl, ports,
+        dns, finding::Finding, inspected::InspectedHost, layout::Layout, plan::newest_crl, ports,
         target::Target, tunnel,
     },
     protocol::{
@@ -29,7 +29,7 @@ use crate::cluster::{
 };
 
 /// How long requests to the store are retried while it may be electing a leader, in seconds.
-const RETRY_S: u64 = 15;
+const RETRY_TIMEOUT_S: u64 = 15;
 
 /// The state that the steps share.
 pub(crate) struct Cluster<'a, R> {
@@ -45,7 +45,7 @@ pub(crate) struct Cluster<'a, R> {
     /// The departing hosts that still have their files.
     pub(crate) departures: Vec<Target>,
     /// The URL to use during a restore, while the store does not listen at its usual URLs.
-    pub(crate) only_endpoint: Option<String>,
+    pub(crate) endpoint_override: Option<String>,
     /// The hosts on which a step has failed.
     pub(crate) unfinished: BTreeSet<String>,
     /// Whether a failure other than those in `unfinished` has been printed. Either kind makes the exit code
@@ -53,7 +53,7 @@ pub(crate) struct Cluster<'a, R> {
     pub(crate) has_failed: bool,
 }
 
-pub(crate) fn on_hosts(count: usize) -> String {
+pub(crate) fn format_host_count(count: usize) -> String {
     if count == 1 { "1 host".to_owned() } else { format!("{count} hosts") }
 }
 
@@ -117,7 +117,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
             revision: layout.store.revision,
             targets: layout.targets.clone(),
             departures: layout.departures.clone(),
-            only_endpoint: None,
+            endpoint_override: None,
             unfinished: BTreeSet::new(),
             has_failed: false,
         }
@@ -128,7 +128,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
     ///
     /// # Errors
     /// All hosts have failed.
-    pub(crate) async fn each(
+    pub(crate) async fn for_each_target(
         &mut self,
         has_work: impl Fn(&Target) -> bool,
         step: impl AsyncFn(&mut Target) -> Result<()>,
@@ -165,7 +165,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
     }
 
     fn endpoints(&self) -> Vec<String> {
-        if let Some(url) = &self.only_endpoint {
+        if let Some(url) = &self.endpoint_override {
             return vec![url.clone()];
         }
         let mut urls = files::client_urls(&self.roster.list());
@@ -181,14 +181,17 @@ impl<'a, R: Remote> Cluster<'a, R> {
 
     /// Runs a store request through each host with an admin certificate in turn, and returns the first
     /// successful result.
-    pub(crate) async fn ask<T>(&self, question: impl AsyncFn(&Target, &[String]) -> Result<T>) -> Result<T> {
+    pub(crate) async fn with_store<T>(
+        &self,
+        request: impl AsyncFn(&Target, &[String]) -> Result<T>,
+    ) -> Result<T> {
         let mut admins: Vec<&Target> =
             self.targets.iter().filter(|target| target.credentials.has("admin")).collect();
         admins.sort_by_key(|target| !target.machine.has_data());
         let (endpoints, mut failure) =
             (self.endpoints(), anyhow!("no host with a store member is available"));
         for target in admins {
-            match question(target, &endpoints).await {
+            match request(target, &endpoints).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => failure = error.context(target.host.name.clone()),
             }
@@ -197,13 +200,13 @@ impl<'a, R: Remote> Cluster<'a, R> {
     }
 
     /// Calls [`Self::with_store`], and retries failures for [`RETRY_TIMEOUT_S`] seconds.
-    async fn ask_with_retries<T>(
+    async fn with_store_retrying<T>(
         &self,
-        question: impl AsyncFn(&Target, &[String]) -> Result<T>,
+        request: impl AsyncFn(&Target, &[String]) -> Result<T>,
     ) -> Result<T> {
-        let end = self.remote.elapsed_s() + RETRY_S;
+        let end = self.remote.elapsed_s() + RETRY_TIMEOUT_S;
         loop {
-            match self.ask(&question).await {
+            match self.with_store(&request).await {
                 Err(_) if self.remote.elapsed_s() < end => self.remote.pause().await,
                 answer => return answer,
             }
@@ -212,16 +215,16 @@ impl<'a, R: Remote> Cluster<'a, R> {
 
     /// Reads the store's state with a quorum read.
     pub(crate) async fn read_store(&self) -> Result<StoreState> {
-        self.ask_with_retries(async |through, endpoints| {
+        self.with_store_retrying(async |through, endpoints| {
             let store = self.remote.read_store(&through.machine, endpoints).await?;
-            ensure!(store.has_majority, "the store has no quorum");
+            ensure!(store.has_quorum, "the store has no quorum");
             Ok(store)
         })
         .await
     }
 
     pub(crate) async fn change_store(&self, change: StoreChange) -> Result<bool> {
-        self.ask_with_retries(async |through, endpoints| {
+        self.with_store_retrying(async |through, endpoints| {
             self.remote.change_store(&through.machine, endpoints, &change).await
         })
         .await
@@ -266,23 +269,25 @@ impl<'a, R: Remote> Cluster<'a, R> {
     pub(crate) async fn open_ports(&mut self, path_mtu: &mut Option<u16>) -> Result<Vec<Finding>> {
         let remote = self.remote;
         let open = async |target: &mut Target| match target.machine.facts.firewall {
-            Some(firewall) => target.apply(remote, Operation::OpenPorts(firewall, &target.work.open)).await,
+            Some(firewall) => {
+                target.apply(remote, Operation::OpenPorts(firewall, &target.work.firewall_rules)).await
+            }
             None => Ok(()),
         };
-        if self.each(|target| !target.work.open.is_empty(), open).await? == 0 {
+        if self.for_each_target(|target| !target.work.firewall_rules.is_empty(), open).await? == 0 {
             return Ok(Vec::new());
         }
         let machines: Vec<_> = self.targets.iter().map(|target| (&target.host, &target.machine)).collect();
-        let sent = remote.test_ports(&machines).await?;
+        let probes = remote.test_ports(&machines).await?;
         let is_open = |Target { host, work, .. }: &&Target| {
-            !work.open.is_empty() && !sent.iter().any(|sent| sent.is_lost_at(host))
+            !work.firewall_rules.is_empty() && !probes.iter().any(|probes| probes.is_blocked_at(host))
         };
         let count = self.targets.iter().filter(is_open).count();
         if count > 0 {
-            self.screen.step(&format!("ports are opened on {}", on_hosts(count)));
+            self.screen.step(&format!("ports are opened on {}", format_host_count(count)));
         }
-        let known = std::mem::replace(path_mtu, ports::path_mtu(&sent));
-        let mut found = ports::findings(&machines, &sent);
+        let known = std::mem::replace(path_mtu, ports::path_mtu(&probes));
+        let mut found = ports::findings(&machines, &probes);
         // Do not repeat a warning about the same MTU.
         found.retain(|finding| finding.is_problem || known != *path_mtu);
         Ok(found)
@@ -292,13 +297,16 @@ impl<'a, R: Remote> Cluster<'a, R> {
     pub(crate) async fn install(&mut self) -> Result<()> {
         let remote = self.remote;
         if self.targets.iter().any(|target| target.work.install) {
-            self.screen.wait("copying the binaries");
+            self.screen.progress("copying the binaries");
         }
         let count = self
-            .each(|target| target.work.install, async |target| target.apply(remote, Operation::Install).await)
+            .for_each_target(
+                |target| target.work.install,
+                async |target| target.apply(remote, Operation::Install).await,
+            )
             .await?;
         if count > 0 {
-            self.screen.step(&format!("the binaries are installed on {}", on_hosts(count)));
+            self.screen.step(&format!("the binaries are installed on {}", format_host_count(count)));
         }
         Ok(())
     }
@@ -316,7 +324,9 @@ impl<'a, R: Remote> Cluster<'a, R> {
             }
             Ok(())
         };
-        self.each(|target| target.work.settings || target.work.list, write).await.map(drop)
+        self.for_each_target(|target| target.work.settings || target.work.update_host_list, write)
+            .await
+            .map(drop)
     }
 
     /// Starts overlayd where it does not run, or where its settings or its key have changed.
@@ -324,11 +334,12 @@ impl<'a, R: Remote> Cluster<'a, R> {
         let remote = self.remote;
         let is_due = |target: &Target| target.work.restarts_overlayd();
         if self.targets.iter().any(is_due) {
-            self.screen.wait("waiting until every host has a subnet");
+            self.screen.progress("waiting until every host has a subnet");
         }
-        let count = self.each(is_due, async |target| target.restart_overlayd(remote).await).await?;
+        let count =
+            self.for_each_target(is_due, async |target| target.restart_overlayd(remote).await).await?;
         if count > 0 {
-            self.screen.step(&format!("network: containers have a subnet on {}", on_hosts(count)));
+            self.screen.step(&format!("network: containers have a subnet on {}", format_host_count(count)));
         }
         Ok(())
     }
@@ -339,8 +350,8 @@ impl<'a, R: Remote> Cluster<'a, R> {
         for target @ Target { work, machine, .. } in &self.targets {
             let configure = async {
                 target.apply(self.remote, Operation::Docker(&work.docker)).await?;
-                if work.names.is_due() || work.docker.restart && machine.network_settings().is_some() {
-                    target.apply(self.remote, Operation::Names(&work.names)).await?;
+                if work.dns.is_due() || work.docker.restart && machine.network_settings().is_some() {
+                    target.apply(self.remote, Operation::StartDns(&work.dns)).await?;
                 }
                 anyhow::Ok(())
             };
@@ -352,24 +363,26 @@ impl<'a, R: Remote> Cluster<'a, R> {
     }
 
     pub(super) async fn diagnose(&self, what: Diagnosis) -> Result<Output> {
-        self.ask(async |through, endpoints| self.remote.diagnose(&through.machine, endpoints, what).await)
-            .await
+        self.with_store(async |through, endpoints| {
+            self.remote.diagnose(&through.machine, endpoints, what).await
+        })
+        .await
     }
 
     /// Runs `cli ping-mesh`, and repeats it if the result is inconclusive. A brief delay must neither fail a
     /// successful command nor prevent the rollback of a harmful change.
     pub(super) async fn ping_mesh(&self, is_json: bool) -> Result<Output> {
         const REPEATS: usize = 2;
-        self.screen.wait("testing whether the hosts reach each other");
-        let mut said = self.diagnose(Diagnosis::Mesh { is_json }).await?;
+        self.screen.progress("testing whether the hosts reach each other");
+        let mut output = self.diagnose(Diagnosis::Mesh { is_json }).await?;
         for _ in 0..REPEATS {
-            if self.has_failed || said.code == Some(0) || !is_worth_repeating(&said.stdout) {
+            if self.has_failed || output.code == Some(0) || !is_worth_repeating(&output.stdout) {
                 break;
             }
             self.remote.pause().await;
-            said = self.diagnose(Diagnosis::Mesh { is_json }).await?;
+            output = self.diagnose(Diagnosis::Mesh { is_json }).await?;
         }
-        Ok(said)
+        Ok(output)
     }
 
     /// Tests all paths between the hosts.
@@ -381,7 +394,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
         let output = self.ping_mesh(is_json).await?;
         self.has_failed |= output.code != Some(0);
         match output.stdout.lines().last() {
-            _ if is_json => self.screen.answer("mesh", &output.stdout),
+            _ if is_json => self.screen.print_diagnostic("mesh", &output.stdout),
             Some(line) if output.code == Some(0) => self.screen.step(line),
             _ => {
                 self.fail("connectivity could not be confirmed between all hosts:");
@@ -395,25 +408,25 @@ impl<'a, R: Remote> Cluster<'a, R> {
     pub(crate) async fn show_health(&mut self) -> Result<()> {
         let health = self.diagnose(Diagnosis::Health { is_json: self.screen.is_json() }).await?;
         self.has_failed |= health.code != Some(0);
-        self.screen.answer("health", &(health.stdout + &health.stderr));
+        self.screen.print_diagnostic("health", &(health.stdout + &health.stderr));
         Ok(())
     }
 
     /// Prints the hosts that were unreachable, and returns the command's exit code.
-    pub(crate) fn end(&self) -> Exit {
-        let is_away = |entry: &&hosts::Entry| {
+    pub(crate) fn finish(&self) -> Exit {
+        let is_unreachable = |entry: &&hosts::Entry| {
             !self.targets.iter().any(|target| target.id == entry.id)
                 && !self.unfinished.contains(&entry.host.name)
         };
-        let away: Vec<&str> =
-            self.roster.hosts.iter().filter(is_away).map(|entry| entry.host.name.as_str()).collect();
-        if !away.is_empty() {
+        let unreachable: Vec<&str> =
+            self.roster.hosts.iter().filter(is_unreachable).map(|entry| entry.host.name.as_str()).collect();
+        if !unreachable.is_empty() {
             self.screen.print(&format!(
                 "not reached: {}. Run the same command again when they are back",
-                away.join(", ")
+                unreachable.join(", ")
             ));
         }
-        if away.is_empty() && self.unfinished.is_empty() && !self.has_failed {
+        if unreachable.is_empty() && self.unfinished.is_empty() && !self.has_failed {
             Exit::Success
         } else {
             Exit::Failure
@@ -431,9 +444,9 @@ pub(crate) fn settings(
         machine.file(files::OVERLAYD_ENV).unwrap_or(include_str!("../../../../../packaging/overlayd.env"));
     let mut variables = vec![(files::ENDPOINTS, files::endpoints(all))];
     variables.extend(tunnel::settings(host, &machine.facts));
-    variables.extend(work.names.serve.then(|| (names::SERVE, true.to_string())));
+    variables.extend(work.dns.serve.then(|| (dns::DNS_VARIABLE, true.to_string())));
     variables.extend(machine.cni_setting());
-    variables.extend(work.upkeep.overlayd.iter().cloned());
+    variables.extend(work.maintenance.overlayd.iter().cloned());
     let mut all_files = vec![(files::OVERLAYD_ENV, 0o640, files::with_variables(overlayd, "", &variables))];
     if host.is_store {
         let cli =

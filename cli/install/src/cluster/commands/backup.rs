@@ -10,9 +10,9 @@ use time::OffsetDateTime;
 use super::{session::Session, survey};
 use crate::cluster::{
     planning::{
+        cluster_checks,
         finding::Finding,
-        obstacles,
-        recognize::{Machine, is_at},
+        recognize::{Machine, has_host_address},
     },
     protocol::files,
     remote::Remote,
@@ -20,23 +20,24 @@ use crate::cluster::{
 
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>) -> Result<Exit> {
     if let Some(file) = file.filter(|file| file.symlink_metadata().is_ok()) {
-        return Ok(session.give_up(&format!(": {} exists. Name another file.", file.display())));
+        return Ok(session.abort(&format!(": {} exists. Name another file.", file.display())));
     }
     let folder =
         file.and_then(Path::parent).filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let cannot_write = || format!("cannot write into {}", folder.display());
     let directory = File::open(folder).with_context(cannot_write)?;
     let Some(survey) = survey::survey(session, false).await? else { return Ok(Exit::Usage) };
-    let hosts = survey.present_roster().list();
+    let hosts = survey.current_roster().list();
     let can_ask = |machine: &&Machine| {
-        machine.credentials.has("admin") && hosts.iter().any(|host| is_at(&machine.inspected, host))
+        machine.credentials.has("admin")
+            && hosts.iter().any(|host| has_host_address(&machine.inspected, host))
     };
     let mut admins: Vec<&Machine> = survey.machines.iter().filter(can_ask).collect();
     admins.sort_by_key(|machine| !machine.inspected.runs("store"));
     let mut found: Vec<Finding> =
-        survey.failures.iter().map(|(host, why)| Finding::note("login", host, why.as_str())).collect();
-    found.extend(obstacles::other_cluster(&survey));
-    session.screen.findings(survey.machines.len(), &found);
+        survey.failures.iter().map(|(host, why)| Finding::warning("login", host, why.as_str())).collect();
+    found.extend(cluster_checks::other_cluster(&survey));
+    session.screen.print_check_results(survey.machines.len(), &found);
     let Some(first) = admins.first() else {
         session.screen.print("No backup was saved: no host with a store member is reachable.");
         return Ok(Exit::Failure);
@@ -47,7 +48,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>
     let part =
         tempfile::Builder::new().prefix(".weft-backup").tempfile_in(folder).with_context(cannot_write)?;
     for machine in admins {
-        session.screen.wait("saving the store's keys");
+        session.screen.progress("saving the store's keys");
         let fetched =
             session.remote.fetch_backup(&machine.inspected, &machine.endpoints(), part.path()).await;
         let checked =

@@ -8,9 +8,9 @@ use super::{session::Session, survey};
 use crate::cluster::{
     apply::steps::Cluster,
     planning::{
-        checks,
+        checks, cluster_checks, dns,
         layout::{DesiredChange, Status},
-        names, network, obstacles,
+        network,
         plan::{self, VERSION},
     },
     remote::Remote,
@@ -21,29 +21,31 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
     let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
     let mut found = layout.findings.clone();
     found.extend(checks::versions(&layout.machines(), VERSION, false));
-    found.extend(obstacles::lost_data(&layout));
-    found.extend(obstacles::no_cluster(&layout, !session.fingerprints().is_empty()));
+    found.extend(cluster_checks::lost_data(&layout));
+    found.extend(cluster_checks::no_cluster(&layout, !session.fingerprints().is_empty()));
     match layout.status {
-        Status::Stopped if !layout.survey.machines.is_empty() => found.push(obstacles::stopped(&layout)),
+        Status::Stopped if !layout.survey.machines.is_empty() => {
+            found.push(cluster_checks::no_quorum(&layout))
+        }
         Status::Stopped | Status::Missing => {}
         Status::Working => {
-            found.extend(obstacles::members(&layout, |_| false));
-            found.extend(obstacles::pending(&layout, |target| {
-                !session.args.ignores("rights") && plan::is_unlimited(&layout, target)
+            found.extend(cluster_checks::members(&layout, |_| false));
+            found.extend(cluster_checks::pending(&layout, |target| {
+                !session.args.ignores("rights") && plan::is_overprivileged(&layout, target)
             }));
-            found.extend(obstacles::leftovers(&layout));
-            found.extend(network::notes(&layout));
+            found.extend(cluster_checks::leftovers(&layout));
+            found.extend(network::warnings(&layout));
             if !session.args.ignores("names") {
-                found.extend(names::missing(&layout.machines()));
+                found.extend(dns::missing(&layout.machines()));
             }
         }
     }
     let mut cluster = Cluster::new(session.remote, session.screen, &layout);
     cluster.has_failed = session.has_problems(&mut found);
-    session.screen.findings(layout.survey.machines.len(), &found);
+    session.screen.print_check_results(layout.survey.machines.len(), &found);
     if layout.targets.iter().any(|target| target.machine.has_data() && target.credentials.has("admin")) {
         // Test only the present hosts, without those that `up` would add.
-        cluster.roster = layout.survey.present_roster();
+        cluster.roster = layout.survey.current_roster();
         cluster.show_health().await?;
         cluster.test_paths().await?;
     }

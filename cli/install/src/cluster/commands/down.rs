@@ -9,13 +9,14 @@ use futures_util::future::join_all;
 
 use super::{session::Session, survey};
 use crate::cluster::{
-    apply::steps::on_hosts,
+    apply::steps::format_host_count,
     args::ConsentArgs,
     planning::{
+        cluster_checks,
         finding::Finding,
         layout::{DesiredChange, Layout, NOT_IN_CLUSTER},
-        obstacles, plan,
-        recognize::{Machine, is_at},
+        plan,
+        recognize::{Machine, has_host_address},
         target::Target,
     },
     protocol::files,
@@ -25,22 +26,22 @@ use crate::cluster::{
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentArgs) -> Result<Exit> {
     let desired = DesiredChange { stops_store: true, ..DesiredChange::default() };
     let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
-    let mut left: Vec<Host> = layout.local_list();
+    let mut left: Vec<Host> = layout.inventory();
     left.retain(|host| !layout.is_reached(host));
     let mut found = findings(&layout, &left);
     let has_problems = session.has_problems(&mut found);
-    session.screen.findings(layout.survey.machines.len(), &found);
+    session.screen.print_check_results(layout.survey.machines.len(), &found);
     if has_problems || layout.survey.machines.is_empty() {
-        return Ok(session.refuse());
+        return Ok(session.abort_on_problems());
     }
     let targets = targets(&layout);
     if !targets.is_empty() {
         let stops_containers = targets.iter().any(plan::has_containers);
-        if let Some(exit) = session.confirm(consent, &in_words(&targets), stops_containers)? {
+        if let Some(exit) = session.confirm(consent, &describe_plan(&targets), stops_containers)? {
             return Ok(exit);
         }
         // Save the host list in the local inventory, because the hosts are about to lose their copies.
-        session.write_list(&layout.local_list())?;
+        session.write_inventory(&layout.inventory())?;
     }
     // Stop the store hosts last, so that overlayd has a store for as long as it runs.
     for is_store in [false, true] {
@@ -53,14 +54,14 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
                 }
                 Err(error) => {
                     session.screen.step(&format!("{}: {}", host.name, with_causes(&error)));
-                    if host.same_among(&left).is_none() {
+                    if host.find_duplicate(&left).is_none() {
                         left.push(Host { ssh: machine.ssh.clone(), ..host.clone() });
                     }
                 }
             }
         }
     }
-    session.write_list(&left)?;
+    session.write_inventory(&left)?;
     if left.is_empty() {
         // Name the hosts, because a host that was removed earlier while unreachable may still be running.
         let names: Vec<&str> = targets.iter().map(|target| target.host.name.as_str()).collect();
@@ -74,7 +75,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
     let names: Vec<&str> = left.iter().map(|host| host.name.as_str()).collect();
     session.screen.print(&format!(
         "The cluster may still run on {}: {}. Run the same command again when that is fixed. For hosts that no longer exist, delete {}.",
-        on_hosts(names.len()),
+        format_host_count(names.len()),
         names.join(", "),
         session.args.list.display()
     ));
@@ -83,14 +84,16 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
 
 /// Returns the findings that matter for `down`. These concern only logins, because no other problem prevents
 /// a teardown.
-fn findings(layout: &Layout, away: &[Host]) -> Vec<Finding> {
+fn findings(layout: &Layout, unreachable: &[Host]) -> Vec<Finding> {
     let matters = |finding: &&Finding| {
-        finding.check == "login" && (finding.is_problem || away.iter().any(|host| host.name == finding.host))
+        finding.check == "login"
+            && (finding.is_problem || unreachable.iter().any(|host| host.name == finding.host))
     };
     let text =
         "it would keep its services, keys and data. With --ignore login, only the other hosts are torn down";
-    let problems = away.iter().map(|host| Finding::problem("login", &host.name, text));
-    let other = obstacles::other_cluster(&layout.survey).map(|note| Finding { is_problem: true, ..note });
+    let problems = unreachable.iter().map(|host| Finding::problem("login", &host.name, text));
+    let other =
+        cluster_checks::other_cluster(&layout.survey).map(|note| Finding { is_problem: true, ..note });
     let reworded = |finding: &Finding| {
         if finding.text == NOT_IN_CLUSTER {
             let text = "it is not among the cluster's hosts: do not name it. `down` tears down the whole cluster, and `remove` removes one host";
@@ -106,7 +109,8 @@ fn findings(layout: &Layout, away: &[Host]) -> Vec<Finding> {
 fn targets(layout: &Layout) -> Vec<Target> {
     let mut all: Vec<Target> = layout.targets.iter().chain(&layout.departures).cloned().collect();
     for entry in layout.roster.hosts.iter().filter(|entry| layout.target(entry.id).is_none()) {
-        let is_joining = |one: &&Machine| one.credentials.is_empty() && is_at(&one.inspected, &entry.host);
+        let is_joining =
+            |one: &&Machine| one.credentials.is_empty() && has_host_address(&one.inspected, &entry.host);
         let joining = layout.survey.machines.iter().find(is_joining);
         all.extend(joining.map(|one| Target::new(entry, one.inspected.clone(), one.credentials.clone())));
     }
@@ -114,7 +118,7 @@ fn targets(layout: &Layout) -> Vec<Target> {
     all
 }
 
-fn in_words(targets: &[Target]) -> String {
+fn describe_plan(targets: &[Target]) -> String {
     let names: Vec<&str> = targets.iter().map(|target| target.host.name.as_str()).collect();
     let mut text =
         "  tear down the cluster: containers lose their network, and the store's keys become unavailable\n"
@@ -125,7 +129,7 @@ fn in_words(targets: &[Target]) -> String {
         names.join(", ")
     );
     for target in targets {
-        text += &plan::release_in_words(&target.host.name, target);
+        text += &plan::describe_teardown(&target.host.name, target);
     }
     text
 }

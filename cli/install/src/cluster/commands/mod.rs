@@ -4,10 +4,10 @@
 pub(super) mod backup;
 pub(super) mod check;
 pub(super) mod down;
+pub(super) mod maintenance;
 mod new_address;
 pub(super) mod pack;
 pub(super) mod restore;
 pub(super) mod session;
 pub(super) mod survey;
 pub(super) mod up;
-pub(super) mod upkeep;

@@ -83,7 +83,7 @@ pub(super) async fn find<R: Remote>(
 
 /// Moves the host's certificates, member, leases and settings to its new address. Returns the exit code if
 /// the command stops here.
-pub(super) async fn follow<R: Remote>(
+pub(super) async fn migrate<R: Remote>(
     session: &Session<'_, R>,
     layout: &Layout,
     consent: &ConsentArgs,
@@ -91,7 +91,7 @@ pub(super) async fn follow<R: Remote>(
 ) -> Result<Option<Exit>> {
     let authority = match session.authorities.find(&layout.trusted().pem, consent.ca.as_deref()) {
         Ok(authority) => authority,
-        Err(error) => return Ok(Some(session.give_up(&format!(": {}.", with_causes(&error))))),
+        Err(error) => return Ok(Some(session.abort(&format!(": {}.", with_causes(&error))))),
     };
     let (remote, old, name) = (session.remote, target.host.address, target.host.name.clone());
     let member = if target.host.is_store { " and its store member" } else { "" };
@@ -111,7 +111,7 @@ pub(super) async fn follow<R: Remote>(
     let mut cluster = Cluster::new(remote, session.screen, layout);
     cluster.targets.retain(|other| other.machine.ssh != target.machine.ssh);
     cluster.targets.insert(0, target);
-    cluster.certify(&authority, |target| target.id == id).await?;
+    cluster.issue_certificates(&authority, |target| target.id == id).await?;
     let mut target =
         cluster.targets.first().filter(|it| it.id == id).context("it has no certificates")?.clone();
 
@@ -136,12 +136,12 @@ pub(super) async fn follow<R: Remote>(
         target.write(remote, path, mode, &contents).await?;
     }
     target.apply(remote, Operation::Restart(Service::Overlayd)).await.context(name.clone())?;
-    let mut list = layout.local_list();
+    let mut list = layout.inventory();
     list.iter_mut()
         .filter(|line| line.address == old && line.public.is_none())
         .for_each(|line| line.clone_from(&host));
     cluster.update_roster(|roster| replace(&mut roster.hosts)).await?;
-    session.write_list(&list)?;
+    session.write_inventory(&list)?;
     session.screen.step(&format!("{name} has the address {new}"));
     Ok(None)
 }

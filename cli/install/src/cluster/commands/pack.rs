@@ -30,17 +30,17 @@ use crate::cluster::{
     remote::Operation,
     screen::Screen,
     transport::{
+        binaries::{Binaries, Release},
         connection::Connection,
         operations::Executor,
-        programs::{Programs, Release},
     },
 };
 
 /// How long a host waits for the others.
-const OTHERS: Duration = Duration::from_secs(24 * 3600);
+const OTHER_HOSTS_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// The shell script at the start of an installer. It is followed by the `cli` binary, and then by the
 /// requests.
-const HEAD: &str = "#!/bin/sh
+const SCRIPT_HEADER: &str = "#!/bin/sh
 # Makes this machine a host of a Weft cluster. It has a private key: delete it afterwards.
 [ \"$(id -u)\" = 0 ] || exec sudo sh \"$0\"
 set -e
@@ -56,14 +56,14 @@ exit
 ";
 
 pub(crate) async fn run(args: &PackArgs) -> Result<Exit> {
-    let programs = Programs::find(args.programs.as_slice())?;
-    let programs = programs.only();
+    let binaries = Binaries::find(args.binaries.as_slice())?;
+    let binaries = binaries.first();
     let mut all = args.hosts.clone();
     hosts::choose_stores(&mut all, |_| true);
     let mut roster =
         Roster { hosts: all.iter().cloned().map(Entry::founding).collect(), ..Roster::default() };
     roster.check()?;
-    let folders = CaFolders::of_user();
+    let folders = CaFolders::for_current_user();
     let earlier = if args.ca.is_some() { None } else { folders.with_first_host(&all[0])? };
     let authority = folders.for_new_cluster(&all[0], args.ca.as_deref().or(earlier.as_deref()))?;
     for entry in &mut roster.hosts {
@@ -73,7 +73,7 @@ pub(crate) async fn run(args: &PackArgs) -> Result<Exit> {
     let mut names = Vec::new();
     for entry in &roster.hosts {
         let path = args.out.join(format!("{}.weft", entry.host.name));
-        let packed = pack(entry, &roster, args, programs, &authority, &path).await;
+        let packed = pack(entry, &roster, args, binaries, &authority, &path).await;
         packed.with_context(|| path.display().to_string())?;
         names.push(path.display().to_string());
     }
@@ -83,19 +83,20 @@ pub(crate) async fn run(args: &PackArgs) -> Result<Exit> {
         names.join(", "),
         all[0].name
     ));
-    screen.print(&format!("Keep a copy of {} where nobody else can read it.", authority.key().display()));
+    screen
+        .print(&format!("Keep a copy of {} where nobody else can read it.", authority.key_path().display()));
     Ok(Exit::Success)
 }
 
 /// Creates a host's file, and writes everything that comes before the requests.
-fn begin(host: &Host, programs: &Release, path: &Path) -> Result<File> {
+fn write_header(host: &Host, binaries: &Release, path: &Path) -> Result<File> {
     // The file contains a private key, so only its owner may read it.
     let _ = fs::remove_file(path);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    let cli = fs::read(programs.cli().0)?;
+    let cli = fs::read(binaries.cli().0)?;
     let number = |value: usize| format!("{value:<12}");
-    let begin = HEAD.len() - "BEGINLENGTHOFFSET".len() + 3 * number(0).len();
-    let head = HEAD
+    let begin = SCRIPT_HEADER.len() - "BEGINLENGTHOFFSET".len() + 3 * number(0).len();
+    let head = SCRIPT_HEADER
         .replace("BEGIN", &number(begin + 1))
         .replace("LENGTH", &number(cli.len()))
         .replace("OFFSET", &number(begin + cli.len()));
@@ -123,21 +124,21 @@ async fn pack(
     entry: &Entry,
     roster: &Roster,
     args: &PackArgs,
-    programs: &Release,
+    binaries: &Release,
     authority: &Authority,
     path: &Path,
 ) -> Result<()> {
     let (host, all) = (&entry.host, roster.list());
-    let to = &mut Connection::File(begin(host, programs, path)?);
+    let to = &mut Connection::File(write_header(host, binaries, path)?);
     // Assume a recent systemd: the units must be chosen before the host can be inspected.
     let machine = InspectedHost {
         facts: Facts { systemd: Some(u32::MAX), ..Facts::default() },
         ..InspectedHost::default()
     };
     let mut target = Target::new(entry, machine, Credentials::default());
-    target.work.limit = !host.is_store;
+    target.work.restrict = !host.is_store;
     let executor =
-        Executor { host, machine: &target.machine, programs, screen: &Screen::new(OutputFormat::Simple) };
+        Executor { host, machine: &target.machine, binaries, screen: &Screen::new(OutputFormat::Simple) };
     executor.apply(to, Operation::Install).await?;
     to.write(files::HOSTS, 0o644, hosts::print(&[]).as_bytes()).await?;
     to.write(files::CA, 0o644, authority.pem.as_bytes()).await?;
@@ -150,12 +151,12 @@ async fn pack(
     for (path, mode, contents) in steps::settings(&target, &all) {
         to.write(path, mode, contents.as_bytes()).await?;
     }
-    to.ask::<()>(Request::Tell { text: "installed".to_owned() }).await?;
+    to.request::<()>(Request::Tell { text: "installed".to_owned() }).await?;
     let stores = || all.iter().filter(|host| host.is_store);
     if host.is_store {
         let settings = members::settings(&target, &host.name, &files::initial_cluster(stores()), true);
         to.write(files::STORE_ENV, 0o640, settings.as_bytes()).await?;
-        to.ask::<()>(Request::KeepRevocations).await?;
+        to.request::<()>(Request::KeepRevocations).await?;
         executor.apply(to, Operation::StartStore).await?;
     }
     let names: Vec<&str> = stores().map(|host| host.name.as_str()).collect();
@@ -163,34 +164,38 @@ async fn pack(
         "waiting for the store, which needs a quorum of {}: run their installers, too",
         names.join(", ")
     );
-    to.ask::<()>(Request::Tell { text: waiting }).await?;
+    to.request::<()>(Request::Tell { text: waiting }).await?;
     if host.is_store {
-        to.ask::<()>(Request::WaitForStore { endpoints: files::client_urls(&all) }).await?;
+        to.request::<()>(Request::WaitForStore { endpoints: files::client_urls(&all) }).await?;
         let config = files::network_config(args.network, args.ipv6_network, None, args.encrypt);
         // Neither change overwrites a value that the store already has.
         for change in
             [StoreChange::Roster { json: roster.to_json(), revision: 0 }, StoreChange::Network { config }]
         {
-            to.ask::<()>(Request::ChangeStore { endpoints: files::client_urls(&all), change }).await?;
+            to.request::<()>(Request::ChangeStore { endpoints: files::client_urls(&all), change }).await?;
         }
         executor.apply(to, Operation::StartBackups).await?;
     }
-    to.ask::<()>(Request::SetUpNames).await?;
-    to.ask::<()>(Request::Restart { service: Service::Overlayd, limit_s: Some(OTHERS.as_secs()) }).await?;
-    to.ask::<serde::de::IgnoredAny>(Request::ConfigureDocker { restart: false, settings: None }).await?;
+    to.request::<()>(Request::SetUpNames).await?;
+    to.request::<()>(Request::Restart {
+        service: Service::Overlayd,
+        limit_s: Some(OTHER_HOSTS_TIMEOUT.as_secs()),
+    })
+    .await?;
+    to.request::<serde::de::IgnoredAny>(Request::ConfigureDocker { restart: false, settings: None }).await?;
     let done = "done. Docker uses the host's subnet when it is restarted, which stops its containers: systemctl restart docker";
-    to.ask::<()>(Request::Tell { text: done.to_owned() }).await
+    to.request::<()>(Request::Tell { text: done.to_owned() }).await
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-    use crate::cluster::{args::host, transport::programs::tests::scripts};
+    use crate::cluster::{args::host, transport::binaries::tests::scripts};
 
     #[tokio::test]
     #[ignore = "needs root: tests/run"]
-    async fn a_shell_finds_the_program_and_the_requests() {
+    async fn installer_extracts_cli_and_locates_the_requests() {
         let folder = tempfile::tempdir().unwrap();
         let programs = scripts(folder.path());
         let args = PackArgs {
@@ -198,7 +203,7 @@ mod tests {
             network: "172.17.0.0/16".parse().unwrap(),
             ipv6_network: None,
             encrypt: true,
-            programs: None,
+            binaries: None,
             out: folder.path().to_owned(),
             ca: None,
         };
@@ -210,8 +215,8 @@ mod tests {
 
         // The test needs no sandbox, because the fake `cli` only prints its arguments.
         let ran = std::process::Command::new("sh").arg(&path).output().unwrap();
-        let said = String::from_utf8(ran.stdout).unwrap();
-        let (_, offset) = said.trim().rsplit_once(' ').unwrap();
+        let stdout = String::from_utf8(ran.stdout).unwrap();
+        let (_, offset) = stdout.trim().rsplit_once(' ').unwrap();
         let packed = fs::read(&path).unwrap();
         let mut rest = &packed[offset.parse::<usize>().unwrap()..];
         let mut line = || {

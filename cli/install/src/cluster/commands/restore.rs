@@ -24,11 +24,11 @@ use crate::cluster::{
     apply::{members, steps::Cluster},
     args::ChangeArgs,
     planning::{
+        cluster_checks,
         finding::Finding,
         journal::{self, Journal},
         layout::{DesiredChange, Layout},
-        obstacles,
-        recognize::{Machine, is_at},
+        recognize::{Machine, has_host_address},
         target::Target,
     },
     protocol::{files, store_wire::StoreChange, wire::Service},
@@ -36,7 +36,7 @@ use crate::cluster::{
 };
 
 /// The amount added to the revision, so that clients never see it decrease, and reread all keys.
-const BUMP: i64 = 1_000_000_000;
+const REVISION_BUMP: i64 = 1_000_000_000;
 
 const INCOMPLETE: &str = "no quorum of the members could be queried, so revocations from after the backup may be missing. If hosts \
                           were removed or got new keys since then, run `cli cluster renew --new-ca` afterwards";
@@ -46,7 +46,7 @@ struct Plan<'a> {
     layout: &'a Layout,
     file: &'a Path,
     /// The backup's location as shown to the operator: a local path or `HOST:PATH`.
-    place: String,
+    location: String,
     backup: BackupSummary,
     /// The host that gets the first member.
     first: &'a Target,
@@ -55,11 +55,11 @@ struct Plan<'a> {
 
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, file: &Path) -> Result<Exit> {
     let on_host = file.to_str().filter(|_| !file.exists()).and_then(|text| text.split_once(':'));
-    let (copy, place) = match on_host.filter(|(host, _)| !host.contains('/')) {
+    let (copy, location) = match on_host.filter(|(host, _)| !host.contains('/')) {
         Some((host, path)) => match Box::pin(copy_from(session, host, path)).await {
-            Ok(Some((copy, place))) => (Some(copy), place),
+            Ok(Some((copy, location))) => (Some(copy), location),
             Ok(None) => return Ok(Exit::Usage),
-            Err(error) => return Ok(session.give_up(&format!(": {host}: {}.", with_causes(&error)))),
+            Err(error) => return Ok(session.abort(&format!(": {host}: {}.", with_causes(&error)))),
         },
         None => (None, file.display().to_string()),
     };
@@ -67,12 +67,12 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
     let backup = match session.remote.check_backup(file) {
         Ok(backup) => backup,
         Err(error) => {
-            let why = with_causes(&error).replace(&file.display().to_string(), &place);
-            return Ok(session.give_up(&format!(": {why}.")));
+            let why = with_causes(&error).replace(&file.display().to_string(), &location);
+            return Ok(session.abort(&format!(": {why}.")));
         }
     };
-    if session.args.hosts.is_empty() && session.read_list()?.is_empty() {
-        cli_common::output::say(format_args!(
+    if session.args.hosts.is_empty() && session.read_inventory()?.is_empty() {
+        cli_common::output::print_stderr(format_args!(
             "no hosts: {} is missing or empty, so name a host after the file. If the cluster was torn down, create a new one with `cli cluster up HOST`, and restore with --ignore backup",
             session.args.list.display()
         ));
@@ -80,23 +80,23 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
     }
     let desired = DesiredChange { stops_store: true, ..DesiredChange::default() };
     let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
-    let mut found = [layout.findings.clone(), still_there(session.remote, &layout).await?].concat();
-    found.extend(journal::foreign(&layout, backup.roster.as_ref()));
+    let mut found = [layout.findings.clone(), check_still_reachable(session.remote, &layout).await?].concat();
+    found.extend(journal::check_backup_origin(&layout, backup.roster.as_ref()));
     session.args.drop_ignored(&mut found);
     found.extend(fatal_problems(&layout, &backup.revoked));
-    session.screen.findings(layout.survey.machines.len(), &found);
+    session.screen.print_check_results(layout.survey.machines.len(), &found);
     let Some(first) =
         first_host(&layout, &backup.revoked).filter(|_| !found.iter().any(|finding| finding.is_problem))
     else {
-        return Ok(session.refuse());
+        return Ok(session.abort_on_problems());
     };
-    let plan = Plan { layout: &layout, file, place, backup, first, journal: Journal::new(&layout) };
-    if let Some(exit) = session.confirm(&args.consent, &plan.in_words(), false)? {
+    let plan = Plan { layout: &layout, file, location, backup, first, journal: Journal::new(&layout) };
+    if let Some(exit) = session.confirm(&args.consent, &plan.describe(), false)? {
         return Ok(exit);
     }
     let is_verified = Box::pin(plan.apply(session)).await?;
     let rest = Box::pin(up::run(session, args, None, None)).await;
-    if let Some(warning) = journal::split(&layout) {
+    if let Some(warning) = journal::split_brain_warning(&layout) {
         session.screen.print(&format!("Note: {warning}."));
     }
     if !plan.journal.is_complete {
@@ -120,10 +120,11 @@ async fn copy_from<R: Remote>(
     path: &str,
 ) -> Result<Option<(NamedTempFile, String)>> {
     let Some(survey) = survey::survey(session, true).await? else { return Ok(None) };
-    let host = survey.present_roster().list().into_iter().find(|host| host.is_called(name));
+    let host = survey.current_roster().list().into_iter().find(|host| host.is_called(name));
     let is_it = |Machine { inspected, .. }: &&Machine| {
-        host.as_ref()
-            .map_or(inspected.facts.name == name || inspected.ssh == name, |host| is_at(inspected, host))
+        host.as_ref().map_or(inspected.facts.name == name || inspected.ssh == name, |host| {
+            has_host_address(inspected, host)
+        })
     };
     let machine = survey.machines.iter().find(is_it).context("no such host of the cluster is reachable")?;
     // Prefer the inventory's directory, because /tmp may be a tmpfs.
@@ -132,7 +133,7 @@ async fn copy_from<R: Remote>(
         .prefix(".weft-backup")
         .tempfile_in(session.args.list.with_file_name("."))
         .or_else(|_| builder.tempfile())?;
-    session.screen.wait(&format!("{name}: fetching the backup"));
+    session.screen.progress(&format!("{name}: fetching the backup"));
     let path = Some(Path::new(path)).filter(|_| !path.is_empty());
     let path = session.remote.copy_backup(&machine.inspected, path, copy.path()).await?;
     Ok(Some((copy, format!("{name}:{path}"))))
@@ -143,7 +144,7 @@ async fn copy_from<R: Remote>(
 fn first_host<'a>(layout: &'a Layout, revoked: &[Revocation]) -> Option<&'a Target> {
     let is_accepted = |target: &&Target| !target.credentials.revocations().any(|one| revoked.contains(&one));
     let is_able = |Target { host, machine, credentials, .. }: &&Target| {
-        host.is_store && credentials.has("server") && credentials.has("admin") && !machine.lacks_programs()
+        host.is_store && credentials.has("server") && credentials.has("admin") && !machine.needs_binaries()
     };
     layout.targets.iter().filter(is_able).filter(is_accepted).min_by_key(|Target { machine, .. }| {
         (!layout.survey.named.contains(&machine.ssh), machine.file(files::JOURNAL).is_none())
@@ -182,14 +183,14 @@ fn fatal_problems(layout: &Layout, revoked: &[Revocation]) -> Vec<Finding> {
 }
 
 /// Asks the other hosts whether they reach the members that seem lost. A running member cannot be stopped without a login.
-async fn still_there(remote: &impl Remote, layout: &Layout) -> Result<Vec<Finding>> {
+async fn check_still_reachable(remote: &impl Remote, layout: &Layout) -> Result<Vec<Finding>> {
     let mut found = Vec::new();
-    for entry in journal::lost(layout) {
+    for entry in journal::lost_members(layout) {
         let asked =
             layout.targets.iter().map(|target| remote.reaches(&target.machine, entry.host.reached_at()));
         for (reaches, target) in join_all(asked).await.into_iter().zip(&layout.targets) {
             if reaches.with_context(|| target.host.name.clone())? {
-                found.push(obstacles::still_there(&entry.host, &target.host.name));
+                found.push(cluster_checks::still_reachable(&entry.host, &target.host.name));
                 break;
             }
         }
@@ -198,23 +199,23 @@ async fn still_there(remote: &impl Remote, layout: &Layout) -> Result<Vec<Findin
 }
 
 impl Plan<'_> {
-    fn in_words(&self) -> String {
+    fn describe(&self) -> String {
         let names: Vec<&str> = old_members(self.layout).map(|target| target.host.name.as_str()).collect();
         let mut text = format!(
             "  restore the store from {} ({}). All later writes are lost\n  {}: stop the store, and move its data aside\n  {}: start a new member from the backup\n",
-            self.place,
+            self.location,
             self.backup,
             names.join(", "),
             self.first.host.name
         );
-        for entry in journal::lost(self.layout) {
+        for entry in journal::lost_members(self.layout) {
             let name = &entry.host.name;
             let _ = writeln!(
                 text,
                 "  {name}: remove it from the cluster. It can never rejoin as a member, even if it comes back"
             );
         }
-        if let Some(warning) = journal::split(self.layout) {
+        if let Some(warning) = journal::split_brain_warning(self.layout) {
             let _ = writeln!(text, "  {warning}");
         }
         text += "  hosts that were added since the backup stay, and those that were removed stay out\n";
@@ -228,14 +229,15 @@ impl Plan<'_> {
     /// confirmed to reject all revoked certificates.
     async fn apply<R: Remote>(&self, session: &Session<'_, R>) -> Result<bool> {
         let (remote, name) = (session.remote, &self.first.host.name);
-        let bump = self.journal.revision.saturating_sub(self.backup.revision).max(0).saturating_add(BUMP);
+        let bump =
+            self.journal.revision.saturating_sub(self.backup.revision).max(0).saturating_add(REVISION_BUMP);
         // A new cluster token keeps the old members out of the new store.
         let token = HostId::from_bytes(session.seed).to_string();
-        session.screen.wait(&format!("{name}: copying the backup"));
+        session.screen.progress(&format!("{name}: copying the backup"));
         let staged =
             self.first.apply(remote, Operation::StageBackup { file: self.file, token: &token, bump }).await;
         staged.with_context(|| format!("{name} cannot restore the backup, so the store is left as it is"))?;
-        session.write_list(&self.layout.local_list())?;
+        session.write_inventory(&self.layout.inventory())?;
 
         let mut cluster = Cluster::new(remote, session.screen, self.layout);
         (cluster.targets, cluster.departures) = (vec![self.first.clone()], Vec::new());
@@ -249,7 +251,8 @@ impl Plan<'_> {
         let restart =
             async |target: &mut Target| target.apply(remote, Operation::Restart(Service::Overlayd)).await;
         // `for_each_target` prints the failures, and `up` retries with new settings.
-        let _ = cluster.each(|target| has_network && target.machine.runs("overlayd"), restart).await;
+        let _ =
+            cluster.for_each_target(|target| has_network && target.machine.runs("overlayd"), restart).await;
         if self.first.machine.facts.weft.backup_timer.as_deref() == Some("enabled") {
             // The restored store has records only of backups older than the restored one, so run the backup
             // job now.
@@ -278,19 +281,19 @@ impl Plan<'_> {
             first.apply(remote, operation).await.with_context(|| name.clone())?;
         }
 
-        cluster.only_endpoint = Some(local);
+        cluster.endpoint_override = Some(local);
         cluster.wait_for_store().await?;
         let revocations = self.carry_over(cluster).await?;
         first.write(remote, files::STORE_ENV, 0o640, &public).await?;
         first.apply(remote, Operation::Restart(Service::Store)).await.with_context(|| name.clone())?;
-        cluster.only_endpoint = None;
+        cluster.endpoint_override = None;
         cluster.wait_for_store().await?;
 
         let store = cluster.read_store().await?;
         let is_restored =
             store.members.len() == 1 && store.revision > self.backup.revision.saturating_add(bump);
         ensure!(is_restored, "the store that answers is not the restored one");
-        cluster.screen.step(&format!("{name} serves the keys of {}", self.place));
+        cluster.screen.step(&format!("{name} serves the keys of {}", self.location));
         let unconfirmed = cluster.unconfirmed_revocations(&revocations).await?;
         if !unconfirmed.is_empty() {
             cluster.fail(&format!("revoked certificates may be accepted:\n  {}", unconfirmed.join("\n  ")));

@@ -41,7 +41,7 @@ impl<'a, R> Session<'a, R> {
     }
 
     /// Returns the hosts in the inventory file, or an empty list if the file does not exist.
-    pub(crate) fn read_list(&self) -> Result<Vec<Host>> {
+    pub(crate) fn read_inventory(&self) -> Result<Vec<Host>> {
         let path = self.args.list.display();
         match fs::read_to_string(&self.args.list) {
             Ok(text) => hosts::parse(&text).map_err(|why| anyhow!("{path}: {why}")),
@@ -85,8 +85,8 @@ impl<'a, R> Session<'a, R> {
     }
 
     /// Replaces the hosts in `weft.hosts` and keeps its fingerprints. Removes the file if `list` is empty.
-    pub(crate) fn write_list(&self, list: &[Host]) -> Result<()> {
-        if self.read_list().is_ok_and(|present| present == list) {
+    pub(crate) fn write_inventory(&self, list: &[Host]) -> Result<()> {
+        if self.read_inventory().is_ok_and(|present| present == list) {
             return Ok(());
         }
         let (path, text) = (&self.args.list, self.fingerprints().written_into(&hosts::print(list)));
@@ -102,7 +102,7 @@ impl<'a, R> Session<'a, R> {
     }
 
     /// Ends the command before its plan is carried out. Prints "Nothing was changed", followed by `rest`.
-    pub(crate) fn give_up(&self, rest: &str) -> Exit {
+    pub(crate) fn abort(&self, rest: &str) -> Exit {
         let (nothing, exit) =
             if self.has_begun.get() { ("Nothing else", Exit::Failure) } else { ("Nothing", Exit::Unchanged) };
         self.screen.print(&format!("{nothing} was changed{rest}"));
@@ -110,8 +110,8 @@ impl<'a, R> Session<'a, R> {
     }
 
     /// Ends the command because of problems that have already been printed.
-    pub(crate) fn refuse(&self) -> Exit {
-        self.give_up(" on any host. Run the same command again when this is fixed.")
+    pub(crate) fn abort_on_problems(&self) -> Exit {
+        self.abort(" on any host. Run the same command again when this is fixed.")
     }
 
     /// Shows a plan and asks for confirmation. Returns the exit code if the command must stop.
@@ -121,18 +121,18 @@ impl<'a, R> Session<'a, R> {
         plan: &str,
         stops_containers: bool,
     ) -> Result<Option<Exit>> {
-        self.screen.to_do(plan);
+        self.screen.print_plan(plan);
         if consent.yes && stops_containers && !consent.restart_docker {
             let why = ": with --yes, containers are stopped only if --restart-docker is given, too.";
-            return Ok(Some(self.give_up(why)));
+            return Ok(Some(self.abort(why)));
         }
-        Ok(match if consent.yes { Some(true) } else { self.screen.ask()? } {
+        Ok(match if consent.yes { Some(true) } else { self.screen.confirm()? } {
             Some(true) => {
                 self.has_begun.set(true);
                 None
             }
-            Some(false) => Some(self.give_up(".")),
-            None => Some(self.give_up(": cannot prompt for confirmation. Add --yes to continue.")),
+            Some(false) => Some(self.abort(".")),
+            None => Some(self.abort(": cannot prompt for confirmation. Add --yes to continue.")),
         })
     }
 }

@@ -14,14 +14,14 @@ use futures_util::future::join_all;
 use super::session::Session;
 use crate::cluster::{
     planning::{
-        checks,
+        checks, cluster_checks,
         credentials::{Credentials, TrustedCas},
         finding::Finding,
         inspected::InspectedHost,
         journal::Journal,
         layout::{DesiredChange, Layout},
-        network, obstacles, ports,
-        recognize::{Machine, Survey, is_at, leads_to},
+        network, ports,
+        recognize::{Machine, Survey, has_host_address, leads_to},
         target::Target,
     },
     protocol::{files, store_wire::StoreState},
@@ -29,7 +29,7 @@ use crate::cluster::{
 };
 
 /// How long running members get to elect a leader, in seconds.
-const ELECTION_S: u64 = 4;
+const ELECTION_TIMEOUT_S: u64 = 4;
 
 /// Surveys the cluster, computes its new layout, and checks the hosts against that. If it is unclear which hosts are meant, prints why and
 /// returns `None`.
@@ -41,13 +41,13 @@ pub(crate) async fn inspect<R: Remote>(
     let mut layout = match Layout::new(survey, desired, &session.seed) {
         Ok(layout) => layout,
         Err(why) => {
-            cli_common::output::say(why);
+            cli_common::output::print_stderr(why);
             return Ok(None);
         }
     };
-    let found = obstacles::identities(&layout);
+    let found = cluster_checks::identities(&layout);
     layout.findings.extend(found);
-    layout.findings.extend(obstacles::other_cluster(&layout.survey));
+    layout.findings.extend(cluster_checks::other_cluster(&layout.survey));
     if !desired.stops_store && Journal::find(&layout.survey).is_some() {
         let text = "a restore is not finished: run `cli cluster restore FILE` again";
         layout.findings.push(Finding::problem("store", "all hosts", text));
@@ -56,14 +56,15 @@ pub(crate) async fn inspect<R: Remote>(
         return Ok(Some(layout));
     }
     network::plan(&mut layout, desired.network);
-    let mut sent = session.remote.test_ports(&layout.machines()).await?;
+    let mut probes = session.remote.test_ports(&layout.machines()).await?;
     for Target { host, machine, .. } in &mut layout.targets {
-        let is_shut = |sent: &ports::ProbeResult| sent.is_lost_at(host);
-        machine.opens = machine.facts.firewall.filter(|_| desired.may_open && sent.iter().any(is_shut));
-        sent.retain(|sent| machine.opens.is_none() || !is_shut(sent));
+        let is_blocked = |probes: &ports::ProbeResult| probes.is_blocked_at(host);
+        machine.firewall_to_open =
+            machine.facts.firewall.filter(|_| desired.may_open && probes.iter().any(is_blocked));
+        probes.retain(|probes| machine.firewall_to_open.is_none() || !is_blocked(probes));
     }
-    layout.path_mtu = ports::path_mtu(&sent);
-    let found = [checks::hosts(&layout.machines()), ports::findings(&layout.machines(), &sent)].concat();
+    layout.path_mtu = ports::path_mtu(&probes);
+    let found = [checks::hosts(&layout.machines()), ports::findings(&layout.machines(), &probes)].concat();
     layout.findings.extend(found);
     Ok(Some(layout))
 }
@@ -77,9 +78,9 @@ pub(crate) async fn survey<R: Remote>(
 ) -> Result<Option<Survey>> {
     session.screen.begin_checks();
     let named = &session.args.hosts;
-    let mut listed = session.read_list()?;
+    let mut listed = session.read_inventory()?;
     if listed.is_empty() && named.is_empty() {
-        cli_common::output::say(format_args!(
+        cli_common::output::print_stderr(format_args!(
             "no hosts: name them, as in `cli cluster up root@192.168.31.63 root@192.168.31.65`. The inventory {} is missing or empty",
             session.args.list.display()
         ));
@@ -99,7 +100,7 @@ pub(crate) async fn survey<R: Remote>(
     let first = survey.listed.iter().map(|host| host.ssh.clone()).chain(survey.named.clone()).collect();
     log_in(session.remote, &mut survey, first).await;
     loop {
-        if !survey.has_majority() {
+        if !survey.has_quorum() {
             read_store(session.remote, &mut survey).await?;
         }
         if uses_journal && let Some(roster) = Journal::roster(&survey) {
@@ -107,7 +108,7 @@ pub(crate) async fn survey<R: Remote>(
         }
         let more = unvisited(&survey);
         if more.is_empty() {
-            if session.fingerprints().exclude(&survey.keys()) {
+            if session.fingerprints().is_other_cluster(&survey.keys()) {
                 refuse_other_cluster(session, &survey);
                 return Ok(None);
             }
@@ -124,9 +125,9 @@ pub(crate) async fn survey<R: Remote>(
 }
 
 fn refuse_other_cluster<R>(session: &Session<'_, R>, survey: &Survey) {
-    let ours = survey.machines.iter().filter(|machine| machine.is_of_cluster);
+    let ours = survey.machines.iter().filter(|machine| machine.belongs_to_cluster);
     let names: Vec<&str> = ours.map(|machine| machine.inspected.facts.name.as_str()).collect();
-    session.give_up(&format!(
+    session.abort(&format!(
         ": {} was written for another cluster than the one on {}: neither the CA nor any member matches. Delete the file, and run `cli cluster up HOST` with a host of the intended cluster to recreate it.",
         session.args.list.display(),
         names.join(", ")
@@ -156,7 +157,7 @@ async fn log_in(remote: &impl Remote, survey: &mut Survey, wanted: Vec<String>) 
     let machine = |inspected: InspectedHost| Machine {
         credentials: Credentials::new(&inspected, &survey.trusted),
         is_named: survey.named.contains(&inspected.ssh),
-        is_of_cluster: survey.trusted.covers(&inspected),
+        belongs_to_cluster: survey.trusted.covers(&inspected),
         inspected,
     };
     survey.machines = all.into_iter().map(machine).collect();
@@ -188,9 +189,9 @@ fn authorities(machines: &[InspectedHost], listed: &[Host], named: &[String]) ->
 
 /// Reads the store through each of these hosts. Returns the best response (quorum first, then highest
 /// revision), or the reason why there is none.
-async fn ask_store(remote: &impl Remote, through: &[&Machine]) -> Result<StoreState, Option<String>> {
+async fn query_store(remote: &impl Remote, through: &[&Machine]) -> Result<StoreState, Option<String>> {
     let is_running = through.iter().any(|machine| machine.inspected.runs("store"));
-    let end = remote.elapsed_s() + ELECTION_S;
+    let end = remote.elapsed_s() + ELECTION_TIMEOUT_S;
     loop {
         let ask = async |machine: &Machine| remote.read_store(&machine.inspected, &machine.endpoints()).await;
         let (mut answers, mut failure) = (Vec::new(), None);
@@ -200,8 +201,8 @@ async fn ask_store(remote: &impl Remote, through: &[&Machine]) -> Result<StoreSt
                 Err(error) => failure = Some(with_causes(&error)),
             }
         }
-        let best = answers.into_iter().max_by_key(|state| (state.has_majority, state.revision));
-        if !is_running || best.as_ref().is_some_and(|state| state.has_majority) || remote.elapsed_s() >= end {
+        let best = answers.into_iter().max_by_key(|state| (state.has_quorum, state.revision));
+        if !is_running || best.as_ref().is_some_and(|state| state.has_quorum) || remote.elapsed_s() >= end {
             return best.ok_or(failure);
         }
         remote.pause().await;
@@ -212,9 +213,9 @@ async fn read_store(remote: &impl Remote, survey: &mut Survey) -> Result<()> {
     let admins = survey.machines.iter().filter(|machine| machine.credentials.has("admin"));
     // A host that is to be added may be in another cluster with the same CA.
     let (new, old): (Vec<&Machine>, Vec<&Machine>) = admins.partition(|machine| survey.is_new(machine));
-    let answer = match ask_store(remote, &old).await {
+    let answer = match query_store(remote, &old).await {
         Ok(state) => Ok(state),
-        Err(failure) => ask_store(remote, &new).await.map_err(|other| failure.or(other)),
+        Err(failure) => query_store(remote, &new).await.map_err(|other| failure.or(other)),
     };
     let (best, failure) = (answer.clone().ok(), answer.err().flatten());
     let json = best.as_ref().and_then(|state| state.roster.as_deref());
@@ -236,16 +237,16 @@ fn unvisited(survey: &Survey) -> Vec<String> {
         survey.failures.contains_key(destination)
             || survey.machines.iter().any(|one| one.inspected.ssh == *destination)
     };
-    let roster = survey.present_roster();
+    let roster = survey.current_roster();
     let entries = roster.hosts.iter().chain(roster.leaving.iter().map(|leaver| &leaver.entry));
-    let unseen = entries.filter(|entry| !survey.machines.iter().any(|one| one.credentials.are_of(entry)));
+    let unseen = entries.filter(|entry| !survey.machines.iter().any(|one| one.credentials.belong_to(entry)));
     let mut wanted: Vec<Host> = unseen.map(|entry| entry.host.clone()).collect();
-    if !survey.has_majority() {
-        wanted.extend(survey.lists().into_iter().flatten().filter(|host| host.is_store));
+    if !survey.has_quorum() {
+        wanted.extend(survey.host_lists().into_iter().flatten().filter(|host| host.is_store));
     }
     let mut hosts: Vec<Host> = Vec::new();
     for host in wanted {
-        let is_reached = survey.machines.iter().any(|one| is_at(&one.inspected, &host));
+        let is_reached = survey.machines.iter().any(|one| has_host_address(&one.inspected, &host));
         if !is_reached
             && !is_tried(&host.ssh)
             && !hosts.iter().any(|other| other.reached_at() == host.reached_at())

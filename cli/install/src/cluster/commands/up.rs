@@ -4,7 +4,7 @@
 use anyhow::{Context as _, Result};
 use cli_common::{
     exit::Exit,
-    hosts::{Fingerprints, Leaver},
+    hosts::{Fingerprints, LeavingHost},
     output::with_causes,
 };
 use futures_util::future::join_all;
@@ -17,16 +17,15 @@ use crate::cluster::{
     args::{ChangeArgs, ConsentArgs, UpArgs},
     authority::Authority,
     planning::{
-        change::Wanted,
-        checks,
+        change::NetworkOptions,
+        checks, cluster_checks,
+        dns::{self, Scope},
         finding::Finding,
         layout::{Departure, DesiredChange, Layout, Status},
-        names::{self, Scope},
-        network, obstacles,
+        maintenance, network,
         plan::{self, OptionalFeatures, VERSION},
-        recognize::is_at,
+        recognize::has_host_address,
         target::Target,
-        upkeep,
     },
     protocol::{files, store_wire::StoreChange},
     remote::Remote,
@@ -49,14 +48,14 @@ pub(crate) async fn run<R: Remote>(
     up: Option<&UpArgs>,
     departure: Option<Departure<'_>>,
 ) -> Result<Exit> {
-    let asked = &up.map(|up| up.network.wanted()).unwrap_or_default();
+    let requested = &up.map(|up| up.network.wanted()).unwrap_or_default();
     let desired = DesiredChange {
         may_add: true,
         departure,
         stores: &args.store,
         no_stores: &args.no_store,
         may_open: args.open_ports,
-        network: up.map(|_| asked),
+        network: up.map(|_| requested),
         stops_store: false,
     };
     let scope = if session.args.ignores("names") {
@@ -72,9 +71,9 @@ pub(crate) async fn run<R: Remote>(
     let features = OptionalFeatures {
         backups: !session.args.ignores("timer"),
         metrics: up.and_then(UpArgs::metrics),
-        limits: !session.args.ignores("rights"),
+        restrict_workers: !session.args.ignores("rights"),
         scope,
-        to_all: up.is_some(),
+        include_existing_hosts: up.is_some(),
     };
     let (mut may_restart, mut moved) = (true, Vec::new());
     loop {
@@ -82,17 +81,18 @@ pub(crate) async fn run<R: Remote>(
         let found = if up.is_some() { new_address::find(session, &layout).await? } else { None };
         if let Some(found) = found.filter(|(target, _)| !moved.contains(&target.id)) {
             moved.push(found.0.id);
-            match Box::pin(new_address::follow(session, &layout, &args.consent, found)).await? {
+            match Box::pin(new_address::migrate(session, &layout, &args.consent, found)).await? {
                 Some(exit) => return Ok(exit),
                 None => continue,
             }
         }
-        let mut plan = match plan(session, layout, (args, asked), departure, may_restart, features).await? {
-            Ok(plan) => plan,
-            Err(exit) => return Ok(exit),
-        };
+        let mut plan =
+            match plan(session, layout, (args, requested), departure, may_restart, features).await? {
+                Ok(plan) => plan,
+                Err(exit) => return Ok(exit),
+            };
         if plan.layout.change.as_ref().is_some_and(|change| change.isolation.is_some()) {
-            let cut = Cluster::new(session.remote, session.screen, &plan.layout).cut_by_isolation().await;
+            let cut = Cluster::new(session.remote, session.screen, &plan.layout).isolation_impact().await;
             plan.layout.change.iter_mut().for_each(|change| change.isolation = Some(cut.clone()));
         }
         if let Some(exit) = confirm(session, &mut plan, &args.consent)? {
@@ -103,7 +103,7 @@ pub(crate) async fn run<R: Remote>(
         }
         let mut cluster = Cluster::new(session.remote, session.screen, &plan.layout);
         if plan.layout.roster.hosts.is_empty() {
-            return end_cluster(session, &cluster).await;
+            return tear_down_cluster(session, &cluster).await;
         }
         if plan.layout.status == Status::Stopped {
             // Only the store knows which hosts belong to the cluster, so start it and then plan again.
@@ -111,11 +111,12 @@ pub(crate) async fn run<R: Remote>(
             may_restart = false;
             continue;
         }
-        let Some(removed) = apply(session, &mut cluster, &mut plan, &args.consent, asked).await? else {
-            return Ok(session.refuse());
+        let Some(removed) = apply(session, &mut cluster, &mut plan, &args.consent, requested).await? else {
+            return Ok(session.abort_on_problems());
         };
         let exit = verify(session, &mut cluster, &plan, &removed).await?;
-        if features.metrics == Some(true) || plan.layout.targets.iter().any(|it| it.work.upkeep.opens_metrics)
+        if features.metrics == Some(true)
+            || plan.layout.targets.iter().any(|it| it.work.maintenance.enables_metrics)
         {
             show_prometheus_settings(session, &plan.layout);
         }
@@ -126,51 +127,56 @@ pub(crate) async fn run<R: Remote>(
 fn show_prometheus_settings<R>(session: &Session<'_, R>, layout: &Layout) {
     let hosts =
         layout.roster.hosts.iter().map(|entry| (&entry.host, layout.target(entry.id).map(|it| &it.machine)));
-    session.screen.print(&upkeep::prometheus_settings(&hosts.collect::<Vec<_>>()));
+    session.screen.print(&maintenance::prometheus_settings(&hosts.collect::<Vec<_>>()));
 }
 
 /// Computes the plan and prints the findings. If a problem stops the command, the inner error is its exit code.
 async fn plan<R: Remote>(
     session: &Session<'_, R>,
     mut layout: Layout,
-    (args, asked): (&ChangeArgs, &Wanted),
+    (args, requested): (&ChangeArgs, &NetworkOptions),
     departure: Option<Departure<'_>>,
     may_restart: bool,
     features: OptionalFeatures,
 ) -> Result<Result<Plan, Exit>> {
     plan::assign_work(&mut layout, features);
     let mut found = std::mem::take(&mut layout.findings);
-    found.extend(names::postponed(&layout.machines(), features.scope));
-    let network = ipv4_network(&layout, asked).map_err(|finding| found.push(finding)).ok().or(asked.network);
+    found.extend(dns::postponed(&layout.machines(), features.scope));
+    let network =
+        ipv4_network(&layout, requested).map_err(|finding| found.push(finding)).ok().or(requested.network);
     if let Some(network) = network {
-        let networks = plan::networks(&layout, network, asked.ipv6);
-        found.extend(plan::assign_openings(
+        let networks = plan::networks(&layout, network, requested.ipv6);
+        found.extend(plan::assign_firewall_rules(
             &mut layout,
             &networks,
             args.open_ports,
             features.metrics == Some(true),
         ));
     }
-    if features.to_all {
+    if features.include_existing_hosts {
         found.extend(plan::assign_docker_restarts(
             &mut layout,
             args.consent.restart_docker,
-            asked.ipv6.is_some(),
+            requested.ipv6.is_some(),
         ));
     }
     if !session.has_problems(&mut found) {
-        if layout.targets.iter().any(|target| target.machine.lacks_programs()) {
+        if layout.targets.iter().any(|target| target.machine.needs_binaries()) {
             found.extend(checks::versions(&layout.machines(), VERSION, false));
         }
-        found.extend(network::notes(&layout));
-        let opening = layout.targets.iter().filter(|target| target.work.upkeep.opens_metrics);
-        found.extend(opening.flat_map(|target| upkeep::obstacles(&target.host, &target.machine)));
-        found.extend(obstacles::lost_data(&layout));
-        found.extend(obstacles::leftovers(&layout));
-        found.extend(match obstacles::leaving(&layout, departure.is_some_and(|it| it.is_replaced)) {
-            None => still_there(session.remote, &layout).await?,
-            finding => finding,
-        });
+        found.extend(network::warnings(&layout));
+        let opening = layout.targets.iter().filter(|target| target.work.maintenance.enables_metrics);
+        found.extend(
+            opening.flat_map(|target| maintenance::check_metrics_ports(&target.host, &target.machine)),
+        );
+        found.extend(cluster_checks::lost_data(&layout));
+        found.extend(cluster_checks::leftovers(&layout));
+        found.extend(
+            match cluster_checks::removal_blocker(&layout, departure.is_some_and(|it| it.is_replaced)) {
+                None => check_still_reachable(session.remote, &layout).await?,
+                finding => finding,
+            },
+        );
     }
     let is_ending = layout.roster.hosts.is_empty() && !layout.departures.is_empty();
     let can_restart = may_restart && departure.is_none() && !plan::is_empty(&layout);
@@ -183,31 +189,31 @@ async fn plan<R: Remote>(
         };
     let has_problems = session.has_problems(&mut found);
     if is_stuck && !has_problems {
-        found.push(obstacles::stopped(&layout));
+        found.push(cluster_checks::no_quorum(&layout));
     }
-    session.screen.findings(layout.survey.machines.len(), &found);
+    session.screen.print_check_results(layout.survey.machines.len(), &found);
     Ok(match network {
         Some(network) if !has_problems && !is_stuck => Ok(Plan { layout, network, authority: None }),
-        None | Some(_) => Err(session.refuse()),
+        None | Some(_) => Err(session.abort_on_problems()),
     })
 }
 
 /// Returns the cluster's existing IPv4 container network, or chooses a new one.
-fn ipv4_network(layout: &Layout, asked: &Wanted) -> Result<Subnet, Finding> {
+fn ipv4_network(layout: &Layout, requested: &NetworkOptions) -> Result<Subnet, Finding> {
     let stored = layout.store.network.as_deref().and_then(|config| NetworkConfig::parse(config).ok());
     let used = layout.targets.iter().find_map(|target| {
         SubnetFile::parse(target.machine.file(files::SUBNET_ENV)?).network(Family::V4).parse()
     });
     let present = stored.map(|config| config.network).or(used);
-    present.map_or_else(|| checks::network(&layout.machines(), asked.network), Ok)
+    present.map_or_else(|| checks::network(&layout.machines(), requested.network), Ok)
 }
 
 /// Probes a departing host from the other hosts if it is unreachable from here. It may still be running, with
 /// only the SSH login failing.
-async fn still_there(remote: &impl Remote, layout: &Layout) -> Result<Option<Finding>> {
+async fn check_still_reachable(remote: &impl Remote, layout: &Layout) -> Result<Option<Finding>> {
     let Some(entry) = &layout.departing else { return Ok(None) };
     let is_reached = layout.departures.iter().any(|target| target.id == entry.id)
-        || layout.survey.machines.iter().any(|machine| is_at(&machine.inspected, &entry.host));
+        || layout.survey.machines.iter().any(|machine| has_host_address(&machine.inspected, &entry.host));
     if is_reached {
         return Ok(None);
     }
@@ -218,7 +224,7 @@ async fn still_there(remote: &impl Remote, layout: &Layout) -> Result<Option<Fin
             by.push(target.host.name.as_str());
         }
     }
-    Ok((!by.is_empty()).then(|| obstacles::still_there(&entry.host, &by.join(", "))))
+    Ok((!by.is_empty()).then(|| cluster_checks::still_reachable(&entry.host, &by.join(", "))))
 }
 
 /// Finds the CA's key, shows the plan, and asks for confirmation. Returns the exit code if the command stops here.
@@ -230,22 +236,22 @@ fn confirm<R: Remote>(
     let layout = &plan.layout;
     if plan::is_empty(layout) && layout.departing.is_none() {
         session.screen.print("nothing to do");
-        session.write_list(&layout.local_list())?;
+        session.write_inventory(&layout.inventory())?;
         if layout.has_worked() {
             session.add_fingerprints(&layout.targets);
         }
-        return Ok(Some(Cluster::new(session.remote, session.screen, layout).end()));
+        return Ok(Some(Cluster::new(session.remote, session.screen, layout).finish()));
     }
     let trusted = &layout.trusted().pem;
     if !trusted.is_empty() && layout.targets.iter().any(|target| !target.work.certificates.is_empty()) {
         match session.authorities.find(trusted, consent.ca.as_deref()) {
             Ok(authority) => plan.authority = Some(authority),
-            Err(error) => return Ok(Some(session.give_up(&format!(": {}.", with_causes(&error))))),
+            Err(error) => return Ok(Some(session.abort(&format!(": {}.", with_causes(&error))))),
         }
     }
     session.confirm(
         consent,
-        &plan::in_words(layout, &plan.network.to_string()),
+        &plan::describe(layout, &plan.network.to_string()),
         plan::stops_containers(layout),
     )
 }
@@ -255,7 +261,7 @@ async fn restart_store<R: Remote>(cluster: &mut Cluster<'_, R>, authority: Optio
     cluster.targets.retain(|target| target.machine.has_data() || target.work.start_store);
     cluster.install().await?;
     if let Some(authority) = authority {
-        cluster.certify(authority, |_| true).await?;
+        cluster.issue_certificates(authority, |_| true).await?;
     }
     let healthy = cluster.start_members().await?;
     cluster.screen.step(&healthy);
@@ -268,12 +274,12 @@ async fn apply<R: Remote>(
     cluster: &mut Cluster<'_, R>,
     Plan { layout, network, authority }: &mut Plan,
     consent: &ConsentArgs,
-    asked: &Wanted,
-) -> Result<Option<Vec<Leaver>>> {
+    requested: &NetworkOptions,
+) -> Result<Option<Vec<LeavingHost>>> {
     let mut found = cluster.open_ports(&mut layout.path_mtu).await?;
-    let is_shut = session.has_problems(&mut found);
-    session.screen.found(&found);
-    if is_shut {
+    let is_blocked = session.has_problems(&mut found);
+    session.screen.print_findings(&found);
+    if is_blocked {
         return Ok(None);
     }
     let mut removed = Vec::new();
@@ -287,20 +293,20 @@ async fn apply<R: Remote>(
             // The inventory may be left over from a cluster that was torn down.
             session.set_fingerprints(&Fingerprints::default())?;
         }
-        session.write_list(&layout.local_list())?;
-        cluster.put_former_aside(false).await?;
+        session.write_inventory(&layout.inventory())?;
+        cluster.move_stale_files_aside(false).await?;
         cluster.install().await?;
         // Worker hosts get their certificates only after they are recorded in the roster (the list of hosts
         // in the store).
         if let Some(authority) = authority {
-            cluster.certify(authority, |target| target.host.is_store).await?;
+            cluster.issue_certificates(authority, |target| target.host.is_store).await?;
         }
-        cluster.found_store().await?;
+        cluster.bootstrap_store().await?;
         cluster.record_roster().await?;
     } else {
         // Record the roster first, so that any admin's next command can finish this change.
         cluster.record_roster().await?;
-        session.write_list(&layout.local_list())?;
+        session.write_inventory(&layout.inventory())?;
         // Start stopped members first: a member can be removed only if the others form a quorum without it.
         let stopped = || cluster.targets.iter().map(|target| &target.work).filter(|work| work.start_store);
         if !layout.roster.leaving.is_empty()
@@ -311,18 +317,18 @@ async fn apply<R: Remote>(
             session.screen.step(&healthy);
         }
         removed = cluster.remove_leavers().await?;
-        cluster.put_former_aside(true).await?;
+        cluster.move_stale_files_aside(true).await?;
         cluster.install().await?;
     }
     if let Some(authority) = authority {
-        cluster.certify(authority, |_| true).await?;
+        cluster.issue_certificates(authority, |_| true).await?;
     }
     cluster.record_keys().await?;
     session.add_fingerprints(&cluster.targets);
     cluster.write_settings().await?;
-    cluster.complete_store().await?;
+    cluster.start_and_add_members().await?;
     if layout.store.network.is_none() {
-        let config = asked.new_config(*network, layout.path_mtu)?;
+        let config = requested.new_config(*network, layout.path_mtu)?;
         cluster.change_store(StoreChange::Network { config }).await?;
     }
     if let Some(change) = &layout.change {
@@ -343,7 +349,7 @@ async fn verify<R: Remote>(
     session: &Session<'_, R>,
     cluster: &mut Cluster<'_, R>,
     plan: &Plan,
-    removed: &[Leaver],
+    removed: &[LeavingHost],
 ) -> Result<Exit> {
     cluster.verify_removals(removed).await?;
     cluster.revoke_old_keys().await?;
@@ -366,17 +372,20 @@ async fn verify<R: Remote>(
         session.args.list.display()
     ));
     if let Some(authority) = plan.authority.as_ref().filter(|_| !plan.layout.has_worked()) {
-        screen.print(&format!("Keep a copy of {} where nobody else can read it.", authority.key().display()));
+        screen.print(&format!(
+            "Keep a copy of {} where nobody else can read it.",
+            authority.key_path().display()
+        ));
     }
-    Ok(cluster.end())
+    Ok(cluster.finish())
 }
 
 /// Removes the last host, which tears down the cluster.
-async fn end_cluster<R: Remote>(session: &Session<'_, R>, cluster: &Cluster<'_, R>) -> Result<Exit> {
+async fn tear_down_cluster<R: Remote>(session: &Session<'_, R>, cluster: &Cluster<'_, R>) -> Result<Exit> {
     for target @ Target { host, .. } in &cluster.departures {
         target.leave(session.remote).await.with_context(|| host.name.clone())?;
     }
-    session.write_list(&[])?;
+    session.write_inventory(&[])?;
     session.screen.step("there is no cluster any more");
     Ok(Exit::Success)
 }

@@ -56,12 +56,12 @@ impl Admin {
         self.0.path().join(name)
     }
 
-    pub(super) fn list(&self) -> Vec<Host> {
+    pub(super) fn inventory(&self) -> Vec<Host> {
         hosts::parse(&fs::read_to_string(self.0.path().join("weft.hosts")).unwrap_or_default())
             .expect("a list that can be read")
     }
 
-    pub(super) fn set_list(&self, list: &[Host]) {
+    pub(super) fn set_inventory(&self, list: &[Host]) {
         fs::write(self.0.path().join("weft.hosts"), hosts::print(list)).unwrap();
     }
 
@@ -77,20 +77,25 @@ impl Admin {
     }
 
     /// Starts `cli cluster` with the arguments in `command_line`. `id` must be unique among all commands.
-    pub(super) fn types(&self, world: &Rc<RefCell<World>>, id: usize, words: &str) -> Command {
+    pub(super) fn start(&self, world: &Rc<RefCell<World>>, id: usize, command_line: &str) -> Command {
         let list = self.0.path().join("weft.hosts");
-        let yes = (!words.starts_with("check") && !words.starts_with("backup")).then_some("--yes");
+        let yes =
+            (!command_line.starts_with("check") && !command_line.starts_with("backup")).then_some("--yes");
         let all = ["cluster"]
             .into_iter()
-            .chain(words.split_whitespace())
+            .chain(command_line.split_whitespace())
             .chain(["--list", list.to_str().unwrap()])
             .chain(yes);
         let matches =
             ClusterArgs::augment_args(clap::Command::new("cluster")).try_get_matches_from(all).unwrap();
         let command = ClusterArgs::from_arg_matches(&matches).unwrap().command;
         let screen = Rc::new(Screen::new(OutputFormat::Json));
-        let remote =
-            Rc::new(Simulated { world: Rc::clone(world), id, seconds: Cell::new(0), changes: Cell::new(0) });
+        let remote = Rc::new(SimulatedRemote {
+            world: Rc::clone(world),
+            id,
+            seconds: Cell::new(0),
+            changes: Cell::new(0),
+        });
         let (own_screen, own_remote, authorities) =
             (Rc::clone(&screen), Rc::clone(&remote), self.authorities());
         let run = async move {
@@ -108,7 +113,7 @@ impl Admin {
 pub(super) struct Command {
     run: Pin<Box<dyn Future<Output = Result<Exit>>>>,
     screen: Rc<Screen>,
-    remote: Rc<Simulated>,
+    remote: Rc<SimulatedRemote>,
 }
 
 impl Command {
@@ -143,28 +148,28 @@ impl Drop for Command {
 }
 
 /// The [`Remote`] of one simulated command, with a virtual clock and a count of attempted changes.
-struct Simulated {
+struct SimulatedRemote {
     world: Rc<RefCell<World>>,
     id: usize,
     seconds: Cell<u64>,
     changes: Cell<usize>,
 }
 
-async fn wait_for_turn() {
+async fn yield_once() {
     let mut has_waited = false;
     poll_fn(|_| if std::mem::replace(&mut has_waited, true) { Poll::Ready(()) } else { Poll::Pending }).await;
 }
 
-impl Simulated {
+impl SimulatedRemote {
     /// Yields once, and then runs `act` on a computer. Fails if this command is no longer logged in there.
     async fn on<T>(
         &self,
         machine: &InspectedHost,
         act: impl FnOnce(&mut World, usize) -> Result<T>,
     ) -> Result<T> {
-        wait_for_turn().await;
+        yield_once().await;
         let world = &mut *self.world.borrow_mut();
-        let at = world.at(machine.facts.addresses[0].ip);
+        let at = world.index_of(machine.facts.addresses[0].ip);
         ensure!(world.computers[at].login == Some(self.id), "the connection is lost");
         act(world, at)
     }
@@ -186,9 +191,9 @@ impl Simulated {
     }
 }
 
-impl Remote for Simulated {
+impl Remote for SimulatedRemote {
     async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost>> {
-        wait_for_turn().await;
+        yield_once().await;
         let world = &mut *self.world.borrow_mut();
         let inspect = |destination: &String| {
             let at = world.computers.iter().position(|computer| computer.destination() == *destination);
@@ -216,7 +221,7 @@ impl Remote for Simulated {
         self.on(from, |world, _| Ok(world.computers.iter().any(|it| it.address == address && it.is_on))).await
     }
 
-    fn has_other_programs(&self, machine: &InspectedHost) -> bool {
+    fn has_different_binaries(&self, machine: &InspectedHost) -> bool {
         machine.facts.weft.sums == [format!("{:?}", Release::Earlier)]
     }
 
@@ -247,7 +252,7 @@ impl Remote for Simulated {
 
     async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool> {
         self.on(through, |world, at| {
-            let is_current = world.read_store(at, endpoints)?.has_majority;
+            let is_current = world.read_store(at, endpoints)?.has_quorum;
             fs::write(file, world.backups.len().to_string())?;
             world.backups.push(world.store.clone());
             Ok(is_current)
@@ -280,11 +285,11 @@ impl Remote for Simulated {
     async fn diagnose(&self, through: &InspectedHost, _: &[String], what: Diagnosis) -> Result<Output> {
         self.on(through, |world, _| {
             let is_mesh = matches!(what, Diagnosis::Mesh { .. });
-            if is_mesh && let Some(stdout) = world.disturbed_probes.pop_front().flatten() {
+            if is_mesh && let Some(stdout) = world.probe_overrides.pop_front().flatten() {
                 return Ok(Output { code: Some(1), stdout, ..Output::default() });
             }
             let paths = if is_mesh { world.paths() } else { Vec::new() };
-            let is_good = world.has_majority() && paths.iter().all(|path| path["status"] == "reached");
+            let is_good = world.has_quorum() && paths.iter().all(|path| path["status"] == "reached");
             let stdout = serde_json::json!({"paths": paths, "problems": []}).to_string();
             Ok(Output { code: Some(i32::from(!is_good)), stdout, ..Output::default() })
         })
@@ -292,7 +297,7 @@ impl Remote for Simulated {
     }
 
     async fn pause(&self) {
-        wait_for_turn().await;
+        yield_once().await;
         // A fast clock means fewer waiting steps, so more faults hit the steps that change something.
         self.seconds.set(self.seconds.get() + 4);
     }

@@ -11,10 +11,10 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-mod accounts;
 mod admin;
 mod changes;
 mod recovery;
+mod regressions;
 mod seeded;
 mod world;
 
@@ -39,7 +39,7 @@ use super::{
 };
 
 /// A simulated cluster with two admins who run commands against it.
-struct Scene {
+struct Simulation {
     world: Rc<RefCell<World>>,
     admins: [Admin; 2],
     commands: usize,
@@ -49,7 +49,7 @@ struct Scene {
     log: Vec<String>,
 }
 
-impl Drop for Scene {
+impl Drop for Simulation {
     #[expect(clippy::print_stdout, reason = "a test's output")]
     fn drop(&mut self) {
         if std::thread::panicking() {
@@ -58,7 +58,7 @@ impl Drop for Scene {
     }
 }
 
-impl Scene {
+impl Simulation {
     fn new(seed: u64, computers: u8) -> Self {
         let world = Rc::new(RefCell::new(World::new(seed, computers)));
         Self {
@@ -76,11 +76,11 @@ impl Scene {
 
     /// Starts a command as one of the admins. In `command_line`, `@3` stands for the SSH destination of the
     /// third computer.
-    fn start(&mut self, admin: usize, words: &str) -> Command {
+    fn start(&mut self, admin: usize, command_line: &str) -> Command {
         self.admins[admin].copy_keys_of(&self.admins[1 - admin]);
         self.commands += 1;
-        self.log.push(format!("{admin}$ {words}"));
-        self.admins[admin].types(&self.world, self.commands, &words.replace(" @", " root@10.91.0."))
+        self.log.push(format!("{admin}$ {command_line}"));
+        self.admins[admin].start(&self.world, self.commands, &command_line.replace(" @", " root@10.91.0."))
     }
 
     /// Runs a command's next operation, and checks its output.
@@ -88,7 +88,7 @@ impl Scene {
         let (lines, exit) = command.step();
         for line in lines {
             self.log.push(format!("{admin}  {line}"));
-            self.assert_true(&line, command);
+            self.assert_output_is_accurate(&line, command);
         }
         if let Some(exit) = exit {
             self.log.push(format!("{admin}  {exit:?}"));
@@ -99,7 +99,7 @@ impl Scene {
     }
 
     /// Asserts that the claims in an output line hold in the simulated world at this moment.
-    fn assert_true(&self, line: &str, command: &Command) {
+    fn assert_output_is_accurate(&self, line: &str, command: &Command) {
         let mut world = self.world();
         assert!(!line.starts_with("Nothing was changed") || !command.has_changed_anything());
         if let Some(healthy) =
@@ -127,7 +127,7 @@ impl Scene {
             let its = world
                 .issued
                 .iter()
-                .filter(|(to, _)| entry.is_some_and(|entry| *to == world.at(entry.host.address)));
+                .filter(|(to, _)| entry.is_some_and(|entry| *to == world.index_of(entry.host.address)));
             its.map(|(_, it)| it.clone())
                 .filter(|it| !identity(it).unwrap().host.is_some_and(|host| host.is_node))
                 .collect()
@@ -135,15 +135,15 @@ impl Scene {
             return;
         };
         for member in world.store.members.clone() {
-            let at = world.at(world.running(&member).expect("a member that was seen").address);
+            let at = world.index_of(world.running(&member).expect("a member that was seen").address);
             assert!(!certificates.iter().any(|it| world.accepts(at, it)), "{} accepts it", member.name);
         }
     }
 
     /// Runs a command to its end. Returns its exit code and its output.
-    fn run(&mut self, admin: usize, words: &str) -> (Exit, String) {
+    fn run(&mut self, admin: usize, command_line: &str) -> (Exit, String) {
         let begin = self.log.len();
-        let mut command = self.start(admin, words);
+        let mut command = self.start(admin, command_line);
         loop {
             if let Some(exit) = self.step(admin, &mut command) {
                 return (exit, self.log[begin..].join("\n"));
@@ -153,9 +153,9 @@ impl Scene {
 
     /// Runs a command, and asserts that it exits with `exit` and prints `expected`.
     #[track_caller]
-    fn expect(&mut self, admin: usize, words: &str, exit: Exit, says: &str) {
-        let (ended, said) = self.run(admin, words);
-        assert!(ended == exit && said.contains(says), "not {exit:?} with `{says}`");
+    fn expect(&mut self, admin: usize, command_line: &str, exit: Exit, expected: &str) {
+        let (ended, output) = self.run(admin, command_line);
+        assert!(ended == exit && output.contains(expected), "not {exit:?} with `{expected}`");
     }
 
     fn reinstall(&mut self, at: usize) {
@@ -204,7 +204,7 @@ impl Scene {
     fn start_earlier_cluster(&mut self, list: &[Host]) {
         let mut world = self.world();
         for (at, host) in list.iter().enumerate() {
-            world.computers[at].disk.programs = Some(Release::Earlier);
+            world.computers[at].disk.binaries = Some(Release::Earlier);
             world.write(at, dockerd::DROP_IN, "[Service]");
             if host.is_store {
                 world.start_store(at);
@@ -217,7 +217,7 @@ impl Scene {
             world.start_overlayd(at).unwrap();
         }
         for admin in &self.admins {
-            admin.set_list(list);
+            admin.set_inventory(list);
         }
     }
 
@@ -227,23 +227,27 @@ impl Scene {
         let roster = world.roster().unwrap();
         assert_eq!((&roster.leaving[..], &world.store.network_before), (&[][..], &None));
         assert!(world.paths().iter().all(|path| path["status"] == "reached"), "{:?}", world.paths());
-        let stores: Vec<usize> =
-            roster.hosts.iter().filter(|it| it.host.is_store).map(|it| world.at(it.host.address)).collect();
+        let stores: Vec<usize> = roster
+            .hosts
+            .iter()
+            .filter(|it| it.host.is_store)
+            .map(|it| world.index_of(it.host.address))
+            .collect();
         assert_eq!(world.store.members.len(), stores.len());
         assert!(world.store.members.iter().all(|member| world.running(member).is_some()));
         assert_eq!(world.store.leases, roster.hosts.iter().map(|entry| entry.host.address).collect());
         for Entry { host, .. } in &roster.hosts {
-            let computer = world.computers[world.at(host.address)].clone();
+            let computer = world.computers[world.index_of(host.address)].clone();
             assert_eq!((&computer.name, world.is_member(&computer)), (&host.name, host.is_store));
             assert_eq!(hosts::parse(computer.file(files::HOSTS)).unwrap(), roster.list());
             let (endpoints, in_use) = computer.disk.overlayd.clone().unwrap();
             assert_eq!(endpoints, files::endpoints(&roster.list()));
-            if computer.disk.programs == Some(Release::This) {
+            if computer.disk.binaries == Some(Release::Current) {
                 assert_eq!(computer.disk.backup.is_some(), host.is_store, "backups of {}", host.name);
             }
-            let names = &computer.disk.names;
+            let names = &computer.disk.dns;
             let has_names = names.is_served && names.services.len() == 2;
-            assert_eq!(has_names, computer.disk.programs == Some(Release::This), "{}", host.name);
+            assert_eq!(has_names, computer.disk.binaries == Some(Release::Current), "{}", host.name);
             let [in_use, on_disk] =
                 [&in_use, computer.certificate("overlay")].map(|pem| identity(pem).unwrap());
             assert_eq!(in_use.key, on_disk.key, "{}", host.name);

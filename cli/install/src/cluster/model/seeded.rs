@@ -9,7 +9,7 @@ use std::ops::Range;
 use cli_common::{exit::Exit, hosts};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 
-use super::{Scene, admin::Command, world::Computer};
+use super::{Simulation, admin::Command, world::Computer};
 use crate::cluster::protocol::files;
 
 const COMPUTERS: u8 = 6;
@@ -24,64 +24,65 @@ fn seeds() -> Range<u64> {
 #[test]
 fn a_new_cluster_survives_any_history() {
     for seed in seeds() {
-        Scene::new(seed, COMPUTERS).live();
+        Simulation::new(seed, COMPUTERS).run_random_history();
     }
 }
 
 #[test]
-fn so_does_one_of_the_earlier_release() {
+fn cluster_of_an_earlier_release_survives_any_history() {
     for seed in seeds() {
-        let mut scene = Scene::new(seed, COMPUTERS);
-        let count = scene.below(5) + 1;
-        scene.make_earlier_cluster(count);
-        scene.live();
+        let mut sim = Simulation::new(seed, COMPUTERS);
+        let count = sim.random_below(5) + 1;
+        sim.make_earlier_cluster(count);
+        sim.run_random_history();
     }
 }
 
 #[test]
-fn so_does_one_that_is_restored() {
+fn restored_cluster_survives_any_history() {
     for seed in seeds() {
-        let mut scene = Scene::new(seed, COMPUTERS);
-        scene.expect(0, "up @1 @2 @3 @4", Exit::Success, "");
-        let file = scene.admins[0].path("store.db").display().to_string();
-        scene.world().store.value = 1;
-        scene.expect(0, &format!("backup {file}"), Exit::Success, "");
-        scene.world().store.value = 2;
-        scene.restore = Some(format!("restore {file}"));
-        scene.live();
-        let is_restored = scene.log.iter().any(|line| line.contains("serves the keys of"));
-        assert!(!is_restored || scene.world().store.value == 1);
+        let mut sim = Simulation::new(seed, COMPUTERS);
+        sim.expect(0, "up @1 @2 @3 @4", Exit::Success, "");
+        let file = sim.admins[0].path("store.db").display().to_string();
+        sim.world().store.value = 1;
+        sim.expect(0, &format!("backup {file}"), Exit::Success, "");
+        sim.world().store.value = 2;
+        sim.restore = Some(format!("restore {file}"));
+        sim.run_random_history();
+        let is_restored = sim.log.iter().any(|line| line.contains("serves the keys of"));
+        assert!(!is_restored || sim.world().store.value == 1);
     }
 }
 
-impl Scene {
-    fn below(&self, end: usize) -> usize {
+impl Simulation {
+    fn random_below(&self, end: usize) -> usize {
         self.world().rng.random_range(0..end)
     }
 
     /// Interleaves random commands and faults, and then checks that the cluster recovers.
-    fn live(&mut self) {
+    fn run_random_history(&mut self) {
         self.world().has_faults = true;
-        let first =
-            (1..=self.below(5) + 1).fold("up".to_owned(), |words, number| format!("{words} @{number}"));
+        let first = (1..=self.random_below(5) + 1)
+            .fold("up".to_owned(), |words, number| format!("{words} @{number}"));
         let mut running: [Option<Command>; 2] = [None, None];
         while self.commands < COMMANDS || running.iter().any(Option::is_some) {
-            let admin = self.below(2);
+            let admin = self.random_below(2);
             if let Some(command) = &mut running[admin] {
                 if self.step(admin, command).is_some() {
                     running[admin] = None;
-                } else if self.below(60) == 0 {
+                } else if self.random_below(60) == 0 {
                     self.log.push(format!("{admin}  is interrupted"));
                     running[admin] = None;
-                } else if self.below(50) == 0 {
-                    self.fault();
+                } else if self.random_below(50) == 0 {
+                    self.inject_fault();
                 }
-            } else if self.commands < COMMANDS && (running[1 - admin].is_none() || self.below(60) == 0) {
-                for _ in 0..self.below(3) {
-                    self.fault();
+            } else if self.commands < COMMANDS && (running[1 - admin].is_none() || self.random_below(60) == 0)
+            {
+                for _ in 0..self.random_below(3) {
+                    self.inject_fault();
                 }
                 let words =
-                    if self.world().store.has_worked { self.any_command(admin) } else { first.clone() };
+                    if self.world().store.has_worked { self.random_command(admin) } else { first.clone() };
                 let mut command = self.start(admin, &words);
                 // Let the command log in before a fault can change the host that it names.
                 let has_ended = (0..2).any(|_| self.step(admin, &mut command).is_some());
@@ -91,9 +92,9 @@ impl Scene {
         self.recover(&first);
     }
 
-    fn fault(&mut self) {
-        let at = self.below(COMPUTERS.into());
-        let kind = self.below(12);
+    fn inject_fault(&mut self) {
+        let at = self.random_below(COMPUTERS.into());
+        let kind = self.random_below(12);
         if kind < 2 {
             if self.may_lose_disk(at) {
                 self.reinstall(at);
@@ -160,7 +161,7 @@ impl Scene {
             .filter(|computer| world.is_member(computer) || is_restoring(computer))
             .collect();
         if self.admins[admin]
-            .list()
+            .inventory()
             .iter()
             .any(|host| members.iter().any(|member| member.address == host.address))
         {
@@ -169,26 +170,27 @@ impl Scene {
         format!(" {}", members[0].destination())
     }
 
-    fn any_command(&mut self, admin: usize) -> String {
-        if self.below(10) == 0 {
-            self.admins[admin].set_list(&[]);
+    fn random_command(&mut self, admin: usize) -> String {
+        if self.random_below(10) == 0 {
+            self.admins[admin].set_inventory(&[]);
         }
         let contact = self.contact(admin);
-        if let Some(restore) = self.restore.as_ref().filter(|_| self.below(4) == 0) {
+        if let Some(restore) = self.restore.as_ref().filter(|_| self.random_below(4) == 0) {
             return format!("{restore}{contact}");
         }
-        let (kind, any) = (self.below(15), self.below(COMPUTERS.into()) + 1);
+        let (kind, any) = (self.random_below(15), self.random_below(COMPUTERS.into()) + 1);
         let mut world = self.world();
         let world = &mut *world;
-        let list = world
-            .roster()
-            .map_or_else(|| hosts::readable(world.computers[0].file(files::HOSTS)), |roster| roster.list());
+        let list = world.roster().map_or_else(
+            || hosts::parse_lenient(world.computers[0].file(files::HOSTS)),
+            |roster| roster.list(),
+        );
         // Keep enough hosts that removals cannot tear down the cluster.
         let host = list.choose(&mut world.rng).filter(|_| list.len() > 2);
         match (kind, host) {
             (0..3, Some(host)) => format!("remove {}{contact}", host.name),
             (3 | 4, Some(host)) if contact.is_empty() => {
-                let dead = list.iter().find(|host| !world.computers[world.at(host.address)].is_on);
+                let dead = list.iter().find(|host| !world.computers[world.index_of(host.address)].is_on);
                 format!("replace {} @{any}", dead.unwrap_or(host).name)
             }
             (5, _) => format!("renew{}{contact}", if any > 3 { " --new-ca" } else { "" }),
@@ -218,14 +220,14 @@ impl Scene {
             (computer.is_on, computer.has_ssh) = (true, true);
         }
         self.world().settle();
-        let admin = self.below(2);
+        let admin = self.random_below(2);
         if !self.world().store.has_worked {
             self.expect(admin, first, Exit::Success, "");
         }
         // The other admin may have changed both the CA and all members.
         let check = format!("check{}", self.contact(admin));
         if self.run(admin, &check).1.contains("was written for another cluster") {
-            self.admins[admin].set_list(&[]);
+            self.admins[admin].set_inventory(&[]);
         }
         if let Some(restore) = self.restore.clone() {
             let up = format!("up{}", self.contact(admin));

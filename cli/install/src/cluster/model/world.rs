@@ -21,11 +21,11 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
 
 use crate::cluster::{
-    planning::{credentials::certificates, dockerd, names, plan::VERSION},
+    planning::{credentials::certificates, dns, dockerd, plan::VERSION},
     protocol::{
         files, settings,
-        store_wire::{Enforces, Member, StoreChange, StoreState},
-        wire::{Address, Facts, Installed, Names, Service},
+        store_wire::{Enforcement, Member, StoreChange, StoreState},
+        wire::{Address, DnsFacts, Facts, Installed, Service},
     },
     remote::Operation,
 };
@@ -35,13 +35,13 @@ use crate::cluster::{
 pub(super) enum Release {
     /// A release whose store does not support revocations.
     Earlier,
-    This,
+    Current,
 }
 
 /// Everything that reinstalling the computer wipes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Disk {
-    pub(super) programs: Option<Release>,
+    pub(super) binaries: Option<Release>,
     pub(super) files: BTreeMap<String, String>,
     /// A signing request for each key.
     pub(super) keys: BTreeMap<String, String>,
@@ -56,7 +56,7 @@ pub(super) struct Disk {
     /// The endpoints and the certificate with which overlayd runs.
     pub(super) overlayd: Option<(String, String)>,
     /// The state of the DNS services.
-    pub(super) names: Names,
+    pub(super) dns: DnsFacts,
     /// The values of `files::WATCHED` with which the services were started.
     in_force: BTreeMap<String, String>,
     /// The daily backup, as an index into [`World::backups`], if the backup timer is enabled.
@@ -95,10 +95,10 @@ impl Computer {
         self.file(files::CONFIG_IN_USE).contains("wireguard")
     }
 
-    fn note_settings(&mut self, service: Service) {
+    fn record_active_settings(&mut self, service: Service) {
         for name in files::WATCHED.iter().filter(|(its, _)| *its == service).flat_map(|(_, names)| *names) {
             let value =
-                files::variable(self.file(files::settings_of(service)), name).unwrap_or_default().to_owned();
+                files::variable(self.file(files::env_file(service)), name).unwrap_or_default().to_owned();
             self.disk.in_force.insert((*name).to_owned(), value);
         }
     }
@@ -110,7 +110,7 @@ impl Computer {
 
 /// A member of the simulated store.
 #[derive(Debug, Clone)]
-pub(super) struct Voter {
+pub(super) struct SimulatedMember {
     pub(super) id: u64,
     pub(super) url: String,
     /// The member's name, which is empty until it has run in a store with a quorum.
@@ -123,8 +123,8 @@ pub(super) struct Voter {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Store {
     /// The `ETCD_INITIAL_CLUSTER` with which the store was bootstrapped.
-    pub(super) founders: String,
-    pub(super) members: Vec<Voter>,
+    pub(super) initial_cluster: String,
+    pub(super) members: Vec<SimulatedMember>,
     /// Whether the store has ever had a quorum, and so may hold user data.
     pub(super) has_worked: bool,
     pub(super) roster: Option<String>,
@@ -149,9 +149,9 @@ pub(super) struct World {
     pub(super) has_faults: bool,
     /// Output that replaces the results of the next `cli ping-mesh` runs. `None` lets that run report its
     /// real result.
-    pub(super) disturbed_probes: VecDeque<Option<String>>,
+    pub(super) probe_overrides: VecDeque<Option<String>>,
     /// Whether the test is tearing down the cluster, which permits moving the data of live members aside.
-    pub(super) is_ending: bool,
+    pub(super) is_tearing_down: bool,
     /// Every issued certificate with the index of its computer, except those that have moved to `removals`.
     pub(super) issued: Vec<(usize, String)>,
     /// For each removed host, the certificates that its computer had been issued when the removal began.
@@ -182,8 +182,8 @@ impl World {
             store: Store::default(),
             backups: Vec::new(),
             has_faults: false,
-            disturbed_probes: VecDeque::new(),
-            is_ending: false,
+            probe_overrides: VecDeque::new(),
+            is_tearing_down: false,
             issued: Vec::new(),
             removals: BTreeMap::new(),
             signatures: BTreeMap::new(),
@@ -200,25 +200,25 @@ impl World {
         Ok(&self.backups[number])
     }
 
-    pub(super) fn at(&self, address: Ipv4Addr) -> usize {
+    pub(super) fn index_of(&self, address: Ipv4Addr) -> usize {
         self.computers.iter().position(|computer| computer.address == address).unwrap()
     }
 
     /// Returns the computer on which this member runs, or `None` if it is down.
-    pub(super) fn running(&self, member: &Voter) -> Option<&Computer> {
+    pub(super) fn running(&self, member: &SimulatedMember) -> Option<&Computer> {
         let is_it = |computer: &&Computer| {
             computer.disk.data == Some(member.id) && files::peer_url(computer.address) == member.url
         };
         self.computers.iter().find(is_it).filter(|computer| computer.is_on && computer.disk.store.is_some())
     }
 
-    fn is_majority_without(&self, id: Option<u64>) -> bool {
+    fn has_quorum_without(&self, id: Option<u64>) -> bool {
         let voters = || self.store.members.iter().filter(|member| member.votes && Some(member.id) != id);
         2 * voters().filter(|member| self.running(member).is_some()).count() > voters().count()
     }
 
-    pub(super) fn has_majority(&self) -> bool {
-        self.is_majority_without(None)
+    pub(super) fn has_quorum(&self) -> bool {
+        self.has_quorum_without(None)
     }
 
     pub(super) fn is_member(&self, computer: &Computer) -> bool {
@@ -230,7 +230,7 @@ impl World {
     /// Simulates the store's background progress: new members become voters, removed members stop, and
     /// revocations propagate.
     pub(super) fn settle(&mut self) {
-        if !self.has_majority() {
+        if !self.has_quorum() {
             return;
         }
         self.store.has_worked = true;
@@ -270,7 +270,8 @@ impl World {
     pub(super) fn accepts(&mut self, member: usize, certificate: &str) -> bool {
         let Computer { disk, .. } = &self.computers[member];
         let is_revoked = |identity: CertificateIdentity| {
-            disk.store == Some(Release::This) && identity.revocations().any(|one| disk.revoked.contains(&one))
+            disk.store == Some(Release::Current)
+                && identity.revocations().any(|one| disk.revoked.contains(&one))
         };
         let authorities = self.computers[member].file(files::CA).to_owned();
         !identity(certificate).is_none_or(is_revoked) && self.has_signed(&authorities, certificate)
@@ -288,7 +289,7 @@ impl World {
         let asked: Vec<Ipv4Addr> = running.filter(is_asked).map(|it| it.address).collect();
         ensure!(!asked.is_empty(), "connection refused");
         ensure!(
-            asked.into_iter().any(|address| self.accepts(self.at(address), &certificate)),
+            asked.into_iter().any(|address| self.accepts(self.index_of(address), &certificate)),
             "our client certificate is refused"
         );
         Ok(())
@@ -299,15 +300,15 @@ impl World {
         let network = Subnet::containing((*address).into(), 24).unwrap();
         let services = [("store", disk.store.is_some()), ("overlayd", disk.overlayd.is_some())];
         let weft = Installed {
-            version: disk.programs.map(|_| format!("cli {VERSION}")),
+            version: disk.binaries.map(|_| format!("cli {VERSION}")),
             files: disk.files.clone(),
-            sums: disk.programs.iter().map(|release| format!("{release:?}")).collect(),
+            sums: disk.binaries.iter().map(|release| format!("{release:?}")).collect(),
             has_data: disk.data.is_some(),
             running: services.iter().filter(|(_, runs)| *runs).map(|(name, _)| (*name).to_owned()).collect(),
             outdated: disk
                 .store
                 .iter()
-                .filter(|release| Some(**release) != disk.programs)
+                .filter(|release| Some(**release) != disk.binaries)
                 .map(|_| "store".to_owned())
                 .collect(),
             in_force: disk
@@ -316,9 +317,9 @@ impl World {
                 .into_iter()
                 .filter(|(name, _)| name != files::ENDPOINTS || disk.overlayd.is_some())
                 .collect(),
-            backup_timer: (disk.programs == Some(Release::This))
+            backup_timer: (disk.binaries == Some(Release::Current))
                 .then(|| if disk.backup.is_some() { "enabled" } else { "disabled" }.to_owned()),
-            has_names: disk.programs == Some(Release::This),
+            supports_dns: disk.binaries == Some(Release::Current),
             ..Installed::default()
         };
         Facts {
@@ -328,14 +329,14 @@ impl World {
             has_vxlan: true,
             has_wireguard: true,
             has_memory_limits: true,
-            has_packet_filter: true,
+            has_firewall_tool: true,
             has_other_runtime: false,
             free: 10 << 30,
             addresses: vec![Address { ip: *address, network, interface: "eth0".to_owned() }],
-            names: Names {
-                is_served: disk.names.is_served && disk.overlayd.is_some(),
+            dns: DnsFacts {
+                is_served: disk.dns.is_served && disk.overlayd.is_some(),
                 has_netavark: true,
-                ..disk.names.clone()
+                ..disk.dns.clone()
             },
             weft,
             ..Facts::default()
@@ -370,7 +371,7 @@ impl World {
             Operation::OpenPorts(..)
             | Operation::ClosePorts
             | Operation::VerifyTunnel
-            | Operation::WithdrawNames => {}
+            | Operation::DrainDns => {}
             Operation::DisableStore => self.computers[at].disk.backup = None,
             Operation::StartBackups => {
                 self.computers[at].disk.backup.get_or_insert(self.backups.len());
@@ -378,7 +379,7 @@ impl World {
             }
             Operation::Install => {
                 assert!(is_listed, "{address} is not in the cluster, and gets the binaries");
-                self.computers[at].disk.programs = Some(Release::This);
+                self.computers[at].disk.binaries = Some(Release::Current);
             }
             Operation::Write { path, contents, .. } => self.write(at, path, contents),
             Operation::Delete { path } => {
@@ -393,31 +394,28 @@ impl World {
             Operation::StartStore => self.start_store(at),
             Operation::Restart(Service::Store) => {
                 self.start_store(at);
-                ensure!(
-                    self.computers[at].disk.store.is_some() && self.has_majority(),
-                    "store does not start"
-                );
+                ensure!(self.computers[at].disk.store.is_some() && self.has_quorum(), "store does not start");
             }
             Operation::Restart(Service::Overlayd) => self.start_overlayd(at)?,
             Operation::Docker(work) => {
                 self.write(at, dockerd::DROP_IN, "[Service]");
                 if let Some(new) = work.settings {
                     assert!(
-                        self.computers[at].disk.names.is_served,
+                        self.computers[at].disk.dns.is_served,
                         "containers at {address} would ask a server that is not there"
                     );
                     self.write(at, settings::FILE, &new.render());
                 }
             }
-            Operation::Names(work) => {
+            Operation::StartDns(work) => {
                 let disk = &mut self.computers[at].disk;
-                assert_eq!(disk.programs, Some(Release::This), "{address} has no such services");
+                assert_eq!(disk.binaries, Some(Release::Current), "{address} has no such services");
                 assert!(!work.start.contains(&settings::UNIT) || disk.files.contains_key(settings::FILE));
-                disk.names.services.extend(work.start.iter().map(ToString::to_string));
+                disk.dns.services.extend(work.start.iter().map(ToString::to_string));
             }
             Operation::PutDataAside | Operation::PutAllAside => {
                 let is_last = is_listed && self.roster().is_some_and(|roster| roster.hosts.len() == 1);
-                let is_end = (is_last || self.is_ending) && matches!(operation, Operation::PutAllAside);
+                let is_end = (is_last || self.is_tearing_down) && matches!(operation, Operation::PutAllAside);
                 let is_restore = self
                     .computers
                     .iter()
@@ -429,7 +427,7 @@ impl World {
                 let disk = &mut self.computers[at].disk;
                 (disk.data, disk.store, disk.revoked) = (None, None, BTreeSet::new());
                 if matches!(operation, Operation::PutAllAside) {
-                    *disk = Disk { programs: disk.programs, ..Disk::default() };
+                    *disk = Disk { binaries: disk.binaries, ..Disk::default() };
                 }
             }
         }
@@ -459,10 +457,10 @@ impl World {
         assert!(cluster.split(',').any(|one| one == format!("{}={url}", setting("ETCD_NAME"))), "{cluster}");
         let is_founder = setting("ETCD_INITIAL_CLUSTER_STATE") == "new";
         if computer.disk.data.is_none() {
-            if is_founder && cluster != self.store.founders {
+            if is_founder && cluster != self.store.initial_cluster {
                 let has_data = self.computers.iter().any(|computer| computer.disk.data.is_some());
                 assert!(!self.store.has_worked && !has_data, "a second store is bootstrapped at {url}");
-                self.store = Store { founders: cluster.clone(), ..Store::default() };
+                self.store = Store { initial_cluster: cluster.clone(), ..Store::default() };
                 for url in urls {
                     self.add_member(url, true);
                 }
@@ -480,14 +478,14 @@ impl World {
             member.has_had_data = true;
             self.computers[at].disk.data = Some(member.id);
         }
-        self.computers[at].note_settings(Service::Store);
+        self.computers[at].record_active_settings(Service::Store);
         let disk = &mut self.computers[at].disk;
-        disk.store = disk.programs;
+        disk.store = disk.binaries;
     }
 
     fn add_member(&mut self, url: &str, votes: bool) {
         self.next_member += 1;
-        let member = Voter {
+        let member = SimulatedMember {
             id: self.next_member,
             url: url.to_owned(),
             name: String::new(),
@@ -503,13 +501,13 @@ impl World {
             .context("no settings")?
             .to_owned();
         self.connect(at, "overlay", &endpoints.split(',').map(str::to_owned).collect::<Vec<_>>())?;
-        ensure!(self.has_majority() && self.store.network.is_some(), "overlayd does not start");
+        ensure!(self.has_quorum() && self.store.network.is_some(), "overlayd does not start");
         let computer = &mut self.computers[at];
-        computer.note_settings(Service::Overlayd);
+        computer.record_active_settings(Service::Overlayd);
         computer.disk.files.insert(files::CONFIG_IN_USE.to_owned(), self.store.network.clone().unwrap());
         computer.disk.overlayd = Some((endpoints, computer.certificate("overlay").to_owned()));
-        computer.disk.names.is_served =
-            files::variable(computer.file(files::OVERLAYD_ENV), names::SERVE).is_some();
+        computer.disk.dns.is_served =
+            files::variable(computer.file(files::OVERLAYD_ENV), dns::DNS_VARIABLE).is_some();
         self.store.leases.insert(computer.address);
         Ok(())
     }
@@ -538,7 +536,7 @@ impl World {
     /// Simulates overlayd exiting because a restored store lacks its lease, and systemd restarting it.
     pub(super) fn retake_leases(&mut self) {
         for address in self.roster().unwrap().list().into_iter().map(|host| host.address) {
-            let at = self.at(address);
+            let at = self.index_of(address);
             if self.computers[at].disk.overlayd.is_some() && !self.store.leases.contains(&address) {
                 self.start_overlayd(at).unwrap();
             }
@@ -547,30 +545,30 @@ impl World {
 
     pub(super) fn read_store(&mut self, through: usize, endpoints: &[String]) -> Result<StoreState> {
         self.connect(through, "admin", endpoints)?;
-        let has_majority = self.has_majority();
-        let member = |member: &Voter| {
+        let has_quorum = self.has_quorum();
+        let member = |member: &SimulatedMember| {
             let disk = self.running(member).map(|computer| &computer.disk);
             Member {
                 id: member.id,
                 name: member.name.clone(),
                 peer_urls: vec![member.url.clone()],
-                is_serving: has_majority && disk.is_some(),
+                is_serving: has_quorum && disk.is_some(),
                 is_leader: false,
                 enforces: match disk {
-                    None => Enforces::Unknown,
-                    Some(disk) if disk.store == Some(Release::Earlier) => Enforces::TooOld,
-                    Some(disk) => Enforces::Revocations(disk.revoked.clone()),
+                    None => Enforcement::Unknown,
+                    Some(disk) if disk.store == Some(Release::Earlier) => Enforcement::TooOld,
+                    Some(disk) => Enforcement::Revocations(disk.revoked.clone()),
                 },
             }
         };
         ensure!(self.store.has_worked, "it waits for the other initial members");
         Ok(StoreState {
-            has_majority,
+            has_quorum,
             roster: self.store.roster.clone(),
             revision: self.store.revision,
             members: self.store.members.iter().map(member).collect(),
-            network: self.store.network.clone().filter(|_| has_majority),
-            network_before: self.store.network_before.clone().filter(|_| has_majority),
+            network: self.store.network.clone().filter(|_| has_quorum),
+            network_before: self.store.network_before.clone().filter(|_| has_quorum),
             is_network_v2: false,
         })
     }
@@ -582,7 +580,7 @@ impl World {
         change: &StoreChange,
     ) -> Result<bool> {
         self.connect(through, "admin", endpoints)?;
-        ensure!(self.has_majority(), "the store cannot accept writes");
+        ensure!(self.has_quorum(), "the store cannot accept writes");
         match change {
             StoreChange::Roster { revision, .. } if *revision != self.store.revision => return Ok(false),
             StoreChange::Roster { json, .. } => self.write_roster(json),
@@ -609,7 +607,7 @@ impl World {
             }
             StoreChange::AddMember { peer_url } => self.add_member(peer_url, false),
             StoreChange::RemoveMember { id } => {
-                ensure!(self.is_majority_without(Some(*id)), "not enough started members");
+                ensure!(self.has_quorum_without(Some(*id)), "not enough started members");
                 self.store.members.retain(|member| member.id != *id);
             }
             StoreChange::MoveMember { from, to } => {
@@ -626,8 +624,8 @@ impl World {
                 self.store.leases = self.store.leases.iter().map(moved).collect();
             }
             StoreChange::Revoke { revocations } => {
-                let can = |member: &Voter| {
-                    self.running(member).is_some_and(|it| it.disk.store == Some(Release::This))
+                let can = |member: &SimulatedMember| {
+                    self.running(member).is_some_and(|it| it.disk.store == Some(Release::Current))
                 };
                 ensure!(
                     self.store.members.iter().any(can),
@@ -663,7 +661,7 @@ impl World {
         }
         for entry in roster.leaving.iter().map(|leaver| &leaver.entry) {
             if !self.removals.contains_key(&entry.id) {
-                let at = self.at(entry.host.address);
+                let at = self.index_of(entry.host.address);
                 let its = self
                     .issued
                     .extract_if(.., |(to, _)| *to == at)

@@ -12,33 +12,34 @@
 use std::net::Ipv4Addr;
 
 use cli_common::hosts::Host;
-use overlay_types::{Subnet, not_of_a_host};
+use overlay_types::{Subnet, non_host_address_kind};
 
 use super::{checks, finding::Finding, inspected::InspectedHost};
 use crate::cluster::protocol::wire::{Address, Facts};
 
 /// Name prefixes of interfaces that other hosts cannot reach.
-const LOCAL: [&str; 9] = ["lo", "docker", "br-", "veth", "virbr", "cni", "flannel", "weft.", "podman"];
+const LOCAL_INTERFACE_PREFIXES: [&str; 9] =
+    ["lo", "docker", "br-", "veth", "virbr", "cni", "flannel", "weft.", "podman"];
 
 /// A host's own address, and its public one if it is behind NAT.
-type Chosen = (Ipv4Addr, Option<Ipv4Addr>);
+type HostAddresses = (Ipv4Addr, Option<Ipv4Addr>);
 
 /// Returns the IP address in an SSH destination such as `root@10.0.0.7` or `ssh://10.0.0.7:2222`.
-pub(crate) fn typed(inspected: &InspectedHost) -> Option<Ipv4Addr> {
+pub(crate) fn ssh_address(inspected: &InspectedHost) -> Option<Ipv4Addr> {
     let host = inspected.ssh.trim_start_matches("ssh://").rsplit('@').next()?.split([':', '/']).next()?;
-    host.parse().ok().filter(|ip: &Ipv4Addr| not_of_a_host((*ip).into()).is_none())
+    host.parse().ok().filter(|ip: &Ipv4Addr| non_host_address_kind((*ip).into()).is_none())
 }
 
 /// Returns the addresses at which other hosts may be able to reach this one.
-pub(crate) fn outward(facts: &Facts) -> impl Iterator<Item = &Address> {
+pub(crate) fn external_addresses(facts: &Facts) -> impl Iterator<Item = &Address> {
     facts.addresses.iter().filter(|Address { ip, interface, .. }| {
-        not_of_a_host((*ip).into()).is_none()
+        non_host_address_kind((*ip).into()).is_none()
             && !ip.is_link_local()
-            && !LOCAL.iter().any(|prefix| interface.starts_with(prefix))
+            && !LOCAL_INTERFACE_PREFIXES.iter().any(|prefix| interface.starts_with(prefix))
     })
 }
 
-pub(crate) fn own(facts: &Facts, ip: Ipv4Addr) -> Option<&Address> {
+pub(crate) fn find_address(facts: &Facts, ip: Ipv4Addr) -> Option<&Address> {
     facts.addresses.iter().find(|address| address.ip == ip)
 }
 
@@ -46,27 +47,27 @@ pub(crate) fn own(facts: &Facts, ip: Ipv4Addr) -> Option<&Address> {
 ///
 /// # Errors
 /// A host no longer has its listed address, or the choice is ambiguous.
-pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec<Chosen>, Finding> {
+pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec<HostAddresses>, Finding> {
     let listed_as = |inspected: &InspectedHost| listed.iter().find(|host| host.name == inspected.facts.name);
     if let Some(lost) =
         inspected.iter().find_map(|inspected| checks::has_address(listed_as(inspected)?, inspected))
     {
         return Err(lost);
     }
-    let of_listed = inspected.iter().filter_map(|inspected| {
+    let listed_networks = inspected.iter().filter_map(|inspected| {
         let host = listed_as(inspected)?;
         Some(
-            own(&inspected.facts, host.address)
+            find_address(&inspected.facts, host.address)
                 .filter(|_| host.public.is_none())
                 .map(|address| address.network),
         )
     });
-    let of_cluster = of_listed.reduce(|one, other| one.filter(|_| one == other)).flatten();
+    let cluster_network = listed_networks.reduce(|one, other| one.filter(|_| one == other)).flatten();
     let narrowed: Vec<(Vec<&Address>, Option<Ipv4Addr>)> = inspected
         .iter()
         .map(|inspected| match listed_as(inspected) {
-            Some(host) => (Vec::from_iter(own(&inspected.facts, host.address)), host.public),
-            None => (candidates(inspected, of_cluster), inspected.nat),
+            Some(host) => (Vec::from_iter(find_address(&inspected.facts, host.address)), host.public),
+            None => (candidates(inspected, cluster_network), inspected.nat),
         })
         .collect();
     let direct = || narrowed.iter().filter(|(_, public)| public.is_none()).map(|(addresses, _)| addresses);
@@ -77,7 +78,7 @@ pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec
         found.is_some_and(|found| (1..found.len()).all(|at| !found[..at].contains(&found[at])))
     };
     let common = direct().next().into_iter().flatten().map(|address| address.network).find(is_common);
-    let mut chosen: Vec<Chosen> = Vec::new();
+    let mut chosen: Vec<HostAddresses> = Vec::new();
     for ((addresses, public), InspectedHost { facts, .. }) in narrowed.iter().zip(inspected) {
         let address = match addresses[..] {
             [only] => Some(only.ip),
@@ -87,7 +88,7 @@ pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec
             chosen.iter().all(|(other, outer)| outer.unwrap_or(*other) != public.unwrap_or(*ip))
         };
         let Some(address) = address.filter(is_free) else {
-            let list: Vec<String> = outward(facts).map(|address| address.ip.to_string()).collect();
+            let list: Vec<String> = external_addresses(facts).map(|address| address.ip.to_string()).collect();
             let text = format!(
                 "it shares no network with all others, and has the addresses {}: write the right one into weft.hosts, as in \
                  `{} ADDRESS ssh=DESTINATION`. Behind NAT, add public=ADDRESS",
@@ -105,11 +106,12 @@ pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec
 /// lists the cluster's hosts.
 pub(crate) fn replacement(host: &Host, inspected: &InspectedHost, all: &[Host]) -> Option<Ipv4Addr> {
     let facts = &inspected.facts;
-    if host.public.is_some() || own(facts, host.address).is_some() {
+    if host.public.is_some() || find_address(facts, host.address).is_some() {
         return None;
     }
     let others = || all.iter().filter(|other| other.address != host.address);
-    let shared = outward(facts).find(|it| others().any(|other| it.network.contains(other.address)));
+    let shared =
+        external_addresses(facts).find(|it| others().any(|other| it.network.contains(other.address)));
     let [new] = candidates(inspected, shared.map(|address| address.network))[..] else { return None };
     others().all(|other| other.reached_at() != new.ip).then_some(new.ip)
 }
@@ -120,18 +122,20 @@ fn in_network(addresses: &[&Address], network: Subnet) -> Option<Ipv4Addr> {
 
 /// Returns the candidate addresses for a new host. `cluster_network` is the network that the cluster's hosts
 /// share.
-fn candidates(inspected: &InspectedHost, of_cluster: Option<Subnet>) -> Vec<&Address> {
+fn candidates(inspected: &InspectedHost, cluster_network: Option<Subnet>) -> Vec<&Address> {
     let facts = &inspected.facts;
     let preferred = if inspected.nat.is_some() {
-        facts.default_address.and_then(|ip| own(facts, ip))
+        facts.default_address.and_then(|ip| find_address(facts, ip))
     } else {
-        let typed = typed(inspected).and_then(|ip| own(facts, ip));
+        let typed = ssh_address(inspected).and_then(|ip| find_address(facts, ip));
         // Prefer the cluster's network: the other hosts' tunnels are bound to it.
-        let beside_others =
-            typed.into_iter().chain(outward(facts)).find(|address| Some(address.network) == of_cluster);
+        let beside_others = typed
+            .into_iter()
+            .chain(external_addresses(facts))
+            .find(|address| Some(address.network) == cluster_network);
         beside_others.or(typed)
     };
-    preferred.map_or_else(|| outward(facts).collect(), |address| vec![address])
+    preferred.map_or_else(|| external_addresses(facts).collect(), |address| vec![address])
 }
 
 #[cfg(test)]
@@ -155,7 +159,7 @@ mod tests {
 
     fn chosen(list: &str, inspected: &[InspectedHost]) -> String {
         let in_words =
-            |(own, public): Chosen| public.map_or(own.to_string(), |public| format!("{own}={public}"));
+            |(own, public): HostAddresses| public.map_or(own.to_string(), |public| format!("{own}={public}"));
         match choose(&cli_common::hosts::parse(list).unwrap(), inspected) {
             Ok(all) => all.into_iter().map(in_words).collect::<Vec<_>>().join(" "),
             Err(finding) => finding.text,
@@ -163,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn the_typed_address_is_preferred() {
+    fn ssh_address_is_preferred() {
         let both = |a, b| {
             [
                 inspected("a", a, &["192.168.31.7/24", "10.0.0.7/24"]),
@@ -182,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_several_have_is_not_taken() {
+    fn address_shared_by_several_hosts_is_not_chosen() {
         let vagrant = |name, own| inspected(name, "vagrant@127.0.0.1:2222", &["10.0.2.15/24", own]);
         assert_eq!(
             chosen("", &[vagrant("a", "192.168.56.11/24"), vagrant("b", "192.168.56.12/24")]),
@@ -200,7 +204,7 @@ mod tests {
             inspected("a", "a", &["10.0.0.2/24"]),
             inspected("b", "198.51.100.8", &["10.0.0.2/24", "10.9.0.2/24"]),
         ];
-        hosts[1].nat = typed(&hosts[1]);
+        hosts[1].nat = ssh_address(&hosts[1]);
         assert_eq!(
             chosen("a 10.0.0.2 public=198.51.100.7", &hosts),
             "10.0.0.2=198.51.100.7 10.0.0.2=198.51.100.8"

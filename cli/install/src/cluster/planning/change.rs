@@ -6,16 +6,16 @@ use std::{collections::BTreeSet, fmt::Write as _, net::IpAddr};
 use anyhow::{Context as _, Result, ensure};
 use cli_common::network_config::{self, Edited, Setting};
 use overlay_api::config::network::NetworkConfig;
-use overlay_types::{Subnet, Wrapping};
+use overlay_types::{Encapsulation, Subnet};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::tunnel::USUAL_TUNNEL;
+use super::tunnel::DEFAULT_TUNNEL_PORT;
 use crate::cluster::protocol::files;
 
 /// The network settings given on the command line. A field that is `None` keeps its current value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub(crate) struct NetworkOptions {
     pub(crate) network: Option<Subnet>,
     pub(crate) ipv6: Option<Subnet>,
     pub(crate) encrypt: Option<bool>,
@@ -31,7 +31,7 @@ pub(crate) type Path = (IpAddr, IpAddr);
 /// The state of the network before a change. It is kept in the store until the change is verified or rolled
 /// back, so that any admin can finish the change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Before {
+pub(crate) struct RollbackPoint {
     pub(crate) config: String,
     /// The paths that were already failing before the change.
     pub(crate) faulty: BTreeSet<Path>,
@@ -47,14 +47,14 @@ pub(crate) struct Change {
     /// The config that the hosts used before the change.
     pub(crate) working: String,
     /// The rollback point that an interrupted command left in the store.
-    pub(crate) before: Option<Before>,
+    pub(crate) before: Option<RollbackPoint>,
     /// One line of description for each config key that changes.
     pub(super) lines: Vec<String>,
     /// Whether all hosts must restart overlayd at once, because hosts with the new config cannot reach those
     /// with the old one.
-    pub(crate) is_at_once: bool,
+    pub(crate) restarts_all_at_once: bool,
     /// Whether containers get another MTU, or other addresses.
-    pub(crate) concerns_containers: bool,
+    pub(crate) affects_containers: bool,
     pub(crate) added_ipv6: Option<Subnet>,
     pub(super) ends_encryption: bool,
     /// If the change enables `Isolate`, the lines that describe its effect on open connections. They are
@@ -62,7 +62,7 @@ pub(crate) struct Change {
     pub(crate) isolation: Option<Vec<String>>,
 }
 
-impl Wanted {
+impl NetworkOptions {
     /// Applies these options to the config `text`, and keeps all other settings.
     pub(crate) fn applied_to(&self, text: &str) -> Result<Edited> {
         let present = NetworkConfig::parse(text)
@@ -82,8 +82,8 @@ impl Wanted {
         let is_encrypted = self.encrypt.unwrap_or(was_encrypted);
         if is_encrypted != was_encrypted {
             set("Backend.Type", if is_encrypted { "wireguard" } else { "vxlan" }.into());
-            if !matches!(present.wrappings()[..], [Wrapping::Udp(_), ..]) {
-                set("Backend.ListenPort", USUAL_TUNNEL.into());
+            if !matches!(present.encapsulations()[..], [Encapsulation::Udp(_), ..]) {
+                set("Backend.ListenPort", DEFAULT_TUNNEL_PORT.into());
             }
         }
         if let Some(added) = self.ipv6.filter(|_| ipv6.is_none()) {
@@ -114,7 +114,7 @@ impl Wanted {
 
 impl Change {
     /// Returns the lines that describe this change in the printed plan.
-    pub(crate) fn in_words(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let mut text = String::new();
         if self.before.is_some() {
             text += "  finish the interrupted network change\n";
@@ -128,7 +128,7 @@ impl Change {
         if self.ends_encryption {
             text += "  containers' packets are no longer encrypted\n";
         }
-        text += if self.is_at_once {
+        text += if self.restarts_all_at_once {
             "  restart overlayd on all hosts at once, which pauses container traffic for a few seconds\n"
         } else {
             "  restart overlayd on one host, and then on the others\n"
@@ -145,17 +145,17 @@ mod tests {
 
     use super::*;
 
-    fn backend(wanted: &Wanted, before: &Value) -> Result<Value> {
+    fn backend(wanted: &NetworkOptions, before: &Value) -> Result<Value> {
         let edited = wanted.applied_to(&json!({"Network": "10.5.0.0/16", "Backend": before}).to_string())?;
         Ok(serde_json::from_str::<Value>(&edited.text)?["Backend"].take())
     }
 
     #[test]
-    fn only_what_is_named_changes_and_no_port_does() {
-        let ipv6 = Wanted { ipv6: "fd00:17::/48".parse().ok(), ..Wanted::default() };
+    fn only_requested_settings_change_and_the_port_is_kept() {
+        let ipv6 = NetworkOptions { ipv6: "fd00:17::/48".parse().ok(), ..NetworkOptions::default() };
         let encrypted = json!({"Type": "wireguard", "ListenPort": 4789, "Datapath": "kernel", "MTU": 1400});
         let plain = json!({"Type": "vxlan", "Port": 4789, "Datapath": "kernel", "MTU": 1400});
-        let encrypt = |is_on| Wanted { encrypt: Some(is_on), ..Wanted::default() };
+        let encrypt = |is_on| NetworkOptions { encrypt: Some(is_on), ..NetworkOptions::default() };
         assert_eq!(backend(&encrypt(true), &plain).unwrap(), encrypted);
         assert_eq!(backend(&encrypt(false), &encrypted).unwrap(), plain);
         assert_eq!(backend(&ipv6, &plain).unwrap(), plain);
@@ -164,24 +164,33 @@ mod tests {
         let routed = json!({"Type": "host-gw"});
         assert_eq!(backend(&encrypt(false), &routed).unwrap(), routed);
         assert_eq!(backend(&encrypt(true), &routed).unwrap()["ListenPort"], 8472);
-        assert_eq!(backend(&Wanted { mtu: Some(0), ..Wanted::default() }, &plain).unwrap().get("MTU"), None);
+        assert_eq!(
+            backend(&NetworkOptions { mtu: Some(0), ..NetworkOptions::default() }, &plain)
+                .unwrap()
+                .get("MTU"),
+            None
+        );
     }
 
     #[test]
-    fn what_would_stop_overlayd_is_refused() {
+    fn config_that_would_break_overlayd_is_refused() {
         let ipv6 = "fd00:17::/48".parse().ok();
-        for (wanted, kind, says) in [
+        for (wanted, kind, expected) in [
             (
-                Wanted { network: "10.6.0.0/16".parse().ok(), ..Wanted::default() },
+                NetworkOptions { network: "10.6.0.0/16".parse().ok(), ..NetworkOptions::default() },
                 "vxlan",
                 "cannot move to 10.6",
             ),
-            (Wanted { mtu: Some(600), ..Wanted::default() }, "vxlan", "MTU"),
-            (Wanted { mtu: Some(1300), ipv6, ..Wanted::default() }, "wireguard", "MTU of 1360"),
-            (Wanted { ipv6, ..Wanted::default() }, "ipip", "IPv6"),
+            (NetworkOptions { mtu: Some(600), ..NetworkOptions::default() }, "vxlan", "MTU"),
+            (
+                NetworkOptions { mtu: Some(1300), ipv6, ..NetworkOptions::default() },
+                "wireguard",
+                "MTU of 1360",
+            ),
+            (NetworkOptions { ipv6, ..NetworkOptions::default() }, "ipip", "IPv6"),
         ] {
             let error = with_causes(&backend(&wanted, &json!({"Type": kind})).unwrap_err());
-            assert!(error.contains(says), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

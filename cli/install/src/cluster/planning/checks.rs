@@ -6,19 +6,19 @@ use std::{cmp::Ordering, time::Duration};
 use cli_common::hosts::Host;
 use overlay_types::Subnet;
 
-use super::{dockerd, finding::Finding, inspected::InspectedHost, names, ports, tunnel};
+use super::{dns, dockerd, finding::Finding, inspected::InspectedHost, ports, tunnel};
 use crate::cluster::protocol::{files, wire::Facts};
 
 /// The free disk space that the store needs, in MiB.
-const ROOM_MIB: u64 = 768;
+const MIN_FREE_MIB: u64 = 768;
 /// The fsync latency above which a disk gets a warning, because it slows down every write to the store.
 const SLOW_DISK_US: u64 = 10_000;
 /// The clock skew that fails the check. Certificates are backdated by only five minutes, and hosts reject
 /// them beyond that.
-const WRONG_CLOCK_MS: i64 = 240_000;
-const LATE_CLOCK_MS: i64 = 10_000;
+const CLOCK_SKEW_ERROR_MS: i64 = 240_000;
+const CLOCK_SKEW_WARNING_MS: i64 = 10_000;
 /// The `sudo` delay above which a host gets a warning, because every command has to wait for it.
-const SLOW_ROOT: Duration = Duration::from_secs(5);
+const SLOW_SUDO: Duration = Duration::from_secs(5);
 /// Candidates for the containers' /16 network. The first that no host uses is chosen.
 const NETWORKS: [[u8; 2]; 6] = [[172, 17], [10, 77], [10, 78], [172, 29], [10, 177], [192, 168]];
 
@@ -41,19 +41,19 @@ pub fn has_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
 pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let mut found = Vec::new();
     for (host, inspected) in hosts {
-        let InspectedHost { facts, root_after, .. } = inspected;
+        let InspectedHost { facts, time_to_root, .. } = inspected;
         let mut problem = |check, text: String| found.push(Finding::problem(check, &host.name, text));
         if facts.systemd.is_none() {
             problem("system", format!("{} has no systemd, which starts Weft's services", facts.system));
         }
-        if !facts.has_packet_filter {
+        if !facts.has_firewall_tool {
             problem("system", "there is neither iptables nor nft: apt-get install iptables".to_owned());
         }
         let is_ours = facts.weft.files.contains_key(files::HOSTS);
         if !is_ours && (facts.weft.has_data || facts.weft.files.contains_key(files::CA)) {
             problem("taken", "a cluster was set up there manually, and this command does not manage it. See `cli help manual-install`".to_owned());
         }
-        for service in &facts.rivals {
+        for service in &facts.conflicting_services {
             problem(
                 "taken",
                 format!(
@@ -62,8 +62,10 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             );
         }
         let is_needed = |port| ports::ALL[..2].contains(port) || inspected.tunnel_ports.ports.contains(port);
-        for (port, program) in
-            facts.taken.iter().filter(|(port, _)| !is_ours && facts.rivals.is_empty() && is_needed(port))
+        for (port, program) in facts
+            .ports_in_use
+            .iter()
+            .filter(|(port, _)| !is_ours && facts.conflicting_services.is_empty() && is_needed(port))
         {
             problem(
                 "taken",
@@ -72,14 +74,14 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
                 ),
             );
         }
-        if host.is_store && facts.free >> 20 < ROOM_MIB && !facts.weft.has_data {
+        if host.is_store && facts.free >> 20 < MIN_FREE_MIB && !facts.weft.has_data {
             let free = facts.free >> 20;
-            problem("space", format!("{free} MiB are free in /var/lib, and the store needs {ROOM_MIB}"));
+            problem("space", format!("{free} MiB are free in /var/lib, and the store needs {MIN_FREE_MIB}"));
         }
-        let mut note = |check, text: String| found.push(Finding::note(check, &host.name, text));
+        let mut note = |check, text: String| found.push(Finding::warning(check, &host.name, text));
         // Newly installed binaries get the right label. Some policies start a binary with any label, so this
         // is only a warning.
-        if !facts.mislabeled.is_empty() && !inspected.lacks_programs() {
+        if !facts.mislabeled.is_empty() && !inspected.needs_binaries() {
             let programs = facts.mislabeled.join(" ");
             let text = format!(
                 "SELinux may not let the services start, because binaries have wrong labels: restorecon -v {programs}"
@@ -93,15 +95,15 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
                     .to_owned(),
             );
         }
-        if facts.systemd.is_some_and(|version| version < files::SYSTEMD_OF_UNITS) {
+        if facts.systemd.is_some_and(|version| version < files::MIN_SYSTEMD_VERSION) {
             note("system", "its systemd is older than 245, so overlayd runs as root there".to_owned());
         }
         if !facts.has_memory_limits {
             let text = "its kernel does not limit the memory of containers: add cgroup_enable=memory to its command line";
             note("cgroup", text.to_owned());
         }
-        if *root_after > SLOW_ROOT {
-            let (name, seconds) = (&host.name, root_after.as_secs());
+        if *time_to_root > SLOW_SUDO {
+            let (name, seconds) = (&host.name, time_to_root.as_secs());
             let text = format!(
                 "sudo takes {seconds} s there, usually because the host's own name does not resolve: add \"127.0.1.1 {name}\" to /etc/hosts"
             );
@@ -116,10 +118,11 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
                 ),
             );
         }
-        found.extend(tunnel::warning(host, facts).map(|text| Finding::note("address", &host.name, text)));
+        found.extend(tunnel::warning(host, facts).map(|text| Finding::warning("address", &host.name, text)));
         found.extend(runtimes(host, inspected));
-        found
-            .extend(names::notes(inspected).into_iter().map(|text| Finding::note("names", &host.name, text)));
+        found.extend(
+            dns::warnings(inspected).into_iter().map(|text| Finding::warning("names", &host.name, text)),
+        );
     }
     found.extend(clocks(hosts));
     found
@@ -128,31 +131,36 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
 /// Compares each clock with the median. This machine's clock is included, because it sets the validity period
 /// of the certificates.
 fn clocks(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
-    let mut all: Vec<i64> = hosts.iter().map(|(_, inspected)| inspected.ahead_ms).chain([0]).collect();
+    let mut all: Vec<i64> = hosts.iter().map(|(_, inspected)| inspected.clock_skew_ms).chain([0]).collect();
     all.sort_unstable();
     // Of two medians, take the one nearer to this machine's clock. A single host is its own median.
-    let middle = match hosts {
-        [(_, only)] => only.ahead_ms,
+    let median = match hosts {
+        [(_, only)] => only.clock_skew_ms,
         _ => std::cmp::min_by_key(all[(all.len() - 1) / 2], all[all.len() / 2], |ahead| ahead.abs()),
     };
-    let in_words = |ahead: i64, others: &str| {
+    let describe = |ahead: i64, others: &str| {
         let seconds = ahead.abs() / 1000;
         let span =
             if seconds < 120 { format!("{seconds} s") } else { format!("{} min", (seconds + 30) / 60) };
         format!("its clock is {span} {} {others}", if ahead > 0 { "ahead of" } else { "behind" })
     };
-    let wrong = hosts.iter().filter(|(_, inspected)| (inspected.ahead_ms - middle).abs() >= LATE_CLOCK_MS);
+    let wrong = hosts
+        .iter()
+        .filter(|(_, inspected)| (inspected.clock_skew_ms - median).abs() >= CLOCK_SKEW_WARNING_MS);
     let of_hosts = wrong.map(|(host, inspected)| {
-        let ahead = inspected.ahead_ms - middle;
-        let text = format!("{}: timedatectl set-ntp true", in_words(ahead, "the others'"));
-        Finding { is_problem: ahead.abs() >= WRONG_CLOCK_MS, ..Finding::problem("clock", &host.name, text) }
+        let ahead = inspected.clock_skew_ms - median;
+        let text = format!("{}: timedatectl set-ntp true", describe(ahead, "the others'"));
+        Finding {
+            is_problem: ahead.abs() >= CLOCK_SKEW_ERROR_MS,
+            ..Finding::problem("clock", &host.name, text)
+        }
     });
-    let own = (middle.abs() >= WRONG_CLOCK_MS).then(|| {
-        let is_problem = middle < 0;
+    let own = (median.abs() >= CLOCK_SKEW_ERROR_MS).then(|| {
+        let is_problem = median < 0;
         let result = if is_problem { ", so they would refuse the certificates that it issues" } else { "" };
         let text = format!(
             "{}{result}. Where the time is wrong, run: timedatectl set-ntp true",
-            in_words(-middle, "the hosts'")
+            describe(-median, "the hosts'")
         );
         Finding { is_problem, ..Finding::problem("clock", "this machine", text) }
     });
@@ -162,10 +170,10 @@ fn clocks(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
 /// Checks that the host's container runtimes can use its subnet.
 fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
     let Facts { docker, weft, has_other_runtime, has_cni_plugins, .. } = &inspected.facts;
-    let note = |text: &str| Finding::note("docker", &host.name, text);
+    let note = |text: &str| Finding::warning("docker", &host.name, text);
     let docker = match docker {
         Some(docker) => docker,
-        None if !has_other_runtime && inspected.facts.names.has_netavark => return Vec::new(),
+        None if !has_other_runtime && inspected.facts.dns.has_netavark => return Vec::new(),
         None if !has_other_runtime => {
             return vec![note(
                 "there is no Docker. It will use the host's subnet once it is installed: apt-get install docker.io. Then run `cli cluster up` again to set up DNS. Do the same after installing containerd or podman",
@@ -179,7 +187,7 @@ fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
         None => return Vec::new(),
     };
     let (subnet_env, is_linked) = (weft.file(files::SUBNET_ENV), !weft.file(dockerd::DROP_IN).is_empty());
-    let obstacle = dockerd::obstacle(docker, subnet_env, is_linked).map(|why| {
+    let blocker = dockerd::blocker(docker, subnet_env, is_linked).map(|why| {
         // If the operator has ignored this problem once, it does not stop later commands.
         if subnet_env.is_empty() && !is_linked {
             Finding::problem(
@@ -191,11 +199,11 @@ fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
             Finding { is_problem: is_linked && docker.other_unit.is_none(), ..note(&why) }
         }
     });
-    obstacle.into_iter().chain(dockerd::warnings(docker, subnet_env).iter().map(|text| note(text))).collect()
+    blocker.into_iter().chain(dockerd::warnings(docker, subnet_env).iter().map(|text| note(text))).collect()
 }
 
 /// Returns a placeholder for the container network, for use before the real one is chosen.
-pub(crate) fn any_network() -> Subnet {
+pub(crate) fn placeholder_network() -> Subnet {
     Subnet::new([10, 77, 0, 0].into(), 16).unwrap_or(Subnet::ANY)
 }
 
@@ -256,7 +264,7 @@ pub(crate) fn ipv6(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
 /// new ones. A new member needs the same release as the others, and no host is downgraded.
 pub(crate) fn versions(hosts: &[(&Host, &InspectedHost)], own: &str, is_upgrade: bool) -> Vec<Finding> {
     let number = |text: &str| -> Vec<u32> { text.split('.').map_while(|part| part.parse().ok()).collect() };
-    let found = hosts.iter().filter(|(_, inspected)| !inspected.lacks_programs()).filter_map(|(host, inspected)| {
+    let found = hosts.iter().filter(|(_, inspected)| !inspected.needs_binaries()).filter_map(|(host, inspected)| {
         let version = inspected.facts.weft.version.as_deref()?.trim_start_matches("cli ");
         let text = match number(version).cmp(&number(own)) {
             Ordering::Greater => {
@@ -311,7 +319,7 @@ mod tests {
             has_vxlan: true,
             has_wireguard: true,
             has_memory_limits: true,
-            has_packet_filter: true,
+            has_firewall_tool: true,
             free: 10 << 30,
             addresses: addresses.iter().map(address).collect(),
             docker: Some(Docker {
@@ -334,24 +342,24 @@ mod tests {
         }
     }
 
-    fn words(found: &[Finding]) -> Vec<String> {
+    fn format_findings(found: &[Finding]) -> Vec<String> {
         found.iter().map(|finding| format!("{} {}: {}", finding.check, finding.host, finding.text)).collect()
     }
 
     #[test]
-    fn what_is_in_the_way_is_named_with_its_cure() {
+    fn failed_checks_are_reported_with_their_cause() {
         let (one, two, mut a, mut b) =
             (host("web1", 1), host("web2", 2), inspected("web1", &[]), inspected("web2", &[]));
         assert_eq!(hosts(&[(&one, &a), (&two, &b)]), []);
-        a.facts.rivals = vec!["etcd".to_owned()];
-        a.facts.taken = vec![(Port::Tcp(2379), "etcd".to_owned())];
+        a.facts.conflicting_services = vec!["etcd".to_owned()];
+        a.facts.ports_in_use = vec![(Port::Tcp(2379), "etcd".to_owned())];
         a.facts.free = 300 << 20;
         b.facts.save_us = 14_200;
-        b.root_after = Duration::from_secs(20);
-        b.ahead_ms = -360_000;
+        b.time_to_root = Duration::from_secs(20);
+        b.clock_skew_ms = -360_000;
         b.facts.weft = Installed { has_data: true, ..Installed::default() };
         let found = hosts(&[(&one, &a), (&two, &b)]);
-        let shown = words(&found);
+        let shown = format_findings(&found);
         for text in [
             "taken web1: etcd runs there, and is left alone",
             "space web1: 300 MiB are free in /var/lib, and the store needs 768",
@@ -366,12 +374,12 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_of_this_machine_counts() {
+    fn clock_check_includes_the_local_machine() {
         let found = |minutes_ahead: &[i64]| -> Vec<(String, bool)> {
             let of = |(at, minutes): (u8, &i64)| {
                 (
                     host(&format!("web{at}"), at),
-                    InspectedHost { ahead_ms: minutes * 60_000, ..InspectedHost::default() },
+                    InspectedHost { clock_skew_ms: minutes * 60_000, ..InspectedHost::default() },
                 )
             };
             let all: Vec<(Host, InspectedHost)> = (1..).zip(minutes_ahead).map(of).collect();
@@ -389,13 +397,13 @@ mod tests {
     }
 
     #[test]
-    fn wrong_labels_count_for_programs_that_stay() {
+    fn selinux_labels_are_checked_only_for_binaries_that_are_kept() {
         let (one, mut a) = (host("web1", 1), inspected("web1", &[]));
         a.facts.mislabeled = vec!["/usr/bin/store".to_owned()];
         assert_eq!(hosts(&[(&one, &a)]), []);
-        (a.facts.weft.version, a.facts.weft.has_names) = (Some("cli 0.1.0".to_owned()), true);
+        (a.facts.weft.version, a.facts.weft.supports_dns) = (Some("cli 0.1.0".to_owned()), true);
         a.facts.weft.files.insert(files::HOSTS.to_owned(), String::new());
-        let found = words(&hosts(&[(&one, &a)])).concat();
+        let found = format_findings(&hosts(&[(&one, &a)])).concat();
         assert!(
             found.starts_with("selinux web1: ") && found.ends_with(": restorecon -v /usr/bin/store"),
             "{found}"
@@ -403,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_get_a_network_that_nobody_uses() {
+    fn container_network_avoids_networks_in_use() {
         let (one, mut a) = (host("web1", 1), inspected("web1", &[]));
         let network = |text: &str| text.parse::<Subnet>().unwrap();
         assert_eq!(super::network(&[(&one, &a)], None), Ok(network("172.17.0.0/16")));
@@ -414,22 +422,22 @@ mod tests {
     }
 
     #[test]
-    fn who_cannot_encrypt_is_named() {
+    fn hosts_without_wireguard_or_ipv6_are_reported() {
         let (one, two, a) = (host("web1", 1), host("web2", 2), inspected("web1", &[]));
-        let found = words(&encryption(&[(&one, &a), (&two, &InspectedHost::default())]));
+        let found = format_findings(&encryption(&[(&one, &a), (&two, &InspectedHost::default())]));
         assert_eq!(found.len(), 1);
         assert!(found[0].starts_with("kernel web2: its kernel has no WireGuard"), "{found:?}");
         assert_eq!(ipv6(&[(&one, &a)]).len(), 1);
     }
 
     #[test]
-    fn nobody_goes_back_or_mixes_releases() {
+    fn downgrades_and_mixed_releases_are_refused() {
         let (one, two) = (host("web1", 1), host("web2", 2));
         let mut a = inspected("web1", &[]);
         let mut found = |version: &str, is_upgrade| {
             a.facts.weft.version = Some(format!("cli {version}"));
             a.facts.weft.files.insert(files::HOSTS.to_owned(), String::new());
-            words(&versions(&[(&one, &a), (&two, &InspectedHost::default())], "0.9.0", is_upgrade))
+            format_findings(&versions(&[(&one, &a), (&two, &InspectedHost::default())], "0.9.0", is_upgrade))
         };
         assert!(found("0.10.0", true)[0].starts_with("version web1: it has Weft 0.10.0, and this is 0.9.0"));
         assert!(found("0.8.9", false)[0].ends_with("run `cli cluster upgrade` first"));
@@ -442,7 +450,9 @@ mod tests {
         let (mut packaged, bare) = (inspected("web1", &[]), inspected("web2", &[]));
         packaged.facts.weft.package = Some("weft".to_owned());
         let found = packages(&[(&all[0], &packaged), (&all[1], &bare)]);
-        assert!(words(&found)[0].starts_with("package web1: its binaries belong to the package weft"));
+        assert!(
+            format_findings(&found)[0].starts_with("package web1: its binaries belong to the package weft")
+        );
         assert_eq!(found.len(), 1);
     }
 }

@@ -103,11 +103,11 @@ impl Credentials {
 
     /// Returns whether the machine has a worker certificate, which has only the store permissions that
     /// overlayd needs.
-    pub(crate) fn is_limited(&self) -> bool {
+    pub(crate) fn is_restricted(&self) -> bool {
         self.0.iter().any(|one| one.identity.host.as_ref().is_some_and(|host| host.is_node))
     }
 
-    pub(crate) fn are_of(&self, entry: &Entry) -> bool {
+    pub(crate) fn belong_to(&self, entry: &Entry) -> bool {
         self.id() == Some(entry.id) || !self.keys().is_disjoint(&entry.keys)
     }
 
@@ -117,7 +117,7 @@ impl Credentials {
     }
 
     /// Returns whether the certificate `name` can be kept for a host with this id and role.
-    pub(crate) fn fits(&self, name: &str, id: HostId, is_store: bool) -> bool {
+    pub(crate) fn is_reusable(&self, name: &str, id: HostId, is_store: bool) -> bool {
         self.trusted().any(|one| {
             one.name == name
                 && one.identity.host.as_ref().is_none_or(|host| host.id == id && !(host.is_node && is_store))

@@ -13,7 +13,7 @@ use super::{
 use crate::cluster::protocol::{
     files,
     settings::Settings,
-    wire::{Container, Docker, Fate},
+    wire::{Container, Docker, RestartOutcome},
 };
 
 /// The remaining Docker work on one host. The default value means that there is none.
@@ -37,7 +37,7 @@ impl Work {
         let Some(docker) = &inspected.facts.docker else {
             return Self { configure: !is_linked || settings.is_some(), settings, ..Self::default() };
         };
-        let (configure, in_force) = match Setup::of(docker, subnet_env) {
+        let (configure, in_force) = match Setup::determine(docker, subnet_env) {
             Setup::DropIns(second) => {
                 let in_force = settings.or(inspected.network_settings());
                 let is_enough =
@@ -50,10 +50,10 @@ impl Work {
         // Only a restart proves that Docker starts with the new settings.
         let is_outdated = configure
             || !dockerd::has_subnet(docker, subnet_env)
-            || in_force.is_some_and(|settings| !dockerd::follows(docker, settings, subnet_env));
+            || in_force.is_some_and(|settings| !dockerd::matches_settings(docker, settings, subnet_env));
         // On a host left over from an earlier cluster, Docker may be waiting for the old subnet. It is
         // started once the old files are moved aside.
-        let restart = docker.is_running && is_outdated || docker.has_failed || inspected.is_former;
+        let restart = docker.is_running && is_outdated || docker.has_failed || inspected.has_stale_files;
         let mut work = Self { configure: configure || settings.is_some(), settings, ..Self::default() };
         if restart {
             work.add_restart(docker, subnet_env);
@@ -66,8 +66,8 @@ impl Work {
         if docker.bridge == dockerd::gateway(subnet_env) {
             self.containers
                 .iter_mut()
-                .filter(|it| it.fate == Fate::NeedsBridge)
-                .for_each(|it| it.fate = Fate::ComesBack);
+                .filter(|it| it.restart_outcome == RestartOutcome::NeedsBridge)
+                .for_each(|it| it.restart_outcome = RestartOutcome::ComesBack);
         }
     }
 
@@ -76,9 +76,9 @@ impl Work {
     }
 
     /// Returns Docker's line in the printed plan, or an empty string.
-    pub(crate) fn in_words(&self, host: &str) -> String {
+    pub(crate) fn describe(&self, host: &str) -> String {
         if self.restart {
-            format!("  {host}: restart Docker{}\n", stopped(&self.containers))
+            format!("  {host}: restart Docker{}\n", describe_stopped(&self.containers))
         } else {
             String::new()
         }
@@ -86,11 +86,12 @@ impl Work {
 }
 
 /// Returns the plan lines for a departing host, whose Docker reverts to its own network.
-pub(crate) fn release_in_words(host: &str, docker: &Docker) -> String {
+pub(crate) fn describe_teardown(host: &str, docker: &Docker) -> String {
     if docker.other_unit.is_some() {
         return String::new();
     }
-    let mut text = format!("  {host}: restart Docker with its own network{}\n", stopped(&docker.containers));
+    let mut text =
+        format!("  {host}: restart Docker with its own network{}\n", describe_stopped(&docker.containers));
     if docker.containers.iter().any(|container| container.is_in_weft) {
         let _ = writeln!(
             text,
@@ -107,7 +108,7 @@ pub(crate) fn release_in_words(host: &str, docker: &Docker) -> String {
 }
 
 /// Describes the effect of a Docker restart on these containers.
-fn stopped(containers: &[Container]) -> String {
+fn describe_stopped(containers: &[Container]) -> String {
     if containers.is_empty() {
         return String::new();
     }
@@ -116,15 +117,15 @@ fn stopped(containers: &[Container]) -> String {
         count => format!(", which stops {count} containers"),
     };
     for (fate, what) in [
-        (Fate::ComesBack, "These come back with new addresses"),
-        (Fate::Deleted, "These were started with --rm and are deleted, so run them again"),
+        (RestartOutcome::ComesBack, "These come back with new addresses"),
+        (RestartOutcome::Deleted, "These were started with --rm and are deleted, so run them again"),
         (
-            Fate::NeedsBridge,
+            RestartOutcome::NeedsBridge,
             "These publish a port at their bridge's old address and stay down, so create them again with the new one",
         ),
     ] {
         let names: Vec<&str> =
-            containers.iter().filter(|it| it.fate == fate).map(|it| it.name.as_str()).collect();
+            containers.iter().filter(|it| it.restart_outcome == fate).map(|it| it.name.as_str()).collect();
         if !names.is_empty() {
             let _ = write!(text, ". {what}: {}", names.join(", "));
         }

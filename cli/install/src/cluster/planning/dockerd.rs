@@ -24,17 +24,19 @@ pub const COMMAND_DROP_IN: &str = "/etc/systemd/system/docker.service.d/zz-weft.
 pub(crate) const DNS: &str = " $DOCKER_DNS";
 
 /// Options that give containers other addresses than those of the host's subnet.
-const ADDRESSES: [&str; 4] = ["bip", "bridge", "fixed-cidr", "default-gateway"];
+const ADDRESS_OPTIONS: [&str; 4] = ["bip", "bridge", "fixed-cidr", "default-gateway"];
 /// Options that Weft sets on a dual-stack host.
-const IPV6: [&str; 3] = ["ipv6", "fixed-cidr-v6", "bip6"];
+const IPV6_OPTIONS: [&str; 3] = ["ipv6", "fixed-cidr-v6", "bip6"];
 /// Options that the first drop-in sets, but whose value is kept if the operator has already set them.
-const KEPT: [&str; 3] = ["mtu", "ip-masq", "containerd"];
+const PRESERVED_OPTIONS: [&str; 3] = ["mtu", "ip-masq", "containerd"];
 /// The overlay's MTU over Ethernet.
-const USUAL_MTU: u32 = 1450;
+const DEFAULT_MTU: u32 = 1450;
 
 /// Whether this option of dockerd affects the overlay.
 pub fn is_relevant(option: &str) -> bool {
-    [&ADDRESSES[..], &IPV6, &KEPT, &["live-restore", "dns", "dns-opt", "dns-opts"]].concat().contains(&option)
+    [&ADDRESS_OPTIONS[..], &IPV6_OPTIONS, &PRESERVED_OPTIONS, &["live-restore", "dns", "dns-opt", "dns-opts"]]
+        .concat()
+        .contains(&option)
 }
 
 /// How Docker gets the subnet.
@@ -52,16 +54,18 @@ pub enum Setup {
 impl Setup {
     /// Determines the setup for this Docker installation. `subnet_env` is the text of `subnet.env`, which is
     /// empty until the host has a subnet.
-    pub fn of(docker: &Docker, subnet_env: &str) -> Self {
-        const BY_HAND: &str = "Give dockerd the options of `cli docker-opts` yourself";
+    pub fn determine(docker: &Docker, subnet_env: &str) -> Self {
+        const MANUAL_FIX: &str = "Give dockerd the options of `cli docker-opts` yourself";
         if let Some(unit) = &docker.other_unit {
-            return Self::Impossible(format!("Docker is started by {unit}, which is left alone. {BY_HAND}"));
+            return Self::Impossible(format!(
+                "Docker is started by {unit}, which is left alone. {MANUAL_FIX}"
+            ));
         }
         if docker.command.contains("FLANNEL_SUBNET") {
             return Self::ByOperator;
         }
         if let Some(option) = conflict(docker, subnet_env) {
-            let (name, place) = (&option.name, place(option));
+            let (name, place) = (&option.name, option_source(option));
             return Self::Impossible(format!(
                 "Docker has \"{name}\" in {place}, and docker0 needs the host's subnet instead: remove that setting"
             ));
@@ -69,7 +73,9 @@ impl Setup {
         let mut words = docker.command.split_whitespace().skip_while(|word| word.ends_with("/env"));
         let Some(program) = words.next() else { return Self::DropIns(String::new()) };
         if !program.rsplit('/').next().is_some_and(|name| name.starts_with("dockerd")) {
-            return Self::Impossible(format!("Docker's unit starts another program than dockerd. {BY_HAND}"));
+            return Self::Impossible(format!(
+                "Docker's unit starts another program than dockerd. {MANUAL_FIX}"
+            ));
         }
         let usual = ["-H", "fd://", "--containerd=/run/containerd/containerd.sock", "$DOCKER_OPTS"];
         let is_set = |name| docker.option(name).is_some();
@@ -93,7 +99,7 @@ impl Setup {
 }
 
 /// Returns where the operator has set an option, for use in messages.
-pub(crate) fn place(option: &DockerOption) -> &str {
+pub(crate) fn option_source(option: &DockerOption) -> &str {
     option.file.as_deref().unwrap_or("its command line (systemctl cat docker)")
 }
 
@@ -103,8 +109,8 @@ fn conflict<'a>(docker: &'a Docker, subnet_env: &str) -> Option<&'a DockerOption
     docker.options.iter().find(|DockerOption { name, value, file }| {
         // An empty `bip` in the file still collides with the flag.
         let is_given = !value.is_empty() || name == "bip";
-        is_given && ADDRESSES.contains(&name.as_str())
-            || is_dual_stack && file.is_some() && IPV6.contains(&name.as_str())
+        is_given && ADDRESS_OPTIONS.contains(&name.as_str())
+            || is_dual_stack && file.is_some() && IPV6_OPTIONS.contains(&name.as_str())
     })
 }
 
@@ -119,24 +125,24 @@ pub(crate) fn has_subnet(docker: &Docker, subnet_env: &str) -> bool {
 }
 
 /// Whether Docker runs with the slice of the subnet and the DNS server that these settings give it.
-pub(crate) fn follows(docker: &Docker, settings: Settings, subnet_env: &str) -> bool {
+pub(crate) fn matches_settings(docker: &Docker, settings: Settings, subnet_env: &str) -> bool {
     // Settings that cannot be applied are ignored when Docker starts, so a restart would change nothing.
     Layout::new(settings, subnet_env).ok().is_none_or(|Layout { ipv4, .. }| {
         docker.bridge_len == Some(ipv4.slices.docker0.unwrap_or(ipv4.subnet).len())
-            && docker.asks_overlayd == (settings.names.docker && docker.option("dns").is_none())
+            && docker.asks_overlayd == (settings.dns.docker && docker.option("dns").is_none())
     })
 }
 
 /// Returns whether Docker was started with an MTU other than the overlay's current one.
-pub(crate) fn has_other_mtu(docker: &Docker, subnet_env: &str) -> bool {
+pub(crate) fn has_stale_mtu(docker: &Docker, subnet_env: &str) -> bool {
     let wanted = SubnetFile::parse(subnet_env).mtu().parse::<u16>();
     docker.option("mtu").is_none() && docker.mtu.zip(wanted).is_some_and(|(its, wanted)| its != wanted)
 }
 
 /// Returns the reason why Docker cannot use the subnet, or would fail at its next start. `is_linked` is
 /// whether the first drop-in is installed.
-pub(crate) fn obstacle(docker: &Docker, subnet_env: &str, is_linked: bool) -> Option<String> {
-    let Setup::Impossible(why) = Setup::of(docker, subnet_env) else { return None };
+pub(crate) fn blocker(docker: &Docker, subnet_env: &str, is_linked: bool) -> Option<String> {
+    let Setup::Impossible(why) = Setup::determine(docker, subnet_env) else { return None };
     if is_linked && conflict(docker, subnet_env).is_some_and(|option| option.file.is_some()) {
         return Some(format!("{why}. Until then Docker cannot start"));
     }
@@ -152,11 +158,11 @@ pub(crate) fn warnings(docker: &Docker, subnet_env: &str) -> Vec<String> {
     } else if !docker.is_running {
         found.push(format!("Docker does not run: systemctl status {unit}"));
     }
-    let most = SubnetFile::parse(subnet_env).mtu().parse().unwrap_or(USUAL_MTU);
+    let overlay_mtu = SubnetFile::parse(subnet_env).mtu().parse().unwrap_or(DEFAULT_MTU);
     let mtu = docker.option("mtu").and_then(|option| option.value.parse::<u32>().ok());
-    if let Some(mtu) = mtu.filter(|mtu| *mtu > most) {
+    if let Some(mtu) = mtu.filter(|mtu| *mtu > overlay_mtu) {
         found.push(format!(
-            "Docker keeps its \"mtu\" of {mtu}, but the overlay's MTU is {most}, so large packets may be dropped: remove that setting"
+            "Docker keeps its \"mtu\" of {mtu}, but the overlay's MTU is {overlay_mtu}, so large packets may be dropped: remove that setting"
         ));
     }
     if docker.is_on("ip-masq") {
@@ -188,12 +194,12 @@ mod tests {
     }
 
     fn command(docker: &Docker) -> Option<String> {
-        let Setup::DropIns(text) = Setup::of(docker, SUBNET) else { panic!("{docker:?}") };
+        let Setup::DropIns(text) = Setup::determine(docker, SUBNET) else { panic!("{docker:?}") };
         Some(text.lines().last()?.strip_prefix("ExecStart=").unwrap().to_owned())
     }
 
     #[test]
-    fn its_own_options_are_kept_and_never_repeated() {
+    fn existing_options_are_kept_and_not_duplicated() {
         for usual in [DEBIAN, "/usr/bin/dockerd -H fd://"] {
             assert_eq!(command(&docker(usual, &[("live-restore", "true"), ("ipv6", "true")])), None);
         }
@@ -213,31 +219,31 @@ mod tests {
     }
 
     #[test]
-    fn other_addresses_are_in_the_way() {
-        for name in ADDRESSES {
-            let why = obstacle(&docker(DEBIAN, &[(name, "x")]), "", false).unwrap();
+    fn conflicting_address_options_block_the_setup() {
+        for name in ADDRESS_OPTIONS {
+            let why = blocker(&docker(DEBIAN, &[(name, "x")]), "", false).unwrap();
             assert!(why.starts_with(&format!("Docker has \"{name}\" in /etc/docker/daemon.json")), "{why}");
         }
         let ipv6 = docker(DEBIAN, &[("ipv6", "true")]);
-        assert!(obstacle(&ipv6, "FLANNEL_IPV6_SUBNET=fd00::1/64", false).is_some());
-        assert!(obstacle(&docker("/bin/sh -c dockerd", &[]), "", false).is_some());
+        assert!(blocker(&ipv6, "FLANNEL_IPV6_SUBNET=fd00::1/64", false).is_some());
+        assert!(blocker(&docker("/bin/sh -c dockerd", &[]), "", false).is_some());
     }
 
     #[test]
-    fn what_the_operator_has_made_work_is_left_in_peace() {
+    fn working_manual_setup_is_accepted() {
         let mut snap = Docker { other_unit: Some("snap.docker.dockerd".to_owned()), ..docker("", &[]) };
-        assert!(obstacle(&snap, SUBNET, false).unwrap().contains("started by snap.docker.dockerd"));
+        assert!(blocker(&snap, SUBNET, false).unwrap().contains("started by snap.docker.dockerd"));
         snap.bridge = gateway(SUBNET);
-        assert_eq!(obstacle(&snap, SUBNET, false), None);
+        assert_eq!(blocker(&snap, SUBNET, false), None);
         let copied = docker("/usr/bin/env dockerd --data-root=/d --bip=${FLANNEL_SUBNET}", &[]);
-        assert_eq!(Setup::of(&copied, SUBNET), Setup::ByOperator);
+        assert_eq!(Setup::determine(&copied, SUBNET), Setup::ByOperator);
         let fixed = Docker { bridge: gateway(SUBNET), ..docker(DEBIAN, &[("bip", "172.17.9.1/24")]) };
-        assert_eq!(obstacle(&fixed, SUBNET, false), None);
-        assert!(obstacle(&fixed, SUBNET, true).unwrap().ends_with("Docker cannot start"));
+        assert_eq!(blocker(&fixed, SUBNET, false), None);
+        assert!(blocker(&fixed, SUBNET, true).unwrap().ends_with("Docker cannot start"));
     }
 
     #[test]
-    fn a_docker_that_is_down_is_named() {
+    fn stopped_or_failed_docker_is_reported() {
         let failed = Docker { has_failed: true, ..Docker::default() };
         assert!(warnings(&failed, SUBNET)[0].starts_with("Docker is down"));
         assert!(warnings(&Docker::default(), SUBNET)[0].starts_with("Docker does not run"));

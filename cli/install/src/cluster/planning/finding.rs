@@ -26,7 +26,7 @@ impl Finding {
         Self { check, host: host.to_owned(), is_problem: true, text: text.into() }
     }
 
-    pub(crate) fn note(check: &'static str, host: &str, text: impl Into<String>) -> Self {
+    pub(crate) fn warning(check: &'static str, host: &str, text: impl Into<String>) -> Self {
         Self { check, host: host.to_owned(), is_problem: false, text: text.into() }
     }
 }

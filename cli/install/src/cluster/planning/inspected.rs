@@ -20,13 +20,13 @@ pub struct InspectedHost {
     pub ssh: String,
     pub facts: Facts,
     /// How far the host's clock is ahead of the local clock.
-    pub ahead_ms: i64,
+    pub clock_skew_ms: i64,
     /// How long it took to become root there.
-    pub root_after: Duration,
+    pub time_to_root: Duration,
     /// Whether the machine has leftover files from an earlier cluster membership.
-    pub is_former: bool,
+    pub has_stale_files: bool,
     /// The firewall in which this command will open the cluster's ports, if any.
-    pub opens: Option<Firewall>,
+    pub firewall_to_open: Option<Firewall>,
     pub tunnel_ports: TunnelPorts,
     /// The public address from the SSH destination, if the host is behind NAT: the other hosts reach none of
     /// its own addresses.
@@ -35,13 +35,13 @@ pub struct InspectedHost {
 
 impl InspectedHost {
     /// Whether the binaries must be installed: some are missing, or they are left from an earlier cluster and no package owns them.
-    pub(crate) fn lacks_programs(&self) -> bool {
+    pub(crate) fn needs_binaries(&self) -> bool {
         let Installed { version, files, package, .. } = &self.facts.weft;
         version.is_none() || package.is_none() && !files.contains_key(files::HOSTS)
     }
 
     /// Returns the number of days until the first of the machine's certificates expires.
-    pub(crate) fn certificates_end_in(&self) -> Option<i64> {
+    pub(crate) fn days_until_expiry(&self) -> Option<i64> {
         let now = OffsetDateTime::from_unix_timestamp(self.facts.unix_ms / 1000).ok()?;
         let names = ["server", "admin", "overlay"].map(|name| files::certificate(name)[0].clone());
         let pems = names.iter().filter_map(|name| self.facts.weft.files.get(name));
@@ -78,16 +78,16 @@ impl InspectedHost {
 
     /// Treats the machine as new, although it has files of an earlier cluster.
     pub(crate) fn forget_cluster(&mut self) {
-        self.is_former = true;
-        self.facts.taken.clear();
-        self.facts.names.services.clear();
-        let Installed { version, sums, package, has_names, backup_timer, .. } =
+        self.has_stale_files = true;
+        self.facts.ports_in_use.clear();
+        self.facts.dns.services.clear();
+        let Installed { version, sums, package, supports_dns, backup_timer, .. } =
             std::mem::take(&mut self.facts.weft);
         // Moving the files aside will disable the backup timer.
         let backup_timer =
             backup_timer.map(|state| if state == "enabled" { "disabled".to_owned() } else { state });
         self.facts.weft =
-            Installed { version, sums, package, has_names, backup_timer, ..Installed::default() };
+            Installed { version, sums, package, supports_dns, backup_timer, ..Installed::default() };
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
-use cli_common::hosts::{self, Entry, Leaver, Roster};
+use cli_common::hosts::{self, Entry, LeavingHost, Roster};
 use pki::identity::{KeyHash, Revocation};
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +15,7 @@ use super::{
     layout::Layout,
     recognize::{Machine, Survey},
 };
-use crate::cluster::protocol::{files, store_wire::Enforces};
+use crate::cluster::protocol::{files, store_wire::Enforcement};
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Journal {
@@ -31,7 +31,7 @@ pub(crate) struct Journal {
 
 /// Returns the unreachable hosts that have a member. They are removed from the cluster, because together they
 /// could keep serving the old data.
-pub(crate) fn lost(layout: &Layout) -> Vec<&Entry> {
+pub(crate) fn lost_members(layout: &Layout) -> Vec<&Entry> {
     layout
         .roster
         .hosts
@@ -42,8 +42,8 @@ pub(crate) fn lost(layout: &Layout) -> Vec<&Entry> {
 
 /// Returns a split-brain warning if the lost members form a quorum of the old store, because this command
 /// cannot stop them.
-pub(crate) fn split(layout: &Layout) -> Option<String> {
-    let names: Vec<&str> = lost(layout).into_iter().map(|entry| entry.host.name.as_str()).collect();
+pub(crate) fn split_brain_warning(layout: &Layout) -> Option<String> {
+    let names: Vec<&str> = lost_members(layout).into_iter().map(|entry| entry.host.name.as_str()).collect();
     let members = layout.roster.hosts.iter().filter(|entry| entry.host.is_store).count();
     (2 * names.len() > members).then(|| {
         format!(
@@ -54,14 +54,14 @@ pub(crate) fn split(layout: &Layout) -> Option<String> {
 }
 
 /// Reports a backup that may be another cluster's. Two clusters can have the same names and ids, but not the same keys.
-pub(crate) fn foreign(layout: &Layout, saved: Option<&Roster>) -> Option<Finding> {
+pub(crate) fn check_backup_origin(layout: &Layout, saved: Option<&Roster>) -> Option<Finding> {
     let keys = |roster: &Roster| -> BTreeSet<KeyHash> {
         let all = roster.hosts.iter().chain(roster.leaving.iter().map(|leaver| &leaver.entry));
         all.flat_map(|entry| &entry.keys).copied().collect()
     };
     let Some(saved) = saved.filter(|saved| !keys(saved).is_empty()) else {
         let text = "the backup has no list of hosts, so it is not known whether it is this cluster's";
-        return Some(Finding::note("backup", "all hosts", text));
+        return Some(Finding::warning("backup", "all hosts", text));
     };
     let ours = keys(&layout.roster);
     let is_known = |key: &KeyHash| ours.contains(key) || layout.store.has_revoked(&Revocation::Key(*key));
@@ -98,7 +98,7 @@ impl Journal {
     pub(crate) fn roster(survey: &Survey) -> Option<Roster> {
         let (journal, machine) = Self::with_machine(survey)?;
         let is_private = machine.endpoints().contains(&hosts::client_url(Ipv4Addr::LOCALHOST));
-        (is_private || !survey.has_majority() || survey.roster.is_none()).then_some(journal.roster)
+        (is_private || !survey.has_quorum() || survey.roster.is_none()).then_some(journal.roster)
     }
 
     fn with_machine(survey: &Survey) -> Option<(Self, &Machine)> {
@@ -117,15 +117,15 @@ impl Journal {
     /// attempt, if there is one.
     pub(crate) fn new(layout: &Layout) -> Self {
         let members = &layout.store.members;
-        let is_complete = layout.store.has_majority
+        let is_complete = layout.store.has_quorum
             && members
                 .iter()
-                .any(|member| matches!(member.enforces, Enforces::Revocations(_) | Enforces::TooOld));
+                .any(|member| matches!(member.enforces, Enforcement::Revocations(_) | Enforcement::TooOld));
         let new = Self { is_complete, roster_revision: layout.store.revision, ..Self::default() };
         let mut journal = Self::find(&layout.survey).unwrap_or(new);
         journal.revision = journal.revision.max(layout.store.revision);
         for member in members {
-            if let Enforces::Revocations(all) = &member.enforces {
+            if let Enforcement::Revocations(all) = &member.enforces {
                 journal.revocations.extend(all);
             }
         }
@@ -137,9 +137,9 @@ impl Journal {
                 entry.has_unknown_keys = true;
             }
         }
-        let lost = lost(layout);
+        let lost = lost_members(layout);
         let gone = roster.hosts.extract_if(.., |entry| lost.iter().any(|other| other.id == entry.id));
-        roster.leaving.extend(gone.map(|entry| Leaver { entry, member: None }));
+        roster.leaving.extend(gone.map(|entry| LeavingHost { entry, member: None }));
         forget_members(&mut roster);
         Self { roster, ..journal }
     }
@@ -159,7 +159,7 @@ impl Journal {
             // others before the backup was taken.
             let is_gone = |entry: &mut Entry| self.roster.leaving.iter().any(|it| it.entry.id == entry.id);
             let gone = saved.hosts.extract_if(.., is_gone);
-            saved.leaving.extend(gone.map(|entry| Leaver { entry, member: None }));
+            saved.leaving.extend(gone.map(|entry| LeavingHost { entry, member: None }));
             forget_members(&mut saved);
             return saved;
         }
@@ -181,7 +181,7 @@ impl Journal {
             if let Some(entry) = unidentified {
                 (entry.id, entry.keys) = (old.id, old.keys);
             } else if !is_known {
-                roster.leaving.push(Leaver { entry: old, member: None });
+                roster.leaving.push(LeavingHost { entry: old, member: None });
             }
         }
         roster
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn the_later_roster_says_who_stays() {
+    fn newer_roster_decides_which_hosts_stay() {
         let merged = |is_complete, roster_revision| {
             let roster_now = roster("a 10.0.0.1\nb 10.0.0.2");
             let journal = Journal { roster: roster_now, roster_revision, is_complete, ..Journal::default() };

@@ -7,16 +7,16 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use cli_common::hosts::{self, Entry, Host, Leaver, Roster};
+use cli_common::hosts::{self, Entry, Host, LeavingHost, Roster};
 use pki::identity::HostId;
 
 use super::{
     address,
-    change::{Change, Wanted},
+    change::{Change, NetworkOptions},
     credentials::{Credentials, TrustedCas},
     finding::Finding,
     inspected::InspectedHost,
-    recognize::{Machine, Match, Relation, Survey, is_at, member_on},
+    recognize::{Machine, Match, Relation, Survey, has_host_address, member_on},
     target::Target,
 };
 use crate::cluster::protocol::{files, store_wire::StoreState};
@@ -46,7 +46,7 @@ pub(crate) struct DesiredChange<'a> {
     /// Whether ports may be opened in the hosts' firewalls.
     pub(crate) may_open: bool,
     /// The requested network settings. Only `up` sets them.
-    pub(crate) network: Option<&'a Wanted>,
+    pub(crate) network: Option<&'a NetworkOptions>,
     /// Whether the command will stop the store. If so, the layout is made as for [`Status::Stopped`].
     pub(crate) stops_store: bool,
 }
@@ -92,7 +92,7 @@ impl Layout {
     /// # Errors
     /// A name on the command line matches no host, or several.
     pub(crate) fn new(survey: Survey, desired: DesiredChange<'_>, seed: &[u8]) -> Result<Self> {
-        let roster = survey.present_roster();
+        let roster = survey.current_roster();
         let mut matches = survey.recognize(&roster);
         let mut layout = Self {
             status: if desired.stops_store { Status::Stopped } else { status(&survey, &roster, &matches) },
@@ -107,16 +107,16 @@ impl Layout {
             path_mtu: None,
             change: None,
         };
-        layout.note_keys(&matches);
+        layout.record_keys(&matches);
         if let Some(departure) = desired.departure {
             layout.depart(departure, &mut matches)?;
         }
-        layout.note_failures(&matches);
+        layout.report_login_failures(&matches);
         let present: Vec<HostId> = layout.roster.hosts.iter().map(|entry| entry.id).collect();
         let may_add = desired.may_add && layout.status != Status::Stopped;
         let mut newcomers = Vec::new();
         for one in matches {
-            layout.note_other_member(&one);
+            layout.record_unlisted_member(&one);
             match one.host {
                 Some(id) => layout.keep(id, one, may_add, seed),
                 None if one.machine.is_named && may_add => newcomers.push(one),
@@ -126,9 +126,9 @@ impl Layout {
         layout.add(newcomers, seed);
         if may_add {
             layout.choose_stores(desired.stores, &present)?;
-            layout.take_stores_from(desired.no_stores)?;
+            layout.apply_no_store(desired.no_stores)?;
         }
-        layout.identify_only_founder(seed);
+        layout.randomize_sole_member_id(seed);
         layout.finish();
         Ok(layout)
     }
@@ -148,7 +148,7 @@ impl Layout {
     /// Whether this host, or another machine at its address, was reached.
     pub(crate) fn is_reached(&self, host: &Host) -> bool {
         self.targets.iter().any(|target| target.host.reached_at() == host.reached_at())
-            || self.survey.machines.iter().any(|machine| is_at(&machine.inspected, host))
+            || self.survey.machines.iter().any(|machine| has_host_address(&machine.inspected, host))
     }
 
     /// Whether the store has this roster already.
@@ -158,11 +158,11 @@ impl Layout {
 
     /// Whether the store has ever worked.
     pub(crate) fn has_worked(&self) -> bool {
-        self.survey.roster.is_some() || !self.survey.lists().is_empty()
+        self.survey.roster.is_some() || !self.survey.host_lists().is_empty()
     }
 
     /// Returns the hosts for `weft.hosts`, each with the SSH destination that works from this machine.
-    pub(crate) fn local_list(&self) -> Vec<Host> {
+    pub(crate) fn inventory(&self) -> Vec<Host> {
         let local = |entry: &Entry| {
             let reached = self.target(entry.id).map(|target| &target.machine.ssh);
             let line = self.survey.listed.iter().find(|line| line.reached_at() == entry.host.reached_at());
@@ -172,7 +172,7 @@ impl Layout {
         self.roster.hosts.iter().map(local).collect()
     }
 
-    fn note_keys(&mut self, matches: &[Match]) {
+    fn record_keys(&mut self, matches: &[Match]) {
         for Match { machine, host, .. } in matches.iter().filter(|one| one.relation == Relation::Known) {
             if let Some(entry) = host.and_then(|id| self.roster.entry_mut(id)) {
                 entry.keys.extend(machine.credentials.keys());
@@ -218,7 +218,8 @@ impl Layout {
             }
         };
         let at = machine_of(entry.id);
-        let is_in_place = |one: &Match| one.machine.is_named && is_at(&one.machine.inspected, &entry.host);
+        let is_in_place =
+            |one: &Match| one.machine.is_named && has_host_address(&one.machine.inspected, &entry.host);
         if is_replaced && at.is_some_and(|at| is_in_place(&matches[at])) {
             return Ok(());
         }
@@ -244,27 +245,30 @@ impl Layout {
     /// Marks this host's member for removal, and its certificates for revocation.
     fn retire(&mut self, entry: Entry) {
         let member = self.store.member_at(&files::peer_url(entry.host.reached_at())).map(|member| member.id);
-        self.roster.leaving.push(Leaver { entry, member });
+        self.roster.leaving.push(LeavingHost { entry, member });
     }
 
     /// Reports the hosts that were not reached, and outdated lines of `weft.hosts`.
-    fn note_failures(&mut self, matches: &[Match]) {
+    fn report_login_failures(&mut self, matches: &[Match]) {
         let Survey { listed, named, failures, machines, .. } = &self.survey;
         let mut left: BTreeMap<&String, &String> = failures.iter().collect();
         for Entry { id, host, .. } in &self.roster.hosts {
             let line = listed.iter().find(|line| line.reached_at() == host.reached_at());
-            let ways: Vec<&String> = line.map(|line| &line.ssh).into_iter().chain([&host.ssh]).collect();
-            let why = ways.iter().filter_map(|way| left.remove(way)).collect::<Vec<_>>();
+            let destinations: Vec<&String> =
+                line.map(|line| &line.ssh).into_iter().chain([&host.ssh]).collect();
+            let why = destinations.iter().filter_map(|way| left.remove(way)).collect::<Vec<_>>();
             if matches.iter().any(|one| one.host == Some(*id)) {
                 continue;
             }
             let why = why.first().map_or("another host answers in its place", |why| why.as_str());
             // An unreachable host is skipped, unless the operator named it or no host was reached at all.
-            self.findings.push(if machines.is_empty() || ways.iter().any(|way| named.contains(way)) {
-                Finding::problem("login", &host.name, why)
-            } else {
-                Finding::note("login", &host.name, format!("{why}. This host is skipped"))
-            });
+            self.findings.push(
+                if machines.is_empty() || destinations.iter().any(|way| named.contains(way)) {
+                    Finding::problem("login", &host.name, why)
+                } else {
+                    Finding::warning("login", &host.name, format!("{why}. This host is skipped"))
+                },
+            );
         }
         for (destination, why) in left.into_iter().filter(|(destination, _)| named.contains(destination)) {
             self.findings.push(Finding::problem("login", destination, why.clone()));
@@ -277,15 +281,15 @@ impl Layout {
                     "it is in your inventory but not in the cluster, so it is left alone. `cli cluster up {}` adds it",
                     line.ssh
                 );
-                self.findings.push(Finding::note("login", &line.name, text));
+                self.findings.push(Finding::warning("login", &line.name, text));
             }
         }
     }
 
-    fn note_other_member(&mut self, Match { machine, relation, .. }: &Match) {
+    fn record_unlisted_member(&mut self, Match { machine, relation, .. }: &Match) {
         let InspectedHost { ssh, facts, .. } = &machine.inspected;
         let may_be_member =
-            matches!(relation, Relation::Removed | Relation::Unlisted) && machine.is_of_cluster;
+            matches!(relation, Relation::Removed | Relation::Unlisted) && machine.belongs_to_cluster;
         if self.status == Status::Stopped
             && may_be_member
             && let Some(address) = machine.member_address()
@@ -306,7 +310,7 @@ impl Layout {
         if !is_same && !may_add {
             let name = &entry.host.name;
             self.findings.push(if self.status == Status::Stopped {
-                Finding::note("login", name, "it has no valid keys, and can join when the store works")
+                Finding::warning("login", name, "it has no valid keys, and can join when the store works")
             } else {
                 Finding::problem("login", name, NOT_IN_CLUSTER)
             });
@@ -322,7 +326,7 @@ impl Layout {
             && (!entry.keys.is_empty()
                 || entry.has_unknown_keys
                 || has_started
-                || machine.credentials.are_of(&entry));
+                || machine.credentials.belong_to(&entry));
         if is_reinstalled {
             self.roster.hosts[at] = Entry::new(entry.host.clone(), seed);
             self.retire(entry);
@@ -364,9 +368,9 @@ impl Layout {
 
     /// Plans for a machine that matches no host and does not join.
     fn leave_out(&mut self, Match { machine, relation, .. }: Match, is_up: bool) {
-        let leaver = self.roster.leaving.iter().find(|leaver| machine.credentials.are_of(&leaver.entry));
+        let leaver = self.roster.leaving.iter().find(|leaver| machine.credentials.belong_to(&leaver.entry));
         // After a restore of another cluster's backup, its hosts are listed as leaving. They must go on working in their own cluster.
-        let is_ours = machine.is_of_cluster && self.is_client(&machine);
+        let is_ours = machine.belongs_to_cluster && self.is_client(&machine);
         if let Some(leaver) = leaver.filter(|_| relation == Relation::Removed && is_ours) {
             self.departures.push(target(&leaver.entry, machine));
         } else if machine.is_named && !is_up {
@@ -392,14 +396,18 @@ impl Layout {
                     inspected.ssh
                 );
                 // If both were reached, the check for clones reports it.
-                let is_told = self.target(other.id).is_some_and(|other| other.machine.facts.name == *name);
+                let is_reported =
+                    self.target(other.id).is_some_and(|other| other.machine.facts.name == *name);
                 return self
                     .findings
-                    .extend((!is_told).then(|| Finding::problem("clones", &inspected.ssh, text)));
+                    .extend((!is_reported).then(|| Finding::problem("clones", &inspected.ssh, text)));
             }
             // A line in `weft.hosts` lets the operator choose the address.
-            let line =
-                self.survey.listed.iter().find(|line| line.ssh == inspected.ssh && is_at(inspected, line));
+            let line = self
+                .survey
+                .listed
+                .iter()
+                .find(|line| line.ssh == inspected.ssh && has_host_address(inspected, line));
             listed.extend(line.map(|line| Host { name: name.clone(), ..line.clone() }));
             machines.push(inspected.clone());
         }
@@ -424,8 +432,8 @@ impl Layout {
             if self.status == Status::Missing { Entry::founding(host) } else { Entry::new(host, seed) };
         if relation == Relation::Unlisted {
             // Such a host was set up by `pack`, or added after the backup that the store was restored from.
-            let is_node = id.is_some() && self.is_client(&machine) && !machine.inspected.has_data();
-            if self.status == Status::Missing || member.is_some() || is_node {
+            let is_worker = id.is_some() && self.is_client(&machine) && !machine.inspected.has_data();
+            if self.status == Status::Missing || member.is_some() || is_worker {
                 (entry.id, entry.keys) = (id.unwrap_or(entry.id), keys);
                 entry.host.is_store = member.is_some();
                 self.targets.push(target(&entry, machine));
@@ -434,7 +442,8 @@ impl Layout {
             // With an id it is in another cluster that shares the CA. Without one, an earlier release may have removed it.
             relation = if id.is_some() { Relation::Foreign } else { Relation::Removed };
         }
-        let is_leaving = self.roster.leaving.iter().any(|leaver| machine.credentials.are_of(&leaver.entry));
+        let is_leaving =
+            self.roster.leaving.iter().any(|leaver| machine.credentials.belong_to(&leaver.entry));
         let is_revoked = machine.credentials.revocations().any(|one| self.store.has_revoked(&one));
         if relation == Relation::Removed && !is_leaving && (!is_revoked || member.is_some()) {
             let earlier = Entry::new(entry.host.clone(), &[seed, b"earlier"].concat());
@@ -467,7 +476,7 @@ impl Layout {
 
     /// Applies `--no-store` to the named hosts. Other hosts get a member if the store would otherwise be too
     /// small.
-    fn take_stores_from(&mut self, names: &[String]) -> Result<()> {
+    fn apply_no_store(&mut self, names: &[String]) -> Result<()> {
         if names.is_empty() {
             return Ok(());
         }
@@ -501,7 +510,7 @@ impl Layout {
     /// Gives the host of a sole initial member a random id, which no backup can have revoked. Several initial
     /// members keep the ids derived from their addresses, because an admin must be able to compute those
     /// without reaching all of them.
-    fn identify_only_founder(&mut self, seed: &[u8]) {
+    fn randomize_sole_member_id(&mut self, seed: &[u8]) {
         let mut founders = self.roster.hosts.iter_mut().filter(|entry| entry.host.is_store);
         if self.status == Status::Missing
             && let (Some(entry), None) = (founders.next(), founders.next())
@@ -530,19 +539,20 @@ fn target(entry: &Entry, Machine { inspected, credentials, .. }: Machine) -> Tar
 }
 
 fn status(survey: &Survey, roster: &Roster, matches: &[Match]) -> Status {
-    if survey.has_majority() {
+    if survey.has_quorum() {
         return Status::Working;
     }
-    let ours = matches
-        .iter()
-        .filter(|one| one.machine.is_of_cluster || one.host.is_some() && one.relation == Relation::Blank);
+    let ours = matches.iter().filter(|one| {
+        one.machine.belongs_to_cluster || one.host.is_some() && one.relation == Relation::Blank
+    });
     let has_data = ours
         .map(|one| &one.machine.inspected)
         .any(|inspected| inspected.has_data() || inspected.runs("store"));
     // An unreachable member may have the only copy of the data.
-    let mut members = roster.list().into_iter().chain(survey.lists().into_iter().flatten());
-    let is_unseen =
-        |host: Host| host.is_store && !survey.machines.iter().any(|machine| is_at(&machine.inspected, &host));
+    let mut members = roster.list().into_iter().chain(survey.host_lists().into_iter().flatten());
+    let is_unseen = |host: Host| {
+        host.is_store && !survey.machines.iter().any(|machine| has_host_address(&machine.inspected, &host))
+    };
     // An unreachable host may also belong to a cluster of which the others have no files left.
     let is_unknown = survey.trusted.pem.is_empty()
         && survey.listed.iter().any(|host| survey.failures.contains_key(&host.ssh));

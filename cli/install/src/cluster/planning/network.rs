@@ -6,11 +6,11 @@ use std::{collections::BTreeSet, net::IpAddr};
 use anyhow::{Context as _, Result, ensure};
 use cli_common::{network_config, output::with_causes};
 use overlay_api::config::network::NetworkConfig;
-use overlay_types::{Family, Wrapping};
+use overlay_types::{Encapsulation, Family};
 use serde::Deserialize;
 
 use super::{
-    change::{Before, Change, Path, Wanted},
+    change::{Change, NetworkOptions, Path, RollbackPoint},
     checks,
     dockerd::Setup,
     finding::Finding,
@@ -26,13 +26,13 @@ pub(crate) fn in_use(machine: &InspectedHost) -> Option<&str> {
 }
 
 /// Plans the requested or unfinished network change, and records the tunnel's ports for each target.
-pub(crate) fn plan(layout: &mut Layout, wanted: Option<&Wanted>) {
+pub(crate) fn plan(layout: &mut Layout, wanted: Option<&NetworkOptions>) {
     let stored = layout.store.network.clone();
     let planned = match (wanted, &stored) {
         (Some(wanted), Some(stored)) => change(layout, wanted, stored),
         (Some(wanted), None) => {
-            wanted.new_config(wanted.network.unwrap_or(checks::any_network()), None).map(|text| {
-                layout.findings.extend(lacking(layout, None, &text));
+            wanted.new_config(wanted.network.unwrap_or(checks::placeholder_network()), None).map(|text| {
+                layout.findings.extend(check_requirements(layout, None, &text));
                 None
             })
         }
@@ -43,9 +43,15 @@ pub(crate) fn plan(layout: &mut Layout, wanted: Option<&Wanted>) {
         Err(error) => layout.findings.push(Finding::problem("network", "every host", with_causes(&error))),
     }
     let ports_of = |text: &str| {
-        let udp = |wrapping| if let Wrapping::Udp(port) = wrapping { Some(Port::Udp(port)) } else { None };
+        let udp =
+            |wrapping| if let Encapsulation::Udp(port) = wrapping { Some(Port::Udp(port)) } else { None };
         Some(
-            NetworkConfig::parse(text).ok()?.wrappings().into_iter().filter_map(udp).collect::<BTreeSet<_>>(),
+            NetworkConfig::parse(text)
+                .ok()?
+                .encapsulations()
+                .into_iter()
+                .filter_map(udp)
+                .collect::<BTreeSet<_>>(),
         )
     };
     let text = layout.change.as_ref().map(|change| &change.wanted).or(stored.as_ref());
@@ -57,10 +63,10 @@ pub(crate) fn plan(layout: &mut Layout, wanted: Option<&Wanted>) {
     }
 }
 
-fn change(layout: &mut Layout, wanted: &Wanted, stored: &str) -> Result<Option<Change>> {
-    let before: Option<Before> =
+fn change(layout: &mut Layout, wanted: &NetworkOptions, stored: &str) -> Result<Option<Change>> {
+    let before: Option<RollbackPoint> =
         layout.store.network_before.as_deref().and_then(|json| serde_json::from_str(json).ok());
-    if layout.status != Status::Working || *wanted == Wanted::default() && before.is_none() {
+    if layout.status != Status::Working || *wanted == NetworkOptions::default() && before.is_none() {
         return Ok(None);
     }
     let edited = wanted.applied_to(stored)?;
@@ -69,9 +75,9 @@ fn change(layout: &mut Layout, wanted: &Wanted, stored: &str) -> Result<Option<C
     let others: Vec<&str> =
         layout.targets.iter().filter_map(|it| in_use(&it.machine)).filter(|its| *its != text).collect();
     // `--network` alone only identifies the cluster, and requests no change.
-    let is_named = Wanted { network: None, ..wanted.clone() } != Wanted::default();
-    if text == stored && before.is_none() && (others.is_empty() || !is_named) {
-        let found = if is_named { lacking(layout, Some(text), text) } else { Vec::new() };
+    let is_requested = NetworkOptions { network: None, ..wanted.clone() } != NetworkOptions::default();
+    if text == stored && before.is_none() && (others.is_empty() || !is_requested) {
+        let found = if is_requested { check_requirements(layout, Some(text), text) } else { Vec::new() };
         layout.findings.extend(found);
         return Ok(None);
     }
@@ -83,32 +89,33 @@ fn change(layout: &mut Layout, wanted: &Wanted, stored: &str) -> Result<Option<C
         "the hosts encrypt their traffic, but the config in the store no longer enables encryption: add --encrypt or --no-encrypt"
     );
     let tunnel = |config: &NetworkConfig| {
-        (config.backend.lease_type(), config.wrappings().first().copied(), config.backend.vni())
+        (config.backend.lease_type(), config.encapsulations().first().copied(), config.backend.vni())
     };
     let differences = network_config::between(working, text)?;
     let change = Change {
         stored: stored.to_owned(),
         wanted: text.to_owned(),
         working: working.to_owned(),
-        is_at_once: others
+        restarts_all_at_once: others
             .iter()
             .chain([&working])
             .any(|its| NetworkConfig::parse(its).is_ok_and(|its| tunnel(&its) != tunnel(&new))),
-        concerns_containers: differences.restarts_containers,
+        affects_containers: differences.restarts_containers,
         lines: differences.changes,
         added_ipv6: new.ipv6.map(|(network, _)| network).filter(|_| old.ipv6.is_none()),
         ends_encryption,
         isolation: (new.is_isolated && !old.is_isolated).then(Vec::new),
         before: before.clone(),
     };
-    let found = [lacking(layout, Some(&change.working), text), obstacles(layout, &change, wanted)].concat();
+    let found =
+        [check_requirements(layout, Some(&change.working), text), blockers(layout, &change, wanted)].concat();
     layout.findings.extend(found);
     Ok(Some(change))
 }
 
 /// Reports the hosts that lack the WireGuard or IPv6 support that the `new` config needs. Skips hosts that
 /// already run an `old` config with the same requirement.
-fn lacking(layout: &Layout, old: Option<&str>, new: &str) -> Vec<Finding> {
+fn check_requirements(layout: &Layout, old: Option<&str>, new: &str) -> Vec<Finding> {
     let needs = |text: &str| {
         let config = NetworkConfig::parse(text).ok();
         let only_ipv6 =
@@ -116,28 +123,28 @@ fn lacking(layout: &Layout, old: Option<&str>, new: &str) -> Vec<Finding> {
         config.map_or([false; 2], |config| [config.backend.is_encrypted(), only_ipv6(&config)])
     };
     let (had, needed) = (old.map_or([false; 2], needs), needs(new));
-    let of = |at: usize| {
+    let hosts_to_check = |at: usize| {
         let mut hosts = layout.machines();
         hosts.retain(|(_, machine)| needed[at] && !(had[at] && machine.runs("overlayd")));
         hosts
     };
-    [checks::encryption(&of(0)), checks::ipv6(&of(1))].concat()
+    [checks::encryption(&hosts_to_check(0)), checks::ipv6(&hosts_to_check(1))].concat()
 }
 
-fn obstacles(layout: &Layout, change: &Change, wanted: &Wanted) -> Vec<Finding> {
+fn blockers(layout: &Layout, change: &Change, wanted: &NetworkOptions) -> Vec<Finding> {
     let mut found = Vec::new();
     for entry in layout.roster.hosts.iter().filter(|entry| layout.target(entry.id).is_none()) {
         let text = "it is unreachable, so it would keep the old network until its overlayd restarts. If it is off, add --ignore login";
         found.push(Finding::problem("login", &entry.host.name, text));
     }
     for (host, machine) in layout.machines() {
-        if machine.facts.weft.backup_timer.is_none() && !machine.lacks_programs() {
+        if machine.facts.weft.backup_timer.is_none() && !machine.needs_binaries() {
             let text = "its binaries cannot roll back a network change: run `cli cluster upgrade` first";
             found.push(Finding::problem("version", &host.name, text));
         }
         let own = files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), "FLANNELD_DATAPATH");
         if wanted.datapath.is_some() && own.is_some_and(|own| !own.is_empty()) {
-            found.push(Finding::note(
+            found.push(Finding::warning(
                 "network",
                 &host.name,
                 format!("it keeps the FLANNELD_DATAPATH of its {}", files::OVERLAYD_ENV),
@@ -145,7 +152,7 @@ fn obstacles(layout: &Layout, change: &Change, wanted: &Wanted) -> Vec<Finding> 
         }
         if let Some(docker) = machine.facts.docker.as_ref().filter(|_| change.added_ipv6.is_some())
             && let (Setup::DropIns(_), Setup::Impossible(why)) =
-                (Setup::of(docker, ""), Setup::of(docker, "FLANNEL_IPV6_SUBNET=new"))
+                (Setup::determine(docker, ""), Setup::determine(docker, "FLANNEL_IPV6_SUBNET=new"))
         {
             found.push(Finding::problem("docker", &host.name, why));
         }
@@ -155,12 +162,12 @@ fn obstacles(layout: &Layout, change: &Change, wanted: &Wanted) -> Vec<Finding> 
 
 /// Warns of an unfinished network change, and of hosts whose running config differs from the stored one. `up`
 /// does not fix the latter unless a network flag is given.
-pub(crate) fn notes(layout: &Layout) -> Vec<Finding> {
+pub(crate) fn warnings(layout: &Layout) -> Vec<Finding> {
     if layout.change.is_some() || layout.store.network.is_none() {
         return Vec::new();
     }
     if layout.store.network_before.is_some() {
-        return vec![Finding::note(
+        return vec![Finding::warning(
             "network",
             "every host",
             "a network change is not finished: run `cli cluster up`",
@@ -169,12 +176,12 @@ pub(crate) fn notes(layout: &Layout) -> Vec<Finding> {
     let text = "its overlayd runs with another network config than the store has: `cli overlay config` shows that, and a restart applies it";
     let differs = |machine| in_use(machine).is_some_and(|its| Some(its) != layout.store.network.as_deref());
     let hosts = layout.machines().into_iter().filter(|(_, machine)| differs(*machine));
-    hosts.map(|(host, _)| Finding::note("network", &host.name, text)).collect()
+    hosts.map(|(host, _)| Finding::warning("network", &host.name, text)).collect()
 }
 
 /// The output of `cli ping-mesh -o json`.
 #[derive(Debug, Default, Deserialize)]
-pub(crate) struct Mesh {
+pub(crate) struct MeshReport {
     paths: Vec<ProbedPath>,
     pub(crate) problems: Vec<String>,
 }
@@ -194,22 +201,26 @@ pub(crate) enum Verdict {
     Broken,
 }
 
-impl Mesh {
+impl MeshReport {
     pub(crate) fn faulty(&self) -> impl Iterator<Item = Path> {
         self.paths.iter().filter(|path| path.status != "reached").map(|path| (path.from, path.to))
     }
 
     /// Marks the paths on which only IPv6 fails as working.
-    pub(crate) fn pass_over_ipv6(&mut self) {
+    pub(crate) fn ignore_ipv6_faults(&mut self) {
         for path in self.paths.iter_mut().filter(|path| path.fault.as_deref() == Some("ipv6")) {
             "reached".clone_into(&mut path.status);
         }
     }
 
     /// Returns the overall result for the paths that `is_relevant` selects.
-    pub(crate) fn verdict(&self, counts: impl Fn(Path) -> bool) -> Verdict {
-        let found =
-            || self.paths.iter().filter(|path| counts((path.from, path.to))).map(|path| path.status.as_str());
+    pub(crate) fn verdict(&self, is_relevant: impl Fn(Path) -> bool) -> Verdict {
+        let found = || {
+            self.paths
+                .iter()
+                .filter(|path| is_relevant((path.from, path.to)))
+                .map(|path| path.status.as_str())
+        };
         if found().any(|status| ["unreachable", "not probed"].contains(&status)) {
             Verdict::Broken
         } else if self.paths.is_empty() || found().any(|status| status != "reached") {

@@ -3,26 +3,26 @@
 
 use std::fmt::Write as _;
 
-use cli_common::hosts::{self, Entry, Host, Leaver};
+use cli_common::hosts::{self, Entry, Host, LeavingHost};
 use overlay_api::{config::network::NetworkConfig, wire::env::SubnetFile};
 use overlay_types::Subnet;
 
 use super::{
+    dns::{self, Scope},
     docker,
     dockerd::{self, Setup},
     finding::Finding,
     inspected::InspectedHost,
     layout::{Layout, Status},
-    names::{self, Scope},
+    maintenance::{self, MaintenanceOptions},
     ports,
     recognize::{Machine, member_on},
     target::{Target, Work},
     tunnel,
-    upkeep::{self, Offer},
 };
 use crate::cluster::protocol::{
     files,
-    wire::{Docker, Opening, Port},
+    wire::{AllowRule, Docker, Port},
 };
 
 /// The version of this binary, and of the binaries that it installs.
@@ -35,22 +35,22 @@ pub(crate) struct OptionalFeatures {
     /// The choice of `--metrics` or `--no-metrics`, if either was given.
     pub(crate) metrics: Option<bool>,
     /// Whether worker hosts (hosts without a store member) get restricted certificates.
-    pub(crate) limits: bool,
+    pub(crate) restrict_workers: bool,
     /// The hosts on which DNS is set up.
     pub(crate) scope: Scope,
     /// Whether existing hosts get these features too. If not, only joining hosts do, because an admin may
     /// have declined them for the others.
-    pub(crate) to_all: bool,
+    pub(crate) include_existing_hosts: bool,
 }
 
 /// Compares each target with its desired state, and sets its `work` to the difference.
 pub(crate) fn assign_work(layout: &mut Layout, features: OptionalFeatures) {
     layout.targets.append(&mut layout.other_members);
-    let of = |target| match layout.status {
+    let work_for = |target| match layout.status {
         Status::Stopped => restart_work(layout, target),
         Status::Missing | Status::Working => completion_work(layout, target, features),
     };
-    let all: Vec<Work> = layout.targets.iter().map(of).collect();
+    let all: Vec<Work> = layout.targets.iter().map(work_for).collect();
     for (target, work) in layout.targets.iter_mut().zip(all) {
         target.work = work;
     }
@@ -58,7 +58,7 @@ pub(crate) fn assign_work(layout: &mut Layout, features: OptionalFeatures) {
 
 /// Adds the required firewall rules to each target's work. Without `may_open`, returns warnings with the
 /// commands to run instead. `networks` are the container networks.
-pub(crate) fn assign_openings(
+pub(crate) fn assign_firewall_rules(
     layout: &mut Layout,
     networks: &[Subnet],
     may_open: bool,
@@ -71,31 +71,33 @@ pub(crate) fn assign_openings(
     {
         let Some(firewall) = machine.facts.firewall else { continue };
         let opened = &machine.facts.opened;
-        let mut more = Vec::from_iter(added.map(Opening::Network));
+        let mut more = Vec::from_iter(added.map(AllowRule::Network));
         // The port of a running tunnel cannot be probed. If an earlier command opened a tunnel port here,
         // open the configured ports too.
-        if opened.iter().any(|opening| matches!(opening, Opening::Port(Port::Udp(_)))) {
-            more.extend(machine.tunnel_ports.ports.iter().copied().map(Opening::Port));
+        if opened.iter().any(|opening| matches!(opening, AllowRule::Port(Port::Udp(_)))) {
+            more.extend(machine.tunnel_ports.ports.iter().copied().map(AllowRule::Port));
         }
-        if metrics || work.upkeep.opens_metrics {
+        if metrics || work.maintenance.enables_metrics {
             more.extend(
-                upkeep::metrics_ports(host, machine).into_iter().map(|port| Opening::Port(Port::Tcp(port))),
+                maintenance::metrics_ports(host, machine)
+                    .into_iter()
+                    .map(|port| AllowRule::Port(Port::Tcp(port))),
             );
         }
-        if machine.opens.is_some() {
-            work.open = ports::openings(&ports::of(host, machine), networks);
+        if machine.firewall_to_open.is_some() {
+            work.firewall_rules = ports::allow_rules(&ports::required(host, machine), networks);
         }
-        more.retain(|opening| !opened.contains(opening) && !work.open.contains(opening));
+        more.retain(|opening| !opened.contains(opening) && !work.firewall_rules.contains(opening));
         if may_open {
             // Open the cluster's standard ports last, so that a successful probe of them implies that all
             // rules are in place.
-            work.open.splice(..0, more);
+            work.firewall_rules.splice(..0, more);
         } else if !more.is_empty() {
             let text = format!(
                 "its firewall may block traffic. Add --open-ports, or run there: {}",
-                ports::opening(firewall, &more)
+                ports::allow_command(firewall, &more)
             );
-            found.push(Finding::note("ports", &host.name, text));
+            found.push(Finding::warning("ports", &host.name, text));
         }
     }
     found
@@ -114,8 +116,8 @@ pub(crate) fn assign_docker_restarts(layout: &mut Layout, may_stop: bool, wants_
     let is_changing = layout
         .change
         .as_ref()
-        .is_some_and(|change| change.concerns_containers && change.wanted != change.stored);
-    let is_resumed = layout.change.as_ref().is_some_and(|change| change.concerns_containers);
+        .is_some_and(|change| change.affects_containers && change.wanted != change.stored);
+    let is_resumed = layout.change.as_ref().is_some_and(|change| change.affects_containers);
     let mut found = Vec::new();
     for Target { host, machine, work, .. } in
         layout.targets.iter_mut().filter(|_| layout.status == Status::Working)
@@ -127,8 +129,8 @@ pub(crate) fn assign_docker_restarts(layout: &mut Layout, may_stop: bool, wants_
         };
         let lacks_ipv6 = !docker.has_ipv6 && (wants_ipv6 || SubnetFile::parse(subnet_env).has_ipv6());
         let is_late = is_resumed && super::network::in_use(machine) != layout.store.network.as_deref();
-        let is_behind = is_changing || is_late || lacks_ipv6 || dockerd::has_other_mtu(docker, subnet_env);
-        if !is_behind || !matches!(Setup::of(docker, subnet_env), Setup::DropIns(_)) {
+        let is_behind = is_changing || is_late || lacks_ipv6 || dockerd::has_stale_mtu(docker, subnet_env);
+        if !is_behind || !matches!(Setup::determine(docker, subnet_env), Setup::DropIns(_)) {
             continue;
         }
         if may_stop || docker.containers.is_empty() || lacks_ipv6 && wants_ipv6 {
@@ -138,7 +140,7 @@ pub(crate) fn assign_docker_restarts(layout: &mut Layout, may_stop: bool, wants_
             let text = format!(
                 "its containers {lack} when Docker restarts, which stops them: cli cluster up --restart-docker"
             );
-            found.push(Finding::note("docker", &host.name, text));
+            found.push(Finding::warning("docker", &host.name, text));
         }
     }
     found
@@ -146,7 +148,7 @@ pub(crate) fn assign_docker_restarts(layout: &mut Layout, may_stop: bool, wants_
 
 fn missing_certificates(Target { id, host, machine, credentials, .. }: &Target) -> Vec<&'static str> {
     let lacks =
-        |name: &&str| !credentials.fits(name, *id, host.is_store) || machine.file(files::CA).is_none();
+        |name: &&str| !credentials.is_reusable(name, *id, host.is_store) || machine.file(files::CA).is_none();
     files::certificates_of(host).iter().copied().filter(lacks).collect()
 }
 
@@ -154,16 +156,18 @@ fn missing_certificates(Target { id, host, machine, credentials, .. }: &Target) 
 /// could form a second, empty store.
 fn restart_work(layout: &Layout, target: &Target) -> Work {
     let Target { id, machine, .. } = target;
-    let founders_of = |inspected: &InspectedHost| {
+    let initial_members_of = |inspected: &InspectedHost| {
         let machine = layout.survey.machines.iter().find(|machine| machine.inspected.ssh == inspected.ssh);
-        machine.map(Machine::founders).unwrap_or_default()
+        machine.map(Machine::initial_members).unwrap_or_default()
     };
     // All initial members get their settings before the first one starts, so an interrupted bootstrap can
     // resume if most of them agree.
-    let founders = founders_of(machine);
-    let agreeing = layout.targets.iter().filter(|other| founders_of(&other.machine) == founders).count();
-    let may_found = !layout.has_worked() && !founders.is_empty() && 2 * agreeing > founders.len();
-    if !machine.has_data() && !may_found {
+    let initial_members = initial_members_of(machine);
+    let agreeing =
+        layout.targets.iter().filter(|other| initial_members_of(&other.machine) == initial_members).count();
+    let may_bootstrap =
+        !layout.has_worked() && !initial_members.is_empty() && 2 * agreeing > initial_members.len();
+    if !machine.has_data() && !may_bootstrap {
         return Work::default();
     }
     if layout.roster.entry(*id).is_none() {
@@ -171,7 +175,7 @@ fn restart_work(layout: &Layout, target: &Target) -> Work {
         return Work { start_store: !machine.runs("store"), ..Work::default() };
     }
     Work {
-        install: machine.lacks_programs(),
+        install: machine.needs_binaries(),
         certificates: missing_certificates(target),
         start_store: !machine.runs("store"),
         ..Work::default()
@@ -179,13 +183,13 @@ fn restart_work(layout: &Layout, target: &Target) -> Work {
 }
 
 /// Returns whether this is a worker host whose certificate has more permissions than it needs.
-pub(crate) fn is_unlimited(layout: &Layout, Target { host, machine, credentials, .. }: &Target) -> bool {
+pub(crate) fn is_overprivileged(layout: &Layout, Target { host, machine, credentials, .. }: &Target) -> bool {
     let setting =
         |name| machine.file(files::OVERLAYD_ENV).and_then(|settings| files::variable(settings, name));
     // The store restricts worker certificates to the v3 keys under the default network prefix.
     let is_usual = !layout.store.is_network_v2
         && setting("FLANNELD_ETCD_PREFIX").is_none_or(|prefix| prefix == hosts::NETWORK_PREFIX);
-    !host.is_store && !credentials.is_limited() && is_usual
+    !host.is_store && !credentials.is_restricted() && is_usual
 }
 
 /// Returns the work that brings a host to its desired state, when the store has a quorum or does not exist
@@ -193,21 +197,23 @@ pub(crate) fn is_unlimited(layout: &Layout, Target { host, machine, credentials,
 fn completion_work(
     layout: &Layout,
     target: &Target,
-    OptionalFeatures { backups, metrics, limits, scope, to_all }: OptionalFeatures,
+    OptionalFeatures { backups, metrics, restrict_workers, scope, include_existing_hosts }: OptionalFeatures,
 ) -> Work {
     let Target { id, host, machine, credentials, .. } = target;
     let all = layout.roster.list();
     let can_revoke = !layout.store.has_old_member();
     // A host whose setup is unfinished has an empty host list, and counts as joining.
-    let is_offered = to_all || hosts::readable(machine.facts.weft.file(files::HOSTS)).is_empty();
-    let scope = if is_offered { scope } else { scope.as_chosen(machine) };
-    let limit =
-        limits && is_unlimited(layout, target) && (can_revoke && is_offered || !credentials.has("overlay"));
+    let is_offered =
+        include_existing_hosts || hosts::parse_lenient(machine.facts.weft.file(files::HOSTS)).is_empty();
+    let scope = if is_offered { scope } else { scope.without_new_features(machine) };
+    let restrict = restrict_workers
+        && is_overprivileged(layout, target)
+        && (can_revoke && is_offered || !credentials.has("overlay"));
     let keys = layout.roster.entry(*id).map(|entry| entry.keys.clone()).unwrap_or_default();
-    let has_old_keys = if limit {
+    let has_old_keys = if restrict {
         !keys.is_empty()
     } else {
-        credentials.is_limited() && !keys.is_subset(&credentials.keys())
+        credentials.is_restricted() && !keys.is_subset(&credentials.keys())
     };
     let revoke_old_keys = has_old_keys && can_revoke && !host.is_store;
 
@@ -220,24 +226,26 @@ fn completion_work(
         None => false,
     };
     let crl = newest_crl(layout.targets.iter().map(|target| &target.machine));
-    let names = names::Work::new(machine, scope);
+    let dns = dns::Work::new(machine, scope);
     let is_joining =
         !machine.runs("overlayd") && machine.file(files::SUBNET_ENV).is_none() || host.is_store && !is_member;
-    let offer = Offer {
+    let options = MaintenanceOptions {
         backups: backups && (is_offered || !is_member),
         // Enabling compaction restarts the member, which could lose quorum unless all members are healthy.
-        compaction: to_all && is_member && layout.store.members.iter().all(|member| member.is_serving),
+        compaction: include_existing_hosts
+            && is_member
+            && layout.store.members.iter().all(|member| member.is_serving),
         metrics: metrics
-            .or((is_joining && layout.targets.iter().any(|it| upkeep::has_metrics(&it.machine)))
+            .or((is_joining && layout.targets.iter().any(|it| maintenance::has_metrics(&it.machine)))
                 .then_some(true)),
     };
-    let upkeep = upkeep::Work::new(host, machine, offer);
+    let maintenance = maintenance::Work::new(host, machine, options);
     Work {
-        open: Vec::new(),
-        put_aside: machine.is_former,
-        install: machine.lacks_programs(),
-        certificates: if limit { vec!["overlay"] } else { missing_certificates(target) },
-        limit,
+        firewall_rules: Vec::new(),
+        move_aside: machine.has_stale_files,
+        install: machine.needs_binaries(),
+        certificates: if restrict { vec!["overlay"] } else { missing_certificates(target) },
+        restrict,
         revoke_old_keys,
         new_member: host.is_store && !is_member,
         retire_member: layout.status == Status::Working
@@ -247,14 +255,15 @@ fn completion_work(
         start_store: host.is_store && is_member && !runs,
         settings: lacks_endpoints(target, &all)
             || lacks_cni(machine)
-            || names.serve
-            || !upkeep.overlayd.is_empty()
-            || tunnel::is_to_change(host, &machine.facts),
-        list: machine.file(files::HOSTS) != Some(&hosts::print(&all)) || machine.file(files::CRL) != crl,
+            || dns.serve
+            || !maintenance.overlayd.is_empty()
+            || tunnel::needs_update(host, &machine.facts),
+        update_host_list: machine.file(files::HOSTS) != Some(&hosts::print(&all))
+            || machine.file(files::CRL) != crl,
         start_overlayd: !machine.runs("overlayd"),
-        docker: docker::Work::new(machine, names.settings),
-        names,
-        upkeep,
+        docker: docker::Work::new(machine, dns.settings),
+        dns,
+        maintenance,
     }
 }
 
@@ -310,7 +319,7 @@ fn summary(
     let has_member =
         member_on(machine, Some(host), &layout.store).is_some_and(|member| !member.name.is_empty());
     let steps = [
-        (work.put_aside, "move aside the files from its earlier cluster membership".to_owned()),
+        (work.move_aside, "move aside the files from its earlier cluster membership".to_owned()),
         (work.install, format!("install Weft {VERSION}")),
         (work.new_member && machine.has_data(), "move aside the data of its earlier member".to_owned()),
         (work.new_member && has_member, "replace its store member with a new one".to_owned()),
@@ -318,19 +327,19 @@ fn summary(
         (work.retire_member, "remove its store member, and move the data aside".to_owned()),
         (work.start_store, "start the store".to_owned()),
         (
-            work.limit && credentials.has("overlay"),
+            work.restrict && credentials.has("overlay"),
             "a new key with only the permissions that overlayd needs (skip with --ignore rights)".to_owned(),
         ),
         (work.revoke_old_keys, "revoke its old key".to_owned()),
         (work.start_overlayd, format!("containers in {network}")),
-        (work.names.is_due() && !work.install, work.names.in_words().to_owned()),
+        (work.dns.is_due() && !work.install, work.dns.describe().to_owned()),
     ];
     let mut parts: Vec<String> =
         steps.into_iter().filter_map(|(is_due, text)| is_due.then_some(text)).collect();
     if parts.is_empty() && !work.certificates.is_empty() {
         parts.push("new certificates".to_owned());
     }
-    if parts.is_empty() && (work.settings && work.upkeep.overlayd.is_empty() || work.docker.configure) {
+    if parts.is_empty() && (work.settings && work.maintenance.overlayd.is_empty() || work.docker.configure) {
         parts.push("new settings".to_owned());
     }
     parts.join("; ")
@@ -349,22 +358,22 @@ pub(crate) fn stops_containers(layout: &Layout) -> bool {
 /// Whether containers are stopped when this host leaves.
 pub(crate) fn has_containers(target: &Target) -> bool {
     running_docker(target).is_some_and(|docker| !docker.containers.is_empty())
-        || !target.machine.facts.names.podman_containers.is_empty()
+        || !target.machine.facts.dns.podman_containers.is_empty()
 }
 
 /// Describes the changes to the firewall and container runtimes of a departing host.
-pub(crate) fn release_in_words(name: &str, target: &Target) -> String {
-    let docker = running_docker(target).map(|docker| docker::release_in_words(name, docker));
+pub(crate) fn describe_teardown(name: &str, target: &Target) -> String {
+    let docker = running_docker(target).map(|docker| docker::describe_teardown(name, docker));
     let ports = target
         .machine
         .facts
         .firewall
         .map(|_| format!("  {name}: close the ports that --open-ports has opened\n"));
-    ports.unwrap_or_default() + &docker.unwrap_or_default() + &names::release_in_words(name, &target.machine)
+    ports.unwrap_or_default() + &docker.unwrap_or_default() + &dns::describe_teardown(name, &target.machine)
 }
 
 /// Formats the complete plan. Hosts with identical work share one line.
-pub(crate) fn in_words(layout: &Layout, network: &str) -> String {
+pub(crate) fn describe(layout: &Layout, network: &str) -> String {
     let mut text = String::new();
     if layout.roster.hosts.is_empty() {
         text += "  remove the last host, which tears down the cluster. The store's keys become unavailable\n";
@@ -381,9 +390,11 @@ pub(crate) fn in_words(layout: &Layout, network: &str) -> String {
         }
     }
     let summaries = layout.targets.iter().map(|it| (it.host.name.as_str(), summary(layout, it, network)));
-    let upkeep =
-        layout.targets.iter().map(|it| (it.host.name.as_str(), it.work.upkeep.in_words(!it.work.new_member)));
-    for (name, summary) in summaries.chain(upkeep) {
+    let maintenance = layout
+        .targets
+        .iter()
+        .map(|it| (it.host.name.as_str(), it.work.maintenance.describe(!it.work.new_member)));
+    for (name, summary) in summaries.chain(maintenance) {
         match groups.iter_mut().find(|(other, _)| *other == summary) {
             _ if summary.is_empty() => {}
             Some((_, names)) => names.push(name),
@@ -397,25 +408,28 @@ pub(crate) fn in_words(layout: &Layout, network: &str) -> String {
         return text + "  when the store works, plan the remaining work\n";
     }
     for Target { host, machine, .. } in &layout.targets {
-        text += &tunnel::in_words(host, &machine.facts);
+        text += &tunnel::describe(host, &machine.facts);
     }
-    for Target { host, machine, work, .. } in layout.targets.iter().filter(|it| !it.work.open.is_empty()) {
+    for Target { host, machine, work, .. } in
+        layout.targets.iter().filter(|it| !it.work.firewall_rules.is_empty())
+    {
         if let Some(firewall) = machine.facts.firewall {
-            let _ = writeln!(text, "  {}: {}", host.name, ports::opening_in_words(firewall, &work.open));
+            let _ =
+                writeln!(text, "  {}: {}", host.name, ports::describe_rules(firewall, &work.firewall_rules));
         }
     }
-    text.extend(layout.change.as_ref().map(super::change::Change::in_words));
+    text.extend(layout.change.as_ref().map(super::change::Change::describe));
     for Target { host, work, .. } in &layout.targets {
-        text += &work.docker.in_words(&host.name);
+        text += &work.docker.describe(&host.name);
     }
-    for Leaver { entry, .. } in &layout.roster.leaving {
-        text += &leaving(layout, entry);
+    for LeavingHost { entry, .. } in &layout.roster.leaving {
+        text += &describe_removal(layout, entry);
     }
     if text.is_empty() { "  every host: update the list of hosts".to_owned() } else { text }
 }
 
 /// Describes the removal of one host.
-fn leaving(layout: &Layout, entry: &Entry) -> String {
+fn describe_removal(layout: &Layout, entry: &Entry) -> String {
     let name = &entry.host.name;
     let reached = layout.departures.iter().find(|target| target.id == entry.id);
     let is_address_reused =
@@ -441,7 +455,7 @@ fn leaving(layout: &Layout, entry: &Entry) -> String {
         ),
     };
     if let Some(target) = reached {
-        text += &release_in_words(name, target);
+        text += &describe_teardown(name, target);
     }
     text
 }

@@ -11,7 +11,7 @@ use overlay_api::wire::mesh;
 use overlay_types::Subnet;
 
 use super::{finding::Finding, inspected::InspectedHost, tunnel::OVERLAY};
-use crate::cluster::protocol::wire::{Firewall, Opening, Port, Reached};
+use crate::cluster::protocol::wire::{AllowRule, Firewall, Port, Reachability};
 
 /// An MTU that nearly every network carries.
 const SAFE_MTU: u16 = 1280;
@@ -23,7 +23,7 @@ pub(crate) const OVERLAYD_METRICS: u16 = 2382;
 pub const METRICS: [Port; 2] = [Port::Tcp(STORE_METRICS), Port::Tcp(OVERLAYD_METRICS)];
 
 /// Returns the ports on this host that other hosts must be able to reach.
-pub(crate) fn of(host: &Host, machine: &InspectedHost) -> Vec<Port> {
+pub(crate) fn required(host: &Host, machine: &InspectedHost) -> Vec<Port> {
     [if host.is_store { &ALL[..2] } else { &[] }, &machine.tunnel_ports.ports].concat()
 }
 
@@ -31,24 +31,24 @@ pub(crate) fn of(host: &Host, machine: &InspectedHost) -> Vec<Port> {
 #[derive(Debug)]
 pub(crate) struct ProbeResult {
     pub(crate) from: String,
-    pub(crate) reached: Reached,
+    pub(crate) reached: Reachability,
 }
 
 impl ProbeResult {
-    pub(crate) fn is_lost_at(&self, host: &Host) -> bool {
+    pub(crate) fn is_blocked_at(&self, host: &Host) -> bool {
         !self.reached.arrives && self.reached.target.address == host.reached_at()
     }
 }
 
 /// Reports blocked ports between hosts, and a small path MTU.
-pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], sent: &[ProbeResult]) -> Vec<Finding> {
-    let mut shut: BTreeMap<(Ipv4Addr, Port), Vec<&str>> = BTreeMap::new();
-    for ProbeResult { from, reached } in sent.iter().filter(|sent| !sent.reached.arrives) {
-        shut.entry((reached.target.address, reached.target.port)).or_default().push(from);
+pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], probes: &[ProbeResult]) -> Vec<Finding> {
+    let mut blocked: BTreeMap<(Ipv4Addr, Port), Vec<&str>> = BTreeMap::new();
+    for ProbeResult { from, reached } in probes.iter().filter(|probes| !probes.reached.arrives) {
+        blocked.entry((reached.target.address, reached.target.port)).or_default().push(from);
     }
     // Ports of one host that are blocked for the same senders share a finding.
     let mut together: BTreeMap<(Ipv4Addr, Vec<&str>), Vec<Port>> = BTreeMap::new();
-    for ((address, port), from) in shut {
+    for ((address, port), from) in blocked {
         together.entry((address, from)).or_default().push(port);
     }
     let found = together.into_iter().filter_map(|((address, from), ports)| {
@@ -62,9 +62,9 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], sent: &[ProbeResult]) 
             return Some(Finding::problem("ports", name, text));
         }
         let them = if ports.len() == 1 { "it" } else { "them" };
-        let open = match inspected.facts.firewall.filter(|_| inspected.opens.is_none()) {
+        let open = match inspected.facts.firewall.filter(|_| inspected.firewall_to_open.is_none()) {
             Some(firewall) => {
-                let command = opening(firewall, &openings(&ports, &[]));
+                let command = allow_command(firewall, &allow_rules(&ports, &[]));
                 format!("`cli cluster up --open-ports` opens {them}, or on {name}: {command}")
             }
             None => {
@@ -74,23 +74,23 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], sent: &[ProbeResult]) 
         let text = format!("{} of {address} cannot be reached from {}. {open}", list(&ports), from.join(", "));
         Some(Finding::problem("ports", name, text))
     });
-    let short = path_mtu(sent).map(|mtu| {
+    let small_mtu = path_mtu(probes).map(|mtu| {
         let text = format!(
             "packets larger than {mtu} bytes are dropped between the hosts, so containers get a smaller MTU"
         );
-        Finding::note("length", "all hosts", text)
+        Finding::warning("length", "all hosts", text)
     });
-    found.chain(hanging(hosts, sent)).chain(short).collect()
+    found.chain(mtu_black_holes(hosts, probes)).chain(small_mtu).collect()
 }
 
 /// Reports hosts behind an MTU black hole. Lowering the overlay's MTU does not help the store's own TCP connections.
-fn hanging(hosts: &[(&Host, &InspectedHost)], sent: &[ProbeResult]) -> Vec<Finding> {
+fn mtu_black_holes(hosts: &[(&Host, &InspectedHost)], probes: &[ProbeResult]) -> Vec<Finding> {
     let mut pairs: Vec<[&str; 2]> = Vec::new();
-    for ProbeResult { from, reached } in sent.iter().filter(|sent| sent.reached.hangs) {
+    for ProbeResult { from, reached } in probes.iter().filter(|probes| probes.reached.hangs) {
         let to = hosts.iter().find(|(host, _)| host.reached_at() == reached.target.address);
         pairs.extend(to.map(|(to, _)| [from.as_str(), to.name.as_str()]));
     }
-    let mtu = path_mtu(sent).unwrap_or(SAFE_MTU);
+    let mtu = path_mtu(probes).unwrap_or(SAFE_MTU);
     let mut found = Vec::new();
     // TCP uses the smaller MTU of its two ends, so it is enough to fix the hosts that occur in the most pairs.
     while let Some((Host { name, address, .. }, inspected)) = hosts
@@ -112,45 +112,50 @@ fn hanging(hosts: &[(&Host, &InspectedHost)], sent: &[ProbeResult]) -> Vec<Findi
 }
 
 /// Returns the smallest path MTU between two hosts, if it is below the MTU of their interfaces. A new network gets this MTU.
-pub(crate) fn path_mtu(sent: &[ProbeResult]) -> Option<u16> {
-    sent.iter().filter_map(|sent| sent.reached.longest).min()
+pub(crate) fn path_mtu(probes: &[ProbeResult]) -> Option<u16> {
+    probes.iter().filter_map(|probes| probes.reached.longest).min()
 }
 
 /// Returns the firewall rules for these ports and the container `networks`. The ports come last, so that open
 /// ports imply that all rules are in place.
-pub(crate) fn openings(ports: &[Port], networks: &[Subnet]) -> Vec<Opening> {
-    networks.iter().copied().map(Opening::Network).chain(ports.iter().copied().map(Opening::Port)).collect()
+pub(crate) fn allow_rules(ports: &[Port], networks: &[Subnet]) -> Vec<AllowRule> {
+    networks
+        .iter()
+        .copied()
+        .map(AllowRule::Network)
+        .chain(ports.iter().copied().map(AllowRule::Port))
+        .collect()
 }
 
 /// Returns the commands that permanently add a firewall rule, or remove it if `is_open` is false. No argument
 /// contains a space.
-pub fn commands(firewall: Firewall, opening: Opening, is_open: bool) -> Vec<String> {
+pub fn commands(firewall: Firewall, opening: AllowRule, is_open: bool) -> Vec<String> {
     let (ufw, change) = if is_open { ("ufw allow", "add") } else { ("ufw delete allow", "remove") };
     // Change both the permanent and the runtime config. A reload would drop runtime changes made by others.
     let twice = |change| vec![format!("firewall-cmd --permanent {change}"), format!("firewall-cmd {change}")];
     match (firewall, opening) {
-        (Firewall::Ufw, Opening::Port(port)) => vec![format!("{ufw} {port}")],
+        (Firewall::Ufw, AllowRule::Port(port)) => vec![format!("{ufw} {port}")],
         // Where `cli ping-mesh` cannot send as a container, it probes overlayd itself, through the tunnel.
-        (Firewall::Ufw, Opening::Network(it)) => {
+        (Firewall::Ufw, AllowRule::Network(it)) => {
             vec![format!("{ufw} from {it} to any port {} proto udp", mesh::PORT)]
         }
-        (Firewall::Firewalld, Opening::Port(port)) => twice(format!("--{change}-port={port}")),
+        (Firewall::Firewalld, AllowRule::Port(port)) => twice(format!("--{change}-port={port}")),
         // Without this rule, firewalld would reject container traffic.
-        (Firewall::Firewalld, Opening::Network(it)) => {
+        (Firewall::Firewalld, AllowRule::Network(it)) => {
             twice(format!("--zone=trusted --{change}-source={it}"))
         }
     }
 }
 
 /// Returns one shell command line that adds these rules, for the operator to run.
-pub(crate) fn opening(firewall: Firewall, openings: &[Opening]) -> String {
+pub(crate) fn allow_command(firewall: Firewall, openings: &[AllowRule]) -> String {
     let commands = openings.iter().flat_map(|it| commands(firewall, *it, true));
     commands.collect::<Vec<_>>().join(" && ")
 }
 
 /// Describes these firewall rules for the printed plan.
-pub(crate) fn opening_in_words(firewall: Firewall, openings: &[Opening]) -> String {
-    let port = |opening: &Opening| if let Opening::Port(port) = opening { Some(*port) } else { None };
+pub(crate) fn describe_rules(firewall: Firewall, openings: &[AllowRule]) -> String {
+    let port = |opening: &AllowRule| if let AllowRule::Port(port) = opening { Some(*port) } else { None };
     let ports: Vec<Port> = openings.iter().filter_map(port).collect();
     let (name, network) = match firewall {
         Firewall::Ufw => ("ufw", ports.is_empty().then_some("let the probes of `cli ping-mesh` through ufw")),
@@ -170,10 +175,10 @@ fn list(ports: &[Port]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::protocol::wire::Target;
+    use crate::cluster::protocol::wire::ProbeTarget;
 
     #[test]
-    fn shut_ports_are_named_once_with_all_who_need_them() {
+    fn blocked_ports_are_reported_once_with_all_senders() {
         let (name, address) = ("web1".to_owned(), Ipv4Addr::new(10, 0, 0, 1));
         let host = Host { ssh: name.clone(), name, address, public: None, is_store: true };
         let mut inspected = InspectedHost::default();
@@ -188,7 +193,7 @@ mod tests {
         ]
         .map(|(from, port, arrives, longest)| ProbeResult {
             from: from.to_owned(),
-            reached: Reached { target: Target { address, port }, arrives, longest, hangs: false },
+            reached: Reachability { target: ProbeTarget { address, port }, arrives, longest, hangs: false },
         });
         let found = findings(&[(&host, &inspected)], &sent);
         assert_eq!(found.iter().map(|finding| finding.check).collect::<Vec<_>>(), ["ports", "length"]);
@@ -200,12 +205,12 @@ mod tests {
         );
         assert_eq!((path_mtu(&sent), path_mtu(&sent[..3])), (Some(1400), None));
         // Once the ports have been opened in ufw, the advice no longer suggests that.
-        inspected.opens = inspected.facts.firewall;
+        inspected.firewall_to_open = inspected.facts.firewall;
         assert!(findings(&[(&host, &inspected)], &sent)[0].text.ends_with("whatever is between the hosts"));
     }
 
     #[test]
-    fn of_hosts_that_lose_long_packets_the_one_is_named_that_mends_most() {
+    fn mtu_black_hole_is_reported_for_the_host_on_most_failing_paths() {
         let hosts = [1, 2, 3].map(|last| {
             let name = format!("web{last}");
             Host {
@@ -217,10 +222,10 @@ mod tests {
             }
         });
         let sent = [(0, 1), (1, 0), (2, 1), (1, 2)].map(|(from, to): (usize, usize)| {
-            let target = Target { address: hosts[to].address, port: Port::Tcp(2380) };
+            let target = ProbeTarget { address: hosts[to].address, port: Port::Tcp(2380) };
             ProbeResult {
                 from: hosts[from].name.clone(),
-                reached: Reached { target, arrives: true, longest: None, hangs: true },
+                reached: Reachability { target, arrives: true, longest: None, hangs: true },
             }
         });
         let inspected = InspectedHost::default();
@@ -237,10 +242,10 @@ mod tests {
     }
 
     #[test]
-    fn firewalld_is_changed_for_now_and_for_good_without_a_reload() {
+    fn firewalld_runtime_and_permanent_configs_change_without_a_reload() {
         let network = Subnet::new([172, 17, 0, 0].into(), 16);
         assert_eq!(
-            opening(Firewall::Firewalld, &openings(&[Port::Udp(8472)], network.as_slice())),
+            allow_command(Firewall::Firewalld, &allow_rules(&[Port::Udp(8472)], network.as_slice())),
             "firewall-cmd --permanent --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd --zone=trusted --add-source=172.17.0.0/16 && \
              firewall-cmd --permanent --add-port=8472/udp && firewall-cmd --add-port=8472/udp"
         );

@@ -40,7 +40,7 @@ pub(crate) struct Machine {
     /// Whether the machine was named on the command line.
     pub(crate) is_named: bool,
     /// Whether the machine has the cluster's CA certificate, or a certificate signed by that CA.
-    pub(crate) is_of_cluster: bool,
+    pub(crate) belongs_to_cluster: bool,
 }
 
 /// How a machine relates to this cluster.
@@ -78,7 +78,7 @@ pub(crate) fn leads_to(destination: &str, host: &Host) -> bool {
 }
 
 /// Whether a machine has this host's address. Behind NAT several hosts may share it, so the destination must match too.
-pub(crate) fn is_at(machine: &InspectedHost, host: &Host) -> bool {
+pub(crate) fn has_host_address(machine: &InspectedHost, host: &Host) -> bool {
     machine.facts.addresses.iter().any(|address| address.ip == host.address)
         && (host.public.is_none() || leads_to(&machine.ssh, host))
 }
@@ -106,12 +106,12 @@ pub(crate) fn member_on<'a>(
 impl Machine {
     /// Returns this machine's copy of the list of hosts.
     fn list(&self) -> Vec<Host> {
-        hosts::readable(self.inspected.file(files::HOSTS).unwrap_or_default())
+        hosts::parse_lenient(self.inspected.file(files::HOSTS).unwrap_or_default())
     }
 
     /// Returns the initial members in this machine's `ETCD_INITIAL_CLUSTER`, or an empty list if its member
     /// joined later.
-    pub(crate) fn founders(&self) -> Vec<Host> {
+    pub(crate) fn initial_members(&self) -> Vec<Host> {
         let settings = self.inspected.file(files::STORE_ENV).filter(|_| self.credentials.has("server"));
         let settings =
             settings.filter(|text| files::variable(text, "ETCD_INITIAL_CLUSTER_STATE") == Some("new"));
@@ -146,7 +146,8 @@ impl Machine {
         let mut urls: Vec<String> =
             own.into_iter().flat_map(|urls| urls.split(',')).map(str::to_owned).collect();
         urls.retain(|url| url.starts_with("https://"));
-        let list = Some(self.list()).filter(|list| !list.is_empty()).unwrap_or_else(|| self.founders());
+        let list =
+            Some(self.list()).filter(|list| !list.is_empty()).unwrap_or_else(|| self.initial_members());
         urls.extend(files::client_urls(&list));
         urls.sort();
         urls.dedup();
@@ -155,8 +156,8 @@ impl Machine {
 }
 
 impl Survey {
-    pub(crate) fn has_majority(&self) -> bool {
-        self.store.as_ref().is_some_and(|store| store.has_majority)
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.store.as_ref().is_some_and(|store| store.has_quorum)
     }
 
     /// Whether the command line names this machine, and `weft.hosts` does not.
@@ -165,28 +166,28 @@ impl Survey {
     }
 
     /// Returns the copies of the list on the cluster's hosts. A host gets its copy only once the store works.
-    pub(crate) fn lists(&self) -> Vec<Vec<Host>> {
-        let ours = self.machines.iter().filter(|machine| machine.is_of_cluster);
+    pub(crate) fn host_lists(&self) -> Vec<Vec<Host>> {
+        let ours = self.machines.iter().filter(|machine| machine.belongs_to_cluster);
         ours.map(Machine::list).filter(|list| !list.is_empty()).collect()
     }
 
     /// Returns the public keys of the cluster that was found: those of its CAs and of its hosts.
     pub(crate) fn keys(&self) -> Vec<KeyHash> {
         let mut keys = hosts::keys_in(&self.trusted.pem);
-        let ours = self.machines.iter().filter(|machine| machine.is_of_cluster);
+        let ours = self.machines.iter().filter(|machine| machine.belongs_to_cluster);
         keys.extend(ours.flat_map(|machine| machine.credentials.keys()));
         keys.extend(self.roster.iter().flat_map(|roster| &roster.hosts).flat_map(|entry| &entry.keys));
         keys
     }
 
     /// Returns the store's roster, or else one that is derived from the hosts' files.
-    pub(crate) fn present_roster(&self) -> Roster {
+    pub(crate) fn current_roster(&self) -> Roster {
         self.roster.clone().unwrap_or_else(|| self.roster_from_files())
     }
 
     /// Derives the roster from files. Needed if an earlier release made the cluster, or if the store has never worked or does not answer.
     fn roster_from_files(&self) -> Roster {
-        let lists = self.lists();
+        let lists = self.host_lists();
         let is_member = |host: &Host| {
             self.store
                 .as_ref()
@@ -196,7 +197,7 @@ impl Survey {
             // Until an initial member has started, the operator may still choose different ones.
             let founders =
                 self.machines.iter().filter(|one| one.inspected.has_data() || self.listed.is_empty());
-            self.listed.iter().cloned().chain(founders.flat_map(Machine::founders)).collect()
+            self.listed.iter().cloned().chain(founders.flat_map(Machine::initial_members)).collect()
         } else {
             // A host that was down for a while may still list hosts that are gone, so the majority decides.
             let is_in_most = |host: &Host| {
@@ -209,11 +210,11 @@ impl Survey {
         candidates.extend(self.listed.iter().filter(|host| is_member(host)).cloned());
         let mut list: Vec<Host> = Vec::new();
         for host in candidates {
-            if host.same_among(&list).is_none() {
+            if host.find_duplicate(&list).is_none() {
                 list.push(host);
             }
         }
-        let ours = || self.machines.iter().filter(|machine| machine.is_of_cluster);
+        let ours = || self.machines.iter().filter(|machine| machine.belongs_to_cluster);
         // Only earlier releases write a list of revoked certificates.
         let is_from_earlier_release =
             ours().any(|one| one.credentials.lacks_id() || one.inspected.file(files::CRL).is_some());
@@ -224,8 +225,9 @@ impl Survey {
         let has_unknown_keys = is_from_earlier_release || !lists.is_empty() && !has_only_founders(&entries);
         for entry in &mut entries {
             entry.has_unknown_keys = has_unknown_keys;
-            let id =
-                ours().find(|one| is_at(&one.inspected, &entry.host)).and_then(|one| one.credentials.id());
+            let id = ours()
+                .find(|one| has_host_address(&one.inspected, &entry.host))
+                .and_then(|one| one.credentials.id());
             entry.id = id.unwrap_or(entry.id);
         }
         // A cloned machine has the id of its original, and needs one of its own.
@@ -247,7 +249,7 @@ impl Survey {
             if all[at].relation == Relation::Known && all[at].host.is_none() {
                 let credentials = &all[at].machine.credentials;
                 let host =
-                    roster.hosts.iter().find(|entry| credentials.are_of(entry) && is_free(&all, entry));
+                    roster.hosts.iter().find(|entry| credentials.belong_to(entry) && is_free(&all, entry));
                 all[at].host = host.map(|entry| entry.id);
                 all[at].relation = if host.is_some() { Relation::Known } else { Relation::Copy };
             }
@@ -258,7 +260,8 @@ impl Survey {
                 continue;
             };
             let is_its_place = |host: &Host| {
-                is_at(inspected, host) || *relation == Relation::Blank && leads_to(&inspected.ssh, host)
+                has_host_address(inspected, host)
+                    || *relation == Relation::Blank && leads_to(&inspected.ssh, host)
             };
             let host = roster.hosts.iter().find(|entry| is_its_place(&entry.host) && is_free(&all, entry));
             if host.is_some() && *relation == Relation::Unlisted {
@@ -279,8 +282,9 @@ impl Survey {
     fn classify(&self, machine: &Machine, roster: &Roster) -> Match {
         let Machine { inspected, credentials, .. } = machine;
         let store = self.store.as_ref();
-        let its_own = |entry: &&Entry| credentials.are_of(entry);
-        let at_home = roster.hosts.iter().filter(its_own).find(|entry| is_at(inspected, &entry.host));
+        let its_own = |entry: &&Entry| credentials.belong_to(entry);
+        let at_home =
+            roster.hosts.iter().filter(its_own).find(|entry| has_host_address(inspected, &entry.host));
         let relation = if credentials.is_empty()
             || inspected.file(files::HOSTS).is_none() && !credentials.is_trusted()
         {
@@ -289,7 +293,7 @@ impl Survey {
             Relation::Removed
         } else if at_home.is_some() {
             Relation::Known
-        } else if roster.leaving.iter().any(|leaver| credentials.are_of(&leaver.entry)) {
+        } else if roster.leaving.iter().any(|leaver| credentials.belong_to(&leaver.entry)) {
             Relation::Removed
         } else if roster.hosts.iter().any(|entry| its_own(&entry)) {
             Relation::Known

@@ -4,8 +4,8 @@
 use cli_common::hosts::{Entry, Host};
 use pki::identity::HostId;
 
-use super::{credentials::Credentials, docker, inspected::InspectedHost, names, upkeep};
-use crate::cluster::protocol::wire::Opening;
+use super::{credentials::Credentials, dns, docker, inspected::InspectedHost, maintenance};
+use crate::cluster::protocol::wire::AllowRule;
 
 /// A host of the cluster, with the machine that matches it.
 #[derive(Debug, Clone)]
@@ -45,15 +45,15 @@ impl Target {
 #[expect(clippy::struct_excessive_bools, reason = "each flag is an independent step")]
 pub(crate) struct Work {
     /// Add these rules to the host's firewall.
-    pub(crate) open: Vec<Opening>,
+    pub(crate) firewall_rules: Vec<AllowRule>,
     /// Move aside the files from an earlier cluster.
-    pub(crate) put_aside: bool,
+    pub(crate) move_aside: bool,
     /// Install the binaries, units and users.
     pub(crate) install: bool,
     /// Issue the certificates of these names.
     pub(crate) certificates: Vec<&'static str>,
     /// Generate a new key with a worker certificate, which has only the permissions that overlayd needs.
-    pub(crate) limit: bool,
+    pub(crate) restrict: bool,
     /// Revoke the host's previous keys.
     pub(crate) revoke_old_keys: bool,
     /// Add a member that starts without data.
@@ -65,16 +65,16 @@ pub(crate) struct Work {
     /// Rewrite overlayd's settings.
     pub(crate) settings: bool,
     /// Update the host's copy of the list of hosts, or of an earlier release's CRL.
-    pub(crate) list: bool,
+    pub(crate) update_host_list: bool,
     pub(crate) start_overlayd: bool,
     pub(crate) docker: docker::Work,
-    pub(crate) names: names::Work,
-    pub(crate) upkeep: upkeep::Work,
+    pub(crate) dns: dns::Work,
+    pub(crate) maintenance: maintenance::Work,
 }
 
 impl Work {
     pub(crate) fn restarts_overlayd(&self) -> bool {
-        self.start_overlayd || self.settings || self.limit || self.revoke_old_keys
+        self.start_overlayd || self.settings || self.restrict || self.revoke_old_keys
     }
 
     pub(crate) fn is_done(&self) -> bool {

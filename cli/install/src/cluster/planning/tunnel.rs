@@ -14,9 +14,9 @@ use crate::cluster::protocol::{
     wire::{Facts, Port, Tunnel},
 };
 
-pub(crate) const OVERLAY: Port = Port::Udp(USUAL_TUNNEL);
+pub(crate) const OVERLAY: Port = Port::Udp(DEFAULT_TUNNEL_PORT);
 /// The port of a new network's tunnel.
-pub(crate) const USUAL_TUNNEL: u16 = 8472;
+pub(crate) const DEFAULT_TUNNEL_PORT: u16 = 8472;
 
 /// The ports that the network config gives the tunnel.
 #[derive(Debug, Clone)]
@@ -37,7 +37,7 @@ const PUBLIC_IP: &str = "FLANNELD_PUBLIC_IP";
 
 /// Whether the operator controls overlayd's address: the settings choose another one, or the network has IPv6 and the host's interface does
 /// not.
-pub(crate) fn is_left_alone(host: &Host, facts: &Facts) -> bool {
+pub(crate) fn is_operator_managed(host: &Host, facts: &Facts) -> bool {
     let value =
         |name| files::variable(facts.weft.file(files::OVERLAYD_ENV), name).filter(|value| !value.is_empty());
     let is_other = |name, own: Ipv4Addr| value(name).is_some_and(|value| value.parse() != Ok(own));
@@ -58,7 +58,7 @@ pub(crate) fn lacks_ipv6(host: &Host, facts: &Facts) -> bool {
 
 /// Returns the overlayd variables that select the host's address, unless the operator manages that address.
 pub(crate) fn settings(host: &Host, facts: &Facts) -> Vec<(&'static str, String)> {
-    if is_left_alone(host, facts) {
+    if is_operator_managed(host, facts) {
         return Vec::new();
     }
     let public = host.public.map(|public| (PUBLIC_IP, public.to_string()));
@@ -74,33 +74,33 @@ pub(crate) fn with_address(settings: &str, old: Ipv4Addr, new: Ipv4Addr) -> Stri
 }
 
 /// Returns the address that the tunnel uses, if it differs from the host's recorded address.
-pub(crate) fn other_address(host: &Host, tunnel: Tunnel) -> Option<Ipv4Addr> {
+pub(crate) fn mismatched_address(host: &Host, tunnel: Tunnel) -> Option<Ipv4Addr> {
     let source = tunnel.source.filter(|source| *source != host.address);
     source.or(tunnel.advertised.filter(|advertised| *advertised != host.reached_at()))
 }
 
-fn runs(facts: &Facts) -> bool {
+fn is_overlayd_running(facts: &Facts) -> bool {
     facts.weft.running.iter().any(|service| service == "overlayd")
 }
 
 /// Whether overlayd needs the [`settings`] and a restart. If it already uses the right address without them, it keeps running.
-pub(crate) fn is_to_change(host: &Host, facts: &Facts) -> bool {
-    if runs(facts) {
-        return other_address(host, facts.tunnel).is_some() && !is_left_alone(host, facts);
+pub(crate) fn needs_update(host: &Host, facts: &Facts) -> bool {
+    if is_overlayd_running(facts) {
+        return mismatched_address(host, facts.tunnel).is_some() && !is_operator_managed(host, facts);
     }
     let present = facts.weft.file(files::OVERLAYD_ENV);
     settings(host, facts).iter().any(|(name, value)| files::variable(present, name) != Some(value))
 }
 
 /// Returns the host's line in the plan, if its address is set or changed.
-pub(crate) fn in_words(host: &Host, facts: &Facts) -> String {
-    if !is_to_change(host, facts) {
+pub(crate) fn describe(host: &Host, facts: &Facts) -> String {
+    if !needs_update(host, facts) {
         return String::new();
     }
     let on = interface(host, facts).map_or(String::new(), |name| format!(" on {name}"));
     let nat = host.public.map_or(String::new(), |public| format!(", behind NAT as {public}"));
     let (name, address) = (&host.name, format!("{}{on}{nat}", host.address));
-    match other_address(host, facts.tunnel).filter(|_| runs(facts)) {
+    match mismatched_address(host, facts.tunnel).filter(|_| is_overlayd_running(facts)) {
         Some(other) => format!(
             "  {name}: move the tunnel from {other} to {address}, which interrupts container traffic\n"
         ),
@@ -111,15 +111,15 @@ pub(crate) fn in_words(host: &Host, facts: &Facts) -> String {
 /// Warns if containers' packets use an address that the operator may not expect.
 pub(crate) fn warning(host: &Host, facts: &Facts) -> Option<String> {
     let address = host.reached_at();
-    if runs(facts) {
-        let other = other_address(host, facts.tunnel)?;
-        let cure = if is_left_alone(host, facts) {
+    if is_overlayd_running(facts) {
+        let other = mismatched_address(host, facts.tunnel)?;
+        let fix = if is_operator_managed(host, facts) {
             "The settings in /etc/weft/overlayd.env control this"
         } else {
             "`cli cluster up` changes that"
         };
         return Some(format!(
-            "containers' packets use its address {other}, not {address} of the list of hosts. {cure}"
+            "containers' packets use its address {other}, not {address} of the list of hosts. {fix}"
         ));
     }
     // 100.64.0.0/10 is the shared address space of carrier-grade NAT, which VPNs also use.
@@ -156,25 +156,25 @@ mod tests {
             (host("a 10.0.0.7"), host("a 10.0.0.7 public=198.51.100.7"), Facts::default());
         assert_eq!(settings(&plain, &new), [(IFACE, "10.0.0.7".to_owned())]);
         assert_eq!(settings(&nat, &new)[1], (PUBLIC_IP, "198.51.100.7".to_owned()));
-        assert_eq!(in_words(&nat, &new), "  a: address 10.0.0.7, behind NAT as 198.51.100.7\n");
+        assert_eq!(describe(&nat, &new), "  a: address 10.0.0.7, behind NAT as 198.51.100.7\n");
         assert_eq!(warning(&plain, &new), None);
         assert!(warning(&nat, &new).unwrap().contains("--encrypt"));
     }
 
     #[test]
-    fn a_tunnel_is_moved_only_if_nobody_has_chosen_its_address() {
+    fn tunnel_is_moved_unless_the_operator_chose_its_address() {
         let host = host("a 10.0.0.7");
         let right = running("", "10.0.0.7");
-        assert!(!is_to_change(&host, &right) && warning(&host, &right).is_none());
+        assert!(!needs_update(&host, &right) && warning(&host, &right).is_none());
         // In the second case, an earlier command was interrupted before the restart.
         for settings in ["", "FLANNELD_IFACE=10.0.0.7"] {
             let wrong = running(settings, "203.0.113.114");
-            assert!(in_words(&host, &wrong).contains("move the tunnel from 203.0.113.114 to 10.0.0.7"));
+            assert!(describe(&host, &wrong).contains("move the tunnel from 203.0.113.114 to 10.0.0.7"));
             assert!(warning(&host, &wrong).unwrap().ends_with("`cli cluster up` changes that"));
         }
         for chosen in ["FLANNELD_IFACE=eth2", "FLANNELD_IFACE_REGEX=^192", "FLANNELD_PUBLIC_IP=192.168.0.7"] {
             let own = running(chosen, "192.168.0.7");
-            assert!(!is_to_change(&host, &own) && settings(&host, &own).is_empty(), "{chosen}");
+            assert!(!needs_update(&host, &own) && settings(&host, &own).is_empty(), "{chosen}");
             assert!(warning(&host, &own).unwrap().contains("192.168.0.7, not 10.0.0.7"));
         }
     }

@@ -22,7 +22,7 @@ use crate::cluster::protocol::settings;
 /// The path of the `cli` binary on a host.
 pub const CLI: &str = "/usr/bin/weft-cli";
 /// The binaries in the order of installation. `cli` comes last, because it reports the version of all three.
-pub const PROGRAMS: [&str; 3] = ["/usr/bin/store", "/usr/bin/overlayd", CLI];
+pub const BINARIES: [&str; 3] = ["/usr/bin/store", "/usr/bin/overlayd", CLI];
 /// The store's data.
 pub const DATA: &str = "/var/lib/weft/store";
 
@@ -83,7 +83,7 @@ pub const INSPECTED: [&str; 15] = [
 ];
 
 /// The oldest systemd that supports the units' settings. With an older one, overlayd runs as root.
-pub const SYSTEMD_OF_UNITS: u32 = 245;
+pub const MIN_SYSTEMD_VERSION: u32 = 245;
 
 /// Returns the SHA-256 checksum of a file in hexadecimal.
 pub fn sha256(path: &Path) -> io::Result<String> {
@@ -91,7 +91,7 @@ pub fn sha256(path: &Path) -> io::Result<String> {
     Ok(sum.as_ref().iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}")))
 }
 
-pub(crate) fn settings_of(service: Service) -> &'static str {
+pub(crate) fn env_file(service: Service) -> &'static str {
     match service {
         Service::Store => STORE_ENV,
         Service::Overlayd => OVERLAYD_ENV,
@@ -104,8 +104,8 @@ pub fn certificate(name: &str) -> [String; 2] {
 }
 
 /// Returns the path and contents of each packaged file other than the binaries, for this version of systemd.
-pub(crate) fn of_package(systemd: u32) -> Vec<(&'static str, &'static str)> {
-    let [store, overlayd, filter, names, reader] = if systemd < SYSTEMD_OF_UNITS {
+pub(crate) fn package_files(systemd: u32) -> Vec<(&'static str, &'static str)> {
+    let [store, overlayd, filter, names, reader] = if systemd < MIN_SYSTEMD_VERSION {
         [
             include_str!("../../../../../packaging/older-systemd/store.service"),
             include_str!("../../../../../packaging/older-systemd/overlayd.service"),
@@ -183,7 +183,7 @@ pub fn backup_name(now: OffsetDateTime) -> PathBuf {
 pub const CONFIG_KEY: &str = "/coreos.com/network/config";
 
 /// The store key of the rollback point, which exists while a network change is unfinished.
-pub const BEFORE_KEY: &str = "/weft/network-before";
+pub const ROLLBACK_KEY: &str = "/weft/network-before";
 
 /// Parses the containers' IPv4 network.
 pub(crate) fn ipv4_network(text: &str) -> anyhow::Result<Subnet> {
@@ -318,7 +318,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_network_encrypts_if_it_is_to_and_needs_no_other_port() {
+    fn new_network_uses_the_same_port_with_and_without_encryption() {
         let network = "172.17.0.0/16".parse().unwrap();
         for (encrypt, mtu) in [(true, None), (false, None), (true, Some(1400)), (false, Some(1400))] {
             let text = network_config(network, None, mtu, encrypt);
@@ -331,7 +331,7 @@ mod tests {
                 (
                     config.network,
                     config.backend.is_encrypted(),
-                    config.backend.wrapping(network.family()).port()
+                    config.backend.encapsulation(network.family()).port()
                 ),
                 (network, encrypt, 8472)
             );
@@ -343,7 +343,7 @@ mod tests {
         let [network, ipv6] = ["172.17.0.0/16", "fd00:17::/48"].map(|text| text.parse().unwrap());
         let config = NetworkConfig::parse(&network_config(network, Some(ipv6), None, true)).unwrap();
         assert_eq!((config.network, config.ipv6.unwrap().0), (network, ipv6));
-        assert_eq!(config.backend.wrapping(ipv6.family()).port(), 8472);
+        assert_eq!(config.backend.encapsulation(ipv6.family()).port(), 8472);
         assert_eq!(config.backend.underlays_of_ipv6(), [network.family()]);
         assert_eq!(
             (ipv4_network("172.17.0.0/16").unwrap(), ipv6_network("fd00:17::/48").unwrap()),

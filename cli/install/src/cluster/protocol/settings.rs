@@ -24,7 +24,7 @@ pub struct Settings {
     /// The runtimes that get the network `weft`.
     pub network: Runtimes,
     /// The runtimes whose containers use overlayd as their DNS server.
-    pub names: Runtimes,
+    pub dns: Runtimes,
 }
 
 impl Settings {
@@ -42,7 +42,7 @@ impl Settings {
             }
             Ok(runtimes)
         };
-        Ok(Self { network: runtimes(NETWORK)?, names: runtimes(NAMES)? })
+        Ok(Self { network: runtimes(NETWORK)?, dns: runtimes(NAMES)? })
     }
 
     pub fn render(self) -> String {
@@ -55,7 +55,7 @@ impl Settings {
              # The runtimes that get the network weft.\n{NETWORK}={}\n\
              # Those whose containers ask overlayd for names.\n{NAMES}={}\n",
             list(self.network),
-            list(self.names)
+            list(self.dns)
         )
     }
 }
@@ -81,12 +81,13 @@ impl Layout {
     /// only parsed addresses and the MTU are taken from it.
     pub fn new(settings: Settings, subnet_env: &str) -> Result<Self> {
         let divided = |subnet: Subnet| {
-            let slices = Slices::of(subnet, settings.network).with_context(|| {
+            let slices = Slices::divide(subnet, settings.network).with_context(|| {
                 format!("the subnet {subnet} is too small to share with the network weft: lower SubnetLen in the network config")
             })?;
             anyhow::Ok(DividedSubnet { subnet, slices })
         };
-        let [ipv4, ipv6] = [Family::V4, Family::V6].map(|family| Previous::of(family, subnet_env).subnet);
+        let [ipv4, ipv6] =
+            [Family::V4, Family::V6].map(|family| Previous::parse_family(family, subnet_env).subnet);
         let mtu = SubnetFile::parse(subnet_env).mtu().parse();
         let (ipv4, mtu) =
             ipv4.zip(mtu).context("this host has no IPv4 subnet: see `journalctl -u overlayd`")?;
@@ -117,7 +118,7 @@ impl Layout {
         if let Some(slice) = self.ipv6.and_then(|ipv6| ipv6.slices.docker0) {
             let _ = writeln!(text, "DOCKER_IPV6=--ipv6 --fixed-cidr-v6={slice}");
         }
-        if self.settings.names.docker {
+        if self.settings.dns.docker {
             let _ = writeln!(text, "DOCKER_DNS=--dns={}", self.dns());
         }
         text
@@ -134,15 +135,15 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_read_as_they_are_written() {
+    fn settings_round_trip() {
         let settings = Settings::parse("WEFT_NETWORK=\"podman, docker\"\nWEFT_NAMES=podman").unwrap();
-        assert!(settings.network.docker && settings.names.podman && !settings.names.docker);
+        assert!(settings.network.docker && settings.dns.podman && !settings.dns.docker);
         assert_eq!(Settings::parse(&settings.render()).unwrap(), settings);
         assert!(Settings::parse("WEFT_NAMES=true").unwrap_err().to_string().contains("\"true\""));
     }
 
     #[test]
-    fn docker_gets_its_slices_and_the_server_for_names() {
+    fn docker_gets_its_slices_and_the_dns_server() {
         let subnets = "FLANNEL_SUBNET=10.1.9.1/24\nFLANNEL_IPV6_SUBNET=fd00:0:0:9::1/64";
         assert_eq!(
             layout("WEFT_NETWORK=docker\nWEFT_NAMES=docker", subnets).docker_variables(),

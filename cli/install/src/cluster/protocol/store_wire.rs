@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreState {
     /// Whether a quorum has confirmed this state. Otherwise it is one member's view.
-    pub has_majority: bool,
+    #[serde(rename = "has_majority")]
+    pub has_quorum: bool,
     /// The cluster's list of hosts (the roster), as JSON.
     pub roster: Option<String>,
     /// The roster's modification revision, or 0 if there is none.
@@ -35,13 +36,13 @@ pub struct Member {
     /// Whether it answers linearizable reads, and so has caught up.
     pub is_serving: bool,
     pub is_leader: bool,
-    pub enforces: Enforces,
+    pub enforces: Enforcement,
 }
 
 /// The certificate revocations that a member reports that it enforces.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Enforces {
+pub enum Enforcement {
     /// The member does not respond.
     #[default]
     Unknown,
@@ -114,12 +115,12 @@ impl StoreState {
     }
 
     pub(crate) fn has_old_member(&self) -> bool {
-        self.members.iter().any(|member| member.enforces == Enforces::TooOld)
+        self.members.iter().any(|member| member.enforces == Enforcement::TooOld)
     }
 }
 
 impl Member {
     pub(crate) fn refuses(&self, revocation: &Revocation) -> bool {
-        matches!(&self.enforces, Enforces::Revocations(all) if all.contains(revocation))
+        matches!(&self.enforces, Enforcement::Revocations(all) if all.contains(revocation))
     }
 }

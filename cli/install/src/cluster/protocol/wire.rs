@@ -14,9 +14,9 @@ use super::{checked, store_wire::StoreChange};
 pub const READY: &str = "weft-host 1";
 
 /// The timeout for one step on a host. It allows for an installation on a slow disk.
-pub const STEP: Duration = Duration::from_secs(120);
+pub const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for saving or restoring a backup.
-pub const BACKUP_STEP: Duration = Duration::from_secs(1800);
+pub const BACKUP_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// One of Weft's services on a host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,7 +83,7 @@ pub enum Request {
     /// Generates a private key unless it exists, and creates a signing request for it (PEM).
     Key { path: PathBuf },
     /// Opens the host's firewall permanently (nothing).
-    OpenPorts { firewall: Firewall, openings: Vec<Opening> },
+    OpenPorts { firewall: Firewall, openings: Vec<AllowRule> },
     /// Reverts `OpenPorts`, except for ports that were already open before (`PartialFailures`).
     ClosePorts,
     /// Prints a line on the host's terminal. Used by the installers that `pack` writes (nothing).
@@ -96,7 +96,7 @@ pub enum Request {
     /// Listens on those of these ports that are free, until the next such request (the free ports).
     Answer { ports: Vec<Port> },
     /// Probes each of these ports (`Vec<Reachability>`).
-    Reach { targets: Vec<Target> },
+    Reach { targets: Vec<ProbeTarget> },
     /// Reports the addresses that overlayd uses (`Tunnel`).
     Tunnel,
     /// Configures Docker's unit with the host's subnet. After a restart, verifies that docker0 has it, or
@@ -129,18 +129,20 @@ pub enum Request {
 
 impl Request {
     /// Returns how long to wait for the response.
-    pub(crate) fn limit(&self) -> Duration {
+    pub(crate) fn timeout(&self) -> Duration {
         match self {
-            Self::Restart { limit_s, .. } => Duration::from_secs(limit_s.unwrap_or(0)) + STEP,
+            Self::Restart { limit_s, .. } => Duration::from_secs(limit_s.unwrap_or(0)) + STEP_TIMEOUT,
             // Allow time for containers to stop, and for Docker to start twice.
-            Self::ConfigureDocker { .. } | Self::StartNames { .. } | Self::PutAllAside => 9 * STEP,
+            Self::ConfigureDocker { .. } | Self::StartNames { .. } | Self::PutAllAside => 9 * STEP_TIMEOUT,
             Self::SaveBackup { .. }
             | Self::KeepBackup { .. }
             | Self::OpenBackup { .. }
             | Self::StageBackup { .. }
-            | Self::StartBackups => BACKUP_STEP + STEP,
-            Self::CompleteInstallation { .. } | Self::PutDataAside | Self::Diagnose { .. } => 2 * STEP,
-            _ => STEP,
+            | Self::StartBackups => BACKUP_TIMEOUT + STEP_TIMEOUT,
+            Self::CompleteInstallation { .. } | Self::PutDataAside | Self::Diagnose { .. } => {
+                2 * STEP_TIMEOUT
+            }
+            _ => STEP_TIMEOUT,
         }
     }
 }
@@ -148,7 +150,7 @@ impl Request {
 /// The response to a request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Answer<T> {
+pub enum Response<T> {
     Done(T),
     Failed(#[serde(deserialize_with = "checked::line")] String),
 }
@@ -172,15 +174,15 @@ impl std::fmt::Display for Port {
 
 /// A port to probe on another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Target {
+pub struct ProbeTarget {
     pub address: Ipv4Addr,
     pub port: Port,
 }
 
 /// The result of probing a port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reached {
-    pub target: Target,
+pub struct Reachability {
+    pub target: ProbeTarget,
     pub arrives: bool,
     /// For UDP: the path MTU, if it is below the MTU of the interface.
     #[serde(default, deserialize_with = "checked::mtu")]
@@ -217,11 +219,12 @@ pub struct Facts {
     /// Whether the kernel can limit the memory of containers.
     pub has_memory_limits: bool,
     /// Whether there is `iptables` or `nft`.
-    pub has_packet_filter: bool,
+    #[serde(rename = "has_packet_filter")]
+    pub has_firewall_tool: bool,
     pub firewall: Option<Firewall>,
     /// The rules that `--open-ports` has added to the firewall.
     #[serde(default)]
-    pub opened: Vec<Opening>,
+    pub opened: Vec<AllowRule>,
     /// Weft's binaries whose labels differ from the policy, if `SELinux` enforces one.
     #[serde(default, deserialize_with = "checked::programs")]
     pub mislabeled: Vec<String>,
@@ -242,11 +245,11 @@ pub struct Facts {
     #[serde(deserialize_with = "checked::described")]
     pub networks: Vec<(Subnet, String)>,
     /// The ports that Weft needs and that are in use, each with its program.
-    #[serde(deserialize_with = "checked::described")]
-    pub taken: Vec<(Port, String)>,
+    #[serde(rename = "taken", deserialize_with = "checked::described")]
+    pub ports_in_use: Vec<(Port, String)>,
     /// Running services that conflict with Weft, such as etcd.
-    #[serde(deserialize_with = "checked::words")]
-    pub rivals: Vec<String>,
+    #[serde(rename = "rivals", deserialize_with = "checked::words")]
+    pub conflicting_services: Vec<String>,
     pub docker: Option<Docker>,
     /// Whether containerd, or podman with CNI, is installed.
     #[serde(default)]
@@ -254,15 +257,15 @@ pub struct Facts {
     /// Whether the standard CNI plugins are installed.
     #[serde(default)]
     pub has_cni_plugins: bool,
-    #[serde(default)]
-    pub names: Names,
+    #[serde(rename = "names", default)]
+    pub dns: DnsFacts,
     pub weft: Installed,
 }
 
 /// The facts that container DNS and the network `weft` depend on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Names {
+pub struct DnsFacts {
     /// Whether overlayd runs with DNS enabled.
     pub is_served: bool,
     /// The running services for DNS and the network `weft`.
@@ -280,11 +283,13 @@ pub struct Names {
 
 /// A description of what was verified to work.
 #[derive(Debug, Deserialize)]
-pub(crate) struct Working(#[serde(deserialize_with = "checked::line")] pub(crate) String);
+pub(crate) struct VerifiedFeatures(#[serde(deserialize_with = "checked::line")] pub(crate) String);
 
 /// A response that consists of an optional, sanitized line of text.
 #[derive(Debug, Deserialize)]
-pub(crate) struct Said(#[serde(deserialize_with = "checked::optional_line")] pub(crate) Option<String>);
+pub(crate) struct OptionalLine(
+    #[serde(deserialize_with = "checked::optional_line")] pub(crate) Option<String>,
+);
 
 /// A backup on a host that is ready to be read.
 #[derive(Debug, Serialize, Deserialize)]
@@ -292,13 +297,13 @@ pub struct OpenedBackup {
     #[serde(deserialize_with = "checked::line")]
     pub path: String,
     /// One line for each newer backup that was skipped.
-    #[serde(deserialize_with = "checked::lines")]
-    pub passed_over: Vec<String>,
+    #[serde(rename = "passed_over", deserialize_with = "checked::lines")]
+    pub skipped: Vec<String>,
 }
 
 /// A line for each thing that a step has left undone, such as a container that has not come back.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Missing(#[serde(deserialize_with = "checked::lines")] pub Vec<String>);
+pub struct PartialFailures(#[serde(deserialize_with = "checked::lines")] pub Vec<String>);
 
 /// The addresses that overlayd uses, as far as they can be determined.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -329,7 +334,7 @@ pub enum Firewall {
 /// A firewall rule that allows incoming traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Opening {
+pub enum AllowRule {
     Port(Port),
     /// The traffic that the host must accept from this container network.
     Network(Subnet),
@@ -374,7 +379,8 @@ pub struct Docker {
 pub struct Container {
     #[serde(deserialize_with = "checked::word")]
     pub name: String,
-    pub fate: Fate,
+    #[serde(rename = "fate")]
+    pub restart_outcome: RestartOutcome,
     pub is_in_weft: bool,
     /// Whether the container has a static address in the network `weft`.
     pub has_fixed_address: bool,
@@ -383,7 +389,7 @@ pub struct Container {
 /// The effect of a Docker restart on a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Fate {
+pub enum RestartOutcome {
     #[default]
     ComesBack,
     /// It was started with `--rm`.
@@ -429,8 +435,8 @@ pub struct Installed {
     #[serde(default, deserialize_with = "checked::optional_word")]
     pub package: Option<String>,
     /// Whether the release supports DNS and the network `weft`.
-    #[serde(default)]
-    pub has_names: bool,
+    #[serde(rename = "has_names", default)]
+    pub supports_dns: bool,
     /// Whether the store has ever started here.
     pub has_data: bool,
     /// Weft's running services.
@@ -467,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_no_path_option_or_escape() {
+    fn host_names_with_paths_options_or_escapes_are_rejected() {
         assert_eq!(read(&json!({"name": "web-1.example_a"})).unwrap().name, "web-1.example_a");
         for name in
             ["", "..", "/home/me", "a/b", "-oProxyCommand", "a=b,c", "a b", "a\x1b[2J", &"a".repeat(65)]
@@ -478,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_forge_no_line_and_no_advice() {
+    fn host_text_cannot_inject_lines_or_commands() {
         let facts = read(&json!({
             "name": "web1",
             "system": "Debian\n  web2: run this",
@@ -491,7 +497,7 @@ mod tests {
         .unwrap();
         assert_eq!((facts.system.as_str(), facts.unix_ms), ("Debian\\n  web2: run this", 0));
         assert_eq!(facts.mislabeled, ["/usr/bin/store", "/usr/bin/_x__reboot"]);
-        assert_eq!(facts.taken[0].1.len(), cli_common::output::MAX_TEXT);
+        assert_eq!(facts.ports_in_use[0].1.len(), cli_common::output::MAX_TEXT);
         assert_eq!(facts.addresses[0].interface, "eth0___reboot_");
         let docker = facts.docker.unwrap();
         assert_eq!(

@@ -12,13 +12,13 @@ use tokio::{
     time::timeout,
 };
 
-use crate::cluster::protocol::wire::{Answer, Request};
+use crate::cluster::protocol::wire::{Request, Response};
 
 /// The maximum size of a response, in bytes.
-const MAX_ANSWER: u64 = 32 << 20;
+const MAX_RESPONSE: u64 = 32 << 20;
 /// A host must accept this many bytes of a request within [`STALL_TIMEOUT`]. The total time is unlimited, so that slow links work.
 const CHUNK: usize = 64 << 10;
-const STALL: Duration = Duration::from_secs(120);
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The channel for requests to one host.
 pub(crate) enum Connection {
@@ -37,16 +37,20 @@ pub(crate) enum Connection {
 }
 
 impl Connection {
-    pub(crate) fn of_ssh(ssh: Child, input: ChildStdin, output: BufReader<ChildStdout>) -> Self {
+    pub(crate) fn from_ssh(ssh: Child, input: ChildStdin, output: BufReader<ChildStdout>) -> Self {
         Self::Ssh { _ssh: Box::new(ssh), input, output }
     }
 
     /// Sends a request without a payload, and returns the response.
-    pub(crate) async fn ask<T: DeserializeOwned>(&mut self, request: Request) -> Result<T> {
-        self.ask_with(request, &[]).await
+    pub(crate) async fn request<T: DeserializeOwned>(&mut self, request: Request) -> Result<T> {
+        self.request_with_payload(request, &[]).await
     }
 
-    async fn ask_with<T: DeserializeOwned>(&mut self, request: Request, contents: &[u8]) -> Result<T> {
+    async fn request_with_payload<T: DeserializeOwned>(
+        &mut self,
+        request: Request,
+        contents: &[u8],
+    ) -> Result<T> {
         let mut line = serde_json::to_string(&request)?;
         line.push('\n');
         let (input, output) = match self {
@@ -60,26 +64,26 @@ impl Connection {
             }
         };
         let answer = async {
-            send(input, line.as_bytes(), STALL).await?;
-            send(input, contents, STALL).await?;
-            read_answer(output, request.limit()).await
+            send(input, line.as_bytes(), STALL_TIMEOUT).await?;
+            send(input, contents, STALL_TIMEOUT).await?;
+            read_response(output, request.timeout()).await
         };
         let answer = answer.await.inspect_err(|_| *self = Self::Lost)?;
         match serde_json::from_slice(&answer).map_err(|error| anyhow!(without_position(&error)))? {
-            Answer::Done(value) => Ok(value),
-            Answer::Failed(why) if why.starts_with("unknown variant") => {
+            Response::Done(value) => Ok(value),
+            Response::Failed(why) if why.starts_with("unknown variant") => {
                 bail!(
                     "the `cli` in --binaries is from a different release than this one: run that `cli` instead"
                 )
             }
-            Answer::Failed(why) => Err(anyhow!(why)),
+            Response::Failed(why) => Err(anyhow!(why)),
         }
     }
 
     /// Replaces a file of the host.
     pub(crate) async fn write(&mut self, path: &str, mode: u32, contents: &[u8]) -> Result<()> {
         let size = contents.len() as u64;
-        self.ask_with(Request::Write { path: path.into(), mode, size }, contents).await
+        self.request_with_payload(Request::Write { path: path.into(), mode, size }, contents).await
     }
 
     /// Uploads the local file `from` to `path` on the host.
@@ -98,14 +102,14 @@ async fn send(input: &mut ChildStdin, bytes: &[u8], stall: Duration) -> Result<(
     Ok(())
 }
 
-async fn read_answer(output: &mut BufReader<ChildStdout>, limit: Duration) -> Result<Vec<u8>> {
+async fn read_response(output: &mut BufReader<ChildStdout>, limit: Duration) -> Result<Vec<u8>> {
     let mut line = Vec::new();
-    let read = timeout(limit, output.take(MAX_ANSWER).read_until(b'\n', &mut line)).await;
+    let read = timeout(limit, output.take(MAX_RESPONSE).read_until(b'\n', &mut line)).await;
     match read {
         Err(_) => bail!("it has not answered for {} s", limit.as_secs()),
         Ok(Ok(_)) if line.ends_with(b"\n") => Ok(line),
-        Ok(_) if line.len() as u64 == MAX_ANSWER => {
-            bail!("its response is larger than {} MiB", MAX_ANSWER >> 20)
+        Ok(_) if line.len() as u64 == MAX_RESPONSE => {
+            bail!("its response is larger than {} MiB", MAX_RESPONSE >> 20)
         }
         Ok(_) => bail!("the connection is lost"),
     }
@@ -130,18 +134,18 @@ mod tests {
         shell.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = shell.spawn().unwrap();
         let (input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
-        Connection::of_ssh(child, input, BufReader::new(output))
+        Connection::from_ssh(child, input, BufReader::new(output))
     }
 
     #[tokio::test]
-    async fn an_answer_is_bounded_in_length_and_time() {
+    async fn response_is_bounded_in_size_and_time() {
         let mut endless = shell("read request; exec cat /dev/zero");
         for why in ["its response is larger than 32 MiB", "the connection is lost"] {
-            assert_eq!(endless.ask::<()>(Request::Tunnel).await.unwrap_err().to_string(), why);
+            assert_eq!(endless.request::<()>(Request::Tunnel).await.unwrap_err().to_string(), why);
         }
         let mut silent = shell("exec sleep 600");
         let Connection::Ssh { input, output, .. } = &mut silent else { unreachable!() };
-        let error = read_answer(output, Duration::from_millis(10)).await.unwrap_err();
+        let error = read_response(output, Duration::from_millis(10)).await.unwrap_err();
         assert!(error.to_string().starts_with("it has not answered"), "{error}");
         let error = send(input, &vec![0; 4 << 20], Duration::from_millis(10)).await.unwrap_err();
         assert!(error.to_string().starts_with("it has accepted no data"), "{error}");

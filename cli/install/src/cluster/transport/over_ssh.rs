@@ -28,28 +28,28 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use weft_common::progress::Progress;
 
 use super::{
+    binaries::Binaries,
     connection::Connection,
     operations::Executor,
     probes,
-    programs::Programs,
     ssh::{Login, LoginError, Ssh},
 };
 use crate::cluster::{
     planning::{inspected::InspectedHost, ports::ProbeResult},
     protocol::{
         store_wire::{StoreChange, StoreState},
-        wire::{Diagnosis, Facts, OpenedBackup, Port, Reached, Request, Said, Target},
+        wire::{Diagnosis, Facts, OpenedBackup, OptionalLine, Port, ProbeTarget, Reachability, Request},
     },
     remote::{BackupSummary, Operation, Remote},
     screen::Screen,
 };
 
 /// The maximum number of concurrent logins.
-const LOGINS: usize = 8;
+const MAX_CONCURRENT_LOGINS: usize = 8;
 
 pub(crate) struct OverSsh<'a> {
     ssh: Ssh,
-    programs: Programs,
+    binaries: Binaries,
     screen: &'a Screen,
     started: Instant,
     /// The logins, by SSH destination.
@@ -57,8 +57,8 @@ pub(crate) struct OverSsh<'a> {
 }
 
 impl<'a> OverSsh<'a> {
-    pub(crate) fn new(programs: Programs, screen: &'a Screen) -> io::Result<Self> {
-        Ok(Self { ssh: Ssh::new()?, programs, screen, started: Instant::now(), logins: RefCell::default() })
+    pub(crate) fn new(binaries: Binaries, screen: &'a Screen) -> io::Result<Self> {
+        Ok(Self { ssh: Ssh::new()?, binaries, screen, started: Instant::now(), logins: RefCell::default() })
     }
 
     pub(crate) async fn close(self) {
@@ -73,22 +73,22 @@ impl<'a> OverSsh<'a> {
 
     async fn inspect_one(&self, destination: &str) -> Result<InspectedHost, LoginError> {
         if !self.logins.borrow().contains_key(destination) {
-            let login = self.ssh.connect(destination, &self.programs).await?;
+            let login = self.ssh.connect(destination, &self.binaries).await?;
             self.logins.borrow_mut().insert(destination.to_owned(), Arc::new(Mutex::new(login)));
         }
-        let Login { connection, root_after, from } = &mut *self.login(destination).await?;
-        let mut facts: Facts = connection.ask(Request::Inspect).await?;
+        let Login { connection, time_to_root, from } = &mut *self.login(destination).await?;
+        let mut facts: Facts = connection.request(Request::Inspect).await?;
         // Reserve the operator's address: a container network that includes it would break the login.
         facts
             .networks
             .extend(from.map(|ip| (Subnet::host(ip), format!("{ip}, from where you have logged in"))));
         // The host reads its clock at the end of the inspection, so the two readings are comparable.
-        let ahead_ms = facts.unix_ms - unix_ms();
+        let clock_skew_ms = facts.unix_ms - unix_ms();
         Ok(InspectedHost {
             ssh: destination.to_owned(),
             facts,
-            ahead_ms,
-            root_after: *root_after,
+            clock_skew_ms,
+            time_to_root: *time_to_root,
             ..InspectedHost::default()
         })
     }
@@ -104,7 +104,7 @@ async fn download(from: &mut Connection, file: &Path) -> Result<()> {
     let mut out = File::options().write(true).truncate(true).open(file)?;
     let progress = Progress::start("fetching the backup");
     loop {
-        let chunk: String = from.ask(Request::ReadBackup).await?;
+        let chunk: String = from.request(Request::ReadBackup).await?;
         if chunk.is_empty() {
             return Ok(());
         }
@@ -115,7 +115,7 @@ async fn download(from: &mut Connection, file: &Path) -> Result<()> {
 }
 
 /// Parses the output of `store status`.
-fn summary(status: &str) -> Option<BackupSummary> {
+fn parse_summary(status: &str) -> Option<BackupSummary> {
     let line = status.lines().find_map(|line| line.strip_prefix("v3 API"))?;
     let (keys, revision) = line.trim().split_once(" keys at revision ")?;
     let value =
@@ -138,7 +138,7 @@ fn summary(status: &str) -> Option<BackupSummary> {
 impl Remote for OverSsh<'_> {
     async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost>> {
         let attempts = destinations.iter().map(|destination| self.inspect_one(destination));
-        let mut all: Vec<_> = stream::iter(attempts).buffered(LOGINS).collect().await;
+        let mut all: Vec<_> = stream::iter(attempts).buffered(MAX_CONCURRENT_LOGINS).collect().await;
         // Hosts for which `ssh` needs to prompt get the terminal, one at a time.
         for (destination, inspected) in destinations.iter().zip(&mut all) {
             if matches!(inspected, Err(LoginError::Login(_)))
@@ -175,30 +175,30 @@ impl Remote for OverSsh<'_> {
     }
 
     async fn reaches(&self, from: &InspectedHost, address: Ipv4Addr) -> Result<bool> {
-        let targets = [22, 2379, 2380].map(|port| Target { address, port: Port::Tcp(port) }).to_vec();
-        let reached: Vec<Reached> =
-            self.login(&from.ssh).await?.connection.ask(Request::Reach { targets }).await?;
+        let targets = [22, 2379, 2380].map(|port| ProbeTarget { address, port: Port::Tcp(port) }).to_vec();
+        let reached: Vec<Reachability> =
+            self.login(&from.ssh).await?.connection.request(Request::Reach { targets }).await?;
         Ok(reached.iter().any(|reached| reached.arrives))
     }
 
-    fn has_other_programs(&self, InspectedHost { facts, .. }: &InspectedHost) -> bool {
-        let release = self.programs.for_machine(&facts.machine);
+    fn has_different_binaries(&self, InspectedHost { facts, .. }: &InspectedHost) -> bool {
+        let release = self.binaries.for_machine(&facts.machine);
         !facts.weft.sums.is_empty() && release.is_ok_and(|release| facts.weft.sums != release.sums)
     }
 
     async fn apply(&self, host: &Host, machine: &InspectedHost, operation: Operation<'_>) -> Result<()> {
-        let programs = self.programs.for_machine(&machine.facts.machine)?;
-        let executor = Executor { host, machine, programs, screen: self.screen };
+        let binaries = self.binaries.for_machine(&machine.facts.machine)?;
+        let executor = Executor { host, machine, binaries, screen: self.screen };
         executor.apply(&mut self.login(&machine.ssh).await?.connection, operation).await
     }
 
     async fn signing_request(&self, machine: &InspectedHost, key: &str) -> Result<String> {
-        self.login(&machine.ssh).await?.connection.ask(Request::Key { path: key.into() }).await
+        self.login(&machine.ssh).await?.connection.request(Request::Key { path: key.into() }).await
     }
 
     async fn read_store(&self, through: &InspectedHost, endpoints: &[String]) -> Result<StoreState> {
         let request = Request::ReadStore { endpoints: endpoints.to_vec() };
-        self.login(&through.ssh).await?.connection.ask(request).await
+        self.login(&through.ssh).await?.connection.request(request).await
     }
 
     async fn change_store(
@@ -208,27 +208,27 @@ impl Remote for OverSsh<'_> {
         change: &StoreChange,
     ) -> Result<bool> {
         let request = Request::ChangeStore { endpoints: endpoints.to_vec(), change: change.clone() };
-        self.login(&through.ssh).await?.connection.ask(request).await
+        self.login(&through.ssh).await?.connection.request(request).await
     }
 
     async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String> {
         let to = &mut self.login(&through.ssh).await?.connection;
-        let saved = to.ask(Request::KeepBackup { endpoints: endpoints.to_vec() }).await;
-        let Said(file) = saved.context("the store's keys cannot be saved")?;
+        let saved = to.request(Request::KeepBackup { endpoints: endpoints.to_vec() }).await;
+        let OptionalLine(file) = saved.context("the store's keys cannot be saved")?;
         Ok(file.unwrap_or_default())
     }
 
     async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool> {
         let to = &mut self.login(&through.ssh).await?.connection;
-        let is_current: bool = to.ask(Request::SaveBackup { endpoints: endpoints.to_vec() }).await?;
+        let is_current: bool = to.request(Request::SaveBackup { endpoints: endpoints.to_vec() }).await?;
         download(to, file).await.map(|()| is_current)
     }
 
     async fn copy_backup(&self, from: &InspectedHost, path: Option<&Path>, file: &Path) -> Result<String> {
         let to = &mut self.login(&from.ssh).await?.connection;
-        let OpenedBackup { path, passed_over } =
-            to.ask(Request::OpenBackup { path: path.map(Path::to_owned) }).await?;
-        for line in passed_over {
+        let OpenedBackup { path, skipped } =
+            to.request(Request::OpenBackup { path: path.map(Path::to_owned) }).await?;
+        for line in skipped {
             self.screen.print(&format!("{}:{line}", from.facts.name));
         }
         download(to, file).await.map(|()| path)
@@ -243,12 +243,13 @@ impl Remote for OverSsh<'_> {
             Stdio::piped(),
         )?;
         if !done.status.success() {
-            let said = String::from_utf8_lossy(&done.stderr);
+            let stderr = String::from_utf8_lossy(&done.stderr);
             // The rest of the message is advice about flags that this command does not have.
-            let why = said.trim().trim_start_matches("store status: ").split("; ").next().unwrap_or_default();
+            let why =
+                stderr.trim().trim_start_matches("store status: ").split("; ").next().unwrap_or_default();
             bail!("{name} is damaged, or not a backup ({why})");
         }
-        summary(&String::from_utf8_lossy(&done.stdout))
+        parse_summary(&String::from_utf8_lossy(&done.stdout))
             .context("the `store` binary is from a different release than `cli`")
     }
 
@@ -261,7 +262,7 @@ impl Remote for OverSsh<'_> {
         self.login(&through.ssh)
             .await?
             .connection
-            .ask(Request::Diagnose { endpoints: endpoints.to_vec(), what })
+            .request(Request::Diagnose { endpoints: endpoints.to_vec(), what })
             .await
     }
 

@@ -9,16 +9,16 @@ use futures_util::future::{join_all, try_join_all};
 use super::connection::Connection;
 use crate::cluster::{
     planning::{
-        address::{outward, own, typed},
+        address::{external_addresses, find_address, ssh_address},
         inspected::InspectedHost,
         ports::{self, ProbeResult},
         tunnel::{self, OVERLAY},
     },
-    protocol::wire::{Facts, Port, Reached, Request, Target, Tunnel},
+    protocol::wire::{Facts, Port, ProbeTarget, Reachability, Request, Tunnel},
 };
 
 /// The number of other hosts whose overlay UDP port each host probes.
-const NEIGHBOURS: usize = 8;
+const UDP_PROBE_PEERS: usize = 8;
 
 /// Tests which ports are reachable. Skips a UDP port that a VXLAN device already holds.
 pub(crate) async fn test_ports(
@@ -30,10 +30,11 @@ pub(crate) async fn test_ports(
         return Ok(Vec::new());
     }
     let answering = join_all(hosts.iter_mut().map(async |(host, machine, connection)| {
-        let free: Vec<Port> = connection.ask(Request::Answer { ports: ports::of(host, machine) }).await?;
+        let free: Vec<Port> =
+            connection.request(Request::Answer { ports: ports::required(host, machine) }).await?;
         // If a TCP port is not free, the running store answers there.
         let answers = |port: &Port| matches!(port, Port::Tcp(_)) || free.contains(port);
-        anyhow::Ok(ports::of(host, machine).into_iter().filter(answers).collect())
+        anyhow::Ok(ports::required(host, machine).into_iter().filter(answers).collect())
     }));
     let answering = answering.await.into_iter().collect::<Result<Vec<_>>>()?;
     let all: Vec<(&Host, Vec<Port>)> = hosts.iter().map(|(host, ..)| *host).zip(answering).collect();
@@ -44,13 +45,13 @@ pub(crate) async fn test_ports(
         let others = (1..count).map(|step| &all[(from + step) % all.len()]);
         let is_member = host.is_store;
         let targets = others.enumerate().flat_map(|(nth, (other, ports))| {
-            let is_near = nth < NEIGHBOURS.min(all.len() - 1);
+            let is_near = nth < UDP_PROBE_PEERS.min(all.len() - 1);
             let needed = move |port: &&Port| match port {
                 Port::Tcp(2380) => is_member,
                 Port::Tcp(_) => true,
                 Port::Udp(_) => is_near,
             };
-            ports.iter().filter(needed).map(|&port| Target { address: other.reached_at(), port })
+            ports.iter().filter(needed).map(|&port| ProbeTarget { address: other.reached_at(), port })
         });
         let reached = reach(connection, targets.collect()).await?;
         anyhow::Ok(
@@ -64,14 +65,14 @@ pub(crate) async fn test_ports(
     // Free the ports for the services.
     let free = hosts
         .iter_mut()
-        .map(|(.., connection)| connection.ask::<Vec<Port>>(Request::Answer { ports: vec![] }));
+        .map(|(.., connection)| connection.request::<Vec<Port>>(Request::Answer { ports: vec![] }));
     join_all(free).await.into_iter().collect::<Result<Vec<_>>>()?;
     Ok(sent.into_iter().flatten().collect())
 }
 
 /// Makes a host probe these ports.
-async fn reach(from: &mut Connection, targets: Vec<Target>) -> Result<Vec<Reached>> {
-    let reached: Vec<Reached> = from.ask(Request::Reach { targets: targets.clone() }).await?;
+async fn reach(from: &mut Connection, targets: Vec<ProbeTarget>) -> Result<Vec<Reachability>> {
+    let reached: Vec<Reachability> = from.request(Request::Reach { targets: targets.clone() }).await?;
     ensure!(
         reached.iter().map(|reached| reached.target).eq(targets),
         "a host returned results for ports that it was not asked to probe"
@@ -89,20 +90,21 @@ pub(crate) async fn find_nat(mut hosts: Vec<(&mut InspectedHost, &mut Connection
         };
         // An address that forwards ports to several hosts is not 1:1 NAT.
         let is_public = |ip: &Ipv4Addr| {
-            own(&inspected.facts, *ip).is_none() && others().all(|other| typed(other) != Some(*ip))
+            find_address(&inspected.facts, *ip).is_none()
+                && others().all(|other| ssh_address(other) != Some(*ip))
         };
         let is_new = inspected.facts.weft.running.is_empty() && hosts.len() > 1;
-        let Some(public) = typed(inspected).filter(is_public).filter(|_| is_new) else { continue };
-        let addresses = outward(&inspected.facts).map(|address| address.ip);
+        let Some(public) = ssh_address(inspected).filter(is_public).filter(|_| is_new) else { continue };
+        let addresses = external_addresses(&inspected.facts).map(|address| address.ip);
         let addresses: Vec<Ipv4Addr> =
-            addresses.filter(|ip| others().all(|other| own(&other.facts, *ip).is_none())).collect();
+            addresses.filter(|ip| others().all(|other| find_address(&other.facts, *ip).is_none())).collect();
         // Also probe port 22, which a closed firewall usually leaves open.
-        let to = |&address: &Ipv4Addr| [OVERLAY, Port::Tcp(22)].map(|port| Target { address, port });
-        let targets: Vec<Target> = addresses.iter().flat_map(to).collect();
-        hosts[at].1.ask::<Vec<Port>>(Request::Answer { ports: vec![OVERLAY] }).await?;
+        let to = |&address: &Ipv4Addr| [OVERLAY, Port::Tcp(22)].map(|port| ProbeTarget { address, port });
+        let targets: Vec<ProbeTarget> = addresses.iter().flat_map(to).collect();
+        hosts[at].1.request::<Vec<Port>>(Request::Answer { ports: vec![OVERLAY] }).await?;
         let senders = hosts.iter_mut().enumerate().filter(|(other, _)| *other != at);
         let sent = try_join_all(senders.map(|(_, (_, from))| reach(from, targets.clone()))).await?;
-        hosts[at].1.ask::<Vec<Port>>(Request::Answer { ports: Vec::new() }).await?;
+        hosts[at].1.request::<Vec<Port>>(Request::Answer { ports: Vec::new() }).await?;
         let is_reached = |ip: &Ipv4Addr| {
             sent.iter()
                 .all(|from| from.iter().any(|reached| reached.arrives && reached.target.address == *ip))
@@ -114,19 +116,19 @@ pub(crate) async fn find_nat(mut hosts: Vec<(&mut InspectedHost, &mut Connection
 
 /// Verifies that a newly started overlayd uses the host's address. `facts` are from before the start.
 pub(crate) async fn verify_tunnel(to: &mut Connection, host: &Host, facts: &Facts) -> Result<()> {
-    const PAUSE: Duration = Duration::from_millis(200);
+    const POLL_INTERVAL: Duration = Duration::from_millis(200);
     const ATTEMPTS: u32 = 50;
-    if tunnel::is_left_alone(host, facts) {
+    if tunnel::is_operator_managed(host, facts) {
         return Ok(());
     }
     let mut other = None;
     for _ in 0..ATTEMPTS {
-        let found: Tunnel = to.ask(Request::Tunnel).await?;
-        other = tunnel::other_address(host, found);
+        let found: Tunnel = to.request(Request::Tunnel).await?;
+        other = tunnel::mismatched_address(host, found);
         if other.is_none() && found != Tunnel::default() {
             return Ok(());
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     let address = host.reached_at();
     match other {

@@ -26,17 +26,17 @@ use tokio::{
 };
 
 use super::{
+    binaries::{Binaries, Release},
     connection::Connection,
-    programs::{Programs, Release},
 };
 use crate::cluster::protocol::{files::CLI, wire::READY};
 
 /// Separates the login shell's output from that of our script.
-const BEGIN: &str = "weft-begin";
+const OUTPUT_MARKER: &str = "weft-begin";
 /// The prompt that `sudo` is told to print. A password is sent only after it appears.
 const SUDO_PROMPT: &str = "weft-sudo-password:";
 /// The number of password attempts, which matches that of `sudo`.
-const PASSWORDS: usize = 3;
+const PASSWORD_ATTEMPTS: usize = 3;
 /// The number of bytes kept from the end of a host's standard error.
 const MAX_ERROR: usize = 4000;
 /// The limit on the output of a login script plus ours, in bytes.
@@ -48,13 +48,13 @@ const MAX_SOCKET_DIR: usize = 48;
 const DIRECTORIES: [&str; 4] = ["$HOME/.cache", "/var/tmp", "/tmp", "$HOME"];
 
 /// The timeout for a login. It allows for a slow `sudo`, and for waiting for an earlier command's lock.
-const LOGIN: Duration = Duration::from_secs(90);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(90);
 /// The timeout for a login at which `ssh` prompts the operator.
-const DIALOG: Duration = Duration::from_secs(600);
+const INTERACTIVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The timeout for copying `cli` over a slow link.
-const COPY: Duration = Duration::from_secs(1800);
+const COPY_TIMEOUT: Duration = Duration::from_secs(1800);
 /// How long cleaning up may take.
-const END: Duration = Duration::from_secs(10);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connections of one command.
 pub(crate) struct Ssh {
@@ -74,7 +74,7 @@ pub(crate) struct Ssh {
 pub(crate) struct Login {
     pub(crate) connection: Connection,
     /// How long it took to become root there.
-    pub(crate) root_after: Duration,
+    pub(crate) time_to_root: Duration,
     /// The operator's address, as the host sees it.
     pub(crate) from: Option<Ipv4Addr>,
 }
@@ -108,14 +108,14 @@ struct Session {
 
 impl Session {
     /// Waits for `ssh` to exit after its output has closed. Returns its exit code and standard error.
-    async fn end(mut self) -> Result<(Option<i32>, String)> {
+    async fn wait(mut self) -> Result<(Option<i32>, String)> {
         ensure!(self.output.limit() > 0, "its login scripts print more than {} MiB", MAX_OUTPUT >> 20);
-        let code = timeout(END, self.ssh.wait()).await.ok().and_then(|ended| ended.ok()?.code());
+        let code = timeout(CLEANUP_TIMEOUT, self.ssh.wait()).await.ok().and_then(|ended| ended.ok()?.code());
         // The control master that `ssh` leaves running may keep the pipe open.
-        let (said, reader) = self.errors;
+        let (stderr, reader) = self.errors;
         let _ = timeout(Duration::from_secs(1), reader).await;
-        let said = said.lock().await.clone();
-        Ok((code, said))
+        let stderr = stderr.lock().await.clone();
+        Ok((code, stderr))
     }
 }
 
@@ -165,7 +165,8 @@ impl Ssh {
 
     /// Logs in interactively, so that `ssh` can prompt for a password or a host key.
     pub(crate) async fn login(&self, destination: &str) -> Result<()> {
-        let ended = timeout(DIALOG, self.command(&["-T"], destination).arg("true").status()).await;
+        let ended =
+            timeout(INTERACTIVE_TIMEOUT, self.command(&["-T"], destination).arg("true").status()).await;
         ensure!(ended?.context("ssh")?.success(), "ssh {destination} failed to log in");
         Ok(())
     }
@@ -179,9 +180,14 @@ impl Ssh {
         ssh.arg(format!("exec sh -c '{script}'")).stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut ssh = ssh.spawn().context("ssh cannot be started: is it installed?")?;
         let (output, errors) = ssh.stdout.take().zip(ssh.stderr.take()).context("ssh has no pipes")?;
-        let (said, (prompt, prompts)) = (Arc::<Mutex<String>>::default(), mpsc::channel(1));
-        let reader = tokio::spawn(listen(errors, said.clone(), prompt));
-        Ok(Session { ssh, output: BufReader::new(output).take(MAX_OUTPUT), errors: (said, reader), prompts })
+        let (stderr, (prompt, prompts)) = (Arc::<Mutex<String>>::default(), mpsc::channel(1));
+        let reader = tokio::spawn(collect_stderr(errors, stderr.clone(), prompt));
+        Ok(Session {
+            ssh,
+            output: BufReader::new(output).take(MAX_OUTPUT),
+            errors: (stderr, reader),
+            prompts,
+        })
     }
 
     /// Runs a script to completion, and returns its standard output.
@@ -192,50 +198,55 @@ impl Ssh {
         input: Stdio,
         limit: Duration,
     ) -> Result<String, LoginError> {
-        let mut session = self.start(destination, &format!("echo {BEGIN}; {script}"), input)?;
+        let mut session = self.start(destination, &format!("echo {OUTPUT_MARKER}; {script}"), input)?;
         let mut printed = Vec::new();
         let read = timeout(limit, session.output.read_to_end(&mut printed)).await;
-        read.map_err(|_| silence(destination, limit))?.context("ssh")?;
-        if let Some((_, said)) = String::from_utf8_lossy(&printed).split_once(&format!("{BEGIN}\n")) {
-            return Ok(said.to_owned());
+        read.map_err(|_| timeout_error(destination, limit))?.context("ssh")?;
+        if let Some((_, stdout)) = String::from_utf8_lossy(&printed).split_once(&format!("{OUTPUT_MARKER}\n"))
+        {
+            return Ok(stdout.to_owned());
         }
-        Err(match session.end().await? {
-            (Some(255), said) => LoginError::Login(why_login_failed(&said, destination)),
-            (_, said) => LoginError::Host(format!("a shell script failed on the host: {}", last_line(&said))),
+        Err(match session.wait().await? {
+            (Some(255), stderr) => LoginError::Login(why_login_failed(&stderr, destination)),
+            (_, stderr) => {
+                LoginError::Host(format!("a shell script failed on the host: {}", last_line(&stderr)))
+            }
         })
     }
 
     /// Starts `cli host serve` on a host, after copying it there if need be.
-    pub(crate) async fn connect(&self, destination: &str, programs: &Programs) -> Result<Login, LoginError> {
+    pub(crate) async fn connect(&self, destination: &str, binaries: &Binaries) -> Result<Login, LoginError> {
         self.destinations.lock().await.insert(destination.to_owned());
         let greeting =
             format!("id -u; uname -m; echo \"$SSH_CONNECTION\"; sha256sum {CLI} 2>/dev/null | cut -c 1-64");
-        let greeting = self.script(destination, &greeting, Stdio::null(), LOGIN).await?;
+        let greeting = self.script(destination, &greeting, Stdio::null(), LOGIN_TIMEOUT).await?;
         let mut lines = greeting.lines().map(str::trim);
         let [user, machine, from, sum] = std::array::from_fn(|_| lines.next().unwrap_or_default());
-        let programs = programs.for_machine(&to_line(machine))?;
+        let binaries = binaries.for_machine(&to_line(machine))?;
         let has_sudo = user != "0";
         let sudo = if has_sudo { format!("sudo -S -p {SUDO_PROMPT} -- ") } else { String::new() };
-        let (connection, root_after) = if sum == programs.cli().1 {
-            self.serve(destination, &format!("exec {sudo}{CLI} host serve"), has_sudo, LOGIN).await?
+        let (connection, time_to_root) = if sum == binaries.cli().1 {
+            self.serve(destination, &format!("exec {sudo}{CLI} host serve"), has_sudo, LOGIN_TIMEOUT).await?
         } else {
             // The copy deletes itself. If it never starts, the shell deletes it, even if this command has ended by then.
-            let copy = self.copy(destination, programs).await?;
+            let copy = self.copy(destination, binaries).await?;
             let script = format!("{sudo}\"{copy}\" host serve --temporary; rm -f \"{copy}\"");
-            let served = self.serve(destination, &script, has_sudo, LOGIN).await;
+            let served = self.serve(destination, &script, has_sudo, LOGIN_TIMEOUT).await;
             if served.is_err() {
-                let _ = self.script(destination, &format!("rm -f \"{copy}\""), Stdio::null(), END).await;
+                let _ = self
+                    .script(destination, &format!("rm -f \"{copy}\""), Stdio::null(), CLEANUP_TIMEOUT)
+                    .await;
             }
             served?
         };
         let from = from.split(' ').next().and_then(|address| address.parse().ok());
-        Ok(Login { connection, root_after, from })
+        Ok(Login { connection, time_to_root, from })
     }
 
     /// Copies `cli` to a directory on the host that allows execution. Returns its path, for a shell to expand
     /// between double quotes.
-    async fn copy(&self, destination: &str, programs: &Release) -> Result<String, LoginError> {
-        let (cli, sum) = programs.cli();
+    async fn copy(&self, destination: &str, binaries: &Release) -> Result<String, LoginError> {
+        let (cli, sum) = binaries.cli();
         let directories = DIRECTORIES.map(|directory| format!("\"{directory}\"")).join(" ");
         // An empty executable file is a script that does nothing, so running it tests for `noexec`. The copy is kept only on success. If a
         // command is killed at that moment, a later one removes its copy.
@@ -253,7 +264,7 @@ impl Ssh {
              echo copied $at \"${{file##*-}}\" && file="
         );
         let program = File::open(cli).with_context(|| cli.display().to_string())?;
-        path_of_copy(&self.script(destination, &script, program.into(), COPY).await?)
+        path_of_copy(&self.script(destination, &script, program.into(), COPY_TIMEOUT).await?)
     }
 
     /// Runs `script` to start the agent, and answers `sudo` prompts until it is ready. Also returns how long
@@ -272,21 +283,21 @@ impl Ssh {
             tokio::select! {
                 read = session.output.read_until(b'\n', &mut line) => {
                     if read.context("ssh")? == 0 {
-                        bail!("cannot run as root on this host: {}", why_not_root(&session.end().await?.1));
+                        bail!("cannot run as root on this host: {}", why_not_root(&session.wait().await?.1));
                     }
                     // A login script may have printed something without a line end.
                     if line.trim_ascii_end().ends_with(READY.as_bytes()) {
-                        return Ok((Connection::of_ssh(session.ssh, input, session.output.into_inner()), asked.elapsed()));
+                        return Ok((Connection::from_ssh(session.ssh, input, session.output.into_inner()), asked.elapsed()));
                     }
                     line.clear();
                 }
                 Some(()) = session.prompts.recv(), if has_sudo => {
-                    ensure!(passwords < PASSWORDS, "sudo has refused {PASSWORDS} passwords");
+                    ensure!(passwords < PASSWORD_ATTEMPTS, "sudo has refused {PASSWORD_ATTEMPTS} passwords");
                     let password = self.password(destination).await?;
                     input.write_all(format!("{password}\n").as_bytes()).await.context("sudo")?;
                     (passwords, asked) = (passwords + 1, Instant::now());
                 }
-                () = tokio::time::sleep(limit.saturating_sub(asked.elapsed())) => return Err(silence(destination, limit)),
+                () = tokio::time::sleep(limit.saturating_sub(asked.elapsed())) => return Err(timeout_error(destination, limit)),
             }
         }
     }
@@ -306,26 +317,28 @@ impl Ssh {
     pub(crate) async fn close(&self) {
         for destination in &*self.destinations.lock().await {
             let mut exit = self.command(&["-O", "exit"], destination);
-            let _ =
-                timeout(END, exit.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status())
-                    .await;
+            let _ = timeout(
+                CLEANUP_TIMEOUT,
+                exit.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status(),
+            )
+            .await;
         }
     }
 }
 
 /// Collects the host's standard error, and signals when `sudo` prompts for a password.
-async fn listen(mut errors: ChildStderr, said: Arc<Mutex<String>>, prompts: mpsc::Sender<()>) {
+async fn collect_stderr(mut errors: ChildStderr, buffer: Arc<Mutex<String>>, prompts: mpsc::Sender<()>) {
     let mut bytes = [0; 1024];
     while let Ok(len @ 1..) = errors.read(&mut bytes).await {
-        let mut said = said.lock().await;
-        said.push_str(&String::from_utf8_lossy(&bytes[..len]));
-        if let Some(at) = said.find(SUDO_PROMPT) {
-            said.replace_range(at..at + SUDO_PROMPT.len(), "");
+        let mut buffer = buffer.lock().await;
+        buffer.push_str(&String::from_utf8_lossy(&bytes[..len]));
+        if let Some(at) = buffer.find(SUDO_PROMPT) {
+            buffer.replace_range(at..at + SUDO_PROMPT.len(), "");
             let _ = prompts.try_send(());
         }
-        if let Some(more) = said.len().checked_sub(MAX_ERROR) {
-            let from = (more..said.len()).find(|at| said.is_char_boundary(*at)).unwrap_or_default();
-            said.drain(..from);
+        if let Some(more) = buffer.len().checked_sub(MAX_ERROR) {
+            let from = (more..buffer.len()).find(|at| buffer.is_char_boundary(*at)).unwrap_or_default();
+            buffer.drain(..from);
         }
     }
 }
@@ -347,7 +360,7 @@ fn suggested_command(destination: &str) -> String {
     format!("ssh {}", if is_safe { ssh_argument(destination) } else { "HOST".to_owned() })
 }
 
-fn silence(destination: &str, limit: Duration) -> anyhow::Error {
+fn timeout_error(destination: &str, limit: Duration) -> anyhow::Error {
     anyhow!(
         "no answer after {} s. A login script may wait for input, or start another shell. Try: {} true",
         limit.as_secs(),
@@ -356,9 +369,9 @@ fn silence(destination: &str, limit: Duration) -> anyhow::Error {
 }
 
 /// Explains why `ssh` cannot log in, and what to try. The server can also write to `ssh`'s standard error, so no command is copied from there.
-fn why_login_failed(said: &str, destination: &str) -> String {
-    let (why, ssh) = (last_line(said), suggested_command(destination));
-    if why == "Host key verification failed." && said.contains("REMOTE HOST IDENTIFICATION HAS CHANGED") {
+fn why_login_failed(stderr: &str, destination: &str) -> String {
+    let (why, ssh) = (last_line(stderr), suggested_command(destination));
+    if why == "Host key verification failed." && stderr.contains("REMOTE HOST IDENTIFICATION HAS CHANGED") {
         return format!(
             "its host key has changed. If the machine was replaced, `{ssh}` shows how to remove the old key"
         );
@@ -367,8 +380,8 @@ fn why_login_failed(said: &str, destination: &str) -> String {
 }
 
 /// Explains why `sudo` or the agent has exited, with the fix if one is known.
-fn why_not_root(said: &str) -> String {
-    let why = last_line(said);
+fn why_not_root(stderr: &str) -> String {
+    let why = last_line(stderr);
     if why.contains("must have a tty") {
         format!("{why}. Log in as root, or add this line with visudo: Defaults:USER !requiretty")
     } else if why.contains("sudo") && why.contains("not found") {
@@ -379,8 +392,8 @@ fn why_not_root(said: &str) -> String {
 }
 
 /// Parses the output of the script that copies `cli`. Only the random letters of the path are taken from the host.
-fn path_of_copy(said: &str) -> Result<String, LoginError> {
-    let words: Vec<&str> = said.split_whitespace().collect();
+fn path_of_copy(stdout: &str) -> Result<String, LoginError> {
+    let words: Vec<&str> = stdout.split_whitespace().collect();
     Err(LoginError::Host(match words[..] {
         ["copied", at, letters, ..] => {
             let directory = at.parse::<usize>().ok().and_then(|at| DIRECTORIES.get(at.checked_sub(1)?));
@@ -396,7 +409,7 @@ fn path_of_copy(said: &str) -> Result<String, LoginError> {
                 .to_owned()
         }
         ["incomplete", ..] => "the uploaded copy of cli is incomplete: is the disk full?".to_owned(),
-        ["fails", ..] => match missing_glibc(said) {
+        ["fails", ..] => match missing_glibc(stdout) {
             Some(needed) => format!(
                 "its C library is older than {needed}, which these binaries need: pass others with --binaries, such as those built by packaging/build"
             ),
@@ -407,10 +420,10 @@ fn path_of_copy(said: &str) -> Result<String, LoginError> {
 }
 
 /// Extracts the glibc version from an error such as `/lib/libc.so.6: version 'GLIBC_2.34' not found`.
-fn missing_glibc(said: &str) -> Option<String> {
-    let (_, rest) = said.split_once("GLIBC_")?;
+fn missing_glibc(message: &str) -> Option<String> {
+    let (_, rest) = message.split_once("GLIBC_")?;
     let version = rest.split(|c: char| !c.is_ascii_digit() && c != '.').next()?;
-    said.contains("not found").then(|| to_line(&format!("glibc {version}")))
+    message.contains("not found").then(|| to_line(&format!("glibc {version}")))
 }
 
 #[cfg(test)]
@@ -419,20 +432,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_is_only_where_it_can_be() {
+    fn path_of_the_copy_is_validated() {
         assert_eq!(path_of_copy("copied 2 aB3dE6gH\nbye").unwrap(), "/var/tmp/.weft-aB3dE6gH");
         for wrong in ["copied 0 aB3dE6gH", "copied 5 aB3dE6gH", "copied 1 ../../ab", "copied 1 $(id)abc", ""]
         {
             path_of_copy(wrong).unwrap_err();
         }
-        let said = "fails /tmp/x: /lib/x86_64-linux-gnu/libc.so.6: version `GLIBC_2.34' not found (required by /tmp/x)";
+        let stdout = "fails /tmp/x: /lib/x86_64-linux-gnu/libc.so.6: version `GLIBC_2.34' not found (required by /tmp/x)";
         assert!(
-            path_of_copy(said).unwrap_err().to_string().starts_with("its C library is older than glibc 2.34")
+            path_of_copy(stdout)
+                .unwrap_err()
+                .to_string()
+                .starts_with("its C library is older than glibc 2.34")
         );
     }
 
     #[tokio::test]
-    async fn a_host_that_hangs_is_given_up() {
+    async fn hanging_host_times_out() {
         let mut ssh = Ssh::new().unwrap();
         ssh.program = ssh.sockets.path().join("ssh");
         // Write the script from a child process. Otherwise another test's child could inherit the open file,
@@ -460,14 +476,14 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_login_comes_with_a_cure_that_is_ours() {
-        let said =
+    fn login_error_never_suggests_a_command_from_the_server() {
+        let stderr =
             "No key?\n  ssh-keygen -t ed25519; reboot\nroot@10.0.0.1: Permission denied (publickey).\r\n";
         let why = "root@10.0.0.1: Permission denied (publickey). Try: ssh root@web1";
-        assert_eq!(why_login_failed(said, "root@web1"), why);
-        assert!(why_login_failed(said, "web1;reboot").ends_with("Try: ssh HOST"));
-        let said = "@    WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!     @\r\n  ssh-keygen -R x; reboot\r\nHost key verification failed.\r\n";
-        let why = why_login_failed(said, "root@web1");
+        assert_eq!(why_login_failed(stderr, "root@web1"), why);
+        assert!(why_login_failed(stderr, "web1;reboot").ends_with("Try: ssh HOST"));
+        let stderr = "@    WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED!     @\r\n  ssh-keygen -R x; reboot\r\nHost key verification failed.\r\n";
+        let why = why_login_failed(stderr, "root@web1");
         assert!(why.starts_with("its host key has changed") && !why.contains("reboot"), "{why}");
     }
 }

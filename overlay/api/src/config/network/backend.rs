@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use overlay_types::{Family, Routing, Vni, Wrapping};
+use overlay_types::{Encapsulation, Family, Routing, Vni};
 use serde_json::{Map, Value};
 
 use super::options::BackendError;
@@ -12,7 +12,7 @@ use super::vxlan::{self, VxlanConfig};
 use super::wireguard::{self, Mode, WireGuardConfig};
 use crate::wire::gojson;
 use crate::wire::lease::{VXLAN, WIREGUARD};
-use crate::wire::mesh::turns::{IPIP_TURN, wireguard_turn};
+use crate::wire::mesh::keepalive::{IPIP_KEEPALIVE_INTERVAL, wireguard_keepalive_interval};
 
 /// flannel's port for the backend `udp`.
 const UDP_PORT: u16 = 8285;
@@ -88,7 +88,7 @@ impl BackendConfig {
             "alloc" => Ok(Self::Alloc),
             "aws-vpc" => CloudConfig::read_aws(options).map(Self::Cloud),
             "gce" => Ok(Self::Cloud(CloudConfig::Gce)),
-            other if OTHERS.contains(&other) => Err(BackendError::Unsupported(kind.to_owned())),
+            other if UNSUPPORTED_BACKENDS.contains(&other) => Err(BackendError::Unsupported(kind.to_owned())),
             _ => Err(BackendError::Unknown(kind.to_owned())),
         }
     }
@@ -126,29 +126,29 @@ impl BackendConfig {
     }
 
     /// How packets of this family are encapsulated.
-    pub fn wrapping(&self, family: Family) -> Wrapping {
+    pub fn encapsulation(&self, family: Family) -> Encapsulation {
         match self {
-            Self::Vxlan(vxlan) => Wrapping::Udp(vxlan.udp_port()),
-            Self::WireGuard(wireguard) => Wrapping::Udp(wireguard.device(family).1),
-            Self::Udp { port } => Wrapping::Udp(*port),
-            Self::IpIp { .. } => Wrapping::IpInIp,
-            Self::HostGw | Self::Alloc | Self::Cloud(_) => Wrapping::Bare,
+            Self::Vxlan(vxlan) => Encapsulation::Udp(vxlan.udp_port()),
+            Self::WireGuard(wireguard) => Encapsulation::Udp(wireguard.device(family).1),
+            Self::Udp { port } => Encapsulation::Udp(*port),
+            Self::IpIp { .. } => Encapsulation::IpInIp,
+            Self::HostGw | Self::Alloc | Self::Cloud(_) => Encapsulation::Direct,
         }
     }
 
     /// Returns whether the backend uses the same UDP source and destination port, so that stateful firewalls
     /// treat both directions as one flow.
-    pub fn is_one_flow(&self) -> bool {
+    pub fn has_symmetric_ports(&self) -> bool {
         matches!(self, Self::WireGuard(_) | Self::Udp { .. })
     }
 
     /// Returns the idle time after which two hosts exchange [keepalives](crate::wire::mesh::keepalive), or
     /// `None` if they need none.
-    pub fn keepalive_turn(&self) -> Option<Duration> {
+    pub fn keepalive_interval(&self) -> Option<Duration> {
         match self {
             // WireGuard's own keepalives get no answer, so nothing would show that they come often enough.
-            Self::WireGuard(wireguard) => wireguard_turn(wireguard.keepalive_s),
-            Self::IpIp { .. } => Some(IPIP_TURN),
+            Self::WireGuard(wireguard) => wireguard_keepalive_interval(wireguard.keepalive_s),
+            Self::IpIp { .. } => Some(IPIP_KEEPALIVE_INTERVAL),
             Self::Vxlan(_) | Self::Udp { .. } | Self::HostGw | Self::Alloc | Self::Cloud(_) => None,
         }
     }
@@ -165,7 +165,7 @@ impl BackendConfig {
     }
 
     /// The bytes to subtract from `Backend.MTU` to get the containers' MTU; `None` if the backend has no such option.
-    pub fn below_mtu_option(&self, family: Family) -> Option<u16> {
+    pub fn mtu_option_overhead(&self, family: Family) -> Option<u16> {
         match self {
             Self::Vxlan(_) => Some(vxlan::overhead(family).1),
             Self::WireGuard(_) => Some(wireguard::OVERHEAD.1),
@@ -175,9 +175,9 @@ impl BackendConfig {
 
     /// Returns the reason why the backend cannot carry `family`, with the fix. Returns `None` if the family
     /// is supported.
-    pub fn lacks(&self, family: Family) -> Option<&'static str> {
+    pub fn unsupported_reason(&self, family: Family) -> Option<&'static str> {
         match self {
-            Self::Vxlan(vxlan) => vxlan.lacks(family),
+            Self::Vxlan(vxlan) => vxlan.unsupported_reason(family),
             Self::IpIp { .. } | Self::Udp { .. } | Self::Cloud(_) => no_ipv6(family),
             Self::WireGuard(_) | Self::HostGw | Self::Alloc => None,
         }
@@ -194,7 +194,7 @@ impl BackendConfig {
     }
 
     /// Whether one route covers the whole network, including addresses that the host reached by its default route.
-    pub fn takes_all(&self) -> bool {
+    pub fn routes_whole_network(&self) -> bool {
         matches!(self, Self::WireGuard(_) | Self::Udp { .. })
     }
 
@@ -211,4 +211,4 @@ fn no_ipv6(family: Family) -> Option<&'static str> {
 }
 
 /// flannel's backends that overlayd refuses. The README says why.
-const OTHERS: [&str; 4] = ["extension", "ipsec", "ali-vpc", "tencent-vpc"];
+const UNSUPPORTED_BACKENDS: [&str; 4] = ["extension", "ipsec", "ali-vpc", "tencent-vpc"];

@@ -12,7 +12,7 @@ pub mod wireguard;
 
 use std::net::IpAddr;
 
-use overlay_types::{DatapathChoice, Family, Subnet, TypeError, Wrapping, number};
+use overlay_types::{DatapathChoice, Encapsulation, Family, Subnet, TypeError, number};
 use serde_json::{Map, Value};
 
 pub use self::backend::{BackendConfig, CloudConfig};
@@ -47,8 +47,8 @@ impl NetworkConfig {
     }
 
     /// Returns the encapsulation between hosts for each of the [networks](Self::networks).
-    pub fn wrappings(&self) -> Vec<Wrapping> {
-        self.networks().map(|network| self.backend.wrapping(network.family())).collect()
+    pub fn encapsulations(&self) -> Vec<Encapsulation> {
+        self.networks().map(|network| self.backend.encapsulation(network.family())).collect()
     }
 }
 
@@ -165,7 +165,7 @@ struct FamilyNames {
     subnet_min: &'static str,
     subnet_max: &'static str,
     /// The default length of a host's subnet, if the network is large enough.
-    usual_len: u8,
+    default_len: u8,
 }
 
 const IPV4: FamilyNames = FamilyNames {
@@ -174,7 +174,7 @@ const IPV4: FamilyNames = FamilyNames {
     subnet_len: "SubnetLen",
     subnet_min: "SubnetMin",
     subnet_max: "SubnetMax",
-    usual_len: 24,
+    default_len: 24,
 };
 
 const IPV6: FamilyNames = FamilyNames {
@@ -183,7 +183,7 @@ const IPV6: FamilyNames = FamilyNames {
     subnet_len: "IPv6SubnetLen",
     subnet_min: "IPv6SubnetMin",
     subnet_max: "IPv6SubnetMax",
-    usual_len: 64,
+    default_len: 64,
 };
 
 /// The unchecked values that the config has for one family.
@@ -230,7 +230,7 @@ impl FamilyKeys {
     }
 
     fn range(&self, network: Subnet) -> Result<Range, ConfigError> {
-        let FamilyNames { family, usual_len, network: key, .. } = *self.names;
+        let FamilyNames { family, default_len, network: key, .. } = *self.names;
         let longest = family.bits() - 2;
         let too_long = ConfigError::SubnetLenTooLong(self.names.subnet_len, longest + 1);
         let len = match self.subnet_len {
@@ -240,7 +240,7 @@ impl FamilyKeys {
             None if network.len() > longest - 2 => {
                 return Err(ConfigError::NetworkTooSmall(key, longest - 2));
             }
-            None => usual_len.max(network.len() + 2),
+            None => default_len.max(network.len() + 2),
         };
         let bounds = [(self.names.subnet_min, self.min), (self.names.subnet_max, self.max)];
         for (name, bound) in bounds {

@@ -10,7 +10,7 @@ fn with_backend(rest: &str) -> Result<NetworkConfig, ConfigError> {
 }
 
 #[test]
-fn the_tutorials_config() {
+fn tutorial_config_is_accepted() {
     let config =
         NetworkConfig::parse(r#"{ "Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#).unwrap();
     assert_eq!(config.network.to_string(), "172.17.0.0/16");
@@ -21,7 +21,7 @@ fn the_tutorials_config() {
 }
 
 #[test]
-fn without_a_backend_it_is_vxlan() {
+fn backend_defaults_to_vxlan() {
     let stated = NetworkConfig::parse(r#"{"Network":"10.3.0.0/16","Backend":{"Type":"vxlan"}}"#).unwrap();
     assert!(!stated.is_backend_missing);
     for text in [r#"{"Network":"10.3.0.0/16"}"#, "\u{feff}{\"Network\":\"10.3.0.0/16\",\"Backend\":null}\r\n"]
@@ -37,13 +37,13 @@ fn keys_match_without_regard_to_case_and_unknown_ones_are_ignored() {
     let text = r#"{"network":"10.3.7.9/16","SUBNETLEN":25,"other":[1],"backend":{"type":"VXLAN","vni":7,"port":4789,"dataPath":"rust"}}"#;
     let config = NetworkConfig::parse(text).unwrap();
     assert_eq!((config.network.to_string().as_str(), config.range.len), ("10.3.0.0/16", 25));
-    assert_eq!((config.backend.vni().get(), config.backend.wrapping(Family::V4).port()), (7, 4789));
+    assert_eq!((config.backend.vni().get(), config.backend.encapsulation(Family::V4).port()), (7, 4789));
     let vxlan = format!("{:?}", config.backend);
     assert!(vxlan.contains("datapath: Some(Rust)"), "{vxlan}");
 }
 
 #[test]
-fn ranges_are_flannels() {
+fn default_subnet_ranges_match_flannel() {
     for (network, min, max, len) in [
         ("10.3.0.0/16", "10.3.1.0", "10.3.255.0", 24),
         ("10.3.0.0/23", "10.3.0.128", "10.3.1.128", 25),
@@ -69,7 +69,7 @@ fn a_network_has_one_address_family_or_both() {
 }
 
 #[test]
-fn backends_say_what_they_lack_for_ipv6() {
+fn backends_report_why_ipv6_is_unsupported() {
     for (backend, words) in [
         (r#"{"Type":"vxlan","VNI":9999}"#, None),
         (r#"{"Type":"vxlan","VNI":10000}"#, Some("Backend.VNI below 10000")),
@@ -77,14 +77,14 @@ fn backends_say_what_they_lack_for_ipv6() {
         (r#"{"Type":"ipip"}"#, Some("Backend.Type")),
     ] {
         let config = NetworkConfig::parse(&format!(r#"{{"Network":"10.3.0.0/16","Backend":{backend}}}"#));
-        let lacks = Family::ALL.map(|family| config.as_ref().unwrap().backend.lacks(family));
+        let lacks = Family::ALL.map(|family| config.as_ref().unwrap().backend.unsupported_reason(family));
         assert_eq!((lacks[0], lacks[1].is_some()), (None, words.is_some()), "{backend}");
         assert!(words.is_none_or(|words| lacks[1].unwrap().contains(words)), "{lacks:?}");
     }
 }
 
 #[test]
-fn errors_have_flannels_words_and_order() {
+fn errors_match_flannel_messages_and_order() {
     for (rest, words) in [
         (r#""Network":"10.3.0.0""#, "invalid CIDR address: 10.3.0.0"),
         (r#""Network":"10.3.0.0/16","SubnetLen":31"#, "SubnetLen must be less than /31"),
@@ -166,7 +166,7 @@ fn a_network_that_would_harm_the_host_is_refused() {
 }
 
 #[test]
-fn backends_are_refused_by_name() {
+fn invalid_backends_and_options_are_rejected() {
     for (backend, words, fatal) in [
         ("7", "error decoding Backend property of config: a number", false),
         (
@@ -244,7 +244,7 @@ proptest! {
     }
 
     #[test]
-    fn noise_never_panics(text in "\\PC{0,80}") {
+    fn arbitrary_input_never_panics(text in "\\PC{0,80}") {
         let _ = NetworkConfig::parse(&text);
     }
 }

@@ -45,8 +45,8 @@ impl VxlanConfig {
 
     /// Returns the reason why these options do not work for `family`, with the fix. Returns `None` if the
     /// family is supported.
-    pub(super) fn lacks(&self, family: Family) -> Option<&'static str> {
-        let is_too_long = device_name(self.vni, family).len() > LONGEST_NAME;
+    pub(super) fn unsupported_reason(&self, family: Family) -> Option<&'static str> {
+        let is_too_long = device_name(self.vni, family).len() > MAX_DEVICE_NAME_LEN;
         is_too_long.then_some(
             "the name of the IPv6 device, flannel-v6.<VNI>, is too long for the kernel: set a Backend.VNI below 10000 in the network config",
         )
@@ -88,7 +88,7 @@ pub fn overhead(family: Family) -> (&'static str, u16) {
 }
 
 /// The kernel's limit for the name of a network device.
-const LONGEST_NAME: usize = 15;
+const MAX_DEVICE_NAME_LEN: usize = 15;
 
 pub fn device_name(vni: Vni, family: Family) -> String {
     match family {

@@ -108,7 +108,7 @@ mod tests {
     }
 
     /// The default options.
-    const USUAL: WireGuardConfig = WireGuardConfig {
+    const DEFAULTS: WireGuardConfig = WireGuardConfig {
         port: 51820,
         port_v6: 51821,
         mode: Mode::Separate,
@@ -118,8 +118,8 @@ mod tests {
     };
 
     #[test]
-    fn options_are_flannels() {
-        assert_eq!(read("{}"), Ok(USUAL));
+    fn flannel_options_are_parsed_and_validated() {
+        assert_eq!(read("{}"), Ok(DEFAULTS));
         let all = r#"{"ListenPort":51000,"MTU":1400,"PSK":"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=","PersistentKeepaliveInterval":25,"Mode":"ipv4"}"#;
         let wanted = WireGuardConfig {
             port: 51000,

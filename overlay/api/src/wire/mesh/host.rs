@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use overlay_types::{Routing, Wrapping};
+use overlay_types::{Encapsulation, Routing};
 use serde::{Deserialize, Serialize};
 
 use crate::wire::problem::Code;
@@ -50,11 +50,11 @@ pub struct HostState {
 }
 
 impl HostState {
-    pub fn wrapping(&self) -> Wrapping {
+    pub fn encapsulation(&self) -> Encapsulation {
         match self.port {
-            0 if self.is_ip_in_ip => Wrapping::IpInIp,
-            0 => Wrapping::Bare,
-            port => Wrapping::Udp(port),
+            0 if self.is_ip_in_ip => Encapsulation::IpInIp,
+            0 => Encapsulation::Direct,
+            port => Encapsulation::Udp(port),
         }
     }
 
@@ -108,7 +108,8 @@ pub struct Fault {
     pub code: Code,
     pub what: String,
     /// The fix, with any command after `run: `. It is empty if `what` already includes the fix.
-    pub cure: String,
+    #[serde(rename = "cure")]
+    pub fix: String,
     /// Whether the fault affects only some containers, so that probes still pass.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub concerns_some: bool,
@@ -124,18 +125,18 @@ pub struct Fault {
 
 impl Fault {
     /// Creates a confirmed fault that affects all containers.
-    pub fn new(code: Code, what: impl Into<String>, cure: impl Into<String>) -> Self {
-        Self { code, what: what.into(), cure: cure.into(), ..Self::default() }
+    pub fn new(code: Code, what: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { code, what: what.into(), fix: fix.into(), ..Self::default() }
     }
 
     /// Formats the fault and its fix as they appear in the log.
-    pub fn in_words(&self) -> String {
-        let Self { what, cure, .. } = self;
-        if cure.is_empty() { what.clone() } else { format!("{what}; {}", with_purpose(FIX, cure)) }
+    pub fn describe(&self) -> String {
+        let Self { what, fix, .. } = self;
+        if fix.is_empty() { what.clone() } else { format!("{what}; {}", with_purpose(FIX, fix)) }
     }
 
     /// Returns whether the fault blocks all container traffic, even if the tunnel works.
-    pub fn cuts_containers_off(&self) -> bool {
+    pub fn blocks_all_containers(&self) -> bool {
         !(self.concerns_some || self.is_guess || self.concerns_tunnel)
     }
 }
@@ -148,9 +149,9 @@ pub const FIX: &str = "to fix that";
 
 /// Prefixes a fix with its purpose, as in "to fix that, restart it" or "to fix that until the next boot, run:
 /// x".
-pub fn with_purpose(purpose: &str, cure: &str) -> String {
-    let comma = if cure.starts_with(UNTIL_BOOT) { " " } else { ", " };
-    format!("{purpose}{comma}{cure}")
+pub fn with_purpose(purpose: &str, fix: &str) -> String {
+    let comma = if fix.starts_with(UNTIL_BOOT) { " " } else { ", " };
+    format!("{purpose}{comma}{fix}")
 }
 
 /// Findings about the path to a peer, in addition to the results of the echoes through the tunnel.
@@ -179,12 +180,12 @@ pub struct PathDetails {
     pub is_encrypted: bool,
     /// The result for the container path, if this host has a probe endpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub containers: Option<Crossing>,
+    pub containers: Option<ContainerPath>,
 }
 
 /// The result of probing the path between a container on this host and a container on a peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Crossing {
+pub struct ContainerPath {
     /// The size in bytes of the largest probe that got a reply. It is 0 if none did, and the MTU if all did.
     pub longest: u16,
     /// Whether time ran out before larger sizes were ruled out.
@@ -195,6 +196,6 @@ pub struct Crossing {
     pub heard: u32,
     /// Whether probes through this host's eBPF fast path get replies. It is `None` if the host has no fast
     /// path or the result is unknown.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub by_shortcut: Option<bool>,
+    #[serde(rename = "by_shortcut", default, skip_serializing_if = "Option::is_none")]
+    pub by_fast_path: Option<bool>,
 }

@@ -21,10 +21,10 @@
 
 mod echo;
 mod host;
+pub mod keepalive;
 pub mod node_report;
 pub mod reach;
 pub mod step;
-pub mod turns;
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::echo::{ECHO_BYTES, Echo, MAGIC};
 pub use self::host::{
-    Crossing, Encryption, FIX, Fault, HostState, PathDetails, UNTIL_BOOT, Unprobed, with_purpose,
+    ContainerPath, Encryption, FIX, Fault, HostState, PathDetails, UNTIL_BOOT, Unprobed, with_purpose,
 };
 use self::step::Step;
 use crate::wire::lease::{parse_subnet_key, subnet_key};
@@ -172,8 +172,8 @@ pub struct Probe {
     /// Why no answer came, as far as this side knows.
     pub error: Option<String>,
     /// More about the path to the peer, if the request has `containers`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub way: Option<PathDetails>,
+    #[serde(rename = "way", default, skip_serializing_if = "Option::is_none")]
+    pub details: Option<PathDetails>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

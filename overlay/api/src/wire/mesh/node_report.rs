@@ -48,10 +48,11 @@ pub struct NodeReport {
     /// Whether the kernel forwards IPv4 packets; `None` if that cannot be read.
     pub ip_forward: Option<bool>,
     /// The container bridge of this subnet. It is `docker0` unless its `name` is set.
-    pub docker0: Option<Containers>,
+    pub docker0: Option<ContainerBridge>,
     /// The problems that overlayd cannot fix itself, such as other programs' firewall rules, entries that the
     /// kernel rejects, or a lost address. Each message says what to do.
-    pub complaints: Vec<String>,
+    #[serde(rename = "complaints")]
+    pub errors: Vec<String>,
     /// The problem code of each complaint. Earlier releases report no codes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub codes: Vec<Code>,
@@ -68,15 +69,16 @@ pub struct NodeReport {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<String>,
     /// The state of network isolation, or `None` if overlayd reads neither labels nor NetworkPolicies.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub separation: Option<Separating>,
+    #[serde(rename = "separation", default, skip_serializing_if = "Option::is_none")]
+    pub isolation: Option<IsolationStatus>,
 }
 
 /// The state of network isolation on a host. Failures to enforce it are reported as complaints.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Separating {
+pub struct IsolationStatus {
     /// The number of the host's addresses that a label or a policy protects.
-    pub guarded: usize,
+    #[serde(rename = "guarded")]
+    pub protected: usize,
 }
 
 impl NodeReport {
@@ -102,8 +104,8 @@ impl NodeReport {
     }
 
     /// Returns whether overlayd wrote this report on exit.
-    pub fn is_last(&self) -> bool {
-        self.complaints.first().is_some_and(|why| why == STOPPED || why.starts_with(ENDED))
+    pub fn is_final(&self) -> bool {
+        self.errors.first().is_some_and(|why| why == STOPPED || why.starts_with(ENDED))
     }
 }
 
@@ -134,7 +136,7 @@ pub fn report_key(prefix: &str, subnet: Subnet) -> String {
 
 /// A bridge and the containers behind it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Containers {
+pub struct ContainerBridge {
     /// The bridge, if it is not `docker0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
@@ -151,7 +153,7 @@ mod tests {
     use crate::wire::mesh::parse_id;
 
     #[test]
-    fn the_request_is_none_for_a_daemon_that_does_not_know_it() {
+    fn health_request_key_is_not_a_probe_request_id() {
         assert_eq!(request_key("/coreos.com/network/"), "/coreos.com/network/mesh/requests/nodes");
         assert_eq!(parse_id(&request_key("/coreos.com/network")), None);
         assert_eq!(report_key("/p", "172.17.9.0/24".parse().unwrap()), "/p/mesh/nodes/172.17.9.0-24");

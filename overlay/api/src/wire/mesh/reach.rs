@@ -104,7 +104,7 @@ pub struct Decision {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Question {
+pub enum ReachQuery {
     /// Resolve `name` as the container `client` on this host would.
     Resolve { client: IpAddr, name: String },
     /// Evaluate each flow against the rules in this host's kernel.
@@ -114,17 +114,17 @@ pub enum Question {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Inquiry {
+pub struct ReachRequest {
     /// A probe request that addresses no host, so that earlier releases ignore the message.
     #[serde(flatten)]
     pub probes: ProbeRequest,
     /// The hosts that should reply. An empty list means all hosts.
     pub hosts: Vec<Subnet>,
-    pub question: Question,
+    pub question: ReachQuery,
 }
 
-impl Inquiry {
-    pub fn new(hosts: Vec<Subnet>, question: Question) -> Self {
+impl ReachRequest {
+    pub fn new(hosts: Vec<Subnet>, question: ReachQuery) -> Self {
         Self { probes: ProbeRequest::to_one(Subnet::ANY), hosts, question }
     }
 }
@@ -145,24 +145,24 @@ pub struct Reply {
 
 impl Reply {
     /// The maximum number of flows that fit into one value in the store.
-    const MOST_CUT: usize = 2000;
+    const MAX_BLOCKED_FLOWS: usize = 2000;
 
     /// Builds the reply to [`ReachQuery::IfIsolated`]. One flow for each server and port is listed first, so
     /// that truncation drops repetitions first.
-    pub fn of_cut(all: BTreeSet<Flow>, are_bridges_tracked: bool) -> Self {
+    pub fn from_blocked_flows(all: BTreeSet<Flow>, are_bridges_tracked: bool) -> Self {
         let mut seen = BTreeSet::new();
         let (mut cut, again): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|flow| seen.insert((flow.server, flow.port)));
         cut.extend(again);
-        let more = cut.len().saturating_sub(Self::MOST_CUT);
-        cut.truncate(Self::MOST_CUT);
+        let more = cut.len().saturating_sub(Self::MAX_BLOCKED_FLOWS);
+        cut.truncate(Self::MAX_BLOCKED_FLOWS);
         let untracked =
             "connections between containers on one bridge are not tracked there, and may be cut too";
         let doubts = [
             (more > 0).then(|| {
                 format!(
                     "{more} more connections would be cut there than the {} that are listed",
-                    Self::MOST_CUT
+                    Self::MAX_BLOCKED_FLOWS
                 )
             }),
             (!are_bridges_tracked).then(|| untracked.to_owned()),

@@ -45,7 +45,7 @@ impl Step {
 
     /// Returns whether hosts search for causes of packet drops, as `(even without a loss, after a loss)`. The
     /// search costs far more than the probes.
-    pub fn examines(step: Option<&Self>) -> (bool, bool) {
+    pub fn runs_diagnosis(step: Option<&Self>) -> (bool, bool) {
         match step {
             None | Some(Self::Pairs { is_second_try: true, .. }) => (true, true),
             Some(step) => (matches!(step, Self::Ring { nearest: 1, .. }), false),
@@ -62,11 +62,11 @@ pub fn ring(seed: u64, hosts: impl Iterator<Item = Subnet>) -> Vec<Subnet> {
         let number = (number ^ number >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
         number ^ number >> 31
     };
-    let place = |host: &Subnet| {
+    let hash = |host: &Subnet| {
         number(host.base()).to_be_bytes().into_iter().fold(seed, |all, byte| mix(all ^ u64::from(byte)))
     };
     let mut ring: Vec<Subnet> = hosts.collect();
-    ring.sort_by_cached_key(|host| (place(host), *host));
+    ring.sort_by_cached_key(|host| (hash(host), *host));
     ring
 }
 

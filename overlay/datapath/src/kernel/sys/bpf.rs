@@ -8,7 +8,7 @@ use std::ptr;
 
 use nix::libc;
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
-use overlay_bpf::Plain;
+use overlay_bpf::Pod;
 
 use super::{INT_BYTES, check};
 
@@ -35,13 +35,13 @@ pub(in crate::kernel) type Instruction = [u8; 8];
 
 /// A program's `enum bpf_prog_type` and expected `enum bpf_attach_type`.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::kernel) struct Purpose(u32, u32);
+pub(in crate::kernel) struct ProgramType(u32, u32);
 
-impl Purpose {
+impl ProgramType {
     /// `BPF_PROG_TYPE_SCHED_CLS`: a tc program at a network device.
-    pub(in crate::kernel) const DEVICE: Self = Self(3, 0);
+    pub(in crate::kernel) const SCHED_CLS: Self = Self(3, 0);
     /// `BPF_PROG_TYPE_SK_REUSEPORT`: a program that selects one of the sockets of a UDP port.
-    pub(in crate::kernel) const PORT: Self = Self(21, 39);
+    pub(in crate::kernel) const SK_REUSEPORT: Self = Self(21, 39);
 }
 
 /// The kinds of map that are used here: `enum bpf_map_type`, and the map's flags.
@@ -52,13 +52,13 @@ impl MapKind {
     /// A preallocated hash map.
     pub(in crate::kernel) const HASH: Self = Self(1, 0);
     /// A hash map that allocates entries on demand (`BPF_F_NO_PREALLOC`).
-    pub(in crate::kernel) const SPARSE: Self = Self(1, 1);
+    pub(in crate::kernel) const HASH_NO_PREALLOC: Self = Self(1, 1);
     /// A hash map that evicts the least recently used entry when it is full.
-    pub(in crate::kernel) const RECENT: Self = Self(9, 0);
+    pub(in crate::kernel) const LRU_HASH: Self = Self(9, 0);
     /// An array, indexed from zero.
     pub(in crate::kernel) const ARRAY: Self = Self(2, 0);
     /// An array of sockets that share a UDP port. The kernel removes a socket when it is closed.
-    pub(in crate::kernel) const SOCKETS: Self = Self(20, 0);
+    pub(in crate::kernel) const REUSEPORT_SOCKARRAY: Self = Self(20, 0);
 }
 
 /// The parameters for creating a map.
@@ -70,9 +70,9 @@ pub(in crate::kernel) struct MapSpec {
 }
 
 /// Returns the object name that `bpftool` shows: `weft_<name>`, truncated to the kernel's 15 bytes.
-fn label(name: &str) -> [u8; 16] {
+fn object_name(name: &str) -> [u8; 16] {
     let mut label = [0; 16];
-    label[..15].iter_mut().zip(format!("weft_{name}").bytes()).for_each(|(place, byte)| *place = byte);
+    label[..15].iter_mut().zip(format!("weft_{name}").bytes()).for_each(|(slot, byte)| *slot = byte);
     label
 }
 
@@ -96,7 +96,7 @@ struct LoadProgram {
 /// The attributes of `BPF_PROG_TEST_RUN`. The kernel writes the results back into them.
 #[repr(C, align(8))]
 #[derive(Default)]
-struct TryProgram {
+struct TestRun {
     program: u32,
     result: u32,
     bytes_in: u32,
@@ -173,15 +173,19 @@ struct GetInfo {
 }
 
 /// Loads a program. If the verifier rejects it, the error includes the reason.
-pub(in crate::kernel) fn load(purpose: Purpose, name: &str, program: &[Instruction]) -> io::Result<OwnedFd> {
-    load_with_log(purpose, name, program, &mut []).map_err(|error| {
+pub(in crate::kernel) fn load(
+    program_type: ProgramType,
+    name: &str,
+    program: &[Instruction],
+) -> io::Result<OwnedFd> {
+    load_with_log(program_type, name, program, &mut []).map_err(|error| {
         // Request the verifier's log only after a failure, because producing it is slow.
         let mut log = vec![0; LOG_BYTES];
-        let _ = load_with_log(purpose, name, program, &mut log);
-        let said = log.split(|&byte| byte == 0).next().unwrap_or_default();
-        let said = String::from_utf8_lossy(said);
-        let last = said.lines().rev().find(|line| !line.is_empty() && !line.starts_with("processed"));
-        tracing::debug!(log = %said, "the kernel rejected a BPF program");
+        let _ = load_with_log(program_type, name, program, &mut log);
+        let verifier_log = log.split(|&byte| byte == 0).next().unwrap_or_default();
+        let verifier_log = String::from_utf8_lossy(verifier_log);
+        let last = verifier_log.lines().rev().find(|line| !line.is_empty() && !line.starts_with("processed"));
+        tracing::debug!(log = %verifier_log, "the kernel rejected a BPF program");
         match last {
             Some(why) => io::Error::new(error.kind(), format!("{name}: {error}: {why}")),
             None => error,
@@ -190,12 +194,12 @@ pub(in crate::kernel) fn load(purpose: Purpose, name: &str, program: &[Instructi
 }
 
 fn load_with_log(
-    purpose: Purpose,
+    program_type: ProgramType,
     name: &str,
     program: &[Instruction],
     log: &mut [u8],
 ) -> io::Result<OwnedFd> {
-    let (Purpose(kind, expected_attach), name) = (purpose, label(name));
+    let (ProgramType(kind, expected_attach), name) = (program_type, object_name(name));
     let attributes = LoadProgram {
         kind,
         instructions: u32::try_from(program.len()).map_err(|_| io::ErrorKind::InvalidInput)?,
@@ -213,33 +217,33 @@ fn load_with_log(
     // SAFETY: `code` points to `program`, whose length is given, and `license` to a NUL-terminated constant.
     // Both live until the call returns and are only read. The kernel writes at most `log_bytes` bytes to
     // `log`, which is that large and is borrowed for the call. The command returns a new descriptor.
-    unsafe { file(PROG_LOAD, &attributes) }
+    unsafe { call_for_fd(PROG_LOAD, &attributes) }
 }
 
 /// Runs a program on a test frame (`BPF_PROG_TEST_RUN`), and writes the resulting frame to `out`. Returns the
 /// program's return value and the length of that frame.
-pub(in crate::kernel) fn try_out(
+pub(in crate::kernel) fn test_run(
     program: BorrowedFd<'_>,
     frame: &[u8],
     out: &mut [u8],
 ) -> io::Result<(u32, usize)> {
     let bytes = |slice: &[u8]| u32::try_from(slice.len()).map_err(|_| io::ErrorKind::InvalidInput);
-    let mut run = TryProgram {
-        program: number(program)?,
+    let mut run = TestRun {
+        program: raw_fd(program)?,
         bytes_in: bytes(frame)?,
         bytes_out: bytes(out)?,
         data_in: frame.as_ptr().expose_provenance() as u64,
         data_out: out.as_mut_ptr().expose_provenance() as u64,
-        ..TryProgram::default()
+        ..TestRun::default()
     };
     // SAFETY: the kernel reads `bytes_in` bytes of `frame` and writes at most `bytes_out` to `out`, which are that large and live
     // until the call returns; the attributes hold integers only.
-    unsafe { call_and_answer(PROG_TEST_RUN, &mut run) }?;
+    unsafe { call_mut(PROG_TEST_RUN, &mut run) }?;
     Ok((run.result, usize::try_from(run.bytes_out).map_err(|_| io::ErrorKind::InvalidData)?))
 }
 
 /// Attaches a socket selection program to the `SO_REUSEPORT` group of `socket`.
-pub(in crate::kernel) fn attach_port(socket: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<()> {
+pub(in crate::kernel) fn attach_reuseport(socket: BorrowedFd<'_>, program: BorrowedFd<'_>) -> io::Result<()> {
     set_program(socket, SO_ATTACH_REUSEPORT_EBPF, program)
 }
 
@@ -254,24 +258,28 @@ fn set_program(socket: BorrowedFd<'_>, option: libc::c_int, program: BorrowedFd<
 }
 
 /// Returns `BPF_TCX_INGRESS` or `BPF_TCX_EGRESS`.
-fn hook(is_leaving: bool) -> u32 {
-    46 + u32::from(is_leaving)
+fn hook(is_egress: bool) -> u32 {
+    46 + u32::from(is_egress)
 }
 
 /// Attaches a program to the egress or ingress of a device with a TCX link (Linux 6.6). It runs after the
 /// existing TCX programs and before tc filters. Closing the returned descriptor detaches it. Attaching and
 /// detaching each take a few milliseconds.
-pub(in crate::kernel) fn link(program: BorrowedFd<'_>, device: u32, is_leaving: bool) -> io::Result<OwnedFd> {
-    let attributes = CreateLink { program: number(program)?, device, hook: hook(is_leaving), flags: 0 };
+pub(in crate::kernel) fn attach_tcx(
+    program: BorrowedFd<'_>,
+    device: u32,
+    is_egress: bool,
+) -> io::Result<OwnedFd> {
+    let attributes = CreateLink { program: raw_fd(program)?, device, hook: hook(is_egress), flags: 0 };
     // SAFETY: the attributes hold no pointer, and the command returns a new descriptor.
-    unsafe { file(LINK_CREATE, &attributes) }
+    unsafe { call_for_fd(LINK_CREATE, &attributes) }
 }
 
 /// Returns the number of TCX programs at the egress or ingress of a device.
-pub(in crate::kernel) fn linked(device: u32, is_leaving: bool) -> io::Result<u32> {
-    let mut query = QueryPrograms { device, hook: hook(is_leaving), ..QueryPrograms::default() };
+pub(in crate::kernel) fn count_tcx_programs(device: u32, is_egress: bool) -> io::Result<u32> {
+    let mut query = QueryPrograms { device, hook: hook(is_egress), ..QueryPrograms::default() };
     // SAFETY: all pointers in the attributes are null, and they consist of integers.
-    unsafe { call_and_answer(PROG_QUERY, &mut query) }?;
+    unsafe { call_mut(PROG_QUERY, &mut query) }?;
     Ok(query.count)
 }
 
@@ -283,27 +291,36 @@ impl<K, V> Map<K, V> {
     fn attributes(MapSpec { kind: MapKind(kind, flags), name, entries }: MapSpec) -> io::Result<CreateMap> {
         let bytes = |size| u32::try_from(size).map_err(|_| io::ErrorKind::InvalidInput);
         let (key_bytes, value_bytes) = (bytes(size_of::<K>())?, bytes(size_of::<V>())?);
-        Ok(CreateMap { kind, key_bytes, value_bytes, entries, flags, inner: 0, node: 0, name: label(name) })
+        Ok(CreateMap {
+            kind,
+            key_bytes,
+            value_bytes,
+            entries,
+            flags,
+            inner: 0,
+            node: 0,
+            name: object_name(name),
+        })
     }
 
     pub(in crate::kernel) fn create(spec: MapSpec) -> io::Result<Self> {
         let attributes = Self::attributes(spec)?;
         // SAFETY: the attributes hold no pointer, and the command returns a new descriptor.
-        let create = || unsafe { file(MAP_CREATE, &attributes) };
-        let made = match create() {
+        let create = || unsafe { call_for_fd(MAP_CREATE, &attributes) };
+        let created = match create() {
             // Before Linux 5.11, maps count against `RLIMIT_MEMLOCK`, which may be low.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
                 setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY).map_err(|_| error)?;
                 create()
             }
-            made => made,
+            created => created,
         };
-        Ok(Self(made?, PhantomData))
+        Ok(Self(created?, PhantomData))
     }
 
     /// Returns whether the descriptor is a map with the type, name and sizes that [`Self::create`] would use
     /// for `spec`.
-    pub(in crate::kernel) fn is(map: BorrowedFd<'_>, spec: MapSpec) -> io::Result<bool> {
+    pub(in crate::kernel) fn matches_spec(map: BorrowedFd<'_>, spec: MapSpec) -> io::Result<bool> {
         let (found, wanted) = (info(map)?, Self::attributes(spec)?);
         Ok((found.kind, found.name, found.key_bytes, found.value_bytes, found.entries)
             == (wanted.kind, wanted.name, wanted.key_bytes, wanted.value_bytes, wanted.entries))
@@ -311,7 +328,7 @@ impl<K, V> Map<K, V> {
 
     /// Takes over a map that another process has created. Returns `InvalidData` if it does not match `spec`.
     pub(in crate::kernel) fn adopt(map: OwnedFd, spec: MapSpec) -> io::Result<Self> {
-        if Self::is(map.as_fd(), spec)? {
+        if Self::matches_spec(map.as_fd(), spec)? {
             Ok(Self(map, PhantomData))
         } else {
             Err(io::ErrorKind::InvalidData.into())
@@ -319,7 +336,7 @@ impl<K, V> Map<K, V> {
     }
 }
 
-impl<K: Plain, V: Plain> Map<K, V> {
+impl<K: Pod, V: Pod> Map<K, V> {
     pub(in crate::kernel) fn set(&self, key: K, mut value: V) -> io::Result<()> {
         self.call(MAP_UPDATE, key, Some(&mut value), 0)
     }
@@ -347,7 +364,7 @@ impl<K: Plain, V: Plain> Map<K, V> {
         let after = after.map_or(0, |after| ptr::from_ref(after).expose_provenance() as u64);
         let next = ptr::from_mut(&mut key).expose_provenance() as u64;
         let attributes =
-            UpdateMap { map: number(self.0.as_fd())?, _pad: 0, key: after, value: next, flags: 0 };
+            UpdateMap { map: raw_fd(self.0.as_fd())?, _pad: 0, key: after, value: next, flags: 0 };
         // SAFETY: the kernel reads a key of the map's size at `after`, and writes one to `key`. Both live until the call
         // returns, and are `Pod`.
         unsafe { call(MAP_NEXT_KEY, &attributes) }?;
@@ -356,7 +373,7 @@ impl<K: Plain, V: Plain> Map<K, V> {
 
     fn call(&self, command: libc::c_long, key: K, value: Option<&mut V>, flags: u64) -> io::Result<()> {
         let attributes = UpdateMap {
-            map: number(self.0.as_fd())?,
+            map: raw_fd(self.0.as_fd())?,
             _pad: 0,
             key: ptr::from_ref(&key).expose_provenance() as u64,
             value: value.map_or(0, |value| ptr::from_mut(value).expose_provenance() as u64),
@@ -386,14 +403,14 @@ fn info(map: BorrowedFd<'_>) -> io::Result<MapInfo> {
     let mut found = MapInfo::default();
     let bytes = u32::try_from(size_of::<MapInfo>()).map_err(|_| io::ErrorKind::InvalidInput)?;
     let attributes =
-        GetInfo { object: number(map)?, bytes, info: ptr::from_mut(&mut found).expose_provenance() as u64 };
+        GetInfo { object: raw_fd(map)?, bytes, info: ptr::from_mut(&mut found).expose_provenance() as u64 };
     // SAFETY: the kernel writes at most `bytes` bytes to `found`, which is that large, holds integers only and lives until
     // the call returns.
     unsafe { call(OBJ_GET_INFO_BY_FD, &attributes) }?;
     Ok(found)
 }
 
-fn number(file: BorrowedFd<'_>) -> io::Result<u32> {
+fn raw_fd(file: BorrowedFd<'_>) -> io::Result<u32> {
     u32::try_from(file.as_raw_fd()).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
@@ -401,7 +418,7 @@ fn number(file: BorrowedFd<'_>) -> io::Result<u32> {
 ///
 /// # Safety
 /// The command must return a new descriptor, and the pointers in `attributes` must be valid for the command.
-unsafe fn file<T>(command: libc::c_long, attributes: &T) -> io::Result<OwnedFd> {
+unsafe fn call_for_fd<T>(command: libc::c_long, attributes: &T) -> io::Result<OwnedFd> {
     // SAFETY: the caller guarantees that the pointers are valid.
     let file = unsafe { call(command, attributes) }?;
     // SAFETY: the kernel has just created this file descriptor for us and nothing else owns it. It closes on exec.
@@ -415,21 +432,21 @@ unsafe fn file<T>(command: libc::c_long, attributes: &T) -> io::Result<OwnedFd> 
 unsafe fn call<T>(command: libc::c_long, attributes: &T) -> io::Result<libc::c_int> {
     // SAFETY: the kernel only reads the attributes, within their size. The caller guarantees that their
     // pointers are valid.
-    unsafe { call_at(command, ptr::from_ref(attributes).cast_mut()) }
+    unsafe { call_raw(command, ptr::from_ref(attributes).cast_mut()) }
 }
 
 /// Runs a `bpf` command that writes its results into the attributes.
 ///
 /// # Safety
 /// The pointers in `attributes` must be valid for the command, and every bit pattern must be a valid `T`.
-unsafe fn call_and_answer<T>(command: libc::c_long, attributes: &mut T) -> io::Result<libc::c_int> {
+unsafe fn call_mut<T>(command: libc::c_long, attributes: &mut T) -> io::Result<libc::c_int> {
     // SAFETY: the caller upholds the same requirements.
-    unsafe { call_at(command, ptr::from_mut(attributes)) }
+    unsafe { call_raw(command, ptr::from_mut(attributes)) }
 }
 
 /// # Safety
 /// The requirements of [`call`] apply, or those of [`call_mut`] if the command writes to the attributes.
-unsafe fn call_at<T>(command: libc::c_long, attributes: *mut T) -> io::Result<libc::c_int> {
+unsafe fn call_raw<T>(command: libc::c_long, attributes: *mut T) -> io::Result<libc::c_int> {
     // SAFETY: the kernel is given the size of the attributes, and the caller guarantees the rest.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, attributes, size_of::<T>()) };
     let result = libc::c_int::try_from(result).map_err(|_| io::ErrorKind::InvalidData)?;

@@ -5,7 +5,7 @@ use std::io;
 
 use netlink_sys::{Socket, SocketAddr};
 
-use crate::host::kernel::answers::{ERROR, messages};
+use crate::host::kernel::responses::{ERROR, messages};
 
 /// `NFNL_MSG_BATCH_BEGIN` and `NFNL_MSG_BATCH_END`, which enclose the `NFT_MSG_*` messages below.
 const BEGIN: u16 = 0x10;
@@ -42,7 +42,7 @@ pub(crate) fn commit(socket: &Socket, changes: &[u8]) -> io::Result<()> {
 }
 
 /// Encodes a match on the transport protocol (`NFT_META_L4PROTO`).
-pub(crate) fn is(protocol: u8) -> Vec<u8> {
+pub(crate) fn match_protocol(protocol: u8) -> Vec<u8> {
     [meta(16), equal(&[protocol])].concat()
 }
 
@@ -70,13 +70,13 @@ pub(crate) fn expression(name: &str, data: &[Vec<u8>]) -> Vec<u8> {
 /// requested, because the acknowledgements of a large batch would overflow the receive buffer.
 pub(crate) fn message(kind: u16, family: u8, attributes: &[Vec<u8>]) -> Vec<u8> {
     /// `NLM_F_REQUEST`.
-    const PLAIN: u16 = 1;
+    const REQUEST: u16 = 1;
     /// `NLM_F_REQUEST | NLM_F_CREATE | NLM_F_APPEND`.
-    const MAKE: u16 = 0xc01;
+    const CREATE: u16 = 0xc01;
     let (flags, subsystem) = match kind {
-        BEGIN | END => (PLAIN, 10_u16),
-        DELETE_TABLE | DELETE_CHAIN | DELETE_RULES | DELETE_SET | DELETE_ELEMENTS => (PLAIN, 0),
-        _ => (MAKE, 0),
+        BEGIN | END => (REQUEST, 10_u16),
+        DELETE_TABLE | DELETE_CHAIN | DELETE_RULES | DELETE_SET | DELETE_ELEMENTS => (REQUEST, 0),
+        _ => (CREATE, 0),
     };
     let body = attributes.concat();
     let length = u32::try_from(20 + body.len()).unwrap_or(u32::MAX);

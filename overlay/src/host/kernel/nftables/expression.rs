@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use overlay_types::{Family, Octets};
 
-use super::batch::{attribute, expression, is, nested, number, text};
+use super::batch::{attribute, expression, match_protocol, nested, number, text};
 use crate::host::kernel::traced::UDP;
 
 /// `NFT_REG32_00`, the first of the registers of 4 bytes.
@@ -38,9 +38,9 @@ pub(crate) enum Field {
     /// TCP, UDP and so on.
     Protocol,
     /// The name of the input interface (`iifname`). In a `bridge` table, this is the bridge port.
-    Arrives,
+    InputInterface,
     /// The name of the output interface (`oifname`). In a `bridge` table, this is the bridge port.
-    Leaves,
+    OutputInterface,
     /// The conntrack state (`ct state`), as a bit mask.
     State,
     /// The conntrack direction (`ct direction`), which is 1 for a reply.
@@ -52,12 +52,12 @@ pub(crate) enum Field {
 }
 
 /// The source from which the kernel loads a field.
-enum Place {
+enum Location {
     /// The header (0 for Ethernet, 1 for IP, 2 for UDP), and the offset in it.
     Packet(u32, u32),
     Meta(u32),
-    Connection(u32),
-    Routes,
+    Conntrack(u32),
+    Fib,
 }
 
 /// One match or action of a rule.
@@ -96,53 +96,53 @@ pub(crate) enum Expression<'a> {
 impl Field {
     /// Returns the field's location, its length in bytes, and the ID of its `nft` data type (0 if it cannot
     /// be a set key).
-    fn place(self) -> (Place, u32, u32) {
+    fn location(self) -> (Location, u32, u32) {
         match self {
-            Self::Source(Family::V4) => (Place::Packet(1, 12), 4, 7),
-            Self::Source(Family::V6) => (Place::Packet(1, 8), 16, 8),
-            Self::Destination(Family::V4) => (Place::Packet(1, 16), 4, 7),
-            Self::Destination(Family::V6) => (Place::Packet(1, 24), 16, 8),
-            Self::SourcePort => (Place::Packet(2, 0), 2, 13),
-            Self::DestinationPort => (Place::Packet(2, 2), 2, 13),
-            Self::IcmpType => (Place::Packet(2, 0), 1, 0),
-            Self::TcpFlags => (Place::Packet(2, 13), 1, 0),
-            Self::Vni => (Place::Packet(2, 8 + 4), 3, 4),
-            Self::InnerSourceMac => (Place::Packet(2, 8 + 8 + 6), 6, 9),
-            Self::SourceMac => (Place::Packet(0, 6), 6, 9),
-            Self::DestinationMac => (Place::Packet(0, 0), 6, 9),
-            Self::FrameType => (Place::Packet(0, 12), 2, 0),
-            Self::ArpSender => (Place::Packet(1, 14), 4, 7),
-            Self::PacketType => (Place::Meta(1), 2, 0),
-            Self::Family => (Place::Meta(15), 1, 0),
-            Self::Protocol => (Place::Meta(16), 1, 12),
-            Self::Arrives => (Place::Meta(6), 16, 41),
-            Self::Leaves => (Place::Meta(7), 16, 41),
-            Self::State => (Place::Connection(0), 4, 0),
-            Self::Direction => (Place::Connection(1), 1, 0),
-            Self::Status => (Place::Connection(2), 4, 0),
-            Self::SourceKind => (Place::Routes, 4, 0),
+            Self::Source(Family::V4) => (Location::Packet(1, 12), 4, 7),
+            Self::Source(Family::V6) => (Location::Packet(1, 8), 16, 8),
+            Self::Destination(Family::V4) => (Location::Packet(1, 16), 4, 7),
+            Self::Destination(Family::V6) => (Location::Packet(1, 24), 16, 8),
+            Self::SourcePort => (Location::Packet(2, 0), 2, 13),
+            Self::DestinationPort => (Location::Packet(2, 2), 2, 13),
+            Self::IcmpType => (Location::Packet(2, 0), 1, 0),
+            Self::TcpFlags => (Location::Packet(2, 13), 1, 0),
+            Self::Vni => (Location::Packet(2, 8 + 4), 3, 4),
+            Self::InnerSourceMac => (Location::Packet(2, 8 + 8 + 6), 6, 9),
+            Self::SourceMac => (Location::Packet(0, 6), 6, 9),
+            Self::DestinationMac => (Location::Packet(0, 0), 6, 9),
+            Self::FrameType => (Location::Packet(0, 12), 2, 0),
+            Self::ArpSender => (Location::Packet(1, 14), 4, 7),
+            Self::PacketType => (Location::Meta(1), 2, 0),
+            Self::Family => (Location::Meta(15), 1, 0),
+            Self::Protocol => (Location::Meta(16), 1, 12),
+            Self::InputInterface => (Location::Meta(6), 16, 41),
+            Self::OutputInterface => (Location::Meta(7), 16, 41),
+            Self::State => (Location::Conntrack(0), 4, 0),
+            Self::Direction => (Location::Conntrack(1), 1, 0),
+            Self::Status => (Location::Conntrack(2), 4, 0),
+            Self::SourceKind => (Location::Fib, 4, 0),
         }
     }
 
     fn registers(self) -> u32 {
-        self.place().1.div_ceil(4)
+        self.location().1.div_ceil(4)
     }
 
     /// Encodes the field as `nft` stores it for `typeof`: the IDs of the protocol and the field, or, for raw
     /// payload bytes, two zeros followed by the header, offset and length in bits. Only raw fields, and the
     /// fields concatenated with them, need this.
     fn type_of(self) -> Option<Vec<u8>> {
-        let numbers = match (self, self.place()) {
+        let numbers = match (self, self.location()) {
             (Self::Source(Family::V4), _) => vec![12, 11],
             (Self::Source(Family::V6), _) => vec![13, 8],
             (Self::DestinationPort, _) => vec![6, 2],
-            (Self::Vni | Self::InnerSourceMac, (Place::Packet(header, offset), length, _)) => {
+            (Self::Vni | Self::InnerSourceMac, (Location::Packet(header, offset), length, _)) => {
                 vec![0, 0, header + 1, 8 * offset, 8 * length]
             }
             _ => return None,
         };
         // `EXPR_PAYLOAD`.
-        Some(expression_note(7, numbers.into_iter().map(|number: u32| number.to_ne_bytes().to_vec())))
+        Some(expression_user_data(7, numbers.into_iter().map(|number: u32| number.to_ne_bytes().to_vec())))
     }
 }
 
@@ -176,7 +176,7 @@ impl Expression<'_> {
             [load(&[field]), expression("range", &bounds)].concat()
         };
         match self {
-            Self::IsUdp => is(UDP),
+            Self::IsUdp => match_protocol(UDP),
             Self::IsLaterFragment => {
                 // The upper 13 bits of bytes 2 and 3 in the extension header 44 (RFC 8200 section 4.5).
                 let offset = [number(1, REGISTER), attribute(2, &[44]), number(3, 2), number(4, 2)];
@@ -216,14 +216,14 @@ fn load(fields: &[Field]) -> Vec<u8> {
     let (mut bytes, mut register) = (Vec::new(), REGISTER);
     for field in fields {
         let to = number(1, register);
-        bytes.extend(match field.place() {
-            (Place::Packet(header, offset), length, _) => {
+        bytes.extend(match field.location() {
+            (Location::Packet(header, offset), length, _) => {
                 expression("payload", &[to, number(2, header), number(3, offset), number(4, length)])
             }
-            (Place::Meta(key), ..) => expression("meta", &[to, number(2, key)]),
-            (Place::Connection(key), ..) => expression("ct", &[to, number(2, key)]),
+            (Location::Meta(key), ..) => expression("meta", &[to, number(2, key)]),
+            (Location::Conntrack(key), ..) => expression("ct", &[to, number(2, key)]),
             // `NFT_FIB_RESULT_ADDRTYPE` of `NFTA_FIB_F_SADDR`.
-            (Place::Routes, ..) => expression("fib", &[to, number(2, 3), number(3, 1)]),
+            (Location::Fib, ..) => expression("fib", &[to, number(2, 3), number(3, 1)]),
         });
         register += field.registers();
     }
@@ -242,29 +242,30 @@ pub(super) fn key_type(fields: &[Field]) -> Vec<u8> {
     let (length, byte_order, type_of) = if let [field] = fields {
         // `BYTEORDER_HOST_ENDIAN` or `BYTEORDER_BIG_ENDIAN`.
         (
-            field.place().1,
-            if matches!(field, Field::Arrives | Field::Leaves) { 1 } else { 2_u32 },
+            field.location().1,
+            if matches!(field, Field::InputInterface | Field::OutputInterface) { 1 } else { 2_u32 },
             field.type_of(),
         )
     } else {
         let length = fields.iter().map(|field| 4 * field.registers()).sum();
         let parts: Option<Vec<_>> = fields.iter().map(|field| field.type_of()).collect();
         // `EXPR_CONCAT`.
-        (length, 0, parts.map(|parts| expression_note(13, parts.into_iter())))
+        (length, 0, parts.map(|parts| expression_user_data(13, parts.into_iter())))
     };
-    let data_type = fields.iter().fold(0, |all, field| all << 6 | field.place().2);
+    let data_type = fields.iter().fold(0, |all, field| all << 6 | field.location().2);
     let notes =
-        [note(0, &byte_order.to_ne_bytes()), type_of.map(|it| note(3, &it)).unwrap_or_default()].concat();
+        [user_data(0, &byte_order.to_ne_bytes()), type_of.map(|it| user_data(3, &it)).unwrap_or_default()]
+            .concat();
     [number(4, data_type), number(5, length), attribute(13, &notes)].concat()
 }
 
-fn expression_note(kind: u32, parts: impl Iterator<Item = Vec<u8>>) -> Vec<u8> {
-    let parts: Vec<u8> = (0..).zip(parts).flat_map(|(place, part)| note(place, &part)).collect();
-    [note(0, &kind.to_ne_bytes()), note(1, &parts)].concat()
+fn expression_user_data(kind: u32, parts: impl Iterator<Item = Vec<u8>>) -> Vec<u8> {
+    let parts: Vec<u8> = (0..).zip(parts).flat_map(|(place, part)| user_data(place, &part)).collect();
+    [user_data(0, &kind.to_ne_bytes()), user_data(1, &parts)].concat()
 }
 
 /// Encodes an item of user data, which the kernel stores on behalf of `nft`: one byte each for type and
 /// length, then the value.
-pub(super) fn note(kind: u8, value: &[u8]) -> Vec<u8> {
+pub(super) fn user_data(kind: u8, value: &[u8]) -> Vec<u8> {
     [&[kind, u8::try_from(value.len()).unwrap_or(u8::MAX)], value].concat()
 }

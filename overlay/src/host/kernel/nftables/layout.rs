@@ -54,7 +54,7 @@ impl Layout {
         self.chains.entry(name.to_owned()).or_default()
     }
 
-    pub(crate) fn hooked(&mut self, name: &str, hook: Hook, priority: i32) -> &mut Chain {
+    pub(crate) fn base_chain(&mut self, name: &str, hook: Hook, priority: i32) -> &mut Chain {
         let chain = self.chain(name);
         chain.hook = Some((hook, priority));
         chain
@@ -127,15 +127,15 @@ fn only_in<'a>(one: &'a Elements, other: &'a Elements) -> impl Iterator<Item = E
 }
 
 /// Keeps a table in the kernel equal to a [`Layout`]. Dropping it does not delete the table.
-pub(crate) struct KeptTable {
+pub(crate) struct ManagedTable {
     table: NetlinkTable,
     /// The layout that was last written. `None` before the first write and after a failure.
     written: Option<Layout>,
 }
 
-impl KeptTable {
+impl ManagedTable {
     pub(crate) fn open(family: u8, name: String) -> io::Result<Self> {
-        Ok(Self { table: NetlinkTable::of(family, name)?, written: None })
+        Ok(Self { table: NetlinkTable::open_in_family(family, name)?, written: None })
     }
 
     /// Returns whether the table exists or could not be queried.
@@ -173,19 +173,20 @@ impl KeptTable {
     /// [`Self::write`] replaces it.
     pub(crate) fn verify(&mut self) -> bool {
         // Try twice, because a dump may skip elements while the kernel resizes a set.
-        let is_right = self.written.as_ref().is_none_or(|it| (0..2).any(|_| self.has(it).unwrap_or(false)));
+        let is_right =
+            self.written.as_ref().is_none_or(|it| (0..2).any(|_| self.matches_kernel(it).unwrap_or(false)));
         self.written.take_if(|_| !is_right);
         is_right
     }
 
     /// Returns whether the kernel's table matches `layout`. The kernel dumps rules in a different encoding
     /// than it accepts, so rules are compared by position and comment.
-    fn has(&self, layout: &Layout) -> io::Result<bool> {
+    fn matches_kernel(&self, layout: &Layout) -> io::Result<bool> {
         let mut listed = self.table.rules()?;
         listed.sort_by(|one, other| one.chain.cmp(&other.chain));
         let wanted =
             layout.chains.iter().flat_map(|(name, it)| it.rules.iter().map(move |rule| (name, &rule.1)));
-        let mut is_right = self.table.is_awake()? == Some(true)
+        let mut is_right = self.table.is_active()? == Some(true)
             && listed.iter().map(|rule| (&rule.chain, &rule.comment)).eq(wanted);
         for (name, set) in &layout.sets {
             is_right = is_right && self.table.chains_in(name)? == set.elements;
@@ -194,7 +195,7 @@ impl KeptTable {
     }
 
     /// Returns, for each comment, the total packet count of the rules with that comment.
-    pub(crate) fn counted<const N: usize>(&self, comments: [&str; N]) -> [u64; N] {
+    pub(crate) fn packet_counts<const N: usize>(&self, comments: [&str; N]) -> [u64; N] {
         let rules = self.table.rules().unwrap_or_default();
         comments
             .map(|comment| rules.iter().filter(|it| it.comment == comment).filter_map(|it| it.packets).sum())
@@ -213,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_address_is_one_change_and_a_chain_goes_after_what_leads_to_it() {
+    fn diff_is_minimal_and_deletes_chains_after_their_references() {
         let layout = |last: u8, chain: &str| {
             let (mut layout, key) = (Layout::default(), Field::Source(Family::V4));
             layout.set("all", &[key], (0..last).map(|last| vec![10, 0, 0, last]));

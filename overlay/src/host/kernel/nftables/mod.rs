@@ -16,8 +16,8 @@ use std::io;
 
 use netlink_sys::Socket;
 
-use super::answers::{attribute, number};
-use super::bulk::{ALL, ONE, ask};
+use super::bulk::{REQUEST_ACK, REQUEST_DUMP, query};
+use super::responses::{attribute, read_u32};
 
 /// `NETLINK_NETFILTER` of `linux/netlink.h`.
 pub(super) const PROTOCOL: isize = 12;
@@ -28,11 +28,11 @@ const GET_GENERATION: u16 = (10 << 8) | 0x10;
 pub(super) const TABLE: u16 = 1;
 
 /// The name prefix of the tables that [`super::probe_table`] creates.
-pub(super) const PROBES: &str = "overlayd-probes-";
+pub(super) const PROBE_TABLE_PREFIX: &str = "overlayd-probes-";
 /// The name prefix of the source check's tables.
 pub(crate) const SOURCES: &str = "overlayd-sources-";
 /// The name prefix of the network isolation tables.
-pub(crate) const SEPARATION: &str = "overlayd-separation-";
+pub(crate) const ISOLATION: &str = "overlayd-separation-";
 
 /// `NFPROTO_INET` of `linux/netfilter.h`.
 pub(crate) const INET: u8 = 1;
@@ -41,16 +41,16 @@ pub(super) const IPV4: u8 = 2;
 /// `NFPROTO_ARP`.
 pub(super) const ARP: u8 = 3;
 /// `NFPROTO_NETDEV`.
-pub(super) const DEVICE: u8 = 5;
+pub(super) const NETDEV: u8 = 5;
 /// `NFPROTO_BRIDGE`.
 pub(crate) const BRIDGE: u8 = 7;
 /// `NFPROTO_IPV6`.
 const IPV6: u8 = 10;
 
 /// Returns the 1-based position of a rule in its chain, or `None` if the rule no longer exists.
-pub(crate) fn place(family: &str, table: &str, chain: &str, handle: u64) -> Option<usize> {
+pub(crate) fn rule_position(family: &str, table: &str, chain: &str, handle: u64) -> Option<usize> {
     let family =
-        [INET, IPV4, IPV6, ARP, DEVICE, BRIDGE].into_iter().find(|it| family_name(*it) == Some(family))?;
+        [INET, IPV4, IPV6, ARP, NETDEV, BRIDGE].into_iter().find(|it| family_name(*it) == Some(family))?;
     // `NFTA_RULE_CHAIN` and `NFTA_RULE_HANDLE`.
     let rules = list(GET_RULE, family, |rule| {
         let is_called = |kind, name: &str| attribute(rule, 4, kind).is_some_and(|is| text(is) == name);
@@ -67,7 +67,7 @@ pub(crate) fn family_name(family: u8) -> Option<&'static str> {
         IPV4 => "ip",
         IPV6 => "ip6",
         ARP => "arp",
-        DEVICE => "netdev",
+        NETDEV => "netdev",
         BRIDGE => "bridge",
         _ => return None,
     })
@@ -79,7 +79,8 @@ pub(crate) fn text(name: &[u8]) -> String {
 
 /// Returns the ruleset's generation ID, which changes with every nftables transaction.
 pub(super) fn generation(socket: &Socket) -> io::Result<u32> {
-    let mut found = ask(socket, [GET_GENERATION, ONE], 0, &[], |body| number(attribute(body, 4, 1)?, 0))?;
+    let mut found =
+        query(socket, [GET_GENERATION, REQUEST_ACK], 0, &[], |body| read_u32(attribute(body, 4, 1)?, 0))?;
     found.pop().ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
@@ -87,7 +88,7 @@ pub(super) fn generation(socket: &Socket) -> io::Result<u32> {
 /// empty list.
 pub(super) fn list<T>(request: u16, family: u8, read: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
     // A kernel without nftables does not know the request.
-    Ok(ask(&Socket::new(PROTOCOL)?, [request, ALL], family, &[], read).unwrap_or_default())
+    Ok(query(&Socket::new(PROTOCOL)?, [request, REQUEST_DUMP], family, &[], read).unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_can_be_asked() {
+    fn listing_rules_succeeds() {
         assert!(list(GET_RULE, IPV4, |_| Some(())).is_ok());
     }
 }

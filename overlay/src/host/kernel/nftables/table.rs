@@ -14,9 +14,9 @@ use super::batch::{
     DELETE_CHAIN, DELETE_ELEMENTS, DELETE_RULES, DELETE_SET, DELETE_TABLE, NEW_CHAIN, NEW_ELEMENTS, NEW_RULE,
     NEW_SET, NEW_TABLE, attribute, commit, message, nested, number, text,
 };
-use super::expression::{Expression, Field, GOTO, counter, key_type, note, verdict};
-use super::{ALL, GET_RULE, IPV4, IPV6, ONE, PROTOCOL, TABLE, ask};
-use crate::host::kernel::answers::{self, attributes};
+use super::expression::{Expression, Field, GOTO, counter, key_type, user_data, verdict};
+use super::{GET_RULE, IPV4, IPV6, PROTOCOL, REQUEST_ACK, REQUEST_DUMP, TABLE, query};
+use crate::host::kernel::responses::{self, attributes};
 
 const GET_TABLE: u16 = 0xa01;
 const GET_ELEMENTS: u16 = 0xa0d;
@@ -79,7 +79,7 @@ pub(crate) enum TableChange<'a> {
     },
     Add(&'a str, Vec<Element>),
     Remove(&'a str, Vec<Element>),
-    Empty(&'a str),
+    FlushSet(&'a str),
     DeleteRules(&'a str),
     DeleteChain(&'a str),
     DeleteSet(&'a str),
@@ -106,7 +106,7 @@ pub(crate) struct NetlinkTable {
 /// Returns whether the kernel confirms that the table does not exist. A failure of `nft list` does not prove
 /// that, because it can have any cause.
 pub(crate) fn is_missing(family: Family, name: &str) -> bool {
-    means_missing(&NetlinkTable::open(family, name.to_owned()).and_then(|table| table.is_awake()))
+    means_missing(&NetlinkTable::open(family, name.to_owned()).and_then(|table| table.is_active()))
 }
 
 /// Whether a result of [`NetlinkTable::is_active`] proves that there is no table. An error such as `ENOBUFS` proves nothing.
@@ -124,11 +124,11 @@ pub(crate) fn means_no_nftables(error: &io::Error) -> bool {
 
 impl NetlinkTable {
     pub(crate) fn open(family: Family, name: String) -> io::Result<Self> {
-        Self::of(if family == Family::V4 { IPV4 } else { IPV6 }, name)
+        Self::open_in_family(if family == Family::V4 { IPV4 } else { IPV6 }, name)
     }
 
     /// Opens a table in any nftables family, given as an `NFPROTO_*` number.
-    pub(crate) fn of(family: u8, name: String) -> io::Result<Self> {
+    pub(crate) fn open_in_family(family: u8, name: String) -> io::Result<Self> {
         let mut socket = Socket::new(PROTOCOL)?;
         socket.bind_auto()?;
         // The kernel responds synchronously during the system call, so there is never a need to block.
@@ -188,12 +188,12 @@ impl NetlinkTable {
             TableChange::Rule { chain, expressions, comment } => {
                 let expressions: Vec<Vec<u8>> = expressions.iter().map(Expression::encode).collect();
                 let comment = (!comment.is_empty())
-                    .then(|| attribute(7, &note(0, &[comment.as_bytes(), &[0]].concat())));
+                    .then(|| attribute(7, &user_data(0, &[comment.as_bytes(), &[0]].concat())));
                 make(NEW_RULE, &[text(2, chain), nested(4, &expressions), comment.unwrap_or_default()])
             }
             TableChange::Add(set, elements) => return of_elements(NEW_ELEMENTS, set, elements),
             TableChange::Remove(set, elements) => return of_elements(DELETE_ELEMENTS, set, elements),
-            TableChange::Empty(set) => make(DELETE_ELEMENTS, &[text(2, set)]),
+            TableChange::FlushSet(set) => make(DELETE_ELEMENTS, &[text(2, set)]),
             TableChange::DeleteRules(chain) => make(DELETE_RULES, &[text(2, chain)]),
             TableChange::DeleteChain(chain) => make(DELETE_CHAIN, &[text(3, chain)]),
             TableChange::DeleteSet(set) => make(DELETE_SET, &[text(2, set)]),
@@ -201,14 +201,14 @@ impl NetlinkTable {
     }
 
     /// Queries the table or one of its sets. Returns an empty list if the table or the set is missing.
-    fn ask<T>(
+    fn query<T>(
         &self,
         request: [u16; 2],
         set: Option<&str>,
         read: impl Fn(&[u8]) -> Option<T>,
     ) -> io::Result<Vec<T>> {
         let names = [text(TABLE, &self.name), set.map(|set| text(2, set)).unwrap_or_default()].concat();
-        match ask(&self.socket, request, self.family, &names, read) {
+        match query(&self.socket, request, self.family, &names, read) {
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(Vec::new()),
             found => found,
         }
@@ -220,14 +220,14 @@ impl NetlinkTable {
     }
 
     /// Returns whether the table is active, that is, not `dormant`. Returns `None` if it does not exist.
-    pub(crate) fn is_awake(&self) -> io::Result<Option<bool>> {
-        let read = |table: &[u8]| Some(answers::attribute(table, 4, 2)?.last()? & 1 == 0);
-        Ok(self.ask([GET_TABLE, ONE], None, read)?.pop())
+    pub(crate) fn is_active(&self) -> io::Result<Option<bool>> {
+        let read = |table: &[u8]| Some(responses::attribute(table, 4, 2)?.last()? & 1 == 0);
+        Ok(self.query([GET_TABLE, REQUEST_ACK], None, read)?.pop())
     }
 
     /// Returns whether the table exists or could not be queried.
     pub(crate) fn may_exist(&self) -> bool {
-        !means_missing(&self.is_awake())
+        !means_missing(&self.is_active())
     }
 
     /// Deletes the table, if there is one.
@@ -238,21 +238,23 @@ impl NetlinkTable {
 
     /// Lists the rules of all chains.
     pub(crate) fn rules(&self) -> io::Result<Vec<ListedRule>> {
-        self.ask([GET_RULE, ALL], None, |rule| {
-            let list = answers::attribute(rule, 4, 4)?;
+        self.query([GET_RULE, REQUEST_DUMP], None, |rule| {
+            let list = responses::attribute(rule, 4, 4)?;
             let expressions = || attributes(list, 0).map(|(_, expression)| expression);
-            let code = expressions().filter(|it| counted(it).is_none()).flatten().copied().collect();
-            let chain = super::text(answers::attribute(rule, 4, 2)?);
+            let code = expressions().filter(|it| packet_count(it).is_none()).flatten().copied().collect();
+            let chain = super::text(responses::attribute(rule, 4, 2)?);
             // Skip the type and length bytes of the user data.
-            let comment = answers::attribute(rule, 4, 7).and_then(|notes| notes.get(2..));
+            let comment = responses::attribute(rule, 4, 7).and_then(|notes| notes.get(2..));
             let comment = comment.map(super::text).unwrap_or_default();
-            Some(ListedRule { chain, comment, code, packets: expressions().find_map(counted) })
+            Some(ListedRule { chain, comment, code, packets: expressions().find_map(packet_count) })
         })
     }
 
     /// Lists the keys of a set, each with its packet count.
     pub(crate) fn elements(&self, set: &str) -> io::Result<BTreeMap<Vec<u8>, u64>> {
-        self.elements_with(set, |element| answers::attribute(element, 0, 7).and_then(counted).unwrap_or(0))
+        self.elements_with(set, |element| {
+            responses::attribute(element, 0, 7).and_then(packet_count).unwrap_or(0)
+        })
     }
 
     /// Lists the keys of a set, each with its target chain if the set is a verdict map.
@@ -260,18 +262,18 @@ impl NetlinkTable {
         self.elements_with(set, |element| {
             [2, 2, 2]
                 .into_iter()
-                .try_fold(element, |outer, kind| answers::attribute(outer, 0, kind))
+                .try_fold(element, |outer, kind| responses::attribute(outer, 0, kind))
                 .map(super::text)
         })
     }
 
     fn elements_with<T>(&self, set: &str, value: impl Fn(&[u8]) -> T) -> io::Result<BTreeMap<Vec<u8>, T>> {
         let read = |(_, element): (u16, &[u8])| {
-            let key = answers::attribute(answers::attribute(element, 0, 1)?, 0, 1)?;
+            let key = responses::attribute(responses::attribute(element, 0, 1)?, 0, 1)?;
             Some((key.to_vec(), value(element)))
         };
-        let lists = self.ask([GET_ELEMENTS, ALL], Some(set), |body| {
-            Some(attributes(answers::attribute(body, 4, 3)?, 0).filter_map(read).collect::<Vec<_>>())
+        let lists = self.query([GET_ELEMENTS, REQUEST_DUMP], Some(set), |body| {
+            Some(attributes(responses::attribute(body, 4, 3)?, 0).filter_map(read).collect::<Vec<_>>())
         });
         Ok(lists?.into_iter().flatten().collect())
     }
@@ -288,9 +290,9 @@ impl Element {
 }
 
 /// Returns the packet count if the expression is a counter.
-fn counted(expression: &[u8]) -> Option<u64> {
-    answers::attribute(expression, 0, 1).filter(|name| name == b"counter\0")?;
-    let packets = answers::attribute(answers::attribute(expression, 0, 2)?, 0, 2)?;
+fn packet_count(expression: &[u8]) -> Option<u64> {
+    responses::attribute(expression, 0, 1).filter(|name| name == b"counter\0")?;
+    let packets = responses::attribute(responses::attribute(expression, 0, 2)?, 0, 2)?;
     packets.try_into().ok().map(u64::from_be_bytes)
 }
 

@@ -16,15 +16,15 @@ use crate::host::underlay::iface::InterfaceError;
 
 /// Returns the interface whose network contains `address`, if this host does not have that address. Packets
 /// sent to such an address would not reach this host.
-pub(super) async fn lan_of_foreign(
+pub(super) async fn interface_of_foreign_address(
     netlink: &Netlink,
     interface: &InterfaceChoice,
     address: IpAddr,
 ) -> Option<String> {
     let family = Family::of(address);
-    let wishes = EndpointFlags { interface: interface.clone(), public_ip: Some(address), family };
-    let host = netlink.of(family).host_state(interface.can_reach, None).await.ok()?;
-    match choose(&wishes, &host).and_then(|endpoint| check(&wishes, &endpoint, &host)) {
+    let flags = EndpointFlags { interface: interface.clone(), public_ip: Some(address), family };
+    let host = netlink.for_family(family).host_state(interface.can_reach, None).await.ok()?;
+    match choose(&flags, &host).and_then(|endpoint| check(&flags, &endpoint, &host)) {
         Err(InterfaceError::PublicIp { interface, .. }) => Some(interface),
         _ => None,
     }
@@ -32,14 +32,14 @@ pub(super) async fn lan_of_foreign(
 
 /// Whether an interface of this host has `address`.
 pub(super) async fn has_address(netlink: &Netlink, address: IpAddr) -> bool {
-    let host = netlink.of(Family::of(address)).host_state(None, None).await;
+    let host = netlink.for_family(Family::of(address)).host_state(None, None).await;
     host.is_ok_and(|host| host.interfaces.iter().any(|interface| interface.addresses.contains(&address)))
 }
 
 /// Removes flanneld's routes to Nodes that were deleted while it was not watching. `pod_cidrs` contains the
 /// pod CIDRs of all Nodes.
 pub(super) async fn remove_dead_routes(netlink: &Netlink, network: Subnet, pod_cidrs: &BTreeSet<Subnet>) {
-    let netlink = netlink.of(network.family());
+    let netlink = netlink.for_family(network.family());
     let dead = match netlink.host_state(None, Some(network)).await {
         Ok(host) => left_by_flanneld(&host.networks, network, pod_cidrs),
         Err(error) => return warn!("{error}"),
@@ -51,7 +51,7 @@ pub(super) async fn remove_dead_routes(netlink: &Netlink, network: Subnet, pod_c
         info!("removing flanneld's route to {subnet} through {host}: no Node has that podCIDR any more");
     }
     let is_dead = |route: &Route| route.gateway.is_some_and(|host| dead.contains(&(route.to, host)));
-    if let Err(error) = netlink.keep_routes(&[], &BTreeSet::new(), is_dead).await {
+    if let Err(error) = netlink.reconcile_routes(&[], &BTreeSet::new(), is_dead).await {
         warn!("{error}");
     }
 }

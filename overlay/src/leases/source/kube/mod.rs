@@ -12,11 +12,11 @@
 //! | `saved_state` | the files that must survive a reboot |
 
 mod host;
-mod kept;
 mod own;
 pub(crate) mod peers;
 pub(crate) mod reflector;
 pub(crate) mod retry;
+mod saved_state;
 
 use std::net::IpAddr;
 use std::sync::atomic::AtomicBool;
@@ -30,28 +30,28 @@ use overlay_api::keys::Keys;
 use overlay_api::wire::config_keys::unknown_keys;
 use overlay_api::wire::lease::{Lease, LeaseName, VXLAN};
 use overlay_api::wire::problem::Code;
-use overlay_kube::own_node::{Announced, Need, OwnNode, foreign_address};
+use overlay_kube::own_node::{Announced, NodeAction, OwnNode, foreign_address};
 use overlay_kube::{Access, ApiError, Client, Families, Node, Search, annotations};
 use overlay_types::{Family, HostId, IPV6_MORE_BYTES, Mtu, Routing, Subnet, VtepMac};
 use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use self::own::{NodeUpkeep, Status};
-use self::peers::Listed;
+use self::own::{NodeMaintainer, Status};
+use self::peers::NodeSnapshot;
 use self::retry::Retry;
 use super::duplicate::Claim;
-use super::{Acquired, Connected, LeaseSource, Leases, OnAnnotations, SourceError, Upkeep};
+use super::{Acquired, Connected, LeaseMaintainer, LeaseSource, Leases, OnAnnotations, SourceError};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::sysctl;
 use crate::host::saved_subnet;
 use crate::host::system::mutex::lock;
-use crate::leases::lease::KeeperSettings;
+use crate::leases::lease::LeaseSettings;
 use crate::leases::registry::Update;
 use crate::problem::log_only;
 
 /// How long start-up waits for this host's address from the API server before it uses the saved one.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The addresses in the Node annotations `node-public-ip` and `node-public-ipv6`.
 type PublicIps = [Option<IpAddr>; 2];
@@ -119,18 +119,20 @@ impl Kubernetes {
             let (own, node) = match self.own_node().await {
                 Ok(found) => found,
                 Err(error) => {
-                    retry.after("this host's Node cannot be read", &error).await;
+                    retry.after_error("this host's Node cannot be read", &error).await;
                     continue;
                 }
             };
             let Some(node) = node else { return Ok((own, None)) };
             let used = *lock(&self.public_ips);
-            follow_public_ips(config, &own, &node, used)?;
-            for family in Families::of(&self.network).each() {
+            check_public_ips(config, &own, &node, used)?;
+            for family in Families::from_config(&self.network).each() {
                 let Some(address) = annotations::node_public_ip(&node, &own.prefix, family) else { continue };
-                if let Some(interface) = host::lan_of_foreign(netlink, &config.interface, address).await {
+                if let Some(interface) =
+                    host::interface_of_foreign_address(netlink, &config.interface, address).await
+                {
                     let key = annotations::node_public_ip_key(&own.prefix, family);
-                    retry.soon(&foreign_address(&key, address, &interface)).await;
+                    retry.wait_briefly(&foreign_address(&key, address, &interface)).await;
                     continue 'ask;
                 }
             }
@@ -148,14 +150,14 @@ impl LeaseSource for Kubernetes {
         Some(self.client.clone())
     }
 
-    fn adjust<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, Config> {
+    fn apply_overrides<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, Config> {
         Box::pin(async move {
-            if let Ok(Ok((own, Some(node)))) = timeout(PATIENCE, self.own_node()).await {
+            if let Ok(Ok((own, Some(node)))) = timeout(TIMEOUT, self.own_node()).await {
                 let public_ips = own.public_ips(&node);
-                kept::save_public_ips(config, public_ips);
+                saved_state::save_public_ips(config, public_ips);
                 *lock(&self.public_ips) = public_ips;
             } else {
-                *lock(&self.public_ips) = kept::public_ips(config);
+                *lock(&self.public_ips) = saved_state::public_ips(config);
             }
             let [ipv4, ipv6] = *lock(&self.public_ips);
             for address in [ipv4, ipv6].into_iter().flatten() {
@@ -177,9 +179,9 @@ impl LeaseSource for Kubernetes {
             let netlink = Netlink::open()?;
             let (own, node) = self.usable_node(config, &netlink).await?;
             warn_of_unfiltered_bridges(self.network.network.family());
-            kept::save_network(config, &self.network_text);
+            saved_state::save_network(config, &self.network_text);
             if self.network.backend.is_encrypted() {
-                kept::restore_key(config);
+                saved_state::restore_key(config);
             }
             let mac = |family| annotations::former_mac(node.as_ref()?, &own.prefix, family);
             let former_macs = Family::ALL.map(mac);
@@ -188,13 +190,13 @@ impl LeaseSource for Kubernetes {
                 netlink,
                 interface: config.interface.clone(),
                 own,
-                families: Families::of(&self.network),
+                families: Families::from_config(&self.network),
                 sets_condition: self.options.sets_condition,
                 node: watch::Sender::new(None),
                 status: watch::Sender::new(Status::default()),
                 on_annotations,
                 address: OnceLock::new(),
-                has_twin: AtomicBool::new(false),
+                has_address_conflict: AtomicBool::new(false),
             };
             let nodes = Nodes {
                 cluster: Arc::new(cluster),
@@ -211,17 +213,12 @@ impl LeaseSource for Kubernetes {
 
 /// Returns an error that restarts the daemon if the Node's `node-public-ip` annotations differ from the
 /// addresses `used` in this run.
-fn follow_public_ips(
-    config: &Config,
-    own: &OwnNode,
-    node: &Node,
-    used: PublicIps,
-) -> Result<(), SourceError> {
+fn check_public_ips(config: &Config, own: &OwnNode, node: &Node, used: PublicIps) -> Result<(), SourceError> {
     let public_ips = own.public_ips(node);
     if public_ips == used {
         return Ok(());
     }
-    kept::save_public_ips(config, public_ips);
+    saved_state::save_public_ips(config, public_ips);
     Err(SourceError::Reassigned(format!("the Node {} has another public address now", node.name)))
 }
 
@@ -257,7 +254,7 @@ struct Cluster {
     /// This host's public address.
     address: OnceLock<IpAddr>,
     /// Whether another Node has been seen with this host's public address.
-    has_twin: AtomicBool,
+    has_address_conflict: AtomicBool,
 }
 
 /// The leases of all Nodes.
@@ -269,7 +266,7 @@ struct Nodes {
     former_macs: [Option<VtepMac>; 2],
     /// The initial list, from which the watch continues. With thousands of Nodes, reading it is the slowest part of the
     /// start.
-    listed: Mutex<Option<Listed>>,
+    listed: Mutex<Option<NodeSnapshot>>,
     announced: Mutex<Option<Announced>>,
 }
 
@@ -287,7 +284,7 @@ impl Nodes {
             let node = match client.node(&own.name).await {
                 Ok(node) => node,
                 Err(error) => {
-                    retry.after("this host's Node cannot be read", &error).await;
+                    retry.after_error("this host's Node cannot be read", &error).await;
                     continue;
                 }
             };
@@ -295,12 +292,12 @@ impl Nodes {
                 node.as_ref().and_then(|node| node.subnet(previous.family())) != Some(previous)
             };
             if previous.is_some_and(is_lost) {
-                saved_subnet::forget(config);
+                saved_subnet::remove_files(config);
             }
             match own.subnets(node.as_ref()) {
                 Ok(name) => return Ok((node.unwrap_or_default(), name)),
                 Err(why) if why.is_fatal() => return Err(why.into()),
-                Err(why) => retry.soon(&why.to_string()).await,
+                Err(why) => retry.wait_briefly(&why.to_string()).await,
             }
         }
     }
@@ -310,10 +307,10 @@ impl Nodes {
         let mut retry = Retry::default();
         loop {
             match self.cluster.repair(announced).await {
-                Ok((Need::Restart(why), _)) => return Err(SourceError::Reassigned(why)),
-                Ok((Need::Wait(why), _)) => retry.soon(&why.to_string()).await,
-                Ok((Need::Nothing | Need::Patch(_), node)) => return Ok(node.unwrap_or_default()),
-                Err(error) => retry.after("this host's Node cannot be annotated", &error).await,
+                Ok((NodeAction::Restart(why), _)) => return Err(SourceError::Reassigned(why)),
+                Ok((NodeAction::Wait(why), _)) => retry.wait_briefly(&why.to_string()).await,
+                Ok((NodeAction::Nothing | NodeAction::Patch(_), node)) => return Ok(node.unwrap_or_default()),
+                Err(error) => retry.after_error("this host's Node cannot be annotated", &error).await,
             }
         }
     }
@@ -362,7 +359,7 @@ impl Leases for Nodes {
     ) -> BoxFuture<'a, Result<bool, SourceError>> {
         Box::pin(async move {
             let (node, name) = self.assigned(config, claim.previous).await?;
-            follow_public_ips(config, &self.cluster.own, &node, self.public_ips)?;
+            check_public_ips(config, &self.cluster.own, &node, self.public_ips)?;
             self.cluster.address.get_or_init(|| claim.public_ip);
             let listed = self.cluster.list(&mut Retry::default()).await;
             if matches!(self.network.backend.routing(), Routing::OneLan | Routing::DirectInLan) {
@@ -391,18 +388,18 @@ impl Leases for Nodes {
     fn acquire<'a>(
         &'a self,
         config: &'a Config,
-        settings: KeeperSettings,
+        settings: LeaseSettings,
     ) -> BoxFuture<'a, Result<Acquired, SourceError>> {
         Box::pin(async move {
             let (_, name) = self.assigned(config, settings.previous).await?;
             let second = name.ipv6().zip(settings.ipv6.as_ref().map(|ipv6| &ipv6.host));
             for (own, host) in [(name.subnet, &settings.host)].into_iter().chain(second) {
-                if let Some(reached) = host.hidden_by_own(own).filter(|_| !host.has_containers(own)) {
+                if let Some(reached) = host.shadowed_by_own(own).filter(|_| !host.has_containers(own)) {
                     return Err(SourceError::PodCidrInUse { own, reached: reached.clone() });
                 }
             }
             if self.network.backend.is_encrypted() {
-                kept::save_key(config);
+                saved_state::save_key(config);
             }
             let announced = Announced {
                 name: name.clone(),
@@ -417,8 +414,8 @@ impl Leases for Nodes {
             }
             self.cluster.node.send_replace(Some(node));
             *lock(&self.announced) = Some(announced);
-            let upkeep = NodeUpkeep::new(name.subnet, self.cluster.status.subscribe());
-            Ok((name, Box::new(upkeep) as Box<dyn Upkeep>))
+            let maintainer = NodeMaintainer::new(name.subnet, self.cluster.status.subscribe());
+            Ok((name, Box::new(maintainer) as Box<dyn LeaseMaintainer>))
         })
     }
 
@@ -427,7 +424,7 @@ impl Leases for Nodes {
         let announced = lock(&self.announced).take();
         Box::pin(async move {
             let Some((listed, announced)) = listed.zip(announced) else { return };
-            tokio::join!(cluster.follow(listed, updates), cluster.keep(&announced));
+            tokio::join!(cluster.follow(listed, updates), cluster.maintain_node(&announced));
         })
     }
 }

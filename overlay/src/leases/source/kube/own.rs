@@ -14,21 +14,21 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::BoxFuture;
 use overlay_api::leases::peers::Skipped;
 use overlay_api::wire::problem::Code;
-use overlay_kube::own_node::{Announced, Need, SHARED_ADDRESS, foreign_address, network_available};
+use overlay_kube::own_node::{Announced, NodeAction, SHARED_ADDRESS, foreign_address, network_available};
 use overlay_kube::{ApiError, Node, annotations};
 use overlay_types::Subnet;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::Cluster;
-use super::host::{has_address, lan_of_foreign};
+use super::host::{has_address, interface_of_foreign_address};
 use super::retry::Retry;
-use crate::leases::lease::{Held, Loss};
-use crate::leases::source::{SourceError, Upkeep};
+use crate::leases::lease::{HeldLease, Loss};
+use crate::leases::source::{LeaseMaintainer, SourceError};
 use crate::problem::{Problems, log_warn};
 
 /// The minimum time between two repairs, because another daemon may mistake this Node for its own and repair it too.
-const SPACING: Duration = Duration::from_secs(1);
+const MIN_REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The Node's status, for the main loop.
 #[derive(Debug, Clone, Default)]
@@ -41,45 +41,45 @@ pub(super) struct Status {
 }
 
 /// The results of validating the annotations that users set on the Node.
-struct Mistakes {
-    standing: Problems,
+struct AnnotationChecks {
+    problems: Problems,
     /// The addresses that passed validation. They are cached, so that a Node status update needs no netlink
     /// request.
-    sound: BTreeSet<IpAddr>,
+    valid: BTreeSet<IpAddr>,
 }
 
 impl Cluster {
     /// Reads the Node and patches its annotations if needed. Returns the required action and the updated
     /// Node.
-    pub(super) async fn repair(&self, announced: &Announced) -> Result<(Need, Option<Node>), ApiError> {
+    pub(super) async fn repair(&self, announced: &Announced) -> Result<(NodeAction, Option<Node>), ApiError> {
         let node = self.client.node(&self.own.name).await?;
-        let need = self.own.need(node.as_ref(), announced);
-        let Need::Patch(annotations) = &need else { return Ok((need, node)) };
+        let need = self.own.required_action(node.as_ref(), announced);
+        let NodeAction::Patch(annotations) = &need else { return Ok((need, node)) };
         let node = self.client.annotate(&self.own.name, annotations).await?;
         Ok((need, Some(node)))
     }
 
     /// Checks the Node whenever the watch reports it, until the daemon must restart.
-    pub(super) async fn keep(&self, announced: &Announced) {
+    pub(super) async fn maintain_node(&self, announced: &Announced) {
         let mut reported = self.node.subscribe();
-        let (mut retry, mut missing, mut mistakes) = (
+        let (mut retry, mut missing, mut checks) = (
             Retry::default(),
             Problems::new(Code::NoLease),
-            Mistakes { standing: Problems::new(Code::NodeAnnotation), sound: BTreeSet::new() },
+            AnnotationChecks { problems: Problems::new(Code::NodeAnnotation), valid: BTreeSet::new() },
         );
         // The uid of the Node on which the condition was set.
         let mut marked = None;
         loop {
             let node = reported.borrow_and_update().clone();
-            let need = match self.tend(node, announced, &mut marked, &mut mistakes).await {
+            let need = match self.reconcile_node(node, announced, &mut marked, &mut checks).await {
                 Ok(need) => need,
                 Err(error) => {
-                    retry.after("this host's Node cannot be updated", &error).await;
+                    retry.after_error("this host's Node cannot be updated", &error).await;
                     continue;
                 }
             };
             retry.succeeded();
-            let lacks_subnet = matches!(need, Need::Wait(_));
+            let lacks_subnet = matches!(need, NodeAction::Wait(_));
             self.status.send_if_modified(|status| {
                 std::mem::replace(&mut status.lacks_subnet, lacks_subnet) != lacks_subnet
             });
@@ -87,17 +87,19 @@ impl Cluster {
                 missing.resolve();
             }
             match need {
-                Need::Nothing => {}
-                Need::Wait(why) => missing.warn(&why.to_string()),
-                Need::Restart(why) => return self.status.send_modify(|status| status.restart = Some(why)),
-                Need::Patch(written) => {
+                NodeAction::Nothing => {}
+                NodeAction::Wait(why) => missing.warn(&why.to_string()),
+                NodeAction::Restart(why) => {
+                    return self.status.send_modify(|status| status.restart = Some(why));
+                }
+                NodeAction::Patch(written) => {
                     let names: Vec<String> = written.into_keys().collect();
                     log_warn(&format!(
                         "rewrote annotations of the Node {}: {}",
                         self.own.name,
                         names.join(", ")
                     ));
-                    sleep(SPACING).await;
+                    sleep(MIN_REPAIR_INTERVAL).await;
                 }
             }
             if reported.changed().await.is_err() {
@@ -110,7 +112,10 @@ impl Cluster {
     /// machines behind identical NATs. This only writes an annotation; the resulting watch event restarts the
     /// daemon.
     async fn leave_shared_address(&self, node: &Node, address: IpAddr) -> Result<(), ApiError> {
-        let internal = self.own.instead_of(node, address).filter(|_| self.has_twin.load(Ordering::Relaxed));
+        let internal = self
+            .own
+            .fallback_address(node, address)
+            .filter(|_| self.has_address_conflict.load(Ordering::Relaxed));
         if let Some(internal) = internal
             && has_address(&self.netlink, internal).await
         {
@@ -124,36 +129,38 @@ impl Cluster {
     }
 
     /// Repairs the Node, which the watch has reported as `node`.
-    async fn tend(
+    async fn reconcile_node(
         &self,
         node: Option<Node>,
         announced: &Announced,
         marked: &mut Option<String>,
-        mistakes: &mut Mistakes,
-    ) -> Result<Need, ApiError> {
-        let (need, node) = match self.own.need(node.as_ref(), announced) {
-            Need::Nothing => (Need::Nothing, node),
+        checks: &mut AnnotationChecks,
+    ) -> Result<NodeAction, ApiError> {
+        let (need, node) = match self.own.required_action(node.as_ref(), announced) {
+            NodeAction::Nothing => (NodeAction::Nothing, node),
             // The watch may be stale, so read the Node again before acting.
-            Need::Patch(_) | Need::Wait(_) | Need::Restart(_) => self.repair(announced).await?,
+            NodeAction::Patch(_) | NodeAction::Wait(_) | NodeAction::Restart(_) => {
+                self.repair(announced).await?
+            }
         };
-        let Some(node) = node.filter(|_| matches!(need, Need::Nothing | Need::Patch(_))) else {
+        let Some(node) = node.filter(|_| matches!(need, NodeAction::Nothing | NodeAction::Patch(_))) else {
             return Ok(need);
         };
         self.leave_shared_address(&node, announced.value.public_ip).await?;
-        let ignored = annotations::mistakes(&node, &self.own.prefix).into_iter();
+        let ignored = annotations::user_annotation_errors(&node, &self.own.prefix).into_iter();
         let mut wrong: Vec<String> =
             ignored.map(|why| format!("a setting of the Node {} is ignored: {why}", node.name)).collect();
         for family in self.families.each() {
             let overwrite = annotations::overwrite(&node, &self.own.prefix, family);
-            let Some((key, address)) = overwrite.filter(|(_, it)| !mistakes.sound.contains(it)) else {
+            let Some((key, address)) = overwrite.filter(|(_, it)| !checks.valid.contains(it)) else {
                 continue;
             };
-            match lan_of_foreign(&self.netlink, &self.interface, address).await {
+            match interface_of_foreign_address(&self.netlink, &self.interface, address).await {
                 Some(interface) => wrong.push(foreign_address(&key, address, &interface)),
-                None => drop(mistakes.sound.insert(address)),
+                None => drop(checks.valid.insert(address)),
             }
         }
-        mistakes.standing.set(wrong);
+        checks.problems.set(wrong);
         if self.sets_condition && marked.as_ref() != Some(&node.uid) {
             let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
             self.client.patch_node(&node.name, &network_available(now.as_secs())).await?;
@@ -164,8 +171,8 @@ impl Cluster {
 }
 
 /// The main loop's view of the task that maintains the Node.
-pub(super) struct NodeUpkeep {
-    held: Held,
+pub(super) struct NodeMaintainer {
+    held: HeldLease,
     status: watch::Receiver<Status>,
     /// The subnet of an older Node with this host's id.
     original: Option<Subnet>,
@@ -174,15 +181,15 @@ pub(super) struct NodeUpkeep {
     same_address: Problems,
 }
 
-impl NodeUpkeep {
+impl NodeMaintainer {
     pub(super) fn new(subnet: Subnet, status: watch::Receiver<Status>) -> Self {
         let (held, same_address) =
-            (Held { subnet, modified_index: 0, expires: None }, Problems::new(Code::SameAddress));
+            (HeldLease { subnet, modified_index: 0, expires: None }, Problems::new(Code::SameAddress));
         Self { held, status, original: None, shares_address: false, same_address }
     }
 }
 
-impl Upkeep for NodeUpkeep {
+impl LeaseMaintainer for NodeMaintainer {
     fn step(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             if self.status.changed().await.is_err() {
@@ -191,13 +198,13 @@ impl Upkeep for NodeUpkeep {
         })
     }
 
-    fn held(&self) -> Option<&Held> {
+    fn held(&self) -> Option<&HeldLease> {
         let status = self.status.borrow();
         (!status.lacks_subnet && status.restart.is_none()).then_some(&self.held)
     }
 
     fn loss(&self) -> Option<SourceError> {
-        let copy = self.original.map(|subnet| Loss::Copy { subnet }.into());
+        let copy = self.original.map(|subnet| Loss::DuplicateVtep { subnet }.into());
         copy.or_else(|| self.status.borrow().restart.clone().map(SourceError::Reassigned))
     }
 

@@ -19,7 +19,7 @@ use crate::leases::registry::Update;
 use crate::problem::{log_info, stats};
 
 /// A snapshot of all Nodes at one resource version.
-pub(super) struct Listed {
+pub(super) struct NodeSnapshot {
     pub(super) table: NodeTable,
     /// The pod CIDRs of all Nodes, including those without a lease.
     pub(super) pod_cidrs: BTreeSet<Subnet>,
@@ -29,7 +29,7 @@ pub(super) struct Listed {
 
 impl Cluster {
     /// Lists all Nodes, retrying until the list is complete.
-    pub(super) async fn list(&self, retry: &mut Retry) -> Listed {
+    pub(super) async fn list(&self, retry: &mut Retry) -> NodeSnapshot {
         loop {
             let mut table = self.empty_table();
             let mut own = None;
@@ -37,16 +37,16 @@ impl Cluster {
             let each = |node: Node| {
                 pod_cidrs.extend(self.families.each().filter_map(|family| node.subnet(family)));
                 table.insert(&node);
-                self.notice(&node);
+                self.inspect_node(&node);
                 if node.name == self.own.name {
                     own = Some(node);
                 }
             };
             match self.client.list(each).await {
-                Ok(version) => return Listed { table, pod_cidrs, version, own },
+                Ok(version) => return NodeSnapshot { table, pod_cidrs, version, own },
                 Err(error) => {
                     self.set_watching(false);
-                    retry.after("the Nodes cannot be listed", &error).await;
+                    retry.after_error("the Nodes cannot be listed", &error).await;
                 }
             }
         }
@@ -57,21 +57,21 @@ impl Cluster {
     }
 
     /// Sends the leases of `listed`, then their changes. Ends when the receiver is dropped.
-    pub(super) async fn follow(&self, listed: Listed, updates: mpsc::Sender<Update>) {
+    pub(super) async fn follow(&self, listed: NodeSnapshot, updates: mpsc::Sender<Update>) {
         reflector::run(&self.client, NodeCache { cluster: self, listed, is_initial_list: true, updates })
             .await;
     }
 
     async fn forward(&self, event: WatchEvent, table: &mut NodeTable, updates: &mpsc::Sender<Update>) {
-        stats::heard();
-        let (changes, node, is_there) = match event {
+        stats::record_contact();
+        let (changes, node, exists) = match event {
             WatchEvent::Put(node) => (table.put(&node), node, true),
             WatchEvent::Deleted(node) => (table.remove(&node.name), node, false),
             WatchEvent::Bookmark => return,
         };
-        self.notice(&node);
+        self.inspect_node(&node);
         if node.name == self.own.name {
-            self.node.send_replace(is_there.then_some(node));
+            self.node.send_replace(exists.then_some(node));
         }
         for change in changes {
             // `relist` notices that the receiver is gone.
@@ -80,10 +80,10 @@ impl Cluster {
     }
 
     /// Checks a Node for requests from `cli`, and for a conflict with this host's address.
-    fn notice(&self, node: &Node) {
+    fn inspect_node(&self, node: &Node) {
         (self.on_annotations)(&node.annotations);
-        let is_twin = self.address.get().is_some_and(|address| self.own.is_twin(node, *address));
-        if is_twin && !self.has_twin.swap(true, Ordering::Relaxed) {
+        let is_twin = self.address.get().is_some_and(|address| self.own.shares_address(node, *address));
+        if is_twin && !self.has_address_conflict.swap(true, Ordering::Relaxed) {
             // Wake up `maintain_node`.
             self.node.send_modify(|_| {});
         }
@@ -99,7 +99,7 @@ impl Cluster {
 /// Turns the list and the changes of the Nodes into updates of the leases.
 struct NodeCache<'a> {
     cluster: &'a Cluster,
-    listed: Listed,
+    listed: NodeSnapshot,
     /// Whether `listed` was read during start-up, and has not been sent yet.
     is_initial_list: bool,
     updates: mpsc::Sender<Update>,
@@ -118,7 +118,7 @@ impl Cache for NodeCache<'_> {
         if self.updates.send(Update::All(self.listed.table.listing())).await.is_err() {
             return Ok(None);
         }
-        stats::heard();
+        stats::record_contact();
         Ok(Some(self.listed.version.clone()))
     }
 

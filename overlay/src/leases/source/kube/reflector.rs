@@ -48,11 +48,11 @@ pub(crate) async fn run(client: &Client, mut cache: impl Cache) {
             Ok(()) => {}
             Err(error) if error.code() == Some(GONE) => {
                 cache.on_status(WatchStatus::Expired);
-                retry.pause().await;
+                retry.back_off().await;
             }
             Err(error) => {
                 cache.on_status(WatchStatus::Failed);
-                retry.after(&cache.failure_warning(), &error).await;
+                retry.after_error(&cache.failure_warning(), &error).await;
             }
         }
     }

@@ -14,7 +14,7 @@
 //!
 //! Each watch gets every change from its first revision on, exactly once and in order. The changes of one revision come together.
 
-mod notice;
+mod notification;
 mod ranges;
 
 use std::collections::btree_map::Entry;
@@ -27,14 +27,16 @@ use etcd_proto::etcdserverpb::watch_create_request::FilterType;
 use etcd_proto::mvccpb::KeyValue;
 use slab::Slab;
 
-pub use self::notice::{EventForm, NO_ID, Notice, NoticeContent, NoticeSink, WatchEvent, WatchRefusal};
-use self::ranges::{Ranges, Span};
+pub use self::notification::{
+    EventOptions, NO_ID, Notification, NotificationContent, NotificationSink, WatchEvent, WatchRefusal,
+};
+use self::ranges::{IntervalTree, Span};
 use super::records::ArchiveError;
 use super::request::V3Change;
 use super::{Keyspace, V3Error};
 
 /// Once a notification reaches this size, later revisions go into the next one.
-const NOTICE_BYTES: usize = 12 << 10;
+const NOTIFICATION_BYTES: usize = 12 << 10;
 /// The memory overhead of a watch, excluding its keys.
 const WATCH_BYTES: usize = 512;
 
@@ -45,20 +47,20 @@ pub struct Watches<S> {
     /// All watches. The other fields refer to a watch by its slot number in this slab.
     all: Slab<V3Watch>,
     /// The key ranges of the synced watches.
-    current: Ranges,
+    synced_ranges: IntervalTree,
     /// The key ranges of the watches that are catching up.
-    late: Ranges,
+    catching_up_ranges: IntervalTree,
     /// The watches that are catching up, by their next revision.
-    reading: BTreeMap<i64, BTreeSet<usize>>,
+    catching_up: BTreeMap<i64, BTreeSet<usize>>,
     /// The number of watches that are not synced.
-    behind: usize,
+    unsynced: usize,
     /// The revision that must arrive before each waiting stream can get its progress notification.
     progress_due: BTreeMap<u64, i64>,
     /// The revision up to which all changes have arrived.
     revision: i64,
     /// The memory used by all watches, which is limited to `max_bytes`.
     bytes: usize,
-    most_bytes: usize,
+    max_bytes: usize,
     /// The memory used by watches, for each connection that has any.
     connection_bytes: BTreeMap<u64, usize>,
 }
@@ -70,11 +72,11 @@ struct StreamWatches<S> {
     watches: BTreeMap<i64, usize>,
     next_id: i64,
     /// The number of the stream's watches that are not synced.
-    late: usize,
+    unsynced: usize,
     /// The watches that are blocked because the stream's queue was full.
-    full: Vec<usize>,
+    blocked: Vec<usize>,
     /// Whether the client has requested a progress notification that has not been sent yet.
-    owes_progress: bool,
+    progress_requested: bool,
 }
 
 #[derive(Debug)]
@@ -88,12 +90,12 @@ struct V3Watch {
     start: i64,
     /// The first revision that has not been sent to this watch.
     next: i64,
-    place: WatchState,
+    state: WatchState,
     filter: WatchFilter,
-    form: EventForm,
+    options: EventOptions,
     wants_progress: bool,
-    /// Whether no events were sent since the last [`Watches::remind`].
-    is_quiet: bool,
+    /// Whether no events were sent since the last [`Watches::send_periodic_progress`].
+    is_idle: bool,
 }
 
 /// The kinds of events that a watch does not want.
@@ -106,11 +108,11 @@ struct WatchFilter {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WatchState {
     /// The watch receives changes as they are applied.
-    Current,
+    Synced,
     /// The watch reads past changes from the history.
-    Reading,
+    CatchingUp,
     /// The watch waits for space in its client's queue.
-    Full,
+    Blocked,
 }
 
 impl V3Watch {
@@ -122,7 +124,7 @@ impl V3Watch {
     /// Returns the lowest revision that a progress notification may report. A client that reconnects resumes
     /// from that revision, so a lower one would give it changes from before its start, or repeat changes that
     /// it has read from the history.
-    fn least_progress(&self) -> i64 {
+    fn min_progress_revision(&self) -> i64 {
         self.start.max(self.next - 1)
     }
 }
@@ -130,7 +132,7 @@ impl V3Watch {
 /// Pairs of a watch and the index of a change that it matches.
 type Matches = Vec<(usize, usize)>;
 
-fn concerned(ranges: &Ranges, watches: &Slab<V3Watch>, changes: &[V3Change]) -> Matches {
+fn find_matches(ranges: &IntervalTree, watches: &Slab<V3Watch>, changes: &[V3Change]) -> Matches {
     let mut found = Matches::new();
     for (at, change) in changes.iter().enumerate() {
         ranges.containing(&change.kv().key, |number| {
@@ -143,20 +145,20 @@ fn concerned(ranges: &Ranges, watches: &Slab<V3Watch>, changes: &[V3Change]) -> 
     found
 }
 
-impl<S: NoticeSink> Watches<S> {
+impl<S: NotificationSink> Watches<S> {
     /// Creates an empty set whose watches may use about `max_bytes` of memory.
-    pub fn new(seed: u64, most_bytes: usize) -> Watches<S> {
+    pub fn new(seed: u64, max_bytes: usize) -> Watches<S> {
         Watches {
             streams: BTreeMap::new(),
             all: Slab::new(),
-            current: Ranges::new(seed),
-            late: Ranges::new(!seed),
-            reading: BTreeMap::new(),
-            behind: 0,
+            synced_ranges: IntervalTree::new(seed),
+            catching_up_ranges: IntervalTree::new(!seed),
+            catching_up: BTreeMap::new(),
+            unsynced: 0,
             progress_due: BTreeMap::new(),
             revision: 0,
             bytes: 0,
-            most_bytes,
+            max_bytes,
             connection_bytes: BTreeMap::new(),
         }
     }
@@ -172,26 +174,27 @@ impl<S: NoticeSink> Watches<S> {
     }
 
     /// Returns the number of watches that are not synced.
-    pub fn behind(&self) -> usize {
-        self.behind
+    pub fn unsynced(&self) -> usize {
+        self.unsynced
     }
 
-    /// Returns whether [`Watches::read`] has work to do.
-    pub fn are_reading(&self) -> bool {
-        !self.reading.is_empty()
+    /// Returns whether [`Watches::catch_up`] has work to do.
+    pub fn needs_catch_up(&self) -> bool {
+        !self.catching_up.is_empty()
     }
 
     /// Adds a stream. Its ID must not be in use.
     pub fn open(&mut self, stream: u64, sink: S) {
-        let (watches, full) = (BTreeMap::new(), Vec::new());
-        let opened = StreamWatches { sink, watches, next_id: 0, late: 0, full, owes_progress: false };
+        let (watches, blocked) = (BTreeMap::new(), Vec::new());
+        let opened =
+            StreamWatches { sink, watches, next_id: 0, unsynced: 0, blocked, progress_requested: false };
         self.streams.insert(stream, opened);
     }
 
     /// Removes a stream with its watches.
     pub fn close(&mut self, stream: u64) {
         let Some(closed) = self.streams.get_mut(&stream) else { return };
-        closed.owes_progress = false;
+        closed.progress_requested = false;
         self.progress_due.remove(&stream);
         for number in std::mem::take(&mut closed.watches).into_values() {
             self.remove(number);
@@ -207,9 +210,9 @@ impl<S: NoticeSink> Watches<S> {
         let held = self.connection_bytes.get(&connection).unwrap_or(&0) + bytes;
         // A watch can live forever, so requests do not wait for memory. Instead, the last eighth of the
         // budget is reserved for connections that use little.
-        let kept = self.most_bytes / 8;
-        let is_full = self.bytes + bytes > self.most_bytes - if held > kept / 64 { kept } else { 0 };
-        let id = opened.free_id(request.watch_id);
+        let reserved = self.max_bytes / 8;
+        let is_full = self.bytes + bytes > self.max_bytes - if held > reserved / 64 { reserved } else { 0 };
+        let id = opened.allocate_id(request.watch_id);
         // An empty key stands for the smallest possible key.
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key.clone() };
         let checked = match (id, Span::new(&key, &request.range_end)) {
@@ -222,7 +225,11 @@ impl<S: NoticeSink> Watches<S> {
         let (id, span) = match checked {
             Ok(checked) => checked,
             Err(refused) => {
-                opened.sink.send(Notice { id: NO_ID, revision, content: NoticeContent::Refused(refused) });
+                opened.sink.send(Notification {
+                    id: NO_ID,
+                    revision,
+                    content: NotificationContent::Refused(refused),
+                });
                 return;
             }
         };
@@ -236,72 +243,83 @@ impl<S: NoticeSink> Watches<S> {
             span,
             start: request.start_revision,
             next: if request.start_revision == 0 { revision + 1 } else { request.start_revision },
-            place: WatchState::Full,
+            state: WatchState::Blocked,
             filter: WatchFilter { puts: has(FilterType::Noput), deletes: has(FilterType::Nodelete) },
-            form: EventForm { with_before: request.prev_kv, in_parts: request.fragment },
+            options: EventOptions { prev_kv: request.prev_kv, fragment: request.fragment },
             wants_progress: request.progress_notify,
-            is_quiet: true,
+            is_idle: true,
         };
         let next = watch.next;
         let number = self.all.insert(watch);
         opened.watches.insert(id, number);
-        opened.late += 1;
-        self.behind += 1;
-        opened.sink.send(Notice { id, revision, content: NoticeContent::Created });
-        self.place(number, if next > self.revision { WatchState::Current } else { WatchState::Reading });
+        opened.unsynced += 1;
+        self.unsynced += 1;
+        opened.sink.send(Notification { id, revision, content: NotificationContent::Created });
+        self.set_state(
+            number,
+            if next > self.revision { WatchState::Synced } else { WatchState::CatchingUp },
+        );
     }
 
     pub fn cancel(&mut self, stream: u64, id: i64) {
         let revision = self.revision;
         let Some(opened) = self.streams.get_mut(&stream) else { return };
         let Some(number) = opened.watches.remove(&id) else { return };
-        opened.sink.send(Notice { id, revision, content: NoticeContent::Canceled(0) });
+        opened.sink.send(Notification { id, revision, content: NotificationContent::Canceled(0) });
         self.remove(number);
     }
 
     /// Sends a progress notification to a stream as soon as all its watches are synced and have reached their
     /// start revision.
-    pub fn progress(&mut self, stream: u64) {
+    pub fn request_progress(&mut self, stream: u64) {
         if let Some(opened) = self.streams.get_mut(&stream) {
-            opened.owes_progress = true;
-            self.settle(stream);
+            opened.progress_requested = true;
+            self.try_send_progress(stream);
         }
     }
 
     /// Sends the progress notification that a stream has requested, if that is possible now.
-    fn settle(&mut self, stream: u64) {
+    fn try_send_progress(&mut self, stream: u64) {
         let Some(opened) = self.streams.get_mut(&stream) else { return };
-        if !opened.owes_progress || opened.late > 0 {
+        if !opened.progress_requested || opened.unsynced > 0 {
             return;
         }
-        let least = opened.watches.values().map(|number| self.all[*number].least_progress()).max();
+        let least = opened.watches.values().map(|number| self.all[*number].min_progress_revision()).max();
         if let Some(least) = least.filter(|least| *least > self.revision) {
             self.progress_due.insert(stream, least);
         } else {
             self.progress_due.remove(&stream);
-            opened.owes_progress = false;
-            opened.sink.send(Notice { id: NO_ID, revision: self.revision, content: NoticeContent::Progress });
+            opened.progress_requested = false;
+            opened.sink.send(Notification {
+                id: NO_ID,
+                revision: self.revision,
+                content: NotificationContent::Progress,
+            });
         }
     }
 
     /// Sends the progress notifications that have waited for the current revision.
-    fn settle_due(&mut self) {
+    fn send_due_progress(&mut self) {
         let due = self.progress_due.iter().filter(|(_, least)| **least <= self.revision);
         for stream in due.map(|(stream, _)| *stream).collect::<Vec<_>>() {
             self.progress_due.remove(&stream);
-            self.settle(stream);
+            self.try_send_progress(stream);
         }
     }
 
     /// Sends a progress notification to each watch that has requested periodic ones and has been idle since
     /// the last call.
-    pub fn remind(&mut self) {
+    pub fn send_periodic_progress(&mut self) {
         for (_, watch) in &mut self.all {
-            let is_quiet = std::mem::replace(&mut watch.is_quiet, true);
-            let is_reached = watch.place == WatchState::Current && watch.least_progress() <= self.revision;
+            let is_quiet = std::mem::replace(&mut watch.is_idle, true);
+            let is_reached =
+                watch.state == WatchState::Synced && watch.min_progress_revision() <= self.revision;
             if watch.wants_progress && is_quiet && is_reached {
-                let notice =
-                    Notice { id: watch.id, revision: self.revision, content: NoticeContent::Progress };
+                let notice = Notification {
+                    id: watch.id,
+                    revision: self.revision,
+                    content: NotificationContent::Progress,
+                };
                 self.streams[&watch.stream].sink.send(notice);
             }
         }
@@ -310,10 +328,10 @@ impl<S: NoticeSink> Watches<S> {
     /// Resumes the watches of a stream whose queue has space again.
     pub fn resume(&mut self, stream: u64) {
         let Some(opened) = self.streams.get_mut(&stream) else { return };
-        for number in std::mem::take(&mut opened.full) {
+        for number in std::mem::take(&mut opened.blocked) {
             let watch = self.all.get(number).filter(|watch| watch.stream == stream);
-            if watch.is_some_and(|watch| watch.place == WatchState::Full) {
-                self.place(number, WatchState::Reading);
+            if watch.is_some_and(|watch| watch.state == WatchState::Blocked) {
+                self.set_state(number, WatchState::CatchingUp);
             }
         }
     }
@@ -323,16 +341,16 @@ impl<S: NoticeSink> Watches<S> {
     ///
     /// # Errors
     /// Returns the first error from `before`.
-    pub fn changes(
+    pub fn dispatch(
         &mut self,
         changes: Vec<V3Change>,
         before: impl FnMut(&V3Change) -> Result<Option<KeyValue>, ArchiveError>,
     ) -> Result<(), ArchiveError> {
         let Some(last) = changes.last() else { return Ok(()) };
         self.revision = last.at.main;
-        let found = concerned(&self.current, &self.all, &changes);
-        self.tell(&found, changes, None, before)?;
-        self.settle_due();
+        let found = find_matches(&self.synced_ranges, &self.all, &changes);
+        self.send_events(&found, changes, None, before)?;
+        self.send_due_progress();
         Ok(())
     }
 
@@ -342,64 +360,66 @@ impl<S: NoticeSink> Watches<S> {
         let from = self.revision + 1;
         self.revision = revision;
         let is_missing =
-            |watch: &V3Watch| watch.place == WatchState::Current && watch.next.max(from) <= revision;
+            |watch: &V3Watch| watch.state == WatchState::Synced && watch.next.max(from) <= revision;
         let missing: Vec<usize> =
             self.all.iter().filter(|(_, watch)| is_missing(watch)).map(|(number, _)| number).collect();
         for number in missing {
             let watch = &mut self.all[number];
             watch.next = watch.next.max(from);
-            self.place(number, WatchState::Reading);
+            self.set_state(number, WatchState::CatchingUp);
         }
-        self.settle_due();
+        self.send_due_progress();
     }
 
     /// Reads history for the watches that are furthest behind: at most `limit` changes, plus the rest of the last revision.
     ///
     /// # Errors
     /// Fails if the archive cannot be read.
-    pub fn read(&mut self, keyspace: &Keyspace, most: usize) -> Result<(), ArchiveError> {
-        let Some((&from, _)) = self.reading.first_key_value() else { return Ok(()) };
-        let changes = match keyspace.changes_since(from, most) {
+    pub fn catch_up(&mut self, keyspace: &Keyspace, limit: usize) -> Result<(), ArchiveError> {
+        let Some((&from, _)) = self.catching_up.first_key_value() else { return Ok(()) };
+        let changes = match keyspace.changes_since(from, limit) {
             Ok(changes) => changes,
             Err(V3Error::Archive(error)) => return Err(error),
             Err(V3Error::Refused(_)) => {
-                self.cut_off(keyspace.compacted());
+                self.cancel_compacted(keyspace.compacted());
                 return Ok(());
             }
         };
-        let is_all = changes.len() < most;
+        let is_all = changes.len() < limit;
         let until = changes.last().filter(|_| !is_all).map_or(keyspace.revision(), |last| last.at.main);
-        let later = self.reading.split_off(&(until + 1));
-        let readers = std::mem::replace(&mut self.reading, later);
-        let found = concerned(&self.late, &self.all, &changes);
-        self.tell(&found, changes, Some(until), |change| keyspace.before(&change.kv().key, change.at.main))?;
+        let later = self.catching_up.split_off(&(until + 1));
+        let readers = std::mem::replace(&mut self.catching_up, later);
+        let found = find_matches(&self.catching_up_ranges, &self.all, &changes);
+        self.send_events(&found, changes, Some(until), |change| {
+            keyspace.prev_kv(&change.kv().key, change.at.main)
+        })?;
         let is_current = until >= keyspace.revision();
         for number in readers.into_values().flatten() {
             let watch = &mut self.all[number];
-            if watch.place != WatchState::Reading {
+            if watch.state != WatchState::CatchingUp {
                 continue;
             }
             watch.next = until + 1;
             if is_current {
-                self.place(number, WatchState::Current);
+                self.set_state(number, WatchState::Synced);
             } else {
-                self.reading.entry(until + 1).or_default().insert(number);
+                self.catching_up.entry(until + 1).or_default().insert(number);
             }
         }
         Ok(())
     }
 
     /// Cancels the watches whose next revision has been compacted.
-    fn cut_off(&mut self, compacted: i64) {
-        let later = self.reading.split_off(&compacted);
-        for number in std::mem::replace(&mut self.reading, later).into_values().flatten() {
+    fn cancel_compacted(&mut self, compacted: i64) {
+        let later = self.catching_up.split_off(&compacted);
+        for number in std::mem::replace(&mut self.catching_up, later).into_values().flatten() {
             let V3Watch { stream, id, .. } = self.all[number];
             if let Some(opened) = self.streams.get_mut(&stream) {
                 opened.watches.remove(&id);
-                opened.sink.send(Notice {
+                opened.sink.send(Notification {
                     id,
                     revision: self.revision,
-                    content: NoticeContent::Canceled(compacted),
+                    content: NotificationContent::Canceled(compacted),
                 });
             }
             self.remove(number);
@@ -407,28 +427,28 @@ impl<S: NoticeSink> Watches<S> {
     }
 
     /// Sends changes to the watches that they match. `until` is the last revision read, if it is not that of the last change.
-    fn tell(
+    fn send_events(
         &mut self,
         found: &Matches,
         changes: Vec<V3Change>,
         until: Option<i64>,
-        mut before: impl FnMut(&V3Change) -> Result<Option<KeyValue>, ArchiveError>,
+        mut prev_kv: impl FnMut(&V3Change) -> Result<Option<KeyValue>, ArchiveError>,
     ) -> Result<(), ArchiveError> {
         let mut wanted = vec![false; changes.len()];
         for &(number, at) in found {
-            wanted[at] |= self.all[number].form.with_before;
+            wanted[at] |= self.all[number].options.prev_kv;
         }
         let mut events = Vec::with_capacity(changes.len());
         for (change, is_wanted) in changes.into_iter().zip(wanted) {
-            let before = if is_wanted { before(&change)? } else { None };
-            events.push(Arc::new(WatchEvent { change, before }));
+            let prev_kv = if is_wanted { prev_kv(&change)? } else { None };
+            events.push(Arc::new(WatchEvent { change, prev_kv }));
         }
-        for of_one in found.chunk_by(|(one, _), (other, _)| one == other) {
-            let number = of_one[0].0;
-            let events = of_one.iter().map(|&(_, at)| Arc::clone(&events[at]));
-            if let Err(revision) = self.tell_one(number, events, until) {
+        for watch_matches in found.chunk_by(|(one, _), (other, _)| one == other) {
+            let number = watch_matches[0].0;
+            let events = watch_matches.iter().map(|&(_, at)| Arc::clone(&events[at]));
+            if let Err(revision) = self.send_to_watch(number, events, until) {
                 self.all[number].next = revision;
-                self.place(number, WatchState::Full);
+                self.set_state(number, WatchState::Blocked);
             }
         }
         Ok(())
@@ -436,64 +456,64 @@ impl<S: NoticeSink> Watches<S> {
 
     /// Sends events to one watch, in as many notifications as needed. If the queue is full, returns the first
     /// revision that was not sent.
-    fn tell_one(
+    fn send_to_watch(
         &mut self,
         number: usize,
         events: impl Iterator<Item = Arc<WatchEvent>>,
         until: Option<i64>,
     ) -> Result<(), i64> {
         let watch = &mut self.all[number];
-        watch.is_quiet = false;
-        let V3Watch { id, form, .. } = *watch;
+        watch.is_idle = false;
+        let V3Watch { id, options, .. } = *watch;
         let sink = &self.streams[&watch.stream].sink;
         let send = |events: Vec<Arc<WatchEvent>>, until: Option<i64>| {
             let (Some(first), Some(last)) = (events.first(), events.last()) else { return Ok(()) };
             let (first, last) = (first.change.at.main, last.change.at.main);
-            let content = NoticeContent::Events { events, form };
-            let is_sent = sink.send(Notice { id, revision: until.unwrap_or(last), content });
+            let content = NotificationContent::Events { events, options };
+            let is_sent = sink.send(Notification { id, revision: until.unwrap_or(last), content });
             if is_sent { Ok(()) } else { Err(first) }
         };
         let (mut waiting, mut bytes) = (Vec::<Arc<WatchEvent>>::new(), 0);
         for event in events {
             let is_next = waiting.last().is_some_and(|last| last.change.at.main != event.change.at.main);
-            if is_next && bytes >= NOTICE_BYTES {
+            if is_next && bytes >= NOTIFICATION_BYTES {
                 send(std::mem::take(&mut waiting), None)?;
                 bytes = 0;
             }
-            bytes += event.bytes(form);
+            bytes += event.bytes(options);
             waiting.push(event);
         }
         send(waiting, until)
     }
 
     /// Moves a watch to another state. The caller must already have removed it from `catching_up`.
-    fn place(&mut self, number: usize, place: WatchState) {
+    fn set_state(&mut self, number: usize, place: WatchState) {
         let watch = &mut self.all[number];
-        let before = std::mem::replace(&mut watch.place, place);
+        let before = std::mem::replace(&mut watch.state, place);
         match before {
-            WatchState::Current => self.current.remove(&watch.span, number),
-            WatchState::Reading => self.late.remove(&watch.span, number),
-            WatchState::Full => {}
+            WatchState::Synced => self.synced_ranges.remove(&watch.span, number),
+            WatchState::CatchingUp => self.catching_up_ranges.remove(&watch.span, number),
+            WatchState::Blocked => {}
         }
         match (before, place) {
-            (WatchState::Current, WatchState::Reading | WatchState::Full) => self.behind += 1,
-            (WatchState::Reading | WatchState::Full, WatchState::Current) => self.behind -= 1,
+            (WatchState::Synced, WatchState::CatchingUp | WatchState::Blocked) => self.unsynced += 1,
+            (WatchState::CatchingUp | WatchState::Blocked, WatchState::Synced) => self.unsynced -= 1,
             _ => {}
         }
         let Some(stream) = self.streams.get_mut(&watch.stream) else { return };
         match place {
-            WatchState::Current => self.current.insert(&watch.span, number),
-            WatchState::Reading => {
-                self.late.insert(&watch.span, number);
-                self.reading.entry(watch.next).or_default().insert(number);
+            WatchState::Synced => self.synced_ranges.insert(&watch.span, number),
+            WatchState::CatchingUp => {
+                self.catching_up_ranges.insert(&watch.span, number);
+                self.catching_up.entry(watch.next).or_default().insert(number);
             }
-            WatchState::Full => stream.full.push(number),
+            WatchState::Blocked => stream.blocked.push(number),
         }
         match (before, place) {
-            (WatchState::Current, WatchState::Reading | WatchState::Full) => stream.late += 1,
-            (WatchState::Reading | WatchState::Full, WatchState::Current) => {
-                stream.late -= 1;
-                self.settle(self.all[number].stream);
+            (WatchState::Synced, WatchState::CatchingUp | WatchState::Blocked) => stream.unsynced += 1,
+            (WatchState::CatchingUp | WatchState::Blocked, WatchState::Synced) => {
+                stream.unsynced -= 1;
+                self.try_send_progress(self.all[number].stream);
             }
             _ => {}
         }
@@ -503,23 +523,23 @@ impl<S: NoticeSink> Watches<S> {
     fn remove(&mut self, number: usize) {
         let watch = self.all.remove(number);
         self.bytes -= watch.bytes;
-        self.behind -= usize::from(watch.place != WatchState::Current);
-        match watch.place {
-            WatchState::Current => self.current.remove(&watch.span, number),
-            WatchState::Reading => {
-                self.late.remove(&watch.span, number);
-                if let Some(readers) = self.reading.get_mut(&watch.next) {
+        self.unsynced -= usize::from(watch.state != WatchState::Synced);
+        match watch.state {
+            WatchState::Synced => self.synced_ranges.remove(&watch.span, number),
+            WatchState::CatchingUp => {
+                self.catching_up_ranges.remove(&watch.span, number);
+                if let Some(readers) = self.catching_up.get_mut(&watch.next) {
                     readers.remove(&number);
                     if readers.is_empty() {
-                        self.reading.remove(&watch.next);
+                        self.catching_up.remove(&watch.next);
                     }
                 }
             }
-            WatchState::Full => {}
+            WatchState::Blocked => {}
         }
-        let is_late = watch.place != WatchState::Current;
+        let is_late = watch.state != WatchState::Synced;
         if let Some(stream) = self.streams.get_mut(&watch.stream) {
-            stream.late -= usize::from(is_late);
+            stream.unsynced -= usize::from(is_late);
             if let Entry::Occupied(mut held) = self.connection_bytes.entry(stream.sink.connection()) {
                 *held.get_mut() -= watch.bytes;
                 if *held.get() == 0 {
@@ -527,16 +547,16 @@ impl<S: NoticeSink> Watches<S> {
                 }
             }
         }
-        if is_late || self.progress_due.get(&watch.stream) == Some(&watch.least_progress()) {
-            self.settle(watch.stream);
+        if is_late || self.progress_due.get(&watch.stream) == Some(&watch.min_progress_revision()) {
+            self.try_send_progress(watch.stream);
         }
     }
 }
 
-impl<S: NoticeSink> StreamWatches<S> {
+impl<S: NotificationSink> StreamWatches<S> {
     /// Returns the ID for a new watch: the client's choice, or the next free ID if that is 0. Returns `None`
     /// if the chosen ID is in use.
-    fn free_id(&mut self, chosen: i64) -> Option<i64> {
+    fn allocate_id(&mut self, chosen: i64) -> Option<i64> {
         if chosen != 0 {
             return Some(chosen).filter(|id| !self.watches.contains_key(id));
         }

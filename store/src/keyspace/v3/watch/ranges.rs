@@ -22,14 +22,14 @@ pub(super) struct Span {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum RangeEnd {
     Before(Bytes),
-    Never,
+    Unbounded,
 }
 
 impl RangeEnd {
     fn is_after(&self, key: &[u8]) -> bool {
         match self {
             RangeEnd::Before(end) => key < &**end,
-            RangeEnd::Never => true,
+            RangeEnd::Unbounded => true,
         }
     }
 }
@@ -40,7 +40,7 @@ impl Span {
     pub(super) fn new(key: &Bytes, range_end: &Bytes) -> Option<Span> {
         let until = match KeyRange::new(key, range_end) {
             keys if keys.is_empty() => return None,
-            KeyRange::From(_) => RangeEnd::Never,
+            KeyRange::From(_) => RangeEnd::Unbounded,
             KeyRange::Between(_, _) => RangeEnd::Before(range_end.clone()),
             // The range of a single key ends at the key's immediate successor.
             KeyRange::One(key) => RangeEnd::Before([key, &[0]].concat().into()),
@@ -51,49 +51,49 @@ impl Span {
 
 /// A set of ranges, each with the slot numbers of the watches on it.
 #[derive(Debug, Default)]
-pub(super) struct Ranges {
-    root: RangeBranch,
+pub(super) struct IntervalTree {
+    root: Subtree,
     /// The state of the RNG that generates priorities.
-    random: u64,
+    rng_state: u64,
 }
 
-type RangeBranch = Option<Box<RangeNode>>;
+type Subtree = Option<Box<RangeNode>>;
 
 #[derive(Debug)]
 struct RangeNode {
     span: Span,
-    numbers: BTreeSet<usize>,
+    watches: BTreeSet<usize>,
     /// The treap priority, which is higher than that of any descendant.
-    rank: u64,
+    priority: u64,
     /// The greatest range end in this subtree.
-    furthest: RangeEnd,
-    left: RangeBranch,
-    right: RangeBranch,
+    max_end: RangeEnd,
+    left: Subtree,
+    right: Subtree,
 }
 
-impl Ranges {
+impl IntervalTree {
     /// Creates an empty tree. A secret seed keeps clients from choosing ranges that unbalance it.
-    pub(super) fn new(seed: u64) -> Ranges {
-        Ranges { root: None, random: seed }
+    pub(super) fn new(seed: u64) -> IntervalTree {
+        IntervalTree { root: None, rng_state: seed }
     }
 
     /// Adds the range of the watch `number`.
     pub(super) fn insert(&mut self, span: &Span, number: usize) {
         if let Some(node) = find(&mut self.root, span) {
-            node.numbers.insert(number);
+            node.watches.insert(number);
             return;
         }
-        let rank = self.next_rank();
-        let (numbers, furthest) = (BTreeSet::from([number]), span.until.clone());
-        let node = RangeNode { span: span.clone(), numbers, rank, furthest, left: None, right: None };
+        let priority = self.next_priority();
+        let (watches, max_end) = (BTreeSet::from([number]), span.until.clone());
+        let node = RangeNode { span: span.clone(), watches, priority, max_end, left: None, right: None };
         self.root = Some(insert(self.root.take(), Box::new(node)));
     }
 
     /// Removes the range of the watch `number`.
     pub(super) fn remove(&mut self, span: &Span, number: usize) {
         let Some(node) = find(&mut self.root, span) else { return };
-        node.numbers.remove(&number);
-        if node.numbers.is_empty() {
+        node.watches.remove(&number);
+        if node.watches.is_empty() {
             self.root = without(self.root.take(), span);
         }
     }
@@ -104,9 +104,9 @@ impl Ranges {
     }
 
     /// Generates a priority with `SplitMix64`.
-    fn next_rank(&mut self) -> u64 {
-        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.random ^ (self.random >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    fn next_priority(&mut self) -> u64 {
+        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.rng_state ^ (self.rng_state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         mixed ^ (mixed >> 31)
     }
@@ -114,14 +114,14 @@ impl Ranges {
 
 impl RangeNode {
     /// Recomputes `max_end` from the node and its children.
-    fn refresh(&mut self) {
-        let below = [&self.left, &self.right].into_iter().flatten().map(|node| &node.furthest);
+    fn update_max_end(&mut self) {
+        let below = [&self.left, &self.right].into_iter().flatten().map(|node| &node.max_end);
         let furthest = below.fold(&self.span.until, Ord::max).clone();
-        self.furthest = furthest;
+        self.max_end = furthest;
     }
 }
 
-fn find<'a>(tree: &'a mut RangeBranch, span: &Span) -> Option<&'a mut RangeNode> {
+fn find<'a>(tree: &'a mut Subtree, span: &Span) -> Option<&'a mut RangeNode> {
     let mut node = tree.as_deref_mut()?;
     while *span != node.span {
         node = if *span < node.span { node.left.as_deref_mut()? } else { node.right.as_deref_mut()? };
@@ -129,72 +129,72 @@ fn find<'a>(tree: &'a mut RangeBranch, span: &Span) -> Option<&'a mut RangeNode>
     Some(node)
 }
 
-fn insert(tree: RangeBranch, mut new: Box<RangeNode>) -> Box<RangeNode> {
+fn insert(tree: Subtree, mut new: Box<RangeNode>) -> Box<RangeNode> {
     let Some(mut node) = tree else { return new };
-    if new.rank > node.rank {
+    if new.priority > node.priority {
         (new.left, new.right) = split(Some(node), &new.span);
-        new.refresh();
+        new.update_max_end();
         return new;
     }
     let side = if new.span < node.span { &mut node.left } else { &mut node.right };
     *side = Some(insert(side.take(), new));
-    node.refresh();
+    node.update_max_end();
     node
 }
 
 /// Splits a tree into the nodes before `at` and the nodes after it.
-fn split(tree: RangeBranch, at: &Span) -> (RangeBranch, RangeBranch) {
+fn split(tree: Subtree, at: &Span) -> (Subtree, Subtree) {
     let Some(mut node) = tree else { return (None, None) };
     if node.span < *at {
         let (before, after) = split(node.right.take(), at);
         node.right = before;
-        node.refresh();
+        node.update_max_end();
         (Some(node), after)
     } else {
         let (before, after) = split(node.left.take(), at);
         node.left = after;
-        node.refresh();
+        node.update_max_end();
         (before, Some(node))
     }
 }
 
-fn without(tree: RangeBranch, span: &Span) -> RangeBranch {
+fn without(tree: Subtree, span: &Span) -> Subtree {
     let mut node = tree?;
     if *span == node.span {
         return merge(node.left, node.right);
     }
     let side = if *span < node.span { &mut node.left } else { &mut node.right };
     *side = without(side.take(), span);
-    node.refresh();
+    node.update_max_end();
     Some(node)
 }
 
 /// Merges two trees. All of `left` must be before all of `right`.
-fn merge(left: RangeBranch, right: RangeBranch) -> RangeBranch {
+fn merge(left: Subtree, right: Subtree) -> Subtree {
     match (left, right) {
-        (Some(mut left), Some(right)) if left.rank > right.rank => {
+        (Some(mut left), Some(right)) if left.priority > right.priority => {
             left.right = merge(left.right.take(), Some(right));
-            left.refresh();
+            left.update_max_end();
             Some(left)
         }
         (Some(left), Some(mut right)) => {
             right.left = merge(Some(left), right.left.take());
-            right.refresh();
+            right.update_max_end();
             Some(right)
         }
         (left, right) => left.or(right),
     }
 }
 
-fn visit(tree: &RangeBranch, key: &[u8], found: &mut impl FnMut(usize)) {
+fn visit(tree: &Subtree, key: &[u8], found: &mut impl FnMut(usize)) {
     let Some(node) = tree else { return };
-    if !node.furthest.is_after(key) {
+    if !node.max_end.is_after(key) {
         return;
     }
     visit(&node.left, key, found);
     if *node.span.from <= *key {
         if node.span.until.is_after(key) {
-            node.numbers.iter().copied().for_each(&mut *found);
+            node.watches.iter().copied().for_each(&mut *found);
         }
         visit(&node.right, key, found);
     }
@@ -215,12 +215,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn those_that_contain_a_key_are_found_and_no_others(
+        fn finds_exactly_the_ranges_that_contain_a_key(
             changes in proptest::collection::vec((key(), key(), 0usize..9, any::<bool>()), 1..80),
             asked in proptest::collection::vec(key(), 1..20),
         ) {
             // Two ways to name a range, such as one key and all keys before the next, are the same range.
-            let (mut ranges, mut model) = (Ranges::new(7), BTreeMap::new());
+            let (mut ranges, mut model) = (IntervalTree::new(7), BTreeMap::new());
             for (from, end, number, is_added) in changes {
                 let Some(span) = Span::new(&from, &end) else { continue };
                 if is_added {
@@ -244,11 +244,11 @@ mod tests {
     }
 
     #[test]
-    fn ten_thousand_ranges_make_no_deep_tree() {
-        fn depth(tree: &RangeBranch) -> usize {
+    fn tree_stays_balanced_with_ten_thousand_ranges() {
+        fn depth(tree: &Subtree) -> usize {
             tree.as_ref().map_or(0, |node| 1 + depth(&node.left).max(depth(&node.right)))
         }
-        let mut ranges = Ranges::new(1);
+        let mut ranges = IntervalTree::new(1);
         for number in 0..10_000 {
             let key = Bytes::from(format!("{number:05}"));
             ranges.insert(&Span::new(&key, &Bytes::new()).unwrap(), number);

@@ -4,7 +4,7 @@
 //! Listings omit hidden keys, and so do watches for future changes. A watch for past changes does report them, which is how recently
 //! changed hidden keys are found.
 
-mod copying;
+mod copier;
 mod plan;
 mod prefixes;
 
@@ -17,15 +17,15 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     USERS_TIMEOUT,
-    coordinator::{Coordinator, WARN_AFTER, one_line, say, say_all, wait},
-    explain,
+    coordinator::{Coordinator, WARN_AFTER, one_line, print_line, print_lines, wait_before_retry},
+    explain_old_store_error,
 };
-use copying::Copying;
-pub(super) use copying::remove_marker;
+use copier::Copier;
+pub(super) use copier::remove_marker;
 use prefixes::Prefixes;
 
 /// The maximum number of hidden keys to list in the output.
-const MOST_SHOWN: usize = 8;
+const MAX_SHOWN: usize = 8;
 
 /// The options for copying v2 keys.
 #[derive(Debug, Clone, Copy)]
@@ -43,51 +43,51 @@ pub(super) struct CopyOptions<'a> {
 pub(super) async fn run(
     old: &Client,
     new: &Client,
-    wanted: CopyOptions<'_>,
+    options: CopyOptions<'_>,
     coordinator: &Coordinator,
 ) -> Result<Option<u64>> {
-    let mut copying = Copying::new(old.clone(), new.clone(), wanted.prefixes, wanted.overwrites);
-    let copied = copying.begin(|error| explain(error, wanted.has_user)).await?;
-    say_all(copying.notes())?;
+    let mut copier = Copier::new(old.clone(), new.clone(), options.prefixes, options.overwrites);
+    let copied = copier.initial_sync(|error| explain_old_store_error(error, options.has_user)).await?;
+    print_lines(copier.take_notes())?;
     if copied > 0 {
-        say(&format!("Copied {copied} v2 keys, up to index {} of the old store", copying.index()))?;
-        say_all(about_hidden(copying.prefixes()))?;
+        print_line(&format!("Copied {copied} v2 keys, up to index {} of the old store", copier.index()))?;
+        print_lines(hidden_keys_note(copier.prefixes()))?;
     }
-    say_all(about_users(old).await)?;
+    print_lines(users_note(old).await)?;
     coordinator.caught_up();
-    let mut is_cut_off = false;
+    let mut is_disconnected = false;
     loop {
         let followed = tokio::select! {
-            followed = copying.follow() => followed,
+            followed = copier.follow() => followed,
             () = coordinator.v2_may_end() => break,
         };
-        say_all(copying.notes())?;
+        print_lines(copier.take_notes())?;
         match followed {
-            Ok(()) => is_cut_off = false,
+            Ok(()) => is_disconnected = false,
             Err(error) if error.is_temporary() => {
-                wait(&one_line(&error), mem::replace(&mut is_cut_off, true)).await?;
+                wait_before_retry(&one_line(&error), mem::replace(&mut is_disconnected, true)).await?;
             }
             Err(error) => return Err(error.into()),
         }
     }
-    end(&mut copying, coordinator).await?;
+    finish(&mut copier, coordinator).await?;
     if copied > 0 {
-        return Ok(Some(copying.index()));
+        return Ok(Some(copier.index()));
     }
     let has_keys = has_keys(old).await.unwrap_or_default();
     if has_keys {
-        say_all(about_hidden(copying.prefixes()))?;
+        print_lines(hidden_keys_note(copier.prefixes()))?;
     }
-    Ok(has_keys.then(|| copying.index()))
+    Ok(has_keys.then(|| copier.index()))
 }
 
 /// Copies the last changes, and checks that all clients have stopped writing.
-async fn end(copying: &mut Copying, coordinator: &Coordinator) -> Result<()> {
-    copy_rest(copying).await?;
+async fn finish(copier: &mut Copier, coordinator: &Coordinator) -> Result<()> {
+    copy_rest(copier).await?;
     let mut until = Instant::now() + WARN_AFTER;
     loop {
         sleep(coordinator.quiet_time()).await;
-        let Some(key) = copy_rest(copying).await? else { break };
+        let Some(key) = copy_rest(copier).await? else { break };
         if Instant::now() >= until {
             coordinator.report_writer(&key)?;
             until = Instant::now() + WARN_AFTER;
@@ -95,7 +95,7 @@ async fn end(copying: &mut Copying, coordinator: &Coordinator) -> Result<()> {
     }
     coordinator.v2_finished().await;
     // A write at this point is an error, because v3 changes are no longer being replicated.
-    if let Some(key) = copy_rest(copying).await? {
+    if let Some(key) = copy_rest(copier).await? {
         bail!(
             "a client wrote the key {} of the old store at the last moment: stop it, and run this command again",
             name(&key)
@@ -105,17 +105,17 @@ async fn end(copying: &mut Copying, coordinator: &Coordinator) -> Result<()> {
 }
 
 /// Copies the remaining changes. Returns one of the keys that were written since the last call, if any.
-async fn copy_rest(copying: &mut Copying) -> Result<Option<String>> {
-    let mut is_cut_off = false;
+async fn copy_rest(copier: &mut Copier) -> Result<Option<String>> {
+    let mut is_disconnected = false;
     loop {
-        let done = copying.end().await;
-        say_all(copying.notes())?;
+        let done = copier.copy_remaining().await;
+        print_lines(copier.take_notes())?;
         match done {
-            Err(error) if error.is_temporary() && error.is_new() => {
-                wait(&one_line(&error), mem::replace(&mut is_cut_off, true)).await?;
+            Err(error) if error.is_temporary() && error.is_from_new_store() => {
+                wait_before_retry(&one_line(&error), mem::replace(&mut is_disconnected, true)).await?;
             }
             Err(error) if error.is_temporary() => {
-                let index = copying.index();
+                let index = copier.index();
                 return Err(error).with_context(|| {
                     format!(
                         "the new store has all v2 keys up to index {index}, but the old one no longer answers: later changes may be \
@@ -135,16 +135,16 @@ pub(super) async fn has_keys(store: &Client) -> Result<bool, ClientError> {
 }
 
 /// Returns a note for the user about hidden keys, or `None` if only hidden keys are being copied.
-fn about_hidden(prefixes: &Prefixes) -> Option<String> {
+fn hidden_keys_note(prefixes: &Prefixes) -> Option<String> {
     let hidden = prefixes.hidden();
     if hidden.len() == prefixes.all().len() {
         return None;
     }
-    let shown = hidden.iter().take(MOST_SHOWN).map(|place| name(place)).collect::<Vec<_>>().join(", ");
+    let shown = hidden.iter().take(MAX_SHOWN).map(|place| name(place)).collect::<Vec<_>>().join(", ");
     let copied = match hidden.len() {
         0 => "none was found".to_owned(),
-        1..=MOST_SHOWN => format!("found and copied: {shown}"),
-        all => format!("found and copied: {shown} and {} more", all - MOST_SHOWN),
+        1..=MAX_SHOWN => format!("found and copied: {shown}"),
+        all => format!("found and copied: {shown} and {} more", all - MAX_SHOWN),
     };
     Some(format!(
         "Keys whose name begins with _ are hidden ({copied}). To find all, run `cli store dump --hidden DIR` on the old data directory; \
@@ -153,7 +153,7 @@ fn about_hidden(prefixes: &Prefixes) -> Option<String> {
 }
 
 /// Returns a note that v2 users are not copied, if the old store has any and allows listing them.
-async fn about_users(old: &Client) -> Option<String> {
+async fn users_note(old: &Client) -> Option<String> {
     let users = timeout(USERS_TIMEOUT, old.v2_users(&["users"], UsersRequest::Get)).await.ok()?.ok()?;
     (!users["users"].is_null()).then(|| {
         "The old store also has users of the v2 API, which are not copied: add them with `ETCDCTL_API=2 cli user add`".to_owned()

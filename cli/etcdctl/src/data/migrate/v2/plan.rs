@@ -9,7 +9,7 @@ use store_client::{Node, Response};
 const IN_ORDER_DIGITS: usize = 20;
 /// TTLs that differ by less than this many seconds are treated as equal, because the two stores are not read
 /// at the same instant.
-const NEARLY_S: i64 = 5;
+const TTL_TOLERANCE_S: i64 = 5;
 
 /// An operation to apply to the new store.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,12 +30,12 @@ pub(super) enum CopyStep {
 
 impl CopyStep {
     /// Returns the step that replays a change from the old store, or `None` if the change has no key.
-    pub(super) fn replaying(change: &Response) -> Option<Self> {
+    pub(super) fn from_change(change: &Response) -> Option<Self> {
         let node = change.node.as_ref()?;
-        Some(if is_gone(change) { Self::Delete(node.key.clone()) } else { Self::writing(node) })
+        Some(if is_removal(change) { Self::Delete(node.key.clone()) } else { Self::from_node(node) })
     }
 
-    fn writing(node: &Node) -> Self {
+    fn from_node(node: &Node) -> Self {
         let key = node.key.clone();
         let ttl = node.ttl.map(|ttl| u64::try_from(ttl).unwrap_or_default().max(1));
         match &node.value {
@@ -46,12 +46,12 @@ impl CopyStep {
 }
 
 /// Returns whether a change removed its key.
-pub(super) fn is_gone(change: &Response) -> bool {
+pub(super) fn is_removal(change: &Response) -> bool {
     matches!(change.action.as_str(), "delete" | "expire" | "compareAndDelete")
 }
 
 /// Returns a node and all of its descendants, indexed by key. The store's root has no key and is omitted.
-fn below(root: &Node) -> BTreeMap<&str, &Node> {
+fn flatten(root: &Node) -> BTreeMap<&str, &Node> {
     let (mut all, mut left) = (BTreeMap::new(), vec![root]);
     if !root.key.is_empty() {
         all.insert(root.key.as_str(), root);
@@ -66,7 +66,7 @@ fn below(root: &Node) -> BTreeMap<&str, &Node> {
 /// Returns the steps that turn the tree `new` into `old`: first the deletions, then the writes in the order
 /// in which the old store created the keys.
 pub(super) fn plan(old: &Node, new: &Node) -> Vec<CopyStep> {
-    let (old, new) = (below(old), below(new));
+    let (old, new) = (flatten(old), flatten(new));
     let (mut steps, mut deleted) = (Vec::new(), BTreeSet::new());
     for (key, node) in &new {
         let mut above = key.match_indices('/').map(|(end, _)| &key[..end]);
@@ -78,26 +78,25 @@ pub(super) fn plan(old: &Node, new: &Node) -> Vec<CopyStep> {
             steps.push(CopyStep::Delete((*key).to_owned()));
         }
     }
-    let lives_as_long = |a: Option<i64>, b: Option<i64>| match (a, b) {
-        (Some(a), Some(b)) => a.abs_diff(b) < NEARLY_S.unsigned_abs(),
+    let ttls_match = |a: Option<i64>, b: Option<i64>| match (a, b) {
+        (Some(a), Some(b)) => a.abs_diff(b) < TTL_TOLERANCE_S.unsigned_abs(),
         (a, b) => a == b,
     };
-    let is_equal = |old: &Node, new: &Node| {
-        old.dir == new.dir && old.value == new.value && lives_as_long(old.ttl, new.ttl)
-    };
+    let is_equal =
+        |old: &Node, new: &Node| old.dir == new.dir && old.value == new.value && ttls_match(old.ttl, new.ttl);
     let mut missing: Vec<&Node> = old
         .iter()
         .filter(|(key, old)| !new.get(*key).is_some_and(|new| is_equal(old, new)))
         .map(|(_, old)| *old)
         .collect();
     missing.sort_by(|a, b| (a.created_index, &a.key).cmp(&(b.created_index, &b.key)));
-    steps.extend(missing.into_iter().map(CopyStep::writing));
+    steps.extend(missing.into_iter().map(CopyStep::from_node));
     steps
 }
 
 /// Returns the most recently modified node.
 pub(super) fn newest(root: &Node) -> Option<&Node> {
-    below(root).into_values().max_by_key(|node| node.modified_index)
+    flatten(root).into_values().max_by_key(|node| node.modified_index)
 }
 
 /// Statistics of a key, or of all keys in a directory.
@@ -106,20 +105,20 @@ pub(super) struct KeyStats {
     /// The number of keys.
     pub(super) count: usize,
     /// Whether there are in-order keys, whose names the store has chosen.
-    pub(super) has_order: bool,
+    pub(super) has_in_order_keys: bool,
 }
 
 impl KeyStats {
-    pub(super) fn of(root: &Node) -> Self {
+    pub(super) fn from_node(root: &Node) -> Self {
         let is_in_order = |key: &str| {
             let name = key.rsplit('/').next().unwrap_or_default();
             name.len() == IN_ORDER_DIGITS && name.bytes().all(|byte| byte.is_ascii_digit())
         };
-        let mut all = below(root);
+        let mut all = flatten(root);
         if root.dir {
             all.remove(root.key.as_str());
         }
-        Self { count: all.len(), has_order: all.keys().any(|key| is_in_order(key)) }
+        Self { count: all.len(), has_in_order_keys: all.keys().any(|key| is_in_order(key)) }
     }
 }
 
@@ -144,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_that_was_written_last_is_found_wherever_it_is() {
+    fn newest_finds_the_last_modified_key_at_any_depth() {
         let written = |key: &str, modified_index| Node { modified_index, ..file(key, "", 1) };
         let below = Node { nodes: vec![written("/a/b", 9), written("/a/c", 4)], ..written("/a", 3) };
         let root = Node { nodes: vec![below, written("/d", 7)], ..Node::default() };
@@ -153,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_written_and_in_the_old_order() {
+    fn plan_writes_only_differences_in_creation_order() {
         let ends = |ttl| Node { ttl: Some(ttl), ..file("/ttl", "t", 3) };
         let old = dir(
             "",
@@ -196,9 +195,9 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_repeated() {
+    fn changes_are_converted_to_steps() {
         let change = |action: &str, node: Node| {
-            CopyStep::replaying(&Response {
+            CopyStep::from_change(&Response {
                 action: action.to_owned(),
                 node: Some(node),
                 ..Response::default()
@@ -211,9 +210,9 @@ mod tests {
     }
 
     #[test]
-    fn names_in_order_are_known() {
-        let stats = |key: &str| KeyStats::of(&dir("", 0, vec![file(key, "", 1)]));
-        assert!(stats("/q/00000000000000000007").has_order && !stats("/q/7").has_order);
+    fn in_order_keys_are_detected() {
+        let stats = |key: &str| KeyStats::from_node(&dir("", 0, vec![file(key, "", 1)]));
+        assert!(stats("/q/00000000000000000007").has_in_order_keys && !stats("/q/7").has_in_order_keys);
         assert_eq!(stats("/q").count, 1);
     }
 }

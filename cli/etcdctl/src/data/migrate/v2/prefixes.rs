@@ -26,7 +26,7 @@ impl Prefixes {
     pub(super) fn new(named: &[String]) -> Self {
         let mut prefixes = Self::default();
         // Shorter ones first, because they may contain the longer ones.
-        let mut named: Vec<String> = named.iter().map(|path| clean(path)).collect();
+        let mut named: Vec<String> = named.iter().map(|path| normalize(path)).collect();
         named.sort_by_key(String::len);
         for path in named {
             if prefixes.scope_of(&path) != KeyScope::Inside {
@@ -44,8 +44,8 @@ impl Prefixes {
 
     /// Parses a [marker](Self::to_marker). Returns no prefixes if it was written for a different source
     /// cluster.
-    pub(super) fn from_marker(noted: &str, cluster_id: &str) -> Self {
-        match noted.split_once('\n') {
+    pub(super) fn from_marker(marker: &str, cluster_id: &str) -> Self {
+        match marker.split_once('\n') {
             Some((from, prefixes)) if from == cluster_id && !from.is_empty() => {
                 Self(prefixes.lines().map(str::to_owned).collect())
             }
@@ -69,11 +69,11 @@ impl Prefixes {
     }
 
     /// Returns the deepest directory that contains all prefixes.
-    pub(super) fn common(&self) -> String {
+    pub(super) fn common_ancestor(&self) -> String {
         let mut paths = self.0.iter();
-        let mut common: Vec<&str> = paths.next().map(|path| names(path).collect()).unwrap_or_default();
+        let mut common: Vec<&str> = paths.next().map(|path| components(path).collect()).unwrap_or_default();
         for path in paths {
-            let same = common.iter().zip(names(path)).take_while(|(one, other)| **one == *other).count();
+            let same = common.iter().zip(components(path)).take_while(|(one, other)| **one == *other).count();
             common.truncate(same);
         }
         format!("/{}", common.join("/"))
@@ -83,11 +83,11 @@ impl Prefixes {
     pub(super) fn scope_of(&self, key: &str) -> KeyScope {
         // Use the longest matching prefix, because a prefix at or below a hidden key makes that subtree
         // visible.
-        let around =
-            self.0.iter().filter(|place| below(place, key).is_some()).max_by_key(|place| place.len());
-        let Some(rest) = around.and_then(|place| below(place, key)) else {
+        let enclosing =
+            self.0.iter().filter(|place| relative_path(place, key).is_some()).max_by_key(|place| place.len());
+        let Some(rest) = enclosing.and_then(|place| relative_path(place, key)) else {
             let above: Vec<String> =
-                self.0.iter().filter(|place| below(key, place).is_some()).cloned().collect();
+                self.0.iter().filter(|place| relative_path(key, place).is_some()).cloned().collect();
             return if above.is_empty() { KeyScope::Elsewhere } else { KeyScope::Above(above) };
         };
         let Some(at) = rest.find("/_") else { return KeyScope::Inside };
@@ -97,17 +97,17 @@ impl Prefixes {
     }
 }
 
-fn names(path: &str) -> impl Iterator<Item = &str> {
+fn components(path: &str) -> impl Iterator<Item = &str> {
     path.split('/').filter(|name| !name.is_empty())
 }
 
-fn clean(path: &str) -> String {
-    format!("/{}", names(path).collect::<Vec<_>>().join("/"))
+fn normalize(path: &str) -> String {
+    format!("/{}", components(path).collect::<Vec<_>>().join("/"))
 }
 
 /// Returns the part of `key` after `directory`, including the leading slash. The result is empty if they are
 /// equal, and `None` if the key is outside the directory.
-fn below<'a>(directory: &str, key: &'a str) -> Option<&'a str> {
+fn relative_path<'a>(directory: &str, key: &'a str) -> Option<&'a str> {
     let rest = key.strip_prefix(directory.trim_end_matches('/'))?;
     (rest.is_empty() || rest.starts_with('/')).then_some(rest)
 }
@@ -121,13 +121,13 @@ mod tests {
     }
 
     #[test]
-    fn what_another_one_shows_is_no_place_of_its_own() {
+    fn redundant_prefixes_are_dropped() {
         assert_eq!(prefixes(&["/a//b/", "/", "/_h", "a", "/c/_d/e"]).all(), ["/", "/_h", "/c/_d/e"]);
         assert_eq!(prefixes(&["/_h", "/"]).hidden(), ["/_h"]);
     }
 
     #[test]
-    fn what_was_begun_is_known_and_only_from_the_same_cluster() {
+    fn marker_is_accepted_only_for_the_same_cluster() {
         let noted = prefixes(&["/a b", "/c/_d"]).to_marker("cdf8");
         let begun = Prefixes::from_marker(&noted, "cdf8");
         for (key, place) in [
@@ -143,16 +143,16 @@ mod tests {
     }
 
     #[test]
-    fn all_are_watched_by_the_directory_around_them() {
+    fn common_ancestor_contains_all_prefixes() {
         for (named, common) in
             [(&["/a/b"][..], "/a/b"), (&["/a/b/c", "/a/b/d", "/a/bc"], "/a"), (&["/a", "/_h"], "/")]
         {
-            assert_eq!(prefixes(named).common(), common);
+            assert_eq!(prefixes(named).common_ancestor(), common);
         }
     }
 
     #[test]
-    fn a_hidden_name_is_found_on_the_way_to_its_keys() {
+    fn scope_reports_the_first_uncovered_hidden_ancestor() {
         let hidden = |path: &str| KeyScope::Hidden(path.to_owned());
         let mut all = prefixes(&["/"]);
         assert_eq!(all.scope_of("/a/b_c"), KeyScope::Inside);
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_above_takes_places_with_it() {
+    fn scope_of_an_ancestor_lists_the_prefixes_below_it() {
         let some = prefixes(&["/a/b", "/a/c/d"]);
         assert_eq!(some.scope_of("/a/c"), KeyScope::Above(vec!["/a/c/d".to_owned()]));
         assert_eq!(some.scope_of("/a/bc"), KeyScope::Elsewhere);

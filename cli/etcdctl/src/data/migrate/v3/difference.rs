@@ -11,29 +11,29 @@ use anyhow::Result;
 use etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use etcd_proto::mvccpb::KeyValue;
 
-use super::revision::after;
+use super::revision::successor;
 use super::store::StoreAccess;
-use super::{ALL, Stores, history_is_lost};
+use super::{ALL_KEYS, Stores, compacted_error};
 
 /// The number of keys per range response. Values are not fetched.
-const PAGE: usize = 10_000;
+const PAGE_SIZE: usize = 10_000;
 /// How many keys are also compared by value.
 const VALUES_COMPARED: usize = 64;
 
 /// Returns the first key that is found to differ between the stores at `revision`.
 pub(super) async fn difference(stores: &Stores, revision: i64) -> Result<Option<Vec<u8>>> {
     let mut last_written = BTreeSet::new();
-    let mut next = ALL.to_vec();
+    let mut next = ALL_KEYS.to_vec();
     loop {
         let page = RangeRequest {
             key: next.into(),
-            range_end: ALL.to_vec().into(),
-            limit: i64::try_from(PAGE)?,
+            range_end: ALL_KEYS.to_vec().into(),
+            limit: i64::try_from(PAGE_SIZE)?,
             keys_only: true,
             revision,
             ..RangeRequest::default()
         };
-        let (old, new) = both(stores, &page).await?;
+        let (old, new) = read_both(stores, &page).await?;
         if let Some(key) = first_difference(&old, &new) {
             return Ok(Some(key));
         }
@@ -44,12 +44,13 @@ pub(super) async fn difference(stores: &Stores, revision: i64) -> Result<Option<
             }
         }
         match old.last() {
-            Some(last) if old.len() == PAGE => next = after(&last.key),
+            Some(last) if old.len() == PAGE_SIZE => next = successor(&last.key),
             _ => break,
         }
     }
     for (_, key) in last_written {
-        let (old, new) = both(stores, &RangeRequest { key, revision, ..RangeRequest::default() }).await?;
+        let (old, new) =
+            read_both(stores, &RangeRequest { key, revision, ..RangeRequest::default() }).await?;
         if let Some(key) = first_difference(&old, &new) {
             return Ok(Some(key));
         }
@@ -57,14 +58,14 @@ pub(super) async fn difference(stores: &Stores, revision: i64) -> Result<Option<
     Ok(None)
 }
 
-async fn both(stores: &Stores, request: &RangeRequest) -> Result<(Vec<KeyValue>, Vec<KeyValue>)> {
+async fn read_both(stores: &Stores, request: &RangeRequest) -> Result<(Vec<KeyValue>, Vec<KeyValue>)> {
     tokio::try_join!(read(&stores.old, request), read(&stores.new, request))
 }
 
 async fn read(store: &StoreAccess, request: &RangeRequest) -> Result<Vec<KeyValue>> {
-    match store.ask(|| store.client.range(request.clone())).await {
+    match store.with_retry(|| store.client.range(request.clone())).await {
         Ok(RangeResponse { kvs, .. }) => Ok(kvs),
-        Err(error) if error.is_compacted() => Err(history_is_lost(request.revision)),
+        Err(error) if error.is_compacted() => Err(compacted_error(request.revision)),
         Err(error) => Err(store.explain(error)),
     }
 }

@@ -26,9 +26,9 @@ use super::store::StoreAccess;
 /// How often to check for due renewals. etcd's shortest lease lasts 2 seconds.
 const TICK: Duration = Duration::from_millis(200);
 /// The delay before retrying a failed renewal.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The maximum number of concurrent requests.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENCY: usize = 64;
 /// The TTL for a lease that has ended in the old store, but is needed to replay earlier changes.
 const ENDED_TTL_S: i64 = 60;
 
@@ -53,7 +53,7 @@ impl RenewedLeases {
     }
 
     /// Runs forever, renewing each lease after a third of its TTL.
-    pub(super) async fn keep(&self) -> Infallible {
+    pub(super) async fn keep_alive(&self) -> Infallible {
         loop {
             let now = Instant::now();
             let due: Vec<i64> =
@@ -64,41 +64,45 @@ impl RenewedLeases {
     }
 
     /// Grants each of the given leases that the new store does not have yet.
-    pub(super) async fn need(&self, ids: BTreeSet<i64>) -> Result<()> {
+    pub(super) async fn ensure_granted(&self, ids: BTreeSet<i64>) -> Result<()> {
         let missing: Vec<i64> = ids.into_iter().filter(|id| !self.due.borrow().contains_key(id)).collect();
-        stream::iter(missing).map(|id| self.grant(id)).buffer_unordered(AT_ONCE).try_collect().await
+        stream::iter(missing).map(|id| self.grant(id)).buffer_unordered(MAX_CONCURRENCY).try_collect().await
     }
 
     /// Grants leases again that the new store has lost.
     pub(super) async fn grant_again(&self, ids: BTreeSet<i64>) -> Result<()> {
         self.due.borrow_mut().retain(|id, _| !ids.contains(id));
-        self.need(ids).await
+        self.ensure_granted(ids).await
     }
 
     /// Returns the IDs of the old store's leases, or `None` if it cannot list them.
-    pub(super) async fn living(&self) -> Result<Option<BTreeSet<i64>>> {
+    pub(super) async fn list_in_old_store(&self) -> Result<Option<BTreeSet<i64>>> {
         ids(&self.stores.old).await
     }
 
     /// Grants the leases that are new in the old store, and revokes those that have ended there. The caller
     /// must ensure that no key is attached to a lease while this runs.
-    pub(super) async fn follow(&self, living: Option<BTreeSet<i64>>) -> Result<()> {
+    pub(super) async fn sync(&self, living: Option<BTreeSet<i64>>) -> Result<()> {
         let Some(living) = living else { return Ok(()) };
         let ended: Vec<i64> = self.due.borrow().keys().filter(|id| !living.contains(id)).copied().collect();
-        self.need(living).await?;
-        stream::iter(ended).map(|id| self.revoke_if_unused(id)).buffer_unordered(AT_ONCE).try_collect().await
+        self.ensure_granted(living).await?;
+        stream::iter(ended)
+            .map(|id| self.revoke_if_unused(id))
+            .buffer_unordered(MAX_CONCURRENCY)
+            .try_collect()
+            .await
     }
 
     /// Renews all leases a last time, so that they live until the clients use the new store.
-    pub(super) async fn end(&self) -> Result<()> {
-        self.follow(self.living().await?).await?;
+    pub(super) async fn finish(&self) -> Result<()> {
+        self.sync(self.list_in_old_store().await?).await?;
         let all = self.due.borrow().keys().copied().collect();
         self.renew_all(all).await;
         Ok(())
     }
 
     async fn renew_all(&self, ids: Vec<i64>) {
-        stream::iter(ids).for_each_concurrent(AT_ONCE, |id| self.renew(id)).await;
+        stream::iter(ids).for_each_concurrent(MAX_CONCURRENCY, |id| self.renew(id)).await;
     }
 
     async fn renew(&self, id: i64) {
@@ -110,7 +114,7 @@ impl RenewedLeases {
                 leases.remove(&id);
                 return;
             }
-            Err(_) => RETRY,
+            Err(_) => RETRY_DELAY,
             Ok(answer) => Duration::from_secs(u64::try_from(answer.ttl).unwrap_or_default()) / 3,
         };
         if let Some(due) = leases.get_mut(&id) {
@@ -125,7 +129,7 @@ impl RenewedLeases {
             granted => granted,
         };
         let new = &self.stores.quick;
-        match new.ask(|| new.client.lease_grant(LeaseGrantRequest { id, ttl })).await {
+        match new.with_retry(|| new.client.lease_grant(LeaseGrantRequest { id, ttl })).await {
             Err(error) if !error.to_string().contains("lease already exists") => Err(new.explain(error)),
             _ => {
                 self.due.borrow_mut().insert(id, Instant::now());
@@ -142,7 +146,7 @@ impl RenewedLeases {
             return Ok(());
         }
         self.due.borrow_mut().remove(&id);
-        match new.ask(|| new.client.lease_revoke(LeaseRevokeRequest { id })).await {
+        match new.with_retry(|| new.client.lease_revoke(LeaseRevokeRequest { id })).await {
             Err(error) if !error.is_lease_not_found() => Err(new.explain(error)),
             _ => Ok(()),
         }
@@ -151,14 +155,14 @@ impl RenewedLeases {
 
 async fn time_to_live(store: &StoreAccess, id: i64, keys: bool) -> Result<LeaseTimeToLiveResponse> {
     store
-        .ask(|| store.client.lease_time_to_live(LeaseTimeToLiveRequest { id, keys }))
+        .with_retry(|| store.client.lease_time_to_live(LeaseTimeToLiveRequest { id, keys }))
         .await
         .map_err(|error| store.explain(error))
 }
 
 /// Returns the IDs of a store's leases, or `None` if it cannot list them (etcd before 3.3).
 async fn ids(store: &StoreAccess) -> Result<Option<BTreeSet<i64>>> {
-    match store.ask(|| store.client.lease_leases(LeaseLeasesRequest {})).await {
+    match store.with_retry(|| store.client.lease_leases(LeaseLeasesRequest {})).await {
         Ok(answer) => Ok(Some(answer.leases.into_iter().map(|lease| lease.id).collect())),
         Err(error) if error.rpc_code() == Some(Code::Unimplemented) => Ok(None),
         Err(error) => Err(store.explain(error)),

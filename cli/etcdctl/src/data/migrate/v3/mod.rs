@@ -10,7 +10,7 @@
 //! | `store` | retries requests to one store, and adds advice to its errors |
 
 mod difference;
-mod distance;
+mod lag;
 mod leases;
 mod revision;
 mod store;
@@ -37,28 +37,28 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{
     SAME_CLUSTER, USERS_TIMEOUT,
-    coordinator::{Coordinator, WARN_AFTER, say},
+    coordinator::{Coordinator, WARN_AFTER, print_line},
 };
 use crate::data::migrate::v3::store::{StoreAccess, empty_read, is_temporary};
 use difference::difference;
-use distance::Distance;
+use lag::LagTracker;
 use leases::RenewedLeases;
-use revision::{MigratedRevision, revisions, sent_together};
+use revision::{MigratedRevision, batch_len, revisions};
 
 /// How often the leases and the new store's revision are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between reports of the replication lag.
-const REPORT_AGAIN: Duration = Duration::from_secs(5);
+const LAG_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of watch events after which no more are added to a batch.
-const MOST_TAKEN: usize = 1000;
+const MAX_BATCH_EVENTS: usize = 1000;
 /// The maximum number of transactions in flight. Sending one at a time would not keep up with a busy store.
 /// They are sent in order, and nearly all of them arrive in order.
-const AT_ONCE: usize = 30;
+const MAX_IN_FLIGHT: usize = 30;
 /// The revision of a store that has never been written to.
-const FIRST: i64 = 1;
+const INITIAL_REVISION: i64 = 1;
 /// Selects all keys: it is the lowest possible key, and as a range end it means "no upper bound".
-const ALL: [u8; 1] = [0];
-const BEGIN_AGAIN: &str = "start again with a new backup: run `cli backup save` on the old store, `cli backup restore` on each new \
+const ALL_KEYS: [u8; 1] = [0];
+const RESTART_ADVICE: &str = "start again with a new backup: run `cli backup save` on the old store, `cli backup restore` on each new \
 host, then this command, and start the new members last. To copy only v2 keys, use --only v2";
 
 /// The connections to the old (source) and the new (destination) store.
@@ -74,7 +74,7 @@ pub(super) enum StartState {
     /// There is nothing to replay, because the old store has never had v3 keys.
     Unused,
     /// The new store matches the old store at some revision, from which the replay can start.
-    Same(Box<Replayer>),
+    Ready(Box<Replayer>),
 }
 
 /// Replays the old store's revisions in the new one.
@@ -88,14 +88,14 @@ pub(super) struct Replayer {
     revision: Cell<i64>,
     /// A transaction condition that holds in the new store at `revision`, until another client writes there.
     /// Only the holder of this lock may write keys or revoke leases.
-    last: Mutex<Option<Compare>>,
+    last_condition: Mutex<Option<Compare>>,
     /// The revision and the key of the last put.
-    written: RefCell<Option<(i64, Vec<u8>)>>,
+    last_put: RefCell<Option<(i64, Vec<u8>)>>,
 }
 
 /// Verifies that the new store was restored from the old one, and prepares the replay. `quick` is a client
 /// for the new store with a short timeout. `old` and `new` have timeouts that allow for large responses.
-pub(super) async fn begin(old: Client, new: Client, quick: Client) -> Result<StartState> {
+pub(super) async fn prepare(old: Client, new: Client, quick: Client) -> Result<StartState> {
     let stores = Rc::new(Stores {
         old: StoreAccess::old(old),
         new: StoreAccess::new(new),
@@ -106,60 +106,60 @@ pub(super) async fn begin(old: Client, new: Client, quick: Client) -> Result<Sta
     if old.cluster_id == new.cluster_id {
         bail!(SAME_CLUSTER);
     }
-    if new.revision == FIRST && old.revision > FIRST {
+    if new.revision == INITIAL_REVISION && old.revision > INITIAL_REVISION {
         bail!(
             "the old store has v3 keys ({}), so the new one must start from a backup of it: run `cli backup save` on the old store, `cli \
              backup restore` on each new host, and then this command again. To copy only v2 keys, use --only v2",
             old.keys
         );
     }
-    if old.revision == FIRST && new.revision > FIRST {
+    if old.revision == INITIAL_REVISION && new.revision > INITIAL_REVISION {
         return Ok(StartState::Unused);
     }
     let revision = new.revision;
     if revision > old.revision {
-        return Err(other_history(&format!(
+        return Err(diverged_error(&format!(
             "it is at revision {revision}, and the old one at {}",
             old.revision
         )));
     }
     let mut leases = RenewedLeases::new(Rc::clone(&stores));
-    if revision > FIRST {
+    if revision > INITIAL_REVISION {
         leases.adopt_all().await?;
     }
     let found = tokio::select! {
         found = difference(&stores, revision) => found?,
-        never = leases.keep() => match never {},
+        never = leases.keep_alive() => match never {},
     };
     if let Some(key) = found {
         let key = String::from_utf8_lossy(&key);
-        return Err(other_history(&format!("at revision {revision} they differ in the key {}", name(&key))));
+        return Err(diverged_error(&format!("at revision {revision} they differ in the key {}", name(&key))));
     }
-    if revision > FIRST {
-        say(&format!("The new store has the v3 keys of the old one up to revision {revision}"))?;
+    if revision > INITIAL_REVISION {
+        print_line(&format!("The new store has the v3 keys of the old one up to revision {revision}"))?;
     }
-    let (revision, last, written) = (Cell::new(revision), Mutex::default(), RefCell::default());
-    Ok(StartState::Same(Box::new(Replayer { stores, leases, revision, last, written })))
+    let (revision, last_condition, last_put) = (Cell::new(revision), Mutex::default(), RefCell::default());
+    Ok(StartState::Ready(Box::new(Replayer { stores, leases, revision, last_condition, last_put })))
 }
 
-fn other_history(detail: &str) -> anyhow::Error {
+fn diverged_error(detail: &str) -> anyhow::Error {
     anyhow!(
         "the v3 keys of the new store do not come from a backup of the old one, or have changed since: {detail}. Stop the clients that \
-         write to the new store, and {BEGIN_AGAIN}. Leases that expired in the new store change its keys too"
+         write to the new store, and {RESTART_ADVICE}. Leases that expired in the new store change its keys too"
     )
 }
 
-fn written_by_others(now: i64, expected: i64) -> anyhow::Error {
+fn concurrent_writer_error(now: i64, expected: i64) -> anyhow::Error {
     anyhow!(
         "another client writes to the new store: it is at revision {now} instead of {expected}. Stop that client, or remove \
-         --mirror-overlay, and {BEGIN_AGAIN}"
+         --mirror-overlay, and {RESTART_ADVICE}"
     )
 }
 
-fn history_is_lost(revision: i64) -> anyhow::Error {
+fn compacted_error(revision: i64) -> anyhow::Error {
     anyhow!(
         "the old store has compacted the changes after revision {revision}, which the new one still needs. Before the next compaction, \
-         {BEGIN_AGAIN}"
+         {RESTART_ADVICE}"
     )
 }
 
@@ -169,31 +169,31 @@ impl Replayer {
         tokio::select! {
             done = self.follow(coordinator) => done,
             failed = self.sync_leases() => match failed? {},
-            failed = self.report() => match failed? {},
-            never = self.leases.keep() => match never {},
+            failed = self.report_lag() => match failed? {},
+            never = self.leases.keep_alive() => match never {},
         }
     }
 
     async fn follow(&self, coordinator: &Coordinator) -> Result<Option<i64>> {
         if has_users(&self.stores.old.client).await {
-            say("Changes of v3 users and roles are not copied: make them in both stores from now on")?;
+            print_line("Changes of v3 users and roles are not copied: make them in both stores from now on")?;
         }
         let mut watch = self.stores.old.client.watch(WatchCreateRequest {
-            key: ALL.to_vec().into(),
-            range_end: ALL.to_vec().into(),
+            key: ALL_KEYS.to_vec().into(),
+            range_end: ALL_KEYS.to_vec().into(),
             start_revision: self.revision.get() + 1,
             fragment: true,
             ..WatchCreateRequest::default()
         });
         let goal = self.stores.old.revision().await?;
-        self.reach(&mut watch, goal).await?;
+        self.replay_until(&mut watch, goal).await?;
         coordinator.caught_up();
         loop {
             let events = tokio::select! {
                 events = self.next(&mut watch) => events?,
                 () = coordinator.v3_may_end() => break,
             };
-            self.repeat_all(events).await?;
+            self.replay_events(events).await?;
         }
         if let Some(error) = self.stores.old.outage().await {
             let revision = self.revision.get();
@@ -204,7 +204,7 @@ impl Replayer {
                 )
             });
         }
-        self.end(&mut watch, coordinator).await
+        self.finish(&mut watch, coordinator).await
     }
 
     /// Periodically mirrors the old store's lease grants and revocations, and checks that no other client
@@ -212,39 +212,39 @@ impl Replayer {
     async fn sync_leases(&self) -> Result<Infallible> {
         loop {
             sleep(CHECK_INTERVAL).await;
-            if self.revision.get() > FIRST {
+            if self.revision.get() > INITIAL_REVISION {
                 // List the leases before taking the lock, because the old store may be slow.
-                let living = self.leases.living().await?;
-                let _turn = self.last.lock().await;
-                self.leases.follow(living).await?;
-                self.check_alone().await?;
+                let living = self.leases.list_in_old_store().await?;
+                let _guard = self.last_condition.lock().await;
+                self.leases.sync(living).await?;
+                self.check_no_other_writer().await?;
             }
         }
     }
 
     /// Checks that no other client has written to the new store.
-    async fn check_alone(&self) -> Result<()> {
+    async fn check_no_other_writer(&self) -> Result<()> {
         let (now, expected) = (self.stores.quick.revision().await?, self.revision.get());
-        if now == expected { Ok(()) } else { Err(written_by_others(now, expected)) }
+        if now == expected { Ok(()) } else { Err(concurrent_writer_error(now, expected)) }
     }
 
     /// Periodically prints the replication lag while the new store is behind.
-    async fn report(&self) -> Result<Infallible> {
-        let mut distance = Distance::default();
+    async fn report_lag(&self) -> Result<Infallible> {
+        let mut lag = LagTracker::default();
         loop {
-            sleep(REPORT_AGAIN).await;
+            sleep(LAG_REPORT_INTERVAL).await;
             let goal = self.stores.old.revision().await?;
-            if let Some(line) = distance.update(self.revision.get(), goal) {
-                say(&line)?;
+            if let Some(line) = lag.update(self.revision.get(), goal) {
+                print_line(&line)?;
             }
         }
     }
 
     /// Replays revisions until at least `goal`.
-    async fn reach(&self, watch: &mut Watch, goal: i64) -> Result<()> {
+    async fn replay_until(&self, watch: &mut Watch, goal: i64) -> Result<()> {
         while self.revision.get() < goal {
             let events = self.next(watch).await?;
-            self.repeat_all(events).await?;
+            self.replay_events(events).await?;
         }
         Ok(())
     }
@@ -252,9 +252,9 @@ impl Replayer {
     /// Waits for the next changes of the old store, and adds all others that have already arrived. A watch that has caught up reports one
     /// revision at a time, which would be too slow to replay.
     async fn next(&self, watch: &mut Watch) -> Result<Vec<Event>> {
-        let mut events = self.next_told(watch).await?;
-        while events.len() < MOST_TAKEN
-            && let Some(more) = self.next_told(watch).now_or_never()
+        let mut events = self.next_response(watch).await?;
+        while events.len() < MAX_BATCH_EVENTS
+            && let Some(more) = self.next_response(watch).now_or_never()
         {
             events.append(&mut more?);
         }
@@ -262,58 +262,58 @@ impl Replayer {
     }
 
     /// Returns the events of the next watch response, retrying on temporary errors.
-    async fn next_told(&self, watch: &mut Watch) -> Result<Vec<Event>> {
+    async fn next_response(&self, watch: &mut Watch) -> Result<Vec<Event>> {
         loop {
             match watch.next().await {
-                Ok(told) => {
-                    self.stores.old.note_answer();
-                    return Ok(told.events);
+                Ok(response) => {
+                    self.stores.old.mark_reachable();
+                    return Ok(response.events);
                 }
                 Err(error) if is_temporary(&error) => self.stores.old.wait(&error).await,
                 Err(error) if error.is_compacted() => {
-                    return Err(history_is_lost(self.revision.get()));
+                    return Err(compacted_error(self.revision.get()));
                 }
                 Err(error) => return Err(self.stores.old.explain(error)),
             }
         }
     }
 
-    async fn repeat_all(&self, events: Vec<Event>) -> Result<()> {
+    async fn replay_events(&self, events: Vec<Event>) -> Result<()> {
         let revisions = revisions(events);
         let mut rest = revisions.as_slice();
         while !rest.is_empty() {
-            let (together, later) = rest.split_at(sent_together(rest));
-            self.repeat(together).await?;
+            let (together, later) = rest.split_at(batch_len(rest));
+            self.replay_batch(together).await?;
             rest = later;
         }
         Ok(())
     }
 
     /// Replays a batch of revisions that may be in flight concurrently.
-    async fn repeat(&self, revisions: &[MigratedRevision]) -> Result<()> {
+    async fn replay_batch(&self, revisions: &[MigratedRevision]) -> Result<()> {
         let Some(first) = revisions.first() else { return Ok(()) };
-        let mut last = self.last.lock().await;
+        let mut last = self.last_condition.lock().await;
         for (revision, expected) in revisions.iter().zip(self.revision.get() + 1..) {
             if revision.number != expected {
-                return Err(history_is_lost(expected - 1));
+                return Err(compacted_error(expected - 1));
             }
             if let Some(key) = revision.key_changed_twice() {
                 let key = String::from_utf8_lossy(key);
                 bail!(
-                    "revision {expected} of the old store changes the key {} twice, which cannot be copied: {BEGIN_AGAIN}",
+                    "revision {expected} of the old store changes the key {} twice, which cannot be copied: {RESTART_ADVICE}",
                     name(&key)
                 );
             }
         }
-        self.leases.need(revisions.iter().flat_map(MigratedRevision::leases).collect()).await?;
-        let mut present = match first.range_of_many() {
+        self.leases.ensure_granted(revisions.iter().flat_map(MigratedRevision::leases).collect()).await?;
+        let mut present = match first.bulk_delete_range() {
             Some((key, end)) => self.stores.new.keys(key, end).await?,
             None => Vec::new(),
         };
         let mut requests = Vec::with_capacity(revisions.len());
         for revision in revisions {
             if let Some(key) = revision.written() {
-                self.written.replace(Some((revision.number, key.to_vec())));
+                self.last_put.replace(Some((revision.number, key.to_vec())));
             }
             requests.push((revision, revision.request(last.as_ref(), &present)));
             *last = revision.applied_condition();
@@ -323,7 +323,10 @@ impl Replayer {
         while !rest.is_empty() {
             let count = self.send(rest).await?;
             if count == 0 {
-                return Err(written_by_others(self.stores.quick.revision().await?, self.revision.get()));
+                return Err(concurrent_writer_error(
+                    self.stores.quick.revision().await?,
+                    self.revision.get(),
+                ));
             }
             rest = &rest[count..];
         }
@@ -333,9 +336,10 @@ impl Replayer {
     /// Sends transactions concurrently, in order, and returns how many were applied. A transaction that
     /// overtakes its predecessor fails its condition, and so do all later ones.
     async fn send(&self, requests: &[(&MigratedRevision, TxnRequest)]) -> Result<usize> {
-        let sent = requests.iter().take(AT_ONCE).map(|(revision, request)| self.carry_out(revision, request));
+        let sent =
+            requests.iter().take(MAX_IN_FLIGHT).map(|(revision, request)| self.apply(revision, request));
         // A server may process the newest of several simultaneous requests first, so send a dummy read last.
-        let (answers, _) = tokio::join!(join_all(sent), self.stores.quick.client.range(at_this_member()));
+        let (answers, _) = tokio::join!(join_all(sent), self.stores.quick.client.range(local_read()));
         let answers: Vec<bool> = answers.into_iter().collect::<Result<_>>()?;
         let count = answers.iter().take_while(|is_done| **is_done).count();
         self.revision.set(self.revision.get() + i64::try_from(count)?);
@@ -344,23 +348,27 @@ impl Replayer {
 
     /// Sends one transaction, retrying until the store responds. Earlier ones may still be in flight. Returns
     /// `false` if it arrived before its predecessor and was not applied.
-    async fn carry_out(&self, revision: &MigratedRevision, request: &TxnRequest) -> Result<bool> {
+    async fn apply(&self, revision: &MigratedRevision, request: &TxnRequest) -> Result<bool> {
         let (number, new) = (revision.number, &self.stores.quick);
         let mut is_in_doubt = false;
         loop {
             match new.client.txn(request.clone()).await {
                 Ok(answer) => {
-                    new.note_answer();
+                    new.mark_reachable();
                     let now = answer.header.map_or(0, |header| header.revision);
                     if answer.succeeded {
-                        return if now == number { Ok(true) } else { Err(written_by_others(now, number)) };
+                        return if now == number {
+                            Ok(true)
+                        } else {
+                            Err(concurrent_writer_error(now, number))
+                        };
                     }
                     if now < number - 1 {
                         return Ok(false);
                     }
                     // An earlier attempt, whose response was lost, may have been applied.
                     let is_done = is_in_doubt && now >= number;
-                    return if is_done { Ok(true) } else { Err(written_by_others(now, number - 1)) };
+                    return if is_done { Ok(true) } else { Err(concurrent_writer_error(now, number - 1)) };
                 }
                 Err(error) if error.is_lease_not_found() => {
                     self.leases.grant_again(revision.leases()).await?;
@@ -374,55 +382,55 @@ impl Replayer {
                         return Ok(true);
                     }
                 }
-                Err(error) => return Err(refused(new, error, number, request.encoded_len())),
+                Err(error) => return Err(rejection_error(new, error, number, request.encoded_len())),
             }
         }
     }
 
     /// Copies the last revisions, and checks that all clients have stopped writing. A deletion by an expired lease does not count as a
     /// client's write.
-    async fn end(&self, watch: &mut Watch, coordinator: &Coordinator) -> Result<Option<i64>> {
+    async fn finish(&self, watch: &mut Watch, coordinator: &Coordinator) -> Result<Option<i64>> {
         let mut goal = self.stores.old.revision().await?;
-        let mut patience = None;
-        while goal > FIRST {
-            let asked = Instant::now();
-            self.reach(watch, goal).await?;
+        let mut warn_at = None;
+        while goal > INITIAL_REVISION {
+            let started = Instant::now();
+            self.replay_until(watch, goal).await?;
             self.check_equal().await?;
-            let until = *patience.get_or_insert_with(|| Instant::now() + WARN_AFTER);
-            sleep_until(asked + coordinator.quiet_time()).await;
+            let until = *warn_at.get_or_insert_with(|| Instant::now() + WARN_AFTER);
+            sleep_until(started + coordinator.quiet_time()).await;
             let now = self.stores.old.revision().await?;
-            self.reach(watch, now).await?;
-            let written = self.written.borrow();
+            self.replay_until(watch, now).await?;
+            let written = self.last_put.borrow();
             let Some((_, key)) = written.as_ref().filter(|(revision, _)| *revision > goal) else { break };
             if Instant::now() >= until {
                 coordinator.report_writer(&String::from_utf8_lossy(key))?;
-                patience = None;
+                warn_at = None;
             }
             goal = now;
         }
-        if goal > FIRST {
-            let _turn = self.last.lock().await;
-            self.leases.end().await?;
+        if goal > INITIAL_REVISION {
+            let _guard = self.last_condition.lock().await;
+            self.leases.finish().await?;
         }
-        Ok((goal > FIRST).then(|| self.revision.get()))
+        Ok((goal > INITIAL_REVISION).then(|| self.revision.get()))
     }
 
     /// Checks that both stores have the same keys, and that no other client has written to the new one.
     async fn check_equal(&self) -> Result<()> {
-        let _turn = self.last.lock().await;
-        self.check_alone().await?;
+        let _guard = self.last_condition.lock().await;
+        self.check_no_other_writer().await?;
         if let Some(key) = difference(&self.stores, self.revision.get()).await? {
             let (key, revision) = (String::from_utf8_lossy(&key), self.revision.get());
-            bail!("the stores differ in the key {} at revision {revision}: {BEGIN_AGAIN}", name(&key));
+            bail!("the stores differ in the key {} at revision {revision}: {RESTART_ADVICE}", name(&key));
         }
         Ok(())
     }
 }
 
 /// Builds the error for a revision that the new store rejected, including the suggested fix.
-fn refused(new: &StoreAccess, error: ClientError, number: i64, bytes: usize) -> anyhow::Error {
+fn rejection_error(new: &StoreAccess, error: ClientError, number: i64, bytes: usize) -> anyhow::Error {
     let text = error.to_string();
-    let cure = if text.contains("too large") || text.contains("larger than max") {
+    let fix = if text.contains("too large") || text.contains("larger than max") {
         format!(
             "start its members with --max-request-bytes={}, and run this command again",
             bytes + bytes / 8
@@ -433,17 +441,17 @@ fn refused(new: &StoreAccess, error: ClientError, number: i64, bytes: usize) -> 
         return new.explain(error);
     };
     anyhow::Error::new(error)
-        .context(format!("the new store refused revision {number} of the old one ({bytes} bytes): {cure}"))
+        .context(format!("the new store refused revision {number} of the old one ({bytes} bytes): {fix}"))
 }
 
 /// Returns an empty serializable read, which any member can serve immediately.
-fn at_this_member() -> RangeRequest {
+fn local_read() -> RangeRequest {
     RangeRequest { serializable: true, ..empty_read() }
 }
 
 /// Returns whether a store has ever had v3 keys.
 pub(super) async fn has_keys(store: &Client) -> Result<bool, ClientError> {
-    Ok(store.range(at_this_member()).await?.header.is_some_and(|header| header.revision > FIRST))
+    Ok(store.range(local_read()).await?.header.is_some_and(|header| header.revision > INITIAL_REVISION))
 }
 
 /// Returns whether a store appears to have users. Being denied the user list counts as having them.

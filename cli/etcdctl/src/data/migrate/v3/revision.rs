@@ -17,7 +17,7 @@ use etcd_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestO
 use etcd_proto::mvccpb::{Event, KeyValue, event::EventType};
 
 /// The default limit on the operations in one transaction (`--max-txn-ops`).
-const MOST_OPS: usize = 128;
+const MAX_TXN_OPS: usize = 128;
 
 /// The changes of one revision, in their order.
 #[derive(Debug, Clone, PartialEq)]
@@ -55,13 +55,13 @@ pub(super) fn revisions(events: Vec<Event>) -> Vec<MigratedRevision> {
 /// A revision with a [bulk deletion](MigratedRevision::bulk_delete_range) must be the first of its batch. A
 /// revision that deletes a key created in the same batch must be the last: the key is absent both before and
 /// after, so its absence cannot enforce an order.
-pub(super) fn sent_together(revisions: &[MigratedRevision]) -> usize {
+pub(super) fn batch_len(revisions: &[MigratedRevision]) -> usize {
     let mut created = BTreeSet::new();
     for (at, revision) in revisions.iter().enumerate() {
-        if at > 0 && revision.range_of_many().is_some() {
+        if at > 0 && revision.bulk_delete_range().is_some() {
             return at;
         }
-        if revision.mark().is_some_and(|mark| mark.is_delete && created.contains(&*mark.kv.key)) {
+        if revision.witness().is_some_and(|mark| mark.is_delete && created.contains(&*mark.kv.key)) {
             return at + 1;
         }
         created.extend(
@@ -87,31 +87,31 @@ impl MigratedRevision {
     /// Returns the range that spans the deleted keys, if this revision has more changes than fit in a
     /// transaction. Given the new store's keys in this range, [`MigratedRevision::request`] can merge the
     /// deletions into range deletions.
-    pub(super) fn range_of_many(&self) -> Option<(Vec<u8>, Vec<u8>)> {
-        if self.changes.len() <= MOST_OPS {
+    pub(super) fn bulk_delete_range(&self) -> Option<(Vec<u8>, Vec<u8>)> {
+        if self.changes.len() <= MAX_TXN_OPS {
             return None;
         }
         let mut deleted: Vec<&[u8]> =
             self.changes.iter().filter(|change| change.is_delete).map(|change| &*change.kv.key).collect();
         deleted.sort_unstable();
-        Some((deleted.first()?.to_vec(), after(deleted.last()?)))
+        Some((deleted.first()?.to_vec(), successor(deleted.last()?)))
     }
 
     /// Returns the change that shows whether a store has applied this revision. This is the last put, whose
     /// key records the revision number, or else the last deletion.
-    fn mark(&self) -> Option<&KeyChange> {
+    fn witness(&self) -> Option<&KeyChange> {
         self.changes.iter().rfind(|change| !change.is_delete).or(self.changes.last())
     }
 
     /// Returns a key that this revision puts, or `None` if it only deletes.
     pub(super) fn written(&self) -> Option<&[u8]> {
-        self.mark().filter(|mark| !mark.is_delete).map(|mark| &*mark.kv.key)
+        self.witness().filter(|mark| !mark.is_delete).map(|mark| &*mark.kv.key)
     }
 
     /// Returns a condition that holds when this is a store's latest revision, but not at earlier revisions.
     /// If this revision only deletes, the condition also holds before the deleted key was created.
     pub(super) fn applied_condition(&self) -> Option<Compare> {
-        let KeyChange { kv, is_delete } = self.mark()?;
+        let KeyChange { kv, is_delete } = self.witness()?;
         Some(if *is_delete {
             compare(kv, CompareTarget::Version, CompareResult::Equal, TargetUnion::Version(0))
         } else {
@@ -134,7 +134,7 @@ impl MigratedRevision {
     pub(super) fn request(&self, before: Option<&Compare>, present: &[KeyValue]) -> TxnRequest {
         TxnRequest {
             compare: before.cloned().into_iter().chain(self.next_condition()).collect(),
-            success: nested(self.operations(present), MOST_OPS),
+            success: nested(self.operations(present), MAX_TXN_OPS),
             failure: Vec::new(),
         }
     }
@@ -163,7 +163,7 @@ impl MigratedRevision {
             if let Some(Request::RequestDeleteRange(range)) = requests.last_mut()
                 && last.and_then(next_to) == Some(key)
             {
-                range.range_end = after(key).into();
+                range.range_end = successor(key).into();
                 continue;
             }
             requests.push(Request::RequestDeleteRange(DeleteRangeRequest {
@@ -176,7 +176,7 @@ impl MigratedRevision {
 }
 
 /// Returns the smallest key that sorts after `key`.
-pub(super) fn after(key: &[u8]) -> Vec<u8> {
+pub(super) fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
@@ -196,16 +196,16 @@ fn compare(kv: &KeyValue, target: CompareTarget, result: CompareResult, wanted: 
 
 /// Packs operations into nested transactions if there are more than `max_ops`. The limit of a nested
 /// transaction is `max_ops` minus the number of operations in its parent.
-fn nested(mut operations: Vec<RequestOp>, most: usize) -> Vec<RequestOp> {
-    let groups = most / 2;
-    if operations.len() <= most || groups == 0 {
+fn nested(mut operations: Vec<RequestOp>, max_ops: usize) -> Vec<RequestOp> {
+    let groups = max_ops / 2;
+    if operations.len() <= max_ops || groups == 0 {
         return operations;
     }
     let size = operations.len().div_ceil(groups);
     let mut transactions = Vec::with_capacity(groups);
     while !operations.is_empty() {
         let rest = operations.split_off(size.min(operations.len()));
-        let success = nested(operations, most - groups);
+        let success = nested(operations, max_ops - groups);
         transactions.push(operation(Request::RequestTxn(TxnRequest { success, ..TxnRequest::default() })));
         operations = rest;
     }

@@ -33,7 +33,8 @@ impl Store {
     }
 
     fn delete(&mut self, delete: &DeleteRangeRequest, events: &mut Vec<Event>) {
-        let end = if delete.range_end.is_empty() { after(&delete.key) } else { delete.range_end.to_vec() };
+        let end =
+            if delete.range_end.is_empty() { successor(&delete.key) } else { delete.range_end.to_vec() };
         let gone: Vec<Vec<u8>> =
             self.keys.range(delete.key.to_vec()..end).map(|(key, _)| key.clone()).collect();
         for key in gone {
@@ -43,14 +44,14 @@ impl Store {
         }
     }
 
-    fn carry_out(&mut self, operations: &[RequestOp], events: &mut Vec<Event>) {
+    fn apply(&mut self, operations: &[RequestOp], events: &mut Vec<Event>) {
         for operation in operations {
             match operation.request.as_ref().unwrap() {
                 Request::RequestPut(put) => self.put(put, events),
                 Request::RequestDeleteRange(delete) => self.delete(delete, events),
                 Request::RequestTxn(inner) => {
                     assert!(inner.compare.is_empty() && inner.failure.is_empty());
-                    self.carry_out(&inner.success, events);
+                    self.apply(&inner.success, events);
                 }
                 Request::RequestRange(_) => panic!("nothing is to be read"),
             }
@@ -69,10 +70,10 @@ impl Store {
 
     /// Executes a transaction and returns the events that a watch would report.
     fn txn(&mut self, txn: &TxnRequest) -> Vec<Event> {
-        check(txn, MOST_OPS);
+        assert_size_limit(txn, MAX_TXN_OPS);
         let mut events = Vec::new();
         if txn.compare.iter().all(|compare| self.holds(compare)) {
-            self.carry_out(&txn.success, &mut events);
+            self.apply(&txn.success, &mut events);
         }
         self.revision += i64::from(!events.is_empty());
         events
@@ -95,60 +96,59 @@ impl Store {
             })
             .collect();
         let mut events = Vec::new();
-        self.carry_out(&operations, &mut events);
+        self.apply(&operations, &mut events);
         self.revision += i64::from(!events.is_empty());
         events
     }
 
     /// Replays another store's revisions. The transactions of a batch arrive in an order chosen by `rng`, and
     /// are resent until they have been applied.
-    fn repeat(
+    fn replay(
         &mut self,
         events: Vec<Event>,
         before: &mut Option<Compare>,
-        mut dice: impl Iterator<Item = usize>,
+        mut rng: impl Iterator<Item = usize>,
     ) -> Vec<Event> {
         let all = revisions(events);
-        let (mut rest, mut told) = (all.as_slice(), Vec::new());
+        let (mut rest, mut emitted) = (all.as_slice(), Vec::new());
         while !rest.is_empty() {
-            let (together, later) = rest.split_at(sent_together(rest));
+            let (together, later) = rest.split_at(batch_len(rest));
             rest = later;
-            let mut present: Vec<KeyValue> = match together[0].range_of_many() {
+            let mut present: Vec<KeyValue> = match together[0].bulk_delete_range() {
                 Some((key, end)) => self.keys.range(key..end).map(|(_, kv)| kv.clone()).collect(),
                 None => Vec::new(),
             };
-            let mut under_way = Vec::new();
+            let mut in_flight = Vec::new();
             for revision in together {
                 assert_eq!(revision.key_changed_twice(), None);
-                under_way.push(revision.request(before.as_ref(), &std::mem::take(&mut present)));
+                in_flight.push(revision.request(before.as_ref(), &std::mem::take(&mut present)));
                 *before = revision.applied_condition();
             }
             for tries in 0.. {
-                if under_way.is_empty() {
+                if in_flight.is_empty() {
                     break;
                 }
                 // The random sequence may never pick the transaction that is due, so force it periodically.
-                let at =
-                    if tries % 100 == 99 { 0 } else { dice.next().unwrap_or_default() % under_way.len() };
-                let events = self.txn(&under_way[at]);
+                let at = if tries % 100 == 99 { 0 } else { rng.next().unwrap_or_default() % in_flight.len() };
+                let events = self.txn(&in_flight[at]);
                 if !events.is_empty() {
-                    told.extend(events);
-                    let done = under_way.remove(at);
+                    emitted.extend(events);
+                    let done = in_flight.remove(at);
                     assert_eq!(self.txn(&done), [], "it was applied twice");
                 }
             }
         }
-        told
+        emitted
     }
 }
 
 /// Asserts the transaction size limit that etcd and the store enforce.
-fn check(txn: &TxnRequest, most: usize) {
+fn assert_size_limit(txn: &TxnRequest, max_ops: usize) {
     let size = txn.compare.len().max(txn.success.len());
-    assert!(size <= most, "{size} operations, and {most} are allowed");
+    assert!(size <= max_ops, "{size} operations, and {max_ops} are allowed");
     for operation in &txn.success {
         if let Some(Request::RequestTxn(inner)) = &operation.request {
-            check(inner, most - size);
+            assert_size_limit(inner, max_ops - size);
         }
     }
 }
@@ -173,20 +173,20 @@ fn a_key_that_changes_twice_is_named() {
 }
 
 #[test]
-fn nothing_happens_if_another_revision_came_before() {
+fn replay_is_rejected_after_a_conflicting_write() {
     let (mut old, mut new) = (Store::default(), Store::default());
     let mut before = None;
     let events = old.change(&[("a", Some("1"))]);
-    new.repeat(events, &mut before, std::iter::empty());
+    new.replay(events, &mut before, std::iter::empty());
     // Another client writes to the new store.
     new.change(&[("a", Some("x"))]);
-    let parted = new.clone();
+    let diverged = new.clone();
     for changes in [&[("b", Some("1"))], &[("a", None)]] {
         let events = old.clone().change(changes);
         let request = revisions(events)[0].request(before.as_ref(), &[]);
         assert_eq!(new.txn(&request), []);
     }
-    assert_eq!(new, parted);
+    assert_eq!(new, diverged);
 }
 
 #[test]
@@ -202,10 +202,13 @@ fn a_large_deletion_spares_the_keys_between() {
     changes.extend(all.iter().filter(|key| **key != name(7000)).map(|key| (key.as_str(), None)));
     let events = old.change(&changes);
     let revision = &revisions(events.clone())[0];
-    assert_eq!(revision.range_of_many(), Some((name(0).into_bytes(), after(name(19_999).as_bytes()))));
+    assert_eq!(
+        revision.bulk_delete_range(),
+        Some((name(0).into_bytes(), successor(name(19_999).as_bytes())))
+    );
     let present: Vec<KeyValue> = new.keys.values().cloned().collect();
     assert_eq!(revision.request(None, &present).success.len(), 4);
-    assert_eq!(new.repeat(events, &mut None, std::iter::empty()), old_events(&old, &changes));
+    assert_eq!(new.replay(events, &mut None, std::iter::empty()), old_events(&old, &changes));
     assert_eq!((new.keys.len(), &new), (2, &old));
 }
 
@@ -228,32 +231,32 @@ fn a_transaction_with_thousands_of_puts_fits() {
     let changes: Vec<(&str, Option<&str>)> = keys.iter().map(|key| (key.as_str(), Some(""))).collect();
     let (mut old, mut new) = (Store::default(), Store::default());
     let events = old.change(&changes);
-    assert_eq!(new.repeat(events.clone(), &mut None, std::iter::empty()), events);
+    assert_eq!(new.replay(events.clone(), &mut None, std::iter::empty()), events);
     assert_eq!(new, old);
 }
 
 #[test]
-fn what_was_created_and_deleted_is_waited_for() {
+fn batch_ends_at_the_deletion_of_a_key_created_in_it() {
     let mut old = Store::default();
     let mut events = old.change(&[("a", Some("1"))]);
     for changes in [&[("lock", Some("1"))], &[("lock", None)], &[("b", Some("1"))], &[("a", None)]] {
         events.extend(old.change(changes));
     }
     // The batch ends after `lock` is deleted, because "`lock` is absent" also holds before the batch.
-    assert_eq!(sent_together(&revisions(events)), 3);
+    assert_eq!(batch_len(&revisions(events)), 3);
 }
 
 proptest! {
     /// For any history of the old store, the new store ends up with the same keys, versions and revisions,
     /// and emits the same watch events.
     #[test]
-    fn what_is_repeated_is_equal(
+    fn replay_reproduces_keys_and_events(
         steps in proptest::collection::vec(
             (0..400_usize, 1..400_usize, proptest::collection::btree_map(0..400_usize, any::<bool>(), 0..9)),
             1..12,
         ),
         small in proptest::collection::vec((0..5_usize, any::<bool>()), 0..40),
-        dice in proptest::collection::vec(any::<usize>(), 1..40),
+        rng in proptest::collection::vec(any::<usize>(), 1..40),
     ) {
         let mut old = Store::default();
         let mut events = Vec::new();
@@ -276,7 +279,7 @@ proptest! {
             events.extend(old.change(&[(&name(key), puts.then_some("small"))]));
         }
         let mut new = Store::default();
-        let told = new.repeat(events.clone(), &mut None, dice.into_iter().cycle());
+        let told = new.replay(events.clone(), &mut None, rng.into_iter().cycle());
         prop_assert_eq!(new, old);
         prop_assert_eq!(told, events);
     }

@@ -11,15 +11,15 @@ use store_client::{
     v3::{Client, Code},
 };
 
-use super::ALL;
-use crate::data::migrate::coordinator::{one_line, wait};
+use super::ALL_KEYS;
+use crate::data::migrate::coordinator::{one_line, wait_before_retry};
 
 /// A retrying client for one of the two stores.
 pub(super) struct StoreAccess {
     pub(super) client: Client,
     is_old: bool,
     /// Whether the current outage has already been reported to the user.
-    is_cut_off: Cell<bool>,
+    outage_reported: Cell<bool>,
 }
 
 /// A summary of a store's contents.
@@ -32,23 +32,23 @@ pub(super) struct StoreState {
 
 impl StoreAccess {
     pub(super) fn old(client: Client) -> Self {
-        Self { client, is_old: true, is_cut_off: Cell::default() }
+        Self { client, is_old: true, outage_reported: Cell::default() }
     }
 
     pub(super) fn new(client: Client) -> Self {
-        Self { client, is_old: false, is_cut_off: Cell::default() }
+        Self { client, is_old: false, outage_reported: Cell::default() }
     }
 
     /// Repeats a request until it succeeds or fails with a permanent error.
-    pub(super) async fn ask<T, F>(&self, asking: impl Fn() -> F) -> Result<T, ClientError>
+    pub(super) async fn with_retry<T, F>(&self, request: impl Fn() -> F) -> Result<T, ClientError>
     where
         F: Future<Output = Result<T, ClientError>>,
     {
         loop {
-            match asking().await {
+            match request().await {
                 Err(error) if is_temporary(&error) => self.wait(&error).await,
                 answer => {
-                    self.is_cut_off.set(false);
+                    self.outage_reported.set(false);
                     return answer;
                 }
             }
@@ -58,19 +58,23 @@ impl StoreAccess {
     /// Sleeps before the next attempt. Prints the error once per outage.
     pub(super) async fn wait(&self, error: &ClientError) {
         // If standard output is closed, printing the next message reports the error.
-        let _ = wait(&format!("{}: {}", self.name(), one_line(error)), self.is_cut_off.replace(true)).await;
+        let _ = wait_before_retry(
+            &format!("{}: {}", self.name(), one_line(error)),
+            self.outage_reported.replace(true),
+        )
+        .await;
     }
 
     /// Records that the store has responded, so that the next outage is reported again.
-    pub(super) fn note_answer(&self) {
-        self.is_cut_off.set(false);
+    pub(super) fn mark_reachable(&self) {
+        self.outage_reported.set(false);
     }
 
     /// Returns the cluster ID, the current revision and the number of keys.
     pub(super) async fn state(&self) -> Result<StoreState> {
         let all = RangeRequest {
-            key: ALL.to_vec().into(),
-            range_end: ALL.to_vec().into(),
+            key: ALL_KEYS.to_vec().into(),
+            range_end: ALL_KEYS.to_vec().into(),
             count_only: true,
             ..RangeRequest::default()
         };
@@ -101,7 +105,7 @@ impl StoreAccess {
     }
 
     async fn read(&self, request: RangeRequest) -> Result<RangeResponse> {
-        self.ask(|| self.client.range(request.clone())).await.map_err(|error| self.explain(error))
+        self.with_retry(|| self.client.range(request.clone())).await.map_err(|error| self.explain(error))
     }
 
     /// Adds context to an error: the suggested fix if one is known, and otherwise which store failed.
@@ -125,7 +129,7 @@ impl StoreAccess {
 
 /// Returns a read that fetches no keys, for callers that only need the response header.
 pub(super) fn empty_read() -> RangeRequest {
-    RangeRequest { key: ALL.to_vec().into(), count_only: true, ..RangeRequest::default() }
+    RangeRequest { key: ALL_KEYS.to_vec().into(), count_only: true, ..RangeRequest::default() }
 }
 
 /// Returns whether a retry may help. A write may have been applied despite the error.

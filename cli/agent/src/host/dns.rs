@@ -1,0 +1,157 @@
+//! Sets up container DNS and the `weft` container network on this host for `cli cluster`: inspects them,
+//! starts their services, verifies that they work, and removes them.
+
+use std::{fs, net::Ipv4Addr, path::Path, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use cli_common::{
+    output,
+    replace::replace,
+    run::{SUBPROCESS_TIMEOUT, stdout, try_stdout},
+};
+use cli_install::cluster::{
+    planning::{
+        dns::{CONTAINER_LIST_UNIT, DNS_VARIABLE, SERVICES, Scope, Work, warnings},
+        dockerd,
+        inspected::InspectedHost,
+    },
+    protocol::{
+        files, settings,
+        wire::{DnsFacts, Facts, Port},
+    },
+};
+use overlay::exports::host::Netlink;
+use overlay_api::{config::DEFAULT_CONTAINER_LIST, runtimes::slices::PODMAN_BRIDGE};
+use overlay_types::Subnet;
+use tokio::net::UdpSocket;
+use weft_common::flags;
+
+use super::system;
+use crate::network;
+
+const DNS_PORT: u16 = 53;
+/// A DNS query for the SOA record of `weft.internal`, which overlayd answers itself (RFC 1035 section 4.1).
+const SOA_QUERY: &[u8] = b"we\0\0\0\x01\0\0\0\0\0\0\x04weft\x08internal\0\0\x06\0\x01";
+/// How many times the setup is verified before the failure is reported.
+const ATTEMPTS: u32 = 60;
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns the address of overlayd's DNS server, if the host has a subnet.
+fn server() -> Option<Ipv4Addr> {
+    dockerd::gateway(&fs::read_to_string(files::SUBNET_ENV).ok()?)
+}
+
+async fn is_dns_enabled() -> bool {
+    let value = system::service_env_var("overlayd", DNS_VARIABLE).await;
+    value.is_some_and(|value| flags::parse_bool(&value) == Some(true))
+}
+
+pub(super) async fn inspect() -> DnsFacts {
+    let addresses: Vec<Ipv4Addr> = [Ipv4Addr::UNSPECIFIED].into_iter().chain(server()).collect();
+    let holders = [Port::Udp(DNS_PORT), Port::Tcp(DNS_PORT)].map(|port| system::port_owner(port, &addresses));
+    let backend = try_stdout(&["podman", "info", "--format={{.Host.NetworkBackend}}"]).await;
+    let mut podman_containers = Vec::new();
+    if nix::net::if_::if_nametoindex(PODMAN_BRIDGE).is_ok() {
+        let names = try_stdout(&["podman", "ps", "--filter=network=weft", "--format={{.Names}}"]).await;
+        podman_containers.extend(names.unwrap_or_default().split_whitespace().map(str::to_owned));
+    }
+    DnsFacts {
+        is_served: is_dns_enabled().await,
+        services: system::active(&SERVICES).await,
+        port_holder: holders.into_iter().flatten().find(|program| program != "overlayd"),
+        has_netavark: backend.is_some_and(|backend| backend.trim() == "netavark"),
+        podman_containers,
+    }
+}
+
+/// Starts `services`, and waits until DNS and the networks work as configured. Returns a summary of what was
+/// verified.
+pub(super) async fn start(services: &[String]) -> Result<String> {
+    for service in services {
+        stdout(&["systemctl", "enable", "--now", service.as_str()], 6 * SUBPROCESS_TIMEOUT)
+            .await
+            .context(service.clone())?;
+    }
+    for _ in 1..ATTEMPTS {
+        if let Ok(working) = verify().await {
+            return Ok(working);
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+    verify().await
+}
+
+async fn verify() -> Result<String> {
+    let mut working = Vec::new();
+    if is_dns_enabled().await {
+        let is_listed = Path::new(DEFAULT_CONTAINER_LIST).exists();
+        ensure!(is_listed, "its containers are not listed: journalctl -u {CONTAINER_LIST_UNIT}");
+        let server = server().context("it has no subnet: journalctl -u overlayd")?;
+        // The bridge may not get this address until the first container starts, and the server cannot be
+        // queried before that.
+        if Netlink::open()?.has_address(server.into()).await? {
+            query_dns(server).await.with_context(|| {
+                format!("overlayd does not answer DNS at {server} (cli health shows why)")
+            })?;
+            working.push(format!("DNS answers at {server}"));
+        }
+    }
+    if Path::new(settings::FILE).exists() {
+        for (runtime, found) in network::check_running().await? {
+            found.context(runtime)?;
+            working.push(format!("{runtime} has the network {}", network::NAME));
+        }
+    }
+    Ok(working.join(", "))
+}
+
+async fn query_dns(server: Ipv4Addr) -> Result<()> {
+    let socket = UdpSocket::bind((server, 0)).await?;
+    socket.connect((server, DNS_PORT)).await?;
+    socket.send(SOA_QUERY).await?;
+    let mut answer = [0; 512];
+    tokio::time::timeout(RETRY_INTERVAL, socket.recv(&mut answer)).await??;
+    let code = answer[3] & 0xf;
+    ensure!(answer[..2] == SOA_QUERY[..2] && code == 0, "the DNS response has RCODE {code}");
+    Ok(())
+}
+
+/// Writes `network.env`, unless `text` is `None`.
+pub(super) fn set_settings(text: Option<&str>) -> Result<()> {
+    text.map_or(Ok(()), |text| replace(Path::new(settings::FILE), text).context(settings::FILE))
+}
+
+/// Sets up DNS and the network on a host that is installed from a `cli cluster pack` file, and so could not
+/// be inspected beforehand. overlayd and Docker read the settings when they start.
+pub(super) async fn set_up(facts: Facts) -> Result<()> {
+    let inspected = InspectedHost { facts, ..InspectedHost::default() };
+    warnings(&inspected).iter().for_each(output::print_stderr);
+    let work = Work::new(&inspected, Scope::Everywhere);
+    let variables: Vec<_> = work
+        .serve
+        .then(|| (DNS_VARIABLE, true.to_string()))
+        .into_iter()
+        .chain(inspected.cni_setting())
+        .collect();
+    let text = files::with_variables(inspected.facts.weft.file(files::OVERLAYD_ENV), "", &variables);
+    replace(Path::new(files::OVERLAYD_ENV), &text).context(files::OVERLAYD_ENV)?;
+    set_settings(work.settings.map(settings::Settings::render).as_deref())?;
+    for service in work.start {
+        stdout(&["systemctl", "enable", "--now", service], 6 * SUBPROCESS_TIMEOUT).await.context(service)?;
+    }
+    Ok(())
+}
+
+/// Removes the services, the `weft` network and its settings. Docker drops the related options at its next
+/// start. Containers that were in the network get addresses from `spare`.
+pub(super) async fn release(spare: Option<Subnet>) -> Result<()> {
+    for service in SERVICES {
+        // Earlier releases have no such units.
+        try_stdout(&["systemctl", "disable", "--now", service]).await;
+    }
+    let left = system::active(&SERVICES).await;
+    ensure!(left.is_empty(), "{} does not stop", left.join(" and "));
+    try_stdout(&["systemctl", "stop", "weft-drain"]).await;
+    network::remove(spare).await?;
+    system::remove(settings::FILE)
+}

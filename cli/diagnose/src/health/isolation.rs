@@ -1,0 +1,78 @@
+//! Finds, for `cli health`, the hosts that do not enforce the network isolation that the cluster requires.
+//!
+//! A host that attempts enforcement and fails reports that itself. This module performs no I/O.
+
+use cli_common::section::count;
+use overlay_api::wire::mesh::node_report::IsolationStatus;
+
+use crate::problem::Code;
+
+/// The kind of network isolation that the cluster requires.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum IsolationMode {
+    /// Only containers with a `weft.allow` label are protected.
+    #[default]
+    Labels,
+    /// The network config sets `Isolate`.
+    Isolation,
+    /// The Kubernetes cluster has this number of NetworkPolicies.
+    Policies(usize),
+}
+
+/// Returns `(host, code, message)` for each host that does not enforce `mode`. `hosts` contains the name and
+/// isolation state of each host that has reported; the state is `None` if the host enforces nothing.
+pub(super) fn evaluate(
+    mode: IsolationMode,
+    hosts: &[(String, Option<IsolationStatus>)],
+) -> Vec<(String, Code, String)> {
+    const CAUSE: &str = "its overlayd runs without -dns, or is an older release";
+    let (is_any_enforcing, has_protected) = (
+        hosts.iter().any(|it| it.1.is_some()),
+        hosts.iter().filter_map(|it| it.1).any(|it| it.protected > 0),
+    );
+    let fault = |state: Option<IsolationStatus>| {
+        match (mode, state) {
+        (IsolationMode::Isolation, None) => Some((Code::Isolation, format!("its containers are open although the network has Isolate: {CAUSE}"))),
+        (IsolationMode::Labels, None) if has_protected => {
+            Some((Code::PoliciesNotEnforced, format!("the label weft.allow has no effect there, and cannot admit its containers: {CAUSE}")))
+        }
+        (IsolationMode::Policies(1..), None) if is_any_enforcing => Some((
+            Code::Isolation,
+            "NetworkPolicies do not protect its pods, because its overlayd runs without -network-policy, unlike others".to_owned(),
+        )),
+        (IsolationMode::Policies(number @ 1..), None) => Some((
+            Code::PoliciesNotEnforced,
+            format!(
+                "the cluster has {}, and overlayd enforces none: unless another program does, run `cli kube install` with --network-policy",
+                count(number, "NetworkPolicy object")
+            ),
+        )),
+        _ => None,
+    }
+    };
+    hosts
+        .iter()
+        .filter_map(|(name, state)| fault(*state).map(|(code, text)| (name.clone(), code, text)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_hosts_that_lack_required_enforcement_are_reported() {
+        let able = |protected| Some(IsolationStatus { protected });
+        for (asked, states, codes) in [
+            (IsolationMode::Labels, [able(0), None], &[][..]),
+            (IsolationMode::Labels, [able(1), None], &[Code::PoliciesNotEnforced]),
+            (IsolationMode::Isolation, [able(0), None], &[Code::Isolation]),
+            (IsolationMode::Policies(0), [able(0), None], &[]),
+            (IsolationMode::Policies(2), [able(0), None], &[Code::Isolation]),
+            (IsolationMode::Policies(2), [None, None], &[Code::PoliciesNotEnforced; 2]),
+        ] {
+            let found = evaluate(asked, &states.map(|state| (String::new(), state)));
+            assert_eq!(found.iter().map(|it| it.1).collect::<Vec<_>>(), codes, "{asked:?} {states:?}");
+        }
+    }
+}

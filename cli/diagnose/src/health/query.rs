@@ -1,0 +1,114 @@
+//! Requests a health report from every host's overlayd through the store, for `cli health`.
+//! [`overlay_api::wire::mesh::node_report`] defines the request and the report.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use cli_common::output::read_json;
+use overlay_api::{
+    keys::{Condition, Keys},
+    wire::{
+        lease::Lease,
+        mesh::node_report::{NodeReport, REQUEST_TTL_S, report_key, reports_dir, request_key},
+    },
+};
+use overlay_types::Subnet;
+use store_client::{ClientError, Node};
+use time::OffsetDateTime;
+use tokio::time::Instant;
+
+use crate::{
+    collect::{Collector, collect},
+    response::NoResponse,
+};
+
+/// How long to wait for a host whose overlayd has exited, or that has never reported (flanneld never does).
+const MIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum number of problems, of warnings and of bridge addresses that are printed for one host.
+pub(super) const MAX_LIST_LEN: usize = 20;
+
+/// The hosts' reports, keyed by subnet.
+#[derive(Debug, Default)]
+pub(super) struct HostReports {
+    /// The reports written in response to this request, each with the time at which it was read.
+    pub(super) fresh: BTreeMap<Subnet, (NodeReport, OffsetDateTime)>,
+    /// The reports written before this request, or when overlayd exited.
+    pub(super) earlier: BTreeMap<Subnet, NodeReport>,
+    /// The reason why a host sent no report, where it is known.
+    pub(super) failures: BTreeMap<Subnet, NoResponse>,
+}
+
+impl HostReports {
+    /// Returns the previous report of the lease's holder, for use when the host has not responded.
+    pub(super) fn previous_report(&self, lease: &Lease) -> Option<&NodeReport> {
+        self.earlier.get(&lease.subnet).filter(|report| report.public_ip == lease.value.public_ip)
+    }
+}
+
+/// Requests a report from the holders of `leases`, and waits for their responses. A host whose overlayd
+/// should be running may take up to `limit`.
+///
+/// # Errors
+/// Fails if the request cannot be written to the store, or the reports cannot be read.
+pub(super) async fn request_reports(
+    keys: &Keys,
+    prefix: &str,
+    leases: &[Lease],
+    limit: Duration,
+) -> Result<HostReports, ClientError> {
+    let (key, ttl_s) = (request_key(prefix), Some(REQUEST_TTL_S));
+    let request_index = keys.put(&key, String::new(), ttl_s, Condition::Always).await?.modified_index;
+    let mut collector = ReportCollector {
+        prefix,
+        leases,
+        request_index,
+        begin: Instant::now(),
+        limit,
+        answers: HostReports::default(),
+    };
+    collect(keys, &reports_dir(prefix), limit, &mut collector).await.map(|()| collector.answers)
+}
+
+struct ReportCollector<'a> {
+    prefix: &'a str,
+    leases: &'a [Lease],
+    /// The store index at which the request was written. Only later reports are responses to it.
+    request_index: u64,
+    begin: Instant,
+    limit: Duration,
+    answers: HostReports,
+}
+
+impl Collector for ReportCollector<'_> {
+    fn add(&mut self, node: Node) {
+        let report = read(node.value.as_deref().unwrap_or_default());
+        let Some(report) = report.filter(|report| node.key == report_key(self.prefix, report.subnet)) else {
+            return;
+        };
+        if node.modified_index > self.request_index && !report.is_final() {
+            self.answers.fresh.entry(report.subnet).or_insert((report, OffsetDateTime::now_utc()));
+        } else {
+            self.answers.earlier.insert(report.subnet, report);
+        }
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        let fresh = &self.answers.fresh;
+        let is_running = |lease| self.answers.previous_report(lease).is_some_and(|report| !report.is_final());
+        let timeout = |lease| if is_running(lease) { self.limit.max(MIN_TIMEOUT) } else { MIN_TIMEOUT };
+        self.leases
+            .iter()
+            .filter(|lease| !fresh.contains_key(&lease.subnet))
+            .map(timeout)
+            .max()
+            .map(|it| self.begin + it)
+    }
+}
+
+/// Parses a report, and truncates the fields that are too long to print.
+pub(super) fn read(json: &str) -> Option<NodeReport> {
+    let mut report: NodeReport = read_json(json, "certificate").ok()?;
+    report.errors.truncate(MAX_LIST_LEN);
+    report.warnings.truncate(MAX_LIST_LEN);
+    report.docker0.iter_mut().for_each(|docker0| docker0.addresses.truncate(MAX_LIST_LEN));
+    Some(report)
+}

@@ -1,0 +1,142 @@
+//! Sends a request of `cli ping-mesh` or `cli reach` to the hosts through the store, and collects their
+//! reports.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use cli_common::output::read_json;
+use overlay_api::{
+    keys::{Condition, Keys},
+    wire::{
+        lease::parse_subnet_key,
+        mesh::{
+            self, ProbeReport,
+            node_report::{NodeReport, reports_dir},
+        },
+    },
+};
+use overlay_types::Subnet;
+use store_client::{ClientError, Node};
+use time::OffsetDateTime;
+use tokio::time::{Instant, timeout};
+
+use crate::{
+    collect::{Collector, collect},
+    response::{NoResponse, RawResponse, RawResponses},
+};
+
+/// How long to wait for a host's report after its probes should have finished.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longer timeout for a host that has confirmed that it is probing.
+const STARTED_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the latest health report of each host. Errors are ignored, because the reports only add details
+/// such as host names.
+pub(super) async fn last_reports(keys: &Keys, prefix: &str) -> Vec<NodeReport> {
+    let listing = keys.list(&reports_dir(prefix), false).await;
+    let nodes = listing.ok().and_then(|listing| listing.node).unwrap_or_default().nodes;
+    nodes.into_iter().filter_map(|node| read_json(&node.value?, "certificate").ok()).collect()
+}
+
+/// Sends requests to the hosts of a network whose leases are in the store.
+pub(crate) struct StoreHosts<'a> {
+    pub(crate) keys: &'a Keys,
+    pub(crate) prefix: &'a str,
+    /// The hosts whose overlayd is running, according to their latest reports.
+    pub(crate) running: BTreeSet<Subnet>,
+    /// How long to wait for a running host, and for a store operation.
+    pub(crate) limit: Duration,
+}
+
+impl StoreHosts<'_> {
+    /// Writes the request, and collects reports until all `hosts` have responded or timed out. `duration` is
+    /// the maximum time that a host needs to execute the request.
+    pub(crate) async fn exchange(
+        &self,
+        request: String,
+        duration: Duration,
+        hosts: &BTreeSet<Subnet>,
+    ) -> Result<RawResponses, ClientError> {
+        let (Self { keys, prefix, limit, .. }, id) = (self, mesh::format_id(rand::random()));
+        let (key, results) = (mesh::request_key(prefix, &id), mesh::results_dir(prefix, &id));
+        let answered = async {
+            let latest = Instant::now() + Duration::from_secs(mesh::TTL_S - 2);
+            keys.make_dir(&results, mesh::TTL_S).await?;
+            keys.put(&key, request, Some(mesh::TTL_S), Condition::Always).await?;
+            let host_timeout = |host: &Subnet| {
+                if self.running.contains(host) { REPORT_TIMEOUT.max(*limit) } else { REPORT_TIMEOUT }
+            };
+            let missing = hosts.iter().map(|host| (*host, host_timeout(host))).collect();
+            let mut collector = ReportCollector {
+                missing,
+                probes_end: Instant::now() + duration,
+                latest,
+                reports: RawResponses::new(),
+            };
+            collect(keys, &results, *limit, &mut collector).await.map(|()| collector.reports)
+        }
+        .await;
+        // Errors are ignored, because both keys have a TTL. Delete the request first: an overlayd that finds
+        // it deleted writes no report.
+        let _ =
+            timeout(*limit, async { (keys.delete_all(&key).await, keys.delete_all(&results).await) }).await;
+        answered
+    }
+}
+
+/// The reports received so far, and the timeouts for the outstanding ones.
+struct ReportCollector {
+    /// The timeout of each host that has not reported yet, measured from `probes_end`.
+    missing: BTreeMap<Subnet, Duration>,
+    probes_end: Instant,
+    /// The hard deadline, shortly before the keys expire.
+    latest: Instant,
+    reports: RawResponses,
+}
+
+impl Collector for ReportCollector {
+    fn add(&mut self, node: Node) {
+        if let Some(subnet) = mesh::parse_started_key(&node.key) {
+            let Some(host_timeout) = self.missing.get_mut(&subnet) else { return };
+            *host_timeout = STARTED_TIMEOUT.max(*host_timeout);
+            self.reports.insert(subnet, Err(NoResponse::Unfinished));
+        } else if let Some(subnet) = parse_subnet_key(&node.key) {
+            self.missing.remove(&subnet);
+            self.reports.insert(subnet, Ok((node.value.unwrap_or_default(), OffsetDateTime::now_utc())));
+        }
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        Some(self.latest.min(self.probes_end + *self.missing.values().max()?))
+    }
+}
+
+pub(super) fn parse_report(written: RawResponse) -> Result<ProbeReport, NoResponse> {
+    let (json, _) = written?;
+    let report: ProbeReport =
+        read_json(&json, "").map_err(|error| NoResponse::UnreadableReport(error.to_string()))?;
+    if report.version == mesh::VERSION { Ok(report) } else { Err(NoResponse::Version(report.version)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ping_mesh::fixtures::subnet;
+
+    #[test]
+    fn host_that_started_probing_gets_a_longer_timeout() {
+        let (probes_end, missing) = (Instant::now(), [(subnet(1), REPORT_TIMEOUT)].into());
+        let mut awaited = ReportCollector {
+            missing,
+            probes_end,
+            latest: probes_end + 2 * STARTED_TIMEOUT,
+            reports: RawResponses::new(),
+        };
+        assert_eq!(awaited.deadline(), Some(probes_end + REPORT_TIMEOUT));
+        awaited.add(Node { key: mesh::started_key("/p", "id", subnet(1)), ..Node::default() });
+        assert_eq!(awaited.deadline(), Some(probes_end + STARTED_TIMEOUT));
+        assert_eq!(awaited.reports[&subnet(1)], Err(NoResponse::Unfinished));
+    }
+}

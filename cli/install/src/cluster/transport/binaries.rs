@@ -1,0 +1,125 @@
+//! Finds the local `store`, `overlayd` and `cli` binaries that `cli cluster` installs on the hosts, with one
+//! set per CPU architecture.
+
+use std::{
+    env,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, Result, anyhow, bail};
+
+use crate::cluster::protocol::files;
+
+/// The position of the CPU architecture in an ELF header (`e_machine` in elf(5)).
+const ELF_MACHINE: std::ops::Range<usize> = 18..20;
+
+/// The binaries for one CPU architecture.
+pub(crate) struct Release {
+    /// The architecture, as printed by `uname -m`.
+    machine: &'static str,
+    /// The local paths, in the order of [`files::BINARIES`].
+    pub(crate) paths: [PathBuf; 3],
+    pub(crate) sums: [String; 3],
+}
+
+/// The binaries for all available architectures.
+pub(crate) struct Binaries(Vec<Release>);
+
+impl Binaries {
+    /// Finds the binaries in these directories. If none is given, uses the running binary and the others in
+    /// its directory.
+    pub(crate) fn find(folders: &[PathBuf]) -> Result<Self> {
+        if folders.is_empty() {
+            let cli = env::current_exe()?;
+            let folder = cli.parent().context("the directory of this binary")?.to_owned();
+            return Ok(Self(vec![Release::new(&folder, cli)?]));
+        }
+        let release = |folder: &PathBuf| {
+            let names = ["cli", "weft-cli"].map(|name| folder.join(name));
+            let cli = names.iter().find(|path| path.exists()).unwrap_or(&names[0]);
+            Release::new(folder, cli.clone())
+        };
+        folders.iter().map(release).collect::<Result<_>>().map(Self)
+    }
+
+    /// Returns the binaries of the first architecture, for hosts that cannot be inspected.
+    pub(crate) fn first(&self) -> &Release {
+        &self.0[0]
+    }
+
+    /// Returns the binaries for a host whose `uname -m` prints `machine`.
+    pub(crate) fn for_machine(&self, machine: &str) -> Result<&Release> {
+        let found = self.0.iter().find(|release| release.machine == machine);
+        found.with_context(|| {
+            let present: Vec<&str> = self.0.iter().map(|release| release.machine).collect();
+            format!(
+                "its CPU architecture is {machine}, but these binaries are for {}: build others with `packaging/build {machine}`, and pass their directory with --binaries",
+                present.join(", ")
+            )
+        })
+    }
+}
+
+impl Release {
+    fn new(folder: &Path, cli: PathBuf) -> Result<Self> {
+        let paths = [folder.join("store"), folder.join("overlayd"), cli];
+        let mut sums = [const { String::new() }; 3];
+        for (path, sum) in paths.iter().zip(&mut sums) {
+            *sum = files::sha256(path).map_err(|error| {
+                let path = path.display();
+                anyhow!("{path}: {error}. The hosts get store, overlayd and cli from one directory: `cargo build` and `cargo install` build them")
+            })?;
+        }
+        let head = std::fs::read(&paths[2])?;
+        let machine = match head.get(ELF_MACHINE) {
+            Some([62, 0]) => "x86_64",
+            Some([183, 0]) => "aarch64",
+            _ => bail!("{}: not a binary for x86_64 or aarch64", paths[2].display()),
+        };
+        Ok(Self { machine, paths, sums })
+    }
+
+    /// Returns the path and checksum of `cli`.
+    pub(crate) fn cli(&self) -> (&Path, &str) {
+        let ([.., path], [.., sum]) = (&self.paths, &self.sums);
+        (path, sum)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+pub(crate) mod tests {
+    use super::*;
+
+    /// Creates fake binaries: scripts that delete themselves, as `cli host` does, and print their arguments.
+    pub(crate) fn scripts(folder: &Path) -> Release {
+        let paths = ["store", "overlayd", "cli"].map(|name| folder.join(name));
+        for path in &paths {
+            std::fs::write(path, "#!/bin/sh\nrm \"$0\"\necho \"$@\"\nexit\n").unwrap();
+        }
+        Release { machine: "", sums: paths.clone().map(|path| files::sha256(&path).unwrap()), paths }
+    }
+
+    #[test]
+    fn each_host_gets_binaries_for_its_architecture() {
+        let folder = tempfile::tempdir().unwrap();
+        let folders = [("a", 62), ("b", 183)].map(|(name, number)| {
+            let folder = folder.path().join(name);
+            std::fs::create_dir(&folder).unwrap();
+            for program in ["store", "overlayd", "weft-cli"] {
+                let head = [&b"\x7fELF"[..], &[0; 14], &[number, 0]].concat();
+                std::fs::write(folder.join(program), head).unwrap();
+            }
+            folder
+        });
+        let programs = Binaries::find(&folders).unwrap();
+        assert_eq!(programs.for_machine("aarch64").unwrap().cli().0, folders[1].join("weft-cli"));
+        let why = programs.for_machine("riscv64").err().unwrap().to_string();
+        assert!(
+            why.starts_with("its CPU architecture is riscv64, but these binaries are for x86_64, aarch64"),
+            "{why}"
+        );
+        std::fs::remove_file(folders[0].join("store")).unwrap();
+        assert!(Binaries::find(&folders).is_err());
+    }
+}

@@ -1,0 +1,282 @@
+//! Detects, for `cli kube`, which pod network a cluster has, whether Weft can replace it, and which tool
+//! manages it. This module performs no I/O.
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use cli_common::{
+    kube::{condition, items, text},
+    section::several,
+};
+use overlay_api::config::{self, Command, Config};
+use serde_json::Value;
+
+use super::name;
+
+/// The container names that identify other pod networks, each with the network's name.
+const OTHER_NETWORKS: [(&str, &str); 10] = [
+    ("calico-node", "Calico"),
+    ("cilium-agent", "Cilium"),
+    ("weave", "Weave Net"),
+    ("kube-router", "kube-router"),
+    ("kindnet-cni", "kindnet"),
+    ("antrea-agent", "Antrea"),
+    ("aws-node", "the VPC CNI of AWS"),
+    ("cni-server", "Kube-OVN"),
+    ("ovnkube-node", "OVN-Kubernetes"),
+    ("azure-cns", "Azure CNI"),
+];
+
+/// The labels and annotations that identify controllers which revert manual changes to an object.
+const CONTROLLERS: [(&str, &str); 7] = [
+    ("argocd.argoproj.io/tracking-id", "Argo CD"),
+    ("argocd.argoproj.io/instance", "Argo CD"),
+    ("helm.toolkit.fluxcd.io/name", "Flux"),
+    ("kustomize.toolkit.fluxcd.io/name", "Flux"),
+    ("addon.kops.k8s.io/name", "kOps"),
+    ("objectset.rio.cattle.io/hash", "the deploy controller of k3s, RKE2 or Fleet"),
+    ("config.k8s.io/owning-inventory", "the tool that has applied it, such as Talos or kpt"),
+];
+
+/// The properties of a Node that the installer needs.
+#[derive(Debug, Clone, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
+pub(super) struct KubeNode {
+    pub(super) name: String,
+    /// Whether the Node's kubelet reports its status. A Node without a pod network is up, although it is not
+    /// ready.
+    pub(super) is_up: bool,
+    pub(super) is_linux: bool,
+    pub(super) has_control_plane: bool,
+    pub(super) pod_cidrs: Vec<String>,
+    /// Whether a daemon has written flannel's annotations.
+    pub(super) is_announced: bool,
+    /// The arguments of k3s, if the Node runs it.
+    pub(super) k3s: Option<Vec<String>>,
+}
+
+impl KubeNode {
+    pub(super) fn read(node: &Value) -> Self {
+        let (labels, annotations) = (&node["metadata"]["labels"], &node["metadata"]["annotations"]);
+        Self {
+            name: name(node).to_owned(),
+            is_up: ["True", "False"].contains(&text(&condition(node, "Ready")["status"])),
+            is_linux: labels["kubernetes.io/os"] != "windows",
+            has_control_plane: labels.get("node-role.kubernetes.io/control-plane").is_some(),
+            pod_cidrs: string_list(&node["spec"]["podCIDRs"]),
+            is_announced: annotations["flannel.alpha.coreos.com/kube-subnet-manager"] == "true",
+            k3s: serde_json::from_str(text(&annotations["k3s.io/node-args"])).ok(),
+        }
+    }
+}
+
+/// Converts a JSON array to a list of strings.
+pub(super) fn string_list(list: &Value) -> Vec<String> {
+    items(list).iter().map(|word| text(word).to_owned()).collect()
+}
+
+/// Returns the value of `flag` in an argument list.
+pub(super) fn flag<'a>(args: &'a [String], flag: &str) -> Option<&'a str> {
+    args.iter().enumerate().find_map(|(at, word)| match word.strip_prefix(flag)? {
+        "" => args.get(at + 1).map(String::as_str),
+        rest => rest.strip_prefix('='),
+    })
+}
+
+pub(super) fn full_name(object: &Value) -> String {
+    format!("{}/{}", text(&object["metadata"]["namespace"]), name(object))
+}
+
+pub(super) fn containers(template: &Value) -> &[Value] {
+    items(&template["spec"]["containers"])
+}
+
+/// Returns the index of the container that runs flanneld or overlayd.
+pub(super) fn daemon_index(template: &Value) -> Option<usize> {
+    containers(template).iter().position(|container| {
+        let line = [string_list(&container["command"]), string_list(&container["args"])].concat().join(" ");
+        ["flanneld", "overlayd", "-kube-subnet-mgr"].iter().any(|word| line.contains(word))
+    })
+}
+
+/// Returns the DaemonSet of flannel or Weft, or `None` if the cluster has no pod network. `chosen` is the
+/// value of `--daemonset`.
+///
+/// # Errors
+/// Fails if the pod network cannot be replaced, or if the DaemonSet cannot be determined.
+pub(super) fn daemon_set<'a>(
+    sets: &'a [Value],
+    nodes: &[KubeNode],
+    chosen: Option<&str>,
+) -> Result<Option<&'a Value>> {
+    let template = |set: &'a Value| &set["spec"]["template"];
+    let is_idle = |set: &Value| {
+        set["status"]["observedGeneration"].is_u64() && set["status"]["desiredNumberScheduled"] == 0
+    };
+    let other = |set: &'a Value| {
+        let has = |wanted: &str| containers(template(set)).iter().any(|it| it["name"] == wanted);
+        OTHER_NETWORKS
+            .into_iter()
+            .find(|(container, _)| has(container) && !is_idle(set))
+            .map(|(_, network)| (set, network))
+    };
+    let is_for_windows = |set: &Value| name(set).contains("windows");
+    let mut ours: Vec<&Value> =
+        sets.iter().filter(|set| daemon_index(template(set)).is_some() && !is_for_windows(set)).collect();
+    if let Some(chosen) = chosen {
+        let all = ours.iter().map(|set| full_name(set)).collect::<Vec<_>>().join(", ");
+        ours.retain(|set| full_name(set) == chosen);
+        ensure!(!ours.is_empty(), "--daemonset {chosen}: no such DaemonSet runs flannel. These do: {all}");
+    }
+    // Early flannel manifests have one DaemonSet for each CPU architecture. Ignore those without pods.
+    if ours.iter().any(|set| !is_idle(set)) {
+        ours.retain(|set| !is_idle(set));
+    }
+    match ours[..] {
+        [set] if other(set).is_some() => bail!(
+            "the DaemonSet {} is Canal, in which Calico starts the pods and enforces their policies. Weft cannot replace that. If you need no \
+             policies, move the cluster to plain flannel first",
+            full_name(set)
+        ),
+        [set] => return Ok(Some(set)),
+        [] => {}
+        _ => {
+            let all: Vec<String> = ours.iter().map(|set| full_name(set)).collect();
+            bail!(
+                "several DaemonSets run flannel: {}. Switch one after the other, with --daemonset",
+                all.join(", ")
+            );
+        }
+    }
+    if let Some((set, network)) = sets.iter().find_map(other) {
+        bail!(
+            "the pod network is {network} (DaemonSet {}), and Weft replaces only flannel. Remove it as its manual says, run this command \
+             again, and then restart all pods",
+            full_name(set)
+        );
+    }
+    check_no_host_flannel(nodes).map(|()| None)
+}
+
+/// Checks that no flannel runs outside of pods.
+fn check_no_host_flannel(nodes: &[KubeNode]) -> Result<()> {
+    let k3s: Vec<&Vec<String>> = nodes.iter().filter_map(|node| node.k3s.as_ref()).collect();
+    if !k3s.is_empty() {
+        ensure!(
+            k3s.iter().any(|line| flag(line, "--flannel-backend") == Some("none")),
+            "k3s runs flannel inside its own process, where it cannot be replaced. Start all its servers with --flannel-backend=none, \
+             restart its agents, put the standard CNI plugins into /opt/cni/bin, and run this command again"
+        );
+        return Ok(());
+    }
+    let announced: Vec<&str> =
+        nodes.iter().filter(|it| it.is_announced && it.is_linux).map(|it| &*it.name).collect();
+    ensure!(
+        announced.is_empty(),
+        "no DaemonSet runs flannel, but it has announced {}. If it runs as a service on the hosts, replace it there (`cli help migration`). If it was removed, delete its annotation: kubectl annotate nodes --all flannel.alpha.coreos.com/kube-subnet-manager-",
+        several(announced.iter().copied())
+    );
+    Ok(())
+}
+
+/// Parses the arguments and environment of flanneld's `container` as overlayd would. Values that only the
+/// kubelet can expand are omitted.
+///
+/// # Errors
+/// Fails if overlayd would not start with these settings.
+pub(super) fn settings(container: &Value) -> Result<Box<Config>> {
+    let command = string_list(&container["command"]);
+    if let Some(program) = command.first().filter(|it| !it.ends_with("flanneld") && !it.ends_with("overlayd"))
+    {
+        bail!(
+            "it starts flanneld through {program:?}, so its flags are unknown: make /opt/bin/flanneld the container's command"
+        );
+    }
+    let mut line: Vec<String> = Vec::new();
+    for word in command.into_iter().skip(1).chain(string_list(&container["args"])) {
+        match (word.contains("$("), word.starts_with('-')) {
+            (false, _) => line.push(word),
+            (true, false) => drop(line.pop()),
+            (true, true) => {}
+        }
+    }
+    let env = |wanted: &str| {
+        let variable = items(&container["env"]).iter().rfind(|it| it["name"] == wanted);
+        let value = variable.and_then(|it| it["value"].as_str()).filter(|it| !it.contains("$("));
+        value.or((wanted == "NODE_NAME").then_some("node")).map(str::to_owned)
+    };
+    match config::parse(&line, &env).context("overlayd does not accept its flags")? {
+        Command::Run(config) => Ok(config),
+        _ => Err(anyhow!("its flags do not start the daemon")),
+    }
+}
+
+/// Returns the ConfigMap and the key that are mounted at `file` in `container`.
+pub(super) fn config_source<'a>(
+    template: &'a Value,
+    container: &'a Value,
+    file: &'a str,
+) -> Option<(&'a str, &'a str)> {
+    items(&container["volumeMounts"]).iter().find_map(|mount| {
+        let rest = file.strip_prefix(text(&mount["mountPath"]).trim_end_matches('/'))?;
+        let key = if rest.is_empty() { mount["subPath"].as_str()? } else { rest.strip_prefix('/')? };
+        let map =
+            &items(&template["spec"]["volumes"]).iter().find(|it| it["name"] == mount["name"])?["configMap"];
+        let renamed = items(&map["items"]).iter().find(|it| it["path"] == key);
+        Some((map["name"].as_str()?, renamed.map_or(key, |it| text(&it["key"]))))
+    })
+}
+
+/// The tool that manages a DaemonSet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Manager {
+    Unmanaged,
+    /// Helm, which leaves the objects unchanged until the next `helm upgrade` of this release.
+    Helm {
+        namespace: String,
+        release: String,
+    },
+    /// A controller that reverts changes automatically.
+    Controller(String),
+}
+
+impl Manager {
+    pub(super) fn detect(set: &Value) -> Self {
+        let metadata = &set["metadata"];
+        let mark = |key: &str| metadata["labels"][key].as_str().or(metadata["annotations"][key].as_str());
+        let owner = items(&metadata["ownerReferences"])
+            .first()
+            .map(|it| format!("the {} {}", text(&it["kind"]), text(&it["name"])));
+        let known = CONTROLLERS.into_iter().find(|(key, _)| mark(key).is_some()).map(|(_, name)| name);
+        let addons =
+            (mark("addonmanager.kubernetes.io/mode") == Some("Reconcile")).then_some("the addon manager");
+        if let Some(controller) = owner.or(known.or(addons).map(str::to_owned)) {
+            return Self::Controller(controller);
+        }
+        match mark("meta.helm.sh/release-namespace").zip(mark("meta.helm.sh/release-name")) {
+            Some((namespace, release)) => {
+                Self::Helm { namespace: namespace.to_owned(), release: release.to_owned() }
+            }
+            None => Self::Unmanaged,
+        }
+    }
+}
+
+/// Returns the Helm values that make a chart use the images of `template`. flannel's chart has used two keys
+/// for the plugin image, and ignores the one that it does not know, so both are set.
+pub(super) fn helm_values(set: &Value, template: &Value) -> Vec<String> {
+    let image = daemon_index(template).map(|at| text(&containers(template)[at]["image"])).unwrap_or_default();
+    if set["metadata"]["labels"]["app.kubernetes.io/name"] == "weft" {
+        return vec![format!("image={image}")];
+    }
+    let plugin =
+        items(&template["spec"]["initContainers"]).iter().find(|it| it["name"] == "install-cni-plugin");
+    let plugin = plugin.map_or(image, |it| text(&it["image"]));
+    let values = |(key, image): (&str, &str)| {
+        let (repository, tag) =
+            image.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).unwrap_or((image, "latest"));
+        [format!("flannel.{key}.repository={repository}"), format!("flannel.{key}.tag={tag}")]
+    };
+    [("image", image), ("image_cni", plugin), ("flannel_cni.image", plugin)]
+        .into_iter()
+        .flat_map(values)
+        .collect()
+}

@@ -1,0 +1,125 @@
+//! Builds the Kubernetes objects for a cluster without a pod network from `packaging/kube-weft.yml`, and
+//! determines the cluster's pod CIDR. `cli kube install` applies the objects; this module performs no I/O.
+
+use anyhow::{Result, anyhow, bail, ensure};
+use cli_common::{
+    kube::{items, text},
+    section::several,
+};
+use overlay_kube::{Node, documents, network_config};
+use overlay_types::{Family, Subnet};
+use serde_json::{Value, json};
+
+use super::detect::{KubeNode, flag, string_list};
+
+const MANIFEST: &str = include_str!("../../../../packaging/kube-weft.yml");
+
+/// The comment prefix of the manifest lines that are enabled to enforce NetworkPolicies.
+const POLICY_LINE_PREFIX: &str = "#policies ";
+
+fn manifest(enforces_policies: bool) -> Vec<Value> {
+    documents(&MANIFEST.replace(POLICY_LINE_PREFIX, if enforces_policies { "" } else { "#" }))
+        .unwrap_or_default()
+}
+
+/// Returns the role that overlayd needs, and its binding to a service account.
+pub(super) fn role(namespace: &str, account: &str, enforces_policies: bool) -> Vec<Value> {
+    let mut objects = manifest(enforces_policies);
+    objects.retain(|object| text(&object["kind"]).starts_with("ClusterRole"));
+    for subjects in objects.iter_mut().filter_map(|object| object.get_mut("subjects")) {
+        *subjects = json!([{"kind": "ServiceAccount", "name": account, "namespace": namespace}]);
+    }
+    objects
+}
+
+/// Returns all objects to create, with the DaemonSet last.
+///
+/// # Errors
+/// Fails if overlayd would reject `networks`.
+pub(super) fn objects(
+    image: &str,
+    networks: &[Subnet],
+    datapath: &str,
+    enforces_policies: bool,
+) -> Result<Vec<Value>> {
+    let of = |family| networks.iter().find(|network| network.family() == family);
+    let mut config = json!({"Backend": {"Type": "vxlan", "Datapath": datapath}});
+    match of(Family::V4) {
+        Some(network) => config["Network"] = json!(network),
+        None => config["EnableIPv4"] = false.into(),
+    }
+    if let Some(network) = of(Family::V6) {
+        (config["EnableIPv6"], config["IPv6Network"]) = (true.into(), json!(network));
+    }
+    network_config(&config.to_string())
+        .map_err(|error| anyhow!("the pods' range cannot be used: {error}"))?;
+    let mut objects = manifest(enforces_policies);
+    for object in &mut objects {
+        if let Some(file) = object.pointer_mut("/data/net-conf.json") {
+            *file = format!("{config}\n").into();
+        }
+        for kind in ["initContainers", "containers"] {
+            let list =
+                object.pointer_mut(&format!("/spec/template/spec/{kind}")).and_then(Value::as_array_mut);
+            list.into_iter().flatten().for_each(|container| container["image"] = image.into());
+        }
+    }
+    Ok(objects)
+}
+
+/// Returns the cluster's pod CIDRs and the name of the component that specifies them. `pods` are the pods of
+/// kube-controller-manager, and `kubeadm` is kubeadm's ConfigMap.
+pub(super) fn pod_range(
+    pods: &[Value],
+    kubeadm: &Value,
+    nodes: &[KubeNode],
+) -> Option<(Vec<Subnet>, &'static str)> {
+    let containers = pods.iter().flat_map(|pod| items(&pod["spec"]["containers"]));
+    let mut lines = containers.map(|it| [string_list(&it["command"]), string_list(&it["args"])].concat());
+    let of_manager = lines.find_map(|line| Some(flag(&line, "--cluster-cidr")?.to_owned()));
+    let settings = documents(text(&kubeadm["data"]["ClusterConfiguration"])).unwrap_or_default();
+    let of_kubeadm = settings.first().and_then(|it| Some(it["networking"]["podSubnet"].as_str()?.to_owned()));
+    let server =
+        nodes.iter().filter_map(|node| node.k3s.as_ref()).find(|line| line.iter().any(|it| it == "server"));
+    let of_k3s = server.map(|line| flag(line, "--cluster-cidr").unwrap_or("10.42.0.0/16").to_owned());
+    let candidates = [(of_manager, "kube-controller-manager"), (of_kubeadm, "kubeadm"), (of_k3s, "k3s")];
+    candidates
+        .into_iter()
+        .find_map(|(text, who)| Some((text?.split(',').map(Node::parse_cidr).collect::<Option<_>>()?, who)))
+}
+
+/// Checks that every Node has a podCIDR in each of the `networks`.
+pub(super) fn check_pod_cidrs(networks: &[Subnet], nodes: &[KubeNode]) -> Result<()> {
+    let nodes = || nodes.iter().filter(|node| node.is_linux);
+    let without: Vec<&str> =
+        nodes().filter(|node| node.pod_cidrs.is_empty()).map(|node| &*node.name).collect();
+    ensure!(
+        without.is_empty(),
+        "there is no podCIDR for {}: start kube-controller-manager with --allocate-node-cidrs and --cluster-cidr (kubeadm: podSubnet)",
+        several(without.iter().copied())
+    );
+    for network in networks {
+        let is_inside = |cidr: &String| Node::parse_cidr(cidr).is_some_and(|it| network.contains_subnet(it));
+        if let Some(KubeNode { name, pod_cidrs, .. }) = nodes().find(|it| !it.pod_cidrs.iter().any(is_inside))
+        {
+            bail!(
+                "the Node {name} has {}, and nothing inside {network}: give the right range with --network",
+                pod_cidrs.join(",")
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Returns the patch that gives `existing` the data, rules or subjects of `wanted`, or `None` if no patch is
+/// needed. The patch never removes a permission.
+pub(super) fn additive_patch(existing: &Value, wanted: &Value) -> Option<Value> {
+    if let Some(data) = wanted.get("data") {
+        return Some(json!({"data": data}));
+    }
+    let key = ["rules", "subjects"].into_iter().find(|key| wanted.get(key).is_some())?;
+    let (has, needs) = (items(&existing[key]), items(&wanted[key]));
+    let all: Vec<&Value> = has.iter().chain(needs.iter().filter(|it| !has.contains(it))).collect();
+    let metadata = json!({"resourceVersion": existing["metadata"]["resourceVersion"]});
+    (all.len() > has.len()).then(|| json!({"metadata": metadata, key: all}))
+}

@@ -1,0 +1,90 @@
+//! The steps of `cli demo` that demonstrate DNS and network isolation: containers resolve each other's names,
+//! and a `weft.allow` label blocks a container that it does not list.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use overlay_api::{
+    containers::{ALLOW, Container, List, Network, Runtime, Text, file::Writer},
+    dns::client::DnsClient,
+};
+
+use super::{
+    DemoCluster,
+    checks::{TRAFFIC_TIMEOUT, retry_for},
+};
+use crate::demo::network::{hosts::DockerBridge, probe::tcp_exchange};
+
+impl DemoCluster {
+    /// Writes each host's container list, as `cli watch-containers` does on a host with a real container
+    /// runtime.
+    pub(super) fn list_containers(&mut self, bridges: &[DockerBridge]) -> Result<()> {
+        for (index, node) in self.network.hosts.iter().enumerate() {
+            let file = self.paths.containers(&node.host);
+            let mut writer = Writer::new(&file).with_context(|| file.display().to_string())?;
+            writer.write(&self.list(index, bridges, None)).with_context(|| file.display().to_string())?;
+            self.lists.push(writer);
+        }
+        Ok(())
+    }
+
+    /// Builds the container list of the host at `index`. `allow` is the value of its container's `weft.allow`
+    /// label.
+    fn list(&self, index: usize, bridges: &[DockerBridge], allow: Option<&str>) -> List {
+        let name = Text::lossy(self.network.hosts[index].host.container);
+        let addresses = vec![bridges[index].container().address.into()];
+        let networks = vec![Network { name: Text::lossy("bridge"), addresses, aliases: Vec::new() }];
+        let mut container = Container::new(name.clone(), Runtime::Other, Some(name), networks);
+        container.allow = allow.map(|label| label.to_owned().into());
+        List::new(vec![container], Vec::new())
+    }
+
+    /// Temporarily labels the third container to allow only the first, and shows that the second is blocked.
+    pub(super) fn demonstrate_isolation(&mut self, bridges: &[DockerBridge]) -> Result<()> {
+        let [allowed, blocked, server] = [0, 1, 2].map(|index| self.network.hosts[index].host.container);
+        let (address, labelled) = (bridges[2].container().address, self.list(2, bridges, Some(allowed)));
+        self.lists[2].write(&labelled)?;
+        self.progress.detail(&format!("{server} gets the label {ALLOW}={allowed}"));
+        let hosts = &self.network.hosts;
+        let connect = |from: usize| {
+            tcp_exchange(&hosts[2].container, &hosts[from].container, address, 1, Duration::from_secs(1))
+        };
+        let output = retry_for(TRAFFIC_TIMEOUT, || {
+            let output = self.run_cli_expecting(1, &format!("reach {blocked} {server}:80"))?;
+            ensure!(
+                output.contains(": unknown") || output.contains("refused by") && connect(1).is_err(),
+                "{output}"
+            );
+            Ok(output)
+        })?;
+        retry_for(TRAFFIC_TIMEOUT, || connect(0))?;
+        // Without nftables the kernel blocks nothing, and the output of `cli reach` explains that.
+        self.progress.detail(&format!("{allowed} connects. cli reach {blocked} {server}:80 says:\n{output}"));
+        let unlabelled = self.list(2, bridges, None);
+        self.lists[2].write(&unlabelled)?;
+        let hosts = &self.network.hosts;
+        retry_for(TRAFFIC_TIMEOUT, || {
+            tcp_exchange(&hosts[2].container, &hosts[1].container, address, 1, Duration::from_secs(1))
+        })
+        .map(drop)
+    }
+
+    /// Resolves, from each container, the name of the next host's container through the local DNS server.
+    pub(super) fn resolve_names(&self, bridges: &[DockerBridge]) -> Result<()> {
+        let hosts = || self.network.hosts.iter().zip(bridges);
+        for ((from, bridge), (to, target)) in hosts().zip(hosts().cycle().skip(1)) {
+            let (server, name, address) =
+                (bridge.address.address, to.host.container, target.container().address);
+            let client = from.container.run(|| DnsClient::new(server.into(), TRAFFIC_TIMEOUT))??;
+            let resolve = || {
+                let found = client.lookup(name)?;
+                ensure!(found == [address], "the answer is {found:?}, not {address}");
+                Ok(())
+            };
+            let description = format!("{} asks {server} for {name}", from.container.name());
+            retry_for(TRAFFIC_TIMEOUT, resolve).with_context(|| description.clone())?;
+            self.progress.detail(&format!("{description}  {address}"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,136 @@
+//! The format of the DNS records through which hosts publish their containers in the store. This module
+//! performs no I/O.
+//!
+//! | key below `PREFIX/names/` | value |
+//! |---|---|
+//! | `LEASE` | the host's name, how complete its list is, and its Compose services |
+//! | `LEASE/ID` | a [`Container`] |
+//! | `LEASE/+services` | [the names that exist there](super::known) |
+//! | `LEASE/+drain` | [the containers that `cli drain` has drained](super::drain) |
+//!
+//! The last two keys are persistent, whereas the others expire when the host goes down. `LEASE` is the name
+//! of the host's key below `PREFIX/subnets/`, so it determines which addresses the host may publish.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use overlay_types::Subnet;
+use serde::{Deserialize, Serialize};
+
+use crate::containers::{Container, List, MAX_SERVICES, Name, Runtime, Text};
+use crate::wire::lease::LeaseName;
+
+/// Values by their keys below [`dir`].
+pub type Records = BTreeMap<String, String>;
+
+/// A key below [`dir`] and its new value; `None` if it is deleted.
+pub type Change = (String, Option<String>);
+
+/// Returns the key prefix of all DNS records.
+pub fn dir(prefix: &str) -> String {
+    format!("{}/names/", prefix.trim_end_matches('/'))
+}
+
+/// A host that publishes its containers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostContainers {
+    pub subnet: Subnet,
+    /// The host's IPv6 subnet in a dual-stack network.
+    pub ipv6: Option<Subnet>,
+    pub hostname: Text,
+    /// The host's containers, including those outside the overlay. It is `None` while no process maintains
+    /// the list on that host.
+    pub list: Option<List>,
+}
+
+impl HostContainers {
+    /// Returns whether `address` is in one of the host's overlay subnets, and so is reachable from other
+    /// hosts.
+    pub fn is_in_overlay(&self, address: IpAddr) -> bool {
+        self.subnet.contains(address) || self.ipv6.is_some_and(|subnet| subnet.contains(address))
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct HostRecord {
+    hostname: Text,
+    has_list: bool,
+    #[serde(default)]
+    unreachable: Vec<Runtime>,
+    #[serde(default)]
+    left_out: usize,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    services: BTreeSet<Name>,
+}
+
+/// Returns the records that the host with this lease should publish.
+pub fn for_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Records {
+    fn json(value: &impl Serialize) -> String {
+        serde_json::to_string(value).expect("it has no map and no float")
+    }
+    let host = HostRecord {
+        hostname: Text::lossy(hostname),
+        has_list: list.is_some(),
+        unreachable: list.map(|list| list.unreachable.clone()).unwrap_or_default(),
+        left_out: list.map_or(0, |list| list.left_out),
+        services: list.map(|list| list.services.clone()).unwrap_or_default(),
+    };
+    let containers = list.iter().flat_map(|list| &list.containers);
+    let containers = containers.map(|container| (format!("{lease}/{}", container.id), json(container)));
+    containers.chain([(lease.to_string(), json(&host))]).collect()
+}
+
+/// Returns whether the record with this key is persistent, that is, has no etcd lease. Container IDs never
+/// contain `+`.
+pub fn is_persistent(key: &str) -> bool {
+    key.contains("/+")
+}
+
+/// Returns the non-persistent records that the host with this lease has published.
+pub fn published_by(lease: &LeaseName, records: &Records) -> Records {
+    let lease = lease.to_string();
+    // `0` is the next ASCII character after `/`, so the range covers all keys below the lease name.
+    let near = records.range(lease.clone()..format!("{lease}0"));
+    let own = near.filter(|(key, _)| key.split('/').next() == Some(lease.as_str()) && !is_persistent(key));
+    own.map(|(key, value)| (key.clone(), value.clone())).collect()
+}
+
+/// Returns the changes that turn `stored` into `wanted`. Deletions come first, so that an address never has
+/// its old and its new name at once.
+pub fn changes(stored: &Records, wanted: &Records) -> Vec<Change> {
+    let deleted = stored.keys().filter(|key| !wanted.contains_key(*key)).map(|key| (key.clone(), None));
+    let written = wanted.iter().filter(|(key, value)| stored.get(*key) != Some(value));
+    deleted.chain(written.map(|(key, value)| (key.clone(), Some(value.clone())))).collect()
+}
+
+/// The container in a record, and its host's lease. `None` for any other record, and for one that fails a check.
+pub fn container(key: &str, value: &str) -> Option<(LeaseName, Container)> {
+    let (lease, id) = key.split_once('/')?;
+    let container: Container = serde_json::from_str(value).ok()?;
+    let is_valid = container.id.as_str() == id && container.check_limits().is_ok();
+    is_valid.then_some((LeaseName::parse(lease)?, container))
+}
+
+/// Returns the Compose services in a host record, or nothing for another kind of record.
+pub fn services(key: &str, value: &str) -> impl Iterator<Item = Name> + use<> {
+    let host = LeaseName::parse(key).and_then(|_| serde_json::from_str::<HostRecord>(value).ok());
+    host.into_iter().flat_map(|host| host.services).take(MAX_SERVICES)
+}
+
+/// All hosts with their containers, in the order of their subnets. Records that fail a check are left out.
+pub fn hosts(records: &Records) -> Vec<HostContainers> {
+    let mut hosts = BTreeMap::new();
+    for (key, value) in records.iter().filter(|(key, _)| !key.contains('/')) {
+        let (Some(lease), Ok(host)) = (LeaseName::parse(key), serde_json::from_str(value)) else { continue };
+        let HostRecord { hostname, has_list, unreachable, left_out, services } = host;
+        let list = has_list.then_some(List { unreachable, left_out, services, ..List::default() });
+        let host = HostContainers { subnet: lease.subnet, ipv6: lease.ipv6(), hostname, list };
+        hosts.insert(lease, host);
+    }
+    for (lease, container) in records.iter().filter_map(|(key, value)| container(key, value)) {
+        if let Some(list) = hosts.get_mut(&lease).and_then(|host| host.list.as_mut()) {
+            list.containers.push(container);
+        }
+    }
+    hosts.into_values().collect()
+}

@@ -1,0 +1,205 @@
+//! The interface between overlayd and the eBPF fast path: the sizes of the maps, the [`Settings`] that
+//! overlayd writes, and the counters that it reads.
+
+use core::net::IpAddr;
+
+use crate::packet::{Address, Flow, Packet, TCP};
+use crate::{read_at, value_barrier, vxlan};
+
+/// The capacity of the flow cache. Each direction of a connection takes one entry, and the least recently
+/// used entry is evicted.
+pub const MAX_FLOWS: u32 = 1 << 16;
+/// The maximum number of known local endpoints (container addresses behind bridge ports).
+pub const MAX_ENDPOINTS: u32 = 1 << 12;
+/// The maximum number of TCP resets that overlayd has yet to report to conntrack.
+pub const MAX_RESETS: u32 = 1 << 13;
+/// The size of each CPU's ring of samples.
+pub const SAMPLES_PER_CPU: u32 = 128;
+/// The maximum number of CPUs that can use the fast path. The sample IDs of all CPUs must fit into 16 bits.
+pub const MAX_CPUS: u32 = 511;
+
+/// An IPv4 or IPv6 prefix.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct Prefix {
+    base: Address,
+    mask: Address,
+}
+
+impl Prefix {
+    /// Creates the prefix `base/bits`.
+    pub fn new(base: IpAddr, bits: u8) -> Self {
+        let mask = !u128::MAX.checked_shr(bits.into()).unwrap_or(0);
+        let base = match base {
+            IpAddr::V4(ip) => u128::from(ip.to_bits()) << 96,
+            IpAddr::V6(ip) => ip.to_bits(),
+        };
+        let words = |number: u128| {
+            [0, 4, 8, 12].map(|offset| u32::from_ne_bytes(read_at(&number.to_be_bytes(), offset)))
+        };
+        Self { base: words(base & mask), mask: words(mask) }
+    }
+
+    fn contains(&self, address: &Address) -> bool {
+        (0..4).fold(0, |differ, word| differ | (address[word] & self.mask[word]) ^ self.base[word]) == 0
+    }
+}
+
+/// The overlay's prefixes in one address family. With the default value, every address is local and none is
+/// remote.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct Prefixes {
+    /// The whole overlay network.
+    pub network: Prefix,
+    /// This host's subnet.
+    pub local: Prefix,
+}
+
+impl Prefixes {
+    /// Returns whether the address is in the overlay, but outside this host's subnet.
+    fn is_remote(&self, address: &Address) -> bool {
+        self.network.contains(address) && !self.local.contains(address)
+    }
+}
+
+/// The TCP and UDP ports whose packets a conntrack helper may inspect. Their flows stay on the slow path.
+///
+/// Each port is repeated in the four 16-bit lanes of a `u64`, so that it can be compared with four ports at
+/// once.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct HelperPorts([u64; Self::CAPACITY]);
+
+impl HelperPorts {
+    pub const CAPACITY: usize = 24;
+    const ONE_PER_LANE: u64 = 0x0001_0001_0001_0001;
+
+    /// Creates the set from the first [`Self::CAPACITY`] of `ports`.
+    pub fn new(ports: impl IntoIterator<Item = u16>) -> Self {
+        let mut ports = ports.into_iter().map(|port| u64::from(port.to_be()) * Self::ONE_PER_LANE);
+        Self(core::array::from_fn(|_| ports.next().unwrap_or(0)))
+    }
+
+    /// Returns whether the source or destination port of either flow is in the set.
+    pub fn matches_either(&self, one: &Flow, other: &Flow) -> bool {
+        let ports =
+            u64::from(u32::from_ne_bytes(one.ports)) << 32 | u64::from(u32::from_ne_bytes(other.ports));
+        // After the XOR, a lane is 0 if its port matches. Subtracting 1 sets a previously clear top bit only
+        // if a lane is 0.
+        let zero_lanes = |lanes: u64| lanes.wrapping_sub(Self::ONE_PER_LANE) & !lanes;
+        self.0.iter().fold(0, |found, port| value_barrier(found | zero_lanes(value_barrier(ports) ^ port)))
+            & Self::ONE_PER_LANE << 15
+            != 0
+    }
+}
+
+/// The configuration of the fast path. overlayd writes it to a map, and the programs only read it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct Settings {
+    /// The time after which no packet is sampled, in nanoseconds of the monotonic clock. overlayd keeps
+    /// extending it while it monitors the host, so the fast path turns itself off if overlayd stops or hangs.
+    pub learning_deadline: u64,
+    /// A generation number. Changing it invalidates all flow entries.
+    pub epoch: u32,
+    /// How long the result of a sample is valid.
+    pub validity_jiffies: u32,
+    pub ipv4: Prefixes,
+    pub ipv6: Prefixes,
+    pub tunnel: vxlan::Vtep,
+    /// The interface index of the VXLAN device.
+    pub tunnel_device: u32,
+    pub source_ports: vxlan::SourcePorts,
+    /// The `bpf_skb_adjust_room` flags for encapsulation that this kernel supports.
+    pub encap_flags: u64,
+    /// The `bpf_skb_adjust_room` flags for decapsulation that this kernel supports.
+    pub decap_flags: u64,
+    /// Non-zero if TCP may take the fast path.
+    pub allow_tcp: u64,
+    /// Non-zero if packets from and to addresses outside the overlay may take the fast path.
+    pub allow_external: u64,
+    /// Non-zero if the overlay device is an L3 device that needs a route attached to each packet, as `ipip`
+    /// does.
+    pub needs_route: u32,
+    /// Non-zero if packets must be detached from their socket, as they are on the slow path. This is needed
+    /// if a qdisc tells flows apart by socket, as `fq` does.
+    pub detach_socket: u32,
+    pub helper_ports: HelperPorts,
+}
+
+/// `BPF_F_ADJ_ROOM_FIXED_GSO`: segments keep their length. The containers' MTU leaves room for the headers.
+const FIXED_GSO: u64 = 1;
+/// `BPF_F_ADJ_ROOM_ENCAP_L3_IPV4`, `_L4_UDP`, and 14 bytes of `_L2`.
+const ENCAP_UDP: u64 = 2 | 0x10 | 14 << 56;
+/// `BPF_F_ADJ_ROOM_ENCAP_L2_ETH`, since Linux 5.13. Without it, most NICs leave segmentation to the kernel.
+const ENCAP_L2_ETH: u64 = 0x40;
+/// `BPF_F_ADJ_ROOM_NO_CSUM_RESET`: checksums that the NIC has verified stay verified.
+const NO_CSUM_RESET: u64 = 0x20;
+/// `BPF_F_ADJ_ROOM_DECAP_L4_UDP`: the kernel clears the packet's UDP tunnel state.
+const DECAP_UDP: u64 = 0x400;
+
+impl Settings {
+    /// The candidates for `encap_flags`, best first.
+    pub const ENCAP_FLAGS: [u64; 2] = [FIXED_GSO | ENCAP_UDP | ENCAP_L2_ETH, FIXED_GSO | ENCAP_UDP];
+    /// The candidates for `decap_flags`, best first.
+    pub const DECAP_FLAGS: [u64; 2] = [FIXED_GSO | NO_CSUM_RESET | DECAP_UDP, FIXED_GSO | NO_CSUM_RESET];
+
+    /// Returns whether the programs can decapsulate coalesced (GRO) packets. A kernel without the flag would
+    /// still treat them as tunnel packets, and would segment them incorrectly if the container forwarded
+    /// them.
+    pub fn can_decap_gro(&self) -> bool {
+        self.decap_flags & DECAP_UDP != 0
+    }
+
+    /// Returns whether an address of this IP version is in this host's subnet.
+    pub fn is_local(&self, address: &Address, version: u8) -> bool {
+        if version == 4 { self.ipv4.local.contains(address) } else { self.ipv6.local.contains(address) }
+    }
+
+    /// Returns whether a flow that arrives from the network may take the fast path to a container.
+    pub fn allows_inbound(&self, flow: &Flow) -> bool {
+        let is_overlay = |prefixes: &Prefixes| {
+            prefixes.local.contains(&flow.destination) && prefixes.is_remote(&flow.source)
+        };
+        self.allow_external != 0
+            || if flow.version == 4 { is_overlay(&self.ipv4) } else { is_overlay(&self.ipv6) }
+    }
+
+    /// Returns whether a container's flow may take the fast path to the network. `flow` has the addresses
+    /// after NAT.
+    pub fn allows_outbound(&self, flow: &Flow) -> bool {
+        let is_overlay = |prefixes: &Prefixes| prefixes.is_remote(&flow.destination);
+        self.allow_external != 0
+            || if flow.version == 4 { is_overlay(&self.ipv4) } else { is_overlay(&self.ipv6) }
+    }
+
+    /// Returns whether the packet is eligible for the fast path, and its protocol is enabled.
+    pub fn allows_packet(&self, packet: &Packet) -> bool {
+        packet.is_eligible && (packet.flow.protocol != TCP || self.allow_tcp != 0)
+    }
+}
+
+/// The number of packets that took each path. Every segment of a GSO packet is counted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct PathCounters {
+    pub fast_path: u64,
+    pub slow_path: u64,
+}
+
+/// One CPU's counters of the packets that local containers have sent and received.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct CpuCounters {
+    pub sent: PathCounters,
+    pub received: PathCounters,
+}
+
+/// overlayd's view of the programs' per-CPU state: the counters, followed by opaque scratch space.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct RawCpuState {
+    pub counters: CpuCounters,
+    scratch: [[u64; 25]; 4],
+}

@@ -1,0 +1,242 @@
+//! The ingress side of the eBPF fast path, which runs where packets enter the host's network stack.
+//!
+//! A packet with a valid entry in the flow cache is redirected to its egress device. Any other packet takes
+//! the slow path (bridge, netfilter and routing). It may be tagged as a *sample*, from which the egress
+//! programs then learn the entry. A *peer entry* caches only the VXLAN step for one remote host, and serves
+//! new TCP connections that cannot use their own entry yet.
+//!
+//! The functions that return `Option<Verdict>` return `None` to leave the packet on the slow path.
+
+use super::{
+    CpuState, ENDPOINTS, FLOWS, HEADROOM, LinkType, RESETS, SAMPLES, SETTINGS, TAG_FAST_PATH,
+    TAG_NEW_CONNECTION, TAG_RESET, inner_bytes,
+};
+use crate::fast_path::SAMPLES_PER_CPU;
+use crate::flow_entry::{Action, FlowEntry};
+use crate::kernel::{self, Skb, Verdict};
+use crate::packet::{TCP, TcpEvent};
+use crate::sample::{Ingress, NO_SAMPLE, Origin, SampleId, Validity};
+use crate::{compiler_barrier, read_at, vxlan};
+
+/// Handles a packet from a local container, and records which addresses are behind the container's bridge
+/// port.
+pub(super) fn from_port(skb: &mut Skb) -> Option<Verdict> {
+    // Clear the sample ID, because a container can forge `tc_index`.
+    skb.set_sample_id(NO_SAMPLE);
+    let cpu = CpuState::current()?;
+    cpu.load_headers(skb, LinkType::Ethernet)?;
+    if cpu.parse(skb, LinkType::Ethernet).is_some() {
+        if let Some(verdict) = cpu.forward(skb, LinkType::Ethernet, Ingress::Port) {
+            cpu.counters.sent.fast_path += u64::from(cpu.packet.segments);
+            return Some(verdict);
+        }
+        cpu.counters.sent.slow_path += u64::from(cpu.packet.segments);
+        // Each flow is sampled once a second. That is often enough to record its endpoint below, so skip the
+        // unsampled packets.
+        if cpu.packet.is_eligible && matches!(skb.sample_id(), NO_SAMPLE | TAG_NEW_CONNECTION) {
+            return None;
+        }
+    }
+    let version = cpu.endpoint.set_to_sender(skb.ether_type(), cpu.frame.bytes_at(HEADROOM), skb.device())?;
+    if SETTINGS.is_local(&cpu.endpoint.address, version) && ENDPOINTS.get(&cpu.endpoint).is_none() {
+        ENDPOINTS.set(&cpu.endpoint, &cpu.sample_id);
+    }
+    None
+}
+
+/// Handles a packet that arrives at the uplink or the overlay device. A VXLAN packet on the slow path comes
+/// here twice: encapsulated at the uplink, and decapsulated at the VXLAN device.
+pub(super) fn from_network(skb: &mut Skb, link: LinkType) -> Option<Verdict> {
+    // If the hosts are network namespaces on one machine, the sender's tag arrives with the packet. Keep any
+    // other ID, because it may belong to another overlay network on this host.
+    if skb.sample_id() == TAG_FAST_PATH {
+        skb.set_sample_id(NO_SAMPLE);
+    }
+    // Ignore frames that are not addressed to this host (`PACKET_HOST`).
+    if skb.pkt_type() != 0 {
+        return None;
+    }
+    let cpu = CpuState::current()?;
+    cpu.load_headers(skb, link)?;
+    if link == LinkType::Ethernet
+        && SETTINGS.tunnel.matches_inbound(cpu.frame.outer_headers(), inner_bytes(skb))
+    {
+        cpu.parse(skb, LinkType::Vxlan).filter(|()| SETTINGS.allows_inbound(&cpu.packet.flow))?;
+        cpu.packet.is_eligible &=
+            !vxlan::is_ecn_marked(cpu.frame.outer_headers(), cpu.frame.head(LinkType::Vxlan)[1]);
+        skb.set_sample_id(NO_SAMPLE);
+        return cpu.forward(skb, LinkType::Vxlan, Ingress::Tunnel);
+    }
+    cpu.parse(skb, link).filter(|()| SETTINGS.allows_inbound(&cpu.packet.flow))?;
+    if link == LinkType::Ethernet && cpu.observe_decapsulated(skb).is_some() {
+        // The program at the uplink already tracks this flow. But an earlier connection with the same
+        // addresses and ports may have left an entry for this device.
+        if matches!(cpu.packet.tcp_event, TcpEvent::Syn | TcpEvent::SynAck) {
+            cpu.set_key(skb, link, Ingress::Network);
+            FLOWS.get(&cpu.key)?.invalidate();
+        }
+        return None;
+    }
+    skb.set_sample_id(NO_SAMPLE);
+    cpu.forward(skb, link, Ingress::Network)
+}
+
+/// Returns whether the packet may be sampled. Learning stops when overlayd no longer extends the deadline.
+/// Packets that `IPsec` has decrypted are never sampled, because their entry would also admit the same
+/// packets unencrypted.
+fn may_learn(skb: &Skb) -> bool {
+    !skb.has_ipsec() && kernel::monotonic_ns() < SETTINGS.learning_deadline
+}
+
+impl CpuState {
+    /// Returns `Some` if the program at the uplink has already tagged this packet, before decapsulation. If
+    /// the packet is a TCP sample that the kernel has decapsulated, it also revalidates the inbound peer
+    /// entry.
+    fn observe_decapsulated(&mut self, skb: &Skb) -> Option<()> {
+        if skb.sample_id() == TAG_NEW_CONNECTION {
+            return (skb.device() == SETTINGS.tunnel_device).then_some(());
+        }
+        let sample = self.sample(skb, LinkType::Ethernet)?;
+        if sample.key.origin.ingress != Ingress::Tunnel || !sample.matches(&self.packet, skb.hash()) {
+            return None;
+        }
+        if !sample.used_peer_entry
+            && self.packet.is_eligible
+            && self.packet.flow.protocol == TCP
+            && self.packet.flow == sample.key.flow
+            && skb.device() == SETTINGS.tunnel_device
+        {
+            self.peer_key.origin = sample.key.origin;
+            let peer = self.renew_peer_entry(sample)?;
+            peer.max_encap_len = peer.validity.max_len;
+        }
+        Some(())
+    }
+
+    /// Builds the flow cache key of the current packet in `self.key`.
+    fn set_key(&mut self, skb: &Skb, link: LinkType, ingress: Ingress) {
+        let (device, outer) = (skb.device(), self.frame.outer_headers());
+        self.key.flow = self.packet.flow;
+        let (macs, outer_source) = match link {
+            LinkType::Ethernet => (read_at(outer, 0), [0; 4]),
+            LinkType::L3 => ([0; 12], [0; 4]),
+            LinkType::Vxlan => (vxlan::inner_macs(outer), vxlan::outer_source(outer)),
+        };
+        self.key.origin = Origin { macs, device, outer_source, ingress };
+        compiler_barrier(self);
+    }
+
+    /// Redirects the packet if its flow entry or its peer entry allows that, and samples it if the flow needs
+    /// revalidation. Returns `None` to leave the packet on the slow path.
+    fn forward(&mut self, skb: &mut Skb, link: LinkType, ingress: Ingress) -> Option<Verdict> {
+        self.set_key(skb, link, ingress);
+        let entry = match FLOWS.get(&self.key) {
+            Some(entry) => entry,
+            None => self.insert_entry(skb)?,
+        };
+        compiler_barrier(self);
+        let tcp_event = self.packet.tcp_event;
+        match tcp_event {
+            // This SYN reuses the ports of a connection whose reset overlayd has not reported yet. Conntrack
+            // would treat it as part of the old connection, and skip the firewall rules. Drop it, and the
+            // client retransmits it.
+            TcpEvent::Syn
+                if self.follows_reset(entry) && kernel::monotonic_ns() < SETTINGS.learning_deadline =>
+            {
+                return Some(Verdict::DROP);
+            }
+            // It is too late to report the old reset: overlayd would close the conntrack entry of the new
+            // connection.
+            TcpEvent::Syn | TcpEvent::SynAck if self.has_pending_reset() => RESETS.remove(&self.reset_key),
+            // Conntrack may have missed packets and ignore this RST, so have the egress program record it.
+            TcpEvent::Reset if !entry.is_opening() => skb.set_sample_id(TAG_RESET),
+            _ => {}
+        }
+        // This kernel cannot decapsulate GRO packets in eBPF. Leave them to the program at the overlay
+        // device, together with the rest of their flow, so that the packets stay in order.
+        if link == LinkType::Vxlan && skb.gso_size() != 0 && !SETTINGS.can_decap_gro() {
+            entry.mark_uncacheable(&SETTINGS, kernel::jiffies());
+            return None;
+        }
+        // Reuse the hash of the samples. Otherwise a qdisc would compute one from the rewritten headers, and
+        // treat the sampled and the redirected packets as different flows.
+        if ingress == Ingress::Port && skb.hash() == 0 && entry.hash != 0 {
+            skb.set_hash(entry.hash);
+        }
+        match entry.decide(&self.packet, &SETTINGS, kernel::jiffies()) {
+            Action::FastPath => return self.redirect(skb, link, entry),
+            Action::Sample if may_learn(skb) => self.start_sample(skb, link, entry),
+            Action::Sample => entry.hold(NO_SAMPLE),
+            Action::SlowPath if entry.is_new_connection && skb.sample_id() == NO_SAMPLE => {
+                skb.set_sample_id(TAG_NEW_CONNECTION)
+            }
+            Action::SlowPath => return None,
+        }
+        // The inner packet takes the slow path. A new connection can still skip the kernel's decapsulation by
+        // using the peer entry.
+        if link != LinkType::Vxlan || !entry.is_new_connection {
+            return None;
+        }
+        // If there is no valid peer entry, `?` returns with the flag cleared. This packet then takes the
+        // entire slow path, and later packets must not overtake it.
+        entry.is_new_connection = false;
+        self.peer_key.origin = self.key.origin;
+        let expires_at = self.peer_entry()?.validity.expires_at;
+        entry.is_new_connection = true;
+        // The firewall does not see this outer packet, so the sample's result must expire with the peer
+        // entry.
+        self.sample_id = skb.sample_id().into();
+        if let Some(sample) = SAMPLES.get(&self.sample_id) {
+            (sample.validity.expires_at, sample.used_peer_entry) = (expires_at, true);
+        }
+        self.decapsulate_to_device(skb)
+    }
+
+    /// Returns whether the packet's receiver has sent a RST that overlayd has yet to report to conntrack.
+    /// Leaves the key in `self.reset_key`.
+    fn has_pending_reset(&mut self) -> bool {
+        self.reset_key = self.packet.flow;
+        (self.reset_key.class, self.reset_key.ttl) = (0, 0);
+        RESETS.get(&self.reset_key).is_some()
+    }
+
+    /// Returns whether either end of the entry's previous connection has sent a RST that overlayd has yet to
+    /// report to conntrack.
+    fn follows_reset(&mut self, entry: &FlowEntry) -> bool {
+        entry.device != 0 && {
+            self.reset_key.set_to_reply_of(&entry.rewrite.to);
+            RESETS.get(&self.reset_key).is_some() || self.has_pending_reset()
+        }
+    }
+
+    /// Inserts a blank entry for a new flow, unless the packet cannot be sampled.
+    fn insert_entry(&mut self, skb: &Skb) -> Option<&'static mut FlowEntry> {
+        if !SETTINGS.allows_packet(&self.packet) || !may_learn(skb) {
+            return None;
+        }
+        self.blank_entry.is_new_connection = true;
+        // Start at a random IP ID, to avoid the IDs of the kernel's own packets and of other flows.
+        self.blank_entry.outer_ip_id = kernel::random();
+        FLOWS.set(&self.key, &self.blank_entry);
+        FLOWS.get(&self.key)
+    }
+
+    /// Records the packet in the next slot of this CPU's ring of samples, and tags it with the slot's ID. The
+    /// entry is held, so the flow stays on the slow path until the packet reaches an egress program.
+    fn start_sample(&mut self, skb: &mut Skb, link: LinkType, entry: &mut FlowEntry) {
+        self.packet.parse_fingerprint(self.frame.head(link));
+        self.sample_count = self.sample_count.wrapping_add(1);
+        self.sample_id = 1 + kernel::cpu_id() * SAMPLES_PER_CPU + self.sample_count % SAMPLES_PER_CPU;
+        entry.hash = skb.get_hash_recalc();
+        if let Some(sample) = SAMPLES.get(&self.sample_id) {
+            sample.key = self.key;
+            compiler_barrier(sample);
+            sample.fingerprint = self.packet.fingerprint;
+            (sample.hash, sample.used_peer_entry) = (entry.hash, false);
+            compiler_barrier(sample);
+            sample.validity = Validity::new(self.packet.max_len, &SETTINGS, kernel::jiffies());
+            skb.set_sample_id(SampleId::try_from(self.sample_id).unwrap_or(NO_SAMPLE));
+        }
+        entry.hold(skb.sample_id());
+    }
+}

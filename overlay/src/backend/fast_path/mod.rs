@@ -1,0 +1,153 @@
+//! Manages the eBPF fast path. Its programs observe how the kernel forwards one packet of a flow, and for a
+//! second forward the flow's other packets in the same way, bypassing the bridge, netfilter and routing. This
+//! module loads the programs and keeps them attached to the right devices. `docs/concepts/fast-path.md`
+//! describes the feature for users.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `conflicts` | detects device settings and firewall rules that must not be bypassed |
+//! | `plan` | decides at which devices the programs belong |
+//! | `reconciler` | attaches and detaches the programs as containers come and go |
+//! | `unattached_ports` | counts the packets at ports without programs |
+//! | `resets` | reports TCP resets to conntrack |
+//! | `switch` | turns the fast path on and off, and reports its status |
+
+mod conflicts;
+mod plan;
+mod reconciler;
+mod resets;
+mod switch;
+mod unattached_ports;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+
+use anyhow::{anyhow, bail};
+use overlay_api::wire::problem::Code;
+use overlay_bpf::vxlan::Vtep;
+use overlay_datapath::kernel::fast_path::Programs;
+use overlay_datapath::kernel::tunnel::PeerMap;
+use overlay_datapath::status::Source;
+use overlay_types::{Subnet, Vni};
+
+use self::plan::AttachPlan;
+use self::reconciler::{PolledState, Reconciler};
+use self::switch::Switch;
+use crate::host::kernel::conntrack;
+use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::notifications::TopologyChanges;
+use crate::host::kernel::topology::LinkInfo;
+use crate::host::kernel::traffic_control::{Slot, TcHook};
+use crate::problem::log_persistent;
+
+/// How far a backend lets the fast path forward packets.
+#[derive(Debug, Clone)]
+pub enum FastPathSupport {
+    /// The fast path is not available, for the given reason.
+    Unsupported(&'static str),
+    /// Packets are redirected to the overlay device or uplink that the host's routes select.
+    Device,
+    /// The fast path also encapsulates packets and redirects them to the uplink, bypassing the VXLAN device.
+    /// This works only over IPv4.
+    Uplink { vtep: Vtep, peers: PeerMap },
+}
+
+/// This host's part of the network, for one address family.
+#[derive(Debug, Clone)]
+pub(crate) struct FamilyConfig {
+    /// The whole overlay network.
+    pub network: Subnet,
+    /// This host's subnet.
+    pub subnet: Subnet,
+    /// The device through which packets leave for other hosts; `uplink` is the interface below it.
+    pub device: String,
+    pub uplink: String,
+}
+
+/// Sets up the fast path. Returns a status source that adds the fast path's status to `source`, and the
+/// future that maintains the fast path as long as it is polled. With `allow_external`, packets from and to
+/// addresses outside the overlay use it too.
+pub(crate) fn start(
+    netlink: Netlink,
+    vni: Vni,
+    families: Vec<FamilyConfig>,
+    support: FastPathSupport,
+    allow_external: bool,
+    source: Arc<dyn Source>,
+) -> (Arc<dyn Source>, impl Future<Output = ()> + Send + 'static) {
+    let switch = Arc::new(Switch::new(source, "overlayd is starting"));
+    let source = Arc::clone(&switch) as Arc<dyn Source>;
+    let task = async move {
+        match prepare(support).await {
+            Ok((programs, tunnel, changes)) => {
+                let (slot, plan, attached) = (Slot::fast_path(vni), AttachPlan::default(), BTreeMap::new());
+                let polled = PolledState::default();
+                let reconciler = Reconciler {
+                    netlink,
+                    slot,
+                    families,
+                    tunnel,
+                    allow_external,
+                    programs,
+                    switch,
+                    polled,
+                    plan,
+                    attached,
+                    last_logged: None,
+                };
+                tokio::join!(
+                    resets::report_to_conntrack(Arc::clone(&reconciler.programs)),
+                    reconciler.run(changes)
+                );
+            }
+            Err(why) => {
+                log_persistent(
+                    Code::SlowPath,
+                    &format!(
+                        "the fast path is unavailable, so all packets pass the host's bridge, firewall and routing: {why}"
+                    ),
+                );
+                switch.turn_off(&why.to_string());
+                remove(netlink, vni).await;
+            }
+        }
+    };
+    (source, task)
+}
+
+/// Loads the programs, and subscribes to the kernel's notifications about devices.
+async fn prepare(support: FastPathSupport) -> anyhow::Result<(Arc<Programs>, Option<Vtep>, TopologyChanges)> {
+    let (tunnel, peers) = match support {
+        FastPathSupport::Unsupported(why) => bail!(why),
+        FastPathSupport::Device => (None, None),
+        FastPathSupport::Uplink { vtep, peers } => (Some(vtep), Some(peers)),
+    };
+    let loading = tokio::task::spawn_blocking(move || {
+        conntrack::load();
+        Programs::load(peers)
+    });
+    let programs = loading.await.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(|error| {
+        anyhow!("cannot load the eBPF programs, which need Linux 5.10 or later, and root or CAP_BPF: {error}")
+    })?;
+    let changes = TopologyChanges::open()
+        .map_err(|error| anyhow!("cannot subscribe to device notifications: {error}"))?;
+    Ok((Arc::new(programs), tunnel, changes))
+}
+
+/// Removes the tc filters that the previous overlayd process left. They have been idle since it exited.
+pub(crate) async fn remove(netlink: Netlink, vni: Vni) {
+    let (slot, devices) = (Slot::fast_path(vni), netlink.topology().await.unwrap_or_default());
+    for (device, side) in filters_in(&devices, slot) {
+        let _ = netlink.remove_filter(device, side, slot).await;
+    }
+}
+
+/// Returns the devices and directions that have a tc filter with the priority and handle of `slot`.
+fn filters_in(devices: &[LinkInfo], slot: Slot) -> BTreeSet<(u32, TcHook)> {
+    let device_filters = |device: &LinkInfo| {
+        let sides = device.filters.iter().filter(|(_, found)| *found == slot);
+        sides.map(|(side, _)| (device.index, *side)).collect::<Vec<_>>()
+    };
+    devices.iter().flat_map(device_filters).collect()
+}

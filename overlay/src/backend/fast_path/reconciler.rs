@@ -1,0 +1,288 @@
+//! The control loop of the eBPF fast path. It attaches and detaches the programs as containers come and go,
+//! and watches for configuration that the fast path must not bypass. It also sends the programs a heartbeat,
+//! without which they stop caching flows.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_bpf::fast_path::{Prefix, Prefixes, Settings};
+use overlay_bpf::vxlan::{SourcePorts, Vtep};
+use overlay_datapath::kernel::fast_path::{Program, Programs, count_tcx_programs};
+use overlay_datapath::kernel::shared_files::close_later;
+use overlay_datapath::status::FastPathReport;
+use overlay_types::{Family, Subnet};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::info;
+
+use super::FamilyConfig;
+use super::conflicts::ForeignConfig;
+use super::plan::{AttachMode, AttachPlan, PlanInputs};
+use super::switch::{Findings, Switch};
+use crate::host::kernel::netlink::{Netlink, NetlinkError};
+use crate::host::kernel::notifications::TopologyChanges;
+use crate::host::kernel::rule_effects::{self, RuleEffects};
+use crate::host::kernel::topology::LinkInfo;
+use crate::host::kernel::traffic_control::{Slot, TcHook};
+use crate::host::kernel::{offloads, sysctl};
+use crate::host::system::cpu_time::measure_cpu_time;
+use crate::problem::log_info;
+
+/// How often the reconciler polls the state for which the kernel sends no notifications, and sends the
+/// programs a heartbeat.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// How often all devices are checked without a notification: soon while a port waits or something has failed, otherwise
+/// rarely.
+const RECONCILE_SOON: Duration = Duration::from_secs(1);
+const RECONCILE_LATER: Duration = Duration::from_secs(60);
+/// How long to wait after a change, so that a burst of changes is handled at once.
+const CHANGE_DELAY: Duration = Duration::from_millis(20);
+/// The minimum interval between two reads of the firewall rules, as a multiple of the CPU time that one read
+/// takes.
+const RULES_INTERVAL_FACTOR: u32 = 20;
+/// The maximum number of TCX links at ports that overlayd closes synchronously when it exits. Each takes
+/// about 15 ms.
+const MAX_SYNC_CLOSES: usize = 16;
+/// The index of `lo`, which every network namespace has.
+const LOOPBACK: u32 = 1;
+
+/// An attached program, with its BPF link unless it is a tc filter.
+type Attachment = (Program, Option<OwnedFd>);
+
+/// The state that the reconciler has to poll, because the kernel sends no notifications for it.
+#[derive(Default)]
+pub(super) struct PolledState {
+    foreign: ForeignConfig,
+    /// The devices that are checked for other programs' TCX links.
+    devices: Vec<u32>,
+    /// The generation of the rules that were read last, and when they may be read again.
+    generation: Option<u32>,
+    rules_due: Option<Instant>,
+}
+
+/// Keeps the attached programs in line with an [`AttachPlan`]. Dropping it turns the fast path off.
+pub(super) struct Reconciler {
+    pub(super) netlink: Netlink,
+    /// The priority and handle of this network's tc filters.
+    pub(super) slot: Slot,
+    pub(super) families: Vec<FamilyConfig>,
+    pub(super) tunnel: Option<Vtep>,
+    pub(super) allow_external: bool,
+    pub(super) polled: PolledState,
+    pub(super) programs: Arc<Programs>,
+    pub(super) switch: Arc<Switch>,
+    /// The desired state.
+    pub(super) plan: AttachPlan,
+    /// The programs that are attached now, by device index and direction.
+    pub(super) attached: BTreeMap<(u32, TcHook), Attachment>,
+    /// The on/off state and the reason that were logged last.
+    pub(super) last_logged: Option<(bool, String)>,
+}
+
+impl Drop for Reconciler {
+    fn drop(&mut self) {
+        self.switch.turn_off("overlayd is shutting down");
+        let at_ports =
+            self.attached.iter_mut().filter(|((device, _), _)| self.plan.ports.contains_key(device));
+        let links: Vec<OwnedFd> = at_ports.filter_map(|(_, (_, link))| link.take()).collect();
+        self.attached.clear();
+        if links.len() > MAX_SYNC_CLOSES {
+            close_later(links);
+        }
+    }
+}
+
+impl Reconciler {
+    pub(super) async fn run(mut self, changes: TopologyChanges) {
+        loop {
+            changes.drain();
+            let is_complete = self.reconcile().await.unwrap_or_else(|error| {
+                self.plan.blocker = Some(format!("the host's devices cannot be listed: {error}"));
+                false
+            });
+            let due = Instant::now() + if is_complete { RECONCILE_LATER } else { RECONCILE_SOON };
+            loop {
+                self.publish();
+                if timeout(HEARTBEAT_INTERVAL, changes.next()).await.is_ok() {
+                    sleep(CHANGE_DELAY).await;
+                    break;
+                }
+                if due <= Instant::now() || self.poll().await.unwrap_or(true) {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Polls for other programs' TCX links and for firewall rules. Returns whether either has changed.
+    async fn poll(&mut self) -> io::Result<bool> {
+        let points = self.polled.devices.iter().flat_map(|device| TcHook::BOTH.map(|side| (*device, side)));
+        let is_ours = |point| matches!(self.attached.get(&point), Some((_, Some(_))));
+        let ours: Vec<_> = points.map(|point| (point, u32::from(is_ours(point)))).collect();
+        // These queries block while any device is being reconfigured.
+        let query = spawn_blocking(move || {
+            let has_more = |((device, side), ours): &((u32, TcHook), u32)| {
+                count_tcx_programs(*device, *side == TcHook::Egress) > Some(*ours)
+            };
+            (ours.into_iter().filter(has_more).map(|(point, _)| point).collect(), rule_effects::generation())
+        });
+        let (tcx_links, generation): (BTreeSet<_>, _) = query.await?;
+        let (polled, begin) = (&mut self.polled, Instant::now());
+        let mut has_changed = polled.foreign.tcx_links != tcx_links;
+        polled.foreign.tcx_links = tcx_links;
+        if generation != polled.generation && polled.rules_due.is_none_or(|due| due <= begin) {
+            let (rules, cost) = spawn_blocking(|| measure_cpu_time(RuleEffects::read)).await?;
+            let rules = rules?;
+            has_changed |= polled.foreign.rules != rules;
+            (polled.foreign.rules, polled.generation) = (rules, generation);
+            polled.rules_due = Some(begin + cost * RULES_INTERVAL_FACTOR);
+        }
+        Ok(has_changed)
+    }
+
+    /// Attaches the programs where they belong now. Returns whether nothing is left to do.
+    async fn reconcile(&mut self) -> Result<bool, NetlinkError> {
+        let devices = self.netlink.topology().await?;
+        let is_on_path = |device: &&LinkInfo| {
+            let is_overlay_or_uplink =
+                |config: &FamilyConfig| [&config.device, &config.uplink].contains(&&device.name);
+            device.master.is_some()
+                || device.kind == "bridge"
+                || self.families.iter().any(is_overlay_or_uplink)
+        };
+        self.polled.devices = devices.iter().filter(is_on_path).map(|device| device.index).collect();
+        self.poll().await?;
+        self.polled.foreign.offloads_off =
+            spawn_blocking(offloads::turned_off).await.map_err(io::Error::from)??;
+        let (has_tcx, has_tunnel) = (count_tcx_programs(LOOPBACK, true).is_some(), self.tunnel.is_some());
+        self.plan = AttachPlan::new(
+            &devices,
+            &PlanInputs { families: &self.families, has_tcx, has_tunnel, foreign: &self.polled.foreign },
+        );
+        self.remove_outdated(&devices).await;
+        let (mut is_complete, before) = (!self.plan.is_waiting, self.attached.len());
+        for (point, (program, hook)) in self.plan.programs.clone() {
+            if self.attached.contains_key(&point) {
+                continue;
+            }
+            match self.attach(point, program, hook).await {
+                Ok(link) => drop(self.attached.insert(point, (program, link))),
+                // The device has just been deleted, and the kernel will report that.
+                Err(_) if !self.netlink.has_link(point.0).await? => {}
+                Err(why) => {
+                    let device = devices.iter().find(|device| device.index == point.0);
+                    let name = device.map_or("a device", |device| &device.name);
+                    self.plan.limitations.insert(format!("cannot attach an eBPF program to {name}: {why}"));
+                    is_complete = false;
+                }
+            }
+            // With many ports this loop takes seconds, so keep up the heartbeat.
+            self.publish();
+        }
+        if self.attached.len() > before {
+            // Tell the programs which containers are behind the ports. A container that only receives would
+            // otherwise stay unknown until the host's next ARP request for it.
+            for (ip, mac, port) in self.netlink.bridge_neighbours(&self.plan.bridges).await? {
+                self.programs.add_endpoint(ip, mac, port);
+            }
+        }
+        Ok(is_complete)
+    }
+
+    /// Detaches programs that are no longer wanted, and forgets filters that another program has removed.
+    async fn remove_outdated(&mut self, devices: &[LinkInfo]) {
+        let filters = super::filters_in(devices, self.slot);
+        let wanted = &self.plan.programs;
+        let stays = |(point, (program, link)): &((u32, TcHook), Attachment)| {
+            wanted.get(point)
+                == Some(&(*program, if link.is_some() { AttachMode::Tcx } else { AttachMode::Filter }))
+                && (link.is_some() || filters.contains(point))
+        };
+        let outdated: BTreeMap<_, _>;
+        (self.attached, outdated) = std::mem::take(&mut self.attached).into_iter().partition(stays);
+        for (device, side) in
+            filters.iter().filter(|point| !matches!(wanted.get(point), Some((_, AttachMode::Filter))))
+        {
+            // A failure means that the device has just been removed.
+            let _ = self.netlink.remove_filter(*device, *side, self.slot).await;
+        }
+        if !outdated.is_empty() {
+            let _ = spawn_blocking(move || drop(outdated)).await;
+            self.switch.invalidate_flows();
+        }
+    }
+
+    /// Attaches a program. Returns its TCX link, or `None` for a tc filter.
+    async fn attach(
+        &self,
+        (device, side): (u32, TcHook),
+        program: Program,
+        hook: AttachMode,
+    ) -> anyhow::Result<Option<OwnedFd>> {
+        if hook == AttachMode::Filter {
+            self.netlink.add_filter(device, side, self.slot, self.programs.fd(program)).await?;
+            return Ok(None);
+        }
+        let programs = Arc::clone(&self.programs);
+        Ok(Some(spawn_blocking(move || programs.attach_tcx(program, device, side == TcHook::Egress)).await??))
+    }
+
+    /// Publishes the current settings to the programs and to the status report. This is also the heartbeat.
+    fn publish(&mut self) {
+        let mut limitations: Vec<String> = self.plan.limitations.iter().cloned().collect();
+        let tracking = sysctl::track_sampled_connections();
+        match &tracking {
+            Ok(changed) => changed
+                .iter()
+                .for_each(|setting| log_info(&format!("the fast path needs {setting}, which is set now"))),
+            Err(why) => limitations.push(format!("TCP stays on the slow path, because {why}")),
+        }
+        let is_attached =
+            |port: &u32| TcHook::BOTH.iter().all(|side| self.attached.contains_key(&(*port, *side)));
+        let names = |with_programs: bool| {
+            let ports = self.plan.ports.iter().filter(|(port, _)| is_attached(port) == with_programs);
+            ports.map(|(_, name)| name.clone()).collect()
+        };
+        let (ports, unattached_ports) = (names(true), names(false));
+        let report = FastPathReport {
+            on: self.plan.blocker.is_none(),
+            reason: self.plan.blocker.clone().unwrap_or_else(|| limitations.join("; ")),
+            ports,
+            shaped_ports: self.plan.shaped_ports.clone(),
+            ..FastPathReport::default()
+        };
+        let status = Some((report.on, report.reason.clone()));
+        if self.last_logged != status {
+            let (state, separator) = if report.on { ("on", ", but ") } else { ("off", ": ") };
+            let separator = if report.reason.is_empty() { "" } else { separator };
+            info!("the fast path is {state}{separator}{}", report.reason);
+            self.last_logged = status;
+        }
+        let (first, last) = sysctl::local_ports().unwrap_or_default();
+        let settings = Settings {
+            ipv4: self.prefixes(Family::V4),
+            ipv6: self.prefixes(Family::V6),
+            tunnel: self.plan.tunnel_device.and(self.tunnel).unwrap_or_default(),
+            tunnel_device: self.plan.tunnel_device.unwrap_or(0),
+            source_ports: SourcePorts { first, last },
+            allow_external: self.allow_external.into(),
+            detach_socket: self.plan.queues_by_socket.into(),
+            helper_ports: self.plan.helper_ports,
+            allow_tcp: tracking.is_ok().into(),
+            needs_route: self.plan.needs_route.into(),
+            ..self.programs.base_settings
+        };
+        self.switch.publish(&self.programs, Findings { settings, report, unattached_ports });
+    }
+
+    fn prefixes(&self, family: Family) -> Prefixes {
+        let prefix = |subnet: Subnet| Prefix::new(subnet.base(), subnet.len());
+        let config = self.families.iter().find(|config| config.network.family() == family);
+        config
+            .map(|config| Prefixes { network: prefix(config.network), local: prefix(config.subnet) })
+            .unwrap_or_default()
+    }
+}

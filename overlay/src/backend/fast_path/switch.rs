@@ -1,0 +1,164 @@
+//! Turns the eBPF fast path on and off by writing the programs' settings, and adds its state to the status
+//! report.
+//!
+//! The fast path is on while the host's configuration allows it, the reconciler's heartbeat is recent, and no
+//! pause or packet capture is active.
+
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use nix::time::{ClockId, clock_gettime};
+use overlay_bpf::fast_path::Settings;
+use overlay_datapath::capture::Capture;
+use overlay_datapath::kernel::fast_path::Programs;
+use overlay_datapath::status::{FastPathReport, Kind, Report, Source, TOO_BUSY};
+
+use super::unattached_ports::UnattachedPorts;
+use crate::host::kernel::device_counts;
+use crate::host::system::mutex::lock;
+use crate::problem::log_warn;
+
+/// How long the programs keep learning flows after the reconciler's last heartbeat. They must then stop,
+/// because overlayd would no longer notice changes such as traffic shaping at a port.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The result of the reconciler's latest check of the host.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Findings {
+    /// The settings, except for `learning_deadline` and `epoch`, which the switch fills in.
+    pub(super) settings: Settings,
+    /// The status without packet counts. `on` says whether the host's configuration allows the fast path.
+    pub(super) report: FastPathReport,
+    /// The containers' ports that have no programs.
+    pub(super) unattached_ports: Vec<String>,
+}
+
+#[derive(Default)]
+struct State {
+    programs: Option<Arc<Programs>>,
+    findings: Findings,
+    unattached_ports: UnattachedPorts,
+    /// When `findings` expire, on the monotonic clock that the programs use.
+    valid_until: Duration,
+    paused_until: Option<Instant>,
+    /// The settings that were last written to the programs.
+    written: Settings,
+}
+
+/// Controls the fast path, and wraps the data path's status [`Source`] to add the fast path's status.
+pub(super) struct Switch {
+    inner: Arc<dyn Source>,
+    /// The containers' MTU.
+    mtu: u16,
+    state: Mutex<State>,
+}
+
+/// Returns the time of the monotonic clock, which the programs also read.
+fn now() -> Duration {
+    clock_gettime(ClockId::CLOCK_MONOTONIC).map(Duration::from).unwrap_or_default()
+}
+
+impl Switch {
+    /// Creates a switch that is off for the given reason.
+    pub(super) fn new(inner: Arc<dyn Source>, reason: &str) -> Self {
+        let switch = Self { mtu: inner.report().mtu, inner, state: Mutex::default() };
+        switch.turn_off(reason);
+        switch
+    }
+
+    pub(super) fn turn_off(&self, reason: &str) {
+        let mut state = lock(&self.state);
+        state.findings.report = FastPathReport { reason: reason.to_owned(), ..FastPathReport::default() };
+        self.write_settings(&mut state, false);
+    }
+
+    /// Applies the reconciler's latest findings, and extends the learning deadline.
+    pub(super) fn publish(&self, programs: &Arc<Programs>, findings: Findings) {
+        let mut state = lock(&self.state);
+        (state.programs, state.findings, state.valid_until) =
+            (Some(Arc::clone(programs)), findings, now() + HEARTBEAT_TIMEOUT);
+        self.count_unattached_ports(&mut state);
+        self.write_settings(&mut state, false);
+    }
+
+    /// Invalidates the flow cache, so that every flow is sampled again.
+    pub(super) fn invalidate_flows(&self) {
+        self.write_settings(&mut lock(&self.state), true);
+    }
+
+    fn count_unattached_ports(&self, state: &mut State) {
+        state.unattached_ports.count(&state.findings.unattached_ports, self.mtu, device_counts::read);
+    }
+
+    /// Returns why the fast path is temporarily off, even if the host's configuration allows it.
+    fn suspension_reason(&self, state: &State) -> Option<&'static str> {
+        if self.inner.capture().is_some_and(|capture| capture.is_on()) {
+            Some("packets are being captured")
+        } else if state.paused_until.is_some_and(|until| Instant::now() < until) {
+            Some("it is paused")
+        } else {
+            (state.valid_until <= now()).then_some(TOO_BUSY)
+        }
+    }
+
+    /// Writes the settings to the programs. A new epoch invalidates all cached flows if `invalidate` is set,
+    /// the fast path is off, or any setting other than the deadline has changed.
+    fn write_settings(&self, state: &mut State, invalidate: bool) {
+        let Some(programs) = &state.programs else { return };
+        let is_on = state.findings.report.on && self.suspension_reason(state).is_none();
+        let learning_deadline =
+            if is_on { u64::try_from(state.valid_until.as_nanos()).unwrap_or(0) } else { 0 };
+        let mut settings =
+            Settings { learning_deadline, epoch: state.written.epoch, ..state.findings.settings };
+        if invalidate || !is_on || (Settings { learning_deadline, ..state.written }) != settings {
+            settings.epoch = settings.epoch.wrapping_add(1);
+        }
+        match programs.write_settings(settings) {
+            Ok(()) => state.written = settings,
+            Err(error) => {
+                log_warn(&format!(
+                    "the fast path will turn off, because its settings cannot be written: {error}"
+                ));
+            }
+        }
+    }
+}
+
+impl Source for Switch {
+    fn report(&self) -> Report {
+        let mut report = self.inner.report();
+        let mut state = lock(&self.state);
+        // A pause or a capture may have ended just now.
+        self.write_settings(&mut state, false);
+        self.count_unattached_ports(&mut state);
+        let mut fast_path = state.findings.report.clone();
+        if let Some(programs) = &state.programs {
+            report.datapath = Kind::Rust;
+            [fast_path.sent, fast_path.received] = programs.counters();
+            fast_path.sent.slow_path += state.unattached_ports.sent;
+            fast_path.received.slow_path += state.unattached_ports.received;
+        }
+        if let Some(suspension_reason) = self.suspension_reason(&state).filter(|_| fast_path.on) {
+            (fast_path.on, fast_path.reason) = (false, suspension_reason.to_owned());
+        }
+        Report { fast_path: Some(fast_path), ..report }
+    }
+
+    fn capture(&self) -> Option<Arc<Capture>> {
+        self.inner.capture()
+    }
+
+    fn on_capture_started(&self) {
+        self.invalidate_flows();
+        self.inner.on_capture_started();
+    }
+
+    fn pause_fast_path(&self, time: Duration) -> bool {
+        let mut state = lock(&self.state);
+        state.paused_until = Instant::now().checked_add(time);
+        self.write_settings(&mut state, false);
+        state.programs.is_some()
+    }
+}

@@ -1,0 +1,155 @@
+//! Sets up the device, firewall rules and cloud route of each address family, and the eBPF fast path. This
+//! start-up step runs once this host has its subnet.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use overlay_api::config::Config;
+use overlay_api::config::network::{BackendConfig, NetworkConfig};
+use overlay_api::leases::peers::ThisHost;
+use overlay_api::runtimes::Runtime;
+use overlay_api::wire::env::Previous;
+use overlay_api::wire::problem::Code;
+use overlay_datapath::status::Source;
+use overlay_types::{DatapathChoice, DeviceName, Routing, Subnet};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tracing::info;
+
+use super::stack::Stack;
+use super::{DaemonError, leftovers, source_check};
+use crate::backend::DataPath;
+use crate::backend::fast_path::{self, FamilyConfig, FastPathSupport};
+use crate::cloud::{self, CloudHost};
+use crate::diagnosis::probe::ProbeContext;
+use crate::host::kernel::bridge::Bridge;
+use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::sysctl;
+use crate::host::watch::HostWatch;
+use crate::netfilter::{Firewall, FirewallConfig, RuleScope, ScopeChoice};
+use crate::problem::log_only;
+
+/// The inputs that both families share.
+pub(super) struct StackSetup<'a> {
+    pub(super) config: &'a Config,
+    pub(super) network: &'a NetworkConfig,
+    /// The `subnet.env` of the previous run.
+    pub(super) previous_env: &'a str,
+}
+
+impl StackSetup<'_> {
+    /// Gives the device its address, and starts the task that maintains the firewall rules.
+    pub(super) async fn stack(
+        &self,
+        us: ThisHost,
+        mut datapath: Box<dyn DataPath>,
+        host_watch: HostWatch,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<(Stack, ProbeContext), DaemonError> {
+        let Self { config, network, previous_env } = *self;
+        let (own, family) = (us.name.subnet, us.network.family());
+        let check = source_check::start(&*datapath, family, config.iptables_resync, tasks).await?;
+        if check.is_none() {
+            leftovers::remove_source_check(family, network.backend.vni());
+        }
+        datapath.configure(own).await?;
+        datapath.reserve(us.network);
+        info!(device = datapath.device(), subnet = %own, mtu = %datapath.mtu(), "lease acquired, device ready");
+        let wanted = FirewallConfig {
+            network: us.network,
+            subnet: own,
+            vni: network.backend.vni(),
+            device: DeviceName::new(datapath.device()),
+            uplink: datapath.uplink().map(DeviceName::new),
+            scope: RuleScope::Network,
+            ip_masq: config.ip_masq,
+            forward: config.forward_rules,
+            docker: config.docker_forward_rules,
+            dns: config.dns.is_some() && us.network == network.network,
+            is_divided: false,
+        };
+        let (targets, known_targets) = watch::channel(None);
+        let (rule_set, known_rule_set) = watch::channel(ScopeChoice::for_host(host_watch.networks(), own));
+        let earlier = Previous::parse_family(family, previous_env).network;
+        if let Some(firewall) = Firewall::find(wanted, earlier, network.nftables) {
+            tasks.spawn(firewall.maintain(config.iptables_resync, known_rule_set).boxed());
+        }
+        // With CNI, the bridge plugin turns forwarding on for the first container.
+        if config.cni_conf.is_none() && sysctl::forwards(family) == Some(false) {
+            let parameter = sysctl::forwarding(family);
+            log_only(
+                Code::IpForward,
+                &format!(
+                    "containers cannot reach other hosts by {family}, because {parameter} is 0: start the container runtime, which turns it on, \
+                 or run `sysctl -w {parameter}=1`, which lasts until the next boot"
+                ),
+            );
+        }
+        let external = &host_watch.endpoint().external;
+        if let BackendConfig::Cloud(cloud) = &network.backend {
+            let (address, leases, resync) = (external.address, known_targets.clone(), config.cloud_resync);
+            tasks.spawn(
+                cloud::reconcile(
+                    cloud.clone(),
+                    CloudHost { network: us.network, own, range: network.range, address, leases, resync },
+                )
+                .boxed(),
+            );
+        }
+        let context = ProbeContext {
+            wanted,
+            uplink: external.name.clone(),
+            address: external.address,
+            is_one_flow: network.backend.has_symmetric_ports(),
+            keepalive_turn: network.backend.keepalive_interval(),
+            routing: if wanted.uplink.is_some() { Routing::DirectInLan } else { network.backend.routing() },
+            targets: known_targets,
+        };
+        Ok((Stack::new(datapath, check, host_watch, us, targets, rule_set), context))
+    }
+
+    /// If the subnet has changed from `before` to `own`, logs how to move the containers.
+    pub(super) async fn warn_of_new_subnet(&self, netlink: &Netlink, own: Subnet, before: Option<Subnet>) {
+        let Some(before) = before.filter(|before| *before != own) else { return };
+        let bridges = netlink.for_family(own.family()).bridges().await.unwrap_or_default();
+        let runtime = match Bridge::for_subnet(&bridges, before) {
+            Some(bridge) => Runtime::from_bridge(&bridge.name),
+            None if self.config.cni_conf.is_some() => Runtime::Cni,
+            None => Runtime::Unknown,
+        };
+        log_only(
+            Code::BridgeAddress,
+            &format!(
+                "this host's subnet is {own} now, and was {before}: {}, so that containers move to the new one",
+                runtime.new_subnet_advice()
+            ),
+        );
+    }
+
+    /// Starts the eBPF fast path if it is enabled; otherwise removes any state that it left in a previous
+    /// run. Returns `source` extended with the fast path's status.
+    pub(super) fn fast_path(
+        &self,
+        stacks: &[Stack],
+        source: Arc<dyn Source>,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<Arc<dyn Source>, DaemonError> {
+        let (options, vni, netlink) = (&self.config.datapath, self.network.backend.vni(), Netlink::open()?);
+        if options.choice.or(self.network.datapath) != Some(DatapathChoice::Rust) || !options.fast_path {
+            tasks.spawn(fast_path::remove(netlink, vni).boxed());
+            return Ok(source);
+        }
+        let half = |(stack, network): (&Stack, Subnet)| FamilyConfig {
+            network,
+            subnet: stack.own(),
+            device: stack.datapath.device().to_owned(),
+            uplink: stack.host_watch.endpoint().external.name.clone(),
+        };
+        let halves = stacks.iter().zip(self.network.networks()).map(half).collect();
+        let reach = stacks.first().map_or(FastPathSupport::Device, |stack| stack.datapath.reach());
+        let (source, task) =
+            fast_path::start(netlink, vni, halves, reach, options.fast_path_external, source);
+        tasks.spawn(task.boxed());
+        Ok(source)
+    }
+}

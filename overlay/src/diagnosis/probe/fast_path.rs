@@ -1,0 +1,62 @@
+//! Tests this host's eBPF fast path for `cli ping-mesh`, with bursts of echoes from the probe endpoint, which
+//! emulates a container. [`crate::diagnosis::rounds::burst`] has the logic.
+//!
+//! Both the echoes and their replies take this host's fast path. So a host tests both of its own directions,
+//! whichever data path the peer uses.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use overlay_api::wire::mesh::ContainerPath;
+use overlay_types::Subnet;
+use tokio::time::{Instant, sleep};
+
+use super::endpoint::{Attachment, ProbeEndpoint};
+use super::prober::Prober;
+
+/// How long the fast path may take to attach to a new port.
+const ATTACH_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+impl Prober {
+    /// Waits for the fast path to attach to the probe endpoint's port, and returns whether it did.
+    pub(super) async fn wait_for_fast_path(&self) -> bool {
+        let (port, end) = (Attachment::Last.device(&self.me), Instant::now() + ATTACH_TIMEOUT);
+        while let Some(fast_path) = self.status.report().fast_path.filter(|fast_path| fast_path.on) {
+            if fast_path.ports.contains(&port) {
+                return true;
+            }
+            if fast_path.shaped_ports.contains(&port) || Instant::now() >= end {
+                break;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        false
+    }
+
+    /// Records in `crossings` whether full-size packets return over the fast path. Tests only the remote
+    /// endpoints from which they returned over the slow path.
+    pub(super) async fn probe_fast_path(
+        &self,
+        endpoint: &ProbeEndpoint,
+        id: u64,
+        remotes: &BTreeMap<Subnet, IpAddr>,
+        crossings: &mut BTreeMap<Subnet, ContainerPath>,
+    ) {
+        let mtu = self.me.mtu.get();
+        let healthy = crossings.iter().filter(|(_, crossing)| crossing.longest >= mtu);
+        let healthy = healthy.filter_map(|(subnet, _)| remotes.get(subnet).copied()).collect();
+        let taken = || self.status.report().fast_path.map(|now| (now.sent.fast_path, now.received.fast_path));
+        let before = taken();
+        let found = endpoint.send_bursts(id, mtu, healthy).await;
+        // If the host marks or rewrites these packets, none takes the fast path, and the result is
+        // meaningless.
+        if taken() == before {
+            return;
+        }
+        for (subnet, crossing) in crossings {
+            crossing.by_fast_path = remotes.get(subnet).and_then(|remote| found.get(remote)).copied();
+        }
+    }
+}

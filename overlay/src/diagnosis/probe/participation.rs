@@ -1,0 +1,71 @@
+//! Confirms to `cli ping-mesh` that this host took part in the retry of paths that lost probes.
+//!
+//! A stalled host loses probes even in a healthy network. So `cli` opens a session before the retry and
+//! releases it afterwards. During the session, this module keeps the probe endpoints attached and checks that
+//! the process never stalls.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use overlay_api::wire::mesh::TTL_S;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use super::{CONCURRENT, Prober};
+use crate::host::system::mutex::lock;
+
+const TICK: Duration = Duration::from_millis(50);
+/// A longer stall can make a peer's probe time out.
+const MAX_STALL: Duration = Duration::from_millis(500);
+
+/// The open sessions of `cli`, oldest first.
+#[derive(Default)]
+pub(super) struct Participation(Mutex<VecDeque<Session>>);
+
+struct Session {
+    number: u64,
+    release: oneshot::Sender<()>,
+    /// The monitoring task. It returns whether the session ran without a stall.
+    task: JoinSet<bool>,
+}
+
+impl Participation {
+    /// Opens a session, which lasts until it is released or expires.
+    pub(super) async fn join(&self, number: u64, probers: &[Arc<Prober>]) {
+        let mut endpoints = Vec::new();
+        for prober in probers {
+            endpoints.extend(prober.endpoint.get(&prober.me, TICK).await);
+        }
+        let (release, mut released) = oneshot::channel();
+        let (mut task, mut ticked) = (JoinSet::new(), Instant::now());
+        task.spawn(async move {
+            let (_held, end, mut is_steady) = (endpoints, ticked + Duration::from_secs(TTL_S), true);
+            while ticked < end {
+                let is_released = timeout(TICK, &mut released).await.is_ok();
+                is_steady &= std::mem::replace(&mut ticked, Instant::now()).elapsed() < MAX_STALL;
+                if is_released {
+                    return is_steady;
+                }
+            }
+            false
+        });
+        let mut sessions = lock(&self.0);
+        if sessions.len() == CONCURRENT {
+            sessions.pop_front();
+        }
+        sessions.push_back(Session { number, release, task });
+    }
+
+    /// Closes the session, and returns whether this host took part in all of it without a stall.
+    pub(super) async fn release(&self, number: u64) -> bool {
+        let session = {
+            let mut sessions = lock(&self.0);
+            sessions.iter().position(|session| session.number == number).and_then(|at| sessions.remove(at))
+        };
+        let Some(Session { release, mut task, .. }) = session else { return false };
+        let _ = release.send(());
+        matches!(task.join_next().await, Some(Ok(true)))
+    }
+}

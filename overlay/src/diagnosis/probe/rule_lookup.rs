@@ -1,0 +1,186 @@
+//! Looks up the text of a firewall rule that dropped probes, by running the tool that manages it. Also reads
+//! the counters of `iptables-legacy`.
+//!
+//! | the rule is in | it is printed by |
+//! |---|---|
+//! | tables of `iptables-legacy` | `iptables-legacy`, or `iptables` if that is the legacy variant |
+//! | tables of `iptables-nft` | `iptables`, or `iptables-nft` if `iptables` is the legacy variant |
+//! | other tables of nftables | `nft` |
+//!
+//! For IPv6 the programs are called `ip6tables`.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use nix::unistd::getegid;
+use overlay_api::wire::mesh::{Fault, UNTIL_BOOT};
+use overlay_api::wire::problem::Code;
+use overlay_types::Family;
+use tracing::debug;
+
+use crate::diagnosis::explain::legacy;
+use crate::diagnosis::explain::rule::Rule;
+use crate::host::kernel::nftables;
+use crate::host::kernel::traced::RuleId;
+use crate::netfilter::reconciler::program::{find, run};
+use crate::netfilter::rules;
+
+/// The names of the iptables binaries and files for one address family.
+struct IptablesNames {
+    /// The default binary, the legacy variant and the nftables variant.
+    programs: [&'static str; 3],
+    /// The file in `/proc/net` that lists the legacy tables, one per line. Only root and the file's group may
+    /// read it.
+    legacy_tables: &'static str,
+    /// The files from which Debian's `netfilter-persistent` and Red Hat's `iptables-services` restore the
+    /// rules at boot.
+    files: [&'static str; 2],
+}
+
+fn names(family: Family) -> IptablesNames {
+    match family {
+        Family::V4 => IptablesNames {
+            programs: ["iptables", "iptables-legacy", "iptables-nft"],
+            legacy_tables: "ip_tables_names",
+            files: ["/etc/iptables/rules.v4", "/etc/sysconfig/iptables"],
+        },
+        Family::V6 => IptablesNames {
+            programs: ["ip6tables", "ip6tables-legacy", "ip6tables-nft"],
+            legacy_tables: "ip6_tables_names",
+            files: ["/etc/iptables/rules.v6", "/etc/sysconfig/ip6tables"],
+        },
+    }
+}
+
+/// The tables of `iptables`.
+const TABLES: [&str; 5] = ["raw", "mangle", "nat", "filter", "security"];
+
+/// The kernel backend of an `iptables` binary. A packet has to pass the rules of both backends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Variant {
+    Legacy,
+    Nft,
+}
+
+/// Finds the binary for a variant, preferring plain `iptables` if it is that variant.
+async fn iptables(family: Family, wanted: Variant) -> Option<(&'static str, PathBuf)> {
+    let [usual, legacy, nft] = names(family).programs;
+    if let Some(path) = find(usual) {
+        // Versions before 1.8 print no variant, and are always legacy.
+        let version = run(&path, &["--version"], None).await.unwrap_or_default();
+        let is = if version.contains("(nf_tables)") { Variant::Nft } else { Variant::Legacy };
+        if is == wanted {
+            return Some((usual, path));
+        }
+    }
+    let name = if wanted == Variant::Legacy { legacy } else { nft };
+    Some((name, find(name)?))
+}
+
+/// Looks up the rule that a trace event refers to.
+pub(crate) async fn rule(id: &RuleId) -> Rule {
+    let RuleId { family, table, chain, handle } = id;
+    let position = handle.map_or(Some(0), |handle| nftables::rule_position(family, table, chain, handle));
+    if let Some(family) = Family::ALL.into_iter().find(|of| rules::nftables::family(*of) == *family)
+        && TABLES.contains(&table.as_str())
+        && let Some(number) = position
+        && let Some(rule) = iptables_rule(family, Variant::Nft, table, chain, number).await
+    {
+        return rule;
+    }
+    let text = match (handle, find("nft")) {
+        (None, _) => "policy drop".to_owned(),
+        (Some(handle), Some(nft)) => {
+            let listing = run(&nft, &["-a", "list", "chain", family, table, chain], None).await;
+            let sign = format!(" # handle {handle}");
+            let listing = listing.unwrap_or_default();
+            let line = listing.lines().find_map(|line| line.strip_suffix(&sign));
+            line.map_or_else(|| format!("rule with the handle {handle}"), |line| line.trim().to_owned())
+        }
+        (Some(handle), None) => format!("rule with the handle {handle}"),
+    };
+    let (table, chain) = (table.clone(), chain.clone());
+    Rule {
+        handle: handle.filter(|_| position != Some(1)),
+        program: "nft",
+        family,
+        table,
+        chain,
+        number: usize::from(handle.is_some()),
+        text,
+        ..Rule::default()
+    }
+}
+
+/// Looks up an `iptables-legacy` rule whose counter has increased.
+pub(crate) async fn legacy_rule(family: Family, rule: legacy::CountedRule) -> Option<Rule> {
+    iptables_rule(family, Variant::Legacy, &rule.table, &rule.chain, rule.number).await
+}
+
+async fn iptables_rule(
+    family: Family,
+    variant: Variant,
+    table: &str,
+    chain: &str,
+    number: usize,
+) -> Option<Rule> {
+    let (program, path) = iptables(family, variant).await?;
+    let listing = run(&path, &["--wait", "-t", table, "-S", chain], None).await;
+    let listing = listing.inspect_err(|error| debug!("{error}")).ok()?;
+    let start = format!("-A {chain} ");
+    let rules: Vec<&str> = listing.lines().filter_map(|line| line.strip_prefix(&start)).collect();
+    let (text, before) = match number.checked_sub(1) {
+        None => ("policy DROP", &rules[..]),
+        Some(before) => (*rules.get(before)?, &rules[..before]),
+    };
+    let before = before.iter().map(|rule| (*rule).to_owned()).collect();
+    // The boot-time file holds only the rules of the default binary.
+    let IptablesNames { programs: [usual, ..], files, .. } = names(family);
+    let file = files.into_iter().find(|file| program == usual && Path::new(file).exists());
+    let [table, chain, text] = [table, chain, text].map(str::to_owned);
+    Some(Rule {
+        program,
+        family: rules::nftables::family(family),
+        table,
+        chain,
+        number,
+        handle: None,
+        text,
+        before,
+        file,
+    })
+}
+
+/// Returns the output of `iptables-legacy-save -c`, or an empty string if there are no legacy tables.
+///
+/// # Errors
+/// Returns the fault to report if legacy rules may exist but cannot be read.
+pub(crate) async fn legacy_counters(family: Family) -> Result<String, Fault> {
+    let IptablesNames { programs: [_, legacy, _], legacy_tables, .. } = names(family);
+    let unread = |are: &str, fix: String| Fault {
+        code: Code::PacketFilter,
+        what: format!(
+            "{are} rules of {legacy}, which overlayd cannot read, and they may drop the overlay's packets"
+        ),
+        fix,
+        is_guess: are.contains("may"),
+        ..Fault::default()
+    };
+    match fs::read_to_string(format!("/proc/thread-self/net/{legacy_tables}")) {
+        Ok(names) if !names.trim().is_empty() => {}
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            let fix = format!("{UNTIL_BOOT}run: chgrp {} /proc/net/{legacy_tables}", getegid());
+            return Err(unread("this host may have", fix));
+        }
+        // Without that file the kernel knows only nftables.
+        _ => return Ok(String::new()),
+    }
+    let Some((_, program)) = iptables(family, Variant::Legacy).await else {
+        return Err(unread("this host has", format!("install {legacy} (in Debian's package iptables)")));
+    };
+    let name = program.file_name().map(|name| format!("{}-save", name.to_string_lossy()));
+    let save = program.with_file_name(name.unwrap_or_default());
+    let saved = run(&save, &["-c"], None).await;
+    saved.map_err(|error| unread("this host has", format!("make {legacy}-save work ({error})")))
+}

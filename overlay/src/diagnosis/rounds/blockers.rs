@@ -1,0 +1,187 @@
+//! Schedules overlayd's background checks for blockers, such as firewall rules that drop overlay traffic, and
+//! decides which findings to report. The caller passes in the current time and runs the probes.
+//!
+//! Only successful probes prove that the path is clear. After any other result overlayd checks again, because
+//! the kernel sends no notification when a temporary overload ends, nor for every kind of fix.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use overlay_api::wire::problem::Code;
+
+/// The delay between a firewall change and the check. It lets overlayd repair its own rules first.
+pub(crate) const DELAY: Duration = Duration::from_secs(2);
+/// The interval between checks while other programs change rules constantly.
+const THROTTLED_INTERVAL: Duration = Duration::from_secs(10);
+/// How many consecutive changes are checked promptly before throttling starts.
+const MAX_QUICK_CHECKS: u32 = 5;
+/// While probes fail, the delay between checks doubles up to this limit.
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
+
+/// The result of one round of probes.
+#[derive(Debug)]
+pub(crate) enum CheckResult {
+    Passed,
+    /// The probes were lost or not sent. The set holds the blockers that were found, and may be empty.
+    NotPassed(BTreeSet<(Code, String)>),
+}
+
+#[derive(Debug)]
+pub(crate) struct Blockers {
+    confirmed: BTreeSet<(Code, String)>,
+    last_seen: BTreeSet<(Code, String)>,
+    /// Whether a blocker was confirmed since probes last passed.
+    was_blocked: bool,
+    last_check: Instant,
+    due: Option<Instant>,
+    backoff: Duration,
+    /// Whether rules have changed since the last check.
+    has_changed: bool,
+    changes_in_a_row: u32,
+}
+
+impl Blockers {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self {
+            confirmed: BTreeSet::new(),
+            last_seen: BTreeSet::new(),
+            was_blocked: false,
+            last_check: now,
+            due: Some(now + DELAY),
+            backoff: DELAY,
+            has_changed: false,
+            changes_in_a_row: 0,
+        }
+    }
+
+    /// Returns the time of the next check, or `None` if none is needed until the rules change.
+    pub(crate) fn due(&self) -> Option<Instant> {
+        self.due
+    }
+
+    /// Returns the blockers to warn about. A blocker must appear in two consecutive checks, because the rules
+    /// of a starting program may briefly precede overlayd's.
+    pub(crate) fn confirmed(&self) -> &BTreeSet<(Code, String)> {
+        &self.confirmed
+    }
+
+    /// Records a change of the firewall rules, and schedules a check.
+    pub(crate) fn record_change(&mut self, now: Instant) {
+        if std::mem::replace(&mut self.has_changed, true) {
+            return;
+        }
+        // Respond quickly to an operator who is fixing a rule, but throttle programs that change rules
+        // constantly.
+        self.changes_in_a_row =
+            if now < self.last_check + THROTTLED_INTERVAL { self.changes_in_a_row + 1 } else { 0 };
+        self.backoff = if self.changes_in_a_row > MAX_QUICK_CHECKS { THROTTLED_INTERVAL } else { DELAY };
+        let next = now + self.backoff;
+        self.due = Some(self.due.map_or(next, |due| due.min(next)));
+    }
+
+    /// Records the result of a check. Returns whether the path was blocked and is now clear.
+    pub(crate) fn record_check(&mut self, result: CheckResult, now: Instant) -> bool {
+        (self.last_check, self.has_changed) = (now, false);
+        let CheckResult::NotPassed(seen) = result else {
+            self.confirmed.clear();
+            self.last_seen.clear();
+            self.due = None;
+            return std::mem::take(&mut self.was_blocked);
+        };
+        // Probes to a dead peer never pass, so a warning is also cleared when two consecutive checks do not
+        // find its cause.
+        self.confirmed.retain(|line| seen.contains(line) || self.last_seen.contains(line));
+        self.confirmed.extend(seen.intersection(&self.last_seen).cloned());
+        self.was_blocked |= !self.confirmed.is_empty();
+        self.last_seen = seen;
+        self.due = Some(now + self.backoff);
+        self.backoff = (2 * self.backoff).min(MAX_BACKOFF);
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lost(lines: &[&str]) -> CheckResult {
+        CheckResult::NotPassed(lines.iter().map(|&line| (Code::PacketFilter, line.to_owned())).collect())
+    }
+
+    /// Simulates one hour. Returns the seconds at which checks ran, and the reports with their times.
+    #[expect(clippy::disallowed_methods, reason = "virtual time needs a start")]
+    fn hour(changes: impl Fn(u64) -> bool, probes: impl Fn(u64) -> CheckResult) -> (Vec<u64>, Vec<String>) {
+        let start = Instant::now();
+        let (mut blockers, mut checks, mut reports) = (Blockers::new(start), Vec::new(), Vec::new());
+        for second in 0..3600 {
+            let now = start + Duration::from_secs(second);
+            if blockers.due().is_some_and(|due| due <= now) {
+                checks.push(second);
+                let before = blockers.confirmed().clone();
+                if blockers.record_check(probes(second), now) {
+                    reports.push(format!("{second}: free"));
+                } else if *blockers.confirmed() != before {
+                    let lines: BTreeSet<&String> =
+                        blockers.confirmed().iter().map(|(_, line)| line).collect();
+                    reports.push(format!("{second}: {lines:?}").replace('"', ""));
+                }
+            }
+            if changes(second) {
+                blockers.record_change(now);
+            }
+        }
+        (checks, reports)
+    }
+
+    #[test]
+    fn clear_path_is_probed_only_at_startup_and_after_changes() {
+        assert_eq!(hour(|second| second == 100, |_| CheckResult::Passed), (vec![2, 102], vec![]));
+    }
+
+    #[test]
+    fn transient_rule_is_not_reported() {
+        let probes = |second| if second < 3 { lost(&["docker"]) } else { CheckResult::Passed };
+        assert_eq!(hour(|_| false, probes), (vec![2, 4], vec![]));
+    }
+
+    /// firewalld reloads on a busy host, and opens only the tunnel's port.
+    #[test]
+    fn inconclusive_check_does_not_hide_the_next_blocker() {
+        for during_the_reload in [&[][..], &["reload"]] {
+            let probes = |second| match second {
+                ..1000 => lost(&["port"]),
+                1000..1003 => lost(during_the_reload),
+                1003..2000 => lost(&["forward"]),
+                _ => CheckResult::Passed,
+            };
+            let (_, reports) = hour(|second| second == 1000 || second == 2000, probes);
+            assert_eq!(reports, ["4: {port}", "1004: {}", "1008: {forward}", "2002: free"]);
+        }
+    }
+
+    #[test]
+    fn warning_survives_one_inconclusive_check_and_clears_without_a_notification() {
+        let probes = |second| match second {
+            8 => lost(&[]),
+            ..1000 => lost(&["legacy"]),
+            _ => CheckResult::Passed,
+        };
+        let (checks, reports) = hour(|_| false, probes);
+        assert_eq!(checks, [2, 4, 8, 16, 32, 64, 128, 256, 512, 812, 1112]);
+        assert_eq!(reports, ["4: {legacy}", "1112: free"]);
+    }
+
+    #[test]
+    fn with_a_dead_peer_the_warning_clears_but_the_path_is_not_reported_clear() {
+        let probes = |second| lost(if second < 100 { &["port"] } else { &[] });
+        assert_eq!(hour(|second| second == 100, probes).1, ["4: {port}", "104: {}"]);
+    }
+
+    #[test]
+    fn constant_rule_changes_lead_to_checks_at_a_fixed_interval() {
+        for (checks, _) in [hour(|_| true, |_| CheckResult::Passed), hour(|_| true, |_| lost(&["port"]))] {
+            assert!(checks[6..].windows(2).all(|pair| pair[1] - pair[0] == 10), "{checks:?}");
+            assert!(checks.last() >= Some(&3590), "{checks:?}");
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Admission control for the DNS server.
+//!
+//! Clients in this host's overlay subnets are always served. [`LocalNetworks`] decides which other clients
+//! are local and may send queries too. [`Quota`] limits the concurrent queries or connections.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use overlay_types::Subnet;
+use tokio::time::{Instant, sleep_until};
+use tracing::debug;
+
+use crate::host::kernel::netlink::Netlink;
+use crate::host::system::mutex::lock;
+
+/// The minimum time between two scans of the host's interfaces, however many unknown clients send queries.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the result of a scan is valid.
+const MAX_AGE: Duration = Duration::from_secs(60);
+
+/// A cache of the host's own addresses and the networks of its container bridges. They are admitted because
+/// dockerd's `--dns` applies to all Docker networks, including those outside the overlay.
+#[derive(Debug, Default)]
+pub(super) struct LocalNetworks {
+    /// The start time of the last scan, and the networks that it found.
+    cache: Mutex<Option<(Instant, Vec<Subnet>)>>,
+    refresh_lock: tokio::sync::Mutex<()>,
+}
+
+impl LocalNetworks {
+    /// Returns whether the cache is still valid and contains the address.
+    pub(super) fn contains_cached(&self, address: IpAddr) -> bool {
+        let known = lock(&self.cache);
+        let recent = known.as_ref().filter(|(read, _)| read.elapsed() < MAX_AGE);
+        recent.is_some_and(|(_, networks)| networks.iter().any(|network| network.contains(address)))
+    }
+
+    /// Returns whether the address is local. A cache miss triggers a new scan, because a container may send a
+    /// query right after its bridge was created.
+    pub(super) async fn contains(&self, address: IpAddr) -> bool {
+        let asked = Instant::now();
+        let _reading = self.refresh_lock.lock().await;
+        let last = lock(&self.cache).as_ref().map(|(read, _)| *read);
+        if !self.contains_cached(address) && last.is_none_or(|read| read < asked) {
+            sleep_until(last.map_or(asked, |read| read + MIN_REFRESH_INTERVAL)).await;
+            let read = Instant::now();
+            let networks = async { Netlink::open()?.local_networks().await }.await;
+            let networks = networks.inspect_err(|error| {
+                debug!(
+                    "cannot list the local networks, so only overlay addresses may send DNS queries: {error}"
+                )
+            });
+            *lock(&self.cache) = Some((read, networks.unwrap_or_default()));
+        }
+        self.contains_cached(address)
+    }
+}
+
+/// Limits concurrent operations, in total and per client, so that one client cannot starve the others.
+#[derive(Debug)]
+pub(super) struct Quota {
+    total: usize,
+    per_client: usize,
+    used: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+}
+
+/// One unit of a [`Quota`]. Dropping it releases the unit.
+#[derive(Debug)]
+pub(super) struct Permit {
+    client: IpAddr,
+    used: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+}
+
+impl Quota {
+    pub(super) fn new(total: usize, per_client: usize) -> Self {
+        Self { total, per_client, used: Arc::default() }
+    }
+
+    pub(super) fn try_acquire(&self, client: IpAddr) -> Option<Permit> {
+        let mut used = lock(&self.used);
+        if used.values().sum::<usize>() >= self.total
+            || used.get(&client).is_some_and(|n| *n >= self.per_client)
+        {
+            return None;
+        }
+        *used.entry(client).or_default() += 1;
+        Some(Permit { client, used: Arc::clone(&self.used) })
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let mut used = lock(&self.used);
+        if let Some(count @ 2..) = used.remove(&self.client) {
+            used.insert(self.client, count - 1);
+        }
+    }
+}

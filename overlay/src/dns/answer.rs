@@ -1,0 +1,157 @@
+//! Decides whether the DNS server answers a query from the [`Table`] of containers, or forwards it upstream
+//! to the host's name servers. This module performs no I/O.
+//!
+//! The zone is `weft.internal`. Weft's search domain, `weft-short.internal`, comes first in the `resolv.conf`
+//! that Weft provides for containers.
+//!
+//! | name | in the table | not in it |
+//! |---|---|---|
+//! | in the zone | its addresses | NXDOMAIN |
+//! | a single label, or a Compose service such as `db.shop` | its addresses | forwarded |
+//! | in Weft's search domain: a service, or a container in the client's network on this host | its addresses | NXDOMAIN |
+//! | any other, such as a container called `example.com` | forwarded; its addresses if the upstream reply is NXDOMAIN | forwarded |
+//! | a reverse lookup | the container's name | forwarded |
+//!
+//! A name that exists stays in the table even while it has no address. Containers outside the overlay get
+//! local answers only for the zone and for reverse lookups.
+//!
+//! A name without records of the requested type gets an empty answer (NODATA), because musl would discard the
+//! A records after an NXDOMAIN for AAAA. An empty non-terminal in the zone also gets NODATA (RFC 8020).
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_api::dns::{SEARCH_DOMAIN, ZONE};
+use simple_dns::{RCODE, TYPE};
+
+use super::message::{Query, code};
+use super::strip_domain;
+use super::table::{Claim, Table};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Decision {
+    Reply(Vec<u8>),
+    Forward(Fallback),
+}
+
+/// The replies to send if a forwarded query gets no useful upstream reply.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Fallback {
+    /// The reply that replaces an upstream NXDOMAIN.
+    if_nxdomain: Option<Vec<u8>>,
+    /// The reply to send if all upstream servers fail or time out.
+    if_failed: Vec<u8>,
+    /// Whether the name is a container's name followed by a search domain. The client is then probably
+    /// working through its search list, and will query the container's name later.
+    pub is_search: bool,
+    /// Whether systemd-resolved would try LLMNR and wait for seconds. It does so for address queries of
+    /// single-label names, and for reverse lookups in this host's subnet.
+    pub triggers_llmnr: bool,
+}
+
+impl Fallback {
+    /// Returns the reply for the client, given the upstream reply, if there was one.
+    pub fn choose(self, forwarded: Option<Vec<u8>>) -> Vec<u8> {
+        match (forwarded, self.if_nxdomain) {
+            (None, _) => self.if_failed,
+            (Some(reply), Some(ours)) if code(&reply) == RCODE::NameError => ours,
+            (Some(reply), _) => reply,
+        }
+    }
+}
+
+/// Decides how to handle a query from `client`. `search` lists the host's search domains, which its
+/// containers inherit.
+pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -> Decision {
+    let fallback = |code| Fallback {
+        if_nxdomain: None,
+        if_failed: query.reply_with_code(code),
+        is_search: false,
+        triggers_llmnr: false,
+    };
+    let name = query.name.as_str();
+    let in_zone = strip_domain(name, ZONE);
+    if name == ZONE || name == SEARCH_DOMAIN || in_zone.is_some() && !query.is_internet() {
+        return Decision::Reply(query.reply_with_code(RCODE::NoError));
+    }
+    if !query.is_internet() {
+        return Decision::Forward(fallback(RCODE::ServerFailure));
+    }
+    if let Some(container) = query.reversed_address().and_then(|address| table.name_of(address)) {
+        return Decision::Reply(query.reply_with_name(&format!("{container}.{ZONE}")));
+    }
+    let short = |name| table.lookup_short(name, client);
+    if let Some(name) = strip_domain(name, SEARCH_DOMAIN) {
+        // For names other than services, external DNS takes precedence, so NXDOMAIN lets the client continue
+        // its search. Without further search domains, a single label would only come back here, so answer it
+        // now.
+        let found = short(name).filter(|found| found.is_service || search.is_empty() && !name.contains('.'));
+        let unknown = || query.reply_with_code(RCODE::NameError);
+        return Decision::Reply(
+            found.map_or_else(unknown, |found| query.reply_with_addresses(&found.addresses)),
+        );
+    }
+    let is_single_label = !name.contains('.');
+    if let Some(found) = in_zone.map_or_else(|| short(name), |name| table.lookup(name, client)) {
+        let reply = query.reply_with_addresses(&found.addresses);
+        if in_zone.is_some() || is_single_label || found.is_service {
+            return Decision::Reply(reply);
+        }
+        return Decision::Forward(Fallback { if_nxdomain: Some(reply), ..fallback(RCODE::ServerFailure) });
+    }
+    let absent = if table.is_complete() { RCODE::NameError } else { RCODE::ServerFailure };
+    if let Some(name) = in_zone {
+        let code = if table.has_subdomains(name) { RCODE::NoError } else { absent };
+        return Decision::Reply(query.reply_with_code(code));
+    }
+    // Clients try `db.corp.example` before `db`, and musl gives up at the first failure.
+    if search.iter().filter_map(|domain| strip_domain(name, domain)).any(|name| short(name).is_some()) {
+        return Decision::Forward(Fallback { is_search: true, ..fallback(RCODE::NameError) });
+    }
+    // systemd-resolved reports a failure for a single-label name, where other servers would answer NXDOMAIN.
+    let triggers_llmnr = is_single_label && (query.wants(TYPE::A) || query.wants(TYPE::AAAA))
+        || query.reversed_address().is_some_and(|address| table.is_own(address));
+    Decision::Forward(Fallback {
+        triggers_llmnr,
+        ..fallback(if triggers_llmnr { absent } else { RCODE::ServerFailure })
+    })
+}
+
+/// Resolves a container's name as `client` would see it. Returns `None` for an external name.
+pub(crate) fn addresses(name: &str, client: IpAddr, table: &Table) -> Option<Vec<IpAddr>> {
+    let found = strip_domain(name, ZONE)
+        .map_or_else(|| table.lookup_short(name, client), |name| table.lookup(name, client));
+    Some(found?.addresses)
+}
+
+/// Answers a liveness check, in which another host asks whether a local container still has its address.
+pub(super) fn answer_liveness_check(query: &Query, table: &Table) -> Vec<u8> {
+    match strip_domain(&query.name, ZONE).map(|id| table.own_addresses(id)) {
+        Some(Some(addresses)) => query.reply_with_addresses(&addresses),
+        Some(None) => query.reply_with_code(RCODE::ServerFailure),
+        None => query.reply_with_code(RCODE::Refused),
+    }
+}
+
+/// Returns the remote containers whose addresses may appear in the answer, and so need a liveness check.
+pub(super) fn claims<'a>(query: &Query, client: IpAddr, table: &'a Table) -> Vec<&'a Arc<Claim>> {
+    let name = [ZONE, SEARCH_DOMAIN].into_iter().find_map(|domain| strip_domain(&query.name, domain));
+    table.claims(name.unwrap_or(&query.name), client)
+}
+
+/// Returns whether the query should wait for an update of the container list. A new container can send
+/// queries before it is listed, and its Compose project determines what a name such as `db` resolves to.
+pub(crate) fn should_wait_for_list(query: &Query, client: IpAddr, table: &Table) -> bool {
+    if let Some(name) = strip_domain(&query.name, SEARCH_DOMAIN) {
+        // Any single label may be one of the container's link aliases.
+        return !name.contains('.') && table.is_unknown(client)
+            || !table.is_own(client) && table.depends_on_unknown_client(name, client);
+    }
+    if table.is_in_network(&query.name) && table.is_unknown(client) {
+        return true;
+    }
+    let in_zone = strip_domain(&query.name, ZONE);
+    let name = in_zone.unwrap_or(&query.name);
+    let matters = if table.is_own(client) { !name.contains('.') } else { in_zone.is_none() };
+    matters && table.depends_on_unknown_client(name, client)
+}

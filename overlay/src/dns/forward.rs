@@ -1,0 +1,172 @@
+//! Forwards DNS queries to the upstream servers (the host's name servers), and returns their replies
+//! unchanged. Nothing is cached.
+//!
+//! Each query uses its own socket and a random ID, so replies are hard to spoof. Identical queries that
+//! arrive while one is in flight share its reply. This also breaks forwarding loops: a query that an upstream
+//! server sends back waits for itself until it times out.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use overlay_types::Family;
+use simple_dns::RCODE;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+use super::message::{Query, Transport, code};
+use crate::host::system::mutex::lock;
+use crate::problem::log_warn;
+
+/// The total timeout across all upstream servers. Docker's embedded DNS server waits 4 s for overlayd, and
+/// glibc and musl wait 5 s.
+const DEADLINE: Duration = Duration::from_millis(3500);
+/// How long to wait for one server before also querying the next.
+const HEAD_START: Duration = Duration::from_millis(1500);
+/// The head start of a server that did not respond last time. It keeps its place in the order, because it may
+/// be the only server that knows a VPN's names.
+const SHORT_HEAD_START: Duration = Duration::from_millis(200);
+/// The number of consecutive timeouts that indicates an outage. Two could be just the A and AAAA queries for
+/// one name whose authoritative servers are at fault.
+const OUTAGE_TIMEOUTS: u32 = 3;
+const ID_BYTES: usize = 2;
+
+/// A query's transport and its bytes without the ID. Identical queries have the same key.
+type QueryKey = (Transport, Vec<u8>);
+
+#[derive(Debug, Default)]
+pub(super) struct Forwarder(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// The queries in flight. Each channel is closed when its query finishes, with or without a reply.
+    pending: BTreeMap<QueryKey, watch::Receiver<Option<Vec<u8>>>>,
+    unresponsive: BTreeSet<SocketAddr>,
+    /// How many queries have timed out since the last reply of any server.
+    timeouts: u32,
+}
+
+/// Removes a query from the pending queries when dropped, so that a cancelled task cleans up too.
+struct PendingGuard<'a>(&'a Forwarder, QueryKey);
+
+impl Drop for PendingGuard<'_> {
+    fn drop(&mut self) {
+        self.0.state().pending.remove(&self.1);
+    }
+}
+
+impl Forwarder {
+    /// Forwards the query, and returns the first reply that is not a server failure.
+    pub(super) async fn forward(&self, query: &Query, servers: &[SocketAddr]) -> Option<Vec<u8>> {
+        let (id, rest) = query.bytes().split_at(ID_BYTES);
+        let question = (query.transport, rest.to_vec());
+        let (sender, receiver) = watch::channel(None);
+        let mut shared =
+            self.state().pending.entry(question.clone()).or_insert_with(|| receiver.clone()).clone();
+        if shared.same_channel(&receiver) {
+            let _pending = PendingGuard(self, question);
+            let outcome = timeout(DEADLINE, self.query_in_order(query, servers)).await;
+            if outcome.is_err() {
+                self.count_timeout(servers);
+            }
+            sender.send_replace(outcome.ok().flatten());
+        } else {
+            let _ = shared.changed().await;
+        }
+        let mut reply = shared.borrow().clone()?;
+        reply[..ID_BYTES].copy_from_slice(id);
+        Some(reply)
+    }
+
+    /// Returns whether all upstream servers appear to be unreachable.
+    pub(super) fn is_outage(&self) -> bool {
+        self.state().timeouts >= OUTAGE_TIMEOUTS
+    }
+
+    fn count_timeout(&self, servers: &[SocketAddr]) {
+        let mut state = self.state();
+        state.timeouts = state.timeouts.saturating_add(1);
+        drop(state);
+        if self.is_outage() {
+            log_warn(&format!(
+                "containers cannot resolve external names, because the name servers {servers:?} do not answer: fix /etc/resolv.conf or -dns-upstream"
+            ));
+        }
+    }
+
+    async fn query_in_order(&self, query: &Query, servers: &[SocketAddr]) -> Option<Vec<u8>> {
+        self.state().unresponsive.retain(|server| servers.contains(server));
+        let (mut left, mut asked) = (servers.iter().copied(), FuturesUnordered::new());
+        loop {
+            let next = left.next();
+            asked.extend(next.map(|server| async move { (server, query_upstream(server, query).await) }));
+            let is_silent = next.is_some_and(|server| self.state().unresponsive.contains(&server));
+            let head_start = if is_silent { SHORT_HEAD_START } else { HEAD_START };
+            tokio::select! {
+                outcome = asked.next() => {
+                    let (server, outcome) = outcome?;
+                    self.state().unresponsive.remove(&server);
+                    if outcome.is_ok() {
+                        self.state().timeouts = 0;
+                    }
+                    match outcome {
+                        Ok(reply) if !is_failure(&reply) => return Some(reply),
+                        Ok(reply) => debug!("the name server {server} answers {:?}", code(&reply)),
+                        Err(error) => debug!("cannot query the name server {server}: {error}"),
+                    }
+                }
+                () = sleep(head_start), if next.is_some() => self.state().unresponsive.extend(next),
+            }
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.0)
+    }
+}
+
+/// Returns whether the reply has a response code after which libc would try the next name server.
+fn is_failure(reply: &[u8]) -> bool {
+    matches!(code(reply), RCODE::ServerFailure | RCODE::NotImplemented | RCODE::Refused)
+}
+
+/// Queries one server over the client's transport, so that a truncated reply makes the client retry over TCP.
+async fn query_upstream(server: SocketAddr, query: &Query) -> io::Result<Vec<u8>> {
+    let id: u16 = rand::random();
+    let message = [&id.to_be_bytes()[..], &query.bytes()[ID_BYTES..]].concat();
+    if query.transport == Transport::Tcp {
+        let mut stream = TcpStream::connect(server).await?;
+        write_message(&mut stream, &message).await?;
+        let reply = Some(read_message(&mut stream).await?).filter(|reply| query.is_answered_by(reply, id));
+        return reply.ok_or_else(|| io::Error::other("the reply does not match the query"));
+    }
+    let socket = UdpSocket::bind((Family::of(server.ip()).unspecified(), 0)).await?;
+    socket.connect(server).await?;
+    socket.send(&message).await?;
+    let mut reply = vec![0; u16::MAX.into()];
+    loop {
+        let length = socket.recv(&mut reply).await?;
+        if query.is_answered_by(&reply[..length], id) {
+            return Ok(reply[..length].to_vec());
+        }
+    }
+}
+
+/// Reads one length-prefixed DNS message from a TCP stream.
+pub(super) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let mut message = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut message).await?;
+    Ok(message)
+}
+
+pub(super) async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
+    let length = u16::try_from(message.len()).map_err(io::Error::other)?;
+    stream.write_all(&[&length.to_be_bytes()[..], message].concat()).await
+}

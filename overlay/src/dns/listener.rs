@@ -1,0 +1,176 @@
+//! Opens the DNS server's sockets and puts them into systemd's file descriptor store, so that queries queue
+//! up in them while overlayd restarts.
+
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use overlay_api::wire::problem::Code;
+use socket2::{Domain, Socket, Type};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tracing::info;
+
+use super::message::Transport;
+use super::port_holder;
+use super::server::Server;
+use crate::host::system::service_manager;
+use crate::problem::Problems;
+
+const BACKLOG: i32 = 128;
+
+/// The kind of overlayd process that serves DNS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    Daemon,
+    /// The fallback DNS server (`-dns-only`), which runs while the daemon is stopped. It suggests no fix if
+    /// the port is in use, because systemd holds the sockets of a killed daemon for its next start.
+    Fallback,
+}
+
+/// Manages the UDP or the TCP socket, and the task that serves it.
+#[derive(Debug)]
+pub(super) struct Listener {
+    transport: Transport,
+    role: Role,
+    /// The socket inherited from the previous overlayd process.
+    inherited: Option<Socket>,
+    /// Whether systemd's file descriptor store may hold a socket for this transport.
+    is_in_fd_store: bool,
+    address: Option<SocketAddr>,
+    task: JoinSet<()>,
+    /// The error of the last attempt to listen.
+    failure: Option<io::ErrorKind>,
+    problems: Problems,
+}
+
+impl Listener {
+    /// Creates a listener. If `files`, the descriptors passed by systemd, include its socket, takes that
+    /// socket.
+    pub(super) fn new(transport: Transport, role: Role, files: &mut Vec<(OwnedFd, String)>) -> Self {
+        let ours = files.extract_if(.., |(_, name)| name == fd_name(transport));
+        let inherited = ours.map(|(file, _)| Socket::from(file)).last();
+        let is_in_fd_store = inherited.is_some();
+        Self {
+            transport,
+            role,
+            inherited,
+            is_in_fd_store,
+            address: None,
+            task: JoinSet::new(),
+            failure: None,
+            problems: Problems::new(Code::NamesServer),
+        }
+    }
+
+    /// Stops serving and releases the port.
+    pub(super) fn close(&mut self) {
+        (self.inherited, self.address, self.failure, self.task) = (None, None, None, JoinSet::new());
+        self.problems.set(None);
+        if std::mem::take(&mut self.is_in_fd_store) {
+            service_manager::remove_stored_fds(fd_name(self.transport));
+        }
+    }
+
+    /// Makes `server` listen at `address` instead of any previous address. Call this periodically: a failure
+    /// is reported as a problem until a later call succeeds.
+    pub(super) fn listen(&mut self, address: SocketAddr, server: &Arc<Server>) {
+        let is_there = |socket: &Socket| socket.local_addr().is_ok_and(|at| at.as_socket() == Some(address));
+        let inherited = self.inherited.take().filter(is_there);
+        if self.address != Some(address) && inherited.is_none() {
+            self.close();
+        }
+        self.address = Some(address);
+        if !self.task.is_empty() {
+            return;
+        }
+        let protocol = protocol(self.transport);
+        match inherited.map_or_else(|| self.bind(address), Ok).and_then(|socket| self.serve(socket, server)) {
+            Ok(()) => {
+                info!("answering DNS queries at {address} ({protocol})");
+                self.failure = None;
+                self.problems.set(None);
+            }
+            Err(error) => {
+                if self.failure.replace(error.kind()) != Some(error.kind()) {
+                    self.problems.set([self.explain(address, &error)]);
+                }
+            }
+        }
+    }
+
+    fn bind(&mut self, address: SocketAddr) -> io::Result<Socket> {
+        let is_tcp = self.transport == Transport::Tcp;
+        let socket =
+            Socket::new(Domain::for_address(address), if is_tcp { Type::STREAM } else { Type::DGRAM }, None)?;
+        // The container runtime may create the bridge with this address later.
+        match address {
+            SocketAddr::V4(_) => socket.set_freebind_v4(true)?,
+            SocketAddr::V6(_) => socket.set_freebind_v6(true)?,
+        }
+        // With UDP, `SO_REUSEADDR` would silently steal queries from a process that listens on all addresses.
+        socket.set_reuse_address(is_tcp)?;
+        socket.bind(&address.into())?;
+        if is_tcp {
+            socket.listen(BACKLOG)?;
+        }
+        service_manager::store_fds(fd_name(self.transport), &[socket.as_fd()]);
+        self.is_in_fd_store = true;
+        Ok(socket)
+    }
+
+    fn serve(&mut self, socket: Socket, server: &Arc<Server>) -> io::Result<()> {
+        let server = Arc::clone(server);
+        match self.transport {
+            Transport::Udp => self.task.spawn(server.serve_udp(socket)?.boxed()),
+            Transport::Tcp => {
+                socket.set_nonblocking(true)?;
+                self.task.spawn(server.serve_tcp(TcpListener::from_std(socket.into())?).boxed())
+            }
+        };
+        Ok(())
+    }
+
+    fn explain(&self, address: SocketAddr, error: &io::Error) -> String {
+        let why = match error.kind() {
+            io::ErrorKind::AddrInUse => {
+                let fix = ": make it listen on other addresses only (for dnsmasq: `bind-interfaces` with `listen-address`), or stop it";
+                let fix = if self.role == Role::Daemon { fix } else { "" };
+                format!("{} has that port{fix}", port_holder::find(address, self.transport))
+            }
+            io::ErrorKind::PermissionDenied => {
+                "overlayd may not open that port: give it CAP_NET_BIND_SERVICE".to_owned()
+            }
+            _ => error.to_string(),
+        };
+        format!(
+            "containers get no DNS answers from overlayd at {address} ({}), because {why}",
+            protocol(self.transport)
+        )
+    }
+}
+
+/// Tells systemd, if present, to close the stored DNS sockets. After a failure the daemon may keep failing to
+/// start, and the fallback server (`-dns-only`) needs the port in the meantime.
+pub fn free_port() {
+    for transport in [Transport::Udp, Transport::Tcp] {
+        service_manager::remove_stored_fds(fd_name(transport));
+    }
+}
+
+/// Returns the socket's name in systemd's file descriptor store.
+fn fd_name(transport: Transport) -> &'static str {
+    match transport {
+        Transport::Udp => "weft-dns-udp",
+        Transport::Tcp => "weft-dns-tcp",
+    }
+}
+
+fn protocol(transport: Transport) -> &'static str {
+    match transport {
+        Transport::Udp => "UDP",
+        Transport::Tcp => "TCP",
+    }
+}

@@ -1,0 +1,50 @@
+//! DNS-based service discovery for containers.
+//!
+//! overlayd publishes this host's containers in the store, watches the records of all hosts, and answers DNS
+//! queries from memory. `docs/dev/dns.md` explains the design. The formats are in
+//! [`overlay_api::containers`] and [`overlay_api::names`].
+//!
+//! | module | purpose | free of I/O |
+//! |---|---|---|
+//! | [`table`] | maps names to addresses, and addresses to names | yes |
+//! | `private` | maps names to addresses in networks outside the overlay | yes |
+//! | [`message`] | parses queries and encodes replies | yes |
+//! | [`answer`] | decides whether a query is answered locally or forwarded | yes |
+//! | `searches` | stops the name of a stopped service from resolving through a search domain | yes |
+//! | `service` | starts the other parts, and polls the host's files | |
+//! | `store` | publishes this host's records and watches the records of all hosts | |
+//! | `checker` | asks other hosts whether their containers are alive | |
+//! | `listener`, `port_holder` | opens the sockets; identifies a process that occupies the port | |
+//! | `server`, `admission`, `forward` | serves queries; controls access; queries the upstream servers | |
+//! | `saved` | saves the table on disk, for a start while the store is unreachable | |
+
+mod admission;
+pub(crate) mod answer;
+mod checker;
+mod forward;
+mod listener;
+pub(crate) mod message;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod model;
+mod port_holder;
+mod private;
+mod saved;
+mod searches;
+mod server;
+mod service;
+mod store;
+pub(crate) mod table;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests;
+
+pub(crate) use self::listener::Role;
+pub use self::listener::free_port;
+pub(crate) use self::service::{DnsService, LocalList};
+pub use self::store::{Publisher, follow};
+
+/// Returns `name` without the suffix `.domain`, or `None` if `name` is not a subdomain of `domain`.
+fn strip_domain<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
+    name.strip_suffix(domain)?.strip_suffix('.')
+}

@@ -1,0 +1,240 @@
+//! A seeded simulation test of DNS answers, in which containers, runtimes, hosts and the store start and stop
+//! in random order.
+//!
+//! Several Compose projects have services with the same names, and their containers swap addresses. The test
+//! checks that a service name never resolves to another project's container and is never forwarded upstream.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use overlay_api::containers::{Container, List, Name, Runtime, Text};
+use overlay_api::dns::records::{self, Records};
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use simple_dns::TYPE;
+
+use super::answer::answer_liveness_check;
+use super::table::{Table, Verdict};
+use super::tests::{container, format_reply, lease, query, replica, resolve_a};
+
+const HOSTS: [u8; 3] = [1, 2, 3];
+const PROJECTS: [&str; 2] = ["shop", "blog"];
+const SERVICES: [&str; 2] = ["db", "web"];
+
+/// A Compose project and one of its services.
+type Service = (&'static str, &'static str);
+
+#[derive(Default)]
+struct Host {
+    /// Whether each container is running.
+    containers: BTreeMap<Service, bool>,
+    /// The services that were published in the store as running. A project without any counts as removed.
+    published: BTreeSet<Service>,
+    /// `None` while the host is off.
+    table: Option<Table>,
+    has_docker: bool,
+    /// How many times the containers' addresses have been rotated.
+    rotations: usize,
+    saved: Records,
+    /// The services that this host has seen in the store, and whose projects have had a container ever since.
+    known_services: BTreeSet<Service>,
+}
+
+#[derive(Default)]
+struct Cluster {
+    hosts: BTreeMap<u8, Host>,
+    store: Records,
+    has_store: bool,
+    backup: Records,
+}
+
+fn name((project, service): Service) -> Name {
+    format!("{service}.{project}").parse().unwrap()
+}
+
+impl Host {
+    fn address(&self, number: u8, (project, service): Service) -> String {
+        let place = |all: [&str; 2], one| all.iter().position(|it| *it == one).unwrap();
+        let own = 2 * place(PROJECTS, project) + place(SERVICES, service);
+        format!("10.1.{number}.{}", 10 + (own + self.rotations) % 4)
+    }
+
+    fn list(&self, number: u8) -> List {
+        if !self.has_docker {
+            return List::default();
+        }
+        let running = self.containers.iter().filter(|(_, runs)| **runs).map(|(service, _)| Container {
+            asks_overlayd: number != 3,
+            network_of: None,
+            id: Text::lossy(&format!("{}{}{number}", service.0, service.1)),
+            ..replica(service.0, service.1, 1, &self.address(number, *service))
+        });
+        let unrelated = SERVICES
+            .map(|name| Container { is_temporary: true, ..container(name, &[&format!("10.1.{number}.9")]) });
+        let list = List::new(running.chain(unrelated).collect(), Vec::new());
+        List {
+            answered: [Runtime::Docker].into(),
+            ..list.with_services(self.containers.keys().copied().map(name))
+        }
+    }
+}
+
+impl Cluster {
+    fn step(&mut self, random: &mut StdRng) {
+        let number = HOSTS[random.random_range(..HOSTS.len())];
+        let service = (PROJECTS[random.random_range(..2usize)], SERVICES[random.random_range(..2usize)]);
+        let host = self.hosts.entry(number).or_default();
+        match random.random_range(..19u8) {
+            0..3 if host.has_docker => drop(host.containers.insert(service, true)),
+            3 if host.has_docker => drop(host.containers.entry(service).and_modify(|runs| *runs = false)),
+            4 if host.has_docker => drop((host.containers.remove(&service), host.published.remove(&service))),
+            5 => {
+                (host.table, host.has_docker) = (None, false);
+                host.containers.values_mut().for_each(|runs| *runs &= random.random_bool(0.7));
+            }
+            6 | 7 if host.table.is_none() => {
+                let table = host.table.insert(Table::default());
+                table.set_peers(HOSTS.map(|host| lease(host).subnet).into());
+                table.restore_as_stale(host.saved.clone());
+            }
+            8 | 9 => host.has_docker = host.table.is_some(),
+            10 => self.has_store = random.random_bool(0.7),
+            11 if self.has_store && host.table.is_none() => {
+                for key in records::published_by(&lease(number), &self.store).keys() {
+                    self.store.remove(key);
+                }
+            }
+            12 => host.rotations += 1,
+            13 => self.backup = self.store.clone(),
+            // Roll the leased records back. This is harsher than a real restore, which omits them.
+            14 => {
+                self.store.retain(|key, _| records::is_persistent(key));
+                self.store
+                    .extend(self.backup.clone().into_iter().filter(|it| !records::is_persistent(&it.0)));
+            }
+            15.. if self.has_store => self.sync_with_store(number),
+            _ => {}
+        }
+        let projects: BTreeSet<&str> =
+            self.hosts.values().flat_map(|host| &host.published).map(|it| it.0).collect();
+        for (number, host) in &mut self.hosts {
+            host.known_services.retain(|(project, _)| projects.contains(project));
+            let list = host.list(*number);
+            if let Some(table) = &mut host.table {
+                table.set_local(&[lease(*number).subnet], &list.containers);
+                table.set_present(&list);
+            }
+        }
+    }
+
+    /// Makes a host read all records and publish its own.
+    fn sync_with_store(&mut self, number: u8) {
+        let host = self.hosts.get_mut(&number).unwrap();
+        let (list, lease) = (host.list(number), lease(number));
+        let Some(table) = &mut host.table else { return };
+        table.set_peers(HOSTS.map(|host| super::tests::lease(host).subnet).into());
+        table.set_records(&self.store);
+        let stored = records::published_by(&lease, &self.store);
+        let mut changes = records::changes(&stored, &records::for_host(&lease, "web", Some(&list)));
+        changes.extend(table.change_of_services(&lease, "web", &list).map(|(change, _)| change));
+        for (key, value) in changes {
+            self.store.remove(&key);
+            self.store.extend(value.map(|value| (key, value)));
+        }
+        table.set_records(&self.store);
+        host.saved = self.store.clone();
+        host.published
+            .extend(host.containers.iter().filter(|(_, runs)| **runs && host.has_docker).map(|it| it.0));
+        let published = records::hosts(&self.store).into_iter().filter_map(|host| host.list);
+        for compose in published.flat_map(|list| list.containers).filter_map(|it| it.compose) {
+            let project = PROJECTS.into_iter().find(|it| *it == compose.project.as_str()).unwrap();
+            host.known_services.extend(
+                SERVICES.into_iter().find(|it| *it == compose.service.as_str()).map(|it| (project, it)),
+            );
+        }
+    }
+
+    /// Simulates the liveness checks that a host runs for the containers to which `name` may resolve.
+    fn check(&mut self, number: u8, name: &str, client: &str) {
+        let table = self.hosts[&number].table.as_ref().unwrap();
+        let claims: Vec<_> =
+            table.claims(name, client.parse().unwrap()).into_iter().map(Arc::clone).collect();
+        for claim in claims {
+            let other = self.hosts.iter().find(|(number, _)| lease(**number).subnet == claim.host);
+            let question =
+                query(&format!("{}.weft.internal", claim.key.rsplit('/').next().unwrap()), TYPE::A);
+            let reply =
+                other.and_then(|it| it.1.table.as_ref()).map(|it| answer_liveness_check(&question, it));
+            let verdict = match reply.as_deref().map(format_reply) {
+                Some(reply) if reply == claim.address.to_string() => Verdict::Confirmed,
+                Some(_) => Verdict::Denied,
+                None => Verdict::Unknown,
+            };
+            let table = self.hosts.get_mut(&number).unwrap().table.as_mut().unwrap();
+            table.set_answering(claim.host, reply.is_some());
+            table.set_verdict(&claim, Some(verdict));
+        }
+    }
+
+    /// Returns the queries to test, as (host, client address, service). Each running container queries every
+    /// service of its project that its host knows.
+    fn queries(&self) -> Vec<(u8, String, Service)> {
+        let mut all = Vec::new();
+        for (number, host) in self.hosts.iter().filter(|(_, host)| host.has_docker) {
+            for (client, _) in host.containers.iter().filter(|(_, runs)| **runs) {
+                let known = host.known_services.iter().filter(|service| service.0 == client.0);
+                all.extend(known.map(|service| (*number, host.address(*number, *client), *service)));
+            }
+        }
+        all
+    }
+
+    /// Runs all queries and checks the answers. Returns how many answers had no address.
+    fn run_queries(&mut self) -> anyhow::Result<usize> {
+        let mut without_address = 0;
+        for (number, client, service @ (project, word)) in self.queries() {
+            // A stale address is harmless if its host is powered off.
+            let is_harmless = |cluster: &Self, address: &str| {
+                cluster.hosts.iter().any(|(number, host)| match host.table {
+                    Some(_) => address == host.address(*number, service),
+                    None => address.starts_with(&format!("10.1.{number}.1")),
+                })
+            };
+            for asked in [word.to_owned(), format!("{word}.{project}"), format!("1.{word}.{project}")] {
+                self.check(number, &asked, &client);
+                let answer = resolve_a(self.hosts[&number].table.as_ref().unwrap(), &client, &asked);
+                without_address += usize::from(answer == "NoError");
+                if answer != "NoError" && !answer.split(' ').all(|address| is_harmless(self, address)) {
+                    anyhow::bail!("on host {number}, {asked} leads {client} of {project} to {answer}");
+                }
+            }
+        }
+        Ok(without_address)
+    }
+}
+
+#[test]
+fn service_never_resolves_to_another_project_or_upstream() {
+    let mut without_address = 0;
+    for seed in 0..20 {
+        let (mut random, mut cluster) = (StdRng::seed_from_u64(seed), Cluster::default());
+        for step in 0..300 {
+            cluster.step(&mut random);
+            without_address +=
+                cluster.run_queries().unwrap_or_else(|wrong| panic!("seed {seed}, step {step}: {wrong}"));
+        }
+
+        // Removed projects must leave no records behind.
+        for number in [HOSTS, HOSTS, HOSTS].concat() {
+            let table = Some(Table::default());
+            cluster.hosts.insert(number, Host { table, has_docker: true, ..Host::default() });
+            cluster.sync_with_store(number);
+        }
+        assert!(
+            !cluster.store.keys().any(|key| records::is_persistent(key)),
+            "seed {seed}: {:?}",
+            cluster.store
+        );
+    }
+    assert!(without_address > 1000, "only {without_address} queries were for a service that was down");
+}

@@ -1,0 +1,131 @@
+//! Caches the other hosts' DNS records in a file, so that their containers can be resolved when overlayd
+//! starts while the store is unreachable.
+
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use overlay_api::dns::records::Records;
+use overlay_api::wire::problem::Code;
+use overlay_types::Subnet;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use super::table::Table;
+use crate::host::system::file;
+use crate::problem::Problems;
+
+/// The minimum time between two writes.
+const MIN_WRITE_INTERVAL: Duration = Duration::from_secs(1);
+/// Each multiple of this file size delays the next write by another interval, so that a busy cluster does not
+/// wear out disks.
+const BYTES_PER_INTERVAL: usize = 32 << 10;
+
+/// The content of the file. It is generic so that it can be written from borrowed data.
+#[derive(Serialize, Deserialize)]
+struct Saved<P, R> {
+    peers: P,
+    records: R,
+    /// Stale records: the last known containers of hosts that have no records in the store now.
+    #[serde(rename = "lapsed")]
+    stale: Option<R>,
+    /// The hosts that have ever answered a liveness check. Only these can be marked as unresponsive.
+    #[serde(default)]
+    answered: BTreeSet<Subnet>,
+}
+
+fn read(path: &Path) -> io::Result<Saved<BTreeSet<Subnet>, Records>> {
+    Ok(serde_json::from_str(&file::read(path, true)?)?)
+}
+
+fn add_answered(table: &mut Table, hosts: BTreeSet<Subnet>) {
+    for host in hosts {
+        table.set_answering(host, table.is_answering(host).unwrap_or(true));
+    }
+}
+
+/// Loads the file after a reboot. The container records count as stale, so an address is served only if its
+/// host confirms it. Errors are ignored here, because [`restore`] reports them.
+pub(super) fn restore_as_stale(path: &Path, table: &watch::Sender<Table>) {
+    if let Ok(Saved { peers, records, stale, answered }) = read(path) {
+        table.send_modify(|table| {
+            table.set_peers(peers);
+            table.restore_as_stale(records);
+            table.add_stale(stale.unwrap_or_default());
+            add_answered(table, answered);
+        });
+    }
+}
+
+/// Fills the table from the file, unless the store has answered by now.
+pub(super) fn restore(path: &Path, table: &watch::Sender<Table>) {
+    match read(path) {
+        Ok(Saved { peers, records, stale, answered }) => table.send_modify(|table| {
+            if !table.is_complete() {
+                info!("answering with the names in {} until the store answers", path.display());
+                table.set_peers(peers);
+                table.set_records(&records);
+                table.add_stale(stale.unwrap_or_default());
+                add_answered(table, answered);
+            }
+        }),
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Err(error) => {
+            warn!("other hosts' names are unknown until the store answers: {}: {error}", path.display());
+        }
+    }
+}
+
+/// Writes the file after changes of the table, and when it is dropped.
+#[derive(Debug)]
+pub(super) struct Saver {
+    path: PathBuf,
+    table: watch::Receiver<Table>,
+    /// The version of the table that was last saved.
+    version: u64,
+    problems: Problems,
+}
+
+impl Saver {
+    pub(super) fn new(path: PathBuf, table: watch::Receiver<Table>) -> Self {
+        let version = table.borrow().version();
+        Self { path, table, version, problems: Problems::new(Code::NamesServer) }
+    }
+
+    pub(super) async fn run(mut self) {
+        while self.table.changed().await.is_ok() {
+            let intervals = u32::try_from(1 + self.save() / BYTES_PER_INTERVAL).unwrap_or(u32::MAX);
+            tokio::time::sleep(MIN_WRITE_INTERVAL * intervals).await;
+        }
+    }
+
+    /// Writes the file if the table is complete and has changed. Returns the number of bytes written.
+    fn save(&mut self) -> usize {
+        let table = self.table.borrow();
+        if !table.is_complete() || std::mem::replace(&mut self.version, table.version()) == table.version() {
+            return 0;
+        }
+        let saved = Saved {
+            peers: table.peers(),
+            records: table.records(),
+            stale: Some(table.stale()),
+            answered: table.hosts_that_have_answered(),
+        };
+        let text = serde_json::to_string(&saved);
+        drop(table);
+        let text = text.expect("its keys are strings");
+        self.problems.set(file::write_secret(&self.path, &text).err().map(|error| {
+            let path = self.path.display();
+            format!("containers on other hosts will not resolve if overlayd starts while the store is unreachable: {path} cannot be written: {error}")
+        }));
+        text.len()
+    }
+}
+
+impl Drop for Saver {
+    fn drop(&mut self) {
+        self.save();
+    }
+}

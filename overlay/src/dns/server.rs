@@ -1,0 +1,254 @@
+//! Serves the containers' DNS queries over UDP and TCP.
+//!
+//! Answers from the in-memory table are sent immediately. A query gets its own task only if it has to wait
+//! for an upstream server, a liveness check, admission control or an update of the container list.
+
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::Duration;
+
+use nix::libc::MSG_DONTWAIT;
+use overlay_api::dns::resolvers::Resolvers;
+use simple_dns::RCODE;
+use socket2::{SockRef, Socket};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::debug;
+
+use super::admission::{LocalNetworks, Quota};
+use super::answer::{Decision, answer_liveness_check, claims, decide, should_wait_for_list};
+use super::checker::{LivenessChecker, RESPONSE_TIMEOUT};
+use super::forward::{Forwarder, read_message, write_message};
+use super::message::{Query, Transport};
+use super::searches::SearchTracker;
+use super::table::Table;
+use crate::host::system::mutex::lock;
+use crate::problem::log_warn;
+
+/// The limits (total, per client) on queries that wait for an upstream server or the container list.
+const WAITING_LIMITS: (usize, usize) = (256, 128);
+/// The limits (total, per client) on TCP connections.
+const CONNECTION_LIMITS: (usize, usize) = (128, 32);
+/// The limits (total, per client) on requests from addresses that are not known to be local. They have a
+/// separate quota, so that they cannot starve containers.
+const UNKNOWN_CLIENT_LIMITS: (usize, usize) = (64, 16);
+/// How long a query waits for its client to appear in the container list.
+const LIST_TIMEOUT: Duration = Duration::from_secs(1);
+/// The upstream timeout during an outage, for a client that tries the search domains before a container's
+/// name.
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(200);
+/// The timeout for queries that systemd-resolved either answers immediately or tries over LLMNR. Docker's
+/// embedded DNS server never uses LLMNR.
+const LLMNR_TIMEOUT: Duration = Duration::from_millis(50);
+/// The timeout for reading a query from a TCP connection, or writing a reply to it.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The size of the receive buffer. It fits any query, even with padding and a signature.
+const QUERY_BYTES: usize = 4096;
+/// How long the UDP thread waits for a datagram before it checks whether it should exit.
+const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The delay after a socket error, such as too many open files.
+const ERROR_DELAY: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
+pub(super) struct Server {
+    pub(super) table: watch::Sender<Table>,
+    pub(super) resolvers: watch::Sender<Resolvers>,
+    pub(super) checker: LivenessChecker,
+    searches: Mutex<SearchTracker>,
+    networks: LocalNetworks,
+    forwarder: Forwarder,
+    waiting: Quota,
+    connections: Quota,
+    unknown_clients: Quota,
+}
+
+impl Server {
+    pub(super) fn new() -> Self {
+        let [waiting, connections, unknown_clients] =
+            [WAITING_LIMITS, CONNECTION_LIMITS, UNKNOWN_CLIENT_LIMITS]
+                .map(|(total, each)| Quota::new(total, each));
+        Self {
+            table: watch::Sender::default(),
+            resolvers: watch::Sender::default(),
+            checker: LivenessChecker::default(),
+            searches: Mutex::default(),
+            networks: LocalNetworks::default(),
+            forwarder: Forwarder::default(),
+            waiting,
+            connections,
+            unknown_clients,
+        }
+    }
+
+    /// Starts a thread that does blocking reads on the socket, so that an answer from the table costs two
+    /// system calls and bypasses the async runtime. The returned future answers the queries that have to
+    /// wait. When it is dropped, the thread exits and closes the socket.
+    pub(super) fn serve_udp(self: Arc<Self>, socket: Socket) -> io::Result<impl Future<Output = ()> + use<>> {
+        socket.set_nonblocking(false)?;
+        socket.set_read_timeout(Some(EXIT_CHECK_INTERVAL))?;
+        let (socket, (sender, mut queries)) =
+            (Arc::new(UdpSocket::from(socket)), mpsc::channel(WAITING_LIMITS.0));
+        let (server, receiving) = (Arc::clone(&self), Arc::clone(&socket));
+        thread::Builder::new().name("dns".to_owned()).spawn(move || server.receive(&receiving, &sender))?;
+        Ok(async move {
+            let mut tasks = JoinSet::new();
+            while let Some((query, from)) = queries.recv().await {
+                while tasks.try_join_next().is_some() {}
+                let (server, socket) = (Arc::clone(&self), Arc::clone(&socket));
+                tasks.spawn(async move { server.answer_later(&socket, &query, from).await });
+            }
+        })
+    }
+
+    fn receive(&self, socket: &UdpSocket, deferred: &mpsc::Sender<(Query, SocketAddr)>) {
+        let mut buffer = [0; QUERY_BYTES];
+        while !deferred.is_closed() {
+            let (length, from) = match socket.recv_from(&mut buffer) {
+                Ok(received) => received,
+                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
+                    continue;
+                }
+                Err(error) => {
+                    debug!("no DNS query can be received: {error}");
+                    thread::sleep(ERROR_DELAY);
+                    continue;
+                }
+            };
+            match Query::parse(&buffer[..length], Transport::Udp) {
+                Ok(query) => match self.answer_at_once(&query, from.ip()) {
+                    Some(reply) => send(socket, &reply, from),
+                    None => drop(deferred.blocking_send((query, from))),
+                },
+                Err(Some(reply)) => send(socket, &reply, from),
+                Err(None) => {}
+            }
+        }
+    }
+
+    async fn answer_later(&self, socket: &UdpSocket, query: &Query, from: SocketAddr) {
+        match self.admits(from.ip()).await {
+            Some(true) => send(socket, &self.answer(query, from.ip()).await, from),
+            Some(false) => send(socket, &query.reply_with_code(RCODE::Refused), from),
+            None => {}
+        }
+    }
+
+    pub(super) async fn serve_tcp(self: Arc<Self>, listener: TcpListener) {
+        let mut tasks = JoinSet::new();
+        loop {
+            while tasks.try_join_next().is_some() {}
+            match listener.accept().await {
+                Ok((stream, from)) => {
+                    tasks.spawn(Arc::clone(&self).serve_connection(stream, from.ip()));
+                }
+                Err(error) => {
+                    debug!("no DNS connection can be accepted: {error}");
+                    sleep(ERROR_DELAY).await;
+                }
+            }
+        }
+    }
+
+    async fn serve_connection(self: Arc<Self>, mut stream: TcpStream, client: IpAddr) {
+        if self.admits(client).await != Some(true) {
+            return;
+        }
+        let Some(_permit) = self.connections.try_acquire(client) else { return };
+        let _ = stream.set_nodelay(true);
+        while let Ok(Ok(message)) = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await {
+            let reply = match Query::parse(&message, Transport::Tcp) {
+                Ok(query) => self.answer(&query, client).await,
+                Err(Some(reply)) => reply,
+                Err(None) => return,
+            };
+            if !matches!(timeout(IDLE_TIMEOUT, write_message(&mut stream, &reply)).await, Ok(Ok(()))) {
+                return;
+            }
+        }
+    }
+
+    fn is_known(&self, client: IpAddr) -> bool {
+        let is_own = self.table.borrow().is_own(client);
+        is_own || self.networks.contains_cached(client)
+    }
+
+    /// Returns whether the client is this host or one of its containers, or `None` if the quota for unknown
+    /// clients is exhausted.
+    async fn admits(&self, client: IpAddr) -> Option<bool> {
+        if self.is_known(client) {
+            return Some(true);
+        }
+        let _permit = self.unknown_clients.try_acquire(client)?;
+        Some(self.networks.contains(client).await)
+    }
+
+    fn decide(&self, query: &Query, client: IpAddr) -> Decision {
+        let (table, resolvers) = (self.table.borrow(), self.resolvers.borrow());
+        let decision = decide(query, client, &table, &resolvers.search);
+        lock(&self.searches).review(decision, (query, client), (&table, &resolvers.search), Instant::now())
+    }
+
+    /// Requests liveness checks for the remote containers that the answer may contain. Returns whether their
+    /// results are available.
+    fn is_checked(&self, query: &Query, client: IpAddr, table: &Table) -> bool {
+        self.checker.mark_in_use(claims(query, client, table), table)
+    }
+
+    fn answer_at_once(&self, query: &Query, client: IpAddr) -> Option<Vec<u8>> {
+        if !self.is_known(client) {
+            let table = self.table.borrow();
+            return table.is_other_host(client).then(|| answer_liveness_check(query, &table));
+        }
+        let table = self.table.borrow();
+        if should_wait_for_list(query, client, &table) || !self.is_checked(query, client, &table) {
+            return None;
+        }
+        drop(table);
+        match self.decide(query, client) {
+            Decision::Reply(reply) => Some(reply),
+            Decision::Forward(_) => None,
+        }
+    }
+
+    async fn answer(&self, query: &Query, client: IpAddr) -> Vec<u8> {
+        let permit = self.waiting.try_acquire(client);
+        if permit.is_some() {
+            let mut table = self.table.subscribe();
+            let is_listed =
+                async { table.wait_for(|table| !should_wait_for_list(query, client, table)).await.is_ok() };
+            let _ = timeout(LIST_TIMEOUT, is_listed).await;
+            let is_checked = async { table.wait_for(|it| self.is_checked(query, client, it)).await.is_ok() };
+            let _ = timeout(RESPONSE_TIMEOUT + ERROR_DELAY, is_checked).await;
+        }
+        let fallback = match self.decide(query, client) {
+            Decision::Reply(reply) => return reply,
+            Decision::Forward(fallback) => fallback,
+        };
+        if permit.is_none() {
+            log_warn(
+                "DNS queries of containers fail, because too many are waiting for the host's name servers: check that those servers respond",
+            );
+            return query.reply_with_code(RCODE::ServerFailure);
+        }
+        let resolvers = self.resolvers.borrow().clone();
+        let time_limit = if fallback.triggers_llmnr && resolvers.is_stub() {
+            LLMNR_TIMEOUT
+        } else if fallback.is_search && self.forwarder.is_outage() {
+            SEARCH_TIMEOUT
+        } else {
+            Duration::MAX
+        };
+        fallback.choose(
+            timeout(time_limit, self.forwarder.forward(query, &resolvers.servers)).await.ok().flatten(),
+        )
+    }
+}
+
+/// Sends a reply without blocking, so that a slow or vanished client cannot delay the others.
+fn send(socket: &UdpSocket, reply: &[u8], to: SocketAddr) {
+    let _ = SockRef::from(socket).send_to_with_flags(reply, &to.into(), MSG_DONTWAIT);
+}

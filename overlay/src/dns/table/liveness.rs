@@ -1,0 +1,153 @@
+//! Decides which addresses of remote containers may appear in DNS answers. This module performs no I/O.
+//!
+//! The store only shows what a host last published, and that the host still renews its lease. So overlayd
+//! also sends the host a liveness check for each container whose name was recently queried here.
+//!
+//! | container's record | result of the check | the address is |
+//! |---|---|---|
+//! | any | the container does not have the address | never served |
+//! | in the store | confirmed or inconclusive | served |
+//! | in the store | no response from a host that has responded before | served only if the name has no better one |
+//! | stale: expired with its host's lease, or saved before a reboot | confirmed | served |
+//! | stale | anything else | not served. [`known`](overlay_api::names::known) says whether the name still exists |
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_api::dns::records::{self, Change, Records};
+use overlay_types::Subnet;
+
+use super::index::{Claim, Target};
+use super::{Table, subnets};
+
+/// The result of the liveness check of a [`Claim`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Confirmed,
+    Denied,
+    Unknown,
+}
+
+impl Table {
+    /// Applies the changes of one or more revisions. If a host's own record is deleted, its container records
+    /// are kept as stale.
+    pub fn apply_all(&mut self, changes: Vec<Change>) {
+        let deleted = changes.iter().filter(|(key, value)| value.is_none() && !key.contains('/'));
+        let gone: BTreeSet<String> = deleted.map(|(key, _)| key.clone()).collect();
+        for (key, value) in changes {
+            let becomes_stale = value.is_none() && key.split_once('/').is_some_and(|it| gone.contains(it.0));
+            let old = self.records.get(&key).filter(|_| becomes_stale).cloned();
+            self.apply((key.clone(), value));
+            if let Some(old) = old {
+                self.keep_as_stale(key, old);
+            }
+        }
+    }
+
+    /// Adds stale records: the last known containers of hosts that have no current records.
+    pub(crate) fn add_stale(&mut self, stale: Records) {
+        for (key, value) in stale {
+            self.keep_as_stale(key, value);
+        }
+    }
+
+    fn keep_as_stale(&mut self, key: String, value: String) {
+        let Some((lease, container)) = records::container(&key, &value) else { return };
+        let is_new = !self.stale.contains_key(&key) && !self.records.contains_key(&lease.to_string());
+        if is_new && self.peers.contains(&lease.subnet) {
+            self.remote.add(&key, &container, &subnets(&lease));
+            self.stale.insert(key, value);
+        }
+    }
+
+    pub(super) fn remove_stale(&mut self, key: &str) {
+        if let Some((_, old)) = self.stale.remove(key).and_then(|old| records::container(key, &old)) {
+            self.remote.remove(key, &old);
+        }
+    }
+
+    pub(crate) fn stale(&self) -> &Records {
+        &self.stale
+    }
+
+    pub(crate) fn is_stale(&self, claim: &Claim) -> bool {
+        self.stale.contains_key(&claim.key)
+    }
+
+    /// Returns the result of the claim's liveness check, or `None` if it has not been checked.
+    pub(crate) fn verdict(&self, claim: &Claim) -> Option<Verdict> {
+        self.verdicts.get(claim).copied()
+    }
+
+    /// Sets or clears the claim's verdict, and returns whether it has changed.
+    pub(crate) fn set_verdict(&mut self, claim: &Arc<Claim>, verdict: Option<Verdict>) -> bool {
+        let before = match verdict {
+            Some(verdict) => self.verdicts.insert(Arc::clone(claim), verdict),
+            None => self.verdicts.remove(claim),
+        };
+        before != verdict
+    }
+
+    /// Records whether a host responds, and returns whether that has changed. A host is marked as
+    /// unresponsive only if it has responded before, because a firewall may drop all liveness checks.
+    pub(crate) fn set_answering(&mut self, host: Subnet, is_answering: bool) -> bool {
+        self.version += u64::from(is_answering && !self.answering.contains_key(&host));
+        (is_answering || self.answering.contains_key(&host))
+            && self.answering.insert(host, is_answering) != Some(is_answering)
+    }
+
+    pub(crate) fn hosts_that_have_answered(&self) -> BTreeSet<Subnet> {
+        self.answering.keys().copied().collect()
+    }
+
+    /// Returns whether the host currently responds, or `None` if it never has.
+    pub(crate) fn is_answering(&self, host: Subnet) -> Option<bool> {
+        self.answering.get(&host).copied()
+    }
+
+    /// Returns whether the address may appear in an answer.
+    pub(super) fn is_usable(&self, target: &Target) -> bool {
+        match self.verdict(&target.claim) {
+            Some(Verdict::Confirmed) => true,
+            Some(Verdict::Denied) => false,
+            Some(Verdict::Unknown) | None => !self.is_stale(&target.claim),
+        }
+    }
+
+    /// Returns whether the target's container is considered to exist: its record is current, or its host has
+    /// confirmed it.
+    pub(super) fn is_present(&self, target: &Target) -> bool {
+        !self.is_stale(&target.claim) || self.is_usable(target)
+    }
+
+    /// Returns the sorted addresses of the usable targets that are ready and whose hosts respond. If there
+    /// are none, returns the addresses of all usable targets.
+    pub(super) fn best<'a>(&self, targets: impl IntoIterator<Item = &'a Target>) -> Vec<IpAddr> {
+        let mut targets: Vec<&Target> = targets.into_iter().filter(|it| self.is_usable(it)).collect();
+        let is_good = |it: &&Target| it.is_ready && self.is_answering(it.claim.host) != Some(false);
+        // Without any address a client such as nginx would exit, instead of trying again.
+        if targets.iter().any(is_good) {
+            targets.retain(is_good);
+        }
+        let mut addresses: Vec<IpAddr> = targets.iter().map(|target| target.address).collect();
+        addresses.sort_unstable();
+        addresses.dedup();
+        addresses
+    }
+
+    /// Returns whether `client` is another host's overlayd, which may ask about this host's containers.
+    pub(crate) fn is_other_host(&self, client: IpAddr) -> bool {
+        let Some(len) = self.own.first().map(|own| own.len()) else { return false };
+        Subnet::containing(client, len)
+            .is_some_and(|it| self.peers.contains(&it) && [it.base(), it.first_host()].contains(&client))
+    }
+
+    /// Returns the addresses of the local container with this ID, or `None` while the local containers are
+    /// not known yet.
+    pub(crate) fn own_addresses(&self, id: &str) -> Option<Vec<IpAddr>> {
+        let targets = self.local.names.get(id).into_iter().flatten();
+        let own = targets.filter(|target| target.claim.key.eq_ignore_ascii_case(id));
+        self.has_list.then(|| own.map(|target| target.address).collect())
+    }
+}

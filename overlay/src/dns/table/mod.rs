@@ -1,0 +1,316 @@
+//! The in-memory table from which the DNS server answers: the names and addresses of the containers on all
+//! hosts. This module performs no I/O.
+//!
+//! Local containers come from this host's container list, so they resolve even while the store is
+//! unreachable. Remote containers come from the store's records. A remote address is accepted only if it lies
+//! in its host's subnets, and only while that host is a peer.
+
+mod index;
+mod liveness;
+mod lookup;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_api::containers::{Compose, Container, List, Name, Text};
+use overlay_api::dns::counts::Counts;
+use overlay_api::dns::drain::{self, Drain};
+use overlay_api::dns::known::{self, HostServices, KnownNames};
+use overlay_api::dns::records::{self, Change, Records};
+use overlay_api::wire::dns::server_address;
+use overlay_api::wire::lease::LeaseName;
+use overlay_types::Subnet;
+
+pub(super) use self::index::Claim;
+use self::index::{Index, Target};
+pub(super) use self::liveness::Verdict;
+use super::private::{NetworkId, PrivateNames};
+
+/// Top-level domains that a Compose project of the same name must not shadow. Otherwise the service `github`
+/// in the project `com` would replace `github.com` for all clients.
+const PUBLIC_DOMAINS: [&str; 6] = ["com", "edu", "gov", "io", "net", "org"];
+
+#[derive(Debug, Default)]
+pub struct Table {
+    /// This host's subnets.
+    own: Vec<Subnet>,
+    /// The local containers by ID, including those outside the overlay.
+    clients: BTreeMap<Text, LocalClient>,
+    /// The IDs of the local containers, by address.
+    ids: BTreeMap<IpAddr, Text>,
+    local: Index,
+    private: PrivateNames,
+    /// The names of the local containers' networks, in lower case.
+    networks: BTreeSet<String>,
+    /// The overlay addresses of the local containers that have an explicit host name, by that name.
+    hostnames: BTreeMap<Name, Vec<IpAddr>>,
+    /// The Compose services that this host knows of, whether they run or not.
+    local_services: BTreeSet<Name>,
+    /// The names of the stopped local containers.
+    stopped: BTreeSet<Name>,
+    /// Whether it is known which containers this host has.
+    has_list: bool,
+    /// All DNS records in the store, including this host's.
+    records: Records,
+    /// Stale records: the last known containers of hosts that have no entry in `records` now.
+    stale: Records,
+    /// The index of the containers in `records` and `stale`.
+    remote: Index,
+    /// The results of the liveness checks of remote containers.
+    verdicts: BTreeMap<Arc<Claim>, Verdict>,
+    /// The hosts that have ever answered a liveness check, and whether each still responds.
+    answering: BTreeMap<Subnet, bool>,
+    /// The Compose services that the hosts' records list.
+    remote_services: Counts,
+    drains: BTreeMap<Subnet, Drain>,
+    /// The names that exist even while they have no address.
+    known: KnownNames,
+    peers: BTreeSet<Subnet>,
+    /// Whether the other hosts' records have been read.
+    is_complete: bool,
+    /// Counts the changes of records and peers.
+    version: u64,
+}
+
+/// The properties of a local container that affect how its queries are resolved.
+#[derive(Debug)]
+struct LocalClient {
+    compose: Option<Compose>,
+    /// Whether the container queries overlayd directly, bypassing its runtime's DNS server.
+    asks_overlayd: bool,
+    links: BTreeSet<(Name, Name)>,
+    /// The container's networks in the overlay.
+    joined: BTreeSet<NetworkId>,
+    /// The container's networks outside the overlay.
+    private: BTreeSet<NetworkId>,
+}
+
+/// The addresses of a name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Resolution {
+    /// The addresses in sorted order. The list is empty if the name's containers are down.
+    pub addresses: Vec<IpAddr>,
+    /// Whether the name takes precedence over external DNS. This holds for a service such as `db.shop`, and
+    /// for a name that the container runtime would have resolved.
+    pub is_service: bool,
+}
+
+impl LocalClient {
+    fn project(&self) -> Option<&Text> {
+        self.compose.as_ref().map(|compose| &compose.project)
+    }
+}
+
+impl Table {
+    /// Replaces this host's subnets and containers.
+    pub fn set_local(&mut self, subnets: &[Subnet], containers: &[Container]) {
+        (self.own, self.local, self.private) = (subnets.to_vec(), Index::default(), PrivateNames::default());
+        self.clients.clear();
+        self.ids.clear();
+        self.hostnames.clear();
+        let networks =
+            containers.iter().flat_map(|container| &container.networks).filter(|it| !it.addresses.is_empty());
+        self.networks = networks.map(|network| network.name.as_str().to_ascii_lowercase()).collect();
+        for container in containers {
+            self.local.add(container.id.as_str(), container, subnets);
+            let outside = container.filter_addresses(|address| !self.is_own(address));
+            let private = outside.map(|outside| self.private.add(&outside));
+            let inside = container.filter_addresses(|address| self.is_own(address));
+            if let Some((inside, hostname)) = inside.as_ref().zip(container.local.hostname.clone()) {
+                self.hostnames.entry(hostname).or_default().extend(inside.addresses());
+            }
+            let joined = inside.into_iter().flat_map(|inside| inside.networks);
+            let client = LocalClient {
+                joined: joined.map(|network| (container.runtime, network.name)).collect(),
+                links: container.local.links.clone(),
+                asks_overlayd: container.asks_overlayd,
+                private: private.unwrap_or_default(),
+                compose: container.compose.clone(),
+            };
+            self.clients.insert(container.id.clone(), client);
+            self.ids.extend(container.addresses().map(|address| (address, container.id.clone())));
+        }
+    }
+
+    /// Records the services and the stopped containers from this host's list. They exist even if nothing is
+    /// running.
+    pub fn set_present(&mut self, list: &List) {
+        (self.local_services, self.stopped, self.has_list) =
+            (list.services.clone(), list.stopped.clone(), true);
+    }
+
+    /// Loads records that were saved before a reboot. Container records are marked as stale, because their
+    /// addresses may belong to other containers by now.
+    pub(super) fn restore_as_stale(&mut self, records: Records) {
+        let (lasting, others): (Records, Records) =
+            records.into_iter().partition(|(key, _)| records::is_persistent(key));
+        for (key, value) in lasting {
+            self.apply((key, Some(value)));
+        }
+        self.add_stale(others);
+    }
+
+    /// Returns the `cli drain` request for the host with these subnets.
+    pub(super) fn drain(&self, subnets: &[Subnet]) -> Option<Drain> {
+        self.drains.get(subnets.first()?).cloned()
+    }
+
+    pub(super) fn server_address(&self) -> Option<IpAddr> {
+        self.own.first().copied().map(server_address)
+    }
+
+    /// Returns the change that this host's services record needs, if any, and the record's current value.
+    pub(super) fn change_of_services(
+        &self,
+        lease: &LeaseName,
+        hostname: &str,
+        list: &List,
+    ) -> Option<(Change, Option<String>)> {
+        let key = known::key(lease);
+        let stored = self.records.get(&key).cloned();
+        let mut host = stored.as_ref().and_then(|it| HostServices::parse(&key, it)).unwrap_or_default();
+        host.hostname = Some(Text::lossy(hostname));
+        let wanted = host.updated(list, |address| self.is_own(address), &self.known).value();
+        (self.is_complete && wanted != stored).then_some(((key, wanted), stored))
+    }
+
+    /// Sets the subnets of the hosts that this one sends packets to.
+    pub fn set_peers(&mut self, peers: BTreeSet<Subnet>) {
+        self.version += u64::from(self.peers != peers);
+        let has_left = |key: &&String| {
+            let lease = key.split('/').next().and_then(LeaseName::parse);
+            lease.is_none_or(|lease| !peers.contains(&lease.subnet))
+        };
+        let left: Vec<String> = self.stale.keys().filter(has_left).cloned().collect();
+        for key in left {
+            self.remove_stale(&key);
+        }
+        self.answering.retain(|host, _| peers.contains(host));
+        self.peers = peers;
+    }
+
+    /// Replaces all records.
+    pub fn set_records(&mut self, records: &Records) {
+        self.take_records(records.clone());
+    }
+
+    /// Replaces all records without copying them. Deletions come first, as in [`records::changes`].
+    pub fn take_records(&mut self, records: Records) {
+        let deleted = self.records.keys().filter(|key| !records.contains_key(*key));
+        self.apply_all(deleted.map(|key| (key.clone(), None)).collect());
+        for (key, value) in records {
+            if self.records.get(&key) != Some(&value) {
+                self.apply((key, Some(value)));
+            }
+        }
+        self.version += u64::from(!self.is_complete);
+        self.is_complete = true;
+    }
+
+    /// Applies one put or deletion from the store, and updates the indexes.
+    pub fn apply(&mut self, (key, value): Change) {
+        self.version += 1;
+        let old = self.records.remove(&key);
+        for (value, is_added) in [(&old, false), (&value, true)] {
+            let Some(value) = value else { continue };
+            records::services(&key, value).for_each(|it| self.remote_services.count(it.as_str(), is_added));
+            if let Some(host) = HostServices::parse(&key, value) {
+                self.known.count(&host, is_added);
+            }
+        }
+        if let Some(host) = drain::host_of(&key) {
+            self.drains.remove(&host.subnet);
+            self.drains.extend(value.as_ref().map(|value| (host.subnet, Drain::parse(value))));
+        }
+        if let Some((_, old)) = old.and_then(|old| records::container(&key, &old)) {
+            self.remote.remove(&key, &old);
+        }
+        let Some(value) = value else { return };
+        // A new record replaces its stale copy, and a host's own record replaces all of that host's stale
+        // records. The range ends at `0`, which follows `/` in ASCII.
+        let near = self.stale.range(key.clone()..format!("{key}0")).map(|(key, _)| key);
+        let is_replaced = |old: &&String| **old == key || old[key.len()..].starts_with('/');
+        let replaced: Vec<String> = near.filter(is_replaced).cloned().collect();
+        for key in replaced {
+            self.remove_stale(&key);
+        }
+        if let Some((lease, container)) = records::container(&key, &value) {
+            // The new record supersedes an earlier failed liveness check.
+            let its = self.verdicts.iter_mut().filter(|(claim, _)| claim.key == key);
+            its.filter(|(_, it)| **it == Verdict::Denied).for_each(|(_, it)| *it = Verdict::Unknown);
+            self.remote.add(&key, &container, &subnets(&lease));
+        }
+        self.records.insert(key, value);
+    }
+
+    pub fn records(&self) -> &Records {
+        &self.records
+    }
+
+    pub fn peers(&self) -> &BTreeSet<Subnet> {
+        &self.peers
+    }
+
+    /// Returns whether the other hosts' records have been loaded, so that a missing name is known not to
+    /// exist.
+    pub fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    /// Returns a counter that increases whenever records or peers change.
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Returns whether the address is in one of this host's subnets.
+    pub fn is_own(&self, address: IpAddr) -> bool {
+        self.own.iter().any(|subnet| subnet.contains(address))
+    }
+
+    /// Returns an unambiguous name for a reverse lookup: the container's name, or its ID if other containers
+    /// share that name.
+    pub fn name_of(&self, address: IpAddr) -> Option<&Name> {
+        let local = self.local.reverse.get(&address).into_iter().flatten();
+        let remote = self.remote.reverse.get(&address).into_iter().flatten();
+        let all = local.chain(remote.filter(|(target, _)| self.is_peer(target) && self.is_usable(target)));
+        let (own, [name, id]) = all.min_by_key(|(_, names)| names)?;
+        Some(if self.targets(name.as_str()).all(|it| it.claim == own.claim || !self.is_present(it)) {
+            name
+        } else {
+            id
+        })
+    }
+
+    fn targets(&self, name: &str) -> impl Iterator<Item = &Target> + use<'_> {
+        let local = self.local.names.get(name).into_iter().flatten();
+        local.chain(self.remote.names.get(name).into_iter().flatten().filter(|target| self.is_peer(target)))
+    }
+
+    /// Resolves a name globally, without regard to the client's project or networks.
+    fn find(&self, name: &str) -> Option<Resolution> {
+        let targets: Vec<&Target> = self.targets(name).filter(|target| self.is_present(target)).collect();
+        let is_service = targets.iter().any(|target| target.is_service);
+        if !is_service && self.known.has(name) && !PUBLIC_DOMAINS.contains(&known::project_of(name)) {
+            return Some(Resolution::DOWN);
+        }
+        let exists = !targets.is_empty() || self.known.has_short_name(name);
+        // A stopped local container keeps shadowing the external name, as it did for its neighbours while it
+        // ran.
+        let is_service = is_service || targets.is_empty() && self.stopped.contains(name);
+        exists.then(|| Resolution { addresses: self.best(targets), is_service })
+    }
+
+    /// Returns whether any subdomain of `name` exists.
+    pub(super) fn has_subdomains(&self, name: &str) -> bool {
+        self.local.parents.has(name) || self.remote.parents.has(name) || self.known.has_project(name)
+    }
+
+    fn is_peer(&self, target: &Target) -> bool {
+        self.peers.contains(&target.subnet) && !self.is_own(target.address)
+    }
+}
+
+fn subnets(lease: &LeaseName) -> Vec<Subnet> {
+    std::iter::once(lease.subnet).chain(lease.ipv6()).collect()
+}

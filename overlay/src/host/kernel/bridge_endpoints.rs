@@ -1,0 +1,221 @@
+//! Discovers which containers and IP addresses are behind the ports of the container bridges, and enables
+//! bridge netfilter (`br_netfilter`) on those bridges. Network isolation needs both.
+//!
+//! The attribute numbers are from `linux/if_link.h` and `linux/if_addr.h`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+
+use netlink_sys::Socket;
+use netlink_sys::protocols::NETLINK_ROUTE;
+use overlay_types::{Family, Subnet};
+
+use super::bulk::{REQUEST_ACK, REQUEST_DUMP, query};
+use super::netlink::is_ipv6_link_local;
+use super::nftables::batch::{self, attribute, nested, text};
+use super::nftables::expression::Expression;
+use super::nftables::table::{NetlinkTable, TableChange};
+use super::nftables::{self, PROBE_TABLE_PREFIX};
+use super::responses::{self, address, read_u32};
+use super::sysctl;
+
+const CHANGE_LINK: [u16; 2] = [16, REQUEST_ACK];
+const LINKS: [u16; 2] = [18, REQUEST_DUMP];
+const ADDRESSES: [u16; 2] = [22, REQUEST_DUMP];
+/// `IFLA_LINKINFO`, and `IFLA_INFO_DATA` in it.
+const SETTINGS: [u16; 2] = [18, 2];
+
+/// The network namespace of a container or pod that is attached to a bridge.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct BridgeEndpoint {
+    /// The interface index of the endpoint's first port. It is not reused for later endpoints.
+    pub id: u32,
+    /// The names of the endpoint's ports on the overlay's bridges.
+    pub ports: Vec<String>,
+    /// The endpoint's ports on all bridges, each with the MAC address on the container's side. Its packets
+    /// may leave through any of them. A later endpoint may reuse a port name (podman) or a MAC address
+    /// (Docker), but not both.
+    pub attachments: Vec<(String, [u8; 6])>,
+    /// The endpoint's addresses on bridges outside the overlay.
+    pub other_addresses: Vec<IpAddr>,
+}
+
+/// A snapshot of the endpoints on the overlay's bridges, which are the bridges with an address in this host's
+/// subnets.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct BridgeEndpoints {
+    /// The endpoints by IP address. Contains only addresses in this host's subnets.
+    pub by_address: BTreeMap<IpAddr, BridgeEndpoint>,
+    /// All ports of the overlay's bridges.
+    pub ports: BTreeSet<String>,
+    /// The host's own addresses.
+    pub host_addresses: BTreeSet<IpAddr>,
+    /// The address families for which each of the overlay's bridges has its `nf_call_*` option turned off, by
+    /// interface index.
+    unfiltered: BTreeMap<u32, Vec<Family>>,
+}
+
+struct Link {
+    index: u32,
+    name: String,
+    bridge: Option<u32>,
+    namespace: Option<u32>,
+    /// The interface index of the veth peer in `namespace`.
+    peer: Option<u32>,
+    /// For a bridge, the families for which its `nf_call_*` option is off.
+    unfiltered: Vec<Family>,
+}
+
+/// Returns `IFLA_BR_NF_CALL_IPTABLES` or `IFLA_BR_NF_CALL_IP6TABLES`.
+fn nf_call_attribute(family: Family) -> u16 {
+    if family == Family::V4 { 36 } else { 37 }
+}
+
+impl BridgeEndpoints {
+    /// Reads the endpoints that have addresses in the subnets `own`. If two endpoints have the same address,
+    /// the one that had it in the snapshot `before` keeps it.
+    ///
+    /// # Errors
+    /// When a netlink request fails. Querying other namespaces requires Linux 4.20.
+    pub(crate) fn read(own: &[Subnet], before: &Self) -> io::Result<Self> {
+        let socket = Socket::new(NETLINK_ROUTE)?;
+        socket.set_netlink_get_strict_chk(true)?;
+        let is_own = |address: &IpAddr| own.iter().any(|subnet| subnet.contains(*address));
+        let mut links = query(&socket, LINKS, 0, &[0; 12], |body| link(body, own))?;
+        links.sort_by_key(|link| link.index);
+        let host_addresses = addresses(&socket, None)?;
+        let ours: BTreeSet<u32> = host_addresses.iter().filter(|it| is_own(&it.1)).map(|it| it.0).collect();
+        let mut found =
+            Self { host_addresses: host_addresses.iter().map(|it| it.1).collect(), ..Self::default() };
+        let mut endpoints: BTreeMap<u32, BridgeEndpoint> = BTreeMap::new();
+        let (mut other_ends, mut all_ports) = (BTreeSet::new(), BTreeMap::new());
+        for Link { index, name, bridge, namespace, peer, unfiltered } in links {
+            if ours.contains(&index) && !unfiltered.is_empty() {
+                found.unfiltered.insert(index, unfiltered);
+            }
+            let Some(is_ours) = bridge.map(|bridge| ours.contains(&bridge)) else { continue };
+            found.ports.extend(is_ours.then(|| name.clone()));
+            let Some(endpoint) = namespace.map(|it| endpoints.entry(it).or_default()) else { continue };
+            other_ends.extend(namespace.zip(peer).filter(|_| !is_ours));
+            if is_ours && endpoint.ports.is_empty() {
+                endpoint.id = index;
+            }
+            endpoint.ports.extend(is_ours.then(|| name.clone()));
+            all_ports.extend(namespace.zip(peer).map(|end| (end, name)));
+        }
+        for (namespace, mut endpoint) in endpoints.into_iter().filter(|(_, it)| !it.ports.is_empty()) {
+            // The namespace may have been deleted in the meantime.
+            let devices = mac_addresses(&socket, namespace).unwrap_or_default();
+            endpoint.attachments = devices
+                .into_iter()
+                .filter_map(|(index, mac)| Some((all_ports.remove(&(namespace, index))?, mac)))
+                .collect();
+            if endpoint.attachments.is_empty() {
+                continue;
+            }
+            let inside = addresses(&socket, Some(namespace)).unwrap_or_default();
+            let others = inside
+                .iter()
+                .filter(|it| other_ends.contains(&(namespace, it.0)) && !is_ipv6_link_local(it.1));
+            endpoint.other_addresses = others.map(|it| it.1).collect();
+            for address in inside.into_iter().map(|it| it.1).filter(is_own) {
+                let rank = |it: &BridgeEndpoint| (before.holder(address) == Some(it.id), it.id);
+                if found.by_address.get(&address).is_none_or(|other| rank(other) < rank(&endpoint)) {
+                    found.by_address.insert(address, endpoint.clone());
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    pub(crate) fn holder(&self, address: IpAddr) -> Option<u32> {
+        Some(self.by_address.get(&address)?.id)
+    }
+
+    /// Returns whether netfilter sees the packets between the ports of the overlay's bridges.
+    pub(crate) fn are_filtered(&self) -> bool {
+        let is_on = |family: &Family| sysctl::bridges_call_filter(*family).1 == Some(true);
+        has_bridge_filter() && self.unfiltered.values().flatten().all(is_on)
+    }
+
+    /// Makes the overlay's bridges pass bridged packets to netfilter, without affecting the host's other
+    /// bridges. Requires the module `br_netfilter`.
+    ///
+    /// # Errors
+    /// When the kernel rejects the request.
+    pub(crate) fn enable_bridge_netfilter(&self) -> io::Result<()> {
+        self.unfiltered.iter().try_for_each(|(index, families)| {
+            let on: Vec<Vec<u8>> =
+                families.iter().map(|it| attribute(nf_call_attribute(*it), &[1])).collect();
+            let settings = nested(SETTINGS[0], &[text(1, "bridge"), nested(SETTINGS[1], &on)]);
+            let link = [&index.to_ne_bytes()[..], &[0; 8], &settings].concat();
+            query(&Socket::new(NETLINK_ROUTE)?, CHANGE_LINK, 0, &link, |_| Some(())).map(drop)
+        })
+    }
+}
+
+fn link(body: &[u8], own: &[Subnet]) -> Option<Link> {
+    let field = |kind| responses::attribute(body, 16, kind);
+    let is_bridge = |info: &&[u8]| responses::attribute(info, 0, 1) == Some(b"bridge\0");
+    let settings =
+        field(SETTINGS[0]).filter(is_bridge).and_then(|info| responses::attribute(info, 0, SETTINGS[1]));
+    let is_off = |family: &Family| {
+        settings.and_then(|settings| responses::attribute(settings, 0, nf_call_attribute(*family)))
+            == Some(&[0])
+    };
+    Some(Link {
+        index: read_u32(body, 4)?,
+        name: nftables::text(field(3)?),
+        bridge: field(10).and_then(|value| read_u32(value, 0)),
+        namespace: field(37).and_then(|value| read_u32(value, 0)),
+        peer: field(5).and_then(|value| read_u32(value, 0)),
+        unfiltered: own.iter().map(|subnet| subnet.family()).filter(is_off).collect(),
+    })
+}
+
+/// Returns the interface index and MAC address of each device in another namespace.
+fn mac_addresses(socket: &Socket, namespace: u32) -> io::Result<Vec<(u32, [u8; 6])>> {
+    let request = [&[0; 12], &attribute(46, &namespace.to_ne_bytes())[..]].concat();
+    query(socket, LINKS, 0, &request, |body| {
+        Some((read_u32(body, 4)?, responses::attribute(body, 16, 1)?.try_into().ok()?))
+    })
+}
+
+/// Returns the IP addresses in `namespace`, or in the current namespace for `None`, each with its interface
+/// index.
+fn addresses(socket: &Socket, namespace: Option<u32>) -> io::Result<Vec<(u32, IpAddr)>> {
+    let target = namespace.map(|id| attribute(10, &id.to_ne_bytes())).unwrap_or_default();
+    query(socket, ADDRESSES, 0, &[&[0; 4], &target[..]].concat(), |body| {
+        // If `IFA_LOCAL` is present, `IFA_ADDRESS` is the address of the remote end.
+        let own = responses::attribute(body, 8, 2).or(responses::attribute(body, 8, 1))?;
+        Some((read_u32(body, 4)?, address(own)?))
+    })
+}
+
+/// Returns whether `br_netfilter` is loaded.
+pub(crate) fn has_bridge_filter() -> bool {
+    sysctl::bridges_call_filter(Family::V4).1.is_some()
+}
+
+/// Makes the kernel load `br_netfilter`, by briefly adding a rule with a `physdev` match.
+///
+/// By default the module filters all bridges, and Docker's rules would then cut off other programs' virtual
+/// machines. So the global setting is turned off, unless `filter_all_bridges` is set.
+///
+/// # Errors
+/// When the kernel rejects a change. Use [`has_bridge_filter`] to check whether the module was loaded.
+pub(crate) fn load_bridge_filter(filter_all_bridges: bool) -> io::Result<()> {
+    // `struct xt_physdev_info` with `XT_PHYSDEV_OP_BRIDGED`.
+    let mut is_bridged = [0; 72];
+    is_bridged[65] = 4;
+    let physdev =
+        batch::expression("match", &[text(1, "physdev"), batch::number(2, 0), attribute(3, &is_bridged)]);
+    NetlinkTable::open(Family::V4, format!("{PROBE_TABLE_PREFIX}bridges"))?.change(&[
+        TableChange::Create,
+        TableChange::Chain { name: "load", hook: None },
+        TableChange::Rule { chain: "load", expressions: vec![Expression::Encoded(&physdev)], comment: "" },
+        TableChange::Delete,
+    ])?;
+    if filter_all_bridges { Ok(()) } else { sysctl::disable_global_bridge_netfilter() }
+}

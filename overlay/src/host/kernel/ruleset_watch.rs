@@ -1,0 +1,108 @@
+//! Watches the host's nftables ruleset for changes, through netlink notifications.
+
+use std::io;
+
+use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr, TokioSocket};
+use nix::libc;
+use tokio::sync::mpsc::Sender;
+use tracing::debug;
+
+use super::nftables::batch::{DELETE_ELEMENTS, NEW_ELEMENTS};
+use super::nftables::{ISOLATION, PROBE_TABLE_PREFIX, PROTOCOL, SOURCES, TABLE};
+use super::notifications::notify;
+use super::responses::{ResponseMessage, attribute, messages};
+
+/// `NFNLGRP_NFTABLES` from `linux/netfilter/nfnetlink.h`: the multicast group for ruleset changes.
+const CHANGES: u32 = 7;
+/// `NFT_MSG_NEWGEN`, which ends the notifications of a transaction.
+const NEW_GENERATION: u16 = (10 << 8) | 0xf;
+
+/// Notifies `changed` whenever an nftables rule is added, changed or removed, until the receiver is dropped.
+/// Returns immediately if the kernel has no nftables. Changes made with `iptables-legacy` produce no
+/// notifications.
+pub(crate) async fn watch(changed: Sender<()>) {
+    if let Err(error) = listen(&changed).await {
+        debug!("no notifications from the kernel about firewall rules: {error}");
+    }
+}
+
+async fn listen(changed: &Sender<()>) -> io::Result<()> {
+    let mut socket = TokioSocket::new(PROTOCOL)?;
+    socket.socket_mut().bind(&SocketAddr::new(0, 0))?;
+    socket.socket_mut().add_membership(CHANGES)?;
+    loop {
+        let has_changed = match socket.recv_from_full().await {
+            Ok((bytes, _)) => messages(&bytes).any(is_change),
+            // The receive buffer overflowed, so assume that something has changed.
+            Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => true,
+            Err(error) => return Err(error),
+        };
+        if has_changed && !notify(changed) {
+            return Ok(());
+        }
+    }
+}
+
+/// Returns whether a notification is a relevant change. Two kinds are ignored:
+///
+/// - Changes to the probe tracing tables of any overlayd. These tables drop nothing, and a change triggers
+///   probing, so two daemons on one host would keep triggering each other.
+/// - Changes to the elements of our own sets. The source check's sets change with every lease and renewal,
+///   and the network isolation sets with every container.
+fn is_change(message: ResponseMessage<'_>) -> bool {
+    let is_in = |start: &str| {
+        attribute(message.body, 4, TABLE).is_some_and(|table| table.starts_with(start.as_bytes()))
+    };
+    match message.kind {
+        NEW_GENERATION => false,
+        NEW_ELEMENTS | DELETE_ELEMENTS => !is_in(SOURCES) && !is_in(ISOLATION),
+        _ => !is_in(PROBE_TABLE_PREFIX),
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use std::process::Command;
+
+    use nix::sched::{CloneFlags, unshare};
+    use overlay_types::{Encapsulation, Family, Vni};
+    use tokio::sync::mpsc;
+    use tokio::time::timeout;
+    use weft_test_support::wait::{SILENCE, TIMEOUT};
+
+    use super::*;
+    use crate::host::kernel::trace::{TraceScope, Tracing};
+
+    #[test]
+    #[ignore = "needs root: tests/run"]
+    fn ruleset_changes_notify_but_probe_tables_do_not() {
+        let nft = |command| assert!(Command::new("nft").arg(command).status().expect("nft").success());
+        let inspect = async move {
+            let (changed, mut changes) = mpsc::channel(1);
+            tokio::spawn(watch(changed));
+            tokio::task::yield_now().await;
+            let (vni, family, encapsulation) = (Vni::DEFAULT, Family::V4, Encapsulation::Udp(8472));
+            drop(
+                Tracing::start(&TraceScope {
+                    vni,
+                    family,
+                    encapsulation,
+                    devices: &["lo"],
+                    probe_endpoint: None,
+                })
+                .unwrap(),
+            );
+            nft("add table inet overlayd-probes-2 { chain in { udp dport 8473 meta nftrace set 1; }; }");
+            nft("delete table inet overlayd-probes-2");
+            assert!(timeout(SILENCE, changes.recv()).await.is_err());
+            nft("add table inet filter");
+            assert_eq!(timeout(TIMEOUT, changes.recv()).await, Ok(Some(())));
+        };
+        let in_a_namespace = || {
+            unshare(CloneFlags::CLONE_NEWNET).expect("a namespace (these tests need root)");
+            tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(inspect);
+        };
+        std::thread::spawn(in_a_namespace).join().unwrap();
+    }
+}

@@ -1,0 +1,173 @@
+//! The source of the label-based isolation rules. It builds the container inventory from the lists that
+//! [`crate::dns`] watches, and saves to a file the entries that could not be rebuilt after a restart.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use overlay_api::containers::file::Follower;
+use overlay_api::containers::{Text, UNIT};
+use overlay_api::dns::records::{self, HostContainers};
+use overlay_api::wire::problem::Code;
+use overlay_types::{Family, Subnet};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::debug;
+
+use super::inventory::{Entry, Inventory, Moment};
+use super::labels;
+use super::rules::Rules;
+use crate::dns::table::Table;
+use crate::dns::{LocalList, answer};
+use crate::host::kernel::bridge_endpoints::BridgeEndpoints;
+use crate::host::system::file;
+use crate::problem::Problems;
+
+pub(super) struct Containers {
+    list: watch::Receiver<LocalList>,
+    list_file: PathBuf,
+    table: watch::Receiver<Table>,
+    pub(super) inventory: Inventory,
+    /// The other hosts' addresses on the underlay.
+    pub(super) hosts: BTreeMap<Family, Vec<IpAddr>>,
+    /// The file of the saved inventory. It is next to `subnet.env`, so a reboot removes it along with the
+    /// containers.
+    file: PathBuf,
+    saved: Inventory,
+    started: Instant,
+    /// The number of local container lists received so far.
+    lists: u64,
+    /// The cached result of the last search for labels: the table's version, and whether any record had a
+    /// label.
+    searched: Option<(u64, bool)>,
+    faults: [Problems; 3],
+}
+
+impl Containers {
+    pub(super) fn new(
+        (list, table): (watch::Receiver<LocalList>, watch::Receiver<Table>),
+        list_file: PathBuf,
+        file: PathBuf,
+    ) -> Self {
+        let saved: Inventory =
+            file::read(&file, true).ok().and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default();
+        let (inventory, faults) = (
+            saved.clone(),
+            [Code::LabelUnreadable, Code::LabelUnmatched, Code::Isolation].map(Problems::new),
+        );
+        Self {
+            list,
+            list_file,
+            table,
+            inventory,
+            hosts: BTreeMap::new(),
+            file,
+            saved,
+            started: Instant::now(),
+            lists: 0,
+            searched: None,
+            faults,
+        }
+    }
+
+    /// Returns whether the other hosts' records are loaded, and the local list is either loaded or known to
+    /// be missing.
+    pub(super) fn is_complete(&self) -> bool {
+        *self.list.borrow() != LocalList::Pending && self.table.borrow().is_complete()
+    }
+
+    /// Returns whether the local list includes all of this host's containers.
+    pub(super) fn has_complete_list(&self) -> bool {
+        matches!(&*self.list.borrow(), LocalList::Present(list) if list.unreachable.is_empty() && list.left_out == 0)
+    }
+
+    /// Returns whether any container may have a `weft.allow` label. The check is kept cheap, because most
+    /// clusters have none.
+    pub(super) fn has_labels(&mut self) -> bool {
+        let table = self.table.borrow();
+        let search =
+            || (table.version(), table.records().values().any(|record| record.contains("\"allow\":")));
+        let searched = self.searched.filter(|it| it.0 == table.version()).unwrap_or_else(search);
+        self.searched = Some(searched);
+        searched.1
+            || self.inventory.entries().any(Entry::has_label)
+            || matches!(&*self.list.borrow(), LocalList::Present(list) if list.containers.iter().any(|it| it.allow.is_some()))
+    }
+
+    /// Returns whether the local list has changed since the last call, and a copy of it for [`Self::update`].
+    pub(super) fn take_list(&mut self) -> (bool, LocalList) {
+        let list = self.list.borrow_and_update();
+        self.lists += u64::from(list.has_changed());
+        (list.has_changed(), list.clone())
+    }
+
+    /// Updates and saves the inventory, and reports problems with the labels of local containers.
+    pub(super) fn update(&mut self, own: &[Subnet], list: LocalList, endpoints: &BridgeEndpoints) {
+        let now = Moment {
+            ms: self.started.elapsed().as_millis().try_into().unwrap_or(u64::MAX),
+            lists: self.lists,
+        };
+        let (records, peers, is_complete) = {
+            let table = self.table.borrow();
+            (table.records().clone(), table.peers().clone(), table.is_complete())
+        };
+        let without_list =
+            |subnet| HostContainers { subnet, ipv6: None, hostname: Text::lossy(""), list: None };
+        let mut hosts: BTreeMap<Subnet, HostContainers> =
+            self.inventory.0.keys().map(|it| (*it, without_list(*it))).collect();
+        hosts.extend(records::hosts(&records).into_iter().map(|host| (host.subnet, host)));
+        hosts.retain(|subnet, _| peers.contains(subnet) || !is_complete);
+        let mut unread = Vec::from_iter((list == LocalList::Missing).then(|| {
+            format!("the labels of new containers are not known, because there is no list of containers: start {UNIT}")
+        }));
+        let list = if let LocalList::Present(list) = list { Some(list) } else { None };
+        unread.extend(list.iter().flat_map(labels::without_effect));
+        hosts.insert(own[0], HostContainers { ipv6: own.get(1).copied(), list, ..without_list(own[0]) });
+        self.inventory.0.retain(|subnet, _| hosts.contains_key(subnet));
+        for host in hosts.values() {
+            self.inventory.update_host(host, now.ms);
+        }
+        // Check the file itself, because the cached list stays valid for some seconds after its writer has
+        // exited.
+        let has_writer = || Follower::new(&self.list_file).poll().is_ok();
+        self.inventory.verify_local(own[0], |address| endpoints.holder(address), now, has_writer);
+        let [unreadable, unmatched] = labels::faults(self.inventory.0[&own[0]].values(), &self.inventory);
+        self.faults
+            .iter_mut()
+            .zip([unreadable, unmatched, unread])
+            .for_each(|(problems, texts)| problems.set(texts));
+        self.save(self.inventory.worth_saving(own[0]));
+    }
+
+    pub(super) fn compile(&self, rules: Rules) -> Rules {
+        let in_overlay = self
+            .table
+            .borrow()
+            .peers()
+            .iter()
+            .flat_map(|it| [it.base(), it.first_host()])
+            .collect::<Vec<_>>();
+        let hosts: BTreeSet<IpAddr> = self.hosts.values().flatten().copied().chain(in_overlay).collect();
+        labels::compile(rules, &self.inventory, &hosts)
+    }
+
+    /// Clears the inventory and its problems, when there is nothing to isolate.
+    pub(super) fn clear(&mut self) {
+        self.inventory = Inventory::default();
+        self.faults.iter_mut().for_each(|problems| problems.set(None));
+        self.save(Inventory::default());
+    }
+
+    fn save(&mut self, inventory: Inventory) {
+        if inventory != self.saved {
+            let written =
+                file::write_secret(&self.file, &serde_json::to_string(&inventory).unwrap_or_default());
+            written.unwrap_or_else(|error| debug!("{} cannot be written: {error}", self.file.display()));
+            self.saved = inventory;
+        }
+    }
+
+    pub(super) fn resolve(&self, name: &str, client: IpAddr) -> Option<Vec<IpAddr>> {
+        answer::addresses(name, client, &self.table.borrow())
+    }
+}

@@ -1,0 +1,362 @@
+//! Enforces network isolation: compiles the rules, reconciles the kernel's nftables tables with them, and
+//! answers the queries of `cli reach` from the installed rules. The calls in this module block.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use overlay_api::wire::mesh::node_report::IsolationStatus;
+use overlay_api::wire::mesh::probe_address;
+use overlay_api::wire::mesh::reach::{Flow, ReachQuery, Reply};
+use overlay_api::wire::problem::Code;
+use overlay_types::{Encapsulation, Subnet, Vni};
+use tokio::sync::MutexGuard;
+use tracing::{debug, info};
+
+use super::containers::Containers;
+use super::policies::Cluster;
+use super::rules::{Kind, Rules};
+use super::stale_flows::{StaleFlows, flow_of};
+use super::tables;
+use super::watching::ClusterWatcher;
+use crate::host::kernel::bridge_endpoints::{BridgeEndpoints, has_bridge_filter, load_bridge_filter};
+use crate::host::kernel::conntrack;
+use crate::host::kernel::nftables::layout::ManagedTable;
+use crate::host::kernel::nftables::{BRIDGE, INET, ISOLATION};
+use crate::netfilter::reconciler::{Outcome, OutcomeReporter};
+use crate::problem::Problems;
+
+/// Where the rules come from.
+pub(super) enum Source {
+    /// Neither `-dns` nor `-network-policy` is given.
+    Disabled,
+    Containers(Box<Containers>),
+    Pods(Arc<ClusterWatcher>),
+}
+
+/// This host's part of a network.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Scope {
+    pub vni: Vni,
+    pub networks: Vec<Subnet>,
+    /// This host's subnet in each of `networks`.
+    pub own: Vec<Subnet>,
+    /// The tunnel encapsulations. The list is empty if the backend encrypts.
+    pub tunnels: Vec<Encapsulation>,
+    pub is_isolated: bool,
+}
+
+/// The two nftables tables of one network. `ports` binds addresses to bridge ports, and `connections` filters
+/// flows.
+pub(super) struct Tables {
+    ports: ManagedTable,
+    connections: ManagedTable,
+    /// The nftables generation in which the tables were last known to be correct.
+    verified: Option<u32>,
+}
+
+impl Tables {
+    pub(super) fn open(vni: Vni) -> io::Result<Self> {
+        let open = |family| ManagedTable::open(family, format!("{ISOLATION}{vni}"));
+        Ok(Self { ports: open(BRIDGE)?, connections: open(INET)?, verified: None })
+    }
+
+    pub(super) fn remove(&mut self) -> io::Result<()> {
+        self.connections.remove().and(self.ports.remove())
+    }
+
+    /// Returns whether the tables are still as written. Reads them back only if the nftables generation has
+    /// changed.
+    fn verify(&mut self) -> bool {
+        let now = self.connections.generation();
+        let is_right =
+            now.is_some() && self.verified == now || self.ports.verify() & self.connections.verify();
+        self.verified = now.filter(|_| is_right);
+        is_right
+    }
+}
+
+/// Owns the isolation tables of one network, and the state from which they are built.
+pub(super) struct Enforcer {
+    pub(super) source: Source,
+    scope: Option<Scope>,
+    tables: Option<Tables>,
+    /// The rules in the kernel, if this process has written them.
+    pub(super) rules: Option<Rules>,
+    /// The containers attached to this host's bridges, as the kernel reports them.
+    endpoints: BridgeEndpoints,
+    /// Whether the bridge endpoints have to be read again.
+    pub(super) links_changed: bool,
+    /// The addresses and endpoint IDs of containers that were running before any rules existed. They stay
+    /// unrestricted until they are identified.
+    preexisting: BTreeMap<IpAddr, u32>,
+    pub(super) stale_flows: StaleFlows,
+    /// Whether the rules were written from incomplete input. Only such rules are replaced while the input is
+    /// incomplete.
+    is_provisional: bool,
+    has_tried_module: bool,
+    /// The reason why the kernel's behaviour may differ from the rules.
+    caveat: Option<String>,
+    record: OutcomeReporter,
+    /// The problems that leave gaps in the enforcement.
+    gaps: Problems,
+}
+
+impl Enforcer {
+    pub(super) fn new(source: Source, stale_flows: StaleFlows) -> Self {
+        Self {
+            source,
+            scope: None,
+            tables: None,
+            rules: None,
+            endpoints: BridgeEndpoints::default(),
+            links_changed: true,
+            preexisting: BTreeMap::new(),
+            stale_flows,
+            is_provisional: false,
+            has_tried_module: false,
+            caveat: None,
+            record: OutcomeReporter::new(Code::Isolation),
+            gaps: Problems::new(Code::Isolation),
+        }
+    }
+
+    pub(super) fn configure(&mut self, scope: Scope) {
+        if self.scope.as_ref().is_none_or(|old| old.vni != scope.vni) {
+            (self.tables, self.rules) = (None, None);
+        }
+        (self.scope, self.links_changed) = (Some(scope), true);
+    }
+
+    pub(super) fn summary(&self) -> Option<IsolationStatus> {
+        let guards = self.rules.iter().flat_map(|rules| rules.guards.keys().filter(|it| rules.is_own(it.1)));
+        let protected = guards.map(|it| it.1).collect::<BTreeSet<_>>().len();
+        (!matches!(self.source, Source::Disabled)).then_some(IsolationStatus { protected })
+    }
+
+    /// Returns whether the rules may change just because time passes.
+    pub(super) fn has_pending_timeout(&self) -> bool {
+        matches!(&self.source, Source::Containers(it) if it.inventory.has_pending_timeout())
+    }
+
+    /// Runs one reconciliation: compares the kernel's tables with the desired rules, and repairs them.
+    pub(super) fn check(&mut self) {
+        let Some(scope) = self.scope.clone() else { return };
+        self.caveat = None;
+        let result = self.ensure(&scope).map_err(|error| {
+            anyhow::anyhow!("network isolation is not enforced correctly, because nftables refuses the rules: {error}; run `modprobe nf_tables`")
+        });
+        if let Err(why) = &result {
+            (self.caveat, self.rules) = (Some(why.to_string()), None);
+        }
+        let what = "the network isolation rules";
+        self.record.report(
+            result,
+            &format!("{what} were removed or changed: they are set again"),
+            &format!("{what} are set"),
+        );
+    }
+
+    fn ensure(&mut self, scope: &Scope) -> io::Result<Outcome> {
+        let watched = if let Source::Pods(watched) = &self.source { Some(Arc::clone(watched)) } else { None };
+        // Hold the lock until the rules are compiled. Deleting the last policy clears the pods, and rules
+        // compiled without pods would block all traffic.
+        let cluster = watched.as_ref().map(|watched| watched.cluster.blocking_lock());
+        let (is_wanted, is_complete) = match (&mut self.source, &cluster) {
+            (Source::Containers(containers), _) => {
+                (scope.is_isolated || containers.has_labels(), containers.is_complete())
+            }
+            (_, Some(cluster)) if cluster.has_policies() != Some(false) => (true, cluster.is_complete()),
+            _ => (false, true),
+        };
+        let mut tables = match self.tables.take().map_or_else(|| Tables::open(scope.vni), Ok) {
+            // A kernel without nftables has no tables either.
+            Err(_) if !is_wanted => return Ok(Outcome::Unchanged),
+            tables => tables?,
+        };
+        let outcome = if !is_complete && !self.is_provisional && tables.connections.may_exist() {
+            self.caveat =
+                Some("overlayd keeps its previous rules until it has loaded all of their inputs".to_owned());
+            Ok(Outcome::Unchanged)
+        } else if is_wanted {
+            self.write(scope, &mut tables, is_complete, cluster.filter(|_| is_complete))
+        } else {
+            self.clear();
+            tables.remove().map(|()| Outcome::Unchanged)
+        };
+        self.tables = Some(tables);
+        outcome
+    }
+
+    fn clear(&mut self) {
+        (self.rules, self.links_changed) = (None, true);
+        self.gaps.set(None);
+        self.stale_flows.clear();
+        if let Source::Containers(containers) = &mut self.source {
+            containers.clear();
+        }
+    }
+
+    fn write(
+        &mut self,
+        scope: &Scope,
+        tables: &mut Tables,
+        is_complete: bool,
+        cluster: Option<MutexGuard<'_, Cluster>>,
+    ) -> io::Result<Outcome> {
+        let is_first =
+            !tables.connections.is_written() && self.rules.is_none() && !tables.connections.may_exist();
+        let is_right = tables.verify();
+        let (mut rules, scanned) = self.compile(scope, cluster);
+        if is_first {
+            info!("enforcing network isolation with the nftables tables {ISOLATION}{}", scope.vni);
+            self.preexisting =
+                self.endpoints.by_address.iter().map(|(address, endpoint)| (*address, endpoint.id)).collect();
+        }
+        let knows_all =
+            is_complete && !matches!(&self.source, Source::Containers(it) if !it.has_complete_list());
+        self.preexisting
+            .retain(|address, endpoint| !knows_all && self.endpoints.holder(*address) == Some(*endpoint));
+        rules.exempt.extend(self.preexisting.keys());
+        if is_complete {
+            self.stale_flows.track_owners(&rules);
+        }
+
+        // Write the port table first, so that no address is allowed before it is bound to its bridge port.
+        let ports = tables.ports.write(tables::ports(&rules, &scope.networks, &self.endpoints));
+        let has_written =
+            tables.connections.write(tables::connections(&rules, &scope.networks, &scope.tunnels))?;
+        let own_changes = u32::from(has_written) + u32::from(*ports.as_ref().unwrap_or(&false));
+        tables.verified = tables.verified.map(|generation| generation.wrapping_add(own_changes));
+        let forgeable = scanned.and(ports.map(drop)).err().map(|error| {
+            format!(
+                "a container can bypass isolation by spoofing a neighbour's address, because addresses cannot be bound to bridge ports: {error}; this needs Linux 5.3 with CONFIG_NF_TABLES_BRIDGE"
+            )
+        });
+        let unfiltered = self.filter_bridges(&rules);
+        self.caveat = unfiltered
+            .clone()
+            .or((!is_complete).then(|| "overlayd has not loaded all inputs of the rules yet".to_owned()));
+        self.gaps.set(forgeable.into_iter().chain(unfiltered));
+        if is_complete {
+            self.stale_flows.delete_allowed(&rules);
+        }
+        (self.rules, self.is_provisional) = (Some(rules), !is_complete);
+        Ok(if is_right { Outcome::Unchanged } else { Outcome::Repaired })
+    }
+
+    /// Returns the desired rules, and the result of reading the bridge endpoints. For pods, `cluster` is
+    /// `None` until it is fully loaded.
+    fn compile(
+        &mut self,
+        scope: &Scope,
+        cluster: Option<MutexGuard<'_, Cluster>>,
+    ) -> (Rules, io::Result<()>) {
+        // `cli ping-mesh` probes from the last address of the subnet, and of docker0's slice of it.
+        let slices = |own: &Subnet| [0, 1, 2].map(|more| Subnet::containing(own.base(), own.len() + more));
+        let probes = scope.own.iter().flat_map(slices).filter_map(|slice| probe_address(slice?));
+        let exempt = probes.chain(scope.own.iter().map(|own| own.base())).collect();
+        let rules =
+            Rules { own: scope.own.clone(), denies_unknown: scope.is_isolated, exempt, ..Rules::default() };
+        let mut scan = |is_due: bool| {
+            if is_due || self.links_changed {
+                self.links_changed = true;
+                self.endpoints = BridgeEndpoints::read(&scope.own, &self.endpoints)?;
+                self.links_changed = false;
+            }
+            Ok(())
+        };
+        match &mut self.source {
+            Source::Disabled => (rules, Ok(())),
+            Source::Containers(containers) => {
+                // The kernel sends no notification when a container gets its address. That happens before the
+                // container is listed, so scan again after each new list.
+                let (is_new, list) = containers.take_list();
+                let scanned = scan(is_new);
+                containers.update(&scope.own, list, &self.endpoints);
+                let mut rules = containers.compile(rules);
+                let endpoints = rules
+                    .local()
+                    .filter_map(|address| Some((address, self.endpoints.by_address.get(&address)?)));
+                let pairs = endpoints
+                    .flat_map(|(address, it)| it.other_addresses.iter().map(move |other| (*other, address)));
+                rules.aliases =
+                    pairs.filter(|(other, address)| other.is_ipv4() == address.is_ipv4()).collect();
+                (rules, scanned)
+            }
+            Source::Pods(_) => {
+                let rules = Rules { kind: Kind::Pods, denies_unknown: true, ..rules };
+                let rules = if let Some(cluster) = cluster { cluster.compile(rules) } else { rules };
+                let holders =
+                    |rules: &Rules| rules.local().map(|it| (it, rules.holders[&it])).collect::<Vec<_>>();
+                let scanned = scan(self.rules.as_ref().map(holders) != Some(holders(&rules)));
+                (rules, scanned)
+            }
+        }
+    }
+
+    /// Ensures that packets between containers on the same bridge pass through netfilter. Returns a problem
+    /// message if they do not.
+    fn filter_bridges(&mut self, rules: &Rules) -> Option<String> {
+        if !rules.denies_unknown && !rules.guards.keys().any(|it| rules.is_own(it.1)) {
+            return None;
+        }
+        if !has_bridge_filter() && !std::mem::replace(&mut self.has_tried_module, true) {
+            load_bridge_filter(rules.kind == Kind::Pods)
+                .unwrap_or_else(|error| debug!("loading br_netfilter: {error}"));
+        }
+        let why = match self.endpoints.enable_bridge_netfilter() {
+            Ok(()) if has_bridge_filter() => return None,
+            Ok(()) => "the kernel lacks br_netfilter: run `modprobe br_netfilter`".to_owned(),
+            Err(error) => format!("nf_call_iptables cannot be set on their bridge: {error}"),
+        };
+        Some(format!("containers on one bridge are not isolated from each other, because {why}"))
+    }
+
+    /// Returns the numbers of packets that the ingress rules and the egress rules have rejected.
+    pub(super) fn refused(&self) -> [u64; 2] {
+        let tables = self.tables.as_ref().filter(|tables| tables.connections.is_written());
+        tables.map(|tables| tables.connections.packet_counts(["ingress", "egress"])).unwrap_or_default()
+    }
+
+    pub(super) fn answer(&mut self, question: ReachQuery) -> Reply {
+        let mut reply = Reply::default();
+        match (question, &self.source) {
+            (ReachQuery::Resolve { client, name }, Source::Containers(containers)) => {
+                reply.addresses = containers.resolve(&name, client);
+            }
+            (ReachQuery::Judge(flows), _) => {
+                // Reconcile first, so that the reply reflects the kernel's tables.
+                self.check();
+                let evaluate =
+                    |flow| self.rules.as_ref().map(|rules| rules.evaluate(flow)).unwrap_or_default();
+                (reply.decisions, reply.doubt) =
+                    (flows.into_iter().map(evaluate).collect(), self.caveat.clone());
+            }
+            (ReachQuery::IfIsolated, Source::Containers(_)) => match self.flows_blocked_if_isolated() {
+                Ok(cut) => reply = Reply::from_blocked_flows(cut, self.endpoints.are_filtered()),
+                Err(error) => reply.doubt = Some(format!("its connections cannot be listed: {error}")),
+            },
+            _ => {
+                reply.doubt = Some("overlayd runs there without -dns, so it knows no containers".to_owned());
+            }
+        }
+        reply
+    }
+
+    /// Returns the existing flows to local containers that enabling `Isolate` would block.
+    fn flows_blocked_if_isolated(&mut self) -> io::Result<BTreeSet<Flow>> {
+        let Some(scope) = self.scope.clone() else { return Ok(BTreeSet::new()) };
+        self.links_changed = true;
+        let (isolated, scanned) = self.compile(&Scope { is_isolated: true, ..scope }, None);
+        scanned?;
+        let entries = conntrack::list(|entry| entry.has_worked && !entry.is_translated)?;
+        let flows = entries.iter().filter_map(flow_of);
+        let is_host = |address| self.endpoints.host_addresses.contains(&address);
+        let to_here = flows.filter(|it| self.endpoints.holder(it.server).is_some() && !is_host(it.client));
+        let cut = to_here
+            .filter(|it| !isolated.allows(*it) && self.rules.as_ref().is_none_or(|now| now.allows(*it)));
+        Ok(cut.collect())
+    }
+}

@@ -1,0 +1,149 @@
+//! Tracks which container has which address on all hosts, as input for the isolation rules. This module
+//! performs no I/O.
+//!
+//! Each host's container list, which `cli watch-containers` writes, can be wrong in two ways:
+//!
+//! - It may omit running containers, because its writer has exited, a runtime does not respond, or the host's
+//!   records have expired. Their connections must keep working, so the inventory remembers them.
+//! - It may include containers that have exited. On this host that can be detected, because their bridge
+//!   ports have disappeared.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use overlay_api::containers::{Container, List, Text};
+use overlay_api::dns::records::HostContainers;
+use overlay_types::Subnet;
+use serde::{Deserialize, Serialize};
+
+/// How long a container is kept after a complete list has omitted it. A long list arrives in several parts.
+pub(super) const GRACE_PERIOD_MS: u64 = 1000;
+/// The time within which a running list writer notices that a container has exited. If the list is still
+/// unchanged by then, only the container's bridge port was recreated.
+const LIST_UPDATE_MS: u64 = 1000;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Entry {
+    /// The container, restricted to its overlay addresses.
+    pub container: Container,
+    /// The containers that share this container's network namespace, as the members of a pod do.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub guests: Vec<Container>,
+    pub is_listed: bool,
+    /// For a local container, the ID of its [bridge endpoint](crate::host::kernel::stations::Station).
+    #[serde(rename = "station")]
+    endpoint: Option<u32>,
+    /// The time since which a complete list has omitted the container.
+    #[serde(skip)]
+    missing: Option<u64>,
+    /// The moment at which the container's addresses were found to have left that endpoint. While this is
+    /// set, the addresses may belong to another container.
+    #[serde(skip)]
+    pub doubted: Option<Moment>,
+}
+
+impl Entry {
+    /// Returns all containers that share this entry's addresses.
+    pub(super) fn containers(&self) -> impl Iterator<Item = &Container> {
+        std::iter::once(&self.container).chain(&self.guests)
+    }
+
+    pub(super) fn has_label(&self) -> bool {
+        self.containers().any(|it| it.allow.is_some())
+    }
+}
+
+/// A point in time, measured both in milliseconds and in updates of the local container list.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Moment {
+    pub ms: u64,
+    /// The number of local container lists received so far.
+    pub lists: u64,
+}
+
+/// The containers of all hosts, keyed by the host's first subnet and then by container ID.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Inventory(pub BTreeMap<Subnet, BTreeMap<Text, Entry>>);
+
+impl Inventory {
+    /// Merges a host's current container list. For a host that publishes nothing, `host.list` is `None`.
+    pub(super) fn update_host(&mut self, host: &HostContainers, now_ms: u64) {
+        let entries = self.0.entry(host.subnet).or_default();
+        for entry in entries.values_mut() {
+            entry.is_listed = false;
+        }
+        let mut taken = BTreeSet::new();
+        let listed = host.list.iter().flat_map(|list| &list.containers);
+        for container in listed.filter_map(|it| it.filter_addresses(|address| host.is_in_overlay(address))) {
+            taken.extend(container.addresses());
+            let old = entries
+                .remove(&container.id)
+                .filter(|old| old.container.addresses().eq(container.addresses()));
+            let (endpoint, doubted) = old.map(|old| (old.endpoint, old.doubted)).unwrap_or_default();
+            entries.insert(
+                container.id.clone(),
+                Entry { container, guests: Vec::new(), is_listed: true, endpoint, missing: None, doubted },
+            );
+        }
+        for (owner, guest) in host.list.iter().flat_map(List::guests) {
+            if let Some(entry) = entries.get_mut(&owner.id).filter(|entry| entry.is_listed) {
+                entry.guests.push(guest.clone());
+            }
+        }
+        entries.retain(|_, entry| {
+            let Entry { container, is_listed, missing, .. } = entry;
+            let would_be_listed = host
+                .list
+                .as_ref()
+                .is_some_and(|list| list.left_out == 0 && !list.unreachable.contains(&container.runtime));
+            *missing = would_be_listed.then(|| missing.unwrap_or(now_ms)).filter(|_| !*is_listed);
+            *is_listed
+                || missing.is_none_or(|since| now_ms < since + GRACE_PERIOD_MS)
+                    && !container.addresses().any(|address| taken.contains(&address))
+        });
+    }
+
+    /// Checks the local containers against the kernel's state, and sets or clears `doubted`. `holder` returns
+    /// the ID of the bridge endpoint that has an address.
+    pub(super) fn verify_local(
+        &mut self,
+        own: Subnet,
+        holder: impl Fn(IpAddr) -> Option<u32>,
+        now: Moment,
+        has_writer: impl Fn() -> bool,
+    ) {
+        self.0.entry(own).or_default().retain(|_, entry| {
+            let station = entry.container.addresses().find_map(&holder);
+            let is_confirmed = |since: Moment| {
+                now.lists > since.lists || now.ms >= since.ms + LIST_UPDATE_MS && has_writer()
+            };
+            if entry.endpoint.is_none()
+                || station.is_some() && entry.is_listed && entry.doubted.is_some_and(is_confirmed)
+            {
+                entry.endpoint = station;
+            }
+            entry.doubted = (entry.endpoint != station).then(|| entry.doubted.unwrap_or(now));
+            // Keep a labelled container protected: it may only have restarted while no list is available to
+            // report that.
+            let stays_closed = entry.has_label() && entry.missing.is_none();
+            entry.is_listed || entry.doubted.is_none() || stays_closed
+        });
+    }
+
+    /// Returns whether an entry may change just because time passes.
+    pub(super) fn has_pending_timeout(&self) -> bool {
+        self.entries().any(|entry| entry.missing.is_some() || entry.doubted.is_some())
+    }
+
+    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.0.values().flat_map(BTreeMap::values)
+    }
+
+    /// Returns the entries that could not be rebuilt from the lists after a restart.
+    pub(super) fn worth_saving(&self, own: Subnet) -> Self {
+        let hosts = self.0.iter().filter(|(host, entries)| {
+            **host == own || entries.values().any(|entry| !entry.is_listed && entry.missing.is_none())
+        });
+        Self(hosts.map(|(host, entries)| (*host, entries.clone())).collect())
+    }
+}

@@ -1,0 +1,138 @@
+//! Compiles the `weft.allow` labels of all containers into isolation [`Rules`]. A label lists the clients
+//! that may connect to its container. This module performs no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use overlay_api::containers::allow::{ClientSelector, Ports, parse};
+use overlay_api::containers::{ALLOW, Compose, Container, List};
+use overlay_api::wire::mesh::reach::Side;
+
+use super::inventory::{Entry, Inventory};
+use super::rules::{Id, Peers, Policy, Rules, id};
+
+/// Returns all names by which a label can refer to the container.
+fn names(container: &Container) -> impl Iterator<Item = ClientSelector> {
+    let compose = container.compose.as_ref();
+    // The service name also covers a `compose run` container, which acts on behalf of its service.
+    let service = compose.and_then(|it| format!("{}.{}", it.service, it.project).parse().ok());
+    let named = [
+        container.own_name(),
+        compose.and_then(Compose::project_name),
+        service,
+        compose.and_then(Compose::replica_name),
+    ];
+    named
+        .into_iter()
+        .flatten()
+        .map(ClientSelector::Named)
+        .chain(compose.map(|it| ClientSelector::Project(it.project.to_string())))
+}
+
+/// Returns the name of the container's policy and the clients that it allows, or `None` if the container is
+/// unrestricted.
+fn admitted(container: &Container, is_isolated: bool) -> Option<(String, Vec<(ClientSelector, Ports)>)> {
+    Some(match (&container.allow, &container.compose) {
+        (Some(label), _) => match parse(label) {
+            Ok(entries) => (format!("the label {ALLOW}={}", label.as_str()), entries),
+            Err(_) => (format!("a label {ALLOW} that cannot be read"), Vec::new()),
+        },
+        (None, _) if !is_isolated => return None,
+        (None, Some(compose)) => (
+            format!("the isolation of the project {}", compose.project),
+            vec![(ClientSelector::Project(compose.project.to_string()), Ports::All)],
+        ),
+        (None, None) => ("the isolation of a container without a project".to_owned(), Vec::new()),
+    })
+}
+
+/// Adds the policies of all containers to `rules`, which must already hold this host's subnets. `hosts` lists
+/// the source addresses of the other hosts themselves.
+pub(super) fn compile(mut rules: Rules, inventory: &Inventory, hosts: &BTreeSet<IpAddr>) -> Rules {
+    let mut policy_indexes: BTreeMap<String, usize> = BTreeMap::new();
+    for entry @ Entry { container, is_listed, doubted, .. } in inventory.entries() {
+        // Containers that share an address allow the union of their labels. An unlabelled container among
+        // them allows nothing extra.
+        let deciding = entry.containers().filter(|it| it.allow.is_some() == entry.has_label());
+        let guards: Vec<_> = deciding.filter_map(|it| admitted(it, rules.denies_unknown)).collect();
+        if doubted.is_some() {
+            rules.quarantined.extend(container.addresses().filter(|_| !guards.is_empty()));
+            continue;
+        }
+        rules.holders.extend(container.addresses().map(|address| (address, id(&container.id))));
+        // An unlisted remote address may belong to a new container by now, so leave the decision to its host.
+        let is_certain = *is_listed || container.addresses().any(|address| rules.is_own(address));
+        if guards.is_empty() || !is_certain {
+            continue;
+        }
+        let policy_index = |(name, entries): (String, Vec<(ClientSelector, Ports)>)| {
+            *policy_indexes.entry(name.clone()).or_insert_with(|| {
+                let allows =
+                    entries.iter().map(|(who, ports)| (group(&mut rules.groups, who), *ports)).collect();
+                rules.policies.push(Policy { name, allows });
+                rules.policies.len() - 1
+            })
+        };
+        let own = Vec::from_iter(guards.into_iter().map(policy_index).collect::<BTreeSet<_>>());
+        rules.guards.extend(container.addresses().map(|address| ((Side::Ingress, address), own.clone())));
+    }
+    rules.groups.entry(id(&ClientSelector::Hosts)).and_modify(|group| group.extend(hosts));
+    for entry in inventory.entries().filter(|entry| entry.doubted.is_none()) {
+        for who in entry.containers().flat_map(names) {
+            rules.groups.entry(id(&who)).and_modify(|group| group.extend(entry.container.addresses()));
+        }
+    }
+    rules
+}
+
+fn group(groups: &mut BTreeMap<Id, BTreeSet<IpAddr>>, who: &ClientSelector) -> Peers {
+    if *who == ClientSelector::Everybody {
+        return Peers::All;
+    }
+    groups.entry(id(who)).or_default();
+    Peers::Group(id(who))
+}
+
+/// Returns a warning for each container that has a label, but no address for the label to protect.
+pub(super) fn without_effect(list: &List) -> Vec<String> {
+    let owners: BTreeMap<_, _> = list.guests().into_iter().map(|(owner, guest)| (&guest.id, owner)).collect();
+    let has_network = |container: &Container| {
+        let owner = owners.get(&container.id).copied().unwrap_or(container);
+        owner.networks.iter().any(|network| network.name.as_str() != "host")
+    };
+    let warning = |container: &Container| {
+        let name = container.name.as_ref().unwrap_or(&container.id);
+        format!(
+            "the label {ALLOW} of {name} has no effect, because it uses the host's network or that of a container that does not run: give \
+             it a network, or remove the label"
+        )
+    };
+    list.containers.iter().filter(|it| it.allow.is_some() && !has_network(it)).map(warning).collect()
+}
+
+/// Checks the labels of the `local` containers. Returns the messages for labels that cannot be parsed, and
+/// for labels that probably name a service without its project.
+pub(super) fn faults<'a>(local: impl Iterator<Item = &'a Entry>, inventory: &Inventory) -> [Vec<String>; 2] {
+    let known: BTreeSet<Id> =
+        inventory.entries().flat_map(Entry::containers).flat_map(names).map(|who| id(&who)).collect();
+    let (mut unreadable, mut unmatched) = (Vec::new(), Vec::new());
+    for container in local.flat_map(Entry::containers) {
+        let name = container.name.as_ref().unwrap_or(&container.id);
+        let entries = container.allow.as_ref().map_or(Ok(Vec::new()), parse).unwrap_or_else(|why| {
+            unreadable.push(format!(
+                "the container {name} admits nobody, because its label {ALLOW} cannot be read: {why}. Correct it, and recreate the container"
+            ));
+            Vec::new()
+        });
+        for (who, _) in entries.iter().filter(|(who, _)| !known.contains(&id(who))) {
+            let (ClientSelector::Named(word), Some(compose)) = (who, &container.compose) else { continue };
+            let service = format!("{word}.{}", compose.project);
+            if service.parse().is_ok_and(|service| known.contains(&id(&ClientSelector::Named(service)))) {
+                unmatched.push(format!(
+                    "the label {ALLOW} of {name} names {word}, which is no project or container: for the service, write {service}"
+                ));
+            }
+        }
+    }
+    [unreadable, unmatched]
+}

@@ -1,0 +1,312 @@
+//! Network isolation between applications, based on the container label `weft.allow` or on Kubernetes
+//! NetworkPolicies, and enforced with nftables. `docs/dev/isolation.md` explains the design.
+//!
+//! | module | purpose | free of I/O |
+//! |---|---|---|
+//! | `rules` | models which connections are allowed | yes |
+//! | `inventory`, `labels` | tracks the containers' addresses; compiles their labels into rules | yes |
+//! | `objects`, `policies` | parses Kubernetes objects; compiles them into rules | yes |
+//! | `tables` | translates the rules into nftables tables | yes |
+//! | `containers`, `watching` | watches the container lists; watches the API server | |
+//! | `enforcer` | writes the tables, and reads them back | |
+//! | `stale_flows` | deletes the conntrack entries of an address's previous owner | |
+//! | this module | starts the tasks and schedules the updates | |
+
+mod containers;
+mod enforcer;
+mod inventory;
+mod labels;
+mod objects;
+mod policies;
+mod rules;
+mod stale_flows;
+mod tables;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests;
+mod watching;
+
+use std::future::pending;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use overlay_api::config::Config;
+use overlay_api::config::network::NetworkConfig;
+use overlay_api::wire::cni::NewPod;
+use overlay_api::wire::env::Previous;
+use overlay_api::wire::mesh::ProbeTarget;
+use overlay_api::wire::mesh::node_report::IsolationStatus;
+use overlay_api::wire::mesh::reach::{ReachQuery, Reply};
+use overlay_kube::Client;
+use overlay_types::{Family, Vni};
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tracing::debug;
+
+use self::containers::Containers;
+use self::enforcer::{Enforcer, Scope, Source, Tables};
+use self::stale_flows::StaleFlows;
+use self::watching::ClusterWatcher;
+use crate::dns::DnsService;
+use crate::host::kernel::nftables::table::means_no_nftables;
+use crate::host::kernel::notifications::TopologyChanges;
+use crate::host::system::cpu_time::measure_cpu_time;
+use crate::netfilter::reconciler::{self, Reconcile};
+
+/// How long a new pod may take to appear in the watch.
+const POD_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval between checks while a pending timeout may change the rules.
+const TICK: Duration = Duration::from_millis(inventory::GRACE_PERIOD_MS / 4);
+/// The delay before a retry when the conntrack table could not be read.
+const SEARCH_RETRY: Duration = Duration::from_secs(5);
+
+/// The reason why a new pod has no rules yet. Its traffic is blocked until it has them.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NotAdmitted {
+    #[error("the Kubernetes API has not reported the pod to overlayd yet")]
+    Unknown,
+    #[error("overlayd cannot set the pod's rules: see its log")]
+    NoRules,
+}
+
+/// A handle to the isolation of one network. The rules stay in the kernel when it is dropped.
+#[derive(Clone)]
+pub(crate) struct Isolation(Arc<Shared>);
+
+struct Shared {
+    enforcer: Arc<Mutex<Enforcer>>,
+    watched: Option<Arc<ClusterWatcher>>,
+    /// Triggers a check of the rules.
+    wake: Notify,
+    /// Triggers a search for the conntrack entries of released addresses.
+    sweep: Notify,
+    /// The status as of the last check.
+    summary: watch::Sender<Option<IsolationStatus>>,
+}
+
+impl Isolation {
+    /// Starts watching containers or pods, depending on the flags. No rules are written before
+    /// [`Self::configure`].
+    pub(crate) fn start(
+        config: &Config,
+        names: Option<&DnsService>,
+        api: Option<Client>,
+        tasks: &mut JoinSet<()>,
+    ) -> Self {
+        let api = api.filter(|_| config.kube.as_ref().is_some_and(|kube| kube.enforces_policies));
+        let watched = api.as_ref().map(|_| Arc::new(ClusterWatcher::default()));
+        let source = match (&watched, names.zip(config.dns.as_ref())) {
+            (Some(watched), _) => Source::Pods(Arc::clone(watched)),
+            (None, Some((names, options))) => {
+                let (list, saved) = (options.containers_file.clone(), config.runtime_file("separation.json"));
+                Source::Containers(Box::new(Containers::new(names.subscribe(), list, saved)))
+            }
+            (None, None) => Source::Disabled,
+        };
+        let enforcer = Enforcer::new(source, StaleFlows::new(config.runtime_file("holders.json")));
+        let (enforcer, summary) = (Arc::new(Mutex::new(enforcer)), watch::Sender::new(None));
+        let this =
+            Self(Arc::new(Shared { enforcer, watched, wake: Notify::new(), sweep: Notify::new(), summary }));
+        if let Some((watched, api)) = this.0.watched.clone().zip(api) {
+            tasks.spawn(this.clone().wake_on_change(watched.changes.subscribe()).boxed());
+            tasks.spawn(async move { watched.follow(&api).await });
+        } else if let Some((list, table)) = names.map(DnsService::subscribe) {
+            tasks.spawn(this.clone().wake_on_change(list).boxed());
+            tasks.spawn(this.clone().wake_on_change(table).boxed());
+        } else {
+            return this;
+        }
+        let link_changes = TopologyChanges::open()
+            .inspect_err(|error| {
+                debug!("cannot watch for link changes, so new bridge ports are detected late: {error}")
+            })
+            .ok();
+        let checks = Checks {
+            isolation: this.clone(),
+            link_changes,
+            not_before: Instant::now(),
+            has_pending_timeout: false,
+            has_changed: false,
+            links_changed: false,
+        };
+        tasks.spawn(reconciler::run_loop(checks, config.iptables_resync).boxed());
+        tasks.spawn(this.clone().sweep().boxed());
+        this
+    }
+
+    /// Writes the rules for the subnets in `subnet_env`. Does nothing unless it has a subnet for each address
+    /// family of the network.
+    pub(crate) async fn configure(&self, network: &NetworkConfig, subnet_env: &str) {
+        let networks: Vec<_> = network.networks().collect();
+        let own = networks.iter().map(|it| Previous::parse_family(it.family(), subnet_env).subnet).collect();
+        let Some(own) = own else { return };
+        let backend = &network.backend;
+        let mut tunnels = if backend.is_encrypted() { Vec::new() } else { network.encapsulations() };
+        tunnels.dedup();
+        let scope = Scope { vni: backend.vni(), networks, own, tunnels, is_isolated: network.is_isolated };
+        self.with_enforcer(move |enforcer| {
+            enforcer.configure(scope);
+            enforcer.check();
+        })
+        .await;
+    }
+
+    /// Tracks the other hosts' underlay addresses, which are their source addresses if the backend has no
+    /// tunnel.
+    pub(crate) async fn follow_hosts(
+        self,
+        family: Family,
+        mut targets: watch::Receiver<Option<Vec<ProbeTarget>>>,
+    ) {
+        loop {
+            let peers = targets
+                .borrow_and_update()
+                .iter()
+                .flatten()
+                .filter(|it| it.skip.is_none())
+                .map(|it| it.public_ip)
+                .collect();
+            let mut enforcer = self.0.enforcer.lock().await;
+            let Source::Containers(containers) = &mut enforcer.source else { return };
+            containers.hosts.insert(family, peers);
+            drop(enforcer);
+            self.0.wake.notify_one();
+            // Batch the updates, because thousands of hosts may join at once.
+            sleep(TICK).await;
+            if targets.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Sets the rules of a pod whose addresses the kubelet has not published yet.
+    pub(crate) async fn admit(&self, pod: NewPod) -> Result<(), NotAdmitted> {
+        let Some(watched) = &self.0.watched else { return Ok(()) };
+        let mut uid = None;
+        let is_decided = watched.until(|cluster| {
+            uid = cluster.announce(&pod);
+            uid.is_some() || cluster.has_policies() == Some(false)
+        });
+        timeout(POD_TIMEOUT, is_decided).await.map_err(|_| NotAdmitted::Unknown)?;
+        let has_rules = self.with_enforcer(move |enforcer| {
+            enforcer.links_changed = true;
+            enforcer.check();
+            uid.is_none() || enforcer.rules.is_some()
+        });
+        has_rules.await.then_some(()).ok_or(NotAdmitted::NoRules)
+    }
+
+    pub(crate) async fn answer(&self, question: ReachQuery) -> Reply {
+        self.with_enforcer(|enforcer| enforcer.answer(question)).await
+    }
+
+    /// Returns the numbers of packets that the ingress rules and the egress rules have rejected.
+    pub(crate) async fn refused(&self) -> [u64; 2] {
+        self.with_enforcer(|enforcer| enforcer.refused()).await
+    }
+
+    /// Returns the status for this host's report, or `None` if the flags do not enable isolation.
+    pub(crate) fn summary(&self) -> Option<IsolationStatus> {
+        *self.0.summary.borrow()
+    }
+
+    /// Runs `work` with the enforcer on a thread that may block.
+    async fn with_enforcer<T: Default + Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Enforcer) -> T + Send + 'static,
+    ) -> T {
+        let (mut enforcer, shared) = (Arc::clone(&self.0.enforcer).lock_owned().await, Arc::clone(&self.0));
+        let working = spawn_blocking(move || {
+            let outcome = work(&mut enforcer);
+            shared.summary.send_replace(enforcer.summary());
+            if enforcer.stale_flows.is_search_due() {
+                shared.sweep.notify_one();
+            }
+            outcome
+        });
+        working.await.unwrap_or_default()
+    }
+
+    async fn wake_on_change<T>(self, mut changes: watch::Receiver<T>) {
+        while changes.changed().await.is_ok() {
+            self.0.wake.notify_one();
+        }
+    }
+
+    /// Cleans up stale conntrack entries, so that the next owner of an address does not receive the previous
+    /// owner's datagrams. A search may read the entire conntrack table, so it is throttled to a tenth of a
+    /// CPU.
+    async fn sweep(self) {
+        loop {
+            self.0.sweep.notified().await;
+            let Some(search) = self.0.enforcer.lock().await.stale_flows.search() else { continue };
+            let searched = spawn_blocking(|| measure_cpu_time(search)).await;
+            let (found, cost) = searched.unwrap_or_else(|panic| (Err(panic.into()), Duration::ZERO));
+            let pause = if found.is_ok() { cost * 9 } else { SEARCH_RETRY };
+            self.with_enforcer(|enforcer| enforcer.stale_flows.finish_search(found, enforcer.rules.as_ref()))
+                .await;
+            sleep(pause).await;
+        }
+    }
+}
+
+/// Removes a network's rules, if there are any.
+///
+/// # Errors
+/// Fails if the kernel rejects the request or netlink is unavailable. A kernel without nftables has no
+/// tables, which is not an error.
+pub fn remove(vni: Vni) -> io::Result<()> {
+    match Tables::open(vni) {
+        Err(error) if means_no_nftables(&error) => Ok(()),
+        tables => tables?.remove(),
+    }
+}
+
+/// Tells the generic reconciler loop when and how to check the isolation rules.
+struct Checks {
+    isolation: Isolation,
+    link_changes: Option<TopologyChanges>,
+    /// The earliest time of the next check. It limits the cost of constant changes to a quarter of a CPU.
+    not_before: Instant,
+    has_pending_timeout: bool,
+    /// Whether something has changed. Otherwise the next check is the periodic one.
+    has_changed: bool,
+    links_changed: bool,
+}
+
+impl Reconcile for Checks {
+    const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(10);
+
+    async fn changed(&mut self) {
+        let wiring = async {
+            match &self.link_changes {
+                Some(wiring) => wiring.next().await,
+                None => pending().await,
+            }
+        };
+        tokio::select! {
+            () = self.isolation.0.wake.notified() => {}
+            () = wiring => self.links_changed = true,
+            () = sleep(TICK), if self.has_pending_timeout => {}
+        }
+        self.has_changed = true;
+    }
+
+    async fn check(&mut self, is_reported: bool) {
+        sleep_until(self.not_before).await;
+        let is_periodic = !std::mem::take(&mut self.has_changed) && !is_reported;
+        let should_rescan = std::mem::take(&mut self.links_changed) || is_periodic;
+        self.link_changes.iter().filter(|_| should_rescan).for_each(TopologyChanges::drain);
+        let begin = Instant::now();
+        let check = move |enforcer: &mut Enforcer| {
+            enforcer.links_changed |= should_rescan;
+            enforcer.check();
+            enforcer.has_pending_timeout()
+        };
+        self.has_pending_timeout = self.isolation.with_enforcer(check).await;
+        self.not_before = Instant::now() + (begin.elapsed() * 3).min(Duration::from_secs(1));
+    }
+}

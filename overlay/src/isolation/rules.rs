@@ -1,0 +1,134 @@
+//! The model of the isolation rules: which connections are allowed, as sets of addresses and ports. Both
+//! container labels and NetworkPolicies are compiled into it. This module performs no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::net::IpAddr;
+
+use overlay_api::containers::allow::Ports;
+use overlay_api::wire::mesh::reach::{Decision, Flow, Port, Side};
+use overlay_types::Subnet;
+
+/// A hash that identifies a group or a container. Equal values have the same ID.
+pub(super) type Id = u64;
+
+pub(super) fn id(of: &impl Hash) -> Id {
+    let mut hasher = DefaultHasher::new();
+    of.hash(&mut hasher);
+    hasher.finish()
+}
+
+/// The other end of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Peers {
+    All,
+    /// One of [`Rules::groups`].
+    Group(Id),
+    /// An inclusive range of addresses.
+    Block(IpAddr, IpAddr),
+}
+
+/// A `weft.allow` label, or one direction of a NetworkPolicy.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) struct Policy {
+    /// The policy's name in messages.
+    pub name: String,
+    pub allows: Vec<(Peers, Ports)>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Rules from container labels. There are only ingress rules, and published ports are exempt. A host also
+    /// checks its own clients against remote labels, because only it knows for certain who those clients are.
+    #[default]
+    Containers,
+    /// Rules from NetworkPolicies, for ingress and egress.
+    Pods,
+}
+
+impl Kind {
+    pub(super) fn sides(self) -> &'static [Side] {
+        if self == Self::Pods { &[Side::Ingress, Side::Egress] } else { &[Side::Ingress] }
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Rules {
+    pub kind: Kind,
+    /// This host's subnets.
+    pub own: Vec<Subnet>,
+    /// The addresses of the containers on all hosts, each with its owner's ID.
+    pub holders: BTreeMap<IpAddr, Id>,
+    /// Maps a local container's addresses in other networks to its overlay address.
+    pub aliases: BTreeMap<IpAddr, IpAddr>,
+    /// Whether addresses in this host's subnets are blocked if they belong to no known container.
+    pub denies_unknown: bool,
+    /// The addresses that are exempt from `denies_unknown`.
+    pub exempt: BTreeSet<IpAddr>,
+    /// The addresses that are always blocked, because their owner may have changed.
+    pub quarantined: BTreeSet<IpAddr>,
+    /// The policies that guard each address in each direction, as indexes into `policies`. A connection of a
+    /// guarded address must be allowed by at least one of them.
+    pub guards: BTreeMap<(Side, IpAddr), Vec<usize>>,
+    pub policies: Vec<Policy>,
+    pub groups: BTreeMap<Id, BTreeSet<IpAddr>>,
+    pub named_ports: BTreeMap<Id, BTreeSet<(IpAddr, Port)>>,
+}
+
+impl Rules {
+    pub(super) fn is_own(&self, address: IpAddr) -> bool {
+        self.own.iter().any(|subnet| subnet.contains(address))
+    }
+
+    /// Returns the addresses of this host's containers.
+    pub(super) fn local(&self) -> impl Iterator<Item = IpAddr> {
+        self.own.iter().flat_map(|own| self.holders.range(own.base()..=own.last())).map(|it| *it.0)
+    }
+
+    /// Returns the entries of `before` whose owner no longer has the address.
+    pub(super) fn released_since(&self, before: &BTreeMap<IpAddr, Id>) -> impl Iterator<Item = (IpAddr, Id)> {
+        before.iter().map(|(address, id)| (*address, *id)).filter(|it| self.holders.get(&it.0) != Some(&it.1))
+    }
+
+    /// Returns this host's decisions for a forwarded connection. [`super::tables`] implements the same logic
+    /// in nftables.
+    pub(super) fn evaluate(&self, flow: Flow) -> Vec<Decision> {
+        self.kind.sides().iter().filter_map(|side| self.evaluate_side(*side, flow)).collect()
+    }
+
+    pub(super) fn allows(&self, flow: Flow) -> bool {
+        self.evaluate(flow).iter().all(|decision| decision.is_allowed)
+    }
+
+    fn evaluate_side(&self, side: Side, Flow { client, server, port }: Flow) -> Option<Decision> {
+        let (subject, peer) = if side == Side::Ingress { (server, client) } else { (client, server) };
+        let Some(guard) = self.guards.get(&(side, subject)) else {
+            let is_known = self.holders.contains_key(&subject) || self.exempt.contains(&subject);
+            let is_closed = self.denies_unknown && self.is_own(subject) && !is_known;
+            return (is_closed || self.quarantined.contains(&subject)).then(|| Decision {
+                side,
+                is_allowed: false,
+                by: Vec::new(),
+            });
+        };
+        let allows = |(peers, ports): &(Peers, Ports)| {
+            let has_peer = match *peers {
+                Peers::All => true,
+                Peers::Group(id) => self.groups[&id].contains(&peer),
+                Peers::Block(first, last) => (first..=last).contains(&peer),
+            };
+            let has_port = match *ports {
+                Ports::All => true,
+                Ports::Range(protocol, first, last) => {
+                    protocol == port.protocol && (first..=last).contains(&port.number)
+                }
+                Ports::Named(id) => self.named_ports[&id].contains(&(server, port)),
+            };
+            has_peer && has_port
+        };
+        let all = || guard.iter().map(|index| &self.policies[*index]);
+        let is_allowed = all().any(|policy| policy.allows.iter().any(allows));
+        let by = all().filter(|policy| !is_allowed || policy.allows.iter().any(allows));
+        (client != server).then(|| Decision { side, is_allowed, by: by.map(|it| it.name.clone()).collect() })
+    }
+}

@@ -1,0 +1,460 @@
+//! Translates the isolation [`Rules`] into two nftables tables. The `inet` table filters connections by
+//! address. The `bridge` table prevents spoofing, by binding each address to its bridge port. This module
+//! performs no I/O.
+//!
+//! Every packet is evaluated, and replies are evaluated with their addresses swapped. A rule change therefore
+//! stops an established flow in both directions, without packet marks or changes to conntrack.
+
+use std::net::IpAddr;
+
+use overlay_api::containers::allow::Ports;
+use overlay_api::wire::mesh::reach::{Protocol, Side};
+use overlay_types::{Encapsulation, Family, Octets, Subnet};
+
+use super::rules::{Kind, Peers, Policy, Rules, id};
+use crate::host::kernel::bridge_endpoints::BridgeEndpoints;
+use crate::host::kernel::nftables::expression::Expression::{
+    self, Accept, Between, Count, Drop, Goto, GotoBy, Has, In, Is, IsUdp, Jump, NotIn, Outside, Reset,
+    Return, SourceNat,
+};
+use crate::host::kernel::nftables::expression::Field;
+use crate::host::kernel::nftables::layout::{Chain, Layout};
+use crate::host::kernel::nftables::table::Hook;
+
+/// The filter chains run after the host's firewall, so that they count only packets that it accepts, and
+/// before IPVS rewrites a reply's source.
+const PRIORITY: i32 = 20;
+/// The input chain runs after IPVS has taken the packets for Services. Those reappear in the output hook with
+/// their real destination.
+const INPUT_PRIORITY: i32 = 120;
+/// The NAT chain runs before the container runtimes' masquerading.
+const NAT_PRIORITY: i32 = 90;
+/// The bridge chains run before `br_netfilter`.
+const BRIDGE_PRIORITY: i32 = -200;
+
+const IS_RELATED: u32 = 4;
+const IS_EXPECTED: u32 = 1;
+const HAS_DESTINATION_NAT: u32 = 0x20;
+const ARP: [u8; 2] = [8, 6];
+/// The ICMPv6 types of neighbour solicitations and advertisements.
+const NEIGHBOURS: [u8; 2] = [135, 136];
+/// The ICMPv6 types of multicast listener reports.
+const LISTENERS: [u8; 2] = [131, 143];
+
+/// Selects the ingress or egress rules, applied to either original or reply packets.
+#[derive(Clone, Copy)]
+struct View {
+    side: Side,
+    is_reply: bool,
+}
+
+impl View {
+    fn name(self) -> String {
+        format!("{}{}", self.side, if self.is_reply { "_replies" } else { "" })
+    }
+
+    /// Returns the packet fields that hold the client's and the server's address.
+    fn ends(self, family: Family) -> [Field; 2] {
+        let [from, to] = [Field::Source(family), Field::Destination(family)];
+        if self.is_reply { [to, from] } else { [from, to] }
+    }
+
+    /// Returns the packet fields that hold the guarded address and its peer's address.
+    fn subject_and_peer(self, family: Family) -> [Field; 2] {
+        let [client, server] = self.ends(family);
+        if self.side == Side::Ingress { [server, client] } else { [client, server] }
+    }
+
+    fn port(self) -> Field {
+        if self.is_reply { Field::SourcePort } else { Field::DestinationPort }
+    }
+}
+
+fn bytes(address: IpAddr) -> Vec<u8> {
+    Octets::of(address).to_vec()
+}
+
+fn keys(family: Family, addresses: impl Iterator<Item = IpAddr>) -> impl Iterator<Item = Vec<u8>> {
+    addresses.filter(move |address| Family::of(*address) == family).map(bytes)
+}
+
+/// Appends the address family to the name of a set or chain.
+fn named(name: &str, family: Family) -> String {
+    format!("{name}_{}", if family == Family::V4 { "v4" } else { "v6" })
+}
+
+fn is_family(family: Family) -> Expression<'static> {
+    Is(Field::Family, vec![if family == Family::V4 { 2 } else { 10 }])
+}
+
+fn is_in(field: Field, subnet: Subnet) -> Expression<'static> {
+    Between(field, bytes(subnet.base()), bytes(subnet.last()))
+}
+
+fn is_outside(field: Field, subnet: Subnet) -> Expression<'static> {
+    Outside(field, bytes(subnet.base()), bytes(subnet.last()))
+}
+
+fn has(field: Field, bits: u32) -> Expression<'static> {
+    Has(field, bits.to_ne_bytes().to_vec())
+}
+
+fn accept_icmpv6(chain: &mut Chain, is_ipv6: &Expression<'_>, types: [u8; 2]) {
+    for kind in types {
+        chain.rule([is_ipv6.clone(), Is(Field::Protocol, vec![58]), Is(Field::IcmpType, vec![kind]), Accept]);
+    }
+}
+
+/// Builds the `inet` table, which filters connections. Its counters have the comment `ingress` or `egress`.
+///
+/// `networks` lists the overlay networks, one for each of this host's subnets. `tunnels` lists the
+/// encapsulations that do not authenticate the sender.
+pub(super) fn connections(rules: &Rules, networks: &[Subnet], tunnels: &[Encapsulation]) -> Layout {
+    let mut layout = Layout::default();
+    close_tunnels(&mut layout, rules, networks, tunnels);
+    for family in rules.own.iter().map(|own| own.family()) {
+        let (from, to) = (Field::Source(family), Field::Destination(family));
+        let known = rules.local().chain(rules.exempt.iter().copied());
+        layout.set(&named("known", family), &[from], keys(family, known));
+        layout.set(&named("doubted", family), &[from], keys(family, rules.quarantined.iter().copied()));
+        layout.set(&named("itself", family), &[from, to], keys(family, rules.local()).map(|it| it.repeat(2)));
+    }
+    add_hooks(&mut layout, rules);
+    if rules.kind == Kind::Containers {
+        add_other_networks(&mut layout, rules, networks);
+    }
+    for &side in rules.kind.sides() {
+        add_refusals(&mut layout, rules, side);
+        for is_reply in [true, false] {
+            add_guards(&mut layout, rules, View { side, is_reply });
+        }
+    }
+    layout
+}
+
+/// Drops tunnel packets that come from containers. A container could otherwise encapsulate a packet with a
+/// forged source, and send it to a host's tunnel endpoint.
+fn close_tunnels(layout: &mut Layout, rules: &Rules, networks: &[Subnet], tunnels: &[Encapsulation]) {
+    for (own, network) in rules.own.iter().zip(networks) {
+        let (family, from) = (own.family(), Field::Source(own.family()));
+        for tunnel in tunnels {
+            let is_tunnel = match tunnel {
+                Encapsulation::Udp(port) => {
+                    vec![IsUdp, Is(Field::DestinationPort, port.to_be_bytes().to_vec())]
+                }
+                Encapsulation::IpInIp => vec![Is(Field::Protocol, vec![4])],
+                Encapsulation::Direct => continue,
+            };
+            let leaves = is_outside(Field::Destination(family), *network);
+            let chains = [
+                ("forward", Hook::Forward, PRIORITY, vec![is_in(from, *own), leaves]),
+                ("input", Hook::Input, INPUT_PRIORITY, vec![is_in(from, *network)]),
+            ];
+            for (chain, hook, priority, matches) in chains {
+                let rule = [&[is_family(family)][..], &is_tunnel, &matches, &[Drop]].concat();
+                layout
+                    .base_chain(chain, hook, priority)
+                    .rule(rule)
+                    .comment("a container's packet for the tunnel");
+            }
+        }
+    }
+}
+
+/// Handles clients in this host's non-overlay networks.
+///
+/// Their traffic to other hosts is masqueraded, so it is accepted here, and the receiving host evaluates the
+/// translated address. A container that is also in the overlay may send through either network, so its source
+/// is translated to its own overlay address.
+fn add_other_networks(layout: &mut Layout, rules: &Rules, networks: &[Subnet]) {
+    for (own, network) in rules.own.iter().zip(networks) {
+        let family = own.family();
+        for view in [true, false].map(|is_reply| View { side: Side::Ingress, is_reply }) {
+            let [client, server] = view.ends(family);
+            let direction = Is(Field::Direction, vec![view.is_reply.into()]);
+            let rule = [
+                is_family(family),
+                is_outside(client, *network),
+                is_outside(server, *own),
+                direction,
+                Accept,
+            ];
+            layout.chain(&view.name()).rule(rule);
+        }
+        for (other, address) in rules.aliases.iter().filter(|it| Family::of(*it.0) == family) {
+            let (from, to) =
+                (Is(Field::Source(family), bytes(*other)), is_in(Field::Destination(family), *network));
+            layout.base_chain("aliases", Hook::SourceNat, NAT_PRIORITY).rule([
+                is_family(family),
+                from,
+                to,
+                SourceNat(*address),
+            ]);
+        }
+    }
+}
+
+fn add_hooks(layout: &mut Layout, rules: &Rules) {
+    let (is_local, is_reply) =
+        (Is(Field::SourceKind, 2_u32.to_ne_bytes().to_vec()), Is(Field::Direction, vec![1]));
+    let forward = layout.base_chain("forward", Hook::Forward, PRIORITY);
+    if rules.kind == Kind::Containers {
+        forward.rule([has(Field::Status, HAS_DESTINATION_NAT), Accept]).comment("a published port");
+    }
+    forward.rule([Goto("judge")]);
+    if rules.kind == Kind::Pods {
+        // Accept by address first: most packets in these hooks belong to the tunnel, and a route lookup would
+        // cost more.
+        for own in &rules.own {
+            let [from, to] =
+                [Field::Source, Field::Destination].map(|field| is_outside(field(own.family()), *own));
+            layout.base_chain("input", Hook::Input, INPUT_PRIORITY).rule([
+                is_family(own.family()),
+                from.clone(),
+                Accept,
+            ]);
+            layout.base_chain("output", Hook::Output, PRIORITY).rule([
+                is_family(own.family()),
+                from,
+                to,
+                Accept,
+            ]);
+        }
+        let output = layout.chain("output");
+        // The lowest address of an IPv6 subnet belongs to the tunnel device, but a route lookup classifies it
+        // as anycast.
+        for own in rules.own.iter().filter(|own| own.family() == Family::V6) {
+            output.rule([is_family(Family::V6), Is(Field::Source(Family::V6), bytes(own.base())), Accept]);
+        }
+        output.rule([is_local.clone(), Accept]).rule([Goto("judge")]).comment("IPVS passes it on");
+        layout.chain("input").rule([is_reply, Accept]).rule([is_local, Accept]).rule([Goto("egress")]);
+    }
+    let dispatch = layout.chain("judge");
+    for side in rules.kind.sides() {
+        dispatch.rule([Jump(&side.to_string())]);
+    }
+}
+
+/// Adds the chains that reject packets which no rule allows. The exemptions are checked only in these chains,
+/// so that allowed packets do not pay for them.
+fn add_refusals(layout: &mut Layout, rules: &Rules, side: Side) {
+    let (name, exempt) = (side.to_string(), "exempt");
+    if !layout.has_chain(exempt) {
+        let chain = layout.chain(exempt);
+        chain.rule([has(Field::State, IS_RELATED), Accept]).rule([has(Field::Status, IS_EXPECTED), Accept]);
+        accept_icmpv6(chain, &is_family(Family::V6), NEIGHBOURS);
+        for family in rules.own.iter().map(|own| own.family()) {
+            let ends = vec![Field::Source(family), Field::Destination(family)];
+            chain.rule([is_family(family), In(ends, &named("itself", family)), Accept]);
+        }
+    }
+    let refuse = layout.chain(&format!("refuse_{side}")).rule([Jump(exempt)]);
+    // Send a TCP reset only to known local clients. Another client may just be too new to be known here, and
+    // TCP retries after a silent drop.
+    for family in rules.own.iter().map(|own| own.family()).filter(|_| rules.kind == Kind::Containers) {
+        let known = named("known", family);
+        let is_known = [is_family(family), In(vec![Field::Source(family)], &known)];
+        let is_syn = [Is(Field::Protocol, vec![Protocol::Tcp as u8]), Has(Field::TcpFlags, vec![2])];
+        refuse.rule(is_known.into_iter().chain(is_syn).chain([Count(0), Reset])).comment(&name);
+    }
+    refuse.rule([Count(0), Drop]).comment(&name);
+    layout.chain(&format!("closed_{side}")).rule([Jump(exempt)]).rule([Count(0), Drop]).comment(&name);
+}
+
+/// Adds the chain that dispatches on the guarded address, and one chain for each combination of policies. A
+/// packet that returns from these chains is allowed.
+fn add_guards(layout: &mut Layout, rules: &Rules, view: View) {
+    let (name, closed) = (view.name(), format!("closed_{}", view.side));
+    if !view.is_reply {
+        let replies = View { is_reply: true, ..view }.name();
+        layout.chain(&name).rule([Is(Field::Direction, vec![1]), Goto(&replies)]);
+    }
+    for own in &rules.own {
+        let (family, mut chains) = (own.family(), Vec::new());
+        let all = Subnet::all(family);
+        for ((_, address), guard) in rules.guards.range((view.side, all.base())..=(view.side, all.last())) {
+            let policies: Vec<&Policy> = guard.iter().map(|index| &rules.policies[*index]).collect();
+            let chain = named(&format!("{name}_{:x}", id(&policies)), family);
+            if !layout.has_chain(&chain) {
+                for policy in policies {
+                    add_policy(layout, rules, (&chain, view, family), policy);
+                }
+                layout.chain(&chain).rule([Goto(&format!("refuse_{}", view.side))]);
+            }
+            chains.push((bytes(*address), chain));
+        }
+        let ([subject, _], map) = (view.subject_and_peer(family), named(&name, family));
+        layout.map(&map, subject, chains);
+        let chain = layout.chain(&name);
+        // Only this host's pods have guards, and comparing an address costs less than looking it up.
+        let is_here = (rules.kind == Kind::Pods).then(|| is_in(subject, *own));
+        chain.rule([is_family(family)].into_iter().chain(is_here).chain([GotoBy(subject, &map)]));
+        if rules.denies_unknown {
+            let known = named("known", family);
+            chain.rule([
+                is_family(family),
+                is_in(subject, *own),
+                NotIn(vec![subject], &known),
+                Goto(&closed),
+            ]);
+        } else {
+            chain.rule([is_family(family), In(vec![subject], &named("doubted", family)), Goto(&closed)]);
+        }
+    }
+}
+
+fn add_policy(
+    layout: &mut Layout,
+    rules: &Rules,
+    (chain, view, family): (&str, View, Family),
+    policy: &Policy,
+) {
+    let ([_, peer], [_, server]) = (view.subject_and_peer(family), view.ends(family));
+    for (peers, ports) in &policy.allows {
+        let (mut rule, group, named_port) =
+            (vec![is_family(family)], set_of("peers", peers, family), set_of("ports", ports, family));
+        match *peers {
+            Peers::All => {}
+            Peers::Group(id) => {
+                layout.set(&group, &[Field::Source(family)], keys(family, rules.groups[&id].iter().copied()));
+                rule.push(In(vec![peer], &group));
+            }
+            Peers::Block(first, _) if Family::of(first) != family => continue,
+            Peers::Block(first, last) => rule.push(Between(peer, bytes(first), bytes(last))),
+        }
+        match *ports {
+            Ports::All => {}
+            Ports::Range(protocol, first, last) => rule.extend([
+                Is(Field::Protocol, vec![protocol as u8]),
+                Between(view.port(), first.to_be_bytes().to_vec(), last.to_be_bytes().to_vec()),
+            ]),
+            Ports::Named(id) => {
+                let key = vec![server, Field::Protocol, view.port()];
+                let of_family = rules.named_ports[&id].iter().filter(|it| Family::of(it.0) == family);
+                let elements = of_family.map(|(address, port)| {
+                    let [high, low] = port.number.to_be_bytes();
+                    [&bytes(*address)[..], &[port.protocol as u8, 0, 0, 0, high, low, 0, 0]].concat()
+                });
+                layout.set(&named_port, &key, elements);
+                rule.push(In(key, &named_port));
+            }
+        }
+        layout.chain(chain).rule(rule.into_iter().chain([Return])).comment(&policy.name);
+    }
+}
+
+fn set_of(kind: &str, what: &impl std::hash::Hash, family: Family) -> String {
+    named(&format!("{kind}_{:x}", id(what)), family)
+}
+
+fn port_key(name: impl AsRef<str>) -> Vec<u8> {
+    name.as_ref().bytes().chain(std::iter::repeat(0)).take(16).collect()
+}
+
+/// Builds the `bridge` table, which binds each container's addresses to its bridge ports and MAC addresses.
+pub(super) fn ports(rules: &Rules, networks: &[Subnet], endpoints: &BridgeEndpoints) -> Layout {
+    let mut layout = Layout::default();
+    let all = || {
+        rules
+            .local()
+            .map(|address| (address, address))
+            .chain(rules.aliases.iter().map(|(other, own)| (*other, *own)))
+    };
+    let bound = || all().filter_map(|(address, own)| Some((address, endpoints.by_address.get(&own)?)));
+    layout.set("ports", &[Field::InputInterface], endpoints.ports.iter().map(port_key));
+    let is_guarded = |side, address| rules.guards.contains_key(&(side, address));
+    for (name, side, port) in [
+        ("guarded", Side::Ingress, Field::OutputInterface),
+        ("confined", Side::Egress, Field::InputInterface),
+    ] {
+        let with_guard = bound().filter(|(address, _)| is_guarded(side, *address));
+        layout.set(name, &[Field::InputInterface], with_guard.flat_map(|it| &it.1.ports).map(port_key));
+        // Accept only traffic that the `inet` table evaluates, which excludes link-local addresses,
+        // broadcasts and VLAN tags.
+        let chain = layout.chain(name);
+        for own in &rules.own {
+            let family = own.family();
+            let address =
+                if side == Side::Ingress { Field::Destination(family) } else { Field::Source(family) };
+            chain.rule([
+                Is(Field::FrameType, ether_type(family)),
+                is_in(address, *own),
+                In(binding_key(port, address), &named("bound", family)),
+                Accept,
+            ]);
+        }
+        chain.rule([Is(Field::FrameType, ARP.to_vec()), Accept]);
+        let is_ipv6 = Is(Field::FrameType, ether_type(Family::V6));
+        accept_icmpv6(chain, &is_ipv6, NEIGHBOURS);
+        if side == Side::Egress {
+            accept_icmpv6(chain, &is_ipv6, LISTENERS);
+        }
+        chain.rule([Drop]);
+    }
+    for (own, network) in rules.own.iter().zip(networks) {
+        let family = own.family();
+        let (from, claimed, tied) = (Field::Source(family), named("claimed", family), named("bound", family));
+        layout.set(&claimed, &[from], keys(family, bound().map(|it| it.0)));
+        let pairs = bound().filter(|it| Family::of(it.0) == family).flat_map(|(address, endpoint)| {
+            endpoint
+                .attachments
+                .iter()
+                .map(move |(port, mac)| [&port_key(port)[..], mac, &[0; 2], &bytes(address)].concat())
+        });
+        layout.set(&tied, &binding_key(Field::InputInterface, from), pairs);
+        let is_ip = Is(Field::PacketType, ether_type(family));
+        let drop_spoofed =
+            |port, address| [In(vec![address], &claimed), NotIn(binding_key(port, address), &tied), Drop];
+        // Nearly all packets match their container's binding. One set lookup accepts them, and skips the
+        // rules below.
+        let accept_bound = |port, address| {
+            [
+                Is(Field::FrameType, ether_type(family)),
+                is_in(address, *own),
+                In(binding_key(port, address), &tied),
+                Accept,
+            ]
+        };
+        let leaving = layout.base_chain("postrouting", Hook::Postrouting, BRIDGE_PRIORITY);
+        leaving.rule(accept_bound(Field::OutputInterface, Field::Destination(family)));
+        leaving.rule(
+            [is_ip.clone()]
+                .into_iter()
+                .chain(drop_spoofed(Field::OutputInterface, Field::Destination(family))),
+        );
+        let arriving = layout.base_chain("prerouting", Hook::Prerouting, BRIDGE_PRIORITY);
+        arriving.rule(accept_bound(Field::InputInterface, from));
+        arriving
+            .rule([is_ip.clone()].into_iter().chain(drop_spoofed(Field::InputInterface, from)))
+            .comment("a neighbour's address");
+        if family == Family::V4 {
+            arriving.rule(
+                [Is(Field::PacketType, ARP.to_vec())]
+                    .into_iter()
+                    .chain(drop_spoofed(Field::InputInterface, Field::ArpSender)),
+            );
+        }
+        let is_foreign = [is_in(from, *network), is_outside(from, *own)];
+        let from_port = [is_ip, In(vec![Field::InputInterface], "ports")];
+        arriving
+            .rule(from_port.into_iter().chain(is_foreign).chain([Drop]))
+            .comment("another host's address");
+    }
+    layout.chain("prerouting").rule([In(vec![Field::InputInterface], "confined"), Goto("confined")]);
+    let forward = layout.base_chain("forward", Hook::Forward, BRIDGE_PRIORITY);
+    forward.rule([In(vec![Field::OutputInterface], "guarded"), Goto("guarded")]);
+    if rules.denies_unknown {
+        let is_new = [In(vec![Field::InputInterface], "ports"), NotIn(vec![Field::OutputInterface], "ports")];
+        forward.rule(is_new.into_iter().chain([Goto("guarded")])).comment("a new port");
+    }
+    layout
+}
+
+/// Returns the set key (port, MAC address, IP address) for a packet's ingress or egress port.
+fn binding_key(port: Field, address: Field) -> Vec<Field> {
+    vec![port, if port == Field::InputInterface { Field::SourceMac } else { Field::DestinationMac }, address]
+}
+
+fn ether_type(family: Family) -> Vec<u8> {
+    if family == Family::V4 { vec![8, 0] } else { vec![0x86, 0xdd] }
+}

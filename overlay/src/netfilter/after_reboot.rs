@@ -1,0 +1,65 @@
+//! Installs the forwarding and masquerading rules for the saved subnet after a reboot, so that containers
+//! have connectivity before the store first responds.
+
+use futures_util::FutureExt as _;
+use overlay_api::config::Config;
+use overlay_api::host_networks::{HostNetworks, ReachableNetwork, ReachedBy};
+use overlay_api::wire::env::Previous;
+use overlay_api::wire::saved_subnet::SavedSubnet;
+use overlay_types::{DeviceName, Family, Routing};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::firewall::Firewall;
+use super::rules::FirewallConfig;
+use super::rules::scope::ScopeChoice;
+use crate::host::kernel::netlink::Netlink;
+use crate::host::saved_config::read_config;
+use crate::host::watch::HostWatch;
+
+/// Maintains the firewall rules for the subnet from before the reboot, until `tasks` is dropped. Without
+/// masquerading, containers could not reach external networks. No tunnel exists yet, so the rules are those
+/// of a backend without a tunnel.
+pub(crate) async fn maintain_rules(
+    config: &Config,
+    saved: &SavedSubnet,
+    host_watch: &HostWatch,
+    netlink: &Netlink,
+    tasks: &mut JoinSet<()>,
+) {
+    let last = read_config(&config.persistent_file("config.json"));
+    let Some(last) = last.filter(|_| config.subnet_file.exists()) else { return };
+    let routing = last.backend.routing();
+    for family in Family::ALL {
+        let before = Previous::parse_family(family, &saved.subnet_env);
+        let Some((network, subnet)) = before.network.zip(before.subnet) else { continue };
+        let netlink = netlink.for_family(family);
+        // If the overlay's address exists, the host did not reboot and only `subnet.env` was deleted. The
+        // tunnel and its rules are still in place.
+        if netlink.has_address(subnet.base()).await.unwrap_or(true) {
+            continue;
+        }
+        let Ok(host) = netlink.host_state(None, Some(network)).await else { continue };
+        let is_foreign =
+            |r: &ReachableNetwork| !routing.uses_host_routes() || !matches!(r.by, ReachedBy::Route(_));
+        let networks = HostNetworks::new(network, host.networks.into_iter().filter(is_foreign));
+        let rule_set = ScopeChoice::for_host(&networks, subnet);
+        let wanted = FirewallConfig {
+            network,
+            subnet,
+            vni: last.backend.vni(),
+            device: DeviceName::new(&host_watch.endpoint().external.name),
+            uplink: None,
+            scope: rule_set.scope,
+            is_divided: rule_set.is_divided,
+            ip_masq: config.ip_masq,
+            forward: config.forward_rules,
+            // Without the tunnel, these rules would accept from the uplink what may only come through the tunnel.
+            docker: config.docker_forward_rules && routing != Routing::Tunnel,
+            dns: config.dns.is_some() && network == last.network,
+        };
+        if let Some(firewall) = Firewall::find(wanted, None, last.nftables) {
+            tasks.spawn(firewall.maintain(config.iptables_resync, watch::channel(rule_set).1).boxed());
+        }
+    }
+}

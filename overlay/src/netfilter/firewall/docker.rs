@@ -1,0 +1,44 @@
+//! Installs the rules that keep dockerd's nftables table from dropping overlay traffic. [`docker_table`]
+//! defines and explains them.
+
+use tracing::info;
+
+use super::{Firewall, FirewallError, Outcome, remove_table, run};
+use crate::host::kernel::nftables::table::is_missing;
+use crate::netfilter::rules::docker_table::{self, DOCKER_TABLE, Mark};
+use crate::netfilter::rules::nftables;
+use crate::problem::{log_info, should_log};
+
+impl Firewall {
+    /// Checks whether dockerd has an nftables table, and reconciles both our companion table and our rules in
+    /// dockerd's table.
+    ///
+    /// # Errors
+    /// When `nft` cannot be run or fails.
+    pub(super) async fn reconcile_docker_table(&mut self) -> Result<(), FirewallError> {
+        let Some(program) = &self.nft else { return Ok(()) };
+        let (wanted, family) = (&self.wanted, self.wanted.network.family());
+        let mut docker_listing = String::new();
+        if !is_missing(family, DOCKER_TABLE) {
+            match run(program, &["-a", "list", "table", nftables::family(family), DOCKER_TABLE], None).await {
+                // Ignore the error if the Docker rules are turned off, or if the table has just been deleted.
+                Err(_) if !wanted.docker || is_missing(family, DOCKER_TABLE) => {}
+                listed => docker_listing = listed?,
+            }
+        }
+        // Install our table before removing our rules from dockerd's table.
+        let ours = docker_table::table(wanted, Mark::accepted(&docker_listing));
+        if docker_listing.is_empty() || !wanted.docker {
+            remove_table(&ours).await;
+        } else if self.docker_table.ensure(&ours).await? != Outcome::Unchanged {
+            log_info(&format!(
+                "writing nftables table {ours}: dockerd drops what does not come in through its own bridges"
+            ));
+        }
+        let changes = docker_table::docker_changes(wanted, &docker_listing);
+        for change in changes.lines().filter(|change| should_log(change)) {
+            info!("nft {change}");
+        }
+        if changes.is_empty() { Ok(()) } else { run(program, &["-f", "-"], Some(changes)).await.map(drop) }
+    }
+}

@@ -1,0 +1,363 @@
+//! Installs and repairs the rules that forward and masquerade container traffic, using `iptables` or `nft`.
+//! The [`reconciler`] schedules the checks. This module also cleans up rules left by flannel and by earlier
+//! runs.
+
+mod docker;
+mod kube_proxy;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use overlay_api::host_networks::is_overlay_device;
+use overlay_api::wire::problem::Code;
+use overlay_types::{Subnet, Vni};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::{debug, info, warn};
+
+use super::reconciler::program::{FirewallError, find, iptables_name, run};
+use super::reconciler::{self, Installer, Outcome, OutcomeReporter, Reconcile, installer};
+use super::rules::iptables::{ChainRules, IptablesCall, RuleListing, plan_changes};
+use super::rules::scope::{RuleScope, ScopeChoice};
+use super::rules::table::Table;
+use super::rules::{FirewallConfig, chains, dockerd_drops, nftables};
+use crate::host::kernel::netlink::Netlink;
+use crate::problem::{Problems, log_info, log_persistent, should_log};
+
+/// How often dockerd's table is checked without a notification.
+const DOCKER_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The chains in which current flannel keeps its rules, each with its table.
+const FLANNEL_CHAINS: [[&str; 2]; 2] = [["nat", "FLANNEL-POSTRTG"], ["filter", "FLANNEL-FWD"]];
+
+/// Our rules for one address family, and the programs that write them.
+pub(crate) struct Firewall {
+    iptables: Option<PathBuf>,
+    nft: Option<PathBuf>,
+    /// Whether `nft` rather than `iptables` installs the rules. The other tool is used to remove the rules of
+    /// an earlier run.
+    uses_nft: bool,
+    table: Installer,
+    docker_table: Installer,
+    wanted: FirewallConfig,
+    /// The network of an earlier run, until its rules have been removed.
+    previous: Option<Subnet>,
+}
+
+/// A [`Firewall`] together with the state that persists between checks.
+struct FirewallReconciler {
+    firewall: Firewall,
+    interval: Duration,
+    rule_set: watch::Receiver<ScopeChoice>,
+    /// When to check dockerd's table next.
+    docker_due: Instant,
+    /// Whether all rules were in place at the last check, so that a change now counts as a repair.
+    were_in_sync: bool,
+    has_replaced_flannel: bool,
+    reporter: OutcomeReporter,
+    bridges: Problems,
+}
+
+impl Reconcile for FirewallReconciler {
+    const CHANGE_DELAY: Duration = Duration::from_millis(200);
+    const MIN_NOTIFIED_INTERVAL: Duration = Duration::from_secs(1);
+
+    async fn changed(&mut self) {
+        if self.rule_set.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    async fn check(&mut self, is_notified: bool) {
+        let firewall = &mut self.firewall;
+        let is_new = firewall.switch_rule_set(&self.rule_set.borrow_and_update());
+        let mut result = firewall.check(self.were_in_sync && !is_new).await;
+        self.were_in_sync = result.is_ok();
+        // Flush flannel's chains only after our own rules are in place, or packets would be dropped for a
+        // moment.
+        if self.were_in_sync && !std::mem::replace(&mut self.has_replaced_flannel, true) {
+            firewall.replace_flannel().await;
+        }
+        let is_due = is_new || is_notified || Instant::now() >= self.docker_due;
+        // While the warning is active, check every time, so that a fix is noticed immediately.
+        if is_due || self.bridges.is_active() {
+            let (iptables, nft) = (firewall.iptables.as_deref(), firewall.nft.as_deref());
+            kube_proxy::check(&mut self.bridges, firewall.wanted.network.family(), iptables, nft).await;
+        }
+        if is_due {
+            let passed = firewall.reconcile_docker_table().await;
+            // After a failure, keep this step due. Otherwise the next check would clear the warning without
+            // retrying.
+            self.docker_due =
+                Instant::now() + if passed.is_ok() { DOCKER_CHECK_INTERVAL } else { Duration::ZERO };
+            result = result.and_then(|outcome| passed.map(|()| outcome));
+        }
+        if result.is_ok() {
+            firewall.previous = None;
+        }
+        let every = self.interval.as_secs();
+        let warning = |error| {
+            anyhow::anyhow!("the firewall rules cannot be set, trying again every {every} s: {error}")
+        };
+        let repaired = "repairing the firewall rules: some were missing or out of order";
+        self.reporter.report(result.map_err(warning), repaired, "firewall rules are in place again");
+    }
+}
+
+impl Firewall {
+    /// Chooses the firewall tool: `iptables` (`ip6tables` for IPv6) if it is installed, and otherwise `nft`.
+    /// `prefer_nft` (`EnableNFTables`) reverses this order. If neither is installed, reports a problem and
+    /// returns `None`.
+    pub(crate) fn find(wanted: FirewallConfig, previous: Option<Subnet>, prefer_nft: bool) -> Option<Self> {
+        let family = wanted.network.family();
+        let name = iptables_name(family);
+        let (iptables, nft) = (find(name), find("nft"));
+        let chosen_nft = nft.as_ref().filter(|_| prefer_nft || iptables.is_none());
+        if let Some(path) = chosen_nft {
+            let table = nftables::table(&wanted);
+            info!(program = %path.display(), "firewall rules are managed with nftables, table {table}");
+        } else if let Some(path) = &iptables {
+            info!(program = %path.display(), "firewall rules are managed with {name}");
+        } else {
+            log_persistent(
+                Code::NoPacketFilter,
+                &format!(
+                    "neither {name} nor nft is installed, so {family} packets of containers may be dropped, and are not masqueraded: \
+                 install one of them"
+                ),
+            );
+            return None;
+        }
+        let (table, docker_table) = Default::default();
+        Some(Self { uses_nft: chosen_nft.is_some(), iptables, nft, table, docker_table, wanted, previous })
+    }
+
+    /// Removes the rules that a previous run installed with the other tool, then reconciles our rules at this
+    /// interval and after changes. `rule_set` selects which set of rules to install.
+    pub(crate) async fn maintain(mut self, interval: Duration, rule_set: watch::Receiver<ScopeChoice>) {
+        self.spare_other_networks().await;
+        self.remove_leftover_rules().await;
+        let state = FirewallReconciler {
+            firewall: self,
+            interval,
+            rule_set,
+            docker_due: Instant::now(),
+            were_in_sync: false,
+            has_replaced_flannel: false,
+            reporter: OutcomeReporter::default(),
+            bridges: Problems::new(Code::BridgeFilter),
+        };
+        reconciler::run_loop(state, interval).await;
+    }
+
+    /// Switches to this set of rules. Returns whether it differs from the current one.
+    fn switch_rule_set(&mut self, rule_set: &ScopeChoice) -> bool {
+        let before = std::mem::replace(&mut self.wanted.scope, rule_set.scope);
+        if (before == RuleScope::Network) != (rule_set.scope == RuleScope::Network) {
+            log_info(&rule_set.explain(&self.wanted));
+        }
+        let was_divided = std::mem::replace(&mut self.wanted.is_divided, rule_set.is_divided);
+        before != rule_set.scope || was_divided != rule_set.is_divided
+    }
+
+    /// Reconciles the rules once. Each `iptables` change is logged, unless the rules `were_in_sync` at the
+    /// previous check.
+    ///
+    /// # Errors
+    /// When the tool cannot be run or fails.
+    async fn check(&mut self, were_in_sync: bool) -> Result<Outcome, FirewallError> {
+        if let Some(path) = self.iptables.as_ref().filter(|_| !self.uses_nft) {
+            return Ok(match check_iptables(path, &self.wanted, self.previous, !were_in_sync).await? {
+                0 => Outcome::Unchanged,
+                _ if were_in_sync => Outcome::Repaired,
+                _ => Outcome::Written,
+            });
+        }
+        let table = nftables::table(&self.wanted);
+        let outcome = self.table.ensure(&table).await?;
+        if outcome != Outcome::Unchanged {
+            log_info(&format!("writing nftables table {table}"));
+        }
+        Ok(outcome)
+    }
+
+    /// Flushes the chains that flannel left for the same network, because they masquerade by the subnet that this host had
+    /// then.
+    async fn replace_flannel(&self) {
+        let Some(program) = &self.iptables else { return };
+        let network = format!(" {} ", self.wanted.network);
+        for [table, chain] in FLANNEL_CHAINS {
+            // Ignore errors: most hosts do not have this chain.
+            let listing = run(program, &["--wait", "-t", table, "-S", chain], None).await.unwrap_or_default();
+            if !listing.contains(&network) {
+                continue;
+            }
+            match run(program, &["--wait", "-t", table, "-F", chain], None).await {
+                Ok(_) => info!(table, "emptied {chain}, the rules that flannel has left"),
+                Err(error) => warn!("cannot remove the rules that flannel has left: {error}"),
+            }
+        }
+    }
+
+    /// Keeps the previous network's rules if another overlayd on this host now serves that network.
+    async fn spare_other_networks(&mut self) {
+        let Some(previous) = self.previous else { return };
+        let interfaces = match Netlink::open() {
+            Ok(netlink) => netlink.interfaces().await,
+            Err(error) => Err(error),
+        };
+        let own = self.wanted.device;
+        let is_used = interfaces.map_or(true, |interfaces| {
+            let others = interfaces.iter().filter(|i| is_overlay_device(&i.name) && i.name != own.as_str());
+            others.flat_map(|i| &i.addresses).any(|address| previous.contains(*address))
+        });
+        if is_used {
+            self.previous = None;
+        }
+    }
+
+    /// Removes this network's rules from the tool that is not in use, and from the default network's table,
+    /// where earlier versions put them.
+    async fn remove_leftover_rules(&self) {
+        let shared = nftables::table(&FirewallConfig { vni: Vni::DEFAULT, ..self.disabled_config() });
+        let outdated =
+            installer::find_in(&shared, |it| nftables::is_outdated(&self.wanted, it).then_some(()));
+        if outdated.await.is_some() {
+            remove_table(&shared).await;
+        }
+        if self.uses_nft {
+            self.clean_iptables().await;
+        } else {
+            remove_table(&nftables::table(&self.wanted)).await;
+        }
+    }
+
+    /// Removes the earlier network's rules, unless another overlay network on this host now uses its
+    /// addresses.
+    pub(crate) async fn remove(mut self) {
+        self.spare_other_networks().await;
+        if self.previous.is_some() {
+            self.clean_iptables().await;
+            remove_table(&nftables::table(&self.wanted)).await;
+        }
+    }
+
+    /// Returns our config with all rules turned off.
+    fn disabled_config(&self) -> FirewallConfig {
+        FirewallConfig { ip_masq: false, forward: false, docker: false, dns: false, ..self.wanted }
+    }
+
+    async fn clean_iptables(&self) {
+        let Some(path) = &self.iptables else { return };
+        if let Err(error) = check_iptables(path, &self.disabled_config(), self.previous, true).await {
+            debug!(%error, "the rules of iptables cannot be removed");
+        }
+    }
+}
+
+/// Reconciles the rules once. Returns the number of changes. A failure in one table does not stop the others.
+async fn check_iptables(
+    program: &Path,
+    wanted: &FirewallConfig,
+    previous: Option<Subnet>,
+    log_changes: bool,
+) -> Result<usize, FirewallError> {
+    let (mut made, mut lets_in, mut failure) = (0, false, None);
+    let filter = run(program, &["--wait", "-t", "filter", "-S"], None).await?;
+    let filter = RuleListing::parse(&filter);
+    for chain in chains(wanted, previous, &filter) {
+        match check_chain(program, &chain, &filter, log_changes).await {
+            Ok((changes, is_added)) => {
+                made += changes;
+                lets_in |= chain.chain == "DOCKER-USER" && is_added;
+            }
+            Err(error) if error.lacks_table() && !chain.needs_table() => {
+                debug!("{error}: there is no rule to bypass or to remove");
+            }
+            Err(error) => failure = failure.or(Some(error)),
+        }
+    }
+    if lets_in && dockerd_drops(&filter) && should_log("dockerd drops") {
+        info!(
+            "dockerd drops packets that come from outside its bridges: added a rule that accepts those that {} brings from {} \
+             to {} (to leave it out, give -docker-forward-rules=false)",
+            wanted.device, wanted.network, wanted.subnet
+        );
+    }
+    failure.map_or(Ok(made), Err)
+}
+
+/// Reconciles one chain. Returns the number of changes, and whether a rule was added.
+async fn check_chain(
+    program: &Path,
+    chain: &ChainRules,
+    filter: &RuleListing<'_>,
+    log_changes: bool,
+) -> Result<(usize, bool), FirewallError> {
+    let steps = if chain.table == "filter" {
+        plan_changes(chain, filter)
+    } else {
+        let listing = run(program, &["--wait", "-t", chain.table, "-S", chain.chain], None).await?;
+        plan_changes(chain, &RuleListing::parse(&listing))
+    };
+    for step in &steps {
+        let (verb, number, rule) = match step {
+            IptablesCall::Delete(rule) => ("-D", None, rule),
+            IptablesCall::Append(rule) => ("-A", None, rule),
+            IptablesCall::Insert(number, rule) => ("-I", Some(number.to_string()), rule),
+        };
+        let place = [verb, chain.chain].into_iter().chain(number.as_deref());
+        let args: Vec<&str> = place.chain(rule.split(' ')).collect();
+        let name = program.file_name().unwrap_or_default().to_string_lossy();
+        let line = format!("{name} {}", args.join(" "));
+        if log_changes && should_log(&line) {
+            info!(table = chain.table, "{line}");
+        }
+        run(program, &[&["--wait", "-t", chain.table], args.as_slice()].concat(), None).await?;
+    }
+    Ok((steps.len(), steps.iter().any(|step| !matches!(step, IptablesCall::Delete(_)))))
+}
+
+async fn remove_table(table: &Table) {
+    if let Err(error) = installer::remove(table, false).await {
+        debug!(%error, "nftables table {table} cannot be removed");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Creates a fake executable that runs `script`. A child shell writes the file, because a process must
+    /// not spawn others while it has the file open for writing.
+    fn program(dir: &Path, name: &str, script: &str) -> std::io::Result<PathBuf> {
+        let path = dir.join(name);
+        let write = r#"printf '#!/bin/sh\n%s\n' "$1" >"$2" && chmod 755 "$2""#;
+        let mut shell = std::process::Command::new("/bin/sh");
+        shell.args(["-c", write, "sh", script]).arg(&path).status()?;
+        Ok(path)
+    }
+
+    /// Kernels for small machines often lack the table `raw`.
+    #[tokio::test]
+    async fn missing_table_is_an_error_only_if_it_is_needed() -> Result<(), Box<dyn std::error::Error>> {
+        let dir = tempfile::tempdir()?;
+        let wanted = crate::netfilter::rules::tests::wanted("172.17.71.0/24");
+        let lacks = |table: &str| {
+            let filter = crate::netfilter::rules::tests::DOCKER;
+            let script =
+                format!("case \"$*\" in *'-t {table} '*) exit 3;; *'filter -S') echo '{filter}';; esac");
+            program(dir.path(), table, &script)
+        };
+        // POSTROUTING has 5 rules, FORWARD 2, and DOCKER-USER one.
+        assert_eq!(check_iptables(&lacks("raw")?, &wanted, None, true).await?, 8);
+        let without_nat = lacks("nat")?;
+        assert!(check_iptables(&without_nat, &wanted, None, true).await.is_err());
+        assert!(
+            check_iptables(&without_nat, &FirewallConfig { ip_masq: false, ..wanted }, None, true)
+                .await
+                .is_ok()
+        );
+        Ok(())
+    }
+}

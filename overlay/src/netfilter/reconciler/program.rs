@@ -1,0 +1,82 @@
+//! Locates the `iptables` and `nft` binaries, and runs them with a timeout.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use overlay_types::Family;
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+
+/// The timeout for one command. `iptables` may wait for the xtables lock, and is retried at the next check if
+/// it times out.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The reason why some or all of the firewall rules could not be installed.
+#[derive(Debug, thiserror::Error)]
+pub enum FirewallError {
+    /// The program could not be started, or timed out.
+    #[error("{command}: {why}")]
+    Run { command: String, why: String },
+    #[error("{command} failed ({status}): {stderr}")]
+    Failed { command: String, status: std::process::ExitStatus, stderr: String },
+    #[error("neither nft nor iptables is installed: install nftables")]
+    NoProgram,
+    #[error("another program removes it at once")]
+    Removed,
+    /// Both `nft` and the fallback to `iptables` failed.
+    #[error("{0}; {1}")]
+    Both(Box<Self>, Box<Self>),
+}
+
+impl FirewallError {
+    /// Returns whether `iptables` exited with status 3, which means that the kernel does not have the table.
+    pub(crate) fn lacks_table(&self) -> bool {
+        matches!(self, Self::Failed { status, .. } if status.code() == Some(3))
+    }
+}
+
+pub(crate) fn iptables_name(family: Family) -> &'static str {
+    if family == Family::V4 { "iptables" } else { "ip6tables" }
+}
+
+/// Searches for an executable in `PATH`, and then in the `sbin` directories, which `PATH` may omit.
+pub(crate) fn find(name: &str) -> Option<PathBuf> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let usual = ["/usr/sbin", "/sbin", "/usr/local/sbin"].map(PathBuf::from);
+    std::env::split_paths(&path).chain(usual).map(|dir| dir.join(name)).find(|file| file.is_file())
+}
+
+/// Runs a program to completion with `input` on stdin, and returns its stdout.
+pub(crate) async fn run(
+    program: &Path,
+    args: &[&str],
+    input: Option<String>,
+) -> Result<String, FirewallError> {
+    let command = format!("{} {}", program.display(), args.join(" "));
+    let cannot = |why: String| FirewallError::Run { command: command.clone(), why };
+    let mut child = Command::new(program)
+        .args(args)
+        .stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() })
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .map_err(|e| cannot(e.to_string()))?;
+    let stdin = child.stdin.take();
+    let ended = tokio::time::timeout(COMMAND_TIMEOUT, async {
+        if let (Some(mut stdin), Some(input)) = (stdin, input) {
+            stdin.write_all(input.as_bytes()).await?;
+        }
+        child.wait_with_output().await
+    });
+    let output = ended
+        .await
+        .map_err(|_| cannot(format!("did not finish within {} s", COMMAND_TIMEOUT.as_secs())))?
+        .map_err(|e| cannot(e.to_string()))?;
+    if output.status.success() {
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    }
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    Err(FirewallError::Failed { command, status: output.status, stderr })
+}

@@ -1,0 +1,322 @@
+//! Defines the rules that let overlay traffic through the nftables table of dockerd 29
+//! (`--firewall-backend=nftables`). This module performs no I/O: it parses the output of `nft list`, and
+//! generates input for `nft -f -`.
+//!
+//! Two of dockerd's chains drop packets that reach a container from anywhere but its bridge, and an accept in
+//! another table cannot override that. A rule inside those chains can, but dockerd rewrites a chain whenever
+//! it changes it. It rewrites the `raw` chain at every container start, which would briefly cut off all other
+//! containers. So a separate table modifies overlay packets so that dockerd's drop rules no longer match:
+//!
+//! | dockerd's chain | drops packets by | our table gives overlay packets |
+//! |---|---|---|
+//! | `raw-PREROUTING` | their destination, a container | a temporary destination, `240.0.0.2` for `172.17.71.2`, from just before that chain until just after it |
+//! | `filter-FORWARD` | the bridge that they leave through | the mark that dockerd accepts, if it was given one (`--bridge-accept-fwmark`) |
+//!
+//! If dockerd accepts no mark, our accept rule goes into `filter-FORWARD` itself, which dockerd rewrites only
+//! when it starts. IPv6 has the same tables and chains.
+
+use std::fmt::Write as _;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use overlay_api::host_networks::is_overlay_device;
+use overlay_types::{DeviceName, Family, Subnet};
+
+use super::rule::Rule;
+use super::table::{Chain, Table, nft_rules};
+use super::{FirewallConfig, nftables};
+
+/// dockerd's table, in the families `ip` and `ip6`.
+pub(crate) const DOCKER_TABLE: &str = "docker-bridges";
+/// The base chain in which dockerd filters packets that are forwarded to its bridges.
+const FORWARD: &str = "filter-FORWARD";
+/// The name prefix of dockerd's per-bridge chains, which hold the drop rules.
+const FORWARD_IN: &str = "filter-forward-in__";
+
+/// Returns the reserved prefix to which destinations are rewritten while packets traverse dockerd's `raw`
+/// chain. No host has an address in it.
+fn placeholder_prefix(family: Family) -> IpAddr {
+    match family {
+        Family::V4 => Ipv4Addr::new(240, 0, 0, 0).into(),
+        Family::V6 => Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0).into(),
+    }
+}
+
+/// The maximum length of a rule's comment.
+const COMMENT_BYTES: usize = 128;
+
+/// A firewall mark that dockerd accepts. A packet matches if `mark & mask == value`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Mark {
+    value: u32,
+    mask: u32,
+}
+
+impl Mark {
+    /// Finds the mark from `--bridge-accept-fwmark`, if any, in the `nft list` output of dockerd's table.
+    pub(crate) fn accepted(listing: &str) -> Option<Self> {
+        let chains = nft_rules(listing);
+        let mut rules =
+            chains.iter().filter(|(chain, _)| chain.starts_with(FORWARD_IN)).flat_map(|(_, rules)| rules);
+        rules.find_map(|rule| Self::parse_rule(rule))
+    }
+
+    /// Parses `meta mark 0x00000001 ... accept ...`, or with a mask
+    /// `meta mark & 0x00000003 == 0x00000001 ...`.
+    fn parse_rule(rule: &str) -> Option<Self> {
+        let mut words = rule.strip_prefix("meta mark ")?.split(' ');
+        let mut number = || {
+            let word = words.find(|word| !matches!(*word, "&" | "and" | "=="))?;
+            word.strip_prefix("0x")
+                .map_or_else(|| word.parse(), |digits| u32::from_str_radix(digits, 16))
+                .ok()
+        };
+        let first = number()?;
+        let has_mask = rule.contains(" == ");
+        let (value, mask) = if has_mask { (number()?, first) } else { (first, u32::MAX) };
+        words.any(|word| word == "accept").then_some(Self { value, mask })
+    }
+}
+
+/// Builds our table for one overlay network. Each rule has a comment with the parameters that it was built
+/// from. Rules are compared by that comment, because `nft` lists the rest in a form that depends on its
+/// version.
+pub(crate) fn table(wanted: &FirewallConfig, mark: Option<Mark>) -> Table {
+    let FirewallConfig { network, subnet, vni, .. } = *wanted;
+    let family = network.family();
+    let (ip, placeholder, length) = (nftables::family(family), placeholder_prefix(family), subnet.len());
+    let chain = |name, priority, devices: &[String], rest: String| {
+        let from = Rule::new().nft_only(format!("iifname {{ \"{}\" }}", devices.join("\", \"")));
+        let rule = from.source(network).nft_only(rest).comment(rule_comment(wanted, mark));
+        Chain::filter(name, "prerouting", priority, vec![rule])
+    };
+    let all = devices(wanted);
+    let (entries, bridges) = all.split_at(wanted.ingress_devices().count());
+    let host_part = Subnet::containing(family.address(0), length).map_or(placeholder, Subnet::last);
+    let moved =
+        |from, to| format!("{ip} daddr {from}/{length} {ip} daddr set {ip} daddr & {host_part} ^ {to}");
+    let mut chains = vec![
+        // `raw` chains have the priority -300.
+        chain("before-raw", -301, &all, moved(subnet.base(), placeholder)),
+        chain("after-raw", -299, &all, moved(placeholder, subnet.base())),
+    ];
+    if let Some(Mark { value, mask }) = mark {
+        let marked =
+            if mask == u32::MAX { value.to_string() } else { format!("meta mark & {} ^ {value}", !mask) };
+        chains.push(chain("marking", -150, entries, format!("{ip} daddr {subnet} meta mark set {marked}")));
+        if !bridges.is_empty() {
+            // Traffic within one bridge is left to dockerd (`--icc`).
+            let to_another = format!("{ip} daddr {subnet} fib daddr . iif oif missing");
+            chains.push(chain("bridges", -150, bridges, format!("{to_another} meta mark set {marked}")));
+        }
+    }
+    Table { family, name: format!("overlayd-docker-{vni}"), chains }
+}
+
+/// Returns the devices on which overlay packets arrive, followed by the bridges that share the subnet.
+fn devices(wanted: &FirewallConfig) -> Vec<String> {
+    let bridges = wanted.bridges().iter().map(ToString::to_string);
+    wanted.ingress_devices().map(|device| device.to_string()).chain(bridges).collect()
+}
+
+fn rule_comment(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
+    let FirewallConfig { network, subnet, .. } = wanted;
+    let marked = mark.map(|Mark { value, mask }| format!(", mark {value}/{mask}")).unwrap_or_default();
+    let bridges = if wanted.is_divided { " and bridges" } else { "" };
+    let devices: Vec<String> = wanted.ingress_devices().map(|device| device.to_string()).collect();
+    let text = format!("from {network} to {subnet} by {}{bridges}{marked}", devices.join(" and "));
+    if text.len() <= COMMENT_BYTES {
+        return text;
+    }
+    format!("to {subnet}, {:x}", BuildHasherDefault::<DefaultHasher>::default().hash_one(text))
+}
+
+/// Returns the `nft` commands that update our rules in dockerd's table, given the output of
+/// `nft -a list table`. The result is empty if nothing needs to change. It also deletes the rule that earlier
+/// versions put into `raw-PREROUTING`.
+pub(crate) fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
+    let FirewallConfig { network, subnet, .. } = wanted;
+    let ip = nftables::family(network.family());
+    let accept = |rule: Rule| rule.source(*network).destination(*subnet).accept().for_nft();
+    let of = |device: DeviceName| accept(Rule::new().input(device.as_str()));
+    let to_another = |bridge: &&str| accept(Rule::new().input(bridge).not_output(bridge));
+    let ours: Vec<String> =
+        wanted.ingress_devices().map(of).chain(wanted.bridges().iter().map(to_another)).collect();
+    // Recognise our rules whichever device and subnet they were created for.
+    let is_ours = |rule: &str| {
+        is_overlay_accept_rule(rule) && rule.contains(&format!(" {ip} saddr {network} {ip} daddr "))
+            || rule.starts_with(&format!("iifname \"{}\" {ip} saddr ", wanted.device))
+                && is_overlay_device(wanted.device.as_str())
+    };
+    let is_needed = wanted.docker && Mark::accepted(listing).is_none();
+    let mut changes = String::new();
+    for (chain, rules) in nft_rules(listing) {
+        let is_needed = is_needed && chain == FORWARD;
+        // Our rules must be at the start of the chain, but other networks' accept rules may precede them.
+        let first =
+            rules.iter().map(|line| split_handle(line).0).take_while(|rule| is_overlay_accept_rule(rule));
+        let first: Vec<&str> = first.collect();
+        let in_place =
+            |rule: &str| is_needed && ours.iter().any(|ours| ours == rule) && first.contains(&rule);
+        for (line, handle) in rules.iter().map(|line| split_handle(line)) {
+            if is_ours(line) && !in_place(line) {
+                let _ = writeln!(changes, "delete rule {ip} {DOCKER_TABLE} {chain} handle {handle}");
+            }
+        }
+        for rule in ours.iter().filter(|rule| is_needed && !in_place(rule)) {
+            let _ = writeln!(changes, "insert rule {ip} {DOCKER_TABLE} {chain} {rule}");
+        }
+    }
+    changes
+}
+
+/// Returns whether a rule has the form of an overlay network's accept rule.
+fn is_overlay_accept_rule(rule: &str) -> bool {
+    let has_source = rule.contains("\" ip saddr ") || rule.contains("\" ip6 saddr ");
+    rule.starts_with("iifname \"") && has_source && rule.ends_with(" accept")
+}
+
+/// Splits `RULE # handle 7` into the rule and the handle.
+fn split_handle(line: &str) -> (&str, &str) {
+    line.rsplit_once(" # handle ").unwrap_or((line, ""))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::super::tests::wanted;
+    use super::*;
+
+    const RULE: &str = "iifname \"flannel.1\" ip saddr 172.17.0.0/16 ip daddr 172.17.71.0/24 accept";
+
+    fn ruleset(wanted: &FirewallConfig, mark: Option<Mark>) -> String {
+        table(wanted, mark).for_nft()
+    }
+
+    fn is_complete(wanted: &FirewallConfig, mark: Option<Mark>, listing: &str) -> bool {
+        let table = table(wanted, mark);
+        table.is_recognised(&table.read_nft(listing))
+    }
+
+    /// Returns a listing of dockerd's table, with `first` at the start of both base chains and `accepting`
+    /// before the per-bridge drop.
+    fn listing(first: &str, accepting: &str) -> String {
+        format!(
+            "table ip docker-bridges {{ # handle 3\n\tmap m {{ # handle 9\n\t\ttype ifname : verdict\n\t}}\n\n\
+             \tchain filter-FORWARD {{ # handle 1\n\t\ttype filter hook forward priority filter; policy accept;\n{first}\
+             \t\toifname vmap @m # handle 5\n\t}}\n\n\tchain filter-forward-in__docker0 {{ # handle 2\n{accepting}\t\tcounter \
+             packets 0 bytes 0 drop # handle 6\n\t}}\n\n\tchain raw-PREROUTING {{ # handle 7\n\t\ttype filter hook prerouting \
+             priority raw; policy accept;\n{first}\t\tip daddr 172.17.71.2 iifname != \"docker0\" counter packets 0 bytes 0 drop \
+             # handle 8\n\t}}\n}}\n"
+        )
+    }
+
+    #[test]
+    fn accept_rule_goes_only_into_dockerds_forward_chain() {
+        let want = wanted("172.17.71.0/24");
+        let insert = format!("insert rule ip docker-bridges filter-FORWARD {RULE}\n");
+        assert_eq!(docker_changes(&want, &listing("", "")), insert);
+        // Rules left by an earlier version, after another network's rule.
+        let ours = format!("\t\t{RULE} # handle 12\n");
+        let blue = ours.replace("flannel.1", "flannel.2").replace("172.17", "172.21").replace("12", "13");
+        let both = listing(&format!("{blue}{ours}"), "");
+        let [from_forward, from_raw] = ["filter-FORWARD", "raw-PREROUTING"]
+            .map(|chain| format!("delete rule ip docker-bridges {chain} handle 12\n"));
+        assert_eq!(docker_changes(&want, &both), from_raw);
+        let late = listing(&format!("\t\tcounter drop # handle 11\n{ours}"), "");
+        assert_eq!(docker_changes(&want, &late), format!("{from_forward}{insert}{from_raw}"));
+        let off = FirewallConfig { docker: false, ..want };
+        assert_eq!(docker_changes(&off, &both), format!("{from_forward}{from_raw}"));
+        assert_eq!(docker_changes(&off, &listing("", "")), "");
+        // dockerd accepts a mark.
+        let accepting = "\t\tmeta mark 0x00000001 counter packets 0 bytes 0 accept comment \"ALLOW FW MARK\" # handle 14\n";
+        assert_eq!(docker_changes(&want, &listing("", accepting)), "");
+        assert_eq!(docker_changes(&want, &listing(&ours, accepting)), format!("{from_forward}{from_raw}"));
+    }
+
+    #[test]
+    fn ipv6_has_its_own_table_and_rule() {
+        let of = |network: &str, subnet: &str| FirewallConfig {
+            network: network.parse().unwrap(),
+            subnet: subnet.parse().unwrap(),
+            ..wanted("172.17.71.0/24")
+        };
+        let want = of("fd00:17::/48", "fd00:17:0:58::/64");
+        let text = ruleset(&want, None);
+        assert!(text.starts_with("add table ip6 ") && !text.contains(" ip "), "{text}");
+        assert!(text.contains(
+            "ip6 daddr 100::/64 ip6 daddr set ip6 daddr & ::ffff:ffff:ffff:ffff ^ fd00:17:0:58:: "
+        ));
+        let rule = "iifname \"flannel.1\" ip6 saddr fd00:17::/48 ip6 daddr fd00:17:0:58::/64 accept";
+        assert_eq!(
+            docker_changes(&want, &listing("", "")),
+            format!("insert rule ip6 docker-bridges filter-FORWARD {rule}\n")
+        );
+        assert!(!docker_changes(&want, &listing(&format!("\t\t{rule} # handle 12\n"), "")).contains(FORWARD));
+
+        let long =
+            of("fd00:1111:2222:3333:4444:5555:6666:0/112", "fd00:1111:2222:3333:4444:5555:6666:7700/120");
+        let purposes = [1, 2].map(|value| rule_comment(&long, Some(Mark { value, mask: u32::MAX })));
+        assert!(purposes[0].len() <= COMMENT_BYTES && purposes[0] != purposes[1], "{purposes:?}");
+    }
+
+    #[test]
+    fn rules_follow_the_device() {
+        let want = wanted("172.17.71.0/24");
+        let eth0 = DeviceName::new("eth0");
+        let direct = FirewallConfig { uplink: Some(eth0), ..want };
+        let [tunnels, uplinks] = ["flannel.1", "eth0"].map(|device| RULE.replace("flannel.1", device));
+        let there = |rules: &[&String]| {
+            let lines = rules.iter().enumerate().map(|(n, rule)| format!("\t\t{rule} # handle {}\n", 20 + n));
+            listing(&lines.collect::<String>(), "").replacen("raw-PREROUTING", "other", 1)
+        };
+        let of_forward =
+            |text: &str| text.lines().filter(|line| !line.contains(" other ")).collect::<Vec<_>>().join("\n");
+        let both = there(&[&uplinks, &tunnels]);
+        assert_eq!(of_forward(&docker_changes(&direct, &both)), "");
+        // Switch to a backend without a tunnel, and then to one with only a tunnel.
+        let host_gw = FirewallConfig { device: eth0, ..want };
+        let delete = |handle| format!("delete rule ip docker-bridges filter-FORWARD handle {handle}");
+        assert_eq!(of_forward(&docker_changes(&host_gw, &both)), delete(21));
+        assert_eq!(of_forward(&docker_changes(&host_gw, &there(&[&uplinks]))), "");
+        assert_eq!(of_forward(&docker_changes(&want, &both)), delete(20));
+        assert!(!is_complete(&direct, None, &ruleset(&want, None)));
+    }
+
+    #[test]
+    fn accepted_mark_is_parsed_from_dockerds_table() {
+        let mark = |rule: &str| Mark::accepted(&listing("", &format!("\t\t{rule} # handle 14\n")));
+        let rest = "counter packets 0 bytes 0 accept comment \"ALLOW FW MARK\"";
+        let (value, mask) = (1, u32::MAX);
+        assert_eq!(mark(&format!("meta mark 0x00000001 {rest}")), Some(Mark { value, mask }));
+        assert_eq!(
+            mark(&format!("meta mark & 0x00000003 == 0x00000001 {rest}")),
+            Some(Mark { value, mask: 3 })
+        );
+        assert_eq!(mark("meta mark 0x00000001 counter packets 0 bytes 0 drop"), None);
+        assert_eq!(mark("iifname \"docker0\" counter packets 0 bytes 0 accept"), None);
+    }
+
+    #[test]
+    fn table_is_outdated_when_the_subnet_or_mark_changes() {
+        let want = wanted("172.17.71.0/24");
+        let mark = Some(Mark { value: 1, mask: 3 });
+        let text = ruleset(&want, mark);
+        for rule in [
+            "ip daddr 172.17.71.0/24 ip daddr set ip daddr & 0.0.0.255 ^ 240.0.0.0 ",
+            "ip daddr 240.0.0.0/24 ip daddr set ip daddr & 0.0.0.255 ^ 172.17.71.0 ",
+            "ip daddr 172.17.71.0/24 meta mark set meta mark & 4294967292 ^ 1 ",
+        ] {
+            assert!(text.contains(rule), "{text}");
+        }
+        assert!(is_complete(&want, mark, &text));
+        for (other, mark, listing) in [
+            (want, None, text.as_str()),
+            (wanted("172.17.72.0/24"), mark, &text),
+            (want, mark, ""),
+            (want, mark, &ruleset(&want, None)),
+        ] {
+            assert!(!is_complete(&other, mark, listing));
+        }
+    }
+}

@@ -1,0 +1,390 @@
+//! Maintains the tunnel filter ([`super::rules::tunnel_only`]): the firewall rules that drop an encrypted
+//! network's packets unless they go through the tunnel. The filter is installed before the store responds, is
+//! saved for the next boot, and stays in the kernel when overlayd exits.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+use overlay_api::config::Config;
+use overlay_api::config::network::NetworkConfig;
+use overlay_api::host_networks::{ReachableNetwork, ReachedBy};
+use overlay_api::wire::mesh::ProbeTarget;
+use overlay_api::wire::problem::Code;
+use overlay_types::{Family, Subnet, Vni};
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::time::sleep;
+use tracing::{debug, warn};
+
+use super::reconciler::program::FirewallError;
+use super::reconciler::{
+    self, Installer, MIN_CHECK_INTERVAL, Outcome, OutcomeReporter, Reconcile, installer,
+};
+use super::rules::table::Table;
+use super::rules::tunnel_only::{TunnelOnly, network_of};
+use crate::host::kernel::netlink::{Netlink, NetlinkError};
+use crate::host::kernel::notifications::TopologyChanges;
+use crate::host::saved_config::read_config;
+use crate::host::system::file;
+use crate::host::system::lookup::addresses;
+use crate::problem::{Problems, log_warn};
+
+/// How often the names of the store's members are resolved.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Why [`set_saved_filter`] failed.
+#[derive(Debug, thiserror::Error)]
+pub enum FilterError {
+    /// The tunnel filter of an encrypted network cannot be installed.
+    #[error("{0}")]
+    Install(anyhow::Error),
+    #[error(transparent)]
+    Netlink(#[from] NetlinkError),
+}
+
+/// Installs the filter of the previous run, if the network was encrypted then. For `-firewall-only`, which runs before the
+/// host's network is up.
+///
+/// # Errors
+/// When the filter cannot be installed.
+pub fn set_saved_filter(config: &Config) -> LocalBoxFuture<'_, Result<(), FilterError>> {
+    Box::pin(async move {
+        let mut state = State::load(config)?;
+        // Interfaces may not be up yet, so prefer what was saved about them.
+        if state.saved.is_empty() {
+            state.read_host().await;
+        }
+        for managed in &mut state.managed {
+            if filtered_network(managed.filter.network.family()).await.is_none() {
+                managed.ensure().await.map_err(FilterError::Install)?;
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Returns a placeholder table with the filter's table and chain names, for finding or removing the filter of
+/// any network.
+fn any_table(family: Family) -> Table {
+    TunnelOnly::new(Subnet::host(family.unspecified())).table()
+}
+
+/// Returns the network whose filter is installed for this family, if any.
+pub(crate) async fn filtered_network(family: Family) -> Option<Subnet> {
+    installer::find_in(&any_table(family), network_of).await
+}
+
+/// Removes the filter of this family, as [`installer::remove`] does.
+pub(crate) async fn remove(family: Family, is_expected: bool) -> Result<(), FirewallError> {
+    installer::remove(&any_table(family), is_expected).await
+}
+
+/// A shared handle to the tunnel filters of both address families.
+#[derive(Clone)]
+pub(crate) struct TunnelFilter {
+    state: Arc<Mutex<State>>,
+    /// Notified when the leases, the store's addresses or the networks change.
+    changed: Arc<Notify>,
+}
+
+struct State {
+    netlink: Netlink,
+    file: PathBuf,
+    /// The filters that are saved in `file`.
+    saved: Vec<TunnelOnly>,
+    /// One filter per address family. Empty if the network is not encrypted.
+    managed: Vec<ManagedFilter>,
+    /// The addresses of the store's members.
+    members: BTreeSet<IpAddr>,
+    /// Whether this process is known to serve the host's one encrypted network. Until then it leaves another network's filter alone.
+    is_owner: bool,
+    unsaved: Problems,
+    /// The warnings about routes that the filter blocks for containers.
+    gaps: Problems,
+}
+
+struct ManagedFilter {
+    filter: TunnelOnly,
+    installer: Installer,
+    reporter: OutcomeReporter,
+}
+
+impl ManagedFilter {
+    fn new(filter: TunnelOnly) -> Self {
+        Self { filter, installer: Installer::default(), reporter: OutcomeReporter::default() }
+    }
+
+    /// Installs the filter, and warns if it has dropped packets since the last call. The error message names
+    /// the cause and the fix.
+    async fn ensure(&mut self) -> anyhow::Result<Outcome> {
+        let network = self.filter.network;
+        let before = [("postrouting", "outgoing packets for"), ("prerouting", "incoming packets from")]
+            .map(|(chain, packets)| (chain, packets, self.installer.dropped(chain)));
+        let outcome = self.installer.ensure(&self.filter.table()).await.map_err(|error| {
+            let why =
+                if matches!(error, FirewallError::NoProgram) { "" } else { "its filter cannot be set: " };
+            anyhow::anyhow!(
+                "packets of {network} can leave and enter this host unencrypted, because {why}{error}"
+            )
+        })?;
+        for (chain, packets, dropped) in before {
+            // Log this without raising a standing problem, because the drops may be intended. The message
+            // omits the counts, so that repetitions appear as one line in `cli health`.
+            if outcome == Outcome::Unchanged && self.installer.dropped(chain) > dropped {
+                log_warn(&format!(
+                    "the filter of the encrypted network has dropped {packets} addresses of {network} outside the tunnel. That is normal while hosts switch to encryption. If machines other than containers have such addresses, give this host a route to their network through their interface, or choose a Network that nothing else uses; otherwise look for a route that bypasses the tunnel"
+                ));
+            }
+        }
+        Ok(outcome)
+    }
+}
+
+impl TunnelFilter {
+    /// Installs the filter if the network was encrypted in overlayd's previous run.
+    pub(crate) async fn resume(config: &Config) -> Result<Self, NetlinkError> {
+        let mut state = State::load(config)?;
+        state.read_host().await;
+        state.check().await;
+        Ok(Self { state: Arc::new(Mutex::new(state)), changed: Arc::default() })
+    }
+
+    /// Installs or removes the filter according to the network config from the store. The caller must have
+    /// claimed the network's VNI.
+    pub(crate) async fn configure(&self, config: &NetworkConfig, is_kubernetes: bool) {
+        let mut state = self.state.lock().await;
+        let networks = encrypted(config);
+        let had_one = !state.managed.is_empty() || !state.saved.is_empty();
+        state.set_networks(&networks);
+        state.is_owner = true;
+        // Kubernetes assigns subnets regardless of the configured range.
+        let ranges = [Some(config.range), config.ipv6.map(|(_, range)| range)]
+            .map(|range| range.filter(|_| !is_kubernetes));
+        for ManagedFilter { filter, .. } in &mut state.managed {
+            filter.set_range(ranges.into_iter().flatten().find(|range| filter.network.contains(range.min)));
+        }
+        state.read_host().await;
+        // An encrypted network counts as VNI 1, so with that VNI a filter without a saved record must be ours.
+        if had_one || config.backend.vni() == Vni::DEFAULT {
+            for family in Family::ALL.into_iter().filter(|of| !networks.iter().any(|it| it.family() == *of)) {
+                if let Err(error) = remove(family, had_one).await {
+                    warn!(
+                        "the filter of an encrypted network cannot be removed, and drops containers' {family} packets: {error}"
+                    );
+                }
+            }
+        }
+        state.check().await;
+        self.changed.notify_one();
+    }
+
+    /// Puts the rules for this host's subnet into the kernel, before containers get addresses there.
+    pub(crate) async fn set_own_subnet(&self, own: Subnet) {
+        let mut state = self.state.lock().await;
+        let Some(managed) =
+            state.managed.iter_mut().find(|managed| managed.filter.network.contains_subnet(own))
+        else {
+            return;
+        };
+        managed.filter.set_leases(own, None);
+        state.read_host().await;
+        state.check().await;
+    }
+
+    /// Keeps the filter of one family up to date with the leased subnets.
+    pub(crate) async fn follow_leases(
+        self,
+        own: Subnet,
+        mut targets: watch::Receiver<Option<Vec<ProbeTarget>>>,
+    ) {
+        loop {
+            let mut state = self.state.lock().await;
+            let Some(managed) =
+                state.managed.iter_mut().find(|managed| managed.filter.network.contains_subnet(own))
+            else {
+                return;
+            };
+            managed.filter.set_leases(own, targets.borrow_and_update().as_deref().map(leased));
+            drop(state);
+            self.changed.notify_one();
+            if targets.changed().await.is_err() {
+                return;
+            }
+            sleep(MIN_CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Checks the filter at this interval, and at once when rules or interfaces change.
+    pub(crate) async fn maintain(self, every: Duration, endpoints: Vec<String>) {
+        // Most networks are not encrypted, so stay idle until there is a filter.
+        while self.state.lock().await.managed.is_empty() {
+            self.changed.notified().await;
+        }
+        let checking = reconciler::run_loop(self.clone(), every);
+        tokio::join!(checking, self.follow_interfaces(), self.follow_store(&endpoints));
+    }
+
+    async fn follow_interfaces(&self) {
+        let Ok(changes) = TopologyChanges::open() else { return };
+        loop {
+            changes.next().await;
+            changes.drain();
+            self.changed.notify_one();
+        }
+    }
+
+    async fn follow_store(&self, endpoints: &[String]) {
+        loop {
+            let members = addresses(endpoints).await;
+            if !members.is_empty() {
+                self.state.lock().await.members = members;
+                self.changed.notify_one();
+            }
+            sleep(LOOKUP_INTERVAL).await;
+        }
+    }
+}
+
+impl Reconcile for TunnelFilter {
+    async fn changed(&mut self) {
+        self.changed.notified().await;
+    }
+
+    async fn check(&mut self, is_notified: bool) {
+        let mut state = self.state.lock().await;
+        if !is_notified {
+            state.read_host().await;
+        }
+        state.check().await;
+    }
+}
+
+/// Returns the networks that need the filter.
+fn encrypted(config: &NetworkConfig) -> Vec<Subnet> {
+    config.networks().filter(|_| config.backend.is_encrypted()).collect()
+}
+
+/// Returns the leased subnets, except any that contains a host's underlay address. Such a subnet has no
+/// containers, and the tunnel needs that address.
+fn leased(targets: &[ProbeTarget]) -> BTreeSet<Subnet> {
+    let hosts: BTreeSet<IpAddr> = targets.iter().map(|target| target.public_ip).collect();
+    let subnets = targets.iter().map(|target| target.subnet);
+    subnets.filter(|subnet| hosts.range(subnet.base()..=subnet.last()).next().is_none()).collect()
+}
+
+impl State {
+    /// Loads the saved filters. The saved network config decides which networks have one, because earlier
+    /// releases saved only that config.
+    fn load(config: &Config) -> Result<Self, NetlinkError> {
+        let file = config.persistent_file("filter.json");
+        let text = file::read(&file, true).unwrap_or_default();
+        let saved: Vec<TunnelOnly> = serde_json::from_str(&text).unwrap_or_default();
+        let mut state = Self {
+            netlink: Netlink::open()?,
+            file,
+            managed: saved.iter().cloned().map(ManagedFilter::new).collect(),
+            saved,
+            members: BTreeSet::new(),
+            is_owner: false,
+            unsaved: Problems::new(Code::OwnRules),
+            gaps: Problems::new(Code::EncryptionGap),
+        };
+        if let Some(network) = read_config(&config.persistent_file("config.json")) {
+            state.set_networks(&encrypted(&network));
+        }
+        Ok(state)
+    }
+
+    fn set_networks(&mut self, networks: &[Subnet]) {
+        self.managed.retain(|kept| networks.contains(&kept.filter.network));
+        for network in networks {
+            if !self.managed.iter().any(|kept| kept.filter.network == *network) {
+                self.managed.push(ManagedFilter::new(TunnelOnly::new(*network)));
+            }
+        }
+    }
+
+    /// Reads the host's own networks inside the overlay networks. If that fails, the rules stay as they are.
+    async fn read_host(&mut self) {
+        for ManagedFilter { filter, .. } in &mut self.managed {
+            match reached(&self.netlink.for_family(filter.network.family()), filter.network, &self.members)
+                .await
+            {
+                Ok(reached) => filter.set_host(reached),
+                Err(error) => debug!("{error}"),
+            }
+        }
+    }
+
+    async fn check(&mut self) {
+        for managed in &mut self.managed {
+            let network = managed.filter.network;
+            if !self.is_owner && filtered_network(network.family()).await.is_some_and(|it| it != network) {
+                continue;
+            }
+            let filter = format!("the filter that keeps {network} in the tunnel");
+            let repaired = format!("another program had removed or changed {filter}: it is set again");
+            let result = managed.ensure().await;
+            managed.reporter.report(result, &repaired, &format!("{filter} is set"));
+        }
+        if self.is_owner {
+            self.save();
+            self.warn_of_gaps();
+        }
+    }
+
+    fn warn_of_gaps(&mut self) {
+        self.gaps.set(self.managed.iter().filter_map(|kept| kept.filter.gap()));
+    }
+
+    fn save(&mut self) {
+        if self.managed.iter().map(|kept| &kept.filter).eq(&self.saved) {
+            return;
+        }
+        let filters: Vec<TunnelOnly> = self.managed.iter().map(|kept| kept.filter.clone()).collect();
+        let outcome = match serde_json::to_string(&filters) {
+            _ if filters.is_empty() => file::remove(&self.file),
+            Ok(text) => file::write_atomically(&self.file, &text),
+            Err(error) => Err(error.into()),
+        };
+        match outcome {
+            Ok(()) => {
+                self.saved = filters;
+                self.unsaved.resolve();
+            }
+            Err(error) => self.unsaved.warn(&format!(
+                "the next boot begins with outdated firewall rules, because {} cannot be written: {error}",
+                self.file.display()
+            )),
+        }
+    }
+}
+
+/// Returns the host's networks, its routes in all tables, and the interfaces that lead to those store
+/// `members` whose addresses are in `network`.
+async fn reached(
+    netlink: &Netlink,
+    network: Subnet,
+    members: &BTreeSet<IpAddr>,
+) -> Result<Vec<ReachableNetwork>, NetlinkError> {
+    let mut host = netlink.host_state(None, Some(network)).await?;
+    // Skip a policy route that covers the whole network: it would carry the packets for every new host until
+    // that host's lease is known here.
+    host.networks
+        .extend(host.policy_routes.drain(..).filter(|route| !route.network.contains_subnet(network)));
+    for member in members.iter().filter(|member| network.contains(**member)) {
+        let index = netlink.interface_towards(*member).await?;
+        if let Some(interface) = host.interfaces.iter().find(|interface| Some(interface.index) == index) {
+            let interface = interface.name.clone();
+            host.networks.push(ReachableNetwork {
+                network: Subnet::host(*member),
+                interface,
+                by: ReachedBy::Store,
+            });
+        }
+    }
+    Ok(host.networks)
+}

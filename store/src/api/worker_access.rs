@@ -1,0 +1,372 @@
+//! Restricts the keys and leases that a worker host (a host that runs no store member) may use with its
+//! worker certificate. With authentication enabled, the host's user needs the permissions too.
+//!
+//! A worker host may read below [`NETWORK`] and `/weft`. It may write only through the v3 API, and only these keys below [`NETWORK`]:
+//!
+//! | key | a worker host may |
+//! |---|---|
+//! | `subnets/SUBNET` | create it with an address of its own; change and delete its own |
+//! | `mesh/nodes/SUBNET`, `mesh/results/ID/SUBNET` | write it, unless another host has that subnet |
+//! | `names/SUBNET`, `names/SUBNET/ID` | write and delete it while `subnets/SUBNET` is its own; only the ID `+services` may have no lease |
+//! | `mesh/requests/ID` | write it, and delete it with its results |
+//! | `refused/ADDRESS` | write it for an address of its own |
+//!
+//! The IDs of a worker host's v3 leases begin with bits of its host ID. The host therefore still owns its
+//! subnet after its address changes, and ownership needs no state that members of earlier releases lack. A
+//! subnet also belongs to the host whose certificate contains the subnet's advertised address, so that a
+//! reinstalled host gets its old subnet back.
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use etcd_proto::etcdserverpb::request_op::Request as TxnOp;
+use etcd_proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
+use etcd_proto::mvccpb::KeyValue;
+use pki::identity::HostIdentity;
+use serde_json::{Map, Value};
+
+use crate::keyspace::NETWORK;
+use crate::keyspace::v2::path;
+use crate::keyspace::v3::Keyspace;
+
+/// The directories that a worker host may read. `/weft` holds the list of hosts.
+const READABLE: [&str; 2] = [NETWORK, "/weft"];
+/// The key that etcd's clients read to see whether a member answers.
+const HEALTH: &[u8] = b"health";
+
+/// The reason why a worker host's request is denied.
+///
+/// The messages call a worker certificate "a node's certificate", because overlayd matches that phrase.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum WorkerRefusal {
+    #[error("a node's certificate may only do what overlayd needs: use admin.pem, on a host with a member")]
+    Request,
+    #[error("a node's certificate may only read below /coreos.com/network/ and /weft/")]
+    Read,
+    #[error(
+        "a node's certificate may only write the subnet, the reports and the DNS records of its own host"
+    )]
+    Write,
+    #[error(
+        "a node's certificate may only use the leases that were granted to its host, with ids that the store chose"
+    )]
+    Lease,
+    #[error(
+        "a worker host may only advertise an address that is in its certificate, or that it connects from: give it a certificate with this address"
+    )]
+    Address,
+    #[error(
+        "a worker host may only advertise an IPv6 address that no other host's lease has: give it another address, or remove the other host with `cli cluster remove`"
+    )]
+    TakenAddress,
+}
+
+/// A client with a worker certificate.
+#[derive(Debug, Clone, Copy)]
+pub struct WorkerHost<'a> {
+    /// The host that the certificate names.
+    pub host: &'a HostIdentity,
+    /// The client's source address.
+    pub from: IpAddr,
+}
+
+/// A key that worker hosts write, or a directory of such keys.
+enum WorkerKey<'a> {
+    Subnet,
+    /// A probe report, with the subnet of the host that it is about.
+    Report(&'a str),
+    /// The DNS records of containers, with their host's subnet as it is spelled below `subnets`.
+    DnsRecords(&'a str),
+    Request,
+    Results,
+    Refused(&'a str),
+}
+
+impl<'a> WorkerKey<'a> {
+    fn parse(key: &'a [u8]) -> Option<WorkerKey<'a>> {
+        let below = std::str::from_utf8(key).ok()?.strip_prefix(NETWORK)?.strip_prefix('/')?;
+        let names: Vec<&str> = below.splitn(5, '/').collect();
+        if names.contains(&"") {
+            return None;
+        }
+        match names[..] {
+            ["subnets", _] => Some(WorkerKey::Subnet),
+            // With a suffix after `&`, readers would take the key for the report of another subnet than the one checked here.
+            ["mesh", "nodes", subnet] | ["mesh", "results", _, subnet] if !subnet.contains('&') => {
+                Some(WorkerKey::Report(subnet))
+            }
+            ["names", subnet] | ["names", subnet, _] => Some(WorkerKey::DnsRecords(subnet)),
+            ["mesh", "requests", _] => Some(WorkerKey::Request),
+            ["mesh", "results", _] => Some(WorkerKey::Results),
+            ["refused", address] => Some(WorkerKey::Refused(address)),
+            _ => None,
+        }
+    }
+}
+
+/// Checks a read or a watch of v3 keys.
+///
+/// # Errors
+/// [`WorkerRefusal::Read`].
+pub fn check_read(key: &[u8], range_end: &[u8]) -> Result<(), WorkerRefusal> {
+    let is_below = |dir: &str| {
+        let starts = |key: &[u8]| key.strip_prefix(dir.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"));
+        // `0` is the byte after `/`.
+        let is_end = range_end.strip_prefix(dir.as_bytes()).is_some_and(|rest| rest == b"0");
+        starts(key) && (range_end.is_empty() || starts(range_end) || is_end)
+    };
+    let is_allowed = READABLE.into_iter().any(is_below) || key == HEALTH && range_end.is_empty();
+    is_allowed.then_some(()).ok_or(WorkerRefusal::Read)
+}
+
+/// Checks a read or a watch of a v2 key, with all that is below it.
+///
+/// # Errors
+/// [`WorkerRefusal::Read`].
+pub fn check_v2_read(key: &str) -> Result<(), WorkerRefusal> {
+    let key = path::clean(key);
+    let is_in =
+        |dir: &str| key.strip_prefix(dir).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
+    READABLE.into_iter().any(is_in).then_some(()).ok_or(WorkerRefusal::Read)
+}
+
+impl WorkerHost<'_> {
+    /// Builds the ID of a new lease for this host from a random number.
+    pub fn lease_id(self, random: u32) -> i64 {
+        (self.lease_prefix() << 32) | i64::from(random)
+    }
+
+    /// Returns the upper half of this host's lease IDs. It is positive, so that no such ID is 0, negative or
+    /// a small number that a client chose.
+    fn lease_prefix(self) -> i64 {
+        let [a, b, c, d, ..] = *self.host.id.as_bytes();
+        i64::from(u32::from_be_bytes([a, b, c, d]) >> 1).max(1)
+    }
+
+    /// Checks that a lease belongs to this host.
+    ///
+    /// # Errors
+    /// [`WorkerRefusal::Lease`].
+    pub fn check_lease(self, id: i64) -> Result<(), WorkerRefusal> {
+        (id >> 32 == self.lease_prefix()).then_some(()).ok_or(WorkerRefusal::Lease)
+    }
+
+    /// Checks a transaction against a keyspace that contains every write acknowledged before it.
+    ///
+    /// A subnet can change its owner before the transaction is applied, so a transaction that changes a subnet must compare its
+    /// revision. If that comparison fails now, it is rewritten so that it always fails.
+    ///
+    /// # Errors
+    /// [`WorkerRefusal`].
+    pub fn restrict_txn(self, txn: &mut TxnRequest, keyspace: &Keyspace) -> Result<(), WorkerRefusal> {
+        let TxnRequest { compare, success, failure } = txn;
+        compare.iter().try_for_each(|compare| check_read(&compare.key, &compare.range_end))?;
+        for op in failure.iter() {
+            let Some(TxnOp::RequestRange(range)) = &op.request else { return Err(WorkerRefusal::Write) };
+            check_read(&range.key, &range.range_end)?;
+        }
+        success.iter().try_for_each(|op| match &op.request {
+            Some(TxnOp::RequestRange(range)) => check_read(&range.key, &range.range_end),
+            Some(TxnOp::RequestPut(put)) => self.check_put(put, compare, keyspace),
+            Some(TxnOp::RequestDeleteRange(delete)) => self.check_delete(delete, compare, keyspace),
+            Some(TxnOp::RequestTxn(_)) | None => Err(WorkerRefusal::Write),
+        })
+    }
+
+    fn check_put(
+        self,
+        put: &PutRequest,
+        compares: &mut [Compare],
+        keyspace: &Keyspace,
+    ) -> Result<(), WorkerRefusal> {
+        let key = WorkerKey::parse(&put.key).filter(|_| !put.ignore_value && !put.ignore_lease);
+        match key.ok_or(WorkerRefusal::Write)? {
+            WorkerKey::Subnet => {
+                self.check_subnet(&put.key, compares, keyspace)?;
+                let address = advertised(&put.value).ok_or(WorkerRefusal::Address)?;
+                // A host that has lost its address advertises none.
+                if !address.is_unspecified() {
+                    self.check_address(address)?;
+                }
+                self.check_ipv6(&put.value, keyspace)?;
+                // A subnet without a lease is a reservation, which never expires.
+                if put.lease == 0 {
+                    return Ok(());
+                }
+            }
+            WorkerKey::Report(subnet) => {
+                if holder(subnet, keyspace)?.is_some_and(|holder| !self.owns(&holder)) {
+                    return Err(WorkerRefusal::Write);
+                }
+            }
+            WorkerKey::DnsRecords(subnet) => {
+                self.check_dns_records(subnet, keyspace)?;
+                // The list of a host's services outlives the host, so it has no lease. It contains no
+                // addresses.
+                if put.lease == 0 && put.key.ends_with(b"/+services") {
+                    return Ok(());
+                }
+            }
+            WorkerKey::Refused(address) => {
+                self.check_address(address.parse().map_err(|_| WorkerRefusal::Write)?)?;
+            }
+            WorkerKey::Request => {}
+            WorkerKey::Results => return Err(WorkerRefusal::Write),
+        }
+        self.check_lease(put.lease)
+    }
+
+    fn check_delete(
+        self,
+        delete: &DeleteRangeRequest,
+        compares: &mut [Compare],
+        keyspace: &Keyspace,
+    ) -> Result<(), WorkerRefusal> {
+        let DeleteRangeRequest { key, range_end, .. } = delete;
+        // Either one key, or all keys below a directory.
+        let dir = key.strip_suffix(b"/").filter(|dir| range_end.strip_suffix(b"0") == Some(*dir));
+        let named = if range_end.is_empty() { Some(&key[..]) } else { dir };
+        match named.and_then(WorkerKey::parse) {
+            Some(WorkerKey::Subnet) if range_end.is_empty() => self.check_subnet(key, compares, keyspace),
+            Some(WorkerKey::DnsRecords(subnet)) if range_end.is_empty() => {
+                self.check_dns_records(subnet, keyspace)
+            }
+            Some(WorkerKey::Request | WorkerKey::Results) => Ok(()),
+            _ => Err(WorkerRefusal::Write),
+        }
+    }
+
+    /// Checks that this host owns a subnet with exactly this name, because readers derive from the name which
+    /// addresses the host may publish.
+    fn check_dns_records(self, name: &str, keyspace: &Keyspace) -> Result<(), WorkerRefusal> {
+        let key = format!("{NETWORK}/subnets/{name}");
+        // All hosts without IPv4 have the same IPv4 part, so the whole name identifies their subnet.
+        let subnet = name.split('&').next().filter(|ipv4| *ipv4 != "0.0.0.0-0").unwrap_or(name);
+        let is_own = |found: Option<&KeyValue>| found.is_some_and(|found| self.owns(found));
+        let is_allowed = is_own(read(keyspace, key.into(), Bytes::new())?.first())
+            && is_own(holder(subnet, keyspace)?.as_ref());
+        is_allowed.then_some(()).ok_or(WorkerRefusal::Write)
+    }
+
+    /// Checks that the comparisons can only succeed if the subnet's key belongs to this host or does not
+    /// exist.
+    fn check_subnet(
+        self,
+        key: &Bytes,
+        compares: &mut [Compare],
+        keyspace: &Keyspace,
+    ) -> Result<(), WorkerRefusal> {
+        let found = compares.iter_mut().find_map(|compare| Some((expected_revision(compare, key)?, compare)));
+        let (expected, compare) = found.ok_or(WorkerRefusal::Write)?;
+        if expected == 0 {
+            return Ok(());
+        }
+        match read(keyspace, key.clone(), Bytes::new())?.first() {
+            Some(current) if current.mod_revision == expected => {
+                self.owns(current).then_some(()).ok_or(WorkerRefusal::Write)
+            }
+            _ => {
+                compare.target_union = Some(TargetUnion::ModRevision(-1));
+                Ok(())
+            }
+        }
+    }
+
+    /// Returns whether this host owns a subnet. The source address is no proof, because other hosts on the
+    /// LAN can take that address.
+    fn owns(self, subnet: &KeyValue) -> bool {
+        let address = || advertised(&subnet.value).filter(|address| !address.is_unspecified());
+        let is_certified = |address| self.host.addresses.contains(&address);
+        self.check_lease(subnet.lease).is_ok()
+            || address().or_else(|| lost_address(&subnet.value)).is_some_and(is_certified)
+    }
+
+    /// Checks the `PublicIPv6` of a subnet's value. A dual-stack host connects over IPv4, and its certificate
+    /// may contain no IPv6 address. In that case it may advertise any IPv6 address that no other host
+    /// advertises.
+    fn check_ipv6(self, value: &[u8], keyspace: &Keyspace) -> Result<(), WorkerRefusal> {
+        let address = match field(value, "PublicIPv6").ok_or(WorkerRefusal::Address)? {
+            Value::Null => return Ok(()),
+            // flanneld may write this for a host that has none.
+            Value::String(text) if text.is_empty() => return Ok(()),
+            given => {
+                given.as_str().and_then(|text| text.parse::<IpAddr>().ok()).ok_or(WorkerRefusal::Address)?
+            }
+        };
+        if address.is_unspecified() || self.check_address(address).is_ok() {
+            return Ok(());
+        }
+        if address.to_canonical().is_ipv4() || self.host.addresses.iter().any(IpAddr::is_ipv6) {
+            return Err(WorkerRefusal::Address);
+        }
+        let all = read(keyspace, format!("{NETWORK}/subnets/").into(), format!("{NETWORK}/subnets0").into())?;
+        let has_it = |subnet: &&KeyValue| {
+            field(&subnet.value, "PublicIPv6").and_then(|it| it.as_str()?.parse().ok()) == Some(address)
+        };
+        all.iter()
+            .filter(has_it)
+            .all(|subnet| self.owns(subnet))
+            .then_some(())
+            .ok_or(WorkerRefusal::TakenAddress)
+    }
+
+    fn check_address(self, address: IpAddr) -> Result<(), WorkerRefusal> {
+        (address == self.from || self.host.addresses.contains(&address))
+            .then_some(())
+            .ok_or(WorkerRefusal::Address)
+    }
+}
+
+/// Returns the revision that a comparison requires of exactly this key, or 0 if it requires that the key does
+/// not exist.
+fn expected_revision(compare: &Compare, key: &Bytes) -> Option<i64> {
+    if compare.key != *key || !compare.range_end.is_empty() || compare.result() != CompareResult::Equal {
+        return None;
+    }
+    match (compare.target(), compare.target_union.as_ref()?) {
+        (CompareTarget::Version, TargetUnion::Version(0)) => Some(0),
+        (CompareTarget::Mod, TargetUnion::ModRevision(revision)) => Some(*revision),
+        _ => None,
+    }
+}
+
+/// Reads a range. If that fails, the write is refused.
+fn read(keyspace: &Keyspace, key: Bytes, range_end: Bytes) -> Result<Vec<KeyValue>, WorkerRefusal> {
+    let request = RangeRequest { key, range_end, ..RangeRequest::default() };
+    keyspace.range(&request).map(|found| found.kvs).map_err(|_| WorkerRefusal::Write)
+}
+
+/// Returns the key that holds this subnet. The key is the subnet's name, optionally followed by `&` and an
+/// IPv6 subnet. The oldest key wins, as in overlayd.
+fn holder(subnet: &str, keyspace: &Keyspace) -> Result<Option<KeyValue>, WorkerRefusal> {
+    let key = format!("{NETWORK}/subnets/{subnet}");
+    // `'` is the byte after `&`.
+    let mut keys = read(keyspace, key.clone().into(), format!("{key}'").into())?;
+    keys.retain(|kv| kv.key.get(key.len()).is_none_or(|next| *next == b'&'));
+    Ok(keys.into_iter().min_by_key(|kv| kv.create_revision))
+}
+
+/// Returns the `PublicIP` that a subnet's value advertises.
+fn advertised(value: &[u8]) -> Option<IpAddr> {
+    field(value, "PublicIP")?.as_str()?.parse().ok()
+}
+
+/// Returns a field of a subnet's value, or `null` if the field is missing. flannel and overlayd ignore the
+/// case of field names, so a field that appears twice is ambiguous and yields `None`.
+fn field(value: &[u8], wanted: &str) -> Option<Value> {
+    let fields: Map<String, Value> = serde_json::from_slice(value).ok()?;
+    let mut named = fields.into_iter().filter(|(name, _)| name.eq_ignore_ascii_case(wanted));
+    let first = named.next().map(|(_, value)| value);
+    named.next().is_none().then(|| first.unwrap_or_default())
+}
+
+/// Returns the last address of a host that currently advertises none.
+fn lost_address(value: &[u8]) -> Option<IpAddr> {
+    let fields: Value = serde_json::from_slice(value).ok()?;
+    fields.get("BackendData")?.get("LostIP")?.as_str()?.parse().ok()
+}
+
+#[cfg(test)]
+#[path = "worker_access_tests.rs"]
+mod tests;

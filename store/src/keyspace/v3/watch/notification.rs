@@ -1,0 +1,96 @@
+//! The notifications that v3 watches send to clients, and the sink that queues them for a stream.
+
+use std::sync::Arc;
+
+use etcd_proto::mvccpb::KeyValue;
+
+use crate::keyspace::v3::request::V3Change;
+
+/// The watch ID in notifications about a failed creation or about a whole stream.
+pub const NO_ID: i64 = -1;
+
+/// A change, with the previous value if a watch wants it.
+#[derive(Debug)]
+pub struct WatchEvent {
+    pub change: V3Change,
+    /// The previous key-value pair. It is `None` if there was none, if it was compacted, or if no watch has
+    /// requested it.
+    pub prev_kv: Option<KeyValue>,
+}
+
+/// The reason why a watch could not be created. The messages follow etcd's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum WatchRefusal {
+    /// The client has chosen an id that it uses already.
+    #[error("mvcc: duplicate watch ID provided on the WatchStream")]
+    DuplicateId,
+    /// No key can be in the range.
+    #[error("mvcc: watcher range is empty")]
+    EmptyRange,
+    /// The start revision is negative.
+    #[error("etcdserver: mvcc: required revision has been compacted")]
+    Compacted,
+    /// This member has reached its memory limit for watches.
+    #[error("etcdserver: too many requests: this member cannot serve more watches")]
+    TooMany,
+}
+
+/// A message to a client about one watch.
+#[derive(Debug, Clone)]
+pub struct Notification {
+    /// The watch ID, or [`NO_ID`].
+    pub id: i64,
+    /// All changes up to this revision have been sent.
+    pub revision: i64,
+    pub content: NotificationContent,
+}
+
+/// The payload of a [`Notification`].
+#[derive(Debug, Clone)]
+pub enum NotificationContent {
+    Created,
+    /// The watch could not be created.
+    Refused(WatchRefusal),
+    /// The watch was canceled. The number is the compaction revision if a compaction was the cause, and
+    /// otherwise 0.
+    Canceled(i64),
+    /// There are no further events up to the notification's revision.
+    Progress,
+    /// Keys have changed, in this order.
+    Events {
+        /// The events, of which there is at least one.
+        events: Vec<Arc<WatchEvent>>,
+        /// The format that the client has requested.
+        options: EventOptions,
+    },
+}
+
+/// The options of a watch that determine how its events are encoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EventOptions {
+    /// Include the previous value (`prev_kv`).
+    pub prev_kv: bool,
+    /// Split a large revision into fragments.
+    pub fragment: bool,
+}
+
+/// Receives the notifications for one client's stream.
+pub trait NotificationSink {
+    /// Queues a notification. Returns `false` if the queue is too full for its events, in which case
+    /// [`Watches::resume`](super::Watches::resume) must be called once there is space. Notifications without
+    /// events are always accepted, and so are events if no others are queued.
+    fn send(&self, notice: Notification) -> bool;
+
+    /// The connection that the stream belongs to.
+    fn connection(&self) -> u64 {
+        0
+    }
+}
+
+impl WatchEvent {
+    /// Returns the approximate size of the event on the wire.
+    pub fn bytes(&self, form: EventOptions) -> usize {
+        let bytes = |kv: &KeyValue| kv.key.len() + kv.value.len() + 32;
+        bytes(self.change.kv()) + self.prev_kv.as_ref().filter(|_| form.prev_kv).map_or(0, bytes)
+    }
+}

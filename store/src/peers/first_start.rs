@@ -1,0 +1,231 @@
+//! A member without a raft log asks the others whether it may start.
+//!
+//! A member that has lost its data directory and returns empty under its old ID could vote twice in one term,
+//! and count towards a quorum for entries that it no longer has. It cannot tell from its empty log whether it
+//! is new, but the other members know. So it sends each of them a hello with the purpose `MayStart`. It
+//! starts once the members that reply `Welcome` form a quorum together with it, and every other member has
+//! been tried once. If any member replies `AlreadyBootstrapped`, it exits.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use super::dial::{Dialler, LinkError, PeerLink, dial};
+use super::{DIAL_TIMEOUT, REDIAL_DELAY};
+use crate::config::Url;
+use crate::logging::throttle::{Admitted, LogThrottle};
+use crate::os::clock::now;
+use crate::wire::peer::LinkPurpose;
+
+/// How often the log names the members that have not answered.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The reason why another member has refused to let this one start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartRefused {
+    /// This member has run before, and has lost its data.
+    #[error(
+        "member {member:x} has already been bootstrapped (says member {by:x} at {url}), but its data directory is empty: \
+         its data is lost, or --data-dir (or --wal-dir) has changed or is not mounted. It must not come back empty \
+         under its old id: it has forgotten what it voted for and acknowledged, and writes could be lost. If its latest \
+         data directory still exists, start with that; an older copy will not do. Otherwise have it replaced: run \
+         `cli member replace {member:x} --peer-url URL`, which says how to start its successor"
+    )]
+    AlreadyBootstrapped {
+        member: u64,
+        /// The member that refused.
+        by: u64,
+        /// The URL of the member that refused.
+        url: Url,
+    },
+    /// This member was restored from a backup, and the other one still belongs to the old cluster.
+    #[error(
+        "member {member:x} was made from a backup, but member {by:x} at {url} still belongs to the old cluster, which also had a member {member:x}: both have the same peer URLs and --initial-cluster-token. Restore all members of the new cluster from the backup again, with another --initial-cluster-token, and start none of the old members"
+    )]
+    OldCluster {
+        member: u64,
+        /// The member that refused.
+        by: u64,
+        /// The URL of the member that refused.
+        url: Url,
+    },
+    /// This member has been removed from its cluster.
+    #[error(
+        "member {member:x} has been removed from the cluster (says member {by:x} at {url}); {}",
+        REMOVED_ADVICE
+    )]
+    Removed {
+        member: u64,
+        /// The member that refused.
+        by: u64,
+        /// The URL of the member that refused.
+        url: Url,
+    },
+}
+
+impl StartRefused {
+    /// Adapts the refusal to a member that was restored from a backup, and so has not lost its data.
+    #[must_use]
+    pub fn restored(self) -> StartRefused {
+        match self {
+            StartRefused::AlreadyBootstrapped { member, by, url } => {
+                StartRefused::OldCluster { member, by, url }
+            }
+            other => other,
+        }
+    }
+}
+
+/// The advice for the operator of a member that was removed.
+pub const REMOVED_ADVICE: &str = "a removed member never comes back. To use this host again, empty --data-dir, add a new \
+     member with `cli member add` if that is not done yet, and start it with --initial-cluster-state=existing";
+
+enum StartReply {
+    Welcome(u64),
+    Failed(u64),
+    Refused(StartRefused),
+}
+
+/// The replies that have arrived so far.
+#[derive(Debug)]
+struct Tally {
+    others: BTreeSet<u64>,
+    tried: BTreeSet<u64>,
+    welcome: BTreeSet<u64>,
+}
+
+impl Tally {
+    fn new(others: impl Iterator<Item = u64>) -> Tally {
+        Tally { others: others.collect(), tried: BTreeSet::new(), welcome: BTreeSet::new() }
+    }
+
+    /// Returns how many `Welcome` replies form a quorum together with this member.
+    fn needed(&self) -> usize {
+        self.others.len().div_ceil(2)
+    }
+
+    /// Whether enough members welcome this one, and every other has been tried.
+    fn is_decided(&self) -> bool {
+        self.welcome.len() >= self.needed() && self.tried == self.others
+    }
+
+    fn missing(&self) -> String {
+        let ids = self.others.difference(&self.welcome).map(|id| format!("{id:x}"));
+        ids.collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// Waits until the `others` allow this member to start. Returns at once if there are no other members.
+///
+/// # Errors
+/// [`StartRefused`]; the member must exit.
+pub async fn wait_for_start_permission(others: &[PeerLink], dialler: &Dialler) -> Result<(), StartRefused> {
+    let mut tally = Tally::new(others.iter().map(|other| other.id));
+    if tally.is_decided() {
+        return Ok(());
+    }
+    let (answers, mut replies) = mpsc::channel(others.len());
+    let mut asking = JoinSet::new();
+    for other in others {
+        asking.spawn(ask(other.clone(), dialler.clone(), answers.clone()));
+    }
+    let mut log_timer = tokio::time::interval(LOG_INTERVAL);
+    loop {
+        tokio::select! {
+            answer = replies.recv() => match answer {
+                Some(StartReply::Refused(refused)) => return Err(refused),
+                Some(StartReply::Welcome(id)) => {
+                    tally.tried.insert(id);
+                    tally.welcome.insert(id);
+                }
+                Some(StartReply::Failed(id)) => {
+                    tally.tried.insert(id);
+                }
+                None => unreachable!("a sender is kept here"),
+            },
+            _ = log_timer.tick() => tracing::info!(
+                welcomed_by = tally.welcome.len(),
+                needed = tally.needed(),
+                no_answer_yet = tally.missing(),
+                "this member has no raft log yet: asking the other members whether it may start"
+            ),
+        }
+        if tally.is_decided() {
+            return Ok(());
+        }
+    }
+}
+
+/// Asks one member for permission to start, and retries until it grants or refuses it.
+async fn ask(other: PeerLink, dialler: Dialler, answers: mpsc::Sender<StartReply>) {
+    let PeerLink { id, urls, .. } = other;
+    let peer = format!("{id:x}");
+    let mut log_throttle = LogThrottle::new();
+    loop {
+        let answer = match dial(id, &urls, &dialler, LinkPurpose::MayStart).await {
+            Ok(_) => StartReply::Welcome(id),
+            Err((url, LinkError::AlreadyBootstrapped)) => {
+                StartReply::Refused(StartRefused::AlreadyBootstrapped { member: dialler.me, by: id, url })
+            }
+            Err((url, LinkError::Removed)) => {
+                StartReply::Refused(StartRefused::Removed { member: dialler.me, by: id, url })
+            }
+            Err((url, error)) => {
+                if let Some(Admitted { held_back }) = log_throttle.admit(now(), &id, &error.to_string()) {
+                    tracing::warn!(%peer, %url, %error, held_back, "cannot reach peer");
+                }
+                StartReply::Failed(id)
+            }
+        };
+        let done = !matches!(answer, StartReply::Failed(_));
+        if answers.send(answer).await.is_err() || done {
+            return;
+        }
+        tokio::time::sleep(REDIAL_DELAY).await;
+    }
+}
+
+const _: () = assert!(DIAL_TIMEOUT.as_millis() < LOG_INTERVAL.as_millis());
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    fn tally(others: u64, welcome: &[u64], failed: &[u64]) -> Tally {
+        let mut tally = Tally::new(1..=others);
+        tally.welcome.extend(welcome);
+        tally.tried.extend(welcome.iter().chain(failed));
+        tally
+    }
+
+    #[test]
+    fn refusal_of_a_restored_member_advises_a_new_cluster_token() {
+        let url = Url::parse("http://h:2380").unwrap();
+        let why = StartRefused::AlreadyBootstrapped { member: 0xa, by: 0xb, url }.restored().to_string();
+        assert!(why.contains("another --initial-cluster-token") && !why.contains("is empty"), "{why}");
+    }
+
+    #[test]
+    fn sole_member_starts_at_once() {
+        assert!(tally(0, &[], &[]).is_decided());
+    }
+
+    #[test]
+    fn start_needs_a_quorum_that_includes_this_member() {
+        for (others, needed) in [(1, 1), (2, 1), (3, 2), (4, 2), (6, 3)] {
+            assert_eq!(tally(others, &[], &[]).needed(), needed, "{others} others");
+        }
+        assert!(!tally(4, &[1], &[2, 3, 4]).is_decided());
+        assert!(tally(4, &[1, 3], &[2, 4]).is_decided());
+    }
+
+    #[test]
+    fn start_waits_until_every_member_has_been_tried() {
+        assert!(!tally(2, &[1], &[]).is_decided(), "2 has not been tried");
+        assert!(tally(2, &[1], &[2]).is_decided());
+        assert!(tally(2, &[1, 2], &[]).is_decided());
+    }
+}

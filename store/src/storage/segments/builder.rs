@@ -1,0 +1,65 @@
+//! Streams the v3 records of a snapshot into a new on-disk archive, in batches, as they are read.
+
+use std::sync::Arc;
+
+use super::{ArchiveBatch, DiskArchive, Error};
+use crate::keyspace::v2::Digest;
+use crate::keyspace::v3::Keyspace;
+use crate::keyspace::v3::records::{KeyRecord, RecentRecords, Revision};
+use crate::keyspace::v3::stored::{KeyspaceSummary, LeaseChanges};
+
+/// The size of buffered keys and values at which a batch is written.
+const BATCH_BYTES: usize = 4 << 20;
+
+/// Builds an on-disk archive from a stream of records.
+pub struct ArchiveBuilder {
+    archive: DiskArchive,
+    records: RecentRecords,
+    /// The size of the keys and values in `records`.
+    bytes: usize,
+}
+
+impl ArchiveBuilder {
+    /// Creates a builder that writes to `archive`, which must be empty.
+    pub fn new(archive: DiskArchive) -> ArchiveBuilder {
+        ArchiveBuilder { archive, records: RecentRecords::new(), bytes: 0 }
+    }
+
+    /// Adds a record. Records must be added in revision order.
+    ///
+    /// # Errors
+    /// [`Error`]; the snapshot has to be read again.
+    pub fn add(&mut self, at: Revision, record: KeyRecord) -> Result<(), Error> {
+        self.bytes += record.kv.key.len() + record.kv.value.len();
+        self.records.insert(at, Arc::new(record));
+        if self.bytes < BATCH_BYTES {
+            return Ok(());
+        }
+        // Index 0 marks the archive as incomplete, in case the member restarts before it is finished.
+        let unfinished = KeyspaceSummary {
+            index: 0,
+            revision: 0,
+            compacted: 0,
+            digest: Digest::default(),
+            lease_checkpoint: None,
+        };
+        self.write(&unfinished, &LeaseChanges::new())
+    }
+
+    fn write(&mut self, summary: &KeyspaceSummary, leases: &LeaseChanges) -> Result<(), Error> {
+        let added = &std::mem::take(&mut self.records);
+        self.bytes = 0;
+        self.archive.write(&ArchiveBatch { summary, added, removed: &[], leases })
+    }
+
+    /// Completes the archive and makes it durable. `keyspace` was built from the records, and has the entries up to raft index `index`.
+    ///
+    /// # Errors
+    /// [`Error`]; the snapshot has to be read again.
+    pub fn finish(mut self, keyspace: &Keyspace, index: u64) -> Result<Arc<DiskArchive>, Error> {
+        let leases = keyspace.leases().iter().map(|(id, lease)| (id, Some(lease.times()))).collect();
+        self.write(&keyspace.summary(index), &leases)?;
+        self.archive.sync()?;
+        Ok(Arc::new(self.archive))
+    }
+}

@@ -1,0 +1,138 @@
+//! Garbage collection of the v3 keyspace's segment files. It reclaims the space of removed records by copying
+//! the live records of consecutive segments into one file that replaces them.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::frame::{FrameKind, FrameReader, HEADER_BYTES};
+use super::segment::{Segment, segment_containing, select_for_merge};
+use super::{
+    DiskArchive, Durability, Error, READ_AHEAD_BYTES, SegmentWriter, Segments, TEMP_NAME, WriterState,
+    damaged, file_error, names,
+};
+use crate::keyspace::v3::records::Revision;
+use crate::storage::checkpoint::space::LOG_RESERVE_BYTES;
+use crate::storage::raft_log::disk::Disk;
+
+impl<D: Disk> DiskArchive<D> {
+    /// Rewrites one run of segments that is at least half garbage or consists of many small segments. Returns
+    /// whether there was such a run. This blocks writers, but not readers.
+    ///
+    /// # Errors
+    /// [`Error`]; nothing is changed then.
+    pub fn collect_garbage(&self) -> Result<bool, Error> {
+        let mut writer = self.writer.lock();
+        let sizes: Vec<(u64, u64)> =
+            self.published.read().iter().map(|segment| (segment.length, segment.live_bytes)).collect();
+        // Even on a full disk, segments without live records can be reclaimed.
+        let available =
+            (self.free_bytes)(&self.dir).map_or(u64::MAX, |free| free.saturating_sub(LOG_RESERVE_BYTES));
+        let Some(run) = select_for_merge(&sizes, self.segment_bytes, available) else { return Ok(false) };
+        // The rewrite drops the run's lease frames, so the copy in the last segment must be durable first.
+        self.sync_last(&mut writer)?;
+        self.rewrite(&mut writer, run).map(|()| true)
+    }
+
+    /// Reclaims all space that can be reclaimed. Writes can interleave, and each waits for at most one
+    /// segment's rewrite.
+    ///
+    /// # Errors
+    /// [`Error`]; the space reclaimed before the error stays free.
+    pub fn defragment(&self) -> Result<(), Error> {
+        let mut next = 0;
+        loop {
+            let mut writer = self.writer.lock();
+            let segments = Arc::clone(&self.published.read());
+            let Some(at) = segments.iter().position(|segment| segment.numbers.0 > next) else {
+                return Ok(());
+            };
+            next = segments[at].numbers.1;
+            // Allow for some overhead, because a segment also holds commit and lease frames.
+            if segments[at].length > segments[at].live_bytes + self.segment_bytes / 1024 {
+                self.sync_last(&mut writer)?;
+                self.rewrite(&mut writer, at..at + 1)?;
+            }
+        }
+    }
+
+    /// Copies the live records of the segments in `run` into one file. On success, that file is durable and
+    /// has replaced them.
+    pub(super) fn rewrite(&self, writer: &mut WriterState, run: Range<usize>) -> Result<(), Error> {
+        let mut segments = Segments::<D>::clone(&self.published.read());
+        let used: u64 = segments[run.clone()].iter().map(|segment| segment.live_bytes).sum();
+        let needed = used + LOG_RESERVE_BYTES;
+        if used > 0
+            && let Some(free) = (self.free_bytes)(&self.dir).filter(|free| *free < needed)
+        {
+            return Err(Error::NoSpace { dir: self.dir.display().to_string(), free, needed });
+        }
+        let (first, last) = (&segments[run.start], &segments[run.end - 1]);
+        let numbers = (first.numbers.0, last.numbers.1);
+        let summary = last.summary;
+        let (new, path) = (self.dir.join(TEMP_NAME), self.dir.join(names::name(numbers)));
+        let file = self.disk.create(&new).map_err(file_error(&new))?;
+        let mut segment = Segment::new(numbers, &path, file, summary);
+        let copied = self.copy(writer, &segments, run.clone(), &segment).and_then(|copied| {
+            self.disk.sync(&segment.file).map_err(file_error(&new))?;
+            self.disk.rename(&new, &path).map_err(file_error(&path))?;
+            Ok(copied)
+        });
+        let (written, length) = copied.inspect_err(|_| drop(self.disk.remove(&new)))?;
+        segment.extend(written, length, summary);
+        let old = segments.splice(run, [segment]).map(|old| old.path.to_path_buf());
+        writer.leftovers.extend(old.filter(|old| *old != path));
+        *self.published.write() = Arc::new(segments);
+        // The new file may receive appends from now on. If its rename cannot be synced here, the next sync
+        // must cover it.
+        self.disk.sync_dir(&self.dir).map_err(|error| {
+            (writer.state, writer.needs_dir_sync) = (Durability::Unsynced, true);
+            file_error(&path)(error)
+        })?;
+        self.remove_leftovers(writer);
+        Ok(())
+    }
+
+    /// Copies the live records of `run` to a new segment, along with the removal entries for records that
+    /// older segments still contain.
+    fn copy(
+        &self,
+        writer: &WriterState,
+        segments: &Segments<D>,
+        run: Range<usize>,
+        to: &Segment<D::File>,
+    ) -> Result<(super::SegmentContent, u64), Error> {
+        self.disk.set_len(&to.file, 0).map_err(file_error(&to.path))?;
+        let mut output = SegmentWriter::new(&*self.disk, to);
+        if run.end == segments.len() {
+            output.frames.leases(writer.leases.iter().map(|(id, times)| (*id, Some(*times))));
+        }
+        let older = &segments[..run.start];
+        let mut removed: Vec<Revision> = Vec::new();
+        for segment in &segments[run] {
+            let corrupt_at =
+                |offset: u64| damaged(&segment.path, format!("the record at byte {offset} is damaged"));
+            let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, HEADER_BYTES);
+            for offset in segment.removals.iter().copied() {
+                let frame = reader.frame(offset).map_err(file_error(&segment.path))?;
+                let frame = frame
+                    .filter(|frame| frame.kind == FrameKind::Removed)
+                    .ok_or_else(|| corrupt_at(offset))?;
+                removed.extend(frame.revisions().filter(|at| segment_containing(older, *at).is_some()));
+            }
+            let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, READ_AHEAD_BYTES);
+            for entry in segment.live(Revision { main: 0, sub: 0 }) {
+                let offset = entry.offset.into();
+                let frame = reader.frame(offset).map_err(file_error(&segment.path))?;
+                let frame = frame
+                    .filter(|frame| frame.kind == FrameKind::Record)
+                    .ok_or_else(|| corrupt_at(offset))?;
+                output.record(entry.revision(), |frames| frames.encoded_record(frame.body))?;
+            }
+        }
+        let mut rest = &removed[..];
+        while !rest.is_empty() {
+            rest = output.removed(rest)?;
+        }
+        output.commit(&to.summary)
+    }
+}

@@ -1,0 +1,289 @@
+//! Tests the eBPF fast path for traffic through Kubernetes-style Services (NAT), between the containers of
+//! one host, and to and from external addresses.
+
+use std::io::{ErrorKind, Read, Write};
+use std::slice;
+use std::time::Instant;
+
+use anyhow::{Context, Result, ensure};
+use nix::errno::Errno;
+use weft_tests::fabric::{Fabric, HOSTS, NIC_LIKE_OFFLOADS};
+use weft_tests::fast_path::{check_not_taken, counts_during, in_a_second, sent_by, wait_listed, wait_taken};
+use weft_tests::flows::connection::Connection;
+use weft_tests::flows::stamped::{FlowOptions, SAMPLE_SIZE, StampedFlow, wait_for_arrivals};
+use weft_tests::flows::udp::{SocketPair, datagrams};
+use weft_tests::flows::{Path, Ports};
+use weft_tests::testbed::{A, B, HOST_GW, RUST, RUST_OUTSIDE, VXLAN, WIREGUARD};
+use weft_tests::trips::Trip::{
+    self, Direct, Hairpin, Local, LocalService, Masqueraded, Outside, Published, Service,
+};
+use weft_tests::trips::{CHECKSUM_AT_SOURCE, CHECKSUM_ON_ARRIVAL, Family, Trips, by_both_families};
+use weft_tests::wait::{SOON, wait_for};
+
+use crate::fast_path::check_fast_path_at;
+use crate::fast_path_rules::{conntrack_entry, iptables_dual_stack, wait_entry_expires_soon};
+
+#[test]
+fn services_use_the_fast_path_with_vxlan() -> Result<()> {
+    check_with_each_offload(VXLAN, RUST, &[Service, Masqueraded])
+}
+
+#[test]
+fn services_use_the_fast_path_with_host_gw() -> Result<()> {
+    check_with_each_offload(HOST_GW, RUST, &[Service])
+}
+
+#[test]
+fn services_use_the_fast_path_with_wireguard() -> Result<()> {
+    check_with_each_offload(WIREGUARD, RUST, &[Service])
+}
+
+#[test]
+fn containers_of_one_host_use_the_fast_path() -> Result<()> {
+    check_with_each_offload(VXLAN, RUST, &[Local, LocalService])
+}
+
+#[test]
+fn external_traffic_uses_the_fast_path_when_enabled() -> Result<()> {
+    check_with_each_offload(VXLAN, RUST_OUTSIDE, &[Published, Outside])
+}
+
+/// Checks that the `chosen` kinds of traffic take the fast path with each offload setting. NAT must update
+/// both kinds of checksum: a partial one that is offloaded to the NIC, and a complete one.
+fn check_with_each_offload(backend: &str, flags: &[&str], chosen: &[Trip]) -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let trips = Trips::new(&fabric, backend, flags)?;
+    for (offloads, [begin, end]) in
+        [("tso on", CHECKSUM_ON_ARRIVAL), (NIC_LIKE_OFFLOADS, CHECKSUM_AT_SOURCE), ("tx off", ["", ""])]
+    {
+        fabric.set_offloads(offloads)?;
+        trips.containers().iter().try_for_each(|it| it.ns.sh(begin))?;
+        for (trip, family) in by_both_families(chosen) {
+            let (path, ports) = trips.open(trip, family)?;
+            let seen = check_fast_path_at(path, ports, &trips.directions(trip))
+                .with_context(|| format!("{trip:?}, {family:?}, links with {offloads}"))?;
+            let is_kept = matches!(trip, Service | Local | LocalService);
+            ensure!(
+                (seen == family.address_of(&trips.testbed.containers[A])) == is_kept,
+                "{trip:?}: {seen} is seen"
+            );
+        }
+        trips.containers().iter().try_for_each(|it| it.ns.sh(end))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn external_traffic_uses_the_slow_path_by_default() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let trips = Trips::new(&fabric, VXLAN, RUST)?;
+    drop(trips.testbed.flows_on_the_fast_path(FlowOptions::default())?);
+    for (trip, family) in by_both_families(&[Published, Outside]) {
+        let (path, ports) = trips.open(trip, family)?;
+        check_not_taken(&trips.directions(trip), || check_fast_path_at(path, ports, &[]).map(drop))
+            .with_context(|| format!("{trip:?}, {family:?}"))?;
+    }
+    Ok(())
+}
+
+fn wait_flows_on_fast_path(trips: &Trips<'_>, flows: &[StampedFlow]) -> Result<()> {
+    wait_taken(&[sent_by(&trips.testbed.nodes[A])], || wait_for_arrivals(flows))
+}
+
+fn wait_connection_on_fast_path(trips: &Trips<'_>, trip: Trip, connection: &Connection) -> Result<()> {
+    wait_taken(&trips.directions(trip), || (0..SAMPLE_SIZE).try_for_each(|_| connection.exchange(10_000)))
+}
+
+fn delete_conntrack_entries(trips: &Trips<'_>, protocol: &str, ports: Ports) -> Result<()> {
+    let service = ports.dialled.context("no Service")?;
+    trips.host().sh(&format!("conntrack -D -p {protocol} -d {} --dport {}", service.ip(), service.port()))
+}
+
+/// When an endpoint is removed, kube-proxy changes its rule and then deletes the conntrack entries.
+#[test]
+#[expect(clippy::disallowed_methods, reason = "the flow runs in real time")]
+fn flow_keeps_its_endpoint_until_its_conntrack_entry_is_deleted() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let trips = Trips::new(&fabric, VXLAN, RUST)?;
+    for (old, new, family) in [(Service, LocalService, Family::V4), (LocalService, Service, Family::V6)] {
+        let ((path, ports), next) = (trips.open(old, family)?, trips.path(new, family));
+        let connection = Connection::at(path, ports)?;
+        let flow = StampedFlow::with_options(path, FlowOptions { ports, ..FlowOptions::default() })?;
+        let successor = SocketPair::at(next, Ports { source: 0, ..ports })?.with_long_timeout()?.far;
+        trips.add_dnat(next, ports)?;
+        flow.arrivals_after(in_a_second())?;
+        wait_flows_on_fast_path(&trips, slice::from_ref(&flow))?;
+        wait_connection_on_fast_path(&trips, old, &connection)?;
+
+        ["udp", "tcp"].iter().try_for_each(|protocol| delete_conntrack_entries(&trips, protocol, ports))?;
+        flow.check_blocked_after(in_a_second())?;
+        // The new endpoint does not know the connection.
+        (&connection.near).write_all(b"?")?;
+        let answer = (&connection.near).read(&mut [0]).map_err(|error| error.kind());
+        ensure!(answer == Err(ErrorKind::ConnectionReset), "{family:?}: {answer:?} instead of a reset");
+        (0..SAMPLE_SIZE).try_for_each(|_| successor.recv(&mut [0]).map(drop))?;
+        // Receiving would not wait for new datagrams, because earlier ones are queued.
+        wait_taken(&[sent_by(&trips.testbed.nodes[A])], || flow.wait_sent_after(Instant::now()))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn client_port_can_be_reused_immediately_for_another_endpoint() -> Result<()> {
+    // The server closes first, so that TIME_WAIT is on its side.
+    check_port_reuse(|it| Connection { near: it.far, far: it.near }.close(), false)
+}
+
+/// Reconnects only after the conntrack entry has been closed. An earlier SYN is held back for as long as
+/// overlayd sends heartbeats, which `tests/machines/fast_path.sh` tests on virtual time.
+#[test]
+fn client_port_can_be_reused_after_a_reset() -> Result<()> {
+    check_port_reuse(Connection::reset, true)
+}
+
+fn check_port_reuse(end: fn(Connection) -> Result<()>, has_resets: bool) -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let trips = Trips::new(&fabric, VXLAN, RUST)?;
+    for family in [Family::V4, Family::V6] {
+        let (_, mut ports) = trips.open(Service, family)?;
+        for trip in [Service, Service, LocalService, LocalService, Service] {
+            let path = trips.path(trip, family);
+            ports.listening += 100;
+            trips.add_dnat(path, ports)?;
+            let connection =
+                wait_for("the client's port to be free", SOON, || match Connection::at(path, ports) {
+                    Err(error) if error.downcast_ref() == Some(&Errno::EADDRNOTAVAIL) => Err(error),
+                    outcome => Ok(outcome),
+                })??;
+            wait_connection_on_fast_path(&trips, trip, &connection)
+                .with_context(|| format!("{trip:?}, {ports:?}"))?;
+            end(connection)?;
+            if has_resets {
+                wait_entry_expires_soon(trips.host(), path.address, ports.listening)?;
+            }
+        }
+    }
+    // An endpoint would have answered a misdirected packet with a reset.
+    for container in trips.containers() {
+        let out = container.ns.run("nstat", "-as TcpOutRsts")?;
+        ensure!(has_resets || !out.ok()?.contains("Rsts"), "{out}");
+    }
+    Ok(())
+}
+
+#[test]
+fn reset_from_either_side_closes_the_conntrack_entry_of_a_nat_connection() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let trips = Trips::new(&fabric, VXLAN, RUST_OUTSIDE)?;
+    iptables_dual_stack(trips.host(), "-I DOCKER-USER -m conntrack --ctstate INVALID -j DROP")?;
+    let mut ended = Vec::new();
+    for (trip, family) in by_both_families(&[Service, Masqueraded, LocalService, Published, Outside]) {
+        for by in ["client", "server"] {
+            let (path, ports) = trips.open(trip, family)?;
+            let (mut connection, name) =
+                (Connection::at(path, ports)?, format!("{trip:?}, {family:?}, by the {by}"));
+            wait_connection_on_fast_path(&trips, trip, &connection).context(name.clone())?;
+            conntrack_entry(trips.host(), path.address, ports.listening)?;
+            if by == "server" {
+                std::mem::swap(&mut connection.near, &mut connection.far);
+            }
+            connection.reset().context(name.clone())?;
+            ended.push((path.address, ports.listening, name));
+        }
+    }
+    ended.into_iter().try_for_each(|(address, port, name)| {
+        wait_entry_expires_soon(trips.host(), address, port).context(name)
+    })
+}
+
+fn start_flows(trips: &Trips<'_>, chosen: &[Trip]) -> Result<Vec<StampedFlow>> {
+    let start = |(trip, family)| {
+        let (path, ports) = trips.open(trip, family)?;
+        StampedFlow::with_options(path, FlowOptions { ports, ..FlowOptions::default() })
+    };
+    by_both_families(chosen).map(start).collect()
+}
+
+fn are_stopped(flows: &[StampedFlow]) -> Result<()> {
+    let moment = in_a_second();
+    flows.iter().try_for_each(|flow| flow.check_blocked_after(moment))
+}
+
+#[test]
+fn isolation_between_containers_of_one_host_applies_within_a_second() -> Result<()> {
+    // The rule that dockerd adds with `--icc=false`.
+    const NO_ICC: &str = "DOCKER-USER -i docker0 -o docker0 -j DROP";
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let trips = Trips::new(&fabric, VXLAN, RUST)?;
+    let flows = start_flows(&trips, &[Local, LocalService])?;
+    wait_flows_on_fast_path(&trips, &flows)?;
+    iptables_dual_stack(trips.host(), &format!("-I {NO_ICC}"))?;
+    are_stopped(&flows).context("by a rule")?;
+    iptables_dual_stack(trips.host(), &format!("-D {NO_ICC}"))?;
+    wait_flows_on_fast_path(&trips, &flows)?;
+    for container in &trips.containers()[..2] {
+        trips.host().sh(&format!("bridge link set dev {} isolated on", container.port()))?;
+    }
+    are_stopped(&flows).context("by isolated ports")
+}
+
+#[test]
+fn container_reaches_itself_through_a_service_only_in_hairpin_mode() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let trips = Trips::new(&fabric, VXLAN, RUST)?;
+    drop(trips.testbed.flows_on_the_fast_path(FlowOptions::default())?);
+    trips.testbed.containers[A].ns.sh(CHECKSUM_ON_ARRIVAL[0])?;
+    for (trip, family) in by_both_families(&[Hairpin]) {
+        let (path, ports) = trips.open(trip, family)?;
+        check_fast_path_at(path, ports, &[])?;
+    }
+    let flows = start_flows(&trips, &[Hairpin])?;
+    wait_for_arrivals(&flows)?;
+    trips.host().sh(&format!("bridge link set dev {} hairpin off", trips.testbed.containers[A].port()))?;
+    are_stopped(&flows)
+}
+
+#[test]
+fn fast_and_slow_path_counters_count_each_container_packet_once() -> Result<()> {
+    const PACKETS: usize = 300;
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let trips = Trips::new(&fabric, VXLAN, RUST)?;
+    wait_flows_on_fast_path(&trips, &start_flows(&trips, &[Direct])?)?;
+    wait_taken(&trips.directions(Local), || datagrams(trips.path(Local, Family::V4), [64; SAMPLE_SIZE]))?;
+    let are_counted = |name: &str, times: usize, traffic: &dyn Fn() -> Result<()>| {
+        let (counts, least) = (counts_during(&trips.directions(Local), traffic)?, (times * PACKETS) as u64);
+        // IPv6 sends a few packets of its own.
+        let is_right = counts.iter().all(|ways| (least..least + 100).contains(&ways.iter().sum::<u64>()));
+        ensure!(is_right, "{name}: {counts:?} for {least} packets each way");
+        Ok(())
+    };
+    for (trip, family) in by_both_families(&Trip::ALL) {
+        let (path, ports) = trips.open(trip, family)?;
+        let times = if matches!(trip, Local | LocalService | Hairpin) { 2 } else { 1 };
+        are_counted(&format!("{trip:?}, {family:?}"), times, &|| {
+            SocketPair::at(path, ports)?.with_long_timeout()?.exchange([64; PACKETS])
+        })?;
+    }
+    let own = &trips.testbed.containers[A].ns;
+    let to_host = Path { from: own, to: trips.host(), address: HOSTS[A].into() };
+    are_counted("to the host", 1, &|| datagrams(to_host, [64; PACKETS]))?;
+    for path in trips.testbed.paths(A, B) {
+        are_counted("ICMP", 1, &|| {
+            own.sh(&format!("ping -qfc {PACKETS} -w {} {}", SOON.as_secs(), path.address))
+        })?;
+    }
+
+    let port = trips.testbed.containers[A].port();
+    trips.host().sh(&format!("tc qdisc add dev {port} root pfifo limit 1000"))?;
+    wait_listed(&trips.testbed.nodes[A], "shaped_ports", &port)?;
+    for (trip, times) in [(Direct, 1), (Local, 2)] {
+        are_counted(&format!("{trip:?}, from a port with a queue"), times, &|| {
+            datagrams(trips.path(trip, Family::V4), [64; PACKETS])
+        })?;
+    }
+    // The port sees a TCP stream as a few large GSO packets, but every segment must be counted.
+    let stream = Connection::open(trips.path(Direct, Family::V4))?;
+    let counts = counts_during(&trips.directions(Local), || stream.exchange(1450 * PACKETS * 10))?;
+    ensure!(counts.iter().all(|[_, ordinary]| *ordinary > 9 * PACKETS as u64), "a stream: {counts:?}");
+    Ok(())
+}

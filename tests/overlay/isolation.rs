@@ -1,0 +1,391 @@
+//! Tests network isolation with real packets: the `weft.allow` container label and the `Isolate` option of
+//! the network config. The tests write overlayd's container lists themselves.
+
+#![expect(clippy::disallowed_methods, reason = "times real datagrams")]
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, ensure};
+use overlay_api::containers::List;
+use overlay_api::containers::file::Writer;
+use serde_json::json;
+use weft_tests::command::{self, Output};
+use weft_tests::fabric::{Container, Fabric, HOSTS, ROUTER};
+use weft_tests::fast_path::{in_a_second, received_by, sent_by, wait_taken};
+use weft_tests::flows::Path;
+use weft_tests::flows::connection::Connection;
+use weft_tests::flows::stamped::{StampedFlow, wait_for_arrivals};
+use weft_tests::nodes::{Node, Overlay};
+use weft_tests::ns::Namespace;
+use weft_tests::programs;
+use weft_tests::testbed::{A, B, DUAL_STACK, HOST_GW, VXLAN, WIREGUARD};
+use weft_tests::wait::{SILENCE, TIMEOUT, wait_for};
+
+const TABLE: &str = "inet overlayd-separation-1";
+
+/// Two hosts with containers named `service.project`. Host `A` runs `db.shop`, `web.shop` and `web.blog`, and
+/// host `B` runs `web.shop` and `web.blog`.
+struct Fixture<'f> {
+    nodes: Vec<Node<'f>>,
+    lists: Vec<Option<Writer>>,
+    containers: [Vec<Container>; 2],
+    overlay: Overlay<'f>,
+    fabric: &'f Fabric,
+}
+
+fn path<'a>(from: &'a Container, to: &'a Container) -> Path<'a> {
+    Path { from: &from.ns, to: &to.ns, address: to.address.into() }
+}
+
+fn addresses(container: &Container) -> impl Iterator<Item = IpAddr> + use<> {
+    [container.address.into()].into_iter().chain(container.ipv6.map(IpAddr::from))
+}
+
+fn connect(from: &Namespace, to: &Namespace, target: SocketAddr) -> Result<std::io::Result<()>> {
+    let _listener = to.enter(|| TcpListener::bind(target))??;
+    from.enter(|| TcpStream::connect_timeout(&target, SILENCE).map(drop))
+}
+
+/// Waits until TCP connections succeed or fail, as `is_expected` says, in both address families.
+fn reaches(from: &Namespace, to: &Container, port: u16, is_expected: bool) -> Result<()> {
+    addresses(to).try_for_each(|address| {
+        wait_for(&format!("{} to {address}, port {port}: {is_expected}", from.name()), TIMEOUT, || {
+            let outcome = connect(from, &to.ns, (address, port).into())?;
+            ensure!(outcome.is_ok() == is_expected, "{outcome:?}");
+            Ok(())
+        })
+    })
+}
+
+/// Returns whether a datagram that `from` sends with a spoofed `source` arrives. A container needs only
+/// `NET_RAW` to send one.
+fn arrives(from: &Namespace, source: IpAddr, to: &Namespace, target: &str) -> Result<bool> {
+    let receiver = to.enter(|| UdpSocket::bind("[::]:7000"))??;
+    receiver.set_read_timeout(Some(SILENCE))?;
+    let script = "import socket, sys
+target = socket.getaddrinfo(sys.argv[2], 7000, type=socket.SOCK_DGRAM)[0]
+sender = socket.socket(target[0], socket.SOCK_DGRAM)
+sender.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
+sender.bind((sys.argv[1], 0))
+sender.sendto(b'x', target[4])";
+    command::run(from.command("python3")?.args(["-c", script, &source.to_string(), target]))?.ok()?;
+    Ok(receiver.recv(&mut [0; 8]).is_ok())
+}
+
+impl<'f> Fixture<'f> {
+    fn new(fabric: &'f Fabric, backend: &str) -> Result<Self> {
+        fabric.add_ipv6()?;
+        let overlay = Overlay::new(fabric, &DUAL_STACK.replace(VXLAN, backend))?;
+        let mut testbed =
+            Self { nodes: Vec::new(), lists: Vec::new(), containers: Default::default(), overlay, fabric };
+        for host in [A, B] {
+            // As with Docker 28, bridged packets do not pass iptables.
+            for tables in ["iptables", "ip6tables"] {
+                fabric.hosts[host].ns.sysctl(&format!("net/bridge/bridge-nf-call-{tables}"), "0")?;
+            }
+            let file = testbed.overlay.file(&format!("list-{host}"));
+            testbed.lists.push(Some(Writer::new(&file)?));
+            testbed.write_list(host, None)?;
+            let saved = format!(
+                "-saved-subnet-file={}",
+                testbed.overlay.file(&format!("saved-{host}.env")).display()
+            );
+            let list = format!("-containers-file={}", file.display());
+            let node = testbed
+                .overlay
+                .node(host, &["-names", "-datapath=rust", "-healthz-port=8081", &list, &saved])?;
+            testbed.containers[host].push(node.container("first")?);
+            testbed.nodes.push(node);
+            (0..2 - host).try_for_each(|_| testbed.add(host))?;
+            testbed.write_list(host, None)?;
+        }
+        Ok(testbed)
+    }
+
+    fn add(&mut self, host: usize) -> Result<()> {
+        let last = self.containers[host].last().context("a first container")?;
+        let next = self.fabric.hosts[host]
+            .add_neighbour_at(&self.containers[host][0], last.address.octets()[3] - 1)?;
+        self.containers[host].push(next);
+        Ok(())
+    }
+
+    /// Writes a host's container list, with `label` as the first container's `weft.allow` value.
+    fn write_list(&mut self, host: usize, label: Option<&str>) -> Result<()> {
+        let names = &[("db", "shop"), ("web", "shop"), ("web", "blog")][host..];
+        let describe = |(place, ((service, project), container)): (usize, (&(&str, &str), &Container))| {
+            let name = format!("{project}-{service}-{host}");
+            serde_json::from_value(json!({
+                "id": name, "name": name, "runtime": "docker", "allow": label.filter(|_| place == 0),
+                "compose": {"project": project, "service": service, "replica": 1},
+                "networks": [{"name": "weft", "addresses": addresses(container).collect::<Vec<_>>()}],
+            }))
+        };
+        let containers =
+            names.iter().zip(&self.containers[host]).enumerate().map(describe).collect::<Result<_, _>>()?;
+        Ok(self.lists[host].as_mut().context("no writer")?.write(&List::new(containers, Vec::new()))?)
+    }
+
+    /// Lists only the first container of `A`, as a pod whose member has this label.
+    fn list_as_pod(&mut self, label: &str) -> Result<()> {
+        let networks = json!([{"name": "weft", "addresses": addresses(self.db()).collect::<Vec<_>>()}]);
+        let pod = serde_json::from_value(json!([
+            {"id": "1", "name": "pod-infra", "runtime": "podman", "networks": networks},
+            {"id": "2", "name": "member", "runtime": "podman", "network_of": "1", "allow": label},
+        ]))?;
+        Ok(self.lists[A].as_mut().context("no writer")?.write(&List::new(pod, Vec::new()))?)
+    }
+
+    fn db(&self) -> &Container {
+        &self.containers[A][0]
+    }
+
+    /// Returns the `web.shop` and `web.blog` containers of a host.
+    fn clients(&self, host: usize) -> [&Container; 2] {
+        [&self.containers[host][1 - host], &self.containers[host][2 - host]]
+    }
+
+    fn check_only_shop_reaches_db(&self) -> Result<()> {
+        [A, B].map(|host| self.clients(host)).into_iter().try_for_each(|[shop, blog]| {
+            reaches(&blog.ns, self.db(), 5432, false)?;
+            reaches(&shop.ns, self.db(), 5432, true)
+        })
+    }
+
+    fn cli(&self, words: &str) -> Result<Output> {
+        let mut cli = self.fabric.outside.command(programs::ours("cli")?)?;
+        command::run(cli.env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")).args(words.split(' ')))
+    }
+
+    fn wait_cli_prints(&self, words: &str, code: i32, text: &str) -> Result<()> {
+        wait_for(words, TIMEOUT, || {
+            let output = self.cli(words)?;
+            ensure!(output.code == Some(code) && output.stdout.contains(text), "no `{text}` in {output}");
+            Ok(())
+        })
+    }
+}
+
+#[test]
+fn label_is_enforced_with_every_backend_and_allowed_flows_keep_the_fast_path() -> Result<()> {
+    for backend in [VXLAN, HOST_GW, WIREGUARD] {
+        let fabric = Fabric::new(&HOSTS[..2])?;
+        let mut testbed = Fixture::new(&fabric, backend)?;
+        reaches(&testbed.clients(B)[1].ns, testbed.db(), 5432, true)?;
+        ensure!(
+            !fabric.hosts[A].ns.run("nft", "list tables")?.ok()?.contains(TABLE),
+            "a table without any label"
+        );
+        let denied = [A, B].map(|host| StampedFlow::start(path(testbed.clients(host)[1], testbed.db())));
+        let denied = denied.into_iter().collect::<Result<Vec<_>>>()?;
+        let allowed = [StampedFlow::start(path(testbed.clients(B)[0], testbed.db()))?];
+        wait_taken(&[sent_by(&testbed.nodes[B]), received_by(&testbed.nodes[A])], || {
+            wait_for_arrivals(&allowed).and_then(|()| wait_for_arrivals(&denied))
+        })?;
+        // The label would block an allowed client that the server's host does not know yet.
+        wait_for("the other host's containers", TIMEOUT, || {
+            let names =
+                std::fs::read_to_string(testbed.overlay.file(&format!("overlayd-saved-{A}.names.json")))?;
+            ensure!(names.contains("shop-web-1"), "{names}");
+            Ok(())
+        })?;
+
+        let before = Instant::now();
+        testbed.write_list(A, Some("shop, web.blog:8080, hosts:22"))?;
+        testbed.check_only_shop_reaches_db().context(backend)?;
+        denied.iter().try_for_each(|flow| flow.check_blocked_after(in_a_second()))?;
+        drop(denied);
+        allowed[0].check_lossless_since(before)?;
+        wait_taken(&[sent_by(&testbed.nodes[B]), received_by(&testbed.nodes[A])], || {
+            wait_for_arrivals(&allowed)
+        })?;
+        reaches(&testbed.clients(B)[1].ns, testbed.db(), 8080, true)?;
+        reaches(&testbed.db().ns, testbed.clients(B)[1], 80, true)?;
+        for (host, port, is_admitted) in [(A, 5432, true), (B, 22, true), (B, 5432, false)] {
+            reaches(&fabric.hosts[host].ns, testbed.db(), port, is_admitted).context(backend)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn label_cannot_be_bypassed_and_survives_failures() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let (mut testbed, host) = (Fixture::new(&fabric, VXLAN)?, &fabric.hosts[A].ns);
+    let ([shop, blog], db) = (testbed.clients(A), testbed.db());
+    let link_local = format!("{}%eth0", link_local(&db.ns)?);
+    let attempts = [
+        (shop.address.into(), db.address.to_string()),
+        (testbed.clients(B)[0].address.into(), db.address.to_string()),
+        (shop.ipv6.context("IPv6")?.into(), db.ipv6.context("IPv6")?.to_string()),
+        (IpAddr::from([0_u16; 8]), link_local),
+    ];
+    let check_spoofing = |blog: &Container, db: &Container, gets_in: bool| {
+        attempts.iter().try_for_each(|(source, target)| {
+            wait_for(target, TIMEOUT, || {
+                // Connect from the real address first, so that the sender has resolved the next hop.
+                drop(connect(&blog.ns, &db.ns, (addresses(db).last().context("none")?, 1).into())?);
+                ensure!(
+                    arrives(&blog.ns, *source, &db.ns, target)? == gets_in,
+                    "from {source}: not {gets_in}"
+                );
+                Ok(())
+            })
+        })
+    };
+    reaches(&blog.ns, db, 5432, true)?;
+    check_spoofing(blog, db, true)?;
+    testbed.write_list(A, Some("shop"))?;
+    testbed.check_only_shop_reaches_db()?;
+    check_spoofing(testbed.clients(A)[1], testbed.db(), false)?;
+    for from in [A, B] {
+        wait_for("a quick refusal", TIMEOUT, || {
+            let outcome =
+                connect(&testbed.clients(from)[1].ns, &testbed.db().ns, (testbed.db().address, 1).into())?;
+            ensure!(outcome.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused));
+            Ok(())
+        })?;
+    }
+    let db = testbed.db().address;
+    for tunnel in [HOSTS[A], HOSTS[B], testbed.nodes[A].env.base] {
+        let ends = [&fabric.hosts[A].ns, &fabric.hosts[B].ns];
+        let count = "add table ip t; flush table ip t; add chain ip t in { type filter hook input priority 200; }; add rule ip t in udp sport 7 counter";
+        let sender = testbed.clients(B)[1].ns.enter(|| UdpSocket::bind("0.0.0.0:7"))??;
+        // The sender's host may hear of the label later than the receiver's.
+        wait_for("only the datagram that is not for the tunnel port", TIMEOUT, || {
+            ends.iter().try_for_each(|end| end.nft(count))?;
+            [8472, 8471]
+                .into_iter()
+                .try_for_each(|port| sender.send_to(b"wrapped", (tunnel, port)).map(drop))?;
+            let counted = ends[0].nft_packet_count("ip t")? + ends[1].nft_packet_count("ip t")?;
+            ensure!(counted == 1, "{counted} at {tunnel}");
+            Ok(())
+        })?;
+    }
+    host.nft(&format!("add table ip p; add chain ip p in {{ type nat hook prerouting priority -100; }}; add rule ip p in tcp dport 81 dnat to {db}:80"))?;
+    let _published = testbed.db().ns.enter(|| TcpListener::bind((db, 80)))??;
+    fabric.outside.enter(|| TcpStream::connect_timeout(&(HOSTS[A], 81).into(), TIMEOUT))??;
+
+    testbed.wait_cli_prints("reach web.shop db:5432", 0, "allowed by the label weft.allow=shop")?;
+    testbed.wait_cli_prints("reach blog-web-1 db.shop:53/udp", 1, "weft.allow=\"shop, web.blog:53/udp\"")?;
+    testbed.list_as_pod("blog")?;
+    reaches(&testbed.clients(B)[0].ns, testbed.db(), 5432, false)?;
+    reaches(&testbed.clients(B)[1].ns, testbed.db(), 5432, true)?;
+    testbed.wait_cli_prints(
+        &format!("reach web.shop {db}:1"),
+        1,
+        "recreate member with the label weft.allow=\"blog, web.shop:1\"",
+    )?;
+    testbed.wait_cli_prints("reach member web.blog:1", 0, &format!("member ({db} on "))?;
+    testbed.write_list(A, Some("shop"))?;
+    testbed.check_only_shop_reaches_db()?;
+    testbed.wait_cli_prints("ping-mesh", 0, "mesh is complete")?;
+    let metrics = host.run("curl", "--silent --noproxy * http://127.0.0.1:8081/metrics")?;
+    ensure!(
+        metrics.ok()?.contains("refused_packets_total{direction=\"ingress\"} ")
+            && !metrics.stdout.contains("\"ingress\"} 0")
+    );
+
+    // The rules can be saved and loaded elsewhere, and are restored after a flush.
+    let saved = host.run("nft", &format!("list table {TABLE}"))?.ok()?.to_owned()
+        + host.run("nft", "list ruleset bridge")?.ok()?;
+    Namespace::new("saved")?.nft(&saved)?;
+    host.nft("flush ruleset")?;
+    testbed.check_only_shop_reaches_db()?;
+
+    // The other host loses its container list, then the store goes down, and then both daemons restart.
+    let (flow, before) = (StampedFlow::start(path(testbed.clients(B)[0], testbed.db()))?, Instant::now());
+    testbed.lists[B] = None;
+    testbed.wait_cli_prints("containers", 0, "weft-containers")?;
+    testbed.overlay.store.members[0].kill9()?;
+    testbed.nodes.iter_mut().try_for_each(Node::kill9)?;
+    testbed.check_only_shop_reaches_db()?;
+    // While the daemons are down, another container takes the address of `web.shop`.
+    let (old, last) = (testbed.clients(A)[0].port(), testbed.clients(A)[0].address.octets()[3]);
+    host.ip(&format!("link delete {old}"))?;
+    let successor = fabric.hosts[A].add_neighbour_at(testbed.db(), 100)?;
+    // podman also reuses the port's name.
+    host.sh(&format!("ip link set {0} down; ip link set {0} name {old} up", successor.port()))?;
+    let address = Ipv4Addr::from_bits(db.to_bits() - 2 + u32::from(last));
+    successor.ns.ip(&format!("address add {address}/24 dev eth0"))?;
+    ensure!(
+        !arrives(&successor.ns, address.into(), &testbed.db().ns, &db.to_string())?,
+        "the successor was not blocked"
+    );
+    testbed.nodes.iter_mut().try_for_each(Node::spawn)?;
+    testbed.overlay.store.start()?;
+    testbed.wait_cli_prints("reach shop-db-0 shop-db-0:1", 0, "allowed")?;
+    flow.check_lossless_since(before)?;
+
+    testbed.write_list(A, Some("shop blog"))?;
+    testbed.wait_cli_prints("health --strict", 1, "[label-unreadable]")?;
+    reaches(&testbed.clients(B)[0].ns, testbed.db(), 5432, false)?;
+    testbed.write_list(A, None)?;
+    reaches(&testbed.clients(B)[1].ns, testbed.db(), 5432, true)
+}
+
+fn link_local(ns: &Namespace) -> Result<String> {
+    let shown = ns.ip("-6 -brief address show dev eth0 scope link")?;
+    Ok(shown
+        .split_whitespace()
+        .last()
+        .and_then(|it| it.split('/').next())
+        .context("no link-local address")?
+        .to_owned())
+}
+
+#[test]
+fn isolate_previews_blocked_connections_and_blocks_unknown_containers() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut testbed = Fixture::new(&fabric, VXLAN)?;
+    reaches(&testbed.clients(B)[0].ns, testbed.db(), 5432, true)?;
+    let [kept, cut] = testbed.clients(B).map(|client| Connection::open(path(client, testbed.db())));
+    let (kept, cut) = (kept?, cut?);
+    // Close this connection gracefully. After a reset, conntrack would forget it in ten seconds.
+    let ended = Connection::open(path(testbed.clients(B)[1], testbed.db()))?.far.local_addr()?.port();
+    let open = cut.far.local_addr()?.port();
+    let label =
+        format!("the label weft.allow=\"shop, web.blog:{}, web.blog:{}\"", open.min(ended), open.max(ended));
+    testbed.wait_cli_prints("reach --if-isolated", 0, &label)?;
+
+    testbed.cli("overlay config Isolate=true")?.ok()?;
+    testbed.wait_cli_prints("health --strict", 1, "[config-differs]")?;
+    for node in &mut testbed.nodes {
+        node.stop()?;
+        node.start()?;
+    }
+    testbed.check_only_shop_reaches_db()?;
+    kept.exchange(1000)?;
+    testbed.wait_cli_prints("ping-mesh", 0, "mesh is complete")?;
+    reaches(&testbed.clients(A)[1].ns, testbed.clients(B)[1], 80, true)?;
+
+    // The clients get their default route from a second network, which the runtime masquerades.
+    let (host, [shop, blog]) = (&fabric.hosts[B].ns, testbed.clients(B));
+    host.sh("ip link add private up type bridge; ip address add 172.20.0.1/16 dev private")?;
+    host.nft("add table ip d; add chain ip d out { type nat hook postrouting priority 100; }; add rule ip d out ip saddr 172.20.0.0/16 masquerade")?;
+    for (client, last, is_admitted) in [(shop, 2, true), (blog, 3, false)] {
+        client.ns.ip(&format!("link add eth1 up type veth peer name second{last} netns {}", host.name()))?;
+        client.ns.sh(&format!(
+            "ip address add 172.20.0.{last}/16 dev eth1; ip route replace default via 172.20.0.1"
+        ))?;
+        host.ip(&format!("link set second{last} master private up"))?;
+        reaches(&client.ns, testbed.clients(A)[usize::from(!is_admitted)], 80, true)?;
+        reaches(&client.ns, testbed.db(), 5432, is_admitted)?;
+    }
+    Namespace::new("saved")?.nft(host.run("nft", &format!("list table {TABLE}"))?.ok()?)?;
+
+    // This container starts while overlayd is stopped, and never appears in a container list.
+    testbed.nodes[B].stop()?;
+    testbed.add(B)?;
+    let new = testbed.containers[B].last().context("a container")?;
+    reaches(&fabric.hosts[B].ns, new, 80, true)?;
+    for host in [A, B] {
+        reaches(&testbed.clients(host)[0].ns, new, 80, false)?;
+    }
+
+    testbed.cli("overlay config Isolate=false")?.ok()?;
+    testbed.nodes[B].start()?;
+    reaches(&testbed.clients(B)[0].ns, &testbed.containers[B][2], 80, true)
+}
