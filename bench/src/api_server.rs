@@ -98,11 +98,13 @@ pub(crate) fn run(
             });
         }
         let ready = tasks.join_all().await.into_iter().collect::<Result<Vec<_>>>()?;
-        let (begin, mut tasks) = (Instant::now() + warm_up, JoinSet::new());
+        let begin = Instant::now() + warm_up;
+        let mut tasks = JoinSet::new();
         for (connection, objects) in ready {
             tasks.spawn(client(connection, operation, objects, begin, begin + length));
         }
-        let (mut latencies, mut last) = (Vec::new(), 0);
+        let mut latencies = Vec::new();
+        let mut last = 0;
         for done in tasks.join_all().await {
             let (own, revision) = done?;
             latencies.extend(own);
@@ -139,7 +141,9 @@ async fn client(
     begin: Instant,
     end: Instant,
 ) -> Result<(Vec<u32>, i64)> {
-    let (mut latencies, mut written, mut next_page) = (Vec::new(), 0, None);
+    let mut latencies = Vec::new();
+    let mut written = 0;
+    let mut next_page = None;
     for at in (0..objects.len()).cycle() {
         let sent = Instant::now();
         if sent >= end {
@@ -162,14 +166,16 @@ async fn client(
 /// Watches all objects with their previous values, as the API server's watch cache does. The returned channel
 /// holds the latest revision received. It closes if an event is missing or has no previous value.
 async fn watch_objects(connection: &Connection) -> Result<watch::Receiver<i64>> {
-    let (key, range_end) = (PREFIX.into(), PREFIX_END.into());
+    let key = PREFIX.into();
+    let range_end = PREFIX_END.into();
     let create = WatchCreateRequest { key, range_end, prev_kv: true, ..WatchCreateRequest::default() };
     let mut watcher = BenchWatcher::create(connection, create).await?;
     let (sender, receiver) = watch::channel(0);
     tokio::spawn(async move {
         while let Ok(answer) = watcher.next().await {
             for event in answer.events {
-                let (before, revision) = (*sender.borrow(), event.kv.map_or(0, |kv| kv.mod_revision));
+                let before = *sender.borrow();
+                let revision = event.kv.map_or(0, |kv| kv.mod_revision);
                 if event.prev_kv.is_none() || before != 0 && revision != before + 1 {
                     return;
                 }
@@ -224,7 +230,8 @@ async fn page(
     request: Option<RangeRequest>,
     keys_only: bool,
 ) -> Result<Option<RangeRequest>> {
-    let (key, range_end) = (PREFIX.into(), PREFIX_END.into());
+    let key = PREFIX.into();
+    let range_end = PREFIX_END.into();
     let request =
         request.unwrap_or(RangeRequest { key, range_end, limit: PAGE, keys_only, ..RangeRequest::default() });
     let answer: RangeResponse = call(connection, "/etcdserverpb.KV/Range", &request).await?;

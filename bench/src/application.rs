@@ -27,7 +27,8 @@ const EVENTS: [(&str, Event); 7] = [
 /// # Errors
 /// When not root, or the application does not recover.
 pub(crate) fn run() -> Result<BenchReport> {
-    let (weft, swarm) = (measure(false)?, measure(true)?);
+    let weft = measure(false)?;
+    let swarm = measure(true)?;
     let cell = |outcome: Option<&Outcome>| match outcome {
         None => String::new(),
         Some(Outcome { sent, failed: 0, wrong: 0, .. }) => format!("0 of {sent}"),

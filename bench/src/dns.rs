@@ -142,7 +142,9 @@ impl SimulatedHosts {
     /// The runtime's threads stay in the caller's network namespace.
     fn start(args: &NamesArgs) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        let (mut clients, mut lists, table) = (Vec::new(), Vec::new(), watch::Sender::<Table>::default());
+        let mut clients = Vec::new();
+        let mut lists = Vec::new();
+        let table = watch::Sender::<Table>::default();
         runtime.block_on(async {
             for host in 0..args.hosts {
                 let endpoints = vec![format!("http://{ROUTER}:2379")];
@@ -163,7 +165,8 @@ impl SimulatedHosts {
             }
             clients[0].put(put(CONFIG_KEY.to_owned(), CONFIG.to_owned())).await.map_err(anyhow::Error::from)
         })?;
-        let (seen, client) = (table.subscribe(), clients[0].clone());
+        let seen = table.subscribe();
+        let client = clients[0].clone();
         runtime.spawn(async move { follow(&client, PREFIX, &table).await });
         let all = usize::try_from(args.hosts * (args.containers + 1))?;
         wait_for("all records", TIMEOUT, || {
@@ -178,7 +181,8 @@ impl SimulatedHosts {
     fn watch(&self) {
         let dir = records::dir(PREFIX);
         for client in &self.clients {
-            let (key, range_end) = (dir.clone().into(), end_of_prefix(dir.as_bytes()).into());
+            let key = dir.clone().into();
+            let range_end = end_of_prefix(dir.as_bytes()).into();
             let mut watch =
                 client.watch(WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() });
             let received = Arc::clone(&self.received);
@@ -242,7 +246,8 @@ fn measure_container_starts(
         let [events, bytes] = others.wait_for_event()?;
         let everywhere = ms(begin.elapsed());
 
-        let (records, begin) = (published(0, args.containers + round + 1)?, Instant::now());
+        let records = published(0, args.containers + round + 1)?;
+        let begin = Instant::now();
         others.lists[0].send_replace(Some(records));
         wait_until_known(client, &name(0, args.containers + round))?;
         for ((_, values), value) in figures.iter_mut().zip([everywhere, events, bytes, ms(begin.elapsed())]) {
@@ -255,7 +260,8 @@ fn measure_container_starts(
 
 /// Measures the latency of sequential DNS queries from a container on a Docker network.
 fn measure_query_latency(args: &NamesArgs, fabric: &Fabric, node: &Node<'_>) -> Result<Vec<Measurement>> {
-    let (stage, server) = (TutorialHosts::new(fabric, Server::Weft)?, nth(node.env.base, 1));
+    let stage = TutorialHosts::new(fabric, Server::Weft)?;
+    let server = nth(node.env.base, 1);
     let options = stage.hosts[0].file("/run/flannel/subnet.env");
     std::fs::create_dir_all(stage.hosts[0].file("/run/flannel"))?;
     std::fs::write(options, format!("DOCKER_NETWORK_OPTIONS=\"--bip={} --dns={server}\"\n", node.env.bip))?;
@@ -323,8 +329,8 @@ fn name(host: u32, n: u32) -> String {
 }
 
 fn container(name: &str, address: Ipv4Addr) -> Result<Container> {
-    let (id, networks) =
-        (format!("{:012x}", address.to_bits()), json!([{"name": "weft", "addresses": [address]}]));
+    let id = format!("{:012x}", address.to_bits());
+    let networks = json!([{"name": "weft", "addresses": [address]}]);
     Ok(serde_json::from_value(json!({"id": id, "runtime": "docker", "name": name, "networks": networks}))?)
 }
 

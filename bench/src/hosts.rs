@@ -138,8 +138,9 @@ fn time_concurrent_leasing(hosts: u16, is_v3: bool) -> Result<Measurement> {
             let endpoints = vec![format!("http://{ROUTER}:2379")];
             let client = Client::new(store_client::Config { endpoints, ..Default::default() })?;
             let keys = if is_v3 { Keys::V3(client) } else { Keys::V2(client.v2().clone()) };
-            let (registry, config, network) =
-                (Registry::new(keys, "/coreos.com/network"), config.clone(), network.clone());
+            let registry = Registry::new(keys, "/coreos.com/network");
+            let config = config.clone();
+            let network = network.clone();
             let address = Ipv4Addr::from_bits(Ipv4Addr::new(198, 18, 0, 1).to_bits() + u32::from(host));
             tasks.spawn(async move {
                 overlay::testing::leases::acquire(&registry, &config, &network, address.into()).await

@@ -114,7 +114,8 @@ pub(crate) fn run(args: &LeasesArgs) -> Result<BenchReport> {
         let fabric = Fabric::new(&["192.168.31.65".parse()?])?;
         let mut store = Cluster::single(&fabric.outside, Server::Weft, ROUTER)?;
         store.start()?;
-        let (dir, at) = (tempfile::tempdir()?, SocketAddr::from((ROUTER, 2379)));
+        let dir = tempfile::tempdir()?;
+        let at = SocketAddr::from((ROUTER, 2379));
         let stage = LeaseBench { fabric: &fabric, store: at, dir, api: args.api };
         stage.change(&mut stage.connect(), "config", Some(CONFIG))?;
         stage.write(0..count, true)?;
@@ -281,7 +282,8 @@ pub(crate) struct RouteMonitor(OwnedFd);
 impl RouteMonitor {
     /// Subscribes to route notifications in this thread's network namespace.
     pub(crate) fn watch() -> Result<Self> {
-        let (kind, flags) = (SockType::Raw, SockFlag::SOCK_CLOEXEC);
+        let kind = SockType::Raw;
+        let flags = SockFlag::SOCK_CLOEXEC;
         let socket = socket(AddressFamily::Netlink, kind, flags, SockProtocol::NetlinkRoute)?;
         setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::milliseconds(100))?;
@@ -296,7 +298,8 @@ impl RouteMonitor {
 
     /// Waits for `count` more routes, and returns the milliseconds elapsed since `since`.
     pub(crate) fn wait(&self, process: &mut Process, count: u32, since: Instant) -> Result<f64> {
-        let (mut received, mut message) = (0, [0; 4096]);
+        let mut received = 0;
+        let mut message = [0; 4096];
         while received < count {
             match recv(self.0.as_raw_fd(), &mut message, MsgFlags::empty()) {
                 Ok(length) => received += u32::from(is_route_to_subnet(&message[..length])),

@@ -129,7 +129,8 @@ pub(crate) fn run(
 pub(crate) fn summary(mut latencies: Vec<u32>, took: Duration) -> Result<LoadResult> {
     latencies.sort_unstable();
     let at = |percent: usize| latencies.get(latencies.len() * percent / 100).copied().map(f64::from);
-    let (p50, p99) = (at(50), at(99));
+    let p50 = at(50);
+    let p99 = at(99);
     let (Some(p50_us), Some(p99_us)) = (p50, p99) else { bail!("no request completed in {took:?}") };
     let count = u32::try_from(latencies.len())?;
     Ok(LoadResult { per_second: f64::from(count) / took.as_secs_f64(), p50_us, p99_us })

@@ -54,7 +54,8 @@ pub(crate) fn run(
             let mut watcher = match operation {
                 // `0` follows `/` in ASCII, so the range covers exactly this client's prefix.
                 LoadOperation::Watch => {
-                    let (key, range_end) = (format!("bench/{n}/"), format!("bench/{n}0"));
+                    let key = format!("bench/{n}/");
+                    let range_end = format!("bench/{n}0");
                     Some(BenchWatcher::start(&connection, key, range_end).await?)
                 }
                 _ => None,

@@ -53,7 +53,9 @@ pub(crate) fn run(args: &NodesArgs) -> Result<BenchReport> {
     api.request_all((0..args.count).map(|n| ("POST", "/api/v1/nodes".to_owned(), node(n))))?;
     let pod = api.pod(0, "own", NET_CONF)?;
 
-    let (mut lists_ms, mut starts_ms, mut peaks_mib) = (Vec::new(), Vec::new(), Vec::new());
+    let mut lists_ms = Vec::new();
+    let mut starts_ms = Vec::new();
+    let mut peaks_mib = Vec::new();
     for round in 1..=args.rounds {
         eprintln!("round {round} of {}", args.rounds);
         let started = Instant::now();
@@ -144,7 +146,8 @@ fn netlink_requests(
         })?;
         std::thread::sleep(Duration::from_secs(3));
     }
-    let (before, started) = (count(&strace), Instant::now());
+    let before = count(&strace);
+    let started = Instant::now();
     work()?;
     let took = started.elapsed();
     ensure!(took < WINDOW, "the updates took {took:?}: give fewer with --updates");

@@ -49,9 +49,12 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
     let fabric = Fabric::new(&[HOSTS[0], HOSTS[1], HOSTS[2], Ipv4Addr::new(192, 168, 31, 67)])?;
     let api = ApiServer::new(&fabric)?;
     fill(&api, args.namespaces)?;
-    let (mut nodes, mut daemons, mut pods) = (Vec::new(), Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut daemons = Vec::new();
+    let mut pods = Vec::new();
     for (at, host) in fabric.hosts.iter().enumerate() {
-        let (name, bip) = (format!("node-{at}"), format!("10.0.{at}.1/24"));
+        let name = format!("node-{at}");
+        let bip = format!("10.0.{at}.1/24");
         api.add_node(&name, host.address, &[&format!("10.0.{at}.0/24")])?;
         host.add_docker0(&bip, 1450)?;
         host.ns.ip(&format!("link set docker0 address 02:00:00:00:00:0{at}"))?;
@@ -74,7 +77,8 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
     })?;
 
     eprintln!("measuring packets");
-    let (mut rows, mut costs) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut costs = Vec::new();
     for (name, exchange) in
         [("a round trip of TCP", Exchange::RoundTrip), ("a short connection", Exchange::Connection)]
     {
@@ -90,7 +94,9 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
         costs.push(rounds);
     }
     eprintln!("adding pods");
-    let (mut remote_ms, mut local_ms, mut cpu_ms) = (Vec::new(), Vec::new(), Vec::new());
+    let mut remote_ms = Vec::new();
+    let mut local_ms = Vec::new();
+    let mut cpu_ms = Vec::new();
     for round in 0..args.rounds {
         // Wait until the previous pod's events have been processed.
         std::thread::sleep(Duration::from_secs(2));
@@ -114,7 +120,8 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
     let peaks_mib = peaks_mib.collect::<Result<Vec<_>>>()?;
     rows.push(row("overlayd's peak memory, MiB", peaks_mib[..2].iter().copied(), 0));
     rows.push(row("  without the flag", peaks_mib[2..].iter().copied(), 0));
-    let (policies, all_pods) = (args.namespaces * APPS, args.namespaces * PODS);
+    let policies = args.namespaces * APPS;
+    let all_pods = args.namespaces * PODS;
     Ok(BenchReport {
         method: vec![
             format!("kube-apiserver with {policies} policies and {all_pods} pods, {} on each Node; {} rounds", args.namespaces, args.rounds),
@@ -195,7 +202,8 @@ fn remote_pod_ms(
     server: &Container,
     last_octet: u8,
 ) -> Result<f64> {
-    let (name, address) = (format!("remote-{last_octet}"), Ipv4Addr::new(10, 0, 2, last_octet));
+    let name = format!("remote-{last_octet}");
+    let address = Ipv4Addr::new(10, 0, 2, last_octet);
     let client = node.host.add_container_at("new", "10.0.2.1/24", 1450, address)?;
     SocketPair::new(Path { from: &client.ns, to: &node.host.ns, address: [10, 0, 2, 1].into() })?
         .exchange([64])?;
@@ -216,8 +224,8 @@ fn remote_pod_ms(
     curl.arg(api.file("ssl/ca.pem"))
         .arg(format!("https://{ROUTER}:{PORT}{NEW_PODS}?watch=1&fieldSelector=metadata.name={name}"));
     let mut curl = curl.stdout(Stdio::piped()).spawn()?;
-    let (lines, (sender, events)) =
-        (BufReader::new(curl.stdout.take().context("no pipe")?).lines(), channel());
+    let lines = BufReader::new(curl.stdout.take().context("no pipe")?).lines();
+    let (sender, events) = channel();
     std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|_| sender.send(Instant::now())));
     let times = std::thread::scope(|scope| {
         events.recv().context("the watch did not list the pod")?;
@@ -250,7 +258,8 @@ fn first_arrival(near: &UdpSocket, far: &UdpSocket) -> Result<Instant> {
 /// Returns how many milliseconds overlayd takes to respond to the CNI plugin's request for a new pod on Node
 /// 0.
 fn local_pod_ms(api: &ApiServer<'_>, node: &Pod<'_>, server: &Container, last_octet: u8) -> Result<f64> {
-    let (name, address) = (format!("local-{last_octet}"), Ipv4Addr::new(10, 0, 0, last_octet));
+    let name = format!("local-{last_octet}");
+    let address = Ipv4Addr::new(10, 0, 0, last_octet);
     let new = api.request("POST", NEW_PODS, &pod(&name, 0, 0))?;
     let client = node.host.add_container_at("new", "10.0.0.1/24", 1450, address)?;
     let start = Instant::now();

@@ -272,7 +272,8 @@ fn measure_cluster(
         fill(&targets, connections).context("writing the keys")?;
         for (operation, name) in args.operations() {
             let length = Duration::from_secs(args.seconds);
-            let (before, own_before) = (cpu_time(&mut cluster)?, own_cpu_time()?);
+            let before = cpu_time(&mut cluster)?;
+            let own_before = own_cpu_time()?;
             let outcome = run(&targets, operation, connections, WARM_UP, length)
                 .with_context(|| format!("{name} at {connections} connections"))?;
             let requests = outcome.per_second * (WARM_UP + length).as_secs_f64();
@@ -348,7 +349,8 @@ fn rows(
                 median(all.map(value))
             };
             let per_second: fn(&StoreMeasurement) -> f64 = |m| m.outcome.per_second;
-            let (mine, theirs) = (median_of(ours, per_second), median_of(rival, per_second));
+            let mine = median_of(ours, per_second);
+            let theirs = median_of(rival, per_second);
             let milliseconds = |side, value| format!("{:.2} ms", median_of(side, value) / 1000.0);
             rows.push(vec![
                 format!("{operation}, {connections} connection{}", if connections == 1 { "" } else { "s" }),
@@ -370,7 +372,8 @@ fn rows(
         let median_mib = |side: &ComparedCluster| {
             median(resident.iter().filter(|r| r.side == side.name && r.when == when).map(|r| r.kib)) / 1024.0
         };
-        let (mine, theirs) = (median_mib(ours), median_mib(rival));
+        let mine = median_mib(ours);
+        let theirs = median_mib(rival);
         rows.push(vec![
             format!("resident memory of a member {when}"),
             format!("{mine:.1} MiB"),

@@ -28,7 +28,8 @@ pub(crate) fn tcp(path: Path<'_>, streams: u32, seconds: u64) -> Result<f64> {
 /// # Errors
 /// When Redis is not installed, or fails.
 pub(crate) fn redis_get(path: Path<'_>, clients: u32, requests: u128) -> Result<f64> {
-    let (address, folder) = (path.address.to_string(), tempfile::tempdir()?);
+    let address = path.address.to_string();
+    let folder = tempfile::tempdir()?;
     let mut server =
         path.to.command(programs::tool("redis-server").context("run `apt-get install redis-server`")?)?;
     server.args(["--protected-mode", "no", "--save", "", "--dir"]).arg(folder.path());
@@ -66,7 +67,8 @@ pub(crate) fn nginx(path: Path<'_>, requests: u128) -> Result<f64> {
         http { access_log off; server { listen PORT; return 200 hello; } }";
     // Use a new port each time, so that no connection collides with an earlier one in `TIME_WAIT`.
     let port = path.to.enter(|| TcpListener::bind("0.0.0.0:0")?.local_addr())??.port();
-    let (url, folder) = (format!("http://{}:{port}/", path.address), tempfile::tempdir()?);
+    let url = format!("http://{}:{port}/", path.address);
+    let folder = tempfile::tempdir()?;
     std::fs::write(folder.path().join("config"), CONFIG.replace("PORT", &port.to_string()))?;
     let program = programs::tool("ab").and(programs::tool("nginx"));
     let mut server = path.to.command(program.context("run `apt-get install nginx apache2-utils`")?)?;

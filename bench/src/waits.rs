@@ -90,7 +90,8 @@ fn overlay() -> Result<Vec<Wait>> {
 }
 
 fn stop_with_many_ports(node: &mut Node<'_>) -> Result<Duration> {
-    let (host, many) = (&node.host.ns, Namespace::new("many")?);
+    let host = &node.host.ns;
+    let many = Namespace::new("many")?;
     let add = |n| format!("link add p{n} master docker0 up type veth peer name e{n} netns {}", many.name());
     host.run_with_input("ip", &["-batch", "-"], &(1..250).map(add).collect::<Vec<_>>().join("\n"))?;
     // Without TCX, idle ports get no eBPF programs, and overlayd detaches none when it stops.

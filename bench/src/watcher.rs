@@ -29,7 +29,8 @@ impl BenchWatcher {
         key: String,
         range_end: String,
     ) -> Result<BenchWatcher> {
-        let (key, range_end) = (key.into(), range_end.into());
+        let key = key.into();
+        let range_end = range_end.into();
         Self::create(connection, WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() }).await
     }
 

@@ -39,7 +39,8 @@ Examples:
 
 /// Makes the help of `root` list its commands in groups.
 pub(crate) fn grouped(root: Command) -> Command {
-    let (header, literal) = (*root.get_styles().get_header(), *root.get_styles().get_literal());
+    let header = *root.get_styles().get_header();
+    let literal = *root.get_styles().get_literal();
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     // Writing to a string cannot fail.
     for (heading, names) in GROUPS {

@@ -63,7 +63,8 @@ pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Resu
         }
         read => read.with_context(|| format!("cannot read {key}"))?.node.unwrap_or_default(),
     };
-    let (text, out) = (stored.value.unwrap_or_default(), &mut Printable::lines(out));
+    let text = stored.value.unwrap_or_default();
+    let out = &mut Printable::lines(out);
     let is_json = args.store.output == OutputFormat::Json;
     let unset = args.unset.iter().map(|key| Setting(key.clone(), None));
     let settings: Vec<Setting> = unset.chain(args.settings.iter().cloned()).collect();

@@ -110,7 +110,8 @@ fn name_attributes(name: &X509Name<'_>) -> NameAttributes {
 fn hosts(cert: &X509Certificate<'_>) -> Vec<String> {
     let names = cert.subject_alternative_name().ok().flatten();
     let names = names.map_or(&[][..], |names| &names.value.general_names);
-    let (mut hosts, mut addresses) = (Vec::new(), Vec::new());
+    let mut hosts = Vec::new();
+    let mut addresses = Vec::new();
     for name in names.iter().filter_map(x509::host) {
         match name {
             Host::Dns(name) => hosts.push(name),

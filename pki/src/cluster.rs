@@ -145,7 +145,8 @@ pub fn make_ca_called(
         warnings: issued.warnings,
     };
     let [cert_file, key_file] = file_names(name);
-    let (cert, key) = (identity.cert_pem.as_bytes(), identity.key_pem.as_bytes());
+    let cert = identity.cert_pem.as_bytes();
+    let key = identity.key_pem.as_bytes();
     let authority = Authority::new(&cert_file, cert, &key_file, key, now).map_err(failed)?;
     Ok((identity, authority))
 }

@@ -67,7 +67,8 @@ impl Authority {
         now: OffsetDateTime,
     ) -> Result<Self, IssueError> {
         let authority = Self::read(file, cert_pem, key_file, key_pem)?;
-        let (from, to) = (authority.not_before, authority.not_after);
+        let from = authority.not_before;
+        let to = authority.not_after;
         if now < from || now > to {
             return Err(IssueError::NotValidNow { file: file.to_owned(), from, to, now });
         }
@@ -190,7 +191,8 @@ impl Authority {
             warnings.push(Warning::CaNotForServers { file: self.file.clone() });
         }
         if params.not_after > self.not_after {
-            let (not_after, ca_not_after) = (params.not_after, self.not_after);
+            let not_after = params.not_after;
+            let ca_not_after = self.not_after;
             warnings.push(Warning::OutlivesCa { not_after, ca_not_after });
         }
         Ok((to_pem("CERTIFICATE", cert.der()), warnings))

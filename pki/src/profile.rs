@@ -106,7 +106,8 @@ impl Config {
     /// Fails if a field is invalid, or would make the certificate differ from cfssl's. The error names the
     /// file and the field.
     pub fn parse_with_notes(file: &str, json: &[u8]) -> Result<(Self, Vec<InputError>), InputError> {
-        let (value, notes) = (input::parse(file, json)?, Notes::default());
+        let value = input::parse(file, json)?;
+        let notes = Notes::default();
         let root = InputObject::root(file, &value, &CONFIG_FIELDS, &notes)?;
         let signing = root.object("signing", &SIGNING_FIELDS)?.ok_or_else(|| {
             root.error("signing", Problem::Missing { hint: "it holds \"default\" and \"profiles\"" })

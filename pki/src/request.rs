@@ -167,7 +167,8 @@ impl CertRequest {
     /// # Errors
     /// When a field is wrong or not supported; the error names the file and the field.
     pub fn parse_with_notes(file: &str, json: &[u8]) -> Result<(Self, usize, Vec<InputError>), InputError> {
-        let (value, notes) = (input::parse(file, json)?, Notes::default());
+        let value = input::parse(file, json)?;
+        let notes = Notes::default();
         let root = InputObject::root(file, &value, &FIELDS, &notes)?;
         let subject = subject(&root)?;
         let hosts = root.hosts("hosts")?;

@@ -70,7 +70,8 @@ mod tests {
             let request = CertRequest::parse("", json.as_bytes()).unwrap();
             let key = PrivateKey::generate(request.key).unwrap();
             let now = datetime!(2026-01-01 12:00 UTC);
-            let (profile, serial) = (Profile::default(), Serial::random().unwrap());
+            let profile = Profile::default();
+            let serial = Serial::random().unwrap();
             let issued = self_signed_server(&request, &profile, &key, serial, now).unwrap();
             let der = first_certificate("", issued.cert_pem.as_bytes()).unwrap();
             let again = request_like(&der).unwrap();

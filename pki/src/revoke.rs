@@ -98,7 +98,8 @@ impl Authority {
         now: OffsetDateTime,
     ) -> Result<String, RevokeError> {
         let ca = x509::certificate(&self.cert).map_err(|error| self.cannot_sign(&error))?;
-        let (mut revoked, mut number) = (Vec::new(), 0u64);
+        let mut revoked = Vec::new();
+        let mut number = 0u64;
         if let Some((file, pem)) = earlier {
             let bad = |why| RevokeError::List { file: file.to_owned(), why };
             let der = CertificateRevocationListDer::from_pem_slice(pem)

@@ -49,7 +49,8 @@ impl Serial {
             for byte in &mut rest {
                 let value = remainder * 256 + u32::from(*byte);
                 // This is long division by 10. The quotient and the remainder are both below 256.
-                (*byte, remainder) = (u8::try_from(value / 10).unwrap_or_default(), value % 10);
+                *byte = u8::try_from(value / 10).unwrap_or_default();
+                remainder = value % 10;
             }
             digits.push(char::from_digit(remainder, 10).unwrap_or_default());
         }

@@ -78,7 +78,8 @@ impl SigningRequest {
             return Err(SigningRequestError::Signature { file: owned() });
         }
         let info = &request.certification_request_info;
-        let (mut hosts, mut is_for_ca) = (Vec::new(), false);
+        let mut hosts = Vec::new();
+        let mut is_for_ca = false;
         for extension in request.requested_extensions().into_iter().flatten() {
             match extension {
                 ParsedExtension::SubjectAlternativeName(names) => {

@@ -43,7 +43,8 @@ fn checkpoint_writes_use_bounded_memory() {
     for round in 0..WARM_UP + WRITES {
         let since = machine.tree.index();
         for n in 0..KEYS {
-            let (path, value) = (format!("/1/d{}/k{n}", n % 64), format!("{round:0128}"));
+            let path = format!("/1/d{}/k{n}", n % 64);
+            let value = format!("{round:0128}");
             let op = TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false };
             machine.tree.apply(&op).unwrap();
             machine.applied.index += 1;

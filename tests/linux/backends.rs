@@ -113,7 +113,8 @@ fn switching_backends_keeps_subnets_and_removes_stale_routes() {
 
 /// Starts sending exactly `count` echo requests to the other host, at intervals of 10 ms.
 fn send_echoes(hosts: &Hosts, from: usize, count: u32) -> Process {
-    let (count, to) = (count.to_string(), hosts.subnet(1 - from));
+    let count = count.to_string();
+    let to = hosts.subnet(1 - from);
     let ping = ["ping", "-q", "-i", "0.01", "-W", "0.1", "-c", &count, &to];
     hosts.start(from, &ping, &[], &format!("echoes{from}.log"))
 }

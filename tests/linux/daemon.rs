@@ -49,7 +49,8 @@ fn kernel_and_store_state_match_flannel() {
     assert_ne!(a, b);
 
     // Check the lease in the store.
-    let (mac_a, mac_b) = (hosts.mac(0), hosts.mac(1));
+    let mac_a = hosts.mac(0);
+    let mac_b = hosts.mac(1);
     let lease =
         format!(r#"{{"PublicIP":"10.99.0.2","BackendType":"vxlan","BackendData":{{"VtepMAC":"{mac_a}"}}}}"#);
     assert_eq!(hosts.get(&format!("subnets/{a}-24")), Some(lease));
@@ -304,7 +305,8 @@ fn lease_changes_are_applied_and_invalid_keys_are_ignored() {
     assert!(hosts.exec(0, &["iptables", "-S", "FLANNEL-FWD"]).contains("10.9.0.0/16"));
 
     // Corrupt this host's lease and a peer's lease. overlayd rewrites its own, and keeps the peer's route.
-    let (own, routes) = (format!("subnets/{other}-24"), hosts.routes(0));
+    let own = format!("subnets/{other}-24");
+    let routes = hosts.routes(0);
     hosts.set(&format!("subnets/{a}-24"), "{bad");
     hosts.set(&own, "{bad");
     eventually("our lease", SOON, || hosts.get(&own)?.contains("10.99.0.2").then_some(()));
@@ -395,7 +397,9 @@ fn hosts_of_both_data_paths_share_a_network_and_a_restart_loses_nothing() {
     }
 
     // Restart the daemon while the other host sends a packet every 10 ms.
-    let (device, mac, before) = (hosts.ip(0, &["-o", "link", "show", "flannel.1"]), hosts.mac(0), peers());
+    let device = hosts.ip(0, &["-o", "link", "show", "flannel.1"]);
+    let mac = hosts.mac(0);
+    let before = peers();
     let stream = hosts.background_ping(1, &a, 500);
     let mut first = first;
     first.signal(Signal::SIGTERM).unwrap();

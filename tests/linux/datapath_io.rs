@@ -144,7 +144,8 @@ struct Datagram {
 /// Receives exactly `count` datagrams.
 fn collect(receive: &mut ReceiveSocket, count: usize) -> Vec<Datagram> {
     let mut buffers: Vec<Box<[u8]>> = (0..8).map(|_| vec![0; DATAGRAM_BUFFER_BYTES].into()).collect();
-    let (mut seen, mut out) = (Vec::new(), Vec::new());
+    let mut seen = Vec::new();
+    let mut out = Vec::new();
     eventually(&format!("{count} datagrams"), || {
         receive.receive(&mut buffers, &mut out).unwrap();
         for (what, buffer) in out.iter().zip(&buffers) {
@@ -281,12 +282,14 @@ fn ordinary_and_gso_frames_pass_through_the_tap() {
         let payload = pattern(5500, 7);
         inner.send_to(&payload, "10.32.5.9:7000").unwrap();
         let (header, mut frame) = read_udp(&taps[0]);
-        let (segmentation, segment) = (header[1], u16::from_le_bytes([header[4], header[5]]));
+        let segmentation = header[1];
+        let segment = u16::from_le_bytes([header[4], header[5]]);
         assert_eq!((segmentation, segment, frame.len()), (5, 1000, 14 + 20 + 8 + 5500));
         swap_addresses(&mut frame);
         let parts: Vec<IoSlice<'_>> = header.chunks(3).chain(frame.chunks(97)).map(IoSlice::new).collect();
         taps[0].write(&parts).unwrap();
-        let (mut got, mut buffer) = (Vec::new(), [0; 2000]);
+        let mut got = Vec::new();
+        let mut buffer = [0; 2000];
         for expected in [1000, 1000, 1000, 1000, 1000, 500] {
             assert_eq!(inner.recv(&mut buffer).unwrap(), expected);
             got.extend_from_slice(&buffer[..expected]);
@@ -311,7 +314,8 @@ fn down_device_is_distinguished_from_deleted_device() {
         let mut buffer = vec![0; FRAME_BUFFER_BYTES];
         while taps[0].read(&mut buffer).unwrap().is_some() {}
         let (receive, _) = first_queue(sockets(LOOPBACK, 1));
-        let (wake, moment) = (EventFd::new().unwrap(), Duration::from_millis(5));
+        let wake = EventFd::new().unwrap();
+        let moment = Duration::from_millis(5);
         assert_eq!(wait(&taps[0], &receive, &wake, Some(moment)).unwrap(), Ready::default());
         sh("ip link set flannel.1 up");
         taps[0].write(&[IoSlice::new(&frame)]).unwrap();
@@ -433,7 +437,8 @@ fn socket_overflows_are_counted_without_receiving() {
         (0..sent).for_each(|_| assert!(sender.send_to(&[7; 512], (LOOPBACK, PORT)).is_ok()));
         let dropped = receive.overflows();
         let mut buffers: Vec<Box<[u8]>> = (0..64).map(|_| vec![0; DATAGRAM_BUFFER_BYTES].into()).collect();
-        let (mut got, mut out) = (0, Vec::new());
+        let mut got = 0;
+        let mut out = Vec::new();
         while receive.receive(&mut buffers, &mut out).unwrap() > 0 {
             got += out.iter().map(|r| r.len.div_ceil(512)).sum::<usize>();
         }
@@ -494,7 +499,8 @@ fn batch_rejected_by_gso_is_sent_individually_and_fragmented() {
             let mut transmit = first_queue(sockets(local, 1)).1.remove(0);
             let mut far = first_queue(there.enter(|| sockets(peer, 1))).0;
             let payload = pattern(1400 * 4 + 1, 9);
-            let (to, small) = (SocketAddr::new(peer, PORT), [0; 50]);
+            let to = SocketAddr::new(peer, PORT);
+            let small = [0; 50];
             let fits = Message { to, parts: &[IoSlice::new(&small)], segment: None, ecn: 0 };
             let message = Message { to, parts: &[IoSlice::new(&payload)], segment: Some(1400), ecn: 1 };
             let (taken, error) = transmit.send(&[fits, fits, message, fits]);

@@ -20,7 +20,8 @@ fn masquerade_mark_spares_tunnel_packets_and_disabled_bridge_netfilter_is_logged
         for host in [0, 1] {
             hosts.exec(host, &["sysctl", "-qew", "net.bridge.bridge-nf-call-iptables=0"]);
         }
-        let ((daemon, _), (other, pod)) = (hosts.ready(0, &["-ip-masq"]), hosts.ready(1, &["-ip-masq"]));
+        let (daemon, _) = hosts.ready(0, &["-ip-masq"]);
+        let (other, pod) = hosts.ready(1, &["-ip-masq"]);
         // The warning is logged after the rules are installed.
         let fix = "sysctl -w net.bridge.bridge-nf-call-iptables=1";
         eventually("the warning", SOON, || daemon.log().contains(fix).then_some(()));

@@ -41,7 +41,8 @@ fn assert_steered_by_vni(networks: &mut [(Vni, Sockets); 2]) {
     }
     let mut buffers = vec![vec![0u8; DATAGRAM_BUFFER_BYTES].into_boxed_slice(); 8];
     for (vni, sockets) in networks {
-        let (mut count, mut out) = (0, Vec::new());
+        let mut count = 0;
+        let mut out = Vec::new();
         eventually("the datagrams of a network", SOON, || {
             while sockets[0].0.receive(&mut buffers, &mut out).unwrap() > 0 {
                 for buffer in buffers.iter().take(out.len()) {

@@ -41,7 +41,8 @@ fn host_options(choice: DatapathChoice, dir: &Path) -> HostOptions {
 }
 
 fn backend_context(netlink: Netlink, external: External, local: &HostOptions) -> BackendContext {
-    let (network, key_file) = ("10.32.0.0/16".parse().unwrap(), local.handover.with_file_name("wgkey"));
+    let network = "10.32.0.0/16".parse().unwrap();
+    let key_file = local.handover.with_file_name("wgkey");
     BackendContext { netlink, external, network, former: None, key_file, has_blackhole: false }
 }
 
@@ -221,8 +222,9 @@ async fn share_a_port(has_vxlan: bool) {
     sh(
         "ip addr add fd99::2/64 dev up0 nodad; for n in 3 4; do ip addr add 10.99.0.$n/32 dev lo; ip addr add fd99::$n/128 dev lo; done",
     );
-    let (dir, network, netlink) =
-        (tempfile::tempdir().unwrap(), Vxlan::from(VXLAN), Netlink::open().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let network = Vxlan::from(VXLAN);
+    let netlink = Netlink::open().unwrap();
     let netlink = if has_vxlan { netlink } else { netlink.without_vxlan() };
     let mut stacks = Vec::new();
     for (family, subnets, last) in
@@ -290,7 +292,8 @@ async fn share_a_port(has_vxlan: bool) {
     // A frame for one family's device that arrives over the other family's underlay is dropped by the other
     // family's source check.
     for (to, by) in [(0, 1), (1, 0)] {
-        let ((datapath, _, own, other, peer, _), [here, there, _]) = (&stacks[to], UNDERLAY[by]);
+        let (datapath, _, own, other, peer, _) = &stacks[to];
+        let [here, there, _] = UNDERLAY[by];
         let datagram = in_vxlan((&mac(&**datapath), *own), (*peer, *other));
         UdpSocket::bind((there, 0)).unwrap().send_to(&datagram, (here, 8472)).unwrap();
         let unknown = || stacks[by].1.report().engine.unwrap().total.drops["unknown_source"];
@@ -343,7 +346,8 @@ fn a_restart_adopts_the_device_and_carries_on_before_the_store_answers() {
     in_own_namespace(|| async {
         let dir = tempfile::tempdir().unwrap();
         let first = running(DatapathChoice::Rust, dir.path(), 2).await;
-        let (address, device) = (mac(&*first), index());
+        let address = mac(&*first);
+        let device = index();
         sh("ip addr add 10.99.0.7/24 dev up0");
         drop(first);
         let before = sh("ip route show dev flannel.1; ip -4 neigh show dev flannel.1");
@@ -531,7 +535,8 @@ fn tap_queue_overflows_are_counted() {
         sh("ip link set flannel.1 txqueuelen 0");
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         (0..100).for_each(|_| assert!(socket.send_to(b"x", "10.32.1.9:9").is_ok()));
-        let (first, second) = (dropped(&*vxlan), dropped(&*vxlan));
+        let first = dropped(&*vxlan);
+        let second = dropped(&*vxlan);
         assert!(first == 100 && second == 100, "{first}, {second}");
         drop(vxlan);
         let vxlan = running(DatapathChoice::Rust, dir.path(), 2).await;

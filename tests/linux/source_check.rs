@@ -77,7 +77,8 @@ fn each_network_lets_in_only_its_own_peers_also_in_fragments() {
 #[test]
 fn an_ipv6_fragment_that_ends_before_the_vni_or_the_mac_is_dropped() {
     in_own_namespace(|| async {
-        let (payload, here) = (datagram(1, UNKNOWN_PEER, 40), Ipv6Addr::LOCALHOST);
+        let payload = datagram(1, UNKNOWN_PEER, 40);
+        let here = Ipv6Addr::LOCALHOST;
         let mut udp = UdpHeader::without_ipv4_checksum(7000, 8472, payload.len()).unwrap();
         udp.checksum = udp.calc_checksum_ipv6_raw(here.octets(), here.octets(), &payload).unwrap();
         let whole = [&udp.to_bytes()[..], &payload].concat();
@@ -137,7 +138,8 @@ fn five_thousand_peers_are_updated_incrementally() {
 
 /// Returns the first host's data path status, from `cli overlay datapath`.
 fn engine(hosts: &Hosts) -> Engine {
-    let (cli, socket) = (programs::ours("cli").unwrap(), hosts.run_dir(0).join("overlayd.sock"));
+    let cli = programs::ours("cli").unwrap();
+    let socket = hosts.run_dir(0).join("overlayd.sock");
     let args =
         [cli.to_str().unwrap(), "overlay", "datapath", "-o", "json", "--socket", socket.to_str().unwrap()];
     // Retry, because `cli` has a fixed timeout of 5 s for overlayd.
@@ -170,7 +172,8 @@ fn the_daemon_repairs_the_table_and_counts_from_its_start() {
         hosts.try_exec(1, &["ping", "-c", "1", "-W", &SILENCE.as_secs_f32().to_string(), &a]).ok().is_err()
     );
     hosts.exec(1, &["nft", "delete table ip disguise"]);
-    let (counted, good) = (spoofed(), table(&hosts));
+    let counted = spoofed();
+    let good = table(&hosts);
     assert!(counted.0 > 0 && counted.0 == counted.1, "{counted:?}");
     assert!(!first.log().contains("is set again"), "{}", first.log());
     for damage in [

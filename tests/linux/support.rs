@@ -107,7 +107,8 @@ impl Hosts {
     /// Moves the second host to 192.168.7.2, behind a NAT router that takes over its previous address and
     /// randomizes source ports. Returns the router's namespace.
     pub(crate) fn put_behind_nat(&mut self) -> String {
-        let (b, router) = (&self.names[1], format!("{}r", self.names[1]));
+        let b = &self.names[1];
+        let router = format!("{}r", self.names[1]);
         self.router = Some(router.clone());
         let script = "ip netns add $1; ip -n $0 link set eth0 netns $1
             ip link add eth0 netns $0 type veth peer name lan netns $1
@@ -273,7 +274,8 @@ impl Hosts {
     pub(crate) fn background_ping(&self, host: usize, to: &str, count: u32) -> Ping {
         let log = format!("ping{}.log", NEXT.fetch_add(1, Ordering::Relaxed));
         // Without a deadline `ping` would wait as little as 10 ms for the last answer.
-        let (wanted, deadline) = (count.to_string(), SOON.as_secs().to_string());
+        let wanted = count.to_string();
+        let deadline = SOON.as_secs().to_string();
         let args = ["ping", "-n", "-i", "0.01", "-w", &deadline, "-c", &wanted, to];
         Ping { process: self.start(host, &args, &[], &log), count }
     }

@@ -345,7 +345,8 @@ fn preflight_checks_report_blockers(
     machines: &[Machine],
     up: &impl Fn(&str) -> Result<Output>,
 ) -> Result<()> {
-    let (web2, web3) = (&machines[1], &machines[2]);
+    let web2 = &machines[1];
+    let web3 = &machines[2];
     web2.run(FIREWALL)?.ok()?;
     web3.run("systemd-run --quiet --unit=etcd sleep 9999")?.ok()?;
     let refused = up("")?;

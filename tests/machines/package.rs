@@ -132,8 +132,8 @@ fn debug_symbols_are_in_a_file_of_their_own() -> Result<()> {
     let built = std::env::current_exe()?;
     let name = built.file_name().context("a name")?.to_string_lossy().into_owned();
     command::run(Command::new(strip).arg(&built).arg(dir.path()))?.ok()?;
-    let (program, symbols) =
-        (dir.path().join("bin").join(&name), dir.path().join(format!("debug/{name}.debug")));
+    let program = dir.path().join("bin").join(&name);
+    let symbols = dir.path().join(format!("debug/{name}.debug"));
     expect_output(
         &command::run(Command::new(&program).arg("--list"))?,
         "debug_symbols_are_in_a_file_of_their_own",
@@ -142,7 +142,8 @@ fn debug_symbols_are_in_a_file_of_their_own() -> Result<()> {
     let read = |what: &str, file: &Path| -> Result<String> {
         Ok(command::run(Command::new("readelf").arg(what).arg(file))?.ok()?.to_owned())
     };
-    let (stripped, kept) = (read("--section-headers", &program)?, read("--section-headers", &symbols)?);
+    let stripped = read("--section-headers", &program)?;
+    let kept = read("--section-headers", &symbols)?;
     ensure!(!stripped.contains(".symtab") && stripped.contains(".gnu_debuglink"), "{stripped}");
     ensure!(kept.contains(".symtab"), "{kept}");
     let id = |file: &Path| -> Result<String> {
@@ -243,7 +244,8 @@ fn root_with_tarball() -> Result<Root> {
 
 #[test]
 fn tarball_installs_binaries_and_units_without_changing_system_directories() -> Result<()> {
-    let (root, network) = (root_with_tarball()?, network()?);
+    let root = root_with_tarball()?;
+    let network = network()?;
     let machine = root.boot(&network)?;
     let modes = "stat -c '%a %U %n' / /usr /usr/bin /etc /lib";
     let before = machine.run(modes)?;
@@ -260,7 +262,8 @@ fn tarball_installs_binaries_and_units_without_changing_system_directories() -> 
 
 #[test]
 fn the_tarball_works_without_the_tools_of_a_newer_systemd() -> Result<()> {
-    let (root, network) = (root_with_tarball()?, network()?);
+    let root = root_with_tarball()?;
+    let network = network()?;
     let [programs, settings, ..] =
         block("docs/install/manual.md#other-linux-distributions", 0)?.commands::<5>()?;
     let units = block("docs/install/manual.md#other-linux-distributions", 1)?;

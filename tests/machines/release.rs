@@ -131,7 +131,8 @@ fn application_survives_an_upgrade_with_the_rust_data_path() -> Result<()> {
 /// Upgrades the cluster while the application is under load. Prints how many requests failed, and how long
 /// traffic paused.
 fn upgrade_under_the_application(options: &str) -> Result<()> {
-    let (old, fabric) = (old_binaries()?, Fabric::new(&HOSTS)?);
+    let old = old_binaries()?;
+    let fabric = Fabric::new(&HOSTS)?;
     let app = &mut Application::new(&fabric, Variant::Guide)?;
     let run = |app: &Application<'_>, script: &str| app.run(&format!("old={old}\n{script}"));
     expect_success_with(&run(app, &format!("$old/cli {UP} {options}"))?, "mesh is complete: 3 hosts")?;

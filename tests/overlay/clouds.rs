@@ -46,7 +46,8 @@ impl<'f> FakeCloud<'f> {
 
     /// Calls a method of the fake cloud's test control API.
     fn call(&self, method: &str, arguments: &Value) -> Result<Value> {
-        let (target, body) = (format!("/test/{method}"), arguments.to_string());
+        let target = format!("/test/{method}");
+        let body = arguments.to_string();
         let request = http::Request {
             method: "POST",
             target: &target,

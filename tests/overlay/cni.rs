@@ -129,7 +129,8 @@ fn check_fails_while_other_hosts_cannot_reach_this_one() -> Result<()> {
         let mut network = json!({"Network": "172.17.0.0/16", "Backend": {"Type": backend}});
         if is_dual_stack {
             fabric.hosts[0].ns.ip("address add fd00:31::63/64 dev eth0 nodad")?;
-            (network["EnableIPv6"], network["IPv6Network"]) = (json!(true), json!("fd00:17::/48"));
+            network["EnableIPv6"] = json!(true);
+            network["IPv6Network"] = json!("fd00:17::/48");
         }
         let overlay = Overlay::new(&fabric, &network.to_string())?;
         let mut node = overlay.node(0, &[])?;
@@ -166,7 +167,8 @@ fn check_fails_while_other_hosts_cannot_reach_this_one() -> Result<()> {
 fn cni_lists_are_repaired_or_reported_and_containers_start_without_the_store() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
-    let (lists, state) = (overlay.file("net.d"), overlay.file("state"));
+    let lists = overlay.file("net.d");
+    let state = overlay.file("state");
     let file = lists.join("10-weft.conflist");
     let own = own_list_path(&state, &file);
     let flags = [format!("-cni-conf={}", file.display()), format!("-cni-state-dir={}", state.display())];
@@ -261,7 +263,8 @@ fn pods_take_the_fast_path_unless_their_bandwidth_is_limited() -> Result<()> {
 fn pod_gets_the_dns_names_that_its_runtime_passes() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
-    let (list, resolv_conf) = (overlay.file("list.json"), overlay.file("resolv.conf"));
+    let list = overlay.file("list.json");
+    let resolv_conf = overlay.file("resolv.conf");
     std::fs::write(&resolv_conf, format!("nameserver {ROUTER}\n"))?;
     let flags = [
         format!("-containers-file={}", list.display()),

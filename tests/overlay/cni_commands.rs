@@ -52,7 +52,8 @@ fn del_releases_each_attachment_independently() -> Result<()> {
 #[test]
 fn status_agrees_with_add_and_check_detects_faults() -> Result<()> {
     let host = Host::new()?;
-    let (ns, mut config) = (Namespace::new("pod")?, host.config(1));
+    let ns = Namespace::new("pod")?;
+    let mut config = host.config(1);
     let pod = ("pod", &ns, "eth0");
     host.fails("STATUS", pod, &config, Some(50))?;
     host.fails("ADD", pod, &config, Some(11))?;
@@ -110,8 +111,10 @@ fn status_agrees_with_add_and_check_detects_faults() -> Result<()> {
 #[test]
 fn after_a_boot_containers_wait_for_overlayd() -> Result<()> {
     let host = Host::new()?;
-    let (ns, mut config) = (Namespace::new("pod")?, host.config(1));
-    let (pod, subnet_env) = (("pod", &ns, "eth0"), host.path("1.env"));
+    let ns = Namespace::new("pod")?;
+    let mut config = host.config(1);
+    let pod = ("pod", &ns, "eth0");
+    let subnet_env = host.path("1.env");
     host.lease(1, "10.1.7", "10.1.0.0/16")?;
     let network =
         CniNetwork::from_subnet_env(&fs::read_to_string(&subnet_env)?, Vni::DEFAULT).context("a network")?;
@@ -138,7 +141,8 @@ fn after_a_boot_containers_wait_for_overlayd() -> Result<()> {
 #[test]
 fn del_enters_only_the_namespace_of_a_live_container() -> Result<()> {
     let host = Host::new()?;
-    let ([gone, other], config) = ([Namespace::new("gone")?, Namespace::new("other")?], host.config(1));
+    let [gone, other] = [Namespace::new("gone")?, Namespace::new("other")?];
+    let config = host.config(1);
     host.lease(1, "10.1.7", "10.1.0.0/16")?;
     host.ok("ADD", ("other", &other, "eth0"), &config)?;
     host.ok("ADD", ("gone", &gone, "eth0"), &config)?;
@@ -160,7 +164,8 @@ fn del_enters_only_the_namespace_of_a_live_container() -> Result<()> {
 #[test]
 fn check_tolerates_changes_by_chained_plugins() -> Result<()> {
     let host = Host::new()?;
-    let (ns, mut config) = (Namespace::new("pod")?, host.config(1));
+    let ns = Namespace::new("pod")?;
+    let mut config = host.config(1);
     let pod = ("pod", &ns, "eth0");
     host.lease(1, "10.1.7", "10.1.0.0/16")?;
     config["prevResult"] = json!({
@@ -186,8 +191,10 @@ fn check_tolerates_changes_by_chained_plugins() -> Result<()> {
 #[test]
 fn a_new_subnet_is_used_when_the_containers_of_the_old_one_are_gone() -> Result<()> {
     let host = Host::new()?;
-    let ([old, new], config) = ([Namespace::new("old")?, Namespace::new("new")?], host.config(1));
-    let (old, new) = (("old", &old, "eth0"), ("new", &new, "eth0"));
+    let [old, new] = [Namespace::new("old")?, Namespace::new("new")?];
+    let config = host.config(1);
+    let old = ("old", &old, "eth0");
+    let new = ("new", &new, "eth0");
     host.lease(1, "10.1.7", "10.1.0.0/16")?;
     let mut checked = config.clone();
     checked["prevResult"] = host.ok("ADD", old, &config)?;

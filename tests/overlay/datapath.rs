@@ -174,7 +174,8 @@ fn ecn_marks_and_vlan_tags_are_preserved_and_tcpdump_sees_packets() -> Result<()
         for node in [A, B] {
             let ns = &fabric.hosts[node].ns;
             let watch = |kind| PacketWatch::start(ns, "flannel.1", &format!("icmp[icmptype] == {kind}"), 2);
-            let (requests, replies) = (watch("icmp-echo")?, watch("icmp-echoreply")?);
+            let requests = watch("icmp-echo")?;
+            let replies = watch("icmp-echoreply")?;
             let path = testbed.path(A, B);
             // Keep pinging, because the first packets may still bypass the device.
             let _pings = keep_pinging(path.from, path.address)?;

@@ -29,7 +29,8 @@ fn firewall_rule_that_blocks_a_peer_is_enforced() -> Result<()> {
 fn check_rule_is_enforced(trio: &[&[&str]; 3]) -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let testbed = Testbed::new(&fabric, trio)?;
-    let (ns, [a, b, k]) = (&fabric.hosts[B].ns, [A, B, K].map(|n| &testbed.containers[n]));
+    let ns = &fabric.hosts[B].ns;
+    let [a, b, k] = [A, B, K].map(|n| &testbed.containers[n]);
     for rule in
         ["INPUT -s 192.168.31.63/32 -p udp --dport 8472 -j DROP", "OUTPUT -d 192.168.31.63/32 -j DROP"]
     {
@@ -126,7 +127,8 @@ fn frames_from_unknown_peers_are_dropped_and_counted_unless_the_source_check_is_
 fn check_unknown_peers(flags: &[&str]) -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let testbed = Testbed::new(&fabric, &[flags, &["-datapath=rust", "-datapath-source-check=false"]])?;
-    let (peer, unknown_peer) = (&fabric.hosts[B].ns, &fabric.hosts[2].ns);
+    let peer = &fabric.hosts[B].ns;
+    let unknown_peer = &fabric.hosts[2].ns;
     let macs = [flannel::mac(&fabric.hosts[A].ns)?, flannel::mac(peer)?];
     let macs = [vxlan::mac(&macs[0])?, vxlan::mac(&macs[1])?];
     let unknown = [2, 0, 0, 0, 0, 0x66];

@@ -72,7 +72,9 @@ fn check_datagram_delivery(testbed: &Testbed<'_>) -> Result<()> {
 fn user_firewall_rules_published_ports_and_captures_work() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let testbed = Testbed::new(&fabric, &[RUST, RUST])?;
-    let (host, from, to) = (&fabric.hosts[B].ns, &testbed.containers[A], &testbed.containers[B]);
+    let host = &fabric.hosts[B].ns;
+    let from = &testbed.containers[A];
+    let to = &testbed.containers[B];
     let rule = format!("FORWARD -s {} -d {} -j DROP", from.address, to.address);
     host.run("iptables", &format!("-I {rule}"))?.ok()?;
     ensure!(ping(&from.ns, to.address, 56).is_err(), "a rule in FORWARD is bypassed");

@@ -138,8 +138,10 @@ fn masqueraded_connections_survive_replacing_the_device_of_release_0_2_0() -> Re
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     testbed.nodes[A].stop()?;
-    let (host, there) = (&fabric.hosts[A].ns, &fabric.hosts[B]);
-    let (own, peer) = (testbed.nodes[A].env.base, testbed.nodes[B].env.base);
+    let host = &fabric.hosts[A].ns;
+    let there = &fabric.hosts[B];
+    let own = testbed.nodes[A].env.base;
+    let peer = testbed.nodes[B].env.base;
     host.sh(&format!(
         "ip link del flannel.1
          ip link add flannel.1 address {} mtu 1450 up type vxlan external dstport 8472
@@ -170,7 +172,8 @@ fn a_restart_keeps_the_device_and_running_flows() -> Result<()> {
 fn check_restart(trio: &[&[&str]; 3], place: usize) -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let mut testbed = Testbed::new(&fabric, trio)?;
-    let (mut killed, other) = (testbed.nodes.remove(place), if place == A { B } else { A });
+    let mut killed = testbed.nodes.remove(place);
+    let other = if place == A { B } else { A };
     let before = device_ifindex(&killed.host.ns)?;
     Pulse::during(testbed.path(other, place), |pulse| {
         killed.kill9()?;
@@ -204,7 +207,8 @@ fn packets_are_forwarded_while_overlayd_is_down() -> Result<()> {
         } else {
             testbed.nodes[A].kill9()?;
         }
-        let (a, b) = (&testbed.containers[A], &testbed.containers[B]);
+        let a = &testbed.containers[A];
+        let b = &testbed.containers[B];
         ping_with_long_timeout(&a.ns, b.address, 56)?;
         ping_with_long_timeout(&b.ns, a.address, 56)?;
         testbed.nodes[A].start()?;

@@ -94,7 +94,8 @@ struct Resolvers {
 impl Resolvers {
     /// Builds the resolvers, and writes the `resolv.conf` that Docker gives a container on `host`.
     fn new(overlay: &Overlay<'_>, host: &DnsHost<'_>) -> Result<Self> {
-        let (source, resolv_conf) = (overlay.file("resolve.c"), overlay.file("resolv.conf"));
+        let source = overlay.file("resolve.c");
+        let resolv_conf = overlay.file("resolv.conf");
         fs::write(&source, include_str!("resolve.c"))?;
         fs::write(&resolv_conf, format!("nameserver {}\nsearch corp.example\n", host.address(1)))?;
         let build = |compiler: &str| -> Result<PathBuf> {
@@ -150,8 +151,10 @@ fn glibc_and_musl_resolve_remote_containers_and_external_names() -> Result<()> {
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let known = "--local=/#/ --host-record=wiki.corp.example,192.0.2.1 --host-record=example.org,192.0.2.2";
     let mut upstream = name_server(&overlay, &fabric.outside, known)?;
-    let (mut a, mut b) = (DnsHost::new(&overlay, A)?, DnsHost::new(&overlay, B)?);
-    let (resolvers, web) = (Resolvers::new(&overlay, &a)?, a.node.container_at("web", a.address(2))?);
+    let mut a = DnsHost::new(&overlay, A)?;
+    let mut b = DnsHost::new(&overlay, B)?;
+    let resolvers = Resolvers::new(&overlay, &a)?;
+    let web = a.node.container_at("web", a.address(2))?;
     a.set_containers(&[("shop/web/1", 2)])?;
     b.set_containers(&[("shop/db/1", 2), ("blog/db/1", 3), ("cache", 4), ("example.org", 5)])?;
     for (args, expected) in [
@@ -229,8 +232,9 @@ fn glibc_and_musl_resolve_remote_containers_and_external_names() -> Result<()> {
 fn records_expire_with_a_dead_host_and_survive_restarts_and_store_outages() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let mut overlay = Overlay::new(&fabric, CONFIG)?;
-    let (mut a, mut b, mut dying) =
-        (DnsHost::new(&overlay, A)?, DnsHost::new(&overlay, B)?, DnsHost::new(&overlay, K)?);
+    let mut a = DnsHost::new(&overlay, A)?;
+    let mut b = DnsHost::new(&overlay, B)?;
+    let mut dying = DnsHost::new(&overlay, K)?;
     b.set_containers(&[("db", 2)])?;
     dying.set_containers(&[("db", 2)])?;
     let mut both = [b.address(2), dying.address(2)];
@@ -287,8 +291,10 @@ fn service_of_a_dead_host_resolves_to_nothing_until_it_is_forgotten() -> Result<
     let outside =
         "--local=/#/ --host-record=db.shop,1.db.shop,db.corp.example,db.shop.corp.example,192.0.2.1";
     let _upstream = name_server(&overlay, &fabric.outside, outside)?;
-    let (mut a, mut b) = (DnsHost::new(&overlay, A)?, DnsHost::new(&overlay, B)?);
-    let (resolvers, web) = (Resolvers::new(&overlay, &a)?, a.node.container_at("web", a.address(2))?);
+    let mut a = DnsHost::new(&overlay, A)?;
+    let mut b = DnsHost::new(&overlay, B)?;
+    let resolvers = Resolvers::new(&overlay, &a)?;
+    let web = a.node.container_at("web", a.address(2))?;
     // By default the resolvers time out after 5 s, and not every lookup here is retried.
     let options = format!("options timeout:{}", SOON.as_secs());
     fs::write(
@@ -299,7 +305,8 @@ fn service_of_a_dead_host_resolves_to_nothing_until_it_is_forgotten() -> Result<
     a.list.write(&List::new(vec![client, a.container("db", 3)?], Vec::new()))?;
     b.set_containers(&[("shop/db/1", 2)])?;
     resolvers.wait_for(&web.ns, "db", &b.address(2))?;
-    let (running, forget) = (cli(&fabric, &["containers"])?, ["containers", "--forget", "db.shop"]);
+    let running = cli(&fabric, &["containers"])?;
+    let forget = ["containers", "--forget", "db.shop"];
     ensure!(!running.contains("without an address") && cli(&fabric, &forget).is_err(), "{running}");
 
     let host = cli(
@@ -345,11 +352,13 @@ fn service_of_a_dead_host_resolves_to_nothing_until_it_is_forgotten() -> Result<
 fn name_resolves_only_to_reachable_undrained_replicas() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let mut overlay = Overlay::new(&fabric, CONFIG)?;
-    let (a, mut b, mut k) =
-        (DnsHost::new(&overlay, A)?, DnsHost::new(&overlay, B)?, DnsHost::new(&overlay, K)?);
+    let a = DnsHost::new(&overlay, A)?;
+    let mut b = DnsHost::new(&overlay, B)?;
+    let mut k = DnsHost::new(&overlay, K)?;
     b.set_containers(&[("shop/web/1", 2)])?;
     k.set_containers(&[("shop/web/2", 2)])?;
-    let (first, second) = ([b.address(2)], [k.address(2)]);
+    let first = [b.address(2)];
+    let second = [k.address(2)];
     let both = [first.min(second), first.max(second)].concat();
     a.wait_for("web.shop", &both)?;
 

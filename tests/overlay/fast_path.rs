@@ -120,7 +120,8 @@ fn peers_are_counted(testbed: &Testbed<'_>) -> Result<()> {
                 .concat(),
         )
     };
-    let (before, mut sent) = (counts()?, 0);
+    let before = counts()?;
+    let mut sent = 0;
     wait_taken(&through(&testbed.nodes[..=B]), || {
         sent += DATAGRAMS as u64;
         datagrams(testbed.path(A, B), [100; DATAGRAMS])

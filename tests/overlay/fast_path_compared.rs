@@ -55,7 +55,8 @@ fn compare(test: u64, backend: &str, flags: &[&str]) -> Result<()> {
     // This must come after adding containers, because a change of the bridge's MAC address flushes its
     // neighbour table.
     both.iter().try_for_each(pin_neighbours)?;
-    let (mut rng, mut taken) = (Rng::new(seed ^ (test << 56)), Vec::new());
+    let mut rng = Rng::new(seed ^ (test << 56));
+    let mut taken = Vec::new();
     for count in MIXTURES {
         let own = rng.below(u64::MAX);
         let changes = both.each_ref().map(|trips| mixture(trips, backend, Rng::new(own), count));
@@ -156,7 +157,8 @@ fn try_mixture(
     for [kernel, rust] in &mut flows {
         wait_for(&format!("the same datagrams of {}", rust.name), SOON, || {
             kernel.receive().and(rust.receive())?;
-            let (lost, extra) = (kernel.excess_over(rust), rust.excess_over(kernel));
+            let lost = kernel.excess_over(rust);
+            let extra = rust.excess_over(kernel);
             ensure!(
                 lost.is_empty() && extra.is_empty(),
                 "only with kernel: {lost:#?}\nonly with rust: {extra:#?}"
@@ -335,7 +337,8 @@ impl<'t> Flow<'t> {
                     socket.send_to(&buffer[..bytes], from).ok();
                 }
                 if let round @ 1.. = buffer[0] {
-                    let (address, port) = (self.normalize_address(from.ip())?, from.port());
+                    let address = self.normalize_address(from.ip())?;
+                    let port = from.port();
                     let text = format!(
                         "round {round:2} at the {end}: {bytes} bytes from {address} {port}, TTL {ttl}, class {tos}"
                     );

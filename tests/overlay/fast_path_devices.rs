@@ -47,11 +47,10 @@ fn check_filters<T>(
 ) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
-    let (host, port) = (&fabric.hosts[A].ns, testbed.containers[A].port());
-    let (outgoing, incoming) = (
-        SocketPair::new(testbed.path(A, B))?.with_long_timeout()?,
-        SocketPair::new(testbed.path(B, A))?.with_long_timeout()?,
-    );
+    let host = &fabric.hosts[A].ns;
+    let port = testbed.containers[A].port();
+    let outgoing = SocketPair::new(testbed.path(A, B))?.with_long_timeout()?;
+    let incoming = SocketPair::new(testbed.path(B, A))?.with_long_timeout()?;
     for side in ["ingress", "egress"] {
         for (device, faces_containers) in
             [(&*port, true), ("flannel.1", false), ("docker0", true), ("eth0", false)]
@@ -80,7 +79,8 @@ fn check_filters<T>(
 fn ingress_qdisc_on_the_overlay_device_causes_no_packet_loss() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
-    let (host, flows) = (&fabric.hosts[A].ns, testbed.flows_on_the_fast_path(FlowOptions::default())?);
+    let host = &fabric.hosts[A].ns;
+    let flows = testbed.flows_on_the_fast_path(FlowOptions::default())?;
     // overlayd may put its clsact back in between.
     wait_for("the ingress qdisc", SOON, || {
         host.sh("printf 'qdisc %s dev flannel.1 %s\\n' replace clsact del clsact add ingress | tc -batch -")

@@ -32,7 +32,9 @@ fn services_use_the_fast_path_and_follow_endpoint_changes() -> Result<()> {
         .set(CONFIG_KEY, r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#)?;
     // This store is not started, because the API server's store already runs at that address.
     let overlay = Overlay::with_store(&fabric, Cluster::single(&fabric.outside, Server::Weft, ROUTER)?)?;
-    let (mut nodes, mut pods, mut proxies) = (Vec::new(), Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut pods = Vec::new();
+    let mut proxies = Vec::new();
     let modes = [(A, "iptables"), (B, "nftables")];
     for (at, mode) in modes {
         let host = &fabric.hosts[at];
@@ -58,7 +60,9 @@ fn services_use_the_fast_path_and_follow_endpoint_changes() -> Result<()> {
 
 /// Checks a pod on the Node `at` that calls a Service whose endpoint moves from the other Node to its own.
 fn check_endpoint_move(api: &ApiServer<'_>, nodes: &[Node<'_>], pods: &[Container], at: usize) -> Result<()> {
-    let (client, far, near) = (&pods[at], &pods[1 - at], nodes[at].host.add_neighbour(&pods[at])?);
+    let client = &pods[at];
+    let far = &pods[1 - at];
+    let near = nodes[at].host.add_neighbour(&pods[at])?;
     let [to_far, to_near] =
         [far, &near].map(|pod| Path { from: &client.ns, to: &pod.ns, address: pod.address.into() });
     let name = format!("web{at}");

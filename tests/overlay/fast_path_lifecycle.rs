@@ -33,7 +33,8 @@ fn count_forwarded(host: &Namespace) -> Result<()> {
 fn check_slow_path(host: &Namespace, flows: &[StampedFlow]) -> Result<()> {
     let before = host.nft_packet_count("inet seen")?;
     wait_for_arrivals(flows)?;
-    let (seen, sent) = (host.nft_packet_count("inet seen")? - before, flows.len() * SAMPLE_SIZE);
+    let seen = host.nft_packet_count("inet seen")? - before;
+    let sent = flows.len() * SAMPLE_SIZE;
     ensure!(seen >= sent, "the host's rules have seen {seen} of {sent} datagrams");
     Ok(())
 }
@@ -95,7 +96,8 @@ fn nothing_is_lost(backend: &str) -> Result<()> {
 fn restart_without_the_fast_path_detaches_its_programs() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
-    let (host, port) = (&fabric.hosts[A].ns, testbed.containers[A].port());
+    let host = &fabric.hosts[A].ns;
+    let port = testbed.containers[A].port();
     count_forwarded(host)?;
     let flows = testbed.flows_on_the_fast_path(FlowOptions::default())?;
     for flags in [&["-datapath=rust", "-datapath-shortcut=false"], KERNEL] {
@@ -127,7 +129,8 @@ fn a_capture_has_every_packet_of_running_flows() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     let flows = testbed.flows_on_the_fast_path(FlowOptions::default())?;
-    let (dir, begin) = (testbed.overlay.file(&HOSTS[A].to_string()), Instant::now());
+    let dir = testbed.overlay.file(&HOSTS[A].to_string());
+    let begin = Instant::now();
     let file = dir.join("capture.pcapng");
     let mut cli = fabric.hosts[A].ns.command(programs::ours("cli")?)?;
     cli.args([

@@ -47,8 +47,11 @@ fn qdiscs_added_while_flows_run_receive_their_packets() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     let flows = testbed.flows_on_the_fast_path(FlowOptions::default())?;
-    let (outgoing, incoming) = (&flows[0], &flows[1]);
-    let (node, host, port) = (&testbed.nodes[A], &fabric.hosts[A].ns, testbed.containers[A].port());
+    let outgoing = &flows[0];
+    let incoming = &flows[1];
+    let node = &testbed.nodes[A];
+    let host = &fabric.hosts[A].ns;
+    let port = testbed.containers[A].port();
     let tc = |args: &str| host.run("tc", args)?.ok().map(drop);
 
     tc(&format!("qdisc add dev {port} {TBF}"))?;
@@ -105,7 +108,9 @@ fn a_running_flow_follows_its_address_to_the_next_container() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     let flows = testbed.flows_on_the_fast_path(FlowOptions::default())?;
-    let (node, host, old) = (&testbed.nodes[B], &fabric.hosts[B].ns, &testbed.containers[B]);
+    let node = &testbed.nodes[B];
+    let host = &fabric.hosts[B].ns;
+    let old = &testbed.containers[B];
 
     // A port that has left the bridge gets nothing, although it is still up.
     host.ip(&format!("link set {} nomaster", old.port()))?;
@@ -129,12 +134,14 @@ fn mirrored_packets_do_not_misdirect_a_flow() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     let flows = testbed.flows_on_the_fast_path(FlowOptions::default())?;
-    let (node, receiver) = (&testbed.nodes[B], &testbed.containers[B]);
+    let node = &testbed.nodes[B];
+    let receiver = &testbed.containers[B];
     let watcher = node.container_at("watcher", Ipv4Addr::from_bits(receiver.address.to_bits() + 7))?;
     let _back = StampedFlow::start(Path { from: &watcher.ns, ..testbed.path(B, A) })?;
     wait_listed(node, "ports", &watcher.port())?;
 
-    let (port, other) = (receiver.port(), watcher.port());
+    let port = receiver.port();
+    let other = watcher.port();
     // The changes accumulate, and the last one makes overlayd detach its programs from the receiver's port.
     for (at, command) in [
         (A, format!("iptables -t mangle -A POSTROUTING -p udp --dport 8472 -j TEE --gateway {ROUTER}")),
@@ -170,8 +177,10 @@ fn mirrored_packets_do_not_misdirect_a_flow() -> Result<()> {
 fn container_can_forward_packets_received_over_the_fast_path() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
-    let (router, server) = (&testbed.containers[B], Namespace::new("server")?);
-    let (address, mtu) = (Ipv4Addr::new(10, 9, 0, 2), testbed.nodes[B].env.mtu);
+    let router = &testbed.containers[B];
+    let server = Namespace::new("server")?;
+    let address = Ipv4Addr::new(10, 9, 0, 2);
+    let mtu = testbed.nodes[B].env.mtu;
     router
         .ns
         .ip(&format!("link add lan mtu {mtu} type veth peer name eth0 mtu {mtu} netns {}", server.name()))?;

@@ -76,7 +76,8 @@ fn check_drop_rules_and_routes(backend: &str, tunnel_port: Option<&str>) -> Resu
     testbed.wait_on_the_fast_path(&flows).context("after the routes")?;
 
     // Route the receiver's address to a different machine.
-    let (source, target) = (testbed.containers[A].address, testbed.containers[B].address);
+    let source = testbed.containers[A].address;
+    let target = testbed.containers[B].address;
     fabric.outside.ip(&format!("address add {target} dev lo"))?;
     fabric.outside.ip(&format!("route add {source} via {}", HOSTS[A]))?;
     let elsewhere = UdpReceiver::open_at(&fabric.outside, (target, outgoing[0].target.port()))?;

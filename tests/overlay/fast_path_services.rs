@@ -106,7 +106,8 @@ fn flow_keeps_its_endpoint_until_its_conntrack_entry_is_deleted() -> Result<()> 
     let fabric = Fabric::new(&HOSTS[..2])?;
     let trips = Trips::new(&fabric, VXLAN, RUST)?;
     for (old, new, family) in [(Service, LocalService, Family::V4), (LocalService, Service, Family::V6)] {
-        let ((path, ports), next) = (trips.open(old, family)?, trips.path(new, family));
+        let (path, ports) = trips.open(old, family)?;
+        let next = trips.path(new, family);
         let connection = Connection::at(path, ports)?;
         let flow = StampedFlow::with_options(path, FlowOptions { ports, ..FlowOptions::default() })?;
         let successor = SocketPair::at(next, Ports { source: 0, ..ports })?.with_long_timeout()?.far;
@@ -180,8 +181,8 @@ fn reset_from_either_side_closes_the_conntrack_entry_of_a_nat_connection() -> Re
     for (trip, family) in by_both_families(&[Service, Masqueraded, LocalService, Published, Outside]) {
         for by in ["client", "server"] {
             let (path, ports) = trips.open(trip, family)?;
-            let (mut connection, name) =
-                (Connection::at(path, ports)?, format!("{trip:?}, {family:?}, by the {by}"));
+            let mut connection = Connection::at(path, ports)?;
+            let name = format!("{trip:?}, {family:?}, by the {by}");
             wait_connection_on_fast_path(&trips, trip, &connection).context(name.clone())?;
             conntrack_entry(trips.host(), path.address, ports.listening)?;
             if by == "server" {
@@ -251,7 +252,8 @@ fn fast_and_slow_path_counters_count_each_container_packet_once() -> Result<()> 
     wait_flows_on_fast_path(&trips, &start_flows(&trips, &[Direct])?)?;
     wait_taken(&trips.directions(Local), || datagrams(trips.path(Local, Family::V4), [64; SAMPLE_SIZE]))?;
     let are_counted = |name: &str, times: usize, traffic: &dyn Fn() -> Result<()>| {
-        let (counts, least) = (counts_during(&trips.directions(Local), traffic)?, (times * PACKETS) as u64);
+        let counts = counts_during(&trips.directions(Local), traffic)?;
+        let least = (times * PACKETS) as u64;
         // IPv6 sends a few packets of its own.
         let is_right = counts.iter().all(|ways| (least..least + 100).contains(&ways.iter().sum::<u64>()));
         ensure!(is_right, "{name}: {counts:?} for {least} packets each way");

@@ -50,7 +50,8 @@ fn spoofer(ns: &Namespace, flow: &StampedFlow, ttl: u32) -> Result<impl Fn() -> 
     // The sender must not claim the spoofed address in ARP.
     ns.sysctl("net/ipv4/conf/all/arp_ignore", "1")?;
     ns.sysctl("net/ipv4/conf/all/arp_announce", "2")?;
-    let (source, target) = (flow.source, flow.target);
+    let source = flow.source;
+    let target = flow.target;
     let socket = ns.enter(|| UdpSocket::bind(source))??;
     socket.set_ttl(ttl)?;
     Ok(move || Ok(socket.send_to(&[0; 64], target).map(drop)?))
@@ -65,7 +66,9 @@ fn mac(ns: &Namespace, device: &str) -> Result<String> {
 fn container_cannot_bypass_the_rule_for_its_port_by_spoofing() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
-    let (node, owner, host) = (&testbed.nodes[A], &testbed.containers[A], &fabric.hosts[A].ns);
+    let node = &testbed.nodes[A];
+    let owner = &testbed.containers[A];
+    let host = &fabric.hosts[A].ns;
     let others = (1..=3).map(|n| node.container_at("other", Ipv4Addr::from(u32::from(owner.address) + n)));
     let others = others.collect::<Result<Vec<_>>>()?;
     let physdev = format!("DOCKER-USER -m physdev --physdev-in {} -j DROP", others[0].port());
@@ -124,7 +127,8 @@ fn unencapsulated_packets_do_not_bypass_a_rule_that_blocks_their_sender() -> Res
 fn check_unencapsulated_packets_are_blocked(backend: &str) -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let testbed = Testbed::ipv4_with_docker(&fabric, backend, &[RUST, RUST])?;
-    let (host, unknown_peer) = (&fabric.hosts[B].ns, &fabric.hosts[UNKNOWN_PEER].ns);
+    let host = &fabric.hosts[B].ns;
+    let unknown_peer = &fabric.hosts[UNKNOWN_PEER].ns;
     let filter_sources = |mode| {
         ["all", "eth0"].iter().try_for_each(|it| host.sysctl(&format!("net/ipv4/conf/{it}/rp_filter"), mode))
     };

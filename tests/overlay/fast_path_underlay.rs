@@ -34,7 +34,8 @@ fn flows_adapt(backend: &str) -> Result<()> {
     let testbed = Testbed::with_docker(&fabric, backend, &[RUST, RUST])?;
     let connections = testbed.paths(A, B).map(Connection::open).collect::<Result<Vec<_>>>()?;
     let exchange = || connections.iter().try_for_each(|it| it.exchange(300_000));
-    let (host, passages) = (&fabric.hosts[A].ns, through(&testbed.nodes));
+    let host = &fabric.hosts[A].ns;
+    let passages = through(&testbed.nodes);
 
     let flows = testbed.flows_on_the_fast_path(FlowOptions { bytes: 1380, ..FlowOptions::default() })?;
     wait_taken(&passages, exchange)?;
@@ -125,7 +126,8 @@ fn a_flow_stays_in_one_queue_of_the_uplink() -> Result<()> {
     let mailbox = UdpReceiver::open(&testbed.containers[B].ns, testbed.containers[B].address)?;
     for _ in 0..5 {
         // A connected socket would give its packets a hash.
-        let (socket, before) = (testbed.containers[A].ns.enter(|| UdpSocket::bind("0.0.0.0:0"))??, counts()?);
+        let socket = testbed.containers[A].ns.enter(|| UdpSocket::bind("0.0.0.0:0"))??;
+        let before = counts()?;
         let send = |_| {
             socket.send_to(&[0; 1000], mailbox.address()?)?;
             mailbox.wait().map(drop)

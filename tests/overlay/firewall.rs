@@ -189,7 +189,8 @@ fn iptables_legacy_drop_is_reported_on_an_iptables_nft_host() -> Result<()> {
 fn iptables_nft_drop_is_reported_on_an_iptables_legacy_host() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
-    let (set, links) = (Path::new("/etc/alternatives"), overlay.file("alternatives"));
+    let set = Path::new("/etc/alternatives");
+    let links = overlay.file("alternatives");
     command::run(Command::new("cp").arg("-a").args([set, links.as_path()]))?.ok()?;
     for name in ["iptables", "iptables-save", "iptables-restore"] {
         fs::remove_file(links.join(name))?;
@@ -521,7 +522,8 @@ fn overlay_traffic_passes_dockerds_nftables_table() -> Result<()> {
 /// An `nft` that is older than dockerd's can crash on its table.
 #[test]
 fn table_that_nft_cannot_list_is_not_treated_as_deleted() -> Result<()> {
-    let (fabric, dir) = (Fabric::new(&HOSTS[..2])?, tempfile::tempdir()?);
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let dir = tempfile::tempdir()?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let [real, script, broken] = ["real", "script", "broken"].map(|name| dir.path().join(name));
     let nft = Path::new("/usr/sbin/nft");

@@ -230,7 +230,8 @@ fn host_misconfiguration_is_reported_with_a_fix() -> Result<()> {
     ensure!(report["mtu"] == 1450 && report["ip_forward"] == true, "{json}");
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
     let node = format!("  {} (192.168.31.65): ", name.trim());
-    let (ns, bip) = (&fabric.hosts[B].ns, testbed.nodes[B].env.bip.clone());
+    let ns = &fabric.hosts[B].ns;
+    let bip = testbed.nodes[B].env.bip.clone();
 
     ns.sysctl("net/ipv4/ip_forward", "0")?;
     let fix = "sysctl -w net.ipv4.ip_forward=1";
@@ -314,7 +315,8 @@ fn host_misconfiguration_is_reported_with_a_fix() -> Result<()> {
     // Add many leases whose hosts never report.
     let store = testbed.overlay.store();
     for n in 0..300 {
-        let (high, low) = (191 + n / 64, n % 64 * 4);
+        let high = 191 + n / 64;
+        let low = n % 64 * 4;
         let value = format!(
             r#"{{"PublicIP":"10.1.{high}.{low}","BackendType":"vxlan","BackendData":{{"VtepMAC":"02:00:00:00:{high:02x}:{low:02x}"}}}}"#
         );
@@ -331,10 +333,11 @@ fn check_health_waits_for_slow_host(fabric: &Fabric, testbed: &mut Testbed<'_>) 
     /// How long the host stays paused after the request. It exceeds the one second that `cli` waits for a
     /// host without overlayd.
     const LATE: Duration = Duration::from_millis(1500);
-    let (store, target) =
-        (testbed.overlay.store(), format!("/v2/keys{}", request_key("/coreos.com/network")));
+    let store = testbed.overlay.store();
+    let target = format!("/v2/keys{}", request_key("/coreos.com/network"));
     let last_request = || anyhow::Ok(store.get(&target)?.json()?["node"]["modifiedIndex"].as_u64());
-    let (before, slow) = (last_request()?, testbed.nodes[B].process()?);
+    let before = last_request()?;
+    let slow = testbed.nodes[B].process()?;
     slow.signal(Signal::SIGSTOP)?;
     let out = std::thread::scope(|scope| {
         let asked = scope.spawn(|| health_outside(fabric, &[]));
@@ -388,15 +391,19 @@ fn metric(ns: &Namespace, name: &str) -> Result<u64> {
 fn repairs_are_logged_once_and_counted() -> Result<()> {
     let fabric = Fabric::new(&ADDRESSES[..2])?;
     let port = ["-healthz-ip=127.0.0.1", "-healthz-port=8089"];
-    let (rust, kernel) = ([RUST, &port].concat(), [KERNEL, &port].concat());
+    let rust = [RUST, &port].concat();
+    let kernel = [KERNEL, &port].concat();
     let mut testbed = Testbed::new(&fabric, &[&rust, &kernel])?;
-    let (a, b) = (testbed.nodes[A].env.base, testbed.nodes[B].env.base);
+    let a = testbed.nodes[A].env.base;
+    let b = testbed.nodes[B].env.base;
     let ns = &fabric.hosts[B].ns;
-    let (mac, own) = (flannel::mac(&fabric.hosts[A].ns)?, flannel::mac(ns)?);
+    let mac = flannel::mac(&fabric.hosts[A].ns)?;
+    let own = flannel::mac(ns)?;
 
     let repaired = |what: &str, times: u32| {
         wait_for(&format!("{times} repairs of {what}"), SOON, || {
-            let (text, line) = (metrics(ns)?, format!("overlayd_repairs_total{{what=\"{what}\"}} {times}"));
+            let text = metrics(ns)?;
+            let line = format!("overlayd_repairs_total{{what=\"{what}\"}} {times}");
             ensure!(text.lines().any(|found| found == line), "no {line} in\n{text}");
             Ok(())
         })
@@ -498,14 +505,16 @@ fn per_peer_counters_reveal_packet_loss_between_two_hosts() -> Result<()> {
 
 fn check_loss_counters(fabric: &Fabric, testbed: &Testbed<'_>) -> Result<()> {
     let [from, to] = [&fabric.hosts[A].ns, &fabric.hosts[B].ns];
-    let (a, b) = (testbed.nodes[A].env.base, testbed.nodes[B].env.base);
+    let a = testbed.nodes[A].env.base;
+    let b = testbed.nodes[B].env.base;
     let lost = || -> Result<i128> {
         // Read the sender's counter last, so that it never lags behind the receiver's.
         let received = metric(to, &format!("overlayd_peer_received_packets_total{{peer=\"{a}/24\"}}"))?;
         let sent = metric(from, &format!("overlayd_peer_sent_packets_total{{peer=\"{b}/24\"}}"))?;
         Ok(i128::from(sent) - i128::from(received))
     };
-    let (near, far) = (&testbed.containers[A], &testbed.containers[B]);
+    let near = &testbed.containers[A];
+    let far = &testbed.containers[B];
     // Packets may really be lost while the hosts start, and the counts keep that. So only what an exchange adds is compared.
     let before = wait_for("an exchange that adds the same to both counts", TIMEOUT, || {
         let before = lost()?;

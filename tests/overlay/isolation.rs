@@ -213,8 +213,10 @@ fn label_is_enforced_with_every_backend_and_allowed_flows_keep_the_fast_path() -
 #[test]
 fn label_cannot_be_bypassed_and_survives_failures() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let (mut testbed, host) = (Fixture::new(&fabric, VXLAN)?, &fabric.hosts[A].ns);
-    let ([shop, blog], db) = (testbed.clients(A), testbed.db());
+    let mut testbed = Fixture::new(&fabric, VXLAN)?;
+    let host = &fabric.hosts[A].ns;
+    let [shop, blog] = testbed.clients(A);
+    let db = testbed.db();
     let link_local = format!("{}%eth0", link_local(&db.ns)?);
     let attempts = [
         (shop.address.into(), db.address.to_string()),
@@ -296,14 +298,16 @@ fn label_cannot_be_bypassed_and_survives_failures() -> Result<()> {
     testbed.check_only_shop_reaches_db()?;
 
     // The other host loses its container list, then the store goes down, and then both daemons restart.
-    let (flow, before) = (StampedFlow::start(path(testbed.clients(B)[0], testbed.db()))?, Instant::now());
+    let flow = StampedFlow::start(path(testbed.clients(B)[0], testbed.db()))?;
+    let before = Instant::now();
     testbed.lists[B] = None;
     testbed.wait_cli_prints("containers", 0, "weft-containers")?;
     testbed.overlay.store.members[0].kill9()?;
     testbed.nodes.iter_mut().try_for_each(Node::kill9)?;
     testbed.check_only_shop_reaches_db()?;
     // While the daemons are down, another container takes the address of `web.shop`.
-    let (old, last) = (testbed.clients(A)[0].port(), testbed.clients(A)[0].address.octets()[3]);
+    let old = testbed.clients(A)[0].port();
+    let last = testbed.clients(A)[0].address.octets()[3];
     host.ip(&format!("link delete {old}"))?;
     let successor = fabric.hosts[A].add_neighbour_at(testbed.db(), 100)?;
     // podman also reuses the port's name.
@@ -342,7 +346,8 @@ fn isolate_previews_blocked_connections_and_blocks_unknown_containers() -> Resul
     let mut testbed = Fixture::new(&fabric, VXLAN)?;
     reaches(&testbed.clients(B)[0].ns, testbed.db(), 5432, true)?;
     let [kept, cut] = testbed.clients(B).map(|client| Connection::open(path(client, testbed.db())));
-    let (kept, cut) = (kept?, cut?);
+    let kept = kept?;
+    let cut = cut?;
     // Close this connection gracefully. After a reset, conntrack would forget it in ten seconds.
     let ended = Connection::open(path(testbed.clients(B)[1], testbed.db()))?.far.local_addr()?.port();
     let open = cut.far.local_addr()?.port();
@@ -362,7 +367,8 @@ fn isolate_previews_blocked_connections_and_blocks_unknown_containers() -> Resul
     reaches(&testbed.clients(A)[1].ns, testbed.clients(B)[1], 80, true)?;
 
     // The clients get their default route from a second network, which the runtime masquerades.
-    let (host, [shop, blog]) = (&fabric.hosts[B].ns, testbed.clients(B));
+    let host = &fabric.hosts[B].ns;
+    let [shop, blog] = testbed.clients(B);
     host.sh("ip link add private up type bridge; ip address add 172.20.0.1/16 dev private")?;
     host.nft("add table ip d; add chain ip d out { type nat hook postrouting priority 100; }; add rule ip d out ip saddr 172.20.0.0/16 masquerade")?;
     for (client, last, is_admitted) in [(shop, 2, true), (blog, 3, false)] {

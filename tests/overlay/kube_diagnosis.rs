@@ -150,7 +150,8 @@ fn expired_oidc_token_is_refreshed_and_saved_for_kubectl() -> Result<()> {
     python.args(["-c", PROVIDER]).arg(api.file("account/token"));
     let mut provider = Process::spawn("provider", python, &api.file("provider.log"))?;
     provider.wait_for_log("ready", TIMEOUT)?;
-    let (file, with_kubectl) = (api.admin_kubeconfig()?, prepared::directory("kubernetes")?.join("bin"));
+    let file = api.admin_kubeconfig()?;
+    let with_kubectl = prepared::directory("kubernetes")?.join("bin");
     let mut config: Value = serde_json::from_slice(&fs::read(&file)?)?;
     let settings = json!({"idp-issuer-url": "http://127.0.0.1:5556", "client-id": "c", "id-token": EXPIRED, "refresh-token": "first"});
     config["users"][0]["user"] = json!({"auth-provider": {"name": "oidc", "config": settings}});

@@ -46,13 +46,15 @@ fn add_flannel(api: &ApiServer<'_>, namespace: &str, shape: FlannelInstall, conf
         "env": [own_name], "securityContext": {"capabilities": {"add": ["NET_ADMIN", "NET_RAW"]}},
         "volumeMounts": [{"name": "flannel-cfg", "mountPath": "/etc/kube-flannel/"}],
     });
-    let (mut labels, mut annotations, mut sidecar) = (json!({"app": "flannel"}), json!({}), None);
+    let mut labels = json!({"app": "flannel"});
+    let mut annotations = json!({});
+    let mut sidecar = None;
     match shape {
         FlannelInstall::Early => daemon["resources"] = json!({"limits": {"cpu": "100m", "memory": "50Mi"}}),
         FlannelInstall::Release => labels["k8s-app"] = "flannel".into(),
         FlannelInstall::Chart => {
-            (daemon["command"], daemon["args"]) =
-                (json!(["/opt/bin/flanneld", "--kube-subnet-mgr", "--iface=eth1"]), Value::Null);
+            daemon["command"] = json!(["/opt/bin/flanneld", "--kube-subnet-mgr", "--iface=eth1"]);
+            daemon["args"] = Value::Null;
             annotations =
                 json!({"meta.helm.sh/release-name": "flannel", "meta.helm.sh/release-namespace": namespace});
             sidecar = Some(installer("kube-network-policies", "policies:1", "/bin/netpol"));
@@ -115,7 +117,8 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
             "helm upgrade flannel CHART -n kube-flannel --reuse-values --set-string flannel.image.repository=weft,",
         ),
     ] {
-        let (before, set) = (add_flannel(&api, namespace, shape, NET_CONF)?, daemon_set(namespace));
+        let before = add_flannel(&api, namespace, shape, NET_CONF)?;
+        let set = daemon_set(namespace);
         run(install, 3, &["network 10.244.0.0/16 over vxlan", "Add --yes"])?;
         let printed: Value = serde_json::from_str(&run(&format!("{install} --dry-run"), 0, &[])?.stdout)?;
         ensure!(get(&set)? == before, "it was changed");
@@ -205,7 +208,8 @@ fn check_chart_matches_cli(fabric: &Fabric, api: &ApiServer<'_>, install: &str) 
     }
     in_source(fabric, api, "helm lint packaging/chart")?;
     in_source(fabric, api, install)?;
-    let (ours, charts) = (made("kube-flannel")?, made("net")?);
+    let ours = made("kube-flannel")?;
+    let charts = made("net")?;
     ensure!(ours == charts && ours[1].is_object(), "{ours:?}\n{charts:?}");
     Ok(())
 }
@@ -246,7 +250,8 @@ fn every_kubeconfig_works(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> {
     let mut front = Process::spawn("python3", front, &api.file("front.log"))?;
     front.wait_for_log("listening", TIMEOUT)?;
     let with_tls = format!("https://me:made-up@{ROUTER}:3129");
-    let (token, ca) = (json!({"token": ADMIN_TOKEN}), json!({"certificate-authority": "ssl/ca.pem"}));
+    let token = json!({"token": ADMIN_TOKEN});
+    let ca = json!({"certificate-authority": "ssl/ca.pem"});
     let exec = |command: &str| json!({"exec": {"command": command, "args": [json!({"status": token}).to_string()], "installHint": "get it"}});
     let through = |url: &str| json!({"certificate-authority": "ssl/ca.pem", "proxy-url": url});
     let works = "1 Node";

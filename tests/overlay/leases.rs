@@ -64,7 +64,8 @@ fn overlayd(overlay: &Overlay<'_>, ns: &Namespace, name: &str, flags: &[&str]) -
 fn invalid_leases_are_ignored_and_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut testbed = Testbed::new(&fabric, &[KERNEL, KERNEL])?;
-    let (a, b) = (testbed.nodes[A].env.base, testbed.nodes[B].env.base);
+    let a = testbed.nodes[A].env.base;
+    let b = testbed.nodes[B].env.base;
     ensure!(overlay_health(&fabric)? == ["overlay 172.17.0.0/16: 2 leases, no problems"]);
     let routes = || fabric.hosts[A].ns.ip("route show");
     let before = routes()?;
@@ -238,13 +239,11 @@ fn a_second_host_with_the_same_public_address_is_refused() -> Result<()> {
         reported.len() == 2 && reported[0] == "overlay 172.17.0.0/16: 1 lease, 1 problem",
         "{reported:#?}"
     );
-    let (begin, end) = (
-        format!("  the host {name} (also 192.168.31.65) got no lease "),
-        format!(
-            " s ago: it advertises 203.0.113.7, which belongs to {name} with the lease {}/24; give it an address of its own with \
+    let begin = format!("  the host {name} (also 192.168.31.65) got no lease ");
+    let end = format!(
+        " s ago: it advertises 203.0.113.7, which belongs to {name} with the lease {}/24; give it an address of its own with \
              overlayd's -iface or -public-ip",
-            first.env.base
-        ),
+        first.env.base
     );
     ensure!(reported[1].starts_with(&begin) && reported[1].ends_with(&end), "{reported:#?}");
 
@@ -306,7 +305,8 @@ fn a_second_host_with_the_same_address_in_one_lan_is_refused() -> Result<()> {
     ns.ip("address add 192.168.31.99/24 dev eth0")?;
     let mut second = overlayd(&overlay, ns, "second", &[flag])?;
     let status = second.wait_exit(SOON)?;
-    let (log, link) = (second.log(), fabric.hosts[A].ns.ip("-o link show eth0")?);
+    let log = second.log();
+    let link = fabric.hosts[A].ns.ip("-o link show eth0")?;
     let mac =
         link.split_once("link/ether ").and_then(|(_, mac)| mac.split(' ').next()).context("no address")?;
     ensure!(status.code() == Some(1), "{status}\n{log}");
@@ -382,7 +382,8 @@ fn cloned_host_generates_a_new_vtep_address() -> Result<()> {
         original.env.base
     );
     ensure!(log.contains(&words), "no {words:?} in\n{log}");
-    let (own, kept) = (flannel::mac(ns)?, flannel::mac(&fabric.hosts[A].ns)?);
+    let own = flannel::mac(ns)?;
+    let kept = flannel::mac(&fabric.hosts[A].ns)?;
     ensure!(own != mac && kept == mac, "{own} {kept} {mac}");
     let boxes = [original.container("box0")?, copy.container("box1")?];
     wait_for("the first echo", SOON, || ping(&boxes[0].ns, boxes[1].address, 56))?;

@@ -67,7 +67,8 @@ fn slow_host_is_not_reported_as_a_network_fault() -> Result<()> {
         wait_for("the probe endpoints to be removed", SOON, || {
             fabric.hosts.iter().try_for_each(check_no_probe_endpoint)
         })?;
-        let (mut cli, late) = (pair.command(&["ping-mesh", "-o", "json"])?, pair.nodes[1].process()?);
+        let mut cli = pair.command(&["ping-mesh", "-o", "json"])?;
+        let late = pair.nodes[1].process()?;
         late.signal(Signal::SIGSTOP)?;
         let running = std::thread::spawn(move || command::run(&mut cli));
         std::thread::sleep(std::time::Duration::from_millis(late_ms));
@@ -208,7 +209,8 @@ fn host_that_does_not_forward_is_reported() -> Result<()> {
     let full = format!(
         "\"its conntrack table is full with {capacity} entries, so the kernel drops new connections\""
     );
-    let (named, mut next) = (format!("{B} (<S>): {full}"), 0..capacity + 64);
+    let named = format!("{B} (<S>): {full}");
+    let mut next = 0..capacity + 64;
     let mut port = 1023;
     // Other entries expire in the meantime, so each attempt refills the table first.
     let mut while_full = |what: &str, check: &dyn Fn() -> Result<()>| {
@@ -243,9 +245,11 @@ fn fill_conntrack_table(
     capacity: u32,
     next: &mut Range<u32>,
 ) -> Result<()> {
-    let (own, life) = (host.address, LONG.as_secs());
+    let own = host.address;
+    let life = LONG.as_secs();
     let entry = |n: u32| {
-        let (from, port) = (Ipv4Addr::from(0x0a09_0000 + n / 60_000), 1024 + n % 60_000);
+        let from = Ipv4Addr::from(0x0a09_0000 + n / 60_000);
+        let port = 1024 + n % 60_000;
         format!(
             "-A -t {life} -u ASSURED -s {from} -d {own} -r {own} -q {from} -p udp --sport {port} --dport 53 --reply-port-src 53 \
              --reply-port-dst {port}\n"
@@ -303,7 +307,8 @@ fn device_that_is_down_or_does_not_forward_is_reported() -> Result<()> {
 fn foreign_route_to_a_peer_subnet_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let pair = ContainerPair::new(&fabric, &[])?;
-    let (ns, to) = (&fabric.hosts[1].ns, pair.nodes[0].env.base);
+    let ns = &fabric.hosts[1].ns;
+    let to = pair.nodes[0].env.base;
     ns.ip(&format!("route add {to}/24 dev eth0 table 100"))?;
     ns.ip(&format!("rule add to {to}/24 lookup 100"))?;
     let words = format!(
@@ -326,7 +331,8 @@ fn foreign_route_to_a_peer_subnet_is_reported() -> Result<()> {
 fn local_network_that_shadows_a_peer_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::new(&fabric, &[])?;
-    let (ns, subnet) = (&fabric.hosts[1].ns, pair.nodes[0].env.base);
+    let ns = &fabric.hosts[1].ns;
+    let subnet = pair.nodes[0].env.base;
     ns.ip("link add lan type bridge")?;
     ns.ip(&format!("address add {}.77/24 dev lan", subnet.to_string().trim_end_matches(".0")))?;
     ns.ip("link set lan up")?;
@@ -424,7 +430,8 @@ fn drop_rule_in_dockers_chains_is_reported() -> Result<()> {
 fn drop_rule_for_a_single_container_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let pair = ContainerPair::new(&fabric, &["-docker-forward-rules=false"])?;
-    let (ns, container) = (&fabric.hosts[1].ns, pair.containers[1].address);
+    let ns = &fabric.hosts[1].ns;
+    let container = pair.containers[1].address;
     let rule = format!("PREROUTING -d {container}/32 ! -i docker0 -j DROP");
     ns.run("iptables", &format!("-t raw -A {rule}"))?.ok()?;
     pair.wait_mesh_lines(&[
@@ -441,7 +448,8 @@ fn drop_rule_for_a_single_container_is_reported() -> Result<()> {
 fn bridge_address_outside_the_subnet_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let pair = ContainerPair::new(&fabric, &[])?;
-    let (host, bip) = (&fabric.hosts[1], &pair.nodes[1].env.bip);
+    let host = &fabric.hosts[1];
+    let bip = &pair.nodes[1].env.bip;
     host.ns.ip(&format!("address del {bip} dev docker0"))?;
     host.ns.ip("address add 172.30.0.1/16 dev docker0")?;
     pair.wait_mesh_lines(&[

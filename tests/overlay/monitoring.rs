@@ -38,7 +38,8 @@ impl<'f> Prometheus<'f> {
             let targets: Vec<String> = HOSTS[..hosts].iter().map(target).collect();
             format!("{{job_name: weft-{name}, static_configs: [{}]}}", targets.join(", "))
         };
-        let (store, overlayd) = (job("store", 3, 2381), job("overlayd", 2, 2382));
+        let store = job("store", 3, 2381);
+        let overlayd = job("overlayd", 2, 2382);
         let settings = format!(
             "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\nrule_files: [alerts.yml]\nscrape_configs: [{store}, {overlayd}]"
         );
@@ -77,7 +78,9 @@ impl<'f> Prometheus<'f> {
 
 #[test]
 fn each_alert_fires_only_for_its_fault_and_each_panel_has_data() -> Result<()> {
-    let (fabric, dir, volume) = (Fabric::tutorial()?, tempfile::tempdir()?, Volume::with_mib(1400)?);
+    let fabric = Fabric::tutorial()?;
+    let dir = tempfile::tempdir()?;
+    let volume = Volume::with_mib(1400)?;
     let file = |name: &str| dir.path().join(name).display().to_string();
     pki::init(dir.path(), CERTIFICATES)?;
     let mut store = Cluster::on_fabric(&fabric, Server::Weft, dir.path())?;
@@ -122,7 +125,8 @@ fn each_alert_fires_only_for_its_fault_and_each_panel_has_data() -> Result<()> {
         })?;
     }
     wait_for("a healthy cluster without alerts", TIMEOUT, || {
-        let (up, firing) = (prometheus.query("up == 1")?, prometheus.query("ALERTS")?);
+        let up = prometheus.query("up == 1")?;
+        let firing = prometheus.query("ALERTS")?;
         ensure!(up.len() == 5 && firing.is_empty(), "{up:?} {firing:?}");
         Ok(())
     })?;

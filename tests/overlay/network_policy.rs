@@ -135,7 +135,9 @@ fn sctp_init(tag: u32, port: u16) -> Vec<u8> {
 /// Sends all probes at once. Returns the denied probes that got through, and the allowed probes that got no
 /// response.
 fn send_probes(probes: &[Probe<'_>], first_tag: u32) -> Result<[Vec<String>; 2]> {
-    let (mut listeners, mut receivers, mut senders) = (Vec::new(), Vec::new(), Vec::new());
+    let mut listeners = Vec::new();
+    let mut receivers = Vec::new();
+    let mut senders = Vec::new();
     let targets: BTreeMap<_, _> = probes.iter().map(|it| ((it.target, it.protocol as i32), it)).collect();
     for probe in targets.values() {
         let opened = probe.to.enter(|| open(probe.protocol, probe.target))??;
@@ -160,7 +162,9 @@ fn send_probes(probes: &[Probe<'_>], first_tag: u32) -> Result<[Vec<String>; 2]>
         };
         group[0].from.enter(|| group.iter().zip(&mut tags).try_for_each(send))??;
     }
-    let (mut arrived, mut buffer, mut faults) = (BTreeSet::new(), [0; 128], [Vec::new(), Vec::new()]);
+    let mut arrived = BTreeSet::new();
+    let mut buffer = [0; 128];
+    let mut faults = [Vec::new(), Vec::new()];
     // The caller retries this function. Listen for denied probes for only four iterations, because the test
     // has dozens of such waits.
     for turn in 0..20 {
@@ -234,7 +238,8 @@ fn random_rule(rng: &mut Rng, side: &str) -> Value {
         }
     };
     let port = |rng: &mut Rng| {
-        let (protocol, number) = (pick(rng, &["TCP", "UDP", "SCTP"]), 80 + rng.below(3));
+        let protocol = pick(rng, &["TCP", "UDP", "SCTP"]);
+        let number = 80 + rng.below(3);
         match rng.below(6) {
             0 => json!({"protocol": protocol}),
             1 => json!({"protocol": protocol, "port": number - 1, "endPort": number}),
@@ -349,14 +354,16 @@ impl<'f> Cluster<'f> {
         let objects = NAMESPACES.iter().zip(&labels).map(|(name, labels)| api.add_namespace(name, labels));
         let objects = objects.collect::<Result<_>>()?;
         for (at, host) in fabric.hosts.iter().enumerate() {
-            let (ipv4, ipv6) = (format!("10.244.{at}.0/24"), format!("fd00:244:0:{at}::/64"));
+            let ipv4 = format!("10.244.{at}.0/24");
+            let ipv6 = format!("fd00:244:0:{at}::/64");
             api.add_node(NODES[at], host.address, &[&ipv4, &ipv6])?;
             host.add_docker0(&format!("10.244.{at}.1/24"), 1430)?;
             host.ns.sh(&format!(
                 "ip link set docker0 address 02:00:00:00:00:0{at}; ip address add fd00:244:0:{at}::1/64 dev docker0
                  for family in ip ip6; do echo {at} >/proc/sys/net/bridge/bridge-nf-call-${{family}}tables; done"
             ))?;
-            let (address, last) = (host.address, host.address.octets()[3]);
+            let address = host.address;
+            let last = host.address.octets()[3];
             fabric
                 .outside
                 .sh(&format!("ip route add {ipv4} via {address}; ip route add {ipv6} via fd99::{last}"))?;
@@ -487,12 +494,15 @@ impl<'f> Cluster<'f> {
                 "UDP" => SockProtocol::Udp,
                 _ => SockProtocol::Sctp,
             };
-            let (from, to, port) = (&self.endpoints[*from], &self.endpoints[*to], port.parse()?);
+            let from = &self.endpoints[*from];
+            let to = &self.endpoints[*to];
+            let port = port.parse()?;
             for (&target, &dialled) in to.addresses.iter().zip(&to.dialled) {
                 let Some(&own) = from.addresses.iter().find(|it| it.is_ipv4() == target.is_ipv4()) else {
                     continue;
                 };
-                let (source, text) = ((own, source.first().unwrap_or(&"0").parse()?).into(), text.to_owned());
+                let source = (own, source.first().unwrap_or(&"0").parse()?).into();
+                let text = text.to_owned();
                 let [target, dialled] = [target, dialled].map(|address| (address, port).into());
                 probes.push(Probe {
                     text,
@@ -580,11 +590,13 @@ impl<'f> Cluster<'f> {
 
     fn random_policies_match_the_oracle(&mut self) -> Result<()> {
         let seed = std::env::var("WEFT_FAULT_SEED").map_or(Ok(1), |text| text.parse())?;
-        let (mut rng, python, file) =
-            (Rng::new(seed), prepared::python("policies")?, self.api.file("objects.json"));
+        let mut rng = Rng::new(seed);
+        let python = prepared::python("policies")?;
+        let file = self.api.file("objects.json");
         let names =
             PODS.map(|pod| pod.0.to_owned()).into_iter().chain(OUTSIDE.map(|last| format!("outside{last}")));
-        let (names, mut probes): (Vec<_>, _) = (names.collect(), Vec::new());
+        let names: Vec<_> = names.collect();
+        let mut probes = Vec::new();
         for (from, to) in names.iter().flat_map(|from| names.iter().map(move |to| (from, to))) {
             if from != to && !(from.starts_with("outside") && to.starts_with("outside")) {
                 probes.extend(self.probes(&PORTS.map(|port| format!("{from} {to} {port}")).join(","), true)?);
@@ -695,7 +707,8 @@ impl<'f> Cluster<'f> {
     }
 
     fn paths(&self, from: &str, to: &str) -> Vec<Path<'f>> {
-        let (from, to) = (&self.endpoints[from], &self.endpoints[to]);
+        let from = &self.endpoints[from];
+        let to = &self.endpoints[to];
         to.addresses.iter().map(|&address| Path { from: from.ns, to: to.ns, address }).collect()
     }
 
@@ -741,7 +754,8 @@ impl<'f> Cluster<'f> {
     /// Spoofs with SCTP probes, because they need no reply, which would go to the address's real owner.
     fn pod_cannot_spoof_addresses(&mut self) -> Result<()> {
         for (forger, owner, target) in [("tool", "web", "db"), ("cron", "job", "api")] {
-            let (ns, stolen) = (self.endpoints[forger].ns, self.endpoints[owner].addresses.clone());
+            let ns = self.endpoints[forger].ns;
+            let stolen = self.endpoints[owner].addresses.clone();
             self.add_endpoint("forger", ns, stolen.clone());
             for (name, last) in [(forger, 1), (target, 2)] {
                 self.endpoints[name].ns.ip(&format!("address add fe80::{last}/64 dev eth0"))?;
@@ -871,8 +885,8 @@ impl<'f> Cluster<'f> {
         self.apply(std::slice::from_ref(&from_lab))?;
         self.becomes(ALLOWED, REFUSED)?;
         let paths = [self.paths("tool", "db"), self.paths("tool", "api"), self.paths("job", "db")].concat();
-        let (start, flows) =
-            (Instant::now(), paths.into_iter().map(StampedFlow::start).collect::<Result<Vec<_>>>()?);
+        let start = Instant::now();
+        let flows = paths.into_iter().map(StampedFlow::start).collect::<Result<Vec<_>>>()?;
         self.daemons.iter_mut().try_for_each(Process::kill9)?;
         self.api.kill9()?;
         self.stays(ALLOWED, REFUSED)?;

@@ -61,7 +61,8 @@ fn has_rules_of(host: &Host, networks: &[&str]) -> Result<()> {
     wait_for("the rules of both networks", SOON, || {
         let rules = rules(host)?;
         for network in networks {
-            let (count, wanted) = (rules.matches(&format!("-s {network}")).count(), 5);
+            let count = rules.matches(&format!("-s {network}")).count();
+            let wanted = 5;
             ensure!(count == wanted, "{count} rules name {network}, not {wanted}: {rules}");
         }
         Ok(())
@@ -120,7 +121,8 @@ fn each_network_has_an_nftables_table_of_its_own() -> Result<()> {
         r#"{"Network": "172.21.0.0/16", "EnableNFTables": true, "Backend": {"Type": "vxlan", "VNI": 2}}"#;
     let _blue = BlueDaemon::start(&overlay, host, second, &["-iptables-resync=1"])?.ready()?;
     let apart = || -> Result<()> {
-        let (first, second) = (("flannel-ipv4", "172.17.0.0/16"), ("flannel-ipv4-2", "172.21.0.0/16"));
+        let first = ("flannel-ipv4", "172.17.0.0/16");
+        let second = ("flannel-ipv4-2", "172.21.0.0/16");
         for ((table, own), (_, other)) in [(first, second), (second, first)] {
             let rules = host.ns.run("nft", &format!("list table ip {table}"))?;
             ensure!(rules.ok()?.contains(own) && !rules.stdout.contains(other), "{rules}");

@@ -46,7 +46,8 @@ fn flags(certs: &Path, name: &str) -> [String; 7] {
 
 #[test]
 fn worker_hosts_run_the_overlay_and_change_only_their_own_subnets() -> Result<()> {
-    let (fabric, dir) = (Fabric::new(&HOSTS[..2])?, tempfile::tempdir()?);
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let dir = tempfile::tempdir()?;
     let certs = dir.path();
     fabric.add_ipv6()?;
     pki::init(certs, &format!("--hosts {ROUTER} --out . --key-algo ecdsa"))?;

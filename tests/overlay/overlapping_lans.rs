@@ -65,7 +65,8 @@ fn a_lan_inside_the_network_is_left_alone() -> Result<()> {
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let nodes = [overlay.node(0, &[])?, overlay.node(1, &[])?];
     let boxes = [nodes[0].container("box0")?, nodes[1].container("box1")?];
-    let (host, base) = (&fabric.hosts[0], nodes[0].env.base);
+    let host = &fabric.hosts[0];
+    let base = nodes[0].env.base;
     let rules = |rules: &[&str]| -> Vec<String> {
         rules.iter().map(|rule| format!("-A {}", rule.replace("<S>", &format!("{base}/24")))).collect()
     };

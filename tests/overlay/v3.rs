@@ -46,7 +46,8 @@ fn cli(fabric: &Fabric, args: &str) -> Result<Output> {
 
 /// Returns a client whose timeouts are long enough for a stalled store.
 fn long_timeout_client(endpoint: String) -> Result<Client, ClientError> {
-    let (dial_timeout, request_timeout) = (TIMEOUT, Some(TIMEOUT));
+    let dial_timeout = TIMEOUT;
+    let request_timeout = Some(TIMEOUT);
     Client::new(Config { endpoints: vec![endpoint], dial_timeout, request_timeout, ..Config::default() })
 }
 
@@ -84,10 +85,12 @@ fn routes(fabric: &Fabric, host: usize) -> Result<String> {
 fn key_survives_a_lost_response_to_its_renewal() -> Result<()> {
     let mut store = Cluster::on_loopback(Server::Weft, 1)?;
     store.start()?;
-    let ([relayed], direct) = (free_addresses()?, store.members[0].endpoint().address);
+    let [relayed] = free_addresses()?;
+    let direct = store.members[0].endpoint().address;
     let _relay = Relay::dropping_responses(relayed, direct, b"renewed")?;
     let keys = |address| long_timeout_client(format!("http://{address}")).map(Keys::V3);
-    let (relayed, direct) = (keys(relayed)?, keys(direct)?);
+    let relayed = keys(relayed)?;
+    let direct = keys(direct)?;
     tokio::runtime::Runtime::new()?.block_on(async {
         let first = relayed.put("/n/a", "first".to_owned(), Some(600), Condition::Absent).await?;
         let unchanged = Condition::Unchanged(first.modified_index);

@@ -27,7 +27,8 @@ fn pages() -> Result<Vec<PathBuf>> {
 
 /// Returns the files with this extension below a directory.
 fn files(top: &str, extension: &str) -> Result<Vec<PathBuf>> {
-    let (mut files, mut dirs) = (Vec::new(), vec![PathBuf::from(top)]);
+    let mut files = Vec::new();
+    let mut dirs = vec![PathBuf::from(top)];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(root().join(&dir)).with_context(|| dir.display().to_string())? {
             let path = dir.join(entry?.file_name());
@@ -136,12 +137,14 @@ fn both_languages_have_the_same_commands() -> Result<()> {
     ensure!(chinese.len() >= 2, "the README and the install guide are in Chinese too, not only {chinese:?}");
     for page in chinese {
         let english = PathBuf::from(page.to_string_lossy().replace(CHINESE, ".md"));
-        let (ours, theirs) = (read(&page)?, read(&english)?);
+        let ours = read(&page)?;
+        let theirs = read(&english)?;
         for (from, text, to) in [(&page, &ours, &english), (&english, &theirs, &page)] {
             let is_linked = links(text).any(|(_, link)| target_of(from, link) == *to);
             ensure!(is_linked, "{} has no link to {}", from.display(), to.display());
         }
-        let (ours, theirs) = (commands(&ours), commands(&theirs));
+        let ours = commands(&ours);
+        let theirs = commands(&theirs);
         let both = ours.iter().map(Some).chain([None]).zip(theirs.iter().map(Some).chain([None]));
         if let Some((ours, theirs)) = both.into_iter().find(|(ours, theirs)| ours != theirs) {
             bail!("{} has {ours:?} where {} has {theirs:?}", page.display(), english.display());
@@ -217,7 +220,9 @@ fn every_shell_block_is_tested_or_exempt() -> Result<()> {
     let listed: BTreeSet<_> = listed.into_iter().map(|(place, index)| (place.to_owned(), index)).collect();
     let taken: BTreeSet<_> = tested_blocks()?.into_iter().collect();
     let known = &listed | &taken;
-    let (gone, missed, both) = (&known - &blocks, &blocks - &known, &listed & &taken);
+    let gone = &known - &blocks;
+    let missed = &blocks - &known;
+    let both = &listed & &taken;
     ensure!(gone.is_empty(), "the tests name blocks that the pages do not have: {gone:?}");
     ensure!(missed.is_empty(), "run these with `manual::block`, or list them in {}: {missed:?}", file!());
     ensure!(both.is_empty(), "tests run these, so remove them from the lists in {}: {both:?}", file!());

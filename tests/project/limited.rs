@@ -59,13 +59,15 @@ fn check_all_exited(pids: &[String]) -> Result<()> {
 #[test]
 fn timeout_lists_and_kills_all_descendants() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut command, clock) = (limited(LONG, HANGS, dir.path()), dir.path().join("clock"));
+    let mut command = limited(LONG, HANGS, dir.path());
+    let clock = dir.path().join("clock");
     std::fs::write(&clock, CLOCK)?;
     command.env("BASH_ENV", &clock);
     let mut process = Process::spawn("limited", command, &dir.path().join("log"))?;
     let pids = wait_for("the start", TIMEOUT, || started(dir.path()))?;
     std::fs::remove_file(&clock)?;
-    let (status, log) = (process.wait_exit(TIMEOUT)?, process.log());
+    let status = process.wait_exit(TIMEOUT)?;
+    let log = process.log();
     ensure!(status.code() == Some(124), "{status}\n{log}");
     ensure!(log.contains(&format!("not done after {}s", LONG.as_secs())), "{log}");
     // The script's own text has these words too, but not at the end of a line.

@@ -29,7 +29,9 @@ impl Page {
         let mut program = Command::new(programs::ours(words[0])?);
         let output = command::run(program.args(&words[1..]).arg("--help").env("COLUMNS", "100"))?;
         let help = format!("{}{}", output.ok()?, output.stderr);
-        let (mut own, mut links, mut inner) = (Vec::new(), String::new(), Vec::new());
+        let mut own = Vec::new();
+        let mut links = String::new();
+        let mut inner = Vec::new();
         for group in help.trim_end().split("\n\n") {
             let heading = group.lines().next().unwrap_or_default();
             if heading.starts_with("Commands") {
@@ -55,7 +57,8 @@ fn reference_pages_match_the_help_output() -> Result<()> {
     let folder = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/generated"));
     let store = ["store", "store dump", "store restore", "store status", "store gateway start"];
     for lines in [&["cli"][..], &["overlayd"], &store] {
-        let (mut page, file) = (Page::default(), folder.join(format!("{}.md", lines[0])));
+        let mut page = Page::default();
+        let file = folder.join(format!("{}.md", lines[0]));
         lines.iter().try_for_each(|line| page.add(line))?;
         let text = format!("{NOTE}\n{}", page.text);
         if env::var_os("WEFT_WRITE_REFERENCE").is_some() {

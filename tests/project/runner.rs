@@ -71,7 +71,8 @@ fn copy_sources_updates_the_timestamps_of_changed_files_only() -> Result<()> {
         touch clone/same; rm clone/deleted
         "$0" clone copy
         ls copy; find copy -type f -newer last-build; cat copy/changed"#;
-    let (dir, copy) = (tempfile::tempdir()?, concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/copy-sources"));
+    let dir = tempfile::tempdir()?;
+    let copy = concat!(env!("CARGO_MANIFEST_DIR"), "/../.ci/copy-sources");
     let out = command::run(Command::new("sh").args(["-ec", script, copy]).current_dir(dir.path()))?;
     ensure!(out.ok()? == "changed\nsame\ncopy/changed\ntwo\n", "{out}");
     Ok(())
@@ -85,7 +86,8 @@ fn merge_check_runs_ungrouped_tests_and_fails_if_a_subject_is_uncovered() -> Res
         let mut groups = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tools/groups"));
         command::run_with(groups.args(args), tests.as_bytes(), TIMEOUT)
     };
-    let (slow, new) = ("machines-tests::machines kernel_modules::slow\n", "store-tests::store new::test\n");
+    let slow = "machines-tests::machines kernel_modules::slow\n";
+    let new = "store-tests::store new::test\n";
     let refused = groups(&["select", "merge"], new)?;
     ensure!(refused.code == Some(1) && refused.stderr.contains("no test of this subject"), "{refused}");
 

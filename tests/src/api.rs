@@ -118,7 +118,8 @@ impl Api {
             // Both APIs leave out an empty list, and the clients' last requests may have deleted every key.
             Ok(reply.json()?.pointer(list).and_then(Value::as_array).cloned().unwrap_or_default())
         };
-        let (quorum, local) = (read(false)?, read(true)?);
+        let quorum = read(false)?;
+        let local = read(true)?;
         ensure!(
             quorum == local,
             "the quorum read returned {quorum:?}, but the local read returned {local:?}"

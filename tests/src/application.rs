@@ -119,7 +119,8 @@ pub struct Application<'f> {
 }
 
 fn request(timeout: Duration) -> RequestResult {
-    let (began, mut answer) = (Instant::now(), String::new());
+    let began = Instant::now();
+    let mut answer = String::new();
     let read = TcpStream::connect_timeout(&(HOSTS[0], 80).into(), timeout).and_then(|mut stream| {
         stream.set_read_timeout(Some(timeout))?;
         stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
@@ -163,7 +164,8 @@ impl<'f> Application<'f> {
         machines
             .iter()
             .try_for_each(|machine| machine.run(&format!("cd /root; {IMAGES}; {web}"))?.ok().map(drop))?;
-        let (shop, blog) = (operator.directory().join("shop"), operator.directory().join("blog"));
+        let shop = operator.directory().join("shop");
+        let blog = operator.directory().join("blog");
         let nginx = manual::file(PROJECT, "nginx")?;
         ensure!(nginx.contains(SHORT_TIMEOUT), "the guide's nginx.conf lacks `{SHORT_TIMEOUT}`");
         [&shop, &blog].into_iter().try_for_each(fs::create_dir)?;
@@ -307,7 +309,8 @@ impl<'f> Application<'f> {
     /// # Errors
     /// When it does not come up.
     pub fn boot(&mut self, at: usize) -> Result<()> {
-        let (network, plug_in) = (&self.fabric.hosts[at].ns, || self.fabric.set_cable(at, true));
+        let network = &self.fabric.hosts[at].ns;
+        let plug_in = || self.fabric.set_cable(at, true);
         self.machines[at] = Some(boot_again(&self.disks[at], network, plug_in)?);
         Ok(())
     }
@@ -320,7 +323,8 @@ impl<'f> Application<'f> {
         // The start time of each request, and its result once it has finished.
         let requests: Mutex<Vec<(Instant, Option<RequestResult>)>> = Mutex::default();
         let all = || requests.lock().expect("no request panics");
-        let (is_over, outside) = (AtomicBool::new(false), &self.fabric.outside);
+        let is_over = AtomicBool::new(false);
+        let outside = &self.fabric.outside;
         let timeout = self.variant.request_timeout();
         let send = || {
             thread::scope(|scope| {

@@ -90,8 +90,8 @@ impl<'f> Cluster<'f> {
             names.iter().zip(&fabric.hosts).map(|(n, h)| format!("{n}=https://{}:2380", h.address)).collect();
         let mut members = Vec::new();
         for (name, host) in names.iter().zip(&fabric.hosts) {
-            let (peer, client) =
-                (format!("https://{}:2380", host.address), format!("https://{}:2379", host.address));
+            let peer = format!("https://{}:2380", host.address);
+            let client = format!("https://{}:2379", host.address);
             let urls = Urls {
                 listen_client: format!("{client},http://127.0.0.1:2379"),
                 peer,
@@ -142,8 +142,8 @@ impl<'f> Cluster<'f> {
             ports.clone().map(|(n, port)| format!("m{n}=http://{address}:{}", port + 1)).collect();
         let mut members = Vec::new();
         for (n, port) in ports {
-            let (client, peer) =
-                (format!("http://{address}:{port}"), format!("http://{address}:{}", port + 1));
+            let client = format!("http://{address}:{port}");
+            let peer = format!("http://{address}:{}", port + 1);
             let urls = Urls { initial: initial.join(","), listen_client: client.clone(), peer, client };
             let plain = ns.enter(|| (host.as_str(), port).to_socket_addrs())??.next();
             let plain = plain.with_context(|| format!("{host} is not an address"))?;

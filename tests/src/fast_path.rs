@@ -69,7 +69,8 @@ impl HostDirection<'_> {
     }
 
     fn describe(self, [fast_path, slow_path]: [u64; 2]) -> String {
-        let (host, direction) = (self.node.host.address, self.direction);
+        let host = self.node.host.address;
+        let direction = self.direction;
         let status = status(self.node).unwrap_or_default();
         format!(
             "{host} has {direction} {fast_path} packets on the fast path and {slow_path} on the slow path: {status}"

@@ -185,7 +185,8 @@ pub fn containers_reach_each_other(fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Re
         fabric.hosts[host].add_docker0(&env.bip, env.mtu)?;
         containers.push(fabric.hosts[host].add_container(&format!("box{host}"), &env.bip, env.mtu)?);
     }
-    let (a, b): (&Container, &Container) = (&containers[0], &containers[1]);
+    let a: &Container = &containers[0];
+    let b: &Container = &containers[1];
     for (from, to) in [(a, b), (b, a)] {
         wait_for("the first echo", SOON, || ping(&from.ns, to.address, 56))?;
         // The largest packet that fits the overlay's MTU: 1450 less 20 (IP) and 8 (ICMP).

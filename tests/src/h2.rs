@@ -100,7 +100,8 @@ const STATUSES: [u16; 7] = [200, 204, 206, 304, 400, 404, 500];
 fn huffman_digits(value: &[u8]) -> Vec<u8> {
     let bits: Vec<u8> = value.iter().flat_map(|byte| (0..8).rev().map(move |at| byte >> at & 1)).collect();
     let number = |bits: &[u8]| bits.iter().fold(0, |number, bit| number << 1 | bit);
-    let (mut rest, mut digits) = (bits.as_slice(), Vec::new());
+    let mut rest = bits.as_slice();
+    let mut digits = Vec::new();
     while rest.len() >= 5 {
         let five = number(&rest[..5]);
         let (digit, length) = match rest.get(..6).map(number) {
@@ -299,7 +300,8 @@ impl H2 {
     /// # Errors
     /// When the connection closes or `limit` expires first. The error lists the frames received.
     pub fn wait(&mut self, limit: Duration, wanted: impl Fn(&Http2Frame) -> bool) -> Result<Http2Frame> {
-        let (deadline, mut seen) = (Instant::now() + limit, Vec::new());
+        let deadline = Instant::now() + limit;
+        let mut seen = Vec::new();
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             match self.next(left).with_context(|| format!("after {seen:?}"))? {

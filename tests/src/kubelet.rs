@@ -90,8 +90,8 @@ impl<'a, 'f> Kubelets<'a, 'f> {
     fn run(&mut self, name: &str, node: &str, spec: &Value) -> Result<Value> {
         let container = &spec["containers"][0];
         let image = container["image"].as_str().context("no image")?;
-        let (is_daemon, is_last) =
-            (spec["hostNetwork"] == true, self.nodes.keys().last().is_some_and(|it| it == node));
+        let is_daemon = spec["hostNetwork"] == true;
+        let is_last = self.nodes.keys().last().is_some_and(|it| it == node);
         let ended = |code| json!({"terminated": {"exitCode": code, "startedAt": null, "finishedAt": null}});
         let mut addresses = Vec::new();
         let state = if image.ends_with(":missing") && is_last {

@@ -121,7 +121,9 @@ impl Client<'_> {
         let endpoint = &self.endpoints[self.rng.index(self.endpoints.len())];
         let body = json!({"create_request": {"key": key, "start_revision": from}}).to_string();
         let watch = Exchange::start(endpoint.ns, endpoint.address, &post("/v3/watch", &body), ONE_TRY);
-        let (mut watch, mut known, mut events) = (watch.ok().context(Unanswered)?, 0, Vec::new());
+        let mut watch = watch.ok().context(Unanswered)?;
+        let mut known = 0;
+        let mut events = Vec::new();
         while events.len() < 2 {
             let lines = watch
                 .wait_lines(known, ONE_TRY)

@@ -32,7 +32,9 @@ pub fn anchor(heading: &str) -> String {
 pub fn blocks(page: &str) -> Result<Vec<Block>> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page);
     let text = fs::read_to_string(path).context(page.to_owned())?;
-    let (mut all, mut section, mut lines) = (Vec::<Block>::new(), page.to_owned(), text.lines());
+    let mut all = Vec::<Block>::new();
+    let mut section = page.to_owned();
+    let mut lines = text.lines();
     while let Some(line) = lines.next() {
         if line.starts_with('#') {
             section = format!("{page}#{}", anchor(line));

@@ -166,7 +166,8 @@ impl Node<'_> {
     /// As [`Overlay::node`].
     pub fn start(&mut self) -> Result<()> {
         let (process, env) = start(self.host, &self.dir, &self.flags, &self.manager)?;
-        (self.running, self.env) = (Some(process), env);
+        self.running = Some(process);
+        self.env = env;
         Ok(())
     }
 

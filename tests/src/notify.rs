@@ -67,7 +67,8 @@ impl NotifySocket {
         let socket = UnixDatagram::bind(path).with_context(|| format!("binding {}", path.display()))?;
         let state = Arc::new(NotifyState::default());
         let reader = thread::spawn({
-            let (socket, state) = (socket.try_clone()?, Arc::clone(&state));
+            let socket = socket.try_clone()?;
+            let state = Arc::clone(&state);
             move || read(&socket, &state)
         });
         Ok(Self { socket, path: path.to_owned(), state, reader: Some(reader) })
@@ -106,7 +107,9 @@ impl NotifySocket {
         self.catch_up()?;
         self.state.is_ready.store(false, Ordering::Relaxed);
         command.env("NOTIFY_SOCKET", &self.path);
-        let (mut names, mut files, mut moves) = (Vec::new(), Vec::new(), String::new());
+        let mut names = Vec::new();
+        let mut files = Vec::new();
+        let mut moves = String::new();
         for (index, (name, file)) in self.state.fd_store().iter().enumerate() {
             let aside = fcntl(file, FcntlArg::F_DUPFD_CLOEXEC(FIRST_TEMPORARY_FD))?;
             let _ = write!(moves, "exec {}<&{aside} {aside}<&-; ", index + 3);

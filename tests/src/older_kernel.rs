@@ -66,7 +66,8 @@ fn intercept() -> Result<OwnedFd, Errno> {
     ];
     let program =
         sock_fprog { len: u16::try_from(instructions.len()).unwrap_or(0), filter: instructions.as_mut_ptr() };
-    let (mode, flags) = (libc::SECCOMP_SET_MODE_FILTER, libc::SECCOMP_FILTER_FLAG_NEW_LISTENER);
+    let mode = libc::SECCOMP_SET_MODE_FILTER;
+    let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER;
     // SAFETY: the kernel copies the program, which outlives the call.
     let file = Errno::result(unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) })?;
     let file = file.try_into().map_err(|_| Errno::EBADF)?;
@@ -81,7 +82,8 @@ fn handle_call(calls: &OwnedFd) -> Result<(), Errno> {
     let mut call = libc::seccomp_notif { id: 0, pid: 0, flags: 0, data };
     // SAFETY: the request writes one structure of this type.
     Errno::result(unsafe { libc::ioctl(calls.as_raw_fd(), RECEIVE, &raw mut call) })?;
-    let (memory, mut kind) = (File::open(format!("/proc/{}/mem", call.pid)), [0; 4]);
+    let memory = File::open(format!("/proc/{}/mem", call.pid));
+    let mut kind = [0; 4];
     let is_read = memory.is_ok_and(|memory| memory.read_exact_at(&mut kind, call.data.args[1]).is_ok());
     let is_allowed = is_read && u32::from_ne_bytes(kind) != TRAFFIC_CONTROL;
     let (error, flags) = if is_allowed { (0, CONTINUE) } else { (-libc::EINVAL, 0) };

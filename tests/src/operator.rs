@@ -114,11 +114,14 @@ impl<'f> Operator<'f> {
     ) -> Result<Output> {
         let always = std::env::var("WEFT_CUT_STEPS").ok().map(|steps| steps.parse::<usize>()).transpose()?;
         let dir = tempfile::tempdir_in(self.dir.path())?;
-        let (ssh, made) = (dir.path().join("ssh"), dir.path().join("steps"));
+        let ssh = dir.path().join("ssh");
+        let made = dir.path().join("steps");
         std::fs::write(&ssh, format!("#!/usr/bin/python3\n{INTERRUPTING_SSH}"))?;
         std::fs::set_permissions(&ssh, Permissions::from_mode(0o755))?;
         std::fs::write(&made, "")?;
-        let (mut steps, mut before, mut printed) = (always.unwrap_or(STEPS), 0, String::new());
+        let mut steps = always.unwrap_or(STEPS);
+        let mut before = 0;
+        let mut printed = String::new();
         loop {
             let dir = dir.path().display();
             let settings =

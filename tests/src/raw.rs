@@ -74,7 +74,8 @@ impl RawConnection {
     /// # Errors
     /// When `limit` expires or the connection closes first. The error includes the received bytes.
     pub fn read_until(&mut self, limit: Duration, enough: impl Fn(&[u8]) -> bool) -> Result<Vec<u8>> {
-        let (deadline, mut received) = (Instant::now() + limit, Vec::new());
+        let deadline = Instant::now() + limit;
+        let mut received = Vec::new();
         let mut buffer = [0; 16 << 10];
         while !enough(&received) {
             self.stream.set_read_timeout(Some(POLL_INTERVAL))?;

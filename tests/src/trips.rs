@@ -102,7 +102,8 @@ impl<'f> Trips<'f> {
     /// # Errors
     /// As [`Testbed::new`].
     pub fn new(fabric: &'f Fabric, backend: &str, flags: &[&str]) -> Result<Self> {
-        let (testbed, host) = (Testbed::with_docker(fabric, backend, &[flags, flags])?, &fabric.hosts[A]);
+        let testbed = Testbed::with_docker(fabric, backend, &[flags, flags])?;
+        let host = &fabric.hosts[A];
         let neighbour = host.add_neighbour(&testbed.containers[A])?;
         host.ns.sh(&format!("bridge link set dev {} hairpin on", testbed.containers[A].port()))?;
         // These chains run before overlayd's rules, which exempt traffic between containers from
@@ -137,7 +138,8 @@ impl<'f> Trips<'f> {
 
     /// Returns the trip's source and destination.
     pub fn path(&self, trip: Trip, family: Family) -> Path<'_> {
-        let ([own, neighbour, far], outside) = (self.containers(), &self.fabric.outside);
+        let [own, neighbour, far] = self.containers();
+        let outside = &self.fabric.outside;
         let (to, address) = match trip {
             Trip::Direct | Trip::Service | Trip::Masqueraded => (&far.ns, family.address_of(far)),
             Trip::Local | Trip::LocalService => (&neighbour.ns, family.address_of(neighbour)),
@@ -152,7 +154,8 @@ impl<'f> Trips<'f> {
     /// # Errors
     /// When `nft` fails.
     pub fn open(&self, trip: Trip, family: Family) -> Result<(Path<'_>, Ports)> {
-        let (path, number) = (self.path(trip, family), self.opened.replace(self.opened.get() + 1));
+        let path = self.path(trip, family);
+        let number = self.opened.replace(self.opened.get() + 1);
         let [source, listening, dialled, masked] =
             [10_000, 11_000, 12_000, 13_000].map(|first| first + number);
         let address = match trip {

@@ -51,7 +51,8 @@ impl Volume {
     /// Creates a volume whose name marks it as owned by `pid`.
     fn owned_by(pid: u32, mib: u64) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix(&format!("{PREFIX}{pid}-")).tempdir()?;
-        let (image, mount) = (dir.path().join("image"), dir.path().join("mount"));
+        let image = dir.path().join("image");
+        let mount = dir.path().join("mount");
         std::fs::File::create(&image)?.set_len(mib << 20)?;
         std::fs::create_dir(&mount)?;
         command::run(Command::new(tool("mkfs.ext4")?).args(["-q", "-F", "-m", "0"]).arg(&image))?.ok()?;

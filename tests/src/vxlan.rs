@@ -107,7 +107,8 @@ impl CapturedDatagram {
         // The offsets of the outer and inner UDP headers.
         const OUTER: usize = 20;
         const INNER: usize = OUTER + 8 + 8 + 14 + 20;
-        let (kind, flags) = (SockType::Datagram, SockFlag::SOCK_CLOEXEC);
+        let kind = SockType::Datagram;
+        let flags = SockFlag::SOCK_CLOEXEC;
         let all = ns.enter(|| socket(AddressFamily::Packet, kind, flags, SockProtocol::EthAll))??;
         setsockopt(&all, sockopt::ReceiveTimeout, &TimeVal::new(SOON.as_secs().try_into()?, 0))?;
         let mut packet = [0; 2048];
@@ -116,7 +117,8 @@ impl CapturedDatagram {
             let word = |at: usize| u16::from_be_bytes([packet[at], packet[at + 1]]);
             let is_tunnelled = got > INNER + 8 && packet[12..16] == from.octets() && word(OUTER + 2) == PORT;
             if is_tunnelled && word(INNER + 2) == port {
-                let (source_port, has_checksum) = (word(OUTER), word(OUTER + 6) != 0);
+                let source_port = word(OUTER);
+                let has_checksum = word(OUTER + 6) != 0;
                 let pseudo_header = [&packet[INNER - 8..INNER], &[0, 17], &length(got - INNER)].concat();
                 let had_complete_checksum = checksum(&[&pseudo_header, &packet[INNER..got]].concat()) == 0;
                 // The inner checksum may be incomplete because of offloading, so set it to zero, which means

@@ -73,7 +73,8 @@ impl MemberWatcher {
         from: u64,
         stopped: impl Fn() -> bool,
     ) -> Result<WatchedEvents> {
-        let (mut seen, mut next_index) = (WatchedEvents::default(), from);
+        let mut seen = WatchedEvents::default();
+        let mut next_index = from;
         while !stopped() {
             let mut watch = range(directory);
             watch["start_revision"] = next_index.to_string().into();
@@ -120,7 +121,8 @@ impl MemberWatcher {
         stopped: impl Fn() -> bool,
     ) -> Result<WatchedEvents> {
         let mut connection = KeepAliveConnection::new(endpoint.ns, endpoint.address);
-        let (mut seen, mut next_index) = (WatchedEvents::default(), from);
+        let mut seen = WatchedEvents::default();
+        let mut next_index = from;
         while !stopped() {
             let target = format!("/v2/keys{directory}?wait=true&recursive=true&waitIndex={next_index}");
             let reply = connection.send(&Request { target: &target, ..Request::default() }, ONE_TRY);

@@ -118,7 +118,8 @@ fn all_requests(dir: &Path) -> Result<Vec<AccessRequest>> {
         for method in route.methods.split(',') {
             let who = route.level(["GET", "HEAD"].contains(&method));
             let method = ["HEAD", "GET", "PUT", "POST", "DELETE"].into_iter().find(|known| *known == method);
-            let (method, is_for_metrics) = (method.context("a method")?, route.is_for_metrics);
+            let method = method.context("a method")?;
+            let is_for_metrics = route.is_for_metrics;
             requests.push(AccessRequest {
                 path: path.clone(),
                 method,
@@ -185,7 +186,8 @@ fn send_all(
     let answer = |number: usize| dir.join(format!("answer-{number}"));
     // Each gRPC call gets its own connection, and the other requests use HTTP/1, because curl 7 may lose a
     // response that arrives before it has sent the whole request.
-    let (mut together, mut alone) = (String::new(), Vec::new());
+    let mut together = String::new();
+    let mut alone = Vec::new();
     for (number, AccessRequest { path, method, is_stream, body, .. }) in requests.iter().enumerate() {
         let mut config =
             format!("url = \"{}{path}\"\noutput = \"{}\"\n", client.url, answer(number).display());
@@ -230,7 +232,8 @@ fn send_all(
         let mut timeouts = curl(&alone.iter().map(limited).collect::<Vec<_>>())?.into_iter();
         seconds = (2 * seconds).min(16);
         alone.retain(|&(number, _)| {
-            let (one, timed_out) = (&requests[number], timeouts.next() == Some(true));
+            let one = &requests[number];
+            let timed_out = timeouts.next() == Some(true);
             let Ok(response) = std::fs::read(answer(number)) else { return true };
             let response = String::from_utf8_lossy(&response);
             // A denied watch gets an error message, but its stream stays open.
@@ -259,7 +262,8 @@ fn every_route_and_rpc_denies_clients_without_permission() -> Result<()> {
     pki::init(dir.path(), "--hosts 127.0.0.1 --out .")?;
     let file = |name: &str| dir.path().join(name).display().to_string();
     // The proxy uses root's certificate, which must not grant its clients any permissions.
-    let (ca, ca_key) = (file("ca.pem"), file("ca-key.pem"));
+    let ca = file("ca.pem");
+    let ca_key = file("ca-key.pem");
     let request =
         ["req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=root", "-CA", &ca, "-CAkey", &ca_key];
     let mut openssl = Command::new(programs::tool("openssl")?);

@@ -59,7 +59,8 @@ fn restore(file: &Path, member: &Member<'_>) -> Result<()> {
 #[ignore = "needs etcdctl: tests/run"]
 fn restored_cluster_has_all_keys_of_both_apis() -> Result<()> {
     let dir = TempDir::new()?;
-    let (first, second) = (dir.path().join("first.db"), dir.path().join("second.db"));
+    let first = dir.path().join("first.db");
+    let second = dir.path().join("second.db");
     let mut old = Cluster::on_loopback(Server::Weft, 3)?;
     old.start()?;
     let endpoint = old.members[1].endpoint();
@@ -70,7 +71,8 @@ fn restored_cluster_has_all_keys_of_both_apis() -> Result<()> {
     endpoint.send(&Request { method: "PUT", target: "/v2/keys/_hidden", body, ..Request::default() })?;
     fill_v3(&old.members[0])?;
     let listing = "/v2/keys/a?recursive=true&sorted=true";
-    let (v2_before, v3_before) = (endpoint.get(listing)?.json()?["node"].clone(), dump_v3(&old.members[0])?);
+    let v2_before = endpoint.get(listing)?.json()?["node"].clone();
+    let v3_before = dump_v3(&old.members[0])?;
     let url = format!("http://{}", old.members[2].endpoint().address);
     cli(&["backup", "save", &first.display().to_string(), "--endpoints", &url])?;
     let status = cli(&["backup", "status", &first.display().to_string()])?;
@@ -86,8 +88,8 @@ fn restored_cluster_has_all_keys_of_both_apis() -> Result<()> {
     }
     new.start()?;
     for member in &new.members {
-        let (found, hidden) =
-            (member.endpoint().get(listing)?.json()?, member.endpoint().get("/v2/keys/_hidden")?);
+        let found = member.endpoint().get(listing)?.json()?;
+        let hidden = member.endpoint().get("/v2/keys/_hidden")?;
         ensure!(found["node"] == v2_before, "{found}");
         let ttl = hidden.json()?["node"]["ttl"].as_i64();
         ensure!(ttl.is_some_and(|ttl| (2000..=3000).contains(&ttl)), "{ttl:?}");
@@ -230,8 +232,8 @@ fn etcd_data_directory_is_restored_completely() -> Result<()> {
     form("PUT", "/v2/keys/a/empty", "dir=true&ttl=3000")?;
     fill_v3(&theirs.members[0])?;
     let listing = "/v2/keys/a?recursive=true&sorted=true&quorum=true";
-    let (v2_before, v3_before) =
-        (endpoint.get(listing)?.json()?["node"].clone(), dump_v3(&theirs.members[0])?);
+    let v2_before = endpoint.get(listing)?.json()?["node"].clone();
+    let v3_before = dump_v3(&theirs.members[0])?;
     // End with a lease grant, which etcd does not count as a change to its database.
     etcdctl(Some(&theirs.members[0]), &["lease", "grant", "3000"])?;
     theirs.members[0].process()?.terminate(TIMEOUT)?;
@@ -279,7 +281,8 @@ fn auth_changes_are_restored_from_the_etcd_log() -> Result<()> {
         let endpoint = format!("--endpoints=http://{}", member.endpoint().address);
         command::run_with(etcdctl_command(None, api)?.arg(endpoint).args(args), input.as_bytes(), TIMEOUT)
     };
-    let (root, user) = ("--user=root:x", "--user=u:new");
+    let root = "--user=root:x";
+    let user = "--user=u:new";
     // etcd commits its database when authentication is enabled, but not for the later changes.
     for args in
         [["user", "add", "root:x"].as_slice(), &["user", "grant-role", "root", "root"], &["auth", "enable"]]
@@ -343,7 +346,8 @@ fn auth_changes_are_restored_from_the_etcd_log() -> Result<()> {
         let [found, wanted] = [&ours, &theirs].map(|cluster| {
             run_etcdctl(&cluster.members[0], api, args, "").map(|found| (found.code, found.stdout))
         });
-        let (found, wanted) = (found?, wanted?);
+        let found = found?;
+        let wanted = wanted?;
         ensure!(found == wanted, "{args:?}: {found:?}, with etcd {wanted:?}");
     }
     Ok(())
@@ -439,9 +443,11 @@ fn restored_files_are_accessible_only_to_the_directory_owner() -> Result<()> {
 #[test]
 #[ignore = "needs script: tests/run"]
 fn a_slow_backup_shows_its_progress_only_on_a_terminal() -> Result<()> {
-    let (mut cluster, dir) = (Cluster::on_loopback(Server::Weft, 1)?, TempDir::new()?);
+    let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
+    let dir = TempDir::new()?;
     cluster.start()?;
-    let (cli, address) = (programs::ours("cli")?, cluster.members[0].endpoint().address);
+    let cli = programs::ours("cli")?;
+    let address = cluster.members[0].endpoint().address;
     let save = |name: &str, shell: &[&str]| {
         let line = format!("{} backup save {name}.db --endpoints http://{address}", cli.display());
         let mut command = Command::new(programs::tool(shell[0])?);

@@ -68,7 +68,8 @@ impl V2Comparison {
 
     fn compare(&mut self, what: &str, ours: &Reply, theirs: &Reply) {
         self.compared += 1;
-        let (ours, theirs) = (normalize(ours), normalize(theirs));
+        let ours = normalize(ours);
+        let theirs = normalize(theirs);
         if ours != theirs {
             writeln!(self.differences, "{what}\n  ours:   {ours}\n  etcd's: {theirs}").ok();
         }
@@ -79,7 +80,8 @@ impl V2Comparison {
     fn transcript(&mut self, text: &str) -> Result<()> {
         for line in text.lines().map(str::trim).filter(|l| !l.is_empty() && !l.starts_with('#')) {
             let mut words = line.splitn(3, ' ');
-            let (method, target) = (words.next().unwrap_or_default(), words.next().context("target")?);
+            let method = words.next().unwrap_or_default();
+            let target = words.next().context("target")?;
             let body = words.next().map(|b| (FORM, b));
             self.send_to_both(line, &Request { method, target, body, ..Request::default() })?;
             if method == "HEAD" {
@@ -296,7 +298,8 @@ fn other_paths_and_methods_answer_as_in_etcd() -> Result<()> {
         ",
     )?;
     for body in [r#"{"Level":"DEBUG"}"#, r#"{"Level":"x=="}"#, "DEBUG", r#"{"Level":"INFO"}"#] {
-        let (target, body) = ("/config/local/log", Some(("application/json", body)));
+        let target = "/config/local/log";
+        let body = Some(("application/json", body));
         pair.send_to_both("a log level", &Request { method: "PUT", target, body, ..Request::default() })?;
     }
     // These responses depend on the server, so compare only their structure.
@@ -304,13 +307,15 @@ fn other_paths_and_methods_answer_as_in_etcd() -> Result<()> {
         ["/v2/members", "/v2/members/leader", "/v2/stats/self", "/v2/stats/leader", "/v2/stats/store"]
     {
         let [ours, theirs] = pair.endpoints().map(|e| e.get(target));
-        let (ours, theirs) = (ours?, theirs?);
+        let ours = ours?;
+        let theirs = theirs?;
         ensure!(ours.status == theirs.status, "{target}: {} {}", ours.status, theirs.status);
         for name in HEADERS.iter().chain(PRESENCE).filter(|n| !n.starts_with("X-Etcd-Index")) {
             let same = ours.header(name).is_some() == theirs.header(name).is_some();
             ensure!(same, "{target}: {name}: ours {:?}, etcd's {:?}", ours.header(name), theirs.header(name));
         }
-        let (ours, theirs) = (keys(&ours.json()?), keys(&theirs.json()?));
+        let ours = keys(&ours.json()?);
+        let theirs = keys(&theirs.json()?);
         // The rate fields are present only when there is traffic.
         let steady =
             |all: Vec<String>| -> Vec<String> { all.into_iter().filter(|k| !k.ends_with("Rate")).collect() };

@@ -36,7 +36,8 @@ fn altered_state_raises_a_cluster_wide_corrupt_alarm() -> Result<()> {
     }
     // Keep the leader fixed. If the altered member became leader, the other two would appear corrupt.
     let leader = cluster.start_with_stable_leader()?;
-    let (good, bad) = ((leader + 1) % 3, (leader + 2) % 3);
+    let good = (leader + 1) % 3;
+    let bad = (leader + 2) % 3;
     for n in 0..20 {
         cluster.members[leader].endpoint().set(if n == 7 { "/altered" } else { "/other" }, &n.to_string())?;
     }

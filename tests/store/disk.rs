@@ -273,7 +273,8 @@ fn check_stall_is_tolerated(cluster: &Cluster<'_>, volume: &Volume, member: usiz
     let _frozen = volume.freeze()?;
     assert_requests_complete(cluster)?;
     wait_for("the slow disk in cli health", TIMEOUT, || {
-        let (problems, name) = (slow_disks(cluster)?, &cluster.members[member].name);
+        let problems = slow_disks(cluster)?;
+        let name = &cluster.members[member].name;
         ensure!(problems.contains(&format!("the disk of member {name} takes")), "{problems}");
         Ok(())
     })?;
@@ -328,7 +329,8 @@ fn stalled_disk_blocks_no_requests_and_a_stalled_leader_hands_over() -> Result<(
 #[test]
 #[ignore = "needs root: tests/run"]
 fn defrag_reports_a_stalled_member_and_finishes_when_its_disk_resumes() -> Result<()> {
-    let (volumes, dir) = (volumes()?, tempfile::tempdir()?);
+    let volumes = volumes()?;
+    let dir = tempfile::tempdir()?;
     let (cluster, leader) = start_with_fixed_leader(&volumes, 1000)?;
     let stalled = (leader + 1) % 3;
     let url = format!("http://{}", cluster.members[stalled].endpoint().address);

@@ -46,7 +46,8 @@ impl WriteLoad {
             if self.stop.load(Ordering::Relaxed) {
                 break;
             }
-            let (key, value) = (format!("/load/{}-{writer}/{n}", self.round), format!("{writer}-{n}"));
+            let key = format!("/load/{}-{writer}/{n}", self.round);
+            let value = format!("{writer}-{n}");
             if endpoints[at % endpoints.len()].set(&key, &value).is_ok() {
                 acked.push((key, value));
                 self.acknowledged.fetch_add(1, Ordering::Relaxed);
@@ -274,7 +275,8 @@ fn a_member_whose_data_was_wiped_does_not_come_back_under_its_old_id() -> Result
     let fabric = Fabric::tutorial()?;
     let (mut cluster, _certs) = start_cluster(&fabric)?;
     let leader = cluster.wait_leader(&ALL)?;
-    let (a, b) = ((leader + 1) % 3, (leader + 2) % 3);
+    let a = (leader + 1) % 3;
+    let b = (leader + 2) % 3;
     cluster.members[leader].endpoint().set("/load/kept", "1")?;
     let members = cluster.members[leader].endpoint().get("/v2/members")?.json()?;
     let name = cluster.members[a].name.clone();
@@ -320,7 +322,8 @@ fn a_new_member_waits_for_a_majority_and_can_be_stopped() -> Result<()> {
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
     cluster.members[0].start()?;
     cluster.members[0].process()?.wait_for_log("asking the other members", TIMEOUT)?;
-    let (new, health) = (cluster.members[0].endpoint(), Request { target: "/health", ..Request::default() });
+    let new = cluster.members[0].endpoint();
+    let health = Request { target: "/health", ..Request::default() };
     let answer = http::send(new.ns, new.address, &health, SILENCE);
     ensure!(answer.is_err(), "it serves clients before it is a member");
     let status = cluster.members[0].process()?.terminate(TIMEOUT)?;

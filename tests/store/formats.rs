@@ -107,9 +107,11 @@ fn backup_of_an_earlier_release_is_restored_completely() -> Result<()> {
     command::run(&mut cli)?.ok()?;
     cluster.start()?;
     let endpoint = cluster.members[0].endpoint();
-    let (v2, stored) = (keys(&endpoint)?, recorded_response("2.json")?);
+    let v2 = keys(&endpoint)?;
+    let stored = recorded_response("2.json")?;
     ensure!(v2 == stored, "{v2:#}\ninstead of {stored:#}");
-    let (v3, stored) = (v3(&endpoint, &[])?, recorded_response("2.v3.json")?);
+    let v3 = v3(&endpoint, &[])?;
+    let stored = recorded_response("2.v3.json")?;
     ensure!(v3 == stored, "{v3:#}\ninstead of {stored:#}");
     Ok(())
 }

@@ -71,7 +71,8 @@ fn members_keep_their_v3_keys() -> Result<()> {
     cluster.start()?;
     cluster.wait_leader(&ALL)?;
     let all = ALL.map(|member| address(&cluster, member)).join(",");
-    let (stop, mut round) = (AtomicBool::new(false), 0);
+    let stop = AtomicBool::new(false);
+    let mut round = 0;
     std::thread::scope(|threads| {
         let writer = threads.spawn(|| {
             while !stop.load(Ordering::Relaxed) {

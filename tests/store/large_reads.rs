@@ -57,7 +57,8 @@ fn large_reads_do_not_run_on_the_peer_threads() -> Result<()> {
         readers.into_iter().try_for_each(|reader| reader.join().map_err(|_| anyhow!("a reader panicked"))?)
     })?;
     let after = cpu_times(cluster.members[0].process()?)?;
-    let (links, all) = (after.0.saturating_sub(before.0), after.1.saturating_sub(before.1));
+    let links = after.0.saturating_sub(before.0);
+    let all = after.1.saturating_sub(before.1);
     ensure!(links < all / 10, "the peer threads used {links:?} of the member's {all:?} of CPU time");
     Ok(())
 }

@@ -388,7 +388,8 @@ fn a_watcher_that_never_reads_is_cut_off() -> Result<()> {
 #[test]
 fn body_of_a_rejected_request_is_discarded() -> Result<()> {
     let (_cluster, endpoint) = start_single_member()?;
-    let (head, body) = ("PUT /nothing HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n", "<<<`````>");
+    let head = "PUT /nothing HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n";
+    let body = "<<<`````>";
     let ask_next = |first: &str, rest: &str| {
         let mut connection = RawConnection::open(endpoint.address, first.as_bytes())?;
         // It may be closed already.

@@ -138,10 +138,13 @@ fn run(
     wait_for("the accounts", TIMEOUT, || transfers::open(&endpoints[0]))?;
     let from =
         sides.iter().map(|side| Ok(victim.wait_converged(side.api)? + 1)).collect::<Result<Vec<u64>>>()?;
-    let (ended, endpoints) = (AtomicBool::new(false), &endpoints);
+    let ended = AtomicBool::new(false);
+    let endpoints = &endpoints;
     let stopped = || ended.load(Ordering::Relaxed);
-    let (stopped, leasing) = (&stopped, &LeaseClients::default());
-    let (moved, lives) = (&AtomicUsize::new(0), &AtomicUsize::new(0));
+    let stopped = &stopped;
+    let leasing = &LeaseClients::default();
+    let moved = &AtomicUsize::new(0);
+    let lives = &AtomicUsize::new(0);
     std::thread::scope(|scope| {
         let mut clients = Vec::new();
         let mut following = Vec::new();
@@ -245,7 +248,8 @@ fn converge(
     // index to reach.
     let last = wait_for("the last write", TIMEOUT, || {
         let mut connection = KeepAliveConnection::new(endpoints[0].ns, endpoints[0].address);
-        let (key, ask) = (format!("{DIRECTORY}/last"), KeyRequest::Set(0));
+        let key = format!("{DIRECTORY}/last");
+        let ask = KeyRequest::Set(0);
         let sent = side.api.send(&mut connection, &key, ask, TIMEOUT);
         let reply = sent.map_err(|(NoResponse::NotSent(why) | NoResponse::Unknown(why))| why)?;
         match side.api.outcome(ask, &reply)? {

@@ -129,7 +129,8 @@ fn members_are_replaced_under_load_and_kills() -> Result<()> {
     }
     cluster.wait_healthy()?;
     let endpoints: Vec<MemberEndpoint<'_>> = cluster.members.iter().map(Member::endpoint).collect();
-    let (load, endpoints) = (Load::new(endpoints.len(), Api::V2), &endpoints);
+    let load = Load::new(endpoints.len(), Api::V2);
+    let endpoints = &endpoints;
     let left = std::thread::scope(|scope| {
         let load = &load;
         let clients: Vec<_> =
@@ -217,7 +218,8 @@ fn members_are_replaced_under_load_and_partitions() -> Result<()> {
     }
     cluster.wait_healthy()?;
     let endpoints: Vec<MemberEndpoint<'_>> = cluster.members.iter().map(Member::endpoint).collect();
-    let (load, endpoints) = (Load::new(endpoints.len(), Api::V3), &endpoints);
+    let load = Load::new(endpoints.len(), Api::V3);
+    let endpoints = &endpoints;
     let left = std::thread::scope(|scope| {
         let load = &load;
         let clients: Vec<_> =

@@ -123,7 +123,8 @@ fn finish(mut migrating: Process, old: &Member<'_>) -> Result<()> {
 
 /// Asserts that both stores have the same keys, now and at a sample of the revisions from `since` onwards.
 fn ensure_equal(old: &Member<'_>, new: &Member<'_>, since: i64) -> Result<()> {
-    let (before, found) = (dump_v3(old)?, dump_v3(new)?);
+    let before = dump_v3(old)?;
+    let found = dump_v3(new)?;
     ensure!(before == found, "{}", first_difference(&before, &found));
     let now = revision(old)?;
     for at in (since..=now).step_by(usize::try_from((now - since) / 20)?.max(1)) {
@@ -139,7 +140,8 @@ fn first_difference(before: &[String], found: &[String]) -> String {
     let at = before.iter().zip(found).position(|(a, b)| a != b).unwrap_or(before.len().min(found.len()));
     let around =
         |lines: &[String]| lines[at.saturating_sub(6).min(lines.len())..].iter().take(9).cloned().collect();
-    let (before, found): (Vec<String>, Vec<String>) = (around(before), around(found));
+    let before: Vec<String> = around(before);
+    let found: Vec<String> = around(found);
     format!("before {before:#?}\nfound {found:#?}")
 }
 
@@ -156,7 +158,8 @@ fn write(endpoint: &MemberEndpoint<'_>, is_over: &AtomicBool) -> Result<()> {
     // Expiry is implemented as revocation, so revoking covers it. A short lease could expire in the new store
     // during a stall.
     let revoke = |lease: Value| call(endpoint, "lease/revoke", &json!({"ID": lease})).map(drop);
-    let (own, mut lasting) = (grant(endpoint, 600)?, grant(endpoint, 600)?);
+    let own = grant(endpoint, 600)?;
+    let mut lasting = grant(endpoint, 600)?;
     for n in 0.. {
         if is_over.load(Ordering::Relaxed) {
             break;
@@ -178,7 +181,8 @@ fn write(endpoint: &MemberEndpoint<'_>, is_over: &AtomicBool) -> Result<()> {
         if n % 10 == 0 {
             // One lease is revoked immediately, and the other when its successor exists. The backup therefore
             // has a lease that ends before the migration begins.
-            let (brief, next) = (grant(endpoint, 600)?, grant(endpoint, 600)?);
+            let brief = grant(endpoint, 600)?;
+            let next = grant(endpoint, 600)?;
             for (name, lease) in [("brief", &brief), ("lasting", &next)] {
                 put_with_lease(endpoint, &format!("l/a-{name}/{n}"), &value, lease)?;
                 put_with_lease(endpoint, &format!("l/b-{name}/{n}"), &value, lease)?;
@@ -222,7 +226,8 @@ fn move_to_store(
     puts: &[Value],
     stop: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
-    let (member, file) = (&old.members[0], dir.join("old.db"));
+    let member = &old.members[0];
+    let file = dir.join("old.db");
     let endpoint = member.endpoint();
     wait_revision(member, 300)?;
     save(member, &file)?;
@@ -252,7 +257,8 @@ fn move_to_store(
     stop()?;
     finish(migrating, member)?;
     ensure_equal(member, &new.members[0], since)?;
-    let (before, found) = (leases(member)?, leases(&new.members[0])?);
+    let before = leases(member)?;
+    let found = leases(&new.members[0])?;
     ensure!(before.len() == 2 && before == found, "{before:?}, and in the new store {found:?}");
 
     // A watch must get the same events from the new store as from the old one.
@@ -310,7 +316,8 @@ fn migration_back_to_etcd_survives_outages_and_late_writers() -> Result<()> {
     let file = dir.path().join("ours.db");
     let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
     ours.start()?;
-    let (member, endpoint) = (&ours.members[0], ours.members[0].endpoint());
+    let member = &ours.members[0];
+    let endpoint = ours.members[0].endpoint();
     call(&endpoint, "kv/put", &put("a", "1"))?;
     save(member, &file)?;
     let since = revision(member)?;
@@ -326,7 +333,8 @@ fn migration_back_to_etcd_survives_outages_and_late_writers() -> Result<()> {
     theirs.start()?;
     // The relay can write before each request of `cli migrate`, so that not even a stall makes the old store
     // look idle.
-    let ([relayed], is_forgotten) = (free_addresses()?, Arc::new(AtomicBool::new(false)));
+    let [relayed] = free_addresses()?;
+    let is_forgotten = Arc::new(AtomicBool::new(false));
     let writes = Arc::clone(&is_forgotten);
     let _relay = Relay::inspecting(relayed, endpoint.address, move |_| {
         if writes.load(Ordering::Relaxed) {
@@ -352,7 +360,8 @@ fn migration_back_to_etcd_survives_outages_and_late_writers() -> Result<()> {
     migrating
         .wait_for_log("a client still writes to the old store, for example the key forgotten:", TIMEOUT)?;
     is_forgotten.store(false, Ordering::Relaxed);
-    let (status, log) = (migrating.wait_exit(TIMEOUT)?, migrating.log());
+    let status = migrating.wait_exit(TIMEOUT)?;
+    let log = migrating.log();
     ensure!(status.success() && log.contains("Everything is copied"), "{status}: {log}");
     ensure_equal(member, &theirs.members[0], since)?;
 
@@ -367,7 +376,8 @@ fn migration_back_to_etcd_survives_outages_and_late_writers() -> Result<()> {
     // This sleep is the duration of the outage.
     std::thread::sleep(Duration::from_secs(1));
     theirs.members[0].start()?;
-    let (status, log) = (migrating.wait_exit(TIMEOUT)?, migrating.log());
+    let status = migrating.wait_exit(TIMEOUT)?;
+    let log = migrating.log();
     ensure!(status.success() && log.contains("Everything is copied"), "{status}: {log}");
     ensure_equal(member, &theirs.members[0], since)?;
 
@@ -379,7 +389,8 @@ fn migration_back_to_etcd_survives_outages_and_late_writers() -> Result<()> {
     ours.members[0].kill9()?;
     migrating.wait_for_log("trying again", TIMEOUT)?;
     migrating.signal(Signal::SIGINT)?;
-    let (status, log) = (migrating.wait_exit(TIMEOUT)?, migrating.log());
+    let status = migrating.wait_exit(TIMEOUT)?;
+    let log = migrating.log();
     let expected = format!("has all v3 keys up to revision {last}");
     ensure!(status.code() == Some(1) && log.contains(&expected), "{status}: {log}");
     Ok(())
@@ -393,7 +404,8 @@ fn migration_rejects_mismatched_stores_with_a_fix() -> Result<()> {
     let mut old = Cluster::on_loopback(Server::Debian, 1)?;
     old.members[0].push_flag("--max-request-bytes=4000000");
     old.start()?;
-    let (member, endpoint) = (&old.members[0], old.members[0].endpoint());
+    let member = &old.members[0];
+    let endpoint = old.members[0].endpoint();
     let put_old = |key: &str, value: &str| call(&endpoint, "kv/put", &put(key, value)).map(drop);
     put_old("a", "1")?;
     save(member, &file)?;

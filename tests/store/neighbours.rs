@@ -81,7 +81,8 @@ fn a_healthy_client_is_served_beside_a_greedy_one() -> Result<()> {
 #[ignore = "needs root: tests/run"]
 fn a_healthy_client_is_served_beside_those_that_fill_all_queues_and_windows() -> Result<()> {
     for greedy in [all_unread_changes, all_unread_events, all_windows] {
-        let (group, dir) = (MemoryGroup::new(256 << 20)?, tempfile::tempdir()?);
+        let group = MemoryGroup::new(256 << 20)?;
+        let dir = tempfile::tempdir()?;
         check_healthy_client(
             Fixture::with_program(group.program(&Server::Weft.program()?, dir.path())?)?,
             greedy,
@@ -94,7 +95,8 @@ fn a_healthy_client_is_served_beside_those_that_fill_all_queues_and_windows() ->
 /// Runs `greedy`, and checks that a healthy client is served meanwhile. If `holds_up` is set, large writes
 /// must wait until the greedy client disconnects.
 fn check_healthy_client(mut fixture: Fixture, greedy: Greedy, holds_up: bool) -> Result<()> {
-    let (endpoint, large) = (fixture.endpoint, "v".repeat(LARGE));
+    let endpoint = fixture.endpoint;
+    let large = "v".repeat(LARGE);
     endpoint.set("/large", &large)?;
     fixture.put("large", LARGE)?;
     fixture.put("replaced", LARGE)?;
@@ -172,7 +174,8 @@ fn writes_beyond_the_limit_wait_and_small_ones_pass_large_ones() -> Result<()> {
             Ok(())
         })
     };
-    let (greedy, healthy) = (fixture.client()?, fixture.client()?);
+    let greedy = fixture.client()?;
+    let healthy = fixture.client()?;
     fixture.cluster.members[1 - leader].process()?.signal(Signal::SIGSTOP)?;
 
     let large = fixture.puts(&greedy, "large", 56, (1 << 20) - 100);
@@ -211,7 +214,8 @@ fn connections_that_wait_take_turns() -> Result<()> {
         client.wait(TIMEOUT, |frame| frame.is(h2::HEADERS, last))?;
         anyhow::Ok(client)
     };
-    let (_greedy, mut healthy) = (waiting(400)?, waiting(1)?);
+    let _greedy = waiting(400)?;
+    let mut healthy = waiting(1)?;
     drop(held);
     ensure!(healthy.wait(TIMEOUT, |frame| frame.kind == h2::HEADERS)?.status()? == 200);
     fixture.assert_no_client_was_closed()
@@ -260,7 +264,8 @@ fn unfinished_forms(fixture: &mut Fixture) -> Result<Held> {
 /// be allowed minutes for the rest.
 pub(crate) fn hold_request_memory(member: &mut Member<'_>) -> Result<Vec<RawConnection>> {
     let head = format!("{}Content-Length: {}\r\n\r\n", head("PUT /v2/keys/greedy"), 10 << 20);
-    let (address, most) = (member.endpoint().address, vec![b'v'; (10 << 20) - 1]);
+    let address = member.endpoint().address;
+    let most = vec![b'v'; (10 << 20) - 1];
     let mut forms = Vec::new();
     for _ in 0..4 {
         let mut form = RawConnection::open(address, head.as_bytes())?;
@@ -321,7 +326,8 @@ fn too_many_requests(fixture: &mut Fixture) -> Result<Held> {
 }
 
 fn all_windows(fixture: &mut Fixture) -> Result<Held> {
-    let (mut clients, mut added) = (Vec::new(), Vec::new());
+    let mut clients = Vec::new();
+    let mut added = Vec::new();
     for _ in 0..17 {
         let mut client = H2::open(fixture.endpoint.address, 65_535)?;
         client.get("/version")?;
@@ -336,7 +342,8 @@ fn all_windows(fixture: &mut Fixture) -> Result<Held> {
 
 /// Opens and resets streams continuously. The member may close the connection if it falls behind.
 fn endless_resets(fixture: &mut Fixture) -> Result<Held> {
-    let (mut client, held) = (H2::open(fixture.endpoint.address, 65_535)?, Arc::new(()));
+    let mut client = H2::open(fixture.endpoint.address, 65_535)?;
+    let held = Arc::new(());
     let still_held = Arc::downgrade(&held);
     client.open_and_reset("/version", 4096)?;
     std::thread::spawn(move || {
@@ -358,7 +365,8 @@ fn too_many_streams(fixture: &mut Fixture) -> Result<Held> {
 /// Exhausts the 128 MiB for watches, which include their keys. Progressively shorter keys use up the
 /// remainder, each size on its own stream.
 fn too_many_watches(fixture: &mut Fixture) -> Result<Held> {
-    let (client, mut streams) = (fixture.client()?, Vec::new());
+    let client = fixture.client()?;
+    let mut streams = Vec::new();
     for (count, bytes) in [(129, 1 << 20), (300, 4 << 10), (20, 1)] {
         let mut watches = fixture.watch(&client, (0..count).map(move |_| vec![b'k'; bytes]))?;
         let answers = (0..count).map(|_| fixture.next(&mut watches)).collect::<Result<Vec<_>>>()?;
@@ -420,7 +428,8 @@ fn all_unread_changes(fixture: &mut Fixture) -> Result<Held> {
 
 /// Exhausts the queue memory of all v2 watchers with 48 MiB of events, so that the oldest are dropped.
 fn all_unread_events(fixture: &mut Fixture) -> Result<Held> {
-    let (mut client, value) = (H2::open(fixture.endpoint.address, 0)?, "v".repeat(1 << 20));
+    let mut client = H2::open(fixture.endpoint.address, 0)?;
+    let value = "v".repeat(1 << 20);
     let mut streams = Vec::new();
     for key in KEYS {
         let stream = client.get(&format!("/v2/keys/{key}?wait=true&stream=true&recursive=true"))?;

@@ -37,7 +37,8 @@ fn start_single_member() -> Result<(Cluster<'static>, Client)> {
 async fn fill(client: &Client, keys: usize) -> Result<i64> {
     let mut header = None;
     for n in 0..keys {
-        let (key, value) = (format!("k/{n:03}").into(), vec![b'v'; VALUE_BYTES].into());
+        let key = format!("k/{n:03}").into();
+        let value = vec![b'v'; VALUE_BYTES].into();
         header = client.put(PutRequest { key, value, ..PutRequest::default() }).await?.header;
     }
     Ok(header.context("no header")?.revision)

@@ -105,7 +105,8 @@ impl TlsFixture {
             key: file(&format!("{name}-key.pem")),
         };
         let endpoints = vec![self.url.clone()];
-        let (dial_timeout, request_timeout) = (TIMEOUT, Some(TIMEOUT));
+        let dial_timeout = TIMEOUT;
+        let request_timeout = Some(TIMEOUT);
         Ok(Client::new(Config { endpoints, tls, dial_timeout, request_timeout, ..Config::default() })?)
     }
 
@@ -156,7 +157,8 @@ fn wait_enforced(member: &Member<'_>, revocation: &str) -> Result<()> {
 fn a_member_and_its_proxy_shut_out_a_revoked_host_and_a_revoked_key() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     let fixture = TlsFixture::new(&mut cluster.members[0])?;
-    let (dir, url) = (fixture.dir.path(), &fixture.url);
+    let dir = fixture.dir.path();
+    let url = &fixture.url;
     for (name, uri) in [("lost", "host"), ("lost-later", "node")] {
         pki::issue(dir, name, &format!("URI:weft://{uri}/{}", host_id(1)))?;
     }
@@ -178,7 +180,8 @@ fn a_member_and_its_proxy_shut_out_a_revoked_host_and_a_revoked_key() -> Result<
     let out = command::run(fixture.curl("node", &format!("{proxied}/version"))?.arg("--http1.1"))?;
     ensure!(out.stdout.contains("does not accept a node's certificate"), "{out}");
 
-    let (runtime, admin) = (Runtime::new()?, fixture.client("admin")?);
+    let runtime = Runtime::new()?;
+    let admin = fixture.client("admin")?;
     let mut others = fixture.watches("node", url)?;
     let revocations = [format!("host-{}", host_id(1)), fixture.key_of("overlay")?];
     for (name, revocation) in ["lost", "overlay"].into_iter().zip(&revocations) {
@@ -220,9 +223,11 @@ fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
     first.set_flag("initial-cluster", &alone)?;
     first.start()?;
     first.wait_healthy(TIMEOUT)?;
-    let (early, late) = (fixture.key_of("kube-proxy")?, fixture.key_of("overlay")?);
+    let early = fixture.key_of("kube-proxy")?;
+    let late = fixture.key_of("overlay")?;
     revoke(first, &early)?;
-    let (dir, plain) = (fixture.dir.path(), format!("--endpoints=http://{}", first.endpoint().address));
+    let dir = fixture.dir.path();
+    let plain = format!("--endpoints=http://{}", first.endpoint().address);
     let ask = |args: &[&str]| cli(dir, &[args, &[plain.as_str()]].concat());
     ask(&["backup", "save", "backup.db"])?;
 
@@ -263,11 +268,13 @@ fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
 fn a_new_crl_and_another_ca_end_open_connections() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
     let fixture = TlsFixture::new(&mut cluster.members[0])?;
-    let (dir, url) = (fixture.dir.path(), &fixture.url);
+    let dir = fixture.dir.path();
+    let url = &fixture.url;
     cli(dir, &["pki", "revoke", "kube-proxy.pem"])?;
     cluster.members[0].push_flag(&format!("--client-crl-file={}", fixture.file("crl.pem")));
     cluster.start()?;
-    let (revoked, mut others) = (fixture.watches("overlay", url)?, fixture.watches("admin", url)?);
+    let revoked = fixture.watches("overlay", url)?;
+    let mut others = fixture.watches("admin", url)?;
     cli(dir, &["pki", "revoke", "overlay.pem"])?;
     wait_ended(revoked)?;
     check_running(&mut others)?;
@@ -280,7 +287,8 @@ fn a_new_crl_and_another_ca_end_open_connections() -> Result<()> {
 #[test]
 #[ignore = "needs curl: tests/run"]
 fn members_end_their_links_to_a_revoked_one() -> Result<()> {
-    let (fabric, dir) = (Fabric::tutorial()?, TempDir::new()?);
+    let fabric = Fabric::tutorial()?;
+    let dir = TempDir::new()?;
     pki::init(dir.path(), "--hosts 192.168.31.63,192.168.31.65 --out . --key-algo ecdsa")?;
     pki::issue(dir.path(), "lost", &format!("IP:192.168.31.66,URI:weft://host/{}", host_id(1)))?;
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, dir.path())?;

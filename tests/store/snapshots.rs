@@ -50,7 +50,8 @@ impl SnapshotFixture {
         // Keep the leader fixed, because a new leader would send a different snapshot.
         cluster.start_with_stable_leader()?;
         // Member 0 has the short election timeout, but cannot win an election with its stale log.
-        let (lagging, leader) = (0, 2);
+        let lagging = 0;
+        let leader = 2;
         cluster.members[lagging].kill9()?;
         // The old leader would keep its log for a member that it has just heard from.
         cluster.move_leader(leader, &[1, 2])?;
@@ -153,9 +154,11 @@ fn state_bytes() -> usize {
 #[test]
 fn leader_serves_during_a_snapshot_transfer_without_copying_its_state() -> Result<()> {
     let mut fixture = SnapshotFixture::with_lagging_member()?;
-    let (leader, lagging) = (fixture.leader, fixture.lagging);
+    let leader = fixture.leader;
+    let lagging = fixture.lagging;
     let endpoint = fixture.cluster.members[leader].endpoint();
-    let (stop, written) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let written = AtomicUsize::new(0);
     wait_for_checkpoint(&endpoint)?;
     let before = reset_peak(&mut fixture.cluster.members[leader])?;
     let _relay = std::thread::scope(|threads| {
@@ -245,10 +248,12 @@ fn disk_usage(dir: &Path) -> Result<u64> {
 fn disk_and_memory_are_bounded_by_bytes() -> Result<()> {
     let mut cluster = Cluster::standalone()?;
     cluster.start()?;
-    let (endpoint, all) = (cluster.members[0].endpoint(), cluster.members[0].data_dir.clone());
+    let endpoint = cluster.members[0].endpoint();
+    let all = cluster.members[0].data_dir.clone();
     let log = all.join("member/log");
     let large = "v".repeat(MIB);
-    let (mut max_log_mib, mut max_total_mib) = (0, 0);
+    let mut max_log_mib = 0;
+    let mut max_total_mib = 0;
     for n in 0..WRITES {
         endpoint.set(&format!("/large/{}", n % 4), &large)?;
         if n % 20 == 0 {

@@ -31,7 +31,8 @@ fn log_without_config(overlayd: Command) -> Result<String> {
 #[ignore = "needs root: tests/run"]
 fn clients_without_a_ca_file_use_the_system_trust_store() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let (certs, foreign) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let certs = tempfile::tempdir()?;
+    let foreign = tempfile::tempdir()?;
     make_certificates(certs.path())?;
     make_certificates(foreign.path())?;
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
@@ -41,7 +42,8 @@ fn clients_without_a_ca_file_use_the_system_trust_store() -> Result<()> {
         let mut cli = ns.command(programs::ours("cli")?)?;
         command::run(cli.args(args).env("SSL_CERT_FILE", ca))
     };
-    let (known, unknown) = (certs.path().join("ca.pem"), foreign.path().join("ca.pem"));
+    let known = certs.path().join("ca.pem");
+    let unknown = foreign.path().join("ca.pem");
     let endpoint = "https://192.168.31.63:2379";
     let out = cli(&known, &["--endpoints", endpoint, "set", "/a", "1"])?;
     ensure!(out.ok()? == "1\n", "{out}");
@@ -68,13 +70,16 @@ fn curl(ns: &Namespace, args: &[&str]) -> Result<Output> {
 #[ignore = "needs root: tests/run"]
 fn client_cert_auth_accepts_only_trusted_certificates() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let (certs, foreign) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let certs = tempfile::tempdir()?;
+    let foreign = tempfile::tempdir()?;
     make_certificates(certs.path())?;
     make_certificates(foreign.path())?;
     let file = |dir: &tempfile::TempDir, name: &str| dir.path().join(name).display().to_string();
     let ca = file(&certs, "ca.pem");
-    let (cert, key) = (file(&certs, "server.pem"), file(&certs, "server-key.pem"));
-    let (other_cert, other_key) = (file(&foreign, "server.pem"), file(&foreign, "server-key.pem"));
+    let cert = file(&certs, "server.pem");
+    let key = file(&certs, "server-key.pem");
+    let other_cert = file(&foreign, "server.pem");
+    let other_key = file(&foreign, "server-key.pem");
 
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
     // The second member does not require client certificates, as in the guide.

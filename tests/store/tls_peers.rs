@@ -186,7 +186,8 @@ fn assert_logged_once(member: &mut Member<'_>, words: &str) -> Result<()> {
 
 fn run(case: &Case, prepare: impl FnOnce(&Path, &Path) -> Result<()>) -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (good, third) = (dir.path().join("good"), dir.path().join("third"));
+    let good = dir.path().join("good");
+    let third = dir.path().join("third");
     make_ca(&good)?;
     make_server(&good, &good, GOOD_SANS, BOTH_USAGES, false)?;
     prepare(&good, &third)?;
@@ -271,7 +272,8 @@ fn the_certificate_of_another_host_is_refused() -> Result<()> {
 #[ignore = "needs openssl: tests/run"]
 fn only_the_allowed_common_name_is_let_in() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (good, other) = (dir.path().join("good"), dir.path().join("other"));
+    let good = dir.path().join("good");
+    let other = dir.path().join("other");
     make_ca(&good)?;
     make_server(&good, &good, GOOD_SANS, BOTH_USAGES, false)?;
     make_named(&other, &good, "webserver", GOOD_SANS, BOTH_USAGES, false)?;
@@ -420,7 +422,8 @@ fn certificates_with_host_names_are_accepted() -> Result<()> {
 #[ignore = "needs openssl: tests/run"]
 fn the_check_of_a_diallers_address_can_be_turned_off() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (good, other) = (dir.path().join("good"), dir.path().join("other"));
+    let good = dir.path().join("good");
+    let other = dir.path().join("other");
     make_ca(&good)?;
     make_server(&good, &good, GOOD_SANS, BOTH_USAGES, false)?;
     make_server(&other, &good, "IP:10.9.9.9", BOTH_USAGES, false)?;

@@ -61,7 +61,8 @@ pub(crate) fn time_left(endpoint: &MemberEndpoint<'_>, lease: &Value) -> Result<
 pub(crate) fn wait_renewed(endpoint: &MemberEndpoint<'_>, lease: &Value, younger: &Value) -> Result<()> {
     wait_for("a renewal", TIMEOUT, || {
         // Query in this order, so that the time between the two queries cannot be mistaken for a renewal.
-        let (unrenewed, left) = (time_left(endpoint, younger)?, time_left(endpoint, lease)?);
+        let unrenewed = time_left(endpoint, younger)?;
+        let left = time_left(endpoint, lease)?;
         ensure!(left > unrenewed, "it has {left} s left, and a younger lease {unrenewed} s");
         Ok(())
     })

@@ -41,13 +41,15 @@ fn clients_are_served_on_a_socket_with_tls_and_without() -> Result<()> {
     let dir = dir.path();
     let mut member = store(dir, "data", "unix://s.sock:1,unixs://s.sock:1", &["--auto-tls"])?;
     member.wait_for_log(READY, TIMEOUT)?;
-    let (cli, ca) = (programs::ours("cli")?, "data/fixtures/client/cert.pem");
+    let cli = programs::ours("cli")?;
+    let ca = "data/fixtures/client/cert.pem";
     let put = "--endpoints unix://s.sock:1 put a 1".split(' ');
     command::run(etcdctl_command(None, "3")?.current_dir(dir).args(put))?.ok()?;
     let curl = format!("-sS --cacert {ca} --unix-socket s.sock:1 https://s.sock/v2/keys/b -XPUT -d value=2");
     run(dir, &programs::tool("curl")?, &curl)?.ok()?;
     let absolute = format!("unix://{}/s.sock:1", dir.display());
-    let (short, encrypted) = (absolute.replacen("//", "", 1), format!("unixs://s.sock:1 --ca-file {ca}"));
+    let short = absolute.replacen("//", "", 1);
+    let encrypted = format!("unixs://s.sock:1 --ca-file {ca}");
     for endpoint in ["unix://s.sock:1", "unix:s.sock:1", &absolute, &short, &encrypted] {
         for (args, expected) in [("kv get a", "a\n1\n"), ("get /b", "2\n")] {
             let out = run(dir, &cli, &format!("--endpoints {endpoint} {args}"))?;
@@ -61,7 +63,8 @@ fn clients_are_served_on_a_socket_with_tls_and_without() -> Result<()> {
 #[test]
 fn a_socket_is_taken_over_from_a_killed_store_and_not_from_a_running_one() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (dir, url) = (dir.path(), "unix://s.sock");
+    let dir = dir.path();
+    let url = "unix://s.sock";
     let cli = |args: &str| run(dir, &programs::ours("cli")?, &format!("--endpoints {url} {args}"));
     let mut first = store(dir, "first", url, &[])?;
     first.wait_for_log(READY, TIMEOUT)?;

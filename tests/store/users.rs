@@ -177,7 +177,8 @@ fn users_get_json_web_tokens() -> Result<()> {
     openssl(&["genpkey", "-algorithm", "RSA"], &private)?;
     openssl(&["rsa", "-pubout", "-in", &private.display().to_string()], &public)?;
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
-    let (private, public) = (private.display(), public.display());
+    let private = private.display();
+    let public = public.display();
     cluster.members[0]
         .push_flag(&format!("--auth-token=jwt,sign-method=RS256,priv-key={private},pub-key={public},ttl=5m"));
     cluster.start()?;

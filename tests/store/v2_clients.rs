@@ -13,7 +13,8 @@ use weft_tests::wait::{LONG, TIMEOUT};
 fn python_etcd_behaves_as_with_etcd() -> Result<()> {
     let python = python("etcd")?;
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/etcd_client.py");
-    let (fabric, certs) = (Fabric::tutorial()?, tempfile::tempdir()?);
+    let fabric = Fabric::tutorial()?;
+    let certs = tempfile::tempdir()?;
     let addresses: Vec<String> = fabric.hosts.iter().map(|host| host.address.to_string()).collect();
     pki::init(certs.path(), &format!("--hosts {} --out . --key-algo ecdsa", addresses.join(",")))?;
     for server in [Server::Debian, Server::Weft] {

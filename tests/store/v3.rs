@@ -316,7 +316,8 @@ fn watch_continues_after_the_leader_is_killed() -> Result<()> {
 /// the TTL. `v3_streams` tests many renewals on one stream.
 fn keeps_a_lease(member: &Member<'static>, dir: &Path) -> Result<()> {
     let endpoint = member.endpoint();
-    let (lease, younger) = (grant(&endpoint, 1000)?, grant(&endpoint, 1000)?);
+    let lease = grant(&endpoint, 1000)?;
+    let younger = grant(&endpoint, 1000)?;
     // TTLs are reported in whole seconds.
     wait_for("a second to pass", TIMEOUT, || {
         ensure!(time_left(&endpoint, &younger)? < 999);
@@ -338,7 +339,8 @@ fn etcdctl_keeps_a_lease_wins_an_election_and_copies_to_another_store() -> Resul
     let [mut from, mut to] = [Cluster::on_loopback(Server::Weft, 1)?, Cluster::on_loopback(Server::Weft, 1)?];
     from.start()?;
     to.start()?;
-    let (member, other) = (&from.members[0], &to.members[0]);
+    let member = &from.members[0];
+    let other = &to.members[0];
     let dir = tempfile::tempdir()?;
     let spawn =
         |name: &str, args: &str| Process::spawn(name, etcdctl([member], args)?, &dir.path().join(name));
@@ -383,11 +385,13 @@ fn curl_reads_writes_and_watches_by_json() -> Result<()> {
         curl("-sSf -L", &format!("{version}/kv/put"), &json!({"key": key, "value": value}))?.ok()?;
         let got = curl("-sSf", &format!("{version}/kv/range"), &json!({"key": key}))?;
         let answer: Value = serde_json::from_str(got.ok()?)?;
-        let (kv, written) = (&answer["kvs"][0], n.to_string());
+        let kv = &answer["kvs"][0];
+        let written = n.to_string();
         ensure!(kv["value"] == value && kv["version"] == written, "{got}");
     }
     let watch = json!({"create_request": {"key": key, "start_revision": "2"}});
-    let (mut watching, dir) = (Command::new(programs::tool("curl")?), tempfile::tempdir()?);
+    let mut watching = Command::new(programs::tool("curl")?);
+    let dir = tempfile::tempdir()?;
     watching.args(["-sSN", &format!("http://{address}/v3/watch"), "-d", &watch.to_string()]);
     let mut watching = Process::spawn("curl", watching, &dir.path().join("watch"))?;
     watching.wait_for_log(&BASE64_STANDARD.encode("v3alpha"), TIMEOUT)?;
@@ -626,7 +630,8 @@ fn progress_requests_behave_as_kubernetes_expects_from_the_version() -> Result<(
         let create = json!({ "create_request": { "key": "YQ==", "start_revision": start } });
         let requests = format!("{create}{}", json!({ "progress_request": {} }));
         let mut watch = Exchange::start(None, endpoint.address, &post("/v3/watch", &requests), TIMEOUT)?;
-        let (mut events, mut seen) = (0, 0);
+        let mut events = 0;
+        let mut seen = 0;
         let progress = loop {
             let answer: Value = serde_json::from_str(&watch.wait_lines(seen, TIMEOUT)?[seen])?;
             if answer["result"]["watch_id"] == "-1" {

@@ -157,7 +157,8 @@ fn replace(from: &Namespace, member: &mut Member<'_>, store: &[String], ca: &Pat
 #[ignore = "needs root: tests/run"]
 fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let (certs, from) = (tempfile::tempdir()?, &fabric.outside);
+    let certs = tempfile::tempdir()?;
+    let from = &fabric.outside;
     let addresses: Vec<String> = fabric.hosts.iter().map(|host| host.address.to_string()).collect();
     pki::init(certs.path(), &format!("--hosts {} --out . --key-algo ecdsa", addresses.join(",")))?;
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
@@ -169,7 +170,8 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
     let mut patronis = [start(0)?, start(1)?];
     let find_primary = || primary_of(from, &fabric.hosts[..2]);
     let primary = patronis[0].wait_until("a primary and its replica", TIMEOUT, |_| find_primary())?;
-    let (first, second) = (&fabric.hosts[primary], &fabric.hosts[1 - primary]);
+    let first = &fabric.hosts[primary];
+    let second = &fabric.hosts[1 - primary];
     postgres.sql(from, first, "CREATE TABLE words (word text)")?;
 
     // The primary stays when the store's leader dies.
@@ -185,7 +187,8 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
     let endpoint = cluster.members[cluster.wait_leader(&[leader, left[1]])?].endpoint();
     let lease_of_lock = |holder: usize| {
         let found = call(&endpoint, "kv/range", &json!({"key": encoded("/service/weft/leader")}))?;
-        let (lock, name) = (&found["kvs"][0], format!("pg{holder}"));
+        let lock = &found["kvs"][0];
+        let name = format!("pg{holder}");
         ensure!(lock["value"] == encoded(&name), "{name} does not hold the lock: {found}");
         Ok(lock["lease"].clone())
     };

@@ -125,7 +125,8 @@ fn election_observer_receives_every_proclamation() -> Result<()> {
             ensure!(first.value == name, "{first:?}");
 
             let proclaim = |n: usize| {
-                let (mut election, leader) = (election.clone(), leader.clone());
+                let mut election = election.clone();
+                let leader = leader.clone();
                 async move {
                     let request = ProclaimRequest { leader, value: n.to_string().into() };
                     let header = election.proclaim(request).await?.into_inner().header;

@@ -83,17 +83,20 @@ pub(crate) fn microseconds<'p>(
 fn repeat(path: Path<'_>, exchange: Exchange, timer: Timer) -> Result<f64> {
     match exchange {
         Exchange::RoundTrip => {
-            let (mut ends, mut bytes) = (connect(path)?, [0; 64]);
+            let mut ends = connect(path)?;
+            let mut bytes = [0; 64];
             timer.repeat(|| round_trip(&mut ends, &mut bytes))
         }
         Exchange::Bulk => {
-            let ((mut client, mut server), mut bytes) = (connect(path)?, vec![0; 60 << 10]);
+            let (mut client, mut server) = connect(path)?;
+            let mut bytes = vec![0; 60 << 10];
             timer.repeat(|| client.write_all(&bytes).and_then(|()| server.read_exact(&mut bytes)))
         }
         Exchange::Datagram { bytes, flows } => datagrams(path, bytes, flows, timer),
         Exchange::Connection => {
             let listener = listen(path)?;
-            let (target, mut bytes) = ((path.address, listener.local_addr()?.port()), [0; 64]);
+            let target = (path.address, listener.local_addr()?.port());
+            let mut bytes = [0; 64];
             Timer { batch: 20, max_exchanges: MAX_CONNECTIONS, ..timer }.repeat(|| {
                 let client = TcpStream::connect(target)?;
                 client.set_read_timeout(Some(TIMEOUT))?;
@@ -146,7 +149,8 @@ fn datagrams(path: Path<'_>, bytes: usize, flows: usize, timer: Timer) -> Result
         Ok(client)
     });
     let clients = clients.collect::<Result<Vec<_>>>()?;
-    let (mut payload, mut next) = (vec![0; bytes], 0);
+    let mut payload = vec![0; bytes];
+    let mut next = 0;
     Timer { warm_up: timer.warm_up + u32::try_from(flows)?, ..timer }.repeat(|| {
         clients[next].send(&payload)?;
         next = (next + 1) % flows;
@@ -184,12 +188,14 @@ impl Timer {
             Ok(Some(taken.into()))
         };
         in_turn(self.warm_up)?;
-        let (mut taken, mut count) = (Duration::ZERO, 0);
+        let mut taken = Duration::ZERO;
+        let mut count = 0;
         while taken < self.length
             && count < self.max_exchanges
             && let Some(more) = in_turn(self.batch)?
         {
-            (taken, count) = (taken + more, count + self.batch);
+            taken = taken + more;
+            count = count + self.batch;
         }
         Ok(taken.as_secs_f64() * 1e6 / f64::from(count))
     }

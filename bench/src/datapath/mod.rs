@@ -90,7 +90,8 @@ impl DatapathBenchArgs {
 /// When not root, a program is missing, or a path carries no traffic.
 pub(crate) fn run(args: &DatapathBenchArgs) -> Result<BenchReport> {
     raise_file_limit()?;
-    let (mut samples, mut method) = (Vec::new(), method(args));
+    let mut samples = Vec::new();
+    let mut method = method(args);
     let rows = if args.routes { Row::for_all_routes() } else { args.only.clone() };
     // Consecutive rows that need the same MTU and overlayd flag share a testbed.
     for group in rows.chunk_by(|a, b| a.testbed_settings() == b.testbed_settings()) {
@@ -120,7 +121,9 @@ pub(crate) fn run(args: &DatapathBenchArgs) -> Result<BenchReport> {
 
 /// Measures each path once.
 fn measure_row(args: &DatapathBenchArgs, testbed: &Testbed<'_>, row: Row, round: u32) -> Result<Sample> {
-    let (metric, title, unit) = (row.metric, row.title(), row.metric.title_and_unit().1);
+    let metric = row.metric;
+    let title = row.title();
+    let unit = row.metric.title_and_unit().1;
     let [flannel, rust, hosts] = testbed.paths(row.route);
     let before = testbed.packets()?;
     not_interrupted()?;
@@ -147,7 +150,8 @@ fn measure(
     paths: [(&str, Path<'_>); 3],
     round: u32,
 ) -> Result<[f64; 3]> {
-    let (length, whole_seconds) = (args.seconds, args.seconds.as_secs().max(1));
+    let length = args.seconds;
+    let whole_seconds = args.seconds.as_secs().max(1);
     // The sender's CPU time does not include the user-space data path, so use wall-clock time in that mode.
     let clock = if args.workers { ClockId::CLOCK_MONOTONIC } else { ClockId::CLOCK_THREAD_CPUTIME_ID };
     let cost = |exchange, length| cost::microseconds(paths, exchange, clock, length);

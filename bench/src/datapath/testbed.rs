@@ -156,7 +156,8 @@ impl<'h> Testbed<'h> {
         let config = json!({"Network": "172.17.0.0/16", "Backend": {"Type": args.backend}});
         store.members[0].endpoint().set(CONFIG_KEY, &config.to_string())?;
         let node = |host| Daemon::start(args, flag, host, ours[0].address);
-        let ((first, near), (second, far)) = (node(&ours[0])?, node(&ours[1])?);
+        let (first, near) = node(&ours[0])?;
+        let (second, far) = node(&ours[1])?;
         let pairs = [Pair::new(theirs, flannel)?, Pair::new(ours, [near, far])?];
         for (node, last_port) in [(&first, 1), (&second, 0)] {
             wait_for("the fast path on the containers' ports", SOON, || {
@@ -230,7 +231,8 @@ impl Daemon {
         store: Ipv4Addr,
     ) -> Result<(Self, Container)> {
         let folder = tempfile::tempdir()?;
-        let (env, log) = (folder.path().join("subnet.env"), folder.path().join("log"));
+        let env = folder.path().join("subnet.env");
+        let log = folder.path().join("log");
         let mut command = host.ns.command(programs::tool("setpriv")?)?;
         command.args((!args.root).then_some(CAPABILITIES)).arg(programs::ours("overlayd")?);
         command.args([

@@ -56,7 +56,8 @@ pub fn run(CniListArgs { user, file, keep }: &CniListArgs) -> Result<Exit> {
     if !*keep {
         return install(&user, file, &private_list).map(|()| Exit::Success);
     }
-    let (text, mut failure) = (render_list(file, &private_list), None);
+    let text = render_list(file, &private_list);
+    let mut failure = None;
     loop {
         if !fs::read_to_string(file).is_ok_and(|found| found == text) {
             let now = install(&user, file, &private_list).err().map(|error| format!("{error:#}"));

@@ -70,7 +70,9 @@ fn chown_key(key: &Path, uid: u32) -> Result<()> {
 fn resolve(path: &Path) -> Result<PathBuf> {
     ensure!(path.is_absolute(), "its path must begin with /");
     let mut rest: VecDeque<OsString> = parts(path);
-    let (mut at, mut dir, mut links) = (PathBuf::from("/"), fs::metadata("/")?, 0);
+    let mut at = PathBuf::from("/");
+    let mut dir = fs::metadata("/")?;
+    let mut links = 0;
     while let Some(name) = rest.pop_front() {
         if name == ".." {
             at.pop();
@@ -97,7 +99,8 @@ fn resolve(path: &Path) -> Result<PathBuf> {
                 rest.push_front(part);
             }
         } else {
-            (at, dir) = (next, found);
+            at = next;
+            dir = found;
         }
     }
     Ok(at)

@@ -50,7 +50,8 @@ pub fn for_clap(args: &[OsString], root: &Command) -> Vec<OsString> {
         None => args.to_vec(),
     };
     // Options before the command, with their values: `first` may stay there, and `moved` must go after the command.
-    let (mut first, mut moved) = (Vec::new(), Vec::new());
+    let mut first = Vec::new();
+    let mut moved = Vec::new();
     let mut at = 1;
     while let Some(word) = args.get(at).and_then(|word| word.to_str()).filter(|word| word.starts_with('-')) {
         if ["-", "--", "-h", "--help", "-V", "--version"].contains(&word) {

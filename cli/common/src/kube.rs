@@ -153,7 +153,9 @@ impl Api {
         selectors: &[(&str, &str)],
         read: impl Fn(&Value) -> Option<T>,
     ) -> Result<Vec<T>, KubeError> {
-        let (mut all, mut next, mut first) = (Vec::new(), String::new(), format!("{path}?limit=500"));
+        let mut all = Vec::new();
+        let mut next = String::new();
+        let mut first = format!("{path}?limit=500");
         for (name, value) in selectors {
             let _ = write!(first, "&{name}={}", escape(value));
         }

@@ -32,7 +32,8 @@ impl Network {
             wrong_usage("--output extended is for key commands; this one has simple and json");
             return Ok(None);
         }
-        let (limit, prefix) = (connect::total_timeout(args), prefix.trim_end_matches('/'));
+        let limit = connect::total_timeout(args);
+        let prefix = prefix.trim_end_matches('/');
         let store = match with_timeout(limit, connect::synced_store(args)).await? {
             Err(error @ ConnectError::Settings(_)) => {
                 wrong_usage(error);

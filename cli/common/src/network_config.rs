@@ -58,7 +58,8 @@ pub struct Edited {
 /// # Errors
 /// The result is not valid, or has a new key that overlayd would ignore.
 pub fn edit(text: &str, settings: &[Setting]) -> Result<Edited> {
-    let (before, old) = (read(text)?, NetworkConfig::parse(text).ok());
+    let before = read(text)?;
+    let old = NetworkConfig::parse(text).ok();
     let mut config = before.clone();
     let is_type = |setting: &&Setting| setting.0.eq_ignore_ascii_case("Backend.Type");
     settings.iter().filter(is_type).for_each(|setting| apply(&mut config, setting));
@@ -132,7 +133,8 @@ fn check_usable(text: &str) -> Result<()> {
 /// # Errors
 /// The new config is not valid.
 pub fn between(text: &str, new_text: &str) -> Result<Edited> {
-    let (before, old) = (read(text)?, NetworkConfig::parse(text).ok());
+    let before = read(text)?;
+    let old = NetworkConfig::parse(text).ok();
     let new = NetworkConfig::parse(new_text).context("the network config would be invalid")?;
     let changed = differences(&before, &read(new_text)?);
     let mut added = new.encapsulations();

@@ -80,7 +80,8 @@ mod tests {
     #[test]
     fn create_private_replaces_existing_files_and_symlinks() {
         let folder = tempfile::tempdir().unwrap();
-        let (path, other) = (folder.path().join("store.db.part"), folder.path().join("other"));
+        let path = folder.path().join("store.db.part");
+        let other = folder.path().join("other");
         fs::write(&path, "older").unwrap();
         fs::set_permissions(&path, Permissions::from_mode(0o666)).unwrap();
         let mut opened = File::open(&path).unwrap();

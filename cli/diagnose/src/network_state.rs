@@ -49,8 +49,9 @@ impl NetworkState {
             Err(error) if error.is_key_not_found() => Ok(Response::default()),
             answer => answer,
         };
-        let (config, leases, refusals) =
-            (format!("{prefix}/config"), leases_dir(prefix), refusals_dir(prefix));
+        let config = format!("{prefix}/config");
+        let leases = leases_dir(prefix);
+        let refusals = refusals_dir(prefix);
         let (config, leases, refusals) =
             tokio::join!(keys.get(&config), keys.list(&leases, with_times), keys.list(&refusals, with_times));
         // The client's role may have permission to read only the leases.
@@ -74,7 +75,8 @@ impl NetworkState {
         listing: Listing,
         refusals: &[Node],
     ) -> Self {
-        let (key, mut problems) = (format!("{prefix}/config"), Problems::default());
+        let key = format!("{prefix}/config");
+        let mut problems = Problems::default();
         let config = config_text.as_deref().map(NetworkConfig::parse);
         let line = match &config {
             Some(Ok(_)) => None,
@@ -91,7 +93,8 @@ impl NetworkState {
             problems.add(Code::ConfigInvalid, [&key], line);
         }
         for invalid in &listing.invalid {
-            let (key, why) = (output::name(&invalid.key), quoted(&invalid.why));
+            let key = output::name(&invalid.key);
+            let why = quoted(&invalid.why);
             problems.add(
                 Code::LeaseIgnored,
                 [&key],
@@ -101,12 +104,15 @@ impl NetworkState {
         for (host, line) in refusals.iter().filter_map(|refusal| describe_refusal(&listing.leases, refusal)) {
             problems.add(Code::SameAddress, [host], line);
         }
-        let (prefix, config) = (Some(prefix.to_owned()), config.and_then(Result::ok));
+        let prefix = Some(prefix.to_owned());
+        let config = config.and_then(Result::ok);
         Self { prefix, config_text, config, leases: listing.leases, names: HostNames::new(), problems }
     }
 
     pub(crate) fn from_kubernetes(config: NetworkConfig, config_text: String, members: &Membership) -> Self {
-        let (leases, names, problems) = (members.leases.clone(), members.names.clone(), members.problems());
+        let leases = members.leases.clone();
+        let names = members.names.clone();
+        let problems = members.problems();
         Self { prefix: None, config_text: Some(config_text), config: Some(config), leases, names, problems }
     }
 

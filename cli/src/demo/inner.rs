@@ -128,7 +128,9 @@ fn mount_empty_run(plan: &DemoPlan) -> Result<()> {
 fn listen(socket: &UnixStream, progress: &DemoProgress, plan: &DemoPlan) -> Result<mpsc::Receiver<()>> {
     let (sender, receiver) = mpsc::channel();
     let mut lines = BufReader::new(socket.try_clone()?).lines();
-    let (progress, work_dir, socket) = (progress.clone(), plan.work_dir.clone(), socket.try_clone()?);
+    let progress = progress.clone();
+    let work_dir = plan.work_dir.clone();
+    let socket = socket.try_clone()?;
     thread::Builder::new().name("supervisor".to_owned()).spawn(move || {
         match lines.next().map(|line| line.map_err(anyhow::Error::from).and_then(|line| decode(&line))) {
             // From now on, the supervisor's exit does not stop the demo.
@@ -178,7 +180,8 @@ fn stay_up(cluster: &mut DemoCluster, socket: &UnixStream, log: &Path) -> Result
         File::options().create(true).append(true).open(log).with_context(|| format!("{}", log.display()))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let enter = runtime.enter();
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     drop(enter);
     send(socket, &FromInner::Detached)?;
     dup2_stdin(File::open("/dev/null")?)?;

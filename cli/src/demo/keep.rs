@@ -186,7 +186,8 @@ pub(super) fn instructions(kept: &KeptDemo) -> String {
             format!("ip netns exec weft-demo-{name}")
         }
     };
-    let (host, container) = (enter("host1"), enter("container1"));
+    let host = enter("host1");
+    let container = enter("container1");
     let other = kept.containers.last().map_or_else(String::new, ToString::to_string);
     let store = shell_line(&store_options(&paths));
     format!(

@@ -33,7 +33,8 @@ pub(super) fn enter() -> Result<Privilege> {
         Err(Errno::EPERM) => {}
         Err(err) => return Err(err).context("cannot create a PID namespace"),
     }
-    let (uid, gid) = (geteuid(), getegid());
+    let uid = geteuid();
+    let gid = getegid();
     if let Err(err) = unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWPID) {
         return Err(anyhow!(refusal(err, geteuid().is_root(), &read_setting)));
     }

@@ -56,7 +56,8 @@ pub(super) fn run(
         Some(dir) => dir.canonicalize().with_context(|| format!("--bin-dir {}", dir.display()))?,
         None => cli.parent().context("the path of this program has no directory")?.to_owned(),
     };
-    let (store, overlayd) = (find_binary(&bin_dir, "store")?, find_binary(&bin_dir, "overlayd")?);
+    let store = find_binary(&bin_dir, "store")?;
+    let overlayd = find_binary(&bin_dir, "overlayd")?;
     let record = if keep { Some(keep::unused_record_path()?) } else { None };
     let privilege = privilege::enter()?;
     if privilege == Privilege::UserNamespace {

@@ -7,7 +7,8 @@ use crate::support::{EtcdctlSymlink, SingleEtcd, cli, run};
 
 #[test]
 fn rotation_keeps_the_newest_backups_and_unrelated_files() {
-    let (store, folder) = (SingleEtcd::start_store(), tempfile::tempdir().unwrap());
+    let store = SingleEtcd::start_store();
+    let folder = tempfile::tempdir().unwrap();
     let cli = |args: &[&str]| run(&cli(), &store, &[args, &["--endpoints", "{}"]].concat());
     let names = || {
         let entries = fs::read_dir(folder.path()).unwrap();
@@ -59,7 +60,8 @@ fn rotation_keeps_the_newest_backups_and_unrelated_files() {
 
 #[test]
 fn listing_commands_support_json_output() {
-    let (store, folder) = (SingleEtcd::start_store(), tempfile::tempdir().unwrap());
+    let store = SingleEtcd::start_store();
+    let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("store.db");
     let json = |line: &str| {
         // The path may have spaces.

@@ -7,7 +7,8 @@ use weft_test_support::{command, held_port::HeldPort, programs};
 
 #[test]
 fn unreachable_cluster_is_reported_as_a_problem() {
-    let (dir, nobody) = (tempfile::tempdir().unwrap(), HeldPort::new().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let nobody = HeldPort::new().unwrap();
     let list = format!("web1 192.0.2.1 store ssh=ssh://{}\n", nobody.address);
     std::fs::write(dir.path().join("weft.hosts"), list).unwrap();
     for (args, code) in [(&["check"][..], 1), (&["renew", "--yes"], 3), (&["upgrade", "--yes"], 3)] {

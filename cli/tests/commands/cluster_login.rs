@@ -37,7 +37,8 @@ impl Fixture {
 
     /// Runs an operator's shell command, and asserts that it leaves no files in the hosts' `~/.cache`.
     fn run(&self, login_shell: &str, line: &str, input: &str) -> Output {
-        let (dir, ours) = (self.0.path(), programs::directory().unwrap());
+        let dir = self.0.path();
+        let ours = programs::directory().unwrap();
         let path = format!("{}:{}:{}", dir.display(), ours.display(), std::env::var("PATH").unwrap());
         let mut shell = Command::new("sh");
         shell.args(["-c", line]).current_dir(dir).env("PATH", path).env("LOGIN_SHELL", login_shell);

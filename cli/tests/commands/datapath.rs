@@ -125,7 +125,8 @@ fn frame(n: u16) -> Vec<u8> {
 
 /// Waits for the process to exit, and returns its exit code, stdout and stderr.
 fn wait_output(mut child: Child) -> (i32, String, String) {
-    let (mut out, mut err) = (child.stdout.take(), child.stderr.take().unwrap());
+    let mut out = child.stdout.take();
+    let mut err = child.stderr.take().unwrap();
     let reader = thread::spawn(move || {
         let mut text = String::new();
         err.read_to_string(&mut text).unwrap();
@@ -301,7 +302,8 @@ fn capture_is_streamed_to_tcpdump() {
 /// Returns how many complete packets (blocks of type 6) a capture file has so far.
 fn packets_in(file: &Path) -> usize {
     let text = fs::read(file).unwrap_or_default();
-    let (mut rest, mut packets) = (text.as_slice(), 0);
+    let mut rest = text.as_slice();
+    let mut packets = 0;
     while let [kind, _, _, _, a, b, c, d, ..] = *rest {
         let Some(after) = rest.get(u32::from_le_bytes([a, b, c, d]) as usize..) else { break };
         packets += usize::from(kind == 6);

@@ -134,7 +134,8 @@ const COMMANDS: &[&[&str]] = &[
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn every_command_prints_and_exits_as_etcdctl() {
-    let (ours, theirs) = (SingleEtcd::start(), SingleEtcd::start());
+    let ours = SingleEtcd::start();
+    let theirs = SingleEtcd::start();
     let mut differences = Vec::new();
     for args in COMMANDS {
         let (cli, etcdctl) = both(&ours, &theirs, args, "");
@@ -185,9 +186,10 @@ const USERS: &[&[&str]] = &[
 fn v2_auth_commands_match_etcdctl() {
     let link = EtcdctlSymlink::new();
     let link = link.path();
-    let (theirs, etcd) = (SingleEtcd::start(), SingleEtcd::start());
-    let (stores, mut by_cli) =
-        ([SingleEtcd::start_store(), SingleEtcd::start_store()], SingleEtcd::start_store());
+    let theirs = SingleEtcd::start();
+    let etcd = SingleEtcd::start();
+    let stores = [SingleEtcd::start_store(), SingleEtcd::start_store()];
+    let mut by_cli = SingleEtcd::start_store();
     let mut differences = Vec::new();
     for args in USERS {
         let mut expected = run("etcdctl", &theirs, args).normalize(&theirs);
@@ -288,7 +290,8 @@ fn every_command_asks_for_a_missing_password() {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn omitted_value_is_read_from_stdin_including_its_newline() {
-    let (ours, theirs) = (SingleEtcd::start(), SingleEtcd::start());
+    let ours = SingleEtcd::start();
+    let theirs = SingleEtcd::start();
     for (args, stdin) in [
         (["set", "/motd"].as_slice(), "two\nlines\n"),
         (&["get", "/motd"], ""),

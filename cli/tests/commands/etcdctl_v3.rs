@@ -207,7 +207,8 @@ const EQUAL_BUT_FOR_STDERR: &[(&[&str], &str)] = &[
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn every_command_prints_and_exits_as_etcdctl() {
-    let (link, theirs) = (EtcdctlSymlink::new(), start());
+    let link = EtcdctlSymlink::new();
+    let theirs = start();
     let expected = outcomes("etcdctl", &theirs);
     for server in [start(), start_store()] {
         let differences: Vec<_> = outcomes(&link.path(), &server)
@@ -348,7 +349,8 @@ fn auth_commands_match_etcdctl() {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn member_and_endpoint_status_match_etcdctl() {
-    let (link, etcd) = (EtcdctlSymlink::new(), start());
+    let link = EtcdctlSymlink::new();
+    let etcd = start();
     assert_eq!(run(&link.path(), &etcd, &["put", "a", "b"]).code, 0);
     // Flush etcd's database now. A later flush would change its size between two responses.
     assert_eq!(run("etcdctl", &etcd, &["defrag"]).code, 0);
@@ -357,7 +359,8 @@ fn member_and_endpoint_status_match_etcdctl() {
     for command in ["status", "hashkv"] {
         for format in ["simple", "fields", "json", "table", "protobuf"] {
             let args = ["endpoint", command, "--write-out", format];
-            let (cli, etcdctl) = (run(&link.path(), &etcd, &args), run("etcdctl", &etcd, &args));
+            let cli = run(&link.path(), &etcd, &args);
+            let etcdctl = run("etcdctl", &etcd, &args);
             assert_eq!(cli, etcdctl, "{args:?}");
             let args = [args.as_slice(), &["--cluster"]].concat();
             assert_eq!(run(&link.path(), &etcd, &args), etcdctl, "{args:?}");
@@ -368,7 +371,8 @@ fn member_and_endpoint_status_match_etcdctl() {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn snapshot_commands_match_etcdctl() {
-    let (link, dir) = (EtcdctlSymlink::new(), tempfile::tempdir().unwrap());
+    let link = EtcdctlSymlink::new();
+    let dir = tempfile::tempdir().unwrap();
     for (name, server) in [("theirs.db", start()), ("ours.db", start_store())] {
         let file = dir.path().join(name).display().to_string();
         for args in [["put", "a", "b"], ["put", "a", "c"], ["snapshot", "save", file.as_str()]] {
@@ -379,7 +383,8 @@ fn snapshot_commands_match_etcdctl() {
             assert_eq!(run(&link.path(), &server, &args), run("etcdctl", &server, &args), "{args:?}");
         }
         // etcd 3.5 has a separate binary, etcdutl, for the commands that work on files.
-        let (etcdutl, data) = (dir.path().join("etcdutl"), dir.path().join(format!("{name}.data")));
+        let etcdutl = dir.path().join("etcdutl");
+        let data = dir.path().join(format!("{name}.data"));
         let _ = std::os::unix::fs::symlink(cli(), &etcdutl);
         let data_dir = ["--data-dir", data.to_str().unwrap()];
         let bump = ["--bump-revision", "1000", "--mark-compacted", "-w", "json"];
@@ -392,8 +397,11 @@ fn snapshot_commands_match_etcdctl() {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn alarm_commands_match_etcdctl() {
-    let (link, ours, theirs) = (EtcdctlSymlink::new(), start(), start());
-    let (our_names, their_names) = (Placeholders::for_server(&ours), Placeholders::for_server(&theirs));
+    let link = EtcdctlSymlink::new();
+    let ours = start();
+    let theirs = start();
+    let our_names = Placeholders::for_server(&ours);
+    let their_names = Placeholders::for_server(&theirs);
     // Raise one alarm at a time, because etcd lists multiple alarms in arbitrary order.
     for (member, alarm) in [(5, "NOSPACE"), (6, "CORRUPT")] {
         for etcd in [&ours, &theirs] {
@@ -416,7 +424,9 @@ fn alarm_commands_match_etcdctl() {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn a_watch_prints_what_etcdctl_prints() {
-    let (link, ours, theirs) = (EtcdctlSymlink::new(), start(), start());
+    let link = EtcdctlSymlink::new();
+    let ours = start();
+    let theirs = start();
     let watched = |program: &str, etcd: &SingleEtcd| {
         let done = |args: &[&str]| assert_eq!(run("etcdctl", etcd, args).code, 0);
         done(&["put", "w/a", "1"]);
@@ -444,14 +454,16 @@ fn a_watch_prints_what_etcdctl_prints() {
     let normal = |names: &Placeholders, lines: Vec<String>| {
         names.normalize(CommandResult { stdout: lines.join("\n"), stderr: String::new(), code: 0 }).stdout
     };
-    let (cli, etcdctl) = (watched(&link.path(), &ours), watched("etcdctl", &theirs));
+    let cli = watched(&link.path(), &ours);
+    let etcdctl = watched("etcdctl", &theirs);
     assert_eq!(normal(&names.0, cli), normal(&names.1, etcdctl));
 }
 
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn locks_and_elections_are_shared_with_etcdctl() {
-    let (link, etcd) = (EtcdctlSymlink::new(), start());
+    let link = EtcdctlSymlink::new();
+    let etcd = start();
     let link = link.path();
     let keys = |name: &str| {
         run("etcdctl", &etcd, &["get", "--prefix", name, "--keys-only"]).stdout.lines().count() / 2
@@ -482,7 +494,8 @@ fn locks_and_elections_are_shared_with_etcdctl() {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn a_lock_is_held_while_a_command_runs() {
-    let (link, etcd) = (EtcdctlSymlink::new(), start());
+    let link = EtcdctlSymlink::new();
+    let etcd = start();
     let script = "echo $ETCD_LOCK_KEY; exit 3";
     let outcome = run(&link.path(), &etcd, &["lock", "l", "--ttl=1000", "--", "sh", "-c", script]);
     assert_eq!((outcome.code, outcome.stdout.starts_with("l/")), (3, true), "{outcome:?}");
@@ -494,7 +507,8 @@ fn a_lock_is_held_while_a_command_runs() {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn an_observer_sees_each_leader() {
-    let (link, etcd) = (EtcdctlSymlink::new(), start());
+    let link = EtcdctlSymlink::new();
+    let etcd = start();
     let mut observers = [link.path().as_str(), "etcdctl"]
         .map(|program| RunningCommand::start(program, &etcd, &["elect", "-l", "e"]));
     for leader in ["one", "two"] {
@@ -512,7 +526,8 @@ fn an_observer_sees_each_leader() {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn etcdctl_api_variable_selects_the_api() {
-    let (link, mut etcd) = (EtcdctlSymlink::new(), SingleEtcd::start());
+    let link = EtcdctlSymlink::new();
+    let mut etcd = SingleEtcd::start();
     let link = link.path();
     for api in ["2", ""] {
         etcd.api = api;
@@ -542,7 +557,8 @@ fn etcdctl_api_variable_selects_the_api() {
 
 #[test]
 fn unsupported_features_are_rejected_with_a_hint() {
-    let (link, mut nobody) = (EtcdctlSymlink::new(), SingleEtcd::unreachable());
+    let link = EtcdctlSymlink::new();
+    let mut nobody = SingleEtcd::unreachable();
     nobody.api = "3";
     for (args, expected) in [
         (["make-mirror", "x"].as_slice(), "make-mirror is not supported: "),
@@ -558,7 +574,8 @@ fn unsupported_features_are_rejected_with_a_hint() {
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
 fn exit_codes_match_etcdctl_without_a_server() {
-    let (link, mut nobody) = (EtcdctlSymlink::new(), SingleEtcd::unreachable());
+    let link = EtcdctlSymlink::new();
+    let mut nobody = SingleEtcd::unreachable();
     nobody.api = "3";
     for args in [
         ["get", "a"].as_slice(),
@@ -572,7 +589,8 @@ fn exit_codes_match_etcdctl_without_a_server() {
         &["lease", "grant", "10"],
     ] {
         let args = [args, &["--command-timeout=300ms"]].concat();
-        let (cli, etcdctl) = (run(&link.path(), &nobody, &args), run("etcdctl", &nobody, &args));
+        let cli = run(&link.path(), &nobody, &args);
+        let etcdctl = run("etcdctl", &nobody, &args);
         assert_eq!((cli.code, &cli.stdout), (etcdctl.code, &etcdctl.stdout), "{args:?}");
         assert!(cli.stderr.contains("http://127.0.0.1:1") || cli.stderr.contains("127.0.0.1:1"), "{cli:?}");
     }
@@ -603,7 +621,8 @@ fn values_are_raw_in_a_pipe_and_escaped_on_a_terminal() {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn options_may_precede_the_command() {
-    let (etcd, link) = (start(), EtcdctlSymlink::new());
+    let etcd = start();
+    let link = EtcdctlSymlink::new();
     assert_eq!(run(&cli(), &etcd, &["kv", "put", "/a", "1"]).code, 0);
     for (program, args) in [
         (link.path(), &["--prefix", "--keys-only=true", "get", "/"][..]),

@@ -132,7 +132,8 @@ fn every_command_prints_and_exits_as_etcdctl() {
         }
         let sides = servers.into_iter().map(|(program, mut etcd)| {
             etcd.api = api;
-            let (peer, mut new) = (members(&etcd).swap_remove(0)[3].clone(), String::new());
+            let peer = members(&etcd).swap_remove(0)[3].clone();
+            let mut new = String::new();
             if api == "2" {
                 // Add a learner, not a voter. With a second voter that never starts, etcd would lose its
                 // leader a second later and stop listing members.
@@ -257,11 +258,12 @@ fn added_and_replaced_members_start_with_the_printed_settings() {
     let output = settled(&["member", "promote", &id]);
     assert!(output.starts_with(&format!("Member {id:>16} promoted in cluster ")), "{output}");
 
-    let (new, refused) = (free_url(), |args: &[&str]| {
+    let new = free_url();
+    let refused = |args: &[&str]| {
         let outcome = run(&cli(), &etcd, &[&["member", "replace"], args].concat());
         assert_eq!((outcome.code, outcome.stdout.as_str()), (1, ""), "{outcome:?}");
         outcome.stderr
-    });
+    };
     let output = refused(&["third", "--peer-url", &new]);
     assert!(output.contains(&format!("third ({id}) still answers: stop it first")), "{output}");
     let client_url = third.url.clone();

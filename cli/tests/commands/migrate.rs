@@ -18,7 +18,8 @@ fn keys(store: &SingleEtcd) -> Vec<(String, String)> {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn keys_are_copied_and_changes_replicated_until_interrupted() {
-    let (old, new) = (SingleEtcd::start(), SingleEtcd::start_store());
+    let old = SingleEtcd::start();
+    let new = SingleEtcd::start_store();
     let at = |store: &SingleEtcd, args: &[&str]| {
         let outcome = run("etcdctl", store, args);
         assert_eq!(outcome.code, 0, "{args:?}: {outcome:?}");
@@ -49,7 +50,8 @@ fn keys_are_copied_and_changes_replicated_until_interrupted() {
     let names = |store: &SingleEtcd| {
         at(store, &["ls", "--sort", "/queue"]).lines().map(str::to_owned).collect::<Vec<_>>()
     };
-    let (before, after) = (names(&old), names(&new));
+    let before = names(&old);
+    let after = names(&new);
     assert_eq!((after.len(), &after[..3]), (4, &before[..]));
 
     let refused = run(&cli(), &new, &once);
@@ -134,7 +136,8 @@ fn hidden_keys_are_discovered_from_history_or_given_as_prefixes() {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn only_the_given_prefixes_are_replicated() {
-    let (old, new) = (SingleEtcd::start(), SingleEtcd::start_store());
+    let old = SingleEtcd::start();
+    let new = SingleEtcd::start_store();
     let set =
         |key: &str, value: &str| assert_eq!(run("etcdctl", &old, &["set", key, value]).code, 0, "{key}");
     for key in ["/a/b/1", "/a/c/2", "/a/d/3", "/_h"] {
@@ -155,7 +158,8 @@ fn only_the_given_prefixes_are_replicated() {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn data_that_is_not_copied_is_reported() {
-    let (old, new) = (SingleEtcd::start(), SingleEtcd::start_store());
+    let old = SingleEtcd::start();
+    let new = SingleEtcd::start_store();
     let args = ["migrate", "--from", &old.url, "--once"];
     let plain = run(&cli(), &new, &args);
     assert_eq!(
@@ -166,8 +170,8 @@ fn data_that_is_not_copied_is_reported() {
         ("v3/kv/put", r#"{"key":"YQ==","value":"MQ=="}"#),
         ("v2/auth/users/root", r#"{"user":"root","password":"x"}"#),
     ] {
-        let (method, url) =
-            (if path.starts_with("v3") { "POST" } else { "PUT" }, format!("{}/{path}", old.url));
+        let method = if path.starts_with("v3") { "POST" } else { "PUT" };
+        let url = format!("{}/{path}", old.url);
         let sent = run("curl", &old, &["-sf", "-X", method, "-d", json, &url]);
         assert_eq!(sent.code, 0, "{sent:?}");
     }

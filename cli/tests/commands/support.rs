@@ -201,7 +201,8 @@ fn finish(mut command: Command, stdin: &str) -> CommandResult {
             |e| panic!("{command:?} cannot be started ({e}): install Debian's package etcd-client"),
         );
     let _ = child.stdin.take().unwrap().write_all(stdin.as_bytes());
-    let (mut out, mut err) = (child.stdout.take().unwrap(), child.stderr.take().unwrap());
+    let mut out = child.stdout.take().unwrap();
+    let mut err = child.stderr.take().unwrap();
     let reader = std::thread::spawn(move || {
         let mut text = String::new();
         err.read_to_string(&mut text).unwrap();

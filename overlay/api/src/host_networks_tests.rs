@@ -285,7 +285,8 @@ proptest! {
 
 #[test]
 fn a_route_to_a_peer_via_that_peer_is_no_overlap() {
-    let (network, own) = (subnet("10.244.0.0/16"), subnet("10.244.0.0/24"));
+    let network = subnet("10.244.0.0/16");
+    let own = subnet("10.244.0.0/24");
     let host = HostNetworks::new(network, [route("10.244.2.0/24", [10, 99, 0, 4])]);
     let warnings =
         |to, at| host.overlap_warnings(network, own, &BTreeMap::from([(subnet(to), peer(at))]), true).len();
@@ -296,7 +297,8 @@ fn a_route_to_a_peer_via_that_peer_is_no_overlap() {
 
 #[test]
 fn overlap_warning_in_kubernetes_mentions_leftover_flanneld_routes() {
-    let (network, own) = (subnet("10.244.0.0/16"), subnet("10.244.0.0/24"));
+    let network = subnet("10.244.0.0/16");
+    let own = subnet("10.244.0.0/24");
     let host = HostNetworks::new(network, [route("10.244.2.0/24", [10, 99, 0, 4])]);
     let warning =
         |is_kubernetes| host.overlap_warnings(network, own, &BTreeMap::new(), is_kubernetes).concat();

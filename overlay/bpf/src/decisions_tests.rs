@@ -60,7 +60,9 @@ fn ip(from: &str, to: &str, tcp: Option<TcpHeader>, payload: usize) -> Vec<u8> {
         ),
         ends => panic!("{ends:?}"),
     };
-    let (builder, mut bytes, payload) = (PacketBuilder::ip(headers), Vec::new(), vec![7; payload]);
+    let builder = PacketBuilder::ip(headers);
+    let mut bytes = Vec::new();
+    let payload = vec![7; payload];
     match tcp {
         Some(tcp) => builder.tcp_header(tcp).write(&mut bytes, &payload).unwrap(),
         None => builder.udp(4000, 53).write(&mut bytes, &payload).unwrap(),
@@ -100,7 +102,8 @@ fn parse(bytes: &[u8]) -> Packet {
 /// Returns the packet rewritten to the flow `to`, with its TCP or UDP checksum updated as the kernel would do
 /// it.
 fn rewritten(bytes: &[u8], to: &Flow) -> Vec<u8> {
-    let (mut rewrite, mut changed) = (Rewrite::default(), [bytes, &[0; HEAD_BYTES]].concat());
+    let mut rewrite = Rewrite::default();
+    let mut changed = [bytes, &[0; HEAD_BYTES]].concat();
     rewrite.learn(&parse(bytes).flow, to);
     rewrite.apply(changed.first_chunk_mut().unwrap());
     let offset = if to.version == 4 { 20 } else { 40 } + if to.protocol == 6 { 16 } else { 6 };
@@ -180,7 +183,8 @@ fn ineligible_packets_take_the_slow_path() {
         bytes[offset..offset + to.len()].copy_from_slice(to);
         bytes
     };
-    let (plain, ipv6) = (tcp(ack_header()), ip("fd00:17:0:1::2", "fd00:17:0:2::2", None, 30));
+    let plain = tcp(ack_header());
+    let ipv6 = ip("fd00:17:0:1::2", "fd00:17:0:2::2", None, 30);
     for (what, bytes) in [
         ("SYN", tcp(TcpHeader { syn: true, ack: false, ..ack_header() })),
         ("FIN", tcp(TcpHeader { fin: true, ..ack_header() })),
@@ -230,7 +234,8 @@ fn tcp_reset_is_distinguished_from_refusal_and_close() {
 
 #[test]
 fn sender_and_receiver_of_the_reply_are_the_same_endpoint() {
-    let (container, bridge) = ([2; 6], [4; 6]);
+    let container = [2; 6];
+    let bridge = [4; 6];
     let arp = [&[0, 1, 8, 0, 6, 4, 0, 2][..], &container, &[172, 21, 1, 130], &[0; 10]].concat();
     for (own, other, ether_type, sent) in [
         ("172.21.1.130", "172.22.2.2", ETHER_IPV4, None),
@@ -240,7 +245,8 @@ fn sender_and_receiver_of_the_reply_are_the_same_endpoint() {
         let frame = |to: [u8; 6], from: [u8; 6], packet: &[u8]| {
             read_at(&[&to[..], &from, &[0; 2], packet].concat(), 0)
         };
-        let (sent, reply) = (sent.unwrap_or_else(|| ip(own, other, None, 0)), ip(other, own, None, 0));
+        let sent = sent.unwrap_or_else(|| ip(own, other, None, 0));
+        let reply = ip(other, own, None, 0);
         let [mut sender, mut receiver] = [Endpoint::default(); 2];
         let version = sender.set_to_sender(ether_type, &frame(bridge, container, &sent), 7).unwrap();
         receiver.set_to_receiver(&parse(&reply).flow, &frame(container, bridge, &reply), 7);
@@ -252,7 +258,9 @@ fn sender_and_receiver_of_the_reply_are_the_same_endpoint() {
 #[test]
 fn entry_is_limited_by_expiry_epoch_and_packet_size() {
     for ((bytes, _), (longer, _)) in outgoing(1000).zip(outgoing(1001)) {
-        let (packet, mut entry, last) = (parse(&bytes), learned_entry(&bytes), NOW + u64::from(TICKS) - 1);
+        let packet = parse(&bytes);
+        let mut entry = learned_entry(&bytes);
+        let last = NOW + u64::from(TICKS) - 1;
         let action_at = |entry: &FlowEntry, now| decide(&packet, entry, &settings(), now);
         assert_eq!(decide(&packet, &FlowEntry::default(), &settings(), NOW), Action::Sample);
         assert_eq!([last, last + 1].map(|now| action_at(&entry, now)), [Action::FastPath, Action::Sample]);
@@ -399,7 +407,8 @@ fn gso_packet_is_measured_by_its_segments() {
 #[test]
 fn sample_with_other_header_changes_is_not_cached() {
     for (bytes, ip_bytes) in outgoing(30) {
-        let (sample, passed) = (sample(&bytes, NOW), forwarded(&bytes));
+        let sample = sample(&bytes, NOW);
+        let passed = forwarded(&bytes);
         let is_cached = |bytes: &[u8]| {
             let is_accepted = |packet| {
                 sample.matches(&packet, HASH)
@@ -437,7 +446,8 @@ fn outer_headers(inner: &[u8]) -> OuterHeaders {
 
 #[test]
 fn only_well_formed_packets_of_this_tunnel_are_decapsulated() {
-    let (good, vtep) = (outer_headers(&[0; 100]), Vtep::new([192, 0, 2, 2], 8472, 7));
+    let good = outer_headers(&[0; 100]);
+    let vtep = Vtep::new([192, 0, 2, 2], 8472, 7);
     assert!(vtep.matches_inbound(&good, 100) && vtep.matches(&good, 100));
     assert_eq!(
         (vxlan::outer_source(&good), vxlan::inner_macs(&good)[5..7].to_vec()),
@@ -511,7 +521,8 @@ proptest! {
 
     #[test]
     fn a_source_port_is_in_the_hosts_range(hash: u32) {
-        let (ports, mut headers) = (SourcePorts { first: 32_768, last: 40_000 }, outer_headers(&[]));
+        let ports = SourcePorts { first: 32_768, last: 40_000 };
+        let mut headers = outer_headers(&[]);
         prop_assert!(!ports.matches(&headers, hash));
         ports.set_port(&mut headers, hash);
         prop_assert!(ports.matches(&headers, hash) && (32_768..40_000).contains(&u16::from_be_bytes(read_at(&headers, 34))));

@@ -31,7 +31,8 @@ impl Endpoint {
     /// neither IP nor ARP.
     pub fn set_to_sender(&mut self, ether_type: u16, frame: &[u8; FRAME_BYTES], port: u32) -> Option<u8> {
         let word = |offset| u32::from_ne_bytes(read_at(frame, offset));
-        (self.mac, self.port) = (read_at(frame, 6), port);
+        self.mac = read_at(frame, 6);
+        self.port = port;
         match ether_type {
             ETHER_IPV4 => self.set_address([word(26), 0, 0, 0]),
             // A container that only receives traffic may never send anything but ARP.
@@ -44,7 +45,8 @@ impl Endpoint {
 
     /// Sets `self` to the receiver of `frame`.
     pub fn set_to_receiver(&mut self, flow: &Flow, frame: &[u8; FRAME_BYTES], port: u32) {
-        (self.mac, self.port) = (read_at(frame, 0), port);
+        self.mac = read_at(frame, 0);
+        self.port = port;
         self.set_address(flow.destination);
     }
 

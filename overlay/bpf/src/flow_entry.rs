@@ -168,7 +168,10 @@ impl FlowEntry {
     /// Discards what was learned. A new connection is reusing the addresses and ports, and the kernel may
     /// forward it elsewhere.
     pub fn invalidate(&mut self) {
-        (self.validity.expires_at, self.device, self.uplink, self.is_new_connection) = (0, 0, 0, true);
+        self.validity.expires_at = 0;
+        self.device = 0;
+        self.uplink = 0;
+        self.is_new_connection = true;
         self.hold(NO_SAMPLE);
     }
 
@@ -193,13 +196,15 @@ impl FlowEntry {
 
     /// Holds the entry because a packet with this sample ID enters the slow path. See [`Self::release`].
     pub fn hold(&mut self, sample_id: SampleId) {
-        (self.last_sample_id, self.hold_count) = (sample_id, self.hold_count.max(1));
+        self.last_sample_id = sample_id;
+        self.hold_count = self.hold_count.max(1);
     }
 
     /// Keeps the flow on the slow path for one validity period, regardless of samples that complete in the
     /// meantime.
     pub fn suspend(&mut self, settings: &Settings, now: u64) {
-        (self.egress, self.validity) = (Egress::SlowPath, Validity::new(0, settings, now));
+        self.egress = Egress::SlowPath;
+        self.validity = Validity::new(0, settings, now);
         self.hold(NO_SAMPLE);
     }
 
@@ -219,7 +224,8 @@ impl FlowEntry {
             if self.device != 0 {
                 self.mark_uncacheable(settings, now);
             }
-            (self.device, self.macs) = (result.device, *result.macs);
+            self.device = result.device;
+            self.macs = *result.macs;
             self.rewrite.learn(&sample.key.flow, &result.packet.flow);
         }
         compiler_barrier(self);
@@ -236,7 +242,9 @@ impl FlowEntry {
         if self.validity.is_valid(settings, now) {
             self.validity.max_len = self.validity.max_len.max(validity.max_len);
         } else {
-            (self.egress, self.max_encap_len, self.validity) = (egress, 0, *validity);
+            self.egress = egress;
+            self.max_encap_len = 0;
+            self.validity = *validity;
         }
     }
 
@@ -256,7 +264,8 @@ impl FlowEntry {
             self.uplink == uplink && read_at::<8>(&self.outer_headers, 0) == read_at(outer, 0);
         self.max_encap_len =
             if is_same_next_hop || self.uplink == 0 { self.max_encap_len.max(max_len) } else { 0 };
-        (self.outer_headers, self.uplink) = (*outer, uplink);
+        self.outer_headers = *outer;
+        self.uplink = uplink;
     }
 
     /// Returns whether this peer entry is valid for encapsulating or decapsulating the packet.

@@ -53,7 +53,10 @@ impl Flow {
         self.source = flow.destination;
         self.destination = flow.source;
         self.ports = u32::from_ne_bytes(flow.ports).rotate_left(16).to_ne_bytes();
-        (self.protocol, self.class, self.ttl, self.version) = (TCP, 0, 0, flow.version);
+        self.protocol = TCP;
+        self.class = 0;
+        self.ttl = 0;
+        self.version = flow.version;
         compiler_barrier(self);
     }
 }
@@ -149,7 +152,10 @@ impl Packet {
     pub fn parse(&mut self, ether_type: u16, head: &[u8; HEAD_BYTES], size: Size) -> bool {
         let word = |offset| u32::from_ne_bytes(read_at(head, offset));
         let be_u16 = |offset| u16::from_be_bytes(read_at(head, offset));
-        (self.max_len, self.segments, self.wire_bytes, self.is_eligible) = (size.bytes, 1, size.bytes, false);
+        self.max_len = size.bytes;
+        self.segments = 1;
+        self.wire_bytes = size.bytes;
+        self.is_eligible = false;
         self.tcp_event = TcpEvent::None;
         compiler_barrier(self);
         let flow = &mut self.flow;
@@ -158,7 +164,10 @@ impl Packet {
                 flow.source = [word(12), 0, 0, 0];
                 flow.destination = [word(16), 0, 0, 0];
                 flow.ports = read_at(head, IPV4_BYTES);
-                (flow.protocol, flow.class, flow.ttl, flow.version) = (head[9], head[1] & !ECN, head[8], 4);
+                flow.protocol = head[9];
+                flow.class = head[1] & !ECN;
+                flow.ttl = head[8];
+                flow.version = 4;
                 self.is_fragment = be_u16(6) & FRAGMENT != 0;
                 if head[0] == 0x45 && !self.is_fragment {
                     self.parse_transport(&head[IPV4_BYTES..], 20, be_u16(2).into(), size);
@@ -168,8 +177,10 @@ impl Packet {
                 flow.source = [word(8), word(12), word(16), word(20)];
                 flow.destination = [word(24), word(28), word(32), word(36)];
                 flow.ports = read_at(head, IPV6_BYTES);
-                (flow.protocol, flow.class, flow.ttl, flow.version) =
-                    (head[6], ipv6_class(head) & !ECN, head[7], 6);
+                flow.protocol = head[6];
+                flow.class = ipv6_class(head) & !ECN;
+                flow.ttl = head[7];
+                flow.version = 6;
                 self.is_fragment = head[6] == IPV6_FRAGMENT;
                 self.parse_transport(&head[IPV6_BYTES..], 40, 40 + u32::from(be_u16(4)), size);
             }
@@ -197,7 +208,8 @@ impl Packet {
             UDP if read_at(head, 6) != [0; 2] => ip_header_len + UDP_BYTES,
             _ => return,
         };
-        (self.is_eligible, self.has_data) = (headers <= total_len, headers < total_len);
+        self.is_eligible = headers <= total_len;
+        self.has_data = headers < total_len;
         if size.gso_size != 0 && size.bytes > headers + size.gso_size {
             self.max_len = headers + size.gso_size;
             self.segments = (size.bytes - headers - 1) / size.gso_size + 1;

@@ -28,7 +28,9 @@ fn checksum_delta(from: u32, to: u32) -> u64 {
 impl Rewrite {
     /// Sets `self` to the rewrite that turns the flow `from` into the flow `to`.
     pub fn learn(&mut self, from: &Flow, to: &Flow) {
-        (self.to, self.address_delta, self.port_delta) = (*to, 0, 0);
+        self.to = *to;
+        self.address_delta = 0;
+        self.port_delta = 0;
         compiler_barrier(self);
         if from.source != to.source || from.destination != to.destination {
             let mut sum = 0;

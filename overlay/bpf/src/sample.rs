@@ -97,7 +97,8 @@ impl Sample {
     /// because it can be reused while a packet waits in a queue. The headers alone do not either, because a
     /// container can forge them.
     pub fn matches(&self, packet: &Packet, hash: u32) -> bool {
-        let (before, after) = (&self.key.flow, &packet.flow);
+        let before = &self.key.flow;
+        let after = &packet.flow;
         self.fingerprint == packet.fingerprint
             && (before.protocol, before.version) == (after.protocol, after.version)
             && self.hash == hash
@@ -107,7 +108,8 @@ impl Sample {
     /// only have bridged or routed it, and translated its addresses and ports. `packet` is the packet at
     /// egress, and `to_port` says whether it goes to a local container.
     pub fn is_cacheable(&self, packet: &Packet, to_port: bool, settings: &Settings) -> bool {
-        let (before, after) = (&self.key.flow, &packet.flow);
+        let before = &self.key.flow;
+        let after = &packet.flow;
         let from_port = self.key.origin.ingress == Ingress::Port;
         // Routing decrements the TTL by 1. Bridging between two local containers leaves it unchanged.
         let ttl_decrement = before.ttl.wrapping_sub(after.ttl);

@@ -20,7 +20,8 @@ impl RateLimit {
     /// Returns whether another event is allowed at `now`, and counts it if so.
     pub fn take(&mut self, now: Instant) -> bool {
         if now - self.window_start >= Duration::from_secs(1) {
-            (self.window_start, self.used) = (now, 0);
+            self.window_start = now;
+            self.used = 0;
         }
         let allowed = self.used < self.per_second;
         self.used += u32::from(allowed);

@@ -219,7 +219,8 @@ impl Engine {
     pub fn with_offloaded(mut self, sent: TrafficSnapshot, received: TrafficSnapshot) -> Self {
         self.total.encap.add(&sent);
         self.total.decap.add(&received);
-        (self.offloaded, self.offloaded_in) = (sent, received);
+        self.offloaded = sent;
+        self.offloaded_in = received;
         self
     }
 

@@ -150,7 +150,8 @@ fn decapsulation() {
     };
     let mut decap = Decap::new(settings);
     let peer = [127, 0, 0, 2].into();
-    let (table, from) = (table(peer), (peer, 5000).into());
+    let table = table(peer);
+    let from = (peer, 5000).into();
     let datagram = |packet: &Packet| {
         let packet = Packet { source: PEER_MAC, destination: LOCAL_MAC, ..packet.clone() };
         [&[8, 0, 0, 0, 0, 0, 1, 0], &packet.frame()[..]].concat()
@@ -204,7 +205,8 @@ fn real_worker([local, remote]: [IpAddr; 2]) {
         udp_super_frames: true,
     };
     let queues = taps.into_iter().zip(sockets).map(queue).collect();
-    let (table, capture) = (Arc::new(SharedTable::new(table(remote))), Arc::new(Capture::new()));
+    let table = Arc::new(SharedTable::new(table(remote)));
+    let capture = Arc::new(Capture::new());
     let engine = Engine::start(&settings, queues, &table, &capture).unwrap();
 
     let open = |address: (IpAddr, u16)| {
@@ -212,7 +214,8 @@ fn real_worker([local, remote]: [IpAddr; 2]) {
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket
     };
-    let (peer, app) = (open((remote, 9999)), open(([10, 5, 1, 0].into(), 7777)));
+    let peer = open((remote, 9999));
+    let app = open(([10, 5, 1, 0].into(), 7777));
     // These datagrams go from the peer to the application's socket.
     let inbound: Vec<Vec<u8>> = (0..40u16)
         .map(|n| {
@@ -231,7 +234,8 @@ fn real_worker([local, remote]: [IpAddr; 2]) {
             [&[8, 0, 0, 0, 0, 0, 1, 0], &frame[..]].concat()
         })
         .collect();
-    let (payload, mut buffer) = (vec![5; 12_000], vec![0; 65_536]);
+    let payload = vec![5; 12_000];
+    let mut buffer = vec![0; 65_536];
     let mut round = || {
         for (segment, count) in [(0, 30), (1000, 1)] {
             setsockopt(&app, sockopt::UdpGsoSegment, &segment).unwrap();

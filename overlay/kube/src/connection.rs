@@ -91,7 +91,8 @@ impl Trust {
             })?;
             return Ok(Self { roots, pinned: Vec::new() });
         };
-        let (mut roots, pinned) = (RootCertStore::empty(), certificates(ca)?);
+        let mut roots = RootCertStore::empty();
+        let pinned = certificates(ca)?;
         for certificate in pinned.clone() {
             roots.add(certificate).map_err(|error| ca.error(format_args!("not usable as a CA: {error}")))?;
         }

@@ -212,7 +212,9 @@ fn check_size(text: &str) -> Result<()> {
     const EMPTY: Size = Size { bytes: size_of::<Yaml>(), depth: 0 };
     const NO_ANCHOR: usize = 0;
     let too_deep = || anyhow!("it is nested more than {MAX_DEPTH} deep");
-    let (mut parser, mut anchored, mut copied) = (Parser::new_from_str(text), BTreeMap::new(), 0);
+    let mut parser = Parser::new_from_str(text);
+    let mut anchored = BTreeMap::new();
+    let mut copied = 0;
     // The lists and maps that have not ended, each with its anchor.
     let mut open: Vec<(usize, Size)> = Vec::new();
     loop {

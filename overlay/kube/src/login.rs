@@ -135,8 +135,8 @@ mod tests {
     /// Sends one request for each of the response `statuses`, and returns the tokens that were sent. The
     /// plugin's token grows by one `x` on each run and expires at `until`.
     async fn tokens(until: &str, statuses: &[u16]) -> Vec<String> {
-        let (listener, folder) =
-            (TcpListener::bind("127.0.0.1:0").await.unwrap(), tempfile::tempdir().unwrap());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let folder = tempfile::tempdir().unwrap();
         let script = r#"printf x >>"$0"; read -r runs <"$0"; printf '{"status": {"token": "%s", "expirationTimestamp": "%s"}}' $runs $1"#;
         let exec = json!({"command": "sh", "args": ["-c", script, folder.path().join("runs"), until], "interactiveMode": "Never"});
         let server = Server::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();

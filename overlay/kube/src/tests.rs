@@ -50,7 +50,8 @@ fn announce(mut node: Node, value: &LeaseValue) -> Node {
 
 #[test]
 fn annotations_match_flanneld_and_round_trip() {
-    let (v4, v6) = ("10.0.0.1".parse().unwrap(), "fd99::1".parse().unwrap());
+    let v4 = "10.0.0.1".parse().unwrap();
+    let v6 = "fd99::1".parse().unwrap();
     let vtep = (Some(json!({ "VNI": 1, "VtepMAC": MAC })), format!(r#"{{"VNI":1,"VtepMAC":"{MAC}"}}"#));
     let key = (
         Some(json!({ "Port": 51820, "PublicKey": KEY })),
@@ -242,7 +243,8 @@ fn node_uses_its_internal_ip_only_if_a_live_node_shares_its_detected_address() {
     let network = "10.244.0.0/16".parse().unwrap();
     let own =
         OwnNode { name: "a".into(), prefix: Prefix::default(), network, ipv6: None, guesses_address: true };
-    let (shared, internal) = (vxlan().public_ip, "192.168.56.2".parse().unwrap());
+    let shared = vxlan().public_ip;
+    let internal = "192.168.56.2".parse().unwrap();
     let mut mine = Node { internal_ips: vec![internal], ..announce(node("a", &[]), &vxlan()) };
     let twin = Node { name: "b".into(), ..mine.clone() };
     assert!(own.shares_address(&twin, shared) && !own.shares_address(&mine, shared));

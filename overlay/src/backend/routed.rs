@@ -134,7 +134,8 @@ impl Host {
         if mode == (RouteMode::TunnelRoutes { direct: false }) {
             return Ok((BTreeSet::new(), peers.clone()));
         }
-        let (mut routes, mut others) = (BTreeSet::new(), BTreeMap::new());
+        let mut routes = BTreeSet::new();
+        let mut others = BTreeMap::new();
         for (subnet, peer) in peers {
             match self.netlink.onlink_interface(peer.public_ip).await? {
                 Some(device) => {
@@ -182,7 +183,8 @@ impl Host {
     /// Returns the extra routes that a host without a tunnel needs: a local route for its overlay address,
     /// which is not assigned to any device, and the route that reserves the network.
     fn without_tunnel(&self, device: u32) -> impl Iterator<Item = OwnRoute> {
-        let (here, network) = (self.own.map(|own| OwnRoute::Local(own.base())), self.network);
+        let here = self.own.map(|own| OwnRoute::Local(own.base()));
+        let network = self.network;
         let reserving = Route::can_reserve(network).then_some(OwnRoute::Reserving { network, device });
         here.into_iter().chain(reserving)
     }

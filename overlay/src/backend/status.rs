@@ -19,8 +19,10 @@ impl DeviceStatus {
     pub(super) fn new(kind: Kind, link: &LinkSpec, vni: Vni, port: u16, underlay: IpAddr) -> Self {
         let status = Self::for_backend("vxlan", &link.name, link.mtu, port, underlay);
         let mut report = lock(&status.0);
-        (report.datapath, report.backend) = (kind, None);
-        (report.mac, report.vni) = (link.mac.to_string(), vni.get());
+        report.datapath = kind;
+        report.backend = None;
+        report.mac = link.mac.to_string();
+        report.vni = vni.get();
         drop(report);
         status
     }
@@ -74,7 +76,8 @@ pub(crate) struct DualStack {
 
 impl Source for DualStack {
     fn report(&self) -> Report {
-        let (mut report, ipv6) = (self.ipv4.report(), self.ipv6.report());
+        let mut report = self.ipv4.report();
+        let ipv6 = self.ipv6.report();
         report.traffic.extend(ipv6.traffic);
         if let Some((engine, ipv6)) = report.engine.as_mut().zip(ipv6.engine) {
             engine.peers.extend(ipv6.peers);

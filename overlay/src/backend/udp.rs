@@ -156,7 +156,8 @@ async fn start(
         Ok((name, device, UdpSocket::from_std(socket)?))
     })();
     let (name, device, socket) = opened.map_err(DeviceError::Tun)?;
-    let (device, socket) = (Arc::new(device), Arc::new(socket));
+    let device = Arc::new(device);
+    let socket = Arc::new(socket);
     let tunnel = Tunnel::open(context, "udp", (&name, KindSpec::Tun), mtu, port).await?;
     // Without `accept_local` the kernel drops the ICMP replies, because their source is a local address.
     if let Err(error) = sysctl::accept_local(&name) {

@@ -85,9 +85,12 @@ async fn reconcile_loop(mut cloud: impl Cloud, mut host: CloudHost) {
         return;
     }
     let mut planner = Planner::new(host.network, host.own, host.range.min..=host.range.max);
-    let (mut reported, mut permanent, mut failures) = (Problems::new(Code::CloudRoutes), Vec::new(), 0);
+    let mut reported = Problems::new(Code::CloudRoutes);
+    let mut permanent = Vec::new();
+    let mut failures = 0;
     loop {
-        let (mut problems, mut transient) = (Vec::new(), Vec::new());
+        let mut problems = Vec::new();
+        let mut transient = Vec::new();
         let outcome = round(&mut cloud, &mut planner, &host).await;
         let has_read = outcome.is_ok();
         for error in outcome.unwrap_or_else(|error| vec![with_context("the routes cannot be read", error)]) {

@@ -117,7 +117,8 @@ impl Planner {
     /// Plans one round. `leased` contains the other hosts' subnets.
     pub(super) fn plan<'a>(&mut self, view: &'a CloudState, leased: &BTreeSet<Subnet>) -> Plan<'a> {
         let earlier = std::mem::take(&mut self.history);
-        let (mut expired, mut foreign_routes) = (Vec::new(), Vec::new());
+        let mut expired = Vec::new();
+        let mut foreign_routes = Vec::new();
         let targets_instance = |route: &&Route| route.to != self.own && route.hop != Hop::NoInstance;
         for route in
             view.routes.iter().filter(targets_instance).filter(|it| self.network.contains_subnet(it.to))
@@ -186,7 +187,8 @@ impl Planner {
         foreign: Option<(&Route, bool)>,
         plan: &mut Plan<'a>,
     ) {
-        let (network, own) = (self.network, self.own);
+        let network = self.network;
+        let own = self.own;
         let old = view.routes.iter().filter(|route| route.table == table && route.to == own);
         let old = old.max_by_key(|route| route.hop == Hop::ThisHost);
         let is_repair = self.was_correct.contains(table);
@@ -296,7 +298,8 @@ mod tests {
     #[test]
     fn expired_lease_does_not_delete_another_clusters_route() {
         let routes = [(1, Hop::ThisHost), (2, Hop::Running), (3, Hop::Running), (200, Hop::Dead)];
-        let (routes, mut planner) = (routes.map(|(third, hop)| route(subnet(third), "x", hop)), planner());
+        let routes = routes.map(|(third, hop)| route(subnet(third), "x", hop));
+        let mut planner = planner();
         for leased in [&[2][..], &[], &[], &[]] {
             assert!(round(&mut planner, &routes, leased).iter().all(|it| it == "problem"));
         }
@@ -304,7 +307,8 @@ mod tests {
 
     #[test]
     fn reclaimed_route_is_not_replaced_again() {
-        let (routes, mut planner) = ([route(subnet(1), "a", Hop::Running)], planner());
+        let routes = [route(subnet(1), "a", Hop::Running)];
+        let mut planner = planner();
         assert_eq!(round(&mut planner, &routes, &[]), ["replace a"]);
         planner.record_replaced(&routes[0]);
         assert_eq!(round(&mut planner, &routes, &[]), ["problem"]);
@@ -312,7 +316,8 @@ mod tests {
 
     #[test]
     fn a_lease_that_gets_no_route_in_this_table_is_a_problem() {
-        let (routes, mut planner) = ([route(subnet(1), "me", Hop::ThisHost)], planner());
+        let routes = [route(subnet(1), "me", Hop::ThisHost)];
+        let mut planner = planner();
         assert_eq!([(); 3].map(|()| round(&mut planner, &routes, &[2]).len()), [0, 0, 1]);
     }
 
@@ -331,7 +336,8 @@ mod tests {
                 1..12,
             ),
         ) {
-            let (mut planner, mut with_lease) = (planner(), BTreeSet::new());
+            let mut planner = planner();
+            let mut with_lease = BTreeSet::new();
             for (routes, leased) in rounds {
                 let leased: BTreeSet<Subnet> = leased.into_iter().map(subnet).collect();
                 let routes = routes.into_iter().map(|(form, third, hop)| {

@@ -85,7 +85,8 @@ impl Ipv6Host {
     ) -> Result<(Box<dyn DataPath>, Ipv6Stack), DaemonError> {
         let Self { host_watch, public_ip, settings, setup } = self;
         let [first, datapath] = backend.open_dual_stack(ipv4, setup).await?;
-        let (backend_type, backend_data) = (lease_type.to_owned(), datapath.lease_data());
+        let backend_type = lease_type.to_owned();
+        let backend_data = datapath.lease_data();
         let value = LeaseValue { public_ip, backend_type, backend_data, ipv6: None };
         let id = value.host_id().unwrap_or(HostId::Address);
         let half =

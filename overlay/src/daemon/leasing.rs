@@ -65,7 +65,8 @@ impl Startup<'_> {
         mac: [u8; 6],
     ) -> Result<InspectedHost, DaemonError> {
         let Self { config, netlink, leases, network, previous_env, .. } = self;
-        let (backend, family) = (&network.backend, self.family());
+        let backend = &network.backend;
+        let family = self.family();
         info!(network = %network.network, "using network config");
         if let Some(why) = network.networks().find_map(|network| backend.unsupported_reason(network.family()))
         {
@@ -152,7 +153,8 @@ impl Startup<'_> {
         self.check_identity(&mut host).await?;
         self.remove_other_tunnels().await?;
         let InspectedHost { host_watch, endpoint, networks, setup, ipv6 } = host;
-        let (backend, lease_type) = (&*self.backend, self.network.backend.lease_type());
+        let backend = &*self.backend;
+        let lease_type = self.network.backend.lease_type();
         let (datapath, second) = match ipv6 {
             Some(host) => {
                 host.open(backend, lease_type, setup).await.map(|(first, second)| (first, Some(second)))?
@@ -190,13 +192,15 @@ impl Startup<'_> {
     /// Fails if another host has this host's public address. Takes a new VTEP address or key if this host is a clone of
     /// another.
     async fn check_identity(&self, host: &mut InspectedHost) -> Result<(), DaemonError> {
-        let (backend, previous) = (&*self.backend, self.previous().subnet);
+        let backend = &*self.backend;
+        let previous = self.previous().subnet;
         let id = backend.previous_id(&host.setup.context).await?;
         let has_previous_address = match previous {
             Some(subnet) => self.netlink.has_address(subnet.base()).await?,
             None => false,
         };
-        let (public_ip, network) = (host.endpoint.public_ip, self.network.network);
+        let public_ip = host.endpoint.public_ip;
+        let network = self.network.network;
         let claim =
             Claim { public_ip, id, previous, has_previous_address, has_moved: self.has_moved, network };
         let is_clone = self.leases.check_duplicates(self.config, &self.netlink, claim).await?;

@@ -96,9 +96,11 @@ impl Startup<'_> {
             leftovers::remove(netlink, other, previous_env, network.backend.vni(), network.nftables).await?;
         }
         setup.warn_of_new_subnet(netlink, name.subnet, self.previous().subnet).await;
-        let (first_mtu, mut ipv6_mtu) = (stack.datapath.mtu(), None);
+        let first_mtu = stack.datapath.mtu();
+        let mut ipv6_mtu = None;
         let mut source = stack.datapath.source();
-        let (mut stacks, mut probe_contexts) = (vec![stack], vec![probe_contexts]);
+        let mut stacks = vec![stack];
+        let mut probe_contexts = vec![probe_contexts];
         let mut ipv6 = None;
         if let Some((second, half)) = second.zip(name.ipv6_half()) {
             ipv6 = Some((second.settings.network, half.subnet));
@@ -143,7 +145,9 @@ impl Startup<'_> {
         host: &ConfiguredHost,
         tasks: &mut JoinSet<()>,
     ) -> Result<String, DaemonError> {
-        let (file, backend, env) = (&self.config.subnet_file, &self.network.backend, &host.env);
+        let file = &self.config.subnet_file;
+        let backend = &self.network.backend;
+        let env = &host.env;
         let ipv6 = env.ipv6.map(|(_, subnet)| subnet);
         let offered = CniNetwork { subnet: env.subnet, ipv6, mtu: env.mtu, vni: backend.vni() };
         // Write the CNI list first, because the plugin reads it as soon as `subnet.env` exists.

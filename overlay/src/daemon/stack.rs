@@ -176,7 +176,8 @@ impl Stack {
         let why: BTreeMap<Subnet, &str> =
             self.table.selection().all_skipped().map(|skip| (skip.subnet, skip.why.as_str())).collect();
         let target = |lease: &Lease| {
-            let (subnet, peer) = (lease.subnet, self.table.selection().peers.get(&lease.subnet));
+            let subnet = lease.subnet;
+            let peer = self.table.selection().peers.get(&lease.subnet);
             let skip = why.get(&subnet).filter(|_| peer.is_none()).map(|why| (*why).to_owned());
             let host = lease
                 .rest

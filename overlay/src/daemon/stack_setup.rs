@@ -47,7 +47,8 @@ impl StackSetup<'_> {
         tasks: &mut JoinSet<()>,
     ) -> Result<(Stack, ProbeContext), DaemonError> {
         let Self { config, network, previous_env } = *self;
-        let (own, family) = (us.name.subnet, us.network.family());
+        let own = us.name.subnet;
+        let family = us.network.family();
         let check = source_check::start(&*datapath, family, config.iptables_resync, tasks).await?;
         if check.is_none() {
             leftovers::remove_source_check(family, network.backend.vni());
@@ -87,7 +88,9 @@ impl StackSetup<'_> {
         }
         let external = &host_watch.endpoint().external;
         if let BackendConfig::Cloud(cloud) = &network.backend {
-            let (address, leases, resync) = (external.address, known_targets.clone(), config.cloud_resync);
+            let address = external.address;
+            let leases = known_targets.clone();
+            let resync = config.cloud_resync;
             tasks.spawn(
                 cloud::reconcile(
                     cloud.clone(),
@@ -134,7 +137,9 @@ impl StackSetup<'_> {
         source: Arc<dyn Source>,
         tasks: &mut JoinSet<()>,
     ) -> Result<Arc<dyn Source>, DaemonError> {
-        let (options, vni, netlink) = (&self.config.datapath, self.network.backend.vni(), Netlink::open()?);
+        let options = &self.config.datapath;
+        let vni = self.network.backend.vni();
+        let netlink = Netlink::open()?;
         if options.choice.or(self.network.datapath) != Some(DatapathChoice::Rust) || !options.fast_path {
             tasks.spawn(fast_path::remove(netlink, vni).boxed());
             return Ok(source);

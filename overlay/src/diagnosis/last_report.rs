@@ -40,7 +40,8 @@ async fn write(client: &Client, config: &Config, why: String) -> Option<()> {
     if report.hostname != hostname() {
         return None;
     }
-    (report.errors, report.codes) = (vec![why], vec![Code::OverlaydStopped]);
+    report.errors = vec![why];
+    report.codes = vec![Code::OverlaydStopped];
     report.warnings.clear();
     let text = serde_json::to_string(&report).ok()?;
     network.keys.rewrite(&key, text, REPORT_TTL_S, &REPORT_LEASE).await.ok()

@@ -57,7 +57,8 @@ pub(crate) struct Reporter {
 impl Reporter {
     /// Writes a report now, whenever `asked` changes, and periodically, until the task is aborted.
     pub(crate) async fn serve(self: Arc<Self>, mut asked: watch::Receiver<u64>) {
-        let (mut reconciled, mut was_refused) = (self.reconciled.clone(), false);
+        let mut reconciled = self.reconciled.clone();
+        let mut was_refused = false;
         loop {
             reconciled.mark_unchanged();
             let _ = self.reconcile.try_send(());

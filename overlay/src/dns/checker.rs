@@ -141,7 +141,8 @@ impl LivenessChecker {
             (table.server_address(), if is_expected { RESPONSE_TIMEOUT } else { RETRY_INTERVAL })
         };
         // Reuse one socket, or every check would leave a conntrack entry on both hosts.
-        let (mut answered, mut socket) = (Instant::now(), None);
+        let mut answered = Instant::now();
+        let mut socket = None;
         loop {
             let asked = Instant::now();
             let answer = timeout(std::mem::replace(&mut time_limit, RESPONSE_TIMEOUT), async {
@@ -152,7 +153,8 @@ impl LivenessChecker {
                     }
                 }
             });
-            let (answer, before) = (answer.await.ok(), table.borrow().is_answering(claim.host));
+            let answer = answer.await.ok();
+            let before = table.borrow().is_answering(claim.host);
             table.send_if_modified(|table| {
                 lock(&self.state).record_result(&claim, answer, asked, table, Instant::now())
             });
@@ -251,7 +253,8 @@ mod tests {
     fn unresponsive_host_is_avoided_only_after_a_first_response_and_idle_checks_stop() {
         let replicas = |host: u8| vec![replica("shop", "web", 1, &format!("10.1.{host}.2"))];
         let mut table = table(&[], vec![(2, replicas(2)), (3, replicas(3))]);
-        let (mut state, mut now) = (State::default(), Instant::now());
+        let mut state = State::default();
+        let mut now = Instant::now();
         let uses = |state: &mut State, table: &Table, now| {
             state.mark_in_use(table.claims("web.shop", HOST.parse().unwrap()), table, now)
         };
@@ -290,12 +293,14 @@ mod tests {
         }
         drop(saver);
 
-        let (after, mut state, start) =
-            (watch::Sender::new(Table::default()), State::default(), Instant::now());
+        let after = watch::Sender::new(Table::default());
+        let mut state = State::default();
+        let start = Instant::now();
         after.send_modify(|table| table.set_local(&[lease(1).subnet], &[]));
         // Returns the answer to a single query at `second`, while only the hosts in `up` respond.
         let mut resolve_at = |second: u64, up: &[u8]| {
-            let (asked, mut answer) = (start + Duration::from_secs(second), String::new());
+            let asked = start + Duration::from_secs(second);
+            let mut answer = String::new();
             after.send_modify(|table| {
                 let claims = table.claims("web.shop", HOST.parse().unwrap());
                 assert!(!state.mark_in_use(claims, table, asked), "the query waits for the hosts");

@@ -103,7 +103,8 @@ impl Forwarder {
 
     async fn query_in_order(&self, query: &Query, servers: &[SocketAddr]) -> Option<Vec<u8>> {
         self.state().unresponsive.retain(|server| servers.contains(server));
-        let (mut left, mut asked) = (servers.iter().copied(), FuturesUnordered::new());
+        let mut left = servers.iter().copied();
+        let mut asked = FuturesUnordered::new();
         loop {
             let next = left.next();
             asked.extend(next.map(|server| async move { (server, query_upstream(server, query).await) }));

@@ -67,7 +67,10 @@ impl Listener {
 
     /// Stops serving and releases the port.
     pub(super) fn close(&mut self) {
-        (self.inherited, self.address, self.failure, self.task) = (None, None, None, JoinSet::new());
+        self.inherited = None;
+        self.address = None;
+        self.failure = None;
+        self.task = JoinSet::new();
         self.problems.set(None);
         if std::mem::take(&mut self.is_in_fd_store) {
             service_manager::remove_stored_fds(fd_name(self.transport));

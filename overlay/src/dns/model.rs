@@ -89,7 +89,8 @@ impl Cluster {
             3 if host.has_docker => drop(host.containers.entry(service).and_modify(|runs| *runs = false)),
             4 if host.has_docker => drop((host.containers.remove(&service), host.published.remove(&service))),
             5 => {
-                (host.table, host.has_docker) = (None, false);
+                host.table = None;
+                host.has_docker = false;
                 host.containers.values_mut().for_each(|runs| *runs &= random.random_bool(0.7));
             }
             6 | 7 if host.table.is_none() => {
@@ -130,7 +131,8 @@ impl Cluster {
     /// Makes a host read all records and publish its own.
     fn sync_with_store(&mut self, number: u8) {
         let host = self.hosts.get_mut(&number).unwrap();
-        let (list, lease) = (host.list(number), lease(number));
+        let list = host.list(number);
+        let lease = lease(number);
         let Some(table) = &mut host.table else { return };
         table.set_peers(HOSTS.map(|host| super::tests::lease(host).subnet).into());
         table.set_records(&self.store);
@@ -217,7 +219,8 @@ impl Cluster {
 fn service_never_resolves_to_another_project_or_upstream() {
     let mut without_address = 0;
     for seed in 0..20 {
-        let (mut random, mut cluster) = (StdRng::seed_from_u64(seed), Cluster::default());
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut cluster = Cluster::default();
         for step in 0..300 {
             cluster.step(&mut random);
             without_address +=

@@ -96,7 +96,8 @@ fn parse(message: &[u8]) -> Option<OpenSocket> {
     let ip =
         if is_ipv4 { IpAddr::from(field::<4>(message, 8)?) } else { IpAddr::from(field::<16>(message, 8)?) };
     let address = SocketAddr::new(ip, u16::from_be_bytes(field(message, 4)?));
-    let (mut at, mut cgroup) = (SOCKET_BYTES, None);
+    let mut at = SOCKET_BYTES;
+    let mut cgroup = None;
     while let Some(length @ 4..) = field(message, at).map(u16::from_ne_bytes) {
         if u16::from_ne_bytes(field(message, at + 2)?) == INET_DIAG_CGROUP_ID {
             cgroup = field(message, at + 4).map(u64::from_ne_bytes);

@@ -90,15 +90,17 @@ impl Server {
     pub(super) fn serve_udp(self: Arc<Self>, socket: Socket) -> io::Result<impl Future<Output = ()> + use<>> {
         socket.set_nonblocking(false)?;
         socket.set_read_timeout(Some(EXIT_CHECK_INTERVAL))?;
-        let (socket, (sender, mut queries)) =
-            (Arc::new(UdpSocket::from(socket)), mpsc::channel(WAITING_LIMITS.0));
-        let (server, receiving) = (Arc::clone(&self), Arc::clone(&socket));
+        let socket = Arc::new(UdpSocket::from(socket));
+        let (sender, mut queries) = mpsc::channel(WAITING_LIMITS.0);
+        let server = Arc::clone(&self);
+        let receiving = Arc::clone(&socket);
         thread::Builder::new().name("dns".to_owned()).spawn(move || server.receive(&receiving, &sender))?;
         Ok(async move {
             let mut tasks = JoinSet::new();
             while let Some((query, from)) = queries.recv().await {
                 while tasks.try_join_next().is_some() {}
-                let (server, socket) = (Arc::clone(&self), Arc::clone(&socket));
+                let server = Arc::clone(&self);
+                let socket = Arc::clone(&socket);
                 tasks.spawn(async move { server.answer_later(&socket, &query, from).await });
             }
         })
@@ -187,7 +189,8 @@ impl Server {
     }
 
     fn decide(&self, query: &Query, client: IpAddr) -> Decision {
-        let (table, resolvers) = (self.table.borrow(), self.resolvers.borrow());
+        let table = self.table.borrow();
+        let resolvers = self.resolvers.borrow();
         let decision = decide(query, client, &table, &resolvers.search);
         lock(&self.searches).review(decision, (query, client), (&table, &resolvers.search), Instant::now())
     }

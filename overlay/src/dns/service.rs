@@ -80,14 +80,16 @@ impl DnsService {
             listeners.iter_mut().for_each(Listener::close);
             return None;
         };
-        let (server, mut tasks, path) =
-            (Arc::new(Server::new()), JoinSet::new(), config.persistent_file("names.json"));
+        let server = Arc::new(Server::new());
+        let mut tasks = JoinSet::new();
+        let path = config.persistent_file("names.json");
         // `subnet.env` survives a restart of overlayd, but not a reboot.
         if config.subnet_file.exists() {
             saved::restore(&path, &server.table);
         } else {
             saved::restore_as_stale(&path, &server.table);
-            let (path, table) = (path.clone(), server.table.clone());
+            let path = path.clone();
+            let table = server.table.clone();
             tasks.spawn(async move {
                 sleep(STORE_TIMEOUT).await;
                 saved::restore(&path, &table);
@@ -127,7 +129,8 @@ impl DnsService {
         lease: LeaseName,
         mut peers: Vec<watch::Receiver<Option<Vec<ProbeTarget>>>>,
     ) -> impl Future<Output = ()> + use<> {
-        let (table, mut list) = (self.server.table.clone(), self.list.clone());
+        let table = self.server.table.clone();
+        let mut list = self.list.clone();
         async move {
             let (wanted, to_publish) = watch::channel(None);
             let listed = list.clone();
@@ -255,7 +258,8 @@ impl HostFiles {
     }
 
     fn apply_list(&mut self) {
-        let (mut list, Withdrawn { all, ids }) = (self.raw_list.clone(), &self.withdrawn);
+        let mut list = self.raw_list.clone();
+        let Withdrawn { all, ids } = &self.withdrawn;
         if let LocalList::Present(list) = &mut list {
             list.containers
                 .iter_mut()
@@ -287,7 +291,8 @@ impl HostFiles {
         let is_leaving = leaving_file(&self.options.containers_file).exists();
         let list = match self.follower.poll() {
             Ok(list) => {
-                (self.list_seen_at, self.is_leaving) = (Instant::now(), is_leaving);
+                self.list_seen_at = Instant::now();
+                self.is_leaving = is_leaving;
                 self.list_problems.set(None);
                 self.no_list.set(None);
                 list.map(LocalList::Present)
@@ -372,8 +377,8 @@ mod tests {
         before.send_replace(table(&[], vec![(2, vec![container("db", &["10.1.2.2"])])]));
         drop(saver);
 
-        let (names, start) =
-            (DnsService::start(&config, Role::Daemon, &mut Vec::new()).unwrap(), Instant::now());
+        let names = DnsService::start(&config, Role::Daemon, &mut Vec::new()).unwrap();
+        let start = Instant::now();
         let has_records = || names.server.table.borrow().records() == before.borrow().records();
         for (second, list, is_restored) in [
             (4, LocalList::Pending, false),

@@ -46,7 +46,8 @@ pub(super) async fn reconcile_services(
     mut table: watch::Receiver<Table>,
     change: impl Fn(&Table) -> Option<(Change, Option<String>)>,
 ) {
-    let (dir, mut problems) = (records::dir(prefix), Problems::new(Code::NamesStore));
+    let dir = records::dir(prefix);
+    let mut problems = Problems::new(Code::NamesStore);
     loop {
         let wanted = change(&table.borrow_and_update());
         let outcome = match wanted {
@@ -93,7 +94,8 @@ fn failure_reason(dir: &str, error: &ClientError) -> String {
 /// Mirrors the store's records into the table, and never returns. While the store is unreachable, the table
 /// keeps its records.
 pub async fn follow(client: &Client, prefix: &str, table: &watch::Sender<Table>) {
-    let (dir, mut problems) = (records::dir(prefix), Problems::new(Code::NamesStore));
+    let dir = records::dir(prefix);
+    let mut problems = Problems::new(Code::NamesStore);
     loop {
         let error = match list(client, &dir).await {
             Ok((records, revision)) => {
@@ -169,7 +171,8 @@ impl Publisher {
     /// `None`. `seen` mirrors the store, and so reveals changes by other writers. Returns when the sender of
     /// `wanted` is dropped.
     pub async fn run(mut self, mut wanted: watch::Receiver<Option<Records>>, seen: watch::Receiver<Table>) {
-        let (mut due, mut problems) = (Instant::now(), Problems::new(Code::NamesStore));
+        let mut due = Instant::now();
+        let mut problems = Problems::new(Code::NamesStore);
         loop {
             let records = wanted.borrow_and_update().clone();
             let mut outcome = Ok(());
@@ -203,7 +206,8 @@ impl Publisher {
         match self.client.lease_keep_alive_once(id).await {
             Err(error) if error.is_lease_not_found() => {
                 info!("publishing this host's containers again: their records in the store have expired");
-                (self.lease, self.stored) = (None, None);
+                self.lease = None;
+                self.stored = None;
                 Ok(())
             }
             renewed => renewed.map(drop),
@@ -267,7 +271,8 @@ impl Publisher {
         // Forget the lease: a member of an earlier release also rejects a worker host's renewal, with a
         // misleading message.
         if error.is_permission_denied() {
-            (self.lease, self.stored) = (None, None);
+            self.lease = None;
+            self.stored = None;
         }
         true
     }
@@ -282,7 +287,8 @@ impl Publisher {
 
 /// Splits the changes into transactions, preserving their order.
 pub(super) fn batches(changes: Vec<Change>) -> Vec<Vec<Change>> {
-    let (mut batches, mut bytes) = (Vec::<Vec<Change>>::new(), 0);
+    let mut batches = Vec::<Vec<Change>>::new();
+    let mut bytes = 0;
     for change in changes {
         let size = change.1.as_ref().map_or(0, String::len);
         bytes += size;

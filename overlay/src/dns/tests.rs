@@ -315,8 +315,9 @@ fn search_domain_is_blocked_only_for_the_client_that_queried_a_stopped_service()
     let mut table =
         table(&[replica("shop", "web", 1, "10.1.1.2"), replica("shop", "api", 1, "10.1.1.3")], vec![]);
     table.set_records(&services_of(2, vec![replica("shop", "db", 1, "10.1.2.2")]));
-    let (mut searches, domains, start) =
-        (SearchTracker::default(), ["corp.example".to_owned()], Instant::now());
+    let mut searches = SearchTracker::default();
+    let domains = ["corp.example".to_owned()];
+    let start = Instant::now();
     for (second, client, name, is_forwarded) in [
         (0, "10.1.1.2", "db.corp.example", true),
         (0, "10.1.1.2", "db.weft-short.internal", false),
@@ -329,7 +330,8 @@ fn search_domain_is_blocked_only_for_the_client_that_queried_a_stopped_service()
         (11, "10.1.1.2", "api", false),
         (11, "10.1.1.2", "api.corp.example", true),
     ] {
-        let (query, now) = (query(name, TYPE::AAAA), start + Duration::from_secs(second));
+        let query = query(name, TYPE::AAAA);
+        let now = start + Duration::from_secs(second);
         let decision = decide(&query, ip(client), &table, &domains);
         let decision = searches.review(decision, (&query, ip(client)), (&table, &domains), now);
         assert_eq!(matches!(decision, Decision::Forward(_)), is_forwarded, "{name} for {client} at {second}");
@@ -460,7 +462,8 @@ fn liveness_check_resolves_only_container_ids() {
 #[test]
 fn names_aliases_and_host_names_last_as_long_as_their_containers() {
     let mut mq = replica("shop", "mq", 1, "10.1.2.2");
-    (mq.local.hostname, mq.networks[0].aliases) = ("rabbit".parse().ok(), vec!["queue".parse().unwrap()]);
+    mq.local.hostname = "rabbit".parse().ok();
+    mq.networks[0].aliases = vec!["queue".parse().unwrap()];
     let once = Container { is_temporary: true, ..container("once", &["10.1.2.4"]) };
     let mut host = table(&[], vec![]);
     host.set_local(&[lease(2).subnet], &[]);
@@ -651,7 +654,9 @@ fn upstream_servers_exclude_overlayd_itself() {
 
 #[test]
 fn one_client_cannot_take_the_whole_quota() {
-    let (quota, one, other) = (Quota::new(3, 2), ip("10.1.1.2"), ip("10.1.1.3"));
+    let quota = Quota::new(3, 2);
+    let one = ip("10.1.1.2");
+    let other = ip("10.1.1.3");
     let mut permits = vec![quota.try_acquire(one).unwrap(), quota.try_acquire(one).unwrap()];
     assert!(quota.try_acquire(one).is_none());
     permits.push(quota.try_acquire(other).unwrap());
@@ -663,7 +668,8 @@ fn one_client_cannot_take_the_whole_quota() {
 #[test]
 fn container_start_is_one_change_and_large_lists_are_batched() {
     let containers: Vec<_> = (0..250).map(|n| container(&format!("c{n:03}"), &["10.1.2.2"])).collect();
-    let (before, after) = (published(2, containers[1..].to_vec()), published(2, containers.clone()));
+    let before = published(2, containers[1..].to_vec());
+    let after = published(2, containers.clone());
     assert_eq!(records::changes(&before, &after).len(), 1);
     let batches = super::store::batches(records::changes(&Records::new(), &after));
     assert_eq!(batches.iter().map(Vec::len).collect::<Vec<_>>(), [100, 100, 51]);

@@ -121,7 +121,8 @@ fn repair(own: &Path, text: &str) -> anyhow::Result<()> {
 /// Warns while the root-owned conflist that runtimes read differs from what `cli cni-list` writes. Only root
 /// can repair it.
 async fn watch_root_owned_list(file: PathBuf, own: PathBuf) {
-    let (wanted, path) = (root_owned_list(&file, &own), file.display());
+    let wanted = root_owned_list(&file, &own);
+    let path = file.display();
     let fix = format!("restart overlayd, or run `cli cni-list weft-overlay {path}` as root");
     let mut wrong = Problems::new(Code::Cni);
     let mut was_accessible = false;

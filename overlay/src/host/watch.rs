@@ -214,7 +214,9 @@ impl HostWatch {
         endpoints: &[String],
         subnets_are_assigned: bool,
     ) -> Result<&HostNetworks, HostError> {
-        (self.network, self.vni, self.routing) = (network, backend.vni(), backend.routing());
+        self.network = network;
+        self.vni = backend.vni();
+        self.routing = backend.routing();
         self.subnets_are_assigned = subnets_are_assigned;
         let host = self.host().await?;
         let endpoint = choose(&self.flags, &host)?;
@@ -369,7 +371,8 @@ impl HostWatch {
     }
 
     async fn host(&self) -> Result<HostInterfaces, NetlinkError> {
-        let (can_reach, underlay) = (self.flags.interface.can_reach, self.flags.family);
+        let can_reach = self.flags.interface.can_reach;
+        let underlay = self.flags.family;
         let mut host = self.netlink.host_state(can_reach, Some(self.network)).await?;
         if underlay != self.network.family() {
             let HostInterfaces { default, uplinks, source, .. } =

@@ -51,10 +51,8 @@ impl Containers {
     ) -> Self {
         let saved: Inventory =
             file::read(&file, true).ok().and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default();
-        let (inventory, faults) = (
-            saved.clone(),
-            [Code::LabelUnreadable, Code::LabelUnmatched, Code::Isolation].map(Problems::new),
-        );
+        let inventory = saved.clone();
+        let faults = [Code::LabelUnreadable, Code::LabelUnmatched, Code::Isolation].map(Problems::new);
         Self {
             list,
             list_file,

@@ -124,9 +124,11 @@ impl Enforcer {
 
     pub(super) fn configure(&mut self, scope: Scope) {
         if self.scope.as_ref().is_none_or(|old| old.vni != scope.vni) {
-            (self.tables, self.rules) = (None, None);
+            self.tables = None;
+            self.rules = None;
         }
-        (self.scope, self.links_changed) = (Some(scope), true);
+        self.scope = Some(scope);
+        self.links_changed = true;
     }
 
     pub(super) fn summary(&self) -> Option<IsolationStatus> {
@@ -148,7 +150,8 @@ impl Enforcer {
             anyhow::anyhow!("network isolation is not enforced correctly, because nftables refuses the rules: {error}; run `modprobe nf_tables`")
         });
         if let Err(why) = &result {
-            (self.caveat, self.rules) = (Some(why.to_string()), None);
+            self.caveat = Some(why.to_string());
+            self.rules = None;
         }
         let what = "the network isolation rules";
         self.record.report(
@@ -190,7 +193,8 @@ impl Enforcer {
     }
 
     fn clear(&mut self) {
-        (self.rules, self.links_changed) = (None, true);
+        self.rules = None;
+        self.links_changed = true;
         self.gaps.set(None);
         self.stale_flows.clear();
         if let Source::Containers(containers) = &mut self.source {
@@ -242,7 +246,8 @@ impl Enforcer {
         if is_complete {
             self.stale_flows.delete_allowed(&rules);
         }
-        (self.rules, self.is_provisional) = (Some(rules), !is_complete);
+        self.rules = Some(rules);
+        self.is_provisional = !is_complete;
         Ok(if is_right { Outcome::Unchanged } else { Outcome::Repaired })
     }
 
@@ -331,8 +336,8 @@ impl Enforcer {
                 self.check();
                 let evaluate =
                     |flow| self.rules.as_ref().map(|rules| rules.evaluate(flow)).unwrap_or_default();
-                (reply.decisions, reply.doubt) =
-                    (flows.into_iter().map(evaluate).collect(), self.caveat.clone());
+                reply.decisions = flows.into_iter().map(evaluate).collect();
+                reply.doubt = self.caveat.clone();
             }
             (ReachQuery::IfIsolated, Source::Containers(_)) => match self.flows_blocked_if_isolated() {
                 Ok(cut) => reply = Reply::from_blocked_flows(cut, self.endpoints.are_filtered()),

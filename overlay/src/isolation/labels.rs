@@ -115,7 +115,8 @@ pub(super) fn without_effect(list: &List) -> Vec<String> {
 pub(super) fn faults<'a>(local: impl Iterator<Item = &'a Entry>, inventory: &Inventory) -> [Vec<String>; 2] {
     let known: BTreeSet<Id> =
         inventory.entries().flat_map(Entry::containers).flat_map(names).map(|who| id(&who)).collect();
-    let (mut unreadable, mut unmatched) = (Vec::new(), Vec::new());
+    let mut unreadable = Vec::new();
+    let mut unmatched = Vec::new();
     for container in local.flat_map(Entry::containers) {
         let name = container.name.as_ref().unwrap_or(&container.id);
         let entries = container.allow.as_ref().map_or(Ok(Vec::new()), parse).unwrap_or_else(|why| {

@@ -101,13 +101,15 @@ impl Isolation {
         let source = match (&watched, names.zip(config.dns.as_ref())) {
             (Some(watched), _) => Source::Pods(Arc::clone(watched)),
             (None, Some((names, options))) => {
-                let (list, saved) = (options.containers_file.clone(), config.runtime_file("separation.json"));
+                let list = options.containers_file.clone();
+                let saved = config.runtime_file("separation.json");
                 Source::Containers(Box::new(Containers::new(names.subscribe(), list, saved)))
             }
             (None, None) => Source::Disabled,
         };
         let enforcer = Enforcer::new(source, StaleFlows::new(config.runtime_file("holders.json")));
-        let (enforcer, summary) = (Arc::new(Mutex::new(enforcer)), watch::Sender::new(None));
+        let enforcer = Arc::new(Mutex::new(enforcer));
+        let summary = watch::Sender::new(None);
         let this =
             Self(Arc::new(Shared { enforcer, watched, wake: Notify::new(), sweep: Notify::new(), summary }));
         if let Some((watched, api)) = this.0.watched.clone().zip(api) {
@@ -218,7 +220,8 @@ impl Isolation {
         &self,
         work: impl FnOnce(&mut Enforcer) -> T + Send + 'static,
     ) -> T {
-        let (mut enforcer, shared) = (Arc::clone(&self.0.enforcer).lock_owned().await, Arc::clone(&self.0));
+        let mut enforcer = Arc::clone(&self.0.enforcer).lock_owned().await;
+        let shared = Arc::clone(&self.0);
         let working = spawn_blocking(move || {
             let outcome = work(&mut enforcer);
             shared.summary.send_replace(enforcer.summary());

@@ -150,8 +150,8 @@ impl Compiler<'_> {
             Some(NumberOrName::Name(name)) => name,
         };
         // A named port can have a different number in each pod.
-        let (servers, group) =
-            (if side == Side::Ingress { self.local } else { self.all }, id(&(name, protocol, side)));
+        let servers = if side == Side::Ingress { self.local } else { self.all };
+        let group = id(&(name, protocol, side));
         self.rules.named_ports.entry(group).or_insert_with(|| {
             let mut found = BTreeSet::new();
             for (address, pod) in servers.values().flatten() {
@@ -173,7 +173,8 @@ fn ranges(block: &Block) -> Option<Vec<Peers>> {
     holes.retain(|hole| hole.overlaps(whole));
     holes.sort_by_key(|hole| hole.base());
     let address = |number| whole.family().address(number);
-    let (mut ranges, mut next) = (Vec::new(), Some(number(whole.base())));
+    let mut ranges = Vec::new();
+    let mut next = Some(number(whole.base()));
     for hole in holes {
         let before = next.filter(|next| *next < number(hole.base()));
         ranges.extend(before.map(|first| Peers::Block(address(first), address(number(hole.base()) - 1))));

@@ -113,7 +113,8 @@ pub(super) fn connections(rules: &Rules, networks: &[Subnet], tunnels: &[Encapsu
     let mut layout = Layout::default();
     close_tunnels(&mut layout, rules, networks, tunnels);
     for family in rules.own.iter().map(|own| own.family()) {
-        let (from, to) = (Field::Source(family), Field::Destination(family));
+        let from = Field::Source(family);
+        let to = Field::Destination(family);
         let known = rules.local().chain(rules.exempt.iter().copied());
         layout.set(&named("known", family), &[from], keys(family, known));
         layout.set(&named("doubted", family), &[from], keys(family, rules.quarantined.iter().copied()));
@@ -136,7 +137,8 @@ pub(super) fn connections(rules: &Rules, networks: &[Subnet], tunnels: &[Encapsu
 /// forged source, and send it to a host's tunnel endpoint.
 fn close_tunnels(layout: &mut Layout, rules: &Rules, networks: &[Subnet], tunnels: &[Encapsulation]) {
     for (own, network) in rules.own.iter().zip(networks) {
-        let (family, from) = (own.family(), Field::Source(own.family()));
+        let family = own.family();
+        let from = Field::Source(own.family());
         for tunnel in tunnels {
             let is_tunnel = match tunnel {
                 Encapsulation::Udp(port) => {
@@ -182,8 +184,8 @@ fn add_other_networks(layout: &mut Layout, rules: &Rules, networks: &[Subnet]) {
             layout.chain(&view.name()).rule(rule);
         }
         for (other, address) in rules.aliases.iter().filter(|it| Family::of(*it.0) == family) {
-            let (from, to) =
-                (Is(Field::Source(family), bytes(*other)), is_in(Field::Destination(family), *network));
+            let from = Is(Field::Source(family), bytes(*other));
+            let to = is_in(Field::Destination(family), *network);
             layout.base_chain("aliases", Hook::SourceNat, NAT_PRIORITY).rule([
                 is_family(family),
                 from,
@@ -195,8 +197,8 @@ fn add_other_networks(layout: &mut Layout, rules: &Rules, networks: &[Subnet]) {
 }
 
 fn add_hooks(layout: &mut Layout, rules: &Rules) {
-    let (is_local, is_reply) =
-        (Is(Field::SourceKind, 2_u32.to_ne_bytes().to_vec()), Is(Field::Direction, vec![1]));
+    let is_local = Is(Field::SourceKind, 2_u32.to_ne_bytes().to_vec());
+    let is_reply = Is(Field::Direction, vec![1]);
     let forward = layout.base_chain("forward", Hook::Forward, PRIORITY);
     if rules.kind == Kind::Containers {
         forward.rule([has(Field::Status, HAS_DESTINATION_NAT), Accept]).comment("a published port");
@@ -238,7 +240,8 @@ fn add_hooks(layout: &mut Layout, rules: &Rules) {
 /// Adds the chains that reject packets which no rule allows. The exemptions are checked only in these chains,
 /// so that allowed packets do not pay for them.
 fn add_refusals(layout: &mut Layout, rules: &Rules, side: Side) {
-    let (name, exempt) = (side.to_string(), "exempt");
+    let name = side.to_string();
+    let exempt = "exempt";
     if !layout.has_chain(exempt) {
         let chain = layout.chain(exempt);
         chain.rule([has(Field::State, IS_RELATED), Accept]).rule([has(Field::Status, IS_EXPECTED), Accept]);
@@ -264,13 +267,15 @@ fn add_refusals(layout: &mut Layout, rules: &Rules, side: Side) {
 /// Adds the chain that dispatches on the guarded address, and one chain for each combination of policies. A
 /// packet that returns from these chains is allowed.
 fn add_guards(layout: &mut Layout, rules: &Rules, view: View) {
-    let (name, closed) = (view.name(), format!("closed_{}", view.side));
+    let name = view.name();
+    let closed = format!("closed_{}", view.side);
     if !view.is_reply {
         let replies = View { is_reply: true, ..view }.name();
         layout.chain(&name).rule([Is(Field::Direction, vec![1]), Goto(&replies)]);
     }
     for own in &rules.own {
-        let (family, mut chains) = (own.family(), Vec::new());
+        let family = own.family();
+        let mut chains = Vec::new();
         let all = Subnet::all(family);
         for ((_, address), guard) in rules.guards.range((view.side, all.base())..=(view.side, all.last())) {
             let policies: Vec<&Policy> = guard.iter().map(|index| &rules.policies[*index]).collect();
@@ -283,7 +288,8 @@ fn add_guards(layout: &mut Layout, rules: &Rules, view: View) {
             }
             chains.push((bytes(*address), chain));
         }
-        let ([subject, _], map) = (view.subject_and_peer(family), named(&name, family));
+        let [subject, _] = view.subject_and_peer(family);
+        let map = named(&name, family);
         layout.map(&map, subject, chains);
         let chain = layout.chain(&name);
         // Only this host's pods have guards, and comparing an address costs less than looking it up.
@@ -309,10 +315,12 @@ fn add_policy(
     (chain, view, family): (&str, View, Family),
     policy: &Policy,
 ) {
-    let ([_, peer], [_, server]) = (view.subject_and_peer(family), view.ends(family));
+    let [_, peer] = view.subject_and_peer(family);
+    let [_, server] = view.ends(family);
     for (peers, ports) in &policy.allows {
-        let (mut rule, group, named_port) =
-            (vec![is_family(family)], set_of("peers", peers, family), set_of("ports", ports, family));
+        let mut rule = vec![is_family(family)];
+        let group = set_of("peers", peers, family);
+        let named_port = set_of("ports", ports, family);
         match *peers {
             Peers::All => {}
             Peers::Group(id) => {
@@ -393,7 +401,9 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], endpoints: &BridgeEndpoi
     }
     for (own, network) in rules.own.iter().zip(networks) {
         let family = own.family();
-        let (from, claimed, tied) = (Field::Source(family), named("claimed", family), named("bound", family));
+        let from = Field::Source(family);
+        let claimed = named("claimed", family);
+        let tied = named("bound", family);
         layout.set(&claimed, &[from], keys(family, bound().map(|it| it.0)));
         let pairs = bound().filter(|it| Family::of(it.0) == family).flat_map(|(address, endpoint)| {
             endpoint

@@ -37,7 +37,8 @@ fn passes(rules: &Rules, client: &str, server: &str, port: &str) -> bool {
 fn container(name: &str, address: &str, allow: Option<&str>) -> Container {
     let compose =
         name.split_once('.').map(|(service, project)| json!({"project": project, "service": service}));
-    let (name, networks) = (name.replace('.', "-"), json!([{"name": "weft", "addresses": [ip(address)]}]));
+    let name = name.replace('.', "-");
+    let networks = json!([{"name": "weft", "addresses": [ip(address)]}]);
     let fields = json!({"id": name, "name": name, "runtime": "docker", "compose": compose, "allow": allow, "networks": networks});
     serde_json::from_value(fields).unwrap()
 }
@@ -69,7 +70,8 @@ fn a_label_admits_projects_services_containers_and_hosts_at_its_ports() {
         ("web.blog", "2.7"),
     ];
     inventory.update_host(&host(2, Some(&others.map(|(name, address)| container(name, address, None)))), 0);
-    let (rules, isolated) = (by_labels(&inventory, false), by_labels(&inventory, true));
+    let rules = by_labels(&inventory, false);
+    let isolated = by_labels(&inventory, true);
     for (client, allowed, refused) in [
         ("2.2", &["1", "9/sctp"][..], &[][..]),
         ("2.3", &["8080"], &["8080/udp", "8081"]),
@@ -135,7 +137,8 @@ fn invalid_label_blocks_its_container_and_is_reported() {
 
 #[test]
 fn client_stays_allowed_without_a_list_until_it_is_removed_or_replaced() {
-    let (mut inventory, web) = (Inventory::default(), [container("web.shop", "2.2", None)]);
+    let mut inventory = Inventory::default();
+    let web = [container("web.shop", "2.2", None)];
     inventory.update_host(&host(1, Some(&[container("db.shop", "1.2", Some("shop"))])), 0);
     let mut unreachable = host(2, Some(&[]));
     unreachable.list.as_mut().unwrap().unreachable.push(Runtime::Docker);
@@ -159,10 +162,8 @@ fn client_stays_allowed_without_a_list_until_it_is_removed_or_replaced() {
 
 #[test]
 fn address_that_moves_to_another_port_is_distrusted_until_confirmed() {
-    let (mut inventory, both) = (
-        Inventory::default(),
-        [container("db.shop", "1.2", Some("shop")), container("web.shop", "1.3", None)],
-    );
+    let mut inventory = Inventory::default();
+    let both = [container("db.shop", "1.2", Some("shop")), container("web.shop", "1.3", None)];
     for (list, endpoint, [lists, ms], has_writer, is_admitted) in [
         (Some(&both[..]), 6, [1, 0], true, true),
         (Some(&both), 7, [1, 0], true, false),
@@ -187,7 +188,8 @@ fn address_that_moves_to_another_port_is_distrusted_until_confirmed() {
 
 #[test]
 fn unenforceable_label_fails_closed_or_is_reported() {
-    let (mut inventory, mut db) = (Inventory::default(), container("db.shop", "1.2", Some("shop")));
+    let mut inventory = Inventory::default();
+    let mut db = container("db.shop", "1.2", Some("shop"));
     for (list, endpoint) in [(Some(&[db.clone()][..]), 1), (None, 2)] {
         inventory.update_host(&host(1, list), 0);
         inventory.verify_local(subnet(1), |_| Some(endpoint), Moment::default(), || false);

@@ -31,7 +31,8 @@ impl ClusterWatcher {
                     () = self.until(|cluster| cluster.has_policies() != Some(true)) => {}
                 }
                 let mut cluster = self.cluster.lock().await;
-                (cluster.pods, cluster.namespaces) = (None, None);
+                cluster.pods = None;
+                cluster.namespaces = None;
             }
         };
         tokio::join!(self.follow_kind::<NetworkPolicy>(client, |it| &mut it.policies), others);

@@ -191,7 +191,8 @@ impl State {
             let mac = |key: Vec<u8>| <[u8; 6]>::try_from(key).ok()?.try_into().ok();
             self.drops.spoofed_by_mac.extend(counted.filter_map(|(key, packets)| Some((mac(key)?, packets))));
         }
-        (self.drops.spoofed, self.drops.unknown) = (spoofed, unknown);
+        self.drops.spoofed = spoofed;
+        self.drops.unknown = unknown;
         let is_enforced = table.elements(ENFORCED)?.contains_key(&self.wanted.port.to_be_bytes()[..]);
         Ok(is_enforced && table.is_active()? == Some(true))
     }

@@ -118,7 +118,8 @@ impl Problems {
 
     /// Replaces the active problems, and logs the new ones.
     pub(crate) fn set(&mut self, texts: impl IntoIterator<Item = String>) {
-        let (texts, until) = (BTreeSet::from_iter(texts), Until::Resolved(self.id));
+        let texts = BTreeSet::from_iter(texts);
+        let until = Until::Resolved(self.id);
         if texts == self.texts {
             return;
         }
@@ -216,7 +217,8 @@ mod tests {
 
     #[test]
     fn warning_expires_unless_it_is_persistent_or_repeated() {
-        let (start, mut listed) = (Instant::now(), ProblemList(Vec::new()));
+        let start = Instant::now();
+        let mut listed = ProblemList(Vec::new());
         listed.insert(Code::SlowPath, "lasting", Until::Restart);
         for n in 0..100 {
             listed.insert(Code::Logged, &format!("once {n}"), Until::Expired(start));

@@ -145,7 +145,8 @@ fn datagrams(data: &[u8]) {
     if let Some(echo) = Echo::decode(data) {
         assert_eq!(echo.encode(), data);
     }
-    let (subnet, public_ip) = (Subnet::containing([10, 1, 2, 0].into(), 24), [192, 0, 2, 1].into());
+    let subnet = Subnet::containing([10, 1, 2, 0].into(), 24);
+    let public_ip = [192, 0, 2, 1].into();
     let subnet = subnet.expect("a /24");
     let start = EPOCH.with(|epoch| *epoch);
     let mut round = ProbeRound::new(7, vec![ProbeTarget { subnet, host: subnet, public_ip, skip: None }]);

@@ -686,7 +686,8 @@ mod tests {
 
         #[test]
         fn overlap_is_having_an_address_in_common(a: IpAddr, b: IpAddr, la in 0u8..=32, lb in 0u8..=32) {
-            let (x, y) = (Subnet::containing(a, la).unwrap(), Subnet::containing(b, lb).unwrap());
+            let x = Subnet::containing(a, la).unwrap();
+            let y = Subnet::containing(b, lb).unwrap();
             let common = x.base() <= y.last() && y.base() <= x.last();
             prop_assert_eq!(x.overlaps(y), common);
             prop_assert_eq!(y.overlaps(x), common);

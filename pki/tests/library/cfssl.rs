@@ -55,7 +55,8 @@ fn authority(now: OffsetDateTime) -> Authority {
 /// Asserts that the fields of the two certificates and their CSRs are equal byte for byte. The values of the
 /// extensions in `except` are skipped, because the two implementations derive key identifiers differently.
 fn assert_same(ours: &Issued, theirs: &Recorded, except: &[&str]) {
-    let (our_der, their_der) = (der(&ours.cert_pem), der(&theirs.cert));
+    let our_der = der(&ours.cert_pem);
+    let their_der = der(&theirs.cert);
     let our = X509Certificate::from_der(&our_der).unwrap().1;
     let their = X509Certificate::from_der(&their_der).unwrap().1;
     assert_eq!(our.version(), their.version());
@@ -80,7 +81,8 @@ fn assert_same(ours: &Issued, theirs: &Recorded, except: &[&str]) {
     assert_eq!(extensions(&our), extensions(&their));
 
     let read = |pem: &str| CertificateSigningRequestDer::from_pem_slice(pem.as_bytes()).unwrap();
-    let (our_csr, their_csr) = (read(&ours.csr_pem), read(&theirs.csr));
+    let our_csr = read(&ours.csr_pem);
+    let their_csr = read(&theirs.csr);
     let our = X509CertificationRequest::from_der(&our_csr).unwrap().1.certification_request_info;
     let their = X509CertificationRequest::from_der(&their_csr).unwrap().1.certification_request_info;
     assert_eq!(our.subject.as_raw(), their.subject.as_raw());
@@ -120,12 +122,14 @@ fn tutorial_server_certificate_matches_cfssl() {
 
 #[test]
 fn renewed_cfssl_ca_still_verifies_its_certificates() {
-    let (ca, server) = (recorded(CA), recorded(SERVER));
+    let ca = recorded(CA);
+    let server = recorded(SERVER);
     // Renew the CA years after it has expired.
     let now = not_before(&ca.cert) + Duration::days(10 * 365);
     let serial = Serial::random().unwrap();
     let renewed = renew("ca.pem", ca.cert.as_bytes(), "ca-key.pem", ca.key.as_bytes(), serial, now).unwrap();
-    let (old_der, new_der) = (der(&ca.cert), der(&renewed));
+    let old_der = der(&ca.cert);
+    let new_der = der(&renewed);
     let [old, new] = [&old_der, &new_der].map(|der| X509Certificate::from_der(der).unwrap().1);
     assert_eq!(old.subject().as_raw(), new.subject().as_raw());
     let extensions = |cert: &X509Certificate<'_>| {
@@ -165,7 +169,8 @@ fn certificate_with_many_san_types_and_usages_matches_cfssl() {
 
 #[test]
 fn inspect_describes_cfssl_certificates() {
-    let (ca, many) = (recorded(CA), recorded(MANY));
+    let ca = recorded(CA);
+    let many = recorded(MANY);
     let now = not_before(&many.cert) + Duration::hours(2);
     let items = parse("many.pem", [many.cert, many.csr, many.key, ca.cert].concat().as_bytes(), now).unwrap();
     let [Item::Certificate(cert), Item::Request(csr), Item::PrivateKey(key), Item::Certificate(ca)] =

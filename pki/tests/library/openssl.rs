@@ -245,8 +245,8 @@ fn openssl_ca_signs_with_every_key_format() {
                 }
                 _ => drop(fs::copy(dir.join("key"), dir.join("ca-key.pem")).unwrap()),
             }
-            let (cert, key) =
-                (fs::read(dir.join("ca.pem")).unwrap(), fs::read(dir.join("ca-key.pem")).unwrap());
+            let cert = fs::read(dir.join("ca.pem")).unwrap();
+            let key = fs::read(dir.join("ca-key.pem")).unwrap();
             let authority = Authority::new("ca.pem", &cert, "ca-key.pem", &key, now()).unwrap();
             write(dir, &[("leaf.pem", &leaf(&authority, &www(), P256, &[], now()).issued.cert_pem)]);
             openssl(dir, &["verify", "-x509_strict", "-CAfile", "ca.pem", "leaf.pem"]);
@@ -260,7 +260,8 @@ fn unusable_openssl_cas_and_keys_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let authority = |cert: &str, key: &str| {
-        let (cert, key) = (fs::read(dir.join(cert)).unwrap(), fs::read(dir.join(key)).unwrap());
+        let cert = fs::read(dir.join(cert)).unwrap();
+        let key = fs::read(dir.join(key)).unwrap();
         Authority::new("ca.pem", &cert, "ca-key.pem", &key, now()).unwrap_err()
     };
     let make = |subject: &str, more: &[&str]| {

@@ -176,9 +176,10 @@ fn certificate_is_accepted_only_within_its_validity_period() {
 #[test]
 fn another_cas_certificates_are_refused_on_both_sides() {
     // The two CAs have the same name but different keys, as after running `gencert -initca` twice.
-    let (ours, theirs) = (ca(P256, NOW), ca(P256, NOW));
-    let (our, their) =
-        (leaf(&ours.authority, &www(), P256, &[], NOW), leaf(&theirs.authority, &www(), P256, &[], NOW));
+    let ours = ca(P256, NOW);
+    let theirs = ca(P256, NOW);
+    let our = leaf(&ours.authority, &www(), P256, &[], NOW);
+    let their = leaf(&theirs.authority, &www(), P256, &[], NOW);
     let name = "192.168.31.63";
     handshake((pair(&our), &ours.cert), (pair(&their), &theirs.cert), name, NOW).unwrap();
     let refused = [
@@ -196,7 +197,8 @@ fn server_and_client_usages_are_not_interchangeable() {
         assert!(profile.usages.add("signing") && profile.usages.add(usage));
         leaf(&ca.authority, &profile, P256, &[], NOW)
     };
-    let (server, client) = (with("server auth"), with("client auth"));
+    let server = with("server auth");
+    let client = with("client auth");
     let run = |s: &Leaf, c: &Leaf| handshake((pair(s), &ca.cert), (pair(c), &ca.cert), "192.168.31.63", NOW);
     run(&server, &client).unwrap();
     for (s, c, required) in [

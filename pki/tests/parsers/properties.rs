@@ -40,7 +40,8 @@ fn ca() -> &'static (Authority, PrivateKey, String) {
     static CA: OnceLock<(Authority, PrivateKey, String)> = OnceLock::new();
     CA.get_or_init(|| {
         let key = || PrivateKey::generate(KeySpec::Ed25519).expect("a key");
-        let (ca_key, leaf_key) = (key(), key());
+        let ca_key = key();
+        let leaf_key = key();
         let request = CertRequest::parse(FILE, br#"{"CN":"ca"}"#).expect("a request");
         let issued = self_signed(&request, &ca_key, serial(), now()).expect("a CA");
         let cert = issued.cert_pem.as_bytes();

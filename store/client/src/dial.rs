@@ -333,7 +333,8 @@ pub async fn open_tunnel(
     stream.write_all(&request).await?;
     stream.flush().await?;
     // Read byte by byte, because an error page may follow the headers.
-    let (mut head, mut byte) = (Vec::new(), [0]);
+    let mut head = Vec::new();
+    let mut byte = [0];
     while !head.ends_with(b"\r\n\r\n") {
         if head.len() > PROXY_HEAD_BYTES || stream.read(&mut byte).await? == 0 {
             return Err(io::Error::other("does not answer as an HTTP proxy"));
@@ -368,7 +369,9 @@ async fn dial(endpoint: &Endpoint, limit: Duration) -> Result<TcpStream, DialErr
 pub async fn connect_any(
     addresses: impl IntoIterator<Item = SocketAddr>,
 ) -> Result<TcpStream, Option<(SocketAddr, io::Error)>> {
-    let (mut waiting, mut running, mut last) = (Vec::from_iter(addresses), FuturesUnordered::new(), None);
+    let mut waiting = Vec::from_iter(addresses);
+    let mut running = FuturesUnordered::new();
+    let mut last = None;
     waiting.reverse();
     loop {
         if let Some(address) = waiting.pop() {

@@ -18,7 +18,8 @@ pub fn write_lossy_string(out: &mut String, text: &str) {
 /// Returns an upper bound on the number of JSON values in `text`. It does not allocate, so callers can reject
 /// oversized input before parsing it.
 pub fn count_values(text: &[u8]) -> usize {
-    let (mut values, mut bytes) = (1, text.iter());
+    let mut values = 1;
+    let mut bytes = text.iter();
     while let Some(byte) = bytes.next() {
         match byte {
             b'{' | b'[' | b',' => values += 1,

@@ -50,7 +50,8 @@ impl ScriptedServer {
         // The thread runs until the test process exits.
         thread::spawn(move || {
             for (number, stream) in listener.incoming().enumerate() {
-                let (replies, noted) = (replies.clone(), noted.clone());
+                let replies = replies.clone();
+                let noted = noted.clone();
                 thread::spawn(move || serve(number, stream.unwrap(), &replies, &noted));
             }
         });
@@ -253,14 +254,12 @@ async fn credentials_go_with_every_request() {
 
 #[tokio::test]
 async fn idempotent_requests_fail_over_and_pin_the_working_endpoint() {
-    let (first, second) = (
-        ScriptedServer::start([
-            ScriptedReply::Answer(500, NO_LEADER),
-            ScriptedReply::Close,
-            ScriptedReply::Close,
-        ]),
-        ScriptedServer::start(vec![ScriptedReply::Answer(200, SET); 3]),
-    );
+    let first = ScriptedServer::start([
+        ScriptedReply::Answer(500, NO_LEADER),
+        ScriptedReply::Close,
+        ScriptedReply::Close,
+    ]);
+    let second = ScriptedServer::start(vec![ScriptedReply::Answer(200, SET); 3]);
     let client = client(&[&closed_endpoint(), &first.url, &second.url]);
     client.get("/a", GetOptions::default()).await.unwrap();
     client.put("/a", PutOptions::default()).await.unwrap();
@@ -279,10 +278,8 @@ async fn idempotent_requests_fail_over_and_pin_the_working_endpoint() {
 #[tokio::test]
 async fn non_idempotent_request_is_never_retried() {
     for (reply, timeout) in [(ScriptedReply::Close, TIMEOUT), (ScriptedReply::Hang, SILENCE)] {
-        let (first, second) = (
-            ScriptedServer::start(vec![reply.clone(); 3]),
-            ScriptedServer::start(vec![ScriptedReply::Answer(200, SET); 3]),
-        );
+        let first = ScriptedServer::start(vec![reply.clone(); 3]);
+        let second = ScriptedServer::start(vec![ScriptedReply::Answer(200, SET); 3]);
         let fresh = || client_with(timeout, &[&first.url, &second.url]);
         let lost = [
             fresh().put("/a", create()).await,
@@ -312,10 +309,8 @@ async fn unsent_request_fails_over() {
 
 #[tokio::test]
 async fn create_returns_a_5xx_error_and_the_next_request_uses_another_endpoint() {
-    let (first, second) = (
-        ScriptedServer::start([ScriptedReply::Answer(500, NO_LEADER)]),
-        ScriptedServer::start([ScriptedReply::Answer(200, SET)]),
-    );
+    let first = ScriptedServer::start([ScriptedReply::Answer(500, NO_LEADER)]);
+    let second = ScriptedServer::start([ScriptedReply::Answer(200, SET)]);
     let client = client(&[&first.url, &second.url]);
     let error = client.put("/a", create()).await.unwrap_err();
     assert_eq!(error.api_code(), Some(300));
@@ -419,7 +414,8 @@ async fn errors_include_the_server_message() {
 
 #[tokio::test]
 async fn unavailable_error_lists_every_endpoint_in_etcd_format() {
-    let (a, b) = (closed_endpoint(), closed_endpoint());
+    let a = closed_endpoint();
+    let b = closed_endpoint();
     let error = client(&[&a, &b]).get("/a", GetOptions::default()).await.unwrap_err();
     let dial =
         |url: &str| format!("dial tcp {}: connect: connection refused", url.trim_start_matches("http://"));

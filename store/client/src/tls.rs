@@ -102,7 +102,8 @@ fn client_config(files: &TlsFiles, is_https: bool) -> Result<Option<ClientConfig
                 pem::private_key(key).map_err(file_error("tls.key"))?,
             )
             .map_err(|e| {
-                let (cert, key) = (cert.display(), key.display());
+                let cert = cert.display();
+                let key = key.display();
                 config_error(
                     "tls.key",
                     format!("client certificate {cert} and key {key} cannot be used together: {e}"),

@@ -105,7 +105,8 @@ fn error_text(result: Result<bool, ClientError>) -> String {
 
 #[tokio::test]
 async fn a_server_certificate_is_refused_with_the_reason() {
-    let (good, other) = (ca("weft"), ca("other"));
+    let good = ca("weft");
+    let other = ca("other");
     let here = ["127.0.0.1"];
     let address = serve(&issue(&good, &here, |_| {}), None).await;
     assert_eq!(query_health(address, "127.0.0.1", &good, None).await, Ok(true));
@@ -143,7 +144,9 @@ async fn a_server_certificate_is_refused_with_the_reason() {
 /// etcd's clients accept these certificates too, including those issued by an intermediate CA.
 #[tokio::test]
 async fn server_certificate_may_be_marked_as_ca_or_for_any_usage() {
-    let (good, other, here) = (ca("weft"), ca("other"), ["127.0.0.1"]);
+    let good = ca("weft");
+    let other = ca("other");
+    let here = ["127.0.0.1"];
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "between");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -181,7 +184,8 @@ async fn server_certificate_may_be_marked_as_ca_or_for_any_usage() {
 
 #[tokio::test]
 async fn error_names_the_intermediate_ca_that_lacks_server_auth() {
-    let (good, here) = (ca("weft"), ["127.0.0.1"]);
+    let good = ca("weft");
+    let here = ["127.0.0.1"];
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "between");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -196,7 +200,8 @@ async fn error_names_the_intermediate_ca_that_lacks_server_auth() {
 
 #[tokio::test]
 async fn client_certificate_rejections_are_explained() {
-    let (good, other) = (ca("weft"), ca("other"));
+    let good = ca("weft");
+    let other = ca("other");
     let address = serve(&issue(&good, &["127.0.0.1"], |_| {}), Some(&good)).await;
     let for_clients =
         |p: &mut CertificateParams| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];

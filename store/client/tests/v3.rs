@@ -39,7 +39,8 @@ fn put(key: &str, value: &str) -> PutRequest {
 }
 
 fn prefix_range(prefix: &str) -> RangeRequest {
-    let (key, range_end) = (prefix.to_owned().into(), end_of_prefix(prefix.as_bytes()).into());
+    let key = prefix.to_owned().into();
+    let range_end = end_of_prefix(prefix.as_bytes()).into();
     RangeRequest { key, range_end, ..RangeRequest::default() }
 }
 
@@ -248,7 +249,8 @@ async fn reads_go_on_while_the_leader_changes() {
     let is_over = Arc::new(AtomicBool::new(false));
     let readers: Vec<_> = (0..8)
         .map(|_| {
-            let (client, is_over) = (client.clone(), Arc::clone(&is_over));
+            let client = client.clone();
+            let is_over = Arc::clone(&is_over);
             tokio::spawn(async move {
                 while !is_over.load(Ordering::Relaxed) {
                     assert_eq!(client.range(prefix_range("/a")).await.unwrap().kvs[0].value, "1");
@@ -359,7 +361,8 @@ async fn client_authenticates_and_replaces_an_invalid_token() {
         password: Some(password.to_owned()),
         ..etcd.config()
     };
-    let (root, wrong) = (user("root", "secret"), user("root", "guess"));
+    let root = user("root", "secret");
+    let wrong = user("root", "guess");
     // Credentials are harmless while authentication is disabled.
     let root = etcd.client(root).await;
     let mut auth = AuthClient::new(client.channel());

@@ -98,7 +98,8 @@ pub fn format(duration: Duration) -> String {
         1_000..1_000_000 => fraction(ns, 1_000, "µs"),
         1_000_000..1_000_000_000 => fraction(ns, 1_000_000, "ms"),
         _ => {
-            let (hours, minutes) = (ns / 3_600_000_000_000, ns / 60_000_000_000 % 60);
+            let hours = ns / 3_600_000_000_000;
+            let minutes = ns / 60_000_000_000 % 60;
             let seconds = fraction(ns % 60_000_000_000, 1_000_000_000, "s");
             match (hours, minutes) {
                 (0, 0) => seconds,

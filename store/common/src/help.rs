@@ -36,7 +36,8 @@ impl fmt::Display for Help<'_> {
         let mut flags: Vec<&Flag> =
             self.flags.iter().filter(|flag| !self.without_effect.contains(&flag.name)).collect();
         if let Some(flag) = flags.first().filter(|_| !self.env_prefix.is_empty()) {
-            let (name, variable) = (flag.name, flag.variable(self.env_prefix));
+            let name = flag.name;
+            let variable = flag.variable(self.env_prefix);
             let syntax = format!(
                 "Flags are written -flag=value or -flag value, with one or two dashes. Each can be given as a variable: \
                  --{name} as {variable}."

@@ -27,7 +27,8 @@ struct ByteCounts {
 impl Progress {
     /// Starts the display. `what` describes the operation, such as "saving the backup".
     pub fn start(what: &'static str) -> Self {
-        let (bytes, (stop, stopped)) = (Arc::<ByteCounts>::default(), mpsc::channel());
+        let bytes = Arc::<ByteCounts>::default();
+        let (stop, stopped) = mpsc::channel();
         let seen = Arc::clone(&bytes);
         let show = move || {
             let mut seconds = 0;

@@ -66,7 +66,8 @@ impl Body for RequestBody {
 
 /// Reads and discards the rest of a body, within the size and time limits for forms.
 pub(super) async fn discard(mut body: RequestBody) {
-    let (begun, mut read) = (now(), 0);
+    let begun = now();
+    let mut read = 0;
     while read <= MAX_FORM_BYTES {
         let limit = || time_until(begun + body_timeout(read));
         let Ok(Some(Ok(frame))) = within(limit, body.frame()).await else { return };
@@ -217,7 +218,9 @@ impl TrackedBody {
         request: ActiveRequest,
         permit: Option<OwnedSemaphorePermit>,
     ) -> TrackedBody {
-        let (mut unsent, mut chunked_id, mut permit) = (None, None, permit);
+        let mut unsent = None;
+        let mut chunked_id = None;
+        let mut permit = permit;
         let trailers = matches!(body, ResponseBody::Message(_)).then(ok);
         let body = match body {
             ResponseBody::Message(bytes) => ResponseBody::Full(bytes),

@@ -241,7 +241,8 @@ impl ClientConnection {
             .max_header_list_size(u32::try_from(MAX_HEADER_BYTES).unwrap_or(u32::MAX))
             .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
             .max_send_buf_size(SEND_BUFFER);
-        let (admission, from) = (Arc::clone(&self.api.admission), self.from);
+        let admission = Arc::clone(&self.api.admission);
+        let from = self.from;
         let stream = Http2Stream::new(stream, move |code| {
             admission.log_client_error(from, MALFORMED, &format!("{code:?}: {code}"));
         });
@@ -264,7 +265,9 @@ impl ClientConnection {
     /// Returns the request handler. With HTTP/1, the handler moves a waiting watch into `parking`.
     fn service(&self, parking: Option<Parking>) -> impl Fn(Request<Incoming>) -> ResponseFuture + use<> {
         let is_http2 = parking.is_none();
-        let (api, state, from) = (Arc::clone(&self.api), Arc::clone(&self.slot.state), self.from);
+        let api = Arc::clone(&self.api);
+        let state = Arc::clone(&self.slot.state);
+        let from = self.from;
         let certificate = self.certificate.clone();
         move |request| {
             // Split here and passed on by reference: a value that is passed through async functions takes space in each of their

@@ -153,7 +153,8 @@ impl Authenticator {
             };
             path.as_ref().map(read).transpose()
         };
-        let (public, private) = (read(&jwt.public_key)?, read(&jwt.private_key)?);
+        let public = read(&jwt.public_key)?;
+        let private = read(&jwt.private_key)?;
         let tokens = jwt::Tokens::new(&jwt.method, public.as_deref(), private.as_deref(), jwt.ttl.as_secs());
         Ok(Some(tokens.context("--auth-token")?))
     }
@@ -171,7 +172,8 @@ impl Authenticator {
     /// # Errors
     /// The password cannot be hashed.
     pub(super) async fn hash(&self, from: IpAddr, password: String) -> anyhow::Result<String> {
-        let (permit, cost) = (self.acquire_hash_permit(from).await, self.cost);
+        let permit = self.acquire_hash_permit(from).await;
+        let cost = self.cost;
         let hashing = tokio::task::spawn_blocking(move || {
             // Hold the permit until the hash is done, even if the client has disconnected.
             let _permit = permit;
@@ -193,7 +195,8 @@ impl Authenticator {
             return true;
         }
         let permit = self.acquire_hash_permit(from).await;
-        let (given, stored) = (password.to_owned(), hash.unwrap_or(DUMMY_HASH).to_owned());
+        let given = password.to_owned();
+        let stored = hash.unwrap_or(DUMMY_HASH).to_owned();
         let checking = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             password::matches(&given, &stored)
@@ -236,7 +239,8 @@ impl Authenticator {
             return Ok(claims.name);
         }
         let mut used = self.tokens.lock();
-        let (now, ttl) = (now(), self.token_ttl);
+        let now = now();
+        let ttl = self.token_ttl;
         let is_current = match used.get(token) {
             Some(last) => now.duration_since(*last) < ttl,
             // Another member issued the token, or it was evicted from the cache.

@@ -136,7 +136,8 @@ pub async fn serve(listener: Listener, port: ClientPort, mut stop: watch::Receiv
             }
         };
         let from = canonical(from);
-        let (port, mut stop) = (port.clone(), stop.clone());
+        let port = port.clone();
+        let mut stop = stop.clone();
         if let Some(slot) = take_slot(&admission, from, port.begins_with_tls()).await {
             tokio::spawn(async move {
                 if let Some((api, tls)) = port.choose(&socket, &slot, &mut stop).await {
@@ -199,7 +200,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_new_connection_waits_a_moment_for_an_evicted_one_to_close() {
-        let (admission, begun) = (Admission::small(), Instant::now());
+        let admission = Admission::small();
+        let begun = Instant::now();
         let take = || take_slot(&admission, SocketAddr::from(([192, 0, 2, 1], 1)), false);
         // The 17th connection evicts the first. No other connection is evicted until the first has closed.
         let mut open = Vec::new();

@@ -68,7 +68,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for RequestLineEscaper<S> {
         let this = self.get_mut();
         if this.escaped.is_empty() {
             if this.has_responded && this.state.activity.lock().is_between_requests() {
-                (this.in_request_line, this.has_responded) = (true, false);
+                this.in_request_line = true;
+                this.has_responded = false;
             }
             let before = buf.filled().len();
             ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;

@@ -43,7 +43,8 @@ fn always(op: TxnOp) -> TxnRequest {
 /// Builds a transaction that runs `op` if the key was last modified at `revision`. 0 means that the key must
 /// not exist.
 fn when(name: &str, revision: i64, op: TxnOp) -> TxnRequest {
-    let (target, target_union) = (CompareTarget::Mod.into(), Some(TargetUnion::ModRevision(revision)));
+    let target = CompareTarget::Mod.into();
+    let target_union = Some(TargetUnion::ModRevision(revision));
     TxnRequest {
         compare: vec![Compare { key: key(name), target, target_union, ..Compare::default() }],
         ..always(op)
@@ -109,8 +110,10 @@ fn worker_host_reads_only_the_network_and_the_host_list() {
 #[test]
 fn worker_host_cannot_change_keys_of_another_host() {
     let (mut keyspace, [own, others]) = keyspace();
-    let (one, two) = (host(1), host(2));
-    let (taken, free) = ("subnets/172.17.2.0-24&fd00::-64", "subnets/172.17.1.0-24");
+    let one = host(1);
+    let two = host(2);
+    let taken = "subnets/172.17.2.0-24&fd00::-64";
+    let free = "subnets/172.17.1.0-24";
     assert_eq!(
         submit(connecting_from(&two, 2), &mut keyspace, when(taken, 0, put(taken, OTHERS, others))),
         Ok(true)
@@ -181,7 +184,8 @@ fn comparing_a_future_revision_cannot_take_over_a_subnet() {
 #[test]
 fn worker_host_takes_over_its_subnet_and_keeps_it_after_address_changes() {
     let (mut keyspace, [own, _]) = keyspace();
-    let (one, subnet) = (host(1), "subnets/172.17.1.0-24");
+    let one = host(1);
+    let subnet = "subnets/172.17.1.0-24";
     let lost = r#"{"PublicIP":"0.0.0.0","BackendData":{"LostIP":"10.0.0.1"}}"#;
     for before in [OWN, lost] {
         apply(&mut keyspace, always(put(subnet, before, 0)));
@@ -214,7 +218,8 @@ fn worker_host_takes_over_its_subnet_and_keeps_it_after_address_changes() {
 #[test]
 fn worker_host_publishes_dns_records_only_for_its_own_subnet() {
     let (mut keyspace, [own, others]) = keyspace();
-    let (one, two) = (host(1), host(2));
+    let one = host(1);
+    let two = host(2);
     for (node, value, lease, name) in [
         (connecting_from(&two, 2), OTHERS, others, "subnets/172.17.2.0-24"),
         (connecting_from(&two, 2), OTHERS, others, "subnets/0.0.0.0-0&fd00:2::-64"),
@@ -252,7 +257,8 @@ fn worker_host_publishes_dns_records_only_for_its_own_subnet() {
 #[test]
 fn worker_host_cannot_advertise_the_ipv6_address_of_another_host() {
     let (mut keyspace, ids) = keyspace();
-    let (first, mut second) = (host(1), host(2));
+    let first = host(1);
+    let mut second = host(2);
     let mut lease = |host: &HostIdentity, at_lease: usize, subnet, value| {
         let last = u8::try_from(at_lease + 1).unwrap();
         submit(connecting_from(host, last), &mut keyspace, when(subnet, 0, put(subnet, value, ids[at_lease])))

@@ -73,7 +73,8 @@ fn manual_lists_every_request_that_a_worker_host_may_make() {
     let paths = ROUTES.iter().filter(|route| route.is_for_workers).map(|route| format!("`{}`", route.path));
     let calls =
         RPCS.iter().filter(|call| call.is_for_workers).filter_map(|call| call.path.rsplit('/').next());
-    let (paths, calls) = (paths.collect::<Vec<_>>().join(", "), calls.collect::<Vec<_>>().join(", "));
+    let paths = paths.collect::<Vec<_>>().join(", ");
+    let calls = calls.collect::<Vec<_>>().join(", ");
     let row = format!("| Endpoints | Reading {paths}; the RPCs {calls} |");
     assert!(
         include_str!("../../../docs/concepts/security.md").contains(&row),

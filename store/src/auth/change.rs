@@ -114,7 +114,8 @@ impl Users {
                 if !self.is_root(ROOT) {
                     return Err(UserRefusal::NoRootRole);
                 }
-                (self.is_enabled, self.secret) = (true, secret);
+                self.is_enabled = true;
+                self.secret = secret;
             }
             // Authentication was disabled meanwhile, or the secret has already been replaced.
             UserChangeKind::RenewSecret(_) if self.token_secret() == TokenSecret::Valid => return Ok(false),

@@ -175,12 +175,14 @@ mod tests {
             let key = KeyPair::generate_for(kind).unwrap();
             (key.serialize_pem(), key.public_key_pem())
         };
-        let (rsa, p256, p384) =
-            (pem(&PKCS_RSA_SHA256), pem(&PKCS_ECDSA_P256_SHA256), pem(&PKCS_ECDSA_P384_SHA384));
+        let rsa = pem(&PKCS_RSA_SHA256);
+        let p256 = pem(&PKCS_ECDSA_P256_SHA256);
+        let p384 = pem(&PKCS_ECDSA_P384_SHA384);
         for (method, (private, public)) in
             [("RS256", &rsa), ("PS512", &rsa), ("ES256", &p256), ("ES384", &p384)]
         {
-            let (private, public) = (private.as_bytes(), public.as_bytes());
+            let private = private.as_bytes();
+            let public = public.as_bytes();
             let signs = Tokens::new(method, None, Some(private), TTL_S).unwrap();
             let checks = Tokens::new(method, Some(public), None, TTL_S).unwrap();
             let mut users = Users { revision: 3, ..Users::default() };
@@ -201,7 +203,8 @@ mod tests {
     #[test]
     fn config_errors_name_the_invalid_setting() {
         let key = || KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
-        let (one, other) = (key().serialize_pem(), key().public_key_pem());
+        let one = key().serialize_pem();
+        let other = key().public_key_pem();
         let error = |method, public: Option<&str>, private: Option<&str>| {
             let made = Tokens::new(method, public.map(str::as_bytes), private.map(str::as_bytes), TTL_S);
             made.map(drop).unwrap_err().to_string()

@@ -76,7 +76,8 @@ impl Users {
         let token = BASE64.decode(token).ok()?;
         let (mac, rest) = token.split_at_checked(MAC_BYTES)?;
         let (issued_s, name) = rest.split_first_chunk()?;
-        let (issued_s, name) = (u64::from_be_bytes(*issued_s), str::from_utf8(name).ok()?);
+        let issued_s = u64::from_be_bytes(*issued_s);
+        let name = str::from_utf8(name).ok()?;
         let password = &self.users.get(name)?.password;
         verify(&key(&self.secret), &signed_payload(issued_s, name, password), mac).ok()?;
         Some(CheckedToken { name: name.to_owned(), issued_s })

@@ -31,7 +31,8 @@ pub enum Discovery {
 /// `--initial-cluster`.
 pub(super) fn discovery(parsed: &Parsed, notes: &mut Vec<Note>) -> Result<Option<Discovery>, ConfigError> {
     let given = |name| parsed.value(name).map(str::to_owned);
-    let (directory, domain) = (given("discovery"), given("discovery-srv"));
+    let directory = given("discovery");
+    let domain = given("discovery-srv");
     let sources = [&directory, &domain, &given("initial-cluster")].into_iter().flatten().count();
     let registry = registry(parsed, sources > 0, notes)?;
     if sources + usize::from(registry.is_some()) > 1 {

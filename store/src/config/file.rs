@@ -63,7 +63,8 @@ pub fn load(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocatio
 }
 
 fn parse(args: &[String], env: &BTreeMap<String, String>) -> Result<Parsed, FlagError> {
-    let ((known, _), env) = (table::without_ignored(args), table::with_normalized_variables(env));
+    let (known, _) = table::without_ignored(args);
+    let env = table::with_normalized_variables(env);
     flags::parse(&table::flags(), "ETCD", &known, &|name| env.get(name).cloned())
 }
 

@@ -261,7 +261,8 @@ impl Config {
     /// Returns the first invalid flag or conflicting setting.
     pub fn read(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocation, ConfigError> {
         let (args, mut notes) = table::without_ignored(args);
-        let (flags, env) = (table::flags(), &table::with_normalized_variables(env));
+        let flags = table::flags();
+        let env = &table::with_normalized_variables(env);
         let parsed = match flags::parse(&flags, "ETCD", &args, &|name| env.get(name).cloned()) {
             Ok(parsed) => parsed,
             Err(FlagError::Help) => return Ok(Invocation::Help),
@@ -297,7 +298,8 @@ impl Config {
         listen_client.extend(optional_listen_urls(parsed, "listen-client-http-urls")?);
         let listen_metrics = optional_listen_urls(parsed, "listen-metrics-urls")?;
         let advertise_peer = urls(parsed, "initial-advertise-peer-urls")?;
-        let (proxy, discovery) = (proxy::proxy(parsed)?, cluster::discovery(parsed, &mut notes)?);
+        let proxy = proxy::proxy(parsed)?;
+        let discovery = cluster::discovery(parsed, &mut notes)?;
         // As in etcd: a proxy advertises no client URLs, and discovery may turn this process into a proxy.
         let may_be_full = matches!(discovery, Some(Discovery::Directory { .. } | Discovery::Registry(_)));
         let may_be_proxy = proxy.is_on || proxy.is_fallback && may_be_full;
@@ -606,7 +608,8 @@ fn stall_timeout(parsed: &Parsed) -> Result<Duration, ConfigError> {
 }
 
 fn check_timing(heartbeat: Duration, election: Duration) -> Result<(), ConfigError> {
-    let (heartbeat_ms, election_ms) = (heartbeat.as_millis(), election.as_millis());
+    let heartbeat_ms = heartbeat.as_millis();
+    let election_ms = election.as_millis();
     if heartbeat_ms == 0 {
         return Err(invalid_value("heartbeat-interval", "must be at least 1 ms".to_owned()));
     }

@@ -82,7 +82,8 @@ mod tests {
 
     fn conflict(peer: &str, client: &str) -> Option<String> {
         let urls = |text: &str| text.split(' ').map(|url| Url::parse(url).unwrap()).collect::<Vec<_>>();
-        let (peer, client) = (urls(peer), urls(client));
+        let peer = urls(peer);
+        let client = urls(client);
         let peer = ListenFlag { flag: "peer", urls: &peer, may_share: false };
         let client = ListenFlag { flag: "client", urls: &client, may_share: true };
         check(&[peer, client]).err().map(|error| error.to_string())

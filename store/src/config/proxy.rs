@@ -32,7 +32,10 @@ pub(super) fn proxy(parsed: &Parsed) -> Result<ProxySettings, ConfigError> {
         }
         "exit" => false,
         other => {
-            return Err(invalid_value("discovery-fallback", format!("\"{other}\" is neither exit nor proxy")));
+            return Err(invalid_value(
+                "discovery-fallback",
+                format!("\"{other}\" is neither exit nor proxy"),
+            ));
         }
     };
     let (is_on, is_readonly) = match parsed.value("proxy").unwrap_or_default() {

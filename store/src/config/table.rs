@@ -354,7 +354,8 @@ fn ignored(name: &str) -> Option<(bool, String)> {
 /// Removes the flags that etcd ignores or that have no effect here, with a warning for each. It also rewrites
 /// aliases to the names in the table.
 pub(super) fn without_ignored(args: &[String]) -> (Vec<String>, Vec<Note>) {
-    let (mut kept, mut notes) = (Vec::new(), Vec::new());
+    let mut kept = Vec::new();
+    let mut notes = Vec::new();
     let mut words = args.iter();
     while let Some(word) = words.next() {
         let body = word.strip_prefix("--").or_else(|| word.strip_prefix('-')).unwrap_or_default();

@@ -340,7 +340,8 @@ fn the_password_for_discovery_is_shown_nowhere() {
 
 #[test]
 fn membership_and_access_settings_take_effect_or_fail_startup() {
-    let (token, endpoints) = (("ETCD_DISCOVERY_TOKEN", "t"), ("ETCD_DISCOVERY_ENDPOINTS", "a:1"));
+    let token = ("ETCD_DISCOVERY_TOKEN", "t");
+    let endpoints = ("ETCD_DISCOVERY_ENDPOINTS", "a:1");
     for (env, expected) in [
         (&[token][..], "both --discovery-token and --discovery-endpoints"),
         (&[endpoints], "both --discovery-token and --discovery-endpoints"),

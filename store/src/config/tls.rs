@@ -83,7 +83,8 @@ pub(super) fn both_tls(parsed: &Parsed, data_dir: &Path) -> Result<(Tls, Tls), C
     }
     let skip_san_verification = parsed.bool("experimental-peer-skip-client-san-verification");
     let peers = Tls { as_client, allowed_common_names, skip_san_verification, ..peers };
-    let (suites, disabled_versions) = (suites(parsed)?, versions(parsed)?);
+    let suites = suites(parsed)?;
+    let disabled_versions = versions(parsed)?;
     if disabled_versions.1
         && !suites.is_empty()
         && !suites.iter().any(|suite| SUITES.contains(&suite.as_str()))
@@ -111,8 +112,8 @@ pub(super) fn both_tls(parsed: &Parsed, data_dir: &Path) -> Result<(Tls, Tls), C
             ..tls
         }
     };
-    let (clients, peers) =
-        (with_auto_tls(clients, "auto-tls", "client"), with_auto_tls(peers, "peer-auto-tls", "peer"));
+    let clients = with_auto_tls(clients, "auto-tls", "client");
+    let peers = with_auto_tls(peers, "peer-auto-tls", "peer");
     let verification_flags = [
         (peers.trusted_ca.is_some(), "peer-trusted-ca-file"),
         (parsed.value("peer-cert-allowed-cn").is_some(), "peer-cert-allowed-cn"),
@@ -194,7 +195,8 @@ fn versions(parsed: &Parsed) -> Result<(bool, bool), ConfigError> {
         "TLS1.3" => Ok(Some(3)),
         other => Err(invalid_value(name, format!("\"{other}\" is neither TLS1.2 nor TLS1.3"))),
     };
-    let (min, max) = (version("tls-min-version")?.unwrap_or(2), version("tls-max-version")?.unwrap_or(3));
+    let min = version("tls-min-version")?.unwrap_or(2);
+    let max = version("tls-max-version")?.unwrap_or(3);
     if min > max {
         return Err(ConfigError::Conflict("--tls-min-version is above --tls-max-version".to_owned()));
     }

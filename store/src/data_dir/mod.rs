@@ -355,11 +355,13 @@ mod tests {
         let mut opened = open(&config, None).unwrap();
         for value in ["one", "two", "three"] {
             let since = opened.machine.tree.index();
-            let (path, value) = ("/1/k".to_owned(), value.to_owned());
+            let path = "/1/k".to_owned();
+            let value = value.to_owned();
             let op = TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false };
             opened.machine.tree.apply(&op).unwrap();
             opened.machine.applied.index += 1;
-            let (index, term) = (opened.machine.applied.index, 1);
+            let index = opened.machine.applied.index;
+            let term = 1;
             opened.log.append(vec![Entry { index, term, ..Entry::default() }], None, true).unwrap();
             opened.state.write(&Delta::take(&mut opened.machine, since)).unwrap();
         }

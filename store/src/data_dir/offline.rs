@@ -81,7 +81,8 @@ pub fn read_tree(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<(Tre
 fn read_once(member_dir: &Path, log_dir: &Path) -> anyhow::Result<OfflineData> {
     let copy = tempfile::Builder::new().prefix("weft-store-").tempdir();
     let copy = copy.context("cannot create a temporary directory; set TMPDIR to use another location")?;
-    let (state, log) = (copy.path().join("state"), copy.path().join("log"));
+    let state = copy.path().join("state");
+    let log = copy.path().join("log");
     if member_dir.parent().is_some_and(etcd_dir::is_etcd_dir) {
         bail!("it belongs to etcd; `cli backup restore` converts it")
     }
@@ -105,7 +106,8 @@ fn read_once(member_dir: &Path, log_dir: &Path) -> anyhow::Result<OfflineData> {
         fs::create_dir(&log)?;
     }
     let Some((_, mut machine)) = SledState::open(&state)?.load()? else { bail!("it contains no store data") };
-    let (keyspace_dirs, log) = (KeyspaceDirs::new(member_dir), EngineLog::open(&log)?);
+    let keyspace_dirs = KeyspaceDirs::new(member_dir);
+    let log = EngineLog::open(&log)?;
     // An empty log is normal only for a member that has never run, such as one restored from a backup.
     if log.is_empty() && ![data_dir::first_position(&machine), Position::default()].contains(&machine.applied)
     {
@@ -124,7 +126,8 @@ fn copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
     fs::create_dir(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        let from = entry.path();
+        let to = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
             copy_dir(&from, &to)?;
         } else {

@@ -71,8 +71,10 @@ const CONVERTED_DIR: &str = "member.etcd";
 /// # Errors
 /// Fails if this member is not one of those members, or if the directory cannot be read or written.
 pub(super) fn convert_etcdutl_restore(config: &Config) -> anyhow::Result<()> {
-    let (dir, member_dir) = (&config.data_dir, config.data_dir.join("member"));
-    let (converting, is_converted) = (dir.join(CONVERTING_DIR), data_dir::has_member(config));
+    let dir = &config.data_dir;
+    let member_dir = config.data_dir.join("member");
+    let converting = dir.join(CONVERTING_DIR);
+    let is_converted = data_dir::has_member(config);
     let etcd_member_dir = if converting.exists() { &converting } else { &member_dir };
     let usual_log = etcd_member_dir.join("wal");
     let other_log = config.wal_dir.as_ref().filter(|_| !usual_log.exists());
@@ -286,7 +288,8 @@ mod tests {
     #[test]
     fn log_of_an_earlier_member_blocks_a_restore() {
         let dir = tempfile::tempdir().unwrap();
-        let (data, log) = (dir.path().join("data"), dir.path().join("log"));
+        let data = dir.path().join("data");
+        let log = dir.path().join("log");
         fs::create_dir(&log).unwrap();
         let flags = [("data-dir", &data), ("wal-dir", &log)];
         let args = flags.map(|(name, path)| format!("--{name}={}", path.display()));

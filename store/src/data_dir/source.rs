@@ -155,7 +155,9 @@ pub(crate) fn open(path: &Path, verify: bool) -> anyhow::Result<Bolt> {
         };
         let mut wanted = [0; SUM_BYTES];
         file.read_exact_at(&mut wanted, end)?;
-        let (mut sum, mut block, mut rest) = (digest::Context::new(&digest::SHA256), vec![0; BLOCK], end);
+        let mut sum = digest::Context::new(&digest::SHA256);
+        let mut block = vec![0; BLOCK];
+        let mut rest = end;
         while rest > 0 {
             let len = usize::try_from(rest).map_or(BLOCK, |rest| rest.min(BLOCK));
             file.read_exact(&mut block[..len])?;
@@ -195,7 +197,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
         let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
-        let (path, value) = ("/1/a".to_owned(), "ours".to_owned());
+        let path = "/1/a".to_owned();
+        let value = "ours".to_owned();
         let set = v2::TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false };
         machine.tree.apply(&set).unwrap();
         let member_dir = dir.path().join("member");

@@ -79,7 +79,8 @@ mod tests {
 
     #[test]
     fn recurring_message_is_logged_once_per_interval() {
-        let (start, mut throttle) = (now(), LogThrottle::new());
+        let start = now();
+        let mut throttle = LogThrottle::new();
         let at = |ms: u64| start + Duration::from_millis(ms);
         assert_eq!(throttle.admit(at(0), &1, "expired"), FIRST_TIME);
         for quarter in 1..120 {
@@ -91,7 +92,8 @@ mod tests {
 
     #[test]
     fn subjects_and_causes_are_throttled_separately() {
-        let (start, mut throttle) = (now(), LogThrottle::new());
+        let start = now();
+        let mut throttle = LogThrottle::new();
         assert_eq!(throttle.admit(start, &1, "expired"), FIRST_TIME);
         assert_eq!(throttle.admit(start, &1, "wrong CA"), FIRST_TIME);
         assert_eq!(throttle.admit(start, &2, "expired"), FIRST_TIME);
@@ -102,7 +104,8 @@ mod tests {
 
     #[test]
     fn memory_is_bounded_and_the_newest_are_kept() {
-        let (start, mut throttle) = (now(), LogThrottle::new());
+        let start = now();
+        let mut throttle = LogThrottle::new();
         for who in 0..1000_u64 {
             let at = start + Duration::from_millis(who);
             assert_eq!(throttle.admit(at, &who, "no hello"), FIRST_TIME);

@@ -138,8 +138,9 @@ impl Operations {
                 Response::ResponseDeleteRange(_) => all.deletes += 1,
                 Response::ResponseTxn(inner) => {
                     let Operations { ranges, puts, deletes } = Operations::from_txn(inner);
-                    (all.ranges, all.puts, all.deletes) =
-                        (all.ranges + ranges, all.puts + puts, all.deletes + deletes);
+                    all.ranges = all.ranges + ranges;
+                    all.puts = all.puts + puts;
+                    all.deletes = all.deletes + deletes;
                 }
             }
         }

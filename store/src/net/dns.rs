@@ -59,7 +59,8 @@ pub(crate) async fn any_services<T: Copy>(names: &[(T, String)]) -> anyhow::Resu
     let variable = |name| env::var(name).ok();
     let file = fs::read(RESOLV_CONF).unwrap_or_default();
     let settings = settings(file, variable("LOCALDOMAIN").as_deref(), variable("RES_OPTIONS").as_deref());
-    let (mut found, mut failed) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut failed = None;
     for (what, name) in names {
         match services(&settings, name).await {
             Ok(targets) => found.extend(targets.into_iter().map(|target| (*what, target))),

@@ -171,7 +171,8 @@ pub async fn accept(listener: Listener, tls: Option<ServerTls>, acceptor: Arc<Ac
         if let Socket::Tcp(tcp) = &tcp {
             set_socket_options(tcp);
         }
-        let (tls, acceptor) = (tls.clone(), Arc::clone(&acceptor));
+        let tls = tls.clone();
+        let acceptor = Arc::clone(&acceptor);
         tokio::spawn(async move {
             let mut id = None;
             match serve(tcp, from, tls, &acceptor, handshake_slot, &mut id).await {
@@ -294,7 +295,9 @@ async fn accept_hello(
     acceptor: &Acceptor,
     id: &mut Option<u64>,
 ) -> Result<Option<AcceptedConnection>, LinkError> {
-    let (mut certificate_error, mut certificate, has_address) = (None, None, matches!(tcp, Socket::Tcp(_)));
+    let mut certificate_error = None;
+    let mut certificate = None;
+    let has_address = matches!(tcp, Socket::Tcp(_));
     let mut stream: Box<dyn PeerStream> = match tls {
         None => Box::new(tcp),
         Some(side) => {

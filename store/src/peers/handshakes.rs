@@ -95,7 +95,8 @@ impl Handshakes {
             None
         };
         let evicted = crowded.and_then(|crowded| self.remove(crowded, 0));
-        let (id, slot) = (self.next_id, Arc::default());
+        let id = self.next_id;
+        let slot = Arc::default();
         self.next_id += 1;
         self.unknown_count += usize::from(is_unknown);
         self.waiting.entry(origin).or_default().push_back((id, Arc::clone(&slot)));

@@ -119,7 +119,8 @@ pub async fn join(config: &Config, dialler: &Dialler) -> Result<JoinedCluster, J
                         return Err(JoinError::AlreadyBootstrapped { id: member.id, urls: mine.join(",") });
                     }
                     None if now() - *unknown_since.get_or_insert_with(now) > TIMEOUT => {
-                        let (name, urls) = (config.name.clone(), mine.join(","));
+                        let name = config.name.clone();
+                        let urls = mine.join(",");
                         return Err(JoinError::NotAdded { name, urls, by: url.clone() });
                     }
                     None => {}

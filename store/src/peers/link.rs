@@ -153,11 +153,13 @@ impl Peers {
 
     /// Starts sending the snapshot to a follower and tells raft the outcome, because raft sends it nothing else until then.
     fn send_snapshot(&self, link: &PeerSender, message: Message) {
-        let (to, inputs) = (message.to, self.inputs.clone());
+        let to = message.to;
+        let inputs = self.inputs.clone();
         let index = message.get_snapshot().get_metadata().index;
         let snapshot = self.snapshot.lock().clone().filter(|snapshot| snapshot.index() == index);
-        let (peer, dialler, transfer_timeout) =
-            (link.peer.clone(), self.dialler.clone(), self.transfer_timeout);
+        let peer = link.peer.clone();
+        let dialler = self.dialler.clone();
+        let transfer_timeout = self.transfer_timeout;
         let task = self.runtime.spawn(async move {
             let snapshot = snapshot.ok_or(LinkError::Refused("the snapshot has been dropped"))?;
             deliver(&snapshot, &message, &peer, &dialler, transfer_timeout).await
@@ -304,7 +306,8 @@ mod tests {
 
     #[test]
     fn a_link_that_lasts_is_logged_and_resets_the_throttle() {
-        let (capture, start) = (LogCapture::start(), now());
+        let capture = LogCapture::start();
+        let start = now();
         let url = Url::parse("http://192.0.2.1:2380").unwrap();
         let mut log = LinkLog { peer: "7".to_owned(), throttle: LogThrottle::new() };
         for second in 0..5 {

@@ -134,7 +134,8 @@ impl Write for Chunker {
     fn flush(&mut self) -> io::Result<()> {
         if !self.chunk.is_empty() {
             let chunk = std::mem::replace(&mut self.chunk, Vec::with_capacity(CHUNK_BYTES));
-            let (offset, length) = (self.offset, chunk.len() as u64);
+            let offset = self.offset;
+            let length = chunk.len() as u64;
             self.to.blocking_send((offset, chunk)).map_err(|_| io::ErrorKind::BrokenPipe)?;
             self.offset += length;
         }

@@ -164,7 +164,8 @@ impl SnapshotTransfer {
         let mut message = Message { from: self.ids[1], to: self.ids[0], term, ..Message::default() };
         message.set_msg_type(MessageType::MsgSnapshot);
         let meta = message.mut_snapshot().mut_metadata();
-        (meta.index, meta.term) = (self.machine.applied.index, self.machine.applied.term);
+        meta.index = self.machine.applied.index;
+        meta.term = self.machine.applied.term;
         message
     }
 

@@ -78,7 +78,8 @@ mod tests {
         fn parts_are_consecutive_and_fit_into_a_frame(sizes in prop::collection::vec(0usize..3 << 20, 1..12)) {
             let message = append(&sizes);
             let parts = split(message.clone());
-            let (mut index, mut term) = (message.index, message.log_term);
+            let mut index = message.index;
+            let mut term = message.log_term;
             for part in &parts {
                 prop_assert_eq!((part.index, part.log_term), (index, term), "it begins where the one before ends");
                 prop_assert!(part.entries.len() == 1 || bytes(&part.entries) <= MAX_ENTRY_BYTES);
@@ -86,7 +87,8 @@ mod tests {
                 let rest = Message { index: message.index, log_term: message.log_term, entries: message.entries.clone(), ..part.clone() };
                 prop_assert_eq!(&rest, &message, "nothing else differs");
                 let last = part.entries.last().unwrap();
-                (index, term) = (last.index, last.term);
+                index = last.index;
+                term = last.term;
             }
             let entries: Vec<Entry> = parts.into_iter().flat_map(|mut part| part.take_entries().into_vec()).collect();
             prop_assert_eq!(&entries, &message.entries.to_vec());

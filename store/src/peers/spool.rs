@@ -174,7 +174,8 @@ impl ArrivingSnapshot {
     /// part.
     fn scan(&mut self) -> io::Result<u64> {
         let mut records = FileRecords { file: BufReader::new(&self.file), record: Vec::new() };
-        let (mut incoming, mut end) = (self.incoming.clone(), 0);
+        let mut incoming = self.incoming.clone();
+        let mut end = 0;
         while let Some(chunk) = records.next()? {
             if incoming.add_chunk(&chunk).is_err() {
                 break;

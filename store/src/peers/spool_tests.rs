@@ -14,7 +14,8 @@ fn machine(keys: u64, bytes: usize) -> Machine {
     let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
     let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
     for n in 0..keys {
-        let (path, value) = (format!("/1/k{n}"), format!("{n:0bytes$}"));
+        let path = format!("/1/k{n}");
+        let value = format!("{n:0bytes$}");
         machine
             .tree
             .apply(&TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false })
@@ -70,7 +71,8 @@ proptest! {
         let dir = tempfile::tempdir().unwrap();
         let mut arriving = begin(dir.path(), id).unwrap();
         take_until(&mut arriving, &bytes, stop.index(bytes.len() + 1) as u64);
-        let (had, path) = (arriving.incoming().have(), arriving.path.clone());
+        let had = arriving.incoming().have();
+        let path = arriving.path.clone();
         drop(arriving);
         let mut left = fs::read(&path).unwrap();
         left.truncate(cut.index(left.len() + 1));
@@ -203,7 +205,8 @@ fn a_v3_keyspace_arrives_on_disk() {
     use crate::keyspace::v3::request::{V3Op, V3Request};
     let mut machine = machine(10, 100);
     for key in 0..200u32 {
-        let (key, value) = (key.to_string().into(), vec![7; 50_000].into());
+        let key = key.to_string().into();
+        let value = vec![7; 50_000].into();
         let put = etcd_proto::etcdserverpb::PutRequest { key, value, ..Default::default() };
         machine.keyspace.apply(V3Request::internal(0, V3Op::Put(put))).unwrap();
     }

@@ -249,7 +249,8 @@ async fn connections_per_member_are_limited() {
     for _ in 0..8 {
         links.push(fixture.dial(1, false).await.unwrap());
     }
-    let (from, to) = (fixture.ids[1], fixture.ids[0]);
+    let from = fixture.ids[1];
+    let to = fixture.ids[0];
     let hello = Hello { cluster: fixture.shared.cluster_id, from, to, purpose: LinkPurpose::Messages };
     let mut waits = TcpStream::connect(fixture.address).await.unwrap();
     waits.write_all(&hello.encode()).await.unwrap();
@@ -273,7 +274,9 @@ async fn messages_are_delivered_except_on_a_may_start_connection() {
     let fixture = setup(&["127.0.0.1:9"]).await;
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgHeartbeat);
-    (message.from, message.to, message.term) = (fixture.ids[1], fixture.ids[0], 7);
+    message.from = fixture.ids[1];
+    message.to = fixture.ids[0];
+    message.term = 7;
     let frame = |message: &Message| {
         let body = message.write_to_bytes().unwrap();
         [&frame_header(PeerFrameKind::Raft, body.len()).unwrap()[..], &body].concat()
@@ -295,7 +298,8 @@ async fn large_messages_that_wait_are_bounded() {
     use protobuf::Message as _;
     let fixture = setup_with_budget(&["127.0.0.1:9"], 128 << 10).await;
     let frame = |kind, term, bytes| {
-        let (from, to) = (fixture.ids[1], fixture.ids[0]);
+        let from = fixture.ids[1];
+        let to = fixture.ids[0];
         let mut message = Message { from, to, term, ..Message::default() };
         message.set_msg_type(kind);
         if bytes > 0 {
@@ -346,7 +350,8 @@ async fn logs_of_a_flapping_link_are_rate_limited() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = Url::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
     let (sender, _inputs) = sync_channel(1024);
-    let (from, to) = (fixture.ids[0], fixture.ids[1]);
+    let from = fixture.ids[0];
+    let to = fixture.ids[1];
     let link = PeerLink { id: to, urls: vec![url], stats: Arc::default() };
     let peers = Peers::start(vec![link], fixture.dialler(0), sender, tokio::runtime::Handle::current());
     for _ in 0..5 {

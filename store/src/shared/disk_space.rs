@@ -84,7 +84,8 @@ impl DiskSpaceMonitor {
         let reserve = log_dir.join(RESERVE_FILE);
         let has_reserve = reserve.metadata().is_ok_and(|reserve| reserve.len() >= RESERVE_BYTES);
         let dirs = vec![log_dir.to_owned(), state_dir.to_owned()];
-        let (alarm, status) = (SpaceAlarm::default(), Arc::default());
+        let alarm = SpaceAlarm::default();
+        let status = Arc::default();
         let mut space = DiskSpaceMonitor { dirs, reserve, has_reserve, alarm, failed: false, status };
         if space.min_free().is_some_and(|(free, _)| free < LOW_SPACE) {
             space.delete_reserve();
@@ -134,7 +135,8 @@ impl DiskSpaceMonitor {
 
     fn raise(&mut self, free: u64, dir: &Path) {
         self.alarm.low = true;
-        let (free, needed) = (free >> 20, ALARM_CLEAR_BYTES >> 20);
+        let free = free >> 20;
+        let needed = ALARM_CLEAR_BYTES >> 20;
         let text = format!("no space: {} has {free} MiB free, this member needs {needed} MiB", dir.display());
         tracing::error!(
             "{text}: client writes are refused until space is available; reads and deletes still work. Free some space or enlarge the file system; no restart is needed"

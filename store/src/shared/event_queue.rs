@@ -253,7 +253,8 @@ pub(crate) mod tests {
 
     #[test]
     fn backlog_is_limited_by_event_count() {
-        let (unread, queue) = (UnreadEvents::new(MIB), EventQueue::default());
+        let unread = UnreadEvents::new(MIB);
+        let queue = EventQueue::default();
         for index in 0..WATCHER_BACKLOG as u64 {
             assert!(queue.push(&unread, &event(index, 1)));
         }
@@ -281,7 +282,8 @@ pub(crate) mod tests {
 
     #[test]
     fn queued_events_are_delivered_after_the_queue_ends() {
-        let (unread, queue) = (UnreadEvents::new(MIB), EventQueue::default());
+        let unread = UnreadEvents::new(MIB);
+        let queue = EventQueue::default();
         queue.push(&unread, &event(1, 1));
         queue.end();
         assert!(matches!(next(&queue), NextEvent::Event(_)));
@@ -317,7 +319,8 @@ pub(crate) mod tests {
 
     #[test]
     fn events_read_by_all_watchers_are_swept() {
-        let (unread, queue) = (UnreadEvents::new(1 << 30), EventQueue::default());
+        let unread = UnreadEvents::new(1 << 30);
+        let queue = EventQueue::default();
         for index in 0..10 * SWEEP_MARGIN as u64 {
             assert!(queue.push(&unread, &event(index, 1)));
             queue.pop();

@@ -337,7 +337,8 @@ mod tests {
         let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
         let id = member.id;
         let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
-        let (kind, text) = (crate::state_machine::AlarmKind::Corrupt, "differs".to_owned());
+        let kind = crate::state_machine::AlarmKind::Corrupt;
+        let text = "differs".to_owned();
         let command = Command::Alarm { member: id, kind, raise: true, text };
         let entry = CommandWithId { id: RequestId { member: 0, number: 0 }, command }.encode();
         machine.apply(crate::state_machine::Position { index: 9, term: 1 }, &entry).unwrap();

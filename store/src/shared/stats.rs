@@ -262,7 +262,8 @@ impl PeerStats {
     /// Counts an append to the peer.
     pub fn count_append_sent(&self) {
         let mut counts = self.inner.lock();
-        let (now, bytes) = (now(), self.sent_bytes());
+        let now = now();
+        let bytes = self.sent_bytes();
         counts.appends_sent += 1;
         counts.waiting.get_or_insert(now);
         counts.sending.add(now, bytes);
@@ -280,7 +281,8 @@ impl PeerStats {
     /// Counts an append from the peer.
     pub fn count_append_received(&self) {
         let mut counts = self.inner.lock();
-        let (now, bytes) = (now(), self.received_bytes());
+        let now = now();
+        let bytes = self.received_bytes();
         counts.appends_received += 1;
         counts.receiving.add(now, bytes);
     }
@@ -360,7 +362,8 @@ mod tests {
 
     #[test]
     fn rate_follows_recent_appends_and_is_zero_when_idle() {
-        let (start, mut recent) = (now(), RecentAppends::default());
+        let start = now();
+        let mut recent = RecentAppends::default();
         let at = |ms| start + Duration::from_millis(ms);
         let is_idle = |recent: &RecentAppends, now| recent.rate(now) == Rate::default();
         assert!(is_idle(&recent, start));

@@ -76,7 +76,8 @@ impl Machine {
         if now.is_joint() {
             return Vec::new();
         }
-        let (mut steps, mut removals) = (Vec::new(), Vec::new());
+        let mut steps = Vec::new();
+        let mut removals = Vec::new();
         for id in self.membership.ids() {
             match self.member_state(id) {
                 Some(MembershipState::Leaving) if now.has(id) => removals.push(RoleChange::Remove(id)),

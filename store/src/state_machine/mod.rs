@@ -262,7 +262,8 @@ impl Machine {
 
     /// Replaces the v3 keyspace with a stored one, to which the entries up to `index` have been applied.
     pub fn set_keyspace(&mut self, keyspace: Keyspace, index: u64) {
-        (self.keyspace, self.keyspace_index) = (keyspace, index);
+        self.keyspace = keyspace;
+        self.keyspace_index = index;
     }
 
     /// Applies an entry to the v3 keyspace only, whose stored copy is behind the rest of the state.

@@ -51,7 +51,8 @@ fn existing_entries_keep_their_meaning() {
     let due = || {
         let mut machine = Machine::bootstrap(cluster());
         for n in 0..5 {
-            let (path, value) = (format!("/1/{n}"), String::new());
+            let path = format!("/1/{n}");
+            let value = String::new();
             let op = TreeOp::Set { path, dir: false, value, expires_ns: Some(n), refresh: false };
             apply(&mut machine, Command::V2(op));
         }
@@ -124,7 +125,8 @@ fn consistency_check_detects_divergence_without_false_alarms() {
 fn a_difference_in_the_v3_keys_is_found_too() {
     let mut members = three_members();
     let put = |value: &'static [u8]| {
-        let (key, value) = (b"k".as_slice().into(), value.into());
+        let key = b"k".as_slice().into();
+        let value = value.into();
         let op = V3Op::Put(PutRequest { key, value, ..PutRequest::default() });
         Command::V3(Box::new(V3Request::internal(1_000_000_000, op)))
     };

@@ -351,8 +351,8 @@ pub fn read(database: &Bolt, sink: &mut RecordSink<'_>) -> Result<Restored, Back
         digest: Digest::default(),
         lease_checkpoint: None,
     };
-    let (mut restoring, mut last) =
-        (KeyspaceRestorer::new(&summary, &leases), Keyspace::default().revision().max(compacted));
+    let mut restoring = KeyspaceRestorer::new(&summary, &leases);
+    let mut last = Keyspace::default().revision().max(compacted);
     database.for_each("key", &mut |key, value| {
         let damaged = || BackupError::V3("list of revisions");
         let (at, is_delete) = read_revision(key).ok_or_else(damaged)?;

@@ -28,14 +28,16 @@ fn v3(op: V3Op) -> Command {
 }
 
 fn put(key: &str, value: &str, lease: i64) -> Command {
-    let (key, value) = (key.to_owned().into(), value.to_owned().into());
+    let key = key.to_owned().into();
+    let value = value.to_owned().into();
     v3(V3Op::Put(PutRequest { key, value, lease, ..PutRequest::default() }))
 }
 
 /// Writes a backup of `machine` and reads it back, including the v3 records.
 fn round_trip(machine: &Machine) -> Restored {
     let mut file = tempfile::tempfile().unwrap();
-    let (snapshot, mut reported_size) = (machine.freeze_whole(), 0);
+    let snapshot = machine.freeze_whole();
+    let mut reported_size = 0;
     write(&snapshot, |bytes, _| reported_size = bytes, &mut file).unwrap();
     assert_eq!(file.metadata().unwrap().len(), reported_size + SUM_BYTES as u64);
     let mut records = RecentRecords::new();
@@ -63,7 +65,8 @@ fn container_addresses_are_not_restored() {
 #[test]
 fn both_keyspaces_are_restored_with_their_history() {
     let set = |n: u32| {
-        let (path, value) = (format!("/1/d/{n}"), "v".repeat(3000));
+        let path = format!("/1/d/{n}");
+        let value = "v".repeat(3000);
         Command::V2(TreeOp::Set {
             path,
             dir: false,
@@ -98,7 +101,8 @@ fn fingerprint_is_computed_from_the_bucket_contents() {
     let mut size = 0;
     write(&machine.freeze_whole(), |bytes, _| size = bytes, &mut file).unwrap();
     let database = Bolt::open(file).unwrap();
-    let (mut all, mut keys) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut keys = 0;
     for (name, _) in BUCKETS {
         all.extend_from_slice(name.as_bytes());
         let there = database.for_each(name, &mut |key, value| {

@@ -40,7 +40,8 @@ fn snapshot_round_trips() {
 #[test]
 fn snapshot_is_unaffected_by_later_changes() {
     let mut machine = machine(2000);
-    let (before, frozen) = (machine.snapshot(), machine.freeze());
+    let before = machine.snapshot();
+    let frozen = machine.freeze();
     for n in 0..3000 {
         set(&mut machine, n, "changed");
     }

@@ -146,7 +146,8 @@ impl OpenCertificates {
             self.open.lock().retain(|_, known| known.upgrade().map(|known| open.push(known)).is_some());
             open.retain(|certificate| certificate.refusal().is_none());
             if !open.is_empty() {
-                let (trust, own) = (Arc::clone(&self.trust), self.own.clone());
+                let trust = Arc::clone(&self.trust);
+                let own = self.own.clone();
                 let check = move || {
                     check_by_files(&trust, &open);
                     if let Some(own) = own {

@@ -137,7 +137,8 @@ struct OwnCertificate {
 
 impl OwnCertificate {
     fn open(cert: &Path, key: &Path) -> Result<Arc<OwnCertificate>, FileError> {
-        let (cert, key) = (cert.to_owned(), key.to_owned());
+        let cert = cert.to_owned();
+        let key = key.to_owned();
         let files = vec![cert.clone(), key.clone()];
         let version = Arc::new(AtomicUsize::new(0));
         let loads = Arc::clone(&version);
@@ -167,7 +168,8 @@ impl ResolvesClientCert for OwnCertificate {
 }
 
 fn load(cert: &Path, key: &Path) -> Result<Arc<CertifiedKey>, FileError> {
-    let (chain, private_key) = (pem::certificates(cert)?, pem::private_key(key)?);
+    let chain = pem::certificates(cert)?;
+    let private_key = pem::private_key(key)?;
     let certified = CertifiedKey::from_der(chain, private_key, &pem::provider()).map_err(|error| {
         let why = match error {
             rustls::Error::InconsistentKeys(_) => format!("is not the key of {}", cert.display()),

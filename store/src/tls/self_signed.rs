@@ -39,7 +39,8 @@ pub fn ensure_self_signed(tls: &Tls, urls: &[Url]) -> anyhow::Result<Option<Floc
         LOCAL.into_iter().chain(urls.iter().map(|url| without_zone(url.host()))).collect();
     hosts.sort_unstable();
     hosts.dedup();
-    let (now, validity) = (OffsetDateTime::now_utc(), Duration::try_from(validity)?);
+    let now = OffsetDateTime::now_utc();
+    let validity = Duration::try_from(validity)?;
     // Renew in the last tenth of the validity period, because the member may now run for weeks without a
     // restart.
     if is_reusable(cert, key, &hosts, now + validity / 10) {
@@ -48,7 +49,8 @@ pub fn ensure_self_signed(tls: &Tls, urls: &[Url]) -> anyhow::Result<Option<Floc
     let mut params = CertificateParams::new(hosts.iter().map(ToString::to_string).collect::<Vec<_>>())?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "etcd");
-    (params.not_before, params.not_after) = (now - SKEW, now + validity);
+    params.not_before = now - SKEW;
+    params.not_after = now + validity;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -93,7 +95,8 @@ mod tests {
     #[test]
     fn certificate_is_reused_while_it_is_valid_for_the_urls() {
         let dir = tempfile::tempdir().unwrap();
-        let (cert, key) = (dir.path().join("made/cert.pem"), dir.path().join("made/key.pem"));
+        let cert = dir.path().join("made/cert.pem");
+        let key = dir.path().join("made/key.pem");
         let tls = |days: u64| Tls {
             cert: Some(cert.clone()),
             key: Some(key.clone()),

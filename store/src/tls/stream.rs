@@ -112,7 +112,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         }
         let processed = self.process_records(message);
         if processed.is_err() {
-            (self.has_ended, self.is_closing) = (true, true);
+            self.has_ended = true;
+            self.is_closing = true;
             // Encode the alert. Pass no input, because the session may still refer to records that it has not
             // consumed.
             while self.session.wants_write() {
@@ -311,7 +312,8 @@ mod tests {
     /// A server's configuration, and a client's that trusts it.
     fn configs(version: &'static SupportedProtocolVersion) -> (Arc<ServerConfig>, Arc<ClientConfig>) {
         let own = rcgen::generate_simple_self_signed(vec!["member".to_owned()]).unwrap();
-        let (certificate, key) = (CertificateDer::from(own.cert), own.signing_key.serialize_der());
+        let certificate = CertificateDer::from(own.cert);
+        let key = own.signing_key.serialize_der();
         let mut trusted = RootCertStore::empty();
         trusted.add(certificate.clone()).unwrap();
         let server = ServerConfig::builder_with_provider(pem::provider())
@@ -358,7 +360,8 @@ mod tests {
             };
             let (mut from_client, mut to_client) = split(client);
             let (mut from_server, mut to_server) = split(server);
-            let (mut by_client, mut by_server) = (Vec::new(), Vec::new());
+            let mut by_client = Vec::new();
+            let mut by_server = Vec::new();
             let ((), (), a, b) = tokio::join!(
                 pass(&mut to_client, 70_000),
                 pass(&mut to_server, 90_000),

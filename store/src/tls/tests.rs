@@ -68,7 +68,8 @@ fn handshake(
 ) -> Result<(HandshakeKind, HandshakeKind), (String, String)> {
     let mut client = ClientConnection::new(Arc::clone(client), server_name(name).unwrap()).unwrap();
     let mut server = ServerConnection::new(Arc::clone(server)).unwrap();
-    let (mut client_error, mut server_error) = (None, None);
+    let mut client_error = None;
+    let mut server_error = None;
     for _ in 0..10 {
         let mut wire = Vec::new();
         while client.wants_write() {
@@ -192,7 +193,8 @@ fn a_certificate_belongs_to_the_member_whose_url_it_names() {
     let dir = files(&[("both", BOTH)]);
     let certificate = CertificateDer::from_pem_file(dir.path().join("both.pem")).unwrap();
     let url = |text: &str| Url::parse(text).unwrap();
-    let (own, other) = (url("https://127.0.0.1:2380"), url("https://192.0.2.2:2380"));
+    let own = url("https://127.0.0.1:2380");
+    let other = url("https://192.0.2.2:2380");
     belongs_to(&certificate, &[other.clone(), own]).unwrap();
     let error = belongs_to(&certificate, &[other]).unwrap_err().to_string();
     assert!(error.contains("none of its peer URLs (https://192.0.2.2:2380)"), "{error}");
@@ -227,12 +229,13 @@ fn allowed_names_versions_and_cipher_suites_are_enforced() {
         allowed_common_names: names.map(str::to_owned).to_vec(),
         ..tls(dir.path(), "both", true)
     };
-    let (allowed, refused) = (members(["etcd", "rcgen self signed cert"]), members(["etcd", "etcd-new"]));
+    let allowed = members(["etcd", "rcgen self signed cert"]);
+    let refused = members(["etcd", "etcd-new"]);
     for (dialling, accepting, is_welcome) in
         [(&allowed, &allowed, true), (&refused, &allowed, false), (&allowed, &refused, false)]
     {
-        let (client, server) =
-            (client_config(dialling).unwrap().unwrap(), server_config(accepting, true, &[]));
+        let client = client_config(dialling).unwrap().unwrap();
+        let server = server_config(accepting, true, &[]);
         let result = handshake(&client, &server.unwrap().unwrap(), "127.0.0.1");
         assert_eq!(result.is_ok(), is_welcome, "{result:?}");
         let why = "has the common name \"rcgen self signed cert\", and --peer-cert-allowed-cn allows only etcd, etcd-new";
@@ -407,12 +410,12 @@ fn write_newer(path: &Path, text: &str) {
 /// at any step.
 #[test]
 fn the_ca_is_replaced_without_a_restart() {
-    let (old, new) = (files(&[("both", BOTH)]), files(&[("both", BOTH)]));
-    let (old, new) = (old.path(), new.path());
-    let (server, client) = (
-        server_config(&tls(old, "both", true), true, &[]).unwrap().unwrap(),
-        client_config(&tls(old, "both", true)).unwrap().unwrap(),
-    );
+    let old = files(&[("both", BOTH)]);
+    let new = files(&[("both", BOTH)]);
+    let old = old.path();
+    let new = new.path();
+    let server = server_config(&tls(old, "both", true), true, &[]).unwrap().unwrap();
+    let client = client_config(&tls(old, "both", true)).unwrap().unwrap();
     let later = client_config(&tls(new, "both", true)).unwrap().unwrap();
     let can_talk = || handshake(&client, &server, "127.0.0.1").map(drop);
     let knows_later = || handshake(&later, &server, "127.0.0.1").is_ok();

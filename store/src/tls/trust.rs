@@ -170,10 +170,13 @@ impl Trust {
         owner: CertificateOwner,
         revoked: &Arc<RevocationList>,
     ) -> Result<Trust, FileError> {
-        let (ca, crl, version) = (ca.to_owned(), tls.revoked.clone(), AtomicUsize::new(1));
+        let ca = ca.to_owned();
+        let crl = tls.revoked.clone();
+        let version = AtomicUsize::new(1);
         let files = [Some(ca.clone()), crl.clone()].into_iter().flatten().collect();
         let load = move || Verifiers::load(&ca, crl.as_deref(), version.fetch_add(1, Ordering::Relaxed));
-        let (verifiers, revoked) = (FromFiles::open(files, load)?, Arc::clone(revoked));
+        let verifiers = FromFiles::open(files, load)?;
+        let revoked = Arc::clone(revoked);
         // An invalid host name matches no certificate.
         let name = |host: &String| server_name(host).or_else(|| server_name("no.name.invalid"));
         let hosts = tls.allowed_hostnames.iter().filter_map(name).collect();

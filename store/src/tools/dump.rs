@@ -231,7 +231,8 @@ mod tests {
         let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
         let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
         let v2 = |path: &str, value: &str, expires_ns| {
-            let (path, value) = (format!("/1{path}"), value.to_owned());
+            let path = format!("/1{path}");
+            let value = value.to_owned();
             Command::V2(TreeOp::Set { path, dir: false, value, expires_ns, refresh: false })
         };
         let v3 = |op| Command::V3(Box::new(V3Request::internal(NOW, op)));

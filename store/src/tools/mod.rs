@@ -222,7 +222,8 @@ fn dump(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write) -
         Some(other) => bail!("--output: {other:?} is neither text nor json"),
     };
     let [dir] = parsed.rest() else { bail!("give one data directory after the flags: store dump DIR") };
-    let (dir, wal_dir) = (Path::new(dir), parsed.value("wal-dir").map(PathBuf::from));
+    let dir = Path::new(dir);
+    let wal_dir = parsed.value("wal-dir").map(PathBuf::from);
     let mut out = BufWriter::new(out);
     let written = if parsed.bool("hidden") {
         let (tree, lost_log) = offline::read_tree(dir, wal_dir.as_deref())?;
@@ -283,7 +284,9 @@ struct BackupArgs {
 impl BackupArgs {
     /// Splits the arguments into files, own flags and member flags. Flags may come before or after the file.
     fn read(own: &[Flag], args: &[String], env: &BTreeMap<String, String>) -> Result<BackupArgs, FlagError> {
-        let (mut files, mut ours, mut for_member) = (Vec::new(), Vec::new(), Vec::new());
+        let mut files = Vec::new();
+        let mut ours = Vec::new();
+        let mut for_member = Vec::new();
         let mut words = args.iter().cloned();
         while let Some(word) = words.next() {
             if word == "--" {
@@ -347,7 +350,8 @@ fn restore(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write
             return Ok(write_help(out, "store restore [FLAGS] FILE", about, "ETCD", RESTORE_FLAGS)?);
         }
     };
-    let (file, skipped) = (args.file()?, args.skipped_revisions()?);
+    let file = args.file()?;
+    let skipped = args.skipped_revisions()?;
     if args.own.given("initial-memory-map-size").is_some() {
         let _ =
             writeln!(io::stderr(), "--initial-memory-map-size has no effect: this store has no such feature");
@@ -375,7 +379,8 @@ fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
     if let Some(word) = args.for_member.first() {
         bail!("unexpected argument {word}");
     }
-    let (file, is_checked) = (args.file()?, args.is_checked());
+    let file = args.file()?;
+    let is_checked = args.is_checked();
     if args.own.value("output") == Some("json") {
         let Fingerprint { hash, revision, keys, bytes } = restore::fingerprint(file)?;
         let found = json!({ "hash": hash, "revision": revision, "totalKey": keys, "totalSize": bytes });

@@ -172,7 +172,8 @@ impl<'a> SnapshotChunk<'a> {
             return Err(TransferError::Length);
         }
         let chunk = SnapshotChunk { offset, data };
-        let (wanted, found) = (u32::from_be_bytes(*wanted), chunk.crc());
+        let wanted = u32::from_be_bytes(*wanted);
+        let found = chunk.crc();
         if wanted == found { Ok(chunk) } else { Err(TransferError::Checksum { offset, wanted, found }) }
     }
 

@@ -124,7 +124,8 @@ fn connection(
                 continue;
             }
             Delivery::Damaged(index) => {
-                let (mut frame, index) = (frame, index);
+                let mut frame = frame;
+                let index = index;
                 let at = index.index(frame.len());
                 frame[at] ^= 0x10;
                 arriving.push(frame);
@@ -155,7 +156,8 @@ proptest! {
         fates in prop::collection::vec(delivery(), 0..200),
     ) {
         let mut fates = fates.into_iter();
-        let (mut incoming, mut held) = (Incoming::new(id(&bytes)), Vec::new());
+        let mut incoming = Incoming::new(id(&bytes));
+        let mut held = Vec::new();
         for _ in 0..=201 {
             connection(&bytes, step, &mut fates, &mut incoming, &mut held);
             prop_assert_eq!(&held[..], &bytes[..held.len()]);

@@ -262,7 +262,8 @@ mod tests {
     fn root_with(ops: &[(&str, &str)], recursive: bool) -> FrozenNode {
         let mut tree = Tree::new();
         for (path, value) in ops {
-            let (path, value) = ((*path).to_owned(), (*value).to_owned());
+            let path = (*path).to_owned();
+            let value = (*value).to_owned();
             tree.apply(&TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false }).unwrap();
         }
         tree.get("/1", recursive).unwrap()
@@ -281,7 +282,9 @@ mod tests {
             assert_eq!(get_size_within(&node, known - 1), None);
         }
         let mut expiring = view("/1/d/f", Some("plain text"));
-        (expiring.expires_ns, expiring.modified, expiring.created) = (Some(i64::MAX), u64::MAX, u64::MAX);
+        expiring.expires_ns = Some(i64::MAX);
+        expiring.modified = u64::MAX;
+        expiring.created = u64::MAX;
         let prev = Some(view("/1/d/f", Some("before")));
         let event = Event { action: Action::CompareAndDelete, node: expiring, prev, refresh: false };
         assert!(event_size(&event) >= event_body(&event, i64::MIN).len());

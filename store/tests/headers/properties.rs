@@ -69,7 +69,8 @@ pub(crate) fn accepted(sent: &[u8]) -> Vec<String> {
         client.write_all(sent).await.expect("there is room");
         let mut connection = h2::server::handshake(server).await.expect("the preface is right");
         while let Some(Ok((request, answer))) = connection.accept().await {
-            let (stream, head) = (answer.stream_id().as_u32(), request.into_parts().0);
+            let stream = answer.stream_id().as_u32();
+            let head = request.into_parts().0;
             requests.push(format!("{stream} {} {} {:?}", head.method, head.uri, head.headers));
         }
     };

@@ -50,12 +50,14 @@ fn two_million_keys_fit_in_the_memory_limit() {
     keyspace.records_mut().set_archive(Arc::clone(&archive) as _);
     let begun = Instant::now();
     for n in 0..KEYS {
-        let (key, value) = (key(n).into(), vec![b'v'; VALUE_BYTES].into());
+        let key = key(n).into();
+        let value = vec![b'v'; VALUE_BYTES].into();
         let put = PutRequest { key, value, ..PutRequest::default() };
         keyspace.apply(V3Request::internal(0, V3Op::Put(put))).unwrap();
         if n % BATCH == BATCH - 1 {
             let changes = keyspace.take_changes(n as u64);
-            let (added, removed) = (&*changes.records.added, &*changes.records.removed);
+            let added = &*changes.records.added;
+            let removed = &*changes.records.removed;
             archive
                 .write(&ArchiveBatch { summary: &changes.summary, added, removed, leases: &changes.leases })
                 .unwrap();
@@ -63,18 +65,24 @@ fn two_million_keys_fit_in_the_memory_limit() {
         }
     }
     archive.sync().unwrap();
-    let (took, cpu, resident) = (begun.elapsed(), cpu_s(), resident_mib());
+    let took = begun.elapsed();
+    let cpu = cpu_s();
+    let resident = resident_mib();
     eprintln!(
         "written in {took:.1?}, {cpu:.1} s of CPU time, {resident} MiB resident, {:?}",
         archive.usage()
     );
     drop((keyspace, archive));
-    let (before, begun) = (cpu_s(), Instant::now());
+    let before = cpu_s();
+    let begun = Instant::now();
     let OpenedArchive { archive, mut keyspace, .. } = DiskArchive::open(OsDisk, dir.path()).unwrap().unwrap();
-    let (took, cpu, resident) = (begun.elapsed(), cpu_s() - before, resident_mib());
+    let took = begun.elapsed();
+    let cpu = cpu_s() - before;
+    let resident = resident_mib();
     eprintln!("opened in {took:.1?}, {cpu:.1} s of CPU time, {resident} MiB resident");
     keyspace.records_mut().set_archive(Arc::new(archive));
-    let (begun, reads) = (Instant::now(), 100_000);
+    let begun = Instant::now();
+    let reads = 100_000;
     for n in 0..reads {
         let range = RangeRequest { key: key(n * 7919 % KEYS).into(), ..RangeRequest::default() };
         assert_eq!(keyspace.range(&range).unwrap().kvs[0].value.len(), VALUE_BYTES);

@@ -221,7 +221,8 @@ fn transfer(mut data: &[u8]) {
     let mut incoming = Incoming::new(SnapshotId { index: 1, term: 1, total, crc: 0 });
     let mut window = Window::open(total, 0).expect("nothing of it is there yet");
     while !data.is_empty() {
-        let (offset, length) = (u64::from(byte(&mut data)), usize::from(byte(&mut data)));
+        let offset = u64::from(byte(&mut data));
+        let length = usize::from(byte(&mut data));
         let (piece, rest) = data.split_at(length.min(data.len()));
         data = rest;
         let before = incoming.have();

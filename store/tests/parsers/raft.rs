@@ -43,7 +43,8 @@ pub(super) fn step(mut data: &[u8]) {
                 data = rest;
                 let Ok(mut message) = raft_message::decode(bytes) else { continue };
                 // The transport refuses messages with a wrong sender or recipient, so raft never sees those.
-                (message.from, message.to) = (from, 1);
+                message.from = from;
+                message.to = 1;
                 let _ = core.step(message);
             }
         }

@@ -97,7 +97,9 @@ impl Checks {
                 self.on_leader(message.from, incarnation, message.term);
             }
             MessageType::MsgRequestVoteResponse if !message.reject => {
-                let (from, term, to) = (message.from, message.term, message.to);
+                let from = message.from;
+                let term = message.term;
+                let to = message.to;
                 let first = *self.votes.entry((from, term)).or_insert(to);
                 self.ensure(first == to, || {
                     format!("member {from} votes for both {first} and {to} in term {term}")
@@ -145,7 +147,8 @@ impl Checks {
 
     /// Checks that the digest of a member's state equals that of the other members at the same index.
     pub(crate) fn check_digest(&mut self, member: u64, machine: &Machine) {
-        let (index, digest) = (machine.applied.index, machine.full_digest());
+        let index = machine.applied.index;
+        let digest = machine.full_digest();
         let first = *self.states.entry(index).or_insert(digest);
         self.ensure(first == digest, || {
             format!("member {member}'s state after entry {index} differs from that of the other members")
@@ -154,7 +157,8 @@ impl Checks {
 
     /// Checks that a member's serialized state equals that of the other members at the same index.
     pub(crate) fn check_full_state(&mut self, member: u64, machine: &Machine) {
-        let (index, bytes) = (machine.applied.index, hash(&[&machine.snapshot()]));
+        let index = machine.applied.index;
+        let bytes = hash(&[&machine.snapshot()]);
         let first = *self.whole_states.entry(index).or_insert(bytes);
         self.ensure(first == bytes, || {
             format!(

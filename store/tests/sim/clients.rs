@@ -146,8 +146,10 @@ impl Clients {
 
     /// Adds a new client with one write that must succeed, to check that member `at` has recovered.
     pub(crate) fn probe(&mut self, at: u64, now: Nanos) -> usize {
-        let (op, client) = (self.ops.len(), self.waiting.len());
-        let (key, call) = (KEYS[0], KeyCall::Set(op as u64));
+        let op = self.ops.len();
+        let client = self.waiting.len();
+        let key = KEYS[0];
+        let call = KeyCall::Set(op as u64);
         self.ops.push(ClientOperation::new(client, at, key, call, now));
         self.waiting.push(Some(op));
         op

@@ -150,7 +150,8 @@ impl SimLog {
         let next =
             waiting.take_while(|(at, write)| *at == 0 || !matches!(write.what, WriteContent::Reset(..)));
         for (_, write) in next {
-            (write.begun, write.done) = (begun, done);
+            write.begun = begun;
+            write.done = done;
             dropped.extend(write.what.drops().map(|index| (index, begun)));
             if let WriteContent::Append(..) | WriteContent::Reset(..) = write.what
                 && let Some(saved) = unsaved.iter_mut().find(|saved| **saved == DEFERRED)
@@ -173,7 +174,8 @@ impl SimLog {
         inner.clock = inner.clock.max(now);
         let all = inner.journal.len();
         inner.settle(all);
-        (inner.last_sync, inner.held) = ((0, 0), None);
+        inner.last_sync = (0, 0);
+        inner.held = None;
         inner.saved += inner.unsaved.len() as u64;
         inner.unsaved.clear();
     }

@@ -21,7 +21,8 @@ use crate::world::World;
 impl World {
     /// Checks that everything that a message claims is durable at the moment when it is sent.
     pub(crate) fn check_sent(&mut self, message: &Message) -> Result<(), Violation> {
-        let (from, kind) = (message.from, message.get_msg_type());
+        let from = message.from;
+        let kind = message.get_msg_type();
         let log = self.hosts[&from].log.clone();
         let wants = log.on_disk(self.now, |disk, now| {
             missing(message, &disk.hard_state(), |index| {
@@ -87,8 +88,8 @@ impl World {
         if !is_left_alone || before.is_joint() || !running.replica.leadership().is_leader {
             return Ok(());
         }
-        let (change, saved) =
-            (running.state.last_change, host.log.on_disk(self.now, |disk, _| disk.hard_state().commit));
+        let change = running.state.last_change;
+        let saved = host.log.on_disk(self.now, |disk, _| disk.hard_state().commit);
         if saved < change {
             return Err(format!(
                 "member {member:x} becomes the only voter with entry {change}, and its commit index on disk is {saved}"
@@ -155,7 +156,8 @@ fn missing(message: &Message, disk: &HardState, has: impl Fn(u64) -> bool) -> Op
 
 /// Returns whether the disk has the entry, with the same term as the live log if that still contains it.
 fn same_term<E>(disk: Result<Option<u64>, E>, log: Result<Option<u64>, E>) -> bool {
-    let (disk, log) = (disk.ok().flatten(), log.ok().flatten());
+    let disk = disk.ok().flatten();
+    let log = log.ok().flatten();
     disk.is_some() && (log.is_none() || disk == log)
 }
 

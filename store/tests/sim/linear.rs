@@ -103,7 +103,8 @@ pub(crate) fn is_linearizable(ops: &[KeyOp]) -> bool {
 #[test]
 fn checker_accepts_linearizable_histories_and_rejects_others() {
     let op = |call, ret, begun, ended| KeyOp { call, ret, begun, ended };
-    let (set, get) = (KeyCall::Set, KeyCall::Get);
+    let set = KeyCall::Set;
+    let get = KeyCall::Get;
     let history = [
         op(set(1), KeyOutcome::Done(None), 0, 5),
         op(get, KeyOutcome::Read(Some(1)), 2, 3),

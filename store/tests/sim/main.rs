@@ -170,7 +170,9 @@ fn assert_seed_passes(seed: u64) -> SimReport {
 /// Runs consecutive seeds from `first` for the duration `time`. Returns their coverage and the number of
 /// seeds.
 fn run_for(first: u64, time: Duration) -> (SimReport, u64) {
-    let (begun, mut report, mut seeds) = (now(), SimReport::default(), 0);
+    let begun = now();
+    let mut report = SimReport::default();
+    let mut seeds = 0;
     while begun.elapsed() < time {
         report.merge(&assert_seed_passes(first + seeds));
         seeds += 1;

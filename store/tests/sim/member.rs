@@ -372,7 +372,8 @@ impl RunningMember {
         context: &mut SimContext<'_>,
         results: &mut Results,
     ) -> Result<(), Violation> {
-        let (from, to) = (self.state.machine.applied.index + 1, self.replica.log().last_index() + 1);
+        let from = self.state.machine.applied.index + 1;
+        let to = self.replica.log().last_index() + 1;
         if self.state.tasks.is_empty() && from < to && from > self.replica.log().truncated().index {
             let entries =
                 self.replica.log().entries(from, to, u64::MAX).map_err(|error| error.to_string())?;
@@ -491,7 +492,9 @@ impl MemberState {
         results: &mut Results,
     ) -> Result<(), Violation> {
         for entry in entries {
-            let (index, term, next) = (entry.index, entry.term, self.machine.applied.index + 1);
+            let index = entry.index;
+            let term = entry.term;
+            let next = self.machine.applied.index + 1;
             if index != next {
                 return Err(format!("member {} applies entry {index} where {next} is due", self.id));
             }
@@ -510,7 +513,10 @@ impl MemberState {
             let ends_leases = |command: &Command| matches!(command, Command::V3(request) if matches!(request.op, Some(V3Op::ExpireLeases(_))));
             let by_lease = envelope.is_some_and(|envelope| ends_leases(&envelope.command));
             let mut fresh = Vec::new();
-            let (hub, checks, id, mut outcome) = (&mut self.hub, &mut *context.checks, self.id, 0);
+            let hub = &mut self.hub;
+            let checks = &mut *context.checks;
+            let id = self.id;
+            let mut outcome = 0;
             let in_parts = &mut results.full_expiry_batches;
             let mut changed = |done: &CommandEffect| {
                 if let CommandEffect::Expired(gone) = done {
@@ -563,7 +569,8 @@ impl MemberState {
 
     /// Replaces the state with a snapshot, and then the checkpoint, as the server's checkpoint thread does.
     fn install(&mut self, mut machine: Machine, context: &mut SimContext<'_>) -> SnapshotInstall {
-        let (now, index) = (context.now, machine.applied.index);
+        let now = context.now;
+        let index = machine.applied.index;
         let begun =
             now.max(context.log.marked(machine.applied)).max(context.checkpoint.free_at(now).unwrap_or(0));
         let is_slow = context.rng.per_mille(300);

@@ -61,7 +61,8 @@ impl World {
         if self.faults_ended || up.is_empty() {
             return;
         }
-        let (asked, all) = (self.rng.pick(&up), self.ids());
+        let asked = self.rng.pick(&up);
+        let all = self.ids();
         let Some(machine) = self.hosts[&asked].running.as_ref().map(|running| &running.state.machine) else {
             return;
         };
@@ -75,7 +76,8 @@ impl World {
         let peer_urls = |id: u64| vec![format!("http://{id:x}:2380")];
         let change = match self.rng.below(6) {
             0..3 if !outside.is_empty() => {
-                let (id, stays_learner) = (self.rng.pick(&outside), self.rng.per_mille(300));
+                let id = self.rng.pick(&outside);
+                let stays_learner = self.rng.per_mille(300);
                 MemberChange::Add { id, peer_urls: peer_urls(id), stays_learner }
             }
             // The list itself refuses to remove the last voter.
@@ -103,7 +105,8 @@ impl World {
         let outside: Vec<u64> = self.ids().into_iter().filter(|id| !current.has(*id)).collect();
         let pick = |rng: &mut crate::rng::SimRng, ids: &[u64]| (!ids.is_empty()).then(|| rng.pick(ids));
         let ids = |ids: &BTreeSet<u64>| ids.iter().copied().collect::<Vec<u64>>();
-        let (voters, learners) = (ids(&current.voters), ids(&current.learners));
+        let voters = ids(&current.voters);
+        let learners = ids(&current.learners);
         let newcomer = pick(&mut self.rng, &learners).or_else(|| pick(&mut self.rng, &outside));
         let leaver = if self.rng.per_mille(300) { leader } else { self.rng.pick(&voters) };
         let enough = voters.len() > 1;
@@ -141,7 +144,8 @@ impl World {
     /// Updates the coverage counters for a configuration change, if member `id` is the first to apply it.
     pub(crate) fn count_members(&mut self, id: u64, before: &Voters) {
         let Some(running) = self.hosts[&id].running.as_ref() else { return };
-        let (after, index) = (&running.state.machine.membership.voters, running.state.machine.applied.index);
+        let after = &running.state.machine.membership.voters;
+        let index = running.state.machine.applied.index;
         if after == before || index <= self.members_seen {
             return;
         }

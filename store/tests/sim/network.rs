@@ -38,7 +38,9 @@ impl SimNetwork {
 
     /// Sets the rates of lost, duplicated and long-delayed messages, per thousand.
     pub(crate) fn set_fault_rates(&mut self, loss: u64, duplicate: u64, late: u64) {
-        (self.loss, self.duplicate, self.late) = (loss, duplicate, late);
+        self.loss = loss;
+        self.duplicate = duplicate;
+        self.late = late;
     }
 
     pub(crate) fn heal(&mut self) {

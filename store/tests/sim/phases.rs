@@ -48,7 +48,8 @@ impl World {
     fn is_settled(&self) -> bool {
         let Some((leader, voters)) = self.current_leader() else { return false };
         let Some(first) = self.hosts[&leader].running.as_ref() else { return false };
-        let (applied, membership) = (first.state.machine.applied, &first.state.machine.membership);
+        let applied = first.state.machine.applied;
+        let membership = &first.state.machine.membership;
         let settled = |running: &RunningMember| {
             running.replica.leadership().leader == leader
                 && running.state.machine.applied == applied
@@ -74,9 +75,12 @@ impl World {
         let member = |(id, host): (&u64, &SimHost)| match &host.running {
             None => format!("\n  {id:x} is down"),
             Some(running) => {
-                let (seen, log) = (running.replica.leadership(), running.replica.log());
-                let (applied, tasks) = (running.state.machine.applied.index, running.state.tasks.len());
-                let (first, last) = (log.truncated().index + 1, log.last_index());
+                let seen = running.replica.leadership();
+                let log = running.replica.log();
+                let applied = running.state.machine.applied.index;
+                let tasks = running.state.tasks.len();
+                let first = log.truncated().index + 1;
+                let last = log.last_index();
                 let commit = log.hard_state().commit;
                 format!(
                     "\n  {id:x} sees leader {:x} in term {}; log {first} to {last}, commit {commit}, \
@@ -96,8 +100,8 @@ impl World {
     /// Delivers all outstanding changes to the v3 watches.
     fn flush_v3_watches(&mut self) -> Result<(), Violation> {
         loop {
-            let (mut is_anything, on) =
-                (false, self.watchers.iter().map(SimWatcher::connected_to).collect::<Vec<_>>());
+            let mut is_anything = false;
+            let on = self.watchers.iter().map(SimWatcher::connected_to).collect::<Vec<_>>();
             for (watcher, (id, _)) in
                 on.into_iter().enumerate().filter_map(|(watcher, on)| Some((watcher, on?)))
             {

@@ -117,7 +117,9 @@ impl World {
 
     /// Sends an operation to its member.
     pub(crate) fn submit(&mut self, op: usize) {
-        let (now, base, id) = (self.now, self.base, self.clients.ops[op].at);
+        let now = self.now;
+        let base = self.base;
+        let id = self.clients.ops[op].at;
         self.report.hit("operations");
         self.clients.ops[op].committed = self.committed;
         self.after(TIMEOUT, SimEvent::ClientTimeout { op });
@@ -145,11 +147,14 @@ impl World {
             return;
         }
         let ids = self.ids();
-        let (id, count) = (self.rng.pick(&ids), self.rng.between(1, 60));
-        let (now, base) = (self.now, self.base);
+        let id = self.rng.pick(&ids);
+        let count = self.rng.between(1, 60);
+        let now = self.now;
+        let base = self.base;
         if let Some(running) = self.hosts.get_mut(&id).and_then(|host| host.running.as_mut()) {
             for n in 0..count {
-                let (path, value) = (format!("/1/load/{}", self.rng.below(50)), format!("{now} {n}"));
+                let path = format!("/1/load/{}", self.rng.below(50));
+                let value = format!("{now} {n}");
                 let op = store::keyspace::v2::TreeOp::Set {
                     path,
                     dir: false,
@@ -161,7 +166,8 @@ impl World {
             }
             let wanted = self.rng.below(4);
             let revision = running.state.machine.keyspace.revision();
-            let (lease, ttl_s) = (i64::try_from(now).unwrap_or(1), self.rng.between(1, 5));
+            let lease = i64::try_from(now).unwrap_or(1);
+            let ttl_s = self.rng.between(1, 5);
             let op = match wanted {
                 0 => Some(V3Op::Compact(CompactionRequest { revision: revision - 20, physical: false })),
                 1 => self.clients.leases.last().map(|id| V3Op::RenewLease(*id)),

@@ -254,7 +254,9 @@ impl V3Watcher {
 
     fn create_watch(&self, watches: &mut Watches<NotificationQueue>, revision: i64, stream: u64) {
         let all = || Bytes::from_static(&[0]);
-        let (key, range_end, start_revision) = (all(), all(), self.next);
+        let key = all();
+        let range_end = all();
+        let start_revision = self.next;
         let request = WatchCreateRequest {
             key,
             range_end,

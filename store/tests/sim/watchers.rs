@@ -90,7 +90,8 @@ impl SimWatcher {
         state: &mut MemberState,
         report: &mut SimReport,
     ) {
-        let (tree, path) = (&state.machine.tree, self.path.clone());
+        let tree = &state.machine.tree;
+        let path = self.path.clone();
         loop {
             match tree.history().scan(&path, self.recursive, self.since, tree.index()) {
                 Ok(Some(event)) => self.receive(event),

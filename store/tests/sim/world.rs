@@ -286,7 +286,9 @@ impl World {
         let installing = log.installing();
         let bounds = (log.truncated().index, log.last_index());
         self.checks.on_restart(id, bounds, |index| log.term(index).ok().flatten());
-        let (now, base, mutant) = (self.now, self.base, self.plan.mutant);
+        let now = self.now;
+        let base = self.base;
+        let mutant = self.plan.mutant;
         let by_list = self.plan.by_list;
         let start = StartParams {
             id,
@@ -354,7 +356,8 @@ impl World {
 
     pub(crate) fn wake(&mut self, id: u64, time: Nanos) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        let (incarnation, paused) = (host.incarnation, host.paused);
+        let incarnation = host.incarnation;
+        let paused = host.paused;
         let Some(running) = host.running.as_mut() else { return };
         let time = time.max(running.busy).max(paused);
         if time < running.wakes {
@@ -476,7 +479,8 @@ impl World {
             && !host.is_apply_scheduled
         {
             host.is_apply_scheduled = true;
-            let (incarnation, until) = (host.incarnation, host.paused.max(host.applies_from));
+            let incarnation = host.incarnation;
+            let until = host.paused.max(host.applies_from);
             let time = (self.now + apply_time(&mut self.rng)).max(until).max(from);
             self.at(time, SimEvent::Apply { id, incarnation });
         }
@@ -550,10 +554,12 @@ impl World {
     }
 
     fn send(&mut self, incarnation: u64, message: &Message) -> Result<(), Violation> {
-        let (from, to) = (message.from, message.to);
+        let from = message.from;
+        let to = message.to;
         let now = self.now;
         let Some(host) = self.host(from, incarnation) else { return Ok(()) };
-        let (log, is_installing) = (host.log.clone(), host.installs_until > now);
+        let log = host.log.clone();
+        let is_installing = host.installs_until > now;
         self.check_sent(message)?;
         self.checks.on_send(message, incarnation, |index| log.term(index).ok().flatten());
         self.report.hit("messages");

@@ -95,7 +95,8 @@ fn check(bytes: &[u8], offset: u64) -> Result<()> {
             let differs = part.iter().zip(&pattern()[at..]).position(|(a, b)| a != b).unwrap_or_default();
             bail!("byte {} is not what was sent", offset + (bytes.len() - rest.len() + differs) as u64);
         }
-        (rest, at) = (after, 0);
+        rest = after;
+        at = 0;
     }
     Ok(())
 }

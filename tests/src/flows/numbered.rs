@@ -75,7 +75,8 @@ impl NumberedFlow {
     ) -> Result<Vec<DatagramCounts>> {
         let pairs = paths.iter().map(|path| SocketPair::new(*path)).collect::<Result<Vec<_>>>()?;
         let flows: Vec<Self> = paths.iter().map(|_| Self::default()).collect();
-        let (stop, stop_receiving) = (AtomicBool::new(false), AtomicBool::new(false));
+        let stop = AtomicBool::new(false);
+        let stop_receiving = AtomicBool::new(false);
         for pair in &pairs {
             setsockopt(&pair.far, sockopt::RcvBufForce, &RECEIVER_BYTES)?;
             pair.far.set_read_timeout(Some(INTERVAL * 10))?;

@@ -76,7 +76,8 @@ impl Pulse {
     /// briefly missing route, counts as a loss.
     fn run_client(&self, near: &UdpSocket) -> Duration {
         let mut buffer = [0_u8; 16];
-        let (mut last, mut longest) = (None::<Instant>, Duration::ZERO);
+        let mut last = None::<Instant>;
+        let mut longest = Duration::ZERO;
         let mut next = Instant::now();
         for n in 0_u64.. {
             if self.stop.load(Ordering::Relaxed) {

@@ -97,13 +97,16 @@ impl StampedFlow {
     /// As [`Self::start`].
     pub fn with_options(path: Path<'_>, options: FlowOptions) -> Result<Self> {
         let pair = SocketPair::at(path, options.ports)?;
-        let (near, far) = (&pair.near, &pair.far);
+        let near = &pair.near;
+        let far = &pair.far;
         prepare(near, options.tos)?;
         prepare(far, 0)?;
         far.set_read_timeout(Some(INTERVAL * 5))?;
-        let (source, target) = (near.local_addr()?, far.local_addr()?);
+        let source = near.local_addr()?;
+        let target = far.local_addr()?;
         let label = [MAGIC, &source.port().to_be_bytes(), &target.port().to_be_bytes()].concat();
-        let (stop, log) = (AtomicBool::new(false), Mutex::default());
+        let stop = AtomicBool::new(false);
+        let log = Mutex::default();
         let shared = Arc::new(Shared { pair, label, bytes: options.bytes, stop, log });
         let threads = [Shared::send, Shared::receive].map(|work| {
             let shared = Arc::clone(&shared);
@@ -264,7 +267,8 @@ pub fn prepare(socket: &UdpSocket, tos: u8) -> Result<()> {
 /// # Errors
 /// When none comes.
 pub fn receive_with_header(socket: &UdpSocket, buffer: &mut [u8]) -> Result<(usize, Arrival)> {
-    let (mut parts, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(i32, i32));
+    let mut parts = [IoSliceMut::new(buffer)];
+    let mut control = nix::cmsg_space!(i32, i32);
     let message =
         recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::empty())?;
     let from = message.address.context("a datagram without a source")?;

@@ -66,7 +66,8 @@ impl SocketPair {
     /// # Errors
     /// When a datagram is lost or corrupted.
     pub fn exchange(&self, sizes: impl IntoIterator<Item = usize>) -> Result<()> {
-        let (target, mut buffer) = (self.far.local_addr()?, vec![0_u8; 65_536]);
+        let target = self.far.local_addr()?;
+        let mut buffer = vec![0_u8; 65_536];
         for size in sizes {
             let describe = |what: &str| format!("datagram of {size} bytes to {target}: {what}");
             let payload = &pattern()[..size];
@@ -115,7 +116,8 @@ pub fn segmented_datagrams(path: Path<'_>, segment: u16, count: usize) -> Result
 pub fn segmented_flow(path: Path<'_>, segment: u16, count: usize, times: usize) -> Result<()> {
     let pair = SocketPair::new(path)?.with_long_timeout()?;
     setsockopt(&pair.near, sockopt::UdpGsoSegment, &i32::from(segment)).context("UDP_SEGMENT")?;
-    let (size, mut buffer) = (usize::from(segment), vec![0_u8; 65_536]);
+    let size = usize::from(segment);
+    let mut buffer = vec![0_u8; 65_536];
     // The last segment is shorter, as at the end of a real message.
     let whole = &pattern()[..size * count - size / 2];
     for _ in 0..times {

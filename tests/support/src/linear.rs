@@ -251,7 +251,8 @@ impl<'a, M: Model> Search<'a, M> {
                 self.done.flip(self.moments[at].call);
                 let end = self.moments[at].end.unwrap_or(at);
                 for place in [at, end] {
-                    let (prev, next) = (self.prev[place], self.next[place]);
+                    let prev = self.prev[place];
+                    let next = self.next[place];
                     self.next[prev] = next;
                     self.prev[next] = prev;
                 }
@@ -269,7 +270,8 @@ impl<'a, M: Model> Search<'a, M> {
                 self.done.flip(self.moments[at].call);
                 let end = self.moments[at].end.unwrap_or(at);
                 for place in [end, at] {
-                    let (prev, next) = (self.prev[place], self.next[place]);
+                    let prev = self.prev[place];
+                    let next = self.next[place];
                     self.next[prev] = place;
                     self.prev[next] = place;
                 }

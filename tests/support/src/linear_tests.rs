@@ -147,7 +147,8 @@ fn with_unknowns(size: u64) -> Vec<Call<KeyOperation>> {
     let mut calls = Vec::new();
     let mut now = None;
     for n in 1..=size {
-        let (at, index) = (n * 10, n * 2);
+        let at = n * 10;
+        let index = n * 2;
         if n % 5 == 0 {
             calls.push(lost(at, KeyRequest::Set(n)));
         } else {
@@ -229,7 +230,8 @@ fn execute(ask: KeyRequest, now: &mut Option<SeenValue>, index: &mut u64) -> Key
 
 /// Builds a linearizable history, in which each call takes effect between its invocation and its return.
 fn correct_history(asks: Vec<(KeyRequest, u64, u64, bool, bool)>) -> Vec<Call<KeyOperation>> {
-    let (mut now, mut index) = (None, 0);
+    let mut now = None;
+    let mut index = 0;
     let mut calls = Vec::new();
     for (n, (ask, before, after, unanswered, has_no_effect)) in asks.into_iter().enumerate() {
         let at = 10 * (n as u64 + 10);

@@ -173,7 +173,8 @@ mod tests {
     fn exited_containers_and_those_without_metadata_are_not_listed() {
         let dir = tempfile::tempdir().unwrap();
         let state = State::new(dir.path(), "weft");
-        let (_lock, delegate) = (state.lock().unwrap(), delegate(&Value::Null));
+        let _lock = state.lock().unwrap();
+        let delegate = delegate(&Value::Null);
         let attach = |id: &str, interface: &str, netns: Option<PathBuf>| {
             let note = netns
                 .map(|netns| ContainerMetadata { container: describe(id, "", &delegate, &result()), netns });

@@ -178,7 +178,8 @@ impl HostSubnet {
         };
         let networks = all(Family::ALL.map(|family| file.network(family)))?;
         let subnets = all(Family::ALL.map(|family| file.subnet(family)))?;
-        let (mtu, ip_masq) = (file.mtu(), file.ip_masq());
+        let mtu = file.mtu();
+        let ip_masq = file.ip_masq();
         let missing = [
             (file.network(Family::V4).name, networks.is_empty()),
             (file.subnet(Family::V4).name, subnets.is_empty()),

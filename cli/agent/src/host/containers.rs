@@ -108,7 +108,9 @@ impl RunningContainers {
             return Vec::new();
         }
         let compare = async {
-            let (docker, mut starts, mut was_stable) = (connect().await?, BTreeMap::new(), false);
+            let docker = connect().await?;
+            let mut starts = BTreeMap::new();
+            let mut was_stable = false;
             let mut lines = Vec::new();
             for _ in 0..MAX_POLLS {
                 let mut may_change = false;

@@ -81,7 +81,8 @@ pub(super) fn use_backup() -> Result<()> {
 pub(super) async fn put_all_aside() -> Result<PartialFailures> {
     services::disable_member().await?;
     systemctl(&["disable", "--now", "overlayd", "store"]).await?;
-    let (subnet_env, netlink) = (fs::read_to_string(files::SUBNET_ENV).unwrap_or_default(), Netlink::open()?);
+    let subnet_env = fs::read_to_string(files::SUBNET_ENV).unwrap_or_default();
+    let netlink = Netlink::open()?;
     for family in Family::ALL {
         leftovers::remove(&netlink, family, &subnet_env, Vni::DEFAULT, false).await?;
         leftovers::remove_filter(family).await?;

@@ -127,7 +127,8 @@ fn options(
         variable.map_or(word, String::as_str).split_whitespace()
     });
     let mut words = words.map(|word| word.trim_matches(['"', '\''])).peekable();
-    let (mut found, mut file) = (Vec::new(), DAEMON_JSON);
+    let mut found = Vec::new();
+    let mut file = DAEMON_JSON;
     while let Some(word) = words.next() {
         let Some(option) = word.strip_prefix('-') else { continue };
         let (name, value) = option.split_once('=').unwrap_or_else(|| {
@@ -263,8 +264,8 @@ async fn restart() -> Result<()> {
 /// Gives Docker's unit the host's subnet, divided according to `new_settings` if given. With `should_restart`, restarts Docker, and rolls
 /// back if that fails.
 pub(super) async fn configure(should_restart: bool, new_settings: Option<&str>) -> Result<PartialFailures> {
-    let (subnet_env, former_settings) =
-        (read_or_empty(files::SUBNET_ENV), fs::read_to_string(settings::FILE).ok());
+    let subnet_env = read_or_empty(files::SUBNET_ENV);
+    let former_settings = fs::read_to_string(settings::FILE).ok();
     let Some(docker) = inspect().await else {
         set_settings(new_settings)?;
         if !Path::new(DROP_IN).exists() {
@@ -326,7 +327,8 @@ pub(super) async fn configure(should_restart: bool, new_settings: Option<&str>) 
 /// Removes the `weft` network and its services, and returns Docker to its default addressing. overlayd must
 /// be stopped first.
 pub(super) async fn release() -> Result<PartialFailures> {
-    let (running, netlink) = (RunningContainers::snapshot().await.context("Docker")?, Netlink::open()?);
+    let running = RunningContainers::snapshot().await.context("Docker")?;
+    let netlink = Netlink::open()?;
     // Skip the first free network, which is for docker0. Avoid the overlay's range, so that the host can join
     // again.
     let overlay: Option<Subnet> =

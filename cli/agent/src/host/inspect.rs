@@ -78,7 +78,8 @@ pub(super) async fn facts() -> Result<Facts> {
         !RUNTIME_BRIDGES.contains(&reached.interface.as_str()) && !is_overlay_device(&reached.interface)
     };
     let networks = state.networks.iter().filter(is_other).map(|found| (found.network, found.to_string()));
-    let (weft, dns) = (installed().await, dns::inspect().await);
+    let weft = installed().await;
+    let dns = dns::inspect().await;
     let is_global_ipv6 = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if !ip.is_unicast_link_local());
     let with_ipv6 =
         state.interfaces.iter().filter(|interface| interface.addresses.iter().any(is_global_ipv6));
@@ -217,7 +218,9 @@ async fn installed() -> Installed {
     let version = if has_all { try_stdout(&[files::CLI, "--version"]).await } else { None };
     let read = |path: &&str| Some(((*path).to_owned(), fs::read_to_string(path).ok()?));
     let package = try_stdout(&["dpkg-query", "--search", files::BINARIES[0]]).await;
-    let (mut running, mut outdated, mut in_force) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let mut running = Vec::new();
+    let mut outdated = Vec::new();
+    let mut in_force = BTreeMap::new();
     for service in active(&["store", "overlayd"]).await {
         // A service has no process while systemd waits to restart it.
         let Some(process) = proc_dir(&service).await else { continue };

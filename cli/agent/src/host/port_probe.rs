@@ -183,7 +183,8 @@ mod tests {
         let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
         let taken = Port::Tcp(taken.local_addr().unwrap().port());
-        let (tcp, udp) = (Port::Tcp(free), Port::Udp(free));
+        let tcp = Port::Tcp(free);
+        let udp = Port::Udp(free);
         let target = |port| ProbeTarget { address: Ipv4Addr::LOCALHOST, port };
         let mut listeners = Listeners::default();
         assert_eq!(listeners.start(&[taken, tcp, udp]).await, [tcp, udp]);

@@ -296,8 +296,8 @@ async fn move_leases(store: &Client, from: IpAddr, to: IpAddr) -> Result<()> {
         published::forget_host(store, &network.prefix, &other.name()).await?;
         network.keys.delete(&lease_key(&network.prefix, other.name()), other.modified_index).await?;
     }
-    let (key, value) =
-        (lease_key(&network.prefix, own.name()), LeaseValue { public_ip: to, ..own.value.clone() });
+    let key = lease_key(&network.prefix, own.name());
+    let value = LeaseValue { public_ip: to, ..own.value.clone() };
     network
         .keys
         .put(&key, value.to_json(), own.ttl_s.map(|_| TTL_S), Condition::Unchanged(own.modified_index))
@@ -310,8 +310,8 @@ async fn delete_leases(store: &Client, address: IpAddr, certificates: &[Revocati
     let list = async |dir: String| {
         anyhow::Ok(or_none(network.keys.list(&dir, false).await)?.unwrap_or_default().nodes)
     };
-    let (leases, reports) =
-        (list(leases_dir(&network.prefix)).await?, list(reports_dir(&network.prefix)).await?);
+    let leases = list(leases_dir(&network.prefix)).await?;
+    let reports = list(reports_dir(&network.prefix)).await?;
     let keys = keys_of_host(&leases, &reports, address, certificates);
     // Delete the host's DNS records before its leases, because only the leases identify which records belong
     // to the host.

@@ -190,7 +190,9 @@ impl Project {
     /// Returns the override file and notes for the user.
     fn render(&self) -> Result<(String, Vec<String>)> {
         ensure!(!self.services.is_empty(), "the project has no services");
-        let (mut services, mut notes, mut joined) = (String::new(), Vec::new(), BTreeSet::new());
+        let mut services = String::new();
+        let mut notes = Vec::new();
+        let mut joined = BTreeSet::new();
         for (key, service) in &self.services {
             let display_name = name(key);
             if let Some(mode) = &service.mode {

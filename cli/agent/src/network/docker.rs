@@ -118,7 +118,8 @@ async fn disconnect(docker: &Docker<'_>, member: &Member) {
 
 /// Creates the network, or replaces an outdated one and moves its containers to the new one.
 pub(super) async fn apply(layout: &Layout, socket: &Path) -> Result<()> {
-    let (docker, _lock) = (Docker::connect(socket).await?, lock().await?);
+    let docker = Docker::connect(socket).await?;
+    let _lock = lock().await?;
     let (wanted, found) = desired_and_actual(&docker, layout).await?;
     reconcile(&docker, &wanted, found.as_ref()).await
 }

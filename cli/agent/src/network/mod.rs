@@ -150,17 +150,21 @@ async fn check(layout: &Layout, include_docker: bool) -> Result<Vec<CheckResult>
 }
 
 async fn show(layout: &Layout, format: TextOrJson, out: &mut dyn Write) -> Result<Exit> {
-    let (mut lines, mut networks, mut problems) = (Vec::new(), Vec::new(), Vec::new());
+    let mut lines = Vec::new();
+    let mut networks = Vec::new();
+    let mut problems = Vec::new();
     for (runtime, found) in check(layout, true).await? {
         match found {
             Ok(slices) => {
                 for slice in slices {
-                    let (subnet, automatic, fixed) =
-                        (slice.subnet, slice.automatic_range(), slice.fixed_range());
+                    let subnet = slice.subnet;
+                    let automatic = slice.automatic_range();
+                    let fixed = slice.fixed_range();
                     networks.push(
                         json!({"runtime": runtime, "subnet": subnet, "automatic": automatic, "fixed": fixed}),
                     );
-                    let ([first, last], [from, to]) = (automatic, fixed);
+                    let [first, last] = automatic;
+                    let [from, to] = fixed;
                     lines.push(format!(
                         "{runtime}: {NAME} has {subnet}: automatic addresses {first} to {last}, fixed ones {from} to {to}"
                     ));

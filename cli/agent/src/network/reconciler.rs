@@ -69,7 +69,8 @@ impl ResourceState {
 
 /// Reconciles the networks whenever `weft-network.service` is active. `socket` is Docker's API socket.
 pub(crate) async fn reconcile_while_enabled(socket: &Path) -> Infallible {
-    let (is_on, mut kernel) = (|| Path::new(ENABLED_FILE).exists(), ResourceState::default());
+    let is_on = || Path::new(ENABLED_FILE).exists();
+    let mut kernel = ResourceState::default();
     loop {
         if is_on()
             && let Some(netlink) = kernel.record("the network", Netlink::open().map_err(Into::into))

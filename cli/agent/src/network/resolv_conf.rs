@@ -104,7 +104,8 @@ mod tests {
     #[test]
     fn overwrite_keeps_the_inode() {
         let folder = tempfile::tempdir().unwrap();
-        let (path, mounted) = (folder.path().join("resolv.conf"), folder.path().join("mounted"));
+        let path = folder.path().join("resolv.conf");
+        let mounted = folder.path().join("mounted");
         fs::create_dir(&path).unwrap();
         overwrite(&path, "first, longer\n").unwrap();
         fs::hard_link(&path, &mounted).unwrap();

@@ -52,7 +52,8 @@ async fn states() -> Option<String> {
 /// socket and the service.
 fn would_activate(states: &str) -> Option<bool> {
     let mut states = states.lines();
-    let (socket, service) = (states.next()?, states.next()?);
+    let socket = states.next()?;
+    let service = states.next()?;
     Some(socket == "active" && !matches!(service, "active" | "reloading" | "refreshing"))
 }
 

@@ -99,9 +99,11 @@ impl RuntimeWatcher<'_> {
         let mut queue = Queue { listed: self.list(api, version).await?, ..Queue::default() };
         let mut database = PodmanDatabase::locate(self.runtime, api, version).await;
         let mut inspections = FuturesUnordered::new();
-        let (mut listed_at, mut resync_delay) = (Instant::now(), FIRST_RESYNC_DELAY);
+        let mut listed_at = Instant::now();
+        let mut resync_delay = FIRST_RESYNC_DELAY;
         // Hold back the first report until all containers are inspected or the first resync is due.
-        let (mut is_complete, mut has_changed) = (false, true);
+        let mut is_complete = false;
+        let mut has_changed = true;
         loop {
             while let Some(id) = queue.start() {
                 inspections.push(inspect(api, version, self.runtime, id));
@@ -125,7 +127,8 @@ impl RuntimeWatcher<'_> {
                     } else {
                         // The event stream has ended. The next listing shows whether the runtime has stopped.
                         // This also polls a podman whose events are disabled.
-                        (events, resync_delay) = (None, FIRST_RESYNC_DELAY);
+                        events = None;
+                        resync_delay = FIRST_RESYNC_DELAY;
                     }
                 }
                 Some((id, answer)) = inspections.next() => {
@@ -142,7 +145,9 @@ impl RuntimeWatcher<'_> {
                         events = Some(api.lines(&subscription).await?);
                     }
                     queue.listed = self.list(api, version).await?;
-                    (listed_at, is_complete, has_changed) = (Instant::now(), true, true);
+                    listed_at = Instant::now();
+                    is_complete = true;
+                    has_changed = true;
                 }
             }
         }
@@ -204,7 +209,8 @@ impl RuntimeWatcher<'_> {
 
     fn report(&mut self, is_unreachable: bool) {
         self.stopping.retain(|id, pid| self.known.get(id).is_some_and(|running| running.pid == *pid));
-        let (mut containers, mut stopped) = (Vec::new(), self.names.clone());
+        let mut containers = Vec::new();
+        let mut stopped = self.names.clone();
         for (id, running) in &self.known {
             let mut container = running.container.clone();
             if self.stopping.contains_key(id) {

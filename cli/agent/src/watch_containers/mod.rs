@@ -84,7 +84,8 @@ async fn run_async(args: &WatchContainersArgs) -> Result<Infallible> {
     let writer = Writer::new(&args.list).with_context(failed)?;
     let (sender, parts) = watch::channel(RuntimeStates::default());
     let follow = |index: usize, path: &str| {
-        let (sender, path) = (&sender, PathBuf::from(path));
+        let sender = &sender;
+        let path = PathBuf::from(path);
         let report = move |part: RuntimeState| {
             sender.send_if_modified(|parts| parts[index].replace(part.clone()) != Some(part));
         };

@@ -43,9 +43,12 @@ pub async fn receive(
     v2: &store_client::Client,
     ensure_space: impl FnOnce(u64) -> Result<()>,
 ) -> Result<u64> {
-    let (mut ensure_space, progress) = (Some(ensure_space), Progress::start("saving the backup"));
+    let mut ensure_space = Some(ensure_space);
+    let progress = Progress::start("saving the backup");
     let mut chunks = client.snapshot(v2).await.map_err(|status| failed(status.message()))?;
-    let (mut out, mut sum, mut bytes) = (BufWriter::new(file), Context::new(&SHA256), 0);
+    let mut out = BufWriter::new(file);
+    let mut sum = Context::new(&SHA256);
+    let mut bytes = 0;
     // The last bytes received: they may be the checksum, or a part of it.
     let mut tail: Vec<u8> = Vec::new();
     while let Some(chunk) = chunks.message().await.map_err(|status| failed(status.message()))? {
@@ -74,7 +77,9 @@ pub async fn receive(
 pub(super) fn is_intact(path: &Path) -> io::Result<bool> {
     let mut file = File::open(path)?;
     let Some(bytes) = file.metadata()?.len().checked_sub(SUM_BYTES as u64) else { return Ok(false) };
-    let (mut sum, mut data, mut piece) = (Context::new(&SHA256), (&mut file).take(bytes), vec![0; 1 << 20]);
+    let mut sum = Context::new(&SHA256);
+    let mut data = (&mut file).take(bytes);
+    let mut piece = vec![0; 1 << 20];
     while let read @ 1.. = data.read(&mut piece)? {
         sum.update(&piece[..read]);
     }

@@ -164,7 +164,8 @@ pub async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &Client)
     let (newest, done) = if let Some(newest) = saved.last().filter(|_| has_intact).filter(is_new) {
         (newest.clone(), format!("{} is new enough", newest.path.display()))
     } else {
-        let (part, path) = (folder.join(PART), folder.join(now.format(NAME)?));
+        let part = folder.join(PART);
+        let path = folder.join(now.format(NAME)?);
         let bytes = save(&store, &part, &mut saved).await.inspect_err(|_| drop(fs::remove_file(&part)))?;
         saved.retain(|it| it.path != path);
         fs::rename(&part, &path).and_then(|()| lock.sync_all()).with_context(name)?;

@@ -26,7 +26,8 @@ pub async fn list_members(store: &v3::Client) -> Result<Listing, ClientError> {
         (position, members.map(|members| Listing { members, endpoint }))
     };
     let mut remaining = store.endpoints().into_iter().enumerate();
-    let (mut pending, mut failures) = (FuturesUnordered::new(), Vec::new());
+    let mut pending = FuturesUnordered::new();
+    let mut failures = Vec::new();
     loop {
         pending.extend(remaining.next().map(ask));
         match timeout(HEDGE_DELAY, pending.next()).await {

@@ -63,7 +63,8 @@ mod tests {
         let login = |api, user: Option<&str>, password: Option<&str>, env: &[(&str, &str)]| {
             let env =
                 |name: &str| env.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
-            let (user, password) = (user.map(str::to_owned), password.map(str::to_owned));
+            let user = user.map(str::to_owned);
+            let password = password.map(str::to_owned);
             GivenLogin::new(user.as_ref(), password.as_ref(), api, &env)
         };
         let known =

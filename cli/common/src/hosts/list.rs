@@ -82,7 +82,8 @@ pub fn parse(text: &str) -> Result<Vec<Host>> {
 
 fn host(line: &str) -> Result<Host> {
     let mut words = line.split_whitespace();
-    let (name, address) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+    let name = words.next().unwrap_or_default();
+    let address = words.next().unwrap_or_default();
     let address = address.parse().map_err(|_| {
         anyhow!("{address:?} is not an IPv4 address; a line has a name and an address, as in `web1 192.168.31.63 store`")
     })?;

@@ -57,7 +57,8 @@ impl Inventory {
                 services.entry(service.clone()).or_default().extend(name.clone());
             }
         }
-        let (drains, lasting) = (published.drains, published.services);
+        let drains = published.drains;
+        let lasting = published.services;
         let mut published: BTreeMap<Subnet, _> =
             published.hosts.into_iter().map(|host| (host.subnet, host)).collect();
         let names = host_names::resolve(leases, listed, |lease| {

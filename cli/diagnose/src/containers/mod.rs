@@ -77,7 +77,8 @@ pub fn run(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Result<Exit> 
 
 async fn run_async(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
     let Some(network) = Network::open(&args.store, &args.prefix).await? else { return Ok(Exit::Usage) };
-    let (inventory, Network { store, prefix, .. }) = (read_inventory(&network).await?, &network);
+    let inventory = read_inventory(&network).await?;
+    let Network { store, prefix, .. } = &network;
     let out = &mut Printable::lines(out);
     if let Some(name) = &args.forget {
         let services = forget::select_services(&inventory, name)?;
@@ -112,7 +113,8 @@ pub(crate) async fn check(
         published::read(store, prefix).await.ok()
     };
     let Ok(published) = tokio::time::timeout(limit, read).await else {
-        let (dir, mut findings) = (format!("{prefix}/names"), Findings::default());
+        let dir = format!("{prefix}/names");
+        let mut findings = Findings::default();
         findings.problems.add(Code::Unread, [&dir], format!("cannot read {dir}: no answer within {limit:?}"));
         return Some(findings);
     };

@@ -144,8 +144,8 @@ impl Containers {
         if let Ok(address) = name.parse() {
             return Ok(vec![address]);
         }
-        let (host, question) =
-            (client.host.subnet, ReachQuery::Resolve { client: client_address, name: name.to_owned() });
+        let host = client.host.subnet;
+        let question = ReachQuery::Resolve { client: client_address, name: name.to_owned() };
         let reply = self.query(&ReachRequest::new(vec![host], question), &[host].into()).await?.remove(&host);
         let reply =
             reply.transpose().map_err(|why| anyhow!("{} cannot resolve {name}: {why}", client.host.name))?;
@@ -157,10 +157,8 @@ impl Containers {
     /// Queries all hosts for the recent connections that network isolation would block.
     pub(crate) async fn isolation_impact(&self) -> Result<IsolationImpact> {
         let all = self.inventory.hosts.iter().map(|host| host.subnet).collect();
-        let (mut replies, mut cut) = (
-            self.query(&ReachRequest::new(Vec::new(), ReachQuery::IfIsolated), &all).await?,
-            IsolationImpact::default(),
-        );
+        let mut replies = self.query(&ReachRequest::new(Vec::new(), ReachQuery::IfIsolated), &all).await?;
+        let mut cut = IsolationImpact::default();
         let mut needed = BTreeMap::<String, BTreeSet<String>>::new();
         let mut doubts = BTreeMap::<String, Vec<&str>>::new();
         let users = self.with_addresses();
@@ -180,13 +178,14 @@ impl Containers {
                 doubts.entry(why).or_default().push(&host.name);
             }
             for flow in flows {
-                let (client, server) = (holders.get(&flow.client), holders.get(&flow.server));
+                let client = holders.get(&flow.client);
+                let server = holders.get(&flow.server);
                 let from = client
                     .map(|it| label_name(it))
                     .or_else(|| is_host(flow.client).then(|| "hosts".to_owned()));
                 let to = server.map_or_else(|| flow.server.to_string(), |it| label_name(it));
-                let (entries, refusing) =
-                    (needed.entry(to.clone()).or_default(), cut.servers.entry(to).or_default());
+                let entries = needed.entry(to.clone()).or_default();
+                let refusing = cut.servers.entry(to).or_default();
                 entries.extend(from.as_ref().map(|from| format!("{from}:{}", flow.port)));
                 refusing.label = server
                     .filter(|_| !entries.is_empty())
@@ -216,7 +215,9 @@ impl ReachSource for Containers {
         };
         let users = self.with_addresses();
         let holders = label_owners(&users);
-        let (mut resolutions, mut cases, mut resolved) = (BTreeSet::new(), Vec::new(), BTreeMap::new());
+        let mut resolutions = BTreeSet::new();
+        let mut cases = Vec::new();
+        let mut resolved = BTreeMap::new();
         for (client, addresses) in users.iter().filter(is_client) {
             // A host resolves a name identically for all replicas of a service, so one query is enough.
             let servers = match resolved.entry((client.host.subnet, label_name(client))) {

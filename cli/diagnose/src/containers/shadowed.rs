@@ -53,8 +53,8 @@ fn shadowed_during_outage<'a>(
     unpersisted: &BTreeSet<Name>,
 ) -> Vec<(String, &'a Host)> {
     let mut projects_by_name: BTreeMap<Name, BTreeSet<Option<Name>>> = BTreeMap::new();
-    let (mut hosts_by_project, mut local_names) =
-        (BTreeMap::<Name, BTreeMap<_, &Host>>::new(), BTreeSet::new());
+    let mut hosts_by_project = BTreeMap::<Name, BTreeMap<_, &Host>>::new();
+    let mut local_names = BTreeSet::new();
     for (host, inside) in entries.iter().filter_map(|entry| Some((entry.host, entry.inside.as_ref()?))) {
         for name in inside.names().into_keys() {
             local_names.insert((host.subnet, name.clone()));

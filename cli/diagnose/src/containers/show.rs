@@ -108,7 +108,8 @@ pub(super) fn json(out: &mut dyn Write, inventory: &Inventory) -> io::Result<()>
 }
 
 fn container_json<'a>(entry: &Entry<'a>) -> ContainerJson<'a> {
-    let (container, addresses) = (entry.container, entry.addresses());
+    let container = entry.container;
+    let addresses = entry.addresses();
     ContainerJson {
         host: &entry.host.name,
         id: &container.id,

@@ -33,14 +33,16 @@ pub(super) fn ratio(part: u64, whole: u64) -> String {
     if whole == 0 {
         return "-".to_owned();
     }
-    let (part, whole) = (u128::from(part), u128::from(whole));
+    let part = u128::from(part);
+    let whole = u128::from(whole);
     let hundredths = (part * 100 + whole / 2) / whole;
     format!("{}.{:02}", hundredths / 100, hundredths % 100)
 }
 
 /// Formats `part` as a percentage of `whole`, with one decimal.
 pub(super) fn percent(part: u64, whole: u64) -> String {
-    let (part, whole) = (u128::from(part), u128::from(whole.max(1)));
+    let part = u128::from(part);
+    let whole = u128::from(whole.max(1));
     let thousandths = (part * 1000 + whole / 2) / whole;
     format!("{}.{}%", thousandths / 10, thousandths % 10)
 }

@@ -129,7 +129,9 @@ async fn copy(
     interrupted: &mut Signal,
     out: &mut dyn Write,
 ) -> (Scanner, u64, io::Result<CaptureEnd>) {
-    let (mut scanner, mut bytes, mut blocks) = (Scanner::default(), 0, Vec::new());
+    let mut scanner = Scanner::default();
+    let mut bytes = 0;
+    let mut blocks = Vec::new();
     let end = loop {
         let piece = tokio::select! {
             piece = stream.next() => piece,

@@ -89,7 +89,8 @@ fn wireguard_peers(out: &mut dyn Write, peers: &[PeerReport]) -> io::Result<()> 
             || "never: is its UDP port open?".to_owned(),
             |seconds| format!("{} ago", span(seconds.saturating_mul(1_000_000_000))),
         );
-        let (sent, received) = (bytes(peer.counters.sent_bytes), bytes(peer.counters.received_bytes));
+        let sent = bytes(peer.counters.sent_bytes);
+        let received = bytes(peer.counters.received_bytes);
         vec![peer.subnet.to_string(), peer.underlay.to_string(), handshake, sent, received]
     }));
     for line in output::table(&rows) {

@@ -159,7 +159,8 @@ fn the_kernels_report_has_each_peers_traffic() {
     172.17.65.0/24  192.168.31.65    12  900 B         0    0 B
 ";
     assert!(text.ends_with(end), "{text}");
-    (report.knows_drops, report.traffic[0].counters.dropped) = (true, 3);
+    report.knows_drops = true;
+    report.traffic[0].counters.dropped = 3;
     let text = render(&report);
     assert!(
         text.ends_with(
@@ -253,7 +254,8 @@ fn the_fast_path_is_shown_with_any_backend() {
     for text in [render(&Report { engine: Some(engine()), ..rust }), render(&routed)] {
         assert!(text.ends_with(end), "{text}");
     }
-    (fast_path.on, fast_path.reason) = (false, "it is paused".into());
+    fast_path.on = false;
+    fast_path.reason = "it is paused".into();
     fast_path.shaped_ports = (1..=12).map(|n| format!("veth{n}")).collect();
     let text = render(&Report { fast_path: Some(fast_path), ..routed });
     assert!(

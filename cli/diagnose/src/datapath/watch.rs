@@ -111,7 +111,8 @@ fn engine_titles() -> String {
 /// counters.
 fn engine_rates(before: &Engine, after: &Engine) -> Option<String> {
     let ms = after.uptime_ms.checked_sub(before.uptime_ms)?;
-    let (old, new) = (&before.total, &after.total);
+    let old = &before.total;
+    let new = &after.total;
     let sent = new.encap.frames.checked_sub(old.encap.frames)?;
     let received = new.decap.frames.checked_sub(old.decap.frames)?;
     let calls = new.system_calls().checked_sub(old.system_calls())?;
@@ -167,7 +168,9 @@ mod tests {
             let sent = PathCounts { fast_path, slow_path };
             Report { fast_path: Some(FastPathReport { on, sent, ..FastPathReport::default() }), ..kernel() }
         };
-        let (before, after, time) = (report(true, 0, 5000), report(true, 198, 5002), Duration::from_secs(2));
+        let before = report(true, 0, 5000);
+        let after = report(true, 198, 5002);
+        let time = Duration::from_secs(2);
         let paused = report(false, 198, 5102);
         assert_eq!(
             [Some(titles(&after)), rates(&before, &after, time), rates(&after, &paused, time)]

@@ -90,7 +90,8 @@ fn expiring_certificate_is_reported_with_users_and_renewal_command() {
 
 #[test]
 fn expiring_ca_is_replaced_first() {
-    let (made, other) = (issued(), issued());
+    let made = issued();
+    let other = issued();
     let members = [used("member m1", &made["server"])];
     let ca_file = [used("ca.pem", &made["ca"]), used("ca.pem", &other["ca"])];
     let text = render(&members, &ca_file, 90);
@@ -123,7 +124,8 @@ fn a_member_that_is_down_is_in_the_new_certificate() {
 
 #[test]
 fn custom_certificate_gets_a_gencert_command() {
-    let (made, other) = (issued(), issued());
+    let made = issued();
+    let other = issued();
     let uses = [used("admin.pem", &made["kube-apiserver"]), used("member m1", &made["server"])];
     let text = render(&uses, &[used("ca.pem", &made["ca"])], 30);
     let request = r#"{"CN":"kube-apiserver","hosts":["kubernetes.default","10.96.0.1"],"key":{"algo":"ecdsa","size":256},"names":[{"O":"Example"}]}"#;

@@ -134,7 +134,8 @@ mod tests {
             (3_601, "2 of 2 paths, but on some, which are idle or broken, up to 61 minutes ago; not"),
         ] {
             let new = Encryption { peers: 1, is_tunnel_only: Some(true), ..Encryption::default() };
-            let (old, mut text) = (Encryption { oldest_handshake_s, ..new }, Vec::new());
+            let old = Encryption { oldest_handshake_s, ..new };
+            let mut text = Vec::new();
             EncryptedPaths::evaluate(&[("a", &[new][..]), ("b", &[old][..])], 2, true)
                 .map(|paths| paths.print_text(&mut text))
                 .transpose()?;

@@ -26,10 +26,8 @@ pub(super) fn evaluate(
     hosts: &[(String, Option<IsolationStatus>)],
 ) -> Vec<(String, Code, String)> {
     const CAUSE: &str = "its overlayd runs without -dns, or is an older release";
-    let (is_any_enforcing, has_protected) = (
-        hosts.iter().any(|it| it.1.is_some()),
-        hosts.iter().filter_map(|it| it.1).any(|it| it.protected > 0),
-    );
+    let is_any_enforcing = hosts.iter().any(|it| it.1.is_some());
+    let has_protected = hosts.iter().filter_map(|it| it.1).any(|it| it.protected > 0);
     let fault = |state: Option<IsolationStatus>| {
         match (mode, state) {
         (IsolationMode::Isolation, None) => Some((Code::Isolation, format!("its containers are open although the network has Isolate: {CAUSE}"))),

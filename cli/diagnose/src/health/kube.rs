@@ -75,7 +75,8 @@ pub(super) async fn run(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Ex
 
 async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
     let cluster = Cluster::read(&args.kube, connect::report_timeout(&args.store)).await?;
-    let (mut overlay, names) = (evaluate(&cluster.network_state), &cluster.network_state.names);
+    let mut overlay = evaluate(&cluster.network_state);
+    let names = &cluster.network_state.names;
     let hosts = overlay.in_use.iter().map(|lease| lease.subnet).collect();
     let (fetched, pods, policies) = tokio::join!(
         kube::query::exchange(&cluster, None, Duration::ZERO, &hosts),
@@ -96,7 +97,8 @@ async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
         }
     }
     let hosts = Hosts::new(&overlay.in_use, answers, &[], names);
-    let (nodes, clocks) = (hosts.evaluate(&overlay.needs), clocks::evaluate(hosts.clocks().collect()));
+    let nodes = hosts.evaluate(&overlay.needs);
+    let clocks = clocks::evaluate(hosts.clocks().collect());
     let mut problems = overlay.problems;
     if cluster.nodes.is_empty() {
         problems.add(Code::NoLease, [&server], "no Node has joined yet".to_owned());

@@ -184,10 +184,12 @@ async fn check_once(client: &Client, member: Member) -> MemberCheck {
             check.healthy_instead = Some(other).filter(|_| health.healthy);
             continue;
         }
-        (check.peer_certificate, check.save_time_ms) = (identity.peer_certificate, identity.save_time_ms);
+        check.peer_certificate = identity.peer_certificate;
+        check.save_time_ms = identity.save_time_ms;
         check.ahead_s = identity.date.and_then(|date| clocks::ahead_s(&date, now));
         check.status = if health.healthy { MemberHealth::Healthy(url) } else { MemberHealth::Unhealthy(url) };
-        (check.alarms, check.reason) = (health.alarms, health.reason);
+        check.alarms = health.alarms;
+        check.reason = health.reason;
         break;
     }
     check

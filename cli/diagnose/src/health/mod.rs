@@ -143,7 +143,9 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
         |check: &MemberCheck| Some(DiskLatency { of: check.name(), save_time_ms: check.save_time_ms? });
     let clock = |check: &MemberCheck| Some(ClockOffset { of: check.name(), ahead_s: check.ahead_s? });
     let mut compared: Vec<ClockOffset> = checks.iter().filter_map(clock).collect();
-    let (mut nodes, mut containers, mut listed) = (None, None, Vec::new());
+    let mut nodes = None;
+    let mut containers = None;
+    let mut listed = Vec::new();
     if let Some(overlay) = overlay.as_mut().filter(|overlay| !overlay.in_use.is_empty()) {
         listed = cli_common::hosts::read_cluster_hosts(&store, &prefix).await;
         containers = containers::check(&store, &prefix, &overlay.in_use, &listed, limit).await;

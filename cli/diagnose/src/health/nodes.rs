@@ -216,7 +216,8 @@ impl<'a> Hosts<'a> {
 
 /// Returns the host section for the case that the request through the store failed.
 pub(super) fn query_failed(prefix: &str, why: &ClientError) -> HostSection {
-    let (key, mut nodes) = (request_key(prefix), HostSection::default());
+    let key = request_key(prefix);
+    let mut nodes = HostSection::default();
     nodes.problems.add(Code::Unread, [&key], format!("cannot ask the hosts through the key {key}: {why}"));
     nodes
 }
@@ -257,7 +258,8 @@ fn problems(lease: &Lease, report: &NodeReport, needs: &Requirements) -> Vec<(Co
 
 /// Returns the message for one of [`NodeReport::faults`].
 fn describe_fault(code: Code, report: &NodeReport, needs: &Requirements) -> Option<String> {
-    let (bridge, NodeReport { subnet, mtu: wanted, .. }) = (report.docker0.as_ref()?, report);
+    let bridge = report.docker0.as_ref()?;
+    let NodeReport { subnet, mtu: wanted, .. } = report;
     Some(match code {
         Code::BridgeAddress => {
             let has: Vec<_> = bridge.addresses.iter().map(|address| output::name(address)).collect();

@@ -60,7 +60,8 @@ pub(super) fn read_failed(prefix: &str, error: Option<ClientError>, limit: Durat
 
 /// Checks the config and the leases, and determines which hosts to query for reports.
 pub(super) fn evaluate(state: &NetworkState) -> OverlayReport {
-    let (NetworkState { leases, config, .. }, needs) = (state, state.requirements());
+    let NetworkState { leases, config, .. } = state;
+    let needs = state.requirements();
     let mut problems = state.problems.clone();
     for unknown in unknown_keys(state.config_text.as_deref().unwrap_or_default()) {
         problems.add(Code::ConfigUnknownKey, ["the network config"], unknown.to_string());
@@ -82,7 +83,8 @@ pub(super) fn evaluate(state: &NetworkState) -> OverlayReport {
     let selection = PeerSelector::select_as_observer(taken, network.unwrap_or(Subnet::ANY), len, backend);
     for skipped in &selection.skipped {
         let Some(lease) = leases.iter().find(|lease| lease.subnet == skipped.subnet) else { continue };
-        let (name, holder) = (state.lease_name(lease), state.holder(lease));
+        let name = state.lease_name(lease);
+        let holder = state.holder(lease);
         problems.add(
             Code::LeaseIgnored,
             [&holder],

@@ -15,7 +15,8 @@ const PREFIX: &str = "/coreos.com/network";
 const CONFIG: &str = r#"{"Network":"172.17.0.0/16","Backend":{"Type":"vxlan"}}"#;
 
 fn file(key: &str, value: &str, created_index: u64) -> Node {
-    let (key, value) = (format!("{PREFIX}/{key}"), Some(value.to_owned()));
+    let key = format!("{PREFIX}/{key}");
+    let value = Some(value.to_owned());
     Node { key, value, ttl: Some(500), created_index, ..Node::default() }
 }
 

@@ -55,7 +55,8 @@ pub(super) async fn request_reports(
     leases: &[Lease],
     limit: Duration,
 ) -> Result<HostReports, ClientError> {
-    let (key, ttl_s) = (request_key(prefix), Some(REQUEST_TTL_S));
+    let key = request_key(prefix);
+    let ttl_s = Some(REQUEST_TTL_S);
     let request_index = keys.put(&key, String::new(), ttl_s, Condition::Always).await?.modified_index;
     let mut collector = ReportCollector {
         prefix,

@@ -226,7 +226,8 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
             (with_names && !member.name.is_empty()).then(|| format!(" ({})", output::name(&member.name)));
         let name = name.unwrap_or_default();
         for (url, why) in failures {
-            let (url, why) = (short(url), short(why));
+            let url = short(url);
+            let why = short(why);
             let url_path = format!("{}/health", url.trim_end_matches('/'));
             writeln!(out, "failed to check the health of member {id} on {url}: Get \"{url_path}\": {why}")?;
         }
@@ -267,7 +268,8 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
         writeln!(out, "{alarm}")?;
         writeln!(out, "  {code}{}", advice(&alarm))?;
     }
-    let (healthy, total) = (healthy_count(checks), checks.len());
+    let healthy = healthy_count(checks);
+    let total = checks.len();
     if healthy > 0 && healthy < total {
         write!(out, "{healthy} of {total} members are healthy")?;
         match checks.iter().filter(|check| check.was_skipped()).count() {
@@ -308,7 +310,8 @@ pub(super) fn print_no_members(
     out: &mut dyn Write,
 ) -> io::Result<Exit> {
     if format == OutputFormat::Json {
-        let (error, mut problems) = (format!("failed to list members: {why}"), Problems::default());
+        let error = format!("failed to list members: {why}");
+        let mut problems = Problems::default();
         problems.add(Code::MemberUnreachable, ["the store"], error.clone());
         let extras = &ExtraSections { certificates, ..ExtraSections::default() };
         output::print_json(

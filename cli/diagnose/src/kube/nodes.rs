@@ -62,7 +62,8 @@ pub(crate) struct ListedNode {
 
 impl ListedNode {
     pub(crate) fn read(object: &Value) -> Option<Self> {
-        let (ready, network) = (condition(object, "Ready"), condition(object, "NetworkUnavailable"));
+        let ready = condition(object, "Ready");
+        let network = condition(object, "NetworkUnavailable");
         let not_ready = (!ready.is_null() && ready["status"] != "True")
             .then(|| format!("not ready: {}", quoted(text(&ready["message"]))));
         let unavailable = (network["status"] == "True").then(|| {

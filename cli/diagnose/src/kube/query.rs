@@ -40,13 +40,15 @@ pub(crate) async fn exchange(
     duration: Duration,
     hosts: &BTreeSet<Subnet>,
 ) -> Result<RawResponses, KubeError> {
-    let (api, names) = (&cluster.api, &cluster.members.names);
+    let api = &cluster.api;
+    let names = &cluster.members.names;
     // Always annotate the same Node, so that a leftover request is overwritten.
     let Some(carrier) = names.values().min() else { return Ok(RawResponses::new()) };
     let id = mesh::format_id(rand::random());
     let request = NodeRequest { id: id.clone(), probes };
     let annotation = |value| BTreeMap::from([(ANNOTATION.to_owned(), value)]);
-    let (asking, done) = (annotation(serde_json::to_string(&request).ok()), annotation(None));
+    let asking = annotation(serde_json::to_string(&request).ok());
+    let done = annotation(None);
     api.with_retries(true, || api.client.annotate(carrier, &asking)).await?;
     let pending = PendingRequest { api, id, since: Instant::now(), duration };
     let wanted = names.iter().filter(|(subnet, _)| hosts.contains(subnet));

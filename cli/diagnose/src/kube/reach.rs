@@ -93,7 +93,8 @@ impl Cluster {
             service
         } else {
             let mut parts = to.split('.');
-            let (name, namespace) = (parts.next().unwrap_or_default(), parts.next().unwrap_or(namespace));
+            let name = parts.next().unwrap_or_default();
+            let namespace = parts.next().unwrap_or(namespace);
             let path = format!("/api/v1/namespaces/{}/services/{}", escape(namespace), escape(name));
             let found = self.api.find(&path).await?.filter(|_| !name.is_empty());
             found.with_context(|| format!("there is no Service {namespace}/{name}: for a pod write NAMESPACE/POD, and for an external destination an address"))?
@@ -109,10 +110,8 @@ impl Cluster {
             it["port"] == port.number
                 && text(&it["protocol"]).eq_ignore_ascii_case(&port.protocol.to_string())
         };
-        let (service_port, is_headless) = (
-            items(&service["spec"]["ports"]).iter().find(matches_port),
-            service["spec"]["clusterIP"] == "None",
-        );
+        let service_port = items(&service["spec"]["ports"]).iter().find(matches_port);
+        let is_headless = service["spec"]["clusterIP"] == "None";
         ensure!(service_port.is_some() || is_headless, "the Service {namespace}/{name} has no port {port}");
         let path = format!("/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices");
         let selector = format!("kubernetes.io/service-name={name}");

@@ -53,6 +53,7 @@ pub(crate) fn report(from: u8, probes: Vec<Probe>) -> (Subnet, Result<ProbeRepor
 }
 
 pub(crate) fn host(number: u8) -> Host {
-    let (name, address) = (format!("host{number}"), [192, 168, 31, number].into());
+    let name = format!("host{number}");
+    let address = [192, 168, 31, number].into();
     Host { name, address, public: None, is_store: true, ssh: String::new() }
 }

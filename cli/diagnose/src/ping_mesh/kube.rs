@@ -28,7 +28,8 @@ const RESTART: &str = "where overlayd runs as a DaemonSet, this restarts it: kub
 pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Mesh> {
     let cluster = Cluster::read(&args.kube, connect::report_timeout(&args.store)).await?;
     let Membership { leases, names, outside, overwrites, .. } = &cluster.members;
-    let (inside, all) = (leases.len(), cluster.nodes.len());
+    let inside = leases.len();
+    let all = cluster.nodes.len();
     ensure!(
         inside > 1,
         "there is no mesh: {inside} of {all} Nodes are in the network; `cli health --kube` says why a Node is not"
@@ -53,7 +54,8 @@ pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
 /// annotation in `overwrites`. Probes cannot distinguish a wrong address from a closed port.
 fn suspect_address_overrides(mesh: &Mesh, overwrites: &BTreeMap<IpAddr, String>) -> Vec<(String, String)> {
     let line = |node: &MeshHost| {
-        let (name, address) = (&node.name, node.public_ip);
+        let name = &node.name;
+        let address = node.public_ip;
         let key = overwrites.get(&address)?;
         let paths = || mesh.pairs().filter(|(_, to, _)| to.subnet == node.subnet).map(|(.., path)| path);
         let is_lost = paths().any(|path| matches!(path, PathResult::Unreachable { .. }))

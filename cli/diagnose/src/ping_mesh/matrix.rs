@@ -187,7 +187,8 @@ impl Mesh {
     /// for both families are kept only once.
     fn add_ipv6(&mut self, mut ipv6: Self) {
         for ((from, to), path) in &mut self.paths {
-            let (from, to) = (&self.nodes[*from], &self.nodes[*to]);
+            let from = &self.nodes[*from];
+            let to = &self.nodes[*to];
             if let PathResult::Reached { sent, received, rtt } = *path
                 && let Some(by_ipv6 @ (PathResult::ContainersBlocked { .. } | PathResult::Unreachable { .. })) =
                     ipv6.path(from.id, to.id)
@@ -256,8 +257,10 @@ impl Mesh {
         };
         let mut mesh = Self { nodes, index_by_id, is_sample: sample.is_some(), ..Self::default() };
         for ends in ends {
-            let (from, to) = (&mesh.nodes[ends.0], &mesh.nodes[ends.1]);
-            let (path, probe) = (path(from, to, reports), find_probe(reports, from, to));
+            let from = &mesh.nodes[ends.0];
+            let to = &mesh.nodes[ends.1];
+            let path = path(from, to, reports);
+            let probe = find_probe(reports, from, to);
             if probe.is_some_and(|probe| is_encrypted(from, probe)) {
                 mesh.encrypted.insert((from.id, to.id));
             }
@@ -301,7 +304,8 @@ impl Mesh {
         reason_for: impl Fn(Subnet, Subnet, &PathResult) -> Option<Inconclusive>,
     ) {
         for ((from, to), path) in self.paths.iter_mut().filter(|(_, path)| path.fails()) {
-            let (from, to) = (self.nodes[*from].id, self.nodes[*to].id);
+            let from = self.nodes[*from].id;
+            let to = self.nodes[*to].id;
             let Some(reason) = reason_for(from, to, path) else { continue };
             let (sent, received) = path.counts();
             *path = PathResult::NotTested { sent, received, reason };
@@ -329,7 +333,8 @@ impl Mesh {
         for report @ NodeReport { public_ip, hostname, .. } in last {
             // A host that has restarted may have a different subnet or address.
             if has_failed(report) && !self.has_node(*public_ip, hostname) {
-                let (name, end) = (output::name(hostname), exit_reason(report).unwrap_or_default());
+                let name = output::name(hostname);
+                let end = exit_reason(report).unwrap_or_default();
                 self.missing.insert(
                     public_ip.to_string(),
                     format!("{name} at {public_ip} has no lease any more: {end}"),
@@ -481,7 +486,9 @@ fn path(from: &MeshHost, to: &MeshHost, reports: &Reports) -> PathResult {
     let side = PathSide::new(from.host.as_ref(), Some(probe));
     let fault = side.and_then(|side| first_fault(probe, side, PathSide::new(to.host.as_ref(), back)));
     let Probe { sent, received, rtt_us, error, details, .. } = probe;
-    let (sent, received, rtt) = (*sent, *received, *rtt_us);
+    let sent = *sent;
+    let received = *received;
+    let rtt = *rtt_us;
     // A host that ignores the sender's lease cannot reply, regardless of the network between the two.
     if let Some(why) =
         back.filter(|back| back.sent == 0 && sent > 0 && received == 0).and_then(|b| b.error.as_ref())

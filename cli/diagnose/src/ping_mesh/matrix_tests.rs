@@ -91,8 +91,8 @@ fn path_relying_on_keepalives_is_open_only_if_they_were_answered() {
         crate::ping_mesh::show::text(&mut shown, &mesh, "/").unwrap();
         String::from_utf8(shown).unwrap()
     };
-    let (ipip, wireguard) =
-        (HostState { is_ip_in_ip: true, ..HostState::default() }, wireguard(25, Some(true)));
+    let ipip = HostState { is_ip_in_ip: true, ..HostState::default() };
+    let wireguard = wireguard(25, Some(true));
     for (host, is_port_open, fix) in [
         (&ipip, None, "allow IP protocol 4 in the firewall of 192.168.31.2"),
         (&wireguard, Some(false), "90 s without traffic); open it in the firewall in front of 192.168.31.2"),
@@ -387,7 +387,8 @@ fn mixed_releases_do_not_report_containers_as_unreachable() {
     let way = PathDetails { heard: 3, containers: Some(ContainerPath::default()), ..PathDetails::default() };
     let reported = |from, to, vni| {
         let (subnet, base) = report(from, vec![Probe { details: Some(way), ..probe(to, 3, 3) }]);
-        let (unprobed, faults) = (None, vec![]);
+        let unprobed = None;
+        let faults = vec![];
         let host = HostState { port: 8472, vni, unprobed, mtu: 1450, faults, ..HostState::default() };
         (subnet, base.map(|base| ProbeReport { host: Some(host), ..base }))
     };
@@ -457,7 +458,8 @@ proptest! {
             for to in (0..4usize).filter(|to| *to != from) {
                 let reached = reporting[from] && answers[from][to].is_some_and(|received| received > 0);
                 all &= reached;
-                let (a, b) = (mesh.nodes[from].name.clone(), mesh.nodes[to].name.clone());
+                let a = mesh.nodes[from].name.clone();
+                let b = mesh.nodes[to].name.clone();
                 let named = mesh.problems().iter().any(|p| {
                     p.starts_with(&format!("{a} -> {b}: un")) || p.starts_with(&format!("{a} -> {b}: not"))
                         || p.contains(&format!("{a} ("))

@@ -74,7 +74,8 @@ impl MeshHost {
             ),
             other => other.new_subnet_advice().to_owned(),
         };
-        let (bridge, wanted) = (output::name(bridge), self.subnet.first_host());
+        let bridge = output::name(bridge);
+        let wanted = self.subnet.first_host();
         Some(format!(
             "{bridge} has {has} and not {wanted}, so no container there is reached; to fix that, {fix}"
         ))
@@ -161,7 +162,8 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
             to.name
         ),
         PathFault::RepliesOnly { encapsulation } => {
-            let (host, port) = (&to.name, encapsulation.port());
+            let host = &to.name;
+            let port = encapsulation.port();
             let despite_keepalives = if to.host.as_ref().is_some_and(HostState::has_wireguard_keepalives) {
                 format!(", in spite of keepalives (a new test takes {MAX_CONFIRMATION_S} s without traffic)")
             } else {
@@ -231,7 +233,9 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
 /// Returns advice for the case that the operator's routes do not deliver packets from `sender` to the subnet
 /// of `receiver`.
 fn no_route([sender, receiver]: [&MeshHost; 2], is_in_lan: bool) -> String {
-    let (host, subnet, address) = (&sender.name, receiver.subnet, receiver.public_ip);
+    let host = &sender.name;
+    let subnet = receiver.subnet;
+    let address = receiver.public_ip;
     let fix = if is_in_lan {
         format!(
             "if there is none, until the next boot, run on {host}: ip route replace {subnet} via {address}"

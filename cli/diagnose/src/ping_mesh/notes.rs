@@ -32,7 +32,8 @@ impl Mesh {
         if oldest.is_none() && !self.needs.is_encrypted {
             return Vec::new();
         }
-        let (seen, (_, all)) = (self.encrypted.len(), self.reached());
+        let seen = self.encrypted.len();
+        let (_, all) = self.reached();
         let mut lines = vec![match oldest.filter(|_| seen > 0) {
             Some(oldest) => format!(
                 "containers' packets were seen encrypted on {seen} of {all} paths, with keys that are at most {oldest} s old; {ENCRYPTION_CAVEAT}"

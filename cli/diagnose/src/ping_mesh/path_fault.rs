@@ -119,8 +119,8 @@ impl<'a> PathSide<'a> {
 
     /// Returns the fault for the case that none of this host's packets reach the other end.
     fn total_loss_fault(&self, is_back: bool) -> PathFault {
-        let (is_in_lan, no_ping) =
-            (self.details.is_in_lan == Some(true), self.details.answers_ping == Some(false));
+        let is_in_lan = self.details.is_in_lan == Some(true);
+        let no_ping = self.details.answers_ping == Some(false);
         match self.host.routing {
             Routing::Operator => PathFault::NoRoute { is_back, is_in_lan },
             Routing::Cloud => PathFault::Cloud { is_back },
@@ -172,8 +172,8 @@ fn classify_probes(probe: &Probe, from: PathSide<'_>, to: Option<PathSide<'_>>) 
         // If container traffic passes, the path works, even if a firewall keeps overlayd itself from
         // responding.
         Some(containers) if containers.longest >= mtu => {
-            let (here, there) =
-                (containers.by_fast_path, to.and_then(|to| to.details.containers?.by_fast_path));
+            let here = containers.by_fast_path;
+            let there = to.and_then(|to| to.details.containers?.by_fast_path);
             // A host tests its fast path in both directions, so its result also applies to a peer without a
             // fast path.
             let fault = PathFault::FastPath { here: here.is_some(), there: there.is_some() };
@@ -250,7 +250,8 @@ mod tests {
 
     #[test]
     fn first_failing_layer_is_reported() {
-        let (all, none) = (Some((1450, 3)), Some((0, 0)));
+        let all = Some((1450, 3));
+        let none = Some((0, 0));
         assert_eq!(found(3, None, [(3, all), (3, all)]), None);
         assert_eq!(found(0, Some(true), [(0, all), (0, all)]), None, "only overlayd's own port is shut");
         let length = PathFault::PathMtu { longest: 1350, mtu: 1450 };

@@ -100,7 +100,8 @@ impl Mesh {
                 None | Some(..2) => String::new(),
                 Some(all) => format!("; and {} more paths from or to {}", all - 1, hub.name),
             };
-            let (name, what) = (format!("{} -> {}", from.name, to.name), self.describe_path(from, to, path));
+            let name = format!("{} -> {}", from.name, to.name);
+            let what = self.describe_path(from, to, path);
             problems.add(path.code(), [&name], format!("{name}: {what}{more}"));
         }
         problems

@@ -59,8 +59,10 @@ impl StoreHosts<'_> {
         duration: Duration,
         hosts: &BTreeSet<Subnet>,
     ) -> Result<RawResponses, ClientError> {
-        let (Self { keys, prefix, limit, .. }, id) = (self, mesh::format_id(rand::random()));
-        let (key, results) = (mesh::request_key(prefix, &id), mesh::results_dir(prefix, &id));
+        let Self { keys, prefix, limit, .. } = self;
+        let id = mesh::format_id(rand::random());
+        let key = mesh::request_key(prefix, &id);
+        let results = mesh::results_dir(prefix, &id);
         let answered = async {
             let latest = Instant::now() + Duration::from_secs(mesh::TTL_S - 2);
             keys.make_dir(&results, mesh::TTL_S).await?;
@@ -127,7 +129,8 @@ mod tests {
 
     #[test]
     fn host_that_started_probing_gets_a_longer_timeout() {
-        let (probes_end, missing) = (Instant::now(), [(subnet(1), REPORT_TIMEOUT)].into());
+        let probes_end = Instant::now();
+        let missing = [(subnet(1), REPORT_TIMEOUT)].into();
         let mut awaited = ReportCollector {
             missing,
             probes_end,

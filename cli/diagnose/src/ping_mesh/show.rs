@@ -54,7 +54,8 @@ pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result
         writeln!(out, "{note}")?;
     }
     mesh.all_problems(shown.len() < mesh.nodes.len()).print(out, "")?;
-    let (hosts, (reached, all)) = (mesh.nodes.len(), mesh.reached());
+    let hosts = mesh.nodes.len();
+    let (reached, all) = mesh.reached();
     let of_all =
         if mesh.missing.is_empty() { String::new() } else { format!(" of {}", hosts + mesh.missing.len()) };
     let sample =

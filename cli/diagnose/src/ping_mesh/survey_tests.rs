@@ -27,9 +27,11 @@ impl Simulation {
     /// probed.
     fn survey(&self, is_sample: bool, seed: u64) -> (Mesh, Vec<usize>) {
         let leases: Vec<Lease> = (1..=self.hosts).map(lease).collect();
-        let (mut loads, mut paused) = (Vec::new(), BTreeSet::new());
+        let mut loads = Vec::new();
+        let mut paused = BTreeSet::new();
         let ask = async |request: &ProbeRequest, _: &BTreeSet<Subnet>| {
-            let (step, number) = (request.step.as_ref().unwrap(), loads.len());
+            let step = request.step.as_ref().unwrap();
+            let number = loads.len();
             if matches!(step, Step::Attend { .. }) {
                 paused.clear();
             }

@@ -95,7 +95,8 @@ pub fn run(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
 }
 
 async fn run_async(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
-    let (out, is_json) = (&mut Printable::lines(out), args.store.output == OutputFormat::Json);
+    let out = &mut Printable::lines(out);
+    let is_json = args.store.output == OutputFormat::Json;
     let asked = args.from.as_deref().zip(args.to.as_ref());
     if let Some(asked) = asked.filter(|_| args.kube.is_given()) {
         return Box::pin(explain(&kube::reach::open(&args.kube, &args.store).await?, asked, is_json, out))
@@ -125,7 +126,8 @@ async fn explain(
     out: &mut dyn Write,
 ) -> Result<Exit> {
     let (resolved, cases) = hosts.connections(from, to, *port).await?;
-    let (mut cases, mut verdicts) = (cases.into_iter().peekable(), Vec::new());
+    let mut cases = cases.into_iter().peekable();
+    let mut verdicts = Vec::new();
     while cases.peek().is_some() {
         let cases: Vec<Connection> = cases.by_ref().take(MAX_BATCH_SIZE).collect();
         let flows =
@@ -164,7 +166,10 @@ impl Endpoint {
 /// Combines the hosts' decisions about the connection at `index` in the batch. One refusal is enough to
 /// refuse it, and it is allowed only if both hosts confirm that.
 fn evaluate(case: Connection, index: usize, replies: &Replies) -> Verdict {
-    let (mut reasons, mut fixes, mut is_refused, mut is_known) = (Vec::new(), BTreeSet::new(), false, true);
+    let mut reasons = Vec::new();
+    let mut fixes = BTreeSet::new();
+    let mut is_refused = false;
+    let mut is_known = true;
     let ends = [&case.from, &case.to].into_iter().filter_map(|end| Some((end.subnet?, end.host.as_deref()?)));
     for (subnet, host) in ends.collect::<BTreeMap<_, _>>() {
         let (decisions, doubt) = match replies.get(&subnet) {

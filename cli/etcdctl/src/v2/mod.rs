@@ -135,7 +135,8 @@ async fn run_async(
         };
     }
     let store = command.store_mut();
-    let (limit, format) = (connect::total_timeout(store), store.output);
+    let limit = connect::total_timeout(store);
+    let format = store.output;
     tokio::time::timeout(limit, execute(&command, format, stdin, out))
         .await
         .unwrap_or(Err(StoreError::TotalTimeout(limit)))

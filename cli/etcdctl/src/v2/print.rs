@@ -50,7 +50,8 @@ fn push_node(text: &mut String, node: &Node) {
         }
         text.push(']');
     }
-    let (created, modified) = (node.created_index, node.modified_index);
+    let created = node.created_index;
+    let modified = node.modified_index;
     let _ = write!(text, ",\"createdIndex\":{created},\"modifiedIndex\":{modified}");
     if let Some(expiration) = &node.expiration {
         text.push_str(",\"expiration\":");

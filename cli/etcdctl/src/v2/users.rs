@@ -147,7 +147,8 @@ pub fn run_users(args: &[OsString]) -> ExitCode {
         let _ = writeln!(io::stderr(), "{error}");
         return ExitCode::FAILURE;
     }
-    let (debug, limit) = (line.store.debug, connect::total_timeout(&line.store));
+    let debug = line.store.debug;
+    let limit = connect::total_timeout(&line.store);
     let mut out = cli_common::output::key_output(io::stdout());
     let work = async {
         // Prompt for the password before the timeout starts.

@@ -106,8 +106,10 @@ impl V3Session<'_> {
         let unknown =
             || V3CommandError::Unsupported(format!("unknown load option {}: use s, m, l or xl", args.load));
         let load = LoadProfile::parse(&args.load).ok_or_else(unknown)?;
-        let (key, end) = (args.prefix.as_bytes(), end_of_prefix(args.prefix.as_bytes()));
-        let (key, range_end) = (key.to_vec().into(), end.into());
+        let key = args.prefix.as_bytes();
+        let end = end_of_prefix(args.prefix.as_bytes());
+        let key = key.to_vec().into();
+        let range_end = end.into();
         let existing = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
         if self.client.range(existing.clone()).await?.count > 0 {
             let prefix = &args.prefix;
@@ -165,13 +167,16 @@ async fn write(clients: &[Client], load: LoadProfile, args: &PerfArgs) -> PerfRe
     let start = Instant::now();
     let end = start + Duration::from_secs(args.duration);
     let interval = Duration::from_secs(1) / load.writes_per_second;
-    let (mut report, mut running) = (PerfReport::default(), FuturesUnordered::new());
-    let (mut due, mut number) = (start, 0);
+    let mut report = PerfReport::default();
+    let mut running = FuturesUnordered::new();
+    let mut due = start;
+    let mut number = 0;
     while due < end && Instant::now() < end {
         tokio::select! {
             () = sleep_until(due), if running.len() < load.clients => {
                 running.push(put(&clients[number % clients.len()], &args.prefix, number));
-                (due, number) = (due + interval, number + 1);
+                due = due + interval;
+                number = number + 1;
             }
             Some((latency, result)) = running.next() => report.add(latency, result),
         }

@@ -53,7 +53,8 @@ impl V3Session<'_> {
         let given = &self.settings.client.endpoints;
         let mut urls = Vec::new();
         for member in &members {
-            let (before, mut problem) = (urls.len(), None);
+            let before = urls.len();
+            let mut problem = None;
             for url in &member.client_ur_ls {
                 let why = match why_not_used(url, given) {
                     Some(UnusableUrl::Socket) => Some("is a Unix socket on its own host".to_owned()),
@@ -108,7 +109,8 @@ impl V3Session<'_> {
 
     async fn status(&mut self, endpoints: &[NamedEndpoint]) -> Result<(), V3CommandError> {
         let results = join_all(endpoints.iter().map(|(_, url)| self.client.status(url))).await;
-        let (mut answers, mut failed) = (Vec::new(), None);
+        let mut answers = Vec::new();
+        let mut failed = None;
         for ((endpoint, _), answer) in endpoints.iter().zip(results) {
             match answer {
                 Ok(status) => answers.push(EndpointStatus { endpoint: endpoint.clone(), status }),
@@ -126,7 +128,8 @@ impl V3Session<'_> {
     async fn hash(&mut self, endpoints: &[NamedEndpoint], revision: i64) -> Result<(), V3CommandError> {
         let ask = |url| self.client.hash_kv(url, HashKvRequest { revision });
         let results = join_all(endpoints.iter().map(|(_, url)| ask(url))).await;
-        let (mut answers, mut failed) = (Vec::new(), None);
+        let mut answers = Vec::new();
+        let mut failed = None;
         for ((endpoint, _), answer) in endpoints.iter().zip(results) {
             match answer {
                 Ok(hash) => answers.push(EndpointHash { endpoint: endpoint.clone(), hash }),

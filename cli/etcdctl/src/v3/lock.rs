@@ -49,8 +49,8 @@ impl V3Session<'_> {
         }
         let key = String::from_utf8_lossy(&entry.key()).into_owned();
         let variables = [("ETCD_LOCK_KEY", key), ("ETCD_LOCK_REV", revision.to_string())];
-        let (mut running, mut expired) =
-            (std::pin::pin!(watch::run(command, &variables)), std::pin::pin!(entry.until_lost()));
+        let mut running = std::pin::pin!(watch::run(command, &variables));
+        let mut expired = std::pin::pin!(entry.until_lost());
         let mut is_held = true;
         let status = loop {
             tokio::select! {
@@ -126,7 +126,8 @@ impl V3Session<'_> {
             };
             let has_leader = leader.is_some();
             if let Some(kv) = leader {
-                (request.key, request.range_end) = (kv.key.clone(), Vec::new().into());
+                request.key = kv.key.clone();
+                request.range_end = Vec::new().into();
                 self.print(&RangeResponse { header, kvs: vec![kv], ..RangeResponse::default() })?;
             }
             let mut changes = self.client.watch(request);
@@ -173,7 +174,8 @@ pub(super) struct StopSignals {
 impl StopSignals {
     /// Installs the signal handlers. From then on, these signals no longer terminate the process.
     pub(super) fn new() -> io::Result<Self> {
-        let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let interrupt = signal(SignalKind::interrupt())?;
+        let terminate = signal(SignalKind::terminate())?;
         Ok(Self { interrupt, terminate })
     }
 

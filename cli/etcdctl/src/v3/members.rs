@@ -79,7 +79,8 @@ impl V3Session<'_> {
             ("ETCD_INITIAL_CLUSTER_STATE", "existing".to_owned()),
         ];
         let mut change = PrintedMemberChange::new("added to", member.id, answer.header, answer.members);
-        (change.added, change.settings) = (Some(member), settings);
+        change.added = Some(member);
+        change.settings = settings;
         Ok(change)
     }
 

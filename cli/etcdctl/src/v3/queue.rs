@@ -127,7 +127,8 @@ async fn wait_for_deletion(client: &Client, kv: &KeyValue, revision: i64) -> Res
         start_revision: revision + 1,
         ..WatchCreateRequest::default()
     };
-    let (mut changes, mut outage) = (client.watch(request), OutageNotice::default());
+    let mut changes = client.watch(request);
+    let mut outage = OutageNotice::default();
     loop {
         match watch::next(&mut changes, &mut outage).await {
             Ok(answer) if answer.events.iter().any(|event| event.r#type() == EventType::Delete) => {

@@ -70,7 +70,8 @@ pub(super) fn unquote(text: &str) -> Result<(Vec<u8>, &str), QuoteError> {
         return Ok((raw.as_bytes().to_vec(), after));
     }
     let inner = text.strip_prefix('"').ok_or_else(|| QuoteError::Missing(text.to_owned()))?;
-    let (mut bytes, mut rest) = (Vec::new(), inner);
+    let mut bytes = Vec::new();
+    let mut rest = inner;
     loop {
         let end = rest.find(['"', '\\']).ok_or_else(|| QuoteError::Unterminated(inner.to_owned()))?;
         bytes.extend_from_slice(&rest.as_bytes()[..end]);

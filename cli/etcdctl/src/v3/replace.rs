@@ -332,7 +332,8 @@ fn parts(url: &str) -> Option<(&str, HostPort, u16)> {
 
 /// Returns `url` with its host replaced by the host of `other`.
 fn with_host_of(url: &str, other: &str) -> Option<String> {
-    let ((scheme, _, port), (_, other, _)) = (parts(url)?, parts(other)?);
+    let (scheme, _, port) = parts(url)?;
+    let (_, other, _) = parts(other)?;
     Some(format!("{scheme}://{}", HostPort::new(other.host(), port)))
 }
 

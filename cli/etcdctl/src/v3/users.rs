@@ -120,7 +120,8 @@ impl V3Session<'_> {
             RoleCommand::GrantPermission(args) => {
                 let needed = "role grant command requires role name, permission type, and key [endkey] as its argument";
                 let missing = || V3CommandError::Arguments(needed.to_owned());
-                let (role, access) = (args.role.ok_or_else(missing)?, args.access.ok_or_else(missing)?);
+                let role = args.role.ok_or_else(missing)?;
+                let access = args.access.ok_or_else(missing)?;
                 let perm_type = match access.to_ascii_lowercase().as_str() {
                     "read" => Type::Read,
                     "write" => Type::Write,
@@ -147,7 +148,8 @@ impl V3Session<'_> {
                     end => format!("range {}", range_text(&key, end)),
                 };
                 let text = format!("Permission of {what} is revoked from role {role}");
-                let (key, range_end) = (key.into(), range_end.into());
+                let key = key.into();
+                let range_end = range_end.into();
                 let request = AuthRoleRevokePermissionRequest { role, key, range_end };
                 Changed::new(text, client.role_revoke_permission(request).await?.header)
             }
@@ -176,7 +178,8 @@ impl V3Session<'_> {
                 {
                     // Ignore the error, because the role may already exist.
                     let _ = client.role_add(AuthRoleAddRequest { name: ROOT.to_owned() }).await;
-                    let (user, role) = (ROOT.to_owned(), ROOT.to_owned());
+                    let user = ROOT.to_owned();
+                    let role = ROOT.to_owned();
                     client.user_grant_role(AuthUserGrantRoleRequest { user, role }).await?;
                     client.auth_enable(AuthEnableRequest {}).await?;
                 } else {

@@ -91,7 +91,8 @@ impl CaFolders {
         disk::create_dir(&folder)?;
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
         // The name includes the second, because two CAs that are trusted together need different names.
-        let (date, (hour, minute, second)) = (now().date(), now().time().as_hms());
+        let date = now().date();
+        let (hour, minute, second) = now().time().as_hms();
         let name = format!("Weft CA of {date} {hour:02}:{minute:02}:{second:02}");
         let (identity, _) = cluster::make_ca_called(&name, &spec(Vec::new()), now())?;
         let note = File {
@@ -138,14 +139,16 @@ impl Authority {
     /// Opens the first CA in `trusted`, whose key is in `folder`.
     pub(crate) fn open(folder: PathBuf, trusted: &str) -> Result<Self> {
         let key = &ca_paths(&folder)[1];
-        let (secret, key_name) = (disk::read(key)?, key.display().to_string());
+        let secret = disk::read(key)?;
+        let key_name = key.display().to_string();
         let signer = issue::Authority::new(files::CA, trusted.as_bytes(), &key_name, &secret, now())?;
         Ok(Self { signer, pem: trusted.to_owned(), folder })
     }
 
     fn read(folder: PathBuf) -> Result<Self> {
         let [certificate, key] = ca_paths(&folder);
-        let (pem, secret) = (disk::read(&certificate)?, disk::read(&key)?);
+        let pem = disk::read(&certificate)?;
+        let secret = disk::read(&key)?;
         let [name, key_name] = [&certificate, &key].map(|path| path.display().to_string());
         let signer = issue::Authority::new(&name, &pem, &key_name, &secret, now())?;
         Ok(Self { signer, pem: String::from_utf8(pem).context(name)?, folder })
@@ -154,7 +157,8 @@ impl Authority {
     /// Renews the CA's certificate for ten years with the same key, even if it has expired. Certificates that it signed stay valid.
     pub(crate) fn renew(folder: PathBuf, trusted: &str) -> Result<Self> {
         let [certificate, key] = ca_paths(&folder);
-        let (secret, key_name) = (disk::read(&key)?, key.display().to_string());
+        let secret = disk::read(&key)?;
+        let key_name = key.display().to_string();
         let pem = renew::renew(files::CA, trusted.as_bytes(), &key_name, &secret, Serial::random()?, now())?;
         disk::write_all(&[File { path: certificate, contents: pem, access: Access::Public }], true)?;
         Self::read(folder)

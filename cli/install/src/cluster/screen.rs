@@ -55,7 +55,8 @@ struct Step {
 impl Screen {
     pub fn new(format: OutputFormat) -> Self {
         let report = (format == OutputFormat::Json).then(Mutex::default);
-        let (started, [is_waiting, has_failed]) = (Instant::now(), [false; 2].map(AtomicBool::new));
+        let started = Instant::now();
+        let [is_waiting, has_failed] = [false; 2].map(AtomicBool::new);
         Self { started, report, is_waiting, checks_begun: Mutex::new(started), has_failed }
     }
 

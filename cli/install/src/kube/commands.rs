@@ -74,7 +74,8 @@ impl Installed {
     }
 
     fn describe(&self) -> String {
-        let (container, spec) = (self.container(), &self.current.template["spec"]);
+        let container = self.container();
+        let spec = &self.current.template["spec"];
         let what = if self.current.runs_weft(self.daemon) { "Weft" } else { "flannel" };
         let by = match &self.manager {
             Manager::Unmanaged => String::new(),
@@ -111,7 +112,8 @@ impl Session<'_> {
             return self.install_fresh(install.context("no DaemonSet runs Weft or flannel")?, &nodes).await;
         };
         let mut set = set.clone();
-        (set["apiVersion"], set["kind"]) = ("apps/v1".into(), "DaemonSet".into());
+        set["apiVersion"] = "apps/v1".into();
+        set["kind"] = "DaemonSet".into();
         let installed =
             Installed { current: State::from_daemon_set(&set), manager: Manager::detect(&set), set, daemon };
         self.print(&installed.describe());
@@ -354,7 +356,8 @@ impl Session<'_> {
             self.print("nothing to do");
             return Ok(());
         }
-        let (mut plan, values) = (current.differences(wanted), detect::helm_values(set, &wanted.template));
+        let mut plan = current.differences(wanted);
+        let values = detect::helm_values(set, &wanted.template);
         if let Manager::Controller(controller) = manager {
             let text = format!(
                 "{controller} would undo the change, so make it there:\n  {}\nFor a chart, these are the values:\n  {}",
@@ -435,7 +438,8 @@ impl Session<'_> {
 
     /// Prints the result, and the follow-up steps for a Helm release.
     fn print_result(&self, installed: &Installed, wanted: &State, has_waited: bool, values: &[String]) {
-        let (namespace, set) = (installed.namespace(), name(&installed.set));
+        let namespace = installed.namespace();
+        let set = name(&installed.set);
         let what = if wanted.runs_weft(installed.daemon) { "Weft" } else { "flannel" };
         self.screen.print(&if has_waited {
             format!("{what} runs.{}", if wanted.record.images.is_empty() { "" } else { " `cli kube uninstall` brings flannel back." })
@@ -571,10 +575,8 @@ impl Session<'_> {
             return Ok(());
         }
         let rollout = self.rollout(set.clone(), 0, true);
-        let (mut probes, stays) = (
-            Probes::new(self.api, &set, 0, rollout.limit),
-            "the objects stay, but the network does not work",
-        );
+        let mut probes = Probes::new(self.api, &set, 0, rollout.limit);
+        let stays = "the objects stay, but the network does not work";
         let check = async {
             let faults = rollout.ensure_revision(&up, &rollout.revision().await?, MAX_CONCURRENCY).await?;
             ensure!(faults.is_empty(), "{stays}:\n  {}", faults.join("\n  "));

@@ -55,7 +55,8 @@ pub(super) struct KubeNode {
 
 impl KubeNode {
     pub(super) fn read(node: &Value) -> Self {
-        let (labels, annotations) = (&node["metadata"]["labels"], &node["metadata"]["annotations"]);
+        let labels = &node["metadata"]["labels"];
+        let annotations = &node["metadata"]["annotations"];
         Self {
             name: name(node).to_owned(),
             is_up: ["True", "False"].contains(&text(&condition(node, "Ready")["status"])),

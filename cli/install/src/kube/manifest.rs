@@ -49,7 +49,8 @@ pub(super) fn objects(
         None => config["EnableIPv4"] = false.into(),
     }
     if let Some(network) = of(Family::V6) {
-        (config["EnableIPv6"], config["IPv6Network"]) = (true.into(), json!(network));
+        config["EnableIPv6"] = true.into();
+        config["IPv6Network"] = json!(network);
     }
     network_config(&config.to_string())
         .map_err(|error| anyhow!("the pods' range cannot be used: {error}"))?;
@@ -118,7 +119,8 @@ pub(super) fn additive_patch(existing: &Value, wanted: &Value) -> Option<Value> 
         return Some(json!({"data": data}));
     }
     let key = ["rules", "subjects"].into_iter().find(|key| wanted.get(key).is_some())?;
-    let (has, needs) = (items(&existing[key]), items(&wanted[key]));
+    let has = items(&existing[key]);
+    let needs = items(&wanted[key]);
     let all: Vec<&Value> = has.iter().chain(needs.iter().filter(|it| !has.contains(it))).collect();
     let metadata = json!({"resourceVersion": existing["metadata"]["resourceVersion"]});
     (all.len() > has.len()).then(|| json!({"metadata": metadata, key: all}))

@@ -197,7 +197,8 @@ fn name(object: &Value) -> &str {
 
 /// Returns the API path of the collection for the object's kind and namespace.
 fn collection(object: &Value) -> String {
-    let (version, namespace) = (text(&object["apiVersion"]), text(&object["metadata"]["namespace"]));
+    let version = text(&object["apiVersion"]);
+    let namespace = text(&object["metadata"]["namespace"]);
     let root = if version.contains('/') { "apis" } else { "api" };
     let within = if namespace.is_empty() { String::new() } else { format!("/namespaces/{namespace}") };
     format!("/{root}/{version}{within}/{}s", text(&object["kind"]).to_lowercase())

@@ -64,7 +64,8 @@ pub(super) async fn run_echo_server() -> io::Result<Infallible> {
 pub(super) async fn run_client(addresses: &[IpAddr], retry_for: Duration) -> u8 {
     let end = Instant::now() + retry_for;
     let exchange = async |address: IpAddr| {
-        let (mut stream, mut data) = (TcpStream::connect((address, PORT)).await?, vec![0; PAYLOAD_BYTES]);
+        let mut stream = TcpStream::connect((address, PORT)).await?;
+        let mut data = vec![0; PAYLOAD_BYTES];
         stream.write_all(&data).await?;
         stream.read_exact(&mut data).await
     };
@@ -112,7 +113,8 @@ pub(super) fn describe_status(state: &Value) -> String {
 /// Returns the outcome for a pod that has failed without a probe result, or `None` if it may still produce
 /// one.
 fn failure(pod: &Value) -> Option<Outcome> {
-    let (status, container) = (&pod["status"], &pod["status"]["containerStatuses"][0]);
+    let status = &pod["status"];
+    let container = &pod["status"]["containerStatuses"][0];
     let ended = &container["state"]["terminated"];
     match ended["exitCode"].as_u64() {
         // The container was killed by a signal, for example during an eviction.
@@ -232,7 +234,8 @@ impl<'a> Probes<'a> {
         let mut pod = self.pod.clone();
         pod["spec"]["nodeName"] = node.into();
         let container = &mut pod["spec"]["containers"][0];
-        (container["command"], container["args"]) = (json!(["cli", "kube", "probe"]), args.into());
+        container["command"] = json!(["cli", "kube", "probe"]);
+        container["args"] = args.into();
         pod = self.api.send(Method::POST, &collection(&pod), Some(&pod)).await?;
         let end = Instant::now() + self.limit + run_time;
         loop {

@@ -280,7 +280,9 @@ impl Rollout<'_> {
     /// failed Node.
     async fn roll_forward(&self, nodes: &[&str], baseline: Option<&Baseline<'_>>) -> Result<Vec<String>> {
         let revision = self.revision().await?;
-        let (mut rest, mut sizes, mut down) = (nodes, batch_sizes(nodes.len()), BTreeSet::new());
+        let mut rest = nodes;
+        let mut sizes = batch_sizes(nodes.len());
+        let mut down = BTreeSet::new();
         while let Some(size) = sizes.next().filter(|_| !rest.is_empty()) {
             let (group, later) = rest.split_at(size.min(rest.len()));
             self.fetch_unchanged().await?;
@@ -333,7 +335,8 @@ impl Rollout<'_> {
     /// Restores the state `before` and its pods, and checks that connectivity is back at the baseline.
     async fn roll_back(&self, before: &State, nodes: &[&str], baseline: Option<&Baseline<'_>>) -> Result<()> {
         self.write(before, Some(before)).await?;
-        let (revision, now) = (self.revision().await?, self.nodes().await?);
+        let revision = self.revision().await?;
+        let now = self.nodes().await?;
         // Start with the most recently switched Nodes, because they are the ones that fail.
         let due: Vec<&str> =
             nodes.iter().rev().copied().filter(|node| now.get(*node) != Some(&revision)).collect();
@@ -392,8 +395,10 @@ impl Rollout<'_> {
     /// Deletes the Node's pod unless it already has `revision`, and waits for the new daemon to start.
     /// Returns `None` on success, or else the reason for the failure.
     async fn replace(&self, node: &str, revision: &str) -> Result<Option<String>> {
-        let (end, on_node) = (Instant::now() + self.limit, format!("spec.nodeName={node}"));
-        let (mut earlier_start, mut is_replaced) = (Value::Null, false);
+        let end = Instant::now() + self.limit;
+        let on_node = format!("spec.nodeName={node}");
+        let mut earlier_start = Value::Null;
+        let mut is_replaced = false;
         loop {
             let mut why = "Kubernetes has not created its pod".to_owned();
             for pod in self.list_owned("/api/v1", "pods", &on_node, Value::clone).await? {
@@ -402,7 +407,8 @@ impl Rollout<'_> {
                 if pod["metadata"]["deletionTimestamp"].is_string() {
                     "its previous pod has not terminated".clone_into(&mut why);
                 } else if pod["metadata"]["labels"][REVISION] != revision {
-                    (earlier_start, is_replaced) = (self.last_start(node).await?, true);
+                    earlier_start = self.last_start(node).await?;
+                    is_replaced = true;
                     match self.api.send(Method::DELETE, &path, None).await {
                         Err(KubeError::Api(error)) if error.code() == Some(404) => {}
                         deleted => drop(deleted?),

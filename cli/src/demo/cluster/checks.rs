@@ -65,7 +65,8 @@ impl DemoCluster {
     /// Sends data from the first container to the last and back.
     pub(super) fn exchange_over_tcp(&self, bridges: &[DockerBridge]) -> Result<()> {
         let last = self.network.hosts.len() - 1;
-        let (client, server) = (&self.network.hosts[0].container, &self.network.hosts[last].container);
+        let client = &self.network.hosts[0].container;
+        let server = &self.network.hosts[last].container;
         let address = bridges[last].container().address;
         let took = tcp_exchange(server, client, address, TCP_BYTES, TRAFFIC_TIMEOUT)?;
         let ms = took.as_secs_f64() * 1e3;

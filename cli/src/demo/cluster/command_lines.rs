@@ -12,7 +12,9 @@ pub(super) const CONFIG_KEY: &str = "/coreos.com/network/config";
 pub(super) fn store_args(host: &DemoHost, paths: &Paths) -> Vec<String> {
     let cluster: Vec<String> =
         HOSTS.iter().map(|host| format!("{}={}", host.member, host.peer_url())).collect();
-    let (ca, certificate, key) = (paths.ca(), paths.certificate("server"), paths.key("server"));
+    let ca = paths.ca();
+    let certificate = paths.certificate("server");
+    let key = paths.key("server");
     vec![
         format!("--name={}", host.member),
         format!("--data-dir={}", paths.data(host).display()),

@@ -42,7 +42,8 @@ impl DemoCluster {
     /// Temporarily labels the third container to allow only the first, and shows that the second is blocked.
     pub(super) fn demonstrate_isolation(&mut self, bridges: &[DockerBridge]) -> Result<()> {
         let [allowed, blocked, server] = [0, 1, 2].map(|index| self.network.hosts[index].host.container);
-        let (address, labelled) = (bridges[2].container().address, self.list(2, bridges, Some(allowed)));
+        let address = bridges[2].container().address;
+        let labelled = self.list(2, bridges, Some(allowed));
         self.lists[2].write(&labelled)?;
         self.progress.detail(&format!("{server} gets the label {ALLOW}={allowed}"));
         let hosts = &self.network.hosts;
@@ -73,8 +74,9 @@ impl DemoCluster {
     pub(super) fn resolve_names(&self, bridges: &[DockerBridge]) -> Result<()> {
         let hosts = || self.network.hosts.iter().zip(bridges);
         for ((from, bridge), (to, target)) in hosts().zip(hosts().cycle().skip(1)) {
-            let (server, name, address) =
-                (bridge.address.address, to.host.container, target.container().address);
+            let server = bridge.address.address;
+            let name = to.host.container;
+            let address = target.container().address;
             let client = from.container.run(|| DnsClient::new(server.into(), TRAFFIC_TIMEOUT))??;
             let resolve = || {
                 let found = client.lookup(name)?;

@@ -106,7 +106,8 @@ impl DemoCluster {
                 return Ok(unmeasured(&format!("{} has none: {why}", host.node.host.name)));
             }
         }
-        let (client, server) = (&hosts[0].node.container, &hosts[1].node.container);
+        let client = &hosts[0].node.container;
+        let server = &hosts[1].node.container;
         let connection = Connection::new(server, client, bridges[last].container().address, TRAFFIC_TIMEOUT)?;
         // On older kernels the fast path attaches to a bridge port only some time after its container begins
         // to send.
@@ -124,7 +125,8 @@ impl DemoCluster {
         if let Err(why) = attached {
             return Ok(unmeasured(&format!("{why:#}")));
         }
-        let (mut with, mut without) = (Rounds::default(), Rounds::default());
+        let mut with = Rounds::default();
+        let mut without = Rounds::default();
         for _ in 0..ROUNDS {
             // This order leaves the fast path on at the end.
             round(&hosts, &connection, false, &mut without)?;
@@ -159,11 +161,13 @@ fn unmeasured(why: &str) -> String {
 
 /// Formats the result, provided that the hosts' counters confirm that the packets took the intended paths.
 fn format_result(with: &Rounds, without: &Rounds) -> String {
-    let (on, off) = (with.percent_by_fast_path(), without.percent_by_fast_path());
+    let on = with.percent_by_fast_path();
+    let off = without.percent_by_fast_path();
     if on < 90 || off > 0 {
         return unmeasured(&format!("{on}% of the packets took it, and {off}% while it was paused"));
     }
-    let (with, without) = (with.median(), without.median());
+    let with = with.median();
+    let without = without.median();
     let tenths = (with * 10 + without / 2) / without.max(1);
     format!(
         "TCP round trips per second between two hosts' containers: {with} with the fast path, {without} without ({}.{} times).",
@@ -186,7 +190,8 @@ mod tests {
     fn result_is_reported_only_if_packets_took_the_intended_paths() {
         let rounds =
             |rates: [u64; 3], by_fast_path| Rounds { per_second: rates.into(), trips: 100, by_fast_path };
-        let (fast, slow) = ([900, 20, 880], [500, 510, 9000]);
+        let fast = [900, 20, 880];
+        let slow = [500, 510, 9000];
         let line = format_result(&rounds(fast, 396), &rounds(slow, 0));
         assert!(line.ends_with(": 880 with the fast path, 510 without (1.7 times)."), "{line}");
         assert_eq!(

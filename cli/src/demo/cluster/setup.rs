@@ -61,7 +61,8 @@ impl DemoCluster {
 
     /// Sets the overlay's configuration at the first store, and reads it back at the last.
     pub(super) fn write_network_config(&self) -> Result<()> {
-        let (first, last) = (&self.network.hosts[0], &self.network.hosts[HOSTS.len() - 1]);
+        let first = &self.network.hosts[0];
+        let last = &self.network.hosts[HOSTS.len() - 1];
         let options = PutOptions { value: Some(NETWORK_CONFIG.to_owned()), ..PutOptions::default() };
         self.with_client(first, async |client| Ok(client.put(CONFIG_KEY, options).await.map(drop)?))
             .with_context(|| format!("set {CONFIG_KEY} at {}", first.host.client_url()))?;

@@ -184,7 +184,9 @@ impl Connection {
         /// The number of round trips between two clock reads.
         const BATCH: u64 = 100;
         let [mut client, mut server] = self.0.each_ref();
-        let (started, mut trips, mut byte) = (Instant::now(), 0, [0]);
+        let started = Instant::now();
+        let mut trips = 0;
+        let mut byte = [0];
         while trips == 0 || started.elapsed() < time {
             for _ in 0..BATCH {
                 client.write_all(&byte)?;

@@ -33,11 +33,9 @@ fn reach(net: &DemoNamespace, to: Ipv4Addr) {
 }
 
 fn pair() -> (DemoNamespace, DemoNamespace, DemoNamespace) {
-    let (hub, a, b) = (
-        DemoNamespace::new("hub").unwrap(),
-        DemoNamespace::new("a").unwrap(),
-        DemoNamespace::new("b").unwrap(),
-    );
+    let hub = DemoNamespace::new("hub").unwrap();
+    let a = DemoNamespace::new("a").unwrap();
+    let b = DemoNamespace::new("b").unwrap();
     hub.add_bridge("br0", 1400).unwrap();
     for (net, near, address) in [(&a, "near-a", A), (&b, "near-b", B)] {
         hub.add_veth("br0", near, net, "eth0", 1400).unwrap();
@@ -111,7 +109,8 @@ fn spawned_process_runs_in_the_namespace_until_killed() {
 fn demo_network_connects_hosts_to_the_fabric_and_containers_to_hosts() {
     let network = DemoNetwork::build().unwrap();
     assert_eq!(network.namespaces().unwrap().len(), 7);
-    let (first, second) = (&network.hosts[0], &network.hosts[1]);
+    let first = &network.hosts[0];
+    let second = &network.hosts[1];
     reach(&first.namespace, second.host.address);
     let text = "FLANNEL_SUBNET=172.17.71.1/24\nFLANNEL_MTU=1450\n";
     let bridge = DockerBridge::from_subnet_env(text).unwrap();

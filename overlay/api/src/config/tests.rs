@@ -236,7 +236,8 @@ fn the_password_is_not_in_the_log_line() {
 fn each_network_has_a_saved_subnet_of_its_own_in_a_directory() {
     let saved = |line: &str| {
         let c = config(line, &[]);
-        let (subnet, network) = (c.saved_subnet_file.clone().unwrap(), c.persistent_file("config.json"));
+        let subnet = c.saved_subnet_file.clone().unwrap();
+        let network = c.persistent_file("config.json");
         [subnet, network].map(|file| file.to_str().unwrap().to_owned())
     };
     let directory = "-saved-subnet-file=/var/lib/overlay/";

@@ -136,7 +136,8 @@ fn services(labels: &BTreeMap<String, String>) -> Vec<Name> {
 /// Returns the container whose names or addresses may have changed, given a line from `GET /events`.
 pub fn affected_container(line: &[u8]) -> Option<FullId> {
     let event: serde_json::Value = serde_json::from_slice(line).ok()?;
-    let (actor, action) = (&event["Actor"], event["Action"].as_str()?);
+    let actor = &event["Actor"];
+    let action = event["Action"].as_str()?;
     let id = match (event["Type"].as_str()?, action) {
         // Each health check emits three `exec` events.
         ("container", _) if action.starts_with("exec") => return None,
@@ -188,7 +189,8 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
         _ => Some(libc::SIGTERM),
     };
     let mut labels = labels.unwrap_or_default();
-    let (name, compose) = (name.trim_start_matches('/'), compose(&labels));
+    let name = name.trim_start_matches('/');
+    let compose = compose(&labels);
     let automatic = [name, id.short(), compose.as_ref().map_or("", |compose| compose.service.as_str())];
     let HostConfig { network_mode, auto_remove, restart_policy } = host_config.unwrap_or_default();
     let restarts = restart_policy["Name"].as_str().is_some_and(|policy| !["", "no"].contains(&policy));
@@ -219,7 +221,8 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
     }
     let is_ours = |mount: &Mount| (&*mount.source, &*mount.destination) == (RESOLV_CONF, "/etc/resolv.conf");
     let asks_overlayd = mounts.iter().flatten().any(is_ours);
-    let (id, name) = (Text::lossy(id.short()), Some(Text::lossy(name)));
+    let id = Text::lossy(id.short());
+    let name = Some(Text::lossy(name));
     Ok(Some(Running {
         container: Container {
             id,

@@ -286,7 +286,8 @@ impl Container {
     }
 
     pub fn withdraw(&mut self) {
-        (self.is_withdrawn, self.health) = (true, Health::Unhealthy);
+        self.is_withdrawn = true;
+        self.health = Health::Unhealthy;
     }
 
     /// Returns a copy with only the addresses that match `is_wanted`, and only the networks that have such an

@@ -51,7 +51,8 @@ pub async fn change_drain(
     lease: &LeaseName,
     change: impl Fn(&mut Drain),
 ) -> Result<(), ClientError> {
-    let (dir, key) = (records::dir(prefix), drain::key(lease));
+    let dir = records::dir(prefix);
+    let key = drain::key(lease);
     loop {
         let stored = list(client, &format!("{dir}{key}")).await?.0.remove("");
         let mut drain = stored.as_deref().map(Drain::parse).unwrap_or_default();

@@ -39,7 +39,8 @@ pub fn find<'a>(
     api: EtcdApi,
 ) -> BoxFuture<'a, Result<FoundNetwork, ClientError>> {
     Box::pin(async move {
-        let (v2, v3) = (Keys::V2(client.v2().clone()), Keys::V3(client.clone()));
+        let v2 = Keys::V2(client.v2().clone());
+        let v3 = Keys::V3(client.clone());
         let rooted = format!("/{}", prefix.trim_matches('/')).trim_end_matches('/').to_owned();
         let apis = match api {
             EtcdApi::V2 => Apis { v2: true, v3: false },

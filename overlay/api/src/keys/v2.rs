@@ -118,7 +118,8 @@ impl PolledChanges {
     }
 
     fn poll(&self, index: u64) -> Poll {
-        let (client, key) = (self.client.clone(), self.key.clone());
+        let client = self.client.clone();
+        let key = self.key.clone();
         async move { (index, client.watch_once(&key, Some(index), true).await) }.boxed()
     }
 }

@@ -283,7 +283,8 @@ fn error(code: u32, key: &str, index: u64) -> ClientError {
         101 => "Compare failed",
         _ => "Key already exists",
     };
-    let (message, cause) = (message.to_owned(), key.to_owned());
+    let message = message.to_owned();
+    let cause = key.to_owned();
     ClientError::Api { code, message, cause, index, status: 0, endpoint: String::new() }
 }
 

@@ -265,7 +265,9 @@ struct Accepted {
 
 impl Accepted {
     fn new(network: Subnet, min_prefix_len: u8, backend: &'static str) -> Self {
-        let (subnets, ids, public_ips) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let subnets = BTreeMap::new();
+        let ids = BTreeMap::new();
+        let public_ips = BTreeMap::new();
         Self { network, min_prefix_len, backend, subnets, ids, public_ips }
     }
 
@@ -293,7 +295,8 @@ impl Accepted {
         let Lease { subnet, value, .. } = lease;
         let public_ip = value.public_ip;
         if value.backend_type != self.backend {
-            let (ours, theirs) = (self.backend, &value.backend_type);
+            let ours = self.backend;
+            let theirs = &value.backend_type;
             ensure!(!ours.is_empty(), "belongs to another backend: its BackendType is {theirs:?}");
             bail!("does not use the {ours} backend: its BackendType is {theirs:?}");
         }

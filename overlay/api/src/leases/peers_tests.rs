@@ -136,7 +136,8 @@ fn subnet_that_contains_a_peers_public_ip_is_skipped() {
 
 #[test]
 fn older_lease_wins_a_vtep_address_conflict() {
-    let (old, new) = (vxlan("172.17.9.0/24", 9, 6, 5), vxlan("172.17.6.0/24", 6, 6, 20));
+    let old = vxlan("172.17.9.0/24", 9, 6, 5);
+    let new = vxlan("172.17.6.0/24", 6, 6, 20);
     for leases in [vec![old.clone(), new.clone()], vec![new, old]] {
         let (peers, skipped) = seen_by_first(leases);
         assert_eq!(peers, ["172.17.9.0/24"]);

@@ -32,7 +32,8 @@ impl LeaseTable {
     /// Creates an empty table.
     pub fn new(us: ThisHost) -> Self {
         // Start as outdated, so that the first evaluation is reported even if there are no peers.
-        let (selector, is_outdated) = (PeerSelector::new([], us), true);
+        let selector = PeerSelector::new([], us);
+        let is_outdated = true;
         Self { leases: BTreeMap::new(), selector, is_outdated, new: Vec::new() }
     }
 
@@ -161,7 +162,8 @@ mod tests {
     #[test]
     fn recreated_lease_loses_its_priority() {
         // Two hosts with one VTEP address.
-        let (first, second) = (vxlan("172.17.6.0/24", 6, 6, 3), vxlan("172.17.7.0/24", 7, 6, 4));
+        let first = vxlan("172.17.6.0/24", 6, 6, 3);
+        let second = vxlan("172.17.7.0/24", 7, 6, 4);
         let mut table = LeaseTable::new(us());
         let anew = Lease { created_index: 5, ..first.clone() };
         for (lease, peer) in [(&first, &first), (&second, &first), (&anew, &second)] {

@@ -121,7 +121,8 @@ impl CniNetwork {
         let last = probe_address(*subnet).filter(IpAddr::is_ipv4).map_or_else(String::new, |probe| {
             format!(", \"rangeEnd\": \"{}\"", subnet.family().address(number(probe) - 1))
         });
-        let (name, bridge) = (self.name(), self.bridge());
+        let name = self.name();
+        let bridge = self.bridge();
         format!(
             r#"{{
   "cniVersion": "0.4.0",

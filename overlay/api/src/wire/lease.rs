@@ -148,7 +148,8 @@ impl LeaseValue {
     }
 
     pub fn to_json(&self) -> String {
-        let (own, backend_type) = (self.backend_data.as_ref(), self.backend_type.as_str());
+        let own = self.backend_data.as_ref();
+        let backend_type = self.backend_type.as_str();
         let written = if self.public_ip.is_ipv6() {
             LeaseJson {
                 public_ip: Ipv4Addr::UNSPECIFIED.into(),

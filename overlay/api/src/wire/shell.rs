@@ -124,7 +124,8 @@ impl<'a> ShellReader<'a> {
                 if self.peek() == Some('~') {
                     return Err((self.at, Reason::Operator('~')));
                 }
-                let (name, value) = (name.to_owned(), self.word()?);
+                let name = name.to_owned();
+                let value = self.word()?;
                 if is_export {
                     exported.push((name, value));
                 } else {

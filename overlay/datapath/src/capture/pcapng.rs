@@ -355,7 +355,8 @@ mod tests {
 
     #[test]
     fn the_scanner_counts_what_was_written() {
-        let (mut scanner, mut out) = (Scanner::default(), Vec::new());
+        let mut scanner = Scanner::default();
+        let mut out = Vec::new();
         scanner.feed(&small(), &mut out).unwrap();
         assert_eq!((scanner.packets, scanner.missing, scanner.complete), (2, 11, true));
         assert_eq!(out, small());
@@ -392,7 +393,9 @@ mod tests {
         #[test]
         fn scanner_emits_only_complete_blocks_for_any_chunk_size(cuts in proptest::collection::vec(1usize..40, 0..20)) {
             let bytes = small();
-            let (mut scanner, mut out, mut rest) = (Scanner::default(), Vec::new(), &bytes[..]);
+            let mut scanner = Scanner::default();
+            let mut out = Vec::new();
+            let mut rest = &bytes[..];
             for cut in cuts.into_iter().chain([usize::MAX]) {
                 let (piece, after) = rest.split_at(cut.min(rest.len()));
                 scanner.feed(piece, &mut out).unwrap();

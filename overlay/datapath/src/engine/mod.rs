@@ -99,7 +99,8 @@ impl Engine {
             Engine { workers: Vec::with_capacity(queues.len()), stop: Arc::default(), returned_queues };
         for (number, queue) in queues.into_iter().enumerate() {
             let common = Common { table: table.clone(), capture: capture.clone(), stop: engine.stop.clone() };
-            let (counters, wake) = (Arc::new(Counters::default()), Arc::new(EventFd::new()?));
+            let counters = Arc::new(Counters::default());
+            let wake = Arc::new(EventFd::new()?);
             let cpu = settings.cpus.get(number % settings.cpus.len().max(1)).copied();
             let encap = EncapSettings {
                 vni: settings.vni,
@@ -115,7 +116,8 @@ impl Engine {
                 source_check: settings.source_check,
                 udp_super_frames: settings.udp_super_frames,
             };
-            let (spin, port) = (settings.spin, settings.port);
+            let spin = settings.spin;
+            let port = settings.port;
             let shared = (counters.clone(), wake.clone());
             let return_queue = return_queue.clone();
             let name = format!("datapath-{number}");

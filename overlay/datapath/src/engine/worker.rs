@@ -195,7 +195,9 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
 
     fn send_outbound(&mut self) -> io::Result<bool> {
         self.encap.clear();
-        let (mut frames, mut bytes, mut lost) = (0, 0, false);
+        let mut frames = 0;
+        let mut bytes = 0;
+        let mut lost = false;
         while frames < TAP_BATCH && bytes < TAP_BATCH_BYTES && self.encap.has_capacity() {
             bump(&self.counters.tap_reads, 1);
             let length = match self.tap.read(&mut self.frames[frames]) {
@@ -258,7 +260,8 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
     /// Captures a frame from the device, with the reason if it was dropped.
     #[cold]
     fn capture_frame(&self, pushed: PushOutcome, frame: &[u8]) {
-        let (capture, out) = (&self.common.capture, Direction::Outbound);
+        let capture = &self.common.capture;
+        let out = Direction::Outbound;
         let reason = match pushed {
             PushOutcome::Queued => return capture.frame(out, SystemTime::now, &[frame]),
             PushOutcome::Dropped(reason) => reason,

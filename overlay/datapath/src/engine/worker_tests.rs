@@ -191,8 +191,10 @@ impl Harness {
             changed: Condvar::new(),
             work: EventFd::new().unwrap(),
         });
-        let (table, capture) = (Arc::new(SharedTable::new(table(2))), Arc::new(Capture::new()));
-        let (stop, wake) = (Arc::new(AtomicBool::new(false)), Arc::new(EventFd::new().unwrap()));
+        let table = Arc::new(SharedTable::new(table(2)));
+        let capture = Arc::new(Capture::new());
+        let stop = Arc::new(AtomicBool::new(false));
+        let wake = Arc::new(EventFd::new().unwrap());
         let counters = Arc::new(Counters::default());
         let mtu = Mtu::try_from(u64::from(MTU)).unwrap();
         let mac = VtepMac::try_from(LOCAL_MAC).unwrap();
@@ -322,7 +324,8 @@ fn received_super_frame_is_counted_by_its_segments() {
 #[test]
 fn every_flow_keeps_its_order_through_many_batches_both_ways() {
     let harness = Harness::new(Duration::from_micros(50));
-    let (mut outgoing, mut incoming) = (Vec::new(), Vec::new());
+    let mut outgoing = Vec::new();
+    let mut incoming = Vec::new();
     for id in 0..600 {
         let one = Packet { id, port: id % 7, ..udp(usize::from(id % 3) * 50 + 10) };
         outgoing.push(outbound(one.clone()));
@@ -611,7 +614,8 @@ fn a_worker_told_to_stop_before_it_sleeps_does_not_sleep() {
 async fn capture_shows_both_directions_without_the_virtio_header() {
     let harness = Harness::new(Duration::ZERO);
     let mut reader = harness.capture.start(100_000).unwrap();
-    let (first, second) = (outbound(tcp(5000)), inbound(udp(20)));
+    let first = outbound(tcp(5000));
+    let second = inbound(udp(20));
     harness.host_sends([first.super_frame(1000)]);
     harness.wait_until_idle();
     harness.peer_sends([second.frame()]);

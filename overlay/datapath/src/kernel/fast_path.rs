@@ -83,8 +83,8 @@ impl Programs {
         let endpoints =
             Map::create(MapSpec { kind: MapKind::LRU_HASH, name: "endpoints", entries: MAX_ENDPOINTS })?;
         let resets = Map::create(MapSpec { kind: MapKind::HASH, name: "resets", entries: MAX_RESETS })?;
-        let (settings, peers) =
-            (programs::create_settings_map(Settings::default())?, peers.map_or_else(PeerMap::create, Ok)?.0);
+        let settings = programs::create_settings_map(Settings::default())?;
+        let peers = peers.map_or_else(PeerMap::create, Ok)?.0;
         let maps = [
             ("SETTINGS", settings.as_fd()),
             ("CPU_STATES", cpu_states.as_fd()),

@@ -196,7 +196,8 @@ mod tests {
     #[test]
     #[ignore = "needs root: tests/run"]
     fn maps_can_be_fetched_from_any_remaining_process() {
-        let (port, vni) = ((Family::V4, 8), |vni: u64| Vni::try_from(vni).expect("a VNI"));
+        let port = (Family::V4, 8);
+        let vni = |vni: u64| Vni::try_from(vni).expect("a VNI");
         let mut first = SharedPort::create(port).expect("BPF (these tests need root)");
         assert!(SharedPort::find(port, TIMEOUT).expect("nobody to ask").is_none());
         first.register(vni(1), &[]).expect("a name");

@@ -141,7 +141,8 @@ mod tests {
         let offered = SharedFiles::offer(&name, vec![file.into()]).unwrap();
         for _ in 0..2 {
             let [given] = <[OwnedFd; 1]>::try_from(fetch(&name, TIMEOUT).unwrap()).unwrap();
-            let (mut given, mut text) = (File::from(given), String::new());
+            let mut given = File::from(given);
+            let mut text = String::new();
             given.rewind().unwrap();
             given.read_to_string(&mut text).unwrap();
             assert_eq!(text, "here");

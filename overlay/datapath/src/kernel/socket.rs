@@ -357,7 +357,8 @@ pub fn adopt(
     maps: Vec<OwnedFd>,
 ) -> Result<Vec<(ReceiveSocket, Vec<TransmitSocket>)>, SocketError> {
     let local = local.into();
-    let (address, at) = (SocketAddr::new(local, port), (Family::of(local), port));
+    let address = SocketAddr::new(local, port);
+    let at = (Family::of(local), port);
     let failed = |call| move |source| SocketError::Kernel { address, call, source };
     let receive =
         sockets.into_iter().map(|socket| ReceiveSocket::from_bound(socket.into())).collect::<io::Result<_>>();

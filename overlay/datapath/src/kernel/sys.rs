@@ -108,7 +108,8 @@ const MAX_FILES: usize = 4;
 
 /// Receives the descriptors that another process has sent with `SCM_RIGHTS` and one byte of data.
 pub(super) fn receive_files(socket: BorrowedFd<'_>) -> io::Result<Vec<OwnedFd>> {
-    let (mut byte, mut control) = ([0], nix::cmsg_space!([RawFd; MAX_FILES]));
+    let mut byte = [0];
+    let mut control = nix::cmsg_space!([RawFd; MAX_FILES]);
     let mut into = [IoSliceMut::new(&mut byte)];
     let flags = MsgFlags::MSG_CMSG_CLOEXEC;
     let message = recvmsg::<()>(socket.as_raw_fd(), &mut into, Some(&mut control), flags)?;
@@ -150,7 +151,8 @@ pub(super) fn drop_count(socket: BorrowedFd<'_>) -> io::Result<u32> {
     // SAFETY: the kernel writes at most `bytes` bytes to `numbers`, which is that large, and the actual
     // length to `bytes`. Both live until the call returns.
     check(unsafe {
-        let (level, to) = (libc::SOL_SOCKET, numbers.as_mut_ptr().cast());
+        let level = libc::SOL_SOCKET;
+        let to = numbers.as_mut_ptr().cast();
         libc::getsockopt(socket.as_raw_fd(), level, SO_MEMINFO, to, &raw mut bytes)
     })?;
     Ok(numbers[MEMINFO_DROPS])

@@ -64,7 +64,8 @@ impl TunnelCounters {
             map.set(PeerKey::no_peer(is_multicast), PeerTraffic::default())?;
         }
         let load = |name| programs::load(ProgramType::SCHED_CLS, name, &[("PEERS", map.as_fd())]);
-        let (egress, ingress) = (load("count_egress")?, load("count_ingress")?);
+        let egress = load("count_egress")?;
+        let ingress = load("count_ingress")?;
         Ok(Self { map, peers: BTreeMap::new(), egress, ingress })
     }
 
@@ -88,7 +89,8 @@ impl TunnelCounters {
     pub fn update(&mut self, peers: &BTreeMap<Subnet, VxlanPeer>) -> io::Result<()> {
         let outdated = self.peers.iter().filter(|(subnet, tracked)| peers.get(subnet) != Some(&tracked.peer));
         let outdated: Vec<Subnet> = outdated.map(|(subnet, _)| *subnet).collect();
-        let (mut before, mut removed) = (BTreeMap::new(), BTreeSet::new());
+        let mut before = BTreeMap::new();
+        let mut removed = BTreeSet::new();
         for subnet in outdated {
             let Some(tracked) = self.peers.remove(&subnet) else { continue };
             before.insert(subnet, self.snapshot(&tracked));
@@ -193,7 +195,8 @@ mod tests {
     const TC_ACT_UNSPEC: u32 = u32::MAX;
 
     fn peer(last: u8) -> (Subnet, VxlanPeer) {
-        let (mac, public_ip) = ([2, 0, 0, 0, 0, last].try_into().unwrap(), [192, 0, 2, last].into());
+        let mac = [2, 0, 0, 0, 0, last].try_into().unwrap();
+        let public_ip = [192, 0, 2, last].into();
         (format!("10.0.{last}.0/24").parse().unwrap(), VxlanPeer { mac, public_ip })
     }
 

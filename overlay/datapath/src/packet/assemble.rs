@@ -209,7 +209,8 @@ impl FrameAssembler {
     }
 
     fn emit<B: AsRef<[u8]>>(&mut self, buffers: &[B], pending: &Pending) {
-        let (run, layout) = (&pending.run, &pending.run.layout);
+        let run = &pending.run;
+        let layout = &pending.run.layout;
         if run.packets == 1 {
             let vnet = if pending.is_partial { partial_checksum_header(layout) } else { Vnet::default() };
             return self.write_single(pending.first, vnet);
@@ -283,7 +284,8 @@ impl FrameAssembler {
         size: usize,
     ) {
         let frame = at.slice(buffers);
-        let (headers, payload) = (&frame[..layout.payload_at], &frame[layout.payload_at..layout.end]);
+        let headers = &frame[..layout.payload_at];
+        let payload = &frame[layout.payload_at..layout.end];
         for (n, part) in payload.chunks(size).enumerate() {
             let offset = n * size;
             let segment = Segment { index: n, offset, last: offset + part.len() == payload.len() };

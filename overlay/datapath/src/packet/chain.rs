@@ -111,7 +111,8 @@ impl Chains {
         std::iter::from_fn(move || {
             let slice = self.slices.get(next as usize)?;
             next = slice.next;
-            let (start, end) = (slice.start as usize, (slice.start + slice.bytes) as usize);
+            let start = slice.start as usize;
+            let end = (slice.start + slice.bytes) as usize;
             Some(match slice.source {
                 SliceSource::Buffer(n) => &buffers[n as usize].as_ref()[start..end],
                 SliceSource::Arena => &self.arena[start..end],
@@ -140,7 +141,8 @@ mod tests {
     fn interleaved_pushes_keep_each_chain_in_order() {
         let buffers = [b"abcdef".to_vec(), b"xyz".to_vec()];
         let mut chains = Chains::with_capacity(8, 8);
-        let (mut one, mut two) = (Chain::EMPTY, Chain::EMPTY);
+        let mut one = Chain::EMPTY;
+        let mut two = Chain::EMPTY;
         let (at, bytes) = chains.store(&[b"h", b"?"]);
         bytes[1] = b'i';
         chains.push(&mut one, SliceSource::Arena, at, 2);
@@ -158,7 +160,8 @@ mod tests {
     fn recycling_keeps_the_allocation() {
         let mut slices: Vec<IoSlice<'_>> = Vec::with_capacity(100);
         slices.push(IoSlice::new(b"x"));
-        let (pointer, capacity) = (slices.as_ptr() as usize, slices.capacity());
+        let pointer = slices.as_ptr() as usize;
+        let capacity = slices.capacity();
         let again = recycle(slices);
         assert!(again.is_empty());
         assert_eq!((again.as_ptr() as usize, again.capacity()), (pointer, capacity));

@@ -148,7 +148,8 @@ impl Run {
         if lengths != (layout.network_at, layout.transport_at, layout.payload_at) || ours.tos != layout.tos {
             return false;
         }
-        let (a, b) = (&first[ours.network_at..], &frame[ours.network_at..]);
+        let a = &first[ours.network_at..];
+        let b = &frame[ours.network_at..];
         let network = if ours.network == Network::V4 {
             let fragment_field = be16(a, 6);
             let expected = usize::from(be16(a, 4)) + self.packets;
@@ -165,7 +166,8 @@ impl Run {
     /// urgent pointer and options are equal.
     fn same_tcp(&self, first: &[u8], frame: &[u8]) -> bool {
         let header = self.layout.transport_at..self.layout.payload_at;
-        let (a, b) = (&first[header.clone()], &frame[header]);
+        let a = &first[header.clone()];
+        let b = &frame[header];
         let expected = be32(a, 4).wrapping_add(u32::try_from(self.payload).unwrap_or(0));
         be32(b, 4) == expected
             && a[8..TCP_FLAGS] == b[8..TCP_FLAGS]

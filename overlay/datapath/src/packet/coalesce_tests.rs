@@ -17,7 +17,8 @@ fn begin(frame: &[u8]) -> Option<Run> {
 
 /// Returns whether the second packet can be coalesced with the first.
 fn coalesces(first: &Packet, second: &Packet) -> bool {
-    let (first, second) = (first.frame(), second.frame());
+    let first = first.frame();
+    let second = second.frame();
     let mut run = begin(&first).unwrap();
     begin(&second).is_some_and(|next| run.try_append(&first, &second, &next))
 }
@@ -148,7 +149,8 @@ fn a_run_ends_with_a_push_a_shorter_packet_or_at_its_limits() {
 #[test]
 fn flow_is_identified_by_addresses_ports_and_vlan_tags() {
     let first = Packet { tags: vec![5], ..tcp() };
-    let (bytes, run) = (first.frame(), begin(&first.frame()).unwrap());
+    let bytes = first.frame();
+    let run = begin(&first.frame()).unwrap();
     let same = |packet: &Packet| {
         let frame = packet.frame();
         let layout = Frame::parse(&frame).unwrap();

@@ -408,8 +408,8 @@ mod ecn {
 
     #[test]
     fn ecn_marking_preserves_a_header_checksum_error() {
-        let (mut found, mut expected) =
-            (Packet { tos: 2, ..udp(9) }.frame(), Packet { tos: 3, ..udp(9) }.frame());
+        let mut found = Packet { tos: 2, ..udp(9) }.frame();
+        let mut expected = Packet { tos: 3, ..udp(9) }.frame();
         for frame in [&mut found, &mut expected] {
             let wrong = be16(frame, 24).wrapping_add(0x101);
             frame[24..26].copy_from_slice(&wrong.to_be_bytes());
@@ -453,7 +453,8 @@ mod sources {
         let mut packet = udp(10);
         packet.source[5] = mac;
         harness.push(vxlan(&packet.frame()), None, underlay(from), 0);
-        let (drops, received) = (harness.drops().to_vec(), harness.decap.received().to_vec());
+        let drops = harness.drops().to_vec();
+        let received = harness.decap.received().to_vec();
         (drops, harness.writes().len(), received)
     }
 
@@ -632,7 +633,8 @@ fn next_packet(next: &mut Packet, bytes: usize, variation: Variation) -> (Vec<u8
     }
     next.sequence = packet.sequence.wrapping_add(u32::try_from(bytes).unwrap());
     next.id = packet.id.wrapping_add(1);
-    let (at, (start, field)) = (packet.network_at(), transport(&packet));
+    let at = packet.network_at();
+    let (start, field) = transport(&packet);
     let mut frame = packet.frame();
     match variation {
         Variation::PartialChecksum => return (packet.with_partial_checksum().0, frame),
@@ -691,7 +693,8 @@ fn flows() -> impl Strategy<Value = Vec<Packet>> {
 /// be shorter.
 fn udp_gro(datagrams: &[(u8, Vec<u8>)], max_datagrams: usize) -> Vec<(u8, Vec<u8>, Option<u16>)> {
     let mut runs: Vec<(u8, Vec<u8>, Option<u16>)> = Vec::new();
-    let (mut count, mut open) = (0, false);
+    let mut count = 0;
+    let mut open = false;
     for (from, bytes) in datagrams {
         if let Some((sender, run, segment)) = runs.last_mut().filter(|_| open && count < max_datagrams) {
             let length = segment.map_or(run.len(), usize::from);
@@ -704,7 +707,8 @@ fn udp_gro(datagrams: &[(u8, Vec<u8>)], max_datagrams: usize) -> Vec<(u8, Vec<u8
             }
         }
         runs.push((*from, bytes.clone(), None));
-        (count, open) = (1, true);
+        count = 1;
+        open = true;
     }
     runs
 }
@@ -721,7 +725,9 @@ proptest! {
         most in 1usize..65, batch in 1usize..20, udp_super_frames: bool,
     ) {
         let mut harness = Harness::new(DecapSettings { udp_super_frames, ..settings() });
-        let (mut datagrams, mut expected, mut found) = (Vec::new(), Vec::new(), Vec::new());
+        let mut datagrams = Vec::new();
+        let mut expected = Vec::new();
+        let mut found = Vec::new();
         for (flow, bytes, times, variation) in steps {
             let among = flows.len();
             let flow = &mut flows[flow % among];
@@ -772,7 +778,8 @@ proptest! {
         let mut harness = Harness::new(DecapSettings { udp_super_frames, ..settings() });
         for mut flow in flows {
             let variation = if unfilled { Variation::PartialChecksum } else { Variation::None };
-            let (first, second) = (next_packet(&mut flow, bytes, variation).0, next_packet(&mut flow, bytes, variation).0);
+            let first = next_packet(&mut flow, bytes, variation).0;
+            let second = next_packet(&mut flow, bytes, variation).0;
             let mut all = [vxlan(&first), vxlan(&second)].concat();
             for (at, value) in &flips {
                 let length = all.len();
@@ -793,7 +800,8 @@ fn coalescing_preserves_every_header_bit() {
     {
         let run =
             flow(&Packet { options: if first.tcp { vec![1; 4] } else { vec![] }, ..first }, &[64, 64, 64]);
-        let (at, (start, field)) = (run[1].network_at(), transport(&run[1]));
+        let at = run[1].network_at();
+        let (start, field) = transport(&run[1]);
         // Skip the multicast bit of the source MAC, because such frames are dropped.
         for bit in (0..run[1].headers_bytes() * 8).filter(|bit| *bit != 6 * 8) {
             let mut changed = frames(&run);

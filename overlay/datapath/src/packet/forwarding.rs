@@ -114,7 +114,8 @@ impl ForwardingTable {
         for entry in entries {
             table.recent.add(table.len(), entry);
         }
-        let (base, recent) = (table.base.entries.len(), table.recent.entries.len());
+        let base = table.base.entries.len();
+        let recent = table.recent.entries.len();
         if recent > MERGE_THRESHOLD.max(base.isqrt()) {
             let ForwardingTable { base, recent } = &mut table;
             let base = Arc::make_mut(base);
@@ -144,7 +145,8 @@ impl ForwardingTable {
     /// Panics if the index is out of range, which can happen if it comes from another table.
     #[inline]
     pub fn entry(&self, index: u32) -> &Entry {
-        let (index, base) = (index as usize, &self.base.entries);
+        let index = index as usize;
+        let base = &self.base.entries;
         base.get(index).unwrap_or_else(|| &self.recent.entries[index - base.len()])
     }
 

@@ -128,7 +128,8 @@ fn macs_that_differ_in_any_byte_spread_over_the_table() {
 #[test]
 fn refresh_replaces_the_table_only_after_a_publish() {
     let shared = SharedTable::new(build(&[(1, peer(1))], &ForwardingTable::default()));
-    let (mut seen, mut table) = (shared.generation(), shared.current());
+    let mut seen = shared.generation();
+    let mut table = shared.current();
     assert!(!shared.refresh(&mut seen, &mut table));
     shared.publish(build(&[], &table));
     shared.publish(build(&[(1, peer(1)), (2, peer(2))], &table));
@@ -146,7 +147,8 @@ fn concurrent_readers_never_see_an_older_table() {
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
-                let (mut seen, mut table) = (0, shared.current());
+                let mut seen = 0;
+                let mut table = shared.current();
                 while table.len() < ROUNDS as usize {
                     let before = table.len();
                     if shared.refresh(&mut seen, &mut table) {

@@ -141,7 +141,8 @@ impl Frame {
         self.network = Network::V6;
         self.end = self.network_at + total;
         self.tos = (header[0] << 4) | (header[1] >> 4);
-        (self.protocol, self.transport_at) = (header[6], self.network_at + 40);
+        self.protocol = header[6];
+        self.transport_at = self.network_at + 40;
         for _ in 0..MAX_EXTENSION_HEADERS {
             let rest = &frame[self.transport_at..self.end];
             let length = match self.protocol {

@@ -32,7 +32,8 @@ fn all_fragments_of_a_datagram_are_one_flow() {
     put16(&mut first, 20, 0x2000);
     put16(&mut later, 20, 8);
     later[34] ^= 0xff; // where the first fragment has its source port
-    let (first, later) = (Frame::parse(&first).unwrap(), Frame::parse(&later).unwrap());
+    let first = Frame::parse(&first).unwrap();
+    let later = Frame::parse(&later).unwrap();
     assert!(first.fragment && later.fragment);
     assert_eq!((first.flow_hash, first.transport), (later.flow_hash, Transport::Other));
 }

@@ -79,7 +79,8 @@ fn error_destination_v4(packet: &[u8]) -> Option<[u8; 4]> {
     const DONT_FRAGMENT: u16 = 0x4000;
     const FRAGMENT_OFFSET: u16 = 0x1fff;
     let fragmentation = u16::from_be_bytes(octets(packet, 6)?);
-    let (source, destination) = (octets::<4>(packet, 12)?, octets::<4>(packet, 16)?);
+    let source = octets::<4>(packet, 12)?;
+    let destination = octets::<4>(packet, 16)?;
     let may_answer = fragmentation & DONT_FRAGMENT != 0
         && fragmentation & FRAGMENT_OFFSET == 0
         && is_host_v4(source)
@@ -120,7 +121,8 @@ fn fragmentation_needed(out: &mut Vec<u8>, packet: &[u8], mtu: u16, from: [u8; 4
 
 /// Returns the packet's destination and source addresses, or `None` if no ICMPv6 error may be sent about it.
 fn error_addresses_v6(packet: &[u8]) -> Option<([u8; 16], [u8; 16])> {
-    let (source, destination) = (octets(packet, 8)?, octets(packet, 24)?);
+    let source = octets(packet, 8)?;
+    let destination = octets(packet, 24)?;
     let may_answer = is_host_v6(source) && is_host_v6(destination) && !may_be_icmp_v6_error(packet);
     may_answer.then_some((destination, source))
 }
@@ -130,7 +132,8 @@ fn error_addresses_v6(packet: &[u8]) -> Option<([u8; 16], [u8; 16])> {
 /// section 2).
 fn may_be_icmp_v6_error(packet: &[u8]) -> bool {
     const REDIRECT: u8 = 137;
-    let (mut next, mut at) = (packet[6], IPV6_HEADER_BYTES);
+    let mut next = packet[6];
+    let mut at = IPV6_HEADER_BYTES;
     while let Some(head) = packet.get(at..) {
         let length = match (next, head) {
             (0 | 43 | 60 | 135 | 139 | 140, [_, length, ..]) => (usize::from(*length) + 1) * 8,
@@ -140,7 +143,8 @@ fn may_be_icmp_v6_error(packet: &[u8]) -> bool {
             (0 | 43 | 44 | 51 | 60 | 135 | 139 | 140 | ICMPV6, _) => return true,
             _ => return false,
         };
-        (next, at) = (head[0], at + length);
+        next = head[0];
+        at = at + length;
     }
     true
 }

@@ -137,7 +137,8 @@ fn icmpv6_error_quotes_the_packet_and_keeps_its_vlan_tags() {
 
 #[test]
 fn icmpv6_error_comes_from_the_next_hop_if_that_has_an_ipv6_address() {
-    let (frame, mut reply) = (v6(17, &[7; 1400], HOST6, FAR6), vec![]);
+    let frame = v6(17, &[7; 1400], HOST6, FAR6);
+    let mut reply = vec![];
     assert!(too_big(&frame, MTU, own(), HOP6, &mut reply));
     let source: [u8; 16] = reply[22..38].try_into().unwrap();
     assert_eq!((IpAddr::from(source), &reply[38..54]), (HOP6, &HOST6[..]));

@@ -23,9 +23,11 @@ const MTU: u64 = 1450;
 fn pcap(file: &[u8]) -> (u32, Vec<&[u8]>) {
     let word = |at: usize| u32::from_le_bytes(file[at..at + 4].try_into().unwrap());
     assert_eq!(word(0), 0xa1b2_c3d4);
-    let (mut packets, mut at) = (Vec::new(), 24);
+    let mut packets = Vec::new();
+    let mut at = 24;
     while at < file.len() {
-        let (kept, length) = (word(at + 8) as usize, word(at + 12) as usize);
+        let kept = word(at + 8) as usize;
+        let length = word(at + 12) as usize;
         assert_eq!(kept, length, "cut off");
         packets.push(&file[at + 16..at + 16 + kept]);
         at += 16 + kept;
@@ -116,7 +118,8 @@ fn decapsulated(sent: &[Sent], gro_limit: usize) -> Vec<Vec<u8>> {
             let whole = last.bytes.is_multiple_of(length);
             if whole && bytes.len() <= length && last.ecn == *tos && last.bytes / length < gro_limit {
                 buffer.extend(*bytes);
-                (last.segment, last.bytes) = (u16::try_from(length).ok(), buffer.len());
+                last.segment = u16::try_from(length).ok();
+                last.bytes = buffer.len();
                 continue;
             }
         }
@@ -138,7 +141,8 @@ fn decapsulated(sent: &[Sent], gro_limit: usize) -> Vec<Vec<u8>> {
 /// Compares both directions with the recording. Returns the sender's recorded frames and the receiver's TAP
 /// writes.
 fn check(device_file: &'static [u8], underlay_file: &'static [u8]) -> (Vec<&'static [u8]>, Vec<Vec<u8>>) {
-    let (frames, sent) = (device(device_file), underlay(underlay_file));
+    let frames = device(device_file);
+    let sent = underlay(underlay_file);
     let ours = encapsulated(&frames);
     for (_, datagram) in &ours {
         assert_eq!(datagram[..8], sent[0].bytes[..8], "the VXLAN header");

@@ -82,7 +82,8 @@ fn write_seeds() {
 
         let next = Packet { sequence: kind.sequence + 120, id: kind.id + 1, ..kind.clone() };
         let vxlan = |frame: &[u8]| [&[8, 0, 0, 0, 0, 0, 1, 0], frame].concat();
-        let (first, second) = (vxlan(&kind.frame()), vxlan(&next.frame()));
+        let first = vxlan(&kind.frame());
+        let second = vxlan(&next.frame());
         let run = [entry(1, &[0; 3], &first, 0), entry(9, &[0; 3], &second, 0)].concat();
         let single =
             entry(1, &[u8::try_from(n % 4).unwrap(), 0, 0], &vxlan(&kind.with_partial_checksum().0), 0);

@@ -269,10 +269,12 @@ pub fn pseudo_sum(frame: &[u8], network_at: usize, transport_at: usize) -> u16 {
 }
 
 fn last_next_header(ip: &[u8], transport_at: usize) -> u8 {
-    let (mut next, mut at) = (ip[6], 40);
+    let mut next = ip[6];
+    let mut at = 40;
     while at < transport_at {
         let bytes = if next == 44 { 8 } else { (usize::from(ip[at + 1]) + 1) * 8 };
-        (next, at) = (ip[at], at + bytes);
+        next = ip[at];
+        at = at + bytes;
     }
     next
 }
@@ -303,7 +305,10 @@ pub fn network_at(frame: &[u8]) -> usize {
 pub fn on_the_wire(bytes: &[u8]) -> Vec<Vec<u8>> {
     let (head, frame) = bytes.split_at(VNET_BYTES);
     let field = |at: usize| usize::from(u16::from_le_bytes([head[at], head[at + 1]]));
-    let (hdr_len, size, start, offset) = (field(2), field(4), field(6), field(8));
+    let hdr_len = field(2);
+    let size = field(4);
+    let start = field(6);
+    let offset = field(8);
     assert!(hdr_len <= frame.len() && frame.len() >= 14, "EINVAL: hdr_len {hdr_len} of {}", frame.len());
     let needs_checksum = head[0] & 1 == 1;
     assert!(
@@ -386,7 +391,8 @@ pub fn assert_valid(frame: &[u8]) {
         (NetSlice::Ipv4(ip), transport) => {
             let header = ip.header();
             assert_eq!(header.header_checksum(), header.to_header().calc_header_checksum(), "IPv4 checksum");
-            let (from, to) = (header.source(), header.destination());
+            let from = header.source();
+            let to = header.destination();
             match transport {
                 TransportSlice::Tcp(tcp) => tcp.calc_checksum_ipv4(from, to),
                 TransportSlice::Udp(udp) => udp.to_header().calc_checksum_ipv4_raw(from, to, udp.payload()),
@@ -394,7 +400,8 @@ pub fn assert_valid(frame: &[u8]) {
             }
         }
         (NetSlice::Ipv6(ip), transport) => {
-            let (from, to) = (ip.header().source(), ip.header().destination());
+            let from = ip.header().source();
+            let to = ip.header().destination();
             match transport {
                 TransportSlice::Tcp(tcp) => tcp.calc_checksum_ipv6(from, to),
                 TransportSlice::Udp(udp) => udp.to_header().calc_checksum_ipv6_raw(from, to, udp.payload()),
@@ -527,7 +534,8 @@ pub fn assert_same_flows(found: &[Vec<u8>], expected: &[Vec<u8>]) {
             let same = |k: &Key| k.hosts == flow.hosts && (k.ports.is_none() || k.ports == flow.ports);
             frames.iter().filter(|frame| same(&key(frame))).cloned().collect()
         };
-        let (found, expected) = (select(found), select(expected));
+        let found = select(found);
+        let expected = select(expected);
         for (n, (a, b)) in found.iter().zip(&expected).enumerate() {
             assert!(a == b, "packet {n} of {flow:?} differs:\n{a:02x?}\n{b:02x?}");
         }

@@ -88,7 +88,8 @@ pub fn encap(mut data: &[u8]) {
         if kind & 2 == 2 && bytes.len() > VNET_BYTES {
             fix_lengths(&mut bytes[VNET_BYTES..]);
         }
-        let (given, length) = (bytes.clone(), bytes.len());
+        let given = bytes.clone();
+        let length = bytes.len();
         bytes.resize(encap::BUFFER_BYTES, 0xee);
         let index = u32::try_from(buffers.len()).unwrap();
         let pushed = engine.push(&table, &mut bytes, index, length);

@@ -81,7 +81,9 @@ pub(crate) fn start(
     let task = async move {
         match prepare(support).await {
             Ok((programs, tunnel, changes)) => {
-                let (slot, plan, attached) = (Slot::fast_path(vni), AttachPlan::default(), BTreeMap::new());
+                let slot = Slot::fast_path(vni);
+                let plan = AttachPlan::default();
+                let attached = BTreeMap::new();
                 let polled = PolledState::default();
                 let reconciler = Reconciler {
                     netlink,
@@ -137,7 +139,8 @@ async fn prepare(support: FastPathSupport) -> anyhow::Result<(Arc<Programs>, Opt
 
 /// Removes the tc filters that the previous overlayd process left. They have been idle since it exited.
 pub(crate) async fn remove(netlink: Netlink, vni: Vni) {
-    let (slot, devices) = (Slot::fast_path(vni), netlink.topology().await.unwrap_or_default());
+    let slot = Slot::fast_path(vni);
+    let devices = netlink.topology().await.unwrap_or_default();
     for (device, side) in filters_in(&devices, slot) {
         let _ = netlink.remove_filter(device, side, slot).await;
     }

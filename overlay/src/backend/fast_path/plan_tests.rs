@@ -45,7 +45,8 @@ fn host() -> Vec<LinkInfo> {
 fn plan_for(has_tcx: bool, foreign: &ForeignConfig, change: impl FnOnce(&mut [LinkInfo])) -> AttachPlan {
     let mut devices = host();
     change(&mut devices);
-    let (network, subnet) = ("172.20.0.0/16".parse().unwrap(), "172.20.1.0/24".parse().unwrap());
+    let network = "172.20.0.0/16".parse().unwrap();
+    let subnet = "172.20.1.0/24".parse().unwrap();
     let families =
         &[FamilyConfig { network, subnet, device: "flannel.1".to_owned(), uplink: "eth0".to_owned() }];
     let has_tunnel = devices[DEVICE].kind == "vxlan";
@@ -88,7 +89,8 @@ fn each_device_of_this_network_gets_its_programs() {
         Some((ToPort, Tcx))
     );
     let ipip = plan_for(true, &ForeignConfig::default(), |devices| {
-        (devices[DEVICE].kind, devices[DEVICE].is_ethernet) = ("ipip".to_owned(), false);
+        devices[DEVICE].kind = "ipip".to_owned();
+        devices[DEVICE].is_ethernet = false;
         devices[DEVICE].filters.clear();
     });
     assert_eq!(programs_at(&ipip, DEVICE), [Some((IngressL3, Tcx)), Some((EgressL3, Tcx))]);

@@ -130,14 +130,16 @@ impl Reconciler {
             (ours.into_iter().filter(has_more).map(|(point, _)| point).collect(), rule_effects::generation())
         });
         let (tcx_links, generation): (BTreeSet<_>, _) = query.await?;
-        let (polled, begin) = (&mut self.polled, Instant::now());
+        let polled = &mut self.polled;
+        let begin = Instant::now();
         let mut has_changed = polled.foreign.tcx_links != tcx_links;
         polled.foreign.tcx_links = tcx_links;
         if generation != polled.generation && polled.rules_due.is_none_or(|due| due <= begin) {
             let (rules, cost) = spawn_blocking(|| measure_cpu_time(RuleEffects::read)).await?;
             let rules = rules?;
             has_changed |= polled.foreign.rules != rules;
-            (polled.foreign.rules, polled.generation) = (rules, generation);
+            polled.foreign.rules = rules;
+            polled.generation = generation;
             polled.rules_due = Some(begin + cost * RULES_INTERVAL_FACTOR);
         }
         Ok(has_changed)
@@ -157,13 +159,15 @@ impl Reconciler {
         self.poll().await?;
         self.polled.foreign.offloads_off =
             spawn_blocking(offloads::turned_off).await.map_err(io::Error::from)??;
-        let (has_tcx, has_tunnel) = (count_tcx_programs(LOOPBACK, true).is_some(), self.tunnel.is_some());
+        let has_tcx = count_tcx_programs(LOOPBACK, true).is_some();
+        let has_tunnel = self.tunnel.is_some();
         self.plan = AttachPlan::new(
             &devices,
             &PlanInputs { families: &self.families, has_tcx, has_tunnel, foreign: &self.polled.foreign },
         );
         self.remove_outdated(&devices).await;
-        let (mut is_complete, before) = (!self.plan.is_waiting, self.attached.len());
+        let mut is_complete = !self.plan.is_waiting;
+        let before = self.attached.len();
         for (point, (program, hook)) in self.plan.programs.clone() {
             if self.attached.contains_key(&point) {
                 continue;
@@ -246,7 +250,8 @@ impl Reconciler {
             let ports = self.plan.ports.iter().filter(|(port, _)| is_attached(port) == with_programs);
             ports.map(|(_, name)| name.clone()).collect()
         };
-        let (ports, unattached_ports) = (names(true), names(false));
+        let ports = names(true);
+        let unattached_ports = names(false);
         let report = FastPathReport {
             on: self.plan.blocker.is_none(),
             reason: self.plan.blocker.clone().unwrap_or_else(|| limitations.join("; ")),

@@ -77,8 +77,9 @@ impl Switch {
     /// Applies the reconciler's latest findings, and extends the learning deadline.
     pub(super) fn publish(&self, programs: &Arc<Programs>, findings: Findings) {
         let mut state = lock(&self.state);
-        (state.programs, state.findings, state.valid_until) =
-            (Some(Arc::clone(programs)), findings, now() + HEARTBEAT_TIMEOUT);
+        state.programs = Some(Arc::clone(programs));
+        state.findings = findings;
+        state.valid_until = now() + HEARTBEAT_TIMEOUT;
         self.count_unattached_ports(&mut state);
         self.write_settings(&mut state, false);
     }
@@ -141,7 +142,8 @@ impl Source for Switch {
             fast_path.received.slow_path += state.unattached_ports.received;
         }
         if let Some(suspension_reason) = self.suspension_reason(&state).filter(|_| fast_path.on) {
-            (fast_path.on, fast_path.reason) = (false, suspension_reason.to_owned());
+            fast_path.on = false;
+            fast_path.reason = suspension_reason.to_owned();
         }
         Report { fast_path: Some(fast_path), ..report }
     }

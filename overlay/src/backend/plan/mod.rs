@@ -238,7 +238,8 @@ fn differences<'a, K: Ord, V: PartialEq>(
     wanted: &'a BTreeMap<K, V>,
     found: &'a BTreeMap<K, V>,
 ) -> (EntryList<'a, K, V>, EntryList<'a, K, V>) {
-    let (mut wrong, mut stale) = (Vec::new(), Vec::new());
+    let mut wrong = Vec::new();
+    let mut stale = Vec::new();
     let mut found = found.iter().peekable();
     for (key, value) in wanted {
         while let Some(other) = found.next_if(|(other, _)| *other < key) {

@@ -163,7 +163,8 @@ fn a_tap_gets_its_mac_and_mtu_and_no_fdb_entries() {
 
 #[test]
 fn device_of_another_kind_is_recreated_with_all_its_entries() {
-    let (kernel, rust) = (desired(&[3, 4]), as_tap(desired(&[3, 4])));
+    let kernel = desired(&[3, 4]);
+    let rust = as_tap(desired(&[3, 4]));
     for (from, to, why) in
         [(&kernel, &rust, "link type: tap vs vxlan"), (&rust, &kernel, "link type: vxlan vs tap")]
     {
@@ -275,7 +276,9 @@ fn device_is_repaired_in_place() {
     let want = desired(&[]);
     let mut state = converge(&want, Observed::default());
     let link = state.link.as_mut().unwrap();
-    (link.mac, link.mtu, link.up) = (Some(mac(77)), 1300, false);
+    link.mac = Some(mac(77));
+    link.mtu = 1300;
+    link.up = false;
     state.addresses = [([172, 17, 9, 0].into(), 32)].into();
     let expected = vec![
         Change::SetMac(mac(1)),

@@ -84,7 +84,8 @@ impl FdStore {
         let found = files.iter().find_map(|(_, name)| Some((name.clone(), names.since(name, now)?)));
         if let Some((name, since)) = found {
             let files = files.extract_if(.., |(_, of)| *of == name).map(|(file, _)| file).collect();
-            (state.parked, state.kept_as) = (Some(Parked { files, since }), Some(name));
+            state.parked = Some(Parked { files, since });
+            state.kept_as = Some(name);
             // After a crash, add a timestamp to the name. This process may also crash before it adopts the
             // descriptors, and the next one needs their age.
             state.hand_over();
@@ -241,7 +242,8 @@ mod tests {
 
     #[test]
     fn expired_or_rejected_descriptors_are_closed() {
-        let (waiting, now) = (FdStore::default(), SystemTime::now());
+        let waiting = FdStore::default();
+        let now = SystemTime::now();
         let leave = |age| {
             let (read, write) = pipe().expect("a pipe");
             lock(&waiting.0).parked = Some(Parked { files: vec![write.into()], since: now - age });

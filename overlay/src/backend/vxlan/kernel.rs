@@ -192,7 +192,8 @@ impl KernelVxlan {
             capture: Arc::default(),
             since: Instant::now(),
         };
-        let (parent, status) = (external.name.clone(), Arc::new(status));
+        let parent = external.name.clone();
+        let status = Arc::new(status);
         Ok(Self { device, options, parent, status, attached_index: None, checks_source: false })
     }
 

@@ -129,7 +129,9 @@ pub async fn open(
     random: [u8; 6],
     resumed: Option<UserspaceVxlan>,
 ) -> Result<Box<dyn DataPath>, DeviceError> {
-    let (netlink, external, config) = (context.netlink.clone(), &context.external, &vxlan.config);
+    let netlink = context.netlink.clone();
+    let external = &context.external;
+    let config = &vxlan.config;
     for flag in &local.options.obsolete_flags {
         log_persistent(Code::Setting, &format!("the flag -{flag} has no effect any more: remove it"));
     }

@@ -90,7 +90,9 @@ impl EngineStatus {
     /// Takes over a running engine.
     pub(super) fn start(&self, engine: Engine, tier: status::Tier, features: Vec<Feature>) {
         let mut workers = lock(&self.workers);
-        (workers.engine, workers.tier, workers.features) = (Some(engine), tier, features);
+        workers.engine = Some(engine);
+        workers.tier = tier;
+        workers.features = features;
     }
 
     /// Records why the kernel's VXLAN device is not used.

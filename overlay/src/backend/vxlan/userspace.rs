@@ -129,7 +129,8 @@ impl UserspaceVxlan {
             return None;
         }
         let vtep = Vtep { vni: handover.vni, port: handover.port, local: handover.local };
-        let (peers, subnet) = (handover.peers.clone(), handover.subnet);
+        let peers = handover.peers.clone();
+        let subnet = handover.subnet;
         let mut vxlan = Self::new(device, vtep, local, String::new());
         vxlan.handed_over = Some(handover);
         vxlan.device.desired.peers.clone_from(&peers);
@@ -229,7 +230,8 @@ impl UserspaceVxlan {
 
     /// Replaces the forwarding table by one with exactly the desired peers.
     fn publish_table(&self) {
-        let (table, peers) = (&self.status.table, &self.device.desired.peers);
+        let table = &self.status.table;
+        let peers = &self.device.desired.peers;
         let built = ForwardingTable::build(peers.iter().map(|(s, p)| (*s, *p)), &table.current());
         table.publish(built);
         self.status.device.set_peers(peers.len());

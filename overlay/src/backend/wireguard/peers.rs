@@ -222,7 +222,8 @@ mod tests {
 
     #[test]
     fn only_differences_are_applied_and_a_nat_endpoint_is_kept() {
-        let (none, now) = (Hosts::new(), hosts(&[(1, 1, 1), (2, 2, 2)]));
+        let none = Hosts::new();
+        let now = hosts(&[(1, 1, 1), (2, 2, 2)]);
         let first = changes(
             &DEFAULT_CONFIG,
             [9; 32],
@@ -248,7 +249,8 @@ mod tests {
 
     #[test]
     fn new_key_triggers_a_handshake_at_the_learned_endpoint() {
-        let (before, now) = (hosts(&[(1, 1, 1), (2, 2, 2)]), hosts(&[(1, 1, 1), (2, 5, 2)]));
+        let before = hosts(&[(1, 1, 1), (2, 2, 2)]);
+        let now = hosts(&[(1, 1, 1), (2, 5, 2)]);
         assert_eq!(
             changes(&DEFAULT_CONFIG, [9; 32], (&before, &now), &AddressChanges::default(), &device(5))
                 .removed_peers,
@@ -264,7 +266,8 @@ mod tests {
 
     #[test]
     fn a_host_that_has_moved_sets_every_endpoint_once() {
-        let (now, moves) = (hosts(&[(1, 1, 1), (2, 2, 2)]), AddressChanges::new(true));
+        let now = hosts(&[(1, 1, 1), (2, 2, 2)]);
+        let moves = AddressChanges::new(true);
         let set = |before: &Hosts| -> Vec<SocketAddr> {
             let change = changes(&DEFAULT_CONFIG, [9; 32], (before, &now), &moves, &device(5));
             change.peers.iter().map(|peer| peer.endpoint).collect()
@@ -278,7 +281,8 @@ mod tests {
         let at = |ip: &str| SocketAddr::new(ip.parse().unwrap(), 51820);
         let lease =
             |ip| Hosts::from([(key(2), LeaseHolder { endpoint: at(ip), subnets: [subnet(2)].into() })]);
-        let (now, mut moves) = (lease("2001:db8:2::1"), AddressChanges::default());
+        let now = lease("2001:db8:2::1");
+        let mut moves = AddressChanges::default();
         moves.record(&lease("2001:db8:1::1"), &now);
         moves.record(&now, &now);
         for (learned, is_kept) in

@@ -68,11 +68,12 @@ impl CredentialsProvider {
 }
 
 fn from_file() -> Result<Option<(Credentials, String)>, CloudError> {
-    let (named, profile) = (env_var("AWS_SHARED_CREDENTIALS_FILE"), env_var("AWS_PROFILE"));
+    let named = env_var("AWS_SHARED_CREDENTIALS_FILE");
+    let profile = env_var("AWS_PROFILE");
     let is_asked_for = named.is_some() || profile.is_some();
     let in_home = || PathBuf::from(env_var("HOME").unwrap_or_default()).join(".aws/credentials");
-    let (path, profile) =
-        (named.map_or_else(in_home, PathBuf::from), profile.as_deref().unwrap_or("default"));
+    let path = named.map_or_else(in_home, PathBuf::from);
+    let profile = profile.as_deref().unwrap_or("default");
     let origin = format!("the profile {profile:?} in {}", path.display());
     let why = match std::fs::read_to_string(&path).map(|text| parse_profile(&text, profile)) {
         Ok(Some(credentials)) => return Ok(Some((credentials, origin))),
@@ -84,7 +85,8 @@ fn from_file() -> Result<Option<(Credentials, String)>, CloudError> {
 }
 
 fn parse_profile(text: &str, profile: &str) -> Option<Credentials> {
-    let (mut found, mut is_inside) = (Credentials::default(), false);
+    let mut found = Credentials::default();
+    let mut is_inside = false;
     for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
         if let Some((name, _)) = line.strip_prefix('[').and_then(|line| line.split_once(']')) {
             is_inside = name.trim() == profile;
@@ -141,7 +143,8 @@ impl Metadata {
         let lifetime = [("x-aws-ec2-metadata-token-ttl-seconds", "300")];
         let answer = endpoint.request(Method::PUT, "/latest/api/token", &lifetime, String::new()).await?;
         if answer.status != 200 {
-            let (url, status) = (&endpoint.url, answer.status);
+            let url = &endpoint.url;
+            let status = answer.status;
             return Err(CloudError::Permanent(format!(
                 "{needed}, and {url} answers {status}: run `aws ec2 modify-instance-metadata-options --http-endpoint enabled` \
                  for this instance"
@@ -151,8 +154,8 @@ impl Metadata {
     }
 
     async fn get(&self, path: &str) -> Result<Option<String>, CloudError> {
-        let (full, token) =
-            (format!("/latest/meta-data/{path}"), [("x-aws-ec2-metadata-token", self.token.as_str())]);
+        let full = format!("/latest/meta-data/{path}");
+        let token = [("x-aws-ec2-metadata-token", self.token.as_str())];
         let answer = self.endpoint.request(Method::GET, &full, &token, String::new()).await?;
         match answer.status {
             200 => Ok(Some(answer.text.trim().to_owned())),

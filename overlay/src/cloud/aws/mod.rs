@@ -221,7 +221,8 @@ impl Cloud for Aws {
     }
 
     async fn set(&mut self, table: &str, subnet: Subnet, old: Option<&Route>) -> Result<(), CloudError> {
-        let (subnet, nic) = (subnet.to_string(), self.nic.clone());
+        let subnet = subnet.to_string();
+        let nic = self.nic.clone();
         let fields =
             [("RouteTableId", table), ("DestinationCidrBlock", &subnet), ("NetworkInterfaceId", &nic)];
         if let Some(old) = old {
@@ -263,7 +264,8 @@ fn items<'a, 'x>(node: Node<'a, 'x>, list: &'static str) -> impl Iterator<Item =
 
 /// Finds the NIC with `address` in a `DescribeInstances` response.
 fn find_nic(response: &str, address: IpAddr) -> Option<Nic> {
-    let (document, address) = (Document::parse(response).ok()?, address.to_string());
+    let document = Document::parse(response).ok()?;
+    let address = address.to_string();
     let has_address =
         |nic: &Node<'_, '_>| nic.descendants().any(|it| text(it, "privateIpAddress") == Some(&address));
     let nic = items(document.root(), "networkInterfaceSet").find(has_address)?;

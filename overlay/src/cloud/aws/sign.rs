@@ -73,10 +73,8 @@ mod tests {
     fn the_signature_is_the_published_one() {
         let secret = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY".to_owned();
         let credentials = Credentials { key_id: "AKIDEXAMPLE".to_owned(), secret, token: String::new() };
-        let (uri, now) = (
-            Uri::from_static("https://example.amazonaws.com/"),
-            time::macros::datetime!(2015-08-30 12:36 UTC),
-        );
+        let uri = Uri::from_static("https://example.amazonaws.com/");
+        let now = time::macros::datetime!(2015-08-30 12:36 UTC);
         let headers = headers(&credentials, ("us-east-1", "service"), &uri, "Param1=value1", now);
         assert!(
             headers[2].1.ends_with("ff11897932ad3f4e8b18135d722051e5ac45fc38421b1da7b9d196a0fe09473a"),

@@ -33,7 +33,8 @@ pub(super) async fn instance() -> Result<String, CloudError> {
 
 async fn metadata(path: &str) -> Result<(Endpoint, Option<String>), CloudError> {
     let endpoint = Endpoint::metadata("GCE_METADATA_HOST", "169.254.169.254")?;
-    let (full, flavor) = (format!("/computeMetadata/v1/{path}"), [("metadata-flavor", "Google")]);
+    let full = format!("/computeMetadata/v1/{path}");
+    let flavor = [("metadata-flavor", "Google")];
     let answer = endpoint.request(Method::GET, &full, &flavor, String::new()).await?;
     match answer.status {
         200 => Ok((endpoint, Some(answer.text))),

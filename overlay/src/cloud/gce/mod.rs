@@ -40,7 +40,8 @@ pub(super) struct Gce {
 
 impl Gce {
     pub(super) fn new(address: IpAddr) -> Self {
-        let (network, project) = (String::new(), String::new());
+        let network = String::new();
+        let project = String::new();
         Self {
             address,
             login: TokenProvider::default(),
@@ -149,7 +150,8 @@ impl Gce {
                 self.address
             )));
         };
-        (self.network, self.project) = (network.to_owned(), project.to_owned());
+        self.network = network.to_owned();
+        self.project = project.to_owned();
         let problem = (instance["canIpForward"] != true).then(|| {
             format!(
                 "in the cloud, {path} drops containers' packets, because IP forwarding is disabled: set canIpForward with `gcloud compute \

@@ -188,7 +188,8 @@ mod tests {
 
     #[test]
     fn each_request_is_taken_once_and_gets_its_own_answer_for_a_minute() {
-        let (mut requests, now) = (Requests::default(), Instant::now());
+        let mut requests = Requests::default();
+        let now = Instant::now();
         assert_eq!(
             [REPORT, PROBES, REPORT, "{}", r#"{"id":"1"}"#].map(|text| requests.add(text, now)),
             [true, true, false, false, false]

@@ -34,7 +34,8 @@ pub(crate) struct StoreKeys {
 
 impl StoreKeys {
     pub(super) async fn receive(&self, received: mpsc::Sender<Request>) {
-        let (dir, for_nodes) = (mesh::requests_dir(&self.prefix), request_key(&self.prefix));
+        let dir = mesh::requests_dir(&self.prefix);
+        let for_nodes = request_key(&self.prefix);
         let mut watch = None;
         // Keep the first timeout short. conntrack starts with overlayd's first firewall rules, and learns of
         // an older connection only when something is sent on it.
@@ -77,12 +78,14 @@ impl StoreKeys {
     }
 
     pub(super) async fn started(&self, id: u64, subnet: Subnet) {
-        let (Self { keys, prefix }, name) = (self, mesh::format_id(id));
+        let Self { keys, prefix } = self;
+        let name = mesh::format_id(id);
         write_result(keys, prefix, &name, &mesh::started_key(prefix, &name, subnet), String::new()).await;
     }
 
     pub(super) async fn result(&self, id: u64, subnet: Subnet, json: String) {
-        let (Self { keys, prefix }, name) = (self, mesh::format_id(id));
+        let Self { keys, prefix } = self;
+        let name = mesh::format_id(id);
         write_result(keys, prefix, &name, &mesh::result_key(prefix, &name, subnet), json).await;
     }
 }

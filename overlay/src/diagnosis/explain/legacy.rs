@@ -14,7 +14,8 @@ pub(crate) struct CountedRule {
 
 /// Returns the first dropping rule whose counter has increased between the two outputs.
 pub(crate) fn dropped(before: &str, after: &str) -> Option<CountedRule> {
-    let (before, after) = (rules(before), rules(after));
+    let before = rules(before);
+    let after = rules(after);
     let has_risen = |(rule, count): &(CountedRule, u64)| {
         *count > before.iter().find(|(known, _)| known == rule).map_or(0, |(_, known)| *known)
     };
@@ -23,7 +24,10 @@ pub(crate) fn dropped(before: &str, after: &str) -> Option<CountedRule> {
 
 /// Parses the rules and chain policies that drop or reject packets, each with its packet count.
 fn rules(saved: &str) -> Vec<(CountedRule, u64)> {
-    let (mut table, mut chain, mut number, mut found) = ("", "", 0, Vec::new());
+    let mut table = "";
+    let mut chain = "";
+    let mut number = 0;
+    let mut found = Vec::new();
     for line in saved.lines() {
         let mut words = line.splitn(4, ' ');
         let words = [(); 4].map(|()| words.next().unwrap_or_default());
@@ -40,7 +44,8 @@ fn rules(saved: &str) -> Vec<(CountedRule, u64)> {
             }
             [name, ..] => {
                 if let Some(name) = name.strip_prefix('*') {
-                    (table, chain) = (name, "");
+                    table = name;
+                    chain = "";
                 }
                 continue;
             }

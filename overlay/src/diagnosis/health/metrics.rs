@@ -248,8 +248,11 @@ mod tests {
     #[test]
     fn kernel_data_path_uses_the_same_metric_names() {
         let mut device = Stats64::default();
-        (device.tx_packets, device.tx_bytes, device.rx_errors) = (3, 300, 2);
-        let (stats, now) = (Stats::new(), Instant::now());
+        device.tx_packets = 3;
+        device.tx_bytes = 300;
+        device.rx_errors = 2;
+        let stats = Stats::new();
+        let now = Instant::now();
         let text = render(true, 0, &stats, Some(&doubles::kernel()), Some(&device), now);
         for line in [
             "overlayd_peers 2",

@@ -48,7 +48,9 @@ impl Health {
         netlink: Netlink,
     ) {
         let answer = move |path: String| {
-            let (is_ready, datapath, netlink) = (*ready.borrow(), datapath.borrow().clone(), netlink.clone());
+            let is_ready = *ready.borrow();
+            let datapath = datapath.borrow().clone();
+            let netlink = netlink.clone();
             let reporter = reporter.borrow().clone();
             async move {
                 match path.as_str() {

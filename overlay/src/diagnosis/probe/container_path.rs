@@ -56,7 +56,9 @@ fn take_worse(
     let mut is_worse = false;
     for (subnet, crossing) in crossings {
         if crossing.longest > 0 && other.get(subnet).is_some_and(|other| other.longest == 0) {
-            (crossing.longest, crossing.rtt_us, is_worse) = (0, None, true);
+            crossing.longest = 0;
+            crossing.rtt_us = None;
+            is_worse = true;
         }
     }
     is_worse
@@ -97,7 +99,8 @@ impl Prober {
         targets: &[ProbeTarget],
         echoes: impl Future<Output = Vec<Probe>>,
     ) -> (Vec<Probe>, HostState) {
-        let (time, before) = (request.duration().max(MIN_PROBE_TIME), Sessions::read(&self.me));
+        let time = request.duration().max(MIN_PROBE_TIME);
+        let before = Sessions::read(&self.me);
         let end = Instant::now() + time;
         let mut peers: Vec<&ProbeTarget> = targets.iter().filter(|target| target.skip.is_none()).collect();
         let remote = |peer: &&ProbeTarget| Some((peer.subnet, EndpointAddress::for_subnet(peer.subnet)?.ip));
@@ -122,8 +125,8 @@ impl Prober {
         };
         // Trace even if nothing is lost: a rule may block individual containers, which the other probes would
         // miss.
-        let (some, (examines, examines_loss)) =
-            (choose(targets), Step::runs_diagnosis(request.step.as_ref()));
+        let some = choose(targets);
+        let (examines, examines_loss) = Step::runs_diagnosis(request.step.as_ref());
         let examining =
             async { if examines { self.examine(&some, false).await } else { Findings::default() } };
         let (ports, mut probes, crossings, from_first, mut findings) = tokio::join!(

@@ -464,7 +464,8 @@ mod tests {
             mac: [2; 6],
             addresses: vec![address.into()],
         };
-        let (docker, other) = (bridge("docker0", [172, 18, 0, 1]), bridge("br0", [172, 17, 5, 1]));
+        let docker = bridge("docker0", [172, 18, 0, 1]);
+        let other = bridge("br0", [172, 17, 5, 1]);
         assert_eq!(choose(&[docker.clone(), other.clone()], subnet, "docker0"), Ok(other));
         assert_eq!(choose(&[bridge("br0", [10, 0, 0, 1])], subnet, "docker0"), Err(Unprobed::NoBridge));
         let divided = [bridge("docker0", [172, 17, 5, 1]), bridge("weft0", [172, 17, 5, 129])];

@@ -98,7 +98,8 @@ impl Prober {
         let _guard = self.examining.lock().await;
         let endpoint = slot.get(&self.me, REPLY_TIMEOUT * 2).await.ok();
         let family = self.me.subnet.family();
-        let (counted, saved) = (counts(family), rule_lookup::legacy_counters(family).await);
+        let counted = counts(family);
+        let saved = rule_lookup::legacy_counters(family).await;
         let peer_wait = async {
             if were_lost {
                 self.wait_for_the_peers(peers).await;
@@ -179,7 +180,8 @@ impl Prober {
         endpoint: Option<IpAddr>,
     ) -> (Lost, Vec<TraceEvent>) {
         let probes = pin!(probes);
-        let (tunnel, port) = (self.context.wanted.device, Attachment::Last.device(&self.me));
+        let tunnel = self.context.wanted.device;
+        let port = Attachment::Last.device(&self.me);
         let devices = [self.context.uplink.as_str(), tunnel.as_str(), &port];
         let devices = &devices[..if endpoint.is_some() { 3 } else { 2 }];
         let wanted = TraceScope {
@@ -211,7 +213,8 @@ impl Prober {
             std::array::from_fn(|_| u64::from(rand::random::<u16>()));
         let to: BTreeMap<Subnet, IpAddr> =
             peers.iter().map(|peer| (peer.subnet, peer.subnet.base())).collect();
-        let (tunnel, min_length) = (self.context.wanted.device, min_packet_length(self.me.subnet.family()));
+        let tunnel = self.context.wanted.device;
+        let min_length = min_packet_length(self.me.subnet.family());
         let injector = Injector::open(tunnel.as_str(), self.neighbours(tunnel.as_str()).await);
         let injector = injector
             .inspect_err(|error| debug!("cannot inject probes on behalf of containers: {error}"))
@@ -242,7 +245,8 @@ impl Prober {
         // Also probe an unused address. A rule that lets it pass is a deliberate policy for specific
         // containers.
         if endpoint.is_none() && !all.is_empty() {
-            let (family, last) = (self.me.subnet.family(), number(self.me.subnet.last()));
+            let family = self.me.subnet.family();
+            let last = number(self.me.subnet.last());
             single.extend(
                 (number(self.me.subnet.first_host()) + 1..last)
                     .rev()

@@ -22,7 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 impl Prober {
     /// Waits for the fast path to attach to the probe endpoint's port, and returns whether it did.
     pub(super) async fn wait_for_fast_path(&self) -> bool {
-        let (port, end) = (Attachment::Last.device(&self.me), Instant::now() + ATTACH_TIMEOUT);
+        let port = Attachment::Last.device(&self.me);
+        let end = Instant::now() + ATTACH_TIMEOUT;
         while let Some(fast_path) = self.status.report().fast_path.filter(|fast_path| fast_path.on) {
             if fast_path.ports.contains(&port) {
                 return true;

@@ -24,7 +24,8 @@ pub(crate) async fn send_keepalives(prober: Arc<Prober>) {
     // Each round has its own task, so that an unresponsive peer does not delay the keepalives to others.
     let mut rounds = JoinSet::new();
     while let Ok(has_changed) = targets.has_changed() {
-        let (sessions, now) = (Sessions::read(&prober.me), Instant::now());
+        let sessions = Sessions::read(&prober.me);
+        let now = Instant::now();
         let mut due = {
             let mut keepalives = lock(keepalives);
             if has_changed {

@@ -204,7 +204,8 @@ pub(crate) async fn serve(
     }
     let (received, mut requests) = mpsc::channel(1);
     let mut known: VecDeque<u64> = VecDeque::new();
-    let (mut running, slots) = (JoinSet::new(), Semaphore::new(CONCURRENT));
+    let mut running = JoinSet::new();
+    let slots = Semaphore::new(CONCURRENT);
     let server =
         Arc::new(Server { exchange, probers, isolation, participation: Participation::default(), slots });
     let performing = async {
@@ -254,7 +255,8 @@ async fn handle_request(server: Arc<Server>, id: u64, text: String) {
         }
         return;
     }
-    let (request, mut was_steady) = (ProbeRequest::parse(&text), None);
+    let request = ProbeRequest::parse(&text);
+    let mut was_steady = None;
     let others = first.targets().into_iter().map(|target| target.host);
     let step = request.as_ref().ok().and_then(|request| request.step.as_ref());
     let chosen = step.and_then(|step| step.peers(me.subnet, others));
@@ -321,7 +323,8 @@ async fn probe_all(
     request: &ProbeRequest,
     chosen: Option<&BTreeSet<Subnet>>,
 ) -> (Vec<Probe>, Option<HostState>) {
-    let (me, mut targets) = (&prober.me, prober.targets());
+    let me = &prober.me;
+    let mut targets = prober.targets();
     targets.retain(|target| chosen.is_none_or(|chosen| chosen.contains(&target.host)));
     if me.is_encrypted {
         trigger_handshakes(me, &targets).await;

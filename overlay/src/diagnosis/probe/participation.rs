@@ -39,9 +39,12 @@ impl Participation {
             endpoints.extend(prober.endpoint.get(&prober.me, TICK).await);
         }
         let (release, mut released) = oneshot::channel();
-        let (mut task, mut ticked) = (JoinSet::new(), Instant::now());
+        let mut task = JoinSet::new();
+        let mut ticked = Instant::now();
         task.spawn(async move {
-            let (_held, end, mut is_steady) = (endpoints, ticked + Duration::from_secs(TTL_S), true);
+            let _held = endpoints;
+            let end = ticked + Duration::from_secs(TTL_S);
+            let mut is_steady = true;
             while ticked < end {
                 let is_released = timeout(TICK, &mut released).await.is_ok();
                 is_steady &= std::mem::replace(&mut ticked, Instant::now()).elapsed() < MAX_STALL;

@@ -163,7 +163,8 @@ pub(super) async fn probe_ports(
 
 /// Receives for `time`, or until all have answered.
 async fn gather(socket: &UdpSocket, me: Tester, test: &mut PortTest, time: Duration) {
-    let (mut datagram, end) = ([0; PACKET_BYTES], Instant::now() + time);
+    let mut datagram = [0; PACKET_BYTES];
+    let end = Instant::now() + time;
     while !test.is_complete() {
         let Ok(Ok(length)) = timeout_at(end, socket.recv(&mut datagram)).await else { return };
         if let Some(reply) = PortProbe::decode(&datagram[..length]).filter(|it| it.reply && it.id == me.id) {

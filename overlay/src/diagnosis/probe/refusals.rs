@@ -28,7 +28,8 @@ pub(super) fn enable(socket: &UdpSocket) -> io::Result<()> {
 /// Returns the destination and the payload of the next refused echo, if there is one.
 pub(super) fn next(socket: &UdpSocket) -> Option<(IpAddr, Vec<u8>)> {
     loop {
-        let (mut datagram, mut control) = ([0; ECHO_BYTES], [0; ERROR_BYTES]);
+        let mut datagram = [0; ECHO_BYTES];
+        let mut control = [0; ERROR_BYTES];
         let mut parts = [IoSliceMut::new(&mut datagram)];
         let flags = MsgFlags::MSG_ERRQUEUE | MsgFlags::MSG_DONTWAIT;
         let message =

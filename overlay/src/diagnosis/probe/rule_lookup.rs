@@ -100,7 +100,8 @@ pub(crate) async fn rule(id: &RuleId) -> Rule {
         }
         (Some(handle), None) => format!("rule with the handle {handle}"),
     };
-    let (table, chain) = (table.clone(), chain.clone());
+    let table = table.clone();
+    let chain = chain.clone();
     Rule {
         handle: handle.filter(|_| position != Some(1)),
         program: "nft",

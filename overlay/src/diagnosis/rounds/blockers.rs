@@ -81,7 +81,8 @@ impl Blockers {
 
     /// Records the result of a check. Returns whether the path was blocked and is now clear.
     pub(crate) fn record_check(&mut self, result: CheckResult, now: Instant) -> bool {
-        (self.last_check, self.has_changed) = (now, false);
+        self.last_check = now;
+        self.has_changed = false;
         let CheckResult::NotPassed(seen) = result else {
             self.confirmed.clear();
             self.last_seen.clear();
@@ -112,7 +113,9 @@ mod tests {
     #[expect(clippy::disallowed_methods, reason = "virtual time needs a start")]
     fn hour(changes: impl Fn(u64) -> bool, probes: impl Fn(u64) -> CheckResult) -> (Vec<u64>, Vec<String>) {
         let start = Instant::now();
-        let (mut blockers, mut checks, mut reports) = (Blockers::new(start), Vec::new(), Vec::new());
+        let mut blockers = Blockers::new(start);
+        let mut checks = Vec::new();
+        let mut reports = Vec::new();
         for second in 0..3600 {
             let now = start + Duration::from_secs(second);
             if blockers.due().is_some_and(|due| due <= now) {

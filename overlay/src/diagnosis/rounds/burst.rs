@@ -115,8 +115,10 @@ mod tests {
     /// Runs a test in which `pass` decides whether an echo is answered, given its index and whether its TTL
     /// was seen before. Returns the verdict and the number of echoes sent.
     fn run(pass: impl Fn(u32, bool) -> bool) -> (Option<bool>, u32) {
-        let (mut bursts, mut hops) = (BurstTest::new(7, [PEER]), TtlChooser::default());
-        let (mut flows, mut sent) = (BTreeSet::new(), 0);
+        let mut bursts = BurstTest::new(7, [PEER]);
+        let mut hops = TtlChooser::default();
+        let mut flows = BTreeSet::new();
+        let mut sent = 0;
         for _ in 0..100 {
             for (remote, id) in bursts.send() {
                 if pass(sent, !flows.insert(hops.next_ttl(id))) {

@@ -312,7 +312,8 @@ mod tests {
     #[test]
     fn echo_is_accepted_only_by_its_destination_and_with_its_length() {
         for family in Family::ALL {
-            let (here, there) = (endpoint(family, 5), endpoint(family, 6));
+            let here = endpoint(family, 5);
+            let there = endpoint(family, 6);
             for length in [min_packet_length(family), 576, 1450] {
                 let echo = Echo { reply: false, id: 7, sequence: u32::from(length) };
                 let frame = here.echo(BRIDGE, there.ip, &echo, length);
@@ -335,7 +336,8 @@ mod tests {
 
     #[test]
     fn echo_requests_never_look_like_replies_to_a_stateful_firewall() {
-        let (here, there) = (endpoint_v4(5), endpoint_v4(6));
+        let here = endpoint_v4(5);
+        let there = endpoint_v4(6);
         let ports = |from: EndpointAddress, to: EndpointAddress, echo: Echo| {
             let frame = from.echo(BRIDGE, to.ip, &echo, MIN_LENGTH);
             assert_eq!(
@@ -371,7 +373,8 @@ mod tests {
 
     #[test]
     fn packet_too_big_error_identifies_the_packet() {
-        let (here, there) = (endpoint_v4(5), endpoint_v4(6));
+        let here = endpoint_v4(5);
+        let there = endpoint_v4(6);
         let echo = Echo { reply: false, id: 7, sequence: 1450 };
         let packet = &here.echo(BRIDGE, there.ip, &echo, 1450)[14..42];
         let error = DestUnreachableHeader::FragmentationNeeded { next_hop_mtu: 1400 };
@@ -386,7 +389,8 @@ mod tests {
             Some(ReceivedFrame::PacketTooBig { to: there.ip, length: 1450 })
         );
 
-        let (here, there) = (endpoint(Family::V6, 5), endpoint(Family::V6, 6));
+        let here = endpoint(Family::V6, 5);
+        let there = endpoint(Family::V6, 6);
         let packet = &here.echo(BRIDGE, there.ip, &echo, 1450)[14..1246];
         let router = EndpointAddress { ip: "fd00:17:0:5::1".parse().unwrap(), mac: BRIDGE };
         let mut frame = Vec::new();

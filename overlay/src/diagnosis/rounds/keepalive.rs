@@ -169,7 +169,8 @@ impl Keepalives {
                 idle_time: now.duration_since(peer.last_traffic),
                 heard: peer.heard,
             });
-            (peer.due, peer.last_traffic) = (now + self.turn + RETRY_DELAY, now);
+            peer.due = now + self.turn + RETRY_DELAY;
+            peer.last_traffic = now;
             due.push(peer.target.clone());
         }
         due
@@ -198,7 +199,8 @@ impl Keepalives {
     pub(crate) fn heard(&mut self, id: u64, from: IpAddr, own: IpAddr, now: Instant) {
         let collision_window = self.collision_window();
         let Some(peer) = self.peers.get_mut(&from) else { return };
-        (peer.last_traffic, peer.heard) = (now, Some(now));
+        peer.last_traffic = now;
+        peer.heard = Some(now);
         if id == ID {
             // After a collision the lower address goes first. Otherwise both hosts would keep sending
             // simultaneously.

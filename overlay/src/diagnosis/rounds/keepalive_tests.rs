@@ -45,7 +45,8 @@ impl Pair {
     }
 
     fn with_turn(turn: Duration, timeouts: [Option<u64>; 2]) -> Self {
-        let (hosts, open_until) = ([turn; 2].map(Keepalives::new), [None; 2]);
+        let hosts = [turn; 2].map(Keepalives::new);
+        let open_until = [None; 2];
         Self {
             hosts,
             timeouts,
@@ -78,7 +79,9 @@ impl Pair {
 
     /// Returns whether the echo is answered.
     fn echo(&mut self, id: u64, from: usize) -> bool {
-        let (to, arrives, now) = (1 - from, self.packet(from, 96), self.now());
+        let to = 1 - from;
+        let arrives = self.packet(from, 96);
+        let now = self.now();
         if arrives {
             self.hosts[to].heard(id, base(from), base(to), now);
         }
@@ -141,7 +144,8 @@ proptest! {
         let mut pair = Pair::with_turn(turn, timeouts);
         pair.run(head_start, &[first]);
         pair.run(MAX_CONFIRMATION_S, &[0, 1]);
-        let (mut can_begin, mut is_reported_open) = (true, true);
+        let mut can_begin = true;
+        let mut is_reported_open = true;
         for _ in 0..60 {
             can_begin &= pair.can_begin(0) && pair.can_begin(1);
             is_reported_open &= pair.seen() == [Some(true); 2];
@@ -238,8 +242,9 @@ fn peer_that_sends_no_keepalives_still_receives_them() {
 
 #[test]
 fn unsent_keepalive_is_retried_immediately() {
-    let (mut keepalives, now, peers) =
-        (Keepalives::new(IPIP_KEEPALIVE_INTERVAL), Instant::now(), [target(1)]);
+    let mut keepalives = Keepalives::new(IPIP_KEEPALIVE_INTERVAL);
+    let now = Instant::now();
+    let peers = [target(1)];
     keepalives.set_peers(&peers, now);
     let mut round = ProbeRound::new(ID, keepalives.take_due(now));
     round.sent(base(1), 0, now);

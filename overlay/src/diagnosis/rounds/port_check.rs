@@ -39,7 +39,8 @@ impl PortProbe {
     /// Reads a datagram; `None` for anything that is not exactly one of ours.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (echo, from) = bytes.split_at_checked(ECHO_BYTES)?;
-        let (echo, from) = (Echo::decode(echo)?, u128::from_be_bytes(from.try_into().ok()?));
+        let echo = Echo::decode(echo)?;
+        let from = u128::from_be_bytes(from.try_into().ok()?);
         let from = match echo.sequence {
             32 => IpAddr::V4(u32::try_from(from).ok()?.into()),
             128 => IpAddr::V6(Ipv6Addr::from(from)),
@@ -60,7 +61,8 @@ impl PortProbe {
     pub(crate) fn to_raw(self, from: SocketAddr, to: SocketAddr) -> Option<Vec<u8>> {
         let payload = self.encode();
         let mut header = UdpHeader::without_ipv4_checksum(from.port(), to.port(), payload.len()).ok()?;
-        let (from, to) = (from.ip(), to.ip());
+        let from = from.ip();
+        let to = to.ip();
         let checksum = match Family::of(from) {
             Family::V4 => header.calc_checksum_ipv4_raw(ipv4(from).octets(), ipv4(to).octets(), &payload),
             Family::V6 => header.calc_checksum_ipv6_raw(ipv6(from).octets(), ipv6(to).octets(), &payload),

@@ -160,7 +160,8 @@ mod tests {
             7,
             vec![target(9), target(5), ProbeTarget { skip: Some("odd".into()), ..target(6) }],
         );
-        let (five, nine) = (IpAddr::from([172, 17, 5, 0]), IpAddr::from([172, 17, 9, 0]));
+        let five = IpAddr::from([172, 17, 5, 0]);
+        let nine = IpAddr::from([172, 17, 9, 0]);
         assert_eq!(round.addresses(), [five, nine]);
         for sequence in 0..3 {
             round.sent(five, sequence, start);

@@ -200,7 +200,8 @@ async fn accept(
             }
         };
         while connections.try_join_next().is_some() {}
-        let (source, isolation) = (source.clone(), isolation.clone());
+        let source = source.clone();
+        let isolation = isolation.clone();
         connections.spawn(async move {
             serve_connection(stream, timeouts, &*source, isolation.as_ref()).await;
             drop(slot);

@@ -59,7 +59,8 @@ impl Index {
         let compose =
             container.compose.as_ref().filter(|compose| !compose.project_name().is_some_and(is_public));
         let services = [compose.and_then(Compose::service_name), compose.and_then(Compose::replica_name)];
-        let (names, is_ready) = (container.names_and_id(), !container.is_withdrawn);
+        let names = container.names_and_id();
+        let is_ready = !container.is_withdrawn;
         for (address, subnet) in container.addresses().filter_map(|it| Some((it, subnet_of(it)?))) {
             let target = Target { claim: Arc::clone(&claim), address, subnet, is_ready, is_service: false };
             for (name, kind) in &names {

@@ -161,7 +161,8 @@ impl Table {
             return true;
         }
         // `/` follows `.` in ASCII, so this range covers all names that start with `name.`.
-        let (from, to) = (format!("{name}."), format!("{name}/"));
+        let from = format!("{name}.");
+        let to = format!("{name}/");
         let range = (Bound::Included(from.as_str()), Bound::Excluded(to.as_str()));
         let longer =
             [&self.local, &self.remote].into_iter().flat_map(|index| index.names.range::<str, _>(range));

@@ -105,7 +105,9 @@ impl LocalClient {
 impl Table {
     /// Replaces this host's subnets and containers.
     pub fn set_local(&mut self, subnets: &[Subnet], containers: &[Container]) {
-        (self.own, self.local, self.private) = (subnets.to_vec(), Index::default(), PrivateNames::default());
+        self.own = subnets.to_vec();
+        self.local = Index::default();
+        self.private = PrivateNames::default();
         self.clients.clear();
         self.ids.clear();
         self.hostnames.clear();
@@ -136,8 +138,9 @@ impl Table {
     /// Records the services and the stopped containers from this host's list. They exist even if nothing is
     /// running.
     pub fn set_present(&mut self, list: &List) {
-        (self.local_services, self.stopped, self.has_list) =
-            (list.services.clone(), list.stopped.clone(), true);
+        self.local_services = list.services.clone();
+        self.stopped = list.stopped.clone();
+        self.has_list = true;
     }
 
     /// Loads records that were saved before a reboot. Container records are marked as stale, because their

@@ -89,7 +89,8 @@ impl BridgeEndpoints {
         let mut found =
             Self { host_addresses: host_addresses.iter().map(|it| it.1).collect(), ..Self::default() };
         let mut endpoints: BTreeMap<u32, BridgeEndpoint> = BTreeMap::new();
-        let (mut other_ends, mut all_ports) = (BTreeSet::new(), BTreeMap::new());
+        let mut other_ends = BTreeSet::new();
+        let mut all_ports = BTreeMap::new();
         for Link { index, name, bridge, namespace, peer, unfiltered } in links {
             if ours.contains(&index) && !unfiltered.is_empty() {
                 found.unfiltered.insert(index, unfiltered);

@@ -70,7 +70,8 @@ impl BulkSocket {
         let listing = tokio::task::spawn_blocking(move || {
             let socket = lock(&socket);
             socket.send(&list.request(DUMP_SEQUENCE, family), 0)?;
-            let (mut found, mut answer) = (Vec::new(), Vec::with_capacity(RESPONSE_BYTES));
+            let mut found = Vec::new();
+            let mut answer = Vec::with_capacity(RESPONSE_BYTES);
             loop {
                 answer.clear();
                 socket.recv(&mut answer, 0)?;
@@ -110,7 +111,8 @@ pub(super) fn query<T>(
     read: impl Fn(&[u8]) -> Option<T>,
 ) -> std::io::Result<Vec<T>> {
     socket.send_to(&request(kind_and_flags, subject, attributes), &SocketAddr::new(0, 0), 0)?;
-    let (mut found, mut answer) = (Vec::new(), Vec::with_capacity(RESPONSE_BYTES));
+    let mut found = Vec::new();
+    let mut answer = Vec::with_capacity(RESPONSE_BYTES);
     loop {
         answer.clear();
         socket.recv(&mut answer, 0)?;

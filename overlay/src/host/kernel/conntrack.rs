@@ -108,11 +108,13 @@ pub(crate) struct Entry {
 pub(crate) fn list(is_wanted: impl Fn(&Entry) -> bool) -> io::Result<Vec<Entry>> {
     query(&Socket::new(PROTOCOL)?, LIST, 0, &[], |entry| {
         let listed = |kind| responses::attribute(entry, 4, kind);
-        let (original, status) = (listed(ORIGINAL)?, u32::from_be_bytes(listed(STATUS)?.try_into().ok()?));
-        let (protocol, [client, _], [server, _]) =
-            (protocol(original)?, parse_tuple(original)?, parse_tuple(listed(REPLY)?)?);
-        let (is_translated, has_worked) =
-            (status & HAS_DESTINATION_NAT != 0, protocol != TCP || status & IS_ASSURED != 0);
+        let original = listed(ORIGINAL)?;
+        let status = u32::from_be_bytes(listed(STATUS)?.try_into().ok()?);
+        let protocol = protocol(original)?;
+        let [client, _] = parse_tuple(original)?;
+        let [server, _] = parse_tuple(listed(REPLY)?)?;
+        let is_translated = status & HAS_DESTINATION_NAT != 0;
+        let has_worked = protocol != TCP || status & IS_ASSURED != 0;
         Some(Entry { protocol, client, server, is_translated, has_worked, original: original.to_vec() })
             .filter(&is_wanted)
     })
@@ -137,8 +139,8 @@ fn replacement(entry: &[u8], source: IpAddr) -> Option<Vec<u8>> {
     let listed = |kind| responses::attribute(entry, 4, kind);
     let status = u32::from_be_bytes(listed(STATUS)?.try_into().ok()?);
     let tcp_state = responses::attribute(responses::attribute(listed(STATE)?, 0, 1)?, 0, 1)?;
-    let ([client, dialled], [server, masqueraded]) =
-        (parse_tuple(listed(ORIGINAL)?)?, parse_tuple(listed(REPLY)?)?);
+    let [client, dialled] = parse_tuple(listed(ORIGINAL)?)?;
+    let [server, masqueraded] = parse_tuple(listed(REPLY)?)?;
     if tcp_state != [ESTABLISHED]
         || masqueraded.ip() != source
         || status & (HAS_SOURCE_NAT | IS_RELATED) != HAS_SOURCE_NAT

@@ -176,7 +176,9 @@ pub(super) fn route(message: &RouteMessage) -> Option<Route> {
         _ => None,
     };
     let family = if message.header.address_family == AddressFamily::Inet6 { Family::V6 } else { Family::V4 };
-    let (mut to, mut gateway, mut next_hop) = (family.unspecified(), None, None);
+    let mut to = family.unspecified();
+    let mut gateway = None;
+    let mut next_hop = None;
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::Destination(address) => to = ip(address)?,
@@ -186,7 +188,8 @@ pub(super) fn route(message: &RouteMessage) -> Option<Route> {
         }
     }
     let onlink = message.header.flags.contains(RouteFlags::Onlink);
-    let (to, tos) = (Subnet::new(to, message.header.destination_prefix_length)?, message.header.tos);
+    let to = Subnet::new(to, message.header.destination_prefix_length)?;
+    let tos = message.header.tos;
     Some(Route { to, gateway, onlink, next_hop, tos })
 }
 

@@ -39,7 +39,8 @@ impl Netlink {
             HostInterfaces { interfaces: links.iter().map(interface).collect(), ..HostInterfaces::default() };
         let mut bridges = Vec::new();
         for link in &links {
-            let (index, flags) = (link.header.index, link.header.flags);
+            let index = link.header.index;
+            let flags = link.header.flags;
             if flags.contains(LinkFlags::Up) {
                 state.up.insert(index);
             }

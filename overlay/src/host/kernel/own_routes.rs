@@ -169,7 +169,8 @@ impl Netlink {
             to_peers.contains(&route.to) && has_default_metric(route, message)
         };
         let mut found = BTreeSet::new();
-        let (mut made, mut refused) = (0, Vec::new());
+        let mut made = 0;
+        let mut refused = Vec::new();
         for message in self.routes().await? {
             if let Some(own) = OwnRoute::from_message(&message) {
                 let is_in_networks =

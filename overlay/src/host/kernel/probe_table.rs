@@ -50,7 +50,8 @@ impl ProbeTable {
     ) -> io::Result<()> {
         let chain = format!("hook{hook}{}", device.unwrap_or_default());
         let make = |flags: u32| {
-            let (table, name) = (text(1, &self.table), text(3, &chain));
+            let table = text(1, &self.table);
+            let name = text(3, &chain);
             let device = device.map_or_else(Vec::new, |device| text(3, device));
             let hook = nested(4, &[number(1, hook), number(2, FIRST_PRIORITY), device]);
             let mut all = vec![

@@ -62,7 +62,8 @@ pub(super) fn any_neighbour(body: &[u8], device: u32) -> Option<(VtepMac, IpAddr
     if read_u32(body, 4)? != device {
         return None;
     }
-    let (mut mac, mut ip) = (None, None);
+    let mut mac = None;
+    let mut ip = None;
     for (kind, value) in attributes(body, 12) {
         match kind {
             1 => ip = address(value),
@@ -86,7 +87,9 @@ pub(super) fn route(body: &[u8], device: u32) -> Option<Route> {
     if family == Family::V6 && is_kernel_route {
         return None;
     }
-    let (mut to, mut gateway, mut next_hop) = (family.unspecified(), None, None);
+    let mut to = family.unspecified();
+    let mut gateway = None;
+    let mut next_hop = None;
     for (kind, value) in attributes(body, 12) {
         match kind {
             1 => to = address(value)?,

@@ -50,7 +50,8 @@ pub(crate) fn generation() -> Option<u32> {
 
 impl RuleEffects {
     pub(crate) fn read() -> io::Result<Self> {
-        let (socket, mut found) = (Socket::new(PROTOCOL)?, Self::default());
+        let socket = Socket::new(PROTOCOL)?;
+        let mut found = Self::default();
         for family in [NETDEV, INET] {
             found.hooked.extend(list(GET_CHAIN, family, devices_of)?.into_iter().flatten());
         }
@@ -65,7 +66,8 @@ impl RuleEffects {
             let mut request = Vec::new();
             append(&mut request, &[(TABLE, &table)]);
             found.rules.extend(query(&socket, [GET_RULE, REQUEST_DUMP], family, &request, |rule| {
-                let (effect, chain) = (effect(attribute(rule, 4, 4)?, has_helpers)?, attribute(rule, 4, 2)?);
+                let effect = effect(attribute(rule, 4, 4)?, has_helpers)?;
+                let chain = attribute(rule, 4, 2)?;
                 Some((effect, format!("{} {} {}", family_name(family)?, text(&table), text(chain))))
             })?);
         }
@@ -88,9 +90,11 @@ fn devices_of(chain: &[u8]) -> Option<Vec<(String, TcHook)>> {
 }
 
 fn effect(expressions: &[u8], has_helpers: bool) -> Option<Effect> {
-    let (mut port, mut reads_port) = (None, false);
+    let mut port = None;
+    let mut reads_port = false;
     for (_, expression) in attributes(expressions, 0) {
-        let (name, data) = (attribute(expression, 0, 1)?, attribute(expression, 0, 2).unwrap_or_default());
+        let name = attribute(expression, 0, 1)?;
+        let data = attribute(expression, 0, 2).unwrap_or_default();
         // For an iptables extension, these attributes hold its name and its C structure.
         let [extension, info] = [1, 3].map(|kind| attribute(data, 0, kind).unwrap_or_default());
         match (name, extension) {

@@ -82,7 +82,9 @@ mod tests {
             let (changed, mut changes) = mpsc::channel(1);
             tokio::spawn(watch(changed));
             tokio::task::yield_now().await;
-            let (vni, family, encapsulation) = (Vni::DEFAULT, Family::V4, Encapsulation::Udp(8472));
+            let vni = Vni::DEFAULT;
+            let family = Family::V4;
+            let encapsulation = Encapsulation::Udp(8472);
             drop(
                 Tracing::start(&TraceScope {
                     vni,

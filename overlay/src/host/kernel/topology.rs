@@ -56,7 +56,8 @@ impl Netlink {
             device.addresses = own.filter_map(local_address).map(|(address, _)| address).collect();
             let [ingress, clsact, fq] =
                 ["ingress", "clsact", "fq"].map(|kind| queues.contains(&(device.index, kind.to_owned())));
-            (device.has_ingress_queue, device.queues_by_socket) = (ingress, fq);
+            device.has_ingress_queue = ingress;
+            device.queues_by_socket = fq;
             for side in
                 TcHook::BOTH.into_iter().filter(|side| clsact || (ingress && *side == TcHook::Ingress))
             {

@@ -59,7 +59,8 @@ impl Tracing {
     pub(crate) fn start(scope: &TraceScope<'_>) -> io::Result<Self> {
         let name = if scope.family == Family::V6 { "-ipv6" } else { "" };
         let mut table = ProbeTable::open(&format!("{}{name}", scope.vni))?;
-        let (mut ip, mut arp) = (ip_rules(scope.family, scope.encapsulation), Vec::new());
+        let mut ip = ip_rules(scope.family, scope.encapsulation);
+        let mut arp = Vec::new();
         match scope.probe_endpoint {
             Some(IpAddr::V4(address)) => arp.extend(arp_rules(address)),
             Some(IpAddr::V6(address)) => ip.extend(discovery_rules(address)),
@@ -89,7 +90,8 @@ impl Tracing {
         mut self,
         mut probes: impl Future<Output = T> + Unpin,
     ) -> (T, Vec<TraceEvent>) {
-        let (mut events, socket) = (Vec::new(), &mut self.table.socket);
+        let mut events = Vec::new();
+        let socket = &mut self.table.socket;
         // Returns whether more may follow.
         let mut keep = |read: io::Result<(Vec<u8>, SocketAddr)>| match read {
             Ok((bytes, _)) => {

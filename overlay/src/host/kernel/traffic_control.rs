@@ -70,7 +70,8 @@ const ETH_P_ALL: u16 = 3;
 /// Builds a tc message for this device, parent, handle and kind.
 fn tc_message(device: u32, parent: TcHandle, handle: TcHandle, kind: &str) -> TcMessage {
     let mut message = TcMessage::with_index(i32::try_from(device).unwrap_or(0));
-    (message.header.parent, message.header.handle) = (parent, handle);
+    message.header.parent = parent;
+    message.header.handle = handle;
     message.attributes.push(TcAttribute::Kind(kind.to_owned()));
     message
 }

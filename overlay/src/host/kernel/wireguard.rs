@@ -179,7 +179,8 @@ fn add_peer(peers: &mut BTreeMap<WireGuardKey, PeerState>, attributes: &[Wiregua
 }
 
 fn subnet(attributes: &[WireguardAllowedIpAttr]) -> Option<Subnet> {
-    let (mut address, mut length) = (None, None);
+    let mut address = None;
+    let mut length = None;
     for attribute in attributes {
         match attribute {
             WireguardAllowedIpAttr::IpAddr(ip) => address = Some(*ip),

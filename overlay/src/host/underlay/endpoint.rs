@@ -177,7 +177,8 @@ pub(crate) fn check(
             && r.network.contains(*public_ip)
     };
     host.networks.iter().find(is_there).map_or(Ok(()), |reached| {
-        let (public_ip, interface) = (*public_ip, reached.interface.clone());
+        let public_ip = *public_ip;
+        let interface = reached.interface.clone();
         Err(InterfaceError::PublicIp { public_ip, interface, network: reached.network })
     })
 }
@@ -264,7 +265,8 @@ impl EndpointTracker {
             }
             Ok(next) if next != self.in_use => {
                 let since = self.since(&next, now);
-                let (new, old) = (&next.external, &self.in_use.external);
+                let new = &next.external;
+                let old = &self.in_use.external;
                 let may_come_back =
                     new.name != old.name && new.address != old.address && self.interface(host).is_some();
                 if now.duration_since(since) >= if may_come_back { FAILOVER_DELAY } else { SETTLE_TIME } {
@@ -293,7 +295,8 @@ impl EndpointTracker {
 
     /// Whether `next` replaces a deprecated address, as happens when the provider changes the IPv6 prefix.
     fn is_successor(&self, host: &HostInterfaces, next: &Endpoint) -> bool {
-        let (old, new) = (&self.in_use.external, &next.external);
+        let old = &self.in_use.external;
+        let new = &next.external;
         // During a provider outage only a unique local address is left, which other sites cannot reach.
         let is_local = |address: IpAddr| matches!(address, IpAddr::V6(ip) if ip.is_unique_local());
         host.deprecated.contains(&old.address)

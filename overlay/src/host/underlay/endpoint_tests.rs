@@ -224,13 +224,16 @@ fn recreated_interface_is_recognized_by_name() {
     let before = host(&["eth0 10.77.0.12/24", "eth1"]);
     let mut anew = before.clone();
     anew.interfaces[0].index = 7;
-    (anew.up, anew.carrier, anew.default) = ([2, 7].into(), [2, 7].into(), Some(7));
+    anew.up = [2, 7].into();
+    anew.carrier = [2, 7].into();
+    anew.default = Some(7);
     assert_eq!(follow(&EndpointFlags::default(), &[before, anew]), ["good", "good"]);
 }
 
 #[test]
 fn replacing_an_address_named_in_the_flags_fails_after_a_timeout() {
-    let (before, after) = (host(&["eth0 10.77.0.12/24"]), host(&["eth0 10.77.0.99/24"]));
+    let before = host(&["eth0 10.77.0.12/24"]);
+    let after = host(&["eth0 10.77.0.99/24"]);
     let mut states = vec![before.clone()];
     states.extend(std::iter::repeat_n(after, 11));
     for (flags, expected) in [

@@ -145,7 +145,9 @@ impl LeaseMachine {
 
     /// Returns the request that writes our value into our existing lease.
     fn take_over(&mut self, lease: &Lease, leases: &[Lease]) -> Result<LeaseRequest, LeaseError> {
-        let (subnet, prev_index, ttl_s) = (lease.subnet, lease.modified_index, lease.ttl_s.map(|_| TTL_S));
+        let subnet = lease.subnet;
+        let prev_index = lease.modified_index;
+        let ttl_s = lease.ttl_s.map(|_| TTL_S);
         self.ipv6 = self.choose_ipv6(leases, Some(lease))?;
         Ok(if lease.name() == self.name(subnet) {
             LeaseRequest::Update { subnet, prev_index, ttl_s }

@@ -35,7 +35,8 @@ fn free_subnets(range: &Range, taken: &[Subnet], limit: usize) -> Vec<Subnet> {
     let mut intervals = intervals.into_iter().peekable();
 
     let step = 1u128.checked_shl(u32::from(family.bits().saturating_sub(range.len))).unwrap_or(u128::MAX);
-    let (mut base, max) = (number(range.min), number(range.max));
+    let mut base = number(range.min);
+    let max = number(range.max);
     let mut found = Vec::new();
     while base <= max && found.len() < limit {
         // Skip the intervals that end before `base`. They are sorted by start, so a later one may still end
@@ -118,7 +119,8 @@ mod tests {
     /// The worst case: all hosts read the leases before any writes, in every round.
     #[test]
     fn a_thousand_hosts_that_start_together_get_their_subnets_in_a_few_rounds() {
-        let (r, mut taken) = (range("10.0.1.0", "10.15.255.0", 24), std::collections::BTreeSet::new());
+        let r = range("10.0.1.0", "10.15.255.0", 24);
+        let mut taken = std::collections::BTreeSet::new();
         for races in 0..5 {
             let listed: Vec<_> = taken.iter().copied().collect();
             let random = |host: usize| {

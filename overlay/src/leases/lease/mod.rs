@@ -221,7 +221,8 @@ impl LeaseMachine {
     pub(crate) fn handle_other(&mut self, lease: &Lease) {
         let Some(held) = self.held else { return };
         if lease.created_index < self.created_index && self.is_duplicate(lease, lease.created_index) {
-            let (subnet, public_ip) = (lease.subnet, lease.value.public_ip);
+            let subnet = lease.subnet;
+            let public_ip = lease.value.public_ip;
             let cleanup =
                 LeaseRequest::Delete { name: self.name(held.subnet), prev_index: held.modified_index };
             self.held = None;

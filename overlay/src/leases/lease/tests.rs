@@ -58,7 +58,8 @@ fn settings(host: u8) -> LeaseSettings {
 /// Makes `settings` dual-stack, with a range of `subnets` IPv6 subnets.
 fn with_ipv6(settings: LeaseSettings, subnets: u16) -> LeaseSettings {
     let network = "fd00:17::/48".parse().unwrap();
-    let (min, max) = (ipv6_subnet(1).base(), ipv6_subnet(subnets).base());
+    let min = ipv6_subnet(1).base();
+    let max = ipv6_subnet(subnets).base();
     let range = Range { min, max, len: 64 };
     let half = Ipv6Half { public_ip: "fd99::1".parse().ok(), backend_data: None };
     LeaseSettings {
@@ -258,7 +259,8 @@ fn a_host_known_by_its_address_alone_keeps_its_subnet_if_it_was_running() {
     };
     let old = Lease { value: host_gw([10, 99, 0, 200]), ..lease(5, 1, 3) };
     for has_moved in [true, false] {
-        let (value, id) = (host_gw([10, 99, 0, 1]), HostId::Address);
+        let value = host_gw([10, 99, 0, 1]);
+        let id = HostId::Address;
         let ours = LeaseSettings { value, id, has_moved, previous: Some(subnet(5)), ..settings(1) };
         let request = after_listing(ours, vec![old.clone()]);
         let kept = LeaseRequest::Update { subnet: subnet(5), prev_index: 3, ttl_s: Some(TTL_S) };
@@ -494,7 +496,8 @@ fn corrupted_lease_is_rewritten_unless_the_event_is_stale() {
 #[test]
 fn watch_may_report_a_renewal_before_its_reply() {
     let now = Instant::now();
-    let (due, later) = (now + DAY - HOUR, now + DAY);
+    let due = now + DAY - HOUR;
+    let later = now + DAY;
     let renewed_and_seen = || {
         let mut machine = holding(now, Some(TTL_S));
         machine.handle_timeout(due);
@@ -709,7 +712,8 @@ impl Model {
     fn write(&mut self, name: LeaseName, value: &LeaseValue, ttl_s: Option<u64>) -> Reply {
         self.index += 1;
         let created_index = self.leases.get(&name).map_or(self.index, |l| l.created_index);
-        let (LeaseName { subnet, rest }, value) = (name.clone(), value.clone());
+        let LeaseName { subnet, rest } = name.clone();
+        let value = value.clone();
         let lease = Lease { subnet, rest, value, ttl_s, modified_index: self.index, created_index };
         self.leases.insert(name, lease);
         Reply::Written { modified_index: self.index, ttl_s }
@@ -728,7 +732,8 @@ impl Model {
     }
 
     fn perform(&mut self, request: &LeaseRequest, machine: &LeaseMachine) -> Reply {
-        let (value, name) = (&machine.value(), |subnet: &Subnet| machine.name(*subnet));
+        let value = &machine.value();
+        let name = |subnet: &Subnet| machine.name(*subnet);
         match request {
             LeaseRequest::List => listed(self.leases.values().cloned().collect()),
             LeaseRequest::Create(s) if self.leases.contains_key(&name(s)) => Reply::Conflict,

@@ -142,7 +142,8 @@ impl Registry {
             let ttl_s = node.ttl.and_then(|s| u64::try_from(s).ok());
             let Node { modified_index, created_index, .. } = *node;
             listing.leases.retain(|lease| lease.subnet != name.subnet);
-            let (LeaseName { subnet, rest }, value) = (name, value.clone());
+            let LeaseName { subnet, rest } = name;
+            let value = value.clone();
             listing.leases.push(Lease { subnet, rest, value, ttl_s, modified_index, created_index });
         }
     }
@@ -168,13 +169,15 @@ impl Registry {
                 }
             }
             LeaseRequest::Create(subnet) => {
-                let (key, ttl_s) = (key(*subnet), Some(TTL_S));
+                let key = key(*subnet);
+                let ttl_s = Some(TTL_S);
                 let outcome = measured(self.keys.put(&key, value.to_json(), ttl_s, Condition::Absent)).await;
                 self.cache_own_lease(name(*subnet), value, &outcome);
                 written(outcome)
             }
             LeaseRequest::Update { subnet, prev_index, ttl_s } => {
-                let (key, condition) = (key(*subnet), Condition::Unchanged(*prev_index));
+                let key = key(*subnet);
+                let condition = Condition::Unchanged(*prev_index);
                 let outcome = measured(self.keys.put(&key, value.to_json(), *ttl_s, condition)).await;
                 self.cache_own_lease(name(*subnet), value, &outcome);
                 written(outcome)
@@ -190,7 +193,8 @@ impl Registry {
                 {
                     return error_reply(error);
                 }
-                let (subnet, condition) = (old.subnet, Condition::Absent);
+                let subnet = old.subnet;
+                let condition = Condition::Absent;
                 let outcome = measured(self.keys.put(&key(subnet), value.to_json(), *ttl_s, condition)).await;
                 if ipv6.is_some()
                     && outcome.is_ok()
@@ -221,7 +225,9 @@ impl Registry {
     pub async fn watch(self, updates: mpsc::Sender<Update>) {
         let dir = leases_dir(&self.prefix);
         let mut changes: Option<Changes> = None;
-        let (mut idle_checks, mut resync, mut max_lag) = (0, IDLE_CHECKS_PER_RESYNC, MAX_WATCH_LAG);
+        let mut idle_checks = 0;
+        let mut resync = IDLE_CHECKS_PER_RESYNC;
+        let mut max_lag = MAX_WATCH_LAG;
         let mut failing = Problems::new(Code::StoreAway);
         let mut cached = Some(std::mem::take(&mut *self.cached()));
         loop {
@@ -254,7 +260,8 @@ impl Registry {
                     }
                     Ok(Err(error)) => Err(error),
                     Err(_) if idle_checks + 1 >= resync => {
-                        (changes, idle_checks) = (None, 0);
+                        changes = None;
+                        idle_checks = 0;
                         continue;
                     }
                     Err(_) => {

@@ -254,9 +254,11 @@ async fn probe_lan(public_ip: IpAddr) -> Option<NicMac> {
 /// Asks through the store whether a live daemon holds `subnet`. Returns that daemon's hostname.
 async fn query_holder(registry: &Registry, subnet: Subnet) -> Option<String> {
     info!(%subnet, "asking whether another host has the lease {subnet}");
-    let (keys, prefix) = (registry.keys(), registry.prefix());
+    let keys = registry.keys();
+    let prefix = registry.prefix();
     let id = mesh::format_id(rand::random());
-    let (request, results) = (mesh::request_key(prefix, &id), mesh::results_dir(prefix, &id));
+    let request = mesh::request_key(prefix, &id);
+    let results = mesh::results_dir(prefix, &id);
     let answer = timeout(RESPONSE_TIMEOUT, send_probe(keys, &request, &results, prefix, &id, subnet)).await;
     // Errors do not matter: both keys expire in a minute.
     for key in [request, results] {
@@ -379,7 +381,8 @@ mod tests {
     fn saved_holder_applies_only_to_the_same_address() {
         let dir = tempfile::tempdir().unwrap();
         let refusal_file = dir.path().join("refusal");
-        let (ours, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
+        let ours = IpAddr::from([10, 0, 0, 1]);
+        let other = IpAddr::from([10, 0, 0, 2]);
         assert_eq!(saved_holder(&refusal_file, ours), None);
         let holder = Holder { subnet: "172.17.9.0/24".parse().unwrap(), hostname: "web1".into() };
         let refusal = Refusal {

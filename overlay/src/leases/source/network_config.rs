@@ -99,7 +99,8 @@ async fn network_config(
 
 /// Reports a problem for as long as the stored config differs from the one `in_use`. Never returns.
 pub(super) async fn compare_config(registry: Registry, in_use: NetworkConfig) {
-    let (keys, key) = (registry.keys(), format!("{}/config", registry.prefix()));
+    let keys = registry.keys();
+    let key = format!("{}/config", registry.prefix());
     let mut differs = Problems::new(Code::ConfigDiffers);
     loop {
         let (text, index) = match keys.get(&key).await {

@@ -107,7 +107,8 @@ impl Leases for StoredNetwork {
     }
 
     fn watch(&self, updates: mpsc::Sender<Update>) -> BoxFuture<'static, ()> {
-        let (registry, in_use) = (self.registry.clone(), self.in_use.clone());
+        let registry = self.registry.clone();
+        let in_use = self.in_use.clone();
         Box::pin(async move {
             tokio::select! {
                 () = registry.clone().watch(updates) => {}

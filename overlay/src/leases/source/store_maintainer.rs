@@ -54,8 +54,10 @@ impl StoreMaintainer {
 
     /// Performs one request, with the lease's current value.
     fn perform(&self, request: &LeaseRequest) -> impl Future<Output = Reply> + Send + 'static {
-        let (registry, request) = (self.registry.clone(), request.clone());
-        let (value, ipv6) = (self.machine.value(), self.machine.ipv6());
+        let registry = self.registry.clone();
+        let request = request.clone();
+        let value = self.machine.value();
+        let ipv6 = self.machine.ipv6();
         async move { registry.perform(&request, &value, ipv6).await }
     }
 
@@ -84,7 +86,8 @@ impl StoreMaintainer {
 
     /// Returns whether leases that are missing from `listing` should be removed.
     fn observe_listing(&mut self, own: &LeaseName, listing: &Listing) -> bool {
-        let (machine, now) = (&mut self.machine, Instant::now());
+        let machine = &mut self.machine;
+        let now = Instant::now();
         let is_older = machine.held().is_some_and(|held| listing.index < held.modified_index);
         machine.handle_own_event(OwnLeaseEvent::Listed { index: listing.index }, now);
         let invalid = listing.invalid.iter().find(|invalid| invalid.name.as_ref() == Some(own));
@@ -106,7 +109,8 @@ impl StoreMaintainer {
     }
 
     fn observe_event(&mut self, own: &LeaseName, event: &LeaseEvent, index: u64) {
-        let (machine, now) = (&mut self.machine, Instant::now());
+        let machine = &mut self.machine;
+        let now = Instant::now();
         match event {
             LeaseEvent::Put(lease) => {
                 if lease.name() == *own {

@@ -17,7 +17,8 @@ impl Firewall {
     /// When `nft` cannot be run or fails.
     pub(super) async fn reconcile_docker_table(&mut self) -> Result<(), FirewallError> {
         let Some(program) = &self.nft else { return Ok(()) };
-        let (wanted, family) = (&self.wanted, self.wanted.network.family());
+        let wanted = &self.wanted;
+        let family = self.wanted.network.family();
         let mut docker_listing = String::new();
         if !is_missing(family, DOCKER_TABLE) {
             match run(program, &["-a", "list", "table", nftables::family(family), DOCKER_TABLE], None).await {

@@ -81,7 +81,8 @@ impl Reconcile for FirewallReconciler {
         let is_due = is_new || is_notified || Instant::now() >= self.docker_due;
         // While the warning is active, check every time, so that a fix is noticed immediately.
         if is_due || self.bridges.is_active() {
-            let (iptables, nft) = (firewall.iptables.as_deref(), firewall.nft.as_deref());
+            let iptables = firewall.iptables.as_deref();
+            let nft = firewall.nft.as_deref();
             kube_proxy::check(&mut self.bridges, firewall.wanted.network.family(), iptables, nft).await;
         }
         if is_due {
@@ -111,7 +112,8 @@ impl Firewall {
     pub(crate) fn find(wanted: FirewallConfig, previous: Option<Subnet>, prefer_nft: bool) -> Option<Self> {
         let family = wanted.network.family();
         let name = iptables_name(family);
-        let (iptables, nft) = (find(name), find("nft"));
+        let iptables = find(name);
+        let nft = find("nft");
         let chosen_nft = nft.as_ref().filter(|_| prefer_nft || iptables.is_none());
         if let Some(path) = chosen_nft {
             let table = nftables::table(&wanted);
@@ -262,7 +264,9 @@ async fn check_iptables(
     previous: Option<Subnet>,
     log_changes: bool,
 ) -> Result<usize, FirewallError> {
-    let (mut made, mut lets_in, mut failure) = (0, false, None);
+    let mut made = 0;
+    let mut lets_in = false;
+    let mut failure = None;
     let filter = run(program, &["--wait", "-t", "filter", "-S"], None).await?;
     let filter = RuleListing::parse(&filter);
     for chain in chains(wanted, previous, &filter) {

@@ -44,7 +44,8 @@ pub(crate) trait Reconcile {
 pub(crate) async fn run_loop<S: Reconcile>(mut rules: S, interval: Duration) {
     let (reporter, mut reports) = mpsc::channel(1);
     let checking = async {
-        let (mut is_notified, mut due) = (false, Instant::now());
+        let mut is_notified = false;
+        let mut due = Instant::now();
         loop {
             let begin = Instant::now();
             if !is_notified {

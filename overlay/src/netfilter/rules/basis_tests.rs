@@ -22,7 +22,8 @@ fn with_overlapping_lan() -> FirewallConfig {
 fn verdict(rules: &[String], [from, input, to, output]: [&str; 4]) -> String {
     let address = |text: &str| Some(Subnet::host(text.parse::<IpAddr>().unwrap()));
     let matches = |rule: &&String| {
-        let (mut words, mut negated) = (rule.split(' '), false);
+        let mut words = rule.split(' ');
+        let mut negated = false;
         while let Some(word) = words.next() {
             let mut value = || words.next().unwrap();
             let holds = match word {
@@ -121,7 +122,8 @@ fn without_a_tunnel_containers_reach_a_lan_inside_the_network() {
 
 #[test]
 fn new_rule_set_keeps_the_position_of_the_old_one() {
-    let (alone, beside) = (wanted("172.17.71.0/24"), with_overlapping_lan());
+    let alone = wanted("172.17.71.0/24");
+    let beside = with_overlapping_lan();
     let before =
         reconcile_both(&alone, ["-A POSTROUTING -o eth7 -j ACCEPT\n", "-A FORWARD -i eth7 -j ACCEPT\n"]);
     // Another program appends its own rules.
@@ -194,7 +196,8 @@ fn similar_rules_of_other_programs_are_preserved() {
 #[test]
 fn verdicts_stay_correct_during_a_transition() {
     let [here, there, lan, world] = ["172.17.71.2", "172.17.9.2", "172.17.200.5", "198.51.100.7"];
-    let (alone, beside) = (wanted("172.17.71.0/24"), with_overlapping_lan());
+    let alone = wanted("172.17.71.0/24");
+    let beside = with_overlapping_lan();
     for (from, to) in [(alone, beside), (beside, alone), (wanted("172.17.70.0/24"), alone)] {
         let [nat, filter] = reconcile_both(&from, ["", ""]);
         for (chain, text) in chains(&to, None, &RuleListing::default()).iter().zip([nat, filter]) {

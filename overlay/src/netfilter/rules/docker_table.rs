@@ -84,7 +84,9 @@ impl Mark {
 pub(crate) fn table(wanted: &FirewallConfig, mark: Option<Mark>) -> Table {
     let FirewallConfig { network, subnet, vni, .. } = *wanted;
     let family = network.family();
-    let (ip, placeholder, length) = (nftables::family(family), placeholder_prefix(family), subnet.len());
+    let ip = nftables::family(family);
+    let placeholder = placeholder_prefix(family);
+    let length = subnet.len();
     let chain = |name, priority, devices: &[String], rest: String| {
         let from = Rule::new().nft_only(format!("iifname {{ \"{}\" }}", devices.join("\", \"")));
         let rule = from.source(network).nft_only(rest).comment(rule_comment(wanted, mark));
@@ -287,7 +289,8 @@ mod tests {
     fn accepted_mark_is_parsed_from_dockerds_table() {
         let mark = |rule: &str| Mark::accepted(&listing("", &format!("\t\t{rule} # handle 14\n")));
         let rest = "counter packets 0 bytes 0 accept comment \"ALLOW FW MARK\"";
-        let (value, mask) = (1, u32::MAX);
+        let value = 1;
+        let mask = u32::MAX;
         assert_eq!(mark(&format!("meta mark 0x00000001 {rest}")), Some(Mark { value, mask }));
         assert_eq!(
             mark(&format!("meta mark & 0x00000003 == 0x00000001 {rest}")),

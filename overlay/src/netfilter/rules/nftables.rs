@@ -10,7 +10,8 @@ use super::table::{Chain, Table, TableListing};
 /// Builds the table of one overlay network. The default network uses the same table name as newer flannel
 /// releases, and other networks append their VNI.
 pub(crate) fn table(wanted: &FirewallConfig) -> Table {
-    let (family, vni) = (wanted.network.family(), wanted.vni);
+    let family = wanted.network.family();
+    let vni = wanted.vni;
     let name = if family == Family::V4 { "flannel-ipv4" } else { "flannel-ipv6" };
     let name = if vni == Vni::DEFAULT { name.to_owned() } else { format!("{name}-{vni}") };
     let nat = Chain { kind: "nat", ..Chain::filter("postrtg", "postrouting", 100, wanted.masquerade()) };

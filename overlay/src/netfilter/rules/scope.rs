@@ -68,7 +68,9 @@ impl ScopeChoice {
 impl FirewallConfig {
     /// Returns the rules for POSTROUTING, regardless of whether they are enabled.
     pub(super) fn masquerade(&self) -> Vec<Rule> {
-        let (n, s, d) = (self.network, self.subnet, self.device.as_str());
+        let n = self.network;
+        let s = self.subnet;
+        let d = self.device.as_str();
         let into_tunnel = |rule: Rule| is_overlay_device(d).then(|| rule.destination(n).output(d));
         let kube_proxy_rule =
             into_tunnel(Rule::new()).map(|rule| rule.mark_bits(KUBE_PROXY_MARK).leave_chain());
@@ -88,7 +90,9 @@ impl FirewallConfig {
 
     /// Returns the rules for FORWARD, regardless of whether they are enabled.
     pub(super) fn accept(&self) -> Vec<Rule> {
-        let (n, s, d) = (self.network, self.subnet, self.device.as_str());
+        let n = self.network;
+        let s = self.subnet;
+        let d = self.device.as_str();
         let RuleScope::Subnet { former } = self.scope else { return flannel_accept_rules(n).into() };
         let local_rules =
             |own| [Rule::new().source(own).not_input(d), Rule::new().destination(own).not_output(d)];
@@ -100,7 +104,8 @@ impl FirewallConfig {
     /// Adds our comment to the rules, so that they can be recognised in shared chains. Rules that are
     /// identical to flannel's get no comment.
     pub(super) fn with_owner_comment(&self, rules: Vec<Rule>) -> Vec<Rule> {
-        let (n, s) = (self.network, self.subnet);
+        let n = self.network;
+        let s = self.subnet;
         let is_flannels =
             |rule: &Rule| self.scope == RuleScope::Network && flannel_rules(n, s).any(|it| it == *rule);
         rules

@@ -69,7 +69,8 @@ impl Sources {
     /// only with the last change.
     pub(crate) fn table(&self, drops: &Drops) -> Vec<TableChange<'static>> {
         let sender = || vec![Field::Source(self.family), Field::InnerSourceMac];
-        let (port, vni) = (self.port.to_be_bytes().to_vec(), self.vni.get().to_be_bytes()[1..].to_vec());
+        let port = self.port.to_be_bytes().to_vec();
+        let vni = self.vni.get().to_be_bytes()[1..].to_vec();
         let check = |comment, expressions| TableChange::Rule { chain: "check", expressions, comment };
         let to_tunnel = vec![IsUdp, Is(Field::DestinationPort, port.clone()), Goto("check")];
         let mut changes = vec![

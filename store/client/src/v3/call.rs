@@ -184,7 +184,8 @@ impl Client {
             None => return Err(unsent("timed out".to_owned())),
             Some(connected) => connected.map_err(|error| unsent(error.to_string()))?,
         }
-        let (mut may_renew, mut login) = (self.login.as_ref(), None);
+        let mut may_renew = self.login.as_ref();
+        let mut login = None;
         loop {
             let mut attempt = Request::new(request.clone());
             if let Some(login) = &login {

@@ -114,12 +114,15 @@ impl Activity {
 
     /// Records that the TLS handshake has finished.
     pub(crate) fn end_handshake(&mut self, now: Instant) {
-        (self.protocol, self.idle_since, self.head_started) = (ConnectionProtocol::Http1, now, None);
+        self.protocol = ConnectionProtocol::Http1;
+        self.idle_since = now;
+        self.head_started = None;
     }
 
     /// Records that the connection uses HTTP/2, where incoming bytes need not be a request.
     pub(crate) fn set_http2(&mut self) {
-        (self.protocol, self.head_started) = (ConnectionProtocol::Http2, None);
+        self.protocol = ConnectionProtocol::Http2;
+        self.head_started = None;
     }
 
     pub(crate) fn record_received(&mut self, now: Instant) {
@@ -149,7 +152,8 @@ impl Activity {
     pub(crate) fn end_request(&mut self, now: Instant) {
         self.requests -= 1;
         if self.requests == 0 {
-            (self.idle_since, self.head_started) = (now, None);
+            self.idle_since = now;
+            self.head_started = None;
         }
     }
 

@@ -133,7 +133,8 @@ impl ClientMemory {
                 Some(held) if held.class == number => (held.units, Some(held)),
                 _ => (0, None),
             };
-            let ((all, own), (had, had_own)) = (class.permits(units), class.permits(has));
+            let (all, own) = class.permits(units);
+            let (had, had_own) = class.permits(has);
             let Ok(address_permit) =
                 class.addresses.for_client(host(self.from.ip())).try_acquire_many_owned(own - had_own)
             else {
@@ -166,7 +167,8 @@ impl ClientMemory {
             let (all, own) = self.pool.classes[number].permits(units);
             drop(held.class_permit.split(held.class_permit.num_permits() - all as usize));
             drop(held.address_permit.split(held.address_permit.num_permits() - own as usize));
-            (held.units, reservation.bytes) = (units, bytes);
+            held.units = units;
+            reservation.bytes = bytes;
         }
     }
 
@@ -266,7 +268,8 @@ mod tests {
     fn small_bodies_are_not_counted() {
         let pool = pool();
         let full: Vec<Reservation> = (0..2).map(|n| taken(&client(&pool, n), 32 * KIB).unwrap()).collect();
-        let (other, mut small) = (client(&pool, 9), Reservation::default());
+        let other = client(&pool, 9);
+        let mut small = Reservation::default();
         assert!(other.grow(&mut small, UNCOUNTED_BYTES) && small.is_none());
         assert!(!other.grow(&mut small, UNCOUNTED_BYTES + 1), "the class is full");
         drop(full);
@@ -303,7 +306,8 @@ mod tests {
     #[test]
     fn reservation_grows_across_size_classes_and_is_fully_released() {
         let pool = pool();
-        let (client, mut share) = (client(&pool, 1), Reservation::default());
+        let client = client(&pool, 1);
+        let mut share = Reservation::default();
         for kib in 1..=300 {
             assert!(client.grow(&mut share, kib * KIB), "{kib}");
         }
@@ -319,7 +323,8 @@ mod tests {
     #[tokio::test]
     async fn waiting_reservation_is_granted_when_memory_is_released() {
         let pool = pool();
-        let (first, second) = (client(&pool, 1), client(&pool, 2));
+        let first = client(&pool, 1);
+        let second = client(&pool, 2);
         let alone = first.reserve(1 << 30).await;
         let mut waiting = std::pin::pin!(second.reserve(1 << 20));
         let mut cx = Context::from_waker(Waker::noop());

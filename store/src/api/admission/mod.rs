@@ -131,7 +131,8 @@ impl Admission {
         };
         let admission =
             Admission::new(client_limit(descriptors, reserved(others), host_memory::bytes()), stall_timeout);
-        let (clients, watches) = (admission.slots.capacity(), admission.watches.capacity());
+        let clients = admission.slots.capacity();
+        let watches = admission.watches.capacity();
         if clients < MAX_CLIENTS {
             tracing::warn!(
                 descriptors,
@@ -208,8 +209,9 @@ impl Admission {
         shared: &SharedState,
         bytes: usize,
     ) -> Result<ProposalMemory, ApiError> {
-        let (memory, mut reservation, bytes) =
-            (self.writes.for_client(from), Reservation::default(), bytes.max(1));
+        let memory = self.writes.for_client(from);
+        let mut reservation = Reservation::default();
+        let bytes = bytes.max(1);
         if !memory.grow(&mut reservation, bytes) {
             // Boxed, so that the futures of writes stay small.
             reservation = Box::pin(self.wait_for_write(from, shared, &memory, bytes)).await?;
@@ -394,7 +396,8 @@ mod tests {
     #[test]
     fn the_member_keeps_its_own_descriptors() {
         assert_eq!([0, 2, 4].map(reserved), [264, 328, 392]);
-        let (small, large) = (1 << 30, 16 << 30);
+        let small = 1 << 30;
+        let large = 16 << 30;
         assert_eq!(client_limit(1024, 328, large), 696);
         assert_eq!(client_limit(usize::MAX, 328, small), MAX_CLIENTS);
         assert_eq!(client_limit(20_328, 328, large), 20_000);

@@ -161,7 +161,8 @@ mod tests {
 
     /// Fills all slots. Connection n has been idle for n seconds less than the first.
     fn full(capacity: usize) -> (Arc<Slots>, Vec<Slot>) {
-        let (slots, start) = (Slots::new(capacity), now());
+        let slots = Slots::new(capacity);
+        let start = now();
         let enter = |n| {
             let at = start + Duration::from_secs(n as u64);
             slots.take(Activity::plain(at)).unwrap().0

@@ -51,7 +51,9 @@ impl HeaderBlocks {
     /// Processes the next header block and returns its replacement. Returns `None` if the block needs no
     /// change, or is so malformed that the library has to reject it.
     pub(super) fn repair(&mut self, block: &[u8]) -> Option<Vec<u8>> {
-        let (mut at, mut repaired, mut copied) = (0, Vec::new(), 0);
+        let mut at = 0;
+        let mut repaired = Vec::new();
+        let mut copied = 0;
         while let Some(&first) = block.get(at) {
             // The cases of section 6: an indexed field, a literal with incremental indexing, a table size
             // update, and a literal without indexing.
@@ -120,7 +122,8 @@ impl<'a> HpackString<'a> {
 fn decode(coded: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::new();
     // The bits of the current character, and how far they are beyond the first code of their length.
-    let (mut bits, mut offset) = (0, 0);
+    let mut bits = 0;
+    let mut offset = 0;
     for bit in coded.iter().flat_map(|byte| (0..8).rev().map(move |shift| (byte >> shift) & 1)) {
         let characters = HUFFMAN.get(bits)?;
         offset = 2 * offset + usize::from(bit);

@@ -55,10 +55,13 @@ impl RequestFrames {
             held.extend_from_slice(received);
         }
         let bytes = if was_held { &held } else { received };
-        let (mut at, mut passed, mut copied) = (0, Vec::new(), 0);
+        let mut at = 0;
+        let mut passed = Vec::new();
+        let mut copied = 0;
         loop {
             let skipped = self.skip.min(bytes.len() - at);
-            (self.skip, at) = (self.skip - skipped, at + skipped);
+            self.skip = self.skip - skipped;
+            at = at + skipped;
             let Some(head) = FrameHead::read(&bytes[at..]) else { break };
             if head.kind != HEADERS {
                 self.skip = FRAME_HEAD + head.length;
@@ -101,7 +104,9 @@ impl<'a> Block<'a> {
     /// Parses the block at the start of `bytes`. `first` is the header of its first frame.
     fn read(first: FrameHead, bytes: &'a [u8]) -> Result<Block<'a>, BlockError> {
         let mut payloads = [&[][..]; MAX_FRAMES];
-        let (mut head, mut end, mut count) = (first, 0, 0);
+        let mut head = first;
+        let mut end = 0;
+        let mut count = 0;
         loop {
             let start = end + FRAME_HEAD;
             end = start + head.length;
@@ -142,7 +147,8 @@ fn write_block(mut head: FrameHead, payload: &[u8], out: &mut Vec<u8>) {
         let end = if pieces.peek().is_none() { END_HEADERS } else { 0 };
         FrameHead { length: piece.len(), flags: head.flags | end, ..head }.write(out);
         out.extend_from_slice(piece);
-        (head.kind, head.flags) = (CONTINUATION, 0);
+        head.kind = CONTINUATION;
+        head.flags = 0;
     }
 }
 

@@ -52,7 +52,8 @@ impl ResetScanner {
             if let Some(code) = code.filter(|code| MALFORMED.contains(code)) {
                 report(code);
             }
-            (self.skip, *length) = (head.length - payload.len(), 0);
+            self.skip = head.length - payload.len();
+            *length = 0;
         }
     }
 }
@@ -69,7 +70,8 @@ mod tests {
         let go_away = [0, 0, 10, GOAWAY, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 9, b'n', b'o'];
         let sent = [&settings[..], &data_that_looks_like_one, &reset(8), &go_away, &reset(1)].concat();
         for size in 1..=sent.len() {
-            let (mut resets, mut reported) = (ResetScanner::default(), Vec::new());
+            let mut resets = ResetScanner::default();
+            let mut reported = Vec::new();
             sent.chunks(size).for_each(|bytes| resets.scan(bytes, |code| reported.push(code)));
             assert_eq!(reported, [Reason::COMPRESSION_ERROR, Reason::PROTOCOL_ERROR], "{size} at a time");
         }

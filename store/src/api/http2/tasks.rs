@@ -138,7 +138,8 @@ mod tests {
 
     #[test]
     fn only_events_from_outside_wake_the_task() {
-        let (new, wakes) = (NewRequests::default(), Arc::<CountingWaker>::default());
+        let new = NewRequests::default();
+        let wakes = Arc::<CountingWaker>::default();
         let mut tasks = RequestTasks::new(new.clone());
         let (applied, outcome) = oneshot::channel();
         let mut connection = pin!(async {

@@ -46,7 +46,8 @@ pub(crate) struct Targets {
 impl Targets {
     pub(crate) fn new(tls: Option<ClientTls>, dial_timeout: Duration, failure_backoff: Duration) -> Targets {
         let with_alpn = |side: &ClientTls, protocols: [&[u8]; 2]| {
-            let (mut config, mut side) = (ClientConfig::clone(&side.config), side.clone());
+            let mut config = ClientConfig::clone(&side.config);
+            let mut side = side.clone();
             config.alpn_protocols = protocols.map(<[u8]>::to_vec).into();
             side.config = Arc::new(config);
             side
@@ -82,7 +83,8 @@ impl Targets {
     fn dial_order(&self) -> Vec<ProxyTarget> {
         let list = self.list.lock();
         let first = self.next.fetch_add(1, Ordering::Relaxed) % list.len().max(1);
-        let (now, backoff) = (now(), self.failure_backoff);
+        let now = now();
+        let backoff = self.failure_backoff;
         let mut order: Vec<_> = list[first..].iter().chain(&list[..first]).collect();
         order.sort_by_key(|(_, failed)| failed.is_some_and(|at| now.duration_since(at) < backoff));
         order.into_iter().map(|(target, _)| target.clone()).collect()

@@ -138,7 +138,8 @@ pub(crate) async fn run(config: &Config) -> anyhow::Result<()> {
     let dialler = Dialler::new(client_tls);
     let named = || config.initial_cluster.values().flatten().cloned().collect();
     let mut urls = load_peer_urls(config).unwrap_or_else(named);
-    let (mut is_ready, mut log_throttle) = (false, LogThrottle::new());
+    let mut is_ready = false;
+    let mut log_throttle = LogThrottle::new();
     let mut round = 0;
     loop {
         // Rotates through the members: one that is partitioned or revoked does not know the latest revocations.
@@ -197,7 +198,8 @@ pub(crate) async fn accept(
                 continue;
             }
         };
-        let (tls, targets) = (tls.clone(), Arc::clone(&targets));
+        let tls = tls.clone();
+        let targets = Arc::clone(&targets);
         tokio::spawn(async move {
             serve(socket, tls, &targets, access).await;
             drop(slot);

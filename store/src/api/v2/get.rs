@@ -31,7 +31,8 @@ pub(in crate::api) async fn encode_node(
     memory: &ClientMemory,
     get: &Get,
 ) -> Result<(u64, Bytes), ApiError> {
-    let (handle, large_gets) = (&api.handle, &api.admission.large_gets);
+    let handle = &api.handle;
+    let large_gets = &api.admission.large_gets;
     let mut reservation = Reservation::default();
     loop {
         let (index, node) = handle.read_node(get)?;

@@ -67,7 +67,8 @@ async fn large_get_waits_only_for_its_own_size_class() {
 #[tokio::test]
 async fn small_response_is_encoded_inline() {
     let (api, _queue) = member();
-    let (memory, small) = (memory(64 << 20), get("/1/small"));
+    let memory = memory(64 << 20);
+    let small = get("/1/small");
     let made = pin!(encode_node(&api, &memory, &small)).poll(&mut Context::from_waker(Waker::noop()));
     assert!(matches!(made, Poll::Ready(Ok(_))));
 }

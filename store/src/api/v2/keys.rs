@@ -55,7 +55,8 @@ pub(in crate::api) async fn serve(
         // The table of routes allows no other methods.
         _ => Method::Get,
     };
-    let (begun, mut label) = (now(), None);
+    let begun = now();
+    let mut label = None;
     let response = match try_serve(api, from, (method, key, scope), parts, body, &mut label).await {
         Ok(response) => response,
         Err(error) => api_error(api, from, &error),
@@ -157,7 +158,8 @@ async fn event_body(
     deadline: Instant,
     mut reservation: Reservation,
 ) -> Bytes {
-    let (memory, size) = (api.admission.response_memory(from), v2::event_size(event));
+    let memory = api.admission.response_memory(from);
+    let size = v2::event_size(event);
     let now_ns = || api.handle.shared().leader_now_ns();
     let make = || v2::event_body(event, now_ns());
     if let Ok(body) =
@@ -275,7 +277,9 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let (mut begun, mut read, mut reservation) = (now(), BytesMut::new(), Reservation::default());
+    let mut begun = now();
+    let mut read = BytesMut::new();
+    let mut reservation = Reservation::default();
     let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     // Reject the body by its announced length, before the client sends it.
     if announced > max_bytes {

@@ -68,7 +68,8 @@ async fn large_forms_wait_for_memory_and_small_ones_do_not() {
     let large = |declared| read(&admission, Parts { declared, ..parts(10, 1 << 20) });
     let held: Vec<_> = std::iter::from_fn(|| large(10 << 20).now_or_never()).take(9).collect();
     assert!(held.len() <= 4 && held.iter().all(Result::is_ok));
-    let (mut announced, mut chunked) = (pin!(large(10 << 20)), pin!(large(0)));
+    let mut announced = pin!(large(10 << 20));
+    let mut chunked = pin!(large(0));
     assert!((&mut announced).now_or_never().is_none() && (&mut chunked).now_or_never().is_none());
     assert!(read(&admission, parts(1, UNCOUNTED_BYTES)).now_or_never().unwrap().is_ok());
     drop(held);
@@ -86,7 +87,8 @@ async fn a_form_of_unknown_length_keeps_only_the_memory_that_it_has_needed() {
 
 #[tokio::test]
 async fn write_response_is_not_blocked_by_clients_that_stop_reading() {
-    let (mut machine, value) = (testing::machine(), "v".repeat(100 << 10));
+    let mut machine = testing::machine();
+    let value = "v".repeat(100 << 10);
     let set = TreeOp::Set { path: "/1/a".to_owned(), dir: false, value, expires_ns: None, refresh: false };
     let event = machine.tree.apply(&set).unwrap().event;
     let (api, _queue) = testing::member(machine);
@@ -95,8 +97,8 @@ async fn write_response_is_not_blocked_by_clients_that_stop_reading() {
         std::iter::from_fn(|| take(Reservation::default())).collect()
     };
     let answer = || event_body(&api, FROM, &event, now(), Reservation::default());
-    let (answers, forms) =
-        (fill(api.admission.response_memory(FROM)), fill(api.admission.request_memory(FROM)));
+    let answers = fill(api.admission.response_memory(FROM));
+    let forms = fill(api.admission.request_memory(FROM));
     assert!(answer().await.starts_with(br#"{"action":"set","node":{"key":"/a","modifiedIndex":"#));
     drop(forms);
     assert!(answer().await.len() > 100 << 10);

@@ -71,12 +71,15 @@ fn respond(body: impl FnOnce() -> Result<String, (StatusCode, &'static str)>) ->
 /// Builds the body of `/v2/stats/self`.
 fn self_body(shared: &SharedState, peers: &[(u64, Arc<PeerStats>)]) -> String {
     let (leadership, since) = *shared.leadership.borrow();
-    let (mut sent, mut received, mut rates) = (0, 0, [0.0; 4]);
+    let mut sent = 0;
+    let mut received = 0;
+    let mut rates = [0.0; 4];
     for (_, peer) in peers {
         let (peer_sent, peer_received) = peer.appends();
         sent += peer_sent;
         received += peer_received;
-        let (send, receive) = (peer.send_rate(), peer.receive_rate());
+        let send = peer.send_rate();
+        let receive = peer.receive_rate();
         for (sum, rate) in rates.iter_mut().zip([send.appends, send.bytes, receive.appends, receive.bytes]) {
             *sum += rate;
         }

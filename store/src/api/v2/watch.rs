@@ -56,7 +56,8 @@ impl PastEvents {
     /// # Errors
     /// Code 401 if the history no longer reaches back that far.
     fn read(&mut self, tree: &Tree, unread: &UnreadEvents) -> Result<(), TreeError> {
-        let (mut events, mut bytes) = (0, 0);
+        let mut events = 0;
+        let mut bytes = 0;
         while self.next <= self.last {
             let found = tree.history().scan(&self.path, self.recursive, self.next, tree.index())?;
             let Some(event) = found.filter(|event| event.index() <= self.last) else {
@@ -67,7 +68,8 @@ impl PastEvents {
             if !fits(events, bytes, slot.bytes()) {
                 break;
             }
-            (events, bytes) = (events + 1, bytes + slot.bytes());
+            events = events + 1;
+            bytes = bytes + slot.bytes();
             self.next = event.index() + 1;
             self.prefetched.push_back(slot);
         }
@@ -114,7 +116,8 @@ impl V2Watch {
         since: u64,
         stream: bool,
     ) -> Result<V2Watch, ApiError> {
-        let (shared, admission) = (api.handle.shared(), &api.admission);
+        let shared = api.handle.shared();
+        let admission = &api.admission;
         let permit = connection.streams.take(&admission.watches).ok_or_else(|| {
             let what = format!("this member serves at most {} watches", admission.watches.capacity());
             ApiError::busy_with("watches", what)
@@ -264,7 +267,8 @@ mod tests {
     use crate::shared::limits::WATCHER_BACKLOG;
 
     fn set(tree: &mut Tree, key: &str) -> u64 {
-        let (path, value) = (key.to_owned(), "v".repeat(100));
+        let path = key.to_owned();
+        let value = "v".repeat(100);
         let op = TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false };
         tree.apply(&op).unwrap().event.index()
     }
@@ -304,7 +308,8 @@ mod tests {
 
     #[test]
     fn history_is_replayed_in_batches_up_to_the_start_of_the_watch() {
-        let (mut tree, unread) = (Tree::new(), UnreadEvents::new(1 << 30));
+        let mut tree = Tree::new();
+        let unread = UnreadEvents::new(1 << 30);
         let wanted: Vec<u64> = (0..450)
             .map(|_| {
                 set(&mut tree, "/1/b");
@@ -318,7 +323,8 @@ mod tests {
 
     #[test]
     fn replay_fails_if_the_history_has_dropped_events() {
-        let (mut tree, unread) = (Tree::new(), UnreadEvents::new(1 << 30));
+        let mut tree = Tree::new();
+        let unread = UnreadEvents::new(1 << 30);
         for _ in 0..500 {
             set(&mut tree, "/1/a");
         }

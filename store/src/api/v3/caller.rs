@@ -144,7 +144,8 @@ impl Caller {
             return messages;
         }
         // Wait for three election timeouts, as etcd does.
-        let (shared, grace_period) = (Arc::clone(self.shared()), 3 * self.api.handle.election());
+        let shared = Arc::clone(self.shared());
+        let grace_period = 3 * self.api.handle.election();
         let lost = Box::pin(async move {
             tokio::select! {
                 () = leader_lost(&shared, grace_period) => {}
@@ -351,7 +352,8 @@ impl Caller {
         }
         if self.json.is_some() && bytes > INLINE_GET_BYTES {
             // The copy shares the keys and values.
-            let (caller, message) = (self.clone(), message.clone());
+            let caller = self.clone();
+            let message = message.clone();
             return Box::pin(encode_blocking(
                 &self.api,
                 self.from,

@@ -134,7 +134,8 @@ impl ObservedElection {
                 self.followed = None;
                 continue;
             };
-            let (kv, has_leader) = (event.change.kv().clone(), followed.has_leader);
+            let kv = event.change.kv().clone();
+            let has_leader = followed.has_leader;
             if event.change.record.is_delete {
                 // The next candidate in the queue becomes leader.
                 self.followed = None;

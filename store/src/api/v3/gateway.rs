@@ -60,7 +60,8 @@ pub(in crate::api) async fn serve(
         );
     }
     // Gateway requests count as gRPC calls in the metrics, because etcd turns them into gRPC calls.
-    let (begun, calls) = (now(), &api.handle.shared().metrics.calls);
+    let begun = now();
+    let calls = &api.handle.shared().metrics.calls;
     calls.started(found.path, found.is_stream, None);
     let answered = call(api, from, found, parts, body).await;
     match &answered {

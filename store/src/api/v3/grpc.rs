@@ -38,7 +38,8 @@ pub(in crate::api) async fn serve(
     parts: &Parts,
     body: RequestBody,
 ) -> Response<ResponseBody> {
-    let (found, calls) = (find_rpc(parts.uri.path()), &api.handle.shared().metrics.calls);
+    let found = find_rpc(parts.uri.path());
+    let calls = &api.handle.shared().metrics.calls;
     // Only known paths become metric labels.
     let (label, is_stream) = found.map_or(("", false), |rpc| (rpc.path, rpc.is_stream));
     let begun = now();
@@ -71,7 +72,8 @@ pub(in crate::api) async fn serve(
 }
 
 async fn call(caller: &Caller, rpc: &'static Rpc, body: RequestBody) -> Result<ResponseBody, GrpcStatus> {
-    let (path, calls) = (rpc.path, &caller.shared().metrics.calls);
+    let path = rpc.path;
+    let calls = &caller.shared().metrics.calls;
     let mut frames = RequestFrames::new(body, caller, rpc.is_stream);
     if rpc.is_stream {
         let [received, _] = calls.stream(path);

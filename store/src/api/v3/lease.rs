@@ -124,7 +124,8 @@ pub(super) async fn time_to_live(
     let leads = shared.leadership.borrow().0.is_leader;
     let now_ns = if leads { steady_ns() } else { shared.leader_now_ns() };
     let machine = shared.machine.read();
-    let (users, leases) = (machine.keyspace.users(), machine.keyspace.leases());
+    let users = machine.keyspace.users();
+    let leases = machine.keyspace.leases();
     if request.keys {
         users.check_lease(&caller.user, KeyAccess::Read, request.id, leases)?;
     }
@@ -133,7 +134,8 @@ pub(super) async fn time_to_live(
         return Ok(LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, ..Default::default() });
     };
     let keys = lease.keys().filter(|_| request.keys).map(|key| key.to_vec().into()).collect();
-    let (ttl, granted_ttl) = (lease.remaining_ns(now_ns) / SECOND_NS, lease.ttl_s);
+    let ttl = lease.remaining_ns(now_ns) / SECOND_NS;
+    let granted_ttl = lease.ttl_s;
     Ok(LeaseTimeToLiveResponse { header, id: request.id, ttl, granted_ttl, keys })
 }
 
@@ -144,7 +146,8 @@ pub(super) async fn leases(
 ) -> Result<LeaseLeasesResponse, GrpcStatus> {
     caller.linearize().await?;
     let machine = caller.shared().machine.read();
-    let (users, leases) = (machine.keyspace.users(), machine.keyspace.leases());
+    let users = machine.keyspace.users();
+    let leases = machine.keyspace.leases();
     leases.iter().try_for_each(|(id, _)| users.check_lease(&caller.user, KeyAccess::Read, id, leases))?;
     let leases = leases.iter().map(|(id, _)| LeaseStatus { id }).collect();
     Ok(LeaseLeasesResponse { header: caller.header(machine.keyspace.revision()), leases })

@@ -219,7 +219,8 @@ mod tests {
     #[test]
     fn alarm_without_a_member_is_cleared_separately() {
         let raised = |member, kind, reported_member| RaisedAlarm { member, kind, reported_member };
-        let (own, free) = (raised(7, AlarmKind::NoSpace, 7), raised(8, AlarmKind::NoSpace, 0));
+        let own = raised(7, AlarmKind::NoSpace, 7);
+        let free = raised(8, AlarmKind::NoSpace, 0);
         let other = raised(7, AlarmKind::Corrupt, 7);
         let ended = |found: &[RaisedAlarm], member, kind| cleared_by(found.to_vec(), member, kind);
         let full = Some(AlarmKind::NoSpace);

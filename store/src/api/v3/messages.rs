@@ -101,7 +101,8 @@ impl MessageStream {
 
     /// Records the sent messages in the metrics, and the call itself when it ends.
     pub(super) fn counted(self, api: &Arc<ApiContext>, rpc: &Rpc) -> MessageStream {
-        let (api, path) = (Arc::clone(api), rpc.path);
+        let api = Arc::clone(api);
+        let path = rpc.path;
         let [_, sent] = api.handle.shared().metrics.calls.stream(path);
         MessageStream { counted: Some(CountedCall { api, path, sent, begun: now(), failure: None }), ..self }
     }

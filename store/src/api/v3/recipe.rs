@@ -121,7 +121,8 @@ impl Drop for QueuedKey {
         if self.is_kept {
             return;
         }
-        let (caller, key) = (self.caller.clone(), self.key.clone());
+        let caller = self.caller.clone();
+        let key = self.key.clone();
         // There is no runtime while this member stops.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {

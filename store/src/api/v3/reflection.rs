@@ -43,7 +43,8 @@ fn answer(request: ServerReflectionRequest) -> ServerReflectionResponse {
         None => Err(&request.host),
     };
     let message = found.unwrap_or_else(|name| {
-        let (error_code, error_message) = (GrpcCode::NotFound as i32, format!("there is no {name:?} here"));
+        let error_code = GrpcCode::NotFound as i32;
+        let error_message = format!("there is no {name:?} here");
         MessageResponse::ErrorResponse(ErrorResponse { error_code, error_message })
     });
     ServerReflectionResponse {

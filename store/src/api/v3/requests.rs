@@ -83,8 +83,11 @@ pub(super) struct RequestFrames {
 impl RequestFrames {
     pub(super) fn new(body: RequestBody, caller: &Caller, is_stream: bool) -> RequestFrames {
         let max_bytes = caller.api.v3.max_request_bytes + GRPC_OVERHEAD_BYTES;
-        let (admission, from) = (Arc::clone(&caller.api.admission), caller.from);
-        let (whole, partial, reservation) = (Bytes::new(), BytesMut::new(), Reservation::default());
+        let admission = Arc::clone(&caller.api.admission);
+        let from = caller.from;
+        let whole = Bytes::new();
+        let partial = BytesMut::new();
+        let reservation = Reservation::default();
         RequestFrames {
             body,
             whole,

@@ -120,7 +120,8 @@ impl WatchCall {
                 // Copy the keys, because they live as long as the watch and must not pin the whole receive
                 // buffer.
                 let copy = |bytes: Bytes| Bytes::copy_from_slice(&bytes);
-                let (key, range_end) = (copy(create.key), copy(create.range_end));
+                let key = copy(create.key);
+                let range_end = copy(create.range_end);
                 self.stream.create(WatchCreateRequest { key, range_end, ..create });
             }
             Some(RequestUnion::CancelRequest(cancel)) => self.stream.cancel(cancel.watch_id),
@@ -160,7 +161,8 @@ impl WatchCall {
         match content {
             NotificationContent::Created => answer.created = true,
             NotificationContent::Refused(refused) => {
-                (answer.created, answer.canceled) = (true, true);
+                answer.created = true;
+                answer.canceled = true;
                 answer.cancel_reason = refused.to_string();
             }
             NotificationContent::Canceled(compacted) => {
@@ -193,7 +195,8 @@ fn split((answer, in_parts): (WatchResponse, bool), max_bytes: usize) -> Vec<Wat
     }
     let WatchResponse { header, watch_id, events, .. } = answer;
     let part = || WatchResponse { header, watch_id, fragment: true, ..WatchResponse::default() };
-    let (mut parts, mut bytes) = (vec![part()], 0);
+    let mut parts = vec![part()];
+    let mut bytes = 0;
     for event in events {
         let more = event.encoded_len();
         if bytes > 0 && bytes + more >= max_bytes {

@@ -43,7 +43,8 @@ impl WarningLimiter {
         let now = counts.now;
         let count = counts.by_call_site.entry((file, line)).or_default();
         if now - count.since >= WINDOW {
-            (count.since, count.logged) = (now, Vec::new());
+            count.since = now;
+            count.logged = Vec::new();
         }
         if count.logged.len() >= BURST || count.logged.iter().any(|logged| logged == text) {
             count.held_back += 1;
@@ -94,7 +95,9 @@ impl Drain for ToTracing {
         if held_back > 0 {
             let _ = write!(fields.0, " held_back={held_back}");
         }
-        let (message, fields, member) = (record.msg(), fields.0, format!("{:x}", self.member));
+        let message = record.msg();
+        let fields = fields.0;
+        let member = format!("{:x}", self.member);
         match record.level() {
             Level::Critical | Level::Error => tracing::error!(target: "raft", %member, "{message}{fields}"),
             Level::Warning => tracing::warn!(target: "raft", %member, "{message}{fields}"),

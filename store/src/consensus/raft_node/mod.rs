@@ -373,7 +373,8 @@ impl<L: LogStore> RaftNode<L> {
         if !self.leadership().is_leader {
             return None;
         }
-        let (me, members) = (self.raw.raft.id, self.raw.raft.prs());
+        let me = self.raw.raft.id;
+        let members = self.raw.raft.prs();
         let is_candidate = |id: &u64| {
             *id != me
                 && members.conf().voters().contains(*id)
@@ -515,7 +516,8 @@ impl<L: LogStore> RaftNode<L> {
     /// committed entries that the `Ready` contains, which are only those on this member's disk.
     fn write(&mut self, effects: &mut Effects) -> Result<(), RaftNodeError> {
         let mut ready = self.raw.ready();
-        let (entries, hard_state) = (ready.take_entries(), ready.hs().cloned());
+        let entries = ready.take_entries();
+        let hard_state = ready.hs().cloned();
         if hard_state.as_ref().is_some_and(|new| new.term > self.log().hard_state().term) {
             self.messages_wait_for = ready.number();
         }
@@ -523,14 +525,16 @@ impl<L: LogStore> RaftNode<L> {
         self.pending_change = change.map(|entry| entry.index).or(self.pending_change);
         let saves_commit = self.must_persist_commit();
         if saves_commit {
-            (self.messages_wait_for, self.entries_wait_for) = (ready.number(), ready.number());
+            self.messages_wait_for = ready.number();
+            self.entries_wait_for = ready.number();
         }
         self.pending_change = self.pending_change.filter(|index| *index > self.committed());
         if *ready.snapshot() != Snapshot::default() {
             let snapshot = ready.snapshot().clone();
             let meta = snapshot.get_metadata();
             let position = Position { index: meta.index, term: meta.term };
-            (self.last_returned, self.applied) = (position.index, position.index);
+            self.last_returned = position.index;
+            self.applied = position.index;
             self.raw.mut_store().install(position, meta.get_conf_state().clone(), hard_state.as_ref())?;
             effects.snapshot = Some(snapshot);
         }
@@ -556,7 +560,8 @@ impl<L: LogStore> RaftNode<L> {
             };
             self.send_after(after, message, &mut effects.messages);
         }
-        (effects.reads, effects.committed) = (ready.take_read_states(), ready.take_committed_entries());
+        effects.reads = ready.take_read_states();
+        effects.committed = ready.take_committed_entries();
         self.raw.advance_append_async(ready);
         Ok(())
     }
@@ -620,7 +625,8 @@ impl<L: LogStore> RaftNode<L> {
             return Ok(());
         }
         entries.retain(|entry| entry.index > self.last_returned);
-        let (next, committed) = (self.last_returned + 1, self.committed());
+        let next = self.last_returned + 1;
+        let committed = self.committed();
         if next <= committed && entries.first().is_none_or(|first| first.index != next) {
             *entries = self.log().entries(next, committed + 1, MAX_COMMITTED_BYTES)?;
         }
@@ -691,7 +697,8 @@ impl<L: LogStore> RaftNode<L> {
             let is_current = message.term == self.raw.raft.term;
             match self.raw.raft.raft_log.term(before) {
                 Ok(term) if is_current && (term > 0 || before == 0) => {
-                    (message.index, message.log_term) = (before, term);
+                    message.index = before;
+                    message.log_term = term;
                 }
                 // The term before the first entry is unknown. Without entries the message is a valid probe.
                 _ => message.entries.clear(),

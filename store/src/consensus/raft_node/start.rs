@@ -69,7 +69,9 @@ pub enum LogMismatch {
 /// # Errors
 /// [`RaftNodeError::LogMismatch`] if they do not, or [`RaftNodeError::Log`] if the log cannot be read.
 pub fn check_log(log: &impl LogStore, applied: Position) -> Result<LogAlignment, RaftNodeError> {
-    let (truncated, last, committed) = (log.truncated(), log.last_index(), log.hard_state().commit);
+    let truncated = log.truncated();
+    let last = log.last_index();
+    let committed = log.hard_state().commit;
     if truncated.index > applied.index {
         return Err(LogMismatch::Gap { log: truncated.index, applied: applied.index }.into());
     }

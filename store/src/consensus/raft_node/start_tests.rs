@@ -48,7 +48,8 @@ fn replaced() -> MemLog {
     let mut message = Message { from: 2, to: 1, term: 2, ..Message::default() };
     message.set_msg_type(MessageType::MsgSnapshot);
     let meta = message.mut_snapshot().mut_metadata();
-    (meta.index, meta.term) = (NEW.index, NEW.term);
+    meta.index = NEW.index;
+    meta.term = NEW.term;
     meta.set_conf_state(ConfState { voters: vec![1, 2, 3], ..ConfState::default() });
     core.step(message).unwrap();
     assert!(core.process().unwrap().unwrap().snapshot.is_some());

@@ -62,7 +62,8 @@ impl<L: LogStore> RaftStorage<L> {
         let mut snapshot = Snapshot::default();
         snapshot.set_data(data.into());
         let meta = snapshot.mut_metadata();
-        (meta.index, meta.term) = (position.index, position.term);
+        meta.index = position.index;
+        meta.term = position.term;
         meta.set_conf_state(self.conf_state_at(position.index).clone());
         *self.snapshots.get_mut() = Snapshots { ready: Some(snapshot), ..Snapshots::default() };
     }

@@ -329,7 +329,8 @@ fn a_new_member_gets_a_snapshot_whose_configuration_includes_it() {
 fn the_position_of_an_append_is_just_before_its_first_entry() {
     let (mut cluster, leader) = cluster_with_leader();
     let core = &mut cluster.members.get_mut(&leader).unwrap().core;
-    let (term, last) = (core.leadership().term, core.log().last_index());
+    let term = core.leadership().term;
+    let last = core.log().last_index();
     let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
     core.propose([entry(Bytes::from_static(b"x"))]).unwrap();
     sent(core);
@@ -351,11 +352,13 @@ fn malformed_appends_are_refused_without_a_response() {
     let (mut cluster, leader) = cluster_with_leader();
     let follower = if leader == 1 { 2 } else { 1 };
     let core = &mut cluster.members.get_mut(&follower).unwrap().core;
-    let (term, last) = (core.leadership().term, core.log().last_index());
+    let term = core.leadership().term;
+    let last = core.log().last_index();
     let mut append = Message { from: leader, to: follower, term, index: last + 2, ..Message::default() };
     append.set_msg_type(MessageType::MsgAppend);
     core.step(append.clone()).unwrap_err();
-    (append.index, append.log_term) = (last, core.log().term(last).unwrap().unwrap());
+    append.index = last;
+    append.log_term = core.log().term(last).unwrap().unwrap();
     append.set_entries(vec![Entry { index: last + 2, term, ..Entry::default() }].into());
     core.step(append).unwrap_err();
     assert_eq!(sent(core), []);
@@ -364,7 +367,8 @@ fn malformed_appends_are_refused_without_a_response() {
 /// Processes all pending work. Returns the type and index of each sent message, and the index of the last
 /// entry that was returned as committed.
 fn processed(core: &mut RaftNode<MemLog>) -> (Vec<(MessageType, u64)>, Option<u64>) {
-    let (mut sent, mut committed) = (Vec::new(), None);
+    let mut sent = Vec::new();
+    let mut committed = None;
     while let Some(effects) = core.process().unwrap() {
         sent.extend(effects.messages.iter().map(|message| (message.get_msg_type(), message.index)));
         committed = effects.committed.last().map(|entry| entry.index).or(committed);
@@ -377,7 +381,8 @@ fn follower_with_stalled_disk_acknowledges_no_entries_but_applies_and_reads() {
     let (mut cluster, leader) = cluster_with_leader();
     let id = leader % 3 + 1;
     let core = &mut cluster.members.get_mut(&id).unwrap().core;
-    let (term, last) = (core.leadership().term, core.log().last_index());
+    let term = core.leadership().term;
+    let last = core.log().last_index();
     core.log_mut().stall(true);
     let message = |kind| {
         let mut message = Message { from: leader, to: id, term, commit: last + 1, ..Message::default() };
@@ -405,7 +410,8 @@ fn follower_keeps_working_and_acknowledges_a_snapshot_only_once_it_is_durable() 
     let (mut cluster, leader) = cluster_with_leader();
     let id = leader % 3 + 1;
     let core = &mut cluster.members.get_mut(&id).unwrap().core;
-    let (term, new) = (core.leadership().term, core.log().last_index() + 100);
+    let term = core.leadership().term;
+    let new = core.log().last_index() + 100;
     core.log_mut().stall(true);
     let message = |kind| {
         let mut message = Message { from: leader, to: id, term, ..Message::default() };
@@ -414,7 +420,8 @@ fn follower_keeps_working_and_acknowledges_a_snapshot_only_once_it_is_durable() 
     };
     let mut snapshot = message(MessageType::MsgSnapshot);
     let meta = snapshot.mut_snapshot().mut_metadata();
-    (meta.index, meta.term) = (new, term);
+    meta.index = new;
+    meta.term = term;
     meta.set_conf_state(raft::eraftpb::ConfState { voters: vec![1, 2, 3], ..Default::default() });
     core.step(snapshot).unwrap();
     let effects = core.process().unwrap().unwrap();
@@ -441,7 +448,8 @@ fn a_leader_whose_disk_stalls_commits_what_the_others_have_saved() {
     let (mut cluster, leader) = cluster_with_leader();
     let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
     let core = &mut cluster.members.get_mut(&leader).unwrap().core;
-    let (term, last) = (core.leadership().term, core.log().last_index());
+    let term = core.leadership().term;
+    let last = core.log().last_index();
     core.log_mut().stall(true);
     core.propose([entry(Bytes::from_static(b"x"))]).unwrap();
     let mut answer = Message { to: leader, term, index: last + 1, ..Message::default() };
@@ -567,7 +575,8 @@ fn removing_one_of_two(id: u64) -> (RaftNode<MemLog>, Message) {
 #[test]
 fn a_removed_leader_stays_until_the_last_voter_knows_of_the_commit() {
     let (mut core, answer) = removing_one_of_two(1);
-    let (removal, term) = (answer.index, answer.term);
+    let removal = answer.index;
+    let term = answer.term;
     core.step(answer).unwrap();
     assert_eq!((processed(&mut core).1, core.committed()), (None, removal));
     let knows =
@@ -611,7 +620,8 @@ fn reads_are_confirmed_by_a_quorum_only() {
     let ask = |cluster: &mut TestCluster| {
         let core = &mut cluster.members.get_mut(&leader).unwrap().core;
         core.read_index(b"question".to_vec());
-        let (mut sent, mut reads) = (Vec::new(), 0);
+        let mut sent = Vec::new();
+        let mut reads = 0;
         while let Some(effects) = core.process().unwrap() {
             sent.extend(effects.messages);
             reads += effects.reads.len();

@@ -76,7 +76,8 @@ fn check_entry_type(entry: &Entry, is_request: bool) -> Option<&'static str> {
 }
 
 fn check_append(message: &Message, status: &RaftStatus<'_>) -> Option<&'static str> {
-    let (mut index, mut term) = (message.index, message.log_term);
+    let mut index = message.index;
+    let mut term = message.log_term;
     let follows = message.entries.iter().all(|entry| {
         index += 1;
         let follows = entry.index == index && (term..=message.term).contains(&entry.term);
@@ -138,7 +139,8 @@ mod tests {
     fn snapshot(term: u64, index: u64, voters: &[u64]) -> Message {
         let mut message = message(MessageType::MsgSnapshot, 5);
         let meta = message.mut_snapshot().mut_metadata();
-        (meta.term, meta.index) = (term, index);
+        meta.term = term;
+        meta.index = index;
         meta.mut_conf_state().voters = voters.to_vec();
         message
     }
@@ -147,7 +149,8 @@ mod tests {
         let mut entry = Entry { term: 4, index: 7, data: data.to_vec().into(), ..Entry::default() };
         entry.set_entry_type(EntryType::EntryConfChangeV2);
         let mut message = message(kind, term);
-        (message.log_term, message.index) = (4, 6);
+        message.log_term = 4;
+        message.index = 6;
         message.set_entries(vec![entry].into());
         message
     }

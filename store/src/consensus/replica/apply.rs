@@ -125,7 +125,8 @@ impl EntryApplier {
 
     /// Records a checkpoint sync at `index`, and restarts the count towards the next one.
     pub fn record_checkpoint_sync(&mut self, index: u64) {
-        (self.checkpoint, self.bytes) = (index, 0);
+        self.checkpoint = index;
+        self.bytes = 0;
     }
 }
 
@@ -155,7 +156,8 @@ mod tests {
     fn command(bytes: usize) -> Vec<u8> {
         use crate::keyspace::v2::TreeOp;
         use crate::wire::command::{Command, CommandWithId, RequestId};
-        let (path, value) = ("/1/k".to_owned(), "v".repeat(bytes));
+        let path = "/1/k".to_owned();
+        let value = "v".repeat(bytes);
         let op = TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false };
         CommandWithId { id: RequestId { member: 2, number: 1 }, command: Command::V2(op) }.encode()
     }

@@ -331,7 +331,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// A proposal with an undecodable entry is refused, because every member would stop at that entry once it
     /// is committed. Entries from the leader are dropped while [too much waits to be applied](backlog).
     pub fn step(&mut self, mut message: Message, now: Now) {
-        let (from, kind) = (message.from, message.get_msg_type());
+        let from = message.from;
+        let kind = message.get_msg_type();
         if kind == MessageType::MsgPropose {
             return match self.check_proposal(&message) {
                 Ok(()) => {
@@ -473,8 +474,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         match self.core.compact(index) {
             Ok(()) => {
                 self.log_sizes.drop_until(index);
-                let (entries, bytes) =
-                    (self.log_sizes.last().saturating_sub(index), self.log_sizes.bytes_after(index));
+                let entries = self.log_sizes.last().saturating_sub(index);
+                let bytes = self.log_sizes.bytes_after(index);
                 tracing::info!(
                     index,
                     entries,
@@ -510,7 +511,9 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// # Errors
     /// [`RaftNodeError`]; the member must stop.
     pub fn round(&mut self, now: Now, context: &impl ReplicaContext) -> Result<RoundResult, RaftNodeError> {
-        let (mut messages, mut refused, mut promises) = (Vec::new(), Vec::new(), Vec::new());
+        let mut messages = Vec::new();
+        let mut refused = Vec::new();
+        let mut promises = Vec::new();
         self.now = now.monotonic;
         self.backlog.clear_arrived();
         self.propose_version(context);
@@ -654,7 +657,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// no quorum can write to disk, so no quorum can vote, and the cluster would have no leader to confirm
     /// reads and renew leases.
     fn step_down_if_stuck(&mut self) {
-        let (is_waiting, done) = (self.is_behind() || !self.core.is_persisted(), self.completed_index());
+        let is_waiting = self.is_behind() || !self.core.is_persisted();
+        let done = self.completed_index();
         let unapplied = self.unapplied();
         let stuck = self.backlog.track_progress(is_waiting, done, unapplied, self.now, self.settings.tick);
         let committed = self.core.committed();
@@ -663,7 +667,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
         let commits = self.now - self.last_commit.1 < self.settings.tick * COMMIT_TICKS;
         if stuck && commits && self.core.leadership().is_leader {
-            let (applied, saved) = (self.applied, self.core.persisted_index());
+            let applied = self.applied;
+            let saved = self.core.persisted_index();
             tracing::warn!(
                 applied,
                 saved,
@@ -743,7 +748,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         if !self.core.leadership().is_leader {
             return;
         }
-        let (core, levels) = (&self.core, &self.levels);
+        let core = &self.core;
+        let levels = &self.levels;
         let possible = || match common_level(&core.voters(), self.settings.member, levels) {
             None => ClusterApi::Undecided,
             Some(0) => ClusterApi::V2,

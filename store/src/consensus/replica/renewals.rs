@@ -58,7 +58,8 @@ impl Renewal {
 
     /// The times of the lease, if it exists in this state and the user may renew it.
     pub fn look_up(&self, machine: &Machine) -> Option<LeaseTimes> {
-        let (users, leases) = (machine.keyspace.users(), machine.keyspace.leases());
+        let users = machine.keyspace.users();
+        let leases = machine.keyspace.leases();
         users.check_op(&self.user, &V3Op::RenewLease(self.lease), leases).ok()?;
         Some(leases.get(self.lease)?.times())
     }
@@ -110,7 +111,8 @@ impl Renewals {
         now: Instant,
         context: &impl ReplicaContext,
     ) -> Option<Message> {
-        let (mut overdue, mut bytes) = (Vec::new(), 0);
+        let mut overdue = Vec::new();
+        let mut bytes = 0;
         while bytes < MAX_REQUEST_BYTES && self.own.front().is_some_and(|(due, ..)| *due <= now) {
             let (_, number, renewal) = self.own.pop_front()?;
             if context.is_awaited(number) {

@@ -157,12 +157,13 @@ impl TestCluster {
     /// Sends a client's request to a member, and returns its number.
     fn request(&mut self, member: usize, op: V3Op) -> u64 {
         self.requests += 1;
-        let (number, deadline) = (self.requests, self.now().monotonic + Duration::from_secs(7));
+        let number = self.requests;
+        let deadline = self.now().monotonic + Duration::from_secs(7);
         let command =
             Command::V3(Box::new(V3Request { user: Some(String::new()), ..V3Request::internal(0, op) }));
         let (replica, state) = &mut self.members[member];
-        let (id, renewal) =
-            (RequestId { member: replica.settings.member, number }, Renewal::from_command(&command));
+        let id = RequestId { member: replica.settings.member, number };
+        let renewal = Renewal::from_command(&command);
         let data = CommandWithId { id, command }.encode().into();
         state.awaited.insert(number);
         replica.propose(Proposal { number, data, ttl_ns: Some(0), deadline, renewal, memory: None });
@@ -187,7 +188,8 @@ impl TestCluster {
     fn round(&mut self, member: usize) -> bool {
         let now = self.now();
         let (replica, state) = &mut self.members[member];
-        let (me, result) = (replica.settings.member, replica.round(now, &*state).unwrap());
+        let me = replica.settings.member;
+        let result = replica.round(now, &*state).unwrap();
         let mut answers: Vec<_> = result.promises.iter().map(|given| (given.number, given.ttl_s)).collect();
         while self.not_applying != Some(me)
             && let Some(ApplyTask::Apply(entries)) = replica.tasks().pop_front()
@@ -258,7 +260,8 @@ fn leases_renew_and_expire_when_each_sync_takes_longer_than_their_ttl() {
 fn a_promise_is_kept_although_the_renewal_never_reached_the_log() {
     let mut cluster = TestCluster::new();
     cluster.advance(TTL - 10);
-    let (now, (replica, state)) = (cluster.now(), &mut cluster.members[1]);
+    let now = cluster.now();
+    let (replica, state) = &mut cluster.members[1];
     state.awaited.insert(77);
     replica.renewals.track(77, Renewal { lease: 1, user: String::new() }, now.monotonic);
     cluster.advance(TTL);

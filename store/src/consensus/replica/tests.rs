@@ -192,7 +192,8 @@ impl TestReplica {
         let data = TestReplica::command(first, text);
         let entry = |index| Entry { index, term: 2, data: data.clone().into(), ..Entry::default() };
         self.step(MessageType::MsgAppend, |message| {
-            (message.index, message.log_term) = (first - 1, term_of(first - 1));
+            message.index = first - 1;
+            message.log_term = term_of(first - 1);
             message.commit = first + count - 1;
             message.set_entries((first..first + count).map(entry).collect::<Vec<_>>().into());
         });
@@ -224,7 +225,8 @@ impl TestReplica {
 
     /// Takes the work for the apply thread. Returns its commands in order, and the index of the last entry.
     fn take_commands(&mut self) -> (Vec<CommandWithId>, u64) {
-        let (mut commands, mut last) = (Vec::new(), 0);
+        let mut commands = Vec::new();
+        let mut last = 0;
         while let Some(work) = self.replica.tasks().pop_front() {
             let ApplyTask::Apply(entries) = work else { panic!("no snapshot is wanted") };
             last = entries.last().unwrap().index;
@@ -338,9 +340,10 @@ fn proposal_releases_its_memory_when_it_enters_the_log() {
     let mut fixture = TestReplica::new(&[1]);
     fixture.round();
     let memory = std::sync::Arc::new(());
-    let (id, command) = (RequestId { member: 1, number: 1 }, Command::Check(None));
-    let (data, deadline) =
-        (CommandWithId { id, command }.encode().into(), fixture.now + Duration::from_secs(1));
+    let id = RequestId { member: 1, number: 1 };
+    let command = Command::Check(None);
+    let data = CommandWithId { id, command }.encode().into();
+    let deadline = fixture.now + Duration::from_secs(1);
     fixture.replica.propose(Proposal {
         number: 1,
         data,
@@ -658,7 +661,8 @@ fn an_undecodable_proposal_from_a_peer_is_refused() {
     let last = fixture.replica.log().last_index();
     fixture.step(MessageType::MsgPropose, |message| {
         message.term = 0;
-        let (data, context) = (command().into(), vec![0; 1 << 20].into());
+        let data = command().into();
+        let context = vec![0; 1 << 20].into();
         message.set_entries(vec![Entry { data, context, ..Entry::default() }].into());
     });
     fixture.round();

@@ -128,7 +128,8 @@ impl Bolt {
     /// # Errors
     /// [`BoltError`].
     pub fn buckets(&self) -> Result<Vec<Vec<u8>>, BoltError> {
-        let (mut names, mut budget) = (Vec::new(), PageBudget(self.pages));
+        let mut names = Vec::new();
+        let mut budget = PageBudget(self.pages);
         self.walk(&self.page(self.root, &mut budget)?, &mut budget, 0, &mut |flags, key, _| {
             if flags & IS_BUCKET != 0 {
                 names.push(key.to_vec());
@@ -149,7 +150,8 @@ impl Bolt {
     ) -> Result<bool, E> {
         let mut found = None;
         let bucket: &[u8] = bucket.as_ref();
-        let (damaged, mut budget) = (BoltError::Damaged(self.root), PageBudget(self.pages));
+        let damaged = BoltError::Damaged(self.root);
+        let mut budget = PageBudget(self.pages);
         self.walk(&self.page(self.root, &mut budget)?, &mut budget, 0, &mut |flags, key, value| {
             if flags & IS_BUCKET != 0 && key == bucket {
                 found = Some(value.to_vec());

@@ -28,7 +28,8 @@ fn write_database(buckets: &[(&str, Elements)]) -> File {
 }
 
 fn read(bolt: &Bolt, bucket: &str) -> Result<Option<Elements>, BoltError> {
-    let (mut elements, mut last) = (Elements::new(), None);
+    let mut elements = Elements::new();
+    let mut last = None;
     let found = bolt.for_each(bucket, &mut |key, value| {
         assert!(last.as_deref().is_none_or(|last: &[u8]| last < key), "out of order");
         last = Some(key.to_vec());

@@ -82,7 +82,8 @@ impl<'a> Layout<'a> {
             to.write_all(&meta(transaction, root, self.pages))?;
         }
         PageBuilder::new(2, FREELIST).write(to)?;
-        let (mut next, mut roots) = (FIRST_PAGE, Vec::new());
+        let mut next = FIRST_PAGE;
+        let mut roots = Vec::new();
         for (_, bucket, leaves) in &self.buckets {
             write_leaves(*bucket, leaves, next, to)?;
             let (mut level, end) = assign_pages(leaves, next);
@@ -158,7 +159,8 @@ fn write_leaves(
     to: &mut impl Write,
 ) -> io::Result<()> {
     let mut leaves = leaves.iter();
-    let (mut page, mut left) = (PageBuilder::new(next, LEAF), leaves.next().map_or(0, |leaf| leaf.count));
+    let mut page = PageBuilder::new(next, LEAF);
+    let mut left = leaves.next().map_or(0, |leaf| leaf.count);
     bucket.for_each(&mut |key, value| {
         if left == 0 {
             next += pages(page.bytes());
@@ -190,7 +192,8 @@ fn group(level: &[(Vec<u8>, u64)]) -> Vec<&[(Vec<u8>, u64)]> {
     let mut groups = Vec::new();
     let mut rest = level;
     while !rest.is_empty() {
-        let (mut count, mut bytes) = (0, HEADER_BYTES);
+        let mut count = 0;
+        let mut bytes = HEADER_BYTES;
         for (key, _) in rest {
             bytes += HEADER_BYTES + key.len();
             if count >= 2 && bytes > PAGE || count == MAX_ELEMENTS {

@@ -156,7 +156,8 @@ pub struct RestoredMember {
 pub fn restored_members(dir: &Path, wal_dir: &Path) -> Option<Vec<RestoredMember>> {
     let member = member_dir(dir);
     let [file] = <[PathBuf; 1]>::try_from(files(wal_dir, "wal").ok()?).ok()?;
-    let (mut log, (_, applied)) = (WalContent::default(), snapshot(&member.join("snap")).ok()?);
+    let mut log = WalContent::default();
+    let (_, applied) = snapshot(&member.join("snap")).ok()?;
     log.read(&fs::read(file).ok()?, true).ok()?;
     if log.entries.last()?.index != applied || log.entries.len() as u64 != applied {
         return None;

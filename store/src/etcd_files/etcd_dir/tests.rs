@@ -99,9 +99,12 @@ fn invalid_utf8_is_replaced_as_in_etcd() {
 
 #[test]
 fn rejected_membership_changes_do_not_advance_the_index() {
-    let (add, remove, update, add_learner) = (0, 1, 2, 3);
-    let (a, c) =
-        (r#"{"id":1,"peerURLs":["http://a"]}"#, r#"{"id":3,"peerURLs":["http://c"],"isLearner":true}"#);
+    let add = 0;
+    let remove = 1;
+    let update = 2;
+    let add_learner = 3;
+    let a = r#"{"id":1,"peerURLs":["http://a"]}"#;
+    let c = r#"{"id":3,"peerURLs":["http://c"],"isLearner":true}"#;
     let promoted = r#"{"id":3,"peerURLs":null,"isPromote":true}"#;
     let mut tree = Tree::new();
     for (kind, node, member, events) in [
@@ -135,7 +138,8 @@ fn unwrapped_etcd_2_entries_are_decoded() {
             _ => panic!("it is a request of the v2 API"),
         }
     };
-    let (path, value) = ("/1/a".to_owned(), "b".to_owned());
+    let path = "/1/a".to_owned();
+    let value = "b".to_owned();
     let create = TreeOp::Create {
         path: path.clone(),
         dir: false,

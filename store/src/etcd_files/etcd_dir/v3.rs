@@ -132,7 +132,8 @@ impl Replay {
         }
         let enables = matches!(logged.operation, EtcdV3Op::EnableAuth(()));
         let EtcdV3Request { header, .. } = &logged;
-        let (user, auth_revision) = (header.user.clone(), header.auth_revision);
+        let user = header.user.clone();
+        let auth_revision = header.auth_revision;
         let Some(op) = logged.op(keyspace.users()) else { return Ok(()) };
         let affects_keys = match &op {
             V3Op::Put(_) | V3Op::DeleteRange(_) | V3Op::Txn(_) => true,

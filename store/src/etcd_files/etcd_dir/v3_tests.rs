@@ -34,7 +34,8 @@ fn put(key: &'static str) -> EtcdV3Op {
 }
 
 fn add(name: &str, password: &str) -> EtcdV3Op {
-    let (name, password) = (name.to_owned(), password.to_owned());
+    let name = name.to_owned();
+    let password = password.to_owned();
     EtcdV3Op::AddUser(AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() })
 }
 
@@ -132,7 +133,8 @@ fn passwords_of_all_etcd_versions_replay_deterministically() {
     let newer = AuthUserAddRequest { name: "n".to_owned(), hashed_password, ..AuthUserAddRequest::default() };
     let options = Some(UserAddOptions { no_password: true });
     let none = AuthUserAddRequest { name: "c".to_owned(), options, ..AuthUserAddRequest::default() };
-    let (name, password) = ("c".to_owned(), "p".to_owned());
+    let name = "c".to_owned();
+    let password = "p".to_owned();
     let change = AuthUserChangePasswordRequest { name, password, ..AuthUserChangePasswordRequest::default() };
     let to_none = AuthUserChangePasswordRequest { name: "u".to_owned(), ..Default::default() };
     for wanted in [

@@ -55,7 +55,8 @@ proptest! {
     /// `Children` behaves like a `BTreeMap`, and changes do not affect earlier clones.
     #[test]
     fn matches_btree_map_and_clones_stay_unchanged(filled in 0u16..2000, steps in prop::collection::vec(step(), 0..60)) {
-        let (mut children, mut model) = (Children::default(), BTreeMap::new());
+        let mut children = Children::default();
+        let mut model = BTreeMap::new();
         let mut clones = Vec::new();
         for n in 0..filled {
             children.insert(&format!("k{n:04}"), node(0));
@@ -76,10 +77,12 @@ proptest! {
                 ChildrenStep::Change(k) => {
                     let name = format!("k{k:04}");
                     prop_assert_eq!(children.get(&name), model.get(&name));
-                    let (one, other) = (children.get_mut(&name), model.get_mut(&name));
+                    let one = children.get_mut(&name);
+                    let other = model.get_mut(&name);
                     prop_assert_eq!(one.is_some(), other.is_some());
                     if let (Some(one), Some(other)) = (one, other) {
-                        (*one, *other) = (new.clone(), new);
+                        *one = new.clone();
+                        *other = new;
                     }
                 }
                 ChildrenStep::Remove(k) => {

@@ -219,7 +219,8 @@ pub(super) mod tests {
         ];
         let mut tree = Tree::new();
         let empty = tree.digest();
-        let (path, value) = ("/1/dir/key".to_owned(), "value".to_owned());
+        let path = "/1/dir/key".to_owned();
+        let value = "value".to_owned();
         assert!(
             tree.apply(&TreeOp::Set { path, dir: false, value, expires_ns: Some(9), refresh: false }).is_ok()
         );

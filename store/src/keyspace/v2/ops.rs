@@ -150,7 +150,8 @@ impl Tree {
     /// expired node has an index and an event of its own. A directory is removed with everything below it in
     /// one event, which may exceed `limit`. The rest is still [due](Tree::next_expiry).
     pub fn expire(&mut self, now_ns: i64, limit: usize) -> Vec<OpOutcome> {
-        let (mut outcomes, mut removed_count) = (Vec::new(), 0);
+        let mut outcomes = Vec::new();
+        let mut removed_count = 0;
         while removed_count < limit
             && let Some((_, path)) = self.expiries.first().filter(|(at, _)| *at <= now_ns).cloned()
         {

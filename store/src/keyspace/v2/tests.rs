@@ -290,7 +290,9 @@ fn watchers_get_each_matching_event_once() {
 
 #[test]
 fn a_watcher_that_cannot_keep_up_is_dropped() {
-    let (mut tree, mut hub, log) = (Tree::new(), Hub::default(), Mutex::default());
+    let mut tree = Tree::new();
+    let mut hub = Hub::default();
+    let log = Mutex::default();
     let request = WatchRequest { path: "/1".into(), recursive: true, stream: true, since: 0 };
     hub.add(request, IndexCollector(&log, 2));
     for n in 0..5 {
@@ -305,7 +307,8 @@ fn the_history_returns_events_from_any_index_that_it_keeps() {
     for n in 0..HISTORY_EVENTS + 5 {
         tree.apply(&set(&format!("/1/k{}", n % 10), "v")).unwrap();
     }
-    let (index, history) = (tree.index(), tree.history());
+    let index = tree.index();
+    let history = tree.history();
     let cleared = history.scan("/1/k0", false, 5, index).unwrap_err();
     assert_eq!(
         (cleared.code.number(), cleared.cause.as_str()),

@@ -441,7 +441,8 @@ fn create(path: String, value: &impl Serialize) -> TreeOp {
 }
 
 fn swap(path: String, index: u64, value: &impl Serialize) -> TreeOp {
-    let (prev_value, prev_index) = (None, Some(index));
+    let prev_value = None;
+    let prev_index = Some(index);
     TreeOp::CompareAndSwap {
         path,
         prev_value,

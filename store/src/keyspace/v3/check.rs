@@ -118,7 +118,8 @@ fn check_ops(request: &TxnRequest, max_ops: usize) -> Result<(), V3Refusal> {
 /// exceptions: a nested transaction may delete a key that an earlier one has put, and a deleted range without
 /// an upper bound may contain any key.
 fn collect_writes(ops: &[RequestOp]) -> Result<(BTreeSet<&[u8]>, Vec<KeyRange<'_>>), V3Refusal> {
-    let (mut puts, mut deletes) = (BTreeSet::<&[u8]>::new(), Vec::new());
+    let mut puts = BTreeSet::<&[u8]>::new();
+    let mut deletes = Vec::new();
     for op in ops {
         if let Some(TxnOp::RequestDeleteRange(delete)) = &op.request {
             deletes.extend(

@@ -135,7 +135,8 @@ impl Keyspace {
     pub fn select_chunk(&self, cursor: RangeCursor, size: ChunkSize) -> Result<ChunkSelection, V3Refusal> {
         let at = if cursor.is_measured { cursor.at } else { self.resolve_revision(cursor.at)? };
         let keys = KeyRange::new(&cursor.key, &cursor.range_end);
-        let (mut rows, mut bytes) = (Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut bytes = 0;
         for row in self.select_records(keys, at, cursor.keys_only).take(cursor.remaining.min(size.keys)) {
             bytes += row.load_cost().bytes;
             rows.push(row);

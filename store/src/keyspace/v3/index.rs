@@ -62,7 +62,8 @@ impl KeyHistory {
     /// Returns the last put, unless the key was deleted after it.
     pub(super) fn latest(&self) -> Option<LatestVersion> {
         let last = *self.versions.last()?;
-        let (at, hash) = (last.at(), last.hash);
+        let at = last.at();
+        let hash = last.hash;
         let latest = LatestVersion { at, hash, created: self.created, version: self.puts, lease: self.lease };
         (!last.is_delete()).then_some(latest)
     }
@@ -90,8 +91,9 @@ impl KeyHistory {
         }
         self.versions.insert(position, version);
         if position + 1 == self.versions.len() && !record.is_delete {
-            (self.created, self.puts, self.lease) =
-                (record.kv.create_revision, record.kv.version, record.kv.lease);
+            self.created = record.kv.create_revision;
+            self.puts = record.kv.version;
+            self.lease = record.kv.lease;
         }
     }
 
@@ -217,7 +219,9 @@ impl KeyIndex {
             }
             let is_whole = from == &**first && block.changed <= at;
             count += if is_whole { block.live_keys } else { count_by_scan(from, Some(next)) };
-            (from, first, block) = (next, next, next_block);
+            from = next;
+            first = next;
+            block = next_block;
         }
         count + count_by_scan(from, end)
     }
@@ -263,7 +267,8 @@ impl KeyIndex {
         if let Some((key, history)) = self.keys.range_mut::<[u8], _>(bounds).next() {
             let before = history.latest();
             history.push(at, record);
-            let (after, key) = (history.latest(), KeyBytes::clone(key));
+            let after = history.latest();
+            let key = KeyBytes::clone(key);
             self.update_counts(&key, at, record, [before.is_some(), after.is_some()]);
             return (key, before, after);
         }

@@ -255,7 +255,8 @@ impl Keyspace {
     /// `None` if there is nothing left to prune. Pruning only frees memory and disk space, and is invisible
     /// to readers.
     pub fn prune(&mut self, keys: usize) -> Option<usize> {
-        let (records, mut removed) = (&mut self.records, 0);
+        let records = &mut self.records;
+        let mut removed = 0;
         let is_due = self.index.prune(self.compacted, keys, |revision| {
             removed += 1;
             records.remove(revision);

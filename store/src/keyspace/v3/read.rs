@@ -107,7 +107,8 @@ pub(super) fn load_all(
         // Copy the key, because it shares its buffer with the value and would keep the value in memory.
         KeyValue { key: Bytes::copy_from_slice(&kv.key), value: Bytes::new(), ..kv }
     };
-    let (mut kvs, mut archived) = (Vec::with_capacity(rows.len()), Vec::new());
+    let mut kvs = Vec::with_capacity(rows.len());
+    let mut archived = Vec::new();
     for row in rows {
         kvs.push(match row {
             SelectedRecord::Loaded(record) => wanted(record.kv.clone()),
@@ -121,7 +122,8 @@ pub(super) fn load_all(
     // Sort by revision, so that the archive can read adjacent records together.
     archived.sort_unstable();
     let revisions: Vec<Revision> = archived.iter().map(|(at, _)| *at).collect();
-    let (mut places, mut missing) = (archived.into_iter(), None);
+    let mut places = archived.into_iter();
+    let mut missing = None;
     if let Some(archive) = archive {
         archive.get_each(&revisions, &mut |record| match (places.next(), record) {
             (Some((_, place)), Some(record)) => kvs[place] = wanted(record.kv),
@@ -188,7 +190,8 @@ impl Keyspace {
                 let archived = SelectedRecord::Archived(found, key.len() + MAX_METADATA_BYTES);
                 return Some(self.records.in_memory(found).map_or(archived, SelectedRecord::Loaded));
             };
-            let (key, value) = (Bytes::from_owner(Arc::clone(key)), Bytes::new());
+            let key = Bytes::from_owner(Arc::clone(key));
+            let value = Bytes::new();
             let kv =
                 KeyValue { key, create_revision: created, mod_revision: found.main, version, value, lease };
             Some(SelectedRecord::KeyOnly(kv))
@@ -252,7 +255,8 @@ impl TxnSelection {
     /// # Errors
     /// Fails if a record cannot be read from the archive.
     pub fn load(&self, txn: &TxnRequest) -> Result<TxnResponse, ArchiveError> {
-        let (revision, succeeded) = (self.revision, self.succeeded);
+        let revision = self.revision;
+        let succeeded = self.succeeded;
         let responses = branch(txn, succeeded).iter().zip(&self.found).map(|(op, found)| {
             let response = match (&op.request, found) {
                 (Some(TxnOp::RequestRange(range)), OpSelection::Range(selection)) => {
@@ -285,7 +289,8 @@ impl Selection {
     /// Fails if a record cannot be read from the archive.
     pub fn load(&self, request: &RangeRequest) -> Result<RangeResponse, ArchiveError> {
         let Selection { revision, count, rows, archive } = self;
-        let (revision, count) = (*revision, *count);
+        let revision = *revision;
+        let count = *count;
         let mut kvs = load_all(rows, archive.as_deref(), can_skip_values(request))?;
         let within =
             |number: i64, min: i64, max: i64| (min == 0 || number >= min) && (max == 0 || number <= max);

@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn periodic_mode_keeps_the_retention_period() {
-        let (start, hour) = (now(), Duration::from_secs(3600));
+        let start = now();
+        let hour = Duration::from_secs(3600);
         let mut compactor = Compactor::new(Retention::Time(3 * hour));
         assert_eq!(compactor.interval(), hour);
         let made: Vec<Option<i64>> = (0..6i32)

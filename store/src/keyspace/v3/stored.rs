@@ -124,8 +124,8 @@ impl FrozenKeyspace {
     /// # Errors
     /// Fails if the archive cannot be read.
     pub fn thaw(&self) -> Result<Keyspace, ArchiveError> {
-        let (mut restoring, mut records) =
-            (KeyspaceRestorer::new(&self.summary, &self.leases), RecentRecords::new());
+        let mut restoring = KeyspaceRestorer::new(&self.summary, &self.leases);
+        let mut records = RecentRecords::new();
         self.for_each(|at, record| {
             restoring.add(at, record);
             records.insert(at, Arc::new(record.clone()));
@@ -202,7 +202,8 @@ impl KeyspaceRestorer {
         if let Some(at_ns) = summary.lease_checkpoint {
             leases.set_checkpoint(at_ns);
         }
-        let (revision, compacted) = (summary.revision, summary.compacted);
+        let revision = summary.revision;
+        let compacted = summary.compacted;
         KeyspaceRestorer {
             keyspace: Keyspace { leases, revision, compacted, ..Keyspace::default() },
             users: None,

@@ -31,7 +31,8 @@ fn put(key: &str, value: &str) -> PutRequest {
 }
 
 fn range(key: &str, end: &str, revision: i64) -> RangeRequest {
-    let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
+    let key = key.to_owned().into();
+    let range_end = end.to_owned().into();
     RangeRequest { key, range_end, revision, ..RangeRequest::default() }
 }
 
@@ -152,7 +153,8 @@ fn transaction_reads_its_own_writes_and_uses_one_revision() {
 
 #[test]
 fn transaction_selection_is_unaffected_by_later_writes() {
-    let (mut keyspace, archive) = (Keyspace::default(), MemoryArchive::default());
+    let mut keyspace = Keyspace::default();
+    let archive = MemoryArchive::default();
     keyspace.records_mut().set_archive(Arc::new(archive.clone()));
     apply(&mut keyspace, V3Op::Put(put("a", "1")));
     archive.write(&mut keyspace);
@@ -260,8 +262,8 @@ fn revisions_that_are_skipped_count_as_compacted() {
     let found = keyspace.range(&range("a", "", 0)).unwrap();
     assert_eq!((found.header.unwrap().revision, found.kvs[0].mod_revision), (1003, 3));
     for revision in [3, 1002] {
-        let (read, watched) =
-            (keyspace.range(&range("a", "", revision)).err(), keyspace.changes_since(revision, 9).err());
+        let read = keyspace.range(&range("a", "", revision)).err();
+        let watched = keyspace.changes_since(revision, 9).err();
         for refused in [read, watched] {
             assert!(matches!(refused, Some(V3Error::Refused(V3Refusal::Compacted))), "{refused:?}");
         }
@@ -334,7 +336,8 @@ fn set(state: &mut ModelState, revision: i64, key: u8, value: u8) {
 proptest! {
     #[test]
     fn every_uncompacted_revision_matches_the_model(steps in proptest::collection::vec(step(), 1..80)) {
-        let (mut keyspace, archive) = (Keyspace::default(), MemoryArchive::default());
+        let mut keyspace = Keyspace::default();
+        let archive = MemoryArchive::default();
         keyspace.records_mut().set_archive(Arc::new(archive.clone()));
         let mut states: BTreeMap<i64, ModelState> = BTreeMap::from([(FIRST_REVISION, ModelState::new())]);
         let mut changes = Vec::new();
@@ -364,7 +367,8 @@ proptest! {
                 KeyspaceStep::Delete(key, more) => {
                     let (key, range_end) = (name(key), name(key + more));
                     state.retain(|name, _| *name < key || *name >= range_end);
-                    let (key, range_end) = (key.into(), range_end.into());
+                    let key = key.into();
+                    let range_end = range_end.into();
                     apply(&mut keyspace, V3Op::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }))
                 }
                 KeyspaceStep::Compact(back) => {
@@ -442,7 +446,8 @@ proptest! {
         (back, limit, keys_only, count_only) in (0..5_i64, -1..9_i64, any::<bool>(), proptest::bool::weighted(0.1)),
         (keys, bytes) in (1..6_usize, 1..80_usize),
     ) {
-        let (mut keyspace, archive) = (Keyspace::default(), MemoryArchive::default());
+        let mut keyspace = Keyspace::default();
+        let archive = MemoryArchive::default();
         keyspace.records_mut().set_archive(Arc::new(archive.clone()));
         let write = |keyspace: &mut Keyspace, (key, value, is_archived): &(String, Option<String>, bool)| {
             let delete = DeleteRangeRequest { key: key.clone().into(), ..DeleteRangeRequest::default() };
@@ -459,7 +464,9 @@ proptest! {
         let request = RangeRequest { limit, keys_only, count_only, ..range(&key, &end, revision) };
         let whole = keyspace.range(&request).unwrap();
 
-        let (mut cursor, mut kvs, mut meanwhile) = (keyspace.open_range(&request).unwrap(), Vec::new(), meanwhile.iter());
+        let mut cursor = keyspace.open_range(&request).unwrap();
+        let mut kvs = Vec::new();
+        let mut meanwhile = meanwhile.iter();
         let mut last = loop {
             if let Some(step) = meanwhile.next() {
                 write(&mut keyspace, step);
@@ -485,7 +492,8 @@ proptest! {
             let revision = keyspace.revision();
             apply(&mut keyspace, V3Op::Compact(CompactionRequest { revision, physical: false }));
             while keyspace.prune(usize::MAX).is_some() {}
-            let (mut rest, mut kvs) = (Some(cursor), Vec::new());
+            let mut rest = Some(cursor);
+            let mut kvs = Vec::new();
             while let Some(cursor) = rest {
                 let chunk;
                 (chunk, rest) = keyspace.select_chunk(cursor, ChunkSize { keys, bytes }).unwrap().load().unwrap();
@@ -501,7 +509,8 @@ proptest! {
 
 #[test]
 fn keys_only_range_does_not_load_or_retain_values() {
-    let (mut keyspace, archive) = (Keyspace::default(), MemoryArchive::default());
+    let mut keyspace = Keyspace::default();
+    let archive = MemoryArchive::default();
     keyspace.records_mut().set_archive(Arc::new(archive.clone()));
     for _ in 0..2 {
         apply(&mut keyspace, V3Op::Put(put("a", &"v".repeat(10_000))));

@@ -112,7 +112,8 @@ impl Keyspace {
     /// too few revisions for later writes.
     pub fn bump_revision(&mut self, count: i64) -> Option<i64> {
         let revision = self.revision.checked_add(count).filter(|revision| *revision <= i64::MAX / 2)?;
-        (self.revision, self.compacted) = (revision, revision);
+        self.revision = revision;
+        self.compacted = revision;
         self.index.restart_pruning();
         Some(revision)
     }
@@ -228,7 +229,8 @@ impl Keyspace {
                 record.is_some_and(|record| matches(compare, &record.kv))
             } else {
                 let LatestVersion { at, created, version, lease, .. } = latest;
-                let (create_revision, mod_revision) = (created, at.main);
+                let create_revision = created;
+                let mod_revision = at.main;
                 matches(
                     compare,
                     &KeyValue { create_revision, mod_revision, version, lease, ..KeyValue::default() },

@@ -191,7 +191,8 @@ struct PrefixWatch {
 
 impl PrefixWatch {
     fn watch(shared: &Arc<SharedState>, prefix: &Prefix) -> PrefixWatch {
-        let (queue, path) = (Arc::<EventQueue>::default(), prefix.v2_dir());
+        let queue = Arc::<EventQueue>::default();
+        let path = prefix.v2_dir();
         let sender = EventSender::new(&queue, &Arc::new(UnreadEvents::new(WATCHER_BACKLOG_BYTES)));
         let request = WatchRequest { path: path.clone(), recursive: true, stream: true, since: 0 };
         let id = shared.hub.lock().add(request, sender);

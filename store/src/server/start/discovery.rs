@@ -58,7 +58,8 @@ async fn by_srv_records(
     domain: &str,
     service: Option<&str>,
 ) -> anyhow::Result<InitialMembers> {
-    let (me, mine) = (&config.name, &config.advertise_peer);
+    let me = &config.name;
+    let mine = &config.advertise_peer;
     let suffix = service.map_or_else(String::new, |service| format!("-{service}"));
     let mut own = Vec::new();
     for url in mine {

@@ -136,7 +136,9 @@ mod tests {
 
     #[test]
     fn duplicate_name_or_peer_url_error_names_the_flag() {
-        let (first, same_name, same_url) = (member("a", "1"), member("a", "2"), member("b", "1"));
+        let first = member("a", "1");
+        let same_name = member("a", "2");
+        let same_url = member("b", "1");
         let third = member("c", "3");
         for (own, members, size, flag, key) in [
             (&same_name, vec![&first], 3, "own --name", "/t/1"),

@@ -133,7 +133,8 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     allocator::set_for_serving().context("cannot start the trim thread")?;
     revoked.extend(replay::all_revocations(&log, &machine)?);
     let members: Vec<Member> = machine.membership.members().cloned().collect();
-    let (me, start) = (identity.member_id, machine.applied);
+    let me = identity.member_id;
+    let start = machine.applied;
     tracing::info!(
         member = format_args!("{me:x}"),
         cluster = format_args!("{:x}", identity.cluster_id),
@@ -344,7 +345,8 @@ fn requires_certificates(config: &Config) -> bool {
         |url: &Url| url.socket().is_some() || url.listen_addrs().is_some_and(|at| at.ip().is_loopback());
     let is_protected =
         |urls: &[Url], verifies: bool| urls.iter().all(|url| verifies && is_https(url) || is_local(url));
-    let (clients, peers) = (&config.client_tls, &config.peer_tls);
+    let clients = &config.client_tls;
+    let peers = &config.peer_tls;
     is_protected(&config.listen_client, clients.cert_auth && clients.trusted_ca.is_some())
         && is_protected(&config.listen_peer, peers.trusted_ca.is_some())
 }

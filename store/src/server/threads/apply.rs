@@ -71,7 +71,8 @@ impl Applier {
         let (sync_due, write_due, is_compacted) = {
             let mut machine = self.shared.machine.write();
             let compacted = machine.keyspace.compacted();
-            let (mut members_changed, mut begun) = (false, now());
+            let mut members_changed = false;
+            let mut begun = now();
             for entry in entries {
                 let Some(applied) = self.applying.apply(&mut machine, &entry)? else { continue };
                 if let Ok(done) = &applied.result {

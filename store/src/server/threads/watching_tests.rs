@@ -27,7 +27,8 @@ impl TestWatchThread {
         let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
         let machine = Arc::new(RwLock::new(Machine::bootstrap(Membership::bootstrap(vec![member]))));
         let inbox = Arc::new(WatchInbox::new(machine.read().keyspace.revision()));
-        let (thread_inbox, thread_machine) = (Arc::clone(&inbox), Arc::clone(&machine));
+        let thread_inbox = Arc::clone(&inbox);
+        let thread_machine = Arc::clone(&machine);
         TestWatchThread {
             inbox,
             machine,
@@ -80,9 +81,11 @@ async fn received_revisions(stream: &WatchStream, last: i64) -> Vec<i64> {
 #[tokio::test]
 async fn slow_client_receives_all_events_with_bounded_buffering() {
     let fixture = TestWatchThread::start();
-    let (late, early) = (fixture.watch(0), fixture.watch(1));
+    let late = fixture.watch(0);
+    let early = fixture.watch(1);
     // Write five times as much as may be buffered for one client.
-    let (value, last) = (vec![b'v'; 32 << 10], 641);
+    let value = vec![b'v'; 32 << 10];
+    let last = 641;
     for _ in 0..640 {
         fixture.put(&value, true);
     }
@@ -109,7 +112,8 @@ async fn no_events_are_missed_when_the_state_is_replaced() {
 #[tokio::test]
 async fn the_backlog_of_a_canceled_watch_is_dropped() {
     let fixture = TestWatchThread::start();
-    let (late, other) = (fixture.watch(0), fixture.watch(0));
+    let late = fixture.watch(0);
+    let other = fixture.watch(0);
     for _ in 0..64 {
         fixture.put(&vec![b'v'; 32 << 10], true);
     }

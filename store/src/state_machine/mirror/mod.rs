@@ -245,7 +245,8 @@ impl MirroredKey {
                 Some(if is_original { v3.copy(None) } else { v3.delete(DeleteReason::Gone) })
             }
             (Some(v2), Some(v3)) => {
-                let (new_v2, new_v3) = (is_new_in_v2(v2), is_new_in_v3(v3));
+                let new_v2 = is_new_in_v2(v2);
+                let new_v3 = is_new_in_v3(v3);
                 let is_equal = v2.value == v3.value;
                 let original = match (new_v2, new_v3) {
                     // The change in v2 may only be the mirror's extension of its copy.
@@ -317,7 +318,8 @@ impl V2Key {
         if !has_expected_lease || self.value != v3.value {
             return Some(self.copy(Some(v3)));
         }
-        let (left_ns, (copy_ns, granted_ns)) = (self.left_ns?, v3.time?);
+        let left_ns = self.left_ns?;
+        let (copy_ns, granted_ns) = v3.time?;
         needs_extension(copy_ns, left_ns).then(|| {
             if granted_ns >= left_ns { MirrorStep::ExtendV3 { lease: v3.lease } } else { self.copy(Some(v3)) }
         })
@@ -343,7 +345,8 @@ impl V3Key {
         if self.value != v2.value || self.time.is_some() != v2.left_ns.is_some() {
             return Some(self.copy(Some(v2)));
         }
-        let ((left_ns, _), copy_ns) = (self.time?, v2.left_ns?);
+        let (left_ns, _) = self.time?;
+        let copy_ns = v2.left_ns?;
         needs_extension(copy_ns, left_ns)
             .then(|| MirrorStep::ExtendV2 { ttl_ns: copy_ttl_ns(left_ns), index: v2.index })
     }
@@ -381,7 +384,8 @@ fn is_same_host(one: &str, other: &str) -> Option<bool> {
     if one == other {
         return Some(true);
     }
-    let (one, other) = (ParsedLease::read(one)?, ParsedLease::read(other)?);
+    let one = ParsedLease::read(one)?;
+    let other = ParsedLease::read(other)?;
     let mac = |lease: &ParsedLease| lease.data.get("VtepMAC")?.as_str().map(str::to_ascii_lowercase);
     Some(one.public_ip == other.public_ip || (mac(&one).is_some() && mac(&one) == mac(&other)))
 }

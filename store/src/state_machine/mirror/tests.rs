@@ -48,7 +48,8 @@ impl BothKeyspaces {
     /// Writes a v2 key as a host would.
     fn set_v2(&mut self, name: &str, value: &str, ttl_s: Option<i64>) {
         let expires_ns = ttl_s.map(|ttl_s| self.now_ns + ttl_s * SECOND_NS);
-        let (path, value) = (self.prefix.v2_path(name), value.to_owned());
+        let path = self.prefix.v2_path(name);
+        let value = value.to_owned();
         self.tree.apply(&TreeOp::Set { path, dir: false, value, expires_ns, refresh: false }).unwrap();
     }
 
@@ -64,7 +65,8 @@ impl BothKeyspaces {
         if let Some(ttl_s) = ttl_s {
             self.v3(V3Op::GrantLease(GrantLease { id, ttl_s })).unwrap();
         }
-        let (key, value) = (self.prefix.v3_key(name), value.to_owned().into());
+        let key = self.prefix.v3_key(name);
+        let value = value.to_owned().into();
         self.v3(V3Op::Put(PutRequest { key, value, lease: id, ..PutRequest::default() })).unwrap();
         id
     }
@@ -390,8 +392,8 @@ fn every_key_that_flannel_accepts_as_a_lease_is_mirrored() {
     let mut world = BothKeyspaces::new();
     let dual_stack = lease(1).replace(r#""BackendType""#, r#""PublicIPv6":"fd00:99::1","BackendType""#);
     for base in ["172.17.2.0-24&fd00:17:0:2::-64", "172.17.3.7-24", "reserved-172.17.4.0-24"] {
-        let (from_v2, from_v3) =
-            (format!("subnets/{base}"), format!("subnets/{}", base.replace("17.", "18.")));
+        let from_v2 = format!("subnets/{base}");
+        let from_v3 = format!("subnets/{}", base.replace("17.", "18."));
         world.set_v2(&from_v2, &dual_stack, Some(DAY_S));
         world.set_v3(&from_v3, &dual_stack, Some(DAY_S));
         world.converge();

@@ -101,7 +101,8 @@ impl OverlaySelection {
         let [config, subnets] = prefix.ranges();
         let ranges =
             [(keyspace.select(&config)?, config), (keyspace.select(&subnets)?, subnets)].map(|(s, r)| (r, s));
-        let (keys, sync_records) = (both(Prefix::v2_path), both(Prefix::sync_record_path));
+        let keys = both(Prefix::v2_path);
+        let sync_records = both(Prefix::sync_record_path);
         Ok(OverlaySelection { prefix: prefix.clone(), keys, sync_records, ranges })
     }
 
@@ -115,7 +116,8 @@ impl OverlaySelection {
             NodeContent::Dir(_) => view.skip(name, "it is a directory in v2"),
             NodeContent::File(value) => {
                 if let Some(value) = view.check(name, value.as_bytes()) {
-                    let (index, expires_ns) = (node.modified, node.expires_ns);
+                    let index = node.modified;
+                    let expires_ns = node.expires_ns;
                     view.entry(name).v2 = Some(V2Key { value, index, expires_ns, left_ns: None });
                 }
             }
@@ -129,7 +131,8 @@ impl OverlaySelection {
             for kv in selection.load(&request)?.kvs {
                 let name = String::from_utf8_lossy(kv.key.get(self.prefix.0.len() + 1..).unwrap_or_default());
                 if let Some(value) = view.check(&name, &kv.value) {
-                    let (revision, lease) = (kv.mod_revision, kv.lease);
+                    let revision = kv.mod_revision;
+                    let lease = kv.lease;
                     view.entry(&name).v3 = Some(V3Key { value, revision, lease, time: None });
                 }
             }
@@ -238,7 +241,8 @@ impl SyncRecord {
     /// Parses the output of [`SyncRecord::encode`].
     pub(super) fn parse(text: &str) -> Option<SyncRecord> {
         let mut words = text.split(' ');
-        let (index, revision) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        let index = words.next()?.parse().ok()?;
+        let revision = words.next()?.parse().ok()?;
         let expires_ns = words.next().map(str::parse).transpose().ok()?;
         Some(SyncRecord { index, revision, expires_ns })
     }

@@ -26,7 +26,9 @@ impl MirrorStep {
         let path = prefix.v2_path(name);
         let expires = |ttl_ns: Option<i64>| ttl_ns.map(|ttl_ns| now_ns.saturating_add(ttl_ns));
         let swap = |path, value, ttl_ns, index, refresh| {
-            let (prev_value, prev_index, expires_ns) = (None, Some(index), expires(ttl_ns));
+            let prev_value = None;
+            let prev_index = Some(index);
+            let expires_ns = expires(ttl_ns);
             MirrorWrite::V2(
                 TreeOp::CompareAndSwap { path, prev_value, prev_index, value, expires_ns, refresh },
                 ttl_ns,
@@ -64,7 +66,8 @@ impl MirrorStep {
                 [write].into_iter().chain(revoke(lease)).collect()
             }
             MirrorStep::RecordSync(synced) => {
-                let (path, value) = (prefix.sync_record_path(name), synced.encode());
+                let path = prefix.sync_record_path(name);
+                let value = synced.encode();
                 let set = TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false };
                 vec![MirrorWrite::V2(set, None)]
             }

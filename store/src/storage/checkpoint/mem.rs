@@ -48,7 +48,8 @@ impl StateStore for MemState {
         let tree = tree.map_err(|e| StateError::Damaged { dir: "memory".to_owned(), what: e.to_string() })?;
         let mut machine = Machine::new(tree, content.membership, content.alarms, content.applied);
         if machine.digest() != content.digest {
-            let (found, wanted) = (machine.digest(), content.digest);
+            let found = machine.digest();
+            let wanted = content.digest;
             return Err(StateError::Digest { dir: "memory".to_owned(), found, wanted });
         }
         if let Some(keyspace) = content.keyspace {

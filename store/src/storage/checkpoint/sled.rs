@@ -295,7 +295,8 @@ impl Checkpoint {
         let tree = Tree::from_stored(meta.index, nodes, events.into_values());
         let tree = tree.map_err(|error| errors.damaged(error.to_string()))?;
         let machine = Machine::new(tree, meta.membership, meta.alarms, meta.applied);
-        let (found, wanted) = (machine.digest(), meta.digest);
+        let found = machine.digest();
+        let wanted = meta.digest;
         if found != wanted {
             return Err(StateError::Digest { dir: errors.dir().display().to_string(), found, wanted });
         }
@@ -340,7 +341,8 @@ type CheckpointContent = (CheckpointMeta, BTreeMap<String, StoredNode>, BTreeMap
 
 impl Database {
     fn open(dir: &Path) -> Result<Database, StateError> {
-        let (files, errors) = (SledDir::prepare(dir)?, ErrorContext::new(dir));
+        let files = SledDir::prepare(dir)?;
+        let errors = ErrorContext::new(dir);
         let config = sled::Config::new()
             .path(dir)
             .cache_capacity(CACHE_BYTES)

@@ -188,7 +188,8 @@ fn large_changes_file_triggers_a_rewrite() {
     live.tree.take_dirty();
     // Report little free space, so that a rewrite is due early.
     state.free_bytes = |_| Some(LOG_RESERVE_BYTES + (6 << 20));
-    let (mut longest, mut renewed) = (0, 0);
+    let mut longest = 0;
+    let mut renewed = 0;
     for _ in 0..80 {
         state.write(&change(&mut live, 1000)).unwrap();
         longest = longest.max(state.usage().changes);
@@ -339,7 +340,8 @@ fn checkpoint_size_estimate_is_a_close_upper_bound() {
         }
         let mut state = open(dir.path());
         state.replace(IDENTITY, &live.freeze()).unwrap();
-        let (taken, estimate) = (state.usage().database, space::checkpoint_bytes_of(&live.freeze()));
+        let taken = state.usage().database;
+        let estimate = space::checkpoint_bytes_of(&live.freeze());
         assert!(
             (taken..taken * 3).contains(&estimate),
             "{keys} of {bytes}: {taken} bytes, estimate {estimate}"
@@ -377,7 +379,8 @@ fn a_flipped_bit_gives_an_existing_state_or_an_error() {
     let relative = |path: PathBuf| path.strip_prefix(dir.path()).unwrap().to_owned();
     let files: Vec<PathBuf> = files.into_iter().chain(snapshots.map(relative)).collect();
     let mut random: u64 = 0x9E37_79B9_7F4A_7C15;
-    let (mut kept, mut refused) = (0, 0);
+    let mut kept = 0;
+    let mut refused = 0;
     for round in 0..FLIPS {
         let at = tempfile::tempdir().unwrap();
         let copied = at.path().join("image");

@@ -95,7 +95,8 @@ mod tests {
     /// Appends a record; returns where it ends.
     fn push(changes: &mut ChangesFile, machine: &mut Machine, value_bytes: usize) -> usize {
         let since = machine.tree.index();
-        let (path, value) = ("/1/k".to_owned(), "v".repeat(value_bytes));
+        let path = "/1/k".to_owned();
+        let value = "v".repeat(value_bytes);
         machine
             .tree
             .apply(&TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false })
@@ -119,7 +120,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("changes-1");
         ChangesFile::create(&path).unwrap();
-        let (mut changes, mut machine) = (ChangesFile::open(&path).unwrap(), machine());
+        let mut changes = ChangesFile::open(&path).unwrap();
+        let mut machine = machine();
         let ends = [10, 300, 20].map(|bytes| push(&mut changes, &mut machine, bytes));
         let whole = std::fs::read(&path).unwrap();
         assert_eq!((tail(&path), whole.len()), (None, ends[2]));

@@ -133,7 +133,8 @@ impl Disk for OsDisk {
     }
 
     fn allocate(&self, file: &File, offset: u64, len: u64) -> io::Result<()> {
-        let (offset, len) = (offset.cast_signed(), len.cast_signed());
+        let offset = offset.cast_signed();
+        let len = len.cast_signed();
         match fallocate(file.as_fd(), FallocateFlags::empty(), offset, len) {
             // The file system cannot reserve space; writing allocates it.
             Ok(()) | Err(Errno::EOPNOTSUPP) => Ok(()),

@@ -327,10 +327,12 @@ impl<D: Disk> EngineLog<D> {
     /// indistinguishable from a torn write, so that record must not contain anything essential.
     fn close(&mut self) -> Result<(), LogError> {
         if self.hard_state_dirty || self.needs_end_record {
-            let (generation, hard_state) = (self.generation, self.hard_state.clone());
+            let generation = self.generation;
+            let hard_state = self.hard_state.clone();
             self.on_disk_full = Box::new(|| false);
             self.write(|batch| batch.put_message(generation, KEY_HARD.to_vec(), &hard_state))?;
-            (self.hard_state_dirty, self.needs_end_record) = (false, false);
+            self.hard_state_dirty = false;
+            self.needs_end_record = false;
         }
         Ok(())
     }
@@ -387,7 +389,8 @@ impl<D: Disk> LogStore for EngineLog<D> {
                 let Some(hard_state) = &hard_state else { return Ok(()) };
                 batch.put_message(generation, KEY_HARD.to_vec(), hard_state)
             })?;
-            (self.hard_state_dirty, self.needs_end_record) = (false, true);
+            self.hard_state_dirty = false;
+            self.needs_end_record = true;
         }
         self.hard_state = hard_state.unwrap_or_else(|| std::mem::take(&mut self.hard_state));
         if let Some(last) = entries.last() {
@@ -411,13 +414,15 @@ impl<D: Disk> LogStore for EngineLog<D> {
             let Some(hard_state) = &hard_state else { return Ok(()) };
             batch.put_message(generation, KEY_HARD.to_vec(), hard_state)
         })?;
-        (self.hard_state_dirty, self.needs_end_record) = (false, true);
+        self.hard_state_dirty = false;
+        self.needs_end_record = true;
         self.installing = position;
         Ok(())
     }
 
     fn reset(&mut self, position: Position, hard_state: Option<&HardState>) -> Result<(), LogError> {
-        let (old, new) = (self.generation, self.generation + 1);
+        let old = self.generation;
+        let new = self.generation + 1;
         let mut hard_state = hard_state.unwrap_or(&self.hard_state).clone();
         // The commit index must not be beyond the last entry. The entries after the snapshot are written
         // next, with a new commit index.
@@ -429,9 +434,12 @@ impl<D: Disk> LogStore for EngineLog<D> {
             batch.add_command(old, Command::Clean);
             Ok(())
         })?;
-        (self.hard_state_dirty, self.needs_end_record) = (false, true);
+        self.hard_state_dirty = false;
+        self.needs_end_record = true;
         self.generation = new;
-        (self.hard_state, self.truncated, self.last) = (hard_state, position, position.index);
+        self.hard_state = hard_state;
+        self.truncated = position;
+        self.last = position.index;
         // The mark was deleted with the old generation.
         self.installing = None;
         Ok(())
@@ -451,7 +459,8 @@ impl<D: Disk> LogStore for EngineLog<D> {
             let Some(hard_state) = &hard_state else { return Ok(()) };
             batch.put_message(generation, KEY_HARD.to_vec(), hard_state)
         })?;
-        (self.hard_state_dirty, self.needs_end_record) = (false, true);
+        self.hard_state_dirty = false;
+        self.needs_end_record = true;
         self.truncated = position;
         let purged = self.engine.purge_expired_files();
         self.check_synced()?;

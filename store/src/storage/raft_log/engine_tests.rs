@@ -24,7 +24,8 @@ fn assert_alike(engine: &EngineLog, mem: &MemLog) {
     for index in 0..=mem.last_index() + 1 {
         assert_eq!(engine.term(index).unwrap(), mem.term(index).unwrap(), "term of {index}");
     }
-    let (first, last) = (mem.truncated().index + 1, mem.last_index());
+    let first = mem.truncated().index + 1;
+    let last = mem.last_index();
     for from in [first, first.midpoint(last), last] {
         if from >= first && from <= last {
             let all = engine.entries(from, last + 1, u64::MAX).unwrap();
@@ -108,7 +109,8 @@ fn entries_that_were_replaced_do_not_come_back() {
 /// A record in blocks that were written before is synced without waiting for the file system's journal.
 #[test]
 fn space_is_reserved_and_filled_with_zeros() {
-    let (disk, dir) = (TestDisk::default(), temp_dir());
+    let disk = TestDisk::default();
+    let dir = temp_dir();
     let mut log = EngineLog::open_on(disk.clone(), dir.path(), Sizes::default()).unwrap();
     log.reset(Position { index: 3, term: 1 }, None).unwrap();
     let (len, unwritten) = disk.unwritten("0000000000000001.raftlog");

@@ -74,7 +74,9 @@ impl<D: Disk> LogFiles<D> {
                 spares.insert(number, path);
             }
         }
-        let (dir, spares, failure) = (dir.to_owned(), Mutex::new(spares), Mutex::default());
+        let dir = dir.to_owned();
+        let spares = Mutex::new(spares);
+        let failure = Mutex::default();
         Ok(LogFiles(Arc::new(FilesState { disk, dir, spares, failure })))
     }
 

@@ -42,7 +42,8 @@ impl MemLog {
     pub fn stall(&mut self, stalls: bool) {
         self.stalls = stalls;
         if !stalls {
-            (self.synced, self.appends_synced) = (self.current.clone(), self.appends_started);
+            self.synced = self.current.clone();
+            self.appends_synced = self.appends_started;
         }
     }
 
@@ -121,7 +122,8 @@ impl LogStore for MemLog {
 
     fn reset(&mut self, position: Position, hard_state: Option<&HardState>) -> Result<(), LogError> {
         self.current.entries.clear();
-        (self.current.truncated, self.current.installing) = (position, None);
+        self.current.truncated = position;
+        self.current.installing = None;
         if let Some(hard_state) = hard_state {
             self.current.hard_state = hard_state.clone();
         }

@@ -50,7 +50,8 @@ impl LogModel {
             }
             LogOperation::Reset(position) => {
                 self.entries.clear();
-                (self.truncated, self.installing) = (*position, None);
+                self.truncated = *position;
+                self.installing = None;
                 self.hard_state.commit = self.hard_state.commit.min(position.index);
             }
             LogOperation::Mark(position) => self.installing = *position,
@@ -64,7 +65,8 @@ impl LogModel {
     }
 
     pub(super) fn from_log<D: super::disk::Disk>(log: &EngineLog<D>) -> LogModel {
-        let (truncated, last) = (log.truncated(), log.last_index());
+        let truncated = log.truncated();
+        let last = log.last_index();
         let entries = if last > truncated.index {
             log.entries(truncated.index + 1, last + 1, u64::MAX).unwrap()
         } else {
@@ -208,7 +210,8 @@ fn check_layout(dir: &Path, steps: &[ExpectedLog], calls: usize) {
 
 #[test]
 fn a_power_loss_at_any_disk_call_loses_no_acknowledged_write() {
-    let (disk, dir) = (TestDisk::default(), temp_dir());
+    let disk = TestDisk::default();
+    let dir = temp_dir();
     let steps = run(&disk, dir.path(), &workload(1, 100));
     let mut rng = SeededRng(2);
     let calls = disk.calls();
@@ -226,7 +229,8 @@ fn a_power_loss_in_random_workloads_loses_no_acknowledged_write() {
     let seeds = std::env::var("WEFT_POWER_SEEDS").map_or(12, |seeds| seeds.parse().unwrap());
     for seed in 10..10 + seeds {
         println!("seed {seed}");
-        let (disk, dir) = (TestDisk::default(), temp_dir());
+        let disk = TestDisk::default();
+        let dir = temp_dir();
         let steps = run(&disk, dir.path(), &workload(seed, 120));
         let mut rng = SeededRng(seed);
         for _ in 0..40 {
@@ -239,7 +243,8 @@ fn a_power_loss_in_random_workloads_loses_no_acknowledged_write() {
 
 #[test]
 fn the_workload_reuses_files_and_moves_old_entries() {
-    let (disk, dir) = (TestDisk::default(), temp_dir());
+    let disk = TestDisk::default();
+    let dir = temp_dir();
     run(&disk, dir.path(), &workload(2, 160));
     let names: Vec<String> = std::fs::read_dir(dir.path())
         .unwrap()
@@ -257,7 +262,8 @@ fn the_workload_reuses_files_and_moves_old_entries() {
 fn a_write_to_a_full_disk_changes_nothing_and_can_be_retried() {
     let calls = workload(5, 120);
     for free_bytes in [0, 1, 60, 300, 1000] {
-        let (disk, dir) = (TestDisk::default(), temp_dir());
+        let disk = TestDisk::default();
+        let dir = temp_dir();
         let mut log = EngineLog::open_on(disk.clone(), dir.path(), SIZES).unwrap();
         let mut model = LogModel::default();
         let mut refused = 0;
@@ -286,9 +292,11 @@ fn a_write_to_a_full_disk_changes_nothing_and_can_be_retried() {
 
 #[test]
 fn a_write_to_a_full_disk_waits_for_space_and_survives_a_power_loss() {
-    let (disk, dir) = (TestDisk::default(), temp_dir());
+    let disk = TestDisk::default();
+    let dir = temp_dir();
     let mut log = EngineLog::open_on(disk.clone(), dir.path(), SIZES).unwrap();
-    let (asked, free) = (std::sync::Arc::new(parking_lot::Mutex::new(0)), disk.clone());
+    let asked = std::sync::Arc::new(parking_lot::Mutex::new(0));
+    let free = disk.clone();
     let count = std::sync::Arc::clone(&asked);
     log.when_full(Box::new(move || {
         let mut count = count.lock();
@@ -319,7 +327,8 @@ fn a_write_to_a_full_disk_waits_for_space_and_survives_a_power_loss() {
 
 #[test]
 fn a_failed_sync_is_an_error_that_names_the_file() {
-    let (disk, dir) = (TestDisk::default(), temp_dir());
+    let disk = TestDisk::default();
+    let dir = temp_dir();
     let mut log = EngineLog::open_on(disk.clone(), dir.path(), SIZES).unwrap();
     log.reset(Position { index: 3, term: 1 }, None).unwrap();
     disk.break_syncs();

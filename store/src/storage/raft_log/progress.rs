@@ -165,7 +165,8 @@ mod tests {
     #[test]
     #[expect(clippy::disallowed_methods, reason = "the test needs a reference instant")]
     fn latency_reflects_a_slow_disk_but_not_one_slow_write() {
-        let (progress, begin) = (AppendProgress::default(), Instant::now());
+        let progress = AppendProgress::default();
+        let begin = Instant::now();
         let at = |ms| begin + Duration::from_millis(ms);
         assert_eq!(progress.write_latency(begin), None);
         for (number, ms) in [2, 2500, 3].into_iter().enumerate() {

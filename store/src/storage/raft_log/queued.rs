@@ -99,8 +99,11 @@ impl<D: Disk> QueuedLog<D> {
     /// Wraps `log` in a write queue that reports completed writes to `progress`.
     pub fn new(log: EngineLog<D>, progress: Arc<AppendProgress>) -> QueuedLog<D> {
         let (writes, queue) = channel();
-        let (reader, hard_state, truncated) = (log.reader(), log.hard_state(), log.truncated());
-        let (last, installing) = (log.last_index(), log.installing());
+        let reader = log.reader();
+        let hard_state = log.hard_state();
+        let truncated = log.truncated();
+        let last = log.last_index();
+        let installing = log.installing();
         let writer = LogWriter { log, writes: queue, next: None, progress: Arc::clone(&progress) };
         QueuedLog {
             reader,
@@ -137,8 +140,11 @@ impl<D: Disk> QueuedLog<D> {
         let hard_state = hard_state.cloned().or_else(|| self.take_dirty_hard_state());
         self.hard_state = hard_state.clone().unwrap_or_else(|| self.hard_state.clone());
         self.hard_state.commit = self.hard_state.commit.min(position.index);
-        (self.truncated, self.last, self.installing) = (position, position.index, None);
-        (self.recent, self.hard_state_dirty) = (Cache::default(), false);
+        self.truncated = position;
+        self.last = position.index;
+        self.installing = None;
+        self.recent = Cache::default();
+        self.hard_state_dirty = false;
         self.unsynced.push_back((number, position.index + 1));
         // The new generation is not on disk yet, but the cache serves its entries until they are written.
         self.reader.generation += 1;
@@ -200,7 +206,8 @@ impl<D: Disk> LogStore for QueuedLog<D> {
     }
 
     fn entries(&self, from: u64, to: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError> {
-        let (mut entries, mut from) = (Vec::new(), from);
+        let mut entries = Vec::new();
+        let mut from = from;
         if self.recent.iter_from(from).next().is_none() {
             let disk_to = self.recent.first().map_or(to, |first| first.min(to));
             entries = self.reader.entries(from, disk_to, max_bytes)?;
@@ -228,7 +235,8 @@ impl<D: Disk> LogStore for QueuedLog<D> {
         sync: bool,
     ) -> Result<(), LogError> {
         if let Some(hard_state) = hard_state {
-            (self.hard_state, self.hard_state_dirty) = (hard_state.clone(), true);
+            self.hard_state = hard_state.clone();
+            self.hard_state_dirty = true;
         }
         if entries.is_empty() && !sync {
             return Ok(());
@@ -241,8 +249,8 @@ impl<D: Disk> LogStore for QueuedLog<D> {
         self.unsynced.push_back((number, first));
         self.last = entries.last().map_or(self.last, |last| last.index);
         self.recent.add(entries.clone(), self.first_unsynced());
-        let (hard_state, bytes) =
-            (self.take_dirty_hard_state(), entries.iter().map(|entry| entry.data.len()).sum());
+        let hard_state = self.take_dirty_hard_state();
+        let bytes = entries.iter().map(|entry| entry.data.len()).sum();
         self.enqueue(LogWrite::Append(Append { number, entries, hard_state, bytes }));
         Ok(())
     }

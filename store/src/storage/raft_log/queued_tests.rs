@@ -21,7 +21,8 @@ fn write(log: &mut QueuedLog, all: bool) {
 }
 
 fn assert_alike(log: &QueuedLog, model: &MemLog) {
-    let (first, last) = (model.truncated().index + 1, model.last_index());
+    let first = model.truncated().index + 1;
+    let last = model.last_index();
     assert_eq!((log.truncated(), log.last_index()), (model.truncated(), last));
     assert_eq!((log.hard_state(), log.installing()), (model.hard_state(), model.installing()));
     for index in [first - 1, first, first.midpoint(last), last, last + 1] {
@@ -41,7 +42,8 @@ fn assert_alike(log: &QueuedLog, model: &MemLog) {
 /// before and after the writes reach the disk, and after a restart.
 #[test]
 fn queued_entries_are_readable_before_they_reach_the_disk() {
-    let (dir, mut model) = (temp_dir(), MemLog::default());
+    let dir = temp_dir();
+    let mut model = MemLog::default();
     let mut log = open(dir.path());
     for log in [&mut log as &mut dyn LogStore, &mut model] {
         log.reset(Position { index: 3, term: 1 }, None).unwrap();
@@ -54,14 +56,17 @@ fn queued_entries_are_readable_before_they_reach_the_disk() {
         rng % bound
     };
     for term in 2..400 {
-        let (first, last) = (model.truncated().index + 1, model.last_index());
+        let first = model.truncated().index + 1;
+        let last = model.last_index();
         let from = last + 1 - random_below(4).min(last + 1 - first) * random_below(2) * random_below(4);
-        let (from, count) =
-            (from.max(first), random_below(3) * random_below(if term % 50 == 0 { 3000 } else { 9 }));
+        let from = from.max(first);
+        let count = random_below(3) * random_below(if term % 50 == 0 { 3000 } else { 9 });
         let hard_state = HardState { term, commit: from - 1, ..HardState::default() };
-        let (is_synced, compacts) = (random_below(2) == 0, random_below(20) == 0);
-        let (resets, restarts, writes) =
-            (random_below(60) == 0, random_below(40) == 0, random_below(6).saturating_sub(3));
+        let is_synced = random_below(2) == 0;
+        let compacts = random_below(20) == 0;
+        let resets = random_below(60) == 0;
+        let restarts = random_below(40) == 0;
+        let writes = random_below(6).saturating_sub(3);
         for log in [&mut log as &mut dyn LogStore, &mut model] {
             log.append(entries(from..from + count, term), Some(&hard_state), is_synced).unwrap();
             if compacts {
@@ -83,7 +88,8 @@ fn queued_entries_are_readable_before_they_reach_the_disk() {
 
 #[test]
 fn waiters_see_completed_and_failed_syncs() {
-    let (disk, dir) = (TestDisk::default(), temp_dir());
+    let disk = TestDisk::default();
+    let dir = temp_dir();
     let progress = Arc::new(AppendProgress::default());
     let log = EngineLog::open_on(disk.clone(), dir.path(), Sizes::default()).unwrap();
     let mut log = QueuedLog::new(log, Arc::clone(&progress));
@@ -107,9 +113,11 @@ fn waiters_see_completed_and_failed_syncs() {
 /// wait for that.
 #[test]
 fn appends_after_a_snapshot_wait_for_the_checkpoint() {
-    let (dir, progress) = (temp_dir(), Arc::new(AppendProgress::default()));
+    let dir = temp_dir();
+    let progress = Arc::new(AppendProgress::default());
     let mut log = QueuedLog::new(EngineLog::open(dir.path()).unwrap(), Arc::clone(&progress));
-    let (start, snapshot) = (Position { index: 3, term: 1 }, Position { index: 90, term: 2 });
+    let start = Position { index: 3, term: 1 };
+    let snapshot = Position { index: 90, term: 2 };
     log.reset(start, None).unwrap();
     log.append(entries(4..9, 2), None, true).unwrap();
     log.install(snapshot, None).unwrap();

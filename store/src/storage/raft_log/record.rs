@@ -116,7 +116,8 @@ fn record(bytes: &[u8]) -> Result<CompleteRecord, &'static str> {
 /// Parses the record header at the start of `bytes`. Returns the footer's offset and the record's length. A
 /// compressed record is invalid, because Weft never compresses entries.
 fn frame(bytes: &[u8]) -> Option<(usize, usize)> {
-    let (len, footer) = (number_at(bytes, 0)?, number_at(bytes, 8)?);
+    let len = number_at(bytes, 0)?;
+    let footer = number_at(bytes, 8)?;
     let (len, compression) = (usize::try_from(len >> 8).ok()?, len & 0xff);
     let footer = usize::try_from(footer).ok()?;
     let entries = footer.checked_sub(RECORD_HEADER)?;
@@ -222,7 +223,8 @@ mod tests {
             assert!(content.parse_error.is_some());
             content.remainder
         };
-        let (mut own, mut old) = (Vec::new(), Vec::new());
+        let mut own = Vec::new();
+        let mut old = Vec::new();
         add(&mut own, b"more", 7);
         add(&mut old, b"more", 3);
         assert_eq!(remainder(&[0; 100]), Remainder::Zeros);

@@ -155,7 +155,8 @@ impl LogFile {
 
     fn record_repair(&self, end: Option<u64>, report: &mut ScanReport) {
         let torn = matches!(self.content.remainder, Remainder::Partial | Remainder::Recycled);
-        let (offset, dropped) = (end.unwrap_or(0), self.len - end.unwrap_or(0));
+        let offset = end.unwrap_or(0);
+        let dropped = self.len - end.unwrap_or(0);
         let file = self.path.display();
         match self.content.remainder {
             Remainder::Partial => tracing::warn!(

@@ -111,7 +111,8 @@ impl TestDisk {
     /// too.
     pub(crate) fn simulate_power_loss(&self, calls: usize, dir: &Path, survives: &mut dyn FnMut() -> bool) {
         let mut files: Vec<SimulatedFile> = Vec::new();
-        let (mut names, mut unsynced) = (BTreeMap::new(), Vec::new());
+        let mut names = BTreeMap::new();
+        let mut unsynced = Vec::new();
         for op in &self.0.lock().ops[..calls] {
             match op {
                 DiskOp::Link { file, .. } if *file == files.len() => {

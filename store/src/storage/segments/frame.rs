@@ -150,7 +150,8 @@ impl<'a, D: Disk> FrameReader<'a, D> {
         let Some(head) = self.bytes(offset, HEADER_BYTES)? else { return Ok(None) };
         let (length, rest) = head.split_first_chunk().expect("the header is complete");
         let (sum, kind) = rest.split_first_chunk().expect("the header is complete");
-        let (length, sum) = (u32::from_be_bytes(*length) as usize, u32::from_be_bytes(*sum));
+        let length = u32::from_be_bytes(*length) as usize;
+        let sum = u32::from_be_bytes(*sum);
         let kind = match kind[0] {
             1 => FrameKind::Record,
             2 => FrameKind::Removed,
@@ -190,7 +191,8 @@ impl<'a, D: Disk> FrameReader<'a, D> {
                 self.block = vec![0; wanted];
             }
             // Invalidate the buffer first, in case the read fails.
-            (self.start, self.filled) = (offset, 0);
+            self.start = offset;
+            self.filled = 0;
             self.filled = self.disk.read_at(self.file, &mut self.block[..wanted], offset)?;
             if self.filled < count {
                 return Ok(None);

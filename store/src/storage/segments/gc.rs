@@ -66,10 +66,12 @@ impl<D: Disk> DiskArchive<D> {
         {
             return Err(Error::NoSpace { dir: self.dir.display().to_string(), free, needed });
         }
-        let (first, last) = (&segments[run.start], &segments[run.end - 1]);
+        let first = &segments[run.start];
+        let last = &segments[run.end - 1];
         let numbers = (first.numbers.0, last.numbers.1);
         let summary = last.summary;
-        let (new, path) = (self.dir.join(TEMP_NAME), self.dir.join(names::name(numbers)));
+        let new = self.dir.join(TEMP_NAME);
+        let path = self.dir.join(names::name(numbers));
         let file = self.disk.create(&new).map_err(file_error(&new))?;
         let mut segment = Segment::new(numbers, &path, file, summary);
         let copied = self.copy(writer, &segments, run.clone(), &segment).and_then(|copied| {
@@ -85,7 +87,8 @@ impl<D: Disk> DiskArchive<D> {
         // The new file may receive appends from now on. If its rename cannot be synced here, the next sync
         // must cover it.
         self.disk.sync_dir(&self.dir).map_err(|error| {
-            (writer.state, writer.needs_dir_sync) = (Durability::Unsynced, true);
+            writer.state = Durability::Unsynced;
+            writer.needs_dir_sync = true;
             file_error(&path)(error)
         })?;
         self.remove_leftovers(writer);

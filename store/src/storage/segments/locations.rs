@@ -47,7 +47,8 @@ impl Locations {
     pub(super) fn extend(&mut self, mut added: &[RecordLocation]) {
         if let Some(last) = self.0.last_mut().filter(|last| last.len() < BLOCK) {
             let (fitting, rest) = added.split_at(added.len().min(BLOCK - last.len()));
-            (*last, added) = (last.iter().chain(fitting).copied().collect(), rest);
+            *last = last.iter().chain(fitting).copied().collect();
+            added = rest;
         }
         self.0.extend(added.chunks(BLOCK).map(Arc::from));
     }

@@ -284,7 +284,8 @@ impl<D: Disk> DiskArchive<D> {
                 file_error(&last.path)(error)
             })?;
         }
-        (writer.state, writer.needs_dir_sync) = (Durability::Durable, false);
+        writer.state = Durability::Durable;
+        writer.needs_dir_sync = false;
         self.remove_leftovers(writer);
         Ok(())
     }
@@ -388,7 +389,9 @@ impl<'a, D: Disk> SegmentWriter<'a, D> {
         if segment.length == 0 {
             frames.0.extend_from_slice(MAGIC);
         }
-        let (file, path, offset) = (&*segment.file, &*segment.path, segment.length);
+        let file = &*segment.file;
+        let path = &*segment.path;
+        let offset = segment.length;
         SegmentWriter { disk, file, path, frames, offset, written: SegmentContent::default() }
     }
 

@@ -140,9 +140,12 @@ impl<D: Disk> DiskArchive<D> {
         }
         let mut offset = MAGIC.len() as u64;
         let mut committed: Option<(KeyspaceSummary, u64)> = None;
-        let (mut pending, mut committed_content) = (SegmentContent::default(), SegmentContent::default());
-        let (mut leases, mut changed) = (StoredLeases::new(), Vec::<LeaseChanges>::new());
-        let (mut removed, mut committed_removals) = (Vec::new(), 0);
+        let mut pending = SegmentContent::default();
+        let mut committed_content = SegmentContent::default();
+        let mut leases = StoredLeases::new();
+        let mut changed = Vec::<LeaseChanges>::new();
+        let mut removed = Vec::new();
+        let mut committed_removals = 0;
         while let Some(frame) = reader.frame(offset).map_err(file_error(path))? {
             let parsed = match frame.kind {
                 FrameKind::Record => {
@@ -184,7 +187,8 @@ type NumberedFile = ((u64, u64), PathBuf);
 
 /// Returns the segments in `dir`, oldest first, and the obsolete files there.
 fn list(dir: &Path) -> Result<(Vec<NumberedFile>, Vec<PathBuf>), Error> {
-    let (mut files, mut leftovers) = (Vec::new(), Vec::new());
+    let mut files = Vec::new();
+    let mut leftovers = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(file_error(dir))? {
         let path = entry.map_err(file_error(dir))?.path();
         match names::numbers(&path) {

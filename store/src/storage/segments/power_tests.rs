@@ -20,7 +20,8 @@ struct ArchiveRun {
 }
 
 fn run(seed: u64, disk: &TestDisk, dir: &Path) -> ArchiveRun {
-    let (mut fixture, mut rng) = (TestArchive::new(disk.clone(), dir), SeededRng(seed));
+    let mut fixture = TestArchive::new(disk.clone(), dir);
+    let mut rng = SeededRng(seed);
     let mut run = ArchiveRun::default();
     for _ in 0..120 {
         (0..rng.below(30)).for_each(|_| fixture.step(&mut rng));
@@ -76,7 +77,8 @@ fn check(run: &ArchiveRun, disk: &TestDisk, calls: usize, survives: &mut dyn FnM
 fn a_power_loss_leaves_a_state_since_the_last_sync() {
     let runs = std::env::var("WEFT_POWER_SEEDS").map_or(3, |runs| runs.parse().unwrap());
     for seed in 0..runs {
-        let (dir, disk) = (temp_dir(), TestDisk::default());
+        let dir = temp_dir();
+        let disk = TestDisk::default();
         let run = run(seed, &disk, dir.path());
         assert!(disk.calls() > 300 && run.durable.len() > 5);
         let mut rng = SeededRng(seed + 1000);

@@ -70,7 +70,8 @@ impl<F> Segment<F> {
 
     /// Adds written content, which ends at `length`.
     pub(super) fn extend(&mut self, written: SegmentContent, length: u64, summary: KeyspaceSummary) {
-        (self.length, self.summary) = (length, summary);
+        self.length = length;
+        self.summary = summary;
         self.live_bytes += written.record_bytes;
         if !written.removals.is_empty() {
             Arc::make_mut(&mut self.removals).extend(written.removals);
@@ -146,7 +147,9 @@ pub(super) fn segment_containing<F>(segments: &[Segment<F>], at: Revision) -> Op
 pub(super) fn select_for_merge(sizes: &[(u64, u64)], max_bytes: u64, available: u64) -> Option<Range<usize>> {
     let full = sizes.len().saturating_sub(1);
     (0..full).find_map(|start| {
-        let (mut size, mut used, mut found) = (0, 0, None);
+        let mut size = 0;
+        let mut used = 0;
+        let mut found = None;
         for end in start + 1..=full {
             size += sizes[end - 1].0;
             used += sizes[end - 1].1;

@@ -19,7 +19,8 @@ use crate::testing::random::SeededRng;
 pub(super) type KeyspaceContent = (Vec<(Revision, KeyRecord)>, StoredLeases, KeyspaceSummary);
 
 pub(super) fn content(keyspace: &Keyspace, index: u64) -> KeyspaceContent {
-    let (frozen, mut records) = (keyspace.freeze(index), Vec::new());
+    let frozen = keyspace.freeze(index);
+    let mut records = Vec::new();
     let taken = frozen.for_each(|at, record| {
         records.push((at, record.clone()));
         Ok::<_, ArchiveError>(())
@@ -69,7 +70,8 @@ impl<D: Disk> TestArchive<D> {
 
     /// Applies a random request. Most requests are puts to a small set of keys.
     pub(super) fn step(&mut self, rng: &mut SeededRng) {
-        let (key, id) = (rng.below(40), rng.below(6).cast_signed() + 1);
+        let key = rng.below(40);
+        let id = rng.below(6).cast_signed() + 1;
         match rng.below(40) {
             0 => {
                 let revision = self.keyspace.revision() - rng.below(4).cast_signed();
@@ -97,7 +99,8 @@ impl<D: Disk> TestArchive<D> {
     pub(super) fn write(&mut self) -> Result<(), Error> {
         let changes = self.keyspace.take_changes(self.index);
         self.leases.extend(changes.leases);
-        let (added, removed) = (&*changes.records.added, &*changes.records.removed);
+        let added = &*changes.records.added;
+        let removed = &*changes.records.removed;
         self.archive.write(&ArchiveBatch {
             summary: &changes.summary,
             added,
@@ -130,7 +133,8 @@ fn written_records_survive_garbage_collection_and_reopening() {
     let dir = temp_dir();
     let mut fixture = TestArchive::new(OsDisk, dir.path());
     let mut rng = SeededRng(1);
-    let (mut kept, mut cleaned) = (None, 0);
+    let mut kept = None;
+    let mut cleaned = 0;
     for round in 0..3000 {
         fixture.step(&mut rng);
         if rng.below(20) == 0 {
@@ -170,7 +174,8 @@ fn written_records_survive_garbage_collection_and_reopening() {
 
 #[test]
 fn a_full_disk_loses_nothing() {
-    let (dir, disk) = (temp_dir(), TestDisk::default());
+    let dir = temp_dir();
+    let disk = TestDisk::default();
     let mut fixture = TestArchive::new(disk.clone(), dir.path());
     let mut rng = SeededRng(2);
     let mut failed = 0;
@@ -192,7 +197,8 @@ fn a_full_disk_loses_nothing() {
 /// After a failed sync the state on disk is unknown, so the segment is rewritten.
 #[test]
 fn segment_is_rewritten_after_a_failed_sync() {
-    let (dir, disk) = (temp_dir(), TestDisk::default());
+    let dir = temp_dir();
+    let disk = TestDisk::default();
     let mut fixture = TestArchive::new(disk.clone(), dir.path());
     fixture.put(1, 100);
     fixture.write().unwrap();
@@ -223,7 +229,8 @@ fn corruption_errors_name_the_file() {
     let names = files(dir.path());
     assert!(names.len() > 3, "{names:?}");
     let refused = || DiskArchive::open(OsDisk, dir.path()).err().unwrap().to_string();
-    let (second, last) = (dir.path().join(&names[1]), dir.path().join(names.last().unwrap()));
+    let second = dir.path().join(&names[1]);
+    let last = dir.path().join(names.last().unwrap());
     let bytes = std::fs::read(&second).unwrap();
     let mut other = bytes.clone();
     other[3000] ^= 1;
@@ -314,7 +321,8 @@ fn nearby_records_are_fetched_with_one_read() {
 #[test]
 fn batched_reads_match_single_reads() {
     let dir = temp_dir();
-    let (mut fixture, mut rng) = (TestArchive::new(OsDisk, dir.path()), SeededRng(2));
+    let mut fixture = TestArchive::new(OsDisk, dir.path());
+    let mut rng = SeededRng(2);
     for round in 0..30 {
         for _ in 0..30 {
             fixture.step(&mut rng);
@@ -326,7 +334,8 @@ fn batched_reads_match_single_reads() {
         let all =
             (0..fixture.keyspace.revision() + 2).flat_map(|main| [0, 1].map(|sub| Revision { main, sub }));
         let wanted: Vec<Revision> = all.filter(|_| rng.below(3) > 0).collect();
-        let (view, mut found) = (fixture.archive.view(), Vec::new());
+        let view = fixture.archive.view();
+        let mut found = Vec::new();
         view.get_each(&wanted, &mut |record| found.push(record)).unwrap();
         assert!(found.into_iter().eq(wanted.iter().map(|at| view.get(*at).unwrap())), "round {round}");
     }

@@ -200,7 +200,8 @@ fn summary_line(index: Option<u64>, revision: Option<i64>) -> String {
 /// Waits until the new store responds, and returns the APIs that it serves. This command may be started before the store, and a member
 /// that has just started may not serve the v3 API yet.
 async fn wait_for_new_store(new: &Client, wants_v3: bool, once: bool) -> Result<Apis> {
-    let (mut is_waiting, mut tries) = (false, 0);
+    let mut is_waiting = false;
+    let mut tries = 0;
     loop {
         match new.apis().await {
             Ok(apis) if wants_v3 && !apis.v3 && !once && tries < V3_RETRIES => {

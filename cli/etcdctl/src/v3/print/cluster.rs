@@ -165,7 +165,8 @@ fn format_size(size: i64) -> String {
     };
     let unit = 1000_u128.pow(exponent);
     let tenths = (u128::from(size) * 10 + unit / 2) / unit;
-    let (whole, rest) = (tenths / 10, tenths % 10);
+    let whole = tenths / 10;
+    let rest = tenths % 10;
     let name = units[exponent as usize - 1];
     if whole < 10 {
         return format!("{whole}.{rest} {name}");

@@ -91,7 +91,8 @@ impl PrintResponse for PrintedMemberChange {
     }
 
     fn protobuf(&self) -> Option<Vec<u8>> {
-        let (header, members) = (self.header, self.members.clone());
+        let header = self.header;
+        let members = self.members.clone();
         Some(match self.added.clone() {
             Some(member) => MemberAddResponse { header, member: Some(member), members }.encode_to_vec(),
             // The update and promote responses have the same fields as this one.

@@ -56,7 +56,9 @@ impl<R: Remote> Cluster<'_, R> {
         authority: &Authority,
         is_chosen: impl Fn(&Target) -> bool,
     ) -> Result<()> {
-        let (remote, all, trusted) = (self.remote, self.roster.list(), TrustedCas::new(&authority.pem));
+        let remote = self.remote;
+        let all = self.roster.list();
+        let trusted = TrustedCas::new(&authority.pem);
         let crl = newest_crl(self.targets.iter().map(|target| &target.machine)).map(str::to_owned);
         let certify = async |target: &mut Target| {
             // Write an empty host list first. If this command is interrupted, that file shows that

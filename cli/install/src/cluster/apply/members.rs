@@ -66,14 +66,16 @@ impl<R: Remote> Cluster<'_, R> {
     /// Bootstraps the store: configures the initial members and starts them together, because they need each
     /// other for a quorum.
     pub(crate) async fn bootstrap_store(&mut self) -> Result<()> {
-        let (remote, all) = (self.remote, self.roster.list());
+        let remote = self.remote;
+        let all = self.roster.list();
         let cluster = files::initial_cluster(all.iter().filter(|host| host.is_store));
         // Write all settings first. After an interruption, they distinguish an initial member that has not
         // started yet from a host that has lost its data.
         let configure = async |target: &mut Target| {
             let settings = settings(target, &target.host.name, &cluster, true);
             target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
-            (target.work.new_member, target.work.start_store) = (false, true);
+            target.work.new_member = false;
+            target.work.start_store = true;
             target.work.maintenance.store.clear();
             Ok(())
         };
@@ -221,8 +223,8 @@ impl<R: Remote> Cluster<'_, R> {
         target.apply(self.remote, Operation::DisableStore).await?;
         target.apply(self.remote, Operation::PutDataAside).await?;
         // Delete the server certificate last: its presence tells a rerun that this step is unfinished.
-        let ([admin, admin_key], [server, server_key]) =
-            (files::certificate("admin"), files::certificate("server"));
+        let [admin, admin_key] = files::certificate("admin");
+        let [server, server_key] = files::certificate("server");
         for path in [files::STORE_ENV, files::CLI_ENV, &admin, &admin_key, &server_key, &server] {
             target.apply(self.remote, Operation::Delete { path }).await?;
             target.machine.facts.weft.files.remove(path);

@@ -139,7 +139,8 @@ impl<'a, R: Remote> Cluster<'a, R> {
             .map(async |target| if has_work(target) { step(target).await.map(|()| true) } else { Ok(false) });
         let mut done = join_all(attempts).await.into_iter();
         let mut count = 0;
-        let (screen, unfinished) = (self.screen, &mut self.unfinished);
+        let screen = self.screen;
+        let unfinished = &mut self.unfinished;
         self.targets.retain(|target| match done.next() {
             Some(Err(error)) => {
                 screen.step(&format!("{}: {}", target.host.name, with_causes(&error)));
@@ -188,8 +189,8 @@ impl<'a, R: Remote> Cluster<'a, R> {
         let mut admins: Vec<&Target> =
             self.targets.iter().filter(|target| target.credentials.has("admin")).collect();
         admins.sort_by_key(|target| !target.machine.has_data());
-        let (endpoints, mut failure) =
-            (self.endpoints(), anyhow!("no host with a store member is available"));
+        let endpoints = self.endpoints();
+        let mut failure = anyhow!("no host with a store member is available");
         for target in admins {
             match request(target, &endpoints).await {
                 Ok(answer) => return Ok(answer),
@@ -313,7 +314,8 @@ impl<'a, R: Remote> Cluster<'a, R> {
 
     /// Writes the store's endpoints and the list of hosts to each host.
     pub(crate) async fn write_settings(&mut self) -> Result<()> {
-        let (remote, all) = (self.remote, self.roster.list());
+        let remote = self.remote;
+        let all = self.roster.list();
         let crl = newest_crl(self.targets.iter().map(|target| &target.machine)).map(str::to_owned);
         let write = async |target: &mut Target| {
             if let Some(crl) = &crl {

@@ -234,7 +234,8 @@ async fn rotate_ca<R: Remote>(
     const UNFINISHED: &str =
         "the old CA is still trusted. Run the same command again when every host is reachable";
     // Hosts trust both CAs until every host has its new certificates.
-    let (alone, both) = (new.own_certificate().to_owned(), new.also_trusting(trusted));
+    let alone = new.own_certificate().to_owned();
+    let both = new.also_trusting(trusted);
     cluster.trust(&both.pem).await?;
     ensure!(cluster.unfinished.is_empty(), UNFINISHED);
     cluster.issue_certificates(&both, |_| true).await?;

@@ -33,7 +33,8 @@ const WITNESSES: usize = 2;
 /// Finds a host on the command line that no longer has its recorded address, and returns it with its new
 /// address.
 fn candidate(layout: &Layout) -> Option<(Target, Ipv4Addr)> {
-    let (hosts, is_stopped) = (&layout.roster.hosts, layout.status == Status::Stopped);
+    let hosts = &layout.roster.hosts;
+    let is_stopped = layout.status == Status::Stopped;
     let members: Vec<&Entry> = hosts.iter().filter(|entry| entry.host.is_store).collect();
     layout.survey.machines.iter().filter(|machine| machine.is_named).find_map(|machine| {
         let target = match (layout.status, &members[..]) {
@@ -93,7 +94,9 @@ pub(super) async fn migrate<R: Remote>(
         Ok(authority) => authority,
         Err(error) => return Ok(Some(session.abort(&format!(": {}.", with_causes(&error))))),
     };
-    let (remote, old, name) = (session.remote, target.host.address, target.host.name.clone());
+    let remote = session.remote;
+    let old = target.host.address;
+    let name = target.host.name.clone();
     let member = if target.host.is_store { " and its store member" } else { "" };
     let plan = format!(
         "  {name}: address {new} in place of {old}, with new certificates. It keeps its subnet{member}\n  then plan the remaining work"
@@ -103,7 +106,8 @@ pub(super) async fn migrate<R: Remote>(
     }
     target.host = Host { address: new, ssh: target.machine.ssh.clone(), ..target.host };
     target.work.certificates = files::certificates_of(&target.host).to_vec();
-    let (id, host) = (target.id, target.host.clone());
+    let id = target.id;
+    let host = target.host.clone();
     let replace = |hosts: &mut [Entry]| {
         let is_it = |entry: &&mut Entry| entry.host.address == old && entry.host.public.is_none();
         hosts.iter_mut().filter(is_it).for_each(|entry| entry.host = host.clone());

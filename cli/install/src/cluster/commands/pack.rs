@@ -128,7 +128,8 @@ async fn pack(
     authority: &Authority,
     path: &Path,
 ) -> Result<()> {
-    let (host, all) = (&entry.host, roster.list());
+    let host = &entry.host;
+    let all = roster.list();
     let to = &mut Connection::File(write_header(host, binaries, path)?);
     // Assume a recent systemd: the units must be chosen before the host can be inspected.
     let machine = InspectedHost {

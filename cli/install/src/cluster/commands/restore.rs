@@ -228,7 +228,8 @@ impl Plan<'_> {
     /// Replaces the store with a single member restored from the backup. Returns whether that member was
     /// confirmed to reject all revoked certificates.
     async fn apply<R: Remote>(&self, session: &Session<'_, R>) -> Result<bool> {
-        let (remote, name) = (session.remote, &self.first.host.name);
+        let remote = session.remote;
+        let name = &self.first.host.name;
         let bump =
             self.journal.revision.saturating_sub(self.backup.revision).max(0).saturating_add(REVISION_BUMP);
         // A new cluster token keeps the old members out of the new store.
@@ -240,7 +241,8 @@ impl Plan<'_> {
         session.write_inventory(&self.layout.inventory())?;
 
         let mut cluster = Cluster::new(remote, session.screen, self.layout);
-        (cluster.targets, cluster.departures) = (vec![self.first.clone()], Vec::new());
+        cluster.targets = vec![self.first.clone()];
+        cluster.departures = Vec::new();
         let has_network = Box::pin(self.replace_store(&mut cluster, bump))
             .await
             .context("the restore is not finished. Run the same command again when this is fixed")?;
@@ -263,7 +265,9 @@ impl Plan<'_> {
 
     /// Runs the steps between writing the journal and deleting it. Returns whether the backup has a network configuration.
     async fn replace_store<R: Remote>(&self, cluster: &mut Cluster<'_, R>, bump: i64) -> Result<bool> {
-        let (remote, name, mut first) = (cluster.remote, &self.first.host.name, self.first.clone());
+        let remote = cluster.remote;
+        let name = &self.first.host.name;
+        let mut first = self.first.clone();
         first.write(remote, files::JOURNAL, 0o600, &serde_json::to_string(&self.journal)?).await?;
         for target in old_members(self.layout).filter(|target| target.id != self.first.id) {
             stop_member(remote, target).await.with_context(|| target.host.name.clone())?;

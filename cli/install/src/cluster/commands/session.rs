@@ -89,7 +89,8 @@ impl<'a, R> Session<'a, R> {
         if self.read_inventory().is_ok_and(|present| present == list) {
             return Ok(());
         }
-        let (path, text) = (&self.args.list, self.fingerprints().written_into(&hosts::print(list)));
+        let path = &self.args.list;
+        let text = self.fingerprints().written_into(&hosts::print(list));
         hosts::parse(&text).map_err(|why| anyhow!("{} was not updated: {why}", path.display()))?;
         let written = if list.is_empty() { fs::remove_file(path) } else { replace::replace(path, &text) };
         written.with_context(|| path.display().to_string())

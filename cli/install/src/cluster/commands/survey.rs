@@ -194,7 +194,8 @@ async fn query_store(remote: &impl Remote, through: &[&Machine]) -> Result<Store
     let end = remote.elapsed_s() + ELECTION_TIMEOUT_S;
     loop {
         let ask = async |machine: &Machine| remote.read_store(&machine.inspected, &machine.endpoints()).await;
-        let (mut answers, mut failure) = (Vec::new(), None);
+        let mut answers = Vec::new();
+        let mut failure = None;
         for answer in join_all(through.iter().map(|machine| ask(machine))).await {
             match answer {
                 Ok(state) => answers.push(state),
@@ -217,7 +218,8 @@ async fn read_store(remote: &impl Remote, survey: &mut Survey) -> Result<()> {
         Ok(state) => Ok(state),
         Err(failure) => query_store(remote, &new).await.map_err(|other| failure.or(other)),
     };
-    let (best, failure) = (answer.clone().ok(), answer.err().flatten());
+    let best = answer.clone().ok();
+    let failure = answer.err().flatten();
     let json = best.as_ref().and_then(|state| state.roster.as_deref());
     survey.roster = json.map(Roster::parse).transpose().map_err(|why| {
         anyhow!(

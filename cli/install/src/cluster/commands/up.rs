@@ -75,7 +75,8 @@ pub(crate) async fn run<R: Remote>(
         scope,
         include_existing_hosts: up.is_some(),
     };
-    let (mut may_restart, mut moved) = (true, Vec::new());
+    let mut may_restart = true;
+    let mut moved = Vec::new();
     loop {
         let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
         let found = if up.is_some() { new_address::find(session, &layout).await? } else { None };

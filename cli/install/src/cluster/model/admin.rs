@@ -96,8 +96,9 @@ impl Admin {
             seconds: Cell::new(0),
             changes: Cell::new(0),
         });
-        let (own_screen, own_remote, authorities) =
-            (Rc::clone(&screen), Rc::clone(&remote), self.authorities());
+        let own_screen = Rc::clone(&screen);
+        let own_remote = Rc::clone(&remote);
+        let authorities = self.authorities();
         let run = async move {
             dispatch(
                 &command,

@@ -161,7 +161,8 @@ impl Simulation {
     fn reinstall(&mut self, at: usize) {
         self.log.push(format!("# @{} is reinstalled", at + 1));
         let computer = &mut self.world().computers[at];
-        (computer.disk, computer.login) = (Disk::default(), None);
+        computer.disk = Disk::default();
+        computer.login = None;
     }
 
     /// Creates a cluster on the first `count` computers as the earlier release did: without a list of hosts

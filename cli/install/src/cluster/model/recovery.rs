@@ -132,7 +132,8 @@ fn restore_recovers_keys_but_not_removed_hosts() {
 fn restore_without_members_warns_of_missing_revocations() {
     let (mut sim, restore, removed) = changed_since_backup();
     for computer in &mut sim.world().computers {
-        (computer.disk.data, computer.disk.store) = (None, None);
+        computer.disk.data = None;
+        computer.disk.store = None;
     }
     sim.expect(0, "up", Unchanged, "cli cluster restore FILE");
     sim.expect(0, &restore, Success, "revocations from after the backup may be missing");
@@ -168,7 +169,8 @@ fn a_backup_of_another_cluster_is_restored_only_on_request() {
     sim.world().is_tearing_down = true;
     sim.expect(0, "down", Success, "");
     let mut world = sim.world();
-    (world.store, world.is_tearing_down) = (Store::default(), false);
+    world.store = Store::default();
+    world.is_tearing_down = false;
     drop(world);
     sim.expect(0, "up @1 @2 @3", Success, "create a new cluster");
     sim.expect(0, &restore, Unchanged, "knows no key of its hosts (web1, web2, web3, web4)");
@@ -192,7 +194,8 @@ fn backup_that_revokes_all_initial_members_is_refused_before_any_change() {
         sim.world().is_tearing_down = true;
         sim.expect(0, "down", Success, "");
         let mut world = sim.world();
-        (world.store, world.is_tearing_down) = (Store::default(), false);
+        world.store = Store::default();
+        world.is_tearing_down = false;
         drop(world);
         sim.expect(0, &format!("up {hosts}"), Success, "create a new cluster");
         sim.expect(0, &restore, exit, expected);
@@ -224,7 +227,8 @@ fn tear_down_cluster(sim: &mut Simulation) {
     sim.world().is_tearing_down = true;
     sim.expect(0, "down", Success, "there is no cluster any more on web");
     let mut world = sim.world();
-    (world.store, world.is_tearing_down) = (Store::default(), false);
+    world.store = Store::default();
+    world.is_tearing_down = false;
 }
 
 #[test]
@@ -236,7 +240,8 @@ fn inventory_is_refused_for_another_cluster_on_the_same_hosts() {
     tear_down_cluster(&mut sim);
     sim.expect(0, "up @1 @2", Success, "create a new cluster");
     let refusal = "was written for another cluster than the one on web1, web2";
-    let (backup, restore) = (format!("backup {new}"), format!("restore {old} --ignore backup"));
+    let backup = format!("backup {new}");
+    let restore = format!("restore {old} --ignore backup");
     for words in
         ["up", "up @3", "check", "remove web2", "renew", "upgrade", "down", backup.as_str(), restore.as_str()]
     {
@@ -297,7 +302,8 @@ fn a_leaving_host_that_uses_another_store_is_left_alone() {
     sim.world().computers[4].disk = disk.clone();
     // Without a member that knows of the removal, the restore repeats it.
     for computer in &mut sim.world().computers[..3] {
-        (computer.disk.data, computer.disk.store) = (None, None);
+        computer.disk.data = None;
+        computer.disk.store = None;
     }
     sim.expect(0, &format!("restore {with_host}"), Success, "web5: remove it from the cluster");
     assert_eq!(sim.world().computers[4].disk.files, disk.files);

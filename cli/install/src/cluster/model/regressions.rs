@@ -70,8 +70,9 @@ fn a_host_keeps_its_member_and_its_lease_at_a_new_address() {
             let data = sim.world().computers[at].disk.data;
             let mut world = sim.world();
             let computer = &mut world.computers[at];
-            (computer.address, computer.disk.store, computer.disk.overlayd) =
-                ([10, 91, 0, 9].into(), None, None);
+            computer.address = [10, 91, 0, 9].into();
+            computer.disk.store = None;
+            computer.disk.overlayd = None;
             drop(world);
             let has_ended = interrupt_and_rerun(&mut sim, "up @9", steps);
             assert_eq!(sim.world().computers[at].disk.data, data);
@@ -134,7 +135,8 @@ fn revocation_is_reported_only_after_every_member_confirms_it() {
     sim.world().computers[0].is_on = false;
     sim.expect(0, "remove web5", Failure, "may still be accepted:\n  web1 does not answer");
     let mut world = sim.world();
-    (world.computers[0].is_on, world.computers[0].has_ssh) = (true, true);
+    world.computers[0].is_on = true;
+    world.computers[0].has_ssh = true;
     drop(world);
     sim.expect(1, "check", Failure, "web5: its removal is not finished");
     sim.expect(1, "up", Success, &format!("web5 {REVOKED}"));

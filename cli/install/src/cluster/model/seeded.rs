@@ -110,11 +110,13 @@ impl Simulation {
                 format!("is called {name}")
             }
             4 | 5 => {
-                (computer.is_on, computer.login) = (false, None);
+                computer.is_on = false;
+                computer.login = None;
                 "is off".to_owned()
             }
             6 => {
-                (computer.has_ssh, computer.login) = (false, None);
+                computer.has_ssh = false;
+                computer.login = None;
                 "has no ssh".to_owned()
             }
             7 => {
@@ -123,7 +125,8 @@ impl Simulation {
             }
             _ => {
                 for computer in &mut world.computers {
-                    (computer.is_on, computer.has_ssh) = (true, true);
+                    computer.is_on = true;
+                    computer.has_ssh = true;
                 }
                 "and all others are back".to_owned()
             }
@@ -178,7 +181,8 @@ impl Simulation {
         if let Some(restore) = self.restore.as_ref().filter(|_| self.random_below(4) == 0) {
             return format!("{restore}{contact}");
         }
-        let (kind, any) = (self.random_below(15), self.random_below(COMPUTERS.into()) + 1);
+        let kind = self.random_below(15);
+        let any = self.random_below(COMPUTERS.into()) + 1;
         let mut world = self.world();
         let world = &mut *world;
         let list = world.roster().map_or_else(
@@ -217,7 +221,8 @@ impl Simulation {
         self.log.push("# the faults end".to_owned());
         self.world().has_faults = false;
         for computer in &mut self.world().computers {
-            (computer.is_on, computer.has_ssh) = (true, true);
+            computer.is_on = true;
+            computer.has_ssh = true;
         }
         self.world().settle();
         let admin = self.random_below(2);

@@ -425,7 +425,9 @@ impl World {
                     "the data of the member at {address} is moved aside"
                 );
                 let disk = &mut self.computers[at].disk;
-                (disk.data, disk.store, disk.revoked) = (None, None, BTreeSet::new());
+                disk.data = None;
+                disk.store = None;
+                disk.revoked = BTreeSet::new();
                 if matches!(operation, Operation::PutAllAside) {
                     *disk = Disk { binaries: disk.binaries, ..Disk::default() };
                 }
@@ -450,7 +452,8 @@ impl World {
     pub(super) fn start_store(&mut self, at: usize) {
         let computer = &self.computers[at];
         let setting = |name| files::variable(computer.file(files::STORE_ENV), name).unwrap().to_owned();
-        let (cluster, url) = (setting("ETCD_INITIAL_CLUSTER"), files::peer_url(computer.address));
+        let cluster = setting("ETCD_INITIAL_CLUSTER");
+        let url = files::peer_url(computer.address);
         let (names, urls): (BTreeSet<&str>, BTreeSet<&str>) =
             cluster.split(',').map(|one| one.split_once('=').unwrap()).unzip();
         assert!(names.len() == urls.len() && urls.len() == cluster.split(',').count(), "{cluster}");

@@ -29,7 +29,8 @@ pub fn has_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
     }
     let present: Vec<String> =
         inspected.facts.addresses.iter().map(|address| address.ip.to_string()).collect();
-    let (name, address) = (&host.name, host.address);
+    let name = &host.name;
+    let address = host.address;
     let text = format!(
         "its address is {address} in the list of hosts, but it has {}. Restore the old address, or name the new one: `cli cluster up root@NEW`. Add --ignore address if another machine now uses the old address and this host is not a clone. Behind NAT, its inventory line is `{name} OWN_ADDRESS public={address}`",
         present.join(", ")
@@ -103,7 +104,8 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             note("cgroup", text.to_owned());
         }
         if *time_to_root > SLOW_SUDO {
-            let (name, seconds) = (&host.name, time_to_root.as_secs());
+            let name = &host.name;
+            let seconds = time_to_root.as_secs();
             let text = format!(
                 "sudo takes {seconds} s there, usually because the host's own name does not resolve: add \"127.0.1.1 {name}\" to /etc/hosts"
             );
@@ -186,7 +188,8 @@ fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
         }
         None => return Vec::new(),
     };
-    let (subnet_env, is_linked) = (weft.file(files::SUBNET_ENV), !weft.file(dockerd::DROP_IN).is_empty());
+    let subnet_env = weft.file(files::SUBNET_ENV);
+    let is_linked = !weft.file(dockerd::DROP_IN).is_empty();
     let blocker = dockerd::blocker(docker, subnet_env, is_linked).map(|why| {
         // If the operator has ignored this problem once, it does not stop later commands.
         if subnet_env.is_empty() && !is_linked {
@@ -348,8 +351,10 @@ mod tests {
 
     #[test]
     fn failed_checks_are_reported_with_their_cause() {
-        let (one, two, mut a, mut b) =
-            (host("web1", 1), host("web2", 2), inspected("web1", &[]), inspected("web2", &[]));
+        let one = host("web1", 1);
+        let two = host("web2", 2);
+        let mut a = inspected("web1", &[]);
+        let mut b = inspected("web2", &[]);
         assert_eq!(hosts(&[(&one, &a), (&two, &b)]), []);
         a.facts.conflicting_services = vec!["etcd".to_owned()];
         a.facts.ports_in_use = vec![(Port::Tcp(2379), "etcd".to_owned())];
@@ -398,10 +403,12 @@ mod tests {
 
     #[test]
     fn selinux_labels_are_checked_only_for_binaries_that_are_kept() {
-        let (one, mut a) = (host("web1", 1), inspected("web1", &[]));
+        let one = host("web1", 1);
+        let mut a = inspected("web1", &[]);
         a.facts.mislabeled = vec!["/usr/bin/store".to_owned()];
         assert_eq!(hosts(&[(&one, &a)]), []);
-        (a.facts.weft.version, a.facts.weft.supports_dns) = (Some("cli 0.1.0".to_owned()), true);
+        a.facts.weft.version = Some("cli 0.1.0".to_owned());
+        a.facts.weft.supports_dns = true;
         a.facts.weft.files.insert(files::HOSTS.to_owned(), String::new());
         let found = format_findings(&hosts(&[(&one, &a)])).concat();
         assert!(
@@ -412,7 +419,8 @@ mod tests {
 
     #[test]
     fn container_network_avoids_networks_in_use() {
-        let (one, mut a) = (host("web1", 1), inspected("web1", &[]));
+        let one = host("web1", 1);
+        let mut a = inspected("web1", &[]);
         let network = |text: &str| text.parse::<Subnet>().unwrap();
         assert_eq!(super::network(&[(&one, &a)], None), Ok(network("172.17.0.0/16")));
         a.facts.networks = vec![(Subnet::ANY, String::new()), (network("172.16.0.0/12"), "a VPN".to_owned())];
@@ -423,7 +431,9 @@ mod tests {
 
     #[test]
     fn hosts_without_wireguard_or_ipv6_are_reported() {
-        let (one, two, a) = (host("web1", 1), host("web2", 2), inspected("web1", &[]));
+        let one = host("web1", 1);
+        let two = host("web2", 2);
+        let a = inspected("web1", &[]);
         let found = format_findings(&encryption(&[(&one, &a), (&two, &InspectedHost::default())]));
         assert_eq!(found.len(), 1);
         assert!(found[0].starts_with("kernel web2: its kernel has no WireGuard"), "{found:?}");
@@ -432,7 +442,8 @@ mod tests {
 
     #[test]
     fn downgrades_and_mixed_releases_are_refused() {
-        let (one, two) = (host("web1", 1), host("web2", 2));
+        let one = host("web1", 1);
+        let two = host("web2", 2);
         let mut a = inspected("web1", &[]);
         let mut found = |version: &str, is_upgrade| {
             a.facts.weft.version = Some(format!("cli {version}"));
@@ -447,7 +458,8 @@ mod tests {
     #[test]
     fn an_upgrade_leaves_packages_alone() {
         let all = [host("web1", 1), host("web2", 2), host("web3", 3)];
-        let (mut packaged, bare) = (inspected("web1", &[]), inspected("web2", &[]));
+        let mut packaged = inspected("web1", &[]);
+        let bare = inspected("web2", &[]);
         packaged.facts.weft.package = Some("weft".to_owned());
         let found = packages(&[(&all[0], &packaged), (&all[1], &bare)]);
         assert!(

@@ -146,7 +146,8 @@ fn stops_containers(inspected: &InspectedHost) -> bool {
 /// Returns the runtimes that can get the network `weft`. If none can, the error holds the reason, if that is
 /// worth reporting.
 fn runtimes(inspected: &InspectedHost) -> Result<Runtimes, Option<String>> {
-    let (facts, subnet_env) = (&inspected.facts, inspected.facts.weft.file(files::SUBNET_ENV));
+    let facts = &inspected.facts;
+    let subnet_env = inspected.facts.weft.file(files::SUBNET_ENV);
     let podman = facts.dns.has_netavark;
     let runtimes = match facts.docker.as_ref().map(|docker| Setup::determine(docker, subnet_env)) {
         Some(Setup::DropIns(_)) => Runtimes { docker: true, podman },
@@ -279,7 +280,8 @@ mod tests {
         ];
         let weft = &mut inspected.facts.weft;
         weft.files = contents.map(|(path, text)| (path.to_owned(), text.to_owned())).into();
-        (weft.version, weft.supports_dns) = (Some("cli".to_owned()), true);
+        weft.version = Some("cli".to_owned());
+        weft.supports_dns = true;
         inspected.facts.docker = Some(Docker {
             is_running: true,
             command: "/usr/bin/dockerd -H fd://".to_owned(),
@@ -312,15 +314,16 @@ mod tests {
             (files::OVERLAYD_ENV, format!("{DNS_VARIABLE}=true")),
         ];
         inspected.facts.weft.files.extend(files.map(|(path, text)| (path.to_owned(), text)));
-        (inspected.facts.dns.is_served, inspected.facts.dns.services) =
-            (true, SERVICES.map(str::to_owned).into());
+        inspected.facts.dns.is_served = true;
+        inspected.facts.dns.services = SERVICES.map(str::to_owned).into();
         assert!(!Work::new(&inspected, Scope::Everywhere).is_due());
         assert!(
             docker::Work::new(&inspected, None).restart,
             "the command was interrupted before the restart"
         );
         let dockerd = inspected.facts.docker.as_mut().unwrap();
-        (dockerd.bridge_len, dockerd.asks_overlayd) = (Some(25), true);
+        dockerd.bridge_len = Some(25);
+        dockerd.asks_overlayd = true;
         assert_eq!(docker::Work::new(&inspected, None), docker::Work::default());
     }
 

@@ -32,7 +32,8 @@ pub(crate) struct Work {
 impl Work {
     pub(crate) fn new(inspected: &InspectedHost, settings: Option<Settings>) -> Self {
         let weft = &inspected.facts.weft;
-        let (subnet_env, is_linked) = (weft.file(files::SUBNET_ENV), !weft.file(DROP_IN).is_empty());
+        let subnet_env = weft.file(files::SUBNET_ENV);
+        let is_linked = !weft.file(DROP_IN).is_empty();
         // The drop-in is written anyway, so that a Docker which is installed later finds its subnet.
         let Some(docker) = &inspected.facts.docker else {
             return Self { configure: !is_linked || settings.is_some(), settings, ..Self::default() };
@@ -62,7 +63,8 @@ impl Work {
     }
 
     pub(crate) fn add_restart(&mut self, docker: &Docker, subnet_env: &str) {
-        (self.restart, self.containers) = (true, docker.containers.clone());
+        self.restart = true;
+        self.containers = docker.containers.clone();
         if docker.bridge == dockerd::gateway(subnet_env) {
             self.containers
                 .iter_mut()

@@ -65,7 +65,8 @@ impl Setup {
             return Self::ByOperator;
         }
         if let Some(option) = conflict(docker, subnet_env) {
-            let (name, place) = (&option.name, option_source(option));
+            let name = &option.name;
+            let place = option_source(option);
             return Self::Impossible(format!(
                 "Docker has \"{name}\" in {place}, and docker0 needs the host's subnet instead: remove that setting"
             ));

@@ -179,7 +179,8 @@ impl Journal {
                     && (!is_known || entry.id == old.id)
             });
             if let Some(entry) = unidentified {
-                (entry.id, entry.keys) = (old.id, old.keys);
+                entry.id = old.id;
+                entry.keys = old.keys;
             } else if !is_known {
                 roster.leaving.push(LeavingHost { entry: old, member: None });
             }

@@ -319,8 +319,8 @@ impl Layout {
         let member = self.store.member_at(&files::peer_url(entry.host.reached_at()));
         let member =
             member.filter(|member| !self.roster.leaving.iter().any(|one| one.member == Some(member.id)));
-        let (is_member, has_started) =
-            (member.is_some(), member.is_some_and(|member| !member.name.is_empty()));
+        let is_member = member.is_some();
+        let has_started = member.is_some_and(|member| !member.name.is_empty());
         let is_reinstalled = !is_same
             && self.status == Status::Working
             && (!entry.keys.is_empty()
@@ -426,7 +426,8 @@ impl Layout {
     /// Adds a joining machine to the roster. It keeps its identity if it already belongs to this cluster, and
     /// otherwise starts afresh.
     fn admit(&mut self, host: Host, Match { mut machine, mut relation, .. }: Match, seed: &[u8]) {
-        let (id, keys) = (machine.credentials.id(), machine.credentials.keys());
+        let id = machine.credentials.id();
+        let keys = machine.credentials.keys();
         let member = member_on(&machine.inspected, Some(&host), &self.store).map(|member| member.id);
         let mut entry =
             if self.status == Status::Missing { Entry::founding(host) } else { Entry::new(host, seed) };
@@ -434,7 +435,8 @@ impl Layout {
             // Such a host was set up by `pack`, or added after the backup that the store was restored from.
             let is_worker = id.is_some() && self.is_client(&machine) && !machine.inspected.has_data();
             if self.status == Status::Missing || member.is_some() || is_worker {
-                (entry.id, entry.keys) = (id.unwrap_or(entry.id), keys);
+                entry.id = id.unwrap_or(entry.id);
+                entry.keys = keys;
                 entry.host.is_store = member.is_some();
                 self.targets.push(target(&entry, machine));
                 return self.roster.hosts.push(entry);

@@ -158,7 +158,9 @@ impl Work {
 /// Checks the ports of the metrics that are about to be enabled. A service whose port is in use would fail to
 /// start.
 pub(crate) fn check_metrics_ports(host: &Host, machine: &InspectedHost) -> Vec<Finding> {
-    let (name, ports, mut found) = (&host.name, metrics_ports(host, machine), Vec::new());
+    let name = &host.name;
+    let ports = metrics_ports(host, machine);
+    let mut found = Vec::new();
     for (port, program) in &machine.facts.ports_in_use {
         if ports.iter().any(|ours| Port::Tcp(*ours) == *port)
             && !["store", "overlayd"].contains(&program.as_str())
@@ -218,7 +220,8 @@ mod tests {
         let host = cli_common::hosts::parse("a 10.0.0.7 store").unwrap().remove(0);
         let mut machine = InspectedHost::default();
         let weft = &mut machine.facts.weft;
-        (weft.version, weft.backup_timer) = (Some(String::new()), Some("masked".to_owned()));
+        weft.version = Some(String::new());
+        weft.backup_timer = Some("masked".to_owned());
         let store = format!("{METRICS_URLS}=\"http://127.0.0.1:9\"\n{COMPACTION}=0");
         let all = [
             (files::HOSTS, String::new()),

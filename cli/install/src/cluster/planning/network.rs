@@ -122,7 +122,8 @@ fn check_requirements(layout: &Layout, old: Option<&str>, new: &str) -> Vec<Find
             |it: &NetworkConfig| it.ipv6.is_some() && !it.backend.underlays_of_ipv6().contains(&Family::V4);
         config.map_or([false; 2], |config| [config.backend.is_encrypted(), only_ipv6(&config)])
     };
-    let (had, needed) = (old.map_or([false; 2], needs), needs(new));
+    let had = old.map_or([false; 2], needs);
+    let needed = needs(new);
     let hosts_to_check = |at: usize| {
         let mut hosts = layout.machines();
         hosts.retain(|(_, machine)| needed[at] && !(had[at] && machine.runs("overlayd")));

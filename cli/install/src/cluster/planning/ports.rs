@@ -179,7 +179,8 @@ mod tests {
 
     #[test]
     fn blocked_ports_are_reported_once_with_all_senders() {
-        let (name, address) = ("web1".to_owned(), Ipv4Addr::new(10, 0, 0, 1));
+        let name = "web1".to_owned();
+        let address = Ipv4Addr::new(10, 0, 0, 1);
         let host = Host { ssh: name.clone(), name, address, public: None, is_store: true };
         let mut inspected = InspectedHost::default();
         inspected.facts.firewall = Some(Firewall::Ufw);

@@ -272,7 +272,8 @@ impl Survey {
         // Two machines match one host: they are behind one NAT, or are one machine under two destinations.
         for at in 0..all.len() {
             if all[at].host.is_some() && all[..at].iter().any(|other| other.host == all[at].host) {
-                (all[at].host, all[at].relation) = (None, Relation::Copy);
+                all[at].host = None;
+                all[at].relation = Relation::Copy;
             }
         }
         all

@@ -26,7 +26,8 @@ pub(crate) struct Target {
 
 impl Target {
     pub(crate) fn new(entry: &Entry, machine: InspectedHost, credentials: Credentials) -> Self {
-        let (id, host) = (entry.id, entry.host.clone());
+        let id = entry.id;
+        let host = entry.host.clone();
         Self {
             id,
             host,

@@ -99,7 +99,8 @@ pub(crate) fn describe(host: &Host, facts: &Facts) -> String {
     }
     let on = interface(host, facts).map_or(String::new(), |name| format!(" on {name}"));
     let nat = host.public.map_or(String::new(), |public| format!(", behind NAT as {public}"));
-    let (name, address) = (&host.name, format!("{}{on}{nat}", host.address));
+    let name = &host.name;
+    let address = format!("{}{on}{nat}", host.address);
     match mismatched_address(host, facts.tunnel).filter(|_| is_overlayd_running(facts)) {
         Some(other) => format!(
             "  {name}: move the tunnel from {other} to {address}, which interrupts container traffic\n"
@@ -152,8 +153,9 @@ mod tests {
 
     #[test]
     fn a_new_host_is_given_its_addresses() {
-        let (plain, nat, new) =
-            (host("a 10.0.0.7"), host("a 10.0.0.7 public=198.51.100.7"), Facts::default());
+        let plain = host("a 10.0.0.7");
+        let nat = host("a 10.0.0.7 public=198.51.100.7");
+        let new = Facts::default();
         assert_eq!(settings(&plain, &new), [(IFACE, "10.0.0.7".to_owned())]);
         assert_eq!(settings(&nat, &new)[1], (PUBLIC_IP, "198.51.100.7".to_owned()));
         assert_eq!(describe(&nat, &new), "  a: address 10.0.0.7, behind NAT as 198.51.100.7\n");

@@ -81,7 +81,8 @@ impl Release {
 
     /// Returns the path and checksum of `cli`.
     pub(crate) fn cli(&self) -> (&Path, &str) {
-        let ([.., path], [.., sum]) = (&self.paths, &self.sums);
+        let [.., path] = &self.paths;
+        let [.., sum] = &self.sums;
         (path, sum)
     }
 }

@@ -133,7 +133,8 @@ mod tests {
         let mut shell = tokio::process::Command::new("sh");
         shell.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = shell.spawn().unwrap();
-        let (input, output) = (child.stdin.take().unwrap(), child.stdout.take().unwrap());
+        let input = child.stdin.take().unwrap();
+        let output = child.stdout.take().unwrap();
         Connection::from_ssh(child, input, BufReader::new(output))
     }
 

@@ -91,7 +91,8 @@ impl Executor<'_> {
             Operation::StageBackup { file, token, bump } => {
                 let _progress = weft_common::progress::Progress::start("sending and unpacking the backup");
                 to.copy(files::RESTORE, 0o600, file).await?;
-                let (name, url) = (self.host.name.clone(), files::peer_url(self.host.reached_at()));
+                let name = self.host.name.clone();
+                let url = files::peer_url(self.host.reached_at());
                 to.request(Request::StageBackup { name, url, token: token.to_owned(), bump }).await
             }
             Operation::UseBackup => to.request(Request::UseBackup).await,

@@ -180,7 +180,8 @@ impl Ssh {
         ssh.arg(format!("exec sh -c '{script}'")).stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut ssh = ssh.spawn().context("ssh cannot be started: is it installed?")?;
         let (output, errors) = ssh.stdout.take().zip(ssh.stderr.take()).context("ssh has no pipes")?;
-        let (stderr, (prompt, prompts)) = (Arc::<Mutex<String>>::default(), mpsc::channel(1));
+        let stderr = Arc::<Mutex<String>>::default();
+        let (prompt, prompts) = mpsc::channel(1);
         let reader = tokio::spawn(collect_stderr(errors, stderr.clone(), prompt));
         Ok(Session {
             ssh,
@@ -278,7 +279,9 @@ impl Ssh {
     ) -> Result<(Connection, Duration)> {
         let mut session = self.start(destination, script, Stdio::piped())?;
         let mut input = session.ssh.stdin.take().context("ssh has no pipes")?;
-        let (mut line, mut passwords, mut asked) = (Vec::new(), 0, Instant::now());
+        let mut line = Vec::new();
+        let mut passwords = 0;
+        let mut asked = Instant::now();
         loop {
             tokio::select! {
                 read = session.output.read_until(b'\n', &mut line) => {
@@ -295,7 +298,8 @@ impl Ssh {
                     ensure!(passwords < PASSWORD_ATTEMPTS, "sudo has refused {PASSWORD_ATTEMPTS} passwords");
                     let password = self.password(destination).await?;
                     input.write_all(format!("{password}\n").as_bytes()).await.context("sudo")?;
-                    (passwords, asked) = (passwords + 1, Instant::now());
+                    passwords = passwords + 1;
+                    asked = Instant::now();
                 }
                 () = tokio::time::sleep(limit.saturating_sub(asked.elapsed())) => return Err(timeout_error(destination, limit)),
             }
@@ -370,7 +374,8 @@ fn timeout_error(destination: &str, limit: Duration) -> anyhow::Error {
 
 /// Explains why `ssh` cannot log in, and what to try. The server can also write to `ssh`'s standard error, so no command is copied from there.
 fn why_login_failed(stderr: &str, destination: &str) -> String {
-    let (why, ssh) = (last_line(stderr), suggested_command(destination));
+    let why = last_line(stderr);
+    let ssh = suggested_command(destination);
     if why == "Host key verification failed." && stderr.contains("REMOTE HOST IDENTIFICATION HAS CHANGED") {
         return format!(
             "its host key has changed. If the machine was replaced, `{ssh}` shows how to remove the old key"

@@ -108,7 +108,8 @@ impl NetworkConfig {
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let map = gojson::object(text)?;
         // Go decodes the whole object before any rule is checked, so wrong types come first.
-        let (of_ipv4, of_ipv6) = (FamilyKeys::read(&map, &IPV4)?, FamilyKeys::read(&map, &IPV6)?);
+        let of_ipv4 = FamilyKeys::read(&map, &IPV4)?;
+        let of_ipv6 = FamilyKeys::read(&map, &IPV6)?;
         let ipv4 = gojson::boolean(&map, "EnableIPv4")?.unwrap_or(true);
         let ipv6 = gojson::boolean(&map, "EnableIPv6")?.unwrap_or(false);
         let nftables = gojson::boolean(&map, "EnableNFTables")?.unwrap_or(false);

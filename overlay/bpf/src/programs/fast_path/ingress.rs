@@ -115,7 +115,8 @@ impl CpuState {
 
     /// Builds the flow cache key of the current packet in `self.key`.
     fn set_key(&mut self, skb: &Skb, link: LinkType, ingress: Ingress) {
-        let (device, outer) = (skb.device(), self.frame.outer_headers());
+        let device = skb.device();
+        let outer = self.frame.outer_headers();
         self.key.flow = self.packet.flow;
         let (macs, outer_source) = match link {
             LinkType::Ethernet => (read_at(outer, 0), [0; 4]),
@@ -187,7 +188,8 @@ impl CpuState {
         // entry.
         self.sample_id = skb.sample_id().into();
         if let Some(sample) = SAMPLES.get(&self.sample_id) {
-            (sample.validity.expires_at, sample.used_peer_entry) = (expires_at, true);
+            sample.validity.expires_at = expires_at;
+            sample.used_peer_entry = true;
         }
         self.decapsulate_to_device(skb)
     }
@@ -196,7 +198,8 @@ impl CpuState {
     /// Leaves the key in `self.reset_key`.
     fn has_pending_reset(&mut self) -> bool {
         self.reset_key = self.packet.flow;
-        (self.reset_key.class, self.reset_key.ttl) = (0, 0);
+        self.reset_key.class = 0;
+        self.reset_key.ttl = 0;
         RESETS.get(&self.reset_key).is_some()
     }
 
@@ -232,7 +235,8 @@ impl CpuState {
             sample.key = self.key;
             compiler_barrier(sample);
             sample.fingerprint = self.packet.fingerprint;
-            (sample.hash, sample.used_peer_entry) = (entry.hash, false);
+            sample.hash = entry.hash;
+            sample.used_peer_entry = false;
             compiler_barrier(sample);
             sample.validity = Validity::new(self.packet.max_len, &SETTINGS, kernel::jiffies());
             skb.set_sample_id(SampleId::try_from(self.sample_id).unwrap_or(NO_SAMPLE));

@@ -199,7 +199,8 @@ fn load_with_log(
     program: &[Instruction],
     log: &mut [u8],
 ) -> io::Result<OwnedFd> {
-    let (ProgramType(kind, expected_attach), name) = (program_type, object_name(name));
+    let ProgramType(kind, expected_attach) = program_type;
+    let name = object_name(name);
     let attributes = LoadProgram {
         kind,
         instructions: u32::try_from(program.len()).map_err(|_| io::ErrorKind::InvalidInput)?,
@@ -290,7 +291,8 @@ pub(in crate::kernel) struct Map<K, V>(OwnedFd, PhantomData<fn(K) -> V>);
 impl<K, V> Map<K, V> {
     fn attributes(MapSpec { kind: MapKind(kind, flags), name, entries }: MapSpec) -> io::Result<CreateMap> {
         let bytes = |size| u32::try_from(size).map_err(|_| io::ErrorKind::InvalidInput);
-        let (key_bytes, value_bytes) = (bytes(size_of::<K>())?, bytes(size_of::<V>())?);
+        let key_bytes = bytes(size_of::<K>())?;
+        let value_bytes = bytes(size_of::<V>())?;
         Ok(CreateMap {
             kind,
             key_bytes,
@@ -321,7 +323,8 @@ impl<K, V> Map<K, V> {
     /// Returns whether the descriptor is a map with the type, name and sizes that [`Self::create`] would use
     /// for `spec`.
     pub(in crate::kernel) fn matches_spec(map: BorrowedFd<'_>, spec: MapSpec) -> io::Result<bool> {
-        let (found, wanted) = (info(map)?, Self::attributes(spec)?);
+        let found = info(map)?;
+        let wanted = Self::attributes(spec)?;
         Ok((found.kind, found.name, found.key_bytes, found.value_bytes, found.entries)
             == (wanted.kind, wanted.name, wanted.key_bytes, wanted.value_bytes, wanted.entries))
     }

@@ -166,7 +166,8 @@ impl Expression<'_> {
         };
         let decide = |code, chain| expression("immediate", &[number(1, 0), verdict(code, chain)]);
         let has = |mask: &[u8]| {
-            let (none, length) = (vec![0; mask.len()], u32::try_from(mask.len()).unwrap_or(0));
+            let none = vec![0; mask.len()];
+            let length = u32::try_from(mask.len()).unwrap_or(0);
             let masked =
                 [number(1, REGISTER), number(2, REGISTER), number(3, length), data(4, mask), data(5, &none)];
             [expression("bitwise", &masked), compare(true, &none)].concat()
@@ -213,7 +214,8 @@ impl Expression<'_> {
 
 /// Loads the fields into consecutive registers.
 fn load(fields: &[Field]) -> Vec<u8> {
-    let (mut bytes, mut register) = (Vec::new(), REGISTER);
+    let mut bytes = Vec::new();
+    let mut register = REGISTER;
     for field in fields {
         let to = number(1, register);
         bytes.extend(match field.location() {

@@ -83,7 +83,8 @@ impl Layout {
     /// them, and deleted after their last reference. Assumes that a chain never changes its hook, and that a
     /// set never changes its key type.
     fn changes_since<'a>(&'a self, old: &'a Self) -> Vec<TableChange<'a>> {
-        let (mut changes, none) = (Vec::new(), Elements::new());
+        let mut changes = Vec::new();
+        let none = Elements::new();
         for (name, chain) in self.chains.iter().filter(|(name, _)| !old.chains.contains_key(*name)) {
             changes.push(TableChange::Chain { name, hook: chain.hook });
         }
@@ -216,13 +217,16 @@ mod tests {
     #[test]
     fn diff_is_minimal_and_deletes_chains_after_their_references() {
         let layout = |last: u8, chain: &str| {
-            let (mut layout, key) = (Layout::default(), Field::Source(Family::V4));
+            let mut layout = Layout::default();
+            let key = Field::Source(Family::V4);
             layout.set("all", &[key], (0..last).map(|last| vec![10, 0, 0, last]));
             layout.map("map", key, vec![(vec![10, 0, 0, 1], chain.to_owned())]);
             layout.chain(chain).rule([Expression::Drop]);
             layout
         };
-        let (old, longer, other) = (layout(200, "a"), layout(201, "a"), layout(200, "b"));
+        let old = layout(200, "a");
+        let longer = layout(201, "a");
+        let other = layout(200, "b");
         assert!(old.changes_since(&old).is_empty());
         assert!(matches!(&longer.changes_since(&old)[..],
             [TableChange::Remove(_, gone), TableChange::Add("all", new)] if gone.is_empty() && new.len() == 1));

@@ -88,7 +88,9 @@ impl Kubernetes {
         let client = Client::new(Access::find(&search)?)?;
         let guesses_address =
             config.interface.is_empty() && config.public_ip.or(config.public_ipv6).is_none();
-        let (options, name, public_ips) = (options.clone(), OnceCell::new(), Mutex::default());
+        let options = options.clone();
+        let name = OnceCell::new();
+        let public_ips = Mutex::default();
         Ok(Self { client, options, network, network_text, name, guesses_address, public_ips })
     }
 
@@ -102,8 +104,10 @@ impl Kubernetes {
         };
         let name = self.name.get_or_try_init(find).await?.clone();
         let node = self.client.node(&name).await?;
-        let (network, ipv6) = (self.network.network, self.network.ipv6.map(|(network, _)| network));
-        let (prefix, guesses_address) = (self.options.prefix.clone(), self.guesses_address);
+        let network = self.network.network;
+        let ipv6 = self.network.ipv6.map(|(network, _)| network);
+        let prefix = self.options.prefix.clone();
+        let guesses_address = self.guesses_address;
         Ok((OwnNode { name, prefix, network, ipv6, guesses_address }, node))
     }
 
@@ -164,7 +168,8 @@ impl LeaseSource for Kubernetes {
                 info!("the Node's annotations give this host the public address {address}");
             }
             let mut config = config.clone();
-            (config.public_ip, config.public_ipv6) = (ipv4.or(config.public_ip), ipv6.or(config.public_ipv6));
+            config.public_ip = ipv4.or(config.public_ip);
+            config.public_ipv6 = ipv6.or(config.public_ipv6);
             config
         })
     }
@@ -420,7 +425,8 @@ impl Leases for Nodes {
     }
 
     fn watch(&self, updates: mpsc::Sender<Update>) -> BoxFuture<'static, ()> {
-        let (cluster, listed) = (Arc::clone(&self.cluster), lock(&self.listed).take());
+        let cluster = Arc::clone(&self.cluster);
+        let listed = lock(&self.listed).take();
         let announced = lock(&self.announced).take();
         Box::pin(async move {
             let Some((listed, announced)) = listed.zip(announced) else { return };

@@ -62,11 +62,10 @@ impl Cluster {
     /// Checks the Node whenever the watch reports it, until the daemon must restart.
     pub(super) async fn maintain_node(&self, announced: &Announced) {
         let mut reported = self.node.subscribe();
-        let (mut retry, mut missing, mut checks) = (
-            Retry::default(),
-            Problems::new(Code::NoLease),
-            AnnotationChecks { problems: Problems::new(Code::NodeAnnotation), valid: BTreeSet::new() },
-        );
+        let mut retry = Retry::default();
+        let mut missing = Problems::new(Code::NoLease);
+        let mut checks =
+            AnnotationChecks { problems: Problems::new(Code::NodeAnnotation), valid: BTreeSet::new() };
         // The uid of the Node on which the condition was set.
         let mut marked = None;
         loop {
@@ -183,8 +182,8 @@ pub(super) struct NodeMaintainer {
 
 impl NodeMaintainer {
     pub(super) fn new(subnet: Subnet, status: watch::Receiver<Status>) -> Self {
-        let (held, same_address) =
-            (HeldLease { subnet, modified_index: 0, expires: None }, Problems::new(Code::SameAddress));
+        let held = HeldLease { subnet, modified_index: 0, expires: None };
+        let same_address = Problems::new(Code::SameAddress);
         Self { held, status, original: None, shares_address: false, same_address }
     }
 }

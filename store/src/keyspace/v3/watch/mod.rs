@@ -185,7 +185,8 @@ impl<S: NotificationSink> Watches<S> {
 
     /// Adds a stream. Its ID must not be in use.
     pub fn open(&mut self, stream: u64, sink: S) {
-        let (watches, blocked) = (BTreeMap::new(), Vec::new());
+        let watches = BTreeMap::new();
+        let blocked = Vec::new();
         let opened =
             StreamWatches { sink, watches, next_id: 0, unsynced: 0, blocked, progress_requested: false };
         self.streams.insert(stream, opened);
@@ -468,12 +469,14 @@ impl<S: NotificationSink> Watches<S> {
         let sink = &self.streams[&watch.stream].sink;
         let send = |events: Vec<Arc<WatchEvent>>, until: Option<i64>| {
             let (Some(first), Some(last)) = (events.first(), events.last()) else { return Ok(()) };
-            let (first, last) = (first.change.at.main, last.change.at.main);
+            let first = first.change.at.main;
+            let last = last.change.at.main;
             let content = NotificationContent::Events { events, options };
             let is_sent = sink.send(Notification { id, revision: until.unwrap_or(last), content });
             if is_sent { Ok(()) } else { Err(first) }
         };
-        let (mut waiting, mut bytes) = (Vec::<Arc<WatchEvent>>::new(), 0);
+        let mut waiting = Vec::<Arc<WatchEvent>>::new();
+        let mut bytes = 0;
         for event in events {
             let is_next = waiting.last().is_some_and(|last| last.change.at.main != event.change.at.main);
             if is_next && bytes >= NOTIFICATION_BYTES {

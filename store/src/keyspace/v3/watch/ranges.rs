@@ -84,7 +84,8 @@ impl IntervalTree {
             return;
         }
         let priority = self.next_priority();
-        let (watches, max_end) = (BTreeSet::from([number]), span.until.clone());
+        let watches = BTreeSet::from([number]);
+        let max_end = span.until.clone();
         let node = RangeNode { span: span.clone(), watches, priority, max_end, left: None, right: None };
         self.root = Some(insert(self.root.take(), Box::new(node)));
     }
@@ -220,7 +221,8 @@ mod tests {
             asked in proptest::collection::vec(key(), 1..20),
         ) {
             // Two ways to name a range, such as one key and all keys before the next, are the same range.
-            let (mut ranges, mut model) = (IntervalTree::new(7), BTreeMap::new());
+            let mut ranges = IntervalTree::new(7);
+            let mut model = BTreeMap::new();
             for (from, end, number, is_added) in changes {
                 let Some(span) = Span::new(&from, &end) else { continue };
                 if is_added {

@@ -119,7 +119,8 @@ impl WatchedKeyspace {
 }
 
 fn request(key: &str, end: &str, start_revision: i64) -> WatchCreateRequest {
-    let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
+    let key = key.to_owned().into();
+    let range_end = end.to_owned().into();
     WatchCreateRequest { key, range_end, start_revision, ..WatchCreateRequest::default() }
 }
 
@@ -165,7 +166,8 @@ proptest! {
                     let start = (world.keyspace.revision() + 2 - back).max(0);
                     let from_revision = if start == 0 { world.keyspace.revision() + 1 } else { start };
                     created.push((name(from), name(to), from_revision));
-                    let (key, range_end) = (name(from), name(to));
+                    let key = name(from);
+                    let range_end = name(to);
                     world.create(&WatchCreateRequest { key, range_end, start_revision: start, ..Default::default() });
                 }
                 WatchStep::Create { .. } => {}

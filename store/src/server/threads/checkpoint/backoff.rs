@@ -49,7 +49,8 @@ mod tests {
 
     #[test]
     fn delay_doubles_up_to_the_maximum_until_it_is_reset() {
-        let (start, mut backoff) = (now(), Backoff::default());
+        let start = now();
+        let mut backoff = Backoff::default();
         assert!(backoff.has_elapsed(start) && !backoff.has_failed());
         let delays: Vec<u64> = (0..7).map(|_| backoff.record_failure(start).as_secs()).collect();
         assert_eq!(delays, [3, 6, 12, 24, 48, 60, 60]);

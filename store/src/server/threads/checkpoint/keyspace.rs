@@ -35,7 +35,8 @@ pub struct KeyspaceWriter {
 impl KeyspaceWriter {
     /// Creates a writer for the keyspace that is stored in `archive`.
     pub fn new(dirs: KeyspaceDirs, archive: Arc<DiskArchive>) -> KeyspaceWriter {
-        let (leases, backoff) = (LeaseChanges::new(), Backoff::default());
+        let leases = LeaseChanges::new();
+        let backoff = Backoff::default();
         KeyspaceWriter { dirs, archive, leases, durable: 0, is_marked: false, backoff }
     }
 
@@ -84,7 +85,8 @@ impl KeyspaceWriter {
             return Ok(());
         }
         self.leases.extend(changes.leases);
-        let (added, removed) = (&*changes.records.added, &*changes.records.removed);
+        let added = &*changes.records.added;
+        let removed = &*changes.records.removed;
         let is_same = added.is_empty()
             && removed.is_empty()
             && self.leases.is_empty()
@@ -146,7 +148,8 @@ impl KeyspaceWriter {
                 let index = machine.applied.index;
                 let new = self.dirs.archive_for_snapshot(index)?;
                 let summary = &machine.keyspace.summary(index);
-                let (added, leases) = (&RecentRecords::new(), &LeaseChanges::new());
+                let added = &RecentRecords::new();
+                let leases = &LeaseChanges::new();
                 new.write(&ArchiveBatch { summary, added, removed: &[], leases })?;
                 new.sync()?;
                 Arc::new(new)

@@ -66,7 +66,8 @@ impl TestMember {
         }
         let shared = Arc::new(SharedState::new(identity, "a".to_owned(), machine));
         *shared.archive.lock() = Some(Arc::clone(&archive));
-        let ((_, jobs), (inputs, raft_inputs)) = (sync_channel(1), sync_channel(64));
+        let (_, jobs) = sync_channel(1);
+        let (inputs, raft_inputs) = sync_channel(64);
         let writer = CheckpointWriter::new(state, identity, Arc::clone(&shared), jobs, inputs)
             .with_keyspace(KeyspaceWriter::new(keyspace_dirs.clone(), archive));
         let member = TestMember { shared, writer, log, raft_inputs, keyspace_dirs, _lock: lock };
@@ -130,10 +131,12 @@ fn name(key: u64) -> Bytes {
 }
 
 fn command(rng: &mut SeededRng, machine: &Machine) -> Command {
-    let (key, id) = (rng.below(30), rng.below(5).cast_signed() + 1);
+    let key = rng.below(30);
+    let id = rng.below(5).cast_signed() + 1;
     let op = match rng.below(20) {
         0..=5 => {
-            let (path, value) = (format!("/1/{key}"), rng.below(1000).to_string());
+            let path = format!("/1/{key}");
+            let value = rng.below(1000).to_string();
             return Command::V2(crate::keyspace::v2::TreeOp::Set {
                 path,
                 dir: false,
@@ -181,10 +184,13 @@ fn apply_to_both(model: &mut Machine, member: &mut TestMember, command: Command)
 #[test]
 fn member_killed_at_any_point_recovers_its_full_state() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut model, mut rng) = (model(dir.path()), SeededRng(7));
+    let mut model = model(dir.path());
+    let mut rng = SeededRng(7);
     let mut member = TestMember::start(dir.path()).unwrap();
     apply_to_both(&mut model, &mut member, Command::SetClusterVersion("3.5.0".to_owned()));
-    let (mut behind, mut ahead, mut installed) = (0, 0, 0);
+    let mut behind = 0;
+    let mut ahead = 0;
+    let mut installed = 0;
     for round in 0..60 {
         for _ in 0..rng.below(40) {
             let command = command(&mut rng, &model);
@@ -276,10 +282,12 @@ fn a_member_without_v3_keys_writes_nothing_for_them() {
 #[test]
 fn a_keyspace_that_is_older_than_the_log_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut model, mut rng) = (model(dir.path()), SeededRng(3));
+    let mut model = model(dir.path());
+    let mut rng = SeededRng(3);
     let mut member = TestMember::start(dir.path()).unwrap();
     apply_to_both(&mut model, &mut member, Command::SetClusterVersion("3.5.0".to_owned()));
-    let (file, mut old) = (dir.path().join("member/keyspace/0-0/1-1.keys"), Vec::new());
+    let file = dir.path().join("member/keyspace/0-0/1-1.keys");
+    let mut old = Vec::new();
     for round in 0..3 {
         for _ in 0..30 {
             let command = command(&mut rng, &model);

@@ -238,7 +238,8 @@ impl<S: StateStore> CheckpointWriter<S> {
         let _ = swapped.send(());
         // Dropping a large state is slow, so it happens outside the lock.
         drop(old);
-        let (tree_index, raft_index) = (snapshot.tree().index(), snapshot.applied().index);
+        let tree_index = snapshot.tree().index();
+        let raft_index = snapshot.applied().index;
         let is_done = shared.log.wait_for_mark(raft_index)
             && self
                 .retry_while_full(|writer| Ok(writer.state.replace(writer.identity, &snapshot)?))?
@@ -460,7 +461,9 @@ impl<S: StateStore> CheckpointWriter<S> {
 
     /// Records that a full checkpoint at these indexes is durable, and clears all failure state.
     fn record_durable(&mut self, tree_index: u64, raft_index: u64) {
-        (self.written, self.applied, self.durable) = (tree_index, raft_index, raft_index);
+        self.written = tree_index;
+        self.applied = raft_index;
+        self.durable = raft_index;
         self.sync_pending = false;
         self.unwritten.clear();
         self.delta_backoff.record_success();

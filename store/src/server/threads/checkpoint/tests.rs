@@ -341,7 +341,8 @@ fn snapshot_install_waits_for_disk_space() {
     let TestWriter { writer, shared, faults, raft_inputs: _told } = fixture;
     faults.no_space_for_rewrite.store(true, Ordering::SeqCst);
     let new = machine(500);
-    let (state, log) = (new.snapshot(), spawn_log_install(&shared, new.applied.index));
+    let state = new.snapshot();
+    let log = spawn_log_install(&shared, new.applied.index);
     let (jobs, queue) = sync_channel(JOB_QUEUE);
     let writer = CheckpointWriter { jobs: queue, ..writer };
     let thread = std::thread::spawn(move || writer.run());
@@ -357,7 +358,8 @@ fn snapshot_install_waits_for_disk_space() {
     assert!(log.join().unwrap() && !shared.disk.is_low());
     // Stopping the member aborts a waiting install and unblocks the log writer.
     faults.no_space_for_rewrite.store(true, Ordering::SeqCst);
-    let (last, (done, _replaced)) = (machine(600), sync_channel(1));
+    let last = machine(600);
+    let (done, _replaced) = sync_channel(1);
     let log = spawn_log_install(&shared, last.applied.index);
     jobs.send(Job::Install(Box::new(ReceivedState { machine: last, archive: None }), done)).unwrap();
     shared.disk.stop();
@@ -370,8 +372,11 @@ fn snapshot_install_waits_for_disk_space() {
 #[test]
 fn crash_during_snapshot_install_leaves_the_old_or_the_new_state() {
     let identity = MemberIdentity { cluster_id: 1, member_id: 2 };
-    let (old, new) = (machine(10), machine(500));
-    let (old_state, new_state, new_index) = (old.snapshot(), new.snapshot(), new.applied.index);
+    let old = machine(10);
+    let new = machine(500);
+    let old_state = old.snapshot();
+    let new_state = new.snapshot();
+    let new_index = new.applied.index;
     let mut store = MemState::default();
     store.replace(identity, &old.freeze()).unwrap();
     let seen = Arc::new(parking_lot::Mutex::new(Vec::new()));

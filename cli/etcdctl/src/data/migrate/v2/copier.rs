@@ -215,7 +215,8 @@ impl Copier {
 
     /// Waits for the first change that has not been copied yet.
     async fn next_change(&self) -> Result<Option<Response>, CopyError> {
-        let (watched, next) = (self.prefixes.common_ancestor(), self.index + 1);
+        let watched = self.prefixes.common_ancestor();
+        let next = self.index + 1;
         let change = self.old.watch_once(&watched, Some(next), true).await.map_err(CopyError::old)?;
         let is_next = |change: &Response| change.node.as_ref().is_none_or(|node| node.modified_index == next);
         if change.as_ref().is_none_or(is_next) {
@@ -260,7 +261,8 @@ impl Copier {
 
     /// Copies hidden keys that have changed after `since`. Returns the number of keys.
     async fn find_hidden(&mut self, since: u64) -> Result<usize, CopyError> {
-        let (watched, until) = (self.prefixes.common_ancestor(), self.index + 1);
+        let watched = self.prefixes.common_ancestor();
+        let until = self.index + 1;
         let mut parts = Vec::new();
         let mut from = since + 1;
         while from < until {
@@ -366,7 +368,8 @@ impl Copier {
             return Ok(());
         }
         let counter = read(&self.new, COUNTER).await.map_err(CopyError::new)?;
-        let (from, until) = (counter.etcd_index, self.index);
+        let from = counter.etcd_index;
+        let until = self.index;
         if from < until {
             // If standard output is closed, printing the next message reports the error.
             let _ = print_line(&format!(

@@ -52,7 +52,8 @@ pub(super) fn is_removal(change: &Response) -> bool {
 
 /// Returns a node and all of its descendants, indexed by key. The store's root has no key and is omitted.
 fn flatten(root: &Node) -> BTreeMap<&str, &Node> {
-    let (mut all, mut left) = (BTreeMap::new(), vec![root]);
+    let mut all = BTreeMap::new();
+    let mut left = vec![root];
     if !root.key.is_empty() {
         all.insert(root.key.as_str(), root);
     }
@@ -66,8 +67,10 @@ fn flatten(root: &Node) -> BTreeMap<&str, &Node> {
 /// Returns the steps that turn the tree `new` into `old`: first the deletions, then the writes in the order
 /// in which the old store created the keys.
 pub(super) fn plan(old: &Node, new: &Node) -> Vec<CopyStep> {
-    let (old, new) = (flatten(old), flatten(new));
-    let (mut steps, mut deleted) = (Vec::new(), BTreeSet::new());
+    let old = flatten(old);
+    let new = flatten(new);
+    let mut steps = Vec::new();
+    let mut deleted = BTreeSet::new();
     for (key, node) in &new {
         let mut above = key.match_indices('/').map(|(end, _)| &key[..end]);
         if above.any(|directory| deleted.contains(directory)) {

@@ -138,7 +138,9 @@ pub(super) async fn prepare(old: Client, new: Client, quick: Client) -> Result<S
     if revision > INITIAL_REVISION {
         print_line(&format!("The new store has the v3 keys of the old one up to revision {revision}"))?;
     }
-    let (revision, last_condition, last_put) = (Cell::new(revision), Mutex::default(), RefCell::default());
+    let revision = Cell::new(revision);
+    let last_condition = Mutex::default();
+    let last_put = RefCell::default();
     Ok(StartState::Ready(Box::new(Replayer { stores, leases, revision, last_condition, last_put })))
 }
 
@@ -224,7 +226,8 @@ impl Replayer {
 
     /// Checks that no other client has written to the new store.
     async fn check_no_other_writer(&self) -> Result<()> {
-        let (now, expected) = (self.stores.quick.revision().await?, self.revision.get());
+        let now = self.stores.quick.revision().await?;
+        let expected = self.revision.get();
         if now == expected { Ok(()) } else { Err(concurrent_writer_error(now, expected)) }
     }
 
@@ -349,7 +352,8 @@ impl Replayer {
     /// Sends one transaction, retrying until the store responds. Earlier ones may still be in flight. Returns
     /// `false` if it arrived before its predecessor and was not applied.
     async fn apply(&self, revision: &MigratedRevision, request: &TxnRequest) -> Result<bool> {
-        let (number, new) = (revision.number, &self.stores.quick);
+        let number = revision.number;
+        let new = &self.stores.quick;
         let mut is_in_doubt = false;
         loop {
             match new.client.txn(request.clone()).await {
@@ -420,7 +424,8 @@ impl Replayer {
         let _guard = self.last_condition.lock().await;
         self.check_no_other_writer().await?;
         if let Some(key) = difference(&self.stores, self.revision.get()).await? {
-            let (key, revision) = (String::from_utf8_lossy(&key), self.revision.get());
+            let key = String::from_utf8_lossy(&key);
+            let revision = self.revision.get();
             bail!("the stores differ in the key {} at revision {revision}: {RESTART_ADVICE}", name(&key));
         }
         Ok(())

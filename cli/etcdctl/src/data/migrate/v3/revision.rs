@@ -149,7 +149,8 @@ impl MigratedRevision {
         let mut requests = Vec::new();
         let mut last_deleted: Option<&[u8]> = None;
         for KeyChange { kv, is_delete } in &self.changes {
-            let (key, last) = (&*kv.key, last_deleted.take());
+            let key = &*kv.key;
+            let last = last_deleted.take();
             if !is_delete {
                 requests.push(Request::RequestPut(PutRequest {
                     key: kv.key.clone(),

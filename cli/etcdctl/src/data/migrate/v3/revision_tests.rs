@@ -110,7 +110,8 @@ impl Store {
         mut rng: impl Iterator<Item = usize>,
     ) -> Vec<Event> {
         let all = revisions(events);
-        let (mut rest, mut emitted) = (all.as_slice(), Vec::new());
+        let mut rest = all.as_slice();
+        let mut emitted = Vec::new();
         while !rest.is_empty() {
             let (together, later) = rest.split_at(batch_len(rest));
             rest = later;
@@ -174,7 +175,8 @@ fn a_key_that_changes_twice_is_named() {
 
 #[test]
 fn replay_is_rejected_after_a_conflicting_write() {
-    let (mut old, mut new) = (Store::default(), Store::default());
+    let mut old = Store::default();
+    let mut new = Store::default();
     let mut before = None;
     let events = old.change(&[("a", Some("1"))]);
     new.replay(events, &mut before, std::iter::empty());
@@ -229,7 +231,8 @@ fn old_events(store: &Store, changes: WrittenChanges<'_>) -> Vec<Event> {
 fn a_transaction_with_thousands_of_puts_fits() {
     let keys: Vec<String> = (0..9000).map(|n| n.to_string()).collect();
     let changes: Vec<(&str, Option<&str>)> = keys.iter().map(|key| (key.as_str(), Some(""))).collect();
-    let (mut old, mut new) = (Store::default(), Store::default());
+    let mut old = Store::default();
+    let mut new = Store::default();
     let events = old.change(&changes);
     assert_eq!(new.replay(events.clone(), &mut None, std::iter::empty()), events);
     assert_eq!(new, old);
